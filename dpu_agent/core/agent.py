@@ -40,10 +40,10 @@ from dpu_agent.core.replicas import Replicas
 from dpu_agent.core.session_transports import SessionTransports
 from dpu_agent.core.sessions import HostSession, SessionTable
 from dpu_agent.data.blocks import Blocks
-from dpu_agent.data.deferred import Defer
 from dpu_agent.data.fairness.shares import Fairness
 from dpu_agent.data.pool import PayloadPool
-from dpu_agent.data.wants import WantBoard
+from dpu_agent.data.remote.deferred import Defer
+from dpu_agent.data.remote.wants import WantBoard
 from dpu_agent.data.worker import WorkerDeadError
 from dpu_agent.offload.config import OffloadConfig
 from dpu_agent.offload.opening import Offload

@@ -16,12 +16,12 @@ from dpu_agent.cache.policy.base import SlotArray
 from dpu_agent.cache.store import BlockStore
 from dpu_agent.core.open_tiers import OpenedTiers
 from dpu_agent.offload.slots import SlotBytes
-from dpu_agent.segments.cursor import LiveRecords
 from dpu_agent.segments.layout import EntryFlags
+from dpu_agent.segments.reads.cursor import LiveRecords
 from dpu_agent.segments.requests import ItemStatus, Record
 from dpu_agent.tenants.sources import Sources
-from dpu_agent.tiers.encoded_block import plain_facts
 from dpu_agent.tiers.lower_tier import Mask, present
+from dpu_agent.tiers.ssd.encoded_block import plain_facts
 from kvlane.capsule import KeyArray
 from kvlane.limits import BACKUP_PART_BLOCKS, KEY_BYTES
 from kvlane.native.rawmem import crc32

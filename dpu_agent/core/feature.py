@@ -27,8 +27,8 @@ from dpu_agent.data.fairness.shares import Fairness
 from dpu_agent.offload.opening import Offload
 from dpu_agent.segments.segment_log import SegmentLog
 from dpu_agent.tenants.sources import Sources
-from dpu_agent.tiers.nvme import NvmeTier
 from dpu_agent.tiers.policy_memory import PolicyMemory
+from dpu_agent.tiers.ssd.nvme import NvmeTier
 from kvlane.capsule import KeyArray
 from kvlane.control.v1.durability_pb2 import TaskOutcome
 

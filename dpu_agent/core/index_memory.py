@@ -5,7 +5,7 @@ from __future__ import annotations
 from dpu_agent.config import AgentConfig
 from dpu_agent.core.block_memory import block_index_bytes, member_block_bytes
 from dpu_agent.core.open_tiers import top_shape
-from dpu_agent.tiers.nvme import index_shape_of
+from dpu_agent.tiers.ssd.nvme import index_shape_of
 from kvlane.report.units import bytes_text
 
 _BUDGET_BYTES, _RECODER_BYTES = 4, 8

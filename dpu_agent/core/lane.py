@@ -17,12 +17,12 @@ from typing import TypeVar
 from dpu_agent.base.interface import RemoteRegion
 from dpu_agent.cache._store_kernels import Statuses
 from dpu_agent.config import SessionsConfig
-from dpu_agent.data.awaited import AwaitedBlocks
 from dpu_agent.data.blocks import Blocks
-from dpu_agent.data.deferred import Defer, DeferredCommand, Holders
 from dpu_agent.data.fairness.shares import Fairness
+from dpu_agent.data.remote.deferred import Defer, DeferredCommand, Holders
+from dpu_agent.data.remote.wants import WantBoard
 from dpu_agent.data.server import CapsuleServer
-from dpu_agent.data.wants import WantBoard
+from dpu_agent.data.tiering.awaited import AwaitedBlocks
 from dpu_agent.data.worker import DataWorker, WorkerDeadError
 from dpu_agent.offload.opening import Offload
 from dpu_agent.offload.server import OffloadServer

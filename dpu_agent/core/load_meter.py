@@ -11,7 +11,7 @@ from typing import NamedTuple
 from dpu_agent.cache.eviction_ages import EvictionAges
 from dpu_agent.cache.store import BlockStore
 from dpu_agent.core.lane import Lane
-from dpu_agent.tiers.nvme import NvmeTier
+from dpu_agent.tiers.ssd.nvme import NvmeTier
 
 _LOOK_EVERY_S, _READINGS = 1.0, 6
 

@@ -24,8 +24,8 @@ from dpu_agent.offload.slots import SlotBytes
 from dpu_agent.offload.summing import crc32_of
 from dpu_agent.tenants.sources import Sources
 from dpu_agent.tiers.access import NOT_FOUND, OK, Positions
-from dpu_agent.tiers.eviction import reserve_blocks, rooms_in
 from dpu_agent.tiers.lower_tier import Mask, fitting_count, key_rows, reserve_for
+from dpu_agent.tiers.movers.eviction import reserve_blocks, rooms_in
 from dpu_agent.tiers.versioned_access import VersionedAccess
 from kvlane.capsule import KeyArray, KeyStatus, Opcode
 from kvlane.cluster.stamps import ABSENT

@@ -18,14 +18,14 @@ from dpu_agent.data.arena import Arena, plain_arena
 from dpu_agent.data.blocks import Blocks
 from dpu_agent.data.pool import PayloadPool
 from dpu_agent.tenants.table import Tenants
-from dpu_agent.tiers.cold_tier import TenantIds
-from dpu_agent.tiers.gpu_memory import gpu_arena
 from dpu_agent.tiers.lower_tiers import LowerTiers
-from dpu_agent.tiers.memory_below import MemoryBelow
-from dpu_agent.tiers.mover import Pace
-from dpu_agent.tiers.nvme import HeldKeysOf, NvmeTier, longest_block_for
+from dpu_agent.tiers.memory.gpu_memory import gpu_arena
+from dpu_agent.tiers.memory.memory_below import MemoryBelow
+from dpu_agent.tiers.movers.mover import Pace
+from dpu_agent.tiers.movers.prefetch import PrefetchMode
 from dpu_agent.tiers.policy_memory import PolicyMemory
-from dpu_agent.tiers.prefetch import PrefetchMode
+from dpu_agent.tiers.ssd.cold_tier import TenantIds
+from dpu_agent.tiers.ssd.nvme import HeldKeysOf, NvmeTier, longest_block_for
 from kvlane.errors import ConfigError
 from kvlane.seams import Clock
 from kvlane.verbs.backends import transport_of_device

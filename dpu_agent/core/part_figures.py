@@ -17,8 +17,8 @@ from dpu_agent.telemetry.metrics.figures import (
     TierBelowFigures,
 )
 from dpu_agent.tenants.traffic import TenantRows, traffic_of
-from dpu_agent.tiers.memory_below import MemoryBelow
-from dpu_agent.tiers.nvme import NvmeTier
+from dpu_agent.tiers.memory.memory_below import MemoryBelow
+from dpu_agent.tiers.ssd.nvme import NvmeTier
 from kvlane.namespace import Namespace
 from kvlane.verbs.health import WatchedDevice
 

@@ -12,25 +12,25 @@ import numpy as np
 
 from dpu_agent.cache import _shared_store_kernels as store_kernels
 from dpu_agent.data import _capsule_kernels as capsules
-from dpu_agent.data import _fetch_kernels as fetches
 from dpu_agent.data import _pin_kernels as pins
-from dpu_agent.data import _terms_kernels as terms
-from dpu_agent.data import _tier_kernels as tiers
 from dpu_agent.data import _transfer_kernels as transfers
-from dpu_agent.data import _want_kernels as wants
 from dpu_agent.data._counting_kernels import count_for_tenant
-from dpu_agent.data._isolation_kernels import isolate
 from dpu_agent.data._mark_kernels import mark_state, read_trace
 from dpu_agent.data._posting_kernels import enqueue, enqueue_response, seek_key
-from dpu_agent.data._query_kernels import begin_query
-from dpu_agent.data._task_queue_kernels import call_ciphers
-from dpu_agent.data.cipher_state import CipherCall
+from dpu_agent.data.cipher._task_queue_kernels import call_ciphers
+from dpu_agent.data.cipher.cipher_state import CipherCall
 from dpu_agent.data.command_states import IS_IN_FLIGHT, MAX_ACTIONS, NOTHING, TABLE, CommandState
 from dpu_agent.data.command_states import CommandAction as Action
 from dpu_agent.data.command_states import CommandInput as Input
 from dpu_agent.data.counting import NOWHERE, Depth, TenantWord
+from dpu_agent.data.fairness import _terms_kernels as terms
+from dpu_agent.data.fairness._isolation_kernels import isolate
+from dpu_agent.data.remote import _fetch_kernels as fetches
+from dpu_agent.data.remote import _want_kernels as wants
+from dpu_agent.data.remote._query_kernels import begin_query
+from dpu_agent.data.remote.wants import board_at
 from dpu_agent.data.state import CHECKED_STAMP_AT, Serving, server_at
-from dpu_agent.data.wants import board_at
+from dpu_agent.data.tiering import _tier_kernels as tiers
 from kvlane.capsule import (
     HEADER_BYTES,
     HEARTBEAT_KEY,

@@ -9,7 +9,6 @@ import numpy as np
 from dpu_agent.cache import _shared_store_kernels as store_kernels
 from dpu_agent.cache._demotion_kernels import hold
 from dpu_agent.cache._store_kernels import NO_SPACE
-from dpu_agent.data import _tier_kernels as tiers
 from dpu_agent.data._capsule_kernels import WHOLE, descriptor_of, results_of, slots_of
 from dpu_agent.data._counting_kernels import count_for_tenant
 from dpu_agent.data._transfer_kernels import (
@@ -23,9 +22,10 @@ from dpu_agent.data._transfer_kernels import (
     watch_room,
 )
 from dpu_agent.data.arena import SEEN
+from dpu_agent.data.cipher.frame_mark import MAGIC_HIGH, MAGIC_LOW, MARK_BYTES
 from dpu_agent.data.counting import NOWHERE, Depth, TenantWord, Words
-from dpu_agent.data.frame_mark import MAGIC_HIGH, MAGIC_LOW, MARK_BYTES
 from dpu_agent.data.state import Serving, Trouble, server_at
+from dpu_agent.data.tiering import _tier_kernels as tiers
 from kvlane.capsule import KeyStatus, Opcode
 from kvlane.jit import kernel
 from kvlane.native.calls import call

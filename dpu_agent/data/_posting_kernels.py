@@ -19,9 +19,9 @@ from dpu_agent.data import _capsule_kernels as capsules
 from dpu_agent.data import state
 from dpu_agent.data._counting_kernels import note_answer
 from dpu_agent.data._transfer_kernels import block_in
-from dpu_agent.data._want_kernels import NO_ROW, take_due
+from dpu_agent.data.remote._want_kernels import NO_ROW, take_due
+from dpu_agent.data.remote.wants import WANT_BYTES, route_at, want_at
 from dpu_agent.data.state import CHUNK_REQUESTS, Serving, Trouble, command_at, server_at
-from dpu_agent.data.wants import WANT_BYTES, route_at, want_at
 from kvlane.capsule import HEADER_BYTES, Opcode
 from kvlane.jit import kernel
 from kvlane.limits import CREDIT_SLACK, MAX_CAPSULE_BYTES, MAX_QUEUE_DEPTH, MAX_SESSIONS

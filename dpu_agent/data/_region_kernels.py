@@ -7,10 +7,10 @@ from typing import Any
 import numpy as np
 
 from dpu_agent.data._capsule_kernels import descriptor_of, moves_payload, results_of, slots_of
-from dpu_agent.data._tier_kernels import is_awaited
 from dpu_agent.data.command_states import IS_RUNNING
 from dpu_agent.data.counting import Words
 from dpu_agent.data.state import command_at
+from dpu_agent.data.tiering._tier_kernels import is_awaited
 from kvlane.capsule import Opcode
 from kvlane.jit import kernel
 from kvlane.native.rawmem import words_at

@@ -22,19 +22,19 @@ from dpu_agent.data._posting_kernels import (
     post_receives,
     unpack_work_id,
 )
-from dpu_agent.data._query_kernels import column_address, is_running, leave_query
-from dpu_agent.data._sharing_kernels import ACTIVE_NS, post_in_turns
-from dpu_agent.data._task_queue_kernels import call_ciphers
-from dpu_agent.data._terms_kernels import ask_quota
-from dpu_agent.data._tier_kernels import hand_over
 from dpu_agent.data._transfer_kernels import publish, sum_arrived
-from dpu_agent.data._want_kernels import answers_want, has_rung
-from dpu_agent.data.cipher_state import CipherCall, ciphers_at
+from dpu_agent.data.cipher._task_queue_kernels import call_ciphers
+from dpu_agent.data.cipher.cipher_state import CipherCall, ciphers_at
 from dpu_agent.data.command_states import CommandInput
 from dpu_agent.data.fairness._quota_kernels import START, WAIT
-from dpu_agent.data.queries import Column, QueryStage, query_at
-from dpu_agent.data.ssd_state import reader_at
+from dpu_agent.data.fairness._sharing_kernels import ACTIVE_NS, post_in_turns
+from dpu_agent.data.fairness._terms_kernels import ask_quota
+from dpu_agent.data.remote._query_kernels import column_address, is_running, leave_query
+from dpu_agent.data.remote._want_kernels import answers_want, has_rung
+from dpu_agent.data.remote.queries import Column, QueryStage, query_at
 from dpu_agent.data.state import Serving, Trouble, command_at, connection_at, server_at
+from dpu_agent.data.tiering._tier_kernels import hand_over
+from dpu_agent.data.tiering.ssd_state import reader_at
 from kvlane.capsule import Opcode
 from kvlane.jit import kernel, shared_kernel
 from kvlane.limits import MAX_CAPSULE_BYTES

@@ -14,20 +14,25 @@ from dpu_agent.cache import _shared_store_kernels as store_kernels
 from dpu_agent.cache._demotion_kernels import describe, hold, peek, spare_blocks, unpin_held
 from dpu_agent.cache._store_kernels import AT_ONCE, HAS_WAITED, NO_SPACE, UNHURRIED, slot_offset
 from dpu_agent.data import _capsule_kernels as capsules
-from dpu_agent.data import _tier_kernels as tiers
 from dpu_agent.data._capsule_kernels import descriptor_of, keys_of, results_of, slots_of
 from dpu_agent.data._counting_kernels import count_for_tenant
-from dpu_agent.data._query_kernels import leave_query
 from dpu_agent.data._region_kernels import is_inside
-from dpu_agent.data._task_queue_kernels import cancel_tasks
-from dpu_agent.data._want_kernels import answers_want, close_route, give_up_wants, note_blocks
 from dpu_agent.data.arena import SEEN
-from dpu_agent.data.cipher_state import ciphers_at
+from dpu_agent.data.cipher._task_queue_kernels import cancel_tasks
+from dpu_agent.data.cipher.cipher_state import ciphers_at
 from dpu_agent.data.command_states import IS_MOVING
 from dpu_agent.data.counting import TenantWord, Words
 from dpu_agent.data.fairness._quota_kernels import quota_at, settle
-from dpu_agent.data.ssd_state import demand_at, reader_at, ssd_tier_at
+from dpu_agent.data.remote._query_kernels import leave_query
+from dpu_agent.data.remote._want_kernels import (
+    answers_want,
+    close_route,
+    give_up_wants,
+    note_blocks,
+)
 from dpu_agent.data.state import STAGING_BYTES, Serving, Trouble, command_at, server_at
+from dpu_agent.data.tiering import _tier_kernels as tiers
+from dpu_agent.data.tiering.ssd_state import demand_at, reader_at, ssd_tier_at
 from kvlane.capsule import CommandFlags, KeyStatus, Opcode
 from kvlane.jit import kernel
 from kvlane.native.calls import call

@@ -14,12 +14,12 @@ from dpu_agent.data import state
 from dpu_agent.data._posting_kernels import SERIAL_MASK, offload_work_id, post_receives
 from dpu_agent.data._region_kernels import transfers_by
 from dpu_agent.data._transfer_kernels import give_up_transfers
-from dpu_agent.data._want_kernels import open_route
+from dpu_agent.data.cipher.offloaded import OFFLOAD_REQUESTS, OffloadedCommand
 from dpu_agent.data.command_states import IS_RUNNING
-from dpu_agent.data.offloaded import OFFLOAD_REQUESTS, OffloadedCommand
 from dpu_agent.data.regions import SessionRegions
+from dpu_agent.data.remote._want_kernels import open_route
+from dpu_agent.data.remote.wants import WANT_BYTES
 from dpu_agent.data.state import RESPONSE_BYTES, SEND_QUEUE_DEPTH, Serving
-from dpu_agent.data.wants import WANT_BYTES
 from kvlane.capsule import DESCRIPTOR, HEADER_BYTES, KEY_RESULT
 from kvlane.cluster.limits import WANTS
 from kvlane.errors import VerbsError

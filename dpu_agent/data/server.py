@@ -19,21 +19,26 @@ from dpu_agent.cache.policy.base import ANYBODY
 from dpu_agent.cache.store import empty_store
 from dpu_agent.data import state
 from dpu_agent.data._serve_kernels import ResumedCommand, resume, run, serve_once
-from dpu_agent.data._tier_kernels import NOTICED_CHAINS, NOTICED_KEYS, copy_awaited, take_chain
-from dpu_agent.data.awaited import NONE_REFUSED, NONE_REMOVED, AwaitedBlocks, TiersBelow
 from dpu_agent.data.blocks import Blocks
+from dpu_agent.data.cipher.offloaded import Offloader
 from dpu_agent.data.command_states import CommandInput, CommandState
 from dpu_agent.data.connection import Connection, completions_max
 from dpu_agent.data.counting import OTHER_TENANTS, LaneCounts
-from dpu_agent.data.deferred import DeferredCommand, Holders
 from dpu_agent.data.failures import explain
+from dpu_agent.data.fairness.lane_terms import LaneTerms, OnReport
 from dpu_agent.data.fairness.shares import Fairness
-from dpu_agent.data.lane_terms import LaneTerms, OnReport
-from dpu_agent.data.offloaded import Offloader
-from dpu_agent.data.ssd_reader import SsdReader
+from dpu_agent.data.fairness.terms import DEFAULT_TERMS, SessionTerms
+from dpu_agent.data.remote.deferred import DeferredCommand, Holders
+from dpu_agent.data.remote.wants import WantBoard
 from dpu_agent.data.state import CONNECTION, Serving, Trouble
-from dpu_agent.data.terms import DEFAULT_TERMS, SessionTerms
-from dpu_agent.data.wants import WantBoard
+from dpu_agent.data.tiering._tier_kernels import (
+    NOTICED_CHAINS,
+    NOTICED_KEYS,
+    copy_awaited,
+    take_chain,
+)
+from dpu_agent.data.tiering.awaited import NONE_REFUSED, NONE_REMOVED, AwaitedBlocks, TiersBelow
+from dpu_agent.data.tiering.ssd_reader import SsdReader
 from kvlane.capsule import KeyStatus, Opcode
 from kvlane.errors import CapacityError, ConfigError, SessionNotFoundError, VerbsError
 from kvlane.limits import (

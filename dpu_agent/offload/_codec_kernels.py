@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 from numba import types
 
-from dpu_agent.data._recipe_kernels import LZ4, SHA256, ZSTD, digest_bytes
+from dpu_agent.data.cipher._recipe_kernels import LZ4, SHA256, ZSTD, digest_bytes
 from kvlane.jit import external, kernel
 from kvlane.native.calls import call, call_five, call_seven
 from kvlane.native.rawmem import bytes_at, stack_bytes, stack_words

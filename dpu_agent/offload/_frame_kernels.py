@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from dpu_agent.data import _recipe_kernels as recipes
-from dpu_agent.data._recipe_kernels import BODY_AT, NONCE_AT, ORIGIN_AT
-from dpu_agent.data.cipher_state import MISMATCH, task_block_at
+from dpu_agent.data.cipher import _recipe_kernels as recipes
+from dpu_agent.data.cipher._recipe_kernels import BODY_AT, NONCE_AT, ORIGIN_AT
+from dpu_agent.data.cipher.cipher_state import MISMATCH, task_block_at
 from dpu_agent.offload import _codec_kernels as codecs
 from dpu_agent.offload import _gcm_kernels as gcm
 from dpu_agent.offload._keyring_kernels import find_key, is_key_of, take_nonces

@@ -9,9 +9,9 @@ from typing import Any
 
 import numpy as np
 
-from dpu_agent.data import _recipe_kernels as recipes
-from dpu_agent.data._job_task_kernels import number_of, packed_bytes
-from dpu_agent.data.cipher_state import STEP_BYTES, WORKSPACE_BYTES, step_at, task_block_at
+from dpu_agent.data.cipher import _recipe_kernels as recipes
+from dpu_agent.data.cipher._job_task_kernels import number_of, packed_bytes
+from dpu_agent.data.cipher.cipher_state import STEP_BYTES, WORKSPACE_BYTES, step_at, task_block_at
 from dpu_agent.offload import _codec_kernels as codecs
 from dpu_agent.offload import _gcm_kernels as gcm
 from dpu_agent.offload._codec_kernels import FAILED

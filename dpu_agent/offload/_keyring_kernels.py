@@ -6,8 +6,8 @@ from typing import Any
 
 from numba import types
 
-from dpu_agent.data import _recipe_kernels as recipes
-from dpu_agent.data.cipher_state import task_block_at
+from dpu_agent.data.cipher import _recipe_kernels as recipes
+from dpu_agent.data.cipher.cipher_state import task_block_at
 from dpu_agent.offload._codec_kernels import are_equal
 from dpu_agent.offload.thread_state import (
     ORIGIN_BYTES,

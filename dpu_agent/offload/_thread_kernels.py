@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from dpu_agent.data._task_queue_kernels import state_address
-from dpu_agent.data.cipher_state import TaskKind, TaskState, ciphers_at, task_at
+from dpu_agent.data.cipher._task_queue_kernels import state_address
+from dpu_agent.data.cipher.cipher_state import TaskKind, TaskState, ciphers_at, task_at
 from dpu_agent.offload._frame_kernels import open_frames, seal_frames, shrink_blocks
 from dpu_agent.offload._gcm_kernels import forget_key
 from dpu_agent.offload._job_kernels import run_job

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from dpu_agent.data.offloaded import BATCH_BUFFERS
+from dpu_agent.data.cipher.offloaded import BATCH_BUFFERS
 from dpu_agent.offload.work import Bytes, Work, WorkItem
 from kvlane.capsule import KeyStatus
 from kvlane.errors import KvlaneError

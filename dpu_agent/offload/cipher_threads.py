@@ -10,9 +10,9 @@ from typing import Any
 
 import numpy as np
 
-from dpu_agent.data import _recipe_kernels as recipes
-from dpu_agent.data._cipher_kernels import CALL
-from dpu_agent.data.cipher_state import (
+from dpu_agent.data.cipher import _recipe_kernels as recipes
+from dpu_agent.data.cipher._cipher_kernels import CALL
+from dpu_agent.data.cipher.cipher_state import (
     CIPHERS,
     STEPS_BYTES,
     TASK,
@@ -20,7 +20,7 @@ from dpu_agent.data.cipher_state import (
     TASK_BLOCKS,
     WORKSPACE_BYTES,
 )
-from dpu_agent.data.offloaded import SPARE_WORKSPACES
+from dpu_agent.data.cipher.offloaded import SPARE_WORKSPACES
 from dpu_agent.offload import frames, thread_state
 from dpu_agent.offload._thread_kernels import run_tasks
 from dpu_agent.offload.libraries import Libraries

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from dpu_agent.data.frame_mark import MARK_BYTES, mark_of
+from dpu_agent.data.cipher.frame_mark import MARK_BYTES, mark_of
 from kvlane.codecs.steps import (
     ALGORITHMS,
     CALIBRATED,

@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 
-from dpu_agent.segments.aio import system_calls
+from dpu_agent.segments.reads.aio import system_calls
 from kvlane.native.symbols import address_in
 
 _MAKE, _FREE = ctypes.CFUNCTYPE(ctypes.c_void_p), ctypes.CFUNCTYPE(None, ctypes.c_void_p)

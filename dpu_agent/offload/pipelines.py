@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from dpu_agent.base.tenant_names import names_of
-from dpu_agent.data.frame_mark import mark_of
+from dpu_agent.data.cipher.frame_mark import mark_of
 from dpu_agent.offload.calibrated import BlockPast, Calibration, decode_body
 from dpu_agent.offload.calibrated_head import HEAD_BYTES
 from dpu_agent.offload.config import OffloadConfig

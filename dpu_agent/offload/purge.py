@@ -16,8 +16,8 @@ from dpu_agent.offload.frames import BODY_AT, data_key_id
 from dpu_agent.offload.key_directory import KeyDirectory
 from dpu_agent.offload.slots import SlotBytes
 from dpu_agent.tiers.access import OK, TierAccess
-from dpu_agent.tiers.eviction import reserve_blocks
 from dpu_agent.tiers.lower_tiers import LowerTiers
+from dpu_agent.tiers.movers.eviction import reserve_blocks
 from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.errors import StorageError
 

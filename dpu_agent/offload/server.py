@@ -18,7 +18,7 @@ from functools import partial
 
 import numpy as np
 
-from dpu_agent.data.offloaded import SPARE_WORKSPACES, OffloadedCommand
+from dpu_agent.data.cipher.offloaded import SPARE_WORKSPACES, OffloadedCommand
 from dpu_agent.data.worker import WorkerDeadError
 from dpu_agent.offload.batches import (
     BATCH_BYTES,

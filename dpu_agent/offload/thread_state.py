@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from dpu_agent.data.cipher_state import WORKSPACE_BYTES
+from dpu_agent.data.cipher.cipher_state import WORKSPACE_BYTES
 from kvlane.native.rawmem import int_record, record_accessor
 
 PATH_BYTES, SCRATCH_BYTES = 4096, 256

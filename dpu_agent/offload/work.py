@@ -17,8 +17,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dpu_agent.data._capsule_kernels import WHOLE
-from dpu_agent.data.frame_mark import MARK_BYTES, mark_of
-from dpu_agent.data.offloaded import DONE_PAIR, OffloadedCommand
+from dpu_agent.data.cipher.frame_mark import MARK_BYTES, mark_of
+from dpu_agent.data.cipher.offloaded import DONE_PAIR, OffloadedCommand
 from dpu_agent.offload.calibrated import BlockPast
 from dpu_agent.offload.frames import damaged, is_self_checking, plain_length
 from dpu_agent.offload.pipelines import Pipeline

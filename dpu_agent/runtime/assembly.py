@@ -30,8 +30,8 @@ from dpu_agent.telemetry.metrics.server import MetricsServer
 from dpu_agent.telemetry.tracing import CommandSpans
 from dpu_agent.tenants.isolation import IsolationRecord, isolating_settings
 from dpu_agent.tenants.table import Tenants
-from dpu_agent.tiers.nvme import readable_directories
 from dpu_agent.tiers.policy_memory import PolicyMemory
+from dpu_agent.tiers.ssd.nvme import readable_directories
 from kvlane.capsule import BOOT_ID_BYTES
 from kvlane.tracing import SpanExport
 

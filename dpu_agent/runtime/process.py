@@ -34,8 +34,8 @@ from dpu_agent.runtime.warmup import warm_up
 from dpu_agent.security.guard import Guard, prepare_protection
 from dpu_agent.segments.segment_log import SegmentLog
 from dpu_agent.telemetry.events.opening import compile_events, open_events
-from dpu_agent.tiers.nvme import readable_directories
 from dpu_agent.tiers.policy_memory import PolicyMemory
+from dpu_agent.tiers.ssd.nvme import readable_directories
 from kvlane.errors import ConfigError
 from kvlane.jit import mark_warm
 from kvlane.jit.ahead import compile_sets

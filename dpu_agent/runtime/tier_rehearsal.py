@@ -10,16 +10,16 @@ import numpy as np
 
 from dpu_agent.cache.policy.registry import make_policy
 from dpu_agent.cache.store import BlockStore
-from dpu_agent.data.awaited import AwaitedBlocks
 from dpu_agent.data.server import CapsuleServer
 from dpu_agent.data.state import Notices
+from dpu_agent.data.tiering.awaited import AwaitedBlocks
 from dpu_agent.segments.requests import Completion, ItemStatus, Read, Record
-from dpu_agent.tiers._block_copy_kernels import WITHIN_HOST, copy_blocks
-from dpu_agent.tiers._shuffle_kernels import shuffle, unshuffle
-from dpu_agent.tiers.cold_tier import ColdTier
-from dpu_agent.tiers.mover import Pace, TierMover
-from dpu_agent.tiers.prefetch import PrefetchMode
-from dpu_agent.tiers.promotion import Wish
+from dpu_agent.tiers.memory._block_copy_kernels import WITHIN_HOST, copy_blocks
+from dpu_agent.tiers.movers.mover import Pace, TierMover
+from dpu_agent.tiers.movers.prefetch import PrefetchMode
+from dpu_agent.tiers.movers.promotion import Wish
+from dpu_agent.tiers.ssd._shuffle_kernels import shuffle, unshuffle
+from dpu_agent.tiers.ssd.cold_tier import ColdTier
 from kvlane.capsule import KeyArray, Opcode
 from kvlane.seams import Clock
 

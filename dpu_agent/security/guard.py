@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from dpu_agent.base.interface import AgentStats, Applicant
-from dpu_agent.data.terms import SessionTerms
+from dpu_agent.data.fairness.terms import SessionTerms
 from dpu_agent.security.audit import AuditLog
 from dpu_agent.security.audit_config import AuditConfig
 from dpu_agent.security.config import SecurityConfig

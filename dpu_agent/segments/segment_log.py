@@ -14,29 +14,29 @@ from typing import Any
 
 import numpy as np
 
-from dpu_agent.segments import opening
-from dpu_agent.segments.appender import Appender
-from dpu_agent.segments.compaction import Compacted, Compactor
 from dpu_agent.segments.config import SegmentLogConfig
-from dpu_agent.segments.cursor import LiveRecords, SegmentCursor, TellUnlisted, with_stamps
 from dpu_agent.segments.entry_list import DESCRIBING, HELD_ENTRY, Life
 from dpu_agent.segments.io_queue import IoQueue, Workers
 from dpu_agent.segments.key_index import SECRET_BYTES
 from dpu_agent.segments.layout import LOG_ID_BYTES, MAX_ENTRIES_PER_BATCH, EntryFlags
 from dpu_agent.segments.locations import NOWHERE, incarnation_of
-from dpu_agent.segments.pending import Pending
-from dpu_agent.segments.reading import Reader
+from dpu_agent.segments.parity.striped_volume import StripedVolume
+from dpu_agent.segments.reads.cursor import LiveRecords, SegmentCursor, TellUnlisted, with_stamps
+from dpu_agent.segments.reads.reading import Reader
+from dpu_agent.segments.reads.segment_map import SegmentMap
 from dpu_agent.segments.record_batch import RecordBatch
 from dpu_agent.segments.requests import Advance, Completion, ItemStatus, Kept, Read, Record, Usage
-from dpu_agent.segments.revision_witness import RevisionWitness
-from dpu_agent.segments.revival import revive
-from dpu_agent.segments.scrubbing import ScrubProgress, TellDamaged, scrub
-from dpu_agent.segments.segment_map import SegmentMap
 from dpu_agent.segments.segment_table import Segment, SegmentTable
+from dpu_agent.segments.start import opening
+from dpu_agent.segments.start.revision_witness import RevisionWitness
 from dpu_agent.segments.state import LogFolder, LogState, Move, usage_of
-from dpu_agent.segments.striped_volume import StripedVolume
 from dpu_agent.segments.tickets import Ticket, TicketDesk
+from dpu_agent.segments.upkeep.compaction import Compacted, Compactor
+from dpu_agent.segments.upkeep.revival import revive
+from dpu_agent.segments.upkeep.scrubbing import ScrubProgress, TellDamaged, scrub
 from dpu_agent.segments.volume import DirectoryVolume, Volume, VolumeOpener
+from dpu_agent.segments.writes.appender import Appender
+from dpu_agent.segments.writes.pending import Pending
 from kvlane.errors import ConfigError, StorageError
 
 _UPKEEP_THREADS = 3

@@ -13,11 +13,11 @@ import numpy as np
 from dpu_agent.segments import layout
 from dpu_agent.segments.direct_file import SegmentFile
 from dpu_agent.segments.entry_list import EntryList, Life
-from dpu_agent.segments.fill_levels import FillLevels
-from dpu_agent.segments.group_commit import GroupCommit
 from dpu_agent.segments.key_index import KeyIndex
 from dpu_agent.segments.layout import FIRST_BATCH, PAGE_BYTES, SegmentState, padded
 from dpu_agent.segments.locations import NOWHERE, incarnation_of, location_of, ordinal_of
+from dpu_agent.segments.upkeep.fill_levels import FillLevels
+from dpu_agent.segments.writes.group_commit import GroupCommit
 
 _WEIGHED_AT_ONCE = 64
 _LEAST_NEIGHBOURS = 8

@@ -17,8 +17,8 @@ from dpu_agent.segments.io_queue import JobQueue
 from dpu_agent.segments.layout import PAGE_BYTES, SegmentState, Superblock
 from dpu_agent.segments.locations import incarnation_of
 from dpu_agent.segments.requests import Usage
-from dpu_agent.segments.revision_witness import RevisionWitness
 from dpu_agent.segments.segment_table import Segment, SegmentTable, unsure_lives
+from dpu_agent.segments.start.revision_witness import RevisionWitness
 from dpu_agent.segments.tickets import TicketDesk
 from dpu_agent.segments.volume import Volume
 

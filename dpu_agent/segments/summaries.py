@@ -25,11 +25,11 @@ from dpu_agent.segments.layout import (
     Summary,
     Superblock,
 )
-from dpu_agent.segments.page_reader import PageReader, scanned
-from dpu_agent.segments.recovery import entries_in
+from dpu_agent.segments.parity.striped_file import StripedFile, repaired
 from dpu_agent.segments.segment_table import Segment
+from dpu_agent.segments.start.page_reader import PageReader, scanned
+from dpu_agent.segments.start.recovery import entries_in
 from dpu_agent.segments.state import LogState
-from dpu_agent.segments.striped_file import StripedFile, repaired
 
 _MOST_RESERVED_PART = 32
 

@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 from dpu_agent.base.tenant_names import tenant_of
 from dpu_agent.cache._source_kernels import MAX_SOURCE, SHARE_BITS, UNKNOWN_SOURCE, owner_number
 from dpu_agent.cache.policy.base import ANYBODY
-from dpu_agent.data.terms import tenant_digest
+from dpu_agent.data.fairness.terms import tenant_digest
 from kvlane.namespace import Namespace
 
 

@@ -14,8 +14,8 @@ from dpu_agent.cache._demotion_kernels import hold, peek
 from dpu_agent.cache._store_kernels import Statuses
 from dpu_agent.cache.index import key_words
 from dpu_agent.cache.policy.base import SlotArray
-from dpu_agent.data.awaited import NONE_REFUSED, NONE_REMOVED, AwaitedBlocks
 from dpu_agent.data.blocks import Blocks
+from dpu_agent.data.tiering.awaited import NONE_REFUSED, NONE_REMOVED, AwaitedBlocks
 from dpu_agent.tiers.lower_tier import Mask
 from dpu_agent.tiers.lower_tiers import LowerTiers
 from kvlane.capsule import KeyArray, KeyStatus, Opcode

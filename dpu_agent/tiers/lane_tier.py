@@ -8,13 +8,13 @@ from concurrent.futures import Future
 from functools import partial
 
 from dpu_agent.cache._store_kernels import Statuses
-from dpu_agent.data.awaited import NONE_REFUSED, NONE_REMOVED, AwaitedBlocks
 from dpu_agent.data.server import CapsuleServer
-from dpu_agent.data.ssd_reader import SsdReader
 from dpu_agent.data.state import Notices
+from dpu_agent.data.tiering.awaited import NONE_REFUSED, NONE_REMOVED, AwaitedBlocks
+from dpu_agent.data.tiering.ssd_reader import SsdReader
 from dpu_agent.data.worker import DataWorker, WorkerDeadError
-from dpu_agent.tiers.lane_reads import LaneReads
 from dpu_agent.tiers.lower_tier import Mask
+from dpu_agent.tiers.ssd.lane_reads import LaneReads
 from dpu_agent.tiers.thread import TierWork
 from kvlane.capsule import KeyArray, Opcode
 from kvlane.seams import Clock

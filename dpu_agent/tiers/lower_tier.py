@@ -16,7 +16,7 @@ from dpu_agent.cache.policy.base import ANYBODY, SlotArray
 from dpu_agent.cache.store import BlockStore
 from dpu_agent.segments.record_batch import RecordBatch
 from dpu_agent.segments.requests import Completion, ItemStatus
-from dpu_agent.tiers.medium import Told
+from dpu_agent.tiers.ssd.medium import Told
 from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.limits import KEY_BYTES
 

@@ -13,17 +13,17 @@ import numpy as np
 
 from dpu_agent.cache._slot_kernels import SlotState, states
 from dpu_agent.cache.store import BlockStore
-from dpu_agent.data.awaited import AwaitedBlocks
 from dpu_agent.data.state import Notices
-from dpu_agent.tiers.eviction import reserve_blocks, reserve_bytes
+from dpu_agent.data.tiering.awaited import AwaitedBlocks
 from dpu_agent.tiers.lane_tier import LaneTier
 from dpu_agent.tiers.lower_tier import Mask
-from dpu_agent.tiers.memory_below import MemoryBelow
-from dpu_agent.tiers.nvme import NvmeTier
-from dpu_agent.tiers.prefetch import PrefetchMode
-from dpu_agent.tiers.replacement import Replacement
+from dpu_agent.tiers.memory.memory_below import MemoryBelow
+from dpu_agent.tiers.movers.eviction import reserve_blocks, reserve_bytes
+from dpu_agent.tiers.movers.prefetch import PrefetchMode
+from dpu_agent.tiers.movers.replacement import Replacement
+from dpu_agent.tiers.movers.stacked_mover import Mover, StackedMover
 from dpu_agent.tiers.slot_queue import SlotQueue
-from dpu_agent.tiers.stacked_mover import Mover, StackedMover
+from dpu_agent.tiers.ssd.nvme import NvmeTier
 from dpu_agent.tiers.thread import Resume, TierThread, TierWork
 from kvlane.capsule import KeyArray
 from kvlane.limits import KEY_BYTES

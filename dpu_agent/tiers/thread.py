@@ -20,11 +20,11 @@ from typing import Protocol
 import numpy as np
 
 from dpu_agent.cache._store_kernels import Statuses
-from dpu_agent.data.awaited import NONE_REFUSED, NONE_REMOVED, AwaitedBlocks
+from dpu_agent.data.tiering.awaited import NONE_REFUSED, NONE_REMOVED, AwaitedBlocks
 from dpu_agent.tiers.lower_tier import Mask, soonest
-from dpu_agent.tiers.promotion import Wish
+from dpu_agent.tiers.movers.promotion import Wish
+from dpu_agent.tiers.movers.stacked_mover import Mover
 from dpu_agent.tiers.slot_queue import SlotQueue, WaitEnd
-from dpu_agent.tiers.stacked_mover import Mover
 from kvlane.capsule import KeyArray, KeyStatus, Opcode
 from kvlane.key_names import key_names
 from kvlane.seams import Clock

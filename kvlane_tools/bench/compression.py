@@ -13,7 +13,7 @@ import numpy as np
 import zstandard
 from numpy.typing import NDArray
 
-from dpu_agent.tiers.block_codec import BlockCodec
+from dpu_agent.tiers.ssd.block_codec import BlockCodec
 from kvlane.errors import KvlaneError
 from kvlane.native.rawmem import copy, crc32
 from kvlane_tools.bench.kv_blocks import kv_block

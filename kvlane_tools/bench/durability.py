@@ -19,7 +19,7 @@ import numpy as np
 
 import host_driver
 from dpu_agent.segments.direct_file import aligned_buffer
-from dpu_agent.segments.erasure import StripeCode, isal
+from dpu_agent.segments.parity.erasure import StripeCode, isal
 from host_driver.emulated import EmulatedAgent, parse_emulated
 from kvlane.control.v1.durability_pb2 import TaskOutcome
 from kvlane_tools.bench.nvme import LogTurns

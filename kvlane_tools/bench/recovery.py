@@ -26,12 +26,12 @@ from dpu_agent.segments.layout import (
     current_superblock,
     padded,
 )
-from dpu_agent.segments.recovery import Ask, scan
 from dpu_agent.segments.requests import ItemStatus, Record
 from dpu_agent.segments.segment_log import SegmentLog
+from dpu_agent.segments.start.recovery import Ask, scan
 from dpu_agent.segments.volume import DirectoryVolume
-from dpu_agent.tiers.cold_tier import ColdTier
-from dpu_agent.tiers.found_blocks import found_in
+from dpu_agent.tiers.ssd.cold_tier import ColdTier
+from dpu_agent.tiers.ssd.found_blocks import found_in
 from kvlane.errors import KvlaneError
 from kvlane.limits import KEY_BYTES
 from kvlane.native.rawmem import crc32

@@ -16,7 +16,7 @@ from rich.table import Table
 
 from dpu_agent.cache.policy.registry import POLICIES
 from dpu_agent.config import NvmeConfig
-from dpu_agent.tiers.prefetch import PrefetchMode
+from dpu_agent.tiers.movers.prefetch import PrefetchMode
 from kvlane.errors import ConfigError
 from kvlane.jit.ahead import compile_sets
 from kvlane.report.page import check_can_write, write_page

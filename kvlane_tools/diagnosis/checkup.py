@@ -14,7 +14,7 @@ from pathlib import Path
 from dpu_agent.base.descriptors import PER_HOST
 from dpu_agent.core.index_memory import full_index_bytes
 from dpu_agent.core.open_tiers import top_shape
-from dpu_agent.tiers.nvme import segment_bytes_of
+from dpu_agent.tiers.ssd.nvme import segment_bytes_of
 from kvlane.jit import folder, shipped
 from kvlane.jit.ahead import is_compiled
 from kvlane.report.units import bytes_text

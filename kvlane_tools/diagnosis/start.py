@@ -28,11 +28,11 @@ from dpu_agent.security.guard import Guard
 from dpu_agent.security.policy import parse_policy, read_policy_file
 from dpu_agent.segments import layout
 from dpu_agent.segments.config import SegmentLogConfig
-from dpu_agent.segments.erasure import isal
-from dpu_agent.segments.opening import agree_on_log, require_segment_bytes
-from dpu_agent.segments.stripe_set import place, survey
+from dpu_agent.segments.parity.erasure import isal
+from dpu_agent.segments.parity.stripe_set import place, survey
+from dpu_agent.segments.start.opening import agree_on_log, require_segment_bytes
 from dpu_agent.segments.volume import DirectoryVolume
-from dpu_agent.tiers.nvme import log_config_of, readable_directories
+from dpu_agent.tiers.ssd.nvme import log_config_of, readable_directories
 from emulator.nic.links import RAW, UDP
 from emulator.nic.options import NicOptions
 from kvlane.control.choices import require_protection

@@ -1,7 +1,7 @@
 """Serve one request from simulated tiers, using the agent's policies and rules.
 
 A request promotes its longest stored prefix to the top tier and stores its other blocks there.
-``dpu_agent.tiers._rule_kernels`` makes the decisions, and this module carries them out on tables.
+``tiers.movers._rule_kernels`` makes the decisions, and this module carries them out on tables.
 
 The model differs from an agent: moves take no time, nothing is pinned, no slots are kept free,
 promotion skips middle tiers, and a block that a policy refuses is offered to the next tier.
@@ -13,8 +13,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dpu_agent.cache.policy.base import NOT_INTERESTED, NOT_WORTH_A_SLOT
-from dpu_agent.tiers import _rule_kernels as rules
-from dpu_agent.tiers._budget_kernels import charge, note_chain, rank_of, written_share
+from dpu_agent.tiers.movers import _rule_kernels as rules
+from dpu_agent.tiers.ssd._budget_kernels import charge, note_chain, rank_of, written_share
 from kvlane.jit import kernel
 from kvlane.native.calls import call
 from kvlane.native.rawmem import keep, words_at

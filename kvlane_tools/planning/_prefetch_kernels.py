@@ -10,15 +10,15 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from dpu_agent.tiers import _rule_kernels as rules
-from dpu_agent.tiers._next_turn_kernels import (
+from dpu_agent.tiers.movers import _rule_kernels as rules
+from dpu_agent.tiers.movers._next_turn_kernels import (
     NEVER,
     NO_ROW,
     Conversations,
     note_request,
     take_due,
 )
-from dpu_agent.tiers._pacing_kernels import is_open, opens_in_ns, take
+from dpu_agent.tiers.movers._pacing_kernels import is_open, opens_in_ns, take
 from kvlane.jit import kernel
 from kvlane.native.rawmem import words_at
 from kvlane_tools.planning._hierarchy_kernels import highest_tier, prefetch_block, should_promote

@@ -12,11 +12,11 @@ from dpu_agent.base.rate_limiter import UNLIMITED
 from dpu_agent.cache._slot_kernels import new_slot_table
 from dpu_agent.cache.policy.base import EvictionPolicy
 from dpu_agent.cache.policy.registry import make_policy
-from dpu_agent.tiers._budget_kernels import DAY_S, LEAST_KEYS, BudgetState
-from dpu_agent.tiers._next_turn_kernels import NEVER, new_conversations
-from dpu_agent.tiers._pacing_kernels import new_bucket
-from dpu_agent.tiers._rule_kernels import MOST_WAITING, most_open
-from dpu_agent.tiers.prefetch import MAX_CONVERSATIONS, MAX_KEPT_KEYS, PrefetchMode
+from dpu_agent.tiers.movers._next_turn_kernels import NEVER, new_conversations
+from dpu_agent.tiers.movers._pacing_kernels import new_bucket
+from dpu_agent.tiers.movers._rule_kernels import MOST_WAITING, most_open
+from dpu_agent.tiers.movers.prefetch import MAX_CONVERSATIONS, MAX_KEPT_KEYS, PrefetchMode
+from dpu_agent.tiers.ssd._budget_kernels import DAY_S, LEAST_KEYS, BudgetState
 from kvlane_tools.planning._prefetch_kernels import BOOK, WAITING, PrefetchState
 from kvlane_tools.planning._tier_state_kernels import (
     BLOCK,

@@ -9,7 +9,7 @@ from functools import partial
 
 import numpy as np
 
-from dpu_agent.tiers.prefetch import PrefetchMode
+from dpu_agent.tiers.movers.prefetch import PrefetchMode
 from kvlane.report.run import Run
 from kvlane.report.tier_remarks import small_tiers
 from kvlane.report.units import bytes_text, share_text

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from dpu_agent.tiers.prefetch import PrefetchMode
+from dpu_agent.tiers.movers.prefetch import PrefetchMode
 from kvlane.report.page import (
     Section,
     Text,

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
-from dpu_agent.tiers._budget_kernels import DAY_S
+from dpu_agent.tiers.ssd._budget_kernels import DAY_S
 from kvlane.report.units import drive_writes_text, share_text
 from kvlane.settings.tier_sizes import NVME
 from kvlane_tools.planning.accesses import Accesses

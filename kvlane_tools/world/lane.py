@@ -8,8 +8,8 @@ from typing import Any
 import numpy as np
 
 from dpu_agent.cache.index import key_words
-from dpu_agent.data import _want_kernels as kernels
-from dpu_agent.data.wants import WANT, WANT_BYTES, WANT_HEADER_BYTES, WantBoard, WantStage
+from dpu_agent.data.remote import _want_kernels as kernels
+from dpu_agent.data.remote.wants import WANT, WANT_BYTES, WANT_HEADER_BYTES, WantBoard, WantStage
 from dpu_agent.features.cluster.routes import Routes
 from kvlane.capsule import KeyArray, KeyStatus, Opcode
 from kvlane.cluster.limits import MS, WANTS

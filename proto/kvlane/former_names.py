@@ -11,7 +11,30 @@ from importlib.util import find_spec
 from operator import attrgetter
 from types import ModuleType
 
+_SUBFOLDERS = {
+    "dpu_agent.tiers.ssd": "nvme cold_tier medium found_blocks discard_record "
+    "lane_reads write_budget compressed_medium block_codec encoded_block",
+    "dpu_agent.tiers.memory": "memory_tier memory_below gpu_memory",
+    "dpu_agent.tiers.movers": "mover stacked_mover promotion demotion eviction "
+    "prefetch write_down replacement room_goal",
+    "dpu_agent.data.tiering": "ssd_reader ssd_state awaited",
+    "dpu_agent.data.remote": "wants queries deferred",
+    "dpu_agent.data.cipher": "cipher_state offloaded frame_mark",
+    "dpu_agent.data.fairness": "terms lane_terms",
+    "dpu_agent.segments.writes": "appender batching pending shadows group_commit",
+    "dpu_agent.segments.reads": "reading aio segment_map cursor",
+    "dpu_agent.segments.start": "opening recovery salvage page_reader revision_witness",
+    "dpu_agent.segments.parity": "erasure stripe_set striped_file striped_volume",
+    "dpu_agent.segments.upkeep": "compaction fill_levels scrubbing revival",
+}
+"""The modules of each package that lay in the package above it."""
+
 MOVED = {
+    **{
+        f"{package.rpartition('.')[0]}.{module}": f"{package}.{module}"
+        for package, modules in _SUBFOLDERS.items()
+        for module in modules.split()
+    },
     "dpu_agent.cache.policy.arc": "dpu_agent.cache.policy.classic",
     "dpu_agent.cache.policy.clock": "dpu_agent.cache.policy.classic",
     "dpu_agent.cache.policy.clock_age": "dpu_agent.cache.policy.classic",
@@ -31,17 +54,17 @@ MOVED = {
     "dpu_agent.planning.threads": "kvlane_tools.planning.planner",
     "dpu_agent.planning.virtual_prefetch": "kvlane_tools.planning.hierarchy",
     "dpu_agent.planning.virtual_remarks": "kvlane_tools.planning.virtual_replay",
-    "dpu_agent.tiers.block_copies": "dpu_agent.tiers.memory_tier",
-    "dpu_agent.tiers.compaction": "dpu_agent.tiers.nvme",
-    "dpu_agent.tiers.compression_jobs": "dpu_agent.tiers.compressed_medium",
-    "dpu_agent.tiers.guess_limits": "dpu_agent.tiers._rule_kernels",
+    "dpu_agent.tiers.block_copies": "dpu_agent.tiers.memory.memory_tier",
+    "dpu_agent.tiers.compaction": "dpu_agent.tiers.ssd.nvme",
+    "dpu_agent.tiers.compression_jobs": "dpu_agent.tiers.ssd.compressed_medium",
+    "dpu_agent.tiers.guess_limits": "dpu_agent.tiers.movers._rule_kernels",
     "dpu_agent.tiers.held": "dpu_agent.tiers.lower_tier",
-    "dpu_agent.tiers.next_turn": "dpu_agent.tiers.prefetch",
+    "dpu_agent.tiers.next_turn": "dpu_agent.tiers.movers.prefetch",
     "dpu_agent.tiers.pacing": "dpu_agent.base.rate_limiter",
-    "dpu_agent.tiers.passages": "dpu_agent.tiers.stacked_mover",
-    "dpu_agent.tiers.recent_moves": "dpu_agent.tiers.medium",
-    "dpu_agent.tiers.removal": "dpu_agent.tiers.medium",
-    "dpu_agent.tiers.room": "dpu_agent.tiers.nvme",
+    "dpu_agent.tiers.passages": "dpu_agent.tiers.movers.stacked_mover",
+    "dpu_agent.tiers.recent_moves": "dpu_agent.tiers.ssd.medium",
+    "dpu_agent.tiers.removal": "dpu_agent.tiers.ssd.medium",
+    "dpu_agent.tiers.room": "dpu_agent.tiers.ssd.nvme",
     "dpu_agent.tiers.tier_rows": "dpu_agent.tiers.lower_tier",
     "dpu_agent.tiers.write_out": "dpu_agent.tiers.lower_tiers",
     "emulator.driving.at_fork": "emulator.driving.device_lock",
@@ -69,7 +92,7 @@ MOVED = {
     "dpu_agent.control.core": "dpu_agent.interface",
     "dpu_agent.planning.cli": "kvlane_tools.command_line.plan",
     "dpu_agent.planning.replay_cli": "kvlane_tools.command_line.virtual_run",
-    "dpu_agent.segments.lane": "dpu_agent.segments.appender",
+    "dpu_agent.segments.lane": "dpu_agent.segments.writes.appender",
     "emulator.bench.cli": "kvlane_tools.command_line.bench",
     "emulator.bench.clock": "kvlane_tools.bench.rounds",
     "emulator.bench.exist": "kvlane_tools.bench.lookup",
@@ -209,14 +232,14 @@ RENAMED = {
     "dpu_agent.core.local_blocks": dict.fromkeys(
         ("ConversationBlocks", "OwnBlocks", "RewrittenBlocks"), "LocalBlocks"
     ),
-    "dpu_agent.data.awaited": {"ColderTier": "TiersBelow"},
+    "dpu_agent.data.tiering.awaited": {"ColderTier": "TiersBelow"},
     "dpu_agent.data.regions": {"RegionTable": "SessionRegions"},
     "dpu_agent.telemetry.metrics.catalogue": {"Kind": "MetricKind"},
     "kvlane_tools.planning.profile": {"TierFigures": "TierSpeed"},
-    "dpu_agent.segments.appender": {"Lane": "Appender"},
+    "dpu_agent.segments.writes.appender": {"Lane": "Appender"},
     "dpu_agent.segments.state": {"Directory": "LogFolder"},
     "dpu_agent.core.sessions": {"Session": "HostSession"},
-    "dpu_agent.tiers.compressed_medium": {"Job": "CompressionJob"},
+    "dpu_agent.tiers.ssd.compressed_medium": {"Job": "CompressionJob"},
     "kvlane_tools.bench.moves": {"Direction": "MoveDirection"},
     "kvlane_tools.bench.peers.processes": {"Server": "PeerProcess"},
     "kvlane_tools.bench.peers.registry": {"Shape": "PeerLoad"},

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 import host_driver
-from dpu_agent.data.frame_mark import mark_of
+from dpu_agent.data.cipher.frame_mark import mark_of
 from dpu_agent.offload.frames import BODY_AT, HEADER
 from dpu_agent.segments.volume import segment_files
 from host_driver import DriverConfig, KeyStatus, Namespace, Step

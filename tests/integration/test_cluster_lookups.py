@@ -12,7 +12,7 @@ import pytest
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 import host_driver
-from dpu_agent.data.queries import QUERIES
+from dpu_agent.data.remote.queries import QUERIES
 from host_driver import DriverConfig, Namespace
 from host_driver.cluster import ClusterClient
 from kvlane.capsule import KeyStatus

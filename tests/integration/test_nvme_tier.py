@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 import host_driver
-from dpu_agent.tiers.eviction import reserve_blocks
+from dpu_agent.tiers.movers.eviction import reserve_blocks
 from host_driver import Dpu, DriverConfig, KeyStatus, Namespace
 from tests.support.agent_process import AgentProcess
 from tests.support.cold_payloads import numbers

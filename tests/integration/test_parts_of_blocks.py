@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from dpu_agent.tiers.eviction import reserve_blocks
+from dpu_agent.tiers.movers.eviction import reserve_blocks
 from host_driver import DriverConfig, KeyStatus, SyncDpu, connect_sync
 from kvlane.errors import ConfigError
 from tests.support.agent_process import AgentProcess

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from dpu_agent.tiers.eviction import reserve_blocks
+from dpu_agent.tiers.movers.eviction import reserve_blocks
 from host_driver import DriverConfig
 from host_driver.control import ControlClient
 from kvlane.trace import read_trace

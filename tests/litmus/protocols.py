@@ -37,7 +37,7 @@ _SET_KEY = f"{_WORDS}:store_word: (address, value)"
 _GET_KEY = f"{_ACCESS}:_place: key = "
 _SUBMIT, _SUBMITTED = f"{_POST}:submit: page->tail", f"{_BRIDGE}:_has_submissions: _TAIL"
 _OFFER = f"{_HELP}:publish: _TICKET"
-_COUNT = "dpu_agent/data/_tier_kernels.py:_has_blocks: return"
+_COUNT = "dpu_agent/data/tiering/_tier_kernels.py:_has_blocks: return"
 _POLLED = f"{_POLL}:take: page->tail"
 
 

@@ -15,7 +15,7 @@ import pytest
 
 from dpu_agent.core import block_entries
 from dpu_agent.core.local_blocks import LocalBlocks
-from dpu_agent.data._tier_kernels import UNWRITTEN
+from dpu_agent.data.tiering._tier_kernels import UNWRITTEN
 from dpu_agent.features.backup import checkpoint, known_blocks, repository, saved_conversations
 from dpu_agent.features.cluster.agreement import Agreement
 from dpu_agent.features.cluster.claims import Claims

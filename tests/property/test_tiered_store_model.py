@@ -32,7 +32,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition,
 from dpu_agent.cache.invariants import check_invariants
 from dpu_agent.segments.layout import PAGE_BYTES, SegmentState
 from dpu_agent.segments.requests import ItemStatus, Kept
-from dpu_agent.tiers.promotion import Wish
+from dpu_agent.tiers.movers.promotion import Wish
 from dpu_agent.tiers.slot_queue import LONGEST_WAIT_NS
 from kvlane.capsule import KeyStatus
 from tests.support.segment_logs import require_right_totals

@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dpu_agent.cache.policy.base import EvictionPolicy
-from dpu_agent.tiers.prefetch import PrefetchMode
+from dpu_agent.tiers.movers.prefetch import PrefetchMode
 from kvlane.trace import Request
 from kvlane_tools.planning.accesses import Accesses, flatten
 from kvlane_tools.planning.hierarchy import Outcome, VirtualPrefetch, VirtualTier, run_hierarchy

@@ -12,9 +12,9 @@ import numpy as np
 
 from dpu_agent.base.rate_limiter import RateLimiter
 from dpu_agent.cache.shape import StoreShape
-from dpu_agent.tiers._rule_kernels import most_open
 from dpu_agent.tiers.figures import TierFigures
-from dpu_agent.tiers.prefetch import NextTurns, Prefetches
+from dpu_agent.tiers.movers._rule_kernels import most_open
+from dpu_agent.tiers.movers.prefetch import NextTurns, Prefetches
 from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.limits import KEY_BYTES
 from kvlane_tools.planning.hierarchy import VirtualPrefetch

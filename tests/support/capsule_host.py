@@ -12,12 +12,12 @@ from dpu_agent.cache.policy.base import ANYBODY, EvictionPolicy
 from dpu_agent.cache.policy.registry import make_policy
 from dpu_agent.cache.store import BlockStore, empty_store
 from dpu_agent.data.arena import SEEN, Arena
-from dpu_agent.data.awaited import AwaitedBlocks
 from dpu_agent.data.blocks import Blocks
 from dpu_agent.data.counting import OTHER_TENANTS
 from dpu_agent.data.pool import PayloadPool
 from dpu_agent.data.server import CapsuleServer
 from dpu_agent.data.state import Notices
+from dpu_agent.data.tiering.awaited import AwaitedBlocks
 from kvlane.capsule import (
     DESCRIPTOR,
     CommandFlags,

@@ -6,10 +6,10 @@ import json
 
 import numpy as np
 
-from dpu_agent.tiers import _rule_kernels as rules
-from dpu_agent.tiers._rule_kernels import DROP
-from dpu_agent.tiers.mover import Pace
-from dpu_agent.tiers.prefetch import PrefetchMode
+from dpu_agent.tiers.movers import _rule_kernels as rules
+from dpu_agent.tiers.movers._rule_kernels import DROP
+from dpu_agent.tiers.movers.mover import Pace
+from dpu_agent.tiers.movers.prefetch import PrefetchMode
 from kvlane.trace import Request
 from kvlane_tools.planning.accesses import flatten
 from kvlane_tools.planning.hierarchy import VirtualPrefetch, VirtualTier, run_hierarchy

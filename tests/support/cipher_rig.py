@@ -12,7 +12,7 @@ import numpy as np
 from dpu_agent.cache.invariants import check_invariants
 from dpu_agent.data.arena import SEEN
 from dpu_agent.data.blocks import Blocks
-from dpu_agent.data.offloaded import OffloadedCommand
+from dpu_agent.data.cipher.offloaded import OffloadedCommand
 from dpu_agent.offload.config import OffloadConfig
 from dpu_agent.offload.opening import Offload
 from dpu_agent.offload.slots import SlotBytes

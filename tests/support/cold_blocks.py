@@ -9,7 +9,7 @@ import numpy as np
 
 from dpu_agent.cache.policy.registry import make_policy
 from dpu_agent.cache.store import BlockStore
-from dpu_agent.data.awaited import AwaitedBlocks
+from dpu_agent.data.tiering.awaited import AwaitedBlocks
 from kvlane.capsule import KeyStatus, Opcode
 from tests.support.capsule_host import BLOCK_BYTES, CapsuleHost, ServerRig, key_array
 

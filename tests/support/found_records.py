@@ -4,9 +4,9 @@ from dataclasses import astuple
 
 import numpy as np
 
-from dpu_agent.segments.cursor import LiveRecords
 from dpu_agent.segments.entry_list import DESCRIBING, HELD_ENTRY
-from dpu_agent.tiers.found_blocks import FoundBlocks
+from dpu_agent.segments.reads.cursor import LiveRecords
+from dpu_agent.tiers.ssd.found_blocks import FoundBlocks
 
 
 def found_of(kept):

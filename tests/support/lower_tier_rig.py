@@ -9,11 +9,11 @@ import numpy as np
 
 from dpu_agent.cache.policy.registry import make_policy
 from dpu_agent.cache.store import BlockStore
-from dpu_agent.tiers._block_copy_kernels import WITHIN_HOST
-from dpu_agent.tiers.cold_tier import ColdTier
-from dpu_agent.tiers.memory_tier import BlockCopies, MemoryTier
-from dpu_agent.tiers.mover import Pace, TierMover
-from dpu_agent.tiers.stacked_mover import StackedMover
+from dpu_agent.tiers.memory._block_copy_kernels import WITHIN_HOST
+from dpu_agent.tiers.memory.memory_tier import BlockCopies, MemoryTier
+from dpu_agent.tiers.movers.mover import Pace, TierMover
+from dpu_agent.tiers.movers.stacked_mover import StackedMover
+from dpu_agent.tiers.ssd.cold_tier import ColdTier
 from kvlane.capsule import KeyStatus
 from tests.support.capsule_host import key_array
 from tests.support.simulated_medium import SimulatedMedium

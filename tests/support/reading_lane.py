@@ -17,7 +17,7 @@ from dpu_agent.data.blocks import Blocks
 from dpu_agent.data.pool import PayloadPool
 from dpu_agent.data.server import CapsuleServer
 from dpu_agent.data.state import Notices
-from dpu_agent.tiers.nvme import NvmeTier
+from dpu_agent.tiers.ssd.nvme import NvmeTier
 from kvlane.capsule import DESCRIPTOR, Opcode
 from kvlane.native.rawmem import crc32
 from kvlane.settings.agent_settings import NvmeConfig

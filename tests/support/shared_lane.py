@@ -6,7 +6,7 @@ from typing import Any
 
 from dpu_agent.data.fairness.config import FairnessConfig, TenantQuota
 from dpu_agent.data.fairness.shares import Fairness
-from dpu_agent.data.terms import SessionTerms
+from dpu_agent.data.fairness.terms import SessionTerms
 from kvlane.capsule import Opcode, Response
 from tests.support import capsule_host
 from tests.support.capsule_host import CapsuleHost, ServerRig, key_array

@@ -17,8 +17,8 @@ from dpu_agent.telemetry.metrics.figures import (
     StoreFigures,
     TierBelowFigures,
 )
-from dpu_agent.tiers.compressed_medium import CompressionFigures
 from dpu_agent.tiers.figures import TierFigures
+from dpu_agent.tiers.ssd.compressed_medium import CompressionFigures
 
 IDLE = AgentFigures(
     boot_id=bytes(16),

@@ -10,8 +10,8 @@ import numpy as np
 from dpu_agent.cache.policy.base import ANYBODY, EvictionPolicy
 from dpu_agent.cache.policy.classic import LruPolicy
 from dpu_agent.cache.store import BlockStore
-from dpu_agent.tiers.cold_tier import ColdTier
-from dpu_agent.tiers.mover import Pace, TierMover
+from dpu_agent.tiers.movers.mover import Pace, TierMover
+from dpu_agent.tiers.ssd.cold_tier import ColdTier
 from kvlane.capsule import KeyStatus
 from tests.support.capsule_host import key_array
 from tests.support.simulated_medium import SimulatedMedium

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from dpu_agent.tiers.promotion import Wish
+from dpu_agent.tiers.movers.promotion import Wish
 from tests.support.tiered_model import Counts
 
 

@@ -19,13 +19,13 @@ from dpu_agent.segments.config import SegmentLogConfig
 from dpu_agent.segments.entry_list import Life
 from dpu_agent.segments.requests import Completion, ItemStatus, Read, Record
 from dpu_agent.segments.segment_log import SegmentLog
-from dpu_agent.tiers._block_copy_kernels import WITHIN_HOST
-from dpu_agent.tiers.cold_tier import ColdTier
 from dpu_agent.tiers.figures import TierFigures
-from dpu_agent.tiers.found_blocks import found_in
-from dpu_agent.tiers.memory_tier import BlockCopies, MemoryTier
-from dpu_agent.tiers.mover import TierMover
-from dpu_agent.tiers.stacked_mover import Mover, StackedMover
+from dpu_agent.tiers.memory._block_copy_kernels import WITHIN_HOST
+from dpu_agent.tiers.memory.memory_tier import BlockCopies, MemoryTier
+from dpu_agent.tiers.movers.mover import TierMover
+from dpu_agent.tiers.movers.stacked_mover import Mover, StackedMover
+from dpu_agent.tiers.ssd.cold_tier import ColdTier
+from dpu_agent.tiers.ssd.found_blocks import found_in
 from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.native.rawmem import crc32
 from tests.support.faulty_volume import Faults

@@ -14,8 +14,8 @@ from dpu_agent.data.blocks import Blocks
 from dpu_agent.data.fairness._quota_kernels import QUOTA
 from dpu_agent.data.fairness._turn_kernels import TURN
 from dpu_agent.data.fairness.config import FairnessConfig, TenantQuota
+from dpu_agent.data.fairness.terms import SERVICE_CLASSES, SessionTerms, tenant_digest
 from dpu_agent.data.state import CHUNK_BYTES
-from dpu_agent.data.terms import SERVICE_CLASSES, SessionTerms, tenant_digest
 from kvlane.native._ticket_kernels import GATE_WORDS
 
 _CLASS_QUANTA = (CHUNK_BYTES, CHUNK_BYTES // 4, CHUNK_BYTES // 16)

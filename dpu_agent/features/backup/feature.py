@@ -19,7 +19,7 @@ from dpu_agent.features.backup.targets import open_target
 from dpu_agent.features.backup.warden import UNRESTORED, Warden, mark_if_new
 from dpu_agent.features.conversations.feature import Conversations
 from dpu_agent.features.scrub.feature import Scrubbing
-from dpu_agent.tiers.nvme import readable_directories
+from dpu_agent.tiers.ssd.nvme import readable_directories
 from kvlane.control.v1.durability_pb2 import TaskOutcome
 
 

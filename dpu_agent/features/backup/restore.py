@@ -40,8 +40,8 @@ from dpu_agent.offload.frames import data_key_id
 from dpu_agent.segments.requests import Advance
 from dpu_agent.tenants.sources import tenant_id
 from dpu_agent.tiers.access import Positions
-from dpu_agent.tiers.block_codec import BlockCodec
 from dpu_agent.tiers.lower_tier import Mask, key_rows
+from dpu_agent.tiers.ssd.block_codec import BlockCodec
 from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.cluster.stamps import OLDEST, RESTORED_SPAN_NS
 from kvlane.control.v1.backups_pb2 import BackupContents

@@ -26,7 +26,7 @@ from dpu_agent.features.backup.sparing_duty import SparingDuty
 from dpu_agent.features.backup.targets import HOST, ImpatientTarget, open_target
 from dpu_agent.segments.requests import Advance
 from dpu_agent.segments.volume import MANIFEST_FILE
-from dpu_agent.tiers.nvme import readable_directories
+from dpu_agent.tiers.ssd.nvme import readable_directories
 from kvlane.control.conversations import require_name
 from kvlane.control.v1.durability_pb2 import RunTaskRequest, TaskOutcome
 from kvlane.errors import ConfigError, KvlaneError, StorageError, StorageFormatError

@@ -11,8 +11,8 @@ from dpu_agent.cache._demotion_kernels import describe, unpin_held
 from dpu_agent.cache._room_kernels import StoreArrays
 from dpu_agent.cache._store_kernels import slot_offset
 from dpu_agent.data._capsule_kernels import KEY_WORDS, RESULT
+from dpu_agent.data.remote.wants import FIRST_WANT_ID, WANT_BYTES, WANT_HEADER_BYTES, WANT_MAGIC
 from dpu_agent.data.state import RESPONSE_BYTES
-from dpu_agent.data.wants import FIRST_WANT_ID, WANT_BYTES, WANT_HEADER_BYTES, WANT_MAGIC
 from kvlane import capsule
 from kvlane.capsule import HEADER_BYTES, CommandFlags, KeyStatus, Opcode
 from kvlane.cluster.limits import SEARCH_FETCHES, WANT_KEYS, WANTS

@@ -10,8 +10,8 @@ from numpy.typing import NDArray
 
 from dpu_agent.cache._store_kernels import Statuses
 from dpu_agent.core.local_blocks import LocalBlocks
-from dpu_agent.data._tier_kernels import GIVEN_UP, PUT_OFF
-from dpu_agent.data.deferred import DeferredCommand, Execute
+from dpu_agent.data.remote.deferred import DeferredCommand, Execute
+from dpu_agent.data.tiering._tier_kernels import GIVEN_UP, PUT_OFF
 from dpu_agent.data.worker import WorkerDeadError
 from dpu_agent.features.cluster.copies import Copies
 from dpu_agent.features.cluster.deletions import Deletions

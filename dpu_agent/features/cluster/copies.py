@@ -13,8 +13,8 @@ from dpu_agent.cache._source_kernels import SHARE_BITS
 from dpu_agent.cache._store_kernels import Statuses
 from dpu_agent.cache.cursor import pieces
 from dpu_agent.core.local_blocks import LocalBlocks
-from dpu_agent.data._tier_kernels import UNWRITTEN
-from dpu_agent.data.deferred import DeferredCommand
+from dpu_agent.data.remote.deferred import DeferredCommand
+from dpu_agent.data.tiering._tier_kernels import UNWRITTEN
 from dpu_agent.features.cluster.announcer import BlockAnnouncer
 from dpu_agent.features.cluster.deletions import Deletions
 from dpu_agent.features.cluster.edge import TCP_TIMEOUT_S, Edge

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import Protocol
 
 from dpu_agent.base.supervisor import Loop
-from dpu_agent.data.deferred import Defer
+from dpu_agent.data.remote.deferred import Defer
 from kvlane.cluster.roster import Rumor
 from kvlane.cluster.v1.gossip_pb2 import Packet
 

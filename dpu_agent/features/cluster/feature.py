@@ -16,7 +16,7 @@ from dpu_agent.control.server import AddService
 from dpu_agent.core.feature import AgentParts, Check, Feature
 from dpu_agent.features.cluster.counters import COUNTERS
 from dpu_agent.features.conversations.feature import Conversations
-from dpu_agent.tiers.nvme import readable_directories
+from dpu_agent.tiers.ssd.nvme import readable_directories
 from kvlane.settings.key_file import read_keys
 from kvlane.warm_ups import CLUSTER, device_sets
 

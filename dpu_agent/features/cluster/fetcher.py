@@ -11,7 +11,7 @@ from functools import partial
 
 from dpu_agent.control.requests import regions_from_messages
 from dpu_agent.core.lane import Lane
-from dpu_agent.data.terms import SessionTerms
+from dpu_agent.data.fairness.terms import SessionTerms
 from dpu_agent.features.cluster.edge import Edge
 from dpu_agent.features.cluster.path_check import ask_for_session, finish_opening, require_served
 from dpu_agent.features.cluster.routes import Routes

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from dpu_agent.base.mirrored_file import FileFormat, MirroredFile
 from dpu_agent.config import AgentConfig
-from dpu_agent.tiers.nvme import readable_directories
+from dpu_agent.tiers.ssd.nvme import readable_directories
 from kvlane.cluster.limits import MAX_COPIES
 from kvlane.cluster.roster import LEFT, Roster, rumor_of
 from kvlane.cluster.v1.gossip_pb2 import Member

@@ -19,7 +19,7 @@ from dpu_agent.base.supervisor import Loop
 from dpu_agent.cache._store_kernels import Statuses
 from dpu_agent.config import AgentConfig
 from dpu_agent.core.feature import AgentParts
-from dpu_agent.data.deferred import DeferredCommand, Execute
+from dpu_agent.data.remote.deferred import DeferredCommand, Execute
 from dpu_agent.features.cluster.advisor import Advisor
 from dpu_agent.features.cluster.announcer import BlockAnnouncer
 from dpu_agent.features.cluster.claims import Claims
@@ -50,7 +50,7 @@ from dpu_agent.features.conversations.keeper import Keeper
 from dpu_agent.features.conversations.order import Order
 from dpu_agent.security.guard import Guard
 from dpu_agent.tenants.sources import Sources
-from dpu_agent.tiers.nvme import readable_directories
+from dpu_agent.tiers.ssd.nvme import readable_directories
 from kvlane.capsule import KeyArray
 from kvlane.cluster.key_ring import KeyRing
 from kvlane.cluster.limits import MAX_MEMBER_BYTES, SECOND

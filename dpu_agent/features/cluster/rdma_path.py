@@ -13,8 +13,8 @@ from dpu_agent.base.supervisor import Loop
 from dpu_agent.config import SessionsConfig
 from dpu_agent.core.feature import AgentParts
 from dpu_agent.core.lane import Lane
-from dpu_agent.data.deferred import Defer
-from dpu_agent.data.wants import WantBoard
+from dpu_agent.data.remote.deferred import Defer
+from dpu_agent.data.remote.wants import WantBoard
 from dpu_agent.data.worker import DataWorker
 from dpu_agent.features.cluster.checkup import Checkup
 from dpu_agent.features.cluster.data_connections import DataConnections

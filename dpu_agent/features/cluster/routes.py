@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import numpy as np
 
-from dpu_agent.data._want_kernels import use_directory
-from dpu_agent.data.wants import BOARD, ROUTE, WantBoard
+from dpu_agent.data.remote._want_kernels import use_directory
+from dpu_agent.data.remote.wants import BOARD, ROUTE, WantBoard
 from dpu_agent.features.cluster.lookups.service import LookupService
 from kvlane.cluster.limits import MS
 from kvlane.cluster.node import Node

@@ -9,7 +9,7 @@ from functools import cached_property
 import numpy as np
 
 from dpu_agent.cache.index import key_words
-from dpu_agent.data._isolation_kernels import isolate
+from dpu_agent.data.fairness._isolation_kernels import isolate
 from dpu_agent.features.conversations.tree import StoredBlock
 from dpu_agent.offload.pipelines import Pipeline
 from dpu_agent.tiers.lower_tier import key_rows

@@ -21,7 +21,7 @@ from dpu_agent.features.conversations.database import remove_copy
 from dpu_agent.features.conversations.keeper import Keeper
 from dpu_agent.features.conversations.opening import held_keys_of
 from dpu_agent.features.conversations.service import ConversationService
-from dpu_agent.tiers.nvme import readable_directories
+from dpu_agent.tiers.ssd.nvme import readable_directories
 from kvlane.control.v1.durability_pb2 import TaskOutcome
 
 

@@ -9,7 +9,7 @@ import numpy as np
 
 from dpu_agent.core.block_entries import Bytes
 from dpu_agent.core.local_blocks import ON_THE_LOOP_BYTES, LocalBlocks, NewBlocks
-from dpu_agent.data.frame_mark import MARK_BYTES, mark_of
+from dpu_agent.data.cipher.frame_mark import MARK_BYTES, mark_of
 from dpu_agent.features.conversations.tree import StoredBlock
 from dpu_agent.offload.calibrated import BlockPast
 from dpu_agent.offload.frames import plain_length

@@ -15,8 +15,8 @@ from dpu_agent.base.tenant_names import names_of, tenant_of
 from dpu_agent.control.gate import identity_of
 from dpu_agent.control.service import AgentService, Context, errors_as_status
 from dpu_agent.core.agent import Agent
+from dpu_agent.data.fairness.lane_terms import isolation_of
 from dpu_agent.data.fairness.shares import Fairness
-from dpu_agent.data.lane_terms import isolation_of
 from dpu_agent.features.conversations.caller import SessionCaller
 from dpu_agent.features.conversations.keeper import Keeper
 from dpu_agent.features.conversations.ledger import new_record

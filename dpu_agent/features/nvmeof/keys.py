@@ -16,7 +16,7 @@ import numpy as np
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 from numpy.typing import NDArray
 
-from dpu_agent.data.terms import tenant_digest
+from dpu_agent.data.fairness.terms import tenant_digest
 from dpu_agent.features.nvmeof.data.libraries import write_schedule
 from dpu_agent.features.nvmeof.data.records import LENGTH_BYTES, MARKS_AT
 from dpu_agent.features.nvmeof.limits import MAX_NVME_KEY_BYTES

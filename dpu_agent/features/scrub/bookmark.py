@@ -9,8 +9,8 @@ from contextlib import contextmanager, suppress
 from typing import Any
 
 from dpu_agent.base.mirrored_file import FileFormat, MirroredFile
-from dpu_agent.segments.scrubbing import ScrubProgress
 from dpu_agent.segments.segment_log import SegmentLog
+from dpu_agent.segments.upkeep.scrubbing import ScrubProgress
 from kvlane.errors import StorageFormatError
 
 _FORMAT = FileFormat("scrub.json", version=1, first_with_checksum=1)

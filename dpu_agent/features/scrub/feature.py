@@ -14,11 +14,11 @@ from dpu_agent.core.feature import AgentParts, Check, Feature
 from dpu_agent.core.long_tasks import LongTask
 from dpu_agent.features.scrub.bookmark import Bookmark
 from dpu_agent.segments.requests import Advance
-from dpu_agent.segments.revision_witness import lacks_segments, require_segments
 from dpu_agent.segments.segment_log import SegmentLog
+from dpu_agent.segments.start.revision_witness import lacks_segments, require_segments
 from dpu_agent.segments.state import FULL_DISK
 from dpu_agent.tiers.lower_tier import key_rows
-from dpu_agent.tiers.nvme import readable_directories
+from dpu_agent.tiers.ssd.nvme import readable_directories
 from kvlane.control.v1.durability_pb2 import GetStorageResponse, StorageDirectory, TaskOutcome
 from kvlane.errors import ConfigError, KvlaneError
 

@@ -11,8 +11,8 @@ from dpu_agent.base.interface import StoreStats
 from dpu_agent.cache.store import BlockStore, Guesses, ShareFigures
 from dpu_agent.data.counting import Words
 from dpu_agent.segments.requests import Usage
-from dpu_agent.tiers.compressed_medium import CompressionFigures
 from dpu_agent.tiers.figures import TierFigures
+from dpu_agent.tiers.ssd.compressed_medium import CompressionFigures
 
 
 @dataclass(frozen=True, slots=True)

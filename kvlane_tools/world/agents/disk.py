@@ -20,19 +20,19 @@ import numpy as np
 from dpu_agent.cache.policy.registry import make_policy
 from dpu_agent.cache.shape import StoreShape
 from dpu_agent.cache.store import BlockStore
-from dpu_agent.segments.cursor import LiveRecords
 from dpu_agent.segments.entry_list import DESCRIBING, HELD_ENTRY
 from dpu_agent.segments.layout import EntryFlags
 from dpu_agent.segments.locations import NOWHERE
+from dpu_agent.segments.reads.cursor import LiveRecords
 from dpu_agent.segments.requests import Completion, ItemStatus, Kept, Read, Record
 from dpu_agent.tenants.sources import Sources
-from dpu_agent.tiers.cold_tier import ColdTier, TenantIds
-from dpu_agent.tiers.found_blocks import FoundBlocks
 from dpu_agent.tiers.lower_tier import Mask
-from dpu_agent.tiers.mover import TierMover
-from dpu_agent.tiers.prefetch import PrefetchMode
+from dpu_agent.tiers.movers.mover import TierMover
+from dpu_agent.tiers.movers.prefetch import PrefetchMode
+from dpu_agent.tiers.movers.stacked_mover import Mover
 from dpu_agent.tiers.slot_queue import SlotQueue
-from dpu_agent.tiers.stacked_mover import Mover
+from dpu_agent.tiers.ssd.cold_tier import ColdTier, TenantIds
+from dpu_agent.tiers.ssd.found_blocks import FoundBlocks
 from dpu_agent.tiers.thread import TierWork
 from kvlane.capsule import KeyArray
 from kvlane.cluster.limits import SECOND

@@ -6,9 +6,9 @@ from typing import Any
 
 import numpy as np
 
-from dpu_agent.data._query_kernels import QUERY_BYTES, column_address, column_of, end_query
-from dpu_agent.data.queries import QUERIES, Column, QueryStage, query_at
-from dpu_agent.data.wants import HOLDER_NUMBERS, board_at
+from dpu_agent.data.remote._query_kernels import QUERY_BYTES, column_address, column_of, end_query
+from dpu_agent.data.remote.queries import QUERIES, Column, QueryStage, query_at
+from dpu_agent.data.remote.wants import HOLDER_NUMBERS, board_at
 from dpu_agent.features.cluster.lookups.records import (
     HEAD_WORDS,
     KIND,

@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from dpu_agent.data.wants import HOLDER_NUMBERS, WantBoard
+from dpu_agent.data.remote.wants import HOLDER_NUMBERS, WantBoard
 from dpu_agent.features.cluster.lookups._lookup_kernels import use_view
 from dpu_agent.features.cluster.lookups.records import ADDRESS_WORDS, COUNTS, SERVICE, VIEW
 from kvlane.cluster.directory import zone_number

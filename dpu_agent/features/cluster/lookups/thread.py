@@ -11,7 +11,7 @@ from contextlib import ExitStack
 import numpy as np
 
 from dpu_agent.base.supervisor import LoopThread
-from dpu_agent.data.wants import WantBoard
+from dpu_agent.data.remote.wants import WantBoard
 from dpu_agent.features.cluster.lookups._socket_kernels import PORT, run
 from dpu_agent.features.cluster.lookups.service import LookupService
 from dpu_agent.offload.libraries import aes_fields

@@ -10,7 +10,7 @@ import pytest
 from dpu_agent.base.tenant_names import UnmatchedEntries, tenant_of
 from dpu_agent.cache._source_kernels import share_of
 from dpu_agent.config import AgentConfig, TenantConfig
-from dpu_agent.data.terms import SessionTerms
+from dpu_agent.data.fairness.terms import SessionTerms
 from dpu_agent.runtime.reload import require_reloadable
 from dpu_agent.security.policy import parse_policy
 from dpu_agent.tenants.table import Tenants

@@ -9,8 +9,8 @@ from dpu_agent.config import AgentConfig
 from dpu_agent.core.block_memory import SLOT_BYTES
 from dpu_agent.core.index_memory import full_index_bytes, index_causes
 from dpu_agent.core.open_tiers import top_shape
-from dpu_agent.segments.opening import check_descriptors
-from dpu_agent.tiers.nvme import index_shape_of, log_config_of
+from dpu_agent.segments.start.opening import check_descriptors
+from dpu_agent.tiers.ssd.nvme import index_shape_of, log_config_of
 from kvlane.settings.config import load_mapping
 
 DPU_BYTES = 30 << 30

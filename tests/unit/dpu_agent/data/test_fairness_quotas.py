@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from dpu_agent.data.arena import SEEN
-from dpu_agent.data.terms import SessionTerms
+from dpu_agent.data.fairness.terms import SessionTerms
 from kvlane.capsule import CommandStatus, Opcode
 from kvlane.verbs.enums import WrOpcode
 from tests.support.capsule_host import BLOCK_BYTES

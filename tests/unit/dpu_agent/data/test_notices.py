@@ -7,8 +7,8 @@ import pytest
 
 from dpu_agent.cache.policy.registry import make_policy
 from dpu_agent.cache.store import BlockStore
-from dpu_agent.data._tier_kernels import NOTICED_CHAINS, NOTICED_KEYS
 from dpu_agent.data.state import Notices
+from dpu_agent.data.tiering._tier_kernels import NOTICED_CHAINS, NOTICED_KEYS
 from kvlane.capsule import Opcode
 from kvlane.limits import MAX_KEYS_PER_CAPSULE
 from tests.support.capsule_host import BLOCK_BYTES, CapsuleHost, ServerRig, key_array

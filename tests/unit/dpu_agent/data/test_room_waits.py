@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from dpu_agent.data.ssd_state import ROOM_PATIENCE_NS
+from dpu_agent.data.tiering.ssd_state import ROOM_PATIENCE_NS
 from kvlane.capsule import DESCRIPTOR, KeyStatus, Opcode
 from tests.support.capsule_host import key_array
 from tests.support.reading_lane import LONGEST_BYTES, ReadingLane

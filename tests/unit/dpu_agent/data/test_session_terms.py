@@ -5,8 +5,8 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from dpu_agent.data._isolation_kernels import isolate
-from dpu_agent.data.terms import SessionTerms, tenant_digest
+from dpu_agent.data.fairness._isolation_kernels import isolate
+from dpu_agent.data.fairness.terms import SessionTerms, tenant_digest
 from kvlane.capsule import CommandStatus, KeyArray, Opcode
 from tests.support.capsule_host import key_array
 from tests.support.shared_lane import SharedLane

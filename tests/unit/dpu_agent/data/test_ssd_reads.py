@@ -5,7 +5,7 @@ import os
 import numpy as np
 import pytest
 
-from dpu_agent.data.ssd_state import QUEUE_DEPTH, STALL_NS
+from dpu_agent.data.tiering.ssd_state import QUEUE_DEPTH, STALL_NS
 from dpu_agent.segments.layout import FIRST_BATCH, PAGE_BYTES
 from dpu_agent.segments.volume import segment_files
 from kvlane.capsule import KeyStatus, Opcode

@@ -13,7 +13,7 @@ import pytest
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.keywrap import aes_key_unwrap
 
-from dpu_agent.data.frame_mark import mark_of
+from dpu_agent.data.cipher.frame_mark import mark_of
 from dpu_agent.offload.config import OffloadConfig
 from dpu_agent.offload.pipelines import Pipelines
 from kvlane.errors import (

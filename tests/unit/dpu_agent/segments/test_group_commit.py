@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dpu_agent.segments.group_commit import GroupCommit
+from dpu_agent.segments.writes.group_commit import GroupCommit
 
 
 def test_a_sync_covers_what_was_written_when_it_began() -> None:

@@ -3,9 +3,9 @@
 import numpy as np
 import pytest
 
-from dpu_agent.segments._page_kernels import deal_pages, gather_pages
 from dpu_agent.segments.direct_file import PageSpans, aligned_pages, spans_of
 from dpu_agent.segments.layout import PAGE_BYTES, padded
+from dpu_agent.segments.writes._page_kernels import deal_pages, gather_pages
 
 
 def random_pages(rng, count):

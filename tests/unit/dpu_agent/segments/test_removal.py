@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from typing import Any
 
 from dpu_agent.segments.requests import Completion, ItemStatus
-from dpu_agent.tiers.medium import DurableNotes
 from dpu_agent.tiers.slot_queue import LONGEST_WAIT_NS
+from dpu_agent.tiers.ssd.medium import DurableNotes
 
 
 class Medium:

@@ -20,12 +20,12 @@ from dpu_agent.segments.layout import EntryFlags
 from dpu_agent.segments.record_batch import RecordBatch
 from dpu_agent.segments.requests import Completion, ItemStatus
 from dpu_agent.segments.segment_log import SegmentLog
-from dpu_agent.tiers.cold_tier import ColdTier
-from dpu_agent.tiers.found_blocks import found_in
 from dpu_agent.tiers.lower_tier import WrittenBlocks
-from dpu_agent.tiers.mover import TierMover
-from dpu_agent.tiers.nvme import Room
+from dpu_agent.tiers.movers.mover import TierMover
 from dpu_agent.tiers.slot_queue import LONGEST_WAIT_NS
+from dpu_agent.tiers.ssd.cold_tier import ColdTier
+from dpu_agent.tiers.ssd.found_blocks import found_in
+from dpu_agent.tiers.ssd.nvme import Room
 from kvlane.capsule import KeyArray, KeyStatus
 from tests.support.faulty_volume import Faults, FaultyVolume
 from tests.support.segment_blocks import Memory, key_of

@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 
 from dpu_agent.segments.config import SegmentLogConfig
-from dpu_agent.segments.pending import Pending
 from dpu_agent.segments.record_batch import RecordBatch
 from dpu_agent.segments.requests import Completion, Record
 from dpu_agent.segments.segment_log import SegmentLog
 from dpu_agent.segments.tickets import Ticket
+from dpu_agent.segments.writes.pending import Pending
 from tests.support.segment_blocks import TIMEOUT_S, Memory, append, contents
 
 BLOCK_BYTES = 4096

@@ -7,8 +7,8 @@ from random import Random
 
 import pytest
 
-from dpu_agent.segments import striped_volume
 from dpu_agent.segments.layout import FIRST_BATCH, PAGE_BYTES
+from dpu_agent.segments.parity import striped_volume
 from dpu_agent.segments.requests import ItemStatus
 from dpu_agent.segments.segment_log import SegmentLog
 from kvlane.errors import StorageError

@@ -13,7 +13,7 @@ from random import Random
 import numpy as np
 import pytest
 
-from dpu_agent.segments.erasure import StripeCode
+from dpu_agent.segments.parity.erasure import StripeCode
 from dpu_agent.segments.requests import ItemStatus
 from dpu_agent.segments.segment_log import SegmentLog
 from dpu_agent.segments.volume import MANIFEST_FILE, DirectoryVolume

@@ -18,8 +18,8 @@ from dpu_agent.segments.layout import (
     Superblock,
     emit_header,
 )
-from dpu_agent.segments.recovery import Ask, Contents, Scan, scan
 from dpu_agent.segments.segment_table import Segment, victims
+from dpu_agent.segments.start.recovery import Ask, Contents, Scan, scan
 
 LOG_ID = bytes(range(16))
 SEGMENT_BYTES = 64 * PAGE_BYTES

@@ -4,7 +4,7 @@ import errno
 import threading
 
 from dpu_agent.segments.config import SegmentLogConfig
-from dpu_agent.segments.stripe_set import StripeSet
+from dpu_agent.segments.parity.stripe_set import StripeSet
 from dpu_agent.segments.volume import MANIFEST_FILE, DirectoryVolume
 
 

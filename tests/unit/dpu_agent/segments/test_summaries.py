@@ -9,11 +9,13 @@ from dataclasses import replace
 
 import pytest
 
-from dpu_agent.segments import appender, layout, opening
+from dpu_agent.segments import layout
 from dpu_agent.segments.direct_file import DescriptorFile
 from dpu_agent.segments.layout import FIRST_BATCH, NO_SUMMARY, EntryFlags
 from dpu_agent.segments.segment_log import SegmentLog
-from dpu_agent.tiers.found_blocks import found_in
+from dpu_agent.segments.start import opening
+from dpu_agent.segments.writes import appender
+from dpu_agent.tiers.ssd.found_blocks import found_in
 from kvlane.errors import StorageError
 from tests.support.segment_blocks import TIMEOUT_S, Memory, append, contents, delete, fetch, key_of
 from tests.support.segment_logs import BLOCK_BYTES, append_one, config_for, faulty

@@ -36,8 +36,8 @@ from dpu_agent.telemetry.metrics.collector import (
 )
 from dpu_agent.telemetry.metrics.core_counters import CORE_COUNTERS
 from dpu_agent.telemetry.metrics.figures import AgentFigures, StoreFigures, TierBelowFigures
-from dpu_agent.tiers.compressed_medium import CompressionFigures
 from dpu_agent.tiers.figures import TierFigures
+from dpu_agent.tiers.ssd.compressed_medium import CompressionFigures
 from kvlane.capsule import Opcode
 from tests.support.metrics_page import MetricsPage, page_of
 from tests.support.snapshots import BUSY, IDLE

@@ -3,8 +3,8 @@
 from itertools import combinations, product
 
 from dpu_agent.data.fairness.config import FairnessConfig, TenantQuota
-from dpu_agent.data.lane_terms import isolation_of
-from dpu_agent.data.terms import SessionTerms
+from dpu_agent.data.fairness.lane_terms import isolation_of
+from dpu_agent.data.fairness.terms import SessionTerms
 from dpu_agent.tenants.isolation import IsolationRecord, isolating_settings
 
 ENTRIES = [None, TenantQuota(weight=2), TenantQuota(stored_bytes=1 << 20)]

@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 
 from dpu_agent.segments.layout import PAGE_BYTES, padded
 from dpu_agent.segments.requests import Kept
-from dpu_agent.tiers.block_codec import BlockCodec
-from dpu_agent.tiers.encoded_block import (
+from dpu_agent.tiers.ssd.block_codec import BlockCodec
+from dpu_agent.tiers.ssd.encoded_block import (
     ELEMENT_BYTES,
     HEADER_BYTES,
     ZSTD,

@@ -13,9 +13,9 @@ import pytest
 from dpu_agent.segments.config import SegmentLogConfig
 from dpu_agent.segments.requests import Completion, ItemStatus, Read
 from dpu_agent.segments.segment_log import SegmentLog
-from dpu_agent.tiers.block_codec import BlockCodec
-from dpu_agent.tiers.compressed_medium import CompressedMedium
-from dpu_agent.tiers.medium import RecentMoves
+from dpu_agent.tiers.ssd.block_codec import BlockCodec
+from dpu_agent.tiers.ssd.compressed_medium import CompressedMedium
+from dpu_agent.tiers.ssd.medium import RecentMoves
 from tests.support.cold_payloads import BlockMemory, noise, numbers
 from tests.support.segment_blocks import TIMEOUT_S
 from tests.support.waiting import is_readable

@@ -17,11 +17,11 @@ from hypothesis import strategies as st
 from dpu_agent.segments.config import SegmentLogConfig
 from dpu_agent.segments.requests import Completion, ItemStatus, Read, Record
 from dpu_agent.segments.segment_log import SegmentLog
-from dpu_agent.tiers.block_codec import BlockCodec
-from dpu_agent.tiers.compressed_medium import CompressedMedium
-from dpu_agent.tiers.encoded_block import RAW, ZSTD, BlockHeader
-from dpu_agent.tiers.found_blocks import found_in
-from dpu_agent.tiers.medium import PollableMedium
+from dpu_agent.tiers.ssd.block_codec import BlockCodec
+from dpu_agent.tiers.ssd.compressed_medium import CompressedMedium
+from dpu_agent.tiers.ssd.encoded_block import RAW, ZSTD, BlockHeader
+from dpu_agent.tiers.ssd.found_blocks import found_in
+from dpu_agent.tiers.ssd.medium import PollableMedium
 from kvlane.errors import ConfigError
 from kvlane.native.rawmem import crc32
 from tests.support.cold_payloads import BlockMemory, noise, numbers

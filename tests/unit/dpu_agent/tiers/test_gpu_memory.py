@@ -10,8 +10,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from dpu_agent.tiers._block_copy_kernels import copy_blocks
-from dpu_agent.tiers.gpu_memory import gpu_arena
+from dpu_agent.tiers.memory._block_copy_kernels import copy_blocks
+from dpu_agent.tiers.memory.gpu_memory import gpu_arena
 from kvlane.errors import ConfigError
 
 

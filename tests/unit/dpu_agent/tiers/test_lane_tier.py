@@ -9,9 +9,9 @@ from typing import Any, cast
 
 import pytest
 
-from dpu_agent.data.awaited import AwaitedBlocks
 from dpu_agent.data.server import CapsuleServer
 from dpu_agent.data.state import Notices
+from dpu_agent.data.tiering.awaited import AwaitedBlocks
 from dpu_agent.data.worker import DataWorker
 from dpu_agent.tiers.lane_tier import LaneTier
 from dpu_agent.tiers.thread import Resume, TierThread

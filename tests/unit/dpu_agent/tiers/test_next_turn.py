@@ -7,8 +7,8 @@ import random
 import numpy as np
 import pytest
 
-from dpu_agent.tiers._next_turn_kernels import LAPSE, LEAD
-from dpu_agent.tiers.prefetch import NextTurns
+from dpu_agent.tiers.movers._next_turn_kernels import LAPSE, LEAD
+from dpu_agent.tiers.movers.prefetch import NextTurns
 from kvlane.capsule import KeyArray
 from kvlane.limits import KEY_BYTES
 

@@ -16,7 +16,7 @@ from dpu_agent.config import NvmeConfig
 from dpu_agent.segments.config import SegmentLogConfig
 from dpu_agent.segments.requests import ItemStatus, Record
 from dpu_agent.segments.segment_log import SegmentLog
-from dpu_agent.tiers.nvme import NvmeTier, Room, log_config_of
+from dpu_agent.tiers.ssd.nvme import NvmeTier, Room, log_config_of
 from kvlane.errors import ConfigError, StorageFormatError
 from tests.support.cold_payloads import BlockMemory, numbers
 from tests.support.segment_blocks import TIMEOUT_S, Memory, append, delete, key_of

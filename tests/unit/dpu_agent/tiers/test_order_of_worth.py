@@ -19,10 +19,10 @@ from dpu_agent.cache.store import BlockStore
 from dpu_agent.segments.config import SegmentLogConfig
 from dpu_agent.segments.segment_log import SegmentLog
 from dpu_agent.segments.volume import DirectoryVolume
-from dpu_agent.tiers.cold_tier import ColdTier
 from dpu_agent.tiers.lower_tier import key_rows, present
-from dpu_agent.tiers.mover import TierMover
-from dpu_agent.tiers.nvme import Room
+from dpu_agent.tiers.movers.mover import TierMover
+from dpu_agent.tiers.ssd.cold_tier import ColdTier
+from dpu_agent.tiers.ssd.nvme import Room
 from tests.support.segment_blocks import Memory, key_of
 from tests.support.turns import Turns
 

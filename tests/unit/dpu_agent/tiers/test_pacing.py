@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dpu_agent.base.rate_limiter import UNLIMITED, RateLimiter
-from dpu_agent.tiers import _pacing_kernels as kernels
+from dpu_agent.tiers.movers import _pacing_kernels as kernels
 from kvlane.errors import ConfigError
 
 NS_PER_S = 1_000_000_000

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from dpu_agent.cache.invariants import check_invariants
-from dpu_agent.tiers.eviction import reserve_blocks
-from dpu_agent.tiers.mover import Pace
-from dpu_agent.tiers.prefetch import PrefetchMode
+from dpu_agent.tiers.movers.eviction import reserve_blocks
+from dpu_agent.tiers.movers.mover import Pace
+from dpu_agent.tiers.movers.prefetch import PrefetchMode
 from tests.support.capsule_host import key_array
 from tests.support.tier_rig import BLOCK_BYTES, Rig
 

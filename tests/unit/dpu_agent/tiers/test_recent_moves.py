@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dpu_agent.tiers.medium import RecentMoves
+from dpu_agent.tiers.ssd.medium import RecentMoves
 
 
 def test_what_is_told_while_an_append_is_under_way_is_followed() -> None:

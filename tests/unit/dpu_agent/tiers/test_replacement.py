@@ -5,7 +5,7 @@ import zlib
 import numpy as np
 import pytest
 
-from dpu_agent.tiers.replacement import Replacement
+from dpu_agent.tiers.movers.replacement import Replacement
 from tests.support.capsule_host import key_array
 from tests.support.lower_tier_rig import BLOCK_BYTES, StackRig
 

@@ -4,7 +4,7 @@ import pytest
 
 from dpu_agent.cache.policy.registry import make_policy
 from dpu_agent.cache.store import BlockStore
-from dpu_agent.tiers.room_goal import RoomGoal
+from dpu_agent.tiers.movers.room_goal import RoomGoal
 
 MIB, SECOND_NS = 1 << 20, 10**9
 

@@ -7,8 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dpu_agent.tiers._shuffle_kernels import shuffle, unshuffle
-from dpu_agent.tiers.encoded_block import ELEMENT_BYTES
+from dpu_agent.tiers.ssd._shuffle_kernels import shuffle, unshuffle
+from dpu_agent.tiers.ssd.encoded_block import ELEMENT_BYTES
 
 GUARD = 16
 

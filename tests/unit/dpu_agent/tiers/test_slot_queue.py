@@ -13,8 +13,8 @@ from dpu_agent.cache.index import key_words
 from dpu_agent.cache.policy.base import ANYBODY
 from dpu_agent.cache.policy.registry import make_policy
 from dpu_agent.cache.store import BlockStore
-from dpu_agent.tiers.mover import Pace
-from dpu_agent.tiers.prefetch import PrefetchMode
+from dpu_agent.tiers.movers.mover import Pace
+from dpu_agent.tiers.movers.prefetch import PrefetchMode
 from dpu_agent.tiers.slot_queue import LONGEST_WAIT_NS, PATIENCE_NS, SlotQueue, WaitEnd
 from tests.support.capsule_host import BLOCK_BYTES, key_array
 from tests.support.lower_tier_rig import StackRig

@@ -15,10 +15,10 @@ from dpu_agent.segments.layout import EntryFlags
 from dpu_agent.segments.requests import Record
 from dpu_agent.segments.segment_log import SegmentLog
 from dpu_agent.tenants.isolation import IsolationRecord
-from dpu_agent.tiers.cold_tier import TenantIds
-from dpu_agent.tiers.discard_record import DiscardRecord
 from dpu_agent.tiers.lower_tier import key_rows
-from dpu_agent.tiers.nvme import NvmeTier, log_config_of
+from dpu_agent.tiers.ssd.cold_tier import TenantIds
+from dpu_agent.tiers.ssd.discard_record import DiscardRecord
+from dpu_agent.tiers.ssd.nvme import NvmeTier, log_config_of
 from kvlane.errors import StorageError
 from kvlane.settings.agent_settings import NvmeConfig
 from tests.support.segment_blocks import Memory, append, key_of

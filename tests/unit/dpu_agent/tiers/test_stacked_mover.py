@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 
 from dpu_agent.cache.invariants import check_invariants
-from dpu_agent.tiers.mover import Pace
-from dpu_agent.tiers.promotion import Wish
+from dpu_agent.tiers.movers.mover import Pace
+from dpu_agent.tiers.movers.promotion import Wish
 from kvlane.capsule import KeyStatus
 from kvlane.native.calls import Callbacks
 from tests.support.capsule_host import key_array

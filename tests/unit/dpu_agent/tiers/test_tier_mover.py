@@ -8,9 +8,9 @@ import pytest
 from dpu_agent.cache.invariants import check_invariants
 from dpu_agent.segments.layout import TAG_BYTES
 from dpu_agent.segments.requests import Kept
-from dpu_agent.tiers.eviction import reserve_blocks
-from dpu_agent.tiers.mover import Pace
-from dpu_agent.tiers.promotion import Wish
+from dpu_agent.tiers.movers.eviction import reserve_blocks
+from dpu_agent.tiers.movers.mover import Pace
+from dpu_agent.tiers.movers.promotion import Wish
 from dpu_agent.tiers.slot_queue import LONGEST_WAIT_NS, PATIENCE_NS
 from kvlane.capsule import KeyStatus
 from tests.support.capsule_host import key_array

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from dpu_agent.tiers import _rule_kernels as rules
+from dpu_agent.tiers.movers import _rule_kernels as rules
 
 RULES = [name for name, _ in inspect.getmembers(rules, inspect.isfunction)]
 

@@ -7,7 +7,7 @@ import threading
 import time
 from collections.abc import Callable
 
-from dpu_agent.data.awaited import AwaitedBlocks
+from dpu_agent.data.tiering.awaited import AwaitedBlocks
 from dpu_agent.tiers.slot_queue import SlotQueue
 from dpu_agent.tiers.thread import TierThread
 from kvlane.capsule import Opcode

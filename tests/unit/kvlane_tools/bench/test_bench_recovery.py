@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from dpu_agent.segments.layout import FIRST_BATCH
-from dpu_agent.segments.page_reader import PageReader
+from dpu_agent.segments.start.page_reader import PageReader
 from kvlane.errors import KvlaneError
 from kvlane_tools.bench import recovery
 from kvlane_tools.bench.recovery import FilledLog

@@ -19,7 +19,7 @@ from dpu_agent.security.audit import AuditLog
 from dpu_agent.security.audit_keys import make_key_pair
 from dpu_agent.segments.requests import Record
 from dpu_agent.segments.segment_log import SegmentLog
-from dpu_agent.tiers.nvme import log_config_of
+from dpu_agent.tiers.ssd.nvme import log_config_of
 from kvlane.settings.config import load_mapping
 from kvlane.settings.key_file import add_key
 from kvlane.tls import make_certificates

@@ -9,7 +9,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from dpu_agent.tiers.prefetch import PrefetchMode
+from dpu_agent.tiers.movers.prefetch import PrefetchMode
 from kvlane.trace import Request
 from kvlane_tools.planning.accesses import flatten
 from kvlane_tools.planning.hierarchy import Outcome, VirtualPrefetch, VirtualTier, run_hierarchy

@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 
 from dpu_agent.cache.store import empty_store
-from dpu_agent.data.deferred import DeferredCommand
+from dpu_agent.data.remote.deferred import DeferredCommand
 from dpu_agent.features.cluster import commands
 from kvlane.capsule import KeyStatus, Opcode
 from kvlane.cluster.limits import SECOND

@@ -12,7 +12,7 @@ import pytest
 from dpu_agent.base.interface import RemoteRegion
 from dpu_agent.config import StoreConfig
 from dpu_agent.core.open_tiers import open_blocks
-from dpu_agent.data.wants import WANT_MAGIC
+from dpu_agent.data.remote.wants import WANT_MAGIC
 from dpu_agent.features.cluster.sender import Sender
 from kvlane.cluster.limits import WANT_KEYS, WANTS
 from kvlane.verbs.enums import WcStatus, WrOpcode

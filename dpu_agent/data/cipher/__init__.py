@@ -1,0 +1,1 @@
+"""A command's encryption and decryption, and the threads that do them."""

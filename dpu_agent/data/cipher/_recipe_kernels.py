@@ -1,0 +1,94 @@
+"""The header and the sizes of a frame whose steps are lossless.
+
+A *recipe* here is one word. From the lowest, its bytes are the numbers that a header gives to the
+compression, the cipher and the checksum.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from dpu_agent.data.cipher.frame_mark import MAGIC_HIGH, MAGIC_LOW
+from kvlane.codecs.steps import ALGORITHMS, TAG_BYTES
+from kvlane.jit import kernel
+from kvlane.native.rawmem import words_at
+
+NUMBERS = {name: number for number, name in enumerate(("", *ALGORITHMS))}
+AES_128, AES_256 = NUMBERS["aes-128-gcm"], NUMBERS["aes-256-gcm"]
+ZSTD, LZ4, DEFLATE = NUMBERS["zstd"], NUMBERS["lz4"], NUMBERS["deflate"]
+CRC32C, SHA256 = NUMBERS["crc32c"], NUMBERS["sha256"]
+VERSION = 1
+ORIGIN_AT, NONCE_AT, BODY_AT = 32, 64, 76
+"""Offsets in an encrypted frame. Any other has its body at ``ORIGIN_AT``."""
+NO_RECIPE = -1
+
+
+@kernel
+def compression_of(recipe: int) -> int:
+    return recipe & 0xFF
+
+
+@kernel
+def cipher_of(recipe: int) -> int:
+    return recipe >> 8 & 0xFF
+
+
+@kernel
+def checksum_of(recipe: int) -> int:
+    return recipe >> 16
+
+
+@kernel
+def is_among(recipe: int, algorithms: int) -> bool:
+    """Return whether ``algorithms`` has the bit of each of a recipe's numbers."""
+    needed = 1 << compression_of(recipe) | 1 << cipher_of(recipe) | 1 << checksum_of(recipe)
+    return bool(needed & ~algorithms == 0)
+
+
+@kernel
+def secret_bytes(cipher: int) -> int:
+    return 16 if cipher == AES_128 else 32 if cipher == AES_256 else 0
+
+
+@kernel
+def digest_bytes(checksum: int) -> int:
+    return 4 if checksum == CRC32C else 32 if checksum == SHA256 else 0
+
+
+@kernel
+def added_bytes(recipe: int) -> int:
+    """Return a frame's size without the body."""
+    around_body = BODY_AT + TAG_BYTES if cipher_of(recipe) else ORIGIN_AT
+    return around_body + digest_bytes(checksum_of(recipe))
+
+
+@kernel
+def plain_length(frame: int) -> int:
+    return int(words_at(frame, 3)[2] & 0xFFFFFFFF)
+
+
+@kernel
+def read_recipe(frame: int, nbytes: int, key: int) -> int:
+    """Return a block's recipe; ``NO_RECIPE`` unless it is a lossless frame of the key there."""
+    if nbytes < ORIGIN_AT:
+        return NO_RECIPE
+    head, mark = words_at(frame, 4), words_at(key, 2)
+    if head[0] != mark[0] ^ MAGIC_LOW or head[1] != mark[1] ^ MAGIC_HIGH:
+        return NO_RECIPE
+    compression, cipher, checksum = head[2] >> 48 & 0xFF, head[2] >> 56 & 0xFF, head[3]
+    is_known = (
+        head[2] >> 32 & 0xFFFF == VERSION  # the upper byte is the lossy step
+        and compression in (0, ZSTD, LZ4, DEFLATE)
+        and cipher in (0, AES_128, AES_256)
+        and checksum in (0, CRC32C, SHA256)  # the upper bytes are that step's parameters
+    )
+    return int(compression | cipher << 8 | checksum << 16) if is_known else NO_RECIPE
+
+
+@kernel
+def write_header(block: Any) -> None:
+    """Write the bytes of a TASK_BLOCK's frame before ``ORIGIN_AT``."""
+    head, mark = words_at(block.frame, 4), words_at(block.key, 2)
+    head[0], head[1] = mark[0] ^ MAGIC_LOW, mark[1] ^ MAGIC_HIGH
+    head[2] = block.length | VERSION << 32 | (block.recipe & 0xFFFF) << 48
+    head[3] = checksum_of(block.recipe)

@@ -1,0 +1,59 @@
+"""Pass commands to a lane's cipher tasks and those to its threads, and cancel a session's tasks."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from dpu_agent.data._borrow_kernels import address_of
+from dpu_agent.data.cipher.cipher_state import TASK, TaskState, ciphers_at, task_at
+from dpu_agent.data.state import Serving, server_at
+from kvlane.jit import kernel
+from kvlane.native._eventfd_kernels import ring
+from kvlane.native._scheduling_kernels import yield_core
+from kvlane.native._ticket_kernels import enter, leave
+from kvlane.native.atomics import load_acquire
+from kvlane.native.calls import call
+from kvlane.native.rawmem import words_at
+
+_TASK_BYTES = TASK.itemsize
+_ON_THE_NIC = (TaskState.TO_FETCH.value, TaskState.FETCHING.value, TaskState.SENDING.value)
+assert (TASK.names or ())[0] == "state"
+
+
+@kernel
+def call_ciphers(serving: Serving, request: int, index: int, row: int) -> int:
+    """Make a ``CipherCall`` in a lane that has cipher threads."""
+    function = ciphers_at(server_at(serving.server, 0).ciphers, 0).call
+    return int(call(function, address_of(serving), request, index, row))
+
+
+@kernel
+def state_address(ciphers: Any, index: int) -> int:
+    return int(ciphers.tasks + index * _TASK_BYTES)
+
+
+@kernel
+def queue_task(server: Any, ciphers: Any, index: int) -> None:
+    """Give a task to the threads."""
+    enter(ciphers.gate)
+    task_at(ciphers.tasks, index).state = TaskState.QUEUED.value
+    words_at(ciphers.queue, ciphers.task_count)[ciphers.queue_tail % ciphers.task_count] = index
+    ciphers.queue_tail += 1
+    leave(ciphers.gate)
+    ring(ciphers.work_fd, server.clock)
+
+
+@kernel
+def cancel_tasks(ciphers: Any, connection: int) -> None:
+    """End the tasks of a session whose queue pair is closed. Its slots are then unused."""
+    for index in range(ciphers.task_count):
+        task = task_at(ciphers.tasks, index)
+        if task.state == TaskState.FREE.value or task.connection != connection:
+            continue
+        enter(ciphers.gate)
+        task.is_cancelled = 1
+        if task.state in _ON_THE_NIC:
+            task.state = TaskState.DONE.value
+        leave(ciphers.gate)
+        while load_acquire(state_address(ciphers, index)) == TaskState.RUNNING.value:
+            yield_core()

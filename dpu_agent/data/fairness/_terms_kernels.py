@@ -1,0 +1,114 @@
+"""Hold commands to their tenant's quotas, and note the commands that are to be reported."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+
+from dpu_agent.cache._slot_kernels import room_for
+from dpu_agent.data import _capsule_kernels as capsules
+from dpu_agent.data._region_kernels import is_inside
+from dpu_agent.data.counting import NOWHERE, Depth
+from dpu_agent.data.fairness._quota_kernels import START, ask, quota_at, settle
+from dpu_agent.data.state import REPORT_BATCH, Serving, report_at
+from dpu_agent.data.tiering._tier_kernels import depths_of
+from kvlane.capsule import CommandStatus, KeyStatus, Opcode
+from kvlane.jit import kernel
+from kvlane.native.atomics import load_acquire
+from kvlane.native.rawmem import words_at
+
+BAD_REGION = -1
+"""The outcome of a command that was executed, but named memory outside its regions."""
+_UNMOVED = (
+    KeyStatus.EXISTS.value,
+    KeyStatus.NOT_FOUND.value,
+    KeyStatus.NO_SPACE.value,
+    KeyStatus.BAD_LENGTH.value,
+    KeyStatus.BAD_REGION.value,
+)
+
+
+@kernel
+def hold_back(server: Any, connection: Any, command: Any) -> None:
+    """Queue a command for its tenant's quotas."""
+    command.asked_bytes = 0
+    for i in range(command.key_count):
+        buffer = capsules.descriptor_of(command, i)
+        length = np.int64(buffer.length)
+        if is_inside(connection, np.int64(buffer.addr), length, np.int64(buffer.rkey)):
+            command.asked_bytes += length
+    ring = words_at(connection.held, connection.row_count)
+    ring[connection.held_tail % connection.row_count] = command.row
+    connection.held_tail += 1
+    server.has_held = 1
+
+
+@kernel
+def _has_room(serving: Serving, connection: Any, quota: Any, command: Any) -> bool:
+    if quota.most_stored == 0 or command.opcode != Opcode.STORE.value:
+        return True
+    store, rooms = serving.store, np.zeros(command.key_count, np.int64)
+    left = max(0, quota.most_stored - load_acquire(quota.tally))
+    for i in range(command.key_count):
+        length = capsules.stored_length(connection, command, i, store.block_bytes)
+        if length <= store.block_bytes:  # a longer block is refused for its length
+            rooms[i] = room_for(store.ledger[0], length)
+        left -= rooms[i]
+    if left < 0:
+        depths = depths_of(serving, capsules.keys_of(command), Depth.HOT.value)
+        for i in range(command.key_count):
+            left += rooms[i] * (depths[i] != NOWHERE)
+    return bool(left >= 0)
+
+
+@kernel
+def ask_quota(serving: Serving, connection: Any, command: Any, now: int) -> int:
+    """Return START, WAIT or REFUSE for a command that is held back."""
+    if connection.quota == 0:  # the terms have changed
+        return START
+    quota = quota_at(connection.quota, 0)
+    offloads = command.opcode == Opcode.OFFLOAD.value or connection.has_pipeline != 0
+    verdict = ask(quota, command, offloads, _has_room(serving, connection, quota, command), now)
+    if verdict == START:
+        command.quota = connection.quota
+    return verdict
+
+
+@kernel
+def settle_quota(command: Any, now: int) -> None:
+    """Give back what an executed command took from its quota and did not use."""
+    results, moved = capsules.results_of(command), 0
+    for i in range(command.key_count):
+        if results[i]["status"] in _UNMOVED:
+            continue
+        if command.opcode == Opcode.RETRIEVE.value:
+            moved += np.int64(results[i]["length"])
+        else:
+            moved += np.int64(capsules.descriptor_of(command, i).length)
+    settle(quota_at(command.quota, 0), command.asked_bytes - moved, now)
+    command.quota = 0
+
+
+@kernel
+def _outcome_of(command: Any) -> int:
+    if command.status == CommandStatus.OK.value and capsules.moves_payload(command.opcode):
+        results = capsules.results_of(command)
+        for i in range(len(results)):
+            if results[i]["status"] == KeyStatus.BAD_REGION.value:
+                return BAD_REGION
+    return int(command.status)
+
+
+@kernel
+def note_report(server: Any, connection: Any, command: Any) -> None:
+    """Note a refused or sampled command. Samples wait for a batch, or for the loop's return."""
+    outcome = _outcome_of(command)
+    is_refused = outcome != CommandStatus.OK.value
+    if is_refused or (connection.audit_every and command.number % connection.audit_every == 0):
+        report = report_at(server.reports, server.report_count)
+        report.session, report.opcode = connection.session, command.opcode
+        report.key_count, report.outcome = command.key_count, outcome
+        server.report_count += 1
+        if is_refused or server.report_count >= REPORT_BATCH:
+            server.attention = 1

@@ -1,0 +1,1 @@
+"""A command's use of other members: lookups and fetches."""

@@ -1,0 +1,94 @@
+"""A lane's side of a query; ``queries`` describes it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+
+from dpu_agent.data.counting import NOWHERE
+from dpu_agent.data.remote._want_kernels import ring_bell
+from dpu_agent.data.remote.queries import QUERIES, QUERY, Column, QueryStage, query_at
+from dpu_agent.data.remote.wants import board_at
+from kvlane.capsule import Opcode
+from kvlane.cluster._chain_kernels import CHAIN, HERE, PREFIX, UNKNOWN, UNRELATED
+from kvlane.cluster._placement_kernels import fingerprint_of
+from kvlane.jit import kernel
+from kvlane.limits import MAX_KEYS_PER_CAPSULE
+from kvlane.native._ticket_kernels import enter, leave
+from kvlane.native.atomics import load_acquire, store_release
+from kvlane.native.rawmem import words_at
+
+QUERY_BYTES = QUERY.itemsize
+_BELL_AT = 8 * (QUERY.names or ()).index("bell")
+_COLUMN_BYTES = 8 * MAX_KEYS_PER_CAPSULE
+_DUE, _RUNNING = int(QueryStage.DUE), int(QueryStage.RUNNING)
+_NO_MEMBER = 1
+"""The holder of a block that is here. If it is evicted meanwhile, the cluster is searched."""
+
+
+@kernel
+def column_address(query: Any, column: int) -> int:
+    """Return the address of one of a query's arrays."""
+    return int(query.columns + column * _COLUMN_BYTES)
+
+
+@kernel
+def column_of(query: Any, column: int) -> Any:
+    """Return one of a query's arrays."""
+    return words_at(column_address(query, column), query.key_count)
+
+
+@kernel
+def is_running(address: int) -> bool:
+    """Return whether a query belongs to the lookup thread."""
+    return load_acquire(address) in (_DUE, _RUNNING)
+
+
+@kernel
+def _claim(board: Any, bell: int) -> int:
+    found = 0
+    enter(board.gate)
+    for row in range(QUERIES):
+        address = board.queries + row * QUERY_BYTES
+        if load_acquire(address + _BELL_AT) == 0 and not is_running(address):
+            store_release(address + _BELL_AT, bell)
+            found = int(address)
+            break
+    leave(board.gate)
+    return found
+
+
+@kernel
+def begin_query(board_addr: int, bell: int, opcode: int, keys: Any, depths: Any) -> int:
+    """Ask for the keys that are in no tier; return the query's address, or 0 if there is none."""
+    board = board_at(board_addr, 0)
+    address = _claim(board, bell) if board.takes_queries != 0 else 0
+    if address == 0:
+        return 0
+    query = query_at(address, 0)
+    query.key_count, query.kind = len(keys), UNRELATED
+    if opcode != Opcode.EXIST.value:
+        query.kind = PREFIX if opcode == Opcode.MATCH.value else CHAIN
+    fingerprints = column_of(query, Column.FINGERPRINTS.value)
+    states, holders = column_of(query, Column.STATES.value), column_of(query, Column.HOLDERS.value)
+    for i in range(len(keys)):
+        fingerprints[i] = fingerprint_of(keys[i])
+        states[i] = UNKNOWN if depths[i] == NOWHERE else HERE
+        holders[i] = 0 if depths[i] == NOWHERE else _NO_MEMBER
+    store_release(address, np.int64(_DUE))
+    ring_bell(board.query_bell)
+    return address
+
+
+@kernel
+def leave_query(address: int) -> None:
+    """End the wait for a query. It is free again once the lookup thread has ended it too."""
+    store_release(address + _BELL_AT, 0)
+
+
+@kernel
+def end_query(address: int, stage: int) -> None:
+    """Give a query back to its lane. Bells live as long as the board."""
+    store_release(address, stage)
+    ring_bell(load_acquire(address + _BELL_AT))

@@ -1,0 +1,127 @@
+"""The want board, through which lanes read the directory and fetch blocks without Python.
+
+A host's lane writes a RETRIEVE's missing keys into wants, one for each holder and round. The
+fetching lane sends each to its holder, which answers with a STORE of the blocks that it has, or
+with an EXIST. The cluster is searched for each block that the wants do not bring.
+"""
+
+from __future__ import annotations
+
+import os
+import weakref
+from enum import IntEnum
+from typing import Any
+
+import numpy as np
+
+from dpu_agent.data.remote.queries import QUERIES, QUERY, Column
+from kvlane.cluster.limits import HOLDER_BITS, WANT_KEYS, WANTS
+from kvlane.limits import KEY_BYTES, MAX_KEYS_PER_CAPSULE
+from kvlane.native._ticket_kernels import GATE_WORDS
+from kvlane.native.rawmem import int_record, record_accessor
+from kvlane.verbs.records import new_records
+
+WANT_MAGIC = int.from_bytes(b"KVLW", "little")
+WANT_HEADER_BYTES = 8
+"""The magic (4 bytes), the want's row (2) and the number of keys (2). The keys follow."""
+WANT_BYTES = WANT_HEADER_BYTES + WANT_KEYS * KEY_BYTES
+FIRST_WANT_ID = 1 << 16
+"""The command that answers a want has this id plus the want's row."""
+HOLDER_NUMBERS = 1 << HOLDER_BITS
+
+
+class WantStage(IntEnum):
+    """The fetching lane's progress with a want."""
+
+    IDLE = 0
+    DUE = 1
+    SENT = 2
+
+
+BOARD = int_record(
+    "gate",  # address of the lock that guards this record, all routes and all wants
+    "directory",  # address of the rows of the directory's EntryTable
+    "directory_words",  # 0 = this member does not have the whole directory
+    "secret",
+    "answers_lookups",  # 1 = MATCH and EXIST believe the directory
+    "costs",  # address of a word for each holder's number, as for EntryTable.find
+    "boots",  # address of each holder's boot number
+    "routes",  # address of one ROUTE for each connection of the fetching lane
+    "route_count",
+    "round_bytes",  # one round of a command's wants asks for no more than this
+    "block_bytes",  # the length assumed for a block of which only a part is read
+    "stall_ns",  # a want is given up when its route brings nothing for so long
+    "patience_ns",  # a want is also given up when its command has waited so long
+    "queries",  # address of QUERIES records
+    "takes_queries",  # 1 = the lookup thread runs, and may believe the homes
+    "query_bell",  # address of that thread's BELL
+    "sent_wants",
+    "fetched_blocks",
+    "hits",  # keys that lanes have found in the directory for MATCH and EXIST
+    "misses",
+)
+ROUTE = int_record(
+    "boot",  # the holder's boot number; 0 = the route is closed
+    "owner",
+    "bell",  # address of the fetching lane's BELL
+    "wants",  # address of WANTS records
+    "messages",  # address of WANT_BYTES for each want
+    "lkey",
+    "moved_at",  # time at which the last block came
+)
+WANT = int_record(
+    "route",  # address
+    "stage",
+    "bell",  # address of the BELL of the lane whose command waits; 0 = no command waits
+    "number",  # counts the wants of the board
+    "made_at",
+    "message_bytes",
+    "block_bytes",  # the bytes that its blocks may have together
+    "next",  # address of the same command's next want, or 0
+)
+BELL = int_record("rung", "fd")
+
+board_at = record_accessor(BOARD)
+route_at = record_accessor(ROUTE)
+want_at = record_accessor(WANT)
+bell_at = record_accessor(BELL)
+
+
+class WantBoard:
+    """The board's records. Every lane that uses the board keeps a reference to it."""
+
+    def __init__(self, route_count: int) -> None:
+        self._records = new_records(BOARD, 1)
+        self.record: Any = self._records[0]
+        self.address = int(self._records.ctypes.data)
+        self.costs = np.zeros(HOLDER_NUMBERS, np.int64)
+        self.boots = np.zeros(HOLDER_NUMBERS, np.int64)
+        self.directory: Any = None
+        """The view of the table to which the record points."""
+        self._gate = np.zeros(GATE_WORDS, np.int64)
+        self.routes: Any = np.asarray(new_records(ROUTE, route_count))
+        self.wants: Any = np.asarray(new_records(WANT, route_count * WANTS))
+        self.queries: Any = np.asarray(new_records(QUERY, QUERIES))
+        self.columns = np.zeros((QUERIES, len(Column), MAX_KEYS_PER_CAPSULE), np.int64)
+        self.queries["columns"] = [each.ctypes.data for each in self.columns]
+        self._bells: list[Any] = []
+        record, places = self.record, np.arange(route_count)
+        record["gate"], record["costs"] = self._gate.ctypes.data, self.costs.ctypes.data
+        record["boots"], record["routes"] = self.boots.ctypes.data, self.routes.ctypes.data
+        record["route_count"], record["queries"] = route_count, self.queries.ctypes.data
+        self.routes["wants"] = self.wants.ctypes.data + places * WANTS * WANT.itemsize
+        self.wants["route"] = record["routes"] + places.repeat(WANTS) * ROUTE.itemsize
+
+    def last_want_at(self, boot: int, owner: int) -> int:
+        """Return the time of the last want on the route to a holder, or 0."""
+        chosen = (self.routes["boot"].view(np.uint64) == boot) & (self.routes["owner"] == owner)
+        return int(self.wants["made_at"].reshape(-1, WANTS)[chosen].max(initial=0))
+
+    def add_bell(self, wake_fd: int) -> int:
+        """Return the address of a new BELL for the lane that sleeps on ``wake_fd``, or on -1."""
+        if (fd := wake_fd) >= 0:  # others may still ring after this lane has closed its descriptor
+            fd = os.dup(wake_fd)
+            weakref.finalize(self, os.close, fd).atexit = False
+        self._bells.append(bell := new_records(BELL, 1))
+        bell["fd"] = fd
+        return int(bell.ctypes.data)

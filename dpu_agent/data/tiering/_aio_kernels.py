@@ -1,0 +1,150 @@
+"""Turn a lane's readings into requests of Linux AIO, and take their completions.
+
+With parity, consecutive pages of a segment lie in different files. A request then gathers one
+file's pages, so each page goes straight to its place in the slot.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+from numba import types
+
+from dpu_agent.data.tiering.ssd_state import (
+    QUEUE_DEPTH,
+    READINGS,
+    REQUEST_PAGES,
+    STALL_NS,
+    SUBMITTED_AT_ONCE,
+    reading_at,
+    ssd_tier_at,
+)
+from dpu_agent.segments.layout import FIRST_BATCH, PAGE_BYTES
+from dpu_agent.segments.reads._map_kernels import map_at, row_of, segment_at
+from dpu_agent.segments.reads.aio import IO_EVENT, IOCB, IOVEC
+from kvlane.jit import external, kernel
+from kvlane.native._ticket_kernels import enter, leave
+from kvlane.native.atomics import fetch_add, full_fence
+from kvlane.native.rawmem import record_accessor, words_at
+
+_syscall = external("syscall", types.int64(*[types.int64] * 6))
+_iocb_at = record_accessor(IOCB)
+_event_at = record_accessor(IO_EVENT)
+_iovec_at = record_accessor(IOVEC)
+_FIRST_PAGE = FIRST_BATCH // PAGE_BYTES
+_VECTOR_BYTES = REQUEST_PAGES * IOVEC.itemsize
+_WORD_BYTES = 8
+
+
+@kernel
+def _pages_of(reading: Any) -> int:
+    return int(-(-reading.length // PAGE_BYTES))
+
+
+@kernel
+def _end_request(reader: Any, index: int, has_failed: bool) -> None:
+    reading = reading_at(reader.readings, index)
+    reading.has_failed |= has_failed
+    reading.in_flight -= 1
+    if reading.in_flight == 0:
+        words_at(reader.arrived, READINGS)[reader.arrived_tail % READINGS] = index
+        reader.arrived_tail += 1
+
+
+@kernel
+def _form_request(reader: Any, segment: Any, index: int, position: int) -> bool:
+    """Write a reading's next request; return False if its file is closed."""
+    reading, columns = reading_at(reader.readings, index), segment.columns
+    first, span = reading.next_page, REQUEST_PAGES * columns
+    stripe, column = divmod(reading.page - _FIRST_PAGE + first, columns)
+    descriptor = words_at(segment.descriptors, columns)[column]
+    if descriptor < 0:
+        return False
+    span_end = first - first % span + span
+    pages = -(-(min(span_end, _pages_of(reading)) - first) // columns)
+    vectors = reader.vectors + position * _VECTOR_BYTES
+    count = 1 if columns == 1 else pages
+    for i in range(count):
+        vector = _iovec_at(vectors, i)
+        vector.iov_base = reading.address + (first + i * columns) * PAGE_BYTES
+        vector.iov_len = pages // count * PAGE_BYTES
+    request = _iocb_at(reader.requests, position)
+    request.aio_data = pages * READINGS + index
+    request.aio_fildes, request.aio_offset = descriptor, FIRST_BATCH + stripe * PAGE_BYTES
+    request.aio_buf, request.aio_nbytes = vectors, count
+    reading.next_page = first + 1 if first % span + 1 < columns else span_end
+    reading.in_flight += 1
+    return True
+
+
+@kernel
+def _form_requests(reader: Any, segments: Any) -> int:
+    """Write the next requests of the queued readings, and return their count."""
+    count, most = 0, min(SUBMITTED_AT_ONCE, QUEUE_DEPTH - reader.in_flight)
+    while count < most and reader.queued_head < reader.queued_tail:
+        index = words_at(reader.queued, READINGS)[reader.queued_head % READINGS]
+        reading = reading_at(reader.readings, index)
+        row = -1 if reading.has_failed else row_of(segments, reading.location)
+        is_formed = row >= 0 and _form_request(reader, segment_at(segments.rows, row), index, count)
+        count += is_formed
+        if not is_formed or reading.next_page >= _pages_of(reading):
+            reader.queued_head += 1
+            _end_request(reader, index, not is_formed)
+    return count
+
+
+@kernel
+def is_stalled(reader: Any, now: int) -> bool:
+    """Return whether none of the requests in flight has ended for a long time."""
+    return bool(reader.in_flight > 0 and now - reader.heard_at > STALL_NS)
+
+
+@kernel
+def submit(reader: Any, now: int) -> bool:
+    """Give Linux the next requests; return whether any reading has got on."""
+    if reader.queued_head == reader.queued_tail:
+        return False
+    if is_stalled(reader, now):  # the queued readings may be of other SSDs
+        for number in range(reader.queued_head, reader.queued_tail):
+            _end_request(reader, words_at(reader.queued, READINGS)[number % READINGS], True)
+        reader.queued_head = reader.queued_tail
+        return True
+    if reader.in_flight == QUEUE_DEPTH:
+        return False
+    address = ssd_tier_at(reader.tier, 0).map
+    segments = map_at(address, 0)
+    enter(segments.gate)
+    count = _form_requests(reader, segments)
+    fetch_add(address, 1)
+    leave(segments.gate)
+    if reader.in_flight == 0:
+        reader.heard_at = now
+    first = 0
+    while first < count:
+        addresses = reader.request_addresses + first * _WORD_BYTES
+        taken = _syscall(reader.io_submit, reader.context, count - first, addresses, 0, 0)
+        if taken <= 0:
+            _end_request(reader, _iocb_at(reader.requests, first).aio_data % READINGS, True)
+        reader.in_flight += max(taken, 0)
+        first += max(taken, 1)
+    full_fence()
+    fetch_add(address, -1)
+    return True
+
+
+@kernel
+def reap(reader: Any, now: int) -> bool:
+    """Take the completions that Linux has; return whether there were any."""
+    if reader.in_flight == 0:
+        return False
+    count = _syscall(
+        reader.io_getevents, reader.context, 0, QUEUE_DEPTH, reader.events, reader.no_wait
+    )
+    for i in range(count):
+        event = _event_at(reader.events, i)
+        pages, index = divmod(np.int64(event.aio_data), READINGS)
+        _end_request(reader, index, event.res != pages * PAGE_BYTES)
+        reader.in_flight -= 1
+        reader.heard_at = now
+    return bool(count > 0)

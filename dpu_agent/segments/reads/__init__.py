@@ -1,0 +1,1 @@
+"""Reading: records by location, for Python and for the lanes, and listings."""

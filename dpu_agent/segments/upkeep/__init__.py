@@ -1,0 +1,1 @@
+"""Background work: compaction, scrubbing, and the return of failed directories."""

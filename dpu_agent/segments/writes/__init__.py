@@ -1,0 +1,1 @@
+"""Appending: queued runs become batches, which are written and synced in groups."""

@@ -1,0 +1,1 @@
+"""Main memory as a lower tier, below the memory of a GPU."""

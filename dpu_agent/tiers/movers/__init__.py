@@ -1,0 +1,1 @@
+"""The movers, which demote, write down, promote and prefetch between neighbouring tiers."""

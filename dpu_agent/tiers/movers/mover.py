@@ -1,0 +1,174 @@
+"""The mover, which promotes, demotes and deletes blocks between an upper and a lower tier.
+
+No method blocks. ``TierThread`` calls ``step`` after a completion, a new command or a timeout.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+
+from dpu_agent.base.rate_limiter import UNLIMITED, RateLimiter
+from dpu_agent.cache.store import BlockStore
+from dpu_agent.segments.requests import Completion
+from dpu_agent.tiers.lower_tier import Held, LowerTier, Mask, soonest
+from dpu_agent.tiers.movers.demotion import Demotions
+from dpu_agent.tiers.movers.eviction import TierPair
+from dpu_agent.tiers.movers.prefetch import Prefetches, PrefetchMode
+from dpu_agent.tiers.movers.promotion import Promotions, Wish
+from dpu_agent.tiers.movers.room_goal import RoomGoal
+from dpu_agent.tiers.movers.write_down import WriteDown
+from dpu_agent.tiers.slot_queue import LOOK_AGAIN_NS, SlotQueue
+from dpu_agent.tiers.ssd.lane_reads import LaneReads
+from dpu_agent.tiers.ssd.medium import Told
+from dpu_agent.tiers.ssd.write_budget import WriteBudget
+from kvlane.capsule import KeyArray, KeyStatus
+from kvlane.key_names import key_names
+
+
+@dataclass(frozen=True, slots=True)
+class Pace:
+    """The prefetch mode and the rate limits of background moves; a rate of 0 means no limit."""
+
+    prefetch: PrefetchMode = PrefetchMode.NONE
+    prefetch_bytes_per_s: int = UNLIMITED
+    demote_bytes_per_s: int = UNLIMITED
+
+
+_UNHURRIED = Pace()
+
+
+class TierMover:
+    """Moves blocks between two neighbouring tiers. Use it from one thread."""
+
+    def __init__(
+        self,
+        upper: BlockStore,
+        lower: LowerTier,
+        address: int,
+        pace: Pace = _UNHURRIED,
+        has_spare: Callable[[], bool] | None = None,
+        budget: WriteBudget | None = None,
+    ) -> None:
+        """``address`` is the upper tier's memory. ``has_spare`` turns ``WriteDown`` on."""
+        self._pair = pair = TierPair(upper, lower, address)
+        self.upper, self.lower, self.figures = upper, lower, pair.figures
+        limit, self._budget = RateLimiter.full(pace.demote_bytes_per_s), budget
+        may_surge = pace.demote_bytes_per_s == UNLIMITED
+        self._goal = goal = RoomGoal(upper, lower.store.shape.capacity_bytes, may_surge=may_surge)
+        self._demotions, self.demand = Demotions(pair, goal, limit, budget), goal.demand
+        self.works = self._demotions.works
+        self._promotions = Promotions(pair, self.works)
+        self.crowded_word = self._promotions.crowded_word
+        self._lanes: LaneReads | None = None
+        self._lane_reads = 0
+        self.hurry_for(lambda: False)
+        self._write_down = has_spare and WriteDown(pair, self._demotions, limit, has_spare)
+        rate = RateLimiter.full(pace.prefetch_bytes_per_s)
+        self._prefetches = Prefetches(
+            upper, lower, self._promotions, pace.prefetch, rate, self.figures
+        )
+
+    @property
+    def has_waiting(self) -> bool:
+        """Whether a RETRIEVE waits for room in the upper tier."""
+        return self._promotions.has_waiting
+
+    def hurry_for(self, others_wait: Callable[[], bool]) -> None:
+        """Demote without a rate limit while a RETRIEVE waits for room, or ``others_wait()``."""
+        self._demotions.is_urgent = lambda: self.has_waiting or others_wait()
+
+    def share_reads_with(self, lanes: LaneReads) -> None:
+        """Leave prefetches to the lanes, and write nothing down while they read."""
+        self._lanes = self._prefetches.lanes = lanes
+
+    def share_slots_with(self, stores: SlotQueue) -> None:
+        """Give scarce room to STOREs and RETRIEVEs in the order in which they began to wait."""
+        self._promotions.has_older_store = stores.has_older
+
+    def want(self, keys: KeyArray, tell: Callable[[Wish], None], now: int) -> None:
+        """Promote and pin blocks; see ``Mover.want``."""
+        self.grant(Wish(keys, tell), now)
+
+    def grant(self, wish: Wish, now: int) -> None:
+        """Start promoting for an existing wish; ``wish.absent`` is complete on return."""
+        self._promotions.begin(wish, now)
+
+    def make_room(self, nbytes: int) -> None:
+        """Evict until ``nbytes`` are free, dropping blocks if necessary."""
+        self._pair.make_room(nbytes)
+
+    def end(self, wish: Wish) -> None:
+        """Unpin the blocks that were promoted for a wish."""
+        self._promotions.end(wish)
+
+    def keep(self, keys: KeyArray, tell: Callable[[], None], *, persistent: bool = True) -> None:
+        """Copy blocks to the lower tier; call ``tell()`` when all writes have ended."""
+        self._demotions.keep(keys, tell, persistent=persistent)
+
+    def refuse_reads(self, keys: KeyArray, tell: Callable[[], None]) -> None:
+        """Promote none of these blocks, and call ``tell()`` after their pending transfers."""
+        self._promotions.refused.update(key_names(keys))
+        self._promotions.after_reads(keys, partial(self._demotions.after_copies, keys, tell))
+
+    def allow_reads(self, keys: KeyArray) -> None:
+        """Undo ``refuse_reads``."""
+        self._promotions.refused.difference_update(key_names(keys))
+
+    def hold_copies(self, keys: KeyArray) -> Held:
+        """Pin the lower tier's copies of these blocks."""
+        held = Held(self.lower.store)
+        held.add(keys)
+        return held
+
+    def delete(self, keys: KeyArray, told: Told, now: int) -> Mask:
+        """Delete blocks from both tiers; see ``Mover.delete``."""
+        names = key_names(keys)
+        self._promotions.forget(names)
+        self._prefetches.forget(names)
+        removed = self.lower.remove(keys, now)
+        # Until now a lane could promote the blocks, so the upper tier comes second.
+        removed |= self.upper.delete(keys) == KeyStatus.OK
+        # Pending reads and writes must end first, so that their copies are removed too.
+        bury = partial(self.lower.bury, keys, told)
+        self._promotions.after_reads(keys, partial(self._demotions.after_copies, keys, bury))
+        return removed
+
+    def notice(self, chain: KeyArray, now: int) -> None:
+        """Report a MATCH's chain for prefetching, and to the write budget."""
+        if self._budget is not None:
+            self._budget.notice(chain)
+        self._prefetches.notice(chain, now)
+
+    def next_step_in_ns(self, now: int) -> int | None:
+        """Return the delay until ``step`` has timed work, or None."""
+        return soonest(
+            self.lower.next_try_in_ns(),
+            self._demotions.next_step_in_ns(),
+            self._demotions.next_look_in_ns(),
+            self._prefetches.next_step_in_ns(now),
+            LOOK_AGAIN_NS if self.has_waiting else None,
+            self._write_down.next_step_in_ns(now) if self._write_down else None,
+        )
+
+    def step(self, now: int) -> bool:
+        """Handle completions and start due work; return whether there was progress."""
+        self._pair.count_displaced()
+        worked = self.lower.poll(partial(self._finish, now), now)
+        self._demotions.try_again(now)
+        self._promotions.step(now)
+        worked |= self._demotions.step(now)
+        self._prefetches.step(now)
+        self._goal.forget_asked()
+        if self._write_down:
+            self._write_down.step(now, is_reading=self._is_reading())
+        return worked
+
+    def _is_reading(self) -> bool:
+        before = self._lane_reads
+        self._lane_reads = self._lanes.count("promoted") if self._lanes else 0
+        return self._lane_reads != before or not self._promotions.is_idle
+
+    def _finish(self, now: int, done: Completion) -> bool:
+        return self._promotions.finish(done, now) or self._demotions.finish(done, now)

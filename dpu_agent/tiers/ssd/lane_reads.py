@@ -1,0 +1,109 @@
+"""The SSD tier as the lanes read it by themselves: what they share, and their counts."""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import replace
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dpu_agent.cache.index import key_words
+from dpu_agent.cache.store import BlockStore
+from dpu_agent.data.tiering._prefetch_kernels import queue_guesses
+from dpu_agent.data.tiering.ssd_reader import SsdReader
+from dpu_agent.data.tiering.ssd_state import GUESS, GUESSES, SSD_TIER
+from dpu_agent.segments.layout import PAGE_BYTES
+from dpu_agent.segments.reads.segment_map import SegmentMap
+from dpu_agent.tiers.figures import TierFigures
+from dpu_agent.tiers.movers._rule_kernels import LATEST_NS
+from dpu_agent.tiers.ssd.cold_tier import ColdTier
+from kvlane.capsule import KeyArray
+from kvlane.native._ticket_kernels import GATE_WORDS
+
+_COUNTED = "promoted", "promoted_bytes", "prefetched", "prefetched_bytes"
+_log = logging.getLogger(__name__)
+
+
+class LaneReads:
+    """Any thread may call."""
+
+    def __init__(
+        self,
+        top: BlockStore,
+        tier: ColdTier,
+        segments: SegmentMap,
+        is_crowded: NDArray[np.int64],
+        demand: NDArray[np.void],
+        prefetch_bytes_per_s: int | None,
+    ) -> None:
+        """Without a ``prefetch_bytes_per_s``, the lanes prefetch nothing."""
+        self._segments, self._demand = segments, demand
+        self._readers: list[SsdReader] = []
+        self._refusal = ""
+        if top.shape.unit_bytes % PAGE_BYTES:
+            self._refuse(f"store.block_bytes is no multiple of {PAGE_BYTES}; make it one")
+        self._arrays = {
+            "locations": tier.locations,
+            "is_crowded": is_crowded,
+            "demand": demand,
+            "gate": np.zeros(GATE_WORDS, np.int64),
+            "guesses": np.zeros(GUESSES, GUESS),
+        }
+        self._record = record = np.zeros(1, SSD_TIER)
+        for field, array in self._arrays.items():
+            record[field] = array.ctypes.data
+        record["map"], record["waiting"] = segments.address, top.waiting_address
+        record["stamps"], record["top_stamps"] = tier.store.stamps.address, top.stamps.address
+        if (shares := tier.store.share_column) is not None:
+            record["shares"], record["share_stride"] = shares.ctypes.data, shares.strides[0]
+        record["prefetches"] = prefetch_bytes_per_s is not None
+        record["guess_bytes_per_s"], record["guess_life_ns"] = prefetch_bytes_per_s or 0, LATEST_NS
+
+    def new_reader(self, commands: int, wake_fd: int) -> SsdReader | None:
+        """Return a lane's reader, or None if the lane has to ask the tier thread."""
+        if self._refusal:
+            return None
+        try:
+            reader = SsdReader(self._record.ctypes.data, commands, wake_fd)
+        except OSError as error:
+            self._refuse(f"Linux grants no AIO ({error.strerror}); raise sysctl fs.aio-max-nr")
+            return None
+        self._readers.append(reader)
+        return reader
+
+    def _refuse(self, cause: str) -> None:
+        self._refusal = cause
+        _log.warning("SSD hits pass through Python and are slow, because %s", cause)
+
+    @property
+    def are_open(self) -> bool:
+        """Whether every lane reads the files by itself."""
+        return self._segments.is_open and not self._refusal
+
+    @property
+    def prefetch(self) -> bool:
+        """Whether the lanes prefetch, so that the tier thread does not."""
+        return bool(self._record["prefetches"][0] and self._readers) and self._segments.is_open
+
+    def guess(self, keys: KeyArray, now: int) -> None:
+        """Queue blocks for the lanes to prefetch."""
+        queue_guesses(self._record.ctypes.data, key_words(keys), now)
+
+    def note_press(self) -> None:
+        """Keep the lanes from waking the tier thread again. The caller must wake it next."""
+        self._demand["short_below_bytes"] = 0
+
+    def count(self, name: str) -> int:
+        """Return the sum of one of the lanes' counters."""
+        return sum(reader.count(name) for reader in self._readers)
+
+    def added_to(self, figures: TierFigures) -> TierFigures:
+        """Return a mover's counters with those of the lanes."""
+        sums = {name: getattr(figures, name) + self.count(name) for name in _COUNTED}
+        skipped = figures.prefetch_skipped + int(self._record["guesses_skipped"][0])
+        return replace(figures, prefetch_skipped=skipped, **sums)
+
+    def take_slowest_ns(self, now: int) -> int:
+        """Return the time of the slowest read that runs, or has ended since the last call."""
+        return max((reader.take_slowest_ns(now) for reader in self._readers), default=0)

@@ -1,0 +1,503 @@
+"""The nvme tier: a segment log with its mover, its compaction thread and its space monitor."""
+
+from __future__ import annotations
+
+import errno
+import logging
+import os
+import threading
+import time
+from collections.abc import Callable, Container, Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import asdict, replace
+from functools import partial
+from pathlib import Path
+
+import numpy as np
+
+from dpu_agent.base.conditions import DiskHealth
+from dpu_agent.base.rate_limiter import RateLimiter
+from dpu_agent.base.supervisor import LoopThread
+from dpu_agent.cache.policy.base import EvictionPolicy
+from dpu_agent.cache.policy.registry import make_policy
+from dpu_agent.cache.shape import StoreShape, longest_block_bytes
+from dpu_agent.cache.store import BlockStore, Guesses
+from dpu_agent.segments.config import (
+    MIN_SEGMENTS,
+    SegmentLogConfig,
+    fitting_segment_bytes,
+    longest_block_in,
+    reserved_of,
+)
+from dpu_agent.segments.direct_file import failure_of
+from dpu_agent.segments.layout import PAGE_BYTES
+from dpu_agent.segments.requests import Usage
+from dpu_agent.segments.segment_log import SegmentLog
+from dpu_agent.segments.start.revision_witness import RevisionWitness
+from dpu_agent.segments.volume import longest_segment_bytes
+from dpu_agent.tiers.figures import TierFigures
+from dpu_agent.tiers.lower_tier import Mask, present
+from dpu_agent.tiers.movers.mover import Pace, TierMover
+from dpu_agent.tiers.movers.prefetch import PrefetchMode
+from dpu_agent.tiers.ssd.block_codec import BlockCodec
+from dpu_agent.tiers.ssd.cold_tier import ColdTier, TenantIds
+from dpu_agent.tiers.ssd.compressed_medium import CompressedMedium, CompressionFigures
+from dpu_agent.tiers.ssd.discard_record import DiscardRecord
+from dpu_agent.tiers.ssd.found_blocks import FoundBlocks, found_in
+from dpu_agent.tiers.ssd.lane_reads import LaneReads
+from dpu_agent.tiers.ssd.write_budget import WriteBudget
+from kvlane.capsule import KeyArray
+from kvlane.errors import ConfigError
+from kvlane.key_names import key_names
+from kvlane.seams import Clock
+from kvlane.settings.agent_settings import NvmeConfig
+from kvlane.system.processors import usable_processors
+
+_LOOKS_PER_SEGMENT = 8
+_MARGIN = 0.05
+"""The fraction of a segment allowed for the metadata that compaction must keep."""
+_PAUSE_S = 0.5
+_REVIVE_EVERY_S = 5.0
+_COMPRESSED_FACTOR = 2
+"""Factor on the capacity when blocks are compressed, because more of them fit."""
+_MOST_MOVING = 1 << 20
+"""Queue allowance for reads and writes, on top of one pending delete per stored page."""
+_log = logging.getLogger(__name__)
+
+HeldKeysOf = Callable[[SegmentLog], Container[bytes]]
+"""Gives the keys of the blocks that conversations hold in a log."""
+
+
+class Room:
+    """Decides when to evict because the log is running out of space.
+
+    Only whole segments become free, and a log full of live blocks would drop the new ones. So
+    eviction starts early, and stops once the emptiest segment is sure to be worth compacting.
+    """
+
+    def __init__(
+        self, log: SegmentLog, config: SegmentLogConfig, hurry: Callable[[], None]
+    ) -> None:
+        """``hurry()`` triggers compaction."""
+        self._log = log
+        self._hurry = hurry
+        self._config = config
+        self._most_alive = config.compact_at_most - _MARGIN
+        self._look_after_bytes = config.segment_bytes // _LOOKS_PER_SEGMENT
+        self._unseen_bytes = self._look_after_bytes
+        self._is_short = False
+        self._first_capacity_bytes = log.usage().capacity_bytes
+        self.was_squeezed = False
+        """The result of ``is_squeezed`` when ``is_short`` last looked."""
+
+    def is_squeezed(self, usage: Usage) -> bool:
+        """Whether the log lacks room because other files have filled the disk since the start."""
+        lost_bytes = self._first_capacity_bytes - usage.capacity_bytes
+        rounding_bytes = len(self._config.directories) * self._config.segment_bytes
+        has_shrunk = lost_bytes > rounding_bytes and not usage.failed_directories
+        return has_shrunk and self._lacks_spare(usage)
+
+    def is_short(self, nbytes: int) -> bool:
+        """Return whether to evict blocks before writing ``nbytes``."""
+        self._unseen_bytes += nbytes
+        # A check asks Linux for the room of each disk, so its result is reused for a while.
+        if self._unseen_bytes >= self._look_after_bytes:
+            self._unseen_bytes = 0
+            self._is_short = self._look()
+        return self._is_short
+
+    def has_spare(self) -> bool:
+        """Return whether the log takes blocks without any eviction."""
+        return self._log.takes_appends() and not self._lacks_spare(self._log.usage())
+
+    def _lacks_spare(self, usage: Usage) -> bool:
+        config, directories = self._config, len(self._config.directories)
+        segments = usage.capacity_bytes // config.segment_bytes // directories
+        return usage.free_bytes < config.spare_of(segments) * directories * config.segment_bytes
+
+    def _look(self) -> bool:
+        usage = self._log.usage()
+        self.was_squeezed = self.is_squeezed(usage)
+        if not self._lacks_spare(usage):
+            return False
+        self._hurry()
+        return usage.sealed_share >= self._most_alive
+
+
+class CompactionThread:
+    """Reclaims the space of deleted blocks in small steps. The thread starts on construction."""
+
+    def __init__(self, log: SegmentLog, told: Callable[[], None], bytes_per_s: int) -> None:
+        """``told()`` runs after blocks moved or space was freed. A hurry ignores the rate."""
+        self._step_bytes = max(1, int(bytes_per_s * _PAUSE_S))
+        self._limiter = RateLimiter.full(bytes_per_s)
+        self._segments = log
+        self._told = told
+        self._stopping = False
+        self._hurry = threading.Event()
+        self.thread = LoopThread("compaction", self._run)
+
+    def stop(self) -> None:
+        """Stop the thread after its current step."""
+        self._stopping = True
+        self._hurry.set()
+        self.thread.join()
+
+    def hurry(self) -> None:
+        """Start the next step at once. Thread-safe."""
+        self._hurry.set()
+
+    def _run(self) -> None:
+        revived_s = time.monotonic()
+        while not self._stopping:
+            is_hurried = self._hurry.wait(_PAUSE_S)
+            self._hurry.clear()
+            if not self._segments.troubles():
+                revived_s = time.monotonic()
+            elif time.monotonic() >= revived_s + _REVIVE_EVERY_S:
+                self._segments.revive()
+                revived_s = time.monotonic()
+                self._told()
+            if self._stopping:
+                return
+            if is_hurried:
+                self._compact()
+            elif self._limiter.is_open(time.monotonic_ns()):
+                self._limiter.take(self._compact())
+
+    def _compact(self) -> int:
+        done = self._segments.compact_once(self._step_bytes)
+        if done.moved_bytes or done.freed_segments:
+            self._told()
+        return done.moved_bytes
+
+
+class NvmeTier:
+    """Opens the segment log, indexes its existing blocks and owns the mover above it."""
+
+    def __init__(
+        self,
+        config: NvmeConfig,
+        above: BlockStore,
+        address: int,
+        *,
+        seed: int,
+        clock: Clock,
+        new_policy: Callable[[str, int], EvictionPolicy] = make_policy,
+        tenants: TenantIds | None = None,
+        held_keys: HeldKeysOf = lambda _log: (),
+    ) -> None:
+        """``address`` is the start of the upper tier's memory; ``seed`` goes to ``BlockStore``.
+        Raises ``ConfigError`` or ``StorageError`` if a directory is unusable."""
+        self._above = above
+        self._compaction: CompactionThread | None = None
+        size, compresses = above.block_bytes, config.compression != "none"
+        log_config = log_config_of(config, size, above.shape.nominal_bytes)
+        witness = RevisionWitness(log_config.directories, partial(_record_lost_files, config))
+        self._segments = log = SegmentLog.open(
+            log_config, witness=None if config.parity else witness
+        )
+        with ExitStack() as undo:
+            undo.callback(self._segments.close)
+            found = found_in(log)
+            is_compressed = compresses or found.has_compressed
+            shape = _shape_of(config, above.shape, found, is_compressed=is_compressed)
+            promised = np.zeros(shape.slots, np.bool_)
+            policy = new_policy(config.policy, shape.slots)
+            self.store = BlockStore.lowest(shape, policy, seed, persistent=promised)
+            codec = partial(BlockCodec, config.compression_level, config.element_bytes, size)
+            self._medium = CompressedMedium(
+                log, codec, compresses=compresses, block_bytes=size, threads=usable_processors()
+            )
+            undo.callback(self._medium.close)
+            self._room = room = Room(log, log.config, self._hurry)
+            self._tier = ColdTier(
+                self.store,
+                self._medium,
+                self._hurry,
+                room.is_short,
+                log.takes_appends,
+                log.has_room,
+                lambda: room.was_squeezed,
+                promised,
+            )
+            self._tier.tenants = tenants or TenantIds()
+            self.discards = DiscardRecord(readable_directories(config).split(":"))
+            lost = self._tier.load(found, clock(), partial(held_keys, log), self.discards.add)
+            undo.pop_all()
+        recovered = self.store.stats().blocks
+        _log.info("nvme tier: recovered %d blocks, discarded %d that did not fit", recovered, lost)
+        self.unreadable, self.may_be_persistent = self._tier.unreadable, self._tier.may_be_promised
+        self.persistent_bytes, self.outdate = self._tier.kept_bytes, self._tier.outdate
+        self.sync_stamps, self.is_persistent = self._tier.sync_stamps, self._tier.is_promised
+        self.discarded_blocks = self._tier.discarded_promised
+        """The persistent and held blocks that did not fit at the start."""
+        self.discarded_ever = self.discards.count
+        """The same of all starts. A crash may count a block twice."""
+        self.log_id, self.cold_keys = log.log_id, self._medium.cold_keys
+        self.log, self.directories, self.compresses = log, log_config.directories, compresses
+        self.capacity_bytes = config.capacity_bytes * (len(self.directories) - config.parity)
+        self.write_out_ms = config.write_out_ms
+        self.mode = PrefetchMode(config.prefetch)
+        pace = Pace(self.mode, config.prefetch_bytes_per_s, config.demote_bytes_per_s)
+        self._device_bytes = config.capacity_bytes * len(self.directories)
+        self._budget_bytes_per_day = config.drive_writes_per_day * self._device_bytes
+        self._clock, self.budget = clock, None
+        if self._budget_bytes_per_day:
+            self.budget = WriteBudget(
+                self._budget_bytes_per_day, self.store, lambda: log.written_bytes, clock()
+            )
+        self.mover = TierMover(above, self._tier, address, pace, self._may_write_down, self.budget)
+        self._compact_bytes_per_s = config.compact_bytes_per_s
+        self._prefetch_bytes_per_s: int | None = config.prefetch_bytes_per_s
+        if is_compressed or self.mode is PrefetchMode.NONE:
+            self._prefetch_bytes_per_s = None
+        self.lane_reads: LaneReads | None = None
+
+    def open_to_lanes(self) -> None:
+        """Let the lanes read the files, because the tier above is the top one."""
+        shared, segments = (self.mover.crowded_word, self.mover.demand), self.log.open_map()
+        self.lane_reads = LaneReads(
+            self._above, self._tier, segments, *shared, self._prefetch_bytes_per_s
+        )
+        self.mover.share_reads_with(self.lane_reads)
+
+    def _may_write_down(self) -> bool:
+        is_affordable = self.budget is None or self.budget.has_surplus(self._clock())
+        return is_affordable and self._room.has_spare()
+
+    def _hurry(self) -> None:
+        if self._compaction is not None:
+            self._compaction.hurry()
+
+    def start(self, press: Callable[[], None]) -> None:
+        """Start compaction, which calls ``press()`` to wake the tier thread."""
+        self._compaction = CompactionThread(self._segments, press, self._compact_bytes_per_s)
+
+    @property
+    def threads(self) -> list[LoopThread]:
+        """The threads to supervise, once the tier has started."""
+        return [self._compaction.thread] if self._compaction else []
+
+    def fileno(self) -> int:
+        """Return a descriptor that is readable while the mover has completions to handle."""
+        return self._medium.fileno()
+
+    def count(self, keys: KeyArray) -> int:
+        """Return how many of these keys the tier has."""
+        return int(present(self.store, keys).sum())
+
+    def may_return(self, keys: KeyArray) -> Mask:
+        """Return which blocks the files may have after a crash, evicted ones too. Thread-safe."""
+        return np.array(self._segments.has_records(key_names(keys)), np.bool_)
+
+    def counters(self) -> dict[str, int]:
+        """Return the counters, prefixed with ``nvme_``."""
+        usage = self._segments.usage()
+        stats = self.store.stats()
+        figures = {**asdict(self.moves), **asdict(self._medium.figures)}
+        figures |= {"blocks": stats.blocks, "evicted": stats.evicted}
+        figures["evicted_persistent"] = self.evicted_persistent
+        figures |= self.guesses.outcomes()
+        for name in ("live_bytes", "dead_bytes", "free_bytes", "user_bytes", "written_bytes"):
+            figures[name] = getattr(usage, name)
+        full, failed = self._segments.troubled_directories()
+        figures |= {"full_disks": full, "failed_directories": failed}
+        figures |= self.parity_figures() | self.wear_figures()
+        if (lanes := self.lane_reads) is not None:
+            figures["lane_reads"] = lanes.count("promoted")
+            figures["lane_reads_repeated"] = lanes.count("failed")
+            figures["lane_reads_off"] = not lanes.are_open
+        return {f"nvme_{name}": int(value) for name, value in figures.items()}
+
+    def wear_figures(self) -> dict[str, int]:
+        """Return the figures of which drive writes a day consist. Thread-safe."""
+        figures = {
+            "device_bytes": self._device_bytes,
+            "device_written_bytes": self.log.written_bytes,
+        }
+        if self.budget is not None:
+            figures["budget_bytes_per_day"] = round(self._budget_bytes_per_day)
+        return figures
+
+    def parity_figures(self) -> dict[str, int]:
+        """Return the figures of parity; none without it. Thread-safe."""
+        if self.log.stripes is None:
+            return {}
+        stripes = self.log.stripes.directories
+        figures = {"parity": stripes.parity, "lost_directories": len(stripes.lost)}
+        return figures | {"repaired_pages": stripes.repaired_pages}
+
+    @property
+    def moves(self) -> TierFigures:
+        """A copy of the counters of the mover and the lanes. Thread-safe."""
+        figures = replace(self.mover.figures)
+        return self.lane_reads.added_to(figures) if self.lane_reads else figures
+
+    @property
+    def evicted_persistent(self) -> int:
+        """The number of persistent blocks evicted since the start. Thread-safe."""
+        return self._tier.evicted_promised
+
+    @property
+    def losses(self) -> int:
+        """A count that grows whenever a persistent block may have been lost. Thread-safe."""
+        figures = self.mover.figures
+        return figures.damaged + figures.unread + self.evicted_persistent + self.log.losses
+
+    @property
+    def guesses(self) -> Guesses:
+        """The outcomes of prefetches into the upper tier. Thread-safe."""
+        return self._above.guesses()
+
+    @property
+    def compression(self) -> CompressionFigures:
+        """A copy of the compression counters. Thread-safe."""
+        return replace(self._medium.figures)
+
+    def usage(self) -> Usage:
+        """Return the segment log's space usage. Thread-safe."""
+        return self._segments.usage()
+
+    def usable_bytes(self) -> int:
+        """Return the bytes that the files hold before they evict. Thread-safe."""
+        config, capacity_bytes = self.log.config, self.usage().capacity_bytes
+        spare = config.spare_of(capacity_bytes // config.segment_bytes // len(config.directories))
+        return max(capacity_bytes - spare * len(config.directories) * config.segment_bytes, 0)
+
+    def spare_bytes(self) -> int:
+        """Return the bytes that ``sparing`` adds to the usable ones. Thread-safe."""
+        config, capacity_bytes = self.log.config, self.usage().capacity_bytes
+        row_bytes = len(config.directories) * config.segment_bytes
+        reserved_bytes = reserved_of(capacity_bytes // row_bytes) * row_bytes
+        return max(capacity_bytes - reserved_bytes - self.usable_bytes(), 0)
+
+    @contextmanager
+    def sparing(self) -> Iterator[None]:
+        """Evict no persistent block meanwhile, not even for a host. One thread may call."""
+        self._tier.spares_promised = True
+        try:
+            yield
+        finally:
+            self._tier.spares_promised = False
+
+    def follow_replicas(self, has_replicas: Callable[[], bool]) -> None:
+        """Evict no persistent block while a function is true. The tier thread calls it."""
+        self._tier.has_replicas = has_replicas
+
+    def health(self) -> DiskHealth:
+        """Return the state of the disks. One thread may call."""
+        log, lost, is_exhausted = self._segments, {}, False
+        if log.stripes is not None:
+            log.stripes.look()
+            stripes, is_exhausted = log.stripes.directories, not log.stripes.takes_appends
+            lost = {
+                str(stripes.paths[at]): cause for at, cause in (stripes.lost | stripes.gone).items()
+            }
+        troubles, is_squeezed = log.troubles(), self._room.is_squeezed(log.usage())
+        slowest_ns = log.take_slowest_ns()
+        if self.lane_reads is not None:
+            slowest_ns = max(slowest_ns, self.lane_reads.take_slowest_ns(time.monotonic_ns()))
+        return DiskHealth(
+            {} if is_exhausted else troubles, is_squeezed, slowest_ns, lost, is_exhausted
+        )
+
+    def stop_compaction(self) -> None:
+        """Stop compaction. Call this before stopping the tier thread, which compaction wakes."""
+        if self._compaction is not None:
+            self._compaction.stop()
+
+    def close(self) -> None:
+        """Release the directories; the mover must have stopped."""
+        self._medium.close()
+        self._segments.close()
+
+
+def _paths_of(config: NvmeConfig) -> tuple[Path, ...]:
+    return tuple(Path(part) for part in config.directories.split(":") if part)
+
+
+def readable_directories(config: NvmeConfig) -> str:
+    """Return the setting without the directories whose device fails, if parity may cover them."""
+
+    def read_lists(path: Path) -> None:
+        for name in filter(lambda name: name.endswith(".json"), os.listdir(path)):
+            (path / name).read_bytes()
+
+    def is_dead(path: Path) -> bool:
+        return (error := failure_of(read_lists, path)) is not None and error.errno != errno.ENOENT
+
+    paths = _paths_of(config)
+    return ":".join(str(path) for path in paths if not (config.parity and is_dead(path)))
+
+
+def _shape_of(
+    config: NvmeConfig, above: StoreShape, found: FoundBlocks, *, is_compressed: bool
+) -> StoreShape:
+    """Return the shape of the tier's index, or raise ``ConfigError`` if it would lose blocks."""
+    longest = found.longest_bytes
+    if longest > above.block_bytes and not above.stated_bytes:
+        raise ConfigError(
+            f"the files have a block of {longest} bytes, but the capacities limit blocks to "
+            f"{above.block_bytes}; set store.block_bytes to {longest}, or lower to discard it"
+        )
+    shape = index_shape_of(config, above, is_compressed=is_compressed)
+    if not (config.mean_block_bytes and is_compressed):
+        return shape
+    return replace(shape, capacity_bytes=max(shape.capacity_bytes, found.room_bytes(shape)))
+
+
+def index_shape_of(config: NvmeConfig, above: StoreShape, *, is_compressed: bool) -> StoreShape:
+    """Return the shape of the tier's index, as the settings give it."""
+    factor = (len(_paths_of(config)) - config.parity) * (_COMPRESSED_FACTOR if is_compressed else 1)
+    shape = StoreShape.of_tier(
+        config.capacity_bytes * factor, above.block_bytes, above.stated_bytes
+    )
+    if not config.mean_block_bytes:
+        return shape
+    slots = (
+        max(1, config.capacity_bytes // min(config.mean_block_bytes, above.block_bytes)) * factor
+    )
+    return replace(shape, slots=slots, least_bytes=min(shape.least_bytes, PAGE_BYTES))
+
+
+def longest_block_for(config: NvmeConfig) -> int:
+    """Return the tier's limit for blocks where none is set. A block lies within one file."""
+    segment_bytes = config.segment_bytes or longest_segment_bytes(_paths_of(config))
+    most_bytes = longest_block_in(segment_bytes or config.capacity_bytes // MIN_SEGMENTS)
+    return max(min(longest_block_bytes(config.capacity_bytes), most_bytes), PAGE_BYTES)
+
+
+def segment_bytes_of(config: NvmeConfig, block_bytes: int, usual_bytes: int = 0) -> int:
+    """Return the size of the tier's files: as it is set, as they exist, or as suits the tier."""
+    found, usual = longest_segment_bytes(_paths_of(config)), usual_bytes or block_bytes
+    directories = len(_paths_of(config))
+    fitting = fitting_segment_bytes(config.capacity_bytes, block_bytes, usual, found, directories)
+    return config.segment_bytes or fitting
+
+
+def _record_lost_files(config: NvmeConfig) -> None:
+    """Count them as one discarded block, so that the last backup is spared."""
+    DiscardRecord(readable_directories(config).split(":")).add(1)
+
+
+def log_config_of(config: NvmeConfig, block_bytes: int, usual_bytes: int = 0) -> SegmentLogConfig:
+    """Return the settings of the tier's log, or raise ``ConfigError``."""
+    paths = _paths_of(config)
+    least = MIN_SEGMENTS * longest_segment_bytes(paths)
+    if not config.segment_bytes and config.capacity_bytes < least:
+        raise ConfigError(
+            f"capacity_bytes ({config.capacity_bytes}) must hold {MIN_SEGMENTS} of the existing "
+            f"segment files; raise it to {least}, or empty all directories to begin anew"
+        )
+    return SegmentLogConfig(
+        directories=paths,
+        capacity_bytes=config.capacity_bytes,
+        segment_bytes=segment_bytes_of(config, block_bytes, usual_bytes),
+        max_block_bytes=block_bytes,
+        read_depth=config.read_depth,
+        write_depth=config.write_depth,
+        max_waiting=_MOST_MOVING + len(paths) * config.capacity_bytes // PAGE_BYTES,
+        direct=config.direct,
+        parity=config.parity,
+    )
