@@ -50,6 +50,13 @@ def held_rows(stored: Any, life: Life) -> Any:
     return rows
 
 
+def copied_entries(rows: Any) -> Any:
+    """Convert an array of ``HELD_ENTRY`` to the ``ENTRY`` of each record's copy."""
+    entries = _bytes_of(rows)[:, : ENTRY.itemsize].copy().view(ENTRY)[:, 0]
+    entries["reserved"] = 0
+    return entries
+
+
 def found_rows(summary: Any) -> Any:
     """Return the entries of a segment that is being opened: blocks are LIVE, and others DEAD."""
     rows = held_rows(summary, Life.DEAD)

@@ -155,6 +155,11 @@ def padded(nbytes: int) -> int:
     return -(-nbytes // PAGE_BYTES) * PAGE_BYTES
 
 
+def page_bytes_of(lengths: Any) -> Any:
+    """Return ``padded`` for an array of lengths, as int64."""
+    return (np.asarray(lengths, np.int64) + (PAGE_BYTES - 1)) & -PAGE_BYTES
+
+
 def header_nbytes(entry_count: int) -> int:
     """Length of the header of a batch with its table, in whole pages."""
     return padded(BATCH_HEADER.itemsize + entry_count * ENTRY.itemsize)
@@ -305,7 +310,7 @@ class Batch:
 
 def payload_offsets(batch_offset: int, lengths: Any) -> Any:
     """Where payloads of these lengths begin, in a batch at ``batch_offset``."""
-    pages = -(-np.asarray(lengths, np.int64) // PAGE_BYTES) * PAGE_BYTES
+    pages = page_bytes_of(lengths)
     before = np.cumsum(pages) - pages
     return batch_offset + header_nbytes(len(pages)) + before
 

@@ -7,7 +7,6 @@ import errno
 import os
 import resource
 import secrets
-import threading
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
@@ -29,10 +28,9 @@ from dpu_agent.segments.requests import Advance, Completion, ItemStatus, Kept, R
 from dpu_agent.segments.segment_table import Segment, SegmentTable
 from dpu_agent.segments.start import opening
 from dpu_agent.segments.start.revision_witness import RevisionWitness
-from dpu_agent.segments.state import LogFolder, LogState, Move, usage_of
+from dpu_agent.segments.state import LogFolder, LogState, Moves, usage_of
 from dpu_agent.segments.tickets import Ticket, TicketDesk
 from dpu_agent.segments.upkeep.compaction import Compacted, Compactor
-from dpu_agent.segments.upkeep.revival import revive
 from dpu_agent.segments.upkeep.scrubbing import ScrubProgress, TellDamaged, scrub
 from dpu_agent.segments.volume import DirectoryVolume, Volume, VolumeOpener
 from dpu_agent.segments.writes.appender import Appender
@@ -68,9 +66,18 @@ class SegmentLog:
             for directory, spare in zip(directories, self._for_compaction, strict=True)
         ]
         self._reader = Reader(log)
-        self._compactor = Compactor(log, self._reader, self._for_compaction, self._give_up)
-        self._compacting = threading.Lock()
-        self._told: list[Move] = []
+        self.compactors = [
+            Compactor(
+                log,
+                directory,
+                reader=self._reader,
+                for_callers=self._for_callers[directory.number],
+                for_copies=self._for_compaction[directory.number],
+                give_up=self._give_up,
+            )
+            for directory in directories
+        ]
+        self._told: list[Moves] = []
         self._held: Counter[int] = Counter()
         self._map: SegmentMap | None = None
         self._closed = False
@@ -216,6 +223,11 @@ class SegmentLog:
             self._require_open()
             return self._end(locations, durable=durable)
 
+    def drop(self, locations: Sequence[int]) -> None:
+        """Delete records without tombstones. They may reappear until their segment is freed."""
+        with self._log.lock:
+            self._log.mark_deleted(locations)
+
     def bury(self, keys: Sequence[bytes]) -> int:
         """Start to make earlier deletes of these keys durable, and return a ticket. It has one item
         for each key that could still reappear, or one NOT_FOUND item if no key could."""
@@ -294,10 +306,10 @@ class SegmentLog:
 
     def revive(self) -> None:
         """Return the full and the failed directories to service, if they work again. Blocks."""
-        with self._compacting:
-            self._require_open()
-            for directory in self._log.directories:
-                revive(self._log, directory)
+        for compactor in self.compactors:
+            with compactor.running:
+                self._require_open()
+                compactor.revive()
 
     def fileno(self) -> int:
         """A descriptor that is readable while ``poll`` has something."""
@@ -329,25 +341,41 @@ class SegmentLog:
     def compact_once(self, budget_bytes: int) -> Compacted:
         """Move up to about ``budget_bytes`` out of mostly dead segments, and free them. The call
         blocks, so give it a thread of its own."""
-        with self._compacting:
-            with self._log.lock:
+        moved_bytes = 0
+        freed = 0
+        # The fullest directory goes first, because the budget may not reach the others.
+        for compactor in sorted(self.compactors, key=lambda each: each.room().free_bytes):
+            with compactor.running:
                 self._require_open()
-            return self._compactor.run(budget_bytes)
+                done = compactor.run(budget_bytes - moved_bytes)
+            moved_bytes += done.moved_bytes
+            freed += done.freed_segments
+        return Compacted(moved_bytes, freed)
 
     def moved(self) -> list[tuple[int, int]]:
         """Return the old and new location of each record moved since the last call. Calling also
         confirms that the caller no longer uses the old locations from the previous call."""
         with self._log.lock:
-            for move in self._told:
-                self._log.table.in_use[incarnation_of(move.old)].unfollowed -= 1
+            for moves in self._told:
+                self._log.table.in_use[incarnation_of(moves.olds[0])].unfollowed -= len(moves.olds)
             self._told, self._log.moved = self._log.moved, []
-            return [(move.old, move.new) for move in self._told]
+            pairs: list[tuple[int, int]] = []
+            for moves in self._told:
+                pairs += zip(moves.olds, moves.news, strict=True)
+            return pairs
 
     def keys_at(self, locations: Sequence[int]) -> list[bytes]:
         """Return the keys at old or new locations that ``moved`` has just reported."""
         with self._log.lock:
-            keys = {place: move.key for move in self._told for place in (move.old, move.new)}
-            return [keys[place] for place in locations if place in keys]
+            keys: dict[int, bytes] = {}
+            for moves in self._told:
+                keys.update(zip(moves.olds + moves.news, moves.keys * 2, strict=True))
+            return [*filter(None, map(keys.get, locations))]
+
+    @property
+    def live_bytes(self) -> int:
+        """The padded bytes of all live records. This takes no lock."""
+        return self._log.table.live_bytes
 
     @property
     def written_bytes(self) -> int:
@@ -365,7 +393,9 @@ class SegmentLog:
 
     def close(self) -> None:
         """Finish pending work, record the ends of open segments, and unlock the directories."""
-        with self._compacting:
+        with contextlib.ExitStack() as resting:
+            for compactor in self.compactors:
+                resting.enter_context(compactor.running)
             with self._log.lock:
                 if self._closed:
                     return

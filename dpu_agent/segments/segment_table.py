@@ -5,17 +5,18 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from heapq import heapify, heappop, heappush
-from itertools import islice
+from itertools import compress, islice
 from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 
 from dpu_agent.segments import layout
 from dpu_agent.segments.direct_file import SegmentFile
 from dpu_agent.segments.entry_list import EntryList, Life
 from dpu_agent.segments.key_index import KeyIndex
 from dpu_agent.segments.layout import FIRST_BATCH, PAGE_BYTES, SegmentState, padded
-from dpu_agent.segments.locations import NOWHERE, incarnation_of, location_of, ordinal_of
+from dpu_agent.segments.locations import NOWHERE, incarnation_of, ordinal_of
 from dpu_agent.segments.upkeep.fill_levels import FillLevels
 from dpu_agent.segments.writes.group_commit import GroupCommit
 
@@ -54,6 +55,10 @@ class Segment:
     """Reads under way, and locations that callers hold."""
     unfollowed: int = 0
     """Moved records whose move the caller has not confirmed yet."""
+    copied: list[int] = field(default_factory=list)
+    """The locations of its records for which a copy was begun."""
+    acknowledged_through: int = 0
+    """The end of the last batch whose records took effect without a sync."""
     shadowed_ordinals: int = 0
     """One more than the highest ordinal that a shadow names. A crash may have lost that entry."""
     commit: GroupCommit[Any] = field(default_factory=lambda: GroupCommit(FIRST_BATCH))
@@ -148,6 +153,34 @@ class SegmentTable:
         found = self.find(location)
         return Life.DEAD if found is None else Life(int(found[1]["life"]))
 
+    def rows_in_use(self, locations: NDArray[np.int64]) -> list[int]:
+        """Return the positions of the locations whose segments are in use."""
+        is_used = map(self.in_use.__contains__, incarnation_of(locations).tolist())
+        return [*compress(range(len(locations)), is_used)] if locations.any() else []
+
+    def lives(self, locations: NDArray[np.int64]) -> NDArray[np.uint8]:
+        """Return the states of entries that lie in one segment in use."""
+        entries = self.in_use[incarnation_of(locations.item(0))].entries
+        rows = entries.rows_of(ordinal_of(locations))
+        lives = np.full(len(rows), Life.DEAD.value, np.uint8)
+        lives[rows >= 0] = entries.rows["life"][rows[rows >= 0]]
+        return lives
+
+    def hand_over(self, olds: NDArray[np.int64], news: NDArray[np.int64]) -> None:
+        """Give one batch's copies the states of their LIVE or DELETED sources in one segment."""
+        source = self.in_use[incarnation_of(olds.item(0))]
+        target = self.in_use[incarnation_of(news.item(0))]
+        old_rows = source.entries.rows_of(ordinal_of(olds))
+        old = source.entries.rows
+        is_live = old["life"][old_rows] == Life.LIVE.value
+        for name in ("life", "flags"):  # a mark may have come during the move
+            target.entries.rows[name][ordinal_of(news)] = old[name][old_rows]
+        old["life"][old_rows] = np.where(is_live, Life.MOVED.value, Life.DEAD.value)
+        sizes = layout.page_bytes_of(old["length"][old_rows[is_live]])
+        self._count(target, len(sizes), int(sizes.sum()))
+        self._count(source, -len(sizes), -int(sizes.sum()))
+        source.unfollowed += len(sizes)
+
     def locations_of(self, keys: Sequence[bytes], *lives: Life) -> list[int]:
         """Return the location of each key's newest record if it has one of these states."""
         newest = self.index.get(np.array(keys, layout.ENTRY["key"])).tolist()
@@ -202,13 +235,6 @@ class SegmentTable:
         self.live_bytes += nbytes
         if segment.incarnation in (sealed := self.sealed[segment.directory]):
             sealed.put(segment.incarnation, self.taken_bytes(segment))
-
-    def live(self, segment: Segment) -> Iterator[tuple[int, Any]]:
-        """Location and entry of each live record of a whole segment, unless its key is lost."""
-        rows = segment.entries.rows
-        for ordinal in segment.entries.live_rows():
-            if rows["kind"][ordinal] == layout.EntryKind.BLOCK:
-                yield location_of(segment.incarnation, int(ordinal)), rows[ordinal]
 
     # Shadows and marks
 

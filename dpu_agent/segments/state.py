@@ -10,12 +10,15 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any, NamedTuple
 
+import numpy as np
+from numpy.typing import NDArray
+
+from dpu_agent.base.mappings import remove_keys
 from dpu_agent.segments.config import SegmentLogConfig, reserved_of
 from dpu_agent.segments.direct_file import SegmentFile, aligned_pages
 from dpu_agent.segments.entry_list import Life
 from dpu_agent.segments.io_queue import JobQueue
 from dpu_agent.segments.layout import PAGE_BYTES, SegmentState, Superblock
-from dpu_agent.segments.locations import incarnation_of
 from dpu_agent.segments.requests import Usage
 from dpu_agent.segments.segment_table import Segment, SegmentTable, unsure_lives
 from dpu_agent.segments.start.revision_witness import RevisionWitness
@@ -78,12 +81,12 @@ class Counters:
     io_errors: int = 0
 
 
-class Move(NamedTuple):
-    """A record that compaction has copied."""
+class Moves(NamedTuple):
+    """Records of one segment that compaction has copied."""
 
-    old: int
-    new: int
-    key: bytes
+    olds: list[int]
+    news: list[int]
+    keys: list[bytes]
 
 
 @dataclass(eq=False, slots=True)
@@ -100,7 +103,7 @@ class LogState:
     """Keys with an unfinished append. Another append of such a key waits."""
     copies: dict[int, int] = field(default_factory=dict)
     """Maps a location to its copy, from the start of the move until the old segment is freed."""
-    moved: list[Move] = field(default_factory=list)
+    moved: list[Moves] = field(default_factory=list)
     counters: Counters = field(default_factory=Counters)
     next_sequence: int = 1
     losses: set[tuple[int, int]] = field(default_factory=set)
@@ -128,6 +131,8 @@ class LogState:
         if directory.failed:
             return used
         free = len(self.table.free[directory.number])
+        if self.segments_left(directory) == free:
+            return used + free
         fit = self.room_bytes(directory) // directory.sharers // self.config.segment_bytes
         return used + free + min(self.segments_left(directory) - free, fit)
 
@@ -173,6 +178,8 @@ class LogState:
         Return each one's segment, or None if it needs no tombstone.
         """
         deleted = self.table.delete_neighbours(set(locations).difference(self.copies))
+        if len(deleted) == len(locations):
+            return [*map(deleted.get, locations)]
         return [deleted.get(each) or self._mark_one_deleted(each) for each in locations]
 
     def _mark_one_deleted(self, location: int) -> Segment | None:
@@ -195,24 +202,20 @@ class LogState:
         for place in written:
             self.table.set_life(place, life if place == written[-1] else Life.DEAD)
 
-    def move_record(self, move: Move) -> bool:
-        """Hand a record's state on to its finished copy; return False if it has ended for good."""
-        table = self.table
-        old, new = table.find(move.old), table.find(move.new)
-        if not (old and new and (life := table.life(move.old)) in (Life.LIVE, Life.DELETED)):
-            return False
-        new[1]["flags"] = old[1]["flags"]  # a mark may have come during the move
-        table.set_life(move.new, life)
-        table.set_life(move.old, Life.MOVED if life is Life.LIVE else Life.DEAD)
-        if life is Life.LIVE:
-            old[0].unfollowed += 1
-            self.moved.append(move)
-        return True
+    def move_records(self, olds: NDArray[np.int64], news: NDArray[np.int64], keys: Any) -> None:
+        """Let finished copies take the place of their records, unless those have ended for good."""
+        lives = self.table.lives(olds)
+        is_live = lives == Life.LIVE.value
+        has_moved = is_live | (lives == Life.DELETED.value)
+        if has_moved.any():
+            self.table.hand_over(olds[has_moved], news[has_moved])
+            self.table.index.put(keys[has_moved], news[has_moved])
+        if is_live.any():
+            self.moved.append(Moves(*(each[is_live].tolist() for each in (olds, news, keys))))
 
     def forget(self, segment: Segment) -> None:
         """Remove the notes on the copies of a segment that is being freed."""
-        for old in [old for old in self.copies if incarnation_of(old) == segment.incarnation]:
-            del self.copies[old]
+        remove_keys(self.copies, segment.copied)
 
     def not_opened(self, directory: LogFolder, error: OSError) -> None:
         """Mark a directory as full or as failed after a segment could not be opened."""

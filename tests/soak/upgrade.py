@@ -128,7 +128,7 @@ def extract(revision: str, work: Path) -> None:
     """
     sources = subprocess.check_output(["git", "archive", revision], cwd=ROOT)
     subprocess.run(["tar", "-x"], input=sources, cwd=work, check=True)
-    tier, mask = work / "dpu_agent/tiers/ssd/cold_tier.py", "lengths[self._promised[: len(lengths)]"
+    tier, mask = work / "dpu_agent/tiers/cold_tier.py", "lengths[self._promised[: len(lengths)]"
     tier.write_text(tier.read_text().replace(mask, f"{mask}.copy()"))
 
 

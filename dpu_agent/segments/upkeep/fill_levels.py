@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+import numpy as np
+from numpy.typing import NDArray
+
 _LEVELS = 256
 
 
@@ -44,6 +47,10 @@ class FillLevels:
         """Yield the segments that take at most about this share, roughly the emptiest first."""
         for level in self._levels[: self._number_of(int(share * self._segment_bytes)) + 1]:
             yield from level
+
+    def arrays(self) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
+        """Return all incarnations in the order of their arrival, and the bytes of each."""
+        return np.fromiter(self._taken, np.int64), np.fromiter(self._taken.values(), np.int64)
 
     def _number_of(self, taken_bytes: int) -> int:
         return min(-(-taken_bytes * _LEVELS // self._segment_bytes), _LEVELS)

@@ -23,7 +23,7 @@ from dpu_agent.segments.layout import MAX_ENTRIES_PER_BATCH, NO_SUMMARY, EntryKi
 from dpu_agent.segments.locations import MAX_ORDINAL, incarnation_of, location_of
 from dpu_agent.segments.requests import ItemStatus
 from dpu_agent.segments.segment_table import FreeSegment, Segment
-from dpu_agent.segments.state import FULL_DISK, LogFolder, LogState, Move, write_superblock
+from dpu_agent.segments.state import FULL_DISK, LogFolder, LogState, write_superblock
 from dpu_agent.segments.summaries import can_have_summary, write_summary
 from dpu_agent.segments.writes.batching import BatchPlan, Placed
 from dpu_agent.segments.writes.pending import Pending
@@ -111,6 +111,13 @@ class Appender:
         if segment is not None:
             self._write_end(segment, SegmentState.OPEN)
 
+    @property
+    def left_bytes(self) -> int:
+        """The room of the present segment, less the queued payloads. It may be negative."""
+        size = self._log.config.segment_bytes
+        left_bytes = size - self.segment.commit.given if self.segment else size * self._opening
+        return left_bytes - self.waiting_bytes
+
     def room_for_moves(self) -> int:
         """Bytes that compaction can write without a segment becoming free."""
         config = self._log.config
@@ -175,9 +182,8 @@ class Appender:
             if self._must_wait(item):
                 return most, None
             if item.ends:  # the source of a copy may have been deleted
-                is_there, most = _first_group(
-                    table.life(at) is Life.LIVE for at in item.ends[:most]
-                )
+                lives = table.lives(np.array(item.ends[:most], np.int64))
+                is_there, most = _first_group((lives == Life.LIVE.value).tolist())
         elif item.ends:  # the segment of a tombstone's record may have been freed
             incarnations = incarnation_of(np.array(item.ends[:most], np.int64)).tolist()
             is_there, most = _first_group(map(table.in_use.__contains__, incarnations))
@@ -252,6 +258,9 @@ class Appender:
             return
         segment.commit.wrote(write.place.offset, write if write.durable else None)
         if not write.durable:
+            if write.plan.payload_bytes:
+                end = write.place.offset + write.nbytes
+                segment.acknowledged_through = max(segment.acknowledged_through, end)
             self._finish(write, ItemStatus.OK)
         self._sync(segment)
         self._seal_when_idle(segment)
@@ -330,12 +339,11 @@ class Appender:
         here = location_of(write.segment.incarnation, first) + np.arange(len(item))
         locations: list[int] = here.tolist()
         if item.ends:
-            has_moved = list(map(log.move_record, map(Move, item.ends, locations, item.keys)))
-            log.table.index.put(keys[has_moved], here[has_moved])
+            log.move_records(np.array(item.ends, np.int64), here, keys)
             log.counters.compacted_bytes += item.nbytes
             return locations
         formers = log.table.index.put(keys, here)
-        for former in filter(None, formers.tolist()):
+        for former in formers[log.table.rows_in_use(formers)].tolist():
             log.end_record(former)
         log.table.add_live(write.segment, first, len(item), item.nbytes)
         log.counters.user_bytes += int(item.entries["length"].sum())

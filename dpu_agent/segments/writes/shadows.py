@@ -32,7 +32,7 @@ def shadows_of(log: LogState, item: Pending, count: int) -> Shadows:
     elif _end_only_themselves(log, item, starts := np.array(item.ends[:count], np.int64)):
         return Shadows(starts)
     first = np.zeros(count, np.int64)
-    for row in starts.nonzero()[0].tolist():
+    for row in log.table.rows_in_use(starts):
         ended = _ended_by(log, item, starts.item(row))
         if len(ended) > 1 and row > 0:
             return Shadows(first[:row])

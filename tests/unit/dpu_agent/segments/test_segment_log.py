@@ -373,7 +373,7 @@ def test_a_full_log_finds_its_emptiest_segments_without_a_look_into_all(
     segments = [segment for segment in log._log.table.in_use.values() if segment.is_settled]
     assert len(segments) > 16
     looks = watched_entries(monkeypatch)
-    chosen = log._compactor._victims()
+    chosen = log.compactors[0]._victims(is_costly=True)
     assert 0 < len(chosen) <= len(looks) <= 8
     table = log._log.table
     others = [table.weight(segment) for segment in segments if segment not in chosen]

@@ -62,6 +62,8 @@ def test_no_append_follows_pages_that_a_sync_of_compaction_may_have_lost(tmp_pat
     places = [append(log, [memory.record(n, 1, BLOCK_BYTES)]).locations[0] for n in range(9)]
     delete(log, places[:7])
     wait_until(lambda: log._log.table.find(places[0])[0].is_settled)
+    unsynced = log.wait(log.append([memory.record(50, 1, 100)], durable=False))
+    log.drop(unsynced.locations)
     faults.fail_syncs = 1
     log.compact_once(1 << 20)
     assert log.troubles()
