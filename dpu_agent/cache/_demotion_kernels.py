@@ -116,48 +116,6 @@ def choose_victims(arrays: StoreArrays, most: int, enough_bytes: int) -> Victims
 
 
 @kernel
-def evict_in_turn(
-    arrays: StoreArrays,
-    most: int,
-    enough_bytes: int,
-    spared: NDArray[np.bool_],
-    also_spared: NDArray[np.bool_],
-) -> tuple[SlotArray, NDArray[np.bool_], int]:
-    """Evict victims that need no copy. Return their slots, which have stayed, and the freed room.
-
-    Each leaves before the next is chosen, because a policy may offer a block only once its
-    successor is gone. A victim stays if one of the two arrays, unless empty, marks its slot.
-    """
-    slots = np.empty(most, np.int64)
-    stays = np.zeros(most, np.bool_)
-    count = 0
-    freed_bytes = 0
-    enter(arrays.gate)
-    serve(arrays, NOBODY)
-    while count < most and enough_bytes > 0:
-        slot = next_victim(arrays, 0)
-        if slot < 0:
-            break
-        slots[count] = slot
-        enough_bytes -= room_in(arrays, slot)
-        if (len(spared) > 0 and spared[slot]) or (len(also_spared) > 0 and also_spared[slot]):
-            stays[count] = True
-            add_pin(arrays.table, arrays.ledger, slot)
-            tell_move(arrays, slot, LEAVING)
-        else:
-            freed_bytes += room_in(arrays, slot)
-            withdraw(arrays, slot, 1)
-            arrays.ledger[0]["demoted"] += 1
-        count += 1
-    for i in range(count):
-        if stays[i]:
-            drop_pin(arrays, slots[i])
-            tell_move(arrays, slots[i], STAYING)
-    leave(arrays.gate)
-    return slots[:count], stays[:count], freed_bytes
-
-
-@kernel
 def unpin_held(
     arrays: StoreArrays, slots: SlotArray, generations: NDArray[np.int64], evict: bool
 ) -> int:

@@ -140,11 +140,11 @@ class LocalBlocks(VersionedAccess):
 
     @contextmanager
     def sparing(self, keys: KeyArray) -> Iterator[None]:
-        """Keep the write budget from skipping these blocks, also those that come meanwhile."""
-        if self.files is None or self.files.budget is None:
+        """Let none of these blocks leave memory unwritten, not even one that comes meanwhile."""
+        if self.files is None:
             yield
             return
-        with self.files.budget.sparing(keys):
+        with self.files.retention.sparing(keys):
             try:
                 yield
             finally:

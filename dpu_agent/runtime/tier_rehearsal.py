@@ -8,18 +8,24 @@ from functools import partial
 
 import numpy as np
 
+from dpu_agent.cache._demotion_kernels import evict_unspared, spare_blocks
+from dpu_agent.cache._eviction_kernels import next_unprotected
+from dpu_agent.cache.index import key_words
 from dpu_agent.cache.policy.registry import make_policy
 from dpu_agent.cache.store import BlockStore
 from dpu_agent.data.server import CapsuleServer
 from dpu_agent.data.state import Notices
 from dpu_agent.data.tiering.awaited import AwaitedBlocks
 from dpu_agent.segments.requests import Completion, ItemStatus, Read, Record
+from dpu_agent.segments.upkeep._check_kernels import checksums_of
+from dpu_agent.tiers.lower_tier import key_rows
 from dpu_agent.tiers.memory._block_copy_kernels import WITHIN_HOST, copy_blocks
 from dpu_agent.tiers.movers.mover import Pace, TierMover
 from dpu_agent.tiers.movers.prefetch import PrefetchMode
 from dpu_agent.tiers.movers.promotion import Wish
 from dpu_agent.tiers.ssd._shuffle_kernels import shuffle, unshuffle
 from dpu_agent.tiers.ssd.cold_tier import ColdTier
+from dpu_agent.tiers.ssd.retention import EvictionRule
 from kvlane.capsule import KeyArray, Opcode
 from kvlane.seams import Clock
 
@@ -90,8 +96,8 @@ class TierRehearsal:
         )
         self._hot = hot
         self._clock = clock
-        # Pretend that the medium is nearly full, so that the eviction kernels run too.
-        cold = ColdTier(self.store, _Memory(), is_short=lambda _: True)
+        cold = ColdTier(self.store, _Memory())
+        _try_evictions(cold)
         self._mover = TierMover(hot, cold, address, Pace(PrefetchMode.NEXT_TURN))
         _try_copies()
         hot.make_hole(hot.block_bytes)
@@ -135,6 +141,18 @@ class TierRehearsal:
     def _grant(self, resume: Callable[[], None], wish: Wish) -> None:
         resume()
         self._mover.end(wish)
+
+
+def _try_evictions(tier: ColdTier) -> None:
+    """Load the kernels that only a full tier needs."""
+    none = tier.slots.slots_in(1, 0)
+    tier.slots.take_victims(1, EvictionRule(0), None, is_late=True)
+    tier.slots.protect(none, 0)
+    tier.slots.relocate(none, none.reshape(0, 2))
+    next_unprotected(tier.slots.protection.address, 0, 0, 1)
+    evict_unspared(tier.store.arrays, none)
+    spare_blocks(tier.store.arrays, key_words(key_rows([])))
+    checksums_of(none, none)
 
 
 def _try_copies() -> None:

@@ -65,6 +65,7 @@ class SegmentLog:
             Appender(log, directory, self._kick, spare)
             for directory, spare in zip(directories, self._for_compaction, strict=True)
         ]
+        self._turns = list(range(len(directories)))
         self._reader = Reader(log)
         self.compactors = [
             Compactor(
@@ -475,16 +476,20 @@ class SegmentLog:
         self._kick()
 
     def _choose_appender(self) -> Appender | None:
-        """Choose the least busy appender; among equals, the one whose directory has most room."""
-        appenders, table = self._for_callers, self._log.table
+        """Choose the least busy appender, then the one with most room. Full ones take turns."""
+        appenders = self._for_callers
+        full = self.config.segments_per_directory - self.config.spare_segments
 
-        def load(number: int) -> tuple[int, int, int]:
+        def load(number: int) -> tuple[int, int]:
             batches = appenders[number].waiting_bytes // _LEAST_SHARE_BYTES
             batches += appenders[number].in_flight
-            return batches, len(table.numbers[number]), -len(table.free[number])
+            return batches, min(len(self._log.table.numbers[number]), full)
 
-        able = [number for number, appender in enumerate(appenders) if appender.takes_more]
-        return appenders[min(able, key=load)] if able else None
+        if not (able := [number for number in self._turns if appenders[number].takes_more]):
+            return None
+        self._turns.remove(chosen := min(able, key=load))
+        self._turns.append(chosen)
+        return appenders[chosen]
 
     def _put(self, appender: Appender | None, item: Pending) -> None:
         if appender is None:

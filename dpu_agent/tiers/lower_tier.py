@@ -52,6 +52,14 @@ class LowerTier(ABC):
         """Return whether to retry writes that got NO_SPACE."""
         return True
 
+    def waits_for_copies(self) -> bool:
+        """Return whether such writes get room only after long copying."""
+        return False
+
+    def may_skip(self, keys: KeyArray) -> Mask:
+        """Return which blocks may leave the upper tier unwritten."""
+        return np.zeros(len(keys), np.bool_)
+
     def make_room_for(self, slots: SlotArray, are_persistent: Mask) -> Mask:  # noqa: ARG002
         """Start making room for the reserved slots of such writes; return those that get none."""
         return np.zeros(len(slots), np.bool_)

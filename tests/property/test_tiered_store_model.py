@@ -392,7 +392,7 @@ class TieredStoreMachine(RuleBasedStateMachine):
             else:
                 assert payload == block_of(number, version)[0], f"block {number}: wrong bytes"
         slots = np.array([*store.slots_of(store.cold).values()], np.int64)
-        promised = store.cold.lengths(slots[store.tier._promised[slots]])
+        promised = store.cold.lengths(slots[store.tier.slots.are_persistent(slots)])
         assert store.tier.kept_bytes() == store.cold.shape.rooms_of(promised).sum()
         require_right_totals(store.log)
         if not self.is_troubled and not self.model.rotten:

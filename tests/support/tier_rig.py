@@ -12,12 +12,37 @@ from dpu_agent.cache.policy.classic import LruPolicy
 from dpu_agent.cache.store import BlockStore
 from dpu_agent.tiers.movers.mover import Pace, TierMover
 from dpu_agent.tiers.ssd.cold_tier import ColdTier
+from dpu_agent.tiers.ssd.medium import Space
 from kvlane.capsule import KeyStatus
 from tests.support.capsule_host import key_array
 from tests.support.simulated_medium import SimulatedMedium
 
 BLOCK_BYTES = 4096
 HOT_BLOCKS = 8
+
+
+class RigSpace(Space):
+    """While the rig is short, each write is two of its lengths too much."""
+
+    def __init__(self, rig):
+        self._rig = rig
+        self._expected_bytes = 0
+
+    def has_room(self):
+        return not self._rig.medium.is_full
+
+    def expect(self, nbytes):
+        self._expected_bytes = nbytes
+
+    def look(self):
+        self._expected_bytes = 0
+        self._rig.full += 1
+
+    def excess_bytes(self):
+        return 2 * self._expected_bytes * self._rig.is_short
+
+    def is_short(self):
+        return self._rig.is_short
 
 
 class Rig:
@@ -38,18 +63,9 @@ class Rig:
         self.medium = SimulatedMedium()
         self.full = 0
         self.is_short = False
-        self.tier = ColdTier(
-            self.cold,
-            self.medium,
-            self._note_full,
-            lambda _: self.is_short,
-            has_room=lambda: not self.medium.is_full,
-        )
+        self.tier = ColdTier(self.cold, self.medium, lambda *_: RigSpace(self))
         self.mover = TierMover(self.hot, self.tier, int(self.memory.ctypes.data), pace or Pace())
         self.now = 0
-
-    def _note_full(self) -> None:
-        self.full += 1
 
     def _store(self, blocks: int, seed: int) -> BlockStore:
         return BlockStore(

@@ -147,7 +147,8 @@ class TieredStore:
         self.kept = list(self.log.records())
         self.medium = WatchedLog(self.log, appended)
         self.is_full = False
-        self.tier = ColdTier(self.cold, self.medium, self._note_full)
+        self.tier = ColdTier(self.cold, self.medium)
+        self.tier.space.look = self._note_full
         self.now = 1
         self.unfit = self.tier.load(found_in(self.log), self.now)
         self.warm = self._new_warm() if sizes.warm_blocks else None

@@ -2,7 +2,8 @@
 
 A block stays in the policy until that chooses it as a victim, unless it comes as a persistent one.
 A held block goes back when it is read. So one whose hold ends in its list is overdue, and leaves
-first. Persistent blocks leave last, by LRU.
+first. Persistent blocks leave last, by LRU. An unprotected block is in no list: it goes back when
+it is used, or leaves with its segment.
 """
 
 from __future__ import annotations
@@ -13,17 +14,30 @@ import numpy as np
 
 from dpu_agent.cache._held_kernels import identity_in, is_held, protects, table_at
 from dpu_agent.cache.policy._list_kernels import append, oldest, oldest_unpinned, unlink
-from dpu_agent.cache.policy.base import NO_VICTIM, NOT_WORTH_A_SLOT
+from dpu_agent.cache.policy._protection_kernels import (
+    PERSISTENT_CLASS,
+    count_unprotected,
+    protection_at,
+)
+from dpu_agent.cache.policy.base import (
+    LEAVING,
+    NO_VICTIM,
+    NOT_INTERESTED,
+    NOT_WORTH_A_SLOT,
+    STAYING,
+)
 from dpu_agent.cache.records import record_type
 from kvlane.jit import kernel
 from kvlane.native.calls import call
 from kvlane.native.rawmem import bytes_at, record_accessor
 
 CALLS = ("context", "inserted", "touched", "removed", "missed", "victim", "asked", "planned")
-STATE = record_type(i8=" ".join(CALLS) + " links slots persistent places held parked unseen seen")
-"""The policy's ``PolicyCalls``, the lists, a flag and a place for each slot, and the held keys.
+STATE = record_type(
+    i8=" ".join(CALLS) + " links slots protection classes places held parked unseen seen"
+)
+"""The policy's ``PolicyCalls``, the lists, a class and a place for each slot, and the held keys.
 ``unseen`` of the ``parked`` blocks in HELD are to be checked since release number ``seen``."""
-IN_POLICY, OVERDUE, PERSISTENT, HELD = range(4)
+IN_POLICY, OVERDUE, PERSISTENT, HELD, UNPROTECTED = range(5)
 """The places of a block. The list of a place has its head at ``slots`` plus the place."""
 _CHECKED_FOR_ONE = 8
 _state_at = record_accessor(STATE)
@@ -35,11 +49,29 @@ def _byte(address: int, slot: int) -> int:
 
 
 @kernel
+def _is_persistent(state: Any, slot: int) -> bool:
+    return bool(_byte(state.classes, slot) == PERSISTENT_CLASS)
+
+
+@kernel
+def _count_unprotected(state: Any, slot: int, sign: int) -> None:
+    protection = protection_at(state.protection, 0)
+    count_unprotected(protection, slot, sign)
+    if protection.shares_moving != NOT_INTERESTED:
+        event = LEAVING if sign > 0 else STAYING
+        call(protection.shares_moving, protection.shares_context, slot, event, 0)
+
+
+@kernel
 def _move(state: Any, slot: int, place: int) -> None:
     former = _byte(state.places, slot)
-    if former != IN_POLICY:
+    if former == UNPROTECTED:
+        _count_unprotected(state, slot, -1)
+    elif former != IN_POLICY:
         unlink(state.links, slot)
-    if place != IN_POLICY:
+    if place == UNPROTECTED:
+        _count_unprotected(state, slot, 1)
+    elif place != IN_POLICY:
         append(state.links, state.slots + place, slot)
     state.parked += int(place == HELD) - int(former == HELD)
     bytes_at(state.places + slot, 1)[0] = place
@@ -58,9 +90,18 @@ def _find_overdue(state: Any, slot_table: int, most: int) -> None:
         state.unseen -= 1
 
 
+@kernel
+def unprotect(context: int, slot: int) -> int:
+    """Take a victim out of the policy, as if it were evicted; return the policy's answer."""
+    state = _state_at(context, 0)
+    was_in_policy = _byte(state.places, slot) == IN_POLICY
+    _move(state, slot, UNPROTECTED)
+    return int(call(state.removed, state.context, slot, 1, 0)) if was_in_policy else 0
+
+
 def inserted(context: int, slot: int, key: int, now: int) -> int:
     state = _state_at(context, 0)
-    if not _byte(state.persistent, slot):
+    if not _is_persistent(state, slot):
         return int(call(state.inserted, state.context, slot, key, now))
     _move(state, slot, PERSISTENT)
     return 0
@@ -70,7 +111,7 @@ def touched(context: int, slot: int, now: int, _third: int) -> int:
     state = _state_at(context, 0)
     if _byte(state.places, slot) == IN_POLICY:
         return int(call(state.touched, state.context, slot, now, 0))
-    if _byte(state.persistent, slot):
+    if _is_persistent(state, slot):
         _move(state, slot, PERSISTENT)
         return 0
     _move(state, slot, IN_POLICY)
@@ -95,6 +136,7 @@ def missed(context: int, key: int, units: int, _third: int) -> int:
 
 def victim(context: int, slot_table: int, units: int, _third: int) -> int:
     state = _state_at(context, 0)
+    protection_at(state.protection, 0).chooser = context
     _find_overdue(state, slot_table, _CHECKED_FOR_ONE)
     while True:
         slot = np.int64(oldest_unpinned(state.links, state.slots + OVERDUE, slot_table))
@@ -108,7 +150,7 @@ def victim(context: int, slot_table: int, units: int, _third: int) -> int:
         if slot < 0 or slot >= state.slots:
             return int(slot)
         former = _byte(state.places, slot)
-        place = PERSISTENT if _byte(state.persistent, slot) else former
+        place = PERSISTENT if _is_persistent(state, slot) else former
         if is_held(table_at(state.held, 0), slot_table, slot):
             place = HELD
         if place == former:

@@ -10,23 +10,72 @@ from numpy.typing import NDArray
 from dpu_agent.cache.held_keys import HeldKeys
 from dpu_agent.cache.policy import _persistent_last_kernels as kernels
 from dpu_agent.cache.policy._list_kernels import listed, new_links
+from dpu_agent.cache.policy._protection_kernels import PROTECTION, ROW
 from dpu_agent.cache.policy.base import CompiledPolicy, EvictionPolicy, SlotArray
 from dpu_agent.cache.policy.tenant_shares import TenantShares
+from dpu_agent.cache.records import KernelState
+
+
+class Protection(KernelState):
+    """The retention class of each slot, and the unprotected bytes. All shares use one."""
+
+    def __init__(self, classes: NDArray[np.uint8], held: HeldKeys) -> None:
+        self.classes = classes
+        self.held = held
+        self.places = np.zeros(len(classes), np.uint8)
+        self._rows = np.zeros(len(classes) + 1, ROW)  # unused pages take no memory
+        super().__init__(
+            PROTECTION,
+            slots=len(classes),
+            classes=classes,
+            places=self.places,
+            held=held,
+            rows=self._rows,
+        )
+
+    def attach(self, table: NDArray[np.void], locations: NDArray[np.int64], shift: int) -> None:
+        """Name the slot table and the locations, whose bits from ``shift`` on are the segment."""
+        self._attached = table, locations
+        self._state["slot_table"] = table.ctypes.data
+        self._state["locations"] = locations.ctypes.data
+        self._state["segment_shift"] = shift
+
+    def report_to(self, shares: TenantShares) -> None:
+        """Keep unprotected blocks from counting for their shares."""
+        self._state["shares_context"] = shares.calls.context
+        self._state["shares_moving"] = shares.calls.moving
+
+    @property
+    def unprotected_bytes(self) -> int:
+        """The lengths of all unprotected blocks."""
+        return int(self._state["nbytes"][0])
+
+    def unprotected_in(self, segments: NDArray[np.int64]) -> NDArray[np.float64]:
+        """Return those of some segments. It takes no lock, so a sum may be outdated."""
+        rows = self._rows[: max(int(self._state["row_count"][0]), 1)].copy()
+        found = rows[np.minimum(rows["segment"].searchsorted(segments), len(rows) - 1)]
+        return np.where(found["segment"] == segments, found["nbytes"], 0.0)
 
 
 class PersistentLast(CompiledPolicy):
     """Evicts by ``policy`` while that has a victim, and then persistent blocks by LRU."""
 
-    def __init__(
-        self, policy: EvictionPolicy, persistent: NDArray[np.bool_], held: HeldKeys
-    ) -> None:
-        """``persistent`` has a flag for each slot, which stays set until its block has gone."""
-        self._policy, self._slots = policy, len(persistent)
+    def __init__(self, policy: EvictionPolicy, protection: Protection) -> None:
+        self.protection = protection
+        self._policy = policy
+        self._slots = len(protection.classes)
         self._links = new_links(self._slots, kernels.HELD + 1)
         calls = {name: getattr(policy.calls, name) for name in kernels.CALLS}
-        marks = {"persistent": persistent, "places": np.zeros(self._slots, np.uint8), "held": held}
         super().__init__(
-            kernels, kernels.STATE, links=self._links, slots=self._slots, **calls, **marks
+            kernels,
+            kernels.STATE,
+            links=self._links,
+            slots=self._slots,
+            protection=protection,
+            classes=protection.classes,
+            places=protection.places,
+            held=protection.held,
+            **calls,
         )
         self.forward_only_to([policy])
 
@@ -46,8 +95,22 @@ class PersistentLast(CompiledPolicy):
 def persistent_last(
     policy: EvictionPolicy, persistent: NDArray[np.bool_], held: HeldKeys
 ) -> EvictionPolicy:
-    """Wrap a policy, or each of its shares: no promise may take room from other tenants."""
+    """Wrap a policy, or each of its shares: no promise may take room from other tenants.
+
+    ``persistent`` has a flag for each slot, which stays set until its block has gone.
+    """
+    protection = Protection(persistent.view(np.uint8), held)
     if not isinstance(policy, TenantShares):
-        return PersistentLast(policy, persistent, held)
-    owners = [replace(o, policy=PersistentLast(o.policy, persistent, held)) for o in policy.owners]
-    return TenantShares(len(persistent), owners)
+        return PersistentLast(policy, protection)
+    owners = [replace(o, policy=PersistentLast(o.policy, protection)) for o in policy.owners]
+    shares = TenantShares(len(persistent), owners)
+    protection.report_to(shares)
+    return shares
+
+
+def protection_of(policy: EvictionPolicy, slots: int) -> Protection:
+    """Return that of a wrapped policy. Any other policy gets one that unprotects no block."""
+    first = policy.owners[0].policy if isinstance(policy, TenantShares) else policy
+    if isinstance(first, PersistentLast):
+        return first.protection
+    return Protection(np.zeros(slots, np.uint8), HeldKeys())

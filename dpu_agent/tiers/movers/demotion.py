@@ -9,10 +9,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import compress, repeat
+from operator import is_
 
 import numpy as np
 from numpy.typing import NDArray
 
+from dpu_agent.base.mappings import remove_keys
 from dpu_agent.base.rate_limiter import RateLimiter
 from dpu_agent.cache._demotion_kernels import (
     Victims,
@@ -154,10 +157,11 @@ class Demotions:
         if len(victims.slots) == 0:
             return False
         has_copy = self._lower.has(keys_of(victims))
-        if self._budget is not None:
-            if (is_skipped := self._skip(self._budget, victims, has_copy, now)).all():
+        if (is_skipped := self._skip(victims, has_copy, now)) is not None:
+            if is_skipped.all():
                 return True
-            victims, has_copy = select(victims, ~is_skipped), has_copy[~is_skipped]
+            victims = select(victims, ~is_skipped)
+            has_copy = has_copy[~is_skipped]
         fits = has_copy.copy()
         if not self._refused:
             fits[np.flatnonzero(~has_copy)[: self._lower.takes(victims.lengths[~has_copy])]] = True
@@ -169,12 +173,24 @@ class Demotions:
             self._goal.note_demotion(nbytes)
         return bool((fates != rules.STAY).any()) and crowded == self._lower.store.crowded_blocks
 
-    def _skip(self, budget: WriteBudget, victims: Victims, has_copy: Mask, now: int) -> Mask:
-        """Evict the victims that the budget does not let be written, and return which."""
-        is_skipped, rows = np.zeros(len(has_copy), np.bool_), np.flatnonzero(~has_copy)
-        rows = rows[budget.skips(keys_of(victims)[rows], now)]
+    def _skip(self, victims: Victims, has_copy: Mask, now: int) -> Mask | None:
+        """Evict the cache that is over the budget, or would wait for copying; return which."""
+        is_stalled = (
+            bool(self._refused) and self._upper.has_waiting and self._lower.waits_for_copies()
+        )
+        if is_stalled:
+            rows = np.flatnonzero(~has_copy)
+        elif self._budget is not None:
+            rows = np.flatnonzero(~has_copy)[self._budget.skips(keys_of(victims)[~has_copy], now)]
+        else:
+            return None
+        rows = rows[self._lower.may_skip(keys_of(victims)[rows])]
+        is_skipped = np.zeros(len(has_copy), np.bool_)
         is_skipped[rows] = evict_unspared(self._upper.arrays, victims.slots[rows])
-        self._figures.skipped += int(is_skipped.sum())
+        if is_stalled:
+            self._figures.dropped += int(is_skipped.sum())
+        else:
+            self._figures.skipped += int(is_skipped.sum())
         return is_skipped
 
     def keep(self, keys: KeyArray, tell: Callable[[], None], *, persistent: bool = True) -> None:
@@ -210,7 +226,7 @@ class Demotions:
             tell()
 
     def _await_pending(self, keys: KeyArray, keeper: _Keeper) -> bool:
-        pending = {self._copying_of[key] for key in key_names(keys) if key in self._copying_of}
+        pending = set(filter(None, map(self._copying_of.get, key_names(keys))))
         for copying in pending:
             keeper.wait_for(copying)
         return bool(pending)
@@ -325,9 +341,8 @@ class Demotions:
         return True
 
     def _tell_keepers(self, copying: _Copying) -> None:
-        for key in copying.keys:
-            if self._copying_of[key] is copying:
-                del self._copying_of[key]
+        is_own = map(is_, map(self._copying_of.get, copying.keys), repeat(copying))
+        remove_keys(self._copying_of, compress(copying.keys, is_own))
         for keeper in copying.keepers:
             if keeper.copies is not None:
                 keeper.copies.add(keys_of(copying.blocks))

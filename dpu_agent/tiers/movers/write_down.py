@@ -1,6 +1,7 @@
 """Write-down: copying blocks to the files while the device is idle, before their slots are needed.
 
-A block with a copy can be evicted at once, so reading after a pause waits for no write.
+A block with a copy can be evicted at once, so reading after a pause waits for no write. It also
+survives a crash.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ _CANDIDATES = 1024
 
 
 class WriteDown:
-    """Looks at each block of the upper tier once, and has one write pending at most."""
+    """Looks at the upper tier after new blocks have come, and has one write pending at most."""
 
     def __init__(
         self,
@@ -32,13 +33,14 @@ class WriteDown:
         limit: RateLimiter,
         has_spare: Callable[[], bool],
     ) -> None:
-        """``has_spare()`` says whether the files take blocks without evicting others."""
+        """``has_spare()`` says whether the files should take blocks that are still in memory."""
         self._upper, self._lower = pair.upper, pair.lower
         self._demotions, self._limit, self._has_spare = demotions, limit, has_spare
         self._seen = np.zeros(pair.upper.capacity_blocks, np.uint32)
         """The generation of each slot when its block was examined."""
         self._due = np.empty(0, np.intp)
         self._stored = self._look_at = 0
+        self._evicted_below = 0
         self._is_writing = False
 
     def next_step_in_ns(self, now: int) -> int | None:
@@ -53,7 +55,9 @@ class WriteDown:
             return
         self._find_new()
         may_write = len(self._due) and self._limit.is_open(now) and self._has_spare()
-        if not (may_write and self._write()):
+        if may_write:
+            self._write()
+        else:
             self._look_at = now + IDLE_NS
 
     def _find_new(self) -> None:
@@ -62,12 +66,16 @@ class WriteDown:
             with self._upper.quiet():  # a batch that is being published ends first
                 self._stored = stored
             table = self._upper.used_table
+            below = self._lower.store
+            if (evicted := below.demoted_blocks + below.displaced_blocks) != self._evicted_below:
+                self._evicted_below = evicted
+                self._seen[: len(table)] = 0  # any block may have lost its copy
             is_new = table["generation"] != self._seen[: len(table)]
             is_new &= states(table) == SlotState.PUBLISHED
             self._due = np.flatnonzero(is_new)
 
-    def _write(self) -> bool:
-        """Examine the next blocks and write some; return False if the files have no room."""
+    def _write(self) -> None:
+        """Examine the next blocks and write some."""
         arrays, slots = self._upper.arrays, self._due[:_CANDIDATES]
         with self._upper.quiet():
             rows, keys = arrays.table[slots], arrays.by_key.keys[slots].view(np.uint8)
@@ -77,14 +85,12 @@ class WriteDown:
         rooms = self._lower.store.shape.rooms_of(rows["length"]) * is_wanted
         most = min(_BATCH, max(1, fitting_count(rooms[is_wanted], reserve_bytes(self._upper))))
         count = fitting_count(is_wanted.astype(np.int64), most)
-        count = min(count, fitting_count(rooms, self._lower.store.free_bytes))
         self._seen[slots[:count]] = np.where(is_there, rows["generation"], 0)[:count]
         self._due = self._due[count:]
         if len(chosen := np.flatnonzero(is_wanted[:count])):
             self._limit.take(int(rows["length"][chosen].sum()))
             self._is_writing = True
             self._demotions.keep(keys[chosen], self._end_write, persistent=False)
-        return count > 0
 
     def _end_write(self) -> None:
         self._is_writing = False

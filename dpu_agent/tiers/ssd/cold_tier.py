@@ -1,26 +1,21 @@
-"""A lower tier on a storage medium: block locations, and eviction when space runs short.
-
-A block store holds the metadata, and a parallel array maps each slot to a location on the medium.
-"""
+"""A lower tier on a storage medium: it reserves, writes, replaces and deletes blocks."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Sequence
-from contextlib import ExitStack
+from itertools import chain
 from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
-from dpu_agent.cache._demotion_kernels import evict_in_turn, peek
+from dpu_agent.cache._demotion_kernels import peek
 from dpu_agent.cache._slot_kernels import pins
-from dpu_agent.cache._source_kernels import SHARE_MASK
 from dpu_agent.cache.index import key_words
+from dpu_agent.cache.policy._protection_kernels import CACHE_CLASS, UNSURE_CLASS
 from dpu_agent.cache.policy.base import ANYBODY, SlotArray
-from dpu_agent.cache.policy.tenant_shares import TenantShares
 from dpu_agent.cache.store import BlockStore
 from dpu_agent.segments.layout import EntryFlags
-from dpu_agent.segments.locations import NOWHERE
 from dpu_agent.segments.record_batch import RecordBatch
 from dpu_agent.segments.requests import Completion, ItemStatus, Read
 from dpu_agent.tiers.lower_tier import (
@@ -32,17 +27,16 @@ from dpu_agent.tiers.lower_tier import (
     soonest,
 )
 from dpu_agent.tiers.ssd.found_blocks import FoundBlocks, Worth
-from dpu_agent.tiers.ssd.medium import DurableNotes, Medium, RecentMoves, Told, newest_of
+from dpu_agent.tiers.ssd.medium import DurableNotes, Medium, RecentMoves, Space, Told, newest_of
+from dpu_agent.tiers.ssd.retention import PERSISTENT, EvictionRule, Incoming, Retention
+from dpu_agent.tiers.ssd.slots import SsdSlots
 from kvlane.capsule import KeyArray
 from kvlane.key_names import key_names
 from kvlane.limits import KEY_BYTES
 
 _LEAVING_FOR_ONE = 2
-"""Bytes evicted per new byte while space is short: a segment is freed only when mostly dead."""
-_MOST_REFUSED = 64
-"""The most refused blocks that one retry evicts for; their arrival caused evictions already."""
-_LOADED_AT_ONCE, _EVICTED_AT_ONCE = 4096, 256
-_NO_SLOTS = np.zeros(0, np.bool_)
+"""The bytes that a new byte takes from a short tier, so that the shortage ends."""
+_LOADED_AT_ONCE = 4096
 _PERSISTENT, _UNSURE = int(EntryFlags.PERSISTENT), int(EntryFlags.UNSURE)
 
 
@@ -70,57 +64,28 @@ class ColdTier(LowerTier):
         self,
         store: BlockStore,
         medium: Medium,
-        full: Callable[[], None] = lambda: None,
-        is_short: Callable[[int], bool] = lambda _: False,
-        takes_blocks: Callable[[], bool] = lambda: True,
-        has_room: Callable[[], bool] = lambda: True,
-        is_squeezed: Callable[[], bool] = lambda: False,
-        promised: Mask | None = None,
+        new_space: Callable[[SsdSlots, Retention], Space] = lambda *_: Space(),
     ) -> None:
-        """The callbacks connect the tier to its medium's space management.
-
-        ``full()`` is called when the medium is out of space. ``is_short(nbytes)`` says whether to
-        evict before a write even though room is free. While ``takes_blocks()`` is false, nothing
-        is written or evicted. While ``has_room()`` is false, the medium would refuse writes.
-        While ``is_squeezed()`` is true, no block that may be persistent is evicted for space.
-        ``promised`` gets the marks of the persistent blocks' slots, for the eviction policy.
-        """
         self.store = store
         self._medium = medium
-        self._full = full
-        self._removals = DurableNotes(medium.bury, self._make_room_for_removal)
-        self._marks = DurableNotes(medium.mark, full)
-        self._restamps = DurableNotes(self._restamp, full)
+        self.slots = SsdSlots(store, medium)
+        self.retention = Retention()
+        self.space = new_space(self.slots, self.retention)
+        self.locations = self.slots.locations
+        self.unreadable = self.slots.unreadable
+        self._removals = DurableNotes(medium.bury, self._make_room_for_note)
+        self._marks = DurableNotes(medium.mark, self._make_room_for_note)
+        self._restamps = DurableNotes(self._restamp, self._make_room_for_note)
         self._notes = self._removals, self._marks, self._restamps
         self.tenants = TenantIds()
-        self._is_short = is_short
-        self._takes_blocks = takes_blocks
-        self._has_room, self._is_squeezed = has_room, is_squeezed
-        self._unsure = np.zeros(store.capacity_blocks, np.bool_)
-        """Marks the blocks from files of version 1, which may be persistent."""
-        self.locations = np.zeros(store.capacity_blocks, np.int64)
-        """0 is ``NOWHERE``, so slots that were never used take no memory. Lanes read it too."""
-        self.unreadable = np.zeros(store.capacity_blocks, np.bool_)
-        """Marks the slots whose last read or mark has failed. Lanes read it too."""
         self._former: dict[int, _Copy] = {}
         """Unreadable copies, by the slot of the replacement that is being written."""
-        self._promised = np.zeros(store.capacity_blocks, np.bool_) if promised is None else promised
-        self._promised_lengths = np.zeros(store.capacity_blocks, np.uint32)
-        """A slot may have its next block by the time that the mark of an evicted one goes."""
-        self._promised_bytes = 0
-        self._had_promised = False
-        """Whether any block has been persistent. Until then the store may choose all victims."""
-        self.evicted_promised = 0
-        """The number of persistent blocks that were evicted."""
         self.unchanged: set[bytes] = set()
         """The keys whose copies no write replaces, because the successor may still be withdrawn."""
         self.discarded_promised = 0
         """The number of persistent and held blocks that did not fit at the start."""
-        self.spares_promised = False
-        """Whether persistent and held blocks, like cache, evict no persistent block."""
-        self.has_replicas: Callable[[], bool] = lambda: False
-        """While true, they evict the cache of any share instead. All replicas would go together."""
-        self._moves, self._polled_at = RecentMoves(), 0
+        self._moves = RecentMoves()
+        self._polled_at = 0
         self._turns: dict[int, int] = {}
         """The ``RecentMoves`` turn of each pending write, by ticket."""
 
@@ -161,23 +126,12 @@ class ColdTier(LowerTier):
         slots, _ = reserve_for(self.store, keys, blocks["length"].astype(np.int64), owners)
         has_slot: Mask = slots >= 0
         slots, blocks = slots[has_slot], blocks.compress(has_slot)
-        self._set_promised(slots[blocks["flags"] & _PERSISTENT != 0], is_promised=True)
-        self._unsure[slots[blocks["flags"] & _UNSURE != 0]] = True
+        self.slots.classes[slots[blocks["flags"] & _UNSURE != 0]] = UNSURE_CLASS
+        self.slots.set_persistent(slots[blocks["flags"] & _PERSISTENT != 0], is_persistent=True)
         self.locations[slots] = blocks["location"]
         self.store.stamps.assign(slots, blocks["stamp"])
         self.store.publish(slots, blocks["checksum"], now)
         return has_slot
-
-    def _set_promised(self, slots: SlotArray, *, is_promised: bool) -> None:
-        """Change the marks of slots. Those that gain one must be reserved or published."""
-        if not len(slots := slots[self._promised[slots] != is_promised]):
-            return
-        slots = np.unique(slots)
-        if is_promised:
-            self._promised_lengths[slots], self._had_promised = self.store.lengths(slots), True
-        self._promised[slots] = is_promised
-        nbytes = int(self.store.shape.rooms_of(self._promised_lengths[slots]).sum())
-        self._promised_bytes += nbytes if is_promised else -nbytes
 
     def _follow(self, moved: Sequence[tuple[int, int]]) -> None:
         """Update the locations of blocks that compaction has moved."""
@@ -187,25 +141,52 @@ class ColdTier(LowerTier):
             self._former[slot] = copy._replace(location=newest_of(new_of, copy.location))
         # Look up by key: a search by location would scan all slots.
         slots = self._slots_of(key_rows(self._medium.keys_at(list(new_of))))
-        for slot in slots[slots >= 0].tolist():
-            self.locations[slot] = newest_of(new_of, int(self.locations[slot]))
+        self.slots.relocate(slots, np.fromiter(chain.from_iterable(moved), np.int64).reshape(-1, 2))
 
     def has_room(self) -> bool:
         """Return whether to retry refused writes now."""
-        return self._has_room() or not self._takes_blocks()
+        return self.space.has_room() or not self.space.takes_blocks()
+
+    def waits_for_copies(self) -> bool:
+        """Return whether refused writes get room only after long copying."""
+        return self.space.waits_for_copies()
+
+    def may_skip(self, keys: KeyArray) -> Mask:
+        """Return which blocks no conversation, draft or feature needs."""
+        is_held = self._are_held(keys, np.zeros(len(keys), np.int64))
+        return ~(is_held | self.retention.are_spared(keys))
 
     def make_room_for(self, slots: SlotArray, are_persistent: Mask) -> Mask:
-        """Evict for refused writes; return the cache among them if no other cache can leave."""
-        lengths, owners = self.store.lengths(slots), self.store.owners(slots)
-        is_dropped = np.zeros(len(slots), np.bool_)
-        if self._lacks_cache(int(self.store.shape.rooms_of(lengths[:_MOST_REFUSED]).sum()), owners):
-            keys = self.store.arrays.by_key.keys[slots].view(np.uint8)
-            renewed = [slot for slot, copy in self._former.items() if copy.is_promised]
-            is_dropped = ~(are_persistent | np.isin(slots, renewed) | self._are_held(keys, lengths))
-            if not is_dropped.all():
-                self._evict(1)  # alone, because the next look may find room
-        self._full()
-        return is_dropped
+        """Make room for refused writes; return the cache among them if no other cache can leave."""
+        owners = self.store.owners(slots)
+        if self._find_cache(owners):
+            return np.zeros(len(slots), np.bool_)
+        keys = self.store.arrays.by_key.keys[slots].view(np.uint8)
+        renewed = [slot for slot, copy in self._former.items() if copy.is_promised]
+        is_kept: Mask = are_persistent | np.isin(slots, renewed)
+        is_kept |= self._are_held(keys, self.store.lengths(slots))
+        if is_kept.any():  # one block alone, because the next look may find room
+            self.slots.take_victims(1, self.retention.rule_for(Incoming.KEPT), None, is_late=True)
+        return ~is_kept
+
+    def _make_room_for_note(self) -> None:
+        self._find_cache(None)
+
+    def _find_cache(self, owners: NDArray[np.int64] | None) -> bool:
+        """After a refusal, return whether room will come at the cost of cache alone."""
+        self.space.look()
+        if self._unprotect(owners) or not self.space.is_short() or self.space.can_reclaim():
+            return True
+        rule = self.retention.rule_for(Incoming.CACHE)
+        nbytes = _LEAVING_FOR_ONE * self.store.usual_bytes * (1 if owners is None else len(owners))
+        return self.slots.take_victims(nbytes, rule, owners, is_late=True)
+
+    def _unprotect(self, owners: NDArray[np.int64] | None) -> bool:
+        """Have the policy give up the cache beyond its part; return whether it had any."""
+        if (nbytes := self.space.excess_bytes()) <= 0:
+            return False
+        rule = self.retention.rule_for(Incoming.CACHE)
+        return self.slots.take_victims(nbytes, rule, owners, is_late=True)
 
     def _are_held(self, keys: KeyArray, lengths: NDArray[np.int64]) -> Mask:
         held = self.store.held
@@ -219,40 +200,23 @@ class ColdTier(LowerTier):
         *,
         persistent: bool = False,
     ) -> SlotArray:
-        """Reserve slots, and delete from the medium the blocks that this evicts.
-
-        Cache never evicts a persistent block. A held block does so only for lack of any other room.
-        """
-        if not self._takes_blocks():
+        """Reserve slots, and make room on the medium and in the index as ``retention`` allows."""
+        if not len(keys) or not self.space.takes_blocks():
             return np.full(len(keys), -1)
         owners = np.full(len(keys), ANYBODY) if owners is None else owners
         # Do this first, so that the evictions below cannot choose these copies.
         aside, rooms = self._set_aside(keys), lengths.copy()
         for row, copy in aside.items():  # it needs its slot again if the write fails
             rooms[row] = max(rooms[row], copy.length)
-        if len(keys) and self._is_short(int(lengths.sum())):
-            nbytes = _LEAVING_FOR_ONE * int(self.store.shape.rooms_of(lengths).sum())
-            heeds_shares = not (persistent and self.has_replicas())
-            self._evict(nbytes, owners if heeds_shares else None, spares=not persistent)
-        spares = np.full(len(keys), self.spares_promised)
-        if self._had_promised and not persistent and self._lacking_bytes(rooms) > 0:
-            is_cache = ~self._are_held(keys, lengths)
-            is_cache[[row for row, copy in aside.items() if copy.is_promised]] = False
-            spares |= is_cache
-        if self._had_promised and self.has_replicas():
-            while self._evict(self._lacking_bytes(rooms[~spares])):
-                pass
-            spares[:] = True
-        if not spares.any():
-            slots = self._reserve_evicting(keys, rooms, owners)
+        self.space.expect(nbytes := int(lengths.sum()))
+        has_given_up = self._unprotect(owners)
+        if persistent and not has_given_up and self.space.is_short():
+            rule = self.retention.rule_for(Incoming.KEPT)
+            self.slots.take_victims(_LEAVING_FOR_ONE * nbytes, rule, owners, is_late=True)
+        if self._lacking_bytes(rooms) <= 0:
+            slots, _ = reserve_for(self.store, keys, rooms, owners, evicts=False)
         else:
-            slots, is_aside = np.full(len(keys), -1), np.zeros(len(keys), np.bool_)
-            is_aside[list(aside)] = True
-            if len(rows := np.flatnonzero(~spares)):
-                slots[rows] = self._reserve_evicting(keys[rows], rooms[rows], owners[rows])
-            slots[spares] = self._reserve_sparing(
-                keys[spares], rooms[spares], owners[spares], is_aside[spares]
-            )
+            slots = self._reserve_in_full_index(keys, rooms, owners, aside, persistent=persistent)
         for row, copy in aside.items():
             if slots[row] >= 0:
                 self._former[int(slots[row])] = copy
@@ -260,11 +224,44 @@ class ColdTier(LowerTier):
                 self._put_back(keys[row : row + 1], owners[row : row + 1], copy)
         return slots
 
+    def _reserve_in_full_index(
+        self,
+        keys: KeyArray,
+        lengths: NDArray[np.int64],
+        owners: NDArray[np.int64],
+        aside: dict[int, _Copy],
+        *,
+        persistent: bool,
+    ) -> SlotArray:
+        """Evict at once, because slots run out before the medium's space: blocks are short, or
+        compress well."""
+        rule = self.retention.rule_for(Incoming.CACHE)
+        while self.slots.evict_unprotected(self._lacking_bytes(lengths), rule, self._polled_at):
+            pass
+        renewed = [row for row, copy in aside.items() if copy.is_promised]
+        has_persistent = bool(self.slots.persistent_bytes or renewed)
+        is_kept = self._are_held(keys, lengths) | persistent
+        is_kept[renewed] = True
+        is_aside = np.isin(np.arange(len(keys)), list(aside))
+        slots = np.full(len(keys), -1)
+        for incoming, rows in (Incoming.KEPT, is_kept), (Incoming.CACHE, ~is_kept):
+            rule = self.retention.rule_for(incoming)
+            blocks = keys[rows], lengths[rows], owners[rows]
+            if not rows.any():
+                continue
+            if rule.victims & PERSISTENT or not has_persistent:
+                slots[rows] = self._reserve_evicting(*blocks)
+            else:
+                slots[rows] = self._reserve_sparing(*blocks, is_aside[rows], rule)
+            if (slots[rows & is_aside] < 0).any():  # such a copy needs its room again
+                break
+        return slots
+
     def _put_back(self, key: KeyArray, owner: NDArray[np.int64], copy: _Copy) -> None:
         """Index a copy again, whose replacement has found no room."""
         slots, _ = reserve_for(self.store, key, np.array([copy.length]), owner, evicts=False)
         if slots[0] < 0:  # another block of this batch has taken its room
-            self.evicted_promised += copy.is_promised
+            self.slots.evicted_persistent += copy.is_promised
             self._forget([copy.location])
             return
         self._restore(int(slots[0]), copy)
@@ -278,17 +275,22 @@ class ColdTier(LowerTier):
         displaced = self.store.displaced_blocks
         slots = super().reserve(keys, lengths, owners)
         freed = self.store.freed_last(self.store.displaced_blocks - displaced)
-        self._discard_evicted(np.concatenate((slots[slots >= 0], freed)))
+        self.slots.discard(np.concatenate((slots[slots >= 0], freed)))
         return slots
 
     def _reserve_sparing(
-        self, keys: KeyArray, lengths: NDArray[np.int64], owners: NDArray[np.int64], is_aside: Mask
+        self,
+        keys: KeyArray,
+        lengths: NDArray[np.int64],
+        owners: NDArray[np.int64],
+        is_aside: Mask,
+        rule: EvictionRule,
     ) -> SlotArray:
         """Evict cache first, and then take only free slots.
 
         The rows ``is_aside`` have just given their slots up, so the others get none unless they do.
         """
-        while self._evict(self._lacking_bytes(lengths), owners, spares=True):
+        while self.slots.take_victims(self._lacking_bytes(lengths), rule, owners, is_late=False):
             pass
         slots = np.full(len(keys), -1)
         for rows in filter(np.any, (is_aside, ~is_aside)):
@@ -317,8 +319,8 @@ class ColdTier(LowerTier):
         entries["stamp"] = self.store.stamps.of(slots)
         if renewed := [slot for slot, copy in self._former.items() if copy.is_promised]:
             entries["flags"][np.isin(slots, renewed)] |= _PERSISTENT
-        self._set_promised(slots, is_promised=False)
-        self._set_promised(slots[entries["flags"] != 0], is_promised=True)
+        self.slots.set_persistent(slots, is_persistent=False)
+        self.slots.set_persistent(slots[entries["flags"] != 0], is_persistent=True)
         turn = self._moves.begin()
         ticket = self._medium.append(records, durable=True)
         self._turns[ticket] = turn
@@ -326,7 +328,7 @@ class ColdTier(LowerTier):
 
     def end_write(self, done: Completion, blocks: WrittenBlocks, now: int) -> None:
         """Publish the written blocks, and discard all records of blocks deleted meanwhile."""
-        newest = [*map(self._moves.newest, done.locations)] if self._moves else done.locations
+        newest = self._moves.all_newest(done.locations)
         for slot, copy in self._former.items():
             self._former[slot] = copy._replace(location=self._moves.newest(copy.location))
         self._moves.end(self._turns.pop(done.ticket))
@@ -344,21 +346,21 @@ class ColdTier(LowerTier):
         self.locations[slots[is_kept]] = places[is_kept]
         self.store.publish(slots[is_kept], checksums[is_kept], now)
         if not is_kept.all():
-            self._set_promised(slots[~is_kept], is_promised=False)
+            self.slots.set_persistent(slots[~is_kept], is_persistent=False)
             self.store.abort(slots[~is_kept])
             self._forget(places[~is_kept & done.have(ItemStatus.OK)[blocks.positions]].tolist())
 
     def _restore(self, slot: int, former: _Copy) -> None:
         self._trim(slot, former.length)
-        self._set_promised(np.array([slot]), is_promised=former.is_promised)
+        self.slots.set_persistent(np.array([slot]), is_persistent=former.is_promised)
         self.unreadable[slot] = True
         self.store.stamps.assign(np.array([slot]), np.array([former.stamp]))
 
     def _trim(self, slot: int, length: int) -> None:
-        was_promised = bool(self._promised[slot])
-        self._set_promised(np.array([slot]), is_promised=False)
+        was_promised = bool(self.slots.are_persistent(np.array([slot]))[0])
+        self.slots.set_persistent(np.array([slot]), is_persistent=False)
         self.store.trim(slot, length)
-        self._set_promised(np.array([slot]), is_promised=was_promised)
+        self.slots.set_persistent(np.array([slot]), is_persistent=was_promised)
 
     def read(self, slots: SlotArray, addresses: NDArray[np.int64]) -> int:
         """Start reading pinned blocks from the medium."""
@@ -378,7 +380,7 @@ class ColdTier(LowerTier):
         generations = self.store.generations(held)
         self.store.delete(keys)
         self.store.unpin(held, generations)
-        self._forget(self._clear(held))
+        self._forget(self.slots.clear(held))
         names = set(key_names(keys)) if self._former else ()
         for slot in list(self._former):  # the index does not have these copies
             if self.store.arrays.by_key.keys[slot].tobytes() in names:
@@ -398,19 +400,19 @@ class ColdTier(LowerTier):
     def promise(self, keys: KeyArray, tell: Callable[[], None]) -> None:
         """Mark pinned blocks as persistent, in the files too, and then call ``tell()``."""
         slots = self._slots_of(keys)
-        is_new = (slots >= 0) & ~self._promised[slots]
+        is_new = (slots >= 0) & ~self.slots.are_persistent(slots)
 
         def end(is_durable: bool) -> None:
             there = self._slots_of(keys[is_new])
             # An unmarked copy counts as none: this STORE is NOT_PERSISTENT, the next writes it.
             if is_durable:
-                self._set_promised(there[there >= 0], is_promised=True)
+                self.slots.set_persistent(there[there >= 0], is_persistent=True)
+                self.slots.protect(there[there >= 0], self._polled_at)
             else:
                 self.unreadable[there[there >= 0]] = True
             tell()
 
         if is_new.any():
-            self._had_promised = True
             self._marks.begin(key_names(keys[is_new]), end)
         else:
             tell()
@@ -441,19 +443,17 @@ class ColdTier(LowerTier):
 
     def is_promised(self, keys: KeyArray) -> Mask:
         """Return which blocks are persistent. Thread-safe."""
-        slots = self._slots_of(keys)
-        found: Mask = (slots >= 0) & self._promised[slots]
-        return found
+        return self.slots.are_persistent(self._slots_of(keys))
 
     def may_be_promised(self, keys: KeyArray) -> Mask:
         """Return which blocks are persistent, or stem from version 1. Thread-safe."""
         slots = self._slots_of(keys)
-        found: Mask = (slots >= 0) & (self._promised[slots] | self._unsure[slots])
+        found: Mask = (slots >= 0) & (self.slots.classes[slots] != CACHE_CLASS)
         return found
 
     def kept_bytes(self) -> int:
         """Return the room of the persistent blocks. Thread-safe."""
-        return self._promised_bytes
+        return self.slots.persistent_bytes
 
     def _are_doubtful(self, keys: KeyArray) -> Mask:
         slots = self._slots_of(keys)
@@ -474,11 +474,11 @@ class ColdTier(LowerTier):
         aside = {}
         for position, slot in zip(positions.tolist(), slots.tolist(), strict=True):
             length, checksum = self.store.arrays.table[slot][["length", "checksum"]].item()
-            is_promised = bool(self._promised[slot])
+            is_promised = bool(self.slots.are_persistent(np.array([slot]))[0])
             stamp = int(self.store.stamps.of(np.array([slot]))[0])
             aside[position] = _Copy(self.location(slot), length, checksum, is_promised, stamp)
         self.store.delete(keys[positions])
-        self._clear(slots)
+        self.slots.clear(slots)
         return aside
 
     def _forget(self, locations: Sequence[int]) -> None:
@@ -491,19 +491,10 @@ class ColdTier(LowerTier):
         """Make the removal of these keys durable; see ``DurableNotes.begin``."""
         self._removals.begin(key_names(keys), told)
 
-    def _make_room_for_removal(self) -> None:
-        """Evict cache for a refused removal. It is never worth a persistent block."""
-        if self._is_short(leaving := _LEAVING_FOR_ONE * self.store.usual_bytes):
-            self._evict(leaving, spares=True)
-        self._full()
-
-    def _lacks_cache(self, nbytes: int, owners: NDArray[np.int64]) -> bool:
-        """Evict cache if compaction needs more dead records; return whether it found none."""
-        leaving = _LEAVING_FOR_ONE * nbytes
-        return self._is_short(leaving) and not self._evict(leaving, owners, spares=True)
-
     def next_try_in_ns(self) -> int | None:
-        """Return the delay until notes are retried; compaction may never wake the thread."""
+        """Return the delay until reclaiming goes on, or notes are retried."""
+        if self.space.has_work():
+            return 0
         return soonest(*(each.next_try_in_ns() for each in self._notes))
 
     def poll(self, finish: Callable[[Completion], bool], now: int) -> bool:
@@ -516,6 +507,7 @@ class ColdTier(LowerTier):
         for notes in self._notes:
             notes.try_again(now)
         worked = False
+        has_moved = False
         while True:
             moved = self._medium.moved()
             for done in self._medium.poll():
@@ -523,53 +515,7 @@ class ColdTier(LowerTier):
                 if not finish(done):
                     any(notes.finish(done) for notes in self._notes)
             if not moved:
+                self.space.serve(now, has_moved=has_moved)
                 return worked
             self._follow(moved)
-
-    def _evict(
-        self, nbytes: int, owners: NDArray[np.int64] | None = None, *, spares: bool = False
-    ) -> int:
-        """Evict so many bytes, and count the blocks; with ``spares``, no persistent one.
-
-        A share that has only spared blocks left is passed over, and the next one loses its cache.
-        That ends once the ``owners`` of the new blocks are passed over themselves.
-        """
-        policy, count, passed = self.store.policy, 0, set[int]()
-        spares = spares or self.spares_promised or self.has_replicas()
-        is_squeezed = self._is_squeezed()
-        promised = self._promised if spares or is_squeezed else _NO_SLOTS
-        unsure = self._unsure if is_squeezed else _NO_SLOTS
-        with ExitStack() as undo:
-            while nbytes > 0:
-                # The index comes first, so that no lane counts on a copy whose record is gone.
-                slots, stays, freed_bytes = evict_in_turn(
-                    self.store.arrays, _EVICTED_AT_ONCE, nbytes, promised, unsure
-                )
-                self._discard_evicted(slots[~stays])
-                count += int((~stays).sum())
-                nbytes -= int(freed_bytes)
-                if not stays.any() and len(stays) == _EVICTED_AT_ONCE:
-                    continue
-                spent = _shares_among(self.store.owners(slots[stays])) - passed
-                passed |= spent
-                is_own_turn = owners is not None and _shares_among(owners) <= passed
-                if is_own_turn or not spent or not isinstance(policy, TenantShares):
-                    break
-                undo.enter_context(policy.passing_over(list(spent), self.store.quiet))
-        return count
-
-    def _discard_evicted(self, slots: SlotArray) -> None:
-        self.evicted_promised += int(self._promised[slots].sum())
-        self._forget(self._clear(slots))
-
-    def _clear(self, slots: SlotArray) -> list[int]:
-        """Reset slots, and return the locations that they referred to."""
-        places = self.locations[slots]
-        self.locations[slots] = NOWHERE
-        self._set_promised(slots, is_promised=False)
-        self._unsure[slots] = self.unreadable[slots] = False
-        return list(dict.fromkeys(places[places != NOWHERE].tolist()))
-
-
-def _shares_among(owners: NDArray[np.int64]) -> set[int]:
-    return set((owners & SHARE_MASK).tolist())
+            has_moved = True

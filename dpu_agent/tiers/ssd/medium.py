@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Protocol
 
+from dpu_agent.base.mappings import remove_keys
 from dpu_agent.segments.requests import Completion, ItemStatus, Read, Record
 from dpu_agent.tiers.slot_queue import LONGEST_WAIT_NS
 
@@ -55,6 +56,47 @@ class PollableMedium(Medium, Protocol):
 
     def fileno(self) -> int:
         """Return a descriptor that is readable while completions are waiting."""
+
+
+class Space:
+    """The space of a medium. These defaults suit one that never lacks any; see ``LogSpace``."""
+
+    def takes_blocks(self) -> bool:
+        """Return False while nothing is to be written or evicted."""
+        return True
+
+    def has_room(self) -> bool:
+        """Return False while the medium would refuse a write."""
+        return True
+
+    def expect(self, nbytes: int) -> None:
+        """Prepare for a write."""
+
+    def look(self) -> None:
+        """Measure the space again, because a write was refused."""
+
+    def excess_bytes(self) -> int:
+        """Return the bytes of blocks that the policy should give up now."""
+        return 0
+
+    def is_short(self) -> bool:
+        """Return whether the protected blocks leave too little to reclaim."""
+        return False
+
+    def can_reclaim(self) -> bool:
+        """Return whether room will come without a further victim."""
+        return False
+
+    def waits_for_copies(self) -> bool:
+        """Return whether that room needs long copying."""
+        return False
+
+    def serve(self, now: int, *, has_moved: bool) -> None:
+        """Do the tier thread's part of reclaiming; ``has_moved`` says that moves were followed."""
+
+    def has_work(self) -> bool:
+        """Return whether ``serve`` is due."""
+        return False
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,8 +169,8 @@ class RecentMoves:
         self._turn = 0
         self._under_way: Counter[int] = Counter()
         """The number of pending appends, by the turn in which they began."""
-        self._told: deque[tuple[int, int]] = deque()
-        """The turn and the old location of each move."""
+        self._told: deque[tuple[int, dict[int, int]]] = deque()
+        """The moves of each turn."""
         self._new_of: dict[int, int] = {}
 
     def __len__(self) -> int:
@@ -144,9 +186,14 @@ class RecentMoves:
         if not moves or not self._under_way:
             return
         self._turn += 1
-        for old, new in moves:
-            self._told.append((self._turn, old))
-            self._new_of[old] = new
+        self._told.append((self._turn, dict(moves)))
+        self._new_of.update(moves)
+
+    def all_newest(self, locations: Sequence[int]) -> Sequence[int]:
+        """Return ``newest`` of each location."""
+        if not self._new_of or self._new_of.keys().isdisjoint(locations):
+            return locations
+        return [*map(self.newest, locations)]
 
     def newest(self, location: int) -> int:
         """Return the current location of a record that was written at ``location``."""
@@ -159,4 +206,4 @@ class RecentMoves:
             del self._under_way[turn]
         oldest = min(self._under_way, default=self._turn)
         while self._told and self._told[0][0] <= oldest:
-            del self._new_of[self._told.popleft()[1]]
+            remove_keys(self._new_of, self._told.popleft()[1])

@@ -1,22 +1,21 @@
-"""The nvme tier: a segment log with its mover, its compaction thread and its space monitor."""
+"""The nvme tier: a segment log with its mover, and a thread that reclaims each directory."""
 
 from __future__ import annotations
 
 import errno
 import logging
 import os
-import threading
 import time
-from collections.abc import Callable, Container, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Container
+from contextlib import AbstractContextManager, ExitStack
 from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
+from typing import cast
 
 import numpy as np
 
 from dpu_agent.base.conditions import DiskHealth
-from dpu_agent.base.rate_limiter import RateLimiter
 from dpu_agent.base.supervisor import LoopThread
 from dpu_agent.cache.policy.base import EvictionPolicy
 from dpu_agent.cache.policy.registry import make_policy
@@ -37,6 +36,7 @@ from dpu_agent.segments.start.revision_witness import RevisionWitness
 from dpu_agent.segments.volume import longest_segment_bytes
 from dpu_agent.tiers.figures import TierFigures
 from dpu_agent.tiers.lower_tier import Mask, present
+from dpu_agent.tiers.movers.eviction import reserve_bytes
 from dpu_agent.tiers.movers.mover import Pace, TierMover
 from dpu_agent.tiers.movers.prefetch import PrefetchMode
 from dpu_agent.tiers.ssd.block_codec import BlockCodec
@@ -45,6 +45,9 @@ from dpu_agent.tiers.ssd.compressed_medium import CompressedMedium, CompressionF
 from dpu_agent.tiers.ssd.discard_record import DiscardRecord
 from dpu_agent.tiers.ssd.found_blocks import FoundBlocks, found_in
 from dpu_agent.tiers.ssd.lane_reads import LaneReads
+from dpu_agent.tiers.ssd.reclaim_thread import ReclaimThread
+from dpu_agent.tiers.ssd.retention import Situation
+from dpu_agent.tiers.ssd.space import LogSpace
 from dpu_agent.tiers.ssd.write_budget import WriteBudget
 from kvlane.capsule import KeyArray
 from kvlane.errors import ConfigError
@@ -53,11 +56,8 @@ from kvlane.seams import Clock
 from kvlane.settings.agent_settings import NvmeConfig
 from kvlane.system.processors import usable_processors
 
-_LOOKS_PER_SEGMENT = 8
-_MARGIN = 0.05
-"""The fraction of a segment allowed for the metadata that compaction must keep."""
-_PAUSE_S = 0.5
-_REVIVE_EVERY_S = 5.0
+_WRITTEN_DOWN_PART = 2
+"""Write-down evicts only if the files hold the memory so many times, or it would empty them."""
 _COMPRESSED_FACTOR = 2
 """Factor on the capacity when blocks are compressed, because more of them fit."""
 _MOST_MOVING = 1 << 20
@@ -66,110 +66,6 @@ _log = logging.getLogger(__name__)
 
 HeldKeysOf = Callable[[SegmentLog], Container[bytes]]
 """Gives the keys of the blocks that conversations hold in a log."""
-
-
-class Room:
-    """Decides when to evict because the log is running out of space.
-
-    Only whole segments become free, and a log full of live blocks would drop the new ones. So
-    eviction starts early, and stops once the emptiest segment is sure to be worth compacting.
-    """
-
-    def __init__(
-        self, log: SegmentLog, config: SegmentLogConfig, hurry: Callable[[], None]
-    ) -> None:
-        """``hurry()`` triggers compaction."""
-        self._log = log
-        self._hurry = hurry
-        self._config = config
-        self._most_alive = config.compact_at_most - _MARGIN
-        self._look_after_bytes = config.segment_bytes // _LOOKS_PER_SEGMENT
-        self._unseen_bytes = self._look_after_bytes
-        self._is_short = False
-        self._first_capacity_bytes = log.usage().capacity_bytes
-        self.was_squeezed = False
-        """The result of ``is_squeezed`` when ``is_short`` last looked."""
-
-    def is_squeezed(self, usage: Usage) -> bool:
-        """Whether the log lacks room because other files have filled the disk since the start."""
-        lost_bytes = self._first_capacity_bytes - usage.capacity_bytes
-        rounding_bytes = len(self._config.directories) * self._config.segment_bytes
-        has_shrunk = lost_bytes > rounding_bytes and not usage.failed_directories
-        return has_shrunk and self._lacks_spare(usage)
-
-    def is_short(self, nbytes: int) -> bool:
-        """Return whether to evict blocks before writing ``nbytes``."""
-        self._unseen_bytes += nbytes
-        # A check asks Linux for the room of each disk, so its result is reused for a while.
-        if self._unseen_bytes >= self._look_after_bytes:
-            self._unseen_bytes = 0
-            self._is_short = self._look()
-        return self._is_short
-
-    def has_spare(self) -> bool:
-        """Return whether the log takes blocks without any eviction."""
-        return self._log.takes_appends() and not self._lacks_spare(self._log.usage())
-
-    def _lacks_spare(self, usage: Usage) -> bool:
-        config, directories = self._config, len(self._config.directories)
-        segments = usage.capacity_bytes // config.segment_bytes // directories
-        return usage.free_bytes < config.spare_of(segments) * directories * config.segment_bytes
-
-    def _look(self) -> bool:
-        usage = self._log.usage()
-        self.was_squeezed = self.is_squeezed(usage)
-        if not self._lacks_spare(usage):
-            return False
-        self._hurry()
-        return usage.sealed_share >= self._most_alive
-
-
-class CompactionThread:
-    """Reclaims the space of deleted blocks in small steps. The thread starts on construction."""
-
-    def __init__(self, log: SegmentLog, told: Callable[[], None], bytes_per_s: int) -> None:
-        """``told()`` runs after blocks moved or space was freed. A hurry ignores the rate."""
-        self._step_bytes = max(1, int(bytes_per_s * _PAUSE_S))
-        self._limiter = RateLimiter.full(bytes_per_s)
-        self._segments = log
-        self._told = told
-        self._stopping = False
-        self._hurry = threading.Event()
-        self.thread = LoopThread("compaction", self._run)
-
-    def stop(self) -> None:
-        """Stop the thread after its current step."""
-        self._stopping = True
-        self._hurry.set()
-        self.thread.join()
-
-    def hurry(self) -> None:
-        """Start the next step at once. Thread-safe."""
-        self._hurry.set()
-
-    def _run(self) -> None:
-        revived_s = time.monotonic()
-        while not self._stopping:
-            is_hurried = self._hurry.wait(_PAUSE_S)
-            self._hurry.clear()
-            if not self._segments.troubles():
-                revived_s = time.monotonic()
-            elif time.monotonic() >= revived_s + _REVIVE_EVERY_S:
-                self._segments.revive()
-                revived_s = time.monotonic()
-                self._told()
-            if self._stopping:
-                return
-            if is_hurried:
-                self._compact()
-            elif self._limiter.is_open(time.monotonic_ns()):
-                self._limiter.take(self._compact())
-
-    def _compact(self) -> int:
-        done = self._segments.compact_once(self._step_bytes)
-        if done.moved_bytes or done.freed_segments:
-            self._told()
-        return done.moved_bytes
 
 
 class NvmeTier:
@@ -190,7 +86,7 @@ class NvmeTier:
         """``address`` is the start of the upper tier's memory; ``seed`` goes to ``BlockStore``.
         Raises ``ConfigError`` or ``StorageError`` if a directory is unusable."""
         self._above = above
-        self._compaction: CompactionThread | None = None
+        self._threads: list[ReclaimThread] = []
         size, compresses = above.block_bytes, config.compression != "none"
         log_config = log_config_of(config, size, above.shape.nominal_bytes)
         witness = RevisionWitness(log_config.directories, partial(_record_lost_files, config))
@@ -202,25 +98,16 @@ class NvmeTier:
             found = found_in(log)
             is_compressed = compresses or found.has_compressed
             shape = _shape_of(config, above.shape, found, is_compressed=is_compressed)
-            promised = np.zeros(shape.slots, np.bool_)
             policy = new_policy(config.policy, shape.slots)
-            self.store = BlockStore.lowest(shape, policy, seed, persistent=promised)
+            self.store = BlockStore.lowest(shape, policy, seed)
             codec = partial(BlockCodec, config.compression_level, config.element_bytes, size)
             self._medium = CompressedMedium(
                 log, codec, compresses=compresses, block_bytes=size, threads=usable_processors()
             )
             undo.callback(self._medium.close)
-            self._room = room = Room(log, log.config, self._hurry)
-            self._tier = ColdTier(
-                self.store,
-                self._medium,
-                self._hurry,
-                room.is_short,
-                log.takes_appends,
-                log.has_room,
-                lambda: room.was_squeezed,
-                promised,
-            )
+            self._tier = ColdTier(self.store, self._medium, partial(LogSpace, log))
+            self._space = cast(LogSpace, self._tier.space)
+            self.retention = self._tier.retention
             self._tier.tenants = tenants or TenantIds()
             self.discards = DiscardRecord(readable_directories(config).split(":"))
             lost = self._tier.load(found, clock(), partial(held_keys, log), self.discards.add)
@@ -264,20 +151,24 @@ class NvmeTier:
 
     def _may_write_down(self) -> bool:
         is_affordable = self.budget is None or self.budget.has_surplus(self._clock())
-        return is_affordable and self._room.has_spare()
-
-    def _hurry(self) -> None:
-        if self._compaction is not None:
-            self._compaction.hurry()
+        if not (is_affordable and self._space.has_room()):
+            return False
+        if self._above.shape.capacity_bytes * _WRITTEN_DOWN_PART <= self.usage().capacity_bytes:
+            return True
+        return self._space.has_spare() and self.store.free_bytes >= reserve_bytes(self._above)
 
     def start(self, press: Callable[[], None]) -> None:
-        """Start compaction, which calls ``press()`` to wake the tier thread."""
-        self._compaction = CompactionThread(self._segments, press, self._compact_bytes_per_s)
+        """Start the directories' threads, which call ``press()`` to wake the tier thread."""
+        rate = self._compact_bytes_per_s // len(self._space.reclaimers)
+        self._threads = [
+            ReclaimThread(self.log, number, reclaimer, press=press, tidy_bytes_per_s=rate)
+            for number, reclaimer in enumerate(self._space.reclaimers)
+        ]
 
     @property
     def threads(self) -> list[LoopThread]:
         """The threads to supervise, once the tier has started."""
-        return [self._compaction.thread] if self._compaction else []
+        return [each.thread for each in self._threads]
 
     def fileno(self) -> int:
         """Return a descriptor that is readable while the mover has completions to handle."""
@@ -337,7 +228,7 @@ class NvmeTier:
     @property
     def evicted_persistent(self) -> int:
         """The number of persistent blocks evicted since the start. Thread-safe."""
-        return self._tier.evicted_promised
+        return self._tier.slots.evicted_persistent
 
     @property
     def losses(self) -> int:
@@ -360,7 +251,7 @@ class NvmeTier:
         return self._segments.usage()
 
     def usable_bytes(self) -> int:
-        """Return the bytes that the files hold before they evict. Thread-safe."""
+        """Return the bytes of persistent blocks that the files hold. Thread-safe."""
         config, capacity_bytes = self.log.config, self.usage().capacity_bytes
         spare = config.spare_of(capacity_bytes // config.segment_bytes // len(config.directories))
         return max(capacity_bytes - spare * len(config.directories) * config.segment_bytes, 0)
@@ -372,18 +263,13 @@ class NvmeTier:
         reserved_bytes = reserved_of(capacity_bytes // row_bytes) * row_bytes
         return max(capacity_bytes - reserved_bytes - self.usable_bytes(), 0)
 
-    @contextmanager
-    def sparing(self) -> Iterator[None]:
+    def sparing(self) -> AbstractContextManager[None]:
         """Evict no persistent block meanwhile, not even for a host. One thread may call."""
-        self._tier.spares_promised = True
-        try:
-            yield
-        finally:
-            self._tier.spares_promised = False
+        return self.retention.restoring()
 
     def follow_replicas(self, has_replicas: Callable[[], bool]) -> None:
         """Evict no persistent block while a function is true. The tier thread calls it."""
-        self._tier.has_replicas = has_replicas
+        self.retention.follow(Situation.REPLICATED, has_replicas)
 
     def health(self) -> DiskHealth:
         """Return the state of the disks. One thread may call."""
@@ -394,7 +280,7 @@ class NvmeTier:
             lost = {
                 str(stripes.paths[at]): cause for at, cause in (stripes.lost | stripes.gone).items()
             }
-        troubles, is_squeezed = log.troubles(), self._room.is_squeezed(log.usage())
+        troubles, is_squeezed = log.troubles(), self._space.is_squeezed(log.usage())
         slowest_ns = log.take_slowest_ns()
         if self.lane_reads is not None:
             slowest_ns = max(slowest_ns, self.lane_reads.take_slowest_ns(time.monotonic_ns()))
@@ -404,8 +290,8 @@ class NvmeTier:
 
     def stop_compaction(self) -> None:
         """Stop compaction. Call this before stopping the tier thread, which compaction wakes."""
-        if self._compaction is not None:
-            self._compaction.stop()
+        for thread in self._threads:
+            thread.stop()
 
     def close(self) -> None:
         """Release the directories; the mover must have stopped."""

@@ -33,6 +33,8 @@ from dpu_agent.tiers.movers.stacked_mover import Mover
 from dpu_agent.tiers.slot_queue import SlotQueue
 from dpu_agent.tiers.ssd.cold_tier import ColdTier, TenantIds
 from dpu_agent.tiers.ssd.found_blocks import FoundBlocks
+from dpu_agent.tiers.ssd.medium import Space
+from dpu_agent.tiers.ssd.retention import Situation
 from dpu_agent.tiers.thread import TierWork
 from kvlane.capsule import KeyArray
 from kvlane.cluster.limits import SECOND
@@ -211,6 +213,14 @@ def _read_into(saved: SavedBlock | None, address: int) -> _Result:
     return status, saved.facts.location, len(saved.content)
 
 
+class _SimulatedSpace(Space):
+    def __init__(self, log: SimulatedLog) -> None:
+        self._log = log
+
+    def takes_blocks(self) -> bool:
+        return self._log.takes_appends()
+
+
 class SimulatedFiles:
     """The part of ``NvmeTier`` that movers and features use."""
 
@@ -224,9 +234,9 @@ class SimulatedFiles:
         self._disk, self.log = disk, log
         self.log_id, self.directories = disk.log_id, [disk.folder]
         shape = StoreShape.of_tier(CAPACITY_BYTES, top.block_bytes, top.block_bytes)
-        promised = np.zeros(shape.slots, np.bool_)
-        self.store = BlockStore.lowest(shape, make_policy("lru", shape.slots), 0, None, promised)
-        tier = ColdTier(self.store, log, takes_blocks=log.takes_appends, promised=promised)
+        self.store = BlockStore.lowest(shape, make_policy("lru", shape.slots), 0)
+        tier = ColdTier(self.store, log, lambda *_: _SimulatedSpace(log))
+        self.retention = tier.retention
         tier.tenants = TenantIds(sources.id_of, sources.owner_of_id)
         tier.load(FoundBlocks(log.listed(), len(log.records())), 0)
         self.unreadable, self.may_be_persistent = tier.unreadable, tier.may_be_promised
@@ -234,11 +244,10 @@ class SimulatedFiles:
         self.sync_stamps, self.is_persistent = tier.sync_stamps, tier.is_promised
         self.cold_keys: Counter[bytes] = Counter()
         self.mover = TierMover(top, tier, address)
-        self._tier = tier
 
     def follow_replicas(self, has_replicas: Callable[[], bool]) -> None:
         """Do as ``NvmeTier`` does."""
-        self._tier.has_replicas = has_replicas
+        self.retention.follow(Situation.REPLICATED, has_replicas)
 
     def start(self, press: Callable[[], None]) -> None:
         """Have each completion ask the mover for a turn."""

@@ -3,12 +3,14 @@
 import numpy as np
 import pytest
 
-from dpu_agent.cache._demotion_kernels import ALL_BYTES, evict_in_turn
+from dpu_agent.cache._demotion_kernels import ALL_BYTES
+from dpu_agent.cache._eviction_kernels import take_victims
 from dpu_agent.cache.policy.registry import POLICIES, make_policy
 from dpu_agent.cache.store import BlockStore
+from dpu_agent.tiers.ssd.retention import CACHE
+from dpu_agent.tiers.ssd.slots import SsdSlots
 
 SLOTS = 96
-NONE = np.zeros(0, np.bool_)
 
 
 def store_of_prompts(policy):
@@ -26,9 +28,10 @@ def store_of_prompts(policy):
     return store
 
 
-def evicted(store, most, spared=NONE):
-    slots, stays, _ = evict_in_turn(store.arrays, most, ALL_BYTES, NONE, spared)
-    return slots[~stays].tolist()
+def evicted(store, most, evictable=CACHE):
+    slots = SsdSlots(store, None)
+    address = slots.protection.address
+    return take_victims(store.arrays, address, most, ALL_BYTES, evictable, False)[0].tolist()
 
 
 @pytest.mark.parametrize("policy", POLICIES)
@@ -40,5 +43,5 @@ def test_a_batch_of_victims_equals_single_choices(policy):
 @pytest.mark.parametrize("policy", POLICIES)
 def test_spared_victims_stay_without_a_pin(policy):
     store = store_of_prompts(policy)
-    assert sorted(evicted(store, SLOTS, np.arange(SLOTS) < 10)) == list(range(10, SLOTS))
-    assert (store.stats().blocks, store.stats().pinned) == (10, 0)
+    assert evicted(store, SLOTS, evictable=0) == []
+    assert (store.stats().blocks, store.stats().pinned) == (SLOTS, 0)

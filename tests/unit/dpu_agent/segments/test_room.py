@@ -14,6 +14,7 @@ import numpy as np
 import pytest
 
 from dpu_agent.cache.policy.classic import LruPolicy
+from dpu_agent.cache.shape import StoreShape
 from dpu_agent.cache.store import BlockStore
 from dpu_agent.segments.config import SegmentLogConfig
 from dpu_agent.segments.layout import EntryFlags
@@ -25,7 +26,7 @@ from dpu_agent.tiers.movers.mover import TierMover
 from dpu_agent.tiers.slot_queue import LONGEST_WAIT_NS
 from dpu_agent.tiers.ssd.cold_tier import ColdTier
 from dpu_agent.tiers.ssd.found_blocks import found_in
-from dpu_agent.tiers.ssd.nvme import Room
+from dpu_agent.tiers.ssd.space import LogSpace
 from kvlane.capsule import KeyArray, KeyStatus
 from tests.support.faulty_volume import Faults, FaultyVolume
 from tests.support.segment_blocks import Memory, key_of
@@ -61,26 +62,17 @@ class FullTier:
         self.faults = Faults()
         open_volume = partial(FaultyVolume, faults=self.faults)
         self.log = SegmentLog.open(config, open_volume, self.turns.workers())
-        self.store = BlockStore(
-            capacity_blocks=BLOCKS, block_bytes=BLOCK_BYTES, policy=LruPolicy(BLOCKS), seed=1
-        )
-        self.wants_room = False
-        room = Room(self.log, config, self.hurry)
-        self.tier = ColdTier(
-            self.store,
-            self.log,
-            self.hurry,
-            room.is_short,
-            self.log.takes_appends,
-            self.log.has_room,
-            lambda: room.was_squeezed,
-        )
+        shape = StoreShape.of_equal_slots(BLOCKS, BLOCK_BYTES)
+        self.store = BlockStore.lowest(shape, LruPolicy(BLOCKS), 1)
+        self.tier = ColdTier(self.store, self.log, partial(LogSpace, self.log))
+        (self.reclaimer,) = self.tier.space.reclaimers
         self.loaded = self.tier.load(found_in(self.log), 0)
         self.memory = Memory(BATCH * BLOCK_BYTES)
         self.now = 0
 
-    def hurry(self) -> None:
-        self.wants_room = True
+    def reclaim(self) -> None:
+        self.reclaimer.wakeup.clear()
+        self.reclaimer.step()
 
     def put(self, numbers: Sequence[int]) -> None:
         """Have blocks written; none may be refused."""
@@ -125,10 +117,9 @@ class FullTier:
         while self.turns.perform():
             pass
         self.tier.poll(note, self.now)
-        while self.wants_room:
-            done = self.log.compact_once(1 << 30)
+        while self.reclaimer.wakeup.is_set():
+            self.reclaim()
             self.tier.poll(note, self.now)
-            self.wants_room = bool(done.moved_bytes or done.freed_segments)
         return ended
 
     def read(self, numbers: Sequence[int]) -> None:
@@ -175,7 +166,7 @@ def test_a_full_tier_takes_blocks_and_deletes(folder: Path, order: str) -> None:
             full.read(numbers)
         full.put(range(first, first + BATCH))
     kept = full.there(WRITTEN)
-    assert len(kept) > 0.7 * BLOCKS
+    assert len(kept) > 0.75 * BLOCKS
     usage = full.log.usage()
     assert usage.compacted_bytes < 2 * usage.user_bytes
     doomed = [*kept[::5], *(number for number in range(BLOCKS) if number not in kept)]
@@ -196,7 +187,7 @@ def test_deletes_in_files_full_of_persistent_blocks_evict_none(folder: Path) -> 
     stored = full.fill_with_persistent()
     doomed = [*stored[::14], *stored[7::14]]
     full.delete(doomed)
-    assert full.tier.evicted_promised == 0
+    assert full.tier.slots.evicted_persistent == 0
     full.log.close()
     full = FullTier(folder)
     assert set(full.there(BLOCKS)) == set(stored) - set(doomed)
@@ -218,7 +209,7 @@ def test_few_files_refuse_a_delete_and_evict_no_persistent_block(folder: Path) -
     refused = [number for number in stored[::28] if not delete([number])]
     assert refused
     assert delete([*stored[:BATCH], *refused])
-    assert full.tier.evicted_promised == 0
+    assert full.tier.slots.evicted_persistent == 0
     full.log.close()
     full = FullTier(folder, segments=8)
     assert set(full.there(BLOCKS)) == set(stored[BATCH:]) - set(stored[::28])
@@ -239,6 +230,7 @@ def test_a_disk_that_others_fill_costs_no_persistent_block(folder: Path) -> None
     full.faults.no_new_files = True
     for number in range(count, 2 * count):
         full.store.abort(full.tier.reserve(keys_of([number]), np.full(1, BLOCK_BYTES)))
+        full.step()
     assert set(promised) <= set(full.there(count)) < set(range(count))
     full.log.close()
 
@@ -285,9 +277,8 @@ def test_blocks_that_come_faster_than_few_files_are_emptied_wait(folder: Path, t
             mover.step(turn * TURN_NS)
             while full.turns.perform():
                 pass
-            if turn % turns == 0 and full.wants_room:
-                full.wants_room = False
-                full.log.compact_once(1 << 30)
+            if turn % turns == 0 and full.reclaimer.wakeup.is_set():
+                full.reclaim()
         assert full.tier.has(keys).all(), first
         hot.delete(keys)
     assert mover.figures.dropped == 0

@@ -179,15 +179,15 @@ def test_what_is_kept_may_be_evicted_and_that_is_counted(makes_room: str) -> Non
     rig = Rig(cold=4 if makes_room == "rows" else 64)
     for key in range(1, 5):
         rig.leave(key)
-    assert rig.tier.evicted_promised == 0
+    assert rig.tier.slots.evicted_persistent == 0
     rig.is_short = makes_room == "files"
     rig.store(5, 6)
     rig.mover.keep(key_array(5, 6), lambda: None)
     rig.step()
     gone = [key for key in range(1, 5) if not rig.places(key)[1]]
-    assert len(gone) == rig.tier.evicted_promised == rig.cold.stats().evicted > 0
+    assert len(gone) == rig.tier.slots.evicted_persistent == rig.cold.stats().evicted > 0
     rig.mover.delete(key_array(5), lambda _: None, rig.now)
-    assert rig.tier.evicted_promised == len(gone)
+    assert rig.tier.slots.evicted_persistent == len(gone)
 
 
 def test_what_could_not_be_read_and_lost_its_place_counts_as_evicted() -> None:
@@ -200,7 +200,7 @@ def test_what_could_not_be_read_and_lost_its_place_counts_as_evicted() -> None:
     rig.mover.keep(key_array(1, 2), lambda: None)
     rig.step()
     assert [rig.places(key)[1] for key in (1, 2)] == [True, False]
-    assert rig.tier.evicted_promised == 1
+    assert rig.tier.slots.evicted_persistent == 1
     assert len(rig.medium.blocks) == 1
 
 
@@ -218,7 +218,7 @@ def test_what_is_kept_stays_so_when_it_is_written_anew() -> None:
     assert [rig.places(key)[1] for key in (1, 2)] == [True, False]
     rig.leave(2)
     assert [rig.places(key)[1] for key in (1, 2)] == [False, True]
-    assert rig.tier.evicted_promised == 1
+    assert rig.tier.slots.evicted_persistent == 1
 
 
 def test_a_copy_whose_mark_has_failed_is_not_persistent_until_it_is_written_again(monkeypatch):
@@ -272,6 +272,7 @@ def test_a_longer_block_replaces_its_persistent_copy_only_once_it_is_written(fau
     rig.store(1)
     rig.medium.fails = fault == "write"
     if fault == "room":
+        monkeypatch.setattr(rig.tier, "_lacking_bytes", lambda _: 1)
         monkeypatch.setattr(rig.tier, "_reserve_evicting", lambda *_: np.array([-1]))
     rig.mover.keep(keys, lambda: None, persistent=False)
     rig.step()

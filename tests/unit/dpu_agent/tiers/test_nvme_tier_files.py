@@ -16,7 +16,7 @@ from dpu_agent.config import NvmeConfig
 from dpu_agent.segments.config import SegmentLogConfig
 from dpu_agent.segments.requests import ItemStatus, Record
 from dpu_agent.segments.segment_log import SegmentLog
-from dpu_agent.tiers.ssd.nvme import NvmeTier, Room, log_config_of
+from dpu_agent.tiers.ssd.nvme import NvmeTier, log_config_of
 from kvlane.errors import ConfigError, StorageFormatError
 from tests.support.cold_payloads import BlockMemory, numbers
 from tests.support.segment_blocks import TIMEOUT_S, Memory, append, delete, key_of
@@ -126,32 +126,6 @@ def log_config(folder: Path) -> SegmentLogConfig:
     return SegmentLogConfig(
         (folder,), SEGMENTS * SEGMENT_BYTES, SEGMENT_BYTES, max_block_bytes=BLOCK_BYTES
     )
-
-
-@pytest.mark.slow
-def test_room_is_short_before_the_log_is_full_and_not_when_it_was_made(tmp_path: Path) -> None:
-    log = SegmentLog.open(log_config(tmp_path))
-    hurried: list[int] = []
-    room = Room(log, log_config(tmp_path), lambda: hurried.append(1))
-    memory = Memory(BLOCK_BYTES)
-    locations: list[int] = []
-    while not room.is_short(BLOCK_BYTES):
-        done = append(log, [memory.record(len(locations), 1, BLOCK_BYTES)])
-        assert done.statuses == (ItemStatus.OK,)
-        locations += done.locations
-    assert hurried == [1]
-    assert len(locations) * BLOCK_BYTES > SEGMENTS * SEGMENT_BYTES // 2
-    assert room.is_short(SEGMENT_BYTES)
-    # Once enough is dead, room is to be made of that, and no block need leave.
-    delete(log, [place for number, place in enumerate(locations) if number % 3])
-    assert not room.is_short(SEGMENT_BYTES)
-    assert len(hurried) == 3
-    for _ in range(SEGMENTS):
-        log.compact_once(1 << 30)
-        log.moved()
-    assert not room.is_short(SEGMENT_BYTES)
-    assert len(hurried) == 3
-    log.close()
 
 
 @pytest.mark.parametrize(

@@ -6,6 +6,7 @@ The log is real. Its threads, compaction and the clock take turns, so each seed 
 import gc
 import weakref
 from contextlib import closing
+from functools import partial
 from itertools import count, product
 from random import Random
 
@@ -22,7 +23,7 @@ from dpu_agent.segments.volume import DirectoryVolume
 from dpu_agent.tiers.lower_tier import key_rows, present
 from dpu_agent.tiers.movers.mover import TierMover
 from dpu_agent.tiers.ssd.cold_tier import ColdTier
-from dpu_agent.tiers.ssd.nvme import Room
+from dpu_agent.tiers.ssd.space import LogSpace
 from tests.support.segment_blocks import Memory, key_of
 from tests.support.turns import Turns
 
@@ -51,10 +52,7 @@ class Files:
         self._log = log = SegmentLog.open(config, DirectoryVolume, self._turns.workers())
         self.close, promised = log.close, np.zeros(SLOTS[limit], np.bool_)
         self.store = lowest_store(SLOTS[limit], promised, has_shares=has_shares)
-        is_short = Room(log, config, lambda: None).is_short
-        self.tier = ColdTier(
-            self.store, log, is_short=is_short, has_room=log.has_room, promised=promised
-        )
+        self.tier = ColdTier(self.store, log, partial(LogSpace, log))
         self._hot = lowest_store(BATCH, None, has_shares=has_shares)
         self._hot.arrays = self._hot.arrays._replace(may_refuse=False)
         self._memory = memory = Memory(BATCH * BLOCK_BYTES)
@@ -97,7 +95,7 @@ class Files:
         while self._turns.perform():
             pass
         if self._rng.random() < 1 / 3:
-            self._log.compact_once(1 << 30)
+            self.tier.space.reclaimers[0].step()
 
 
 @pytest.mark.slow
@@ -134,7 +132,8 @@ def test_cache_turns_over_beside_persistent_blocks_beyond_their_share(tmp_path, 
     with closing(Files(tmp_path, limit, has_shares=has_shares)) as files:
         kept, _ = files.put(PERSISTENT, {"bytes": 56, "slots": 32}[limit])
         cache, taken = files.put(CACHE, 200, owner=int(has_shares))
-        assert (taken, files.count(cache[:100]), files.count(kept)) == (200, 0, len(kept))
+        # The first batch shares a segment with persistent blocks, which is never reused.
+        assert (taken, files.count(cache[BATCH:100]), files.count(kept)) == (200, 0, len(kept))
         if not has_shares:
             assert (files.put(PERSISTENT, 8)[1], files.count(kept)) == (8, len(kept))
 
