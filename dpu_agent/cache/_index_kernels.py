@@ -143,6 +143,22 @@ def find_hashed(index: IndexArrays, keys: KeyWords, row: int, hashed: int) -> in
 
 
 @kernel
+def find_identity(index: IndexArrays, identity: int, ignored_bits: int) -> int:
+    """The slot of a key with this ``identity_of``, but for some of its low 31 bits, or -1."""
+    buckets = len(index.entries)
+    tag = _tag_of(identity >> 31, index.slot_bits)
+    bucket = home_of(identity >> 31, buckets)
+    while index.entries[bucket] != 0:
+        entry = np.int64(index.entries[bucket])
+        if entry >> index.slot_bits == tag:
+            slot: int = (entry & ((1 << index.slot_bits) - 1)) - 1
+            if (identity_of(index.secrets, index.keys, slot) ^ identity) & ~ignored_bits == 0:
+                return slot
+        bucket = bucket + 1 if bucket + 1 < buckets else 0
+    return -1
+
+
+@kernel
 def _is_key(index: IndexArrays, slot: int, keys: KeyWords, row: int) -> bool:
     """Compare a slot's key with ``keys[row]``, without a branch for each word."""
     difference = np.int64(0)

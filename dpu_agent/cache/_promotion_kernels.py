@@ -17,6 +17,7 @@ from dpu_agent.cache._demotion_kernels import choose_victims, unpin_held
 from dpu_agent.cache._index_kernels import KeyWords, find, find_all
 from dpu_agent.cache._room_kernels import StoreArrays, drop_pin
 from dpu_agent.cache._slot_kernels import SlotState
+from dpu_agent.cache._use_kernels import renew_copies
 from dpu_agent.cache.stamps import STAMP_ROW, STAMPS
 from kvlane.cluster.stamps import ABSENT
 from kvlane.jit import kernel
@@ -142,6 +143,7 @@ def evict_copied(upper: StoreArrays, lower: StoreArrays, unreadable: int, free_b
     while book["free_bytes"] < free_bytes:
         victims = choose_victims(upper, _EVICTED_AT_ONCE, free_bytes - book["free_bytes"])
         have, evicted = _have_copies(lower, unreadable, victims.keys), 0
+        renew_copies(lower, victims.keys)
         first = 0
         for end in range(1, len(have) + 1):
             if end == len(have) or have[end] != have[first]:

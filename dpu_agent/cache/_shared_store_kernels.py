@@ -37,27 +37,6 @@ def match(arrays: StoreArrays, keys: KeyWords, now: int, owner: int) -> int:
 
 
 @kernel
-def match_and_use(arrays: StoreArrays, keys: KeyWords, now: int, owner: int) -> int:
-    """Do as ``match``, and count a use of the prefix, with one lookup of each key."""
-    enter(arrays.gate)
-    batches.announce(arrays, keys, now, owner)
-    slots = batches.find_published(arrays, keys)
-    count = 0
-    while count < len(slots) and slots[count] >= 0:
-        count += 1
-    batches.use_matched(arrays, slots[:count], now)
-    leave(arrays.gate)
-    return count
-
-
-@kernel
-def use_matched(arrays: StoreArrays, keys: KeyWords, now: int) -> None:
-    enter(arrays.gate)
-    batches.use_matched(arrays, batches.find_published(arrays, keys), now)
-    leave(arrays.gate)
-
-
-@kernel
 def announce(arrays: StoreArrays, keys: KeyWords, now: int, owner: int) -> None:
     if arrays.policy.asked != NOT_INTERESTED:
         enter(arrays.gate)

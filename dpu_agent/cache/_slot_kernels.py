@@ -52,7 +52,7 @@ SLOT = np.dtype(
 )
 """``next_free`` overlays ``checksum``, which a FREE slot does not need. In ``hold``, bits 0 and 1
 are the state, bit 2 marks a prefetched block that is still unread, bit 3 one that no write budget
-may skip, bit 4 one that a MATCH has used since its last read, and the rest counts pins."""
+may skip, bit 4 one whose next read is counted as a use already, and the rest counts pins."""
 
 _STATE_MASK = 0b011
 _GUESSED = 0b100
@@ -68,7 +68,7 @@ LEDGER = record_type(
     "least_bytes crowded moved_bytes blocks bytes pinned writing hits misses stored "
     "already_stored displaced demoted deleted aborted refused policy_faults next_evicted "
     "guessed guessed_bytes useful useful_bytes wasted wasted_bytes tallies tally_count "
-    "changed changed_slots",
+    "changed changed_slots notes",
     align=True,
 )
 """The store's counters, most as in ``StoreStats``. Slots from ``fresh`` on were never used.
@@ -77,7 +77,8 @@ which pins left no hole. ``next_evicted`` is the eviction cursor after a policy 
 block was ``displaced`` by a new block, or ``demoted`` ahead of need. A prefetched block is
 ``guessed`` until it is read (``useful``) or removed unread (``wasted``).
 ``tallies`` is the address of the rows of ``_tally_kernels``. ``changed`` counts the blocks that
-were published or withdrawn, and the ring at ``changed_slots`` has the slots of the last ones."""
+were published or withdrawn, and the ring at ``changed_slots`` has the slots of the last ones.
+``notes`` is the address of the table of ``_chain_kernels``."""
 RING_SLOTS = 1 << 16
 
 SlotTable = NDArray[np.void]
@@ -202,7 +203,7 @@ def is_spared(table: SlotTable, slot: int) -> bool:
 
 @kernel
 def set_matched(table: SlotTable, slot: int, is_matched: bool) -> bool:
-    """Set or clear the mark of a MATCH, and return whether the slot had it."""
+    """Set or clear the mark of a counted use, and return whether the slot had it."""
     row = table[slot]
     hold = np.int64(row["hold"])
     row["hold"] = hold | _MATCHED if is_matched else hold & ~_MATCHED

@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 
 from dpu_agent.cache import _room_kernels as rooms
 from dpu_agent.cache import _slot_kernels as slot_table
+from dpu_agent.cache._chain_kernels import place
 from dpu_agent.cache._extent_kernels import start_of
 from dpu_agent.cache._gathering_kernels import await_move, rest
 from dpu_agent.cache._index_kernels import (
@@ -115,31 +116,26 @@ def match(arrays: StoreArrays, keys: KeyWords, now: int, owner: int) -> int:
 
 
 @kernel
-def use_matched(arrays: StoreArrays, slots: base.SlotArray, now: int) -> None:
-    """Count a use of the blocks that a MATCH has found: an engine that still has them on its GPU
-    reads none. Their next read belongs to the same request, and is not counted again."""
-    for slot in slots:
-        if slot >= 0:
-            slot_table.set_matched(arrays.table, slot, True)
-            ask_policy(arrays, arrays.policy.touched, slot, now)
+def pin_found(arrays: StoreArrays, slot: int, now: int) -> bool:
+    """Pin a slot for a read, or count a miss for -1. Return whether that was a new use."""
+    if slot < 0:
+        arrays.ledger[0]["misses"] += 1
+        return False
+    arrays.ledger[0]["hits"] += 1
+    slot_table.add_pin(arrays.table, arrays.ledger, slot)
+    slot_table.judge_guess(arrays.table, arrays.ledger, slot, True)
+    if slot_table.set_matched(arrays.table, slot, False):
+        return False
+    ask_policy(arrays, arrays.policy.touched, slot, now)
+    return True
 
 
 @kernel
 def pin(arrays: StoreArrays, keys: KeyWords, now: int) -> base.SlotArray:
     """Pin the published blocks. Return their slots, -1 for other keys."""
-    policy = arrays.policy
-    book = arrays.ledger[0]
     slots = find_published(arrays, keys)
-    for i in range(len(keys)):
-        slot = slots[i]
-        if slot >= 0:
-            slot_table.add_pin(arrays.table, arrays.ledger, slot)
-            slot_table.judge_guess(arrays.table, arrays.ledger, slot, True)
-            if not slot_table.set_matched(arrays.table, slot, False):
-                ask_policy(arrays, policy.touched, slot, now)
-            book["hits"] += 1
-        else:
-            book["misses"] += 1
+    for slot in slots:
+        pin_found(arrays, slot, now)
     return slots
 
 
@@ -359,6 +355,8 @@ def publish(
     wrong = slot_table.move_state(arrays.table, slots, _WRITING, _PUBLISHED)
     if wrong >= 0:
         return wrong
+    # ``place`` must not find a predecessor that the policy does not have yet.
+    slot_table.move_state(arrays.table, slots, _PUBLISHED, _WRITING)
     book = arrays.ledger[0]
     policy = arrays.policy
     for i in range(len(slots)):
@@ -366,6 +364,8 @@ def publish(
         record["checksum"] = checksums[i]
         identity = identity_of(arrays.by_key.secrets, arrays.by_key.keys, slots[i])
         ask_policy(arrays, policy.inserted, slots[i], identity, now)
+        slot_table.set_state(arrays.table, slots[i], _PUBLISHED)
+        place(arrays, slots[i], identity)
         slot_table.note_change(arrays.ledger, slots[i])
         book["bytes"] += np.int64(record["length"])
     book["blocks"] += len(slots)

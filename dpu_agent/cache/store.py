@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 
 from dpu_agent.base.interface import StoreStats
 from dpu_agent.cache import _shared_store_kernels as kernels
+from dpu_agent.cache._chain_kernels import new_notes
 from dpu_agent.cache._extent_kernels import Extents
 from dpu_agent.cache._guess_kernels import publish_guess
 from dpu_agent.cache._room_kernels import StoreArrays
@@ -125,6 +126,8 @@ class BlockStore:
         )
         self.changed_slots = np.zeros(RING_SLOTS, np.int32)
         self.arrays.ledger["changed_slots"] = self.changed_slots.ctypes.data
+        self._notes = new_notes(capacity_blocks)
+        self.arrays.ledger["notes"] = self._notes.address
         self.stamps = SlotStamps(self.arrays.table)
         self.waiting_address = int(self.arrays.ledger["waiting"].ctypes.data)
         """The count of waiting STOREs, to which lanes add theirs."""

@@ -9,6 +9,7 @@ import numpy as np
 from dpu_agent.cache import _shared_store_kernels as store_kernels
 from dpu_agent.cache._demotion_kernels import hold
 from dpu_agent.cache._store_kernels import NO_SPACE
+from dpu_agent.cache._use_kernels import pin_chain
 from dpu_agent.data._capsule_kernels import WHOLE, descriptor_of, results_of, slots_of
 from dpu_agent.data._counting_kernels import count_for_tenant
 from dpu_agent.data._transfer_kernels import (
@@ -66,7 +67,12 @@ def _pin(serving: Serving, command: Any, positions: Words, now: int) -> int:
     """Pin the blocks that the store has, mark the rest NOT_FOUND, and return the number found."""
     keys, results, held = keys_at(command, positions), results_of(command), slots_of(command)
     store, command.has_frames = serving.store, 0
-    slots = store_kernels.pin(store, keys, now) if _is_use(command) else hold(store, keys)
+    if _is_use(command):
+        slots, uncounted = pin_chain(store, keys, now)
+        if len(uncounted) > 0 and tiers.has_lower_blocks(serving):
+            tiers.use_below(serving, keys_at(command, positions[uncounted]), now)
+    else:
+        slots = hold(store, keys)
     table, part, found = store.table, command.part_offset, 0
     for i in range(len(positions)):
         result, slot = results[positions[i]], slots[i]

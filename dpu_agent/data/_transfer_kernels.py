@@ -13,6 +13,7 @@ import numpy as np
 from dpu_agent.cache import _shared_store_kernels as store_kernels
 from dpu_agent.cache._demotion_kernels import describe, hold, peek, spare_blocks, unpin_held
 from dpu_agent.cache._store_kernels import AT_ONCE, HAS_WAITED, NO_SPACE, UNHURRIED, slot_offset
+from dpu_agent.cache._use_kernels import expect_chain
 from dpu_agent.data import _capsule_kernels as capsules
 from dpu_agent.data._capsule_kernels import descriptor_of, keys_of, results_of, slots_of
 from dpu_agent.data._counting_kernels import count_for_tenant
@@ -140,11 +141,25 @@ def _reserve(store: Any, connection: Any, command: Any, positions: Words, urgenc
 
 
 @kernel
+def _new_positions(command: Any) -> Words:
+    """Return the positions of a STORE's keys that have a slot or wait for one."""
+    results = results_of(command)
+    positions = np.empty(len(results), np.int64)
+    count = 0
+    for i in range(len(results)):
+        positions[count] = i
+        count += results[i]["status"] in (_OK, tiers.AWAITS_SLOT)
+    return positions[:count]
+
+
+@kernel
 def reserve(serving: Serving, connection: Any, command: Any) -> bool:
     """Reserve slots for a new STORE; return whether some keys must wait for one."""
     urgency = UNHURRIED if server_at(serving.server, 0).has_tiers else AT_ONCE
     inside = check_regions(connection, command)
     waits = _reserve(serving.store, connection, command, inside, urgency)
+    if not answers_want(connection, command):
+        expect_chain(serving.store, keys_at(command, _new_positions(command)))
     watch_room(serving)
     return waits
 

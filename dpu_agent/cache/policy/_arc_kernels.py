@@ -9,8 +9,8 @@ from __future__ import annotations
 import numpy as np
 
 from dpu_agent.cache.policy import _ghost_kernels as ghosts
-from dpu_agent.cache.policy._list_kernels import append, oldest_unpinned, unlink
-from dpu_agent.cache.policy.base import NO_VICTIM
+from dpu_agent.cache.policy._list_kernels import append, move_before, oldest_unpinned, unlink
+from dpu_agent.cache.policy.base import FOLLOWS, LEAVING, NO_VICTIM, STAYING
 from dpu_agent.cache.records import record_type
 from kvlane.jit import kernel
 from kvlane.native.rawmem import record_accessor
@@ -23,33 +23,48 @@ STATE = record_type(
 """``head`` is the row of the first list among the links. ``once`` and ``often`` are sizes.
 ``missed_in`` is the list of the latest missed key's ghost, and ``unremembered`` a chosen slot that
 is to leave no ghost."""
-SLOT = record_type(i8="key list")
+SLOT = record_type(i8="key", i4="list is_leaving")
+"""A leaving block keeps its place in its list. It counts in no size, and has its ghost already."""
 _state_at = record_accessor(STATE)
 _slot_at = record_accessor(SLOT)
 
 
 @kernel
-def _add(context: int, slot: int, which: int) -> None:
+def _count(context: int, slot: int, change: int) -> None:
     state = _state_at(context, 0)
-    _slot_at(state.slots, slot).list = which
-    append(state.links, state.head + which, slot)
-    if which == ONCE:
-        state.once += 1
+    if _slot_at(state.slots, slot).list == ONCE:
+        state.once += change
     else:
-        state.often += 1
+        state.often += change
 
 
 @kernel
-def _drop(context: int, slot: int) -> int:
-    """Unlink a slot, and return the list that it was in."""
+def _add(context: int, slot: int, which: int) -> None:
     state = _state_at(context, 0)
-    unlink(state.links, slot)
-    which = int(_slot_at(state.slots, slot).list)
-    if which == ONCE:
-        state.once -= 1
-    else:
-        state.often -= 1
-    return which
+    record = _slot_at(state.slots, slot)
+    record.list = which
+    record.is_leaving = 0
+    append(state.links, state.head + which, slot)
+    _count(context, slot, 1)
+
+
+@kernel
+def _stay(context: int, slot: int) -> None:
+    """Count a leaving block again, and take its ghost back."""
+    state = _state_at(context, 0)
+    record = _slot_at(state.slots, slot)
+    if record.is_leaving:
+        record.is_leaving = 0
+        ghosts.take(state.ghosts, np.int64(record.key))
+        _count(context, slot, 1)
+
+
+@kernel
+def _drop(context: int, slot: int) -> None:
+    """Unlink a slot, and leave no ghost."""
+    _stay(context, slot)
+    unlink(_state_at(context, 0).links, slot)
+    _count(context, slot, -1)
 
 
 def inserted(context: int, slot: int, key: int, _now: int) -> int:
@@ -78,14 +93,40 @@ def _keep_within_bounds(context: int) -> None:
         ghosts.forget_oldest(state.ghosts, ghosts.FIRST if first > second else ghosts.SECOND)
 
 
+@kernel
+def _leave(context: int, slot: int) -> None:
+    """Count a block as evicted."""
+    state = _state_at(context, 0)
+    record = _slot_at(state.slots, slot)
+    if record.is_leaving:
+        return
+    record.is_leaving = 1
+    _count(context, slot, -1)
+    if slot != state.unremembered:
+        _keep_within_bounds(context)
+        which = ghosts.FIRST if record.list == ONCE else ghosts.SECOND
+        ghosts.remember(state.ghosts, which, np.int64(record.key), 0)
+
+
 def removed(context: int, slot: int, evicted: int, _unused: int) -> int:
     state = _state_at(context, 0)
-    which = _drop(context, slot)
-    if evicted and slot != state.unremembered:
-        _keep_within_bounds(context)
-        key = np.int64(_slot_at(state.slots, slot).key)
-        ghosts.remember(state.ghosts, ghosts.FIRST if which == ONCE else ghosts.SECOND, key, 0)
+    if evicted:
+        _leave(context, slot)
+        unlink(state.links, slot)
+    else:
+        _drop(context, slot)
     state.unremembered = NO_VICTIM
+    return 0
+
+
+def moving(context: int, slot: int, what: int, parent: int) -> int:
+    state = _state_at(context, 0)
+    if what == LEAVING:
+        _leave(context, slot)
+    elif what == STAYING:
+        _stay(context, slot)
+    elif what == FOLLOWS and _slot_at(state.slots, slot).list == _slot_at(state.slots, parent).list:
+        move_before(state.links, slot, parent)
     return 0
 
 

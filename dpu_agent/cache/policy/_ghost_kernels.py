@@ -9,7 +9,14 @@ from __future__ import annotations
 
 import numpy as np
 
-from dpu_agent.cache.policy._list_kernels import append, new_links, newest, oldest, unlink
+from dpu_agent.cache.policy._list_kernels import (
+    append,
+    append_all,
+    new_links,
+    newest,
+    oldest,
+    unlink,
+)
 from dpu_agent.cache.records import KernelState, record_type
 from kvlane.errors import ConfigError
 from kvlane.jit import kernel
@@ -50,14 +57,7 @@ class GhostMemory(KernelState):
             kept=kept,
             most_kept=kept,
         )
-        _free_all(self.address)
-
-
-@kernel
-def _free_all(ghosts: int) -> None:
-    state = _ghosts_at(ghosts, 0)
-    for row in range(state.row_count):
-        append(state.links, state.row_count + _FREE, row)
+        append_all(self._parts["links"], count, _FREE)
 
 
 @kernel
@@ -197,3 +197,16 @@ def take(ghosts: int, key: int) -> int:
     value = int(_row_at(_ghosts_at(ghosts, 0).rows, row).value)
     _forget(ghosts, row)
     return value
+
+
+@kernel
+def value_of(ghosts: int, key: int) -> int:
+    """Return the value of a key's ghost, or ``ABSENT``."""
+    row = row_of(ghosts, key)
+    return ABSENT if row == ABSENT else int(_row_at(_ghosts_at(ghosts, 0).rows, row).value)
+
+
+@kernel
+def replace_value(ghosts: int, key: int, value: int) -> None:
+    """Change the value of an existing ghost, but not its age."""
+    _row_at(_ghosts_at(ghosts, 0).rows, row_of(ghosts, key)).value = value

@@ -8,8 +8,8 @@ from __future__ import annotations
 import numpy as np
 
 from dpu_agent.cache.policy._heap_kernels import change, discard, least_unpinned, push
-from dpu_agent.cache.policy._list_kernels import append, oldest_unpinned, unlink
-from dpu_agent.cache.policy.base import NO_VICTIM
+from dpu_agent.cache.policy._list_kernels import append, move_before, oldest_unpinned, unlink
+from dpu_agent.cache.policy.base import FOLLOWS, NO_VICTIM
 from dpu_agent.cache.records import record_type
 from kvlane.native.rawmem import record_accessor, words_at
 
@@ -54,3 +54,10 @@ def victim(context: int, slot_table: int, _second: int, _third: int) -> int:
     if slot == NO_VICTIM:
         slot = least_unpinned(state.heap, slot_table)
     return slot
+
+
+def moving(context: int, slot: int, what: int, parent: int) -> int:
+    state = _state_at(context, 0)
+    if what == FOLLOWS and words_at(state.slots, state.head)[parent] == 1:
+        move_before(state.links, slot, parent)
+    return 0

@@ -73,6 +73,13 @@ def unlink(links: int, node: int) -> None:
 
 
 @kernel
+def move_before(links: int, node: int, other: int) -> None:
+    """Make a listed node just older than another one; before a head, it is the newest."""
+    unlink(links, node)
+    append(links, other, node)
+
+
+@kernel
 def oldest(links: int, head: int) -> int:
     """The oldest node, or the head where there is none."""
     return int(np.int64(link_at(links, head).newer))

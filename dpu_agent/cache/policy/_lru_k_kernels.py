@@ -18,8 +18,8 @@ from dpu_agent.cache.policy._ghost_kernels import (
     take,
 )
 from dpu_agent.cache.policy._heap_kernels import change, discard, least_unpinned, push
-from dpu_agent.cache.policy._list_kernels import append, oldest_unpinned, unlink
-from dpu_agent.cache.policy.base import NO_VICTIM
+from dpu_agent.cache.policy._list_kernels import append, move_before, oldest_unpinned, unlink
+from dpu_agent.cache.policy.base import FOLLOWS, NO_VICTIM
 from dpu_agent.cache.records import record_type
 from kvlane.jit import kernel
 from kvlane.native.rawmem import record_accessor, words_at
@@ -134,4 +134,15 @@ def victim(context: int, slot_table: int, _second: int, _third: int) -> int:
 def planned(context: int, blocks: int, _units: int, _third: int) -> int:
     state = _state_at(context, 0)
     keep_ghosts(state.ghosts, state.retained * blocks)
+    return 0
+
+
+def moving(context: int, slot: int, what: int, parent: int) -> int:
+    state = _state_at(context, 0)
+    if what != FOLLOWS or state.k == 1:
+        return 0
+    if _slot_at(state.slots, slot).accesses == _slot_at(state.slots, parent).accesses == 1:
+        move_before(state.links, slot, parent)
+        # With equal first accesses, the order of their second ones decides in the heap.
+        _copy_times(state.times + 8 * state.k * slot, state.times + 8 * state.k * parent, 1)
     return 0

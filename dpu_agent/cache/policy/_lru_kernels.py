@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from dpu_agent.cache.policy._list_kernels import append, oldest_unpinned, unlink
+from dpu_agent.cache.policy._list_kernels import append, move_before, oldest_unpinned, unlink
+from dpu_agent.cache.policy.base import FOLLOWS, RENEWED
 from dpu_agent.cache.records import record_type
 from kvlane.native.rawmem import record_accessor
 
@@ -32,3 +33,12 @@ def removed(context: int, slot: int, _evicted: int, _unused: int) -> int:
 def victim(context: int, slot_table: int, _second: int, _third: int) -> int:
     state = _state_at(context, 0)
     return oldest_unpinned(state.links, state.head, slot_table)
+
+
+def moving(context: int, slot: int, what: int, parent: int) -> int:
+    state = _state_at(context, 0)
+    if what == FOLLOWS:
+        move_before(state.links, slot, parent)
+    elif what == RENEWED:
+        move_before(state.links, slot, state.head)
+    return 0

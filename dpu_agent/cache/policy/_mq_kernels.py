@@ -9,8 +9,14 @@ from __future__ import annotations
 import numpy as np
 
 from dpu_agent.cache.policy._ghost_kernels import claim, keep_ghosts, remember_bounded, take
-from dpu_agent.cache.policy._list_kernels import append, oldest, oldest_unpinned, unlink
-from dpu_agent.cache.policy.base import NO_VICTIM
+from dpu_agent.cache.policy._list_kernels import (
+    append,
+    move_before,
+    oldest,
+    oldest_unpinned,
+    unlink,
+)
+from dpu_agent.cache.policy.base import FOLLOWS, NO_VICTIM
 from dpu_agent.cache.records import record_type
 from kvlane.jit import kernel
 from kvlane.native.rawmem import record_accessor
@@ -100,4 +106,13 @@ def victim(context: int, slot_table: int, _second: int, _third: int) -> int:
 
 def planned(context: int, blocks: int, _units: int, _third: int) -> int:
     keep_ghosts(_state_at(context, 0).ghosts, GHOSTS_PER_BLOCK * blocks)
+    return 0
+
+
+def moving(context: int, slot: int, what: int, parent: int) -> int:
+    state = _state_at(context, 0)
+    record = _slot_at(state.slots, slot)
+    if what == FOLLOWS and record.queue == _slot_at(state.slots, parent).queue:
+        record.expires = _slot_at(state.slots, parent).expires
+        move_before(state.links, slot, parent)
     return 0

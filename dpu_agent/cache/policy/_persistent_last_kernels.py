@@ -20,10 +20,12 @@ from dpu_agent.cache.policy._protection_kernels import (
     protection_at,
 )
 from dpu_agent.cache.policy.base import (
+    FOLLOWS,
     LEAVING,
     NO_VICTIM,
     NOT_INTERESTED,
     NOT_WORTH_A_SLOT,
+    RENEWED,
     STAYING,
 )
 from dpu_agent.cache.records import record_type
@@ -31,9 +33,19 @@ from kvlane.jit import kernel
 from kvlane.native.calls import call
 from kvlane.native.rawmem import bytes_at, record_accessor
 
-CALLS = ("context", "inserted", "touched", "removed", "missed", "victim", "asked", "planned")
+CALLS = (
+    "context",
+    "inserted",
+    "touched",
+    "removed",
+    "missed",
+    "victim",
+    "asked",
+    "moving",
+    "planned",
+)
 STATE = record_type(
-    i8=" ".join(CALLS) + " links slots protection classes places held parked unseen seen"
+    i8=" ".join(CALLS) + " links slots protection classes places held parked unseen seen now"
 )
 """The policy's ``PolicyCalls``, the lists, a class and a place for each slot, and the held keys.
 ``unseen`` of the ``parked`` blocks in HELD are to be checked since release number ``seen``."""
@@ -69,12 +81,12 @@ def _move(state: Any, slot: int, place: int) -> None:
         _count_unprotected(state, slot, -1)
     elif former != IN_POLICY:
         unlink(state.links, slot)
+    bytes_at(state.places + slot, 1)[0] = place
     if place == UNPROTECTED:
         _count_unprotected(state, slot, 1)
     elif place != IN_POLICY:
         append(state.links, state.slots + place, slot)
     state.parked += int(place == HELD) - int(former == HELD)
-    bytes_at(state.places + slot, 1)[0] = place
 
 
 @kernel
@@ -101,16 +113,16 @@ def unprotect(context: int, slot: int) -> int:
 
 def inserted(context: int, slot: int, key: int, now: int) -> int:
     state = _state_at(context, 0)
+    state.now = now
     if not _is_persistent(state, slot):
         return int(call(state.inserted, state.context, slot, key, now))
     _move(state, slot, PERSISTENT)
     return 0
 
 
-def touched(context: int, slot: int, now: int, _third: int) -> int:
-    state = _state_at(context, 0)
-    if _byte(state.places, slot) == IN_POLICY:
-        return int(call(state.touched, state.context, slot, now, 0))
+@kernel
+def _take_back(state: Any, slot: int, now: int) -> int:
+    """Return a block that is outside the policy to its place."""
     if _is_persistent(state, slot):
         _move(state, slot, PERSISTENT)
         return 0
@@ -118,6 +130,14 @@ def touched(context: int, slot: int, now: int, _third: int) -> int:
     key = identity_in(table_at(state.held, 0), slot)
     answer = int(call(state.missed, state.context, key, 0, 0))
     return answer if answer < 0 else int(call(state.inserted, state.context, slot, key, now))
+
+
+def touched(context: int, slot: int, now: int, _third: int) -> int:
+    state = _state_at(context, 0)
+    state.now = now
+    if _byte(state.places, slot) == IN_POLICY:
+        return int(call(state.touched, state.context, slot, now, 0))
+    return int(_take_back(state, slot, now))
 
 
 def removed(context: int, slot: int, evicted: int, _third: int) -> int:
@@ -169,3 +189,14 @@ def asked(context: int, keys: int, count: int, now: int) -> int:
 def planned(context: int, blocks: int, units: int, _third: int) -> int:
     state = _state_at(context, 0)
     return int(call(state.planned, state.context, blocks, units, 0))
+
+
+def moving(context: int, slot: int, what: int, third: int) -> int:
+    state = _state_at(context, 0)
+    if what == RENEWED and _byte(state.places, slot) == UNPROTECTED:
+        return int(_take_back(state, slot, state.now))
+    if state.moving == NOT_INTERESTED or _byte(state.places, slot) != IN_POLICY:
+        return 0
+    if what == FOLLOWS and _byte(state.places, third) != IN_POLICY:
+        return 0
+    return int(call(state.moving, state.context, slot, what, third))

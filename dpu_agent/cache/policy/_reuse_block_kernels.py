@@ -284,20 +284,24 @@ def new_row(context: int) -> int:
 
 
 @kernel
-def attach(context: int, block: int, row: int) -> None:
-    """Put a resident block that is in no row on top of ``row``."""
+def attach(context: int, block: int, row: int, above: int) -> None:
+    """Put a resident block that is in no row into ``row``: under ``above``, or on top."""
     state = state_at(context, 0)
     record, owner = block_at(state.blocks, block), row_at(state.rows, row)
     if owner.blocks == 0:
         owner.bin = bin_of(state.clock_ms - owner.time_ms)
         _move(context, row, np.int64(owner.bin))
-    top = np.int64(owner.top)
+    if above >= 0:
+        below = np.int64(block_at(state.blocks, above).below)
+        block_at(state.blocks, above).below = block
+    else:
+        below = np.int64(owner.top)
+        owner.top = block
     record.row = row
-    record.below = top
-    record.above = NONE
-    if top >= 0:
-        block_at(state.blocks, top).above = block
-    owner.top = block
+    record.below = below
+    record.above = above
+    if below >= 0:
+        block_at(state.blocks, below).above = block
     owner.blocks += 1
     consider(context, row)
 

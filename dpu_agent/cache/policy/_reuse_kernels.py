@@ -8,6 +8,7 @@ from dpu_agent.cache._slot_kernels import is_pinned_at
 from dpu_agent.cache.policy import _reuse_block_kernels as tables
 from dpu_agent.cache.policy._list_kernels import newer_than, oldest
 from dpu_agent.cache.policy._reuse_layout_kernels import (
+    DEPARTED,
     MAX_CHAIN,
     MIN_GHOSTS,
     NONE,
@@ -16,9 +17,16 @@ from dpu_agent.cache.policy._reuse_layout_kernels import (
     small_at,
     state_at,
 )
-from dpu_agent.cache.policy._reuse_rank_kernels import consider, head_at, index_of, least, next_rank
+from dpu_agent.cache.policy._reuse_rank_kernels import (
+    consider,
+    head_at,
+    index_of,
+    least,
+    next_rank,
+    staying_top,
+)
 from dpu_agent.cache.policy._reuse_request_kernels import ask
-from dpu_agent.cache.policy.base import NO_VICTIM, NOT_WORTH_A_SLOT
+from dpu_agent.cache.policy.base import LEAVING, NO_VICTIM, NOT_WORTH_A_SLOT, STAYING
 from kvlane.jit import kernel
 from kvlane.native.rawmem import words_at
 
@@ -97,6 +105,36 @@ def _adopt(context: int, block: int) -> None:
         _consider_row_of(context, parent)
 
 
+@kernel
+def _is_in_row(context: int, block: int, row: int) -> bool:
+    if block < 0:
+        return False
+    record = block_at(state_at(context, 0).blocks, block)
+    return bool(record.slot >= 0 and record.row == row)
+
+
+@kernel
+def _block_above(context: int, block: int) -> int:
+    """Return the block under which a new one belongs in its row, or ``NONE`` for the top.
+
+    A lower tier gets a chain from its end, and a row whose top has a child offers no victim.
+    """
+    state = state_at(context, 0)
+    record = block_at(state.blocks, block)
+    row = np.int64(record.row)
+    if record.children == 0:
+        parent = _parent_of(context, block)
+        return (
+            int(block_at(state.blocks, parent).above) if _is_in_row(context, parent, row) else NONE
+        )
+    child = np.int64(state.before)  # as a rule, it has come just before
+    if not _is_in_row(context, child, row) or block_at(state.blocks, child).parent != block:
+        child = np.int64(row_at(state.rows, row).top)
+    while child >= 0 and block_at(state.blocks, child).parent != block:
+        child = np.int64(block_at(state.blocks, child).below)
+    return int(child)
+
+
 def asked(context: int, keys: int, count: int, now_ns: int) -> int:
     ask(context, keys, count, now_ns)
     return 0
@@ -115,7 +153,7 @@ def inserted(context: int, slot: int, key: int, now_ns: int) -> int:
     record.unread = 0
     small_at(state.block_in, state.slots)[slot] = block
     state.resident += 1
-    tables.attach(context, block, np.int64(record.row))
+    tables.attach(context, block, np.int64(record.row), _block_above(context, block))
     _adopt(context, block)
     return 0
 
@@ -153,6 +191,29 @@ def removed(context: int, slot: int, _evicted: int, _third: int) -> int:
             _consider_row_of(context, parent)
         tables.release(context, parent)
     tables.release(context, block)
+    return 0
+
+
+def moving(context: int, slot: int, what: int, _third: int) -> int:
+    """Offer the parent of a leaving block, which keeps its place in its row in case it stays."""
+    if what not in (LEAVING, STAYING):
+        return 0
+    state = state_at(context, 0)
+    block = np.int64(small_at(state.block_in, state.slots)[slot])
+    record = block_at(state.blocks, block)
+    parent = np.int64(record.parent)
+    if what == STAYING:
+        if parent == DEPARTED:
+            _adopt(context, block)
+            _consider_row_of(context, block)
+        return 0
+    record.parent = DEPARTED
+    if parent >= 0:
+        block_at(state.blocks, parent).children -= 1
+    _consider_row_of(context, block)
+    if parent >= 0:
+        _consider_row_of(context, parent)
+        tables.release(context, parent)
     return 0
 
 
@@ -206,7 +267,7 @@ def victim(context: int, slot_table: int, _second: int, _third: int) -> int:
         head = head_at(context, rank)
         row = oldest(state.candidate_links, head)
         while row != head:
-            top = np.int64(row_at(state.rows, row).top)
+            top = staying_top(context, row)
             slot = np.int64(block_at(state.blocks, top).slot)
             if not is_pinned_at(slot_table, slot):
                 return int(slot)

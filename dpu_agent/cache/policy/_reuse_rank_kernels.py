@@ -19,6 +19,7 @@ from numpy.typing import NDArray
 from dpu_agent.cache.policy._list_kernels import append, oldest, unlink
 from dpu_agent.cache.policy._reuse_layout_kernels import (
     BINS,
+    DEPARTED,
     EDGES_MS,
     LEVEL_STEP,
     LEVELS,
@@ -248,11 +249,22 @@ def strike(context: int, row: int) -> None:
 
 
 @kernel
+def staying_top(context: int, row: int) -> int:
+    """Return a row's highest block that is not leaving, or ``NONE``."""
+    state = state_at(context, 0)
+    block = np.int64(row_at(state.rows, row).top)
+    while block >= 0 and block_at(state.blocks, block).parent == DEPARTED:
+        block = np.int64(block_at(state.blocks, block).below)
+    return int(block)
+
+
+@kernel
 def consider(context: int, row: int) -> None:
     """Make a row a candidate if its top block has no resident child; otherwise remove it."""
     state = state_at(context, 0)
     record = row_at(state.rows, row)
-    if record.top < 0 or np.int64(block_at(state.blocks, np.int64(record.top)).children) > 0:
+    top = staying_top(context, row)
+    if top < 0 or np.int64(block_at(state.blocks, top).children) > 0:
         strike(context, row)
     elif not record.is_candidate:
         record.is_candidate = 1

@@ -172,7 +172,7 @@ def _take_over(context: int, block: int, row: int) -> None:
     record = block_at(state_at(context, 0).blocks, block)
     if record.slot >= 0:
         tables.detach(context, block)
-        tables.attach(context, block, row)
+        tables.attach(context, block, row, NONE)
     else:
         record.row = row
 

@@ -12,7 +12,7 @@ import numpy as np
 from dpu_agent.cache._slot_kernels import is_pinned_at
 from dpu_agent.cache.policy._ghost_kernels import ABSENT, claim, keep_ghosts, remember_bounded, take
 from dpu_agent.cache.policy._list_kernels import append, oldest, oldest_unpinned, unlink
-from dpu_agent.cache.policy.base import NO_VICTIM
+from dpu_agent.cache.policy.base import LEAVING, NO_VICTIM, STAYING
 from dpu_agent.cache.records import record_type
 from kvlane.jit import kernel
 from kvlane.native.rawmem import record_accessor
@@ -22,9 +22,11 @@ QUEUES = 2
 _READS_TO_MOVE = 2
 _MAX_READS = 3
 """The most extra rounds that reads can earn a block in MAIN."""
-STATE = record_type(i8="links slots ghosts head small_capacity main_capacity small main was_full")
-"""``small`` and ``main`` are sizes."""
-SLOT = record_type(i8="key", i4="reads queue")
+STATE = record_type(
+    i8="links slots ghosts head small_capacity main_capacity small main leaving was_full"
+)
+"""``small`` and ``main`` are sizes. ``leaving`` counts the blocks of MAIN with ``is_leaving``."""
+SLOT = record_type(i8="key", i4="reads", i2="queue is_leaving")
 _state_at = record_accessor(STATE)
 _slot_at = record_accessor(SLOT)
 
@@ -58,6 +60,7 @@ def inserted(context: int, slot: int, key: int, _now: int) -> int:
     record = _slot_at(state.slots, slot)
     record.key = key
     record.reads = 0
+    record.is_leaving = 0
     is_filling = not state.was_full and state.small >= state.small_capacity
     is_known = take(state.ghosts, key) != ABSENT
     _add(context, slot, MAIN if is_known or is_filling else SMALL)
@@ -74,6 +77,7 @@ def touched(context: int, slot: int, _now: int, _unused: int) -> int:
 def removed(context: int, slot: int, evicted: int, _unused: int) -> int:
     state = _state_at(context, 0)
     queue = _drop(context, slot)
+    state.leaving -= _slot_at(state.slots, slot).is_leaving
     if evicted and queue == SMALL:
         remember_bounded(state.ghosts, np.int64(_slot_at(state.slots, slot).key), 0)
     return 0
@@ -122,7 +126,7 @@ def victim(context: int, slot_table: int, _second: int, _third: int) -> int:
     state = _state_at(context, 0)
     state.was_full = 1
     slot = NO_VICTIM
-    if state.main <= state.main_capacity:
+    if state.main - state.leaving <= state.main_capacity:
         slot = _from_small(context, slot_table)
     if slot == NO_VICTIM:
         slot = _from_main(context, slot_table)
@@ -136,4 +140,13 @@ def planned(context: int, blocks: int, _units: int, _third: int) -> int:
     state.small_capacity = int(0.1 * blocks)
     state.main_capacity = blocks - state.small_capacity
     keep_ghosts(state.ghosts, int(0.9 * blocks))
+    return 0
+
+
+def moving(context: int, slot: int, what: int, _third: int) -> int:
+    state = _state_at(context, 0)
+    record = _slot_at(state.slots, slot)
+    if what in (LEAVING, STAYING) and record.queue == MAIN:
+        state.leaving += int(what == LEAVING) - record.is_leaving
+        record.is_leaving = what == LEAVING
     return 0

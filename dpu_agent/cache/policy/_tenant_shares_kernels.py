@@ -25,7 +25,17 @@ _ROUNDING = 1e-6
 SHARES = record_type(i8="owners owner_count slots capacity units serving wanted")
 """Both tables, the units of the tier and of its blocks, the served owner and what it wants."""
 
-CALLS = ("context", "inserted", "touched", "removed", "missed", "victim", "asked", "planned")
+CALLS = (
+    "context",
+    "inserted",
+    "touched",
+    "removed",
+    "missed",
+    "victim",
+    "asked",
+    "moving",
+    "planned",
+)
 OWNER = record_type(i8=" ".join(CALLS) + " entitled counted blocks units evicted")
 """An owner's ``PolicyCalls``, the units of its share, the units that count towards the share, its
 published blocks and their units, and its evictions so far."""
@@ -100,9 +110,14 @@ def moving(context: int, slot: int, what: int, units: int) -> int:
         _count(context, slot, 1)
     elif what == base.GIVEN_UP:
         _count(context, slot, -1)
-    else:
+    elif what in (base.LEAVING, base.STAYING):
         _set_leaving(context, slot, 1 if what == base.LEAVING else 0)
-    return 0
+    elif what == base.FOLLOWS and _owner_of(context, units) != record.owner:
+        return 0
+    owner = owner_at(shares_at(context, 0).owners, _owner_of(context, slot))
+    if owner.moving == base.NOT_INTERESTED:
+        return 0
+    return int(call(owner.moving, owner.context, slot, what, units))
 
 
 def inserted(context: int, slot: int, key: int, now: int) -> int:

@@ -9,15 +9,16 @@ from __future__ import annotations
 import numpy as np
 
 from dpu_agent.cache.policy._ghost_kernels import ABSENT, claim, keep_ghosts, remember_bounded, take
-from dpu_agent.cache.policy._list_kernels import append, oldest_unpinned, unlink
-from dpu_agent.cache.policy.base import NO_VICTIM
+from dpu_agent.cache.policy._list_kernels import append, move_before, oldest_unpinned, unlink
+from dpu_agent.cache.policy.base import FOLLOWS, LEAVING, NO_VICTIM, STAYING
 from dpu_agent.cache.records import record_type
 from kvlane.native.rawmem import record_accessor
 
 IN, MAIN = 0, 1
 QUEUES = 2
 STATE = record_type(i8="links slots ghosts head in_capacity in_blocks")
-SLOT = record_type(i8="key queue")
+SLOT = record_type(i8="key", i4="queue is_leaving")
+"""A leaving block does not count in ``in_blocks``."""
 _state_at = record_accessor(STATE)
 _slot_at = record_accessor(SLOT)
 
@@ -28,6 +29,7 @@ def inserted(context: int, slot: int, key: int, _now: int) -> int:
     record = _slot_at(state.slots, slot)
     record.key = key
     record.queue = queue
+    record.is_leaving = 0
     append(state.links, state.head + queue, slot)
     if queue == IN:
         state.in_blocks += 1
@@ -48,7 +50,7 @@ def removed(context: int, slot: int, evicted: int, _unused: int) -> int:
     record = _slot_at(state.slots, slot)
     if record.queue == MAIN:
         return 0
-    state.in_blocks -= 1
+    state.in_blocks -= 1 - record.is_leaving
     if evicted:
         remember_bounded(state.ghosts, np.int64(record.key), 0)
     return 0
@@ -73,4 +75,15 @@ def planned(context: int, blocks: int, _units: int, _third: int) -> int:
     state = _state_at(context, 0)
     state.in_capacity = blocks // 4
     keep_ghosts(state.ghosts, blocks // 2)
+    return 0
+
+
+def moving(context: int, slot: int, what: int, parent: int) -> int:
+    state = _state_at(context, 0)
+    record = _slot_at(state.slots, slot)
+    if what in (LEAVING, STAYING) and record.queue == IN:
+        state.in_blocks += record.is_leaving - int(what == LEAVING)
+        record.is_leaving = what == LEAVING
+    elif what == FOLLOWS and record.queue == _slot_at(state.slots, parent).queue == MAIN:
+        move_before(state.links, slot, parent)
     return 0

@@ -12,16 +12,16 @@ import numpy as np
 
 from dpu_agent.cache.policy._frequency_sketch_kernels import add, estimate, set_sample
 from dpu_agent.cache.policy._list_kernels import append, oldest, oldest_unpinned, unlink
-from dpu_agent.cache.policy.base import NO_VICTIM
+from dpu_agent.cache.policy.base import LEAVING, NO_VICTIM, STAYING
 from dpu_agent.cache.records import record_type
 from kvlane.jit import kernel
 from kvlane.native.rawmem import record_accessor
 
 WINDOW, TRIAL, KEPT = 0, 1, 2
 SEGMENTS = 3
-STATE = record_type(i8="links slots sketch head window_capacity kept_capacity window kept")
-"""``window`` and ``kept`` are sizes."""
-SLOT = record_type(i8="key segment")
+STATE = record_type(i8="links slots sketch head window_capacity kept_capacity window kept leaving")
+"""``window`` and ``kept`` are sizes. ``leaving`` counts WINDOW's blocks with ``is_leaving``."""
+SLOT = record_type(i8="key", i4="segment is_leaving")
 _state_at = record_accessor(STATE)
 _slot_at = record_accessor(SLOT)
 
@@ -30,6 +30,7 @@ _slot_at = record_accessor(SLOT)
 def _add_to(context: int, slot: int, segment: int) -> None:
     state = _state_at(context, 0)
     _slot_at(state.slots, slot).segment = segment
+    _slot_at(state.slots, slot).is_leaving = 0
     append(state.links, state.head + segment, slot)
     if segment == WINDOW:
         state.window += 1
@@ -45,6 +46,7 @@ def _drop(context: int, slot: int) -> int:
     segment = int(_slot_at(state.slots, slot).segment)
     if segment == WINDOW:
         state.window -= 1
+        state.leaving -= _slot_at(state.slots, slot).is_leaving
     elif segment == KEPT:
         state.kept -= 1
     return segment
@@ -106,7 +108,7 @@ def _seen(context: int, slot: int) -> int:
 def victim(context: int, slot_table: int, _second: int, _third: int) -> int:
     state = _state_at(context, 0)
     incumbent = _main_victim(context, slot_table)
-    if incumbent != NO_VICTIM and state.window < state.window_capacity:
+    if incumbent != NO_VICTIM and state.window - state.leaving < state.window_capacity:
         return incumbent
     candidate = oldest_unpinned(state.links, state.head + WINDOW, slot_table)
     if candidate == NO_VICTIM or incumbent == NO_VICTIM:
@@ -123,4 +125,13 @@ def planned(context: int, blocks: int, _units: int, _third: int) -> int:
     state.window_capacity = max(int(0.01 * blocks), 1)
     state.kept_capacity = int(0.8 * (blocks - state.window_capacity))
     set_sample(state.sketch, blocks)
+    return 0
+
+
+def moving(context: int, slot: int, what: int, _third: int) -> int:
+    state = _state_at(context, 0)
+    record = _slot_at(state.slots, slot)
+    if what in (LEAVING, STAYING) and record.segment == WINDOW:
+        state.leaving += int(what == LEAVING) - record.is_leaving
+        record.is_leaving = what == LEAVING
     return 0

@@ -34,7 +34,12 @@ NOBODY = -1
 BEGUN, GIVEN_UP, LEAVING, STAYING, TRIMMED, SHORTENED = range(6)
 """Events of ``PolicyCalls.moving``: a slot was reserved for the served owner; the write was
 aborted; the block was chosen for demotion; the block stays after all; the reserved slot needs less
-room; the published block needs less room."""
+room; the published block needs less room. STAYING may also come for a block that is not leaving. A
+policy chooses its victims as if the leaving blocks were gone."""
+FOLLOWS, RENEWED = 6, 7
+"""Events of ``PolicyCalls.moving`` that change recency and are no use: the new block should leave
+just before its predecessor, whose slot replaces the units; the block has just left a higher tier.
+"""
 
 
 class PolicyCalls(NamedTuple):
@@ -55,7 +60,7 @@ class PolicyCalls(NamedTuple):
     inserted: int
     """(context, slot, key, now ns): a block was published in this slot."""
     touched: int
-    """(context, slot, now ns): the block was read."""
+    """(context, slot, now ns): the block was matched or read, here or in a higher tier."""
     removed: int
     """(context, slot, 1 if evicted or 0 if deleted): the block has left its slot."""
     missed: int
@@ -69,7 +74,7 @@ class PolicyCalls(NamedTuple):
     serving: int = NOT_INTERESTED
     """(context, owner): later requests, misses, reservations and evictions are for this owner."""
     moving: int = NOT_INTERESTED
-    """(context, slot, what, units): one of the events from ``BEGUN`` to ``SHORTENED``."""
+    """(context, slot, what, units): one of the events from ``BEGUN`` to ``RENEWED``."""
     planned: int = NOT_INTERESTED
     """(context, blocks, units), before ``missed``: the store holds about so many blocks of the
     present sizes. A store with equal slots never calls it."""

@@ -13,6 +13,7 @@ from dpu_agent.cache import _shared_store_kernels as store_kernels
 from dpu_agent.cache._demotion_kernels import peek
 from dpu_agent.cache._promotion_kernels import stamp_of
 from dpu_agent.cache._slot_kernels import LEDGER
+from dpu_agent.cache._use_kernels import match_chain, use_copies
 from dpu_agent.data._capsule_kernels import (
     SUCCEEDED,
     descriptor_of,
@@ -148,31 +149,32 @@ def count_depths(connection: Any, first_word: int, depths: Any) -> int:
 
 
 @kernel
-def _use_matched(arrays: Any, keys: Any, now: int) -> None:
-    if len(keys) > 0 and _has_blocks(arrays):
-        store_kernels.use_matched(arrays, keys, now)
+def use_below(serving: Serving, keys: Any, now: int) -> None:
+    """Count a use of a chain in the lower tiers."""
+    if _has_blocks(serving.warm):
+        use_copies(serving.warm, keys, now)
+    if _has_blocks(serving.cold):
+        use_copies(serving.cold, keys, now)
 
 
 @kernel
 def match(serving: Serving, connection: Any, keys: Any, now: int) -> int:
-    """Return the length of the longest prefix of ``keys`` that the tiers have, and count its use
-    in each tier."""
+    """Return the length of the longest prefix of ``keys`` that the tiers have, and count a use
+    of the chain in each tier."""
     server, word, lower = server_at(serving.server, 0), TenantWord.MATCH_KEYS.value, 0
-    matched = int(store_kernels.match_and_use(serving.store, keys, now, connection.owner))
+    matched = int(match_chain(serving.store, keys, now, connection.owner))
     count_for_tenant(connection, word + _HOT, matched)
     if server.has_tiers:
         store_kernels.announce(serving.warm, keys, now, connection.owner)
         store_kernels.announce(serving.cold, keys, now, connection.owner)
+    use_below(serving, keys, now)
     if matched < len(keys) and has_lower_blocks(serving):
         depths = depths_of(serving, keys[matched:], _HOT)
         end = found_prefix(depths)
         lower = count_depths(connection, word, depths[:end])
         if lower > 0 and _guess_cold(server, keys[matched:], depths[:end], now):
             lower = 0
-        _use_matched(serving.store, keys[matched : matched + end], now)
         matched += end
-    _use_matched(serving.warm, keys[:matched], now)
-    _use_matched(serving.cold, keys[:matched], now)
     if server.notices == Notices.ALL.value or (lower > 0 and server.notices != Notices.NONE.value):
         _note_chain(server, keys, lower > 0)
     return matched

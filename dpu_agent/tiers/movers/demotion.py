@@ -6,6 +6,7 @@ STORE that outruns this waits. Persistent blocks are copied the same way but sta
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
@@ -25,6 +26,7 @@ from dpu_agent.cache._demotion_kernels import (
     evict_unspared,
     hold,
 )
+from dpu_agent.cache._use_kernels import renew_copies
 from dpu_agent.cache.index import key_words
 from dpu_agent.cache.policy.base import SlotArray
 from dpu_agent.segments.layout import EntryFlags
@@ -39,6 +41,7 @@ from kvlane.capsule import KeyArray
 from kvlane.key_names import key_names
 
 _BATCHES_UNDER_WAY = 4
+_MOST_DEPARTURES = 64
 _FULL_TIER_TIMEOUT_NS = 5_000_000_000
 """Refused writes fail after this long without progress. A slow device needs that long to compact a
 large segment, and hosts time out eventually."""
@@ -100,6 +103,8 @@ class Demotions:
         """The room and the number of the blocks that are being written and will then be evicted."""
         self._tickets: dict[int, _Copying] = {}
         self._copying_of: dict[bytes, _Copying] = {}
+        self._departures: deque[tuple[Victims, _Copying | None]] = deque()
+        """Batches of victims whose own or earlier writes are pending, oldest first."""
         self._refused: list[_Copying] = []
         """Writes that wait for space in the lower tier, oldest first."""
         self._full_since: int | None = None
@@ -171,7 +176,18 @@ class Demotions:
         if begun := self._copy(select(victims, fates == rules.DEMOTE), evicts=True):
             self._limit.take(nbytes := int(begun.blocks.lengths.sum()))
             self._goal.note_demotion(nbytes)
+        if (fates != rules.STAY).any():
+            self._departures.append((victims, begun))
+            self._carry_order()
         return bool((fates != rules.STAY).any()) and crowded == self._lower.store.crowded_blocks
+
+    def _carry_order(self) -> None:
+        """Give the victims' copies, old and new, the order in which the victims were chosen."""
+        while self._departures and (
+            self._departures[0][1] not in self._tickets.values()
+            or len(self._departures) > _MOST_DEPARTURES
+        ):
+            renew_copies(self._lower.store.arrays, self._departures.popleft()[0].keys)
 
     def _skip(self, victims: Victims, has_copy: Mask, now: int) -> Mask | None:
         """Evict the cache that is over the budget, or would wait for copying; return which."""
@@ -332,6 +348,7 @@ class Demotions:
         ended = WrittenBlocks(rows, slots[rows], blocks.checksums[rows], ~exists[rows])
         self._lower.store.stamps.lift(slots, self._upper.stamps.of(blocks.slots))  # if they rose
         self._lower.end_write(done, ended, now)
+        self._carry_order()
         written = done.have(ItemStatus.OK)
         self._figures.demoted += int((written & exists).sum())
         self._figures.demoted_bytes += int(blocks.lengths[written & exists].sum())

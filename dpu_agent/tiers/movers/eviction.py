@@ -18,6 +18,7 @@ from dpu_agent.cache._demotion_kernels import (
 )
 from dpu_agent.cache._slot_kernels import are_spared
 from dpu_agent.cache._source_kernels import SHARE_MASK
+from dpu_agent.cache._use_kernels import renew_copies
 from dpu_agent.cache.index import key_words
 from dpu_agent.cache.policy.base import SlotArray
 from dpu_agent.cache.store import BlockStore
@@ -127,6 +128,7 @@ class TierPair:
         freed = rooms * (fates != rules.STAY)
         fates[np.cumsum(freed) - freed >= missing] = rules.STAY
         self.apply(victims, fates)
+        renew_copies(self.lower.store.arrays, victims.keys[fates == rules.EVICT])
         return bool((fates != rules.STAY).any())
 
     def _spare_of_others(self, keys: KeyArray) -> dict[int, int]:
