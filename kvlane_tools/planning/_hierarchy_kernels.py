@@ -1,6 +1,7 @@
 """Serve one request from simulated tiers, using the agent's policies and rules.
 
-A request promotes its longest stored prefix to the top tier and stores its other blocks there.
+A request uses its blocks in every tier, the last one first. It promotes its longest stored prefix
+to the top tier and stores its other blocks there, each behind its predecessor.
 ``tiers.movers._rule_kernels`` makes the decisions, and this module carries them out on tables.
 
 The model differs from an agent: moves take no time, nothing is pinned, no slots are kept free,
@@ -12,7 +13,7 @@ from __future__ import annotations
 import numpy as np
 from numpy.typing import NDArray
 
-from dpu_agent.cache.policy.base import NOT_INTERESTED, NOT_WORTH_A_SLOT
+from dpu_agent.cache.policy.base import FOLLOWS, NOT_INTERESTED, NOT_WORTH_A_SLOT, RENEWED
 from dpu_agent.tiers.movers import _rule_kernels as rules
 from dpu_agent.tiers.ssd._budget_kernels import charge, note_chain, rank_of, written_share
 from kvlane.jit import kernel
@@ -85,6 +86,10 @@ def _remove(state: int, tier: int, block: int, evicted: int) -> int:
     slot = np.int64(slots[tier])
     call(row.removed, row.context, slot, evicted, 0)
     slots[tier] = NONE
+    if evicted and tier + 1 < hierarchy.tier_count and slots[tier + 1] >= 0:
+        below = tier_at(hierarchy.tiers, tier + 1)
+        if below.moving != NOT_INTERESTED:
+            call(below.moving, below.context, np.int64(slots[tier + 1]), RENEWED, 0)
     record = block_at(hierarchy.blocks, block)
     record.copies -= 1
     if record.copies == 0:
@@ -170,10 +175,29 @@ def _insert(state: int, target: int, arriving: int, now: int) -> bool:
 
 
 @kernel
-def _touch(state: int, tier: int, block: int, now: int) -> None:
+def _use(state: int, chain: NDArray[np.int64], now: int) -> None:
     hierarchy = hierarchy_at(state, 0)
-    row = tier_at(hierarchy.tiers, tier)
-    call(row.touched, row.context, np.int64(slots_of(hierarchy.blocks, block)[tier]), now, 0)
+    for block in chain[::-1]:
+        slots = slots_of(hierarchy.blocks, block)
+        for tier in range(hierarchy.tier_count):
+            if slots[tier] >= 0:
+                row = tier_at(hierarchy.tiers, tier)
+                call(row.touched, row.context, np.int64(slots[tier]), now, 0)
+
+
+@kernel
+def _follow(state: int, block: int, earlier: NDArray[np.int64]) -> None:
+    """Put a new block of the top tier behind the last of the ``earlier`` ones that is there."""
+    hierarchy = hierarchy_at(state, 0)
+    row = tier_at(hierarchy.tiers, 0)
+    slot = np.int64(slots_of(hierarchy.blocks, block)[0])
+    if slot < 0 or row.moving == NOT_INTERESTED:
+        return
+    for other in earlier[::-1]:
+        parent = np.int64(slots_of(hierarchy.blocks, other)[0])
+        if parent >= 0 and parent != slot:
+            call(row.moving, row.context, slot, FOLLOWS, parent)
+            return
 
 
 @kernel
@@ -191,11 +215,8 @@ def _promote_or_store(state: int, block: int, found: int, is_read: bool, now: in
     hierarchy = hierarchy_at(state, 0)
     end = found if found >= 0 else hierarchy.tier_count
     target = _admitting_tier(state, block, 0, end, now)
-    if found >= 0:
-        if target >= 0 and tier_at(hierarchy.tiers, found).keeps_copies == 0:
-            _free_slot(state, found, block)
-        else:
-            _touch(state, found, block, now)
+    if found >= 0 and target >= 0 and tier_at(hierarchy.tiers, found).keeps_copies == 0:
+        _free_slot(state, found, block)
     if target < 0:
         totals_at(hierarchy.totals, 0).refused += 1 if found < 0 else 0
         return True
@@ -304,6 +325,7 @@ def _match(state: int, chain: NDArray[np.int64], served: NDArray[np.int32]) -> i
 def serve(state: int, chain: NDArray[np.int64], served: NDArray[np.int32], now: int) -> bool:
     """Serve a request and add its prefix hits by tier to ``served``; False if a policy fails."""
     _announce(state, chain, now)
+    _use(state, chain, now)
     matched = _match(state, chain, served)
     totals = totals_at(hierarchy_at(state, 0).totals, 0)
     totals.asked += len(chain)
@@ -314,10 +336,10 @@ def serve(state: int, chain: NDArray[np.int64], served: NDArray[np.int32], now: 
             # The block is stored, but the engine recomputes everything after a gap.
             totals.stranded += 1
         if tier >= 0 and not should_promote(tier == 0, tier > 0):
-            _touch(state, tier, block, now)
             continue
         # A matched block that this request has since evicted is stored again.
         is_read = place < matched and tier > 0
         if not _promote_or_store(state, block, tier, is_read, now):
             return False
+        _follow(state, block, chain[:place])
     return True

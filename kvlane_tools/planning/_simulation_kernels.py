@@ -1,6 +1,7 @@
 """Simulate a single cache over a trace, under an eviction policy or under Belady's optimum.
 
 A missed block is stored unless the policy refuses it. Prefix hits precede a request's first miss.
+As in an agent, a request uses its last block first, and a new block follows its predecessor.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ import heapq
 import numpy as np
 from numpy.typing import NDArray
 
-from dpu_agent.cache.policy.base import NOT_INTERESTED, NOT_WORTH_A_SLOT, PolicyCalls
+from dpu_agent.cache.policy.base import FOLLOWS, NOT_INTERESTED, NOT_WORTH_A_SLOT, PolicyCalls
 from kvlane.jit import kernel
 from kvlane.native.calls import call
 from kvlane.native.rawmem import keep
@@ -32,6 +33,20 @@ def _announce(policy: PolicyCalls, accesses: Accesses, first: int, request: int,
 
 
 @kernel
+def _follow(
+    policy: PolicyCalls, earlier: NDArray[np.int64], slot_of: NDArray[np.int32], slot: int
+) -> None:
+    """Put a new block behind the last stored one of the ``earlier`` blocks of its chain."""
+    if policy.moving == NOT_INTERESTED:
+        return
+    for block in earlier[::-1]:
+        parent = np.int64(slot_of[block])
+        if parent >= 0 and parent != slot:
+            call(policy.moving, policy.context, slot, FOLLOWS, parent)
+            return
+
+
+@kernel
 def simulate(
     policy: PolicyCalls, accesses: Accesses, capacity: int, slot_table: int
 ) -> tuple[int, int]:
@@ -43,13 +58,15 @@ def simulate(
         now = accesses.arrivals_ns[request]
         unbroken = True
         _announce(policy, accesses, first, request, now)
+        for block in accesses.blocks[first : accesses.request_ends[request]][::-1]:
+            if slot_of[block] >= 0:
+                call(policy.touched, policy.context, np.int64(slot_of[block]), now, 0)
         for position in range(first, accesses.request_ends[request]):
             block = accesses.blocks[position]
             slot = np.int64(slot_of[block])
             if slot >= 0:
                 hits += 1
                 prefix_hits += 1 if unbroken else 0
-                call(policy.touched, policy.context, slot, now, 0)
                 continue
             unbroken = False
             key = accesses.keys[block]
@@ -67,6 +84,7 @@ def simulate(
             slot_of[block] = slot
             block_in[slot] = block
             call(policy.inserted, policy.context, slot, key, now)
+            _follow(policy, accesses.blocks[first:position], slot_of, slot)
         first = accesses.request_ends[request]
     return hits, prefix_hits
 

@@ -100,8 +100,8 @@ def test_where_files_are_short_hits_are_between_those_of_smaller_files_and_their
 ) -> None:
     """Files keep room free, hold headers and what is dead, and lose blocks that come while they
     make room: they hold less than in virtual time, and how much less is a matter of time."""
-    real = replayed(trace, tmp_path / "nvme", 12 << 20, "lru")
-    nvme_blocks = (12 << 20) // BLOCK_BYTES
+    real = replayed(trace, tmp_path / "nvme", 10 << 20, "lru")
+    nvme_blocks = (10 << 20) // BLOCK_BYTES
     most = simulated(trace, MEMORY_BLOCKS, nvme_blocks, "lru")
     least = simulated(trace, MEMORY_BLOCKS - 3 * KEPT_FREE, nvme_blocks // 4, "lru")
     assert most.total("dropped") > 0

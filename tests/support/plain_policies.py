@@ -6,7 +6,14 @@ from collections.abc import Callable
 
 import numpy as np
 
-from dpu_agent.cache.policy.base import NO_VICTIM, NOT_WORTH_A_SLOT, PolicyCalls, SlotArray
+from dpu_agent.cache.policy.base import (
+    FOLLOWS,
+    NO_VICTIM,
+    NOT_WORTH_A_SLOT,
+    RENEWED,
+    PolicyCalls,
+    SlotArray,
+)
 from kvlane.native.calls import Callbacks
 
 
@@ -26,6 +33,7 @@ class PlainPolicy:
             removed=add(lambda _context, slot, _evicted, _unused: self._remove(slot)),
             missed=add(lambda _context, key, _2, _3: NOT_WORTH_A_SLOT if refuses(key) else 0),
             victim=add(lambda _context, _table, _2, _3: next(iter(self._slots), NO_VICTIM)),
+            moving=add(lambda _context, slot, what, parent: self._move(slot, what, parent)),
         )
 
     def _insert(self, slot: int) -> int:
@@ -39,6 +47,14 @@ class PlainPolicy:
             del self._slots[slot]
             self._slots[slot] = None
         return 0
+
+    def _move(self, slot: int, what: int, parent: int) -> int:
+        if what == FOLLOWS and self._renews:
+            order = list(self._slots)
+            order.remove(slot)
+            order.insert(order.index(parent), slot)
+            self._slots = dict.fromkeys(order)
+        return self._touch(slot) if what == RENEWED else 0
 
     def _remove(self, slot: int) -> int:
         del self._slots[slot]

@@ -21,9 +21,17 @@ class PlainTier:
     counts: Counter[str] = field(default_factory=Counter)
 
     def touch(self, block: int) -> None:
-        if self.renews:
+        if self.renews and block in self.blocks:
             del self.blocks[block]
             self.blocks[block] = None
+
+    def follow(self, block: int, earlier: Sequence[int]) -> None:
+        """Let a new block leave just before the last of the earlier ones that is here."""
+        order = [each for each in self.blocks if each != block]
+        parents = [each for each in earlier if each in order]
+        if self.renews and parents and block in self.blocks:
+            order.insert(order.index(parents[-1]), block)
+            self.blocks = dict.fromkeys(order)
 
 
 @dataclass
@@ -52,14 +60,15 @@ class PlainTiers:
         self.guessed -= set(chain[:matched])
         for tier, hits in zip(self.tiers, served, strict=True):
             tier.counts["hits"] += hits
+            for block in reversed(chain):
+                tier.touch(block)
         self.totals["asked"] += len(chain)
         for place, block in enumerate(chain):
             lies = self.where(block)
             self.totals["stranded"] += place >= matched and lies is not None
-            if lies == 0:
-                self.tiers[0].touch(block)
-            else:
+            if lies != 0:
                 self._bring(block, lies, is_prefix=place < matched)
+                self.tiers[0].follow(block, chain[:place])
         return served
 
     def bring_ahead(self, block: int) -> bool:
@@ -90,6 +99,7 @@ class PlainTiers:
             self.tiers[home].counts["demoted"] += 1
             self.tiers[home].blocks[leaving] = None
         del hottest.blocks[leaving]
+        self.tiers[1].touch(leaving)
         self._waste(leaving)
         return True
 
@@ -123,10 +133,8 @@ class PlainTiers:
 
     def _bring(self, block: int, lies: int | None, *, is_prefix: bool) -> None:
         home = self._home(block, range(len(self.tiers) if lies is None else lies))
-        if lies is not None and home is not None:
-            self._read(block, lies)
-        elif lies is not None:
-            self.tiers[lies].touch(block)
+        if lies is not None and home is not None and not self.tiers[lies].keeps_copies:
+            del self.tiers[lies].blocks[block]
         if home is None:
             self.totals["refused"] += lies is None
         else:
@@ -135,13 +143,6 @@ class PlainTiers:
             else:
                 self.tiers[home].counts["stored"] += 1
             self._put(block, home)
-
-    def _read(self, block: int, lies: int) -> None:
-        tier = self.tiers[lies]
-        if tier.keeps_copies:
-            tier.touch(block)
-        else:
-            del tier.blocks[block]
 
     def _home(self, block: int, choices: Sequence[int]) -> int | None:
         """The hottest of some tiers that takes a block in, unless one before it has it."""
@@ -161,6 +162,8 @@ class PlainTiers:
         leaving = next(iter(tier.blocks))
         del tier.blocks[leaving]
         tier.blocks[block] = None
+        if home + 1 < len(self.tiers):
+            self.tiers[home + 1].touch(leaving)
         if home == 0:
             self._waste(leaving)
         colder = self._home(leaving, range(home + 1, len(self.tiers)))

@@ -82,26 +82,26 @@ def test_without_copies_a_tier_has_room_for_others() -> None:
 
 def test_a_hit_behind_a_gap_is_stranded_and_written_by_the_host_again() -> None:
     # 1 leaves, 2 goes down to files, and then 1 2 is asked for.
-    requests = [Request(0, 1, 1, chain) for chain in ((1, 2), (3,), (2,), (4,), (5,), (1, 2))]
+    requests = [Request(0, 1, 1, chain) for chain in ((1,), (3,), (2,), (4,), (5,), (1, 2))]
     tiers = [VirtualTier("dram", 2, "lru", False), VirtualTier("nvme", 2, "lru", True)]
     outcome = run_hierarchy(flatten(requests), tiers, detailed=True)
     assert outcome.served.tolist()[5] == [0, 0]
     assert outcome.total("stranded") == 1
     assert counts(outcome, "promoted") == [0, 0]
-    assert outcome.hit_rate - outcome.prefix_hit_rate == pytest.approx(1 / 8)
+    assert outcome.hit_rate - outcome.prefix_hit_rate == pytest.approx(1 / 7)
 
 
 def test_evicting_a_block_before_its_extension_orphans_that() -> None:
-    tiers = [VirtualTier("dram", 2, "lru", False)]
+    tiers = [VirtualTier("dram", 2, "clock", False)]
     requests = [Request(0, 1, 1, (1, 2)), Request(9, 1, 1, (5,))]
     outcome = run_hierarchy(flatten(requests), tiers, windows=2, detailed=True)
     assert outcome.total("orphaning") == 1
     assert outcome.totals["orphaned"].tolist() == [0, 1]
     assert outcome.totals["present"].tolist() == [2, 2]
-    reuse = run_hierarchy(
-        flatten(requests), [VirtualTier("dram", 2, "reuse", False)], detailed=True
-    )
-    assert (reuse.total("orphaning"), reuse.total("orphaned")) == (0, 0)
+    for policy in ("lru", "reuse"):
+        tiers = [VirtualTier("dram", 2, policy, False)]
+        outcome = run_hierarchy(flatten(requests), tiers, detailed=True)
+        assert (outcome.total("orphaning"), outcome.total("orphaned")) == (0, 0)
 
 
 def test_what_was_never_read_is_told_apart() -> None:

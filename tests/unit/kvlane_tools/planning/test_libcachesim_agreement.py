@@ -82,7 +82,8 @@ def zipf_accesses(exponent: float) -> Accesses:
 
 @pytest.fixture(scope="module")
 def conversations() -> Accesses:
-    return flatten(islice(read_trace(conversation_trace()), REQUESTS))
+    """The trace as plain accesses, because libcachesim knows no chains."""
+    return as_accesses(flatten(islice(read_trace(conversation_trace()), REQUESTS)).blocks.tolist())
 
 
 @every_policy

@@ -139,8 +139,8 @@ def test_the_budget_is_a_seconds_worth_and_then_its_rate() -> None:
 
 
 def test_blocks_behind_a_gap_do_not_come() -> None:
-    tiers = [VirtualTier("dram", 24, "lru", False), VirtualTier("nvme", 24, "lru", False)]
-    # Block 2 is asked for meanwhile; so 1 and 3 are the first to leave the files.
+    tiers = [VirtualTier("dram", 24, "lru", False), VirtualTier("nvme", 23, "lru", False)]
+    # Block 2 is asked for meanwhile; so 4, 3 and 1 are the first to leave the files.
     timed: list[Timed] = [
         (0, (1, 2, 3)),
         (100, (1, 2, 3, 4)),
