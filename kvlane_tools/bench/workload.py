@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from hashlib import blake2b
+from pathlib import Path
 
 import numpy as np
 from numpy.typing import NDArray
@@ -18,6 +19,12 @@ LINKS = (PCIE, UDP)
 MIB = 1 << 20
 STORED_BLOCKS = 64
 """Blocks that a Retrieve cycles through; at 1 MiB each they exceed the processor's cache."""
+TURNOVERS = 3
+"""An SSD tier counts as full once it has taken its capacity so many times."""
+REREAD_EVERY = 4
+REREAD_AFTER_TIERS = 0.6
+"""A flood reads the blocks of every fourth STORE once, when this part of the tier has followed.
+Without reads, whole segments would die in order, and reclaiming would copy nothing."""
 
 
 def emulated_target(
@@ -42,6 +49,14 @@ def start_agent(link: str, capacity_blocks: int, block_bytes: int) -> EmulatedAg
     """Start an agent that several connections can share."""
     target = emulated_target(link, capacity_blocks, block_bytes)
     return EmulatedAgent(parse_emulated(target))
+
+
+def new_directories(folder: Path, count: int) -> str:
+    """Make directories in a folder, and return them as a value of ``nvme.directories``."""
+    paths = [folder / f"ssd-{number}" for number in range(count)]
+    for path in paths:
+        path.mkdir()
+    return ":".join(map(str, paths))
 
 
 def bench_keys(first: int, count: int) -> NDArray[np.uint8]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import ctypes
 import subprocess
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from ctypes import c_int64
 from pathlib import Path
 
@@ -19,6 +19,7 @@ _FLAGS = ("-O2", "-std=gnu11", "-D_GNU_SOURCE", "-fPIC", "-shared", "-fno-strict
 _REMEDY = "`apt install gcc libibverbs-dev`, or `dnf install gcc rdma-core-devel`"
 _ENDLESS = 1 << 62
 _STALL_S = 60.0
+_PAUSE_NS = 20_000_000
 
 
 def library_path() -> Path:
@@ -48,6 +49,9 @@ class _FeedState(ctypes.Structure):
             "answered",
             "failed",
             "matches",
+            "reread_every",
+            "reread_lag",
+            "reread_keys",
         )
     )
 
@@ -66,17 +70,27 @@ class Feed:
         state = self.state
         state.fed = state.answered = state.failed = 0
         state.first_key, state.key_span, state.depth = first_key, key_span, depth
+        self.extend_to(commands)
+
+    def extend_to(self, commands: int) -> None:
+        """Feed until so many commands have been sent since ``begin``."""
         self._library.null_feed_up_to(c_int64(commands))
 
     def await_answers(self, count: int) -> None:
         """Wait until so many commands are answered; ``TransferError`` if the agent stalls."""
+        for pause_ns in self.pauses_ns(count):
+            time.sleep(pause_ns / 1e9)
+
+    def pauses_ns(self, count: int) -> Iterator[int]:
+        """Yield the pauses of ``await_answers``, at least one, for the caller to spend."""
+        yield _PAUSE_NS
         seen, seen_at = -1, time.monotonic()
         while (answered := self.state.answered) < count:
             if answered > seen:
                 seen, seen_at = answered, time.monotonic()
             elif time.monotonic() > seen_at + _STALL_S:
                 raise TransferError(f"the agent has answered nothing for {_STALL_S:.0f} s")
-            time.sleep(0.01)
+            yield _PAUSE_NS
 
     def end(self) -> int:
         """Feed no more, wait for all answers, and return the number of failed commands."""
@@ -103,10 +117,13 @@ class Meters:
         takes, held_ns = self._gil
         return takes, held_ns - takes * self._cost_ns
 
-    def held_shares(self, gates: Sequence[int], duration_ns: int) -> list[float]:
+    def held_shares(self, gates: Sequence[int], durations_ns: Iterable[int]) -> list[float]:
         """Watch locks for a while, and return the share of the time in which each was held. It is
         never 0, since a lock may be held between two looks."""
         count = len(gates)
         addresses, held = (c_int64 * count)(*gates), (c_int64 * count)()
-        looks = self._library.sample_locks(addresses, held, c_int64(count), c_int64(duration_ns))
+        looks = sum(
+            self._library.sample_locks(addresses, held, c_int64(count), c_int64(each))
+            for each in durations_ns
+        )
         return [max(each, 1) / looks for each in held]

@@ -20,9 +20,10 @@ from kvlane.jit.folder import child_environment
 from kvlane.report.terminal import cell, terminal_columns, terminal_text
 from kvlane.system.interpreter import module_arguments
 from kvlane_tools.bench.ceiling import instruments
-from kvlane_tools.bench.ceiling.scene import GIL, MATCHED, RETRIEVE, STORE, Scene
+from kvlane_tools.bench.ceiling.scene import FRESH, GIL, MATCHED, RETRIEVE, STORE, Scene
 from kvlane_tools.bench.report import FailedBench, markdown_table
 from kvlane_tools.bench.rounds import Progress
+from kvlane_tools.bench.workload import new_directories
 
 NAME = "ceiling"
 MEMORY, SSD, ENCRYPTED, BOTH = PATHS = "memory", "SSD", "encrypted", "encrypted SSD"
@@ -46,6 +47,8 @@ _LEGEND = (
     "use.",
     "GB/s is the command's bytes divided by that time. The NIC moves no payload, so it is an upper "
     "bound for any number of these cores, and no measurement of a card.",
+    "The SSD tier is full unless the row says fresh. A STORE on a full tier includes one later "
+    "read of a quarter of the blocks.",
 )
 
 
@@ -58,6 +61,9 @@ class Size:
     byte of it is written, so it costs nothing."""
     memory_bytes: int = 256 * _MIB
     round_ns: int = 400_000_000
+    tier_bytes: int = 2048 * _MIB
+    directories: int = 1
+    """They share ``tier_bytes``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,6 +78,9 @@ class Ceiling:
     serial_us: dict[str, float]
     limit: str
     gb_per_s: float
+    reread_blocks: float = 0
+    dropped_blocks: int = 0
+    """Blocks of the whole row that left memory unwritten, and so cost too little."""
 
     def cells(self) -> tuple[str, ...]:
         """Return the row as text."""
@@ -106,7 +115,14 @@ class Ceilings:
         )
 
     def _remarks(self) -> list[str]:
-        return [*(f"{each.name} failed: {each.reason}" for each in self.failed), *_LEGEND]
+        failures = [f"{each.name} failed: {each.reason}" for each in self.failed]
+        drops = [
+            f"{row.path} {row.command} {_size_text(row.block_bytes)} is too high: "
+            f"{row.dropped_blocks:,} blocks were dropped instead of written."
+            for row in self.rows
+            if row.dropped_blocks
+        ]
+        return [*failures, *drops, *_LEGEND]
 
 
 def _size_text(nbytes: int) -> str:
@@ -125,13 +141,17 @@ def _scene(path: str, block_bytes: int, rounds: int, size: Size, folder: Path) -
         "store": {"capacity_bytes": memory_bytes},
     }
     retrieved_bytes = memory_bytes * 3 // 4
-    if path in (SSD, BOTH):
-        settings["nvme"] = {"directories": str(folder), "capacity_bytes": 16 * memory_bytes}
+    tier_bytes = size.tier_bytes if path in (SSD, BOTH) else 0
+    if tier_bytes:
+        settings["nvme"] = {
+            "directories": new_directories(folder, size.directories),
+            "capacity_bytes": tier_bytes // size.directories,
+        }
         retrieved_bytes = 2 * memory_bytes
     if path in (ENCRYPTED, BOTH):
         settings["offload"] = {"pipeline": "aes-256-gcm", **_new_keys(folder)}
     blocks = COMMAND_BLOCKS[block_bytes]
-    return Scene(settings, block_bytes, blocks, retrieved_bytes, rounds, size.round_ns)
+    return Scene(settings, block_bytes, blocks, retrieved_bytes, rounds, size.round_ns, tier_bytes)
 
 
 def _new_keys(folder: Path) -> dict[str, str]:
@@ -170,6 +190,8 @@ def _ceiling(path: str, block_bytes: int, row: dict[str, Any]) -> Ceiling:
         serial_us=serial_us,
         limit=limit,
         gb_per_s=COMMAND_BLOCKS[block_bytes] * block_bytes / serial_us[limit] / 1000,
+        reread_blocks=median(each["reread_blocks"] for each in rounds),
+        dropped_blocks=row["dropped_blocks"],
     )
 
 
@@ -178,7 +200,8 @@ def measure(path: str, block_bytes: int, rounds: int, size: Size) -> Ceilings:
     environment = child_environment()
     environment |= loader_variables([instruments.library_path()], environment)
     names = {
-        each: f"{path} {each} {_size_text(block_bytes)}" for each in (RETRIEVE, MATCHED, STORE)
+        each: f"{path} {each} {_size_text(block_bytes)}"
+        for each in (RETRIEVE, MATCHED, FRESH, STORE)
     }
     found = Ceilings()
     with tempfile.TemporaryDirectory(prefix="kvlane-bench-ceiling-") as folder:

@@ -13,7 +13,8 @@
 enum { MOST_QPS = 256, CAPSULE_BYTES = 1 << 16, KEY_WORDS = 4 };
 /* Offsets in capsules, as in docs/internals/protocol.md. */
 enum { OPCODE_AT = 5, STATUS_AT = 6, ID_AT = 8, KEY_COUNT_AT = 14, LENGTH_AT = 24 };
-enum { DESCRIPTOR_COUNT_AT = 28, RESULT_AT = 28, KEYS_AT = 64, MATCH = 0x81 };
+enum { DESCRIPTOR_COUNT_AT = 28, RESULT_AT = 28, KEYS_AT = 64 };
+enum { RETRIEVE = 0x02, MATCH = 0x81 };
 
 struct null_cq {
     struct ibv_cq public;
@@ -35,6 +36,9 @@ struct {
     int64_t depth, most;         /* commands in flight, and in all */
     int64_t fed, answered, failed;
     int64_t matches;             /* each command follows the response to a MATCH of its keys */
+    int64_t reread_every;        /* if not 0, a RETRIEVE follows one in so many STOREs */
+    int64_t reread_lag;          /* its keys are so many commands older */
+    int64_t reread_keys;         /* the keys that those RETRIEVEs have found */
 } null_feed;
 
 static pthread_mutex_t lock = PTHREAD_MUTEX_INITIALIZER;
@@ -74,9 +78,10 @@ static uint64_t scrambled(uint64_t word)
     return word ^ word >> 29;
 }
 
-/* Deliver the command with this number, or the MATCH before it. */
-static int feed(uint32_t number, int is_match)
+/* Deliver a command with this number, and with the keys of `lag` commands ago. */
+static int feed(uint32_t number, uint8_t opcode, int64_t lag)
 {
+    int is_match = opcode == MATCH;
     static uint8_t capsule[CAPSULE_BYTES] __attribute__((aligned(8)));
     uint16_t count = *(uint16_t *)(command + KEY_COUNT_AT);
     uint64_t *words = (uint64_t *)(capsule + KEYS_AT);
@@ -85,12 +90,12 @@ static int feed(uint32_t number, int is_match)
     memcpy(capsule, command, nbytes);
     *(uint32_t *)(capsule + ID_AT) = number;
     for (int key = 0; key < count; key++) {
-        uint64_t word = null_feed.first_key + ((int64_t)number * count + key) % null_feed.key_span;
+        uint64_t word = null_feed.first_key + ((number - lag) * count + key) % null_feed.key_span;
         for (int index = 0; index < KEY_WORDS; index++)
             words[key * KEY_WORDS + index] = word = scrambled(word + 1);
     }
+    capsule[OPCODE_AT] = opcode;
     if (is_match) {
-        capsule[OPCODE_AT] = MATCH;
         *(uint32_t *)(capsule + LENGTH_AT) = nbytes;
         *(uint16_t *)(capsule + DESCRIPTOR_COUNT_AT) = 0;
     }
@@ -100,7 +105,7 @@ static int feed(uint32_t number, int is_match)
 static void top_up(void)
 {
     while (null_feed.fed < null_feed.most && null_feed.fed - null_feed.answered < null_feed.depth) {
-        if (!feed(null_feed.fed, null_feed.matches))
+        if (!feed(null_feed.fed, null_feed.matches ? MATCH : command[OPCODE_AT], 0))
             return;
         null_feed.fed++;
     }
@@ -115,15 +120,32 @@ void null_feed_up_to(int64_t most)
     pthread_mutex_unlock(&lock);
 }
 
+static int is_reread_due(uint32_t number)
+{
+    return null_feed.reread_every && number >= null_feed.reread_lag &&
+           number % null_feed.reread_every == 0;
+}
+
 static void take_response(const uint8_t *response)
 {
     uint32_t sound_keys = *(uint32_t *)(response + RESULT_AT);
+    uint32_t number = *(uint32_t *)(response + ID_AT);
+    int is_reread = null_feed.reread_every && response[OPCODE_AT] == RETRIEVE;
+    int is_whole = sound_keys == *(uint16_t *)(command + KEY_COUNT_AT);
 
-    null_feed.failed += *(uint16_t *)(response + STATUS_AT) ||
-                        sound_keys != *(uint16_t *)(command + KEY_COUNT_AT);
-    if (response[OPCODE_AT] == MATCH && feed(*(uint32_t *)(response + ID_AT), 0))
-        return;
-    null_feed.failed += response[OPCODE_AT] == MATCH;
+    /* A reread may miss, since a full tier evicts. */
+    null_feed.failed += *(uint16_t *)(response + STATUS_AT) || !(is_whole || is_reread);
+    if (is_reread) {
+        null_feed.reread_keys += sound_keys;
+    } else if (response[OPCODE_AT] == MATCH) {
+        if (feed(number, command[OPCODE_AT], 0))
+            return;
+        null_feed.failed++;
+    } else if (is_reread_due(number)) {
+        if (feed(number, RETRIEVE, null_feed.reread_lag))
+            return;
+        null_feed.failed++;
+    }
     null_feed.answered++;
     top_up();
 }

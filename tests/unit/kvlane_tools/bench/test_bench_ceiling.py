@@ -15,6 +15,7 @@ from tests.support.verbs_checks import require_headers
 
 pytestmark = pytest.mark.skipif(not JIT_ENABLED, reason="plain Python always holds the GIL")
 SMALL = study.Size(untouched_bytes=128 << 20, memory_bytes=128 << 20, round_ns=200_000_000)
+SMALL_TIER = replace(SMALL, memory_bytes=64 << 20, tier_bytes=384 << 20, directories=2)
 KIB_64 = 64 << 10
 
 
@@ -24,10 +25,10 @@ def compiler():
 
 
 def rows_of(path):
-    found = study.measure(path, KIB_64, 3, SMALL)
+    found = study.measure(path, KIB_64, 3, SMALL_TIER if "SSD" in path else SMALL)
     assert found.failed == []
-    matched = ["MATCH, RETRIEVE"] * ("SSD" in path)
-    assert [row.command for row in found.rows] == ["RETRIEVE", *matched, "STORE"]
+    of_ssd = ["MATCH, RETRIEVE", "STORE, fresh"] * ("SSD" in path)
+    assert [row.command for row in found.rows] == ["RETRIEVE", *of_ssd, "STORE"]
     return found.rows
 
 
@@ -46,10 +47,12 @@ def test_an_encrypted_command_takes_no_gil():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("path", [study.SSD, study.BOTH])
-def test_an_ssd_hit_takes_no_gil_and_the_meter_sees_that_of_demotions(path):
-    *hits, store = rows_of(path)
+def test_a_hit_on_a_full_tier_takes_no_gil_and_the_meter_sees_that_of_demotions(path):
+    *hits, fresh, store = rows_of(path)
     assert [round(row.takes) for row in hits] == [0, 0], hits
     assert store.takes >= 1
+    assert fresh.reread_blocks < 2 < store.reread_blocks <= 16 / 4
+    assert "compaction thread" in store.serial_us
     assert 0 < store.serial_us["GIL"] < store.processor_us
 
 
