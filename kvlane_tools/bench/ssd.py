@@ -1,13 +1,14 @@
-"""``ssd``: RETRIEVEs of real bytes from SSD through the driver, against fio on the same disk.
+"""``ssd``: a full SSD tier through the driver, against a fresh one and fio on the same disk.
 
-The blocks are eight times the agent's memory and are read in turn, so none is a memory hit. fio
-reads blocks of the same size at random, with as many in flight as one call has.
+Retrieved blocks are eight times the agent's memory and are read in turn, so none is a memory hit.
+fio reads blocks of the same size at random, with as many in flight as one call has.
 """
 
 from __future__ import annotations
 
 import tempfile
 import time
+from collections.abc import Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -15,20 +16,32 @@ from pathlib import Path
 import numpy as np
 
 import host_driver
-from host_driver.emulated import EmulatedAgent, parse_emulated
+from kvlane.errors import KvlaneError
 from kvlane.native.rawmem import crc32
 from kvlane_tools.bench import workload
 from kvlane_tools.bench.flooder import MAX_CALLERS, Flooder
+from kvlane_tools.bench.full_tier import stores
+from kvlane_tools.bench.full_tier.agent import TierShape
+from kvlane_tools.bench.full_tier.flood import StoreFlood
 from kvlane_tools.bench.idle import cpu_seconds
 from kvlane_tools.bench.peers.fio import FIO, Fio
 from kvlane_tools.bench.peers.interface import PeerUnavailableError
-from kvlane_tools.bench.report import Better, Goal, MissingPeer, Report, summarise, unrivalled
+from kvlane_tools.bench.report import (
+    Better,
+    FailedBench,
+    Goal,
+    MissingPeer,
+    Report,
+    summarise,
+    unrivalled,
+)
 from kvlane_tools.bench.rounds import Measure, Progress, alternate, cpu_seconds_per_gb, rate_gbps
 from kvlane_tools.bench.workload import MIB, PCIE, BenchHost, require_moved
 
 NAME = "ssd"
 GOAL_RATE, GOAL_PROCESSOR, GOAL_P99 = Goal(0.85), Goal(2, Better.LOWER), Goal(2, Better.LOWER)
 BLOCKS = {"64KiB": 64 << 10, "2MiB": 2 * MIB}
+PARTS = (*BLOCKS, "flood", "parity", "mixed", "segments")
 _OURS, _OUR_TIME, _MEMORY_TIME, _FIO_TIME, _SUM_TIME = "ours", "SSD", "memory", "fio's", "checksum"
 _MEMORY_PART, _FIRST_FLOODED_KEY = 8, 1 << 40
 
@@ -41,22 +54,26 @@ class SsdSize:
     call_bytes: int = 32 * MIB
     seconds: float = 1.0
     """The duration of a turn that measures latency."""
+    segments_mib: tuple[int, int] = (32, 512)
+
+    @property
+    def shape(self) -> TierShape:
+        """The agent, whose tier holds the stored bytes twice."""
+        return TierShape(self.stored_bytes // _MEMORY_PART, 2 * self.stored_bytes)
 
 
 SIZE = SsdSize()
 
 
 class _Scene:
-    """An agent with files, and a connection to it."""
+    """An agent with a full tier, and a connection to it."""
 
-    def __init__(self, size: SsdSize, undo: ExitStack) -> None:
+    def __init__(self, size: SsdSize, label: str, undo: ExitStack) -> None:
         self.size, self._undo = size, undo
         self.folder = Path(undo.enter_context(tempfile.TemporaryDirectory(prefix="kvlane-bench-")))
-        (files := self.folder / "files").mkdir()
-        settings = f"nvme.directories={files}", f"nvme.capacity_bytes={4 * size.stored_bytes}"
-        target = f"emulated:?link={PCIE}&capacity={size.stored_bytes // _MEMORY_PART}"
-        options = replace(parse_emulated(target), settings=settings)
-        self.agent = undo.enter_context(closing(EmulatedAgent(options)))
+        self.agent = undo.enter_context(size.shape.started())
+        self.filling = StoreFlood(self.agent.control, size.shape, stores.COMMANDS[label])
+        self.filling.turn_over()
         config = replace(workload.driver_config(PCIE, MAX_CALLERS), spin_us=0)
         self.dpu = undo.enter_context(host_driver.connect_sync(self.agent.control, config=config))
 
@@ -159,12 +176,35 @@ def _beside_a_flood(scene: _Scene, rounds: int, progress: Progress) -> Report:
     return report
 
 
-def run(rounds: int, progress: Progress, size: SsdSize = SIZE) -> Report:
-    """Run the benchmark."""
-    report = Report()
-    for label in BLOCKS:
-        with ExitStack() as undo:
-            report.extend(_retrieves(_Scene(size, undo), label, rounds, progress))
+def _part(part: str, size: SsdSize, rounds: int, progress: Progress) -> Report:
+    if part == "segments":
+        return stores.by_segment(size.shape, size.segments_mib, rounds)
+    # The readable part depends on the number of segments, which a smaller tier keeps.
+    small = replace(size.shape, tier_bytes=size.stored_bytes * 3 // 4)
+    if part == "parity":
+        striped = replace(small, data_directories=3, parity=1, settings=("block_bytes=64KiB",))
+        return stores.readable(part, stores.full_rounds("64KiB", striped, rounds), striped)
+    if part == "mixed":
+        mixed = replace(small, settings=("block_bytes=2MiB",))
+        return stores.readable(part, stores.full_rounds(part, mixed, rounds), mixed)
     with ExitStack() as undo:
-        report.extend(_beside_a_flood(_Scene(size, undo), rounds, progress))
+        if part == "flood":
+            return _beside_a_flood(_Scene(size, "2MiB", undo), rounds, progress)
+        scene = _Scene(size, part, undo)
+        report = stores.against_fresh(part, scene.filling, size.shape, rounds, progress)
+        report.extend(_retrieves(scene, part, rounds, progress))
+        return report
+
+
+def run(
+    rounds: int, progress: Progress, size: SsdSize = SIZE, parts: Sequence[str] = PARTS
+) -> Report:
+    """Run the benchmark. A part that fails goes into the report, and the others still run."""
+    report = Report()
+    for part in parts:
+        progress(f"{part}: turning the tier over")
+        try:
+            report.extend(_part(part, size, rounds, progress))
+        except KvlaneError as error:
+            report.failed.append(FailedBench(f"{NAME}-{part}", str(error)))
     return report

@@ -10,7 +10,7 @@ import click
 from kvlane.errors import KvlaneError
 from kvlane.report.page import check_can_write, write_page
 from kvlane.settings.config import load_file
-from kvlane_tools.bench import conversations, fabric, packing, policy, scale
+from kvlane_tools.bench import conversations, fabric, packing, policy, scale, ssd
 from kvlane_tools.bench import trace as requests
 from kvlane_tools.bench.catalogue import BENCHES, STUDIES
 from kvlane_tools.bench.ceiling.study import Ceilings
@@ -59,6 +59,13 @@ _TRACED: dict[str, Callable[..., Report]] = {
     type=click.Choice(list(network.ROWS)),
     help="A row for network; it can be repeated.  [default: all]",
 )
+@click.option(
+    "--part",
+    "parts",
+    multiple=True,
+    type=click.Choice(ssd.PARTS),
+    help="A part of ssd; it can be repeated.  [default: all]",
+)
 @options.as_json
 @click.option("--markdown", "as_markdown", is_flag=True, help="Print Markdown tables.")
 @click.option(
@@ -80,6 +87,7 @@ def bench(  # noqa: PLR0913 - one for each option
     as_markdown: bool,
     charts_folder: Path,
     rows: tuple[str, ...],
+    parts: tuple[str, ...],
 ) -> None:
     """Measure kvlane against a hardware limit or a peer system in the same run.
 
@@ -92,17 +100,15 @@ def bench(  # noqa: PLR0913 - one for each option
     if as_json and as_markdown:
         raise click.UsageError("--json and --markdown exclude each other")
     form = Form.JSON if as_json else Form.MARKDOWN if as_markdown else Form.TEXT
-    if blocks and name != scale.NAME:
-        raise click.UsageError(f"--blocks is for {scale.NAME} only")
-    if rows and name != network.NAME:
-        raise click.UsageError(f"--row is for {network.NAME} only")
+    _check_owner(name, scale.NAME, "--blocks", blocks)
+    _check_owner(name, network.NAME, "--row", rows)
+    _check_owner(name, ssd.NAME, "--part", parts)
+    _check_owner(name, gains.NAME, "--only-sessions", only_sessions)
     if name == gains.NAME:
         _show_gains(rounds, traces, inputs, html, only_sessions, form)
         return
     if inputs or html:
         raise click.UsageError(f"--inputs and --html are for {gains.NAME} only")
-    if only_sessions:
-        raise click.UsageError(f"--only-sessions is for {gains.NAME} only")
     if name in STUDIES:
         study = scale.run(rounds, _say, blocks) if blocks else STUDIES[name](rounds, _say)
         for path in study.write_svg(charts_folder) if isinstance(study, Curves) else ():
@@ -114,11 +120,18 @@ def bench(  # noqa: PLR0913 - one for each option
     trace = traces[-1] if traces else None
     if name == network.NAME:
         report = network.run(rounds, _say, trace, rows)
+    elif parts:
+        report = ssd.run(rounds, _say, parts=parts)
     else:
         report = _outcomes(name, trace, rounds, link)
     show(report, form)
     if report.failed:
         raise click.exceptions.Exit(1)
+
+
+def _check_owner(name: str, owner: str, flag: str, value: object) -> None:
+    if value and name != owner:
+        raise click.UsageError(f"{flag} is for {owner} only")
 
 
 def _show_gains(

@@ -1,0 +1,1 @@
+"""Measurements of a real agent whose SSD tier has turned over."""
