@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 import click
 
@@ -15,12 +16,13 @@ from kvlane_tools.bench import trace as requests
 from kvlane_tools.bench.catalogue import BENCHES, STUDIES
 from kvlane_tools.bench.ceiling.study import Ceilings
 from kvlane_tools.bench.charts import Curves
+from kvlane_tools.bench.full_tier import hits
 from kvlane_tools.bench.gains import study as gains
 from kvlane_tools.bench.gains.claims import GainsInputs
 from kvlane_tools.bench.network import study as network
 from kvlane_tools.bench.report import FailedBench, Form, Report, show
 from kvlane_tools.bench.workload import LINKS, PCIE
-from kvlane_tools.command_line import options
+from kvlane_tools.command_line import bench_hits, options
 
 ALL = "all"
 
@@ -31,7 +33,9 @@ _TRACED: dict[str, Callable[..., Report]] = {
 
 
 @click.command()
-@click.argument("name", type=click.Choice([ALL, *BENCHES, *STUDIES, network.NAME, gains.NAME]))
+@click.argument(
+    "name", type=click.Choice([ALL, *BENCHES, *STUDIES, hits.NAME, network.NAME, gains.NAME])
+)
 @click.option("--rounds", type=options.COUNT, default=5, help="Rounds; the median is reported.")
 @click.option("--link", type=click.Choice(LINKS), default=PCIE, help="Link, unless NAME sets one.")
 @click.option(
@@ -39,8 +43,8 @@ _TRACED: dict[str, Callable[..., Report]] = {
     "traces",
     multiple=True,
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="Trace for trace, network, policy, packing and fabric; sessions for conversations; "
-    "any number of traces for gains.  [default: synthetic]",
+    help="Trace for trace, network, policy, hits, packing and fabric; sessions for "
+    "conversations; any number of traces for gains.  [default: synthetic]",
 )
 @click.option("--inputs", type=options.FILE, help="YAML file with the model and prices for gains.")
 @click.option("--html", type=options.FILE, help="Write the report of gains to this file too.")
@@ -88,14 +92,15 @@ def bench(  # noqa: PLR0913 - one for each option
     charts_folder: Path,
     rows: tuple[str, ...],
     parts: tuple[str, ...],
+    **of_hits: Any,
 ) -> None:
     """Measure kvlane against a hardware limit or a peer system in the same run.
 
-    Missing peers are reported; make bench-peers installs them. "all" leaves out seven studies:
+    Missing peers are reported; make bench-peers installs them. "all" leaves out eight studies:
     charts (block sizes and queue depths), breakdown (where the time of one RETRIEVE goes),
     first-start (from an empty cache to the first block), ceiling (the serial work that limits an
-    agent with many cores), scale (terabytes on sparse files), network (TCP between network
-    namespaces; it needs root) and gains (the claims made for a tier).
+    agent with many cores), scale (terabytes on sparse files), hits (policies on a full SSD tier),
+    network (TCP between network namespaces; it needs root) and gains (the claims made for a tier).
     """
     if as_json and as_markdown:
         raise click.UsageError("--json and --markdown exclude each other")
@@ -104,11 +109,15 @@ def bench(  # noqa: PLR0913 - one for each option
     _check_owner(name, network.NAME, "--row", rows)
     _check_owner(name, ssd.NAME, "--part", parts)
     _check_owner(name, gains.NAME, "--only-sessions", only_sessions)
+    bench_hits.check_options(name)
     if name == gains.NAME:
         _show_gains(rounds, traces, inputs, html, only_sessions, form)
         return
     if inputs or html:
         raise click.UsageError(f"--inputs and --html are for {gains.NAME} only")
+    if name == hits.NAME:
+        show(bench_hits.run(traces, of_hits, _say), form)
+        return
     if name in STUDIES:
         study = scale.run(rounds, _say, blocks) if blocks else STUDIES[name](rounds, _say)
         for path in study.write_svg(charts_folder) if isinstance(study, Curves) else ():
@@ -127,6 +136,9 @@ def bench(  # noqa: PLR0913 - one for each option
     show(report, form)
     if report.failed:
         raise click.exceptions.Exit(1)
+
+
+bench.params.extend(bench_hits.OPTIONS)
 
 
 def _check_owner(name: str, owner: str, flag: str, value: object) -> None:
