@@ -19,5 +19,5 @@ def test_agents_agree_with_a_dictionary_of_what_they_acknowledged(
     story = Story(seed=half, folder=tmp_path)
     story.play(rounds=1, chosen=UPHEAVALS[half::2])
     outcomes = ("hits", "misses", "stored OK", "stored EXISTS", "deleted OK")
-    outcomes += "versions read", *CHAT_CALLS
+    outcomes += "versions read", "flood hits", "flood misses", *CHAT_CALLS
     assert [each for each in outcomes if not story.counts[each]] == []

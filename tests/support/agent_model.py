@@ -3,16 +3,17 @@
 A ``Story`` plays seeded steps through the public API, and checks these claims:
 
 - A block is right or missing.
-- An acknowledged persistent block is there, unless its data key is destroyed. The files have room.
-- Any acknowledged block is there at the first read while its member runs, however many hosts read.
+- An acknowledged persistent block is there, unless its data key is destroyed.
+- Any acknowledged block is there at the first read while its member runs, however many hosts read,
+  until a flood of cache turns that member's files over.
 - A block whose deletion was confirmed stays deleted.
 - No file and no backup holds plain bytes of a tenant that encrypts.
 - All that holds over two lost directories, over damage to all files of one, and over the loss of
   all after a backup.
 - With two copies it holds over the loss of a machine.
 
-``chat_model`` adds the claims of conversations, ``coded_model`` those of lossy blocks, and
-``nvme_model`` those of NVMe values.
+``chat_model`` adds the claims of conversations, ``coded_model`` those of lossy blocks,
+``nvme_model`` those of NVMe values, and ``flood_model`` those of a full tier.
 A new step is a method of ``Story``, with its name in ``CALLS`` or ``UPHEAVALS``.
 """
 
@@ -42,6 +43,7 @@ from tests.support.chat_model import CHAT_CALLS, SECRET_TOKENS, VERSIONS, ChatSt
 from tests.support.clusters import await_repair, shared
 from tests.support.codec_tables import tables_in, tables_of
 from tests.support.coded_model import CODED_CALLS, CODED_TENANT, LAYOUT, CodedSteps
+from tests.support.flood_model import SECRET, TIER_BYTES, FloodSteps
 from tests.support.forks import QuickCluster
 from tests.support.nvme_model import NVME_CALLS, NVME_OPTIONS, NvmeSteps
 from tests.support.pipelines import AES, KeyPlace
@@ -54,7 +56,6 @@ RARE_CALLS = ("undo_deletion",)
 UPHEAVALS = ("kill", "stop", "cut_power", "join", "drain", "rotate_keys", "destroy_keys")
 UPHEAVALS += ("lose_directories", "lose_files", "lose_machine", "leave", "damage_files")
 CALLS_BETWEEN, DIRECTORIES = 40, 4
-SECRET = b"a secret of a tenant that encrypts"
 _READS = 3
 """A read may miss a block that is being moved, or that another member sends too late."""
 
@@ -135,7 +136,7 @@ class Entry:
     """A drain has promised that some member keeps it."""
 
 
-class Story(ChatSteps, CodedSteps, NvmeSteps):
+class Story(ChatSteps, CodedSteps, FloodSteps, NvmeSteps):
     """One seed's steps. A broken claim raises ``AssertionError``."""
 
     def __init__(self, seed: int, folder: Path) -> None:
@@ -144,6 +145,7 @@ class Story(ChatSteps, CodedSteps, NvmeSteps):
         self._rng, self._folder, self._numbers = Random(seed), folder, itertools.count()
         self._entries: defaultdict[tuple[Host, int], Entry] = defaultdict(Entry)
         self._chats, self._coded, self._values, self._nvme_rng = {}, {}, {}, Random(seed)
+        self._floods = []
         self._members: list[Member] = []
         self._runs = itertools.count()
         self._keys = KeyPlace(folder)
@@ -171,10 +173,12 @@ class Story(ChatSteps, CodedSteps, NvmeSteps):
                     upheavals = self._rng.sample(chosen, len(chosen))
                     if number == 0:  # a second STORE takes another way once a key is destroyed
                         upheavals.sort(key="destroy_keys".__eq__)
-                    for upheaval in upheavals:
+                    for index, upheaval in enumerate(upheavals):
                         chat_calls = self._rng.choices(CHAT_CALLS, k=CALLS_BETWEEN)
                         self._calls(0, *NVME_CALLS)
                         self._calls(CALLS_BETWEEN, *CODED_CALLS, *chat_calls, *RARE_CALLS)
+                        if index and index % 2 == 0:  # the first two meet files with room
+                            self._calls(CALLS_BETWEEN // 4, "flood")
                         self._step(upheaval)
                 self._calls(CALLS_BETWEEN)
                 self._step("cut_power")
@@ -374,6 +378,8 @@ class Story(ChatSteps, CodedSteps, NvmeSteps):
         wait_until(
             lambda: all(len(json.loads(n.read_text())["members"]) == len(notes) - 1 for n in notes)
         )
+        if self._floods:  # the heirs may have had to make room
+            self._drop_cut_chats()
         self.cut_power()
 
     def rotate_keys(self) -> None:
@@ -387,6 +393,7 @@ class Story(ChatSteps, CodedSteps, NvmeSteps):
         for number in range(KEYS_OF_A_HOST):
             self._entries[host, number] = Entry()
         self._destroy_chats(host)
+        self._destroy_floods(host)
 
     # Claims
 
@@ -473,7 +480,8 @@ class Story(ChatSteps, CodedSteps, NvmeSteps):
         yield shared(answer_timeout_ms=2000, call_timeout_ms=5000, copies=self._copies)
         first = (member.run + 1) % len(TRANSPORTS)
         yield f"--set=device.transports=[{','.join(TRANSPORTS[first:] + TRANSPORTS[:first])}]"
-        yield from ("--nvme-capacity=32MiB", "--nvme-segment=2MiB")
+        capacity_bytes = TIER_BYTES // (1 if member.has_hbm else DIRECTORIES - 2)
+        yield from (f"--nvme-capacity={capacity_bytes}", f"--nvme-segment={capacity_bytes // 16}")
         for setting in ("target", "restore_from"):
             yield f"--set=backup.{setting}={member.folder / 'target'}"
         yield f"--set=nvme.parity={0 if member.has_hbm else 2}"
@@ -494,10 +502,14 @@ class Story(ChatSteps, CodedSteps, NvmeSteps):
         self._check_files()
         self._start_all()
         self._calls(0, *["store_again"] * 4)  # now, while the blocks are only in the files
+        self._check_all()
+
+    def _check_all(self) -> None:
         self._check_blocks()
         self._check_chats()
         self._check_coded()
         self._check_nvme()
+        self._check_floods()
 
 
 def _keys(host: Host, numbers: list[int]) -> list[bytes]:

@@ -1,6 +1,7 @@
 """The model test's conversations: real ones beside lists of what their commits have promised.
 
 - A read gives the rows of the version's tokens, whole unless its data key is destroyed.
+- Full files may cut a conversation that is not held. A read then gives a right prefix.
 - A stale writer is refused. A dropped conversation stays dropped, and a hold stays.
 - A hold keeps the version that has asked for it, beside the last ones.
 - No file holds plain tokens of a tenant that encrypts.
@@ -152,6 +153,23 @@ class ChatSteps:
         found = ConversationClient(member.agent.control).find().conversations
         wanted = [(h.namespace, n, c.is_held) for (h, n), c in self._chats.items() if c != Chat()]
         assert sorted((e.namespace, e.name, bool(e.leases)) for e in found) == sorted(wanted)
+
+    def _drop_cut_chats(self):
+        """Drop the conversations that a flood has cut, so that all others must stay whole."""
+        for (host, name), chat in list(self._chats.items()):
+            if chat.is_held:
+                continue
+            real = self._members[0].dpu(host).conversation(name)
+            is_cut = False
+            for number, said in chat.versions.items():
+                tokens, rows = real.read(number)
+                assert tokens.tolist() == (said or [])[: len(tokens)], f"{name} has other tokens"
+                assert rows.tobytes() == rows_for(tokens, _ROW_BYTES).tobytes()
+                is_cut |= len(tokens) < len(said or [])
+            if is_cut:
+                self.counts["conversations cut"] += 1
+                real.drop()
+                del self._chats[host, name]
 
     def _destroy_chats(self, host):
         for (its, _), chat in self._chats.items():

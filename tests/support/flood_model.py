@@ -1,0 +1,70 @@
+"""The model test's floods of cache, which turn a member's SSD tier over.
+
+- A block of a flood is right or missing, also after a restart.
+- A deleted one stays deleted, whether it was new, old or already evicted.
+- A flood displaces no persistent block and no held conversation.
+"""
+
+import hashlib
+
+import numpy as np
+
+from host_driver import KeyStatus
+
+TIER_BYTES = 8 << 20
+SECRET = b"a secret of a tenant that encrypts"
+_BLOCK_BYTES = 8000
+_CALL_BLOCKS = 16
+_TIER_CALLS = TIER_BYTES // _BLOCK_BYTES // _CALL_BLOCKS
+_WATCHED_BLOCKS = 32
+
+
+def _block(host, key):
+    return (SECRET * bool(host.tenant) + hashlib.shake_128(key).digest(_BLOCK_BYTES))[:_BLOCK_BYTES]
+
+
+class FloodSteps:
+    """The steps of a ``Story`` that fill the files. All members run during them."""
+
+    def flood(self):
+        """Store more than the tier holds, and read some of it, so that segments die unevenly."""
+        member, host, _ = self._choose()
+        dpu = member.dpu(host)
+        for entry in self._entries.values():
+            entry.held.discard(member.run)
+        keys = []
+        for number in range(_TIER_CALLS * 5 // 4):
+            new = [self._rng.randbytes(32) for _ in range(_CALL_BLOCKS)]
+            stored = dpu.store(new, [_block(host, key) for key in new])
+            assert stored.ok.all(), "a full tier refuses cache"
+            keys += new
+            if number % 4 == 0:
+                self._read_flooded(dpu, host, self._rng.sample(keys, _CALL_BLOCKS))
+        assert dpu.stats().device_counters["nvme_evicted"], "the flood has not filled the tier"
+        watched = self._rng.sample(keys, _WATCHED_BLOCKS)
+        statuses = zip(watched[::2], dpu.delete(watched[::2]), strict=True)
+        deleted = {key for key, status in statuses if status != KeyStatus.ABORTED}
+        self._floods.append((member, host, watched, deleted))
+        self._drop_cut_chats()
+        self._check_all()
+
+    def _check_floods(self):
+        for member, host, watched, deleted in self._floods:
+            asked = member if member in self._members else self._members[0]
+            found = self._read_flooded(asked.dpu(host), host, watched)
+            assert not found & deleted, "a block of a flood is back after its deletion"
+
+    def _destroy_floods(self, host):
+        for _, its, watched, deleted in self._floods:
+            if its == host:
+                deleted.update(watched)
+
+    def _read_flooded(self, dpu, host, keys):
+        rows = np.zeros((len(keys), _BLOCK_BYTES), np.uint8)
+        found = set()
+        for key, row, ok in zip(keys, rows, dpu.retrieve(keys, rows).ok, strict=True):
+            self.counts["flood hits" if ok else "flood misses"] += 1
+            if ok:
+                assert row.tobytes() == _block(host, key), "a block of a flood has wrong bytes"
+                found.add(key)
+        return found
