@@ -32,6 +32,7 @@ RETRIEVE, MATCHED, STORE = "RETRIEVE", "MATCH, RETRIEVE", "STORE"
 FRESH = "STORE, fresh"
 GIL = "GIL"
 _DEPTH = 8
+_MOST_SETTLING_S = 30
 _SINGLE_THREADS = {
     "MainThread": "event loop",
     "kvlane-tiers": "tier thread",
@@ -170,8 +171,19 @@ class _Runner:
 
     def _row(self, command: str, warm_up: int) -> Row:
         self._feed.await_answers(warm_up)
+        self._await_no_writes()
         rounds = [self._round(self._for_round_time()) for _ in range(self._scene.rounds)]
         return Row(command, rounds, self._feed.end())
+
+    def _await_no_writes(self) -> None:
+        """Let the reclaiming for earlier STOREs end, since it is no cost of hits."""
+        before = 0
+        for _ in range(_MOST_SETTLING_S):
+            written = self._dpu.stats().device_counters.get("nvme_written_bytes", 0)
+            if written == before:
+                return
+            before = written
+            time.sleep(1)
 
     def _idle_rates(self) -> dict[str, float]:
         """Return what timers cost in each ns. That does not grow with the commands."""
