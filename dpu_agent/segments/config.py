@@ -19,7 +19,7 @@ _SPARE_PART = 16
 _SEGMENTS_PER_TOMBSTONES = 200
 """One segment in so many is reserved for tombstones. It holds those of 42 segments of the shortest
 records, which is a fifth of 200. Once a fifth is dead, some segment is worth compacting."""
-_USUAL_SEGMENTS, _FEW_SEGMENTS = 64, 8
+_USUAL_SEGMENTS, _FEW_SEGMENTS = 128, 8
 _USUAL_SEGMENT_BYTES = 256 << 20
 _USUAL_FILES, _MOST_FILES = 2_000, 16_000
 """Each file takes a descriptor, and 2 ms of a start. Large tiers have longer segments instead."""
@@ -65,7 +65,8 @@ def fitting_segment_bytes(
     for_few_files = min(whole_bytes // _USUAL_FILES, _LONG_SEGMENT_BYTES)
     fitting = max(usual, roomy, for_few_files, whole_bytes // _MOST_FILES)
     fitting -= fitting % PAGE_BYTES
-    if usual_block_bytes < max_block_bytes:
+    has_few_blocks = fitting == roomy and capacity_bytes >= 2 * _SPARE_PART * fitting
+    if usual_block_bytes < max_block_bytes or has_few_blocks:
         # Without room for headers, a few long blocks of a power of two would leave one's length.
         fitting = padded(_segment_bytes_for(fitting))
     return max(fitting, least)

@@ -1,7 +1,8 @@
 """The space of the SSD tier: how much its policy protects, and when its directories reclaim.
 
-The policy protects four fifths of the sealed segments. So some segment is always worth emptying,
-unless persistent and held blocks alone take more; the tier is then *short*.
+The policy protects seven eighths of the sealed segments, or four fifths while reclaiming copies
+much. So some segment is always worth emptying, unless persistent and held blocks alone take more;
+the tier is then *short*.
 """
 
 from __future__ import annotations
@@ -15,11 +16,13 @@ from dpu_agent.tiers.ssd.reclaimer import Reclaimer, file_bytes_per_byte
 from dpu_agent.tiers.ssd.retention import Retention, Situation
 from dpu_agent.tiers.ssd.slots import SsdSlots
 
-PROTECTED_SHARE = 0.8
+PROTECTED_SHARE = 0.875
+_LEAST_PROTECTED_SHARE = 0.8
 _OPEN_SEGMENTS = 2
 _LOOKS_PER_SEGMENT = 8
 _MOST_UNSEEN_BYTES = 32 << 20
-_AHEAD_PART, _MOST_AHEAD_PART = 200, 16
+_AHEAD_PART = 200
+_MOST_AHEAD_PART = 16
 _WRITES_AHEAD = 2
 _FADING = 0.9
 """The factor by which each look lessens the longest recent write."""
@@ -32,10 +35,12 @@ def ahead_bytes_of(segments: int, segment_bytes: int, write_bytes: int = 0) -> i
     return max(segment_bytes // 2, whole_bytes // _AHEAD_PART, for_writes)
 
 
-def protected_bytes_of(segments: int, segment_bytes: int, ahead_bytes: int) -> int:
+def protected_bytes_of(
+    segments: int, segment_bytes: int, ahead_bytes: int, share: float = PROTECTED_SHARE
+) -> int:
     """Return the bytes that the policy protects in the sealed segments of a directory."""
     sealed = max(segments - _OPEN_SEGMENTS - ahead_bytes // segment_bytes, min(segments, 1))
-    return int(PROTECTED_SHARE * sealed * segment_bytes)
+    return int(share * sealed * segment_bytes)
 
 
 class LogSpace(Space):
@@ -86,7 +91,9 @@ class LogSpace(Space):
         for compactor, reclaimer in zip(self._log.compactors, self.reclaimers, strict=True):
             room = compactor.room()
             ahead_bytes = ahead_bytes_of(room.segments, size, self._write_bytes)
-            beyond_bytes += room.sealed_bytes - protected_bytes_of(room.segments, size, ahead_bytes)
+            share = _LEAST_PROTECTED_SHARE if reclaimer.copies_much else PROTECTED_SHARE
+            beyond_bytes += room.sealed_bytes
+            beyond_bytes -= protected_bytes_of(room.segments, size, ahead_bytes, share)
             segments += room.segments
             reclaimer.aim_at(ahead_bytes, is_due=room.free_bytes - self._write_bytes < ahead_bytes)
         self._due_bytes = int(beyond_bytes / file_bytes_per_byte(self._log, self._slots))
@@ -111,7 +118,7 @@ class LogSpace(Space):
         size = self._config.segment_bytes
         protected = np.concatenate([each.weigh().protected_bytes for each in self.reclaimers])
         gain_bytes = (size - protected[protected < self._config.compact_below * size]).sum()
-        is_dense = protected.sum() >= PROTECTED_SHARE * size * len(protected)
+        is_dense = protected.sum() >= _LEAST_PROTECTED_SHARE * size * len(protected)
         return bool(gain_bytes < lacking_bytes and is_dense)
 
     def can_reclaim(self) -> bool:

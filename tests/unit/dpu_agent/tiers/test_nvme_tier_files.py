@@ -131,11 +131,11 @@ def log_config(folder: Path) -> SegmentLogConfig:
 @pytest.mark.parametrize(
     ("capacity_mib", "block_kib", "segment_mib"),
     [
-        (256, 64, 4),
+        (256, 64, 2),
         (256, 1024, 16),
         (64, 1024, 8),
-        (16 << 10, 1024, 256),
-        (1 << 18, 32 << 10, 512),
+        (16 << 10, 1024, 128),
+        (1 << 18, 32 << 10, 512 + 60 / 1024),
         (2_000_000, 1024, 1000),
         (32_000_000, 1024, 8192),
         (160_000_000, 1024, 10_000),
@@ -145,7 +145,7 @@ def test_the_segment_size_follows_capacity_and_blocks(
     tmp_path, capacity_mib, block_kib, segment_mib
 ):
     config = NvmeConfig(directories=str(tmp_path), capacity_bytes=capacity_mib << 20)
-    assert log_config_of(config, block_kib << 10).segment_bytes == segment_mib << 20
+    assert log_config_of(config, block_kib << 10).segment_bytes == segment_mib * (1 << 20)
 
 
 @pytest.mark.parametrize("blocks", [0, BLOCKS])
