@@ -7,7 +7,8 @@ from collections.abc import Iterator, Sequence
 import numpy as np
 
 from dpu_agent.cache import _presence_kernels as kernels
-from dpu_agent.cache._presence_kernels import SLOTS_AT_ONCE, Changes, Presence, SlotSnapshot
+from dpu_agent.cache._presence_kernels import SLOTS_AT_ONCE, Presence, SlotSnapshot
+from dpu_agent.cache._presence_kernels import Changes as Changes
 from dpu_agent.cache._slot_kernels import SlotState, states
 from dpu_agent.cache.cursor import ChangedSlots
 from dpu_agent.cache.index import new_index

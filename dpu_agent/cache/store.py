@@ -18,12 +18,15 @@ from numpy.typing import NDArray
 from dpu_agent.base.interface import StoreStats
 from dpu_agent.cache import _shared_store_kernels as kernels
 from dpu_agent.cache._chain_kernels import new_notes
-from dpu_agent.cache._extent_kernels import Extents
+from dpu_agent.cache._demotion_kernels import Victims, hold, peek, spare_blocks, unpin_held
+from dpu_agent.cache._extent_kernels import Extents as Extents
 from dpu_agent.cache._guess_kernels import publish_guess
+from dpu_agent.cache._presence_kernels import read_published
 from dpu_agent.cache._room_kernels import StoreArrays
 from dpu_agent.cache._slot_kernels import END_OF_LIST, RING_SLOTS, new_ledger, new_slot_table
 from dpu_agent.cache._source_kernels import SHARE_BITS
-from dpu_agent.cache._store_kernels import ANY_FREE, AT_ONCE, Statuses, slot_offsets
+from dpu_agent.cache._store_kernels import ANY_FREE, AT_ONCE, slot_offsets
+from dpu_agent.cache._store_kernels import Statuses as Statuses
 from dpu_agent.cache._tally_kernels import begin_tallies
 from dpu_agent.cache._waiting_kernels import add_waiting
 from dpu_agent.cache.held_keys import HeldKeys
@@ -200,7 +203,19 @@ class BlockStore:
         policy as a request of ``owner``. Pins nothing and counts no use."""
         return kernels.match(self.arrays, key_words(keys), now, owner)
 
+    def peek(self, keys: KeyArray) -> NDArray[np.int64]:
+        """Return a row of slot, length and checksum for each key; -1 for a key without a block."""
+        return peek(self.arrays, key_words(keys))
+
+    def describe(self, slots: SlotArray) -> Victims:
+        """Return the keys and metadata of the published blocks among these slots."""
+        return read_published(self.arrays, slots)[0]
+
     # Reading
+
+    def hold(self, keys: KeyArray) -> SlotArray:
+        """Pin blocks as ``pin`` does, but count no use."""
+        return hold(self.arrays, key_words(keys))
 
     def pin(self, keys: KeyArray, now: int) -> SlotArray:
         """Pin the block of each key and return its slot, or -1. A repeated key is pinned again."""
@@ -453,6 +468,16 @@ class BlockStore:
         """Delete blocks; reads in progress still finish. Return OK for each published key, and
         NOT_FOUND for the others, including keys that are being written."""
         return kernels.delete(self.arrays, key_words(keys))
+
+    def evict(self, keys: KeyArray) -> None:
+        """Evict those of these blocks that have no pin."""
+        slots = self.hold(keys)
+        slots = slots[slots >= 0]
+        unpin_held(self.arrays, slots, self.generations(slots).astype(np.int64), True)
+
+    def spare(self, keys: KeyArray) -> None:
+        """Keep the write budget from skipping these blocks, also those that are being written."""
+        spare_blocks(self.arrays, key_words(keys))
 
     def take_policy_fault(self) -> BaseException | None:
         """Return the policy's exception to the first caller after a fault, otherwise None."""

@@ -9,9 +9,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from dpu_agent.cache._demotion_kernels import hold, peek
 from dpu_agent.cache.cursor import Piece, pieces
-from dpu_agent.cache.index import key_words
 from dpu_agent.cache.policy.base import SlotArray
 from dpu_agent.cache.store import BlockStore
 from dpu_agent.core.open_tiers import OpenedTiers
@@ -116,7 +114,7 @@ def _have_stamps(store: BlockStore, entries: Entries, slots: SlotArray | None = 
     found: Mask = entries["stamp"] == 0
     if not found.all():
         if slots is None:
-            slots = peek(store.arrays, key_words(key_array(entries)))[:, 0]
+            slots = store.peek(key_array(entries))[:, 0]
         found |= (slots >= 0) & (store.stamps.of(slots) == entries["stamp"])
     return found
 
@@ -203,7 +201,7 @@ class TierReader:
             rows = rows[present(store, key_array(entries[rows]))]
             for first in range(0, len(rows), _PINNED_AT_ONCE):
                 some = entries[at_once := rows[first : first + _PINNED_AT_ONCE]]
-                slots = hold(store.arrays, key_words(key_array(some)))
+                slots = store.hold(key_array(some))
                 try:
                     is_same[at_once] = (slots >= 0) & _have_stamps(store, some, slots)
                     for entry, slot in zip(

@@ -15,7 +15,7 @@ from functools import partial
 from typing import TypeVar
 
 from dpu_agent.base.interface import RemoteRegion
-from dpu_agent.cache._store_kernels import Statuses
+from dpu_agent.cache.store import Statuses
 from dpu_agent.config import SessionsConfig
 from dpu_agent.data.blocks import Blocks
 from dpu_agent.data.fairness.shares import Fairness

@@ -11,12 +11,10 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from dpu_agent.cache._demotion_kernels import describe, hold, peek, spare_blocks, unpin_held
-from dpu_agent.cache._store_kernels import Statuses
 from dpu_agent.cache.cursor import pieces
-from dpu_agent.cache.index import key_words
 from dpu_agent.cache.policy.base import ANYBODY, SlotArray
 from dpu_agent.cache.stamps import Stamps
+from dpu_agent.cache.store import Statuses
 from dpu_agent.core.block_entries import Bytes, TierReader
 from dpu_agent.core.open_tiers import OpenedTiers
 from dpu_agent.offload.frames import BODY_AT, data_key_id
@@ -118,8 +116,7 @@ class LocalBlocks(VersionedAccess):
 
     def lengths(self, keys: KeyArray) -> NDArray[np.int64]:
         """The bytes of each block, or 0 if it has gone. This counts no use."""
-        words = key_words(keys)
-        by_tier = [peek(store.arrays, words)[:, 1] for store in self.stores]
+        by_tier = [store.peek(keys)[:, 1] for store in self.stores]
         lengths: NDArray[np.int64] = np.max(by_tier, axis=0, initial=0)
         return lengths
 
@@ -133,7 +130,7 @@ class LocalBlocks(VersionedAccess):
 
     def owners(self, keys: KeyArray) -> NDArray[np.int64]:
         """The owner of each block in the lowest tier."""
-        slots = peek(self.stores[-1].arrays, key_words(keys))[:, 0]
+        slots = self.stores[-1].peek(keys)[:, 0]
         return np.where(slots >= 0, self.stores[-1].owners(np.maximum(slots, 0)), ANYBODY)
 
     # Writing
@@ -149,7 +146,7 @@ class LocalBlocks(VersionedAccess):
                 yield
             finally:
                 for store in self.stores[:-1]:
-                    spare_blocks(store.arrays, key_words(keys))
+                    store.spare(keys)
 
     async def put(self, new: NewBlocks) -> None:
         """Store the blocks that no tier has, as far as they find room."""
@@ -197,7 +194,7 @@ class LocalBlocks(VersionedAccess):
         was_below = self.store.exist(keys)[0] != OK
         if was_below and self._lower is not None:
             await self._ask_lower(Opcode.RETRIEVE, keys)
-        slots = hold(self.store.arrays, key_words(keys))
+        slots = self.store.hold(keys)
         try:
             for pause_s in _REPLACE_PAUSES_S if slots[0] >= 0 else ():
                 await asyncio.sleep(pause_s)
@@ -299,9 +296,7 @@ class LocalBlocks(VersionedAccess):
     def evict_from_upper_tiers(self, keys: KeyArray) -> None:
         """Evict the unpinned blocks from all tiers but the lowest."""
         for store in self.stores[:-1]:
-            slots = hold(store.arrays, key_words(keys))
-            leaving = describe(store.arrays, slots[slots >= 0])
-            unpin_held(store.arrays, leaving.slots, leaving.generations, True)
+            store.evict(keys)
 
     @property
     def tier_names(self) -> list[str]:

@@ -8,11 +8,10 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 
-from dpu_agent.cache._extent_kernels import Extents
 from dpu_agent.cache.policy.base import EvictionPolicy
 from dpu_agent.cache.policy.registry import make_policy
 from dpu_agent.cache.shape import StoreShape, longest_block_bytes
-from dpu_agent.cache.store import BlockStore
+from dpu_agent.cache.store import BlockStore, Extents
 from dpu_agent.config import AgentConfig, StoreConfig
 from dpu_agent.data.arena import Arena, plain_arena
 from dpu_agent.data.blocks import Blocks

@@ -13,9 +13,7 @@ from collections.abc import Callable
 import numpy as np
 
 from dpu_agent.base.interface import RemoteRegion
-from dpu_agent.cache._demotion_kernels import hold
 from dpu_agent.cache.cursor import piece_at
-from dpu_agent.cache.index import key_words
 from dpu_agent.cache.policy.base import EvictionPolicy
 from dpu_agent.cache.store import BlockStore
 from dpu_agent.data.arena import Arena
@@ -90,7 +88,7 @@ def _try_background_calls(store: BlockStore) -> None:
     """Load the kernels that statistics, write-down and backups call outside any command."""
     store.stats()
     piece_at([store], 0, np.zeros(0, np.int64))
-    hold(store.arrays, key_words(np.empty((0, KEY_BYTES), np.uint8)))
+    store.hold(np.empty((0, KEY_BYTES), np.uint8))
     # Otherwise all lanes would wait while the first holder compiles the lock's release.
     with store.quiet():
         pass

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -12,6 +13,18 @@ from dpu_agent.cache._source_kernels import MAX_SOURCE, SHARE_BITS, UNKNOWN_SOUR
 from dpu_agent.cache.policy.base import ANYBODY
 from dpu_agent.data.fairness.terms import tenant_digest
 from kvlane.namespace import Namespace
+
+_Owners = TypeVar("_Owners", int, NDArray[np.int64])
+
+
+def source_of(owner: _Owners) -> _Owners:
+    """Return the source of an owner, or of each in an array."""
+    return owner >> SHARE_BITS
+
+
+def shareless_owner(source: int) -> int:
+    """Return the owner that has this source and no share."""
+    return owner_number(ANYBODY, source)
 
 
 def tenant_id(name: str) -> int:

@@ -10,10 +10,8 @@ from collections.abc import AsyncIterator, Callable, Iterator
 import numpy as np
 from numpy.typing import NDArray
 
-from dpu_agent.cache._demotion_kernels import hold, peek
-from dpu_agent.cache._store_kernels import Statuses
-from dpu_agent.cache.index import key_words
 from dpu_agent.cache.policy.base import SlotArray
+from dpu_agent.cache.store import Statuses
 from dpu_agent.data.blocks import Blocks
 from dpu_agent.data.tiering.awaited import NONE_REFUSED, NONE_REMOVED, AwaitedBlocks
 from dpu_agent.tiers.lower_tier import Mask
@@ -60,14 +58,14 @@ class TierAccess:
         files, unreadable = self._blocks.cold, self._blocks.unreadable
         if files is None or unreadable is None:
             return np.zeros(len(keys), np.bool_)
-        slots = peek(files.arrays, key_words(keys))[:, 0]
+        slots = files.peek(keys)[:, 0]
         found: Mask = (slots >= 0) & ~unreadable[slots]
         return found
 
     @contextlib.contextmanager
     def kept(self, keys: KeyArray) -> Iterator[KeyArray]:
         """Pin blocks of the first tier without counting a use; gives the keys that no tier has."""
-        slots = hold(self.store.arrays, key_words(keys))
+        slots = self.store.hold(keys)
         self.store.let_move(slots, may=True)
         try:
             missing = keys[slots < 0]

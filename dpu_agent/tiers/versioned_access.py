@@ -8,13 +8,11 @@ from contextlib import asynccontextmanager, contextmanager
 
 import numpy as np
 
-from dpu_agent.cache._demotion_kernels import hold, peek
-from dpu_agent.cache._store_kernels import Statuses
 from dpu_agent.cache.cursor import pieces
 from dpu_agent.cache.index import key_words
 from dpu_agent.cache.policy.base import SlotArray
 from dpu_agent.cache.stamps import Stamps
-from dpu_agent.cache.store import BlockStore
+from dpu_agent.cache.store import BlockStore, Statuses
 from dpu_agent.tiers.access import TierAccess
 from dpu_agent.tiers.lower_tier import Mask
 from kvlane.capsule import KeyArray, KeyStatus
@@ -29,7 +27,7 @@ class VersionedAccess(TierAccess):
         found, words = np.zeros(len(keys), VERSION), key_words(keys)
         found["stamp"] = ABSENT
         for store in self.stores:
-            slots, _, checksums = peek(store.arrays, words).T
+            slots, _, checksums = store.peek(keys).T
             if not len(rows := np.flatnonzero(slots >= 0)):
                 continue
             stamps = store.stamps.of(slots[rows])
@@ -77,7 +75,7 @@ class VersionedAccess(TierAccess):
         if files is None or self._lower is None or not self.highest_stamp:
             return has_failed
         self.adopt(keys, self.versions(keys))  # a write may have ended since they were raised
-        slots = peek(files.arrays, key_words(keys))[:, 0]
+        slots = files.peek(keys)[:, 0]
         if len(rows := np.flatnonzero((slots >= 0) & files.stamps.are_unsynced(slots))):
             has_failed[rows] = not await asyncio.wrap_future(self._lower.sync_stamps(keys[rows]))
         return has_failed
@@ -108,7 +106,7 @@ class VersionedAccess(TierAccess):
 
 @contextmanager
 def _pinned(store: BlockStore, keys: KeyArray) -> Iterator[SlotArray]:
-    slots = hold(store.arrays, key_words(keys))
+    slots = store.hold(keys)
     try:
         yield slots
     finally:

@@ -12,7 +12,6 @@ from collections.abc import Callable, Iterator, Sequence
 import numpy as np
 from numpy.typing import NDArray
 
-from dpu_agent.cache._presence_kernels import read_published
 from dpu_agent.cache.cursor import ChangedSlots
 from dpu_agent.cache.policy.base import SlotArray
 from dpu_agent.cache.store import BlockStore
@@ -45,7 +44,7 @@ class _SeenTier:
 
     def read(self, slots: SlotArray) -> Words:
         """Return what some ascending slots have now, in the form of ``seen``."""
-        blocks, _ = read_published(self.store.arrays, slots)
+        blocks = self.store.describe(slots)
         found = np.zeros(len(slots), np.int64)
         fingerprints = fingerprints_of(blocks.keys.view(np.uint8))
         found[np.searchsorted(slots, blocks.slots)] = fingerprints | _FILLED

@@ -8,7 +8,7 @@ import contextlib
 import numpy as np
 from numpy.typing import NDArray
 
-from dpu_agent.cache._store_kernels import Statuses
+from dpu_agent.cache.store import Statuses
 from dpu_agent.core.local_blocks import LocalBlocks
 from dpu_agent.data.remote.deferred import DeferredCommand, Execute
 from dpu_agent.data.tiering._tier_kernels import GIVEN_UP, PUT_OFF

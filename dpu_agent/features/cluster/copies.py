@@ -9,9 +9,8 @@ from itertools import compress
 
 import numpy as np
 
-from dpu_agent.cache._source_kernels import SHARE_BITS
-from dpu_agent.cache._store_kernels import Statuses
 from dpu_agent.cache.cursor import pieces
+from dpu_agent.cache.store import Statuses
 from dpu_agent.core.local_blocks import LocalBlocks
 from dpu_agent.data.remote.deferred import DeferredCommand
 from dpu_agent.data.tiering._tier_kernels import UNWRITTEN
@@ -25,6 +24,7 @@ from dpu_agent.features.cluster.offer_window import MOST_OFFERS
 from dpu_agent.features.cluster.offers import Offers, OfferTerms, by_source
 from dpu_agent.features.cluster.progress import Progress
 from dpu_agent.features.cluster.takers import Takers
+from dpu_agent.tenants.sources import source_of
 from dpu_agent.tiers.access import OK
 from dpu_agent.tiers.lower_tier import Mask
 from kvlane.capsule import KeyArray, KeyStatus
@@ -122,7 +122,7 @@ class Copies:
             if not self._node.roster.me.member.leaves:  # or else its handover may miss them
                 return is_synced
         here = self._edge.spawn(self._intake.persist(keys, spares_persistent=True))
-        size, source = self._offers.batch_blocks(block_bytes), owner >> SHARE_BITS
+        size, source = self._offers.batch_blocks(block_bytes), source_of(owner)
         takers, done = Takers(self._node, self._offers, keys, is_store=True), []
         for start in range(0, len(keys), size):
             batch = keys[start : start + size]

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from copy import copy
 from functools import partial
 
-from dpu_agent.cache._store_kernels import Statuses
+from dpu_agent.cache.store import Statuses
 from dpu_agent.features.cluster.edge import TCP_TIMEOUT_S, Edge
 from dpu_agent.features.cluster.journal_file import NAME, JournalFile
 from dpu_agent.features.cluster.sockets import PEER_ERRORS, Channel

@@ -10,8 +10,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from dpu_agent.cache._store_kernels import Statuses
 from dpu_agent.cache.policy.base import SlotArray
+from dpu_agent.cache.store import Statuses
 from dpu_agent.core.local_blocks import LocalBlocks
 from dpu_agent.data.worker import DataWorker, WorkerDeadError
 from dpu_agent.features.cluster.edge import TCP_TIMEOUT_S, Edge

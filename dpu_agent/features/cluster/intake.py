@@ -12,8 +12,8 @@ from contextlib import suppress
 
 import numpy as np
 
-from dpu_agent.cache._store_kernels import Statuses
 from dpu_agent.cache.stamps import Stamps
+from dpu_agent.cache.store import Statuses
 from dpu_agent.core.feature import AgentParts
 from dpu_agent.features.cluster.data_path import DataPath
 from dpu_agent.features.cluster.edge import Edge

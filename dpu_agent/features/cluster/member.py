@@ -16,7 +16,7 @@ from typing import NamedTuple
 import numpy as np
 
 from dpu_agent.base.supervisor import Loop
-from dpu_agent.cache._store_kernels import Statuses
+from dpu_agent.cache.store import Statuses
 from dpu_agent.config import AgentConfig
 from dpu_agent.core.feature import AgentParts
 from dpu_agent.data.remote.deferred import DeferredCommand, Execute

@@ -8,17 +8,15 @@ from typing import NamedTuple
 
 import numpy as np
 
-from dpu_agent.cache._source_kernels import SHARE_BITS, owner_number
-from dpu_agent.cache._store_kernels import Statuses
 from dpu_agent.cache.cursor import Piece
-from dpu_agent.cache.policy.base import ANYBODY
+from dpu_agent.cache.store import Statuses
 from dpu_agent.core.local_blocks import LocalBlocks
 from dpu_agent.features.cluster.conversation_calls import while_alive
 from dpu_agent.features.cluster.edge import Edge
 from dpu_agent.features.cluster.intake import SUPERSEDED, Intake
 from dpu_agent.features.cluster.offer_window import OfferWindow
 from dpu_agent.features.cluster.sockets import PEER_ERRORS, Channel
-from dpu_agent.tenants.sources import Sources
+from dpu_agent.tenants.sources import Sources, shareless_owner, source_of
 from dpu_agent.tiers.access import OK
 from dpu_agent.tiers.lower_tier import Mask, fitting_count
 from kvlane.capsule import KeyArray, KeyStatus
@@ -49,7 +47,7 @@ class OfferTerms(NamedTuple):
 
 def by_source(piece: Piece, size: int) -> Iterator[tuple[int, KeyArray]]:
     """Yield batches of neighbours, each of one source."""
-    sources = piece.owners >> SHARE_BITS
+    sources = source_of(piece.owners)
     for source in np.unique(sources).tolist():
         keys = piece.keys[sources == source]
         for start in range(0, len(keys), size):
@@ -131,7 +129,7 @@ class Offers:
         if (namespace := self._sources.namespace_of(source)) is not None:
             offer.namespace.CopyFrom(namespace_message(namespace))
         else:
-            offer.tenant = self._sources.id_of(owner_number(ANYBODY, source))
+            offer.tenant = self._sources.id_of(shareless_owner(source))
         asked = edge.ask_again(taker.address, Packet(offer=offer, receiver=taker.boot))
         limit_s = 2 * edge.call_timeout_s + terms.persistent * _SYNC_S
         try:

@@ -7,8 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from dpu_agent.cache._presence_kernels import Changes
-from dpu_agent.cache.presence import PresentBlocks
+from dpu_agent.cache.presence import Changes, PresentBlocks
 from dpu_agent.telemetry.events.event_log import EventLog, Numbered
 from dpu_agent.tenants.sources import Sources
 from kvlane.events.hashes import HASH_FORMS

@@ -31,14 +31,14 @@ def test_a_block_that_leaves_memory_before_its_pin_is_left_out(gone, monkeypatch
         SimpleNamespace(ids_of=lambda _: 0),
     )
     reader = block_entries.TierReader(tiers, sources)
-    (entries,), pin = reader.walk(), block_entries.hold
+    (entries,), pin = reader.walk(), store.hold
     entries["offset"] = np.arange(BLOCKS) * BLOCK_BYTES
 
     def delete_and_pin(*arguments):
         store.delete(block_entries.key_array(entries[gone : gone + 1]))
         return pin(*arguments)
 
-    monkeypatch.setattr(block_entries, "hold", delete_and_pin)
+    monkeypatch.setattr(store, "hold", delete_and_pin)
     is_read = reader.fill(entries, np.zeros(blocks.size, np.uint8))
     assert is_read.tolist() == [number != gone for number in range(BLOCKS)]
     assert store.evictable_blocks == BLOCKS - 1

@@ -86,7 +86,7 @@ def test_a_failed_look_leads_to_announcing_everything_again(rig, monkeypatch):
     rig.settle(KEYS)
     rig.store.delete(KEYS[:10])
     with monkeypatch.context() as patch:
-        patch.setattr(block_changes, "read_published", lambda *_: 1 / 0)
+        patch.setattr(block_changes.BlockStore, "describe", lambda *_: 1 / 0)
         rig.until((failing := rig.begin()).done)
     assert isinstance(failing.exception(), ZeroDivisionError)
     assert rig.publisher.is_announcing
