@@ -3,34 +3,51 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator, Sequence
-from concurrent import futures
-from contextlib import contextmanager
+import queue
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager
 from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from dpu_agent.cache.cursor import pieces
+from dpu_agent.cache.index import key_words
 from dpu_agent.cache.policy.base import ANYBODY, SlotArray
 from dpu_agent.cache.stamps import Stamps
-from dpu_agent.cache.store import Statuses
+from dpu_agent.cache.store import BlockStore, Statuses
 from dpu_agent.core.block_entries import Bytes, TierReader
 from dpu_agent.core.open_tiers import OpenedTiers
 from dpu_agent.offload.frames import BODY_AT, data_key_id
 from dpu_agent.offload.slots import SlotBytes
 from dpu_agent.offload.summing import crc32_of
 from dpu_agent.tenants.sources import Sources
-from dpu_agent.tiers.access import NOT_FOUND, OK, Positions
 from dpu_agent.tiers.lower_tier import Mask, fitting_count, key_rows, reserve_for
 from dpu_agent.tiers.movers.eviction import reserve_blocks, rooms_in
-from dpu_agent.tiers.versioned_access import VersionedAccess
-from kvlane.capsule import KeyArray, KeyStatus, Opcode
-from kvlane.cluster.stamps import ABSENT
+from dpu_agent.tiers.requests import (
+    CopyDown,
+    Delete,
+    Discard,
+    EndReplace,
+    Persist,
+    Promote,
+    Release,
+    Renew,
+    Replace,
+    Request,
+    Reserve,
+    SyncStamps,
+    T,
+)
+from kvlane.capsule import KeyArray, KeyStatus
+from kvlane.cluster.stamps import ABSENT, VERSION, Versions
 from kvlane.errors import StorageError
-from kvlane.limits import MAX_KEYS_PER_CAPSULE
+from kvlane.limits import MAX_BLOCK_BYTES, MAX_KEYS_PER_CAPSULE
 from kvlane.seams import Clock
 
+OK = int(KeyStatus.OK)
+NOT_FOUND = int(KeyStatus.NOT_FOUND)
+Positions = NDArray[np.intp]
 ON_THE_LOOP_BYTES = 1 << 20
 """A longer copy runs in a thread."""
 _KEPT_AT_ONCE = 256
@@ -54,11 +71,16 @@ class NewBlocks(NamedTuple):
     """Takes published blocks out of the top tier, so that the next ones find room."""
 
 
-class LocalBlocks(VersionedAccess):
+class LocalBlocks:
     """Lists, reads, stores, moves and deletes blocks. Runs on the loop, with named exceptions."""
 
     def __init__(self, tiers: OpenedTiers, sources: Sources, clock: Clock) -> None:
-        super().__init__(top := tiers.ports[0], tiers.lower, clock)
+        top = tiers.ports[0]
+        self.store = top.store
+        self.stores = top.stores
+        self._blocks = top
+        self._lower = tiers.lower
+        self._clock = clock
         self._tiers, self._sources = tiers, sources
         self._slots = SlotBytes(top.store, top.pool.arena)
         self.files = tiers.files
@@ -68,15 +90,101 @@ class LocalBlocks(VersionedAccess):
         self._passing: set[asyncio.Future[None]] = set()
         """The pieces of all ``put`` calls that take room in the top tier."""
 
+    def close(self) -> None:
+        """Leave the lower tiers alone, which are about to close."""
+        self._lower = None
+
+    async def _ask(self, request: Request[T]) -> T:
+        """Return the lower tiers' answer. Its pins last until the caller's next ``await``."""
+        loop = asyncio.get_running_loop()
+        answered: asyncio.Future[T] = loop.create_future()
+
+        def deliver(result: T, release: Release) -> None:
+            if not answered.done():
+                answered.set_result(result)
+            loop.call_soon(lambda: None if self._lower is None else release())
+
+        def answer(result: T, release: Release) -> None:
+            loop.call_soon_threadsafe(deliver, result, release)
+
+        assert self._lower is not None
+        self._lower.submit(request, answer)
+        return await answered
+
     # Reading
+
+    def exist(self, keys: KeyArray) -> Statuses:
+        """OK for each key that some tier has, else NOT_FOUND."""
+        statuses = self.store.exist(keys)
+        for store in self.stores[1:]:
+            statuses[store.exist(keys) == OK] = OK
+        return statuses
+
+    def is_readable(self, keys: KeyArray) -> Mask:
+        """True for each key with a block in some tier, unless its last read has failed."""
+        found = self.is_in_files(keys)
+        for store in self.stores:
+            if store is not self._blocks.cold:
+                found |= store.exist(keys) == OK
+        return found
+
+    def is_in_files(self, keys: KeyArray) -> Mask:
+        """True for each key with a copy in the files, unless its last read has failed."""
+        files, unreadable = self._blocks.cold, self._blocks.unreadable
+        if files is None or unreadable is None:
+            return np.zeros(len(keys), np.bool_)
+        slots = files.peek(keys)[:, 0]
+        found: Mask = (slots >= 0) & ~unreadable[slots]
+        return found
+
+    @contextmanager
+    def kept(self, keys: KeyArray) -> Iterator[KeyArray]:
+        """Pin blocks of the first tier without counting a use; gives the keys that no tier has."""
+        slots = self.store.hold(keys)
+        self.store.let_move(slots, may=True)
+        try:
+            missing = keys[slots < 0]
+            for store in self.stores[1:]:
+                missing = missing[store.exist(missing) != OK]
+            yield missing
+        finally:
+            self.store.let_move(slots, may=False)
+            self.unpin(slots)
+
+    async def pinned_pieces(self, keys: KeyArray) -> AsyncIterator[tuple[Positions, SlotArray]]:
+        """Pin blocks in the first tier, as many at a time as fit; yield their positions and slots.
+
+        The caller unpins each piece. A block that never comes is absent, or has found no room.
+        """
+        rows = np.arange(len(keys))
+        while len(rows):
+            left = keys[rows]
+            if self._lower is not None and (self.exist(left) != self.store.exist(left)).any():
+                await self._ask(Promote(left))
+            slots = self.store.pin(left, self._clock())
+            if not (is_pinned := slots >= 0).any():
+                return
+            yield rows[is_pinned], slots[is_pinned]
+            rows = rows[~is_pinned & self.is_readable(left)]
+
+    def promote(self, keys: KeyArray, done: Callable[[Release], None]) -> None:
+        """Promote as many blocks as fit; any thread may call. The tier thread then calls
+        ``done(release)``, and the blocks stay in the first tier until ``release()``."""
+        if (lower := self._lower) is not None:
+            lower.submit(Promote(keys), lambda _refusals, release: done(release))
+
+    def unpin(self, slots: SlotArray) -> None:
+        """Give pins back; any thread may call."""
+        pinned = slots[slots >= 0]
+        self.store.unpin(pinned, self.store.generations(pinned))
 
     def reader(self) -> TierReader:
         """Return a reader of all tiers, for any one thread."""
         return TierReader(self._tiers, self._sources)
 
-    def pinned_bytes(self, slot: int) -> Bytes:
-        """Return a pinned block, which is valid until it is unpinned."""
-        return self._slots.read(slot)
+    def pinned_bytes(self, slot: int, most_bytes: int = MAX_BLOCK_BYTES) -> Bytes:
+        """Return a pinned block or its start, which is valid until it is unpinned."""
+        return self._slots.read(slot, most_bytes)
 
     async def data_key_ids(self, keys: KeyArray) -> list[bytes]:
         """Return the id of the data key that each block needs; empty for none."""
@@ -133,7 +241,95 @@ class LocalBlocks(VersionedAccess):
         slots = self.stores[-1].peek(keys)[:, 0]
         return np.where(slots >= 0, self.stores[-1].owners(np.maximum(slots, 0)), ANYBODY)
 
+    # Versions, by which a cluster orders its writes
+
+    def versions(self, keys: KeyArray) -> Versions:
+        """Return each key's version: the checksum of its highest copy, and the highest stamp of
+        its equal copies. Any thread may call."""
+        found, words = np.zeros(len(keys), VERSION), key_words(keys)
+        found["stamp"] = ABSENT
+        for store in self.stores:
+            slots, _, checksums = store.peek(keys).T
+            if not len(rows := np.flatnonzero(slots >= 0)):
+                continue
+            stamps = store.stamps.of(slots[rows])
+            # Without a pin, another key may have taken the slot by now.
+            stamps *= (store.arrays.by_key.keys[slots[rows]] == words[rows]).all(axis=1)
+            is_first = found["stamp"][rows] == ABSENT
+            found["checksum"][rows[is_first]] = checksums[rows[is_first]]
+            stamps[found["checksum"][rows] != checksums[rows]] = ABSENT
+            found["stamp"][rows] = np.maximum(found["stamp"][rows], stamps)
+        return found
+
+    @property
+    def highest_stamp(self) -> int:
+        """The highest stamp that any block has had since the start."""
+        return max(store.stamps.highest for store in self.stores)
+
+    def stamp(self, keys: KeyArray, stamps: Stamps | int) -> None:
+        """Raise the stamps of blocks in memory. ``persist`` and ``sync_stamps`` make them last."""
+        versions = self.versions(keys)
+        versions["stamp"] = stamps
+        self.adopt(keys, versions)
+
+    def adopt(self, keys: KeyArray, versions: Versions) -> None:
+        """Do the same for the blocks that have the checksums of these versions."""
+        for store in self.stores:
+            with _pinned(store, keys) as slots:
+                rows = np.flatnonzero(slots >= 0)
+                rows = rows[store.checksums(slots[rows]) == versions["checksum"][rows]]
+                if store is self._blocks.cold:  # one that is being replaced may have that checksum
+                    rows = rows[self.is_in_files(keys[rows])]
+                store.stamps.lift(slots[rows], versions["stamp"][rows])
+
+    def stamp_unstamped(self, stamp: int) -> None:
+        """Give a stamp to the blocks in files that have none, until the agent ends."""
+        if (files := self._blocks.cold) is None:
+            return
+        for piece in pieces([files]):
+            with _pinned(files, piece.keys[files.stamps.of(piece.slots) == 0]) as slots:
+                unstamped = slots[(slots >= 0) & (files.stamps.of(slots) == 0)]
+                files.stamps.assign(unstamped, np.full(len(unstamped), stamp))
+
+    async def sync_stamps(self, keys: KeyArray) -> Mask:
+        """Give the files the stamps that their blocks have now; return where that has failed."""
+        has_failed, files = np.zeros(len(keys), np.bool_), self._blocks.cold
+        if files is None or self._lower is None or not self.highest_stamp:
+            return has_failed
+        self.adopt(keys, self.versions(keys))  # a write may have ended since they were raised
+        slots = files.peek(keys)[:, 0]
+        if len(rows := np.flatnonzero((slots >= 0) & files.stamps.are_unsynced(slots))):
+            has_failed[rows] = not await self._ask(SyncStamps(keys[rows]))
+        return has_failed
+
     # Writing
+
+    async def persist(self, keys: KeyArray) -> Statuses:
+        """Sync blocks with their stamps; each is then OK, NOT_PERSISTENT or NOT_FOUND."""
+        if self._lower is not None:
+            await self._ask(Persist(keys))
+        statuses = self.exist(keys)
+        statuses[(statuses == OK) & ~self.is_in_files(keys)] = KeyStatus.NOT_PERSISTENT
+        statuses[await self.sync_stamps(keys)] = KeyStatus.NOT_PERSISTENT
+        return statuses
+
+    @asynccontextmanager
+    async def superseding(self, keys: KeyArray) -> AsyncIterator[None]:
+        """Let STOREs inside replace blocks. Files keep a block until its successor is written.
+
+        A read that is under way may bring a block back, so that its STORE answers EXISTS.
+        """
+        if self._lower is None or not len(keys):
+            self.store.delete(keys)
+            yield
+            return
+        request = Replace(keys)
+        try:
+            await self._ask(request)
+            yield
+        finally:
+            if self._lower is not None:
+                await self._ask(EndReplace(request))
 
     @contextmanager
     def sparing(self, keys: KeyArray) -> Iterator[None]:
@@ -169,7 +365,7 @@ class LocalBlocks(VersionedAccess):
                 await asyncio.wait(self._passing, return_when=asyncio.FIRST_COMPLETED)
                 tries = 0
             elif has_lower and len(rows):
-                await self._ask_lower(Opcode.STORE, keys[rows[:1]], int(lengths[rows[0]]))
+                await self._ask(Reserve(keys[rows[:1]], lengths[rows[:1]], self._clock()))
 
     async def _fill(self, new: NewBlocks, rows: Positions, slots: SlotArray) -> None:
         contents = [new.contents[row] for row in rows]
@@ -193,14 +389,14 @@ class LocalBlocks(VersionedAccess):
         """
         was_below = self.store.exist(keys)[0] != OK
         if was_below and self._lower is not None:
-            await self._ask_lower(Opcode.RETRIEVE, keys)
+            await self._ask(Promote(keys))
         slots = self.store.hold(keys)
         try:
             for pause_s in _REPLACE_PAUSES_S if slots[0] >= 0 else ():
                 await asyncio.sleep(pause_s)
                 if self._slots.rewrite(int(slots[0]), former_checksum, block, crc32_of(block.data)):
                     if self._lower is not None:
-                        await asyncio.wrap_future(self._lower.renew(keys))
+                        await self._ask(Renew(keys))
                     return True
             return False
         finally:
@@ -213,18 +409,28 @@ class LocalBlocks(VersionedAccess):
         assert self._lower is not None
         async for rows, slots in self.pinned_pieces(keys):
             try:
-                await asyncio.wrap_future(self._lower.renew(keys[rows]))
+                await self._ask(Renew(keys[rows]))
             finally:
                 self.unpin(slots)
+
+    async def delete(self, keys: KeyArray) -> Statuses:
+        """Delete blocks from all tiers, with the statuses of a host's DELETE."""
+        statuses = self.exist(keys)
+        self.store.delete(keys)
+        if self._lower is not None and not (await self._ask(Delete(keys))).is_durable:
+            statuses[:] = KeyStatus.ABORTED
+        return statuses
 
     def discard(self, names: Sequence[bytes]) -> int:
         """Delete the blocks that are not persistent, and count them. This blocks its thread."""
         keys = key_rows(names)
         if (lower := self._lower) is None:
             return int(np.count_nonzero(self.store.delete(keys) == OK))
+        counts: queue.SimpleQueue[int] = queue.SimpleQueue()
+        lower.submit(Discard(keys), lambda count, _no_pins: counts.put(count))
         try:
-            return lower.discard(keys).result(_TIERS_ANSWER_S)
-        except futures.TimeoutError:
+            return counts.get(timeout=_TIERS_ANSWER_S)
+        except queue.Empty:
             raise StorageError("the tiers do not answer; see the agent's log") from None
 
     async def delete_older(self, keys: KeyArray, floors: Stamps) -> Statuses:
@@ -256,7 +462,7 @@ class LocalBlocks(VersionedAccess):
     async def try_to_keep(self, keys: KeyArray) -> Mask:
         """Copy blocks to the lowest tier, and return which have found room there."""
         assert self._lower is not None
-        is_kept = await asyncio.wrap_future(self._lower.keep(keys))
+        is_kept = await self._ask(CopyDown(keys))
         return is_kept & ~await self.sync_stamps(keys)
 
     @property
@@ -312,3 +518,13 @@ class LocalBlocks(VersionedAccess):
             counts.append(int(is_here.sum()))
             keys = keys[~is_here]
         return counts
+
+
+@contextmanager
+def _pinned(store: BlockStore, keys: KeyArray) -> Iterator[SlotArray]:
+    slots = store.hold(keys)
+    try:
+        yield slots
+    finally:
+        pinned = slots[slots >= 0]
+        store.unpin(pinned, store.generations(pinned))

@@ -181,11 +181,9 @@ async def _equip_lanes(parts: AgentParts, undo: AsyncExitStack) -> None:
         agent.supervisor.start(spans.thread.name, spans.thread.watch)
         await agent.trace_to(spans.take)
     if (key_directory := parts.offload.key_directory) is not None:
-        from dpu_agent.offload.purge import FramePurge
+        from dpu_agent.core.frame_purge import FramePurge
 
-        frames = FramePurge(key_directory, parts.tiers.ports[0], parts.tiers.lower)
-        undo.callback(frames.close)
-        await agent.purge_by(frames.purge)
+        await agent.purge_by(FramePurge(key_directory, parts.blocks).purge)
 
 
 def _figures(parts: AgentParts) -> AgentFigures:

@@ -7,6 +7,8 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial
 
+import numpy as np
+
 from dpu_agent.cache._store_kernels import Statuses
 from dpu_agent.data.server import CapsuleServer
 from dpu_agent.data.state import Notices
@@ -14,9 +16,11 @@ from dpu_agent.data.tiering.awaited import NONE_REFUSED, NONE_REMOVED, AwaitedBl
 from dpu_agent.data.tiering.ssd_reader import SsdReader
 from dpu_agent.data.worker import DataWorker, WorkerDeadError
 from dpu_agent.tiers.lower_tier import Mask
+from dpu_agent.tiers.requests import Delete, Deletion, Persist, Promote, Release, Reserve
+from dpu_agent.tiers.slot_queue import WaitEnd
 from dpu_agent.tiers.ssd.lane_reads import LaneReads
 from dpu_agent.tiers.thread import TierWork
-from kvlane.capsule import KeyArray, Opcode
+from kvlane.capsule import KeyArray, KeyStatus, Opcode
 from kvlane.seams import Clock
 
 _log = logging.getLogger(__name__)
@@ -62,18 +66,33 @@ class LaneTier:
 
     def take(self, awaited: AwaitedBlocks) -> None:
         """Pass a command to the tier thread, which resumes it when its work is done."""
-        self._thread.take(awaited, self._resume)
+        resume = partial(self._resume, awaited)
+
+        def end_delete(deletion: Deletion, release: Release) -> None:
+            resume(release, succeeded=deletion.is_durable, removed=deletion.removed)
+
+        def end_reserve(end: WaitEnd, release: Release) -> None:
+            count = len(awaited.keys) * (end is WaitEnd.GIVE_UP)
+            refusals = np.full(count, KeyStatus.NO_SPACE, np.uint8)
+            resume(release, succeeded=end is not WaitEnd.DROP, refusals=refusals)
+
+        def end_promote(refusals: Statuses, release: Release) -> None:
+            resume(release, refusals=refusals)
+
+        if awaited.opcode is Opcode.DELETE:
+            self._thread.submit(Delete(awaited.keys), end_delete)
+        elif awaited.wants_slots:
+            self._thread.submit(
+                Reserve(awaited.keys, awaited.lengths, awaited.arrived_at), end_reserve
+            )
+        elif awaited.opcode is Opcode.STORE:
+            self._thread.submit(Persist(awaited.keys), lambda _, release: resume(release))
+        else:
+            self._thread.submit(Promote(awaited.keys), end_promote)
 
     def delete(self, keys: KeyArray, done: Callable[[], None]) -> None:
         """Delete blocks for the agent itself; ``done`` runs in the tier thread."""
-
-        def resume(awaited: AwaitedBlocks, then: Callable[[], None], **_: object) -> None:  # noqa: ARG001
-            then()
-            done()
-
-        self._thread.take(
-            AwaitedBlocks(Opcode.DELETE, keys, 0, 0, 0, 0, self._clock(), False), resume
-        )
+        self._thread.submit(Delete(keys), lambda _deletion, _no_pins: done())
 
     def press(self) -> None:
         """Wake the tier thread because little room is free."""

@@ -5,26 +5,22 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Callable, Sequence
-from concurrent.futures import Future
 from dataclasses import dataclass
-from functools import partial
 
 import numpy as np
 
 from dpu_agent.cache._slot_kernels import SlotState, states
 from dpu_agent.cache.store import BlockStore
 from dpu_agent.data.state import Notices
-from dpu_agent.data.tiering.awaited import AwaitedBlocks
 from dpu_agent.tiers.lane_tier import LaneTier
-from dpu_agent.tiers.lower_tier import Mask
 from dpu_agent.tiers.memory.memory_below import MemoryBelow
 from dpu_agent.tiers.movers.eviction import reserve_blocks, reserve_bytes
 from dpu_agent.tiers.movers.prefetch import PrefetchMode
-from dpu_agent.tiers.movers.replacement import Replacement
 from dpu_agent.tiers.movers.stacked_mover import Mover, StackedMover
+from dpu_agent.tiers.requests import Answer, Request, T, TierStack
 from dpu_agent.tiers.slot_queue import SlotQueue
 from dpu_agent.tiers.ssd.nvme import NvmeTier
-from dpu_agent.tiers.thread import Resume, TierThread, TierWork
+from dpu_agent.tiers.thread import TierThread, TierWork
 from kvlane.capsule import KeyArray
 from kvlane.limits import KEY_BYTES
 from kvlane.seams import Clock
@@ -130,14 +126,21 @@ class LowerTiers:
         media = [self.memory.copies.fileno()] if self.memory is not None else []
         if self.nvme is not None:
             media.append(self.nvme.fileno())
-        self.start_on(lambda mover, slots: TierThread(mover, slots, media, self._clock, on_death))
+        self.start_on(lambda tiers: TierThread(tiers, media, self._clock, on_death))
 
-    def start_on(self, new_work: Callable[[Mover, SlotQueue], TierWork]) -> None:
+    def start_on(self, new_work: Callable[[TierStack], TierWork]) -> None:
         """Start the movers on a thread, or on a simulation's stand-in for one."""
         passed = [self.memory.store] if self.memory is not None and self.nvme is not None else []
         slots = SlotQueue(self._top, self._upper.make_room, self._upper.works, passed)
         self._upper.share_slots_with(slots)
-        self._thread = new_work(self._mover, slots)
+        stack = TierStack(
+            mover=self._mover,
+            lowest=self._tiers[-1].mover,
+            memories=[self._top, self.memory.store] if self.memory else [self._top],
+            room=slots,
+            files=self.nvme,
+        )
+        self._thread = new_work(stack)
         self._thread.start()
         if self.nvme is not None:
             self.nvme.start(self._thread.press)
@@ -148,83 +151,10 @@ class LowerTiers:
         reads = self.nvme.lane_reads if self.nvme is not None else None
         return LaneTier(self._thread, reserve_bytes(self._top), self._notices, self._clock, reads)
 
-    def take(self, awaited: AwaitedBlocks, resume: Resume) -> None:
-        """Promote or delete blocks for a caller other than a lane."""
+    def submit(self, request: Request[T], answer: Answer[T]) -> None:
+        """Pass a request to the tier thread; any thread may call."""
         assert self._thread is not None
-        self._thread.take(awaited, resume)
-
-    def keep(self, keys: KeyArray) -> Future[Mask]:
-        """Copy blocks to the lowest tier without making them persistent; give those it has."""
-        kept: Future[Mask] = Future()
-        kept.set_running_or_notify_cancel()
-        lowest = self._tiers[-1].mover.lower
-
-        def tell() -> None:
-            kept.set_result(lowest.has(keys))
-
-        assert self._thread is not None
-        self._thread.call(lambda: self._mover.keep(keys, tell, persistent=False))
-        return kept
-
-    def renew(self, keys: KeyArray) -> Future[None]:
-        """Replace the lower copies of blocks that have changed in the top tier, and are pinned."""
-        renewed: Future[None] = Future()
-        renewed.set_running_or_notify_cancel()
-
-        def begin() -> None:
-            had = keys[self._tiers[-1].mover.lower.has(keys)]
-            if self.memory is not None:
-                self.memory.store.delete(keys)
-            if self.nvme is not None:
-                self.nvme.outdate(had, are_outdated=True)
-            self._mover.keep(had, partial(end, had), persistent=False)
-
-        def end(had: KeyArray) -> None:
-            if self.nvme is not None:  # after a failed write, the former copy still counts
-                self.nvme.outdate(had, are_outdated=False)
-            renewed.set_result(None)
-
-        assert self._thread is not None
-        self._thread.call(begin)
-        return renewed
-
-    def new_replacement(self, keys: KeyArray) -> Replacement:
-        """Return a replacement of blocks, whose steps ``run`` takes."""
-        memories = [self._top, self.memory.store] if self.memory else [self._top]
-        return Replacement(keys, memories, self._mover, self._tiers[-1].mover)
-
-    def run(self, step: Callable[[Callable[[], None]], None]) -> Future[None]:
-        """Call ``step(tell)`` in the tier thread. The future ends with ``tell()``."""
-        done: Future[None] = Future()
-        done.set_running_or_notify_cancel()
-        assert self._thread is not None
-        self._thread.call(partial(step, partial(done.set_result, None)))
-        return done
-
-    def sync_stamps(self, keys: KeyArray) -> Future[bool]:
-        """Write the raised stamps of blocks to the files; give whether that has succeeded."""
-        synced: Future[bool] = Future()
-        synced.set_running_or_notify_cancel()
-        assert self._thread is not None
-        assert self.nvme is not None
-        self._thread.call(partial(self.nvme.sync_stamps, keys, synced.set_result))
-        return synced
-
-    def discard(self, keys: KeyArray) -> Future[int]:
-        """Delete the blocks that are not persistent, and give their number.
-
-        The tier thread also makes the promises, so none falls between check and deletion.
-        """
-        discarded: Future[int] = Future()
-
-        def delete() -> None:
-            plain = keys[~self.nvme.may_be_persistent(keys)] if self.nvme else keys
-            removed = self._mover.delete(plain, lambda _: None, self._clock()) if len(plain) else ()
-            discarded.set_result(int(np.count_nonzero(removed)))
-
-        assert self._thread is not None
-        self._thread.call(delete)
-        return discarded
+        self._thread.submit(request, answer)
 
     def counters(self) -> dict[str, int]:
         """Return all counters, each prefixed with its tier's name."""

@@ -15,44 +15,22 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Protocol
 
-import numpy as np
-
-from dpu_agent.cache._store_kernels import Statuses
-from dpu_agent.data.tiering.awaited import NONE_REFUSED, NONE_REMOVED, AwaitedBlocks
-from dpu_agent.tiers.lower_tier import Mask, soonest
-from dpu_agent.tiers.movers.promotion import Wish
-from dpu_agent.tiers.movers.stacked_mover import Mover
-from dpu_agent.tiers.slot_queue import SlotQueue, WaitEnd
-from kvlane.capsule import KeyArray, KeyStatus, Opcode
-from kvlane.key_names import key_names
+from dpu_agent.tiers.lower_tier import soonest
+from dpu_agent.tiers.requests import Answer, Release, Request, T, TierStack, no_pins
+from kvlane.capsule import KeyArray
 from kvlane.seams import Clock
 
 _log = logging.getLogger(__name__)
 
 
-class Resume(Protocol):
-    """A callback that resumes a deferred command."""
-
-    def __call__(
-        self,
-        awaited: AwaitedBlocks,
-        then: Callable[[], None],
-        *,
-        succeeded: bool = True,
-        removed: Mask = NONE_REMOVED,
-        refusals: Statuses = NONE_REFUSED,
-    ) -> None:
-        """Resume as ``CapsuleServer.resume`` does; afterwards call ``then``, even on failure."""
-
-
 class TierWork(ABC):
-    """The work of a mover and a slot queue, in turns. Any thread may call the public methods."""
+    """The work of the movers, in turns. Any thread may call the public methods."""
 
-    def __init__(self, mover: Mover, slots: SlotQueue, clock: Clock) -> None:
-        self._mover = mover
-        self._slots = slots
+    def __init__(self, tiers: TierStack, clock: Clock) -> None:
+        self._tiers = tiers
+        self._mover = tiers.mover
+        self._slots = tiers.room
         self._clock = clock
         self._inbox: deque[Callable[[], None]] = deque()
 
@@ -62,15 +40,19 @@ class TierWork(ABC):
 
     @abstractmethod
     def stop(self) -> None:
-        """Take no more turns; deferred commands stay unanswered."""
+        """Take no more turns; open requests stay unanswered."""
 
     @abstractmethod
     def press(self) -> None:
         """Ask for a turn, to check for work such as a shortage of room."""
 
-    def take(self, awaited: AwaitedBlocks, resume: Resume) -> None:
-        """Accept a deferred command."""
-        self.call(partial(self._begin, awaited, resume))
+    def submit(self, request: Request[T], answer: Answer[T]) -> None:
+        """Begin a request in the next turn. Any thread may call the answer's ``Release``."""
+
+        def pass_on(result: T, release: Release) -> None:
+            answer(result, no_pins if release is no_pins else partial(self.call, release))
+
+        self.call(lambda: request.begin(self._tiers, pass_on, self._clock()))
 
     def notice(self, chain: KeyArray) -> None:
         """Report a MATCH's chain for prefetching."""
@@ -90,59 +72,19 @@ class TierWork(ABC):
     def _next_turn_in_ns(self) -> int | None:
         return soonest(self._mover.next_step_in_ns(self._clock()), self._slots.next_step_in_ns())
 
-    def _begin(self, awaited: AwaitedBlocks, resume: Resume) -> None:
-        now = self._clock()
-        if awaited.opcode is Opcode.DELETE:
-            self._delete(awaited, resume, now)
-        elif awaited.wants_slots:
-            go_on = partial(self._go_on, awaited, resume)
-            self._slots.add(awaited.arrived_at, awaited.lengths, go_on)
-        elif awaited.opcode is Opcode.STORE:
-            self._mover.keep(awaited.keys, partial(self._end_keep, awaited, resume))
-        else:
-            self._mover.want(awaited.keys, partial(self._grant, awaited, resume), now)
-
-    def _delete(self, awaited: AwaitedBlocks, resume: Resume, now: int) -> None:
-        def answer(succeeded: bool) -> None:
-            resume(awaited, lambda: None, succeeded=succeeded, removed=removed)
-
-        # The callback may run before ``removed`` is set, so the answer goes through the inbox.
-        removed = self._mover.delete(awaited.keys, lambda ok: self.call(partial(answer, ok)), now)
-
-    def _end_keep(self, awaited: AwaitedBlocks, resume: Resume) -> None:
-        """Resume a persistent STORE, and pin its copies until the lane has checked them."""
-        held = self._mover.hold_copies(awaited.keys)
-        resume(awaited, partial(self.call, held.end))
-
-    def _go_on(
-        self, awaited: AwaitedBlocks, resume: Resume, end: WaitEnd, then: Callable[[], None]
-    ) -> None:
-        refusals = np.full(
-            len(awaited.keys) * (end is WaitEnd.GIVE_UP), KeyStatus.NO_SPACE, np.uint8
-        )
-        succeeded = end is not WaitEnd.DROP
-        resume(awaited, partial(self.call, then), succeeded=succeeded, refusals=refusals)
-
-    def _grant(self, awaited: AwaitedBlocks, resume: Resume, wish: Wish) -> None:
-        """Resume a command, and unpin its promoted blocks afterwards."""
-        names = key_names(awaited.keys) if wish.refusals else []
-        refusals = np.array([wish.refusals.get(name, KeyStatus.OK) for name in names], np.uint8)
-        resume(awaited, partial(self.call, partial(self._mover.end, wish)), refusals=refusals)
-
 
 class TierThread(TierWork):
     """Takes the turns in a thread of its own."""
 
     def __init__(
         self,
-        mover: Mover,
-        slots: SlotQueue,
+        tiers: TierStack,
         media: Sequence[int],
         clock: Clock,
         on_death: Callable[[BaseException], None],
     ) -> None:
         """``media`` are descriptors that signal completions. A failure calls ``on_death``."""
-        super().__init__(mover, slots, clock)
+        super().__init__(tiers, clock)
         self._on_death = on_death
         self._wake_fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         self._selector = selectors.DefaultSelector()

@@ -54,6 +54,8 @@ MOVED = {
     "dpu_agent.planning.threads": "kvlane_tools.planning.planner",
     "dpu_agent.planning.virtual_prefetch": "kvlane_tools.planning.hierarchy",
     "dpu_agent.planning.virtual_remarks": "kvlane_tools.planning.virtual_replay",
+    "dpu_agent.offload.purge": "dpu_agent.core.frame_purge",
+    "dpu_agent.tiers.access": "dpu_agent.core.local_blocks",
     "dpu_agent.tiers.block_copies": "dpu_agent.tiers.memory.memory_tier",
     "dpu_agent.tiers.compaction": "dpu_agent.tiers.ssd.nvme",
     "dpu_agent.tiers.compression_jobs": "dpu_agent.tiers.ssd.compressed_medium",

@@ -24,7 +24,7 @@ from dpu_agent.core.block_entries import (
     are_right,
     key_array,
 )
-from dpu_agent.core.local_blocks import LocalBlocks, NewBlocks
+from dpu_agent.core.local_blocks import LocalBlocks, NewBlocks, Positions
 from dpu_agent.core.replicas import Whereabouts
 from dpu_agent.features.backup.checkpoint import split_key_ids, tenant_settings
 from dpu_agent.features.backup.exposed_blocks import ExposedBlocks, count_evicted, find_exposed
@@ -39,7 +39,6 @@ from dpu_agent.features.backup.unlisted_values import find_overwritten
 from dpu_agent.offload.frames import data_key_id
 from dpu_agent.segments.requests import Advance
 from dpu_agent.tenants.sources import tenant_id
-from dpu_agent.tiers.access import Positions
 from dpu_agent.tiers.lower_tier import Mask, key_rows
 from dpu_agent.tiers.ssd.block_codec import BlockCodec
 from kvlane.capsule import KeyArray, KeyStatus

@@ -12,9 +12,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dpu_agent.core.block_entries import ENTRY, Entries, are_persistent, key_array
+from dpu_agent.core.local_blocks import OK
 from dpu_agent.features.backup.packs import rooms_of
 from dpu_agent.features.backup.parts import BackupParts
-from dpu_agent.tiers.access import OK
 from dpu_agent.tiers.lower_tier import Mask
 from kvlane.errors import CapacityError, ConfigError, StorageError
 

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import asyncio
 
-from dpu_agent.core.local_blocks import LocalBlocks
+from dpu_agent.core.local_blocks import OK, LocalBlocks
 from dpu_agent.features.cluster.block_changes import BlockChanges
 from dpu_agent.features.cluster.edge import Edge
-from dpu_agent.tiers.access import OK
 from kvlane.capsule import KeyArray
 from kvlane.cluster.limits import MS, SECOND
 from kvlane.cluster.placement import Words, fingerprints_of

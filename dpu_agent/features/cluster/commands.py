@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dpu_agent.cache.store import Statuses
-from dpu_agent.core.local_blocks import LocalBlocks
+from dpu_agent.core.local_blocks import NOT_FOUND, OK, LocalBlocks
 from dpu_agent.data.remote.deferred import DeferredCommand, Execute
 from dpu_agent.data.tiering._tier_kernels import GIVEN_UP, PUT_OFF
 from dpu_agent.data.worker import WorkerDeadError
@@ -17,7 +17,6 @@ from dpu_agent.features.cluster.copies import Copies
 from dpu_agent.features.cluster.deletions import Deletions
 from dpu_agent.features.cluster.edge import Edge
 from dpu_agent.features.cluster.intake import Intake
-from dpu_agent.tiers.access import NOT_FOUND, OK
 from kvlane.capsule import KeyArray, KeyStatus, Opcode
 from kvlane.cluster.limits import MS, SECOND
 from kvlane.cluster.node import WAYS

@@ -11,7 +11,7 @@ import numpy as np
 
 from dpu_agent.cache.cursor import pieces
 from dpu_agent.cache.store import Statuses
-from dpu_agent.core.local_blocks import LocalBlocks
+from dpu_agent.core.local_blocks import OK, LocalBlocks
 from dpu_agent.data.remote.deferred import DeferredCommand
 from dpu_agent.data.tiering._tier_kernels import UNWRITTEN
 from dpu_agent.features.cluster.announcer import BlockAnnouncer
@@ -25,7 +25,6 @@ from dpu_agent.features.cluster.offers import Offers, OfferTerms, by_source
 from dpu_agent.features.cluster.progress import Progress
 from dpu_agent.features.cluster.takers import Takers
 from dpu_agent.tenants.sources import source_of
-from dpu_agent.tiers.access import OK
 from dpu_agent.tiers.lower_tier import Mask
 from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.cluster.copies import Copying, keeps_copies

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 
 from dpu_agent.cache.cursor import pieces
-from dpu_agent.core.local_blocks import LocalBlocks
+from dpu_agent.core.local_blocks import OK, LocalBlocks
 from dpu_agent.features.cluster.announcer import BlockAnnouncer
 from dpu_agent.features.cluster.copies import RESTORES_AT_ONCE, Copies
 from dpu_agent.features.cluster.edge import Edge
@@ -19,7 +19,6 @@ from dpu_agent.features.cluster.key_marks import KeyMarks
 from dpu_agent.features.cluster.offer_window import MOST_OFFERS
 from dpu_agent.features.cluster.offers import Offers, OfferTerms, by_source
 from dpu_agent.features.cluster.progress import Progress
-from dpu_agent.tiers.access import OK
 from dpu_agent.tiers.lower_tier import Mask
 from kvlane.capsule import KeyArray
 from kvlane.cluster.node import Node

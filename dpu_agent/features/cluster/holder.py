@@ -12,13 +12,12 @@ import numpy as np
 
 from dpu_agent.cache.policy.base import SlotArray
 from dpu_agent.cache.store import Statuses
-from dpu_agent.core.local_blocks import LocalBlocks
+from dpu_agent.core.local_blocks import NOT_FOUND, OK, LocalBlocks
 from dpu_agent.data.worker import DataWorker, WorkerDeadError
 from dpu_agent.features.cluster.edge import TCP_TIMEOUT_S, Edge
 from dpu_agent.features.cluster.fetcher import IDLE_S
 from dpu_agent.features.cluster.sender import MOST_SESSIONS, Sender
 from dpu_agent.features.cluster.sockets import Channel
-from dpu_agent.tiers.access import NOT_FOUND, OK
 from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.cluster.limits import MS, SEARCH_FETCHES
 from kvlane.cluster.placement import rows_of

@@ -15,13 +15,13 @@ import numpy as np
 from dpu_agent.cache.stamps import Stamps
 from dpu_agent.cache.store import Statuses
 from dpu_agent.core.feature import AgentParts
+from dpu_agent.core.local_blocks import NOT_FOUND, OK, Positions
 from dpu_agent.features.cluster.data_path import DataPath
 from dpu_agent.features.cluster.edge import Edge
 from dpu_agent.features.cluster.key_turns import KeyTurns
 from dpu_agent.features.cluster.sockets import PEER_ERRORS
 from dpu_agent.features.cluster.troubles import KEYS_MISSING
 from dpu_agent.features.nvmeof.keys import KeyMap
-from dpu_agent.tiers.access import NOT_FOUND, OK, Positions
 from dpu_agent.tiers.lower_tier import Mask, fitting_count
 from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.cluster.roster import Rumor

@@ -6,7 +6,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dpu_agent.base.key_set import Fingerprints, Words
-from dpu_agent.tiers.access import Positions
+from dpu_agent.core.local_blocks import Positions
 from kvlane.capsule import KeyArray
 
 Marks = NDArray[np.uint8]

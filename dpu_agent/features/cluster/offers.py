@@ -10,14 +10,13 @@ import numpy as np
 
 from dpu_agent.cache.cursor import Piece
 from dpu_agent.cache.store import Statuses
-from dpu_agent.core.local_blocks import LocalBlocks
+from dpu_agent.core.local_blocks import OK, LocalBlocks
 from dpu_agent.features.cluster.conversation_calls import while_alive
 from dpu_agent.features.cluster.edge import Edge
 from dpu_agent.features.cluster.intake import SUPERSEDED, Intake
 from dpu_agent.features.cluster.offer_window import OfferWindow
 from dpu_agent.features.cluster.sockets import PEER_ERRORS, Channel
 from dpu_agent.tenants.sources import Sources, shareless_owner, source_of
-from dpu_agent.tiers.access import OK
 from dpu_agent.tiers.lower_tier import Mask, fitting_count
 from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.cluster.limits import FETCH_BYTES

@@ -18,6 +18,7 @@ from dpu_agent.cache.policy.registry import make_policy
 from dpu_agent.cache.shape import StoreShape
 from dpu_agent.config import AgentConfig
 from dpu_agent.config.nvmeof import NvmeofConfig
+from dpu_agent.core.frame_purge import FramePurge
 from dpu_agent.core.load_meter import RecentLoad
 from dpu_agent.core.local_blocks import LocalBlocks
 from dpu_agent.core.long_tasks import LongTasks
@@ -40,7 +41,6 @@ from dpu_agent.features.conversations.keeper import Keeper
 from dpu_agent.features.conversations.ledger import LISTED_RIVALS
 from dpu_agent.features.conversations.service import ConversationService
 from dpu_agent.offload.opening import Offload
-from dpu_agent.offload.purge import FramePurge
 from dpu_agent.tenants.sources import Sources
 from dpu_agent.tiers.lower_tier import key_rows
 from dpu_agent.tiers.lower_tiers import LowerTiers
@@ -210,7 +210,7 @@ class SimulatedAgent:
         self._undo.callback(self.keeper.close)
         self._watch_commits(self.keeper.ledger.catalogue)
         if offload.key_directory is not None:
-            self._core.purge = FramePurge(offload.key_directory, tiers.ports[0], tiers.lower).purge
+            self._core.purge = FramePurge(offload.key_directory, blocks).purge
             self.keeper.ledger.destroyed_ids = offload.key_directory.destroyed_ids
         self.parts = _Parts(
             agent=cast(Any, self._core),

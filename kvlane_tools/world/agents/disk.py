@@ -29,8 +29,7 @@ from dpu_agent.tenants.sources import Sources
 from dpu_agent.tiers.lower_tier import Mask
 from dpu_agent.tiers.movers.mover import TierMover
 from dpu_agent.tiers.movers.prefetch import PrefetchMode
-from dpu_agent.tiers.movers.stacked_mover import Mover
-from dpu_agent.tiers.slot_queue import SlotQueue
+from dpu_agent.tiers.requests import TierStack
 from dpu_agent.tiers.ssd.cold_tier import ColdTier, TenantIds
 from dpu_agent.tiers.ssd.found_blocks import FoundBlocks
 from dpu_agent.tiers.ssd.medium import Space
@@ -279,8 +278,8 @@ class SimulatedFiles:
 class TiersOnLoop(TierWork):
     """Takes the movers' turns on a virtual loop. A turn begins at once, as if in a thread."""
 
-    def __init__(self, loop: VirtualLoop, clock: Clock, mover: Mover, slots: SlotQueue) -> None:
-        super().__init__(mover, slots, clock)
+    def __init__(self, loop: VirtualLoop, clock: Clock, tiers: TierStack) -> None:
+        super().__init__(tiers, clock)
         self._loop, self._timer = loop, loop.call_soon(self.press)
         self._is_in_turn = self._is_pressed = False
 

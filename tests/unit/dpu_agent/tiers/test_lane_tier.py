@@ -14,7 +14,7 @@ from dpu_agent.data.state import Notices
 from dpu_agent.data.tiering.awaited import AwaitedBlocks
 from dpu_agent.data.worker import DataWorker
 from dpu_agent.tiers.lane_tier import LaneTier
-from dpu_agent.tiers.thread import Resume, TierThread
+from dpu_agent.tiers.thread import TierThread
 from kvlane.capsule import Opcode
 from kvlane.errors import VerbsError
 from tests.support.capsule_host import key_array
@@ -26,8 +26,8 @@ class EagerThread:
     def __init__(self) -> None:
         self.ended = 0
 
-    def take(self, awaited: AwaitedBlocks, resume: Resume) -> None:
-        resume(awaited, self._end)
+    def submit(self, request, answer) -> None:
+        answer((), self._end)
 
     def _end(self) -> None:
         self.ended += 1

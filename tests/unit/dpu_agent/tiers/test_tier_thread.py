@@ -7,10 +7,9 @@ import threading
 import time
 from collections.abc import Callable
 
-from dpu_agent.data.tiering.awaited import AwaitedBlocks
-from dpu_agent.tiers.slot_queue import SlotQueue
+from dpu_agent.tiers.requests import Reserve, TierStack
+from dpu_agent.tiers.slot_queue import SlotQueue, WaitEnd
 from dpu_agent.tiers.thread import TierThread
-from kvlane.capsule import Opcode
 from tests.support.capsule_host import key_array
 from tests.support.tier_rig import HOT_BLOCKS, Rig
 
@@ -21,23 +20,19 @@ def test_slots_are_a_stores_until_its_lane_says_that_it_has_them() -> None:
     rig = Rig()
     deaths: list[BaseException] = []
     slots = SlotQueue(rig.hot, rig.mover.make_room, rig.mover.works)
-    thread = TierThread(rig.mover, slots, [], time.monotonic_ns, deaths.append)
+    thread = TierThread(
+        TierStack(rig.mover, rig.mover, [rig.hot], slots), [], time.monotonic_ns, deaths.append
+    )
     resumed: queue.Queue[tuple[bool, Callable[[], None]]] = queue.Queue()
-
-    def resume(
-        awaited: AwaitedBlocks,
-        then: Callable[[], None],
-        *,
-        succeeded: bool = True,
-        **_: object,
-    ) -> None:
-        resumed.put((succeeded, then))
 
     thread.start()
     keys = key_array(*range(1, HOT_BLOCKS + 1))
     arrived_at = time.monotonic_ns()
     lengths = [rig.hot.block_bytes] * HOT_BLOCKS
-    thread.take(AwaitedBlocks(Opcode.STORE, keys, 0, 0, 0, 0, arrived_at, True, lengths), resume)
+    thread.submit(
+        Reserve(keys, lengths, arrived_at),
+        lambda end, then: resumed.put((end is WaitEnd.ROOM, then)),
+    )
     may_wait, then = resumed.get(timeout=PATIENCE_S)
     assert (may_wait, rig.hot.has_waiting) == (True, True)
     then()

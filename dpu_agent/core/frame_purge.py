@@ -11,13 +11,9 @@ import logging
 
 import numpy as np
 
-from dpu_agent.data.blocks import Blocks
+from dpu_agent.core.local_blocks import OK, LocalBlocks
 from dpu_agent.offload.frames import BODY_AT, data_key_id
 from dpu_agent.offload.key_directory import KeyDirectory
-from dpu_agent.offload.slots import SlotBytes
-from dpu_agent.tiers.access import OK, TierAccess
-from dpu_agent.tiers.lower_tiers import LowerTiers
-from dpu_agent.tiers.movers.eviction import reserve_blocks
 from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.errors import StorageError
 
@@ -27,48 +23,36 @@ _log = logging.getLogger(__name__)
 class FramePurge:
     """All methods belong to the agent's loop."""
 
-    def __init__(self, directory: KeyDirectory, blocks: Blocks, lower: LowerTiers | None) -> None:
+    def __init__(self, directory: KeyDirectory, blocks: LocalBlocks) -> None:
         self._directory = directory
-        self._tiers, self._slots = (
-            TierAccess(blocks, lower),
-            SlotBytes(blocks.store, blocks.pool.arena),
-        )
+        self._blocks = blocks
         self._turn = asyncio.Lock()
         """A second purge of one key would delete the block that follows the first."""
-
-    def close(self) -> None:
-        """Leave the lower tiers alone, which are about to close."""
-        self._tiers.close()
 
     async def purge(self, keys: KeyArray) -> bool:
         """Delete the undecryptable frames among these blocks; False if one may be left."""
         try:
             if not (destroyed := await asyncio.to_thread(self._directory.destroyed_ids)):
                 return True
-            known, most = keys[self._tiers.exist(keys) == OK], self._piece_blocks
+            known, most = keys[self._blocks.exist(keys) == OK], self._blocks.piece_blocks
             pieces = [known[first : first + most] for first in range(0, len(known), most)]
             return all([await self._purge_piece(piece, destroyed) for piece in pieces])
         except StorageError as error:
             _log.warning("blocks that are stored again cannot be checked: %s", error)
             return False
 
-    @property
-    def _piece_blocks(self) -> int:
-        """The number of blocks that can be promoted together without evicting others."""
-        return max(1, reserve_blocks(self._tiers.store.usual_blocks) // 2)
-
     async def _purge_piece(self, keys: KeyArray, destroyed: frozenset[bytes]) -> bool:
         async with self._turn:
             lost: list[int] = []
             is_left = np.ones(len(keys), np.bool_)
-            async for rows, slots in self._tiers.pinned_pieces(keys):
+            async for rows, slots in self._blocks.pinned_pieces(keys):
                 try:
                     for row, slot in zip(rows.tolist(), slots.tolist(), strict=True):
-                        head = self._slots.read(slot, BODY_AT)
+                        head = self._blocks.pinned_bytes(slot, BODY_AT)
                         lost += [row] * (data_key_id(keys[row].tobytes(), head) in destroyed)
                 finally:
-                    self._tiers.unpin(slots)
+                    self._blocks.unpin(slots)
                 is_left[rows] = False
-            if lost and KeyStatus.ABORTED in await self._tiers.delete(keys[lost]):
+            if lost and KeyStatus.ABORTED in await self._blocks.delete(keys[lost]):
                 return False
-            return not self._tiers.is_readable(keys[is_left]).any()
+            return not self._blocks.is_readable(keys[is_left]).any()

@@ -1,0 +1,203 @@
+"""The requests by which lanes and features ask the lower tiers.
+
+Any thread may submit one. Requests begin in the tier thread in the order of their submission, and
+each is answered once, in that thread.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Generic, NamedTuple, TypeVar
+
+import numpy as np
+from numpy.typing import ArrayLike
+
+from dpu_agent.cache.store import BlockStore, Statuses
+from dpu_agent.tiers.lower_tier import Mask
+from dpu_agent.tiers.movers.mover import TierMover
+from dpu_agent.tiers.movers.promotion import Wish
+from dpu_agent.tiers.movers.replacement import Replacement
+from dpu_agent.tiers.movers.stacked_mover import Mover
+from dpu_agent.tiers.slot_queue import SlotQueue, WaitEnd
+from dpu_agent.tiers.ssd.nvme import NvmeTier
+from kvlane.capsule import KeyArray, KeyStatus
+from kvlane.key_names import key_names
+
+T = TypeVar("T")
+Release = Callable[[], None]
+Answer = Callable[[T, Release], None]
+"""Receives a result, and a function that it must call once to end the request's pins."""
+
+
+def no_pins() -> None:
+    """The ``Release`` of a request that has pinned nothing."""
+
+
+@dataclass(frozen=True, slots=True)
+class TierStack:
+    """The parts on which requests work."""
+
+    mover: Mover
+    """Serves all tiers."""
+    lowest: TierMover
+    """Serves the last two."""
+    memories: Sequence[BlockStore]
+    """The tiers in memory, from the top."""
+    room: SlotQueue
+    files: NvmeTier | None = None
+
+
+@dataclass(eq=False)
+class Request(ABC, Generic[T]):
+    """Work on some blocks, whose result is a ``T``."""
+
+    keys: KeyArray
+
+    def __post_init__(self) -> None:
+        self.keys = self.keys.copy()  # a cancelled caller may reuse its array
+
+    @abstractmethod
+    def begin(self, tiers: TierStack, answer: Answer[T], now: int) -> None:
+        """Start the work without blocking. The answer may come before this returns."""
+
+
+class Promote(Request[Statuses]):
+    """Brings as many blocks as fit into the top tier, and pins them."""
+
+    def begin(self, tiers: TierStack, answer: Answer[Statuses], now: int) -> None:
+        """Answer with each key's final refusal or OK; with no statuses if none is refused."""
+
+        def end(wish: Wish) -> None:
+            names = key_names(self.keys) if wish.refusals else []
+            refusals = [wish.refusals.get(name, KeyStatus.OK) for name in names]
+            answer(np.array(refusals, np.uint8), partial(tiers.mover.end, wish))
+
+        tiers.mover.want(self.keys, end, now)
+
+
+class Persist(Request[None]):
+    """Syncs blocks to the lowest tier as persistent ones."""
+
+    def begin(self, tiers: TierStack, answer: Answer[None], _now: int) -> None:
+        """Answer with the copies pinned, so that the caller can check which exist."""
+        tiers.mover.keep(self.keys, lambda: answer(None, tiers.mover.hold_copies(self.keys).end))
+
+
+class CopyDown(Request[Mask]):
+    """Copies blocks to the lowest tier without making them persistent."""
+
+    def begin(self, tiers: TierStack, answer: Answer[Mask], _now: int) -> None:
+        """Answer with the blocks that the lowest tier has."""
+
+        def end() -> None:
+            answer(tiers.lowest.lower.has(self.keys), no_pins)
+
+        tiers.mover.keep(self.keys, end, persistent=False)
+
+
+@dataclass(eq=False)
+class Reserve(Request[WaitEnd]):
+    """Waits for room in the top tier."""
+
+    lengths: ArrayLike
+    since: int
+
+    def begin(self, tiers: TierStack, answer: Answer[WaitEnd], _now: int) -> None:
+        """Answer with the end of the wait. The room is the caller's until the release."""
+        tiers.room.add(self.since, self.lengths, answer)
+
+
+class Renew(Request[None]):
+    """Replaces the lower copies of blocks that the caller has pinned in the top tier."""
+
+    def begin(self, tiers: TierStack, answer: Answer[None], _now: int) -> None:
+        """Answer when the writes have ended. After a failed one, the former copy still counts."""
+        copied = self.keys[tiers.lowest.lower.has(self.keys)]
+
+        def end() -> None:
+            if tiers.files is not None:
+                tiers.files.outdate(copied, are_outdated=False)
+            answer(None, no_pins)
+
+        for store in tiers.memories[1:]:
+            store.delete(self.keys)
+        if tiers.files is not None:
+            tiers.files.outdate(copied, are_outdated=True)
+        tiers.mover.keep(copied, end, persistent=False)
+
+
+@dataclass(eq=False)
+class Replace(Request[None]):
+    """Frees keys for other bytes. An ``EndReplace`` must follow, and need not await the answer."""
+
+    replacement: Replacement = field(init=False, repr=False)
+
+    def begin(self, tiers: TierStack, answer: Answer[None], _now: int) -> None:
+        """Answer when STOREs can bring the successors."""
+        self.replacement = Replacement(self.keys, tiers.memories, tiers.mover, tiers.lowest)
+        self.replacement.begin(partial(answer, None, no_pins))
+
+
+class EndReplace(Request[None]):
+    """Writes the successors that have come since a ``Replace``."""
+
+    def __init__(self, begun: Replace) -> None:
+        super().__init__(begun.keys)
+        self._begun = begun
+
+    def begin(self, _tiers: TierStack, answer: Answer[None], _now: int) -> None:
+        """Answer when each persistent block is either replaced in the files, or as it was."""
+        self._begun.replacement.end(partial(answer, None, no_pins))
+
+
+class SyncStamps(Request[bool]):
+    """Writes the raised stamps of blocks to the files."""
+
+    def begin(self, tiers: TierStack, answer: Answer[bool], _now: int) -> None:
+        """Answer whether the stamps are durable."""
+        assert tiers.files is not None
+        tiers.files.sync_stamps(self.keys, lambda is_durable: answer(is_durable, no_pins))
+
+
+class Deletion(NamedTuple):
+    """The result of a ``Delete``."""
+
+    removed: Mask
+    is_durable: bool
+
+
+class Delete(Request[Deletion]):
+    """Deletes blocks from all tiers."""
+
+    def begin(self, tiers: TierStack, answer: Answer[Deletion], now: int) -> None:
+        """Answer when the deletion is durable, or has failed to become so."""
+        removed: Mask | None = None
+        early: list[bool] = []
+
+        def end(is_durable: bool) -> None:
+            if removed is None:  # the mover has not returned yet
+                early.append(is_durable)
+            else:
+                answer(Deletion(removed, is_durable), no_pins)
+
+        removed = tiers.mover.delete(self.keys, end, now)
+        if early:
+            end(early[0])
+
+
+class Discard(Request[int]):
+    """Deletes the blocks that are not persistent.
+
+    Only the tier thread marks blocks persistent, so no mark falls between check and deletion.
+    """
+
+    def begin(self, tiers: TierStack, answer: Answer[int], now: int) -> None:
+        """Answer at once with the number of deleted blocks."""
+        keys = self.keys
+        if tiers.files is not None:
+            keys = keys[~tiers.files.may_be_persistent(keys)]
+        removed = tiers.mover.delete(keys, lambda _: None, now) if len(keys) else ()
+        answer(int(np.count_nonzero(removed)), no_pins)
