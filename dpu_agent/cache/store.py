@@ -42,7 +42,7 @@ from kvlane.errors import ConfigError
 from kvlane.limits import MAX_BLOCK_BYTES, MIN_BLOCK_BYTES
 from kvlane.native._ticket_kernels import GATE_WORDS, enter, leave
 
-_CROWDED_FACTOR = 3
+CROWDED_FACTOR = 3
 """A block that pins leave no hole asks for so many times its room."""
 _Slots = TypeVar("_Slots", int, SlotArray)
 
@@ -133,7 +133,7 @@ class BlockStore:
         self.arrays.ledger["notes"] = self._notes.address
         self.stamps = SlotStamps(self.arrays.table)
         self.waiting_address = int(self.arrays.ledger["waiting"].ctypes.data)
-        """The count of waiting STOREs, to which lanes add theirs."""
+        """The count of waiters, to which the room queue adds its tickets."""
         self._queued_hosts = 0
 
     @classmethod
@@ -397,7 +397,7 @@ class BlockStore:
         is_free = (self.open_bytes if spares_kept else self.free_bytes) >= room
         if is_free and kernels.gather(self.arrays, room):
             return True
-        self.asked_bytes = max(self.asked_bytes, room * (_CROWDED_FACTOR if is_free else 1))
+        self.asked_bytes = max(self.asked_bytes, room * (CROWDED_FACTOR if is_free else 1))
         return False
 
     @property
@@ -428,7 +428,7 @@ class BlockStore:
         return np.array(slots, np.int64)
 
     def let_wait(self, hosts: int) -> None:
-        """Set the number of hosts that wait for room outside the lanes. One thread may call.
+        """Set the number of hosts that wait outside the room queue. One thread may call.
 
         New STOREs that can wait go behind them.
         """

@@ -51,7 +51,6 @@ Positions = NDArray[np.intp]
 ON_THE_LOOP_BYTES = 1 << 20
 """A longer copy runs in a thread."""
 _KEPT_AT_ONCE = 256
-_ROOM_TRIES = 4
 _TIERS_ANSWER_S = 30.0
 _MOST_PERSISTENT = 0.9
 _REPLACE_PAUSES_S = 0, 0.001, 0.005, 0.025
@@ -94,7 +93,7 @@ class LocalBlocks:
         """Leave the lower tiers alone, which are about to close."""
         self._lower = None
 
-    async def _ask(self, request: Request[T]) -> T:
+    def _ask(self, request: Request[T]) -> asyncio.Future[T]:
         """Return the lower tiers' answer. Its pins last until the caller's next ``await``."""
         loop = asyncio.get_running_loop()
         answered: asyncio.Future[T] = loop.create_future()
@@ -109,7 +108,7 @@ class LocalBlocks:
 
         assert self._lower is not None
         self._lower.submit(request, answer)
-        return await answered
+        return answered
 
     # Reading
 
@@ -346,26 +345,46 @@ class LocalBlocks:
 
     async def put(self, new: NewBlocks) -> None:
         """Store the blocks that no tier has, as far as they find room."""
-        keys, has_lower = new.keys, self._lower is not None
         lengths = np.array([*map(len, new.contents)], np.int64)
-        rows, tries = np.arange(len(keys)), 0
-        while len(rows := rows[~self.is_readable(keys[rows])]) and tries < _ROOM_TRIES:
-            slots, statuses = reserve_for(
-                self.store, keys[rows], lengths[rows], new.owners[rows], evicts=not has_lower
-            )
-            reserved = rows[slots >= 0]
-            rows = rows[statuses == KeyStatus.NO_SPACE]
-            tries = 0 if len(reserved) else tries + 1
-            if len(reserved):
-                passing = asyncio.ensure_future(self._fill(new, reserved, slots[slots >= 0]))
+        rows = np.arange(len(new.keys))
+        while len(rows := rows[~self.is_readable(new.keys[rows])]):
+            wanted = new.keys[rows], lengths[rows], new.owners[rows]
+            must_queue = self._lower is not None and self.store.has_waiting
+            if not must_queue:
+                slots, statuses = reserve_for(self.store, *wanted, evicts=self._lower is None)
+                lacks_room = bool((statuses == KeyStatus.NO_SPACE).all())
+                if lacks_room and self._passing:  # another call has the room
+                    await asyncio.wait(self._passing, return_when=asyncio.FIRST_COMPLETED)
+                    continue
+                must_queue = lacks_room and self._lower is not None
+            if must_queue:
+                slots, statuses = await self._reserve_in_turn(Reserve(*wanted))
+            if (statuses == KeyStatus.NO_SPACE).all():
+                return
+            if (has_slot := slots >= 0).any():
+                passing = asyncio.ensure_future(self._fill(new, rows[has_slot], slots[has_slot]))
                 self._passing.add(passing)
                 passing.add_done_callback(self._passing.discard)
                 await asyncio.shield(passing)  # or a cancellation would leave the slots reserved
-            elif self._passing and len(rows):  # another call has the room
-                await asyncio.wait(self._passing, return_when=asyncio.FIRST_COMPLETED)
-                tries = 0
-            elif has_lower and len(rows):
-                await self._ask(Reserve(keys[rows[:1]], lengths[rows[:1]], self._clock()))
+            rows = rows[statuses == KeyStatus.NO_SPACE]
+
+    async def _reserve_in_turn(self, request: Reserve) -> tuple[SlotArray, Statuses]:
+        def give_back(answered: asyncio.Future[tuple[SlotArray, Statuses]]) -> None:
+            slots, _ = answered.result()
+            self.store.abort(slots[slots >= 0])
+
+        answered = self._ask(request)
+        try:
+            slots, statuses = await asyncio.shield(answered)
+        except asyncio.CancelledError:
+            request.cancel()
+            answered.add_done_callback(give_back)
+            raise
+        # Another writer's block may have come and been demoted during the wait.
+        is_second = (slots >= 0) & self.is_readable(request.keys)
+        self.store.abort(slots[is_second])
+        slots[is_second] = -1
+        return slots, statuses
 
     async def _fill(self, new: NewBlocks, rows: Positions, slots: SlotArray) -> None:
         contents = [new.contents[row] for row in rows]

@@ -31,6 +31,7 @@ from dpu_agent.data.remote._query_kernels import begin_query
 from dpu_agent.data.remote.wants import board_at
 from dpu_agent.data.state import CHECKED_STAMP_AT, Serving, server_at
 from dpu_agent.data.tiering import _tier_kernels as tiers
+from dpu_agent.data.tiering._store_ticket_kernels import await_room
 from kvlane.capsule import (
     HEADER_BYTES,
     HEARTBEAT_KEY,
@@ -96,11 +97,13 @@ def _act(  # noqa: PLR0915 - one branch for each action
             tiers.hand_over(server, connection, command)
     elif action == Action.RESERVE.value:
         event = _outcome(transfers.reserve(serving, connection, command))
+    elif action == Action.ASK_ROOM.value:
+        command.waited_for = server.lowest
+        await_room(serving, connection, command, now)
     elif action == Action.RESERVE_FREED.value:
-        event = _outcome(transfers.reserve_freed(serving.store, connection, command))
-        transfers.watch_room(serving)
-    elif action == Action.RESERVE_EVICTING.value:
-        transfers.reserve_evicting(serving.store, connection, command)
+        event = _outcome(transfers.reserve_freed(serving, connection, command))
+    elif action == Action.RESERVE_LAST.value:
+        transfers.reserve_last(serving, connection, command)
     elif action == Action.CHECK_REGIONS.value:
         transfers.check_regions(connection, command)
     elif action == Action.MOVE.value:

@@ -25,7 +25,7 @@ from dpu_agent.data._posting_kernels import (
 from dpu_agent.data._transfer_kernels import publish, sum_arrived
 from dpu_agent.data.cipher._task_queue_kernels import call_ciphers
 from dpu_agent.data.cipher.cipher_state import CipherCall, ciphers_at
-from dpu_agent.data.command_states import CommandInput
+from dpu_agent.data.command_states import NOTHING, CommandInput
 from dpu_agent.data.fairness._quota_kernels import START, WAIT
 from dpu_agent.data.fairness._sharing_kernels import ACTIVE_NS, post_in_turns
 from dpu_agent.data.fairness._terms_kernels import ask_quota
@@ -33,7 +33,10 @@ from dpu_agent.data.remote._query_kernels import column_address, is_running, lea
 from dpu_agent.data.remote._want_kernels import answers_want, has_rung
 from dpu_agent.data.remote.queries import Column, QueryStage, query_at
 from dpu_agent.data.state import Serving, Trouble, command_at, connection_at, server_at
+from dpu_agent.data.tiering import _room_queue_kernels as room_queue
+from dpu_agent.data.tiering._store_ticket_kernels import has_tickets, input_at_turn
 from dpu_agent.data.tiering._tier_kernels import hand_over
+from dpu_agent.data.tiering.room_state import LANE_POLL_NS, client_at, ticket_at
 from dpu_agent.data.tiering.ssd_state import reader_at
 from kvlane.capsule import Opcode
 from kvlane.jit import kernel, shared_kernel
@@ -237,6 +240,30 @@ def _take_moved(serving: Serving, now: int) -> None:
 
 
 @kernel
+def _take_room_turns(serving: Serving, now: int) -> int:
+    """Go on with the STOREs that have their turn in the room queue; return their count."""
+    client_address = server_at(serving.server, 0).room_client
+    client = client_at(client_address, 0)
+    if now < client.poll_at:
+        return 0
+    client.poll_at = now + LANE_POLL_NS
+    address = room_queue.poll(client_address, now)
+    count = 0
+    while address != 0:
+        event = input_at_turn(serving, address, now)
+        if event == NOTHING:
+            break
+        ticket = ticket_at(address, 0)
+        address = ticket.next_turn
+        connection = connection_at(serving.connections, ticket.connection)
+        advance(serving, connection, command_at(connection.commands, ticket.row), event, 0, now)
+        connection.touched = 1
+        client.poll_at = 0  # the next STORE may be the oldest now
+        count += 1
+    return count
+
+
+@kernel
 def _take_query(serving: Serving, connection: Any, command: Any, now: int) -> None:
     """Execute a command whose query is answered, or have the cluster searched."""
     server, address = server_at(serving.server, 0), command.query
@@ -296,6 +323,8 @@ def serve(serving: Serving, now: int) -> int:
         count += call(reader_at(server.reader, 0).attend, address_of(serving), now, 0, 0)
     if server.has_moved:
         _take_moved(serving, now)
+    if count != FAULT and has_tickets(server):
+        count += _take_room_turns(serving, now)
     if count > 0 or server.has_moved or 0 < server.retry_at <= now:
         server.has_moved = 0
         _post_due(serving, now)
@@ -352,6 +381,8 @@ def _sleep(serving: Serving, limit_ns: int, wake_fd: int, now: int) -> int:
         limit_ns = min(limit_ns, _RETRY_NS if server.retry_at != 0 else _CHECK_WANTS_NS)
     if server.reader != 0 and reader_at(server.reader, 0).look_at != 0:
         limit_ns = min(limit_ns, reader_at(server.reader, 0).look_at - now)
+    if has_tickets(server):
+        limit_ns = min(limit_ns, LANE_POLL_NS)
     is_patient = server.retry_at == 0 and not _is_room_wanted(serving)
     result = verbs.sleep(serving.calls, limit_ns, wake_fd, is_patient)
     if server.board != 0 or server.reader != 0 or server.ciphers != 0:

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 
 from dpu_agent.cache import _shared_store_kernels as store_kernels
-from dpu_agent.cache._demotion_kernels import describe, hold, peek, spare_blocks, unpin_held
+from dpu_agent.cache._demotion_kernels import peek, spare_blocks
 from dpu_agent.cache._store_kernels import AT_ONCE, HAS_WAITED, NO_SPACE, UNHURRIED, slot_offset
 from dpu_agent.cache._use_kernels import expect_chain
 from dpu_agent.data import _capsule_kernels as capsules
@@ -32,8 +32,8 @@ from dpu_agent.data.remote._want_kernels import (
     note_blocks,
 )
 from dpu_agent.data.state import STAGING_BYTES, Serving, Trouble, command_at, server_at
+from dpu_agent.data.tiering import _room_queue_kernels as room_queue
 from dpu_agent.data.tiering import _tier_kernels as tiers
-from dpu_agent.data.tiering.ssd_state import demand_at, reader_at, ssd_tier_at
 from kvlane.capsule import CommandFlags, KeyStatus, Opcode
 from kvlane.jit import kernel
 from kvlane.native.calls import call
@@ -102,15 +102,12 @@ def fail(connection: Any, trouble: int, slot: int) -> None:
 
 @kernel
 def watch_room(serving: Serving) -> None:
-    """Tell Python if little room is free. Takes no lock: the next call corrects a stale count."""
-    server = server_at(serving.server, 0)
-    least_bytes = server.low_water
-    if server.reader != 0:
-        tier = ssd_tier_at(reader_at(server.reader, 0).tier, 0)
-        least_bytes = demand_at(tier.demand, 0).short_below_bytes
-    if serving.store.ledger[0]["free_bytes"] < least_bytes:
-        server.is_short = 1
-        server.attention = 1
+    """Wake the tier thread if little room is free. The next call corrects a stale count."""
+    client = server_at(serving.server, 0).room_client
+    if client != 0:
+        queue = room_queue.queue_of(client)
+        if serving.store.ledger[0]["free_bytes"] < queue.short_below_bytes:
+            room_queue.wake_tier_thread(queue)
 
 
 @kernel
@@ -165,21 +162,20 @@ def reserve(serving: Serving, connection: Any, command: Any) -> bool:
 
 
 @kernel
-def reserve_freed(store: Any, connection: Any, command: Any) -> bool:
-    """Reserve free slots for the waiting keys; return whether some must wait again."""
+def reserve_freed(serving: Serving, connection: Any, command: Any) -> bool:
+    """Use a STORE's turn in the room queue; return whether some keys must wait again."""
     awaited = positions_with(command, tiers.AWAITS_SLOT, tiers.AWAITS_SLOT)
-    return _reserve(store, connection, command, awaited, HAS_WAITED)
+    waits = _reserve(serving.store, connection, command, awaited, HAS_WAITED)
+    room_queue.withdraw(command.ticket)
+    watch_room(serving)
+    return waits
 
 
 @kernel
-def reserve_evicting(store: Any, connection: Any, command: Any) -> None:
-    """Evict blocks for the waiting keys, but never a block of the command's own chain."""
-    own = hold(store, keys_of(command))
-    own = own[own >= 0]
-    generations = describe(store, own).generations
-    awaited = positions_with(command, tiers.AWAITS_SLOT, tiers.AWAITS_SLOT)
-    _reserve(store, connection, command, awaited, AT_ONCE)
-    unpin_held(store, own, generations, False)
+def reserve_last(serving: Serving, connection: Any, command: Any) -> None:
+    """Use a STORE's last turn, and refuse the keys that find no room."""
+    reserve_freed(serving, connection, command)
+    mark(command, positions_with(command, tiers.AWAITS_SLOT, tiers.AWAITS_SLOT), NO_SPACE)
 
 
 @kernel

@@ -22,9 +22,7 @@ class CommandState(IntEnum):
     CHECKING = auto()  # The agent decides how to execute the command.
     RESERVING = auto()  # A STORE reserves slots.
     READING = auto()  # RDMA READs fetch the last blocks of a STORE.
-    READING_AND_WAITING = auto()  # READs run, and other keys wait for slots.
-    READING_SLOTS_FREED = auto()  # READs run, and the wait for slots is over.
-    READING_TIMED_OUT = auto()  # READs run, and the lower tier has freed no slots in time.
+    READING_AND_WAITING = auto()  # READs run, and other keys have found no room.
     PUBLISHING = auto()  # A STORE publishes its last blocks.
     PINNING = auto()  # A RETRIEVE pins the blocks that the top tier has.
     WRITING = auto()  # RDMA WRITEs send the last blocks of a RETRIEVE.
@@ -38,7 +36,7 @@ class CommandState(IntEnum):
     AWAITING_CLUSTER = auto()  # The command waits, unexecuted, for a search of the cluster.
     AWAITING_WANT = auto()  # A RETRIEVE waits for the next blocks of its wants.
     AWAITING_SEARCH = auto()  # A RETRIEVE waits for a search, since its wants have not sufficed.
-    AWAITING_SLOTS = auto()  # A STORE waits until demotions free slots.
+    AWAITING_SLOTS = auto()  # A STORE waits in the room queue, and holds no room.
     AWAITING_PERSISTENCE = auto()  # A persistent STORE waits until its blocks are in files.
     AWAITING_COPIES = auto()  # A persistent STORE waits until enough members have synced it.
     AWAITING_PROMOTION = auto()  # A RETRIEVE waits for blocks from lower tiers.
@@ -88,8 +86,9 @@ class CommandAction(IntEnum):
     ASK_COPIES = auto()  # Hand the stored keys to the cluster member, for the files and the copies.
     ASK_TIERS = auto()  # Hand the awaited keys to the lane's waiters, or the tier thread.
     RESERVE = auto()  # Check regions and reserve slots. Returns COMPLETE or NEEDS_TIERS.
-    RESERVE_FREED = auto()  # Reserve slots for the awaited keys. Returns COMPLETE or NEEDS_TIERS.
-    RESERVE_EVICTING = auto()  # Evict other blocks to reserve slots for the awaited keys.
+    ASK_ROOM = auto()  # Join the room queue.
+    RESERVE_FREED = auto()  # Reserve, and leave the room queue. Returns COMPLETE or NEEDS_TIERS.
+    RESERVE_LAST = auto()  # Reserve, and leave the room queue; keys without room are NO_SPACE.
     PIN = auto()  # Check regions and pin blocks. Returns COMPLETE or NEEDS_TIERS.
     PIN_PROMOTED = auto()  # Pin the awaited blocks that have come. Returns COMPLETE or NEEDS_TIERS.
     TAKE_REFUSALS = auto()  # End the awaited keys that were unreadable, or found no room in time.
@@ -149,19 +148,13 @@ RULES: Mapping[CommandState, Mapping[CommandInput, tuple[CommandState, list[Comm
     },
     _S.RESERVING: {
         _I.COMPLETE: (_S.READING, [_A.MOVE]),
-        _I.NEEDS_TIERS: (_S.READING_AND_WAITING, [_A.ASK_TIERS, _A.MOVE]),
+        _I.NEEDS_TIERS: (_S.READING_AND_WAITING, [_A.MOVE]),
     },
     _S.READING: {_I.MOVED: (_S.PUBLISHING, [_A.PUBLISH, _A.PERSIST])},
-    _S.READING_AND_WAITING: {
-        _I.MOVED: (_S.AWAITING_SLOTS, [_A.PUBLISH]),
-        _I.TIERS_DONE: (_S.READING_SLOTS_FREED, [_A.TAKE_REFUSALS]),
-        _I.TIERS_FAILED: (_S.READING_TIMED_OUT, []),
-    },
-    _S.READING_SLOTS_FREED: {_I.MOVED: (_S.RESERVING, [_A.PUBLISH, _A.RESERVE_FREED])},
-    _S.READING_TIMED_OUT: {_I.MOVED: (_S.READING, [_A.PUBLISH, _A.RESERVE_EVICTING, _A.MOVE])},
+    _S.READING_AND_WAITING: {_I.MOVED: (_S.AWAITING_SLOTS, [_A.PUBLISH, _A.ASK_ROOM])},
     _S.AWAITING_SLOTS: {
-        _I.TIERS_DONE: (_S.RESERVING, [_A.TAKE_REFUSALS, _A.RESERVE_FREED]),
-        _I.TIERS_FAILED: (_S.READING, [_A.RESERVE_EVICTING, _A.MOVE]),
+        _I.TIERS_DONE: (_S.RESERVING, [_A.RESERVE_FREED]),
+        _I.TIERS_FAILED: (_S.READING, [_A.RESERVE_LAST, _A.MOVE]),
     },
     _S.PUBLISHING: {
         _I.COMPLETE: (_S.RESPONDING, [_A.MARK_VOLATILE, _A.RESPOND]),

@@ -20,6 +20,7 @@ from dpu_agent.data.regions import SessionRegions
 from dpu_agent.data.remote._want_kernels import open_route
 from dpu_agent.data.remote.wants import WANT_BYTES
 from dpu_agent.data.state import RESPONSE_BYTES, SEND_QUEUE_DEPTH, Serving
+from dpu_agent.data.tiering.room_state import TICKET
 from kvlane.capsule import DESCRIPTOR, HEADER_BYTES, KEY_RESULT
 from kvlane.cluster.limits import WANTS
 from kvlane.errors import VerbsError
@@ -96,6 +97,7 @@ class Connection:
         self._commands["response"] = self._responses.addr + rows * RESPONSE_BYTES
         slots = self._slots = np.zeros((count, MAX_KEYS_PER_CAPSULE), np.int64)
         self._commands["slots"] = self._keep(slots) + rows * slots.strides[0]
+        self._commands["ticket"] = self._keep(np.zeros(count, TICKET)) + rows * TICKET.itemsize
         record.commands = self._commands.ctypes.data
         record.arrived = self._keep(new_records(state.ARRIVAL, count))
         record.free = self._keep(np.arange(count))

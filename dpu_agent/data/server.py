@@ -159,6 +159,7 @@ class CapsuleServer:
             record.has_tiers = self._lower.low_water_bytes != 0
             record.lowest = self._blocks.lowest
             record.low_water = self._lower.low_water_bytes
+            record.room_client = self._lower.room.address
             record.notices = self._lower.notices
 
     @property
@@ -252,6 +253,8 @@ class CapsuleServer:
             commands = int(self._connections["begun"][connection.index])
             del self._by_index[connection.index]
             self._terms.forget(connection.index)
+            if self._lower is not None:
+                self._lower.room.withdraw(connection.index)
             connection.close(self._serving)
         if self._offloader is not None:
             self._offloader.end_session(session_id)
@@ -298,9 +301,9 @@ class CapsuleServer:
     ) -> None:
         """End a command's wait for the lower tiers; do nothing if its session has ended.
 
-        ``succeeded`` is False if a DELETE is not durable, or if a STORE must drop blocks for its
-        slots. ``removed`` marks the keys whose blocks the tiers removed for a DELETE. ``refusals``
-        has the final status of each awaited key of a STORE or RETRIEVE, or OK if it goes on.
+        ``succeeded`` is False if a DELETE is not durable, or if a purge has failed. ``removed``
+        marks the keys whose blocks the tiers removed for a DELETE. ``refusals`` has the final
+        status of each awaited key of a RETRIEVE, or OK if it goes on.
         """
         which = ResumedCommand(awaited.connection, awaited.serial, awaited.row, awaited.number)
         event = CommandInput.TIERS_DONE if succeeded else CommandInput.TIERS_FAILED
@@ -417,10 +420,7 @@ class CapsuleServer:
 
     def _hand_over(self) -> None:
         """Pass the waiting commands to the cluster or to the lower tiers."""
-        lower, record = self._lower, self._record
-        if lower is not None and record["is_short"]:
-            record["is_short"] = 0
-            lower.press()
+        record = self._record
         while record["awaiting_head"] < record["awaiting_tail"]:
             index, row = self._awaiting[record["awaiting_head"] % len(self._awaiting)].tolist()
             record["awaiting_head"] += 1
@@ -440,11 +440,9 @@ class CapsuleServer:
             facts = owner, which, arrived_at, may_want, int(lengths.max()), checksums
             self._defer(DeferredCommand(Opcode(opcode), keys, *facts))
         elif wait == CommandState.AWAITING_PURGE and self._purge is not None:
-            self._purge(AwaitedBlocks(Opcode.STORE, keys, *which, arrived_at, False))
+            self._purge(AwaitedBlocks(Opcode.STORE, keys, *which))
         elif self._lower is not None:
-            wants_slots = wait in (CommandState.READING_AND_WAITING, CommandState.AWAITING_SLOTS)
-            awaited = AwaitedBlocks(Opcode(opcode), keys, *which, arrived_at, wants_slots, lengths)
-            self._lower.take(awaited)
+            self._lower.take(AwaitedBlocks(Opcode(opcode), keys, *which))
 
     def _tell_chains(self) -> None:
         """Pass the queued MATCH chains to the lower tiers."""

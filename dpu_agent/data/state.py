@@ -84,8 +84,8 @@ SERVER = int_record(
     "awaiting_tail",
     "has_tiers",  # 1 = there are lower tiers
     "lowest",  # Depth of the lowest tier
-    "low_water",  # the lower tiers are told when fewer bytes are free
-    "is_short",  # 1 = fewer than low_water bytes are free
+    "low_water",  # the free bytes that the lane's reads from SSD restore by evicting
+    "room_client",  # address of the lane's ROOM_CLIENT; 0 = there are no lower tiers
     "notices",  # Notices
     "noticed",  # ring of the lengths of the MATCH chains that Python has not seen yet
     "noticed_head",
@@ -194,6 +194,7 @@ COMMAND = int_record(
     "row",  # position of this record in the table
     "response",  # address of the row's response buffer
     "slots",  # address of one word per key: its reserved or pinned slot, or -1
+    "ticket",  # address of the row's TICKET for the room queue
     "state",  # CommandState
     "number",  # counts the commands of the session
     "arrived_at",

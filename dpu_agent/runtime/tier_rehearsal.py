@@ -15,7 +15,10 @@ from dpu_agent.cache.policy.registry import make_policy
 from dpu_agent.cache.store import BlockStore
 from dpu_agent.data.server import CapsuleServer
 from dpu_agent.data.state import Notices
+from dpu_agent.data.tiering._room_queue_kernels import withdraw_all
 from dpu_agent.data.tiering.awaited import AwaitedBlocks
+from dpu_agent.data.tiering.room_queue import Need, RoomQueue
+from dpu_agent.data.tiering.room_state import PATIENCE_NS
 from dpu_agent.segments.requests import Completion, ItemStatus, Read, Record
 from dpu_agent.segments.upkeep._check_kernels import checksums_of
 from dpu_agent.tiers.lower_tier import key_rows
@@ -99,6 +102,8 @@ class TierRehearsal:
         cold = ColdTier(self.store, _Memory())
         _try_evictions(cold)
         self._mover = TierMover(hot, cold, address, Pace(PrefetchMode.NEXT_TURN))
+        self.room = self._mover.room.new_lane()
+        _try_room_queue(hot)
         _try_copies()
         hot.make_hole(hot.block_bytes)
         self._taken: list[AwaitedBlocks] = []
@@ -110,9 +115,6 @@ class TierRehearsal:
     def notice(self, chain: KeyArray) -> None:
         """Pass a chain to the mover for prefetching."""
         self._mover.notice(chain, self._clock())
-
-    def press(self) -> None:
-        """Do nothing, because every step frees slots."""
 
     def forget(self, keys: KeyArray) -> None:
         """Delete blocks from the upper tier only."""
@@ -153,6 +155,18 @@ def _try_evictions(tier: ColdTier) -> None:
     evict_unspared(tier.store.arrays, none)
     spare_blocks(tier.store.arrays, key_words(key_rows([])))
     checksums_of(none, none)
+
+
+def _try_room_queue(store: BlockStore) -> None:
+    """Load the kernels that Python calls only when room is scarce."""
+    queue = RoomQueue(store)
+    need = Need(0, 0, is_promotion=True)
+    queue.wait(need, lambda _now, is_last: None if is_last else need, 0)
+    queue.step(0)
+    queue.late_bytes(0)
+    lane = queue.new_lane()
+    withdraw_all(lane.address, 0)
+    queue.step(PATIENCE_NS)
 
 
 def _try_copies() -> None:

@@ -7,20 +7,18 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial
 
-import numpy as np
-
 from dpu_agent.cache._store_kernels import Statuses
 from dpu_agent.data.server import CapsuleServer
 from dpu_agent.data.state import Notices
 from dpu_agent.data.tiering.awaited import NONE_REFUSED, NONE_REMOVED, AwaitedBlocks
+from dpu_agent.data.tiering.room_queue import RoomClient
 from dpu_agent.data.tiering.ssd_reader import SsdReader
 from dpu_agent.data.worker import DataWorker, WorkerDeadError
 from dpu_agent.tiers.lower_tier import Mask
-from dpu_agent.tiers.requests import Delete, Deletion, Persist, Promote, Release, Reserve
-from dpu_agent.tiers.slot_queue import WaitEnd
+from dpu_agent.tiers.requests import Delete, Deletion, Persist, Promote, Release
 from dpu_agent.tiers.ssd.lane_reads import LaneReads
 from dpu_agent.tiers.thread import TierWork
-from kvlane.capsule import KeyArray, KeyStatus, Opcode
+from kvlane.capsule import KeyArray, Opcode
 from kvlane.seams import Clock
 
 _log = logging.getLogger(__name__)
@@ -32,6 +30,7 @@ class LaneTier:
     def __init__(
         self,
         thread: TierWork,
+        room: RoomClient,
         low_water_bytes: int,
         notices: Notices,
         clock: Clock,
@@ -41,6 +40,7 @@ class LaneTier:
         self._reads = reads
         self._reader: SsdReader | None = None
         self._thread = thread
+        self.room = room
         self.notices = notices
         self._clock = clock
         self._server: CapsuleServer | None = None
@@ -56,7 +56,8 @@ class LaneTier:
             server.read_by(self._reader)
 
     def close(self) -> None:
-        """Wait for the lane's reads; its worker has stopped."""
+        """Leave the room queue and wait for the lane's reads; its worker has stopped or died."""
+        self.room.withdraw()
         if self._reader is not None:
             self._reader.close()
 
@@ -71,20 +72,11 @@ class LaneTier:
         def end_delete(deletion: Deletion, release: Release) -> None:
             resume(release, succeeded=deletion.is_durable, removed=deletion.removed)
 
-        def end_reserve(end: WaitEnd, release: Release) -> None:
-            count = len(awaited.keys) * (end is WaitEnd.GIVE_UP)
-            refusals = np.full(count, KeyStatus.NO_SPACE, np.uint8)
-            resume(release, succeeded=end is not WaitEnd.DROP, refusals=refusals)
-
         def end_promote(refusals: Statuses, release: Release) -> None:
             resume(release, refusals=refusals)
 
         if awaited.opcode is Opcode.DELETE:
             self._thread.submit(Delete(awaited.keys), end_delete)
-        elif awaited.wants_slots:
-            self._thread.submit(
-                Reserve(awaited.keys, awaited.lengths, awaited.arrived_at), end_reserve
-            )
         elif awaited.opcode is Opcode.STORE:
             self._thread.submit(Persist(awaited.keys), lambda _, release: resume(release))
         else:
@@ -93,12 +85,6 @@ class LaneTier:
     def delete(self, keys: KeyArray, done: Callable[[], None]) -> None:
         """Delete blocks for the agent itself; ``done`` runs in the tier thread."""
         self._thread.submit(Delete(keys), lambda _deletion, _no_pins: done())
-
-    def press(self) -> None:
-        """Wake the tier thread because little room is free."""
-        if self._reads is not None:
-            self._reads.note_press()
-        self._thread.press()
 
     def _resume(
         self,

@@ -18,7 +18,6 @@ from dpu_agent.tiers.movers.eviction import reserve_blocks, reserve_bytes
 from dpu_agent.tiers.movers.prefetch import PrefetchMode
 from dpu_agent.tiers.movers.stacked_mover import Mover, StackedMover
 from dpu_agent.tiers.requests import Answer, Request, T, TierStack
-from dpu_agent.tiers.slot_queue import SlotQueue
 from dpu_agent.tiers.ssd.nvme import NvmeTier
 from dpu_agent.tiers.thread import TierThread, TierWork
 from kvlane.capsule import KeyArray
@@ -130,14 +129,11 @@ class LowerTiers:
 
     def start_on(self, new_work: Callable[[TierStack], TierWork]) -> None:
         """Start the movers on a thread, or on a simulation's stand-in for one."""
-        passed = [self.memory.store] if self.memory is not None and self.nvme is not None else []
-        slots = SlotQueue(self._top, self._upper.make_room, self._upper.works, passed)
-        self._upper.share_slots_with(slots)
         stack = TierStack(
             mover=self._mover,
             lowest=self._tiers[-1].mover,
             memories=[self._top, self.memory.store] if self.memory else [self._top],
-            room=slots,
+            room=self._upper.room,
             files=self.nvme,
         )
         self._thread = new_work(stack)
@@ -149,7 +145,10 @@ class LowerTiers:
         """Return a new lane's connection to the tier thread."""
         assert self._thread is not None
         reads = self.nvme.lane_reads if self.nvme is not None else None
-        return LaneTier(self._thread, reserve_bytes(self._top), self._notices, self._clock, reads)
+        room = self._upper.room.new_lane()
+        return LaneTier(
+            self._thread, room, reserve_bytes(self._top), self._notices, self._clock, reads
+        )
 
     def submit(self, request: Request[T], answer: Answer[T]) -> None:
         """Pass a request to the tier thread; any thread may call."""

@@ -13,15 +13,16 @@ from functools import partial
 from typing import Generic, NamedTuple, TypeVar
 
 import numpy as np
-from numpy.typing import ArrayLike
+from numpy.typing import NDArray
 
+from dpu_agent.cache.policy.base import SlotArray
 from dpu_agent.cache.store import BlockStore, Statuses
-from dpu_agent.tiers.lower_tier import Mask
+from dpu_agent.data.tiering.room_queue import Need, RoomQueue
+from dpu_agent.tiers.lower_tier import Mask, fitting_count, reserve_for
 from dpu_agent.tiers.movers.mover import TierMover
 from dpu_agent.tiers.movers.promotion import Wish
 from dpu_agent.tiers.movers.replacement import Replacement
 from dpu_agent.tiers.movers.stacked_mover import Mover
-from dpu_agent.tiers.slot_queue import SlotQueue, WaitEnd
 from dpu_agent.tiers.ssd.nvme import NvmeTier
 from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.key_names import key_names
@@ -46,7 +47,8 @@ class TierStack:
     """Serves the last two."""
     memories: Sequence[BlockStore]
     """The tiers in memory, from the top."""
-    room: SlotQueue
+    room: RoomQueue
+    """Gives out the room of the top tier."""
     files: NvmeTier | None = None
 
 
@@ -99,15 +101,40 @@ class CopyDown(Request[Mask]):
 
 
 @dataclass(eq=False)
-class Reserve(Request[WaitEnd]):
-    """Waits for room in the top tier."""
+class Reserve(Request[tuple[SlotArray, Statuses]]):
+    """Waits in the room queue, and reserves the top tier's slots for as many blocks as fit."""
 
-    lengths: ArrayLike
-    since: int
+    lengths: NDArray[np.int64]
+    owners: NDArray[np.int64]
+    _is_cancelled: bool = field(default=False, init=False)
 
-    def begin(self, tiers: TierStack, answer: Answer[WaitEnd], _now: int) -> None:
-        """Answer with the end of the wait. The room is the caller's until the release."""
-        tiers.room.add(self.since, self.lengths, answer)
+    def cancel(self) -> None:
+        """End the wait without slots, unless the answer is under way. Any thread may call."""
+        self._is_cancelled = True
+
+    def begin(self, tiers: TierStack, answer: Answer[tuple[SlotArray, Statuses]], now: int) -> None:
+        """Answer as ``BlockStore.reserve`` does; with NO_SPACE for all only after the deadline.
+
+        The caller must publish or abort the slots.
+        """
+        top = tiers.memories[0]
+        rooms = top.shape.rooms_of(np.minimum(self.lengths, top.block_bytes))
+        need = Need(int(rooms[0]), int(rooms.sum()))
+
+        def take_turn(_now: int, is_last: bool) -> Need | None:
+            slots = np.full(len(rooms), -1)
+            statuses = np.full(len(rooms), KeyStatus.NO_SPACE, np.uint8)
+            if not self._is_cancelled and top.make_hole(need.first_bytes, spares_kept=True):
+                fit = slice(fitting_count(rooms, top.open_bytes))
+                slots[fit], statuses[fit] = reserve_for(
+                    top, self.keys[fit], self.lengths[fit], self.owners[fit], evicts=False
+                )
+            if (statuses == KeyStatus.NO_SPACE).all() and not is_last:
+                return need
+            answer((slots, statuses), no_pins)
+            return None
+
+        tiers.room.wait(need, take_turn, now, lambda: self._is_cancelled)
 
 
 class Renew(Request[None]):

@@ -16,7 +16,6 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 
-from dpu_agent.tiers.lower_tier import soonest
 from dpu_agent.tiers.requests import Answer, Release, Request, T, TierStack, no_pins
 from kvlane.capsule import KeyArray
 from kvlane.seams import Clock
@@ -30,7 +29,6 @@ class TierWork(ABC):
     def __init__(self, tiers: TierStack, clock: Clock) -> None:
         self._tiers = tiers
         self._mover = tiers.mover
-        self._slots = tiers.room
         self._clock = clock
         self._inbox: deque[Callable[[], None]] = deque()
 
@@ -67,10 +65,9 @@ class TierWork(ABC):
         while self._inbox:
             self._inbox.popleft()()
         self._mover.step(self._clock())
-        self._slots.step(self._clock())
 
     def _next_turn_in_ns(self) -> int | None:
-        return soonest(self._mover.next_step_in_ns(self._clock()), self._slots.next_step_in_ns())
+        return self._mover.next_step_in_ns(self._clock())
 
 
 class TierThread(TierWork):
@@ -87,6 +84,7 @@ class TierThread(TierWork):
         super().__init__(tiers, clock)
         self._on_death = on_death
         self._wake_fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        tiers.room.wake_by(self._wake_fd)
         self._selector = selectors.DefaultSelector()
         self._selector.register(self._wake_fd, selectors.EVENT_READ)
         for medium in media:
@@ -103,6 +101,7 @@ class TierThread(TierWork):
         self.call(self._end)
         self._thread.join()
         self._selector.close()
+        self._tiers.room.wake_by(-1)
         os.close(self._wake_fd)
 
     def press(self) -> None:

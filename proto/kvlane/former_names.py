@@ -67,6 +67,7 @@ MOVED = {
     "dpu_agent.tiers.recent_moves": "dpu_agent.tiers.ssd.medium",
     "dpu_agent.tiers.removal": "dpu_agent.tiers.ssd.medium",
     "dpu_agent.tiers.room": "dpu_agent.tiers.ssd.nvme",
+    "dpu_agent.tiers.slot_queue": "dpu_agent.data.tiering.room_state",
     "dpu_agent.tiers.tier_rows": "dpu_agent.tiers.lower_tier",
     "dpu_agent.tiers.write_out": "dpu_agent.tiers.lower_tiers",
     "emulator.driving.at_fork": "emulator.driving.device_lock",

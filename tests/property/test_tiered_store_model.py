@@ -30,10 +30,10 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
 
 from dpu_agent.cache.invariants import check_invariants
+from dpu_agent.data.tiering.room_state import LONGEST_WAIT_NS
 from dpu_agent.segments.layout import PAGE_BYTES, SegmentState
 from dpu_agent.segments.requests import ItemStatus, Kept
 from dpu_agent.tiers.movers.promotion import Wish
-from dpu_agent.tiers.slot_queue import LONGEST_WAIT_NS
 from kvlane.capsule import KeyStatus
 from tests.support.segment_logs import require_right_totals
 from tests.support.tiered_model import Counts, TieredModel

@@ -18,6 +18,7 @@ from dpu_agent.data.pool import PayloadPool
 from dpu_agent.data.server import CapsuleServer
 from dpu_agent.data.state import Notices
 from dpu_agent.data.tiering.awaited import AwaitedBlocks
+from dpu_agent.data.tiering.room_queue import RoomQueue
 from kvlane.capsule import (
     DESCRIPTOR,
     CommandFlags,
@@ -160,12 +161,13 @@ class CapsuleHost:
 class NotedTier:
     """Remembers what was handed over."""
 
-    def __init__(self, low_water_blocks: int, notices: Notices) -> None:
+    def __init__(self, queue: RoomQueue, low_water_blocks: int, notices: Notices) -> None:
         self.low_water_bytes = low_water_blocks * BLOCK_BYTES
         self.notices = notices
         self.noticed: list[KeyArray] = []
         self.awaited: list[AwaitedBlocks] = []
-        self.pressed = 0
+        self.queue = queue
+        self.room = queue.new_lane()
 
     def take(self, awaited: AwaitedBlocks) -> None:
         self.awaited.append(awaited)
@@ -173,8 +175,9 @@ class NotedTier:
     def notice(self, chain: KeyArray) -> None:
         self.noticed.append(chain)
 
-    def press(self) -> None:
-        self.pressed += 1
+    @property
+    def pressed(self) -> int:
+        return self.queue.count("wakes")
 
 
 class ServerRig:
@@ -204,7 +207,8 @@ class ServerRig:
         memory = self.agent_device.alloc(capacity_blocks * BLOCK_BYTES)
         self.pool = PayloadPool(self.agent_device, Arena(memory, copier))
         self.failures: list[tuple[int, str]] = []
-        self.colder = NotedTier(low_water_blocks, notices)
+        self.colder = NotedTier(RoomQueue(self.store), low_water_blocks, notices)
+        self.colder.queue.wake_below(self.colder.low_water_bytes, is_demoting=False)
         self.cold = cold or empty_store()
         self.server = CapsuleServer(
             self.agent_device,
@@ -239,6 +243,11 @@ class ServerRig:
     def resume(self, awaited: AwaitedBlocks) -> None:
         """End a command's wait, then run until nothing moves."""
         self.server.resume(awaited, self._now)
+        self.run()
+
+    def run_after(self, pause_ns: int) -> None:
+        """Let time pass, then run until nothing moves."""
+        self._now += pause_ns
         self.run()
 
     def run(self) -> None:

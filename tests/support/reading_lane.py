@@ -49,7 +49,8 @@ class ReadingLane(ExitStack):
         self.files = NvmeTier(config, self.top, arena.address, seed=2, clock=time.monotonic_ns)
         self.callback(self.files.close)
         self.files.open_to_lanes()
-        self._fabric, self.tiers = LoopbackFabric(devices=2), NotedTier(0, Notices.COLD)
+        self._fabric = LoopbackFabric(devices=2)
+        self.tiers = NotedTier(self.files.mover.room, 0, Notices.COLD)
         self.tiers.low_water_bytes = MEMORY_BYTES // 16
         pool = PayloadPool(self._fabric.devices[0], arena)
         self.server = CapsuleServer(

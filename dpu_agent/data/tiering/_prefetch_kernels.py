@@ -65,7 +65,7 @@ def _allowed_bytes(serving: Serving, reader: Any, tier: Any, now: int) -> int:
     book = serving.store.ledger[0]
     open_readings = READINGS - reader.free_count - reader.ended_count
     is_asked = reader.waiter_count > 0 or open_readings > reader.open_guesses
-    if is_asked or book["waiting"] > 0 or words_at(tier.is_crowded, 1)[0] != 0:
+    if is_asked or book["waiting"] > 0:
         return 0
     unused_bytes = book["guessed_bytes"] + reader.open_bytes
     allowed = min(

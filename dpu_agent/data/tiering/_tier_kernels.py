@@ -26,7 +26,7 @@ from dpu_agent.data.command_states import IS_WAITING, CommandState
 from dpu_agent.data.counting import NOWHERE, Depth, TenantWord
 from dpu_agent.data.state import Notices, Serving, command_at, server_at
 from dpu_agent.data.tiering._prefetch_kernels import lanes_prefetch, queue_guesses
-from dpu_agent.data.tiering.ssd_state import WAITER, reader_at, ssd_tier_at, waiter_at
+from dpu_agent.data.tiering.ssd_state import reader_at, ssd_tier_at, waiter_at
 from kvlane.capsule import HEADER_BYTES, KeyStatus, Opcode
 from kvlane.cluster.stamps import ABSENT
 from kvlane.jit import kernel
@@ -46,7 +46,6 @@ UNWRITTEN = -1
 NOTICED_KEYS = 8192
 NOTICED_CHAINS = 256
 (_BLOCKS_AT,) = offsets(LEDGER, "blocks")
-_WAITER_BYTES = WAITER.itemsize
 _HOT, _WARM, _COLD = map(int, Depth)
 _ALL_KEYS_WAIT = (
     CommandState.AWAITING_CLUSTER.value,
@@ -258,38 +257,18 @@ def awaited_depth(server: Any, command: Any) -> int:
 
 
 @kernel
-def _note_lengths(connection: Any, command: Any, waiter: Any) -> None:
-    results = results_of(command)
-    for i in range(len(results)):
-        if results[i]["status"] == AWAITS_SLOT:
-            length = stored_length(connection, command, i, MAX_BLOCK_BYTES)
-            waiter.first_bytes = waiter.first_bytes if waiter.first_bytes > 0 else length
-            waiter.all_bytes += length
-
-
-@kernel
 def join_waiters(server: Any, connection: Any, command: Any, now: int) -> bool:
-    """Queue a RETRIEVE for the lane's own reads, or a STORE for room; False for any other wait."""
-    wants_room = command.state == CommandState.READING_AND_WAITING.value
-    if server.reader == 0 or not (wants_room or command.opcode == Opcode.RETRIEVE.value):
+    """Queue a RETRIEVE for the lane's own reads; False for any other wait."""
+    if server.reader == 0 or command.opcode != Opcode.RETRIEVE.value:
         return False
     reader = reader_at(server.reader, 0)
     if command.needs_tier_thread or reader.waiter_count == reader.waiter_size:
         command.needs_tier_thread = 0
         return False
-    # A STORE that got too little room keeps its place.
-    since = max(command.arrived_at, command.admitted_at) if wants_room else now
-    place = reader.waiter_count
-    while wants_room and place > 0 and waiter_at(reader.waiters, place - 1).since > since:
-        place -= 1
-    address = reader.waiters + place * _WAITER_BYTES
-    copy(address + _WAITER_BYTES, address, (reader.waiter_count - place) * _WAITER_BYTES)
-    waiter = waiter_at(address, 0)
+    waiter = waiter_at(reader.waiters, reader.waiter_count)
     waiter.connection, waiter.serial = connection.index, connection.serial
     waiter.row, waiter.number = command.row, command.number
-    waiter.since, waiter.first_bytes, waiter.all_bytes = since, 0, 0
-    if wants_room:
-        _note_lengths(connection, command, waiter)
+    waiter.since = now
     reader.waiter_count += 1
     reader.has_news = 1
     return True
@@ -336,6 +315,5 @@ def copy_awaited(
             elif command.opcode == Opcode.RETRIEVE.value:
                 lengths[count] = descriptor_of(command, i).length
             count += 1
-    # A late STORE drops other tenants' blocks, so a wait for its own quota must not make it late.
     since = max(command.arrived_at, command.admitted_at)
     return count, command.state, command.opcode, command.number, since

@@ -1,4 +1,4 @@
-"""The commands that wait in a lane: RETRIEVEs for a piece from SSD, and STOREs for room."""
+"""The RETRIEVEs that wait in a lane for their next piece from SSD."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from dpu_agent.data._transfer_kernels import keys_at, positions_with, watch_room
 from dpu_agent.data.state import Serving, connection_at, server_at
 from dpu_agent.data.tiering import _aio_kernels as aio
 from dpu_agent.data.tiering import _reading_kernels as readings
-from dpu_agent.data.tiering import _room_wait_kernels as room_waits
 from dpu_agent.data.tiering import _tier_kernels as tiers
 from dpu_agent.data.tiering._prefetch_kernels import prefetch
+from dpu_agent.data.tiering._room_queue_kernels import queue_of
 from dpu_agent.data.tiering.ssd_state import (
     GOES_ON,
     NEEDS_TIER_THREAD,
@@ -28,16 +28,14 @@ from dpu_agent.data.tiering.ssd_state import (
     WAITER,
     WAITS,
     reader_at,
-    ssd_tier_at,
     waiter_at,
 )
 from kvlane.jit import kernel
 from kvlane.native.calls import exported
-from kvlane.native.rawmem import copy, words_at
+from kvlane.native.rawmem import copy
 
 _LOOK_AGAIN_NS = 100_000
 """A block that another thread is writing sends this lane no completion."""
-_LOOK_FOR_ROOM_NS = 250_000
 _FREE, _PUBLISHED = int(SlotState.FREE), int(SlotState.PUBLISHED)
 _WAITER_BYTES = WAITER.itemsize
 
@@ -70,8 +68,8 @@ def _is_busy(serving: Serving, reader: Any) -> bool:
 @kernel
 def _begin_piece(serving: Serving, reader: Any, waiter: Any, now: int) -> int:
     """Start the reads of a command's next piece, or decide what else it does."""
-    is_crowded = words_at(ssd_tier_at(reader.tier, 0).is_crowded, 1)[0] != 0
-    if is_crowded or aio.is_stalled(reader, now):
+    queue = queue_of(server_at(serving.server, 0).room_client)
+    if queue.promotions > 0 or aio.is_stalled(reader, now):
         return NEEDS_TIER_THREAD
     if _is_busy(serving, reader):
         return WAITS
@@ -101,19 +99,11 @@ def _begin_piece(serving: Serving, reader: Any, waiter: Any, now: int) -> int:
 def _serve_waiters(serving: Serving, reader: Any, now: int) -> bool:
     """Serve the commands that can go on; return whether any command has left the list."""
     server, count, kept = server_at(serving.server, 0), reader.waiter_count, 0
-    open_bytes, stores, awaited_bytes = room_waits.open_bytes_of(serving, reader), 0, 0
     for i in range(count):
         waiter = waiter_at(reader.waiters, i)
         if not readings.is_waiting(serving, waiter):
             continue
-        if waiter.first_bytes == 0:
-            verdict = _begin_piece(serving, reader, waiter, now)
-        else:
-            verdict = room_waits.judge(serving, reader, waiter, open_bytes, now)
-            nbytes = room_waits.awaited_bytes_of(serving, waiter)
-            open_bytes -= nbytes  # so no later STORE overtakes one that waits on
-            if verdict == WAITS:
-                stores, awaited_bytes = stores + 1, awaited_bytes + nbytes
+        verdict = _begin_piece(serving, reader, waiter, now)
         if verdict == GOES_ON:
             readings.resume_command(serving, waiter)
         elif verdict == NEEDS_TIER_THREAD:
@@ -124,9 +114,6 @@ def _serve_waiters(serving: Serving, reader: Any, now: int) -> bool:
             copy(reader.waiters + kept * _WAITER_BYTES, source, _WAITER_BYTES)
             kept += 1
     reader.waiter_count = kept
-    room_waits.ask_for_room(serving, reader, stores, awaited_bytes)
-    if stores > 0 and reader.look_at == 0:
-        reader.look_at = now + _LOOK_FOR_ROOM_NS
     return bool(kept < count)
 
 

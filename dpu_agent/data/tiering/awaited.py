@@ -6,9 +6,10 @@ from dataclasses import dataclass
 from typing import Protocol
 
 import numpy as np
-from numpy.typing import ArrayLike, NDArray
+from numpy.typing import NDArray
 
 from dpu_agent.data.state import Notices
+from dpu_agent.data.tiering.room_queue import RoomClient
 from kvlane.capsule import KeyArray, Opcode
 
 NONE_REMOVED: NDArray[np.bool_] = np.zeros(0, np.bool_)
@@ -22,7 +23,7 @@ class AwaitedBlocks:
     """A command that waits for the lower tiers, and the keys that it waits for."""
 
     opcode: Opcode
-    """RETRIEVE waits for promotion, STORE for room or persistence, DELETE for durable removal."""
+    """RETRIEVE waits for promotion, STORE for persistence, DELETE for durable removal."""
     keys: KeyArray
     """Shape (n, 32), a copy."""
     connection: int
@@ -30,12 +31,6 @@ class AwaitedBlocks:
     serial: int
     row: int
     number: int
-    arrived_at: int
-    """The command's time of arrival, or of admission by its quota, in nanoseconds."""
-    wants_slots: bool
-    """True for a STORE that waits for room."""
-    lengths: ArrayLike = ()
-    """The bytes that such a STORE will reserve for each key."""
 
 
 class TiersBelow(Protocol):
@@ -43,7 +38,11 @@ class TiersBelow(Protocol):
 
     @property
     def low_water_bytes(self) -> int:
-        """The server calls ``press`` when the top tier has less free room than this."""
+        """The room that should be free in the top tier."""
+
+    @property
+    def room(self) -> RoomClient:
+        """The lane's handle on the top tier's room queue."""
 
     @property
     def notices(self) -> Notices:
@@ -54,6 +53,3 @@ class TiersBelow(Protocol):
 
     def take(self, awaited: AwaitedBlocks) -> None:
         """Start the work that a command waits for; call the server's ``resume`` when it ends."""
-
-    def press(self) -> None:
-        """Start demoting, because little room is free."""

@@ -7,7 +7,6 @@ from typing import Any
 import numpy as np
 
 from dpu_agent.data.tiering import ssd_state
-from dpu_agent.data.tiering._room_wait_kernels import tell_demand
 from dpu_agent.data.tiering._waiter_kernels import ATTEND
 from dpu_agent.data.tiering.ssd_state import READINGS, SUBMITTED_AT_ONCE
 from dpu_agent.segments.reads.aio import IO_EVENT, IOCB, IOVEC, AioContext
@@ -56,5 +55,4 @@ class SsdReader:
     def close(self) -> None:
         """Wait for the reads in flight. The lane's thread must have ended."""
         self._context.close()
-        tell_demand(self.address, 0, 0)
         self._arrays["readings"]["begun_at"] = 0

@@ -20,18 +20,8 @@ OPEN_BYTES = 32 << 20
 GUESSES = 4096
 STALL_NS = 1_000_000_000
 """After so long without a completion, commands go to the tier thread, whose reads queue by SSD."""
-ROOM_PATIENCE_NS = 250_000_000
-"""A STORE that has been here so long waits for room in the tier thread, which has the deadlines."""
 WAITS, READS, GOES_ON, NEEDS_TIER_THREAD = range(4)
 """The next steps of a waiting command."""
-
-DEMAND = int_record(
-    "stores",  # that wait for room in the lanes
-    "awaited_bytes",  # their room. Lanes add to these two words, and the tier thread sets the rest
-    "short_below_bytes",  # a lane that sees less free room wakes the tier thread
-    "is_demoting",  # 1 = the end of a write will wake it anyway
-)
-"""The demand for room in the top tier, which the lanes and demotion share."""
 
 SSD_TIER = int_record(
     "map",  # address of the MAP of the segments
@@ -40,9 +30,6 @@ SSD_TIER = int_record(
     "share_stride",
     "stamps",  # address of the tier's STAMPS
     "top_stamps",
-    "is_crowded",  # address of a word: 1 = a RETRIEVE waits for room in the tier thread
-    "demand",  # address of the DEMAND
-    "waiting",  # address of the top tier's count of waiting STOREs
     "prefetches",  # 1 = lanes prefetch what a MATCH finds here
     "gate",  # address of the lock that guards the rest
     "guesses",  # ring of GUESS: blocks that wait to be prefetched
@@ -85,8 +72,6 @@ READER = int_record(
     "waiters",  # list of WAITER, the oldest first
     "waiter_count",
     "waiter_size",
-    "told_stores",  # the lane's part of the DEMAND
-    "told_bytes",
     "has_news",  # 1 = a command has begun to wait, or a reading has ended
     "look_at",  # time at which waiters are looked at without news; 0 = never
     "guess_at",  # the same for the guesses
@@ -120,15 +105,9 @@ READING = int_record(
 )
 """A block on its way from SSD into the top tier."""
 
-WAITER = int_record(
-    *("connection", "serial", "row", "number"),
-    "since",
-    "first_bytes",  # length of a STORE's next block; 0 for a RETRIEVE
-    "all_bytes",  # of all blocks for which it has no room
-)
-"""A RETRIEVE whose next piece has not begun, or a STORE that waits for room."""
+WAITER = int_record("connection", "serial", "row", "number", "since")
+"""A RETRIEVE whose next piece has not begun."""
 
-demand_at = record_accessor(DEMAND)
 ssd_tier_at = record_accessor(SSD_TIER)
 guess_at = record_accessor(GUESS)
 reader_at = record_accessor(READER)

@@ -86,14 +86,18 @@ class TierPair:
         upper.keep_bytes_free(self._kept)
 
     @contextmanager
-    def room_for(self, keys: KeyArray, nbytes: int, *, may_drop: bool) -> Iterator[None]:
+    def room_for(self, keys: KeyArray, nbytes: int) -> Iterator[None]:
         """Free room for lower blocks, and keep STOREs from taking it inside the block."""
         self.upper.keep_bytes_free(self._kept + nbytes)
         try:
-            self.make_room(nbytes, None if may_drop else keys)
+            self.make_room(nbytes, keys)
             yield
         finally:
             self.upper.keep_bytes_free(self._kept)
+
+    def drop_for(self, nbytes: int) -> None:
+        """Free so much room for waiters beside the kept room, dropping blocks if necessary."""
+        self.make_room(self._kept + nbytes)
 
     def make_room(self, nbytes: int, promoted: KeyArray | None = None) -> None:
         """Evict until ``nbytes`` are free; blocks without a copy go last.

@@ -11,6 +11,7 @@ from functools import partial
 
 from dpu_agent.base.rate_limiter import UNLIMITED, RateLimiter
 from dpu_agent.cache.store import BlockStore
+from dpu_agent.data.tiering.room_queue import RoomQueue
 from dpu_agent.segments.requests import Completion
 from dpu_agent.tiers.lower_tier import Held, LowerTier, Mask, soonest
 from dpu_agent.tiers.movers.demotion import Demotions
@@ -19,7 +20,6 @@ from dpu_agent.tiers.movers.prefetch import Prefetches, PrefetchMode
 from dpu_agent.tiers.movers.promotion import Promotions, Wish
 from dpu_agent.tiers.movers.room_goal import RoomGoal
 from dpu_agent.tiers.movers.write_down import WriteDown
-from dpu_agent.tiers.slot_queue import LOOK_AGAIN_NS, SlotQueue
 from dpu_agent.tiers.ssd.lane_reads import LaneReads
 from dpu_agent.tiers.ssd.medium import Told
 from dpu_agent.tiers.ssd.write_budget import WriteBudget
@@ -56,11 +56,12 @@ class TierMover:
         self.upper, self.lower, self.figures = upper, lower, pair.figures
         limit, self._budget = RateLimiter.full(pace.demote_bytes_per_s), budget
         may_surge = pace.demote_bytes_per_s == UNLIMITED
-        self._goal = goal = RoomGoal(upper, lower.store.shape.capacity_bytes, may_surge=may_surge)
-        self._demotions, self.demand = Demotions(pair, goal, limit, budget), goal.demand
+        self.room = RoomQueue(upper)
+        lower_bytes = lower.store.shape.capacity_bytes
+        self._goal = goal = RoomGoal(upper, self.room, lower_bytes, may_surge=may_surge)
+        self._demotions = Demotions(pair, goal, limit, budget)
         self.works = self._demotions.works
-        self._promotions = Promotions(pair, self.works)
-        self.crowded_word = self._promotions.crowded_word
+        self._promotions = Promotions(pair, self.room)
         self._lanes: LaneReads | None = None
         self._lane_reads = 0
         self.hurry_for(lambda: False)
@@ -82,10 +83,6 @@ class TierMover:
     def share_reads_with(self, lanes: LaneReads) -> None:
         """Leave prefetches to the lanes, and write nothing down while they read."""
         self._lanes = self._prefetches.lanes = lanes
-
-    def share_slots_with(self, stores: SlotQueue) -> None:
-        """Give scarce room to STOREs and RETRIEVEs in the order in which they began to wait."""
-        self._promotions.has_older_store = stores.has_older
 
     def want(self, keys: KeyArray, tell: Callable[[Wish], None], now: int) -> None:
         """Promote and pin blocks; see ``Mover.want``."""
@@ -148,7 +145,7 @@ class TierMover:
             self._demotions.next_step_in_ns(),
             self._demotions.next_look_in_ns(),
             self._prefetches.next_step_in_ns(now),
-            LOOK_AGAIN_NS if self.has_waiting else None,
+            self.room.next_step_in_ns(lower_works=self.works(now)),
             self._write_down.next_step_in_ns(now) if self._write_down else None,
         )
 
@@ -157,8 +154,13 @@ class TierMover:
         self._pair.count_displaced()
         worked = self.lower.poll(partial(self._finish, now), now)
         self._demotions.try_again(now)
-        self._promotions.step(now)
-        worked |= self._demotions.step(now)
+        if not self.works(now) and (late_bytes := self.room.late_bytes(now)):
+            self._pair.drop_for(late_bytes)
+        self.room.step(now)
+        while self._demotions.step(now):
+            worked = True
+            if not self.room.step(now):  # victims with a copy have left at once
+                break
         self._prefetches.step(now)
         self._goal.forget_asked()
         if self._write_down:

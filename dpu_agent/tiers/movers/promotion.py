@@ -3,7 +3,7 @@
 A block is read straight into a reserved slot and published only after the read has succeeded.
 Several commands may wait for the same read. A promotion takes free room and that of blocks with a
 copy. A request gets as many blocks as fit and comes again for the rest; only one that gets none
-waits, so no command waits for room while it holds some.
+waits in the room queue, so no command waits for room while it holds some.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ import numpy as np
 
 from dpu_agent.cache._demotion_kernels import describe, hold
 from dpu_agent.cache.index import key_words
+from dpu_agent.data.tiering.room_queue import Need, RoomQueue
 from dpu_agent.segments.requests import Completion, ItemStatus
 from dpu_agent.tiers.lower_tier import fitting_count, key_rows, present, reserve_for
 from dpu_agent.tiers.movers import _rule_kernels as rules
 from dpu_agent.tiers.movers.eviction import TierPair, keys_of, rooms_in, select
-from dpu_agent.tiers.slot_queue import WaitEnd, late_end
 from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.key_names import key_names
 
@@ -35,7 +35,6 @@ class Wish:
     """Called when each block that found a slot has arrived or failed."""
     may_wait: bool = True
     """False for a caller that holds other pins."""
-    since: int = 0
     missing: int = 0
     pins: list[tuple[int, int]] = field(default_factory=list)
     """The slot and generation of each pinned block."""
@@ -43,8 +42,6 @@ class Wish:
     """Keys that the lower tier lacks."""
     is_cut: bool = False
     """True if some blocks have found no slot."""
-    lacks_room: bool = False
-    """True if that is for want of room, and not because a writer has their keys."""
     refusals: dict[bytes, KeyStatus] = field(default_factory=dict)
     """Keys that are not worth asking for again: unreadable, or without a slot for too long."""
 
@@ -76,45 +73,38 @@ class _Reading:
 class Promotions:
     """Reads blocks from the lower tier. It does no I/O itself."""
 
-    def __init__(self, pair: TierPair, lower_works: Callable[[int], bool]) -> None:
-        self._lower_works = lower_works
+    def __init__(self, pair: TierPair, queue: RoomQueue) -> None:
+        self._queue = queue
         self._pair = pair
         self._upper, self._lower, self._figures = pair.upper, pair.lower, pair.figures
         self._readings: dict[bytes, _Reading] = {}
         self._tickets: dict[int, list[_Reading]] = {}
-        self._waiting: list[Wish] = []
+        self._queued = 0
         self.refused: set[bytes] = set()
         """The keys whose lower copies are being replaced, and count as unreadable."""
-        self._is_crowded = False
-        """True while a wish waits for a slot, so that later ones must not take one."""
-        self.crowded_word = np.zeros(1, np.int64)
-        """The same for the lanes."""
-        self.has_older_store: Callable[[int], bool] = lambda _since: False
-        """Says whether a STORE has been waiting for slots since before a time."""
 
     def begin(self, wish: Wish, now: int) -> None:
         """Start promoting a wish's blocks, as many as find a slot."""
-        wish.since = now
-        if not self._serve(wish, now, may_read=not self._is_crowded):
-            self._waiting.append(wish)
-            self._is_crowded |= wish.lacks_room
-            self.crowded_word[0] = self._is_crowded
+        may_read = self._queue.count("promotions") == 0
+        if (need := self._serve(wish, now, may_read=may_read, may_wait=True)) is not None:
+            self._queued += 1
+            self._queue.wait(need, partial(self._take_turn, wish), now)
 
-    def step(self, now: int) -> None:
-        """Serve the waiting wishes, in one order with the waiting STOREs."""
-        waiting, self._waiting, self._is_crowded = self._waiting, [], False
-        for wish in waiting:
-            end = late_end(now - wish.since, self._lower_works(now))
-            self._is_crowded |= self.has_older_store(wish.since)
-            if end is None and self._is_crowded:
-                self._waiting.append(wish)
-            elif not self._serve(wish, now, may_read=True, end=end):
-                self._waiting.append(wish)
-                self._is_crowded |= wish.lacks_room
-        self.crowded_word[0] = self._is_crowded
+    def _take_turn(self, wish: Wish, now: int, is_last: bool) -> Need | None:
+        need = self._serve(wish, now, may_read=True, may_wait=not is_last)
+        if need is None:
+            self._queued -= 1
+        return need
 
-    def _serve(self, wish: Wish, now: int, *, may_read: bool, end: WaitEnd | None = None) -> bool:
-        """Pin or read what is possible now; return False if the wish has nothing and must wait."""
+    def _need_of(self, names: Sequence[bytes], *, has_tried: bool) -> Need:
+        """Return the room that unread blocks wait for; none if a writer has the first one's key."""
+        rooms = rooms_in(self._upper, self._lower.store, key_rows(names))
+        if has_tried and self._upper.make_hole(int(rooms[0])):
+            return Need(0, 0, is_promotion=True)
+        return Need(int(rooms[0]), int(rooms.sum()), is_promotion=True)
+
+    def _serve(self, wish: Wish, now: int, *, may_read: bool, may_wait: bool) -> Need | None:
+        """Pin or read what is possible now; return a need if the wish has nothing and must wait."""
         # Pin the blocks that are here already, so that making room cannot evict them.
         left = self._hold(wish, list(dict.fromkeys(key_names(wish.keys))))
         new = [name for name in left if name not in self._readings]
@@ -125,27 +115,26 @@ class Promotions:
             wish.refusals = dict.fromkeys(self.refused.intersection(wanted), KeyStatus.NOT_FOUND)
             wanted = [name for name in wanted if name not in self.refused]
         if may_read and wanted:
-            self._read(wanted, now, may_drop=end is WaitEnd.DROP)
-        if unread := [name for name in wanted if name not in self._readings][:1]:
-            room = int(rooms_in(self._upper, self._lower.store, key_rows(unread))[0])
-            wish.lacks_room = not (may_read and self._upper.make_hole(room))
+            self._read(wanted, now)
+        unread = [name for name in wanted if name not in self._readings]
+        need = self._need_of(unread, has_tried=may_read) if unread else None
         for name in filter(self._readings.__contains__, left):
             self._readings[name].wishes.append(wish)
             wish.missing += 1
         wish.is_cut = bool(unread)
         if wish.is_cut and wish.may_wait and not (wish.pins or wish.missing):
-            if end is None:
-                return False
+            if may_wait:
+                return need
             self._figures.no_room += len(wanted)
             wish.refusals |= dict.fromkeys(wanted, KeyStatus.NO_SPACE)
         if wish.missing == 0:
             wish.tell(wish)
-        return True
+        return None
 
     @property
     def has_waiting(self) -> bool:
         """Whether a command waits for a slot."""
-        return bool(self._waiting)
+        return self._queued > 0
 
     @property
     def has_wishes(self) -> bool:
@@ -155,7 +144,7 @@ class Promotions:
     @property
     def is_idle(self) -> bool:
         """Whether nothing is read, and nothing waits."""
-        return not (self._readings or self._waiting)
+        return not (self._readings or self._queued)
 
     @property
     def guesses_under_way(self) -> int:
@@ -171,12 +160,12 @@ class Promotions:
             reading.is_guess = True
         return sum(reading.length for reading in begun)
 
-    def _read(self, names: Sequence[bytes], now: int, *, may_drop: bool = False) -> list[_Reading]:
+    def _read(self, names: Sequence[bytes], now: int) -> list[_Reading]:
         """Reserve upper slots for as many lower blocks as fit, pin those and start reading."""
         store, upper = self._lower.store, self._upper
         keys = key_rows(names)
         rooms = rooms_in(upper, store, keys)
-        with self._pair.room_for(keys, int(rooms.sum()), may_drop=may_drop):
+        with self._pair.room_for(keys, int(rooms.sum())):
             found = store.pin(keys[: fitting_count(rooms, upper.free_bytes)], now)
             chosen = np.array([rules.should_promote(False, slot >= 0) for slot in found], np.bool_)
             blocks = describe(store.arrays, found[chosen])

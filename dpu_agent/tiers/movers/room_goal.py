@@ -1,15 +1,13 @@
 """How much room demotion frees, and in batches of which size.
 
-A *surge* lasts while STOREs keep waiting for room. Batches then grow, because each costs Python the
+A *surge* lasts while the room queue has waiters. Batches then grow, because each costs Python the
 same. They grow only with the bytes demoted so far, so a short burst empties little memory.
 """
 
 from __future__ import annotations
 
-import numpy as np
-
 from dpu_agent.cache.store import BlockStore
-from dpu_agent.data.tiering.ssd_state import DEMAND
+from dpu_agent.data.tiering.room_queue import RoomQueue
 from dpu_agent.tiers.movers import _rule_kernels as rules
 from dpu_agent.tiers.movers.eviction import kept_bytes, reserve_bytes
 
@@ -22,13 +20,15 @@ _TIER_PART, _SURGE_PART = 4, 2
 _LOWER_PART = 32
 """Full files keep a 16th of their room free, which two batches must not exceed."""
 _CALM_NS = 1_000_000_000
-"""A surge ends when no STORE has waited for so long."""
+"""A surge ends when no command has waited for so long."""
 
 
 class RoomGoal:
-    """Belongs to the tier thread. The lanes share ``demand``."""
+    """Belongs to the tier thread."""
 
-    def __init__(self, upper: BlockStore, lower_bytes: int, *, may_surge: bool) -> None:
+    def __init__(
+        self, upper: BlockStore, queue: RoomQueue, lower_bytes: int, *, may_surge: bool
+    ) -> None:
         """Under a rate limit there is no surge, because a long batch would cause a long pause."""
         self._upper = upper
         self._reserve_bytes, self._kept_bytes = reserve_bytes(upper), kept_bytes(upper)
@@ -37,8 +37,7 @@ class RoomGoal:
             self._part_bytes = self._reserve_bytes - self._kept_bytes
         most_bytes = min(self._part_bytes, lower_bytes // _LOWER_PART, _LONGEST_BATCH_BYTES)
         self._most_bytes = most_bytes if may_surge else 0
-        self.demand = np.zeros(1, DEMAND)
-        self._shared = self.demand[0]
+        self._queue = queue
         self._surged_bytes, self._calm_at = 0, 0
         self._is_surging = False
         self.batch_blocks, self._ahead_bytes = _LEAST_BATCH, 0
@@ -63,8 +62,8 @@ class RoomGoal:
 
     @property
     def lanes_wait(self) -> bool:
-        """Whether STOREs wait for room in the lanes."""
-        return bool(self._shared["stores"])
+        """Whether the room queue has waiters."""
+        return self._queue.count("tickets") > 0
 
     @property
     def _steady_bytes(self) -> int:
@@ -74,12 +73,12 @@ class RoomGoal:
     @property
     def wanted_bytes(self) -> int:
         """The room that should be free: the reserve, or more for the blocks that wait."""
-        awaited_bytes = min(int(self._shared["awaited_bytes"]), self._part_bytes)
+        awaited_bytes = min(self._queue.count("awaited_bytes"), self._part_bytes)
         asked_bytes = max(self._upper.asked_bytes, awaited_bytes)
         return max(self._steady_bytes, self._kept_bytes + asked_bytes)
 
     def forget_asked(self) -> None:
-        """Reset ``asked_bytes``, unless lanes wait: they do not ask again."""
+        """Reset ``asked_bytes``, unless a waiter in the room queue may need it."""
         if not self.lanes_wait:
             self._upper.asked_bytes = 0
 
@@ -89,5 +88,5 @@ class RoomGoal:
 
     def tell_lanes(self, leaving_bytes: int, *, is_busy: bool) -> None:
         """Have the lanes wake the tier thread only when it would begin a batch."""
-        self._shared["short_below_bytes"] = 0 if is_busy else self._steady_bytes - leaving_bytes
-        self._shared["is_demoting"] = leaving_bytes > 0
+        free_bytes = 0 if is_busy else self._steady_bytes - leaving_bytes
+        self._queue.wake_below(free_bytes, is_demoting=leaving_bytes > 0)

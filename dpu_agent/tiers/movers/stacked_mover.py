@@ -16,11 +16,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dpu_agent.cache.store import BlockStore
+from dpu_agent.data.tiering.room_state import LOOK_AGAIN_NS
 from dpu_agent.tiers.lower_tier import Held, Mask, fitting_count, key_rows, present, soonest
 from dpu_agent.tiers.movers.eviction import rooms_in
 from dpu_agent.tiers.movers.mover import TierMover
 from dpu_agent.tiers.movers.promotion import Wish
-from dpu_agent.tiers.slot_queue import LOOK_AGAIN_NS
 from dpu_agent.tiers.ssd.medium import Told
 from kvlane.capsule import KeyArray
 from kvlane.key_names import key_names
@@ -239,6 +239,8 @@ class StackedMover:
 
     def step(self, now: int) -> bool:
         """Step the lower mover first to free middle room; commands get it before demotions."""
+        # The top tier's victims need the middle tier's room, so no prefetch may take it.
+        self._middle.let_wait(self._upper.room.count("tickets"))
         self._now, worked = now, self._lower.step(now)
         self._passages.may_drop = not self._lower.works(now)
         while self._passages.go_on() or self._upper.step(now):

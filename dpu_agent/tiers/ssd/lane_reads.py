@@ -6,7 +6,6 @@ import logging
 from dataclasses import replace
 
 import numpy as np
-from numpy.typing import NDArray
 
 from dpu_agent.cache.index import key_words
 from dpu_agent.cache.store import BlockStore
@@ -33,27 +32,23 @@ class LaneReads:
         top: BlockStore,
         tier: ColdTier,
         segments: SegmentMap,
-        is_crowded: NDArray[np.int64],
-        demand: NDArray[np.void],
         prefetch_bytes_per_s: int | None,
     ) -> None:
         """Without a ``prefetch_bytes_per_s``, the lanes prefetch nothing."""
-        self._segments, self._demand = segments, demand
+        self._segments = segments
         self._readers: list[SsdReader] = []
         self._refusal = ""
         if top.shape.unit_bytes % PAGE_BYTES:
             self._refuse(f"store.block_bytes is no multiple of {PAGE_BYTES}; make it one")
         self._arrays = {
             "locations": tier.locations,
-            "is_crowded": is_crowded,
-            "demand": demand,
             "gate": np.zeros(GATE_WORDS, np.int64),
             "guesses": np.zeros(GUESSES, GUESS),
         }
         self._record = record = np.zeros(1, SSD_TIER)
         for field, array in self._arrays.items():
             record[field] = array.ctypes.data
-        record["map"], record["waiting"] = segments.address, top.waiting_address
+        record["map"] = segments.address
         record["stamps"], record["top_stamps"] = tier.store.stamps.address, top.stamps.address
         if (shares := tier.store.share_column) is not None:
             record["shares"], record["share_stride"] = shares.ctypes.data, shares.strides[0]
@@ -89,10 +84,6 @@ class LaneReads:
     def guess(self, keys: KeyArray, now: int) -> None:
         """Queue blocks for the lanes to prefetch."""
         queue_guesses(self._record.ctypes.data, key_words(keys), now)
-
-    def note_press(self) -> None:
-        """Keep the lanes from waking the tier thread again. The caller must wake it next."""
-        self._demand["short_below_bytes"] = 0
 
     def count(self, name: str) -> int:
         """Return the sum of one of the lanes' counters."""

@@ -8,8 +8,8 @@ from dataclasses import dataclass, replace
 from typing import Protocol
 
 from dpu_agent.base.mappings import remove_keys
+from dpu_agent.data.tiering.room_state import LONGEST_WAIT_NS
 from dpu_agent.segments.requests import Completion, ItemStatus, Read, Record
-from dpu_agent.tiers.slot_queue import LONGEST_WAIT_NS
 
 Told = Callable[[bool], None]
 """A callback that receives whether a removal or mark is durable."""

@@ -143,10 +143,8 @@ class NvmeTier:
 
     def open_to_lanes(self) -> None:
         """Let the lanes read the files, because the tier above is the top one."""
-        shared, segments = (self.mover.crowded_word, self.mover.demand), self.log.open_map()
-        self.lane_reads = LaneReads(
-            self._above, self._tier, segments, *shared, self._prefetch_bytes_per_s
-        )
+        segments = self.log.open_map()
+        self.lane_reads = LaneReads(self._above, self._tier, segments, self._prefetch_bytes_per_s)
         self.mover.share_reads_with(self.lane_reads)
 
     def _may_write_down(self) -> bool:

@@ -43,7 +43,7 @@ RETURNS = {
 ENDED_BY: dict[str, set[str]] = {
     "RESERVE": {"PUBLISH"},
     "RESERVE_FREED": {"PUBLISH"},
-    "RESERVE_EVICTING": {"PUBLISH"},
+    "RESERVE_LAST": {"PUBLISH"},
     "PIN": {"UNPIN"},
     "PIN_PROMOTED": {"UNPIN"},
     "PIN_ARRIVED": {"UNPIN"},
@@ -51,6 +51,7 @@ ENDED_BY: dict[str, set[str]] = {
     "WANTED": {"WANT_NEWS", "PIN_ARRIVED"},
     "MOVE": {"MOVED"},
     "ASK_TIERS": {"TIERS_DONE", "TIERS_FAILED"},
+    "ASK_ROOM": {"TIERS_DONE", "TIERS_FAILED"},
     "ASK_QUOTA": {"ADMITTED", "OVER_QUOTA"},
     "ASK_CLUSTER": {"CLUSTER_DONE", "HOLDER_FOUND"},
     "ASK_COPIES": {"CLUSTER_DONE"},
@@ -107,6 +108,7 @@ def walk(rules: Any) -> set[tuple[State, Input]]:
         assert not set(actions[:-1]) & {*RETURNS, Action.MOVE}, "a returned input is lost"
         for name in (event.name, *(action.name for action in actions)):
             assert not (name == "RESPOND" and started), "the response comes too early"
+            assert not (name == "ASK_ROOM" and started), "it waits for room while it holds some"
             assert not (name in ("PUBLISH", "UNPIN") and "MOVE" in started), "bytes still move"
             assert all(ENDED_BY[each] != ENDED_BY.get(name) for each in started), "started twice"
             started = frozenset(each for each in started if name not in ENDED_BY[each])

@@ -6,6 +6,7 @@ import pytest
 
 from dpu_agent.data.arena import SEEN
 from dpu_agent.data.fairness.terms import SessionTerms
+from dpu_agent.data.tiering.room_state import PATIENCE_NS
 from kvlane.capsule import CommandStatus, Opcode
 from kvlane.verbs.enums import WrOpcode
 from tests.support.capsule_host import BLOCK_BYTES
@@ -114,8 +115,10 @@ def test_the_wait_for_a_quota_does_not_shorten_the_wait_for_slots() -> None:
     send(host, Opcode.STORE, 4)
     rig.run()
     rig.wait(50)
-    (awaited,) = rig.colder.awaited
-    assert awaited.arrived_at >= 50_000_000
+    rig.run_after(PATIENCE_NS - 1_000_000)
+    assert host.responses() == []
+    rig.run_after(1_000_000)
+    assert len(host.responses()) == 1
 
 
 def test_a_job_waits_until_the_offload_time_is_paid() -> None:

@@ -1,9 +1,11 @@
-"""A STORE waits for room in its lane, and goes to the tier thread only if that takes long."""
+"""A STORE waits for room in its lane, in one order with the waiters of the tier thread."""
 
 import numpy as np
 import pytest
 
-from dpu_agent.data.tiering.ssd_state import ROOM_PATIENCE_NS
+from dpu_agent.data.tiering.room_queue import Need
+from dpu_agent.data.tiering.room_state import ABSENT_NS, LONGEST_WAIT_NS, LOOK_AGAIN_NS, PATIENCE_NS
+from dpu_agent.tiers.lane_tier import LaneTier
 from kvlane.capsule import DESCRIPTOR, KeyStatus, Opcode
 from tests.support.capsule_host import key_array
 from tests.support.reading_lane import LONGEST_BYTES, ReadingLane
@@ -26,7 +28,7 @@ class FullLane(ReadingLane):
         self.server.poll(1 + self.later_ns)
 
     def look_again(self):
-        self.later_ns += ROOM_PATIENCE_NS // 100
+        self.later_ns += LOOK_AGAIN_NS
         for _ in range(5):
             self.turn()
 
@@ -45,7 +47,7 @@ class FullLane(ReadingLane):
         return (self.top.exist(key_array(*numbers)) == KeyStatus.OK).tolist()
 
     def demand(self):
-        return self.files.mover.demand[["stores", "awaited_bytes"]].item()
+        return self.tiers.queue.count("tickets"), self.tiers.queue.count("awaited_bytes")
 
 
 @pytest.fixture
@@ -89,27 +91,99 @@ def test_a_store_that_gets_too_little_room_keeps_its_place(lane):
         assert lane.stored(1, 2, 3) == [number <= count for number in (1, 2, 3)]
 
 
-def test_the_stores_of_the_tier_thread_go_first(lane):
-    lane.top.let_wait(1)
+def wait_in_tier_thread(lane, *, is_promotion=False):
+    """Queue a waiter for one block, and return the list of its turns."""
+    turns = []
+    need = Need(SHORT_BYTES, SHORT_BYTES, is_promotion)
+    lane.tiers.queue.wait(need, lambda now, _: turns.append(now), lane.later_ns + 1)
+    return turns
+
+
+@pytest.mark.parametrize("is_promotion", [False, True])
+def test_a_store_waits_behind_an_older_waiter_of_the_tier_thread(lane, is_promotion):
+    wait_in_tier_thread(lane, is_promotion=is_promotion)
     lane.store([1])
     lane.free(SHORT_BYTES)
     assert lane.stored(1) == [False]
-    lane.top.let_wait(0)
+    assert lane.tiers.queue.step(lane.later_ns)
     lane.look_again()
     assert lane.stored(1) == [True]
 
 
-@pytest.mark.parametrize("cause", ["time", "a waiting RETRIEVE"])
-def test_the_tier_thread_takes_over(lane, cause):
-    lane.store([1, 2])
-    if cause == "time":
-        lane.later_ns += ROOM_PATIENCE_NS
-    else:
-        lane.files.mover.crowded_word[0] = 1
+def test_the_tier_thread_waits_behind_an_older_store_and_is_woken_after_it(lane):
+    lane.store([1])
+    turns = wait_in_tier_thread(lane)
+    lane.top.delete(key_array(lane.present.pop()))
+    assert not lane.tiers.queue.step(lane.later_ns)
+    wakes = lane.tiers.pressed
+    lane.free(SHORT_BYTES)
+    assert (lane.stored(1), lane.tiers.pressed) == ([True], wakes + 1)
+    lane.tiers.queue.step(lane.later_ns)
+    assert len(turns) == 1
+
+
+def test_a_promotion_takes_the_kept_room_behind_a_store(lane):
+    lane.top.keep_bytes_free(lane.top.free_bytes + SHORT_BYTES)
+    lane.store([1])
+    wait_in_tier_thread(lane, is_promotion=True)
+    assert not lane.tiers.queue.step(lane.later_ns)
+    lane.free(SHORT_BYTES)
+    assert lane.stored(1) == [False]
+    assert lane.tiers.queue.step(lane.later_ns)
+
+
+def test_a_lane_that_stops_polling_is_passed_over(lane):
+    lane.store([1])
+    wait_in_tier_thread(lane)
+    lane.top.delete(key_array(lane.present.pop()))
+    assert not lane.tiers.queue.step(lane.later_ns + ABSENT_NS)
+    assert lane.tiers.queue.step(lane.later_ns + ABSENT_NS + 1)
+
+
+def test_a_long_wait_stays_in_the_lane_and_ends_with_no_space(lane):
+    lane.store([1])
+    lane.store([2])
+    lane.later_ns += PATIENCE_NS - 3 * LOOK_AGAIN_NS
     lane.look_again()
-    (awaited,) = lane.tiers.awaited
-    assert (awaited.wants_slots, list(awaited.lengths)) == (True, [SHORT_BYTES] * 2)
-    assert lane.demand() == (0, 0)
+    assert lane.host.responses() == []
+    lane.look_again()
+    assert lane.response().results["status"].tolist() == [KeyStatus.NO_SPACE]
+    assert (lane.tiers.awaited, lane.tiers.pressed, lane.top.stats().evicted) == ([], 1, 0)
+
+
+def test_late_stores_that_exceed_memory_together_all_get_room(lane):
+    """They are late at the same time, as after a pause of the files."""
+    for first in (0, 100, 200):
+        lane.store(range(first, first + 60))
+    assert lane.tiers.queue.late_bytes(lane.later_ns) == 0
+    lane.later_ns += LONGEST_WAIT_NS
+    lane.look_again()
+    responses = []
+    while len(responses) < 3:
+        lane.files.mover.make_room(LONGEST_BYTES + lane.tiers.queue.late_bytes(lane.later_ns))
+        lane.look_again()
+        responses += lane.host.responses()
+    assert [each.result for each in responses] == [60] * 3
+
+
+def test_a_long_block_without_a_hole_asks_for_more_room_and_is_not_overtaken(lane):
+    pinned = lane.top.hold(key_array(*lane.present[::2]))
+    lane.top.delete(key_array(*lane.present[1::2]))
+    lane.store([1], LONGEST_BYTES)
+    lane.store([2])
+    assert (lane.stored(1, 2), lane.top.asked_bytes) == ([False, False], 3 * LONGEST_BYTES)
+    lane.top.unpin(pinned, lane.top.generations(pinned))
+    lane.look_again()
+    assert lane.stored(1, 2) == [True, True]
+
+
+def test_a_closed_session_leaves_the_tickets_of_others(lane):
+    lane.store([1])
+    lane.host = lane.attach(2)
+    lane.store([2])
+    lane.server.close(1)
+    lane.free(SHORT_BYTES)
+    assert lane.stored(1, 2) == [False, True]
 
 
 def test_no_store_wakes_the_tier_thread_while_its_writes_will(lane):
@@ -119,7 +193,7 @@ def test_no_store_wakes_the_tier_thread_while_its_writes_will(lane):
     lane.move(lambda: lane.top.open_bytes >= LONGEST_BYTES and not lane.top.stats().pinned)
 
 
-def test_a_lane_that_closes_withdraws_its_demand(tmp_path):
-    with FullLane(tmp_path) as lane:
-        lane.store([1])
+def test_a_dead_lane_withdraws_its_tickets_without_closing_its_sessions(lane):
+    lane.store([1])
+    LaneTier(None, lane.tiers.room, 1, lane.tiers.notices, lambda: 0).close()
     assert (lane.demand(), lane.top.has_waiting) == ((0, 0), False)

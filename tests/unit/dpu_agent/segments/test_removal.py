@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+from dpu_agent.data.tiering.room_state import LONGEST_WAIT_NS
 from dpu_agent.segments.requests import Completion, ItemStatus
-from dpu_agent.tiers.slot_queue import LONGEST_WAIT_NS
 from dpu_agent.tiers.ssd.medium import DurableNotes
 
 

@@ -16,6 +16,7 @@ import pytest
 from dpu_agent.cache.policy.classic import LruPolicy
 from dpu_agent.cache.shape import StoreShape
 from dpu_agent.cache.store import BlockStore
+from dpu_agent.data.tiering.room_state import LONGEST_WAIT_NS
 from dpu_agent.segments.config import SegmentLogConfig
 from dpu_agent.segments.layout import EntryFlags
 from dpu_agent.segments.record_batch import RecordBatch
@@ -23,7 +24,6 @@ from dpu_agent.segments.requests import Completion, ItemStatus
 from dpu_agent.segments.segment_log import SegmentLog
 from dpu_agent.tiers.lower_tier import WrittenBlocks
 from dpu_agent.tiers.movers.mover import TierMover
-from dpu_agent.tiers.slot_queue import LONGEST_WAIT_NS
 from dpu_agent.tiers.ssd.cold_tier import ColdTier
 from dpu_agent.tiers.ssd.found_blocks import found_in
 from dpu_agent.tiers.ssd.space import LogSpace

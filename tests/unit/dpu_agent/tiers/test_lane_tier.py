@@ -54,9 +54,9 @@ class FailingServer:
 
 def test_a_command_that_cannot_go_on_is_said(caplog: pytest.LogCaptureFixture) -> None:
     thread = EagerThread()
-    lane = LaneTier(cast(TierThread, thread), 16, Notices.NONE, lambda: 0)
+    lane = LaneTier(cast(TierThread, thread), None, 16, Notices.NONE, lambda: 0)
     lane.attach(cast(CapsuleServer, FailingServer()), cast(DataWorker, EagerWorker()))
     with caplog.at_level(logging.ERROR):
-        lane.take(AwaitedBlocks(Opcode.RETRIEVE, key_array(1), 0, 0, 0, 0, 0, wants_slots=False))
+        lane.take(AwaitedBlocks(Opcode.RETRIEVE, key_array(1), 0, 0, 0, 0))
     assert "the device failed" in caplog.text
     assert thread.ended == 1

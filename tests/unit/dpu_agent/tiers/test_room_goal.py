@@ -4,15 +4,19 @@ import pytest
 
 from dpu_agent.cache.policy.registry import make_policy
 from dpu_agent.cache.store import BlockStore
+from dpu_agent.data.tiering.room_queue import Need, RoomQueue
 from dpu_agent.tiers.movers.room_goal import RoomGoal
 
 MIB, SECOND_NS = 1 << 20, 10**9
 
 
-def goal_of(blocks=256, lower_mib=4096, *, may_surge=True):
+def goal_of(blocks=256, lower_mib=4096, *, may_surge=True, awaited_mib=0):
     policy = make_policy("lru", blocks)
     store = BlockStore(capacity_blocks=blocks, block_bytes=MIB, policy=policy, seed=0)
-    return store, RoomGoal(store, lower_mib * MIB, may_surge=may_surge)
+    queue = RoomQueue(store)
+    if awaited_mib:
+        queue.wait(Need(MIB, awaited_mib * MIB), lambda *_: None, 0)
+    return store, RoomGoal(store, queue, lower_mib * MIB, may_surge=may_surge)
 
 
 def sizes_after(goal, demoted_mib, now=0):
@@ -49,23 +53,19 @@ def test_a_small_tier_below_limits_the_batches():
 
 def test_a_tier_with_shares_frees_no_more_than_its_reserve(monkeypatch):
     monkeypatch.setattr(BlockStore, "share_column", ())
-    store, goal = goal_of()
-    store.let_wait(1)
-    goal.demand["awaited_bytes"] = 1000 * MIB
+    _, goal = goal_of(awaited_mib=1000)
     assert sizes_after(goal, 1000) == (16, 16)
 
 
 def test_a_long_block_stays_asked_for_while_lanes_wait():
-    store, goal = goal_of()
-    store.asked_bytes = 100 * MIB
-    for stores, wanted_mib in ((1, 108), (0, 16)):
-        goal.demand["stores"] = stores
+    for awaited_mib, wanted_mib in ((1, 108), (0, 16)):
+        store, goal = goal_of(awaited_mib=awaited_mib)
+        store.asked_bytes = 100 * MIB
         goal.forget_asked()
         assert goal.wanted_bytes == wanted_mib * MIB
 
 
 @pytest.mark.parametrize(("awaited_mib", "wanted_mib"), [(1, 16), (20, 28), (1000, 72)])
 def test_the_room_of_the_lanes_stores_is_wanted_up_to_a_quarter(awaited_mib, wanted_mib):
-    _, goal = goal_of()
-    goal.demand["awaited_bytes"] = awaited_mib * MIB
+    _, goal = goal_of(awaited_mib=awaited_mib)
     assert goal.wanted_bytes == wanted_mib * MIB

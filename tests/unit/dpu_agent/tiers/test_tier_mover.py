@@ -6,12 +6,12 @@ import numpy as np
 import pytest
 
 from dpu_agent.cache.invariants import check_invariants
+from dpu_agent.data.tiering.room_state import LONGEST_WAIT_NS, PATIENCE_NS
 from dpu_agent.segments.layout import TAG_BYTES
 from dpu_agent.segments.requests import Kept
 from dpu_agent.tiers.movers.eviction import reserve_blocks
 from dpu_agent.tiers.movers.mover import Pace
 from dpu_agent.tiers.movers.promotion import Wish
-from dpu_agent.tiers.slot_queue import LONGEST_WAIT_NS, PATIENCE_NS
 from kvlane.capsule import KeyStatus
 from tests.support.capsule_host import key_array
 from tests.support.found_records import found_of

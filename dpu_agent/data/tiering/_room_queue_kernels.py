@@ -1,0 +1,247 @@
+"""The room queue, which decides who gets a memory tier's free room next, and when a wait ends.
+
+Each waiter has a ticket. Its client polls for turns, reserves, and only then takes the ticket out.
+So the queue records no grants, and none can leak.
+
+Invariants, which ``is_sound`` checks:
+
+1. The tickets form one list, in the order of their arrival.
+2. The queue's counts are the sums over that list.
+3. The store counts each ticket as a waiter, so that no new STORE or prefetch overtakes it.
+4. A ticket asks for its next block at least. Only a promotion may ask for nothing.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+
+from dpu_agent.cache._slot_kernels import LEDGER
+from dpu_agent.cache.store import CROWDED_FACTOR
+from dpu_agent.data.tiering.room_state import (
+    ABSENT_NS,
+    ALL_CONNECTIONS,
+    LONGEST_WAIT_NS,
+    PATIENCE_NS,
+    client_at,
+    queue_at,
+    ticket_at,
+)
+from kvlane.jit import kernel
+from kvlane.native._eventfd_kernels import ring
+from kvlane.native._ticket_kernels import enter, leave
+from kvlane.native.atomics import fetch_add
+from kvlane.native.rawmem import record_accessor, stack_words
+
+_ledger_at = record_accessor(LEDGER)
+
+
+@kernel
+def queue_of(client_address: int) -> Any:
+    return queue_at(client_at(client_address, 0).queue, 0)
+
+
+@kernel
+def wake_tier_thread(queue: Any) -> None:
+    """Wake the tier thread. No shortage and no ticket does so again before its turn."""
+    queue.short_below_bytes = 0
+    queue.will_wake = 1
+    queue.wakes += 1
+    if queue.wake_fd >= 0:
+        scratch = stack_words(1)
+        ring(queue.wake_fd, np.int64(scratch.ctypes.data))
+
+
+@kernel
+def _link(queue: Any, older: int, younger: int) -> None:
+    if older == 0:
+        queue.oldest = younger
+    else:
+        ticket_at(older, 0).younger = younger
+    if younger == 0:
+        queue.youngest = older
+    else:
+        ticket_at(younger, 0).older = older
+
+
+@kernel
+def _count(queue: Any, ticket: Any, change: int) -> None:
+    client_at(ticket.client, 0).tickets += change
+    queue.tickets += change
+    queue.awaited_bytes += change * ticket.all_bytes
+    if ticket.is_promotion and ticket.first_bytes > 0:
+        queue.promotions += change
+    fetch_add(queue.waiting, change)
+
+
+@kernel
+def _least_bytes(ticket: Any) -> int:
+    """Return the free room without which a ticket cannot go on."""
+    return int(ticket.first_bytes * (CROWDED_FACTOR if ticket.lacks_hole else 1))
+
+
+@kernel
+def _is_absent(ticket: Any, now: int) -> bool:
+    return bool(now - client_at(ticket.client, 0).polled_at >= ABSENT_NS)
+
+
+@kernel
+def is_overdue(address: int, now: int) -> bool:
+    """Return whether a ticket's turn is its last one, after which its blocks are NO_SPACE."""
+    return bool(now - ticket_at(address, 0).since >= PATIENCE_NS)
+
+
+@kernel
+def join(client_address: int, address: int, now: int) -> None:
+    """Queue a filled ticket behind all that have not arrived later."""
+    client = client_at(client_address, 0)
+    queue = queue_at(client.queue, 0)
+    ticket = ticket_at(address, 0)
+    ticket.client = client_address
+    ticket.lacks_hole = 0
+    client.polled_at = now
+    client.poll_at = 0
+    enter(queue.gate)
+    older = queue.youngest
+    if older != 0 and ticket.since < ticket_at(queue.oldest, 0).since:
+        older = 0  # a STORE that comes back for more need not walk the list
+    while older != 0 and ticket_at(older, 0).since > ticket.since:
+        older = ticket_at(older, 0).older
+    _link(queue, address, queue.oldest if older == 0 else ticket_at(older, 0).younger)
+    _link(queue, older, address)
+    _count(queue, ticket, 1)
+    leave(queue.gate)
+    if client.is_lane and not queue.will_wake:
+        wake_tier_thread(queue)
+
+
+@kernel
+def _unlink(queue: Any, ticket: Any) -> None:
+    _link(queue, ticket.older, ticket.younger)
+    _count(queue, ticket, -1)
+    ticket.client = 0
+
+
+@kernel
+def withdraw(address: int) -> None:
+    """Take a ticket out. A lane wakes the tier thread if its turn is next, as it polls seldom."""
+    ticket = ticket_at(address, 0)
+    client = client_at(ticket.client, 0)
+    queue = queue_at(client.queue, 0)
+    enter(queue.gate)
+    _unlink(queue, ticket)
+    wakes = client.is_lane != 0 and ticket.older == 0 and ticket.younger != 0
+    wakes = wakes and client_at(ticket_at(ticket.younger, 0).client, 0).is_lane == 0
+    leave(queue.gate)
+    if wakes:
+        wake_tier_thread(queue)
+
+
+@kernel
+def withdraw_all(client_address: int, connection: int) -> None:
+    """Take out a lane's tickets of one connection, or of ``ALL_CONNECTIONS``."""
+    queue = queue_of(client_address)
+    enter(queue.gate)
+    address = queue.oldest
+    while address != 0:
+        ticket = ticket_at(address, 0)
+        address = ticket.younger
+        if ticket.client == client_address and connection in (ALL_CONNECTIONS, ticket.connection):
+            _unlink(queue, ticket)
+    leave(queue.gate)
+
+
+@kernel
+def _has_turn(ticket: Any, book: Any, ahead_bytes: int, is_behind_store: bool) -> bool:
+    """Return whether a ticket may reserve, while older ones wait for ``ahead_bytes``."""
+    free_bytes = book["free_bytes"] if book["free"] > 0 else 0
+    open_bytes = max(free_bytes - book["kept_bytes"], 0)
+    if ticket.is_promotion:  # it may evict blocks that have a copy, and take the kept room
+        left_bytes = free_bytes - min(ahead_bytes, open_bytes)
+        return bool(not is_behind_store or left_bytes >= ticket.first_bytes)
+    if ahead_bytes == 0:
+        return bool(open_bytes >= ticket.first_bytes)
+    return bool(open_bytes - ahead_bytes >= ticket.all_bytes)
+
+
+@kernel
+def poll(client_address: int, now: int) -> int:
+    """Return the first of a client's tickets that have their turn, or 0; ``next_turn`` links them.
+
+    The oldest ticket takes as much as is free. A younger one goes on only with room that no older
+    one needs.
+    """
+    client = client_at(client_address, 0)
+    queue = queue_at(client.queue, 0)
+    book = _ledger_at(queue.ledger, 0)
+    client.polled_at = now
+    first = last = ahead_bytes = 0
+    is_behind_store = False
+    enter(queue.gate)
+    following = queue.oldest
+    while following != 0:
+        address = following
+        ticket = ticket_at(address, 0)
+        following = ticket.younger
+        if _is_absent(ticket, now):
+            continue
+        if ahead_bytes == 0:
+            book["asked_bytes"] = max(book["asked_bytes"], _least_bytes(ticket))
+        has_turn = is_overdue(address, now) or _has_turn(ticket, book, ahead_bytes, is_behind_store)
+        if has_turn and ticket.client == client_address:
+            ticket.next_turn = 0
+            if last == 0:
+                first = address
+            else:
+                ticket_at(last, 0).next_turn = address
+            last = address
+        elif not has_turn and client.is_lane:
+            break  # only promotions can have a turn behind it
+        # New blocks would bring new pins, so a ticket without a hole claims all room.
+        ahead_bytes += book["capacity_bytes"] if ticket.lacks_hole else ticket.all_bytes
+        is_behind_store |= ticket.is_promotion == 0
+    leave(queue.gate)
+    return int(first)
+
+
+@kernel
+def late_bytes(client_address: int, now: int) -> int:
+    """Return the room for which blocks are dropped, if the lower tier takes none."""
+    queue = queue_of(client_address)
+    client_at(client_address, 0).polled_at = now
+    nbytes = 0
+    enter(queue.gate)
+    address = queue.oldest
+    while address != 0 and now - ticket_at(address, 0).since >= LONGEST_WAIT_NS:
+        ticket = ticket_at(address, 0)
+        if not _is_absent(ticket, now):
+            nbytes += max(ticket.all_bytes, _least_bytes(ticket))
+        address = ticket.younger
+    leave(queue.gate)
+    return int(nbytes)
+
+
+@kernel
+def is_sound(client_address: int) -> bool:
+    """Return whether the invariants hold."""
+    queue = queue_of(client_address)
+    older = tickets = promotions = nbytes = 0
+    holds = True
+    enter(queue.gate)
+    address = queue.oldest
+    while address != 0 and holds:
+        ticket = ticket_at(address, 0)
+        holds &= ticket.client != 0 and ticket.older == older
+        holds &= older == 0 or ticket_at(older, 0).since <= ticket.since
+        holds &= 1 - ticket.is_promotion <= ticket.first_bytes <= ticket.all_bytes
+        tickets += 1
+        promotions += ticket.is_promotion if ticket.first_bytes > 0 else 0
+        nbytes += ticket.all_bytes
+        older = address
+        address = ticket.younger
+    holds &= queue.youngest == older and queue.awaited_bytes == nbytes
+    holds &= queue.tickets == tickets and queue.promotions == promotions
+    holds &= _ledger_at(queue.ledger, 0)["waiting"] >= tickets
+    leave(queue.gate)
+    return bool(holds)

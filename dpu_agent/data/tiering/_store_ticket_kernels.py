@@ -1,0 +1,57 @@
+"""A STORE's ticket in the room queue. It has one in the state AWAITING_SLOTS, and in no other.
+
+So a STORE whose host is slow to send the blocks that have room holds up no other command.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from dpu_agent.cache._shared_store_kernels import gather
+from dpu_agent.cache._slot_kernels import room_for
+from dpu_agent.data._capsule_kernels import results_of, stored_length
+from dpu_agent.data.command_states import NOTHING, CommandInput
+from dpu_agent.data.state import Serving, server_at
+from dpu_agent.data.tiering import _room_queue_kernels as room_queue
+from dpu_agent.data.tiering._tier_kernels import AWAITS_SLOT
+from dpu_agent.data.tiering.room_state import LOOK_AGAIN_NS, client_at, ticket_at
+from kvlane.jit import kernel
+
+
+@kernel
+def await_room(serving: Serving, connection: Any, command: Any, now: int) -> None:
+    """Queue a STORE. One that has got too little room returns to its former place."""
+    ticket = ticket_at(command.ticket, 0)
+    ticket.connection = connection.index
+    ticket.row = command.row
+    # A late STORE drops other tenants' blocks, so a wait for its own quota must not make it late.
+    ticket.since = max(command.arrived_at, command.admitted_at)
+    ticket.first_bytes = ticket.all_bytes = 0
+    results = results_of(command)
+    for i in range(len(results)):
+        if results[i]["status"] == AWAITS_SLOT:
+            length = stored_length(connection, command, i, serving.store.block_bytes)
+            ticket.all_bytes += room_for(serving.store.ledger[0], length)
+            if ticket.first_bytes == 0:
+                ticket.first_bytes = ticket.all_bytes
+    room_queue.join(server_at(serving.server, 0).room_client, command.ticket, now)
+
+
+@kernel
+def has_tickets(server: Any) -> bool:
+    """Return whether STOREs of this lane wait for room."""
+    return bool(server.room_client != 0 and client_at(server.room_client, 0).tickets > 0)
+
+
+@kernel
+def input_at_turn(serving: Serving, address: int, now: int) -> int:
+    """Return the input for a STORE that has its turn, or ``NOTHING`` if it finds no hole."""
+    if room_queue.is_overdue(address, now):
+        return CommandInput.TIERS_FAILED.value
+    ticket = ticket_at(address, 0)
+    if gather(serving.store, ticket.first_bytes):
+        return CommandInput.TIERS_DONE.value
+    if serving.store.ledger[0]["free_bytes"] >= ticket.first_bytes:
+        ticket.lacks_hole = 1
+        client_at(ticket.client, 0).poll_at = now + LOOK_AGAIN_NS  # a search in vain is slow
+    return NOTHING
