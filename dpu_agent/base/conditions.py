@@ -20,6 +20,7 @@ REMEDIES = {
     "disk_read_only": "make the directory writable",
     "disk_failed": "check the device",
     "disk_slow": "check the device and its other users",
+    "reads_failed": "see `dmesg`, check the device, and run `kvlane storage scrub`",
     "parity_degraded": "replace or mount the device, and run `kvlane storage rebuild`",
     "parity_exhausted": "persistent stores, commits and deletions are refused until `kvlane "
     "storage rebuild` has filled a directory",
@@ -90,7 +91,9 @@ REMEDIES = {
 """Every condition, with the text that follows its cause."""
 LEAST_MEMORY_BYTES = 32 << 20
 SLOW_IO_NS = JUMP_NS = 2_000_000_000
-_LINGERS_NS = dict.fromkeys(("disk_slow", "clock_jumped", "nic_error"), 30_000_000_000)
+_LINGERS_NS = dict.fromkeys(
+    ("disk_slow", "reads_failed", "clock_jumped", "nic_error"), 30_000_000_000
+)
 """An event stays a condition for so long that a scrape sees it."""
 _BY_ERROR = {
     **dict.fromkeys((errno.ENOSPC, errno.EDQUOT), "disk_full"),
@@ -113,6 +116,7 @@ class DiskHealth:
     lost: Mapping[str, str] = field(default_factory=dict)
     """The directories for which parity stands in, each with its cause."""
     is_exhausted: bool = False
+    read_failure: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -205,6 +209,8 @@ class Conditions:
             yield "parity_degraded", lost
         if vitals.disks.is_exhausted:
             yield "parity_exhausted", "too few directories are left for any parity"
+        if vitals.disks.read_failure:
+            yield "reads_failed", vitals.disks.read_failure
         if vitals.disks.slowest_ns >= SLOW_IO_NS:
             yield "disk_slow", f"a read or write has taken {vitals.disks.slowest_ns / 1e9:.0f} s"
         if (left := vitals.memory_left_bytes) is not None and left < LEAST_MEMORY_BYTES:

@@ -305,6 +305,13 @@ class SegmentLog:
         queues = [q for d in self._log.directories for q in (d.reads, d.writes, d.upkeep)]
         return max((q.take_slowest_ns() for q in queues if isinstance(q, IoQueue)), default=0)
 
+    def take_read_failure(self) -> str:
+        """Return the place and cause of the last failed read since the last call, or nothing."""
+        with self._log.lock:
+            failure = self._log.read_failure
+            self._log.read_failure = ""
+            return failure
+
     def revive(self) -> None:
         """Return the full and the failed directories to service, if they work again. Blocks."""
         for compactor in self.compactors:

@@ -106,6 +106,8 @@ class LogState:
     moved: list[Moves] = field(default_factory=list)
     counters: Counters = field(default_factory=Counters)
     next_sequence: int = 1
+    read_failure: str = ""
+    """The place and cause of the last failed read, until it is asked for."""
     losses: set[tuple[int, int]] = field(default_factory=set)
     """Incarnation and offset of each record that a read has found beyond repair. The offset 0
     stands for the entries that a segment lacked when the log was opened, and the incarnation 0 for

@@ -125,6 +125,7 @@ def submit(reader: Any, now: int) -> bool:
         addresses = reader.request_addresses + first * _WORD_BYTES
         taken = _syscall(reader.io_submit, reader.context, count - first, addresses, 0, 0)
         if taken <= 0:
+            reader.io_errors += 1
             _end_request(reader, _iocb_at(reader.requests, first).aio_data % READINGS, True)
         reader.in_flight += max(taken, 0)
         first += max(taken, 1)
@@ -144,7 +145,9 @@ def reap(reader: Any, now: int) -> bool:
     for i in range(count):
         event = _event_at(reader.events, i)
         pages, index = divmod(np.int64(event.aio_data), READINGS)
-        _end_request(reader, index, event.res != pages * PAGE_BYTES)
+        has_failed = event.res != pages * PAGE_BYTES
+        _end_request(reader, index, has_failed)
+        reader.io_errors += has_failed
         reader.in_flight -= 1
         reader.heard_at = now
     return bool(count > 0)

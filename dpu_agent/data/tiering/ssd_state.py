@@ -81,6 +81,7 @@ READER = int_record(
     "prefetched",
     "prefetched_bytes",
     "failed",  # readings that were left to the tier thread to repeat
+    "io_errors",  # requests that Linux has refused, or not filled
 )
 """One lane's part."""
 

@@ -88,6 +88,7 @@ class Reader:
         with self._log.lock:
             if has_failed:
                 self._log.counters.io_errors += not all(good)
+                self._note_failure(job[0].segment, failure)
             else:
                 self._log.counters.checksum_failures += good.count(False)
                 self._log.losses.update(lost)
@@ -95,6 +96,11 @@ class Reader:
                 each.segment.holders -= 1
                 each.ticket.finish(each.index, ItemStatus.OK if is_right else fault, 0, each.length)
             self._log.lock.notify_all()
+
+    def _note_failure(self, segment: Segment, failure: OSError | None) -> None:
+        name = self._log.directories[segment.directory].volume.name
+        cause = failure.strerror if failure else "a device has reported an error"
+        self._log.read_failure = f"{name}: a read of segment {segment.number} has failed ({cause})"
 
 
 def _read_adjacent(job: list[_WantedRecord]) -> None:

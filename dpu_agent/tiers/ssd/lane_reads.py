@@ -38,6 +38,7 @@ class LaneReads:
         self._segments = segments
         self._readers: list[SsdReader] = []
         self._refusal = ""
+        self._told_errors = 0
         if top.shape.unit_bytes % PAGE_BYTES:
             self._refuse(f"store.block_bytes is no multiple of {PAGE_BYTES}; make it one")
         self._arrays = {
@@ -94,6 +95,14 @@ class LaneReads:
         sums = {name: getattr(figures, name) + self.count(name) for name in _COUNTED}
         skipped = figures.prefetch_skipped + int(self._record["guesses_skipped"][0])
         return replace(figures, prefetch_skipped=skipped, **sums)
+
+    def take_read_failure(self) -> str:
+        """Describe the requests that have failed since the last call, if any have."""
+        errors = self.count("io_errors") - self._told_errors
+        self._told_errors += errors
+        return (
+            f"{errors} asynchronous reads have failed, and were repeated slowly" if errors else ""
+        )
 
     def take_slowest_ns(self, now: int) -> int:
         """Return the time of the slowest read that runs, or has ended since the last call."""

@@ -280,10 +280,17 @@ class NvmeTier:
             }
         troubles, is_squeezed = log.troubles(), self._space.is_squeezed(log.usage())
         slowest_ns = log.take_slowest_ns()
+        lane_failure = ""
         if self.lane_reads is not None:
+            lane_failure = self.lane_reads.take_read_failure()
             slowest_ns = max(slowest_ns, self.lane_reads.take_slowest_ns(time.monotonic_ns()))
         return DiskHealth(
-            {} if is_exhausted else troubles, is_squeezed, slowest_ns, lost, is_exhausted
+            {} if is_exhausted else troubles,
+            is_squeezed,
+            slowest_ns,
+            lost,
+            is_exhausted,
+            read_failure=log.take_read_failure() or lane_failure,
         )
 
     def stop_compaction(self) -> None:

@@ -27,6 +27,7 @@ WELL = Vitals(0, 500 * SECOND, None, 100, DiskHealth())
         ("disk_full", {"disks": DiskHealth({"d": errno.EDQUOT})}),
         ("disk_read_only", {"disks": DiskHealth({"d": errno.EROFS})}),
         ("disk_failed", {"disks": DiskHealth({"\udcff": errno.EIO})}),
+        ("reads_failed", {"disks": DiskHealth(read_failure="a read has failed")}),
         ("disk_slow", {"disks": DiskHealth(slowest_ns=3 * SECOND)}),
         ("memory_short", {"memory_left_bytes": 0}),
         ("descriptors_short", {"descriptors_left": 1}),
@@ -41,7 +42,10 @@ def test_a_condition_begins_and_ends(name: str, change: dict) -> None:
     conditions.take(sick := replace(WELL, **change))
     assert list(conditions.present) == [name]
     assert conditions.present[name].encode().endswith(REMEDIES[name].encode())
-    for passed_s, lingers in (1, name in ("disk_slow", "clock_jumped")), (31, False):
+    for passed_s, lingers in (
+        (1, name in ("disk_slow", "reads_failed", "clock_jumped")),
+        (31, False),
+    ):
         passed_ns = passed_s * SECOND
         conditions.take(replace(WELL, now_ns=passed_ns, wall_ns=sick.wall_ns + passed_ns))
         assert bool(conditions.present) == lingers
