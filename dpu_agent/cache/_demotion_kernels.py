@@ -102,7 +102,7 @@ def choose_victims(arrays: StoreArrays, most: int, enough_bytes: int) -> Victims
     slots = np.empty(most, np.int64)
     count, nbytes = 0, 0
     while count < most and nbytes < enough_bytes:
-        slot = next_victim(arrays, 0)
+        slot = next_victim(arrays, 0, slots[count - 1] if count > 0 else -1)
         if slot < 0:
             break
         add_pin(arrays.table, arrays.ledger, slot)

@@ -179,9 +179,10 @@ def _next_in_turn(arrays: StoreArrays) -> int:
 
 
 @kernel
-def next_victim(arrays: StoreArrays, wanted_units: int) -> int:
+def next_victim(arrays: StoreArrays, wanted_units: int, previous: int = -1) -> int:
     """Return the slot to evict next, -1 if none, or ``UNFIT - slot`` for an invalid choice."""
-    slot = ask_policy(arrays, arrays.policy.victim, int(arrays.table.ctypes.data), wanted_units)
+    table = int(arrays.table.ctypes.data)
+    slot = ask_policy(arrays, arrays.policy.victim, table, wanted_units, previous + 1)
     if arrays.ledger[0]["policy_faults"] != 0:
         slot = _next_in_turn(arrays)
     if slot < 0:

@@ -100,7 +100,13 @@ def newer_than(links: int, node: int) -> int:
 @kernel
 def oldest_unpinned(links: int, head: int, slot_table: int) -> int:
     """The oldest listed slot without a pin, or ``NO_VICTIM``."""
-    slot = oldest(links, head)
+    return int(unpinned_after(links, head, head, slot_table))
+
+
+@kernel
+def unpinned_after(links: int, head: int, node: int, slot_table: int) -> int:
+    """The oldest slot without a pin that is newer than a node, or ``NO_VICTIM``."""
+    slot = newer_than(links, node)
     while slot != head:
         if not is_pinned_at(slot_table, slot):
             return slot

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dpu_agent.cache.policy._list_kernels import append, move_before, oldest_unpinned, unlink
+from dpu_agent.cache.policy._list_kernels import append, move_before, unlink, unpinned_after
 from dpu_agent.cache.policy.base import FOLLOWS, RENEWED
 from dpu_agent.cache.records import record_type
 from kvlane.native.rawmem import record_accessor
@@ -30,9 +30,9 @@ def removed(context: int, slot: int, _evicted: int, _unused: int) -> int:
     return 0
 
 
-def victim(context: int, slot_table: int, _second: int, _third: int) -> int:
+def victim(context: int, slot_table: int, _units: int, after: int) -> int:
     state = _state_at(context, 0)
-    return oldest_unpinned(state.links, state.head, slot_table)
+    return unpinned_after(state.links, state.head, after - 1 if after else state.head, slot_table)
 
 
 def moving(context: int, slot: int, what: int, parent: int) -> int:

@@ -66,8 +66,9 @@ class PolicyCalls(NamedTuple):
     missed: int
     """(context, key, units): a new block is about to come. ``NOT_WORTH_A_SLOT`` refuses it."""
     victim: int
-    """(context, address of the slot table, wanted units): return the best unpinned slot (see
-    ``is_pinned_at``), or ``NO_VICTIM``. The slot stays in the policy until ``removed``."""
+    """(context, address of the slot table, wanted units, after): return the best unpinned slot
+    (see ``is_pinned_at``), or ``NO_VICTIM``. The slot stays in the policy until ``removed``.
+    ``after`` is 0, or 1 + the previous victim if only that has been pinned since."""
     asked: int = NOT_INTERESTED
     """(context, address of keys, count, now ns): a request has this chain. Any ``touched`` and
     ``missed`` calls for its blocks follow."""

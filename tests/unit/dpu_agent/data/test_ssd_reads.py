@@ -183,6 +183,7 @@ def test_a_failed_read_sends_no_byte_and_goes_to_the_tier_thread(lane, damage):
     lane.ask([1])
     assert left_to_the_tier_thread(lane).keys.tolist() == key_array(1).tolist()
     assert lane.files.counters()["nvme_lane_reads_repeated"] == 1
+    assert bool(lane.files.health().read_failure) == (damage == "a short file")
     assert not lane.host.memory.any()
     abandon(lane)
 
