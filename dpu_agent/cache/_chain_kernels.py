@@ -18,6 +18,7 @@ from dpu_agent.cache.policy._ghost_kernels import (
     value_of,
 )
 from dpu_agent.cache.policy.base import FOLLOWS, NOT_INTERESTED
+from kvlane.capsule import MAX_HINTED_KEYS
 from kvlane.jit import kernel
 from kvlane.limits import MAX_KEYS_PER_CAPSULE
 
@@ -61,9 +62,9 @@ def change_awaited(arrays: StoreArrays, keys: KeyWords, row: int, state: int) ->
 
 
 @kernel
-def _nearest_predecessor(arrays: StoreArrays, name: int) -> int:
+def _nearest_predecessor(arrays: StoreArrays, name: int, most_steps: int) -> int:
     """Return the slot of the nearest published block before a noted one, or -1."""
-    for _ in range(MAX_KEYS_PER_CAPSULE):  # a host's chains may form a cycle
+    for _ in range(most_steps):  # a host's chains may form a cycle
         found = value_of(arrays.ledger[0]["notes"], name)
         if found == ABSENT or found & ~_STATE_MASK == name:
             break
@@ -75,8 +76,11 @@ def _nearest_predecessor(arrays: StoreArrays, name: int) -> int:
 
 
 @kernel
-def place(arrays: StoreArrays, slot: int, identity: int) -> None:
-    """Put a block that was just published behind its predecessor, if a note awaits it."""
+def place(arrays: StoreArrays, slot: int, identity: int, is_first: bool) -> None:
+    """Put a block that was just published behind its predecessor, if a note awaits it.
+
+    Only the first block of a batch searches a whole prompt, which bounds the time under the lock.
+    """
     notes = arrays.ledger[0]["notes"]
     name = identity & ~_STATE_MASK
     found = value_of(notes, name)
@@ -86,6 +90,7 @@ def place(arrays: StoreArrays, slot: int, identity: int) -> None:
     replace_value(notes, name, found & ~_STATE_MASK | ARRIVED)
     slot_table.set_matched(arrays.table, slot, found & _STATE_MASK == COUNTED)
     if arrays.policy.moving != NOT_INTERESTED:
-        parent = _nearest_predecessor(arrays, name)
+        most_steps = MAX_HINTED_KEYS if is_first else MAX_KEYS_PER_CAPSULE
+        parent = _nearest_predecessor(arrays, name, most_steps)
         if parent >= 0 and parent != slot:
             ask_policy(arrays, arrays.policy.moving, slot, FOLLOWS, parent)

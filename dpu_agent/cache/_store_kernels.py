@@ -365,7 +365,7 @@ def publish(
         identity = identity_of(arrays.by_key.secrets, arrays.by_key.keys, slots[i])
         ask_policy(arrays, policy.inserted, slots[i], identity, now)
         slot_table.set_state(arrays.table, slots[i], _PUBLISHED)
-        place(arrays, slots[i], identity)
+        place(arrays, slots[i], identity, i == 0)
         slot_table.note_change(arrays.ledger, slots[i])
         book["bytes"] += np.int64(record["length"])
     book["blocks"] += len(slots)

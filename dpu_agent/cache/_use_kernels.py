@@ -97,3 +97,19 @@ def renew_copies(arrays: StoreArrays, keys: KeyWords) -> None:
         if slot >= 0:
             ask_policy(arrays, arrays.policy.moving, slot, RENEWED)
     leave(arrays.gate)
+
+
+@kernel
+def order_chain(arrays: StoreArrays, keys: KeyWords, is_top: bool) -> None:
+    """Follow a chain hint, which is no use: renew the blocks, the last one first, and note the
+    keys that the top tier lacks."""
+    if arrays.policy.moving == NOT_INTERESTED:
+        return
+    enter(arrays.gate)
+    slots = find_published(arrays, keys)
+    for i in range(len(keys) - 1, -1, -1):
+        if slots[i] >= 0:
+            ask_policy(arrays, arrays.policy.moving, slots[i], RENEWED)
+        elif is_top:
+            note(arrays, keys, i, max(i - 1, 0), COUNTED)
+    leave(arrays.gate)

@@ -119,6 +119,13 @@ def read_command(connection: Any, command: Any) -> int:
 
 
 @kernel
+def is_chain_hint(command: Any) -> bool:
+    """Return whether the command is a check with the mark of a chain hint."""
+    part_offset = words_at(command.capsule, _HEADER_WORDS)[4] & 0xFFFFFFFF
+    return bool(command.is_check != 0 and part_offset == capsule.CHAIN_HINT)
+
+
+@kernel
 def count_succeeded(command: Any) -> int:
     """Count the keys of a STORE or RETRIEVE that are OK or EXISTS."""
     results, count = results_of(command), 0

@@ -223,6 +223,11 @@ def _check(serving: Serving, connection: Any, command: Any) -> int:
         return Input.INVALID.value
     if connection.isolates_keys and command.opcode != Opcode.OFFLOAD.value:
         isolate(capsules.keys_of(command), connection.digest_low, connection.digest_high)
+    if capsules.is_chain_hint(command):
+        tiers.follow_hint(serving, capsules.keys_of(command)[1:])
+        capsules.statuses_of(command)[:] = _NOT_FOUND
+        command.is_heartbeat = 1  # answered at once, and not counted
+        return Input.HEARTBEAT.value
     if connection.quota != 0 and capsules.moves_payload(command.opcode):
         return Input.NEEDS_QUOTA.value
     return _start(serving, command)

@@ -246,6 +246,8 @@ class CommandQueue:
             if not operation.ended and not operation.needs_staging:
                 self._feed(operation)
             self._end_if_done(operation)
+            if operation.sequel is not None:
+                self.submit(operation.sequel)
         if worked:
             self._feed_line()
         return worked

@@ -70,6 +70,8 @@ class Operation(Generic[T]):
     """True if ``next_job`` depends on free staging space."""
     trace: NDArray[np.uint8] | None = None
     """The ids of a sampled call's span, which its commands carry."""
+    sequel: Operation[None] | None = None
+    """An operation that the queue submits after this one, and that no caller awaits."""
 
     def __init__(self, request: TimedKeys) -> None:
         self.keys = request.keys

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
 from typing import TypeVar
 
 import numpy as np
@@ -11,11 +12,55 @@ from host_driver.command_queue.jobs import Job, JobKeys
 from host_driver.operations._chain_kernels import follow_chains, list_chains, write_spans
 from host_driver.operations.base import Operation, TimedKeys
 from host_driver.operations.buffers import KeyChains
-from kvlane.capsule import Opcode
+from kvlane.capsule import CHAIN_HINT, HEARTBEAT_KEY, MAX_HINTED_KEYS, KeyArray, Opcode
+from kvlane.limits import MAX_KEYS_PER_CAPSULE
 
 _UNKNOWN = -1
+_CHECK_KEY = np.frombuffer(HEARTBEAT_KEY, np.uint8).reshape(1, -1)
+_STRETCH_KEYS = MAX_KEYS_PER_CAPSULE - len(_CHECK_KEY)
+_HINT_GRACE_NS = 10_000_000_000
+"""An overdue command ends the connection, so hints get more time than their MATCH has left."""
 
 T = TypeVar("T")
+
+
+class _ChainHints(Operation[None]):
+    """Hints that tell the agent the order of chains which exceed one capsule.
+
+    A chain's stretches overlap by one key and go out last first, so its head becomes the newest.
+    """
+
+    opcode = Opcode.EXIST
+
+    def __init__(self, chains: list[KeyArray], deadline_ns: int) -> None:
+        parts: list[KeyArray] = []
+        self._spans: list[tuple[int, int]] = []
+        end = 0
+        for chain in chains:
+            for first in reversed(range(0, len(chain) - 1, _STRETCH_KEYS - 1)):
+                stretch = chain[first : first + _STRETCH_KEYS]
+                parts += (_CHECK_KEY, stretch)
+                start = end
+                end += len(_CHECK_KEY) + len(stretch)
+                self._spans.append((start, end))
+        super().__init__(TimedKeys(np.concatenate(parts), deadline_ns))
+
+    @property
+    def exhausted(self) -> bool:
+        """True once the one job is out."""
+        return not self._spans
+
+    def next_job(self) -> Job | None:
+        """Return the single job, which has all hints."""
+        if self.exhausted:
+            return None
+        statuses = np.empty(len(self.keys), np.uint8)
+        batch = JobKeys(self.keys, np.array(self._spans, np.int64), statuses)
+        self._spans.clear()
+        return self._opened(Job(self.opcode, batch, part_offset=CHAIN_HINT))
+
+    def result(self) -> None:
+        """Hints have no result."""
 
 
 class _Chains(Operation[T]):
@@ -60,6 +105,17 @@ class _Chains(Operation[T]):
         self._count = follow_chains(
             self._ends, self._matched, self._going, batch.spans, batch.results
         )
+        if len(self.keys) > MAX_KEYS_PER_CAPSULE and self.exhausted and self.error is None:
+            self.sequel = self._hints()
+
+    def _hints(self) -> _ChainHints | None:
+        """Return the hints for the long chains. They copy the keys, which the caller may reuse."""
+        chains = [
+            self.keys[start : min(end, start + MAX_HINTED_KEYS)]
+            for start, end in pairwise([0, *self._ends.tolist()])
+            if end - start > MAX_KEYS_PER_CAPSULE
+        ]
+        return _ChainHints(chains, self.deadline_ns + _HINT_GRACE_NS) if chains else None
 
 
 class MatchOperation(_Chains[int]):

@@ -33,6 +33,10 @@ BOOT_ID_BYTES = 16
 HEARTBEAT_KEY = b"kvlane heartbeat".ljust(KEY_BYTES, b"\0")
 """An EXIST of this key alone is a heartbeat: the lane answers it, and counts nothing.
 An EXIST that begins with it is a check: its keys do not count as lookups."""
+CHAIN_HINT = 1
+"""The ``part_offset`` of a check whose further keys are a stretch of a matched chain."""
+MAX_HINTED_KEYS = 16_384
+"""Chain hints cover so many keys from the start of a chain."""
 
 
 class Opcode(IntEnum):

@@ -1,10 +1,11 @@
 """A MATCH uses its prefix in every tier, because an engine reads nothing that its GPU has."""
 
-from itertools import islice
-
+import numpy as np
 import pytest
 
 import host_driver
+from host_driver.operations.buffers import key_array
+from kvlane.capsule import MAX_HINTED_KEYS
 from tests.support.agent_process import AgentProcess
 from tests.support.driver_calls import chain, payload
 
@@ -48,31 +49,65 @@ def test_a_match_and_its_retrieve_are_one_use():
             dpu.retrieve(keys, BLOCKS.copy())
         dpu.store(asked_once, BLOCKS)
         dpu.retrieve(asked_once[: dpu.match(asked_once)], BLOCKS.copy())
-        dpu.store(new[:1], BLOCKS[:1])
-        assert dpu.exist(asked_once).tolist() == [True] * 15 + [False]
+        # Staged blocks go in two commands, and lfu would evict the first for the second.
+        dpu.register(BLOCKS)
+        dpu.store(new, BLOCKS)
+        assert not dpu.exist(asked_once).any()
         assert all(dpu.exist(keys).all() for keys in read_twice)
 
 
+def store_all(dpu, keys):
+    for first in range(0, len(keys), len(BLOCKS)):
+        some = keys[first : first + len(BLOCKS)]
+        assert dpu.store(some, BLOCKS[: len(some)]).ok.all()
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("options", ["", FILES])
-def test_a_prompt_of_several_turns_and_commands_leaves_from_its_end(tmp_path, options):
-    """Memory exceeds the 64 victims among which a promotion prefers those with a copy."""
-    options = options.replace("FOLDER", str(tmp_path)).split()
-    memory = (*MEMORY, f"--capacity={256 * BLOCK_BYTES}")
-    with AgentProcess(*memory, *options) as agent, host_driver.connect_sync(agent.control) as dpu:
-        prompt = chain(dpu, 48, 0)
-        idle = (chain(dpu, 4, number) for number in range(1, 1000))
-        dpu.store(prompt[:16], BLOCKS)
-        for keys in islice(idle, 100 if options else 3):
-            dpu.store(keys, BLOCKS[:4])
-        assert dpu.match(prompt) == 16
-        for first in (0, 8):
-            assert dpu.retrieve(prompt[first : first + 8], BLOCKS[:8].copy()).ok.all()
-        for first in (16, 32):
-            assert dpu.store(prompt[first : first + 16], BLOCKS).ok.all()
-        while any(stored := dpu.exist(prompt).tolist()):
-            assert stored == sorted(stored, reverse=True)
-            dpu.store(next(idle), BLOCKS[:4])
+def test_a_prompt_of_several_turns_and_commands_leaves_memory_from_its_end():
+    slots = MAX_HINTED_KEYS
+    blocks = payload(slots, 4096)
+    memory = ("--link=pcie", f"--capacity={blocks.nbytes}", "--block-bytes=4096")
+    cases = [(48, 16), (1025, 1025), (2046, 1024), (6000, 0), (6000, 6000), (slots, 2500)]
+    with AgentProcess(*memory) as agent, host_driver.connect_sync(agent.control) as dpu:
+        for number, (length, stored) in enumerate(cases):
+            prompt = chain(dpu, length, 2 * number)
+            idle = chain(dpu, slots, 2 * number + 1)
+            dpu.store(prompt[:stored], blocks[:stored])
+            assert dpu.match(prompt) == stored
+            middle = (stored + length) // 2
+            for keys in (prompt[middle:], prompt[stored:middle], idle[length:]):
+                assert dpu.store(keys, blocks[: len(keys)]).ok.all()
+            left = length
+            for keys in np.array_split(key_array(idle[:length]), 24):
+                dpu.store(keys, blocks[: len(keys)])
+                left -= len(keys)
+                assert np.array_equal(np.flatnonzero(dpu.exist(prompt)), np.arange(left))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("length", "stored", "promoted", "slots"),
+    [(1024, 512, 512, 1280), (4096, 4096, 0, 64), (4096, 2048, 2048, 5120)],
+)
+def test_the_ssd_protects_the_head_of_a_prompt_longest(tmp_path, length, stored, promoted, slots):
+    """Unprotected blocks vanish in any order, so only the newest ones are certain to be there."""
+    ssd_blocks = length * 3 // 2
+    certain_blocks = int(0.8 * slots + 0.65 * ssd_blocks)
+    options = [*MEMORY, *FILES.replace("FOLDER", str(tmp_path)).split()]
+    options += [f"--capacity={slots * BLOCK_BYTES}", f"--nvme-capacity={ssd_blocks * BLOCK_BYTES}"]
+    with AgentProcess(*options) as agent, host_driver.connect_sync(agent.control) as dpu:
+        prompt = chain(dpu, length, 0)
+        store_all(dpu, prompt[:stored])
+        store_all(dpu, chain(dpu, slots, 1))
+        assert dpu.match(prompt) == stored
+        for first in range(0, promoted, len(BLOCKS)):
+            assert dpu.retrieve(prompt[first : first + len(BLOCKS)], BLOCKS.copy()).ok.all()
+        store_all(dpu, prompt[stored:])
+        for keys in np.array_split(key_array(chain(dpu, certain_blocks - 16, 2)), 32):
+            store_all(dpu, keys)
+            certain_blocks -= len(keys)
+            assert dpu.exist(prompt[:certain_blocks]).all()
+        assert not dpu.exist(prompt).all()
 
 
 @pytest.mark.slow

@@ -13,7 +13,7 @@ from dpu_agent.cache import _shared_store_kernels as store_kernels
 from dpu_agent.cache._demotion_kernels import peek
 from dpu_agent.cache._promotion_kernels import stamp_of
 from dpu_agent.cache._slot_kernels import LEDGER
-from dpu_agent.cache._use_kernels import match_chain, use_copies
+from dpu_agent.cache._use_kernels import match_chain, order_chain, use_copies
 from dpu_agent.data._capsule_kernels import (
     SUCCEEDED,
     descriptor_of,
@@ -154,6 +154,16 @@ def use_below(serving: Serving, keys: Any, now: int) -> None:
         use_copies(serving.warm, keys, now)
     if _has_blocks(serving.cold):
         use_copies(serving.cold, keys, now)
+
+
+@kernel
+def follow_hint(serving: Serving, keys: Any) -> None:
+    """Give a chain hint to each tier."""
+    order_chain(serving.store, keys, True)
+    if _has_blocks(serving.warm):
+        order_chain(serving.warm, keys, False)
+    if _has_blocks(serving.cold):
+        order_chain(serving.cold, keys, False)
 
 
 @kernel

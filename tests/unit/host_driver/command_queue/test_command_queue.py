@@ -168,7 +168,7 @@ def test_a_match_goes_on_only_while_everything_matched(rig: Rig) -> None:
         rig.agent.answer(received, result=result)
     rig.pump()
     assert probe.result == MAX_KEYS_PER_CAPSULE + 7
-    assert rig.agent.commands() == []
+    assert {item.command.opcode for item in rig.agent.commands()} == {Opcode.EXIST}  # chain hints
 
 
 def test_a_match_of_everything_ends_with_the_last_key(rig: Rig) -> None:

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from host_driver.operations.buffers import key_chains
 from host_driver.operations.matching import MatchEachOperation
-from kvlane.capsule import CommandStatus, KeyArray, Opcode
+from kvlane.capsule import HEARTBEAT_KEY, MAX_HINTED_KEYS, CommandStatus, KeyArray, Opcode
 from kvlane.errors import ProtocolError, TransferError
 from kvlane.limits import MAX_KEYS_PER_CAPSULE
 from tests.support.scripted_agent import Received, Rig
@@ -36,6 +36,38 @@ def match_each(rig: Rig, chains: list[KeyArray]) -> MatchEachOperation:
     rig.queue.submit(operation)
     rig.pump()
     return operation
+
+
+def answer_hints(rig: Rig, status: CommandStatus = CommandStatus.OK) -> list[KeyArray]:
+    """Answer the chain hints, and return their stretches."""
+    stretches = []
+    rig.pump()
+    while received := rig.agent.commands():
+        for item in received:
+            assert item.command.opcode is Opcode.EXIST
+            assert item.command.keys[0].tobytes() == HEARTBEAT_KEY
+            stretches.append(item.command.keys[1:].copy())
+            rig.agent.answer(item, status=status)
+        rig.pump()
+    return stretches
+
+
+@pytest.mark.parametrize("length", [1025, 2045, 2046, MAX_HINTED_KEYS + 1])
+@pytest.mark.parametrize("status", [CommandStatus.OK, CommandStatus.DENIED])
+def test_hints_for_a_long_chain_follow_the_result(length: int, status: CommandStatus) -> None:
+    rig = Rig(depth=4)
+    operation = match_each(rig, [chain(0, MAX_KEYS_PER_CAPSULE), chain(1, length)])
+    for item in rig.agent.commands():
+        rig.agent.answer(item, result=3)
+    rig.pump()
+    assert operation.ended
+    operation.keys[:] = 0
+    head, *rest = reversed(answer_hints(rig, status))
+    hinted = np.concatenate([head, *(stretch[1:] for stretch in rest)])
+    assert np.array_equal(hinted, chain(1, min(length, MAX_HINTED_KEYS)))
+    assert operation.outcome().tolist() == [3, 3]
+    assert rig.queue.failure is None
+    assert not rig.queue.operations
 
 
 @pytest.mark.slow
@@ -67,6 +99,7 @@ def test_every_chain_is_followed_as_far_as_it_is_stored(
         rig.pump()
     assert operation.error is None
     assert operation.result().tolist() == stored
+    answer_hints(rig)
     assert rig.queue.idle
 
 
