@@ -176,9 +176,9 @@ class NvmeConfig:
     )
     compact_bytes_per_s: int = setting(
         128 << 20,
-        "Approximate rate limit for compaction, which copies live blocks to reclaim files.",
+        "Approximate rate limit for the compaction of files that are damaged or mostly deleted.",
         unit=BYTES,
-        rule="Use at least the average rate at which this tier deletes and evicts.",
+        rule="Reclaiming for new blocks has no limit.",
         minimum=1 << 20,
     )
     write_out_ms: int = setting(
