@@ -28,7 +28,7 @@ from dpu_agent.segments.upkeep.span_reader import STEP_BYTES
 from dpu_agent.tiers.ssd.retention import Incoming, Retention, Situation
 from dpu_agent.tiers.ssd.slots import VICTIMS_AT_ONCE, SsdSlots
 
-_COSTLY_SHARE = 0.7
+COSTLY_SHARE = 0.7
 _TOLERATED_SHARE = 0.25
 """A directory stays full while another's best segment has this much less to copy. The writes then
 go there, which evens out directories of different age or speed."""
@@ -154,7 +154,7 @@ class Reclaimer:
 
     def _begin(self) -> bool:
         segment, share = self._victim()
-        self.copies_much = share > _COSTLY_SHARE
+        self.copies_much = share > COSTLY_SHARE
         if segment is None or self._has_cheaper_peer(share - _TOLERATED_SHARE):
             return False
         slots = self._slots.slots_in(segment.incarnation, len(segment.entries))

@@ -17,7 +17,7 @@ from dpu_agent.tiers.ssd.retention import Retention, Situation
 from dpu_agent.tiers.ssd.slots import SsdSlots
 
 PROTECTED_SHARE = 0.875
-_LEAST_PROTECTED_SHARE = 0.8
+LEAST_PROTECTED_SHARE = 0.8
 _OPEN_SEGMENTS = 2
 _LOOKS_PER_SEGMENT = 8
 _MOST_UNSEEN_BYTES = 32 << 20
@@ -91,7 +91,7 @@ class LogSpace(Space):
         for compactor, reclaimer in zip(self._log.compactors, self.reclaimers, strict=True):
             room = compactor.room()
             ahead_bytes = ahead_bytes_of(room.segments, size, self._write_bytes)
-            share = _LEAST_PROTECTED_SHARE if reclaimer.copies_much else PROTECTED_SHARE
+            share = LEAST_PROTECTED_SHARE if reclaimer.copies_much else PROTECTED_SHARE
             beyond_bytes += room.sealed_bytes
             beyond_bytes -= protected_bytes_of(room.segments, size, ahead_bytes, share)
             segments += room.segments
@@ -118,7 +118,7 @@ class LogSpace(Space):
         size = self._config.segment_bytes
         protected = np.concatenate([each.weigh().protected_bytes for each in self.reclaimers])
         gain_bytes = (size - protected[protected < self._config.compact_below * size]).sum()
-        is_dense = protected.sum() >= _LEAST_PROTECTED_SHARE * size * len(protected)
+        is_dense = protected.sum() >= LEAST_PROTECTED_SHARE * size * len(protected)
         return bool(gain_bytes < lacking_bytes and is_dense)
 
     def can_reclaim(self) -> bool:
