@@ -20,14 +20,17 @@ from kvlane.jit.ahead import compile_sets
 from kvlane.report.plain_text import plain_text
 from kvlane.report.run import RunCommand, run_of
 from kvlane.report.terminal import cell, figures_table
+from kvlane.settings.tier_sizes import DRAM, NVME
 from kvlane.text.byte_sizes import parse_bytes
 from kvlane.text.saved_files import title_of
 from kvlane.trace import TraceReader
 from kvlane.trace.options import TRACE_FILE, time_unit_option
-from kvlane.warm_ups import PLAN, policy_sets
+from kvlane.warm_ups import PLAN, VIRTUAL_REPLAY, policy_sets
 from kvlane_tools.command_line import options
 from kvlane_tools.planning.accesses import flatten
+from kvlane_tools.planning.hierarchy import VirtualTier, usable_blocks
 from kvlane_tools.planning.planner import PlannedRate, plan_rates, policy_names
+from kvlane_tools.planning.sizing import compare_policies
 
 MAX_CAPACITY_BLOCKS = 1 << 28
 """More blocks than one agent keeps, and few enough for the policies' 4-byte slot links."""
@@ -47,6 +50,11 @@ _UNLIKELY_DIGITS = 9
     "--capacities", required=True, help="Capacities in blocks or bytes: 1000,3000 or 4GiB,16GiB."
 )
 @click.option("--block-bytes", metavar="SIZE", help="Size of a block, for capacities in bytes.")
+@click.option(
+    "--memory",
+    metavar="SIZE",
+    help="Plan SSD tiers of these capacities below so much memory.  [default: plan memory alone]",
+)
 @time_unit_option
 @options.as_json
 def plan(
@@ -56,6 +64,7 @@ def plan(
     block_bytes: str | None,
     time_unit: str | None,
     as_json: bool,
+    memory: str | None = None,
 ) -> None:
     """Simulate a cache over TRACE and print its hit rates.
 
@@ -66,7 +75,9 @@ def plan(
     hit_rate counts every cached block. prefix_hit_rate counts only those before a request's first
     miss, because an engine must recompute everything after it.
     """
-    names, sizes = policy_names(compared), parse_capacities(_in_blocks(capacities, block_bytes))
+    names = policy_names(compared)
+    sizes = parse_capacities(_in_blocks(capacities, block_bytes, is_ssd=memory is not None))
+    hierarchies = [] if memory is None else _below_memory(memory, sizes, block_bytes)
     errors = Console(stderr=True)
     title = plain_text(title_of(trace))
     with errors.status(escape(f"reading {title}")):
@@ -74,7 +85,7 @@ def plan(
         accesses = flatten(reader)
     for remark in reader.remarks():
         click.echo(remark, err=True)
-    compile_sets([PLAN, *policy_sets(names)])
+    compile_sets([VIRTUAL_REPLAY if hierarchies else PLAN, *policy_sets(names)])
     with Progress(console=errors, transient=True) as progress:
         task = progress.add_task("simulating", total=None)
 
@@ -82,18 +93,50 @@ def plan(
             text = f"{rate.policy}, {rate.capacity_blocks:,} blocks"
             progress.update(task, description=text, advance=1, total=total)
 
-        rates = plan_rates(accesses, names, sizes, show)
+        if hierarchies:
+            rates = compare_policies(accesses, hierarchies, names, show)
+        else:
+            rates = plan_rates(accesses, names, sizes, show)
+    for tiers in hierarchies:
+        click.echo(_usable_text(tiers), err=as_json)
     if as_json:
         click.echo(json.dumps([asdict(rate) for rate in rates], indent=2))
     else:
         run = run_of(click.get_current_context(), trace=title)
         console = Console()
         console.print(_table(rates))
+        if not hierarchies:
+            console.print(
+                "Each capacity is memory, and all usable. For an SSD tier, give --memory."
+            )
         told = ", ".join(f"{name} {value}" for name, value in run.rows())
         console.print(cell(told), soft_wrap=True)
 
 
-def _in_blocks(capacities: str, block_bytes: str | None) -> str:
+def _below_memory(
+    memory: str, sizes: list[int], block_bytes: str | None
+) -> list[list[VirtualTier]]:
+    """Return an agent's two tiers for each SSD capacity in blocks."""
+    if not block_bytes or not (size := parse_bytes(block_bytes)):
+        raise ConfigError("--memory needs the size of a block; give --block-bytes")
+    blocks = parse_bytes(memory) // size
+    if not 1 <= blocks <= MAX_CAPACITY_BLOCKS:
+        raise ConfigError(
+            f"--memory holds {blocks:,} blocks; give the bytes of 1 to {MAX_CAPACITY_BLOCKS:,}"
+        )
+    top = VirtualTier(DRAM, blocks, "lru", True, block_bytes=size)
+    return [[top, VirtualTier(NVME, each, "lru", True, block_bytes=size)] for each in sizes]
+
+
+def _usable_text(tiers: list[VirtualTier]) -> str:
+    parts = (
+        f"{usable_blocks(tiers, number):,} of {tier.capacity_blocks:,} in {tier.name}"
+        for number, tier in enumerate(tiers)
+    )
+    return f"Usable blocks: {', '.join(parts)}. A block may be in both."
+
+
+def _in_blocks(capacities: str, block_bytes: str | None, *, is_ssd: bool) -> str:
     """Replace each capacity that has a unit of bytes by its number of blocks."""
     words = capacities.split(",")
     if not any(is_size := [word.strip().upper().endswith("B") for word in words]):
@@ -103,13 +146,17 @@ def _in_blocks(capacities: str, block_bytes: str | None) -> str:
             "--capacities has bytes, which need the size of a block; give --block-bytes"
         )
     pairs = zip(words, is_size, strict=True)
-    return ", ".join(_blocks_in(word.strip(), size) if is_it else word for word, is_it in pairs)
+    return ", ".join(
+        _blocks_in(word.strip(), size, is_ssd=is_ssd) if is_it else word for word, is_it in pairs
+    )
 
 
-def _blocks_in(capacity: str, block_bytes: int) -> str:
-    """Return the number of blocks that an agent of this capacity holds by default."""
+def _blocks_in(capacity: str, block_bytes: int, *, is_ssd: bool) -> str:
+    """Return the blocks that so much memory holds by default, or the raw blocks of an SSD tier."""
     if (nbytes := parse_bytes(capacity)) < block_bytes:
         raise ConfigError(f"--capacities: {capacity} holds no block of --block-bytes; raise it")
+    if is_ssd:
+        return str(nbytes // block_bytes)
     shape = StoreShape.of_tier(nbytes, longest_block_bytes(nbytes))
     return str(max(1, nbytes // shape.room_of(block_bytes)))
 

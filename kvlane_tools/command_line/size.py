@@ -23,6 +23,7 @@ from kvlane_tools.model_size.groups import STATE
 from kvlane_tools.model_size.heads import KvHeads
 from kvlane_tools.model_size.layers import ELEMENT_BYTES, ModelLayers, layers_of
 from kvlane_tools.model_size.serving import BLOCK_TOKENS, PROMPT_TOKENS, EngineSetup
+from kvlane_tools.planning.log_shape import log_shape
 
 MAX_RANKS = 1024
 MAX_BLOCK_TOKENS = 1 << 20
@@ -35,6 +36,8 @@ class _Files(NamedTuple):
     blocks: int
     index_bytes: int
     member_index_bytes: int
+    usable_blocks: int
+    """The readable blocks of a full tier; 0 if it is too small for an agent."""
 
 
 @click.command()
@@ -113,6 +116,7 @@ def size(  # noqa: PLR0913 - one for each option
     if files:
         rows += [
             (f"blocks in {bytes_text(nvme_bytes)} of SSD", f"{files.blocks:,}"),
+            ("  usable, including copies of memory", f"{files.usable_blocks:,}"),
             ("memory of their index with lru", bytes_text(files.index_bytes)),
             ("the same in a cluster", bytes_text(files.member_index_bytes)),
         ]
@@ -141,7 +145,9 @@ def _files_for(stored: StoredBlocks, capacity_bytes: int) -> _Files:
     blocks = capacity_bytes // block_bytes
     alone_bytes = block_index_bytes(["lru"])
     member_bytes = alone_bytes + member_block_bytes(SharedSettings().directory_replicas)
-    return _Files(block_bytes, blocks, blocks * alone_bytes, blocks * member_bytes)
+    log = log_shape(capacity_bytes, block_bytes)
+    usable_blocks = log.usable_blocks if log else 0
+    return _Files(block_bytes, blocks, blocks * alone_bytes, blocks * member_bytes, usable_blocks)
 
 
 def _rows(layers: ModelLayers, setup: EngineSetup, cache: CacheSize) -> list[tuple[str, str]]:

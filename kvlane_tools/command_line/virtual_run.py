@@ -32,7 +32,7 @@ from kvlane.trace.options import TRACE_FILE, block_tokens_option, time_unit_opti
 from kvlane.warm_ups import VIRTUAL_REPLAY, policy_sets
 from kvlane_tools.command_line import options
 from kvlane_tools.planning.accesses import flatten
-from kvlane_tools.planning.hierarchy import VirtualPrefetch, VirtualTier
+from kvlane_tools.planning.hierarchy import VirtualPrefetch, VirtualTier, usable_blocks
 from kvlane_tools.planning.planner import policy_names
 from kvlane_tools.planning.profile import (
     DEFAULT_PROFILE,
@@ -53,6 +53,8 @@ from kvlane_tools.planning.wear import wear_rows
 MAX_SCALE = 1e6
 _KEEPING_COPIES = (DRAM, NVME, REMOTE)
 """Tiers that keep their copy of a promoted block, because demoting it again would cost more."""
+_MOVES = {"hits": "served", "promoted": "promoted", "demoted": "demoted to", "copied": "copied"}
+"""The label of each count that is shown in bytes."""
 _DEFAULTS = NvmeConfig()
 
 
@@ -241,7 +243,10 @@ def virtual_tiers(
             )
         capacity_blocks = size.capacity_bytes // block_bytes
         keeps_copies = size.name in _KEEPING_COPIES
-        found.append(VirtualTier(size.name, capacity_blocks, policy_of[size.name], keeps_copies))
+        policy = policy_of[size.name]
+        found.append(
+            VirtualTier(size.name, capacity_blocks, policy, keeps_copies, block_bytes=block_bytes)
+        )
     return tuple(found)
 
 
@@ -263,6 +268,7 @@ def _totals_table(replay: VirtualReplay) -> Table:
         ("prefix hit rate", share_text(outcome.prefix_hit_rate)),
         ("hits behind a gap", f"{outcome.total('stranded'):,}"),
         ("orphans at the end", f"{outcome.total('orphaned'):,}"),
+        ("held twice at the end", f"{outcome.duplicated_blocks:,}"),
         *_prefetch_rows(replay),
         *(wear_rows(replay.wear) if replay.wear else ()),
         ("tokens saved", f"{prefill.tokens_saved:,} of {prefill.tokens_asked:,}"),
@@ -302,19 +308,20 @@ def _tier_table(replay: VirtualReplay) -> Table:
     for number, (tier, loads) in enumerate(zip(replay.job.tiers, replay.loads, strict=True)):
         table.add_column(tier.name, justify="right")
         hits = outcome.of_tier(number, "hits")
-        moved = (hits, *(outcome.of_tier(number, name) for name in ("promoted", "demoted")))
+        moved = [outcome.of_tier(number, name) for name in _MOVES]
         columns.append(
             (
                 tier.policy,
                 replay.job.size_text(tier),
                 f"{tier.capacity_blocks:,}",
+                f"{usable_blocks(replay.job.tiers, number):,}",
                 share_text(hits / outcome.total("asked")),
                 *(amount_text(blocks * size, "B") for blocks in moved),
                 ms_text(loads.spread.p50),
                 ms_text(loads.spread.p99),
             )
         )
-    names = ("policy", "capacity", "blocks", "hits", "served", "promoted", "demoted to")
+    names = ("policy", "capacity", "blocks", "usable blocks", "hits", *_MOVES.values())
     for row in zip((*names, "load P50", "load P99"), *columns, strict=True):
         table.add_row(*row)
     return table

@@ -4,8 +4,8 @@ A request uses its blocks in every tier, the last one first. It promotes its lon
 to the top tier and stores its other blocks there, each behind its predecessor.
 ``tiers.movers._rule_kernels`` makes the decisions, and this module carries them out on tables.
 
-The model differs from an agent: moves take no time, nothing is pinned, no slots are kept free,
-promotion skips middle tiers, and a block that a policy refuses is offered to the next tier.
+The model differs from an agent: moves take no time, nothing is pinned, promotion skips middle
+tiers, and a block that a policy refuses is offered to the next tier.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from dpu_agent.tiers.ssd._budget_kernels import charge, note_chain, rank_of, wri
 from kvlane.jit import kernel
 from kvlane.native.calls import call
 from kvlane.native.rawmem import keep, words_at
+from kvlane_tools.planning import _log_kernels as logs
 from kvlane_tools.planning._tier_state_kernels import (
     NONE,
     block_at,
@@ -69,6 +70,8 @@ def _put(state: int, tier: int, block: int, slot: int, now: int) -> None:
     slots_of(hierarchy.blocks, block)[tier] = slot
     small_at(row.block_in, row.capacity)[slot] = block
     call(row.inserted, row.context, slot, _key_of(state, block), now)
+    if row.log:
+        logs.append(row.log, slot, logs.NEW)
     if row.budget:
         charge(row.budget, 1)
     record = block_at(hierarchy.blocks, block)
@@ -78,17 +81,33 @@ def _put(state: int, tier: int, block: int, slot: int, now: int) -> None:
 
 
 @kernel
-def _remove(state: int, tier: int, block: int, evicted: int) -> int:
+def _protect_again(state: int, tier: int, block: int, now: int) -> bool:
+    """Return an unprotected block to its policy; return False if it is protected already."""
+    hierarchy = hierarchy_at(state, 0)
+    row = tier_at(hierarchy.tiers, tier)
+    slot = np.int64(slots_of(hierarchy.blocks, block)[tier])
+    if not logs.is_unprotected(row.log, slot):
+        return False
+    logs.count_unprotected(row.log, slot, -1)
+    key = _key_of(state, block)
+    call(row.missed, row.context, key, 0, 0)
+    call(row.inserted, row.context, slot, key, now)
+    return True
+
+
+@kernel
+def _remove(state: int, tier: int, block: int, evicted: int, now: int) -> int:
     """Remove a block from a tier and return its slot, which the caller must reuse or free."""
     hierarchy = hierarchy_at(state, 0)
     row = tier_at(hierarchy.tiers, tier)
     slots = slots_of(hierarchy.blocks, block)
     slot = np.int64(slots[tier])
-    call(row.removed, row.context, slot, evicted, 0)
+    if not logs.is_unprotected(row.log, slot):
+        call(row.removed, row.context, slot, evicted, 0)
     slots[tier] = NONE
     if evicted and tier + 1 < hierarchy.tier_count and slots[tier + 1] >= 0:
         below = tier_at(hierarchy.tiers, tier + 1)
-        if below.moving != NOT_INTERESTED:
+        if not _protect_again(state, tier + 1, block, now) and below.moving != NOT_INTERESTED:
             call(below.moving, below.context, np.int64(slots[tier + 1]), RENEWED, 0)
     record = block_at(hierarchy.blocks, block)
     record.copies -= 1
@@ -142,7 +161,8 @@ def _take_free(state: int, tier: int) -> int:
 
 @kernel
 def _is_full(state: int, tier: int) -> bool:
-    return _victims_needed(1, tier_at(hierarchy_at(state, 0).tiers, tier).free, 0) > 0
+    row = tier_at(hierarchy_at(state, 0).tiers, tier)
+    return logs.lacks_room(row.log) if row.log else _victims_needed(1, row.free, 0) > 0
 
 
 @kernel
@@ -156,20 +176,57 @@ def _victim(state: int, tier: int) -> int:
 
 
 @kernel
+def _reclaim(state: int, tier: int, segment: int, now: int) -> None:
+    """Evict a segment's unprotected blocks, and copy the others."""
+    hierarchy = hierarchy_at(state, 0)
+    row = tier_at(hierarchy.tiers, tier)
+    for member in logs.free_segment(row.log, segment):
+        slot = np.int64(member)
+        if logs.is_unprotected(row.log, slot):
+            block = np.int64(small_at(row.block_in, row.capacity)[slot])
+            _free_slot(state, tier, block, now)
+            _count_drop(state, block)
+            continue
+        logs.append(row.log, slot, logs.COPIED)
+        counts_at(hierarchy.counts, tier).copied += 1
+        if row.budget:
+            charge(row.budget, 1)
+
+
+@kernel
+def _make_log_room(state: int, tier: int, now: int) -> bool:
+    """Unprotect and reclaim for one new block, if the tier has a log; False if its policy fails."""
+    row = tier_at(hierarchy_at(state, 0).tiers, tier)
+    while row.log and (logs.protects_too_much(row.log) or logs.lacks_room(row.log)):
+        segment = NONE if logs.protects_too_much(row.log) else logs.best_segment(row.log)
+        if segment != NONE:
+            _reclaim(state, tier, segment, now)
+            continue
+        slot = call(row.victim, row.context, row.slot_table, 0, 0)
+        if not 0 <= slot < row.capacity:
+            return False
+        call(row.removed, row.context, slot, 1, 0)
+        logs.count_unprotected(row.log, slot, 1)
+    return True
+
+
+@kernel
 def _insert(state: int, target: int, arriving: int, now: int) -> bool:
     """Insert a block and demote victims down the tiers; return False if a policy fails."""
     hierarchy = hierarchy_at(state, 0)
     tier, block = target, arriving
-    while _is_full(state, tier):
+    while tier_at(hierarchy.tiers, tier).log == 0 and _is_full(state, tier):
         victim = _victim(state, tier)
         if victim == NONE:
             return False
-        _put(state, tier, block, _remove(state, tier, victim, 1), now)
+        _put(state, tier, block, _remove(state, tier, victim, 1, now), now)
         tier, block = _admitting_tier(state, victim, tier + 1, hierarchy.tier_count, now), victim
         if _victim_fate(tier == _COVERED, tier >= 0, False) != rules.DEMOTE:
             _count_drop(state, victim)
             return True
         counts_at(hierarchy.counts, tier).demoted += 1
+    if not _make_log_room(state, tier, now):
+        return False
     _put(state, tier, block, _take_free(state, tier), now)
     return True
 
@@ -180,7 +237,7 @@ def _use(state: int, chain: NDArray[np.int64], now: int) -> None:
     for block in chain[::-1]:
         slots = slots_of(hierarchy.blocks, block)
         for tier in range(hierarchy.tier_count):
-            if slots[tier] >= 0:
+            if slots[tier] >= 0 and not _protect_again(state, tier, block, now):
                 row = tier_at(hierarchy.tiers, tier)
                 call(row.touched, row.context, np.int64(slots[tier]), now, 0)
 
@@ -201,9 +258,9 @@ def _follow(state: int, block: int, earlier: NDArray[np.int64]) -> None:
 
 
 @kernel
-def _free_slot(state: int, tier: int, block: int) -> None:
-    """Free the slot of a block that is being promoted."""
-    slot = _remove(state, tier, block, 0)
+def _free_slot(state: int, tier: int, block: int, now: int) -> None:
+    """Free the slot of a block that is being promoted, or whose segment is reclaimed."""
+    slot = _remove(state, tier, block, 0, now)
     row = tier_at(hierarchy_at(state, 0).tiers, tier)
     small_at(row.free_slots, row.capacity)[row.free] = slot
     row.free += 1
@@ -216,7 +273,7 @@ def _promote_or_store(state: int, block: int, found: int, is_read: bool, now: in
     end = found if found >= 0 else hierarchy.tier_count
     target = _admitting_tier(state, block, 0, end, now)
     if found >= 0 and target >= 0 and tier_at(hierarchy.tiers, found).keeps_copies == 0:
-        _free_slot(state, found, block)
+        _free_slot(state, found, block, now)
     if target < 0:
         totals_at(hierarchy.totals, 0).refused += 1 if found < 0 else 0
         return True
@@ -241,7 +298,7 @@ def _slot_for_prefetch(state: int, now: int) -> int:
     fate = _victim_fate(has_copy, target >= 0 and not _is_full(state, target), True)
     if fate == rules.STAY:
         return NONE
-    slot = _remove(state, 0, victim, 1)
+    slot = _remove(state, 0, victim, 1, now)
     if fate == rules.DEMOTE:
         counts_at(hierarchy.counts, target).demoted += 1
         _put(state, target, victim, _take_free(state, target), now)
@@ -261,7 +318,7 @@ def prefetch_block(state: int, block: int, found: int, now: int) -> bool:
         return False
     # Do not touch the block: the policy must learn only from real requests.
     if tier_at(hierarchy.tiers, found).keeps_copies == 0:
-        _free_slot(state, found, block)
+        _free_slot(state, found, block, now)
     counts_at(hierarchy.counts, found).promoted += 1
     _put(state, 0, block, slot, now)
     block_at(hierarchy.blocks, block).is_guess = 1

@@ -22,6 +22,7 @@ COUNTS = np.dtype(
         ("demoted", "i8"),  # demoted to here
         ("passed_by", "i8"),  # refused by the policy
         ("skipped", "i8"),  # kept from here by the write budget
+        ("copied", "i8"),  # written again by reclaiming
     ]
 )
 """Block counts of one tier."""
@@ -63,6 +64,7 @@ TIER = np.dtype(
         ("free", "i8"),
         ("keeps_copies", "i8"),
         ("budget", "i8"),  # address of a write budget in blocks, or 0
+        ("log", "i8"),  # address of a ``VirtualLog``, or 0
     ]
 )
 

@@ -15,8 +15,11 @@ from dpu_agent.cache.policy.registry import make_policy
 from dpu_agent.tiers.movers._next_turn_kernels import NEVER, new_conversations
 from dpu_agent.tiers.movers._pacing_kernels import new_bucket
 from dpu_agent.tiers.movers._rule_kernels import MOST_WAITING, most_open
+from dpu_agent.tiers.movers.eviction import reserve_blocks
 from dpu_agent.tiers.movers.prefetch import MAX_CONVERSATIONS, MAX_KEPT_KEYS, PrefetchMode
 from dpu_agent.tiers.ssd._budget_kernels import DAY_S, LEAST_KEYS, BudgetState
+from kvlane.settings.tier_sizes import NVME
+from kvlane_tools.planning._log_kernels import VirtualLog
 from kvlane_tools.planning._prefetch_kernels import BOOK, WAITING, PrefetchState
 from kvlane_tools.planning._tier_state_kernels import (
     BLOCK,
@@ -29,6 +32,7 @@ from kvlane_tools.planning._tier_state_kernels import (
 )
 from kvlane_tools.planning._walk_kernels import Windows, walk
 from kvlane_tools.planning.accesses import Accesses
+from kvlane_tools.planning.log_shape import LogShape, log_shape
 
 _BUDGET_KEYS_FACTOR = 16
 """A write budget gains nothing from more entries for each block of the trace."""
@@ -79,6 +83,25 @@ class VirtualTier:
     """The write budget; 0 means none."""
     skips_at_random: bool = False
     """Whether that budget learns nothing, as a baseline."""
+    block_bytes: int = 0
+    """With a block's size, the tier loses the room that an agent's does. 0 makes it ideal."""
+
+    @property
+    def log(self) -> LogShape | None:
+        """The segments of an SSD tier."""
+        if self.name != NVME or not self.block_bytes:
+            return None
+        return log_shape(self.capacity_blocks * self.block_bytes, self.block_bytes)
+
+
+def usable_blocks(tiers: Sequence[VirtualTier], number: int) -> int:
+    """Return the blocks that one of the tiers holds when it is full."""
+    tier = tiers[number]
+    if log := tier.log:
+        return log.usable_blocks
+    if tier.block_bytes and number < len(tiers) - 1:
+        return max(1, tier.capacity_blocks - reserve_blocks(tier.capacity_blocks))
+    return tier.capacity_blocks
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,6 +116,8 @@ class Outcome:
     window_ns: int
     served: NDArray[np.int32]
     """Shape (requests, tiers): prefix hits. Without ``detailed``, one row sums all requests."""
+    duplicated_blocks: int = 0
+    """The blocks that are in several tiers at the end."""
 
     def total(self, name: str) -> int:
         """Return a final count of all tiers together."""
@@ -101,6 +126,10 @@ class Outcome:
     def of_tier(self, tier: int, name: str) -> int:
         """Return a final count of one tier."""
         return int(self.counts[name][-1, tier])
+
+    def written_blocks(self, tier: int) -> int:
+        """Return all writes of one tier, including the copies of reclaiming."""
+        return sum(self.of_tier(tier, name) for name in ("stored", "demoted", "copied"))
 
     @property
     def prefix_hits(self) -> int:
@@ -148,9 +177,16 @@ class _Tables:
         for name in ("parent", "asked_in", "slots"):
             self.blocks[name] = NONE
         self._kept: list[object] = [accesses]
-        for row, tier in zip(self.tiers, tiers, strict=True):
+        for number, (row, tier) in enumerate(zip(self.tiers, tiers, strict=True)):
             # Slots beyond the number of distinct blocks would only waste memory.
-            self._fill(row, tier, min(tier.capacity_blocks, distinct))
+            slots = min(usable_blocks(tiers, number), distinct)
+            # As in an agent, only the lowest of several tiers can have a log.
+            may_have_log = 0 < number == len(tiers) - 1 and tier.keeps_copies
+            if may_have_log and slots < distinct and (shape := tier.log):
+                slots = min(tier.capacity_blocks, distinct)
+                self._kept.append(log := VirtualLog(shape, slots))
+                row["log"] = log.address
+            self._fill(row, tier, slots)
         self._state = np.zeros(1, HIERARCHY)
         self._state["tiers"] = self.tiers.ctypes.data
         self._state["tier_count"] = len(tiers)
@@ -205,4 +241,5 @@ def run_hierarchy(
     if not walk(tables.address, accesses, over, guesses, served):
         names = ", ".join(tier.policy for tier in tiers)
         raise AssertionError(f"a policy of {names} found nothing to evict")
-    return Outcome(tuple(tiers), counts, totals, window_ns, served)
+    duplicated = int(np.count_nonzero(tables.blocks["copies"] > 1))
+    return Outcome(tuple(tiers), counts, totals, window_ns, served, duplicated)

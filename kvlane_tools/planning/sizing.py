@@ -13,7 +13,13 @@ from functools import partial
 from itertools import pairwise
 
 from kvlane_tools.planning.accesses import Accesses
-from kvlane_tools.planning.hierarchy import NO_PREFETCH, VirtualPrefetch, VirtualTier, run_hierarchy
+from kvlane_tools.planning.hierarchy import (
+    NO_PREFETCH,
+    VirtualPrefetch,
+    VirtualTier,
+    run_hierarchy,
+    usable_blocks,
+)
 from kvlane_tools.planning.planner import (
     BOUNDS,
     UNBOUNDED,
@@ -79,6 +85,18 @@ def hit_rate_by_size(
         return run_hierarchy(accesses, resized, prefetch=prefetch).hit_rate
 
     return hit_rate
+
+
+def capacity_for(blocks: int, tiers: Sequence[VirtualTier], tier: int) -> int:
+    """Return a capacity with which one of the tiers has so many usable blocks."""
+    resized = list(tiers)
+    capacity_blocks = 0
+    lacking = blocks
+    while lacking > 0:
+        capacity_blocks += lacking
+        resized[tier] = replace(tiers[tier], capacity_blocks=capacity_blocks)
+        lacking = blocks - usable_blocks(resized, tier)
+    return capacity_blocks
 
 
 def least_capacity(tier: str, hit_rate: HitRate, wanted: float, all_blocks: int) -> LeastCapacity:
@@ -170,6 +188,18 @@ def sweep(
 ) -> list[PlannedRate]:
     """Simulate each policy in the lowest tier at each scale, ordered by policy, then scale. The
     bounds use a single cache as large as all tiers; ``unbounded`` yields only one point."""
+    hierarchies = [scaled(tiers, scale) for scale in sorted(scales)]
+    return compare_policies(accesses, hierarchies, policies, done, prefetch)
+
+
+def compare_policies(
+    accesses: Accesses,
+    hierarchies: Sequence[Sequence[VirtualTier]],
+    policies: Sequence[str],
+    done: Done,
+    prefetch: VirtualPrefetch = NO_PREFETCH,
+) -> list[PlannedRate]:
+    """Simulate each policy in the lowest tier of each hierarchy, as ``sweep`` describes."""
 
     def run(policy: str, sized: list[VirtualTier]) -> PlannedRate:
         blocks = len(accesses.keys) if policy == UNBOUNDED else total_blocks(sized)
@@ -180,8 +210,8 @@ def sweep(
         return PlannedRate(policy, blocks, outcome.hit_rate, outcome.prefix_hit_rate)
 
     tasks = [
-        partial(run, policy, scaled(tiers, scale))
+        partial(run, policy, list(tiers))
         for policy in policies
-        for scale in ([1.0] if policy == UNBOUNDED else sorted(scales))
+        for tiers in ([()] if policy == UNBOUNDED else hierarchies)
     ]
     return on_all_processors(tasks, lambda point: done(point, len(tasks)))

@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from kvlane_tools.planning.hierarchy import Outcome
+from kvlane_tools.planning.hierarchy import Outcome, usable_blocks
 from kvlane_tools.planning.virtual_replay import VirtualReplay, remarks
 
 _NS_PER_S = 1e9
@@ -78,17 +78,19 @@ def _tier(replay: VirtualReplay, number: int) -> dict[str, Any]:
     hits = outcome.of_tier(number, "hits")
     moved = {
         f"{name}_bytes": outcome.of_tier(number, name) * size
-        for name in ("stored", "promoted", "demoted")
+        for name in ("stored", "promoted", "demoted", "copied")
     }
     return {
         "tier": tier.name,
         "policy": tier.policy,
         "capacity_blocks": tier.capacity_blocks,
         "capacity_bytes": tier.capacity_blocks * size,
+        "usable_blocks": usable_blocks(replay.job.tiers, number),
         "hits": hits,
         "hit_rate": hits / outcome.total("asked"),
         "served_bytes": hits * size,
         **moved,
+        "written_bytes": outcome.written_blocks(number) * size,
         "refused_blocks": outcome.of_tier(number, "passed_by"),
         "load_ms": asdict(replay.loads[number].spread),
         "latency_source": figures.source,
@@ -103,6 +105,7 @@ def _waste(outcome: Outcome) -> dict[str, Any]:
         "orphaning_evictions": outcome.total("orphaning"),
         "orphaned_blocks_at_end": outcome.total("orphaned"),
         "present_blocks_at_end": outcome.total("present"),
+        "duplicated_blocks_at_end": outcome.duplicated_blocks,
         "orphaned_share": int(totals["orphaned"].sum()) / present if present else 0.0,
         "dropped_blocks": outcome.total("dropped"),
         "dropped_unread_blocks": outcome.total("unread"),
@@ -136,7 +139,7 @@ def windows_of(outcome: Outcome) -> Mapping[str, Any]:
             tier.name: _steps(outcome.counts[name][:, number])
             for number, tier in enumerate(outcome.tiers)
         }
-        for name in ("hits", "stored", "promoted", "demoted")
+        for name in ("hits", "stored", "promoted", "demoted", "copied")
     }
     return {
         "end_seconds": ends,

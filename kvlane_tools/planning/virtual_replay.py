@@ -28,6 +28,7 @@ from kvlane_tools.planning.sizing import (
     CurvePoint,
     LeastCapacity,
     WorthwhileCapacity,
+    capacity_for,
     curve_capacities,
     hit_rate_by_size,
     least_capacity,
@@ -137,6 +138,10 @@ def replay_virtually(
     points = sweep(accesses, job.tiers, job.policies, job.scales, progress, job.prefetch)
     seconds = time.monotonic() - start_s
     coldest = replace(job.tiers[-1], drive_writes_per_day=0)
+    if log := coldest.log:
+        # A lone tier has no log, so its policy would choose among more blocks than it does here.
+        protected_blocks = max(1, min(log.protected_blocks, log.usable_blocks))
+        coldest = replace(coldest, capacity_blocks=protected_blocks, block_bytes=0)
     return VirtualReplay(
         job=job,
         accesses=accesses,
@@ -168,10 +173,10 @@ def _least(accesses: Accesses, job: VirtualJob, say: Say) -> Sequence[LeastCapac
     wanted = job.wanted_hit_rate
     if wanted is None:
         return []
-    all_blocks = len(accesses.keys)
 
     def size(tier: int) -> LeastCapacity:
         hit_rate = hit_rate_by_size(accesses, job.tiers, tier, job.prefetch)
+        all_blocks = capacity_for(len(accesses.keys), job.tiers, tier)
         return least_capacity(job.tiers[tier].name, hit_rate, wanted, all_blocks)
 
     say(f"looking for a hit rate of {wanted:g}")
@@ -182,11 +187,11 @@ def _worthwhile(accesses: Accesses, job: VirtualJob, say: Say) -> Sequence[Worth
     least_gain = job.least_gain_per_gib
     if least_gain is None:
         return []
-    capacities = curve_capacities(len(accesses.keys))
     say(f"looking where another GiB gains less than {least_gain:g}")
     answers = []
     for number, tier in enumerate(job.tiers):
         hit_rate = hit_rate_by_size(accesses, job.tiers, number, job.prefetch)
+        capacities = curve_capacities(capacity_for(len(accesses.keys), job.tiers, number))
         rates = on_all_processors([partial(hit_rate, blocks) for blocks in capacities])
         curve = list(map(CurvePoint, capacities, rates))
         answers.append(worthwhile_capacity(tier.name, curve, least_gain, job.block_bytes))

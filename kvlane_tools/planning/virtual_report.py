@@ -29,6 +29,7 @@ _WASTE = (
     ("orphaning evictions", "orphaning_evictions", "Blocks dropped while a successor stayed."),
     ("orphans at the end", "orphaned_blocks_at_end", "Stored blocks that no prefix reaches."),
     ("orphans, mean share", "orphaned_share", "Orphans per stored block, over all windows."),
+    ("held twice at the end", "duplicated_blocks_at_end", "Blocks that are in several tiers."),
     ("dropped", "dropped_blocks", "Blocks whose last copy was evicted."),
     ("dropped unread", "dropped_unread_blocks", "Dropped blocks that were never a prefix hit."),
     ("refused", "refused_blocks", "New blocks that no tier admitted."),
@@ -90,12 +91,13 @@ def _summary(replay: VirtualReplay) -> Section:
 
 
 def _tiers(replay: VirtualReplay, figures: dict[str, Any]) -> Section:
-    moved = ("served_bytes", "stored_bytes", "promoted_bytes", "demoted_bytes")
+    moved = ("served_bytes", "stored_bytes", "promoted_bytes", "demoted_bytes", "copied_bytes")
     rows = [
         [
             tier.name,
             replay.job.size_text(tier),
             f"{tier.capacity_blocks:,}",
+            f"{counts['usable_blocks']:,}",
             share_text(counts["hit_rate"]),
             *(amount_text(counts[name], "B") for name in moved),
             *(ms_text(counts["load_ms"][name]) for name in ("p50", "p90", "p99")),
@@ -103,8 +105,8 @@ def _tiers(replay: VirtualReplay, figures: dict[str, Any]) -> Section:
         ]
         for tier, counts in zip(replay.job.tiers, figures["tiers"], strict=True)
     ]
-    headings = ["tier", "capacity", "blocks", "hits", "served", "stored here", "promoted from"]
-    headings += ["demoted to", "load P50", "P90", "P99", "latency is"]
+    headings = ["tier", "capacity", "blocks", "usable", "hits", "served", "stored here"]
+    headings += ["promoted from", "demoted to", "copied", "load P50", "P90", "P99", "latency is"]
     loads = virtual_charts.load_chart(replay)
     moves = virtual_charts.bytes_chart(figures["windows"], replay.job.block_bytes)
     return Section("Tiers", [table(headings, rows), charts([loads, moves])])
@@ -118,8 +120,8 @@ def _wear(replay: VirtualReplay) -> list[Section]:
         parts.append(charts([virtual_charts.wear_chart(wear)]))
     parts.append(
         note(
-            "DWPD are drive writes a day. The replay leaves out compaction, which adds about a "
-            "tenth with lru. A budget begins with 90 s of credit, so a short trace may exceed it."
+            "DWPD are drive writes a day, and include the blocks that reclaiming copies. "
+            "A budget begins with 90 s of credit, so a short trace may exceed it."
         )
     )
     return [Section("SSD wear", parts)]

@@ -20,7 +20,7 @@ _NS_PER_S = 1e9
 
 @dataclass(frozen=True, slots=True)
 class WearPoint:
-    """One simulation. Wear is in drive writes a day, without compaction."""
+    """One simulation. Wear is in drive writes a day, with the copies of reclaiming."""
 
     budget: float
     """0 means none."""
@@ -51,8 +51,7 @@ def wear_of(accesses: Accesses, outcome: Outcome, prefetch: VirtualPrefetch) -> 
     files = outcome.tiers[number := names.index(NVME)]
 
     def point_of(found: Outcome) -> WearPoint:
-        written = found.of_tier(number, "stored") + found.of_tier(number, "demoted")
-        wear = float(written / files.capacity_blocks / days)
+        wear = float(found.written_blocks(number) / files.capacity_blocks / days)
         budget, skipped = found.tiers[number].drive_writes_per_day, found.of_tier(number, "skipped")
         return WearPoint(budget, wear, skipped, found.prefix_hit_rate)
 

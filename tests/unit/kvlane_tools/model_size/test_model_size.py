@@ -289,4 +289,5 @@ def test_a_calibrated_step_counts_its_typical_size_and_states_a_limit_for_the_fu
 def test_the_index_of_the_ssds_is_given_alone_and_in_a_cluster() -> None:
     files = sized(LLAMA_8B, "--nvme-capacity=128TB")["nvme"]
     assert files["member_index_bytes"] - files["index_bytes"] == 72 * files["blocks"]
+    assert 0.9 * files["blocks"] < files["usable_blocks"] < files["blocks"]
     assert (round(files["index_bytes"] / 1e9), round(files["member_index_bytes"] / 1e9)) == (13, 17)

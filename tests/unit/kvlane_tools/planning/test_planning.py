@@ -198,3 +198,13 @@ def test_capacities_in_bytes_need_the_size_of_a_block(tmp_path: Path) -> None:
     rates = json.loads(run(tmp_path, *options, "--block-bytes", "2097000").stdout)
     assert [rate["capacity_blocks"] for rate in rates] == [512, 7, 1]
     assert "give --block-bytes" in run(tmp_path, *options).stderr
+
+
+@pytest.mark.slow
+def test_a_plan_of_an_ssd_tier_states_its_usable_blocks(tmp_path: Path) -> None:
+    options = ["--policies=lru,belady,unbounded", "--json", "--capacities=1GiB", "--memory=64MiB"]
+    result = run(tmp_path, *options, "--block-bytes=64KiB")
+    assert json.loads(result.stdout)[0]["capacity_blocks"] == 1024 + 16_384
+    assert "Usable blocks: 960 of 1,024 in dram, 15," in result.stderr
+    assert "give --block-bytes" in run(tmp_path, "--capacities=9", "--memory=1GiB").stderr
+    assert "--memory holds 0 blocks" in run(tmp_path, *options, "--block-bytes=1GiB").stderr
