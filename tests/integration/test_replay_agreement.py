@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import random
+from itertools import count
 from pathlib import Path
 
 import pytest
@@ -12,10 +13,12 @@ import pytest
 from dpu_agent.tiers.movers.eviction import reserve_blocks
 from host_driver import DriverConfig
 from host_driver.control import ControlClient
-from kvlane.trace import read_trace
+from kvlane.trace import Request, read_trace
+from kvlane_tools.bench.full_tier import hits
 from kvlane_tools.command_line.replay import ReplayJob
+from kvlane_tools.command_line.virtual_run import virtual_tiers
 from kvlane_tools.planning.accesses import flatten
-from kvlane_tools.planning.hierarchy import Outcome, VirtualTier, run_hierarchy
+from kvlane_tools.planning.hierarchy import Outcome, VirtualTier, run_hierarchy, usable_blocks
 from kvlane_tools.replay.report import ReplayResult
 from kvlane_tools.replay.runner import ReplayOptions
 from kvlane_tools.replay.workload import Workload
@@ -95,14 +98,36 @@ def test_where_files_hold_all_the_same_blocks_are_found(
     assert virtual.of_tier(1, "promoted") <= promoted <= smaller.of_tier(1, "promoted")
 
 
-def test_where_files_are_short_hits_are_between_those_of_smaller_files_and_theirs(
-    trace: Path, tmp_path: Path
-) -> None:
-    """Files keep room free, hold headers and what is dead, and lose blocks that come while they
-    make room: they hold less than in virtual time, and how much less is a matter of time."""
-    real = replayed(trace, tmp_path / "nvme", 10 << 20, "lru")
-    nvme_blocks = (10 << 20) // BLOCK_BYTES
-    most = simulated(trace, MEMORY_BLOCKS, nvme_blocks, "lru")
-    least = simulated(trace, MEMORY_BLOCKS - 3 * KEPT_FREE, nvme_blocks // 4, "lru")
-    assert most.total("dropped") > 0
-    assert least.prefix_hits <= real.blocks_hit <= most.prefix_hits < real.unbounded_hits
+def endless_chats(requests: int) -> list[list[int]]:
+    """Conversations of unequal activity, each replaced by a new one when it is long."""
+    rng = random.Random(7)
+    names = count(1)
+    chains = [[0] for _ in range(90)]
+    prompts = []
+    for _ in range(requests):
+        chain = chains[int(len(chains) * rng.random() ** 2)]
+        if len(chain) > 24:
+            del chain[1:]
+        chain += [next(names) for _ in range(rng.randint(2, 8))]
+        prompts.append(list(chain))
+    return prompts
+
+
+def test_a_full_agent_has_the_simulated_hits_writes_and_capacity() -> None:
+    size = hits.HitsSize(BLOCK_BYTES, MEMORY_BLOCKS, ssd_blocks=768, engine_blocks=0)
+    prompts = endless_chats(960)
+    (real,) = hits.run(prompts, ["lru"], size, lambda _text: None).rows
+    assert real.turnovers >= 3
+
+    sizes = [f"dram={MEMORY_BLOCKS * BLOCK_BYTES}", f"nvme={size.ssd_blocks * BLOCK_BYTES}"]
+    tiers = virtual_tiers(sizes, ["lru"], BLOCK_BYTES)
+    requests = [Request(at, 512 * len(each), 1, tuple(each)) for at, each in enumerate(prompts)]
+    whole = run_hierarchy(flatten(requests), tiers)
+    first_half = run_hierarchy(flatten(requests[: len(requests) // 2]), tiers)
+    asked = whole.total("asked") - first_half.total("asked")
+    found = whole.prefix_hits - first_half.prefix_hits
+    written = whole.written_blocks(1) - first_half.written_blocks(1)
+    assert found / asked == pytest.approx(real.hit_rate, abs=0.02)
+    assert written / (asked - found) == pytest.approx(real.written_over_stored, rel=0.15)
+    usable_share = usable_blocks(tiers, 1) / size.ssd_blocks
+    assert usable_share == pytest.approx(real.readable_over_capacity, abs=0.03)
