@@ -96,7 +96,7 @@ def _protect_again(state: int, tier: int, block: int, now: int) -> bool:
 
 
 @kernel
-def _remove(state: int, tier: int, block: int, evicted: int, now: int) -> int:
+def _remove(state: int, tier: int, block: int, evicted: int) -> int:
     """Remove a block from a tier and return its slot, which the caller must reuse or free."""
     hierarchy = hierarchy_at(state, 0)
     row = tier_at(hierarchy.tiers, tier)
@@ -107,7 +107,8 @@ def _remove(state: int, tier: int, block: int, evicted: int, now: int) -> int:
     slots[tier] = NONE
     if evicted and tier + 1 < hierarchy.tier_count and slots[tier + 1] >= 0:
         below = tier_at(hierarchy.tiers, tier + 1)
-        if not _protect_again(state, tier + 1, block, now) and below.moving != NOT_INTERESTED:
+        is_protected = not logs.is_unprotected(below.log, np.int64(slots[tier + 1]))
+        if is_protected and below.moving != NOT_INTERESTED:
             call(below.moving, below.context, np.int64(slots[tier + 1]), RENEWED, 0)
     record = block_at(hierarchy.blocks, block)
     record.copies -= 1
@@ -176,7 +177,7 @@ def _victim(state: int, tier: int) -> int:
 
 
 @kernel
-def _reclaim(state: int, tier: int, segment: int, now: int) -> None:
+def _reclaim(state: int, tier: int, segment: int) -> None:
     """Evict a segment's unprotected blocks, and copy the others."""
     hierarchy = hierarchy_at(state, 0)
     row = tier_at(hierarchy.tiers, tier)
@@ -184,7 +185,7 @@ def _reclaim(state: int, tier: int, segment: int, now: int) -> None:
         slot = np.int64(member)
         if logs.is_unprotected(row.log, slot):
             block = np.int64(small_at(row.block_in, row.capacity)[slot])
-            _free_slot(state, tier, block, now)
+            _free_slot(state, tier, block)
             _count_drop(state, block)
             continue
         logs.append(row.log, slot, logs.COPIED)
@@ -194,13 +195,13 @@ def _reclaim(state: int, tier: int, segment: int, now: int) -> None:
 
 
 @kernel
-def _make_log_room(state: int, tier: int, now: int) -> bool:
+def _make_log_room(state: int, tier: int) -> bool:
     """Unprotect and reclaim for one new block, if the tier has a log; False if its policy fails."""
     row = tier_at(hierarchy_at(state, 0).tiers, tier)
     while row.log and (logs.protects_too_much(row.log) or logs.lacks_room(row.log)):
         segment = NONE if logs.protects_too_much(row.log) else logs.best_segment(row.log)
         if segment != NONE:
-            _reclaim(state, tier, segment, now)
+            _reclaim(state, tier, segment)
             continue
         slot = call(row.victim, row.context, row.slot_table, 0, 0)
         if not 0 <= slot < row.capacity:
@@ -219,13 +220,13 @@ def _insert(state: int, target: int, arriving: int, now: int) -> bool:
         victim = _victim(state, tier)
         if victim == NONE:
             return False
-        _put(state, tier, block, _remove(state, tier, victim, 1, now), now)
+        _put(state, tier, block, _remove(state, tier, victim, 1), now)
         tier, block = _admitting_tier(state, victim, tier + 1, hierarchy.tier_count, now), victim
         if _victim_fate(tier == _COVERED, tier >= 0, False) != rules.DEMOTE:
             _count_drop(state, victim)
             return True
         counts_at(hierarchy.counts, tier).demoted += 1
-    if not _make_log_room(state, tier, now):
+    if not _make_log_room(state, tier):
         return False
     _put(state, tier, block, _take_free(state, tier), now)
     return True
@@ -258,9 +259,9 @@ def _follow(state: int, block: int, earlier: NDArray[np.int64]) -> None:
 
 
 @kernel
-def _free_slot(state: int, tier: int, block: int, now: int) -> None:
+def _free_slot(state: int, tier: int, block: int) -> None:
     """Free the slot of a block that is being promoted, or whose segment is reclaimed."""
-    slot = _remove(state, tier, block, 0, now)
+    slot = _remove(state, tier, block, 0)
     row = tier_at(hierarchy_at(state, 0).tiers, tier)
     small_at(row.free_slots, row.capacity)[row.free] = slot
     row.free += 1
@@ -273,7 +274,7 @@ def _promote_or_store(state: int, block: int, found: int, is_read: bool, now: in
     end = found if found >= 0 else hierarchy.tier_count
     target = _admitting_tier(state, block, 0, end, now)
     if found >= 0 and target >= 0 and tier_at(hierarchy.tiers, found).keeps_copies == 0:
-        _free_slot(state, found, block, now)
+        _free_slot(state, found, block)
     if target < 0:
         totals_at(hierarchy.totals, 0).refused += 1 if found < 0 else 0
         return True
@@ -298,7 +299,7 @@ def _slot_for_prefetch(state: int, now: int) -> int:
     fate = _victim_fate(has_copy, target >= 0 and not _is_full(state, target), True)
     if fate == rules.STAY:
         return NONE
-    slot = _remove(state, 0, victim, 1, now)
+    slot = _remove(state, 0, victim, 1)
     if fate == rules.DEMOTE:
         counts_at(hierarchy.counts, target).demoted += 1
         _put(state, target, victim, _take_free(state, target), now)
@@ -318,7 +319,7 @@ def prefetch_block(state: int, block: int, found: int, now: int) -> bool:
         return False
     # Do not touch the block: the policy must learn only from real requests.
     if tier_at(hierarchy.tiers, found).keeps_copies == 0:
-        _free_slot(state, found, block, now)
+        _free_slot(state, found, block)
     counts_at(hierarchy.counts, found).promoted += 1
     _put(state, 0, block, slot, now)
     block_at(hierarchy.blocks, block).is_guess = 1

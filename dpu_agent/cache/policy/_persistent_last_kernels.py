@@ -25,7 +25,6 @@ from dpu_agent.cache.policy.base import (
     NO_VICTIM,
     NOT_INTERESTED,
     NOT_WORTH_A_SLOT,
-    RENEWED,
     STAYING,
 )
 from dpu_agent.cache.records import record_type
@@ -45,7 +44,7 @@ CALLS = (
     "planned",
 )
 STATE = record_type(
-    i8=" ".join(CALLS) + " links slots protection classes places held parked unseen seen now"
+    i8=" ".join(CALLS) + " links slots protection classes places held parked unseen seen"
 )
 """The policy's ``PolicyCalls``, the lists, a class and a place for each slot, and the held keys.
 ``unseen`` of the ``parked`` blocks in HELD are to be checked since release number ``seen``."""
@@ -113,16 +112,16 @@ def unprotect(context: int, slot: int) -> int:
 
 def inserted(context: int, slot: int, key: int, now: int) -> int:
     state = _state_at(context, 0)
-    state.now = now
     if not _is_persistent(state, slot):
         return int(call(state.inserted, state.context, slot, key, now))
     _move(state, slot, PERSISTENT)
     return 0
 
 
-@kernel
-def _take_back(state: Any, slot: int, now: int) -> int:
-    """Return a block that is outside the policy to its place."""
+def touched(context: int, slot: int, now: int, _third: int) -> int:
+    state = _state_at(context, 0)
+    if _byte(state.places, slot) == IN_POLICY:
+        return int(call(state.touched, state.context, slot, now, 0))
     if _is_persistent(state, slot):
         _move(state, slot, PERSISTENT)
         return 0
@@ -130,14 +129,6 @@ def _take_back(state: Any, slot: int, now: int) -> int:
     key = identity_in(table_at(state.held, 0), slot)
     answer = int(call(state.missed, state.context, key, 0, 0))
     return answer if answer < 0 else int(call(state.inserted, state.context, slot, key, now))
-
-
-def touched(context: int, slot: int, now: int, _third: int) -> int:
-    state = _state_at(context, 0)
-    state.now = now
-    if _byte(state.places, slot) == IN_POLICY:
-        return int(call(state.touched, state.context, slot, now, 0))
-    return int(_take_back(state, slot, now))
 
 
 def removed(context: int, slot: int, evicted: int, _third: int) -> int:
@@ -193,8 +184,6 @@ def planned(context: int, blocks: int, units: int, _third: int) -> int:
 
 def moving(context: int, slot: int, what: int, third: int) -> int:
     state = _state_at(context, 0)
-    if what == RENEWED and _byte(state.places, slot) == UNPROTECTED:
-        return int(_take_back(state, slot, state.now))
     if state.moving == NOT_INTERESTED or _byte(state.places, slot) != IN_POLICY:
         return 0
     if what == FOLLOWS and _byte(state.places, third) != IN_POLICY:
