@@ -28,6 +28,13 @@ _NEW_LOAD, _FULL_LOAD = 0.8, 0.92
 """The used share of a shard's rows when it is made, and when it is made anew."""
 _FEW_KEYS = 4096
 """A shard with fewer keys gets rows for as many again, so that it is seldom made anew."""
+_SHARD_BYTES = 128 << 20
+_MOST_SHARD_BITS = 10
+
+
+def shard_bits_for(capacity_bytes: int) -> int:
+    """Choose the shards of a log. A large one is slow to renew, and a tiny one needs it often."""
+    return min((capacity_bytes // _SHARD_BYTES).bit_length(), _MOST_SHARD_BITS)
 
 
 class KeyIndex:
@@ -37,7 +44,11 @@ class KeyIndex:
     """
 
     def __init__(
-        self, secret: bytes, in_use: Collection[int], shard_bits: int = 10, least_rows: int = 128
+        self,
+        secret: bytes,
+        in_use: Collection[int],
+        shard_bits: int = _MOST_SHARD_BITS,
+        least_rows: int = 128,
     ) -> None:
         """``in_use`` has the incarnations of the segments in use."""
         self._encrypt = Cipher(algorithms.AES(secret), modes.ECB()).encryptor().update

@@ -16,7 +16,7 @@ import numpy as np
 from dpu_agent.segments.config import SegmentLogConfig
 from dpu_agent.segments.entry_list import DESCRIBING, HELD_ENTRY, Life
 from dpu_agent.segments.io_queue import IoQueue, Workers
-from dpu_agent.segments.key_index import SECRET_BYTES
+from dpu_agent.segments.key_index import SECRET_BYTES, shard_bits_for
 from dpu_agent.segments.layout import LOG_ID_BYTES, MAX_ENTRIES_PER_BATCH, EntryFlags
 from dpu_agent.segments.locations import NOWHERE, incarnation_of
 from dpu_agent.segments.parity.striped_volume import StripedVolume
@@ -404,6 +404,7 @@ class SegmentLog:
         with contextlib.ExitStack() as resting:
             for compactor in self.compactors:
                 resting.enter_context(compactor.running)
+                compactor.expect_room(is_expected=False)
             with self._log.lock:
                 if self._closed:
                     return
@@ -492,7 +493,9 @@ class SegmentLog:
             batches += appenders[number].in_flight
             return batches, min(len(self._log.table.numbers[number]), full)
 
-        if not (able := [number for number in self._turns if appenders[number].takes_more]):
+        able = [number for number in self._turns if appenders[number].takes_more]
+        able = able or [number for number in self._turns if appenders[number].may_wait]
+        if not able:
             return None
         self._turns.remove(chosen := min(able, key=load))
         self._turns.append(chosen)
@@ -568,7 +571,9 @@ def _recovered(
     ]
     desk = TicketDesk(lock, config.max_waiting)
     undo.callback(desk.close)
-    table = SegmentTable(len(volumes), config.segment_bytes, secrets.token_bytes(SECRET_BYTES))
+    shard_bits = shard_bits_for(len(volumes) * config.capacity_bytes)
+    secret = secrets.token_bytes(SECRET_BYTES)
+    table = SegmentTable(len(volumes), config.segment_bytes, secret, shard_bits)
     state = LogState(config, log_id, lock, table, directories, desk, witness=witness)
     losers = opening.find_segments(state)
     opening.enrol(volumes, log_id, only_new=True)

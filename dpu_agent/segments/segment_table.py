@@ -85,8 +85,10 @@ class SegmentTable:
     It keeps running totals and short lists, so that no request has to look at all segments.
     """
 
-    def __init__(self, directories: int, segment_bytes: int, secret: bytes) -> None:
-        """``secret`` goes to the ``KeyIndex``."""
+    def __init__(
+        self, directories: int, segment_bytes: int, secret: bytes, shard_bits: int = 0
+    ) -> None:
+        """``secret`` and ``shard_bits`` go to the ``KeyIndex``."""
         self.segment_bytes = segment_bytes
         self.in_use: dict[int, Segment] = {}
         self.unsynced: dict[int, Segment] = {}
@@ -98,7 +100,7 @@ class SegmentTable:
         """The numbers of the files in use, by directory."""
         self.free: list[list[FreeSegment]] = [[] for _ in range(directories)]
         self.next_incarnation = 1
-        self.index = KeyIndex(secret, self.in_use)
+        self.index = KeyIndex(secret, self.in_use, shard_bits)
         self.live_bytes = self.records = 0
         self.on_add: Callable[[Segment], None] = lambda _: None
         self.on_retire: Callable[[Segment], None] = lambda _: None

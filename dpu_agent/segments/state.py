@@ -66,6 +66,8 @@ class LogFolder:
     """Whether Linux refused another segment file although ``capacity_bytes`` allows one."""
     full_is_told: bool = False
     """Whether the lack of room was logged and has not ended since."""
+    expects_room: bool = False
+    """Whether a segment is about to be freed, so that appends wait instead of being refused."""
     sharers: int = 1
     """The number of the log's directories on this disk, which share its free room."""
 

@@ -92,6 +92,18 @@ class Compactor:
             sealed_bytes = log.table.sealed[directory.number].taken_bytes
             return DirectoryRoom(max(segments, 0), sealed_bytes, max(free_bytes, 0))
 
+    def expect_room(self, *, is_expected: bool) -> None:
+        """Let appends wait for the next free segment, or refuse those that wait."""
+        if is_expected != self._directory.expects_room:
+            with self._log.lock:
+                self._directory.expects_room = is_expected
+                self._pump()
+
+    def _pump(self) -> None:
+        self._for_callers.pump()
+        self._appender.pump()
+        self._log.lock.notify_all()
+
     def sealed(self) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
         """Return the incarnations of the sealed segments that may be freed, and their bytes."""
         with self._log.lock:
@@ -299,6 +311,7 @@ class Compactor:
                     self._log.table.retire(segment)
                     self._log.directories[segment.directory].full = False
                     freed += 1
+                self._pump()
         return freed
 
     def _is_empty(self, segment: Segment) -> bool:

@@ -73,6 +73,11 @@ class Appender:
             return False
         return self.segment is not None or self._opening or self._may_open()
 
+    @property
+    def may_wait(self) -> bool:
+        """Whether callers' items stay queued without a segment, because one is about to be free."""
+        return self._directory.expects_room and not (self._reserved or self._directory.failed)
+
     def put(self, item: Pending) -> None:
         """Queue a run for later batches."""
         self.waiting.append(item)
@@ -370,6 +375,8 @@ class Appender:
         if self._opening:
             return
         failed = self._directory.failed
+        if not self._may_open() and self.may_wait:
+            return
         if failed or not self._may_open():
             self._refuse(ItemStatus.IO_ERROR if failed else ItemStatus.NO_SPACE)
             return

@@ -42,6 +42,7 @@ from kvlane.key_names import key_names
 
 _BATCHES_UNDER_WAY = 4
 _MOST_DEPARTURES = 64
+_TRIED_WHILE_REFUSED = 64
 _FULL_TIER_TIMEOUT_NS = 5_000_000_000
 """Refused writes fail after this long without progress. A slow device needs that long to compact a
 large segment, and hosts time out eventually."""
@@ -156,9 +157,8 @@ class Demotions:
 
     def _begin(self, now: int) -> bool:
         """Choose a batch of victims and start demoting; return False if all of them stay."""
-        victims = choose_victims(
-            self._upper.arrays, self._goal.batch_blocks, self._goal.wanted_bytes
-        )
+        most = _TRIED_WHILE_REFUSED if self._refused else self._goal.batch_blocks
+        victims = choose_victims(self._upper.arrays, most, self._goal.wanted_bytes)
         if len(victims.slots) == 0:
             return False
         has_copy = self._lower.has(keys_of(victims))

@@ -131,34 +131,46 @@ class Reclaimer:
 
     def step(self) -> bool:
         """Do the next piece of work, which blocks; return whether the tier thread has news."""
-        if (emptying := self._emptying) is None:
-            return self._compactor.room().free_bytes < self._ahead_bytes and self._begin()
+        is_near = False
+        try:
+            has_news = self._advance(emptying) if (emptying := self._emptying) else False
+            if self._emptying is None and self._compactor.room().free_bytes < self._ahead_bytes:
+                has_news |= self._begin()
+            is_near = self.is_busy and not (self.is_far_behind or self._failed)
+        finally:
+            self._compactor.expect_room(is_expected=is_near)
+        return has_news
+
+    def _advance(self, emptying: _Emptying) -> bool:
         segment = emptying.segment
         if len(emptying.due_slots) or (segment.unfollowed and not segment.records):
             return False
-        is_full = not self._log.has_room()
-        is_restoring = self._retention.holds(Situation.RESTORING)
-        if is_full and segment.records and not (emptying.is_forced or is_restoring):
+        is_full = self._compactor.room().free_bytes == 0
+        if is_full and segment.records and not emptying.is_forced and self._may_force():
             emptying.is_forced = True
             emptying.due_slots = emptying.slots
-            self.wakeup.set()
-            return True
+            if len(emptying.slots):
+                return True
         done = self._compactor.reclaim(segment)
         if not done.moved_bytes:
             self._emptying = None
             if not done.freed_segments:
                 self._failed.add(segment.incarnation)
-        if done.moved_bytes or done.freed_segments:
+        elif segment.records:
             self.wakeup.set()
         return bool(done.moved_bytes) or is_full
+
+    def _may_force(self) -> bool:
+        return not self._retention.holds(Situation.RESTORING)
 
     def _begin(self) -> bool:
         segment, share = self._victim()
         self.copies_much = share > COSTLY_SHARE
         if segment is None or self._has_cheaper_peer(share - _TOLERATED_SHARE):
             return False
+        is_full = self._compactor.room().free_bytes == 0
         slots = self._slots.slots_in(segment.incarnation, len(segment.entries))
-        self._emptying = _Emptying(segment, slots, slots)
+        self._emptying = _Emptying(segment, slots, slots, is_full and self._may_force())
         if not len(slots):
             self.wakeup.set()
         return len(slots) > 0
