@@ -117,22 +117,21 @@ def _is_in_row(context: int, block: int, row: int) -> bool:
 def _block_above(context: int, block: int) -> int:
     """Return the block under which a new one belongs in its row, or ``NONE`` for the top.
 
-    A lower tier gets a chain from its end, and a row whose top has a child offers no victim.
+    A lower tier gets a chain in any order, and a row whose top has a child offers no victim.
     """
     state = state_at(context, 0)
     record = block_at(state.blocks, block)
     row = np.int64(record.row)
-    if record.children == 0:
-        parent = _parent_of(context, block)
-        return (
-            int(block_at(state.blocks, parent).above) if _is_in_row(context, parent, row) else NONE
-        )
-    child = np.int64(state.before)  # as a rule, it has come just before
-    if not _is_in_row(context, child, row) or block_at(state.blocks, child).parent != block:
-        child = np.int64(row_at(state.rows, row).top)
-    while child >= 0 and block_at(state.blocks, child).parent != block:
-        child = np.int64(block_at(state.blocks, child).below)
-    return int(child)
+    near = np.int64(state.before)  # as a rule, a neighbour has come just before
+    if near == block or not _is_in_row(context, near, row):
+        near = np.int64(row_at(state.rows, row).top)
+    while near >= 0 and block_at(state.blocks, near).position <= record.position:
+        near = np.int64(block_at(state.blocks, near).above)
+    above = near
+    while near >= 0 and block_at(state.blocks, near).position > record.position:
+        above = near
+        near = np.int64(block_at(state.blocks, near).below)
+    return int(above)
 
 
 def asked(context: int, keys: int, count: int, now_ns: int) -> int:

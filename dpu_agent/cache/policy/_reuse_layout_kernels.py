@@ -7,6 +7,7 @@ one request that will probably be reused together. Times are milliseconds of the
 from __future__ import annotations
 
 import math
+from typing import Any
 
 import numpy as np
 
@@ -69,14 +70,16 @@ number of blocks. ``block_in`` maps a slot to its block, ``chain`` holds the cur
 blocks, ``single`` the key of a one-block request, and ``hand`` the cursor of ``_any_unpinned``.
 Ghosts are forgotten from ``most_rows`` on, so that a store of large blocks touches few records."""
 
-BLOCK = record_type(
+_BLOCK_FIELDS: Any = record_type(
     i8="key parent_key asked",
     i4="slot row source tip_of anchor_of parent children above below",
     i1="awaited refused unread has_parent",
-)
+).fields
+BLOCK = np.dtype(_BLOCK_FIELDS | {"position": _BLOCK_FIELDS["source"]})
 """``asked`` is the last request with this block. ``tip_of`` and ``anchor_of`` are the rows that the
 key leads to. ``parent`` is the block before it in its chain, ``children`` the resident ones after
-it. ``above`` and ``below`` are its neighbours in its row, towards the chain's end and start."""
+it. ``above`` and ``below`` are its neighbours in its row, towards the chain's end and start. Its
+``position`` in the chain overlays ``source``, which a request needs only until it has its rows."""
 
 ROW = record_type(
     f8="time_ms pace_ms",

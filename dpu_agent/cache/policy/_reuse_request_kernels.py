@@ -218,6 +218,8 @@ def ask(context: int, keys: int, count: int, now_ns: int) -> None:
     chain = _recognise(context, keys, count)
     if len(chain) > 0:
         _place(context, chain)
+    for i in range(len(chain)):
+        block_at(state_at(context, 0).blocks, chain[i]).position = i
 
 
 @kernel

@@ -113,6 +113,14 @@ def test_reuse_evicts_a_prompt_from_its_end_that_has_come_from_its_end(stored, b
     assert [demote(store, 1)[0] for _ in range(40)] == list(range(40))[::-1]
 
 
+@pytest.mark.parametrize("seed", range(5))
+def test_reuse_evicts_a_prompt_from_its_end_that_has_come_in_any_order(seed):
+    store = new_store("reuse")
+    match(store, KEYS[:40])
+    promote(store, KEYS[np.random.default_rng(seed).permutation(40)])
+    assert demote(store) == list(range(40))[::-1]
+
+
 def test_a_retrieve_without_a_match_is_one_use_of_its_chain():
     store = new_store("lru")
     put(store, KEYS[:4])
