@@ -18,6 +18,9 @@ Transfer = Callable[[int, Sequence[Any], int], int]
 """``os.preadv`` or ``os.pwritev``."""
 _ALL_MEMORY = memoryview((ctypes.c_char * (1 << 62)).from_address(PAGE_BYTES)).cast("B")
 """All addresses from the second page on. A slice of it costs far less than a new view."""
+_pwritev = ctypes.CDLL(None, use_errno=True).pwritev
+_pwritev.argtypes = ctypes.c_int, ctypes.c_void_p, ctypes.c_int, ctypes.c_int64
+_pwritev.restype = ctypes.c_ssize_t
 
 
 class SegmentFile(Protocol):
@@ -44,15 +47,20 @@ def memory_at(address: int, nbytes: int) -> memoryview:
     return _ALL_MEMORY[address - PAGE_BYTES : address - PAGE_BYTES + nbytes]
 
 
-class PageSpans(list[memoryview]):
-    """Buffers whose addresses are known, so that a kernel can walk them."""
+class PageSpans(Sequence[memoryview]):
+    """Buffers whose addresses are known, so that a kernel or Linux can walk them."""
 
     def __init__(self, spans: NDArray[np.int64], owner: object) -> None:
         """``spans`` has rows of address and length. ``owner`` is kept alive for their sake."""
         self.spans, self._owner = spans, owner
-        starts = spans[:, 0] - PAGE_BYTES
-        slices = map(slice, starts.tolist(), (starts + spans[:, 1]).tolist())
-        super().__init__(map(_ALL_MEMORY.__getitem__, slices))
+
+    def __len__(self) -> int:
+        return len(self.spans)
+
+    def __getitem__(self, which: int | slice) -> Any:
+        if isinstance(which, slice):
+            return PageSpans(self.spans[which], self._owner)
+        return memory_at(*self.spans[which].tolist())
 
 
 def spans_of(buffers: Sequence[memoryview]) -> NDArray[np.int64]:
@@ -122,6 +130,13 @@ class DescriptorFile:
 
     def write(self, buffers: Sequence[memoryview], offset: int) -> None:
         """Write the buffers with pwritev."""
+        if isinstance(buffers, PageSpans):  # its rows are struct iovec
+            spans = np.ascontiguousarray(buffers.spans)
+            written = _pwritev(self._fd, spans.ctypes.data, len(spans), offset)
+            if written == spans[:, 1].sum():
+                return
+            if written < 0 and (number := ctypes.get_errno()) != errno.EINTR:
+                raise OSError(number, os.strerror(number))
         transfer_all(os.pwritev, self._fd, buffers, offset)
 
     def sync(self) -> None:

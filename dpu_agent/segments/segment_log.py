@@ -224,11 +224,6 @@ class SegmentLog:
             self._require_open()
             return self._end(locations, durable=durable)
 
-    def drop(self, locations: Sequence[int]) -> None:
-        """Delete records without tombstones. They may reappear until their segment is freed."""
-        with self._log.lock:
-            self._log.mark_deleted(locations)
-
     def bury(self, keys: Sequence[bytes]) -> int:
         """Start to make earlier deletes of these keys durable, and return a ticket. It has one item
         for each key that could still reappear, or one NOT_FOUND item if no key could."""

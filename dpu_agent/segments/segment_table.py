@@ -203,15 +203,19 @@ class SegmentTable:
         for incarnation, first, count in zip(*(each.tolist() for each in groups), strict=True):
             if count < _LEAST_NEIGHBOURS or (segment := self.in_use.get(incarnation)) is None:
                 continue
-            own, entries = ordered[first : first + count], segment.entries.rows
-            rows = segment.entries.rows_of(ordinal_of(own))
-            is_live = rows >= 0
-            is_live[is_live] = entries["life"][rows[is_live]] == Life.LIVE.value
-            entries["life"][rows := rows[is_live]] = Life.DELETED.value
-            pages = int(((entries["length"][rows] + (PAGE_BYTES - 1)) // PAGE_BYTES).sum())
-            self._count(segment, -len(rows), -pages * PAGE_BYTES)
-            deleted |= dict.fromkeys(own[is_live].tolist(), segment)
+            own = ordered[first : first + count]
+            deleted |= dict.fromkeys(own[self.delete_in(segment, own)].tolist(), segment)
         return deleted
+
+    def delete_in(self, segment: Segment, locations: NDArray[np.int64]) -> NDArray[np.bool_]:
+        """Make distinct records of one segment DELETED, and return which of them were LIVE."""
+        entries = segment.entries.rows
+        rows = segment.entries.rows_of(ordinal_of(locations))
+        is_live = rows >= 0
+        is_live[is_live] = entries["life"][rows[is_live]] == Life.LIVE.value
+        entries["life"][rows := rows[is_live]] = Life.DELETED.value
+        self._count(segment, -len(rows), -int(layout.page_bytes_of(entries["length"][rows]).sum()))
+        return is_live
 
     def set_life(self, location: int, life: Life) -> None:
         """Set an entry's state, and update the totals."""

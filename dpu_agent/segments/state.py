@@ -182,8 +182,6 @@ class LogState:
         Return each one's segment, or None if it needs no tombstone.
         """
         deleted = self.table.delete_neighbours(set(locations).difference(self.copies))
-        if len(deleted) == len(locations):
-            return [*map(deleted.get, locations)]
         return [deleted.get(each) or self._mark_one_deleted(each) for each in locations]
 
     def _mark_one_deleted(self, location: int) -> Segment | None:

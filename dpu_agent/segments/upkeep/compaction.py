@@ -126,6 +126,13 @@ class Compactor:
             fits = segment.live_bytes - dropped_bytes <= self._appender.room_for_moves()
             return segment if fits and left_bytes < most_bytes else None
 
+    def drop(self, victim: Segment, locations: NDArray[np.int64]) -> None:
+        """Delete records without tombstones. They may reappear until their segment is freed."""
+        with self._log.lock:
+            was_live = self._log.table.delete_in(victim, locations)
+            if not was_live.all():  # the others may have moved
+                self._log.mark_deleted(locations[~was_live].tolist())
+
     def reclaim(self, victim: Segment) -> Compacted:
         """Copy one step's records out of a settled segment, and free the empty segments."""
         with self.running:

@@ -198,7 +198,9 @@ class Appender:
 
     def _alike_by_key(self, keys: Sequence[bytes]) -> int:
         """Count the first keys that are all being written, or that are not and all differ."""
-        _, alike = _first_group(map(self._log.writing.__contains__, keys))
+        alike = len(keys)
+        if not self._log.writing.isdisjoint(keys):
+            _, alike = _first_group(map(self._log.writing.__contains__, keys))
         if len(set(keys[:alike])) == alike:
             return alike
         seen: dict[bytes, int] = {}

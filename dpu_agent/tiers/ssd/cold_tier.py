@@ -380,7 +380,7 @@ class ColdTier(LowerTier):
         generations = self.store.generations(held)
         self.store.delete(keys)
         self.store.unpin(held, generations)
-        self._forget(self.slots.clear(held))
+        self._forget(self.slots.clear(np.unique(held)).tolist())
         names = set(key_names(keys)) if self._former else ()
         for slot in list(self._former):  # the index does not have these copies
             if self.store.arrays.by_key.keys[slot].tobytes() in names:

@@ -123,7 +123,7 @@ class Reclaimer:
                 now,
                 is_forced=emptying.is_forced,
             )
-            self._log.drop(locations)
+            self._compactor.drop(emptying.segment, locations)
             emptying.due_slots = due[VICTIMS_AT_ONCE:]
             wakes = len(due) <= VICTIMS_AT_ONCE
         if wakes:

@@ -75,19 +75,19 @@ class SsdSlots:
         """Follow rows of old and new location, one for each slot."""
         kernels.relocate(self.store.arrays, self.protection.address, slots.copy(), moves)
 
-    def clear(self, slots: SlotArray) -> list[int]:
+    def clear(self, slots: SlotArray) -> NDArray[np.int64]:
         """Reset slots, and return the locations that they referred to."""
         places = self.locations[slots]
         self.locations[slots] = NOWHERE
         self.set_persistent(slots, is_persistent=False)
         self.classes[slots] = CACHE_CLASS
         self.unreadable[slots] = False
-        return list(dict.fromkeys(places[places != NOWHERE].tolist()))
+        return places[places != NOWHERE]
 
     def discard(self, slots: SlotArray) -> None:
         """Clear the slots of evicted blocks, and delete their records without a sync."""
         self.evicted_persistent += int(self.are_persistent(slots).sum())
-        if locations := self.clear(slots):
+        if locations := list(dict.fromkeys(self.clear(slots).tolist())):
             self._medium.delete(locations, durable=False)
 
     def take_victims(
@@ -144,7 +144,7 @@ class SsdSlots:
 
     def evict_from(
         self, segment: int, slots: SlotArray, rule: EvictionRule, now: int, *, is_forced: bool
-    ) -> list[int]:
+    ) -> NDArray[np.int64]:
         """Evict a segment's unprotected blocks, and return their locations.
 
         If ``is_forced``, protected cache goes too, but only of the shares that are to lose next.

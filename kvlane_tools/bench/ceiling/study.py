@@ -61,7 +61,7 @@ class Size:
     byte of it is written, so it costs nothing."""
     memory_bytes: int = 256 * _MIB
     round_ns: int = 400_000_000
-    tier_bytes: int = 2048 * _MIB
+    tier_bytes: int = 4096 * _MIB
     directories: int = 1
     """They share ``tier_bytes``."""
 

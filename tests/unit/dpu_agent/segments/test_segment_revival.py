@@ -63,7 +63,7 @@ def test_no_append_follows_pages_that_a_sync_of_compaction_may_have_lost(tmp_pat
     delete(log, places[:7])
     wait_until(lambda: log._log.table.find(places[0])[0].is_settled)
     unsynced = log.wait(log.append([memory.record(50, 1, 100)], durable=False))
-    log.drop(unsynced.locations)
+    log._log.mark_deleted(unsynced.locations)
     faults.fail_syncs = 1
     log.compact_once(1 << 20)
     assert log.troubles()
