@@ -29,6 +29,9 @@ from dpu_agent.tiers.ssd.retention import Incoming, Retention, Situation
 from dpu_agent.tiers.ssd.slots import VICTIMS_AT_ONCE, SsdSlots
 
 COSTLY_SHARE = 0.7
+"""The protected share of the best segment above which the policy must protect less."""
+_SHORT_COPY_BYTES = 4 << 20
+"""A copy of half a usual write is always made: freeing and opening a segment take as long."""
 _TOLERATED_SHARE = 0.25
 """A directory stays full while another's best segment has this much less to copy. The writes then
 go there, which evens out directories of different age or speed."""
@@ -146,7 +149,7 @@ class Reclaimer:
         if len(emptying.due_slots) or (segment.unfollowed and not segment.records):
             return False
         is_full = self._compactor.room().free_bytes == 0
-        if is_full and segment.records and not emptying.is_forced and self._may_force():
+        if is_full and not emptying.is_forced and self._may_force(segment.live_bytes):
             emptying.is_forced = True
             emptying.due_slots = emptying.slots
             if len(emptying.slots):
@@ -160,8 +163,8 @@ class Reclaimer:
             self.wakeup.set()
         return bool(done.moved_bytes) or is_full
 
-    def _may_force(self) -> bool:
-        return not self._retention.holds(Situation.RESTORING)
+    def _may_force(self, copied_bytes: float) -> bool:
+        return copied_bytes > _SHORT_COPY_BYTES and not self._retention.holds(Situation.RESTORING)
 
     def _begin(self) -> bool:
         segment, share = self._victim()
@@ -169,8 +172,9 @@ class Reclaimer:
         if segment is None or self._has_cheaper_peer(share - _TOLERATED_SHARE):
             return False
         is_full = self._compactor.room().free_bytes == 0
+        copied_bytes = share * self._log.config.segment_bytes
         slots = self._slots.slots_in(segment.incarnation, len(segment.entries))
-        self._emptying = _Emptying(segment, slots, slots, is_full and self._may_force())
+        self._emptying = _Emptying(segment, slots, slots, is_full and self._may_force(copied_bytes))
         if not len(slots):
             self.wakeup.set()
         return len(slots) > 0

@@ -21,6 +21,7 @@ slow = pytest.mark.slow
 def new_tier(tmp_path, monkeypatch):
     for sync in ("os.fsync", "os.fdatasync"):  # no power fails here
         monkeypatch.setattr(sync, lambda _: None)
+    monkeypatch.setattr(reclaimer, "_SHORT_COPY_BYTES", 0)  # the segments have only 1 MiB
     with ExitStack() as stack:
         yield lambda name="a", **options: stack.enter_context(
             closing(SteppedTier(tmp_path / name, **options))
