@@ -159,7 +159,7 @@ class Reclaimer:
             self._emptying = None
             if not done.freed_segments:
                 self._failed.add(segment.incarnation)
-        elif segment.records:
+        elif segment.records or not segment.unfollowed:
             self.wakeup.set()
         return bool(done.moved_bytes) or is_full
 

@@ -82,7 +82,7 @@ class SsdSlots:
         self.set_persistent(slots, is_persistent=False)
         self.classes[slots] = CACHE_CLASS
         self.unreadable[slots] = False
-        return places[places != NOWHERE]
+        return places.compress(places != NOWHERE)
 
     def discard(self, slots: SlotArray) -> None:
         """Clear the slots of evicted blocks, and delete their records without a sync."""

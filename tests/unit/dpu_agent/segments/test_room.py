@@ -70,9 +70,9 @@ class FullTier:
         self.memory = Memory(BATCH * BLOCK_BYTES)
         self.now = 0
 
-    def reclaim(self) -> None:
+    def reclaim(self) -> bool:
         self.reclaimer.wakeup.clear()
-        self.reclaimer.step()
+        return self.reclaimer.step()
 
     def put(self, numbers: Sequence[int]) -> None:
         """Have blocks written; none may be refused."""
@@ -118,8 +118,8 @@ class FullTier:
             pass
         self.tier.poll(note, self.now)
         while self.reclaimer.wakeup.is_set():
-            self.reclaim()
-            self.tier.poll(note, self.now)
+            if self.reclaim():
+                self.tier.poll(note, self.now)
         return ended
 
     def read(self, numbers: Sequence[int]) -> None:
