@@ -46,6 +46,7 @@ OPTIONS = (
     _count("--memory-blocks", 16, _MAX_BLOCKS, 1024, "capacity of the agent's memory"),
     _count("--ssd-blocks", 256, _MAX_BLOCKS, 16_384, "capacity of its SSD tier"),
     _count("--engine-blocks", 0, _MAX_BLOCKS, 0, "capacity of the engine's own LRU cache"),
+    _count("--prompts-per-s", 0, 100_000, 0, "limit of the rate, or 0 for none"),
 )
 
 
@@ -65,7 +66,11 @@ def run(traces: Sequence[Path], given: dict[str, Any], progress: Progress) -> hi
         raise click.UsageError(f"{hits.NAME} takes one file; give one --trace, or --sessions")
     block_bytes = given["block_kib"] << 10
     size = hits.HitsSize(
-        block_bytes, given["memory_blocks"], given["ssd_blocks"], given["engine_blocks"]
+        block_bytes,
+        given["memory_blocks"],
+        given["ssd_blocks"],
+        given["engine_blocks"],
+        given["prompts_per_s"],
     )
     memory = TierSize(DRAM, size.memory_blocks * block_bytes)
     if lacking := lacking_room([memory, TierSize(NVME, size.ssd_blocks * block_bytes)]):

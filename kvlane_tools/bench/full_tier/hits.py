@@ -35,12 +35,13 @@ _FORMATS = {
 
 @dataclass(frozen=True, slots=True)
 class HitsSize:
-    """The sizes of the caches."""
+    """The sizes of the caches, and the limit of the rate."""
 
     block_bytes: int
     memory_blocks: int
     ssd_blocks: int
     engine_blocks: int
+    prompts_per_s: int = 0
 
     def shape(self, policy: str) -> TierShape:
         """Return the agent for a policy of the SSD, or for ``MEMORY/SSD``."""
@@ -133,7 +134,7 @@ def run(
     ideal_blocks = max(size.memory_blocks + size.ssd_blocks, size.engine_blocks)
     ideal = sum(lru_hits(prompts, ideal_blocks)[middle:])
     table = HitsTable(size, ideal / asked, sum(engine_hits[middle:]) / asked)
-    server = PromptServer(prompts, engine_hits, size.block_bytes)
+    server = PromptServer(prompts, engine_hits, size.block_bytes, size.prompts_per_s)
     for policy, shape in shapes.items():
         progress(f"{policy}, {len(prompts):,} prompts")
         with shape.started() as agent:

@@ -6,6 +6,7 @@ Only the ends of a block are written and checked, so the client takes little pro
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
@@ -44,8 +45,14 @@ class PromptServer:
     """Serves four prompts at once, and those of one conversation in their order."""
 
     def __init__(
-        self, prompts: Sequence[Prompt], engine_hits: Sequence[int], block_bytes: int
+        self,
+        prompts: Sequence[Prompt],
+        engine_hits: Sequence[int],
+        block_bytes: int,
+        prompts_per_s: int = 0,
     ) -> None:
+        self._gap_s = 1 / prompts_per_s if prompts_per_s else 0
+        self._next_at_s = 0.0
         self._prompts = prompts
         self._engine_hits = engine_hits
         self._block_bytes = block_bytes
@@ -74,6 +81,9 @@ class PromptServer:
         half: ServedHalf,
     ) -> None:
         for number in numbers:
+            if self._gap_s:
+                self._next_at_s = max(self._next_at_s + self._gap_s, time.monotonic())
+                await asyncio.sleep(self._next_at_s - time.monotonic())
             prompt = self._prompts[number]
             keys = self._keys[prompt]
             own = self._engine_hits[number]
