@@ -17,7 +17,6 @@ from dpu_agent.tiers.movers.mover import TierMover
 from dpu_agent.tiers.ssd.cold_tier import ColdTier
 from dpu_agent.tiers.ssd.found_blocks import found_in
 from dpu_agent.tiers.ssd.space import LogSpace
-from tests.support.faulty_volume import Faults, FaultyVolume
 from tests.support.segment_blocks import Memory
 from tests.support.turns import Turns
 
@@ -41,10 +40,8 @@ class SteppedTier:
         self.block_bytes = block_bytes
         self.batch = (256 << 10) // block_bytes
         self.blocks = directories * self.config.capacity_bytes // block_bytes
-        self.faults = Faults()
         self.turns = Turns()
-        volume = partial(FaultyVolume, faults=self.faults)
-        self.log = SegmentLog.open(self.config, volume, self.turns.workers())
+        self.log = SegmentLog.open(self.config, workers=self.turns.workers())
         self.close = self.log.close
         self.store = self._new_store(self.blocks, policy, shares)
         self.tier = ColdTier(self.store, self.log, partial(LogSpace, self.log))

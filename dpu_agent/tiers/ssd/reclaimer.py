@@ -28,7 +28,7 @@ from dpu_agent.segments.upkeep.span_reader import STEP_BYTES
 from dpu_agent.tiers.ssd.retention import Incoming, Retention, Situation
 from dpu_agent.tiers.ssd.slots import VICTIMS_AT_ONCE, SsdSlots
 
-COSTLY_SHARE = 0.7
+COSTLY_SHARE = 0.6
 """The protected share of the best segment above which the policy must protect less."""
 _SHORT_COPY_BYTES = 4 << 20
 """A copy of half a usual write is always made: freeing and opening a segment take as long."""

@@ -229,8 +229,7 @@ def test_a_disk_that_others_fill_costs_no_persistent_block(folder: Path) -> None
     assert marked
     full.faults.no_new_files = True
     for number in range(count, 2 * count):
-        full.store.abort(full.tier.reserve(keys_of([number]), np.full(1, BLOCK_BYTES)))
-        full.step()
+        full.takes([number])
     assert set(promised) <= set(full.there(count)) < set(range(count))
     full.log.close()
 

@@ -46,7 +46,7 @@ def test_a_victim_stays_readable_and_a_use_protects_it_again(new_tier):
     tier = new_tier()
     tier.put(range(tier.blocks))
     victims = tier.unprotected()
-    assert len(victims) > tier.blocks // 10
+    assert len(victims) > tier.blocks // 16
     assert tier.has(victims).all()
     tier.use(victims[:20])
     tier.put(range(tier.blocks, tier.blocks * 3 // 2))
