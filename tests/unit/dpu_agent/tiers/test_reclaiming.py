@@ -1,6 +1,7 @@
 """A full SSD tier: victims stay readable, and each directory reclaims ahead of need."""
 
 import sys
+from collections import Counter
 from contextlib import ExitStack, closing
 from itertools import product
 from random import Random
@@ -176,13 +177,12 @@ def test_an_added_directory_causes_few_copies(new_tier):
 
 
 def lines_of_a_turnover(tier):
-    """Count the lines of the agent's Python code, beside a use of every fourth block."""
-    lines = 0
+    """Count the runs of each line of the agent's Python code, beside a use of every fourth block."""
+    lines = Counter()
 
     def trace(frame, *_):
-        nonlocal lines
         name = frame.f_code.co_filename
-        lines += "/dpu_agent/" in name and not name.endswith("_kernels.py")
+        lines[name, frame.f_lineno] += "/dpu_agent/" in name and not name.endswith("_kernels.py")
         return trace
 
     former = sys.gettrace()
@@ -201,7 +201,9 @@ def lines_of_a_turnover(tier):
 def test_writing_and_reclaiming_take_no_python_for_each_block(new_tier):
     few = new_tier("few", block_bytes=16 << 10)
     many = new_tier("many", block_bytes=4 << 10)
-    assert lines_of_a_turnover(many) < 1.1 * lines_of_a_turnover(few)
+    growth = lines_of_a_turnover(many) - lines_of_a_turnover(few)
+    # Searches grow a little. A line for each copy would grow by a quarter of the blocks.
+    assert max(growth.values()) < (many.blocks - few.blocks) / 5, growth.most_common(8)
 
 
 @slow
