@@ -16,12 +16,12 @@ from kvlane.jit import kernel
 from kvlane.native.rawmem import record_accessor, words_at
 
 PROTECTION = record_type(
-    i8="slots classes places held slot_table locations segment_shift rows row_count nbytes "
-    "chooser shares_context shares_moving"
+    i8="slots classes places held slot_table locations segment_shift rows row_count "
+    "unprotected_bytes chooser shares_context shares_moving"
 )
 """``chooser`` is the ``PersistentLast`` that was last asked for a victim. The last two fields call
 ``TenantShares``, for which an unprotected block is one that is leaving."""
-ROW = record_type(i8="segment nbytes")
+ROW = record_type(i8="segment unprotected_bytes")
 
 CACHE_CLASS, PERSISTENT_CLASS, UNSURE_CLASS = range(3)
 """A slot's retention class. An unsure block stems from files of version 1."""
@@ -53,7 +53,7 @@ def _position_of(protection: Any, segment: int) -> int:
 @kernel
 def _copy_row(rows: int, target: int, source: int) -> None:
     _row_at(rows, target).segment = _row_at(rows, source).segment
-    _row_at(rows, target).nbytes = _row_at(rows, source).nbytes
+    _row_at(rows, target).unprotected_bytes = _row_at(rows, source).unprotected_bytes
 
 
 @kernel
@@ -67,11 +67,11 @@ def count_unprotected(protection: Any, slot: int, sign: int) -> None:
             _copy_row(protection.rows, later, later - 1)
         protection.row_count += 1
         row.segment = segment
-        row.nbytes = 0
+        row.unprotected_bytes = 0
     nbytes = sign * np.int64(_slot_at(protection.slot_table, slot).length)
-    row.nbytes += nbytes
-    protection.nbytes += nbytes
-    if row.nbytes == 0:
+    row.unprotected_bytes += nbytes
+    protection.unprotected_bytes += nbytes
+    if row.unprotected_bytes == 0:
         protection.row_count -= 1
         for later in range(position, protection.row_count):
             _copy_row(protection.rows, later, later + 1)

@@ -48,13 +48,13 @@ class Protection(KernelState):
     @property
     def unprotected_bytes(self) -> int:
         """The lengths of all unprotected blocks."""
-        return int(self._state["nbytes"][0])
+        return int(self._state["unprotected_bytes"][0])
 
     def unprotected_in(self, segments: NDArray[np.int64]) -> NDArray[np.float64]:
         """Return those of some segments. It takes no lock, so a sum may be outdated."""
         rows = self._rows[: max(int(self._state["row_count"][0]), 1)].copy()
         found = rows[np.minimum(rows["segment"].searchsorted(segments), len(rows) - 1)]
-        return np.where(found["segment"] == segments, found["nbytes"], 0.0)
+        return np.where(found["segment"] == segments, found["unprotected_bytes"], 0.0)
 
 
 class PersistentLast(CompiledPolicy):
