@@ -56,6 +56,10 @@ class LowerTier(ABC):
         """Return whether such writes get room only after long copying."""
         return False
 
+    def forced_evictions(self) -> int:
+        """Return a count that grows whenever blocks are evicted against the policy."""
+        return 0
+
     def may_skip(self, keys: KeyArray) -> Mask:
         """Return which blocks may leave the upper tier unwritten."""
         return np.zeros(len(keys), np.bool_)

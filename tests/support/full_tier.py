@@ -51,7 +51,10 @@ class SteppedTier:
         self._memory = Memory(4 * self.batch * block_bytes)
         self._memory.bytes[:] = 7
         self._checksum = zlib.crc32(self._memory.bytes[:block_bytes])
-        self.mover = TierMover(self.hot, self.tier, self._memory.address)
+        self.mover = TierMover(
+            self.hot, self.tier, self._memory.address, has_spare=lambda: self.writes_down
+        )
+        self.writes_down = False
         self.now = 0
         self.is_late = False
         """Whether the directories reclaim only once the log is full."""

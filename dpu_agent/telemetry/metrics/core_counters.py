@@ -71,6 +71,11 @@ CORE_COUNTERS = (
         "Evictions and losses",
         "kvlane_",
         Count(
+            "nvme_evicted_protected",
+            "blocks evicted from nvme because it had no time to copy them",
+            metric="kvlane_evicted_protected_blocks",
+        ),
+        Count(
             "nvme_evicted_persistent",
             "blocks evicted from nvme that were stored as persistent",
             metric="kvlane_evicted_persistent_blocks",

@@ -24,7 +24,7 @@ _CANDIDATES = 1024
 
 
 class WriteDown:
-    """Looks at the upper tier after new blocks have come, and has one write pending at most."""
+    """Looks at each block once, and again after forced evictions. One write is pending at most."""
 
     def __init__(
         self,
@@ -40,7 +40,7 @@ class WriteDown:
         """The generation of each slot when its block was examined."""
         self._due = np.empty(0, np.intp)
         self._stored = self._look_at = 0
-        self._evicted_below = 0
+        self._forced_evictions = 0
         self._is_writing = False
 
     def next_step_in_ns(self, now: int) -> int | None:
@@ -66,10 +66,9 @@ class WriteDown:
             with self._upper.quiet():  # a batch that is being published ends first
                 self._stored = stored
             table = self._upper.used_table
-            below = self._lower.store
-            if (evicted := below.demoted_blocks + below.displaced_blocks) != self._evicted_below:
-                self._evicted_below = evicted
-                self._seen[: len(table)] = 0  # any block may have lost its copy
+            if (forced := self._lower.forced_evictions()) != self._forced_evictions:
+                self._forced_evictions = forced
+                self._seen[: len(table)] = 0  # even a hot block may have lost its copy
             is_new = table["generation"] != self._seen[: len(table)]
             is_new &= states(table) == SlotState.PUBLISHED
             self._due = np.flatnonzero(is_new)

@@ -151,6 +151,10 @@ class ColdTier(LowerTier):
         """Return whether refused writes get room only after long copying."""
         return self.space.waits_for_copies()
 
+    def forced_evictions(self) -> int:
+        """Return the number of protected blocks that were evicted to spare their copying."""
+        return self.slots.evicted_protected
+
     def may_skip(self, keys: KeyArray) -> Mask:
         """Return which blocks no conversation, draft or feature needs."""
         is_held = self._are_held(keys, np.zeros(len(keys), np.int64))

@@ -187,6 +187,7 @@ class NvmeTier:
         figures = {**asdict(self.moves), **asdict(self._medium.figures)}
         figures |= {"blocks": stats.blocks, "evicted": stats.evicted}
         figures["evicted_persistent"] = self.evicted_persistent
+        figures["evicted_protected"] = self._tier.forced_evictions()
         figures |= self.guesses.outcomes()
         for name in ("live_bytes", "dead_bytes", "free_bytes", "user_bytes", "written_bytes"):
             figures[name] = getattr(usage, name)

@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 
 from dpu_agent.cache import _eviction_kernels as kernels
 from dpu_agent.cache._source_kernels import SHARE_MASK
+from dpu_agent.cache.policy._persistent_last_kernels import UNPROTECTED
 from dpu_agent.cache.policy._protection_kernels import CACHE_CLASS, PERSISTENT_CLASS
 from dpu_agent.cache.policy.base import SlotArray
 from dpu_agent.cache.policy.persistent_last import protection_of
@@ -46,6 +47,7 @@ class SsdSlots:
         """A slot may have its next block by the time that an evicted one is cleared."""
         self.persistent_bytes = 0
         self.evicted_persistent = 0
+        self.evicted_protected = 0
         self._next_swept = 0
 
     def are_persistent(self, slots: SlotArray) -> Mask:
@@ -155,7 +157,10 @@ class SsdSlots:
             entitled = [max(each.entitled, 1) for each in policy.figures()]
             fills = np.divide(policy.counted(), entitled)
             are_forced = fills[policy.owners_of(slots)] >= min(1, _NEARLY * fills.max())
-        return self.clear(self._evict_listed(slots, are_forced, rule, now))
+        protected = slots[are_forced & (self.protection.places[slots] != UNPROTECTED)]
+        locations = self.clear(self._evict_listed(slots, are_forced, rule, now))
+        self.evicted_protected += int(np.count_nonzero(self.locations[protected] == NOWHERE))
+        return locations
 
     def _evict_listed(
         self, slots: SlotArray, are_forced: Mask, rule: EvictionRule, now: int

@@ -11,6 +11,7 @@ import pytest
 
 from dpu_agent.cache.policy.registry import POLICIES
 from dpu_agent.segments.upkeep import span_reader
+from dpu_agent.tiers.movers.write_down import IDLE_NS
 from dpu_agent.tiers.ssd import reclaimer
 from dpu_agent.tiers.ssd.retention import PERSISTENT, UNSURE, Incoming, Retention, Situation
 from tests.support.full_tier import SteppedTier, keys_of
@@ -77,6 +78,7 @@ def test_protected_cache_is_copied_only_while_no_write_waits(new_tier, is_late):
         tier.put(range(first, first + tier.batch))
         tier.use(range(0, first, 8))
     assert (tier.log.usage().compacted_bytes == 0) == is_late
+    assert (tier.tier.forced_evictions() > 0) == is_late
     assert tier.has(range(0, 2 * tier.blocks, 8)).all() != is_late
 
 
@@ -176,6 +178,29 @@ def test_an_added_directory_causes_few_copies(new_tier):
     assert tier.log.usage().compacted_bytes < 0.05 * tier.log.usage().user_bytes
 
 
+@slow
+@pytest.mark.parametrize("is_hot", [False, True])
+def test_write_down_repeats_only_the_copies_that_the_policy_had_protected(new_tier, is_hot):
+    tier = new_tier()
+    tier.writes_down = True
+    tier.is_late = True
+
+    def idle():
+        tier.now += IDLE_NS
+        for _ in range(8):
+            tier.turn()
+
+    tier.store_in_memory(keys_of([0]))
+    idle()
+    assert tier.has([0]).all()
+    for first in range(1, 2 * tier.blocks, tier.batch):
+        tier.put(range(first, first + tier.batch))
+        tier.use(range(0, first if is_hot else 0, 8))
+    assert not tier.has([0]).any()
+    idle()
+    assert tier.has([0]).all() == is_hot
+
+
 def lines_of_a_turnover(tier):
     """Count the runs of each line of the agent's Python code, beside a use of every fourth block."""
     lines = Counter()
@@ -202,7 +227,7 @@ def test_writing_and_reclaiming_take_no_python_for_each_block(new_tier):
     few = new_tier("few", block_bytes=16 << 10)
     many = new_tier("many", block_bytes=4 << 10)
     growth = lines_of_a_turnover(many) - lines_of_a_turnover(few)
-    # Searches grow a little. A line for each copy would grow by a quarter of the blocks.
+    # Searches grow a little. A line for each copy would grow by a quarter.
     assert max(growth.values()) < (many.blocks - few.blocks) / 5, growth.most_common(8)
 
 
