@@ -74,6 +74,7 @@ CORE_COUNTERS = (
             "nvme_evicted_protected",
             "blocks evicted from nvme because it had no time to copy them",
             metric="kvlane_evicted_protected_blocks",
+            default=None,
         ),
         Count(
             "nvme_evicted_persistent",

@@ -212,6 +212,7 @@ class ColdTier(LowerTier):
         aside, rooms = self._set_aside(keys), lengths.copy()
         for row, copy in aside.items():  # it needs its slot again if the write fails
             rooms[row] = max(rooms[row], copy.length)
+        self.slots.note_write(owners)
         self.space.expect(nbytes := int(lengths.sum()))
         has_given_up = self._unprotect(owners)
         if persistent and not has_given_up and self.space.is_short():

@@ -48,6 +48,7 @@ class SsdSlots:
         self.persistent_bytes = 0
         self.evicted_persistent = 0
         self.evicted_protected = 0
+        self._writers = np.zeros(0, np.int64)
         self._next_swept = 0
 
     def are_persistent(self, slots: SlotArray) -> Mask:
@@ -68,6 +69,10 @@ class SsdSlots:
         nbytes = int(self.store.shape.rooms_of(self._persistent_lengths[slots]).sum())
         self.persistent_bytes += nbytes if is_persistent else -nbytes
         assert self.persistent_bytes >= 0
+
+    def note_write(self, owners: NDArray[np.int64]) -> None:
+        """Remember the owners of the latest write."""
+        self._writers = owners
 
     def protect(self, slots: SlotArray, now: int) -> None:
         """Protect those of these blocks again that are not protected."""
@@ -149,7 +154,7 @@ class SsdSlots:
     ) -> NDArray[np.int64]:
         """Evict a segment's unprotected blocks, and return their locations.
 
-        If ``is_forced``, protected cache goes too, but only of the shares that are to lose next.
+        If ``is_forced``, protected cache goes too, but only of the fullest shares, if they write.
         """
         slots = slots[incarnation_of(self.locations[slots]) == segment]
         are_forced = np.full(len(slots), is_forced)
@@ -157,6 +162,7 @@ class SsdSlots:
             entitled = [max(each.entitled, 1) for each in policy.figures()]
             fills = np.divide(policy.counted(), entitled)
             are_forced = fills[policy.owners_of(slots)] >= min(1, _NEARLY * fills.max())
+            are_forced &= np.isin(policy.owners_of(slots), self._writers & SHARE_MASK)
         protected = slots[are_forced & (self.protection.places[slots] != UNPROTECTED)]
         locations = self.clear(self._evict_listed(slots, are_forced, rule, now))
         self.evicted_protected += int(np.count_nonzero(self.locations[protected] == NOWHERE))

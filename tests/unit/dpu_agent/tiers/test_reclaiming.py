@@ -94,6 +94,19 @@ def test_a_flood_takes_no_cache_from_within_another_share(new_tier, is_late):
 
 
 @slow
+def test_a_quiet_tenant_at_its_share_loses_no_protected_block(new_tier):
+    tier = new_tier(shares=2, segments=8)
+    tier.is_late = True
+    tier.put(quiet := range(tier.blocks // 2), owner=1)
+    for first in range(tier.blocks, 3 * tier.blocks, tier.batch):
+        tier.use(range(first - tier.blocks // 4, first, 3))
+        tier.put(range(first, first + tier.batch))
+    share = tier.store.owner_figures()[1]
+    assert tier.store.policy.counted()[1] >= 0.25 * tier.blocks
+    assert tier.has(quiet).sum() == share.blocks
+
+
+@slow
 @pytest.mark.parametrize("is_late", [False, True])
 @pytest.mark.parametrize("kind", ["persistent", "held", "pinned"])
 def test_a_victim_that_is_needed_after_all_is_copied(new_tier, kind, is_late):
@@ -202,7 +215,7 @@ def test_write_down_repeats_only_the_copies_that_the_policy_had_protected(new_ti
 
 
 def lines_of_a_turnover(tier):
-    """Count the runs of each line of the agent's Python code, beside a use of every fourth block."""
+    """Count the runs of each of the agent's lines, beside a use of every fourth block."""
     lines = Counter()
 
     def trace(frame, *_):
