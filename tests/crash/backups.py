@@ -76,7 +76,8 @@ class Kills:
         if task == "restore":
             self._empty(agent)
         for number in self._rng.sample(range(4), 2) if task == "rebuild" else ():
-            shutil.rmtree(self._files / f"disk-{number}")
+            # The agent may create a file at any time, so the directory first leaves its path.
+            shutil.rmtree((self._files / f"disk-{number}").rename(self._files / "removed"))
             (self._files / f"disk-{number}").mkdir()
         if task == "create" and len(self._saved) > 2:
             run(agent, "backup prune --keep 1")
