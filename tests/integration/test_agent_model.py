@@ -11,13 +11,13 @@ from tests.support.chat_model import CHAT_CALLS
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("half", [pytest.param(0, marks=pytest.mark.hard), 1])
+@pytest.mark.parametrize("third", [pytest.param(0, marks=pytest.mark.hard), 1, 2])
 def test_agents_agree_with_a_dictionary_of_what_they_acknowledged(
-    tmp_path: Path, half: int
+    tmp_path: Path, third: int
 ) -> None:
     """``make model-soak`` has all upheavals in one story, which is too long for a busy machine."""
-    story = Story(seed=half, folder=tmp_path)
-    story.play(rounds=1, chosen=UPHEAVALS[half::2])
+    story = Story(seed=third, folder=tmp_path)
+    story.play(rounds=1, chosen=UPHEAVALS[third::3])
     outcomes = ("hits", "misses", "stored OK", "stored EXISTS", "deleted OK")
     outcomes += "versions read", "flood hits", "flood misses", *CHAT_CALLS
     assert [each for each in outcomes if not story.counts[each]] == []
