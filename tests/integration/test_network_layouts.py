@@ -7,11 +7,14 @@ without capabilities.
 from __future__ import annotations
 
 import secrets
+import socket
+import struct
 from contextlib import ExitStack, closing, contextmanager
 
 import pytest
 
 from kvlane.tls import make_certificates
+from kvlane_tools.bench.network.lab import inside
 from kvlane_tools.bench.network.programs import AGENT_PORT, launch_agent, launch_host
 from tests.support import network_layouts as layouts
 from tests.support.network_layouts import laid_out, new_lab
@@ -21,6 +24,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.hard]
 BLOCKS = 3
 SIZES_BYTES = (100, (1 << 20) + 1)
 BALANCED_SESSIONS = 6
+SOURCE_PORT = 40000
 ANY_IPV4 = f"--listen=0.0.0.0:{AGENT_PORT}"
 ANY_ADDRESS = f"--listen=[::]:{AGENT_PORT}"
 
@@ -49,6 +53,24 @@ def transport_of_verified_blocks(host, target, **settings):
         return transport
     finally:
         host.call("close")
+
+
+@pytest.mark.parametrize(
+    "translated",
+    [layouts.cluster_ip, layouts.published_ports, layouts.remapped_port, layouts.random_service],
+)
+def test_a_layout_inherits_no_nat_entry(translated):
+    """An old entry with the same source port would make the firewall drop the SYN."""
+    with new_lab() as lab, ExitStack() as undo:
+        with inside(lab.servers[0].path):
+            undo.enter_context(socket.create_server(("", AGENT_PORT)))
+        for layout in translated, layouts.firewall_with_one_tcp_port:
+            with laid_out(lab, layout) as target, inside(lab.host.path):
+                address, port = target.split(":")
+                with socket.create_connection((address, port), 5, ("", SOURCE_PORT)) as stream:
+                    assert stream.getpeername() == (address, int(port))
+                    # A reset frees the source port at once.
+                    stream.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
 
 
 @pytest.mark.parametrize("has_tls", [False, True], ids=["plain", "tls"])

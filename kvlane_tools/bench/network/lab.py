@@ -100,16 +100,20 @@ class Lab:
             if not shutil.which(program):
                 raise LabUnavailableError(f"no {program} on the search path; install {package}")
         with ExitStack() as undo:
-            self.router = undo.enter_context(closing(LabNamespace()))
-            self.router.sysctl("ipv4/ip_forward", 1)
-            self.router.sysctl("ipv6/conf/all/forwarding", 1)
+            self._router_lifetime = undo.enter_context(ExitStack())
             numbers = range(1, servers + 2)
             self.machines = [undo.enter_context(closing(LabMachine(n))) for n in numbers]
             self.host = self.machines[0]
             self.servers = self.machines[1:]
-            for machine in self.machines:
-                self._plug_in(machine)
+            self._install_router()
             self._undo = undo.pop_all()
+
+    def _install_router(self) -> None:
+        self.router = self._router_lifetime.enter_context(closing(LabNamespace()))
+        self.router.sysctl("ipv4/ip_forward", 1)
+        self.router.sysctl("ipv6/conf/all/forwarding", 1)
+        for machine in self.machines:
+            self._plug_in(machine)
 
     def _plug_in(self, machine: LabMachine) -> None:
         port = machine.router_interface
@@ -143,11 +147,14 @@ class Lab:
             machine.run("ethtool -K eth0 tso off tx-udp-segmentation off")
 
     def rewire(self) -> None:
-        """Restore the first rules, interfaces and routes. Processes keep running."""
-        self.clear_rules()
+        """Restore the first rules, interfaces and routes. Processes keep running.
+
+        The router is replaced, because conntrack's NAT entries outlive their rules.
+        """
         for machine in self.machines:
             machine.run(f"ip link delete {CABLES}")
-            self._plug_in(machine)
+        self._router_lifetime.close()
+        self._install_router()
 
     def close(self) -> None:
         """Release all namespaces."""
