@@ -26,7 +26,7 @@ MAX_NOTES = 32_768
 _NOTES_PER_SLOT = 4
 ARRIVED, UNCOUNTED, COUNTED = range(3)
 """The states of a note: its block was published; a STORE brings it; a request has asked for it, so
-that its first read is no further use."""
+that its first read does not count again."""
 _STATE_MASK = 0b11
 """A note is the predecessor's identity with the state in these bits. A first block names itself."""
 _PUBLISHED = int(slot_table.SlotState.PUBLISHED)

@@ -86,7 +86,7 @@ def use_copies(arrays: StoreArrays, keys: KeyWords, now: int) -> None:
 
 @kernel
 def renew_copies(arrays: StoreArrays, keys: KeyWords) -> None:
-    """Give a lower tier's blocks the order in which they have left the upper one; this is no use.
+    """Give a lower tier's blocks the order in which they have left the upper one.
 
     Else the old copy of a prompt's head would leave before its newly written end.
     """
@@ -101,8 +101,8 @@ def renew_copies(arrays: StoreArrays, keys: KeyWords) -> None:
 
 @kernel
 def order_chain(arrays: StoreArrays, keys: KeyWords, is_top: bool) -> None:
-    """Follow a chain hint, which is no use: renew the blocks, the last one first, and note the
-    keys that the top tier lacks."""
+    """Follow a chain hint without counting a use: renew the blocks, the last one first, and note
+    the keys that the top tier lacks."""
     if arrays.policy.moving == NOT_INTERESTED:
         return
     enter(arrays.gate)

@@ -21,6 +21,7 @@ from dpu_agent.cache.policy._protection_kernels import (
 )
 from dpu_agent.cache.policy.base import (
     FOLLOWS,
+    FORWARDED_CALLS,
     LEAVING,
     NO_VICTIM,
     NOT_INTERESTED,
@@ -32,19 +33,8 @@ from kvlane.jit import kernel
 from kvlane.native.calls import call
 from kvlane.native.rawmem import bytes_at, record_accessor
 
-CALLS = (
-    "context",
-    "inserted",
-    "touched",
-    "removed",
-    "missed",
-    "victim",
-    "asked",
-    "moving",
-    "planned",
-)
 STATE = record_type(
-    i8=" ".join(CALLS) + " links slots protection classes places held parked unseen seen"
+    i8=" ".join(FORWARDED_CALLS) + " links slots protection classes places held parked unseen seen"
 )
 """The policy's ``PolicyCalls``, the lists, a class and a place for each slot, and the held keys.
 ``unseen`` of the ``parked`` blocks in HELD are to be checked since release number ``seen``."""

@@ -17,7 +17,7 @@ from kvlane.native.rawmem import array_accessor, record_accessor
 
 NONE = -1
 DEPARTED = -2
-"""The ``parent`` of a leaving block, which is no longer its parent's child or its row's top."""
+"""The ``parent`` of a leaving block. Such a block counts neither as a child nor as a row's top."""
 
 BODY, TAIL, SHARED = 0, 1, 2
 """Kinds of rows: a request's own blocks, its last block, and blocks that other requests had too."""

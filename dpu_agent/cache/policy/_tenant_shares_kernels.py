@@ -25,18 +25,7 @@ _ROUNDING = 1e-6
 SHARES = record_type(i8="owners owner_count slots capacity units serving wanted")
 """Both tables, the units of the tier and of its blocks, the served owner and what it wants."""
 
-CALLS = (
-    "context",
-    "inserted",
-    "touched",
-    "removed",
-    "missed",
-    "victim",
-    "asked",
-    "moving",
-    "planned",
-)
-OWNER = record_type(i8=" ".join(CALLS) + " entitled counted blocks units evicted")
+OWNER = record_type(i8=" ".join(base.FORWARDED_CALLS) + " entitled counted blocks units evicted")
 """An owner's ``PolicyCalls``, the units of its share, the units that count towards the share, its
 published blocks and their units, and its evictions so far."""
 

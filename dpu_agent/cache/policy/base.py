@@ -37,9 +37,9 @@ aborted; the block was chosen for demotion; the block stays after all; the reser
 room; the published block needs less room. STAYING may also come for a block that is not leaving. A
 policy chooses its victims as if the leaving blocks were gone."""
 FOLLOWS, RENEWED = 6, 7
-"""Events of ``PolicyCalls.moving`` that change recency and are no use: the new block should leave
-just before its predecessor, whose slot replaces the units; the block has just left a higher tier.
-"""
+"""Events of ``PolicyCalls.moving`` that change recency, but do not count as a use. FOLLOWS: the new
+block should leave just before its predecessor, whose slot replaces the units. RENEWED: the block
+has just left a higher tier, or a chain hint has named it."""
 
 
 class PolicyCalls(NamedTuple):
@@ -79,6 +79,10 @@ class PolicyCalls(NamedTuple):
     planned: int = NOT_INTERESTED
     """(context, blocks, units), before ``missed``: the store holds about so many blocks of the
     present sizes. A store with equal slots never calls it."""
+
+
+FORWARDED_CALLS = tuple(name for name in PolicyCalls._fields if name != "serving")
+"""The fields that a wrapper copies from the policy inside it."""
 
 
 class EvictionPolicy(Protocol):

@@ -11,7 +11,7 @@ from dpu_agent.cache.held_keys import HeldKeys
 from dpu_agent.cache.policy import _persistent_last_kernels as kernels
 from dpu_agent.cache.policy._list_kernels import listed, new_links
 from dpu_agent.cache.policy._protection_kernels import PROTECTION, ROW
-from dpu_agent.cache.policy.base import CompiledPolicy, EvictionPolicy, SlotArray
+from dpu_agent.cache.policy.base import FORWARDED_CALLS, CompiledPolicy, EvictionPolicy, SlotArray
 from dpu_agent.cache.policy.tenant_shares import TenantShares
 from dpu_agent.cache.records import KernelState
 
@@ -65,7 +65,7 @@ class PersistentLast(CompiledPolicy):
         self._policy = policy
         self._slots = len(protection.classes)
         self._links = new_links(self._slots, kernels.HELD + 1)
-        calls = {name: getattr(policy.calls, name) for name in kernels.CALLS}
+        calls = {name: getattr(policy.calls, name) for name in FORWARDED_CALLS}
         super().__init__(
             kernels,
             kernels.STATE,

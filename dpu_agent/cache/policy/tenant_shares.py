@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 from dpu_agent.cache.policy import _tenant_shares_kernels as kernels
 from dpu_agent.cache.policy.base import (
     ANYBODY,
+    FORWARDED_CALLS,
     CompiledPolicy,
     EvictionPolicy,
     SlotArray,
@@ -62,7 +63,7 @@ class TenantShares(CompiledPolicy):
         self._slots = np.zeros(slots, kernels.SLOT)
         self._rows = np.zeros(len(owners), kernels.OWNER)
         for row, owner in zip(self._rows, owners, strict=True):
-            for name in kernels.CALLS:
+            for name in FORWARDED_CALLS:
                 row[name] = getattr(owner.policy.calls, name)
             row["entitled"] = owner.entitled
         counts = {"owner_count": len(owners), "capacity": slots, "serving": ANYBODY}

@@ -18,7 +18,7 @@ _LONGEST_BATCH, _LONGEST_BATCH_BYTES = 1000, 128 << 20
 _TIER_PART, _SURGE_PART = 4, 2
 """A batch has at most these parts of the tier, and of the bytes that the surge has demoted."""
 _LOWER_PART = 32
-"""Full files keep a 16th of their room free, which two batches must not exceed."""
+"""Full files keep at most a 16th of their room free for writes, and two batches must fit it."""
 _CALM_NS = 1_000_000_000
 """A surge ends when no command has waited for so long."""
 

@@ -44,7 +44,7 @@ class Situation(Enum):
 
 
 class EvictionRule(NamedTuple):
-    """What a write may evict."""
+    """The blocks that a write may evict."""
 
     victims: int
     """A bit for each retention class."""
