@@ -2,28 +2,23 @@
 
 Such blocks are published later, in any order, by STOREs or promotions. Each then takes its place in
 the policy behind its nearest stored predecessor, so that a prompt leaves from its end. A note is
-only a hint: without one, a block is the newest. All kernels need the store's lock.
+only a hint: without one, a block is the newest. Reading or changing notes needs the store's lock.
 """
 
 from __future__ import annotations
 
+import numpy as np
+from numpy.typing import NDArray
+
 from dpu_agent.cache import _slot_kernels as slot_table
 from dpu_agent.cache._index_kernels import KeyWords, find_identity, identity_of
+from dpu_agent.cache._note_kernels import ABSENT, prefetch_note, set_value, value_of
 from dpu_agent.cache._room_kernels import StoreArrays, ask_policy
-from dpu_agent.cache.policy._ghost_kernels import (
-    ABSENT,
-    GhostMemory,
-    remember_bounded,
-    replace_value,
-    value_of,
-)
 from dpu_agent.cache.policy.base import FOLLOWS, NOT_INTERESTED
 from kvlane.capsule import MAX_HINTED_KEYS
 from kvlane.jit import kernel
 from kvlane.limits import MAX_KEYS_PER_CAPSULE
 
-MAX_NOTES = 32_768
-_NOTES_PER_SLOT = 4
 ARRIVED, UNCOUNTED, COUNTED = range(3)
 """The states of a note: its block was published; a STORE brings it; a request has asked for it, so
 that its first read does not count again."""
@@ -32,33 +27,36 @@ _STATE_MASK = 0b11
 _PUBLISHED = int(slot_table.SlotState.PUBLISHED)
 
 
-def new_notes(slots: int) -> GhostMemory:
-    """Return an empty table for a store with so many slots. It keeps the newest notes."""
-    return GhostMemory(min(_NOTES_PER_SLOT * slots, MAX_NOTES), 0)
-
-
 @kernel
-def _name_of(arrays: StoreArrays, keys: KeyWords, row: int) -> int:
+def name_of(arrays: StoreArrays, keys: KeyWords, row: int) -> int:
+    """Return the name of a key in the notes."""
     return int(identity_of(arrays.by_key.secrets, keys, row) & ~_STATE_MASK)
 
 
 @kernel
-def note(arrays: StoreArrays, keys: KeyWords, row: int, parent_row: int, state: int) -> None:
-    """Note the predecessor of an absent key."""
-    parent = _name_of(arrays, keys, parent_row)
-    remember_bounded(arrays.ledger[0]["notes"], _name_of(arrays, keys, row), parent | state)
+def prefetched_names(arrays: StoreArrays, keys: KeyWords) -> NDArray[np.int64]:
+    """Return the names of keys, and start to fetch their notes. It needs no lock."""
+    names = np.empty(len(keys), np.int64)
+    for row in range(len(keys)):
+        names[row] = name_of(arrays, keys, row)
+        prefetch_note(arrays.ledger[0]["notes"], names[row])
+    return names
 
 
 @kernel
-def change_awaited(arrays: StoreArrays, keys: KeyWords, row: int, state: int) -> bool:
-    """Change the state of a key's note if its block has yet to arrive; return whether it has."""
-    notes = arrays.ledger[0]["notes"]
-    name = _name_of(arrays, keys, row)
+def note(arrays: StoreArrays, keys: KeyWords, row: int) -> None:
+    """Note that a request has asked for an absent key, after the one in the row before."""
+    parent = name_of(arrays, keys, max(row - 1, 0))
+    set_value(arrays.ledger[0]["notes"], name_of(arrays, keys, row), parent | COUNTED)
+
+
+@kernel
+def await_block(notes: int, name: int, parent: int, state: int) -> bool:
+    """Note an absent key, and return whether it is new. An awaited one keeps its predecessor."""
     found = value_of(notes, name)
-    if found == ABSENT or found & _STATE_MASK == ARRIVED:
-        return False
-    replace_value(notes, name, found & ~_STATE_MASK | state)
-    return True
+    is_new = found == ABSENT or found & _STATE_MASK == ARRIVED
+    set_value(notes, name, (parent if is_new else found & ~_STATE_MASK) | state)
+    return bool(is_new)
 
 
 @kernel
@@ -87,7 +85,7 @@ def place(arrays: StoreArrays, slot: int, identity: int, is_first: bool) -> None
     if found == ABSENT or found & _STATE_MASK == ARRIVED:
         return
     # The note stays, because its successors may arrive after the block has left.
-    replace_value(notes, name, found & ~_STATE_MASK | ARRIVED)
+    set_value(notes, name, found & ~_STATE_MASK | ARRIVED)
     slot_table.set_matched(arrays.table, slot, found & _STATE_MASK == COUNTED)
     if arrays.policy.moving != NOT_INTERESTED:
         most_steps = MAX_HINTED_KEYS if is_first else MAX_KEYS_PER_CAPSULE

@@ -78,7 +78,7 @@ block was ``displaced`` by a new block, or ``demoted`` ahead of need. A prefetch
 ``guessed`` until it is read (``useful``) or removed unread (``wasted``).
 ``tallies`` is the address of the rows of ``_tally_kernels``. ``changed`` counts the blocks that
 were published or withdrawn, and the ring at ``changed_slots`` has the slots of the last ones.
-``notes`` is the address of the table of ``_chain_kernels``."""
+``notes`` is the address of the table of ``_note_kernels``."""
 RING_SLOTS = 1 << 16
 
 SlotTable = NDArray[np.void]

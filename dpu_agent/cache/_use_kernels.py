@@ -10,7 +10,14 @@ from __future__ import annotations
 import numpy as np
 from numpy.typing import NDArray
 
-from dpu_agent.cache._chain_kernels import COUNTED, UNCOUNTED, change_awaited, note
+from dpu_agent.cache._chain_kernels import (
+    COUNTED,
+    UNCOUNTED,
+    await_block,
+    name_of,
+    note,
+    prefetched_names,
+)
 from dpu_agent.cache._index_kernels import KeyWords
 from dpu_agent.cache._room_kernels import StoreArrays, ask_policy
 from dpu_agent.cache._slot_kernels import set_matched
@@ -37,7 +44,7 @@ def match_chain(arrays: StoreArrays, keys: KeyWords, now: int, owner: int) -> in
         if slots[i] >= 0:
             _use(arrays, slots[i], now)
         else:
-            note(arrays, keys, i, max(i - 1, 0), COUNTED)
+            note(arrays, keys, i)
             matched = i
     leave(arrays.gate)
     return matched
@@ -53,9 +60,10 @@ def pin_chain(arrays: StoreArrays, keys: KeyWords, now: int) -> tuple[SlotArray,
     slots = find_published(arrays, keys)
     for i in range(len(keys) - 1, -1, -1):
         is_new_use = pin_found(arrays, slots[i], now)
-        if slots[i] < 0 and not change_awaited(arrays, keys, i, COUNTED):
-            note(arrays, keys, i, max(i - 1, 0), COUNTED)
-            is_new_use = True
+        if slots[i] < 0:
+            name = name_of(arrays, keys, i)
+            parent = name_of(arrays, keys, max(i - 1, 0))
+            is_new_use |= await_block(arrays.ledger[0]["notes"], name, parent, COUNTED)
         if is_new_use:
             first -= 1
             uncounted[first] = i
@@ -66,10 +74,11 @@ def pin_chain(arrays: StoreArrays, keys: KeyWords, now: int) -> tuple[SlotArray,
 @kernel
 def expect_chain(arrays: StoreArrays, keys: KeyWords) -> None:
     """Note a STORE's new keys as a chain, except those whose predecessor a request has named."""
+    notes = arrays.ledger[0]["notes"]
+    names = prefetched_names(arrays, keys)
     enter(arrays.gate)
-    for i in range(len(keys)):
-        if not change_awaited(arrays, keys, i, UNCOUNTED):
-            note(arrays, keys, i, max(i - 1, 0), UNCOUNTED)
+    for i in range(len(names)):
+        await_block(notes, names[i], names[max(i - 1, 0)], UNCOUNTED)
     leave(arrays.gate)
 
 
@@ -111,5 +120,5 @@ def order_chain(arrays: StoreArrays, keys: KeyWords, is_top: bool) -> None:
         if slots[i] >= 0:
             ask_policy(arrays, arrays.policy.moving, slots[i], RENEWED)
         elif is_top:
-            note(arrays, keys, i, max(i - 1, 0), COUNTED)
+            note(arrays, keys, i)
     leave(arrays.gate)

@@ -17,10 +17,10 @@ from numpy.typing import NDArray
 
 from dpu_agent.base.interface import StoreStats
 from dpu_agent.cache import _shared_store_kernels as kernels
-from dpu_agent.cache._chain_kernels import new_notes
 from dpu_agent.cache._demotion_kernels import Victims, hold, peek, spare_blocks, unpin_held
 from dpu_agent.cache._extent_kernels import Extents as Extents
 from dpu_agent.cache._guess_kernels import publish_guess
+from dpu_agent.cache._note_kernels import new_notes
 from dpu_agent.cache._presence_kernels import read_published
 from dpu_agent.cache._room_kernels import StoreArrays
 from dpu_agent.cache._slot_kernels import END_OF_LIST, RING_SLOTS, new_ledger, new_slot_table

@@ -197,16 +197,3 @@ def take(ghosts: int, key: int) -> int:
     value = int(_row_at(_ghosts_at(ghosts, 0).rows, row).value)
     _forget(ghosts, row)
     return value
-
-
-@kernel
-def value_of(ghosts: int, key: int) -> int:
-    """Return the value of a key's ghost, or ``ABSENT``."""
-    row = row_of(ghosts, key)
-    return ABSENT if row == ABSENT else int(_row_at(_ghosts_at(ghosts, 0).rows, row).value)
-
-
-@kernel
-def replace_value(ghosts: int, key: int, value: int) -> None:
-    """Change the value of an existing ghost, but not its age."""
-    _row_at(_ghosts_at(ghosts, 0).rows, row_of(ghosts, key)).value = value

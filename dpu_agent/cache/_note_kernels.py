@@ -1,0 +1,87 @@
+"""The table of chain notes: a ring with the newest values, each under a key's identity.
+
+Notes are numbered from 1. Each bucket has the number of its newest note, and each note that of the
+one before. A search ends at a number that the ring has overwritten, so nothing is ever unlinked,
+and a new key costs one miss of the processor's cache.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+
+from dpu_agent.cache.records import KernelState, record_type
+from kvlane.jit import kernel
+from kvlane.native.atomics import prefetch
+from kvlane.native.rawmem import record_accessor, words_at
+
+MAX_NOTES = 32_768
+ABSENT = -1
+_NOTES_PER_SLOT = 4
+_BUCKETS_PER_ROW = 2
+_WORD_BYTES = 8
+
+_TABLE = record_type(i8="rows row_count buckets newest")
+_ROW = record_type(i8="name value older")
+_table_at = record_accessor(_TABLE)
+_row_at = record_accessor(_ROW)
+
+
+def new_notes(slots: int) -> KernelState:
+    """Return an empty table for a store with so many slots.
+
+    It has two rows for each note that it must keep, because only its older half is written anew.
+    """
+    count = 2 << (min(_NOTES_PER_SLOT * slots, MAX_NOTES) - 1).bit_length()
+    buckets = np.zeros(_BUCKETS_PER_ROW * count, np.int64)
+    return KernelState(_TABLE, rows=np.zeros(count, _ROW), row_count=count, buckets=buckets)
+
+
+@kernel
+def _bucket_address(notes: int, name: int) -> int:
+    table = _table_at(notes, 0)
+    bucket = (name >> 31) & (_BUCKETS_PER_ROW * table.row_count - 1)
+    return int(table.buckets + _WORD_BYTES * bucket)
+
+
+@kernel
+def prefetch_note(notes: int, name: int) -> None:
+    """Start to fetch a name's bucket. This alone needs no lock."""
+    prefetch(_bucket_address(notes, name))
+
+
+@kernel
+def _number_of(notes: int, name: int) -> int:
+    """Return the number of a name's newest note, or 0."""
+    table = _table_at(notes, 0)
+    number = words_at(_bucket_address(notes, name), 1)[0]
+    while number > max(table.newest - table.row_count, 0):
+        row = _row_at(table.rows, number & (table.row_count - 1))
+        if row.name == name:
+            return int(number)
+        number = row.older
+    return 0
+
+
+@kernel
+def value_of(notes: int, name: int) -> int:
+    """Return a name's value, or ``ABSENT``."""
+    table = _table_at(notes, 0)
+    number = _number_of(notes, name)
+    return int(_row_at(table.rows, number & (table.row_count - 1)).value) if number else ABSENT
+
+
+@kernel
+def set_value(notes: int, name: int, value: int) -> None:
+    """Give a name a value, which lasts until half of the ring is written."""
+    table = _table_at(notes, 0)
+    number = _number_of(notes, name)
+    if number > max(table.newest - table.row_count // 2, 0):
+        _row_at(table.rows, number & (table.row_count - 1)).value = value
+        return
+    table.newest += 1
+    bucket = words_at(_bucket_address(notes, name), 1)
+    row = _row_at(table.rows, table.newest & (table.row_count - 1))
+    row.name = name
+    row.value = value
+    row.older = bucket[0]
+    bucket[0] = table.newest
