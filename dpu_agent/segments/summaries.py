@@ -67,7 +67,7 @@ def read_summary(file: SegmentFile, end: int, summary: Summary) -> Any:
         return None
     nbytes = summary.entries * SUMMARY_ENTRY.itemsize
     vouch = layout.vouch_for(nbytes, summary.checksum)
-    pages: Any = aligned_buffer(layout.padded(nbytes))
+    pages: Any = aligned_pages(layout.padded(nbytes)).data
     if failure_of(file.read, [pages], end) or not vouch(pages):
         pages = repaired(file, end, len(pages), vouch)
     return None if pages is None else np.frombuffer(pages, SUMMARY_ENTRY, summary.entries)
