@@ -205,7 +205,7 @@ def remarks(replay: VirtualReplay) -> list[str]:
     found = small_tiers({tier.name: tier.capacity_blocks for tier in job.tiers}, prompt_blocks)
     alone, together = replay.coldest_alone, replay.outcome.hit_rate
     has_budget = any(tier.drive_writes_per_day for tier in job.tiers)
-    if alone is not None and alone > together and not has_budget:
+    if alone is not None and round(alone, 4) > round(together, 4) and not has_budget:
         lowest = job.tiers[-1]
         found.append(
             f"{lowest.name} alone would hit {share_text(alone)}, more than all tiers together "
