@@ -91,7 +91,12 @@ RECIPES = {
         without=("nic-udp",),
     ),
     warm_ups.DRIVER: Recipe(
-        (f"{_SERVE} udp", f"{_KVLANE} replay --requests=5"), ("host_driver", "kvlane_tools.replay")
+        (
+            f"{_SERVE} udp",
+            f"{_KVLANE} replay --requests=5",
+            _tests("kvlane/native/test_key_batches"),
+        ),
+        ("host_driver", "kvlane_tools.replay", "kvlane.native._digest_kernels"),
     ),
     **{f"policy-{name}": Recipe((f"tests.warm.programs policy {name}",)) for name in POLICIES},
     warm_ups.TENANTS: Recipe(
@@ -120,7 +125,6 @@ RECIPES = {
             _tests(
                 "emulator/link/test_raw_bursts",
                 "emulator/link/test_link_peers",
-                "kvlane/native/test_key_batches",
             ),
             f"{_RESTART} pcie {_FILES} --set=hbm.capacity_bytes=2MiB --set=nvme.compression=zstd "
             f"--set=nvme.prefetch=next_turn --policy=reuse --set=state.directory=.",

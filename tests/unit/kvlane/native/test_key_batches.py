@@ -7,7 +7,7 @@ import pytest
 
 from kvlane.capsule import KeyArray
 from kvlane.keys import adopted_key
-from kvlane.native.key_batches import adopted_keys
+from kvlane.native.key_batches import adopted_keys, keys_by_root
 
 ROOT = bytes(range(32))
 
@@ -31,3 +31,14 @@ def test_parts_are_joined_as_they_stand(widths: tuple[int, ...]) -> None:
     random = np.random.default_rng(0)
     columns = [random.integers(0, 256, (5, width), np.uint8) for width in widths]
     np.testing.assert_array_equal(adopted_keys(ROOT, *columns), one_by_one(np.hstack(columns)))
+
+
+@pytest.mark.parametrize(
+    "lengths", [[], [32], [36] * 1100, [53] * 20, [96] * 20, [97] * 20, [31, 33] * 10]
+)
+def test_keys_by_root_equal_single_keys(lengths):
+    names = list(map(np.random.default_rng(1).bytes, lengths))
+    roots = [ROOT, bytes(32)]
+    keys = keys_by_root(roots, names)
+    assert keys.shape == (2, len(names), 32)
+    assert keys.tobytes() == b"".join(adopted_key(root, name) for root in roots for name in names)
