@@ -44,7 +44,7 @@ from host_driver.operations.buffers import (
     listed_buffers,
     require_one_each,
 )
-from host_driver.operations.matching import MatchEachOperation, MatchOperation
+from host_driver.operations.matching import ChainHints, MatchEachOperation, MatchOperation
 from host_driver.operations.oversized import OversizedTransfers
 from host_driver.operations.transfer import BlockAccess, RetrieveOperation, StoreOperation, Transfer
 from host_driver.operations.typed_buffers import quantised_type
@@ -164,6 +164,11 @@ class Session:
         """A MATCH of each of many key chains."""
         self.require_open()
         return MatchEachOperation(key_chains(chains), self._deadline_ns())
+
+    def hint_chains(self, chains: Sequence[Keys]) -> Operation[None]:
+        """The hints for chains of at least two keys."""
+        self.require_open()
+        return ChainHints(list(map(key_array, chains)), self._deadline_ns())
 
     def exist(self, keys: Keys) -> Operation[NDArray[np.bool_]]:
         """An EXIST of each key."""

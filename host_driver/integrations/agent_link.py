@@ -29,8 +29,9 @@ from host_driver.integrations.engine_pipeline import (
     require_same_quantiser,
 )
 from host_driver.integrations.nearest_nic import with_nearest_nic
+from host_driver.operations.buffers import Keys, key_array
 from host_driver.sync import Begun, SyncDpu
-from kvlane.capsule import HEARTBEAT_KEY, KeyStatus
+from kvlane.capsule import HEARTBEAT_KEY, KeyArray, KeyStatus
 from kvlane.codecs.steps import needs_tables
 from kvlane.errors import (
     ConfigError,
@@ -49,6 +50,7 @@ T = TypeVar("T")
 DEFAULT_DEADLINE_MS = 2_000
 """Timeout of one call. An engine computes a few thousand tokens in that time."""
 _HEARTBEAT_MS = 500
+_UNCOUNTED = key_array([HEARTBEAT_KEY])
 _TOO_LONG = "too long"
 _SETUP_ERRORS = (ConfigError, NamespaceMismatchError, VersionMismatchError)
 """Setup errors, which a retry cannot fix."""
@@ -144,14 +146,27 @@ class AgentLink:
             _logger.warning("kvlane: %s", result)
         return result.ok
 
-    def check(self, keys: Sequence[bytes]) -> NDArray[np.bool_]:
-        """Mark the stored keys, without changing the agent's hit rate."""
-        found = np.zeros(len(keys), np.bool_)
-        for start in range(0, len(keys), MAX_KEYS_PER_CAPSULE - 1):
+    def probe(self, keys: Keys) -> NDArray[np.bool_] | None:
+        """Mark the stored keys, without changing the hit rate; None if the agent fails."""
+        rows = key_array(keys)
+        found = np.zeros(len(rows), np.bool_)
+        for start in range(0, len(rows), MAX_KEYS_PER_CAPSULE - 1):
             part = slice(start, start + MAX_KEYS_PER_CAPSULE - 1)
-            answer = self.call(partial(SyncDpu.exist, keys=[HEARTBEAT_KEY, *keys[part]]), None)
-            found[part] = False if answer is None else answer[1:]
+            asked = np.concatenate((_UNCOUNTED, rows[part]))
+            if (answer := self.call(partial(SyncDpu.exist, keys=asked), None)) is None:
+                return None
+            found[part] = answer[1:]
         return found
+
+    def check(self, keys: Keys) -> NDArray[np.bool_]:
+        """Like ``probe``, but an agent that fails has no blocks."""
+        found = self.probe(keys)
+        return np.zeros(len(keys), np.bool_) if found is None else found
+
+    def hint_chains(self, chains: list[KeyArray]) -> None:
+        """Tell the agent the order of chains, without counting a use."""
+        if chains := [each for each in chains if len(each) > 1]:
+            self.call(lambda dpu: dpu._call(Session.hint_chains, chains), None)
 
     def converse(self, name: str, operation: Callable[[ConversationCalls], T], otherwise: T) -> T:
         """Like ``call``, for a conversation. Each kind of failure is logged once."""

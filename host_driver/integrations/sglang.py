@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 
 from host_driver.integrations.agent_link import AgentLink
 from host_driver.integrations.engine_pipeline import engine_root
-from host_driver.integrations.inventory import Inventory, Notice
+from host_driver.integrations.inventory import Inventory, Notice, Offer
 from host_driver.integrations.naming import named_by_content, of_tenant, within_limit
 from host_driver.integrations.releases import SGLANG
 from host_driver.integrations.sglang_namespace import (
@@ -256,13 +256,15 @@ class KvlaneHiCache(HiCacheStorage):
         """Offer the pages that SGLang has described for a transfer, and return its outcome."""
         described = (getattr(extra_info, "extra_info", None) or {}).get("kv_event_metadata")
         if self._inventory is not None and described:
-            self._inventory.offer({page.encode(): _notice(e) for page, e in described.items()})
+            notices = {page.encode(): _notice(event) for page, event in described.items()}
+            self._inventory.offer(Offer.of(notices))
         return outcome
 
-    def _are_stored(self, names: Sequence[bytes]) -> NDArray[np.bool_]:
+    def _are_stored(self, names: Sequence[bytes]) -> NDArray[np.bool_] | None:
         assert self._link is not None, "register_mem_pool_host comes first"
         keys = self._keys(PoolName.KV, [name.decode() for name in names])
-        return _by_page(self._link.check(keys), len(names))
+        found = self._link.probe(keys)
+        return None if found is None else _by_page(found, len(names))
 
     def _add(self, name: str, pool: _Pool) -> None:
         assert self._link is not None, "the pool of keys and values comes first"

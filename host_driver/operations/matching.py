@@ -24,7 +24,7 @@ _HINT_GRACE_NS = 10_000_000_000
 T = TypeVar("T")
 
 
-class _ChainHints(Operation[None]):
+class ChainHints(Operation[None]):
     """Hints that tell the agent the order of chains which exceed one capsule.
 
     A chain's stretches overlap by one key and go out last first, so its head becomes the newest.
@@ -108,14 +108,14 @@ class _Chains(Operation[T]):
         if len(self.keys) > MAX_KEYS_PER_CAPSULE and self.exhausted and self.error is None:
             self.sequel = self._hints()
 
-    def _hints(self) -> _ChainHints | None:
+    def _hints(self) -> ChainHints | None:
         """Return the hints for the long chains. They copy the keys, which the caller may reuse."""
         chains = [
             self.keys[start : min(end, start + MAX_HINTED_KEYS)]
             for start, end in pairwise([0, *self._ends.tolist()])
             if end - start > MAX_KEYS_PER_CAPSULE
         ]
-        return _ChainHints(chains, self.deadline_ns + _HINT_GRACE_NS) if chains else None
+        return ChainHints(chains, self.deadline_ns + _HINT_GRACE_NS) if chains else None
 
 
 class MatchOperation(_Chains[int]):

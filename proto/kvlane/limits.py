@@ -67,6 +67,8 @@ MAX_LEASES = 16
 MAX_HOLD_S = 30 * 86_400
 MAX_ENGINE_HOLD_S = 86_400
 """The hints of an engine's clients are cut to this time."""
+MAX_WAITING_REFRESHES = 256
+"""The prompts of one engine that wait to be marked as used at the agent; others are skipped."""
 MAX_WAITING_COMMITS = 1024
 """The ended requests of one engine that may wait to become versions."""
 CONVERSATIONS_PER_PAGE = 256

@@ -13,7 +13,7 @@ import pytest
 from host_driver import DriverConfig, Namespace
 from host_driver.integrations import inventory
 from host_driver.integrations.agent_link import AgentLink
-from host_driver.integrations.inventory import Inventory, Notice
+from host_driver.integrations.inventory import Inventory, Notice, Offer
 from host_driver.integrations.vllm import tier_jobs
 from host_driver.integrations.vllm.tier_jobs import TierJob, TierJobs
 from kvlane_tools.command_line.status import fetch_report
@@ -129,7 +129,7 @@ def test_announced_blocks_follow_another_member_through_its_restart(tmp_path):
         second = stack.enter_context(tier(cluster.agents[0].control, new_rows()))
         for is_first in (True, False):
             wait_until(lambda: second._link.check(keys).all())
-            second.inventory.offer({name: Notice("stored", "removed") for name in NAMES})
+            second.inventory.offer(Offer.of(dict.fromkeys(NAMES, Notice("stored", "removed"))))
             assert events(second.inventory, 3) == ["stored"] * 3
             if is_first:
                 holder.kill()
@@ -153,7 +153,28 @@ def test_an_inventory_announces_once_and_withdraws_beyond_its_limit(monkeypatch)
     monkeypatch.setattr(inventory, "MAX_ANNOUNCED_BLOCKS", 2)
     with closing(Inventory(lambda names: np.array([n != b"never" for n in names]))) as announced:
         notices = {name: Notice(b"+" + name, b"-" + name) for name in (b"never", *NAMES)}
-        announced.offer(notices)
+        announced.offer(Offer.of(notices))
         assert events(announced, 4) == [b"+one", b"+two", b"+three", b"-one"]
-        announced.offer({b"three": notices[b"three"]})
-        assert not announced.is_busy
+        announced.offer(Offer.of({b"three": notices[b"three"]}))
+        wait_until(lambda: not announced.is_busy)
+
+
+def test_adjacent_stored_blocks_are_announced_as_one_run():
+    names = [b"%d" % number for number in range(1500)]
+    with closing(Inventory(lambda asked: np.array([n != b"7" for n in asked]))) as announced:
+        for _ in range(2):
+            announced.offer(Offer(names, lambda run: [run], names))
+        assert events(announced, 3) == [slice(0, 7), slice(8, 1000), slice(1000, 1500)]
+        wait_until(lambda: not announced.is_busy)
+
+
+@pytest.mark.slow
+def test_a_frozen_agent_loses_no_announced_or_offered_block():
+    with AgentProcess() as agent, tier(agent.control, new_rows(), 500) as jobs:
+        wait_until(lambda: moved(jobs, [0, 1, 2], is_load=False) == NAMES)
+        wait_until(lambda: jobs._link.store(jobs._keys([b"late"]), [b"x"]).all())
+        assert len(events(jobs.inventory, 3)) == 3
+        with frozen(agent.process.pid):
+            jobs.inventory.offer(Offer.of({b"late": Notice("stored", "removed")}))
+            wait_until(lambda: jobs._link.figures.skipped > 1 and not jobs.inventory.is_busy)
+        assert events(jobs.inventory, 1) == ["stored"]

@@ -35,7 +35,7 @@ def run_requests(agent, requests, groups=PLAIN):
     """Schedule each request in one step, and report its saves after its end."""
     link = AgentLink(agent.control, Namespace(name="team-a/vllm x rank 0"), deadline_ms=60_000)
     sessions = SessionConversations(
-        [(link, dict.fromkeys(ROOTS, [LENGTH] * len(groups.each)))], groups
+        [(link, [dict.fromkeys(ROOTS, LENGTH)] * len(groups.each))], groups
     )
     with closing(new_side(link, ROOTS, groups=groups, loads=False, sessions=sessions)) as side:
         for request in requests:
@@ -70,7 +70,7 @@ def test_a_hybrid_lists_its_last_window_and_its_states(agent):
         agent, [FakeRequest("1", 22, num_prompt_tokens=18, session_id="s")], HYBRID
     )
     (found,) = client.find("s").conversations
-    assert (found.versions[0].tokens, found.blocks_by_tier) == (20, [2 * (5 + 3 + 1)])
+    assert (found.versions[0].tokens, found.blocks_by_tier) == (20, [2 * (5 + 2 + 1)])
 
 
 @pytest.mark.slow

@@ -86,7 +86,9 @@ class SmallRank:
     def _new_copier(self) -> Copier:
         staging = np.zeros((_STAGING_BLOCKS, BLOCK), np.uint8)
         self.link.register(staging)
-        return Copier(self.link, [self.cache], [self.root], staging, self.figures, self._deadline_s)
+        return Copier(
+            self.link, [self.cache], [[self.root]], staging, self.figures, self._deadline_s
+        )
 
 
 class SmallEngine:

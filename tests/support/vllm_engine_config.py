@@ -34,6 +34,7 @@ def engine() -> Any:
             pipeline_parallel_size=1,
             decode_context_parallel_size=1,
             prefill_context_parallel_size=1,
+            cp_kv_cache_interleave_size=1,
         ),
         cache_config=SimpleNamespace(
             cache_dtype="auto",

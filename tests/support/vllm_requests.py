@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from concurrent.futures import Future
 from dataclasses import dataclass, field
 from types import SimpleNamespace
 from typing import Any
@@ -17,6 +18,21 @@ from kvlane.keys import adopted_key
 
 BLOCK_TOKENS = 4
 PLAIN = CacheGroups((CacheGroup(FULL, BLOCK_TOKENS),), BLOCK_TOKENS)
+
+
+class AtOnce:
+    """An executor without a thread, so that a seed gives the same again."""
+
+    def __init__(self, *_: object, **__: object) -> None:
+        """As the real one."""
+
+    def submit(self, work: Any, *told: Any) -> Future[Any]:
+        done: Future[Any] = Future()
+        done.set_result(work(*told))
+        return done
+
+    def shutdown(self, **_: object) -> None:
+        """Nothing is under way."""
 
 
 @dataclass
@@ -79,7 +95,8 @@ class FakePool:
 def new_side(link, roots, deadline_s=60, *, groups=PLAIN, pool=None, **duties) -> SchedulerSide:
     """A scheduler side with one worker for each root."""
     held = HeldBlocks(pool or FakePool(), len(roots))
-    return SchedulerSide(StoredParts([(link, roots)]), groups, held, deadline_s, Duties(**duties))
+    parts = [StoredParts([(link, roots)])] * len(groups.each)
+    return SchedulerSide(parts, groups, held, deadline_s, Duties(**duties))
 
 
 @dataclass
@@ -105,6 +122,7 @@ class FakeLink:
         self.is_up = True
         self.pipeline = ""
         self.asked: list[int] = []
+        self.hinted: list[int] = []
 
     def call(self, operation: Callable[[Any], Any], otherwise: Any) -> Any:
         """As ``AgentLink`` does."""
@@ -113,12 +131,15 @@ class FakeLink:
     def match_each(self, chains: Sequence[Sequence[bytes]]) -> Any:
         """The unbroken prefix of each chain."""
         self.asked.append(len(chains[0]))
-        found = [[key in self.stored for key in chain] + [False] for chain in chains]
+        found = [[bytes(key) in self.stored for key in chain] + [False] for chain in chains]
         return np.array([chain.index(False) for chain in found])
 
-    def check(self, keys: Sequence[bytes]) -> Any:
+    def probe(self, keys: Sequence[bytes]) -> Any:
         """Which keys are there."""
-        return np.array([self.is_up and key in self.stored for key in keys])
+        return np.array([bytes(key) in self.stored for key in keys], bool) if self.is_up else None
+
+    def hint_chains(self, chains) -> None:
+        self.hinted.append(len(chains[0]))
 
     def close(self) -> None:
         """Nothing is open."""

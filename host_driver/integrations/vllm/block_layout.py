@@ -33,6 +33,7 @@ def require_codable(engine: Any, groups: CacheGroups, settings: ConnectorSetting
         ("windows or recurrent layers", not groups.is_plain),
         ("latent attention", engine.model_config.use_mla),
         ("pipeline parallelism", engine.parallel_config.pipeline_parallel_size > 1),
+        ("context parallelism", engine.parallel_config.decode_context_parallel_size > 1),
         ("split_heads", settings.split_heads),
     ):
         if holds:

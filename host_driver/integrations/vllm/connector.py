@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any
 
 import torch
@@ -18,7 +19,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import (
     KVConnectorWorkerMetadata,
     SupportsHMA,
 )
-from vllm.distributed.parallel_state import get_pp_group, get_tp_group
+from vllm.distributed.parallel_state import get_dcp_group, get_pcp_group, get_pp_group, get_tp_group
 from vllm.utils.hashing import get_hash_fn_by_name
 from vllm.v1.core.kv_cache_utils import resolve_none_hash_seed
 
@@ -38,14 +39,19 @@ from host_driver.integrations.vllm.control_calls import (
 )
 from host_driver.integrations.vllm.describe import describe_rank, heads_of
 from host_driver.integrations.vllm.groups import groups_of
-from host_driver.integrations.vllm.held_blocks import HeldBlocks, UncertainBlocks
+from host_driver.integrations.vllm.held_blocks import (
+    HeldBlocks,
+    UncertainBlocks,
+    expected_hit_tokens,
+)
 from host_driver.integrations.vllm.lookup import StoredParts
 from host_driver.integrations.vllm.model_identity import folder_name_of
 from host_driver.integrations.vllm.paged_cache import PagedCache
-from host_driver.integrations.vllm.plan import StepPlan, WeightsReport
+from host_driver.integrations.vllm.plan import Rank, StepPlan, Turn, WeightsReport
 from host_driver.integrations.vllm.scheduler import Duties, SchedulerSide
-from host_driver.integrations.vllm.sessions import SessionConversations
+from host_driver.integrations.vllm.sessions import RootBytes, SessionConversations
 from host_driver.integrations.vllm.settings import ConnectorSettings
+from host_driver.integrations.vllm.shards import own_part, shard_roots, shards_of, turns_of
 from host_driver.integrations.vllm.statistics import KvlaneMetrics, KvlaneStats
 from host_driver.integrations.vllm.weights import Weights
 from host_driver.integrations.vllm.worker import WorkerSide
@@ -78,6 +84,12 @@ class RankMetadata(KVConnectorHandshakeMetadata):
     """Only a calibrated step needs it."""
     folder_name: bytes | None = b""
     """The name of the model's folders, or None if it follows in ``EndedSaves``."""
+    shards: list[bytes] = field(default_factory=list)
+    """The label of the rank's shard in each group."""
+
+    def roots_in(self, group: int) -> list[bytes]:
+        """Return the root keys of the rank's blocks in one group."""
+        return shard_roots(self.roots, self.shards, group)
 
 
 @dataclass
@@ -114,6 +126,8 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
         self._worker: WorkerSide | None = None
         self._announcer: Announcer | None = None
         self._rank: RankMetadata | None = None
+        self._place: Rank = (0, 0)
+        self._turns: list[dict[Rank, Turn]] = []
         self._weights: Weights | None = None
         self._unreported_name: FolderName | None = None
         self._reports: list[WeightsReport] = []
@@ -145,7 +159,15 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
     def register_kv_caches(self, kv_caches: dict[str, torch.Tensor]) -> None:
         """Learn the cache's layout, and connect."""
         engine, config = self._vllm_config, self._kv_cache_config
+        parallel = engine.parallel_config
         rank = get_tp_group().rank_in_group
+        prefill_rank = _rank_in(get_pcp_group, parallel.prefill_context_parallel_size)
+        context_rank = _rank_in(get_dcp_group, parallel.decode_context_parallel_size)
+        stage = get_pp_group().rank_in_group
+        self._place = stage, rank + prefill_rank * parallel.tensor_parallel_size
+        get_model = model_getter()
+        shards = shards_of(engine, config, get_model() if get_model else None, rank, context_rank)
+        labels = [] if self._settings.split_heads else shards.labels
         heads = heads_of(engine, config, rank) if self._settings.split_heads else range(0)
         layers = [group.layer_names for group in config.kv_cache_groups]
         caches = [
@@ -162,8 +184,8 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
             kernel=", ".join(dict.fromkeys(_kernel_of(engine, names[0]) for names in layers)),
             num_layers=sum(cache.num_layers for cache in caches),
             block_bytes=caches[0].block_bytes,
-            pipeline_rank=get_pp_group().rank_in_group,
-            tensor_rank=rank,
+            pipeline_rank=stage,
+            tensor_rank=shards.tensor_rank,
             tensors=kv_caches,
         )
         self._unreported_name = folder_name_of(engine, self._settings.weights_version)
@@ -173,10 +195,13 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
         if needs_tables(self._settings.driver.pipeline):
             require_codable(engine, self._groups, self._settings)
             layout = layout_of(engine, config, kv_caches, caches[0], rank)
-        self._rank = RankMetadata(namespace, roots, [cache.block_bytes for cache in caches], layout)
-        self._worker = WorkerSide(self._connect(namespace, layout), caches, roots, self._settings)
-        self._weights = Weights(model_getter())
-        self._rank.folder_name = self._take_folder_name()
+        link = self._connect(namespace, layout)
+        self._worker = WorkerSide(link, caches, roots, self._settings, labels)
+        self._weights = Weights(get_model)
+        if prefill_rank % _workers_per_handshake(engine) == 0:
+            sizes = [cache.block_bytes for cache in caches]
+            name = self._take_folder_name()
+            self._rank = RankMetadata(namespace, roots, sizes, layout, name, labels)
 
     def get_handshake_metadata(self) -> RankMetadata | None:
         """Describe this rank's blocks to the scheduler."""
@@ -187,8 +212,7 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
         plan = self._get_connector_metadata().plan
         self._working().begin_loads(plan)
         if plan.reset and self._weights:
-            rank = get_pp_group().rank_in_group, get_tp_group().rank_in_group
-            self._reports.append(WeightsReport(plan.reset, rank, self._weights.change()))
+            self._reports.append(WeightsReport(plan.reset, self._place, self._weights.change()))
 
     def wait_for_layer_load(self, layer_name: str) -> None:
         """Wait until the model may use a layer."""
@@ -201,7 +225,12 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
 
     def wait_for_save(self) -> None:
         """Begin this step's saves. The scheduler holds their blocks until they have ended."""
-        self._working().begin_saves(self._get_connector_metadata().plan)
+        plan = self._get_connector_metadata().plan
+        saves = []
+        for run in plan.saves:
+            turn = plan.turns[run.group].get(self._place)
+            saves.append(own_part(run, turn, self._groups.each[run.group].block_tokens))
+        self._working().begin_saves(StepPlan(saves=saves))
 
     def get_transfer_results(self, finished_req_ids: set[str]) -> KVConnectorTransferResults:  # noqa: ARG002
         """Return the requests whose loads have ended, and those that vLLM must compute whole."""
@@ -240,16 +269,15 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
         """Connect the scheduler, now that the namespaces of all workers are known."""
         ranks, settings = [metadata[rank] for rank in sorted(metadata)], self._settings
         transfer, manager = self._vllm_config.kv_transfer_config, self._kv_cache_manager
-        roots: dict[Namespace, dict[bytes, list[int]]] = {}
-        for rank in ranks:
-            # Under a policy, which needs TLS, a session sees only the keys of its own namespace.
-            seen_by = rank.namespace if settings.driver.tls_directory else ranks[0].namespace
-            part_bytes = [nbytes // len(rank.roots) for nbytes in rank.block_bytes]
-            roots.setdefault(seen_by, {}).update(dict.fromkeys(rank.roots, part_bytes))
-        links = [(self._connect(name, ranks[0].layout), its) for name, its in roots.items()]
-        parts = StoredParts([(link, list(its)) for link, its in links])
+        links = self._links_for(ranks)
+        numbers = range(len(self._groups.each))
+        parts = [StoredParts([(link, list(its[at])) for link, its in links]) for at in numbers]
+        self._turns = [
+            turns_of({place: rank.roots_in(at) for place, rank in metadata.items()})
+            for at in numbers
+        ]
         if manager.block_pool.enable_kv_cache_events:
-            self._announcer = Announcer(parts, self._groups, manager)
+            self._announcer = Announcer(parts, self._groups, manager, settings.event_medium)
         duties = Duties(
             loads=transfer.is_kv_consumer,
             saves=transfer.is_kv_producer,
@@ -260,8 +288,10 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
             shares_loads=manager.enable_caching,
             handover_s=settings.deadline_ms / 1e3,
             is_cacheable=cacheable_under(self._vllm_config),
+            expected_tokens=partial(expected_hit_tokens, manager.block_pool, self._groups),
         )
-        held = HeldBlocks(manager.block_pool, len(ranks))
+        workers = len(ranks) * _workers_per_handshake(self._vllm_config)
+        held = HeldBlocks(manager.block_pool, workers)
         self._scheduler = SchedulerSide(
             parts, self._groups, held, settings.exchange_ms / 1e3, duties
         )
@@ -269,6 +299,17 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
         self._scheduler.epoch.add_folder_names(
             rank.folder_name for rank in ranks if rank.folder_name is not None
         )
+
+    def _links_for(self, ranks: list[RankMetadata]) -> list[tuple[AgentLink, RootBytes]]:
+        """Open the sessions that together see the keys of all ranks."""
+        roots: dict[Namespace, list[dict[bytes, int]]] = {}
+        for rank in ranks:
+            # Under a policy, which needs TLS, a session sees only the keys of its own namespace.
+            seen_by = rank.namespace if self._settings.driver.tls_directory else ranks[0].namespace
+            by_group = roots.setdefault(seen_by, [{} for _ in rank.block_bytes])
+            for group, nbytes in enumerate(rank.block_bytes):
+                by_group[group] |= dict.fromkeys(rank.roots_in(group), nbytes // len(rank.roots))
+        return [(self._connect(name, ranks[0].layout), its) for name, its in roots.items()]
 
     @VLLM.fitting()
     def on_new_request(self, request: Any) -> None:
@@ -300,6 +341,8 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
         if self._announcer:
             self._announcer.follow_reset()
         plan = self._scheduling().plan_step(scheduler_output)
+        if plan.saves:
+            plan.turns = self._turns
         if plan.loads:
             # vLLM then starts them before the step. Behind it, they would end one step later.
             scheduler_output.has_sync_kv_loads = True
@@ -317,7 +360,7 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
             side.epoch.add_folder_names(told.kv_connector_worker_meta.folder_names)
             has_new_keys = side.weights_reported(told.kv_connector_worker_meta.weights)
             if has_new_keys and self._announcer:
-                self._announcer.inventory.clear()
+                self._announcer.clear()
         counts = told.kv_connector_stats.data if told.kv_connector_stats else {}
         if isinstance(told.kv_connector_stats, KvlaneStats) and counts.get("loads"):
             ranks = self._vllm_config.parallel_config.world_size
@@ -335,7 +378,7 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
         is_hashing = self._scheduler is not None and not self._scheduler.epoch.has_folder_names
         if is_hashing and not is_scheduler_paused():  # a pause waits until the engine is idle
             return True
-        is_announcing = self._announcer is not None and self._announcer.inventory.is_busy
+        is_announcing = self._announcer is not None and self._announcer.is_busy
         return is_announcing or bool(self._scheduler and self._scheduler.held)
 
     def has_pending_block_frees(self) -> bool:
@@ -354,7 +397,7 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
         else:
             self._scheduling().forget_all()
         if self._announcer:
-            self._announcer.inventory.clear()
+            self._announcer.clear()
         return True
 
     # In both.
@@ -386,7 +429,7 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
     def shutdown(self) -> None:
         """Finish the pending saves, and close the connection."""
         if self._announcer:
-            self._announcer.inventory.close()
+            self._announcer.close()
         for half in (self._scheduler, self._worker):
             if half is not None:
                 half.close()
@@ -424,6 +467,17 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
     def _working(self) -> WorkerSide:
         assert self._worker is not None, "vLLM registers its cache before its first step"
         return self._worker
+
+
+def _rank_in(get_group: Any, size: int) -> int:
+    return int(get_group().rank_in_group) if size > 1 else 0
+
+
+def _workers_per_handshake(vllm_config: Any) -> int:
+    """Count the prefill-context ranks with equal KV. vLLM passes on only one's handshake."""
+    parallel = vllm_config.parallel_config
+    is_sharded = parallel.decode_context_parallel_size > 1
+    return 1 if is_sharded else int(parallel.prefill_context_parallel_size)
 
 
 def _kernel_of(vllm_config: Any, layer_name: str) -> str:

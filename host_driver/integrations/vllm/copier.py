@@ -70,7 +70,7 @@ class Copier:
         self,
         link: AgentLink,
         caches: Sequence[Cache],
-        roots: Sequence[bytes],
+        roots: Sequence[Sequence[bytes]],
         staging: NDArray[np.uint8],
         figures: Figures,
         deadline_s: float,
@@ -81,26 +81,28 @@ class Copier:
         self.caches = caches
         """One for each group."""
         self.roots = roots
-        """The root keys of the equal parts in which this rank stores a block."""
+        """For each group, the root keys of the equal parts in which this rank stores a block."""
         self.staging = Staging(staging)
         self.deadline = Deadline(deadline_s, clock_s)
 
-    def keys(self, names: Iterable[bytes]) -> list[bytes]:
+    def keys(self, names: Iterable[bytes], group: int = 0) -> list[bytes]:
         """The keys of this rank's parts of blocks."""
-        return [adopted_key(root, name) for name in names for root in self.roots]
+        return [adopted_key(root, name) for name in names for root in self.roots[group]]
 
-    def retrieve(self, names: list[bytes], rows: NDArray[np.uint8]) -> int:
+    def retrieve(self, group: int, names: list[bytes], rows: NDArray[np.uint8]) -> int:
         """Retrieve blocks into ``rows``, and count those before the first miss."""
-        keys = self.keys(names)
+        keys = self.keys(names, group)
         parts, none = rows.reshape(len(keys), -1), np.zeros(len(keys), np.bool_)
         came = self.deadline.watch(
             lambda: self.link.call(lambda dpu: dpu.retrieve(keys, parts).ok, none)
         )
-        return unbroken(came) // len(self.roots)
+        return unbroken(came) // len(self.roots[group])
 
-    def store(self, names: list[bytes], rows: NDArray[np.uint8], positions: list[int]) -> int:
+    def store(
+        self, group: int, names: list[bytes], rows: NDArray[np.uint8], positions: list[int]
+    ) -> int:
         """Store ``rows``, and count the blocks that the agent now has."""
-        keys = self.keys(names)
+        keys = self.keys(names, group)
         parts = rows.reshape(len(keys), -1)
         kept = self.deadline.watch(lambda: self.link.store(keys, parts, positions))
         return int(kept.reshape(len(names), -1).all(axis=1).sum())

@@ -58,6 +58,14 @@ def describe_rank(  # noqa: PLR0913 - each is known in another place
         **layer_forms.cache_scales(engine, cache),
         **layer_forms.kernel_blocks(tensors or {}, cache, splits_heads=settings.split_heads),
     }
+    if (context_ranks := parallel.decode_context_parallel_size) > 1:
+        if settings.split_heads:
+            raise ConfigError("split_heads does not fit decode context parallelism; turn it off")
+        departures["context"] = [
+            context_ranks,
+            parallel.prefill_context_parallel_size,
+            parallel.cp_kv_cache_interleave_size,
+        ]
     described = Namespace(
         model=name_of(model, settings.weights_version),
         weights_version=f"{weights}/{digest_of(configuration_of(model), departures)}",

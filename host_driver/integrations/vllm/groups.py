@@ -56,6 +56,8 @@ class CacheGroups:
     """The tokens that each of a request's hashes adds."""
     hashes_ahead: int = 0
     """The hashes after a block that its name covers, because a draft model reads ahead."""
+    interval_tokens: int | None = 0
+    """vLLM's ``prefix_cache_retention_interval``."""
 
     @cached_property
     def hit_tokens(self) -> int:
@@ -71,10 +73,17 @@ class CacheGroups:
         """Count the tokens whose blocks have names when a request has so many hashes."""
         return max(num_hashes - self.hashes_ahead, 0) * self.hash_tokens
 
-    def is_needed(self, group: int, position: int) -> bool:
-        """Whether any hit needs a block. A window may be shorter than the step between hits."""
-        end = (position + 1) * self.each[group].block_tokens
-        return position in self.each[group].needed(end + -end % self.hit_tokens)
+    @cached_property
+    def retention_tokens(self) -> int:
+        """Windows are also stored at each multiple of so many tokens, unless it is 0."""
+        # Without full attention, no lookup shows where prompts part.
+        if self.interval_tokens is None or not self.of_kind(FULL):
+            return self.interval_tokens or self.hit_tokens
+        return self.interval_tokens
+
+    def of_kind(self, *kinds: str) -> dict[int, CacheGroup]:
+        """Return the groups of some kinds, by their numbers."""
+        return {at: group for at, group in enumerate(self.each) if group.kind in kinds}
 
     def hashes(self, block_hashes: Sequence[bytes], group: int, blocks: range) -> Sequence[bytes]:
         """Return vLLM's hashes of a group's blocks; a block has the hash at its end."""
@@ -101,21 +110,33 @@ def groups_of(engine: Any, cache: Any) -> CacheGroups:
             f"full attention, sliding windows and recurrent states. Where local attention is the "
             f"reason, --disable-hybrid-kv-cache-manager makes it full attention"
         )
-    parallel, settings = engine.parallel_config, engine.cache_config
-    if parallel.decode_context_parallel_size > 1 or parallel.prefill_context_parallel_size > 1:
-        raise ConfigError("kvlane does not know blocks that are split over context-parallel ranks")
+    settings = engine.cache_config
     if STATE in kinds and not settings.enable_prefix_caching:
         raise ConfigError(
             "vLLM keeps the states of this model's recurrent layers only with prefix caching; "
             "pass --enable-prefix-caching"
         )
     pairs = list(zip(cache.kv_cache_groups, kinds, strict=True))
-    sizes = [_holder_of(group).block_size for group, kind in pairs if kind != SCRATCH]
+    sizes = [_block_tokens_of(engine, group) for group, kind in pairs if kind != SCRATCH]
     # The blocks of a scratch group have no hashes, so their own size must not count.
     scratch = CacheGroup(SCRATCH, math.lcm(*sizes))
-    each = tuple(_group_of(group, kind) if kind != SCRATCH else scratch for group, kind in pairs)
+    each = tuple(
+        _group_of(engine, group, kind) if kind != SCRATCH else scratch for group, kind in pairs
+    )
     hash_tokens = getattr(settings, "prefix_match_unit", None) or math.gcd(*sizes)
-    return CacheGroups(each, hash_tokens, -(-_unhashed_lookahead_tokens(engine) // hash_tokens))
+    hashes_ahead = -(-_unhashed_lookahead_tokens(engine) // hash_tokens)
+    interval_tokens = getattr(cache, "prefix_cache_retention_interval", None)
+    return CacheGroups(each, hash_tokens, hashes_ahead, interval_tokens)
+
+
+def context_ranks_of(engine: Any, group: Any) -> int:
+    """Count the context-parallel ranks that divide the tokens of a group's blocks."""
+    ranks = int(engine.parallel_config.decode_context_parallel_size)
+    return ranks if ranks > 1 and _holder_of(group).dcp_sharded else 1
+
+
+def _block_tokens_of(engine: Any, group: Any) -> int:
+    return int(_holder_of(group).block_size) * context_ranks_of(engine, group)
 
 
 def specs_of(group: Any) -> list[Any]:
@@ -160,8 +181,8 @@ def _name_of(group: Any) -> str:
     return name if is_stored else f"{name} that vLLM does not let a connector store"
 
 
-def _group_of(group: Any, kind: Any) -> CacheGroup:
-    block_tokens = _holder_of(group).block_size
+def _group_of(engine: Any, group: Any, kind: Any) -> CacheGroup:
+    block_tokens = _block_tokens_of(engine, group)
     if kind != WINDOW:
         return CacheGroup(kind, block_tokens, int(kind == STATE))
     if hasattr(group, "sliding_window_reach"):

@@ -6,23 +6,25 @@ that are being saved, and the proxy passes that on with the request.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import Executor, Future
 
 from host_driver.integrations.vllm.groups import CacheGroups
 from host_driver.integrations.vllm.lookup import Names, StoredParts
 
 _SAMPLES = 16
-"""About so many blocks of each group are watched. Saves go in order, so they show the progress."""
+"""About so many blocks of each group show the progress, since each rank saves in order."""
+_LAST_BLOCKS = 64
+"""These include the last block of each rank that takes turns."""
 
 
-def watched_names(groups: CacheGroups, names: Names, tokens: int) -> list[bytes]:
-    """Choose evenly spaced blocks of a hit, with the last one of each group."""
+def watched_names(groups: CacheGroups, names: Names, tokens: int) -> list[list[bytes]]:
+    """Choose in each group the last blocks of a hit, and evenly spaced ones before them."""
     watched = []
     for at, group in enumerate(groups.each):
-        needed = group.needed(tokens)
-        for position in needed[:: -max(len(needed) // _SAMPLES, 1)]:
-            watched += names(at, range(position, position + 1))
+        needed = names(at, group.needed(tokens))
+        spaced = needed[: -_LAST_BLOCKS : max(len(needed) // _SAMPLES, 1)]
+        watched.append(spaced + needed[-_LAST_BLOCKS:])
     return watched
 
 
@@ -31,8 +33,8 @@ class Handover:
 
     def __init__(
         self,
-        parts: StoredParts,
-        watched: list[bytes],
+        parts: Sequence[StoredParts],
+        watched: list[list[bytes]],
         thread: Executor,
         deadline_s: float,
         clock_s: Callable[[], float],
@@ -49,12 +51,13 @@ class Handover:
             if self._pending.exception() is not None:
                 return True
             stored = self._pending.result()
-            if stored == len(self._watched):
+            if stored == sum(map(len, self._watched)):
                 return True
             if stored > self._stored:
                 self._stored, self._progress_s = stored, self._clock_s()
             self._pending = self._ask()
-        return not self._parts.is_up or self._clock_s() - self._progress_s > self._deadline_s
+        return not self._parts[0].is_up or self._clock_s() - self._progress_s > self._deadline_s
 
     def _ask(self) -> Future[int]:
-        return self._thread.submit(lambda: int(self._parts.exist(self._watched).sum()))
+        pairs = zip(self._parts, self._watched, strict=True)
+        return self._thread.submit(sum, (int(parts.exist(names).sum()) for parts, names in pairs))

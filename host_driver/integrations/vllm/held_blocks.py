@@ -1,11 +1,23 @@
-"""The blocks of vLLM's cache that the connector holds, or keeps other requests from using."""
+"""The blocks of vLLM's cache that the connector expects, holds, or keeps from other requests."""
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
 from itertools import count
 from typing import Any, NamedTuple
+
+from host_driver.integrations.vllm.groups import FULL, CacheGroups
+
+
+def expected_hit_tokens(pool: Any, groups: CacheGroups, request: Any) -> int:
+    """Estimate a request's hit in vLLM's ``BlockPool``, which evicts a chain from its end."""
+    full = list(groups.of_kind(FULL))
+    step = groups.hit_tokens // groups.hash_tokens
+    hashes = request.block_hashes[step - 1 :: step] if full else []
+    cached = bisect_left(hashes, True, key=lambda each: not pool.get_cached_block(each, full))
+    return cached * groups.hit_tokens
 
 
 class HeldBlocks:

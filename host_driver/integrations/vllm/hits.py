@@ -7,9 +7,12 @@ from dataclasses import replace
 
 from host_driver.integrations.vllm.handover import watched_names
 from host_driver.integrations.vllm.lookup import Hit
-from host_driver.integrations.vllm.request_lookups import Lookups
+from host_driver.integrations.vllm.request_lookups import Lookup, Lookups
 from host_driver.integrations.vllm.request_params import UNLIMITED
 from host_driver.integrations.vllm.tracked import Tracked
+
+_MOST_RESTARTS = 2
+"""After so many, a lookup covers the whole prompt, so that its request cannot wait for ever."""
 
 
 class Hits:
@@ -23,10 +26,11 @@ class Hits:
         self.loading: dict[str, Tracked] = {}
         """The requests that wait for their blocks outside a step."""
 
-    def begin(self, tracked: Tracked) -> None:
-        """Start a new request's lookup, unless that depends on its local hit or on a handover."""
+    def begin(self, tracked: Tracked, local_tokens: int) -> None:
+        """Start a new request's lookup after its expected local hit, unless its parameters need the
+        exact one or a handover."""
         if tracked.params.max_load_tokens == UNLIMITED and not tracked.params.handed_tokens:
-            self._look_up(tracked, _most_tokens(tracked))
+            self._look_up(tracked, local_tokens, _most_tokens(tracked))
 
     def find(self, tracked: Tracked) -> bool:
         """Set the request's hit, or return False while it must wait for the agent."""
@@ -36,10 +40,14 @@ class Hits:
         if not self._is_handed_over(tracked, most):
             return False
         if tracked.lookup is None or tracked.lookup.most_tokens != most:
-            self._look_up(tracked, most)
+            self._look_up(tracked, tracked.local, most)
         if tracked.lookup is None:
             return True
         hit = self._lookups.answer(tracked.lookup)
+        if _needs_restart(tracked, tracked.lookup, hit):
+            tracked.restarts += 1
+            self._look_up(tracked, tracked.local, most)
+            hit = self._lookups.answer(tracked.lookup)
         if hit is not None and hit is not tracked.hit:
             self._follow(tracked, hit)
         return hit is not None
@@ -57,9 +65,10 @@ class Hits:
                     return True
         return False
 
-    def _look_up(self, tracked: Tracked, most_tokens: int) -> None:
+    def _look_up(self, tracked: Tracked, local_tokens: int, most_tokens: int) -> None:
         if most_tokens > 0:
-            tracked.lookup = self._lookups.begin(tracked.frozen_names(), most_tokens)
+            start = _start_tokens(tracked, local_tokens, most_tokens)
+            tracked.lookup = self._lookups.begin(tracked.frozen_names(), start, most_tokens)
         else:
             tracked.lookup, tracked.stored = None, 0
 
@@ -67,6 +76,9 @@ class Hits:
         tracked.hit, tracked.stored = hit, hit.tokens
         tracked.planned = max(hit.tokens, tracked.planned if tracked.saves else 0)
         tracked.shared = hit.shared_tokens if hit.shared_tokens > hit.tokens else 0
+        tracked.unchecked = tracked.lookup
+        if not tracked.saves:
+            tracked.windows.clear()
         self._on_hit(tracked)
 
     def _is_handed_over(self, tracked: Tracked, most_tokens: int) -> bool:
@@ -82,6 +94,21 @@ class Hits:
             return False
         tracked.params, tracked.handover = replace(tracked.params, handed_tokens=0), None
         return True
+
+
+def _start_tokens(tracked: Tracked, local_tokens: int, most_tokens: int) -> int:
+    """Return where a lookup begins. A prefill engine must know of every block that is missing."""
+    if tracked.params.is_prefill or tracked.restarts > _MOST_RESTARTS:
+        return 0
+    return min(local_tokens - local_tokens % tracked.groups.hit_tokens, most_tokens)
+
+
+def _needs_restart(tracked: Tracked, lookup: Lookup, hit: Hit | None) -> bool:
+    """Whether the local hit has changed so that a lookup does not answer the query."""
+    start = _start_tokens(tracked, tracked.local, lookup.most_tokens)
+    if start <= lookup.start_tokens:
+        return start < lookup.start_tokens
+    return start == lookup.most_tokens if hit is None else max(hit) < start
 
 
 def _most_tokens(tracked: Tracked) -> int:

@@ -1,31 +1,36 @@
-"""Finds the longest hit for which the agent has the blocks of all groups and ranks."""
+"""Finds the longest hit for which the agent has the blocks of all groups and shards."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
+from operator import methodcaller
 from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from host_driver.integrations.agent_link import AgentLink
-from host_driver.integrations.vllm.groups import FULL, STATE, WINDOW, CacheGroups
-from kvlane.keys import adopted_key
+from host_driver.integrations.vllm.groups import FULL, STATE, WINDOW, CacheGroup, CacheGroups
+from kvlane.capsule import MAX_HINTED_KEYS
+from kvlane.limits import KEY_BYTES, MAX_KEYS_PER_CAPSULE
+from kvlane.native.key_batches import keys_by_root
+
+_TRIED_ENDS = (4, 256)
 
 Names = Callable[[int, range], list[bytes]]
 """Returns the names of a request's blocks, by group and positions."""
 
 
 class Hit(NamedTuple):
-    """The stored prefix of a prompt."""
+    """The prefix of a prompt that the agent has, beyond the part that the engine has itself."""
 
     tokens: int
     shared_tokens: int
-    """The tokens whose full attention is stored, which an earlier prompt has had too."""
+    """The tokens whose full attention is there, which an earlier prompt has had too."""
 
 
 class StoredParts:
-    """Asks for blocks by name. A block counts only if the parts of all ranks are stored."""
+    """Asks for one group's blocks by name. A block counts only if all its shards are stored."""
 
     def __init__(self, links: Sequence[tuple[AgentLink, Sequence[bytes]]]) -> None:
         """Each link comes with the root keys that it can see."""
@@ -37,51 +42,105 @@ class StoredParts:
         return all(link.is_up for link, _ in self._links)
 
     def match(self, chains: Sequence[Sequence[bytes]]) -> list[int]:
-        """Return the length of each chain's stored prefix."""
+        """Return the length of each chain's stored prefix, and count that as a use."""
+        return list(map(self._match, chains))
 
-        def ask(link: AgentLink, roots: Sequence[bytes]) -> NDArray[np.int64]:
-            keys = [_keys([root], chain) for root in roots for chain in chains]
-            found = link.call(lambda dpu: dpu.match_each(keys), np.zeros(len(keys), np.int64))
-            return found.reshape(len(roots), -1)
+    def _match(self, names: Sequence[bytes]) -> int:
+        """Ask piece by piece, so that a miss costs no keys beyond its piece."""
+        for first in range(0, len(names), MAX_KEYS_PER_CAPSULE):
+            piece = names[first : first + MAX_KEYS_PER_CAPSULE]
+            found = len(piece)
+            for link, roots in self._links:
+                ask = methodcaller("match_each", list(keys_by_root(roots, piece)))
+                found = min(found, *link.call(ask, [0]))
+            if found < len(piece):
+                return first + int(found)
+        return len(names)
 
-        return list(np.concatenate([ask(*each) for each in self._links]).min(axis=0).tolist())
+    def order(self, names: Sequence[bytes]) -> None:
+        """Tell the agent that blocks form one chain, which it then evicts from its end."""
+        for link, roots in self._links:
+            link.hint_chains(list(keys_by_root(roots, names[:MAX_HINTED_KEYS])))
+
+    def probe(self, names: Sequence[bytes]) -> NDArray[np.bool_] | None:
+        """Mark the stored blocks, without counting a lookup; None if the agent does not answer."""
+        stored = np.ones(len(names), np.bool_)
+        for link, roots in self._links:
+            found = link.probe(keys_by_root(roots, names).reshape(-1, KEY_BYTES))
+            if found is None:
+                return None
+            stored &= found.reshape(len(roots), len(names)).all(axis=0)
+        return stored
 
     def exist(self, names: Sequence[bytes]) -> NDArray[np.bool_]:
-        """Mark the stored blocks. Most names may miss by design, so none counts as a lookup."""
-        parts = [link.check(_keys(roots, names)) for link, roots in self._links]
-        return np.logical_and.reduce(np.concatenate(parts).reshape(-1, len(names)))  # type: ignore[no-any-return]
+        """Like ``probe``, but a silent agent has no blocks."""
+        stored = self.probe(names)
+        return np.zeros(len(names), np.bool_) if stored is None else stored
 
     def close(self) -> None:
-        """End the connections."""
+        """End the connections, which all groups share."""
         for link, _ in self._links:
             link.close()
 
 
-def longest_hit(parts: StoredParts, groups: CacheGroups, names: Names, most_tokens: int) -> Hit:
-    """Return the longest hit. With windows or states, shorter ones may not exist."""
-    full = [at for at, group in enumerate(groups.each) if group.kind == FULL]
-    if full:
-        found = parts.match([names(at, groups.each[at].needed(most_tokens)) for at in full])
-        sizes = (groups.each[at].block_tokens for at in full)
-        most_tokens = min(count * size for count, size in zip(found, sizes, strict=True))
-    ends = range(most_tokens - most_tokens % groups.hit_tokens, 0, -groups.hit_tokens)
-    tails = {at: group for at, group in enumerate(groups.each) if group.kind in (WINDOW, STATE)}
-    shared = ends.start if full else 0
-    if not ends or not tails:
-        return Hit(ends.start, shared)
-    # The last end is the usual one, and needs few keys.
-    for tried in filter(None, (ends[:1], ends[1:])):
-        asked = {
-            at: names(at, range(group.needed(tried[-1]).start, group.needed(tried[0]).stop))
-            for at, group in tails.items()
-        }
-        listed = [name for some in asked.values() for name in some]
-        stored = {name for name, is_in in zip(listed, parts.exist(listed), strict=True) if is_in}
-        for end in tried:
-            if all(stored.issuperset(names(at, group.needed(end))) for at, group in tails.items()):
-                return Hit(end, shared)
-    return Hit(0, shared)
+class StoredPrompts:
+    """Asks for the blocks of prompts. All lengths are tokens, and multiples of ``hit_tokens``."""
 
+    def __init__(self, parts: Sequence[StoredParts], groups: CacheGroups) -> None:
+        """``parts`` has an entry for each group."""
+        self.parts = parts
+        self.groups = groups
+        self._full = groups.of_kind(FULL)
+        self._tails = groups.of_kind(WINDOW, STATE)
 
-def _keys(roots: Iterable[bytes], names: Sequence[bytes]) -> list[bytes]:
-    return [adopted_key(root, name) for root in roots for name in names]
+    def longest_hit(self, names: Names, start: int, most: int) -> Hit:
+        """Return the longest hit for an engine that has ``start`` tokens itself.
+
+        With windows or states, shorter hits may not exist.
+        """
+        end = self._match(names, start, most)
+        shared = end if self._full else 0
+        if not self._tails:
+            return Hit(end, shared)
+        ends = np.arange(end, start, -self.groups.hit_tokens)
+        # The last ends are the usual ones, and need few keys.
+        for tried in filter(len, np.split(ends, _TRIED_ENDS)):
+            left = tried
+            for at, group in self._tails.items():
+                left = self._with_tail(names, at, group, left) if len(left) else left
+            if len(left):
+                return Hit(int(left[0]), shared)
+        return Hit(0, shared)
+
+    def needs_refresh(self, start: int, most: int) -> bool:
+        """Whether one MATCH has not shown the whole prompt to the agent."""
+        return any(
+            start or most // group.block_tokens > MAX_KEYS_PER_CAPSULE
+            for group in self._full.values()
+        )
+
+    def refresh(self, names: Names, start: int, most: int) -> int:
+        """Use the full attention before ``start``, and return how much of it is stored."""
+        stored = self._match(names, 0, start)
+        for at, group in self._full.items():
+            self.parts[at].order(names(at, group.needed(most)))
+        return stored
+
+    def _match(self, names: Names, start: int, most: int) -> int:
+        """Return where the stored full attention after ``start`` ends."""
+        end = most
+        for at, group in self._full.items():
+            size = group.block_tokens
+            (found,) = self.parts[at].match([names(at, range(start // size, most // size))])
+            end = min(end, start + found * size)
+        return end - end % self.groups.hit_tokens
+
+    def _with_tail(
+        self, names: Names, at: int, group: CacheGroup, ends: NDArray[np.int64]
+    ) -> NDArray[np.int64]:
+        """Return those of some falling ends before which a group has its window or state."""
+        firsts = np.maximum(ends - group.reach_tokens, 0) // group.block_tokens
+        stops = ends // group.block_tokens
+        asked = range(firsts[-1], stops[0])
+        missing = np.cumsum(np.insert(~self.parts[at].exist(names(at, asked)), 0, False))
+        return ends.compress(missing[stops - asked.start] == missing[firsts - asked.start])

@@ -3,6 +3,17 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from typing import NamedTuple
+
+Rank = tuple[int, int]
+"""A worker's pipeline stage, and its place among the workers of that stage."""
+
+
+class Turn(NamedTuple):
+    """A rank's place among those that hold the same shard."""
+
+    place: int
+    ranks: int
 
 
 @dataclass(slots=True)
@@ -30,6 +41,8 @@ class StepPlan:
     saves: list[BlockRun] = field(default_factory=list)
     reset: int = 0
     """If not 0, the number under which each worker reports its weights."""
+    turns: list[dict[Rank, Turn]] = field(default_factory=list)
+    """For each group, the ranks that store the saves."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,7 +50,6 @@ class WeightsReport:
     """One worker's answer to a plan's ``reset``."""
 
     reset: int
-    rank: tuple[int, int]
-    """The pipeline rank and the tensor rank."""
+    rank: Rank
     checksum: bytes
     """Empty for the weights of the engine's start."""

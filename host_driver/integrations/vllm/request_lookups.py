@@ -11,11 +11,12 @@ import time
 from collections.abc import Callable
 from concurrent.futures import Executor, Future, wait
 from dataclasses import dataclass
+from threading import BoundedSemaphore
 
 from host_driver.integrations.vllm.figures import Figures
-from host_driver.integrations.vllm.groups import CacheGroups
 from host_driver.integrations.vllm.handover import Handover
-from host_driver.integrations.vllm.lookup import Hit, Names, StoredParts, longest_hit
+from host_driver.integrations.vllm.lookup import Hit, Names, StoredPrompts
+from kvlane.limits import MAX_WAITING_REFRESHES
 
 FRESH_S = 0.25
 """An older answer is out of date, unless it was asked for in the last step."""
@@ -34,7 +35,11 @@ class Lookup:
     """The search for one request's hit."""
 
     names: Names
+    start_tokens: int
+    """The engine's own hit, after which the search begins."""
     most_tokens: int
+    stored_before: int | None = None
+    """The tokens before the start that the agent has too. No request waits to learn it."""
     hit: Hit | None = None
     pending: Future[Hit] | None = None
     asked_s: float = 0.0
@@ -49,14 +54,16 @@ class Lookups:
 
     def __init__(
         self,
-        parts: StoredParts,
-        groups: CacheGroups,
-        thread: Executor,
+        prompts: StoredPrompts,
+        new_thread: Callable[[], Executor],
         deadline_s: float,
         figures: Figures,
     ) -> None:
         """A lookup misses when the agent has answered no lookup for ``deadline_s``."""
-        self._parts, self._groups, self._thread = parts, groups, thread
+        self._prompts = prompts
+        self._thread = new_thread()
+        self._refresher = new_thread()
+        self._room = BoundedSemaphore(MAX_WAITING_REFRESHES)
         self._deadline_s, self._figures = deadline_s, figures
         self.clock_s: Callable[[], float] = time.monotonic
         self._step = 0
@@ -64,10 +71,14 @@ class Lookups:
         self._patience_s: float | None = None
         """The wait left in this step; None before its first wait."""
 
-    def begin(self, names: Names, most_tokens: int) -> Lookup:
-        """Start to look for a hit of at most ``most_tokens``."""
-        lookup = Lookup(names, most_tokens)
-        self._submit(lookup)
+    def begin(self, names: Names, start_tokens: int, most_tokens: int) -> Lookup:
+        """Start to look for a hit between two lengths. If they are equal, nobody must wait."""
+        lookup = Lookup(names, start_tokens, most_tokens)
+        if start_tokens < most_tokens:
+            self._submit(lookup)
+        else:
+            lookup.hit = self._prompts.longest_hit(names, start_tokens, most_tokens)
+            self._begin_refresh(lookup)
         return lookup
 
     def answer(self, lookup: Lookup) -> Hit | None:
@@ -87,22 +98,27 @@ class Lookups:
             self._await(lookup)
         return lookup.hit
 
-    def watch(self, names: list[bytes], deadline_s: float) -> Handover:
+    def watch(self, names: list[list[bytes]], deadline_s: float) -> Handover:
         """Start to wait for blocks that another engine is saving."""
-        return Handover(self._parts, names, self._thread, deadline_s, self.clock_s)
+        return Handover(self._prompts.parts, names, self._thread, deadline_s, self.clock_s)
 
     def next_step(self) -> None:
         """Note that vLLM has scheduled a step."""
         self._step += 1
         self._scheduled_s, self._patience_s = self.clock_s(), None
 
+    def close(self) -> None:
+        """Stop the threads."""
+        self._thread.shutdown(cancel_futures=True)
+        self._refresher.shutdown(cancel_futures=True)
+
     def _is_out_of_date(self, lookup: Lookup) -> bool:
         is_old = self.clock_s() - lookup.asked_s > FRESH_S and self._step - lookup.asked_step > 1
-        return is_old and lookup.pending is None
+        return is_old and lookup.pending is None and lookup.start_tokens < lookup.most_tokens
 
     def _submit(self, lookup: Lookup) -> None:
         lookup.asked_s, lookup.asked_step = self.clock_s(), self._step
-        lookup.pending = self._thread.submit(self._ask, lookup.names, lookup.most_tokens)
+        lookup.pending = self._thread.submit(self._ask, lookup)
 
     def _collect(self, lookup: Lookup) -> None:
         if lookup.pending is not None and lookup.pending.done():
@@ -123,14 +139,34 @@ class Lookups:
         left_s = self._patience_s - (self.clock_s() - begun_s)
         self._patience_s = 0.0 if lookup.hit is None else max(left_s, 0.0)
 
-    def _ask(self, names: Names, most_tokens: int) -> Hit:
+    def _ask(self, lookup: Lookup) -> Hit:
+        start = lookup.start_tokens
         try:
-            found = longest_hit(self._parts, self._groups, names, most_tokens)
+            found = self._prompts.longest_hit(lookup.names, start, lookup.most_tokens)
+            self._begin_refresh(lookup)
         except Exception:
             # An exception in the future would crash vLLM's scheduler.
             _logger.exception("kvlane: blocks were not looked up")
             found = Hit(0, 0)
         self._answered_s = self.clock_s()
-        size = self._groups.hit_tokens
-        self._figures.add(asked_blocks=most_tokens // size, found_blocks=found.tokens // size)
+        self._count(lookup.most_tokens - start, max(found.tokens - start, 0))
         return found
+
+    def _begin_refresh(self, lookup: Lookup) -> None:
+        is_needed = self._prompts.needs_refresh(lookup.start_tokens, lookup.most_tokens)
+        if is_needed and self._room.acquire(blocking=False):
+            self._refresher.submit(self._refresh, lookup)
+
+    def _refresh(self, lookup: Lookup) -> None:
+        try:
+            stored = self._prompts.refresh(lookup.names, lookup.start_tokens, lookup.most_tokens)
+            self._count(lookup.start_tokens, stored)
+            lookup.stored_before = stored
+        except Exception:
+            _logger.exception("kvlane: blocks were not refreshed")
+        finally:
+            self._room.release()
+
+    def _count(self, asked_tokens: int, found_tokens: int) -> None:
+        size = self._prompts.groups.hit_tokens
+        self._figures.add(asked_blocks=asked_tokens // size, found_blocks=found_tokens // size)

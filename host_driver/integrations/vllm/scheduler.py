@@ -6,27 +6,26 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any
+from itertools import compress
+from typing import Any, TypeVar
 
+from host_driver.integrations.vllm import saves
 from host_driver.integrations.vllm.adapters import AdapterSuffixes
 from host_driver.integrations.vllm.epoch import Epoch, private_epoch
 from host_driver.integrations.vllm.figures import Figures
 from host_driver.integrations.vllm.gain import Gain
-from host_driver.integrations.vllm.groups import FULL, STATE, WINDOW, CacheGroups
+from host_driver.integrations.vllm.groups import FULL, STATE, CacheGroups
 from host_driver.integrations.vllm.held_blocks import HeldBlocks, UncertainBlocks
 from host_driver.integrations.vllm.hits import Hits
-from host_driver.integrations.vllm.lookup import StoredParts
+from host_driver.integrations.vllm.lookup import StoredParts, StoredPrompts
 from host_driver.integrations.vllm.plan import BlockRun, StepPlan, WeightsReport
 from host_driver.integrations.vllm.request_lookups import Lookups
 from host_driver.integrations.vllm.request_params import SAVED_TOKENS, RequestParams, params_of
+from host_driver.integrations.vllm.saves import BlockTables, Choices
 from host_driver.integrations.vllm.sessions import SessionConversations
 from host_driver.integrations.vllm.tracked import Tracked
 
-_NULL_BLOCK = 0
-"""vLLM's block for positions that hold no data, such as those before a window."""
-
-BlockTables = Sequence[Sequence[int]]
-"""A request's block ids, by group and position."""
+T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -48,6 +47,8 @@ class Duties:
     """The wait for a prefill engine's saves while none of their blocks arrives."""
     is_cacheable: Callable[[Any], bool] | None = None
     """Whether a request's block hashes cover all that its blocks depend on."""
+    expected_tokens: Callable[[Any], int] | None = None
+    """Estimates a new request's hit in vLLM's own cache."""
 
 
 class SchedulerSide:
@@ -55,18 +56,18 @@ class SchedulerSide:
 
     def __init__(
         self,
-        parts: StoredParts,
+        parts: Sequence[StoredParts],
         groups: CacheGroups,
         held: HeldBlocks,
         deadline_s: float,
         duties: Duties = Duties(),
     ) -> None:
-        """``deadline_s`` limits the time in which no lookup is answered."""
+        """``parts`` has an entry for each group. ``deadline_s`` limits the agent's silence."""
         self._parts, self._groups, self.held = parts, groups, held
         self._duties, self._uncertain = duties, duties.uncertain
         self.figures, self.gain, self.epoch = Figures(), Gain(), Epoch(held.workers)
-        self._asking = ThreadPoolExecutor(1, thread_name_prefix="kvlane-match")
-        self.lookups = Lookups(parts, groups, self._asking, deadline_s, self.figures)
+        new_thread = partial(ThreadPoolExecutor, 1, thread_name_prefix="kvlane-match")
+        self.lookups = Lookups(StoredPrompts(parts, groups), new_thread, deadline_s, self.figures)
         self._hits = Hits(self.lookups, duties.handover_s, self._announce_hit)
         self._tracked: dict[str, Tracked] = {}
         self._plan = StepPlan()
@@ -82,7 +83,8 @@ class SchedulerSide:
         tracked = Tracked(request, self._groups, params, adapter, self.epoch.suffix)
         self._tracked[request.request_id] = tracked
         if self.epoch.is_known:
-            self._hits.begin(tracked)
+            expected_tokens = self._duties.expected_tokens
+            self._hits.begin(tracked, expected_tokens(request) if expected_tokens else 0)
         else:
             tracked.epoch, tracked.awaits_epoch = private_epoch(), True
 
@@ -180,12 +182,15 @@ class SchedulerSide:
         for request_id, tracked in self._tracked.items():
             if not tracked.loading:
                 continue
-            gaps = [i for i, block_id in enumerate(tracked.loading) if block_id in missing]
+            loading = enumerate(tracked.loading if missing else ())
+            gaps = [i for i, block_id in loading if block_id in missing]
             if gaps or request_id in failed:
                 # Never promise a lost block again. Ranks may report their gaps separately.
                 arrived = tracked.local + gaps[0] * self._groups.hit_tokens if gaps else 0
                 promised, tracked.is_settled = tracked.stored, True
                 tracked.stored = tracked.planned = min(promised, arrived)
+                tracked.shared = 0
+                tracked.windows.clear()
                 self.gain.loaded_tokens -= max(promised - max(arrived, tracked.local), 0)
             if request_id in ended:
                 tracked.loading = []
@@ -205,14 +210,16 @@ class SchedulerSide:
         tracked = self._tracked.pop(request.request_id, None)
         if tracked is None or not tracked.has_run:
             return None
-        self._save_up_to(tracked, _certain_tokens(request), lambda: tables)
+        computed = _certain_tokens(request)
+        self._save_up_to(tracked, computed, lambda: tables)
+        self._save_chosen(tracked, saves.last_windows(tracked, computed, tables), lambda: tables)
         tracked.has_ended = True
         self._end_turn(tracked)
         return {SAVED_TOKENS: self._handed_tokens(tracked)} if tracked.params.is_prefill else None
 
     def _handed_tokens(self, tracked: Tracked) -> int:
         """Return the longest hit that the prompt has when the request's saves have ended."""
-        if not self._parts.is_up:
+        if not self._parts[0].is_up:
             return 0
         most = min(tracked.planned, tracked.request.num_prompt_tokens - 1)
         if any(group.kind == STATE for group in self._groups.each):
@@ -223,7 +230,13 @@ class SchedulerSide:
         """Commit an ended request once its blocks are stored. A template may cut its answer."""
         request, sessions = tracked.request, self._duties.sessions
         if sessions and tracked.has_ended and not tracked.saves:
-            ends = *tracked.states, tracked.stored, request.num_prompt_tokens - 1
+            prompt = request.num_prompt_tokens
+            ends = (
+                *tracked.states,
+                tracked.stored,
+                prompt - 1,
+                max(prompt - saves.TEMPLATE_TOKENS, 0),
+            )
             sessions.end_turn(request, tracked.frozen_names(), tracked.planned, ends)
 
     def reset(self, *, hides: bool) -> None:
@@ -257,10 +270,10 @@ class SchedulerSide:
 
     def close(self) -> None:
         """End the connection."""
-        self._asking.shutdown(cancel_futures=True)
+        self.lookups.close()
         if self._duties.sessions:
             self._duties.sessions.close()
-        self._parts.close()
+        self._parts[0].close()
 
     def _params_of(self, request: Any) -> RequestParams:
         params, is_cacheable = params_of(request), self._duties.is_cacheable
@@ -311,13 +324,25 @@ class SchedulerSide:
         """Save the new whole blocks of attention. vLLM offers the states by itself."""
         # The tokens of a last block may be unknown yet.
         end = min(tokens, tracked.named_tokens, tracked.params.max_offload_tokens)
-        if end <= tracked.planned or not self._may_save or not self._has_its_adapter(tracked):
-            return
-        for at, group in enumerate(self._groups.each):
-            blocks = range(tracked.planned // group.block_tokens, end // group.block_tokens)
-            if blocks and group.kind in (FULL, WINDOW):
-                self._save(tracked, at, blocks, tables()[at][blocks.start : blocks.stop])
-        tracked.planned = end
+        if tracked.unchecked is not None:
+            self._save_chosen(tracked, saves.evicted_blocks(tracked, end), tables)
+        if end > tracked.planned and self._save_chosen(
+            tracked, saves.new_blocks(tracked, end), tables
+        ):
+            tracked.planned = end
+
+    def _save_chosen(
+        self, tracked: Tracked, choices: Choices, tables: Callable[[], BlockTables]
+    ) -> bool:
+        """Save blocks, or return False without choosing any if the request must not save now."""
+        if not self._may_save or not self._has_its_adapter(tracked):
+            return False
+        found: BlockTables = ()
+        for group, blocks in choices:
+            if blocks:
+                found = found or tables()
+                self._save(tracked, group, blocks, found[group][blocks.start : blocks.stop])
+        return True
 
     def _save_states(self, tracked: Tracked, offers: Iterable[tuple[int, int, int]]) -> None:
         for group, block_id, tokens in offers:
@@ -329,14 +354,9 @@ class SchedulerSide:
 
     def _save(self, tracked: Tracked, group: int, blocks: range, ids: Sequence[int]) -> None:
         size = self._groups.each[group].block_tokens
-        listed = zip(tracked.names(group, blocks), ids, blocks, strict=True)
-        kept = [
-            (name, block_id, position * size)
-            for name, block_id, position in listed
-            if block_id != _NULL_BLOCK and self._groups.is_needed(group, position)
-        ]
-        if kept:
-            names, block_ids, starts = map(list, zip(*kept, strict=True))
+        if block_ids := _with_data(ids, ids):
+            names = _with_data(tracked.names(group, blocks), ids)
+            starts = _with_data(range(blocks.start * size, blocks.stop * size, size), ids)
             ticket = self.held.hold(block_ids)
             self._saving[ticket] = tracked, group, blocks
             tracked.saves += 1
@@ -349,19 +369,21 @@ class SchedulerSide:
             self._duties.announce(tracked.request, tracked.suffix, group, blocks)
 
     def _announce_hit(self, tracked: Tracked) -> None:
-        for at, group in enumerate(self._groups.each):
-            self._announce(tracked, at, group.needed(tracked.stored))
+        for at, group in self._groups.of_kind(FULL).items():
+            self._announce(tracked, at, group.needed(max(tracked.stored, tracked.shared)))
 
 
 def _load_of(tracked: Tracked, group: int, blocks: range, table: Sequence[int]) -> BlockRun:
     """Plan the load of one group. A draft model's window has memory only for its last blocks."""
-    run = BlockRun(tracked.request.request_id, [], [], group)
     ids = table[blocks.start : blocks.stop]
-    for name, block_id in zip(tracked.names(group, blocks), ids, strict=True):
-        if block_id != _NULL_BLOCK:
-            run.names.append(name)
-            run.block_ids.append(block_id)
-    return run
+    names = _with_data(tracked.names(group, blocks), ids)
+    return BlockRun(tracked.request.request_id, names, _with_data(ids, ids), group)
+
+
+def _with_data(values: Sequence[T], block_ids: Sequence[int]) -> list[T]:
+    """Return the values of those blocks that are not ``NULL_BLOCK``, whose id is 0."""
+    assert len(values) == len(block_ids)
+    return list(compress(values, block_ids))
 
 
 def _wants_all_computed(request: Any) -> bool:

@@ -19,11 +19,15 @@ from host_driver.integrations.vllm.groups import FULL, CacheGroups
 from host_driver.integrations.vllm.lookup import Names
 from kvlane.control.conversations import ListedBlock, require_name, ttl_ms_of
 from kvlane.errors import ConfigError
-from kvlane.keys import adopted_key
+from kvlane.key_names import key_names
 from kvlane.limits import MAX_CONVERSATION_NAME_CHARS, MAX_ENGINE_HOLD_S, MAX_WAITING_COMMITS
+from kvlane.native.key_batches import keys_by_root
 
 _DEFAULT_TTL_S = 300
 _logger = logging.getLogger(__name__)
+
+RootBytes = Sequence[Mapping[bytes, int]]
+"""For each group, the root keys that a link can see, and the length of the blocks under each."""
 
 
 class Lease(NamedTuple):
@@ -62,10 +66,7 @@ def leases_of(request: Any) -> list[Lease]:
 class SessionConversations:
     """A thread makes the calls, so the scheduler never waits. A failed call loses its version."""
 
-    def __init__(
-        self, links: Sequence[tuple[AgentLink, Mapping[bytes, Sequence[int]]]], groups: CacheGroups
-    ) -> None:
-        """Each link comes with its root keys, and each of these with its bytes in every group."""
+    def __init__(self, links: Sequence[tuple[AgentLink, RootBytes]], groups: CacheGroups) -> None:
         self._links, self._groups = links, groups
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="kvlane-sessions")
         self._room, self._has_warned = BoundedSemaphore(MAX_WAITING_COMMITS), False
@@ -125,7 +126,7 @@ class SessionConversations:
     def _blocks(
         self,
         link: AgentLink,
-        roots: Mapping[bytes, Sequence[int]],
+        roots: RootBytes,
         names: Names,
         tokens: int,
         ends: set[int],
@@ -138,13 +139,13 @@ class SessionConversations:
                 needed = group.needed(
                     end if group.kind == FULL else min(end, tokens) // step * step
                 )
-                for position, name in zip(needed, names(at, needed), strict=True):
-                    for root, lengths in roots.items():
-                        key = adopted_key(root, name)
+                chains = keys_by_root(list(roots[at]), names(at, needed))
+                for keys, length in zip(chains, roots[at].values(), strict=True):
+                    for position, key in zip(needed, key_names(keys), strict=True):
                         if group.kind == FULL:
-                            full.append(ListedBlock(key, position * size, size, lengths[at]))
+                            full.append(ListedBlock(key, position * size, size, length))
                         else:
-                            rest[key] = ListedBlock(key, tokens - 1, 1, lengths[at])
+                            rest[key] = ListedBlock(key, tokens - 1, 1, length)
         full.sort(key=lambda block: block.end)
         return [*full, *compress(rest.values(), link.check(list(rest)))]
 

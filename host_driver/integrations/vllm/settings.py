@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import logging
+import re
 from dataclasses import dataclass
 
 from host_driver.integrations.given_settings import EngineSettings
+from kvlane.errors import ConfigError
 
+_MEDIUM = re.compile(r"[A-Za-z0-9_-]{1,32}")
 _logger = logging.getLogger(__name__)
 
 
@@ -28,9 +31,15 @@ class ConnectorSettings(EngineSettings):
     """Store each KV head by itself, so that engines of any tensor parallelism share blocks."""
     compute_if_faster: bool = False
     """Compute a stored prefix if the measured rates say that loading it takes longer."""
+    event_medium: str = "STORAGE"
+    """The medium in the KV events of the agent's blocks, by which a router weighs them."""
 
     def __post_init__(self) -> None:
         EngineSettings.__post_init__(self)  # super() fails in a dataclass with slots
+        if not (isinstance(self.event_medium, str) and _MEDIUM.fullmatch(self.event_medium)):
+            raise ConfigError(
+                f"event_medium is {self.event_medium!r:.80}; write up to 32 letters, digits, - or _"
+            )
         if self.driver.pipeline:
             self.load_whole_blocks("a pipeline decodes whole blocks")
         if self.split_heads:

@@ -20,7 +20,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from host_driver.integrations.agent_link import AgentLink
-from host_driver.integrations.inventory import Inventory, Notice
+from host_driver.integrations.inventory import Inventory, Notice, Offer
 from host_driver.integrations.vllm.copier import CopyThread
 from host_driver.integrations.vllm.epoch import private_epoch
 from host_driver.integrations.vllm.tier_lookups import TierLookups
@@ -75,7 +75,9 @@ class TierJobs:
             if job.is_load and len(job.moved) < len(job.names):
                 self.lookups.note_lost(set(job.names).difference(job.moved))
             if self.inventory:
-                self.inventory.offer({n: Notice((False, n), (True, n)) for n in job.moved})
+                self.inventory.offer(
+                    Offer.of({n: Notice((False, n), (True, n)) for n in job.moved})
+                )
         return ended
 
     def wait_for_jobs(self) -> None:
@@ -107,8 +109,8 @@ class TierJobs:
     def _keys(self, names: Iterable[bytes]) -> list[bytes]:
         return [adopted_key(self._root, name + self.epoch) for name in names]
 
-    def _are_stored(self, names: Sequence[bytes]) -> NDArray[np.bool_]:
-        return self._link.check(self._keys(names))
+    def _are_stored(self, names: Sequence[bytes]) -> NDArray[np.bool_] | None:
+        return self._link.probe(self._keys(names))
 
     def _look_up(self, names: Sequence[bytes]) -> Iterable[bool]:
         keys = self._keys(names)

@@ -27,6 +27,10 @@ class Tracked:
     """Whether ``epoch`` is a private one that stands in until the engine's is known."""
     handover: Handover | None = None
     lookup: Lookup | None = None
+    restarts: int = 0
+    """The lookups that a change of the engine's own hit has made useless."""
+    unchecked: Lookup | None = None
+    """The followed lookup, until the blocks before its start are known to be stored, or saved."""
     hit: Hit | None = None
     """The lookup's answer that the counts below follow."""
     is_settled: bool = False
@@ -43,6 +47,8 @@ class Tracked:
     """The ids of the blocks being loaded, which follow the local ones."""
     states: set[int] = field(default_factory=set)
     """The lengths at which it has saved its states."""
+    windows: dict[int, set[int]] = field(default_factory=dict)
+    """For each group of windows, the positions of the blocks that it has saved."""
     saves: int = 0
     """The number of its unfinished saves."""
     has_ended: bool = False

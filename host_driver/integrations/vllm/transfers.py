@@ -89,7 +89,7 @@ class Loader:
         for part, rows in copier.staging.batches(len(run.names), cache.block_bytes):
             if copier.deadline.has_passed(queued_s):
                 break
-            there = copier.retrieve(run.names[part], rows)
+            there = copier.retrieve(run.group, run.names[part], rows)
             copier.staging.keep_for(cache.scatter(rows[:there], run.block_ids[part][:there]))
             loaded += there
             if there < len(rows):
@@ -127,7 +127,7 @@ class Saver:
             written()
             try:
                 for part, rows in self._gathered(run, queued_s):
-                    stored += copier.store(run.names[part], rows, run.positions[part])
+                    stored += copier.store(run.group, run.names[part], rows, run.positions[part])
             finally:
                 copier.staging.wait_for_all()
         finally:

@@ -11,6 +11,7 @@ from host_driver.integrations.vllm.figures import Figures
 from host_driver.integrations.vllm.layer_loads import LayerLoader
 from host_driver.integrations.vllm.plan import StepPlan
 from host_driver.integrations.vllm.settings import ConnectorSettings
+from host_driver.integrations.vllm.shards import shard_roots
 from host_driver.integrations.vllm.transfers import Loader, Saver
 
 if TYPE_CHECKING:
@@ -26,8 +27,10 @@ class WorkerSide:
         caches: Sequence[PagedCache],
         roots: Sequence[bytes],
         settings: ConnectorSettings,
+        shards: Sequence[bytes] = (),
     ) -> None:
-        """``caches`` has a view for each group, and ``roots`` a key for each part of a block."""
+        """``caches`` and ``shards`` have an entry for each group, and ``roots`` for each part."""
+        by_group = [shard_roots(roots, shards, group) for group in range(len(caches))]
         self._link, self._written = link, caches[0].written
         self.figures = Figures()
 
@@ -35,7 +38,7 @@ class WorkerSide:
             widest = max(caches, key=lambda cache: cache.block_bytes)
             staging = widest.new_staging(settings.staging_bytes)
             link.register(staging)
-            return Copier(link, caches, roots, staging, self.figures, deadline_ms / 1e3)
+            return Copier(link, caches, by_group, staging, self.figures, deadline_ms / 1e3)
 
         copier, verifies = new_copier(settings.exchange_ms), settings.driver.verify_checksums
         self.loads: Loader | LayerLoader

@@ -30,6 +30,8 @@ def _layer(kind: str, policy: dict[str, Any] | None = None, **form: Any) -> Any:
     """Return what a layer tells the planner."""
     form = {"num_kv_heads": 1, "dtype": torch.bfloat16, **form}
     is_latent, policy = form.pop("is_latent", False), policy or {}
+    if is_latent:
+        form["max_tp_shards"] = 1
     if HAS_MANAGERS:
         spec = getattr(kv_cache_interface, "MLAAttentionSpec" if is_latent else "AttentionSpec")
         return getattr(managers, f"{kind}Manager").layer_config(spec(**form), **policy)
@@ -94,6 +96,7 @@ MODELS = {
     "latent": lambda: [_latent(64, 656)] * 3,
     "windows": lambda: [_window(), _window(), _full()] * 2,
     "recurrent": lambda: [_state(), _full()] * 2,
+    "latent and recurrent": lambda: [_state(), _latent(32, 256)] * 2,
     "draft with other heads": lambda: [_full()] * 3 + [_full(3, 48)],
     "draft with equal bytes": lambda: [_full(), _full(), _full(4, 16)],
     "DeepSeek-V3.2": lambda: [_latent(64, 132), _latent(64, 656)] * 3,

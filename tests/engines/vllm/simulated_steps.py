@@ -10,7 +10,6 @@ from __future__ import annotations
 import json
 import random
 from collections.abc import Sequence
-from concurrent.futures import Future
 from dataclasses import fields
 from pathlib import Path
 from types import SimpleNamespace
@@ -38,6 +37,7 @@ from kvlane.namespace import Namespace
 from tests.engines.manual import printed
 from tests.engines.vllm.cache_groups import cache_of
 from tests.engines.vllm.engines import BLOCK_TOKENS, connector_options
+from tests.support.vllm_requests import AtOnce as AtOnce
 from tests.support.vllm_requests import FakeLink
 
 WRONG = -1
@@ -47,21 +47,6 @@ STEP_S = 0.1
 _ROOT = bytes(32)
 _REACH = {"SlidingWindow": 63, "Mamba": 1}
 _VOCABULARY = 200
-
-
-class AtOnce:
-    """An executor without a thread, so that a seed gives the same again."""
-
-    def __init__(self, *_: object, **__: object) -> None:
-        """As the real one."""
-
-    def submit(self, work: Any, *told: Any) -> Future[Any]:
-        done: Future[Any] = Future()
-        done.set_result(work(*told))
-        return done
-
-    def shutdown(self, **_: object) -> None:
-        """Nothing is under way."""
 
 
 def sums_of(tokens: Sequence[int], weights: int = 0) -> list[int]:

@@ -31,8 +31,9 @@ HIT_TOKENS = 1024
 class Engine:
     """A scheduler before a worker whose blocks hold their own group and position."""
 
-    def __init__(self, model, name):
+    def __init__(self, model, name, interval=0, context_ranks=1):
         _, cache = plan(name, "BLHNC", blocks=2000)
+        cache.prefix_cache_retention_interval = interval
         self.holders = [getattr(group, "kv_cache_spec", group) for group in cache.kv_cache_groups]
         arguments = EngineArgs(
             model=str(model),
@@ -43,6 +44,7 @@ class Engine:
         )
         with patch("vllm.triton_utils.HAS_TRITON", True):
             config = arguments.create_engine_config()
+        config.parallel_config.decode_context_parallel_size = context_ranks
         config.cache_config.num_gpu_blocks = cache.num_blocks
         config.cache_config.block_size = self.holders[0].block_size
         if not HAS_MANAGERS:
@@ -57,6 +59,8 @@ class Engine:
             block_size=block_tokens,
             hash_block_size=hash_tokens,
         )
+        managers = self.scheduler.kv_cache_manager.coordinator.single_type_managers
+        self._sizes = [manager.block_size for manager in managers]
         self.link, connector = FakeLink(), self.scheduler.connector
         connector._connect = lambda *_: self.link
         rank = RankMetadata(Namespace(), [ROOT], [1] * len(self.holders))
@@ -79,7 +83,7 @@ class Engine:
         output = self.scheduler.schedule()
         told = output.kv_connector_metadata.plan
         for run in told.saves:
-            size = self.holders[run.group].block_size
+            size = self._sizes[run.group]
             for name, start in zip(run.names, run.positions, strict=True):
                 self.link.stored[adopted_key(ROOT, name)] = run.group, start // size
         for run in told.loads:
@@ -100,17 +104,40 @@ class Engine:
         return {
             block_id: (group, position)
             for group, holder in enumerate(self.holders)
-            for position, block_id in enumerate(tables[group][: HIT_TOKENS // holder.block_size])
+            for position, block_id in enumerate(tables[group][: HIT_TOKENS // self._sizes[group]])
             if block_id and holder.prefix_cacheable
         }
 
 
-@pytest.mark.parametrize("more_tokens", [0, 500])
-@pytest.mark.parametrize("name", sorted(MODELS.keys() - {"recurrent", "fp8", "latent"}))
-def test_a_hit_loads_exactly_the_blocks_that_vllm_keeps(model, monkeypatch, name, more_tokens):
+@pytest.fixture(autouse=True)
+def lookups_at_once(monkeypatch):
     monkeypatch.setattr(scheduler, "ThreadPoolExecutor", AtOnce)
-    engine = Engine(model, name)
+
+
+@pytest.mark.parametrize(("more_tokens", "interval"), [(0, None), (500, 0)])
+@pytest.mark.parametrize(
+    "name", sorted(MODELS.keys() - {"recurrent", "latent and recurrent", "fp8", "latent"})
+)
+def test_a_hit_loads_exactly_the_blocks_that_vllm_keeps(model, name, more_tokens, interval):
+    engine = Engine(model, name, interval)
     engine.answer("first", PROMPT)
     engine.answer("second", PROMPT + [7] * more_tokens)
     assert engine.kept
     assert engine.loaded == engine.kept
+
+
+@pytest.mark.parametrize("name", ["dense", "DeepSeek-V3.2"])
+def test_a_block_has_the_tokens_of_all_context_parallel_ranks(model, name):
+    engine = Engine(model, name, context_ranks=4)
+    engine.answer("first", PROMPT)
+    engine.answer("second", PROMPT)
+    assert len(engine.kept) == HIT_TOKENS // engine.holders[0].block_size // 4
+    assert engine.loaded == engine.kept
+
+
+@pytest.mark.parametrize("name", ["windows", "DeepSeek-V4"])
+def test_a_prompt_stores_only_the_blocks_that_its_hit_loads(model, name):
+    engine = Engine(model, name)
+    for request in ("first", "second"):
+        engine.answer(request, PROMPT + [7] * 20)
+    assert sorted(engine.link.stored.values()) == sorted(engine.kept.values())

@@ -9,7 +9,7 @@ import pytest
 
 from host_driver.integrations.vllm.gain import Gain
 from host_driver.integrations.vllm.groups import FULL, STATE, WINDOW, CacheGroup, CacheGroups
-from host_driver.integrations.vllm.lookup import StoredParts, longest_hit
+from host_driver.integrations.vllm.lookup import StoredParts, StoredPrompts
 from tests.support.vllm_requests import FakeLink, FakeRequest, FakeStep, new_side, store_names
 from tests.unit.host_driver.integrations.vllm.test_scheduler import ROOTS, loadable
 
@@ -47,8 +47,12 @@ def test_the_hit_is_the_longest_whose_tokens_are_all_stored(seed):
             for group, stored in zip(each, ends, strict=True)
         )
 
-    found = longest_hit(StoredParts([(link, ROOTS)]), groups, names, 96)
-    assert found.tokens == max(filter(is_hit, range(97)))
+    prompts = StoredPrompts([StoredParts([(link, ROOTS)])] * 3, groups)
+    assert prompts.longest_hit(names, 0, 96).tokens == max(filter(is_hit, range(97)))
+    for group, stored in zip(each, ends, strict=True):
+        stored.update(range(49 * (group.kind == FULL)))
+    found = prompts.longest_hit(names, 48, 96).tokens
+    assert max(found, 48) == max([48, *filter(is_hit, range(97))])
 
 
 @pytest.mark.parametrize(
@@ -72,7 +76,7 @@ def test_vllm_is_asked_to_keep_the_state_where_stored_attention_ends():
 
 
 def test_a_failed_load_is_computed_and_saved_from_the_start():
-    request, announced = FakeRequest("a", 25), []
+    request, announced = FakeRequest("a", 25, num_prompt_tokens=25), []
     side = new_side(
         stored_link(request),
         ROOTS,
@@ -132,8 +136,8 @@ def test_a_slow_load_is_declined_only_on_request(block_bytes, tokens):
 
 
 def test_window_blocks_that_no_hit_needs_are_not_saved():
-    groups = CacheGroups((CacheGroup(FULL, 16), CacheGroup(WINDOW, 4, 5)), 4)
+    groups = CacheGroups((CacheGroup(FULL, 16), CacheGroup(WINDOW, 4, 5)), 4, interval_tokens=None)
     side, request = new_side(FakeLink(), ROOTS, groups=groups), FakeRequest("a", 33)
     loadable(side, request)
     saves = side.plan_step(FakeStep({"a": 33}, {"a": ([1, 2, 3], list(range(11, 20)))})).saves
-    assert [run.block_ids for run in saves] == [[1, 2], [13, 14, 17, 18]]
+    assert [run.block_ids for run in saves] == [[1, 2], [13, 14], [17, 18]]

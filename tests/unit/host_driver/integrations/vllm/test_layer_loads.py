@@ -57,7 +57,7 @@ class Room:
         link: Any = self.link
         self.staging = staging = np.zeros((1, BLOCK_BYTES), np.uint8)
         copier = Copier(
-            link, [self.cache], [ROOT], staging, self.figures, DEADLINE_S, lambda: self.now_s
+            link, [self.cache], [[ROOT]], staging, self.figures, DEADLINE_S, lambda: self.now_s
         )
         self.loader = LayerLoader(copier, NAMES, self.cache.layer_starts, verifies=verifies)
         for name in NAMES.keys() - {silent}:

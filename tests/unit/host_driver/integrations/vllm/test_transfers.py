@@ -52,7 +52,7 @@ class Room:
         staging = np.zeros((4, BLOCK_BYTES), np.uint8)
         link: Any = self.link
         return Copier(
-            link, [self.cache], self.roots, staging, self.figures, DEADLINE_S, lambda: self.now_s
+            link, [self.cache], [self.roots], staging, self.figures, DEADLINE_S, lambda: self.now_s
         )
 
     def spend(self, seconds: float) -> None:
