@@ -67,7 +67,7 @@ class _Files(NamedTuple):
     "--prompt-tokens",
     type=click.IntRange(1, MAX_PROMPT_TOKENS),
     default=PROMPT_TOKENS,
-    help="The new tokens of a typical prompt. A recurrent model stores one state for each prompt.",
+    help="The new tokens of a typical prompt. States and windows are stored once for each.",
 )
 @click.option("--pipeline", metavar="STEPS", help="The blocks' steps, such as int8,aes-256-gcm.")
 @options.as_json

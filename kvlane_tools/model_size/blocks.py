@@ -59,7 +59,7 @@ class StoredBlocks:
     groups: list[BlockGroup]
     """One rank's blocks."""
     prompt_tokens: int
-    """``capacity_tokens`` counts one state for so many tokens; 0 if there are no states."""
+    """``capacity_tokens`` counts one state and one window for so many tokens; else it is 0."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,28 +147,45 @@ def _stored(model: ModelLayers, setup: EngineSetup, cache: RankCache) -> StoredB
     def room_of(nbytes: int) -> int:
         return shape.room_of(_frame_bytes(nbytes, steps, scaled, is_typical=True))
 
-    # vLLM's connector gives each rank a namespace, even if all ranks hold the same bytes.
-    ranks = 1 if model.is_latent and engine != "vllm" else setup.ranks
     tokens = hit_tokens_of(groups)
-    blocks = [(ranks * group.saved_blocks(tokens), group.block_bytes) for group in attention]
-    blocks_room = sum(count * room_of(nbytes) for count, nbytes in blocks)
-    state_room = ranks * sum(map(room_of, states))
+    per_prompt = -(-setup.prompt_tokens // tokens)
+    blocks = 0
+    blocks_room = 0
+    state_room = 0
+    for group in groups:
+        shards = _shards_of(model, setup, group.kind)
+        room = shards * room_of(group.block_bytes)
+        if group.kind == STATE:
+            state_room += room
+        elif group.kind == WINDOW and model.full and group.reach_tokens < per_prompt * tokens:
+            state_room += room * group.saved_blocks(group.reach_tokens)
+        else:
+            blocks += shards * group.saved_blocks(tokens)
+            blocks_room += room * group.saved_blocks(tokens)
     if (least := max(blocks_room + state_room, longest)) > setup.capacity_bytes:
         raise ConfigError(f"{tokens} tokens take {format_bytes(least)}; raise --capacity")
-    per_prompt = -(-setup.prompt_tokens // tokens)
     prompts, rest = divmod(setup.capacity_bytes, per_prompt * blocks_room + state_room)
     fitting = prompts * per_prompt + max(rest - state_room, 0) // blocks_room
     return StoredBlocks(
         block_tokens=tokens,
         block_bytes=block_bytes,
-        blocks=sum(count for count, _ in blocks),
+        blocks=blocks,
         slot_bytes=room_of(block_bytes),
         capacity_tokens=fitting * tokens,
         settings=settings_of(model, setup, cache.dtype, shape.stated_bytes),
         notes=_notes(model, setup, cache, per_prompt * tokens, state_room),
         groups=groups,
-        prompt_tokens=per_prompt * tokens if states else 0,
+        prompt_tokens=per_prompt * tokens if state_room else 0,
     )
+
+
+def _shards_of(model: ModelLayers, setup: EngineSetup, kind: str) -> int:
+    """Count the ranks that store blocks of their own. The others share those."""
+    if setup.engine != "vllm":
+        return 1 if model.is_latent else setup.ranks
+    if kind == STATE or (model.indexed and not model.is_latent):
+        return setup.ranks
+    return min(setup.ranks, (model.full_heads if kind == FULL else model.window_heads).count)
 
 
 def _shape(capacity_bytes: int, longest: int, typical: int) -> StoreShape:
@@ -183,11 +200,12 @@ def _notes(
     model: ModelLayers, setup: EngineSetup, cache: RankCache, prompt_tokens: int, state_room: int
 ) -> list[str]:
     engine = setup.engine
+    saved = "window" if engine == "vllm" and not model.recurrent else "state"
     notes = {
         "On a CPU, vLLM's own block has 128 tokens: pass --block-tokens 128.": (
             engine == "vllm" and setup.block_tokens == BLOCK_TOKENS[engine]
         ),
-        f"The tokens above leave room for one saved state of {bytes_text(state_room)} in each "
+        f"The tokens above leave room for one saved {saved} of {bytes_text(state_room)} in each "
         f"{prompt_tokens:,} tokens: see --prompt-tokens.": state_room,
         "The checkpoint names a cache of fp8. --kv-dtype sizes another.": (
             model.names_fp8 and cache.dtype == "fp8" and not setup.kv_dtype

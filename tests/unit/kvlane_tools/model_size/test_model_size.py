@@ -9,12 +9,16 @@ from typing import Any
 import pytest
 
 from host_driver.integrations.vllm.groups import CacheGroup, CacheGroups
+from host_driver.integrations.vllm.request_params import RequestParams
+from host_driver.integrations.vllm.saves import new_blocks
+from host_driver.integrations.vllm.tracked import Tracked
 from kvlane.errors import ConfigError
 from kvlane_tools.model_size.blocks import size_of
 from kvlane_tools.model_size.layers import layers_of
 from kvlane_tools.model_size.serving import EngineSetup
 from tests.support import model_configs as models
 from tests.support.model_configs import LLAMA_8B, LLAMA_70B, run_size, sized
+from tests.support.vllm_requests import FakeRequest
 
 KIB, MIB, GIB = 1 << 10, 1 << 20, 1 << 30
 
@@ -104,18 +108,18 @@ def test_bytes_of_a_state(config: Any, options: str, state_mib: float) -> None:
         (models.GPT2, "--engine transformers", 1152 * KIB, 1, 58240),
         (LLAMA_70B, "--ranks 4 --capacity 64GiB", 1280 * KIB, 4, 209_712),
         (LLAMA_70B, "--ranks 8", 640 * KIB, 8, 13104),
-        (LLAMA_70B, "--ranks 16", 640 * KIB, 16, 6544),
-        (models.DEEPSEEK_V3, "--ranks 8", 16 * 70_272, 8, 7616),
+        (LLAMA_70B, "--ranks 16", 640 * KIB, 8, 13104),
+        (models.DEEPSEEK_V3, "--ranks 8", 16 * 70_272, 1, 61008),
         (models.DEEPSEEK_V3, "--ranks 8 --engine sglang", 64 * 70_272, 1, 61056),
         (models.DEEPSEEK_V3, "--ranks 8 --engine lmcache", 256 * 70_272, 1, 60928),
         (models.QWEN3_NEXT, "--engine sglang", 768 * KIB, 2, 124_416),
         (models.QWEN3_NEXT, "", 544 * 24 * KIB, 1, 271 * 544),
         (models.GRANITE_TINY, "", 400 * 8 * KIB, 1, 920 * 400),
-        (models.GPT_OSS, "", 576 * KIB, 2, 58240),
+        (models.GPT_OSS, "", 576 * KIB, 1, 114_688),
         (models.GPT_OSS, "--engine transformers", 576 * KIB, 1, 114_688),
-        (models.GEMMA3_27B, "", 1280 * KIB, 7, 8448),
-        (models.DEEPSEEK_V32, "--kv-dtype fp8 --ranks 8", 64 * 61 * (656 + 132), 8, 11136),
-        (models.GEMMA4_26B, "", 640 * KIB, 1 + 5 * 2, 19040),
+        (models.GEMMA3_27B, "", 1280 * KIB, 1, 31120),
+        (models.DEEPSEEK_V32, "--kv-dtype fp8 --ranks 8", 64 * 61 * (656 + 132), 1, 89216),
+        (models.GEMMA4_26B, "", 640 * KIB, 1, 90112),
         (models.MINIMAX_M3, "--ranks 8", 128 * (60 * 512 + 57 * 256), 8, 11776),
     ],
 )
@@ -144,17 +148,17 @@ def test_the_capacity_holds_one_state_for_each_prompt(engine: str, prompt_tokens
     [models.DEEPSEEK_V4_PRO, models.MIMO_V2, models.GEMMA4_26B | {"sliding_window": 17}],
 )
 def test_the_counted_blocks_are_those_that_the_connector_saves(config: Any) -> None:
-    stored = sized(config)["stored"]
+    stored = sized(config, "--capacity=1TiB")["stored"]
     each = tuple(
         CacheGroup(g["kind"], g["block_tokens"], g["reach_tokens"]) for g in stored["groups"]
     )
     groups = CacheGroups(each, hash_tokens=1)
-    saved = sum(
-        groups.is_needed(at, position)
-        for at, group in enumerate(each)
-        for position in range(groups.hit_tokens // group.block_tokens)
-    )
-    assert (stored["block_tokens"], stored["blocks"]) == (groups.hit_tokens, saved)
+    tokens = stored["prompt_tokens"]
+    request = FakeRequest("a", tokens + 16, num_prompt_tokens=tokens + 16)
+    saved = new_blocks(Tracked(request, groups, RequestParams(), b"", b""), tokens)
+    nbytes = sum(len(blocks) * stored["groups"][at]["block_bytes"] for at, blocks in saved)
+    assert stored["block_tokens"] == groups.hit_tokens
+    assert stored["capacity_tokens"] == pytest.approx((1 << 40) / nbytes * tokens, rel=0.01)
 
 
 FP8_CACHE = {"quantization_config": {"kv_cache_scheme": {"num_bits": 8, "type": "float"}}}
