@@ -36,6 +36,9 @@ _folder_gate = threading.RLock()
 
 guard_compiler()
 shipped.sets()  # now, because an upgrade may replace the files under a running process
+# llvmlite's library object answers ``__dict__`` with a C function's wrapper, unless this table has
+# the name. That stops programs which inspect all modules' objects, as vLLM 0.32's workers do.
+getattr(llvm.ffi.lib, "_fntab", {})["__dict__"] = {}
 
 
 def kernel(function: F) -> F:
