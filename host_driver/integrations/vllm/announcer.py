@@ -79,6 +79,7 @@ class Announcer:
         """Copy what the blocks' events need, so that another thread can build them."""
         size = self._groups.each[group].block_tokens
         lora = request.lora_request
+        session_id = request.session_id
         with_parent = range(max(blocks.start - 1, 0), blocks.stop)
         hashes = self._groups.hashes(request.block_hashes, group, with_parent)
         tokens = request.all_token_ids[blocks.start * size : blocks.stop * size]
@@ -103,6 +104,7 @@ class Announcer:
                 extra_keys=to_event_extra_keys(extra_keys[run]),
                 group_idx=group,
                 kv_cache_spec_kind=self._manager.kv_cache_event_metadata[group][0],
+                session_id=session_id,
             )
             if ahead:
                 stored.lookahead_token_ids = ahead[run]

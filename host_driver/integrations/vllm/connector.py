@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -12,11 +12,9 @@ import torch
 import vllm
 from vllm.distributed.kv_transfer.kv_connector.v1.base import (
     KVConnectorBase_V1,
-    KVConnectorHandshakeMetadata,
     KVConnectorMetadata,
     KVConnectorRole,
     KVConnectorTransferResults,
-    KVConnectorWorkerMetadata,
     SupportsHMA,
 )
 from vllm.distributed.parallel_state import get_dcp_group, get_pcp_group, get_pp_group, get_tp_group
@@ -45,13 +43,16 @@ from host_driver.integrations.vllm.held_blocks import (
     expected_hit_tokens,
 )
 from host_driver.integrations.vllm.lookup import StoredParts
+from host_driver.integrations.vllm.messages import EndedSaves, RankMetadata, StepMetadata, ranks_of
 from host_driver.integrations.vllm.model_identity import folder_name_of
 from host_driver.integrations.vllm.paged_cache import PagedCache
 from host_driver.integrations.vllm.plan import Rank, StepPlan, Turn, WeightsReport
 from host_driver.integrations.vllm.scheduler import Duties, SchedulerSide
 from host_driver.integrations.vllm.sessions import RootBytes, SessionConversations
 from host_driver.integrations.vllm.settings import ConnectorSettings
-from host_driver.integrations.vllm.shards import own_part, shard_roots, shards_of, turns_of
+from host_driver.integrations.vllm.shards import own_part, shards_of, turns_of
+from host_driver.integrations.vllm.sibling_loads import SiblingLoads
+from host_driver.integrations.vllm.siblings import Parents, own_counts, register_by_name
 from host_driver.integrations.vllm.statistics import KvlaneMetrics, KvlaneStats
 from host_driver.integrations.vllm.weights import Weights
 from host_driver.integrations.vllm.worker import WorkerSide
@@ -62,51 +63,6 @@ from kvlane.keys import adopted_key
 from kvlane.namespace import Namespace
 
 _logger = logging.getLogger(__name__)
-
-
-@dataclass
-class StepMetadata(KVConnectorMetadata):
-    """The message that the scheduler sends to the workers with each step."""
-
-    plan: StepPlan
-
-
-@dataclass
-class RankMetadata(KVConnectorHandshakeMetadata):
-    """The message that each worker sends to the scheduler at the start."""
-
-    namespace: Namespace
-    roots: list[bytes]
-    """The root key of each part in which the rank stores a block."""
-    block_bytes: list[int]
-    """The bytes of a block of each group."""
-    layout: CacheLayout | None = None
-    """Only a calibrated step needs it."""
-    folder_name: bytes | None = b""
-    """The name of the model's folders, or None if it follows in ``EndedSaves``."""
-    shards: list[bytes] = field(default_factory=list)
-    """The label of the rank's shard in each group."""
-
-    def roots_in(self, group: int) -> list[bytes]:
-        """Return the root keys of the rank's blocks in one group."""
-        return shard_roots(self.roots, self.shards, group)
-
-
-@dataclass
-class EndedSaves(KVConnectorWorkerMetadata):
-    """The message in which workers report their saves, their weights and their folders' name."""
-
-    tickets: list[int]
-    weights: list[WeightsReport] = field(default_factory=list)
-    folder_names: list[bytes] = field(default_factory=list)
-
-    def aggregate(self, other: EndedSaves) -> EndedSaves:
-        """Add the report of another worker."""
-        return EndedSaves(
-            self.tickets + other.tickets,
-            self.weights + other.weights,
-            self.folder_names + other.folder_names,
-        )
 
 
 @VLLM.complete
@@ -134,7 +90,12 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
         self._gauges: dict[str, float] = {}
         self._groups = groups_of(vllm_config, kv_cache_config)
         _require_stable_hashes(vllm_config.cache_config.prefix_caching_hash_algo)
-        _have_lost_blocks_computed(transfer)
+        self._parents = Parents(role, kv_cache_config)
+        self._parents.separate_handshakes()
+        *_, outermost = transfer, *self._parents.transfer_configs
+        _have_lost_blocks_computed(outermost)
+        if self._parents.have_other_children:
+            self._settings.load_whole_blocks("another connector could save a block that is missing")
         if not self._groups.is_plain:
             self._settings.load_whole_blocks("only a waiting request of this model can fail a load")
         if self._settings.by_layer:
@@ -267,7 +228,8 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
         self, metadata: Mapping[tuple[int, int], RankMetadata]
     ) -> None:
         """Connect the scheduler, now that the namespaces of all workers are known."""
-        ranks, settings = [metadata[rank] for rank in sorted(metadata)], self._settings
+        ranks = ranks_of(metadata)
+        settings = self._settings
         transfer, manager = self._vllm_config.kv_transfer_config, self._kv_cache_manager
         links = self._links_for(ranks)
         numbers = range(len(self._groups.each))
@@ -278,10 +240,12 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
         ]
         if manager.block_pool.enable_kv_cache_events:
             self._announcer = Announcer(parts, self._groups, manager, settings.event_medium)
+        has_siblings = self._parents.have_other_children
         duties = Duties(
             loads=transfer.is_kv_consumer,
             saves=transfer.is_kv_producer,
             uncertain=UncertainBlocks(manager.evict_blocks) if settings.by_layer else None,
+            siblings=SiblingLoads(manager.evict_blocks) if has_siblings else None,
             block_bytes=ranks[0].block_bytes if settings.compute_if_faster else (),
             announce=self._announcer.offer if self._announcer else None,
             sessions=SessionConversations(links, self._groups) if transfer.is_kv_producer else None,
@@ -332,7 +296,7 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
     @VLLM.fitting()
     def update_state_after_alloc(self, request: Any, blocks: Any, num_external_tokens: int) -> None:
         """Plan a load into the blocks that vLLM has allocated."""
-        if num_external_tokens:
+        if num_external_tokens or self._parents.have_other_children:
             self._scheduling().allocated(request, blocks.get_block_ids(), num_external_tokens)
 
     @VLLM.fitting()
@@ -361,8 +325,8 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
             has_new_keys = side.weights_reported(told.kv_connector_worker_meta.weights)
             if has_new_keys and self._announcer:
                 self._announcer.clear()
-        counts = told.kv_connector_stats.data if told.kv_connector_stats else {}
-        if isinstance(told.kv_connector_stats, KvlaneStats) and counts.get("loads"):
+        counts = own_counts(told.kv_connector_stats)
+        if counts.get("loads"):
             ranks = self._vllm_config.parallel_config.world_size
             side.gain.count_loads(counts["loaded_bytes"] / ranks, counts["load_seconds"] / ranks)
 
@@ -371,7 +335,16 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
         self, request: Any, block_ids: tuple[list[int], ...]
     ) -> tuple[bool, dict[str, Any] | None]:
         """Save the request's last blocks. vLLM may free it: the saves hold their own blocks."""
-        return False, self._scheduling().finished(request, block_ids)
+        params = self._scheduling().finished(request, block_ids)
+        if any(isinstance(each, KvlaneConnector) for each in self._parents.earlier_children):
+            return False, None  # vLLM stops if two children answer with the same key
+        return False, params
+
+    def request_finished(
+        self, request: Any, block_ids: list[int]
+    ) -> tuple[bool, dict[str, Any] | None]:
+        """The call that ``MultiConnector`` makes instead if a sibling supports only one group."""
+        return self.request_finished_all_groups(request, (block_ids,))
 
     def has_pending_push_work(self) -> bool:
         """Whether an idle engine must go on stepping, to hear its workers or publish events."""
@@ -423,7 +396,8 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
         labelnames: list[str],
         per_engine_labelvalues: dict[int, list[object]],
     ) -> KvlaneMetrics:
-        """Create the connector's Prometheus metrics."""
+        """Create the connector's Prometheus metrics, in the process that reads its statistics."""
+        register_by_name(cls)
         return KvlaneMetrics(vllm_config, metric_types, labelnames, per_engine_labelvalues)
 
     def shutdown(self) -> None:

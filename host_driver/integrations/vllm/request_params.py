@@ -43,6 +43,14 @@ def params_of(request: Any) -> RequestParams:
     )
 
 
+def awaits_direct_transfer(request: Any) -> bool:
+    """Whether a connector such as NIXL has yet to fetch the prompt's KV from a prefill engine."""
+    given = request.kv_transfer_params
+    if not isinstance(given, Mapping):
+        return False
+    return bool(given.get("do_remote_prefill") and given.get("remote_engine_id"))
+
+
 def _count(given: Mapping[str, Any], name: str, default: int) -> int:
     value = given.get(name)
     if type(value) is int and value >= 0:

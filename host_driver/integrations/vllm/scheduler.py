@@ -20,9 +20,15 @@ from host_driver.integrations.vllm.hits import Hits
 from host_driver.integrations.vllm.lookup import StoredParts, StoredPrompts
 from host_driver.integrations.vllm.plan import BlockRun, StepPlan, WeightsReport
 from host_driver.integrations.vllm.request_lookups import Lookups
-from host_driver.integrations.vllm.request_params import SAVED_TOKENS, RequestParams, params_of
+from host_driver.integrations.vllm.request_params import (
+    SAVED_TOKENS,
+    RequestParams,
+    awaits_direct_transfer,
+    params_of,
+)
 from host_driver.integrations.vllm.saves import BlockTables, Choices
 from host_driver.integrations.vllm.sessions import SessionConversations
+from host_driver.integrations.vllm.sibling_loads import SiblingLoads
 from host_driver.integrations.vllm.tracked import Tracked
 
 T = TypeVar("T")
@@ -36,6 +42,8 @@ class Duties:
     saves: bool = True
     uncertain: UncertainBlocks | None = None
     """Given when blocks load layer by layer."""
+    siblings: SiblingLoads | None = None
+    """Given beside other connectors."""
     block_bytes: Sequence[int] = ()
     """One rank's bytes in a block of each group. Given if slow loads are to be declined."""
     announce: Callable[[Any, bytes, int, range], None] | None = None
@@ -65,6 +73,7 @@ class SchedulerSide:
         """``parts`` has an entry for each group. ``deadline_s`` limits the agent's silence."""
         self._parts, self._groups, self.held = parts, groups, held
         self._duties, self._uncertain = duties, duties.uncertain
+        self._siblings = duties.siblings
         self.figures, self.gain, self.epoch = Figures(), Gain(), Epoch(held.workers)
         new_thread = partial(ThreadPoolExecutor, 1, thread_name_prefix="kvlane-match")
         self.lookups = Lookups(StoredPrompts(parts, groups), new_thread, deadline_s, self.figures)
@@ -93,7 +102,15 @@ class SchedulerSide:
         self.add(request)
         tracked = self._tracked[request.request_id]
         tracked.local = local_tokens
-        if not (self._has_epoch(tracked) and self._hits.find(tracked)):
+        self._review_sibling_loads()
+        is_unconfirmed = self._siblings and self._siblings.are_found_by(tracked)
+        if not self._has_epoch(tracked) or is_unconfirmed:
+            return None
+        if self._siblings and awaits_direct_transfer(request):
+            # A shorter hit would displace that transfer. The prefill engine saves the prompt.
+            tracked.planned = min(tracked.params.handed_tokens, tracked.named_tokens)
+            return 0
+        if not self._hits.find(tracked):
             return None
         end = tracked.stored
         local_blocks = local_tokens // self._groups.hit_tokens
@@ -115,6 +132,8 @@ class SchedulerSide:
     def allocated(self, request: Any, tables: BlockTables, external_tokens: int) -> None:
         """Plan a load into the blocks that vLLM has allocated."""
         if not external_tokens:
+            if self._siblings:
+                self._siblings.admit(self._tracked[request.request_id], tables)
             return
         tracked = self._tracked[request.request_id]
         runs = [
@@ -132,6 +151,7 @@ class SchedulerSide:
 
     def plan_step(self, output: Any) -> StepPlan:
         """Return the workers' plan for the step that vLLM has just scheduled."""
+        self._review_sibling_loads()
         for request_id in output.preempted_req_ids or ():
             self.gain.count_computed(request_id, 0, has_left=True)
             if tracked := self._tracked.get(request_id):
@@ -146,7 +166,7 @@ class SchedulerSide:
             self._plan_run(self._tracked[request_id], tokens, step_tokens, tables)
         for request_id, offers in block_state.boundary_state_offloads.items():
             tracked = self._tracked.get(request_id)
-            if tracked and self._may_save and self._has_its_adapter(tracked):
+            if tracked and self._may_save(tracked):
                 self._save_states(tracked, offers)
         if self._uncertain:
             self._uncertain.begin_step()
@@ -165,6 +185,8 @@ class SchedulerSide:
         start, certain = request.num_computed_tokens, _certain_tokens(request)
         self.gain.count_computed(request.request_id, certain)
         self.gain.count_scheduled(request.request_id, start, request.num_tokens, step_tokens)
+        if self._siblings and tracked in self._siblings:
+            self._siblings.extend(tracked, tables()[0])
         # A failed load by layer makes this step's results wrong, so the next step saves them.
         self._save_up_to(tracked, certain if self._uncertain else start + tokens, tables)
 
@@ -173,6 +195,7 @@ class SchedulerSide:
     ) -> None:
         """Record the blocks that failed to load, the requests whose loads have ended, and those
         among them that vLLM computes from their start."""
+        self._review_sibling_loads(missing)
         if not missing and not ended:
             return
         if self._uncertain:
@@ -207,6 +230,7 @@ class SchedulerSide:
         """Save a request's last blocks, and forget it. Return what a decode engine must know."""
         self.gain.count_computed(request.request_id, _certain_tokens(request), has_left=True)
         self._hits.loading.pop(request.request_id, None)
+        self._review_sibling_loads()
         tracked = self._tracked.pop(request.request_id, None)
         if tracked is None or not tracked.has_run:
             return None
@@ -308,10 +332,15 @@ class SchedulerSide:
         nbytes = sum(size * len(blocks) for size, blocks in sizes)
         return self.gain.is_computing_faster(end - local_tokens, nbytes)
 
-    @property
-    def _may_save(self) -> bool:
-        """False also while the weights may have changed."""
-        return self._duties.saves and self.epoch.is_known
+    def _review_sibling_loads(self, missing: Collection[int] = ()) -> None:
+        if self._siblings:
+            self._siblings.review(missing)
+
+    def _may_save(self, tracked: Tracked) -> bool:
+        """False also while the weights may have changed, or a sibling's load may fail."""
+        if self._siblings and tracked in self._siblings:
+            return False
+        return self._duties.saves and self.epoch.is_known and self._has_its_adapter(tracked)
 
     def _has_its_adapter(self, tracked: Tracked) -> bool:
         """Whether the workers still have a request's adapter. If not, it saves nothing more."""
@@ -335,7 +364,7 @@ class SchedulerSide:
         self, tracked: Tracked, choices: Choices, tables: Callable[[], BlockTables]
     ) -> bool:
         """Save blocks, or return False without choosing any if the request must not save now."""
-        if not self._may_save or not self._has_its_adapter(tracked):
+        if not self._may_save(tracked):
             return False
         found: BlockTables = ()
         for group, blocks in choices:
