@@ -12,6 +12,7 @@ from tests.engines.unpacked import unpacked
 from tests.support.repository import ROOT
 
 WITHOUT_KERNELS = (
+    "test_announced_runs.py",
     "test_busy_steps.py",
     "test_cacheable_requests.py",
     "test_engine_events.py",
@@ -19,6 +20,7 @@ WITHOUT_KERNELS = (
     "test_keyed_settings.py",
     "test_kinds_of_cache.py",
     "test_lost_blocks_policy.py",
+    "test_multi_connector.py",
     "test_paged_cache.py",
     "test_planned_caches.py",
     "test_planned_hits.py",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import random
 from contextlib import ExitStack
 
@@ -11,6 +12,7 @@ import pytest
 import host_driver
 from tests.engines.dynamo_indexer import indexer
 from tests.engines.hybrid_models import write_hybrid
+from tests.engines.manual import printed
 from tests.engines.vllm.engines import BLOCK_TOKENS, Engine, connector_options, tier_options
 from tests.support.agent_process import AgentProcess
 from tests.support.clusters import keys_of
@@ -25,8 +27,9 @@ def test_dynamo_matches_a_prefix_in_the_agent_until_it_is_evicted(name, way, mod
     folder = model if name == "llama" else write_hybrid(name, tmp_path / "model")
     events, rng = f"ipc://{tmp_path}/events", random.Random(1)
     prompt = rng.choices(range(256), k=5 * BLOCK_TOKENS + 1)
+    _, worker = printed("docs/engines.md", "dynamo.vllm")
     options = {
-        "kv_events_config": {"enable_kv_cache_events": True, "endpoint": events},
+        "kv_events_config": json.loads(worker[-1]) | {"endpoint": events},
         "num_gpu_blocks_override": 12 if name == "llama" else 40,
         "max_model_len": 8 * BLOCK_TOKENS,
     }
