@@ -30,11 +30,8 @@ def force_async_scheduling() -> None:
 
 
 def run_in_one_process() -> None:
-    """Save the starts of two processes. vLLM's search for its kernels fails once numba is loaded,
-    so it is made now."""
+    """Save the starts of two processes."""
     os.environ["VLLM_ENABLE_V1_MULTIPROCESSING"] = "0"
-    CpuPlatform.register_triton_kernel_overrides()
-    CpuPlatform.register_triton_kernel_overrides = classmethod(lambda _: None)
 
 
 class WorkerCalls:

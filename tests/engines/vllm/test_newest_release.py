@@ -24,6 +24,7 @@ WITHOUT_KERNELS = (
     "test_paged_cache.py",
     "test_planned_caches.py",
     "test_planned_hits.py",
+    "test_shards.py::test_each_shard_is_stored_once_and_reaches_its_ranks",
     "test_steps_with_faults.py",
     "test_tier_keys.py",
     "test_tier_steps.py",

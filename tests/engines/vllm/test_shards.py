@@ -24,8 +24,9 @@ from tests.support.waiting import wait_until
 BLOCK_IDS = [1, 2, 3, 4]
 
 
-def new_config(model, target, ranks, prefill_ranks, context_ranks):
-    options = connector_options(target, salt=str(random.random()), staging_bytes=1 << 20)
+def new_config(model, target, name, ranks, prefill_ranks, context_ranks):
+    salt = f"{name} {ranks} {prefill_ranks} {context_ranks}"
+    options = connector_options(target, salt=salt, staging_bytes=1 << 20)
     with patch("vllm.triton_utils.HAS_TRITON", True):
         config = EngineArgs(model=str(model), **options).create_engine_config()
     config.parallel_config.tensor_parallel_size = ranks
@@ -79,7 +80,7 @@ def load(worker, run):
 def test_each_shard_is_stored_once_and_reaches_its_ranks(
     model, agent, name, ranks, prefill_ranks, context_ranks
 ):
-    config = new_config(model, agent.control, ranks, prefill_ranks, context_ranks)
+    config = new_config(model, agent.control, name, ranks, prefill_ranks, context_ranks)
     with ExitStack() as stack:
         workers = {}
         handshakes = {}
