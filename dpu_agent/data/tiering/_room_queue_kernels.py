@@ -87,9 +87,15 @@ def _is_absent(ticket: Any, now: int) -> bool:
 
 
 @kernel
+def _patience_ns(ticket: Any) -> int:
+    return int(ticket.patience_ns if 0 < ticket.patience_ns < PATIENCE_NS else PATIENCE_NS)
+
+
+@kernel
 def is_overdue(address: int, now: int) -> bool:
     """Return whether a ticket's turn is its last one, after which its blocks are NO_SPACE."""
-    return bool(now - ticket_at(address, 0).since >= PATIENCE_NS)
+    ticket = ticket_at(address, 0)
+    return bool(now - ticket.since >= _patience_ns(ticket))
 
 
 @kernel
@@ -102,6 +108,7 @@ def join(client_address: int, address: int, now: int) -> None:
     ticket.lacks_hole = 0
     client.polled_at = now
     client.poll_at = 0
+    client.due_at = min(client.due_at, ticket.since + _patience_ns(ticket))
     enter(queue.gate)
     older = queue.youngest
     if older != 0 and ticket.since < ticket_at(queue.oldest, 0).since:
@@ -166,16 +173,41 @@ def _has_turn(ticket: Any, book: Any, ahead_bytes: int, is_behind_store: bool) -
 
 
 @kernel
+def _overdue_turns(client_address: int, now: int) -> int:
+    """Link a client's overdue tickets, return the first or 0, and note when the next is due."""
+    client = client_at(client_address, 0)
+    queue = queue_at(client.queue, 0)
+    client.due_at = now + PATIENCE_NS
+    first = 0
+    enter(queue.gate)
+    address = queue.youngest
+    while address != 0:
+        ticket = ticket_at(address, 0)
+        if ticket.client == client_address:
+            client.due_at = min(client.due_at, ticket.since + _patience_ns(ticket))
+            if is_overdue(address, now):
+                ticket.next_turn = first
+                first = address
+        address = ticket.older
+    leave(queue.gate)
+    return int(first)
+
+
+@kernel
 def poll(client_address: int, now: int) -> int:
     """Return the first of a client's tickets that have their turn, or 0; ``next_turn`` links them.
 
     The oldest ticket takes as much as is free. A younger one goes on only with room that no older
-    one needs.
+    one needs. A lane's overdue tickets come first, because older ones may have more patience.
     """
     client = client_at(client_address, 0)
     queue = queue_at(client.queue, 0)
     book = _ledger_at(queue.ledger, 0)
     client.polled_at = now
+    if client.is_lane and now >= client.due_at:
+        overdue = _overdue_turns(client_address, now)
+        if overdue != 0:
+            return overdue
     first = last = ahead_bytes = 0
     is_behind_store = False
     enter(queue.gate)
@@ -213,9 +245,11 @@ def late_bytes(client_address: int, now: int) -> int:
     nbytes = 0
     enter(queue.gate)
     address = queue.oldest
-    while address != 0 and now - ticket_at(address, 0).since >= LONGEST_WAIT_NS:
+    while address != 0:
         ticket = ticket_at(address, 0)
-        if not _is_absent(ticket, now):
+        # An impatient STORE must be late before it leaves, or a failed tier would refuse them all.
+        is_late = now - ticket.since >= min(LONGEST_WAIT_NS, _patience_ns(ticket) // 2)
+        if is_late and not _is_absent(ticket, now):
             nbytes += max(ticket.all_bytes, _least_bytes(ticket))
         address = ticket.younger
     leave(queue.gate)

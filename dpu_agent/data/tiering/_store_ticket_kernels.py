@@ -9,7 +9,7 @@ from typing import Any
 
 from dpu_agent.cache._shared_store_kernels import gather
 from dpu_agent.cache._slot_kernels import room_for
-from dpu_agent.data._capsule_kernels import results_of, stored_length
+from dpu_agent.data._capsule_kernels import patience_ns_of, results_of, stored_length
 from dpu_agent.data.command_states import NOTHING, CommandInput
 from dpu_agent.data.state import Serving, server_at
 from dpu_agent.data.tiering import _room_queue_kernels as room_queue
@@ -26,6 +26,7 @@ def await_room(serving: Serving, connection: Any, command: Any, now: int) -> Non
     ticket.row = command.row
     # A late STORE drops other tenants' blocks, so a wait for its own quota must not make it late.
     ticket.since = max(command.arrived_at, command.admitted_at)
+    ticket.patience_ns = patience_ns_of(command)
     ticket.first_bytes = ticket.all_bytes = 0
     results = results_of(command)
     for i in range(len(results)):

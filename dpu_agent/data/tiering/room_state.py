@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+from kvlane.limits import MAX_PATIENCE_MS
 from kvlane.native.rawmem import int_record, record_accessor
 
 LONGEST_WAIT_NS = 2_000_000_000
 """The wait above a full or stalled tier after which blocks are dropped. The same time limits a
 DELETE's wait for space in the files."""
-PATIENCE_NS = 10_000_000_000
-"""The longest wait for room. A third of the driver's default timeout."""
+PATIENCE_NS = MAX_PATIENCE_MS * 1_000_000
 ABSENT_NS = 1_000_000_000
 """A client that has not polled for so long is passed over."""
 LANE_POLL_NS = 250_000
@@ -37,6 +37,7 @@ ROOM_CLIENT = int_record(
     "tickets",
     "polled_at",
     "poll_at",  # time of a lane's next poll; 0 = at once
+    "due_at",  # none of its tickets is overdue before this time
 )
 """A thread that has tickets: a lane, or the tier thread. Only that thread writes the record."""
 
@@ -46,6 +47,7 @@ TICKET = int_record(
     "younger",
     "next_turn",  # address of the next ticket in the result of ``poll``, or 0
     "since",
+    "patience_ns",  # the longest wait; 0 = PATIENCE_NS
     "first_bytes",  # room of the next block; 0 = a promotion waits for a writer of its key
     "all_bytes",  # room of all blocks that have none yet
     "is_promotion",

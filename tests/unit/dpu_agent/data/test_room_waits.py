@@ -32,11 +32,11 @@ class FullLane(ReadingLane):
         for _ in range(5):
             self.turn()
 
-    def store(self, numbers, nbytes=SHORT_BYTES):
+    def store(self, numbers, nbytes=SHORT_BYTES, patience_ms=0):
         descriptors = np.zeros(len(numbers), DESCRIPTOR)
         descriptors["addr"], descriptors["rkey"] = self.host.region.addr, self.host.region.rkey
         descriptors["length"] = nbytes
-        self.host.send(Opcode.STORE, key_array(*numbers), descriptors)
+        self.host.send(Opcode.STORE, key_array(*numbers), descriptors, part_offset=patience_ms)
         self.look_again()
 
     def free(self, nbytes):
@@ -140,8 +140,26 @@ def test_a_lane_that_stops_polling_is_passed_over(lane):
     assert lane.tiers.queue.step(lane.later_ns + ABSENT_NS + 1)
 
 
-def test_a_long_wait_stays_in_the_lane_and_ends_with_no_space(lane):
-    lane.store([1])
+@pytest.mark.parametrize("older", ["none", "store", "tier thread"])
+def test_an_impatient_store_ends_in_time_behind_any_waiter(lane, older):
+    if older == "store":
+        lane.store([1, 2])
+    if older == "tier thread":
+        wait_in_tier_thread(lane)
+    lane.store([3], patience_ms=100)
+    lane.later_ns += 100_000_000 - 2 * LOOK_AGAIN_NS
+    lane.look_again()
+    assert lane.host.responses() == []
+    assert lane.tiers.queue.late_bytes(lane.later_ns) == SHORT_BYTES
+    lane.look_again()
+    assert lane.response().results["status"].tolist() == [KeyStatus.NO_SPACE]
+    assert lane.demand()[0] == (older != "none")
+    lane.tiers.queue.step(2 * PATIENCE_NS)
+
+
+@pytest.mark.parametrize("patience_ms", [0, 0xFFFFFFFF])
+def test_a_long_wait_stays_in_the_lane_and_ends_with_no_space(lane, patience_ms):
+    lane.store([1], patience_ms=patience_ms)
     lane.store([2])
     lane.later_ns += PATIENCE_NS - 3 * LOOK_AGAIN_NS
     lane.look_again()
