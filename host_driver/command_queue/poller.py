@@ -34,7 +34,7 @@ STAY_LIMIT_NS = int(BUSY_WAIT_MS * 1_000_000)
 """Longest stay in compiled code, so that deadlines and signals are seen."""
 
 LONG_STAY_NS = 25_000_000
-"""The same for a caller whose operation is the only one, and whose deadline is further away."""
+"""The same for a caller, while all deadlines are further away."""
 
 PIECE_BYTES = 96 << 10
 """The least that a STORE copies to staging before it sends a command."""
@@ -71,6 +71,8 @@ class Poller:
         """Until then the thread leaves the queue to the caller of ``post``."""
         self._in_direct_call = self._had_direct_call = False
         self._is_parked_long = False
+        self._is_streaming = False
+        """True if a caller has promised to return, since the thread last drove."""
         self._is_woken = False
         """True while ``_wake_fd`` is readable."""
         self._waiting = 0
@@ -115,7 +117,7 @@ class Poller:
     def submit(self, operation: Operation[Any]) -> None:
         """Hand an operation to the driving thread; its callbacks come from there."""
         self._accept(operation)
-        self._wake()
+        self._hand_to_thread()
 
     def has_room(self) -> bool:
         """True while the connection works and has so few operations that each may hold a job."""
@@ -175,7 +177,7 @@ class Poller:
         finally:
             self._leave_turn(operation)
         if not operation.ended:
-            self._wake()
+            self._hand_to_thread()
 
     def post(self, operation: Operation[Any]) -> None:
         """Submit an operation and send its first commands; ``finish`` must follow soon."""
@@ -197,13 +199,19 @@ class Poller:
         if self._turn_of is None and self._queue.idle:
             self._queue.rouse_peer()
 
-    def finish(self, operation: Operation[Any]) -> None:
-        """Drive until an operation has ended that was submitted by ``attempt`` or ``post``."""
+    def finish(self, operation: Operation[Any], *, will_return: bool = False) -> None:
+        """Drive until an operation has ended that was submitted by ``attempt`` or ``post``.
+
+        A caller that ``will_return`` soon for its other operations spares the thread a wake-up.
+        """
         try:
             while not operation.ended:
                 if self._take_turn(operation):
                     while not operation.ended:
                         self._drive_once(operation, is_patient=True)
+            if will_return and self._device.moves_alone:
+                self._kept_until_ns = self._clock() + STAY_LIMIT_NS
+                self._is_streaming = True
         finally:
             self._leave_turn(operation)
 
@@ -261,6 +269,13 @@ class Poller:
         if self._queue.failure is not None:
             self._end_rejected()
 
+    def _hand_to_thread(self) -> None:
+        """Have the queue driven for an operation that no caller will drive."""
+        if self._is_streaming:
+            self._is_streaming = False
+            self._unparked.set()
+        self._wake()
+
     def _end_rejected(self) -> None:
         """End the operations of a failed queue, which no thread drives any more."""
         with self._undriven():
@@ -310,12 +325,8 @@ class Poller:
             if awaited is not None and awaited.ended:
                 return Left.DONE  # another thread has ended it, and no completion may follow
             spin_ns = 0 if self._queue.idle else self._spin_ns
-            is_long = (
-                awaited is not None
-                and len(self._queue.operations) == 1
-                and awaited.deadline_ns > self._clock() + LONG_STAY_NS
-            )
-            stay_ns = LONG_STAY_NS if is_long and is_patient else STAY_LIMIT_NS
+            is_long = is_patient and self._queue.has_time_until(self._clock() + LONG_STAY_NS)
+            stay_ns = LONG_STAY_NS if is_long else STAY_LIMIT_NS
             # Ctrl-C loses nothing here, because all state is in the records.
             left = self._queue.run(
                 spin_ns, stay_ns, may_sleep=awaited is not None, wake_fd=self._wake_fd
@@ -354,6 +365,7 @@ class Poller:
             if self._is_left_to_callers():
                 self._park()
                 continue
+            self._is_streaming = False
             left = self._drive()
             if left is Left.ASKED:
                 # The descriptor stays readable: only a sleep may consume a wake-up.
@@ -366,10 +378,10 @@ class Poller:
 
     def _park(self) -> None:
         """Put the poller's thread to sleep. Each wake-up costs the host time, so it sleeps longer
-        during a direct call on a device that needs no driving."""
+        during a direct call or a stream on a device that needs no driving."""
         self._is_parked_long = self._in_direct_call and self._device.moves_alone
         is_long = self._is_parked_long and not self._inbox and not self._queue.operations
-        self._unparked.wait(IDLE_WAIT_MS / 1000 if is_long else PARKED_WAIT_S)
+        self._unparked.wait(IDLE_WAIT_MS / 1000 if is_long or self._is_streaming else PARKED_WAIT_S)
         self._is_parked_long = False
         self._unparked.clear()
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 from collections import deque
 from collections.abc import Iterable
+from operator import attrgetter
 from typing import Any
 
 import numpy as np
@@ -37,6 +38,8 @@ _IN_FLIGHT, _WAITING = _FIELDS.index("in_flight"), _FIELDS.index("waiting_head")
 _FINISHED, _FAILURE = _FIELDS.index("finished_head"), _FIELDS.index("failure")
 _DIRECT, _CLOSED = _FIELDS.index("direct"), _FIELDS.index("closed")
 _LEFT = tuple(Left)
+_FEW = 8
+_deadline_of = attrgetter("deadline_ns")
 
 
 class CommandQueue:
@@ -102,6 +105,11 @@ class CommandQueue:
     def failure(self) -> KvlaneError | None:
         """The error that ended the connection, or None."""
         return self._failure
+
+    def has_time_until(self, time_ns: int) -> bool:
+        """Return True if the operations are few, and none is overdue by then."""
+        operations = self.operations
+        return len(operations) <= _FEW and min(map(_deadline_of, operations), default=0) > time_ns
 
     def submit(self, operation: Operation[Any]) -> None:
         """Queue the commands of an operation; it ends at once when the connection is gone."""

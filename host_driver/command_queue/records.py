@@ -14,7 +14,7 @@ from kvlane.native.rawmem import int_record
 JOB = int_record(
     "opcode",
     "command_flags",  # not "flags", which numpy arrays have already
-    "part_offset",  # where the part of each block begins, for a RETRIEVE with PART
+    "part_offset",  # the start of each part of a RETRIEVE with PART; a STORE's patience
     "keys",  # address of the keys
     "addrs",  # address of the blocks' addresses; 0 for opcodes that move no blocks
     "rkeys",  # address of the blocks' remote keys

@@ -56,6 +56,10 @@ class SingleJob(Job):
         for name, value in {**constants, **addresses}.items():
             self.words[_AT[name]] = value
 
+    def set_patience(self, patience_ms: int) -> None:
+        """Limit the prepared STORE's wait for room, until its operation ends."""
+        self.words[_AT["part_offset"]] = patience_ms
+
     def name_rows(self, sources: Any, targets: Any) -> None:
         """Make the rows of two arrays the buffers of an OFFLOAD."""
         first = address_of(sources[:1]), sources.strides[0], sources.shape[1]
@@ -119,6 +123,7 @@ class SingleOperation(Operation[Any]):
             deliver(job.address)
 
     def _release(self, job: Job) -> None:
+        self.job.set_patience(0)
         addr, job.staged_addr, self.job.owners = job.staged_addr, None, None
         if addr is not None:
             self.job.staging.release(addr)

@@ -135,11 +135,19 @@ class Session:
     # Operations
 
     def store(
-        self, keys: Keys, blocks: Blocks, *, persistent: bool = False, positions: Positions = None
+        self,
+        keys: Keys,
+        blocks: Blocks,
+        *,
+        persistent: bool = False,
+        positions: Positions = None,
+        patience_ms: int = 0,
     ) -> Operation[StoreResult]:
-        """A STORE of ``blocks[i]`` under ``keys[i]``."""
+        """A STORE of ``blocks[i]`` under ``keys[i]``; ``patience_ms`` limits its wait for room."""
         listed = listed_blocks(blocks, self.namespace, self.quantised_type).at(positions)
-        return self._transfer(StoreOperation, keys, listed, "blocks", persistent=persistent)
+        store = self._transfer(StoreOperation, keys, listed, "blocks", persistent=persistent)
+        store.patience_ms = patience_ms
+        return store
 
     def retrieve(
         self, keys: Keys, into: Blocks, offset: int | None = None

@@ -54,10 +54,12 @@ class Supervisor:
         *,
         accept: Callable[[Session], None] = lambda _session: None,
         may_pass: Callable[[KvlaneError], bool] = _may_pass,
+        wait_s: float | None = None,
     ) -> None:
         """Try the agent once, and raise its error unless that ``may_pass``.
 
         The agent gets ``timeout_ms`` for each call. ``accept`` may refuse a new session by raising.
+        After ``wait_s``, the attempt goes on in the background, and its error is only logged.
         """
         self._asked, self._memory, self._accept = asked, memory, accept
         self._beat_s = config.heartbeat_ms / 1000
@@ -82,17 +84,14 @@ class Supervisor:
             looking = replace(self._driver, control_timeout_ms=min(control_ms, _LONGEST_LOOK_MS))
             self._moves = MemberMoves(asked.target, looking, switch)
         belongs_to_this_process(switch)
-        try:
-            switch.use(self._open())
-        except KvlaneError as error:
-            if not may_pass(error):
-                raise
-            self.root_key = pipeline_root(asked.root, switch.pipeline)
-            switch.health.reason, switch.health.outages = str(error), 1
-            self._causes.is_new(error)
-            _logger.warning("kvlane: starting without the agent: %s", error)
-        self._thread = threading.Thread(target=self._run, name="kvlane-fallback", daemon=True)
-        self._thread.start()
+        self._has_tried = threading.Event()
+        self._is_awaited = True
+        self._refusal: Exception | None = None
+        """The first attempt's error, if the constructor must raise it."""
+        self._thread = threading.Thread(
+            target=self._run, args=(may_pass,), name="kvlane-fallback", daemon=True
+        )
+        self._start(may_pass, wait_s)
 
     def close(self) -> None:
         """End the session and the thread. Changes that the agent lacks are lost."""
@@ -106,7 +105,50 @@ class Supervisor:
         switch.wake.set()
         if (session := self._session) is not None:
             session.poller.fail(TransferError(switch.why_closed))
-        self._thread.join()
+        if self._has_tried.is_set():  # a first attempt may compile for a minute, and ends by itself
+            self._thread.join()
+
+    def _start(self, may_pass: Callable[[KvlaneError], bool], wait_s: float | None) -> None:
+        if wait_s is None:
+            self._try_first(may_pass)
+        if self._refusal is None:
+            self._thread.start()
+        try:
+            self._has_tried.wait(wait_s)
+        except BaseException:
+            self.close()
+            raise
+        with self.switch.lock:
+            self._is_awaited = False
+            if self._refusal is not None:
+                raise self._refusal
+            self.root_key = self.root_key or pipeline_root(self._asked.root, self.switch.pipeline)
+            if wait_s and not self._has_tried.is_set():
+                _logger.warning("kvlane: starting without the agent: still connecting")
+
+    def _try_first(self, may_pass: Callable[[KvlaneError], bool]) -> None:
+        """Open the first session, which is trusted at once."""
+        switch = self.switch
+        try:
+            session = self._open()
+        except Exception as error:
+            with switch.lock:
+                switch.health.reason = str(error)
+                switch.health.outages = 1
+                if isinstance(error, KvlaneError) and may_pass(error):
+                    self.root_key = pipeline_root(self._asked.root, switch.pipeline)
+                    self._causes.is_new(error)
+                    _logger.warning("kvlane: starting without the agent: %s", error)
+                elif self._is_awaited:
+                    self._refusal = error
+                else:
+                    self._causes.tell(error)
+                self._has_tried.set()
+        else:
+            with switch.lock:
+                if not switch.why_closed:
+                    switch.use(session)
+                self._has_tried.set()
 
     def _open(self) -> Session:
         session = self._attach(self._moves.target() if self._moves else self._asked.target)
@@ -161,7 +203,13 @@ class Supervisor:
         _logger.info("kvlane: moved from %s to %s", former.address, session.address)
         return True
 
-    def _run(self) -> None:
+    def _run(self, may_pass: Callable[[KvlaneError], bool]) -> None:
+        if not self._has_tried.is_set():
+            self._try_first(may_pass)
+        if self._refusal is None:
+            self._supervise()
+
+    def _supervise(self) -> None:
         switch = self.switch
         while not switch.why_closed or self._session is not None:
             try:

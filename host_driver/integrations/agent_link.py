@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Generic, TypeVar
@@ -18,7 +18,9 @@ from numpy.typing import NDArray
 from host_driver.config import DriverConfig
 from host_driver.connection.arguments import read_arguments
 from host_driver.connection.session import Session
+from host_driver.connection.switch import LOSSES
 from host_driver.conversations.calls import ConversationCalls
+from host_driver.emulated import is_emulated
 from host_driver.fallback.clients import SyncFallbackDpu
 from host_driver.fallback.config import FallbackConfig
 from host_driver.fallback.memory import LastingMemory
@@ -29,7 +31,10 @@ from host_driver.integrations.engine_pipeline import (
     require_same_quantiser,
 )
 from host_driver.integrations.nearest_nic import with_nearest_nic
-from host_driver.operations.buffers import Keys, key_array
+from host_driver.integrations.sent_transfer import outcome_of, send_retrieve, send_store
+from host_driver.operations.base import Operation
+from host_driver.operations.buffers import Blocks, Keys, Positions, key_array
+from host_driver.results import RetrieveResult, StoreResult
 from host_driver.sync import Begun, SyncDpu
 from kvlane.capsule import HEARTBEAT_KEY, KeyArray, KeyStatus
 from kvlane.codecs.steps import needs_tables
@@ -42,13 +47,16 @@ from kvlane.errors import (
     VersionMismatchError,
 )
 from kvlane.jit.progress import to_stderr
-from kvlane.limits import MAX_KEYS_PER_CAPSULE
+from kvlane.limits import MAX_KEYS_PER_CAPSULE, MAX_PATIENCE_MS
 from kvlane.namespace import Namespace
+from kvlane.native.key_batches import adopted_keys
 
 T = TypeVar("T")
 
 DEFAULT_DEADLINE_MS = 2_000
 """Timeout of one call. An engine computes a few thousand tokens in that time."""
+START_WAIT_S = 5.0
+"""An engine's start waits so long for its connection, or for a deadline if that is longer."""
 _HEARTBEAT_MS = 500
 _UNCOUNTED = key_array([HEARTBEAT_KEY])
 _TOO_LONG = "too long"
@@ -91,11 +99,21 @@ class AgentLink:
         salt: bytes = b"",
         config: DriverConfig | None = None,
         deadline_ms: int = DEFAULT_DEADLINE_MS,
+        wait_s: float | None = START_WAIT_S,
     ) -> None:
-        """Connect, or keep trying in the background. Only setup errors are raised."""
+        """Connect, or keep trying in the background.
+
+        Only setup errors are raised, and only within ``wait_s``; later ones are logged. None waits
+        for the first attempt, as the link to a private agent always does.
+        """
         asked = read_arguments(target, namespace, salt, config)
         self._asked = asked._replace(config=with_nearest_nic(asked.config))
-        self._deadline_ms = deadline_ms
+        self.deadline_ms = deadline_ms
+        self.patience_ms = min(max(int(deadline_ms) // 2, 1), MAX_PATIENCE_MS)
+        """A sent STORE's wait for room. A load that needs room behind it keeps half its time."""
+        self._wait_s = None if is_emulated(asked.target) else wait_s
+        if self._wait_s:
+            self._wait_s = max(self._wait_s, deadline_ms / 1e3)
         self.pipeline = self._asked.config.pipeline
         """The steps that stored blocks pass, with those that the last agent has added."""
         require_quantisable(namespace, self.pipeline)
@@ -114,6 +132,11 @@ class AgentLink:
     def is_up(self) -> bool:
         """Whether calls go to an agent."""
         return self._supervisor.switch.session is not None
+
+    @property
+    def has_connected(self) -> bool:
+        """Whether an agent has ever answered. All kernels are loaded by then."""
+        return self.figures.connects > 0
 
     def register(self, memory: Any) -> None:
         """Call ``SyncDpu.register`` for this session and every later one."""
@@ -136,15 +159,40 @@ class AgentLink:
             return LinkCall(True, lambda: None)
         return LinkCall(begun.ended, partial(self._attempt, begun.result, None))
 
-    def store(self, keys: Sequence[bytes], blocks: Any, positions: Any = None) -> NDArray[np.bool_]:
+    def store(self, keys: Keys, blocks: Any, positions: Any = None) -> NDArray[np.bool_]:
         """Store blocks, and mark those that the agent now has. Warn of blocks that are too long."""
         told = positions if self._asked.config.cache_layout else None
         if (result := self.call(lambda dpu: dpu.store(keys, blocks, positions=told), None)) is None:
             return np.zeros(len(keys), np.bool_)
-        if (result.statuses == KeyStatus.BAD_LENGTH).any() and _TOO_LONG not in self._refusals:
-            self._refusals.add(_TOO_LONG)
-            _logger.warning("kvlane: %s", result)
+        self._warn_of_length(result)
         return result.ok
+
+    def send_retrieve(
+        self, keys: KeyArray, into: Blocks, offset: int | None
+    ) -> Callable[[], RetrieveResult]:
+        """Send a RETRIEVE, and return the wait for it, with which its deadline begins."""
+        wait = self._send(self.deadline_ms, send_retrieve, keys, into, offset)
+        return lambda: (
+            wait() or RetrieveResult(_aborted(keys), *np.zeros((2, len(keys)), np.uint32))
+        )
+
+    def send_store(
+        self, keys: KeyArray, blocks: Blocks, positions: Positions
+    ) -> Callable[[], StoreResult]:
+        """Send a STORE with ``patience_ms``, and return the wait for it.
+
+        Its deadline allows for an older agent, which ignores that. Heartbeats find a silent one.
+        """
+        told = positions if self._asked.config.cache_layout else None
+        timeout_ms = self.deadline_ms + MAX_PATIENCE_MS
+        wait = self._send(timeout_ms, send_store, keys, blocks, told, self.patience_ms)
+
+        def result() -> StoreResult:
+            stored = wait() or StoreResult(_aborted(keys))
+            self._warn_of_length(stored)
+            return stored
+
+        return result
 
     def probe(self, keys: Keys) -> NDArray[np.bool_] | None:
         """Mark the stored keys, without changing the hit rate; None if the agent fails."""
@@ -204,41 +252,85 @@ class AgentLink:
         for each in self._memories:
             self._memory.register(each)
         # An agent that answers nothing for a call's deadline is lost, also between calls.
-        missed = max(3, -(-self._deadline_ms // _HEARTBEAT_MS))
+        missed = max(3, -(-self.deadline_ms // _HEARTBEAT_MS))
         self._supervisor = Supervisor(
             self._asked,
             FallbackConfig(
                 policy="fail", heartbeat_ms=_HEARTBEAT_MS, missed_beats=missed, good_beats=1
             ),
             self._memory,
-            self._deadline_ms,
+            self.deadline_ms,
             accept=self._accept,
             may_pass=lambda error: not isinstance(error, _SETUP_ERRORS),
+            wait_s=self._wait_s,
         )
         self._dpu = SyncFallbackDpu(self._supervisor)
 
     def _accept(self, session: Session) -> None:
         require_same_quantiser(self._asked.config.pipeline, session.pipeline)
         self.pipeline = session.pipeline
+        adopted_keys(HEARTBEAT_KEY, _UNCOUNTED)  # loads the kernel outside the engine's threads
         self.figures.connects += 1
         # Engines configure only their own loggers, so the driver's line would be lost.
         if session.transport.name != self._transport and not _logger.isEnabledFor(logging.INFO):
             to_stderr(str(session.transport))
         self._transport = session.transport.name
 
+    def _send(
+        self, timeout_ms: int, send: Callable[..., Operation[Any]], *arguments: Any
+    ) -> Callable[[], Any]:
+        """Send a transfer. The returned wait gives its result, or None if the agent fails."""
+        switch = self._supervisor.switch
+        if (session := switch.session) is None:
+            self.figures.skipped += 1
+            return lambda: None
+        self.figures.calls += 1
+
+        def recover(error: KvlaneError) -> Any:
+            if isinstance(error, LOSSES):
+                switch.give_up(session, error)
+                if session.is_left and self.is_up:  # the connection has moved to another member
+                    return self._send(timeout_ms, send, *arguments)()
+            self._note_failure(error)
+            return None
+
+        def wait() -> Any:
+            try:
+                return outcome_of(session, operation, timeout_ms)
+            except KvlaneError as error:
+                return recover(error)
+
+        try:
+            operation = send(session, *arguments)
+        except KvlaneError as error:
+            return partial(recover, error)
+        return wait
+
     def _attempt(self, operation: Callable[[], T], otherwise: T) -> T:
         try:
             return operation()
-        except ConfigError:
-            raise
         except KvlaneError as error:
-            self.figures.failed += 1
-            # The session is sound after a refusal: an engine that may only read keeps its hits.
-            is_refusal = isinstance(error, PermissionDeniedError | OverQuotaError)
-            if is_refusal and str(error) not in self._refusals:
-                self._refusals.add(str(error))
-                _logger.warning("kvlane: %s", error)
+            self._note_failure(error)
             return otherwise
+
+    def _note_failure(self, error: KvlaneError) -> None:
+        if isinstance(error, ConfigError):
+            raise error
+        self.figures.failed += 1
+        # The session is sound after a refusal: an engine that may only read keeps its hits.
+        is_refusal = isinstance(error, PermissionDeniedError | OverQuotaError)
+        if is_refusal and str(error) not in self._refusals:
+            self._refusals.add(str(error))
+            _logger.warning("kvlane: %s", error)
+
+    def _warn_of_length(self, result: StoreResult) -> None:
+        if KeyStatus.BAD_LENGTH in result.statuses.tobytes() and _TOO_LONG not in self._refusals:
+            self._refusals.add(_TOO_LONG)
+            _logger.warning("kvlane: %s", result)
+
+
+def _aborted(keys: KeyArray) -> NDArray[np.uint8]:
+    return np.full(len(keys), KeyStatus.ABORTED, np.uint8)
 
 
 def unbroken(stored: NDArray[np.bool_]) -> int:

@@ -10,6 +10,7 @@ import logging
 import os
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from queue import SimpleQueue
 from typing import Any, TypeVar
 
 import numpy as np
@@ -18,6 +19,8 @@ from numpy.typing import NDArray
 from host_driver.integrations.agent_link import AgentLink
 from host_driver.integrations.engine_pipeline import engine_root
 from host_driver.integrations.inventory import Inventory, Notice, Offer
+from host_driver.integrations.mover.in_place import InPlaceJob
+from host_driver.integrations.mover.threads import Mover
 from host_driver.integrations.naming import named_by_content, of_tenant, within_limit
 from host_driver.integrations.releases import SGLANG
 from host_driver.integrations.sglang_namespace import (
@@ -36,10 +39,10 @@ from host_driver.integrations.sglang_weights import (
     server_id,
 )
 from host_driver.sync import SyncDpu
-from kvlane.capsule import KeyStatus
+from kvlane.capsule import KeyArray
 from kvlane.errors import ConfigError
-from kvlane.keys import adopted_key
 from kvlane.namespace import Namespace
+from kvlane.native.key_batches import keys_by_root
 
 with SGLANG.fitting():
     from sglang.srt.mem_cache.hicache_storage import (
@@ -83,6 +86,7 @@ class KvlaneHiCache(HiCacheStorage):
         follow_updates()
         self._first_folder_name = folder_name()
         self._link: AgentLink | None = None
+        self._mover: Mover | None = None
         self._inventory: Inventory | None = None
         if self._settings.kv_events:
             if not hasattr(HiCacheStorage, "take_kv_events"):
@@ -106,6 +110,7 @@ class KvlaneHiCache(HiCacheStorage):
             config=settings.driver,
             deadline_ms=settings.deadline_ms,
         )
+        self._mover = Mover([self._link])
         self._add(PoolName.KV, pool)
         if settings.kv_events:
             self._inventory = Inventory(self._are_stored)
@@ -135,7 +140,7 @@ class KvlaneHiCache(HiCacheStorage):
 
     def close(self) -> None:
         """End the connection; no transfer touches any pool when this returns."""
-        for each in (self._inventory, self._link):
+        for each in (self._inventory, self._link, self._mover):
             if each is not None:
                 each.close()
 
@@ -217,14 +222,14 @@ class KvlaneHiCache(HiCacheStorage):
     ) -> list[Any]:
         """Retrieve pages into ``target_locations`` or new tensors; a missing page is None."""
 
-        def fetch(dpu: SyncDpu) -> list[Any]:
+        def fetch(_: SyncDpu) -> list[Any]:
             given = target_locations or [None] * len(keys)
             pages = [
                 self.mem_pool_host.get_dummy_flat_data_page() if page is None else page
                 for page in given
             ]
             parts = self._split(pages)
-            arrived = _by_page(dpu.retrieve(self._keys(PoolName.KV, keys), parts).ok, len(keys))
+            arrived = self._move(PoolName.KV, keys, parts, is_load=True)
             return [page if ok else None for page, ok in zip(pages, arrived, strict=True)]
 
         return self._ask(fetch, [None] * len(keys)) if keys else []
@@ -238,9 +243,8 @@ class KvlaneHiCache(HiCacheStorage):
     ) -> bool:
         """Store flat tensors as pages, and return whether all succeeded."""
 
-        def keep(dpu: SyncDpu) -> bool:
-            named = self._keys(PoolName.KV, keys)
-            return bool(self._stores(dpu, named, self._split(values)).all())
+        def keep(_: SyncDpu) -> bool:
+            return bool(self._move(PoolName.KV, keys, self._split(values), is_load=False).all())
 
         return self._ask(keep, False) if keys else True
 
@@ -272,7 +276,7 @@ class KvlaneHiCache(HiCacheStorage):
             self._link.register(memory)
         self._pools[name] = pool
 
-    def _keys(self, name: str, hashes: Sequence[str]) -> list[bytes]:
+    def _keys(self, name: str, hashes: Sequence[str]) -> KeyArray:
         """Keys of all parts of some pages, for the weights that the server has now."""
         pool = self._pools[name]
         if (folders := self._folder_names()) is None:  # a reload has overtaken this call
@@ -285,7 +289,9 @@ class KvlaneHiCache(HiCacheStorage):
             root = engine_root(namespace, self._salt, self._settings.driver.pipeline)
             pool.root = (version, root)
         parts = range(len(pool.pages.part_bytes))
-        return [adopted_key(root, f"{page}/{part}".encode()) for page in hashes for part in parts]
+        names = [f"{page}/{part}".encode() for page in hashes for part in parts]
+        keys: KeyArray = keys_by_root([root], names)[0]
+        return keys
 
     def _folder_names(self) -> bytes | None:
         """Name the files of the start and of the last reload, or return None during the hashing."""
@@ -302,7 +308,7 @@ class KvlaneHiCache(HiCacheStorage):
     ) -> dict[str, NDArray[np.bool_]]:
         """Mark the stored pages of each pool, with one call to the agent."""
         keys = {name: self._keys(name, hashes) for name in names}
-        found = dpu.exist([key for chain in keys.values() for key in chain])
+        found = dpu.exist(np.concatenate(list(keys.values())))
         ends = np.cumsum([len(chain) for chain in keys.values()])
         by_pool = np.split(found, ends[:-1])
         return {
@@ -310,32 +316,30 @@ class KvlaneHiCache(HiCacheStorage):
         }
 
     def _fetch(self, name: str, hashes: Sequence[str], indices: Any) -> list[bool]:
-        def fetch(dpu: SyncDpu) -> list[bool]:
+        def fetch(_: SyncDpu) -> list[bool]:
             pages = self._pools[name].pages
             parts = pages.parts(indices, len(hashes))
-            arrived = _by_page(dpu.retrieve(self._keys(name, hashes), parts).ok, len(hashes))
+            arrived = self._move(name, hashes, parts, is_load=True)
             pages.accept(indices, parts, arrived)
             return list(arrived.tolist())
 
         return self._ask(fetch, [False] * len(hashes)) if hashes else []
 
     def _keep(self, name: str, hashes: Sequence[str], indices: Any) -> list[bool]:
-        def keep(dpu: SyncDpu) -> list[bool]:
+        def keep(_: SyncDpu) -> list[bool]:
             parts = self._pools[name].pages.parts(indices, len(hashes))
-            kept = self._stores(dpu, self._keys(name, hashes), parts)
-            return list(_by_page(kept, len(hashes)).tolist())
+            return list(self._move(name, hashes, parts, is_load=False).tolist())
 
         return self._ask(keep, [False] * len(hashes)) if hashes else []
 
-    def _stores(
-        self, dpu: SyncDpu, keys: Sequence[bytes], parts: Sequence[Part]
+    def _move(
+        self, name: str, hashes: Sequence[str], parts: Sequence[Part], *, is_load: bool
     ) -> NDArray[np.bool_]:
-        result = dpu.store(keys, parts)
-        if (result.statuses == KeyStatus.BAD_LENGTH).any():
-            longest = max(part.nbytes for part in parts)
-            size = f"what {dpu.pipeline} makes of {longest} bytes" if dpu.pipeline else longest
-            _logger.error("the agent's limit for blocks is too low: block_bytes must be %s", size)
-        return result.ok
+        """Load or save pages, and mark those whose parts have all moved."""
+        assert self._mover is not None, "register_mem_pool_host comes first"
+        ended: SimpleQueue[InPlaceJob] = SimpleQueue()
+        self._mover.submit(InPlaceJob(self._keys(name, hashes), parts, ended.put, is_load=is_load))
+        return _by_page(ended.get().ok, len(hashes))
 
     def _ask(self, operation: Callable[[SyncDpu], T], otherwise: T) -> T:
         """Return the operation's result, or ``otherwise`` after any error and without keys."""

@@ -139,7 +139,12 @@ class PromptCache:
         self._rows: NDArray[np.uint8] = self._blocks.view(count, -1).view(torch.uint8).numpy()
         self._buffer_lock = threading.Lock()
         self.link = AgentLink(
-            target, of_tenant(tenant, namespace), salt=salt, config=config, deadline_ms=deadline_ms
+            target,
+            of_tenant(tenant, namespace),
+            salt=salt,
+            config=config,
+            deadline_ms=deadline_ms,
+            wait_s=None,
         )
         """The connection; ``is_up`` and ``figures`` show its state."""
         self.link.register(self._rows)

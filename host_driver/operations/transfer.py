@@ -47,6 +47,9 @@ class BlockAccess(NamedTuple):
 class Transfer(Operation[T]):
     """Moves ``blocks[i]`` under ``keys[i]``; no block may be oversized once it is submitted."""
 
+    patience_ms = 0
+    """The longest wait of a STORE for room; 0 leaves it to the agent."""
+
     def __init__(
         self,
         request: TimedKeys,
@@ -82,7 +85,7 @@ class Transfer(Operation[T]):
 
     def part(self, span: slice, rkeys: NDArray[np.int64]) -> Transfer[T]:
         """Return a transfer of some keys under other remote keys; it shares these results."""
-        return type(self)(
+        part = type(self)(
             TimedKeys(self.keys[span], self.deadline_ns),
             BlockAccess(self._blocks.part(span), rkeys, self._staging),
             checksums=self._checksums,
@@ -90,6 +93,8 @@ class Transfer(Operation[T]):
             part_offset=self._part_offset,
             results=self._results[span],
         )
+        part.patience_ms = self.patience_ms
+        return part
 
     @property
     def exhausted(self) -> bool:
@@ -107,7 +112,7 @@ class Transfer(Operation[T]):
         addrs, lengths = self._blocks.addrs, self._blocks.lengths
         moves = Moves(addrs, self._rkeys, lengths, self._sums(addrs, lengths), self._tokens)
         batch = JobKeys(self.keys, full_spans(count), self._results)
-        job = self._opened(Job(self.opcode, batch, moves, self._flags, self._part_offset or 0))
+        job = self._opened(Job(self.opcode, batch, moves, self._flags, self._offset_field))
         self._spans_of[job] = slice(0, count)
         self._next_key = count
         return job
@@ -130,7 +135,7 @@ class Transfer(Operation[T]):
             return None
         batch = JobKeys(self.keys[span], full_spans(len(addrs)), self._results[span])
         moves = Moves(addrs, rkeys, lengths, self._sums(addrs, lengths), self._tokens[span])
-        job = self._opened(Job(self.opcode, batch, moves, self._flags, self._part_offset or 0))
+        job = self._opened(Job(self.opcode, batch, moves, self._flags, self._offset_field))
         job.staged_addr = staged_addr
         self._spans_of[job] = span
         self._addrs_of[job] = addrs
@@ -140,6 +145,11 @@ class Transfer(Operation[T]):
     @property
     def _flags(self) -> CommandFlags:
         return _NO_FLAGS
+
+    @property
+    def _offset_field(self) -> int:
+        """The header's ``part_offset``, in which a STORE has its patience."""
+        return self._part_offset or self.patience_ms
 
     def _sums(
         self,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -144,3 +145,29 @@ os._exit(found or child and os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
 """
     done = run_python(["-c", program], cwd=tmp_path)
     assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("ending", ["connects", "is refused", "is closed"])
+def test_a_link_serves_while_it_connects(agent, monkeypatch, caplog, ending) -> None:
+    may_open = threading.Event()
+    open_session = supervisor.open_session
+    namespace = Namespace(model="another") if ending == "is refused" else Namespace()
+    with linked(agent.control):
+        monkeypatch.setattr(
+            supervisor, "open_session", lambda *told: may_open.wait() and open_session(*told)
+        )
+        with closing(AgentLink(agent.control, namespace, deadline_ms=60_000, wait_s=0)) as link:
+            link.register(memory := np.ones((1, 8), np.uint8))
+            assert not link.store(KEYS, memory).any()
+            if ending == "is closed":
+                link.close()
+            may_open.set()
+            if ending == "connects":
+                wait_until(lambda: link.store(KEYS, memory).all())
+                link.call(lambda dpu: dpu.free(memory), None)  # raises unless it is registered
+            elif ending == "is refused":
+                wait_until(lambda: "another" in caplog.text)
+            else:
+                wait_until(lambda: not link._supervisor._thread.is_alive())
+            assert link.is_up == (ending == "connects")

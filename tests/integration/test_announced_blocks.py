@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import mmap
 from contextlib import ExitStack, closing
-from types import SimpleNamespace
+from functools import partial
 
 import numpy as np
 import pytest
@@ -14,6 +14,8 @@ from host_driver import DriverConfig, Namespace
 from host_driver.integrations import inventory
 from host_driver.integrations.agent_link import AgentLink
 from host_driver.integrations.inventory import Inventory, Notice, Offer
+from host_driver.integrations.mover import in_place
+from host_driver.integrations.mover.threads import Mover
 from host_driver.integrations.vllm import tier_jobs
 from host_driver.integrations.vllm.tier_jobs import TierJob, TierJobs
 from kvlane_tools.command_line.status import fetch_report
@@ -92,7 +94,7 @@ def test_a_frozen_agent_blocks_no_call_and_ends_every_job():
 
 @pytest.mark.slow
 def test_a_frozen_agent_costs_all_queued_jobs_one_deadline(monkeypatch):
-    monkeypatch.setattr(tier_jobs, "_CALL_BYTES", 1)
+    monkeypatch.setattr(in_place, "BATCH_BYTES", 1)
     with AgentProcess() as agent, tier(agent.control, new_rows(), 1000, announces=False) as jobs:
         wait_until(lambda: moved(jobs, [0, 1, 2], is_load=False) == NAMES)
         with frozen(agent.process.pid):
@@ -101,14 +103,14 @@ def test_a_frozen_agent_costs_all_queued_jobs_one_deadline(monkeypatch):
                 jobs.submit(TierJob(number, NAMES, [3, 4, 5], is_load=bool(number % 2)))
             jobs.wait_for_jobs()
             assert [job.moved for job in jobs.take_ended()] == [[]] * 20
-            assert jobs._link.figures.calls - calls <= 2, "one call of each thread may wait"
+            assert jobs._link.figures.calls - calls <= 4, "only the batches in flight may wait"
 
 
 @pytest.mark.slow
 def test_long_jobs_and_those_behind_them_go_on_while_the_agent_answers(monkeypatch):
     hours = itertools.count(step=3600)
-    monkeypatch.setattr(tier_jobs, "_CALL_BYTES", 1)
-    monkeypatch.setattr(tier_jobs, "time", SimpleNamespace(monotonic=lambda: next(hours)))
+    monkeypatch.setattr(in_place, "BATCH_BYTES", 1)
+    monkeypatch.setattr(tier_jobs, "Mover", partial(Mover, clock_s=lambda: next(hours)))
     with AgentProcess() as agent, tier(agent.control, new_rows()) as jobs:
         for is_load in (False, True):
             for number in range(4):

@@ -6,10 +6,12 @@
 """
 
 import hashlib
+import itertools
 
 import numpy as np
 
 from host_driver import KeyStatus
+from host_driver.connection.session import Session
 
 TIER_BYTES = 8 << 20
 SECRET = b"a secret of a tenant that encrypts"
@@ -38,6 +40,13 @@ class FloodSteps:
             stored = dpu.store(new, [_block(host, key) for key in new])
             assert stored.ok.all(), "a full tier refuses cache"
             keys += new
+            if number % 4 == 1:  # a STORE that gives up leaves whole blocks, or none
+                hasty = [key[::-1] for key in new]
+                blocks = [_block(host, key) for key in hasty]
+                stored = dpu._call(Session.store, hasty, blocks, patience_ms=1)
+                assert set(stored.statuses) <= {KeyStatus.OK, KeyStatus.NO_SPACE}
+                kept = set(itertools.compress(hasty, stored.ok))
+                assert self._read_flooded(dpu, host, hasty) <= kept
             if number % 4 == 0:
                 self._read_flooded(dpu, host, self._rng.sample(keys, _CALL_BLOCKS))
         assert dpu.stats().device_counters["nvme_evicted"], "the flood has not filled the tier"

@@ -14,11 +14,13 @@ from numpy.typing import NDArray
 
 from host_driver import DriverConfig, SyncDpu
 from host_driver.integrations.agent_link import AgentLink
+from host_driver.integrations.mover.threads import Mover
 from host_driver.integrations.naming import named_by_content
-from host_driver.integrations.vllm.copier import Copier
+from host_driver.integrations.vllm.block_loads import Loader
+from host_driver.integrations.vllm.block_saves import Saver
 from host_driver.integrations.vllm.figures import Figures
 from host_driver.integrations.vllm.plan import BlockRun
-from host_driver.integrations.vllm.transfers import Loader, Saver
+from host_driver.integrations.vllm.staged_cache import StagedCache
 from kvlane.keys import adopted_key, root_key
 from kvlane.namespace import Namespace
 from tests.support.driver_calls import BLOCK
@@ -44,9 +46,10 @@ class SmallRank:
         self.cache = MemoryCache(BLOCK)
         self.link = AgentLink(target, namespace, config=config, deadline_ms=deadline_ms)
         self.figures = Figures()
-        self._deadline_s = deadline_ms / 1e3
         self._sums: dict[str, float] = {}
-        self.loader, self.saver = Loader(self._new_copier()), Saver(self._new_copier())
+        self._mover = Mover([self.link])
+        self.loader = Loader(self._mover, self._new_staged(), self.figures)
+        self.saver = Saver(self._mover, self._new_staged(), self.figures)
 
     def count(self, name: str) -> float:
         """One of the figures, since the start."""
@@ -79,16 +82,13 @@ class SmallRank:
 
     def close(self) -> None:
         """End threads and connection."""
-        self.loader.close()
-        self.saver.close()
+        self._mover.close()
         self.link.close()
 
-    def _new_copier(self) -> Copier:
+    def _new_staged(self) -> StagedCache:
         staging = np.zeros((_STAGING_BLOCKS, BLOCK), np.uint8)
         self.link.register(staging)
-        return Copier(
-            self.link, [self.cache], [[self.root]], staging, self.figures, self._deadline_s
-        )
+        return StagedCache([self.cache], [[self.root]], staging)
 
 
 class SmallEngine:

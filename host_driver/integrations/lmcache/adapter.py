@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import itertools
+import logging
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -16,12 +19,13 @@ from numpy.typing import NDArray
 
 from host_driver.integrations.engine_pipeline import element_type, engine_root, quantiser_of
 from host_driver.integrations.lmcache.bookkeeping import Holding, Holdings, Locks
+from host_driver.integrations.lmcache.l1_memory import L1Memory, MemoryObject
 from host_driver.integrations.lmcache.lookups import Lookups
-from host_driver.integrations.lmcache.movement import MOST_BYTES_AT_ONCE, L1Memory, MemoryObject
 from host_driver.integrations.lmcache.object_keys import KeyMaker, ObjectKey
 from host_driver.integrations.lmcache.object_store import ObjectStore
+from host_driver.integrations.lmcache.results import Results
 from host_driver.integrations.lmcache.settings import AdapterSettings
-from host_driver.integrations.lmcache.tasks import Worker
+from host_driver.integrations.mover.in_place import InPlaceJob
 from host_driver.integrations.releases import LMCACHE
 from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.errors import ConfigError
@@ -29,11 +33,11 @@ from kvlane.key_names import key_names
 from kvlane.keys import pack_keys
 
 Keys = Sequence[ObjectKey]
-Move = tuple[Keys, Sequence[MemoryObject]]
-"""A store or load task: keys, and the memory of each key's object."""
 
 _ASK_AFTER = 512
 """After this many stores, the adapter checks whether twice as many objects still exist."""
+
+_logger = logging.getLogger(__name__)
 
 
 @LMCACHE.complete
@@ -54,25 +58,13 @@ class KvlaneL2Adapter(L2AdapterInterface):
         self._store = ObjectStore(settings)
         self._memory = L1Memory(l1_memory_desc, self._store.register)
         self._numbers = itertools.count()
-        self._stores: Worker[Move, L2StoreResult] = Worker(
-            "kvlane-store",
-            self._begin_stores,
-            lambda _: L2StoreResult(False, 0),
-            _bytes_of,
-            MOST_BYTES_AT_ONCE,
-        )
-        self._loads: Worker[Move, Bitmap] = Worker(
-            "kvlane-load",
-            self._begin_loads,
-            lambda move: Bitmap(len(move[0])),
-            _bytes_of,
-            MOST_BYTES_AT_ONCE,
-        )
+        self._stores: Results[L2StoreResult] = Results()
+        self._loads: Results[Bitmap] = Results()
         self._lookups = Lookups(self._maker, self._store.find, self._take_found, self._store.rouse)
 
     def get_store_event_fd(self) -> int:
         """Return the descriptor that becomes readable when a store ends."""
-        return self._stores.results.event_fd
+        return self._stores.event_fd
 
     def get_lookup_and_lock_event_fd(self) -> int:
         """Return the descriptor that becomes readable when a lookup can be queried."""
@@ -80,17 +72,23 @@ class KvlaneL2Adapter(L2AdapterInterface):
 
     def get_load_event_fd(self) -> int:
         """Return the descriptor that becomes readable when a load ends."""
-        return self._loads.results.event_fd
+        return self._loads.event_fd
 
     def submit_store_task(self, keys: list[Any], objects: list[Any]) -> int:
         """Start storing objects, and return the task's number."""
         number = next(self._numbers)
-        self._stores.submit(number, (keys, objects))
+        with _or_else(self._stores, number, L2StoreResult(False, 0)):
+            if self._quantised_type:
+                _require_elements(objects, self._quantised_type)
+            packed = self._keys_of_objects(keys, objects)
+            sizes = [each.get_size() for each in objects]
+            report = partial(self._end_store, number, keys, packed, sizes)
+            self._store.move(packed, self._memory.blocks_of(objects), report, is_load=False)
         return number
 
     def pop_completed_store_tasks(self) -> dict[int, L2StoreResult]:
         """Return and forget the results of finished stores."""
-        return self._stores.results.fetch_all()
+        return self._stores.fetch_all()
 
     def submit_lookup_and_lock_task(
         self, keys: list[Any], group_layout_descs: dict[int, Any]
@@ -116,12 +114,15 @@ class KvlaneL2Adapter(L2AdapterInterface):
     def submit_load_task(self, keys: list[Any], objects: list[Any]) -> int:
         """Start loading objects, and return the task's number."""
         number = next(self._numbers)
-        self._loads.submit(number, (keys, objects))
+        with _or_else(self._loads, number, Bitmap(len(keys))):
+            packed = self._keys_of_objects(keys, objects)
+            report = partial(self._end_load, number, keys)
+            self._store.move(packed, self._memory.blocks_of(objects), report, is_load=True)
         return number
 
     def query_load_result(self, task_id: int) -> Bitmap | None:
         """Return a load's successes once, or None while it runs."""
-        return self._loads.results.fetch(task_id)
+        return self._loads.fetch(task_id)
 
     def delete(self, keys: list[Any]) -> None:
         """Delete objects that are not locked."""
@@ -149,8 +150,8 @@ class KvlaneL2Adapter(L2AdapterInterface):
     def close(self) -> None:
         """End all tasks and connections. LMCache may call this twice."""
         self._store.close()  # first, so that running tasks fail at once
-        for workers in (self._stores, self._loads, self._lookups):
-            workers.close()
+        for tasks in (self._stores, self._loads, self._lookups):
+            tasks.close()
 
     def _take_found(self, packed: KeyArray, found: NDArray[np.bool_]) -> None:
         count = int(np.count_nonzero(found))
@@ -166,42 +167,22 @@ class KvlaneL2Adapter(L2AdapterInterface):
                 self._maker.learn_types(model, group, dtypes)
         return self._maker.keys_of(keys)
 
-    def _begin_stores(self, moves: Sequence[Move]) -> Callable[[], Sequence[L2StoreResult]]:
-        keys, objects = _joined(moves)
-        if self._quantised_type:
-            _require_elements(objects, self._quantised_type)
-        packed = self._keys_of_objects(keys, objects)
-        finish = self._store.begin_store(packed, self._memory.blocks_of(objects))
-        # This bookkeeping overlaps with the agent's copy, so LMCache does not wait for it.
-        sizes = [each.get_size() for each in objects]
-        held = list(zip(key_names(packed), map(Holding, keys, sizes), strict=True))
-        return lambda: self._finish_stores(moves, held, finish())
+    def _end_store(
+        self, number: int, keys: Keys, packed: KeyArray, sizes: list[int], job: InPlaceJob
+    ) -> None:
+        with _or_else(self._stores, number, L2StoreResult(False, 0)):
+            is_new = job.statuses == KeyStatus.OK
+            if is_new.any():
+                held = zip(key_names(packed), map(Holding, keys, sizes), strict=True)
+                self._record_stored(list(itertools.compress(held, is_new)))
+            is_kept = bool(job.ok.all())
+            moved_bytes = sum(itertools.compress(sizes, is_new)) if is_kept else 0
+            self._stores.add({number: L2StoreResult(is_kept, moved_bytes)})
 
-    def _finish_stores(
-        self,
-        moves: Sequence[Move],
-        held: Sequence[tuple[bytes, Holding]],
-        statuses: NDArray[np.uint8],
-    ) -> Sequence[L2StoreResult]:
-        is_new = statuses == KeyStatus.OK
-        if is_new.any():
-            self._record_stored(held if is_new.all() else list(itertools.compress(held, is_new)))
-        sizes = np.array([holding.nbytes for _, holding in held], np.int64)
-        moved = np.where(is_new, sizes, 0)
-        is_kept = statuses <= KeyStatus.EXISTS
-        return [_store_result(is_kept[part], moved[part]) for part in _parts(moves)]
-
-    def _begin_loads(self, moves: Sequence[Move]) -> Callable[[], Sequence[Bitmap]]:
-        keys, objects = _joined(moves)
-        into = self._memory.blocks_of(objects)
-        finish = self._store.begin_load(self._keys_of_objects(keys, objects), into)
-        return lambda: self._finish_loads(moves, keys, finish())
-
-    def _finish_loads(
-        self, moves: Sequence[Move], keys: Keys, loaded: NDArray[np.bool_]
-    ) -> Sequence[Bitmap]:
-        self._notify_keys_accessed([key for key, came in zip(keys, loaded, strict=True) if came])
-        return [_bitmap(loaded[part]) for part in _parts(moves)]
+    def _end_load(self, number: int, keys: Keys, job: InPlaceJob) -> None:
+        with _or_else(self._loads, number, Bitmap(len(keys))):
+            self._notify_keys_accessed(list(itertools.compress(keys, job.ok)))
+            self._loads.add({number: _bitmap(job.ok)})
 
     def _record_stored(self, held: Sequence[tuple[bytes, Holding]]) -> None:
         new = self._holdings.add(held)
@@ -234,30 +215,14 @@ def _require_elements(objects: Sequence[Any], kv_dtype: str) -> None:
                 )
 
 
-def _bytes_of(move: Move) -> int:
-    """Estimate a task's bytes; its objects mostly have one size."""
-    _, objects = move
-    return len(objects) * objects[0].get_size() if objects else 0
-
-
-def _joined(moves: Sequence[Move]) -> Move:
-    if any(len(keys) != len(objects) for keys, objects in moves):
-        raise ValueError("LMCache submitted a task with unequal numbers of keys and objects")
-    if len(moves) == 1:
-        return moves[0]
-    return [key for keys, _ in moves for key in keys], [each for _, some in moves for each in some]
-
-
-def _parts(moves: Sequence[Move]) -> list[slice]:
-    """Return each task's slice of the joined keys."""
-    ends = list(itertools.accumulate(len(keys) for keys, _ in moves))
-    return list(map(slice, [0, *ends], ends))
-
-
-def _store_result(is_kept: NDArray[np.bool_], moved: NDArray[np.int64]) -> L2StoreResult:
-    if not is_kept.all():
-        return L2StoreResult(False, 0)
-    return L2StoreResult(True, int(moved.sum()))
+@contextmanager
+def _or_else(results: Results[Any], number: int, failed: Any) -> Iterator[None]:
+    """Give a task that raises the result ``failed``, or LMCache would wait for ever."""
+    try:
+        yield
+    except Exception:
+        _logger.exception("kvlane: a task of LMCache failed")
+        results.add({number: failed})
 
 
 def _bitmap(which: NDArray[np.bool_]) -> Bitmap:

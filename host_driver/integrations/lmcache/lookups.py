@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 
 from host_driver.integrations.agent_link import LinkCall
 from host_driver.integrations.lmcache.object_keys import KeyMaker, ObjectKey
-from host_driver.integrations.lmcache.tasks import Results
+from host_driver.integrations.lmcache.results import Results
 from kvlane.capsule import KeyArray
 
 Found = NDArray[np.bool_]

@@ -2,29 +2,24 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
 from dataclasses import asdict, dataclass, replace
-from functools import partial
 
 import numpy as np
 from numpy.typing import NDArray
 
 from host_driver.config import MIN_STAGING_BYTES
-from host_driver.integrations.agent_link import AgentLink, LinkCall
-from host_driver.integrations.lmcache.movement import Movement, TransferLinks, lengths_of
+from host_driver.integrations.agent_link import START_WAIT_S, AgentLink, LinkCall
 from host_driver.integrations.lmcache.settings import AdapterSettings
+from host_driver.integrations.mover.in_place import InPlaceJob
+from host_driver.integrations.mover.threads import Mover
 from host_driver.integrations.naming import of_tenant
 from host_driver.operations.buffers import Blocks
-from host_driver.results import RetrieveResult, StoreResult
-from host_driver.sync import Begun, SyncDpu
 from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.limits import KEY_BYTES
 
 _WARM_UPS = 8
 """Dummy lookups at the start, because a process's first calls are several times slower."""
-
-_logger = logging.getLogger(__name__)
 
 
 @dataclass(slots=True)
@@ -50,18 +45,20 @@ class ObjectStore:
     def __init__(self, settings: AdapterSettings) -> None:
         self.figures = ObjectFigures()
         self._settings = settings
-        self._asking = self._connect(MIN_STAGING_BYTES)
-        self._transfers = TransferLinks(
-            [self._connect(settings.driver.staging_bytes) for _ in range(settings.connections)]
-        )
-        self._links = [self._asking, *self._transfers.links]
-        self._told_too_long = False
+        self._asking = self._connect(MIN_STAGING_BYTES, START_WAIT_S)
+        wait_s = START_WAIT_S if self._asking.is_up else 0
+        self._transfers = [
+            self._connect(settings.driver.staging_bytes, wait_s)
+            for _ in range(settings.connections)
+        ]
+        self._links = [self._asking, *self._transfers]
+        self._mover = Mover(self._transfers)
         for _ in range(_WARM_UPS):
             self.find(np.zeros((1, KEY_BYTES), np.uint8)).result()
 
     def register(self, memory: NDArray[np.uint8]) -> None:
         """Let objects in ``memory`` move without a copy."""
-        for link in self._transfers.links:
+        for link in self._transfers:
             link.register(memory)
 
     def rouse(self) -> None:
@@ -82,47 +79,28 @@ class ObjectStore:
         found = self._asking.call(lambda dpu: dpu.exist(keys), None)
         return np.zeros(len(keys), np.bool_) if found is None else ~found
 
-    def begin_store(self, keys: KeyArray, blocks: Blocks) -> Callable[[], NDArray[np.uint8]]:
-        """Start a store. Call the result soon; it waits and returns each key's ``KeyStatus``."""
+    def move(
+        self, keys: KeyArray, blocks: Blocks, report: Callable[[InPlaceJob], None], *, is_load: bool
+    ) -> None:
+        """Start a load or a store, whose end any thread may ``report``."""
 
-        def begin(share: slice, dpu: SyncDpu) -> Begun[StoreResult]:
-            return dpu.begin_store(keys[share], blocks[share])
+        def count_and_report(job: InPlaceJob) -> None:
+            self._count(job)
+            report(job)
 
-        return partial(self._finish_store, Movement(self._transfers, blocks, begin), blocks)
+        links = len(self._transfers)
+        self._mover.submit(InPlaceJob(keys, blocks, count_and_report, is_load=is_load, links=links))
 
-    def _finish_store(self, stores: Movement[StoreResult], blocks: Blocks) -> NDArray[np.uint8]:
-        statuses = np.full(len(blocks), KeyStatus.ABORTED, np.uint8)
-        for share, result in stores.results():
-            statuses[share] = result.statuses
-        stored = int(np.count_nonzero(statuses == KeyStatus.OK))
-        stored_before = int(np.count_nonzero(statuses == KeyStatus.EXISTS))
-        self.figures.stored += stored
+    def _count(self, job: InPlaceJob) -> None:
+        moved = int(np.count_nonzero(job.statuses == KeyStatus.OK))
+        if job.is_load:
+            self.figures.asked_for += len(job.statuses)
+            self.figures.loaded += moved
+            return
+        stored_before = int(np.count_nonzero(job.statuses == KeyStatus.EXISTS))
+        self.figures.stored += moved
         self.figures.stored_before += stored_before
-        self.figures.not_stored += len(statuses) - stored - stored_before
-        if not self._told_too_long and (statuses == KeyStatus.BAD_LENGTH).any():
-            self._told_too_long = True
-            _logger.error(
-                "kvlane: objects of %d bytes exceed the agent's limit; raise its block_bytes",
-                lengths_of(blocks).max(),
-            )
-        return statuses
-
-    def begin_load(self, keys: KeyArray, into: Blocks) -> Callable[[], NDArray[np.bool_]]:
-        """Start a load. Call the result soon; it waits and marks the exactly filled buffers."""
-
-        def begin(share: slice, dpu: SyncDpu) -> Begun[RetrieveResult]:
-            return dpu.begin_retrieve(keys[share], into[share])
-
-        self.figures.asked_for += len(keys)
-        return partial(self._finish_load, Movement(self._transfers, into, begin), into)
-
-    def _finish_load(self, loads: Movement[RetrieveResult], into: Blocks) -> NDArray[np.bool_]:
-        loaded = np.zeros(len(into), np.bool_)
-        lengths = lengths_of(into)
-        for share, result in loads.results():
-            loaded[share] = result.ok & (result.lengths == lengths[share])
-        self.figures.loaded += int(np.count_nonzero(loaded))
-        return loaded
+        self.figures.not_stored += len(job.statuses) - moved - stored_before
 
     def delete(self, keys: KeyArray) -> NDArray[np.bool_]:
         """Delete objects, and mark the keys that are now absent."""
@@ -152,8 +130,9 @@ class ObjectStore:
         """End all connections. Running transfers fail and touch no memory afterwards."""
         for link in self._links:
             link.close()
+        self._mover.close()
 
-    def _connect(self, staging_bytes: int) -> AgentLink:
+    def _connect(self, staging_bytes: int, wait_s: float) -> AgentLink:
         settings = self._settings
         return AgentLink(
             settings.target,
@@ -161,4 +140,5 @@ class ObjectStore:
             salt=settings.salt.encode(),
             config=replace(settings.driver, staging_bytes=staging_bytes),
             deadline_ms=settings.deadline_ms,
+            wait_s=wait_s,
         )

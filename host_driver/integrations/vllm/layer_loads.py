@@ -7,81 +7,149 @@ blocks.
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
-from functools import partial
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
-from host_driver.integrations.vllm.copier import Copier, CopyThread
+from host_driver.integrations.agent_link import AgentLink
+from host_driver.integrations.mover.jobs import Batch, Job, Wait
+from host_driver.integrations.mover.threads import Mover
+from host_driver.integrations.vllm.figures import Figures
 from host_driver.integrations.vllm.plan import BlockRun
-from host_driver.integrations.vllm.staging import Wait
+from host_driver.integrations.vllm.staged_cache import StagedCache
 from host_driver.regions.block_kernels import crc_blocks
+from host_driver.results import RetrieveResult
+from kvlane.capsule import KeyArray
 
 LEAST_BYTES = 1 << 20
 """Smaller layers are retrieved several at a time, or call overhead would dominate."""
 
 
-@dataclass(slots=True)
-class _Wanted:
-    """The blocks that one step loads; each array has one entry per block."""
+class Layers(NamedTuple):
+    """The layers of a block, as ``PagedCache`` has them."""
 
-    keys: list[bytes]
-    block_ids: NDArray[np.int64]
-    stored_sums: NDArray[np.uint32]
-    """The agent's checksums with the first part. A change means that the block was replaced."""
-    sums: NDArray[np.uint32]
-    """Running checksums of the received parts."""
-    ready: Wait
-    queued_s: float
-    loads: int
-    last_copy: Wait | None = None
+    positions: Mapping[str, int]
+    starts: Sequence[int]
+    verifies: bool
+    """Whether the layers' checksum is compared with their block's."""
+
+
+class _StepLoad(Job):
+    """Loads the blocks of one step; each array has one entry per block."""
+
+    is_load = True
+
+    def __init__(
+        self,
+        staged: StagedCache,
+        runs: list[BlockRun],
+        layers: Layers,
+        parts: Iterable[range],
+        announce: Callable[[range, Wait | None], None],
+        report: Callable[[_StepLoad], None],
+    ) -> None:
+        """``announce`` gets each of the ``parts`` but the last, with the device's copy of it."""
+        self._staged = staged
+        self._layers = layers
+        self._announce = announce
+        self._report = report
+        self.runs = runs
+        self.block_ids = np.array([each for run in runs for each in run.block_ids], np.int64)
+        count = len(self.block_ids)
+        self.is_whole = np.ones(count, np.bool_)
+        self._stored_sums = np.zeros(count, np.uint32)
+        """The agent's checksums with the first part. A change means that a block was replaced."""
+        self._sums = np.zeros(count, np.uint32)
+        """Running checksums of the received parts."""
+        self._spans = [
+            (part, span) for part in parts for span in staged.spans(0, count, self._bytes_of(part))
+        ]
+        self.batches = len(self._spans)
+        self._settled = 0
+        self._keys: KeyArray
+        self._last_copy: Wait | None = None
+
+    def open(self, batch: int, slot: int) -> Batch:
+        if batch == 0:
+            self._keys = self._staged.keys(0, [name for run in self.runs for name in run.names])
+        part, span = self._spans[batch]
+        return Batch(self._keys[span], self._rows(batch, slot), self._layers.starts[part.start])
+
+    def settle(self, batch: int, slot: int, result: RetrieveResult) -> bool:
+        part, span = self._spans[batch]
+        rows = self._rows(batch, slot)
+        if part.start == 0:
+            self._stored_sums[span] = result.checksums
+        if self._layers.verifies:
+            addresses = rows.ctypes.data + rows.shape[1] * np.arange(len(rows))
+            crc_blocks(addresses, np.full(len(rows), rows.shape[1], np.int64), self._sums[span])
+        self.is_whole[span] &= result.ok & (result.checksums == self._stored_sums[span])
+        # Slices stay in pinned memory, whereas a mask would copy the rows out of it.
+        for came in _true_spans(self.is_whole[span]):
+            block_ids = self.block_ids[span][came].tolist()
+            self._last_copy = self._staged.caches[0].scatter(rows[came], block_ids, part.start)
+            self._staged.keep_for(slot, self._last_copy)
+        self._settled += 1
+        if span.stop == len(self.block_ids) and self._settled < self.batches:
+            self._announce(part, self._last_copy)
+        return bool(self.is_whole.any())
+
+    def drain(self) -> None:
+        self._staged.wait_for_all()
+
+    def end(self) -> None:
+        if self.has_failed or self._settled < self.batches:
+            self.is_whole[:] = False
+        if self._layers.verifies:
+            self.is_whole &= self._sums == self._stored_sums
+        self._report(self)
+
+    def _bytes_of(self, part: range) -> int:
+        return self._layers.starts[part.stop] - self._layers.starts[part.start]
+
+    def _rows(self, batch: int, slot: int) -> NDArray[np.uint8]:
+        part, span = self._spans[batch]
+        return self._staged.rows(slot, span.stop - span.start, self._bytes_of(part))
 
 
 class LayerLoader:
     """Loads each step's blocks in the order of the layers."""
 
     def __init__(
-        self,
-        copier: Copier,
-        layers: Mapping[str, int],
-        layer_starts: Sequence[int],
-        *,
-        verifies: bool,
+        self, mover: Mover, staged: StagedCache, figures: Figures, link: AgentLink, layers: Layers
     ) -> None:
-        """``layers`` and ``layer_starts`` are the cache's. ``verifies`` turns checksums on."""
-        self._copier, self._layers, self._verifies = copier, layers, verifies
-        self._starts, self._num_layers = layer_starts, len(layer_starts) - 1
-        (self._cache,) = copier.caches
-        self._silent = dict(layers)
+        self._mover = mover
+        self._staged = staged
+        self._figures = figures
+        self._link = link
+        self._layers = layers
+        self._num_layers = len(layers.starts) - 1
+        self._silent = dict(layers.positions)
         """The layers that the model has never waited for. An indexer reads without waiting."""
         self._news = threading.Condition()
         self._copies: list[Wait | None] = [None] * self._num_layers
         """For each layer that has left the network, the device's copy if that may still run."""
         self._missing: set[int] = set()
-        self._worker = CopyThread("kvlane-layers", self._load)
 
     def begin(self, runs: Iterable[BlockRun], ready: Wait) -> None:
         """Queue a step's loads, which start when ``ready`` returns. Wait for the silent layers."""
         listed = list(runs)
-        queued_s = self._copier.deadline.stalled_s
-        keys = self._copier.keys(name for run in listed for name in run.names)
-        block_ids = np.array([each for run in listed for each in run.block_ids], np.int64)
-        sums = np.zeros((2, len(keys)), np.uint32)
-        wanted = _Wanted(keys, block_ids, sums[0], sums[1], ready, queued_s, len(listed))
+        parts = self._parts(sum(len(run.names) for run in listed))
+        load = _StepLoad(self._staged, listed, self._layers, parts, self._announce, self._report)
         with self._news:
             self._copies = []
-        self._worker.put(wanted)
+        self._mover.submit(load, ready)
         if self._silent:
             self._wait_for(max(self._silent.values()))
 
     def wait_for_layer(self, name: str) -> None:
         """Wait until this layer of every block has arrived or failed."""
         # A layer without a KV cache does not wait.
-        if name in self._layers:
+        if name in self._layers.positions:
             self._silent.pop(name, None)
-            self._wait_for(self._layers[name])
+            self._wait_for(self._layers.positions[name])
 
     def take_ended(self) -> dict[str, bool]:
         """Return no requests, because none waits outside its step."""
@@ -94,10 +162,6 @@ class LayerLoader:
             missing, self._missing = self._missing, set()
         return missing
 
-    def close(self) -> None:
-        """Wait for the queued loads."""
-        self._worker.close()
-
     def _wait_for(self, layer: int) -> None:
         if len(self._copies) <= layer:
             with self._news:
@@ -105,83 +169,36 @@ class LayerLoader:
         if copy := self._copies[layer]:
             copy()
 
-    def _load(self, wanted: _Wanted) -> None:
-        begun, there = self._copier.clock_s(), np.zeros(0, np.intp)
-        try:
-            wanted.ready()
-            begun = self._copier.clock_s()
-            there = self._fetch(wanted)
-        finally:
-            missing = np.delete(wanted.block_ids, there).tolist()
-            nbytes = len(there) * self._cache.block_bytes
-            self._copier.count_loads(wanted.loads, len(there), len(missing), nbytes, begun)
-            with self._news:
-                self._missing.update(missing)
-                self._copies = [None] * self._num_layers
-                self._news.notify_all()
+    def _announce(self, part: range, copy: Wait | None) -> None:
+        with self._news:
+            self._copies += [copy] * len(part)
+            self._news.notify_all()
 
-    def _fetch(self, wanted: _Wanted) -> NDArray[np.intp]:
-        """Load all layers, and return the positions of the complete blocks."""
-        there = np.arange(len(wanted.keys))
-        try:
-            for layers in self._parts(len(there)):
-                there = self._fetch_layers(wanted, there, layers)
-                if layers.stop < self._num_layers:
-                    with self._news:
-                        self._copies += [wanted.last_copy] * len(layers)
-                        self._news.notify_all()
-        finally:
-            self._copier.staging.wait_for_all()
-        if self._verifies:
-            there = there[wanted.sums[there] == wanted.stored_sums[there]]
-        return there
+    def _report(self, load: _StepLoad) -> None:
+        missing = load.block_ids[~load.is_whole].tolist()
+        loaded = len(load.block_ids) - len(missing)
+        self._figures.add(
+            loads=len(load.runs),
+            loaded_blocks=loaded,
+            loaded_bytes=loaded * self._layers.starts[-1],
+            missing_blocks=len(missing),
+            load_seconds=load.seconds,
+        )
+        with self._news:
+            self._missing.update(missing)
+            self._copies = [None] * self._num_layers
+            self._news.notify_all()
 
     def _parts(self, num_blocks: int) -> Iterator[range]:
         """Yield the layers that are retrieved together."""
+        starts = self._layers.starts
         first = 0
-        if not self._copier.link.pipeline:  # the agent would decode the whole block for each part
+        if not self._link.pipeline:  # the agent would decode the whole block for each part
             for stop in range(1, self._num_layers):
-                if (self._starts[stop] - self._starts[first]) * num_blocks >= LEAST_BYTES:
+                if (starts[stop] - starts[first]) * num_blocks >= LEAST_BYTES:
                     yield range(first, stop)
                     first = stop
         yield range(first, self._num_layers)
-
-    def _fetch_layers(
-        self, wanted: _Wanted, chosen: NDArray[np.intp], layers: range
-    ) -> NDArray[np.intp]:
-        """Load some layers of the ``chosen`` blocks; return the positions that succeeded."""
-        staging, deadline = self._copier.staging, self._copier.deadline
-        offset = self._starts[layers.start]
-        came = [chosen[:0]]
-        for batch, rows in staging.batches(len(chosen), self._starts[layers.stop] - offset):
-            if deadline.has_passed(wanted.queued_s):
-                break
-            part = chosen[batch]
-            ok = deadline.watch(partial(self._retrieve, wanted, part, rows, offset))
-            # Slices stay in pinned memory, whereas a mask would copy the rows out of it.
-            for span in _true_spans(ok):
-                block_ids = wanted.block_ids[part[span]].tolist()
-                wanted.last_copy = self._cache.scatter(rows[span], block_ids, layers.start)
-                staging.keep_for(wanted.last_copy)
-            came.append(part[ok])
-        return np.concatenate(came)
-
-    def _retrieve(
-        self, wanted: _Wanted, part: NDArray[np.intp], rows: NDArray[np.uint8], offset: int
-    ) -> NDArray[np.bool_]:
-        """Retrieve parts, and mark those that belong to the same block as the earlier parts."""
-        keys = [wanted.keys[i] for i in part.tolist()]
-        result = self._copier.link.call(lambda dpu: dpu.retrieve(keys, rows, offset=offset), None)
-        if result is None:
-            return np.zeros(len(part), np.bool_)
-        if offset == 0:
-            wanted.stored_sums[part] = result.checksums
-        if self._verifies:
-            sums, lengths = wanted.sums[part], np.full(len(part), rows.shape[1], np.int64)
-            crc_blocks(rows.ctypes.data + rows.shape[1] * np.arange(len(part)), lengths, sums)
-            wanted.sums[part] = sums
-        ok: NDArray[np.bool_] = result.ok & (result.checksums == wanted.stored_sums[part])
-        return ok
 
 
 def _true_spans(marks: NDArray[np.bool_]) -> list[slice]:

@@ -15,8 +15,8 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from host_driver.integrations.mover.jobs import Wait
 from host_driver.integrations.vllm.block_map import BlockMap, map_blocks
-from host_driver.integrations.vllm.staging import Wait
 
 _WORDS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 """Types by their size. A device's kernels move one element in each thread."""

@@ -1,9 +1,6 @@
-"""The transfers of the secondary tier. Threads do all of them; no call waits.
+"""The transfers of the secondary tier. The mover does all of them; no call waits.
 
 Each block is a row of vLLM's CPU cache, which the agent reads and writes in place.
-
-Only each call has a deadline, so jobs go on for as long as the agent answers. A call that misses
-its deadline takes the link down, and the rest of all jobs and lookups then fails at once.
 """
 
 from __future__ import annotations
@@ -14,6 +11,7 @@ import time
 from collections import deque
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import compress
 
 import numpy as np
@@ -21,13 +19,12 @@ from numpy.typing import NDArray
 
 from host_driver.integrations.agent_link import AgentLink
 from host_driver.integrations.inventory import Inventory, Notice, Offer
-from host_driver.integrations.vllm.copier import CopyThread
+from host_driver.integrations.mover.in_place import InPlaceJob
+from host_driver.integrations.mover.threads import Mover
 from host_driver.integrations.vllm.epoch import private_epoch
 from host_driver.integrations.vllm.tier_lookups import TierLookups
-from kvlane.keys import adopted_key
-
-_CALL_BYTES = 16 << 20
-"""A longer job takes several calls, each with its own timeout."""
+from kvlane.capsule import KeyArray
+from kvlane.native.key_batches import keys_by_root
 
 
 @dataclass(slots=True)
@@ -55,7 +52,7 @@ class TierJobs:
         link.register(rows)
         self.epoch = b""
         self.lookups = TierLookups(self._look_up, self._are_stored)
-        self._threads = [CopyThread(f"kvlane-{name}", self._move) for name in ("save", "load")]
+        self._mover = Mover([link])
         self._ended: deque[TierJob] = deque()
         self._idle = threading.Condition()
         self._running = 0
@@ -66,7 +63,11 @@ class TierJobs:
         """Queue a job. Its rows must stay untouched until ``take_ended`` returns it."""
         with self._idle:
             self._running += 1
-        self._threads[job.is_load].put(job)
+        # The first connection loads the kernel that makes keys, which the scheduler must not.
+        count = len(job.names) if self._link.has_connected else 0
+        keys = self._keys(job.names[:count])
+        rows = [self._rows[row_id] for row_id in job.row_ids[:count]]
+        self._mover.submit(InPlaceJob(keys, rows, partial(self._report, job), is_load=job.is_load))
 
     def take_ended(self) -> list[TierJob]:
         """Return the jobs that have ended since the last call."""
@@ -97,40 +98,30 @@ class TierJobs:
         if not len(self._rows):
             return
         self.lookups.close()
-        for each in (*self._threads, self.inventory):
+        for each in (self._mover, self.inventory):
             if each is not None:
                 each.close()
         self._link.close()
         self._rows = np.empty((0, 1), np.uint8)
         # The errors of a lost session refer to rows, through the link and through cycles.
-        del self._link
+        del self._link, self._mover
         gc.collect()
 
-    def _keys(self, names: Iterable[bytes]) -> list[bytes]:
-        return [adopted_key(self._root, name + self.epoch) for name in names]
+    def _keys(self, names: Iterable[bytes]) -> KeyArray:
+        keys: KeyArray = keys_by_root([self._root], [name + self.epoch for name in names])[0]
+        return keys
 
     def _are_stored(self, names: Sequence[bytes]) -> NDArray[np.bool_] | None:
-        return self._link.probe(self._keys(names))
+        return self._link.probe(self._keys(names)) if self._link.has_connected else None
 
     def _look_up(self, names: Sequence[bytes]) -> Iterable[bool]:
-        keys = self._keys(names)
-        return self._link.call(lambda dpu: dpu.exist(keys), ())
+        return self._link.call(lambda dpu: dpu.exist(self._keys(names)), ())
 
-    def _move(self, job: TierJob) -> None:
-        begun, at_once = time.monotonic(), max(_CALL_BYTES // self._rows.shape[1], 1)
-        move = self._retrieve if job.is_load else self._link.store
-        try:
-            for start in range(0, len(job.names), at_once):
-                part = slice(start, start + at_once)
-                rows = [self._rows[row_id] for row_id in job.row_ids[part]]
-                job.moved += compress(job.names[part], move(self._keys(job.names[part]), rows))
-        finally:
-            job.ended_s = time.monotonic()
-            job.seconds = job.ended_s - begun
-            self._ended.append(job)
-            with self._idle:
-                self._running -= 1
-                self._idle.notify_all()
-
-    def _retrieve(self, keys: Sequence[bytes], rows: list[NDArray[np.uint8]]) -> Iterable[bool]:
-        return self._link.call(lambda dpu: dpu.retrieve(keys, rows).ok, ())
+    def _report(self, job: TierJob, moved: InPlaceJob) -> None:
+        job.moved = list(compress(job.names, moved.ok))
+        job.seconds = moved.seconds
+        job.ended_s = time.monotonic()
+        self._ended.append(job)
+        with self._idle:
+            self._running -= 1
+            self._idle.notify_all()

@@ -6,13 +6,15 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from host_driver.integrations.agent_link import AgentLink
-from host_driver.integrations.vllm.copier import Copier
+from host_driver.integrations.mover.threads import Mover
+from host_driver.integrations.vllm.block_loads import Loader
+from host_driver.integrations.vllm.block_saves import Saver
 from host_driver.integrations.vllm.figures import Figures
-from host_driver.integrations.vllm.layer_loads import LayerLoader
+from host_driver.integrations.vllm.layer_loads import LayerLoader, Layers
 from host_driver.integrations.vllm.plan import StepPlan
 from host_driver.integrations.vllm.settings import ConnectorSettings
 from host_driver.integrations.vllm.shards import shard_roots
-from host_driver.integrations.vllm.transfers import Loader, Saver
+from host_driver.integrations.vllm.staged_cache import StagedCache
 
 if TYPE_CHECKING:
     from host_driver.integrations.vllm.paged_cache import PagedCache
@@ -34,21 +36,22 @@ class WorkerSide:
         self._link, self._written = link, caches[0].written
         self.figures = Figures()
 
-        def new_copier(deadline_ms: int) -> Copier:
+        def new_staged() -> StagedCache:
             widest = max(caches, key=lambda cache: cache.block_bytes)
             staging = widest.new_staging(settings.staging_bytes)
             link.register(staging)
-            return Copier(link, caches, by_group, staging, self.figures, deadline_ms / 1e3)
+            return StagedCache(caches, by_group, staging)
 
-        copier, verifies = new_copier(settings.exchange_ms), settings.driver.verify_checksums
+        loading = new_staged()
+        self._mover = Mover([link], loading.slots)
         self.loads: Loader | LayerLoader
         if settings.by_layer:
-            layers, starts = caches[0].layers, caches[0].layer_starts
-            self.loads = LayerLoader(copier, layers, starts, verifies=verifies)
+            verifies = settings.driver.verify_checksums
+            layers = Layers(caches[0].layers, caches[0].layer_starts, verifies)
+            self.loads = LayerLoader(self._mover, loading, self.figures, link, layers)
         else:
-            self.loads = Loader(copier)
-        # No request waits for a save, so a save may use the whole deadline.
-        self.saver = Saver(new_copier(settings.deadline_ms - settings.exchange_ms))
+            self.loads = Loader(self._mover, loading, self.figures)
+        self.saver = Saver(self._mover, new_staged(), self.figures)
 
     def begin_loads(self, plan: StepPlan) -> None:
         """Start the plan's loads in the background."""
@@ -65,6 +68,5 @@ class WorkerSide:
 
     def close(self) -> None:
         """Finish the pending saves, and close the connection."""
-        self.loads.close()
-        self.saver.close()
+        self._mover.close()
         self._link.close()

@@ -130,5 +130,5 @@ def test_objects_beyond_the_pinned_memory_are_registered_and_come_back(
     assert adapter.store(keys, stored).is_successful()
     assert adapter.load(keys, loaded) == [0, 1, 2, 3]
     assert contents(loaded) == [1, 2, 3, 4]
-    for link in adapter.plugin._store._transfers.links:
+    for link in adapter.plugin._store._transfers:
         assert sum(map(len, link._memories)) == adapter.arena.numel()

@@ -4,11 +4,8 @@ from __future__ import annotations
 
 import sys
 import threading
-import zlib
 from contextlib import closing
-from types import SimpleNamespace
 
-import numpy as np
 import pytest
 import torch
 
@@ -16,11 +13,12 @@ from host_driver.integrations.vllm import layer_loads, paged_cache
 from host_driver.integrations.vllm.paged_cache import PagedCache
 from host_driver.integrations.vllm.plan import BlockRun, StepPlan
 from host_driver.integrations.vllm.settings import ConnectorSettings
-from host_driver.integrations.vllm.staging import Staging
+from host_driver.integrations.vllm.staged_cache import StagedCache
 from host_driver.integrations.vllm.worker import WorkerSide
 from kvlane.keys import adopted_key
 from tests.engines import simulated_device
 from tests.engines.simulated_device import on_device
+from tests.support.sending_link import SendingLink
 from tests.support.waiting import wait_until
 
 COUNTS = simulated_device.load()
@@ -37,37 +35,18 @@ SHAPES = {
 }
 
 
-class Agent:
-    """A link to an agent that is a dictionary."""
+class Agent(SendingLink):
+    """Its answers to loads can be held back."""
 
-    is_up, pipeline = True, ""
+    deadline_ms = 60_000
 
     def __init__(self):
-        self.stored, self.pending = {}, []
+        super().__init__()
         self.before_retrieve = lambda offset: None
 
-    def register(self, memory):
-        """Any memory will do."""
-
-    def close(self):
-        """Nothing is open."""
-
-    def call(self, operation, otherwise):
-        return operation(self)
-
-    def store(self, keys, rows, positions):
-        self.pending.append(COUNTS.pending)
-        self.stored.update(zip(keys, map(bytes, rows), strict=True))
-        return np.ones(len(keys), np.bool_)
-
-    def retrieve(self, keys, rows, offset=0):
+    def retrieve(self, keys, rows, offset):
         self.before_retrieve(offset)
-        self.pending.append(COUNTS.pending)
-        blocks = [self.stored.get(key) for key in keys]
-        for row, block in zip(rows, blocks, strict=True):
-            row[:] = np.frombuffer(block, np.uint8, len(row), offset) if block else 0
-        sums = np.array([zlib.crc32(block or b"") for block in blocks], np.uint32)
-        return SimpleNamespace(ok=np.array([bool(block) for block in blocks]), checksums=sums)
+        return super().retrieve(keys, rows, offset)
 
 
 class Rank:
@@ -145,8 +124,7 @@ def round_trip_is_right(shapes=EQUAL, *, clears=True, **settings):
         if clears:
             rank.queue_clearing()
         rank.begin_load()
-        assert rank.end_load() == set()
-        was_right = rank.is_right()
+        was_right = rank.end_load() == set() and rank.is_right()
         torch.accelerator.synchronize()
         return was_right and rank.is_right()
 
@@ -219,15 +197,20 @@ def test_a_batch_is_one_gather_and_one_transfer_that_overlap_with_the_network(sh
         rank.save()
         rank.begin_load()
         rank.end_load()
-        rank.agent.pending.clear()
+        in_flight = []
+
+        def watched(copy):
+            return lambda *told: in_flight.append(rank.agent.in_flight) or copy(*told)
+
+        rank.cache.gather = watched(rank.cache.gather)
+        rank.cache.scatter = watched(rank.cache.scatter)
         COUNTS.reset()
         rank.save()
         rank.begin_load()
         rank.end_load()
         # The ids of each of the 8 batches take a transfer too, and their chunks' numbers a kernel.
         assert (COUNTS.kernels, COUNTS.transfers, COUNTS.pageable_transfers) == (16, 16, 0)
-        is_copying = [bool(pending) for pending in rank.agent.pending]
-        assert is_copying == [True, True, True, False, False, True, True, True]
+        assert in_flight == [0, 1, 1, 1, 1, 1, 1, 0]
 
 
 @pytest.mark.parametrize("by_layer", [False, True])
@@ -294,20 +277,20 @@ def test_a_transfer_that_ignores_the_step_is_noticed(monkeypatch, caller, clears
 @pytest.mark.parametrize(
     "caller",
     [
-        pytest.param("batches", id="a buffer is reused before its copy has ended"),
-        pytest.param("wait_for", id="a buffer is stored before its copy has ended"),
+        pytest.param("rows", id="a buffer is reused before its copy has ended"),
+        pytest.param("open", id="a buffer is stored before its copy has ended"),
         pytest.param("wait_for_all", id="a load is reported before its copy has ended"),
     ],
 )
 @pytest.mark.parametrize("by_layer", [False, True])
 def test_a_missing_wait_for_a_buffer_is_noticed(monkeypatch, caller, by_layer):
-    wait_for = Staging._wait_for
+    wait_for = StagedCache.wait_for
 
     def unless_called_by(staging, turn):
         if sys._getframe(1).f_code.co_name != caller:
             wait_for(staging, turn)
 
-    monkeypatch.setattr(Staging, "_wait_for", unless_called_by)
+    monkeypatch.setattr(StagedCache, "wait_for", unless_called_by)
     assert not round_trip_is_right(by_layer=by_layer)
 
 

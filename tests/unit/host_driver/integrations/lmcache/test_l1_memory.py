@@ -8,8 +8,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from host_driver.integrations.lmcache import movement
-from host_driver.integrations.lmcache.movement import L1Memory
+from host_driver.integrations.lmcache import l1_memory
+from host_driver.integrations.lmcache.l1_memory import L1Memory
 from host_driver.operations.buffers import block_list
 from kvlane.errors import VerbsError
 
@@ -64,7 +64,7 @@ def test_only_the_pinned_part_is_registered_at_first(pinned: int | None, expecte
 
 
 def test_later_parts_are_registered_when_objects_lie_there(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(movement, "GROWTH_BYTES", 200)
+    monkeypatch.setattr(l1_memory, "GROWTH_BYTES", 200)
     parts: list[np.ndarray] = []
     memory = arena(parts.append, stable_registration_size=100)
     for end in (100, 150, 300, 900, 200, 950, 1000):

@@ -3,24 +3,23 @@
 from __future__ import annotations
 
 import threading
-import zlib
 from collections.abc import Callable, Iterator
-from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
 import pytest
 from numpy.typing import NDArray
 
+from host_driver.integrations.mover.threads import Mover
 from host_driver.integrations.vllm import layer_loads
-from host_driver.integrations.vllm.copier import Copier
 from host_driver.integrations.vllm.figures import Figures
-from host_driver.integrations.vllm.layer_loads import LayerLoader
+from host_driver.integrations.vllm.layer_loads import LayerLoader, Layers
 from host_driver.integrations.vllm.plan import BlockRun
+from host_driver.integrations.vllm.staged_cache import StagedCache
 from kvlane.keys import adopted_key
 from tests.support.memory_cache import MemoryCache
+from tests.support.sending_link import SendingLink
 from tests.support.small_engine import nothing
-from tests.support.vllm_requests import FakeLink
 
 LAYERS, LAYER_BYTES = 4, 8
 NAMES = {f"layer {number}": number for number in range(LAYERS)}
@@ -29,7 +28,7 @@ DEADLINE_S = 1.0
 ROOT = b"r" * 32
 
 
-class LayeredLink(FakeLink):
+class LayeredLink(SendingLink):
     """An agent that gives parts of blocks."""
 
     def __init__(self) -> None:
@@ -37,15 +36,10 @@ class LayeredLink(FakeLink):
         self.offsets: list[int] = []
         self.before_part: Any = lambda offset: None
 
-    def retrieve(self, keys: list[bytes], rows: NDArray[np.uint8], *, offset: int) -> Any:
+    def retrieve(self, keys: list[bytes], rows: NDArray[np.uint8], offset: int) -> Any:
         self.before_part(offset)
         self.offsets.append(offset)
-        ok, sums = np.zeros(len(keys), np.bool_), np.zeros(len(keys), np.uint32)
-        for i, key in enumerate(keys):
-            if block := self.stored.get(key):
-                ok[i], sums[i] = True, zlib.crc32(block)
-                rows[i] = np.frombuffer(block, np.uint8)[offset : offset + rows.shape[1]]
-        return SimpleNamespace(ok=ok, checksums=sums)
+        return super().retrieve(keys, rows, offset)
 
 
 class Room:
@@ -56,10 +50,10 @@ class Room:
         self.figures, self.now_s = Figures(), 0.0
         link: Any = self.link
         self.staging = staging = np.zeros((1, BLOCK_BYTES), np.uint8)
-        copier = Copier(
-            link, [self.cache], [[ROOT]], staging, self.figures, DEADLINE_S, lambda: self.now_s
-        )
-        self.loader = LayerLoader(copier, NAMES, self.cache.layer_starts, verifies=verifies)
+        staged = StagedCache([self.cache], [[ROOT]], staging)
+        self.mover = Mover([link], staged.slots, lambda: self.now_s)
+        layers = Layers(NAMES, self.cache.layer_starts, verifies)
+        self.loader = LayerLoader(self.mover, staged, self.figures, link, layers)
         for name in NAMES.keys() - {silent}:
             self.loader.wait_for_layer(name)
         self.blocks = np.random.default_rng(1).integers(0, 256, (6, BLOCK_BYTES), np.uint8)
@@ -95,7 +89,7 @@ def _small_exchanges(monkeypatch: pytest.MonkeyPatch) -> None:
 def room() -> Iterator[Room]:
     made = Room()
     yield made
-    made.loader.close()
+    made.mover.close()
 
 
 def test_a_layer_may_be_used_while_the_next_is_awaited(room: Room) -> None:
@@ -179,7 +173,7 @@ def test_bytes_that_changed_are_found_where_that_is_wanted(verifies: bool) -> No
     room = Room(verifies=verifies)
     retrieve = room.link.retrieve
 
-    def retrieve_changed(keys: list[bytes], rows: NDArray[np.uint8], *, offset: int) -> Any:
+    def retrieve_changed(keys: list[bytes], rows: NDArray[np.uint8], offset: int) -> Any:
         result = retrieve(keys, rows, offset=offset)
         if offset == LAYER_BYTES and room.key(2) in keys:
             rows[keys.index(room.key(2)), 3] ^= 1
@@ -188,7 +182,7 @@ def test_bytes_that_changed_are_found_where_that_is_wanted(verifies: bool) -> No
     room.link.retrieve = retrieve_changed  # type: ignore[method-assign]
     room.begin()
     assert room.loader.take_missing() == ({12} if verifies else set())
-    room.loader.close()
+    room.mover.close()
 
 
 def test_a_step_goes_on_without_an_agent(room: Room) -> None:
@@ -237,7 +231,7 @@ def test_a_layer_that_never_waits_is_there_before_the_step_starts() -> None:
     arrived, expected = room.layer(1)
     is_there = np.array_equal(arrived, expected)
     may_come.set()
-    room.loader.close()
+    room.mover.close()
     assert is_there
 
 

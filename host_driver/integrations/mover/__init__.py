@@ -1,0 +1,1 @@
+"""The mover, which loads and saves the blocks of all engines."""

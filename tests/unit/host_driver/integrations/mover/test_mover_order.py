@@ -1,0 +1,114 @@
+"""The order of loads and saves, and the saves that are dropped."""
+
+from collections import deque
+from random import Random
+
+import pytest
+
+from host_driver.integrations.mover.jobs import Job
+from host_driver.integrations.mover.order import LOADS_PER_SAVE, LoadLine, SaveLine
+from kvlane.limits import MAX_SAVE_BACKLOG_BYTES
+
+LIMIT_S = 3
+
+
+def job(request, batches, batch_bytes=1):
+    made = Job()
+    made.request = request
+    made.batches = batches
+    made.nbytes = batches * batch_bytes
+    return made
+
+
+def lines(most_bytes=MAX_SAVE_BACKLOG_BYTES):
+    loads = LoadLine(2, LIMIT_S)
+    return loads, SaveLine(2, LIMIT_S, loads, most_bytes)
+
+
+def served(line, turns=10_000):
+    """Run some turns, and return the request of each batch."""
+    requests = ""
+    while turns and (turn := line.take()):
+        turns -= 1
+        line.finish(turn, None)
+        requests += "" if turn.batch is None else turn.entry.job.request
+    return requests
+
+
+def test_a_short_load_waits_only_for_the_two_batches_in_flight():
+    loads, _ = lines()
+    loads.add(job("l", 2000), 0)
+    first, _, third = (loads.take() for _ in range(3))
+    assert third is None
+    loads.add(job("s", 1), 0)
+    loads.finish(first, None)
+    assert loads.take().entry.job.request == "s"
+
+
+@pytest.mark.parametrize(("direction", "order"), [(0, "abcaca"), (1, "aaabcc")])
+def test_loads_interleave_and_saves_stay_in_order(direction, order):
+    line = lines()[direction]
+    for request, batches in zip("abc", (3, 1, 2), strict=True):
+        line.add(job(request, batches), 0)
+    assert served(line) == order
+
+
+def test_saves_yield_to_loads_and_do_not_starve():
+    loads, saves = lines()
+    loads.add(job("l", 2 * LOADS_PER_SAVE), 0)
+    saves.add(job("s", 5), 0)
+    order = "".join(served(saves) + served(loads, 1) for _ in range(20))
+    assert order == ("s" + "l" * LOADS_PER_SAVE) * 2 + "sss"
+
+
+def test_a_full_backlog_drops_the_newest_save_and_those_behind_its_gap():
+    _, saves = lines(most_bytes=4)
+    assert [saves.add(job(request, 2), 0) for request in "abb"] == [True, True, False]
+    assert served(saves, 2) == "aa"
+    assert [saves.add(job(request, 1), 0) for request in "ba"] == [False, True]
+    assert served(saves) == "bba"
+    assert saves.add(job("b", 100), 0)
+
+
+def test_the_backlog_holds_100_000_tokens_however_long_they_wait():
+    _, saves = lines()
+    assert all(saves.add(job("a", 10, 2 << 20), now_s) for now_s in range(625))
+    assert len(served(saves)) == 100_000 // 16
+
+
+def test_a_lasting_lack_of_room_drops_the_old_saves_and_their_sequels():
+    _, saves = lines()
+    for request, now_s in zip("ababc", (0, 0, 2, 2, 2), strict=True):
+        saves.add(job(request, 2), now_s)
+    turn = saves.take()
+    assert saves.note_no_room(turn.entry, LIMIT_S - 1)
+    assert not saves.note_no_room(turn.entry, LIMIT_S)
+    saves.finish(turn, None)
+    assert served(saves) == "cc"
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_every_job_ends_once_after_a_prefix_of_its_batches(seed):
+    rng = Random(seed)
+    loads, saves = lines(most_bytes=8)
+    flying = {loads: deque(), saves: deque()}
+    moved = {}
+    for step in range(2000):
+        line = rng.choice([loads, saves])
+        if step < 1000 and rng.random() < 0.15:
+            if line.add(new := job(rng.choice("abc"), rng.randrange(5)), step / 10):
+                moved[new] = 0
+        elif turn := line.take():
+            flying[line].append(turn)
+        elif flying[line]:
+            turn = flying[line].popleft()
+            if line is saves and rng.random() < 0.2:
+                saves.note_no_room(turn.entry, step / 10)
+            line.finish(turn, rng.choice([None, 2]))
+            assert turn.batch in (None, moved[turn.entry.job])
+            moved[turn.entry.job] += 1
+            if turn.is_last:
+                del moved[turn.entry.job]
+        assert saves.backlog_bytes == sum(each.nbytes for each in moved) or loads.jobs
+        assert saves.backlog_bytes < 8 + 4
+    assert not moved
