@@ -12,6 +12,7 @@ import os
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any
 
 from host_driver.command_queue.queue import CommandQueue
@@ -35,6 +36,9 @@ STAY_LIMIT_NS = int(BUSY_WAIT_MS * 1_000_000)
 
 LONG_STAY_NS = 25_000_000
 """The same for a caller, while all deadlines are further away."""
+
+STREAM_STAY_NS = 100_000_000
+"""The same for a stream, whose thread handles no signals."""
 
 PIECE_BYTES = 96 << 10
 """The least that a STORE copies to staging before it sends a command."""
@@ -72,7 +76,7 @@ class Poller:
         self._in_direct_call = self._had_direct_call = False
         self._is_parked_long = False
         self._is_streaming = False
-        """True if a caller has promised to return, since the thread last drove."""
+        """True from the end of a stream's operation until the thread is needed again."""
         self._is_woken = False
         """True while ``_wake_fd`` is readable."""
         self._waiting = 0
@@ -91,7 +95,8 @@ class Poller:
         self._gate = threading.RLock()
         """Other threads hold the gate while they wait for ``_lock``. The driving thread passes it
         each round, and so cannot starve them."""
-        self._turn = threading.Condition()
+        self._turn_lock = threading.RLock()
+        self._turn = threading.Condition(self._turn_lock)
         self._wake_lock = threading.RLock()
 
     @property
@@ -199,17 +204,29 @@ class Poller:
         if self._turn_of is None and self._queue.idle:
             self._queue.rouse_peer()
 
-    def finish(self, operation: Operation[Any], *, will_return: bool = False) -> None:
-        """Drive until an operation has ended that was submitted by ``attempt`` or ``post``.
-
-        A caller that ``will_return`` soon for its other operations spares the thread a wake-up.
-        """
+    def finish(self, operation: Operation[Any]) -> None:
+        """Drive until an operation has ended that was submitted by ``attempt`` or ``post``."""
         try:
-            while not operation.ended:
-                if self._take_turn(operation):
-                    while not operation.ended:
-                        self._drive_once(operation, is_patient=True)
-            if will_return and self._device.moves_alone:
+            self._drive_to_end(operation, LONG_STAY_NS)
+        finally:
+            self._leave_turn(operation)
+
+    def post_in_stream(self, operation: Operation[Any]) -> None:
+        """Like ``post``, for a stream: a background thread that keeps several operations going."""
+        if not (self._is_streaming and self._lock.acquire(blocking=False)):
+            self.post(operation)
+            return
+        try:
+            operation.when_ended(self._announce_turn)
+            self._guarded(partial(self._queue.send, operation))
+        finally:
+            self._lock.release()
+
+    def finish_in_stream(self, operation: Operation[Any]) -> None:
+        """Like ``finish``. The caller returns soon, so the poller's thread may stay asleep."""
+        try:
+            self._drive_to_end(operation, STREAM_STAY_NS)
+            if self._is_streaming or self._device.moves_alone:
                 self._kept_until_ns = self._clock() + STAY_LIMIT_NS
                 self._is_streaming = True
         finally:
@@ -233,7 +250,7 @@ class Poller:
             self._queue.fail(error)
         self._end_rejected()
         self._wake()
-        with self._turn:
+        with self._turn_lock:
             self._await(lambda: self._turn_of is None, LEAVE_LIMIT_S)
         with self._wake_lock:
             os.close(self._wake_fd)
@@ -271,7 +288,7 @@ class Poller:
 
     def _hand_to_thread(self) -> None:
         """Have the queue driven for an operation that no caller will drive."""
-        if self._is_streaming:
+        if self._is_streaming and self._turn_of is None:
             self._is_streaming = False
             self._unparked.set()
         self._wake()
@@ -314,19 +331,22 @@ class Poller:
 
     # Driving
 
-    def _drive(self, awaited: Operation[Any] | None = None, is_patient: bool = False) -> Left:
+    def _drive(self, awaited: Operation[Any] | None = None, stay_ns: int = STAY_LIMIT_NS) -> Left:
         """Run the queue until Python has work. Only a caller with an ``awaited`` sleeps here."""
         with self._gate:
             pass
         with self._lock:
-            self._guarded(self._take_inbox)
+            if self._inbox:
+                self._guarded(self._take_inbox)
             if self._queue.failure is not None:
                 return Left.FAILED
             if awaited is not None and awaited.ended:
                 return Left.DONE  # another thread has ended it, and no completion may follow
-            spin_ns = 0 if self._queue.idle else self._spin_ns
-            is_long = is_patient and self._queue.has_time_until(self._clock() + LONG_STAY_NS)
-            stay_ns = LONG_STAY_NS if is_long else STAY_LIMIT_NS
+            # A stream has its next operation in flight, so spinning would gain it nothing.
+            is_ahead = self._is_streaming and len(self._queue.operations) > 1
+            spin_ns = 0 if is_ahead or self._queue.idle else self._spin_ns
+            if stay_ns > STAY_LIMIT_NS and not self._queue.has_time_until(self._clock() + stay_ns):
+                stay_ns = STAY_LIMIT_NS
             # Ctrl-C loses nothing here, because all state is in the records.
             left = self._queue.run(
                 spin_ns, stay_ns, may_sleep=awaited is not None, wake_fd=self._wake_fd
@@ -392,8 +412,13 @@ class Poller:
             return True
         return self._turn_of is not None or self._clock() < self._kept_until_ns
 
-    def _drive_once(self, awaited: Operation[Any], is_patient: bool = False) -> None:
-        if self._drive(awaited, is_patient) is Left.ASKED:
+    def _drive_to_end(self, awaited: Operation[Any], stay_ns: int) -> None:
+        if not awaited.ended and self._take_turn(awaited):
+            while not awaited.ended:
+                self._drive_once(awaited, stay_ns)
+
+    def _drive_once(self, awaited: Operation[Any], stay_ns: int = STAY_LIMIT_NS) -> None:
+        if self._drive(awaited, stay_ns) is Left.ASKED:
             self._clear_wake()
 
     def _sleep(self, timeout_ms: float) -> None:
@@ -418,7 +443,7 @@ class Poller:
     def _take_turn(self, operation: Operation[Any], *, must_wait: bool = True) -> bool:
         """Take the turn. Return False if the operation has ended, or the turn is taken and
         ``must_wait`` is False."""
-        with self._turn:
+        with self._turn_lock:
             if self._turn_of is not None:
                 if not must_wait:
                     return False
@@ -443,7 +468,7 @@ class Poller:
 
     def _leave_turn(self, operation: Operation[Any]) -> None:
         """Release the turn, if the caller of ``operation`` has it."""
-        with self._turn:
+        with self._turn_lock:
             if self._turn_of is operation:
                 self._turn_of = None
                 self._turn_thread = 0
@@ -455,5 +480,5 @@ class Poller:
 
     def _announce_turn(self) -> None:
         if self._waiting:
-            with self._turn:
+            with self._turn_lock:
                 self._turn.notify_all()

@@ -121,6 +121,13 @@ class CommandQueue:
         self._feed(operation)
         self._end_if_done(operation)
 
+    def send(self, operation: Operation[Any]) -> None:
+        """Submit an operation and send its commands; ``run`` and ``settle`` must follow soon."""
+        self.submit(operation)
+        if self._failure is None:
+            with self._device.hold():
+                kernels.pump(self.address)
+
     def call_directly(
         self, job: SingleJob, opcode: int, count: int, rows: Any, regions: Any
     ) -> int:
@@ -179,7 +186,7 @@ class CommandQueue:
         if self._failure is None and now_ns >= self._next_look_ns:
             self._next_look_ns = now_ns + LOOK_INTERVAL_NS
             self._expire(now_ns)
-            if self._asks_state and self._queue_pair.state is QpState.ERR:
+            if self._asks_state and not worked and self._queue_pair.state is QpState.ERR:
                 self.fail(TransferError("the queue pair to the agent broke; connect anew"))
         return worked
 
@@ -256,7 +263,7 @@ class CommandQueue:
             self._end_if_done(operation)
             if operation.sequel is not None:
                 self.submit(operation.sequel)
-        if worked:
+        if worked and self._line:
             self._feed_line()
         return worked
 
@@ -286,6 +293,8 @@ class CommandQueue:
 
     def _expire(self, now_ns: int) -> None:
         overdue = [made for made in self.operations if made.deadline_ns <= now_ns]
+        if not overdue:
+            return
         sent = [made for made in overdue if any(job.in_flight for job in made.open_jobs)]
         if sent:
             # The agent may still write to their memory, and only closing prevents that.
@@ -298,8 +307,7 @@ class CommandQueue:
             name = operation.opcode.name
             operation.give_up(DeadlineError(f"{name} got no credit in time; it was not sent"))
             self._end_if_done(operation)
-        if overdue:
-            self._feed_line()
+        self._feed_line()
 
     def _give_up_on(self, overdue: list[Operation[Any]]) -> None:
         name = overdue[0].opcode.name

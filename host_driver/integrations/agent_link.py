@@ -216,6 +216,12 @@ class AgentLink:
         if chains := [each for each in chains if len(each) > 1]:
             self.call(lambda dpu: dpu._call(Session.hint_chains, chains), None)
 
+    def start_match(self, keys: KeyArray) -> None:
+        """Send a MATCH for its effect on eviction, and ignore its answer."""
+        session = self._supervisor.switch.session
+        if session is not None and session.poller.has_room():
+            self._attempt(lambda: session.start(session.match(keys)), None)
+
     def converse(self, name: str, operation: Callable[[ConversationCalls], T], otherwise: T) -> T:
         """Like ``call``, for a conversation. Each kind of failure is logged once."""
 

@@ -36,7 +36,7 @@ def outcome_of(session: Session, operation: Operation[Any], timeout_ms: int) -> 
     """Wait for a transfer, and return its result or raise its error."""
     if not operation.ended:
         operation.deadline_ns = time.monotonic_ns() + timeout_ms * 1_000_000
-        session.poller.finish(operation, will_return=True)
+        session.poller.finish_in_stream(operation)
     if isinstance(operation, SingleOperation):
         return session.short_path.result_of(operation)
     return operation.outcome()
@@ -44,7 +44,7 @@ def outcome_of(session: Session, operation: Operation[Any], timeout_ms: int) -> 
 
 def _send(session: Session, operation: Operation[Any]) -> Operation[Any]:
     if isinstance(operation, SingleOperation):
-        session.poller.post(operation)
+        session.poller.post_in_stream(operation)
     else:
         session.post(operation)
     operation.deadline_ns = _NEVER_NS

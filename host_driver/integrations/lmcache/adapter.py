@@ -111,6 +111,12 @@ class KvlaneL2Adapter(L2AdapterInterface):
         if keys:
             self._locks.release(key_names(self._maker.keys_of(keys)))
 
+    def submit_touch(self, keys: list[Any]) -> None:
+        """Mark objects as used, here and at the agent, without waiting."""
+        self._notify_keys_accessed(keys)
+        if keys:
+            self._store.touch(self._maker.keys_of(keys))
+
     def submit_load_task(self, keys: list[Any], objects: list[Any]) -> int:
         """Start loading objects, and return the task's number."""
         number = next(self._numbers)

@@ -69,6 +69,10 @@ class ObjectStore:
         """Start checking which keys are stored. The result is None without an agent."""
         return self._asking.begin(lambda dpu: dpu.begin_exist(keys))
 
+    def touch(self, keys: KeyArray) -> None:
+        """Have the agent count a use of the keys up to the first that it lacks."""
+        self._asking.start_match(keys)
+
     def count_lookup(self, looked_up: int, found: int) -> None:
         """Count a lookup's keys and hits."""
         self.figures.looked_up += looked_up

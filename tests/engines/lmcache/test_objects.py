@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from tests.engines.lmcache.adapters import OBJECT_BYTES, Adapter, contents, fill, object_keys
+from tests.support.waiting import wait_until
 
 
 def test_the_descriptors_differ(adapter: Adapter) -> None:
@@ -132,3 +133,14 @@ def test_objects_beyond_the_pinned_memory_are_registered_and_come_back(
     assert contents(loaded) == [1, 2, 3, 4]
     for link in adapter.plugin._store._transfers:
         assert sum(map(len, link._memories)) == adapter.arena.numel()
+
+
+def test_a_touch_reaches_the_agent(adapter: Adapter) -> None:
+    link = adapter.plugin._store._asking
+
+    def commands() -> dict[str, int]:
+        return link.call(lambda dpu: dict(dpu.stats().commands), {})
+
+    before = commands()
+    adapter.plugin.submit_touch(object_keys(3))
+    wait_until(lambda: commands() != before)
