@@ -45,7 +45,8 @@ class StagedCache:
 
     def keys(self, group: int, names: Sequence[bytes]) -> KeyArray:
         """Return the keys of this rank's parts of blocks, block by block."""
-        return keys_by_root(self.roots[group], names).swapaxes(0, 1).reshape(-1, KEY_BYTES)
+        by_block: KeyArray = keys_by_root(self.roots[group], names).swapaxes(0, 1)
+        return by_block.reshape(-1, KEY_BYTES)
 
     def spans(self, group: int, count: int, row_bytes: int) -> Iterator[slice]:
         """Cut ``count`` rows into batches."""

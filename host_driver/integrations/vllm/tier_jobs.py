@@ -51,7 +51,7 @@ class TierJobs:
         self._link, self._root, self._rows = link, root, rows
         link.register(rows)
         self.epoch = b""
-        self.lookups = TierLookups(self._look_up, self._are_stored)
+        self.lookups = TierLookups(self._look_up, self._check)
         self._mover = Mover([link])
         self._ended: deque[TierJob] = deque()
         self._idle = threading.Condition()
@@ -112,7 +112,10 @@ class TierJobs:
         return keys
 
     def _are_stored(self, names: Sequence[bytes]) -> NDArray[np.bool_] | None:
-        return self._link.probe(self._keys(names)) if self._link.has_connected else None
+        return self._link.probe(self._keys(names))
+
+    def _check(self, names: Sequence[bytes]) -> Iterable[bool]:
+        return self._link.check(self._keys(names))
 
     def _look_up(self, names: Sequence[bytes]) -> Iterable[bool]:
         return self._link.call(lambda dpu: dpu.exist(self._keys(names)), ())
