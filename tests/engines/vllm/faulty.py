@@ -48,12 +48,10 @@ def squeeze(pool, output):
 class FaultyConnector(KvlaneConnector):
     def register_kv_caches(self, kv_caches):
         super().register_kv_caches(kv_caches)
-        loads = self._worker.loads
-        begin = loads.begin
-        loads.begin = lambda runs, ready: begin(
-            runs, lambda: time.sleep(5 * has_fault("slow")) or ready()
-        )
-        for group, cache in zip(self._groups.each, loads._staged.caches, strict=True):
+        staged = self._worker.loads._staged
+        keys = staged.keys
+        staged.keys = lambda *told: time.sleep(5 * has_fault("slow")) or keys(*told)
+        for group, cache in zip(self._groups.each, staged.caches, strict=True):
             if group.kind != FULL:
                 cache.scatter = lambda rows, ids, scatter=cache.scatter: scatter(
                     np.zeros_like(rows) if has_fault("zero") else rows, ids
