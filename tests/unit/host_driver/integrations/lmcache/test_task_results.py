@@ -15,3 +15,10 @@ def test_results_close_their_descriptor_once() -> None:
         os.dup2(other.fileno(), number)  # as the system does with the next file
         results.close()
         os.close(number)  # fails if it is closed already
+
+
+def test_a_task_that_ends_after_the_close_still_has_its_one_result() -> None:
+    results: Results[int] = Results()
+    results.close()
+    results.add({1: 10})
+    assert (results.fetch(1), results.fetch(1)) == (10, None)
