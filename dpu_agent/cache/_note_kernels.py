@@ -14,7 +14,8 @@ from kvlane.jit import kernel
 from kvlane.native.atomics import prefetch
 from kvlane.native.rawmem import record_accessor, words_at
 
-MAX_NOTES = 32_768
+MAX_NOTES = 131_072
+"""Enough for the longest ordered prompt on eight ranks."""
 ABSENT = -1
 _NOTES_PER_SLOT = 4
 _BUCKETS_PER_ROW = 2
