@@ -43,7 +43,8 @@ class StoredParts:
 
     def match(self, chains: Sequence[Sequence[bytes]]) -> list[int]:
         """Return the length of each chain's stored prefix, and count that as a use."""
-        return list(map(self._match, chains))
+        # A link that is still connecting may be compiling the kernel of the keys.
+        return list(map(self._match, chains)) if self.is_up else [0] * len(chains)
 
     def _match(self, names: Sequence[bytes]) -> int:
         """Ask piece by piece, so that a miss costs no keys beyond its piece."""
@@ -60,10 +61,13 @@ class StoredParts:
     def order(self, names: Sequence[bytes]) -> None:
         """Tell the agent that blocks form one chain, which it then evicts from its end."""
         for link, roots in self._links:
-            link.hint_chains(list(keys_by_root(roots, names[:MAX_HINTED_KEYS])))
+            if link.is_up:
+                link.hint_chains(list(keys_by_root(roots, names[:MAX_HINTED_KEYS])))
 
     def probe(self, names: Sequence[bytes]) -> NDArray[np.bool_] | None:
         """Mark the stored blocks, without counting a lookup; None if the agent does not answer."""
+        if not self.is_up:
+            return None
         stored = np.ones(len(names), np.bool_)
         for link, roots in self._links:
             found = link.probe(keys_by_root(roots, names).reshape(-1, KEY_BYTES))

@@ -12,7 +12,8 @@ import pytest
 
 from host_driver.integrations.vllm import scheduler
 from tests.engines.vllm.engines import BLOCK_TOKENS
-from tests.engines.vllm.simulated_steps import MOST_STEPS, AtOnce, ConnectedEngine, answer_to
+from tests.engines.vllm.simulated_steps import MOST_STEPS, ConnectedEngine, answer_to
+from tests.support.vllm_requests import AtOnce
 
 SEEDS = 60
 REQUESTS = 12
