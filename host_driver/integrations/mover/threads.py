@@ -7,6 +7,7 @@ ends, whatever happens, but never while a transfer may touch its blocks.
 from __future__ import annotations
 
 import logging
+import os
 import threading
 import time
 from collections import deque
@@ -55,14 +56,19 @@ class Mover:
         """Each of the ``links`` to one agent has ``slots`` batches in flight in each direction."""
         self._links = links
         self._clock_s = clock_s
-        slots *= len(links)
-        deadline_s = links[0].deadline_ms / 1e3
-        self._loads = LoadLine(slots, deadline_s)
+        self._slots = slots * len(links)
+        self._is_closed = False
+        self._start()
+
+    def _start(self) -> None:
+        """Begin with empty lines and new threads, of which a forked child inherits none."""
+        self._pid = os.getpid()
+        deadline_s = self._links[0].deadline_ms / 1e3
+        self._loads = LoadLine(self._slots, deadline_s)
         self._saves = SaveLine(
-            slots, SAVE_DEADLINES * deadline_s, self._loads, MAX_SAVE_BACKLOG_BYTES
+            self._slots, SAVE_DEADLINES * deadline_s, self._loads, MAX_SAVE_BACKLOG_BYTES
         )
         self._lock = threading.Lock()
-        self._is_closed = False
         names = {self._loads: "kvlane-load", self._saves: "kvlane-save"}
         self._news = {line: threading.Condition(self._lock) for line in names}
         self._gates = {line: ThreadPoolExecutor(1, f"{name}-gate") for line, name in names.items()}
@@ -76,6 +82,8 @@ class Mover:
 
     def submit(self, job: Job, ready: Wait | None = None) -> None:
         """Queue a job, once ``ready`` has returned. A dropped job may end within this call."""
+        if self._pid != os.getpid():
+            self._start()
         line = self._loads if job.is_load else self._saves
         if ready is not None:
             try:

@@ -1,6 +1,8 @@
 """Jobs over several links: each ends once, also where links are lost or refuse."""
 
 import itertools
+import multiprocessing
+import os
 import threading
 from contextlib import closing
 from queue import SimpleQueue
@@ -112,3 +114,15 @@ def test_a_save_without_room(links, refusals, wait_s, saved):
     with closing(Mover(links[:1], clock_s=lambda: sum(waits))) as mover:
         assert (begin(mover)().statuses == KeyStatus.OK).sum() == saved
     assert len(waits) <= 7
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_a_forked_child_moves_its_own_jobs(links):
+    with closing(Mover(links)) as mover:
+        child = multiprocessing.get_context("fork").Process(
+            target=lambda: os._exit(not begin(mover)().ok.all())
+        )
+        child.start()
+        child.join()
+    assert child.exitcode == 0
