@@ -182,6 +182,10 @@ def _rows(layers: ModelLayers, setup: EngineSetup, cache: CacheSize) -> list[tup
             ("its room in the agent", _exact(stored.slot_bytes)),
             (f"blocks for {stored.block_tokens:,} tokens", f"{stored.blocks:,}"),
             (f"tokens in {bytes_text(setup.capacity_bytes)}", f"{stored.capacity_tokens:,}"),
+            (
+                "  room of each, for all ranks",
+                bytes_text(setup.capacity_bytes // stored.capacity_tokens),
+            ),
         ]
     return rows
 

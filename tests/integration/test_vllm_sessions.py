@@ -70,7 +70,7 @@ def test_a_hybrid_lists_its_last_window_and_its_states(agent):
         agent, [FakeRequest("1", 22, num_prompt_tokens=18, session_id="s")], HYBRID
     )
     (found,) = client.find("s").conversations
-    assert (found.versions[0].tokens, found.blocks_by_tier) == (20, [2 * (5 + 2 + 1)])
+    assert (found.versions[0].tokens, found.blocks_by_tier) == (20, [2 * (5 + 4 + 1)])
 
 
 @pytest.mark.slow

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from concurrent.futures import Executor, Future
 
-from host_driver.integrations.vllm.groups import CacheGroups
+from host_driver.integrations.vllm.groups import FULL, CacheGroups
 from host_driver.integrations.vllm.lookup import Names, StoredParts
 
 _SAMPLES = 16
@@ -18,11 +18,15 @@ _LAST_BLOCKS = 64
 """These include the last block of each rank that takes turns."""
 
 
-def watched_names(groups: CacheGroups, names: Names, tokens: int) -> list[list[bytes]]:
+def watched_names(
+    groups: CacheGroups, names: Names, tokens: int, handed_tokens: int
+) -> list[list[bytes]]:
     """Choose in each group the last blocks of a hit, and evenly spaced ones before them."""
     watched = []
     for at, group in enumerate(groups.each):
-        needed = names(at, group.needed(tokens))
+        # A shorter hit than the handed one may end where no window or state is saved.
+        is_promised = group.kind == FULL or tokens == handed_tokens
+        needed = names(at, group.needed(tokens)) if is_promised else []
         spaced = needed[: -_LAST_BLOCKS : max(len(needed) // _SAMPLES, 1)]
         watched.append(spaced + needed[-_LAST_BLOCKS:])
     return watched

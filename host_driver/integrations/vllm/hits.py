@@ -88,7 +88,9 @@ class Hits:
         if end <= tracked.local:
             return True
         if tracked.handover is None:
-            watched = watched_names(tracked.groups, tracked.names, end)
+            watched = watched_names(
+                tracked.groups, tracked.names, end, tracked.params.handed_tokens
+            )
             tracked.handover = self._lookups.watch(watched, self._handover_s)
         if not tracked.handover.has_ended():
             return False

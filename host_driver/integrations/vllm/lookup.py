@@ -100,13 +100,13 @@ class StoredPrompts:
     def longest_hit(self, names: Names, start: int, most: int) -> Hit:
         """Return the longest hit for an engine that has ``start`` tokens itself.
 
-        With windows or states, shorter hits may not exist.
+        With windows or states, shorter hits may not exist. If the engine has all, nothing is asked.
         """
         end = self._match(names, start, most)
         shared = end if self._full else 0
-        if not self._tails:
+        if not self._tails or start == most:
             return Hit(end, shared)
-        ends = np.arange(end, start, -self.groups.hit_tokens)
+        ends = np.arange(end, max(start - 1, 0), -self.groups.hit_tokens)
         # The last ends are the usual ones, and need few keys.
         for tried in filter(len, np.split(ends, _TRIED_ENDS)):
             left = tried

@@ -14,7 +14,7 @@ from host_driver.integrations.vllm.tracked import Tracked
 
 NULL_BLOCK = 0
 """vLLM's block for positions that hold no data, such as those before a window."""
-TEMPLATE_TOKENS = 16
+_TEMPLATE_TOKENS = 16
 """A chat template may change so many of a prompt's last tokens in the next turn."""
 
 BlockTables = Sequence[Sequence[int]]
@@ -53,6 +53,16 @@ def last_windows(tracked: Tracked, computed: int, tables: BlockTables) -> Choice
         yield from chosen
 
 
+def prompt_ends(tracked: Tracked) -> range:
+    """Return the lengths of the hits that end within a prompt's last tokens."""
+    groups = tracked.groups
+    tokens = tracked.request.num_prompt_tokens
+    named = groups.named_tokens(tokens // groups.hash_tokens)
+    last = min(tokens - 1, named, tracked.params.max_offload_tokens)
+    first = min(groups.named_tokens((tokens - _TEMPLATE_TOKENS) // groups.hash_tokens), last)
+    return range(first - first % groups.hit_tokens, last + 1, groups.hit_tokens)
+
+
 def _full_attention(tracked: Tracked, start: int, end: int) -> Choices:
     for at, group in tracked.groups.of_kind(FULL).items():
         yield at, range(start // group.block_tokens, end // group.block_tokens)
@@ -81,10 +91,7 @@ def _resume_points(tracked: Tracked, most: int) -> list[int]:
     request = tracked.request
     step = groups.hit_tokens
     limit = tracked.params.max_offload_tokens
-    named = groups.named_tokens(request.num_prompt_tokens // groups.hash_tokens)
-    last = min(request.num_prompt_tokens - 1, named, limit)
-    first = min(request.num_prompt_tokens - TEMPLATE_TOKENS, last)
-    points = set(range(first - first % step, last + 1, step))
+    points = set(prompt_ends(tracked))
     points.update(each - each % step for each in (tracked.shared, request.shared_prefix_boundary))
     least = max(tracked.planned + 1, tracked.local)
     if interval := groups.retention_tokens:

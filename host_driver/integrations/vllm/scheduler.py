@@ -254,13 +254,7 @@ class SchedulerSide:
         """Commit an ended request once its blocks are stored. A template may cut its answer."""
         request, sessions = tracked.request, self._duties.sessions
         if sessions and tracked.has_ended and not tracked.saves:
-            prompt = request.num_prompt_tokens
-            ends = (
-                *tracked.states,
-                tracked.stored,
-                prompt - 1,
-                max(prompt - saves.TEMPLATE_TOKENS, 0),
-            )
+            ends = *tracked.states, tracked.stored, *saves.prompt_ends(tracked)
             sessions.end_turn(request, tracked.frozen_names(), tracked.planned, ends)
 
     def reset(self, *, hides: bool) -> None:

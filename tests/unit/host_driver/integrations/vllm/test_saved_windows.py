@@ -25,11 +25,11 @@ def link(monkeypatch):
     return FakeLink()
 
 
-def serve(link, groups, prompt, answer=0, chunk=1000, **params):
+def serve(link, groups, prompt, answer=0, chunk=1000, local=0, **params):
     """Run a request as vLLM does, which frees the blocks before a window."""
-    side = new_side(link, ROOTS, groups=groups)
+    side = new_side(link, ROOTS, groups=groups, expected_tokens=lambda _: local)
     request = FakeRequest("a", prompt, num_prompt_tokens=prompt, kv_transfer_params=params)
-    request.num_computed_tokens = loadable(side, request)
+    request.num_computed_tokens = local + loadable(side, request, local)
 
     def tables():
         freed = [group.needed(request.num_computed_tokens).start for group in groups.each]
@@ -76,9 +76,11 @@ def test_the_window_is_saved_where_a_prompt_parts_from_a_stored_one(link):
     assert hits(link, GROUPS) == [96, 184, 192, 200]
 
 
-def test_a_next_turn_adds_only_its_new_blocks(link):
+@pytest.mark.parametrize("local", [0, 96, 200])
+def test_a_repeated_prompt_and_a_next_turn_add_only_their_new_blocks(link, local):
     serve(link, GROUPS, 203)
-    serve(link, GROUPS, 219)
+    serve(link, GROUPS, 203, local=local)
+    serve(link, GROUPS, 219, local=local)
     assert hits(link, GROUPS) == [184, 192, 200, 208, 216]
 
 
@@ -91,3 +93,26 @@ def test_a_model_without_full_attention_saves_all_windows(link):
     groups = CacheGroups(GROUPS.each[1:], 4)
     serve(link, groups, 203)
     assert hits(link, groups) == list(range(8, 201, 8))
+
+
+def test_a_next_turn_restores_a_session_that_only_the_engine_has(link):
+    serve(link, GROUPS, 219, local=200)
+    assert hits(link, GROUPS) == [200, 208, 216]
+
+
+@pytest.mark.parametrize("hashes_ahead", [0, 1, 4])
+def test_a_prompt_hits_although_its_last_tokens_change(link, hashes_ahead):
+    groups = replace(GROUPS, hashes_ahead=hashes_ahead)
+    for prompt in range(200, 208):
+        link.stored.clear()
+        serve(link, groups, prompt)
+        side = new_side(link, ROOTS, groups=groups)
+        assert loadable(side, FakeRequest("a", prompt - 15)) > 150
+
+
+def test_a_handover_with_a_load_limit_waits_for_no_window(link):
+    serve(link, GROUPS, 203)
+    params = {"kvlane_saved_tokens": 200, "max_load_tokens": 100}
+    request = FakeRequest("a", 203, kv_transfer_params=params)
+    side = new_side(link, ROOTS, groups=GROUPS, handover_s=60)
+    assert side.loadable_tokens(request, 0) == 0
