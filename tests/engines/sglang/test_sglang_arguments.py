@@ -63,7 +63,7 @@ def server() -> Iterator[Any]:
 
 def key_of(storage: Any) -> str:
     wait_until(lambda: storage._folder_names() is not None)
-    return storage._keys("kv", page_hashes(1, "prompt"))[0].hex()[:32]
+    return storage._keys("kv", page_hashes(1, "prompt"))[0].tobytes().hex()[:32]
 
 
 def new_key(agent: EmulatedAgent, pool: Any = None, **changed: Any) -> str:

@@ -50,7 +50,7 @@ class Server:
 
     @property
     def key(self):
-        return self._storage._keys("kv", page_hashes(1, "prompt"))[0]
+        return self._storage._keys("kv", page_hashes(1, "prompt"))[0].tobytes()
 
     def name(self, new_version):
         if new_version is not None:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
+import os
 import random
 from functools import partial
+from unittest.mock import patch
 
 import pytest
 from prometheus_client import Counter, Gauge, Histogram
@@ -157,10 +159,10 @@ def with_nixl(model, order, monkeypatch):
     extra["connectors"] = extra["connectors"][order]
     handshake = NixlHandshakePayload("hash", b"agent")
     monkeypatch.setattr(NixlConnector, "get_handshake_metadata", lambda _: handshake)
-    with held_address() as address:
+    with held_address() as address, patch.dict("os.environ"):  # vLLM sets a layout for NIXL
         host, port = address.split(":")
-        monkeypatch.setenv("VLLM_NIXL_SIDE_CHANNEL_HOST", host)
-        monkeypatch.setenv("VLLM_NIXL_SIDE_CHANNEL_PORT", port)
+        os.environ["VLLM_NIXL_SIDE_CHANNEL_HOST"] = host
+        os.environ["VLLM_NIXL_SIDE_CHANNEL_PORT"] = port
         engine = MultiEngine(model, transfer)
         yield engine
         engine.scheduler.shutdown()

@@ -128,11 +128,3 @@ def test_hashes_and_hits_have_vllms_sizes(model):
     engine.cache_config.prefix_match_unit, engine.kv_transfer_config = None, object()
     groups = groups_of(engine, cache)
     assert (groups.hit_tokens, groups.hash_tokens) == resolve_kv_cache_block_sizes(cache, engine)
-
-
-def test_of_a_short_window_only_the_blocks_before_a_possible_hit_are_needed():
-    groups = groups_of(*plan("DeepSeek-V4", "BLHNC"))
-    for at, group in enumerate(groups.each):
-        positions = range(1024 // group.block_tokens)
-        of_any_hit = {position for end in range(0, 1025, 256) for position in group.needed(end)}
-        assert {position for position in positions if groups.is_needed(at, position)} == of_any_hit

@@ -141,3 +141,12 @@ def test_a_prompt_stores_only_the_blocks_that_its_hit_loads(model, name):
     for request in ("first", "second"):
         engine.answer(request, PROMPT + [7] * 20)
     assert sorted(engine.link.stored.values()) == sorted(engine.kept.values())
+
+
+def test_dense_retention_stores_only_the_blocks_before_a_possible_hit(model):
+    engine = Engine(model, "DeepSeek-V4", interval=None)
+    engine.answer("first", PROMPT)
+    groups = enumerate(engine.scheduler.connector._groups.each)
+    ends = range(0, HIT_TOKENS + 1, 256)
+    needed = {(at, place) for at, group in groups for end in ends for place in group.needed(end)}
+    assert set(engine.link.stored.values()) == needed
