@@ -42,18 +42,25 @@ class StoredParts:
         return all(link.is_up for link, _ in self._links)
 
     def match(self, chains: Sequence[Sequence[bytes]]) -> list[int]:
-        """Return the length of each chain's stored prefix, and count that as a use."""
-        # A link that is still connecting may be compiling the kernel of the keys.
-        return list(map(self._match, chains)) if self.is_up else [0] * len(chains)
+        """Return the length of each chain's stored prefix. A silent agent has no blocks."""
+        return [self.stored_prefix(names) or 0 for names in chains]
 
-    def _match(self, names: Sequence[bytes]) -> int:
-        """Ask piece by piece, so that a miss costs no keys beyond its piece."""
+    def stored_prefix(self, names: Sequence[bytes]) -> int | None:
+        """Count a chain's first stored blocks, as a use of them; None if the agent does not answer.
+
+        It asks piece by piece, so that a miss costs no keys beyond its piece.
+        """
+        # A link that is still connecting may be compiling the kernel of the keys.
+        if not self.is_up:
+            return None
         for first in range(0, len(names), MAX_KEYS_PER_CAPSULE):
             piece = names[first : first + MAX_KEYS_PER_CAPSULE]
             found = len(piece)
             for link, roots in self._links:
                 ask = methodcaller("match_each", list(keys_by_root(roots, piece)))
-                found = min(found, *link.call(ask, [0]))
+                if (lengths := link.call(ask, None)) is None:
+                    return None
+                found = min(found, *lengths)
             if found < len(piece):
                 return first + int(found)
         return len(names)
@@ -102,7 +109,7 @@ class StoredPrompts:
 
         With windows or states, shorter hits may not exist. If the engine has all, nothing is asked.
         """
-        end = self._match(names, start, most)
+        end = self._match(names, start, most) or start
         shared = end if self._full else 0
         if not self._tails or start == most:
             return Hit(end, shared)
@@ -123,19 +130,24 @@ class StoredPrompts:
             for group in self._full.values()
         )
 
-    def refresh(self, names: Names, start: int, most: int) -> int:
-        """Use the full attention before ``start``, and return how much of it is stored."""
+    def refresh(self, names: Names, start: int, most: int) -> int | None:
+        """Use the full attention before ``start``, and return how much of it is stored.
+
+        None means that the agent has not answered.
+        """
         stored = self._match(names, 0, start)
         for at, group in self._full.items():
             self.parts[at].order(names(at, group.needed(most)))
         return stored
 
-    def _match(self, names: Names, start: int, most: int) -> int:
-        """Return where the stored full attention after ``start`` ends."""
+    def _match(self, names: Names, start: int, most: int) -> int | None:
+        """Return where the stored full attention after ``start`` ends; None without an answer."""
         end = most
         for at, group in self._full.items():
             size = group.block_tokens
-            (found,) = self.parts[at].match([names(at, range(start // size, most // size))])
+            found = self.parts[at].stored_prefix(names(at, range(start // size, most // size)))
+            if found is None:
+                return None
             end = min(end, start + found * size)
         return end - end % self.groups.hit_tokens
 

@@ -39,7 +39,8 @@ class Lookup:
     """The engine's own hit, after which the search begins."""
     most_tokens: int
     stored_before: int | None = None
-    """The tokens before the start that the agent has too. No request waits to learn it."""
+    """The tokens before the start that the agent has too, if it has answered. No request waits to
+    learn it."""
     hit: Hit | None = None
     pending: Future[Hit] | None = None
     asked_s: float = 0.0
@@ -160,7 +161,7 @@ class Lookups:
     def _refresh(self, lookup: Lookup) -> None:
         try:
             stored = self._prompts.refresh(lookup.names, lookup.start_tokens, lookup.most_tokens)
-            self._count(lookup.start_tokens, stored)
+            self._count(lookup.start_tokens, stored or 0)
             lookup.stored_before = stored
         except Exception:
             _logger.exception("kvlane: blocks were not refreshed")

@@ -26,6 +26,17 @@ def test_a_hit_needs_no_block_that_the_engine_has_and_the_missing_ones_are_saved
     assert run_prefill(side, request, [1, 2, 3, 4, 5, 6, 7]) == [2, 5, 6]
 
 
+@pytest.mark.parametrize("fault", ["down", "lost during the call"])
+def test_a_silent_agent_is_not_sent_the_blocks_of_the_engines_own_hit(link, fault):
+    request = FakeRequest("a", 25)
+    side = new_side(link, ROOTS, expected_tokens=lambda _: 16)
+    link.is_up = fault != "down"
+    link.call = lambda _, otherwise: otherwise
+    assert loadable(side, request, local_tokens=16) == 0
+    request.num_computed_tokens = 16
+    assert run_prefill(side, request, [1, 2, 3, 4, 5, 6, 7]) == [5, 6]
+
+
 def test_the_blocks_before_a_lookup_are_used_after_it(link):
     side = new_side(link, ROOTS, expected_tokens=lambda _: 8)
     loadable(side, FakeRequest("a", 25), local_tokens=8)
