@@ -19,14 +19,21 @@ from host_driver.integrations.vllm.plan import BlockRun, StepPlan
 from tests.engines import make_model
 from tests.engines.vllm import planned_caches
 from tests.engines.vllm.engines import Engine, connector_options
+from tests.support.agent_process import AgentProcess
+from tests.support.clusters import cluster_of, files_in
+from tests.support.secured_agent import SecuredAgent
 from tests.support.waiting import wait_until
 
 BLOCK_IDS = [1, 2, 3, 4]
+MIXED_SHARDS = "latent and recurrent", 4, 1, 1
+"""One group has a shard for each rank, and the other one for all."""
+SIZES = "--set=store.block_bytes=128KiB", "--set=store.capacity_bytes=8MiB"
+PATIENT = {"deadline_ms": 90_000}
 
 
-def new_config(model, target, name, ranks, prefill_ranks, context_ranks):
+def new_config(model, target, name, ranks, prefill_ranks, context_ranks, **settings):
     salt = f"{name} {ranks} {prefill_ranks} {context_ranks}"
-    options = connector_options(target, salt=salt, staging_bytes=1 << 20)
+    options = connector_options(target, salt=salt, staging_bytes=1 << 20, **settings)
     with patch("vllm.triton_utils.HAS_TRITON", True):
         config = EngineArgs(model=str(model), **options).create_engine_config()
     config.parallel_config.tensor_parallel_size = ranks
@@ -65,6 +72,72 @@ def load(worker, run):
     wait_until(lambda: worker.get_transfer_results(set()).finished_recving)
 
 
+class Ranks:
+    """The connectors of an engine without a model. Each shard's blocks are filled with its mark."""
+
+    def __init__(self, stack, model, target, name, ranks, prefill_ranks, context_ranks, **settings):
+        config = new_config(model, target, name, ranks, prefill_ranks, context_ranks, **settings)
+        self.name = name
+        self.workers = {}
+        self.handshakes = {}
+        for pcp, tp in product(range(prefill_ranks), range(ranks)):
+            dcp = (pcp if prefill_ranks > 1 else tp) % context_ranks
+            planned = stack.enter_context(planned_caches.allocated(name, "BLHNC"))
+            worker = new_worker(stack, config, planned, pp=0, tp=tp, pcp=pcp, dcp=dcp)
+            self.workers[worker] = planned, tp, dcp
+            if metadata := worker.get_handshake_metadata():
+                self.handshakes[0, tp + pcp * ranks * (context_ranks > 1)] = metadata
+        self.scheduler = KvlaneConnector(config, KVConnectorRole.SCHEDULER, planned.config)
+        stack.callback(self.scheduler.shutdown)
+        pool = SimpleNamespace(enable_kv_cache_events=False)
+        self.scheduler._kv_cache_manager = SimpleNamespace(block_pool=pool, enable_caching=True)
+        self.scheduler.set_xfer_handshake_metadata_pp_aware(self.handshakes)
+        assert self.scheduler._scheduler.held.workers == len(self.workers)
+        self.runs = [
+            BlockRun(
+                "a",
+                [bytes([at, number]) * 16 for number in BLOCK_IDS],
+                BLOCK_IDS,
+                at,
+                at,
+                [number * group.block_tokens for number in BLOCK_IDS],
+            )
+            for at, group in enumerate(self.scheduler._groups.each)
+        ]
+
+    def marks(self, run):
+        is_latent = self.name != "dense" and self.scheduler._groups.each[run.group].kind != "state"
+        return {
+            worker: 1 + dcp + (0 if is_latent else 8 * tp)
+            for worker, (_, tp, dcp) in self.workers.items()
+        }
+
+    def check_saves(self):
+        for run in self.runs:
+            marks = self.marks(run)
+            saved = []
+            for worker, (planned, _, _) in self.workers.items():
+                for layer in blocks_of(planned, run.group):
+                    layer.fill_(marks[worker])
+                saved.append(save(worker, StepPlan(saves=[run], turns=self.scheduler._turns)))
+            assert sum(saved) == len(run.names) * len(set(marks.values()))
+            assert max(saved) == -(-sum(saved) // len(self.handshakes))
+
+    def finds_all(self):
+        parts = self.scheduler._scheduler._parts
+        return all(parts[run.group].stored_prefix(run.names) == len(run.names) for run in self.runs)
+
+    def check_loads(self):
+        for run in self.runs:
+            assert self.scheduler._scheduler._parts[run.group].exist(run.names).all()
+            for worker, mark in self.marks(run).items():
+                layers = blocks_of(self.workers[worker][0], run.group)
+                for layer in layers:
+                    layer.zero_()
+                load(worker, run)
+                assert all((layer == mark).all() for layer in layers)
+
+
 @pytest.mark.parametrize(
     ("name", "ranks", "prefill_ranks", "context_ranks"),
     [
@@ -80,46 +153,46 @@ def load(worker, run):
 def test_each_shard_is_stored_once_and_reaches_its_ranks(
     model, agent, name, ranks, prefill_ranks, context_ranks
 ):
-    config = new_config(model, agent.control, name, ranks, prefill_ranks, context_ranks)
     with ExitStack() as stack:
-        workers = {}
-        handshakes = {}
-        for pcp, tp in product(range(prefill_ranks), range(ranks)):
-            dcp = (pcp if prefill_ranks > 1 else tp) % context_ranks
-            planned = stack.enter_context(planned_caches.allocated(name, "BLHNC"))
-            worker = new_worker(stack, config, planned, pp=0, tp=tp, pcp=pcp, dcp=dcp)
-            workers[worker] = planned, tp, dcp
-            if metadata := worker.get_handshake_metadata():
-                handshakes[0, tp + pcp * ranks * (context_ranks > 1)] = metadata
-        scheduler = KvlaneConnector(config, KVConnectorRole.SCHEDULER, planned.config)
-        stack.callback(scheduler.shutdown)
-        pool = SimpleNamespace(enable_kv_cache_events=False)
-        scheduler._kv_cache_manager = SimpleNamespace(block_pool=pool, enable_caching=True)
-        scheduler.set_xfer_handshake_metadata_pp_aware(handshakes)
-        assert scheduler._scheduler.held.workers == len(workers)
+        engine = Ranks(stack, model, agent.control, name, ranks, prefill_ranks, context_ranks)
+        engine.check_saves()
+        assert engine.finds_all()
+        engine.check_loads()
 
-        for at, group in enumerate(scheduler._groups.each):
-            names = [bytes([at, number]) * 16 for number in BLOCK_IDS]
-            run = BlockRun(
-                "a", names, BLOCK_IDS, at, at, [n * group.block_tokens for n in BLOCK_IDS]
-            )
-            is_latent = name != "dense" and group.kind != "state"
-            marks = {
-                w: 1 + dcp + (0 if is_latent else 8 * tp) for w, (_, tp, dcp) in workers.items()
-            }
-            saved = []
-            for worker, (planned, _, _) in workers.items():
-                for layer in blocks_of(planned, at):
-                    layer.fill_(marks[worker])
-                saved.append(save(worker, StepPlan(saves=[run], turns=scheduler._turns)))
-            assert sum(saved) == len(names) * len(set(marks.values()))
-            assert max(saved) == -(-sum(saved) // len(handshakes))
-            assert scheduler._scheduler._parts[at].exist(names).all()
-            for worker, (planned, _, _) in workers.items():
-                for layer in blocks_of(planned, at):
-                    layer.zero_()
-                load(worker, run)
-                assert all((layer == marks[worker]).all() for layer in blocks_of(planned, at))
+
+@pytest.mark.slow
+@pytest.mark.parametrize("shape", [MIXED_SHARDS, ("latent", 4, 1, 2), ("dense", 2, 1, 1)])
+def test_a_tenants_shards_reach_their_ranks_under_a_policy_with_tls(model, tmp_path, shape):
+    with SecuredAgent(tmp_path, *SIZES) as agent, ExitStack() as stack:
+        settings = {"tenant": "ann", "tls_directory": str(tmp_path / "ann"), **PATIENT}
+        engine = Ranks(stack, model, agent.control, *shape, **settings)
+        engine.check_saves()
+        assert engine.finds_all()
+        engine.check_loads()
+
+
+@pytest.mark.slow
+def test_shards_reach_an_engine_at_another_member(model):
+    with cluster_of(2, *SIZES) as cluster, ExitStack() as stack:
+        first, second = (
+            Ranks(stack, model, agent.control, *MIXED_SHARDS, **PATIENT) for agent in cluster.agents
+        )
+        first.check_saves()
+        wait_until(second.finds_all)
+        second.check_loads()
+
+
+@pytest.mark.slow
+def test_shards_come_from_the_ssd_after_a_restart(model, tmp_path):
+    options = *SIZES, *files_in(tmp_path)
+    with AgentProcess(*options) as agent:
+        with ExitStack() as stack:
+            Ranks(stack, model, agent.control, *MIXED_SHARDS, **PATIENT).check_saves()
+        assert agent.end()[0] == 0
+    with AgentProcess(*options) as agent, ExitStack() as stack:
+        engine = Ranks(stack, model, agent.control, *MIXED_SHARDS, **PATIENT)
+        wait_until(engine.finds_all)
+        engine.check_loads()
 
 
 @pytest.mark.slow
