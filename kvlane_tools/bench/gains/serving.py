@@ -151,6 +151,7 @@ class SessionStudy:
                 "context_blocks": plan.context_blocks,
                 "own_blocks": plan.own_blocks,
                 "ideal_blocks": plan.ideal_blocks,
+                "distinct_blocks": plan.distinct_blocks,
             }
         )
 

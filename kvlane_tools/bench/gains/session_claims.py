@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import operator
+from collections.abc import Callable
 from dataclasses import replace
 
 from kvlane_tools.bench.gains.claims import MEASURED, GainClaim, not_run, verdict
@@ -18,16 +20,17 @@ from kvlane_tools.bench.gains.session_figures import (
 _SPEED = "AI agents: 4.8 times the tokens a second, or 0.93 of the ideal tier"
 _COST = "AI agents: at most 1.05 times the ideal tier's processor time on pcie, and 1.15 on udp"
 _PEERS = "AI agents: as many tokens a second on pcie as LMCache and Mooncake"
+_HITS = "AI agents: no more prompt tokens computed on pcie than with LMCache and Mooncake"
 _LEAST_GAIN, _LEAST_OF_IDEAL = 4.8, 0.93
 _MOST_PROCESSOR_TIME = {ON_PCIE: 1.05, ON_UDP: 1.15}
 
 
 def session_claims(figures: SessionFigures | None) -> list[GainClaim]:
-    """Return the three rows; without figures they name the inputs that are missing."""
+    """Return the four rows; without figures they name the inputs that are missing."""
     if figures is None:
         remedy = "name sessions and a model in --inputs, and a Python with vLLM"
-        return [not_run(claimed, remedy) for claimed in (_SPEED, _COST, _PEERS)]
-    return [_speed(figures), _cost(figures), _peers(figures)]
+        return [not_run(claimed, remedy) for claimed in (_SPEED, _COST, _PEERS, _HITS)]
+    return [_speed(figures), _cost(figures), _speed_of_peers(figures), _hits_of_peers(figures)]
 
 
 def _speed(figures: SessionFigures) -> GainClaim:
@@ -61,20 +64,38 @@ def _cost(figures: SessionFigures) -> GainClaim:
     return _judged(figures, claim, ON_PCIE, ON_UDP)
 
 
-def _peers(figures: SessionFigures) -> GainClaim:
+def _speed_of_peers(figures: SessionFigures) -> GainClaim:
+    workload = "the same; each store is in another process"
+    return _against_peers(figures, _PEERS, workload, figures.speed_ratio, operator.ge)
+
+
+def _hits_of_peers(figures: SessionFigures) -> GainClaim:
+    blocks = figures.workload["distinct_blocks"]
+    workload = f"the same; a store that evicts nothing holds {blocks} blocks"
+    return _against_peers(figures, _HITS, workload, figures.computed_ratio, operator.le)
+
+
+def _against_peers(
+    figures: SessionFigures,
+    claimed: str,
+    workload: str,
+    ratio_of: Callable[[str, str], float | None],
+    compare: Callable[[float, float], bool],
+) -> GainClaim:
+    """Judge a claim that holds if ``compare(ratio, 1)`` does for each peer."""
     ratios = {
         peer: ratio
         for peer in (LMCACHE, MOONCAKE)
-        if (ratio := figures.speed_ratio(ON_PCIE, peer)) is not None
+        if (ratio := ratio_of(ON_PCIE, peer)) is not None
     }
     lacks = _causes(figures, ON_PCIE, LMCACHE, MOONCAKE)
     if not ratios:
-        return not_run(_PEERS, lacks)
+        return not_run(claimed, lacks)
     found = [f"{ratio:.3f} times {peer}'s" for peer, ratio in ratios.items()]
     found += [lacks] if lacks else []
-    holds = verdict(*(ratio >= 1 for ratio in ratios.values()), is_decided=not lacks)
-    workload = "the same; each store is in another process"
-    return _judged(figures, GainClaim(_PEERS, holds, "; ".join(found), MEASURED, workload), ON_PCIE)
+    holds = verdict(*(compare(ratio, 1) for ratio in ratios.values()), is_decided=not lacks)
+    claim = GainClaim(claimed, holds, "; ".join(found), MEASURED, workload)
+    return _judged(figures, claim, ON_PCIE)
 
 
 def _causes(figures: SessionFigures, *sides: str) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import asdict, dataclass, field
+from operator import attrgetter
 from statistics import median
 from typing import Any
 
@@ -69,6 +70,10 @@ class SessionFigures:
         """Divide the processor time of engine and store; None if a side was not run."""
         return self._ratio(RoundFigures.all_processor_s, side, reference)
 
+    def computed_ratio(self, side: str, reference: str) -> float | None:
+        """Divide the prompt tokens that the engines have computed; None if a side was not run."""
+        return self._ratio(attrgetter("computed_tokens"), side, reference)
+
     def _ratio(
         self, figure: Callable[[RoundFigures], float], side: str, reference: str
     ) -> float | None:
@@ -124,5 +129,6 @@ class SessionFigures:
             "compared_answers": compared,
             "speed_over": {name: self.speed_ratio(side, name) for name in others},
             "processor_time_over": {name: self.processor_ratio(side, name) for name in others},
+            "computed_tokens_over": {name: self.computed_ratio(side, name) for name in others},
             "rounds": [*map(asdict, self.rounds[side])],
         }

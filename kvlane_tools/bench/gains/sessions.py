@@ -140,6 +140,21 @@ class SessionPlan:
             last[turn.session] = turn.marks
         return max(blocks, self.own_blocks)
 
+    @property
+    def distinct_blocks(self) -> int:
+        """The whole blocks that a round computes, which a store that evicts nothing then holds."""
+        texts = {turn.session: SessionText(turn.session) for turn in self.turns}
+        chains: dict[tuple[int, ...], int] = {}
+        for turn in self.turns:
+            text = texts[turn.session]
+            tokens = text.prompt(turn)
+            text.last_answer = [WORDS.stop] * turn.answer_tokens
+            tokens += text.last_answer[:-1]  # an answer's last token has no KV
+            parent = -1
+            for end in range(BLOCK_TOKENS, len(tokens) + 1, BLOCK_TOKENS):
+                parent = chains.setdefault((parent, *tokens[end - BLOCK_TOKENS : end]), len(chains))
+        return len(chains)
+
 
 def _blocks(tokens: int) -> int:
     return -(-tokens // BLOCK_TOKENS)

@@ -68,7 +68,7 @@ def test_all_sides_serve_the_same_sessions_and_a_missing_peer_names_its_remedy(s
 
 @pytest.mark.slow
 def test_wrong_answers_fail_the_claims(serve):
-    speed, cost, _ = serve(pcie="wrong")["claims"]
+    speed, cost, *_ = serve(pcie="wrong")["claims"]
     assert (speed["holds"], cost["holds"]) == ("no", "no")
     assert "answers differ from the ideal's" in speed["found"]
 

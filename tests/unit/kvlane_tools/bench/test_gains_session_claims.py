@@ -19,12 +19,13 @@ SECONDS = {NO_TIER: 400, IDEAL: 100, ON_PCIE: 104, ON_UDP: 114, LMCACHE: 120, MO
 
 
 def one_round(seconds):
-    return RoundFigures([seconds], {"engine": seconds}, tokens=1000, answers=[[1], [2]])
+    counts = {"tokens": 1000, "computed_tokens": 100}
+    return RoundFigures([seconds], {"engine": seconds}, answers=[[1], [2]], **counts)
 
 
 def figures_of(changed=None):
     workload = {"session_count": 4, "trace": "t", "scale": 1, "requests": 2}
-    workload |= {"context_blocks": 9, "own_blocks": 5}
+    workload |= {"context_blocks": 9, "own_blocks": 5, "distinct_blocks": 12}
     seconds = SECONDS | (changed or {})
     return SessionFigures(workload, {side: [one_round(s)] for side, s in seconds.items()})
 
@@ -44,14 +45,24 @@ def verdicts(figures):
     ],
 )
 def test_the_ratios_decide_the_claims(changed, holds):
-    assert verdicts(figures_of(changed)) == holds
+    assert verdicts(figures_of(changed)) == [*holds, "yes"]
+
+
+@pytest.mark.parametrize(("computed", "holds"), [(90, "yes"), (100, "in part"), (101, "no")])
+def test_the_computed_tokens_are_compared_with_each_peer(computed, holds):
+    figures = figures_of()
+    figures.rounds[MOONCAKE][0].computed_tokens = 90
+    figures.rounds[ON_PCIE][0].computed_tokens = computed
+    claim = session_claims(figures)[-1]
+    assert claim.holds == holds
+    assert f"{computed / 100:.3f} times LMCache's" in claim.found
 
 
 def test_the_stores_processor_time_counts():
     figures = figures_of()
     figures.rounds[ON_PCIE][0].processor_s |= {"engine: core": 1, "agent": 5}
     assert figures.processor_ratio(ON_PCIE, IDEAL) == pytest.approx(1.1)
-    assert [*figures.table()][2] == [ON_PCIE, "10", "105.0", "5.00", "0", "0", "2 of 2"]
+    assert [*figures.table()][2] == [ON_PCIE, "10", "105.0", "5.00", "100", "0", "2 of 2"]
 
 
 def test_a_ratio_is_the_median_of_rounds_or_that_of_medians_if_a_side_has_fewer():
@@ -62,7 +73,7 @@ def test_a_ratio_is_the_median_of_rounds_or_that_of_medians_if_a_side_has_fewer(
     assert figures.speed_ratio(ON_PCIE, NO_TIER) == pytest.approx(2.5)
 
 
-@pytest.mark.parametrize(("side", "holds"), [(ON_PCIE, "no no no"), (ON_UDP, "yes no yes")])
+@pytest.mark.parametrize(("side", "holds"), [(ON_PCIE, "no no no no"), (ON_UDP, "yes no yes yes")])
 def test_a_differing_answer_fails_the_claims_about_its_side(side, holds):
     figures = figures_of()
     figures.rounds[side][0].answers[1] = [3]
@@ -72,17 +83,17 @@ def test_a_differing_answer_fails_the_claims_about_its_side(side, holds):
 def test_sessions_that_fit_the_own_cache_decide_nothing():
     figures = figures_of()
     figures.workload["own_blocks"] = 9
-    assert verdicts(figures) == ["undecided"] * 3
+    assert verdicts(figures) == ["undecided"] * 4
 
 
 @pytest.mark.parametrize(
     ("side", "holds"),
     [
-        (NO_TIER, ["not run", "yes", "yes"]),
-        (IDEAL, ["not run", "not run", "yes"]),
-        (ON_PCIE, ["not run"] * 3),
-        (ON_UDP, ["yes", "not run", "yes"]),
-        (MOONCAKE, ["yes", "yes", "undecided"]),
+        (NO_TIER, ["not run", "yes", "yes", "yes"]),
+        (IDEAL, ["not run", "not run", "yes", "yes"]),
+        (ON_PCIE, ["not run"] * 4),
+        (ON_UDP, ["yes", "not run", "yes", "yes"]),
+        (MOONCAKE, ["yes", "yes", "undecided", "undecided"]),
     ],
 )
 def test_a_side_that_was_not_run_is_named_with_its_remedy(side, holds):

@@ -78,6 +78,13 @@ def test_the_own_cache_holds_a_batch_and_the_ideal_one_also_what_was_rewritten()
     assert plan.ideal_blocks >= plan.context_blocks + 3
 
 
+def test_the_distinct_blocks_count_a_shared_prefix_once_and_a_rewritten_prompt_again():
+    rewriting = TracedSession("c", [TracedTurn(tuple(range(n, n + 95)), 64) for n in (0, 100)])
+    long_answer = session("b", 31, out=2 * 64)
+    plan = SessionPlan.of([session("a", 40, 70, 100), long_answer, rewriting], 64)
+    assert plan.distinct_blocks == 3 + 1 + 2 * 2
+
+
 def test_subagents_empty_prompts_and_empty_lines_are_left_out(tmp_path):
     requests = [{"hash_ids": [1], "out": 5}, {"requests": []}, {"hash_ids": [], "out": 1}]
     (path := tmp_path / "trace").write_text(f"\n{json.dumps({'requests': requests})}\n")
