@@ -109,10 +109,11 @@ class ProgramContext:
 
     def close(self) -> None:
         """Destroy what the program has left, as Linux does when a process ends."""
+        self.on_finish_sends()
         self.interrupt()
         with self._port.engine():
             for owned, destroy in (
-                (self._qps, self.on_destroy_qp),
+                (self._qps, self._destroy_qp),
                 (self._srqs, self.on_destroy_srq),
                 (self._cqs, self.on_destroy_cq),
                 (self._channels, self.on_destroy_comp_channel),
@@ -127,6 +128,10 @@ class ProgramContext:
         self._events.close()
         if self._bounce is not None:
             self._bounce.close()
+
+    def on_finish_sends(self) -> None:
+        """Wait for the posted sends, before the program's memory goes."""
+        self._port.finish_sends(self._qps)
 
     def on_query_gid(self, index: int) -> Reply:
         """Return the halves of a GID."""
@@ -343,6 +348,8 @@ class ProgramContext:
         given = new.ah
         if mask & QpMask.AV:
             new.ah = self._port.on_the_wire(given)
+        if mask & QpMask.STATE and new.qp_state in (QpState.ERR, QpState.RESET):
+            self._port.finish_sends([index])
         with self._port.engine() as engine:
             if self._index not in self._port.on_fault and new.qp_state == QpState.RTR:
                 raise OSError(errno.EIO, "the context has failed; open the device again")
@@ -362,6 +369,10 @@ class ProgramContext:
     def on_destroy_qp(self, index: int) -> None:
         """Free a queue pair, with its completions and events."""
         _require(index, self._qps, "queue pair")
+        self._port.finish_sends([index])
+        self._destroy_qp(index)
+
+    def _destroy_qp(self, index: int) -> None:
         with self._port.engine() as engine:
             self._port.forget(self._port.qp_events, engine.qps.number(index))
             self._bridge.queues[[index, layout.RECV_QUEUES + index]] = 0

@@ -5,13 +5,15 @@ from __future__ import annotations
 import logging
 import mmap
 import os
-from collections.abc import Callable, Iterator
+import time
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import lru_cache, partial
 from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 
 from emulator.ibverbs import _bridge_kernels as kernels
 from emulator.ibverbs import _payload_kernels as payload
@@ -28,10 +30,17 @@ from emulator.roce.engine import RoceEngine
 from kvlane.native.calls import Callbacks
 from kvlane.system.descriptors import memfd_create
 from kvlane.system.processors import keep_apart
-from kvlane.verbs.records import new_records
+from kvlane.verbs.enums import QpState
+from kvlane.verbs.records import RecordArray, new_records
 
 _log = logging.getLogger(__name__)
 _REMEMBERED_WARNINGS = 256
+_STALL_S = 0.1
+"""A disconnect waits so long for a peer that acknowledges nothing."""
+_UNSENT_STALL_S = 1.0
+"""The same wait while packets are still unsent. A port waits that long in vain only once, since a
+program may have many queue pairs to a dead peer."""
+_LOOK_EVERY_S = 0.0002
 
 
 def shared_memory(nbytes: int) -> tuple[int, Any]:
@@ -43,6 +52,13 @@ def shared_memory(nbytes: int) -> tuple[int, Any]:
     except OSError:
         os.close(fd)
         raise
+
+
+def _are_sending(qps: RecordArray, ends: NDArray[np.int64]) -> NDArray[np.bool_]:
+    """Mark the queue pairs with a send before their end, for which the peer may be ready."""
+    are_ready = (qps.state == QpState.RTS) & (qps.met_rnr == 0)
+    sending: NDArray[np.bool_] = are_ready & (qps.sq_head < ends)
+    return sending
 
 
 class Bridge:
@@ -92,6 +108,7 @@ class ProgramPort(Port):
 
     def _start(self) -> None:
         self.bridge = bridge = Bridge()
+        self._has_lost_sends = False
         self.on_fault: dict[int, Callable[[RoceEngine], None]] = {}
         """Context index -> the function that gives the context up after a failed copy."""
         self.warn_once = lru_cache(_REMEMBERED_WARNINGS)(partial(_log.warning, "%s"))
@@ -132,13 +149,38 @@ class ProgramPort(Port):
 
     @contextmanager
     def engine(self) -> Iterator[RoceEngine]:
-        """Lock and yield the transport engine, in step with the memory that programs see."""
+        """Lock and yield the transport engine, in step with the memory that programs see.
+
+        Posted requests go out first, since a card sends them before any control call takes effect.
+        """
         with self.nic.engine() as engine:
             self._end_faulty_contexts(engine)
-            kernels.take_requests(self.bridge.address)
+            self.nic.progress()  # takes the requests, through the bridge
+            self._end_faulty_contexts(engine)
             kernels.publish_results(self.bridge.address)
             yield engine
             kernels.publish_results(self.bridge.address)
+
+    def finish_sends(self, indices: Collection[int]) -> None:
+        """Wait until the sends that these queue pairs have now are complete, or have stalled.
+
+        A card completes a megabyte within the time of a control call, and this NIC does not.
+        """
+        chosen = list(indices)
+        with self.engine() as engine:
+            qps = engine.qps.table[chosen]
+        ends = qps.sq_tail
+        moved_s = time.monotonic()
+        while (sending := _are_sending(qps, ends)).any() and self.is_open:
+            is_patient = (sending & (qps.sq_next < ends)).any() and not self._has_lost_sends
+            time.sleep(_LOOK_EVERY_S)
+            before = qps
+            qps = engine.qps.table[chosen]  # a copy without the lock, which would stop the NIC
+            if (qps.una_psn != before.una_psn)[sending].any():
+                moved_s = time.monotonic()
+            elif time.monotonic() - moved_s > (_UNSENT_STALL_S if is_patient else _STALL_S):
+                self._has_lost_sends |= bool(is_patient)
+                return
 
     def _end_faulty_contexts(self, engine: RoceEngine) -> None:
         if self.bridge.record.has_fault:

@@ -32,9 +32,24 @@ __attribute__((constructor)) static void watch_forks(void)
     pthread_atfork(lock_channels, unlock_channels, close_inherited);
 }
 
+/* The server reads a send's payload from this process. A lock that is held is not awaited, because
+ * a signal handler may have called exit in the middle of a request. */
+__attribute__((destructor)) static void finish_sends(void)
+{
+    if (pthread_mutex_trylock(&channels_lock))
+        return;
+    for (struct kv_channel *channel = channels; channel; channel = channel->next) {
+        if (!channel->has_queues || pthread_mutex_trylock(&channel->lock))
+            continue;
+        pthread_mutex_unlock(&channel->lock);
+        KV_ASK(channel, NULL, "finish_sends");
+    }
+    unlock_channels();
+}
+
 static void enlist(struct kv_channel *channel, int fd)
 {
-    *channel = (struct kv_channel){fd, PTHREAD_MUTEX_INITIALIZER, channels};
+    *channel = (struct kv_channel){fd, PTHREAD_MUTEX_INITIALIZER, channels, false};
     if (fd >= 0)
         channels = channel;
 }

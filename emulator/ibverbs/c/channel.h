@@ -18,6 +18,7 @@ struct kv_channel {
     int fd; /* -1 once closed, and in a forked child */
     pthread_mutex_t lock;
     struct kv_channel *next;
+    bool has_queues; /* its sends are finished at the exit */
 };
 
 struct kv_reply {

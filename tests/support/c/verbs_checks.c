@@ -221,6 +221,95 @@ void check_error_and_reset(void)
     CHECK(completion(&b, OK).wr_id == 10);
 }
 
+enum { TO_ERROR, TO_RESET, DESTROY, CLOSE, ENDINGS };
+
+static void disconnect_by(int ending, struct end *end)
+{
+    struct ibv_qp_attr attr = {.qp_state = ending == TO_ERROR ? IBV_QPS_ERR : IBV_QPS_RESET};
+
+    if (ending == CLOSE)
+        CHECK(!ibv_close_device(end->context));
+    else if (ending == DESTROY)
+        CHECK(!ibv_destroy_qp(end->qp));
+    else
+        CHECK(!ibv_modify_qp(end->qp, &attr, IBV_QP_STATE));
+}
+
+void check_last_message_before_a_disconnect(void)
+{
+    for (int ending = 0; ending < ENDINGS; ending++) {
+        REPEAT(3) {
+            size_t nbytes = i ? 8 : BYTES; /* the first exceeds the window */
+            memset(a.memory, 1 + ending, nbytes);
+            CHECK(!expect(&b, 0, part(&b, 0, BYTES)) && !post(&a, WR(SEND), part(&a, 0, nbytes)));
+            disconnect_by(ending, &a);
+            CHECK(completion(&b, OK).byte_len == nbytes && !memcmp(a.memory, b.memory, nbytes));
+            CHECK(ending == CLOSE || !ibv_close_device(a.context));
+            close_end(&b);
+            open_pair(&a, &b, IBV_QPT_RC);
+        }
+    }
+}
+
+void check_last_message_before_a_deregistration(void)
+{
+    REPEAT(20) {
+        struct ibv_mr *mr = ibv_reg_mr(a.pd, a.memory, 8, 0);
+
+        CHECK(mr && !expect(&b, 0, part(&b, 0, 8)));
+        CHECK(!post(&a, WR(SEND), (struct ibv_sge){(uintptr_t)a.memory, 8, mr->lkey}));
+        CHECK(!ibv_dereg_mr(mr));
+        completion(&b, OK);
+        completion(&a, OK);
+    }
+}
+
+void check_last_message_before_an_exit(void)
+{
+    int status, to_parent[2], to_child[2];
+    struct ibv_qp peer = {0};
+    struct end other = {.context = a.context, .qp = &peer};
+
+    CHECK(!pipe(to_parent) && !pipe(to_child));
+    b.qp = new_qp(&b, IBV_QPT_RC);
+    if (fork() == 0) {
+        peer.qp_num = b.qp->qp_num;
+        open_pair(&a, &b, IBV_QPT_RC);
+        a.qp = new_qp(&a, IBV_QPT_RC);
+        other.context = b.context;
+        connect_end(&a, &other);
+        memset(a.memory, 7, BYTES);
+        CHECK(write(to_parent[1], &a.qp->qp_num, 4) == 4 && read(to_child[0], &status, 1) == 1);
+        CHECK(!post(&a, WR(SEND), part(&a, 0, BYTES)));
+        exit(0);
+    }
+    CHECK(read(to_parent[0], &peer.qp_num, 4) == 4);
+    connect_end(&b, &other);
+    CHECK(!expect(&b, 0, part(&b, 0, BYTES)) && write(to_child[1], "", 1) == 1);
+    CHECK(completion(&b, OK).byte_len == BYTES && b.memory[BYTES - 1] == 7);
+    CHECK(wait(&status) > 0 && status == 0);
+    open_pair(&a, &b, IBV_QPT_RC);
+}
+
+void check_disconnect_from_a_peer_that_takes_nothing(void)
+{
+    REPEAT(2) { /* the peer has no receive, and then it is silent; no timeout ends the wait */
+        struct ibv_qp_attr attr = {.path_mtu = IBV_MTU_4096, .ah_attr = path_to(&b), .port_num = 1,
+                                   .rnr_retry = 7};
+
+        a.qp = new_qp(&a, IBV_QPT_RC);
+        b.qp = new_qp(&b, IBV_QPT_RC);
+        attr.dest_qp_num = b.qp->qp_num;
+        move_to_rts(a.qp, attr);
+        if (i == 0)
+            connect_end(&b, &a);
+        CHECK(!post(&a, WR(SEND), part(&a, 0, 8)));
+        disconnect_by(TO_ERROR, &a);
+        completion(&a, IBV_WC_WR_FLUSH_ERR);
+    }
+    open_pair(&a, &b, IBV_QPT_RC);
+}
+
 void check_refusals(void)
 {
     void *fixed = mmap(NULL, 4096, PROT_READ, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);

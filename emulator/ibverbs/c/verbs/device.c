@@ -104,6 +104,7 @@ struct ibv_context *ibv_open_device(struct ibv_device *device)
     }
     pthread_mutex_init(&context->ring_lock, NULL);
     pthread_mutex_init(&context->tables_lock, NULL);
+    context->channel.has_queues = true;
     context->mtu = reply.words[0];
     context->gid_count = reply.words[1];
     context->page_fd = reply.fds[PAGE_FD];
