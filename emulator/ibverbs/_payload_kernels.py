@@ -38,6 +38,8 @@ _MSG_NOSIGNAL = 0x4000
 
 _process_vm_readv = external("process_vm_readv", types.int64(*(types.int64,) * 6))
 _process_vm_writev = external("process_vm_writev", types.int64(*(types.int64,) * 6))
+_pread = external("pread", types.int64(*(types.int64,) * 4))
+_pwrite = external("pwrite", types.int64(*(types.int64,) * 4))
 _send = external("send", types.int64(*(types.int64,) * 4))
 _recv = external("recv", types.int64(*(types.int64,) * 4))
 _errno_location = external("__errno_location", types.int64())
@@ -51,22 +53,42 @@ def send_words(fd: int, words: int, nbytes: int) -> bool:
 
 
 @kernel
+def _copy_by_file(bridge: Any, context: Any, done_bytes: int, writes: bool) -> bool:
+    """Copy the rest through /proc/PID/mem, which ignores the pages' protection as a card does."""
+    range_index = 0
+    offset = 0
+    for index in range(bridge.vector_count):
+        piece = vector_at(bridge.vectors, index)
+        place = vector_at(bridge.ranges, range_index)
+        skipped = min(done_bytes, piece.length)
+        done_bytes -= skipped
+        address = place.start + offset + skipped
+        left = piece.length - skipped
+        if writes:
+            moved = _pwrite(context.memory_fd, piece.start + skipped, left, address)
+        else:
+            moved = _pread(context.memory_fd, piece.start + skipped, left, address)
+        if left != 0 and moved != left:
+            context.error_address = address + max(moved, 0)
+            return False
+        offset += piece.length
+        if offset == place.length:
+            range_index += 1
+            offset = 0
+    return True
+
+
+@kernel
 def _copy_directly(bridge: Any, context: Any, nbytes: int, writes: bool) -> int:
     pid, vectors, count = context.pid, bridge.vectors, bridge.vector_count
     if writes:
         done = _process_vm_writev(pid, vectors, count, bridge.ranges, bridge.range_count, 0)
     else:
         done = _process_vm_readv(pid, vectors, count, bridge.ranges, bridge.range_count, 0)
-    if done < 0:
-        return int(_int_at(_errno_location(), 0).value)
     if done == nbytes:
         return 0
-    for index in range(bridge.range_count):
-        place = vector_at(bridge.ranges, index)
-        if done >= 0:
-            context.error_address = place.start + done
-        done -= place.length
-    return errno.EFAULT
+    error = int(_int_at(_errno_location(), 0).value) if done < 0 else errno.EFAULT
+    return 0 if _copy_by_file(bridge, context, max(done, 0), writes) else error
 
 
 @kernel

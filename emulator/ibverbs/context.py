@@ -55,6 +55,7 @@ class ProgramContext:
         self._index = 0
         self._page: Any = None
         self._bounce: socket.socket | None = None
+        self._memory_fd = -1
         self._events: EventQueue[AsyncEvent] = EventQueue()
         self._channels: set[int] = set()
         self._pds: set[int] = set()
@@ -77,8 +78,12 @@ class ProgramContext:
                 self._bounce.setblocking(True)
                 theirs.setblocking(True)
                 more_fds.append(theirs.detach())
+            else:
+                with suppress(OSError):  # most memory needs no such file
+                    self._memory_fd = os.open(f"/proc/{self._pid}/mem", os.O_RDWR)
             self._index, record = index, bridge.contexts[index]
             record.page, record.pid = self._page.ctypes.data, self._pid
+            record.memory_fd = self._memory_fd
             record.bounce_fd = self._bounce.fileno() if self._bounce else -1
             bridge.record.context_high = max(bridge.record.context_high, index + 1)
             port.on_fault[index] = self._give_up
@@ -128,6 +133,8 @@ class ProgramContext:
         self._events.close()
         if self._bounce is not None:
             self._bounce.close()
+        if self._memory_fd >= 0:
+            os.close(self._memory_fd)
 
     def on_finish_sends(self) -> None:
         """Wait for the posted sends, before the program's memory goes."""

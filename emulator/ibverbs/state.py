@@ -48,6 +48,7 @@ CONTEXT = int_record(
     "head",
     "tail",
     "pid",
+    "memory_fd",  # /proc/PID/mem, or -1
     "bounce_fd",  # -1 if the server copies by itself
     "error",  # errno of the first failed copy
     "error_address",

@@ -484,6 +484,71 @@ static void lose_memory(struct end *loser, struct end *other)
     move_once(12);
 }
 
+static void protect(int protection, size_t offset, size_t nbytes)
+{
+    CHECK(!mprotect(a.memory + offset, nbytes, protection));
+    CHECK(!mprotect(b.memory + offset, nbytes, protection));
+}
+
+/* A card uses the pinned pages, whatever the program may do with them. */
+void check_protected_memory(void)
+{
+    const int protections[] = {PROT_WRITE, PROT_READ, PROT_NONE};
+    const size_t nbytes = 100000;
+    uint64_t *word = (uint64_t *)(b.memory + 8192);
+
+    REPEAT(12) { /* all pages or one in the middle, with a WRITE and with a READ */
+        size_t offset = i % 2 ? 65536 : 0;
+        struct end *source = i / 2 % 2 ? &b : &a;
+        struct ibv_send_wr move = source == &a ? WR(RDMA_WRITE, AT(b, 0)) : WR(RDMA_READ, AT(b, 0));
+
+        for (size_t at = 0; at < nbytes; at++)
+            source->memory[at] = i + at + at / 251;
+        protect(protections[i / 4], offset, offset ? 4096 : BYTES);
+        CHECK(!post(&a, move, part(&a, 0, nbytes)));
+        completion(&a, OK);
+        protect(PROT_READ | PROT_WRITE, 0, BYTES);
+        CHECK(!memcmp(a.memory, b.memory, nbytes) && a.memory[0] == i);
+    }
+    *word = 40;
+    protect(PROT_NONE, 0, BYTES);
+    CHECK(!post(&a, WR(ATOMIC_FETCH_AND_ADD, .wr.atomic = {(uintptr_t)word, 2, 0, b.mr->rkey}),
+                part(&a, 0, 8)));
+    completion(&a, OK);
+    protect(PROT_READ | PROT_WRITE, 0, BYTES);
+    CHECK(*(uint64_t *)a.memory == 40 && *word == 42);
+}
+
+void check_write_only_mapping(void)
+{
+    REPEAT(2) {
+        int sharing = i ? MAP_SHARED : MAP_PRIVATE;
+        char *memory = mmap(NULL, 4096, PROT_WRITE, sharing | MAP_ANONYMOUS, -1, 0);
+        struct ibv_mr *mr = ibv_reg_mr(a.pd, memory, 4096, IBV_ACCESS_LOCAL_WRITE);
+
+        memory[0] = 7 + i;
+        CHECK(mr && !post(&a, WR(RDMA_WRITE, AT(b, 0)), (struct ibv_sge){(uintptr_t)memory, 8, mr->lkey}));
+        completion(&a, OK);
+        CHECK(b.memory[0] == 7 + i && !ibv_dereg_mr(mr));
+    }
+}
+
+static void *move_after_main(void *main_thread)
+{
+    CHECK(!pthread_join(*(pthread_t *)main_thread, NULL));
+    REPEAT(30) move_once(i);
+    exit(0);
+}
+
+void check_end_of_the_main_thread(void)
+{
+    static pthread_t main_thread, other;
+
+    main_thread = pthread_self();
+    CHECK(!pthread_create(&other, NULL, move_after_main, &main_thread));
+    pthread_exit(NULL);
+}
+
 void check_unmapped_source(void) { lose_memory(&a, &b); }
 void check_unmapped_target(void) { lose_memory(&b, &a); }
 

@@ -2,8 +2,22 @@
  * It copies by system calls, which return an error for unmapped memory where memcpy would crash. */
 #include "objects.h"
 
+#include <fcntl.h>
 #include <signal.h>
 #include <sys/socket.h>
+
+/* This file ignores the pages' protection, as a card does. */
+static bool copy_by_file(void *shared, struct kv_bounce order)
+{
+    int fd = open("/proc/thread-self/mem", O_RDWR | O_CLOEXEC);
+
+    if (fd < 0)
+        return false;
+    ssize_t copied = order.writes ? pwrite(fd, shared, order.nbytes, order.address)
+                                  : pread(fd, shared, order.nbytes, order.address);
+    close(fd);
+    return copied == order.nbytes;
+}
 
 static void *copy_on_order(void *argument)
 {
@@ -15,7 +29,8 @@ static void *copy_on_order(void *argument)
         void *memory = (void *)order.address;
         ssize_t copied = order.writes ? pread(context->page_fd, memory, order.nbytes, shared)
                                       : pwrite(context->page_fd, memory, order.nbytes, shared);
-        int64_t error = copied == order.nbytes ? 0 : EFAULT;
+        bool is_done = copied == order.nbytes || copy_by_file(context->page->bounce, order);
+        int64_t error = is_done ? 0 : EFAULT;
         send(context->bounce.fd, &error, sizeof error, MSG_NOSIGNAL);
     }
     return NULL;
