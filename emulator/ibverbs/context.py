@@ -14,6 +14,7 @@ from typing import Any
 
 import numpy as np
 
+from emulator.findings.ledger import Findings
 from emulator.ibverbs import granting, layout, qp_words
 from emulator.ibverbs.port import ProgramPort, shared_memory
 from emulator.ibverbs.requests import Reply
@@ -50,8 +51,9 @@ def _busy(kind: str) -> OSError:
 class ProgramContext:
     """A ``RequestHandler`` for one open device of one process."""
 
-    def __init__(self, port: ProgramPort, pid: int) -> None:
+    def __init__(self, port: ProgramPort, pid: int, findings: Findings | None = None) -> None:
         self._port, self._bridge, self._pid = port, port.bridge, pid
+        self._findings = findings or Findings()
         self._index = 0
         self._page: Any = None
         self._bounce: socket.socket | None = None
@@ -116,6 +118,16 @@ class ProgramContext:
         """Destroy what the program has left, as Linux does when a process ends."""
         self.on_finish_sends()
         self.interrupt()
+        left = {
+            "qp": self._qps,
+            "srq": self._srqs,
+            "cq": self._cqs,
+            "comp_channel": self._channels,
+            "mw": self._windows,
+            "mr": self._regions,
+            "pd": self._pds,
+        }
+        self._findings.add_leaks({f"ibv_{kind}": len(owned) for kind, owned in left.items()})
         with self._port.engine():
             for owned, destroy in (
                 (self._qps, self._destroy_qp),

@@ -12,6 +12,8 @@ import threading
 from collections.abc import Mapping
 from contextlib import ExitStack, suppress
 
+from emulator.findings.ledger import Findings
+from emulator.findings.watch import FailureWatch
 from emulator.ibverbs import libraries
 from emulator.ibverbs.context import ProgramContext, can_reach
 from emulator.ibverbs.device_files import device_files
@@ -42,8 +44,11 @@ def _warn_if_alone(config: FabricConfig) -> None:
 class _Visitor:
     """One socket of a program. Its first request chooses the handler of the later ones."""
 
-    def __init__(self, channel: socket.socket, ports: list[ProgramPort], bounces: bool) -> None:
+    def __init__(
+        self, channel: socket.socket, ports: list[ProgramPort], bounces: bool, findings: Findings
+    ) -> None:
         self._channel, self._ports, self._bounces = channel, ports, bounces
+        self._findings = findings
         self._handler: RequestHandler | None = None
         self.thread = threading.Thread(target=self._serve, name="rdma requests", daemon=True)
 
@@ -66,7 +71,7 @@ class _Visitor:
 
     def on_open_device(self, index: int, spare_word: int) -> Reply:
         pid, _ = peer_of(self._channel)
-        self._handler = context = ProgramContext(self._ports[index], pid)
+        self._handler = context = ProgramContext(self._ports[index], pid, self._findings)
         return context.open(bounces=self._bounces or not can_reach(pid, spare_word))
 
     def on_open_cm(self) -> None:
@@ -98,10 +103,15 @@ class DeviceServer:
         # An abstract socket leaves no file behind, even if this process is killed.
         self._name = f"kvlane-verbs-{secrets.token_hex(12)}"
         self.ports: list[ProgramPort] = []
+        self.findings = Findings()
+        """The mistakes of the programs. Leaks count once a context has ended."""
+        self._watch = FailureWatch(self.findings)
         with ExitStack() as undo:
             for index in range(config.devices):
                 self.ports.append(port := ProgramPort(RdmaDevice(index, config)))
                 undo.callback(port.close)
+                with port.engine() as engine:
+                    self._watch.add(port.device.name, engine)
             self._files = undo.enter_context(device_files(self.ports))
             self._door = undo.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET))
             self._door.setblocking(True)
@@ -136,7 +146,7 @@ class DeviceServer:
                 _log.warning("a program of another user is refused; run both as one user")
                 channel.close()
                 continue
-            visitor = _Visitor(channel, self.ports, self._bounces)
+            visitor = _Visitor(channel, self.ports, self._bounces, self.findings)
             visitor.thread.start()
             self._visitors = [visitor, *(each for each in self._visitors if each.thread.is_alive())]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from emulator.roce import state
-from emulator.roce._completion_kernels import enter_error, push_event
+from emulator.roce._completion_kernels import enter_error, push_event, tell_failure
 from emulator.roce._psn_kernels import packets_of, psn_add, psn_diff
 from emulator.wire.aeth import UNLIMITED_CREDITS, NakCode
 from kvlane.jit import kernel
@@ -43,6 +43,7 @@ def owe_nak(qp: Any, psn: int, syndrome: int) -> None:
 def refuse(nic: Any, qp: Any, psn: int, syndrome: int) -> None:
     """Refuse a faulty request (IBTA 1.7 section 9.9.3). RC sends a NAK and enters ERR (class C); UC
     silently drops the rest of the message (class D)."""
+    tell_failure(nic, state.Failure.REQUEST.value, qp, syndrome - _NAK_CLASS)
     counters = state.counters_at(nic.counters, 0)
     if syndrome == NAK_ACCESS:
         counters.resp_remote_access_errors += 1

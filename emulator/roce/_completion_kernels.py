@@ -6,7 +6,15 @@ from typing import Any
 
 from emulator.roce import state
 from kvlane.jit import kernel, shared_kernel
+from kvlane.native.calls import call
 from kvlane.verbs.enums import EventType, QpState, QpType, SendFlags, WcOpcode, WcStatus, WrOpcode
+
+
+@kernel
+def tell_failure(nic: Any, failure: int, qp: Any, code: int) -> None:
+    """Let a listener look at a failure while its operands are still in place."""
+    if nic.on_failure != 0:
+        call(nic.on_failure, failure, qp.qpn, code, 0)
 
 
 @kernel
@@ -21,6 +29,7 @@ def push_cqe(nic: Any, cq_index: int, qp: Any, wr_id: int, status: int, opcode: 
     index = cq.tail % cq.depth
     if cq.overflowed != 0 or cq.tail - cq.head >= cq.depth:
         if cq.overflowed == 0:
+            tell_failure(nic, state.Failure.OVERRUN.value, qp, cq_index)
             push_event(nic, EventType.CQ_ERR.value, cq_index)
         cq.overflowed = 1
         nic.cq_errors += 1
@@ -166,6 +175,7 @@ def fail_send(nic: Any, qp: Any, status: int) -> None:
     """Fail the oldest send work request with ``status``, and move to ERR (RC) or SQE."""
     stop_answering(qp)
     if qp.sq_head < qp.sq_tail:
+        tell_failure(nic, state.Failure.SEND.value, qp, status)
         complete_send(nic, qp, status)
     if qp.kind == QpType.RC.value:
         enter_error(nic, qp)

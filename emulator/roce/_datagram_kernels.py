@@ -4,11 +4,16 @@ from __future__ import annotations
 
 from typing import Any
 
-from emulator.roce._completion_kernels import complete_recv, enter_error, wake_solicited
+from emulator.roce._completion_kernels import (
+    complete_recv,
+    enter_error,
+    tell_failure,
+    wake_solicited,
+)
 from emulator.roce._emit_kernels import DETH_BYTES, IMM_BYTES
 from emulator.roce._memory_kernels import scatter, sges_allowed
 from emulator.roce._message_kernels import receive_domain, take_receive
-from emulator.roce.state import counters_at, rqe_at
+from emulator.roce.state import Failure, counters_at, rqe_at
 from emulator.wire._byte_kernels import get_be, put_be
 from emulator.wire.opcode import Opcode
 from kvlane.jit import kernel
@@ -74,6 +79,7 @@ def on_datagram(
         return
     pd = receive_domain(nic, qp)
     if not sges_allowed(nic, pd, rqe, AccessFlags.LOCAL_WRITE.value):
+        tell_failure(nic, Failure.DATAGRAM.value, qp, 0)
         complete_recv(nic, qp, WcStatus.LOC_PROT_ERR.value, WcOpcode.RECV.value, 0)
         enter_error(nic, qp)
         return

@@ -250,5 +250,7 @@ def receive_burst(nic: Any, frames: int, arena: int, count: int, now: int) -> No
         frame = frame_at(frames, i)
         counters.rx_frames += 1
         counters.rx_bytes += frame.length
-        _receive_frame(nic, frame, arena + frame.offset, now)
+        nic.rx_frame = arena + frame.offset
+        nic.rx_frame_bytes = frame.length
+        _receive_frame(nic, frame, nic.rx_frame, now)
         end_users_of_failed_cqs(nic)

@@ -12,6 +12,7 @@ from emulator.roce._completion_kernels import (
     enter_error,
     push_event,
     stop_answering,
+    tell_failure,
 )
 from emulator.roce._memory_kernels import copy_out, host_address, readable
 from emulator.roce._pacing_kernels import is_early, is_paused, spend_pace
@@ -22,6 +23,7 @@ from emulator.roce.state import (
     JOB_READ,
     JOB_VALUE,
     MAX_READ_JOBS,
+    Failure,
     counters_at,
     job_at,
     qp_at,
@@ -138,6 +140,7 @@ def _stop_response(nic: Any, qp: Any, job: Any) -> None:
     if job.repeated != 0:
         _end_job(qp, job)
         return
+    tell_failure(nic, Failure.RESPONSE.value, qp, job.rkey)
     counters_at(nic.counters, 0).resp_remote_access_errors += 1
     _emit_aeth(nic, qp, _ACKNOWLEDGE, job.psn, NAK_ACCESS)
     stop_answering(qp)

@@ -6,6 +6,7 @@ and uses only the random generator it is given. The caller must serialise all ca
 
 from __future__ import annotations
 
+import ctypes
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -126,6 +127,14 @@ class RoceEngine:
         """Set the functions that copy from and to regions of other processes."""
         nic = self._state
         nic.foreign, nic.foreign_read, nic.foreign_write = context, read, write
+
+    def tell_failures(self, address: int) -> None:
+        """Set the function that ``NIC.on_failure`` describes."""
+        self._state.on_failure = address
+
+    def current_frame(self) -> bytes:
+        """Copy the frame that is being processed. Only that function may call this."""
+        return ctypes.string_at(int(self._state.rx_frame), int(self._state.rx_frame_bytes))
 
     def observe(self, observer: EngineObserver | None) -> None:
         """Replace the observer; ``None`` removes it."""

@@ -182,6 +182,14 @@ class QpTable:
         """Return whether the queue pair is in SQD and has started work left."""
         return bool(is_draining(self.table[index]))
 
+    def oldest_send(self, qp: Any) -> Any:
+        """Return the ``WQE`` at the head of the send queue of a ``QP`` record."""
+        return self._memory[qp.qpn % len(self.table)][0][qp.sq_head % qp.sq_size]
+
+    def current_receive(self, qp: Any) -> Any:
+        """Return the ``RQE`` that a ``QP`` record's last message has taken."""
+        return self._memory[qp.qpn % len(self.table)][3][0]
+
     def draw_psn(self) -> int:
         """Draw a random first PSN for a new connection."""
         return self._rng.getrandbits(24)

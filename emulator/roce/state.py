@@ -8,6 +8,8 @@ integers wrap and warn, numba's widen). PSNs are kept modulo 2^24. Ring position
 
 from __future__ import annotations
 
+from enum import IntEnum
+
 import numpy as np
 
 from kvlane.native.rawmem import int_record, record_accessor
@@ -33,6 +35,21 @@ MAX_EVENTS = 1024
 
 MAX_FRAME_BYTES = 12 + 28 + 4 + 4096 + 3 + 4
 """BTH, the largest extension header, immediate, payload, pad, ICRC."""
+
+
+class Failure(IntEnum):
+    """The things that fail in a queue pair, each with the code that ``NIC.on_failure`` gets."""
+
+    SEND = 0
+    """Its oldest send, with the WcStatus."""
+    REQUEST = 1
+    """The request in ``rx_frame``, with the NakCode."""
+    DATAGRAM = 2
+    """The receive that a datagram has taken."""
+    RESPONSE = 3
+    """A READ response, with the rkey."""
+    OVERRUN = 4
+    """A completion, with the index of its queue."""
 
 
 NIC = int_record(
@@ -69,6 +86,9 @@ NIC = int_record(
     "tx_bytes",
     "next_qp",  # index at which the round robin continues
     "observed",  # 1 while an observer is set
+    "on_failure",  # (Failure, QP number, code), called before the QP changes; 0 = none
+    "rx_frame",  # address and bytes of the frame that is being processed
+    "rx_frame_bytes",
     "foreign",  # context of the next two functions, which reach the memory of other processes
     "foreign_read",  # (context, address, bytes, bytes that follow) -> address of a local copy
     "foreign_write",  # (context, address, local source, bytes)

@@ -33,7 +33,7 @@ def nak_reason(code: int, before: Any, opcode: int, psn: int, moved: Collection[
         return "the message is longer than the receive posted for it"
     if opcode not in _SERVED:
         return f"opcode {opcode:#04x} is reserved or not served"
-    if not _in_sequence(before, opcode):
+    if not is_in_sequence(before, opcode):
         return f"the opcode is out of sequence with {_INBOUND_NAMES[int(before.inbound)]} open"
     if opcode in _RESOURCE_OPERATIONS and before.new_jobs >= before.max_dest_rd_atomic:
         return f"more than {int(before.max_dest_rd_atomic)} READs, atomics and FLUSHes at once"
@@ -42,7 +42,7 @@ def nak_reason(code: int, before: Any, opcode: int, psn: int, moved: Collection[
     return "the request's length or alignment is invalid"
 
 
-def _in_sequence(before: Any, opcode: int) -> bool:
+def is_in_sequence(before: Any, opcode: int) -> bool:
     """Return whether the opcode may follow the previous packet."""
     traits = Opcode(opcode).traits
     if traits.is_first or traits.is_only:

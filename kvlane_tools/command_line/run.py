@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import json
 import logging
 import os
 import resource
@@ -11,6 +12,7 @@ import subprocess
 import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from typing import TextIO
 
 import click
 
@@ -36,7 +38,12 @@ _NOT_EXECUTABLE, _NOT_FOUND, _SIGNALLED = 126, 127, 128
 @click.command(context_settings={"allow_interspersed_args": False})
 @fabric_options
 @click.option("--bounce", is_flag=True, help="Pass payload through shared memory in every case.")
-@click.option("--quiet", is_flag=True, help="Do not explain the calls that a device refuses.")
+@click.option("--quiet", is_flag=True, help="Print no refused calls, findings or summary.")
+@click.option(
+    "--summary",
+    type=click.File("w", lazy=False),
+    help="File for the findings and the leaked objects, as JSON.",
+)
 @click.argument(
     "words", nargs=-1, required=True, type=click.UNPROCESSED, metavar="PROGRAM [ARGS]..."
 )
@@ -45,6 +52,7 @@ def run(
     config_file: str | None,
     bounce: bool,
     quiet: bool,
+    summary: TextIO | None,
     words: tuple[str, ...],
     **options: str | int | None,
 ) -> None:
@@ -62,6 +70,10 @@ def run(
     logging.basicConfig(format="kvlane: %(message)s", level="ERROR" if quiet else "WARNING")
     with DeviceServer(fabric_config(config_file, options), bounces=bounce) as server:
         status = _wait_for(words, server.environment(os.environ))
+    for line in () if quiet else server.findings.summary():
+        click.echo(f"kvlane: {line}", err=True)
+    if summary is not None:
+        click.echo(json.dumps(server.findings.as_mapping()), summary)
     if status < 0 and -status not in _UNREMARKABLE:  # the shell sees only an exit code
         click.echo(f"kvlane: {plain_text(words[0])}: {signal.strsignal(-status)}", err=True)
     sys.exit(status if status >= 0 else _SIGNALLED - status)

@@ -104,6 +104,7 @@ class RdmaDevices:
         self._workspace = workspace
         self.server = workspace.undo.enter_context(DeviceServer(replace(config, faults="")))
         self._devices = [DeviceUnderTest(port, workspace) for port in self.server.ports]
+        workspace.logs.append(self._describe)
         base = child_environment()
         self.variables = dict(self.server.environment(base).items() - base.items())
         """The environment variables that give a program these devices."""
@@ -120,6 +121,15 @@ class RdmaDevices:
 
     def __getitem__(self, index: int) -> DeviceUnderTest:
         return self._devices[index]
+
+    def findings(self) -> list[dict[str, Any]]:
+        """Return ``kind``, ``count`` and the ``first`` message of each kind of finding so far."""
+        found: list[dict[str, Any]] = self.server.findings.as_mapping()["findings"]
+        return found
+
+    def _describe(self) -> dict[str, str]:
+        lines = [each["first"] for each in self.findings()] + self.server.findings.summary()
+        return {"findings of the devices": "\n".join(lines)} if lines else {}
 
     def set_faults(self, faults: str) -> None:
         """Set the faults of all devices; a packet between two of them meets the faults twice."""

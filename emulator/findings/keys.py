@@ -1,0 +1,99 @@
+"""Explains why a key does not open a range of memory, as ``roce._memory_kernels`` decides it."""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from emulator.findings.ledger import Reason
+from emulator.roce.state import KEY_INDEX_MASK, MR_REGION, MR_WINDOW_2
+from kvlane.verbs.enums import AccessFlags
+from kvlane.verbs.records import RecordArray
+
+_ADDRESS_MASK = (1 << 64) - 1
+
+
+class MemoryUse(NamedTuple):
+    """A range that a request needs."""
+
+    subject: str
+    """Such as "WRITE of 8 bytes"."""
+    key: int
+    address: int
+    length: int
+    access: int
+    pd: int
+    qpn: int | None = None
+    """The queue pair that a peer's request has reached; None for an lkey."""
+
+
+def flag_names(access: int) -> str:
+    """Name access flags as a C program does."""
+    return " | ".join(f"IBV_ACCESS_{flag.name}" for flag in AccessFlags if flag & access)
+
+
+def key_fault(regions: RecordArray, use: MemoryUse) -> Reason | None:
+    """Return the first rule that a use breaks, or None."""
+    is_remote = use.qpn is not None
+    side = "remote" if is_remote else "local"
+    index = use.key >> 8 & KEY_INDEX_MASK
+    region = regions[index] if 0 < index < len(regions) else None
+    if region is None or not use.key or region.key != use.key:
+        return _unknown_key(regions, use, side)
+    name = f"{'region' if region.kind == MR_REGION else 'window'} {use.key:#x}"
+    if region.kind != MR_REGION and not is_remote:
+        return Reason("local_key", f"{use.subject} uses {name} as its lkey", "use the region's")
+    if region.pd != use.pd:
+        cause = f"{use.subject} uses {name} of another protection domain"
+        return Reason(f"{side}_domain", cause, "register the memory in that of the queue pair")
+    if region.kind != MR_REGION and not region.length:
+        return Reason("remote_window", f"{use.subject} uses {name}, which is not bound", "bind it")
+    if region.kind == MR_WINDOW_2 and region.qpn != use.qpn:
+        cause = f"{use.subject} uses {name}, which is bound to queue pair {int(region.qpn):#x}"
+        return Reason("remote_window", cause, "use that queue pair")
+    if missing := use.access & ~int(region.access):
+        cause = f"{use.subject} needs {flag_names(missing)}, which {name} lacks"
+        return Reason(f"{side}_access", cause, "add it to the access flags")
+    return _range_fault(region, use, name, side)
+
+
+def element_fault(
+    regions: RecordArray, request: Any, subject: str, access: int, pd: int
+) -> Reason | None:
+    """Return the fault of the first unusable element of a ``WQE`` or ``RQE``, or None."""
+    for number in range(request.num_sge):
+        length = int(request.sge_length[number])
+        part = f"element {number} of {subject}" if request.num_sge > 1 else subject
+        key = int(request.sge_lkey[number])
+        use = MemoryUse(part, key, int(request.sge_addr[number]), length, access, pd)
+        if length and (fault := key_fault(regions, use)):
+            return fault
+    return None
+
+
+def _unknown_key(regions: RecordArray, use: MemoryUse, side: str) -> Reason:
+    word = "lkey" if use.qpn is None else "rkey"
+    cause = f"{use.subject} at {use.address & _ADDRESS_MASK:#x} has the unknown {word} {use.key:#x}"
+    usable = regions[(regions.key != 0) & (regions.pd == use.pd)]
+    offsets = np.uint64(use.address & _ADDRESS_MASK) - usable.addr.astype(np.uint64)
+    covering = usable.key[offsets < usable.length.astype(np.uint64)]
+    if len(covering):
+        remedy = f"the region at that address has {int(covering[0]):#x}"
+    else:
+        remedy = "register that memory, and keep it registered until the completion"
+    return Reason(f"{side}_key", cause, remedy)
+
+
+def _range_fault(region: Any, use: MemoryUse, name: str, side: str) -> Reason | None:
+    start = int(region.addr) & _ADDRESS_MASK
+    length = int(region.length)
+    offset = (use.address & _ADDRESS_MASK) - start
+    if offset < 0:
+        where = f"begins {-offset} bytes before"
+    elif offset + use.length > length:
+        where = f"ends {offset + use.length - length} bytes behind"
+    else:
+        return None
+    cause = f"{use.subject} {where} {name}, which has {length} bytes at {start:#x}"
+    return Reason(f"{side}_range", cause, "correct its address or length")
