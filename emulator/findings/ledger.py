@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import logging
+import re
 import threading
 from collections import Counter
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 _log = logging.getLogger(__name__)
+_NUMBER = re.compile(r"0x[0-9a-f]+|[0-9]+")
+_MOST_REFUSALS = 256
+"""The kinds of refused calls that are remembered."""
 
 
 class Reason(NamedTuple):
@@ -28,6 +32,8 @@ class Findings:
         self._counts = Counter[str]()
         self._first_lines: dict[str, str] = {}
         self._leaked = Counter[str]()
+        self._refusals: set[str] = set()
+        self._probes: list[str] = []
 
     def add(self, reason: Reason, place: str) -> None:
         """Count a finding at a ``place``, such as a device and its queue pair."""
@@ -38,6 +44,25 @@ class Findings:
                 return
             self._first_lines[reason.kind] = line
         _log.warning("%s", line)
+
+    def add_refusal(self, line: str, *, is_probe: bool) -> None:
+        """Log a refused call, unless an earlier one differed only in its numbers.
+
+        A probe asks for something that a device may lack, which is no mistake.
+        """
+        kind = _NUMBER.sub("", line)
+        with self._lock:
+            if kind in self._refusals or len(self._refusals) == _MOST_REFUSALS:
+                return
+            self._refusals.add(kind)
+            if is_probe:
+                self._probes.append(line)
+        _log.log(logging.INFO if is_probe else logging.WARNING, "%s", line)
+
+    def probes(self) -> list[str]:
+        """Return the first refusal of each kind of probe. One may explain a failed program."""
+        with self._lock:
+            return list(self._probes)
 
     def add_leaks(self, counts: Mapping[str, int]) -> None:
         """Count the objects that a context still had at its end, by their kind."""

@@ -19,9 +19,15 @@ _MAX_RETRIES = 7
 _MAX_ASKED_RD_ATOMIC = 128
 
 
-def _require_size(name: str, size: int, least: int, most: int) -> None:
+class ProbedLimitError(VerbsError):
+    """A size exceeds a limit that no query tells, so that libraries find it by trying."""
+
+
+def _require_size(
+    name: str, size: int, least: int, most: int, error: type[VerbsError] = VerbsError
+) -> None:
     if not least <= size <= most:
-        raise VerbsError(f"{name} is {size}; use {least} to {most}")
+        raise error(f"{name} is {size}; use {least} to {most}")
 
 
 def depth_of(name: str, wanted: int, least: int) -> int:
@@ -38,7 +44,7 @@ def elements_of(name: str, wanted: int) -> int:
 
 def caps_of(wanted: QpCaps, *, has_srq: bool) -> QpCaps:
     """Return a queue pair's sizes. A send's elements and its inline data share one room."""
-    _require_size("max_inline_data", wanted.max_inline_data, 0, MAX_INLINE_BYTES)
+    _require_size("max_inline_data", wanted.max_inline_data, 0, MAX_INLINE_BYTES, ProbedLimitError)
     elements = elements_of("max_send_sge", wanted.max_send_sge)
     room_bytes = max(elements * _SGE_BYTES, wanted.max_inline_data)
     return QpCaps(

@@ -7,17 +7,19 @@ from __future__ import annotations
 
 import array
 import errno
-import logging
 import os
 import socket
 import struct
 from collections.abc import Sequence
 from typing import NamedTuple, Protocol
 
+from emulator.findings.ledger import Findings
+from emulator.ibverbs.granting import ProbedLimitError
 from emulator.ibverbs.layout import MAX_WORDS, NAME_BYTES
 from kvlane.errors import CapacityError, VerbsError
 
-_log = logging.getLogger(__name__)
+PROBED_ERRNOS = (errno.EOPNOTSUPP, errno.EPROTONOSUPPORT, errno.ENODEV)
+"""Libraries try each feature and each local address, and go on after these."""
 _CREDENTIALS = struct.Struct("iII")
 
 
@@ -57,8 +59,15 @@ def read_request(channel: socket.socket) -> tuple[str, list[int]] | None:
     return name, array.array("q", message[NAME_BYTES:]).tolist()
 
 
-def answer(channel: socket.socket, handler: object, name: str, words: Sequence[int]) -> None:
-    """Carry a request out and reply. A refusal is logged, since an errno tells a user little."""
+def answer(
+    channel: socket.socket,
+    handler: object,
+    name: str,
+    words: Sequence[int],
+    findings: Findings | None = None,
+) -> None:
+    """Carry a request out and reply. A refusal is explained, since an errno tells a user little."""
+    add_refusal = (findings or Findings()).add_refusal
     code, reply = 0, Reply()
     try:
         reply = getattr(handler, f"on_{name}")(*words) or reply
@@ -66,10 +75,10 @@ def answer(channel: socket.socket, handler: object, name: str, words: Sequence[i
         code = errno.EAGAIN
     except OSError as error:
         code = error.errno or errno.EIO
-        _log.warning("%s is refused: %s", name, error.strerror)
+        add_refusal(f"{name} is refused: {error.strerror}", is_probe=code in PROBED_ERRNOS)
     except (VerbsError, CapacityError, ValueError) as error:
         code = errno.ENOMEM if isinstance(error, CapacityError) else errno.EINVAL
-        _log.warning("%s is refused: %s", name, error)
+        add_refusal(f"{name} is refused: {error}", is_probe=isinstance(error, ProbedLimitError))
     try:
         rights = socket.SOL_SOCKET, socket.SCM_RIGHTS, array.array("i", reply.fds)
         channel.sendmsg([array.array("q", [code, *reply.words])], [rights], socket.MSG_NOSIGNAL)

@@ -18,7 +18,14 @@ from emulator.ibverbs import libraries
 from emulator.ibverbs.context import ProgramContext, can_reach
 from emulator.ibverbs.device_files import device_files
 from emulator.ibverbs.port import ProgramPort
-from emulator.ibverbs.requests import Reply, RequestHandler, answer, peer_of, read_request
+from emulator.ibverbs.requests import (
+    PROBED_ERRNOS,
+    Reply,
+    RequestHandler,
+    answer,
+    peer_of,
+    read_request,
+)
 from emulator.nic.links import UDP
 from emulator.pyverbs.config import IPV4, FabricConfig
 from emulator.pyverbs.fabric import RdmaDevice
@@ -57,7 +64,7 @@ class _Visitor:
             channel.setblocking(True)
             try:
                 while request := read_request(channel):
-                    answer(channel, self._handler or self, *request)
+                    answer(channel, self._handler or self, *request, self._findings)
             finally:
                 if self._handler is not None:
                     self._handler.close()
@@ -65,9 +72,10 @@ class _Visitor:
     def on_get_device_list(self) -> Reply:
         return Reply([port.device.guid for port in self._ports])
 
-    def on_explain(self, *words: int) -> None:
+    def on_explain(self, code: int, *words: int) -> None:
         text = array.array("q", words).tobytes().partition(b"\0")[0]
-        _log.warning("%s", plain_text(text.decode(errors="replace")))
+        line = plain_text(text.decode(errors="replace"))
+        self._findings.add_refusal(line, is_probe=code in PROBED_ERRNOS)
 
     def on_open_device(self, index: int, spare_word: int) -> Reply:
         pid, _ = peer_of(self._channel)

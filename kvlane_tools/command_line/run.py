@@ -70,7 +70,8 @@ def run(
     logging.basicConfig(format="kvlane: %(message)s", level="ERROR" if quiet else "WARNING")
     with DeviceServer(fabric_config(config_file, options), bounces=bounce) as server:
         status = _wait_for(words, server.environment(os.environ))
-    for line in () if quiet else server.findings.summary():
+    probes = server.findings.probes() if status else []
+    for line in () if quiet else (*probes, *server.findings.summary()):
         click.echo(f"kvlane: {line}", err=True)
     if summary is not None:
         click.echo(json.dumps(server.findings.as_mapping()), summary)

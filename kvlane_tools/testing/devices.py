@@ -128,7 +128,8 @@ class RdmaDevices:
         return found
 
     def _describe(self) -> dict[str, str]:
-        lines = [each["first"] for each in self.findings()] + self.server.findings.summary()
+        lines = [each["first"] for each in self.findings()]
+        lines += self.server.findings.probes() + self.server.findings.summary()
         return {"findings of the devices": "\n".join(lines)} if lines else {}
 
     def set_faults(self, faults: str) -> None:

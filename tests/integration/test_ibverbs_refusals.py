@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -13,6 +14,7 @@ import pytest
 from emulator.ibverbs.libraries import SOURCES
 from emulator.ibverbs.server import DeviceServer
 from emulator.pyverbs.config import FabricConfig
+from tests.support.programs import environment
 from tests.support.verbs_checks import SOURCE, require_headers
 
 REASONS = {
@@ -28,10 +30,14 @@ REASONS = {
     "elements": "num_sge is 33",
     "long_inline": "600 bytes are inline",
     "opcode": "no opcode 10",
+    "inline_limit": "max_inline_data is 4096",
+    "address": "no device has the address 192.0.2.1",
     "family": "AF_INET",
     "no_queue_pair": "no queue pair",
     "option": "AFONLY",
 }
+PROBES = {"rsockets", "join", "attach", "xrc_domain", "xrc_qp", "device_memory", "implicit"}
+PROBES |= {"inline_limit", "address", "option"}
 _BARE_REFUSAL = re.compile(r"\b(?:kv_null\(|kv_minus_one\(|return |\? |: )(?:EINVAL|EOPNOTSUPP)\b")
 
 
@@ -44,7 +50,7 @@ def program(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return built
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def server(program: Path) -> Iterator[DeviceServer]:
     with DeviceServer(FabricConfig()) as running:
         yield running
@@ -54,9 +60,21 @@ def server(program: Path) -> Iterator[DeviceServer]:
 def test_a_refusal_keeps_its_errno_and_is_explained_once(
     server: DeviceServer, program: Path, name: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    subprocess.run([program, name], env=server.environment(os.environ), check=True, timeout=120)
-    (message,) = (line for line in caplog.messages if "refused" in line)
+    for _ in range(2):
+        subprocess.run([program, name], env=server.environment(os.environ), check=True, timeout=120)
+    printed = [line for line in caplog.messages if "refused" in line]
+    (message,) = printed + server.findings.probes()
     assert REASONS[name] in message
+    assert bool(printed) == (name not in PROBES)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("status", [0, 3])
+def test_a_probe_is_printed_only_if_the_program_fails(program: Path, status: int) -> None:
+    script = f"{program} xrc_qp && {program} xrc_qp && exit {status}"
+    words = [sys.executable, "-m", "host_driver.cli.main", "run", "sh", "-c", script]
+    done = subprocess.run(words, env=environment(), capture_output=True, text=True)
+    assert (done.returncode, done.stderr.count("no XRC")) == (status, bool(status))
 
 
 def test_no_source_refuses_without_a_reason() -> None:

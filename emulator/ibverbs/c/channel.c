@@ -181,16 +181,18 @@ int kv_next_event(struct kv_channel *channel, struct kv_reply *reply, const char
 /* The reason takes a socket of its own, since many calls name no context. */
 int kv_refuse(bool *is_told, const char *call, int error, const char *reason, ...)
 {
-    int64_t words[KV_MAX_WORDS] = {0};
+    int64_t words[KV_MAX_WORDS] = {error};
+    char *text = (char *)&words[1];
+    const size_t room = sizeof words - sizeof *words;
     struct kv_channel channel;
     int cancel_state;
     va_list values;
 
     if (__atomic_exchange_n(is_told, true, __ATOMIC_RELAXED))
         return errno = error;
-    int used = snprintf((char *)words, sizeof words, "%s is refused: ", call);
+    int used = snprintf(text, room, "%s is refused: ", call);
     va_start(values, reason);
-    vsnprintf((char *)words + used, sizeof words - used, reason, values);
+    vsnprintf(text + used, room - used, reason, values);
     va_end(values);
     pthread_setcancelstate(PTHREAD_CANCEL_DISABLE, &cancel_state);
     if (!kv_connect(&channel))
