@@ -24,6 +24,11 @@ class Reason(NamedTuple):
     remedy: str
 
 
+class _Refusal(NamedTuple):
+    line: str
+    is_probe: bool
+
+
 class Findings:
     """The findings of all devices of a run, and the objects that its programs have left."""
 
@@ -32,8 +37,7 @@ class Findings:
         self._counts = Counter[str]()
         self._first_lines: dict[str, str] = {}
         self._leaked = Counter[str]()
-        self._refusals: set[str] = set()
-        self._probes: list[str] = []
+        self._refusals: dict[str, _Refusal] = {}
 
     def add(self, reason: Reason, place: str) -> None:
         """Count a finding at a ``place``, such as a device and its queue pair."""
@@ -54,15 +58,13 @@ class Findings:
         with self._lock:
             if kind in self._refusals or len(self._refusals) == _MOST_REFUSALS:
                 return
-            self._refusals.add(kind)
-            if is_probe:
-                self._probes.append(line)
+            self._refusals[kind] = _Refusal(line, is_probe)
         _log.log(logging.INFO if is_probe else logging.WARNING, "%s", line)
 
     def probes(self) -> list[str]:
         """Return the first refusal of each kind of probe. One may explain a failed program."""
         with self._lock:
-            return list(self._probes)
+            return [each.line for each in self._refusals.values() if each.is_probe]
 
     def add_leaks(self, counts: Mapping[str, int]) -> None:
         """Count the objects that a context still had at its end, by their kind."""
@@ -76,7 +78,8 @@ class Findings:
                 {"kind": kind, "count": count, "first": self._first_lines[kind]}
                 for kind, count in self._counts.items()
             ]
-            return {"findings": findings, "leaked": dict(self._leaked)}
+            refused = [each.line for each in self._refusals.values() if not each.is_probe]
+            return {"findings": findings, "refused_calls": refused, "leaked": dict(self._leaked)}
 
     def summary(self) -> list[str]:
         """Return a line for the findings and one for the leaks, each only if there are any."""

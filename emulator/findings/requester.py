@@ -51,7 +51,7 @@ def failed_send(engine: RoceEngine, qp: Any, status: WcStatus, peer: RoceEngine 
         return _failed_bind(engine, qp, send)
     if status == WcStatus.RNR_RETRY_EXC_ERR:
         cause = f"{subject} has found no receive at {target}, with rnr_retry {qp.rnr_retry_count}"
-        return Reason("no_receive", cause, "post receives first, or set rnr_retry to 7")
+        return Reason("no_receive", cause, "post the receive first, or raise rnr_retry")
     if status == WcStatus.RETRY_EXC_ERR:
         return _unanswered(qp, subject, peer)
     if status in REFUSALS:

@@ -57,7 +57,7 @@ def unwritable_receive(engine: RoceEngine, qp: Any) -> Reason:
     """Explain why a message cannot be written into the receive that it has taken."""
     receive = engine.qps.current_receive(qp)
     pd = int(qp.pd if qp.srq < 0 else engine.srqs.table[qp.srq].pd)
-    subject = f"receive {int(receive.wr_id) % 2**64} of {receive.length} bytes"
+    subject = _name_of(receive)
     fault = element_fault(engine.regions.table, receive, subject, AccessFlags.LOCAL_WRITE, pd)
     assert fault is not None
     return fault
@@ -67,6 +67,10 @@ def interrupted_read(qp: Any, rkey: int) -> Reason:
     """Explain a READ whose region has gone during the response."""
     cause = f"READ by queue pair {int(qp.remote_qpn):#x} has lost region {rkey:#x} half way"
     return Reason("remote_key", cause, "keep the region until the peer has its completion")
+
+
+def _name_of(receive: Any) -> str:
+    return f"the receive of {receive.length} bytes with wr_id {int(receive.wr_id) % 2**64}"
 
 
 def _access_fault(
@@ -113,8 +117,8 @@ def _invalid_request(engine: RoceEngine, qp: Any, packet: RocePacket, name: str)
         if not length or arrived <= receive.length:
             return None
         size = f"more than {arrived}" if has_more else arrived
-        cause = f"SEND of {size} bytes exceeds receive {int(receive.wr_id) % 2**64}"
-        return Reason("short_receive", f"{cause} of {receive.length} bytes", "post a longer one")
+        cause = f"SEND of {size} bytes exceeds {_name_of(receive)}"
+        return Reason("short_receive", cause, "post a longer one")
     if name == "WRITE":
         return None
     if qp.new_jobs >= qp.max_dest_rd_atomic:

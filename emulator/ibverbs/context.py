@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ctypes
 import errno
-import logging
 import os
 import socket
 from collections.abc import Container
@@ -14,7 +13,7 @@ from typing import Any
 
 import numpy as np
 
-from emulator.findings.ledger import Findings
+from emulator.findings.ledger import Findings, Reason
 from emulator.ibverbs import granting, layout, qp_words
 from emulator.ibverbs.port import ProgramPort, shared_memory
 from emulator.ibverbs.requests import Reply
@@ -27,7 +26,6 @@ from emulator.roce.state import ARM_SOLICITED, CQE, OWNER_SHIFT
 from kvlane.errors import VerbsError
 from kvlane.verbs.enums import EventType, MwType, QpState, QpType
 
-_log = logging.getLogger(__name__)
 _CQ_PAGE_BYTES = layout.CQ_PAGE.itemsize
 
 
@@ -61,6 +59,7 @@ class ProgramContext:
         self._events: EventQueue[AsyncEvent] = EventQueue()
         self._channels: set[int] = set()
         self._pds: set[int] = set()
+        self._default_pd = 0
         self._regions: set[int] = set()
         self._windows: set[int] = set()
         self._cqs: set[int] = set()
@@ -100,13 +99,15 @@ class ProgramContext:
             engine.qps.fail(index)
         self._events.put(AsyncEvent(EventType.DEVICE_FATAL, 0))
         if record.error != errno.ESRCH:
-            _log.error(
-                "the memory of process %d at 0x%x cannot be reached (%s), so its context fails; %s",
-                self._pid,
-                record.error_address,
-                os.strerror(record.error),
-                "keep registered memory mapped" if record.error == errno.EFAULT else "use --bounce",
+            cause = (
+                f"the memory at {int(record.error_address):#x} cannot be reached "
+                f"({os.strerror(record.error)}), so its context fails"
             )
+            remedy = "keep registered memory mapped, and shared memory writable"
+            if record.error != errno.EFAULT:
+                remedy = "use --bounce"
+            place = f"{self._port.device.name}, process {self._pid}"
+            self._findings.add(Reason("lost_memory", cause, remedy), place)
 
     def interrupt(self) -> None:
         """End a wait for a copy by a program that is stopped."""
@@ -125,7 +126,7 @@ class ProgramContext:
             "comp_channel": self._channels,
             "mw": self._windows,
             "mr": self._regions,
-            "pd": self._pds,
+            "pd": self._pds - {self._default_pd},
         }
         self._findings.add_leaks({f"ibv_{kind}": len(owned) for kind, owned in left.items()})
         with self._port.engine():
@@ -170,10 +171,12 @@ class ProgramContext:
 
     # Memory
 
-    def on_alloc_pd(self) -> Reply:
-        """Return a new protection domain."""
+    def on_alloc_pd(self, is_default: int = 0) -> Reply:
+        """Return a new protection domain. The default one belongs to librdmacm."""
         with self._port.nic.lock:
             self._pds.add(pd := self._port.new_pd())
+        if is_default:
+            self._default_pd = pd
         return Reply([pd])
 
     def on_dealloc_pd(self, pd: int) -> None:

@@ -19,6 +19,7 @@ import click
 from emulator.ibverbs import libraries
 from emulator.ibverbs.server import DeviceServer
 from emulator.pyverbs.fabric_options import fabric_config, fabric_options
+from kvlane.errors import ConfigError
 from kvlane.report.plain_text import plain_text
 
 _PASSED_ON = (
@@ -74,10 +75,19 @@ def run(
     for line in () if quiet else (*probes, *server.findings.summary()):
         click.echo(f"kvlane: {line}", err=True)
     if summary is not None:
-        click.echo(json.dumps(server.findings.as_mapping()), summary)
+        _write_summary(summary, server.findings.as_mapping())
     if status < 0 and -status not in _UNREMARKABLE:  # the shell sees only an exit code
         click.echo(f"kvlane: {plain_text(words[0])}: {signal.strsignal(-status)}", err=True)
     sys.exit(status if status >= 0 else _SIGNALLED - status)
+
+
+def _write_summary(file: TextIO, summary: Mapping[str, object]) -> None:
+    try:
+        click.echo(json.dumps(summary), file)
+    except OSError as error:
+        raise ConfigError(
+            f"--summary cannot be written: {error.strerror}; name another file"
+        ) from error
 
 
 def _wait_for(words: Sequence[str], environment: Mapping[str, str]) -> int:

@@ -27,9 +27,15 @@ MISTAKES = {
     "unbound": ("remote_window", f"READ of 8 bytes uses window {HEX}, which is not bound"),
     "invalidation": ("remote_window", f"SEND invalidates {HEX}, no window"),
     "qp_access": ("queue_pair_access", "WRITE of 8 bytes needs IBV_ACCESS_REMOTE_WRITE, which the"),
-    "short_receive": ("short_receive", "SEND of 8 bytes exceeds receive 5 of 4 bytes"),
-    "long_send": ("short_receive", "SEND of more than 8192 bytes exceeds receive 5 of 5000 bytes"),
-    "null_receive": ("local_key", "receive 5 of 8 bytes at 0x0 has the unknown lkey 0x0"),
+    "short_receive": (
+        "short_receive",
+        "SEND of 8 bytes exceeds the receive of 4 bytes with wr_id 5",
+    ),
+    "long_send": (
+        "short_receive",
+        "SEND of more than 8192 bytes exceeds the receive of 5000 bytes",
+    ),
+    "null_receive": ("local_key", "the receive of 8 bytes .* at 0x0 has the unknown lkey 0x0"),
     "mtu": ("path_mtu", "WRITE comes in packets of 1024 bytes, but path_mtu is 4096"),
     "no_resources": ("read_depth", "READ exceeds max_dest_rd_atomic, which is 0"),
     "unaligned": ("alignment", f"FETCH ADD at {HEX}4 is not aligned"),
@@ -50,7 +56,8 @@ MISTAKES = {
     "wrong_psn": ("peer_psn", "WRITE .* expects PSN 0 instead of 500"),
     "lost": ("no_answer", "WRITE .* no answer .* in 3 tries"),
     "long_datagram": ("send_length", "SEND of 5000 bytes has an invalid length; pass at most 4096"),
-    "datagram_receive": ("local_range", "receive 5 of 99 bytes ends 98 bytes behind region"),
+    "datagram_receive": ("local_range", "the receive of 99 bytes .* ends 98 bytes behind region"),
+    "unmapped": ("lost_memory", f"the memory at {HEX} cannot be reached"),
     "overrun": ("overrun", "a completion queue of 3 entries has overrun"),
 }
 QUICK = ("behind", "wrong_lkey", "wrong_qpn")
@@ -139,7 +146,7 @@ def test_pytest_shows_the_findings_with_a_failed_test(program, tmp_path):
 def test_the_reference_lists_every_kind():
     page = (ROOT / "docs/reference/verbs.md").read_text().partition("## Findings")[2]
     listed = set(re.findall(r"`(\w+)`", " ".join(re.findall(r"^\| ([^|]*)\|", page, re.M))))
-    source = "".join(path.read_text() for path in (ROOT / "emulator/findings").glob("*.py"))
+    source = "".join(path.read_text() for path in (ROOT / "emulator").rglob("*.py"))
     kinds = set(re.findall(r'Reason\(\s*"(\w+)"', source))
     for ending in re.findall(r'Reason\(f"{side}(\w+)"', source):
         kinds |= {f"local{ending}", f"remote{ending}"}

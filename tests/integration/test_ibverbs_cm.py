@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
+import sys
 import tempfile
 import threading
 from collections.abc import Iterator
@@ -79,6 +80,14 @@ def test_both_programs_end_well(workspace: FixtureWorkspace, name: str, is_share
     server = serve(here, PAIRS[name][0])
     there.run(*PAIRS[name][1].split())
     server.wait()
+    assert here.findings() == there.findings() == []
+
+
+def test_the_default_domain_is_no_leak_of_a_program(workspace: FixtureWorkspace) -> None:
+    devices = new_device(workspace)
+    devices.run(sys.executable, "-c", "import ctypes; assert ctypes.CDLL(None).rdma_get_devices(0)")
+    devices.server.close()
+    assert devices.server.findings.summary() == []
 
 
 def test_a_client_waits_for_a_listener_that_is_late(

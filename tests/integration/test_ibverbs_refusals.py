@@ -65,6 +65,7 @@ def test_a_refusal_keeps_its_errno_and_is_explained_once(
     printed = [line for line in caplog.messages if "refused" in line]
     (message,) = printed + server.findings.probes()
     assert REASONS[name] in message
+    assert server.findings.as_mapping()["refused_calls"] == printed
     assert bool(printed) == (name not in PROBES)
 
 

@@ -35,6 +35,7 @@ def test_arguments_input_and_exit_code_are_the_programs() -> None:
     [
         (["no-such-\x1b[2Jprogram"], 127, "cannot be started"),
         (["--faults=drop=2", "true"], 2, "not a probability"),
+        (["--summary=/dev/full", "true"], 2, "--summary cannot be written"),
         (["sh", "-c", "kill -PIPE $$"], 128 + signal.SIGPIPE, ""),
         (["sh", "-c", "ulimit -c 0; kill -SEGV $$"], 128 + signal.SIGSEGV, "Segmentation fault"),
     ],

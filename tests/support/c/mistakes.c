@@ -127,6 +127,8 @@ static void make(const char *wanted)
     CASE(long_datagram, open_datagrams(&wr); fails(wr, part(&a, 0, 5000), IBV_WC_LOC_LEN_ERR))
     CASE(datagram_receive, open_datagrams(&wr); CHECK(!expect(&b, 5, part(&b, BYTES - 1, 99)));
          fails(wr, part(&a, 0, 8), IBV_WC_SUCCESS); completion(&b, local))
+    CASE(unmapped, struct ibv_async_event event; munmap(a.memory, BYTES); CHECK(!post(&a, wr, word));
+         CHECK(!ibv_get_async_event(a.context, &event)))
     CASE(overrun, struct ibv_async_event event; CHECK(!ibv_resize_cq(a.cq, 3));
          for (int i = 0; i < 4; i++) CHECK(!post(&a, wr, word));
          CHECK(!ibv_get_async_event(a.context, &event)))

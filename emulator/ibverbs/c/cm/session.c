@@ -62,6 +62,8 @@ int kv_open_session(void)
     return error;
 }
 
+struct ibv_pd *kvlane_alloc_default_pd(struct ibv_context *context); /* in our libibverbs */
+
 static struct ibv_pd *open_domain(int index)
 {
     int count;
@@ -70,7 +72,7 @@ static struct ibv_pd *open_domain(int index)
     if (!devices)
         return NULL;
     struct ibv_context *context = index < count ? ibv_open_device(devices[index]) : kv_null(ENODEV);
-    struct ibv_pd *pd = context ? ibv_alloc_pd(context) : NULL;
+    struct ibv_pd *pd = context ? kvlane_alloc_default_pd(context) : NULL;
     int error = errno;
 
     if (context && !pd)

@@ -10,17 +10,21 @@ struct kv_mr {
     uint64_t iova;
 };
 
-struct ibv_pd *ibv_alloc_pd(struct ibv_context *context)
+static struct ibv_pd *alloc_pd(struct ibv_context *context, bool is_default)
 {
     struct ibv_pd *pd = malloc(sizeof *pd);
     struct kv_reply reply;
-    int error = pd ? ASK(context, &reply, "alloc_pd") : ENOMEM;
+    int error = pd ? ASK(context, &reply, "alloc_pd", is_default) : ENOMEM;
 
     if (error)
         return kv_discard(pd, error);
     *pd = (struct ibv_pd){context, reply.words[0]};
     return pd;
 }
+
+struct ibv_pd *ibv_alloc_pd(struct ibv_context *context) { return alloc_pd(context, false); }
+/* The domain that librdmacm keeps for each device. It is no leak of the program. */
+struct ibv_pd *kvlane_alloc_default_pd(struct ibv_context *context) { return alloc_pd(context, true); }
 
 int ibv_dealloc_pd(struct ibv_pd *pd)
 {
