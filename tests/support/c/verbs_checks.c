@@ -251,8 +251,23 @@ void check_last_message_before_a_disconnect(void)
     }
 }
 
+/* Give both ends new queue pairs, and connect the first without a timeout. */
+static void connect_without_timeout(void)
+{
+    struct ibv_qp_attr attr = {.path_mtu = IBV_MTU_4096, .ah_attr = path_to(&b), .port_num = 1,
+                               .rnr_retry = 7};
+
+    CHECK(!ibv_destroy_qp(a.qp) && !ibv_destroy_qp(b.qp));
+    a.qp = new_qp(&a, IBV_QPT_RC);
+    b.qp = new_qp(&b, IBV_QPT_RC);
+    attr.dest_qp_num = b.qp->qp_num;
+    move_to_rts(a.qp, attr);
+}
+
 void check_last_message_before_a_deregistration(void)
 {
+    connect_without_timeout(); /* a retransmission would need the region */
+    connect_end(&b, &a);
     REPEAT(20) {
         struct ibv_mr *mr = ibv_reg_mr(a.pd, a.memory, 8, 0);
 
@@ -293,21 +308,14 @@ void check_last_message_before_an_exit(void)
 
 void check_disconnect_from_a_peer_that_takes_nothing(void)
 {
-    REPEAT(2) { /* the peer has no receive, and then it is silent; no timeout ends the wait */
-        struct ibv_qp_attr attr = {.path_mtu = IBV_MTU_4096, .ah_attr = path_to(&b), .port_num = 1,
-                                   .rnr_retry = 7};
-
-        a.qp = new_qp(&a, IBV_QPT_RC);
-        b.qp = new_qp(&b, IBV_QPT_RC);
-        attr.dest_qp_num = b.qp->qp_num;
-        move_to_rts(a.qp, attr);
+    REPEAT(2) { /* the peer has no receive, and then it is silent */
+        connect_without_timeout();
         if (i == 0)
             connect_end(&b, &a);
         CHECK(!post(&a, WR(SEND), part(&a, 0, 8)));
         disconnect_by(TO_ERROR, &a);
         completion(&a, IBV_WC_WR_FLUSH_ERR);
     }
-    open_pair(&a, &b, IBV_QPT_RC);
 }
 
 void check_refusals(void)

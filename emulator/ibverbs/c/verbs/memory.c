@@ -23,8 +23,12 @@ static struct ibv_pd *alloc_pd(struct ibv_context *context, bool is_default)
 }
 
 struct ibv_pd *ibv_alloc_pd(struct ibv_context *context) { return alloc_pd(context, false); }
+
 /* The domain that librdmacm keeps for each device. It is no leak of the program. */
-struct ibv_pd *kvlane_alloc_default_pd(struct ibv_context *context) { return alloc_pd(context, true); }
+struct ibv_pd *kvlane_alloc_default_pd(struct ibv_context *context)
+{
+    return alloc_pd(context, true);
+}
 
 int ibv_dealloc_pd(struct ibv_pd *pd)
 {
