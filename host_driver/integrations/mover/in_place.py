@@ -14,7 +14,7 @@ from kvlane.capsule import KeyArray, KeyStatus
 
 BATCH_BYTES = 16 << 20
 """The limit of a batch, unless one block is longer. Two fill half of the driver's staging."""
-_LEAST_SHARE_BYTES = 1 << 20
+_LEAST_SHARE_BYTES = 4 << 20
 """Copying this many bytes costs about as much as one more call."""
 
 

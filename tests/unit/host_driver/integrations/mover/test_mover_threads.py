@@ -38,7 +38,7 @@ def refuse(*_):
 
 @pytest.mark.parametrize(
     ("mib", "sizes"),
-    [([4, 12, 30, 1, 17], [2, 1, 1, 1]), ([1] * 4, [2, 2]), ([0.01] * 8, [8]), ([], [])],
+    [([4, 12, 30, 1, 17], [2, 1, 1, 1]), ([2] * 4, [2, 2]), ([0.5] * 8, [8]), ([], [])],
 )
 def test_batches_are_bounded_and_give_work_to_all_links(mib, sizes):
     blocks = [np.broadcast_to(np.uint8(0), int(each * 2**20)) for each in mib]
