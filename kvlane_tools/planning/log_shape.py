@@ -9,8 +9,12 @@ from typing import NamedTuple
 
 from dpu_agent.segments.config import MIN_SEGMENTS, fitting_segment_bytes, reserved_of
 from dpu_agent.segments.layout import FIRST_BATCH, PAGE_BYTES, padded
-from dpu_agent.tiers.ssd.reclaimer import COSTLY_SHARE
-from dpu_agent.tiers.ssd.space import LEAST_PROTECTED_SHARE, ahead_bytes_of, protected_bytes_of
+from dpu_agent.tiers.ssd.space_rules import (
+    COSTLY_SHARE,
+    LEAST_PROTECTED_SHARE,
+    ahead_bytes_of,
+    protected_bytes_of,
+)
 
 _BATCH_BLOCKS = 8
 """The assumed blocks of one write, which share a page of headers."""

@@ -27,9 +27,8 @@ from dpu_agent.segments.upkeep.compaction import Compactor
 from dpu_agent.segments.upkeep.span_reader import STEP_BYTES
 from dpu_agent.tiers.ssd.retention import Incoming, Retention, Situation
 from dpu_agent.tiers.ssd.slots import VICTIMS_AT_ONCE, SsdSlots
+from dpu_agent.tiers.ssd.space_rules import COSTLY_SHARE
 
-COSTLY_SHARE = 0.6
-"""The protected share of the best segment above which the policy must protect less."""
 _SHORT_COPY_BYTES = 4 << 20
 """A copy of half a usual write is always made: freeing and opening a segment take as long."""
 _TOLERATED_SHARE = 0.25

@@ -15,32 +15,17 @@ from dpu_agent.tiers.ssd.medium import Space
 from dpu_agent.tiers.ssd.reclaimer import Reclaimer, file_bytes_per_byte
 from dpu_agent.tiers.ssd.retention import Retention, Situation
 from dpu_agent.tiers.ssd.slots import SsdSlots
+from dpu_agent.tiers.ssd.space_rules import (
+    LEAST_PROTECTED_SHARE,
+    PROTECTED_SHARE,
+    ahead_bytes_of,
+    protected_bytes_of,
+)
 
-PROTECTED_SHARE = 0.875
-LEAST_PROTECTED_SHARE = 0.8
-_OPEN_SEGMENTS = 2
 _LOOKS_PER_SEGMENT = 8
 _MOST_UNSEEN_BYTES = 32 << 20
-_AHEAD_PART = 200
-_MOST_AHEAD_PART = 16
-_WRITES_AHEAD = 2
 _FADING = 0.9
 """The factor by which each look lessens the longest recent write."""
-
-
-def ahead_bytes_of(segments: int, segment_bytes: int, write_bytes: int = 0) -> int:
-    """Return the free room below which a directory reclaims, if it takes writes of this length."""
-    whole_bytes = segments * segment_bytes
-    for_writes = min(_WRITES_AHEAD * write_bytes, whole_bytes // _MOST_AHEAD_PART)
-    return max(segment_bytes // 2, whole_bytes // _AHEAD_PART, for_writes)
-
-
-def protected_bytes_of(
-    segments: int, segment_bytes: int, ahead_bytes: int, share: float = PROTECTED_SHARE
-) -> int:
-    """Return the bytes that the policy protects in the sealed segments of a directory."""
-    sealed = max(segments - _OPEN_SEGMENTS - ahead_bytes // segment_bytes, min(segments, 1))
-    return int(share * sealed * segment_bytes)
 
 
 class LogSpace(Space):
