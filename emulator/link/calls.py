@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from typing import NamedTuple, Protocol
 
 from emulator.link.frames import Burst, Link
@@ -19,13 +20,22 @@ class LinkCalls(NamedTuple):
     receive: int
     """(context, empty burst, now in ns) -> number of frames received."""
     next_release: int
-    """(context, now in ns) -> ``Link.next_release`` or 0. The address is 0 if never needed."""
+    """(context, now in ns) -> ``Link.next_release`` or 0. The address is 0 if never needed.
+    The function must ignore the context, because a ``LinkCover`` passes its own."""
 
 
 class CompiledLink:
     """A link with its own table, which is valid as long as the link lives."""
 
     calls: LinkCalls
+
+
+class GatedLink(ABC):
+    """A link whose table calls its Python methods only for the bursts that need them."""
+
+    @abstractmethod
+    def gated_calls(self, bursts: tuple[Burst, ...], callbacks: Callbacks) -> LinkCalls:
+        """Return a table as ``calls_of`` does. It replaces the link's earlier ones."""
 
 
 class LinkCover(Protocol):
@@ -43,6 +53,13 @@ def calls_of(link: Link, bursts: tuple[Burst, ...], callbacks: Callbacks) -> Lin
     accepts only ``bursts``; ``callbacks`` saves its exceptions and must outlive it."""
     if isinstance(link, CompiledLink):
         return link.calls
+    if isinstance(link, GatedLink):
+        return link.gated_calls(bursts, callbacks)
+    return method_calls(link, bursts, callbacks)
+
+
+def method_calls(link: Link, bursts: tuple[Burst, ...], callbacks: Callbacks) -> LinkCalls:
+    """Return a table that calls the link's methods. Its functions ignore the context."""
     by_address = {burst.address: burst for burst in bursts}
 
     def send(_context: int, burst: int, _second: int, _third: int) -> int:

@@ -73,6 +73,8 @@ class Burst:
         self.frames: Any = self._descriptors.view(np.recarray)
         # An attribute of a recarray costs several microseconds, too much for every frame.
         self._offsets, self._lengths = self._descriptors["offset"], self._descriptors["length"]
+        self.rows: NDArray[np.void] = self._descriptors.view(f"V{FRAME.itemsize}")
+        """The descriptors without their fields, which numpy would copy one by one."""
         self.arena: NDArray[np.uint8] = np.zeros(arena_bytes, np.uint8)
         self.frames_addr = int(self.frames.ctypes.data)
         self.arena_addr = int(self.arena.ctypes.data)
@@ -91,6 +93,20 @@ class Burst:
     def count(self, count: int) -> None:
         self._count[0] = count
 
+    @property
+    def used_bytes(self) -> int:
+        """The length of the arena up to the end of its last frame."""
+        count = self.count
+        return int((self._offsets[:count] + self._lengths[:count]).max(initial=0))
+
+    def copy_from(self, other: Burst) -> None:
+        """Replace all frames by those of a burst that is no larger."""
+        count = other.count
+        used = other.used_bytes
+        self.rows[:count] = other.rows[:count]
+        self.arena[:used] = other.arena[:used]
+        self.count = count
+
     def clear(self) -> None:
         """Forget all frames."""
         self.count = 0
@@ -103,15 +119,19 @@ class Burst:
     def append(self, payload: bytes, descriptor: Any) -> bool:
         """Copy a frame in, with the address fields of ``descriptor``; False when it is full."""
         count = self.count
-        used = int((self._offsets[:count] + self._lengths[:count]).max(initial=0))
+        used = self.used_bytes
         if count == len(self._descriptors) or used + len(payload) > len(self.arena):
             return False
-        self.arena[used : used + len(payload)] = np.frombuffer(payload, np.uint8)
-        self._descriptors[count] = descriptor
-        self._offsets[count] = used
-        self._lengths[count] = len(payload)
+        self.put(count, used, payload, descriptor)
         self.count = count + 1
         return True
+
+    def put(self, index: int, offset: int, payload: bytes, descriptor: Any) -> None:
+        """Write frame ``index`` with its bytes at ``offset``; ``count`` stays."""
+        self.arena[offset : offset + len(payload)] = np.frombuffer(payload, np.uint8)
+        self._descriptors[index] = descriptor
+        self._offsets[index] = offset
+        self._lengths[index] = len(payload)
 
 
 class Link(Protocol):

@@ -47,7 +47,7 @@ class PspLayer:
         port, below = self._port, calls_of(link, (self._wire, rx), callbacks)
         port.wire, port.link_context = self._wire.address, below.context
         port.link_send, port.link_receive = below.send, below.receive
-        # Only Python links delay frames, and their functions ignore the context.
+        # Only Python code delays frames, and its ``next_release`` ignores the context.
         return LinkCalls(int(self._ports.ctypes.data), *self._functions, below.next_release)
 
     def protect(self, qpn: int) -> bytes:

@@ -179,8 +179,7 @@ def test_only_frames_that_heed_marks_are_marked(
 
 @pytest.mark.slow
 @both_ways
-def test_a_plan_without_marks_draws_nothing_for_them(way: str, open_line: OpenLine) -> None:
-    """So a seed from before there were marks still gives the same faults."""
+def test_marks_in_a_plan_do_not_move_its_losses(way: str, open_line: OpenLine) -> None:
     plain, marking = open_line(FaultPlan(drop=0.1)), open_line(FaultPlan(drop=0.1, ecn=0.5))
     assert getattr(marking, way)(PAYLOADS) == getattr(plain, way)(PAYLOADS)
 
@@ -288,13 +287,15 @@ def test_frames_held_from_larger_bursts_survive_smaller_ones(open_line: OpenLine
 
 
 def test_what_is_longer_than_a_burst_is_counted_wherever_it_is_lost(open_line: OpenLine) -> None:
-    """The first one comes up to this link and no further, the second not so far."""
-    line = open_line(FaultPlan())
-    line.b.send(burst_to(line.a, [bytes(80), b"short", bytes(120), b"end"], line.b))
+    """The first one waits here for a burst that is too small; the second does not come so far."""
+    line = open_line(FaultPlan(delay_ms=1))
+    line.b.send(burst_to(line.a, [bytes(80), b"short"], line.b))
+    assert receive_once(line.a) == []
+    line.b.send(burst_to(line.a, [bytes(120), b"end"], line.b))
     arrived: list[bytes] = []
-    for _ in range(4):
+    for step in range(1, 5):
         burst = Burst(8, 64)
-        line.a.receive(burst, 0)
+        line.a.receive(burst, step * MS)
         arrived += [burst.payload(index) for index in range(burst.count)]
     assert arrived == [b"short", b"end"]
     assert line.a.counters()["link_lost_receiving"] == 2

@@ -1,0 +1,75 @@
+"""The gate of a ``FaultLink``: bursts without a fault pass it, and the others go to Python."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+
+from emulator.link.frames import burst_at
+from kvlane.jit import kernel
+from kvlane.native.calls import call, exported
+from kvlane.native.rawmem import record_accessor
+
+PATH = np.dtype(
+    [
+        ("entered_frames", "i8"),  # frames so far, which is also the number of the next
+        ("clear_until", "i8"),  # number of the first frame that may not pass untouched
+        ("has_new_plan", "i8"),  # the only field that a thread without the NIC's lock writes
+    ]
+)
+"""One direction of the link."""
+
+GATE = np.dtype(
+    [
+        ("outward", "i8"),  # address of a PATH
+        ("inward", "i8"),
+        ("now_ns", "i8"),  # time of the latest receive
+        ("release_ns", "i8"),  # when the first waiting frame of either direction is due
+        ("link_context", "i8"),  # this and the next two fields come from the link below
+        ("link_send", "i8"),
+        ("link_receive", "i8"),
+        ("send", "i8"),  # this and the next two fields are callbacks with a burst
+        ("receive", "i8"),
+        ("admit", "i8"),  # applies the faults to a burst that is already received
+    ]
+)
+
+_path_at = record_accessor(PATH)
+_gate_at = record_accessor(GATE)
+
+
+@kernel
+def _is_clear(path: Any, frames: int) -> bool:
+    """Whether the next ``frames`` frames may pass untouched."""
+    return bool(path.has_new_plan == 0 and path.entered_frames + frames <= path.clear_until)
+
+
+def _send(context: int, burst: int, _second: int, _third: int) -> int:
+    gate = _gate_at(context, 0)
+    path = _path_at(gate.outward, 0)
+    if not _is_clear(path, burst_at(burst, 0).count):
+        return int(call(gate.send, 0, burst, 0, 0))
+    accepted = call(gate.link_send, gate.link_context, burst, 0, 0)
+    if accepted > 0:  # refused frames enter when they are offered again
+        path.entered_frames += accepted
+    return int(accepted)
+
+
+def _receive(context: int, burst: int, now: int, _third: int) -> int:
+    gate = _gate_at(context, 0)
+    gate.now_ns = max(gate.now_ns, now)
+    if gate.release_ns <= gate.now_ns:
+        return int(call(gate.receive, 0, burst, now, 0))
+    count = call(gate.link_receive, gate.link_context, burst, now, 0)
+    if count <= 0:
+        return int(count)
+    path = _path_at(gate.inward, 0)
+    if not _is_clear(path, count):
+        return int(call(gate.admit, 0, burst, 0, 0))
+    path.entered_frames += count
+    return int(count)
+
+
+SEND = exported(_send)
+RECEIVE = exported(_receive)
