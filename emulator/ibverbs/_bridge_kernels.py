@@ -15,6 +15,7 @@ from emulator.ibverbs._payload_kernels import finish_writes
 from emulator.ibverbs.layout import RECV_QUEUES, SHARED_QUEUES, SUBMISSIONS, offset_of
 from emulator.ibverbs.state import bridge_at, context_at, shared_cq_at, work_queue_at
 from emulator.link.frames import burst_at
+from emulator.roce._mark_kernels import next_marked, unmark
 from emulator.roce._queue_kernels import post_receives, post_srq_receives, post_work
 from emulator.roce.state import ARM_SOLICITED, RQE, WQE, cq_at, nic_at, qp_at, srq_at, wqe_at
 from kvlane.jit import external, kernel
@@ -155,10 +156,13 @@ def publish_results(address: int) -> None:
     finish_writes(bridge)
     if bridge.has_fault != 0:
         return
-    for index in range(nic.qp_high):
+    index = next_marked(nic.moved_qps, 0, nic.qp_high)
+    while index < nic.qp_high:
         qp = qp_at(nic.qps, index)
         _retire(bridge, index, qp.sq_tail - qp.sq_head)
         _retire(bridge, RECV_QUEUES + index, qp.rq_tail - qp.rq_head)
+        unmark(nic.moved_qps, index)
+        index = next_marked(nic.moved_qps, index + 1, nic.qp_high)
     for index in range(bridge.srq_high):
         srq = srq_at(nic.srqs, index)
         _retire(bridge, SHARED_QUEUES + index, srq.tail - srq.head)

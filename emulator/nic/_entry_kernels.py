@@ -46,6 +46,7 @@ SOFT_NIC = np.dtype(
         ("sleep_until", "i8"),  # earliest wake-up time of the current sleepers
         ("has_more", "i8"),  # 1: sending paused for receiving; UC and UD have no timer to resume it
         ("closed", "i8"),
+        ("is_down", "i8"),  # 1: the port has no carrier, so all frames are lost
         ("keeps_events", "i8"),  # 1: the caller of the compiled verbs has an event listener
         ("fault", "i8"),  # Fault of the last call of a verb by address
     ]
@@ -100,6 +101,9 @@ def _fill(soft: Any, nic: Any, now: int) -> int:
 def _send(soft: Any) -> bool:
     """Send the burst and keep the refused frames; return True if the link accepted all."""
     tx = burst_at(soft.tx, 0)
+    if soft.is_down != 0:
+        tx.count = 0
+        return True
     accepted = _checked(soft, call(soft.link_send, soft.link_context, soft.tx, 0, 0))
     left = tx.count - accepted
     if left > 0 and accepted > 0:
@@ -136,7 +140,7 @@ def turn(context: int, now: int) -> int:
     rx = burst_at(soft.rx, 0)
     rx.count = 0
     received = _checked(soft, call(soft.link_receive, soft.link_context, soft.rx, now, 0))
-    if received > 0:
+    if received > 0 and soft.is_down == 0:
         _take(soft, nic, now)
     worked = transmit(soft, now)
     wake_sleepers(soft, before, now)

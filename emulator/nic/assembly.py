@@ -13,7 +13,7 @@ from emulator.link.switched import SwitchedLink
 from emulator.link.trace import TraceLink
 from emulator.nic.softnic import SoftNic
 from emulator.roce.congestion.settings import parse_dcqcn
-from emulator.roce.engine import RoceEngine
+from emulator.roce.engine import EngineLimits, RoceEngine
 from emulator.trace.sinks import JsonLines
 from emulator.trace.tracer import Tracer
 from kvlane.errors import ConfigError
@@ -23,7 +23,7 @@ from kvlane.verbs.enums import Mtu
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NicParts:
-    """The port's MTU and a NIC's optional parts. ``NicOptions`` describes the fields."""
+    """The port's MTU, a NIC's optional parts and its sizes. ``NicOptions`` describes the parts."""
 
     mtu: Mtu = Mtu.MTU_4096
     faults: FaultPlan = field(default_factory=FaultPlan)
@@ -31,6 +31,7 @@ class NicParts:
     trace: str = ""
     congestion_bps: int = 0
     dcqcn: str = ""
+    limits: EngineLimits = field(default_factory=EngineLimits)
 
 
 def assemble_nic(
@@ -62,6 +63,7 @@ def assemble_nic(
         rng=random.Random(seed + 1),
         port_mtu=parts.mtu,
         more_gids=link.gids[1:],
+        limits=parts.limits,
     )
     if parts.congestion_bps:
         engine.enable_congestion_control(parts.congestion_bps, dcqcn=parse_dcqcn(parts.dcqcn))

@@ -109,6 +109,11 @@ class SoftNic:
             self._use_link(layer.cover(self.link, self._tx, self._rx, self._callbacks))
             self._layer = layer
 
+    def set_carrier(self, *, is_up: bool) -> None:
+        """Plug or pull the cable. Without it, the frames of both directions are lost."""
+        with self.lock:
+            self._record.is_down = not is_up
+
     def keep_events(self) -> None:
         """Have ``calls`` keep asynchronous events, which the next ``engine`` block delivers."""
         self._record.keeps_events = 1

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from emulator.roce import state
+from emulator.roce._mark_kernels import mark
 from kvlane.jit import kernel, shared_kernel
 from kvlane.native.calls import call
 from kvlane.verbs.enums import EventType, QpState, QpType, SendFlags, WcOpcode, WcStatus, WrOpcode
@@ -26,6 +27,7 @@ def push_cqe(nic: Any, cq_index: int, qp: Any, wr_id: int, status: int, opcode: 
     """
     cq = state.cq_at(nic.cqs, cq_index)
     nic.completions += 1
+    mark(nic, nic.moved_qps, qp)
     index = cq.tail % cq.depth
     if cq.overflowed != 0 or cq.tail - cq.head >= cq.depth:
         if cq.overflowed == 0:
@@ -51,6 +53,7 @@ def push_cqe(nic: Any, cq_index: int, qp: Any, wr_id: int, status: int, opcode: 
     cqe.imm = 0
     cqe.wc_flags = 0
     cqe.time = nic.now
+    cqe.sends = 0
     return cqe
 
 
@@ -103,6 +106,8 @@ def complete_send(nic: Any, qp: Any, status: int) -> None:
         or (wqe.send_flags & SendFlags.SIGNALED.value) != 0
     ):
         cqe = push_cqe(nic, qp.send_cq, qp, wqe.wr_id, status, wc_opcode_of(wqe.opcode))
+        cqe.sends = qp.sq_head + 1 - qp.sq_reported
+        qp.sq_reported = qp.sq_head + 1
         if wqe.opcode == WrOpcode.RDMA_READ.value:
             cqe.byte_len = wqe.length
         elif wqe.opcode in (WrOpcode.ATOMIC_CMP_AND_SWP.value, WrOpcode.ATOMIC_FETCH_AND_ADD.value):
@@ -110,6 +115,7 @@ def complete_send(nic: Any, qp: Any, status: int) -> None:
     if status not in (WcStatus.SUCCESS.value, WcStatus.WR_FLUSH_ERR.value):
         state.counters_at(nic.counters, 0).req_cqe_error += 1
     qp.sq_head += 1
+    mark(nic, nic.moved_qps, qp)
 
 
 @kernel

@@ -7,7 +7,6 @@ from typing import Any
 import numpy as np
 
 from emulator.roce.state import (
-    KEY_INDEX_MASK,
     MAX_INLINE_BYTES,
     MR_REGION,
     MR_WINDOW_1,
@@ -78,7 +77,7 @@ def host_address(nic: Any, qp: Any, key: int, addr: int, length: int, access: in
 def opened_by(nic: Any, qp: Any, key: int, access: int) -> int:
     """Return the index of the region or window of ``key``, or 0 if access is denied. The protection
     domain must match, and for a type 2 window the QP (IBTA 1.7 section 10.6.6.3)."""
-    index = (key >> 8) & KEY_INDEX_MASK
+    index = (key >> 8) & nic.key_index_mask
     if index <= 0 or index >= nic.mr_capacity:
         return 0
     mr = mr_at(nic.mrs, index)
@@ -91,10 +90,12 @@ def opened_by(nic: Any, qp: Any, key: int, access: int) -> int:
 
 @kernel
 def _place(mr: Any, addr: int, length: int) -> int:
-    """Return the address of a range in this process, or 0 if it is not inside ``mr``."""
+    """Return the address of a range in this process, or 0 if ``mr`` does not have it all."""
     # Compare offsets, not ends: an address near 2^63 must not wrap around into the region.
     offset = addr - mr.addr
     if offset < 0 or offset > mr.length or length > mr.length - offset:
+        return 0
+    if offset < mr.unmapped_to and offset + length > mr.unmapped_from:
         return 0
     return int(mr.host_addr + offset)
 
@@ -102,7 +103,7 @@ def _place(mr: Any, addr: int, length: int) -> int:
 @kernel
 def local_address(nic: Any, pd: int, key: int, addr: int, length: int, access: int) -> int:
     """Translate a range by its lkey; return 0 if access is denied. Windows have no lkey."""
-    index = (key >> 8) & KEY_INDEX_MASK
+    index = (key >> 8) & nic.key_index_mask
     if index <= 0 or index >= nic.mr_capacity or length < 0:
         return 0
     mr = mr_at(nic.mrs, index)
@@ -213,7 +214,7 @@ def add_wrapping(a: int, b: int) -> int:
 @kernel
 def window_of(nic: Any, key: int) -> int:
     """Index of the window with this key, or 0."""
-    index = (key >> 8) & KEY_INDEX_MASK
+    index = (key >> 8) & nic.key_index_mask
     if index <= 0 or index >= nic.mr_capacity:
         return 0
     mr = mr_at(nic.mrs, index)
@@ -250,7 +251,7 @@ def bind_window(nic: Any, qp: Any, wqe: Any) -> bool:
     window.qpn = qp.qpn if window.kind == MR_WINDOW_2 else 0
     window.access = wqe.mw_access & _REMOTE
     if wqe.mw_length > 0:
-        mr = mr_at(nic.mrs, (wqe.mw_lkey >> 8) & KEY_INDEX_MASK)
+        mr = mr_at(nic.mrs, (wqe.mw_lkey >> 8) & nic.key_index_mask)
         window.host_addr = mr.host_addr + (wqe.mw_addr - mr.addr)
         window.addr = 0 if (wqe.mw_access & AccessFlags.ZERO_BASED.value) != 0 else wqe.mw_addr
         window.region = mr.key

@@ -6,6 +6,7 @@ from typing import Any
 
 from emulator.roce import state
 from emulator.roce._completion_kernels import end_users_of_failed_cqs, push_cqe, wc_opcode_of
+from emulator.roce._mark_kernels import mark
 from emulator.roce._message_kernels import copy_request
 from kvlane.jit import kernel
 from kvlane.native.rawmem import copy
@@ -36,7 +37,9 @@ def _flush_posted_sends(nic: Any, qp: Any, requests: Any) -> None:
     """Flush requests that are posted to a send queue in error (IBTA 1.7 section 10.3.1.7)."""
     for i in range(len(requests)):
         opcode = wc_opcode_of(requests[i].opcode)
-        push_cqe(nic, qp.send_cq, qp, requests[i].wr_id, WcStatus.WR_FLUSH_ERR.value, opcode)
+        cqe = push_cqe(nic, qp.send_cq, qp, requests[i].wr_id, WcStatus.WR_FLUSH_ERR.value, opcode)
+        cqe.sends = 1 + qp.sq_head - qp.sq_reported
+        qp.sq_reported = qp.sq_head
     end_users_of_failed_cqs(nic)
 
 
@@ -77,6 +80,7 @@ def post_send(nic: Any, index: int, requests: Any) -> int:
         wqe.sge_length[0] = request.length
         wqe.sge_lkey[0] = request.lkey
         qp.sq_tail += 1
+    mark(nic, nic.busy_qps, qp)
     return POSTED
 
 
@@ -149,6 +153,7 @@ def post_work(nic: Any, index: int, works: Any) -> int:
                 copy(target, work.sge_addr[j], work.sge_length[j])
                 target += work.sge_length[j]
         qp.sq_tail += 1
+    mark(nic, nic.busy_qps, qp)
     return POSTED
 
 

@@ -9,6 +9,7 @@ from emulator.roce import _emit_kernels as emit
 from emulator.roce._completer_kernels import on_acknowledge, on_atomic_response, on_read_response
 from emulator.roce._completion_kernels import end_users_of_failed_cqs, push_event
 from emulator.roce._datagram_kernels import on_datagram
+from emulator.roce._mark_kernels import mark
 from emulator.roce._pacing_kernels import slow_down
 from emulator.roce._responder_kernels import on_rc_request, on_uc_request
 from emulator.roce.state import counters_at, qp_at
@@ -99,7 +100,7 @@ def _icrc_matches(nic: Any, frame: Any, address: int) -> bool:
 
 @kernel
 def _find_qp(nic: Any, frame: Any, qpn: int) -> int:
-    """Return the index of the QP that matches the frame's QP number and addresses, or -1."""
+    """Mark the QP that matches the frame's QP number and addresses; return its index, or -1."""
     index = qpn & (nic.qp_capacity - 1)
     qp = qp_at(nic.qps, index)
     if qp.in_use == 0 or qp.qpn != qpn:
@@ -109,6 +110,7 @@ def _find_qp(nic: Any, frame: Any, qpn: int) -> int:
         return -1
     if connected and (frame.dst_hi != qp.local_hi or frame.dst_lo != qp.local_lo):
         return -1
+    mark(nic, nic.busy_qps, qp)
     return int(index)
 
 

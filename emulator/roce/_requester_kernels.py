@@ -74,7 +74,7 @@ def arm_ack_timer(qp: Any, now: int) -> None:
     asked = psn_span(qp.asked_psn, qp.una_psn)
     if qp.ack_timeout_ns > 0 and 0 < asked <= psn_span(qp.tx_psn, qp.una_psn):
         backoff = min(_MAX_BACKOFF, 1 << min(8, max(0, qp.retry_count - qp.retries_left)))
-        qp.ack_deadline = now + qp.ack_timeout_ns * backoff
+        qp.ack_deadline = now + min(qp.ack_timeout_ns * backoff, qp.longest_timeout_ns)
 
 
 @kernel
@@ -186,6 +186,8 @@ def _assign(nic: Any, qp: Any, wqe: Any) -> bool:
     access = AccessFlags.LOCAL_WRITE.value if wqe.opcode in (_READ, _CMP_SWAP, _FETCH_ADD) else 0
     inline = (wqe.send_flags & SendFlags.INLINE.value) != 0
     fault = _local_fault(qp, wqe, inline or sges_allowed(nic, qp.pd, wqe, access))
+    if qp.injected_status != 0 and qp.injected_at == qp.sq_next:
+        fault = qp.injected_status
     if fault != WcStatus.SUCCESS.value:
         if qp.sq_next == qp.sq_head:
             fail_send(nic, qp, fault)

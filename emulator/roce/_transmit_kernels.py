@@ -14,6 +14,7 @@ from emulator.roce._completion_kernels import (
     stop_answering,
     tell_failure,
 )
+from emulator.roce._mark_kernels import next_marked, unmark
 from emulator.roce._memory_kernels import copy_out, host_address, readable
 from emulator.roce._pacing_kernels import is_early, is_paused, spend_pace
 from emulator.roce._psn_kernels import psn_add
@@ -53,6 +54,32 @@ _CNP_PAYLOAD_BYTES = 16
 _BECN = 0x40
 
 
+@kernel
+def _is_idle(qp: Any) -> bool:
+    """Whether a queue pair can get work only by a post, a frame or a modify, which all mark it."""
+    has_requests = qp.sq_head < qp.sq_tail or qp.state == QpState.SQD.value
+    has_answers = qp.job_head < qp.job_tail or qp.answer != ANSWER_NONE or qp.cnp_due != 0
+    has_timer = qp.ack_deadline != 0 or qp.rnr_deadline != 0 or qp.pace_wait != 0
+    return bool(qp.in_use == 0 or not (has_requests or has_answers or has_timer))
+
+
+@kernel
+def _take_turn(nic: Any, index: int, now: int) -> None:
+    qp = qp_at(nic.qps, index)
+    if qp.in_use != 0:
+        qp.pace_wait = 0
+        if nic.tx_count == 0:
+            nic.next_qp = index + 1
+        # A NAK that put this QP in error must still go out.
+        _transmit_answers(nic, qp, now, _QUOTA)
+        if qp.state in (QpState.RTS.value, QpState.SQD.value):
+            check_ack_timer(nic, qp, now)
+            transmit_requests(nic, qp, now, _QUOTA)
+        end_users_of_failed_cqs(nic)
+    if _is_idle(qp):
+        unmark(nic.busy_qps, index)
+
+
 @shared_kernel
 def transmit_burst(nic: Any, now: int) -> int:
     """Fill the empty burst of ``nic``; return the number of frames in it.
@@ -63,22 +90,12 @@ def transmit_burst(nic: Any, now: int) -> int:
     nic.now = now
     nic.tx_count = 0
     nic.tx_bytes = 0
-    for step in range(nic.qp_high):
-        if not emit.has_room(nic):
-            break
-        index = (first + step) % nic.qp_high
-        qp = qp_at(nic.qps, index)
-        if qp.in_use == 0:
-            continue
-        qp.pace_wait = 0
-        if nic.tx_count == 0:
-            nic.next_qp = index + 1
-        # A NAK that put this QP in error must still go out.
-        _transmit_answers(nic, qp, now, _QUOTA)
-        if qp.state in (QpState.RTS.value, QpState.SQD.value):
-            check_ack_timer(nic, qp, now)
-            transmit_requests(nic, qp, now, _QUOTA)
-        end_users_of_failed_cqs(nic)
+    middle = first % max(1, nic.qp_high)
+    for start, end in ((middle, nic.qp_high), (0, middle)):
+        index = next_marked(nic.busy_qps, start, end)
+        while index < end and emit.has_room(nic):
+            _take_turn(nic, index, now)
+            index = next_marked(nic.busy_qps, index + 1, end)
     if nic.tx_count == 0:
         nic.next_qp = first
     return int(nic.tx_count)
@@ -88,8 +105,10 @@ def transmit_burst(nic: Any, now: int) -> int:
 def next_deadline(nic: Any) -> int:
     """Return the earliest deadline in ns: ``NEVER`` without one, 0 if an answer is due now."""
     earliest = NEVER
-    for index in range(nic.qp_high):
+    index = next_marked(nic.busy_qps, 0, nic.qp_high)
+    while index < nic.qp_high:
         qp = qp_at(nic.qps, index)
+        index = next_marked(nic.busy_qps, index + 1, nic.qp_high)
         if qp.in_use == 0:
             continue
         may_send = not is_paused(nic, qp.traffic_class)

@@ -98,6 +98,7 @@ class RoceEngine:
         nic.srqs = self.srqs.table.ctypes.data
         nic.mrs = self.regions.table.ctypes.data
         nic.mr_capacity = self.limits.max_mrs
+        nic.key_index_mask = self.regions.index_mask
         nic.counters = self._counters.ctypes.data
         nic.events = self._events.ctypes.data
         nic.scratch = self._scratch.ctypes.data

@@ -13,6 +13,7 @@ from emulator.link.gid import gid_halves
 from emulator.roce import _queue_kernels as queues
 from emulator.roce._completion_kernels import end_users_of_failed_cqs, enter_error, stop_answering
 from emulator.roce._emit_kernels import entropy_port
+from emulator.roce._mark_kernels import MARKS_IN_A_WORD
 from emulator.roce._pacing_kernels import start_pacing
 from emulator.roce._requester_kernels import is_draining
 from emulator.roce.attributes import (
@@ -23,7 +24,7 @@ from emulator.roce.attributes import (
     require_modify,
     require_values,
 )
-from emulator.roce.completion_queues import UNSOUND_TEXT, first_free
+from emulator.roce.completion_queues import UNSOUND_TEXT
 from emulator.roce.congestion._dcqcn_kernels import DCQCN
 from emulator.roce.congestion.settings import DcqcnSettings
 from emulator.roce.congestion.state import CC_WORDS, CongestionAlgorithm
@@ -38,9 +39,9 @@ from emulator.roce.state import (
     RQE,
     WQE,
 )
-from kvlane.errors import QueueFullError, VerbsError
+from kvlane.errors import CapacityError, QueueFullError, VerbsError
 from kvlane.seams import Rng
-from kvlane.verbs.enums import Mtu, QpState, QpType
+from kvlane.verbs.enums import Mtu, QpState, QpType, WcStatus
 from kvlane.verbs.records import RecordArray, new_records
 
 _FIRST_QPN = 0x100
@@ -64,6 +65,11 @@ class QpTable:
         if capacity & (capacity - 1):
             raise VerbsError(f"max_qps must be a power of two, not {capacity}")
         self.table = new_records(QP, capacity)
+        self._marks = np.zeros((2, max(capacity, MARKS_IN_A_WORD)), np.uint8)
+        nic.busy_qps = self._marks[0].ctypes.data
+        nic.moved_qps = self._marks[1].ctypes.data
+        self._lowest_free = 2
+        """No free index lies below this one. 0 and 1 are reserved for QP0 and QP1."""
         self._nic = nic
         self._gids = gids
         self._window_bytes = window_bytes
@@ -80,6 +86,8 @@ class QpTable:
         self.congestion_algorithm = CongestionAlgorithm.NONE
         """The algorithm for queue pairs that connect from now on."""
         self.dcqcn = DcqcnSettings()
+        self.longest_backoff_ns = 1 << 62
+        """Retries wait ever longer for an acknowledgement, but a longer timeout than this stays."""
 
     def create(
         self,
@@ -98,8 +106,7 @@ class QpTable:
             raise VerbsError(f"max_inline_data is at most {MAX_INLINE_BYTES}")
         if max(caps.max_send_sge, caps.max_recv_sge) > MAX_SGE:
             raise VerbsError(f"a work request has at most {MAX_SGE} elements")
-        # Indices 0 and 1 are reserved for QP0 and QP1.
-        index = 2 + first_free(self.table.in_use[2:], "queue pairs") if number is None else number
+        index = self._free_index() if number is None else number
         self.table[index] = np.zeros((), QP)
         qp = self.table[index]
         qp.qpn = self._new_number(index) if number is None else number
@@ -115,6 +122,20 @@ class QpTable:
         qp.in_use = 1
         self._nic.qp_high = max(int(self._nic.qp_high), index + 1)
         return index
+
+    @property
+    def used(self) -> RecordArray:
+        """The start of the table, up to the last queue pair."""
+        used: RecordArray = self.table[: int(self._nic.qp_high)].view(np.recarray)
+        return used
+
+    def _free_index(self) -> int:
+        in_use = self.table.in_use
+        while self._lowest_free < len(in_use) and in_use[self._lowest_free]:
+            self._lowest_free += 1
+        if self._lowest_free >= len(in_use):
+            raise CapacityError(f"all {len(in_use) - 2} queue pairs are in use")
+        return self._lowest_free
 
     def _new_number(self, index: int) -> int:
         """Return a fresh QP number, so that late packets for a destroyed QP match nothing."""
@@ -147,6 +168,7 @@ class QpTable:
         atomics, cc = self._memory[index][5:7]
         atomics[:] = np.zeros((), ATOMIC_RESULT)
         cc[:] = 0
+        self._marks[:, index] = 1
         self._attributes[index] = QpAttributes()
 
     def destroy(self, index: int) -> None:
@@ -154,13 +176,13 @@ class QpTable:
         self._require(index)
         qp = self.table[index]
         qp.in_use = 0
+        self._lowest_free = max(2, min(self._lowest_free, index))
         qp.state = int(QpState.RESET)
         for cq in {int(qp.send_cq), int(qp.recv_cq)}:
             queues.purge_cq(self._nic, cq, int(qp.qpn))
         self._memory.pop(index)
         self._attributes.pop(index)
         self._caps.pop(index)
-        # Every burst scans all records below qp_high, so keep it low.
         while self._nic.qp_high > 0 and not self.table[self._nic.qp_high - 1].in_use:
             self._nic.qp_high -= 1
 
@@ -169,6 +191,16 @@ class QpTable:
         stop_answering(self.table[index])
         enter_error(self._nic, self.table[index])
         end_users_of_failed_cqs(self._nic)
+
+    def inject_status(self, index: int, status: WcStatus, ahead: int = 0) -> None:
+        """Have a send fail unsent: the next one that is posted, or one ``ahead`` of that.
+
+        While an earlier send is still to fail so, this one is left to the flush.
+        """
+        qp = self.table[index]
+        if not qp.injected_status or qp.injected_at < qp.sq_head:
+            qp.injected_status = int(status)
+            qp.injected_at = qp.sq_tail + ahead
 
     def state(self, index: int) -> QpState:
         """Return the current state."""
@@ -225,6 +257,7 @@ class QpTable:
                 self.fail(index)
             elif mask & QpMask.STATE:
                 self.table[index].state = int(wanted)
+        self._marks[:, index] = 1
         if self.observer is not None:
             self.observer.state_modified(index, current)
 
@@ -255,6 +288,7 @@ class QpTable:
             qp.drain_notify = known.en_sqd_async_notify
         if mask & QpMask.TIMEOUT:
             qp.ack_timeout_ns = _ACK_TIMEOUT_UNIT_NS << known.timeout if known.timeout else 0
+            qp.longest_timeout_ns = max(int(qp.ack_timeout_ns), self.longest_backoff_ns)
         if mask & QpMask.RETRY_CNT:
             qp.retry_count = qp.retries_left = known.retry_cnt
         if mask & QpMask.RNR_RETRY:

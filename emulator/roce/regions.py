@@ -12,7 +12,7 @@ from kvlane.seams import Rng
 from kvlane.verbs.enums import AccessFlags, MwType
 from kvlane.verbs.records import new_records
 
-_TOP_SHIFT = 8 + KEY_INDEX_MASK.bit_length()
+_MOST_ENTRIES = 1 << 20
 _REMOTE_WRITERS = AccessFlags.REMOTE_WRITE | AccessFlags.REMOTE_ATOMIC
 
 
@@ -20,9 +20,12 @@ class RegionTable:
     """Regions and windows by key. A key's lower 8 bits change with every use of its entry."""
 
     def __init__(self, capacity: int, rng: Rng) -> None:
-        if capacity > KEY_INDEX_MASK + 1:
-            raise VerbsError(f"max_mrs is at most {KEY_INDEX_MASK + 1}, not {capacity}")
+        if capacity > _MOST_ENTRIES:
+            raise VerbsError(f"max_mrs is at most {_MOST_ENTRIES}, not {capacity}")
         self.table = new_records(MR, capacity)
+        self.index_mask = index_mask_of(capacity)
+        self.used = self.table[:1]
+        """The start of the table, up to the last entry that has ever been used."""
         self._tags = np.zeros(capacity, np.uint8)
         self._owners: dict[int, Any] = {}
         """The object that owns each region's memory, kept alive while it is registered."""
@@ -42,7 +45,7 @@ class RegionTable:
         """
         _require_valid_access(access)
         key = self._new_key(MR_REGION, pd)
-        mr = self.table[_index(key)]
+        mr = self.table[self._index(key)]
         mr.host_addr = addr
         mr.addr = _first_address(access, addr if iova is None else iova)
         mr.length = length
@@ -84,19 +87,33 @@ class RegionTable:
             mr.host_addr = addr
             mr.addr = _first_address(int(mr.access), addr if iova is None else iova)
             mr.length = length
+            mr.unmapped_from = mr.unmapped_to = 0
             self._owners[key] = owner
             self._close_windows(key)
 
     def _close_windows(self, key: int) -> None:
         """Close all windows that are bound to region ``key``."""
-        bound = self.table.region == key
+        table = self.used
+        bound = table.region == key
         for field in ("access", "length", "region"):
-            self.table[field][bound] = 0
+            table[field][bound] = 0
+
+    def mark_unmapped(self, key: int, start: int, end: int) -> None:
+        """Deny the access to a region between two offsets.
+
+        A region remembers one such part: the latest, joined with the one before if they touch.
+        """
+        mr = self._entry(key)
+        if mr.unmapped_to and start <= mr.unmapped_to and mr.unmapped_from <= end:
+            start = min(start, int(mr.unmapped_from))
+            end = max(end, int(mr.unmapped_to))
+        mr.unmapped_from = start
+        mr.unmapped_to = end
 
     def alloc_window(self, pd: int, kind: MwType) -> int:
         """Allocate an unbound window; return its key."""
         key = self._new_key(MR_WINDOW_1 if kind == MwType.TYPE_1 else MR_WINDOW_2, pd)
-        self.table[_index(key)].key = key
+        self.table[self._index(key)].key = key
         return key
 
     def dealloc_window(self, key: int) -> None:
@@ -108,35 +125,44 @@ class RegionTable:
 
     def current_key(self, key: int) -> int:
         """Return a window's current key, given any earlier key."""
-        return int(self.table[_index(key)].key)
+        return int(self.table[self._index(key)].key)
 
     def _entry(self, key: int) -> Any:
-        index = _index(key)
+        index = self._index(key)
         if not 0 < index < len(self.table) or self.table[index].key != key:
             raise VerbsError(f"0x{key:x} is not the key of a registered region")
         return self.table[index]
 
     def _new_key(self, kind: int, pd: int) -> int:
-        free = np.flatnonzero(self.table.key[1:] == 0)
+        hidden = self._hides_keys and kind == MR_REGION
+        candidates = self.table if hidden else self.table[: len(self.used) + 1]
+        free = np.flatnonzero(candidates.key[1:] == 0)
         if not len(free):
             raise CapacityError(
                 f"all {len(self.table) - 1} memory regions are in use; "
                 "register few large buffers instead of many small ones"
             )
-        hidden = self._hides_keys and kind == MR_REGION
         index = int(free[self._rng.randrange(0, len(free)) if hidden else 0]) + 1
-        top = self._rng.getrandbits(32 - _TOP_SHIFT) if hidden else 0
+        self.used = self.table[: max(len(self.used), index + 1)]
+        top_shift = 8 + self.index_mask.bit_length()
+        top = self._rng.getrandbits(32 - top_shift) if hidden else 0
         # Always change the tag, so that the entry's previous key stays invalid.
         tag = (int(self._tags[index]) + self._rng.randrange(1, 256)) & 0xFF
         self._tags[index] = tag
         self.table[index] = np.zeros((), MR)
         self.table[index].kind = kind
         self.table[index].pd = pd
-        return (top << _TOP_SHIFT) | (index << 8) | tag
+        if kind == MR_WINDOW_2:
+            tag = 0  # its owner chooses the tag at each bind, and programs expect 0 until then
+        return (top << top_shift) | (index << 8) | tag
+
+    def _index(self, key: int) -> int:
+        return (key >> 8) & self.index_mask
 
 
-def _index(key: int) -> int:
-    return (key >> 8) & KEY_INDEX_MASK
+def index_mask_of(capacity: int) -> int:
+    """Return the bits of ``key >> 8`` that index a table of that many entries."""
+    return KEY_INDEX_MASK | (1 << (capacity - 1).bit_length()) - 1
 
 
 def _first_address(access: int, addr: int) -> int:

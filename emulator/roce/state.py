@@ -27,7 +27,7 @@ duplicates, which may arrive at any time and must never displace a new request."
 MAX_MESSAGE_BYTES = 1 << 31
 """The longest message (IBTA 1.7 section 9.7.1.5.1 and table 45)."""
 KEY_INDEX_MASK = 0xFFF
-"""The bits of ``key >> 8`` that are the index of a region or window."""
+"""The bits of ``key >> 8`` that index a region or window. A larger table takes more of them."""
 OWNER_SHIFT = 52
 """A host address with bits from here on lies in another process, and these bits name it."""
 MAX_EVENTS = 1024
@@ -57,10 +57,13 @@ NIC = int_record(
     "qps",  # address of the QP table
     "qp_capacity",  # a power of two
     "qp_high",  # all QPs in use lie below this index
+    "busy_qps",  # address of the marks of the QPs that may have something to send, or a timer
+    "moved_qps",  # the same for QPs whose queues have shrunk; only a reader of these clears them
     "cqs",
     "srqs",
     "mrs",
     "mr_capacity",
+    "key_index_mask",
     "events",  # ring of asynchronous events
     "event_head",
     "event_tail",
@@ -170,6 +173,9 @@ QP = int_record(
     "sq_head",  # oldest incomplete
     "sq_next",  # being transmitted
     "sq_tail",  # next to post
+    "sq_reported",  # the position after the last send that got a completion
+    "injected_status",  # nonzero = the WcStatus with which the send at the next field fails
+    "injected_at",
     "drain_notify",  # nonzero = report SQ_DRAINED
     # requester
     "next_psn",  # first PSN not yet given to a WQE
@@ -184,6 +190,7 @@ QP = int_record(
     "rd_outstanding",
     "read_packets",  # response packets of READs that are still to come
     "ack_timeout_ns",  # 0 = wait for ever
+    "longest_timeout_ns",  # limit of the back-off
     "ack_deadline",  # 0 = not armed
     "retry_count",
     "retries_left",
@@ -287,8 +294,9 @@ WQE_POSTED_BYTES = 8 * [field[0] for field in WQE.descr].index("assigned")
 RQE = np.dtype([*int_record("wr_id", "length", "num_sge").descr, *_SGES])
 """A receive work request; ``length`` is the sum of its elements."""
 
-CQE = np.dtype([*WC.descr, ("time", "i8")])
-"""A completion with its time, in ns on the clock of ``NIC.now``."""
+CQE = np.dtype([*WC.descr, ("time", "i8"), ("sends", "i8")])
+"""A completion with its time, in ns on the clock of ``NIC.now``, and the number of sends that it
+reports: its own, and the unsignaled ones before it."""
 
 CQ_INDEX_BITS = 16
 CQ_INDEX_MASK = (1 << CQ_INDEX_BITS) - 1
@@ -327,8 +335,10 @@ MR = int_record(
     "kind",  # MR_*
     "qpn",  # the QP that a type 2 window is bound to
     "region",  # key of the region that a window is bound to, 0 = to none
+    "unmapped_from",  # offsets of a part that was unmapped after the registration; 0 and 0 = none
+    "unmapped_to",
 )
-"""``key`` 0 marks a free entry; from the top it has 12 secret or zero bits, index and 8-bit tag."""
+"""``key`` 0 marks a free entry; from the top it has secret or zero bits, index and 8-bit tag."""
 
 MR_REGION = 0
 MR_WINDOW_1 = 1

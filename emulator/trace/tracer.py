@@ -74,9 +74,9 @@ class Tracer:
         self._sink = sink
         self._clock = clock
         self._counters: dict[str, int] = {}
-        self._states: NDArray[np.int64] = self._table.state.copy()
+        self._states: NDArray[np.int64] = engine.qps.used.state.copy()
         """The last reported state of each queue pair."""
-        self._numbers: NDArray[np.int64] = self._table.qpn.copy()
+        self._numbers: NDArray[np.int64] = engine.qps.used.qpn.copy()
         """The QP numbers to which ``_states`` belongs."""
         self._before: Any = None
         """A copy of one ``QP`` record before a receive, or of all used ones before a transmit."""
@@ -106,14 +106,18 @@ class Tracer:
     def _report_states(self, at_ns: int, cause: str) -> None:
         """Report all state changes since the last report."""
         self._forget_destroyed()
-        for index in np.flatnonzero(self._states != self._table.state).tolist():
+        for index in np.flatnonzero(self._states != self._engine.qps.used.state).tolist():
             self._report_state(index, self._engine.qps.state(index), at_ns, cause)
 
     def _forget_destroyed(self) -> None:
-        """Reset the entries of destroyed queue pairs, without reporting a state change."""
-        gone = (self._table.in_use == 0) | (self._table.qpn != self._numbers)
-        self._states[gone] = int(QpState.RESET)
-        self._numbers[:] = self._table.qpn
+        """Keep one entry for each used record, and reset those of destroyed queue pairs."""
+        used = self._engine.qps.used
+        known = min(len(used), len(self._states))
+        is_same = (used.in_use[:known] != 0) & (used.qpn[:known] == self._numbers[:known])
+        states = np.full(len(used), int(QpState.RESET), np.int64)
+        states[:known][is_same] = self._states[:known][is_same]
+        self._states = states
+        self._numbers = used.qpn.copy()
 
     # Receiving
 
@@ -192,7 +196,7 @@ class Tracer:
     def before_transmit(self) -> None:
         """Remember counters and all queue pairs that may send."""
         self._remember()
-        self._before = self._table[np.flatnonzero(self._table.in_use)]
+        self._before = self._table[np.flatnonzero(self._engine.qps.used.in_use)]
 
     def after_transmit(self, burst: Burst, now: int) -> None:
         """Report expired timers, then retransmissions and NAKs."""

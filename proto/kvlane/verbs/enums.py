@@ -84,6 +84,9 @@ class WcStatus(IntEnum):
     REM_OP_ERR = 11
     RETRY_EXC_ERR = 12
     RNR_RETRY_EXC_ERR = 13
+    FATAL_ERR = 19
+    RESP_TIMEOUT_ERR = 20
+    GENERAL_ERR = 21
 
 
 class AccessFlags(IntFlag):
@@ -134,6 +137,7 @@ class EventType(IntEnum):
     SRQ_ERR = 14
     SRQ_LIMIT_REACHED = 15
     QP_LAST_WQE_REACHED = 16
+    GID_CHANGE = 18
 
 
 class Mtu(IntEnum):

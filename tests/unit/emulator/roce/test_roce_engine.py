@@ -372,3 +372,32 @@ def test_a_full_completion_queue_is_reported() -> None:
     with pytest.raises(VerbsError, match="overrun"):
         pair.a.poll()
     assert pair.a.engine.counters()["cq_overflow"] == 1
+
+
+def test_only_queue_pairs_with_work_stay_marked() -> None:
+    pair = Pair()
+    for _ in range(20):
+        pair.a.new_qp()
+    busy = pair.a.engine.qps._marks[0]
+    pair.run()
+    assert not busy.any()
+    pair.a.send(WrOpcode.RDMA_WRITE, pair.a.region(8), 8, remote=pair.b.region(8))
+    assert np.flatnonzero(busy).tolist() == [pair.a.qp]
+    pair.run()
+    assert statuses(pair.a.poll()) == [WcStatus.SUCCESS]
+    assert not busy.any()
+
+
+@pytest.mark.parametrize(("code", "timeouts"), [(10, 1 + 2 + 4 + 4), (11, 1 + 2 + 2 + 2), (13, 4)])
+def test_the_back_off_ends_at_its_limit(code: int, timeouts: int) -> None:
+    pair = Pair(options=QpOptions(ack_timeout_code=code, retry_count=3))
+    qps = pair.a.engine.qps
+    qps.longest_backoff_ns = 4096 << 12
+    qps.destroy(pair.a.qp)
+    pair.a.qp = pair.a.new_qp()
+    pair.a.connect(pair.b, 1024)
+    pair.to_b = lambda _: []
+    pair.a.send(WrOpcode.RDMA_WRITE, pair.a.region(8), 8, remote=pair.b.region(8))
+    pair.run()
+    assert statuses(pair.a.poll()) == [WcStatus.RETRY_EXC_ERR]
+    assert pair.now == pytest.approx(timeouts * (4096 << code), rel=0.01)

@@ -1,0 +1,37 @@
+"""Marks on queue pairs, one byte each, so that loops pass over thousands of idle ones at once."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from kvlane.jit import kernel
+from kvlane.native.rawmem import bytes_at, int_record, record_accessor
+
+MARKS_IN_A_WORD = 8
+
+_word_at = record_accessor(int_record("marks"))
+
+
+@kernel
+def mark(nic: Any, marks: int, qp: Any) -> None:
+    """Mark a queue pair in the array at the address ``marks``."""
+    bytes_at(marks + (qp.qpn & (nic.qp_capacity - 1)), 1)[0] = 1
+
+
+@kernel
+def unmark(marks: int, index: int) -> None:
+    """Remove the mark of the queue pair at ``index``."""
+    bytes_at(marks + index, 1)[0] = 0
+
+
+@kernel
+def next_marked(marks: int, index: int, end: int) -> int:
+    """Return the first marked index from ``index`` on, or ``end``."""
+    while index < end:
+        if _word_at(marks, index // MARKS_IN_A_WORD).marks == 0:
+            index += MARKS_IN_A_WORD - index % MARKS_IN_A_WORD
+        elif bytes_at(marks + index, 1)[0] == 0:
+            index += 1
+        else:
+            return index
+    return end
