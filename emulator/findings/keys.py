@@ -7,7 +7,8 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from emulator.findings.ledger import Reason
-from emulator.roce.state import KEY_INDEX_MASK, MR_REGION, MR_WINDOW_2
+from emulator.roce.regions import index_mask_of
+from emulator.roce.state import MR_REGION, MR_WINDOW_2
 from kvlane.verbs.enums import AccessFlags
 from kvlane.verbs.records import RecordArray
 
@@ -37,7 +38,7 @@ def key_fault(regions: RecordArray, use: MemoryUse) -> Reason | None:
     """Return the first rule that a use breaks, or None."""
     is_remote = use.qpn is not None
     side = "remote" if is_remote else "local"
-    index = use.key >> 8 & KEY_INDEX_MASK
+    index = use.key >> 8 & index_mask_of(len(regions))
     region = regions[index] if 0 < index < len(regions) else None
     if region is None or not use.key or region.key != use.key:
         return _unknown_key(regions, use, side)
@@ -93,6 +94,13 @@ def _range_fault(region: Any, use: MemoryUse, name: str, side: str) -> Reason | 
         where = f"begins {-offset} bytes before"
     elif offset + use.length > length:
         where = f"ends {offset + use.length - length} bytes behind"
+    elif offset < region.unmapped_to and offset + use.length > region.unmapped_from:
+        first = start + max(offset, int(region.unmapped_from))
+        cause = (
+            f"{use.subject} uses {name}, whose memory at {first:#x} was unmapped after the "
+            "registration, so a card would use the old pages"
+        )
+        return Reason("stale_region", cause, "deregister before munmap or free, and register anew")
     else:
         return None
     cause = f"{use.subject} {where} {name}, which has {length} bytes at {start:#x}"

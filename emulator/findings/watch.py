@@ -8,6 +8,7 @@ from typing import Any
 
 from emulator.findings import requester, responder
 from emulator.findings.ledger import Findings, Reason
+from emulator.injection.injector import Injector
 from emulator.link.gid import gid_of_halves
 from emulator.roce.engine import RoceEngine
 from emulator.roce.state import Failure
@@ -23,12 +24,12 @@ class FailureWatch:
 
     def __init__(self, findings: Findings) -> None:
         self._findings = findings
-        self._engines: list[RoceEngine] = []
+        self._injectors: dict[RoceEngine, Injector] = {}
         self._callbacks = Callbacks()
 
-    def add(self, device: str, engine: RoceEngine) -> None:
-        """Watch the transport engine of a device."""
-        self._engines.append(engine)
+    def add(self, device: str, engine: RoceEngine, faults: Injector) -> None:
+        """Watch the transport engine of a device. What its ``faults`` cause is no finding."""
+        self._injectors[engine] = faults
         engine.tell_failures(self._callbacks.add(partial(self._on_failure, device, engine)))
 
     def _on_failure(
@@ -47,10 +48,15 @@ class FailureWatch:
 
     def _add_send(self, engine: RoceEngine, qp: Any, status: WcStatus, place: str) -> None:
         gid = gid_of_halves(qp.remote_hi, qp.remote_lo)
-        owners = [each for each in self._engines if gid in each.gids]
+        owners = [each for each in self._injectors if gid in each.gids]
         peer = owners[0] if len(owners) == 1 else None
         if peer is not None and status in requester.REFUSALS:
             return  # the peer has added the cause
+        if qp.injected_status and qp.injected_at == qp.sq_head:
+            return
+        is_broken = any(self._injectors[each].has_broken_connections for each in (engine, *owners))
+        if is_broken and status == WcStatus.RETRY_EXC_ERR:
+            return
         wr_id = int(engine.qps.oldest_send(qp).wr_id) % 2**64
         reason = requester.failed_send(engine, qp, status, peer)
         self._findings.add(reason, f"{place}, wr_id {wr_id}, {status.name}")

@@ -6,6 +6,8 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from emulator.ibverbs import granting, layout, qp_words
+from emulator.injection.injector import NO_QP
+from emulator.injection.plan import Verb
 from emulator.pyverbs._device_attributes import DeviceAttr, DeviceAttrEx
 from emulator.pyverbs._posting import OPCODES
 from emulator.pyverbs.config import MAX_DEVICES
@@ -23,12 +25,6 @@ _STRUCTS = {
     layout.BOUNCE: "bounce",
 }
 _SCALARS = {"int64": "int64_t", "uint8": "uint8_t"}
-_DEVICE_FIELDS = (
-    *("max_mr_size", "page_size_cap", "vendor_id", "vendor_part_id", "hw_ver", "device_cap_flags"),
-    *("max_qp", "max_qp_wr", "max_sge", "max_sge_rd", "max_cq", "max_cqe", "max_mr", "max_pd"),
-    *("max_qp_rd_atom", "max_res_rd_atom", "max_qp_init_rd_atom", "max_mw", "max_ah", "max_pkeys"),
-    *("max_srq", "max_srq_wr", "max_srq_sge", "local_ca_ack_delay", "phys_port_cnt"),
-)
 _NOT_IN_C = {WrOpcode.FLUSH, WrOpcode.ATOMIC_WRITE}
 """The headers of older distributions lack these operations."""
 
@@ -51,8 +47,6 @@ def _macros() -> dict[str, object]:
     shared = ("SUBMISSIONS", "NAME_BYTES", "MAX_WORDS", "RECV_QUEUES", "SHARED_QUEUES")
     limits = ("MAX_SGE", "MAX_INLINE_BYTES", "MAX_MESSAGE_BYTES", "CQ_INDEX_MASK")
     route = [f"grh.{name}" for name in qp_words.ROUTE_FIELDS]
-    device = {name: getattr(DeviceAttr, name) for name in _DEVICE_FIELDS}
-    device |= dict.fromkeys(("max_cqe", "max_qp_wr", "max_srq_wr"), granting.MAX_DEPTH)
     return {
         **{name: getattr(layout, name) for name in shared},
         **{name: getattr(state, name) for name in limits},
@@ -66,7 +60,9 @@ def _macros() -> dict[str, object]:
         "MAX_SRQS": layout.LIMITS.max_srqs,
         "CLOCK_KHZ": DeviceAttrEx.hca_core_clock,
         "FIRMWARE": f'"{DeviceAttr.fw_version}"',
-        "DEVICE_LIMITS": ", ".join(f".{name} = {value}" for name, value in device.items()),
+        **{verb.name: int(verb) for verb in (Verb.POST_SEND, Verb.POST_RECV, Verb.POLL_CQ)},
+        "NO_QP": f"({NO_QP})",
+        "EACH_DEVICE_FIELD(DO)": _each(list(granting.device_attributes())),
         "PATH_WORDS": qp_words.PATH_WORDS,
         "QP_WORDS": len(qp_words.QP_FIELDS) + qp_words.PATH_WORDS,
         "EACH_QP_FIELD(DO)": _each(qp_words.QP_FIELDS),

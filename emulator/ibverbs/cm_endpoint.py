@@ -10,7 +10,7 @@ import time
 from contextlib import nullcontext, suppress
 
 from emulator.cm import events
-from emulator.cm.rendezvous import EPHEMERAL_PORTS
+from emulator.cm.rendezvous import EPHEMERAL_PORTS, Claim
 from emulator.pyverbs._cm_addresses import SocketAddress, addresses_of, device_of, source_towards
 from emulator.pyverbs._cm_endpoint import Endpoint
 from emulator.pyverbs._cm_news import News, Pending
@@ -34,6 +34,7 @@ class ProgramEndpoint(Endpoint):
     traffic_class = 0
     reuses_address = False
     is_closed = False
+    _ipv6_claim: Claim | None = None
 
     def reserve(self, local: SocketAddress) -> None:
         """Bind, and keep others from the port. Port 0 becomes a free port."""
@@ -122,10 +123,23 @@ class ProgramEndpoint(Endpoint):
             self.events.discard(lambda pending: pending[0] is self)
 
     def _claim_address(self, local: SocketAddress, gid: bytes) -> None:
-        """Claim the IPv4 side of ``::``, because only devices with IPv4 addresses leave notes."""
-        super()._claim_address(local._replace(ip=self._served_ips(local.ip)[0]), gid)
+        """Claim both sides of ``::``."""
+        first, *others = self._served_ips(local.ip)
+        super()._claim_address(local._replace(ip=first), gid)
         assert self.local is not None
         self.local = self.local._replace(ip=local.ip)
+        try:
+            if others:
+                self._ipv6_claim = self.service.addresses.claim(self.space, *self.local, gid)
+        except VerbsError:
+            self._release()
+            raise
+
+    def _release(self) -> None:
+        super()._release()
+        if self._ipv6_claim is not None:
+            self._ipv6_claim.release()
+            self._ipv6_claim = None
 
     def _requested(self, event: events.ConnectRequest | events.ServiceRequest) -> News:
         assert self.local is not None

@@ -9,14 +9,15 @@ from contextlib import contextmanager
 
 from emulator.ibverbs import cm_words
 from emulator.ibverbs.cm_endpoint import ProgramEndpoint
+from emulator.ibverbs.port import ProgramPort
 from emulator.ibverbs.requests import Reply
 from emulator.pyverbs._cm_news import News, Pending
 from emulator.pyverbs._cm_terms import MAX_ACK_TIMEOUT_CODE
-from emulator.pyverbs.fabric import EventQueue, Port, RdmaDevice
+from emulator.pyverbs.fabric import EventQueue, RdmaDevice
 from emulator.pyverbs.librdmacm_enums import RDMA_OPTION_ID_ACK_TIMEOUT, rdma_cm_event_type
 from emulator.pyverbs.pyverbs_error import PyverbsRDMAError
 from emulator.wire.errors import WireError
-from emulator.wire.ip_cm import PortSpace
+from emulator.wire.ip_cm import IpAddress, PortSpace
 from kvlane.errors import ConfigError, VerbsError
 
 _E = rdma_cm_event_type
@@ -27,15 +28,24 @@ _NOT_OURS = "is destroyed or belongs to the parent process; create a new one"
 class _ServedDevice(RdmaDevice):
     """A device whose port the server has opened."""
 
-    def __init__(self, port: Port) -> None:
+    def __init__(self, port: ProgramPort) -> None:
         super().__init__(port.device.index, port.config)
         self._port = port
+        self._ips = port.addresses.ips
+
+    def addresses(self) -> tuple[IpAddress, ...]:
+        """Return the addresses that the device has taken from the machine."""
+        return self._ips
+
+    def has_address(self, ip: IpAddress) -> bool:
+        """Count all of loopback too, unless GIDs are addresses."""
+        return ip in self._ips or (ip.is_loopback and not self.config.gids_are_addresses)
 
 
 class CmSession:
     """The event channels and IDs of a process, by their addresses in that process."""
 
-    def __init__(self, ports: Sequence[Port]) -> None:
+    def __init__(self, ports: Sequence[ProgramPort]) -> None:
         self._devices = [_ServedDevice(port) for port in ports]
         self._channels: dict[int, EventQueue[Pending]] = {}
         self._ids: dict[int, ProgramEndpoint] = {}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import array
 from collections.abc import Sequence
+from dataclasses import replace
 from ipaddress import ip_address
 
 from emulator.cm import events
@@ -12,9 +13,10 @@ from emulator.ibverbs.cm_endpoint import ProgramEndpoint
 from emulator.link.gid import GID_BYTES, source_index
 from emulator.pyverbs._cm_addresses import SocketAddress
 from emulator.pyverbs._cm_news import ConnParam, News
+from emulator.pyverbs.addr import AHAttr
 from emulator.pyverbs.fabric import Port
 from emulator.pyverbs.qp import QPAttr
-from emulator.roce.attributes import QpAttributes
+from emulator.roce.attributes import AddressHandle, QpAttributes
 from emulator.wire.cm import Req
 
 _ADDRESS_WORDS = 4
@@ -82,11 +84,16 @@ def _peer_numbers(event: events.CmEvent | News, news: News) -> list[int]:
     ]
 
 
+def _shown_path(path: AHAttr, port: Port) -> AddressHandle:
+    """Return a path with the index of its source in the table that programs see."""
+    return replace(path.address_handle(port), sgid_index=path.route.sgid_index)
+
+
 def peer_words(event: events.CmEvent | News, news: News) -> list[int]:
     """Return an event's ``kv_parameters``, and the Q_Key and path of a datagram service."""
     data, qkey, attributes = news.private_data, 0, QpAttributes()
     if news.peer is not None:
-        qkey, attributes.ah = news.peer.qkey, news.peer.path.address_handle(news.endpoint.port)
+        qkey, attributes.ah = news.peer.qkey, _shown_path(news.peer.path, news.endpoint.port)
     path = qp_words.words_of(attributes)[-qp_words.PATH_WORDS :]
     return [*_peer_numbers(event, news), len(data), *_padded(data, _DATA_BYTES), qkey, *path]
 
@@ -95,5 +102,5 @@ def attribute_words(port: Port, attr: QPAttr) -> list[int]:
     """Return the words of a queue pair's attributes."""
     attributes = QpAttributes(**{name: getattr(attr, name) for name in qp_words.QP_FIELDS})
     if attr.ah_attr.is_global:
-        attributes.ah = attr.ah_attr.address_handle(port)
+        attributes.ah = _shown_path(attr.ah_attr, port)
     return qp_words.words_of(attributes)

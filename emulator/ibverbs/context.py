@@ -6,17 +6,21 @@ import ctypes
 import errno
 import os
 import socket
-from collections.abc import Container
-from contextlib import suppress
+from collections.abc import Container, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import astuple
 from typing import Any
 
 import numpy as np
 
 from emulator.findings.ledger import Findings, Reason
+from emulator.findings.queues import full_receive_queue, full_send_queue
 from emulator.ibverbs import granting, layout, qp_words
+from emulator.ibverbs.pinned_memory import PinnedMemory, pinned_bytes
 from emulator.ibverbs.port import ProgramPort, shared_memory
 from emulator.ibverbs.requests import Reply
+from emulator.injection.injector import NO_QP
+from emulator.injection.plan import Verb
 from emulator.link.gid import gid_halves
 from emulator.pyverbs.fabric import EventQueue
 from emulator.roce.attributes import AddressHandle, QpCaps, QpMask
@@ -42,6 +46,11 @@ def _require(handle: int, owned: Container[int], kind: str) -> None:
         raise VerbsError(f"the {kind} is not one of this context; create it there")
 
 
+def _require_to_destroy(handle: int, owned: Container[int], kind: str) -> None:
+    if handle not in owned:
+        raise OSError(errno.ENOENT, f"the {kind} is not one of this context; destroy it only once")
+
+
 def _busy(kind: str) -> OSError:
     return OSError(errno.EBUSY, f"the {kind} is in use; destroy the objects that use it first")
 
@@ -49,9 +58,19 @@ def _busy(kind: str) -> OSError:
 class ProgramContext:
     """A ``RequestHandler`` for one open device of one process."""
 
-    def __init__(self, port: ProgramPort, pid: int, findings: Findings | None = None) -> None:
+    def __init__(
+        self,
+        port: ProgramPort,
+        pid: int,
+        findings: Findings | None = None,
+        pinned: PinnedMemory | None = None,
+    ) -> None:
         self._port, self._bridge, self._pid = port, port.bridge, pid
         self._findings = findings or Findings()
+        self._profile = port.config.profile
+        self._pinned = pinned or PinnedMemory(self._findings)
+        self._pinned_bytes: dict[int, int] = {}
+        """Key -> the bytes that the region counts for ``ulimit -l``."""
         self._index = 0
         self._page: Any = None
         self._bounce: socket.socket | None = None
@@ -89,7 +108,40 @@ class ProgramContext:
             bridge.record.context_high = max(bridge.record.context_high, index + 1)
             port.on_fault[index] = self._give_up
         lent = map(os.dup, (bridge.page_fd, bridge.doorbell_fd, self._events.fd))
-        return Reply([int(port.mtu), len(port.shown_gids)], [page_fd, *lent, *more_fds])
+        port.faults.add_context(self._events)
+        words = [int(port.mtu), port.gid_table.length, self._profile.is_strict]
+        words += granting.device_attributes(self._profile).values()
+        return Reply(words, [page_fd, *lent, *more_fds])
+
+    def admit(self, verb: Verb, words: Sequence[int]) -> None:
+        """Show a control call to the plan of faults, which may fail it."""
+        names_qp = verb in (Verb.MODIFY_QP, Verb.DESTROY_QP) and words[0] in self._qps
+        self._port.faults.admit(verb, self._events, words[0] if names_qp else NO_QP)
+
+    def on_reach_call(self, verb: int, number: int, qp: int, ahead: int) -> None:
+        """Carry out the faults of a call that the library has counted."""
+        if qp != NO_QP:
+            _require(qp, self._qps, "queue pair")
+        self._port.faults.reach(Verb(verb), number, qp, ahead)
+
+    def on_explain_full_queue(self, number: int, depth: int, unpolled: int, count: int) -> None:
+        """Add the finding for ``count`` requests that a work queue has no room for."""
+        index = number % layout.RECV_QUEUES
+        if number >= layout.SHARED_QUEUES:
+            place = f"shared receive queue {index}"
+            reason = full_receive_queue(depth)
+        else:
+            _require(index, self._qps, "queue pair")
+            with self._port.engine() as engine:
+                qp = engine.qps.table[index]
+                place = f"queue pair {engine.qps.number(index):#x}"
+                is_send = number < layout.RECV_QUEUES
+                reason = (
+                    full_send_queue(qp, depth, unpolled, count)
+                    if is_send
+                    else full_receive_queue(depth)
+                )
+        self._findings.add(reason, f"{self._port.device.name}, {place}")
 
     def _give_up(self, engine: RoceEngine) -> None:
         """End the context's work after a failed copy, as a device does after a DMA error."""
@@ -143,6 +195,7 @@ class ProgramContext:
             self._bridge.contexts[self._index] = 0
             self._port.on_fault.pop(self._index, None)
         self._page = None
+        self._port.faults.remove_context(self._events)
         self._events.close()
         if self._bounce is not None:
             self._bounce.close()
@@ -154,8 +207,13 @@ class ProgramContext:
         self._port.finish_sends(self._qps)
 
     def on_query_gid(self, index: int) -> Reply:
-        """Return the halves of a GID."""
-        return Reply(gid_halves(self._port.shown_gids[index]))
+        """Return a GID's halves, whether it is for RoCE v2, and its interface; or nothing."""
+        if (row := self._port.gid_table.rows.get(index)) is None:
+            return Reply()
+        interface = 0
+        with suppress(OSError):  # it may have gone
+            interface = socket.if_nametoindex(row.interface)
+        return Reply([*gid_halves(row.gid), row.is_roce_v2, interface])
 
     def on_get_async_event(self) -> Reply:
         """Return the oldest event and its subject, without waiting."""
@@ -181,21 +239,44 @@ class ProgramContext:
 
     def on_dealloc_pd(self, pd: int) -> None:
         """Free a protection domain that nothing uses."""
+        _require_to_destroy(pd, self._pds, "protection domain")
         with self._port.engine() as engine:
-            regions, qps, srqs = engine.regions.table, engine.qps.table, engine.srqs.table
+            regions, qps, srqs = engine.regions.used, engine.qps.table, engine.srqs.table
             if pd in regions.pd[regions.key != 0] or pd in qps.pd[list(self._qps)] or pd in srqs.pd:
                 raise _busy("protection domain")
         self._pds.discard(pd)
 
-    def on_reg_mr(self, pd: int, address: int, length: int, iova: int, access: int) -> Reply:
+    def on_reg_mr(
+        self, pd: int, address: int, length: int, iova: int, access: int, is_pinned: int = 1
+    ) -> Reply:
         """Register the program's memory; return the key."""
         _require(pd, self._pds, "protection domain")
         foreign = self._foreign(address, length)
-        with self._port.engine() as engine:
+        counts = is_pinned and self._profile.is_strict
+        nbytes = pinned_bytes(address, length) if counts else 0
+        with self._pinning(nbytes), self._port.engine() as engine:
             self._regions.add(
                 key := engine.regions.register(foreign, length, access, pd, None, iova)
             )
+        if counts:
+            self._pinned_bytes[key] = nbytes
         return Reply([key])
+
+    @contextmanager
+    def _pinning(self, nbytes: int) -> Iterator[None]:
+        """Count more bytes for ``ulimit -l``, unless the block fails."""
+        self._pinned.add(self._pid, nbytes)
+        try:
+            yield
+        except BaseException:
+            self._pinned.add(self._pid, -nbytes)
+            raise
+
+    def on_note_unmapped(self, key: int, start: int, end: int) -> None:
+        """Deny the part of a region between two offsets, which the program has unmapped."""
+        if key in self._regions:  # another thread may have deregistered it
+            with self._port.engine() as engine:
+                engine.regions.mark_unmapped(key, start, end)
 
     def _foreign(self, address: int, length: int) -> int:
         """Return the transport engine's address for a range of the program."""
@@ -204,7 +285,7 @@ class ProgramContext:
         return self._index << OWNER_SHIFT | address
 
     def _require_no_window(self, engine: RoceEngine, key: int) -> None:
-        table = engine.regions.table
+        table = engine.regions.used
         if self._windows and key in table.region[table.key != 0]:
             raise _busy("region")
 
@@ -214,17 +295,22 @@ class ProgramContext:
         _require(key, self._regions, "region")
         _require(pd, self._pds, "protection domain")
         memory = self._foreign(address, length), length, None
-        with self._port.engine() as engine:
+        is_pinned = key in self._pinned_bytes
+        more_bytes = pinned_bytes(address, length) - self._pinned_bytes[key] if is_pinned else 0
+        with self._pinning(more_bytes), self._port.engine() as engine:
             self._require_no_window(engine, key)
             engine.regions.change(key, access=access, pd=pd, memory=memory, iova=iova)
+        if is_pinned:
+            self._pinned_bytes[key] += more_bytes
 
     def on_dereg_mr(self, key: int) -> None:
         """Deregister a region to which no window is bound."""
-        _require(key, self._regions, "region")
+        _require_to_destroy(key, self._regions, "region")
         with self._port.engine() as engine:
             self._require_no_window(engine, key)
             engine.regions.deregister(key)
         self._regions.remove(key)
+        self._pinned.add(self._pid, -self._pinned_bytes.pop(key, 0))
 
     def on_alloc_mw(self, pd: int, kind: int) -> Reply:
         """Return the first key of a new window."""
@@ -235,7 +321,7 @@ class ProgramContext:
 
     def on_dealloc_mw(self, key: int) -> None:
         """Free a window."""
-        _require(key, self._windows, "window")
+        _require_to_destroy(key, self._windows, "window")
         with self._port.engine() as engine:
             engine.regions.dealloc_window(key)
         self._windows.remove(key)
@@ -262,7 +348,7 @@ class ProgramContext:
 
     def on_create_cq(self, depth: int, channel: int) -> Reply:
         """Return a new queue's index, number and depth, and its memory. -1 means no channel."""
-        depth = granting.depth_of("cqe", depth, 1)
+        depth = granting.depth_of("cqe", depth, 1, self._profile)
         _require(channel, {-1, *self._channels}, "channel")
         with self._port.engine() as engine:
             self._cqs.add(index := engine.cqs.create(depth))
@@ -291,15 +377,16 @@ class ProgramContext:
         """Return the depth and the memory of the resized queue."""
         _require(index, self._cqs, "completion queue")
         with self._port.engine() as engine:
-            depth = granting.depth_of("cqe", depth, max(1, engine.cqs.fill(index)))
+            depth = granting.depth_of("cqe", depth, max(1, engine.cqs.fill(index)), self._profile)
             return Reply([depth], [self._share_cq(engine, index, depth)])
 
     def on_destroy_cq(self, index: int) -> None:
         """Free a queue that no queue pair uses."""
-        _require(index, self._cqs, "completion queue")
+        _require_to_destroy(index, self._cqs, "completion queue")
         with self._port.engine() as engine:
-            qps = engine.qps.table[list(self._qps)]
-            if index in qps.send_cq or index in qps.recv_cq:
+            qps = engine.qps.table
+            own = list(self._qps)
+            if index in qps.send_cq[own] or index in qps.recv_cq[own]:
                 raise _busy("completion queue")
             self._bridge.cqs[index] = 0
             engine.cqs.destroy(index)
@@ -311,8 +398,8 @@ class ProgramContext:
     def on_create_srq(self, pd: int, depth: int, max_sge: int) -> Reply:
         """Return the index and the sizes of a new shared receive queue."""
         _require(pd, self._pds, "protection domain")
-        depth = granting.depth_of("max_wr", depth, 1)
-        max_sge = granting.elements_of("max_sge", max_sge)
+        depth = granting.depth_of("max_wr", depth, 1, self._profile)
+        max_sge = granting.elements_of("max_sge", max_sge, self._profile)
         with self._port.engine() as engine:
             self._srqs.add(index := engine.srqs.create(pd, depth))
             self._bridge.queues[layout.SHARED_QUEUES + index] = self._index, 0
@@ -325,7 +412,7 @@ class ProgramContext:
         _require(index, self._srqs, "shared receive queue")
         with self._port.engine() as engine:
             if depth >= 0:
-                depth = granting.depth_of("max_wr", depth, max(1, limit))
+                depth = granting.depth_of("max_wr", depth, max(1, limit), self._profile)
                 engine.srqs.resize(index, depth)
             if limit >= 0:
                 engine.srqs.set_limit(index, limit)
@@ -333,7 +420,7 @@ class ProgramContext:
 
     def on_destroy_srq(self, index: int) -> None:
         """Free a shared receive queue that no queue pair uses."""
-        _require(index, self._srqs, "shared receive queue")
+        _require_to_destroy(index, self._srqs, "shared receive queue")
         with self._port.engine() as engine:
             if index in engine.qps.table.srq[list(self._qps)]:
                 raise _busy("shared receive queue")
@@ -346,7 +433,7 @@ class ProgramContext:
         self, kind: int, pd: int, send_cq: int, recv_cq: int, srq: int, signals: int, *sizes: int
     ) -> Reply:
         """Return a new queue pair's index, number and sizes. ``srq`` is -1 without one."""
-        caps = granting.caps_of(QpCaps(*sizes), has_srq=srq >= 0)
+        caps = granting.caps_of(QpCaps(*sizes), has_srq=srq >= 0, profile=self._profile)
         _require(pd, self._pds, "protection domain")
         _require(srq, {-1, *self._srqs}, "shared receive queue")
         for cq in send_cq, recv_cq:
@@ -365,7 +452,7 @@ class ProgramContext:
         if unknown := mask & ~sum(QpMask):
             raise VerbsError(f"the mask's bits {unknown:#x} are not emulated; leave them out")
         new = qp_words.attributes_of(self._port, QpMask(mask), words)
-        for warning in granting.fit(new, QpMask(mask), self._port.mtu):
+        for warning in granting.fit(new, QpMask(mask), self._port.mtu, self._profile):
             self._port.warn_once(warning)
         given = new.ah
         if mask & QpMask.AV:
@@ -390,7 +477,7 @@ class ProgramContext:
 
     def on_destroy_qp(self, index: int) -> None:
         """Free a queue pair, with its completions and events."""
-        _require(index, self._qps, "queue pair")
+        _require_to_destroy(index, self._qps, "queue pair")
         self._port.finish_sends([index])
         self._destroy_qp(index)
 

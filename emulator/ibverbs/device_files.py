@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import fcntl
+import os
 import shutil
 import tempfile
+import threading
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
+from emulator.ibverbs import rdma_command
 from emulator.ibverbs.port import ProgramPort
 from emulator.pyverbs._device_attributes import DeviceAttr
 from kvlane.errors import StorageError
@@ -22,8 +25,6 @@ _OF_A_DEVICE = {
     "hca_type": "kvlane",
     "board_id": "kvlane",
     "device/numa_node": "0",
-    "ports/1/state": "4: ACTIVE",
-    "ports/1/phys_state": "5: LinkUp",
     "ports/1/link_layer": "Ethernet",
     "ports/1/rate": "100 Gb/sec (4X EDR)",
     "ports/1/cap_mask": "0x04010000",  # connection management, and GIDs that are IP addresses
@@ -33,19 +34,48 @@ _OF_A_DEVICE = {
     "ports/1/sm_sl": "0",
     "ports/1/pkeys/0": "0xffff",
 }
+_EMPTY_GID = bytes(16).hex(":", 2)
+_writing = threading.Lock()
 
 
 def _texts(port: ProgramPort) -> dict[str, str]:
-    name, interface = port.device.name, port.config.interface or "lo"
+    name, interface = port.device.name, port.addresses.interface
     guid = port.device.guid.to_bytes(8, "big").hex(":", 2)
     own = _OF_A_DEVICE | {"node_guid": guid, "sys_image_guid": guid, "node_desc": name}
     own[f"device/net/{interface}/dev_port"] = "0"
-    for index, gid in enumerate(port.shown_gids):
-        own[f"ports/1/gids/{index}"] = gid.hex(":", 2)
-        own[f"ports/1/gid_attrs/types/{index}"] = "RoCE v2"
-        own[f"ports/1/gid_attrs/ndevs/{index}"] = interface
+    own["parent"] = interface
     texts = {f"infiniband/{name}/{path}": text for path, text in own.items()}
     return texts | {f"infiniband_verbs/uverbs{port.device.index}/ibdev": name}
+
+
+def _states(port: ProgramPort) -> dict[str, str | None]:
+    """Return the files that a fault can change. Linux refuses to read those that are None."""
+    is_up = port.faults.is_port_up
+    texts: dict[str, str | None] = {
+        "state": "4: ACTIVE" if is_up else "1: DOWN",
+        "phys_state": "5: LinkUp" if is_up else "2: Polling",
+    }
+    for index in range(port.gid_table.length):
+        row = port.gid_table.rows.get(index)
+        texts[f"gids/{index}"] = row.gid.hex(":", 2) if row else _EMPTY_GID
+        texts[f"gid_attrs/types/{index}"] = row and ("RoCE v2" if row.is_roce_v2 else "IB/RoCE v1")
+        texts[f"gid_attrs/ndevs/{index}"] = row and row.interface
+    folder = f"sys/class/infiniband/{port.device.name}/ports/1"
+    return {f"{folder}/{name}": text for name, text in texts.items()}
+
+
+def write_states(root: Path, ports: Sequence[ProgramPort]) -> None:
+    """Write the ports' states and GIDs, each file in one step."""
+    with _writing:
+        texts = {name: text for port in ports for name, text in _states(port).items()}
+        for name, text in (texts | rdma_command.answers(ports)).items():
+            path = root / name
+            if text is None:
+                path.unlink(missing_ok=True)
+            else:
+                path.parent.mkdir(parents=True, exist_ok=True)
+                (root / "next").write_bytes(os.fsencode(f"{text}\n"))
+                (root / "next").replace(path)
 
 
 def _fill(root: Path, ports: Sequence[ProgramPort]) -> None:
@@ -57,7 +87,11 @@ def _fill(root: Path, ports: Sequence[ProgramPort]) -> None:
         for name, text in texts.items():
             path = root / "sys/class" / name
             path.parent.mkdir(parents=True, exist_ok=True)
-            path.write_text(f"{text}\n")
+            path.write_bytes(os.fsencode(f"{text}\n"))
+    (root / "bin").mkdir()
+    (root / "bin/rdma").write_text(rdma_command.SCRIPT)
+    (root / "bin/rdma").chmod(0o755)
+    write_states(root, ports)
 
 
 def _remove_orphans() -> None:

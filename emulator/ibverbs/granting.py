@@ -1,22 +1,29 @@
 """The sizes and attributes that a program is granted.
 
 Linux soft-RoCE rounds sizes up and takes values beyond a field's width, and programs rely on both.
+A strict profile grants the depths and the elements that a program has asked for.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
+from emulator.ibverbs.layout import LIMITS
+from emulator.nic.profiles import SOFT_ROCE, DeviceProfile
+from emulator.pyverbs._device_attributes import DeviceAttr
 from emulator.roce.attributes import FIELD_OF_BIT, QpAttributes, QpCaps, QpMask
-from emulator.roce.state import MAX_INLINE_BYTES, MAX_RD_ATOMIC, MAX_SGE
+from emulator.roce.state import MAX_INLINE_BYTES, MAX_RD_ATOMIC
 from kvlane.errors import VerbsError
 from kvlane.verbs.enums import Mtu
 
-MAX_DEPTH = (1 << 20) - 1
-"""Entries of a queue; libfabric asks for 262,144 completions. Unused ones take no memory."""
+MAX_DEPTH = SOFT_ROCE.max_wr
 _SGE_BYTES = 16
 _MAX_RETRIES = 7
 _MAX_ASKED_RD_ATOMIC = 128
+_AS_IN_THE_DROP_IN = (
+    *("max_mr_size", "page_size_cap", "hw_ver", "device_cap_flags", "max_pd", "max_ah"),
+    *("max_pkeys", "local_ca_ack_delay", "phys_port_cnt"),
+)
 
 
 class ProbedLimitError(VerbsError):
@@ -30,36 +37,60 @@ def _require_size(
         raise error(f"{name} is {size}; use {least} to {most}")
 
 
-def depth_of(name: str, wanted: int, least: int) -> int:
-    """Return a queue's depth, the next power of two less one, or raise ``VerbsError``."""
-    _require_size(name, wanted, least, MAX_DEPTH)
-    return (1 << wanted.bit_length()) - 1
+def device_attributes(profile: DeviceProfile = SOFT_ROCE) -> dict[str, int]:
+    """Return the fields of ``ibv_device_attr`` that are numbers."""
+    max_qp = LIMITS.max_qps - 2
+    return {
+        **{name: getattr(DeviceAttr, name) for name in _AS_IN_THE_DROP_IN},
+        **dict.fromkeys(("max_qp_wr", "max_srq_wr"), profile.max_wr),
+        **dict.fromkeys(("max_sge", "max_sge_rd", "max_srq_sge"), profile.max_sge),
+        **dict.fromkeys(("max_qp_rd_atom", "max_qp_init_rd_atom"), profile.max_rd_atomic),
+        **dict.fromkeys(("max_mr", "max_mw"), LIMITS.max_mrs - 1),
+        "vendor_id": profile.vendor_id,
+        "vendor_part_id": profile.vendor_part_id,
+        "max_qp": max_qp,
+        "max_res_rd_atom": max_qp * profile.max_rd_atomic,
+        "max_cq": LIMITS.max_cqs,
+        "max_cqe": profile.max_cqe,
+        "max_srq": LIMITS.max_srqs,
+    }
 
 
-def elements_of(name: str, wanted: int) -> int:
+def depth_of(name: str, wanted: int, least: int, profile: DeviceProfile = SOFT_ROCE) -> int:
+    """Return a queue's depth, or raise ``VerbsError``. Soft-RoCE's is a power of two less one."""
+    _require_size(name, wanted, least, profile.max_cqe if name == "cqe" else profile.max_wr)
+    return wanted if profile.is_strict else (1 << wanted.bit_length()) - 1
+
+
+def elements_of(name: str, wanted: int, profile: DeviceProfile = SOFT_ROCE) -> int:
     """Return the elements that a request may have, or raise ``VerbsError``."""
-    _require_size(name, wanted, 0, MAX_SGE)
+    _require_size(name, wanted, 0, profile.max_sge)
     return max(wanted, 1)
 
 
-def caps_of(wanted: QpCaps, *, has_srq: bool) -> QpCaps:
+def caps_of(wanted: QpCaps, *, has_srq: bool, profile: DeviceProfile = SOFT_ROCE) -> QpCaps:
     """Return a queue pair's sizes. A send's elements and its inline data share one room."""
     _require_size("max_inline_data", wanted.max_inline_data, 0, MAX_INLINE_BYTES, ProbedLimitError)
-    elements = elements_of("max_send_sge", wanted.max_send_sge)
+    elements = elements_of("max_send_sge", wanted.max_send_sge, profile)
     room_bytes = max(elements * _SGE_BYTES, wanted.max_inline_data)
     return QpCaps(
-        max_send_wr=depth_of("max_send_wr", wanted.max_send_wr, 0),
-        max_recv_wr=0 if has_srq else depth_of("max_recv_wr", wanted.max_recv_wr, 0),
-        max_send_sge=room_bytes // _SGE_BYTES,
-        max_recv_sge=0 if has_srq else elements_of("max_recv_sge", wanted.max_recv_sge),
+        max_send_wr=depth_of("max_send_wr", wanted.max_send_wr, 0, profile),
+        max_recv_wr=0 if has_srq else depth_of("max_recv_wr", wanted.max_recv_wr, 0, profile),
+        max_send_sge=elements if profile.is_strict else room_bytes // _SGE_BYTES,
+        max_recv_sge=0 if has_srq else elements_of("max_recv_sge", wanted.max_recv_sge, profile),
         max_inline_data=room_bytes,
     )
 
 
-def fit(new: QpAttributes, mask: QpMask, port_mtu: Mtu) -> Iterator[str]:
+def fit(
+    new: QpAttributes, mask: QpMask, port_mtu: Mtu, profile: DeviceProfile = SOFT_ROCE
+) -> Iterator[str]:
     """Bring the attributes into their ranges, and yield a warning for each that lay outside."""
     if mask & QpMask.MAX_QP_RD_ATOMIC:
-        _require_size("max_rd_atomic", new.max_rd_atomic, 0, _MAX_ASKED_RD_ATOMIC)
+        most = profile.max_rd_atomic if profile.is_strict else _MAX_ASKED_RD_ATOMIC
+        _require_size("max_rd_atomic", new.max_rd_atomic, 0, most)
+    if mask & QpMask.MAX_DEST_RD_ATOMIC and profile.is_strict:
+        _require_size("max_dest_rd_atomic", new.max_dest_rd_atomic, 0, profile.max_rd_atomic)
     fitting = {
         QpMask.PKEY_INDEX: 0,
         QpMask.PATH_MTU: int(port_mtu) if port_mtu < new.path_mtu <= max(Mtu) else new.path_mtu,

@@ -1,17 +1,19 @@
 """The memory that the server shares with programs. ``c_header`` derives the C structs from it.
 
-Each word has one writer, except ``pollers``. Positions in rings never wrap.
+Each word has one writer, except ``pollers`` and ``calls``. Positions in rings never wrap.
 """
 
 from __future__ import annotations
 
 import numpy as np
 
+from emulator.injection.plan import Verb
 from emulator.roce.engine import EngineLimits
 from emulator.roce.state import MAX_INLINE_BYTES, RQE, WQE
 from kvlane.native.rawmem import int_record
 
-LIMITS = EngineLimits()
+LIMITS = EngineLimits(max_qps=1 << 17, max_cqs=1 << 12, max_srqs=1 << 10, max_mrs=1 << 17)
+"""Untouched entries take no memory, and no loop visits them."""
 SUBMISSIONS = 256
 STAGE_BYTES = 256 * 1024
 """The most payload that one system call, or one bounce, moves."""
@@ -28,6 +30,9 @@ DEVICE_PAGE = np.dtype(
         ("naps", "i8"),  # odd while the server sleeps, or is about to
         ("news", "i8"),  # rises with each batch of completions; its low half is a futex
         ("pollers", "i8"),  # set by a thread that waits for news, cleared by the server
+        ("is_down", "i8"),  # 1 while the port is down
+        ("calls", "i8", (len(Verb),)),  # counted by all programs while a fault is due
+        ("due", "i8", (len(Verb),)),  # the next call of each verb that has a fault, or 0
         ("retired", "i8", (WORK_QUEUES,)),  # requests that have left each work queue
     ]
 )

@@ -16,9 +16,10 @@ from kvlane.jit.origin import digest_of
 
 SOURCES = Path(__file__).with_name("c")
 SHIPPED = Path(__file__).with_name("built")
-_FOLDERS = {"libibverbs.so.1": "verbs", "librdmacm.so.1": "cm"}
+_UNMAPS = "libkvlane-unmaps.so"
+_FOLDERS = {"libibverbs.so.1": "verbs", "librdmacm.so.1": "cm", _UNMAPS: "unmaps"}
 """The source folder for each SONAME. A library links with those before it."""
-_ALIASES = {soname.removesuffix(".1"): soname for soname in _FOLDERS}
+_ALIASES = {soname.removesuffix(".1"): soname for soname in _FOLDERS if soname != _UNMAPS}
 """Empty libraries that link with ours. ``dlopen`` prefers a loaded SONAME to every search path, so
 these answer a program that asks for the name without a number."""
 _SONAMES = (*_FOLDERS, *_ALIASES)
@@ -70,24 +71,31 @@ def build_into(
         _write_generated(Path(work))
         for soname, name in _FOLDERS.items():
             flags = [*_FLAGS, *more_flags, f"-I{work}", f"-I{SOURCES}", f"-Wl,-soname,{soname}"]
-            for script in SOURCES / name / "symbols.map", Path(work, "private.map"):
-                flags += ["-Xlinker", f"--version-script={script}"]
-            files = sorted([*SOURCES.glob("*.c"), *SOURCES.glob(f"{name}/*.c")])
-            _compile([compiler, *flags, *files, *built, "-ldl", "-o", target / soname])
+            files = list(SOURCES.glob(f"{name}/*.c"))
+            if soname == _UNMAPS:
+                flags.append("-fno-sanitize=all")  # it runs before a sanitizer has started
+            else:
+                files += SOURCES.glob("*.c")
+                for script in SOURCES / name / "symbols.map", Path(work, "private.map"):
+                    flags += ["-Xlinker", f"--version-script={script}"]
+            _compile([compiler, *flags, *sorted(files), *built, "-ldl", "-o", target / soname])
             built.append(target / soname)
     for alias, soname in _ALIASES.items():
         flags = ["-shared", "-nostdlib", f"-Wl,-soname,{alias}", "-Wl,--no-as-needed"]
         _compile([compiler, *flags, target / soname, "-o", target / alias])
 
 
-def paths() -> list[Path]:
-    """Return the libraries' paths, and build them if need be."""
+def paths(*, watches_unmaps: bool = False) -> list[Path]:
+    """Return the libraries' paths, and build them if need be.
+
+    ``watches_unmaps`` adds the library that wraps ``free`` and ``munmap``.
+    """
     folder = SHIPPED
     if not folder.is_dir():
         sources = [path.read_bytes() for path in sorted(SOURCES.rglob("*.*"))]
         digest = digest_of(header_text(), Path(__file__).read_bytes(), sources)
         folder = cached_folder(f"ibverbs-{digest}", build_into)
-    return [folder / soname for soname in _SONAMES]
+    return [folder / soname for soname in _SONAMES if watches_unmaps or soname != _UNMAPS]
 
 
 def loader_variables(libraries: Sequence[Path], base: Mapping[str, str]) -> dict[str, str]:

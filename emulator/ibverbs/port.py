@@ -6,7 +6,7 @@ import logging
 import mmap
 import os
 import time
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import lru_cache, partial
@@ -18,13 +18,15 @@ from numpy.typing import NDArray
 from emulator.ibverbs import _bridge_kernels as kernels
 from emulator.ibverbs import _payload_kernels as payload
 from emulator.ibverbs import layout, state
-from emulator.ibverbs.ipv4_gids import ipv4_gid_of, virtual_gid_of
+from emulator.ibverbs.device_addresses import Address, DeviceAddresses
+from emulator.ibverbs.ipv4_gids import virtual_gid_of
 from emulator.link.calls import LinkCalls, calls_of
 from emulator.link.frames import Burst, Link
 from emulator.link.gid import gid_halves, gid_ip
+from emulator.nic.gid_table import GidTable
 from emulator.nic.links import UDP
 from emulator.pyverbs.config import ADDRESSING
-from emulator.pyverbs.fabric import Port
+from emulator.pyverbs.fabric import Port, RdmaDevice
 from emulator.roce.attributes import AddressHandle
 from emulator.roce.engine import RoceEngine
 from kvlane.native.calls import Callbacks
@@ -41,6 +43,9 @@ _UNSENT_STALL_S = 1.0
 """The same wait while packets are still unsent. A port waits that long in vain only once, since a
 program may have many queue pairs to a dead peer."""
 _LOOK_EVERY_S = 0.0002
+_LONGEST_BACKOFF_NS = 4096 << 17
+"""The back-off outlasts a peer's wait for a processor. Programs that choose a timeout beyond these
+537 ms expect a dead peer to show at about the nominal time."""
 
 
 def shared_memory(nbytes: int) -> tuple[int, Any]:
@@ -69,6 +74,7 @@ class Bridge:
         self.cqs = new_records(state.SHARED_CQ, layout.LIMITS.max_cqs)
         self.queues = new_records(state.WORK_QUEUE, layout.WORK_QUEUES)
         self.page_fd, self._page = shared_memory(layout.DEVICE_PAGE.itemsize)
+        self.page = self._page.view(layout.DEVICE_PAGE)
         self.doorbell_fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         self._stage = np.zeros(layout.STAGE_BYTES, np.uint8)
         self._vectors = new_records(state.VECTOR, state.MAX_VECTORS)
@@ -100,38 +106,82 @@ class Bridge:
         """Close the descriptors, once no kernel runs."""
         os.close(self.page_fd)
         os.close(self.doorbell_fd)
-        self._page = None
+        self.page = self._page = None
 
 
 class ProgramPort(Port):
     """A port whose thread runs the bridge."""
 
+    limits = layout.LIMITS
+
+    def __init__(self, device: RdmaDevice, machine: Sequence[Address] = ()) -> None:
+        """``machine`` has the addresses of which the device takes its share."""
+        self._machine = machine
+        self.siblings: Sequence[ProgramPort] = [self]
+        """The ports of the run."""
+        self.on_change: Callable[[], None] = lambda: None
+        """Called after a change of the port's state or GIDs."""
+        super().__init__(device)
+
+    @property
+    def shown_gids(self) -> list[bytes]:
+        """The GIDs that programs see."""
+        return [row.gid for row in self.gid_table.rows.values()]
+
     def _start(self) -> None:
         self.bridge = bridge = Bridge()
+        self.faults.calls = bridge.page["calls"][0]
+        self.faults.due = bridge.page["due"][0]
         self._has_lost_sends = False
         self.on_fault: dict[int, Callable[[RoceEngine], None]] = {}
         """Context index -> the function that gives the context up after a failed copy."""
         self.warn_once = lru_cache(_REMEMBERED_WARNINGS)(partial(_log.warning, "%s"))
         """Logs a text unless it was logged lately: a program may repeat it for each queue pair."""
-        alias = None if self.config.gids_are_addresses else ipv4_gid_of(self.gids[0])
-        self.shown_gids = [*self.gids, alias] if alias else self.gids
-        """The GID table that programs see."""
+        index = self.device.index
+        self.addresses = DeviceAddresses.of(self.config, index, self.gids, self._machine)
+        self.gid_table = GidTable(self.addresses.rows, self.config.profile.gid_rows)
         record, calls = bridge.record, self.nic.calls
         record.nic, record.wanted = calls.context, calls.wanted
         record.nic_progress, record.nic_sleep = calls.progress, calls.sleep
         with self.nic.engine() as engine:
             record.engine = engine.address
+            engine.qps.longest_backoff_ns = _LONGEST_BACKOFF_NS
             engine.reach_others(bridge.address, payload.READ.address, payload.WRITE.address)
         self.nic.keep_events()
         self.nic.cover_link(bridge)
-        self.at_close.append(bridge.close)
+        self.at_close += [self._unshare_counts, bridge.close]
         super()._start()
+
+    def _unshare_counts(self) -> None:
+        """Let go of the shared page, whose mapping holds a descriptor."""
+        self.faults.calls = self.faults.calls.copy()
+        self.faults.due = self.faults.due.copy()
+
+    def set_state(self, *, is_up: bool) -> None:
+        """Take the port up or down, also for the programs' queries."""
+        super().set_state(is_up=is_up)
+        self.bridge.page["is_down"] = not is_up
+        self.on_change()
+
+    def move_gids(self) -> None:
+        """Give all GIDs new indices, also in sysfs."""
+        super().move_gids()
+        self.on_change()
+
+    def _wire_gid(self, gid: bytes) -> bytes:
+        """A GID of the machine names a device of this run, since other runs have it too."""
+        for port in self.siblings:
+            if gid in port.addresses.machine_gids:
+                return port.gids[0]
+        return virtual_gid_of(gid)
 
     def on_the_wire(self, path: AddressHandle) -> AddressHandle:
         """Return a program's path with the GIDs and the UDP port that packets carry."""
         if not self.config.gids_are_addresses:
-            path = replace(path, dgid=virtual_gid_of(path.dgid), sgid_index=0)
-        path = replace(path, udp_port=self.udp_port_of(path.dgid))
+            path = replace(path, dgid=self._wire_gid(path.dgid))
+        source = self.gid_table.rows.get(path.sgid_index)  # it may just have moved
+        wire_index = 0 if source is None else source.wire_index
+        path = replace(path, sgid_index=wire_index, udp_port=self.udp_port_of(path.dgid))
         kind = self.config.addressing
         socket = ADDRESSING[kind]().socket_address(*gid_halves(path.dgid), path.udp_port)
         if self.config.link == UDP and socket is None:

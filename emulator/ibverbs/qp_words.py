@@ -32,10 +32,9 @@ def path_of(port: ProgramPort, words: Sequence[int]) -> AddressHandle:
     given["flow_label"] &= 0xF_FFFF  # UCX also sets the 12 bits above the label
     given["sl"] &= 0xF
     path = AddressHandle(gid_of_halves(high, low), **given)
-    if path.sgid_index >= len(port.shown_gids) or path.port_num != PORT_NUM:
-        raise VerbsError(
-            f"port {path.port_num} has no GID {path.sgid_index}; use port {PORT_NUM} and GID 0"
-        )
+    if path.sgid_index not in port.gid_table.rows or path.port_num != PORT_NUM:
+        remedy = f"use port {PORT_NUM} and GID {port.gid_table.index_of(0)}"
+        raise VerbsError(f"port {path.port_num} has no GID {path.sgid_index}; {remedy}")
     return path
 
 

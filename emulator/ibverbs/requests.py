@@ -10,17 +10,22 @@ import errno
 import os
 import socket
 import struct
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple, Protocol
 
 from emulator.findings.ledger import Findings
 from emulator.ibverbs.granting import ProbedLimitError
 from emulator.ibverbs.layout import MAX_WORDS, NAME_BYTES
+from emulator.injection.injector import InjectedError
 from kvlane.errors import CapacityError, VerbsError
 
 PROBED_ERRNOS = (errno.EOPNOTSUPP, errno.EPROTONOSUPPORT, errno.ENODEV)
 """Libraries try each feature and each local address, and go on after these."""
 _CREDENTIALS = struct.Struct("iII")
+
+
+class ExplainedError(OSError):
+    """A call fails, and a finding has told why."""
 
 
 class Reply(NamedTuple):
@@ -65,12 +70,20 @@ def answer(
     name: str,
     words: Sequence[int],
     findings: Findings | None = None,
+    admit: Callable[[str, Sequence[int]], None] | None = None,
 ) -> None:
-    """Carry a request out and reply. A refusal is explained, since an errno tells a user little."""
+    """Carry a request out and reply. A refusal is explained, since an errno tells a user little.
+
+    ``admit`` sees the request first, and may fail it.
+    """
     add_refusal = (findings or Findings()).add_refusal
     code, reply = 0, Reply()
     try:
+        if admit is not None:
+            admit(name, words)
         reply = getattr(handler, f"on_{name}")(*words) or reply
+    except (InjectedError, ExplainedError) as error:
+        code = error.errno or errno.EIO
     except BlockingIOError:
         code = errno.EAGAIN
     except OSError as error:

@@ -9,14 +9,17 @@ import secrets
 import socket
 import sys
 import threading
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
+from functools import partial
 
 from emulator.findings.ledger import Findings
 from emulator.findings.watch import FailureWatch
 from emulator.ibverbs import libraries
 from emulator.ibverbs.context import ProgramContext, can_reach
-from emulator.ibverbs.device_files import device_files
+from emulator.ibverbs.device_addresses import machine_addresses
+from emulator.ibverbs.device_files import device_files, write_states
+from emulator.ibverbs.pinned_memory import PinnedMemory
 from emulator.ibverbs.port import ProgramPort
 from emulator.ibverbs.requests import (
     PROBED_ERRNOS,
@@ -26,6 +29,7 @@ from emulator.ibverbs.requests import (
     peer_of,
     read_request,
 )
+from emulator.injection.plan import VERBS, Verb
 from emulator.nic.links import UDP
 from emulator.pyverbs.config import IPV4, FabricConfig
 from emulator.pyverbs.fabric import RdmaDevice
@@ -52,10 +56,16 @@ class _Visitor:
     """One socket of a program. Its first request chooses the handler of the later ones."""
 
     def __init__(
-        self, channel: socket.socket, ports: list[ProgramPort], bounces: bool, findings: Findings
+        self,
+        channel: socket.socket,
+        ports: list[ProgramPort],
+        bounces: bool,
+        findings: Findings,
+        pinned: PinnedMemory,
     ) -> None:
         self._channel, self._ports, self._bounces = channel, ports, bounces
         self._findings = findings
+        self._pinned = pinned
         self._handler: RequestHandler | None = None
         self.thread = threading.Thread(target=self._serve, name="rdma requests", daemon=True)
 
@@ -64,10 +74,14 @@ class _Visitor:
             channel.setblocking(True)
             try:
                 while request := read_request(channel):
-                    answer(channel, self._handler or self, *request, self._findings)
+                    answer(channel, self._handler or self, *request, self._findings, self._admit)
             finally:
                 if self._handler is not None:
                     self._handler.close()
+
+    def _admit(self, name: str, words: Sequence[int]) -> None:
+        if isinstance(self._handler, ProgramContext) and name in VERBS:
+            self._handler.admit(VERBS[name], words)
 
     def on_get_device_list(self) -> Reply:
         return Reply([port.device.guid for port in self._ports])
@@ -79,7 +93,9 @@ class _Visitor:
 
     def on_open_device(self, index: int, spare_word: int) -> Reply:
         pid, _ = peer_of(self._channel)
-        self._handler = context = ProgramContext(self._ports[index], pid, self._findings)
+        port = self._ports[index]
+        port.faults.admit(Verb.OPEN_DEVICE)
+        self._handler = context = ProgramContext(port, pid, self._findings, self._pinned)
         return context.open(bounces=self._bounces or not can_reach(pid, spare_word))
 
     def on_open_cm(self) -> None:
@@ -104,7 +120,7 @@ class DeviceServer:
         self.config = config
         _warn_if_alone(config)
         self._bounces = bounces
-        self._libraries = libraries.paths()
+        self._libraries = libraries.paths(watches_unmaps=config.profile.is_strict)
         compile_sets([IBVERBS, *device_sets("emulator", {})])
         self._visitors: list[_Visitor] = []
         self._closing = threading.Event()
@@ -114,13 +130,20 @@ class DeviceServer:
         self.findings = Findings()
         """The mistakes of the programs. Leaks count once a context has ended."""
         self._watch = FailureWatch(self.findings)
+        self._pinned = PinnedMemory(self.findings)
+        machine = machine_addresses()
         with ExitStack() as undo:
             for index in range(config.devices):
-                self.ports.append(port := ProgramPort(RdmaDevice(index, config)))
+                self.ports.append(port := ProgramPort(RdmaDevice(index, config), machine))
                 undo.callback(port.close)
+                port.siblings = self.ports
                 with port.engine() as engine:
-                    self._watch.add(port.device.name, engine)
+                    self._watch.add(port.device.name, engine, port.faults)
             self._files = undo.enter_context(device_files(self.ports))
+            for port in self.ports:
+                port.on_change = partial(write_states, self._files, self.ports)
+                undo.callback(port.faults.close)
+                port.start_faults()
             self._door = undo.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET))
             self._door.setblocking(True)
             self._door.bind(f"\0{self._name}")
@@ -137,10 +160,16 @@ class DeviceServer:
             **base,
             **libraries.loader_variables(self._libraries, base),
             "KVLANE_VERBS_SOCKET": self._name,
-            "KVLANE_VERBS_NAME": self.config.name,
-            "KVLANE_VERBS_INTERFACE": self.config.interface or "lo",
+            "KVLANE_VERBS_NAME": self.config.name_prefix,
+            "PATH": f"{self._files / 'bin'}:{base.get('PATH', os.defpath)}",
             "KVLANE_VERBS_FILES": str(self._files),
         }
+
+    def missed_faults(self) -> list[str]:
+        """Return the device faults of the configuration that have happened on no device."""
+        planned = (fault.text for port in self.ports for fault in port.device.plan.faults)
+        happened = {text for port in self.ports for text in port.faults.happened}
+        return [text for text in dict.fromkeys(planned) if text not in happened]
 
     def _accept(self) -> None:
         while not self._closing.is_set():
@@ -154,7 +183,7 @@ class DeviceServer:
                 _log.warning("a program of another user is refused; run both as one user")
                 channel.close()
                 continue
-            visitor = _Visitor(channel, self.ports, self._bounces, self.findings)
+            visitor = _Visitor(channel, self.ports, self._bounces, self.findings, self._pinned)
             visitor.thread.start()
             self._visitors = [visitor, *(each for each in self._visitors if each.thread.is_alive())]
 
@@ -162,6 +191,8 @@ class DeviceServer:
         self._closing.set()
         self._door.shutdown(socket.SHUT_RDWR)
         self._thread.join()
+        for port in self.ports:
+            port.faults.close()
         for visitor in self._visitors:
             visitor.interrupt()
         for visitor in self._visitors:

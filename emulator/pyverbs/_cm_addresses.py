@@ -8,8 +8,6 @@ from collections.abc import Sequence
 from ipaddress import ip_address
 from typing import NamedTuple
 
-from emulator.link.gid import gid_ip
-from emulator.nic.links import RAW
 from emulator.pyverbs import fabric
 from emulator.pyverbs._structure import PlainObject
 from emulator.pyverbs.librdmacm_enums import RAI_PASSIVE, rdma_port_space
@@ -38,9 +36,7 @@ def port_space(number: int) -> PortSpace:
 
 def addresses_of(device: fabric.RdmaDevice) -> tuple[IpAddress, ...]:
     """Return a device's IP addresses. On the raw link, this opens the device to read them."""
-    if device.config.link == RAW:
-        return tuple(gid_ip(gid) for gid in device.open().gids)
-    return (ip_address(device.config.endpoint(device.index)[0]),)
+    return device.addresses()
 
 
 def device_of(
@@ -51,7 +47,7 @@ def device_of(
     Without ``devices``, those of this process are searched.
     """
     for device in devices or fabric.devices():
-        if ip is None or ip.is_unspecified or ip in addresses_of(device):
+        if ip is None or ip.is_unspecified or device.has_address(ip):
             return device
     return None
 
@@ -61,6 +57,8 @@ def source_towards(ip: IpAddress, devices: Sequence[fabric.RdmaDevice] = ()) -> 
     device = device_of(ip, devices) or device_of(None, devices)
     if device is None:
         return None
+    if ip in addresses_of(device):
+        return ip
     same_kind = [own for own in addresses_of(device) if own.version == ip.version]
     alike = [own for own in same_kind if own.is_link_local == ip.is_link_local]
     return next(iter([*alike, *same_kind]), None)

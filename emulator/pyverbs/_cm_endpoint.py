@@ -38,6 +38,7 @@ class Endpoint:
     """Addresses, device, communication and queue pair of one CM ID."""
 
     port: Port = read_only("service.port", "The port of the bound device.")
+    _most_reads: int = read_only("port.config.profile.max_rd_atomic", "The device's limit.")
     is_ipv6_only = False
 
     def __init__(
@@ -227,8 +228,8 @@ class Endpoint:
         asked = param or ConnParam.largest()
         terms = _cm_terms.Terms(gid, self.service.rng.getrandbits(_PSN_BITS))
         terms.path_mtu = int(self.port.mtu)
-        terms.responder_resources = resources(asked.responder_resources)
-        terms.initiator_depth = resources(asked.initiator_depth)
+        terms.responder_resources = resources(asked.responder_resources, self._most_reads)
+        terms.initiator_depth = resources(asked.initiator_depth, self._most_reads)
         terms.retry_count = asked.retry_count
         self._apply_option(terms)
         req = Req(
@@ -369,6 +370,8 @@ class Endpoint:
         if isinstance(event, events.ConnectRequest):
             psn = self.service.rng.getrandbits(_PSN_BITS)
             self._terms = _cm_terms.Terms.of_request(event.gid, event.req, event.options, psn)
+            self._terms.responder_resources = min(self._terms.responder_resources, self._most_reads)
+            self._terms.initiator_depth = min(self._terms.initiator_depth, self._most_reads)
         data = event.req.private_data[IpCmHeader.NBYTES :]
         return News(_E.RDMA_CM_EVENT_CONNECT_REQUEST, self, data)
 

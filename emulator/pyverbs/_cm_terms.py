@@ -29,7 +29,7 @@ _BEFORE = {QpState.INIT: QpState.RESET, QpState.RTR: QpState.INIT, QpState.RTS: 
 
 def path_to(port: Port, gid: bytes) -> AHAttr:
     """Return the address attributes of the path from ``port`` to ``gid``."""
-    index = source_index(port.gids, gid)
+    index = port.gid_table.index_of(source_index(port.gids, gid))
     route = GlobalRoute(GID.from_bytes(gid), sgid_index=index, hop_limit=_HOP_LIMIT)
     return AHAttr(is_global=1, port_num=PORT_NUM, gr=route)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from emulator.nic.profiles import SOFT_ROCE
 from emulator.pyverbs import _device_names as names
 from emulator.pyverbs import libibverbs_enums as e
 from emulator.pyverbs._structure import text_lines
@@ -19,9 +20,6 @@ MAX_DM_BYTES = 256 * 1024
 """Total memory of one device, as on ConnectX."""
 MAX_MESSAGE_BYTES = 1 << 31
 
-_VENDOR_ID = 0x026B76
-"""A locally administered OUI, which no real vendor has."""
-_VENDOR_PART_ID = 1
 _MAX_WORK_REQUESTS = 16384
 _MAX_CQE = (1 << 16) - 1
 _ADDRESS_SPACE_BYTES = 1 << 47
@@ -32,6 +30,7 @@ _MANY = 1 << 16
 _ACK_DELAY_CODE = 15
 """4.096 us x 2^15: 134 ms, in which a busy host surely schedules the NIC's thread."""
 _CLOCK_KHZ = 1_000_000
+_POLLING = 2
 _LINK_UP = 5
 _WIDTH_4X = 2
 _SPEED_25_GBPS = 32
@@ -63,8 +62,8 @@ class DeviceAttr:
     fw_version: str = "1.0"
     max_mr_size: int = _ADDRESS_SPACE_BYTES
     page_size_cap: int = _ALL_PAGE_SIZES
-    vendor_id: int = _VENDOR_ID
-    vendor_part_id: int = _VENDOR_PART_ID
+    vendor_id: int = SOFT_ROCE.vendor_id
+    vendor_part_id: int = SOFT_ROCE.vendor_part_id
     hw_ver: int = 1
     max_qp: int = _LIMITS.max_qps - 2
     max_qp_wr: int = _MAX_WORK_REQUESTS
@@ -264,7 +263,10 @@ class PortAttr:
         counters = port.nic.counters()
         with port.nic.engine() as engine:
             active_mtu = int(engine.port_mtu)
+        is_up = port.faults.is_port_up
         return cls(
+            state=cls.state if is_up else int(e.ibv_port_state.IBV_PORT_DOWN),
+            phys_state=_LINK_UP if is_up else _POLLING,
             active_mtu=active_mtu,
             bad_pkey_cntr=counters["rx_bad_pkey"] & 0xFFFFFFFF,
             qkey_viol_cntr=counters["rx_bad_qkey"] & 0xFFFFFFFF,

@@ -7,6 +7,7 @@ import socket
 from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from emulator.injection.injector import InjectedError
 from emulator.link.gid import gid_halves
 from emulator.pyverbs._structure import signed64
 from emulator.pyverbs.fabric import Port
@@ -186,14 +187,24 @@ def post_list(
     failed: str,
     *,
     refuse: Callable[[Request], int],
+    admit: Callable[[int], None],
     record: Callable[[Request], Any],
     post: Callable[[RoceEngine, RecordArray], None],
 ) -> None:
-    """Post linked work requests until one is refused; copy that one to ``bad_wr`` and raise."""
+    """Post linked work requests until one is refused; copy that one to ``bad_wr`` and raise.
+
+    ``admit`` shows a request to the plan of faults, with the number of those before it.
+    """
     requests = list(chain(first))
-    records, refused = [], 0
+    records: list[Any] = []
+    refused = 0
     for request in requests:
         if refused := refuse(request):
+            break
+        try:
+            admit(len(records))
+        except InjectedError as error:
+            refused = error.errno or errno.EIO
             break
         records.append(record(request))
     with port.nic.engine() as engine:

@@ -6,6 +6,7 @@ import errno
 from dataclasses import asdict, dataclass
 from typing import ClassVar
 
+from emulator.injection.plan import Verb
 from emulator.pyverbs import _c_interface, _posting
 from emulator.pyverbs import libibverbs_enums as e
 from emulator.pyverbs._qp_attributes import QPAttr, QPCap, QPInitAttr, QPInitAttrEx
@@ -102,6 +103,7 @@ class QP(DeviceQueue):
             raise PyverbsRDMAError("a QP needs two CQs", errno.EINVAL)
         if any(part.port is not context.port for part in (send_cq, recv_cq, attr.srq) if part):
             raise PyverbsRDMAError("CQs and SRQ must belong to the PD's device", errno.EINVAL)
+        context.admit(Verb.CREATE_QP, "Failed to create a QP")
         with verbs_errors("Failed to create a QP"), context.port.nic.engine() as engine:
             self._index = engine.qps.create(
                 kind,
@@ -132,6 +134,12 @@ class QP(DeviceQueue):
         except PyverbsError:
             self.close()
             raise
+
+    def close(self) -> None:
+        """Close the windows, then the queue pair, which accesses no memory afterwards."""
+        if self.is_open and self.pd is not None:
+            self.pd.ctx.admit(Verb.DESTROY_QP, "Failed to destroy QP", self.index)
+        super().close()
 
     def _destroy(self, index: int) -> None:
         self.port.forget(self.port.qp_events, self._number)
@@ -168,6 +176,8 @@ class QP(DeviceQueue):
 
     def _modify(self, qp_attr: QPAttr, mask: int, failed: str) -> None:
         index = self.index
+        assert self.pd is not None
+        self.pd.ctx.admit(Verb.MODIFY_QP, failed, index)
         attributes = self._engine_attributes(qp_attr, mask, failed)
         with verbs_errors(failed), self.port.nic.engine() as engine:
             engine.qps.modify(index, attributes, QpMask(int(mask)))
@@ -243,6 +253,7 @@ class QP(DeviceQueue):
             bad_wr,
             "Failed to post work requests",
             refuse=lambda w: _posting.refuse_send(w, kind, caps.max_send_sge, caps.max_inline_data),
+            admit=lambda ahead: self.port.faults.admit(Verb.POST_SEND, None, index, ahead),
             record=lambda w: _posting.send_record(w, self.port),
             post=lambda engine, batch: engine.qps.post_work(index, batch),
         )
@@ -259,6 +270,7 @@ class QP(DeviceQueue):
             bad_wr,
             "Failed to post work requests",
             refuse=lambda w: shared or _posting.refuse_elements(w, max_sge),
+            admit=lambda _: self.port.faults.admit(Verb.POST_RECV, None, index),
             record=_posting.receive_record,
             post=lambda engine, batch: engine.qps.post_receives(index, batch),
         )

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import ctypes
 import errno
-from collections.abc import Sequence
 from copy import copy
 from typing import TYPE_CHECKING, Any, ClassVar
 
+from emulator.injection.plan import Verb
 from emulator.pyverbs._structure import text_lines, u8, u16, u32
 from emulator.pyverbs.base import PyverbsCM, PyverbsObject
 from emulator.pyverbs.fabric import PORT_NUM, Port
@@ -205,20 +205,21 @@ class AHAttr(PyverbsObject):
     def address_handle(self, port: Port, failed: str = "Invalid address") -> AddressHandle:
         """Convert to a path of the transport engine; an invalid address raises ``EINVAL``."""
         reason = ""
+        source = port.gid_table.rows.get(self.route.sgid_index)
         if not self.is_global:
             reason = "RoCE routes by GID, so the address must be global"
         elif self.port_num != PORT_NUM:
             reason = f"the device has no port {self.port_num}"
-        elif self.route.sgid_index >= len(port.gids):
+        elif source is None:
             reason = f"there is no GID at index {self.route.sgid_index}"
-        elif _is_ipv4(port.gids[self.route.sgid_index]) != _is_ipv4(self.route.dgid_raw):
+        elif _is_ipv4(source.gid) != _is_ipv4(self.route.dgid_raw):
             reason = "IPv4 and IPv6 GIDs cannot reach each other; choose another sgid_index"
-        if reason:
+        if reason or source is None:
             raise PyverbsRDMAError(f"{failed}: {reason}", errno.EINVAL)
         return AddressHandle(
             dgid=self.route.dgid_raw,
             udp_port=port.udp_port_of(self.route.dgid_raw),
-            sgid_index=self.route.sgid_index,
+            sgid_index=source.wire_index,
             flow_label=self.route.flow_label,
             hop_limit=self.route.hop_limit,
             traffic_class=self.route.traffic_class,
@@ -263,11 +264,12 @@ class AH(PyverbsCM):
     ) -> None:
         """Create from ``attr``, or from a completion and the address of its received GRH."""
         failed = "Failed to create AH"
+        pd.ctx.admit(Verb.CREATE_AH, failed)
         if attr is None:
             if not wc.wc_flags & ibv_wc_flags.IBV_WC_GRH or not grh:
                 raise PyverbsRDMAError(failed, errno.EINVAL)
             header = ctypes.string_at(grh, _GRH_BYTES)
-            attr = _reply_attributes(header, port_num, pd.ctx.port.gids)
+            attr = _reply_attributes(header, port_num, pd.ctx.port)
         self.path = attr.address_handle(pd.ctx.port, failed)
         self.pd: PD | None = pd
         pd.add_ref(self)
@@ -281,7 +283,7 @@ def _is_ipv4(gid: bytes) -> bool:
     return gid.startswith(_IPV4_MAPPED_PREFIX)
 
 
-def _reply_attributes(header: bytes, port_num: int, gids: Sequence[bytes]) -> AHAttr:
+def _reply_attributes(header: bytes, port_num: int, port: Port) -> AHAttr:
     """Return the address of a datagram's sender, from the received network header.
 
     The reply's source is the GID that the datagram was sent to. An IPv4 header fills the last 20 of
@@ -297,7 +299,7 @@ def _reply_attributes(header: bytes, port_num: int, gids: Sequence[bytes]) -> AH
     route = GlobalRoute(
         GID.from_bytes(sgid),
         flow_label=flow_label,
-        sgid_index=gids.index(dgid) if dgid in gids else 0,
+        sgid_index=port.gid_table.index_of(port.gids.index(dgid) if dgid in port.gids else 0),
         hop_limit=_DEFAULT_HOP_LIMIT,
         traffic_class=traffic_class,
     )

@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from functools import cached_property
 from typing import Any, ClassVar, NoReturn
 
+from emulator.injection.injector import InjectedError
 from emulator.pyverbs import fabric
 from emulator.pyverbs.pyverbs_error import PyverbsRDMAError, PyverbsUserError
 from kvlane.errors import CapacityError, ConfigError, QueueFullError, VerbsError
@@ -38,6 +39,8 @@ def verbs_errors(msg: str) -> Iterator[None]:
     """Convert errors of the transport engine to ``PyverbsRDMAError`` with ``msg`` and an errno."""
     try:
         yield
+    except InjectedError as error:
+        raise PyverbsRDMAError(msg, error.errno or errno.EIO) from error
     except (QueueFullError, CapacityError) as error:
         raise PyverbsRDMAError(msg, errno.ENOMEM) from error
     except (VerbsError, ConfigError) as error:
@@ -135,6 +138,11 @@ class DeviceQueue(Parent):
     _index = _NO_INDEX
 
     @property
+    def is_open(self) -> bool:
+        """Whether the queue has a record."""
+        return self._index != _NO_INDEX
+
+    @property
     def index(self) -> int:
         """The index of the queue's record; raises if the queue is closed."""
         if self._index == _NO_INDEX:
@@ -143,7 +151,7 @@ class DeviceQueue(Parent):
 
     def close(self) -> None:
         """Close the dependents, then the queue, which accesses no memory afterwards."""
-        if self._index != _NO_INDEX:
+        if self.is_open:
             self._dependents.close()
             index, self._index = self._index, _NO_INDEX
             self._destroy(index)

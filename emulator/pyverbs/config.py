@@ -6,9 +6,9 @@ import os
 from dataclasses import dataclass
 from pathlib import Path
 
+from emulator.injection.plan import Plan, parse_plan
 from emulator.link.addressing import Addressing, MappedAddressing, VirtualAddressing
 from emulator.link.batching import AUTO, BATCHING, BATCHING_DOC
-from emulator.link.faults import FaultPlan
 from emulator.nic.links import (
     AUTO_MTU,
     INTERFACE_DOC,
@@ -24,6 +24,7 @@ from emulator.nic.links import (
     require_mtu,
     require_switch,
 )
+from emulator.nic.profiles import LENIENT, PROFILES, SOFT_ROCE, DeviceProfile
 from emulator.roce.congestion.settings import DCQCN_DOC, parse_dcqcn
 from kvlane.errors import ConfigError
 from kvlane.settings.config import parse_endpoint, setting
@@ -39,7 +40,13 @@ class FabricConfig:
     """Settings shared by all emulated devices of a process."""
 
     devices: int = setting(1, "Number of devices.", minimum=0, maximum=MAX_DEVICES)
-    name: str = setting("kvlane", "Prefix of the device names; an index from 0 is appended.")
+    name: str = setting(SOFT_ROCE.name, "Prefix of the device names; an index from 0 is appended.")
+    like: str = setting(
+        LENIENT,
+        "The device to behave like, for `kvlane run` and the pytest fixtures. 'connectx' has a "
+        "card's names, GID table and limits, and is as strict.",
+        choices=tuple(PROFILES),
+    )
     link: str = setting(UDP, LINK_DOC, choices=LINKS)
     interface: str = setting("", INTERFACE_DOC)
     listen: str = setting(
@@ -72,9 +79,8 @@ class FabricConfig:
     )
     faults: str = setting(
         "",
-        "Faults that the link injects both ways, such as drop=0.01,dup=0.01,reorder=0.01; "
+        "Faults of packets in both directions, and of devices, such as drop=0.01,port_down@2s; "
         "empty for none.",
-        check=FaultPlan.parse,
         separator=",",
     )
     seed: int = setting(0, "Seed of faults and first PSNs; 0 selects a random seed.")
@@ -102,6 +108,27 @@ class FabricConfig:
             raise ConfigError("devices: an interface has one NIC; write devices: 1 with link: raw")
         if not self.name.isidentifier():
             raise ConfigError(f"name: {self.name!r} is not an identifier; write one such as kvlane")
+        for device in self.device_names:
+            self.plan_of(device, self.faults)
+
+    @property
+    def profile(self) -> DeviceProfile:
+        """The profile that ``like`` names."""
+        return PROFILES[self.like]
+
+    @property
+    def name_prefix(self) -> str:
+        """The start of the devices' names: the profile's, unless ``name`` is set."""
+        return self.profile.name if self.name == SOFT_ROCE.name else self.name
+
+    @property
+    def device_names(self) -> list[str]:
+        """The names of the devices, and at least one."""
+        return [f"{self.name_prefix}{index}" for index in range(max(1, self.devices))]
+
+    def plan_of(self, device: str, faults: str) -> Plan:
+        """Return a device's part of a plan of faults, or raise ``ConfigError``."""
+        return parse_plan(faults, device, self.device_names)
 
     @property
     def gids_are_addresses(self) -> bool:

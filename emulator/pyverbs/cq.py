@@ -9,6 +9,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar
 
+from emulator.injection.injector import InjectedError
+from emulator.injection.plan import Verb
 from emulator.pyverbs import _c_interface
 from emulator.pyverbs import libibverbs_enums as e
 from emulator.pyverbs._structure import i32, read_only, text_lines, u8, u16, u32, u64, unsigned64
@@ -92,6 +94,7 @@ class _CompletionQueue(DeviceQueue):
             raise PyverbsRDMAError(failed, errno.EINVAL)
         if not 0 <= comp_vector < context.num_comp_vectors:
             raise PyverbsRDMAError(f"{failed} on vector {comp_vector}", errno.EINVAL)
+        context.admit(Verb.CREATE_CQ, failed)
         self.port = context.port
         self._dependents = Dependents("qp", "wq")
         with verbs_errors(failed), self.port.nic.engine() as engine:
@@ -148,6 +151,7 @@ class CQ(_CompletionQueue):
         nic, index = self.port.nic, self.index
         out = new_records(WC_RECORD, num_entries)
         with verbs_errors(_POLL_FAILED):
+            self.port.faults.admit(Verb.POLL_CQ)
             # Drive the NIC if the queue is empty: this thread may be starving the NIC's thread.
             count = nic.poll_cq(index, out)
             if count == 0 and nic.progress():
@@ -255,6 +259,10 @@ class CQEX(_CompletionQueue):
         """Advance to the oldest completion; return 0, or ENOENT if the queue is empty."""
         if attr is not None and attr.comp_mask:
             return errno.EINVAL
+        try:
+            self.port.faults.admit(Verb.POLL_CQ)
+        except InjectedError as error:
+            return error.errno or errno.EIO
         result = self.poll_next()
         self._polling = result == 0
         return result

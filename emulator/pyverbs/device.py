@@ -9,6 +9,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
+from emulator.injection.injector import NO_QP
+from emulator.injection.plan import Verb
 from emulator.pyverbs import _c_interface, fabric
 from emulator.pyverbs import libibverbs_enums as e
 from emulator.pyverbs._c_interface import c_function as c_function
@@ -126,6 +128,7 @@ class Context(Parent):
                 not_supported("Opening a device by a provider's attributes")
             with verbs_errors(f"Failed to open device {name}"):
                 port = _device_named(name).open()
+                port.faults.admit(Verb.OPEN_DEVICE)
         self.port = port
         self.name = port.device.name
         self.limits = DeviceAttr.of(port.device)
@@ -134,12 +137,19 @@ class Context(Parent):
             "qp", "rwq_ind_table", "wq", "comp_channel", "cq", "dm", "parent_domain", "pd", "xrcd"
         )
         self._open = True
+        port.faults.add_context(self.async_events)
+
+    def admit(self, verb: Verb, failed: str, qp: int = NO_QP, ahead: int = 0) -> None:
+        """Show a call to the plan of faults, which may fail it with the message ``failed``."""
+        with verbs_errors(failed):
+            self.port.faults.admit(verb, self.async_events, qp, ahead)
 
     def close(self) -> None:
         """Close all objects of this context; the device stays open for other contexts."""
         if self._open:
             self._dependents.close()
             self._open = False
+            self.port.faults.remove_context(self.async_events)
             self.async_events.close()
 
     @property
@@ -202,9 +212,9 @@ class Context(Parent):
         """Return all GIDs; fail with ``-EINVAL`` if there are more than ``max_entries``."""
         failed = "Failed to query gid tables of the device"
         self._require_open(failed)
-        if flags or max_entries < len(self.port.gids):
+        if flags or max_entries < len(self.port.gid_table.rows):
             raise PyverbsRDMAError(failed, -errno.EINVAL)
-        return [self._gid_entry(index) for index in range(len(self.port.gids))]
+        return [self._gid_entry(index) for index in self.port.gid_table.rows]
 
     def query_gid_ex(self, port_num: int, gid_index: int, flags: int = 0) -> GIDEntry:
         """Return a GID's entry; fail with ``ENODATA`` if the entry is unused."""
@@ -212,7 +222,7 @@ class Context(Parent):
         self._require_port(failed, port_num)
         if flags or not 0 <= gid_index < GID_TABLE_LENGTH:
             raise PyverbsRDMAError(failed, errno.EINVAL)
-        if gid_index >= len(self.port.gids):
+        if gid_index not in self.port.gid_table.rows:
             raise PyverbsRDMAError(failed, errno.ENODATA)
         return self._gid_entry(gid_index)
 
@@ -233,11 +243,12 @@ class Context(Parent):
         return AsyncEvent(event.event)
 
     def _gid_at(self, index: int) -> bytes:
-        return self.port.gids[index] if index < len(self.port.gids) else _NO_GID
+        row = self.port.gid_table.rows.get(index)
+        return _NO_GID if row is None else row.gid
 
     def _gid_entry(self, index: int) -> GIDEntry:
         gid_type = e.ibv_gid_type.IBV_GID_TYPE_ROCE_V2
-        return GIDEntry.of(self.port.gids[index], index, PORT_NUM, gid_type)
+        return GIDEntry.of(self._gid_at(index), index, PORT_NUM, gid_type)
 
     def _require_port(self, failed: str, port_num: int) -> None:
         self._require_open(failed)

@@ -10,20 +10,28 @@ from __future__ import annotations
 import atexit
 import errno
 import os
+import random
 import secrets
 import select
 import threading
 from collections import deque
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
+from ipaddress import ip_address
 from typing import Any, Generic, Protocol, TypeVar
 
+from emulator.injection.injector import Injector
 from emulator.link.faults import FaultPlan
+from emulator.link.gid import gid_ip
 from emulator.nic.assembly import NicParts, assemble_nic
-from emulator.nic.links import LinkPlace, open_link
+from emulator.nic.gid_table import GidRow, GidTable
+from emulator.nic.links import RAW, LinkPlace, open_link
+from emulator.nic.profiles import LENIENT
 from emulator.nic.softnic import SoftNic
 from emulator.pyverbs.config import ADDRESSING, FabricConfig
-from emulator.roce.engine import DEFAULT_PKEY, AsyncEvent
+from emulator.roce.engine import DEFAULT_PKEY, AsyncEvent, EngineLimits, RoceEngine
+from emulator.wire.ip_cm import IpAddress
+from kvlane.errors import ConfigError
 from kvlane.limits import ROCE_V2_UDP_PORT
 from kvlane.system.descriptors import memfd_create
 from kvlane.verbs.enums import EventType, Mtu
@@ -122,7 +130,8 @@ class RdmaDevice:
     def __init__(self, index: int, config: FabricConfig) -> None:
         self.index = index
         self.config = config
-        self.name = f"{config.name}{index}"
+        self.name = f"{config.name_prefix}{index}"
+        self.plan = config.plan_of(self.name, config.faults)
         self.guid = _GUID_PREFIX + index + 1
         """The GUID as a big-endian integer."""
         self._port: Port | None = None
@@ -133,7 +142,25 @@ class RdmaDevice:
             if self._port is None:
                 self._port = Port(self)
                 _ports.append(self._port)
+                self._port.start_faults()
             return self._port
+
+    def inject(self, faults: str) -> None:
+        """Replace the pending device faults, such as by ``port_down`` or ``fail=EIO@reg_mr:2``."""
+        plan = self.config.plan_of(self.name, faults)
+        if plan.packets != FaultPlan():
+            raise ConfigError("faults: those of packets cannot change here; pass them to devices()")
+        self.open().faults.use(plan.faults)
+
+    def addresses(self) -> tuple[IpAddress, ...]:
+        """Return the IP addresses. On the raw link, this opens the device to read them."""
+        if self.config.link == RAW:
+            return tuple(gid_ip(gid) for gid in self.open().gids)
+        return (ip_address(self.config.endpoint(self.index)[0]),)
+
+    def has_address(self, ip: IpAddress) -> bool:
+        """Whether an ID of connection management can bind ``ip`` on this device."""
+        return ip in self.addresses()
 
     def close(self) -> None:
         """Close the port; contexts that are still open do nothing any more."""
@@ -152,12 +179,17 @@ class RdmaDevice:
 class Port:
     """The port of a device in this process: NIC, thread, GIDs and registries of events."""
 
+    limits = EngineLimits()
+
     def __init__(self, device: RdmaDevice) -> None:
         self.device = device
         self.config = device.config
-        self.nic, self.mtu = _open_nic(device)
+        seed = self.config.seed + device.index if self.config.seed else secrets.randbits(64)
+        self.nic, self.mtu = _open_nic(device, self.limits, seed)
+        self.faults = Injector(self, device.name, random.Random(f"device faults {seed}"))
         self.gids: list[bytes] = list(self.nic.link.gids)
-        """The GID table: 16 bytes each."""
+        """The GIDs that packets carry: 16 bytes each."""
+        self.gid_table = GidTable([GidRow(gid, wire_index=n) for n, gid in enumerate(self.gids)])
         self.pkeys: list[int] = [DEFAULT_PKEY]
         self.channels: dict[int, EventQueue[int]] = {}
         """CQ index -> event queue of the CQ's completion channel."""
@@ -176,7 +208,7 @@ class Port:
         self._next_handle = 1
         self._stopping = False
         self.nic.on_cq_ready = self._on_cq_ready
-        self.nic.on_event = self._on_event
+        self.nic.on_event = self.tell
         self._thread = threading.Thread(target=self._drive, name=f"rdma {device.name}", daemon=True)
         self._start()
 
@@ -187,6 +219,22 @@ class Port:
     def is_open(self) -> bool:
         """False once closed, and in a child that was forked with it."""
         return not self.nic.closed
+
+    def engine(self) -> AbstractContextManager[RoceEngine]:
+        """Lock and yield the transport engine."""
+        return self.nic.engine()
+
+    def start_faults(self) -> None:
+        """Begin the device faults of the configuration."""
+        self.faults.use(self.device.plan.faults)
+
+    def set_state(self, *, is_up: bool) -> None:
+        """Take the port up or down. Only ``faults`` calls this, and tells the contexts."""
+        self.nic.set_carrier(is_up=is_up)
+
+    def move_gids(self) -> None:
+        """Give all GIDs new indices."""
+        self.gid_table.move()
 
     def new_handle(self) -> int:
         """A number that no other object of this port has."""
@@ -214,7 +262,8 @@ class Port:
         if channel is not None:
             channel.put(cq)
 
-    def _on_event(self, event: AsyncEvent) -> None:
+    def tell(self, event: AsyncEvent) -> None:
+        """Pass the event of a queue to its context."""
         listener = self._listeners(event).get(event.subject)
         if listener is not None:
             listener.put(event)
@@ -241,6 +290,7 @@ class Port:
 
     def close(self) -> None:
         """Stop the thread and close the NIC."""
+        self.faults.close()
         self._stopping = True
         self.nic.close()
         self._thread.join()
@@ -274,6 +324,8 @@ _collected: deque[Closable] = deque()
 def install(config: FabricConfig) -> Fabric | None:
     """Install new devices for the process; return the previous fabric, which stays open."""
     global _fabric
+    if config.like != LENIENT:
+        raise ConfigError("like: the pyverbs drop-in has no profiles; use kvlane run")
     with _lock:
         before, _fabric = _fabric, Fabric(config)
         return before
@@ -321,7 +373,7 @@ def _close_collected() -> None:
             _collected.popleft().close()
 
 
-def _open_nic(device: RdmaDevice) -> tuple[SoftNic, Mtu]:
+def _open_nic(device: RdmaDevice, limits: EngineLimits, seed: int) -> tuple[SoftNic, Mtu]:
     """The NIC of a device, and the MTU of its port."""
     config, index = device.config, device.index
     in_child = bool(_left_to_parent)
@@ -335,14 +387,14 @@ def _open_nic(device: RdmaDevice) -> tuple[SoftNic, Mtu]:
     )
     link, mtu, _ = open_link(place, ADDRESSING[config.addressing]())
     parts = NicParts(
-        faults=FaultPlan.parse(config.faults),
+        faults=device.plan.packets,
         pcap=config.record_path(config.pcap, device.name, in_child=in_child),
         trace=config.record_path(config.trace, device.name, in_child=in_child),
         congestion_bps=config.congestion_bps,
         dcqcn=config.dcqcn,
         mtu=mtu,
+        limits=limits,
     )
-    seed = config.seed + index if config.seed else secrets.randbits(64)
     return assemble_nic(link, parts, seed), mtu
 
 

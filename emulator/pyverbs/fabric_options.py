@@ -34,9 +34,7 @@ _OPTIONS = (
     ),
     click.option("--dcqcn", help="Its parameters: default, tuned, or NAME=VALUE,..."),
     click.option("--switch", help="Address of a `kvlane fabric switch` to attach to."),
-    click.option(
-        "--faults", help="Faults of the link, such as drop=0.01,dup=0.01; none by default."
-    ),
+    click.option("--faults", help="Faults of packets and devices, such as drop=0.01,port_down@2s."),
     click.option("--seed", type=int, help="Seed of the faults; random by default."),
     click.option("--pcap", help="File for all packets, for Wireshark."),
     click.option("--trace", help="File for all events, one JSON object a line."),

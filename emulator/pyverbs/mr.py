@@ -7,6 +7,7 @@ import errno
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
+from emulator.injection.plan import Verb
 from emulator.pyverbs import fabric
 from emulator.pyverbs._structure import PlainObject, read_only, text_lines, u32, u64
 from emulator.pyverbs.base import PyverbsCM, not_supported, verbs_errors
@@ -97,6 +98,7 @@ class MR(PyverbsCM):
     def _register(self, pd: PD, length: int, access: int, failed: str) -> None:
         if not 0 <= self._address <= self._address + length < _MAX_ADDRESS:
             raise PyverbsRDMAError(failed, errno.EINVAL)
+        pd.ctx.admit(Verb.REG_MR, failed)
         if not self._address and length:
             huge_pages = bool(access & _Access.IBV_ACCESS_HUGETLB)
             self._buffer = Buffer(length, huge_pages=huge_pages)
@@ -116,6 +118,9 @@ class MR(PyverbsCM):
 
     def close(self) -> None:
         """Deregister, and free the buffer that was allocated for it."""
+        if self._port is not None and not self._is_imported:
+            with verbs_errors("Failed to dereg MR"):
+                self._port.faults.admit(Verb.DEREG_MR)
         port, self._port = self._port, None
         if port is None:
             return

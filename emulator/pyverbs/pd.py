@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar
 
+from emulator.injection.plan import Verb
 from emulator.pyverbs._structure import read_only
 from emulator.pyverbs.base import Dependents, Parent, PyverbsCM, PyverbsObject
 from emulator.pyverbs.device import Context
@@ -49,6 +50,7 @@ class PD(Parent):
     def _allocate(self, handle: int | None) -> int:
         port = self.ctx.port
         if handle is None:
+            self.ctx.admit(Verb.ALLOC_PD, "Failed to allocate PD")
             number = port.new_pd()
             port.shared[_SHARED_KIND, number] = number
             return number

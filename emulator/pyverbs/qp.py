@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from emulator.injection.plan import Verb
 from emulator.pyverbs import libibverbs_enums as e
 from emulator.pyverbs._posting import join_records, operation_bit, refuse_send, send_record
 from emulator.pyverbs._qp_attributes import QPAttr, QPCap, QPInitAttr, QPInitAttrEx
@@ -111,6 +112,9 @@ class QPEx(QP):
                 raise PyverbsRDMAError(failed, code)
         if not batch:
             return
+        with verbs_errors(failed):
+            for ahead in range(len(batch)):
+                self.port.faults.admit(Verb.POST_SEND, None, index, ahead)
         records = join_records([send_record(draft, self.port) for draft in batch])
         with verbs_errors(failed), self.port.nic.engine() as engine:
             engine.qps.post_work(index, records)

@@ -6,6 +6,7 @@ import errno
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar
 
+from emulator.injection.plan import Verb
 from emulator.pyverbs import libibverbs_enums as e
 from emulator.pyverbs._posting import post_list, receive_record, refuse_elements
 from emulator.pyverbs._structure import PlainObject, read_only, u32, u64
@@ -131,6 +132,7 @@ class SRQ(DeviceQueue):
         limits = context.limits
         if not 1 <= attr.max_wr <= limits.max_srq_wr or attr.max_sge > limits.max_srq_sge:
             raise PyverbsRDMAError(failed, errno.EINVAL)
+        context.admit(Verb.CREATE_SRQ, failed)
         self.port = context.port
         self._max_sge = max(1, attr.max_sge)
         self._max_depth = limits.max_srq_wr
@@ -187,6 +189,7 @@ class SRQ(DeviceQueue):
             bad_wr,
             "Failed to post receives to the SRQ",
             refuse=lambda request: refuse_elements(request, self._max_sge),
+            admit=lambda _: self.port.faults.admit(Verb.POST_RECV),
             record=receive_record,
             post=lambda engine, batch: engine.srqs.post(index, batch),
         )

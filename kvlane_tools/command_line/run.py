@@ -38,6 +38,14 @@ _NOT_EXECUTABLE, _NOT_FOUND, _SIGNALLED = 126, 127, 128
 
 @click.command(context_settings={"allow_interspersed_args": False})
 @fabric_options
+@click.option(
+    "--like", help="Device to behave like: soft-roce (the default), or the stricter connectx."
+)
+@click.option(
+    "--error-exitcode",
+    type=click.IntRange(1, 255),
+    help="Exit code for a program that succeeds with findings.",
+)
 @click.option("--bounce", is_flag=True, help="Pass payload through shared memory in every case.")
 @click.option("--quiet", is_flag=True, help="Print no refused calls, findings or summary.")
 @click.option(
@@ -51,6 +59,7 @@ _NOT_EXECUTABLE, _NOT_FOUND, _SIGNALLED = 126, 127, 128
 def run(
     *,
     config_file: str | None,
+    error_exitcode: int | None,
     bounce: bool,
     quiet: bool,
     summary: TextIO | None,
@@ -72,12 +81,15 @@ def run(
     with DeviceServer(fabric_config(config_file, options), bounces=bounce) as server:
         status = _wait_for(words, server.environment(os.environ))
     probes = server.findings.probes() if status else []
-    for line in () if quiet else (*probes, *server.findings.summary()):
+    missed = [f"never injected: {plain_text(text)}" for text in server.missed_faults()]
+    for line in () if quiet else (*probes, *missed, *server.findings.summary()):
         click.echo(f"kvlane: {line}", err=True)
     if summary is not None:
         _write_summary(summary, server.findings.as_mapping())
     if status < 0 and -status not in _UNREMARKABLE:  # the shell sees only an exit code
         click.echo(f"kvlane: {plain_text(words[0])}: {signal.strsignal(-status)}", err=True)
+    if error_exitcode and not status and server.findings.as_mapping()["findings"]:
+        sys.exit(error_exitcode)
     sys.exit(status if status >= 0 else _SIGNALLED - status)
 
 

@@ -45,8 +45,9 @@ class DeviceUnderTest:
         return self._port.nic.counters()
 
     def set_faults(self, faults: str) -> None:
-        """Inject faults both ways from now on, such as ``drop=0.01``; empty text ends them."""
-        plan = FaultPlan.parse(faults)
+        """Replace the faults of packets and the pending ones of the device, as in ``--faults``."""
+        plan, of_device = self._port.config.plan_of(self.name, faults)
+        self._port.faults.use(of_device)
         with self._lock:
             if isinstance(self._below, FaultLink):
                 self._below.use_plan(plan)
@@ -58,6 +59,11 @@ class DeviceUnderTest:
                     self._pcap.move_onto(self._below)
                 else:
                     self._port.use_link(self._below)
+
+    @property
+    def injected(self) -> list[str]:
+        """The device faults that have happened so far."""
+        return list(self._port.faults.happened)
 
     def start_capture(self, packets: int = CAPTURE_PACKETS) -> Path:
         """Capture the next ``packets`` into a new file, and return its path."""

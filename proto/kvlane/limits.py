@@ -24,6 +24,13 @@ MAX_NAMED_PORTS = 16
 """Ports of RDMA devices in the option ``device``."""
 MAX_DEVICE_QUEUES = 1 << 16
 """Completion queues and queue pairs of one opened RDMA device; a power of two."""
+MAX_DEVICE_ADDRESSES = 32
+"""Addresses of the machine that one device of ``kvlane run`` takes."""
+MAX_DEVICE_FAULTS = 1024
+"""Device faults in one plan, for one device."""
+MAX_FAULT_CALL = 10**15
+MAX_FAULT_TIME_S = 86400
+MAX_STALL_MS = 600_000
 MAX_CHANNELS = 16
 """Processors that copy together for one device of the pcie link."""
 MAX_REGIONS_PER_SESSION = 1024

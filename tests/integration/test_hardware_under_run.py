@@ -11,12 +11,16 @@ from contextlib import contextmanager, suppress
 
 import pytest
 
+from emulator.ibverbs.server import DeviceServer
+from emulator.pyverbs.config import FabricConfig
 from kvlane.settings.config import parse_endpoint
 from kvlane.system.ports import reserved_port
 from kvlane.verbs.backends import HARDWARE_BACKENDS
 from kvlane_tools.nvme_host import NvmeHost
+from tests.support import programs
 from tests.support.hardware_backend import under_run
 from tests.support.repository import ROOT
+from tests.support.verbs_checks import require_headers
 from tests.support.waiting import wait_until
 
 KVLANE = [sys.executable, "-m", "kvlane_tools.command_line.main"]
@@ -173,6 +177,19 @@ def test_a_replay_verifies_every_byte(verbs, environment, address):
         told = output_of([*replay, "--requests=30", "--block-bytes=16384"], environment)
     report = json.loads(told.splitlines()[-1])
     assert (report["requests"], report["verification_errors"]) == (30, 0)
+
+
+@pytest.mark.slow
+def test_agent_and_driver_have_no_finding_with_the_strict_profile(address):
+    replay = [*KVLANE, "replay", f"--target={address}", "--rdma-device=mlx5_1", "--json"]
+    require_headers()
+    with DeviceServer(FabricConfig(devices=2, like="connectx")) as server:
+        variables = server.environment(programs.environment())
+        with agent_at(address, variables, "device.verbs=ibverbs"):
+            told = output_of([*replay, "--requests=100", "--block-bytes=65536"], variables)
+    report = json.loads(told.splitlines()[-1])
+    assert (report["requests"], report["verification_errors"]) == (100, 0)
+    assert server.findings.as_mapping()["findings"] == []
 
 
 def test_a_forked_child_leaves_the_device_and_its_memory_to_the_parent(verbs, environment):

@@ -149,13 +149,19 @@ def test_shell_tools_find_the_device_files() -> None:
 @pytest.mark.usefixtures("program")
 def test_the_files_show_each_runs_own_gids_and_end_with_it() -> None:
     folder = "/sys/class/infiniband/kvlane0"
-    words = ["sh", "-ec", f"cd {folder}; ls device/net; cat node_guid ports/1/gids/*"]
+    words = [
+        "sh",
+        "-ec",
+        f"cd {folder}; ls device/net; cat node_guid; cd ports/1/gids; cat $(ls -v)",
+    ]
     with DeviceServer(FabricConfig()) as first, DeviceServer(FabricConfig()) as second:
         for server in first, second:
             environment = server.environment(os.environ)
             net, guid, *gids = subprocess.check_output(words, env=environment, text=True).split()
-            assert (net, guid) == ("lo", "0200:6b76:6c00:0001")
-            assert [IPv6Address(gid).packed for gid in gids] == server.ports[0].shown_gids
+            (port,) = server.ports
+            assert (net, guid) == (port.addresses.interface, "0200:6b76:6c00:0001")
+            empty = [bytes(16)] * len(port.shown_gids)
+            assert [IPv6Address(gid).packed for gid in gids] == port.shown_gids + empty
     assert not Path(environment["KVLANE_VERBS_FILES"]).exists()
 
 

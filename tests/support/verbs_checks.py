@@ -25,3 +25,10 @@ def build_checks(folder: Path, *flags: str) -> Path:
     command = ["cc", "-D_GNU_SOURCE", "-rdynamic", *flags, SOURCE, *libraries, "-o", program]
     subprocess.run(command, check=True)
     return program
+
+
+def build_program(name: str, folder: Path) -> Path:
+    require_headers()
+    source = SOURCE.with_name(f"{name}.c")
+    subprocess.run(["cc", source, "-libverbs", "-o", folder / name], check=True)
+    return folder / name

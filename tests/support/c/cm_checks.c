@@ -130,7 +130,7 @@ static void rejects(void)
 static void mistakes(void)
 {
     Id first = new_id(), id = new_id();
-    struct sockaddr_in foreign = {AF_INET, 0, {htonl(INADDR_LOOPBACK + 1)}, {0}};
+    struct sockaddr_in foreign = {AF_INET, 0, {htonl(0xcb0071fe /* 203.0.113.254 */)}, {0}};
     struct rdma_cm_event *event;
 
     OK(rdma_bind_addr(first, LOOPBACK(0)));

@@ -446,6 +446,42 @@ void check_windows(void)
     CHECK(!strcmp((char *)start, "abc") && !ibv_dealloc_mw(mw));
 }
 
+void check_window_keys_of_type_2(void)
+{
+    REPEAT(2) { /* first the whole key is given, and then only its tag */
+        struct ibv_mw *mw = ibv_alloc_mw(b.pd, IBV_MW_TYPE_2);
+        uint32_t before = mw->rkey, key = before | 0xba;
+        struct ibv_mw_bind_info range = {b.mr, (uintptr_t)b.memory, 0x100, REMOTE};
+
+        CHECK(!(before & 0xff));
+        CHECK(!post(&b, WR(BIND_MW, .bind_mw = {mw, i ? 0xba : key, range}), part(&b, 0, 0)));
+        completion(&b, OK);
+        CHECK(mw->rkey == (i ? key : before));
+        CHECK(!post(&a, WR(RDMA_WRITE, .wr.rdma = {range.addr, key}), part(&a, 0, 8)));
+        completion(&a, OK);
+        CHECK(!ibv_dealloc_mw(mw));
+    }
+}
+
+void check_empty_region(void)
+{
+    struct ibv_mr *mr = ibv_reg_mr(b.pd, b.memory, 0, IBV_ACCESS_LOCAL_WRITE | REMOTE);
+
+    REPEAT(2) {
+        CHECK(!post(&a, WR(RDMA_WRITE, .wr.rdma = {(uintptr_t)b.memory, mr->rkey}), part(&a, 0, i)));
+        completion(&a, i ? IBV_WC_REM_ACCESS_ERR : OK);
+    }
+    CHECK(!ibv_dereg_mr(mr));
+}
+
+void check_destruction_of_an_unknown_object(void)
+{
+    struct ibv_pd pd = {a.context, ~0u};
+    struct ibv_mr mr = {.context = a.context, .handle = ~0u};
+
+    CHECK(ibv_dealloc_pd(&pd) == ENOENT && ibv_dereg_mr(&mr) == ENOENT);
+}
+
 void check_datagram_reply(void)
 {
     open_pair(&a, &b, IBV_QPT_UD);

@@ -105,16 +105,23 @@ struct ibv_context *ibv_open_device(struct ibv_device *device)
     pthread_mutex_init(&context->ring_lock, NULL);
     pthread_mutex_init(&context->tables_lock, NULL);
     context->channel.has_queues = true;
-    context->mtu = reply.words[0];
-    context->gid_count = reply.words[1];
+    const int64_t *next = reply.words;
+    context->mtu = *next++;
+    context->gid_table_length = *next++;
+    context->is_strict = *next++;
+#define GET(field) context->attributes.field = *next++;
+    KV_EACH_DEVICE_FIELD(GET)
     context->page_fd = reply.fds[PAGE_FD];
     context->doorbell_fd = reply.fds[DOORBELL_FD];
     context->page = kv_map(context->page_fd, sizeof *context->page);
     context->device = kv_map(reply.fds[DEVICE_FD], sizeof *context->device);
     close(reply.fds[DEVICE_FD]);
+    context->cqs = calloc(KV_MAX_CQS, sizeof *context->cqs);
+    context->qps = calloc(KV_MAX_QPS, sizeof *context->qps);
+    context->srqs = calloc(KV_MAX_SRQS, sizeof *context->srqs);
     fill_public(context, device, reply.fds[EVENT_FD]);
     error = kv_start_bouncing(context, reply.fds[BOUNCE_FD]);
-    if (!error && context->page && context->device)
+    if (!error && context->page && context->device && context->cqs && context->qps && context->srqs)
         return &context->verbs.context;
     ibv_close_device(&context->verbs.context);
     return kv_null(error ?: ENOMEM);
@@ -124,6 +131,7 @@ int ibv_close_device(struct ibv_context *public)
 {
     struct kv_context *context = kv_context_of(public);
 
+    kv_unpin_all(context);
     kv_disconnect(&context->channel);
     kv_stop_bouncing(context);
     if (context->page)
@@ -133,13 +141,24 @@ int ibv_close_device(struct ibv_context *public)
     close(context->page_fd);
     close(context->doorbell_fd);
     close(public->async_fd);
+    free(context->cqs);
+    free(context->qps);
+    free(context->srqs);
     free(context);
     return 0;
+}
+
+static bool concerns_port(enum ibv_event_type type)
+{
+    return type == IBV_EVENT_PORT_ACTIVE || type == IBV_EVENT_PORT_ERR ||
+           type == IBV_EVENT_GID_CHANGE;
 }
 
 /* Fill in the event's object; return false if it has been destroyed meanwhile. */
 static bool find_subject(struct kv_context *context, struct ibv_async_event *event, int64_t subject)
 {
+    if (concerns_port(event->event_type))
+        return (event->element.port_num = PORT);
     switch (event->event_type) {
     case IBV_EVENT_DEVICE_FATAL:
         return true;
@@ -162,7 +181,7 @@ static void count_event(struct ibv_async_event *event, int change)
         COUNT_EVENTS(event->element.cq, async_events_completed, change);
     else if (type == IBV_EVENT_SRQ_ERR || type == IBV_EVENT_SRQ_LIMIT_REACHED)
         COUNT_EVENTS(event->element.srq, events_completed, change);
-    else if (type != IBV_EVENT_DEVICE_FATAL)
+    else if (type != IBV_EVENT_DEVICE_FATAL && !concerns_port(type))
         COUNT_EVENTS(event->element.qp, events_completed, change);
 }
 

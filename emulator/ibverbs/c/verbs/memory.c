@@ -4,12 +4,6 @@
 enum { POPULATE_READ = 22, POPULATE_WRITE = 23 }; /* madvise, since Linux 5.14 */
 #define KNOWN_ACCESS 0x3ff /* up to IBV_ACCESS_FLUSH_PERSISTENT, which older headers lack */
 
-struct kv_mr {
-    struct ibv_mr public;
-    unsigned access;
-    uint64_t iova;
-};
-
 static struct ibv_pd *alloc_pd(struct ibv_context *context, bool is_default)
 {
     struct ibv_pd *pd = malloc(sizeof *pd);
@@ -51,14 +45,13 @@ static int prepare(struct kv_mr *mr)
 {
     if (mr->access & IBV_ACCESS_ON_DEMAND && mr->public.length == SIZE_MAX)
         return LACKS("reg_mr", "implicit regions; register each range");
+    mr->is_pinned &= !(mr->access & IBV_ACCESS_ON_DEMAND);
     mr->access &= ~(IBV_ACCESS_OPTIONAL_RANGE | IBV_ACCESS_HUGETLB | IBV_ACCESS_ON_DEMAND);
     if (mr->access & ~KNOWN_ACCESS)
         return REFUSE("reg_mr", EINVAL, "the access flags %#x are unknown; leave them out",
                       mr->access & ~KNOWN_ACCESS);
-    if (mr->public.length == 0)
-        return REFUSE("reg_mr", EINVAL, "the length is 0; register at least one byte");
     bool writes = mr->access & IBV_ACCESS_LOCAL_WRITE;
-    if (populate(mr->public.addr, mr->public.length, writes))
+    if (!mr->public.length || populate(mr->public.addr, mr->public.length, writes))
         return 0;
     return REFUSE("reg_mr", EFAULT, "the %zu bytes at %p are not all %s; register mapped memory",
                   mr->public.length, mr->public.addr, writes ? "writable" : "readable");
@@ -73,12 +66,16 @@ struct ibv_mr *ibv_reg_mr_iova2(struct ibv_pd *pd, void *address, size_t nbytes,
     if (!mr)
         return NULL;
     *mr = (struct kv_mr){
-        {.context = pd->context, .pd = pd, .addr = address, .length = nbytes}, access, iova};
+        .public = {.context = pd->context, .pd = pd, .addr = address, .length = nbytes},
+        .access = access,
+        .iova = iova,
+        .is_pinned = true};
     int error = prepare(mr) ?: ASK(pd->context, &reply, "reg_mr", pd->handle, (intptr_t)address,
-                                   nbytes, iova, mr->access);
+                                   nbytes, iova, mr->access, mr->is_pinned);
     if (error)
         return kv_discard(mr, error);
     mr->public.handle = mr->public.lkey = mr->public.rkey = reply.words[0];
+    kv_pin(mr);
     return &mr->public;
 }
 
@@ -117,13 +114,22 @@ int ibv_rereg_mr(struct ibv_mr *mr, int flags, struct ibv_pd *pd, void *address,
                     changed.access);
     if (kv_minus_one(error))
         return IBV_REREG_MR_ERR_INPUT;
-    *(struct kv_mr *)mr = changed;
+    struct kv_mr *own = (struct kv_mr *)mr;
+    kv_unpin(own);
+    own->public = changed.public;
+    own->access = changed.access;
+    own->iova = changed.iova;
+    kv_pin(own);
     return 0;
 }
 
 int ibv_dereg_mr(struct ibv_mr *mr)
 {
-    return kv_free_unless(ASK(mr->context, NULL, "dereg_mr", mr->handle), mr);
+    int error = ASK(mr->context, NULL, "dereg_mr", mr->handle);
+
+    if (!error)
+        kv_unpin((struct kv_mr *)mr);
+    return kv_free_unless(error, mr);
 }
 
 static struct ibv_mw *alloc_mw(struct ibv_pd *pd, enum ibv_mw_type type)

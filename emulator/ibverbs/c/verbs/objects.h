@@ -30,7 +30,9 @@ struct kv_context {
     struct kv_device_page *device;
     int page_fd, doorbell_fd;
     enum ibv_mtu mtu;
-    int gid_count;
+    int gid_table_length;
+    bool is_strict; /* see DeviceProfile */
+    struct ibv_device_attr attributes;
 
     pthread_mutex_t ring_lock;
     int64_t rung_nap; /* the server's last sleep that this context has ended */
@@ -40,11 +42,12 @@ struct kv_context {
     struct kv_channel bounce;
     pthread_t bounce_thread;
 
-    /* Events name their objects by index. */
+    /* Events name their objects by index. The tables have memory of their own, because the C
+     * library unmaps a large block, and pyverbs calls verbs on a context that it has freed. */
     pthread_mutex_t tables_lock;
-    struct kv_cq *cqs[KV_MAX_CQS];
-    struct ibv_qp *qps[KV_MAX_QPS];
-    struct ibv_srq *srqs[KV_MAX_SRQS];
+    struct kv_cq **cqs;
+    struct ibv_qp **qps;
+    struct ibv_srq **srqs;
 };
 
 struct kv_comp_channel {
@@ -66,6 +69,9 @@ struct kv_cq {
 struct kv_work_queue {
     int64_t number, posted, depth;
     int max_sge;
+    bool waits_for_polls; /* its requests leave when they are `polled`, not when they are done */
+    int64_t polled;
+    bool was_full;
 };
 
 struct kv_qp {
@@ -90,6 +96,15 @@ struct kv_srq {
     struct kv_work_queue receives;
 };
 
+struct kv_mr {
+    struct ibv_mr public;
+    unsigned access;
+    uint64_t iova;
+    bool is_pinned; /* false with on-demand paging */
+    uint64_t serial; /* this and the next two fields belong to pinning.c */
+    struct kv_mr *next, **link;
+};
+
 struct kv_ah {
     struct ibv_ah public;
     struct ibv_global_route route;
@@ -109,6 +124,19 @@ static inline int kv_context_error(struct kv_context *context)
     if (context->channel.fd < 0)
         return REFUSE("a verb", EBADF, KV_INHERITED);
     return LOAD(context->page->failed) ? EIO : 0;
+}
+
+/* Count a call of the data path while the plan has a fault for its verb. Return an errno or 0.
+ * `ahead` counts the sends before this one that are not in the ring yet. */
+static inline int kv_admit(struct kv_context *context, int verb, int64_t qp, int64_t ahead)
+{
+    int64_t due = LOAD(context->device->due[verb]);
+
+    if (!due)
+        return 0;
+    int64_t number = __atomic_add_fetch(&context->device->calls[verb], 1, __ATOMIC_RELAXED);
+    return number < due ? 0
+                        : KV_ASK(&context->channel, NULL, "reach_call", verb, number, qp, ahead);
 }
 
 /* Free an object that could not be created, and return NULL. */
@@ -178,6 +206,10 @@ void kv_stop_bouncing(struct kv_context *context);
 void kv_put_path(int64_t *words, const struct ibv_ah_attr *path);
 void kv_get_path(struct ibv_ah_attr *path, const int64_t *words);
 void kv_get_gid(union ibv_gid *gid, const int64_t *halves);
+/* pinning.c */
+void kv_pin(struct kv_mr *mr);
+void kv_unpin(struct kv_mr *mr);
+void kv_unpin_all(struct kv_context *context);
 /* polling.c */
 int kv_poll_cq(struct ibv_cq *cq, int wanted, struct ibv_wc *out);
 void kv_extend_cq(struct ibv_cq_ex *cq);

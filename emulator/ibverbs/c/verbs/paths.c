@@ -62,16 +62,18 @@ int ibv_init_ah_from_wc(struct ibv_context *context, uint8_t port, struct ibv_wc
     const uint8_t *ipv4 = (uint8_t *)grh + IPV4_AT;
     uint32_t first_word = be32toh(grh->version_tclass_flow);
     bool is_ipv6 = first_word >> 28 == 6;
-    union ibv_gid own = is_ipv6 ? grh->dgid : ipv4_gid(ipv4 + IPV4_DESTINATION), candidate;
+    union ibv_gid own = is_ipv6 ? grh->dgid : ipv4_gid(ipv4 + IPV4_DESTINATION);
+    struct ibv_gid_entry row;
 
     *path = (struct ibv_ah_attr){.sl = wc->sl, .is_global = 1, .port_num = port};
     path->grh.dgid = is_ipv6 ? grh->sgid : ipv4_gid(ipv4 + IPV4_SOURCE);
     path->grh.traffic_class = is_ipv6 ? first_word >> 20 : ipv4[IPV4_TOS];
     path->grh.flow_label = is_ipv6 ? first_word & 0xfffff : 0;
     path->grh.hop_limit = MAX_HOPS;
-    for (int index = 0; index < kv_context_of(context)->gid_count; path->grh.sgid_index = ++index)
-        if (!ibv_query_gid(context, port, index, &candidate) &&
-            !memcmp(&candidate, &own, sizeof own))
+    for (int index = 0; index < kv_context_of(context)->gid_table_length;
+         path->grh.sgid_index = ++index)
+        if (!ibv_query_gid_ex(context, port, index, &row, 0) &&
+            row.gid_type == IBV_GID_TYPE_ROCE_V2 && !memcmp(&row.gid, &own, sizeof own))
             return 0;
     return kv_minus_one(REFUSE("init_ah_from_wc", EINVAL,
                                "the GRH names no GID of this port; pass the receive's buffer"));

@@ -8,7 +8,7 @@
 #include <sys/syscall.h>
 #include <time.h>
 
-enum { EMPTY_ROUNDS = 8, NAP_NS = 200000 };
+enum { EMPTY_ROUNDS = 8, MOST_IDLE_POLLS = 8192, NAP_NS = 200000 };
 enum { STREAM_NAP_NS = 800000, STREAM_REQUESTS = 16, STREAM_BYTES = 4 << 20 };
 
 static __thread struct {
@@ -36,7 +36,7 @@ static int rest(struct kv_cq *cq)
     struct timespec limit = {.tv_nsec = NAP_NS};
     int errno_before = errno;
 
-    if (!idle.first || ++idle.polls > EMPTY_ROUNDS * KV_MAX_CQS)
+    if (!idle.first || ++idle.polls > MOST_IDLE_POLLS)
         idle = (typeof(idle)){cq, 0, 0, LOAD(context->device->news)};
     if (idle.first != cq || ++idle.rounds < EMPTY_ROUNDS)
         return ENOENT;
@@ -50,6 +50,16 @@ static int rest(struct kv_cq *cq)
                      errno == ETIMEDOUT;
     errno = errno_before;
     return timed_out && kv_server_is_gone(&context->channel) ? EIO : ENOENT;
+}
+
+/* Free the slots of the sends that the current completion reports. */
+static void free_sends(struct kv_cq *cq)
+{
+    struct kv_context *context = kv_context_of(cq->public.context);
+    struct kv_qp *qp = (struct kv_qp *)context->qps[cq->current.qp_num % KV_MAX_QPS];
+
+    if (qp && qp->sends.waits_for_polls)
+        STORE(qp->sends.polled, qp->sends.polled + cq->current.sends);
 }
 
 /* Move the oldest completion to `current`. The caller holds the queue's lock. */
@@ -66,6 +76,8 @@ static int take(struct kv_cq *cq)
         return EIO;
     cq->current = ((struct kv_cqe *)(page + 1))[page->head % cq->public.cqe];
     STORE(page->head, page->head + 1);
+    if (cq->current.sends)
+        free_sends(cq);
     cq->extended.wr_id = cq->current.wr_id;
     cq->extended.status = cq->current.status;
     kv_note_work();
@@ -78,7 +90,8 @@ static void end_poll(struct ibv_cq_ex *cq) { pthread_mutex_unlock(&((struct kv_c
 static int start_poll(struct ibv_cq_ex *public, struct ibv_poll_cq_attr *options)
 {
     struct kv_cq *cq = (struct kv_cq *)public;
-    int error = kv_context_error(kv_context_of(public->context));
+    struct kv_context *context = kv_context_of(public->context);
+    int error = kv_context_error(context) ?: kv_admit(context, KV_POLL_CQ, KV_NO_QP, 0);
 
     if (error || options->comp_mask)
         return error ?: REFUSE("start_poll", EINVAL, "comp_mask has unknown bits; pass 0");

@@ -35,15 +35,25 @@ static struct kv_submission *next_entry(struct kv_context *context)
     return &context->page->ring[context->page->tail % KV_SUBMISSIONS];
 }
 
+/* The server explains this once for each queue, since a program may retry in a loop. */
+static int refuse_as_full(struct kv_context *context, struct kv_work_queue *queue, int64_t count)
+{
+    if (!queue->was_full)
+        KV_ASK(&context->channel, NULL, "explain_full_queue", queue->number, queue->depth,
+               queue->waits_for_polls ? queue->posted - LOAD(queue->polled) : 0, count);
+    queue->was_full = true;
+    return ENOMEM;
+}
+
 /* Check that a work queue takes `count` more requests, and wait until the next entry is free. */
 static int make_room(struct kv_context *context, struct kv_work_queue *queue, int64_t count)
 {
+    int64_t left = queue->waits_for_polls ? LOAD(queue->polled)
+                                          : LOAD(context->device->retired[queue->number]);
     int error = 0, cancel_state;
 
-    if (queue->posted - LOAD(context->device->retired[queue->number]) + count > queue->depth)
-        return REFUSE("a work request", ENOMEM,
-                      "its queue of %lld is full; poll for completions, or enlarge the queue",
-                      (long long)queue->depth);
+    if (queue->posted - left + count > queue->depth)
+        return refuse_as_full(context, queue, count);
     while (!error && context->page->tail - LOAD(context->page->head) >= KV_SUBMISSIONS) {
         pthread_setcancelstate(PTHREAD_CANCEL_DISABLE, &cancel_state);
         ring_doorbell(context);
@@ -134,18 +144,22 @@ int kv_put_destination(struct kv_wqe *work, struct ibv_ah *public, uint32_t qpn,
     return 0;
 }
 
-static int put_bind(struct kv_wqe *work, const struct ibv_send_wr *wr)
+static int put_bind(struct kv_wqe *work, struct kv_qp *qp, const struct ibv_send_wr *wr)
 {
+    struct ibv_mw *mw = wr->bind_mw.mw;
     const struct ibv_mw_bind_info *bind = &wr->bind_mw.bind_info;
 
-    if (!wr->bind_mw.mw || (bind->length && !bind->mr))
+    if (!mw || (bind->length && !bind->mr))
         return REFUSE("post_send", EINVAL, "the bind lacks its window or its region; set both");
-    work->mw_key = wr->bind_mw.mw->rkey;
+    work->mw_key = mw->rkey;
     work->mw_new_key = wr->bind_mw.rkey;
     work->mw_lkey = bind->mr ? bind->mr->lkey : 0;
     work->mw_addr = bind->addr;
     work->mw_length = bind->length;
     work->mw_access = bind->mw_access_flags;
+    /* A program that gives only the key's tag reads the whole key here, as on Intel's irdma. */
+    if (mw->rkey >> 8 != wr->bind_mw.rkey >> 8 && !kv_context_of(qp->public.context)->is_strict)
+        mw->rkey = (mw->rkey & ~0xffu) | (wr->bind_mw.rkey & 0xff);
     return 0;
 }
 
@@ -163,7 +177,7 @@ int kv_put_operation(struct kv_wqe *work, struct kv_qp *qp, const struct ibv_sen
     work->send_flags = wr->send_flags & ~IBV_SEND_INLINE;
     switch (wr->opcode) {
     case IBV_WR_BIND_MW:
-        return put_bind(work, wr);
+        return put_bind(work, qp, wr);
     case IBV_WR_LOCAL_INV:
     case IBV_WR_SEND_WITH_INV:
         work->imm = wr->invalidate_rkey;
@@ -205,7 +219,8 @@ static int post_send(struct ibv_qp *public, struct ibv_send_wr *wr, struct ibv_s
 
     if (!error) {
         for (; wr; wr = wr->next) {
-            error = make_room(context, &qp->sends, 1) ?: put_send(next_entry(context), qp, wr);
+            error = make_room(context, &qp->sends, 1) ?: put_send(next_entry(context), qp, wr)
+                ?: kv_admit(context, KV_POST_SEND, public->handle, 0);
             if (error)
                 break;
             submit_send(context, qp);
@@ -225,7 +240,11 @@ int kv_post_batch(struct kv_qp *qp)
 
     if (error)
         return error;
-    for (int64_t i = 0; i < qp->batch_count; i++) {
+    if (qp->batch_count)
+        error = make_room(context, &qp->sends, qp->batch_count);
+    for (int64_t i = 0; i < qp->batch_count && !error; i++)
+        error = kv_admit(context, KV_POST_SEND, qp->public.handle, i);
+    for (int64_t i = 0; i < qp->batch_count && !error; i++) {
         struct kv_submission *built = &qp->batch[i];
         if ((error = make_room(context, &qp->sends, qp->batch_count - i)))
             break;
@@ -252,7 +271,9 @@ static int post_receives(struct kv_context *context, struct kv_work_queue *queue
             error = fits ? make_room(context, queue, 1)
                          : REFUSE("post_recv", EINVAL, "num_sge is %d; raise its limit of %d",
                                   wr->num_sge, queue->max_sge);
-            if (error)
+            bool is_shared = queue->number >= KV_SHARED_QUEUES;
+            int64_t qp = is_shared ? KV_NO_QP : queue->number - KV_RECV_QUEUES;
+            if (error || (error = kv_admit(context, KV_POST_RECV, qp, 0)))
                 break;
             struct kv_rqe *receive = &next_entry(context)->receive;
             receive->wr_id = wr->wr_id;

@@ -1,11 +1,10 @@
 /* Attributes of a device and of its port. */
 #include "objects.h"
 
-#include <net/if.h>
 #include <time.h>
 
 enum { WIDTH_4X = 2, SPEED_25_GBPS = 32, LINK_UP = 5, SYSFS_ROCE_V2 = 1, DEFAULT_PKEY = 0xffff };
-enum { GID_ROWS = 1024 };
+enum { GID_ROWS = 1024, POLLING = 2 };
 
 /* Fill a struct whose size comes from the program's header, which may be older or newer. */
 static int hand_over(void *theirs, size_t their_bytes, const void *ours, size_t our_bytes)
@@ -22,8 +21,9 @@ static int check_port(uint32_t port)
 
 int ibv_query_device(struct ibv_context *context, struct ibv_device_attr *out)
 {
-    *out = (struct ibv_device_attr){KV_DEVICE_LIMITS, .fw_ver = KV_FIRMWARE,
-                                    .atomic_cap = IBV_ATOMIC_HCA};
+    *out = kv_context_of(context)->attributes;
+    strcpy(out->fw_ver, KV_FIRMWARE);
+    out->atomic_cap = IBV_ATOMIC_HCA;
     out->node_guid = out->sys_image_guid = ibv_get_device_guid(context->device);
     return 0;
 }
@@ -43,17 +43,18 @@ static int query_device_ex(struct ibv_context *context, const struct ibv_query_d
 static int query_port(struct ibv_context *context, uint8_t port, struct ibv_port_attr *out,
                       size_t nbytes)
 {
-    struct ibv_port_attr all = {.state = IBV_PORT_ACTIVE,
+    bool is_down = LOAD(kv_context_of(context)->device->is_down);
+    struct ibv_port_attr all = {.state = is_down ? IBV_PORT_DOWN : IBV_PORT_ACTIVE,
                                 .max_mtu = IBV_MTU_4096,
                                 .active_mtu = kv_context_of(context)->mtu,
-                                .gid_tbl_len = kv_context_of(context)->gid_count,
+                                .gid_tbl_len = kv_context_of(context)->gid_table_length,
                                 .port_cap_flags = IBV_PORT_CM_SUP | IBV_PORT_IP_BASED_GIDS,
                                 .max_msg_sz = KV_MAX_MESSAGE_BYTES,
                                 .pkey_tbl_len = 1,
                                 .max_vl_num = 1,
                                 .active_width = WIDTH_4X,
                                 .active_speed = SPEED_25_GBPS,
-                                .phys_state = LINK_UP,
+                                .phys_state = is_down ? POLLING : LINK_UP,
                                 .link_layer = IBV_LINK_LAYER_ETHERNET,
                                 .flags = IBV_QPF_GRH_REQUIRED};
 
@@ -72,68 +73,81 @@ int ibv_query_port_speed(struct ibv_context *context, uint32_t port, uint64_t *s
     return check_port(port);
 }
 
-static int check_gid(struct ibv_context *context, uint32_t port, uint32_t index)
+/* Fill in a row of the GID table; return an errno, which is ENODATA for an empty row.
+ * Programs search the tables of hardware and soft-RoCE without asking for their length. */
+static int query_row(struct ibv_context *context, uint32_t port, uint32_t index,
+                     struct ibv_gid_entry *row)
 {
-    uint32_t count = kv_context_of(context)->gid_count;
+    int length = kv_context_of(context)->gid_table_length;
+    struct kv_reply reply;
 
-    if (index >= count)
-        return REFUSE("query_gid", EINVAL, "there is no GID %u; use 0 to %u", index, count - 1);
-    return check_port(port);
-}
-
-/* Programs search tables of hardware and soft-RoCE without asking for their length. */
-static bool is_empty_row(struct ibv_context *context, uint32_t port, uint32_t index)
-{
-    return port == PORT && index >= (uint32_t)kv_context_of(context)->gid_count && index < GID_ROWS;
+    *row = (struct ibv_gid_entry){.gid_index = index, .port_num = port};
+    if (index >= GID_ROWS)
+        return REFUSE("query_gid", EINVAL, "there is no GID %u; use 0 to %d", index, length - 1);
+    int error = check_port(port) ?: ASK(context, &reply, "query_gid", index);
+    if (error || !reply.count)
+        return error ?: ENODATA;
+    kv_get_gid(&row->gid, reply.words);
+    row->gid_type = reply.words[2] ? IBV_GID_TYPE_ROCE_V2 : IBV_GID_TYPE_ROCE_V1;
+    row->ndev_ifindex = reply.words[3];
+    return 0;
 }
 
 int ibv_query_gid(struct ibv_context *context, uint8_t port, int index, union ibv_gid *gid)
 {
-    struct kv_reply reply;
+    struct ibv_gid_entry row;
+    int error = query_row(context, port, index, &row);
 
-    if (is_empty_row(context, port, index)) {
-        *gid = (union ibv_gid){{0}};
-        return 0;
-    }
-    int error = check_gid(context, port, index) ?: ASK(context, &reply, "query_gid", index);
-    if (!error)
-        kv_get_gid(gid, reply.words);
-    return kv_minus_one(error);
+    *gid = row.gid;
+    return error == ENODATA ? 0 : kv_minus_one(error);
 }
 
 int ibv_query_gid_type(struct ibv_context *context, uint8_t port, unsigned index, int *type)
 {
-    *type = is_empty_row(context, port, index) ? 0 : SYSFS_ROCE_V2;
-    return *type ? kv_minus_one(check_gid(context, port, index)) : 0;
+    struct ibv_gid_entry row;
+    int error = query_row(context, port, index, &row);
+
+    *type = row.gid_type == IBV_GID_TYPE_ROCE_V2 ? SYSFS_ROCE_V2 : 0;
+    return error == ENODATA ? 0 : kv_minus_one(error);
+}
+
+static int check_flags(uint32_t flags)
+{
+    return flags ? REFUSE("query_gid_ex", EINVAL, "the flags are %#x; pass 0", flags) : 0;
 }
 
 int _ibv_query_gid_ex(struct ibv_context *context, uint32_t port, uint32_t index,
                       struct ibv_gid_entry *out, uint32_t flags, size_t nbytes)
 {
-    struct ibv_gid_entry entry = {
-        .gid_index = index,
-        .port_num = port,
-        .gid_type = IBV_GID_TYPE_ROCE_V2,
-        .ndev_ifindex = if_nametoindex(getenv("KVLANE_VERBS_INTERFACE") ?: "lo")};
+    int length = kv_context_of(context)->gid_table_length;
+    struct ibv_gid_entry row;
 
-    if (flags)
-        return REFUSE("query_gid_ex", EINVAL, "the flags are %#x; pass 0", flags);
-    if (check_gid(context, port, index) || ibv_query_gid(context, port, index, &entry.gid))
-        return errno;
-    return hand_over(out, nbytes, &entry, sizeof entry);
+    if (index >= (uint32_t)length)
+        return REFUSE("query_gid", EINVAL, "there is no GID %u; use 0 to %d", index, length - 1);
+    return check_flags(flags) ?: query_row(context, port, index, &row)
+        ?: hand_over(out, nbytes, &row, sizeof row);
 }
 
 ssize_t _ibv_query_gid_table(struct ibv_context *context, struct ibv_gid_entry *out, size_t room,
                              uint32_t flags, size_t nbytes)
 {
-    size_t count = kv_context_of(context)->gid_count;
-    int error = 0;
+    struct ibv_gid_entry row;
+    size_t count = 0;
 
-    if (room < count)
-        error = REFUSE("query_gid_table", EINVAL, "there are %zu GIDs; make room for all", count);
-    for (size_t i = 0; i < count && !error; i++)
-        error = _ibv_query_gid_ex(context, PORT, i, (void *)out + i * nbytes, flags, nbytes);
-    return error ? -error : (ssize_t)count;
+    if (check_flags(flags))
+        return -EINVAL;
+    for (int index = 0; index < kv_context_of(context)->gid_table_length; index++) {
+        int error = query_row(context, PORT, index, &row);
+        if (error == ENODATA)
+            continue;
+        if (!error && count == room)
+            error = REFUSE("query_gid_table", EINVAL, "%zu rows are too few; make room for %d",
+                           room, kv_context_of(context)->gid_table_length);
+        if (error)
+            return -error;
+        hand_over((void *)out + count++ * nbytes, nbytes, &row, sizeof row);
+    }
+    return count;
 }
 
 int ibv_query_pkey(struct ibv_context *context, uint8_t port, int index, __be16 *pkey)

@@ -15,6 +15,11 @@ static uint64_t opcodes_of(enum ibv_qp_type type)
     }
 }
 
+static struct kv_work_queue new_queue(int64_t number, int64_t depth, int max_sge)
+{
+    return (struct kv_work_queue){.number = number, .depth = depth, .max_sge = max_sge};
+}
+
 struct ibv_qp *ibv_create_qp(struct ibv_pd *pd, struct ibv_qp_init_attr *init)
 {
     struct ibv_qp_cap cap = init->cap;
@@ -44,9 +49,9 @@ struct ibv_qp *ibv_create_qp(struct ibv_pd *pd, struct ibv_qp_init_attr *init)
                                  .handle = index,
                                  .qp_num = reply.words[1],
                                  .qp_type = init->qp_type};
-    qp->sends = (struct kv_work_queue){index, 0, cap.max_send_wr, cap.max_send_sge};
-    qp->receives =
-        (struct kv_work_queue){KV_RECV_QUEUES + index, 0, cap.max_recv_wr, cap.max_recv_sge};
+    qp->sends = new_queue(index, cap.max_send_wr, cap.max_send_sge);
+    qp->sends.waits_for_polls = kv_context_of(pd->context)->is_strict;
+    qp->receives = new_queue(KV_RECV_QUEUES + index, cap.max_recv_wr, cap.max_recv_sge);
     qp->cap = init->cap = cap;
     qp->signals_all = init->sq_sig_all;
     qp->opcodes = opcodes_of(init->qp_type);
@@ -105,6 +110,8 @@ static int request_purge(struct ibv_qp *qp, const char *name, const int64_t *wor
     pthread_mutex_lock(&first->lock);
     pthread_mutex_lock(&second->lock);
     int error = kv_request(channel, NULL, name, words, count);
+    if (!error)
+        STORE(((struct kv_qp *)qp)->sends.polled, ((struct kv_qp *)qp)->sends.posted);
     pthread_mutex_unlock(&second->lock);
     pthread_mutex_unlock(&first->lock);
     return error;
@@ -180,7 +187,7 @@ struct ibv_srq *ibv_create_srq(struct ibv_pd *pd, struct ibv_srq_init_attr *init
         .context = pd->context, .srq_context = init->srq_context, .pd = pd, .handle = index};
     init->attr.max_wr = depth = reply.words[1];
     init->attr.max_sge = max_sge = reply.words[2];
-    srq->receives = (struct kv_work_queue){KV_SHARED_QUEUES + index, 0, depth, max_sge};
+    srq->receives = new_queue(KV_SHARED_QUEUES + index, depth, max_sge);
     ENTER(pd->context, srqs[index], &srq->public);
     return &srq->public;
 }

@@ -11,6 +11,7 @@ import pytest
 
 from emulator.link.frames import FRAME
 from emulator.link.gid import gid_halves
+from emulator.nic.gid_table import GidRow
 from emulator.pyverbs import devices
 from emulator.pyverbs._posting import send_record
 from emulator.pyverbs.addr import AH, GID, GRH, AHAttr, GlobalRoute
@@ -146,6 +147,7 @@ def test_a_datagram_is_answered_by_its_header(
     destination = source[:12] + bytes([192, 0, 2, 9])
     port = pd.ctx.port
     monkeypatch.setattr(port, "gids", [*port.gids, destination])
+    monkeypatch.setitem(port.gid_table.rows, 1, GidRow(destination, wire_index=1))
     header = ctypes.create_string_buffer(received_header(source, destination, 0x28, 0x12345))
     wc = WC(wc_flags=int(ibv_wc_flags.IBV_WC_GRH))
     handle = AH(pd, wc=wc, grh=ctypes.addressof(header), port_num=1)
