@@ -1,0 +1,16 @@
+KVLANE_RUN ?= kvlane run
+STRICT = $(KVLANE_RUN) --like connectx --error-exitcode 3
+CFLAGS = -O2 -Wall
+LDLIBS = -libverbs
+
+.PHONY: check bug
+
+check: ship_records
+	$(STRICT) ./ship_records
+	$(STRICT) --seed 1 --faults drop=0.01,wc_error=RETRY_EXC_ERR@post_send:1-200 ./ship_records
+	$(STRICT) --faults port_down@post_send:50,port_up@create_qp:3 ./ship_records
+
+# This program signals too few sends. Soft-RoCE lets that pass, and a card does not.
+bug: ship_records.c
+	$(CC) $(CFLAGS) -DSIGNAL_EVERY=64 $< $(LDLIBS) -o ship_records_with_bug
+	$(STRICT) ./ship_records_with_bug
