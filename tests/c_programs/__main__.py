@@ -37,7 +37,7 @@ def _commands(row: ProgramRow) -> list[str]:
 
 def _write_page(results: list[list[str]]) -> None:
     text = PAGE.read_text()
-    commands = [_commands(row) for row in ROWS if not row.faults]
+    commands = [_commands(row) for row in ROWS if "," not in row.name]
     parts = (
         f"{text[: text.index(_BEGIN)]}{_BEGIN}\n",
         markdown_table(_HEADS, results),

@@ -56,7 +56,8 @@ class NixlMover(NixlEnd):
         plugin = next(file for file in files if file.match(f"nixl/{name}"))
         with tempfile.TemporaryDirectory(prefix="kvlane-nixl-") as folder:
             # The plugin finds its libraries in the folder above its own.
-            for library in Path(plugin.locate()).parent.parent.iterdir():
+            above = Path(plugin.locate()).parent.parent
+            for library in *above.iterdir(), *above.parent.glob(".nixl_cu12.mesonpy.libs/*.so"):
                 Path(folder, library.name).symlink_to(library)
             (plugins := Path(folder, "plugins")).mkdir()
             (plugins / name).symlink_to(plugin.locate())

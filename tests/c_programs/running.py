@@ -16,6 +16,7 @@ from pathlib import Path
 
 from emulator.cm.rendezvous import has_cm_listener
 from emulator.ibverbs.server import DeviceServer
+from emulator.nic.profiles import LENIENT
 from emulator.pyverbs.config import FabricConfig
 from kvlane.system.ports import reserved_port
 from kvlane_tools.bench.peers.child import PEERS_FOLDER, PEERS_PYTHON
@@ -63,8 +64,8 @@ class _ProgramEnd:
     """A running program, and the counters of its NIC since its start."""
 
     def __init__(self, undo: ExitStack, devices: DeviceServer, command: str, port: int) -> None:
-        self._nic = devices.ports[0].nic
-        self._before = self._nic.counters()
+        self.devices = devices
+        self._before = [port.nic.counters() for port in devices.ports]
         self._log = undo.enter_context(tempfile.TemporaryFile())  # noqa: SIM115
         places = {"port": port, "wheel_python": PEERS_PYTHON, "conda": _CONDA}
         words = [word.format(**places) for word in command.split()]
@@ -80,15 +81,19 @@ class _ProgramEnd:
         undo.callback(self.process.kill)
 
     def count(self, *names: str) -> int:
-        now = self._nic.counters()
-        return sum(now.get(name, 0) - self._before.get(name, 0) for name in names)
+        now = [port.nic.counters() for port in self.devices.ports]
+        pairs = list(zip(now, self._before, strict=True))
+        return sum(new.get(name, 0) - old.get(name, 0) for new, old in pairs for name in names)
+
+    def findings(self) -> list[object]:
+        return self.devices.findings.as_mapping()["findings"]
 
     def output(self) -> str:
         return os.pread(self._log.fileno(), 1 << 20, 0).decode(errors="replace")
 
     def describe(self) -> str:
         status = f"exit code {self.process.poll()}, {self.count('rx_bytes')} bytes received"
-        return f"{self.process.args!r}: {status}\n{self.output()}"
+        return f"{self.process.args!r}: {status}, findings {self.findings()}\n{self.output()}"
 
 
 def _dropped(ends: list[_ProgramEnd]) -> int:
@@ -130,6 +135,8 @@ def _judge(row: ProgramRow, ends: list[_ProgramEnd]) -> ProgramEnding:
         or server.count("rx_bytes") < row.to_server_bytes
         or client.count("rx_bytes") < row.to_client_bytes
         or (row.faults and server is not client and not _dropped(ends))
+        or client.devices.missed_faults()
+        or (row.like != LENIENT and any(end.findings() for end in ends))
     ):
         return ProgramEnding.FAILS
     if well == ends:
@@ -162,9 +169,15 @@ def _result(ending: ProgramEnding, start: float, ends: list[_ProgramEnd]) -> Pro
 
 def both_directions(row: ProgramRow) -> Iterator[ProgramRun]:
     """Run the client on device A, then on device B. A's link has the faults, both ways."""
+    if row.failure:
+        for seed in 1, 2:
+            failing = FabricConfig(devices=2, faults=f"kvlane0/{row.failure}", seed=seed)
+            with DeviceServer(FabricConfig(devices=2)) as sound, DeviceServer(failing) as client:
+                yield _run(row, sound, client)
+        return
     with (
-        DeviceServer(FabricConfig(faults=row.faults, seed=1)) as a,
-        DeviceServer(FabricConfig(seed=2)) as b,
+        DeviceServer(FabricConfig(faults=row.faults, seed=1, like=row.like)) as a,
+        DeviceServer(FabricConfig(seed=2, like=row.like)) as b,
     ):
         yield _run(row, b, a)
         yield _run(row, a, b)

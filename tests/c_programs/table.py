@@ -37,6 +37,10 @@ class ProgramRow:
     """Further arguments of the server; None if the program has only one end."""
     client: str = "-p {port} 127.0.0.1"
     faults: str = ""
+    failure: str = ""
+    """Faults of the client's first device, which must all happen. Both ends then have two."""
+    like: str = "soft-roce"
+    """With another profile, neither end may have a finding."""
     expected: tuple[ProgramEnding, ...] = (ProgramEnding.WELL,)
     uses_cm: bool = False
     """The server listens through librdmacm, not on a TCP port."""
@@ -47,6 +51,16 @@ class ProgramRow:
 def _with_loss(row: ProgramRow, *expected: ProgramEnding) -> ProgramRow:
     name = f"{row.name}, 1 % loss"
     return replace(row, name=name, faults=LOSS, expected=expected or row.expected)
+
+
+def _strict(row: ProgramRow) -> ProgramRow:
+    return replace(
+        row,
+        name=f"{row.name}, like connectx",
+        command=row.command.replace("kvlane0", "mlx5_0"),
+        like="connectx",
+        is_quick=row.name == "ib_send_bw",
+    )
 
 
 def _pingpongs(kind: str, *under_loss: ProgramEnding) -> tuple[ProgramRow, ProgramRow]:
@@ -103,7 +117,9 @@ _RC_OVER_IPV4 = replace(_RC, name=f"{_RC.name} -g 1", command=_RC.command.replac
 _GIGABYTE = "{wheel_python} -m tests.c_programs.gigabyte"
 _PYVERBS = "/usr/bin/python3 -m tests.c_programs.real_pyverbs"
 
-ROWS = (
+_MOONCAKE = _python("Mooncake", MOONCAKE, f"{_GIGABYTE} mooncake", GIB)
+
+_LENIENT_ROWS = (
     _DEVINFO,
     _with_loss(_DEVINFO),
     ProgramRow(
@@ -133,7 +149,9 @@ ROWS = (
     _perftest("ib_send_bw"),
     _perftest("ib_write_lat", 64, 100),
     _perftest("ib_atomic_bw", 8),
-    _python("Mooncake", MOONCAKE, f"{_GIGABYTE} mooncake", GIB),
+    _MOONCAKE,
+    replace(_MOONCAKE, name="Mooncake, a port goes down", failure="port_down@post_send:2000"),
+    replace(_MOONCAKE, name="Mooncake, a device fails", failure="device_fatal@post_send:2000"),
     _python("NIXL", NIXL, f"UCX_TLS=rc_v {_GIGABYTE} nixl", GIB),
     _ucx_perftest("ucp_put_bw"),
     _ucx_perftest("ucp_get"),
@@ -182,4 +200,10 @@ ROWS = (
         "Open MPI over libfabric", "--mca pml cm --mca mtl ofi --mca mtl_ofi_provider_include verbs"
     ),
     _python("pyverbs", "python3-pyverbs", _PYVERBS, 1 << 20),
+)
+_ALSO_STRICT = ("perftest", "ucx-utils", "libfabric-bin", "openmpi-bin", *WHEELS)
+ROWS = _LENIENT_ROWS + tuple(
+    _strict(row)
+    for row in _LENIENT_ROWS
+    if row.package in _ALSO_STRICT and not (row.faults or row.failure)
 )

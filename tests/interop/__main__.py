@@ -44,7 +44,7 @@ PARTS: dict[str, Callable[[Ends, Report], None]] = {
 }
 KERNEL_SUITES = {"nvme-keys": packages.NEWER_SUITE}
 
-CELLS = {"reliable": 448, "datagrams": 28, "trouble": 88, "connections": 4, "kv": 84}
+CELLS = {"reliable": 448, "datagrams": 28, "trouble": 89, "connections": 4, "kv": 84}
 CELLS |= {"hardware": 6, "nvme": 12, "nvme-pyverbs": 1, "mooncake": 1, "nvme-keys": 7}
 """How many there must be, so that none is lost by a mistake."""
 

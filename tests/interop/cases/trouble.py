@@ -1,9 +1,12 @@
-"""Late receivers, lost packets, wrong keys and, as the control of all this, a wrong ICRC."""
+"""Late receivers, lost packets, wrong keys, a pulled cable and, as a control, a wrong ICRC."""
 
 from __future__ import annotations
 
+import json
+import sys
 import time
 from collections.abc import Callable
+from pathlib import Path
 
 from tests.interop.cases import reliable
 from tests.interop.ends import (
@@ -33,6 +36,8 @@ LARGE = 1 << 20
 UNTOUCHED = int.from_bytes(b"\xee" * 8, "big")
 """A word of memory that the endpoint has blanked."""
 SMALL_MTU = 1024
+PORT_FLAP = str(Path(__file__).parents[1] / "port_flap.py")
+FLAP_TIMEOUT_S = 50.0
 REM_INV_REQ_ERR, REM_ACCESS_ERR, RETRY_EXC_ERR, RNR_RETRY_EXC_ERR = 9, 10, 12, 13
 """Statuses of a work completion, as in verbs.h."""
 
@@ -48,6 +53,17 @@ def run(ends: Ends, report: Report) -> None:
     for wiring in all_wirings():
         _losses(ends, report, wiring)
     ends.use_emulator()
+    with report.cell("port down and up", "events, states", "both"):
+        theirs = _flap(ends, RXE, "/usr/bin/python3", PORT_FLAP, "veth")
+        ours = _flap(ends, EMULATOR, sys.executable, "-m", "emulator.pyverbs", PORT_FLAP)
+        require(ours == theirs, f"{EMULATOR} shows {ours}, and {RXE} shows {theirs}")
+
+
+def _flap(ends: Ends, name: str, *words: str) -> object:
+    end = ends.end(name)
+    done = end.call("finish", program=end.call("start", words=words), within_s=FLAP_TIMEOUT_S)
+    require(done["status"] == 0, f"the program fails on {name}: {done['output']}")
+    return json.loads(done["output"].splitlines()[-1])
 
 
 def _late_receivers(ends: Ends, report: Report, wiring: Wiring) -> None:
