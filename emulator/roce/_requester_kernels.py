@@ -20,7 +20,6 @@ from emulator.wire._byte_kernels import put_be
 from emulator.wire.opcode import Opcode, Transport
 from kvlane.jit import kernel
 from kvlane.verbs.enums import (
-    AccessFlags,
     EventType,
     QpState,
     QpType,
@@ -183,9 +182,10 @@ def _local_fault(qp: Any, wqe: Any, allowed: bool) -> int:
 def _assign(nic: Any, qp: Any, wqe: Any) -> bool:
     """Check a WQE and assign its PSNs; return False if it is faulty. Completions are in order, so a
     faulty WQE fails only when it has become the oldest."""
-    access = AccessFlags.LOCAL_WRITE.value if wqe.opcode in (_READ, _CMP_SWAP, _FETCH_ADD) else 0
+    # As on cards and in soft-RoCE, the keys of a response's target are checked when it arrives.
+    is_target = wqe.opcode in (_READ, _CMP_SWAP, _FETCH_ADD)
     inline = (wqe.send_flags & SendFlags.INLINE.value) != 0
-    fault = _local_fault(qp, wqe, inline or sges_allowed(nic, qp.pd, wqe, access))
+    fault = _local_fault(qp, wqe, is_target or inline or sges_allowed(nic, qp.pd, wqe, 0))
     if qp.injected_status != 0 and qp.injected_at == qp.sq_next:
         fault = qp.injected_status
     if fault != WcStatus.SUCCESS.value:

@@ -120,9 +120,10 @@ def test_a_queue_pair_without_atomic_access_refuses_them() -> None:
 
 
 def test_the_result_needs_eight_writable_local_bytes() -> None:
-    for length, access, status in (
-        (4, ALL_ACCESS, WcStatus.LOC_LEN_ERR),
-        (8, AccessFlags.REMOTE_READ, WcStatus.LOC_PROT_ERR),
+    """As on a card, the local key is checked only after the peer has carried the atomic out."""
+    for length, access, status, remote_word in (
+        (4, ALL_ACCESS, WcStatus.LOC_LEN_ERR, 0),
+        (8, AccessFlags.REMOTE_READ, WcStatus.LOC_PROT_ERR, 1),
     ):
         pair = Pair()
         local, remote = pair.a.region(8, access), pair.b.region(8)
@@ -130,7 +131,7 @@ def test_the_result_needs_eight_writable_local_bytes() -> None:
         post(pair.a, work(ADD, [element], **towards(remote), compare_add=1))
         pair.run()
         assert statuses(pair.a.poll()) == [status]
-        assert word(remote) == 0
+        assert word(remote) == remote_word
 
 
 def test_the_result_may_be_scattered() -> None:
