@@ -17,6 +17,8 @@ from kvlane.native.calls import Callbacks
 from kvlane.verbs.enums import WcStatus
 
 _log = logging.getLogger(__name__)
+_LAST_TRY_TIMEOUTS = 8
+"""A try lasts up to four timeouts, and a busy NIC notices its end late."""
 
 
 class FailureWatch:
@@ -54,12 +56,19 @@ class FailureWatch:
             return  # the peer has added the cause
         if qp.injected_status and qp.injected_at == qp.sq_head:
             return
-        is_broken = any(self._injectors[each].has_broken_connections for each in (engine, *owners))
-        if is_broken and status == WcStatus.RETRY_EXC_ERR:
+        if status == WcStatus.RETRY_EXC_ERR and self._is_injected(engine, qp, owners):
+            self._injectors[engine].broken_qps.add(int(qp.qpn))
             return
         wr_id = int(engine.qps.oldest_send(qp).wr_id) % 2**64
         reason = requester.failed_send(engine, qp, status, peer)
         self._findings.add(reason, f"{place}, wr_id {wr_id}, {status.name}")
+
+    def _is_injected(self, engine: RoceEngine, qp: Any, owners: list[RoceEngine]) -> bool:
+        """Whether a fault has broken the peer, or has taken a port down for the last try."""
+        last_try_s = _LAST_TRY_TIMEOUTS * int(qp.ack_timeout_ns) / 1e9
+        return any(qp.remote_qpn in self._injectors[each].broken_qps for each in owners) or any(
+            self._injectors[each].was_down(last_try_s) for each in (engine, *owners)
+        )
 
 
 def _reason_of(engine: RoceEngine, qp: Any, failure: Failure, code: int) -> Reason:

@@ -118,6 +118,10 @@ class ProgramContext:
         names_qp = verb in (Verb.MODIFY_QP, Verb.DESTROY_QP) and words[0] in self._qps
         self._port.faults.admit(verb, self._events, words[0] if names_qp else NO_QP)
 
+    def on_is_dead(self) -> Reply:
+        """Return whether a fault has ended this context."""
+        return Reply([self._port.faults.is_dead(self._events)])
+
     def on_reach_call(self, verb: int, number: int, qp: int, ahead: int) -> None:
         """Carry out the faults of a call that the library has counted."""
         if qp != NO_QP:

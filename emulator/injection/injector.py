@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import logging
+import math
 import os
 import threading
 import time
@@ -23,7 +24,6 @@ _log = logging.getLogger(__name__)
 NO_QP = -1
 _AFTER_FATAL = (Verb.DEREG_MR, Verb.DESTROY_QP, Verb.POST_SEND, Verb.POST_RECV, Verb.POLL_CQ)
 """The verbs that a context still has after a fatal error, to drain its queues and to clean up."""
-_BREAKING = (Effect.PORT_DOWN, Effect.DEVICE_FATAL, Effect.QP_FATAL, Effect.WC_ERROR)
 _FIRST_PROGRAM_QP = 2
 
 
@@ -62,13 +62,14 @@ class Injector:
         self.due = np.zeros(len(Verb), np.int64)
         """The next call of each verb that has a fault, or 0. A port may share both arrays."""
         self.is_port_up = True
-        self.has_broken_connections = False
-        """Whether timeouts may be the plan's work."""
+        self.broken_qps: set[int] = set()
+        """The numbers of the queue pairs that have failed through the plan."""
         self.happened: list[str] = []
         """The items of the plans that have taken effect."""
         self._port = port
         self._device = device
         self._rng = rng
+        self._came_up_s = -math.inf
         self._lock = threading.RLock()
         self._pending: list[DeviceFault] = []
         self._replaced = threading.Event()
@@ -97,6 +98,14 @@ class Injector:
             self._replaced.set()
             self._pending = []
             self._show_due()
+
+    def was_down(self, within_s: float) -> bool:
+        """Whether the port is down, or was so lately."""
+        return not self.is_port_up or time.monotonic() - self._came_up_s <= within_s
+
+    def is_dead(self, context: EventSink) -> bool:
+        """Whether a context has had a fatal error."""
+        return context in self._dead
 
     def add_context(self, context: EventSink) -> None:
         """Send the events of port and device to a context."""
@@ -157,7 +166,6 @@ class Injector:
                 self._strike(fault)
 
     def _strike(self, fault: DeviceFault, qp: int = NO_QP, ahead: int = 0) -> None:
-        self.has_broken_connections |= fault.effect in _BREAKING
         if fault.effect is Effect.QP_FATAL and not self._break_queue_pair(qp):
             return
         actions: dict[Effect, Callable[[], None]] = {
@@ -179,6 +187,7 @@ class Injector:
 
     def _set_port(self, *, is_up: bool) -> None:
         if is_up != self.is_port_up:
+            self._came_up_s = time.monotonic()
             self.is_port_up = is_up
             self._port.set_state(is_up=is_up)
             self._tell_contexts(EventType.PORT_ACTIVE if is_up else EventType.PORT_ERR)
@@ -193,6 +202,7 @@ class Injector:
         with self._port.engine() as engine:
             for index in np.flatnonzero(engine.qps.used.in_use).tolist():
                 if index >= _FIRST_PROGRAM_QP:
+                    self.broken_qps.add(engine.qps.number(index))
                     engine.qps.fail(index)
         self._tell_contexts(EventType.DEVICE_FATAL)
         self._live.clear()
@@ -206,12 +216,14 @@ class Injector:
                 if not len(ready):
                     return False
                 index = int(ready[self._rng.randrange(0, len(ready))])
-            self._port.tell(AsyncEvent(EventType.QP_FATAL, engine.qps.number(index)))
+            self.broken_qps.add(number := engine.qps.number(index))
+            self._port.tell(AsyncEvent(EventType.QP_FATAL, number))
             engine.qps.fail(index)
         return True
 
     def _fail_send(self, qp: int, status: WcStatus, ahead: int) -> None:
         with self._port.engine() as engine:
+            self.broken_qps.add(engine.qps.number(qp))
             engine.qps.inject_status(qp, status, ahead)
 
 

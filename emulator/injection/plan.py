@@ -95,7 +95,7 @@ def parse_plan(text: str, device: str, devices: Collection[str]) -> Plan:
         target, name, value, moment = (part and part.strip() for part in parts.groups())
         if target is not None and target not in devices:
             known = ", ".join(devices)
-            raise ConfigError(f"faults: {item!r} names no device of this plan; use {known}")
+            raise ConfigError(f"faults: {item!r} names an unknown or another device; use {known}")
         if target not in (None, device):
             continue
         if name in _EFFECTS:

@@ -21,6 +21,7 @@ from ipaddress import ip_address
 from typing import Any, Generic, Protocol, TypeVar
 
 from emulator.injection.injector import Injector
+from emulator.injection.plan import parse_plan
 from emulator.link.faults import FaultPlan
 from emulator.link.gid import gid_ip
 from emulator.nic.assembly import NicParts, assemble_nic
@@ -147,7 +148,7 @@ class RdmaDevice:
 
     def inject(self, faults: str) -> None:
         """Replace the pending device faults, such as by ``port_down`` or ``fail=EIO@reg_mr:2``."""
-        plan = self.config.plan_of(self.name, faults)
+        plan = parse_plan(faults, self.name, [self.name])
         if plan.packets != FaultPlan():
             raise ConfigError("faults: those of packets cannot change here; pass them to devices()")
         self.open().faults.use(plan.faults)

@@ -19,7 +19,7 @@ _OPTIONS = (
         "--mtu",
         "mtu_bytes",
         type=int,
-        help="Largest path MTU; by default the largest that fits the interface.",
+        help="Largest path MTU; by default the largest that fits the link.",
     ),
     click.option("--link", help="Link for packets: udp (the default), or raw for standard RoCEv2."),
     click.option("--interface", help="Interface of the raw link, such as eth0."),
@@ -39,7 +39,9 @@ _OPTIONS = (
     click.option("--pcap", help="File for all packets, for Wireshark."),
     click.option("--trace", help="File for all events, one JSON object a line."),
     click.option(
-        "--config", "config_file", help="YAML file with these options; the others override."
+        "--config",
+        "config_file",
+        help="YAML file for the options above, with mtu_bytes for --mtu.",
     ),
 )
 

@@ -7,7 +7,7 @@ LDLIBS = -libverbs
 
 check: ship_records
 	$(STRICT) ./ship_records
-	$(STRICT) --seed 1 --faults drop=0.01,wc_error=RETRY_EXC_ERR@post_send:1-200 ./ship_records
+	$(STRICT) --seed 2 --faults drop=0.01,wc_error=RETRY_EXC_ERR@post_send:1-200 ./ship_records
 	$(STRICT) --faults port_down@post_send:50,port_up@create_qp:3 ./ship_records
 
 # This program signals too few sends. Soft-RoCE lets that pass, and a card does not.

@@ -81,11 +81,12 @@ def run(
     with DeviceServer(fabric_config(config_file, options), bounces=bounce) as server:
         status = _wait_for(words, server.environment(os.environ))
     probes = server.findings.probes() if status else []
-    missed = [f"never injected: {plain_text(text)}" for text in server.missed_faults()]
-    for line in () if quiet else (*probes, *missed, *server.findings.summary()):
+    missed = server.missed_faults()
+    unused = [f"never injected: {plain_text(text)}" for text in missed]
+    for line in () if quiet else (*probes, *unused, *server.findings.summary()):
         click.echo(f"kvlane: {line}", err=True)
     if summary is not None:
-        _write_summary(summary, server.findings.as_mapping())
+        _write_summary(summary, server.findings.as_mapping() | {"never_injected": missed})
     if status < 0 and -status not in _UNREMARKABLE:  # the shell sees only an exit code
         click.echo(f"kvlane: {plain_text(words[0])}: {signal.strsignal(-status)}", err=True)
     if error_exitcode and not status and server.findings.as_mapping()["findings"]:

@@ -13,6 +13,7 @@ from typing import Any
 
 from emulator.ibverbs.port import ProgramPort
 from emulator.ibverbs.server import DeviceServer
+from emulator.injection.plan import Plan, parse_plan
 from emulator.link.faults import FaultLink, FaultPlan
 from emulator.link.frames import Link
 from emulator.link.pcap import PcapLink, bounded_target
@@ -46,7 +47,11 @@ class DeviceUnderTest:
 
     def set_faults(self, faults: str) -> None:
         """Replace the faults of packets and the pending ones of the device, as in ``--faults``."""
-        plan, of_device = self._port.config.plan_of(self.name, faults)
+        self.use_plan(parse_plan(faults, self.name, [self.name]))
+
+    def use_plan(self, faults: Plan) -> None:
+        """Do as ``set_faults``, with a plan that has been read."""
+        plan, of_device = faults
         self._port.faults.use(of_device)
         with self._lock:
             if isinstance(self._below, FaultLink):
@@ -140,8 +145,9 @@ class RdmaDevices:
 
     def set_faults(self, faults: str) -> None:
         """Set the faults of all devices; a packet between two of them meets the faults twice."""
-        for device in self:
-            device.set_faults(faults)
+        plans = [self.server.config.plan_of(device.name, faults) for device in self]
+        for device, plan in zip(self, plans, strict=True):
+            device.use_plan(plan)
 
     def free_port(self) -> int:
         """Return a free TCP port, which no parallel test gets from this method."""

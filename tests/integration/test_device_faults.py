@@ -9,6 +9,7 @@ import pytest
 
 from emulator.ibverbs.server import DeviceServer
 from emulator.pyverbs.config import FabricConfig
+from kvlane.errors import ConfigError
 from tests.support.programs import environment
 from tests.support.verbs_checks import build_program
 from tests.support.waiting import wait_until
@@ -18,6 +19,7 @@ PLANS = {
     "gid": "gid_change@post_send:1",
     "fatal": "device_fatal@post_send:1",
     "qp": "qp_fatal@post_send:2",
+    "peer": "qp_fatal@post_send:1",
     "status": "wc_error=REM_OP_ERR@post_send:3",
     "batch": "wc_error=IBV_WC_GENERAL_ERR@post_send:2",
     "calls": "fail=ENOMEM@reg_mr:3,fail=EIO@poll_cq:1,fail=EPERM@post_recv:1,"
@@ -67,6 +69,30 @@ def test_a_test_takes_a_port_down_and_up_while_its_program_runs(program, rdma_de
         started.wait()
     assert rdma_devices[0].injected == ["port_down", "port_up@10ms"]
     assert rdma_devices[1].injected == rdma_devices.findings() == []
+
+
+@SLOW
+@pytest.mark.parametrize("faults", ["port_down,port_up", "qp_fatal@create_qp:3", "device_fatal"])
+def test_a_fault_hides_no_later_mistake(program, faults):
+    with DeviceServer(FabricConfig(faults=faults)) as server:
+        run(server, program, "mistake")
+    assert server.missed_faults() == []
+    assert [each["kind"] for each in server.findings.as_mapping()["findings"]] == ["no_peer"]
+
+
+@SLOW
+def test_librdmacm_gives_a_new_id_a_new_context_after_a_fatal_error(tmp_path):
+    program = build_program("cm_after_fatal", tmp_path, "-lrdmacm")
+    with DeviceServer(FabricConfig(faults="device_fatal@create_cq:1")) as server:
+        run(server, program)
+
+
+@SLOW
+def test_a_device_refuses_the_faults_of_another(rdma_devices):
+    with pytest.raises(ConfigError, match="another device; use kvlane0"):
+        rdma_devices[0].set_faults("kvlane1/port_down")
+    rdma_devices.set_faults("kvlane1/port_down")
+    assert [device.injected for device in rdma_devices] == [[], ["kvlane1/port_down"]]
 
 
 @SLOW

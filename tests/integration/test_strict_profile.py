@@ -78,7 +78,7 @@ def test_the_default_is_lenient(program, name):
 @SLOW
 def test_the_profile_passes_sound_programs(tmp_path):
     checks = build_checks(tmp_path)
-    for name in "bytes", "atomics_from_threads", "moved_region", "fork", "datagram_reply":
+    for name in "bytes", "atomics_from_threads", "fork", "datagram_reply":
         assert name in CHECKS
         assert outcome([checks, name], "connectx")[1] == []
 

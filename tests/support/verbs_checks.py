@@ -27,8 +27,8 @@ def build_checks(folder: Path, *flags: str) -> Path:
     return program
 
 
-def build_program(name: str, folder: Path) -> Path:
+def build_program(name: str, folder: Path, *libraries: str) -> Path:
     require_headers()
     source = SOURCE.with_name(f"{name}.c")
-    subprocess.run(["cc", source, "-libverbs", "-o", folder / name], check=True)
+    subprocess.run(["cc", source, *libraries, "-libverbs", "-o", folder / name], check=True)
     return folder / name

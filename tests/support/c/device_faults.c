@@ -149,6 +149,17 @@ int main(int count, char **words)
         check_writes();
         CHECK(ibv_destroy_qp(a.qp) == EBUSY && !ibv_destroy_qp(a.qp));
     }
+    CASE("peer") { /* the second end writes to the first, which the plan has broken */
+        CHECK(!WRITE(1));
+        completion(&a, IBV_WC_WR_FLUSH_ERR);
+        CHECK(!ibv_destroy_qp(a.qp) && !post(&b, WR(RDMA_WRITE, AT(a, 0)), part(&b, 0, 8)));
+        completion(&b, IBV_WC_RETRY_EXC_ERR);
+    }
+    CASE("mistake") { /* the program's own, on a later connection */
+        reconnect();
+        CHECK(!ibv_destroy_qp(b.qp) && !WRITE(1));
+        completion(&a, IBV_WC_RETRY_EXC_ERR);
+    }
     CASE("count") { /* prints the number of the send that is refused */
         int number = 1;
         for (; !WRITE(0); number++)

@@ -62,7 +62,9 @@ int kv_open_session(void)
     return error;
 }
 
-struct ibv_pd *kvlane_alloc_default_pd(struct ibv_context *context); /* in our libibverbs */
+/* In our libibverbs. */
+struct ibv_pd *kvlane_alloc_default_pd(struct ibv_context *context);
+bool kvlane_is_dead(struct ibv_context *context);
 
 static struct ibv_pd *open_domain(int index)
 {
@@ -84,6 +86,8 @@ static struct ibv_pd *open_domain(int index)
 static struct ibv_pd *domain_of(int index)
 {
     kv_lock();
+    if (domains[index] && kvlane_is_dead(domains[index]->context))
+        domains[index] = NULL; /* it stays open for the IDs that have it */
     struct ibv_pd *pd = domains[index] = domains[index] ?: open_domain(index);
     kv_unlock();
     return pd;

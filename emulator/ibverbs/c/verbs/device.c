@@ -148,6 +148,13 @@ int ibv_close_device(struct ibv_context *public)
     return 0;
 }
 
+/* For librdmacm, which keeps a context of each device. */
+bool kvlane_is_dead(struct ibv_context *context)
+{
+    struct kv_reply reply;
+    return !ASK(context, &reply, "is_dead") && reply.words[0];
+}
+
 static bool concerns_port(enum ibv_event_type type)
 {
     return type == IBV_EVENT_PORT_ACTIVE || type == IBV_EVENT_PORT_ERR ||

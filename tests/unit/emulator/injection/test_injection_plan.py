@@ -44,7 +44,7 @@ def test_a_fault_has_its_value_and_its_calls(text, meaning):
     ("text", "complaint"),
     [
         ("port_dwn", "is unknown; one of drop, .* port_down"),
-        ("c/port_down", "names no device of this plan; use a, b"),
+        ("c/port_down", "names an unknown or another device; use a, b"),
         ("port_down=2s", "takes no value"),
         ("port_down@2", "no valid moment"),
         ("port_down@-1s", "no valid moment"),
