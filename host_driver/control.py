@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, fields
@@ -23,7 +24,13 @@ from kvlane.control.v1 import control_pb2, control_pb2_grpc
 from kvlane.control.v1.conversations_pb2_grpc import ConversationServiceStub
 from kvlane.control.v1.durability_pb2 import RunTaskRequest, RunTaskResponse
 from kvlane.control.v1.durability_pb2_grpc import DurabilityServiceStub
-from kvlane.errors import ConfigError, KvlaneError, SessionError, VersionMismatchError
+from kvlane.errors import (
+    AgentUnreachableError,
+    ConfigError,
+    KvlaneError,
+    SessionError,
+    VersionMismatchError,
+)
 from kvlane.namespace import Namespace
 from kvlane.verbs.endpoint import QpEndpoint
 from kvlane.verbs.transports import TRANSPORTS, TransportOffer
@@ -35,6 +42,8 @@ _Request = TypeVar("_Request")
 _Response = TypeVar("_Response")
 
 DEFAULT_TIMEOUT_MS = 5_000
+_NAME_MISMATCH = re.compile("peer name|hostname verification", re.IGNORECASE)
+"""The words of gRPC's releases for a certificate that lacks the name."""
 _TOO_OLD = "is too old; upgrade it"
 
 
@@ -84,13 +93,17 @@ class ControlClient:
     """
 
     def __init__(
-        self, target: str, timeout_ms: int = DEFAULT_TIMEOUT_MS, tls_directory: str | Path = ""
+        self,
+        target: str,
+        timeout_ms: int = DEFAULT_TIMEOUT_MS,
+        tls_directory: str | Path = "",
+        tls_name: str = "",
     ) -> None:
         self.target = target
         """``host:port`` of the agent."""
         self.timeout_ms = timeout_ms
         with calling():
-            self._channel = open_channel(target, tls_directory)
+            self._channel = open_channel(target, tls_directory, tls_name)
         self._stub = control_pb2_grpc.AgentServiceStub(self._channel)  # type: ignore[no-untyped-call]
         self._conversations = ConversationServiceStub(self._channel)  # type: ignore[no-untyped-call]
         self._cluster = ClusterServiceStub(self._channel)  # type: ignore[no-untyped-call]
@@ -316,6 +329,33 @@ class ControlClient:
     def _require_open(self) -> None:
         if self._closed:
             raise SessionError(f"this client of {self.target} is closed; make a new one")
+
+
+def reach_agent(
+    address: str, timeout_ms: int, tls_directory: str | Path, tls_names: Sequence[str] = ()
+) -> tuple[ControlClient, AgentCapabilities]:
+    """Return a client, and its agent's capabilities.
+
+    The agent's certificate may have one of ``tls_names`` instead of its address: the pods of a
+    cluster share one, which names only their service.
+    """
+    control = ControlClient(address, timeout_ms, tls_directory)
+    for name in tls_names if tls_directory else ():
+        try:
+            return _with_capabilities(control)
+        except AgentUnreachableError as error:
+            if not _NAME_MISMATCH.search(str(error)):
+                raise
+        control = ControlClient(address, timeout_ms, tls_directory, name)
+    return _with_capabilities(control)
+
+
+def _with_capabilities(control: ControlClient) -> tuple[ControlClient, AgentCapabilities]:
+    try:
+        return control, control.get_capabilities()
+    except BaseException:
+        control.close()
+        raise
 
 
 def _region_messages(regions: Sequence[MemoryRegion]) -> list[control_pb2.MemoryRegion]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
+from collections.abc import Sequence
 from contextlib import ExitStack, closing
 from dataclasses import replace
 
@@ -13,7 +14,7 @@ from host_driver.config import DriverConfig
 from host_driver.connection.data_path import DataPath
 from host_driver.connection.path_finder import PathFinder, close_quietly, kernel_sets
 from host_driver.connection.session import Session
-from host_driver.control import AgentCapabilities, ControlClient, ControlSession
+from host_driver.control import AgentCapabilities, ControlSession, reach_agent
 from host_driver.emulated import (
     EmulatedAgent,
     EmulatedOptions,
@@ -73,26 +74,31 @@ class Opening:
             threading.Thread(target=session.close, name="kvlane-abandon").start()
 
 
-def open_session(target: str, namespace: Namespace, config: DriverConfig) -> Session:
+def open_session(
+    target: str, namespace: Namespace, config: DriverConfig, tls_names: Sequence[str] = ()
+) -> Session:
     """Connect to the agent at ``target``; blocks, and leaves nothing behind when it raises.
 
     A target may list several agents with commas; the first one that takes the session is used.
+    An agent's certificate may have one of ``tls_names`` instead of its address.
     """
     if is_emulated(target) or "," not in target:
-        return _open_one(target, namespace, config)
+        return _open_one(target, namespace, config, tls_names)
     addresses = [address.strip() for address in target.split(",")]
     for address in addresses:
         parse_endpoint(address)
     refusals = []
     for address in addresses:
         try:
-            return _open_one(address, namespace, config)
+            return _open_one(address, namespace, config, tls_names)
         except (AgentUnreachableError, CapacityError, DeadlineError, DrainingError) as error:
             refusals.append(f"{address}: {error}")
     raise AgentUnreachableError(f"no agent takes a session: {'; '.join(refusals)}")
 
 
-def _open_one(target: str, namespace: Namespace, config: DriverConfig) -> Session:
+def _open_one(
+    target: str, namespace: Namespace, config: DriverConfig, tls_names: Sequence[str]
+) -> Session:
     emulated = _parsed(target)  # first, so that a typo costs no minute of compiling
     if emulated is not None and config.tls_directory:
         raise ConfigError(
@@ -112,9 +118,9 @@ def _open_one(target: str, namespace: Namespace, config: DriverConfig) -> Sessio
         spans = undo.enter_context(closing(CallSpans(config))) if config.tracing_endpoint else None
         agent = None if emulated is None else _start_agent(emulated, config, undo)
         address = target if agent is None else agent.control
-        control = ControlClient(address, config.control_timeout_ms, config.tls_directory)
+        reach = config.control_timeout_ms, config.tls_directory, tls_names
+        control, offered = reach_agent(address, *reach)
         undo.callback(control.close)
-        offered = control.get_capabilities()
         _require_usable(offered, namespace, config)
         path, opened, transport = PathFinder(control, offered, namespace, config).first_working()
         undo.callback(path.close)

@@ -11,10 +11,11 @@ from random import SystemRandom
 from host_driver.config import DriverConfig
 from host_driver.connection.session import Session
 from host_driver.connection.switch import Switch
-from host_driver.control import ControlClient
+from host_driver.control import reach_agent
 from host_driver.fallback.members import MemberChoice
 from kvlane.cluster.v1.cluster_pb2 import ListMembersResponse
 from kvlane.errors import KvlaneError
+from kvlane.settings.config import parse_endpoint
 
 _LOOK_EVERY_S = 2.0
 _LEAST_LINGER_S, _MOST_LINGER_S = 0.2, 600.0
@@ -36,6 +37,9 @@ class MemberMoves:
         self._look_at_s, self._left_at_s = 0.0, dict[Session, float]()
         self._has_listed = False
         self.doubt = self._choice.doubt
+        ways_in = self._choice.named if self._choice.spreads else []
+        self.tls_names = list(dict.fromkeys(parse_endpoint(each)[0] for each in ways_in))
+        """The hosts of a ``cluster://`` target, whose certificate any member may have."""
 
     def target(self) -> str:
         """The agents to try for a new session, as ``open_session`` takes them."""
@@ -49,10 +53,10 @@ class MemberMoves:
     def _ask(self, address: str) -> ListMembersResponse | None:
         config = self._config
         try:
-            with closing(
-                ControlClient(address, config.control_timeout_ms, config.tls_directory)
-            ) as its:
-                return its.list_members() if "members" in its.get_capabilities().features else None
+            reach = config.control_timeout_ms, config.tls_directory, self.tls_names
+            its, offered = reach_agent(address, *reach)
+            with closing(its):
+                return its.list_members() if "members" in offered.features else None
         except KvlaneError as error:
             _logger.debug("%s lists no members: %s", address, error)
             return None

@@ -159,7 +159,8 @@ class Supervisor:
         return session
 
     def _attach(self, target: str) -> Session:
-        session = open_session(target, self._asked.namespace, self._driver)
+        tls_names = self._moves.tls_names if self._moves else ()
+        session = open_session(target, self._asked.namespace, self._driver, tls_names)
         try:
             self._accept(session)
             root_key = pipeline_root(self._asked.root, session.pipeline)

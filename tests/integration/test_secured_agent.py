@@ -26,7 +26,8 @@ from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 
 import host_driver
 from host_driver.cluster import ClusterClient
-from host_driver.control import ControlClient
+from host_driver.control import ControlClient, reach_agent
+from host_driver.fallback.moves import MemberMoves
 from host_driver.integrations.agent_link import AgentLink
 from kvlane.cluster.v1 import cluster_pb2
 from kvlane.control.channel import open_channel
@@ -96,6 +97,26 @@ def served_certificate(agent: SecuredAgent, address: str = "") -> str:
 def is_listening(target: str) -> bool:
     with socket.socket() as probe:
         return probe.connect_ex(parse_endpoint(target)) == 0
+
+
+@pytest.mark.slow
+def test_a_member_may_have_the_certificate_of_the_cluster_target(agent: SecuredAgent) -> None:
+    """The certificate names 127.0.0.1, and the member is reached by another name."""
+    address = f"[::ffff:7f00:1]:{parse_endpoint(agent.control)[1]}"
+    reach = address, round(PATIENCE_S * 1000), agent.folder / "ann"
+    for names in [], ["192.0.2.1"], ["other.example"]:
+        with pytest.raises(AgentUnreachableError, match="certificate names this address"):
+            reach_agent(*reach, names)
+    control, offered = reach_agent(*reach, ["other.example", "127.0.0.1"])
+    control.close()
+    assert "members" in offered.features
+
+
+@pytest.mark.parametrize(
+    ("target", "names"), [("cluster://a:1,b:2,a:3?zone=z", ["a", "b"]), ("a:1,b:2", [])]
+)
+def test_only_a_cluster_target_lends_its_names(target: str, names: list[str]) -> None:
+    assert MemberMoves(target, host_driver.DriverConfig(), None).tls_names == names
 
 
 def test_the_manual_leads_to_a_protected_agent(

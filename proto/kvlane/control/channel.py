@@ -17,8 +17,11 @@ _directories: dict[Path, TlsDirectory] = {}
 """The directories in use, which remember their last usable files."""
 
 
-def open_channel(target: str, tls_directory: str | Path = "") -> grpc.Channel:
-    """Return a channel with mutual TLS, or a plain one without ``tls_directory``."""
+def open_channel(target: str, tls_directory: str | Path = "", tls_name: str = "") -> grpc.Channel:
+    """Return a channel with mutual TLS, or a plain one without ``tls_directory``.
+
+    The agent's certificate must have ``tls_name``, or else the host of ``target``.
+    """
     if not tls_directory:
         return grpc.insecure_channel(target, options=CLIENT_OPTIONS)
     from kvlane.tls import TlsDirectory
@@ -30,4 +33,5 @@ def open_channel(target: str, tls_directory: str | Path = "") -> grpc.Channel:
     if files.has_expired:
         raise ConfigError(f"{path}: {files.near_end()}; renew it")
     credentials = grpc.ssl_channel_credentials(files.authorities, files.key, files.chain)
-    return grpc.secure_channel(target, credentials, options=CLIENT_OPTIONS)
+    named = [("grpc.ssl_target_name_override", tls_name)] if tls_name else []
+    return grpc.secure_channel(target, credentials, options=[*CLIENT_OPTIONS, *named])

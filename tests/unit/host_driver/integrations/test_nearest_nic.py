@@ -26,7 +26,7 @@ int cuDeviceGetPCIBusId(char *text, int most, int device)
 
 @pytest.fixture
 def options_of(monkeypatch):
-    def refuse(_target, _namespace, config):
+    def refuse(_target, _namespace, config, _tls_names):
         raise ConfigError(dict(config.device_options))
 
     def opened_with(**settings):
