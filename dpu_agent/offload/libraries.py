@@ -1,6 +1,6 @@
 """Finds the C functions that cipher threads call, in the modules that Python's steps use.
 
-The ``cryptography`` wheel exports none, so AES-GCM is that of the libcrypto that Python links.
+The ``cryptography`` wheel exports none, so AES-GCM is that of libcrypto.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field
 
 from dpu_agent.segments.reads.aio import system_calls
-from kvlane.native.symbols import address_in
+from kvlane.native.symbols import LIBCRYPTO, LIBCRYPTO_REMEDY, address_in
 
 _MAKE, _FREE = ctypes.CFUNCTYPE(ctypes.c_void_p), ctypes.CFUNCTYPE(None, ctypes.c_void_p)
 _log = logging.getLogger(__name__)
@@ -25,8 +25,8 @@ class _Library:
     """The symbols of one library, by the fields of ``THREAD`` that they fill."""
 
     algorithms: tuple[str, ...]
-    modules: tuple[str, ...]
-    """Extension modules that may have the symbols, or link a library that does."""
+    module: str
+    """The extension module that has the symbols, or links a library that does."""
     remedy: str
     functions: Mapping[str, str]
     objects: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
@@ -43,8 +43,8 @@ class _Library:
 _LIBRARIES = (
     _Library(
         ("aes-128-gcm", "aes-256-gcm", "sha256"),
-        ("_hashlib", "_ssl"),
-        "use Debian's or conda's Python, which expose their libcrypto",
+        LIBCRYPTO,
+        LIBCRYPTO_REMEDY,
         {
             "encrypt_init": "EVP_EncryptInit_ex",
             "decrypt_init": "EVP_DecryptInit_ex",
@@ -62,7 +62,7 @@ _LIBRARIES = (
     ),
     _Library(
         ("zstd",),
-        ("zstandard._cffi",),
+        "zstandard._cffi",
         "install the wheel of zstandard",
         {"zstd_compress": "ZSTD_compressCCtx", "zstd_decompress": "ZSTD_decompressDCtx"},
         {
@@ -72,7 +72,7 @@ _LIBRARIES = (
     ),
     _Library(
         ("lz4",),
-        ("lz4.frame._frame",),
+        "lz4.frame._frame",
         "install the wheel of lz4",
         {
             "lz4_compress": "LZ4F_compressFrame",
@@ -83,7 +83,7 @@ _LIBRARIES = (
     ),
     _Library(
         ("deflate",),
-        ("deflate._deflate",),
+        "deflate._deflate",
         "install the wheel of deflate",
         {
             "gzip_compress": "libdeflate_gzip_compress",
@@ -95,7 +95,7 @@ _LIBRARIES = (
     ),
     _Library(
         ("crc32c",),
-        ("google_crc32c._crc32c",),
+        "google_crc32c._crc32c",
         "install the wheel of google-crc32c",
         {"crc32c": "crc32c_extend"},
     ),
@@ -105,16 +105,23 @@ _LIBRARIES = (
 @functools.cache
 def _addresses_in(library: _Library) -> dict[str, int]:
     """Return the address of each symbol, or of none."""
-    for module in library.modules:
-        found = {name: address_in(module, name) for name in library.symbols}
-        if all(found.values()):
-            return found
-    cause = f"{module} has no {next(name for name in found if not found[name])}"
+    found = {name: address_in(library.module, name) for name in library.symbols}
+    if all(found.values()):
+        return found
+    cause = f"{library.module} has no {next(name for name in found if not found[name])}"
     _log.warning(
         "cipher threads cannot run %s (%s), so Python does, which is slow with small blocks; %s",
         *(", ".join(library.algorithms), cause, library.remedy),
     )
     return {}
+
+
+def slow_algorithms() -> dict[str, str]:
+    """Return the remedy for each algorithm that Python has to run."""
+    lacking = (
+        each for each in _LIBRARIES if not all(address_in(each.module, n) for n in each.symbols)
+    )
+    return {name: library.remedy for library in lacking for name in library.algorithms}
 
 
 class Libraries:
@@ -137,7 +144,7 @@ def aes_fields(resources: ExitStack) -> dict[str, int]:
     """Do as ``fields_of_thread`` for AES-GCM alone; ``OSError`` also if its library is missing."""
     library = next(each for each in _LIBRARIES if "aes-256-gcm" in each.algorithms)
     if not _addresses_in(library):
-        raise OSError(errno.ENOSYS, f"this Python exposes no libcrypto; {library.remedy}")
+        raise OSError(errno.ENOSYS, f"there is no libcrypto; {library.remedy}")
     return _fields_of(library, resources)
 
 

@@ -1,8 +1,8 @@
 """AES-128-GCM for PSP packets, as functions that kernels call by address.
 
 The ``cryptography`` wheel exports no C functions. The system's libgcrypt comes first, because it
-needs a third less time for a packet than OpenSSL 3.0. Next comes the libcrypto that Python's own
-modules link. A known packet tests either before its use.
+needs a third less time for a packet than OpenSSL 3.0. Next comes libcrypto.
+A known packet tests either before its use.
 """
 
 from __future__ import annotations
@@ -12,7 +12,6 @@ import functools
 import logging
 import weakref
 from collections.abc import Callable
-from importlib import import_module
 from typing import Any, Protocol
 
 from cryptography.exceptions import InvalidTag
@@ -22,6 +21,7 @@ from emulator.link import _psp_kernels as kernels
 from emulator.link._psp_kernels import CLEAR_BYTES, ICV_BYTES, INNER_UDP_AT, SPI_AT
 from kvlane.errors import VerbsError
 from kvlane.native.calls import PROTOTYPE, Callbacks
+from kvlane.native.symbols import LIBCRYPTO, library_of
 from kvlane.verbs.records import RecordArray, new_records
 
 _log = logging.getLogger(__name__)
@@ -124,9 +124,9 @@ def is_sound(make_key: KeyMaker) -> bool:
 
 
 def _evp_maker(module: str) -> KeyMaker | None:
-    """Use the libcrypto that a module links, if it works. A built-in module has no file."""
+    """Use the libcrypto that a module links, if it works."""
     try:
-        library = ctypes.CDLL(getattr(import_module(module), "__file__", None))
+        library = library_of(module)
         library.EVP_CIPHER_CTX_new.restype = library.EVP_aes_128_gcm.restype = ctypes.c_void_p
         make_key = functools.partial(EvpKey, library)
         return make_key if is_sound(make_key) else None
@@ -148,10 +148,10 @@ def _gcrypt_maker() -> KeyMaker | None:
 @functools.cache
 def fastest_key_maker() -> KeyMaker:
     """Return the keys of a C library if there is one, else the slower callbacks."""
-    found = _gcrypt_maker() or _evp_maker("_hashlib") or _evp_maker("_ssl")
+    found = _gcrypt_maker() or _evp_maker(LIBCRYPTO)
     if found is None:
         _log.warning(
-            "this Python exposes no usable libcrypto, so PSP calls Python for each packet; "
+            "there is no usable libcrypto, so PSP calls Python for each packet; "
             "for full speed, install libgcrypt 1.10 or newer"
         )
     return found or CallbackKey

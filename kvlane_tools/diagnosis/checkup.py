@@ -14,6 +14,7 @@ from pathlib import Path
 from dpu_agent.base.descriptors import PER_HOST
 from dpu_agent.core.index_memory import full_index_bytes
 from dpu_agent.core.open_tiers import top_shape
+from dpu_agent.offload.libraries import slow_algorithms
 from dpu_agent.tiers.ssd.nvme import segment_bytes_of
 from kvlane.jit import folder, shipped
 from kvlane.jit.ahead import is_compiled
@@ -37,7 +38,7 @@ def examine(machine: ExaminedMachine) -> list[Finding]:
     """Run all checks."""
     from kvlane_tools.diagnosis.start import check_start  # it imports most of the agent
 
-    checks = _memory, _limits, check_rdma, _linux, _folders, _kernel_cache, check_start
+    checks = _memory, _limits, check_rdma, _linux, _folders, _kernel_cache, _steps, check_start
     return [finding for check in checks for finding in check(machine)]
 
 
@@ -121,6 +122,13 @@ def _folders(machine: ExaminedMachine) -> Iterator[Finding]:
             continue
         found, remedy = f"{path} has {bytes_text(room)}", "make room, or lower nvme.capacity_bytes"
         yield judged(room >= machine.config.nvme.capacity_bytes, WARNING, "nvme", found, remedy)
+
+
+def _steps(_: ExaminedMachine) -> Iterator[Finding]:
+    """Any host may ask for a step, so the agent's own pipeline does not decide."""
+    if slow := slow_algorithms():
+        found = f"Python runs {', '.join(slow)}, which is slow"
+        yield Finding(WARNING, "steps", found, "; ".join(dict.fromkeys(slow.values())))
 
 
 def _kernel_cache(_: ExaminedMachine) -> Iterator[Finding]:

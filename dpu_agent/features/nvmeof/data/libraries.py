@@ -14,7 +14,7 @@ import google_crc32c
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
 from kvlane.native.calls import PROTOTYPE, Callbacks
-from kvlane.native.symbols import address_in
+from kvlane.native.symbols import LIBCRYPTO, address_in
 
 _AES_BYTES = 16
 _stand_ins = Callbacks()
@@ -24,7 +24,7 @@ _log = logging.getLogger(__name__)
 def _address(module: str, name: str, stand_in: Callable[[int, int, int, int], int]) -> int:
     if address := address_in(module, name):
         return address
-    _log.warning("this Python exposes no %s, so NVMe is slow; use Debian's or conda's", name)
+    _log.warning("%s has no %s, so NVMe is slow; `kvlane doctor` names the remedy", module, name)
     return _stand_ins.add(stand_in)
 
 
@@ -42,13 +42,13 @@ def _extend(seed: int, address: int, nbytes: int, _unused: int) -> int:
 @functools.cache
 def aes_address() -> int:
     """Return the function (source, target, schedule), which encrypts one block."""
-    return _address("_hashlib", "AES_encrypt", _encrypt)
+    return _address(LIBCRYPTO, "AES_encrypt", _encrypt)
 
 
 def write_schedule(key: bytes, schedule: int) -> None:
     """Prepare an AES-128 key for that function."""
     ctypes.memmove(schedule, key, _AES_BYTES)  # all that the stand-in needs
-    if expand := address_in("_hashlib", "AES_set_encrypt_key"):
+    if expand := address_in(LIBCRYPTO, "AES_set_encrypt_key"):
         secret = ctypes.create_string_buffer(key)
         PROTOTYPE(expand)(ctypes.addressof(secret), 8 * _AES_BYTES, schedule, 0)
 
