@@ -6,6 +6,7 @@ import ipaddress
 import re
 from collections.abc import Iterator
 from ctypes.util import find_library
+from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 from shlex import quote
@@ -41,52 +42,76 @@ def check_rdma(machine: ExaminedMachine) -> Iterator[Finding]:
         return
     unnamed = (folder / "ports" / str(options.port) for folder in folders.values())
     ports = [folders[each.device] / "ports" / str(each.port) for each in named]
-    for port in ports or [max(unnamed, key=_is_active)]:
+    for port in ports or [max(unnamed, key=partial(_fitness, str(options.gid_index)))]:
         found = f"{port.parents[1].name}/{port.name} is {text_of(port / 'state')[3:] or 'missing'}"
         remedy = "check the cable and `ip link`" if port.exists() else "name a port of `rdma link`"
         yield judged(_is_active(port), needed, "port", found, remedy)
-        yield from _check_gids(machine, port, str(options.gid_index), needed)
+        if _is_infiniband(port):
+            remedy = "name an Ethernet port, or use another transport"
+            yield Finding(needed, "link layer", "InfiniBand, and kvlane speaks RoCE v2", remedy)
+        else:
+            yield from _check_gids(machine, port, options, needed)
 
 
 def _is_active(port: Path) -> bool:
     return text_of(port / "state").endswith("ACTIVE")
 
 
-def _check_gids(
-    machine: ExaminedMachine, port: Path, wanted: str, needed: str
-) -> Iterator[Finding]:
-    gids = {
+def _is_infiniband(port: Path) -> bool:
+    return text_of(port / "link_layer") == "InfiniBand"
+
+
+def _fitness(gid_index: str, port: Path) -> tuple[bool, bool, bool]:
+    """The agent takes the first port for which all three hold."""
+    return not _is_infiniband(port), _is_active(port), bool(_roce_v2_gids(port, gid_index))
+
+
+def _roce_v2_gids(port: Path, wanted: str) -> dict[str, ipaddress.IPv6Address]:
+    return {
         path.name: ipaddress.IPv6Address(text_of(path) or "::")
         for path in sorted(port.glob(f"gids/{wanted if wanted.isdecimal() else '*'}"))
         if text_of(port / "gid_attrs/types" / path.name) == "RoCE v2"
     }
+
+
+def _check_gids(
+    machine: ExaminedMachine, port: Path, options: Any, needed: str
+) -> Iterator[Finding]:
+    gids = _roce_v2_gids(port, str(options.gid_index))
     remedy = "give the port's interface an IP address, and leave gid_index at auto"
     if not gids:
         yield Finding(needed, "GID", "no GID of type RoCE v2", remedy)
         return
-    index = min(gids, key=lambda each: (not gids[each].ipv4_mapped, gids[each].is_link_local))
+    index = min(gids, key=lambda at: (not gids[at].ipv4_mapped, gids[at].is_link_local, int(at)))
     gid, interface = gids[index], text_of(port / "gid_attrs/ndevs" / index)
     found = f"index {index} is {gid.ipv4_mapped or gid} on {interface}"
     yield judged(not gid.is_link_local, WARNING, "GID", found, remedy)
-    yield from _check_interface(machine, interface)
+    yield from _check_interface(machine, interface, options.traffic_class)
 
 
-def _check_interface(machine: ExaminedMachine, name: str) -> Iterator[Finding]:
-    """The agent sets no traffic class, so its packets have priority 0 unless the NIC marks them."""
+def _priority_of(machine: ExaminedMachine, name: str, traffic_class: int) -> str:
+    """Return the priority of the agent's packets: by the NIC's map, or else by the top bits."""
+    entries = machine.ask("dcb", "-N", "app", "show", "dev", name, "dscp-prio")
+    of_dscp: dict[str, str] = dict(re.findall(r"(\d+):(\d)\b", entries))
+    return of_dscp.get(str(traffic_class >> 2), str(traffic_class >> 5))
+
+
+def _check_interface(machine: ExaminedMachine, name: str, traffic_class: int) -> Iterator[Finding]:
+    priority = _priority_of(machine, name, traffic_class)
     folder = machine.root / "sys/class/net" / name
     mtu_bytes = int(text_of(folder / "mtu") or 0)
     remedy = f"ip link set {quote(name)} mtu {_FULL_MTU_BYTES}, also on the hosts and switches"
     yield judged(mtu_bytes >= _FULL_MTU_BYTES, WARNING, "MTU", f"{mtu_bytes} on {name}", remedy)
     if pfc := machine.ask("dcb", "pfc", "show", "dev", name, "prio-pfc"):
         paused = re.findall(r"(\d):on", pfc)
-        found = f"on for priorities: {', '.join(paused) or 'none'}"
-        remedy = f"for a lossless network: dcb pfc set dev {quote(name)} prio-pfc 0:on"
-        yield judged(
-            "0" in paused, WARNING, "PFC", found, f"{remedy}; or mark RoCE with a paused one"
-        )
+        found = f"on for priorities: {', '.join(paused) or 'none'}; the agent uses {priority}"
+        remedy = f"for a lossless network: dcb pfc set dev {quote(name)} prio-pfc {priority}:on"
+        if paused:
+            remedy = f"set device.options.traffic_class to a paused priority's; or, {remedy}"
+        yield judged(priority in paused, WARNING, "PFC", found, remedy)
     else:
         yield Finding(NOTE, "PFC", f"unknown on {name}", "run `dcb pfc show dev` on the uplink")
-    if switches := sorted(folder.glob("ecn/roce_[nr]p/enable/0")):
+    if switches := sorted(folder.glob(f"ecn/roce_[nr]p/enable/{priority}")):
         off = [quote(f"/{p.relative_to(machine.root)}") for p in switches if text_of(p) != "1"]
         yield judged(
             not off, WARNING, "ECN", "off" if off else "on", f"echo 1 | tee {' '.join(off)}"

@@ -86,9 +86,44 @@ def test_a_fault_gets_its_remedy(
     assert (found.level, remedy in found.remedy) == (level, True)
 
 
+@pytest.mark.parametrize(
+    ("dscp_map", "priority", "level"), [("", 3, "ok"), ("dscp-prio 24:3 26:5", 5, "warning")]
+)
+def test_pfc_and_ecn_are_judged_for_the_priority_of_the_traffic_class(
+    dscp_map: str, priority: int, level: str, tmp_path: Path
+) -> None:
+    root = lay_out(tmp_path, {f"sys/class/net/sf0/ecn/roce_np/enable/{priority}": "0"})
+    config = AgentConfig(device=DeviceConfig("ibverbs", {"traffic_class": 104}))
+
+    def ask(*words: str) -> str:
+        return "prio-pfc 0:off 3:on" if "pfc" in words else dscp_map
+
+    found = {each.check: each for each in examine(ExaminedMachine(config, root, ask))}
+    assert (found["PFC"].level, found["PFC"].found[-1]) == (level, str(priority))
+    assert found["ECN"].remedy.endswith(f"enable/{priority}")
+
+
+def test_infiniband_is_passed_over_unless_it_is_named(tmp_path: Path) -> None:
+    other = "sys/class/infiniband/mlx5_0/ports/1"
+    root = lay_out(tmp_path, {f"{other}/state": "4: ACTIVE", f"{other}/link_layer": "InfiniBand"})
+    assert finding_of("port", root).found == "mlx5_2/1 is ACTIVE"
+    assert finding_of("link layer", root, device="mlx5_0").level == "problem"
+
+
 def test_the_named_device_and_gid_must_exist(tmp_path: Path) -> None:
     assert finding_of("RDMA devices", lay_out(tmp_path, {}), device="mlx5_9").level == "problem"
     assert finding_of("GID", tmp_path, gid_index=1).level == "problem"
+
+
+def test_steps_without_their_library_are_named(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert levels_of("steps", tmp_path) == []
+    monkeypatch.setattr("kvlane.native.symbols._LINKING_LIBCRYPTO", ())
+    monkeypatch.setattr("kvlane.native.symbols._SYSTEM_LIBCRYPTOS", ())
+    found = finding_of("steps", tmp_path)
+    assert "aes-256-gcm" in found.found
+    assert "libssl3" in found.remedy
 
 
 def levels_of(check: str, root: Path, **settings: object) -> list[str]:
