@@ -82,9 +82,11 @@ class DeviceAddresses:
         listened_first = sorted(machine, key=lambda address: address.ip != host)
         own = _share_of(listened_first, index, config.devices)[:MAX_DEVICE_ADDRESSES]
         interface = next((each.interface for each in (*own, *listened_first)), _NO_INTERFACE)
-        unique = [GidRow(gid, interface) for gid in (gids[0], ipv4_gid_of(gids[0])) if gid]
-        shared = [GidRow(ip_gid(each.ip), each.interface) for each in own]
-        # Programs take the first GID of a kind, or the last of all. Both must be this device's own.
+        # Programs take the first GID of a kind, or the last of all. Both must be this device's own,
+        # so a device without an IPv4 name shows none of the machine's.
+        alias = ipv4_gid_of(gids[0])
+        unique = [GidRow(gid, interface) for gid in (gids[0], alias) if gid]
+        shared = [GidRow(ip_gid(each.ip), each.interface) for each in own if alias]
         rows = [*unique, *shared, unique[-1]] if shared else unique
         ips = (host, IPv6Address("::1"), *(each.ip for each in own))
         return cls(interface, ips, tuple(_typed(rows, config)), frozenset(r.gid for r in shared))

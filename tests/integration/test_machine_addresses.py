@@ -78,6 +78,13 @@ def test_the_interface_of_the_listening_address_comes_first():
     assert shown(0, listen="10.2.0.1:4791", addressing="ipv4") == ("c", [])
 
 
+def test_a_device_that_other_machines_reach_shows_only_its_own_gid():
+    gid = gid_of_halves(*VirtualAddressing().endpoint(("10.0.0.1", 4791))[:2])
+    addresses = DeviceAddresses.of(FabricConfig(listen="10.0.0.1:4791"), 0, [gid], MACHINE)
+    assert [row.gid for row in addresses.rows] == [gid]
+    assert ip_address("10.1.0.1") in addresses.ips
+
+
 def test_a_device_takes_a_limited_number_of_addresses():
     many = [Address(ip_address("10.0.0.1") + number, "a") for number in range(500)]
     assert len(shown(0, many)[1]) == MAX_DEVICE_ADDRESSES + 2
