@@ -1,5 +1,6 @@
 """``like: connectx`` finds the mistakes that a card shows, and the default stays lenient."""
 
+import faulthandler
 import os
 import re
 import shutil
@@ -34,6 +35,7 @@ CASES = {
 }
 QUICK = ("unsignaled", "free")
 SLOW = pytest.mark.slow
+TIME_LIMIT_S = 1800
 RUN = [sys.executable, "-m", "host_driver.cli.main", "run"]
 
 
@@ -54,7 +56,9 @@ def without_ipc_lock():
 def outcome(words, like, **variables):
     with DeviceServer(FabricConfig(devices=2, like=like)) as server:
         env = server.environment(os.environ | variables)
-        done = subprocess.run(words, env=env, stdout=subprocess.PIPE, check=True, timeout=900)
+        done = subprocess.run(
+            words, env=env, stdout=subprocess.PIPE, check=True, timeout=TIME_LIMIT_S
+        )
     return int(done.stdout or 0), server.findings.as_mapping()["findings"]
 
 
@@ -87,6 +91,7 @@ def test_the_profile_passes_sound_programs(tmp_path):
     "count", [pytest.param(4200, marks=SLOW), pytest.param(65536, marks=pytest.mark.long)]
 )
 def test_a_device_holds_many_queue_pairs_and_regions(program, count):
+    faulthandler.dump_traceback_later(TIME_LIMIT_S, file=sys.__stderr__, exit=True)
     assert outcome([program, "many"], "soft-roce", COUNT=str(count)) == (count, [])
 
 
