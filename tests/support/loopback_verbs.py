@@ -16,6 +16,7 @@ import threading
 import weakref
 from collections import deque
 from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 
 import numpy as np
@@ -313,7 +314,8 @@ class LoopbackDevice(DeviceOfMethods):
     def wait(self, timeout_ms: float, wake_fd: int = -1) -> None:
         watched = [self._wake_fd] + ([wake_fd] if wake_fd >= 0 else [])
         if self._wake_fd in wait_for_input(watched, timeout_ms / 1000):
-            os.eventfd_read(self._wake_fd)
+            with suppress(BlockingIOError):  # another waiting thread has read it
+                os.eventfd_read(self._wake_fd)
 
     def notify(self) -> None:
         """End a ``wait`` of this device."""
