@@ -32,7 +32,7 @@ LIBIBVERBS: dict[type[IntEnum], tuple[int, str]] = {
         0,
         "SUCCESS LOC_LEN_ERR LOC_QP_OP_ERR LOC_EEC_OP_ERR LOC_PROT_ERR WR_FLUSH_ERR MW_BIND_ERR "
         "BAD_RESP_ERR LOC_ACCESS_ERR REM_INV_REQ_ERR REM_ACCESS_ERR REM_OP_ERR RETRY_EXC_ERR "
-        "RNR_RETRY_EXC_ERR",
+        "RNR_RETRY_EXC_ERR - - - - - FATAL_ERR RESP_TIMEOUT_ERR GENERAL_ERR",
     ),
     Mtu: (1, "MTU_256 MTU_512 MTU_1024 MTU_2048 MTU_4096"),
 }
@@ -76,7 +76,7 @@ def test_events_are_those_of_the_header() -> None:
         "DEVICE_FATAL PORT_ACTIVE PORT_ERR"
     )
     wanted = {name: number for number, name in enumerate(first.split())}
-    wanted |= {"SRQ_ERR": 14, "SRQ_LIMIT_REACHED": 15, "QP_LAST_WQE_REACHED": 16}
+    wanted |= {"SRQ_ERR": 14, "SRQ_LIMIT_REACHED": 15, "QP_LAST_WQE_REACHED": 16, "GID_CHANGE": 18}
     assert {member.name: member.value for member in EventType} == wanted
 
 

@@ -59,7 +59,7 @@ def reached(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, 
     """The address and TLS directory of each connection, none of which is made."""
     found = []
 
-    def refuse(target: str, tls_directory: str) -> None:
+    def refuse(target: str, tls_directory: str, tls_name: str = "") -> None:
         found.append((target, str(tls_directory)))
         raise AgentUnreachableError("refused")
 
