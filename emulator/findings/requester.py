@@ -118,6 +118,9 @@ def _peer_fault(qp: Any, peer: RoceEngine) -> Reason | None:
     if (theirs.remote_hi, theirs.remote_lo) != (qp.local_hi, qp.local_lo):
         gid = gid_ip(gid_of_halves(theirs.remote_hi, theirs.remote_lo))
         return Reason("peer_mismatch", f"which is connected to {gid}", "correct its dgid")
+    if theirs.pkey != qp.pkey:
+        cause = f"which has the P_Key {int(theirs.pkey):#x} instead of {int(qp.pkey):#x}"
+        return Reason("peer_mismatch", cause, "give both the pkey_index of one partition")
     if (theirs.expected_psn - qp.una_psn) % _PSNS > (qp.high_psn - qp.una_psn) % _PSNS:
         cause = f"which expects PSN {theirs.expected_psn} instead of {qp.una_psn}"
         return Reason("peer_psn", cause, "give it the sender's sq_psn as its rq_psn")

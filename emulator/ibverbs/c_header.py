@@ -8,6 +8,7 @@ from typing import Any
 from emulator.ibverbs import granting, layout, qp_words
 from emulator.injection.injector import NO_QP
 from emulator.injection.plan import Verb
+from emulator.nic import infiniband
 from emulator.pyverbs._device_attributes import DeviceAttr, DeviceAttrEx
 from emulator.pyverbs._posting import OPCODES
 from emulator.pyverbs.config import MAX_DEVICES
@@ -54,6 +55,9 @@ def _macros() -> dict[str, object]:
             f"{QpType(kind).name}_OPCODES": sum(1 << opcode for opcode in opcodes - _NOT_IN_C)
             for kind, opcodes in OPCODES.items()
         },
+        "SM_LID": infiniband.SM_LID,
+        "LID_OFFSET": infiniband.LID_OFFSET,
+        "PKEYS": ", ".join(map(hex, infiniband.PKEYS)),
         "MAX_DEVICES": MAX_DEVICES,
         "MAX_QPS": layout.LIMITS.max_qps,
         "MAX_CQS": layout.LIMITS.max_cqs,

@@ -11,6 +11,7 @@ from emulator.cm import events
 from emulator.ibverbs import qp_words
 from emulator.ibverbs.cm_endpoint import ProgramEndpoint
 from emulator.link.gid import GID_BYTES, source_index
+from emulator.nic.infiniband import lid_of, port_gid
 from emulator.pyverbs._cm_addresses import SocketAddress
 from emulator.pyverbs._cm_news import ConnParam, News
 from emulator.pyverbs.addr import AHAttr
@@ -65,6 +66,9 @@ def route_words(endpoint: ProgramEndpoint) -> list[int]:
         return [-1, 0, *ends, *_padded(b"", 2 * GID_BYTES)]
     port, gid = endpoint.port, endpoint.peer_gid()
     own_gid = port.gids[source_index(port.gids, gid) if gid else 0]
+    if port.lid:
+        own_gid = port_gid(port.lid)
+        gid = gid and port_gid(lid_of(gid))
     return [port.device.index, port.mtu, *ends, *_padded(own_gid), *_padded(gid)]
 
 
@@ -86,6 +90,8 @@ def _peer_numbers(event: events.CmEvent | News, news: News) -> list[int]:
 
 def _shown_path(path: AHAttr, port: Port) -> AddressHandle:
     """Return a path with the index of its source in the table that programs see."""
+    if port.lid:
+        return AddressHandle(dlid=path.dlid, has_grh=False)
     return replace(path.address_handle(port), sgid_index=path.route.sgid_index)
 
 
@@ -101,6 +107,6 @@ def peer_words(event: events.CmEvent | News, news: News) -> list[int]:
 def attribute_words(port: Port, attr: QPAttr) -> list[int]:
     """Return the words of a queue pair's attributes."""
     attributes = QpAttributes(**{name: getattr(attr, name) for name in qp_words.QP_FIELDS})
-    if attr.ah_attr.is_global:
+    if attr.ah_attr.is_global or attr.ah_attr.dlid:
         attributes.ah = _shown_path(attr.ah_attr, port)
     return qp_words.words_of(attributes)

@@ -109,8 +109,9 @@ class ProgramContext:
             port.on_fault[index] = self._give_up
         lent = map(os.dup, (bridge.page_fd, bridge.doorbell_fd, self._events.fd))
         port.faults.add_context(self._events)
-        words = [int(port.mtu), port.gid_table.length, self._profile.is_strict]
-        words += granting.device_attributes(self._profile).values()
+        words = [int(port.mtu), port.gid_table.length, self._profile.is_strict, port.lid]
+        attributes = granting.device_attributes(self._profile) | {"max_pkeys": len(port.pkeys)}
+        words += attributes.values()
         return Reply(words, [page_fd, *lent, *more_fds])
 
     def admit(self, verb: Verb, words: Sequence[int]) -> None:
@@ -456,8 +457,11 @@ class ProgramContext:
         if unknown := mask & ~sum(QpMask):
             raise VerbsError(f"the mask's bits {unknown:#x} are not emulated; leave them out")
         new = qp_words.attributes_of(self._port, QpMask(mask), words)
-        for warning in granting.fit(new, QpMask(mask), self._port.mtu, self._profile):
-            self._port.warn_once(warning)
+        port = self._port
+        for warning in granting.fit(
+            new, QpMask(mask), port.mtu, self._profile, has_partitions=bool(port.lid)
+        ):
+            port.warn_once(warning)
         given = new.ah
         if mask & QpMask.AV:
             new.ah = self._port.on_the_wire(given)

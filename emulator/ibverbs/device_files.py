@@ -13,6 +13,7 @@ from pathlib import Path
 
 from emulator.ibverbs import rdma_command
 from emulator.ibverbs.port import ProgramPort
+from emulator.nic.infiniband import SM_LID
 from emulator.pyverbs._device_attributes import DeviceAttr
 from kvlane.errors import StorageError
 from kvlane.jit import folder
@@ -32,7 +33,11 @@ _OF_A_DEVICE = {
     "ports/1/lid_mask_count": "0",
     "ports/1/sm_lid": "0x0",
     "ports/1/sm_sl": "0",
-    "ports/1/pkeys/0": "0xffff",
+}
+_OF_INFINIBAND = {
+    "ports/1/link_layer": "InfiniBand",
+    "ports/1/cap_mask": "0x00010000",
+    "ports/1/sm_lid": hex(SM_LID),
 }
 _EMPTY_GID = bytes(16).hex(":", 2)
 _writing = threading.Lock()
@@ -44,6 +49,9 @@ def _texts(port: ProgramPort) -> dict[str, str]:
     own = _OF_A_DEVICE | {"node_guid": guid, "sys_image_guid": guid, "node_desc": name}
     own[f"device/net/{interface}/dev_port"] = "0"
     own["parent"] = interface
+    own |= {f"ports/1/pkeys/{index}": f"{pkey:#06x}" for index, pkey in enumerate(port.pkeys)}
+    if port.lid:
+        own |= _OF_INFINIBAND | {"ports/1/lid": hex(port.lid)}
     texts = {f"infiniband/{name}/{path}": text for path, text in own.items()}
     return texts | {f"infiniband_verbs/uverbs{port.device.index}/ibdev": name}
 
@@ -59,7 +67,7 @@ def _states(port: ProgramPort) -> dict[str, str | None]:
         row = port.gid_table.rows.get(index)
         texts[f"gids/{index}"] = row.gid.hex(":", 2) if row else _EMPTY_GID
         texts[f"gid_attrs/types/{index}"] = row and ("RoCE v2" if row.is_roce_v2 else "IB/RoCE v1")
-        texts[f"gid_attrs/ndevs/{index}"] = row and row.interface
+        texts[f"gid_attrs/ndevs/{index}"] = row.interface if row and row.interface else None
     folder = f"sys/class/infiniband/{port.device.name}/ports/1"
     return {f"{folder}/{name}": text for name, text in texts.items()}
 

@@ -83,7 +83,12 @@ def caps_of(wanted: QpCaps, *, has_srq: bool, profile: DeviceProfile = SOFT_ROCE
 
 
 def fit(
-    new: QpAttributes, mask: QpMask, port_mtu: Mtu, profile: DeviceProfile = SOFT_ROCE
+    new: QpAttributes,
+    mask: QpMask,
+    port_mtu: Mtu,
+    profile: DeviceProfile = SOFT_ROCE,
+    *,
+    has_partitions: bool = False,
 ) -> Iterator[str]:
     """Bring the attributes into their ranges, and yield a warning for each that lay outside."""
     if mask & QpMask.MAX_QP_RD_ATOMIC:
@@ -92,7 +97,7 @@ def fit(
     if mask & QpMask.MAX_DEST_RD_ATOMIC and profile.is_strict:
         _require_size("max_dest_rd_atomic", new.max_dest_rd_atomic, 0, profile.max_rd_atomic)
     fitting = {
-        QpMask.PKEY_INDEX: 0,
+        QpMask.PKEY_INDEX: new.pkey_index if has_partitions else 0,
         QpMask.PATH_MTU: int(port_mtu) if port_mtu < new.path_mtu <= max(Mtu) else new.path_mtu,
         QpMask.RETRY_CNT: min(new.retry_cnt, _MAX_RETRIES),
         QpMask.RNR_RETRY: min(new.rnr_retry, _MAX_RETRIES),

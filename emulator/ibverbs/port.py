@@ -24,6 +24,7 @@ from emulator.link.calls import LinkCalls, calls_of
 from emulator.link.frames import Burst, Link
 from emulator.link.gid import gid_halves, gid_ip
 from emulator.nic.gid_table import GidTable
+from emulator.nic.infiniband import port_gid
 from emulator.nic.links import UDP
 from emulator.pyverbs.config import ADDRESSING
 from emulator.pyverbs.fabric import Port, RdmaDevice
@@ -139,7 +140,8 @@ class ProgramPort(Port):
         """Logs a text unless it was logged lately: a program may repeat it for each queue pair."""
         index = self.device.index
         self.addresses = DeviceAddresses.of(self.config, index, self.gids, self._machine)
-        self.gid_table = GidTable(self.addresses.rows, self.config.profile.gid_rows)
+        if not self.lid:
+            self.gid_table = GidTable(self.addresses.rows, self.config.profile.gid_rows)
         record, calls = bridge.record, self.nic.calls
         record.nic, record.wanted = calls.context, calls.wanted
         record.nic_progress, record.nic_sleep = calls.progress, calls.sleep
@@ -177,8 +179,18 @@ class ProgramPort(Port):
 
     def on_the_wire(self, path: AddressHandle) -> AddressHandle:
         """Return a program's path with the GIDs and the UDP port that packets carry."""
+        if self.lid:
+            routed = self.route_by_lid(path)
+            if routed.dgid == port_gid(path.dlid):
+                gid = f" and the GID {gid_ip(path.dgid)}" if path.has_grh else ""
+                self.warn_once(
+                    f"no port on the network of {self.device.name} has the LID {path.dlid}{gid}, "
+                    "so packets to it are lost; correct the path, or use another device"
+                )
+            return routed
         if not self.config.gids_are_addresses:
             path = replace(path, dgid=self._wire_gid(path.dgid))
+        self.require_neighbour(path.dgid)
         source = self.gid_table.rows.get(path.sgid_index)  # it may just have moved
         wire_index = 0 if source is None else source.wire_index
         path = replace(path, sgid_index=wire_index, udp_port=self.udp_port_of(path.dgid))

@@ -14,7 +14,7 @@ from kvlane.verbs.enums import QpState
 
 QP_FIELDS = tuple(field.name for field in fields(QpAttributes) if field.name != "ah")
 ROUTE_FIELDS = ("sgid_index", "flow_label", "hop_limit", "traffic_class")
-LINK_FIELDS = ("sl", "port_num", "static_rate")
+LINK_FIELDS = ("sl", "port_num", "static_rate", "dlid")
 _PATH_FIELDS = (*ROUTE_FIELDS, *LINK_FIELDS)
 PATH_WORDS = 3 + len(_PATH_FIELDS)
 """A path is ``is_global``, the halves of the peer's GID, and these fields."""
@@ -23,15 +23,21 @@ PATH_WORDS = 3 + len(_PATH_FIELDS)
 def path_of(port: ProgramPort, words: Sequence[int]) -> AddressHandle:
     """Read a path as the program gives it, or raise ``VerbsError``."""
     is_global, high, low, *rest = words
+    given = dict(zip(_PATH_FIELDS, rest, strict=True))
+    given["flow_label"] &= 0xF_FFFF  # UCX also sets the 12 bits above the label
+    if port.lid:  # ``route_by_lid`` checks the rest
+        if not is_global:  # the GRH's fields may hold anything
+            given |= dict.fromkeys(ROUTE_FIELDS, 0)
+            high = low = 0
+        return AddressHandle(gid_of_halves(high, low), has_grh=bool(is_global), **given)
     if not is_global:
         raise VerbsError(
             "the address has no GID, which RoCE needs; set is_global and grh.dgid, or give the "
             "program its GID index, such as -g 0"
         )
-    given = dict(zip(_PATH_FIELDS, rest, strict=True))
-    given["flow_label"] &= 0xF_FFFF  # UCX also sets the 12 bits above the label
     given["sl"] &= 0xF
-    path = AddressHandle(gid_of_halves(high, low), **given)
+    given["dlid"] = 0
+    path = AddressHandle(gid_of_halves(high, low), has_grh=True, **given)
     if path.sgid_index not in port.gid_table.rows or path.port_num != PORT_NUM:
         remedy = f"use port {PORT_NUM} and GID {port.gid_table.index_of(0)}"
         raise VerbsError(f"port {path.port_num} has no GID {path.sgid_index}; {remedy}")

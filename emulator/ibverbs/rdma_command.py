@@ -6,6 +6,7 @@ import json
 from collections.abc import Sequence
 
 from emulator.ibverbs.port import ProgramPort
+from emulator.nic.infiniband import SM_LID
 from emulator.pyverbs._device_attributes import DeviceAttr
 from emulator.pyverbs.fabric import PORT_NUM
 
@@ -39,11 +40,15 @@ while IFS= read -r line; do printf '%s\n' "$line"; done <"$answer"
 
 def _link(port: ProgramPort) -> tuple[str, dict[str, object]]:
     name = port.device.name
-    interface = port.addresses.interface
     state, physical = ("ACTIVE", "LINK_UP") if port.faults.is_port_up else ("DOWN", "POLLING")
-    line = f"link {name}/{PORT_NUM} state {state} physical_state {physical} netdev {interface} "
-    facts = {"port": PORT_NUM, "state": state, "physical_state": physical, "netdev": interface}
-    return line, facts
+    facts: dict[str, object] = {"state": state, "physical_state": physical}
+    if port.lid:
+        prefix = port.shown_gids[0][:8].hex(":", 2)
+        facts = {"subnet_prefix": prefix, "lid": port.lid, "sm_lid": SM_LID, "lmc": 0} | facts
+    else:
+        facts["netdev"] = port.addresses.interface
+    words = " ".join(f"{key} {value}" for key, value in facts.items())
+    return f"link {name}/{PORT_NUM} {words} ", {"port": PORT_NUM} | facts
 
 
 def _dev(port: ProgramPort) -> tuple[str, dict[str, object]]:

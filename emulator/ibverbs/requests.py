@@ -1,6 +1,7 @@
 """Requests of the C libraries, on a Unix socket that keeps message boundaries.
 
 A request is a name and signed 64-bit words. A reply is an errno, words, and perhaps descriptors.
+With ETIMEDOUT, a word gives the milliseconds that the calling thread waits before it fails.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from emulator.findings.ledger import Findings
 from emulator.ibverbs.granting import ProbedLimitError
 from emulator.ibverbs.layout import MAX_WORDS, NAME_BYTES
 from emulator.injection.injector import InjectedError
+from emulator.nic.networks import NEIGHBOUR_TIMEOUT_MS, NoNeighbourError
 from kvlane.errors import CapacityError, VerbsError
 
 PROBED_ERRNOS = (errno.EOPNOTSUPP, errno.EPROTONOSUPPORT, errno.ENODEV)
@@ -89,6 +91,8 @@ def answer(
     except OSError as error:
         code = error.errno or errno.EIO
         add_refusal(f"{name} is refused: {error.strerror}", is_probe=code in PROBED_ERRNOS)
+        if isinstance(error, NoNeighbourError):
+            reply = Reply([NEIGHBOUR_TIMEOUT_MS])
     except (VerbsError, CapacityError, ValueError) as error:
         code = errno.ENOMEM if isinstance(error, CapacityError) else errno.EINVAL
         add_refusal(f"{name} is refused: {error}", is_probe=isinstance(error, ProbedLimitError))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from emulator.link.gid import source_index
+from emulator.nic.infiniband import lid_of
 from emulator.pyverbs._qp_attributes import QPAttr
 from emulator.pyverbs.addr import GID, AHAttr, GlobalRoute
 from emulator.pyverbs.fabric import PORT_NUM, Port
@@ -29,6 +30,8 @@ _BEFORE = {QpState.INIT: QpState.RESET, QpState.RTR: QpState.INIT, QpState.RTS: 
 
 def path_to(port: Port, gid: bytes) -> AHAttr:
     """Return the address attributes of the path from ``port`` to ``gid``."""
+    if port.lid:
+        return AHAttr(dlid=lid_of(gid), port_num=PORT_NUM)
     index = port.gid_table.index_of(source_index(port.gids, gid))
     route = GlobalRoute(GID.from_bytes(gid), sgid_index=index, hop_limit=_HOP_LIMIT)
     return AHAttr(is_global=1, port_num=PORT_NUM, gr=route)

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
+from emulator.nic.infiniband import SM_LID
 from emulator.nic.profiles import SOFT_ROCE
 from emulator.pyverbs import _device_names as names
 from emulator.pyverbs import libibverbs_enums as e
@@ -102,7 +103,7 @@ class DeviceAttr:
         """The attributes of an emulated device."""
         # In network byte order, as the C structure has them.
         guid = be64toh(device.guid)
-        return cls(node_guid=guid, sys_image_guid=guid)
+        return cls(node_guid=guid, sys_image_guid=guid, max_pkeys=len(device.pkeys))
 
     def __str__(self) -> str:
         lines: list[tuple[str, object]] = []
@@ -228,7 +229,7 @@ class DeviceAttrEx:
 
 @dataclass(frozen=True, kw_only=True)
 class PortAttr:
-    """State and properties of a port; InfiniBand-only fields are 0."""
+    """State and properties of a port. The defaults are those of Ethernet."""
 
     active_mtu: int
     bad_pkey_cntr: int
@@ -264,12 +265,23 @@ class PortAttr:
         with port.nic.engine() as engine:
             active_mtu = int(engine.port_mtu)
         is_up = port.faults.is_port_up
-        return cls(
+        attributes = cls(
             state=cls.state if is_up else int(e.ibv_port_state.IBV_PORT_DOWN),
             phys_state=_LINK_UP if is_up else _POLLING,
             active_mtu=active_mtu,
             bad_pkey_cntr=counters["rx_bad_pkey"] & 0xFFFFFFFF,
             qkey_viol_cntr=counters["rx_bad_qkey"] & 0xFFFFFFFF,
+        )
+        if not port.lid:
+            return attributes
+        return replace(
+            attributes,
+            link_layer=e.IBV_LINK_LAYER_INFINIBAND,
+            lid=port.lid,
+            sm_lid=SM_LID,
+            pkey_tbl_len=len(port.pkeys),
+            port_cap_flags=int(e.ibv_port_cap_flags.IBV_PORT_CM_SUP),
+            flags=0,
         )
 
     def __str__(self) -> str:

@@ -81,6 +81,7 @@ class QP(DeviceQueue):
         self.scq: CQ | CQEX | None = None
         self.rcq: CQ | CQEX | None = None
         self.srq: SRQ | None = None
+        self._given_path = AHAttr()
         if isinstance(creator, Context):
             self.context = creator
             pd = _pd_of(init_attr)
@@ -181,6 +182,8 @@ class QP(DeviceQueue):
         attributes = self._engine_attributes(qp_attr, mask, failed)
         with verbs_errors(failed), self.port.nic.engine() as engine:
             engine.qps.modify(index, attributes, QpMask(int(mask)))
+        if mask & QpMask.AV:
+            self._given_path = qp_attr.ah_attr
 
     def _engine_attributes(self, qp_attr: QPAttr, mask: int, failed: str) -> QpAttributes:
         attributes = QpAttributes()
@@ -192,7 +195,7 @@ class QP(DeviceQueue):
             attributes.qp_state = QpState(qp_attr.qp_state)
         if mask & QpMask.AV:
             try:
-                attributes.ah = qp_attr.ah_attr.address_handle(self.port)
+                attributes.ah = qp_attr.ah_attr.resolved(self.port)
             except ValueError as error:
                 raise PyverbsRDMAError(failed, errno.EINVAL) from error
         return attributes
@@ -210,7 +213,8 @@ class QP(DeviceQueue):
         attr.cap = cap
         attr.sq_draining = int(draining)
         if attributes.ah != AddressHandle():
-            attr.ah_attr = AHAttr.of_address_handle(attributes.ah)
+            on_the_wire = AHAttr.of_address_handle(attributes.ah)
+            attr.ah_attr = self._given_path if self.port.lid else on_the_wire
         init_attr = QPInitAttr(
             self._kind_of_qp, None, self.scq, self.rcq, self.srq, cap, self._sq_sig_all
         )

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import ctypes
 import errno
+import time
 from copy import copy
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from emulator.injection.plan import Verb
+from emulator.nic.infiniband import lid_of
+from emulator.nic.networks import NEIGHBOUR_TIMEOUT_MS, NoNeighbourError
 from emulator.pyverbs._structure import text_lines, u8, u16, u32
 from emulator.pyverbs.base import PyverbsCM, PyverbsObject
 from emulator.pyverbs.fabric import PORT_NUM, Port
@@ -15,6 +18,7 @@ from emulator.pyverbs.libibverbs_enums import ibv_wc_flags
 from emulator.pyverbs.pyverbs_error import PyverbsRDMAError, PyverbsUserError
 from emulator.pyverbs.utils import gid_bytes, gid_text
 from emulator.roce.attributes import AddressHandle
+from kvlane.errors import VerbsError
 
 if TYPE_CHECKING:
     from emulator.pyverbs.pd import PD
@@ -204,6 +208,8 @@ class AHAttr(PyverbsObject):
 
     def address_handle(self, port: Port, failed: str = "Invalid address") -> AddressHandle:
         """Convert to a path of the transport engine; an invalid address raises ``EINVAL``."""
+        if port.lid:
+            return self._by_lid(port, failed)
         reason = ""
         source = port.gid_table.rows.get(self.route.sgid_index)
         if not self.is_global:
@@ -227,6 +233,34 @@ class AHAttr(PyverbsObject):
             port_num=self.port_num,
             static_rate=self.static_rate,
         )
+
+    def resolved(self, port: Port, failed: str = "Invalid address") -> AddressHandle:
+        """Do as ``address_handle``. On Ethernet, wait in vain for a peer on another network."""
+        path = self.address_handle(port, failed)
+        try:
+            if not port.lid:
+                port.require_neighbour(path.dgid)
+        except NoNeighbourError as error:
+            time.sleep(NEIGHBOUR_TIMEOUT_MS / 1000)
+            raise PyverbsRDMAError(f"{failed}: {error.strerror}", errno.ETIMEDOUT) from error
+        return path
+
+    def _by_lid(self, port: Port, failed: str) -> AddressHandle:
+        route = self.route if self.is_global else GlobalRoute()
+        path = AddressHandle(
+            dgid=route.dgid_raw,
+            sgid_index=route.sgid_index,
+            flow_label=route.flow_label,
+            traffic_class=route.traffic_class,
+            sl=self.sl,
+            port_num=self.port_num,
+            dlid=self.dlid,
+            has_grh=bool(self.is_global),
+        )
+        try:
+            return port.route_by_lid(path)
+        except VerbsError as error:
+            raise PyverbsRDMAError(f"{failed}: {error}", errno.EINVAL) from error
 
     def __str__(self) -> str:
         lines: list[tuple[str, object]] = [
@@ -270,7 +304,7 @@ class AH(PyverbsCM):
                 raise PyverbsRDMAError(failed, errno.EINVAL)
             header = ctypes.string_at(grh, _GRH_BYTES)
             attr = _reply_attributes(header, port_num, pd.ctx.port)
-        self.path = attr.address_handle(pd.ctx.port, failed)
+        self.path = attr.resolved(pd.ctx.port, failed)
         self.pd: PD | None = pd
         pd.add_ref(self)
 
@@ -289,6 +323,8 @@ def _reply_attributes(header: bytes, port_num: int, port: Port) -> AHAttr:
     The reply's source is the GID that the datagram was sent to. An IPv4 header fills the last 20 of
     the 40 bytes (``rdma_network_hdr`` of Linux).
     """
+    if port.lid:
+        return AHAttr(dlid=lid_of(header[8:24]), port_num=port_num)
     if header[0] >> 4 == 6:
         first_word = int.from_bytes(header[:4], "big")
         sgid, dgid = header[8:24], header[24:40]

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import os
+import re
 from dataclasses import dataclass
 from pathlib import Path
 
 from emulator.injection.plan import Plan, parse_plan
 from emulator.link.addressing import Addressing, MappedAddressing, VirtualAddressing
 from emulator.link.batching import AUTO, BATCHING, BATCHING_DOC
+from emulator.nic.infiniband import ETHERNET, INFINIBAND, LID_OFFSET, LINK_LAYERS
 from emulator.nic.links import (
     AUTO_MTU,
     INTERFACE_DOC,
@@ -31,6 +33,7 @@ from kvlane.settings.config import parse_endpoint, setting
 
 MAX_DEVICES = 64
 MAX_PORT = 65535
+MAX_NETWORK_NAME = 32
 IPV4 = "ipv4"
 ADDRESSING: dict[str, type[Addressing]] = {"virtual": VirtualAddressing, IPV4: MappedAddressing}
 
@@ -46,6 +49,17 @@ class FabricConfig:
         "The device to behave like, for `kvlane run` and the pytest fixtures. 'connectx' has a "
         "card's names, GID table and limits, and is as strict.",
         choices=tuple(PROFILES),
+    )
+    link_layer: str = setting(
+        ETHERNET,
+        "The kind of port that programs see. An 'infiniband' port has a LID and three partitions.",
+        choices=LINK_LAYERS,
+    )
+    networks: str = setting(
+        "",
+        "The network of each device, such as a,a,b; only devices on the same network reach each "
+        "other. Empty puts all on one.",
+        separator=",",
     )
     link: str = setting(UDP, LINK_DOC, choices=LINKS)
     interface: str = setting("", INTERFACE_DOC)
@@ -110,6 +124,36 @@ class FabricConfig:
             raise ConfigError(f"name: {self.name!r} is not an identifier; write one such as kvlane")
         for device in self.device_names:
             self.plan_of(device, self.faults)
+        self.network_names()
+
+    def network_names(self) -> list[str]:
+        """Return each device's network, or raise ``ConfigError`` if the devices cannot join it."""
+        if self.gids_are_addresses and (self.is_infiniband or self.networks):
+            raise ConfigError(
+                f"{'networks' if self.networks else 'link_layer'}: this needs virtual GIDs; "
+                f"write link: {UDP} and addressing: virtual"
+            )
+        if self.is_infiniband and 0 < self.endpoint(0)[1] <= LID_OFFSET:
+            raise ConfigError(f"listen: this port gives no LID; write 0, or one above {LID_OFFSET}")
+        if not self.networks:
+            return [""] * self.devices
+        names = [name.strip() for name in self.networks.split(",")]
+        if not all(re.fullmatch(rf"[\w.-]{{1,{MAX_NETWORK_NAME}}}", n, re.ASCII) for n in names):
+            raise ConfigError(
+                f"networks: a name is not valid; write 1 to {MAX_NETWORK_NAME} ASCII letters, "
+                "digits, '_', '.' or '-' for each, such as a,a,b"
+            )
+        if len(names) != self.devices:
+            raise ConfigError(
+                f"networks: it has {len(names)} of them, and devices is {self.devices}; "
+                "write one name for each device"
+            )
+        return names
+
+    @property
+    def is_infiniband(self) -> bool:
+        """Whether programs see InfiniBand ports."""
+        return self.link_layer == INFINIBAND
 
     @property
     def profile(self) -> DeviceProfile:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import errno
+import socket
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -175,20 +176,21 @@ class Context(Parent):
         return PortAttr.of(self.port)
 
     def query_pkey(self, port_num: int, index: int) -> int:
-        """A partition key."""
+        """A partition key, in network byte order."""
         failed = f"Failed to query pkey {index} of port {port_num}"
         self._require_port(failed, port_num)
         if not 0 <= index < len(self.port.pkeys):
             raise PyverbsRDMAError(failed)
-        return self.port.pkeys[index]
+        return socket.htons(self.port.pkeys[index])
 
     def get_pkey_index(self, port_num: int, pkey: int) -> int:
-        """Return the index of a partition key."""
+        """Return the index of a partition key, which is in network byte order."""
         failed = f"Failed to get pkey index of pkey = {pkey} of port {port_num}"
         self._require_port(failed, port_num)
-        if pkey not in self.port.pkeys:
+        pkeys = [socket.htons(each) for each in self.port.pkeys]
+        if pkey not in pkeys:
             raise PyverbsRDMAError(failed)
-        return self.port.pkeys.index(pkey)
+        return pkeys.index(pkey)
 
     def query_gid(self, port_num: int, index: int) -> GID:
         """Return a GID; an unused entry is all zeros."""
@@ -204,7 +206,7 @@ class Context(Parent):
         self._require_port(failed, port_num)
         if not 0 <= index < GID_TABLE_LENGTH:
             raise PyverbsRDMAError(failed, errno.EINVAL)
-        if self._gid_at(index) == _NO_GID:
+        if self.port.lid or self._gid_at(index) == _NO_GID:
             return e.ibv_gid_type_sysfs.IBV_GID_TYPE_SYSFS_IB_ROCE_V1
         return e.ibv_gid_type_sysfs.IBV_GID_TYPE_SYSFS_ROCE_V2
 
@@ -247,7 +249,8 @@ class Context(Parent):
         return _NO_GID if row is None else row.gid
 
     def _gid_entry(self, index: int) -> GIDEntry:
-        gid_type = e.ibv_gid_type.IBV_GID_TYPE_ROCE_V2
+        types = e.ibv_gid_type
+        gid_type = types.IBV_GID_TYPE_IB if self.port.lid else types.IBV_GID_TYPE_ROCE_V2
         return GIDEntry.of(self._gid_at(index), index, PORT_NUM, gid_type)
 
     def _require_port(self, failed: str, port_num: int) -> None:

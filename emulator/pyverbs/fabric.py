@@ -17,22 +17,27 @@ import threading
 from collections import deque
 from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress
+from dataclasses import replace
 from ipaddress import ip_address
 from typing import Any, Generic, Protocol, TypeVar
 
 from emulator.injection.injector import Injector
 from emulator.injection.plan import parse_plan
 from emulator.link.faults import FaultPlan
+from emulator.link.frames import Link
 from emulator.link.gid import gid_ip
+from emulator.nic import infiniband
 from emulator.nic.assembly import NicParts, assemble_nic
 from emulator.nic.gid_table import GidRow, GidTable
 from emulator.nic.links import RAW, LinkPlace, open_link
+from emulator.nic.networks import NetworkMember, NoNeighbourError
 from emulator.nic.profiles import LENIENT
 from emulator.nic.softnic import SoftNic
 from emulator.pyverbs.config import ADDRESSING, FabricConfig
+from emulator.roce.attributes import AddressHandle
 from emulator.roce.engine import DEFAULT_PKEY, AsyncEvent, EngineLimits, RoceEngine
 from emulator.wire.ip_cm import IpAddress
-from kvlane.errors import ConfigError
+from kvlane.errors import ConfigError, VerbsError
 from kvlane.limits import ROCE_V2_UDP_PORT
 from kvlane.system.descriptors import memfd_create
 from kvlane.verbs.enums import EventType, Mtu
@@ -45,6 +50,7 @@ _IDLE_MS = 1000.0
 """The longest sleep of a port's thread; frames, timers and closing wake it earlier."""
 _GUID_PREFIX = 0x02006B76_6C000000
 """Locally administered EUI-64; the lowest byte is the index of the device plus one."""
+_TRIES_FOR_A_LID = 64
 
 _QP_EVENTS = (
     EventType.QP_FATAL,
@@ -133,6 +139,8 @@ class RdmaDevice:
         self.config = config
         self.name = f"{config.name_prefix}{index}"
         self.plan = config.plan_of(self.name, config.faults)
+        self.network = config.network_names()[index]
+        self.pkeys: tuple[int, ...] = infiniband.PKEYS if config.is_infiniband else (DEFAULT_PKEY,)
         self.guid = _GUID_PREFIX + index + 1
         """The GUID as a big-endian integer."""
         self._port: Port | None = None
@@ -191,7 +199,15 @@ class Port:
         self.gids: list[bytes] = list(self.nic.link.gids)
         """The GIDs that packets carry: 16 bytes each."""
         self.gid_table = GidTable([GidRow(gid, wire_index=n) for n, gid in enumerate(self.gids)])
-        self.pkeys: list[int] = [DEFAULT_PKEY]
+        self.lid = 0
+        """0 on Ethernet."""
+        if self.config.is_infiniband:
+            self.lid = infiniband.lid_of(self.gids[0])
+            row = GidRow(infiniband.port_gid(self.lid), interface="", is_roce_v2=False)
+            self.gid_table = GidTable([row], infiniband.GID_ROWS)
+        self.pkeys = device.pkeys
+        with self.nic.engine() as engine:
+            engine.qps.pkeys = self.pkeys
         self.channels: dict[int, EventQueue[int]] = {}
         """CQ index -> event queue of the CQ's completion channel."""
         self.qp_events: dict[int, EventQueue[AsyncEvent]] = {}
@@ -206,6 +222,10 @@ class Port:
         """The emulated command descriptor; any duplicate of it identifies this port."""
         self.at_close: list[Callable[[], None]] = []
         """Callbacks that stop other threads on this port after it has closed."""
+        self._member: NetworkMember | None = None
+        if self.lid or device.network:
+            self._member = NetworkMember(self.config.link_layer, device.network, self.gids[0])
+            self.at_close.append(self._member.close)
         self._next_handle = 1
         self._stopping = False
         self.nic.on_cq_ready = self._on_cq_ready
@@ -234,8 +254,36 @@ class Port:
         self.nic.set_carrier(is_up=is_up)
 
     def move_gids(self) -> None:
-        """Give all GIDs new indices."""
-        self.gid_table.move()
+        """Give all GIDs new indices. That of an InfiniBand port never moves."""
+        if not self.lid:
+            self.gid_table.move()
+
+    def require_neighbour(self, wire_gid: bytes) -> None:
+        """Raise ``NoNeighbourError`` if this Ethernet port's network lacks a GID."""
+        if self._member is not None and not self._member.reaches(wire_gid):
+            raise NoNeighbourError(
+                errno.ETIMEDOUT,
+                f"the peer is not on the network {self.device.network} of {self.device.name}; "
+                "use a device on the peer's network",
+            )
+
+    def route_by_lid(self, path: AddressHandle) -> AddressHandle:
+        """Return an InfiniBand path with the GID that packets carry, or raise ``VerbsError``.
+
+        A path that leads to no port gets a GID without a socket, so that its packets are lost.
+        """
+        assert self._member is not None
+        if path.port_num != PORT_NUM:
+            raise VerbsError(f"there is no port {path.port_num}; use port {PORT_NUM}")
+        if path.has_grh and path.sgid_index:
+            raise VerbsError(f"port {PORT_NUM} has no GID {path.sgid_index}; use GID 0")
+        if path.sl > infiniband.MAX_SL:
+            raise VerbsError(f"sl is {path.sl}; use 0 to {infiniband.MAX_SL}")
+        gid = infiniband.port_gid(path.dlid)
+        if 0 < path.dlid <= infiniband.MAX_LID and (not path.has_grh or path.dgid == gid):
+            wire_gid = infiniband.wire_gid_of(path.dlid, self.gids[0])
+            gid = wire_gid if self._member.reaches(wire_gid) else gid
+        return replace(path, dgid=gid, sgid_index=0)
 
     def new_handle(self) -> int:
         """A number that no other object of this port has."""
@@ -374,6 +422,16 @@ def _close_collected() -> None:
             _collected.popleft().close()
 
 
+def _open_link(place: LinkPlace, config: FabricConfig) -> tuple[Link, Mtu]:
+    """Open a link. Linux may choose a UDP port that is too low for a LID."""
+    for _ in range(_TRIES_FOR_A_LID):
+        link, mtu, _where = open_link(place, ADDRESSING[config.addressing]())
+        if not config.is_infiniband or infiniband.lid_of(link.gids[0]):
+            return link, mtu
+        link.close()
+    raise ConfigError(f"listen: no free port gives a LID; write one above {infiniband.LID_OFFSET}")
+
+
 def _open_nic(device: RdmaDevice, limits: EngineLimits, seed: int) -> tuple[SoftNic, Mtu]:
     """The NIC of a device, and the MTU of its port."""
     config, index = device.config, device.index
@@ -386,7 +444,7 @@ def _open_nic(device: RdmaDevice, limits: EngineLimits, seed: int) -> tuple[Soft
         config.batching,
         config.switch,
     )
-    link, mtu, _ = open_link(place, ADDRESSING[config.addressing]())
+    link, mtu = _open_link(place, config)
     parts = NicParts(
         faults=device.plan.packets,
         pcap=config.record_path(config.pcap, device.name, in_child=in_child),

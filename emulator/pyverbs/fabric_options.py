@@ -21,6 +21,8 @@ _OPTIONS = (
         type=int,
         help="Largest path MTU; by default the largest that fits the link.",
     ),
+    click.option("--link-layer", help="Kind of port: ethernet (the default) or infiniband."),
+    click.option("--networks", help="Network of each device, such as a,a,b; one by default."),
     click.option("--link", help="Link for packets: udp (the default), or raw for standard RoCEv2."),
     click.option("--interface", help="Interface of the raw link, such as eth0."),
     click.option(

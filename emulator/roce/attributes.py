@@ -42,7 +42,7 @@ class QpMask(IntFlag):
 
 @dataclass(frozen=True, slots=True)
 class AddressHandle:
-    """A path to a port: the fields of ``ibv_ah_attr`` that RoCEv2 uses."""
+    """A path to a port: the fields of ``ibv_ah_attr`` that the emulator uses."""
 
     dgid: bytes = bytes(16)
     udp_port: int = ROCE_V2_UDP_PORT
@@ -54,6 +54,9 @@ class AddressHandle:
     sl: int = 0
     port_num: int = 1
     static_rate: int = 0
+    dlid: int = 0
+    has_grh: bool = True
+    """This and ``dlid`` are for InfiniBand ports, which turn them into ``dgid``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,7 +158,7 @@ _Range = tuple[int, int]
 _RANGES: dict[QpMask, tuple[str, _Range]] = {
     QpMask.EN_SQD_ASYNC_NOTIFY: ("en_sqd_async_notify", (0, 0xFF)),
     QpMask.ACCESS_FLAGS: ("qp_access_flags", (0, 0xFFFF_FFFF)),
-    QpMask.PKEY_INDEX: ("pkey_index", (0, 0)),  # the table has one entry
+    QpMask.PKEY_INDEX: ("pkey_index", (0, 0xFFFF)),  # the port's table is shorter
     QpMask.PORT: ("port_num", (1, 1)),
     QpMask.QKEY: ("qkey", (0, 0xFFFF_FFFF)),
     QpMask.PATH_MTU: ("path_mtu", (int(min(Mtu)), int(max(Mtu)))),
@@ -184,8 +187,10 @@ _PATH_RANGES: Mapping[str, _Range] = {
 }
 
 
-def require_values(new: QpAttributes, mask: QpMask, port_mtu: Mtu) -> None:
+def require_values(new: QpAttributes, mask: QpMask, port_mtu: Mtu, pkeys: int = 1) -> None:
     """Raise ``VerbsError`` unless every attribute in ``mask`` has a valid value."""
+    if mask & QpMask.PKEY_INDEX:
+        _require_within("pkey_index", new.pkey_index, (0, pkeys - 1))
     for bit, (name, allowed) in _RANGES.items():
         if mask & bit:
             _require_within(name, getattr(new, name), allowed)

@@ -39,6 +39,7 @@ from emulator.roce.state import (
     RQE,
     WQE,
 )
+from emulator.wire.bth import DEFAULT_PKEY
 from kvlane.errors import CapacityError, QueueFullError, VerbsError
 from kvlane.seams import Rng
 from kvlane.verbs.enums import Mtu, QpState, QpType, WcStatus
@@ -81,6 +82,8 @@ class QpTable:
         self._caps: dict[int, QpCaps] = {}
         self.observer: EngineObserver | None = None
         """Called after every modify; set by ``RoceEngine.observe``."""
+        self.pkeys: Sequence[int] = (DEFAULT_PKEY,)
+        """The port's P_Key table."""
         self.line_rate_bps = 0
         """The highest rate of a connected queue pair under congestion control."""
         self.congestion_algorithm = CongestionAlgorithm.NONE
@@ -244,7 +247,7 @@ class QpTable:
         wanted = new.qp_state if mask & QpMask.STATE else current
         kind = QpType(int(self.table[index].kind))
         require_modify(kind, current, wanted, mask)
-        require_values(new, mask, Mtu.from_bytes_size(int(self._nic.port_mtu)))
+        require_values(new, mask, Mtu.from_bytes_size(int(self._nic.port_mtu)), len(self.pkeys))
         if mask & QpMask.AV and new.ah.sgid_index >= len(self._gids):
             raise VerbsError(f"ah.sgid_index: the port has no GID {new.ah.sgid_index}")
         if wanted == QpState.RESET:
@@ -269,6 +272,8 @@ class QpTable:
                 setattr(known, name, getattr(new, name))
         if mask & QpMask.ACCESS_FLAGS:
             qp.access = int(known.qp_access_flags)
+        if mask & QpMask.PKEY_INDEX:
+            qp.pkey = self.pkeys[known.pkey_index]
         if mask & QpMask.QKEY:
             qp.qkey = known.qkey
         if mask & QpMask.AV:

@@ -11,7 +11,7 @@ import tempfile
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from emulator.cm.rendezvous import has_cm_listener
@@ -175,9 +175,10 @@ def both_directions(row: ProgramRow) -> Iterator[ProgramRun]:
             with DeviceServer(FabricConfig(devices=2)) as sound, DeviceServer(failing) as client:
                 yield _run(row, sound, client)
         return
+    config = FabricConfig(like=row.like, link_layer=row.link_layer)
     with (
-        DeviceServer(FabricConfig(faults=row.faults, seed=1, like=row.like)) as a,
-        DeviceServer(FabricConfig(seed=2, like=row.like)) as b,
+        DeviceServer(replace(config, faults=row.faults, seed=1)) as a,
+        DeviceServer(replace(config, seed=2)) as b,
     ):
         yield _run(row, b, a)
         yield _run(row, a, b)

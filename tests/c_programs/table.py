@@ -41,6 +41,7 @@ class ProgramRow:
     """Faults of the client's first device, which must all happen. Both ends then have two."""
     like: str = "soft-roce"
     """With another profile, neither end may have a finding."""
+    link_layer: str = "ethernet"
     expected: tuple[ProgramEnding, ...] = (ProgramEnding.WELL,)
     uses_cm: bool = False
     """The server listens through librdmacm, not on a TCP port."""
@@ -59,7 +60,16 @@ def _strict(row: ProgramRow) -> ProgramRow:
         name=f"{row.name}, like connectx",
         command=row.command.replace("kvlane0", "mlx5_0"),
         like="connectx",
-        is_quick=row.name == "ib_send_bw",
+        is_quick=row.name in ("ib_send_bw", "ib_write_bw --sl=3 --pkey_index=1, InfiniBand"),
+    )
+
+
+def _on_infiniband(row: ProgramRow, options: str = "") -> ProgramRow:
+    return replace(
+        row,
+        name=f"{row.name}{options}, InfiniBand",
+        command=row.command.replace(" -g 0", "") + options,
+        link_layer="infiniband",
     )
 
 
@@ -200,6 +210,16 @@ _LENIENT_ROWS = (
         "Open MPI over libfabric", "--mca pml cm --mca mtl ofi --mca mtl_ofi_provider_include verbs"
     ),
     _python("pyverbs", "python3-pyverbs", _PYVERBS, 1 << 20),
+    _on_infiniband(
+        replace(_DEVINFO, prints=r"port_lid:\s+[1-9].*\n.*\n\s+link_layer:\s+InfiniBand")
+    ),
+    _on_infiniband(_RC),
+    _on_infiniband(_RC, " -g 0"),
+    _on_infiniband(_pingpongs("ud")[0]),
+    _on_infiniband(_perftest("ib_write_bw"), " --sl=3 --pkey_index=1"),
+    _on_infiniband(_perftest("ib_read_bw"), " --sl=15 --pkey_index=2"),
+    _on_infiniband(_perftest("ib_send_lat", 64, 100), " --sl=1 --pkey_index=1"),
+    _on_infiniband(_perftest("ib_write_bw -R")),
 )
 _ALSO_STRICT = ("perftest", "ucx-utils", "libfabric-bin", "openmpi-bin", *WHEELS)
 ROWS = _LENIENT_ROWS + tuple(

@@ -48,3 +48,10 @@ def test_program_ends_as_expected_in_both_directions(
 def test_control_a_wrong_run_fails(change: dict[str, Any]) -> None:
     row = replace(_installed("ibv_rc_pingpong"), **change)
     assert {run.ending for run in both_directions(row)} == {ProgramEnding.FAILS}
+
+
+def test_control_perftest_fails_between_two_partitions() -> None:
+    row = _installed("ib_write_bw --sl=3 --pkey_index=1, InfiniBand")
+    run = next(both_directions(replace(row, client=f"--pkey_index=2 {row.client}")))
+    assert run.ending is ProgramEnding.FAILS
+    assert "Failed status 12" in run.output  # IBV_WC_RETRY_EXC_ERR

@@ -8,6 +8,7 @@
 #include <string.h>
 #include <sys/socket.h>
 #include <sys/un.h>
+#include <time.h>
 #include <unistd.h>
 
 /* A forked child closes its copies of all channels. It thus cannot destroy its parent's objects,
@@ -135,6 +136,12 @@ static int receive_reply(int fd, struct kv_reply *reply)
     return EMFILE;
 }
 
+static void sleep_ms(int64_t ms)
+{
+    struct timespec rest = {ms / 1000, ms % 1000 * 1000000};
+    TEMP_FAILURE_RETRY(nanosleep(&rest, &rest));
+}
+
 int kv_request(struct kv_channel *channel, struct kv_reply *reply, const char *name,
                const int64_t *words, size_t count)
 {
@@ -146,12 +153,15 @@ int kv_request(struct kv_channel *channel, struct kv_reply *reply, const char *n
 
     if (channel->fd < 0)
         return REFUSE(name, EBADF, KV_INHERITED);
+    reply = reply ?: &unwanted;
     strncpy(padded, name, sizeof padded - 1);
     pthread_setcancelstate(PTHREAD_CANCEL_DISABLE, &cancel_state);
     pthread_mutex_lock(&channel->lock);
     if (TEMP_FAILURE_RETRY(sendmsg(channel->fd, &message, MSG_NOSIGNAL)) > 0)
-        error = receive_reply(channel->fd, reply ? reply : &unwanted);
+        error = receive_reply(channel->fd, reply);
     pthread_mutex_unlock(&channel->lock);
+    if (error == ETIMEDOUT && reply->count) /* without the lock, so that other threads go on */
+        sleep_ms(reply->words[0]);
     pthread_setcancelstate(cancel_state, NULL);
     if (error)
         errno = error;

@@ -109,6 +109,7 @@ struct ibv_context *ibv_open_device(struct ibv_device *device)
     context->mtu = *next++;
     context->gid_table_length = *next++;
     context->is_strict = *next++;
+    context->lid = *next++;
 #define GET(field) context->attributes.field = *next++;
     KV_EACH_DEVICE_FIELD(GET)
     context->page_fd = reply.fds[PAGE_FD];

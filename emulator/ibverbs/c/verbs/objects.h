@@ -32,6 +32,7 @@ struct kv_context {
     enum ibv_mtu mtu;
     int gid_table_length;
     bool is_strict; /* see DeviceProfile */
+    uint16_t lid;   /* 0 on Ethernet */
     struct ibv_device_attr attributes;
 
     pthread_mutex_t ring_lock;

@@ -65,7 +65,12 @@ int ibv_init_ah_from_wc(struct ibv_context *context, uint8_t port, struct ibv_wc
     union ibv_gid own = is_ipv6 ? grh->dgid : ipv4_gid(ipv4 + IPV4_DESTINATION);
     struct ibv_gid_entry row;
 
-    *path = (struct ibv_ah_attr){.sl = wc->sl, .is_global = 1, .port_num = port};
+    *path = (struct ibv_ah_attr){.sl = wc->sl, .port_num = port};
+    if (kv_context_of(context)->lid) { /* the sender's virtual GID holds its LID */
+        path->dlid = (be64toh(grh->sgid.global.interface_id) >> 48) - KV_LID_OFFSET;
+        return 0;
+    }
+    path->is_global = 1;
     path->grh.dgid = is_ipv6 ? grh->sgid : ipv4_gid(ipv4 + IPV4_SOURCE);
     path->grh.traffic_class = is_ipv6 ? first_word >> 20 : ipv4[IPV4_TOS];
     path->grh.flow_label = is_ipv6 ? first_word & 0xfffff : 0;

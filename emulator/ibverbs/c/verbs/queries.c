@@ -3,8 +3,11 @@
 
 #include <time.h>
 
-enum { WIDTH_4X = 2, SPEED_25_GBPS = 32, LINK_UP = 5, SYSFS_ROCE_V2 = 1, DEFAULT_PKEY = 0xffff };
+enum { WIDTH_4X = 2, SPEED_25_GBPS = 32, LINK_UP = 5, SYSFS_ROCE_V2 = 1 };
 enum { GID_ROWS = 1024, POLLING = 2 };
+
+/* An Ethernet port has only the first. */
+static const uint16_t pkeys[] = {KV_PKEYS};
 
 /* Fill a struct whose size comes from the program's header, which may be older or newer. */
 static int hand_over(void *theirs, size_t their_bytes, const void *ours, size_t our_bytes)
@@ -50,7 +53,7 @@ static int query_port(struct ibv_context *context, uint8_t port, struct ibv_port
                                 .gid_tbl_len = kv_context_of(context)->gid_table_length,
                                 .port_cap_flags = IBV_PORT_CM_SUP | IBV_PORT_IP_BASED_GIDS,
                                 .max_msg_sz = KV_MAX_MESSAGE_BYTES,
-                                .pkey_tbl_len = 1,
+                                .pkey_tbl_len = kv_context_of(context)->attributes.max_pkeys,
                                 .max_vl_num = 1,
                                 .active_width = WIDTH_4X,
                                 .active_speed = SPEED_25_GBPS,
@@ -58,6 +61,12 @@ static int query_port(struct ibv_context *context, uint8_t port, struct ibv_port
                                 .link_layer = IBV_LINK_LAYER_ETHERNET,
                                 .flags = IBV_QPF_GRH_REQUIRED};
 
+    if ((all.lid = kv_context_of(context)->lid)) {
+        all.sm_lid = KV_SM_LID;
+        all.link_layer = IBV_LINK_LAYER_INFINIBAND;
+        all.port_cap_flags = IBV_PORT_CM_SUP;
+        all.flags = 0;
+    }
     return check_port(port) ?: hand_over(out, nbytes, &all, sizeof all);
 }
 
@@ -89,6 +98,8 @@ static int query_row(struct ibv_context *context, uint32_t port, uint32_t index,
         return error ?: ENODATA;
     kv_get_gid(&row->gid, reply.words);
     row->gid_type = reply.words[2] ? IBV_GID_TYPE_ROCE_V2 : IBV_GID_TYPE_ROCE_V1;
+    if (kv_context_of(context)->lid)
+        row->gid_type = IBV_GID_TYPE_IB;
     row->ndev_ifindex = reply.words[3];
     return 0;
 }
@@ -152,17 +163,23 @@ ssize_t _ibv_query_gid_table(struct ibv_context *context, struct ibv_gid_entry *
 
 int ibv_query_pkey(struct ibv_context *context, uint8_t port, int index, __be16 *pkey)
 {
-    *pkey = DEFAULT_PKEY;
-    if (index)
-        return kv_minus_one(REFUSE("query_pkey", EINVAL, "there is no P_Key %d; use 0", index));
+    int count = kv_context_of(context)->attributes.max_pkeys;
+
+    if (index < 0 || index >= count)
+        return kv_minus_one(
+            REFUSE("query_pkey", EINVAL, "there is no P_Key %d; stay below %d", index, count));
+    *pkey = htobe16(pkeys[index]);
     return kv_minus_one(check_port(port));
 }
 
 int ibv_get_pkey_index(struct ibv_context *context, uint8_t port, __be16 pkey)
 {
-    if (port == PORT && pkey == DEFAULT_PKEY)
-        return 0;
-    return kv_minus_one(REFUSE("get_pkey_index", ENOENT, "only port 1 has a P_Key; it is 0xffff"));
+    for (int index = 0; index < kv_context_of(context)->attributes.max_pkeys; index++)
+        if (port == PORT && pkey == htobe16(pkeys[index]))
+            return index;
+    return kv_minus_one(REFUSE("get_pkey_index", ENOENT,
+                               "port %u has no P_Key %#x; use one of port 1, such as 0xffff", port,
+                               be16toh(pkey)));
 }
 
 static int query_rt_values(struct ibv_context *context, struct ibv_values_ex *values)
