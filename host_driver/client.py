@@ -93,7 +93,10 @@ class Dpu(Client, OffloadCalls[Coroutine[Any, Any, OffloadResult]]):
         return await self._call(Session.exist, keys)
 
     async def delete(self, keys: Keys) -> NDArray[np.uint8]:
-        """Delete blocks, and return each key's ``KeyStatus``."""
+        """Delete blocks, and return each key's ``KeyStatus``.
+
+        ``ABORTED`` means not confirmed. If that lasts, ``kvlane status`` names cause and remedy.
+        """
         return await self._call(Session.delete, keys)
 
     async def conversation(self, name: str, **options: Unpack[ConversationOptions]) -> Conversation:

@@ -76,7 +76,7 @@ class SyncDpu(Client, OffloadCalls[OffloadResult]):
         return self._call(Session.exist, keys)
 
     def delete(self, keys: Keys) -> NDArray[np.uint8]:
-        """Delete blocks, and return each key's ``KeyStatus``."""
+        """Delete blocks, and return each key's ``KeyStatus``; see ``Dpu.delete``."""
         return self._call(Session.delete, keys)
 
     def conversation(self, name: str, **options: Unpack[ConversationOptions]) -> SyncConversation:

@@ -44,8 +44,7 @@ REMEDIES = {
     "certificate_expires": "renew it, because no new host or member connects after its end",
     "certificate_refused": "the former certificate stays in use until the files work",
     "reload_refused": "the former settings stay in force until a reload succeeds",
-    "member_away": "start the member, or see its status if it runs; `kvlane cluster forget` is "
-    "for one whose files are gone for good",
+    "member_away": "otherwise start the member, or see its status if it runs",
     "blocks_withheld": "start or forget any members that it waits for; else `kvlane cluster "
     "keep` serves the blocks, even deleted and overwritten ones, and `kvlane cluster drop` deletes "
     "them all",

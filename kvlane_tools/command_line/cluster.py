@@ -25,6 +25,7 @@ from kvlane.settings.key_file import add_key
 from kvlane_tools.command_line import options
 from kvlane_tools.command_line.access import reaches_agent
 from kvlane_tools.command_line.cluster_progress import drain_text, repair_text, showing_drain
+from kvlane_tools.command_line.remedies import echo_remedies
 
 _STATUS = {
     "members": "{alive_members} alive, {suspect_members} suspect, {dead_members} dead, "
@@ -105,6 +106,8 @@ def status(target: str, tls_directory: str, as_json: bool) -> None:
     facts = {"address": view.address, **figures, "settings": settings}
     facts |= {"name": view.name, "advice": view.advice}
     _show(facts | {"conditions": conditions}, as_json, rows)
+    if not as_json:
+        echo_remedies(conditions, target, tls_directory)
 
 
 @_command

@@ -18,6 +18,7 @@ from kvlane.report.units import bytes_text, drive_writes_text
 from kvlane_tools.command_line import options
 from kvlane_tools.command_line.access import reaches_agent
 from kvlane_tools.command_line.agent_report import AgentReport, LookupCounts, Value, number
+from kvlane_tools.command_line.remedies import echo_remedies
 
 _LINES_BESIDE_NAMESPACES = 16
 _MOST_TENANTS = 8
@@ -49,6 +50,7 @@ def status(target: str, everything: bool, tls_directory: str, as_json: bool) -> 
         return
     parts = report.to_tables() if everything else screen(report, terminal_lines())
     click.echo(terminal_text(*parts), nl=False)
+    echo_remedies(report.conditions, target, tls_directory)
 
 
 def screen(report: AgentReport, lines: int) -> list[Table | Text]:

@@ -182,7 +182,7 @@ def test_a_drop_is_refused_while_fewer_journals_than_copies_can_note_it(tmp_path
             two.process.terminate()
             assert two.process.wait() == 0
             cluster.settle()
-            with pytest.raises(errors.ConversationUnavailableError, match="start or forget it"):
+            with pytest.raises(errors.ConversationUnavailableError, match="cluster forget"):
                 chat.drop()
             assert heard(chat) == said
             command(one, "forget", two.address)

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import shlex
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import numpy as np
 import pytest
+from click.testing import CliRunner
 
 import host_driver
 from host_driver import KeyStatus
-from kvlane.errors import AgentUnreachableError, DrainingError
+from kvlane.errors import AgentUnreachableError, ConversationUnavailableError, DrainingError
 from kvlane_tools.cluster.local import LocalAgent
+from kvlane_tools.command_line.main import main
 from tests.support.chats import figure, host, say, stats
 from tests.support.clusters import (
     cluster_of,
@@ -91,6 +94,34 @@ def test_a_delete_is_aborted_while_it_is_unknown_whether_a_member_runs(tmp_path:
             assert not any(retrieved(dpu, KEYS))
         cluster.settle()
         assert delete_at(newcomer) == NOT_FOUND
+
+
+@pytest.mark.slow
+def test_status_prints_the_command_that_ends_the_trouble_of_a_lost_pod() -> None:
+    with cluster_of(2, "--set=cluster.network=local") as cluster:
+        stays, lost = cluster.agents
+        with frozen(lost.process.pid):  # a lost pod's address refuses no connection
+            successor = cluster.add()
+            named = f"`kvlane cluster forget {lost.address}`"
+            for agent in stays, successor:
+                wait_until(lambda agent=agent: named in conditions(agent).get("member_away", ""))
+            assert delete_at(stays) == ABORTED
+            assert "a DELETE is not confirmed: " + lost.address in stays.log.read_text()
+            with host(stays) as talker:
+                say(chat := talker.conversation("a"), 1, 5)
+                with pytest.raises(ConversationUnavailableError, match="`kvlane status` prints"):
+                    chat.drop()
+
+                line = CliRunner().invoke(main, ["status", stays.control]).output.splitlines()[-1]
+                assert line == command(stays, "status").splitlines()[-1]
+                program, *words = shlex.split(line)
+                assert (program, CliRunner().invoke(main, words).exit_code) == ("kvlane", 0)
+                for agent in stays, successor:
+                    wait_until(lambda agent=agent: "member_away" not in conditions(agent))
+                    wait_until(lambda agent=agent: delete_at(agent) == NOT_FOUND)
+                talker.conversation("a").drop()
+            assert "forget" not in command(stays, "status")
+            lost.kill()
 
 
 @pytest.mark.slow

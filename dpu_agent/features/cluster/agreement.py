@@ -6,6 +6,7 @@ import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Container, Mapping, Sequence
 from typing import NamedTuple
 
+from dpu_agent.features.cluster.away import way_out
 from dpu_agent.features.cluster.conversation_copies import ConversationCopies, Found
 from dpu_agent.features.cluster.deletions import Deletions
 from dpu_agent.features.cluster.edge import Edge
@@ -136,7 +137,7 @@ class Agreement:
                 return
         raise ConversationUnavailableError(
             f"{unaware[0].address} does not answer, and may drop the conversation without knowing "
-            f"the new members here; bring it back, or forget it if it is gone for good"
+            f"the new members here; bring it back, or {way_out(unaware[0].address)}"
         )
 
     async def _move_head(self, conversation: bytes, former: Head, new: Head) -> None:
@@ -165,7 +166,7 @@ class Agreement:
         if len(absent := self._may_run(self._unheard(()))) >= node.settings.copies:
             raise ConversationUnavailableError(
                 f"etcd does not know the conversation, and {absent[0]} does not answer, so it may "
-                f"have been dropped; start or forget that member, and call again"
+                f"have been dropped; start that member and call again, or {way_out(absent[0])}"
             )
 
     async def _require_outdated(self, record: ConversationRecord, head: Head) -> None:
@@ -332,7 +333,7 @@ class Agreement:
         if journals < copies or (self._heads is None and running >= copies):
             raise ConversationUnavailableError(
                 f"{unheard[0].address} may have a copy of the conversation, and does not answer, "
-                f"so the drop {effect}; start or forget it, and call again"
+                f"so the drop {effect}; start it and call again, or {way_out(unheard[0].address)}"
             )
 
     async def _bury(self, heads: Heads, conversation: bytes, new: Head) -> None:

@@ -11,6 +11,7 @@ from copy import copy
 from functools import partial
 
 from dpu_agent.cache.store import Statuses
+from dpu_agent.features.cluster.away import away_cause
 from dpu_agent.features.cluster.edge import TCP_TIMEOUT_S, Edge
 from dpu_agent.features.cluster.journal_file import NAME, JournalFile
 from dpu_agent.features.cluster.sockets import PEER_ERRORS, Channel
@@ -100,6 +101,9 @@ class Deletions:
         """Carry out a host's DELETE on all members."""
         search = await self._edge.search(Search.delete, keys)
         self._note_behind(search)
+        is_refused = KeyStatus.ABORTED in search.statuses and not self._node.confirms_deletions()
+        if is_refused and (cause := away_cause(self._node)):
+            self._edge.warn("a DELETE is not confirmed: %s", cause)
         return search.statuses
 
     async def spread(self, deletion: Deletion, former_keys: bytes = b"") -> Search:

@@ -22,6 +22,7 @@ from dpu_agent.core.feature import AgentParts
 from dpu_agent.data.remote.deferred import DeferredCommand, Execute
 from dpu_agent.features.cluster.advisor import Advisor
 from dpu_agent.features.cluster.announcer import BlockAnnouncer
+from dpu_agent.features.cluster.away import away_cause
 from dpu_agent.features.cluster.claims import Claims
 from dpu_agent.features.cluster.commands import Commands
 from dpu_agent.features.cluster.conversation_copies import ConversationCopies
@@ -66,7 +67,6 @@ from kvlane.limits import KEY_BYTES
 
 _FIRST_JOIN_S = 1.0
 _HOSTS_MOVE_S, _LOOK_FOR_HOSTS_S = 30.0, 0.1
-_MOST_NAMED = 8
 _ANY_HOST = re.compile(r"(^|(?<=//))(\*|0\.0\.0\.0|\[::\])(?=:)")
 _log = logging.getLogger(__name__)
 
@@ -386,13 +386,8 @@ class ClusterMember:
         return await self.edge.ask_again(request.peer.address, request.packet)
 
     def _away(self) -> dict[str, str]:
-        if not (away := self.node.roster.away()):
-            return {}
-        named = ", ".join(away[:_MOST_NAMED]) + ", ..." * (len(away) > _MOST_NAMED)
-        effect = "deletions are noted for that"
-        if not self.node.confirms_deletions():
-            effect = "each DELETE answers ABORTED"
-        return {"member_away": f"{named} may return with blocks, so {effect}"}
+        cause = away_cause(self.node)
+        return {"member_away": cause} if cause else {}
 
     def _unmet_seeds(self) -> dict[str, str]:
         node = self.node

@@ -18,6 +18,7 @@ from kvlane.errors import ConversationUnavailableError
 
 IsFresh = Callable[[ConversationRecord], bool]
 """Says whether a check covers a record. Another side may have arrived since it ran."""
+_IF_LOST = "if it is gone for good, `kvlane status` prints the `kvlane cluster forget` to run"
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,7 +34,7 @@ def out_of_reach(name: str, unheard: Sequence[str]) -> ConversationUnavailableEr
     """Return the error for a conversation that only silent members can have."""
     return ConversationUnavailableError(
         f"conversation {name!r} may be with {', '.join(unheard[:3])}, which does not answer; "
-        f"start that member, or see `kvlane cluster forget`"
+        f"start that member; {_IF_LOST}"
     )
 
 
@@ -41,7 +42,7 @@ def unconfirmed_drop(unheard: Sequence[str]) -> ConversationUnavailableError:
     """Return the error for a drop that has reached only the members that answer."""
     return ConversationUnavailableError(
         f"{unheard[0]} does not answer, and may have a conversation of this name too, so the drop "
-        f"is applied but not confirmed; start or forget that member, and call again"
+        f"is applied but not confirmed; start that member, and call again; {_IF_LOST}"
     )
 
 

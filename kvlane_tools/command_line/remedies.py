@@ -1,0 +1,21 @@
+"""The commands that an agent's conditions name, completed so that an operator can paste them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import click
+
+from kvlane.cluster.forgetting import addresses_to_forget, forget_command
+
+
+def echo_remedies(conditions: Mapping[str, str], target: str, tls_directory: str) -> None:
+    """Print each command on a line of its own, since a table would wrap it.
+
+    It reaches the agent in the same way as the command that prints it.
+    """
+    if addresses := addresses_to_forget(conditions.get("member_away", "")):
+        tls = ["--tls-directory", str(tls_directory)] if tls_directory else []
+        click.echo("\nOnly for a member that is gone for good:")
+        for address in addresses:
+            click.echo(f"  {forget_command(address, '--target', target, *tls)}")
