@@ -72,11 +72,30 @@ def _states(port: ProgramPort) -> dict[str, str | None]:
     return {f"{folder}/{name}": text for name, text in texts.items()}
 
 
+def _move_device(root: Path, port: ProgramPort, *, is_present: bool) -> None:
+    """Put a device's files where programs look for them, or aside."""
+    uverbs = f"uverbs{port.device.index}"
+    for name in (
+        f"sys/class/infiniband/{port.device.name}",
+        f"sys/class/infiniband_verbs/{uverbs}",
+        f"dev/infiniband/{uverbs}",
+    ):
+        shown = root / name
+        aside = root / f"removed-{name.replace('/', '-')}"
+        source, target = (aside, shown) if is_present else (shown, aside)
+        with suppress(FileNotFoundError):  # it is there already
+            source.rename(target)
+
+
 def write_states(root: Path, ports: Sequence[ProgramPort]) -> None:
     """Write the ports' states and GIDs, each file in one step."""
     with _writing:
-        texts = {name: text for port in ports for name, text in _states(port).items()}
-        for name, text in (texts | rdma_command.answers(ports)).items():
+        present = [port for port in ports if port.faults.is_present]
+        for port in ports:
+            _move_device(root, port, is_present=port in present)
+        texts = {name: text for port in present for name, text in _states(port).items()}
+        texts |= dict.fromkeys(rdma_command.answers(ports))
+        for name, text in (texts | rdma_command.answers(present)).items():
             path = root / name
             if text is None:
                 path.unlink(missing_ok=True)

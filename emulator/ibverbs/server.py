@@ -84,7 +84,8 @@ class _Visitor:
             self._handler.admit(VERBS[name], words)
 
     def on_get_device_list(self) -> Reply:
-        return Reply([port.device.guid for port in self._ports])
+        """Return the GUID of each device, or 0 for a removed one."""
+        return Reply([port.device.guid if port.faults.is_present else 0 for port in self._ports])
 
     def on_explain(self, code: int, *words: int) -> None:
         text = array.array("q", words).tobytes().partition(b"\0")[0]

@@ -47,6 +47,9 @@ class FaultTarget(Protocol):
     def set_state(self, *, is_up: bool) -> None:
         """Take the port up or down."""
 
+    def set_presence(self) -> None:
+        """Show or hide the device, as its injector's ``is_present`` says."""
+
     def move_gids(self) -> None:
         """Give all GIDs new indices."""
 
@@ -62,6 +65,7 @@ class Injector:
         self.due = np.zeros(len(Verb), np.int64)
         """The next call of each verb that has a fault, or 0. A port may share both arrays."""
         self.is_port_up = True
+        self.is_present = True
         self.broken_qps: set[int] = set()
         """The numbers of the queue pairs that have failed through the plan."""
         self.happened: list[str] = []
@@ -100,8 +104,9 @@ class Injector:
             self._show_due()
 
     def was_down(self, within_s: float) -> bool:
-        """Whether the port is down, or was so lately."""
-        return not self.is_port_up or time.monotonic() - self._came_up_s <= within_s
+        """Whether the port is down or its device removed, or was so lately."""
+        is_down = not (self.is_port_up and self.is_present)
+        return is_down or time.monotonic() - self._came_up_s <= within_s
 
     def is_dead(self, context: EventSink) -> bool:
         """Whether a context has had a fatal error."""
@@ -110,7 +115,11 @@ class Injector:
     def add_context(self, context: EventSink) -> None:
         """Send the events of port and device to a context."""
         with self._lock:
-            self._live.add(context)
+            if self.is_present:
+                self._live.add(context)
+            else:  # the device has gone while it was being opened
+                self._dead.add(context)
+                context.put(AsyncEvent(EventType.DEVICE_FATAL, 0))
 
     def remove_context(self, context: EventSink) -> None:
         """Forget a closed context. This takes no lock, since a finaliser may call it."""
@@ -126,6 +135,8 @@ class Injector:
                 self.calls[verb] += 1
                 number = int(self.calls[verb])
             self.reach(verb, number, qp, ahead)
+        if verb is Verb.OPEN_DEVICE and not self.is_present:
+            raise InjectedError(errno.ENODEV, os.strerror(errno.ENODEV))
         if context in self._dead and verb not in _AFTER_FATAL:
             raise InjectedError(errno.EIO, os.strerror(errno.EIO))
 
@@ -173,6 +184,8 @@ class Injector:
             Effect.PORT_UP: lambda: self._set_port(is_up=True),
             Effect.GID_CHANGE: self._change_gids,
             Effect.DEVICE_FATAL: self._end_contexts,
+            Effect.DEVICE_REMOVE: self._remove_device,
+            Effect.DEVICE_ADD: self._add_device,
             Effect.WC_ERROR: lambda: self._fail_send(qp, WcStatus(fault.value), ahead),
         }
         self.happened.append(fault.text)
@@ -195,6 +208,17 @@ class Injector:
     def _change_gids(self) -> None:
         self._port.move_gids()
         self._tell_contexts(EventType.GID_CHANGE)
+
+    def _remove_device(self) -> None:
+        self.is_present = False
+        self._port.set_presence()
+        self._end_contexts()
+
+    def _add_device(self) -> None:
+        if not self.is_present:
+            self._came_up_s = time.monotonic()
+            self.is_present = True
+            self._port.set_presence()
 
     def _end_contexts(self) -> None:
         """End the open contexts. Later ones work, as after the reset of a card."""

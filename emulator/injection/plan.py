@@ -54,6 +54,8 @@ class Effect(Enum):
     PORT_UP = "port_up"
     GID_CHANGE = "gid_change"
     DEVICE_FATAL = "device_fatal"
+    DEVICE_REMOVE = "device_remove"
+    DEVICE_ADD = "device_add"
     QP_FATAL = "qp_fatal"
     WC_ERROR = "wc_error"
     FAIL = "fail"

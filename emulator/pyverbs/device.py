@@ -83,6 +83,7 @@ def get_device_list() -> list[Device]:
             device.index,
         )
         for device in fabric.devices()
+        if device.is_present
     ]
 
 

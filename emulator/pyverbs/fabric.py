@@ -145,6 +145,12 @@ class RdmaDevice:
         """The GUID as a big-endian integer."""
         self._port: Port | None = None
 
+    @property
+    def is_present(self) -> bool:
+        """False while a fault has removed the device."""
+        port = self._port
+        return port is None or port.faults.is_present
+
     def open(self) -> Port:
         """Return the port, opening it on first use. All contexts of the process share it."""
         with _lock:
@@ -251,7 +257,11 @@ class Port:
 
     def set_state(self, *, is_up: bool) -> None:
         """Take the port up or down. Only ``faults`` calls this, and tells the contexts."""
-        self.nic.set_carrier(is_up=is_up)
+        self.nic.set_carrier(is_up=is_up and self.faults.is_present)
+
+    def set_presence(self) -> None:
+        """Follow the removal or the return of the device. A removed one loses all packets."""
+        self.set_state(is_up=self.faults.is_port_up)
 
     def move_gids(self) -> None:
         """Give all GIDs new indices. That of an InfiniBand port never moves."""

@@ -1,4 +1,4 @@
-"""C programs see InfiniBand ports, and devices on separate networks."""
+"""C programs see InfiniBand ports, separate networks, and devices that go and return."""
 
 import os
 import subprocess
@@ -18,7 +18,7 @@ TEN = "a,a,a,a,a,a,a,a,a,b"
 
 @pytest.fixture(scope="module")
 def program(tmp_path_factory):
-    return build_program("fabrics", tmp_path_factory.mktemp("fabrics"), "-pthread")
+    return build_program("fabrics", tmp_path_factory.mktemp("fabrics"), "-pthread", "-lrdmacm")
 
 
 def findings_of(program, name, **options):
@@ -78,6 +78,29 @@ def test_the_wait_for_a_neighbour_delays_only_its_thread(program, monkeypatch):
         finally:
             process.kill()
     assert process.wait() == 0
+
+
+@SLOW
+@pytest.mark.parametrize("link_layer", ["ethernet", "infiniband"])
+def test_a_removed_device_is_gone_until_it_is_added(program, link_layer):
+    faults = "kvlane0/device_remove@post_send:1,kvlane0/device_add@post_send:2"
+    assert findings_of(program, "removal", link_layer=link_layer, faults=faults) == []
+
+
+@SLOW
+def test_a_device_may_come_late(rdma_devices):
+    def listed():
+        script = "ls /sys/class/infiniband; rdma link; rdma dev show kvlane0; ibv_devices"
+        env = rdma_devices.server.environment(os.environ)
+        done = subprocess.run(["sh", "-c", script], env=env, capture_output=True, text=True)
+        return [done.stdout.count(device.name) for device in rdma_devices]
+
+    before = listed()
+    rdma_devices[0].set_faults("device_remove,port_down,port_up")
+    assert listed() == [0, before[1]]
+    rdma_devices[0].set_faults("device_add")
+    assert listed() == before
+    assert before[0] >= 3
 
 
 @SLOW

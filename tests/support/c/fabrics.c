@@ -1,8 +1,9 @@
-/* Checks of InfiniBand ports and of separate networks. The first argument names one. */
+/* Checks of InfiniBand ports, separate networks and removed devices. The first argument names one. */
 #include "connected.h"
 
 #include <endian.h>
 #include <pthread.h>
+#include <rdma/rdma_cma.h>
 #include <stdatomic.h>
 #include <stdbool.h>
 #include <time.h>
@@ -185,6 +186,30 @@ static void check_meanwhile(void)
     CHECK(!has_failed);
 }
 
+/* The first post_send removes the first device, and the second brings it back. */
+static void check_removal(void)
+{
+    struct ibv_async_event event;
+    int left;
+
+    open_both(1, IBV_QPT_RC);
+    connect_with(towards(&other), IBV_WC_WR_FLUSH_ERR);
+    CHECK(!ibv_get_async_event(one.context, &event) && event.event_type == IBV_EVENT_DEVICE_FATAL);
+    struct ibv_device **list = ibv_get_device_list(&left);
+    CHECK(left == 1 && list[0] == devices[1] && !list[1]);
+    CHECK(!ibv_open_device(devices[0]) && errno == ENODEV);
+    CHECK(access(devices[0]->ibdev_path, F_OK) && access("/dev/infiniband/uverbs0", F_OK));
+    struct ibv_context **contexts = rdma_get_devices(&left);
+    CHECK(left == 1 && contexts[0]->device == devices[1]);
+
+    write_ends_with(IBV_WC_WR_FLUSH_ERR);
+    CHECK(!ibv_alloc_pd(one.context) && errno == EIO);
+    CHECK((devices = ibv_get_device_list(&left)) && left == 2);
+    CHECK(!access(devices[0]->ibdev_path, F_OK) && !access("/dev/infiniband/uverbs0", F_OK));
+    open_both(1, IBV_QPT_RC);
+    connect_with(towards(&other), IBV_WC_SUCCESS);
+}
+
 int main(int argc, char **argv)
 {
     CHECK(argc > 1 && (devices = ibv_get_device_list(&count)));
@@ -196,6 +221,8 @@ int main(int argc, char **argv)
         check_networks();
     else if (!strcmp(argv[1], "meanwhile"))
         check_meanwhile();
+    else if (!strcmp(argv[1], "removal"))
+        check_removal();
     else
         check_wrong(argv[1]);
     return 0;

@@ -68,12 +68,13 @@ bool kvlane_is_dead(struct ibv_context *context);
 
 static struct ibv_pd *open_domain(int index)
 {
-    int count;
-    struct ibv_device **devices = ibv_get_device_list(&count);
+    struct ibv_device **devices = ibv_get_device_list(NULL), **device = devices;
 
     if (!devices)
         return NULL;
-    struct ibv_context *context = index < count ? ibv_open_device(devices[index]) : kv_null(ENODEV);
+    while (*device && ibv_get_device_index(*device) != index)
+        device++;
+    struct ibv_context *context = *device ? ibv_open_device(*device) : kv_null(ENODEV);
     struct ibv_pd *pd = context ? kvlane_alloc_default_pd(context) : NULL;
     int error = errno;
 
@@ -108,11 +109,14 @@ int kv_use_device(struct rdma_cm_id *id, int index)
 struct ibv_context **rdma_get_devices(int *count)
 {
     struct ibv_context **contexts = calloc(KV_MAX_DEVICES + 1, sizeof(void *));
+    struct ibv_device **devices = ibv_get_device_list(NULL);
     struct ibv_pd *pd;
     int found = 0;
 
-    while (contexts && found < KV_MAX_DEVICES && (pd = domain_of(found)))
+    while (contexts && devices && devices[found] &&
+           (pd = domain_of(ibv_get_device_index(devices[found]))))
         contexts[found++] = pd->context;
+    ibv_free_device_list(devices);
     if (count)
         *count = found;
     if (found)

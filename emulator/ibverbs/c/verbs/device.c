@@ -43,13 +43,16 @@ struct ibv_device **ibv_get_device_list(int *count)
     if (error)
         return kv_null(error);
     struct ibv_device **list = calloc(reply.count + 1, sizeof *list);
+    int found = 0;
     for (size_t index = 0; list && index < reply.count && index < KV_MAX_DEVICES; index++) {
-        list[index] = (struct ibv_device *)device_at(index, reply.words[index]);
-        if (!list[index])
+        if (!reply.words[index]) /* it is removed */
+            continue;
+        list[found] = (struct ibv_device *)device_at(index, reply.words[index]);
+        if (!list[found++])
             return kv_discard(list, ENOMEM);
     }
     if (list && count)
-        *count = reply.count;
+        *count = found;
     return list;
 }
 

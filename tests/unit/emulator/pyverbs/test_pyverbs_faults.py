@@ -10,7 +10,7 @@ from emulator.pyverbs import devices
 from emulator.pyverbs import libibverbs_enums as e
 from emulator.pyverbs.addr import AH, AHAttr, GlobalRoute
 from emulator.pyverbs.cq import CQ
-from emulator.pyverbs.device import Context
+from emulator.pyverbs.device import Context, get_device_list
 from emulator.pyverbs.mr import MR
 from emulator.pyverbs.pd import PD
 from emulator.pyverbs.qp import QP, QPAttr, QPInitAttr
@@ -57,6 +57,19 @@ def test_a_changed_gid_has_a_new_index_and_connections_go_on(device):
 
     refused(partial(AH, client.pd, attr=path(0)), errno.EINVAL)
     AH(client.pd, attr=path(1))
+    client.qp.post_send(write(client, server))
+    assert poll(client.cq)[0].status == SUCCESS
+
+
+def test_a_removed_device_is_gone_until_it_is_added(device):
+    client, _ = connected(device.name)
+    device.inject("device_remove")
+    assert async_event(client.context) == e.IBV_EVENT_DEVICE_FATAL
+    assert get_device_list() == []
+    refused(partial(Context, name=device.name), errno.ENODEV)
+    device.inject("device_add")
+    refused(partial(PD, client.context), errno.EIO)
+    client, server = connected(device.name)
     client.qp.post_send(write(client, server))
     assert poll(client.cq)[0].status == SUCCESS
 
