@@ -81,7 +81,7 @@ def _form_request(reader: Any, segment: Any, index: int, position: int) -> bool:
 @kernel
 def _form_requests(reader: Any, segments: Any) -> int:
     """Write the next requests of the queued readings, and return their count."""
-    count, most = 0, min(SUBMITTED_AT_ONCE, QUEUE_DEPTH - reader.in_flight)
+    count, most = 0, min(SUBMITTED_AT_ONCE, reader.depth - reader.in_flight)
     while count < most and reader.queued_head < reader.queued_tail:
         index = words_at(reader.queued, READINGS)[reader.queued_head % READINGS]
         reading = reading_at(reader.readings, index)
@@ -110,7 +110,7 @@ def submit(reader: Any, now: int) -> bool:
             _end_request(reader, words_at(reader.queued, READINGS)[number % READINGS], True)
         reader.queued_head = reader.queued_tail
         return True
-    if reader.in_flight == QUEUE_DEPTH:
+    if reader.in_flight >= reader.depth:
         return False
     address = ssd_tier_at(reader.tier, 0).map
     segments = map_at(address, 0)

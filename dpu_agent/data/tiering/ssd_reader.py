@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 import numpy as np
@@ -40,7 +41,13 @@ class SsdReader:
         record["io_submit"] = context.calls.io_submit
         record["io_getevents"] = context.calls.io_getevents
         record["free_count"], record["waiter_size"] = READINGS, commands
+        record["depth"] = ssd_state.QUEUE_DEPTH
         self.address = int(record.ctypes.data)
+        self.on_close: Callable[[], None] = lambda: None
+
+    def limit(self, requests: int) -> None:
+        """Keep no more requests in flight from now on, but at least one. Any thread may call."""
+        self._record["depth"] = min(max(requests, 1), ssd_state.QUEUE_DEPTH)
 
     def count(self, name: str) -> int:
         """Return one of the counters of ``READER``."""
@@ -56,3 +63,4 @@ class SsdReader:
         """Wait for the reads in flight. The lane's thread must have ended."""
         self._context.close()
         self._arrays["readings"]["begun_at"] = 0
+        self.on_close()

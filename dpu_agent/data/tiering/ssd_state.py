@@ -7,7 +7,7 @@ from kvlane.native.rawmem import int_record, record_accessor
 REQUEST_PAGES = 32
 """The pages of one request. Linux refuses RWF_NOWAIT for a request that it must split."""
 QUEUE_DEPTH = 64
-"""A lane's requests in flight."""
+"""The most requests that a lane has in flight. A shallow device lowers its ``depth``."""
 SUBMITTED_AT_ONCE = 8
 SUMMED_AT_ONCE_BYTES = 128 << 10
 """This and the limit before it keep a turn of the loop short, for the commands that hit memory."""
@@ -55,6 +55,7 @@ READER = int_record(
     "events",  # address of QUEUE_DEPTH IO_EVENT
     "no_wait",  # address of a timespec of zero
     "in_flight",  # requests
+    "depth",  # limit of those, from 1 to QUEUE_DEPTH; Python may change it at any time
     "heard_at",  # last time at which a request completed, or none was in flight
     "readings",  # address of the READING table
     "free",  # stack of unused readings

@@ -85,7 +85,7 @@ def refusal_of(fd: int) -> str:
 class AioContext:
     """Takes up to ``depth`` vectored reads. Each signals ``event_fd`` when it ends.
 
-    A read that would block its submitter, for a lock or a full device queue, fails instead.
+    A read that would wait for a lock fails instead. A full device queue may block its submitter.
     """
 
     def __init__(self, depth: int, event_fd: int) -> None:

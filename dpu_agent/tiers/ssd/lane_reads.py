@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import logging
+import threading
+from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 
 import numpy as np
 
@@ -11,12 +14,13 @@ from dpu_agent.cache.index import key_words
 from dpu_agent.cache.store import BlockStore
 from dpu_agent.data.tiering._prefetch_kernels import queue_guesses
 from dpu_agent.data.tiering.ssd_reader import SsdReader
-from dpu_agent.data.tiering.ssd_state import GUESS, GUESSES, SSD_TIER
+from dpu_agent.data.tiering.ssd_state import GUESS, GUESSES, QUEUE_DEPTH, SSD_TIER
 from dpu_agent.segments.layout import PAGE_BYTES
 from dpu_agent.segments.reads.segment_map import SegmentMap
 from dpu_agent.tiers.figures import TierFigures
 from dpu_agent.tiers.movers._rule_kernels import LATEST_NS
 from dpu_agent.tiers.ssd.cold_tier import ColdTier
+from dpu_agent.tiers.ssd.device_queues import DeviceQueues
 from kvlane.capsule import KeyArray
 from kvlane.native._ticket_kernels import GATE_WORDS
 
@@ -33,10 +37,15 @@ class LaneReads:
         tier: ColdTier,
         segments: SegmentMap,
         prefetch_bytes_per_s: int | None,
+        devices: Sequence[DeviceQueues],
     ) -> None:
         """Without a ``prefetch_bytes_per_s``, the lanes prefetch nothing."""
         self._segments = segments
         self._readers: list[SsdReader] = []
+        self._devices = devices
+        self._sharers: set[SsdReader] = set()
+        """The readers that are not closed."""
+        self._sharing = threading.Lock()
         self._refusal = ""
         self._told_errors = 0
         if top.shape.unit_bytes % PAGE_BYTES:
@@ -66,7 +75,18 @@ class LaneReads:
             self._refuse(f"Linux grants no AIO ({error.strerror}); raise sysctl fs.aio-max-nr")
             return None
         self._readers.append(reader)
+        reader.on_close = partial(self._share_queues, reader, is_open=False)
+        self._share_queues(reader, is_open=True)
         return reader
+
+    def _share_queues(self, reader: SsdReader, *, is_open: bool) -> None:
+        """All of a lane's requests may go to one device, so the shallowest decides."""
+        with self._sharing:
+            self._sharers = self._sharers | {reader} if is_open else self._sharers - {reader}
+            shares = (device.share(len(self._sharers) or 1) for device in self._devices)
+            depth = min(shares, default=QUEUE_DEPTH)
+            for each in self._sharers:
+                each.limit(depth)
 
     def _refuse(self, cause: str) -> None:
         self._refusal = cause

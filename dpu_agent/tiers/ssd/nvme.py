@@ -42,6 +42,7 @@ from dpu_agent.tiers.movers.prefetch import PrefetchMode
 from dpu_agent.tiers.ssd.block_codec import BlockCodec
 from dpu_agent.tiers.ssd.cold_tier import ColdTier, TenantIds
 from dpu_agent.tiers.ssd.compressed_medium import CompressedMedium, CompressionFigures
+from dpu_agent.tiers.ssd.device_queues import queues_below
 from dpu_agent.tiers.ssd.discard_record import DiscardRecord
 from dpu_agent.tiers.ssd.found_blocks import FoundBlocks, found_in
 from dpu_agent.tiers.ssd.lane_reads import LaneReads
@@ -144,7 +145,11 @@ class NvmeTier:
     def open_to_lanes(self) -> None:
         """Let the lanes read the files, because the tier above is the top one."""
         segments = self.log.open_map()
-        self.lane_reads = LaneReads(self._above, self._tier, segments, self._prefetch_bytes_per_s)
+        config = self.log.config
+        devices = queues_below(self.directories, config.read_depth + config.write_depth)
+        self.lane_reads = LaneReads(
+            self._above, self._tier, segments, self._prefetch_bytes_per_s, devices
+        )
         self.mover.share_reads_with(self.lane_reads)
 
     def _may_write_down(self) -> bool:

@@ -123,6 +123,7 @@ def test_a_store_during_a_read_gets_the_key_because_the_ssd_may_evict_it(lane):
 
 @pytest.mark.slow
 def test_a_stall_sends_queued_and_new_reads_to_the_tier_thread(lane):
+    lane.reader.limit(QUEUE_DEPTH)  # whatever this machine's disk takes
     lane.put_on_ssd(stuck := list(range(100, 100 + QUEUE_DEPTH)), 100)
     other = lane.attach(2)
     with lane.stalled():
@@ -179,6 +180,7 @@ def test_a_failed_read_sends_no_byte_and_goes_to_the_tier_thread(lane, damage):
         with path.open("r+b") as file:
             file.seek(FIRST_BATCH + PAGE_BYTES)
             file.write(b"wrong")
+            file.flush()  # Linux refuses RWF_NOWAIT for a direct read of dirty pages
             os.fsync(file.fileno())
     lane.ask([1])
     assert left_to_the_tier_thread(lane).keys.tolist() == key_array(1).tolist()
