@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import os
+import sys
 from dataclasses import replace
 
 from host_driver.config import DriverConfig
@@ -18,10 +19,23 @@ def with_nearest_nic(config: DriverConfig) -> DriverConfig:
     GPU belongs to a thread, and later sessions are opened by another."""
     if config.verbs not in HARDWARE_BACKENDS or "near" in config.device_options:
         return config
-    return replace(config, device_options={**config.device_options, "near": _gpu() or "cpu"})
+    near = _gpu_of_cuda() or _gpu_of_torch() or "cpu"
+    return replace(config, device_options={**config.device_options, "near": near})
 
 
-def _gpu() -> str:
+def _gpu_of_torch() -> str:
+    """Ask torch, whose ``cuda`` also stands for ROCm. This never imports or starts it."""
+    cuda = sys.modules.get("torch.cuda")
+    try:
+        if cuda is None or not cuda.is_initialized():
+            return ""
+        gpu = cuda.get_device_properties(cuda.current_device())
+        return f"{gpu.pci_domain_id:04x}:{gpu.pci_bus_id:02x}:{gpu.pci_device_id:02x}.0"
+    except (AttributeError, RuntimeError):  # an old torch tells no address, or the GPU has failed
+        return ""
+
+
+def _gpu_of_cuda() -> str:
     """Return the PCI address of this thread's GPU, or an empty text. This never starts CUDA."""
     try:
         cuda = ctypes.CDLL(_CUDA, mode=os.RTLD_NOLOAD)

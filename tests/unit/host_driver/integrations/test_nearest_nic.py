@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import ctypes
 import subprocess
+import sys
+from types import SimpleNamespace
 
 import pytest
 
@@ -49,6 +51,41 @@ def test_a_rank_is_near_its_gpu_once_it_has_one(options_of, tmp_path, monkeypatc
     assert options_of(verbs="ibverbs") == {"near": "cpu"}
     current.value = 1
     assert options_of(verbs="pyverbs") == {"near": "0000:3B:00.0"}
+
+
+def torch_cuda(gpus, *, is_initialized=True):
+    """Stands in for ``torch.cuda``, in which the last of ``gpus`` is current."""
+
+    def current_device():
+        assert is_initialized, "this call would start the GPU's runtime"
+        if not gpus:
+            raise RuntimeError("HIP error: no ROCm-capable device is detected")
+        return len(gpus) - 1
+
+    return SimpleNamespace(
+        is_initialized=lambda: is_initialized,
+        current_device=current_device,
+        get_device_properties=gpus.__getitem__,
+    )
+
+
+GPUS = [SimpleNamespace(pci_domain_id=1, pci_bus_id=bus, pci_device_id=0) for bus in (5, 0xC6)]
+
+
+@pytest.mark.parametrize(
+    ("cuda", "near"),
+    [
+        pytest.param(torch_cuda(GPUS), "0001:c6:00.0", id="ROCm"),
+        pytest.param(torch_cuda(GPUS, is_initialized=False), "cpu", id="not started"),
+        pytest.param(torch_cuda([SimpleNamespace()]), "cpu", id="a release without addresses"),
+        pytest.param(torch_cuda([]), "cpu", id="a failed GPU"),
+        pytest.param(SimpleNamespace(), "cpu", id="half imported"),
+    ],
+)
+def test_without_cuda_a_rank_asks_the_torch_that_it_runs(options_of, monkeypatch, cuda, near):
+    monkeypatch.setattr(nearest_nic, "_CUDA", "no such library")
+    monkeypatch.setitem(sys.modules, "torch.cuda", cuda)
+    assert options_of(verbs="ibverbs") == {"near": near}
 
 
 def test_a_given_place_and_an_emulated_nic_stay_as_they_are(options_of):
