@@ -370,7 +370,8 @@ def _has_unstarted(server: Any) -> bool:
     if server.ciphers == 0:
         return False
     ciphers = ciphers_at(server.ciphers, 0)
-    return bool(ciphers.has_waiting and ciphers.busy_tasks < ciphers.task_count)
+    can_begin = ciphers.busy_tasks < ciphers.task_count and not ciphers.lacks_workspace
+    return bool(ciphers.has_waiting and can_begin)
 
 
 @kernel

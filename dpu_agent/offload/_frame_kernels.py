@@ -63,7 +63,7 @@ def _open_frame(thread: Any, task: Any, block: Any) -> bool:
         return False
     compression, body = recipes.compression_of(block.recipe), block.frame + ORIGIN_AT
     if recipes.cipher_of(block.recipe):
-        body = thread.between if compression else block.plain
+        body = task.between if compression else block.plain
         if not _decrypt(thread, task, block, body):
             return False
     if compression:
@@ -101,7 +101,7 @@ def shrink_blocks(thread: Any, task: Any) -> bool:
         block = task_block_at(task.blocks, i)
         if not _has_arrived_whole(task, block):
             continue
-        compression, out = recipes.compression_of(block.recipe), thread.between
+        compression, out = recipes.compression_of(block.recipe), task.between
         length = codecs.compress(thread, compression, _LEVEL, block.plain, block.length, out)
         if length < 0:
             return False

@@ -10,12 +10,11 @@ from typing import Any
 import numpy as np
 
 from dpu_agent.data.cipher import _recipe_kernels as recipes
-from dpu_agent.data.cipher._job_task_kernels import number_of, packed_bytes
+from dpu_agent.data.cipher._job_task_kernels import in_lines, number_of, packed_bytes
 from dpu_agent.data.cipher.cipher_state import STEP_BYTES, WORKSPACE_BYTES, step_at, task_block_at
 from dpu_agent.offload import _codec_kernels as codecs
 from dpu_agent.offload import _gcm_kernels as gcm
 from dpu_agent.offload._codec_kernels import FAILED
-from dpu_agent.offload.thread_state import BETWEEN_BYTES
 from kvlane.codecs.steps import DIGEST_ONLY, NONCE_BYTES, TAG_BYTES, UNDO
 from kvlane.jit import kernel
 from kvlane.native.calls import call
@@ -122,16 +121,31 @@ def _run_step(
 
 
 @kernel
-def _run_steps(thread: Any, steps: int, block: Any, limit_bytes: int) -> int:
+def _place_beside(task: Any, source: int, nbytes: int) -> tuple[int, int]:
+    """Return the address and the size of a part of ``task.between`` without a step's source."""
+    start = task.between
+    end = task.workspace + WORKSPACE_BYTES
+    if source == start:
+        start += in_lines(max(nbytes, (end - start) // 2))
+    elif source > start:
+        end = source
+    return int(start), int(end - start)
+
+
+@kernel
+def _run_steps(thread: Any, task: Any, block: Any, limit_bytes: int) -> int:
     """Run all steps over one buffer. The results between them take turns in two places."""
-    count, at = np.int64(bytes_at(steps, 1)[0]), steps + 1
+    count, at = np.int64(bytes_at(task.steps, 1)[0]), task.steps + 1
     source, nbytes = block.plain, block.length
     for number in range(count):
         step = step_at(at, 0)
-        lacks_room = _compresses(step) and codecs.compressed_bound(nbytes) > block.output_bytes
+        needed = codecs.compressed_bound(nbytes) if _compresses(step) else 0
         out, room = block.output, block.output_bytes
-        if number < count - 1 or lacks_room:
-            out, room = thread.between + number % 2 * BETWEEN_BYTES, limit_bytes
+        if number < count - 1 or needed > room:
+            out, room = _place_beside(task, source, nbytes)
+            if needed > room:
+                return FAILED
+            room = min(room, limit_bytes)
         nbytes = _run_step(thread, at, block.position // 2, source, nbytes, out, room)
         if nbytes < 0:
             return FAILED
@@ -146,10 +160,9 @@ def _run_steps(thread: Any, steps: int, block: Any, limit_bytes: int) -> int:
 @kernel
 def run_job(thread: Any, ciphers: Any, task: Any) -> bool:
     """Run the steps over each of a task's buffers; return False if the session has ended."""
-    limit_bytes = min(ciphers.buffer_bytes, WORKSPACE_BYTES)
     for i in range(task.block_count):
         if task.is_cancelled:
             return False
         block = task_block_at(task.blocks, i)
-        block.output_bytes = _run_steps(thread, task.steps, block, limit_bytes)
+        block.output_bytes = _run_steps(thread, task, block, ciphers.buffer_bytes)
     return True

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 
 import numpy as np
 
+from dpu_agent.data.cipher.cipher_state import WORKSPACE_BYTES
 from dpu_agent.data.cipher.offloaded import BATCH_BUFFERS
 from dpu_agent.offload.work import Bytes, Work, WorkItem
 from kvlane.capsule import KeyStatus
@@ -29,6 +30,11 @@ class OffloadBatch:
         self.work, self.nbytes = work, 0
         self._items: list[tuple[WorkItem, int, int]] = []
         """Each item with the workspace offsets of its input and its output."""
+
+    @property
+    def is_long(self) -> bool:
+        """Whether its one item exceeds a workspace."""
+        return self.nbytes > WORKSPACE_BYTES
 
     def add(self, item: WorkItem) -> None:
         """Place an item behind the others."""

@@ -1,4 +1,4 @@
-"""One lane's cipher threads, with their workspaces and their contexts of the libraries."""
+"""One lane's cipher threads, with their tasks and their contexts of the libraries."""
 
 from __future__ import annotations
 
@@ -14,23 +14,21 @@ from dpu_agent.data.cipher import _recipe_kernels as recipes
 from dpu_agent.data.cipher._cipher_kernels import CALL
 from dpu_agent.data.cipher.cipher_state import (
     CIPHERS,
+    LONGEST_BYTES,
     STEPS_BYTES,
     TASK,
     TASK_BLOCK,
     TASK_BLOCKS,
-    WORKSPACE_BYTES,
 )
 from dpu_agent.data.cipher.offloaded import SPARE_WORKSPACES
 from dpu_agent.offload import frames, thread_state
 from dpu_agent.offload._thread_kernels import run_tasks
 from dpu_agent.offload.libraries import Libraries
 from dpu_agent.offload.work import Means
+from dpu_agent.offload.workspace_pool import Borrower
 from kvlane import warm_ups
 from kvlane.jit.ahead import compile_sets, is_compiled
 from kvlane.native._ticket_kernels import GATE_WORDS
-from kvlane.system.anonymous_pages import anonymous_memory
-from kvlane.verbs.enums import AccessFlags
-from kvlane.verbs.protocols import Device, register_payload
 
 _COUNTED = "decoded_blocks", "encoded_blocks", "plain_bytes", "encoded_bytes", "buffers"
 
@@ -62,31 +60,33 @@ def word_of(recipe: frames.Recipe) -> int:
 class CipherThreads:
     """Runs the tasks of ``data._cipher_kernels``. The threads start on construction."""
 
-    def __init__(self, device: Device, means: Means, threads: int, wake_fd: int) -> None:
-        """Raise ``OSError`` or ``VerbsError`` without memory for the workspaces."""
+    def __init__(self, lkey: int, means: Means, threads: int, wake_fd: int) -> None:
+        """``lkey`` is that of the workspaces. A lack of resources raises ``OSError``."""
         libraries, count = Libraries(), threads + SPARE_WORKSPACES
         self._arrays: list[Any] = []
         self._record = record = np.zeros(1, CIPHERS)
         self.address = int(record.ctypes.data)
         self._states = np.zeros(threads, thread_state.THREAD)
-        self._memory = anonymous_memory(count * WORKSPACE_BYTES)
         with ExitStack() as resources:
             states = [self._equip(libraries, at, resources) for at in range(threads)]
-            self._region = register_payload(device, self._memory, AccessFlags.LOCAL_WRITE)
-            self._contexts = resources.pop_all()
+            self._work_fd = os.eventfd(0, os.EFD_SEMAPHORE | os.EFD_CLOEXEC)
+            resources.callback(os.close, self._work_fd)
+            self._wake_fd = os.dup(wake_fd)  # the lane closes its own before the threads end
+            resources.callback(os.close, self._wake_fd)
+            self._borrower = Borrower(means.pools.pool(is_long=False), self._wake_fd)
+            resources.callback(self._borrower.withdraw)
+            self._resources = resources.pop_all()
         self._blocks, tasks = np.zeros((count, TASK_BLOCKS), TASK_BLOCK), np.zeros(count, TASK)
-        tasks["workspace"] = self._region.addr + np.arange(count) * WORKSPACE_BYTES
         tasks["blocks"] = self._blocks.ctypes.data + np.arange(count) * self._blocks.strides[0]
         steps = self._keep(np.zeros((count, STEPS_BYTES), np.uint8))
         tasks["steps"] = steps + np.arange(count) * STEPS_BYTES
         record["gate"] = self._keep(np.zeros(GATE_WORDS, np.int64))
         record["queue"] = self._keep(np.zeros(count, np.int64))
         record["tasks"], record["task_count"] = self._keep(tasks), count
-        record["call"], record["lkey"] = CALL.address, self._region.lkey
+        record["call"], record["lkey"] = CALL.address, lkey
+        record["borrower"] = self._borrower.address
+        record["workspaces"] = self._borrower.pool.memory.ctypes.data
         self._set_limits(means, libraries.found)
-        self._work_fd = os.eventfd(0, os.EFD_SEMAPHORE | os.EFD_CLOEXEC)
-        # A copy, because the lane closes its own before the threads end.
-        self._wake_fd = os.dup(wake_fd)
         record["work_fd"], record["wake_fd"] = self._work_fd, self._wake_fd
         self._threads = [
             threading.Thread(None, run_tasks, "kvlane-cipher", (state,), daemon=True)
@@ -101,7 +101,7 @@ class CipherThreads:
 
     def _set_limits(self, means: Means, algorithms: list[str]) -> None:
         record, profile = self._record, means.accelerators
-        record["longest_bytes"] = min(means.max_block_bytes, WORKSPACE_BYTES)
+        record["longest_bytes"] = min(means.max_block_bytes, LONGEST_BYTES)
         record["buffer_bytes"] = profile.max_buffer_bytes
         record["algorithms"] = sum(1 << recipes.NUMBERS[name] for name in ("", *algorithms))
         ways = [(name, undo) for name, undo in profile.bytes_per_s if name in algorithms]
@@ -114,7 +114,6 @@ class CipherThreads:
         state["path"] = self._keep(np.zeros(thread_state.PATH_BYTES, np.uint8))
         state["scratch"] = self._keep(np.zeros(thread_state.SCRATCH_BYTES, np.uint8))
         state["key"] = self._keep(np.zeros(1, thread_state.WORKING_KEY))
-        state["between"] = self._keep(anonymous_memory(2 * thread_state.BETWEEN_BYTES))
         for field, value in libraries.fields_of_thread(resources).items():
             state[field] = value
         return int(state.ctypes.data)
@@ -124,12 +123,9 @@ class CipherThreads:
         return {name: count for name in _COUNTED if (count := int(self._record[name][0]))}
 
     def close(self) -> None:
-        """End the threads and free the workspaces; the lane's worker has stopped."""
+        """End the threads; the lane's worker has stopped."""
         self._states["is_stopping"] = 1
         os.eventfd_write(self._work_fd, len(self._threads))
         for thread in self._threads:
             thread.join()
-        self._contexts.close()
-        os.close(self._work_fd)
-        os.close(self._wake_fd)
-        self._region.close()
+        self._resources.close()

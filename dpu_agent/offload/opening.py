@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 from collections import Counter
 from collections.abc import Callable, Mapping
 
@@ -13,11 +12,11 @@ from dpu_agent.offload.profile import Accelerators
 from dpu_agent.offload.server import OffloadServer
 from dpu_agent.offload.slots import SlotBytes
 from dpu_agent.offload.work import Means
+from dpu_agent.offload.workspace_pool import AgentPools, long_area_bytes, longest_plain_bytes
 from dpu_agent.tiers.lane_tier import LaneTier
 from kvlane.capsule import KeyArray
 from kvlane.codecs.calibrated.layout import CacheLayout
 from kvlane.errors import ConfigError
-from kvlane.limits import MAX_PIPELINE_SHRINK, NOMINAL_BLOCK_BYTES
 from kvlane.namespace import Namespace
 
 _PAGE_BYTES = 4096
@@ -43,7 +42,8 @@ class Offload:
         self.causes = self._pipelines.causes
         self.on_unreadable: Callable[[KeyArray], None] = lambda _keys: None
         """Is told, in a lane's thread, of the frames that a RETRIEVE has deleted as unreadable."""
-        self._threads, self._lane_numbers = config.threads, itertools.count()
+        self.pools = AgentPools(config)
+        self._threads = config.threads
 
     def new_server(
         self,
@@ -53,12 +53,12 @@ class Offload:
     ) -> OffloadServer:
         """Make the offload server of one lane."""
         shape = blocks.store.shape
-        stated = shape.stated_bytes or min(shape.block_bytes, NOMINAL_BLOCK_BYTES)
-        largest = max(MAX_PIPELINE_SHRINK * stated, shape.block_bytes)
+        sizes = shape.block_bytes, shape.stated_bytes
         slots = SlotBytes(blocks.store, blocks.pool.arena, lower)
         slots.on_deleted = lambda keys: self.on_unreadable(keys)
-        means = Means(self.accelerators, slots, largest, Counter())
-        lane_number = next(self._lane_numbers)
+        means = Means(self.accelerators, slots, longest_plain_bytes(*sizes), Counter(), self.pools)
+        long_bytes = long_area_bytes(self.accelerators.max_buffer_bytes, *sizes)
+        lane_number = self.pools.add_lane(long_bytes)
         return OffloadServer(blocks.pool.device, means, self._threads, in_lane, lane_number)
 
     def pipeline_for(

@@ -1,4 +1,4 @@
-"""One lane's offload server: it passes batches of items through registered workspaces.
+"""One lane's offload server: it passes batches of items through the agent's workspaces.
 
 A batch is read, computed and written in turn, and several batches overlap. Only the lane's thread
 posts requests, so nothing reaches a host after its queue pair is closed.
@@ -20,45 +20,46 @@ import numpy as np
 
 from dpu_agent.data.cipher.offloaded import SPARE_WORKSPACES, OffloadedCommand
 from dpu_agent.data.worker import WorkerDeadError
-from dpu_agent.offload.batches import (
-    BATCH_BYTES,
-    LINE_BYTES,
-    NOTHING,
-    Move,
-    OffloadBatch,
-    item_batches,
-)
+from dpu_agent.offload.batches import NOTHING, Move, OffloadBatch, item_batches
 from dpu_agent.offload.cipher_threads import CipherThreads, has_kernels, word_of
+from dpu_agent.offload.lane_pools import LanePools, OpenPool
 from dpu_agent.offload.pipelines import Pipeline
 from dpu_agent.offload.work import WORK_OF, Means, Work
 from kvlane.errors import KvlaneError
 from kvlane.system.processors import keep_apart
-from kvlane.verbs.enums import AccessFlags, WrOpcode
-from kvlane.verbs.protocols import Device, register_payload
+from kvlane.verbs.enums import WrOpcode
+from kvlane.verbs.protocols import Device
 from kvlane.verbs.records import SEND_WR
 
-_SLACK_BYTES = 1 << 20
 _log = logging.getLogger(__name__)
 
 
 class _Workspace:
-    """Registered memory for one batch. It is allocated at first use, and grows as needed."""
+    """The place of one running batch. It has borrowed memory only while it has a batch."""
 
     def __init__(self, number: int) -> None:
         self.number, self.memory, self.addr, self.lkey = number, NOTHING, 0, 0
         self.batch: OffloadBatch | None = None
         self.after_transfer: Callable[[_Workspace, OffloadBatch], None] | None = None
-        self.close: Callable[[], None] = lambda: None
+        self._give_back: Callable[[], None] = lambda: None
 
-    def make_room(self, device: Device, nbytes: int) -> None:
-        if nbytes > len(self.memory):
-            memory = np.zeros(max(nbytes, BATCH_BYTES) + _SLACK_BYTES, np.uint8)  # in huge pages
-            # memmove is several times slower between addresses of different alignment.
-            memory = memory[-memory.ctypes.data % LINE_BYTES :]
-            region = register_payload(device, memory, AccessFlags.LOCAL_WRITE)
-            self.close()
-            self.memory, self.close = memory, region.close
-            self.addr, self.lkey = region.addr, region.lkey
+    def borrow(self, pool: OpenPool, batch: OffloadBatch) -> bool:
+        """Take a batch with memory for it; return False if the request has to wait."""
+        offset = pool.borrower.borrow(batch.nbytes)
+        if offset is None:
+            return False
+        self.batch = batch
+        self.memory = pool.borrower.pool.memory[offset : offset + batch.nbytes]
+        self.addr = pool.region.addr + offset
+        self.lkey = pool.region.lkey
+        self._give_back = partial(pool.borrower.give_back, offset, batch.nbytes)
+        return True
+
+    def free(self) -> None:
+        """Give the memory back, which neither a thread nor the NIC uses any more."""
+        self.batch = self.after_transfer = None
+        self.memory = NOTHING
+        self._give_back()
 
 
 class OffloadServer:
@@ -72,7 +73,10 @@ class OffloadServer:
         in_lane: Callable[[Callable[[], None]], object],
         lane_number: int,
     ) -> None:
-        self._device, self._means, self._in_lane = device, means, in_lane
+        self._means, self._in_lane = means, in_lane
+        on_grant = partial(self._call_in_lane, self._start_waiting)
+        self._pools = LanePools(device, means.pools, on_grant)
+        self._equipping = threading.Lock()
         self._thread_count = threads
         self._ciphers: CipherThreads | None = None
         self.wake_fd = -1
@@ -98,27 +102,52 @@ class OffloadServer:
             counts.update(self._ciphers.counts())
         return counts
 
-    def _use_ciphers(self, work: Work) -> None:
-        """Leave the session's later commands to cipher threads, which start at need."""
-        if not work.suits_threads or self._means.accelerators.model_rates or self.wake_fd < 0:
-            return
-        if self._ciphers is None and has_kernels():
-            parts = self._device, self._means, self._thread_count, self.wake_fd
-            with suppress(OSError, KvlaneError):  # the batch that follows reports a lack of memory
-                self._ciphers = CipherThreads(*parts)
-        if self._ciphers is not None:
-            cipher = work.pipeline.cipher
-            keyring = cipher.keyring.address if cipher else 0
-            work.command.use_ciphers(self._ciphers.address, keyring, word_of(work.pipeline.recipe))
-
     def take(self, command: OffloadedCommand) -> None:
         """Cut a command into batches, and start as many as there are free workspaces."""
         work = WORK_OF[command.opcode](command, self.pipelines[command.session_id], self._means)
-        self._use_ciphers(work)
         batches = item_batches(work)
-        work.open_batches = len(batches)
-        if batches:
-            self._waiting.setdefault(command.session_id, deque()).extend(batches)
+        starts_ciphers = self._ciphers is None and self._suits_ciphers(work) and has_kernels()
+        if starts_ciphers or any(batch.is_long not in self._pools.opened for batch in batches):
+            self._threads.submit(self._equip, work, batches, starts_ciphers=starts_ciphers)
+        else:
+            self._queue(work, batches)
+
+    def _suits_ciphers(self, work: Work) -> bool:
+        return work.suits_threads and not self._means.accelerators.model_rates and self.wake_fd >= 0
+
+    def _equip(self, work: Work, batches: list[OffloadBatch], *, starts_ciphers: bool) -> None:
+        """Do the slow things that a command is the first to need, outside the lane's thread."""
+        try:
+            with self._equipping:
+                for batch in batches:
+                    self._pools.open(is_long=batch.is_long)
+                if starts_ciphers and self._ciphers is None:
+                    self._pools.open(is_long=False)
+                    lkey = self._pools.opened[False].region.lkey
+                    parts = lkey, self._means, self._thread_count, self.wake_fd
+                    self._ciphers = CipherThreads(*parts)
+        except (MemoryError, OSError, KvlaneError) as error:
+            _log.error("no memory for offload (%s); raise the memory or memlock limit", error)
+        except Exception:  # the host must get a response
+            _log.exception("offload cannot be set up")
+        self._call_in_lane(partial(self._queue, work, batches))
+
+    def _queue(self, work: Work, batches: list[OffloadBatch]) -> None:
+        """Let a command's batches wait, and leave its session's later ones to cipher threads."""
+        session_id = work.command.session_id
+        if session_id not in self.pipelines:
+            return
+        if self._ciphers is not None and self._suits_ciphers(work):
+            cipher = work.pipeline.cipher
+            keyring = cipher.keyring.address if cipher else 0
+            work.command.use_ciphers(self._ciphers.address, keyring, word_of(work.pipeline.recipe))
+        for batch in batches:
+            if batch.is_long in self._pools.opened:
+                work.open_batches += 1
+                self._waiting.setdefault(session_id, deque()).append(batch)
+            else:
+                batch.abort()
+        if work.open_batches:
             self._start_waiting()
         else:
             self._finish(work)
@@ -135,46 +164,52 @@ class OffloadServer:
         """Cancel a session's batches. A workspace that a thread uses is freed when it returns."""
         self.pipelines.pop(session_id, None)
         self._waiting.pop(session_id, None)
+        for pool in self._pools.opened.values():
+            if pool.waiting_session == session_id:
+                pool.waiting_session = None
+                pool.borrower.withdraw()
         for space in self._workspaces:
             if space.batch and space.batch.work.command.session_id == session_id:
                 space.batch.work.is_cancelled = True
                 if space.after_transfer:
-                    space.batch = space.after_transfer = None
+                    space.free()
         self._start_waiting()
 
     def close(self) -> None:
-        """End the threads and free the workspaces; the lane's worker has stopped."""
+        """End the threads and leave the pools; the lane's worker has stopped."""
         self._closing.set()
         self._threads.shutdown(cancel_futures=True)
-        for space in self._workspaces:
-            space.close()
         if self._ciphers is not None:
             self._ciphers.close()
+        self._pools.close()
 
     def _start_waiting(self) -> None:
         for space in self._workspaces:
-            while self._waiting and space.batch is None:
-                queue = self._waiting.pop(session_id := next(iter(self._waiting)))
-                space.batch = queue.popleft()
-                if queue:
-                    self._waiting[session_id] = queue
-                self._send_to_back(space.batch.work.command.tenant)
-                self._read(space, space.batch)
+            if space.batch is None and not any(map(partial(self._start, space), [*self._waiting])):
+                return
+
+    def _start(self, space: _Workspace, session_id: int) -> bool:
+        """Start a session's next batch; return False if it has to wait for memory."""
+        batch = self._waiting[session_id][0]
+        pool = self._pools.opened[batch.is_long]
+        if pool.waiting_session not in (None, session_id):
+            return False  # another request would lose the lane's place in the pool's queue
+        if not space.borrow(pool, batch):
+            pool.waiting_session = session_id
+            return False
+        pool.waiting_session = None
+        queue = self._waiting.pop(session_id)
+        queue.popleft()
+        if queue:
+            self._waiting[session_id] = queue
+        self._send_to_back(batch.work.command.tenant)
+        self._transfer(space, batch, WrOpcode.RDMA_READ, batch.reads(), self._submit)
+        return True
 
     def _send_to_back(self, tenant: str) -> None:
         for session_id, queue in list(self._waiting.items()):
             if queue[0].work.command.tenant == tenant:
                 self._waiting[session_id] = self._waiting.pop(session_id)
-
-    def _read(self, space: _Workspace, batch: OffloadBatch) -> None:
-        try:
-            space.make_room(self._device, batch.nbytes)
-        except (MemoryError, KvlaneError) as error:
-            _log.error("no memory for offload (%s); raise the memory or memlock limit", error)
-            batch.abort()
-            self._end(space, batch)
-            return
-        self._transfer(space, batch, WrOpcode.RDMA_READ, batch.reads(), self._submit)
 
     def _submit(self, space: _Workspace, batch: OffloadBatch) -> None:
         self._threads.submit(self._compute, space, batch)
@@ -189,14 +224,14 @@ class OffloadServer:
 
     def _write(self, space: _Workspace, batch: OffloadBatch) -> None:
         if batch.work.is_cancelled:
-            space.batch = None
+            space.free()
         else:
             writes = batch.conclude(space.memory)
             self._transfer(space, batch, WrOpcode.RDMA_WRITE, writes, self._end)
         self._start_waiting()
 
     def _end(self, space: _Workspace, batch: OffloadBatch) -> None:
-        space.batch = None
+        space.free()
         batch.work.open_batches -= 1
         if not batch.work.open_batches:
             self._finish(batch.work)

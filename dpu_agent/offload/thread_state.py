@@ -4,12 +4,9 @@ from __future__ import annotations
 
 import numpy as np
 
-from dpu_agent.data.cipher.cipher_state import WORKSPACE_BYTES
 from kvlane.native.rawmem import int_record, record_accessor
 
 PATH_BYTES, SCRATCH_BYTES = 4096, 256
-BETWEEN_BYTES = WORKSPACE_BYTES + (64 << 10)
-"""Room for a result between two steps: a workspace's bytes, and all that compression may add."""
 SECRET_BYTES = ORIGIN_BYTES = 32
 """A frame's *origin* is its data key's id and its salt, which name a working key."""
 
@@ -34,7 +31,6 @@ THREAD = int_record(
     "ciphers",  # address of the lane's CIPHERS
     "path",  # address of PATH_BYTES
     "scratch",  # address of SCRATCH_BYTES
-    "between",  # address of twice BETWEEN_BYTES
     "key",  # address of a copy of the WORKING_KEY in use
     "init",  # encrypt_init or decrypt_init, whichever gave the context its key; 0 = it has none
     "keyed_step",  # address of the job's STEP whose key the context has, or 0

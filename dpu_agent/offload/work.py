@@ -25,6 +25,7 @@ from dpu_agent.offload.pipelines import Pipeline
 from dpu_agent.offload.profile import Accelerators, Way
 from dpu_agent.offload.slots import SlotBytes
 from dpu_agent.offload.summing import crc32_of
+from dpu_agent.offload.workspace_pool import AgentPools
 from kvlane.capsule import CommandFlags, KeyStatus, Opcode
 from kvlane.codecs.run import run_steps
 from kvlane.codecs.steps import QUANTISE, unpack_steps
@@ -74,6 +75,7 @@ class Means:
     slots: SlotBytes
     max_block_bytes: int
     counts: Counter[str]
+    pools: AgentPools
 
 
 class Work:

@@ -26,12 +26,13 @@ from tests.support.capsule_host import BLOCK_BYTES, CapsuleHost, ServerRig
 class CipherRig(ServerRig):
     """The lane is moved by hand, and sleeps until a thread wakes it."""
 
-    def __init__(self, copier: int = SEEN, **settings: Any) -> None:
+    def __init__(self, copier: int = SEEN, parts: Offload | None = None, **settings: Any) -> None:
+        """Rigs with the same ``parts`` are lanes of one agent."""
         super().__init__(copier=copier, capacity_blocks=128)
         compile_sets([warm_ups.ENCRYPTION])
         self.python_commands, self._sessions = 0, 4
         self._calls: SimpleQueue[Callable[[], None]] = SimpleQueue()
-        self.parts = Offload(OffloadConfig(**settings))
+        self.parts = parts or Offload(OffloadConfig(**settings))
         self.offload = self.parts.new_server(Blocks(self.store, self.pool), None, self._in_lane)
         self.offload.wake_fd = os.eventfd(0)
         self._take, self.offload.take = self.offload.take, self._count
@@ -49,7 +50,8 @@ class CipherRig(ServerRig):
         """A host with an open session."""
         self._sessions = session = self._sessions + 1
         host = CapsuleHost(self.fabric.devices[1])
-        pipeline = self.parts.pipeline_for(Namespace(name=tenant), steps, BLOCK_BYTES)
+        namespace = Namespace(name=tenant, kv_dtype="float16")
+        pipeline = self.parts.pipeline_for(namespace, steps, BLOCK_BYTES)
         self.offload.pipelines[session], bound = pipeline, pipeline.frame_bound if steps else None
         remote = (host.qp.endpoint, [host.remote_region])
         host.attach(self.server.open(session, *remote, 4, frame_bound=bound), session)

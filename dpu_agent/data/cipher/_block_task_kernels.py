@@ -14,6 +14,7 @@ from dpu_agent.data.arena import SEEN
 from dpu_agent.data.cipher import _recipe_kernels as recipes
 from dpu_agent.data.cipher.cipher_state import (
     LINE_BYTES,
+    LONGEST_COMPRESSED_BYTES,
     MISMATCH,
     TASK_BLOCKS,
     TASK_BYTES,
@@ -34,6 +35,13 @@ def _key_address(command: Any, position: int) -> int:
 
 
 @kernel
+def _longest_bytes(ciphers: Any, recipe: int) -> int:
+    if recipes.compression_of(recipe):
+        return int(min(ciphers.longest_bytes, LONGEST_COMPRESSED_BYTES))
+    return int(ciphers.longest_bytes)
+
+
+@kernel
 def _can_open(
     ciphers: Any, connection: Any, command: Any, at: int, frame: int, nbytes: int
 ) -> bool:
@@ -44,7 +52,7 @@ def _can_open(
     if recipes.cipher_of(recipe) and connection.keyring == 0:
         return False
     plain, body = recipes.plain_length(frame), nbytes - recipes.added_bytes(recipe)
-    if not 0 < body <= plain <= ciphers.longest_bytes:
+    if not 0 < body <= plain <= _longest_bytes(ciphers, recipe):
         return False
     if body < plain and not recipes.compression_of(recipe):
         return False
@@ -64,7 +72,8 @@ def suits_threads(serving: Serving, ciphers: Any, connection: Any, command: Any)
         if slots[i] < 0:
             continue
         if is_store:
-            suits = 0 < np.int64(capsules.descriptor_of(command, i).length) <= ciphers.longest_bytes
+            length = np.int64(capsules.descriptor_of(command, i).length)
+            suits = 0 < length <= _longest_bytes(ciphers, connection.recipe)
         else:
             frame, nbytes = block_in(server, serving.store, slots[i])
             suits = _can_open(ciphers, connection, command, i, frame, nbytes)
@@ -109,6 +118,7 @@ def fill(serving: Serving, connection: Any, command: Any, task: Any) -> None:
             task.keyring = connection.keyring
         task.block_count += 1
         used += block.length + -block.length % LINE_BYTES
+        task.between = task.workspace + used
         seek_key(command, block.position + 1)
 
 

@@ -16,9 +16,11 @@ from dpu_agent.data._borrow_kernels import serving_at
 from dpu_agent.data._posting_kernels import WorkKind, note_posted, pack_work_id, post
 from dpu_agent.data.cipher import _block_task_kernels as blocks
 from dpu_agent.data.cipher import _job_task_kernels as jobs
+from dpu_agent.data.cipher._pool_kernels import borrow, give_back
 from dpu_agent.data.cipher._recipe_kernels import compression_of
 from dpu_agent.data.cipher._task_queue_kernels import queue_task, state_address
 from dpu_agent.data.cipher.cipher_state import (
+    WORKSPACE_BYTES,
     CipherCall,
     TaskKind,
     TaskState,
@@ -26,6 +28,7 @@ from dpu_agent.data.cipher.cipher_state import (
     task_at,
     task_block_at,
 )
+from dpu_agent.data.cipher.pool_state import NO_UNIT
 from dpu_agent.data.fairness._quota_kernels import charge_cipher, quota_at
 from dpu_agent.data.state import Serving, Trouble, command_at, connection_at, server_at
 from kvlane.capsule import Opcode
@@ -74,12 +77,18 @@ def _next_connection(serving: Serving, ciphers: Any) -> int:
 
 @kernel
 def _begin(serving: Serving, ciphers: Any, index: int) -> bool:
-    """Fill a free task from the session whose turn it is; return False if none waits."""
+    """Fill a free task from the session whose turn it is; False without one or a workspace."""
     chosen = _next_connection(serving, ciphers)
     if chosen < 0:
-        ciphers.has_waiting = 0
+        borrow(ciphers.borrower, 0)  # a session may have ended while it waited
+        ciphers.has_waiting = ciphers.lacks_workspace = 0
+        return False
+    unit = borrow(ciphers.borrower, 1)
+    ciphers.lacks_workspace = unit == NO_UNIT
+    if unit == NO_UNIT:
         return False
     connection, task = connection_at(serving.connections, chosen), task_at(ciphers.tasks, index)
+    task.workspace = ciphers.workspaces + unit * WORKSPACE_BYTES
     ciphers.last_index, ciphers.last_tenant = chosen, connection.tenant
     ring = words_at(connection.ciphering, connection.row_count)
     command = command_at(connection.commands, ring[connection.ciphering_head % len(ring)])
@@ -161,6 +170,7 @@ def _end(serving: Serving, ciphers: Any, task: Any) -> None:
     bytes_at(task.steps, task.steps_bytes)[:] = 0  # they have the host's keys
     task.state, task.steps_bytes = TaskState.FREE.value, 0
     ciphers.busy_tasks -= 1
+    give_back(ciphers.borrower, (task.workspace - ciphers.workspaces) // WORKSPACE_BYTES, 1)
     if task.is_cancelled:
         return
     server = server_at(serving.server, 0)

@@ -14,10 +14,10 @@ from dpu_agent.data import _capsule_kernels as capsules
 from dpu_agent.data.cipher import _recipe_kernels as recipes
 from dpu_agent.data.cipher.cipher_state import (
     LINE_BYTES,
+    LONGEST_BYTES,
     STEP_BYTES,
     TASK_BLOCKS,
     TASK_BYTES,
-    WORKSPACE_BYTES,
     TaskKind,
     step_at,
     task_block_at,
@@ -86,7 +86,7 @@ def _sizes(ciphers: Any, command: Any, position: int) -> tuple[int, int]:
 
 
 @kernel
-def _in_lines(nbytes: int) -> int:
+def in_lines(nbytes: int) -> int:
     return nbytes + -nbytes % LINE_BYTES
 
 
@@ -96,7 +96,7 @@ def seek_pair(ciphers: Any, command: Any, first: int) -> bool:
     results = capsules.results_of(command)
     for position in range(first, command.key_count, 2):
         length, room = _sizes(ciphers, command, position)
-        fits = length <= ciphers.buffer_bytes and _in_lines(length) + room <= WORKSPACE_BYTES
+        fits = length <= ciphers.buffer_bytes and in_lines(length) + room <= LONGEST_BYTES
         if fits and results[position - 1]["status"] == _OK and results[position]["status"] == _OK:
             command.next_key = position
             return True
@@ -115,9 +115,10 @@ def fill(ciphers: Any, command: Any, task: Any) -> None:
             return
         block = task_block_at(task.blocks, task.block_count)
         block.position, block.plain, block.length = command.next_key, task.workspace + used, length
-        block.output, block.output_bytes = block.plain + _in_lines(length), room
+        block.output, block.output_bytes = block.plain + in_lines(length), room
         task.block_count += 1
-        used += _in_lines(length) + _in_lines(room)
+        used += in_lines(length) + in_lines(room)
+        task.between = task.workspace + used
         seek_pair(ciphers, command, block.position + 2)
 
 

@@ -12,8 +12,12 @@ from kvlane.native.rawmem import int_record, record_accessor
 
 TASK_BLOCKS, TASK_BYTES = 16, 1 << 20
 """A task has so much, which stays in the processor's cache, or one longer block."""
-WORKSPACE_BYTES = 8 << 20
-"""Longer blocks pass the offload server, whose Python they outweigh."""
+WORKSPACE_BYTES = 10 << 20
+"""A task's blocks come first. The rest takes the results between two steps."""
+LONGEST_BYTES = 8 << 20
+"""Longer blocks and pairs of a job pass the offload server, whose Python they outweigh."""
+LONGEST_COMPRESSED_BYTES = 4 << 20
+"""The same for a block with compression, which needs room for both of its forms."""
 LINE_BYTES = 64
 
 
@@ -58,6 +62,9 @@ CIPHERS = int_record(
     "tasks",  # address of the TASK table
     "task_count",
     "busy_tasks",
+    "borrower",  # address of the tasks' BORROWER, whose units are workspaces
+    "lacks_workspace",  # 1 = its request waits
+    "workspaces",  # address of the first one
     "lkey",  # of the workspaces
     "longest_bytes",  # of a block
     "algorithms",  # one bit for each number of an algorithm that the threads have
@@ -77,7 +84,8 @@ CIPHERS = int_record(
 TASK = int_record(
     "state",  # TaskState
     "task_kind",  # TaskKind
-    "workspace",  # address of WORKSPACE_BYTES
+    "workspace",  # address of WORKSPACE_BYTES, which the task has unless it is FREE
+    "between",  # address of the part that its blocks leave
     "blocks",  # address of TASK_BLOCKS TASK_BLOCK
     "block_count",
     "steps",  # address of STEPS_BYTES with a copy of a job's steps

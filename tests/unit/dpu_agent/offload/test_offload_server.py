@@ -126,6 +126,8 @@ def test_malformed_jobs_are_answered(rig: OffloadRig) -> None:
 def test_an_ended_session_gets_no_write_and_keeps_no_workspace(
     rig: OffloadRig, held: WrOpcode | None
 ) -> None:
+    host = rig.host(4)
+    rig.statuses(host, *job(host.descriptors(0, 1)))  # this registers the workspaces
     for session in range(5, 10):
         host = rig.host(session, "zstd")
         if held is not None:
