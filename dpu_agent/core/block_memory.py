@@ -1,4 +1,4 @@
-"""The memory that an agent needs for each block of its nvme tier."""
+"""The memory that an agent needs for each block of a tier."""
 
 from __future__ import annotations
 
@@ -28,6 +28,8 @@ _LOG_BYTES = 49
 """A record's place and its fingerprint."""
 _START_BYTES = 70
 """The list of a start. Dead records and tombstones take less than that in a running agent."""
+_EXTENT_BYTES = 56
+"""A block's place in a memory tier, and its part of the free lists."""
 _MEMBER_BYTES = 24
 """A stamp, and the slot's fingerprint as it was announced."""
 _ENTRY_BYTES = 16
@@ -35,9 +37,17 @@ _ENTRY_BYTES = 16
 
 
 def block_index_bytes(policies: list[str]) -> int:
-    """Return the memory for one block at its peak, given the policy of each share."""
-    owners_bytes = sum(_OWNER_BYTES + SLOT_BYTES[name] for name in policies)
-    return _STORE_BYTES + _LOG_BYTES + _START_BYTES + owners_bytes
+    """Return the memory for one block on SSD at its peak, given the policy of each share."""
+    return _STORE_BYTES + _LOG_BYTES + _START_BYTES + _owners_bytes(policies)
+
+
+def memory_slot_bytes(policies: list[str]) -> int:
+    """Return the same for a block of a memory tier, without its payload."""
+    return _STORE_BYTES + _EXTENT_BYTES + _owners_bytes(policies)
+
+
+def _owners_bytes(policies: list[str]) -> int:
+    return sum(_OWNER_BYTES + SLOT_BYTES[name] for name in policies)
 
 
 def member_block_bytes(replicas: int) -> int:

@@ -12,22 +12,36 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from dpu_agent.base.descriptors import PER_HOST
-from dpu_agent.core.index_memory import full_index_bytes
+from dpu_agent.core.agent_memory import (
+    LOCK_REMEDY,
+    lanes_of,
+    locked_memory,
+    peak_memory,
+    unplanned_offload_bytes,
+)
 from dpu_agent.core.open_tiers import top_shape
 from dpu_agent.offload.libraries import slow_algorithms
 from dpu_agent.tiers.ssd.nvme import segment_bytes_of
+from kvlane.errors import ConfigError
 from kvlane.jit import folder, shipped
 from kvlane.jit.ahead import is_compiled
 from kvlane.report.units import bytes_text
 from kvlane.system.descriptors import pidfd_open
+from kvlane.system.locked_memory import has_emulated_devices, has_ipc_lock, lock_limit_bytes
 from kvlane.system.memory_left import memory_left_bytes, numbers_in
 from kvlane.system.processors import text_of
 from kvlane.warm_ups import AGENT
-from kvlane_tools.diagnosis.findings import NOTE, PROBLEM, WARNING, ExaminedMachine, Finding, judged
+from kvlane_tools.diagnosis.findings import (
+    NOTE,
+    OK,
+    PROBLEM,
+    WARNING,
+    ExaminedMachine,
+    Finding,
+    judged,
+)
 from kvlane_tools.diagnosis.rdma import check_rdma
 
-BESIDE_BLOCKS_BYTES = 512 << 20
-"""The memory that an agent needs for Python, its tables and its sessions."""
 _BESIDE_FILES = 128
 _SOCKET_BYTES = 4 << 20
 _CACHE_BYTES = 20_000_000
@@ -38,23 +52,31 @@ def examine(machine: ExaminedMachine) -> list[Finding]:
     """Run all checks."""
     from kvlane_tools.diagnosis.start import check_start  # it imports most of the agent
 
-    checks = _memory, _limits, check_rdma, _linux, _folders, _kernel_cache, _steps, check_start
+    resources = _memory, _huge_pages, _memlock, _open_files
+    checks = *resources, check_rdma, _linux, _folders, _kernel_cache, _steps, check_start
     return [finding for check in checks for finding in check(machine)]
 
 
 def _memory(machine: ExaminedMachine) -> Iterator[Finding]:
-    store, hbm = machine.config.store, machine.config.hbm
-    emulated_bytes = hbm.capacity_bytes if hbm.memory == "host" else 0
-    index_bytes = full_index_bytes(machine.config)
-    wanted = store.capacity_bytes + emulated_bytes + index_bytes + BESIDE_BLOCKS_BYTES
+    config, lanes = machine.config, lanes_of(machine.config)
+    try:
+        peak = peak_memory(config, lanes)
+    except ConfigError:
+        return  # the offload profile has a finding of its own
     left = memory_left_bytes(machine.root) or 0
-    found = f"{bytes_text(left)} left, the agent needs {bytes_text(wanted)}"
-    sizes = "store.capacity_bytes" + (" or hbm.capacity_bytes" if emulated_bytes else "")
-    remedy = f"lower {sizes}, unless the agent runs already"
-    if index_bytes:
-        found += f", with {bytes_text(index_bytes)} for the full index of the nvme tier"
+    found = f"{bytes_text(left)} left, the agent needs up to {bytes_text(peak.total_bytes)}"
+    found += f" ({peak.parts_text()})"
+    if unplanned_bytes := unplanned_offload_bytes(config, lanes):
+        found += f", and {bytes_text(unplanned_bytes)} more if hosts ask for steps"
+    is_emulated = config.hbm.capacity_bytes and config.hbm.memory == "host"
+    sizes = "store.capacity_bytes" + (", hbm.capacity_bytes" if is_emulated else "")
+    remedy = f"lower {sizes}, sessions.max_sessions or data.workers, unless the agent runs already"
+    if peak.ssd_index_bytes:
         remedy = f"set nvme.mean_block_bytes, or {remedy}"
-    yield judged(left >= wanted, WARNING, "memory", found, remedy)
+    yield judged(left >= peak.total_bytes, WARNING, "memory", found, remedy)
+
+
+def _huge_pages(machine: ExaminedMachine) -> Iterator[Finding]:
     switch = "sys/kernel/mm/transparent_hugepage/enabled"
     mode = "".join(re.findall(r"\[(\w+)]", text_of(machine.root / switch))) or "never"
     reserved = numbers_in(machine.root / "proc/meminfo").get("HugePages_Free", 0)
@@ -62,16 +84,31 @@ def _memory(machine: ExaminedMachine) -> Iterator[Finding]:
     yield judged(mode != "never", WARNING, "huge pages", found, f"echo madvise > /{switch}")
 
 
-def _limits(machine: ExaminedMachine) -> Iterator[Finding]:
-    config, (locked, _) = machine.config, resource.getrlimit(resource.RLIMIT_MEMLOCK)
-    is_free = locked == resource.RLIM_INFINITY
-    yield judged(
-        is_free or locked >= config.store.capacity_bytes + BESIDE_BLOCKS_BYTES,
-        PROBLEM if machine.uses_hardware else NOTE,
-        "memlock",
-        "unlimited" if is_free else f"{bytes_text(locked)}; RDMA hardware pins all blocks",
-        "ulimit -l unlimited; the systemd unit has LimitMEMLOCK=infinity",
-    )
+def _memlock(machine: ExaminedMachine) -> Iterator[Finding]:
+    try:
+        locked = locked_memory(machine.config, lanes_of(machine.config))
+    except ConfigError:
+        return  # so have the device's options
+    limit_bytes = lock_limit_bytes(machine.root)
+    found = "unlimited" if limit_bytes is None else bytes_text(limit_bytes)
+    if has_ipc_lock(machine.root):
+        found = "unlimited for this process, which has CAP_IPC_LOCK"
+    if not locked.total_bytes:
+        yield Finding(OK, "memlock", f"{found}; only RDMA hardware locks memory")
+        return
+    found += f"; the agent locks up to {bytes_text(locked.total_bytes)}"
+    found += f", {bytes_text(locked.store_bytes)} of it at the start"
+    if limit_bytes is None or limit_bytes >= locked.total_bytes:
+        yield Finding(OK, "memlock", found)
+    elif has_emulated_devices(machine.root):
+        yield Finding(NOTE, "memlock", found, f"for real devices, {LOCK_REMEDY}")
+    else:
+        level = PROBLEM if limit_bytes < locked.store_bytes else WARNING
+        yield Finding(level, "memlock", found, LOCK_REMEDY)
+
+
+def _open_files(machine: ExaminedMachine) -> Iterator[Finding]:
+    config = machine.config
     shape = top_shape(config)
     segment_bytes = segment_bytes_of(config.nvme, shape.block_bytes, shape.nominal_bytes)
     segments = len(_directories(machine)) * config.nvme.capacity_bytes // segment_bytes

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from dpu_agent.base.conditions import REMEDIES
 from dpu_agent.config import AgentConfig
+from dpu_agent.core.agent_memory import lanes_of
 from dpu_agent.core.feature import Check
 from dpu_agent.core.open_tiers import top_shape
 from dpu_agent.offload.key_directory import KeyDirectory
@@ -21,7 +22,6 @@ from dpu_agent.offload.profile import Accelerators
 from dpu_agent.offload.tables_directory import TablesDirectory
 from dpu_agent.offload.tenant_key_files import MIRROR
 from dpu_agent.runtime.features import features_of
-from dpu_agent.runtime.process import workers_for
 from dpu_agent.security.audit_file import end_of_chain
 from dpu_agent.security.audit_keys import read_signing_key
 from dpu_agent.security.guard import Guard
@@ -38,7 +38,6 @@ from emulator.nic.options import NicOptions
 from kvlane.control.choices import require_protection
 from kvlane.errors import ConfigError, KvlaneError, StorageFormatError
 from kvlane.settings.config import load_mapping, parse_endpoint
-from kvlane.system.processors import usable_processors
 from kvlane.tls import TlsDirectory
 from kvlane.verbs.backends import options_type
 from kvlane.verbs.transports import RDMA
@@ -210,8 +209,7 @@ def _addresses(config: AgentConfig) -> Iterator[Check]:
         if listen:
             yield "address", partial(_require_tcp_port, name, listen, taken)
     if (nic := _emulated_nic(config)) and nic.link == UDP:
-        workers = config.data.workers or workers_for(usable_processors())
-        ports = 1 if nic.pcap or nic.trace else workers
+        ports = 1 if nic.pcap or nic.trace else lanes_of(config)
         yield "address", partial(_require_udp_ports, nic.listen, ports, config.cluster.listen)
 
 

@@ -6,8 +6,9 @@ import pytest
 
 from dpu_agent.cache.policy.registry import POLICIES, make_policy
 from dpu_agent.config import AgentConfig
+from dpu_agent.core.agent_memory import memory_causes
 from dpu_agent.core.block_memory import SLOT_BYTES
-from dpu_agent.core.index_memory import full_index_bytes, index_causes
+from dpu_agent.core.index_memory import full_index_bytes
 from dpu_agent.core.open_tiers import top_shape
 from dpu_agent.segments.start.opening import check_descriptors
 from dpu_agent.tiers.ssd.nvme import index_shape_of, log_config_of
@@ -40,7 +41,7 @@ def test_a_policy_allocates_what_its_row_says(name):
 def test_128_tb_fit_the_descriptors_and_the_memory_of_a_dpu_by_default(parity):
     shape = top_shape(config := large(parity=parity))
     check_descriptors(log_config_of(config.nvme, shape.block_bytes, shape.nominal_bytes), 16_384)
-    assert index_causes(config, DPU_BYTES) == {}
+    assert memory_causes(config, 8, DPU_BYTES) == {}
 
 
 def test_a_long_limit_for_blocks_does_not_raise_the_least_room():
@@ -58,7 +59,7 @@ def test_a_member_counts_an_entry_for_each_replica_and_fits_a_dpu_with_blocks_of
     slots = index_shape_of(alone.nvme, top_shape(alone), is_compressed=False).slots
     assert full_index_bytes(member(2)) - full_index_bytes(alone) == 72 * slots
     assert full_index_bytes(member(3)) - full_index_bytes(member(2)) == 16 * slots
-    assert index_causes(member(2), DPU_BYTES) == {}
+    assert memory_causes(member(2), 8, DPU_BYTES) == {}
 
 
 def test_policies_shares_and_compression_count_and_longer_blocks_help():
@@ -66,5 +67,5 @@ def test_policies_shares_and_compression_count_and_longer_blocks_help():
     assert full_index_bytes(large(mean_block_bytes="2MiB")) == pytest.approx(usual_bytes / 2, 0.01)
     assert full_index_bytes(large(tenants={"a": {"share": 0.5}})) > usual_bytes
     for config in large(policy="reuse"), large(compression="zstd"):
-        assert list(index_causes(config, DPU_BYTES)) == ["index_too_large"]
+        assert list(memory_causes(config, 8, DPU_BYTES)) == ["index_too_large"]
     assert full_index_bytes(AgentConfig()) == 0

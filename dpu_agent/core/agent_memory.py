@@ -1,0 +1,223 @@
+"""The one formula for an agent's peak memory and for the memory that it locks.
+
+The start and ``kvlane doctor`` call it. The chart repeats it in ``templates/_size.tpl``, with the
+figures of ``memory.yaml``; tests compare both with this module.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import astuple, dataclass
+
+from dpu_agent.cache.shape import StoreShape
+from dpu_agent.config import AgentConfig
+from dpu_agent.core.index_memory import full_index_bytes, memory_index_bytes
+from dpu_agent.core.open_tiers import top_shape
+from dpu_agent.data.connection import completions_max
+from dpu_agent.data.state import RESPONSE_BYTES
+from dpu_agent.offload.workspace_pool import most_offload_bytes, pool_bytes
+from kvlane.errors import ConfigError, VerbsError
+from kvlane.hardware.options import HardwareOptions
+from kvlane.limits import CREDIT_SLACK, MAX_CAPSULE_BYTES, MAX_WORKERS, PROBE_BYTES
+from kvlane.report.units import bytes_text
+from kvlane.settings.config import load_mapping
+from kvlane.system.locked_memory import has_emulated_devices, lock_limit_bytes
+from kvlane.system.processors import usable_processors
+from kvlane.verbs.transports import RDMA, SHM, TCP, UDP
+
+_KIB, _MIB = 1 << 10, 1 << 20
+BASE_BYTES = 104 * _MIB
+"""Python, the kernels and the control plane. Pages of files are left out: Linux can drop them."""
+DIRECTORY_BYTES = 16 * _MIB
+"""The buffers of one directory of the nvme tier."""
+LANE_BYTES: Mapping[str, int] = {SHM: 3840 * _KIB, RDMA: _MIB, TCP: 512 * _KIB, UDP: 1280 * _KIB}
+"""A lane's threads and device, without its completion queue."""
+COMPLETION_BYTES = 2 * 64
+"""An entry of a lane's completion queue, which has room for two generations of sessions."""
+_BUFFERS_BYTES = MAX_CAPSULE_BYTES + RESPONSE_BYTES
+COMMAND_BYTES = _BUFFERS_BYTES + 9 * _KIB
+"""A command's two registered buffers, its slots and its row."""
+SESSION_BYTES = 512 * _KIB
+"""A session's queue pair, and its calls of the control plane."""
+PEER_SESSION_BYTES = 4 * _MIB
+"""A session over which a member fetches, and one over which it serves."""
+MEMBER_LANES = 2
+"""Of each transport, between members."""
+_CPUS_A_LANE = 2
+LOCK_REMEDY = (
+    "raise it (ulimit -l unlimited, LimitMEMLOCK=infinity), or in a pod add the capability "
+    "IPC_LOCK as deploy/README.md shows"
+)
+_log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class PeakMemory:
+    """The parts of an agent's memory when its tiers are full and all sessions are busy."""
+
+    base_bytes: int
+    store_bytes: int
+    """The tiers in ordinary memory, and the index of each tier above the SSDs."""
+    ssd_index_bytes: int
+    lanes_bytes: int
+    sessions_bytes: int
+    offload_bytes: int
+    """0 unless the settings have a pipeline or keys; see ``unplanned_offload_bytes``."""
+
+    @property
+    def total_bytes(self) -> int:
+        """The sum of all parts."""
+        return sum(astuple(self))
+
+    def parts_text(self) -> str:
+        """Name the parts that take memory."""
+        names = "base", "store", "index of the nvme tier", "lanes", "sessions", "offload"
+        parts = zip(names, astuple(self), strict=True)
+        return ", ".join(f"{name} {bytes_text(nbytes)}" for name, nbytes in parts if nbytes)
+
+
+@dataclass(frozen=True, slots=True)
+class LockedMemory:
+    """The memory that an agent's RDMA ports pin. Linux counts each registration anew."""
+
+    store_bytes: int
+    """No agent starts with less: the top tier, once for each port."""
+    total_bytes: int
+    """With a member's registration, offload, and all sessions."""
+
+
+def lanes_for(processors: int) -> int:
+    """Return the default number of lanes."""
+    return min(max(1, processors // _CPUS_A_LANE), MAX_WORKERS)
+
+
+def lanes_of(config: AgentConfig) -> int:
+    """Return the number of lanes of each transport on this machine."""
+    return config.data.workers or lanes_for(usable_processors())
+
+
+def peak_memory(config: AgentConfig, lanes: int) -> PeakMemory:
+    """Return the most memory that an agent takes with so many lanes of each transport."""
+    directories = len(list(filter(None, config.nvme.directories.split(":"))))
+    counts = dict.fromkeys(config.transports(), lanes + MEMBER_LANES * bool(config.cluster.listen))
+    if config.nvmeof.listen:  # its own lanes are like those of TCP
+        counts[TCP] = counts.get(TCP, 0) + lanes
+    queue_bytes = _completion_queue_bytes(config)
+    return PeakMemory(
+        base_bytes=BASE_BYTES + directories * DIRECTORY_BYTES,
+        store_bytes=_tiers_bytes(config),
+        ssd_index_bytes=full_index_bytes(config),
+        lanes_bytes=sum(count * (LANE_BYTES[name] + queue_bytes) for name, count in counts.items()),
+        sessions_bytes=_sessions_bytes(config, COMMAND_BYTES),
+        offload_bytes=_offload_bytes(config, lanes) * _plans_offload(config),
+    )
+
+
+def unplanned_offload_bytes(config: AgentConfig, lanes: int) -> int:
+    """Return what hosts can add to the peak, by asking for steps that the settings do not name."""
+    return _offload_bytes(config, lanes) * (not _plans_offload(config))
+
+
+def locked_memory(config: AgentConfig, lanes: int) -> LockedMemory:
+    """Return the memory that an agent locks; only RDMA devices lock any."""
+    if RDMA not in config.transports():
+        return LockedMemory(0, 0)
+    options = load_mapping(HardwareOptions, config.device.options, "device.options")
+    ports = max(1, len(options.each_port()))
+    shape, is_member = top_shape(config), bool(config.cluster.listen)
+    # A GPU's driver pins its memory, and Linux does not count that.
+    is_on_gpu = config.hbm.capacity_bytes and config.hbm.memory == "cuda"
+    top_bytes = 0 if is_on_gpu else shape.capacity_bytes
+    total_bytes = top_bytes * (ports + is_member) + _sessions_bytes(config, _BUFFERS_BYTES)
+    if _plans_offload(config):
+        total_bytes += ports * pool_bytes(
+            config.offload, lanes, shape.block_bytes, shape.stated_bytes
+        )
+    # Cards round a queue up to a power of two.
+    lane_bytes = (1 << _completion_queue_bytes(config).bit_length()) + 2 * PROBE_BYTES
+    total_bytes += (max(lanes, ports) + MEMBER_LANES * is_member) * lane_bytes
+    return LockedMemory(top_bytes * ports, total_bytes)
+
+
+def memory_causes(config: AgentConfig, lanes: int, left_bytes: int | None) -> dict[str, str]:
+    """Warn if the peak exceeds the memory that is left at the start. Return the condition of an
+    index that does, because it grows without any host's doing."""
+    if left_bytes is None:
+        return {}
+    peak = peak_memory(config, lanes)
+    if peak.total_bytes - BASE_BYTES > left_bytes:  # this process has taken the base
+        _log.warning(
+            "the agent needs up to %s (%s), and %s are left; raise the limit, or lower "
+            "store.capacity_bytes, sessions.max_sessions or data.workers",
+            bytes_text(peak.total_bytes),
+            peak.parts_text(),
+            bytes_text(left_bytes),
+        )
+    if left_bytes > config.store.capacity_bytes:  # else the index is not what is too large
+        left_bytes -= config.store.capacity_bytes
+    if peak.ssd_index_bytes <= left_bytes:
+        return {}
+    wanted, left = bytes_text(peak.ssd_index_bytes), bytes_text(left_bytes)
+    cause = f"the full index of the nvme tier needs {wanted}, and {left} are left"
+    return {"index_too_large": cause}
+
+
+@contextmanager
+def locking_store(config: AgentConfig, lanes: int) -> Iterator[None]:
+    """Raise ``ConfigError`` with the figures if the block fails for the limit of locked memory.
+
+    The device decides, not the formula: some count nothing against the limit.
+    """
+    limit_bytes, locked = lock_limit_bytes(), locked_memory(config, lanes)
+    if limit_bytes is None or limit_bytes >= locked.total_bytes:
+        yield
+        return
+    found = (
+        f"the limit of locked memory is {bytes_text(limit_bytes)}, but RDMA locks "
+        f"{bytes_text(locked.store_bytes)} for the store, and up to "
+        f"{bytes_text(locked.total_bytes)} in all; {LOCK_REMEDY}"
+    )
+    try:
+        yield
+    except VerbsError as error:
+        if "limit of locked memory" in str(error):
+            raise ConfigError(found) from error
+        raise
+    if limit_bytes >= locked.store_bytes and not has_emulated_devices():
+        _log.warning("sessions may be refused: %s", found)
+
+
+def _tiers_bytes(config: AgentConfig) -> int:
+    top, nbytes = top_shape(config), 0
+    for name, tier in ("hbm", config.hbm), ("store", config.store):
+        if tier.capacity_bytes:
+            shape = StoreShape.of_tier(tier.capacity_bytes, top.block_bytes, top.stated_bytes)
+            nbytes += memory_index_bytes(config, name, shape.slots)
+    nbytes += config.hbm.capacity_bytes * (config.hbm.memory == "host")
+    return nbytes + config.store.capacity_bytes
+
+
+def _completion_queue_bytes(config: AgentConfig) -> int:
+    limits = config.sessions
+    return limits.max_sessions * completions_max(limits.max_queue_depth) * COMPLETION_BYTES
+
+
+def _sessions_bytes(config: AgentConfig, command_bytes: int) -> int:
+    limits, cluster = config.sessions, config.cluster
+    each_bytes = SESSION_BYTES + (limits.max_queue_depth + CREDIT_SLACK) * command_bytes
+    peers_bytes = cluster.max_peer_sessions * PEER_SESSION_BYTES * bool(cluster.listen)
+    return limits.max_sessions * each_bytes + peers_bytes
+
+
+def _plans_offload(config: AgentConfig) -> bool:
+    offload = config.tenant_table().offload
+    return any(
+        (offload.pipeline, offload.pipelines, offload.key_directory, offload.tables_directory)
+    )
+
+
+def _offload_bytes(config: AgentConfig, lanes: int) -> int:
+    shape = top_shape(config)
+    return most_offload_bytes(config.offload, lanes, shape.block_bytes, shape.stated_bytes)
