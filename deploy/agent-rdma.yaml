@@ -23,6 +23,9 @@ device:
     mtu_bytes: auto
     # The DSCP times 4. Take the class that the switches keep lossless, such as 104 for DSCP 26.
     traffic_class: 0
+    # InfiniBand only: the row of the port's P_Key table with the partition, and the service level.
+    pkey_index: 0
+    service_level: 0
 
 store:
   # Leave 4 GB of memory, and more for the index of an SSD tier. It is pinned at the start.

@@ -22,6 +22,9 @@ spec:
       hostNetwork: false
       config:
         device: {verbs: pyverbs}
+        data: {workers: 4}
+      securityContext:
+        capabilities: {add: [IPC_LOCK]}
       serviceDaemonSet:
         resources:
           nvidia.com/bf_sf: 1

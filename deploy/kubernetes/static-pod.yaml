@@ -12,6 +12,8 @@ spec:
     - name: agent
       image: localhost/kvlane:0.2.0
       imagePullPolicy: IfNotPresent
+      # The agent gets IPC_LOCK, which lifts the memlock limit that the pod inherits.
+      command: [setpriv-ipc-lock, --inh-caps=+ipc_lock, --ambient-caps=+ipc_lock, kvlane]
       args:
         - agent
         - --config=/etc/kvlane/agent.yaml
@@ -24,13 +26,13 @@ spec:
         privileged: true
         readOnlyRootFilesystem: true
       resources:
-        # Keep this 1 GiB above store.capacity_bytes.
-        limits: {memory: 2Gi}
-      # The first start may compile kernels.
+        # Keep this 512 MiB above all that `kvlane doctor` prints for memory.
+        limits: {memory: 3Gi}
+      # Liveness is answered from the start's first moment; readiness waits for links and files.
       startupProbe:
         grpc: {port: 50059, service: liveness}
         periodSeconds: 5
-        failureThreshold: 180
+        failureThreshold: 60
       readinessProbe:
         grpc: {port: 50059}
         periodSeconds: 5

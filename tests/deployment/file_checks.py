@@ -15,6 +15,7 @@ from click.testing import CliRunner
 
 from dpu_agent.config import AgentConfig
 from dpu_agent.control.health import LIVENESS
+from dpu_agent.core.agent_memory import peak_memory, unplanned_offload_bytes
 from dpu_agent.runtime.draining import longest_stop_ms
 from dpu_agent.runtime.features import CATALOGUE
 from kvlane.limits import DEFAULT_CONTROL_PORT
@@ -22,7 +23,6 @@ from kvlane.settings.config import load_mapping, parse_bytes, parse_endpoint
 from kvlane.system.release import installed_release
 from kvlane_tools.command_line.main import main
 from kvlane_tools.command_line.overrides import add_settings
-from kvlane_tools.diagnosis.checkup import BESIDE_BLOCKS_BYTES
 from tests.deployment.tools import CHART, DEPLOY, arguments_of, pod_of, read, rendered, tool
 
 SERVICE = read("kubernetes/dpu-service.yaml")
@@ -52,6 +52,39 @@ SCALED = {"enabled": True, "prometheus": "http://prometheus.example:9090"}
 A_SET = {"enabled": True, "keySecret": "123", "storage": "200Gi"}
 VALUES["StatefulSet"] = {"statefulSet": A_SET, "tlsSecret": "tls"}
 VALUES["scaled"] = {"statefulSet": A_SET | {"autoscaling": SCALED, "storageClassName": "nvme"}}
+DPU_LANES = 8
+KEYS = {"key_directory": "/keys", "master_key_file": "/master"}
+SHARES = {"a": {"share": 0.5, "nvme_policy": "arc"}, "b": {"share": 0.1, "policy": "reuse"}}
+SIZES: dict[str, dict[str, Any]] = {
+    "small": {"store": {"capacity_bytes": "64 MB"}, "sessions": {"max_sessions": 4}},
+    "large": {"store": {"capacity_bytes": "0.5TiB", "policy": "reuse"}, "data": {"workers": 64}},
+    "a number": {"store": {"capacity_bytes": 5 << 40, "block_bytes": "2Mi"}},
+    "deep": {"sessions": {"max_sessions": 256, "max_queue_depth": 128}, "data": {"workers": 9}},
+    "encrypting": {"offload": KEYS | {"pipeline": "aes-256-gcm", "threads": 4}},
+    "BlueField": {"offload": {"profile": "bluefield-3"}, "store": {"capacity_bytes": "32MiB"}},
+    "one transport": {"device": {"transports": ["tcp"]}, "data": {"workers": 32}},
+    "hbm": {"hbm": {"capacity_bytes": "8G", "policy": "mq"}, "tenants": SHARES},
+    "conversations": {"conversations": {"catalogue_bytes": "2GiB"}},
+    "SSDs": {
+        "nvme": {"directories": ["/a", "/b", "/c"], "capacity_bytes": "16TB", "parity": 1},
+        "tenants": SHARES,
+    },
+    "a member's SSDs": {
+        "nvme": {
+            "directories": "/a:/b",
+            "capacity_bytes": "4TiB",
+            "mean_block_bytes": "512KiB",
+            "compression": "zstd",
+            "drive_writes_per_day": 1.5,
+        },
+        "cluster": {"listen": "127.0.0.1:1", "key_file": "/k", "shared": {"replicas": 3}},
+    },
+}
+SIZED = VALUES | {name: {"config": config} for name, config in SIZES.items()}
+SIZED["arguments"] = {
+    "extraArgs": ["--set=store.capacity_bytes=20GiB", "--set", "data.workers=6"],
+    "config": {"data": {"workers": 3}},
+}
 ALERTS = DEPLOY / "prometheus/alerts.yaml"
 RULES = {rule["alert"]: rule for rule in read(ALERTS)["groups"][0]["rules"]}
 SERIES = {
@@ -70,6 +103,72 @@ def validate(documents: list[Any], folder: Path, *, fails: bool = False) -> None
     (path := folder / "objects.yaml").write_text(yaml.safe_dump_all(documents))
     said = tool("kubernetes-validate", "--strict", path, fails=fails)
     assert fails or said.count("passed for resource") == len(documents), said
+
+
+def config_of(pod: Any, text: str) -> AgentConfig:
+    settings = yaml.safe_load(text)
+    overrides = [each.removeprefix("--set=") for each in arguments_of(pod)[2:] if each != "--set"]
+    add_settings(settings, overrides)
+    return load_mapping(AgentConfig, settings)
+
+
+def most_bytes(config: AgentConfig, lanes: int) -> int:
+    """Return the formula's peak with all that hosts can add, and the chart's margin."""
+    figures = read(CHART / "memory.yaml")
+    nbytes = peak_memory(config, lanes).total_bytes + unplanned_offload_bytes(config, lanes)
+    if not config.nvme.directories:
+        nbytes += config.conversations.catalogue_bytes or figures["catalogueBytes"]
+    return int(nbytes + figures["marginBytes"])
+
+
+@pytest.mark.parametrize("name", SIZED)
+def test_the_chart_gives_the_memory_of_the_formula_and_a_processor_for_each_lane(name: str) -> None:
+    pod, text = pod_of(SIZED[name])
+    config, resources = config_of(pod, text), pod["containers"][0]["resources"]
+    assert resources["requests"] == {"cpu": config.data.workers}
+    assert config.data.workers > 0
+    limit_bytes = parse_bytes(resources["limits"]["memory"] + "B")
+    assert 0 <= limit_bytes - most_bytes(config, config.data.workers) < 1 << 20
+
+
+@pytest.mark.parametrize(("cpu", "lanes"), [(16, 8), ("6", 3), ("500m", 1), ("8000m", 4)])
+def test_given_limits_stay_and_get_the_lanes_that_the_agent_took(cpu: Any, lanes: int) -> None:
+    limits = {"memory": "2Gi", "cpu": cpu}
+    pod, text = pod_of({"serviceDaemonSet": {"resources": limits}})
+    assert pod["containers"][0]["resources"] == {"limits": limits, "requests": {}}
+    assert config_of(pod, text).data.workers == lanes
+
+
+def test_values_without_the_newer_ones_give_the_same_pod() -> None:
+    """``helm upgrade --reuse-values`` leaves them out."""
+    lacking = dict.fromkeys(("securityContext", "podSecurityContext", "requests"))
+    assert pod_of(lacking | {"config": {"data": None}})[0] == pod_of({})[0]
+
+
+def test_settings_from_the_environment_are_left_to_the_agent() -> None:
+    arguments = ["--set=store.capacity_bytes=$(SIZE)", "--set=data.workers=$(LANES)"]
+    pod, _ = pod_of({"extraArgs": arguments, "requests": {"cpu": "100m"}})
+    assert arguments_of(pod)[-2:] == arguments
+    assert pod["containers"][0]["resources"]["requests"] == {"cpu": "100m"}
+
+
+@pytest.mark.parametrize(
+    ("given", "takes_lock"),
+    [
+        ({}, False),
+        ({"capabilities": {"add": ["IPC_LOCK"]}}, True),
+        ({"capabilities": {"add": ["IPC_LOCK"]}, "runAsUser": 0}, False),
+    ],
+)
+def test_only_a_user_other_than_root_needs_escalation_for_ipc_lock(
+    given: dict[str, Any], takes_lock: bool
+) -> None:
+    (container,) = pod_of({"securityContext": given})[0]["containers"]
+    context = container["securityContext"]
+    assert context["allowPrivilegeEscalation"] == ("command" in container) == takes_lock
+    assert context["capabilities"] == {"drop": ["ALL"]} | given.get("capabilities", {})
+    assert context.get("runAsNonRoot", True) == ("runAsUser" not in given)
+    assert context["readOnlyRootFilesystem"]
 
 
 @pytest.mark.parametrize("name", VALUES)
@@ -170,10 +269,8 @@ def test_the_dpu_service_passes_the_schema_of_dpf(tmp_path: Path) -> None:
 @pytest.mark.parametrize("name", [*VALUES, "static pod"])
 def test_ports_paths_and_limits_are_those_of_the_code(name: str) -> None:
     pod, text = pod_of(VALUES.get(name))
-    (container,), settings = pod["containers"], yaml.safe_load(text)
-    _, file, *overrides = arguments_of(pod)
-    add_settings(settings, [each.removeprefix("--set=") for each in overrides])
-    config = load_mapping(AgentConfig, settings)
+    (container,), config = pod["containers"], config_of(pod, text)
+    file = arguments_of(pod)[1]
     listens = {
         "control": config.control.listen,
         "health": config.control.health_listen,
@@ -189,7 +286,7 @@ def test_ports_paths_and_limits_are_those_of_the_code(name: str) -> None:
         assert container[probe]["grpc"] == {"port": ports["health"], "service": LIVENESS}
     assert 1000 * pod["terminationGracePeriodSeconds"] >= longest_stop_ms(config)
     memory_bytes = parse_bytes(container["resources"]["limits"]["memory"] + "B")
-    assert memory_bytes >= config.store.capacity_bytes + BESIDE_BLOCKS_BYTES
+    assert memory_bytes >= most_bytes(config, config.data.workers or DPU_LANES)
     image = (DEPLOY / "Containerfile").read_text()
     paths = {
         os.path.dirname(file.removeprefix("--config=")),

@@ -4,22 +4,36 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from importlib.metadata import requires
 from pathlib import Path
 from typing import Any
 
 import pytest
+from packaging.requirements import Requirement
 
 from kvlane_tools.bench.first_start import FIRST_BLOCK
-from tests.deployment.tools import arguments_of, pod_of, tool
+from tests.deployment.tools import DEPLOY, arguments_of, pod_of, tool
 from tests.support.repository import ROOT, copy_listed
-from tests.systemd.root import SUITE
 
 _HEALTH = "grpc.health.v1.Health/Check"
+_SUITE = re.findall(r"^ARG BASE=debian:(\w+)-slim$", (DEPLOY / "Containerfile").read_text(), re.M)[
+    0
+]
+_PYTHON = "3.13"
+"""That of the suite."""
+_IPC_LOCK = 1 << 14
+_LOCKING = {"securityContext": {"capabilities": {"add": ["IPC_LOCK"]}}}
+_MLOCK = """
+import ctypes
+memory = ctypes.create_string_buffer(64 << 20)
+print(ctypes.CDLL(None).mlock(memory, ctypes.c_size_t(len(memory))))
+"""
 
 
 @pytest.fixture(scope="module")
@@ -29,13 +43,12 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(scope="module")
-def image(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Path, Any]]:
+def image(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Path, Any]]:
     """Build without a registry or a daemon; yield the image's files and its settings."""
     work = tmp_path_factory.mktemp("image")
     buildah = "buildah", f"--root={work}/store", f"--runroot={work}/run", "--storage-driver=vfs"
-    tool("mmdebstrap", "--variant=minbase", SUITE, work / "debian.tar")
-    wanted = f"{wheel}[etcd,events,otel,parity,s3]"
-    tool(sys.executable, "-m", "pip", "download", f"--dest={work}/packages", wanted)
+    tool("mmdebstrap", "--variant=minbase", _SUITE, work / "debian.tar")
+    _download_requirements(work / "packages")
     base = tool(*buildah, "from", "scratch").strip()
     tool(*buildah, "add", base, work / "debian.tar", "/")
     tool(*buildah, "config", "--env=PIP_NO_INDEX=1", "--env=PIP_FIND_LINKS=/mnt", base)
@@ -43,25 +56,45 @@ def image(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[tup
     sources = "pyproject.toml README.md LICENSE proto deploy"
     sources += " dpu_agent host_driver emulator kvlane_tools"
     copy_listed(context := work / "context", sources.split())
-    shutil.copy(wheel, context)
     options = "--isolation=chroot", "--format=docker", "--pull-never", f"-v={work}/packages:/mnt:ro"
-    arguments = "--build-arg=BASE=localhost/base", f"--build-arg=WHEEL={wheel.name}"
-    tool(
-        *buildah,
-        "build",
-        *options,
-        *arguments,
-        "-f",
-        context / "deploy/Containerfile",
-        "-t",
-        "kvlane",
-        context,
-    )
-    files = tool(
-        *buildah, "mount", tool(*buildah, "from", "--pull-never", "localhost/kvlane").strip()
-    )
-    yield Path(files.strip()), json.loads(tool(*buildah, "inspect", "kvlane"))["Docker"]["config"]
+
+    def built(name: str, argument: str) -> Path:
+        file = f"--file={context}/deploy/Containerfile"
+        base = "--build-arg=BASE=localhost/base"
+        tool(*buildah, "build", *options, base, argument, file, f"--tag={name}", context)
+        container = tool(*buildah, "from", "--pull-never", f"localhost/{name}").strip()
+        return Path(tool(*buildah, "mount", container).strip())
+
+    # Kernels fit only the Python that has compiled them, so the image's own makes the wheel.
+    (wheel,) = built("wheel", "--target=build").glob("wheels/*.whl")
+    shutil.copy(wheel, context)
+    files = built("kvlane", f"--build-arg=WHEEL={wheel.name}")
+    yield files, json.loads(tool(*buildah, "inspect", "kvlane"))["Docker"]["config"]
     shutil.rmtree(work)
+
+
+def _download_requirements(folder: Path) -> None:
+    wanted = ["setuptools"]
+    for each in map(Requirement, requires("kvlane") or ()):
+        extras = "etcd", "events", "otel", "parity", "s3"
+        places = ({"extra": extra, "python_version": _PYTHON} for extra in extras)
+        if each.marker is None or any(map(each.marker.evaluate, places)):
+            wanted.append(f"{each.name}{each.specifier}")
+    choice = "--only-binary=:all:", f"--python-version={_PYTHON}", f"--dest={folder}"
+    tool(sys.executable, "-m", "pip", "download", *choice, *wanted)
+
+
+def as_runtime(files: Path, pod: Any) -> list[str]:
+    """Return the words that start a program as a container runtime does for a user other than
+    root: capabilities only bound it, and it may lock 8 MiB."""
+    user = pod["securityContext"]["runAsUser"]
+    context = pod["containers"][0]["securityContext"]
+    words = ["prlimit", f"--memlock={8 << 20}", "chroot", str(files), "setpriv", "--clear-groups"]
+    words += [f"--reuid={user}", f"--regid={user}", "--inh-caps=-all"]
+    if not context.get("privileged"):
+        added = (f"+{name.lower()}" for name in context["capabilities"].get("add", ()))
+        words.append(f"--bounding-set={','.join(['-all', *added])}")
+    return words + ["--no-new-privs"] * (context.get("allowPrivilegeEscalation") is False)
 
 
 @contextmanager
@@ -76,12 +109,16 @@ def running(image: tuple[Path, Any], pod: Any, volumes: Path) -> Iterator[tuple[
             folder.mkdir(exist_ok=True)
         os.chown(source, user, user)
         steps.append(f"mount --bind {source} {target}")
-    script = "; ".join([*steps, f'exec chroot --userspec={user}:{user} {files} env -i "$@"'])
-    words = *settings["Env"], *settings["Entrypoint"], *arguments_of(pod)
+    script = "; ".join([*steps, 'exec "$@"'])
+    program = pod["containers"][0].get("command", settings["Entrypoint"])
+    words = *as_runtime(files, pod), "env", "-i", *settings["Env"], *program, *arguments_of(pod)
     command = ["unshare", "--mount", "--net", "sh", "-ec", script, "-", *words]
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as agent:
         try:
             assert any(print(line, end="") or "serving at" in line for line in agent.stderr)
+            status = Path(f"/proc/{agent.pid}/status").read_text()
+            effective = int(re.findall(r"CapEff:\s*(\w+)", status)[0], 16)
+            assert effective == _IPC_LOCK * ("command" in pod["containers"][0])
             yield "nsenter", "--net", f"--target={agent.pid}"
         finally:
             agent.terminate()
@@ -93,7 +130,27 @@ def test_the_image_has_pyverbs_and_no_root(image: tuple[Path, Any]) -> None:
     tool("chroot", image[0], "/opt/kvlane/bin/python", "-c", "import pyverbs.device")
 
 
-@pytest.mark.parametrize("values", [None, {"stateHostPath": "/mnt"}], ids=["static", "chart"])
+def test_the_image_has_a_new_rdma_core_and_no_setuid_file(image: tuple[Path, Any]) -> None:
+    release = tool("chroot", image[0], "dpkg-query", "-Wf${Version}", "ibverbs-providers")
+    assert int(release.partition(".")[0]) >= 50
+    assert not tool("find", image[0], "-type", "f", "-perm", "/6000")
+
+
+def test_the_image_lifts_the_memlock_limit_only_through_the_command_of_the_chart(
+    image: tuple[Path, Any],
+) -> None:
+    pod, _ = pod_of(_LOCKING)
+    *command, _ = pod["containers"][0]["command"]
+    start = *as_runtime(image[0], pod), "env", "-i", *image[1]["Env"]
+    assert tool(*start, *command, "python", "-c", _MLOCK) == "0\n"
+    assert tool(*start, "python", "-c", _MLOCK) == "-1\n"
+
+
+@pytest.mark.parametrize(
+    "values",
+    [None, {"stateHostPath": "/mnt"}, {"stateHostPath": "/mnt"} | _LOCKING],
+    ids=["static", "chart", "locking"],
+)
 def test_the_image_serves_as_a_pod(values: Any, image: tuple[Path, Any], tmp_path: Path) -> None:
     pod, text = pod_of(values)
     (tmp_path / "config").mkdir()

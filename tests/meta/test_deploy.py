@@ -75,6 +75,8 @@ def test_the_drop_in_for_rdma_devices_lifts_what_the_unit_forbids() -> None:
     assert "\nPrivateDevices=no\n" in drop_in
     assert "\nRestrictAddressFamilies=AF_NETLINK\n" in drop_in, "such a list adds to the unit's"
     assert "\nDeviceAllow=char-infiniband_verbs rw\n" in drop_in
+    assert "\nDeviceAllow=/dev/infiniband/rdma_cm rw\n" in drop_in
+    assert "\nAfter=modprobe@rdma_ucm.service\n" in drop_in, "a path is resolved at the start"
 
 
 def test_ports_are_those_of_the_contract() -> None:
@@ -172,9 +174,8 @@ def test_the_files_for_dpf_have_what_its_named_release_demands() -> None:
     text = (DEPLOY / "kubernetes/dpu-service.yaml").read_text()
     (release,) = re.findall(r"DPF \d+\.\d+", text)
     assert f"**NVIDIA {release}**" in (ROOT / "docs/bluefield.md").read_text()
-    is_privileged = (
-        "privileged: true" in (DEPLOY / "helm/kvlane/templates/daemonset.yaml").read_text()
-    )
-    assert yaml.safe_load(text)["spec"]["security"] == {"privileged": is_privileged}
+    spec = yaml.safe_load(text)["spec"]
+    is_privileged = spec["helmChart"]["values"]["securityContext"].get("privileged", False)
+    assert spec["security"] == {"privileged": is_privileged}
     chart = yaml.safe_load((DEPLOY / "helm/kvlane/Chart.yaml").read_text())
     assert re.fullmatch(r">= \d+\.\d+", chart["annotations"]["dpu.nvidia.com/doca-version"])

@@ -9,10 +9,14 @@ imagePullSecrets: []
 config:
   device:
     # emulator needs no device, and also serves TCP and shared memory.
-    # pyverbs needs an RDMA device among serviceDaemonSet.resources.
+    # pyverbs needs an RDMA device among serviceDaemonSet.resources, and IPC_LOCK below.
     verbs: emulator
   store:
     capacity_bytes: 1GiB
+  data:
+    # The number of lanes; the pod requests one processor for each. 0 takes 2, or half of
+    # serviceDaemonSet.resources.cpu.
+    workers: 0
 
 # A directory on each node for the nvme tier, owned by user 4791. Empty turns the tier off.
 stateHostPath: ""
@@ -21,6 +25,14 @@ stateHostPath: ""
 sharedHostPath: ""
 # A Secret with ca.pem, cert.pem and key.pem. Without it, any client that reaches a node is served.
 tlsSecret: ""
+
+# These two change the defaults: user 4791, a read-only root, no capability.
+podSecurityContext: {}
+# RDMA locks more memory than a pod may. {capabilities: {add: [IPC_LOCK]}} lifts that limit; the chart
+# then allows privilege escalation, without which only root would get the capability.
+securityContext: {}
+# Requests that replace the chart's, such as {cpu: 500m}.
+requests: {}
 
 hostNetwork: true
 tolerations: []
@@ -62,6 +74,5 @@ serviceDaemonSet:
   nodeSelector: {}
   updateStrategy:
     type: RollingUpdate
-  resources:
-    # Keep this 1 GiB above store.capacity_bytes.
-    memory: 2Gi
+  # The container's limits. Without memory, that limit follows from config and extraArgs.
+  resources: {}

@@ -23,6 +23,18 @@ else new pods could found a second cluster while the old ones wait for a node.
 {{- $restart := dict "checksum/config" (toJson .Values.config | sha256sum) }}
 {{- $onHost := and .Values.hostNetwork (not $set.enabled) }}
 {{- $hasFiles := or .Values.stateHostPath (and $set.enabled $set.storage) }}
+{{- $sized := include "kvlane.sized" . | fromJson }}
+{{- $ofPod := dict "runAsNonRoot" true "runAsUser" 4791 "runAsGroup" 4791 "fsGroup" 4791 "seccompProfile" (dict "type" "RuntimeDefault") }}
+{{- $ofPod = mergeOverwrite $ofPod (.Values.podSecurityContext | default dict) }}
+{{- $given := .Values.securityContext | default dict }}
+{{- $added := dig "capabilities" "add" list $given | default list }}
+{{- $isRoot := eq (dig "runAsUser" $ofPod.runAsUser $given | toString) "0" }}
+{{- /* Any other user than root gets a capability only from a file, which counts as escalation. */}}
+{{- $takesLock := and (or (has "IPC_LOCK" $added) (has "CAP_IPC_LOCK" $added) $given.privileged) (not $isRoot) }}
+{{- $ofAgent := dict "allowPrivilegeEscalation" (or $takesLock $given.privileged | empty | not) "readOnlyRootFilesystem" true "capabilities" (dict "drop" (list "ALL")) }}
+{{- if $isRoot }}
+{{- $_ := set $ofAgent "runAsNonRoot" false }}
+{{- end }}
 metadata:
   labels: {{ merge (dict) $labels $service.labels | toJson }}
   annotations: {{ merge $restart $service.annotations | toJson }}
@@ -45,17 +57,15 @@ spec:
   dnsPolicy: {{ ternary "ClusterFirstWithHostNet" "ClusterFirst" $onHost }}
   automountServiceAccountToken: false
   terminationGracePeriodSeconds: {{ add .Values.terminationGracePeriodSeconds (ternary $set.leaveSeconds 0 $set.enabled) }}
-  securityContext:
-    runAsNonRoot: true
-    runAsUser: 4791
-    runAsGroup: 4791
-    fsGroup: 4791
-    seccompProfile: {type: RuntimeDefault}
+  securityContext: {{ toJson $ofPod }}
   containers:
     - name: agent
       image: {{ printf "%s:%s" .Values.image.repository (.Values.image.tag | default .Chart.AppVersion | toString) | quote }}
       env:
         - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+      {{- if $takesLock }}
+      command: [setpriv-ipc-lock, --inh-caps=+ipc_lock, --ambient-caps=+ipc_lock, kvlane]
+      {{- end }}
       args:
         - agent
         - --config=/etc/kvlane/agent.yaml
@@ -79,6 +89,9 @@ spec:
         {{- range .Values.extraArgs }}
         - {{ toJson . }}
         {{- end }}
+        {{- with $sized.lanes }}
+        - --set=data.workers={{ . }}
+        {{- end }}
       ports:
         - {name: control, containerPort: 50057}
         - {name: health, containerPort: 50059}
@@ -97,17 +110,14 @@ spec:
               - --tls-directory=/run/kvlane/tls
               {{- end }}
       {{- end }}
-      securityContext:
-        allowPrivilegeEscalation: false
-        readOnlyRootFilesystem: true
-        capabilities: {drop: [ALL]}
-      resources:
-        limits: {{ toJson $service.resources }}
-      # The first start may compile kernels.
+      securityContext: {{ mergeOverwrite $ofAgent $given | toJson }}
+      resources: {{ toJson $sized.resources }}
+      # Liveness is answered from the start's first moment, so this covers only Python's imports.
+      # Readiness waits for kernels, files, a restore, and a missing link, device or address.
       startupProbe:
         grpc: {port: 50059, service: liveness}
         periodSeconds: 5
-        failureThreshold: 180
+        failureThreshold: 60
       readinessProbe:
         grpc: {port: 50059}
         periodSeconds: 5
