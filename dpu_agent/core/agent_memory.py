@@ -10,6 +10,7 @@ import logging
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import astuple, dataclass
+from typing import Any
 
 from dpu_agent.cache.shape import StoreShape
 from dpu_agent.config import AgentConfig
@@ -19,12 +20,12 @@ from dpu_agent.data.connection import completions_max
 from dpu_agent.data.state import RESPONSE_BYTES
 from dpu_agent.offload.workspace_pool import most_offload_bytes, pool_bytes
 from kvlane.errors import ConfigError, VerbsError
-from kvlane.hardware.options import HardwareOptions
 from kvlane.limits import CREDIT_SLACK, MAX_CAPSULE_BYTES, MAX_WORKERS, PROBE_BYTES
 from kvlane.report.units import bytes_text
 from kvlane.settings.config import load_mapping
 from kvlane.system.locked_memory import has_emulated_devices, lock_limit_bytes
 from kvlane.system.processors import usable_processors
+from kvlane.verbs.backends import options_type
 from kvlane.verbs.transports import RDMA, SHM, TCP, UDP
 
 _KIB, _MIB = 1 << 10, 1 << 20
@@ -124,7 +125,8 @@ def locked_memory(config: AgentConfig, lanes: int) -> LockedMemory:
     """Return the memory that an agent locks; only RDMA devices lock any."""
     if RDMA not in config.transports():
         return LockedMemory(0, 0)
-    options = load_mapping(HardwareOptions, config.device.options, "device.options")
+    device = config.device
+    options: Any = load_mapping(options_type(device.verbs), device.options, "device.options")
     ports = max(1, len(options.each_port()))
     shape, is_member = top_shape(config), bool(config.cluster.listen)
     # A GPU's driver pins its memory, and Linux does not count that.
