@@ -109,7 +109,8 @@ class ProgramContext:
             port.on_fault[index] = self._give_up
         lent = map(os.dup, (bridge.page_fd, bridge.doorbell_fd, self._events.fd))
         port.faults.add_context(self._events)
-        words = [int(port.mtu), port.gid_table.length, self._profile.is_strict, port.lid]
+        gids = port.gid_table
+        words = [int(port.mtu), gids.length, gids.rows_in_reach, self._profile.is_strict, port.lid]
         attributes = granting.device_attributes(self._profile) | {"max_pkeys": len(port.pkeys)}
         words += attributes.values()
         return Reply(words, [page_fd, *lent, *more_fds])

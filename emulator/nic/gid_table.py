@@ -21,7 +21,8 @@ class GidTable:
 
     def __init__(self, rows: Sequence[GidRow], least_length: int = 0) -> None:
         self.rows = dict(enumerate(rows))
-        self.length = max(least_length, 2 * len(rows))
+        self.rows_in_reach = 2 * len(rows)
+        self.length = max(least_length, self.rows_in_reach)
 
     def move(self) -> None:
         """Put the rows behind their first places, or back there.

@@ -111,6 +111,7 @@ struct ibv_context *ibv_open_device(struct ibv_device *device)
     const int64_t *next = reply.words;
     context->mtu = *next++;
     context->gid_table_length = *next++;
+    context->gid_rows_in_reach = *next++;
     context->is_strict = *next++;
     context->lid = *next++;
 #define GET(field) context->attributes.field = *next++;

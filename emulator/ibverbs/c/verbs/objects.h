@@ -31,6 +31,7 @@ struct kv_context {
     int page_fd, doorbell_fd;
     enum ibv_mtu mtu;
     int gid_table_length;
+    unsigned gid_rows_in_reach; /* the later rows are always empty */
     bool is_strict; /* see DeviceProfile */
     uint16_t lid;   /* 0 on Ethernet */
     struct ibv_device_attr attributes;

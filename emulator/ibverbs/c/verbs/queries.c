@@ -93,6 +93,8 @@ static int query_row(struct ibv_context *context, uint32_t port, uint32_t index,
     *row = (struct ibv_gid_entry){.gid_index = index, .port_num = port};
     if (index >= GID_ROWS)
         return REFUSE("query_gid", EINVAL, "there is no GID %u; use 0 to %d", index, length - 1);
+    if (index >= kv_context_of(context)->gid_rows_in_reach)
+        return check_port(port) ?: ENODATA;
     int error = check_port(port) ?: ASK(context, &reply, "query_gid", index);
     if (error || !reply.count)
         return error ?: ENODATA;
