@@ -19,6 +19,7 @@ from kvlane.cluster.v1.cluster_pb2_grpc import ClusterServiceStub
 from kvlane.codecs.calibrated.layout import CacheLayout
 from kvlane.control import convert
 from kvlane.control.channel import open_channel
+from kvlane.control.convert import offer_from_message
 from kvlane.control.status import error_of
 from kvlane.control.v1 import control_pb2, control_pb2_grpc
 from kvlane.control.v1.conversations_pb2_grpc import ConversationServiceStub
@@ -133,9 +134,7 @@ class ControlClient:
             device=answer.device,
             offload=OffloadCapabilities(answer.offload_profile, offered),
             transports=tuple(
-                TransportOffer(each.name, each.ports, each.memory_domain, each.socket)
-                for each in answer.transports
-                if each.name in TRANSPORTS
+                offer_from_message(each) for each in answer.transports if each.name in TRANSPORTS
             ),
             boot_id=answer.boot_id,
         )

@@ -75,7 +75,7 @@ class AgentService(control_pb2_grpc.AgentServiceServicer):
         transports = getattr(self._core, "transports", None)
         offers = transports.offers() if transports else []
         return control_pb2.GetCapabilitiesResponse(
-            transports=[control_pb2.TransportOffer(**each._asdict()) for each in offers],
+            transports=[convert.offer_message(each) for each in offers],
             features=(["offload", "pipelines"] if offered else []) + more + protections,
             offload=offered.operations() if offered else [],
             offload_profile=offered.name if offered else "",

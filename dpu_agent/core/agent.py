@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Sequence
 from concurrent.futures import Future
@@ -33,7 +34,7 @@ from dpu_agent.base.tenant_names import UnmatchedEntries
 from dpu_agent.cache.policy.base import ANYBODY
 from dpu_agent.config import DEFAULT_SPIN_US, AgentConfig, SessionsConfig
 from dpu_agent.core import part_figures as parts
-from dpu_agent.core.lane import Lane
+from dpu_agent.core.lane import Lane, read_counters
 from dpu_agent.core.load_meter import LoadMeter
 from dpu_agent.core.nic_ports import NicPorts, Readings
 from dpu_agent.core.replicas import Replicas
@@ -44,6 +45,7 @@ from dpu_agent.data.fairness.shares import Fairness
 from dpu_agent.data.pool import PayloadPool
 from dpu_agent.data.remote.deferred import Defer
 from dpu_agent.data.remote.wants import WantBoard
+from dpu_agent.data.set_up import SessionQueues
 from dpu_agent.data.worker import WorkerDeadError
 from dpu_agent.offload.config import OffloadConfig
 from dpu_agent.offload.opening import Offload
@@ -59,6 +61,8 @@ from kvlane.codecs.calibrated.layout import CacheLayout
 from kvlane.errors import CapacityError, PermissionDeniedError, SessionNotFoundError, VerbsError
 from kvlane.namespace import Namespace
 from kvlane.seams import Clock
+from kvlane.verbs.backends import transport_of_device
+from kvlane.verbs.endpoint import PortAddress
 from kvlane.verbs.health import WatchedDevice
 from kvlane.verbs.protocols import Device, QpEndpoint
 
@@ -76,6 +80,12 @@ def _names_of(devices: Sequence[Device]) -> str:
     """Name each port of RDMA devices once. The first lane of a software NIC stands for all."""
     names = {each.port_name: each.name for each in devices if isinstance(each, WatchedDevice)}
     return "; ".join(names.values()) or devices[0].name
+
+
+def _place_of(device: Device) -> tuple[str, str]:
+    """Return a device's transport, and its port if it is on an RDMA card."""
+    port = device.port_name if isinstance(device, WatchedDevice) else ""
+    return transport_of_device(device), port
 
 
 class Agent:
@@ -109,7 +119,7 @@ class Agent:
         self._store, self._stores = ports[0].store, ports[0].stores
         self._limits = limits
         self.boot_id = boot_id
-        self.device_name = _names_of([blocks.pool.device for blocks in ports])
+        self._devices = [blocks.pool.device for blocks in ports]
         self.max_queue_depth = limits.max_queue_depth
         self.max_block_bytes = self._store.block_bytes
         self._clock = clock
@@ -152,12 +162,20 @@ class Agent:
         self.conditions.sources += self.nic_ports.causes, self.transports.causes
         self.load = LoadMeter(self._lanes, self._stores, files, self._table.__len__)
 
+    @property
+    def device_name(self) -> str:
+        """The ports that serve hosts, as they are now."""
+        return _names_of(self._devices)
+
     def _start_parts(self, ports: Sequence[Blocks], spin_us: int) -> None:
         if (lower := self._lower) is not None:
             lower.start(self.report_worker_death)
         try:
+            rivals = Counter(map(_place_of, self._devices))
             for blocks in ports:
-                self._lanes.append(self._new_lane(blocks, spin_us))
+                # A new session takes the emptiest lane of a port, so none exceeds its share.
+                most = math.ceil(self._limits.max_sessions / rivals[_place_of(blocks.pool.device)])
+                self._lanes.append(self._new_lane(blocks, spin_us, most))
                 self._equip(self._lanes[-1])
         except BaseException:
             for lane in self._lanes:
@@ -166,10 +184,10 @@ class Agent:
                 lower.close()
             raise
 
-    def _new_lane(self, blocks: Blocks, spin_us: int) -> Lane:
+    def _new_lane(self, blocks: Blocks, spin_us: int, most_sessions: int) -> Lane:
         return Lane(
             blocks,
-            self._limits,
+            replace(self._limits, max_sessions=most_sessions),
             boot_id=self.boot_id,
             spin_ns=spin_us * 1_000,
             on_failure=self._report_failure,
@@ -187,7 +205,7 @@ class Agent:
     def add_lane(self, device: Device, blocks: Blocks) -> Lane:
         """Start a lane for NVMe hosts, before anything is set up in all lanes."""
         pool = PayloadPool(device, blocks.pool.arena)
-        lane = self._new_lane(replace(blocks, pool=pool), spin_us=0)
+        lane = self._new_lane(replace(blocks, pool=pool), 0, self._limits.max_sessions)
         self._nvme_lanes.append(lane)
         self._lanes.append(lane)
         self._equip(lane)
@@ -217,18 +235,34 @@ class Agent:
         self._require_descriptors()
         self.conditions.require_memory()
         depth = min(queue_depth, self.max_queue_depth)
-        lanes = self._lanes_for(applicant, endpoint.gid)
+        lanes = self._lanes_for(applicant, endpoint)
         session_id = self._table.attach(client_name, namespace).session_id
         self.guard.sessions[session_id] = applicant
         tenant = self._tenants.row_of(namespace.name)
         owner = self._owner_of(namespace)
 
-        def open_in(lane: Lane) -> OpenedSession:
+        def adopt(lane: Lane, queues: SessionQueues | None = None) -> QpEndpoint:
             assert lane.offload is not None
             lane.offload.pipelines[session_id] = steps
             facts = tenant, owner, steps.frame_bound if steps.text else None, terms
-            probed = lane.probe_regions() if applicant.transport_reason else []
-            local = lane.server.open(session_id, endpoint, regions, depth, *facts)
+            return lane.server.open(session_id, endpoint, regions, depth, *facts, queues=queues)
+
+        async def open_in(lane: Lane) -> OpenedSession:
+            nonlocal terms
+            if applicant.is_nvme_host:  # its lanes' devices are bridges, with no slow verb
+                local = await self._run_with(lane, adopt)
+                return OpenedSession(session_id, local, depth, steps.text, [])
+            queues = await lane.connect(endpoint, depth, protects=terms.protects)
+            try:
+                wants_probe = bool(applicant.transport_reason)
+                probed = await lane.set_up.run(lane.probe_regions) if wants_probe else []
+                terms = self.guard.terms_of(applicant)
+                if session_id not in self._table:
+                    raise VerbsError("the session was closed while it connected; connect again")
+            except BaseException:
+                queues.close()
+                raise
+            local = await lane.open(session_id, queues, partial(adopt, lane, queues))
             return OpenedSession(session_id, local, depth, steps.text, probed)
 
         try:
@@ -253,12 +287,14 @@ class Agent:
         )
         return opened
 
-    def _lanes_for(self, who: Applicant, gid: bytes) -> list[Lane]:
+    def _lanes_for(self, who: Applicant, host: QpEndpoint) -> list[Lane]:
         if who.is_nvme_host:
             return self._nvme_lanes[:1]
-        if lanes := self.nic_ports.lanes_for(gid, self._clock(), who.transport):
+        if lanes := self.nic_ports.lanes_for(
+            PortAddress(host.gid, host.lid), self._clock(), who.transport
+        ):
             return lanes
-        raise CapacityError("the agent's NIC has failed; see its status, and restart it")
+        raise CapacityError("the agent's NIC has failed; see its status, and connect again later")
 
     def _lanes_with(self, lane: Lane) -> list[Lane]:
         """Return where a lane's sessions are open: an NVMe host's are in all NVMe lanes."""
@@ -274,14 +310,18 @@ class Agent:
             each.worker.call(partial(each.server.close, session_id))
 
     async def _open_in_first(
-        self, lanes: list[Lane], session_id: int, gid: bytes, open_in: Callable[[Lane], T]
+        self,
+        lanes: list[Lane],
+        session_id: int,
+        gid: bytes,
+        open_in: Callable[[Lane], Awaitable[T]],
     ) -> T:
         """Open a session in the first of these lanes whose port reaches the host."""
         lane, *others = lanes
         lane.sessions += 1
         self._lane_of[session_id], self._gid_of[session_id] = lane, gid
         try:
-            opened = await self._run_with(lane, open_in)
+            opened = await open_in(lane)
         except BaseException as error:
             is_wanted = session_id in self._lane_of  # else it was closed meanwhile
             if is_wanted:
@@ -297,11 +337,13 @@ class Agent:
         return opened
 
     async def watch_ports(self) -> None:
-        """End the sessions of failed ports, so that their hosts connect through another."""
+        """End the sessions of failed ports, so that their hosts connect through another, and have
+        the ports opened again."""
         while True:
             if self.nic_ports.devices:
                 with suppress(MemoryError, RuntimeError):  # Linux has refused memory or a thread
                     await self._vacate(await asyncio.to_thread(self.nic_ports.read))
+                    self.nic_ports.recover_soon()
             await asyncio.sleep(_PORTS_EVERY_S)
 
     async def _vacate(self, readings: Readings) -> None:
@@ -373,7 +415,7 @@ class Agent:
         """Return the sums of all ports' counters."""
         counters: Counter[str] = Counter()
         for lane in parts.one_for_each_port(self._lanes):
-            counters.update(await lane.run(lane.device.counters))
+            counters.update(await read_counters(lane.device, lane.worker))
         return counters
 
     async def close_session(self, session_id: int, reason: str) -> None:

@@ -1,12 +1,14 @@
 """A lane: one port of the NIC, and the worker thread that serves its sessions.
 
-Each lane has its own queue pairs, completion queue and regions. Lanes share only the blocks.
+Each lane has its own queue pairs and completion queue. Lanes share the blocks, and those of one
+RDMA port also their registration.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
@@ -22,6 +24,7 @@ from dpu_agent.data.fairness.shares import Fairness
 from dpu_agent.data.remote.deferred import Defer, DeferredCommand, Holders
 from dpu_agent.data.remote.wants import WantBoard
 from dpu_agent.data.server import CapsuleServer
+from dpu_agent.data.set_up import SessionQueues, SetUpThreads
 from dpu_agent.data.tiering.awaited import AwaitedBlocks
 from dpu_agent.data.worker import DataWorker, WorkerDeadError
 from dpu_agent.offload.opening import Offload
@@ -31,10 +34,18 @@ from kvlane.capsule import KeyArray
 from kvlane.limits import PROBE_BYTES
 from kvlane.verbs.backends import transport_of_device
 from kvlane.verbs.enums import AccessFlags
-from kvlane.verbs.protocols import MemoryRegion
+from kvlane.verbs.health import WatchedDevice
+from kvlane.verbs.protocols import Device, MemoryRegion, QpEndpoint
 
 _log = logging.getLogger(__name__)
 T = TypeVar("T")
+
+
+async def read_counters(device: Device, worker: DataWorker) -> dict[str, int]:
+    """Read a port's counters: from sysfs in a thread, and a software NIC's in its worker."""
+    if isinstance(device, WatchedDevice):
+        return await asyncio.to_thread(device.counters)
+    return await asyncio.wrap_future(worker.call(device.counters))
 
 
 class Lane:
@@ -55,6 +66,8 @@ class Lane:
         self.device = blocks.pool.device
         self.transport = transport_of_device(self.device)
         self._probed: list[MemoryRegion] = []
+        self._probing = threading.Lock()
+        self.set_up = SetUpThreads()
         self.sessions = 0
         """The number of sessions on this lane; the agent updates it."""
         self._pool = blocks.pool
@@ -81,18 +94,38 @@ class Lane:
         """Run a function in the lane's thread, and return its result."""
         return await asyncio.wrap_future(self.worker.call(function))
 
+    async def connect(
+        self, remote: QpEndpoint, queue_depth: int, *, protects: bool, carries_wants: bool = False
+    ) -> SessionQueues:
+        """Connect a session's queues beside the lane; ``open`` or their ``close`` must follow."""
+        connect = partial(
+            self.server.connect, remote, queue_depth, protects=protects, carries_wants=carries_wants
+        )
+        return await self.set_up.run(connect, SessionQueues.close)
+
+    async def open(self, session_id: int, queues: SessionQueues, adopt: Callable[[], T]) -> T:
+        """Run the function that opens a session over ``queues``; a failure leaves nothing."""
+        try:
+            return await self.run(adopt)
+        except BaseException:
+            with suppress(WorkerDeadError):  # after a cancellation, ``adopt`` may still run first
+                self.worker.call(partial(self.server.close, session_id))
+                self.worker.call(queues.close)
+            raise
+
     def probe_regions(self) -> list[RemoteRegion]:
-        """Return the regions with which hosts test their path; called in the lane's thread.
+        """Return the regions with which hosts test their path; called in a set-up thread.
 
         Nobody can read the first or write the second, so they carry nothing between tenants.
         """
-        if not self._probed:
-            memory = self.device.alloc(2 * PROBE_BYTES)
-            written = AccessFlags.LOCAL_WRITE | AccessFlags.REMOTE_WRITE
-            self._probed = [
-                self.device.register(memory[:PROBE_BYTES], written),
-                self.device.register(memory[PROBE_BYTES:], AccessFlags.REMOTE_READ),
-            ]
+        with self._probing:
+            if not self._probed:
+                memory = self.device.alloc(2 * PROBE_BYTES)
+                written = AccessFlags.LOCAL_WRITE | AccessFlags.REMOTE_WRITE
+                self._probed = [
+                    self.device.register(memory[:PROBE_BYTES], written),
+                    self.device.register(memory[PROBE_BYTES:], AccessFlags.REMOTE_READ),
+                ]
         return [RemoteRegion(each.addr, each.length, each.rkey) for each in self._probed]
 
     def add_offload(self, offload: Offload) -> None:
@@ -150,7 +183,9 @@ class Lane:
         self._on_death(error)
 
     def nic_counters(self) -> dict[str, int]:
-        """Fetch the port's counters through the worker; they are empty once it has ended."""
+        """Like ``read_counters``, for a thread. A stopped software NIC has none."""
+        if isinstance(self.device, WatchedDevice):
+            return self.device.counters()
         try:
             return self.worker.call(self.device.counters).result()
         except WorkerDeadError:
@@ -159,6 +194,7 @@ class Lane:
     def stop(self) -> None:
         """Stop the worker, then close its sessions; the device is not used afterwards."""
         self.worker.stop()
+        self.set_up.join()
         if not self._died:
             # The completion queue can close only after the worker has stopped polling it.
             self.server.close_all()

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Mapping, Sequence
 
 from dpu_agent.core.lane import Lane
-from kvlane.verbs.health import PortHealth, WatchedDevice
+from kvlane.limits import MAX_PORT_ADDRESSES
+from kvlane.verbs.endpoint import PortAddress
+from kvlane.verbs.health import PortHealth, RecoveringDevice, WatchedDevice
+from kvlane.verbs.routes import Reach, reach
 
 AVOIDED_NS = 60_000_000_000
 """A host avoids a port for so long after the path between both has failed."""
@@ -39,8 +43,18 @@ class NicPorts:
             self.devices.append(device)
 
     def read(self) -> Readings:
-        """Ask each device for its health, which may block."""
-        return {device: device.health() for device in list(self.devices)}
+        """Ask each opened port for its health, which may block."""
+        ports = {each: getattr(each, "port", each) for each in list(self.devices)}
+        health = {port: port.health() for port in dict.fromkeys(ports.values())}
+        return {device: health[port] for device, port in ports.items()}
+
+    def recover_soon(self) -> None:
+        """Let each port in trouble recover, in a thread: registering the store may take long."""
+        troubled = [
+            each for each, health in self._health.items() if health.failure or health.outage
+        ]
+        for port in {each.port for each in troubled if isinstance(each, RecoveringDevice)}:
+            threading.Thread(target=port.recover, name="kvlane-recover", daemon=True).start()
 
     def take(self, readings: Readings) -> dict[Lane, str]:
         """Note the readings; return the lanes whose sessions should end, each with the reason.
@@ -52,7 +66,7 @@ class NicPorts:
             self._incident = health.incident or self._incident
         has_other = any(not self._trouble_of(lane) for lane in self._lanes if _port_of(lane))
         return {
-            lane: f"{self._trouble_of(lane)}; connect again"
+            lane: f"{self._trouble_of(lane).partition(';')[0]}; connect again"
             for lane in self._lanes
             if self._health_of(lane).failure or (has_other and self._trouble_of(lane))
         }
@@ -67,14 +81,28 @@ class NicPorts:
         }
         return {name: ", ".join(sorted(each - {""})) for name, each in texts.items() if any(each)}
 
-    def lanes_for(self, gid: bytes, now_ns: int, transport: str = "") -> list[Lane]:
+    def offered(self, transport: str) -> tuple[int, tuple[PortAddress, ...]]:
+        """Return the number of a transport's usable ports, and their addresses."""
+        lanes = [each for each in self._lanes if each.transport == transport]
+        usable = {_port_of(each): each for each in lanes if not self._trouble_of(each)}
+        addresses = [each for lane in usable.values() for each in self._health_of(lane).addresses]
+        return len(usable), tuple(addresses[:MAX_PORT_ADDRESSES])
+
+    def lanes_for(self, host: PortAddress, now_ns: int, transport: str = "") -> list[Lane]:
         """Return the lane with the fewest sessions of each port, in the order in which a host's
         session should try them. A failed lane is left out, and so are other transports."""
 
-        def rank(lane: Lane) -> tuple[bool, bool, int]:
-            failed_at = self._avoided.get((gid, _port_of(lane)))
+        addresses = {_port_of(lane): self._health_of(lane).addresses for lane in self._lanes}
+        is_routed = {
+            port: any(reach(own, host) < Reach.NO_ROUTE for own in its)
+            for port, its in addresses.items()
+        }
+
+        def rank(lane: Lane) -> tuple[bool, bool, bool, int]:
+            failed_at = self._avoided.get((host.gid, _port_of(lane)))
             is_avoided = failed_at is not None and now_ns - failed_at < AVOIDED_NS
-            return bool(self._health_of(lane).outage), is_avoided, lane.sessions
+            is_down = bool(self._health_of(lane).outage)
+            return is_down, is_avoided, not is_routed[_port_of(lane)], lane.sessions
 
         best: dict[str, Lane] = {}
         for lane in sorted(self._lanes, key=rank):

@@ -34,7 +34,8 @@ class SessionTransports:
         """Return the transports in the order in which hosts should try them."""
         offers = []
         for name in self._names():
-            offer = TransportOffer(name, len(self._ports.lanes_for(b"", 0, name)))
+            ports, addresses = self._ports.offered(name)
+            offer = TransportOffer(name, ports, addresses=addresses)
             if name == SHM and self.shared_directory:
                 gid = getattr(self._devices[SHM], "gid", b"")
                 offer = offer._replace(socket=f"{self.shared_directory}/kvlane-pcie-{gid.hex()}")

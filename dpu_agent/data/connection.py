@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack
 from functools import partial
 from operator import itemgetter
 from typing import Any
@@ -14,19 +13,17 @@ from dpu_agent.data import state
 from dpu_agent.data._posting_kernels import SERIAL_MASK, offload_work_id, post_receives
 from dpu_agent.data._region_kernels import transfers_by
 from dpu_agent.data._transfer_kernels import give_up_transfers
-from dpu_agent.data.cipher.offloaded import OFFLOAD_REQUESTS, OffloadedCommand
+from dpu_agent.data.cipher.offloaded import OffloadedCommand
 from dpu_agent.data.command_states import IS_RUNNING
 from dpu_agent.data.regions import SessionRegions
 from dpu_agent.data.remote._want_kernels import open_route
-from dpu_agent.data.remote.wants import WANT_BYTES
+from dpu_agent.data.set_up import SessionQueues
 from dpu_agent.data.state import RESPONSE_BYTES, SEND_QUEUE_DEPTH, Serving
 from dpu_agent.data.tiering.room_state import TICKET
 from kvlane.capsule import DESCRIPTOR, HEADER_BYTES, KEY_RESULT
-from kvlane.cluster.limits import WANTS
 from kvlane.errors import VerbsError
-from kvlane.limits import CREDIT_SLACK, KEY_BYTES, MAX_CAPSULE_BYTES, MAX_KEYS_PER_CAPSULE
-from kvlane.verbs.enums import AccessFlags, SendFlags
-from kvlane.verbs.protocols import CompletionQueue, Device, QpOptions
+from kvlane.limits import CREDIT_SLACK, KEY_BYTES, MAX_KEYS_PER_CAPSULE
+from kvlane.verbs.enums import SendFlags
 from kvlane.verbs.records import new_records
 
 _OFFLOAD_FIELDS = ["number", "row", "buffer", "key_count", "opcode", "command_flags", "part_offset"]
@@ -48,12 +45,10 @@ class Connection:
 
     def __init__(
         self,
-        device: Device,
-        cq: CompletionQueue,
+        queues: SessionQueues,
         record: Any,
         session_id: int,
         queue_depth: int,
-        protects: bool,
     ) -> None:
         """``record`` is a CONNECTION row in which only index, tenant and owner are set."""
         self.session_id = session_id
@@ -62,26 +57,14 @@ class Connection:
         self._arrays: list[Any] = []
         self._region_waits: list[tuple[set[int], Callable[[], None]]] = []
         count = queue_depth + CREDIT_SLACK
-        with ExitStack() as resources:
-            capsules = device.alloc(count * MAX_CAPSULE_BYTES)
-            responses = device.alloc(count * RESPONSE_BYTES)
-            self._capsule_bodies = capsules.reshape(count, -1)[:, HEADER_BYTES:]
-            self._response_bodies = responses.reshape(count, -1)[:, HEADER_BYTES:]
-            self._capsules = device.register(capsules, AccessFlags.LOCAL_WRITE)
-            resources.callback(self._capsules.close)
-            self._responses = device.register(responses, AccessFlags(0))
-            resources.callback(self._responses.close)
-            options = QpOptions(
-                max_send_wr=SEND_QUEUE_DEPTH + OFFLOAD_REQUESTS,
-                max_recv_wr=count,
-                protected=protects,
-            )
-            self.qp = device.create_qp(cq, options)
-            # Closed in reverse order: the queue pair goes before the memory that it uses.
-            resources.callback(self.qp.close)
-            self._fill_record(session_id, queue_depth, count)
-            self.regions = SessionRegions(record)
-            self._resources = resources.pop_all()
+        self._queues = queues
+        self.qp = queues.qp
+        self._capsule_bodies = queues.capsule_memory.reshape(count, -1)[:, HEADER_BYTES:]
+        self._response_bodies = queues.response_memory.reshape(count, -1)[:, HEADER_BYTES:]
+        self._capsules = queues.capsules
+        self._responses = queues.responses
+        self.regions = SessionRegions(record)
+        self._fill_record(session_id, queue_depth, count)
 
     def _fill_record(self, session_id: int, queue_depth: int, count: int) -> None:
         record = self._record
@@ -123,10 +106,10 @@ class Connection:
         if self._record.trouble:
             raise VerbsError("the NIC takes no receive buffers; open the session again")
 
-    def open_route(self, device: Device, server: Any, boot: int) -> None:
+    def open_route(self, server: Any, boot: int) -> None:
         """Carry wants to the holder with this boot number, until the connection closes."""
-        messages = device.register(device.alloc(WANTS * WANT_BYTES), AccessFlags(0))
-        self._resources.callback(messages.close)
+        messages = self._queues.wants
+        assert messages is not None
         signed_boot = int(np.uint64(boot).view(np.int64))
         open_route(server, self._record, signed_boot, messages.addr, messages.lkey)
 
@@ -204,7 +187,7 @@ class Connection:
         try:
             self.qp.close()
             give_up_transfers(serving, self._record)  # reads the response buffers
-            self._resources.close()
+            self._queues.close()
         finally:
             self._record.in_use = 0
             waits, self._region_waits = self._region_waits, []

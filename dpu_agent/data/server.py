@@ -1,13 +1,14 @@
 """The capsule server, which executes the commands of one lane's sessions.
 
 The loop itself is in ``_serve_kernels``. This module owns its state, opens and closes sessions, and
-passes waiting commands on. One thread calls all methods but ``interrupt``, so sessions need no
-lock. Several servers may share one store.
+passes waiting commands on. One thread calls all methods but ``interrupt`` and ``connect``, so
+sessions need no lock. Several servers may share one store.
 """
 
 from __future__ import annotations
 
 import logging
+import weakref
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -30,6 +31,7 @@ from dpu_agent.data.fairness.shares import Fairness
 from dpu_agent.data.fairness.terms import DEFAULT_TERMS, SessionTerms
 from dpu_agent.data.remote.deferred import DeferredCommand, Holders
 from dpu_agent.data.remote.wants import WantBoard
+from dpu_agent.data.set_up import SessionQueues
 from dpu_agent.data.state import CONNECTION, Serving, Trouble
 from dpu_agent.data.tiering._tier_kernels import (
     NOTICED_CHAINS,
@@ -40,7 +42,13 @@ from dpu_agent.data.tiering._tier_kernels import (
 from dpu_agent.data.tiering.awaited import NONE_REFUSED, NONE_REMOVED, AwaitedBlocks, TiersBelow
 from dpu_agent.data.tiering.ssd_reader import SsdReader
 from kvlane.capsule import KeyStatus, Opcode
-from kvlane.errors import CapacityError, ConfigError, SessionNotFoundError, VerbsError
+from kvlane.errors import (
+    CapacityError,
+    ConfigError,
+    DeviceLostError,
+    SessionNotFoundError,
+    VerbsError,
+)
 from kvlane.limits import (
     CREDIT_SLACK,
     KEY_BYTES,
@@ -117,6 +125,7 @@ class CapsuleServer:
         self._stamps = np.array([each.stamps.address for each in tiers], np.int64)
         self._fill_server_record(boot_id)
         self._terms = LaneTerms(self._record, self._connections, rows)
+        self._queues: weakref.WeakSet[SessionQueues] = weakref.WeakSet()
         self._by_id: dict[int, Connection] = {}
         self._by_index: dict[int, Connection] = {}
         self._serving = Serving(
@@ -184,7 +193,22 @@ class CapsuleServer:
         table = self._connections[self._connections["in_use"] != 0]
         return int((table["arrived_tail"] - table["arrived_head"]).sum())
 
-    def open(
+    def connect(
+        self, remote: QpEndpoint, queue_depth: int, *, protects: bool, carries_wants: bool = False
+    ) -> SessionQueues:
+        """Make the slow verbs for ``open``; any thread may call."""
+        queues = SessionQueues(
+            self._device,
+            self._cq,
+            remote,
+            queue_depth,
+            protects=protects,
+            carries_wants=carries_wants,
+        )
+        self._queues.add(queues)
+        return queues
+
+    def open(  # noqa: PLR0913 - most are optional
         self,
         session_id: int,
         remote: QpEndpoint,
@@ -194,8 +218,10 @@ class CapsuleServer:
         owner: int = ANYBODY,
         frame_bound: tuple[int, int] | None = None,
         terms: SessionTerms = DEFAULT_TERMS,
+        *,
+        queues: SessionQueues | None = None,
     ) -> QpEndpoint:
-        """Connect a session's queue pair, and return the agent's endpoint.
+        """Serve a session over ``queues``, or else connect now; return the agent's endpoint.
 
         ``tenant`` is the session's row in ``counts.tenants``; ``owner`` owns the blocks it stores.
         ``frame_bound`` is that of its pipeline, if it has one.
@@ -207,13 +233,11 @@ class CapsuleServer:
         record.frame_bytes, record.frame_bytes_per_mib = frame_bound or (0, 0)
         record.tenant = self.counts.tenants[tenant].ctypes.data
         self.counts.begin_session(index)
-        connection = Connection(
-            self._device, self._cq, record, session_id, queue_depth, terms.protects
-        )
+        queues = queues or self.connect(remote, queue_depth, protects=terms.protects)
+        connection = Connection(queues, record, session_id, queue_depth)
         try:
             connection.regions.add(regions)
             connection.post_first_receives(self._serving, index)
-            connection.qp.connect(remote)
         except BaseException:
             connection.close(self._serving)
             raise
@@ -264,6 +288,8 @@ class CapsuleServer:
         """End every session, and the completion queue with them."""
         for session_id in list(self._by_id):
             self.close(session_id)
+        for queues in list(self._queues):  # some may not have been opened
+            queues.close()
         self._cq.close()
 
     def register(self, session_id: int, regions: Sequence[RemoteRegion]) -> None:
@@ -348,7 +374,7 @@ class CapsuleServer:
     def open_route(self, session_id: int, boot: int) -> None:
         """Carry wants over a session with a holder; an unknown session is ignored."""
         if session_id in self._by_id:
-            self._by_id[session_id].open_route(self._device, self._record, boot)
+            self._by_id[session_id].open_route(self._record, boot)
 
     def offload_to(self, offloader: Offloader) -> None:
         """Pass jobs, and the blocks that a pipeline encodes or has encoded, to ``offloader``."""
@@ -402,7 +428,7 @@ class CapsuleServer:
             self._record["mark_count"] = 0
             self._take_marks(self._arrays["marks"][:count].copy())
         if result == FAULT:
-            raise self._device.take_fault() or VerbsError("the device failed; open it anew")
+            self._take_fault()
         self._tell_policy_fault()
         self._tell_chains()
         if not self._record["attention"]:
@@ -417,6 +443,14 @@ class CapsuleServer:
                 self._fail(connection, self._reason(self._connections[index]))
             else:
                 connection.settle_waits()
+
+    def _take_fault(self) -> None:
+        """Raise the device's error. One that recovers has only lost the sessions."""
+        error = self._device.take_fault()
+        if not isinstance(error, DeviceLostError):
+            raise error or VerbsError("the device failed; open it anew")
+        for connection in list(self._by_id.values()):
+            self._fail(connection, str(error))
 
     def _hand_over(self) -> None:
         """Pass the waiting commands to the cluster or to the lower tiers."""

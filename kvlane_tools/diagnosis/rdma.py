@@ -44,11 +44,11 @@ def check_rdma(machine: ExaminedMachine) -> Iterator[Finding]:
     ports = [folders[each.device] / "ports" / str(each.port) for each in named]
     for port in ports or [max(unnamed, key=partial(_fitness, str(options.gid_index)))]:
         found = f"{port.parents[1].name}/{port.name} is {text_of(port / 'state')[3:] or 'missing'}"
-        remedy = "check the cable and `ip link`" if port.exists() else "name a port of `rdma link`"
+        link = "the subnet manager (`sminfo`)" if _is_infiniband(port) else "`ip link`"
+        remedy = f"check the cable and {link}" if port.exists() else "name a port of `rdma link`"
         yield judged(_is_active(port), needed, "port", found, remedy)
         if _is_infiniband(port):
-            remedy = "name an Ethernet port, or use another transport"
-            yield Finding(needed, "link layer", "InfiniBand, and kvlane speaks RoCE v2", remedy)
+            yield _check_partition(port, options, needed)
         else:
             yield from _check_gids(machine, port, options, needed)
 
@@ -61,9 +61,21 @@ def _is_infiniband(port: Path) -> bool:
     return text_of(port / "link_layer") == "InfiniBand"
 
 
-def _fitness(gid_index: str, port: Path) -> tuple[bool, bool, bool]:
-    """The agent takes the first port for which all three hold."""
-    return not _is_infiniband(port), _is_active(port), bool(_roce_v2_gids(port, gid_index))
+def _fitness(gid_index: str, port: Path) -> tuple[bool, bool]:
+    """The agent takes the first usable port, and Ethernet before InfiniBand."""
+    has_address = _is_infiniband(port) or bool(_roce_v2_gids(port, gid_index))
+    return _is_active(port) and has_address, not _is_infiniband(port)
+
+
+def _check_partition(port: Path, options: Any, needed: str) -> Finding:
+    pkey = text_of(port / "pkeys" / str(options.pkey_index))
+    found = (
+        f"LID {text_of(port / 'lid') or 'unknown'}, P_Key {pkey or 'missing'} in row "
+        f"{options.pkey_index}, service level {options.service_level}"
+    )
+    remedy = "set device.options.pkey_index to the partition's row in the port's pkeys in sysfs"
+    # The highest bit only tells full members from limited ones.
+    return judged(pkey not in ("", "0x0000", "0x8000"), needed, "InfiniBand", found, remedy)
 
 
 def _roce_v2_gids(port: Path, wanted: str) -> dict[str, ipaddress.IPv6Address]:

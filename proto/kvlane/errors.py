@@ -95,6 +95,10 @@ class VerbsError(KvlaneError):
     """The NIC refused or failed an operation."""
 
 
+class DeviceLostError(VerbsError):
+    """All queue pairs of an RDMA device have ended. Its other objects work again after a reset."""
+
+
 class QueueFullError(VerbsError):
     """More work requests than the queue holds; none of them was posted."""
 

@@ -22,6 +22,13 @@ MAX_SESSIONS = 256
 MAX_WORKERS = 64
 MAX_NAMED_PORTS = 16
 """Ports of RDMA devices in the option ``device``."""
+MAX_PORT_ADDRESSES = 64
+"""Addresses of its RDMA ports that an agent tells to hosts."""
+MAX_HOST_PATHS = 2 * MAX_NAMED_PORTS
+"""Pairs of port and address through which a host tries to reach an agent."""
+MAX_PORT_REGIONS = 1 << 16
+"""Memory regions of one opened RDMA port; a power of two."""
+GID_BYTES = 16
 MAX_DEVICE_QUEUES = 1 << 16
 """Completion queues and queue pairs of one opened RDMA device; a power of two."""
 MAX_DEVICE_ADDRESSES = 32
@@ -143,7 +150,7 @@ PROBE_BYTES = 256 << 10
 """The size of the two regions of a lane with which hosts test their path."""
 
 CONTROL_MAJOR = 1
-CONTROL_MINOR = 5
+CONTROL_MINOR = 6
 CONTROL_PATCH = 0
 """Version of the control API and the capsules (semantic versioning)."""
 

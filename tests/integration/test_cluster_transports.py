@@ -222,7 +222,7 @@ def test_connections_without_a_session_end_by_count_and_by_time() -> None:
         assert all(map(has_ended, silent))
 
 
-def add_with_rdma(cluster: LocalCluster, environment: dict[str, str]) -> LocalAgent:
+def add_with_rdma(cluster: LocalCluster, environment: dict[str, str], *more: str) -> LocalAgent:
     settings = {
         "control.listen": "127.0.0.1:0",
         "cluster.listen": "127.0.0.1:0",
@@ -233,7 +233,7 @@ def add_with_rdma(cluster: LocalCluster, environment: dict[str, str]) -> LocalAg
         "store.block_bytes": BLOCK_BYTES,
     }
     options = [f"--set={name}={value}" for name, value in settings.items()]
-    options += "--ready-json", "--workers=1", serving("rdma, tcp"), shared()
+    options += "--ready-json", "--workers=1", serving("rdma, tcp"), shared(), *more
     prefix = ["env", *map("=".join, environment.items() - os.environ.items())]
     log = cluster.key_file.with_name(f"rdma-{len(cluster.agents)}.log")
     agent = LocalAgent(options, partial(spawn_program, prefix=prefix), log)
@@ -254,6 +254,31 @@ def test_a_step_down_from_rdma_is_a_condition(tmp_path: Path) -> None:
             wait_until(lambda: cause in client.stats().conditions.get("rdma_not_used", ""))
             holder.kill()
             wait_until(lambda: cause not in client.stats().conditions.get("rdma_not_used", ""))
+
+
+@pytest.mark.parametrize("fault", ["port_down", "device_remove"])
+@pytest.mark.rdma_devices(devices=4, capture_packets=0)
+def test_members_go_on_by_rdma_through_their_other_port(rdma_devices, fault: str) -> None:
+    with cluster_of(1, serving("tcp")) as cluster:
+        agent, holder = (
+            add_with_rdma(cluster, dict(os.environ), f"--set=device.options.device={names}")
+            for names in ("kvlane0,kvlane1", "kvlane2,kvlane3")
+        )
+
+        def fetches_through(*indices: int) -> bool:
+            config = DriverConfig(verify_checksums=True, transports="tcp")
+            with host_driver.connect_sync(holder.control, config=config) as source:
+                store(source, keys := keys_of(next(_SEEDS), 4))
+            before = [rdma_devices[each].counters()["rx_frames"] for each in indices]
+            with host_driver.connect_sync(agent.control, config=config) as dpu:
+                wait_until(lambda: all(retrieved(dpu, keys)), 120)
+            after = [rdma_devices[each].counters()["rx_frames"] for each in indices]
+            return sessions_of(agent) == {"rdma": 1} and all(map(int.__lt__, before, after))
+
+        wait_until(partial(fetches_through, 0, 2), pause_s=0.5)
+        for lost, used in (0, (1, 2)), (2, (1, 3)):
+            rdma_devices[lost].set_faults(fault)
+            wait_until(partial(fetches_through, *used), 120, pause_s=0.5)
 
 
 DROP_FULL_PACKETS = """

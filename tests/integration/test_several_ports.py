@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
+import threading
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from dataclasses import replace
 
@@ -26,7 +29,7 @@ from kvlane.hardware.device import HardwareDevice
 from kvlane.verbs.enums import EventType
 from tests.support.driver_calls import chain, payload
 from tests.support.pyverbs_agent import serving
-from tests.support.waiting import wait_until
+from tests.support.waiting import PATIENCE_S, wait_until
 
 FIRST, SECOND = "kvlane0", "kvlane1"
 HOST = DriverConfig(verbs="pyverbs", device_options={"device": "kvlane2"}, staging_bytes=4 << 20)
@@ -63,7 +66,7 @@ class Card:
         return self.operator.stats().conditions
 
     def raise_event(self, lane, event):
-        context = self.agent._lanes[lane].device._port.context
+        context = self.agent._lanes[lane].device.port.opened.chosen.context
         context.async_events.put(AsyncEvent(event, 0))
 
 
@@ -168,22 +171,93 @@ def test_a_host_whose_commands_never_came_gets_the_other_port_next(card):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("event", [EventType.CQ_ERR, EventType.DEVICE_FATAL])
-def test_a_failed_lane_ends_its_sessions_and_takes_no_more(card, event):
+def test_a_failed_port_ends_its_sessions_and_is_opened_again(card, event):
     lost, kept = card.start().connect(), card.connect()
+    keys, blocks = chain(lost, 4), payload(4)
+    assert lost.store(keys, blocks).ok.all()
+    card.down.add(FIRST)
     card.raise_event(0, event)
     wait_until(lambda: FIRST in card.conditions().get("nic_failed", ""))
     wait_until(lambda: lost._switch.session.why_ended())
-    with pytest.raises(KvlaneError, match=f"{FIRST} port 1 has .*; connect again"):
-        lost.match(chain(lost, 1))
-    assert kept.match(chain(kept, 1)) == 0
-    for _ in range(3):
-        card.connect()
-    assert card.agent._lanes[0].sessions == 0
-    for lane in range(1, 4):
-        card.raise_event(lane, event)
-    wait_until(lambda: not card.sessions())
+    with pytest.raises(KvlaneError, match=f"{FIRST} port 1 .*; connect again"):
+        lost.match(keys)
+    assert kept.match(keys) == 4
+    card.connect()
+    assert card.sessions() == {SECOND: 2}
+    card.raise_event(1, event)
+    card.down.add(SECOND)
+    wait_until(lambda: SECOND in card.conditions().get("nic_failed", ""))
     with pytest.raises(CapacityError, match="NIC has failed"):
         card.connect()
+    card.down.discard(FIRST)
+    wait_until(lambda: "is open again" in card.conditions().get("nic_error", ""))
+    assert card.connect().retrieve(keys, into := np.zeros_like(blocks)).ok.all()
+    assert np.array_equal(into, blocks)
+    assert card.sessions() == {FIRST: 1}
+
+
+def test_lanes_serve_and_connect_while_a_host_is_looked_for(card, monkeypatch):
+    sound = [card.start().connect(), *(card.connect() for _ in range(3))]
+    has_begun, may_end, connect = threading.Event(), threading.Event(), QP.to_rtr
+
+    def to_rtr(qp, attributes):
+        if qp.port.device.name in (FIRST, SECOND) and not has_begun.is_set():
+            has_begun.set()
+            assert may_end.wait(PATIENCE_S)
+        connect(qp, attributes)
+
+    monkeypatch.setattr(QP, "to_rtr", to_rtr)
+    with ThreadPoolExecutor() as pool:
+        slow = pool.submit(card.connect)
+        assert has_begun.wait(PATIENCE_S)
+        for dpu in sound:
+            assert dpu.match(chain(dpu, 1)) == 0
+            dpu.close()
+        card.connect()
+        assert card.operator.stats().sessions == 2
+        may_end.set()
+        slow.result()
+
+
+def test_a_session_that_is_closed_while_it_connects_leaves_nothing(card, monkeypatch):
+    card.start()
+    connect = QP.to_rtr
+
+    def to_rtr(qp, attributes):
+        if qp.port.device.name in (FIRST, SECOND):
+            closing = card.agent.close_sessions("a test")
+            asyncio.run_coroutine_threadsafe(closing, card.agent._loop).result(PATIENCE_S)
+        connect(qp, attributes)
+
+    monkeypatch.setattr(QP, "to_rtr", to_rtr)
+    with pytest.raises(VerbsError, match="closed while it connected"):
+        card.connect()
+    assert not any(lane.server._cq.queue_pairs or lane.sessions for lane in card.agent._lanes)
+
+
+def test_no_lane_connects_registers_or_reads_counters(card, monkeypatch):
+    threads = set()
+
+    def noting(kind, name):
+        plain = getattr(kind, name)
+
+        def noted(*arguments, **named):
+            threads.add((name, threading.current_thread().name))
+            return plain(*arguments, **named)
+
+        monkeypatch.setattr(kind, name, noted)
+
+    card.start()
+    for name in "register", "create_qp", "counters":
+        noting(HardwareDevice, name)
+    noting(QP, "to_rtr")
+    config = replace(HOST, pipeline="zstd")
+    with host_driver.connect_sync(card.address, config=config) as dpu:
+        assert dpu.store(chain(dpu, 4), payload(4)).ok.all()
+    card.operator.stats()
+    card.agent.figures()
+    assert len(dict(threads)) == 4
+    assert "kvlane-data" not in {thread for _, thread in threads}
 
 
 @pytest.mark.slow

@@ -33,6 +33,8 @@ class FakePort:
     active_mtu: int = Mtu.MTU_1024
     max_msg_sz: int = 1 << 30
     gid_tbl_len: int = 8
+    pkey_tbl_len: int = 2
+    lid: int = 0
 
 
 @dataclass

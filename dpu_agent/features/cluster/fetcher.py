@@ -22,7 +22,6 @@ from kvlane.cluster.roster import Rumor
 from kvlane.cluster.v1.gossip_pb2 import Packet
 from kvlane.control.convert import endpoint_from_message
 from kvlane.errors import TransferError
-from kvlane.verbs.protocols import QueuePair
 
 DEPTH = SEARCH_FETCHES + WANTS
 """Commands in flight in one peer session."""
@@ -194,20 +193,22 @@ class Fetcher:
         theirs = (await ask_for_session(channel, session.transport, holder.boot)).attach
         require_served(session.transport, theirs)
         lane = self._lanes[session.transport]
-        remote = (endpoint_from_message(theirs.endpoint), regions_from_messages([theirs.region]))
-
-        def open_in_lane() -> QueuePair:
-            lane.server.open(
-                session.session_id,
-                *remote,
-                DEPTH,
-                owner=owner,
-                terms=self._terms[session.transport],
-            )
-            return lane.server.queue_pair(session.session_id)
-
-        qp = await lane.run(open_in_lane)
-        await finish_opening(channel, qp, holder.address, session.session_id)
+        remote = endpoint_from_message(theirs.endpoint)
+        regions = regions_from_messages([theirs.region])
+        terms, session_id = self._terms[session.transport], session.session_id
+        queues = await lane.connect(remote, DEPTH, protects=terms.protects, carries_wants=True)
+        adopt = partial(
+            lane.server.open,
+            session_id,
+            remote,
+            regions,
+            DEPTH,
+            owner=owner,
+            terms=terms,
+            queues=queues,
+        )
+        await lane.open(session_id, queues, adopt)
+        await finish_opening(channel, queues.qp, holder.address, session_id)
         session.channel = channel
         if theirs.takes_wants:
             self._open_route(session)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections.abc import Callable, Mapping
+from contextlib import ExitStack
 from functools import partial
 from typing import NamedTuple
 
@@ -16,7 +17,7 @@ from dpu_agent.core.local_blocks import NOT_FOUND, OK, LocalBlocks
 from dpu_agent.data.worker import DataWorker, WorkerDeadError
 from dpu_agent.features.cluster.edge import TCP_TIMEOUT_S, Edge
 from dpu_agent.features.cluster.fetcher import IDLE_S
-from dpu_agent.features.cluster.sender import MOST_SESSIONS, Sender
+from dpu_agent.features.cluster.sender import MOST_SESSIONS, PeerQueues, Sender
 from dpu_agent.features.cluster.sockets import Channel
 from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.cluster.limits import MS, SEARCH_FETCHES
@@ -132,20 +133,44 @@ class Holder:
         session.worker.call(partial(session.sender.close, session.number))
 
     async def _attach(self, session: _Session) -> None:
-        number, channel, sender, worker = session
-        endpoint, slots = await asyncio.wrap_future(worker.call(partial(sender.open, number)))
-        probe = sender.probe
+        """Make and connect the session's queues beside the sender, and then hand them over."""
+        number, _, sender, worker = session
+        queues = await sender.set_up.run(sender.new_queues, PeerQueues.close)
+        try:
+            theirs = await self._exchange(session, queues)
+            remote = endpoint_from_message(theirs.endpoint)
+        except BaseException:
+            worker.call(queues.close)
+            raise
+
+        def connect() -> PeerQueues:
+            with ExitStack() as undo:
+                undo.callback(queues.close)
+                queues.qp.connect(remote)
+                undo.pop_all()
+            return queues
+
+        await sender.set_up.run(connect, PeerQueues.close)
+        try:
+            await asyncio.wrap_future(
+                worker.call(partial(sender.open, number, queues, theirs.session))
+            )
+        except BaseException:
+            worker.call(partial(sender.close, number))
+            worker.call(queues.close)
+            raise
+
+    async def _exchange(self, session: _Session, queues: PeerQueues) -> Attach:
+        """Tell the other member this end, and return its own."""
+        slots, probe = queues.slots, session.sender.probe
         ours = Attach(
-            endpoint=endpoint_message(endpoint),
+            endpoint=endpoint_message(queues.qp.endpoint),
             region=MemoryRegion(addr=slots.addr, length=slots.length, rkey=slots.rkey),
             probe=MemoryRegion(addr=probe.addr, length=probe.length, rkey=probe.rkey),
             takes_wants=not self._edge.node.roster.me.member.withholds,
         )
-        channel.send(Packet(attach=ours))
-        theirs = (await channel.receive()).attach
-        remote = endpoint_from_message(theirs.endpoint)
-        connect = partial(sender.connect, number, remote, theirs.session)
-        await asyncio.wrap_future(worker.call(connect))
+        session.channel.send(Packet(attach=ours))
+        return (await session.channel.receive()).attach
 
     async def _answer(self, session: _Session, request: Packet) -> None:
         loop = asyncio.get_running_loop()

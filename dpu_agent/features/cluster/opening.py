@@ -18,7 +18,7 @@ from dpu_agent.features.cluster.sockets import Sockets, bind, endpoint_text, rea
 from dpu_agent.security.guard import prepare_protection
 from kvlane.errors import ConfigError
 from kvlane.settings.key_file import read_keys
-from kvlane.verbs.backends import HARDWARE_BACKENDS, open_device, open_ports
+from kvlane.verbs.backends import open_agent_ports
 from kvlane.verbs.protocols import Device
 from kvlane.verbs.transports import SHM, TCP, UDP, binding_option, memory_domain, transport_of
 
@@ -114,10 +114,9 @@ def _open_pair(config: AgentConfig, transport: str, host: str, undo: ExitStack) 
 
 
 def _open_two(verbs: str, options: Mapping[str, object], undo: ExitStack) -> list[Device]:
-    """Open a member's two NICs. On RDMA devices, both take the first usable port."""
-    if verbs in HARDWARE_BACKENDS:
-        return [undo.enter_context(closing(open_device(verbs, options))) for _ in range(2)]
-    return [undo.enter_context(closing(device)) for device in open_ports(verbs, options, 2)]
+    """Open a member's two NICs. On RDMA devices, they share one usable port at a time."""
+    devices = open_agent_ports(verbs, options, 2, fails_over=True)
+    return [undo.enter_context(closing(device)) for device in devices]
 
 
 def fetched_into(blocks: Blocks, device: Device) -> Blocks:

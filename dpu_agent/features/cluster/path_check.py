@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import ExitStack
+from dataclasses import replace
 from typing import TYPE_CHECKING, cast
 
 from dpu_agent.core.lane import Lane
@@ -64,24 +65,27 @@ class PathCheck:
         A failure raises a ``KvlaneError``. The caller sets the time limit.
         """
         lane = self._lane
-        device, undo = lane.device, ExitStack()
+        device = lane.device
+        remote = endpoint_from_message(theirs.endpoint)
+        options = replace(self._options, peer_gid=remote.gid)
         source = theirs.probe if theirs.HasField("probe") else theirs.region
         request, completion = new_records(SEND_WR, 1), new_records(WC, 1)
         request["opcode"], request["send_flags"] = WrOpcode.RDMA_READ, SendFlags.SIGNALED
         request["remote_addr"], request["rkey"] = source.addr, source.rkey
         request["length"] = min(PROBE_BYTES, source.length)
 
-        def connect() -> tuple[CompletionQueue, QueuePair]:
-            region = device.register(device.alloc(PROBE_BYTES), AccessFlags.LOCAL_WRITE)
-            undo.callback(region.close)
-            request["local_addr"], request["lkey"] = region.addr, region.lkey
-            undo.callback((cq := device.create_cq(2)).close)
-            undo.callback((qp := device.create_qp(cq, self._options)).close)
-            qp.connect(endpoint_from_message(theirs.endpoint))
-            return cq, qp
+        def connect() -> tuple[CompletionQueue, QueuePair, ExitStack]:
+            with ExitStack() as made:
+                region = device.register(device.alloc(PROBE_BYTES), AccessFlags.LOCAL_WRITE)
+                made.callback(region.close)
+                request["local_addr"], request["lkey"] = region.addr, region.lkey
+                made.callback((cq := device.create_cq(2)).close)
+                made.callback((qp := device.create_qp(cq, options)).close)
+                qp.connect(remote)
+                return cq, qp, made.pop_all()
 
+        cq, qp, undo = await lane.set_up.run(connect, lambda made: made[-1].close())
         try:
-            cq, qp = await lane.run(connect)
             await finish_opening(channel, qp, address)
             await lane.run(lambda: qp.post_send(request))
             pause_s = _FIRST_LOOK_S

@@ -12,7 +12,7 @@ from functools import partial
 from dpu_agent.base.supervisor import Loop
 from dpu_agent.config import SessionsConfig
 from dpu_agent.core.feature import AgentParts
-from dpu_agent.core.lane import Lane
+from dpu_agent.core.lane import Lane, read_counters
 from dpu_agent.data.remote.deferred import Defer
 from dpu_agent.data.remote.wants import WantBoard
 from dpu_agent.data.worker import DataWorker
@@ -109,6 +109,7 @@ class RdmaPath:
             await asyncio.to_thread(self._lookups.stop)
         for port in self._ports.values():
             await asyncio.to_thread(port.worker.stop)
+            await asyncio.to_thread(port.sender.set_up.join)
         for lane in self._lanes.values():
             await asyncio.to_thread(lane.stop)
 
@@ -141,9 +142,8 @@ class RdmaPath:
         """The counters of the member's port and of its devices."""
         counters = self._edge.node.mail.counts + self.counts()
         for transport, devices in self._devices.items():
-            counters.update(await self._lanes[transport].run(devices.fetching.counters))
-            sending = self._ports[transport].worker.call(devices.sending.counters)
-            counters.update(await asyncio.wrap_future(sending))
+            counters.update(await read_counters(devices.fetching, self._lanes[transport].worker))
+            counters.update(await read_counters(devices.sending, self._ports[transport].worker))
         return counters
 
     def _note_failure(self, session_id: int, reason: str) -> None:

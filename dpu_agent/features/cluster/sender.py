@@ -15,10 +15,10 @@ from functools import partial
 import numpy as np
 from numpy.typing import NDArray
 
-from dpu_agent.base.interface import RemoteRegion
 from dpu_agent.cache.index import key_words
 from dpu_agent.cache.policy.base import SlotArray
 from dpu_agent.data.blocks import Blocks
+from dpu_agent.data.set_up import SetUpThreads
 from dpu_agent.data.state import RESPONSE_BYTES
 from dpu_agent.features.cluster import _sender_kernels as kernels
 from dpu_agent.features.cluster._sender_kernels import (
@@ -30,7 +30,7 @@ from dpu_agent.features.cluster._sender_kernels import (
 )
 from kvlane.capsule import CommandStatus, KeyArray, parse_response
 from kvlane.cluster.limits import NEVER, SEARCH_FETCHES, WANT_KEYS, WANTS
-from kvlane.errors import CapacityError, KvlaneError, VerbsError
+from kvlane.errors import CapacityError, DeviceLostError, KvlaneError, VerbsError
 from kvlane.limits import KEY_BYTES, PROBE_BYTES
 from kvlane.verbs.backends import protection_of
 from kvlane.verbs.calls import FAULT
@@ -38,7 +38,6 @@ from kvlane.verbs.enums import AccessFlags, WcStatus
 from kvlane.verbs.protocols import (
     Device,
     MemoryRegion,
-    QpEndpoint,
     QpOptions,
     QueuePair,
     register_payload,
@@ -56,6 +55,22 @@ Promote = Callable[[KeyArray, Callable[[], None]], None]
 """Promotes blocks, and calls a function in the sender's thread while they are in the top tier."""
 
 
+@dataclass(frozen=True, slots=True)
+class PeerQueues:
+    """The queue pair of a peer session, with its registered memory."""
+
+    qp: QueuePair
+    slots: MemoryRegion
+    """The region in which the peer reads slots."""
+    memory: NDArray[np.uint8]
+    region: MemoryRegion
+    resources: ExitStack
+
+    def close(self) -> None:
+        """Release all of it."""
+        self.resources.close()
+
+
 @dataclass(slots=True)
 class _Session:
     number: int
@@ -70,7 +85,8 @@ class _Session:
 
 
 class Sender:
-    """The server of a ``DataWorker``; that thread alone calls all methods but ``interrupt``."""
+    """The server of a ``DataWorker``; that thread alone calls all methods but ``interrupt`` and
+    ``new_queues``."""
 
     def __init__(self, device: Device, blocks: Blocks, *, protects: bool = False) -> None:
         self.overdue_ns = NEVER
@@ -93,6 +109,7 @@ class Sender:
         self._store = blocks.store  # its arrays have only the addresses of its lock and policy
         self._sending = Sending(self._store.arrays, device.calls, int(record.ctypes.data))
         self._sessions: dict[int, _Session] = {}
+        self.set_up = SetUpThreads()
         self.probe = device.register(device.alloc(PROBE_BYTES), AccessFlags.REMOTE_READ)
         """The memory that probes read. A slot may change meanwhile, which TCP takes for damage."""
 
@@ -106,39 +123,42 @@ class Sender:
         self._promote, self._record["has_tiers"] = promote, 1
 
     def _register_slots(self) -> MemoryRegion:
-        return register_payload(self._device, self._arena, AccessFlags.REMOTE_READ)
+        # With local writes, the lane that fetches can share an RDMA port's registration.
+        access = AccessFlags.REMOTE_READ | AccessFlags.LOCAL_WRITE
+        return register_payload(self._device, self._arena, access)
 
-    def open(self, number: int) -> tuple[QpEndpoint, RemoteRegion]:
-        """Make the queue pair of a session, and the region in which its peer reads slots."""
+    def new_queues(self) -> PeerQueues:
+        """Make the slow verbs of a session, but for connecting; any thread may call."""
+        with ExitStack() as undo:
+            regions = undo.enter_context(ExitStack())
+            qp = self._device.create_qp(self._cq, self._options)
+            undo.callback(qp.close)
+            if (slots := self._shared_slots) is None:
+                slots = self._register_slots()
+                regions.callback(slots.close)
+            memory = self._device.alloc(kernels.SESSION_BYTES)
+            region = self._device.register(memory, AccessFlags.LOCAL_WRITE)
+            regions.callback(region.close)
+            return PeerQueues(qp, slots, memory, region, undo.pop_all())
+
+    def open(self, number: int, queues: PeerQueues, session_id: int) -> None:
+        """Serve a session over connected queues, which ``close`` then releases."""
         if len(self._sessions) == MOST_SESSIONS:
             raise CapacityError(f"all {MOST_SESSIONS} peer sessions are taken; close one")
         index, pins = int(self._peers["number"].argmin()), np.empty(WANTS * WANT_KEYS, np.int64)
-        with ExitStack() as undo:
-            if (slots := self._shared_slots) is None:
-                slots = self._register_slots()
-                undo.callback(slots.close)
-            memory = self._device.alloc(kernels.SESSION_BYTES)
-            region = self._device.register(memory, AccessFlags.LOCAL_WRITE)
-            undo.callback(region.close)
-            qp = self._device.create_qp(self._cq, self._options)
-            undo.callback(qp.close)
-            capsules, receives = np.split(memory, [kernels.RECEIVES_AT])
-            buffers = capsules.reshape(CAPSULES, -1), receives.reshape(RECEIVES, RESPONSE_BYTES)
-            self._sessions[number] = _Session(number, index, qp, *buffers, pins, undo.pop_all())
+        capsules, receives = np.split(queues.memory, [kernels.RECEIVES_AT])
+        buffers = capsules.reshape(CAPSULES, -1), receives.reshape(RECEIVES, RESPONSE_BYTES)
+        self._sessions[number] = _Session(
+            number, index, queues.qp, *buffers, pins, queues.resources
+        )
         peer = self._peers[index]
-        peer["qp"], peer["pins"] = qp.handle, pins.ctypes.data
-        peer["buffers"], peer["lkey"] = region.addr, region.lkey
-        peer["slots_addr"], peer["slots_rkey"] = slots.addr, slots.rkey
+        peer["qp"], peer["pins"] = queues.qp.handle, pins.ctypes.data
+        peer["buffers"], peer["lkey"] = queues.region.addr, queues.region.lkey
+        peer["slots_addr"], peer["slots_rkey"] = queues.slots.addr, queues.slots.rkey
         kernels.assign(self._sending, index, number)
+        self._peers["session"][index] = np.uint64(session_id).view(np.int64)
         if not all(self._post_receive(index, row) for row in range(RECEIVES)):
             raise VerbsError("the NIC takes no receive buffers; open the session again")
-        return qp.endpoint, RemoteRegion(slots.addr, slots.length, slots.rkey)
-
-    def connect(self, number: int, remote: QpEndpoint, session_id: int) -> None:
-        """Connect a session to the other agent's queue pair."""
-        if (session := self._sessions.get(number)) is not None:
-            self._peers["session"][session.index] = np.uint64(session_id).view(np.int64)
-            session.qp.connect(remote)
 
     def store(self, number: int, keys: KeyArray, slots: SlotArray, done: Done) -> None:
         """Send one STORE of pinned slots; ``done`` is called exactly once."""
@@ -177,7 +197,8 @@ class Sender:
         with self._device.hold():
             count = kernels.serve(self._sending, limit_ns, wake_fd)
         if count == FAULT:
-            raise self._device.take_fault() or VerbsError("the device failed; open it anew")
+            self._take_fault()
+            return
         for completion in self._completions[:count]:
             work_id = int(completion["wr_id"])
             number, row = work_id >> INDEX_BITS + ROW_BITS, work_id % (1 << ROW_BITS)
@@ -189,6 +210,14 @@ class Sender:
             self._promote_wanted()
         if self._sessions:
             self._close_overdue()
+
+    def _take_fault(self) -> None:
+        """Raise the device's error. One that recovers has only lost the sessions."""
+        error = self._device.take_fault()
+        if not isinstance(error, DeviceLostError):
+            raise error or VerbsError("the device failed; open it anew")
+        for number in list(self._sessions):
+            self.close(number)
 
     def _promote_wanted(self) -> None:
         self._record["has_cold_wants"], counts = 0, self._peers["cold_keys"]

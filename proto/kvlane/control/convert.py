@@ -7,13 +7,16 @@ from __future__ import annotations
 
 import re
 from dataclasses import asdict, fields
+from typing import Any
 
 from kvlane.control.v1 import control_pb2
 from kvlane.errors import ProtocolError, VersionMismatchError
-from kvlane.limits import CONTROL_MAJOR, CONTROL_MINOR, CONTROL_PATCH
+from kvlane.limits import CONTROL_MAJOR, CONTROL_MINOR, CONTROL_PATCH, MAX_PORT_ADDRESSES
+from kvlane.limits import GID_BYTES as GID_BYTES
 from kvlane.namespace import Namespace
-from kvlane.verbs.endpoint import QpEndpoint
+from kvlane.verbs.endpoint import PortAddress, QpEndpoint
 from kvlane.verbs.enums import Mtu
+from kvlane.verbs.transports import TransportOffer
 
 Version = tuple[int, int, int]
 """Major, minor, patch."""
@@ -21,8 +24,7 @@ Version = tuple[int, int, int]
 CONTROL_VERSION: Version = (CONTROL_MAJOR, CONTROL_MINOR, CONTROL_PATCH)
 """The control API version of this release."""
 
-GID_BYTES = 16
-_ENDPOINT_FIELDS = ("gid", "udp_port", "qp_num", "psn", "mtu_bytes", "psp")
+_ENDPOINT_FIELDS = ("gid", "udp_port", "qp_num", "psn", "mtu_bytes", "psp", "lid")
 _SESSION_NAME = re.compile(r"sessions/(0|[1-9][0-9]{0,19})", re.ASCII)
 
 
@@ -63,11 +65,31 @@ def endpoint_from_message(message: control_pb2.QpEndpoint) -> QpEndpoint:
         value = getattr(message, field)
         if value >= 1 << 24:
             raise ProtocolError(f"endpoint.{field} is a 24-bit number, not {value}")
+    if message.lid > 0xFFFF:
+        raise ProtocolError(f"endpoint.lid is a 16-bit number, not {message.lid}")
     try:
         Mtu.from_bytes_size(message.mtu_bytes)
     except ValueError as error:
         raise ProtocolError(f"endpoint.mtu_bytes: {error}") from error
     return QpEndpoint(**{name: getattr(message, name) for name in _ENDPOINT_FIELDS})
+
+
+def offer_message(offer: TransportOffer) -> control_pb2.TransportOffer:
+    """An agent's transport as a message."""
+    addresses = [control_pb2.PortAddress(**each._asdict()) for each in offer.addresses]
+    values: dict[str, Any] = offer._asdict() | {"addresses": addresses}
+    return control_pb2.TransportOffer(**values)
+
+
+def offer_from_message(message: control_pb2.TransportOffer) -> TransportOffer:
+    """Convert an agent's transport. Addresses only order the tries, so bad ones are ignored."""
+    told = message.addresses[:MAX_PORT_ADDRESSES]
+    addresses = tuple(
+        PortAddress(each.gid, each.lid) for each in told if len(each.gid) == GID_BYTES
+    )
+    return TransportOffer(
+        message.name, message.ports, message.memory_domain, message.socket, addresses
+    )
 
 
 def namespace_message(namespace: Namespace) -> control_pb2.Namespace:

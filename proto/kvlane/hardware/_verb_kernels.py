@@ -20,10 +20,11 @@ from kvlane.hardware.records import (
     DataFault,
     device_at,
     queue_at,
+    region_at,
     ring_at,
 )
 from kvlane.jit import kernel
-from kvlane.limits import MAX_DEVICE_QUEUES
+from kvlane.limits import MAX_DEVICE_QUEUES, MAX_PORT_REGIONS
 from kvlane.native._eventfd_kernels import ring, silence
 from kvlane.native._sleep_kernels import has_failed, poll_descriptors, watch
 from kvlane.native.atomics import full_fence, load_acquire
@@ -110,6 +111,20 @@ def _ticket(qp: Any, direction: int, index: int, wr_id: int) -> int:
 
 
 @kernel
+def _device_key(device: Any, lkey: int, addr: int) -> int:
+    """Return the device's key for an address in a region. The device refuses 0 and wrong ones."""
+    if lkey >> 32 == 0:
+        return lkey
+    region = region_at(device.regions, lkey & (MAX_PORT_REGIONS - 1))
+    if region.lkey != lkey:
+        return 0
+    piece = 0
+    if region.last_piece != 0 and addr > region.addr:
+        piece = min((addr - region.addr) // region.piece_bytes, region.last_piece)
+    return int(words_at(region.keys, piece + 1)[piece])
+
+
+@kernel
 def _link(at: int, is_last: bool, local_addr: int, length: int, lkey: int) -> None:
     """Give the C request at ``at`` its successor and its one element."""
     request = _c_receive_at(at, 0)  # a send request begins with the same members
@@ -164,7 +179,8 @@ def _post_send(context: int, handle: int, requests: int, count: int) -> int:
         request.opcode, request.send_flags = send.opcode, send.send_flags & _LOW
         request.imm_data = _swapped(send.imm)
         request.remote_addr, request.rkey = send.remote_addr, send.rkey & _LOW
-        _link(at, index + 1 == count, send.local_addr, send.length, send.lkey)
+        lkey = _device_key(device, send.lkey, send.local_addr)
+        _link(at, index + 1 == count, send.local_addr, send.length, lkey)
     return _hand_over(device, qp, SENDS, count)
 
 
@@ -180,7 +196,8 @@ def _post_recv(context: int, handle: int, requests: int, count: int) -> int:
             return _fail(device, DataFault.BAD_LENGTH.value, receive.length, handle)
         at = device.requests + index * REQUEST_BYTES
         _c_receive_at(at, 0).wr_id = _ticket(qp, RECEIVES, index, receive.wr_id)
-        _link(at, index + 1 == count, receive.local_addr, receive.length, receive.lkey)
+        lkey = _device_key(device, receive.lkey, receive.local_addr)
+        _link(at, index + 1 == count, receive.local_addr, receive.length, lkey)
     return _hand_over(device, qp, RECEIVES, count)
 
 
@@ -213,6 +230,11 @@ def _poll_cq(context: int, handle: int, out: int, capacity: int) -> int:
     if address == 0:
         return _fail(device, DataFault.CQ_CLOSED.value, 0, handle)
     cq, count = queue_at(address, 0), 0
+    if cq.is_lost != 0:
+        cq.is_lost = 0
+        return _fail(device, DataFault.LOST.value, 0, handle)
+    if cq.pointer == 0:
+        return 0
     if cq.has_peeked != 0 and capacity > 0:
         cq.has_peeked = 0
         count += _deliver(device, _c_wc_at(cq.peeked, 0), _wc_at(out, 0))

@@ -10,7 +10,10 @@ from kvlane.hardware.binding import Binding, load_binding
 from kvlane.hardware.device import HardwareDevice
 from kvlane.hardware.listener import ForeignAddressError, HardwareListener
 from kvlane.hardware.options import HardwareOptions
+from kvlane.hardware.port import HardwarePort
+from kvlane.hardware.selection import choose_port, ranked_ports
 from kvlane.settings.config import load_mapping
+from kvlane.verbs.endpoint import PortAddress
 
 Load = Callable[[], Binding]
 options_type = HardwareOptions
@@ -41,18 +44,40 @@ def open_listener(
 
 
 def open_ports(
-    options: Mapping[str, object], count: int, load: Load = load_binding
+    options: Mapping[str, object],
+    count: int,
+    load: Load = load_binding,
+    *,
+    waits: bool = False,
+    fails_over: bool = False,
 ) -> Sequence[HardwareDevice]:
-    """Open ``count`` independent contexts, by turns on the named ports, and at least one on each.
+    """Open ``count`` devices, by turns on the named ports, and at least one on each. Those of one
+    port share its registrations, and outlast a reset through ``port.recover``.
 
-    The first is usable. Other ports may be down, and serve when they come up.
+    Unless it ``waits``, one port must be usable now. If it ``fails_over``, all devices take one of
+    the named ports, and another when that is lost.
     """
     chosen, binding = _checked(options), load()
+    named = [chosen] if fails_over else chosen.each_port() or [chosen]
+    ports = [HardwarePort(binding, each, recovers=True) for each in named]
     with ExitStack() as undo:
-        devices = [undo.enter_context(closing(first := HardwareDevice(binding, chosen)))]
-        ports = [first.options, *(each for each in chosen.each_port() if each != first.options)]
-        for index in range(1, max(count, len(ports))):
-            device = HardwareDevice(binding, ports[index % len(ports)], may_be_down=True)
+        devices = []
+        for index in range(max(count, len(ports))):
+            device = HardwareDevice(binding, chosen, port=ports[index % len(ports)])
             devices.append(undo.enter_context(closing(device)))
+        for port in ports:
+            port.open_or_wait()
+        if not (waits or any(port.opened for port in ports)):
+            choose_port(binding, chosen).context.close()  # which raises with all reasons
         undo.pop_all()
-    return devices
+    return sorted(devices, key=lambda device: device.port.opened is None)
+
+
+def ranked_options(
+    options: Mapping[str, object], peers: Sequence[PortAddress], load: Load = load_binding
+) -> list[dict[str, object]]:
+    """Return ``options`` for each port and address that a host should try, in that order."""
+    return [
+        {**options, "device": each.device, "port": each.port, "gid_index": each.gid_index}
+        for each in ranked_ports(load(), _checked(options), peers)
+    ]

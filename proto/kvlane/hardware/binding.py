@@ -50,6 +50,8 @@ class Binding:
     """The base class of the modules' exceptions."""
     function: Callable[[str], int] = _system_function
     """Returns the address of a function of the libibverbs behind the modules, or 0."""
+    keeps_gil: bool = False
+    """Whether the modules' calls stop all other Python threads."""
 
 
 def load_library() -> Binding:
@@ -90,8 +92,9 @@ def load_binding() -> Binding:
             f"({_PACKAGES}); or set verbs: ibverbs, which needs no pyverbs"
         ) from error
     # The emulator's pyverbs has no library behind it, and brings these functions itself.
-    function = getattr(device, "c_function", None) or partial(_function_behind, cq)
-    return Binding(addr, cq, device, mr, pd, qp, wr, PyverbsError, function)
+    emulated = getattr(device, "c_function", None)
+    function = emulated or partial(_function_behind, cq)
+    return Binding(addr, cq, device, mr, pd, qp, wr, PyverbsError, function, emulated is None)
 
 
 def open_channel(binding: Binding, context: Any) -> tuple[Any, int]:

@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from kvlane.errors import QueueFullError, VerbsError
+from kvlane.errors import DeviceLostError, QueueFullError, VerbsError
 from kvlane.hardware import _verb_kernels as kernels
 from kvlane.hardware.core import Sleepers
 from kvlane.hardware.failures import GONE, POSTING, explained
@@ -47,7 +47,9 @@ _TEXTS = {
     DataFault.POLL_FAILED: f"polling a completion queue failed; it has overrun, or {GONE}",
     DataFault.ARMING_FAILED: f"arming a completion queue failed; {GONE}",
     DataFault.CHANNEL_FAILED: f"a completion channel has failed; {GONE}",
+    DataFault.LOST: "the RDMA port is being opened again; connect again",
 }
+_FATAL = (DataFault.POLL_FAILED, DataFault.ARMING_FAILED, DataFault.CHANNEL_FAILED)
 _REFUSALS = {
     DataFault.SENDS_REFUSED: "posting sends",
     DataFault.RECEIVES_REFUSED: "posting receives",
@@ -80,11 +82,13 @@ class CompiledVerbs:
         self._memory: dict[str, NDArray[Any]] = {}
         self._queues: dict[int, QueueRecord] = {}
         self._generation = 0
-        for name in ("poll_cq", "req_notify_cq", "post_send", "post_recv"):
-            record[name] = getattr(context, name)
+        self.recovers = False
+        """Whether the device's port is opened again after a failure."""
+        self.failure = ""
+        """The fault after which such a device has stopped using its completion queues."""
+        self.bind(context, max_message_bytes)
         record.get_cq_event = function("ibv_get_cq_event")
         record.ack_cq_events = function("ibv_ack_cq_events")
-        record.max_message_bytes = min(max_message_bytes, _LONGEST_MESSAGE_BYTES)
         self._point("queues", np.zeros(MAX_DEVICE_QUEUES, np.int64))
         self._point("requests", np.zeros(REQUEST_BYTES, np.uint8))
         self._point("completions", np.zeros(POLL_BATCH * COMPLETION_BYTES, np.uint8))
@@ -99,6 +103,17 @@ class CompiledVerbs:
         record.kick_fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         self.lock = waking_lock(record)
 
+    def bind(self, context: IbvContext, max_message_bytes: int) -> None:
+        """Call the provider of a context from now on; no queue of another one is in use."""
+        for name in ("poll_cq", "req_notify_cq", "post_send", "post_recv"):
+            self._record[name] = getattr(context, name)
+        self._record.max_message_bytes = min(max_message_bytes, _LONGEST_MESSAGE_BYTES)
+        self.failure = ""
+
+    def use_regions(self, table: NDArray[Any]) -> None:
+        """Look up the keys of requests in a port's REGION records."""
+        self._point("regions", table)
+
     def _point(self, field: str, memory: NDArray[Any]) -> None:
         self._record[field] = memory.ctypes.data
         self._memory[field] = memory
@@ -106,7 +121,8 @@ class CompiledVerbs:
     # Queues
 
     def add_cq(self, pointer: int, channel: int, fd: int) -> QueueRecord:
-        """Enter a completion queue, whose channel has the non-blocking descriptor ``fd``."""
+        """Enter a completion queue, whose channel has the non-blocking descriptor ``fd``. Without
+        a ``pointer`` it is empty until ``repoint``."""
         peeked = np.zeros(COMPLETION_BYTES, np.uint8)
         queue = QueueRecord(pointer, peeked)
         queue.fields.channel, queue.fields.fd = channel, fd
@@ -116,6 +132,22 @@ class CompiledVerbs:
             self._watch_open_cqs()
             self._waiters.kick()  # they do not watch the new queue yet
         return queue
+
+    def repoint(self, cq: QueueRecord, pointer: int, channel: int, fd: int) -> None:
+        """Put another of the device's queues behind a completion queue's handle."""
+        with self.lock:
+            cq.fields.pointer, cq.fields.channel, cq.fields.fd = pointer, channel, fd
+            self._watch_open_cqs()
+            self._waiters.kick()
+
+    def suspend(self) -> None:
+        """Stop using the device's completion queues. The next poll of each reports that."""
+        with self.lock:
+            for cq in self._open_cqs():
+                cq.fields.pointer = cq.fields.is_armed = cq.fields.has_peeked = 0
+                cq.fields.is_lost = 1
+            self._watch_open_cqs()
+            self._waiters.kick()
 
     def add_qp(self, pointer: int, send_depth: int, receive_depth: int) -> QueueRecord:
         """Enter a queue pair."""
@@ -154,7 +186,9 @@ class CompiledVerbs:
         slots[slot] = queue.address
 
     def _open_cqs(self) -> list[QueueRecord]:
-        return [queue for queue in self._queues.values() if queue.fields.channel]
+        return [
+            each for each in self._queues.values() if each.fields.channel and each.fields.pointer
+        ]
 
     def _watch_open_cqs(self) -> None:
         cqs = self._open_cqs()
@@ -201,7 +235,7 @@ class CompiledVerbs:
     def arm(self, cq: QueueRecord) -> bool:
         """Arm one completion queue; return True if completions already wait."""
         with self.lock:
-            if cq.handle not in self._queues:
+            if cq.handle not in self._queues or not cq.fields.pointer:
                 raise VerbsError(_TEXTS[DataFault.CQ_CLOSED])
             try:  # the kernel would take the events of all watched queues
                 self._record.watched_count = 1
@@ -216,7 +250,7 @@ class CompiledVerbs:
         acknowledge = PROTOTYPE(int(self._record.ack_cq_events))
         found = np.zeros(2, np.int64)
         with self.lock:
-            if cq.handle not in self._queues:
+            if cq.handle not in self._queues or not cq.fields.pointer:
                 return False
             code = get_event(int(cq.fields.channel), found.ctypes.data, found[1:].ctypes.data, 0)
             if ctypes.c_int(code).value:
@@ -251,6 +285,11 @@ class CompiledVerbs:
             record.fault = DataFault.NONE
             if fault is DataFault.NONE:
                 return None
+            if self.recovers and fault in _FATAL:
+                self.failure = _TEXTS[fault].partition(";")[0]
+                self.suspend()
+            if self.recovers and fault in (*_FATAL, DataFault.LOST):
+                return DeviceLostError(_TEXTS[fault])
             if fault not in _REFUSALS:
                 return VerbsError(_TEXTS[fault].format(value=value, most=record.max_message_bytes))
             if (queue := self._queues.get(int(record.fault_handle))) is not None:

@@ -10,29 +10,57 @@ from kvlane.hardware import pointers
 from kvlane.hardware.binding import open_channel
 from kvlane.hardware.compiled_verbs import CompiledVerbs
 from kvlane.hardware.core import DeviceCore
-from kvlane.hardware.failures import CREATING, DESTROYING, failing
+from kvlane.hardware.failures import CREATING, destroying, failing
 from kvlane.verbs.records import RecordArray
+
+_NO_CHANNEL = -1
+"""Not 0, by which the kernels recognise a queue pair."""
 
 
 class HardwareCq:
-    """A completion queue. The caller of its constructor holds both locks of the device."""
+    """A completion queue. Without a ``context`` it is empty until ``resume``."""
 
     def __init__(self, core: DeviceCore, verbs: CompiledVerbs, context: Any, depth: int) -> None:
         self._core, self._verbs = core, verbs
         self._qp_nums: set[int] = set()
+        self.depth = depth
+        self.cq: Any = None
+        self.fd = -1
+        self._record = verbs.add_cq(0, _NO_CHANNEL, self.fd)
+        self.handle = self._record.handle
+        self.is_open = True
+        try:
+            if context is not None:
+                self.resume(context)
+        except BaseException:
+            verbs.remove(self._record)
+            raise
+
+    def resume(self, context: Any) -> None:
+        """Create the device's queue behind the handle."""
+        core, depth = self._core, self.depth
         doing = f"creating a queue of {depth} entries"
         with failing(core.binding, doing, CREATING), ExitStack() as undo:
             self._channel, self.fd = open_channel(core.binding, context)
             undo.callback(self._channel.close)
-            self.cq = core.binding.cq.CQ(context, depth, None, self._channel)
-            undo.callback(self.cq.close)
+            cq = core.binding.cq.CQ(context, depth, None, self._channel)
+            undo.callback(cq.close)
             owner, _ = pointers.context_of(context)
             channel, _ = pointers.channel_of(self._channel, owner)
-            self.pointer = pointers.cq_of(self.cq, owner, channel)
-            self._record = verbs.add_cq(self.pointer, channel, self.fd)
+            self.pointer = pointers.cq_of(cq, owner, channel)
+            self._verbs.repoint(self._record, self.pointer, channel, self.fd)
             undo.pop_all()
-        self.is_open = True
-        self.handle = self._record.handle
+        self.cq = cq
+
+    def suspend(self) -> None:
+        """Destroy the device's queue and its channel, which the data path uses no more."""
+        cq, self.cq = self.cq, None
+        if cq is not None:
+            with destroying(self._core.binding, "destroying a completion queue"):
+                try:
+                    cq.close()
+                finally:
+                    self._channel.close()
 
     @property
     def queue_pairs(self) -> int:
@@ -71,7 +99,5 @@ class HardwareCq:
                 )
             self._verbs.remove(self._record)
             self.is_open = False
-            with failing(self._core.binding, "destroying a completion queue", DESTROYING):
-                self.cq.close()
-                self._channel.close()
+            self.suspend()
             self._core.forget(self)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import threading
 from contextlib import ExitStack, suppress
-from typing import Protocol
+from typing import Protocol, TypeVar
 
 import numpy as np
 
@@ -19,8 +19,11 @@ class Closable(Protocol):
         """Release it."""
 
 
+C = TypeVar("C", bound=Closable)
+
+
 class DeviceCore:
-    """A device's binding and open objects, and the lock of all calls of the binding.
+    """A device's binding and open objects, and the lock of their list and of short calls.
 
     A thread that also needs the lock of the data path takes that one first.
     """
@@ -42,6 +45,11 @@ class DeviceCore:
     def has(self, child: Closable) -> bool:
         """Return whether an object is open, and this process's to close."""
         return child in self._open
+
+    def of_kind(self, kind: type[C]) -> list[C]:
+        """Return the open objects of a class."""
+        with self.lock:
+            return [child for child in self._open if isinstance(child, kind)]
 
     def leave_to_parent(self) -> None:
         """In a forked child: keep all objects alive, and count them as closed."""

@@ -1,131 +1,132 @@
-"""An opened port of an RDMA device."""
+"""A device of the verbs on an RDMA port: its queues, its regions and its data path."""
 
 from __future__ import annotations
 
-import errno
-from contextlib import AbstractContextManager, ExitStack
-from typing import Any
+import threading
+from contextlib import AbstractContextManager, suppress
 
 import numpy as np
 from numpy.typing import NDArray
 
-from kvlane.errors import ConfigError, VerbsError
-from kvlane.hardware import forking, pointers
+from kvlane.errors import VerbsError
+from kvlane.hardware import forking
 from kvlane.hardware.binding import Binding
 from kvlane.hardware.compiled_verbs import CompiledVerbs
 from kvlane.hardware.completion_queue import HardwareCq
 from kvlane.hardware.core import DeviceCore
-from kvlane.hardware.events import AsyncEvents
-from kvlane.hardware.failures import CREATING, DESTROYING, REGISTERING, errno_of, failing
 from kvlane.hardware.options import HardwareOptions
+from kvlane.hardware.port import HardwarePort, OpenPort
 from kvlane.hardware.queue_pair import HardwareQp
-from kvlane.hardware.selection import choose_port, port_now
+from kvlane.hardware.regions import HardwareRegion as HardwareRegion
+from kvlane.hardware.regions import SharedRegion
+from kvlane.hardware.regions import require_registrable as require_registrable
+from kvlane.hardware.selection import port_now, toward
 from kvlane.hardware.sysfs import port_folder, read_counters
+from kvlane.limits import MAX_BLOCK_BYTES
 from kvlane.system.anonymous_pages import anonymous_memory
-from kvlane.verbs import protocols
 from kvlane.verbs.enums import AccessFlags
 from kvlane.verbs.health import PortHealth
 from kvlane.verbs.protocols import QpOptions
-
-_REMOTE_CHANGES = AccessFlags.REMOTE_WRITE | AccessFlags.REMOTE_ATOMIC
-_RELAXED = int(AccessFlags.RELAXED_ORDERING)
-
-
-def require_registrable(buffer: NDArray[np.uint8], access: AccessFlags) -> None:
-    """Raise ``VerbsError`` if hardware cannot register the memory with this access."""
-    protocols.require_registrable(buffer, access)
-    if access & _REMOTE_CHANGES and not access & AccessFlags.LOCAL_WRITE:
-        raise VerbsError("remote write or atomic access needs local write access besides")
-    if access & AccessFlags.ON_DEMAND:
-        # Its page faults stall a queue pair for milliseconds, and not every device has it.
-        raise VerbsError("memory is registered pinned, never on demand; leave ON_DEMAND out")
-
-
-class HardwareRegion:
-    """A memory region over an array, which it keeps alive until it is closed."""
-
-    def __init__(
-        self, core: DeviceCore, pd: Any, buffer: NDArray[np.uint8], access: AccessFlags
-    ) -> None:
-        require_registrable(buffer, access)
-        self._core = core
-        self._buffer: NDArray[np.uint8] | None = buffer
-        self.addr = int(buffer.ctypes.data)
-        self.length = int(buffer.nbytes)
-        binding = core.binding
-        with core.lock, failing(binding, f"registering {self.length} bytes", REGISTERING):
-            self._mr = self._registered(pd, int(access))
-        self.lkey = int(self._mr.lkey)
-        self.rkey = int(self._mr.rkey)
-
-    def _registered(self, pd: Any, access: int) -> Any:
-        """Register the memory, and do without relaxed ordering if the device refuses that."""
-        binding = self._core.binding
-        try:
-            return binding.mr.MR(pd, self.length, access, address=self.addr)
-        except binding.error as error:
-            if not access & _RELAXED or errno_of(error) not in (errno.EINVAL, errno.EOPNOTSUPP):
-                raise
-        return self._registered(pd, access & ~_RELAXED)
-
-    def close(self) -> None:
-        """Deregister."""
-        with self._core.lock:
-            if not self._core.has(self):
-                return
-            with failing(self._core.binding, "deregistering memory", DESTROYING):
-                self._mr.close()
-            self._buffer = None
-            self._core.forget(self)
+from kvlane.verbs.structs import IbvContext
 
 
 class HardwareDevice:
-    """One port, with one protection domain."""
+    """One thread's share of a port. Nothing slow holds the lock of its data path."""
 
     def __init__(
-        self, binding: Binding, options: HardwareOptions, *, may_be_down: bool = False
+        self,
+        binding: Binding,
+        options: HardwareOptions,
+        *,
+        may_be_down: bool = False,
+        port: HardwarePort | None = None,
     ) -> None:
-        self._port = port = choose_port(binding, options, may_be_down=may_be_down)
+        """Open a port of its own, unless it gets one to share."""
+        if port is None:
+            port = HardwarePort(binding, options, recovers=False)
+            port.open(may_be_down=may_be_down)
+        self.port = port
         self._core = DeviceCore(binding)
-        with failing(binding, f"setting up {port.name}", CREATING), ExitStack() as undo:
-            undo.callback(port.context.close)
-            forking.protect_pages(binding)
-            self._limits: Any = port.context.query_device()
-            self._pd = binding.pd.PD(port.context)
-            undo.callback(self._pd.close)
-            pointer, context = pointers.context_of(port.context)
-            self._events = AsyncEvents(pointer, context.async_fd, port.number, binding.function)
-            self._verbs = CompiledVerbs(context, binding.function, port.max_message_bytes)
-            undo.pop_all()
+        self._creating = threading.RLock()
+        self._opened: OpenPort | None = None
+        self.max_message_bytes = MAX_BLOCK_BYTES
+        self._verbs = CompiledVerbs(IbvContext(), binding.function, self.max_message_bytes)
+        self._verbs.recovers = port.recovers
+        self._verbs.use_regions(port.regions.records)
         self._is_open = True
         self.calls = self._verbs.calls
-        self.max_message_bytes = port.max_message_bytes
         self.moves_alone = True
-        self.name, self.port_name = str(port), f"{port.name} port {port.number}"
-        self.options = port.options
+        port.add_user(self)
         forking.protect_objects(self)
+
+    @property
+    def name(self) -> str:
+        """The port with its address, for messages."""
+        opened = self._opened
+        return str(opened.chosen) if opened else f"{self.port_name}, not open"
+
+    @property
+    def port_name(self) -> str:
+        """The device and the number of the port."""
+        return self.port.name
+
+    @property
+    def options(self) -> HardwareOptions:
+        """The options that name just this port."""
+        return self.port.options
+
+    @property
+    def failure(self) -> str:
+        """The fault that has stopped the data path, or an empty text."""
+        return self._verbs.failure
+
+    def resume(self, opened: OpenPort) -> None:
+        """Create the completion queues on a port that has opened."""
+        with self._creating, self._verbs.lock:
+            self.max_message_bytes = opened.chosen.max_message_bytes
+            self._verbs.bind(opened.context, self.max_message_bytes)
+            for cq in self._core.of_kind(HardwareCq):
+                _require_within(opened, "entries of a completion queue", cq.depth, "max_cqe")
+                cq.resume(opened.chosen.context)
+            self._opened = opened
+
+    def suspend(self) -> None:
+        """Destroy the queue pairs and the device's completion queues, before the port closes."""
+        with self._creating, self._verbs.lock:
+            self._opened = None
+            self._verbs.suspend()
+            for qp in self._core.of_kind(HardwareQp):
+                with suppress(VerbsError):
+                    qp.close()
+            for cq in self._core.of_kind(HardwareCq):
+                with suppress(VerbsError):
+                    cq.suspend()
 
     def alloc(self, nbytes: int) -> NDArray[np.uint8]:
         """Private zeroed memory, in huge pages if it is large enough."""
         return anonymous_memory(nbytes)
 
-    def register(self, buffer: NDArray[np.uint8], access: AccessFlags) -> HardwareRegion:
+    def register(self, buffer: NDArray[np.uint8], access: AccessFlags) -> SharedRegion:
         """Register a contiguous array, pinned."""
+        self._require_open()
+        require_registrable(buffer, access)
+        region = self.port.register(self._core, buffer, access)
         with self._core.lock:
-            self._require_open()
-            # Check here, because the device's EINVAL or ENOMEM would be ambiguous.
-            self._require_within("bytes of a memory region", buffer.nbytes, "max_mr_size")
-            region = HardwareRegion(self._core, self._pd, buffer, access)
             self._core.remember(region)
-            return region
+            if not self._is_open:  # it was closed meanwhile
+                region.close()
+            self._require_open()
+        return region
 
     def create_cq(self, depth: int) -> HardwareCq:
         """A completion queue."""
-        with self._verbs.lock, self._core.lock:
+        with self._creating:
             self._require_open()
-            self._require_within("entries of a completion queue", depth, "max_cqe")
-            cq = HardwareCq(self._core, self._verbs, self._port.context, depth)
-            self._core.remember(cq)
+            if (opened := self._opened) is not None:
+                _require_within(opened, "entries of a completion queue", depth, "max_cqe")
+            cq = HardwareCq(self._core, self._verbs, opened and opened.chosen.context, depth)
+            with self._core.lock:
+                self._core.remember(cq)
             return cq
 
     def create_qp(self, cq: HardwareCq, options: QpOptions) -> HardwareQp:
@@ -135,18 +136,22 @@ class HardwareDevice:
                 "libibverbs cannot set up PSP; encrypt in the NIC (IPsec or MACsec) and set "
                 "data_path to plain"
             )
-        with self._verbs.lock, self._core.lock:
+        with self._creating:
             self._require_open()
             if not self._core.has(cq):
                 raise VerbsError("the completion queue is closed, or belongs to another device")
-            self._require_within("max_send_wr", options.max_send_wr, "max_qp_wr")
-            self._require_within("max_recv_wr", options.max_recv_wr, "max_qp_wr")
+            if (opened := self._opened) is None or self.failure:
+                raise VerbsError(self.failure or self.port.why_waiting())
+            _require_within(opened, "max_send_wr", options.max_send_wr, "max_qp_wr")
+            _require_within(opened, "max_recv_wr", options.max_recv_wr, "max_qp_wr")
             # The peer relies on this value, so silently lowering it would break the connection.
             for limit in ("max_qp_rd_atom", "max_qp_init_rd_atom"):
-                self._require_within("max_rd_atomic", options.max_rd_atomic, limit)
-            port = port_now(self._core.binding, self._port)
-            qp = HardwareQp(self._core, self._verbs, port, self._pd, cq, options)
-            self._core.remember(qp)
+                _require_within(opened, "max_rd_atomic", options.max_rd_atomic, limit)
+            binding = self._core.binding
+            port = toward(binding, port_now(binding, opened.chosen), options.peer_gid)
+            qp = HardwareQp(self._core, self._verbs, port, opened.pd, cq, options)
+            with self._core.lock:
+                self._core.remember(qp)
             return qp
 
     def progress(self) -> bool:
@@ -166,39 +171,31 @@ class HardwareDevice:
         return self._verbs.take_fault()
 
     def health(self) -> PortHealth:
-        """Take the asynchronous events, and query the port."""
-        with self._core.lock:
-            if not self._is_open:
-                return PortHealth()
-            events = self._events.take(), self._events.failure
-            incident, failure = (text and f"{self.port_name} {text}" for text in events)
-            try:
-                port_now(self._core.binding, self._port)
-            except (ConfigError, VerbsError) as error:
-                return PortHealth(str(error).partition(";")[0], failure)
-            return PortHealth("", failure, incident)
+        """Take the port's asynchronous events, and query it."""
+        return self.port.health() if self._is_open else PortHealth()
 
     def counters(self) -> dict[str, int]:
         """Return the port's counters from sysfs, if there are any."""
-        return read_counters(port_folder(self._port.name, self._port.number))
+        options = self.options
+        return read_counters(port_folder(options.device, options.port))
 
     def close(self) -> None:
-        """Close the queues and regions, then the protection domain and the device."""
-        with self._verbs.lock, self._core.lock:
+        """Close the queues and regions, and the port unless another device shares it."""
+        with self._creating:
             if not self._is_open:
                 return
             self._is_open = False
-            self._verbs.close()
-            try:
+        try:
+            with self._verbs.lock, self._core.lock:
+                self._verbs.close()
                 self._core.close_all()
-            finally:
-                with failing(self._core.binding, f"closing {self._port.name}", DESTROYING):
-                    self._pd.close()
-                    self._port.context.close()
+        finally:
+            self.port.remove_user(self)
 
     def leave_to_parent(self) -> None:
         """In a forked child: count as closed, and destroy nothing."""
         self._is_open = False
+        self._creating = threading.RLock()
         self._core.leave_to_parent()
         self._verbs.leave_to_parent()
 
@@ -206,7 +203,9 @@ class HardwareDevice:
         if not self._is_open:
             raise VerbsError("the device is closed")
 
-    def _require_within(self, what: str, value: int, limit: str) -> None:
-        most = int(getattr(self._limits, limit))
-        if value > most:
-            raise VerbsError(f"{what}: {self._port.name} has at most {most} ({limit}), not {value}")
+
+def _require_within(opened: OpenPort, what: str, value: int, limit: str) -> None:
+    """Check a limit here, because the device's EINVAL or ENOMEM would be ambiguous."""
+    most = int(getattr(opened.limits, limit))
+    if value > most:
+        raise VerbsError(f"{what}: {opened.chosen.name} has at most {most} ({limit}), not {value}")

@@ -33,6 +33,8 @@ class AsyncEvents:
         self._acknowledge = _ACKNOWLEDGE(function("ibv_ack_async_event"))
         self.failure = ""
         """The first event after which the device cannot be used; it stays."""
+        self.count = 0
+        """The events so far. Any may have changed the port's addresses."""
 
     def take(self) -> str:
         """Take the waiting events without blocking; return the last incident, or an empty text."""
@@ -43,6 +45,7 @@ class AsyncEvents:
             if self._get(self._context, event):
                 break
             self._acknowledge(event)  # or destroying its queue would wait for ever
+            self.count += 1
             kind = event.event_type
             if kind == EventType.PORT_ERR and event.element & 0xFFFFFFFF != self._port:
                 continue

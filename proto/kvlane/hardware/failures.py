@@ -11,8 +11,12 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
-from kvlane.errors import QueueFullError, VerbsError
+from kvlane.errors import ConfigError, QueueFullError, VerbsError
 from kvlane.hardware.binding import Binding
+
+
+class AbsentError(ConfigError):
+    """A device or an address is not there. It may come later, as after a reboot."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,7 +29,7 @@ class Call:
 
 _NO_CODE = -1
 """pyverbs' ``error_code`` when it has no errno."""
-GONE = "the device is gone or was reset; see `dmesg`, and start again when it is back"
+GONE = "the device is gone or was reset; see `dmesg`"
 _MEMLOCK = "raise it (ulimit -l unlimited, LimitMEMLOCK=infinity)"
 _LIMIT = (
     f"the device is out of resources; lower the depth or the number in use. Or the limit of locked "
@@ -99,6 +103,17 @@ def failing(binding: Binding, doing: str, call: Call) -> Iterator[None]:
     except (binding.error, OSError) as error:
         code = errno_of(error)
         raise call.errors.get(code, VerbsError)(explained(doing, error, code, call)) from error
+
+
+@contextmanager
+def destroying(binding: Binding, what: str) -> Iterator[None]:
+    """Like ``failing``. A device that is gone refuses the call, and has destroyed everything."""
+    with failing(binding, what, DESTROYING):
+        try:
+            yield
+        except (binding.error, OSError) as error:
+            if errno_of(error) not in _ANY:
+                raise
 
 
 def errno_of(error: Exception) -> int:

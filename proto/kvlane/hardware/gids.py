@@ -1,4 +1,4 @@
-"""Selection of a RoCE v2 address from a port's GID table."""
+"""Selection of an address from a port's GID table."""
 
 from __future__ import annotations
 
@@ -10,13 +10,14 @@ from ipaddress import IPv6Address
 from typing import Any
 
 from kvlane.errors import ConfigError
-from kvlane.hardware.abi import GidType
+from kvlane.hardware.abi import GidType, LinkLayer
 from kvlane.hardware.binding import Binding
-from kvlane.hardware.failures import errno_of
+from kvlane.hardware.failures import AbsentError, errno_of
 from kvlane.hardware.options import AUTO_GID_INDEX
 from kvlane.hardware.sysfs import port_folder
 
 _UNSET = IPv6Address(0)
+_GUID_MASK = (1 << 64) - 1
 _SYSFS_ROCE_V2 = "RoCE v2"
 """The text in ``gid_attrs/types`` (sysfs-class-infiniband)."""
 
@@ -36,6 +37,11 @@ class Gid:
             return 0, self.index
         return 2 if self.address.is_link_local else 1, self.index
 
+    @property
+    def is_link_local(self) -> bool:
+        """Whether the address reaches no other network."""
+        return self.rank[0] == 2
+
     def __str__(self) -> str:
         kind = "RoCE v2" if self.is_roce_v2 else "RoCE v1 or InfiniBand"
         return f"{self.index}: {address_text(self.address)} ({kind})"
@@ -47,8 +53,17 @@ def address_text(address: IPv6Address) -> str:
 
 
 def choose_gid(binding: Binding, context: Any, port: int, wanted: int) -> Gid:
-    """Return row ``wanted`` or the best row; raise ``ConfigError`` unless it is RoCE v2."""
-    length = int(context.query_port(port).gid_tbl_len)
+    """Return row ``wanted`` or the best row; raise ``ConfigError`` unless it is usable."""
+    return usable_gids(binding, context, port, wanted)[0]
+
+
+def usable_gids(binding: Binding, context: Any, port: int, wanted: int) -> list[Gid]:
+    """Return row ``wanted``, or else all usable rows with the best first; never none."""
+    attributes = context.query_port(port)
+    length = int(attributes.gid_tbl_len)
+    for gid in _rows(binding, context, port, [wanted] if 0 <= wanted < length else []):
+        if _suits(gid, attributes):  # a card's table has hundreds of rows
+            return [gid]
     rows = list(_rows(binding, context, port, range(length)))
     listed = ", ".join(map(str, rows)) or "none"
     if wanted >= length:
@@ -56,15 +71,15 @@ def choose_gid(binding: Binding, context: Any, port: int, wanted: int) -> Gid:
             f"gid_index: {context.name} port {port} has rows 0 to {length - 1}, not {wanted}; "
             f"in use: {listed}"
         )
-    usable = [gid for gid in rows if gid.is_roce_v2 and wanted in (AUTO_GID_INDEX, gid.index)]
-    if usable:
-        return min(usable, key=lambda gid: gid.rank)
+    usable = [gid for gid in rows if _suits(gid, attributes)]
+    if usable and wanted == AUTO_GID_INDEX:
+        return sorted(usable, key=lambda gid: gid.rank)
     if wanted == AUTO_GID_INDEX:
-        raise ConfigError(
+        raise AbsentError(
             f"{context.name} port {port} has no RoCE v2 address; in use: {listed}. Give its "
             f"network interface an IP address, or choose another device or port"
         )
-    raise ConfigError(
+    raise AbsentError(
         f"gid_index: row {wanted} of {context.name} port {port} is not a RoCE v2 address; in use: "
         f"{listed}. Choose one of RoCE v2, or -1"
     )
@@ -72,9 +87,18 @@ def choose_gid(binding: Binding, context: Any, port: int, wanted: int) -> Gid:
 
 def find_gid(binding: Binding, context: Any, port: int, known: Gid) -> Gid | None:
     """Return the row that has a known address now. Linux may move it when the interface returns."""
-    indices = [known.index, *range(int(context.query_port(port).gid_tbl_len))]
-    rows = _rows(binding, context, port, indices)
-    return next((gid for gid in rows if gid.is_roce_v2 and gid.address == known.address), None)
+    attributes = context.query_port(port)
+    rows = _rows(binding, context, port, [known.index, *range(int(attributes.gid_tbl_len))])
+    return next(
+        (gid for gid in rows if _suits(gid, attributes) and gid.address == known.address), None
+    )
+
+
+def _suits(gid: Gid, attributes: Any) -> bool:
+    """On InfiniBand an unused row has the subnet's prefix, and no GUID."""
+    if attributes.link_layer == LinkLayer.INFINIBAND:
+        return bool(int(gid.address) & _GUID_MASK)
+    return gid.is_roce_v2
 
 
 def _rows(binding: Binding, context: Any, port: int, indices: Iterable[int]) -> Iterator[Gid]:

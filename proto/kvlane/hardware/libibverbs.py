@@ -235,3 +235,16 @@ class QP(_Resource):
         attributes, init = structs.IbvQpAttr(), structs.IbvQpInitAttr()
         _do("ibv_query_qp", self.c_address, byref(attributes), mask, byref(init))
         return attributes, init
+
+
+class BorrowedQp(QP):
+    """A queue pair of pyverbs, which keeps the GIL while Linux looks for a neighbour."""
+
+    def __init__(self, address: int, modify_qp: int) -> None:
+        self._address = address
+        self._modify_qp = ctypes.CFUNCTYPE(c_int, c_int64, c_int64, c_int)(modify_qp)
+
+    def modify(self, attributes: structs.IbvQpAttr, mask: int) -> None:
+        """Call the libibverbs behind pyverbs, without the GIL."""
+        if code := self._modify_qp(self._address, ctypes.addressof(attributes), mask):
+            raise _error("ibv_modify_qp", abs(code))

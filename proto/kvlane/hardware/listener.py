@@ -97,8 +97,11 @@ class HardwareCaller:
         path = self._attributes(QpState.RTR)
         route, mtu_bytes = path.ah_attr.grh, Mtu(path.path_mtu).nbytes
         qp.answer_from(route.sgid_index, self._attributes(QpState.RTS).sq_psn)
-        peer = bytes(route.dgid), ROCE_V2_UDP_PORT, path.dest_qp_num, path.rq_psn, mtu_bytes
-        qp.connect(QpEndpoint(*peer))
+        # Within an InfiniBand subnet the path has no GID, and this end's stands for the subnet.
+        gid = bytes(route.dgid) if path.ah_attr.is_global else qp.endpoint.gid
+        lid = path.ah_attr.dlid if qp.endpoint.lid else 0
+        peer = gid, ROCE_V2_UDP_PORT, path.dest_qp_num, path.rq_psn, mtu_bytes
+        qp.connect(QpEndpoint(*peer, lid=lid))
         reads = min(self._answered_reads, self.reads, _READS), min(self.reads, _READS)
         data = ctypes.cast(c_char_p(private_data), c_void_p), len(private_data)
         terms = _Terms(*data, *reads, 1, 0, _RETRIES, 0, qp.endpoint.qp_num)

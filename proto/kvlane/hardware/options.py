@@ -29,8 +29,9 @@ class HardwareOptions:
     device: str = setting(
         "",
         "Name of the RDMA device, such as mlx5_0 (`rdma link` lists them); empty takes the only "
-        "device, or the first one with an active port. Several are written mlx5_0,mlx5_1, and a "
-        "port as mlx5_0:2. An agent serves all of them, and a host takes the first usable one.",
+        "device, or else the first active port, Ethernet before InfiniBand. Several are written "
+        "mlx5_0,mlx5_1, and a port as mlx5_0:2. An agent serves all of them, and a host takes one "
+        "that reaches the agent.",
         separator=",",
     )
     port: int = setting(
@@ -46,10 +47,10 @@ class HardwareOptions:
     )
     gid_index: int = setting(
         AUTO_GID_INDEX,
-        "Row of the port's GID table that is this end's address; it must be of type RoCE v2. "
-        "auto takes an IPv4 address, else a global IPv6 address, else a link-local one.",
-        rule="Leave it at auto, unless the port has several addresses; then both ends must use "
-        "addresses that reach each other.",
+        "Row of the port's GID table that is this end's address; on Ethernet it must be of type "
+        "RoCE v2. auto takes an address with a route to the peer: IPv4, else global IPv6, else "
+        "link-local.",
+        rule="Leave it at auto, unless the traffic must use one address or VLAN.",
         minimum=AUTO_GID_INDEX,
         maximum=MAX_GID_INDEX,
         words={"auto": AUTO_GID_INDEX},
@@ -62,6 +63,17 @@ class HardwareOptions:
         words={"auto": AUTO_MTU},
     )
     traffic_class: int = traffic_class_setting()
+    pkey_index: int = setting(
+        0,
+        "InfiniBand only: the row of the port's P_Key table that has the partition.",
+        rule="Both ends need the same partition, whose row may differ; see "
+        "/sys/class/infiniband/DEVICE/ports/1/pkeys.",
+        minimum=0,
+        maximum=0xFFFF,
+    )
+    service_level: int = setting(
+        0, "InfiniBand only: the service level of this end's packets.", minimum=0, maximum=15
+    )
 
     def each_port(self) -> list[HardwareOptions]:
         """Return these options once for each port that ``device`` names."""

@@ -3,34 +3,34 @@
 from __future__ import annotations
 
 import secrets
+import threading
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from ipaddress import IPv6Address
 from typing import Any
 
 from kvlane.errors import VerbsError
-from kvlane.hardware import pointers
+from kvlane.hardware import libibverbs, pointers
 from kvlane.hardware.abi import QP_STATE_MASK
 from kvlane.hardware.compiled_verbs import CompiledVerbs
 from kvlane.hardware.completion_queue import HardwareCq
 from kvlane.hardware.core import DeviceCore
-from kvlane.hardware.failures import CONNECTING, CREATING, DESTROYING, WORKING, failing
+from kvlane.hardware.failures import CONNECTING, CREATING, WORKING, destroying, failing
 from kvlane.hardware.gids import address_text
 from kvlane.hardware.selection import ChosenPort, gid_at, row_now
-from kvlane.limits import ROCE_V2_UDP_PORT
+from kvlane.limits import GID_BYTES, ROCE_V2_UDP_PORT
 from kvlane.verbs.enums import AccessFlags, Mtu, QpState, QpType
 from kvlane.verbs.protocols import QpEndpoint, QpOptions, require_same_protection
 from kvlane.verbs.records import RecordArray
+from kvlane.verbs.routes import SUBNET_PREFIX_BYTES
 
 _PSN_BITS = 24
 _HOP_LIMIT = 64
 """pyverbs' own default is 1, with which the first router drops the packet."""
-_GID_BYTES = 16
 
 
 class HardwareQp:
-    """A reliable connected queue pair. The caller of its constructor holds both locks of the
-    device."""
+    """A reliable connected queue pair. Creating and connecting it do not stop the data path."""
 
     def __init__(
         self,
@@ -45,6 +45,8 @@ class HardwareQp:
         self._port = port
         self._cq = cq
         self._options = options
+        self._connecting = threading.RLock()
+        self._is_open = True
         depths = f"{options.max_send_wr} sends and {options.max_recv_wr} receives"
         doing = f"creating a queue pair of {depths}"
         with failing(core.binding, doing, CREATING), ExitStack() as undo:
@@ -61,6 +63,7 @@ class HardwareQp:
             qp_num=int(self._qp.qp_num),
             psn=secrets.randbits(_PSN_BITS),
             mtu_bytes=port.mtu_bytes,
+            lid=port.lid,
         )
         cq.attach(self.endpoint.qp_num)
 
@@ -72,6 +75,7 @@ class HardwareQp:
             qp_type=int(QpType.RC), scq=self._cq.cq, rcq=self._cq.cq, cap=cap, sq_sig_all=0
         )
         attributes = names.QPAttr(port_num=self._port.number)
+        attributes.pkey_index = self._port.options.pkey_index if self._port.lid else 0
         attributes.qp_access_flags = int(AccessFlags.REMOTE_READ | AccessFlags.REMOTE_WRITE)
         return names.QP(pd, init, attributes)
 
@@ -95,9 +99,11 @@ class HardwareQp:
     def connect(self, remote: QpEndpoint) -> None:
         """Move the queue pair from INIT to RTS."""
         require_same_protection(self.endpoint, remote)
-        peer = _peer_address(remote, self._port.gid.address)
+        peer = _peer_address(remote, self._port)
         options = self._options
-        attributes = self._core.binding.qp.QPAttr(port_num=self._port.number)
+        binding = self._core.binding
+        attributes = (libibverbs if binding.keeps_gil else binding.qp).QPAttr()
+        attributes.port_num = self._port.number
         attributes.qp_access_flags = int(AccessFlags.REMOTE_READ | AccessFlags.REMOTE_WRITE)
         attributes.path_mtu = int(_common_mtu(self._port.mtu_bytes, remote.mtu_bytes))
         attributes.dest_qp_num = remote.qp_num
@@ -109,25 +115,35 @@ class HardwareQp:
         attributes.retry_cnt = options.retry_count
         attributes.rnr_retry = options.rnr_retry_count
         whither = f"{address_text(peer)} from {address_text(self._port.gid.address)}"
-        with self._core.lock:
-            if not self._core.has(self):
+        qp = self._qp
+        if binding.keeps_gil:
+            pointer = int(self._record.fields.pointer)
+            qp = libibverbs.BorrowedQp(pointer, binding.function("ibv_modify_qp"))
+        with self._connecting:
+            if not (self._is_open and self._core.has(self)):
                 raise VerbsError("the queue pair is closed")
-            attributes.ah_attr = self._path_to(peer)
+            attributes.ah_attr = self._path_to(peer, remote.lid)
             for step in ("to_rtr", "to_rts"):
                 doing = f"connecting to {whither} ({step})"
-                with failing(self._core.binding, doing, CONNECTING):
-                    getattr(self._qp, step)(attributes)
+                with failing(binding, doing, CONNECTING):
+                    getattr(qp, step)(attributes)
             self._record.fields.is_connected = 1
 
-    def _path_to(self, peer: IPv6Address) -> Any:
-        names = self._core.binding.addr
+    def _path_to(self, peer: IPv6Address, lid: int) -> Any:
+        binding, port = self._core.binding, self._port
+        names = libibverbs if binding.keeps_gil else binding.addr
         route = names.GlobalRoute(
             dgid=names.GID(peer.exploded),
-            sgid_index=row_now(self._core.binding, self._port).index,
+            sgid_index=row_now(binding, port).index,
             hop_limit=_HOP_LIMIT,
-            traffic_class=self._port.options.traffic_class,
+            traffic_class=port.options.traffic_class,
         )
-        return names.AHAttr(port_num=self._port.number, is_global=1, gr=route)
+        own_subnet = port.gid.address.packed[:SUBNET_PREFIX_BYTES]
+        is_global = port.needs_grh or not peer.packed.startswith(own_subnet)
+        level = port.options.service_level if port.lid else 0
+        return names.AHAttr(
+            port_num=port.number, dlid=lid, sl=level, is_global=int(is_global), gr=route
+        )
 
     def post_recv(self, requests: RecordArray) -> None:
         """Post receives."""
@@ -152,17 +168,25 @@ class HardwareQp:
             if not self._core.has(self):
                 return
             self._verbs.remove(self._record)
-            with failing(self._core.binding, "destroying a queue pair", DESTROYING):
+            with self._connecting, destroying(self._core.binding, "destroying a queue pair"):
+                self._is_open = False
                 self._qp.close()
             self._cq.detach(self.endpoint.qp_num)
             self._core.forget(self)
 
 
-def _peer_address(remote: QpEndpoint, own: IPv6Address) -> IPv6Address:
-    """The peer's address; ``VerbsError`` for one that hardware cannot reach from ``own``."""
-    if len(remote.gid) != _GID_BYTES:
-        raise VerbsError(f"the peer's GID has {len(remote.gid)} bytes; a GID has {_GID_BYTES}")
+def _peer_address(remote: QpEndpoint, port: ChosenPort) -> IPv6Address:
+    """The peer's address; ``VerbsError`` for one that hardware cannot reach from a port."""
+    if len(remote.gid) != GID_BYTES:
+        raise VerbsError(f"the peer's GID has {len(remote.gid)} bytes; a GID has {GID_BYTES}")
+    if bool(remote.lid) != bool(port.lid):
+        layers = ("InfiniBand", "Ethernet") if port.lid else ("Ethernet", "InfiniBand")
+        raise VerbsError(
+            f"{port.name} port {port.number} is {layers[0]}, and the peer's port {layers[1]}; name "
+            f"a device of the same link layer at both ends"
+        )
     peer = IPv6Address(remote.gid)
+    own = port.gid.address
     if remote.udp_port != ROCE_V2_UDP_PORT:
         raise VerbsError(
             f"the peer's NIC receives at UDP port {remote.udp_port}, and an RDMA device sends to "
@@ -172,7 +196,8 @@ def _peer_address(remote: QpEndpoint, own: IPv6Address) -> IPv6Address:
     if (peer.ipv4_mapped is None) != (own.ipv4_mapped is None):
         raise VerbsError(
             f"the peer's address is {address_text(peer)} and this end's {address_text(own)}: one "
-            f"is IPv4, the other IPv6; choose a gid_index of the same family at both ends"
+            f"is IPv4, the other IPv6; give both ports an address of the same family, and leave "
+            f"gid_index at auto"
         )
     return peer
 

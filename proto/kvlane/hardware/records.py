@@ -23,6 +23,7 @@ DEVICE = int_record(
     "descriptors",  # address of watched_count + 2 ``struct pollfd``
     "requests",  # address of REQUEST_BYTES for each entry of the deepest queue
     "completions",  # address of POLL_BATCH ``struct ibv_wc``
+    "regions",  # address of the port's MAX_PORT_REGIONS REGION records
     "max_message_bytes",
     "is_closed",
     # threads
@@ -39,8 +40,9 @@ DEVICE = int_record(
 
 QUEUE = int_record(
     "handle",
-    "pointer",  # to the ``ibv_cq`` or ``ibv_qp``
+    "pointer",  # to the ``ibv_cq`` or ``ibv_qp``; 0 while the port is not open
     # completion queues
+    "is_lost",  # 1 = its queue pairs have ended with the device, which the next poll reports
     "channel",  # 0 in a queue pair's record
     "fd",
     "is_armed",
@@ -62,6 +64,15 @@ RING = int_record(
 """The outstanding requests of one direction. Hardware rounds depths up and reports an overflow in
 the middle of a batch, so they are counted here."""
 
+REGION = int_record(
+    "lkey",  # as requests have it: a generation above 32 bits, and the row below; 0 = free
+    "addr",
+    "piece_bytes",  # the distance between the starts of two pieces
+    "last_piece",
+    "keys",  # address of the device's lkey of each piece
+)
+"""Registered memory. Its own lkey stays when the device's keys change with a reset."""
+
 SENDS, RECEIVES = 0, 1
 REQUEST_BYTES = sizeof(IbvSendWr) + sizeof(IbvSge)
 COMPLETION_BYTES = sizeof(IbvWc)
@@ -69,6 +80,7 @@ POLL_BATCH = 256
 
 device_at = record_accessor(DEVICE)
 queue_at = record_accessor(QUEUE)
+region_at = record_accessor(REGION)
 ring_at = record_accessor(RING)
 
 
@@ -89,3 +101,4 @@ class DataFault(IntEnum):
     POLL_FAILED = 11
     ARMING_FAILED = 12
     CHANNEL_FAILED = 13
+    LOST = 14

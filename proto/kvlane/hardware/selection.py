@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
+import logging
+from collections.abc import Sequence
+from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from ipaddress import IPv6Address
 from typing import Any
@@ -11,15 +13,21 @@ from kvlane.errors import ConfigError, VerbsError
 from kvlane.hardware import sysfs
 from kvlane.hardware.abi import LinkLayer, PortState
 from kvlane.hardware.binding import Binding
-from kvlane.hardware.failures import OPENING, WORKING, failing
-from kvlane.hardware.gids import Gid, address_text, choose_gid, find_gid
+from kvlane.hardware.failures import OPENING, WORKING, AbsentError, failing
+from kvlane.hardware.gids import Gid, address_text, choose_gid, find_gid, usable_gids
 from kvlane.hardware.nearest import nearest_first
 from kvlane.hardware.options import AUTO_GID_INDEX, AUTO_MTU, HardwareOptions
+from kvlane.limits import GID_BYTES, MAX_HOST_PATHS
+from kvlane.verbs.endpoint import PortAddress
 from kvlane.verbs.enums import Mtu
+from kvlane.verbs.routes import Reach, reach
 
 _USABLE = (PortState.ACTIVE, PortState.ACTIVE_DEFER)
 _NO_GID = Gid(AUTO_GID_INDEX, IPv6Address(0), is_roce_v2=False)
 """Stands for the address of a port that was down when it was opened."""
+_GRH_REQUIRED = 1
+"""``IBV_QPF_GRH_REQUIRED``, which virtual functions may have."""
+_log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,9 +41,18 @@ class ChosenPort:
     mtu_bytes: int
     max_message_bytes: int
     options: HardwareOptions
+    lid: int = 0
+    """0 on Ethernet."""
+    needs_grh: bool = True
+    """Whether packets need a global route header even within their subnet."""
+
+    def address_of(self, gid: Gid) -> PortAddress:
+        """Return the address that peers see for one of the port's rows."""
+        return PortAddress(gid.address.packed, self.lid)
 
     def __str__(self) -> str:
-        facts = "down" if self.gid is _NO_GID else f"GID {self.gid}, MTU {self.mtu_bytes}"
+        address = f"InfiniBand LID {self.lid}" if self.lid else f"GID {self.gid}"
+        facts = "down" if self.gid is _NO_GID else f"{address}, MTU {self.mtu_bytes}"
         return f"{self.name} port {self.number}, {facts}"
 
 
@@ -48,20 +65,63 @@ def choose_port(
     if len(candidates) == 1:
         return _opened(binding, candidates[0], may_be_down)
     reasons: list[str] = []
+    infiniband: list[HardwareOptions] = []
     for candidate in candidates:
         try:
-            return _opened(binding, candidate, may_be_down)
+            port = _opened(binding, candidate, may_be_down)
         except (ConfigError, VerbsError) as error:
             reasons.append(str(error))
+            continue
+        if options.device or not port.lid:
+            return port
+        port.context.close()  # a server with both keeps its storage on Ethernet
+        infiniband.append(candidate)
+    if infiniband:
+        return _opened(binding, infiniband[0], may_be_down)
     names = ", ".join(candidate.device for candidate in candidates)
     raise VerbsError(f"none of {names} can be used: {'; '.join(reasons)}")
 
 
+def ranked_ports(
+    binding: Binding, options: HardwareOptions, peers: Sequence[PortAddress]
+) -> list[HardwareOptions]:
+    """Return the options of each usable port and address that may reach one of ``peers``: by
+    route, and then by distance. Of those without a route, at most the first is returned."""
+    ranked: list[tuple[tuple[Reach, int, bool, bool, int], HardwareOptions]] = []
+    for distance, candidate in enumerate(_candidates(binding, options)):
+        try:
+            port = _opened(binding, candidate, may_be_down=False)
+            with closing(port.context):
+                gids = gids_of(binding, port)
+        except (ConfigError, VerbsError) as error:
+            _log.log(logging.WARNING if options.device else logging.DEBUG, "%s", error)
+            continue
+        reaches = {gid: _best_reach(port.address_of(gid), peers) for gid in gids}
+        # Every port has a link-local address, which would double the tries.
+        preferred = [gid for gid in gids if not gid.is_link_local and reaches[gid] < Reach.NO_ROUTE]
+        for turn, gid in enumerate(sorted(preferred or gids, key=reaches.__getitem__)):
+            # All addresses of a port on the wrong network fail, so every port gets a try first.
+            rank = reaches[gid], turn, bool(port.lid), gid.is_link_local, distance
+            ranked.append((rank, replace(candidate, gid_index=gid.index)))
+    ranked.sort(key=lambda each: each[0])
+    hopeful = [each for (prospect, *_), each in ranked if prospect < Reach.NO_ROUTE]
+    return hopeful[:MAX_HOST_PATHS] or [each for _, each in ranked[:1]]
+
+
+def _best_reach(own: PortAddress, peers: Sequence[PortAddress]) -> Reach:
+    return min((reach(own, peer) for peer in peers), default=Reach.UNKNOWN)
+
+
 def _opened(binding: Binding, options: HardwareOptions, may_be_down: bool) -> ChosenPort:
+    if options.device not in (names := device_names(binding)):
+        raise AbsentError(
+            f"device: there is no {options.device!r}; this host has {', '.join(names)}"
+        )
     with failing(binding, f"opening {options.device}", OPENING):
         context = binding.device.Context(name=options.device)
     try:
-        attributes = _ethernet_port(binding, context, options.port)
+        attributes = _attributes(binding, context, options.port)
+        _require_partition(context.name, attributes, options.pkey_index)
         gid, mtu_bytes = _NO_GID, options.mtu_bytes or Mtu.MTU_4096.nbytes
         if attributes.state in _USABLE or not may_be_down:
             _require_up(context.name, options.port, attributes.state)
@@ -76,6 +136,8 @@ def _opened(binding: Binding, options: HardwareOptions, may_be_down: bool) -> Ch
             mtu_bytes=mtu_bytes,
             max_message_bytes=int(attributes.max_msg_sz),
             options=options,
+            lid=_lid_of(attributes),
+            needs_grh=_needs_grh(attributes),
         )
     except BaseException:
         context.close()
@@ -84,7 +146,7 @@ def _opened(binding: Binding, options: HardwareOptions, may_be_down: bool) -> Ch
 
 def port_now(binding: Binding, port: ChosenPort) -> ChosenPort:
     """Read a port's GID and MTU again, for a new queue pair; ``VerbsError`` if it is unusable."""
-    attributes = _ethernet_port(binding, port.context, port.number)
+    attributes = _attributes(binding, port.context, port.number)
     _require_up(port.name, port.number, attributes.state)
     active = Mtu(int(attributes.active_mtu))
     mtu_bytes = min(port.options.mtu_bytes or active.nbytes, active.nbytes)
@@ -98,7 +160,29 @@ def port_now(binding: Binding, port: ChosenPort) -> ChosenPort:
         gid = _successor(binding, port)
         if gid is None:
             raise
-    return replace(port, gid=gid, mtu_bytes=mtu_bytes)
+    return replace(port, gid=gid, mtu_bytes=mtu_bytes, lid=_lid_of(attributes))
+
+
+def toward(binding: Binding, port: ChosenPort, peer_gid: bytes) -> ChosenPort:
+    """Give an Ethernet port the address that reaches a peer best, unless its row is set."""
+    if port.lid or port.options.gid_index != AUTO_GID_INDEX or len(peer_gid) != GID_BYTES:
+        return port
+    peer = PortAddress(peer_gid)
+    if reach(port.address_of(port.gid), peer) is Reach.ROUTE:
+        return port
+    gids = gids_of(binding, port)
+    return replace(port, gid=min(gids, key=lambda gid: reach(port.address_of(gid), peer)))
+
+
+def gids_of(binding: Binding, port: ChosenPort) -> list[Gid]:
+    """Return the rows that an open port may use, the best first, or raise ``VerbsError``."""
+    if port.lid or port.options.gid_index != AUTO_GID_INDEX:
+        return [port.gid]
+    try:
+        with failing(binding, f"reading the GID table of {port.name}", WORKING):
+            return usable_gids(binding, port.context, port.number, AUTO_GID_INDEX)
+    except ConfigError as error:
+        raise VerbsError(str(error)) from error
 
 
 def gid_at(binding: Binding, port: ChosenPort, index: int) -> Gid:
@@ -144,45 +228,56 @@ def _candidates(binding: Binding, options: HardwareOptions) -> list[HardwareOpti
     """Return the options of each port that may be taken, the preferred one first."""
     names = device_names(binding)
     if not names and (known := sysfs.device_names()):
-        raise ConfigError(
+        raise AbsentError(
             f"Linux has {', '.join(known)}, but libibverbs lists no RDMA device; install its "
             f"provider (`apt install ibverbs-providers`, or the vendor's rdma-core), and in a "
             f"container pass /dev/infiniband"
         )
     if not names:
-        raise ConfigError(
+        raise AbsentError(
             "libibverbs finds no RDMA device; check `rdma link` and that the driver is loaded "
             "(mlx5_ib for ConnectX and BlueField; soft-RoCE is made by `rdma link add rxe0 type "
             "rxe netdev IFACE`), in a container pass /dev/infiniband, or use another transport"
         )
     candidates = options.each_port() or [replace(options, device=name) for name in names]
-    for candidate in candidates:
-        if candidate.device not in names:
-            raise ConfigError(
-                f"device: there is no {candidate.device!r}; this host has {', '.join(names)}"
-            )
     if options.near:
         order = nearest_first([*dict.fromkeys(each.device for each in candidates)], options.near)
         candidates.sort(key=lambda each: order.index(each.device))
     return candidates
 
 
-def _ethernet_port(binding: Binding, context: Any, port: int) -> Any:
-    """The attributes of a port that exists and is Ethernet."""
+def _attributes(binding: Binding, context: Any, port: int) -> Any:
+    """The attributes of a port that exists."""
     with failing(binding, f"querying {context.name}", WORKING):
         count = int(context.query_device().phys_port_cnt)
         if port > count:
             raise ConfigError(f"port: {context.name} has ports 1 to {count}, not {port}")
-        attributes = context.query_port(port)
-    if attributes.link_layer == LinkLayer.INFINIBAND:
+        return context.query_port(port)
+
+
+def _lid_of(attributes: Any) -> int:
+    return int(attributes.lid) if attributes.link_layer == LinkLayer.INFINIBAND else 0
+
+
+def _needs_grh(attributes: Any) -> bool:
+    is_infiniband = attributes.link_layer == LinkLayer.INFINIBAND
+    return not is_infiniband or bool(getattr(attributes, "flags", 0) & _GRH_REQUIRED)
+
+
+def _require_partition(name: str, attributes: Any, index: int) -> None:
+    if attributes.link_layer == LinkLayer.INFINIBAND and index >= attributes.pkey_tbl_len:
         raise ConfigError(
-            f"{context.name} port {port} is InfiniBand, and kvlane speaks RoCE v2; choose another "
-            f"device, or make the port Ethernet (mlxconfig set LINK_TYPE_P{port}=2, then a reset)"
+            f"pkey_index: {name} has rows 0 to {attributes.pkey_tbl_len - 1}, not {index}; take "
+            f"the partition's row from /sys/class/infiniband/{name}/ports/*/pkeys"
         )
-    return attributes
 
 
 def _require_up(name: str, port: int, state: int) -> None:
+    if state in (PortState.INIT, PortState.ARMED):
+        raise VerbsError(
+            f"{name} port {port} is {_state_name(state)}, not ACTIVE; on InfiniBand, check that a "
+            f"subnet manager runs (`sminfo`)"
+        )
     if state not in _USABLE:
         raise VerbsError(
             f"{name} port {port} is {_state_name(state)}, not ACTIVE; bring its network interface "

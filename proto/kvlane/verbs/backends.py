@@ -8,6 +8,7 @@ from typing import Any, Literal, Protocol, cast
 
 from kvlane.errors import ConfigError
 from kvlane.settings.config import setting
+from kvlane.verbs.endpoint import PortAddress
 from kvlane.verbs.health import WatchedDevice
 from kvlane.verbs.listening import Listener
 from kvlane.verbs.protocols import Device
@@ -63,6 +64,28 @@ def open_device(backend: str, options: Mapping[str, object]) -> Device:
 def open_ports(backend: str, options: Mapping[str, object], count: int) -> Sequence[Device]:
     """Open ``count`` devices of the named backend, or as many as it has of the kind."""
     return _find(backend).open_ports(options, count)
+
+
+def open_agent_ports(
+    backend: str, options: Mapping[str, object], count: int, *, fails_over: bool = False
+) -> Sequence[Device]:
+    """Like ``open_ports``, but RDMA ports that are not usable yet are waited for. With
+    ``fails_over`` the devices share one RDMA port at a time."""
+    if backend not in HARDWARE_BACKENDS:
+        return open_ports(backend, options, count)
+    hardware: Any = _find(backend)
+    return list(hardware.open_ports(options, count, waits=True, fails_over=fails_over))
+
+
+def ranked_options(
+    backend: str, options: Mapping[str, object], peers: Sequence[PortAddress]
+) -> list[Mapping[str, object]]:
+    """Return the options of each device through which a host should try to reach ``peers``. If
+    there is none, the given ones stand, and opening them tells the reason."""
+    if backend not in HARDWARE_BACKENDS:
+        return [options]
+    hardware: Any = _find(backend)
+    return list(hardware.ranked_options(options, peers)) or [options]
 
 
 def open_listener(backend: str, options: Mapping[str, object], host: str, port: int) -> Listener:

@@ -3,6 +3,15 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from typing import NamedTuple
+
+
+class PortAddress(NamedTuple):
+    """An address of an RDMA port; the fields of the message of that name."""
+
+    gid: bytes
+    lid: int = 0
+    """0 on Ethernet."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,3 +29,5 @@ class QpEndpoint:
     """The largest path MTU this side can take; the smaller of both is used."""
     psp: bytes = field(default=b"", repr=False)
     """The SPI and secret key that the peer must send with; empty unless this side is protected."""
+    lid: int = 0
+    """The address of an InfiniBand port in its subnet; 0 on Ethernet."""

@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Protocol, runtime_checkable
 
+from kvlane.verbs.endpoint import PortAddress
+
 
 @dataclass(frozen=True, slots=True)
 class PortHealth:
@@ -13,9 +15,11 @@ class PortHealth:
     outage: str = ""
     """The reason why the port carries nothing now; it may come back."""
     failure: str = ""
-    """The reason why this opened device will never work again."""
+    """The reason why the device must be opened again."""
     incident: str = ""
     """The last error since the previous reading that has passed, or concerns one queue pair."""
+    addresses: tuple[PortAddress, ...] = ()
+    """Those of a usable port, the best first."""
 
 
 @runtime_checkable
@@ -27,3 +31,20 @@ class WatchedDevice(Protocol):
 
     def health(self) -> PortHealth:
         """Take the asynchronous events, and query the port. The data path does not wait for it."""
+
+
+class SharedPort(Protocol):
+    """The opened port behind one or more devices."""
+
+    def health(self) -> PortHealth:
+        """Return what each of its devices would."""
+
+    def recover(self) -> None:
+        """Open the port anew if it needs that and can have it; this may take seconds."""
+
+
+@runtime_checkable
+class RecoveringDevice(Protocol):
+    """A device whose regions and completion queues outlast a reset of its card."""
+
+    port: SharedPort

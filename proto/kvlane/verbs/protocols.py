@@ -1,7 +1,8 @@
 """The verbs that agent and driver use of a NIC, as structural types.
 
-Every method may be called from any thread; an implementation serialises them. None
-blocks except ``Device.wait``. Errors are ``kvlane.errors.VerbsError``.
+Every method may be called from any thread; an implementation serialises them. On hardware,
+registering and connecting may take seconds, in which the data path goes on.
+Errors are ``kvlane.errors.VerbsError``.
 """
 
 from __future__ import annotations
@@ -52,6 +53,8 @@ class QpOptions:
     min_rnr_timer_code: int = 12
     protected: bool = False
     """Whether all packets are encrypted; see ``kvlane.verbs.backends.protection_of``."""
+    peer_gid: bytes = b""
+    """The peer's address, if it is known. A port with several takes one that reaches it."""
 
     def __post_init__(self) -> None:
         for name, (low, high) in _OPTION_RANGES.items():

@@ -165,9 +165,13 @@ class IbvPortAttr(Structure):
         ("gid_tbl_len", c_int32),
         ("port_cap_flags", c_uint32),
         ("max_msg_sz", c_uint32),
-        ("_infiniband", c_char * 22),
+        ("_violations", c_char * 8),
+        ("pkey_tbl_len", c_uint16),
+        ("lid", c_uint16),
+        ("_link", c_char * 10),
         ("link_layer", c_uint8),
-        ("_rest", c_char * 81),
+        ("flags", c_uint8),
+        ("_rest", c_char * 80),
     )
 
 
@@ -226,7 +230,9 @@ class IbvAhAttr(Structure):
 
     _fields_ = (
         ("grh", IbvGlobalRoute),
-        ("_infiniband", c_char * 5),
+        ("dlid", c_uint16),
+        ("sl", c_uint8),
+        ("_rate", c_char * 2),
         ("is_global", c_uint8),
         ("port_num", c_uint8),
     )

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from kvlane.errors import ConfigError
+from kvlane.verbs.endpoint import PortAddress
 
 SHM = "shm"
 RDMA = "rdma"
@@ -32,6 +33,7 @@ class TransportOffer(NamedTuple):
     ports: int = 1
     memory_domain: str = ""
     socket: str = ""
+    addresses: tuple[PortAddress, ...] = ()
 
 
 def require_known(names: Iterable[str]) -> None:

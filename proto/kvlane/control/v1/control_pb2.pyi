@@ -29,20 +29,30 @@ class Version(_message.Message):
     def __init__(self, major: _Optional[int] = ..., minor: _Optional[int] = ..., patch: _Optional[int] = ...) -> None: ...
 
 class QpEndpoint(_message.Message):
-    __slots__ = ("gid", "udp_port", "qp_num", "psn", "mtu_bytes", "psp")
+    __slots__ = ("gid", "udp_port", "qp_num", "psn", "mtu_bytes", "psp", "lid")
     GID_FIELD_NUMBER: _ClassVar[int]
     UDP_PORT_FIELD_NUMBER: _ClassVar[int]
     QP_NUM_FIELD_NUMBER: _ClassVar[int]
     PSN_FIELD_NUMBER: _ClassVar[int]
     MTU_BYTES_FIELD_NUMBER: _ClassVar[int]
     PSP_FIELD_NUMBER: _ClassVar[int]
+    LID_FIELD_NUMBER: _ClassVar[int]
     gid: bytes
     udp_port: int
     qp_num: int
     psn: int
     mtu_bytes: int
     psp: bytes
-    def __init__(self, gid: _Optional[bytes] = ..., udp_port: _Optional[int] = ..., qp_num: _Optional[int] = ..., psn: _Optional[int] = ..., mtu_bytes: _Optional[int] = ..., psp: _Optional[bytes] = ...) -> None: ...
+    lid: int
+    def __init__(self, gid: _Optional[bytes] = ..., udp_port: _Optional[int] = ..., qp_num: _Optional[int] = ..., psn: _Optional[int] = ..., mtu_bytes: _Optional[int] = ..., psp: _Optional[bytes] = ..., lid: _Optional[int] = ...) -> None: ...
+
+class PortAddress(_message.Message):
+    __slots__ = ("gid", "lid")
+    GID_FIELD_NUMBER: _ClassVar[int]
+    LID_FIELD_NUMBER: _ClassVar[int]
+    gid: bytes
+    lid: int
+    def __init__(self, gid: _Optional[bytes] = ..., lid: _Optional[int] = ...) -> None: ...
 
 class MemoryRegion(_message.Message):
     __slots__ = ("addr", "length", "rkey")
@@ -139,16 +149,18 @@ class GetCapabilitiesResponse(_message.Message):
     def __init__(self, version: _Optional[_Union[Version, _Mapping]] = ..., features: _Optional[_Iterable[str]] = ..., max_capsule_bytes: _Optional[int] = ..., max_keys_per_capsule: _Optional[int] = ..., max_queue_depth: _Optional[int] = ..., max_block_bytes: _Optional[int] = ..., device: _Optional[str] = ..., boot_id: _Optional[bytes] = ..., offload: _Optional[_Iterable[_Union[OffloadOperation, _Mapping]]] = ..., offload_profile: _Optional[str] = ..., transports: _Optional[_Iterable[_Union[TransportOffer, _Mapping]]] = ...) -> None: ...
 
 class TransportOffer(_message.Message):
-    __slots__ = ("name", "ports", "memory_domain", "socket")
+    __slots__ = ("name", "ports", "memory_domain", "socket", "addresses")
     NAME_FIELD_NUMBER: _ClassVar[int]
     PORTS_FIELD_NUMBER: _ClassVar[int]
     MEMORY_DOMAIN_FIELD_NUMBER: _ClassVar[int]
     SOCKET_FIELD_NUMBER: _ClassVar[int]
+    ADDRESSES_FIELD_NUMBER: _ClassVar[int]
     name: str
     ports: int
     memory_domain: str
     socket: str
-    def __init__(self, name: _Optional[str] = ..., ports: _Optional[int] = ..., memory_domain: _Optional[str] = ..., socket: _Optional[str] = ...) -> None: ...
+    addresses: _containers.RepeatedCompositeFieldContainer[PortAddress]
+    def __init__(self, name: _Optional[str] = ..., ports: _Optional[int] = ..., memory_domain: _Optional[str] = ..., socket: _Optional[str] = ..., addresses: _Optional[_Iterable[_Union[PortAddress, _Mapping]]] = ...) -> None: ...
 
 class OffloadOperation(_message.Message):
     __slots__ = ("algorithm", "undo", "max_buffer_bytes", "key_bytes", "tag_bytes", "bytes_per_second")

@@ -47,7 +47,8 @@ def pair(device: HardwareDevice) -> Pair:
 
 def test_depths_above_the_limits_of_the_device_are_named(device: HardwareDevice) -> None:
     cq = device.create_cq(16)
-    device._limits = replace(device._limits, max_qp_wr=100, max_cqe=64, max_qp_init_rd_atom=4)
+    limits = replace(device._opened.limits, max_qp_wr=100, max_cqe=64, max_qp_init_rd_atom=4)
+    device._opened = replace(device._opened, limits=limits)
     with pytest.raises(VerbsError, match=r"at most 64 \(max_cqe\), not 65"):
         device.create_cq(65)
     for options in (QpOptions(max_send_wr=101), QpOptions(max_send_wr=1, max_recv_wr=101)):

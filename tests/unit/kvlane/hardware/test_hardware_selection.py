@@ -109,10 +109,21 @@ def test_a_port_that_is_down_is_refused_and_its_device_closed() -> None:
     assert only.closed
 
 
-def test_an_infiniband_port_is_refused_with_how_to_make_it_ethernet() -> None:
-    only = context(port=FakePort(link_layer=LinkLayer.INFINIBAND))
-    with pytest.raises(ConfigError, match=r"InfiniBand.*LINK_TYPE_P1=2"):
-        choose_port(fake_binding(only), OPTIONS)
+def test_an_infiniband_port_is_taken_only_by_name_or_without_ethernet() -> None:
+    def taken(options: HardwareOptions, ethernet: FakePort) -> tuple[str, int]:
+        infiniband = context("mlx5_0", FakePort(link_layer=LinkLayer.INFINIBAND, lid=7))
+        chosen = choose_port(fake_binding(infiniband, context("mlx5_1", ethernet)), options)
+        return chosen.name, chosen.lid
+
+    assert taken(OPTIONS, FakePort()) == ("mlx5_1", 0)
+    assert taken(OPTIONS, DOWN) == ("mlx5_0", 7)
+    assert taken(replace(OPTIONS, device="mlx5_0,mlx5_1"), FakePort()) == ("mlx5_0", 7)
+
+
+def test_a_partition_beyond_the_table_is_refused() -> None:
+    only = context(port=FakePort(link_layer=LinkLayer.INFINIBAND, lid=7))
+    with pytest.raises(ConfigError, match="pkey_index: mlx5_0 has rows 0 to 1, not 2; take"):
+        choose_port(fake_binding(only), replace(OPTIONS, pkey_index=2))
 
 
 def test_of_several_the_first_that_is_active_is_taken() -> None:

@@ -9,13 +9,13 @@ import weakref
 import numpy as np
 import pytest
 
-from dpu_agent.base.interface import RemoteRegion
 from dpu_agent.config import StoreConfig
 from dpu_agent.core.open_tiers import open_blocks
 from dpu_agent.data.remote.wants import WANT_MAGIC
 from dpu_agent.features.cluster.sender import Sender
 from kvlane.cluster.limits import WANT_KEYS, WANTS
 from kvlane.verbs.enums import WcStatus, WrOpcode
+from kvlane.verbs.protocols import MemoryRegion
 from kvlane.verbs.records import WC, new_records
 from tests.support.udp_ends import UdpEnd, udp_ends
 from tests.support.waiting import wait_until
@@ -39,18 +39,21 @@ def test_a_sender_keeps_its_store_alive() -> None:
         del blocks
         gc.collect()
         assert store() is not None
-        sender.open(1)  # takes the store's lock
+        sender.open(1, sender.new_queues(), 7)  # takes the store's lock
 
 
 def test_a_read_key_ends_with_its_session() -> None:
     with udp_ends() as (peer, holder):
 
-        def read(slots: RemoteRegion) -> WcStatus:
+        def read(slots: MemoryRegion) -> WcStatus:
             place = {"remote_addr": slots.addr, "rkey": slots.rkey}
             return peer.move(holder, 8, opcode=WrOpcode.RDMA_READ, **place)
 
         sender = sender_of(holder)
-        (_, ended), (_, lasting) = sender.open(1), sender.open(2)
+        first, second = sender.new_queues(), sender.new_queues()
+        sender.open(1, first, 7)
+        sender.open(2, second, 8)
+        ended, lasting = first.slots, second.slots
         assert read(ended) == WcStatus.SUCCESS
         sender.close(1)
         assert read(lasting) == WcStatus.SUCCESS
@@ -76,8 +79,10 @@ def test_a_faulty_want_ends_its_session(messages: list[bytes], is_faulty: bool) 
     with udp_ends(protected=False) as (peer, holder):
         sender, peer, closed = sender_of(holder), UdpEnd(peer.device, False, timer=14), []
         sender.on_closed = closed.append
-        peer.qp.connect(sender.open(1)[0])
-        sender.connect(1, peer.qp.endpoint, 7)
+        queues = sender.new_queues()
+        peer.qp.connect(queues.qp.endpoint)
+        queues.qp.connect(peer.qp.endpoint)
+        sender.open(1, queues, 7)
         for number, message in enumerate(messages):
             peer.memory[number << 16 :][: len(message)] = np.frombuffer(message, np.uint8)
             place = peer.region.addr + (number << 16)
