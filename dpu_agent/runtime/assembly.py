@@ -23,6 +23,7 @@ from dpu_agent.data.fairness.shares import Fairness
 from dpu_agent.offload.opening import Offload
 from dpu_agent.runtime.features import features_of
 from dpu_agent.runtime.reload import Reloader
+from dpu_agent.runtime.starting import StartProbes
 from dpu_agent.security.guard import Guard
 from dpu_agent.security.upkeep import follow_certificate, follow_policy, follow_rejections
 from dpu_agent.telemetry.metrics.figures import AgentFigures
@@ -89,7 +90,9 @@ async def assemble(
     return parts
 
 
-async def listen_and_start(parts: AgentParts, undo: AsyncExitStack) -> tuple[ControlServer, Ready]:
+async def listen_and_start(
+    parts: AgentParts, undo: AsyncExitStack, early: StartProbes | None = None
+) -> tuple[ControlServer, Ready]:
     """Serve metrics and the control plane, and start the features and their loops."""
     # A program that imports this module may hold OPI's own messages, which have the same names.
     from dpu_agent.control.opi.services import OpiServices
@@ -106,6 +109,8 @@ async def listen_and_start(parts: AgentParts, undo: AsyncExitStack) -> tuple[Con
     ready = Ready(control.address, agent.boot_id, agent.device_name, scraped_at)
     for feature in parts.features:
         ready = replace(ready, **await feature.start(control.address))
+    if early is not None:
+        await asyncio.to_thread(early.close)
     if config.control.health_listen:
         probes = await control.serve_probes(config.control.health_listen)
         undo.push_async_callback(probes.stop, None)

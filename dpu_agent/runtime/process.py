@@ -10,7 +10,7 @@ import socket
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine, Sequence
 from contextlib import AsyncExitStack, ExitStack, closing
 from functools import partial
 from typing import Any
@@ -19,7 +19,7 @@ from dpu_agent.base import descriptors
 from dpu_agent.base.conditions import REMEDIES
 from dpu_agent.base.environment import THIS_MACHINE
 from dpu_agent.config import AgentConfig
-from dpu_agent.core.index_memory import index_causes
+from dpu_agent.core.agent_memory import lanes_of, locking_store, memory_causes
 from dpu_agent.core.open_tiers import open_tiers, policies_tried
 from dpu_agent.offload.opening import Offload
 from dpu_agent.runtime.assembly import OpenedParts, assemble, listen_and_start
@@ -30,20 +30,20 @@ from dpu_agent.runtime.features import features_of
 from dpu_agent.runtime.reload import Reloader
 from dpu_agent.runtime.service_manager import ServiceManager
 from dpu_agent.runtime.signals import AgentSignals
+from dpu_agent.runtime.starting import StartProbes, StartWaits
 from dpu_agent.runtime.warmup import warm_up
 from dpu_agent.security.guard import Guard, prepare_protection
 from dpu_agent.segments.segment_log import SegmentLog
 from dpu_agent.telemetry.events.opening import compile_events, open_events
 from dpu_agent.tiers.policy_memory import PolicyMemory
 from dpu_agent.tiers.ssd.nvme import readable_directories
-from kvlane.errors import ConfigError
+from kvlane.errors import ConfigError, VerbsError
 from kvlane.jit import mark_warm
 from kvlane.jit.ahead import compile_sets
-from kvlane.limits import MAX_WORKERS
 from kvlane.settings.config import parse_endpoint
 from kvlane.system.memory_left import memory_left_bytes
-from kvlane.system.processors import usable_processors
-from kvlane.verbs.backends import open_device, open_ports
+from kvlane.verbs.backends import open_agent_ports, open_device
+from kvlane.verbs.health import WatchedDevice
 from kvlane.verbs.protocols import Device
 from kvlane.warm_ups import (
     CODEC,
@@ -60,7 +60,6 @@ from kvlane.warm_ups import (
 _STOP_GRACE_S = 1.0
 _NO_OWNER = "end of standard input"
 _TRIED_SLOTS = 2
-_CPUS_A_WORKER = 2
 _log = logging.getLogger(__name__)
 
 
@@ -77,26 +76,38 @@ def run_agent(
     ``announce`` is called once the agent is ready, and ``manager`` is told of start and stop.
     With ``read_again``, SIGHUP reloads the settings that it returns.
     Returns the exit code: 0, or 1 if a data worker has died. Raises ``ConfigError`` or
-    ``VerbsError`` if the agent cannot start.
+    ``VerbsError`` if the agent cannot start. It waits for an address or a port that is missing.
     """
     descriptors.raise_limit()
-    with AgentSignals(reloads=read_again is not None) as signals:
+    with AgentSignals(reloads=read_again is not None) as signals, ExitStack() as undo:
         control, reloader = config.control, Reloader(config, read_again)
-        for listen in filter(None, (control.listen, control.health_listen, config.metrics.listen)):
+        manager = manager or ServiceManager()
+        waits = StartWaits(manager, stop_at_stdin_eof=stop_at_stdin_eof)
+        if control.health_listen:
+            waits.for_addresses(control.health_listen)
+            _require_free(control.health_listen)
+        probes = undo.enter_context(closing(StartProbes(control.health_listen)))
+        waits.for_listeners(config)
+        for listen in filter(None, (control.listen, config.metrics.listen)):
             _require_free(listen)
         guard = Guard(config.security, config.audit, is_member=bool(config.cluster.listen))
-        manager = manager or ServiceManager()
         with closing(guard.audit):
-            return _run(reloader, guard, signals, manager, announce, stop_at_stdin_eof)
+            serve = partial(
+                _serve,
+                announce=announce,
+                signals=signals,
+                manager=manager,
+                probes=probes,
+                stop_at_stdin_eof=stop_at_stdin_eof,
+            )
+            return _run(reloader, guard, waits, serve)
 
 
 def _run(
     reloader: Reloader,
     guard: Guard,
-    signals: AgentSignals,
-    manager: ServiceManager,
-    announce: Callable[[Ready], None],
-    stop_at_stdin_eof: bool,
+    waits: StartWaits,
+    serve: Callable[[OpenedParts], Coroutine[Any, Any, int]],
 ) -> int:
     config = reloader.config
     for listen in (config.control.listen, config.cluster.listen):
@@ -112,13 +123,14 @@ def _run(
     has_tiers = bool(config.hbm.capacity_bytes or config.nvme.directories)
     has_events = bool(config.events.endpoint)
     compile_sets(_kernel_sets(config, colder=has_tiers, events=has_events), _log.info)
-    workers = config.data.workers or workers_for(usable_processors())
+    workers = lanes_of(config)
     with ExitStack() as undo:
         devices: list[Device] = []
         for verbs, options in devices_of(config):
-            ports = open_ports(verbs, options, workers)
+            ports = open_agent_ports(verbs, options, workers)
             devices += [undo.enter_context(closing(each)) for each in ports]
             prepare_protection(ports[0], config.security)
+        waits.for_nvme_port(config, devices)
         learnt = PolicyMemory(config.state.directory)
         for feature in (features := features_of(config)):
             feature.prepare(config)
@@ -126,11 +138,12 @@ def _run(
         def held_keys(log: SegmentLog) -> set[bytes]:
             return {key for feature in features for key in feature.held_keys(log)}
 
-        causes = index_causes(config, memory_left_bytes())
+        causes = memory_causes(config, workers, memory_left_bytes())
         for name, cause in causes.items():  # now, because the start may not survive the index
             _log.warning("%s; %s", cause, REMEDIES[name])
-        tiers = open_tiers(devices, config, tenants, learnt, THIS_MACHINE.now_ns, held_keys)
-        _rehearse(devices[0], config, colder=has_tiers, events=has_events)
+        with locking_store(config, workers):
+            tiers = open_tiers(devices, config, tenants, learnt, THIS_MACHINE.now_ns, held_keys)
+        _rehearse(devices, config, colder=has_tiers, events=has_events)
         threads = [guard.audit.thread] if guard.audit.thread else []
         if events := open_events(config.events, tiers.ports[0], tenants.sources):
             undo.callback(events.close)
@@ -138,14 +151,9 @@ def _run(
         opened = OpenedParts(tiers, learnt, tenants, offload, guard, reloader, threads, causes)
         _log.info("%d data workers for each of %s", tiers.workers, ", ".join(config.transports()))
         try:
-            return asyncio.run(_serve(opened, announce, signals, manager, stop_at_stdin_eof))
+            return asyncio.run(serve(opened))
         finally:
             learnt.save()
-
-
-def workers_for(processors: int) -> int:
-    """Return the default number of data workers."""
-    return min(max(1, processors // _CPUS_A_WORKER), MAX_WORKERS)
 
 
 def compile_ahead(config: AgentConfig) -> bool:
@@ -154,7 +162,7 @@ def compile_ahead(config: AgentConfig) -> bool:
     compile_sets([*_kernel_sets(config, colder=True, events=True), OFFLOAD, CODEC], _log.info)
     device = open_device(config.device.verbs, config.device.options)
     try:
-        return _rehearse(device, config, colder=True, events=True)
+        return _rehearse([device], config, colder=True, events=True)
     finally:
         device.close()
 
@@ -176,19 +184,36 @@ def _kernel_sets(config: AgentConfig, *, colder: bool, events: bool) -> list[str
     ]
 
 
-def _rehearse(device: Device, config: AgentConfig, *, colder: bool, events: bool) -> bool:
+def _rehearse(
+    devices: Sequence[Device], config: AgentConfig, *, colder: bool, events: bool
+) -> bool:
     """Load every kernel by using it once, so that no host waits for one."""
     reached, *lower = policies_tried(config, config.tenant_table())
     for new_policy in lower:
         new_policy(_TRIED_SLOTS)
     if events:
         compile_events()
-    if not warm_up(device, reached, clock=time.monotonic_ns, colder=colder):
-        return False
+    device = next(filter(_is_usable, devices), None)
+    try:
+        if device is None or not warm_up(device, reached, clock=time.monotonic_ns, colder=colder):
+            return False
+    except VerbsError:
+        if device is not None and not _is_usable(device):  # its link has just gone down
+            return False
+        raise
+    if device is not devices[0]:
+        return True
     link = str(config.device.options.get("link", ""))
     for depth in sorted({False, colder}):
         mark_warm(agent_warm_up(config.device.verbs, link, colder=depth))
     return True
+
+
+def _is_usable(device: Device) -> bool:
+    if not isinstance(device, WatchedDevice):
+        return True
+    health = device.health()
+    return not (health.outage or health.failure)
 
 
 def _require_free(listen: str) -> None:
@@ -213,13 +238,14 @@ async def _serve(
     announce: Callable[[Ready], None],
     signals: AgentSignals,
     manager: ServiceManager,
+    probes: StartProbes,
     stop_at_stdin_eof: bool,
 ) -> int:
     descriptors.require_for_start()
     async with AsyncExitStack() as undo:
         try:
             parts = await assemble(opened, THIS_MACHINE, undo)
-            control, ready = await listen_and_start(parts, undo)
+            control, ready = await listen_and_start(parts, undo, probes)
             agent = parts.agent
             agent.supervisor.start("reloads", partial(opened.reloader.follow, signals, parts))
             descriptors.warn_of_few(parts.config().sessions.max_sessions)

@@ -21,6 +21,10 @@ class ServiceManager:
         """Report that the agent is ready; ``systemctl start`` waits for this."""
         self._tell("READY=1")
 
+    def tell_status(self, text: str) -> None:
+        """Set the line that ``systemctl status`` shows."""
+        self._tell(f"STATUS={' '.join(text.split())}")
+
     def tell_stopping(self, within_ms: int) -> None:
         """Report that the agent is stopping, and extend ``TimeoutStopSec`` to ``within_ms``."""
         self._tell(f"STOPPING=1\nEXTEND_TIMEOUT_USEC={within_ms * 1000}")

@@ -1,0 +1,111 @@
+"""An agent waits for an address or a card that comes late, and is alive meanwhile."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from contextlib import closing, contextmanager
+
+import grpc
+import pytest
+from grpc_health.v1 import health_pb2, health_pb2_grpc
+
+from host_driver.control import ControlClient
+from kvlane.system.ports import reserved_port
+from kvlane_tools.nvme_host import NvmeHost
+from tests.support import programs
+from tests.support.network_namespaces import cable
+from tests.support.waiting import is_readable, wait_until
+
+pytestmark = pytest.mark.slow
+
+KVLANE = [sys.executable, "-m", "kvlane_tools.command_line.main"]
+PATIENCE_S = 200
+Status = health_pb2.HealthCheckResponse
+
+
+@contextmanager
+def agent_with(log, *settings, prefix=()):
+    settings = (
+        "control.listen=127.0.0.1:0",
+        "store.capacity_bytes=16MiB",
+        "data.workers=1",
+        *settings,
+    )
+    command = [*prefix, *KVLANE, "agent", "--ready-json", "--exit-on-stdin-eof"]
+    command += [f"--set={each}" for each in settings]
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with (
+        log.open("w") as errors,
+        subprocess.Popen(command, env=programs.environment(), stderr=errors, **pipes) as agent,
+    ):
+        try:
+            yield agent
+            agent.stdin.close()
+            assert agent.wait(PATIENCE_S) == 0, log.read_text()
+        finally:
+            agent.kill()
+
+
+def ready_line(agent):
+    assert is_readable(agent.stdout, PATIENCE_S)
+    return json.loads(agent.stdout.readline())
+
+
+def health_at(address):
+    """Return liveness and readiness."""
+    with grpc.insecure_channel(address) as channel:
+        check = health_pb2_grpc.HealthStub(channel).Check
+        asked = (health_pb2.HealthCheckRequest(service=name) for name in ("liveness", ""))
+        return tuple(check(each, PATIENCE_S, wait_for_ready=True).status for each in asked)
+
+
+@pytest.mark.parametrize("setting", ["control.listen", "metrics.listen", "control.health_listen"])
+def test_an_address_that_comes_late_is_waited_for(tmp_path, setting):
+    log = tmp_path / "log"
+    with cable() as (host, _):
+        host.ip("link", "set", "lo", "up")
+        prefix = "ip", "netns", "exec", host.name
+        with agent_with(log, f"{setting}=10.77.0.9:7000", prefix=prefix) as agent:
+            cause = "condition address_missing: this machine has no address 10.77.0.9; give it"
+            wait_until(lambda: cause in log.read_text(), PATIENCE_S)
+            host.ip("address", "add", "10.77.0.9/24", "dev", host.INTERFACE)
+            assert ready_line(agent)["control"]
+
+
+def test_a_waiting_agent_ends_with_its_owner(tmp_path):
+    with cable() as (host, _):
+        prefix = "ip", "netns", "exec", host.name
+        with agent_with(log := tmp_path / "log", "control.listen=10.77.0.9:7000", prefix=prefix):
+            wait_until(lambda: "address_missing" in log.read_text(), PATIENCE_S)
+
+
+def test_a_card_that_comes_late_is_a_condition(tmp_path, rdma_devices):
+    rdma_devices.set_faults("device_remove")
+    with (
+        agent_with(tmp_path / "log", "device.verbs=ibverbs") as agent,
+        closing(ControlClient(ready_line(agent)["control"])) as operator,
+    ):
+        cause = "libibverbs finds no RDMA device"
+        wait_until(lambda: cause in operator.stats().conditions.get("nic_port_down", ""))
+        rdma_devices[1].set_faults("device_add")
+        wait_until(lambda: "nic_port_down" not in operator.stats().conditions)
+        assert "kvlane1 port 1, GID" in operator.get_capabilities().device
+
+
+def test_an_agent_is_alive_while_its_nvme_port_is_down(tmp_path, rdma_devices, address):
+    rdma_devices[0].set_faults("port_down")
+    with reserved_port() as port:
+        listen = f"rdma://127.0.0.1:{port}"
+        card = "device.verbs=ibverbs", "device.options.device=kvlane0"
+        listeners = f"nvmeof.listen={listen}", f"control.health_listen={address}"
+        with agent_with(log := tmp_path / "log", *card, *listeners) as agent:
+            wait_until(lambda: "condition nic_port_down" in log.read_text(), PATIENCE_S)
+            assert health_at(address) == (Status.SERVING, Status.NOT_SERVING)
+            rdma_devices[0].set_faults("port_up")
+            ready_line(agent)
+            assert health_at(address) == (Status.SERVING, Status.SERVING)
+            with NvmeHost(listen) as host:
+                host.store(b"key", b"value")
+                assert host.retrieve(b"key") == (b"value", 5)
