@@ -122,13 +122,15 @@ def _open_one(
         control, offered = reach_agent(address, *reach)
         undo.callback(control.close)
         _require_usable(offered, namespace, config)
-        path, opened, transport = PathFinder(control, offered, namespace, config).first_working()
+        finder = PathFinder(control, offered, namespace, config)
+        path, opened, transport = finder.first_working()
         undo.callback(path.close)
         try:
             parse_pipeline(opened.pipeline)  # a step that this driver does not know may be lossy
             poller = _start_poller(path, opened, config)
             session = Session(namespace, config, control, opened, path, poller, undo)
             session.transport = transport
+            session.lacks_rdma = finder.lacks_rdma
             session.agent_metrics = agent.metrics if agent else ""
             session.list_members = control.list_members if "members" in offered.features else None
             session.trace_to(spans)

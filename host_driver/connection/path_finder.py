@@ -6,7 +6,9 @@ import logging
 import os
 import socket
 import time
-from contextlib import ExitStack, closing, suppress
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, closing, contextmanager, suppress
+from dataclasses import replace
 from ipaddress import IPv6Address
 
 from host_driver.config import DriverConfig
@@ -30,6 +32,7 @@ from kvlane.errors import (
 from kvlane.limits import MAX_NAMED_PORTS, MAX_REASON_CHARS
 from kvlane.namespace import Namespace
 from kvlane.settings.config import parse_endpoint
+from kvlane.verbs.backends import ranked_options
 from kvlane.verbs.endpoint import QpEndpoint
 from kvlane.verbs.enums import WrOpcode
 from kvlane.verbs.self_test import PAYLOAD_BYTES, self_test
@@ -40,11 +43,15 @@ PROBE_OPCODES = (WrOpcode.RDMA_WRITE, WrOpcode.RDMA_READ)
 """The request for each of a session's probe regions."""
 _REMEDIES = {
     SHM: "run both as one user, or let both write to the agent's device.shared_directory",
-    RDMA: "check the route, MTU and GID of both devices",
+    RDMA: "check the route, MTU and GID of both devices, or on InfiniBand their partition",
     TCP: "let plain TCP through to that port, and no proxy that reads gRPC",
     UDP: "let UDP of full size pass both ways without NAT, or use TCP: `kvlane agent`, and no "
     "link, faults or capture at either end",
 }
+_MOST_REMEMBERED = 1024
+_last_working: dict[tuple[str, str], Mapping[str, object]] = {}
+"""The device that last reached an agent, by its address and the host's options. A new session
+tries it first, because each device on another network costs a second or more."""
 _logger = logging.getLogger(__name__)
 
 
@@ -62,6 +69,10 @@ class UnusableTransportError(TransferError):
     def __init__(self, error: KvlaneError) -> None:
         super().__init__(str(error))
         self.error = error
+
+
+class _RefusedPortError(UnusableTransportError):
+    """None of the agent's ports can connect with one of the host's."""
 
 
 def kernel_sets(config: DriverConfig) -> list[str]:
@@ -95,6 +106,11 @@ class PathFinder:
         self.candidates = candidates(config, agent.transports)
         self._failures: dict[str, KvlaneError] = {}
 
+    @property
+    def lacks_rdma(self) -> bool:
+        """Whether the agent offers RDMA, and it has failed."""
+        return RDMA in self._failures
+
     def first_working(self) -> tuple[DataPath, ControlSession, TransportChoice]:
         """Return a connected path, its session and the choice, or raise a ``KvlaneError``."""
         for offer in self.candidates:
@@ -104,7 +120,7 @@ class PathFinder:
             except UnusableTransportError as failure:
                 self._failures[offer.name] = failure.error
                 continue
-            level = logging.WARNING if RDMA in self._failures else logging.INFO
+            level = logging.WARNING if self.lacks_rdma else logging.INFO
             _logger.log(level, "kvlane: %s", choice)
             return path, opened, choice
         if len(self._failures) == 1:
@@ -113,37 +129,70 @@ class PathFinder:
         raise DataPathError(f"no transport to {self._control.target} works. {causes}")
 
     def attempt(self, offer: TransportOffer) -> tuple[DataPath, ControlSession]:
-        """Open a session over one transport, with a try for each of the agent's ports."""
+        """Open a session over one transport, through the first of the host's ports that works."""
         if offer.ports == 0 and len(self.candidates) > 1:
-            raise UnusableTransportError(VerbsError("the agent's NIC has failed; restart it"))
+            raise UnusableTransportError(VerbsError("the agent has no usable port; see its status"))
+        with self._opening_device(offer):
+            config = device_config(self._config, offer, self._control.target)
+            compile_ahead(None, kernel_sets(config))
+            ranked = [config.device_options]  # without a port, the agent tells the reason
+            if offer.ports:
+                ranked = ranked_options(config.verbs, config.device_options, offer.addresses)
+        key = self._control.target, repr(config.device_options)
+        ranked.sort(key=lambda options: options != _last_working.get(key))
+        failures = []
+        for options in ranked:
+            try:
+                opened = self._try_agent_ports(offer, replace(config, device_options=options))
+            except UnusableTransportError as failure:
+                _logger.debug("%s does not reach the agent: %s", options, failure)
+                failures.append(failure)
+                continue
+            if len(ranked) > 1:
+                if len(_last_working) >= _MOST_REMEMBERED:
+                    _last_working.clear()
+                _last_working[key] = options
+            return opened
+        raise failures[0]
+
+    def _try_agent_ports(
+        self, offer: TransportOffer, config: DriverConfig
+    ) -> tuple[DataPath, ControlSession]:
+        """The agent takes another of its ports after one whose packets were lost."""
         for _ in range(min(offer.ports, MAX_NAMED_PORTS) - 1):
-            with suppress(UnusableTransportError):
-                return self._open(offer)
-        return self._open(offer)
+            try:
+                return self._open(offer, config)
+            except _RefusedPortError:
+                raise
+            except UnusableTransportError:
+                continue
+        return self._open(offer, config)
 
     def _reason(self) -> str:
         causes = (f"{name}: {str(e).partition('; ')[0]}" for name, e in self._failures.items())
         text = "; ".join(causes) or reason_for_first(self._config, self._agent.transports)
         return "".join(filter(str.isprintable, text))[:MAX_REASON_CHARS]
 
-    def _open(self, offer: TransportOffer) -> tuple[DataPath, ControlSession]:
+    def _open(self, offer: TransportOffer, config: DriverConfig) -> tuple[DataPath, ControlSession]:
         with ExitStack() as undo:
-            try:
-                path = undo.enter_context(closing(self._open_device(offer)))
+            with self._opening_device(offer):
+                path = undo.enter_context(closing(DataPath(config)))
                 self_test(path.device, time.monotonic_ns)
+            try:
                 opened = self._ask_for_session(path)
             except VerbsError as error:
-                raise UnusableTransportError(error) from error
+                raise _RefusedPortError(error) from error
             undo.callback(close_quietly, self._control, opened)
             self._connect(offer.name, path, opened)
             undo.pop_all()
         return path, opened
 
-    def _open_device(self, offer: TransportOffer) -> DataPath:
+    @contextmanager
+    def _opening_device(self, offer: TransportOffer) -> Iterator[None]:
         try:
-            config = device_config(self._config, offer, self._control.target)
-            compile_ahead(None, kernel_sets(config))
-            return DataPath(config)
+            yield
+        except VerbsError as error:
+            raise UnusableTransportError(error) from error
         except (ConfigError, AgentUnreachableError) as error:
             if offer.name == RDMA == transport_of(self._config.verbs, {}):
                 raise  # the user has named this device
@@ -162,7 +211,7 @@ class PathFinder:
                 config.service_class,
                 config.cache_layout,
                 transport_reason=self._reason(),
-                lacks_rdma=RDMA in self._failures,
+                lacks_rdma=self.lacks_rdma,
             )
         except ConfigError as error:
             if self._namespace.block_bytes > self._agent.max_block_bytes:
@@ -184,6 +233,8 @@ class PathFinder:
 
 
 def _address_of(endpoint: QpEndpoint) -> str:
+    if endpoint.lid:
+        return f"LID {endpoint.lid}"
     gid = IPv6Address(endpoint.gid)
     return f"{gid.ipv4_mapped or f'[{gid}]'}:{endpoint.udp_port}"
 

@@ -96,6 +96,7 @@ class Session:
         self.is_left = False
         """True once the connection has moved on, and this session only ends its work."""
         self.transport = TransportChoice("", "")
+        self.lacks_rdma = False
         self.address = control.target
         self.list_members: Callable[[], ListMembersResponse] | None = None
         """None unless the agent is a member of a cluster."""

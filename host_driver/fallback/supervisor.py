@@ -29,10 +29,14 @@ from host_driver.operations.typed_buffers import quantised_type
 from host_driver.outage_causes import OutageCauses
 from kvlane.capsule import HEARTBEAT_KEY
 from kvlane.errors import CapacityError, ConfigError, KvlaneError, TransferError
+from kvlane.verbs.transports import RDMA
 
 _HOLD_PART, _LONGEST_HOLD_S = 0.1, 0.25
 _LONGEST_LOOK_MS = 2000
 """The time that another member has to answer, before this host moves there."""
+_FIRST_RDMA_TRY_S = 2.0
+_RAREST_RDMA_TRY_S = 300.0
+"""A session that lacks RDMA tries it again, after pauses that double between these two."""
 _HEARTBEAT = TimedKeys(key_array([HEARTBEAT_KEY]), 1 << 62)
 """A heartbeat has no deadline, because the breaker judges it."""
 _logger = logging.getLogger(__name__)
@@ -158,9 +162,10 @@ class Supervisor:
             self._moves.learn(session)
         return session
 
-    def _attach(self, target: str) -> Session:
+    def _attach(self, target: str, transports: str = "") -> Session:
         tls_names = self._moves.tls_names if self._moves else ()
-        session = open_session(target, self._asked.namespace, self._driver, tls_names)
+        config = replace(self._driver, transports=transports) if transports else self._driver
+        session = open_session(target, self._asked.namespace, config, tls_names)
         try:
             self._accept(session)
             root_key = pipeline_root(self._asked.root, session.pipeline)
@@ -184,6 +189,20 @@ class Supervisor:
             _logger.info("kvlane: staying with %s: %s", former.address, error)
             moves.doubt(target.partition(",")[0])
             return False
+        if not (has_moved := self._change_over(former, moves, session)):
+            moves.doubt(session.address)
+        return has_moved
+
+    def _return_to_rdma(self, former: Session, moves: MemberMoves) -> bool:
+        """Open a session by RDMA with the same agent, as after a late link or a reset."""
+        try:
+            session = self._attach(former.address, RDMA)
+        except KvlaneError as error:
+            _logger.debug("kvlane: staying without RDMA: %s", error)
+            return False
+        return self._change_over(former, moves, session)
+
+    def _change_over(self, former: Session, moves: MemberMoves, session: Session) -> bool:
         answered, switch = threading.Event(), self.switch
         with suppress(KvlaneError):
             (heartbeat := ExistOperation(_HEARTBEAT)).when_ended(answered.set)
@@ -196,7 +215,6 @@ class Supervisor:
                 if switch.session is former:  # else an outage has begun, and its pool goes first
                     switch.use(session)
         if not is_sound:
-            moves.doubt(session.address)
             self._close(session)
             return False
         moves.leave(former)
@@ -237,6 +255,8 @@ class Supervisor:
         switch, moves, has_answered = self.switch, self._moves, True
         heartbeat: Operation[Any] | None = None
         session.on_news = switch.wake.set
+        pause_s = _FIRST_RDMA_TRY_S
+        try_at_s = time.monotonic() + pause_s
         while switch.candidate is session and not switch.why_closed:
             if (error := session.why_ended()) is not None:
                 raise error
@@ -250,6 +270,12 @@ class Supervisor:
                 and self._move(session, moves, to)
             ):
                 return
+            is_due = session.lacks_rdma and not drains and time.monotonic() >= try_at_s
+            if moves and may_move and is_due:
+                if self._return_to_rdma(session, moves):
+                    return
+                pause_s = min(2 * pause_s, _RAREST_RDMA_TRY_S)
+                try_at_s = time.monotonic() + pause_s
             if drains or self._breaker.has_tripped:
                 raise TransferError("the agent drains" if drains else "the agent is slow")
             if switch.session is None and self._breaker.trusts:
