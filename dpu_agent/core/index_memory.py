@@ -6,7 +6,6 @@ from dpu_agent.config import AgentConfig
 from dpu_agent.core.block_memory import block_index_bytes, member_block_bytes, memory_slot_bytes
 from dpu_agent.core.open_tiers import top_shape
 from dpu_agent.tiers.ssd.nvme import index_shape_of
-from kvlane.report.units import bytes_text
 
 _BUDGET_BYTES, _RECODER_BYTES = 4, 8
 """The history of a key, and the time of a block's last use."""
@@ -38,16 +37,3 @@ def _policies(config: AgentConfig, section: str) -> list[str]:
 def _member_bytes(config: AgentConfig) -> int:
     cluster = config.cluster
     return member_block_bytes(cluster.shared.directory_replicas) if cluster.listen else 0
-
-
-def index_causes(config: AgentConfig, left_bytes: int | None) -> dict[str, str]:
-    """Return the condition of an index that could outgrow the memory that is left at the start."""
-    if left_bytes is None:
-        return {}
-    if left_bytes > config.store.capacity_bytes:  # else the index is not what is too large
-        left_bytes -= config.store.capacity_bytes
-    if (wanted_bytes := full_index_bytes(config)) <= left_bytes:
-        return {}
-    wanted, left = bytes_text(wanted_bytes), bytes_text(left_bytes)
-    cause = f"the full index of the nvme tier needs {wanted}, and {left} are left"
-    return {"index_too_large": cause}
