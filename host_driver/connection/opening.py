@@ -7,6 +7,7 @@ import time
 from collections.abc import Sequence
 from contextlib import ExitStack, closing
 from dataclasses import replace
+from functools import partial
 
 from host_driver.command_queue.faults import AgentIdentity
 from host_driver.command_queue.poller import Poller
@@ -46,17 +47,23 @@ from kvlane.warm_ups import DRIVER
 class Opening:
     """A handshake that runs in one thread, and that another thread may abandon."""
 
-    def __init__(self, target: str, namespace: Namespace, config: DriverConfig) -> None:
-        self._target = target
-        self._namespace = namespace
-        self._config = config
+    def __init__(
+        self,
+        target: str,
+        namespace: Namespace,
+        config: DriverConfig,
+        tls_names: Sequence[str] = (),
+        *,
+        only: str = "",
+    ) -> None:
+        self._open = partial(open_session, target, namespace, config, tls_names, only=only)
         self._lock = threading.Lock()
         self._session: Session | None = None
         self._abandoned = False
 
     def run(self) -> Session:
         """Open the session; an abandoned opening returns a closed one."""
-        session = open_session(self._target, self._namespace, self._config)
+        session = self._open()
         with self._lock:
             self._session = session
             abandoned = self._abandoned
@@ -75,29 +82,35 @@ class Opening:
 
 
 def open_session(
-    target: str, namespace: Namespace, config: DriverConfig, tls_names: Sequence[str] = ()
+    target: str,
+    namespace: Namespace,
+    config: DriverConfig,
+    tls_names: Sequence[str] = (),
+    *,
+    only: str = "",
 ) -> Session:
     """Connect to the agent at ``target``; blocks, and leaves nothing behind when it raises.
 
     A target may list several agents with commas; the first one that takes the session is used.
-    An agent's certificate may have one of ``tls_names`` instead of its address.
+    An agent's certificate may have one of ``tls_names`` instead of its address. ``only`` names a
+    transport that has failed before, and that alone is tried again.
     """
     if is_emulated(target) or "," not in target:
-        return _open_one(target, namespace, config, tls_names)
+        return _open_one(target, namespace, config, tls_names, only)
     addresses = [address.strip() for address in target.split(",")]
     for address in addresses:
         parse_endpoint(address)
     refusals = []
     for address in addresses:
         try:
-            return _open_one(address, namespace, config, tls_names)
+            return _open_one(address, namespace, config, tls_names, only)
         except (AgentUnreachableError, CapacityError, DeadlineError, DrainingError) as error:
             refusals.append(f"{address}: {error}")
     raise AgentUnreachableError(f"no agent takes a session: {'; '.join(refusals)}")
 
 
 def _open_one(
-    target: str, namespace: Namespace, config: DriverConfig, tls_names: Sequence[str]
+    target: str, namespace: Namespace, config: DriverConfig, tls_names: Sequence[str], only: str
 ) -> Session:
     emulated = _parsed(target)  # first, so that a typo costs no minute of compiling
     if emulated is not None and config.tls_directory:
@@ -123,7 +136,7 @@ def _open_one(
         undo.callback(control.close)
         _require_usable(offered, namespace, config)
         finder = PathFinder(control, offered, namespace, config)
-        path, opened, transport = finder.first_working()
+        path, opened, transport = finder.first_working(only)
         undo.callback(path.close)
         try:
             parse_pipeline(opened.pipeline)  # a step that this driver does not know may be lossy

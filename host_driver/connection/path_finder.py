@@ -105,15 +105,17 @@ class PathFinder:
         self._config = config
         self.candidates = candidates(config, agent.transports)
         self._failures: dict[str, KvlaneError] = {}
+        self._only = ""
 
     @property
     def lacks_rdma(self) -> bool:
         """Whether the agent offers RDMA, and it has failed."""
         return RDMA in self._failures
 
-    def first_working(self) -> tuple[DataPath, ControlSession, TransportChoice]:
+    def first_working(self, only: str = "") -> tuple[DataPath, ControlSession, TransportChoice]:
         """Return a connected path, its session and the choice, or raise a ``KvlaneError``."""
-        for offer in self.candidates:
+        self._only = only
+        for offer in (each for each in self.candidates if only in ("", each.name)):
             choice = TransportChoice(offer.name, self._reason())
             try:
                 path, opened = self.attempt(offer)
@@ -145,7 +147,7 @@ class PathFinder:
             try:
                 opened = self._try_agent_ports(offer, replace(config, device_options=options))
             except UnusableTransportError as failure:
-                _logger.debug("%s does not reach the agent: %s", options, failure)
+                _logger.debug("kvlane: %s does not reach the agent: %s", options, failure)
                 failures.append(failure)
                 continue
             if len(ranked) > 1:
@@ -169,6 +171,8 @@ class PathFinder:
         return self._open(offer, config)
 
     def _reason(self) -> str:
+        if self._only:
+            return "it works again"
         causes = (f"{name}: {str(e).partition('; ')[0]}" for name, e in self._failures.items())
         text = "; ".join(causes) or reason_for_first(self._config, self._agent.transports)
         return "".join(filter(str.isprintable, text))[:MAX_REASON_CHARS]

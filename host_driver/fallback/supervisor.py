@@ -6,13 +6,14 @@ import logging
 import threading
 import time
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from host_driver.connection.arguments import Attachment
 from host_driver.connection.forking import belongs_to_this_process
-from host_driver.connection.opening import open_session
+from host_driver.connection.opening import Opening, open_session
 from host_driver.connection.session import Session
 from host_driver.connection.switch import LOSSES, Switch
 from host_driver.emulated import is_emulated
@@ -22,6 +23,7 @@ from host_driver.fallback.handover import hand_over
 from host_driver.fallback.memory import LastingMemory
 from host_driver.fallback.moves import MemberMoves
 from host_driver.fallback.pool import HostPool
+from host_driver.fallback.rdma_return import RdmaReturn
 from host_driver.offload.capabilities import pipeline_root
 from host_driver.operations.base import ExistOperation, Operation, TimedKeys
 from host_driver.operations.buffers import key_array
@@ -34,9 +36,6 @@ from kvlane.verbs.transports import RDMA
 _HOLD_PART, _LONGEST_HOLD_S = 0.1, 0.25
 _LONGEST_LOOK_MS = 2000
 """The time that another member has to answer, before this host moves there."""
-_FIRST_RDMA_TRY_S = 2.0
-_RAREST_RDMA_TRY_S = 300.0
-"""A session that lacks RDMA tries it again, after pauses that double between these two."""
 _HEARTBEAT = TimedKeys(key_array([HEARTBEAT_KEY]), 1 << 62)
 """A heartbeat has no deadline, because the breaker judges it."""
 _logger = logging.getLogger(__name__)
@@ -162,10 +161,11 @@ class Supervisor:
             self._moves.learn(session)
         return session
 
-    def _attach(self, target: str, transports: str = "") -> Session:
+    def _attach(self, target: str) -> Session:
         tls_names = self._moves.tls_names if self._moves else ()
-        config = replace(self._driver, transports=transports) if transports else self._driver
-        session = open_session(target, self._asked.namespace, config, tls_names)
+        return self._adopt(open_session(target, self._asked.namespace, self._driver, tls_names))
+
+    def _adopt(self, session: Session) -> Session:
         try:
             self._accept(session)
             root_key = pipeline_root(self._asked.root, session.pipeline)
@@ -182,27 +182,36 @@ class Supervisor:
         return session
 
     def _move(self, former: Session, moves: MemberMoves, target: str) -> bool:
-        """Open a session elsewhere, and send new calls there once it has answered one."""
+        """Open a session elsewhere, and change over to it."""
         try:
             session = self._attach(target)
         except KvlaneError as error:
             _logger.info("kvlane: staying with %s: %s", former.address, error)
             moves.doubt(target.partition(",")[0])
             return False
-        if not (has_moved := self._change_over(former, moves, session)):
+        if not self._change_over(former, moves, session):
             moves.doubt(session.address)
-        return has_moved
+            return False
+        _logger.info("kvlane: moved from %s to %s", former.address, session.address)
+        return True
 
-    def _return_to_rdma(self, former: Session, moves: MemberMoves) -> bool:
-        """Open a session by RDMA with the same agent, as after a late link or a reset."""
+    def _rdma_opening(self, former: Session) -> Opening:
+        tls_names = self._moves.tls_names if self._moves else ()
+        return Opening(former.address, self._asked.namespace, self._driver, tls_names, only=RDMA)
+
+    def _return_to_rdma(self, former: Session, moves: MemberMoves, tries: RdmaReturn) -> bool:
+        """Take a session by RDMA with the same agent, if one has opened."""
+        if not former.lacks_rdma or (session := tries.look()) is None:
+            return False
         try:
-            session = self._attach(former.address, RDMA)
+            self._adopt(session)
         except KvlaneError as error:
-            _logger.debug("kvlane: staying without RDMA: %s", error)
+            _logger.info("kvlane: staying without RDMA: %s", error)
             return False
         return self._change_over(former, moves, session)
 
     def _change_over(self, former: Session, moves: MemberMoves, session: Session) -> bool:
+        """Send new calls to another session once it has answered one."""
         answered, switch = threading.Event(), self.switch
         with suppress(KvlaneError):
             (heartbeat := ExistOperation(_HEARTBEAT)).when_ended(answered.set)
@@ -219,7 +228,6 @@ class Supervisor:
             return False
         moves.leave(former)
         self._breaker.note_end(was_planned=True)
-        _logger.info("kvlane: moved from %s to %s", former.address, session.address)
         return True
 
     def _run(self, may_pass: Callable[[KvlaneError], bool]) -> None:
@@ -239,7 +247,8 @@ class Supervisor:
                 self._rest()
                 continue
             try:
-                self._follow(session)
+                with closing(RdmaReturn(partial(self._rdma_opening, session))) as tries:
+                    self._follow(session, tries)
             except Exception as error:
                 _logger.debug("the session is given up", exc_info=True)
                 if not (self._was_trusted or switch.session or switch.why_closed):
@@ -250,13 +259,11 @@ class Supervisor:
         if self._moves is not None:
             self._moves.end_left(self._close)
 
-    def _follow(self, session: Session) -> None:
+    def _follow(self, session: Session, tries: RdmaReturn) -> None:
         """Count beats until the session is lost or left. A heartbeat goes the way of calls."""
         switch, moves, has_answered = self.switch, self._moves, True
         heartbeat: Operation[Any] | None = None
         session.on_news = switch.wake.set
-        pause_s = _FIRST_RDMA_TRY_S
-        try_at_s = time.monotonic() + pause_s
         while switch.candidate is session and not switch.why_closed:
             if (error := session.why_ended()) is not None:
                 raise error
@@ -270,12 +277,8 @@ class Supervisor:
                 and self._move(session, moves, to)
             ):
                 return
-            is_due = session.lacks_rdma and not drains and time.monotonic() >= try_at_s
-            if moves and may_move and is_due:
-                if self._return_to_rdma(session, moves):
-                    return
-                pause_s = min(2 * pause_s, _RAREST_RDMA_TRY_S)
-                try_at_s = time.monotonic() + pause_s
+            if moves and may_move and not drains and self._return_to_rdma(session, moves, tries):
+                return
             if drains or self._breaker.has_tripped:
                 raise TransferError("the agent drains" if drains else "the agent is slow")
             if switch.session is None and self._breaker.trusts:

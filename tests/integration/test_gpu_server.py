@@ -57,7 +57,7 @@ def encrypted_on_ssd(folder):
     ]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("link_layer", [server("ethernet"), server("infiniband")])
 def test_eight_ranks_keep_their_cache_through_a_late_link_a_flap_and_a_reset(
     link_layer, rdma_devices, tmp_path

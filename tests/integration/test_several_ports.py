@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import logging
 import threading
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
@@ -267,3 +268,39 @@ def test_a_passing_error_is_a_condition_and_ends_no_session(card, event):
     card.raise_event(0, event)
     wait_until(lambda: f"{FIRST} port 1 has" in card.conditions().get("nic_error", ""))
     assert dpu.match(chain(dpu, 1)) == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("link_layer", ["ethernet", "infiniband"])
+def test_a_host_goes_on_to_its_port_on_the_agents_network_and_remembers_it(link_layer, caplog):
+    fabric = FabricConfig(devices=3, networks="storage,compute,storage", link_layer=link_layer)
+    config = replace(HOST, device_options={"device": "absent,kvlane1,kvlane2"})
+    caplog.set_level(logging.DEBUG, "host_driver")
+    store = StoreConfig(capacity_bytes=16 << 20)
+    with installed(fabric), serving(FIRST, store, guarded=True) as (_, address):
+        for _ in range(2):
+            with host_driver.connect_sync(address, config=config) as dpu:
+                assert dpu.store(chain(dpu, 4), payload(4)).ok.all()
+    assert caplog.text.count("does not reach the agent") == 1
+    assert "there is no 'absent'" in caplog.text
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("pkey_index", "works"), [(1, True), (2, False)])
+def test_infiniband_ends_need_the_same_partition(pkey_index, works, monkeypatch):
+    paths, connect = [], QP.to_rtr
+
+    def to_rtr(qp, attributes):
+        paths.append((attributes.ah_attr.sl, attributes.ah_attr.is_global))
+        connect(qp, attributes)
+
+    monkeypatch.setattr(QP, "to_rtr", to_rtr)
+    options = {"device": SECOND, "pkey_index": pkey_index, "service_level": 3}
+    store = StoreConfig(capacity_bytes=16 << 20)
+    with installed(FabricConfig(devices=2, link_layer="infiniband")), ExitStack() as undo:
+        _, address = undo.enter_context(serving(FIRST, store, pkey_index=1, guarded=True))
+        if not works:
+            undo.enter_context(pytest.raises(KvlaneError, match=r"at LID .* their partition"))
+        with host_driver.connect_sync(address, config=replace(HOST, device_options=options)) as dpu:
+            assert dpu.store(chain(dpu, 4), payload(4)).ok.all()
+    assert (3, 0) in paths

@@ -16,6 +16,7 @@ from kvlane.system.ports import reserved_port
 from kvlane_tools.nvme_host import NvmeHost
 from tests.support import programs
 from tests.support.network_namespaces import cable
+from tests.support.repository import ROOT
 from tests.support.waiting import is_readable, wait_until
 
 pytestmark = pytest.mark.slow
@@ -109,3 +110,29 @@ def test_an_agent_is_alive_while_its_nvme_port_is_down(tmp_path, rdma_devices, a
             with NvmeHost(listen) as host:
                 host.store(b"key", b"value")
                 assert host.retrieve(b"key") == (b"value", 5)
+
+
+RETURNING_HOST = """
+import sys
+import host_driver
+from tests.support.waiting import wait_until
+
+config = host_driver.DriverConfig(verbs="ibverbs", device_options={"device": "kvlane1"})
+fallback = host_driver.FallbackConfig(heartbeat_ms=200, missed_beats=300)
+with host_driver.connect_sync_with_fallback(sys.argv[1], config=config, fallback=fallback) as dpu:
+    assert dpu.store([b"k" * 32], [b"block"]).ok.all()
+    print(dpu.transport, flush=True)
+    wait_until(lambda: dpu.transport == "rdma", 200)
+    assert dpu.retrieve([b"k" * 32], [block := bytearray(5)]).ok.all()
+    print(block.decode(), dpu.health().outages)
+"""
+
+
+def test_a_host_returns_to_rdma_without_an_outage_when_the_link_comes(tmp_path, rdma_devices):
+    rdma_devices[0].set_faults("port_down")
+    card = "device.verbs=ibverbs", "device.options.device=kvlane0"
+    with agent_with(tmp_path / "log", *card) as agent:
+        program = sys.executable, "-c", RETURNING_HOST, ready_line(agent)["control"]
+        host = rdma_devices.start(*program, cwd=ROOT).wait_for_output("tcp\n", PATIENCE_S)
+        rdma_devices[0].set_faults("port_up")
+        host.wait_for_output("block 0\n", PATIENCE_S).wait()

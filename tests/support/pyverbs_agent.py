@@ -67,9 +67,11 @@ def agent_here(device_name: str, store: StoreConfig) -> Iterator[str]:
 
 
 @contextmanager
-def serving(names: str, store: StoreConfig, lanes: int = 1) -> Iterator[tuple[Agent, str]]:
-    """The same on one or more ports, with the agent itself."""
-    devices = open_ports("pyverbs", {"device": names}, lanes)
+def serving(
+    names: str, store: StoreConfig, lanes: int = 1, *, guarded: bool = False, **options: object
+) -> Iterator[tuple[Agent, str]]:
+    """The same on one or more ports, with the agent itself. Hosts probe a ``guarded`` one."""
+    devices = open_ports("pyverbs", {"device": names, **options}, lanes)
     ready, started = threading.Event(), []
     loop = asyncio.new_event_loop()
     stop = loop.create_future()
@@ -80,7 +82,7 @@ def serving(names: str, store: StoreConfig, lanes: int = 1) -> Iterator[tuple[Ag
         agent = Agent(ports, SessionsConfig(), boot_id=boot_id, clock=time.monotonic_ns)
         watches = [*map(asyncio.create_task, (agent.watch_ports(), agent.conditions.watch()))]
         try:
-            control = await serve(agent, "127.0.0.1:0")
+            control = await serve(agent, "127.0.0.1:0", guard=agent.guard if guarded else None)
             started.append((agent, control.address))
             ready.set()
             await stop

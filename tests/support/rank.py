@@ -80,5 +80,5 @@ def main(target, devices, trace, rank):
 
 if __name__ == "__main__":
     logging.basicConfig(format=f"%(asctime)s rank {sys.argv[-1]} %(message)s")
-    logging.getLogger("host_driver").setLevel(logging.DEBUG)
+    logging.getLogger("host_driver").setLevel(logging.INFO)
     main(*sys.argv[1:])
