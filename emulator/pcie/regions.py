@@ -172,7 +172,8 @@ class Board:
         words = self._shared.mapping.words()
         words[0] = layout.BOARD_MAGIC
         self._regions = words[layout.BOARD_REGIONS // 8 :].view(layout.REGION)
-        self._free = deque(range(1, layout.REGION_CAPACITY))
+        self._unused = iter(range(1, layout.REGION_CAPACITY))  # as a list, 2.5 MiB in each lane
+        self._free: deque[int] = deque()
 
     @property
     def fd(self) -> int:
@@ -181,9 +182,10 @@ class Board:
 
     def add(self, addr: int, length: int, access: AccessFlags, place: tuple[int, int]) -> int:
         """Publish a region and return its key. ``place`` is (allocation ID, offset)."""
-        if not self._free:
+        index = next(self._unused, 0)
+        if not (index or self._free):
             raise CapacityError(f"{layout.REGION_CAPACITY - 1} regions are registered; close some")
-        index = self._free.popleft()
+        index = index or self._free.popleft()
         key = (1 + secrets.randbelow((1 << _TAG_BITS) - 1)) << _INDEX_BITS | index
         region = self._regions[index]
         region["addr"] = addr
