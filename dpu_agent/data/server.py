@@ -77,7 +77,7 @@ def _create_cq(device: Device, max_sessions: int, max_queue_depth: int) -> Compl
         return device.create_cq(_OVERLAP * max_sessions * completions_max(max_queue_depth))
     except VerbsError as error:
         raise ConfigError(
-            f"{error}; lower sessions.max_sessions, which is {max_sessions}, or "
+            f"{error}; lower sessions.max_sessions, which is {max_sessions} for each lane, or "
             f"sessions.max_queue_depth, which is {max_queue_depth}"
         ) from error
 
