@@ -33,7 +33,7 @@ BASE_BYTES = 104 * _MIB
 """Python, the kernels and the control plane. Pages of files are left out: Linux can drop them."""
 DIRECTORY_BYTES = 16 * _MIB
 """The buffers of one directory of the nvme tier."""
-LANE_BYTES: Mapping[str, int] = {SHM: 3840 * _KIB, RDMA: _MIB, TCP: 512 * _KIB, UDP: 1280 * _KIB}
+LANE_BYTES: Mapping[str, int] = {SHM: 1280 * _KIB, RDMA: _MIB, TCP: 512 * _KIB, UDP: 1280 * _KIB}
 """A lane's threads and device, without its completion queue."""
 COMPLETION_BYTES = 2 * 64
 """An entry of a lane's completion queue, which has room for two generations of sessions."""
@@ -102,15 +102,11 @@ def lanes_of(config: AgentConfig) -> int:
 def peak_memory(config: AgentConfig, lanes: int) -> PeakMemory:
     """Return the most memory that an agent takes with so many lanes of each transport."""
     directories = len(list(filter(None, config.nvme.directories.split(":"))))
-    counts = dict.fromkeys(config.transports(), lanes + MEMBER_LANES * bool(config.cluster.listen))
-    if config.nvmeof.listen:  # its own lanes are like those of TCP
-        counts[TCP] = counts.get(TCP, 0) + lanes
-    queue_bytes = _completion_queue_bytes(config)
     return PeakMemory(
         base_bytes=BASE_BYTES + directories * DIRECTORY_BYTES,
         store_bytes=_tiers_bytes(config),
         ssd_index_bytes=full_index_bytes(config),
-        lanes_bytes=sum(count * (LANE_BYTES[name] + queue_bytes) for name, count in counts.items()),
+        lanes_bytes=_lanes_bytes(config, lanes),
         sessions_bytes=_sessions_bytes(config, COMMAND_BYTES),
         offload_bytes=_offload_bytes(config, lanes) * _plans_offload(config),
     )
@@ -138,8 +134,8 @@ def locked_memory(config: AgentConfig, lanes: int) -> LockedMemory:
             config.offload, lanes, shape.block_bytes, shape.stated_bytes
         )
     # Cards round a queue up to a power of two.
-    lane_bytes = (1 << _completion_queue_bytes(config).bit_length()) + 2 * PROBE_BYTES
-    total_bytes += (max(lanes, ports) + MEMBER_LANES * is_member) * lane_bytes
+    total_bytes += (ports + MEMBER_LANES * is_member) * 2 * _completion_queue_bytes(config)
+    total_bytes += (max(lanes, ports) + MEMBER_LANES * is_member) * 2 * PROBE_BYTES
     return LockedMemory(top_bytes * ports, total_bytes)
 
 
@@ -199,6 +195,19 @@ def _tiers_bytes(config: AgentConfig) -> int:
             nbytes += memory_index_bytes(config, name, shape.slots)
     nbytes += config.hbm.capacity_bytes * (config.hbm.memory == "host")
     return nbytes + config.store.capacity_bytes
+
+
+def _lanes_bytes(config: AgentConfig, lanes: int) -> int:
+    """The hosts' lanes of a transport divide the entries of one completion queue among them."""
+    queue_bytes = _completion_queue_bytes(config)
+    members = MEMBER_LANES * bool(config.cluster.listen)
+    nbytes = sum(
+        (lanes + members) * LANE_BYTES[name] + (1 + members) * queue_bytes
+        for name in config.transports()
+    )
+    if config.nvmeof.listen:  # its lanes are like those of TCP, but each has all its sessions
+        nbytes += lanes * (LANE_BYTES[TCP] + queue_bytes)
+    return nbytes
 
 
 def _completion_queue_bytes(config: AgentConfig) -> int:

@@ -1,7 +1,7 @@
 # The figures of dpu_agent/core/agent_memory.py, which explains them. A test compares the two.
 baseBytes: 109051904
 directoryBytes: 16777216
-laneBytes: {shm: 3932160, rdma: 1048576, tcp: 524288, udp: 1310720}
+laneBytes: {shm: 1310720, rdma: 1048576, tcp: 524288, udp: 1310720}
 completionBytes: 128
 commandBytes: 91200
 sessionBytes: 524288

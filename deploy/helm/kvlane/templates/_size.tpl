@@ -114,7 +114,8 @@ dpu_agent/core/agent_memory.py, what hosts can add by steps and conversations, a
 {{- $usual := list "tcp" (ternary "rdma" "udp" (has (get $s "device.verbs") (list "ibverbs" "pyverbs"))) }}
 {{- if or (get $s "device.shared_directory") (not (get $s "security.tls_directory")) }}{{ $usual = append $usual "shm" }}{{ end }}
 {{- range get $s "device.transports" | default $usual | join "," | nospace | splitList "," | uniq }}
-{{- $total = add $total (mul (add $lanes (ternary $f.memberLanes 0 $isMember)) (add (get $f.laneBytes .) $queue)) }}
+{{- $members := ternary $f.memberLanes 0 $isMember }}
+{{- $total = add $total (mul (add $lanes $members) (get $f.laneBytes .)) (mul (add 1 $members) $queue) }}
 {{- end }}
 {{- if get $s "nvmeof.listen" }}{{ $total = add $total (mul $lanes (add $f.laneBytes.tcp $queue)) }}{{ end }}
 {{- $total = add $total (mul $sessions (add $f.sessionBytes (mul $commands $f.commandBytes))) }}
