@@ -168,6 +168,7 @@ GRPC_STATUS: dict[type[KvlaneError], str] = {
     ConversationExistsError: "ALREADY_EXISTS",
     ConversationUnavailableError: "UNAVAILABLE",
     VerbsError: "INTERNAL",
+    DeviceLostError: "INTERNAL",
     QueueFullError: "RESOURCE_EXHAUSTED",
     CreditError: "RESOURCE_EXHAUSTED",
     AgentUnreachableError: "UNAVAILABLE",

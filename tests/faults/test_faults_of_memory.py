@@ -33,7 +33,8 @@ def device() -> Iterator[Any]:
     """A device that registers no more than ``MOST`` bytes at once."""
     with installed(FabricConfig()):
         opened = open_device({})
-        opened._limits = replace(opened._limits, max_mr_size=MOST)
+        port = opened.port.opened
+        opened.port.opened = replace(port, limits=replace(port.limits, max_mr_size=MOST))
         yield opened
         opened.close()
 

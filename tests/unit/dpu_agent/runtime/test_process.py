@@ -36,7 +36,7 @@ def marks(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 def device(monkeypatch: pytest.MonkeyPatch) -> LoopbackDevice:
     (only,) = LoopbackFabric(devices=1).devices
     monkeypatch.setattr(process, "open_device", lambda verbs, options: only)
-    monkeypatch.setattr(process, "open_ports", lambda verbs, options, count: [only])
+    monkeypatch.setattr(process, "open_agent_ports", lambda verbs, options, count: [only])
     return only
 
 
@@ -84,8 +84,8 @@ def test_workers_follow_the_processors_that_may_be_used(
         asked.append(count)
         return LoopbackFabric(devices=1).devices
 
-    monkeypatch.setattr(process, "open_ports", open_fresh)
-    monkeypatch.setattr(process, "usable_processors", lambda: processors)
+    monkeypatch.setattr(process, "open_agent_ports", open_fresh)
+    monkeypatch.setattr("dpu_agent.core.agent_memory.usable_processors", lambda: processors)
     assert run_agent(CONFIG, announce=lambda _: os.kill(os.getpid(), signal.SIGTERM)) == 0
     assert asked == [workers] * len(CONFIG.transports())
 
@@ -108,7 +108,7 @@ def test_every_start_has_another_boot_id(monkeypatch: pytest.MonkeyPatch) -> Non
     def open_fresh(verbs: str, options: object, count: int) -> list[LoopbackDevice]:
         return LoopbackFabric(devices=1).devices
 
-    monkeypatch.setattr(process, "open_ports", open_fresh)
+    monkeypatch.setattr(process, "open_agent_ports", open_fresh)
     boot_ids: set[bytes] = set()
 
     def announce(news: Ready) -> None:

@@ -107,7 +107,10 @@ def test_infiniband_is_passed_over_unless_it_is_named(tmp_path: Path) -> None:
     other = "sys/class/infiniband/mlx5_0/ports/1"
     root = lay_out(tmp_path, {f"{other}/state": "4: ACTIVE", f"{other}/link_layer": "InfiniBand"})
     assert finding_of("port", root).found == "mlx5_2/1 is ACTIVE"
-    assert finding_of("link layer", root, device="mlx5_0").level == "problem"
+    for row, pkey in enumerate(["0xffff", "0x8000"]):
+        lay_out(root, {f"{other}/pkeys/{row}": pkey})
+    findings = [finding_of("InfiniBand", root, device="mlx5_0", pkey_index=row) for row in range(3)]
+    assert [each.level for each in findings] == ["ok", "problem", "problem"]
 
 
 def test_the_named_device_and_gid_must_exist(tmp_path: Path) -> None:
