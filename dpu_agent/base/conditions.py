@@ -38,7 +38,7 @@ REMEDIES = {
     "nic_port_down": "the agent waits for the port, and serves its other ports and transports",
     "nic_failed": "see `dmesg`; the agent opens the card again when it is back",
     "nic_error": "see `dmesg`, the log and the NIC's counters",
-    "rdma_not_used": "run `kvlane doctor --target` there; device.transports: rdma forbids TCP",
+    "rdma_not_used": "run `kvlane doctor --target` there, or forbid TCP in device.transports",
     "udp_buffer_small": "raise net.core.rmem_max to 4 MiB and restart, or use `kvlane agent`",
     "switch_gone": "start `kvlane fabric switch`, and restart the agent and its hosts",
     "clock_jumped": "check the time service, because certificates and audit records depend on it",

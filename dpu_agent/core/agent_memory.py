@@ -139,13 +139,11 @@ def locked_memory(config: AgentConfig, lanes: int) -> LockedMemory:
     return LockedMemory(top_bytes * ports, total_bytes)
 
 
-def memory_causes(config: AgentConfig, lanes: int, left_bytes: int | None) -> dict[str, str]:
-    """Warn if the peak exceeds the memory that is left at the start. Return the condition of an
-    index that does, because it grows without any host's doing."""
-    if left_bytes is None:
-        return {}
+def warn_of_peak(config: AgentConfig, lanes: int, left_bytes: int | None) -> None:
+    """Warn if the peak exceeds the memory that was left at the start."""
     peak = peak_memory(config, lanes)
-    if peak.total_bytes - BASE_BYTES > left_bytes:  # this process has taken the base
+    # This process had taken the base.
+    if left_bytes is not None and peak.total_bytes - BASE_BYTES > left_bytes:
         _log.warning(
             "the agent needs up to %s (%s), and %s are left; raise the limit, or lower "
             "store.capacity_bytes, sessions.max_sessions or data.workers",
@@ -153,6 +151,13 @@ def memory_causes(config: AgentConfig, lanes: int, left_bytes: int | None) -> di
             peak.parts_text(),
             bytes_text(left_bytes),
         )
+
+
+def memory_causes(config: AgentConfig, lanes: int, left_bytes: int | None) -> dict[str, str]:
+    """Return the condition of an index that will exceed the memory that is left at the start."""
+    if left_bytes is None:
+        return {}
+    peak = peak_memory(config, lanes)
     if left_bytes > config.store.capacity_bytes:  # else the index is not what is too large
         left_bytes -= config.store.capacity_bytes
     if peak.ssd_index_bytes <= left_bytes:

@@ -19,7 +19,7 @@ from dpu_agent.base import descriptors
 from dpu_agent.base.conditions import REMEDIES
 from dpu_agent.base.environment import THIS_MACHINE
 from dpu_agent.config import AgentConfig
-from dpu_agent.core.agent_memory import lanes_of, locking_store, memory_causes
+from dpu_agent.core.agent_memory import lanes_of, locking_store, memory_causes, warn_of_peak
 from dpu_agent.core.open_tiers import open_tiers, policies_tried
 from dpu_agent.offload.opening import Offload
 from dpu_agent.runtime.assembly import OpenedParts, assemble, listen_and_start
@@ -138,11 +138,13 @@ def _run(
         def held_keys(log: SegmentLog) -> set[bytes]:
             return {key for feature in features for key in feature.held_keys(log)}
 
-        causes = memory_causes(config, workers, memory_left_bytes())
+        left_bytes = memory_left_bytes()
+        causes = memory_causes(config, workers, left_bytes)
         for name, cause in causes.items():  # now, because the start may not survive the index
             _log.warning("%s; %s", cause, REMEDIES[name])
         with locking_store(config, workers):
             tiers = open_tiers(devices, config, tenants, learnt, THIS_MACHINE.now_ns, held_keys)
+        warn_of_peak(config, workers, left_bytes)
         _rehearse(devices, config, colder=has_tiers, events=has_events)
         threads = [guard.audit.thread] if guard.audit.thread else []
         if events := open_events(config.events, tiers.ports[0], tenants.sources):

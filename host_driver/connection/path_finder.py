@@ -185,7 +185,8 @@ class PathFinder:
             try:
                 opened = self._ask_for_session(path)
             except VerbsError as error:
-                raise _RefusedPortError(error) from error
+                told = f"at the agent, {error}" if offer.name == RDMA else str(error)
+                raise _RefusedPortError(type(error)(told)) from error
             undo.callback(close_quietly, self._control, opened)
             self._connect(offer.name, path, opened)
             undo.pop_all()

@@ -36,13 +36,15 @@ def doctor(agent: NamedAgent, namespace: str, as_json: bool) -> None:
     """Check this machine for an agent with the settings of --config, or the defaults.
 
     With a TARGET, try each transport from this host to that agent instead. No block is stored.
+    RDMA takes the pkey_index and service_level of --config.
 
     The exit code is 1 if a finding is a problem. Limits are those of this shell.
     """
     if agent.target is not None:
         from kvlane_tools.diagnosis.transports import check_transports  # it imports the driver
 
-        findings = check_transports(*agent.access(), namespace)
+        device = load_file(AgentConfig, agent.path).device if agent.path else AgentConfig().device
+        findings = check_transports(*agent.access(), namespace, device.options)
     else:
         config = load_file(AgentConfig, agent.path) if agent.path else AgentConfig()
         load_mapping(options_type(config.device.verbs), config.device.options, "device.options")

@@ -32,7 +32,10 @@ def check_rdma(machine: ExaminedMachine) -> Iterator[Finding]:
     if not machine.uses_hardware:
         remedy = "the emulated NIC needs none"
     are_there = bool(folders) and all(each.device in folders for each in named)
-    yield judged(are_there, needed, "RDMA devices", ", ".join(folders) or "none", remedy)
+    found = ", ".join(folders) or "none"
+    if missing := [each.device for each in named if each.device not in folders]:
+        found += f", but not {', '.join(missing)}"
+    yield judged(are_there, needed, "RDMA devices", found, remedy)
     if machine.uses_hardware:
         has = bool(find_library("ibverbs"))
         has |= machine.config.device.verbs == "pyverbs" and find_spec("pyverbs") is not None

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack, closing
 from dataclasses import replace
 from functools import partial
@@ -24,10 +24,15 @@ _MEASURE_S = 0.15
 _REQUESTS = 12
 """As many bytes as an agent keeps posted for one session."""
 _TIMEOUT_MS = 10_000
+_OF_INFINIBAND = "pkey_index", "service_level"
 
 
-def check_transports(target: str, tls_directory: str, namespace: str) -> list[Finding]:
-    """Return a finding for each of an agent's transports, and one for the choice among them."""
+def check_transports(
+    target: str, tls_directory: str, namespace: str, options: Mapping[str, object] | None = None
+) -> list[Finding]:
+    """Return a finding for each of an agent's transports, and one for the choice among them.
+    RDMA takes those of the agent's device ``options`` that concern InfiniBand."""
+    partition = {name: value for name, value in (options or {}).items() if name in _OF_INFINIBAND}
     with closing(ControlClient(target, tls_directory=tls_directory)) as control:
         agent = control.get_capabilities()
         if not agent.transports:
@@ -40,6 +45,8 @@ def check_transports(target: str, tls_directory: str, namespace: str) -> list[Fi
         findings = []
         for offer in agent.transports:
             only = replace(config, transports=offer.name)
+            if offer.name == RDMA and any(partition.values()):
+                only = replace(only, verbs="ibverbs", device_options=partition)
             finder = PathFinder(control, agent, Namespace(name=namespace), only)
             findings.append(_try(finder, control, offer))
     if working := [each.check for each in findings if each.level == OK]:
@@ -52,7 +59,9 @@ def _try(finder: PathFinder, control: ControlClient, offer: TransportOffer) -> F
         return Finding(OK, offer.name, _measure(finder, control, offer))
     except (NamespaceMismatchError, PermissionDeniedError) as error:
         raise ConfigError(f"{error}. Or pass --namespace TENANT/doctor") from error
-    except (UnusableTransportError, VerbsError) as error:
+    except (UnusableTransportError, VerbsError, ConfigError) as error:
+        if isinstance(error, ConfigError) and offer.name != RDMA:
+            raise
         found, _, remedy = str(error).partition("; ")
         return Finding(WARNING if offer.name == RDMA else NOTE, offer.name, found, remedy)
 

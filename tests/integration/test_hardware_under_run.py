@@ -200,3 +200,18 @@ def test_a_forked_child_leaves_the_device_and_its_memory_to_the_parent(verbs, en
 @pytest.mark.slow
 def test_a_device_closes_under_load(verbs, environment):
     assert output_of([sys.executable, "-c", PRELUDE + CLOSE_UNDER_LOAD, verbs], environment) == ""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("link_layer", ["ethernet", "infiniband"])
+def test_a_host_in_another_run_reaches_the_agent_at_its_first_try(link_layer, address, tmp_path):
+    settings = tmp_path / "agent.yaml"
+    settings.write_text("device: {verbs: ibverbs, options: {pkey_index: 1}}")
+    doctor = [*KVLANE, "doctor", f"--target={address}", f"--config={settings}", "--json"]
+    require_headers()
+    config = FabricConfig(devices=2, link_layer=link_layer)
+    with DeviceServer(config) as there, DeviceServer(config) as here:
+        given = "device.verbs=ibverbs", "device.options.pkey_index=1", "device.transports=rdma"
+        with agent_at(address, there.environment(programs.environment()), *given):
+            assert "takes rdma" in output_of(doctor, here.environment(programs.environment()))
+    assert here.findings.as_mapping()["findings"] == []

@@ -25,6 +25,7 @@ from kvlane.cluster.placement import rows_of
 from kvlane.cluster.v1.gossip_pb2 import Attach, Packet
 from kvlane.control.convert import endpoint_from_message, endpoint_message
 from kvlane.control.v1.control_pb2 import MemoryRegion
+from kvlane.errors import CapacityError
 from kvlane.verbs.transports import ROCE, SHM, memory_domain
 
 _LOOK_AGAIN_S = 0.001
@@ -150,7 +151,11 @@ class Holder:
                 undo.pop_all()
             return queues
 
-        await sender.set_up.run(connect, PeerQueues.close)
+        try:
+            await sender.set_up.run(connect, PeerQueues.close)
+        except CapacityError:  # no thread has begun
+            worker.call(queues.close)
+            raise
         try:
             await asyncio.wrap_future(
                 worker.call(partial(sender.open, number, queues, theirs.session))

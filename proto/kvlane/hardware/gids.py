@@ -74,6 +74,11 @@ def usable_gids(binding: Binding, context: Any, port: int, wanted: int) -> list[
     usable = [gid for gid in rows if _suits(gid, attributes)]
     if usable and wanted == AUTO_GID_INDEX:
         return sorted(usable, key=lambda gid: gid.rank)
+    if attributes.link_layer == LinkLayer.INFINIBAND:
+        raise AbsentError(
+            f"gid_index: {context.name} port {port} has no such GID; in use: {listed}. Leave it at "
+            f"auto"
+        )
     if wanted == AUTO_GID_INDEX:
         raise AbsentError(
             f"{context.name} port {port} has no RoCE v2 address; in use: {listed}. Give its "

@@ -129,6 +129,7 @@ class HardwarePort:
         if (opened := self.opened) is not None:
             health = self._read(opened)
             if not (health.failure or (health.outage and self._has_substitute())):
+                self._incident = health.incident
                 return
             self._waiting = health
             self.opened = None
@@ -136,6 +137,8 @@ class HardwarePort:
         try:
             self.open()
         except (ConfigError, VerbsError) as error:
+            if str(error) != self._waiting.outage:
+                _log.info("%s is not usable: %s", self.name, error)
             self._waiting = PortHealth(str(error), self._waiting.failure)
             return
         if self._waiting.failure:

@@ -64,13 +64,13 @@ def choose_port(
     candidates = _candidates(binding, options)
     if len(candidates) == 1:
         return _opened(binding, candidates[0], may_be_down)
-    reasons: list[str] = []
+    errors: list[Exception] = []
     infiniband: list[HardwareOptions] = []
     for candidate in candidates:
         try:
             port = _opened(binding, candidate, may_be_down)
         except (ConfigError, VerbsError) as error:
-            reasons.append(str(error))
+            errors.append(error)
             continue
         if options.device or not port.lid:
             return port
@@ -79,7 +79,9 @@ def choose_port(
     if infiniband:
         return _opened(binding, infiniband[0], may_be_down)
     names = ", ".join(candidate.device for candidate in candidates)
-    raise VerbsError(f"none of {names} can be used: {'; '.join(reasons)}")
+    are_settings_wrong = all(type(error) is ConfigError for error in errors)
+    kind = ConfigError if are_settings_wrong else VerbsError
+    raise kind(f"none of {names} can be used: {'; '.join(map(str, errors))}")
 
 
 def ranked_ports(

@@ -47,6 +47,9 @@ class _Entry(NamedTuple):
     interface: int
 
 
+_NO_ENTRY = _Entry(0, is_local=False, interface=0)
+
+
 def reach(own: PortAddress, peer: PortAddress) -> Reach:
     """Judge the path between two ports, without sending a packet."""
     if bool(own.lid) != bool(peer.lid):
@@ -74,22 +77,26 @@ def _by_routes(
     linux: socket.socket, source: IPv4Address | IPv6Address, target: IPv4Address | IPv6Address
 ) -> Reach:
     own = _entry(linux, source)
-    if own is None or not own.is_local:  # the interface is in another network namespace
+    if not own.is_local:  # the interface is in another network namespace
         return Reach.UNKNOWN
-    if source == target:
+    anywhere = _entry(linux, target)
+    if anywhere.is_local and anywhere.interface == own.interface:
         return Reach.ROUTE
     through = {_RTA_SRC: source.packed, _RTA_OIF: _INTERFACE.pack(own.interface)}
     found = _entry(linux, target, through)
-    if found is None or found.is_local or found.interface not in (0, own.interface):
-        anywhere = _entry(linux, target)
-        is_on_this_machine = anywhere is not None and anywhere.is_local
-        return Reach.UNKNOWN if is_on_this_machine else Reach.NO_ROUTE
-    return Reach.ROUTE if found.prefix_bits else Reach.DEFAULT_ROUTE
+    has_route = (
+        found is not _NO_ENTRY and not found.is_local and found.interface in (0, own.interface)
+    )
+    if has_route and found.prefix_bits:
+        return Reach.ROUTE
+    if anywhere.is_local:  # the peer is on this machine, from which a default route leads away
+        return Reach.UNKNOWN
+    return Reach.DEFAULT_ROUTE if has_route else Reach.NO_ROUTE
 
 
 def _entry(
     linux: socket.socket, target: IPv4Address | IPv6Address, terms: dict[int, bytes] | None = None
-) -> _Entry | None:
+) -> _Entry:
     """Return the matching entry of the routing tables. One with several hops has interface 0."""
     family = socket.AF_INET if target.version == 4 else socket.AF_INET6
     bits = target.max_prefixlen
@@ -100,7 +107,7 @@ def _entry(
     answer = linux.recv(_ANSWER_BYTES)
     length, kind, *_ = _HEADER.unpack_from(answer)
     if kind != _RTM_NEWROUTE:
-        return None
+        return _NO_ENTRY
     _, prefix_bits, *_, route_type, _ = _ROUTE.unpack_from(answer, _HEADER.size)
     interface = 0
     at = _HEADER.size + _ROUTE.size

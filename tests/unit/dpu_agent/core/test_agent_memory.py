@@ -14,6 +14,7 @@ from dpu_agent.core.agent_memory import (
     memory_causes,
     peak_memory,
     unplanned_offload_bytes,
+    warn_of_peak,
 )
 from kvlane.errors import ConfigError, VerbsError
 from kvlane.hardware.failures import REGISTERING
@@ -94,9 +95,11 @@ def test_the_store_is_locked_for_each_port_and_a_member_but_not_for_each_lane():
 
 
 def test_too_little_for_the_peak_is_only_a_warning(caplog):
-    assert memory_causes(AgentConfig(), 2, 4 * GIB) == memory_causes(AgentConfig(), 2, None) == {}
+    for left_bytes in 4 * GIB, None:
+        warn_of_peak(AgentConfig(), 2, left_bytes)
     assert not caplog.text
     assert memory_causes(AgentConfig(), 2, GIB) == {}
+    warn_of_peak(AgentConfig(), 2, GIB)
     assert "needs up to 1.6 GiB (base" in caplog.text
 
 

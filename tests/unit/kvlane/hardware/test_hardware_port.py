@@ -182,6 +182,8 @@ def test_a_port_that_comes_late_gets_the_earlier_regions(cards, lanes, away, bac
 def test_wrong_settings_are_not_waited_for(lanes, wrong):
     with pytest.raises(ConfigError, match=f"^{next(iter(wrong))}: kvlane0"):
         lanes(device="kvlane0", **wrong)
+    with pytest.raises(ConfigError, match=r"^none of kvlane0, kvlane1 can be used"):
+        lanes(**wrong)
 
 
 @pytest.mark.parametrize(("names", "moves"), [("kvlane0,kvlane1", True), ("", False)])

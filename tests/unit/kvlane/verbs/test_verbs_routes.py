@@ -36,6 +36,7 @@ def machine():
         for number in 0, 1:
             host.ip("address", "add", f"10.1.0.{number + 1}/24", "dev", f"rail{number}")
             host.ip("link", "set", f"rail{number}", "up")
+        host.ip("link", "set", "lo", "up")
         host.ip("route", "add", "10.99.0.0/16", "via", "10.77.0.2")
         host.ip("route", "add", "default", "via", "10.1.0.9", "dev", "rail1", "table", "7")
         host.ip("rule", "add", "from", "10.1.0.2", "to", "10.64.0.0/10", "table", "7")
@@ -59,6 +60,8 @@ def server(machine):
         ("10.1.0.1", "10.77.0.2", Reach.NO_ROUTE),
         ("10.1.0.2", "10.77.0.2", Reach.DEFAULT_ROUTE),
         ("10.1.0.1", "10.77.0.1", Reach.UNKNOWN),
+        ("10.1.0.2", "10.77.0.1", Reach.UNKNOWN),
+        ("127.129.0.1", "127.129.0.2", Reach.ROUTE),
         ("10.5.5.5", "10.77.0.2", Reach.UNKNOWN),
         ("fd77::1", "fd77::2", Reach.ROUTE),
         ("fd77::1", "fd78::2", Reach.NO_ROUTE),
