@@ -76,7 +76,8 @@ class OffloadServer:
         self._means, self._in_lane = means, in_lane
         on_grant = partial(self._call_in_lane, self._start_waiting)
         self._pools = LanePools(device, means.pools, on_grant)
-        self._equipping = threading.Lock()
+        # Not one of the computing threads: cipher threads would inherit its few processors.
+        self._equipping = ThreadPoolExecutor(1, "kvlane-offload-set-up")
         self._thread_count = threads
         self._ciphers: CipherThreads | None = None
         self.wake_fd = -1
@@ -108,7 +109,7 @@ class OffloadServer:
         batches = item_batches(work)
         starts_ciphers = self._ciphers is None and self._suits_ciphers(work) and has_kernels()
         if starts_ciphers or any(batch.is_long not in self._pools.opened for batch in batches):
-            self._threads.submit(self._equip, work, batches, starts_ciphers=starts_ciphers)
+            self._equipping.submit(self._equip, work, batches, starts_ciphers=starts_ciphers)
         else:
             self._queue(work, batches)
 
@@ -118,14 +119,13 @@ class OffloadServer:
     def _equip(self, work: Work, batches: list[OffloadBatch], *, starts_ciphers: bool) -> None:
         """Do the slow things that a command is the first to need, outside the lane's thread."""
         try:
-            with self._equipping:
-                for batch in batches:
-                    self._pools.open(is_long=batch.is_long)
-                if starts_ciphers and self._ciphers is None:
-                    self._pools.open(is_long=False)
-                    lkey = self._pools.opened[False].region.lkey
-                    parts = lkey, self._means, self._thread_count, self.wake_fd
-                    self._ciphers = CipherThreads(*parts)
+            for batch in batches:
+                self._pools.open(is_long=batch.is_long)
+            if starts_ciphers and self._ciphers is None:
+                self._pools.open(is_long=False)
+                lkey = self._pools.opened[False].region.lkey
+                parts = lkey, self._means, self._thread_count, self.wake_fd
+                self._ciphers = CipherThreads(*parts)
         except (MemoryError, OSError, KvlaneError) as error:
             _log.error("no memory for offload (%s); raise the memory or memlock limit", error)
         except Exception:  # the host must get a response
@@ -178,6 +178,7 @@ class OffloadServer:
     def close(self) -> None:
         """End the threads and leave the pools; the lane's worker has stopped."""
         self._closing.set()
+        self._equipping.shutdown(cancel_futures=True)
         self._threads.shutdown(cancel_futures=True)
         if self._ciphers is not None:
             self._ciphers.close()

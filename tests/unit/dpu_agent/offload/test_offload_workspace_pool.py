@@ -339,3 +339,11 @@ def test_a_session_may_end_during_the_registration(undo):
     rig.wait()
     rig.turn()
     assert is_all_free(pool_of(rig))
+
+
+def test_cipher_threads_may_use_all_processors(undo):
+    rig = undo.enter_context(closing(CipherRig()))
+    send(host := rig.host(), DIGEST)
+    assert output(rig, host) == wanted(DIGEST)
+    allowed = [os.sched_getaffinity(each.native_id) for each in rig.offload._ciphers._threads]
+    assert allowed == [os.sched_getaffinity(0)] * len(allowed) != []
