@@ -5,13 +5,14 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 
 import grpc
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from host_driver.control import ControlClient
+from kvlane.errors import KvlaneError
 from kvlane.system.ports import reserved_port
 from kvlane_tools.nvme_host import NvmeHost
 from tests.support import programs
@@ -110,6 +111,26 @@ def test_an_agent_is_alive_while_its_nvme_port_is_down(tmp_path, rdma_devices, a
             with NvmeHost(listen) as host:
                 host.store(b"key", b"value")
                 assert host.retrieve(b"key") == (b"value", 5)
+
+
+@pytest.mark.parametrize("faults", [["device_fatal"], ["device_remove", "device_add"]])
+def test_nvme_hosts_find_their_values_after_a_reset(tmp_path, rdma_devices, faults):
+    with reserved_port() as port:
+        listen = f"rdma://127.0.0.1:{port}"
+        settings = "device.verbs=ibverbs", "device.transports=tcp", f"nvmeof.listen={listen}"
+        with agent_with(log := tmp_path / "log", *settings) as agent, ExitStack() as undo:
+            operator = undo.enter_context(closing(ControlClient(ready_line(agent)["control"])))
+            undo.enter_context(suppress(KvlaneError))  # for the closing of the host that is cut off
+            undo.enter_context(NvmeHost(listen)).store(b"key", value := bytes(range(256)) * 300)
+            rdma_devices[0].set_faults(faults[0])
+            for fault in faults[1:]:
+                wait_until(lambda: "nic_failed" in operator.stats().conditions)
+                rdma_devices[0].set_faults(fault)
+            wait_until(lambda: "kvlane0 port 1 is open" in log.read_text())
+            wait_until(lambda: operator.stats().sessions == 0)
+            with NvmeHost(listen) as host:
+                found = host.retrieve(b"key")
+        assert found == (value, len(value))
 
 
 RETURNING_HOST = """

@@ -34,13 +34,20 @@ def open_listener(
 ) -> HardwareListener:
     """Open the device that has this address, and listen there through librdmacm."""
     chosen = _checked(options)
+
+    def listen(on: HardwareOptions) -> HardwareListener:
+        own = HardwarePort(binding := load(), on, recovers=True)
+        own.open()
+        own.stay()
+        return HardwareListener(HardwareDevice(binding, on, port=own), host, port)
+
     try:
-        return HardwareListener(HardwareDevice(load(), chosen), host, port)
+        return listen(chosen)
     except ForeignAddressError as error:
         allowed = chosen.each_port() or [replace(chosen, device=error.owner)]
         if not (owners := [each for each in allowed if each.device == error.owner]):
             raise
-    return HardwareListener(HardwareDevice(load(), owners[0]), host, port)
+    return listen(owners[0])
 
 
 def open_ports(

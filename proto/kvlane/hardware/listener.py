@@ -17,6 +17,7 @@ from typing import Any
 
 from kvlane.errors import ConfigError, VerbsError
 from kvlane.hardware.device import HardwareDevice
+from kvlane.hardware.port import OpenPort
 from kvlane.hardware.queue_pair import HardwareQp
 from kvlane.limits import ROCE_V2_UDP_PORT
 from kvlane.verbs.enums import Mtu, QpState
@@ -118,15 +119,25 @@ class HardwareCaller:
 
 
 class HardwareListener:
-    """Implements ``Listener``; the address must be one of the device's."""
+    """Implements ``Listener``; the address must be one of the device's. It listens again whenever
+    the device's port has been opened again."""
+
+    failure = ""
 
     def __init__(self, device: HardwareDevice, host: str, port: int) -> None:
         """Listen, or close the device and raise ``ConfigError``."""
         self.device, self._callers = device, dict[int, HardwareCaller]()
+        self._host = host
+        self.port = port
+        self._id = c_void_p()
+        device.port.pause = device.hold
         with ExitStack() as undo:
             undo.callback(device.close)
             try:
-                self._listen(host, port, undo)
+                self._open_channel(undo)
+                undo.callback(self.suspend)
+                device.port.add_user(self)
+                undo.callback(device.port.remove_user, self)
             except (OSError, VerbsError) as error:
                 raise ConfigError(
                     f"cannot listen at {host} port {port} ({error}); install librdmacm, load the "
@@ -134,21 +145,31 @@ class HardwareListener:
                 ) from error
             self._resources = undo.pop_all()
 
-    def _listen(self, host: str, port: int, undo: ExitStack) -> None:
+    def _open_channel(self, undo: ExitStack) -> None:
         library = self._library = ctypes.CDLL("librdmacm.so.1", use_errno=True)
         library.rdma_create_event_channel.restype = POINTER(c_int)
         library.rdma_get_src_port.restype = ctypes.c_uint16
         channel = self._channel = library.rdma_create_event_channel()
         _require(not channel, "opening the connection manager")
         undo.callback(library.rdma_destroy_event_channel, channel)
-        self.fd, own = int(channel[0]), c_void_p()
+        self.fd = int(channel[0])
         os.set_blocking(self.fd, False)
-        _require(library.rdma_create_id(channel, byref(own), None, _TCP_SPACE), "creating an ID")
-        undo.callback(library.rdma_destroy_id, own)
-        _require(library.rdma_bind_addr(own, _socket_address(host, port)), "binding")
-        self._require_own(own, host)
+
+    def resume(self, _opened: OpenPort) -> None:
+        """Listen with a new ID, because one that is bound to a card ends with its reset."""
+        library, own = self._library, self._id
+        created = library.rdma_create_id(self._channel, byref(own), None, _TCP_SPACE)
+        _require(created, "creating an ID")
+        _require(library.rdma_bind_addr(own, _socket_address(self._host, self.port)), "binding")
+        self._require_own(own, self._host)
         _require(library.rdma_listen(own, _BACKLOG), "listening")
         self.port = socket.ntohs(library.rdma_get_src_port(own))
+
+    def suspend(self) -> None:
+        """Stop listening."""
+        own, self._id = self._id, c_void_p()
+        if own:
+            self._library.rdma_destroy_id(own)
 
     def _require_own(self, bound: c_void_p, host: str) -> None:
         """Raise ``ForeignAddressError`` if the ID is bound to another device."""

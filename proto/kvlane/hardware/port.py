@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import logging
 import threading
-from contextlib import ExitStack, suppress
+from collections.abc import Callable
+from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
 from dataclasses import dataclass
 from typing import Any, Protocol
 
@@ -45,17 +46,17 @@ class OpenPort:
 
 
 class PortUser(Protocol):
-    """A device, as its port sees it."""
+    """A device or a listener, as its port sees it."""
 
     @property
     def failure(self) -> str:
         """The fault that has stopped its data path, or an empty text."""
 
     def resume(self, opened: OpenPort) -> None:
-        """Create its completion queues."""
+        """Create its objects on the port."""
 
     def suspend(self) -> None:
-        """Destroy its queue pairs and completion queues."""
+        """Destroy them, before the port closes."""
 
 
 class HardwarePort:
@@ -74,6 +75,8 @@ class HardwarePort:
         self.opened: OpenPort | None = None
         self._waiting = PortHealth()
         """The reason why it is not open."""
+        self.pause: Callable[[], AbstractContextManager[object]] = nullcontext
+        """Stops, for a recovery, a thread that creates objects while it holds its data path."""
         self._incident = ""
         self._addresses: tuple[object, tuple[PortAddress, ...]] = None, ()
 
@@ -105,8 +108,12 @@ class HardwarePort:
             undo.pop_all()
             self.options = chosen.options
             if not self._wanted.device:  # the other cards may be on other networks
-                self._wanted = chosen.options
+                self.stay()
             self.opened = opened
+
+    def stay(self) -> None:
+        """Take no other port than the present one from now on."""
+        self._wanted = self.options
 
     def open_or_wait(self) -> None:
         """Open the port, or leave that to ``recover``. Only wrong settings raise."""
@@ -117,13 +124,14 @@ class HardwarePort:
 
     def recover(self) -> None:
         """Close a port that has failed, or that another can replace, and try to open it."""
-        if not (self.recovers and self._lock.acquire(blocking=False)):
-            return
-        try:
-            if self._users:
-                self._recover()
-        finally:
-            self._lock.release()
+        with self.pause():
+            if not (self.recovers and self._lock.acquire(blocking=False)):
+                return
+            try:
+                if self._users:
+                    self._recover()
+            finally:
+                self._lock.release()
 
     def _recover(self) -> None:
         if (opened := self.opened) is not None:
@@ -164,14 +172,14 @@ class HardwarePort:
                 each.close()
 
     def add_user(self, user: PortUser) -> None:
-        """Enter a new device."""
+        """Enter a new user, unless it fails to begin."""
         with self._lock:
-            self._users.append(user)
             if self.opened is not None:
                 user.resume(self.opened)
+            self._users.append(user)
 
     def remove_user(self, user: PortUser) -> None:
-        """Remove a device that has closed its objects."""
+        """Remove a user that has closed its objects."""
         with self._lock:
             self._users.remove(user)
             if not self._users and (opened := self.opened) is not None:
@@ -215,8 +223,6 @@ class HardwarePort:
         failure = events.failure and f"{self.name} {events.failure}"
         for user in self._users:
             failure = failure or (user.failure and f"{self.name}: {user.failure}")
-        if failure and not self.recovers:
-            failure += ", and a listener on it needs a restart of the agent"
         try:
             now = port_now(self.binding, opened.chosen)
             version = events, events.count, now.gid, now.lid

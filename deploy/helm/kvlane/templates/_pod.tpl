@@ -113,7 +113,7 @@ spec:
       securityContext: {{ mergeOverwrite $ofAgent $given | toJson }}
       resources: {{ toJson $sized.resources }}
       # Liveness is answered from the start's first moment, so this covers only Python's imports.
-      # Readiness waits for kernels, files, a restore, and a missing link, device or address.
+      # Readiness waits for kernels, files, a restore and a missing address, but not for an RDMA port.
       startupProbe:
         grpc: {port: 50059, service: liveness}
         periodSeconds: 5
