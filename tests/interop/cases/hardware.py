@@ -54,9 +54,8 @@ def run(ends: Ends, report: Report) -> None:
     try:
         with report.cell("a port fails", "ibverbs", "emulator to rxe"):
             _failover(ends)
-        with report.cell("a port is down", "ibverbs", RXE):
-            shell(ends, "ip link set port1 down")
-            _refused(ends, [*_AGENT, "--set=device.options.device=rxe1"], "ip link set IFACE up")
+        with report.cell("a port comes late", "ibverbs", "emulator to rxe"):
+            _late_port(ends)
     finally:
         shell(ends, "for n in 1 2; do rdma link delete rxe$n; ip link delete port$n; done")
 
@@ -125,5 +124,33 @@ def _failover(ends: Ends) -> None:
             require(found.ok.all() and np.array_equal(into, blocks[rows]), "blocks are wrong")
             shell(ends, "ip link set port1 up")
             _until(lambda: "nic_port_down" not in operator.stats().conditions, "rxe1 stays down")
+    except KvlaneError as error:
+        raise MismatchError(str(error)) from error
+
+
+def _late_port(ends: Ends) -> None:
+    """The agent starts without its device, which then comes with its link down."""
+    device = {"verbs": "ibverbs", "options": {"device": "rxe1"}}
+    config = host_driver.DriverConfig(device_options=ON_THE_WIRE, control_timeout_ms=30_000)
+    key, block = bytes(32), np.random.default_rng(2).integers(0, 256, 4096, np.uint8)
+
+    def outage() -> str:
+        return operator.stats().conditions.get("nic_port_down", "")
+
+    shell(ends, "rdma link delete rxe1; ip link set port1 down")
+    try:
+        with (
+            agent_at(ends, RXE, device=device) as control,
+            closing(ControlClient(control, 30_000)) as operator,
+        ):
+            _until(lambda: "there is no 'rxe1'" in outage(), "no condition names the device")
+            shell(ends, "rdma link add rxe1 type rxe netdev port1")
+            _until(lambda: "ip link set IFACE up" in outage(), "no condition names the link")
+            shell(ends, "ip link set port1 up")
+            _until(lambda: not outage(), "rxe1 stays down")
+            with host_driver.connect_sync(control, config=config) as dpu:
+                require(dpu.store([key], [block]).ok.all(), "the store failed")
+                found = dpu.retrieve([key], [into := np.zeros_like(block)])
+                require(found.ok.all() and np.array_equal(into, block), "the block is wrong")
     except KvlaneError as error:
         raise MismatchError(str(error)) from error
