@@ -7,6 +7,7 @@ import pytest
 
 from dpu_agent.features.cluster import copies
 from dpu_agent.features.cluster.checkup import Checkup
+from dpu_agent.features.cluster.transport_choice import TransportChoice
 from dpu_agent.offload.key_directory import KeyDirectory
 from kvlane.capsule import KeyStatus
 from kvlane.cluster.copies import RepairSchedule
@@ -89,7 +90,8 @@ def test_a_broken_link_is_named_and_then_delays_no_store(new_cluster):
     first, _, faulty = (cluster := new_cluster(ADDRESSES, 2)).start(3)
     assert cluster.commit(faulty)
     address, network = faulty.agent.member.node.mail.address, cluster.site.network
-    checkup = Checkup(first.agent.member.edge, None, (), TIMINGS["local"])
+    edge = first.agent.member.edge
+    checkup = Checkup(edge, TransportChoice(edge, {"udp": None}), (), TIMINGS["local"])
     a_link_is_broken(cluster, faulty)
     first.agent.loop.create_task(checkup.keep_checking())
     cluster.wait(40)
