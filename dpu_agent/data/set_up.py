@@ -79,8 +79,8 @@ class SetUpThreads:
     def __init__(self) -> None:
         self._threads: set[threading.Thread] = set()
 
-    async def run(self, make: Callable[[], T], undo: Callable[[T], object] = lambda _: None) -> T:
-        """Return the result of ``make``. If the caller gives up, ``undo`` gets it instead."""
+    def start(self, make: Callable[[], T]) -> Future[T]:
+        """Begin a call, or raise ``CapacityError``."""
         future: Future[T] = Future()
         future.set_running_or_notify_cancel()
 
@@ -101,6 +101,11 @@ class SetUpThreads:
             raise CapacityError(
                 "Linux refuses the agent a thread; raise its limit of tasks or memory"
             ) from error
+        return future
+
+    async def run(self, make: Callable[[], T], undo: Callable[[T], object] = lambda _: None) -> T:
+        """Return the result of ``make``. If the caller gives up, ``undo`` gets it instead."""
+        future = self.start(make)
         try:
             return await asyncio.wrap_future(future)
         except asyncio.CancelledError:

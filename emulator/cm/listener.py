@@ -48,11 +48,23 @@ class EmulatedCaller:
         self.private_data = request.req.private_data[HEADER_BYTES:]
         self.reads = request.req.responder_resources
         self.on_leave: Callable[[], None] = lambda: None
+        self._psn: int | None = None
+        """The first PSN that this end expects, once its queue pair is connected."""
+
+    def connect(self, qp: Any) -> None:
+        """Connect the queue pair."""
+        request = self._request
+        psn = qp.endpoint.psn
+        _connect(qp, request.gid, request.req, psn, request.req.path_mtu)
+        self._psn = psn
 
     def accept(self, qp: Any, private_data: bytes) -> None:
-        """Connect the queue pair, and send the REP."""
-        request, psn = self._request, qp.endpoint.psn
-        _connect(qp, request.gid, request.req, psn, request.req.path_mtu)
+        """Send the REP."""
+        if self._psn is None:
+            self.connect(qp)
+        request = self._request
+        psn = self._psn
+        assert psn is not None
         reads = min(request.req.initiator_depth, _READS), min(self.reads, _READS)
         rep = cm.Rep(0, 0, qp.endpoint.qp_num, psn, *reads, _RETRIES, private_data=private_data)
         self._port.manager.accept(request.comm_id, rep, time.monotonic_ns())

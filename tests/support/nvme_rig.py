@@ -155,6 +155,9 @@ class Target(Subsystem):
     def on_loop(self, work):
         return work
 
+    async def set_up(self, make):
+        return make()
+
     def note_refusal(self, host, reason):
         self.blocks.refusals.append(reason)
 

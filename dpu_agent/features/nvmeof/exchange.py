@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import logging
 from collections import defaultdict
+from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any, Protocol
 
 from dpu_agent.config.nvmeof import PortAddress
@@ -11,11 +14,14 @@ from dpu_agent.features.nvmeof.limits import (
     IN_CAPSULE_BYTES,
     MAX_ADMIN_DATA_BYTES,
 )
-from dpu_agent.features.nvmeof.tasks import Allowance
+from dpu_agent.features.nvmeof.tasks import Allowance, Tasks
 from dpu_agent.features.nvmeof.wire import NvmeCommand, NvmeStatusError, Status
-from kvlane.errors import TransferError
+from kvlane.errors import KvlaneError, TransferError
 from kvlane.system.anonymous_pages import anonymous_memory
-from kvlane.verbs.protocols import MemoryRegion
+from kvlane.verbs.enums import AccessFlags
+from kvlane.verbs.protocols import Device, MemoryRegion, register_payload
+
+_log = logging.getLogger(__name__)
 
 
 class QueueEndedError(TransferError):
@@ -39,7 +45,11 @@ def buffer_bytes(nbytes: int) -> int:
 class Buffers:
     """Keeps idle buffers, because new pages cost more than a copy."""
 
-    def __init__(self) -> None:
+    def __init__(self, tasks: Tasks, set_up: Callable[[Callable[[], Any]], Awaitable[Any]]) -> None:
+        self._tasks = tasks
+        self._set_up = set_up
+        self._thread = Allowance(1)
+        """One set-up thread at a time registers and deregisters."""
         self._idle: defaultdict[int, list[Buffer]] = defaultdict(list)
         self._idle_bytes = 0
 
@@ -57,7 +67,28 @@ class Buffers:
         while self._idle_bytes > IDLE_BUFFER_BYTES:
             size = max(self._idle, key=lambda each: each * len(self._idle[each]))
             if region := self.take(size).region:
-                region.close()
+                self._tasks.ready.append(self._deregister(region))
+
+    async def lkey_of(self, buffer: Buffer, device: Device) -> int:
+        """Return a buffer's key, and register it at its first use."""
+        if buffer.region is None:
+            register = partial(register_payload, device, buffer.memory, AccessFlags.LOCAL_WRITE)
+            buffer.region = await self._in_turn(register)
+        assert buffer.region is not None
+        return buffer.region.lkey
+
+    async def _deregister(self, region: MemoryRegion) -> None:
+        try:
+            await self._in_turn(region.close)
+        except KvlaneError as error:
+            _log.warning("an NVMe buffer stays registered until the agent stops: %s", error)
+
+    async def _in_turn(self, verb: Callable[[], Any]) -> Any:
+        await self._thread.take(1)
+        try:
+            return await self._set_up(verb)
+        finally:
+            self._thread.give_back(1)
 
 
 class QueueLink(Protocol):

@@ -22,7 +22,7 @@ from dpu_agent.features.nvmeof.sessions import BridgeSession
 from dpu_agent.features.nvmeof.subsystem import Subsystem
 from dpu_agent.features.nvmeof.tasks import Promise
 from dpu_agent.features.nvmeof.wire import NvmeStatusError, Status
-from kvlane.errors import VerbsError
+from kvlane.errors import KvlaneError
 
 ROWS_BYTES = records.ROW_COUNT * records.COMMAND_BYTES
 _TICK_NS = 250_000_000
@@ -61,10 +61,10 @@ class Links:
             self._tick(now)
         return self.subsystem.tasks.run()
 
-    def lend(self, link: Link, row: Any) -> None:
+    async def lend(self, link: Link, row: Any) -> None:
         """Give a lane a buffer for one command. The lane keeps it for later ones."""
         buffer = self.subsystem.buffers.take(row.buffer_bytes)
-        row.lkey = link.lkey_of(buffer)
+        row.lkey = await link.lkey_of(buffer)
         row.buffer, self._lent[buffer.address] = buffer.address, buffer
 
     def _tick(self, now: int) -> None:
@@ -116,7 +116,7 @@ class Link(ABC):
         """Raise ``NvmeStatusError`` unless the command describes at least so many bytes."""
 
     @abstractmethod
-    def lkey_of(self, buffer: Buffer) -> int:
+    async def lkey_of(self, buffer: Buffer) -> int:
         """Return the key by which the NIC reaches a buffer, if there is a NIC."""
 
     @abstractmethod
@@ -144,7 +144,7 @@ class Link(ABC):
             exchange = Exchange(self, self._subsystem.buffers, command_of(row), inline, row)
             self.queue.take(exchange, is_damaged=bool(row.is_damaged))
         elif row.state == _UNBUFFERED:
-            self._lend(row)
+            self._subsystem.tasks.ready.append(self._lend(row))
         elif row.state == _WITH_MEMBER:
             self._subsystem.tasks.ready.append(self._ask_member(row))
         else:
@@ -163,10 +163,10 @@ class Link(ABC):
             _log.exception("an NVMe command has failed")
         kernels.resume(row.address, int(State.RESPONDED))
 
-    def _lend(self, row: Any) -> None:
+    async def _lend(self, row: Any) -> None:
         try:
-            self._links.lend(self, row)
-        except (OSError, VerbsError) as error:
+            await self._links.lend(self, row)
+        except (OSError, KvlaneError) as error:
             self.queue.close(f"there is no memory for a value ({error})")
         kernels.resume(row.address, int(State.BUFFERED if row.buffer else State.ENDED))
 
@@ -228,10 +228,11 @@ class Link(ABC):
         """End a command that Python has run."""
         kernels.resume(exchange.row.address, _ENDED)
 
-    def _move(self, row: Any, state: int, buffer: Buffer | None, nbytes: int) -> Promise[None]:
+    async def _move(self, row: Any, state: int, buffer: Buffer | None, nbytes: int) -> None:
         row.payload_bytes = nbytes
         if buffer is not None and nbytes:
-            row.payload, row.lkey = buffer.address, self.lkey_of(buffer)
+            row.payload = buffer.address
+            row.lkey = await self.lkey_of(buffer)
         moved = self._awaited[row.address] = Promise[None]()
         kernels.resume(row.address, state)
-        return moved
+        await moved

@@ -85,19 +85,23 @@ class Ports:
             for fd in self._servers:
                 self._poller.modify(fd, select.EPOLLIN)
         links.bridges.record.python_at = links.tick_at
-        has_room = self.connection_count < MAX_CONNECTIONS
-        has_worked = self._rdma is not None and self._rdma.step(now, has_room=has_room)
+        has_worked = self._rdma is not None and self._rdma.step(now)
         for fd, _ in self._poller.poll(0) if self._servers else ():
             if fd in self._servers:
                 self._accept(*self._servers[fd])
         return links.step(now) or has_worked
 
-    def close(self) -> None:
-        """End all connections and stop listening; the lanes have stopped."""
+    def end_connections(self) -> None:
+        """End all connections; the lanes have stopped."""
         for link in list(self._links.each.values()):
             link.queue.close()
             link.free()
         self._subsystem.tasks.run()
+
+    def close(self) -> None:
+        """Stop listening; the set-up threads have ended."""
+        if self._rdma is not None:
+            self._rdma.drop_callers()
         self._resources.close()
 
     def _accept(self, server: socket.socket, port: PortAddress) -> None:

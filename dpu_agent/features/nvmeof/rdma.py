@@ -6,6 +6,9 @@ import ctypes
 import itertools
 import logging
 import struct
+from collections.abc import Callable
+from contextlib import ExitStack
+from functools import partial
 
 import numpy as np
 
@@ -20,14 +23,19 @@ from dpu_agent.features.nvmeof.data.records import (
     Wanted,
 )
 from dpu_agent.features.nvmeof.exchange import Buffer, Exchange
-from dpu_agent.features.nvmeof.limits import MAX_QUEUE_ENTRIES, MAX_RDMA_CONNECTIONS, STALL_NS
+from dpu_agent.features.nvmeof.limits import (
+    MAX_CONNECTIONS,
+    MAX_QUEUE_ENTRIES,
+    MAX_RDMA_CONNECTIONS,
+    STALL_NS,
+)
 from dpu_agent.features.nvmeof.link import ROWS_BYTES, Link, Links
 from dpu_agent.features.nvmeof.queues import QueueState
 from dpu_agent.features.nvmeof.wire import COMMAND, NvmeStatusError, Status
-from kvlane.errors import VerbsError
+from kvlane.errors import KvlaneError
 from kvlane.verbs.enums import AccessFlags, WcStatus
 from kvlane.verbs.listening import Listener, RdmaCaller
-from kvlane.verbs.protocols import QpOptions, register_payload
+from kvlane.verbs.protocols import CompletionQueue, Device, QpOptions
 from kvlane.verbs.records import RECV_WR, new_records
 
 _MOST_READS = 16
@@ -38,22 +46,36 @@ _BAD_LENGTH, _BAD_FORMAT, _BAD_SEND_QUEUE, _NO_RESOURCES, _BAD_READS = 1, 2, 4, 
 _log = logging.getLogger(__name__)
 
 
+class _Queues:
+    """A connected queue pair with its registered rows and inbox. A set-up thread makes it."""
+
+    def __init__(
+        self, device: Device, cq: CompletionQueue, caller: RdmaCaller, entries: int
+    ) -> None:
+        options = QpOptions(2 * POSTED + 1, entries, min(caller.reads, _MOST_READS))
+        self.memory = device.alloc(ROWS_BYTES + entries * COMMAND.size)
+        with ExitStack() as undo:
+            self.region = device.register(self.memory, AccessFlags.LOCAL_WRITE)
+            undo.callback(self.region.close)
+            self.qp = device.create_qp(cq, options)
+            undo.callback(self.qp.close)
+            caller.connect(self.qp)
+            self.close = undo.pop_all().close
+
+
 class RdmaLink(Link):
     """The queue pair of one queue. The first lane posts and takes its work requests."""
 
-    def __init__(self, port: RdmaPort, caller: RdmaCaller, entries: int) -> None:
-        self._port, self._caller, self._device = port, caller, port.listener.device
-        memory = self._device.alloc(ROWS_BYTES + entries * COMMAND.size)
-        super().__init__(port.links, port.address, memory)
-        self._region = self._device.register(memory, AccessFlags.LOCAL_WRITE)
-        options = QpOptions(2 * POSTED + 1, entries, min(caller.reads, _MOST_READS))
-        try:
-            self._qp = self._device.create_qp(port.cq, options)
-        except VerbsError:
-            self._region.close()
-            raise
+    def __init__(self, port: RdmaPort, caller: RdmaCaller, queues: _Queues) -> None:
+        super().__init__(port.links, port.address, queues.memory)
+        self._port = port
+        self._caller = caller
+        self._queues = queues
+        self._device = port.listener.device
         record = self.record
-        record.is_rdma, record.qp, record.lkey = 1, self._qp.handle, self._region.lkey
+        record.is_rdma = 1
+        record.qp = queues.qp.handle
+        record.lkey = queues.region.lkey
         record.inbox, record.work_id = record.commands + ROWS_BYTES, port.enter(self.address)
         caller.on_leave = self.queue.close
         self.start()
@@ -63,9 +85,9 @@ class RdmaLink(Link):
         receives, slots = new_records(RECV_WR, entries), np.arange(entries)
         receives.wr_id = self.record.work_id - SEND_SLOT + slots
         receives.local_addr = self.record.inbox + slots * COMMAND.size
-        receives.length, receives.lkey = COMMAND.size, self._region.lkey
-        self._qp.post_recv(receives)
-        self._caller.accept(self._qp, wire.RDMA_REPLY.pack(0, entries))
+        receives.length, receives.lkey = COMMAND.size, self.record.lkey
+        self._queues.qp.post_recv(receives)
+        self._caller.accept(self._queues.qp, wire.RDMA_REPLY.pack(0, entries))
 
     def tick(self) -> None:
         """Check the deadlines. An empty WRITE finds out whether a silent host's NIC is there."""
@@ -83,17 +105,14 @@ class RdmaLink(Link):
         if exchange.command.descriptor & 0xFF_FFFF < nbytes:
             raise NvmeStatusError(Status.SGL_LENGTH_INVALID)
 
-    def lkey_of(self, buffer: Buffer) -> int:
+    async def lkey_of(self, buffer: Buffer) -> int:
         """Register a buffer at its first use."""
-        if buffer.region is None:
-            buffer.region = register_payload(self._device, buffer.memory, AccessFlags.LOCAL_WRITE)
-        return buffer.region.lkey
+        return await self._subsystem.buffers.lkey_of(buffer, self._device)
 
     def close(self) -> None:
         """Destroy the queue pair, and only then end the transfers, which frees their buffers."""
         self._port.leave(self.record.work_id)
-        self._qp.close()
-        self._region.close()
+        self._queues.close()
         self._caller.close()
         self._want(Wanted.DROP)
 
@@ -117,6 +136,8 @@ class RdmaPort:
         requests = MAX_QUEUE_ENTRIES + 2 * POSTED + 1
         self.cq = listener.device.create_cq(MAX_RDMA_CONNECTIONS * requests)
         self._serials = itertools.count(1)
+        self._is_waiting: dict[RdmaCaller, bool] = {}
+        """The callers in set-up, and for each whether its host still waits."""
         bridges, calls = links.bridges, listener.device.calls
         self._target = target = bridges.record
         self._table = (ctypes.c_int64 * MAX_RDMA_CONNECTIONS).from_address(target.links)
@@ -126,10 +147,10 @@ class RdmaPort:
         target.nic_sleep = calls.sleep
         target.nic_idle = calls.sleep if listener.fd >= 0 else bridges.callbacks.add(self._idle)
 
-    def step(self, now: int, *, has_room: bool) -> bool:
+    def step(self, now: int) -> bool:
         """Take in a new host; return whether there was one."""
         if (caller := self.listener.next_caller()) is not None:
-            self._greet(caller, has_room)
+            self._greet(caller)
             self.links.bridges.want_python()
         if self.listener.fd < 0:
             self._target.python_at = now + _LOOK_EVERY_NS
@@ -152,7 +173,12 @@ class RdmaPort:
         self._target.is_python_wanted = 1
         return 0
 
-    def _greet(self, caller: RdmaCaller, has_room: bool) -> None:
+    def _has_room(self, besides: int) -> bool:
+        """Return whether one more connection fits, after so many others."""
+        free = min(MAX_CONNECTIONS - len(self.links.each), list(self._table).count(0))
+        return free > besides
+
+    def _greet(self, caller: RdmaCaller) -> None:
         data = caller.private_data
         form, _, _, last, _ = wire.RDMA_REQUEST.unpack_from(data.ljust(wire.RDMA_REQUEST.size))
         checks = {
@@ -160,16 +186,39 @@ class RdmaPort:
             _BAD_FORMAT: form == 0,
             _BAD_SEND_QUEUE: 0 < last < MAX_QUEUE_ENTRIES,
             _BAD_READS: caller.reads > 0,
-            _NO_RESOURCES: has_room and 0 in self._table,
+            _NO_RESOURCES: self._has_room(len(self._is_waiting)),
         }
-        link = None
-        if not (status := next((each for each, holds in checks.items() if not holds), 0)):
-            try:
-                link = RdmaLink(self, caller, last + 1)
-                link.accept(last + 1)
+        if status := next((each for each, holds in checks.items() if not holds), 0):
+            self._reject(caller, status)
+            caller.close()
+            return
+        self._is_waiting[caller] = True
+        caller.on_leave = partial(self._is_waiting.__setitem__, caller, False)
+        self.links.subsystem.tasks.ready.append(self._connect(caller, last + 1))
+
+    async def _connect(self, caller: RdmaCaller, entries: int) -> None:
+        make = partial(_Queues, self.listener.device, self.cq, caller, entries)
+        end: Callable[[], None] = caller.close
+        try:
+            queues = await self.links.subsystem.agent.set_up(make)
+            if self._is_waiting[caller] and self._has_room(0):
+                link = RdmaLink(self, caller, queues)
+                end = link.queue.close
+                link.accept(entries)
+                del self._is_waiting[caller]
                 return
-            except VerbsError as error:
-                _log.warning("an NVMe/RDMA connection cannot be accepted: %s", error)
+            queues.close()
+        except (OSError, KvlaneError) as error:
+            _log.warning("an NVMe/RDMA connection cannot be accepted: %s", error)
+        del self._is_waiting[caller]
+        self._reject(caller, _NO_RESOURCES)
+        end()
+
+    def _reject(self, caller: RdmaCaller, status: int) -> None:
         self.links.subsystem.counts["nvmeof_failed_connections"] += 1
-        caller.reject(struct.pack("<HH", 0, status or _NO_RESOURCES))
-        caller.close() if link is None else link.queue.close()
+        caller.reject(struct.pack("<HH", 0, status))
+
+    def drop_callers(self) -> None:
+        """Close the callers whose set-up has outlasted the lane."""
+        while self._is_waiting:
+            self._is_waiting.popitem()[0].close()

@@ -49,6 +49,9 @@ class AgentSide(Protocol):
     def on_loop(self, work: Coroutine[Any, Any, T]) -> Awaitable[T]:
         """Run work on the agent's loop."""
 
+    def set_up(self, make: Callable[[], T]) -> Awaitable[T]:
+        """Make a slow call of the NIC in another thread; raise ``CapacityError`` without one."""
+
     def note_refusal(self, host: str, reason: str) -> None:
         """Audit a refused host."""
 
@@ -75,7 +78,8 @@ class Subsystem:
         self.namespaces = {each.id: Values(name, each) for name, each in config.served().items()}
         self.ports: list[PortAddress] = []
         self.controllers: dict[int, Controller] = {}
-        self.tasks, self.buffers = Tasks(), Buffers()
+        self.tasks = Tasks()
+        self.buffers = Buffers(self.tasks, agent.set_up)
         self.counts = Counter[str]()
         self.now = 0
         """The time in nanoseconds, which the edge sets before each input."""

@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 from dpu_agent.base.interface import Applicant, OpenedSession
 from dpu_agent.config.nvmeof import CMX, NvmeofConfig
 from dpu_agent.core.feature import AgentParts
+from dpu_agent.data.set_up import SetUpThreads
 from dpu_agent.data.worker import WorkerDeadError
 from dpu_agent.features.nvmeof.authentication import ChapKey, parse_keys
 from dpu_agent.features.nvmeof.bridge import Bridges
@@ -54,6 +55,7 @@ class NvmeTarget:
         config, agent = parts.config(), parts.agent
         settings, top = config.nvmeof, parts.tiers.ports[0]
         self._random = parts.environment.random
+        self._set_up = SetUpThreads()
         self._agent, self._loop = agent, asyncio.get_running_loop()
         self._listings, self._listing = Listings(top.stores), asyncio.Lock()
         for name in settings.served():
@@ -97,6 +99,8 @@ class NvmeTarget:
 
     def close(self) -> None:
         """Close the ports, after the agent's stop."""
+        self._ports.end_connections()
+        self._set_up.join()
         self._ports.close()
         self._bridges.close()
 
@@ -161,6 +165,13 @@ class NvmeTarget:
 
     def on_loop(self, work: Coroutine[Any, Any, T]) -> Promise[T]:
         """Run work on the agent's loop, for a task of the first lane."""
+        return self._promise_of(asyncio.run_coroutine_threadsafe(work, self._loop))
+
+    def set_up(self, make: Callable[[], T]) -> Promise[T]:
+        """Make a slow call of the NIC in another thread, for a task of the first lane."""
+        return self._promise_of(self._set_up.start(make))
+
+    def _promise_of(self, started: Future[T]) -> Promise[T]:
         pending: Promise[Any] = Promise()
 
         def hand_over(future: Future[T]) -> None:
@@ -170,5 +181,5 @@ class NvmeTarget:
             with suppress(WorkerDeadError):
                 self._lane.worker.call(lambda: pending.give(error or future.result(), error))
 
-        asyncio.run_coroutine_threadsafe(work, self._loop).add_done_callback(hand_over)
+        started.add_done_callback(hand_over)
         return pending

@@ -75,7 +75,7 @@ class TcpLink(Link):
         else:
             await super().fetch(exchange, buffer, nbytes)
 
-    def lkey_of(self, buffer: Buffer) -> int:  # noqa: ARG002
+    async def lkey_of(self, buffer: Buffer) -> int:  # noqa: ARG002
         """Return 0."""
         return 0
 

@@ -86,6 +86,7 @@ class HardwareCaller:
         # librdmacm has swapped both counts, so that they fit the call that accepts.
         self.reads, self._answered_reads = int(terms.initiator_depth), terms.responder_resources
         self.on_leave: Callable[[], None] = lambda: None
+        self._is_connected = False
 
     def _attributes(self, state: QpState) -> IbvQpAttr:
         attributes, mask = IbvQpAttr(qp_state=state), c_int()
@@ -93,8 +94,8 @@ class HardwareCaller:
         _require(result, "connecting")
         return attributes
 
-    def accept(self, qp: HardwareQp, private_data: bytes) -> None:
-        """Connect the queue pair by the negotiated attributes, and answer the peer."""
+    def connect(self, qp: HardwareQp) -> None:
+        """Connect the queue pair by the negotiated attributes."""
         path = self._attributes(QpState.RTR)
         route, mtu_bytes = path.ah_attr.grh, Mtu(path.path_mtu).nbytes
         qp.answer_from(route.sgid_index, self._attributes(QpState.RTS).sq_psn)
@@ -103,6 +104,12 @@ class HardwareCaller:
         lid = path.ah_attr.dlid if qp.endpoint.lid else 0
         peer = gid, ROCE_V2_UDP_PORT, path.dest_qp_num, path.rq_psn, mtu_bytes
         qp.connect(QpEndpoint(*peer, lid=lid))
+        self._is_connected = True
+
+    def accept(self, qp: HardwareQp, private_data: bytes) -> None:
+        """Answer the peer."""
+        if not self._is_connected:
+            self.connect(qp)
         reads = min(self._answered_reads, self.reads, _READS), min(self.reads, _READS)
         data = ctypes.cast(c_char_p(private_data), c_void_p), len(private_data)
         terms = _Terms(*data, *reads, 1, 0, _RETRIES, 0, qp.endpoint.qp_num)
@@ -130,7 +137,6 @@ class HardwareListener:
         self._host = host
         self.port = port
         self._id = c_void_p()
-        device.port.pause = device.hold
         with ExitStack() as undo:
             undo.callback(device.close)
             try:

@@ -8,8 +8,7 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable
-from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from typing import Any, Protocol
 
@@ -75,8 +74,6 @@ class HardwarePort:
         self.opened: OpenPort | None = None
         self._waiting = PortHealth()
         """The reason why it is not open."""
-        self.pause: Callable[[], AbstractContextManager[object]] = nullcontext
-        """Stops, for a recovery, a thread that creates objects while it holds its data path."""
         self._incident = ""
         self._addresses: tuple[object, tuple[PortAddress, ...]] = None, ()
 
@@ -124,14 +121,13 @@ class HardwarePort:
 
     def recover(self) -> None:
         """Close a port that has failed, or that another can replace, and try to open it."""
-        with self.pause():
-            if not (self.recovers and self._lock.acquire(blocking=False)):
-                return
-            try:
-                if self._users:
-                    self._recover()
-            finally:
-                self._lock.release()
+        if not (self.recovers and self._lock.acquire(blocking=False)):
+            return
+        try:
+            if self._users:
+                self._recover()
+        finally:
+            self._lock.release()
 
     def _recover(self) -> None:
         if (opened := self.opened) is not None:

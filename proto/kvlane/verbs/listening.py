@@ -1,6 +1,7 @@
 """A listener of RDMA's connection manager, for protocols whose hosts connect by IP address.
 
-One thread uses a listener and its callers. Errors are ``kvlane.errors.VerbsError``.
+One thread uses a listener and its callers, but for ``connect``. Errors are
+``kvlane.errors.VerbsError``.
 """
 
 from __future__ import annotations
@@ -20,8 +21,11 @@ class RdmaCaller(Protocol):
     on_leave: Callable[[], None]
     """Called from ``Listener.next_caller`` when the peer has disconnected or given up."""
 
+    def connect(self, qp: Any) -> None:
+        """Connect a new queue pair of the listener's device, which is slow; any thread may call."""
+
     def accept(self, qp: Any, private_data: bytes) -> None:
-        """Connect a new queue pair of the listener's device, and answer the peer."""
+        """Answer the peer. This connects the queue pair unless ``connect`` has."""
 
     def reject(self, private_data: bytes) -> None:
         """Refuse the request; ``close`` must still follow."""
