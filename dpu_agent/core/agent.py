@@ -38,6 +38,7 @@ from dpu_agent.core.lane import Lane, read_counters
 from dpu_agent.core.load_meter import LoadMeter
 from dpu_agent.core.nic_ports import NicPorts, Readings
 from dpu_agent.core.replicas import Replicas
+from dpu_agent.core.session_lanes import SessionLanes
 from dpu_agent.core.session_transports import SessionTransports
 from dpu_agent.core.sessions import HostSession, SessionTable
 from dpu_agent.data.blocks import Blocks
@@ -62,7 +63,6 @@ from kvlane.errors import CapacityError, PermissionDeniedError, SessionNotFoundE
 from kvlane.namespace import Namespace
 from kvlane.seams import Clock
 from kvlane.verbs.backends import transport_of_device
-from kvlane.verbs.endpoint import PortAddress
 from kvlane.verbs.health import WatchedDevice
 from kvlane.verbs.protocols import Device, QpEndpoint
 
@@ -130,8 +130,6 @@ class Agent:
         self._table = SessionTable(max_sessions=limits.max_sessions, id_base=id_base)
         self._graces: dict[int, asyncio.TimerHandle] = {}
         self._background: set[asyncio.Task[None]] = set()
-        self._lane_of: dict[int, Lane] = {}
-        self._gid_of: dict[int, bytes] = {}
         self._tenants, self._tenant_table = TenantRows(), Tenants({})
         self._without_descriptors, files = 0, lower.nvme if lower else None
         self.supervisor = supervisor or Supervisor()
@@ -156,8 +154,8 @@ class Agent:
         self.purge: Callable[[KeyArray], Coroutine[Any, Any, bool]] | None = None
         self._lanes: list[Lane] = []
         self._start_parts(ports, spin_us)
-        self._nvme_lanes: list[Lane] = []
         self.nic_ports = NicPorts(self._lanes)
+        self._session_lanes = SessionLanes(self.nic_ports, clock)
         self.transports = SessionTransports(self._lanes, self.nic_ports, self.guard.sessions)
         self.conditions.sources += self.nic_ports.causes, self.transports.causes
         self.load = LoadMeter(self._lanes, self._stores, files, self._table.__len__)
@@ -206,7 +204,7 @@ class Agent:
         """Start a lane for NVMe hosts, before anything is set up in all lanes."""
         pool = PayloadPool(device, blocks.pool.arena)
         lane = self._new_lane(replace(blocks, pool=pool), 0, self._limits.max_sessions)
-        self._nvme_lanes.append(lane)
+        self._session_lanes.nvme.append(lane)
         self._lanes.append(lane)
         self._equip(lane)
         return lane
@@ -235,7 +233,7 @@ class Agent:
         self._require_descriptors()
         self.conditions.require_memory()
         depth = min(queue_depth, self.max_queue_depth)
-        lanes = self._lanes_for(applicant, endpoint)
+        lanes = self._session_lanes.candidates(applicant, endpoint)
         session_id = self._table.attach(client_name, namespace).session_id
         self.guard.sessions[session_id] = applicant
         tenant = self._tenants.row_of(namespace.name)
@@ -250,7 +248,7 @@ class Agent:
         async def open_in(lane: Lane) -> OpenedSession:
             nonlocal terms
             if applicant.is_nvme_host:  # its lanes' devices are bridges, with no slow verb
-                local = await self._run_with(lane, adopt)
+                local = await self._session_lanes.run_with(lane, adopt)
                 return OpenedSession(session_id, local, depth, steps.text, [])
             queues = await lane.connect(endpoint, depth, protects=terms.protects)
             try:
@@ -266,7 +264,9 @@ class Agent:
             return OpenedSession(session_id, local, depth, steps.text, probed)
 
         try:
-            opened = await self._open_in_first(lanes, session_id, endpoint.gid, open_in)
+            opened = await self._session_lanes.open_in_first(
+                lanes, session_id, endpoint.gid, open_in
+            )
         except BaseException:
             self._table.abandon(session_id)
             self.guard.sessions.pop(session_id, None)
@@ -287,55 +287,6 @@ class Agent:
         )
         return opened
 
-    def _lanes_for(self, who: Applicant, host: QpEndpoint) -> list[Lane]:
-        if who.is_nvme_host:
-            return self._nvme_lanes[:1]
-        if lanes := self.nic_ports.lanes_for(
-            PortAddress(host.gid, host.lid), self._clock(), who.transport
-        ):
-            return lanes
-        raise CapacityError("the agent's NIC has failed; see its status, and connect again later")
-
-    def _lanes_with(self, lane: Lane) -> list[Lane]:
-        """Return where a lane's sessions are open: an NVMe host's are in all NVMe lanes."""
-        return self._nvme_lanes if lane in self._nvme_lanes else [lane]
-
-    async def _run_with(self, lane: Lane, function: Callable[[Lane], T]) -> T:
-        """Run a function in those lanes, before any later one; return the first result."""
-        calls = [each.worker.call(partial(function, each)) for each in self._lanes_with(lane)]
-        return (await asyncio.gather(*map(asyncio.wrap_future, calls)))[0]
-
-    def _close_soon(self, lane: Lane, session_id: int) -> None:
-        for each in self._lanes_with(lane):
-            each.worker.call(partial(each.server.close, session_id))
-
-    async def _open_in_first(
-        self,
-        lanes: list[Lane],
-        session_id: int,
-        gid: bytes,
-        open_in: Callable[[Lane], Awaitable[T]],
-    ) -> T:
-        """Open a session in the first of these lanes whose port reaches the host."""
-        lane, *others = lanes
-        lane.sessions += 1
-        self._lane_of[session_id], self._gid_of[session_id] = lane, gid
-        try:
-            opened = await open_in(lane)
-        except BaseException as error:
-            is_wanted = session_id in self._lane_of  # else it was closed meanwhile
-            if is_wanted:
-                self._leave_lane(session_id, has_failed=True)
-            # After a cancellation the open may still run; this close runs after it.
-            self._close_soon(lane, session_id)
-            if not (others and is_wanted and isinstance(error, VerbsError)):
-                raise
-            _log.warning("sessions/%d tries another port: %s", session_id, error)
-            return await self._open_in_first(others, session_id, gid, open_in)
-        if isinstance(lane.device, WatchedDevice):
-            _log.info("sessions/%d uses %s", session_id, lane.device.port_name)
-        return opened
-
     async def watch_ports(self) -> None:
         """End the sessions of failed ports, so that their hosts connect through another, and have
         the ports opened again."""
@@ -348,7 +299,7 @@ class Agent:
 
     async def _vacate(self, readings: Readings) -> None:
         reasons = self.nic_ports.take(readings)
-        for session_id, lane in list(self._lane_of.items()):
+        for session_id, lane in list(self._session_lanes.of.items()):
             if lane in reasons:
                 await self._close_if_open(session_id, reasons[lane])
 
@@ -363,7 +314,7 @@ class Agent:
     def session_of(self, session_id: int) -> tuple[str, int, Pipeline]:
         """Return a session's namespace, owner and pipeline, or raise ``SessionNotFoundError``."""
         namespace = self._table.get(session_id).namespace
-        offload = self._lane_of[session_id].offload
+        offload = self._session_lanes.of[session_id].offload
         assert offload is not None
         return namespace.name, self._owner_of(namespace), offload.pipelines[session_id]
 
@@ -379,13 +330,13 @@ class Agent:
         for session_id in self._table.ids():
             if session_id not in self._table:
                 continue
-            lane = self._lane_of[session_id]
+            lane = self._session_lanes.of[session_id]
             try:
                 terms = self.guard.terms_of(self.guard.sessions[session_id])
             except PermissionDeniedError as error:
                 await self._close_if_open(session_id, str(error))
                 continue
-            for each in self._lanes_with(lane):
+            for each in self._session_lanes.sharing(lane):
                 await each.run(partial(each.server.set_terms, session_id, terms))
 
     def watch_entries(self, config: AgentConfig) -> None:
@@ -399,7 +350,9 @@ class Agent:
         self._limits = config.sessions
         self.watch_entries(config)
         for lane in self._lanes:
-            lane.worker.spin_ns = config.data.spin_us * 1_000 * (lane not in self._nvme_lanes)
+            lane.worker.spin_ns = (
+                config.data.spin_us * 1_000 * (lane not in self._session_lanes.nvme)
+            )
         if self._lower is not None and self._lower.nvme is not None:
             self._lower.nvme.write_out_ms = config.nvme.write_out_ms
         if self._fairness is not None:
@@ -422,20 +375,20 @@ class Agent:
         """End a session; see ``AgentCore.close_session``."""
         session = self._table.remove(session_id)
         self._end_grace(session_id)
-        gid, lane = self._gid_of[session_id], self._leave_lane(session_id)
+        lane, gid = self._session_lanes.leave(session_id)
         # The closing must finish even if the caller is cancelled.
         await self._spawn(self._finish_closing(session, lane, gid, reason))
 
     async def register_memory(self, session_id: int, regions: Sequence[RemoteRegion]) -> None:
         """Add regions; see ``AgentCore.register_memory``."""
         self._table.get(session_id)
-        lane = self._lane_of[session_id]
+        lane = self._session_lanes.of[session_id]
         await lane.run(lambda: lane.server.register(session_id, regions))
 
     async def deregister_memory(self, session_id: int, rkeys: Sequence[int]) -> None:
         """Take regions away; see ``AgentCore.deregister_memory``."""
         self._table.get(session_id)
-        lane = self._lane_of[session_id]
+        lane = self._session_lanes.of[session_id]
         ended = asyncio.Event()
 
         def tell() -> None:
@@ -579,14 +532,6 @@ class Agent:
                     await asyncio.to_thread(self._lower.write_out)
                 await asyncio.to_thread(self._lower.close)
 
-    def _leave_lane(self, session_id: int, *, has_failed: bool = False) -> Lane:
-        """Remove a session's assignment, and return its lane."""
-        lane, gid = self._lane_of.pop(session_id), self._gid_of.pop(session_id)
-        lane.sessions -= 1
-        if has_failed:
-            self.nic_ports.avoid(gid, lane, self._clock())
-        return lane
-
     def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Future[None]:
         """Start ``work``; cancelling the future that is returned does not cancel it."""
         task = self._loop.create_task(work)
@@ -598,8 +543,10 @@ class Agent:
         self, session: HostSession, lane: Lane, gid: bytes, reason: str
     ) -> None:
         # A session that ends without any command may have had a path that drops all packets.
-        if not await self._run_with(lane, lambda each: each.server.close(session.session_id)):
-            self.nic_ports.avoid(gid, lane, self._clock())
+        if not await self._session_lanes.run_with(
+            lane, lambda each: each.server.close(session.session_id)
+        ):
+            self._session_lanes.avoid(lane, gid)
         self.guard.note_end(session.session_id, reason)
         _log.info("sessions/%d closed: %s", session.session_id, reason)
         session.tell(SessionNews.CLOSED, reason)
@@ -627,9 +574,11 @@ class Agent:
     def _session_failed(self, session_id: int, reason: str) -> None:
         self._end_grace(session_id)
         if session_id in self._table:
-            if (lane := self._leave_lane(session_id, has_failed=True)) in self._nvme_lanes:
+            lane, gid = self._session_lanes.leave(session_id)
+            self._session_lanes.avoid(lane, gid)
+            if lane in self._session_lanes.nvme:
                 with suppress(WorkerDeadError):
-                    self._close_soon(lane, session_id)
+                    self._session_lanes.close_soon(lane, session_id)
             self.guard.note_end(session_id, reason)
             self._table.remove(session_id).tell(SessionNews.CLOSED, reason)
 

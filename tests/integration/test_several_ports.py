@@ -61,7 +61,8 @@ class Card:
         return dpu
 
     def sessions(self):
-        return Counter(lane.device.options.device for lane in list(self.agent._lane_of.values()))
+        lanes = list(self.agent._session_lanes.of.values())
+        return Counter(lane.device.options.device for lane in lanes)
 
     def conditions(self):
         return self.operator.stats().conditions
