@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import grpc
 from grpc import aio
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 
 from kvlane.control.v1 import control_pb2
+from kvlane.errors import ConfigError
 
 SERVICE_NAME = control_pb2.DESCRIPTOR.services_by_name["AgentService"].full_name
 """The service's name in health checks and reflection."""
@@ -37,3 +39,11 @@ class AgentHealth:
     async def shut_down(self) -> None:
         """Set NOT_SERVING permanently."""
         await self._servicer.enter_graceful_shutdown()
+
+
+def bind_probes(server: grpc.Server | aio.Server, listen: str) -> None:
+    """Give a server the address ``control.health_listen``, or raise ``ConfigError``."""
+    try:
+        server.add_insecure_port(listen)
+    except RuntimeError as error:
+        raise ConfigError(f"control.health_listen: {listen} is in use; choose another") from error

@@ -13,7 +13,7 @@ from grpc_health.v1.health import SERVICE_NAME as HEALTH_SERVICE_NAME
 
 from dpu_agent.base.interface import AgentCore
 from dpu_agent.control.gate import CallGate
-from dpu_agent.control.health import SERVICE_NAME, AgentHealth
+from dpu_agent.control.health import SERVICE_NAME, AgentHealth, bind_probes
 from dpu_agent.control.listeners import open_listeners
 from dpu_agent.control.reflection import add_reflection
 from dpu_agent.control.service import AgentService
@@ -55,12 +55,7 @@ class ControlServer:
         server = aio.server(options=SERVER_OPTIONS)
         self._health.attach(server)
         add_reflection(server, [HEALTH_SERVICE_NAME])
-        try:
-            server.add_insecure_port(listen)
-        except RuntimeError as error:
-            raise ConfigError(
-                f"control.health_listen: {listen} is in use; choose another"
-            ) from error
+        bind_probes(server, listen)
         await server.start()
         return server
 

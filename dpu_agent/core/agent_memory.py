@@ -45,7 +45,7 @@ SESSION_BYTES = 512 * _KIB
 PEER_SESSION_BYTES = 4 * _MIB
 """A session over which a member fetches, and one over which it serves."""
 MEMBER_LANES = 2
-"""Of each transport, between members."""
+"""A member's lanes on each transport: one sends, and one fetches."""
 _CPUS_A_LANE = 2
 LOCK_REMEDY = (
     "raise it (ulimit -l unlimited, LimitMEMLOCK=infinity), or in a pod add the capability "

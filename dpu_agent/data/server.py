@@ -45,7 +45,6 @@ from kvlane.capsule import KeyStatus, Opcode
 from kvlane.errors import (
     CapacityError,
     ConfigError,
-    DeviceLostError,
     SessionNotFoundError,
     VerbsError,
 )
@@ -57,6 +56,7 @@ from kvlane.limits import (
 )
 from kvlane.native._clock_kernels import SCRATCH_WORDS
 from kvlane.verbs.calls import FAULT
+from kvlane.verbs.health import take_loss
 from kvlane.verbs.protocols import CompletionQueue, Device, QpEndpoint, QueuePair
 from kvlane.verbs.records import RECV_WR, SEND_WR, WC, new_records
 
@@ -446,9 +446,7 @@ class CapsuleServer:
 
     def _take_fault(self) -> None:
         """Raise the device's error. One that recovers has only lost the sessions."""
-        error = self._device.take_fault()
-        if not isinstance(error, DeviceLostError):
-            raise error or VerbsError("the device failed; open it anew")
+        error = take_loss(self._device)
         for connection in list(self._by_id.values()):
             self._fail(connection, str(error))
 

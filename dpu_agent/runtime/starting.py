@@ -18,7 +18,7 @@ from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from dpu_agent.base.conditions import REMEDIES
 from dpu_agent.config import AgentConfig
 from dpu_agent.config.nvmeof import RDMA
-from dpu_agent.control.health import LIVENESS, OVERALL, SERVICE_NAME
+from dpu_agent.control.health import LIVENESS, OVERALL, SERVICE_NAME, bind_probes
 from dpu_agent.runtime.service_manager import ServiceManager
 from kvlane.errors import ConfigError
 from kvlane.settings.config import parse_endpoint
@@ -44,12 +44,7 @@ class StartProbes:
         threads = ThreadPoolExecutor(_PROBE_THREADS, "kvlane-probe")
         server = grpc.server(threads, options=[("grpc.so_reuseport", 0)])
         health_pb2_grpc.add_HealthServicer_to_server(servicer, server)
-        try:
-            server.add_insecure_port(listen)
-        except RuntimeError as error:
-            raise ConfigError(
-                f"control.health_listen: {listen} is in use; choose another"
-            ) from error
+        bind_probes(server, listen)
         server.start()
         self._server = server
 

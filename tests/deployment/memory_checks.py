@@ -29,7 +29,7 @@ _SESSIONS = 32
 _STAGING_BYTES = 16 << 20
 _BLOCK = np.random.default_rng(0).integers(0, 256, 1 << 20, np.uint8)
 _BLOCKS = 40
-"""Of each session; together they overfill the store of 1 GiB."""
+"""The blocks of each session; together they overfill the store of 1 GiB."""
 
 
 def resident_bytes(pid: int) -> int:

@@ -30,11 +30,12 @@ from dpu_agent.features.cluster._sender_kernels import (
 )
 from kvlane.capsule import CommandStatus, KeyArray, parse_response
 from kvlane.cluster.limits import NEVER, SEARCH_FETCHES, WANT_KEYS, WANTS
-from kvlane.errors import CapacityError, DeviceLostError, KvlaneError, VerbsError
+from kvlane.errors import CapacityError, KvlaneError, VerbsError
 from kvlane.limits import KEY_BYTES, PROBE_BYTES
 from kvlane.verbs.backends import protection_of
 from kvlane.verbs.calls import FAULT
 from kvlane.verbs.enums import AccessFlags, WcStatus
+from kvlane.verbs.health import take_loss
 from kvlane.verbs.protocols import (
     Device,
     MemoryRegion,
@@ -197,7 +198,9 @@ class Sender:
         with self._device.hold():
             count = kernels.serve(self._sending, limit_ns, wake_fd)
         if count == FAULT:
-            self._take_fault()
+            take_loss(self._device)
+            for number in list(self._sessions):
+                self.close(number)
             return
         for completion in self._completions[:count]:
             work_id = int(completion["wr_id"])
@@ -210,14 +213,6 @@ class Sender:
             self._promote_wanted()
         if self._sessions:
             self._close_overdue()
-
-    def _take_fault(self) -> None:
-        """Raise the device's error. One that recovers has only lost the sessions."""
-        error = self._device.take_fault()
-        if not isinstance(error, DeviceLostError):
-            raise error or VerbsError("the device failed; open it anew")
-        for number in list(self._sessions):
-            self.close(number)
 
     def _promote_wanted(self) -> None:
         self._record["has_cold_wants"], counts = 0, self._peers["cold_keys"]

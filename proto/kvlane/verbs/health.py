@@ -5,7 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Protocol, runtime_checkable
 
+from kvlane.errors import DeviceLostError, VerbsError
 from kvlane.verbs.endpoint import PortAddress
+from kvlane.verbs.protocols import Device
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,3 +50,11 @@ class RecoveringDevice(Protocol):
     """A device whose regions and completion queues outlast a reset of its card."""
 
     port: SharedPort
+
+
+def take_loss(device: Device) -> DeviceLostError:
+    """Return the fault of a device that recovers and has only lost its sessions; raise others."""
+    error = device.take_fault()
+    if not isinstance(error, DeviceLostError):
+        raise error or VerbsError("the device failed; open it anew")
+    return error

@@ -84,7 +84,7 @@ def test_the_disks_below_a_volume_count(sysfs):
     assert sysfs.shares(1) == [40, 100]
 
 
-def test_what_sysfs_does_not_tell_sets_no_limit(sysfs):
+def test_an_unreadable_queue_depth_sets_no_limit(sysfs):
     assert sysfs.shares(1) == []
     assert queues_below([sysfs.folder / "lost"], THREAD_REQUESTS) == []
     sysfs.mount(sysfs.disk("sda", "unreadable"))
