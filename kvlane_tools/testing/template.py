@@ -21,7 +21,7 @@ _COMMAND = "kvlane_tools.command_line.emulate"
 _IMPORTED_BY_A_START = (
     "emulator.backend",
     "dpu_agent.features.cluster.member",
-    "dpu_agent.features.cluster.rdma_path",
+    "dpu_agent.features.cluster.fetching.rdma_path",
     "dpu_agent.features.cluster.service",
     "numpy.ma",
 )

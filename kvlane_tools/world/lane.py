@@ -10,7 +10,7 @@ import numpy as np
 from dpu_agent.cache.index import key_words
 from dpu_agent.data.remote import _want_kernels as kernels
 from dpu_agent.data.remote.wants import WANT, WANT_BYTES, WANT_HEADER_BYTES, WantBoard, WantStage
-from dpu_agent.features.cluster.routes import Routes
+from dpu_agent.features.cluster.directory.routes import Routes
 from kvlane.capsule import KeyArray, KeyStatus, Opcode
 from kvlane.cluster.limits import MS, WANTS
 from kvlane.cluster.node import WAYS

@@ -10,9 +10,9 @@ from dpu_agent.cache.index import key_words
 from dpu_agent.data.counting import NOWHERE
 from dpu_agent.data.remote._query_kernels import QUERY_BYTES, begin_query, leave_query
 from dpu_agent.data.remote.queries import Column, QueryStage
-from dpu_agent.features.cluster.lookups import _lookup_kernels as kernels
-from dpu_agent.features.cluster.lookups.records import MESSAGE_WORDS
-from dpu_agent.features.cluster.routes import Routes
+from dpu_agent.features.cluster.directory.lookups import _lookup_kernels as kernels
+from dpu_agent.features.cluster.directory.lookups.records import MESSAGE_WORDS
+from dpu_agent.features.cluster.directory.routes import Routes
 from kvlane.capsule import KeyArray, Opcode
 from kvlane.cluster.limits import MS
 from kvlane.cluster.placement import Words

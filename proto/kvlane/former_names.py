@@ -26,6 +26,14 @@ _SUBFOLDERS = {
     "dpu_agent.segments.start": "opening recovery salvage page_reader revision_witness",
     "dpu_agent.segments.parity": "erasure stripe_set striped_file striped_volume",
     "dpu_agent.segments.upkeep": "compaction fill_levels scrubbing revival",
+    "dpu_agent.features.cluster.transport": "edge sockets member_tls etcd troubles",
+    "dpu_agent.features.cluster.directory": "announcer block_changes routes",
+    "dpu_agent.features.cluster.fetching": "data_path rdma_path opening fetcher holder sender "
+    "purges path_check checkup",
+    "dpu_agent.features.cluster.journal": "deletions journal_file known_members",
+    "dpu_agent.features.cluster.replication": "copies replicas intake offers offer_window takers "
+    "handover drain shares progress key_marks key_turns jobs",
+    "dpu_agent.features.cluster.conversations": "agreement heads",
 }
 """The modules of each package that lay in the package above it."""
 
@@ -177,6 +185,12 @@ MOVED = {
     "dpu_agent.load_meter": "dpu_agent.core.load_meter",
     "dpu_agent.metrics.cluster_catalogue": "dpu_agent.features.cluster.counters",
     "dpu_agent.metrics.conversation_catalogue": "dpu_agent.features.conversations.counters",
+    **{
+        f"dpu_agent.features.cluster.conversation_{module}": (
+            f"dpu_agent.features.cluster.conversations.{module}"
+        )
+        for module in ("calls", "copies", "repairs")
+    },
     "dpu_agent.cluster.own_blocks": "dpu_agent.core.local_blocks",
     "dpu_agent.conversations.blocks": "dpu_agent.core.local_blocks",
     "dpu_agent.recoding.rewriting": "dpu_agent.core.local_blocks",
@@ -219,6 +233,7 @@ MOVED_PACKAGES = {
     "host_driver.replay": "kvlane_tools.replay",
     "dpu_agent.planning": "kvlane_tools.planning",
     "dpu_agent.cluster": "dpu_agent.features.cluster",
+    "dpu_agent.features.cluster.lookups": "dpu_agent.features.cluster.directory.lookups",
     "dpu_agent.conversations": "dpu_agent.features.conversations",
     "dpu_agent.durability": "dpu_agent.features.backup",
     "dpu_agent.events": "dpu_agent.telemetry.events",

@@ -12,7 +12,7 @@ from aetcd import rpc
 from click.testing import CliRunner
 
 from dpu_agent.config.cluster import ClusterConfig
-from dpu_agent.features.cluster.etcd import EtcdClient, require_etcd_client
+from dpu_agent.features.cluster.transport.etcd import EtcdClient, require_etcd_client
 from kvlane.errors import ConfigError
 from kvlane.settings.config import load_mapping
 from kvlane.tls import make_certificates

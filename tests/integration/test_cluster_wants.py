@@ -36,7 +36,7 @@ _SEEDS = itertools.count(10_000)
 IDLE_S = 0.4
 SOON_IDLE = f"""
 import runpy, sys
-from dpu_agent.features.cluster import fetcher
+from dpu_agent.features.cluster.fetching import fetcher
 fetcher.IDLE_S = {IDLE_S}
 del sys.argv[: [each.startswith("--listen") for each in sys.argv].index(True) - 1]
 runpy.run_module("emulator", run_name="__main__")

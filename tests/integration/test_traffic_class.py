@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from dpu_agent.config import AgentConfig
-from dpu_agent.features.cluster.opening import open_resources
+from dpu_agent.features.cluster.fetching.opening import open_resources
 from emulator.pyverbs.config import FabricConfig
 from emulator.pyverbs.loader import installed
 from kvlane.errors import ConfigError

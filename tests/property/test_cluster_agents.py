@@ -17,16 +17,16 @@ from dpu_agent.core import block_entries
 from dpu_agent.core.local_blocks import LocalBlocks
 from dpu_agent.data.tiering._tier_kernels import UNWRITTEN
 from dpu_agent.features.backup import checkpoint, known_blocks, repository, saved_conversations
-from dpu_agent.features.cluster.agreement import Agreement
-from dpu_agent.features.cluster.claims import Claims
-from dpu_agent.features.cluster.conversation_copies import ConversationCopies
-from dpu_agent.features.cluster.conversations import ConversationMembers
-from dpu_agent.features.cluster.copies import Copies
-from dpu_agent.features.cluster.edge import Edge
-from dpu_agent.features.cluster.handover import Handover
-from dpu_agent.features.cluster.intake import Intake
-from dpu_agent.features.cluster.replicas import MemberReplicas
-from dpu_agent.features.cluster.values import ClusterValues
+from dpu_agent.features.cluster.conversations.agreement import Agreement
+from dpu_agent.features.cluster.conversations.copies import ConversationCopies
+from dpu_agent.features.cluster.conversations.members import ConversationMembers
+from dpu_agent.features.cluster.replication.claims import Claims
+from dpu_agent.features.cluster.replication.copies import Copies
+from dpu_agent.features.cluster.replication.handover import Handover
+from dpu_agent.features.cluster.replication.intake import Intake
+from dpu_agent.features.cluster.replication.replicas import MemberReplicas
+from dpu_agent.features.cluster.replication.values import ClusterValues
+from dpu_agent.features.cluster.transport.edge import Edge
 from dpu_agent.features.conversations import parcels
 from dpu_agent.features.conversations.keeper import Keeper
 from kvlane.capsule import KeyStatus

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dpu_agent.features.cluster.heads import Head
+from dpu_agent.features.cluster.conversations.heads import Head
 from dpu_agent.features.conversations.members import Members
 from kvlane.cluster.node import Node
 from kvlane.control.conversations import ID_BYTES

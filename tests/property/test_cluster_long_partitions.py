@@ -4,8 +4,8 @@ from unittest.mock import patch
 
 import pytest
 
-from dpu_agent.features.cluster.deletions import Deletions
-from dpu_agent.features.cluster.journal_file import JournalFile
+from dpu_agent.features.cluster.journal.deletions import Deletions
+from dpu_agent.features.cluster.journal.journal_file import JournalFile
 from kvlane.capsule import KeyStatus
 from kvlane.cluster import deletions, roster
 from kvlane.cluster.limits import SECOND

@@ -5,9 +5,9 @@ from unittest.mock import patch
 
 import pytest
 
-from dpu_agent.features.cluster import copies
-from dpu_agent.features.cluster.checkup import Checkup
-from dpu_agent.features.cluster.transport_choice import TransportChoice
+from dpu_agent.features.cluster.fetching.checkup import Checkup
+from dpu_agent.features.cluster.fetching.transport_choice import TransportChoice
+from dpu_agent.features.cluster.replication import copies
 from dpu_agent.offload.key_directory import KeyDirectory
 from kvlane.capsule import KeyStatus
 from kvlane.cluster.copies import RepairSchedule

@@ -9,7 +9,7 @@ import pytest
 from dpu_agent.core.replicas import Replicas
 from dpu_agent.features.backup import restored_values
 from dpu_agent.features.backup.repository import Repository
-from dpu_agent.features.cluster.replicas import MemberReplicas
+from dpu_agent.features.cluster.replication.replicas import MemberReplicas
 from kvlane.cluster.limits import SECOND
 from kvlane.cluster.search import Search
 from kvlane.cluster.stamps import RESTORED_SPAN_NS
@@ -139,7 +139,9 @@ def test_members_agree_after_two_have_restored_different_values(deleted_key, mon
 def test_a_store_right_after_a_deletion_outranks_a_restored_value(deleted_key, monkeypatch):
     assert 3 * restored_values._OFFSETS_PER_PLACE < RESTORED_SPAN_NS
     monkeypatch.setattr(restored_values, "_OFFSETS_PER_PLACE", 15 * SECOND)
-    monkeypatch.setattr("dpu_agent.features.cluster.values.RESTORED_SPAN_NS", 46 * SECOND)
+    monkeypatch.setattr(
+        "dpu_agent.features.cluster.replication.values.RESTORED_SPAN_NS", 46 * SECOND
+    )
     first, second, _ = deleted_key.machines
     part(deleted_key, first)
     store_value(second, b"later")

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from dpu_agent.features.cluster.values import ClusterValues
+from dpu_agent.features.cluster.replication.values import ClusterValues
 from kvlane.cluster.deletions import DeletionJournal
 from kvlane.cluster.roster import Roster, rumor_of
 from kvlane.cluster.stamps import StampClock

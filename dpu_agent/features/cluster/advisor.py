@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Callable
 
 from dpu_agent.core.load_meter import LoadMeter
-from dpu_agent.features.cluster.edge import Edge
-from dpu_agent.features.cluster.known_members import KnownMembers
+from dpu_agent.features.cluster.journal.known_members import KnownMembers
+from dpu_agent.features.cluster.transport.edge import Edge
 from kvlane.cluster.roster import ALIVE, Rumor
 from kvlane.cluster.scaling import Advice, ScalingRule, counted_members
 from kvlane.cluster.v1.cluster_pb2 import Contact, ListMembersResponse

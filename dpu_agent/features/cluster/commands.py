@@ -13,10 +13,10 @@ from dpu_agent.core.local_blocks import NOT_FOUND, OK, LocalBlocks
 from dpu_agent.data.remote.deferred import DeferredCommand, Execute
 from dpu_agent.data.tiering._tier_kernels import GIVEN_UP, PUT_OFF
 from dpu_agent.data.worker import WorkerDeadError
-from dpu_agent.features.cluster.copies import Copies
-from dpu_agent.features.cluster.deletions import Deletions
-from dpu_agent.features.cluster.edge import Edge
-from dpu_agent.features.cluster.intake import Intake
+from dpu_agent.features.cluster.journal.deletions import Deletions
+from dpu_agent.features.cluster.replication.copies import Copies
+from dpu_agent.features.cluster.replication.intake import Intake
+from dpu_agent.features.cluster.transport.edge import Edge
 from kvlane.capsule import KeyArray, KeyStatus, Opcode
 from kvlane.cluster.limits import MS, SECOND
 from kvlane.cluster.node import WAYS

@@ -39,10 +39,10 @@ class Cluster(Feature):
 
     @staticmethod
     def checks(config: AgentConfig) -> Iterator[Check]:
-        from dpu_agent.features.cluster import sockets
-        from dpu_agent.features.cluster.etcd import require_etcd_client
-        from dpu_agent.features.cluster.journal_file import JournalFile
-        from dpu_agent.features.cluster.known_members import KnownMembers
+        from dpu_agent.features.cluster.journal.journal_file import JournalFile
+        from dpu_agent.features.cluster.journal.known_members import KnownMembers
+        from dpu_agent.features.cluster.transport import sockets
+        from dpu_agent.features.cluster.transport.etcd import require_etcd_client
 
         cluster = config.cluster
         shares = {name: quota.share for name, quota in cluster.shared.quotas.items()}
@@ -60,7 +60,7 @@ class Cluster(Feature):
 
     @staticmethod
     def kernel_sets(config: AgentConfig) -> Iterable[str]:
-        from dpu_agent.features.cluster.opening import backend_of, member_transports
+        from dpu_agent.features.cluster.fetching.opening import backend_of, member_transports
 
         names = [CLUSTER]
         for transport in member_transports(config):
@@ -73,16 +73,16 @@ class Cluster(Feature):
         return 0 if config.nvme.directories else config.cluster.handover_ms
 
     def __init__(self, parts: AgentParts) -> None:
-        from dpu_agent.features.cluster.opening import open_resources
+        from dpu_agent.features.cluster.fetching.opening import open_resources
 
         super().__init__(parts)
         self._resources = open_resources(parts.config(), parts.after_stop)
         self._is_open = False
 
     async def open(self) -> None:
-        from dpu_agent.features.cluster.etcd import EtcdClient
+        from dpu_agent.features.cluster.fetching.rdma_path import RdmaPath
         from dpu_agent.features.cluster.member import ClusterMember, Outside
-        from dpu_agent.features.cluster.rdma_path import RdmaPath
+        from dpu_agent.features.cluster.transport.etcd import EtcdClient
 
         parts, resources = self.parts, self._resources
         etcd, open_path = EtcdClient(parts.config().cluster), partial(RdmaPath, parts, resources)

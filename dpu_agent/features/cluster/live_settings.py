@@ -20,10 +20,10 @@ from typing import Any
 
 from dpu_agent.cache.store import BlockStore
 from dpu_agent.config.cluster import ClusterConfig
-from dpu_agent.features.cluster.edge import Edge
-from dpu_agent.features.cluster.etcd import Etcd
-from dpu_agent.features.cluster.known_members import EtcdSettings, KnownMembers
-from dpu_agent.features.cluster.troubles import ETCD_FAILED, SETTINGS_STALE
+from dpu_agent.features.cluster.journal.known_members import EtcdSettings, KnownMembers
+from dpu_agent.features.cluster.transport.edge import Edge
+from dpu_agent.features.cluster.transport.etcd import Etcd
+from dpu_agent.features.cluster.transport.troubles import ETCD_FAILED, SETTINGS_STALE
 from dpu_agent.tenants.table import Tenants
 from kvlane.cluster.limits import MAX_COPIES
 from kvlane.cluster.roster import DEAD, Rumor

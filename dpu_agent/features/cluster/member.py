@@ -21,32 +21,32 @@ from dpu_agent.config import AgentConfig
 from dpu_agent.core.feature import AgentParts
 from dpu_agent.data.remote.deferred import DeferredCommand, Execute
 from dpu_agent.features.cluster.advisor import Advisor
-from dpu_agent.features.cluster.announcer import BlockAnnouncer
-from dpu_agent.features.cluster.away import away_cause
-from dpu_agent.features.cluster.claims import Claims
 from dpu_agent.features.cluster.commands import Commands
-from dpu_agent.features.cluster.conversation_copies import ConversationCopies
-from dpu_agent.features.cluster.conversation_repairs import ConversationRepairs
-from dpu_agent.features.cluster.conversations import ConversationMembers
-from dpu_agent.features.cluster.copies import Copies
+from dpu_agent.features.cluster.conversations.copies import ConversationCopies
+from dpu_agent.features.cluster.conversations.heads import Heads, prefix_of
+from dpu_agent.features.cluster.conversations.members import ConversationMembers
+from dpu_agent.features.cluster.conversations.repairs import ConversationRepairs
 from dpu_agent.features.cluster.counters import COUNTERS
-from dpu_agent.features.cluster.data_path import DataPath
-from dpu_agent.features.cluster.deletions import Deletions
-from dpu_agent.features.cluster.drain import Drain
-from dpu_agent.features.cluster.edge import Edge
-from dpu_agent.features.cluster.etcd import Etcd
-from dpu_agent.features.cluster.handover import HandedOver, Handover
-from dpu_agent.features.cluster.heads import Heads, prefix_of
-from dpu_agent.features.cluster.intake import Intake
-from dpu_agent.features.cluster.journal_file import JournalFile
-from dpu_agent.features.cluster.known_members import KnownMembers
+from dpu_agent.features.cluster.directory.announcer import BlockAnnouncer
+from dpu_agent.features.cluster.fetching.data_path import DataPath
+from dpu_agent.features.cluster.fetching.purges import Purges
+from dpu_agent.features.cluster.journal.away import away_cause
+from dpu_agent.features.cluster.journal.deletions import Deletions
+from dpu_agent.features.cluster.journal.journal_file import JournalFile
+from dpu_agent.features.cluster.journal.known_members import KnownMembers
 from dpu_agent.features.cluster.live_settings import LiveSettings
-from dpu_agent.features.cluster.offers import Offers, OfferTerms
-from dpu_agent.features.cluster.purges import Purges
-from dpu_agent.features.cluster.replicas import MemberReplicas
-from dpu_agent.features.cluster.shares import Shares
-from dpu_agent.features.cluster.sockets import Secure, Sockets, endpoint_text
-from dpu_agent.features.cluster.values import ClusterValues
+from dpu_agent.features.cluster.replication.claims import Claims
+from dpu_agent.features.cluster.replication.copies import Copies
+from dpu_agent.features.cluster.replication.drain import Drain
+from dpu_agent.features.cluster.replication.handover import HandedOver, Handover
+from dpu_agent.features.cluster.replication.intake import Intake
+from dpu_agent.features.cluster.replication.offers import Offers, OfferTerms
+from dpu_agent.features.cluster.replication.replicas import MemberReplicas
+from dpu_agent.features.cluster.replication.shares import Shares
+from dpu_agent.features.cluster.replication.values import ClusterValues
+from dpu_agent.features.cluster.transport.edge import Edge
+from dpu_agent.features.cluster.transport.etcd import Etcd
+from dpu_agent.features.cluster.transport.sockets import Secure, Sockets, endpoint_text
 from dpu_agent.features.conversations.keeper import Keeper
 from dpu_agent.features.conversations.order import Order
 from dpu_agent.security.guard import Guard
@@ -74,7 +74,7 @@ _log = logging.getLogger(__name__)
 def _secure_of(guard: Guard) -> Secure | None:
     if guard.tls is None:
         return None
-    from dpu_agent.features.cluster.member_tls import MemberTls
+    from dpu_agent.features.cluster.transport.member_tls import MemberTls
 
     return MemberTls(guard.tls, guard).secure
 

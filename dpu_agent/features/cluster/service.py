@@ -14,8 +14,8 @@ import yaml
 
 from dpu_agent.control.service import AgentService, Context, errors_as_status
 from dpu_agent.core.local_blocks import OK
-from dpu_agent.features.cluster.handover import HandedOver
 from dpu_agent.features.cluster.member import ClusterMember
+from dpu_agent.features.cluster.replication.handover import HandedOver
 from kvlane.cluster.placement import fingerprints_of, rows_of
 from kvlane.cluster.search import Search
 from kvlane.cluster.v1 import cluster_pb2 as messages

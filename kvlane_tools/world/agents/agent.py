@@ -33,9 +33,9 @@ from dpu_agent.features.backup.repository import Repository
 from dpu_agent.features.backup.restore import restore
 from dpu_agent.features.backup.sparing_duty import SparingDuty
 from dpu_agent.features.backup.targets import FolderTarget
-from dpu_agent.features.cluster.edge import Edge
 from dpu_agent.features.cluster.member import ClusterMember, Outside
-from dpu_agent.features.cluster.sockets import Sockets
+from dpu_agent.features.cluster.transport.edge import Edge
+from dpu_agent.features.cluster.transport.sockets import Sockets
 from dpu_agent.features.conversations.caller import SessionCaller
 from dpu_agent.features.conversations.keeper import Keeper
 from dpu_agent.features.conversations.ledger import LISTED_RIVALS

@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator, Callable
 from random import Random
 from typing import TypeVar
 
-from dpu_agent.features.cluster.etcd import TIMEOUT_S
+from dpu_agent.features.cluster.transport.etcd import TIMEOUT_S
 from kvlane.errors import AgentUnreachableError
 
 T = TypeVar("T")

@@ -20,7 +20,7 @@ from dpu_agent.core.local_blocks import NOT_FOUND, OK, LocalBlocks, NewBlocks
 from dpu_agent.data._serve_kernels import ResumedCommand
 from dpu_agent.data.remote.deferred import Defer, DeferredCommand
 from dpu_agent.data.tiering._tier_kernels import UNWRITTEN
-from dpu_agent.features.cluster.edge import Edge
+from dpu_agent.features.cluster.transport.edge import Edge
 from dpu_agent.offload.pipelines import Pipeline
 from dpu_agent.tiers.lower_tier import key_rows
 from kvlane.capsule import KeyArray, KeyStatus, Opcode

@@ -7,7 +7,7 @@ import socket
 import pytest
 
 from dpu_agent.config.cluster import ClusterConfig
-from dpu_agent.features.cluster.sockets import bind
+from dpu_agent.features.cluster.transport.sockets import bind
 from kvlane.errors import ConfigError
 from kvlane.settings.config import load_text, render
 

@@ -4,8 +4,8 @@ from random import Random
 
 import pytest
 
-from dpu_agent.features.cluster import value_order
-from dpu_agent.features.cluster.value_order import ValueOrder
+from dpu_agent.features.cluster.replication import value_order
+from dpu_agent.features.cluster.replication.value_order import ValueOrder
 from dpu_agent.features.nvmeof.keys import EMPTY, FIRST, SECOND, KeyMap
 from dpu_agent.features.nvmeof.wire import ONLY_IF_ABSENT, ONLY_IF_PRESENT, Kv, Status
 from kvlane.capsule import CommandStatus, KeyStatus, Opcode

@@ -1,0 +1,1 @@
+"""Conversations in a cluster: their owners, replicas and forks."""

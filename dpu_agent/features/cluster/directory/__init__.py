@@ -1,0 +1,1 @@
+"""The announcements of this member's blocks, and the lookups of others' blocks."""

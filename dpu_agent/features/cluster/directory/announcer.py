@@ -1,0 +1,109 @@
+"""Tells the directory of the blocks that this agent gains and loses."""
+
+from __future__ import annotations
+
+import asyncio
+
+from dpu_agent.core.local_blocks import OK, LocalBlocks
+from dpu_agent.features.cluster.directory.block_changes import BlockChanges
+from dpu_agent.features.cluster.transport.edge import Edge
+from kvlane.capsule import KeyArray
+from kvlane.cluster.limits import MS, SECOND
+from kvlane.cluster.placement import Words, fingerprints_of
+
+_LOOK_EVERY_S, _LOOK_AGAIN_S = 0.02, 0.001
+_REST_FACTOR = 4
+"""After a look at the stores the member rests so many times as long, up to a second."""
+_LONGEST_WAIT_NS = 200 * MS
+_SILENCE_NS = SECOND
+"""A walk goes on without a home that has acknowledged nothing for so long."""
+
+
+class BlockAnnouncer:
+    """Announces nothing while the member withholds its blocks."""
+
+    def __init__(self, edge: Edge, own: LocalBlocks) -> None:
+        self._edge, self._node, self._own = edge, edge.node, own
+        self._blocks = self._new_changes()
+        self._turn = asyncio.Lock()
+        self._looked_at = self._edge.now_ns()
+        self._crowded_since: dict[tuple[int, int], int] = {}
+        """The time at which each of the publisher's ``crowded_positions`` was first seen."""
+        self.is_withdrawn = False
+        """True if the node has withdrawn all blocks, so that the next look announces them anew."""
+        self._node.publisher.note_announcing(self._looked_at, is_announcing=True)
+
+    def lag_ns(self, now: int) -> int:
+        """The age of the oldest change that some home lacks."""
+        is_behind = self._blocks.has_changed or self.is_withdrawn or self._turn.locked()
+        is_behind &= not self._node.roster.me.member.withholds
+        return max(self._node.publisher.lag_ns(now), now - self._looked_at if is_behind else 0)
+
+    async def keep_announcing(self) -> None:
+        """Announce for ever."""
+        while True:
+            begin_s = self._edge.now_s()
+            if self._blocks.has_changed or self.is_withdrawn:
+                await self.announce()
+            else:
+                self._looked_at = self._edge.now_ns()
+            rest_s = min(_REST_FACTOR * (self._edge.now_s() - begin_s), 1.0)
+            await asyncio.sleep(max(_LOOK_EVERY_S, rest_s))
+
+    async def announce(self) -> None:
+        """Queue the stores' changes. After a start this lasts until all blocks are queued."""
+        publisher = self._node.publisher
+        async with self._turn:
+            self._looked_at = self._edge.now_ns()
+            while not self._node.roster.me.member.withholds:
+                if self.is_withdrawn:
+                    self.is_withdrawn, self._blocks = False, self._new_changes()
+                may_walk = self._blocks.is_walking and not self._awaits_homes()
+                await self._look(may_walk=may_walk)
+                if self._blocks.is_walking or self.is_withdrawn:
+                    await asyncio.sleep(0 if may_walk else _LOOK_AGAIN_S)
+                    continue
+                if publisher.is_announcing:
+                    publisher.note_announcing(self._edge.now_ns(), is_announcing=False)
+                    self._edge.flush()
+                return
+
+    async def withdraw(self, keys: KeyArray) -> None:
+        """Take deleted blocks out of the directory, and wait briefly for the homes."""
+        publisher, fingerprints = self._node.publisher, fingerprints_of(keys)
+        if not publisher.may_be_listed(fingerprints).any():
+            return
+        self._blocks.retract(fingerprints[self._own.exist(keys) != OK])
+        publisher.hurry(now := self._edge.now_ns())
+        self._edge.flush()
+        until = now + min(self._node.answer_timeout_ns, _LONGEST_WAIT_NS)
+        while self._edge.now_ns() < until:
+            await asyncio.sleep(_LOOK_AGAIN_S)
+            self._blocks.retract(gone := fingerprints[self._own.exist(keys) != OK])
+            if not publisher.may_be_listed(gone).any():
+                return
+
+    def _new_changes(self) -> BlockChanges:
+        return BlockChanges(self._own.stores, self._node.publisher.holds, self._publish)
+
+    def _publish(self, stored: Words, removed: Words) -> None:
+        self._node.publisher.change(stored, removed, self._edge.now_ns())
+        self._edge.flush()
+
+    async def _look(self, *, may_walk: bool) -> None:
+        try:
+            for _ in self._blocks.look(may_walk=may_walk):
+                await asyncio.sleep(0)
+                if self.is_withdrawn:
+                    return
+        except Exception:
+            self.is_withdrawn = True  # the counts of copies may be wrong, so all is told again
+            self._node.publisher.withdraw_all(self._edge.now_ns())
+            raise
+
+    def _awaits_homes(self) -> bool:
+        """Whether some home that still acknowledges has a long backlog."""
+        now, known = self._edge.now_ns(), self._crowded_since
+        positions = self._node.publisher.crowded_positions()
+        self._crowded_since = {each: known.get(each, now) for each in positions}
+        return any(now < since + _SILENCE_NS for since in self._crowded_since.values())

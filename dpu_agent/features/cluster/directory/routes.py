@@ -1,0 +1,76 @@
+"""Keep the compiled code's view of the directory and of the members up to date."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from dpu_agent.data.remote._want_kernels import use_directory
+from dpu_agent.data.remote.wants import BOARD, ROUTE, WantBoard
+from dpu_agent.features.cluster.directory.lookups.service import LookupService
+from kvlane.cluster.limits import MS
+from kvlane.cluster.node import Node
+from kvlane.cluster.table import TableView
+from kvlane.verbs.records import new_records
+
+_REFRESH_NS = 100 * MS
+_ROUNDS_IN_MEMORY = 4
+
+
+class LaneBoard(WantBoard):
+    """One fetching lane's part of a board: its lock, and the routes from ``first_route`` on."""
+
+    def __init__(self, whole: WantBoard, first_route: int) -> None:
+        self._whole = whole
+        self._records = new_records(BOARD, 1)
+        self.address = int(self._records.ctypes.data)
+        self.record = self._records[0]
+        self.record["gate"] = whole.record["gate"]
+        self.record["routes"] = whole.record["routes"] + first_route * ROUTE.itemsize
+
+    def add_bell(self, wake_fd: int) -> int:
+        """Return a bell that lives as long as the whole board."""
+        return self._whole.add_bell(wake_fd)
+
+
+class Routes:
+    """The board's updater. Distances may be stale for a moment, and the holders never."""
+
+    def __init__(self, node: Node, board: WantBoard, capacity_bytes: int) -> None:
+        """``capacity_bytes`` is that of the top tier."""
+        self._node, self.board = node, board
+        board.record["round_bytes"] = capacity_bytes // _ROUNDS_IN_MEMORY
+        board.record["block_bytes"] = node.roster.me.member.block_bytes
+        self.open: set[tuple[int, int]] = set()
+        """The holder's boot number and the owner of each route that the fetcher has opened."""
+        self._due_at = 0
+        node.on_placement = node.directory.on_holders = self._outdate
+        self.lookups = LookupService(node, board)
+        self._views: tuple[TableView, TableView] | None = None
+        node.directory.table.on_rebuild = node.publisher.held.on_rebuild = self._note_rebuild
+
+    def _outdate(self) -> None:
+        self._due_at = 0
+
+    def _note_rebuild(self) -> None:
+        self._views, self._due_at = None, 0
+
+    def follow(self, now: int) -> None:
+        """Show lanes the present table, holders and limits; call this before the node sends."""
+        if now < self._due_at:
+            return
+        node, board, around = self._node, self.board, self._node.around()
+        self._due_at = now + _REFRESH_NS
+        if has_all := node.has_whole_directory(now):
+            boots, costs = node.directory.costs(node.roster.me, around.distance)
+            board.boots[: len(boots)], board.costs[: len(costs)] = boots.view(np.int64), costs
+            present = node.roster.by_boot.values()
+            board.record["answers_lookups"] = all(each.member.learns_deletions for each in present)
+        board.record["stall_ns"] = node.answer_timeout_ns
+        board.record["patience_ns"] = node.settings.call_timeout_ms * MS // 2
+        table = node.directory.table
+        self._views = self._views or (table.view(), node.publisher.held.view())
+        self.lookups.follow(self._views, now)
+        if (view := self._views[0] if has_all else None) is not board.directory:
+            place = (0, 0) if view is None else (int(view.rows.ctypes.data), len(view.rows))
+            use_directory(board.address, *place, table.secret)
+            board.directory = view

@@ -1,0 +1,1 @@
+"""Blocks from and to other members, over the transport that works."""

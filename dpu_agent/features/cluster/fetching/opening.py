@@ -1,0 +1,129 @@
+"""The resources of a member, opened before the agent serves: port, keys and NICs."""
+
+from __future__ import annotations
+
+import copy
+import logging
+from collections.abc import Mapping
+from contextlib import ExitStack, closing
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import NamedTuple
+
+from dpu_agent.config import AgentConfig
+from dpu_agent.data.blocks import Blocks
+from dpu_agent.data.pool import PayloadPool
+from dpu_agent.features.cluster.transport.etcd import require_etcd_client
+from dpu_agent.features.cluster.transport.sockets import Sockets, bind, endpoint_text, reason_of
+from dpu_agent.security.guard import prepare_protection
+from kvlane.errors import ConfigError
+from kvlane.settings.key_file import read_keys
+from kvlane.verbs.backends import open_agent_ports
+from kvlane.verbs.protocols import Device
+from kvlane.verbs.transports import SHM, TCP, UDP, binding_option, memory_domain, transport_of
+
+_log = logging.getLogger(__name__)
+
+
+class DevicePair(NamedTuple):
+    """A member's two devices of one transport."""
+
+    fetching: Device
+    sending: Device
+
+
+@dataclass(frozen=True, slots=True)
+class Resources:
+    """A member's port, and its devices: hosts and other agents never share a thread."""
+
+    sockets: Sockets
+    secrets: Mapping[int, bytes]
+    devices: Mapping[str, DevicePair]
+    """By transport, the best one first."""
+
+
+def member_transports(config: AgentConfig) -> tuple[str, ...]:
+    """Return the transports between members, the best one first, or raise ``ConfigError``."""
+    verbs = config.device.verbs
+    if binding_option(verbs, config.cluster.device_options):
+        return (transport_of(verbs, config.cluster.device_options),)
+    if binding_option(verbs, config.device.options):
+        return UDP, TCP
+    may_share = memory_domain() and not config.security.tls_directory
+    if names := tuple(name for name in config.transports() if name != SHM or may_share):
+        return names
+    raise ConfigError(
+        "device.transports has only shm, which members cannot use with TLS or without /proc; "
+        "add tcp"
+    )
+
+
+def backend_of(config: AgentConfig, transport: str) -> tuple[str, dict[str, object]]:
+    """Return the backend and the options of a member's devices of one transport."""
+    verbs = config.device.verbs
+    options = dict(config.cluster.device_options)
+    if not options and verbs != "emulator":
+        options = dict(config.device.options)
+    traffic_class = options.get("traffic_class", config.device.options.get("traffic_class", 0))
+    if transport != transport_of(verbs, options):
+        verbs = TCP if transport == TCP else "emulator"
+        # The holder then copies its slots itself, so a frozen fetcher never reads a reused one.
+        options = {"revocable": True} if transport == SHM else {}
+    if transport == SHM:
+        return verbs, {**options, "link": "pcie"}
+    return verbs, {**options, "traffic_class": traffic_class}
+
+
+def open_resources(config: AgentConfig, undo: ExitStack) -> Resources:
+    """Open all that a member needs; ``ConfigError`` says what is missing."""
+    require_etcd_client(config.cluster)
+    secrets = read_keys(Path(config.cluster.key_file))
+    sockets = bind(config.cluster)
+    undo.callback(sockets.close)
+    transports = member_transports(config)
+    devices = {}
+    for transport in transports:
+        try:
+            devices[transport] = _open_pair(config, transport, sockets.host, undo)
+        except ConfigError as error:
+            # The emulated NIC cannot listen at an IPv6 address, nor at that of a NAT.
+            given = config.cluster.device_options
+            is_asked_for = "listen" in given if ":" in sockets.host else bool(given)
+            if transport != UDP or TCP not in transports or is_asked_for:
+                raise
+            _log.info("this member does not serve udp: %s", reason_of(error))
+    return Resources(sockets, secrets, devices)
+
+
+def _open_pair(config: AgentConfig, transport: str, host: str, undo: ExitStack) -> DevicePair:
+    verbs, options = backend_of(config, transport)
+    if verbs == "emulator" and transport == UDP:
+        options.setdefault("listen", endpoint_text(host, 0))
+    try:
+        devices = _open_two(verbs, options, undo)
+    except ConfigError as error:
+        raise ConfigError(f"the NIC between agents (cluster.device_options): {error}") from error
+    if len(devices) < 2:
+        raise ConfigError(
+            "cluster.device_options allow one port, and a member needs two; use neither the raw "
+            "link nor pcap or trace there"
+        )
+    for device in devices:
+        prepare_protection(device, config.security)
+    return DevicePair(devices[0], devices[1])
+
+
+def _open_two(verbs: str, options: Mapping[str, object], undo: ExitStack) -> list[Device]:
+    """Open a member's two NICs. On RDMA devices, they share one usable port at a time."""
+    devices = open_agent_ports(verbs, options, 2, fails_over=True)
+    return [undo.enter_context(closing(device)) for device in devices]
+
+
+def fetched_into(blocks: Blocks, device: Device) -> Blocks:
+    """The agent's blocks for the lane that takes fetched ones.
+
+    A policy may not refuse those, because a host's RETRIEVE reads them from a slot.
+    """
+    store = copy.copy(blocks.store)
+    store.arrays = store.arrays._replace(may_refuse=False)
+    return replace(blocks, store=store, pool=PayloadPool(device, blocks.pool.arena))

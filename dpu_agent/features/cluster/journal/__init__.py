@@ -1,0 +1,1 @@
+"""Deletions: spreading, saving and learning them, and the saved list of members."""

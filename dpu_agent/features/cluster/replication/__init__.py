@@ -1,0 +1,1 @@
+"""Replicas of persistent blocks: offers, repairs and drains."""

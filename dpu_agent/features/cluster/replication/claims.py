@@ -1,0 +1,57 @@
+"""Claims in etcd, by which one conditional NVMe Store of a key runs at a time.
+
+A claim is a key with the stamp at which it ends. Its holder deletes it, and a member that finds one
+beyond its end takes it over. The key has a hash, and nothing of the value.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from hashlib import blake2b
+
+from dpu_agent.features.cluster.transport.edge import Edge
+from dpu_agent.features.cluster.transport.etcd import Etcd
+from kvlane.cluster.limits import CLAIM_NS
+from kvlane.errors import AgentUnreachableError
+
+_LONGEST_PAUSE_S = 0.02
+
+
+class Claims:
+    """A call that etcd fails raises ``AgentUnreachableError``."""
+
+    def __init__(self, prefix: str, etcd: Etcd, edge: Edge) -> None:
+        self._prefix, self._etcd, self._edge = prefix, etcd, edge
+
+    @asynccontextmanager
+    async def on(self, name: bytes) -> AsyncIterator[int]:
+        """Claim a key, and give the stamp until which that holds."""
+        key = f"{self._prefix}claims/{blake2b(name, digest_size=16).hexdigest()}".encode()
+        try:
+            until, value = await self._claim(key)
+        except AgentUnreachableError as error:
+            self._edge.warn("a conditional NVMe Store is refused: %s", error)
+            raise
+        try:
+            yield until
+        finally:
+            with suppress(AgentUnreachableError):  # it ends by itself
+                revision, found = await self._etcd.get(key)
+                if found == value:
+                    await self._etcd.replace(key, revision, None)
+
+    async def _claim(self, key: bytes) -> tuple[int, bytes]:
+        edge, clock = self._edge, self._edge.node.clock
+        end_s = edge.now_s() + edge.call_timeout_s
+        while edge.now_s() < end_s:
+            revision, value = await self._etcd.get(key)
+            their_end = value.partition(b" ")[0]
+            if not their_end.isdigit() or int(their_end) < clock.read():
+                until = clock.new_stamp() + CLAIM_NS
+                value = b"%d %s" % (until, edge.node.mail.address.encode())
+                if await self._etcd.replace(key, revision, value):
+                    return until, value
+            await asyncio.sleep(_LONGEST_PAUSE_S * edge.random.random())
+        raise AgentUnreachableError("another one has claimed its key in etcd; store again")

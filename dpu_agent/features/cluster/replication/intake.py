@@ -1,0 +1,189 @@
+"""The one way in which a member takes copies of blocks, for offers, conversations and repairs.
+
+A copy counts if no deletion has ended it, if it has the sender's bytes, if this agent has its data
+key, and once it is synced.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from contextlib import suppress
+
+import numpy as np
+
+from dpu_agent.cache.stamps import Stamps
+from dpu_agent.cache.store import Statuses
+from dpu_agent.core.feature import AgentParts
+from dpu_agent.core.local_blocks import NOT_FOUND, OK, Positions
+from dpu_agent.features.cluster.fetching.data_path import DataPath
+from dpu_agent.features.cluster.replication.key_turns import KeyTurns
+from dpu_agent.features.cluster.transport.edge import Edge
+from dpu_agent.features.cluster.transport.sockets import PEER_ERRORS
+from dpu_agent.features.cluster.transport.troubles import KEYS_MISSING
+from dpu_agent.features.nvmeof.keys import KeyMap
+from dpu_agent.tiers.lower_tier import Mask, fitting_count
+from kvlane.capsule import KeyArray, KeyStatus
+from kvlane.cluster.roster import Rumor
+from kvlane.cluster.search import Search
+from kvlane.cluster.stamps import ABSENT, Versions, are_equal
+
+SUPERSEDED = int(KeyStatus.EXISTS)
+"""The status of a block whose key has a newer write or deletion here."""
+_NO_SPACE, _ABORTED = int(KeyStatus.NO_SPACE), int(KeyStatus.ABORTED)
+_MEASURED_FOR_S, _SHORT_FOR_S = 1.0, 0.05
+_LACK_SHOWN_S = 300.0
+
+
+class Intake:
+    """Lives on the agent's loop."""
+
+    def __init__(self, parts: AgentParts, edge: Edge, path: DataPath) -> None:
+        self._parts, self._own, self._edge, self._path = parts, parts.blocks, edge, path
+        self._node = edge.node
+        self.turns = KeyTurns()
+        self._spare_bytes, self._measured_at_s = 0, -math.inf
+        self.value_keys = [KeyMap(each) for each in parts.config().nvmeof.served()]
+        journal, served = edge.node.journal, b"".join(each.marks.raw for each in self.value_keys)
+        journal.value_marks = journal.value_marks.joined(served)
+
+    def are_values(self, keys: KeyArray) -> Mask:
+        """Return which blocks hold values of the cluster's NVMe namespaces."""
+        return self._node.journal.value_marks.are_places(keys)
+
+    async def take(
+        self,
+        holder: Rumor | None,
+        owner: int,
+        keys: KeyArray,
+        offered: Versions | None,
+        most_fetched: int | None = None,
+        *,
+        has_values: bool = False,
+    ) -> Statuses:
+        """Give the tiers a holder's blocks with their stamps, in the place of older ones.
+
+        Each is then OK, ``SUPERSEDED``, NOT_FOUND at the holder, or NO_SPACE if it has not come.
+        ``offered`` is None from an earlier release, whose blocks are stamped as they arrive.
+        ``has_values`` tells of NVMe values that this agent may not recognise yet.
+        """
+        own, purge = self._own, self._parts.agent.purge
+        is_value = self.are_values(keys) | has_values
+        async with self.turns.on(keys):
+            ours = own.versions(keys)
+            differs = offered is None or ours["checksum"] != offered["checksum"]
+            doubtful = keys[(ours["stamp"] != ABSENT) & differs]
+            if purge is not None and len(doubtful) and not await purge(doubtful):
+                return np.full(len(keys), _ABORTED, np.uint8)
+            rows = np.flatnonzero(self._statuses(keys, offered, is_value) == _NO_SPACE)
+            rows = rows[:most_fetched]
+            is_gone, has_come = np.zeros((2, len(keys)), np.bool_)
+            async with own.superseding(keys[rows[own.exist(keys[rows]) == OK]]):
+                try:
+                    if len(rows) and holder is not None:
+                        is_gone[rows], has_come[rows] = await self._fetch(holder, owner, keys[rows])
+                finally:
+                    self._stamp(keys, offered, rows, is_value & ~has_come)
+            statuses = self._statuses(keys, offered, is_value)
+        statuses[is_gone & (statuses == _NO_SPACE)] = NOT_FOUND
+        return statuses
+
+    async def _fetch(self, holder: Rumor, owner: int, keys: KeyArray) -> tuple[Mask, Mask]:
+        """Return which blocks the holder lacks, and which have surely come from it."""
+        fetching = self._path.fetch(holder, owner, keys.tobytes())
+        answer = await asyncio.wait_for(fetching, self._edge.call_timeout_s)
+        statuses = np.frombuffer(answer.found.ljust(len(keys), b"\xff"), np.uint8, len(keys))
+        return statuses == NOT_FOUND, (statuses == OK) & (not answer.unmoved)
+
+    def _stamp(
+        self, keys: KeyArray, offered: Versions | None, fetched: Positions, is_unsure: Mask
+    ) -> None:
+        """Give blocks the offered stamps, and remove the fetched ones that get none.
+
+        The checksum decides, but an NVMe value ``is_unsure`` unless it has just come.
+        """
+        own = self._own
+        if offered is None:
+            own.stamp(keys, self._node.clock.new_stamp())
+            return
+        is_admitted = self._node.journal.floors.admit(keys, offered["stamp"]) & ~is_unsure
+        own.adopt(keys[is_admitted], offered[is_admitted])
+        # The holder's block may have changed since the offer, and must not replace a file's.
+        came = own.versions(keys[fetched])
+        is_wrong = (came["stamp"] == 0) & (came["checksum"] != offered["checksum"][fetched])
+        own.store.delete(keys[fetched[is_wrong | ~is_admitted[fetched]]])
+
+    def _statuses(self, keys: KeyArray, offered: Versions | None, is_value: Mask) -> Statuses:
+        """Compare the blocks here with the offered ones. NO_SPACE marks those to fetch."""
+        is_readable = self._own.is_readable(keys)
+        if offered is None:
+            return np.where(is_readable, OK, _NO_SPACE).astype(np.uint8)
+        ours, statuses = self._own.versions(keys), np.full(len(keys), _NO_SPACE, np.uint8)
+        statuses[is_readable & (ours["stamp"] > offered["stamp"])] = SUPERSEDED
+        statuses[is_readable & are_equal(ours, offered, is_value)] = OK
+        statuses[~self._node.journal.floors.admit(keys, offered["stamp"])] = SUPERSEDED
+        statuses[offered["stamp"] == ABSENT] = NOT_FOUND
+        return statuses
+
+    async def are_usable(self, keys: KeyArray) -> Mask:
+        """Return for each block whether this agent has its data key, if it needs one."""
+        offload, is_usable = self._parts.offload, np.ones(len(keys), np.bool_)
+        rows = np.flatnonzero(~self._own.keeps(keys))
+        ids = await self._own.data_key_ids(keys[rows])
+        if unknown := offload.needed_keys.unknown_among(set(ids) - {b""}):
+            note = offload.needed_keys.note_copied
+            if lacking := await asyncio.to_thread(note, offload.key_directory, unknown):
+                is_usable[rows] = [each not in lacking for each in ids]
+                cause = f"copies are refused, because they need the data key {min(lacking).hex()}"
+                self._edge.troubles.note(KEYS_MISSING, "", cause, _LACK_SHOWN_S)
+            else:
+                self._edge.troubles.end(KEYS_MISSING, "")
+        return is_usable
+
+    async def persist(self, keys: KeyArray, *, spares_persistent: bool) -> Statuses:
+        """Sync blocks, and if asked only as many as displace no persistent one."""
+        own, statuses = self._own, np.full(len(keys), _NO_SPACE, np.uint8)
+        fits = self._fitting(keys) if spares_persistent else np.ones(len(keys), np.bool_)
+        if fits.any():
+            statuses[fits] = await own.persist(keys[fits])
+        return statuses
+
+    def _fitting(self, keys: KeyArray) -> Mask:
+        """A measurement serves for a while, so that the copies under way count against it."""
+        own = self._own
+        rooms = own.stores[-1].shape.rooms_of(own.lengths(keys)) * ~own.may_be_persistent(keys)
+        lasts_s = _SHORT_FOR_S if rooms.sum() > self._spare_bytes else _MEASURED_FOR_S
+        if self._edge.now_s() >= self._measured_at_s + lasts_s:
+            self._spare_bytes = own.spare_persistent_bytes()
+            self._measured_at_s = self._edge.now_s()
+        count = fitting_count(rooms, self._spare_bytes)
+        self._spare_bytes -= int(rooms[:count].sum())
+        fits: Mask = (np.arange(len(keys)) < count) | (rooms == 0)
+        return fits
+
+    async def take_newest(
+        self, keys: KeyArray, owner: int, survey: Search, only: int | None = None
+    ) -> Mask:
+        """Take each block, or that of one position, from a member that has its newest version.
+
+        Return which blocks some member has.
+        """
+        by_boot, floors = self._node.roster.by_boot, self._node.journal.floors
+        stamps = {boot: surveyed_stamps(survey, boot, floors.of(keys)) for boot in survey.holders}
+        newest = np.max([np.full(len(keys), ABSENT), *stamps.values()], axis=0)
+        is_known = floors.admit(keys, newest)
+        is_left = is_known & (True if only is None else np.arange(len(keys)) == only)
+        for boot in sorted(stamps):
+            if len(rows := np.flatnonzero(is_left & (stamps[boot] == newest))):
+                offered = survey.versions[boot][rows] if boot in survey.versions else None
+                with suppress(*PEER_ERRORS), self._own.sparing(keys[rows]):
+                    statuses = await self.take(by_boot.get(boot), owner, keys[rows], offered)
+                    is_left[rows] = (statuses != OK) & (statuses != SUPERSEDED)
+        return is_known
+
+
+def surveyed_stamps(survey: Search, boot: int, floors: Stamps) -> Stamps:
+    """Return a holder's stamps. An earlier release has deleted what is older than its blocks."""
+    stamps, held = np.full(len(floors), ABSENT), survey.holders[boot]
+    stamps[held] = survey.versions[boot]["stamp"][held] if boot in survey.versions else floors[held]
+    return stamps

@@ -1,0 +1,32 @@
+"""The members that may get copies of a batch, in the order in which they are offered it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from dpu_agent.features.cluster.replication.offers import Offers
+from kvlane.capsule import KeyArray
+from kvlane.cluster.node import DOUBTFUL, FAILED, LAGGING, Node
+from kvlane.cluster.placement import fingerprints_of
+
+
+class Takers:
+    """Each iteration judges the members anew, and only as many as its caller takes."""
+
+    def __init__(self, node: Node, offers: Offers, keys: KeyArray, *, is_store: bool) -> None:
+        """A STORE waits for no taker's turn, and as a last resort tries those that have failed."""
+        self._node, self._offers, self._is_store = node, offers, is_store
+        self._fingerprint = int(fingerprints_of(keys[:1])[0])
+        self.plan = node.around().copies
+
+    def __iter__(self) -> Iterator[int]:
+        ranked = self._node.copy_takers(self.plan, self._fingerprint, self._flaw_of)
+        has_failed = self._offers.has_failed
+        return (boot for boot in ranked if self._is_store or not has_failed(boot))
+
+    def _flaw_of(self, boot: int) -> int:
+        if self._offers.has_failed(boot):
+            return FAILED
+        if self._offers.is_full(boot):
+            return DOUBTFUL
+        return LAGGING * (not self._is_store and self._offers.window.lags(boot))

@@ -1,0 +1,99 @@
+"""A holder's sender: the keys with which other members read its slots, and faulty wants."""
+
+from __future__ import annotations
+
+import gc
+import struct
+import weakref
+
+import numpy as np
+import pytest
+
+from dpu_agent.config import StoreConfig
+from dpu_agent.core.open_tiers import open_blocks
+from dpu_agent.data.remote.wants import WANT_MAGIC
+from dpu_agent.features.cluster.fetching.sender import Sender
+from kvlane.cluster.limits import WANT_KEYS, WANTS
+from kvlane.verbs.enums import WcStatus, WrOpcode
+from kvlane.verbs.protocols import MemoryRegion
+from kvlane.verbs.records import WC, new_records
+from tests.support.udp_ends import UdpEnd, udp_ends
+from tests.support.waiting import wait_until
+
+STORE = StoreConfig(4 * 4096, 4096, "lru")
+
+
+def sender_of(holder: UdpEnd) -> Sender:
+    (blocks,) = open_blocks([holder.device], STORE, 1)
+    return Sender(holder.device, blocks)
+
+
+def want(row: int, count: int, keys: int) -> bytes:
+    return struct.pack("<IHH", WANT_MAGIC, row, count) + bytes(32 * keys)
+
+
+def test_a_sender_keeps_its_store_alive() -> None:
+    with udp_ends() as (_, holder):
+        (blocks,) = open_blocks([holder.device], STORE, 1)
+        sender, store = Sender(holder.device, blocks), weakref.ref(blocks.store)
+        del blocks
+        gc.collect()
+        assert store() is not None
+        sender.open(1, sender.new_queues(), 7)  # takes the store's lock
+
+
+def test_a_read_key_ends_with_its_session() -> None:
+    with udp_ends() as (peer, holder):
+
+        def read(slots: MemoryRegion) -> WcStatus:
+            place = {"remote_addr": slots.addr, "rkey": slots.rkey}
+            return peer.move(holder, 8, opcode=WrOpcode.RDMA_READ, **place)
+
+        sender = sender_of(holder)
+        first, second = sender.new_queues(), sender.new_queues()
+        sender.open(1, first, 7)
+        sender.open(2, second, 8)
+        ended, lasting = first.slots, second.slots
+        assert read(ended) == WcStatus.SUCCESS
+        sender.close(1)
+        assert read(lasting) == WcStatus.SUCCESS
+        assert read(ended) == WcStatus.REM_ACCESS_ERR
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("messages", "is_faulty"),
+    [
+        ([want(0, 1, 1), want(WANTS - 1, WANT_KEYS, WANT_KEYS)], False),
+        ([want(0, 1, 1), want(0, 1, 1)], True),
+        ([want(WANTS, 1, 1)], True),
+        ([want(0, 0, 0)], True),
+        ([want(0, 2, 1)], True),
+        ([want(0, WANT_KEYS + 1, WANT_KEYS + 1)], True),
+        ([want(0, 0xFFFF, 1)], True),
+        ([b"KVLW"], True),
+    ],
+    ids=["sound", "busy", "row", "empty", "short", "long", "negative", "cut"],
+)
+def test_a_faulty_want_ends_its_session(messages: list[bytes], is_faulty: bool) -> None:
+    with udp_ends(protected=False) as (peer, holder):
+        sender, peer, closed = sender_of(holder), UdpEnd(peer.device, False, timer=14), []
+        sender.on_closed = closed.append
+        queues = sender.new_queues()
+        peer.qp.connect(queues.qp.endpoint)
+        queues.qp.connect(peer.qp.endpoint)
+        sender.open(1, queues, 7)
+        for number, message in enumerate(messages):
+            peer.memory[number << 16 :][: len(message)] = np.frombuffer(message, np.uint8)
+            place = peer.region.addr + (number << 16)
+            peer.post(holder, len(message), opcode=WrOpcode.SEND, local_addr=place)
+        acknowledged = []
+
+        def is_over() -> bool:
+            peer.device.progress()
+            sender.run(0, 1_000_000, -1)
+            acknowledged.extend(range(peer.cq.poll(new_records(WC, 4))))
+            return bool(closed) or (not is_faulty and len(acknowledged) == len(messages))
+
+        wait_until(is_over)
+        assert closed == ([1] if is_faulty else [])

@@ -1,0 +1,59 @@
+"""The condition ``member_away`` names each member's command, and the tools complete it."""
+
+from __future__ import annotations
+
+import shlex
+from types import SimpleNamespace
+
+import pytest
+
+from dpu_agent.features.cluster.journal.away import away_cause
+from kvlane.cluster.forgetting import addresses_to_forget
+from kvlane.cluster.roster import ALIVE, DEAD, LEFT, Roster, rumor_of
+from kvlane.cluster.timing import TIMINGS
+from kvlane.cluster.v1.gossip_pb2 import Member
+from kvlane_tools.command_line.remedies import echo_remedies
+
+
+def cause_with(*others: Member) -> str:
+    roster = Roster(Member(address="me:1", boot=1, machine=1), TIMINGS["local"])
+    for boot, member in enumerate(others, 2):
+        member.boot = boot
+        roster.apply(rumor_of(member), 0)
+    return away_cause(SimpleNamespace(roster=roster, confirms_deletions=lambda: False))
+
+
+@pytest.mark.parametrize("address", ["10.0.0.2:50058", "[fd00::2]:50058", "a:1/00ff", "a;b$(c):1"])
+def test_the_printed_line_names_the_member_and_the_way_to_the_agent(address, capsys):
+    cause = cause_with(Member(address=address, state=DEAD))
+    echo_remedies({"member_away": cause}, "[::1]:7", "/my certificates")
+    line = capsys.readouterr().out.splitlines()[-1]
+    access = ["--target", "[::1]:7", "--tls-directory", "/my certificates"]
+    assert shlex.split(line) == ["kvlane", "cluster", "forget", address, *access]
+    assert shlex.quote(address) in line
+
+
+def test_an_earlier_release_names_no_command(capsys):
+    cause = "a:1 may return with blocks; `kvlane cluster forget` is for one whose files are gone"
+    echo_remedies({"member_away": cause}, "b:1", "")
+    assert capsys.readouterr().out == ""
+
+
+@pytest.mark.parametrize(
+    ("machines", "started_ms", "is_named"),
+    [([7], 9, True), ([7], 3, False), ([8], 9, False), ([7, 7], 9, False)],
+)
+def test_only_a_single_later_namesake_is_named(machines, started_ms, is_named):
+    running = (
+        Member(address=f"new:{port}", state=ALIVE, machine=machine, started_ms=started_ms)
+        for port, machine in enumerate(machines)
+    )
+    cause = cause_with(Member(address="old:1", state=DEAD, machine=7, started_ms=5), *running)
+    assert ("new:0 has its host name" in cause) == is_named
+    assert addresses_to_forget(cause) == ["old:1"]
+
+
+def test_a_silent_member_is_named_before_many_stopped_ones():
+    stopped = (Member(address=f"a:{n}", state=LEFT, files_id=n) for n in range(1, 20))
+    assert addresses_to_forget(cause_with(*stopped, Member(address="z:1", state=DEAD)))[0] == "z:1"
+    assert cause_with() == ""
