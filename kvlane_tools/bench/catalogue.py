@@ -5,39 +5,34 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from functools import partial
 
-from kvlane_tools.bench import (
+from kvlane_tools.bench.ceiling import study as ceiling
+from kvlane_tools.bench.data_path import (
     breakdown,
     charts,
-    cluster,
-    compression,
     connections,
-    conversations,
-    durability,
-    engine,
-    fabric,
     first_start,
     host_cpu,
     idle,
-    index,
     latency,
-    lmcache_l2,
     lookup,
     moves,
+    trace,
+)
+from kvlane_tools.bench.features import cluster, conversations, lmcache_l2, nvmeof, security
+from kvlane_tools.bench.nic import engine, fabric, perftest
+from kvlane_tools.bench.report import Printable, Report
+from kvlane_tools.bench.rounds import Progress
+from kvlane_tools.bench.steps import compression, offload
+from kvlane_tools.bench.storage import (
+    durability,
+    index,
     nvme,
-    nvmeof,
-    offload,
     packing,
-    perftest,
     policy,
     recovery,
     scale,
-    security,
     ssd,
-    trace,
 )
-from kvlane_tools.bench.ceiling import study as ceiling
-from kvlane_tools.bench.report import Printable, Report
-from kvlane_tools.bench.rounds import Progress
 
 Run = Callable[[int, Progress, str], Report]
 """A benchmark's entry point: takes the number of rounds, a progress callback and a link."""

@@ -11,16 +11,18 @@ import click
 from kvlane.errors import KvlaneError
 from kvlane.report.page import check_can_write, write_page
 from kvlane.settings.config import load_file
-from kvlane_tools.bench import conversations, fabric, packing, policy, scale, ssd
-from kvlane_tools.bench import trace as requests
 from kvlane_tools.bench.catalogue import BENCHES, STUDIES
 from kvlane_tools.bench.ceiling.study import Ceilings
-from kvlane_tools.bench.charts import Curves
+from kvlane_tools.bench.data_path import trace as requests
+from kvlane_tools.bench.data_path.charts import Curves
+from kvlane_tools.bench.features import conversations
 from kvlane_tools.bench.full_tier import hits
 from kvlane_tools.bench.gains import study as gains
 from kvlane_tools.bench.gains.claims import GainsInputs
 from kvlane_tools.bench.network import study as network
+from kvlane_tools.bench.nic import fabric
 from kvlane_tools.bench.report import FailedBench, Form, Report, show
+from kvlane_tools.bench.storage import packing, policy, scale, ssd
 from kvlane_tools.bench.workload import LINKS, PCIE
 from kvlane_tools.command_line import bench_hits, options
 

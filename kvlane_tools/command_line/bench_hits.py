@@ -13,10 +13,10 @@ from click.core import ParameterSource
 from kvlane.errors import ConfigError
 from kvlane.settings.tier_sizes import DRAM, NVME, TierSize
 from kvlane.trace import read_trace
-from kvlane_tools.bench.agent_sessions import read_sessions
+from kvlane_tools.bench.features.agent_sessions import read_sessions
 from kvlane_tools.bench.full_tier import hits, prompts
-from kvlane_tools.bench.policy import CHAT_REQUESTS
 from kvlane_tools.bench.rounds import Progress
+from kvlane_tools.bench.storage.policy import CHAT_REQUESTS
 from kvlane_tools.command_line import options
 from kvlane_tools.command_line.replay_tiers import lacking_room
 from kvlane_tools.replay.chat import chat_requests

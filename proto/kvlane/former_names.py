@@ -34,6 +34,14 @@ _SUBFOLDERS = {
     "dpu_agent.features.cluster.replication": "copies replicas intake offers offer_window takers "
     "handover drain shares progress key_marks key_turns jobs",
     "dpu_agent.features.cluster.conversations": "agreement heads",
+    "kvlane_tools.bench.data_path": "moves latency lookup host_cpu connections idle trace charts "
+    "breakdown stamps stamped_process first_start transfer blast",
+    "kvlane_tools.bench.nic": "engine fabric perftest",
+    "kvlane_tools.bench.storage": "index packing policy nvme ssd recovery durability scale "
+    "scale_members scale_walks sparse_log",
+    "kvlane_tools.bench.features": "cluster conversations agent_sessions nvmeof security flooder "
+    "lmcache_l2",
+    "kvlane_tools.bench.steps": "compression offload offload_references kv_blocks",
 }
 """The modules of each package that lay in the package above it."""
 
@@ -106,9 +114,9 @@ MOVED = {
     "dpu_agent.segments.lane": "dpu_agent.segments.writes.appender",
     "emulator.bench.cli": "kvlane_tools.command_line.bench",
     "emulator.bench.clock": "kvlane_tools.bench.rounds",
-    "emulator.bench.exist": "kvlane_tools.bench.lookup",
-    "emulator.bench.limits": "kvlane_tools.bench.transfer",
-    "emulator.bench.match": "kvlane_tools.bench.lookup",
+    "emulator.bench.exist": "kvlane_tools.bench.data_path.lookup",
+    "emulator.bench.limits": "kvlane_tools.bench.data_path.transfer",
+    "emulator.bench.match": "kvlane_tools.bench.data_path.lookup",
     "emulator.bench.memcpy": "kvlane_tools.bench.workload",
     "emulator.bench.peers.redis_port": "kvlane_tools.bench.peers.redis",
     "emulator.bench.peers.resp": "kvlane_tools.bench.peers.redis",
@@ -116,9 +124,9 @@ MOVED = {
     "emulator.bench.peers.unix_server": "kvlane_tools.bench.peers.streams",
     "emulator.bench.peers.valkey": "kvlane_tools.bench.peers.redis",
     "emulator.bench.showing": "kvlane_tools.bench.report",
-    "emulator.bench.stamped_agent": "kvlane_tools.bench.stamps",
-    "emulator.bench.stamped_backend": "kvlane_tools.bench.stamps",
-    "emulator.bench.transfer_rows": "kvlane_tools.bench.moves",
+    "emulator.bench.stamped_agent": "kvlane_tools.bench.data_path.stamps",
+    "emulator.bench.stamped_backend": "kvlane_tools.bench.data_path.stamps",
+    "emulator.bench.transfer_rows": "kvlane_tools.bench.data_path.moves",
     "emulator.cli": "kvlane_tools.command_line.emulate",
     "emulator.cm.registry": "emulator.cm.communication",
     "emulator.roce.attribute_limits": "emulator.roce.attributes",
@@ -257,12 +265,15 @@ RENAMED = {
     "dpu_agent.segments.state": {"Directory": "LogFolder"},
     "dpu_agent.core.sessions": {"Session": "HostSession"},
     "dpu_agent.tiers.ssd.compressed_medium": {"Job": "CompressionJob"},
-    "kvlane_tools.bench.moves": {"Direction": "MoveDirection"},
+    "kvlane_tools.bench.data_path.moves": {"Direction": "MoveDirection"},
     "kvlane_tools.bench.peers.processes": {"Server": "PeerProcess"},
     "kvlane_tools.bench.peers.registry": {"Shape": "PeerLoad"},
     "kvlane_tools.bench.peers.interface": {"Peer": "BenchPeer"},
     "kvlane_tools.bench.report": {"Failure": "FailedBench", "Tellable": "Printable"},
-    "kvlane_tools.bench.transfer": {"ConcurrentLanes": "ConcurrentHost", "open_lanes": "open_host"},
+    "kvlane_tools.bench.data_path.transfer": {
+        "ConcurrentLanes": "ConcurrentHost",
+        "open_lanes": "open_host",
+    },
     "kvlane_tools.bench.workload": {"Lanes": "BenchHost"},
     "emulator.link.packet_socket": {"Outbox": "FrameOutbox"},
     "emulator.pcie.messages": {"Kind": "MessageKind"},
@@ -295,12 +306,12 @@ RELOCATED = {
     },
     "dpu_agent.tiers.pacing": {"TokenBucket": "dpu_agent.base.rate_limiter:RateLimiter.full"},
     "emulator.bench.exist": {
-        "run": "kvlane_tools.bench.lookup:run_exist",
-        "SIZE": "kvlane_tools.bench.lookup:EXIST_SIZE",
+        "run": "kvlane_tools.bench.data_path.lookup:run_exist",
+        "SIZE": "kvlane_tools.bench.data_path.lookup:EXIST_SIZE",
     },
     "emulator.bench.match": {
-        "run": "kvlane_tools.bench.lookup:run_match",
-        "SIZE": "kvlane_tools.bench.lookup:MATCH_SIZE",
+        "run": "kvlane_tools.bench.data_path.lookup:run_match",
+        "SIZE": "kvlane_tools.bench.data_path.lookup:MATCH_SIZE",
     },
     "emulator.pcie.regions": {"require_registrable": "kvlane.verbs.protocols:require_registrable"},
     "host_driver.cli.main": {

@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 from packaging.requirements import Requirement
 
-from kvlane_tools.bench.first_start import FIRST_BLOCK
+from kvlane_tools.bench.data_path.first_start import FIRST_BLOCK
 from tests.deployment.tools import DEPLOY, arguments_of, pod_of, tool
 from tests.support.repository import ROOT, copy_listed
 

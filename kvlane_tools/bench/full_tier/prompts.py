@@ -11,7 +11,7 @@ import numpy as np
 
 from kvlane.errors import ConfigError
 from kvlane.trace import Request
-from kvlane_tools.bench.agent_sessions import HASH_TOKENS, AgentTurn
+from kvlane_tools.bench.features.agent_sessions import HASH_TOKENS, AgentTurn
 from kvlane_tools.planning.accesses import flatten
 from kvlane_tools.replay.chat import BLOCK_TOKENS
 

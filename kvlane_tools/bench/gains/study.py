@@ -14,8 +14,8 @@ from kvlane_tools.bench.gains.engine import engine_claims
 from kvlane_tools.bench.gains.serving import SessionStudy
 from kvlane_tools.bench.gains.session_claims import session_claims
 from kvlane_tools.bench.gains.traces import TraceClaims
-from kvlane_tools.bench.policy import CHAT_REQUESTS
 from kvlane_tools.bench.rounds import Progress
+from kvlane_tools.bench.storage.policy import CHAT_REQUESTS
 from kvlane_tools.planning.accesses import flatten
 from kvlane_tools.planning.profile import LatencyProfile, load_profile, with_block_tokens
 from kvlane_tools.replay.chat import chat_requests

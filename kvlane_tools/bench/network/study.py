@@ -12,6 +12,7 @@ from pathlib import Path
 
 from kvlane.errors import KvlaneError
 from kvlane.tls import make_certificates
+from kvlane_tools.bench.data_path.trace import first_chains, room_blocks
 from kvlane_tools.bench.network import impairments
 from kvlane_tools.bench.network.lab import Lab
 from kvlane_tools.bench.network.stores import (
@@ -35,7 +36,6 @@ from kvlane_tools.bench.peers.interface import turn
 from kvlane_tools.bench.peers.registry import start
 from kvlane_tools.bench.report import BenchResult, FailedBench, Goal, Report, summarise, unrivalled
 from kvlane_tools.bench.rounds import Progress, alternate
-from kvlane_tools.bench.trace import first_chains, room_blocks
 
 NAME = "network"
 _REQUESTS = 200

@@ -12,10 +12,10 @@ from kvlane.errors import KvlaneError
 from kvlane.jit import JIT_ENABLED
 from kvlane.native._sleep_kernels import watch
 from kvlane.verbs.records import new_records
-from kvlane_tools.bench import _blast_kernels as kernels
-from kvlane_tools.bench import blast as blast_module
-from kvlane_tools.bench._blast_kernels import BLAST_END, DONE, TIMED_OUT, TOO_LONG
-from kvlane_tools.bench.blast import Blast
+from kvlane_tools.bench.data_path import _blast_kernels as kernels
+from kvlane_tools.bench.data_path import blast as blast_module
+from kvlane_tools.bench.data_path._blast_kernels import BLAST_END, DONE, TIMED_OUT, TOO_LONG
+from kvlane_tools.bench.data_path.blast import Blast
 
 WHOLE = 1 << 20 if JIT_ENABLED else 1 << 18
 LIMIT_NS = 30_000_000_000

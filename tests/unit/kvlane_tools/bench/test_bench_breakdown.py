@@ -10,9 +10,16 @@ import pytest
 from kvlane.errors import KvlaneError
 from kvlane.verbs.backends import BACKENDS
 from kvlane.verbs.enums import WcOpcode, WrOpcode
-from kvlane_tools.bench._stamp_kernels import COMPLETED, POSTED, STAMP
-from kvlane_tools.bench.breakdown import STAGES, Breakdown, BreakdownSize, Stage, run, stage_times
-from kvlane_tools.bench.stamps import CAPACITY, NAME, Moment, StampLog, stamped_backend
+from kvlane_tools.bench.data_path._stamp_kernels import COMPLETED, POSTED, STAMP
+from kvlane_tools.bench.data_path.breakdown import (
+    STAGES,
+    Breakdown,
+    BreakdownSize,
+    Stage,
+    run,
+    stage_times,
+)
+from kvlane_tools.bench.data_path.stamps import CAPACITY, NAME, Moment, StampLog, stamped_backend
 
 SPAN = Moment(0, 100)
 

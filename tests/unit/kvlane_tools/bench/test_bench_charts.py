@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from kvlane_tools.bench.charts import SWEEPS, Curves, Point, Sweep, run
-from kvlane_tools.bench.transfer import Size
+from kvlane_tools.bench.data_path.charts import SWEEPS, Curves, Point, Sweep, run
+from kvlane_tools.bench.data_path.transfer import Size
 
 
 def _point(sweep: Sweep, link: str, size: Size) -> Point:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from kvlane_tools.bench import compression
-from kvlane_tools.bench.kv_blocks import kv_block
+from kvlane_tools.bench.steps import compression
+from kvlane_tools.bench.steps.kv_blocks import kv_block
 
 
 @pytest.mark.slow

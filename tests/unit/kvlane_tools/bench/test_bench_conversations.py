@@ -5,7 +5,7 @@ import json
 import pytest
 
 from kvlane.errors import TraceFormatError
-from kvlane_tools.bench import agent_sessions, conversations
+from kvlane_tools.bench.features import agent_sessions, conversations
 from kvlane_tools.bench.workload import MIB
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvlane_tools.bench import durability
+from kvlane_tools.bench.storage import durability
 
 
 @pytest.mark.slow

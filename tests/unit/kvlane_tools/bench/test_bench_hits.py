@@ -8,7 +8,7 @@ from click.testing import CliRunner
 
 from kvlane.errors import ConfigError
 from kvlane.trace import Request
-from kvlane_tools.bench.agent_sessions import AgentTurn
+from kvlane_tools.bench.features.agent_sessions import AgentTurn
 from kvlane_tools.bench.full_tier import hits, prompts
 from kvlane_tools.command_line.main import main
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from dpu_agent.cache.invariants import check_invariants
-from kvlane_tools.bench import index
+from kvlane_tools.bench.storage import index
 from tests.support.repository import run_python
 
 BLOCKS = 2_000

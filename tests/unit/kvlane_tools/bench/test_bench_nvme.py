@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from kvlane_tools.bench import nvme
 from kvlane_tools.bench.peers import fio
 from kvlane_tools.bench.peers.interface import PeerUnavailableError
+from kvlane_tools.bench.storage import nvme
 
 
 @pytest.mark.slow

@@ -11,10 +11,10 @@ import pytest
 
 from kvlane.codecs.run import run_steps
 from kvlane.codecs.steps import ALGORITHMS, Step
-from kvlane_tools.bench import offload
-from kvlane_tools.bench.kv_blocks import kv_block
-from kvlane_tools.bench.offload_references import OPENSSL, direct_call, openssl_gbps
 from kvlane_tools.bench.peers.interface import PeerFailedError
+from kvlane_tools.bench.steps import offload
+from kvlane_tools.bench.steps.kv_blocks import kv_block
+from kvlane_tools.bench.steps.offload_references import OPENSSL, direct_call, openssl_gbps
 
 
 @pytest.mark.slow

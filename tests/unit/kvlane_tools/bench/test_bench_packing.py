@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvlane_tools.bench import packing
+from kvlane_tools.bench.storage import packing
 
 
 @pytest.mark.slow

@@ -6,7 +6,7 @@ import shutil
 
 import pytest
 
-from kvlane_tools.bench import perftest
+from kvlane_tools.bench.nic import perftest
 from tests.support.requirements import lacking
 from tests.support.verbs_checks import require_headers
 

@@ -9,8 +9,8 @@ import pytest
 from dpu_agent.segments.layout import FIRST_BATCH
 from dpu_agent.segments.start.page_reader import PageReader
 from kvlane.errors import KvlaneError
-from kvlane_tools.bench import recovery
-from kvlane_tools.bench.recovery import FilledLog
+from kvlane_tools.bench.storage import recovery
+from kvlane_tools.bench.storage.recovery import FilledLog
 
 BLOCKS = 50
 

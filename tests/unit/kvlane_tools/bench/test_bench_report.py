@@ -7,7 +7,7 @@ import pytest
 from click.testing import CliRunner
 
 from kvlane.errors import ConfigError
-from kvlane_tools.bench.charts import Curves, Point
+from kvlane_tools.bench.data_path.charts import Curves, Point
 from kvlane_tools.bench.report import (
     Better,
     FailedBench,

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from kvlane_tools.bench import latency, transfer
-from kvlane_tools.bench.moves import MoveGoals, transfer_rows
+from kvlane_tools.bench.data_path import latency, transfer
+from kvlane_tools.bench.data_path.moves import MoveGoals, transfer_rows
 from kvlane_tools.bench.peers.redis import REDIS
 from kvlane_tools.bench.report import Form, Goal, Report, processor, show, summarise
 

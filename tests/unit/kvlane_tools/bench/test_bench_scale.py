@@ -6,8 +6,8 @@ import pytest
 
 from dpu_agent.segments.config import SegmentLogConfig
 from dpu_agent.segments.segment_log import SegmentLog
-from kvlane_tools.bench import scale
-from kvlane_tools.bench.sparse_log import SparseLog, keys_of
+from kvlane_tools.bench.storage import scale
+from kvlane_tools.bench.storage.sparse_log import SparseLog, keys_of
 
 
 def test_a_sparse_log_has_its_keys_and_passes_a_scrub(tmp_path):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvlane_tools.bench import security
+from kvlane_tools.bench.features import security
 
 
 @pytest.mark.slow

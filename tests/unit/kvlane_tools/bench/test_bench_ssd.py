@@ -2,9 +2,9 @@
 
 import pytest
 
-from kvlane_tools.bench import ssd
 from kvlane_tools.bench.peers import fio
 from kvlane_tools.bench.peers.interface import PeerUnavailableError
+from kvlane_tools.bench.storage import ssd
 
 SMALL = ssd.SsdSize(128 << 20, 4 << 20, 0.2)
 SMALLER = ssd.SsdSize(32 << 20, 1 << 20, segments_mib=(2, 4))

@@ -6,7 +6,7 @@ import pytest
 
 from kvlane.errors import ConfigError
 from kvlane.jit import JIT_ENABLED
-from kvlane_tools.bench import trace
+from kvlane_tools.bench.data_path import trace
 from kvlane_tools.bench.peers.children.requests_child import serve
 
 CHAINS = [[1, 2, 3], [1, 2, 4], [5], [1, 2, 4]]

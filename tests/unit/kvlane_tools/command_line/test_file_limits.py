@@ -27,7 +27,7 @@ from kvlane.settings.config import load_file
 from kvlane.settings.key_file import read_keys
 from kvlane.text.saved_files import UnreadableFileError, read_bytes, read_text
 from kvlane.trace import read_trace
-from kvlane_tools.bench.agent_sessions import read_sessions
+from kvlane_tools.bench.features.agent_sessions import read_sessions
 from kvlane_tools.bench.gains.agents import compression
 from kvlane_tools.bench.gains.sessions import read_traced_sessions
 from kvlane_tools.diagnosis.bundle import end_of_log

@@ -22,12 +22,12 @@ from host_driver.emulated import LaunchedAgent
 from kvlane.capsule import KeyArray
 from kvlane.errors import KvlaneError
 from kvlane.limits import KEY_BYTES
-from kvlane_tools.bench.idle import cpu_seconds
+from kvlane_tools.bench.data_path.idle import cpu_seconds
 from kvlane_tools.bench.report import BenchResult, Better, Goal, Report, summarise
 from kvlane_tools.bench.rounds import Progress, alternate
-from kvlane_tools.bench.scale_members import member_bytes
-from kvlane_tools.bench.scale_walks import memory_bytes, walks
-from kvlane_tools.bench.sparse_log import SparseLog, keys_of
+from kvlane_tools.bench.storage.scale_members import member_bytes
+from kvlane_tools.bench.storage.scale_walks import memory_bytes, walks
+from kvlane_tools.bench.storage.sparse_log import SparseLog, keys_of
 from kvlane_tools.bench.workload import MIB
 
 NAME = "scale"

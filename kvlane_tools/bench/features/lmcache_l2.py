@@ -10,14 +10,14 @@ from functools import partial
 
 from host_driver.emulated import EmulatedAgent, parse_emulated
 from kvlane.errors import KvlaneError
-from kvlane_tools.bench.lookup import against_best
+from kvlane_tools.bench.data_path.lookup import against_best
+from kvlane_tools.bench.data_path.transfer import OURS
 from kvlane_tools.bench.peers.interface import PeerFailedError, PeerUnavailableError
 from kvlane_tools.bench.peers.lmcache import L2Rates, L2Size, bench_l2, find_lmcache
 from kvlane_tools.bench.peers.redis import REDIS, RedisPort
 from kvlane_tools.bench.peers.registry import start
 from kvlane_tools.bench.report import BenchResult, Goal, MissingPeer, Report
 from kvlane_tools.bench.rounds import Progress, Rounds, alternate
-from kvlane_tools.bench.transfer import OURS
 from kvlane_tools.bench.workload import PCIE, emulated_target
 
 NAME = "lmcache-l2"

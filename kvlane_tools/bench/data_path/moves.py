@@ -10,7 +10,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from enum import Enum
 
-from kvlane_tools.bench import transfer
+from kvlane_tools.bench.data_path import transfer
 from kvlane_tools.bench.peers.interface import turn
 from kvlane_tools.bench.peers.mooncake import MOONCAKE
 from kvlane_tools.bench.peers.nixl import NixlPath

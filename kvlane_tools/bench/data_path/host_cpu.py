@@ -5,13 +5,13 @@ from __future__ import annotations
 from contextlib import ExitStack
 from functools import partial
 
-from kvlane_tools.bench.lookup import against_best
+from kvlane_tools.bench.data_path.lookup import against_best
+from kvlane_tools.bench.data_path.transfer import OURS, Size, StoreTurns, open_host
 from kvlane_tools.bench.peers.interface import turn
 from kvlane_tools.bench.peers.redis import REDIS
 from kvlane_tools.bench.peers.registry import PeerLoad, start_stores
 from kvlane_tools.bench.report import Better, Goal, Report
 from kvlane_tools.bench.rounds import Measure, Progress, alternate, cpu_seconds_per_gb
-from kvlane_tools.bench.transfer import OURS, Size, StoreTurns, open_host
 
 NAME = "host-cpu"
 GOAL = Goal(0.15, Better.LOWER)

@@ -14,7 +14,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from kvlane.verbs.enums import Mtu
-from kvlane_tools.bench import engine
+from kvlane_tools.bench.nic import engine
 from kvlane_tools.bench.report import BenchResult, Better, Goal, Report, summarise
 from kvlane_tools.bench.rounds import Progress
 from kvlane_tools.fabric.playing import FabricRun

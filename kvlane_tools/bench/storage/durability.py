@@ -22,9 +22,9 @@ from dpu_agent.segments.direct_file import aligned_buffer
 from dpu_agent.segments.parity.erasure import StripeCode, isal
 from host_driver.emulated import EmulatedAgent, parse_emulated
 from kvlane.control.v1.durability_pb2 import TaskOutcome
-from kvlane_tools.bench.nvme import LogTurns
 from kvlane_tools.bench.report import BenchResult, Better, Goal, Report, summarise
 from kvlane_tools.bench.rounds import Progress, alternate, rate_gbps
+from kvlane_tools.bench.storage.nvme import LogTurns
 from kvlane_tools.bench.workload import (
     MIB,
     PCIE,

@@ -13,12 +13,12 @@ from numpy.typing import NDArray
 import host_driver
 from kvlane.errors import KvlaneError
 from kvlane.limits import MIN_BLOCK_BYTES
+from kvlane_tools.bench.data_path.transfer import OURS
 from kvlane_tools.bench.peers.interface import Store, turn
 from kvlane_tools.bench.peers.redis import REDIS
 from kvlane_tools.bench.peers.registry import PeerLoad, start_stores
 from kvlane_tools.bench.report import BenchResult, Better, Goal, Report, summarise, unrivalled
 from kvlane_tools.bench.rounds import Measure, Progress, Rounds, alternate, best, per_second
-from kvlane_tools.bench.transfer import OURS
 from kvlane_tools.bench.workload import bench_keys, driver_config, emulated_target, require_moved
 
 GOAL = Goal(6)

@@ -16,7 +16,7 @@ from host_driver.cluster import ClusterClient
 from host_driver.emulated import LaunchedAgent
 from kvlane.errors import DeadlineError
 from kvlane.settings.key_file import add_key
-from kvlane_tools.bench.scale_walks import StartAgent, memory_bytes
+from kvlane_tools.bench.storage.scale_walks import StartAgent, memory_bytes
 
 _SETTINGS = (
     "cluster.listen=127.0.0.1:0",

@@ -27,7 +27,7 @@ from kvlane.errors import KvlaneError
 from kvlane.system.ports import reserved_port
 from kvlane_tools.bench.report import BenchResult, Better, Goal, summarise
 from kvlane_tools.bench.rounds import Progress
-from kvlane_tools.bench.sparse_log import SparseLog
+from kvlane_tools.bench.storage.sparse_log import SparseLog
 from kvlane_tools.nvme_host import NvmeHost
 
 _BLOCK_BYTES, _SEGMENT_BLOCKS, _PAGE_BYTES = 4096, 1024, 1 << 20

@@ -19,11 +19,11 @@ import host_driver
 from kvlane.errors import KvlaneError
 from kvlane.native.rawmem import crc32
 from kvlane_tools.bench import workload
-from kvlane_tools.bench.flooder import MAX_CALLERS, Flooder
+from kvlane_tools.bench.data_path.idle import cpu_seconds
+from kvlane_tools.bench.features.flooder import MAX_CALLERS, Flooder
 from kvlane_tools.bench.full_tier import stores
 from kvlane_tools.bench.full_tier.agent import TierShape
 from kvlane_tools.bench.full_tier.flood import StoreFlood
-from kvlane_tools.bench.idle import cpu_seconds
 from kvlane_tools.bench.peers.fio import FIO, Fio
 from kvlane_tools.bench.peers.interface import PeerUnavailableError
 from kvlane_tools.bench.report import (

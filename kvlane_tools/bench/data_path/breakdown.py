@@ -24,9 +24,7 @@ import host_driver
 from kvlane.errors import KvlaneError
 from kvlane.report.terminal import terminal_text
 from kvlane.verbs.enums import WcOpcode, WrOpcode
-from kvlane_tools.bench.report import markdown_table
-from kvlane_tools.bench.rounds import Progress
-from kvlane_tools.bench.stamps import (
+from kvlane_tools.bench.data_path.stamps import (
     LOG_OPTION,
     NAME,
     Moment,
@@ -36,6 +34,8 @@ from kvlane_tools.bench.stamps import (
     stamped_backend,
     start_stamped_agent,
 )
+from kvlane_tools.bench.report import markdown_table
+from kvlane_tools.bench.rounds import Progress
 from kvlane_tools.bench.workload import LINKS, MIB, BenchHost
 
 BREAKDOWN = "breakdown"

@@ -17,14 +17,14 @@ from types import MappingProxyType
 import numpy as np
 
 import host_driver
-from kvlane_tools.bench.lookup import against_best, require_all
+from kvlane_tools.bench.data_path.lookup import against_best, require_all
+from kvlane_tools.bench.data_path.transfer import OURS
 from kvlane_tools.bench.peers.interface import turn
 from kvlane_tools.bench.peers.nixl import NixlPath
 from kvlane_tools.bench.peers.redis import REDIS, RedisStore
 from kvlane_tools.bench.peers.registry import PeerLoad, start, start_nixl
 from kvlane_tools.bench.report import Better, Goal, Report, summarise
 from kvlane_tools.bench.rounds import Measure, Progress, alternate, median_us
-from kvlane_tools.bench.transfer import OURS
 from kvlane_tools.bench.workload import (
     UDP,
     bench_keys,

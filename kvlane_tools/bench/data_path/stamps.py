@@ -23,8 +23,8 @@ from kvlane.verbs.calls import VerbCalls
 from kvlane.verbs.enums import WcOpcode, WrOpcode
 from kvlane.verbs.protocols import Device
 from kvlane.verbs.records import new_records
-from kvlane_tools.bench import _stamp_kernels as kernels
-from kvlane_tools.bench._stamp_kernels import COMPLETED, LOG, POSTED, STAMP, STAMPED
+from kvlane_tools.bench.data_path import _stamp_kernels as kernels
+from kvlane_tools.bench.data_path._stamp_kernels import COMPLETED, LOG, POSTED, STAMP, STAMPED
 
 NAME = "stamped"
 LOG_OPTION = "stamps"
@@ -136,7 +136,9 @@ def start_stamped_agent(
         "store.block_bytes": block_bytes,
     }
     arguments = [f"--set={name}={json.dumps(value)}" for name, value in settings.items()]
-    spawn = partial(spawn_program, program=module_arguments("kvlane_tools.bench.stamped_process"))
+    spawn = partial(
+        spawn_program, program=module_arguments("kvlane_tools.bench.data_path.stamped_process")
+    )
     agent = undo.enter_context(closing(LaunchedAgent(["--ready-json", *arguments], spawn)))
     agent.wait_ready()
     return agent.control

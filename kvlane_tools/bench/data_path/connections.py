@@ -9,9 +9,9 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 
 import host_driver
+from kvlane_tools.bench.data_path.transfer import GBPS
 from kvlane_tools.bench.report import Goal, Report, summarise
 from kvlane_tools.bench.rounds import Measure, Progress, alternate
-from kvlane_tools.bench.transfer import GBPS
 from kvlane_tools.bench.workload import MIB, bench_keys, driver_config, require_moved, start_agent
 
 NAME = "connections"

@@ -13,8 +13,8 @@ from functools import partial
 
 from host_driver.emulated import EmulatedAgent, parse_emulated
 from kvlane.errors import KvlaneError
-from kvlane_tools.bench import transfer
-from kvlane_tools.bench.idle import cpu_seconds
+from kvlane_tools.bench.data_path import transfer
+from kvlane_tools.bench.data_path.idle import cpu_seconds
 from kvlane_tools.bench.peers.interface import turn
 from kvlane_tools.bench.peers.redis import RedisStore
 from kvlane_tools.bench.peers.registry import start

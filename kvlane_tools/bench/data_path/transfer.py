@@ -10,7 +10,7 @@ from dataclasses import dataclass
 import numpy as np
 
 import host_driver
-from kvlane_tools.bench.blast import Blast
+from kvlane_tools.bench.data_path.blast import Blast
 from kvlane_tools.bench.peers.interface import Store
 from kvlane_tools.bench.rounds import Measure, rate_gbps
 from kvlane_tools.bench.workload import (

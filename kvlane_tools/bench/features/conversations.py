@@ -27,8 +27,8 @@ from kvlane.capsule import command_nbytes
 from kvlane.control.conversations import ListedBlock
 from kvlane.errors import KvlaneError
 from kvlane.system.interpreter import module_arguments
-from kvlane_tools.bench import agent_sessions
-from kvlane_tools.bench.agent_sessions import AgentTurn
+from kvlane_tools.bench.features import agent_sessions
+from kvlane_tools.bench.features.agent_sessions import AgentTurn
 from kvlane_tools.bench.report import BenchResult, Better, Goal, Report, summarise
 from kvlane_tools.bench.rounds import Progress, alternate, median_us, rate_gbps
 from kvlane_tools.bench.workload import MIB, PCIE, bench_keys, driver_config, require_moved

@@ -20,10 +20,10 @@ from host_driver.emulated import EmulatedAgent, parse_emulated
 from kvlane.namespace import Namespace
 from kvlane.tls import make_certificates
 from kvlane_tools.bench import workload
-from kvlane_tools.bench.flooder import CALL_BLOCKS, MAX_CALLERS, Flooder
+from kvlane_tools.bench.data_path.transfer import GBPS
+from kvlane_tools.bench.features.flooder import CALL_BLOCKS, MAX_CALLERS, Flooder
 from kvlane_tools.bench.report import BenchResult, Better, Goal, Report, summarise
 from kvlane_tools.bench.rounds import Measure, Progress, alternate, rate_gbps
-from kvlane_tools.bench.transfer import GBPS
 from kvlane_tools.bench.workload import (
     MIB,
     UDP,

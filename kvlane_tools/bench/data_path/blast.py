@@ -23,8 +23,8 @@ from emulator.link.socket_buffer import DEFAULT_BUFFER_BYTES, enlarge_buffers
 from kvlane.errors import KvlaneError
 from kvlane.native._sleep_kernels import watch
 from kvlane.verbs.records import new_records
-from kvlane_tools.bench import _blast_kernels as kernels
-from kvlane_tools.bench._blast_kernels import BLAST_END, DONE, SEGMENT_BYTES, TIMED_OUT
+from kvlane_tools.bench.data_path import _blast_kernels as kernels
+from kvlane_tools.bench.data_path._blast_kernels import BLAST_END, DONE, SEGMENT_BYTES, TIMED_OUT
 from kvlane_tools.bench.workload import random_bytes
 
 WINDOW_BYTES = 1 << 20

@@ -26,11 +26,11 @@ from kvlane.codecs.buffers import Bytes
 from kvlane.codecs.run import run_steps, warm_up
 from kvlane.codecs.steps import ALGORITHMS, CHECKSUM, COMPRESS, ENCRYPT, KEY_BYTES, QUANTISE, Step
 from kvlane.errors import KvlaneError
-from kvlane_tools.bench.kv_blocks import kv_block
-from kvlane_tools.bench.offload_references import OPENSSL, direct_call, openssl_gbps
+from kvlane_tools.bench.data_path.transfer import GBPS, OURS
 from kvlane_tools.bench.report import Better, Goal, Report, summarise, unrivalled
 from kvlane_tools.bench.rounds import Measure, Progress, alternate, cpu_seconds_per_gb, rate_gbps
-from kvlane_tools.bench.transfer import GBPS, OURS
+from kvlane_tools.bench.steps.kv_blocks import kv_block
+from kvlane_tools.bench.steps.offload_references import OPENSSL, direct_call, openssl_gbps
 from kvlane_tools.bench.workload import (
     MIB,
     PCIE,

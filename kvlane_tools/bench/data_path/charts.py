@@ -17,9 +17,7 @@ from rich.table import Table
 
 from kvlane.report.line_chart import Chart, Line, as_svg
 from kvlane.report.terminal import terminal_text
-from kvlane_tools.bench.report import Report, markdown_table
-from kvlane_tools.bench.rounds import Progress, alternate
-from kvlane_tools.bench.transfer import (
+from kvlane_tools.bench.data_path.transfer import (
     GBPS,
     LIMIT_NAMES,
     Size,
@@ -28,6 +26,8 @@ from kvlane_tools.bench.transfer import (
     our_retrieve,
     our_store,
 )
+from kvlane_tools.bench.report import Report, markdown_table
+from kvlane_tools.bench.rounds import Progress, alternate
 from kvlane_tools.bench.workload import LINKS, MIB
 
 NAME = "charts"

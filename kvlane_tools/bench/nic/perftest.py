@@ -34,11 +34,11 @@ from kvlane.system.ports import reserved_port
 from kvlane.system.processors import keep_apart
 from kvlane.verbs.enums import Mtu, WrOpcode
 from kvlane.verbs.records import RECV_WR, WC, RecordArray, new_records
-from kvlane_tools.bench._verbs_kernels import keep_busy
-from kvlane_tools.bench.engine import BareEnd
+from kvlane_tools.bench.data_path.transfer import GBPS
+from kvlane_tools.bench.nic._verbs_kernels import keep_busy
+from kvlane_tools.bench.nic.engine import BareEnd
 from kvlane_tools.bench.report import MissingPeer, Report, summarise
 from kvlane_tools.bench.rounds import Progress, alternate
-from kvlane_tools.bench.transfer import GBPS
 
 NAME = "perftest"
 PROGRAMS = {

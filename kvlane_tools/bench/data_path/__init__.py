@@ -1,0 +1,1 @@
+"""Benchmarks of commands between a host and an agent's memory."""

@@ -1,0 +1,1 @@
+"""Benchmarks of clusters, conversations, NVMe over Fabrics, security and LMCache."""

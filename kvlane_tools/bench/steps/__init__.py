@@ -1,0 +1,1 @@
+"""Benchmarks of compression, encryption and other offload steps."""

@@ -1,0 +1,1 @@
+"""Benchmarks of the store, its policies and the SSD tier."""
