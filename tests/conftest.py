@@ -10,7 +10,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
-from tests.support import compiled_ahead, left_out, quick_collection, rotation, time_limit
+from tests.support.plugins import compiled_ahead, left_out, quick_collection, rotation, time_limit
 from tests.support.ports import held_address
 
 # Without the JIT a kernel is some hundred times slower; fewer examples keep the suite short.

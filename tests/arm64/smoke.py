@@ -24,12 +24,19 @@ from host_driver import Step
 from kvlane.codecs.steps import CALIBRATED
 from kvlane.jit import shipped
 from kvlane.system.ports import reserved_port
+from tests.support.agent.secured_agent import SecuredAgent
 from tests.support.agent_process import AgentProcess
-from tests.support.backups import disks
-from tests.support.clusters import keys_of
-from tests.support.codec_tables import as_floats, blocks_of, coded, read, tables_in, tables_of
-from tests.support.compiled_ahead import LAZY_VARIABLE
-from tests.support.secured_agent import SecuredAgent
+from tests.support.backup.backups import disks
+from tests.support.cluster.clusters import keys_of
+from tests.support.offload.codec_tables import (
+    as_floats,
+    blocks_of,
+    coded,
+    read,
+    tables_in,
+    tables_of,
+)
+from tests.support.plugins.compiled_ahead import LAZY_VARIABLE
 from tests.support.waiting import wait_until
 
 SMALL = ("--capacity=1MiB", "--block-bytes=64KiB")

@@ -23,8 +23,8 @@ import numpy as np
 import host_driver
 from host_driver import DriverConfig, KeyStatus, Namespace, SyncDpu
 from kvlane.errors import KvlaneError
-from tests.support import cold_payloads
 from tests.support.agent_process import AgentProcess
+from tests.support.storage import cold_payloads
 
 BLOCK_BYTES = 32 << 10
 HOT_BLOCKS = 64

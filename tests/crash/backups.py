@@ -16,8 +16,8 @@ from random import Random
 from kvlane.control.channel import open_channel
 from kvlane.control.v1.durability_pb2 import RunTaskRequest
 from kvlane.control.v1.durability_pb2_grpc import DurabilityServiceStub
-from tests.support.backups import disks, found, keys_of, run, running, store, target_in
-from tests.support.chats import heard, host, say
+from tests.support.backup.backups import disks, found, keys_of, run, running, store, target_in
+from tests.support.conversations.chats import heard, host, say
 
 TASKS, NUMBERS = ("create", "prune", "restore", "rebuild"), list(range(48))
 

@@ -19,8 +19,8 @@ from pathlib import Path
 from dpu_agent.segments.config import SegmentLogConfig
 from dpu_agent.segments.segment_log import SegmentLog
 from tests.support.repository import ROOT
-from tests.support.segment_blocks import contents
-from tests.support.segment_torn import torn_round
+from tests.support.storage.segment_blocks import contents
+from tests.support.storage.segment_torn import torn_round
 
 BLOCK_BYTES = 64 << 10
 NUMBERS = 100

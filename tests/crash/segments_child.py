@@ -16,7 +16,7 @@ from collections.abc import Callable
 from dpu_agent.segments.requests import ItemStatus
 from dpu_agent.segments.segment_log import SegmentLog
 from tests.crash.segments import BLOCK_BYTES, NUMBERS, crash_config
-from tests.support.segment_blocks import Memory
+from tests.support.storage.segment_blocks import Memory
 
 IN_FLIGHT = 4
 

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from tests.deployment.tools import TOOLS_PYTHON, tool
+from tests.support.agent.secured_agent import SecuredAgent
 from tests.support.agent_process import AgentProcess
-from tests.support.secured_agent import SecuredAgent
 
 
 @pytest.fixture(scope="module")

@@ -11,7 +11,7 @@ import host_driver
 from kvlane_tools.bench.workload import bench_keys
 from kvlane_tools.cluster.local import LocalCluster
 from tests.deployment.tools import DEPLOY, PATH
-from tests.support.backups import run
+from tests.support.backup.backups import run
 from tests.support.waiting import wait_until
 
 VARIABLES = {"$job": ".+", "$instance": ".+", "$__rate_interval": "1m"}

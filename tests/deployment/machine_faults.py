@@ -21,9 +21,9 @@ import host_driver
 from kvlane.errors import CapacityError
 from kvlane.system.processors import control_groups
 from kvlane_tools.replay.payload import fill, verify
+from tests.support.agent.metrics_page import scrape
 from tests.support.agent_process import AgentProcess
-from tests.support.clusters import keys_of
-from tests.support.metrics_page import scrape
+from tests.support.cluster.clusters import keys_of
 from tests.support.waiting import wait_until
 
 BLOCK_BYTES = 64 << 10

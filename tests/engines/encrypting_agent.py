@@ -6,7 +6,7 @@ import json
 from pathlib import Path
 
 from tests.support.agent_process import AgentProcess
-from tests.support.pipelines import KeyPlace
+from tests.support.offload.pipelines import KeyPlace
 
 ENCRYPTING = {"pipeline": "zstd,aes-256-gcm", "tenant": "ann", "deadline_ms": 60_000}
 """An engine's settings. The deadline allows for kernels that compile at the first call."""

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from host_driver.emulated import EmulatedAgent, EmulatedOptions
-from tests.support.driver_calls import BLOCK, start_agent
+from tests.support.driver.driver_calls import BLOCK, start_agent
 
 
 @pytest.fixture(scope="session")

@@ -22,8 +22,8 @@ from kvlane.hardware.backend import open_device
 from kvlane.hardware.gids import choose_gid
 from kvlane.hardware.options import AUTO_GID_INDEX
 from kvlane.verbs.protocols import MemoryRegion
-from tests.support.driver_calls import BLOCK, chain, payload
-from tests.support.fake_rdma import FakeContext, fake_binding
+from tests.support.driver.driver_calls import BLOCK, chain, payload
+from tests.support.rdma.fake_rdma import FakeContext, fake_binding
 
 MOST = 1 << 20
 

@@ -20,10 +20,10 @@ from host_driver.integrations.naming import named_by_content
 from kvlane.errors import NamespaceMismatchError
 from kvlane.keys import adopted_key, block_key
 from kvlane.namespace import Namespace
-from tests.support.driver_calls import payload
+from tests.support.driver.driver_calls import payload
+from tests.support.engines.small_engine import SmallEngine
+from tests.support.engines.vllm_requests import FakeRequest
 from tests.support.repository import run_python
-from tests.support.small_engine import SmallEngine
-from tests.support.vllm_requests import FakeRequest
 
 HASHES = [b"engine hash %d" % number for number in range(3)]
 BLOCKS = payload(len(HASHES))

@@ -20,10 +20,10 @@ from kvlane.events.directory import BlockDirectory
 from kvlane.keys import block_chain, root_key
 from kvlane.namespace import Namespace
 from kvlane.verbs.backends import open_device
+from tests.support.agent.capsule_host import CapsuleHost, key_array
+from tests.support.agent.event_endpoints import Endpoints, seen
 from tests.support.agent_process import AgentProcess
-from tests.support.capsule_host import CapsuleHost, key_array
-from tests.support.driver_calls import BLOCK, chain, frozen, payload
-from tests.support.event_endpoints import Endpoints, seen
+from tests.support.driver.driver_calls import BLOCK, chain, frozen, payload
 from tests.support.ports import held_address
 from tests.support.waiting import wait_until
 

@@ -11,9 +11,9 @@ import pytest
 from host_driver.emulated import EmulatedAgent
 from host_driver.integrations.sglang_prefixes import PoolPresence, usable_prefix
 from host_driver.integrations.vllm.plan import BlockRun
-from tests.support.driver_calls import frozen
-from tests.support.small_engine import SmallEngine
-from tests.support.vllm_requests import FakeRequest, FakeStep
+from tests.support.driver.driver_calls import frozen
+from tests.support.engines.small_engine import SmallEngine
+from tests.support.engines.vllm_requests import FakeRequest, FakeStep
 from tests.support.waiting import wait_until
 
 MINE, THEIRS = [1, 2, 3, 4, 5], [11, 12, 13, 14, 15]

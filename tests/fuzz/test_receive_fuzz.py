@@ -10,8 +10,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvlane.jit import JIT_ENABLED
-from tests.support.fuzz_world import OUTCOMES, FuzzWorld, attack
-from tests.support.roce_pair import Frame
+from tests.support.roce.fuzz_world import OUTCOMES, FuzzWorld, attack
+from tests.support.roce.roce_pair import Frame
 
 # About 20 seconds compiled, and as long as plain Python.
 EXAMPLES = 300 if JIT_ENABLED else 40

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from kvlane import capsule, limits
-from tests.support.capsule_vectors import RESPONSE_HEX, STORE_HEX
+from tests.support.agent.capsule_vectors import RESPONSE_HEX, STORE_HEX
 from tests.support.repository import ROOT
 
 DOCUMENT = (ROOT / "docs/internals/protocol.md").read_text(encoding="utf-8")

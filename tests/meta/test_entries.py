@@ -5,7 +5,7 @@ import json
 import pytest
 
 from kvlane.jit import JIT_ENABLED, catalogue
-from tests.support.compiled_ahead import LAZY_VARIABLE
+from tests.support.plugins.compiled_ahead import LAZY_VARIABLE
 from tests.support.repository import module_name, package_files, run_python
 from tests.warm import record, suite_entries
 from tests.warm.called_kernels import called_kernels

@@ -33,7 +33,7 @@ def test_every_test_has_a_time_limit(
     assert float(pytestconfig.getini("faulthandler_timeout")) > 0
     (tmp_path / "test_hang.py").write_text(code)
     options = ["-c", str(ROOT / "pyproject.toml"), "--rootdir=.", "-ofaulthandler_timeout=1"]
-    plugin = ["-p", "tests.support.time_limit"]
+    plugin = ["-p", "tests.support.plugins.time_limit"]
     done = run_python(["-m", "pytest", *options, *plugin, "test_hang.py"], cwd=tmp_path)
     assert done.returncode == 1
     assert frame in done.stderr

@@ -10,7 +10,7 @@ from kvlane_tools.world.agents.agent import Site
 from kvlane_tools.world.agents.hosts import Hosts
 from kvlane_tools.world.agents.story import config_of
 from kvlane_tools.world.network import Network
-from tests.support.operated_cluster import Operated
+from tests.support.cluster.operated_cluster import Operated
 
 
 @pytest.fixture

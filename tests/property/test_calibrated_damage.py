@@ -17,8 +17,8 @@ from dpu_agent.offload.pipelines import Pipeline
 from kvlane.codecs.calibrated.tables import parse_tables
 from kvlane.codecs.steps import CALIBRATED
 from kvlane.errors import CodecError, ConfigError, MissingTablesError, StorageFormatError
-from tests.support.codec_tables import BLOCK_BYTES, blocks_of, layout_of, tables_of
-from tests.support.pipelines import KEY
+from tests.support.offload.codec_tables import BLOCK_BYTES, blocks_of, layout_of, tables_of
+from tests.support.offload.pipelines import KEY
 
 REFUSALS = CodecError, ConfigError, MissingTablesError, StorageFormatError
 

@@ -26,7 +26,7 @@ from kvlane.capsule import (
 )
 from kvlane.errors import ProtocolError
 from kvlane.limits import KEY_BYTES, MAX_CAPSULE_BYTES
-from tests.support.capsule_vectors import RESPONSE_HEX, STORE_HEX
+from tests.support.agent.capsule_vectors import RESPONSE_HEX, STORE_HEX
 
 U32 = st.integers(0, (1 << 32) - 1)
 U64 = st.integers(0, (1 << 64) - 1)

@@ -40,7 +40,7 @@ from kvlane_tools.world.agents.claims import Claims as Checker
 from kvlane_tools.world.agents.lanes import put_blocks
 from kvlane_tools.world.agents.story import run_seed
 from kvlane_tools.world.machine import key_rows
-from tests.support.operated_cluster import ADDRESSES, ETCD, committed
+from tests.support.cluster.operated_cluster import ADDRESSES, ETCD, committed
 
 pytestmark = pytest.mark.slow
 SEEDS = 20 if JIT_ENABLED else 1

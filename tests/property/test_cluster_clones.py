@@ -4,7 +4,7 @@ import pytest
 
 from kvlane.capsule import KeyStatus
 from kvlane_tools.world.agents.loop import VirtualEnvironment
-from tests.support.operated_cluster import ADDRESSES, committed, forget, heal, part, stop
+from tests.support.cluster.operated_cluster import ADDRESSES, committed, forget, heal, part, stop
 
 pytestmark = pytest.mark.slow
 

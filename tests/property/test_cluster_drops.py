@@ -8,7 +8,7 @@ from kvlane.cluster.node import Node
 from kvlane.control.conversations import ID_BYTES
 from kvlane.control.v1.conversations_pb2 import ChangeConversationRequest
 from kvlane.errors import ConversationUnavailableError
-from tests.support.operated_cluster import (
+from tests.support.cluster.operated_cluster import (
     ADDRESSES,
     CHAT,
     ETCD,

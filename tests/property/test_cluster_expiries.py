@@ -5,7 +5,7 @@ from contextlib import suppress
 import pytest
 
 from kvlane.errors import ConversationUnavailableError
-from tests.support.operated_cluster import (
+from tests.support.cluster.operated_cluster import (
     ADDRESSES,
     CHAT,
     committed,

@@ -10,7 +10,7 @@ from kvlane.errors import ConversationUnavailableError
 from kvlane_tools.world.agents.cluster import host_of
 from kvlane_tools.world.agents.etcd import SETTINGS_KEY
 from kvlane_tools.world.agents.sockets import PORT
-from tests.support.operated_cluster import ADDRESSES, KEY, NAME, stop
+from tests.support.cluster.operated_cluster import ADDRESSES, KEY, NAME, stop
 
 pytestmark = pytest.mark.slow
 

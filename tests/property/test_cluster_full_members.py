@@ -14,7 +14,7 @@ from kvlane.errors import KvlaneError
 from kvlane_tools.world.agents import disk
 from kvlane_tools.world.agents.hosts import PLAIN, key_of
 from kvlane_tools.world.agents.lanes import BLOCK_BYTES
-from tests.support.operated_cluster import (
+from tests.support.cluster.operated_cluster import (
     ADDRESSES,
     CHAT,
     KEY,

@@ -3,7 +3,7 @@
 import pytest
 
 from kvlane.errors import KvlaneError
-from tests.support.operated_cluster import (
+from tests.support.cluster.operated_cluster import (
     ADDRESSES,
     committed,
     heal,

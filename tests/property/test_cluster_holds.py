@@ -8,7 +8,7 @@ from dpu_agent.features.conversations import parcels
 from kvlane.control.v1.conversations_pb2 import ConversationHold, ConversationRecord
 from kvlane.errors import ConversationUnavailableError
 from kvlane.limits import MAX_LEASES
-from tests.support.operated_cluster import (
+from tests.support.cluster.operated_cluster import (
     ADDRESSES,
     ETCD,
     committed,

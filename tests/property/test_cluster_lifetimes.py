@@ -15,7 +15,7 @@ from kvlane.cluster import roster
 from kvlane.cluster.limits import SECOND
 from kvlane.errors import ConversationUnavailableError
 from kvlane_tools.world.agents.hosts import PLAIN, key_of
-from tests.support.operated_cluster import ADDRESSES, CHAT, ETCD, records
+from tests.support.cluster.operated_cluster import ADDRESSES, CHAT, ETCD, records
 
 pytestmark = pytest.mark.slow
 KEPT_S, EVENTS, KEYS = 100, 8, 4

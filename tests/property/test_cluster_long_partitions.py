@@ -10,7 +10,7 @@ from kvlane.capsule import KeyStatus
 from kvlane.cluster import deletions, roster
 from kvlane.cluster.limits import SECOND
 from kvlane.errors import KvlaneError
-from tests.support.operated_cluster import (
+from tests.support.cluster.operated_cluster import (
     ADDRESSES,
     CHAT,
     committed,

@@ -10,7 +10,7 @@ from dpu_agent.features.conversations.catalogue import OWN
 from dpu_agent.features.conversations.ledger import new_record
 from kvlane.control.v1.conversations_pb2 import ConversationHold
 from kvlane.errors import StaleVersionError
-from tests.support.operated_cluster import (
+from tests.support.cluster.operated_cluster import (
     ADDRESSES,
     CHAT,
     committed,

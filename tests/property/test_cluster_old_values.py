@@ -15,7 +15,7 @@ from dpu_agent.segments.layout import EntryFlags
 from dpu_agent.tiers.lower_tier import key_rows
 from kvlane.errors import KvlaneError
 from kvlane_tools.world.agents.hosts import PLAIN
-from tests.support.operated_cluster import (
+from tests.support.cluster.operated_cluster import (
     ADDRESSES,
     drop_blocks,
     forget,

@@ -18,7 +18,7 @@ from kvlane.cluster.timing import TIMINGS
 from kvlane.errors import ConversationUnavailableError
 from kvlane_tools.world.agents.chats import Chat
 from kvlane_tools.world.agents.hosts import PLAIN, SECRET, key_of
-from tests.support.operated_cluster import ADDRESSES, KEY, hold, stop
+from tests.support.cluster.operated_cluster import ADDRESSES, KEY, hold, stop
 
 pytestmark = pytest.mark.slow
 

@@ -10,7 +10,7 @@ from kvlane.control.v1.conversations_pb2 import WriteConversationRequest
 from kvlane.errors import ConversationUnavailableError
 from kvlane_tools.world.agents.chats import _commit
 from kvlane_tools.world.machine import key_rows
-from tests.support.operated_cluster import ADDRESSES, CHAT
+from tests.support.cluster.operated_cluster import ADDRESSES, CHAT
 
 pytestmark = pytest.mark.slow
 

@@ -16,7 +16,7 @@ from kvlane.cluster.stamps import RESTORED_SPAN_NS
 from kvlane.cluster.value_marks import ValueMarks
 from kvlane.errors import CapacityError, KvlaneError
 from kvlane_tools.world.agents.cluster import host_of
-from tests.support.operated_cluster import (
+from tests.support.cluster.operated_cluster import (
     ADDRESSES,
     forget,
     heal,

@@ -10,7 +10,13 @@ from kvlane.cluster.roster import Roster, rumor_of
 from kvlane.cluster.stamps import StampClock
 from kvlane.cluster.timing import TIMINGS
 from kvlane.cluster.v1.gossip_pb2 import Journal, Member
-from tests.support.operated_cluster import ADDRESSES, forget, part, retrieve_value, store_value
+from tests.support.cluster.operated_cluster import (
+    ADDRESSES,
+    forget,
+    part,
+    retrieve_value,
+    store_value,
+)
 
 
 @pytest.fixture

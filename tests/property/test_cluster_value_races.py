@@ -13,7 +13,14 @@ from kvlane.capsule import KeyStatus
 from kvlane.cluster.limits import SECOND
 from kvlane.cluster.placement import rows_of
 from kvlane.errors import KvlaneError
-from tests.support.operated_cluster import ADDRESSES, KEY, heal, part, retrieve_value, store_value
+from tests.support.cluster.operated_cluster import (
+    ADDRESSES,
+    KEY,
+    heal,
+    part,
+    retrieve_value,
+    store_value,
+)
 
 ROUNDS, WITHIN_S = 40, 0.02
 

@@ -19,7 +19,7 @@ from emulator.cm.events import (
     Unreachable,
 )
 from emulator.cm.manager import CmOptions, OutgoingMad
-from tests.support.cm_pair import (
+from tests.support.roce.cm_pair import (
     ACTIVE,
     PASSIVE,
     CmPair,

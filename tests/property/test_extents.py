@@ -17,7 +17,7 @@ from kvlane.capsule import KeyStatus
 from kvlane.jit import JIT_ENABLED
 from kvlane.native.calls import Callbacks
 from kvlane.native.rawmem import copy
-from tests.support.sized_store import PAGE, SizedStore
+from tests.support.storage.sized_store import PAGE, SizedStore
 
 ROWS = 12
 CALLS = st.lists(st.tuples(st.integers(0, ROWS - 1), st.integers(1, 40)), max_size=80)

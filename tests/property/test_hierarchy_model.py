@@ -14,8 +14,8 @@ from dpu_agent.cache.policy.base import EvictionPolicy
 from kvlane.trace import Request
 from kvlane_tools.planning.accesses import Accesses, flatten
 from kvlane_tools.planning.hierarchy import Outcome, VirtualTier, run_hierarchy
-from tests.support.plain_policies import PlainPolicy
-from tests.support.tier_model import PlainTier, PlainTiers
+from tests.support.policies.plain_policies import PlainPolicy
+from tests.support.storage.tier_model import PlainTier, PlainTiers
 
 TIER_COUNTS = ("hits", "stored", "promoted", "demoted", "passed_by")
 TOTALS = ("asked", "stranded", "refused", "dropped", "unread", "orphaning")

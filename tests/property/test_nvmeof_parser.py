@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.nvme_fuzz import fuzz_cores
+from tests.support.nvmeof.nvme_fuzz import fuzz_cores
 
 
 @pytest.mark.slow

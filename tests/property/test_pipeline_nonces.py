@@ -14,7 +14,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dpu_agent.offload import key_ciphers
-from tests.support.pipelines import KeyPlace, encoded
+from tests.support.offload.pipelines import KeyPlace, encoded
 
 EVENTS = ("crash", "share", "copy", "rotate a", "rotate-master", "destroy a --yes")
 ZEROS = np.zeros(16, np.uint8)

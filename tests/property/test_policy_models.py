@@ -19,9 +19,9 @@ from kvlane.capsule import KeyStatus
 from kvlane.jit import JIT_ENABLED
 from kvlane.limits import MIN_BLOCK_BYTES
 from kvlane_tools.planning.planner import hits_of, simulated_hits
-from tests.support.access_patterns import as_accesses, zipf_names
-from tests.support.policy_models import MODELS, lru_k, mq
-from tests.support.shares import shares_of
+from tests.support.policies.access_patterns import as_accesses, zipf_names
+from tests.support.policies.policy_models import MODELS, lru_k, mq
+from tests.support.policies.shares import shares_of
 
 every_model = pytest.mark.parametrize("name", sorted(MODELS))
 every_exact_model = pytest.mark.parametrize("name", sorted(MODELS.keys() - {"w_tinylfu"}))

@@ -20,7 +20,7 @@ from dpu_agent.cache.policy._ghost_kernels import (
 )
 from dpu_agent.cache.policy.base import NO_VICTIM
 from dpu_agent.cache.policy.registry import make_policy
-from tests.support.driven_policy import DrivenPolicy
+from tests.support.policies.driven_policy import DrivenPolicy
 
 KEPT, CAPACITY = 4, 2
 keys = st.one_of(

@@ -20,8 +20,8 @@ from emulator.roce.engine import EngineLimits, RoceEngine
 from emulator.roce.transitions import BY_FAULT, TRANSITIONS
 from kvlane.errors import VerbsError
 from kvlane.verbs.enums import AccessFlags, QpState, QpType, WrOpcode
-from tests.support.roce_pair import Pair, mapped_gid
-from tests.support.roce_work import part, post, post_receive, receive, to_port, work
+from tests.support.roce.roce_pair import Pair, mapped_gid
+from tests.support.roce.roce_work import part, post, post_receive, receive, to_port, work
 
 RESET, INIT, RTR, RTS = QpState.RESET, QpState.INIT, QpState.RTR, QpState.RTS
 SQD, SQE, ERR = QpState.SQD, QpState.SQE, QpState.ERR

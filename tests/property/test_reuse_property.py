@@ -13,7 +13,7 @@ from dpu_agent.cache.policy.reuse import ReusePolicy
 from dpu_agent.cache.store import BlockStore
 from kvlane.limits import MIN_BLOCK_BYTES
 from tests.support.call_kernels import call_through
-from tests.support.reuse_checker import check_reuse
+from tests.support.policies.reuse_checker import check_reuse
 
 _SECOND_NS = 1_000_000_000
 CAPACITY = 8

@@ -15,9 +15,9 @@ from hypothesis import strategies as st
 
 from kvlane.jit import JIT_ENABLED
 from kvlane.verbs.enums import QpType, WrOpcode
-from tests.support.bad_link import Odds
-from tests.support.datagram_workload import run_datagrams
-from tests.support.rc_workload import CUT, HEAVY, LIGHT, TIGHT, Load, Outcome, Plan, run_plan
+from tests.support.roce.bad_link import Odds
+from tests.support.roce.datagram_workload import run_datagrams
+from tests.support.roce.rc_workload import CUT, HEAVY, LIGHT, TIGHT, Load, Outcome, Plan, run_plan
 
 # 25 operations in each direction of 1 to 3 connections; fewer examples when every packet is
 # interpreted.

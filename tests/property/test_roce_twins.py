@@ -13,8 +13,8 @@ import sys
 import pytest
 
 from kvlane.jit import JIT_ENABLED
-from tests.support.engine_transcript import FUZZ, WORKLOAD, transcript
 from tests.support.repository import ROOT
+from tests.support.roce.engine_transcript import FUZZ, WORKLOAD, transcript
 
 pytestmark = pytest.mark.skipif(
     not JIT_ENABLED, reason="compiled, the same two ways are compared, and it takes a minute less"
@@ -28,7 +28,14 @@ def other_way(kind: str, seed: int, count: int) -> list[str]:
         "NUMBA_DISABLE_JIT": "1" if JIT_ENABLED else "0",
         "PYTHONPATH": os.pathsep.join((str(ROOT), str(ROOT / "proto"))),
     }
-    command = [sys.executable, "-m", "tests.support.engine_transcript", kind, str(seed), str(count)]
+    command = [
+        sys.executable,
+        "-m",
+        "tests.support.roce.engine_transcript",
+        kind,
+        str(seed),
+        str(count),
+    ]
     result = subprocess.run(
         command, env=environment, cwd=ROOT, capture_output=True, text=True, check=True
     )

@@ -16,9 +16,9 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 from dpu_agent.segments.config import SegmentLogConfig
 from dpu_agent.segments.requests import ItemStatus
 from dpu_agent.segments.segment_log import SegmentLog
-from tests.support.faulty_volume import Faults, FaultyVolume
-from tests.support.segment_blocks import Memory, append, contents, delete, fetch, payload_of
-from tests.support.segment_logs import require_right_totals
+from tests.support.storage.faulty_volume import Faults, FaultyVolume
+from tests.support.storage.segment_blocks import Memory, append, contents, delete, fetch, payload_of
+from tests.support.storage.segment_logs import require_right_totals
 
 BLOCK_BYTES = 20 << 10
 NUMBERS = st.integers(0, 9)

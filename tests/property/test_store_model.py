@@ -23,9 +23,9 @@ from dpu_agent.cache.store import BlockStore
 from kvlane.capsule import KeyStatus
 from kvlane.keys import pack_keys
 from tests.support.blocks import random_keys
-from tests.support.shares import lru_shares
-from tests.support.shares_model import SharesModel
-from tests.support.store_model import ModelBlock, StoreModel
+from tests.support.policies.shares import lru_shares
+from tests.support.policies.shares_model import SharesModel
+from tests.support.storage.store_model import ModelBlock, StoreModel
 
 CAPACITY = 5
 BLOCK_BYTES = 64

@@ -3,7 +3,7 @@
 from contextlib import closing
 
 from kvlane.verbs.backends import open_device
-from tests.support.tcp_peer import fuzz_parser
+from tests.support.rdma.tcp_peer import fuzz_parser
 
 
 def test_intact_streams_arrive_and_damaged_ones_stay_within_their_regions():

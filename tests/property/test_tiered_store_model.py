@@ -1,7 +1,7 @@
 """The tiered store against a dict: evictions, compaction, faults, power failures, many readers.
 
 All parts are the real ones: memory with its block store, the mover, the segment log and its files.
-Only threads are missing (``tests.support.turns``): jobs of the log are done when a rule says so,
+Only threads are missing (see ``turns``): jobs of the log are done when a rule says so,
 in an order that it says, and other things happen while a command waits. So what a thread would
 decide by chance is part of an example, and an example that fails does so again:
 
@@ -35,10 +35,10 @@ from dpu_agent.segments.layout import PAGE_BYTES, SegmentState
 from dpu_agent.segments.requests import ItemStatus, Kept
 from dpu_agent.tiers.movers.promotion import Wish
 from kvlane.capsule import KeyStatus
-from tests.support.segment_logs import require_right_totals
-from tests.support.tiered_model import Counts, TieredModel
-from tests.support.tiered_requests import Held, Request, Writer
-from tests.support.tiered_store import (
+from tests.support.storage.segment_logs import require_right_totals
+from tests.support.storage.tiered_model import Counts, TieredModel
+from tests.support.storage.tiered_requests import Held, Request, Writer
+from tests.support.storage.tiered_store import (
     NUMBERS,
     Sizes,
     TieredStore,

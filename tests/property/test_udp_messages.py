@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from emulator.link.batching import BATCHING, MESSAGES
 from emulator.link.frames import Burst
 from emulator.link.udp import UdpLink
-from tests.support.link_bursts import burst_to, wait_readable
+from tests.support.roce.link_bursts import burst_to, wait_readable
 
 _LONGEST = 4132
 _FRAMES = st.lists(

@@ -15,9 +15,9 @@ from dpu_agent.tiers.movers.prefetch import PrefetchMode
 from kvlane.trace import Request
 from kvlane_tools.planning.accesses import Accesses, flatten
 from kvlane_tools.planning.hierarchy import Outcome, VirtualPrefetch, VirtualTier, run_hierarchy
-from tests.support.agent_guesses import AgentGuesses
-from tests.support.plain_policies import PlainPolicy
-from tests.support.tier_model import PlainTier, PlainTiers
+from tests.support.policies.plain_policies import PlainPolicy
+from tests.support.storage.agent_guesses import AgentGuesses
+from tests.support.storage.tier_model import PlainTier, PlainTiers
 
 TIER_COUNTS = ("hits", "stored", "promoted", "demoted", "passed_by")
 TOTALS = ("stranded", "refused", "dropped", "prefetched", "prefetch_useful", "prefetch_wasted")

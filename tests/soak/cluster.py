@@ -25,7 +25,7 @@ from kvlane_tools.cluster.local import LocalAgent, LocalCluster
 from kvlane_tools.cluster.replay import BLOCK_BYTES, ClusterReplay
 from kvlane_tools.replay.workload import Workload
 from tests.interop import network
-from tests.support.network_namespaces import run_ip
+from tests.support.networks.network_namespaces import run_ip
 
 AGENTS, BLOCKS_EACH = 8, 100_000
 SUBNET = "192.168.78"

@@ -32,10 +32,10 @@ from kvlane_tools.replay.payload import fill, verify
 from kvlane_tools.replay.workload import Workload
 from tests.interop import network
 from tests.soak.cluster import SUBNET, add_agent, add_bridge
-from tests.support import chats
-from tests.support.clusters import await_repair, destroy
-from tests.support.commit_histories import commit_once, faults_of
-from tests.support.etcd_server import etcd
+from tests.support.cluster.clusters import await_repair, destroy
+from tests.support.cluster.commit_histories import commit_once, faults_of
+from tests.support.cluster.etcd_server import etcd
+from tests.support.conversations import chats
 
 AGENTS, BLOCK_BYTES, CONVERSATIONS = 6, 4096, 24
 IGNORES_ETCD = """

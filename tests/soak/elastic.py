@@ -25,7 +25,7 @@ from host_driver.cluster import ClusterClient
 from kvlane.report.line_chart import Chart, Line, as_svg
 from kvlane_tools.cluster.local import LocalCluster
 from kvlane_tools.replay.payload import fill, verify
-from tests.support.clusters import keys_of
+from tests.support.cluster.clusters import keys_of
 
 HOSTS, LEAST, MOST = 12, 3, 6
 BLOCK_BYTES, CHAIN, RECENT_CHAINS, PERSISTENT_EVERY = 65536, 8, 12, 150

@@ -7,7 +7,7 @@ import sys
 import time
 from collections.abc import Sequence
 
-from tests.support.fuzz_world import attack
+from tests.support.roce.fuzz_world import attack
 
 FRAMES = 200
 """Thrown at the world of one seed."""

@@ -25,7 +25,7 @@ from kvlane_tools.cluster.replay import BLOCK_BYTES, DEADLINE_MS
 from kvlane_tools.replay.payload import fill, verify
 from kvlane_tools.replay.workload import Workload
 from tests.support.agent_process import AgentProcess
-from tests.support.network_namespaces import Host, cable
+from tests.support.networks.network_namespaces import Host, cable
 from tests.support.waiting import wait_until
 
 FAULTS = ("killed", "frozen", "killed", "cut off", "killed")

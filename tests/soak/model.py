@@ -8,7 +8,7 @@ from pathlib import Path
 
 import click
 
-from tests.support.agent_model import Story
+from tests.support.model.agent_model import Story
 
 
 @click.command()

@@ -13,7 +13,7 @@ from random import Random
 from dpu_agent.features.nvmeof.wire import Admin, Kv
 from host_driver.emulated import EmulatedAgent, parse_emulated
 from kvlane_tools.nvme_host import NvmeHost
-from tests.support.nvme_fuzz import WITNESS, damaged_stream, fuzz_cores
+from tests.support.nvmeof.nvme_fuzz import WITNESS, damaged_stream, fuzz_cores
 
 
 class _Faults(logging.Handler):

@@ -12,7 +12,7 @@ from host_driver import Dpu, DriverConfig, Step
 from host_driver.operations.buffers import Blocks
 from kvlane.errors import SessionError, TransferError
 from tests.support.agent_process import AgentProcess, spawn
-from tests.support.offload_jobs import compare_jobs
+from tests.support.offload.offload_jobs import compare_jobs
 from tests.support.waiting import PATIENCE_S
 
 CASES = (

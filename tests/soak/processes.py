@@ -23,7 +23,7 @@ import host_driver
 from host_driver import DriverConfig, SyncDpu
 from host_driver.emulated import EmulatedAgent, EmulatedOptions
 from kvlane.errors import SessionError
-from tests.support.driver_calls import chain, payload
+from tests.support.driver.driver_calls import chain, payload
 from tests.support.forked import in_child
 from tests.support.soak import soak
 
@@ -138,7 +138,7 @@ def threads(parent: Parent, seed: int) -> None:
 def pool_of(method: str, *, kept: bool = False) -> Callable[[Parent, int], None]:
     """Workers of a ProcessPoolExecutor, new ones in every round unless they are ``kept``."""
     context = get_context(method)
-    context.set_forkserver_preload(["host_driver", "tests.support.driver_calls"])
+    context.set_forkserver_preload(["host_driver", "tests.support.driver.driver_calls"])
     new_pool = partial(ProcessPoolExecutor, WORKERS, context)
     kept_pool = cache(new_pool)  # made on first use: every worker imports this module
 

@@ -19,7 +19,7 @@ import click
 
 from emulator.ibverbs.server import DeviceServer
 from emulator.pyverbs.config import FabricConfig
-from tests.support.verbs_checks import build_checks
+from tests.support.rdma.verbs_checks import build_checks
 
 _WARM_UP_STARTS = 200
 _SLACK_KIB = 4096

@@ -11,8 +11,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from kvlane.verbs.enums import QpType
-from tests.support.datagram_workload import run_datagrams
-from tests.support.rc_workload import Plan, run_plan
+from tests.support.roce.datagram_workload import run_datagrams
+from tests.support.roce.rc_workload import Plan, run_plan
 from tests.support.soak import soak
 
 UNRELIABLE_EVERY = 5

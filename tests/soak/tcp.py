@@ -5,7 +5,7 @@ import time
 from contextlib import closing
 
 from kvlane.verbs.backends import open_device
-from tests.support.tcp_peer import fuzz_parser
+from tests.support.rdma.tcp_peer import fuzz_parser
 
 
 def main():

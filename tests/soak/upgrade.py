@@ -25,8 +25,8 @@ from kvlane.system.ports import reserved_port
 from kvlane_tools.cluster.local import LocalCluster
 from kvlane_tools.nvme_host import NvmeHost
 from kvlane_tools.replay.payload import fill, verify
-from tests.support import chats
-from tests.support.clusters import keys_of
+from tests.support.cluster.clusters import keys_of
+from tests.support.conversations import chats
 from tests.support.repository import ROOT
 
 MEMBERS, BLOCK_BYTES, LOAD_S = 3, 4096, 3

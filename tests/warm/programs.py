@@ -16,10 +16,11 @@ from host_driver import DriverConfig
 from kvlane.codecs.run import warm_up
 from kvlane.codecs.steps import Step
 from kvlane_tools.nvme_host import NvmeHost
-from tests.support import clusters, codec_tables
 from tests.support.agent_process import AgentProcess
-from tests.support.driver_calls import chain, payload
-from tests.support.pipelines import AES, KeyPlace
+from tests.support.cluster import clusters
+from tests.support.driver.driver_calls import chain, payload
+from tests.support.offload import codec_tables
+from tests.support.offload.pipelines import AES, KeyPlace
 from tests.support.waiting import wait_until
 
 BLOCK_BYTES, BLOCKS = 65536, 16

@@ -22,7 +22,7 @@ from dpu_agent.cache.policy.registry import POLICIES
 from kvlane import warm_ups
 from kvlane.jit import catalogue
 from kvlane.system.processors import usable_processors
-from tests.support.compiled_ahead import LAZY_VARIABLE
+from tests.support.plugins.compiled_ahead import LAZY_VARIABLE
 from tests.support.programs import environment
 from tests.support.repository import PACKAGES, ROOT, SOURCE_ROOTS
 from tests.warm import suite_entries
@@ -87,7 +87,10 @@ RECIPES = {
         without=("nic-udp",),
     ),
     warm_ups.IBVERBS: Recipe(
-        (f"pytest -q {ROOT}/tests/integration/test_ibverbs_library.py -k 'two and test_verb'",),
+        (
+            f"pytest -q {ROOT}/tests/integration/rdma/test_ibverbs_library.py "
+            "-k 'two and test_verb'",
+        ),
         without=("nic-udp",),
     ),
     warm_ups.DRIVER: Recipe(

@@ -29,8 +29,8 @@ from kvlane.capsule import CommandFlags, CommandStatus, Opcode
 from kvlane.errors import DrainingError
 from kvlane.jit import CACHE_DIR, catalogue
 from kvlane.settings.config import load_file
-from tests.support.capsule_host import CapsuleHost, key_array
-from tests.support.driver_calls import chain, payload, start_agent
+from tests.support.agent.capsule_host import CapsuleHost, key_array
+from tests.support.driver.driver_calls import chain, payload, start_agent
 from tests.support.repository import SOURCE_ROOTS
 from tests.support.waiting import wait_until
 

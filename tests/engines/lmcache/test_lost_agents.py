@@ -11,8 +11,8 @@ from contextlib import contextmanager
 import pytest
 
 from tests.engines.lmcache.adapters import AGENT_OPTIONS, Adapter, contents, fill, object_keys
-from tests.support import driver_calls
 from tests.support.agent_process import AgentProcess
+from tests.support.driver import driver_calls
 
 
 @contextmanager

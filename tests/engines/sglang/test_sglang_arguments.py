@@ -33,7 +33,7 @@ from host_driver.integrations.sglang_arguments import (
 )
 from tests.engines.sglang.judged_arguments import JUDGED
 from tests.engines.sglang.storages import attach, page_hashes
-from tests.support.driver_calls import start_agent
+from tests.support.driver.driver_calls import start_agent
 from tests.support.waiting import wait_until
 
 ARGUMENTS = set(ServerArgs.__struct_fields__)

@@ -22,7 +22,7 @@ from kvlane.errors import ConfigError
 from tests.engines.new_methods import NEW_METHOD, one_more_method
 from tests.engines.sglang.host_pools import PAGE, host_pool, page
 from tests.engines.sglang.storages import attach, page_hashes
-from tests.support.driver_calls import freeze, start_agent
+from tests.support.driver.driver_calls import freeze, start_agent
 from tests.support.waiting import wait_until
 
 LAYOUTS = ("page_first", "page_first_direct", "page_head", "layer_first")

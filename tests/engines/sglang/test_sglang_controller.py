@@ -14,7 +14,7 @@ import torch
 from host_driver.emulated import EmulatedOptions
 from tests.engines.sglang.host_pools import PAGE, host_pool, page
 from tests.engines.sglang.storages import attach, page_hashes
-from tests.support.driver_calls import start_agent
+from tests.support.driver.driver_calls import start_agent
 
 # isort: split
 # After ``host_pools``, without which it cannot be imported here.

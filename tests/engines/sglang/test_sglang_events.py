@@ -18,9 +18,9 @@ from kvlane.errors import ConfigError
 from kvlane.events.hashes import number_of
 from tests.engines.sglang.host_pools import PAGE, host_pool
 from tests.engines.sglang.storages import attach, page_hashes
+from tests.support.agent.event_rig import NAMES
+from tests.support.agent.event_subscriber import news_and_replay
 from tests.support.agent_process import AgentProcess
-from tests.support.event_rig import NAMES
-from tests.support.event_subscriber import news_and_replay
 from tests.support.waiting import wait_until
 
 

@@ -25,7 +25,7 @@ from sglang.srt.mem_cache.pool_host.mha_mxfp8 import MHATokenToKVPoolMXFP8Host
 from host_driver.emulated import EmulatedAgent, EmulatedOptions
 from kvlane.errors import ConfigError
 from tests.engines.sglang.storages import attach, page_hashes
-from tests.support.driver_calls import start_agent
+from tests.support.driver.driver_calls import start_agent
 
 SETTINGS = {"kv_dtype": "fp8_e4m3", "deadline_ms": 60_000}
 FIRST, LATER = torch.arange(2 * PAGE), torch.arange(3 * PAGE, 5 * PAGE)

@@ -19,7 +19,7 @@ from sglang.srt.mem_cache.hicache_storage import (
 from host_driver.emulated import EmulatedAgent, EmulatedOptions
 from tests.engines.sglang.host_pools import PAGE, host_pool, page
 from tests.engines.sglang.storages import attach, page_hashes, storage_config
-from tests.support.driver_calls import start_agent
+from tests.support.driver.driver_calls import start_agent
 
 SIDES = {PoolName.INDEXER: PoolHitPolicy.ALL_PAGES, PoolName.SWA: PoolHitPolicy.TRAILING_PAGES}
 LENGTH = 8

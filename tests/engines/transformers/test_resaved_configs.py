@@ -7,7 +7,7 @@ import json
 import pytest
 from transformers import CONFIG_MAPPING
 
-from tests.support import model_configs as models
+from tests.support.engines import model_configs as models
 
 
 @pytest.mark.parametrize(

@@ -13,8 +13,8 @@ from kvlane_tools.codec.model import TriedModel
 from kvlane_tools.command_line.main import main
 from tests.engines.make_model import main as make_model
 from tests.engines.make_model import make_tokenizer
-from tests.support.backups import running
-from tests.support.chats import stats
+from tests.support.backup.backups import running
+from tests.support.conversations.chats import stats
 
 SMALL = "--contexts=8", "--tokens=256"
 

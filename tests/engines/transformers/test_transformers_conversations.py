@@ -10,9 +10,9 @@ from tests.engines.hybrid_models import FORMS
 from tests.engines.make_model import main as make_model
 from tests.engines.transformers.test_transformers_hybrids import generate, model_of, text
 from tests.support.agent_process import AgentProcess
-from tests.support.chats import flood, host
-from tests.support.clusters import files_in
-from tests.support.pipelines import AES, KeyPlace
+from tests.support.cluster.clusters import files_in
+from tests.support.conversations.chats import flood, host
+from tests.support.offload.pipelines import AES, KeyPlace
 
 
 @pytest.mark.parametrize("name", ["llama", next(iter(FORMS))])

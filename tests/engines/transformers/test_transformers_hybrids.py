@@ -17,7 +17,7 @@ from kvlane.errors import ConfigError
 from kvlane.keys import adopted_key
 from tests.engines.hybrid_models import FORMS, make_hybrid
 from tests.engines.make_model import make_model
-from tests.support.driver_calls import start_agent
+from tests.support.driver.driver_calls import start_agent
 
 NEW_TOKENS = 6
 

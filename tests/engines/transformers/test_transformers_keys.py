@@ -28,7 +28,7 @@ from host_driver.integrations.transformers_changes import ModelWatch
 from host_driver.integrations.transformers_model import config_fields, describe_model
 from kvlane.errors import ConfigError
 from kvlane.keys import root_key
-from tests.support.driver_calls import start_agent
+from tests.support.driver.driver_calls import start_agent
 from tests.support.waiting import wait_until
 
 SIZES: dict[str, Any] = {

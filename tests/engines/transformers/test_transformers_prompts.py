@@ -23,7 +23,7 @@ from host_driver.integrations import transformers as integration
 from host_driver.integrations.transformers import PromptCache
 from tests.engines.make_model import make_model
 from tests.engines.transformers.second_process import answer
-from tests.support.driver_calls import freeze, start_agent
+from tests.support.driver.driver_calls import freeze, start_agent
 from tests.support.waiting import wait_until
 
 DTYPES = ("float32", "bfloat16", "float16")

@@ -15,7 +15,7 @@ from host_driver.integrations.vllm.connector import KvlaneConnector, RankMetadat
 from kvlane.namespace import Namespace
 from tests.engines.vllm.engines import BLOCK_TOKENS, connector_options
 from tests.engines.vllm.simulated_steps import WRONG, ConnectedEngine, SimulatedEngine
-from tests.support.vllm_requests import FakeLink
+from tests.support.engines.vllm_requests import FakeLink
 
 
 class OneGroupSibling(KVConnectorBase_V1):

@@ -18,7 +18,7 @@ from host_driver.integrations.vllm.worker import WorkerSide
 from kvlane.keys import adopted_key
 from tests.engines import simulated_device
 from tests.engines.simulated_device import on_device
-from tests.support.sending_link import SendingLink
+from tests.support.engines.sending_link import SendingLink
 from tests.support.waiting import wait_until
 
 COUNTS = simulated_device.load()

@@ -18,7 +18,7 @@ from vllm.v1.core import single_type_kv_cache_manager as managers
 from vllm.v1.kv_cache_layout import KVCacheLayout
 from vllm.v1.worker.utils import allocate_kv_cache
 
-from tests.support.vllm_engine_config import engine
+from tests.support.engines.vllm_engine_config import engine
 
 HAS_MANAGERS = hasattr(kv_cache_interface, "KVCacheGroup")
 """From 0.35 on, a layer names its manager, and a GPU's cache is extensible."""

@@ -14,7 +14,7 @@ from host_driver.integrations.vllm.model_identity import folder_name_of
 from host_driver.integrations.vllm.tier import TierSettings
 from tests.engines.vllm.cache_groups import cache_of
 from tests.engines.vllm.engines import BLOCK_TOKENS, connector_options
-from tests.support.vllm_engine_config import describe
+from tests.support.engines.vllm_engine_config import describe
 from tests.support.waiting import wait_until
 
 

@@ -37,7 +37,7 @@ from kvlane.namespace import Namespace
 from tests.engines.manual import printed
 from tests.engines.vllm.cache_groups import cache_of
 from tests.engines.vllm.engines import BLOCK_TOKENS, connector_options
-from tests.support.vllm_requests import FakeLink
+from tests.support.engines.vllm_requests import FakeLink
 
 WRONG = -1
 ANSWER_TOKENS = 5

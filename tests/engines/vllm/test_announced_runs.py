@@ -22,7 +22,7 @@ from kvlane.errors import ConfigError
 from tests.engines.manual import printed, printed_block
 from tests.engines.vllm.beside_siblings import MultiEngine, kvlane, multi, sibling
 from tests.engines.vllm.engines import BLOCK_TOKENS
-from tests.support.vllm_requests import AtOnce
+from tests.support.engines.vllm_requests import AtOnce
 from tests.support.waiting import wait_until
 
 TEXT = random.Random(0).choices(range(1, 100), k=8 * BLOCK_TOKENS + 1)

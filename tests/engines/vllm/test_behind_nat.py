@@ -18,7 +18,7 @@ from tests.engines.vllm.test_printed_commands import (
     post,
     printed_server,
 )
-from tests.support.network_layouts import host_behind_nat, new_lab
+from tests.support.networks.network_layouts import host_behind_nat, new_lab
 from tests.support.waiting import wait_until
 
 

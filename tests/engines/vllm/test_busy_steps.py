@@ -10,7 +10,7 @@ from vllm.lora.request import LoRARequest
 from host_driver.integrations.vllm import scheduler
 from tests.engines.vllm.engines import BLOCK_TOKENS
 from tests.engines.vllm.simulated_steps import MOST_STEPS, STEP_S, ConnectedEngine
-from tests.support.vllm_requests import AtOnce, FakeLink
+from tests.support.engines.vllm_requests import AtOnce, FakeLink
 
 PLAIN, HYBRID = ["FullAttention"], ["Mamba", "FullAttention", "SlidingWindow"]
 BLOCKS = 8

@@ -16,8 +16,8 @@ from vllm.distributed.kv_events import (
 
 from kvlane.events.hashes import number_of
 from kvlane.events.reader import EventReader
-from tests.support.event_rig import NAMES
-from tests.support.event_subscriber import news_and_replay
+from tests.support.agent.event_rig import NAMES
+from tests.support.agent.event_subscriber import news_and_replay
 from tests.support.waiting import wait_until
 
 HASHES = [b"1" * 32, b"2" * 32, b"3" * 32]

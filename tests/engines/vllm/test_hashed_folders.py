@@ -16,7 +16,7 @@ from host_driver.integrations.vllm import scheduler
 from tests.engines.vllm.engines import BLOCK_TOKENS, Engine, connector_options
 from tests.engines.vllm.real_config import config_of, folders_key
 from tests.engines.vllm.simulated_steps import ConnectedEngine, TieredEngine, answer_to
-from tests.support.vllm_requests import AtOnce, FakeLink
+from tests.support.engines.vllm_requests import AtOnce, FakeLink
 from tests.support.waiting import wait_until
 
 BLOCKS = 3

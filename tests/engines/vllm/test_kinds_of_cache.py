@@ -12,7 +12,7 @@ from host_driver.integrations.vllm.groups import groups_of
 from host_driver.integrations.vllm.paged_cache import PagedCache
 from kvlane.errors import ConfigError
 from tests.engines.vllm.cache_groups import cache_of
-from tests.support.vllm_engine_config import describe, engine
+from tests.support.engines.vllm_engine_config import describe, engine
 
 
 def test_one_kind_of_full_attention_is_described() -> None:

@@ -8,7 +8,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
 
 from host_driver.integrations.vllm import KvlaneConnector
 from tests.engines.vllm.cache_groups import cache_of
-from tests.support.vllm_engine_config import engine
+from tests.support.engines.vllm_engine_config import engine
 
 
 def test_vllms_own_default_ends_no_request(caplog: pytest.LogCaptureFixture) -> None:

@@ -23,8 +23,8 @@ from tests.engines.manual import printed
 from tests.engines.vllm.beside_siblings import MultiEngine, kvlane, multi, sibling
 from tests.engines.vllm.engines import BLOCK_TOKENS
 from tests.engines.vllm.simulated_steps import answer_to
+from tests.support.engines.vllm_requests import AtOnce
 from tests.support.ports import held_address
-from tests.support.vllm_requests import AtOnce
 
 SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 6))]
 STORED_TOKENS = 4 * BLOCK_TOKENS

@@ -21,7 +21,7 @@ from kvlane.namespace import Namespace
 from tests.engines.vllm.engines import connector_options
 from tests.engines.vllm.planned_caches import HAS_MANAGERS, MODELS, plan
 from tests.engines.vllm.simulated_steps import MOST_STEPS, _model_output
-from tests.support.vllm_requests import AtOnce, FakeLink
+from tests.support.engines.vllm_requests import AtOnce, FakeLink
 
 ROOT = bytes(32)
 PROMPT = [1 + n % 97 for n in range(1030)]

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from tests.engines.unpacked import unpacked
-from tests.support import model_configs as models
+from tests.support.engines import model_configs as models
 from tests.support.repository import ROOT
 
 SMALL = {"vocab_size": 256, "max_position_embeddings": 32768, "intermediate_size": 256}

@@ -15,7 +15,7 @@ from tests.engines.hybrid_models import write_hybrid
 from tests.engines.manual import printed
 from tests.engines.vllm.engines import BLOCK_TOKENS, Engine, connector_options, tier_options
 from tests.support.agent_process import AgentProcess
-from tests.support.clusters import keys_of
+from tests.support.cluster.clusters import keys_of
 from tests.support.waiting import wait_until
 
 

@@ -8,7 +8,7 @@ from host_driver import ConversationClient
 from tests.engines.hybrid_models import write_hybrid
 from tests.engines.vllm.engines import Engine, connector_options
 from tests.support.agent_process import AgentProcess
-from tests.support.chats import flood, host
+from tests.support.conversations.chats import flood, host
 from tests.support.waiting import wait_until
 
 

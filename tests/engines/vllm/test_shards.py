@@ -19,9 +19,9 @@ from host_driver.integrations.vllm.plan import BlockRun, StepPlan
 from tests.engines import make_model
 from tests.engines.vllm import planned_caches
 from tests.engines.vllm.engines import Engine, connector_options
+from tests.support.agent.secured_agent import SecuredAgent
 from tests.support.agent_process import AgentProcess
-from tests.support.clusters import cluster_of, files_in
-from tests.support.secured_agent import SecuredAgent
+from tests.support.cluster.clusters import cluster_of, files_in
 from tests.support.waiting import wait_until
 
 BLOCK_IDS = [1, 2, 3, 4]

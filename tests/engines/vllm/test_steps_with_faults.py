@@ -13,7 +13,7 @@ import pytest
 from host_driver.integrations.vllm import scheduler
 from tests.engines.vllm.engines import BLOCK_TOKENS
 from tests.engines.vllm.simulated_steps import MOST_STEPS, ConnectedEngine, answer_to
-from tests.support.vllm_requests import AtOnce
+from tests.support.engines.vllm_requests import AtOnce
 
 SEEDS = 60
 REQUESTS = 12

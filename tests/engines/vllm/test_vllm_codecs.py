@@ -9,7 +9,7 @@ from kvlane_tools.command_line.main import main
 from tests.engines.make_model import make_tokenizer
 from tests.engines.vllm.engines import BLOCK_TOKENS, connector_options
 from tests.support.agent_process import AgentProcess
-from tests.support.chats import stats
+from tests.support.conversations.chats import stats
 
 TOKENS = make_tokenizer()(json.__doc__).input_ids
 PROMPTS = [TOKENS[100 * n :][: 8 * BLOCK_TOKENS + 1] for n in range(16)]

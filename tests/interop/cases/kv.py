@@ -23,9 +23,9 @@ from tests.interop.ends import EMULATOR, ROOT, RXE, Ends
 from tests.interop.network import GUEST_IPV4, HOST_IPV4, TAP
 from tests.interop.remote import RemoteError
 from tests.interop.report import CannotRunError, Report, require
-from tests.support.kv_target import SLOT_BYTES
+from tests.support.driver.kv_target import SLOT_BYTES
 
-TESTS = "tests/integration/test_kv_commands.py"
+TESTS = "tests/integration/driver/test_kv_commands.py"
 CONTROL_PORT = 7600
 START_TIMEOUT_S = 400.0
 TESTS_TIMEOUT_S = 280.0

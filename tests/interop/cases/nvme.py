@@ -20,7 +20,7 @@ from tests.interop.cases.kv import agent_at
 from tests.interop.ends import EMULATOR, ROOT, RXE, Ends
 from tests.interop.network import GUEST_IPV4, HOST_IPV4, TAP
 from tests.interop.report import MismatchError, Report, require
-from tests.support.nvme import chap_key
+from tests.support.nvmeof.nvme import chap_key
 
 HOST_NQN, PORT, DEVICE = "nqn.2026-12.local.kvlane:guest", 4420, "/dev/ng0n1"
 _DIRECTION = "Linux to agent"

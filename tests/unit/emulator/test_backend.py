@@ -16,7 +16,7 @@ from kvlane.errors import ConfigError, VerbsError
 from kvlane.system.ports import reserved_port
 from kvlane.verbs.enums import QpState
 from kvlane.verbs.protocols import QpOptions
-from tests.support.udp_ends import udp_ends
+from tests.support.rdma.udp_ends import udp_ends
 
 
 @pytest.mark.parametrize(

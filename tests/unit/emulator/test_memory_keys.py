@@ -6,7 +6,7 @@ import pytest
 
 from emulator.backend import EmulatedDevice
 from kvlane.verbs.enums import QpState, WcStatus
-from tests.support.udp_ends import ALL_ACCESS, MEMORY_BYTES, UdpEnd, udp_ends
+from tests.support.rdma.udp_ends import ALL_ACCESS, MEMORY_BYTES, UdpEnd, udp_ends
 
 
 def draw_key(device: EmulatedDevice) -> int:

@@ -26,7 +26,7 @@ from kvlane.capsule import (
 )
 from kvlane.errors import ProtocolError
 from kvlane.limits import MAX_CAPSULE_BYTES, MAX_KEYS_PER_CAPSULE
-from tests.support.capsule_vectors import (
+from tests.support.agent.capsule_vectors import (
     BOOT_ID,
     COMMAND_ID,
     DESCRIPTORS,

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.commit_histories import OK, REFUSED, UNKNOWN, Commit, faults_of
+from tests.support.cluster.commit_histories import OK, REFUSED, UNKNOWN, Commit, faults_of
 
 FIRST = Commit(0, 1, (), 1, OK)
 

@@ -9,7 +9,7 @@ from kvlane.errors import QueueFullError
 from kvlane.verbs.enums import AccessFlags, QpState, SendFlags, WcStatus, WrOpcode
 from kvlane.verbs.protocols import Device, QpOptions
 from kvlane.verbs.records import RECV_WR, SEND_WR, WC, new_records
-from tests.support.loopback_verbs import LoopbackFabric, connect
+from tests.support.rdma.loopback_verbs import LoopbackFabric, connect
 
 
 def completions(cq: object) -> list[WcStatus]:

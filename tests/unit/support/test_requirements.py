@@ -34,12 +34,12 @@ LACKS = {
         {"PATH": ""},
     ),
     "ip": Lack(
-        "tests/integration/test_raw_link.py::test_one_nic_an_interface",
+        "tests/integration/rdma/test_raw_link.py::test_one_nic_an_interface",
         "ip is not installed; it is of Debian's package iproute2",
         {"PATH": ""},
     ),
     "network namespaces": Lack(
-        "tests/integration/test_raw_link.py::test_one_nic_an_interface",
+        "tests/integration/rdma/test_raw_link.py::test_one_nic_an_interface",
         "this user may make no network namespaces; run the tests as root",
         {},
         _CAP_SYS_ADMIN,
@@ -100,9 +100,9 @@ OTHER_REASONS = {
     "tests/unit/kvlane/jit/test_jit_fingerprint.py": "plain Python has no machine code",
     "tests/unit/kvlane/jit/test_jit_sharing.py": "plain Python has no machine code",
     "tests/support/requirements.py": "is where tests are skipped",
-    "tests/support/rotation.py": "leaves out the cases that are out of time, and counts them",
+    "tests/support/plugins/rotation.py": "leaves out and counts the cases that are out of time",
     "tests/unit/support/test_rotation.py": "its sample project has skipped cases",
-    "tests/support/tshark.py": "asks whether all is required",
+    "tests/support/networks/tshark.py": "asks whether all is required",
     "tests/unit/kvlane/system/test_descriptors.py": (
         "conda-forge's Python lacks the names to compare"
     ),
@@ -123,7 +123,7 @@ OTHER_REASONS = {
     },
     "tests/unit/kvlane_tools/bench/test_bench_trace.py": "interpreted, five agents take minutes",
     "tests/unit/kvlane_tools/bench/test_bench_gains.py": "interpreted, the study takes minutes",
-    "tests/integration/test_ordinary_buffers.py": "interpreted, its megabytes take minutes",
+    "tests/integration/driver/test_ordinary_buffers.py": "interpreted, its megabytes take minutes",
     "tests/property/test_roce_twins.py": "interpreted, it compares the same two ways again",
     "tests/unit/dpu_agent/telemetry/test_metrics_server.py": (
         "without IPv6 there is no such address"
@@ -132,7 +132,7 @@ OTHER_REASONS = {
     "tests/engines/sglang/test_sglang_ranks.py": "each release has its own cases",
     "tests/engines/lmcache/test_lmcache_release.py": "older releases lack the method",
     "tests/engines/unpacked.py": "only --newest has a second release of vLLM",
-    "tests/support/hardware_backend.py": "the system's pyverbs fits one version of Python",
+    "tests/support/rdma/hardware_backend.py": "the system's pyverbs fits one version of Python",
     "tests/unit/kvlane_tools/bench/test_bench_ceiling.py": "plain Python always holds the GIL",
     "tests/deployment/file_checks.py": "DPF's schema cannot be installed",
 }

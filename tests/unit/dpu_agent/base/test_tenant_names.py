@@ -19,9 +19,9 @@ from kvlane.capsule import CommandStatus, Opcode
 from kvlane.errors import CodecError, ConfigError
 from kvlane.namespace import Namespace
 from kvlane.settings.config import load_text
-from tests.support.capsule_host import BLOCK_BYTES
-from tests.support.pipelines import AES, BLOCK, KeyPlace, decoded, encoded
-from tests.support.shared_lane import SharedLane, limited, send
+from tests.support.agent.capsule_host import BLOCK_BYTES
+from tests.support.agent.shared_lane import SharedLane, limited, send
+from tests.support.offload.pipelines import AES, BLOCK, KeyPlace, decoded, encoded
 
 
 def engine(tenant: str, rank: int = 0) -> str:

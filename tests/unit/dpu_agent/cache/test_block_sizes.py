@@ -15,8 +15,8 @@ from dpu_agent.offload.opening import Offload
 from kvlane.capsule import KeyStatus
 from kvlane.namespace import Namespace
 from kvlane.native.calls import Callbacks
-from tests.support.shares import lru_shares
-from tests.support.sized_store import PAGE, SizedStore
+from tests.support.policies.shares import lru_shares
+from tests.support.storage.sized_store import PAGE, SizedStore
 
 KIB, MIB, GIB = 1 << 10, 1 << 20, 1 << 30
 

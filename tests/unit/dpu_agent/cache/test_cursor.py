@@ -10,7 +10,7 @@ from dpu_agent.cache import cursor
 from dpu_agent.cache._slot_kernels import RING_SLOTS
 from dpu_agent.cache.presence import PresentBlocks
 from tests.support.blocks import random_keys
-from tests.support.plain_stores import make_store, names, put
+from tests.support.storage.plain_stores import make_store, names, put
 
 
 @pytest.mark.parametrize("seed", range(3))

@@ -6,7 +6,7 @@ import pytest
 from dpu_agent.cache.eviction_ages import EvictionAges
 from dpu_agent.cache.policy.registry import make_policy
 from dpu_agent.cache.store import BlockStore
-from tests.support.clusters import keys_of
+from tests.support.cluster.clusters import keys_of
 
 SLOTS = 2000
 

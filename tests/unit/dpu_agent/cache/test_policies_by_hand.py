@@ -7,7 +7,7 @@ import pytest
 from dpu_agent.cache.policy._ghost_kernels import ABSENT, FIRST, SECOND, count_in, row_of
 from dpu_agent.cache.policy.classic import ArcPolicy, LfuDecayPolicy, LruKPolicy, MqPolicy
 from dpu_agent.cache.policy.registry import POLICIES, make_policy
-from tests.support.driven_policy import DrivenPolicy
+from tests.support.policies.driven_policy import DrivenPolicy
 
 NS_PER_S = 1_000_000_000
 

@@ -10,7 +10,7 @@ from dpu_agent.cache._source_kernels import owner_number
 from dpu_agent.cache.presence import PresentBlocks
 from dpu_agent.cache.store import BlockStore
 from tests.support.blocks import random_keys
-from tests.support.plain_stores import make_store, names, put
+from tests.support.storage.plain_stores import make_store, names, put
 
 KEYS = random_keys(40)
 

@@ -18,9 +18,9 @@ from kvlane_tools.planning._simulation_kernels import simulate
 from kvlane_tools.planning.accesses import Accesses, flatten
 from kvlane_tools.planning.planner import hits_of
 from tests.support.call_kernels import call_through
-from tests.support.chain_traffic import KINDS, Names, chats, documents, trace_of
 from tests.support.conversation_trace import conversation_trace
-from tests.support.reuse_checker import check_reuse
+from tests.support.policies.chain_traffic import KINDS, Names, chats, documents, trace_of
+from tests.support.policies.reuse_checker import check_reuse
 
 RIVALS = ("lru", "mq", "arc", "s3_fifo", "sieve", "lfu", "two_q", "clock", "w_tinylfu")
 compiled_only = pytest.mark.skipif(not JIT_ENABLED, reason="too much for the interpreter")

@@ -12,10 +12,10 @@ from dpu_agent.cache.policy.reuse import ReusePolicy
 from dpu_agent.cache.policy.tenant_shares import Owner, TenantShares, entitled_slots
 from dpu_agent.cache.store import BlockStore
 from kvlane.capsule import KeyStatus
-from tests.support.capsule_host import key_array
-from tests.support.failing_policy import FailingPolicy
-from tests.support.plain_policies import PlainPolicy
-from tests.support.shares import lru_shares, shares_of
+from tests.support.agent.capsule_host import key_array
+from tests.support.policies.failing_policy import FailingPolicy
+from tests.support.policies.plain_policies import PlainPolicy
+from tests.support.policies.shares import lru_shares, shares_of
 
 BLOCK_BYTES = 4096
 SLOTS = 20

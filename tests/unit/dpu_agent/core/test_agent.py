@@ -34,8 +34,8 @@ from kvlane.errors import (
 from kvlane.namespace import Namespace
 from kvlane.verbs.enums import WrOpcode
 from kvlane.verbs.protocols import QpEndpoint
-from tests.support.capsule_host import BLOCK_BYTES, CapsuleHost, key_array
-from tests.support.loopback_verbs import LoopbackFabric
+from tests.support.agent.capsule_host import BLOCK_BYTES, CapsuleHost, key_array
+from tests.support.rdma.loopback_verbs import LoopbackFabric
 from tests.support.waiting import until
 
 BOOT_ID = bytes(range(200, 216))

@@ -7,8 +7,8 @@ import pytest
 
 from kvlane.capsule import CommandFlags, CommandStatus, KeyStatus, Opcode, Response
 from kvlane.verbs.enums import WrOpcode
-from tests.support.capsule_host import BLOCK_BYTES, CapsuleHost, ServerRig, key_array
-from tests.support.cold_blocks import cold_rig, content, promote, refuse
+from tests.support.agent.capsule_host import BLOCK_BYTES, CapsuleHost, ServerRig, key_array
+from tests.support.storage.cold_blocks import cold_rig, content, promote, refuse
 
 
 def only_response(host: CapsuleHost) -> Response:

@@ -18,7 +18,7 @@ from dpu_agent.data.command_states import CommandInput as Input
 from dpu_agent.data.command_states import CommandState as State
 from dpu_agent.data.state import COMMAND, CONNECTION
 from kvlane.verbs.records import new_records
-from tests.support.capsule_host import ServerRig
+from tests.support.agent.capsule_host import ServerRig
 
 KINDS = {Input.STORE, Input.RETRIEVE, Input.LOOKUP, Input.DELETE}
 OUTCOMES = {Input.COMPLETE, Input.NEEDS_TIERS}

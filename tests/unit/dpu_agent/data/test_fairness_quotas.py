@@ -9,8 +9,8 @@ from dpu_agent.data.fairness.terms import SessionTerms
 from dpu_agent.data.tiering.room_state import PATIENCE_NS
 from kvlane.capsule import CommandStatus, Opcode
 from kvlane.verbs.enums import WrOpcode
-from tests.support.capsule_host import BLOCK_BYTES
-from tests.support.shared_lane import SharedLane, limited, send
+from tests.support.agent.capsule_host import BLOCK_BYTES
+from tests.support.agent.shared_lane import SharedLane, limited, send
 from tests.unit.dpu_agent.offload.test_offload_server import OffloadRig, job
 
 OK, OVER_QUOTA = CommandStatus.OK, CommandStatus.OVER_QUOTA

@@ -9,9 +9,9 @@ from dpu_agent.data.fairness.shares import Fairness
 from dpu_agent.data.state import POSTED_BYTES
 from kvlane.capsule import Opcode
 from kvlane.verbs.enums import WrOpcode
-from tests.support import capsule_host
-from tests.support.capsule_host import CapsuleHost
-from tests.support.shared_lane import SharedLane, limited, send
+from tests.support.agent import capsule_host
+from tests.support.agent.capsule_host import CapsuleHost
+from tests.support.agent.shared_lane import SharedLane, limited, send
 
 BLOCK_BYTES = 256 << 10
 

@@ -10,7 +10,7 @@ import numpy as np
 from dpu_agent.data.state import STAGING_BYTES
 from kvlane.capsule import KeyStatus, Opcode
 from kvlane.native.calls import Callbacks
-from tests.support.capsule_host import BLOCK_BYTES, ServerRig, key_array
+from tests.support.agent.capsule_host import BLOCK_BYTES, ServerRig, key_array
 
 
 class Copies:

@@ -11,7 +11,7 @@ from dpu_agent.data.state import Notices
 from dpu_agent.data.tiering._tier_kernels import NOTICED_CHAINS, NOTICED_KEYS
 from kvlane.capsule import Opcode
 from kvlane.limits import MAX_KEYS_PER_CAPSULE
-from tests.support.capsule_host import BLOCK_BYTES, CapsuleHost, ServerRig, key_array
+from tests.support.agent.capsule_host import BLOCK_BYTES, CapsuleHost, ServerRig, key_array
 
 
 def rig_with(notices: Notices, *cold_keys: int) -> tuple[ServerRig, CapsuleHost]:

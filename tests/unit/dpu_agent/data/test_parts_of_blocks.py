@@ -9,7 +9,7 @@ import pytest
 
 from kvlane.capsule import CommandFlags, KeyStatus, Opcode, Response
 from kvlane.verbs.enums import WrOpcode
-from tests.support.capsule_host import BLOCK_BYTES, CapsuleHost, ServerRig, key_array
+from tests.support.agent.capsule_host import BLOCK_BYTES, CapsuleHost, ServerRig, key_array
 
 KEYS = key_array(1, 2, 3)
 STORED, TARGETS = (0, 1, 2), (10, 11, 12)

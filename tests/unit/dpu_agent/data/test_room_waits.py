@@ -7,8 +7,8 @@ from dpu_agent.data.tiering.room_queue import Need
 from dpu_agent.data.tiering.room_state import ABSENT_NS, LONGEST_WAIT_NS, LOOK_AGAIN_NS, PATIENCE_NS
 from dpu_agent.tiers.lane_tier import LaneTier
 from kvlane.capsule import DESCRIPTOR, KeyStatus, Opcode
-from tests.support.capsule_host import key_array
-from tests.support.reading_lane import LONGEST_BYTES, ReadingLane
+from tests.support.agent.capsule_host import key_array
+from tests.support.storage.reading_lane import LONGEST_BYTES, ReadingLane
 
 SHORT_BYTES = 64 << 10
 

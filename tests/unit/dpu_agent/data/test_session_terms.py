@@ -8,8 +8,8 @@ import pytest
 from dpu_agent.data.fairness._isolation_kernels import isolate
 from dpu_agent.data.fairness.terms import SessionTerms, tenant_digest
 from kvlane.capsule import CommandStatus, KeyArray, Opcode
-from tests.support.capsule_host import key_array
-from tests.support.shared_lane import SharedLane
+from tests.support.agent.capsule_host import key_array
+from tests.support.agent.shared_lane import SharedLane
 
 NEEDS = {
     Opcode.STORE: "may_write",

@@ -9,8 +9,8 @@ from dpu_agent.data.tiering.ssd_state import QUEUE_DEPTH, STALL_NS
 from dpu_agent.segments.layout import FIRST_BATCH, PAGE_BYTES
 from dpu_agent.segments.volume import segment_files
 from kvlane.capsule import KeyStatus, Opcode
-from tests.support.capsule_host import key_array
-from tests.support.reading_lane import LONGEST_BYTES, MEMORY_BYTES, ReadingLane
+from tests.support.agent.capsule_host import key_array
+from tests.support.storage.reading_lane import LONGEST_BYTES, MEMORY_BYTES, ReadingLane
 
 SOME = [1, 2, 3, 4]
 

@@ -17,8 +17,8 @@ from dpu_agent.data.counting import (
 )
 from dpu_agent.tenants.traffic import OTHER, TenantRows, traffic_of
 from kvlane.capsule import CommandFlags, KeyStatus, Opcode
-from tests.support.capsule_host import BLOCK_BYTES, ServerRig, key_array
-from tests.support.cold_blocks import cold_rig, promote, refuse
+from tests.support.agent.capsule_host import BLOCK_BYTES, ServerRig, key_array
+from tests.support.storage.cold_blocks import cold_rig, promote, refuse
 
 FOUND = {
     Opcode.RETRIEVE: TenantWord.RETRIEVE_KEYS,

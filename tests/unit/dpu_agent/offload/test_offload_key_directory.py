@@ -23,7 +23,7 @@ from kvlane.cluster.key_ring import key_line
 from kvlane.errors import CodecError, ConfigError, StorageError
 from kvlane.namespace import Namespace
 from kvlane_tools.command_line.main import main
-from tests.support.pipelines import AES, BLOCK, KeyPlace, decoded, encoded
+from tests.support.offload.pipelines import AES, BLOCK, KeyPlace, decoded, encoded
 
 PLAIN = BLOCK.tobytes()
 

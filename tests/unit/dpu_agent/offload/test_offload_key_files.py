@@ -9,7 +9,7 @@ from dpu_agent.base.mirrored_file import FileFormat, MirroredFile
 from dpu_agent.offload.config import OffloadConfig
 from dpu_agent.offload.key_directory import KeyDirectory
 from kvlane.errors import CodecError, ConfigError
-from tests.support.pipelines import BLOCK, KeyPlace, decoded, encoded
+from tests.support.offload.pipelines import BLOCK, KeyPlace, decoded, encoded
 
 PLAIN = BLOCK.tobytes()
 either = pytest.mark.parametrize("which", [0, 1], ids=["file", "mirror"])

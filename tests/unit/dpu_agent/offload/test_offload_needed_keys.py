@@ -13,7 +13,7 @@ from dpu_agent.offload.key_directory import KeyDirectory
 from dpu_agent.offload.pipelines import Pipeline, Pipelines
 from kvlane.errors import CodecError, ConfigError, StorageError
 from kvlane.namespace import Namespace
-from tests.support.pipelines import AES, BLOCK, KeyPlace, decoded, encoded
+from tests.support.offload.pipelines import AES, BLOCK, KeyPlace, decoded, encoded
 
 
 class Files(KeyPlace):

@@ -24,8 +24,8 @@ from kvlane.errors import (
     StorageError,
 )
 from kvlane.namespace import Namespace
-from tests.support.driver_calls import payload
-from tests.support.pipelines import AES, BLOCK, KEY, KeyPlace, decoded, encoded
+from tests.support.driver.driver_calls import payload
+from tests.support.offload.pipelines import AES, BLOCK, KEY, KeyPlace, decoded, encoded
 
 LOSSLESS = [
     ",".join(names)

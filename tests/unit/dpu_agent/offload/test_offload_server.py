@@ -29,8 +29,8 @@ from kvlane.namespace import Namespace
 from kvlane.native.calls import Callbacks
 from kvlane.native.rawmem import copy
 from kvlane.verbs.enums import WrOpcode
-from tests.support.capsule_host import BLOCK_BYTES, CapsuleHost, ServerRig, key_array
-from tests.support.pipelines import AES, KeyPlace
+from tests.support.agent.capsule_host import BLOCK_BYTES, CapsuleHost, ServerRig, key_array
+from tests.support.offload.pipelines import AES, KeyPlace
 
 DIGEST = pack_steps([Step("sha256", digest_only=True)])
 COPIES = Callbacks()

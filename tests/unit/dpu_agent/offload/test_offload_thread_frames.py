@@ -12,9 +12,9 @@ from dpu_agent.offload import cipher_threads, libraries
 from dpu_agent.offload.frames import recipe_of
 from kvlane.capsule import CommandFlags, KeyStatus, Opcode
 from kvlane.verbs.enums import WrOpcode
-from tests.support.capsule_host import key_array
-from tests.support.cipher_rig import CipherRig
-from tests.support.pipelines import AES, KeyPlace, decoded
+from tests.support.agent.capsule_host import key_array
+from tests.support.offload.cipher_rig import CipherRig
+from tests.support.offload.pipelines import AES, KeyPlace, decoded
 
 KINDS = ("", "zstd", "lz4", "deflate"), ("", "aes-128-gcm", AES), ("", "crc32c", "sha256")
 PIPELINES = [",".join(filter(None, names)) for names in itertools.product(*KINDS)][1:]

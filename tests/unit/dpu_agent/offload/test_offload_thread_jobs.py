@@ -10,9 +10,9 @@ from kvlane.codecs.steps import Step, pack_steps, unpack_steps
 from kvlane.errors import ConfigError
 from kvlane.native.calls import Callbacks
 from kvlane.verbs.enums import WrOpcode
-from tests.support.capsule_host import BLOCK_BYTES
-from tests.support.cipher_rig import CipherRig
-from tests.support.pipelines import AES, KEY
+from tests.support.agent.capsule_host import BLOCK_BYTES
+from tests.support.offload.cipher_rig import CipherRig
+from tests.support.offload.pipelines import AES, KEY
 
 ROOM = 4096
 NOISE = np.random.default_rng(1).bytes(3000)

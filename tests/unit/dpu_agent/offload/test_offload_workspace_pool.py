@@ -27,10 +27,10 @@ from kvlane.codecs.run import inverse, run_steps
 from kvlane.codecs.steps import Step, pack_steps
 from kvlane.errors import VerbsError
 from kvlane.verbs.enums import WrOpcode
-from tests.support import capsule_host
-from tests.support.capsule_host import BLOCK_BYTES, key_array
-from tests.support.cipher_rig import CipherRig
-from tests.support.pipelines import AES, KEY
+from tests.support.agent import capsule_host
+from tests.support.agent.capsule_host import BLOCK_BYTES, key_array
+from tests.support.offload.cipher_rig import CipherRig
+from tests.support.offload.pipelines import AES, KEY
 from tests.support.waiting import is_readable
 
 MIB = 1 << 20

@@ -15,8 +15,8 @@ from dpu_agent.control.server import ControlServer
 from dpu_agent.runtime import process
 from dpu_agent.runtime.process import Ready, compile_ahead, run_agent
 from kvlane.errors import ConfigError
-from tests.support.loopback_verbs import LoopbackDevice, LoopbackFabric
-from tests.support.metrics_page import MetricsPage, scrape
+from tests.support.agent.metrics_page import MetricsPage, scrape
+from tests.support.rdma.loopback_verbs import LoopbackDevice, LoopbackFabric
 
 CONFIG = AgentConfig(
     control=ControlConfig(listen="127.0.0.1:0"),

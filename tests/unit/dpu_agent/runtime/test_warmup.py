@@ -14,7 +14,7 @@ from dpu_agent.runtime.warmup import warm_up
 from dpu_agent.tenants.table import Tenants
 from dpu_agent.tiers.policy_memory import PolicyMemory
 from kvlane.verbs.enums import WrOpcode
-from tests.support.loopback_verbs import LoopbackFabric
+from tests.support.rdma.loopback_verbs import LoopbackFabric
 
 
 @pytest.mark.parametrize("colder", [False, True])

@@ -22,7 +22,7 @@ from kvlane.settings.config import load_mapping
 from kvlane.tls import TlsDirectory, is_agent, make_certificates
 from kvlane_tools.command_line.agent_report import AgentReport
 from kvlane_tools.command_line.status import screen
-from tests.support.secured_agent import HOST, POLICY
+from tests.support.agent.secured_agent import HOST, POLICY
 
 
 def guard_in(folder: Path, **settings: Any) -> Guard:

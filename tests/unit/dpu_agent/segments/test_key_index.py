@@ -8,7 +8,7 @@ import pytest
 from dpu_agent.segments._key_index_kernels import FINGERPRINT
 from dpu_agent.segments.key_index import KeyIndex
 from dpu_agent.segments.locations import NOWHERE, incarnation_of, location_of
-from tests.support.segment_blocks import key_of
+from tests.support.storage.segment_blocks import key_of
 
 
 def get(index, keys):

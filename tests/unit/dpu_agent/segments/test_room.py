@@ -28,9 +28,9 @@ from dpu_agent.tiers.ssd.cold_tier import ColdTier
 from dpu_agent.tiers.ssd.found_blocks import found_in
 from dpu_agent.tiers.ssd.space import LogSpace
 from kvlane.capsule import KeyArray, KeyStatus
-from tests.support.faulty_volume import Faults, FaultyVolume
-from tests.support.segment_blocks import Memory, key_of
-from tests.support.turns import Turns
+from tests.support.storage.faulty_volume import Faults, FaultyVolume
+from tests.support.storage.segment_blocks import Memory, key_of
+from tests.support.storage.turns import Turns
 
 BLOCK_BYTES = 4096
 SEGMENT_BYTES = 256 << 10

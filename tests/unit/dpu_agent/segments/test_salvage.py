@@ -12,9 +12,9 @@ import pytest
 from dpu_agent.segments.layout import FIRST_BATCH, PAGE_BYTES
 from dpu_agent.segments.segment_log import SegmentLog
 from kvlane.errors import StorageFormatError
-from tests.support.faulty_volume import Faults, FaultyVolume
-from tests.support.segment_blocks import Memory, append, contents, delete
-from tests.support.segment_logs import BLOCK_BYTES, SEGMENT_BYTES, config_for
+from tests.support.storage.faulty_volume import Faults, FaultyVolume
+from tests.support.storage.segment_blocks import Memory, append, contents, delete
+from tests.support.storage.segment_logs import BLOCK_BYTES, SEGMENT_BYTES, config_for
 
 BLOCKS, DELETED = 10, 3
 """The first file holds seven blocks; the second one holds the others, and the deletes."""

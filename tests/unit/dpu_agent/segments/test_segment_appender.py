@@ -13,7 +13,7 @@ from dpu_agent.segments.requests import Completion, Record
 from dpu_agent.segments.segment_log import SegmentLog
 from dpu_agent.segments.tickets import Ticket
 from dpu_agent.segments.writes.pending import Pending
-from tests.support.segment_blocks import TIMEOUT_S, Memory, append, contents
+from tests.support.storage.segment_blocks import TIMEOUT_S, Memory, append, contents
 
 BLOCK_BYTES = 4096
 STEPS = ("copy", "delete", "append")

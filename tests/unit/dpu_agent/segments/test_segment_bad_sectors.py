@@ -12,8 +12,8 @@ from dpu_agent.segments.parity import striped_volume
 from dpu_agent.segments.requests import ItemStatus
 from dpu_agent.segments.segment_log import SegmentLog
 from kvlane.errors import StorageError
-from tests.support.segment_blocks import Memory, append, contents, fetch, payload_of
-from tests.support.striped_logs import (
+from tests.support.storage.segment_blocks import Memory, append, contents, fetch, payload_of
+from tests.support.storage.striped_logs import (
     BLOCK_BYTES,
     FILE_BYTES,
     churn,

@@ -15,10 +15,10 @@ from dpu_agent.segments.layout import SegmentState, Superblock
 from dpu_agent.segments.segment_log import SegmentLog
 from dpu_agent.segments.volume import DirectoryVolume, Manifest
 from kvlane.errors import ConfigError, StorageError, StorageFormatError
-from tests.support.segment_blocks import (
+from tests.support.storage.segment_blocks import (
     contents,
 )
-from tests.support.segment_logs import (
+from tests.support.storage.segment_logs import (
     BLOCK_BYTES,
     SEGMENT_BYTES,
     append_one,

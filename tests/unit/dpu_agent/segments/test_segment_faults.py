@@ -17,8 +17,8 @@ from dpu_agent.segments.locations import incarnation_of
 from dpu_agent.segments.requests import ItemStatus
 from dpu_agent.segments.segment_log import SegmentLog
 from kvlane.errors import StorageError
-from tests.support.faulty_volume import Faults, FaultyVolume
-from tests.support.segment_blocks import (
+from tests.support.storage.faulty_volume import Faults, FaultyVolume
+from tests.support.storage.segment_blocks import (
     Memory,
     append,
     contents,
@@ -26,7 +26,7 @@ from tests.support.segment_blocks import (
     fetch,
     key_of,
 )
-from tests.support.segment_logs import (
+from tests.support.storage.segment_logs import (
     BLOCK_BYTES,
     SEGMENT_BYTES,
     append_one,

@@ -17,7 +17,7 @@ from dpu_agent.segments.requests import ItemStatus, Read, Record
 from dpu_agent.segments.segment_log import SegmentLog
 from dpu_agent.segments.segment_table import Segment
 from kvlane.errors import CapacityError, ConfigError, StorageError
-from tests.support.segment_blocks import (
+from tests.support.storage.segment_blocks import (
     TIMEOUT_S,
     Memory,
     append,
@@ -27,7 +27,7 @@ from tests.support.segment_blocks import (
     key_of,
     payload_of,
 )
-from tests.support.segment_logs import (
+from tests.support.storage.segment_logs import (
     BLOCK_BYTES,
     SEGMENT_BYTES,
     append_one,

@@ -18,8 +18,8 @@ from dpu_agent.segments.requests import ItemStatus
 from dpu_agent.segments.segment_log import SegmentLog
 from dpu_agent.segments.volume import MANIFEST_FILE, DirectoryVolume
 from kvlane.errors import ConfigError, StorageError
-from tests.support.segment_blocks import Memory, append, contents, fetch, payload_of
-from tests.support.striped_logs import (
+from tests.support.storage.segment_blocks import Memory, append, contents, fetch, payload_of
+from tests.support.storage.striped_logs import (
     BLOCK_BYTES,
     PAIRS,
     churn,

@@ -12,8 +12,8 @@ from dpu_agent.segments.locations import incarnation_of
 from dpu_agent.segments.requests import ItemStatus
 from dpu_agent.segments.segment_log import SegmentLog
 from dpu_agent.segments.volume import DirectoryVolume
-from tests.support.segment_blocks import Memory, append, contents, delete
-from tests.support.segment_logs import BLOCK_BYTES, SEGMENT_BYTES, config_for, faulty, fill
+from tests.support.storage.segment_blocks import Memory, append, contents, delete
+from tests.support.storage.segment_logs import BLOCK_BYTES, SEGMENT_BYTES, config_for, faulty, fill
 from tests.support.waiting import wait_until
 
 

@@ -13,7 +13,7 @@ from dpu_agent.segments.record_batch import RecordBatch
 from dpu_agent.segments.requests import ItemStatus, Record
 from dpu_agent.segments.segment_log import SegmentLog
 from kvlane.errors import ConfigError
-from tests.support.segment_blocks import TIMEOUT_S, Memory, append, contents, delete, key_of
+from tests.support.storage.segment_blocks import TIMEOUT_S, Memory, append, contents, delete, key_of
 
 LONGEST_BYTES = 2 * PAGE_BYTES
 

@@ -19,7 +19,7 @@ from dpu_agent.segments.layout import EntryFlags
 from dpu_agent.segments.requests import ItemStatus
 from dpu_agent.segments.segment_log import SegmentLog
 from kvlane.errors import StorageFormatError
-from tests.support.segment_blocks import Memory, append, delete, fetch, key_of
+from tests.support.storage.segment_blocks import Memory, append, delete, fetch, key_of
 
 SEGMENT_BYTES, BLOCK_BYTES = 128 << 10, 8192
 

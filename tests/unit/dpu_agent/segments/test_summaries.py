@@ -17,8 +17,16 @@ from dpu_agent.segments.start import opening
 from dpu_agent.segments.writes import appender
 from dpu_agent.tiers.ssd.found_blocks import found_in
 from kvlane.errors import StorageError
-from tests.support.segment_blocks import TIMEOUT_S, Memory, append, contents, delete, fetch, key_of
-from tests.support.segment_logs import BLOCK_BYTES, append_one, config_for, faulty
+from tests.support.storage.segment_blocks import (
+    TIMEOUT_S,
+    Memory,
+    append,
+    contents,
+    delete,
+    fetch,
+    key_of,
+)
+from tests.support.storage.segment_logs import BLOCK_BYTES, append_one, config_for, faulty
 
 BLOCKS, DELETED, REPLACED, MARKED = 40, (3, 17), 5, 8
 WANTED = {number: 1 + (number == REPLACED) for number in range(BLOCKS) if number not in DELETED}

@@ -16,7 +16,7 @@ from dpu_agent.telemetry.events.publisher import EventPublisher
 from kvlane.errors import ConfigError, ProtocolError
 from kvlane.events.reader import EventReader
 from kvlane.events.wire import END_OF_REPLAY, decode_batch
-from tests.support.event_rig import KEYS, NAMES, Rig
+from tests.support.agent.event_rig import KEYS, NAMES, Rig
 from tests.support.waiting import wait_until
 
 

@@ -9,7 +9,7 @@ from kvlane.events.directory import BlockDirectory
 from kvlane.events.hashes import number_of
 from kvlane.events.wire import AllCleared, BlocksRemoved, BlocksStored, decode_batch
 from kvlane.namespace import Namespace
-from tests.support.event_rig import KEYS, LLAMA, NAMES, Rig
+from tests.support.agent.event_rig import KEYS, LLAMA, NAMES, Rig
 
 
 def test_the_first_batch_voids_what_was_told_before() -> None:

@@ -39,8 +39,8 @@ from dpu_agent.telemetry.metrics.figures import AgentFigures, StoreFigures, Tier
 from dpu_agent.tiers.figures import TierFigures
 from dpu_agent.tiers.ssd.compressed_medium import CompressionFigures
 from kvlane.capsule import Opcode
-from tests.support.metrics_page import MetricsPage, page_of
-from tests.support.snapshots import BUSY, IDLE
+from tests.support.agent.metrics_page import MetricsPage, page_of
+from tests.support.agent.snapshots import BUSY, IDLE
 from tests.support.user_texts import USER_TEXTS
 
 LATENCY = "kvlane_command_latency_seconds"

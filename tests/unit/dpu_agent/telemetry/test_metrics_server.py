@@ -16,8 +16,8 @@ from dpu_agent.telemetry.metrics import server as module
 from dpu_agent.telemetry.metrics.figures import AgentFigures
 from dpu_agent.telemetry.metrics.server import MetricsServer
 from kvlane.errors import ConfigError
-from tests.support.metrics_page import SCRAPE_TIMEOUT_S, scrape
-from tests.support.snapshots import BUSY
+from tests.support.agent.metrics_page import SCRAPE_TIMEOUT_S, scrape
+from tests.support.agent.snapshots import BUSY
 
 
 @contextlib.contextmanager

@@ -22,8 +22,8 @@ from dpu_agent.tiers.ssd.encoded_block import (
 from kvlane.errors import StorageFormatError
 from kvlane.limits import MAX_BLOCK_BYTES
 from kvlane_tools.bench.steps.kv_blocks import kv_block
-from tests.support.cold_payloads import BlockMemory, noise, numbers
-from tests.support.found_records import found_of
+from tests.support.storage.cold_payloads import BlockMemory, noise, numbers
+from tests.support.storage.found_records import found_of
 
 BLOCK_BYTES = 256 << 10
 LONG = 200_001

@@ -17,9 +17,9 @@ from dpu_agent.offload.slots import SlotBytes
 from dpu_agent.segments.layout import TAG_BYTES
 from dpu_agent.segments.requests import ItemStatus, Kept
 from dpu_agent.tiers.movers.promotion import Wish
-from tests.support.capsule_host import key_array
-from tests.support.found_records import found_of
-from tests.support.tier_rig import BLOCK_BYTES, Rig
+from tests.support.agent.capsule_host import key_array
+from tests.support.storage.found_records import found_of
+from tests.support.storage.tier_rig import BLOCK_BYTES, Rig
 
 
 def want_all(rig: Rig, *keys: int) -> list[int]:

@@ -16,8 +16,8 @@ from dpu_agent.segments.segment_log import SegmentLog
 from dpu_agent.tiers.ssd.block_codec import BlockCodec
 from dpu_agent.tiers.ssd.compressed_medium import CompressedMedium
 from dpu_agent.tiers.ssd.medium import RecentMoves
-from tests.support.cold_payloads import BlockMemory, noise, numbers
-from tests.support.segment_blocks import TIMEOUT_S
+from tests.support.storage.cold_payloads import BlockMemory, noise, numbers
+from tests.support.storage.segment_blocks import TIMEOUT_S
 from tests.support.waiting import is_readable
 
 BLOCK_BYTES = 300_000

@@ -24,10 +24,10 @@ from dpu_agent.tiers.ssd.found_blocks import found_in
 from dpu_agent.tiers.ssd.medium import PollableMedium
 from kvlane.errors import ConfigError
 from kvlane.native.rawmem import crc32
-from tests.support.cold_payloads import BlockMemory, noise, numbers
-from tests.support.faulty_volume import Faults, FaultyVolume
-from tests.support.segment_blocks import TIMEOUT_S, key_of
-from tests.support.simulated_medium import SimulatedMedium
+from tests.support.storage.cold_payloads import BlockMemory, noise, numbers
+from tests.support.storage.faulty_volume import Faults, FaultyVolume
+from tests.support.storage.segment_blocks import TIMEOUT_S, key_of
+from tests.support.storage.simulated_medium import SimulatedMedium
 from tests.support.waiting import is_readable
 
 BLOCK_BYTES = 1 << 20

@@ -8,7 +8,7 @@ import pytest
 from dpu_agent.data.tiering.ssd_state import QUEUE_DEPTH
 from dpu_agent.tiers.ssd import device_queues
 from dpu_agent.tiers.ssd.device_queues import queues_below
-from tests.support.reading_lane import LONGEST_BYTES, ReadingLane
+from tests.support.storage.reading_lane import LONGEST_BYTES, ReadingLane
 
 THREAD_REQUESTS = 24
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from tests.support.capsule_host import key_array
-from tests.support.lower_tier_rig import StackRig
-from tests.support.tier_rig import Rig
+from tests.support.agent.capsule_host import key_array
+from tests.support.storage.lower_tier_rig import StackRig
+from tests.support.storage.tier_rig import Rig
 
 
 def test_what_lies_lower_too_leaves_before_what_would_be_lost() -> None:

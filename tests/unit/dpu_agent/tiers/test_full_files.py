@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.capsule_host import key_array
-from tests.support.tier_rig import Rig
+from tests.support.agent.capsule_host import key_array
+from tests.support.storage.tier_rig import Rig
 
 LOOK_NS = 5_000_000
 LONG_NS = 5_000_000_000

@@ -17,7 +17,7 @@ from dpu_agent.tiers.lane_tier import LaneTier
 from dpu_agent.tiers.thread import TierThread
 from kvlane.capsule import Opcode
 from kvlane.errors import VerbsError
-from tests.support.capsule_host import key_array
+from tests.support.agent.capsule_host import key_array
 
 
 class EagerThread:

@@ -18,8 +18,8 @@ from dpu_agent.segments.requests import ItemStatus, Record
 from dpu_agent.segments.segment_log import SegmentLog
 from dpu_agent.tiers.ssd.nvme import NvmeTier, log_config_of
 from kvlane.errors import ConfigError, StorageFormatError
-from tests.support.cold_payloads import BlockMemory, numbers
-from tests.support.segment_blocks import TIMEOUT_S, Memory, append, delete, key_of
+from tests.support.storage.cold_payloads import BlockMemory, numbers
+from tests.support.storage.segment_blocks import TIMEOUT_S, Memory, append, delete, key_of
 
 BLOCK_BYTES = 64 << 10
 SEGMENT_BYTES = 512 << 10

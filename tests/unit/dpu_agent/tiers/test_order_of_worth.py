@@ -24,8 +24,8 @@ from dpu_agent.tiers.lower_tier import key_rows, present
 from dpu_agent.tiers.movers.mover import TierMover
 from dpu_agent.tiers.ssd.cold_tier import ColdTier
 from dpu_agent.tiers.ssd.space import LogSpace
-from tests.support.segment_blocks import Memory, key_of
-from tests.support.turns import Turns
+from tests.support.storage.segment_blocks import Memory, key_of
+from tests.support.storage.turns import Turns
 
 BLOCK_BYTES, SEGMENT_BYTES, SEGMENTS, BATCH = 32 << 10, 512 << 10, 8, 4
 TURN_NS = 50_000_000

@@ -19,7 +19,7 @@ from dpu_agent.tenants.table import Tenants
 from dpu_agent.tiers.policy_memory import PolicyMemory
 from kvlane.capsule import KeyStatus
 from kvlane.errors import ConfigError
-from tests.support.capsule_host import key_array
+from tests.support.agent.capsule_host import key_array
 
 SLOTS = 16
 BLOCK_BYTES = 4096

@@ -8,8 +8,8 @@ from dpu_agent.cache.invariants import check_invariants
 from dpu_agent.tiers.movers.eviction import reserve_blocks
 from dpu_agent.tiers.movers.mover import Pace
 from dpu_agent.tiers.movers.prefetch import PrefetchMode
-from tests.support.capsule_host import key_array
-from tests.support.tier_rig import BLOCK_BYTES, Rig
+from tests.support.agent.capsule_host import key_array
+from tests.support.storage.tier_rig import BLOCK_BYTES, Rig
 
 S = 1_000_000_000
 MATCH = Pace(PrefetchMode.MATCH)

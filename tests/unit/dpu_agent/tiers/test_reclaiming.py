@@ -14,7 +14,7 @@ from dpu_agent.segments.upkeep import span_reader
 from dpu_agent.tiers.movers.write_down import IDLE_NS
 from dpu_agent.tiers.ssd import reclaimer
 from dpu_agent.tiers.ssd.retention import PERSISTENT, UNSURE, Incoming, Retention, Situation
-from tests.support.full_tier import SteppedTier, keys_of
+from tests.support.storage.full_tier import SteppedTier, keys_of
 
 slow = pytest.mark.slow
 

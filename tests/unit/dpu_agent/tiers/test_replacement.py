@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 from dpu_agent.tiers.movers.replacement import Replacement
-from tests.support.capsule_host import key_array
-from tests.support.lower_tier_rig import BLOCK_BYTES, StackRig
+from tests.support.agent.capsule_host import key_array
+from tests.support.storage.lower_tier_rig import BLOCK_BYTES, StackRig
 
 KEYS, FORMER, SUCCESSOR = key_array(1), 1, 2
 

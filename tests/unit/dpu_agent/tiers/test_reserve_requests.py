@@ -14,9 +14,9 @@ from dpu_agent.data.tiering.room_state import LONGEST_WAIT_NS, PATIENCE_NS
 from dpu_agent.tiers.movers.mover import Pace
 from dpu_agent.tiers.movers.prefetch import PrefetchMode
 from dpu_agent.tiers.requests import Reserve, TierStack
-from tests.support.capsule_host import key_array
-from tests.support.lower_tier_rig import StackRig
-from tests.support.tier_rig import BLOCK_BYTES, HOT_BLOCKS, Rig
+from tests.support.agent.capsule_host import key_array
+from tests.support.storage.lower_tier_rig import StackRig
+from tests.support.storage.tier_rig import BLOCK_BYTES, HOT_BLOCKS, Rig
 
 
 def full_rig():

@@ -21,7 +21,7 @@ from dpu_agent.tiers.ssd.discard_record import DiscardRecord
 from dpu_agent.tiers.ssd.nvme import NvmeTier, log_config_of
 from kvlane.errors import StorageError
 from kvlane.settings.agent_settings import NvmeConfig
-from tests.support.segment_blocks import Memory, append, key_of
+from tests.support.storage.segment_blocks import Memory, append, key_of
 
 BLOCK_BYTES, SEGMENT_BYTES = 16 << 10, 256 << 10
 CACHE, PERSISTENT, HELD = range(100), range(100, 180), range(180, 200)

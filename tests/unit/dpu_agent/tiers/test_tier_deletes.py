@@ -9,8 +9,8 @@ import pytest
 
 from dpu_agent.segments.requests import ItemStatus
 from kvlane.capsule import KeyStatus
-from tests.support.capsule_host import key_array
-from tests.support.tier_rig import BLOCK_BYTES, Rig
+from tests.support.agent.capsule_host import key_array
+from tests.support.storage.tier_rig import BLOCK_BYTES, Rig
 
 
 def test_a_delete_reaches_the_medium_before_it_is_told() -> None:

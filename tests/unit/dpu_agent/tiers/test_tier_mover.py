@@ -13,10 +13,10 @@ from dpu_agent.tiers.movers.eviction import reserve_blocks
 from dpu_agent.tiers.movers.mover import Pace
 from dpu_agent.tiers.movers.promotion import Wish
 from kvlane.capsule import KeyStatus
-from tests.support.capsule_host import key_array
-from tests.support.found_records import found_of
-from tests.support.shares import lru_shares
-from tests.support.tier_rig import BLOCK_BYTES, HOT_BLOCKS, Rig
+from tests.support.agent.capsule_host import key_array
+from tests.support.policies.shares import lru_shares
+from tests.support.storage.found_records import found_of
+from tests.support.storage.tier_rig import BLOCK_BYTES, HOT_BLOCKS, Rig
 
 
 def test_slots_are_kept_free_and_what_held_them_lies_colder() -> None:

@@ -20,7 +20,7 @@ RULES = [name for name, _ in inspect.getmembers(rules, inspect.isfunction)]
 def changed() -> dict[str, list[str]]:
     """Compiled code cannot be patched, so the experiment runs as plain Python."""
     output = subprocess.check_output(
-        [sys.executable, "-m", "tests.support.changed_rules"],
+        [sys.executable, "-m", "tests.support.storage.changed_rules"],
         cwd=Path(__file__).parents[4],
         env={**os.environ, "NUMBA_DISABLE_JIT": "1"},
     )

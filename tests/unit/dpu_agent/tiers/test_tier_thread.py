@@ -5,8 +5,8 @@ import time
 
 from dpu_agent.tiers.requests import Promote, TierStack
 from dpu_agent.tiers.thread import TierThread
-from tests.support.capsule_host import key_array
-from tests.support.tier_rig import Rig
+from tests.support.agent.capsule_host import key_array
+from tests.support.storage.tier_rig import Rig
 from tests.support.waiting import wait_until
 
 

@@ -6,9 +6,9 @@ import pytest
 
 from dpu_agent.tiers.lower_tiers import WriteOut, WrittenOut, published_keys
 from kvlane.capsule import KeyArray, KeyStatus
-from tests.support.capsule_host import key_array
-from tests.support.lower_tier_rig import StackRig
-from tests.support.tier_rig import HOT_BLOCKS, Rig
+from tests.support.agent.capsule_host import key_array
+from tests.support.storage.lower_tier_rig import StackRig
+from tests.support.storage.tier_rig import HOT_BLOCKS, Rig
 
 
 def work_of(rig: Rig) -> tuple[WriteOut, list[WrittenOut]]:

@@ -13,7 +13,7 @@ from emulator.cm.manager import CmOptions
 from emulator.wire.cm import (
     SidrStatus,
 )
-from tests.support.cm_pair import (
+from tests.support.roce.cm_pair import (
     SERVICE,
     CmPair,
     asked,

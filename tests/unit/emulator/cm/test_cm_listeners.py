@@ -9,7 +9,7 @@ import pytest
 from emulator.cm.events import ConnectRequest, Rejected, ServiceRequest
 from emulator.wire.ip_cm import IpCmHeader
 from kvlane.errors import VerbsError
-from tests.support.cm_pair import SERVICE, CmPair, request
+from tests.support.roce.cm_pair import SERVICE, CmPair, request
 
 
 def listening(*addresses: str) -> tuple[CmPair, list[int]]:

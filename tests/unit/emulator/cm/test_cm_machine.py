@@ -39,7 +39,7 @@ from emulator.wire.cm import (
     timeout_ns,
 )
 from kvlane.errors import CapacityError, VerbsError
-from tests.support.cm_pair import (
+from tests.support.roce.cm_pair import (
     ACTIVE,
     PASSIVE,
     QPN,

@@ -22,9 +22,9 @@ from emulator.cm.manager import CmOptions, OutgoingMad
 from emulator.cm.service import service_of
 from emulator.cm.states import CmState
 from emulator.wire.cm import RejectReason, Rtu, emit_cm
-from tests.support.cm_pair import SERVICE, reply, request
-from tests.support.cm_ports import PATIENCE_S, Listening, ports
-from tests.support.roce_pair import mapped_gid
+from tests.support.rdma.cm_ports import PATIENCE_S, Listening, ports
+from tests.support.roce.cm_pair import SERVICE, reply, request
+from tests.support.roce.roce_pair import mapped_gid
 
 QUICK = CmOptions(response_timeout_code=15, service_timeout_code=15)
 """134 ms, sixteen times: for links that lose messages."""

@@ -22,7 +22,7 @@ from emulator.wire.cm import (
     SidrReq,
 )
 from kvlane.errors import VerbsError
-from tests.support.cm_pair import (
+from tests.support.roce.cm_pair import (
     ACTIVE,
     PASSIVE,
     QPN,

@@ -12,7 +12,7 @@ from emulator.link.addressing import VirtualAddressing
 from emulator.link.gid import gid_ip, gid_of_halves, ipv4_gid
 from emulator.pyverbs.config import FabricConfig
 from emulator.roce.attributes import AddressHandle
-from tests.support.verbs_checks import require_headers
+from tests.support.rdma.verbs_checks import require_headers
 
 
 def virtual(host: str, port: int) -> bytes:

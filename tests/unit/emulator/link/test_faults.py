@@ -19,7 +19,7 @@ from emulator.link.faults import (
 from emulator.link.frames import Burst
 from emulator.link.memory import MemoryLink, memory_link_pair
 from kvlane.errors import ConfigError
-from tests.support.link_bursts import burst_to, receive_once
+from tests.support.roce.link_bursts import burst_to, receive_once
 
 FRAMES = 4000
 PAYLOADS = [number.to_bytes(4, "big") * 4 for number in range(FRAMES)]

@@ -15,7 +15,7 @@ from emulator.link.gid import gid_halves, gid_of_halves
 from emulator.link.udp import UdpLink
 from emulator.roce.engine import RoceEngine
 from kvlane.limits import ROCE_V2_UDP_PORT
-from tests.support.link_bursts import burst_to, receive_once, wait_readable
+from tests.support.roce.link_bursts import burst_to, receive_once, wait_readable
 
 UNIQUE_LOCAL = IPv6Network("fd00::/8")
 ADDRESS = ("127.0.0.1", 40001)

@@ -21,7 +21,7 @@ from kvlane.errors import VerbsError
 from kvlane.native.calls import PROTOTYPE, Callbacks
 from kvlane.verbs.backends import protection_of
 from kvlane.verbs.enums import WcStatus, WrOpcode
-from tests.support.udp_ends import MEMORY_BYTES, UdpEnd, udp_ends
+from tests.support.rdma.udp_ends import MEMORY_BYTES, UdpEnd, udp_ends
 
 Ends = tuple[UdpEnd, UdpEnd]
 

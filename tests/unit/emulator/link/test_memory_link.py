@@ -8,7 +8,7 @@ import pytest
 
 from emulator.link.frames import Burst
 from emulator.link.memory import MemoryLink, memory_link_pair
-from tests.support.link_bursts import burst_to, descriptor_to, receive_frames, receive_once
+from tests.support.roce.link_bursts import burst_to, descriptor_to, receive_frames, receive_once
 from tests.support.waiting import is_readable
 
 Pair = tuple[MemoryLink, MemoryLink]

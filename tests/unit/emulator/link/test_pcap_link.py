@@ -23,8 +23,8 @@ from emulator.wire.ip import emit_headers, parse_packet
 from emulator.wire.opcode import Opcode
 from emulator.wire.packet import emit_icrc
 from kvlane.limits import ROCE_V2_UDP_PORT
-from tests.support.frame_strategies import new_frame
 from tests.support.repository import run_python
+from tests.support.roce.frame_strategies import new_frame
 
 FULL_DISK = "/dev/full"
 

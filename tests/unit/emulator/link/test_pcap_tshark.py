@@ -26,9 +26,9 @@ from emulator.wire.imm import Ieth, ImmDt
 from emulator.wire.opcode import Opcode
 from emulator.wire.packet import ICRC_BYTES, RocePacket
 from emulator.wire.reth import Reth
-from tests.support import tshark
-from tests.support.packet_kinds import ANSWERED_CODES, every_kind
-from tests.support.roce_pair import Frame, ipv6_gid, mapped_gid
+from tests.support.networks import tshark
+from tests.support.roce.packet_kinds import ANSWERED_CODES, every_kind
+from tests.support.roce.roce_pair import Frame, ipv6_gid, mapped_gid
 
 pytestmark = tshark.needs_tshark
 

@@ -26,7 +26,7 @@ from emulator.link.packet_socket import FrameOutbox, Inbox
 from emulator.wire.ip import emit_packet
 from kvlane.native.rawmem import bytes_at
 from kvlane.verbs.records import new_records
-from tests.support.frame_strategies import new_frame
+from tests.support.roce.frame_strategies import new_frame
 
 OWN = ("192.0.2.1", "2001:db8::1")
 PEER_MAC, OTHER_MAC = 0x02_00_00_00_00_02, 0x02_00_00_00_00_99

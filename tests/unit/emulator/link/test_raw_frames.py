@@ -23,7 +23,7 @@ from emulator.link._ethernet_kernels import (
 from emulator.link.frames import FRAME
 from emulator.wire.ip import emit_headers, emit_packet
 from kvlane.limits import ROCE_V2_UDP_PORT
-from tests.support.frame_strategies import frames, new_frame
+from tests.support.roce.frame_strategies import frames, new_frame
 
 OURS, THEIRS = 0x02_00_00_00_00_AA, 0xFE_DC_BA_98_76_54
 ETHERTYPES = {4: b"\x08\x00", 6: b"\x86\xdd"}

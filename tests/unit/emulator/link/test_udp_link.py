@@ -19,7 +19,9 @@ from emulator.link.gid import gid_halves
 from emulator.link.udp import MAX_PAYLOAD_BYTES, UdpLink
 from emulator.wire.ip import parse_packet
 from kvlane.errors import ConfigError
-from tests.support.link_bursts import (
+from tests.support.networks.network_namespaces import cable
+from tests.support.requirements import lacking
+from tests.support.roce.link_bursts import (
     PATIENCE_MS,
     burst_to,
     receive_flood_of_empty,
@@ -27,8 +29,6 @@ from tests.support.link_bursts import (
     receive_once,
     wait_readable,
 )
-from tests.support.network_namespaces import cable
-from tests.support.requirements import lacking
 
 Pair = tuple[UdpLink, UdpLink]
 _SO_NO_CHECK = 11

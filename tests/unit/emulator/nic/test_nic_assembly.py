@@ -26,8 +26,8 @@ from kvlane.errors import ConfigError
 from kvlane.verbs.enums import AccessFlags, SendFlags, WrOpcode
 from kvlane.verbs.protocols import QpOptions
 from kvlane.verbs.records import SEND_WR, WC, new_records
-from tests.support import tshark
-from tests.support.frame_strategies import new_frame
+from tests.support.networks import tshark
+from tests.support.roce.frame_strategies import new_frame
 
 NBYTES = 10_000
 MTU = 1024

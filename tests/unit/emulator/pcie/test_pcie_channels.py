@@ -22,7 +22,7 @@ from emulator.pcie.device import PcieDevice
 from kvlane.errors import ConfigError, VerbsError
 from kvlane.jit import JIT_ENABLED
 from kvlane.verbs.enums import WrOpcode
-from tests.support.verbs_backends import ALL_ACCESS, Pair
+from tests.support.rdma.verbs_backends import ALL_ACCESS, Pair
 from tests.support.waiting import wait_until
 
 LARGE = kernels.LARGE_BYTES

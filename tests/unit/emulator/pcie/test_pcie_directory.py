@@ -21,7 +21,7 @@ from emulator.pcie.messages import Message, MessageKind, socket_name
 from kvlane.errors import ConfigError, VerbsError
 from kvlane.verbs.enums import QpState, WcStatus, WrOpcode
 from kvlane.verbs.protocols import QpEndpoint
-from tests.support.pcie_ends import End, EndProcess, joined
+from tests.support.rdma.pcie_ends import End, EndProcess, joined
 from tests.support.requirements import lacking
 from tests.support.waiting import wait_until
 
@@ -132,7 +132,7 @@ from emulator.pcie.device import PcieDevice
 from emulator.pcie import control_socket
 from kvlane.verbs.enums import WrOpcode
 from kvlane.verbs.protocols import QpEndpoint
-from tests.support.pcie_ends import End
+from tests.support.rdma.pcie_ends import End
 
 control_socket._SO_PASSPIDFD = -1
 end = End(PcieDevice(directory=sys.argv[1]))

@@ -10,7 +10,13 @@ import numpy as np
 import pytest
 
 from kvlane.verbs.enums import AccessFlags, QpState, WcStatus, WrOpcode
-from tests.support.pcie_ends import SUM_SEED, EndProcess, cannot_be_reached, cannot_reach, joined
+from tests.support.rdma.pcie_ends import (
+    SUM_SEED,
+    EndProcess,
+    cannot_be_reached,
+    cannot_reach,
+    joined,
+)
 from tests.support.requirements import lacking
 
 

@@ -16,7 +16,7 @@ from kvlane.verbs.enums import QpState, WcStatus, WrOpcode
 from kvlane.verbs.protocols import QpOptions
 from kvlane.verbs.records import WC, new_records
 from tests.support.forked import in_child
-from tests.support.verbs_backends import ALL_ACCESS, Pair
+from tests.support.rdma.verbs_backends import ALL_ACCESS, Pair
 
 _PATIENCE_S = 60.0
 

@@ -25,7 +25,7 @@ from emulator.pcie.layout import (
     FragmentKind,
 )
 from kvlane.verbs.enums import AccessFlags, QpState, WcStatus, WrOpcode
-from tests.support.pcie_ends import End, Place, not_permitted
+from tests.support.rdma.pcie_ends import End, Place, not_permitted
 from tests.unit.emulator.pcie.test_pcie_ranges import WORDS
 
 _ROOM_BYTES = 4096

@@ -21,8 +21,8 @@ from kvlane.errors import CapacityError
 from kvlane.system import descriptors
 from kvlane.verbs.enums import AccessFlags, WcStatus, WrOpcode
 from kvlane.verbs.protocols import Device
-from tests.support.pcie_ends import End, Place, not_permitted
-from tests.support.verbs_backends import device_of
+from tests.support.rdma.pcie_ends import End, Place, not_permitted
+from tests.support.rdma.verbs_backends import device_of
 
 _NBYTES = 3 * HUGE_PAGE_BYTES + 5
 

@@ -24,7 +24,7 @@ from kvlane.errors import CapacityError, VerbsError
 from kvlane.system.descriptors import pidfd_open
 from kvlane.verbs.enums import QpState, WcStatus
 from kvlane.verbs.protocols import QpEndpoint
-from tests.support.pcie_ends import End
+from tests.support.rdma.pcie_ends import End
 
 _PATIENCE_S = 60.0
 

@@ -8,7 +8,7 @@ from multiprocessing.connection import Connection
 import pytest
 
 from kvlane.verbs.enums import QpState, WcStatus, WrOpcode
-from tests.support.verbs_backends import ALL_ACCESS, Pair, device_of
+from tests.support.rdma.verbs_backends import ALL_ACCESS, Pair, device_of
 
 
 def _peer(link: Connection) -> None:

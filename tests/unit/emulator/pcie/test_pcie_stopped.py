@@ -16,7 +16,7 @@ from emulator.pcie import mapping
 from emulator.pcie.device import PcieDevice
 from emulator.pcie.layout import CHANNEL_ACTIVE
 from kvlane.verbs.enums import QpState, WcStatus, WrOpcode
-from tests.support.pcie_ends import End, EndProcess, cannot_be_reached, cannot_reach, joined
+from tests.support.rdma.pcie_ends import End, EndProcess, cannot_be_reached, cannot_reach, joined
 from tests.support.waiting import wait_until
 
 _NBYTES = 8 << 20

@@ -17,7 +17,7 @@ from emulator.pcie.layout import CONTEXT, PAGE_BYTES, PEER, SCRATCH_WORDS
 from kvlane.system.descriptors import pidfd_open
 from kvlane.verbs.enums import WcStatus, WrOpcode
 from kvlane.verbs.records import RecordArray, new_records
-from tests.support.pcie_ends import End, EndProcess, joined
+from tests.support.rdma.pcie_ends import End, EndProcess, joined
 from tests.support.requirements import lacking
 
 _NOBODY = (1 << 31) - 1

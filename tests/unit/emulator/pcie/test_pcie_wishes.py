@@ -15,8 +15,8 @@ from kvlane.native.rawmem import words_at
 from kvlane.verbs.enums import WrOpcode
 from kvlane.verbs.protocols import QpEndpoint
 from tests.support.call_kernels import sleep_for
-from tests.support.pcie_ends import End, Place
-from tests.support.verbs_backends import PATIENCE_S
+from tests.support.rdma.pcie_ends import End, Place
+from tests.support.rdma.verbs_backends import PATIENCE_S
 from tests.support.waiting import wait_until
 
 HOUR_NS = 3600 * 1_000_000_000

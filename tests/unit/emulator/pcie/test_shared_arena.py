@@ -21,7 +21,7 @@ def test_copies_are_right_while_threads_share_an_arena() -> None:
         "MALLOC_ARENA_MAX": "1",
         "MALLOC_PERTURB_": "165",
     }
-    command = [sys.executable, "-m", "tests.support.shared_arena", str(rounds)]
+    command = [sys.executable, "-m", "tests.support.storage.shared_arena", str(rounds)]
     done = subprocess.run(
         command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False
     )

@@ -34,7 +34,7 @@ from emulator.pyverbs.librdmacm_enums import (
 from emulator.pyverbs.pyverbs_error import PyverbsRDMAError
 from emulator.pyverbs.qp import ECE, QP, QPAttr
 from kvlane.verbs.enums import QpState, SendFlags
-from tests.support.cm_ids import (
+from tests.support.rdma.cm_ids import (
     IP,
     PORT,
     SIZE,
@@ -48,7 +48,7 @@ from tests.support.cm_ids import (
     to_connect,
     to_listen,
 )
-from tests.support.cm_ports import PATIENCE_S, ports
+from tests.support.rdma.cm_ports import PATIENCE_S, ports
 from tests.support.waiting import is_readable
 
 _E = rdma_cm_event_type

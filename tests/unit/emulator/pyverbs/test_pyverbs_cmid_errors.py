@@ -31,7 +31,7 @@ from emulator.roce.attributes import QpMask
 from emulator.wire.cm import RejectReason
 from emulator.wire.ip_cm import PortSpace, service_id
 from kvlane.verbs.enums import Mtu, QpState
-from tests.support.cm_ids import (
+from tests.support.rdma.cm_ids import (
     IP,
     PORT,
     Connection,
@@ -42,8 +42,8 @@ from tests.support.cm_ids import (
     to_connect,
     to_listen,
 )
-from tests.support.cm_pair import request
-from tests.support.cm_ports import Listening, ports
+from tests.support.rdma.cm_ports import Listening, ports
+from tests.support.roce.cm_pair import request
 
 _E = rdma_cm_event_type
 

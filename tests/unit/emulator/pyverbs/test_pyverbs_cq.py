@@ -16,7 +16,7 @@ from emulator.pyverbs import libibverbs_enums as e
 from emulator.pyverbs.cq import CQ, CQEX, WC, CompChannel, CqInitAttrEx, PollCqAttr
 from emulator.pyverbs.device import Context
 from emulator.pyverbs.pyverbs_error import PyverbsRDMAError, PyverbsUserError
-from tests.support.pyverbs_endpoints import PATIENCE_S, SUCCESS, async_event, connected, poll
+from tests.support.rdma.pyverbs_endpoints import PATIENCE_S, SUCCESS, async_event, connected, poll
 from tests.support.waiting import is_readable, wait_until
 
 TIMES = e.IBV_WC_EX_WITH_COMPLETION_TIMESTAMP | e.IBV_WC_EX_WITH_COMPLETION_TIMESTAMP_WALLCLOCK

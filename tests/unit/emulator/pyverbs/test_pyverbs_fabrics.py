@@ -13,7 +13,7 @@ from emulator.pyverbs.addr import AH, AHAttr, GlobalRoute
 from emulator.pyverbs.device import Context
 from emulator.pyverbs.qp import QPAttr
 from kvlane.errors import ConfigError
-from tests.support.pyverbs_endpoints import SUCCESS, Endpoint, poll, refused
+from tests.support.rdma.pyverbs_endpoints import SUCCESS, Endpoint, poll, refused
 
 LOST = e.IBV_WC_RETRY_EXC_ERR
 

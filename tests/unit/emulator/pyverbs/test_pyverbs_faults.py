@@ -16,7 +16,7 @@ from emulator.pyverbs.pd import PD
 from emulator.pyverbs.qp import QP, QPAttr, QPInitAttr
 from emulator.pyverbs.srq import SRQ, SrqAttr, SrqInitAttr
 from kvlane.errors import ConfigError
-from tests.support.pyverbs_endpoints import RC, SUCCESS, async_event, connected, poll, refused
+from tests.support.rdma.pyverbs_endpoints import RC, SUCCESS, async_event, connected, poll, refused
 
 
 @pytest.fixture

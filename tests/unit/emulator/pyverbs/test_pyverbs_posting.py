@@ -13,7 +13,7 @@ from emulator.pyverbs.mr import MW, MWBind, MWBindInfo
 from emulator.pyverbs.pyverbs_error import PyverbsError
 from emulator.pyverbs.qp import QPAttr, QPCap
 from emulator.pyverbs.wr import RecvWR, SendWR
-from tests.support.pyverbs_endpoints import (
+from tests.support.rdma.pyverbs_endpoints import (
     FLUSHED,
     GRH_BYTES,
     PATIENCE_S,

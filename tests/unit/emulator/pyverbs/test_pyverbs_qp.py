@@ -17,7 +17,7 @@ from emulator.pyverbs.device import Context
 from emulator.pyverbs.pd import PD
 from emulator.pyverbs.pyverbs_error import PyverbsUserError
 from emulator.pyverbs.qp import ECE, QP, QPAttr, QPCap, QPInitAttr, QPInitAttrEx
-from tests.support.pyverbs_endpoints import (
+from tests.support.rdma.pyverbs_endpoints import (
     QKEY,
     RC,
     SUCCESS,

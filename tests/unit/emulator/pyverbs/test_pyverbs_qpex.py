@@ -15,7 +15,7 @@ from emulator.pyverbs.mr import MR, MW, MWBindInfo
 from emulator.pyverbs.pyverbs_error import PyverbsRDMAError, PyverbsUserError
 from emulator.pyverbs.qp import DataBuffer, QPAttr, QPCap, QPEx
 from emulator.pyverbs.wr import SendWR
-from tests.support.pyverbs_endpoints import (
+from tests.support.rdma.pyverbs_endpoints import (
     ALL_SEND_OPS,
     FLUSHED,
     GRH_BYTES,

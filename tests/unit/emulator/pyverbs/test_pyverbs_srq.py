@@ -17,7 +17,7 @@ from emulator.pyverbs.pyverbs_error import PyverbsRDMAError, PyverbsUserError
 from emulator.pyverbs.qp import QP, QPAttr, QPCap, QPInitAttr
 from emulator.pyverbs.srq import SRQ, OpsWr, SrqAttr, SrqInitAttr, SrqInitAttrEx
 from emulator.pyverbs.wr import SGE, RecvWR
-from tests.support.pyverbs_endpoints import FLUSHED, RC, Endpoint, async_event, connected, poll
+from tests.support.rdma.pyverbs_endpoints import FLUSHED, RC, Endpoint, async_event, connected, poll
 
 LIMIT, MAX_WR = e.IBV_SRQ_LIMIT, e.IBV_SRQ_MAX_WR
 

@@ -19,9 +19,9 @@ from emulator.wire.icrc import icrc
 from emulator.wire.opcode import Opcode
 from kvlane.verbs.enums import QpState, QpType, WcStatus, WrOpcode
 from kvlane.verbs.records import new_records
-from tests.support.dcqcn_twin import PlainDcqcn
-from tests.support.roce_pair import Frame, Pair, reseal
-from tests.support.roce_work import part, pattern, post, statuses, to_port, towards, work
+from tests.support.roce.dcqcn_twin import PlainDcqcn
+from tests.support.roce.roce_pair import Frame, Pair, reseal
+from tests.support.roce.roce_work import part, pattern, post, statuses, to_port, towards, work
 
 GBPS = 1_000_000_000
 LINE = 100 * GBPS

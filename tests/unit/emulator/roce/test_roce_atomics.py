@@ -11,9 +11,9 @@ from emulator.wire.atomic_eth import AtomicAckEth
 from emulator.wire.opcode import Opcode
 from kvlane.verbs.enums import AccessFlags, QpState, WcOpcode, WcStatus, WrOpcode
 from kvlane.verbs.protocols import QpOptions
-from tests.support.roce_pair import ALL_ACCESS, Pair, Region
-from tests.support.roce_script import Script, atomic_eth
-from tests.support.roce_work import part, post, statuses, towards, work, wr_ids
+from tests.support.roce.roce_pair import ALL_ACCESS, Pair, Region
+from tests.support.roce.roce_script import Script, atomic_eth
+from tests.support.roce.roce_work import part, post, statuses, towards, work, wr_ids
 
 SWAP, ADD = WrOpcode.ATOMIC_CMP_AND_SWP, WrOpcode.ATOMIC_FETCH_AND_ADD
 TOP = (1 << 64) - 1

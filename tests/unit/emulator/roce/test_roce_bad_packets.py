@@ -15,8 +15,8 @@ from emulator.wire.icrc import icrc
 from emulator.wire.ip import emit_headers
 from emulator.wire.opcode import Opcode
 from kvlane.verbs.enums import QpState, WcStatus, WrOpcode
-from tests.support.roce_pair import ALL_ACCESS, Pair, Region, reseal
-from tests.support.roce_script import Script
+from tests.support.roce.roce_pair import ALL_ACCESS, Pair, Region, reseal
+from tests.support.roce.roce_script import Script
 
 SIZE = 64
 NEIGHBOUR = 300

@@ -17,8 +17,8 @@ from emulator.wire.opcode import ExtensionHeader, Opcode
 from emulator.wire.reth import Reth
 from kvlane.verbs.enums import AccessFlags, QpState
 from kvlane.verbs.protocols import QpOptions
-from tests.support.roce_pair import ALL_ACCESS, reseal
-from tests.support.roce_script import NAK_ACCESS, NAK_INVALID, RNR, Script
+from tests.support.roce.roce_pair import ALL_ACCESS, reseal
+from tests.support.roce.roce_script import NAK_ACCESS, NAK_INVALID, RNR, Script
 
 RNR_TIMER_CODE = 1
 _ATOMICS = {Opcode.RC_COMPARE_SWAP, Opcode.RC_FETCH_ADD}

@@ -10,8 +10,8 @@ from emulator.roce.state import CQE
 from kvlane.errors import VerbsError
 from kvlane.verbs.enums import EventType, QpState, QpType, WcStatus, WrOpcode
 from kvlane.verbs.records import WC, new_records
-from tests.support.roce_pair import Pair, Port
-from tests.support.roce_work import (
+from tests.support.roce.roce_pair import Pair, Port
+from tests.support.roce.roce_work import (
     part,
     post,
     post_receive,

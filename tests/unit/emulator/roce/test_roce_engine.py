@@ -8,7 +8,7 @@ import pytest
 from kvlane.errors import QueueFullError, VerbsError
 from kvlane.verbs.enums import AccessFlags, QpState, WcOpcode, WcStatus, WrOpcode
 from kvlane.verbs.protocols import QpOptions
-from tests.support.roce_pair import Pair
+from tests.support.roce.roce_pair import Pair
 
 SIZES = [0, 1, 3, 255, 1023, 1024, 1025, 4096, 20_001]
 
@@ -181,7 +181,7 @@ def test_a_region_without_the_permission_is_refused(opcode: WrOpcode, granted: A
 
 
 def test_a_region_of_another_protection_domain_is_refused() -> None:
-    from tests.support.roce_pair import ALL_ACCESS, Region
+    from tests.support.roce.roce_pair import ALL_ACCESS, Region
 
     pair = Pair()
     local, foreign = pair.a.region(64), Region(pair.b.engine, 64, ALL_ACCESS, pd=2)

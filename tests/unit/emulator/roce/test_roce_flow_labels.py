@@ -9,8 +9,8 @@ import pytest
 from emulator.roce.attributes import AddressHandle, QpAttributes, QpMask
 from emulator.roce.engine import RoceEngine
 from kvlane.verbs.enums import QpState, QpType, WrOpcode
-from tests.support.roce_pair import Frame, Pair, Port, ipv6_gid, mapped_gid
-from tests.support.roce_work import part, post, to_port, towards, work
+from tests.support.roce.roce_pair import Frame, Pair, Port, ipv6_gid, mapped_gid
+from tests.support.roce.roce_work import part, post, to_port, towards, work
 
 SOURCE_PORTS = {
     0x1: 0xC001,

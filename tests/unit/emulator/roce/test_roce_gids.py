@@ -13,8 +13,8 @@ from emulator.wire.ip import emit_headers
 from emulator.wire.packet import ICRC_BYTES, emit_icrc
 from kvlane.errors import VerbsError
 from kvlane.verbs.enums import Mtu, QpState, QpType, WcStatus, WrOpcode
-from tests.support.roce_pair import Frame, Pair
-from tests.support.roce_work import part, post, statuses, to_port, work
+from tests.support.roce.roce_pair import Frame, Pair
+from tests.support.roce.roce_work import part, post, statuses, to_port, work
 
 
 @pytest.mark.parametrize("index", [0, 1])

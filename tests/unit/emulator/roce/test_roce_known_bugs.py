@@ -19,8 +19,8 @@ from emulator.wire.opcode import Opcode
 from emulator.wire.reth import Reth
 from kvlane.verbs.enums import QpState, QpType, SendFlags, WcOpcode, WcStatus, WrOpcode
 from kvlane.verbs.protocols import QpOptions
-from tests.support.roce_pair import Pair, ipv6_gid, mapped_gid, reseal
-from tests.support.roce_script import (
+from tests.support.roce.roce_pair import Pair, ipv6_gid, mapped_gid, reseal
+from tests.support.roce.roce_script import (
     ACK,
     NAK_ACCESS,
     NAK_INVALID,
@@ -30,7 +30,7 @@ from tests.support.roce_script import (
     atomic_eth,
     reth,
 )
-from tests.support.roce_work import (
+from tests.support.roce.roce_work import (
     part,
     pattern,
     post,

@@ -7,7 +7,7 @@ import pytest
 from emulator.roce.engine import EngineLimits
 from emulator.wire.opcode import Opcode
 from emulator.wire.reth import Reth
-from tests.support.roce_script import (
+from tests.support.roce.roce_script import (
     Script,
 )
 

@@ -8,8 +8,8 @@ from __future__ import annotations
 import pytest
 
 from kvlane.verbs.enums import WcStatus, WrOpcode
-from tests.support.roce_pair import Pair
-from tests.support.roce_work import (
+from tests.support.roce.roce_pair import Pair
+from tests.support.roce.roce_work import (
     part,
     post,
     post_receive,

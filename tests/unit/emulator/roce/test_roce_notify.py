@@ -6,8 +6,8 @@ import pytest
 
 from emulator.roce.state import ARM_NEXT, ARM_SOLICITED
 from kvlane.verbs.enums import SendFlags, WrOpcode
-from tests.support.roce_pair import Pair, Port, Region
-from tests.support.roce_work import part, post, post_receive, receive, towards, work
+from tests.support.roce.roce_pair import Pair, Port, Region
+from tests.support.roce.roce_work import part, post, post_receive, receive, towards, work
 
 SOLICITED = SendFlags.SIGNALED | SendFlags.SOLICITED
 PLAIN = SendFlags.SIGNALED

@@ -15,9 +15,9 @@ from emulator.wire.opcode import Opcode
 from emulator.wire.packet import RocePacket
 from emulator.wire.reth import Reth
 from kvlane.verbs.enums import MwType, QpState, QpType, WcOpcode, WcStatus, WrOpcode
-from tests.support.roce_pair import ALL_ACCESS, Pair, reseal
-from tests.support.roce_script import ACK, NAK_ACCESS, NAK_INVALID, NAK_SEQUENCE, Script
-from tests.support.roce_work import (
+from tests.support.roce.roce_pair import ALL_ACCESS, Pair, reseal
+from tests.support.roce.roce_script import ACK, NAK_ACCESS, NAK_INVALID, NAK_SEQUENCE, Script
+from tests.support.roce.roce_work import (
     part,
     pattern,
     post,

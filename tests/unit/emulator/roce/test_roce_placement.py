@@ -14,8 +14,8 @@ from emulator.wire.opcode import Opcode
 from kvlane.errors import VerbsError
 from kvlane.verbs.enums import AccessFlags, MwType, QpState, SendFlags, WcOpcode, WcStatus, WrOpcode
 from kvlane.verbs.protocols import QpOptions
-from tests.support.roce_pair import ALL_ACCESS, Pair, Region
-from tests.support.roce_placement import (
+from tests.support.roce.roce_pair import ALL_ACCESS, Pair, Region
+from tests.support.roce.roce_placement import (
     FLUSHABLE,
     GLOBAL,
     PERMITS_ALL,
@@ -27,7 +27,7 @@ from tests.support.roce_placement import (
     flushing_script,
     permit,
 )
-from tests.support.roce_script import (
+from tests.support.roce.roce_script import (
     NAK_ACCESS,
     NAK_INVALID,
     NAK_SEQUENCE,
@@ -35,7 +35,7 @@ from tests.support.roce_script import (
     atomic_eth,
     reth,
 )
-from tests.support.roce_work import part, post, statuses, towards, work, wr_ids
+from tests.support.roce.roce_work import part, post, statuses, towards, work, wr_ids
 
 WRITE, FLUSH = WrOpcode.ATOMIC_WRITE, WrOpcode.FLUSH
 # ATOMIC WRITE

@@ -7,9 +7,17 @@ import pytest
 from emulator.roce.attributes import REQUIRED, QpAttributes, QpMask
 from kvlane.errors import VerbsError
 from kvlane.verbs.enums import Mtu, QpState, QpType, WcStatus, WrOpcode
-from tests.support.roce_pair import OPTIONS, Pair, Port
-from tests.support.roce_work import part, pattern, post, post_receive, receive, statuses, to_port
-from tests.support.roce_work import work as send_work
+from tests.support.roce.roce_pair import OPTIONS, Pair, Port
+from tests.support.roce.roce_work import (
+    part,
+    pattern,
+    post,
+    post_receive,
+    receive,
+    statuses,
+    to_port,
+)
+from tests.support.roce.roce_work import work as send_work
 
 GRH_BYTES = 40
 

@@ -21,7 +21,7 @@ from kvlane.verbs.enums import (
 )
 from kvlane.verbs.protocols import QpOptions
 from kvlane.verbs.records import RECV_WR, SEND_WR, WC, new_records
-from tests.support.roce_pair import Pair, Port, Region
+from tests.support.roce.roce_pair import Pair, Port, Region
 
 OPCODES = {
     WrOpcode.RDMA_WRITE: WcOpcode.RDMA_WRITE,

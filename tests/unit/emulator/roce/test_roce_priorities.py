@@ -8,8 +8,8 @@ from emulator.link.frames import Burst
 from emulator.roce._transmit_kernels import NEVER
 from emulator.wire.opcode import Opcode
 from kvlane.verbs.enums import QpType, WcStatus, WrOpcode
-from tests.support.roce_pair import Pair
-from tests.support.roce_work import part, post, statuses, to_port, towards, work
+from tests.support.roce.roce_pair import Pair
+from tests.support.roce.roce_work import part, post, statuses, to_port, towards, work
 
 
 def write(pair, nbytes=100, opcode=WrOpcode.RDMA_WRITE):

@@ -10,7 +10,7 @@ import pytest
 from emulator.wire.opcode import Opcode
 from kvlane.verbs.enums import QpState, WcStatus, WrOpcode
 from kvlane.verbs.protocols import QpOptions
-from tests.support.roce_pair import Channel, Frame, LossyChannel, Pair, reseal
+from tests.support.roce.roce_pair import Channel, Frame, LossyChannel, Pair, reseal
 
 MTU = 256
 OPTIONS = QpOptions(ack_timeout_code=8, max_send_wr=256, max_recv_wr=256)

@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 from kvlane.verbs.enums import AccessFlags, WcStatus, WrOpcode
-from tests.support.roce_pair import ALL_ACCESS, Pair, Region
-from tests.support.roce_work import part, post, statuses, work
+from tests.support.roce.roce_pair import ALL_ACCESS, Pair, Region
+from tests.support.roce.roce_work import part, post, statuses, work
 
 ZERO_BASED = ALL_ACCESS | AccessFlags.ZERO_BASED
 NBYTES = 64

@@ -10,9 +10,9 @@ from emulator.trace.events import NakSent
 from emulator.trace.tracer import Tracer
 from emulator.wire.opcode import Opcode
 from kvlane.verbs.enums import EventType, QpState, QpType, WcStatus
-from tests.support.roce_pair import reseal
-from tests.support.roce_script import NAK_INVALID, NAK_SEQUENCE, Script, reth
-from tests.support.roce_work import post_receive, receive, statuses
+from tests.support.roce.roce_pair import reseal
+from tests.support.roce.roce_script import NAK_INVALID, NAK_SEQUENCE, Script, reth
+from tests.support.roce.roce_work import post_receive, receive, statuses
 
 RESERVED = [0x15, 0x18, 0x19, 0x1A, 0x1B, 0x1E, 0x1F]
 """Reserved RC opcodes; 0x15 is RESYNC, which only RD has (IBTA 1.7 section 9.2, table 38)."""

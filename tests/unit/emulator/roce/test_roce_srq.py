@@ -11,8 +11,8 @@ from emulator.roce.attributes import QpAttributes, QpMask
 from emulator.roce.engine import AsyncEvent
 from kvlane.errors import QueueFullError, VerbsError
 from kvlane.verbs.enums import EventType, QpState, QpType, WcStatus, WrOpcode
-from tests.support.roce_pair import ALL_ACCESS, Pair, Port, Region
-from tests.support.roce_work import (
+from tests.support.roce.roce_pair import ALL_ACCESS, Pair, Port, Region
+from tests.support.roce.roce_work import (
     part,
     pattern,
     post,

@@ -8,9 +8,9 @@ from emulator.roce.attributes import QpAttributes, QpMask
 from emulator.wire.imm import ImmDt
 from emulator.wire.opcode import Opcode
 from kvlane.verbs.enums import AccessFlags, QpState, QpType, WcOpcode, WcStatus, WrOpcode
-from tests.support.roce_pair import ALL_ACCESS, Frame, Pair
-from tests.support.roce_script import Script, reth
-from tests.support.roce_work import (
+from tests.support.roce.roce_pair import ALL_ACCESS, Frame, Pair
+from tests.support.roce.roce_script import Script, reth
+from tests.support.roce.roce_work import (
     part,
     pattern,
     post,

@@ -21,8 +21,8 @@ from kvlane.verbs.enums import (
     WcStatus,
     WrOpcode,
 )
-from tests.support.roce_pair import QKEY, Pair, ipv6_gid, mapped_gid
-from tests.support.roce_work import (
+from tests.support.roce.roce_pair import QKEY, Pair, ipv6_gid, mapped_gid
+from tests.support.roce.roce_work import (
     part,
     pattern,
     post,

@@ -17,9 +17,9 @@ from kvlane.verbs.enums import (
     WcStatus,
     WrOpcode,
 )
-from tests.support.roce_pair import Pair, Port, Region
-from tests.support.roce_script import NAK_ACCESS, Script, reth
-from tests.support.roce_work import (
+from tests.support.roce.roce_pair import Pair, Port, Region
+from tests.support.roce.roce_script import NAK_ACCESS, Script, reth
+from tests.support.roce.roce_work import (
     part,
     post,
     post_receive,

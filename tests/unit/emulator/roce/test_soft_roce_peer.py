@@ -19,10 +19,10 @@ from emulator.wire.opcode import Opcode
 from emulator.wire.packet import RocePacket, emit_icrc
 from kvlane.verbs.enums import QpState, WcStatus, WrOpcode
 from kvlane.verbs.protocols import QpOptions
-from tests.support.cm_ports import ports
-from tests.support.roce_pair import mapped_gid
-from tests.support.roce_script import NAK_SEQUENCE, RNR, Script
-from tests.support.roce_work import part, post, statuses, work
+from tests.support.rdma.cm_ports import ports
+from tests.support.roce.roce_pair import mapped_gid
+from tests.support.roce.roce_script import NAK_SEQUENCE, RNR, Script
+from tests.support.roce.roce_work import part, post, statuses, work
 
 MTU = 256
 RNR_CODE = 1

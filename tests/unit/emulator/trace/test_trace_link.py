@@ -17,8 +17,8 @@ from emulator.trace.packets import packet_event
 from emulator.trace.sinks import JsonLines, Recording
 from emulator.wire.opcode import Opcode
 from kvlane.verbs.enums import QpState
-from tests.support.packet_kinds import every_kind
-from tests.support.roce_pair import Frame, mapped_gid
+from tests.support.roce.packet_kinds import every_kind
+from tests.support.roce.roce_pair import Frame, mapped_gid
 
 
 @pytest.fixture(scope="module")

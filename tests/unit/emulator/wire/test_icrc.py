@@ -15,7 +15,7 @@ from emulator.wire.errors import WireError
 from emulator.wire.icrc import icrc
 from emulator.wire.ip import emit_headers
 from emulator.wire.packet import ICRC_BYTES
-from tests.support.frame_strategies import frames, new_frame
+from tests.support.roce.frame_strategies import frames, new_frame
 
 UC_SEND_ONLY = bytes.fromhex("2460ffff000000d3 00cf1710") + (
     b"F0\x81\x8b\xe2\x895\xd9\x0e\x9a\x95PT\x01\xbe\x88^P\x00\x00"

@@ -38,7 +38,7 @@ from emulator.wire.layout import Bits, Nested, Octets, Range, Scattered
 from emulator.wire.mad import GSI_QKEY, GSI_QPN, MadHeader
 from emulator.wire.opcode import Opcode
 from emulator.wire.packet import RocePacket
-from tests.support.tshark import needs_tshark, packet_fields
+from tests.support.networks.tshark import needs_tshark, packet_fields
 
 KINDS = sorted(cm.MESSAGES.values(), key=lambda kind: kind.ATTRIBUTE)
 

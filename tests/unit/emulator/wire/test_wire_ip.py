@@ -11,7 +11,7 @@ from hypothesis import given
 from emulator.link.gid import gid_halves
 from emulator.wire import ip
 from emulator.wire.errors import WireError
-from tests.support.frame_strategies import frames, new_frame
+from tests.support.roce.frame_strategies import frames, new_frame
 
 V4 = new_frame(
     src="::ffff:192.168.0.7",

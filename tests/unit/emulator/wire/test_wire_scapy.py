@@ -20,7 +20,7 @@ from emulator.wire.icrc import icrc
 from emulator.wire.ip import emit_headers, emit_packet
 from emulator.wire.opcode import Opcode
 from emulator.wire.packet import ICRC_BYTES, emit_icrc
-from tests.support.frame_strategies import frames
+from tests.support.roce.frame_strategies import frames
 
 SCAPY_OPCODES = roce._bth_opcodes
 

@@ -30,7 +30,7 @@ from kvlane.errors import (
 )
 from kvlane.limits import MAX_KEYS_PER_CAPSULE
 from kvlane.verbs.enums import QpState
-from tests.support.scripted_agent import Forgery, Received, Rig
+from tests.support.driver.scripted_agent import Forgery, Received, Rig
 
 TIMEOUT_MS = 1000
 

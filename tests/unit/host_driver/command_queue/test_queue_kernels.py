@@ -19,7 +19,7 @@ from kvlane.limits import MAX_KEYS_PER_CAPSULE
 from kvlane.native.rawmem import bytes_at
 from kvlane.verbs.enums import WrOpcode
 from kvlane.verbs.records import new_records
-from tests.support.scripted_agent import Received, Rig
+from tests.support.driver.scripted_agent import Received, Rig
 
 FOR_EVER_NS = 1 << 62
 HOUR_NS = 3_600_000_000_000

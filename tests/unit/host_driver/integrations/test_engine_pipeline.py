@@ -17,7 +17,7 @@ from host_driver.integrations.vllm.settings import ConnectorSettings
 from kvlane.errors import ConfigError
 from kvlane.keys import root_key
 from kvlane.namespace import Namespace
-from tests.support.driver_calls import start_agent
+from tests.support.driver.driver_calls import start_agent
 
 
 @pytest.fixture(scope="module")

@@ -14,7 +14,7 @@ from host_driver.fallback import supervisor
 from host_driver.integrations import nearest_nic
 from host_driver.integrations.agent_link import AgentLink
 from kvlane.errors import ConfigError
-from tests.support.verbs_checks import require_headers
+from tests.support.rdma.verbs_checks import require_headers
 
 CUDA = """
 #include <stdio.h>

@@ -12,7 +12,7 @@ from host_driver.operations.matching import MatchEachOperation
 from kvlane.capsule import HEARTBEAT_KEY, MAX_HINTED_KEYS, CommandStatus, KeyArray, Opcode
 from kvlane.errors import ProtocolError, TransferError
 from kvlane.limits import MAX_KEYS_PER_CAPSULE
-from tests.support.scripted_agent import Received, Rig
+from tests.support.driver.scripted_agent import Received, Rig
 
 FOR_EVER_NS = 1 << 62
 

@@ -20,7 +20,7 @@ from kvlane.capsule import CommandFlags, KeyStatus
 from kvlane.errors import ProtocolError, TransferError
 from kvlane.limits import MAX_KEYS_PER_CAPSULE
 from kvlane.verbs.records import RecordArray
-from tests.support.scripted_agent import Received, Rig
+from tests.support.driver.scripted_agent import Received, Rig
 
 RKEY = 4711
 

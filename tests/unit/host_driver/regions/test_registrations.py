@@ -13,7 +13,7 @@ from host_driver.regions.table import CALLER_REGIONS
 from kvlane.errors import CapacityError, ConfigError, KvlaneError, SessionNotFoundError
 from kvlane.verbs.enums import AccessFlags
 from kvlane.verbs.protocols import MemoryRegion
-from tests.support.loopback_verbs import LoopbackDevice, LoopbackFabric
+from tests.support.rdma.loopback_verbs import LoopbackDevice, LoopbackFabric
 
 
 class Agent:

@@ -11,7 +11,7 @@ from kvlane.codecs.calibrated.layout import AXES, ROW_AXES, CacheLayout, rotatio
 from kvlane.codecs.calibrated.symbols import decode_symbols, encode_symbols, steps_of
 from kvlane.codecs.steps import CALIBRATED, nominal_bits, parse_pipeline
 from kvlane.errors import ConfigError
-from tests.support.codec_tables import (
+from tests.support.offload.codec_tables import (
     BLOCK_BYTES,
     HEADS,
     TOKENS,

@@ -10,7 +10,7 @@ from kvlane.codecs.steps import (
     Step,
 )
 from kvlane.errors import CodecError
-from tests.support.step_runs import output_of
+from tests.support.offload.step_runs import output_of
 
 READ_COMMAND = bytes.fromhex(
     "01c00000 00000000 00000000 00000000 14000000 00000400"

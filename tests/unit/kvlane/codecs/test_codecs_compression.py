@@ -14,8 +14,8 @@ from kvlane.codecs.steps import (
     Step,
 )
 from kvlane.errors import OutputTooSmallError
+from tests.support.offload.step_runs import compressible, output_of
 from tests.support.requirements import lacking
-from tests.support.step_runs import compressible, output_of
 
 TOOLS = {"zstd": "zstd", "lz4": "lz4", "deflate": "gzip"}
 pytestmark = pytest.mark.parametrize("algorithm", TOOLS)

@@ -13,7 +13,7 @@ from kvlane.codecs.steps import (
     Step,
 )
 from kvlane.errors import AuthenticationError
-from tests.support.step_runs import output_of, step_of
+from tests.support.offload.step_runs import output_of, step_of
 
 
 def nist_cases(name: str) -> Iterator[dict[str, bytes]]:

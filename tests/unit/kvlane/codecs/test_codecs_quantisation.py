@@ -20,8 +20,8 @@ from kvlane.codecs.steps import (
     Step,
 )
 from kvlane.errors import CodecError
+from tests.support.offload.step_runs import output_of
 from tests.support.repository import ROOT, run_python
-from tests.support.step_runs import output_of
 
 FP8 = {"fp8-e4m3": ml_dtypes.float8_e4m3fn, "fp8-e5m2": ml_dtypes.float8_e5m2}
 EVERY = np.arange(1 << 16, dtype=np.uint16)

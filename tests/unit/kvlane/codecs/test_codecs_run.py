@@ -18,8 +18,8 @@ from kvlane.codecs.steps import (
     Step,
 )
 from kvlane.errors import CodecError, ConfigError, OutputTooSmallError
+from tests.support.offload.step_runs import compressible, output_of, step_of
 from tests.support.repository import run_python
-from tests.support.step_runs import compressible, output_of, step_of
 
 
 @pytest.mark.slow

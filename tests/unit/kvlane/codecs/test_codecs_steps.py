@@ -16,7 +16,7 @@ from kvlane.codecs.steps import (
     unpack_steps,
 )
 from kvlane.errors import ConfigError
-from tests.support.step_runs import step_of
+from tests.support.offload.step_runs import step_of
 
 STEPS = (
     Step("int4", dtype="float16", group=0, channels=96),

@@ -14,8 +14,8 @@ from kvlane.hardware import libibverbs
 from kvlane.hardware.backend import open_device
 from kvlane.hardware.binding import load_binding
 from kvlane.verbs.backends import HARDWARE_BACKENDS
+from tests.support.rdma.verbs_checks import require_headers
 from tests.support.repository import run_python
-from tests.support.verbs_checks import require_headers
 
 WITHOUT_LIBRARIES = """
 import sys

@@ -17,7 +17,7 @@ from kvlane.hardware.abi import GidType, PortState
 from kvlane.hardware.backend import open_device
 from kvlane.verbs.enums import Mtu
 from kvlane.verbs.protocols import QpOptions
-from tests.support.fake_rdma import FakeContext
+from tests.support.rdma.fake_rdma import FakeContext
 
 V1, V2 = GidType.IB_OR_ROCE_V1, GidType.ROCE_V2
 OWN, OTHER, LINK_LOCAL = "::ffff:192.0.2.7", "::ffff:192.0.2.8", "fe80::1"

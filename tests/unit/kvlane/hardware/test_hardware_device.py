@@ -22,8 +22,8 @@ from kvlane.limits import MAX_DEVICE_QUEUES, ROCE_V2_UDP_PORT
 from kvlane.verbs.enums import AccessFlags, Mtu, QpState, SendFlags, WrOpcode
 from kvlane.verbs.protocols import QpOptions
 from kvlane.verbs.records import WC, new_records
-from tests.support.fake_rdma import fake_binding
-from tests.support.verbs_backends import ALL_ACCESS, PATIENCE_S, Pair
+from tests.support.rdma.fake_rdma import fake_binding
+from tests.support.rdma.verbs_backends import ALL_ACCESS, PATIENCE_S, Pair
 from tests.support.waiting import is_readable
 
 HOUR_MS = 3_600_000.0

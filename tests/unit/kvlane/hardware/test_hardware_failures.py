@@ -19,7 +19,7 @@ from kvlane.hardware.failures import (
     errno_of,
     failing,
 )
-from tests.support.fake_rdma import FakePyverbsError, fake_binding
+from tests.support.rdma.fake_rdma import FakePyverbsError, fake_binding
 
 
 @pytest.mark.parametrize(

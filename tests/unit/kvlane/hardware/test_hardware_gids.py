@@ -15,7 +15,7 @@ from kvlane.hardware.abi import GidType
 from kvlane.hardware.backend import open_device
 from kvlane.hardware.gids import choose_gid
 from kvlane.hardware.options import AUTO_GID_INDEX
-from tests.support.fake_rdma import ContextWithoutTypes, FakeContext, fake_binding
+from tests.support.rdma.fake_rdma import ContextWithoutTypes, FakeContext, fake_binding
 
 V1, V2 = GidType.IB_OR_ROCE_V1, GidType.ROCE_V2
 LINK_LOCAL, GLOBAL, IPV4 = "fe80::1", "2001:db8::7", "::ffff:192.0.2.7"

@@ -22,7 +22,7 @@ from kvlane.hardware.backend import open_device, open_ports
 from kvlane.verbs.enums import AccessFlags, WcStatus, WrOpcode
 from kvlane.verbs.protocols import QpOptions
 from kvlane.verbs.records import WC, new_records
-from tests.support.verbs_backends import ALL_ACCESS, PATIENCE_S, Pair
+from tests.support.rdma.verbs_backends import ALL_ACCESS, PATIENCE_S, Pair
 
 LOCAL = AccessFlags.LOCAL_WRITE
 STORE_BYTES = 4 << 20

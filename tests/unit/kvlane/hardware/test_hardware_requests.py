@@ -23,7 +23,7 @@ from kvlane.hardware.requests import (
 )
 from kvlane.verbs.enums import SendFlags, WrOpcode
 from kvlane.verbs.records import RECV_WR, SEND_WR, RecordArray, new_records
-from tests.support.fake_rdma import FakePyverbsError, fake_binding
+from tests.support.rdma.fake_rdma import FakePyverbsError, fake_binding
 
 MAX_BYTES = 1 << 30
 

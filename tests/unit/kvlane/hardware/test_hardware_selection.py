@@ -16,7 +16,7 @@ from kvlane.hardware.abi import GidType, LinkLayer, PortState
 from kvlane.hardware.backend import open_device
 from kvlane.hardware.options import HardwareOptions
 from kvlane.hardware.selection import choose_port, device_names
-from tests.support.fake_rdma import FakeContext, FakePort, FakePyverbsError, fake_binding
+from tests.support.rdma.fake_rdma import FakeContext, FakePort, FakePyverbsError, fake_binding
 
 GIDS = {3: ("::ffff:192.0.2.7", GidType.ROCE_V2)}
 DOWN = FakePort(state=PortState.DOWN)

@@ -10,7 +10,7 @@ import numpy as np
 
 from kvlane.native.calls import PROTOTYPE, Callbacks
 from tests.support.call_kernels import WEIGHTED, add_often, call_through, exercise_word, sleep_for
-from tests.support.loopback_verbs import LoopbackFabric
+from tests.support.rdma.loopback_verbs import LoopbackFabric
 
 
 def test_a_kernel_is_called_by_its_address() -> None:

@@ -12,8 +12,8 @@ from kvlane.tcp.records import FrameKind
 from kvlane.verbs.backends import open_device
 from kvlane.verbs.enums import QpState, WcStatus, WrOpcode
 from kvlane.verbs.protocols import QpOptions
-from tests.support.tcp_peer import ScriptedPeer, frame, loopback_pair
-from tests.support.verbs_backends import Pair
+from tests.support.rdma.tcp_peer import ScriptedPeer, frame, loopback_pair
+from tests.support.rdma.verbs_backends import Pair
 
 LARGE = 4 << 20
 

@@ -18,9 +18,9 @@ from kvlane.tls import make_certificates
 from kvlane.verbs.backends import open_device
 from kvlane.verbs.enums import QpState, WcStatus, WrOpcode
 from kvlane.verbs.protocols import QpOptions
+from tests.support.rdma.tcp_peer import PEER_KEY, ScriptedPeer
+from tests.support.rdma.verbs_backends import Pair
 from tests.support.requirements import lacking
-from tests.support.tcp_peer import PEER_KEY, ScriptedPeer
-from tests.support.verbs_backends import Pair
 from tests.support.waiting import PATIENCE_S, wait_until
 
 PROTECTED = QpOptions(protected=True)

@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives import serialization
 
 from kvlane.errors import ConfigError
 from kvlane.tls import FILES, TlsDirectory
-from tests.support.certificates import PEM, authority, contents, leaf, write_directory
+from tests.support.agent.certificates import PEM, authority, contents, leaf, write_directory
 
 ROOT = authority()
 MIDDLE = authority(ROOT)

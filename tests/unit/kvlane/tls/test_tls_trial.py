@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, padding, rsa
 from kvlane import tls
 from kvlane.errors import ConfigError
 from kvlane.tls import TlsDirectory, TlsFiles
-from tests.support.certificates import (
+from tests.support.agent.certificates import (
     AGENT_URI,
     CLIENT,
     SERVER,

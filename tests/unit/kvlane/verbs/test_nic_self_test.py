@@ -9,7 +9,7 @@ import pytest
 
 from kvlane.verbs.enums import WrOpcode
 from kvlane.verbs.self_test import LIMIT_NS, self_test
-from tests.support.loopback_verbs import LoopbackFabric
+from tests.support.rdma.loopback_verbs import LoopbackFabric
 
 
 def test_a_sound_nic_passes_and_is_left_as_it_was(caplog: pytest.LogCaptureFixture) -> None:

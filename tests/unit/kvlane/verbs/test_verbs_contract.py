@@ -29,7 +29,7 @@ from kvlane.verbs.enums import (
 from kvlane.verbs.protocols import CompletionQueue, Device, QpOptions
 from kvlane.verbs.records import RECV_WR, SEND_WR, WC, RecordArray, new_records
 from tests.support import call_kernels
-from tests.support.verbs_backends import ALL_ACCESS, BACKEND_NAMES, PATIENCE_S, Pair, device_of
+from tests.support.rdma.verbs_backends import ALL_ACCESS, BACKEND_NAMES, PATIENCE_S, Pair, device_of
 
 HOUR_MS = 3_600_000.0
 QUICK_FAILURE = QpOptions(ack_timeout_code=8, retry_count=1)

@@ -11,8 +11,8 @@ from kvlane.hardware.options import HardwareOptions
 from kvlane.hardware.selection import choose_port, ranked_ports, toward
 from kvlane.verbs.endpoint import PortAddress
 from kvlane.verbs.routes import Reach, reach
-from tests.support.fake_rdma import FakeContext, FakePort, fake_binding
-from tests.support.network_namespaces import cable
+from tests.support.networks.network_namespaces import cable
+from tests.support.rdma.fake_rdma import FakeContext, FakePort, fake_binding
 
 
 def gid(text):

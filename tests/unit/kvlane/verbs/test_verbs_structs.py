@@ -11,8 +11,8 @@ import pytest
 from kvlane.hardware import libibverbs
 from kvlane.verbs import structs
 from kvlane.verbs.enums import QpState
+from tests.support.rdma.verbs_checks import require_headers
 from tests.support.requirements import lacking
-from tests.support.verbs_checks import require_headers
 
 COMPILERS = {
     "x86_64-linux-gnu-gcc": "gcc-x86-64-linux-gnu and libc6-dev-amd64-cross",

@@ -11,7 +11,7 @@ from click.testing import CliRunner
 from kvlane.jit import JIT_ENABLED
 from kvlane_tools.bench.ceiling import study
 from kvlane_tools.command_line.main import main
-from tests.support.verbs_checks import require_headers
+from tests.support.rdma.verbs_checks import require_headers
 
 pytestmark = pytest.mark.skipif(not JIT_ENABLED, reason="plain Python always holds the GIL")
 SMALL = study.Size(untouched_bytes=128 << 20, memory_bytes=128 << 20, round_ns=200_000_000)

@@ -18,7 +18,7 @@ from kvlane_tools.bench.network.study import results_of
 from kvlane_tools.bench.peers.mooncake import MOONCAKE
 from kvlane_tools.bench.peers.requests import REDIS_PY
 from kvlane_tools.command_line.bench import bench
-from tests.support.network_layouts import new_lab
+from tests.support.networks.network_layouts import new_lab
 
 LIMITS = """
 import socket

@@ -7,8 +7,8 @@ import shutil
 import pytest
 
 from kvlane_tools.bench.nic import perftest
+from tests.support.rdma.verbs_checks import require_headers
 from tests.support.requirements import lacking
-from tests.support.verbs_checks import require_headers
 
 
 @pytest.mark.slow

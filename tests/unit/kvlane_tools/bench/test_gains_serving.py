@@ -10,7 +10,7 @@ from click.testing import CliRunner
 
 from kvlane_tools.bench.peers import tiers
 from kvlane_tools.command_line.bench import bench
-from tests.support import fake_openai_server
+from tests.support.engines import fake_openai_server
 
 SESSIONS, REQUESTS = 4, 8
 

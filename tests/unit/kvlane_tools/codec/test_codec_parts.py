@@ -11,7 +11,7 @@ from kvlane.errors import ConfigError
 from kvlane_tools.codec.passages import passages_of
 from kvlane_tools.codec.rivals import RIVALS
 from kvlane_tools.command_line.main import main
-from tests.support.codec_tables import blocks_of, error_of, layout_of, tables_of
+from tests.support.offload.codec_tables import blocks_of, error_of, layout_of, tables_of
 
 
 def test_files_take_turns_and_no_passage_comes_twice(tmp_path):

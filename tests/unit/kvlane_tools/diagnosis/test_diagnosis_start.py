@@ -25,8 +25,8 @@ from kvlane.settings.key_file import add_key
 from kvlane.tls import make_certificates
 from kvlane_tools.command_line.main import main
 from kvlane_tools.command_line.overrides import add_settings
-from tests.support.certificates import authority, contents, leaf, write_directory
-from tests.support.secured_agent import POLICY
+from tests.support.agent.certificates import authority, contents, leaf, write_directory
+from tests.support.agent.secured_agent import POLICY
 
 SETTINGS = """{
 "control": {"listen": "127.0.0.1:0"},

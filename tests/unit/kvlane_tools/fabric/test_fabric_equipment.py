@@ -8,7 +8,7 @@ import pytest
 from kvlane.errors import ConfigError
 from kvlane.jit import JIT_ENABLED
 from kvlane_tools.fabric.scenario import read_scenario
-from tests.support.fabrics import kvlane_fabric, played, told
+from tests.support.roce.fabrics import kvlane_fabric, played, told
 
 pytestmark = pytest.mark.skipif(not JIT_ENABLED, reason="a scenario has thousands of packets")
 SHORT = {"traffic": [{"incast": {"flow_bytes": "1MiB"}}]}

@@ -10,8 +10,8 @@ from emulator.fabric.state import PS_PER_S
 from kvlane.jit import JIT_ENABLED
 from kvlane_tools.fabric.ns3_files import read_flows, read_sizes, read_topology
 from kvlane_tools.fabric.scenario import read_scenario
-from tests.support.fabrics import kvlane_fabric, played, told
 from tests.support.repository import ROOT
+from tests.support.roce.fabrics import kvlane_fabric, played, told
 
 pytestmark = pytest.mark.skipif(not JIT_ENABLED, reason="a scenario has thousands of packets")
 HPCC = """6 2 5

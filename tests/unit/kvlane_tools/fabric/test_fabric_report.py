@@ -9,8 +9,8 @@ import pytest
 from PIL import Image
 
 from kvlane.jit import JIT_ENABLED
-from tests.support.fabrics import kvlane_fabric
 from tests.support.requirements import lacking
+from tests.support.roce.fabrics import kvlane_fabric
 
 pytestmark = pytest.mark.skipif(not JIT_ENABLED, reason="a scenario has thousands of packets")
 RED, ORANGE, BLUE = (0xC4, 0x16, 0x1C), (0xE0, 0x8A, 0x00), (0x00, 0x72, 0xB2)

@@ -12,8 +12,8 @@ from scapy.utils import rdpcap
 from kvlane.jit import JIT_ENABLED
 from kvlane_tools.command_line.main import main
 from kvlane_tools.fabric.scenario import READY, read_scenario
-from tests.support.fabrics import kvlane_fabric, played, told
-from tests.support.tshark import needs_tshark, packet_fields
+from tests.support.networks.tshark import needs_tshark, packet_fields
+from tests.support.roce.fabrics import kvlane_fabric, played, told
 
 pytestmark = pytest.mark.skipif(not JIT_ENABLED, reason="a scenario has thousands of packets")
 TUNED = {"nic.dcqcn": "tuned"}

@@ -16,9 +16,9 @@ from kvlane.errors import ConfigError
 from kvlane_tools.model_size.blocks import size_of
 from kvlane_tools.model_size.layers import layers_of
 from kvlane_tools.model_size.serving import EngineSetup
-from tests.support import model_configs as models
-from tests.support.model_configs import LLAMA_8B, LLAMA_70B, run_size, sized
-from tests.support.vllm_requests import FakeRequest
+from tests.support.engines import model_configs as models
+from tests.support.engines.model_configs import LLAMA_8B, LLAMA_70B, run_size, sized
+from tests.support.engines.vllm_requests import FakeRequest
 
 KIB, MIB, GIB = 1 << 10, 1 << 20, 1 << 30
 

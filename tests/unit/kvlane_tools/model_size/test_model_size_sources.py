@@ -15,7 +15,7 @@ import pytest
 
 from kvlane_tools.model_size import hub as hub_module
 from kvlane_tools.model_size.config_file import MAX_CONFIG_BYTES
-from tests.support.model_configs import LLAMA_8B, run_size
+from tests.support.engines.model_configs import LLAMA_8B, run_size
 
 TEXT, SETTING = json.dumps(LLAMA_8B), "2,097,152 bytes"
 NAME, ROUTE = "org/model", "/org/model/resolve/main/config.json"

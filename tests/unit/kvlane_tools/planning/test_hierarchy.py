@@ -12,9 +12,9 @@ from kvlane.trace import Request, read_trace
 from kvlane_tools.planning.accesses import Accesses, flatten
 from kvlane_tools.planning.hierarchy import Outcome, VirtualTier, run_hierarchy
 from kvlane_tools.planning.planner import hits_of
-from tests.support.access_patterns import as_accesses, zipf_names
-from tests.support.chain_traffic import Names, chats, trace_of
 from tests.support.conversation_trace import conversation_trace
+from tests.support.policies.access_patterns import as_accesses, zipf_names
+from tests.support.policies.chain_traffic import Names, chats, trace_of
 
 
 def hits_in_one_tier(policy: str, accesses: Accesses, capacity: int) -> tuple[int, int]:

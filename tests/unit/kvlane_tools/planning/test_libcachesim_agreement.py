@@ -14,8 +14,8 @@ from kvlane.jit import JIT_ENABLED
 from kvlane.trace import read_trace
 from kvlane_tools.planning.accesses import Accesses, flatten
 from kvlane_tools.planning.planner import hits_of, simulated_hits
-from tests.support.access_patterns import as_accesses, zipf_names
 from tests.support.conversation_trace import conversation_trace
+from tests.support.policies.access_patterns import as_accesses, zipf_names
 from tests.support.requirements import lacking
 
 CLASSES = {

@@ -14,7 +14,7 @@ from dpu_agent.cache.policy.registry import POLICIES
 from kvlane_tools.command_line.main import main
 from kvlane_tools.command_line.plan import MAX_CAPACITY_BLOCKS
 from kvlane_tools.planning.planner import BOUNDS, hits_of
-from tests.support.access_patterns import as_accesses, zipf_names
+from tests.support.policies.access_patterns import as_accesses, zipf_names
 
 
 def best_hits(names: list[int], capacity: int) -> int:

@@ -16,7 +16,7 @@ from kvlane_tools.planning.sizing import (
     least_capacity,
     worthwhile_capacity,
 )
-from tests.support.access_patterns import as_accesses, zipf_names
+from tests.support.policies.access_patterns import as_accesses, zipf_names
 
 GIB = 1 << 30
 

@@ -13,7 +13,7 @@ from kvlane_tools.planning.accesses import flatten
 from kvlane_tools.planning.hierarchy import NO_PREFETCH, run_hierarchy, usable_blocks
 from kvlane_tools.planning.sizing import capacity_for
 from kvlane_tools.planning.wear import wear_of
-from tests.support.access_patterns import as_accesses, zipf_names
+from tests.support.policies.access_patterns import as_accesses, zipf_names
 
 pytestmark = pytest.mark.slow
 

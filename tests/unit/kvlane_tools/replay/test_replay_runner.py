@@ -23,9 +23,9 @@ from kvlane_tools.replay import runner
 from kvlane_tools.replay.chat import chat_requests
 from kvlane_tools.replay.report import ReplayResult
 from kvlane_tools.replay.runner import ArrivalOrder, Replay, ReplayOptions
-from tests.support.cache_model import sequential_hits
 from tests.support.conversation_trace import conversation_trace
-from tests.support.memory_dpu import MemoryDpu
+from tests.support.driver.memory_dpu import MemoryDpu
+from tests.support.policies.cache_model import sequential_hits
 
 BLOCK_BYTES = 64
 

@@ -10,7 +10,7 @@ from dpu_agent.features.backup.known_namespaces import KnownNamespaces, marks_of
 from dpu_agent.features.backup.unlisted_values import find_overwritten
 from dpu_agent.features.nvmeof.keys import KeyMap
 from dpu_agent.tiers.lower_tier import key_rows
-from tests.support.plain_stores import make_store, put
+from tests.support.storage.plain_stores import make_store, put
 
 NAME, HASH = "nvme-namespaces.json", Random(-99).randbytes(32)
 VERSION_1 = """{"format": 1, "namespaces": ["team/kv"],

@@ -18,7 +18,7 @@ from dpu_agent.features.conversations.database import DRAFT, FILE, Database, has
 from dpu_agent.features.conversations.page_sums import SUFFIX, PageSums
 from kvlane.control.v1.conversations_pb2 import ConversationRecord
 from kvlane.errors import StorageError
-from tests.support.catalogues import WAL, commit, opened
+from tests.support.conversations.catalogues import WAL, commit, opened
 
 SUMS, UNVERIFIED = FILE + SUFFIX, "conversations_unverified"
 VERSION_1 = Path(__file__).with_name("catalogues_version_1.tar.xz")

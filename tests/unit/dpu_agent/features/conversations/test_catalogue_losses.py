@@ -7,7 +7,7 @@ import pytest
 from dpu_agent.features.conversations import mirrors
 from dpu_agent.features.conversations.catalogue import SERIAL_FILE
 from dpu_agent.features.conversations.database import DRAFT, FILE
-from tests.support.catalogues import WAL, commit, folders_in, killed, opened
+from tests.support.conversations.catalogues import WAL, commit, folders_in, killed, opened
 
 
 def flip_a_bit(path):

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from kvlane.errors import StorageError
-from tests.support.catalogues import commit, opened
+from tests.support.conversations.catalogues import commit, opened
 from tests.support.repository import SOURCE_ROOTS
 from tests.support.requirements import lacking
 

@@ -1,6 +1,6 @@
 import pytest
 
-from tests.support import nvme_rig
+from tests.support.nvmeof import nvme_rig
 
 
 @pytest.fixture(autouse=True)

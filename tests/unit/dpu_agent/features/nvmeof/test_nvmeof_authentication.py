@@ -12,8 +12,8 @@ from dpu_agent.features.nvmeof.authentication import ChapFailure, ChapKey
 from dpu_agent.features.nvmeof.wire import Fabrics, Status
 from kvlane.errors import ConfigError
 from kvlane_tools.nvme_host.host import HOST_NQN, fabrics
-from tests.support import nvme_rig as rig
-from tests.support.nvme import chap_key
+from tests.support.nvmeof import nvme_rig as rig
+from tests.support.nvmeof.nvme import chap_key
 
 HOST, OWN = ChapKey.parse(HOST_NQN, chap_key(1, 2)), ChapKey.parse(DEFAULT_NQN, chap_key(2))
 EXPONENT = 1234567**9

@@ -9,7 +9,7 @@ from dpu_agent.features.nvmeof.wire import Fabrics, Kv, Pdu, Property, Status
 from kvlane.capsule import CommandStatus, KeyStatus, Opcode
 from kvlane_tools.nvme_host.host import fabrics, kv_command
 from kvlane_tools.nvme_host.transports import NvmeCompletion
-from tests.support import nvme_rig as rig
+from tests.support.nvmeof import nvme_rig as rig
 
 
 def two_queues(target, digests=0):

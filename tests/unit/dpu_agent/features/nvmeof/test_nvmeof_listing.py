@@ -9,7 +9,7 @@ from dpu_agent.features.nvmeof import listing
 from dpu_agent.features.nvmeof.keys import KeyMap, name_of
 from dpu_agent.tiers.lower_tier import key_rows
 from tests.support.blocks import random_keys
-from tests.support.plain_stores import make_store, put
+from tests.support.storage.plain_stores import make_store, put
 
 
 @pytest.mark.slow

@@ -14,7 +14,7 @@ from kvlane.cluster.limits import NEVER
 from kvlane.cluster.v1.gossip_pb2 import Deletion, Member
 from kvlane.errors import AgentUnreachableError
 from kvlane_tools.nvme_host.host import kv_command
-from tests.support import nvme_rig as rig
+from tests.support.nvmeof import nvme_rig as rig
 
 KEYS = KeyMap("nvme")
 PLACES = KEYS.places_of(b"k")

@@ -8,7 +8,7 @@ from dpu_agent.features.nvmeof.tcp import Fatal
 from dpu_agent.features.nvmeof.wire import Admin, Kv, NvmeCommand, Pdu, Status
 from kvlane_tools.nvme_host.host import kv_command
 from kvlane_tools.nvme_host.transports import NvmeCompletion
-from tests.support import nvme_rig as rig
+from tests.support.nvmeof import nvme_rig as rig
 
 EXIST = rig.capsule(kv_command(Kv.EXIST, b"k"))
 LONG_STORE = kv_command(Kv.STORE, b"k", 100_000)

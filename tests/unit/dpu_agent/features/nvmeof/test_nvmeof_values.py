@@ -8,7 +8,7 @@ import pytest
 from dpu_agent.features.nvmeof.keys import KeyMap, name_of
 from dpu_agent.features.nvmeof.wire import Kv
 from kvlane_tools.nvme_host.host import kv_command
-from tests.support import nvme_rig as rig
+from tests.support.nvmeof import nvme_rig as rig
 
 
 def started(blocks):

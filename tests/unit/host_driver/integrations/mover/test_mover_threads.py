@@ -14,7 +14,7 @@ from host_driver import KeyStatus, StoreResult
 from host_driver.integrations.mover import in_place
 from host_driver.integrations.mover.in_place import InPlaceJob
 from host_driver.integrations.mover.threads import Mover
-from tests.support.sending_link import SendingLink, failed
+from tests.support.engines.sending_link import SendingLink, failed
 from tests.support.waiting import PATIENCE_S
 
 KEYS = np.arange(8 * 32, dtype=np.uint8).reshape(8, 32)

@@ -13,7 +13,7 @@ from host_driver.integrations.vllm.describe import heads_of
 from host_driver.integrations.vllm.layer_forms import KEYED_OF_SPEC
 from kvlane.errors import ConfigError
 from kvlane.namespace import Namespace
-from tests.support.vllm_engine_config import ModelConfig, describe, engine
+from tests.support.engines.vllm_engine_config import ModelConfig, describe, engine
 
 
 class FullAttentionSpec(SimpleNamespace):

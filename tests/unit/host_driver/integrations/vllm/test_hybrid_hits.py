@@ -10,7 +10,13 @@ import pytest
 from host_driver.integrations.vllm.gain import Gain
 from host_driver.integrations.vllm.groups import FULL, STATE, WINDOW, CacheGroup, CacheGroups
 from host_driver.integrations.vllm.lookup import StoredParts, StoredPrompts
-from tests.support.vllm_requests import FakeLink, FakeRequest, FakeStep, new_side, store_names
+from tests.support.engines.vllm_requests import (
+    FakeLink,
+    FakeRequest,
+    FakeStep,
+    new_side,
+    store_names,
+)
 from tests.unit.host_driver.integrations.vllm.test_scheduler import ROOTS, loadable
 
 GROUPS = CacheGroups((CacheGroup(STATE, 8, 1), CacheGroup(FULL, 8), CacheGroup(WINDOW, 4, 9)), 4)

@@ -17,9 +17,9 @@ from host_driver.integrations.vllm.layer_loads import LayerLoader, Layers
 from host_driver.integrations.vllm.plan import BlockRun
 from host_driver.integrations.vllm.staged_cache import StagedCache
 from kvlane.keys import adopted_key
-from tests.support.memory_cache import MemoryCache
-from tests.support.sending_link import SendingLink
-from tests.support.small_engine import nothing
+from tests.support.engines.memory_cache import MemoryCache
+from tests.support.engines.sending_link import SendingLink
+from tests.support.engines.small_engine import nothing
 
 LAYERS, LAYER_BYTES = 4, 8
 NAMES = {f"layer {number}": number for number in range(LAYERS)}

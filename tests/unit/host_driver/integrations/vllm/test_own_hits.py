@@ -6,7 +6,7 @@ from contextlib import closing
 import pytest
 
 from host_driver.integrations.vllm import scheduler
-from tests.support.vllm_requests import AtOnce, FakeLink, FakeRequest, new_side, store_names
+from tests.support.engines.vllm_requests import AtOnce, FakeLink, FakeRequest, new_side, store_names
 from tests.unit.host_driver.integrations.vllm.test_scheduler import ROOTS, loadable, run_prefill
 
 

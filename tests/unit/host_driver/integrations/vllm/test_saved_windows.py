@@ -6,7 +6,7 @@ import pytest
 
 from host_driver.integrations.vllm import scheduler
 from host_driver.integrations.vllm.groups import FULL, WINDOW, CacheGroup, CacheGroups
-from tests.support.vllm_requests import (
+from tests.support.engines.vllm_requests import (
     AtOnce,
     FakeLink,
     FakeRequest,

@@ -20,7 +20,7 @@ from host_driver.integrations.vllm.held_blocks import UncertainBlocks
 from host_driver.integrations.vllm.lookup import StoredParts
 from host_driver.integrations.vllm.plan import WeightsReport
 from host_driver.integrations.vllm.scheduler import SchedulerSide
-from tests.support.vllm_requests import (
+from tests.support.engines.vllm_requests import (
     FakeLink,
     FakePool,
     FakeRequest,

@@ -16,9 +16,9 @@ from host_driver.integrations.vllm.figures import Figures
 from host_driver.integrations.vllm.plan import BlockRun
 from host_driver.integrations.vllm.staged_cache import StagedCache
 from kvlane.errors import ConfigError
-from tests.support.memory_cache import MemoryCache
-from tests.support.sending_link import SendingLink, failed
-from tests.support.small_engine import nothing
+from tests.support.engines.memory_cache import MemoryCache
+from tests.support.engines.sending_link import SendingLink, failed
+from tests.support.engines.small_engine import nothing
 from tests.support.waiting import wait_until
 
 BLOCK_BYTES = 8

@@ -12,7 +12,7 @@ from kvlane.cluster.placement import fingerprints_of
 from kvlane_tools.world.agents.loop import MachineClock, VirtualLoop
 from kvlane_tools.world.world import World
 from tests.support.blocks import random_keys
-from tests.support.plain_stores import make_store, put
+from tests.support.storage.plain_stores import make_store, put
 
 KEYS, NEW = random_keys(6000, 1), random_keys(1, 2)
 

@@ -7,7 +7,7 @@ from dpu_agent.features.cluster.directory import block_changes
 from dpu_agent.features.cluster.directory.block_changes import BlockChanges
 from kvlane.cluster.placement import fingerprints_of
 from tests.support.blocks import random_keys
-from tests.support.plain_stores import make_store, put
+from tests.support.storage.plain_stores import make_store, put
 
 KEYS = random_keys(40)
 

@@ -17,7 +17,7 @@ from kvlane.cluster.limits import WANT_KEYS, WANTS
 from kvlane.verbs.enums import WcStatus, WrOpcode
 from kvlane.verbs.protocols import MemoryRegion
 from kvlane.verbs.records import WC, new_records
-from tests.support.udp_ends import UdpEnd, udp_ends
+from tests.support.rdma.udp_ends import UdpEnd, udp_ends
 from tests.support.waiting import wait_until
 
 STORE = StoreConfig(4 * 4096, 4096, "lru")

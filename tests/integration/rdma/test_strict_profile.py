@@ -1,0 +1,115 @@
+"""``like: connectx`` finds the mistakes that a card shows, and the default stays lenient."""
+
+import faulthandler
+import os
+import re
+import shutil
+import subprocess
+import sys
+
+import pytest
+
+from emulator.ibverbs.server import DeviceServer
+from emulator.pyverbs.config import FabricConfig
+from tests.support.programs import environment
+from tests.support.rdma.verbs_checks import CHECKS, build_checks, build_program
+from tests.support.repository import ROOT
+from tests.support.requirements import lacking
+
+STALE = "stale_region", "WRITE of 8 bytes uses region .* was unmapped after the registration"
+CASES = {
+    # name: calls that succeed by default, and with the profile; its finding
+    "unsignaled": (100, 16, "send_queue_full", "a send queue of 16 .* sooner|.* are unsignaled"),
+    "unpolled": (100, 16, "send_queue_full", r".*: \d+ sends have completed, but keep their slots"),
+    "receives": (31, 16, "receive_queue_full", "a receive queue of 16 is full"),
+    "completions": (17, -1, "overrun", "a completion queue of 16 entries has overrun"),
+    "memlock": (100, 4, "memlock", "reg_mr would pin 8192 bytes beside 2129920, but ulimit -l"),
+    "munmap": (1, 0, *STALE),
+    "mapped_over_target": (1, 0, *STALE),
+    "mremap": (2, 1, *STALE),
+    "free": (1, 0, *STALE),
+    "signaled_in_time": (100, 100, None, ""),
+    "flushed": (100, 100, None, ""),
+    "reset": (100, 100, None, ""),
+    "unmapped_unused": (3, 3, None, ""),
+}
+QUICK = ("unsignaled", "free")
+SLOW = pytest.mark.slow
+TIME_LIMIT_S = 1800
+RUN = [sys.executable, "-m", "host_driver.cli.main", "run"]
+
+
+@pytest.fixture(scope="module")
+def program(tmp_path_factory):
+    return build_program("strictness", tmp_path_factory.mktemp("strictness"))
+
+
+def without_ipc_lock():
+    """Return the words that start a program to which ``ulimit -l`` applies."""
+    if os.geteuid():
+        return []
+    if not shutil.which("setpriv"):
+        lacking("install util-linux")
+    return ["setpriv", "--bounding-set=-ipc_lock", "--inh-caps=-ipc_lock"]
+
+
+def outcome(words, like, **variables):
+    with DeviceServer(FabricConfig(devices=2, like=like)) as server:
+        env = server.environment(os.environ | variables)
+        done = subprocess.run(
+            words, env=env, stdout=subprocess.PIPE, check=True, timeout=TIME_LIMIT_S
+        )
+    return int(done.stdout or 0), server.findings.as_mapping()["findings"]
+
+
+@pytest.mark.parametrize("name", [pytest.param(n, marks=() if n in QUICK else SLOW) for n in CASES])
+def test_the_profile_finds_a_mistake_and_no_other(program, name):
+    _, succeeded, kind, message = CASES[name]
+    prefix = without_ipc_lock() if name == "memlock" else []
+    count, findings = outcome([*prefix, program, name], "connectx")
+    assert count == succeeded
+    assert [each["kind"] for each in findings] == ([kind] if kind else [])
+    assert all(re.match(message, each["first"]) for each in findings)
+
+
+@SLOW
+@pytest.mark.parametrize("name", CASES)
+def test_the_default_is_lenient(program, name):
+    prefix = without_ipc_lock() if name == "memlock" else []
+    assert outcome([*prefix, program, name], "soft-roce")[0] == CASES[name][0]
+
+
+@SLOW
+def test_the_profile_passes_sound_programs(tmp_path):
+    checks = build_checks(tmp_path)
+    for name in "bytes", "atomics_from_threads", "fork", "datagram_reply":
+        assert name in CHECKS
+        assert outcome([checks, name], "connectx")[1] == []
+
+
+@pytest.mark.parametrize(
+    "count", [pytest.param(4200, marks=SLOW), pytest.param(65536, marks=pytest.mark.long)]
+)
+def test_a_device_holds_many_queue_pairs_and_regions(program, count):
+    faulthandler.dump_traceback_later(TIME_LIMIT_S, file=sys.__stderr__, exit=True)
+    assert outcome([program, "many"], "soft-roce", COUNT=str(count)) == (count, [])
+
+
+@SLOW
+@pytest.mark.parametrize(("name", "status"), [("unsignaled", 7), ("signaled_in_time", 0)])
+def test_findings_become_an_exit_code(program, name, status):
+    words = [*RUN, "--like=connectx", "--error-exitcode=7", program, name]
+    assert subprocess.run(words, env=environment(), capture_output=True).returncode == status
+
+
+@SLOW
+def test_the_c_example_passes_its_checks_and_its_bug_is_found(tmp_path):
+    folder = shutil.copytree(ROOT / "examples/c_project", tmp_path / "project")
+    make = ["make", "-s", f"KVLANE_RUN={' '.join(RUN)}"]
+    options = {"cwd": folder, "env": environment(), "capture_output": True, "text": True}
+    done = subprocess.run([*make, "check"], **options)
+    assert (done.returncode, done.stdout.count("all 200 records have arrived")) == (0, 3), done
+    done = subprocess.run([*make, "bug"], **options)
+    assert done.returncode
+    (message,) = re.findall(r"^kvlane: a send queue [^(]*", done.stderr, re.M)
+    assert message in (ROOT / "README.md").read_text()

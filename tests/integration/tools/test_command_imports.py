@@ -1,0 +1,66 @@
+"""A command imports only what it uses."""
+
+import json
+
+import pytest
+
+from kvlane_tools.command_line.main import SUBCOMMANDS
+from tests.support.backup.backups import disks, target_in
+from tests.support.cluster.clusters import cluster_of
+from tests.support.engines.model_configs import LLAMA_8B
+from tests.support.repository import run_python
+
+COMPILER = {"numba", "llvmlite"}
+WITH_KERNELS = {"agent", "bench", "codec", "compile", "emulate", "fabric", "plan", "replay", "run"}
+WITH_NIC_CHECKS = {"config", "doctor", "support-bundle"}
+"""They load the NIC's backend, to check its options or to test it."""
+USES = {
+    "audit": "keygen audit.key",
+    "backup": "create --config agent.yaml",
+    "certs": "certs --agent 127.0.0.1",
+    "cluster": "status --config agent.yaml",
+    "conversations": "list --config agent.yaml",
+    "keys": "init --key-directory keys --master-key-file master.key",
+    "size": "config.json",
+    "status": "--config agent.yaml",
+    "storage": "status --config agent.yaml",
+    "top": "--count 1 --interval 0.1 --config agent.yaml",
+}
+
+
+def imported_by(words, folder):
+    program = ["-X", "importtime", "-m", "host_driver.cli.main", *words.split()]
+    done = run_python(program, cwd=folder)
+    assert done.returncode == 0, done.stderr[-1000:]
+    modules = {line.rpartition("|")[2].strip() for line in done.stderr.splitlines()}
+    assert "click" in modules
+    return modules
+
+
+@pytest.fixture(scope="module")
+def agent(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("agent")
+    with cluster_of(1, *disks(folder / "files"), target_in(folder / "target")) as cluster:
+        yield cluster.agents[0]
+
+
+def test_every_command_is_checked_or_exempt():
+    assert sorted([*USES, *WITH_KERNELS, *WITH_NIC_CHECKS]) == sorted(SUBCOMMANDS)
+
+
+def test_the_help_imports_no_large_library(tmp_path):
+    assert not imported_by("--help", tmp_path) & {*COMPILER, "grpc", "numpy", "rich", "yaml"}
+
+
+def test_the_status_imports_neither_numpy_nor_the_agent(agent, tmp_path):
+    assert not imported_by(f"status {agent.control}", tmp_path) & {"numpy", "dpu_agent"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("command", USES)
+def test_a_command_without_a_data_path_imports_no_compiler(command, agent, tmp_path):
+    tenants = {"a": {"share": 0.5, "policy": "reuse"}}
+    settings = {"control": {"listen": agent.control}, "tenants": tenants}
+    (tmp_path / "agent.yaml").write_text(json.dumps(settings))
+    (tmp_path / "config.json").write_text(json.dumps(LLAMA_8B))
+    assert not imported_by(f"{command} {USES[command]}", tmp_path) & COMPILER
