@@ -314,6 +314,7 @@ RELOCATED = {
         "SIZE": "kvlane_tools.bench.data_path.lookup:MATCH_SIZE",
     },
     "emulator.pcie.regions": {"require_registrable": "kvlane.verbs.protocols:require_registrable"},
+    "kvlane.cluster.deletions": {"Inquiries": "kvlane.cluster.inquiries:Inquiries"},
     "host_driver.cli.main": {
         "FailedCommandError": "kvlane_tools.command_line.main:FailedCommandError",
         "KvlaneGroup": "kvlane_tools.command_line.main:KvlaneGroup",

@@ -251,7 +251,7 @@ def remove_the_losing_side(ledger, *sides):
 
 
 def learn_only_after_an_absence(self, answer):
-    return [each for each in missed(self, answer) if self._names.intersection(each.away)]
+    return [each for each in missed(self, answer) if self.fencing.was_away_for(each)]
 
 
 class Planted(NamedTuple):

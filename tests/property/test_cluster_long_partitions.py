@@ -7,7 +7,7 @@ import pytest
 from dpu_agent.features.cluster.journal.deletions import Deletions
 from dpu_agent.features.cluster.journal.journal_file import JournalFile
 from kvlane.capsule import KeyStatus
-from kvlane.cluster import deletions, roster
+from kvlane.cluster import deletion_log, farewells, roster
 from kvlane.cluster.limits import SECOND
 from kvlane.errors import KvlaneError
 from tests.support.cluster.operated_cluster import (
@@ -31,7 +31,7 @@ pytestmark = pytest.mark.slow
 @pytest.fixture
 def cluster(new_cluster, monkeypatch):
     monkeypatch.setattr(roster, "FORGET_NS", 20 * SECOND)
-    monkeypatch.setattr(deletions, "MAX_DELETIONS", 8)
+    monkeypatch.setattr(deletion_log, "MAX_DELETIONS", 8)
     cluster = new_cluster(ADDRESSES, 2)
     cluster.share(deletions_kept_s=100)
     return cluster
@@ -165,7 +165,7 @@ def test_a_late_member_spreads_no_dropped_conversation_before_it_is_fenced(side,
     drop_unconfirmed(cluster, third)
     cluster.wait(120)
     with (
-        patch.object(deletions.Inquiries, "take", return_value=[]),
+        patch.object(farewells.Inquiries, "take", return_value=[]),
         patch.object(Deletions, "learn_from", return_value=False),
     ):
         assert fenced_after_healing(cluster) == []

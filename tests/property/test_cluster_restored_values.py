@@ -175,8 +175,8 @@ def test_a_store_that_is_forgotten_during_a_restore_keeps_its_rank(lost_holder, 
     async def forget_and_survey(replicas, places):
         surveys.append(places)
         if len(surveys) == 2:  # the first one is for the plan
-            for deletion in list(journal._deletions.values()):
-                journal._forget(deletion)
+            for deletion in list(journal.log):
+                journal.log.forget(deletion)
         return await survey(replicas, places)
 
     monkeypatch.setattr(MemberReplicas, "whereabouts", forget_and_survey)
@@ -283,8 +283,8 @@ def backups_without_stamps(monkeypatch):
 
 def forget_deletions(*machines):
     for journal in (each.agent.member.node.journal for each in machines):
-        for deletion in list(journal._deletions.values()):
-            journal._forget(deletion)
+        for deletion in list(journal.log):
+            journal.log.forget(deletion)
 
 
 @pytest.mark.usefixtures("backups_without_stamps")

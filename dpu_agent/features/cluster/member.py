@@ -53,6 +53,7 @@ from dpu_agent.security.guard import Guard
 from dpu_agent.tenants.sources import Sources
 from dpu_agent.tiers.ssd.nvme import readable_directories
 from kvlane.capsule import KeyArray
+from kvlane.cluster.fencing import GIVEN_UP_MS
 from kvlane.cluster.key_ring import KeyRing
 from kvlane.cluster.limits import MAX_MEMBER_BYTES, SECOND
 from kvlane.cluster.node import Node
@@ -141,7 +142,9 @@ class ClusterMember:
     def _saved_journal(self, file: JournalFile | None) -> list[Journal]:
         saved = file.read(readable_directories(self._config.nvme).split(":")) if file else []
         if not saved and file and self._known.journal_of == self._files_id:
-            return [Journal(current_until_ms=-1)]  # it is lost, so any deletion may be missed
+            return [
+                Journal(current_until_ms=GIVEN_UP_MS)
+            ]  # it is lost, so any deletion may be missed
         if not saved and self.own.highest_stamp:  # a restore has brought blocks of a cluster
             return [Journal(restored_stamp=self.own.highest_stamp)]
         return saved
@@ -270,7 +273,7 @@ class ClusterMember:
         if leaves:
             counts.left_conversations += await self._repairs.count_needed()
         if leaves and not (counts.left_persistent or counts.left_conversations):
-            self.node.journal.has_left = True
+            self.node.journal.fencing.note_leaving(has_left=True)
             await self.deletions.save()
         return counts
 
@@ -306,7 +309,7 @@ class ClusterMember:
     def cancel_drain(self) -> None:
         """End a drain, and take entries and blocks again. What others have taken stays there."""
         self.drain.cancel()
-        self.node.journal.has_left = False
+        self.node.journal.fencing.note_leaving(has_left=False)
         self.deletions.changed.set()
         if self.node.roster.me.member.draining:
             self.node.drain(self._environment.now_ns(), draining=False)

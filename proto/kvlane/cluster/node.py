@@ -17,8 +17,9 @@ from numpy.typing import NDArray
 
 from kvlane.capsule import KeyArray, KeyStatus, Opcode
 from kvlane.cluster.copies import CopyPlan, RepairSchedule, keeps_copies
-from kvlane.cluster.deletions import DeletionJournal, Inquiries
+from kvlane.cluster.deletions import DeletionJournal
 from kvlane.cluster.directory import Directory
+from kvlane.cluster.inquiries import Inquiries
 from kvlane.cluster.key_ring import KeyRing
 from kvlane.cluster.limits import (
     BROAD_BURST_NS,
@@ -177,7 +178,8 @@ class Node:
         was_alone = not self.roster.peers
         self.has_exchanged |= packet.boot != self.mail.boot
         self.seeds.unmet.discard(packet.sender)
-        self.journal.is_founding &= packet.is_founding
+        if not packet.is_founding:
+            self.journal.fencing.end_founding()
         self.roster.merge(packet.rumors, now)
         if was_alone:  # the others know each other already
             self.roster.unsent = {self.mail.address: [0, self.roster.me.raw]}
@@ -464,7 +466,7 @@ class Node:
 
     def _take_changes(self, now: int) -> None:
         if not self.seeds.unmet and len(self.roster.members) >= max(2, self.settings.copies):
-            self.journal.is_founding = False
+            self.journal.fencing.end_founding()
         changes, self.roster.changes = self.roster.changes, []
         for old, new in changes:
             self.stops.note_member(old, new)

@@ -80,6 +80,10 @@ class Sponsors:
             if name in self.learnt:
                 self.learnt[name] = max(self.learnt[name], deletion.stamp)
 
+    def drop(self, identity: int) -> None:
+        """Go on without one sponsor."""
+        self.learnt.pop(identity, None)
+
     def are_given_up(self, answer: Journal, known_runs: Mapping[int, ForgottenRun]) -> bool:
         """Return whether a journal has forgotten a farewell that they have missed."""
         for run in answer.forgotten_runs:

@@ -1,5 +1,5 @@
 """Spreads deletions, learns those that this member has missed, and keeps it from serving until it
-has. ``kvlane.cluster.deletions`` has the rules."""
+has. ``kvlane.cluster.fencing`` has the rules."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from dpu_agent.features.cluster.journal.journal_file import NAME, JournalFile
 from dpu_agent.features.cluster.transport.edge import TCP_TIMEOUT_S, Edge
 from dpu_agent.features.cluster.transport.sockets import PEER_ERRORS, Channel
 from kvlane.capsule import KeyArray, KeyStatus
-from kvlane.cluster.deletions import Standing
+from kvlane.cluster.fencing import Reason, Standing
 from kvlane.cluster.limits import MAX_DELETIONS
 from kvlane.cluster.placement import rows_of
 from kvlane.cluster.roster import Rumor
@@ -26,6 +26,16 @@ from kvlane.errors import ConfigError, DrainingError, KvlaneError, StorageError
 
 _LOOK_EVERY_S, _ADMISSION_S, _GRACE_S = 0.5, 2.0, 5.0
 _MOST_CALLED = 3
+_CAUSES = {
+    Reason.CLONE: "{twin} serves from the same files, or from a copy of them",
+    Reason.OUTDATED: "it was away for longer than cluster.shared.deletions_kept_s, or for more "
+    f"than {MAX_DELETIONS:,} deletions and NVMe Stores, was forgotten, has a clone of a disk that "
+    f"served, or has lost its {NAME}",
+    Reason.FILES_REFUSE: "its files take no deletion, so repair them first (see `kvlane storage "
+    "status`)",
+    Reason.SILENT_TWIN: "it waits for {twin}, which may serve from a copy of its files",
+    Reason.UNHEARD: "it waits to hear from {unheard} which blocks were deleted meanwhile",
+}
 _log = logging.getLogger(__name__)
 
 
@@ -318,19 +328,11 @@ class Deletions:
         return {} if self.serves_soon() else {"blocks_withheld": self._cause()}
 
     def _cause(self) -> str:
-        if (twin := self._journal.twin(self._node.roster)) and not twin.is_away:
-            return f"{twin.address} serves from the same files, or from a copy of them"
-        if self._journal.standing is Standing.OUTDATED:
-            return (
-                "it was away for longer than cluster.shared.deletions_kept_s, or for more than "
-                f"{MAX_DELETIONS:,} deletions and NVMe Stores, was forgotten, has a clone of a "
-                f"disk that served, or has lost its {NAME}"
-            )
-        if self._files_refuse:
-            return "its files take no deletion, so repair them first (see `kvlane storage status`)"
-        if twin:
-            return f"it waits for {twin.address}, which may serve from a copy of its files"
-        unheard, members = self._journal.unheard(self._node.roster), self._node.roster.members
-        named = sorted(at for at, each in members.items() if each.member.files_id in unheard)
-        who = ", ".join(named[:_MOST_CALLED]) or "other members"
-        return f"it waits to hear from {who} which blocks were deleted meanwhile"
+        fencing = self._journal.fencing
+        roster = self._node.roster
+        twin = fencing.twin(roster)
+        unheard = fencing.unheard(roster)
+        named = sorted(at for at, each in roster.members.items() if each.member.files_id in unheard)
+        return _CAUSES[fencing.reason(roster, files_refuse=self._files_refuse)].format(
+            twin=twin and twin.address, unheard=", ".join(named[:_MOST_CALLED]) or "other members"
+        )

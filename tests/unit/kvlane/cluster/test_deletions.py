@@ -3,7 +3,7 @@
 import pytest
 
 from kvlane.capsule import KeyStatus, Opcode
-from kvlane.cluster import deletions
+from kvlane.cluster import deletion_log
 from kvlane.cluster.deletions import Standing
 from kvlane.cluster.limits import SECOND
 from kvlane.cluster.settings import SharedSettings
@@ -116,7 +116,7 @@ def test_a_stop_of_all_may_last_longer_than_deletions_are_remembered():
 @pytest.mark.slow
 @pytest.mark.parametrize("cause", ["time", "count", "forgotten"])
 def test_a_member_whose_deletions_are_not_all_known_withholds_over_restarts(cause, monkeypatch):
-    monkeypatch.setattr(deletions, "MAX_DELETIONS", 2)
+    monkeypatch.setattr(deletion_log, "MAX_DELETIONS", 2)
     cluster = Cluster(deletions_kept_s=20 if cause == "time" else 1000)
     cluster.stop(2)
     for key in KEYS * (cause == "count"):
