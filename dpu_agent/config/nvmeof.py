@@ -14,6 +14,7 @@ from kvlane.settings.config import parse_endpoint, setting
 from kvlane.text.shown_values import shown
 
 MAX_LISTENERS, MAX_NQN_BYTES = 8, 223
+MAX_NVME_KEY_BYTES = 16
 MAX_NAMESPACES = 1024
 """The highest namespace id too; one Identify lists so many."""
 TCP, RDMA = "tcp", "rdma"

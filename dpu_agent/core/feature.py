@@ -11,7 +11,7 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar, TypeVar, cast
 
 from dpu_agent.base.counters import FigureGroup, Values
 from dpu_agent.base.environment import Environment
@@ -33,7 +33,6 @@ from kvlane.capsule import KeyArray
 from kvlane.control.v1.durability_pb2 import TaskOutcome
 
 T = TypeVar("T")
-F = TypeVar("F", bound="Feature")
 Check = tuple[str, Callable[[], object]]
 """A name for ``doctor``, and a function that changes nothing and raises what the start would."""
 
@@ -64,9 +63,10 @@ class AgentParts:
         """The nvme tier."""
         return self.tiers.files
 
-    def feature(self, kind: type[F]) -> F:
-        """Return a feature that is always on, and comes earlier in the list."""
-        return next(each for each in self.features if isinstance(each, kind))
+    def feature(self, kind: Callable[..., T]) -> T:
+        """Return an earlier feature that is always on, by its class or by a protocol."""
+        assert isinstance(kind, type)
+        return cast(T, next(each for each in self.features if isinstance(each, kind)))
 
     async def renew(self, keys: KeyArray) -> None:
         """Write damaged blocks again, from memory or from other members, or else drop them."""

@@ -199,6 +199,15 @@ MOVED = {
         )
         for module in ("calls", "copies", "repairs")
     },
+    "dpu_agent.features.nvmeof.keys": "dpu_agent.features.values.keys",
+    "dpu_agent.features.cluster.values": "dpu_agent.features.values.cluster_values",
+    "dpu_agent.features.cluster.tied_values": "dpu_agent.features.values.ties",
+    "dpu_agent.features.cluster.value_order": "dpu_agent.features.values.lane_floors",
+    "dpu_agent.features.cluster.least_copies": "dpu_agent.features.values.least_copies",
+    "dpu_agent.features.cluster.claims": "dpu_agent.features.values.claims",
+    "dpu_agent.features.backup.restored_values": "dpu_agent.features.values.restoring",
+    "dpu_agent.features.backup.unlisted_values": "dpu_agent.features.values.earlier_releases",
+    "dpu_agent.features.backup.known_namespaces": "dpu_agent.features.values.known_namespaces",
     "dpu_agent.cluster.own_blocks": "dpu_agent.core.local_blocks",
     "dpu_agent.conversations.blocks": "dpu_agent.core.local_blocks",
     "dpu_agent.recoding.rewriting": "dpu_agent.core.local_blocks",

@@ -20,15 +20,16 @@ from dpu_agent.features.backup import checkpoint, known_blocks, repository, save
 from dpu_agent.features.cluster.conversations.agreement import Agreement
 from dpu_agent.features.cluster.conversations.copies import ConversationCopies
 from dpu_agent.features.cluster.conversations.members import ConversationMembers
-from dpu_agent.features.cluster.replication.claims import Claims
 from dpu_agent.features.cluster.replication.copies import Copies
 from dpu_agent.features.cluster.replication.handover import Handover
 from dpu_agent.features.cluster.replication.intake import Intake
 from dpu_agent.features.cluster.replication.replicas import MemberReplicas
-from dpu_agent.features.cluster.replication.values import ClusterValues
 from dpu_agent.features.cluster.transport.edge import Edge
 from dpu_agent.features.conversations import parcels
 from dpu_agent.features.conversations.keeper import Keeper
+from dpu_agent.features.values.claims import Claims
+from dpu_agent.features.values.cluster_values import ClusterValues
+from dpu_agent.features.values.feature import NvmeValues
 from kvlane.capsule import KeyStatus
 from kvlane.cluster.deletions import DeletionJournal
 from kvlane.cluster.limits import NEVER
@@ -291,7 +292,7 @@ PLANTED = {
     "an equal checksum counts as an equal value": Planted(
         "members do not converge",
         10,
-        {(Intake, "are_values"): lambda _self, keys: np.zeros(len(keys), np.bool_)},
+        {(NvmeValues, "are_values"): lambda _self, keys: np.zeros(len(keys), np.bool_)},
     ),
     "one silent member stops NVMe Stores": Planted(
         "one silent member stops a writer",

@@ -7,7 +7,7 @@ import pytest
 from dpu_agent.features.cluster.journal.deletions import Deletions
 from dpu_agent.features.cluster.journal.journal_file import JournalFile
 from kvlane.capsule import KeyStatus
-from kvlane.cluster import deletion_log, farewells, roster
+from kvlane.cluster import deletion_log, inquiries, roster
 from kvlane.cluster.limits import SECOND
 from kvlane.errors import KvlaneError
 from tests.support.cluster.operated_cluster import (
@@ -165,7 +165,7 @@ def test_a_late_member_spreads_no_dropped_conversation_before_it_is_fenced(side,
     drop_unconfirmed(cluster, third)
     cluster.wait(120)
     with (
-        patch.object(farewells.Inquiries, "take", return_value=[]),
+        patch.object(inquiries.Inquiries, "take", return_value=[]),
         patch.object(Deletions, "learn_from", return_value=False),
     ):
         assert fenced_after_healing(cluster) == []

@@ -154,7 +154,7 @@ def test_a_running_repair_does_not_copy_the_replicas_of_a_restarting_member(new_
     empty, keeper = sorted(others, key=lambda each: KEY in each.disk.blocks)
     stop(keeper)
     cluster.wait(2)
-    first.agent.loop.wait_for(first.agent.member._copies.repair_blocks())
+    first.agent.loop.wait_for(first.agent.member._repair_blocks())
     assert KEY not in empty.disk.blocks
     cluster.wait(305)
     assert KEY in empty.disk.blocks
@@ -169,7 +169,7 @@ def test_a_repair_that_gives_way_counts_the_blocks_of_its_running_jobs(new_clust
     answers = iter([False, True])
     monkeypatch.setattr(copies, "MAX_KEYS_PER_CAPSULE", 1)
     monkeypatch.setattr(RepairSchedule, "gives_way", property(lambda _: next(answers)))
-    assert first.agent.loop.wait_for(first.agent.member._copies.repair_blocks()) == 1
+    assert first.agent.loop.wait_for(first.agent.member._repair_blocks()) == 1
 
 
 @pytest.mark.parametrize("lack", ["member", "room"])

@@ -6,10 +6,10 @@ import zlib
 import numpy as np
 import pytest
 
-from dpu_agent.core.replicas import Replicas
-from dpu_agent.features.backup import restored_values
 from dpu_agent.features.backup.repository import Repository
-from dpu_agent.features.cluster.replication.replicas import MemberReplicas
+from dpu_agent.features.values import ties
+from dpu_agent.features.values.member_survey import MemberSurvey
+from dpu_agent.features.values.restoring import ValueSurvey
 from kvlane.cluster.limits import SECOND
 from kvlane.cluster.search import Search
 from kvlane.cluster.stamps import RESTORED_SPAN_NS
@@ -105,7 +105,7 @@ def deleted_key(new_cluster, stores):
 @pytest.fixture
 def early_surveys(monkeypatch):
     """Restores find no value on other members, as if they had asked just before it came."""
-    monkeypatch.setattr(MemberReplicas, "whereabouts", Replicas.whereabouts)
+    monkeypatch.setattr(MemberSurvey, "whereabouts", ValueSurvey.whereabouts)
 
 
 @pytest.mark.parametrize("stores", [2])
@@ -123,7 +123,7 @@ def test_a_deleted_value_is_restored_only_when_all_members_answer(deleted_key):
 @pytest.mark.usefixtures("early_surveys")
 def test_members_agree_after_two_have_restored_different_values(deleted_key, monkeypatch):
     first, second, _ = deleted_key.machines
-    monkeypatch.setattr(restored_values, "_OFFSETS_PER_PLACE", 3)  # no room for a hash
+    monkeypatch.setattr(ties, "_OFFSETS_PER_PLACE", 3)  # no room for a hash
     part(deleted_key, first)
     for each in first, second:
         restore(each, each)
@@ -137,11 +137,9 @@ def test_members_agree_after_two_have_restored_different_values(deleted_key, mon
 @pytest.mark.parametrize("stores", [1])
 @pytest.mark.usefixtures("early_surveys")
 def test_a_store_right_after_a_deletion_outranks_a_restored_value(deleted_key, monkeypatch):
-    assert 3 * restored_values._OFFSETS_PER_PLACE < RESTORED_SPAN_NS
-    monkeypatch.setattr(restored_values, "_OFFSETS_PER_PLACE", 15 * SECOND)
-    monkeypatch.setattr(
-        "dpu_agent.features.cluster.replication.values.RESTORED_SPAN_NS", 46 * SECOND
-    )
+    assert 3 * ties._OFFSETS_PER_PLACE < RESTORED_SPAN_NS
+    monkeypatch.setattr(ties, "_OFFSETS_PER_PLACE", 15 * SECOND)
+    monkeypatch.setattr("dpu_agent.features.values.cluster_values.RESTORED_SPAN_NS", 46 * SECOND)
     first, second, _ = deleted_key.machines
     part(deleted_key, first)
     store_value(second, b"later")
@@ -169,7 +167,7 @@ def test_a_member_without_the_namespace_turns_no_value_back(stores, new_cluster)
 @pytest.mark.parametrize("stores", [1])
 def test_a_store_that_is_forgotten_during_a_restore_keeps_its_rank(lost_holder, monkeypatch):
     first, _, holder = lost_holder.machines
-    journal, survey = first.agent.member.node.journal, MemberReplicas.whereabouts
+    journal, survey = first.agent.member.node.journal, MemberSurvey.whereabouts
     surveys = []
 
     async def forget_and_survey(replicas, places):
@@ -179,7 +177,7 @@ def test_a_store_that_is_forgotten_during_a_restore_keeps_its_rank(lost_holder, 
                 journal.log.forget(deletion)
         return await survey(replicas, places)
 
-    monkeypatch.setattr(MemberReplicas, "whereabouts", forget_and_survey)
+    monkeypatch.setattr(MemberSurvey, "whereabouts", forget_and_survey)
     restore(first, first)
     assert (len(surveys), len(first.disk.blocks)) == (2, 1)
     lost_holder.restart(holder)
@@ -237,7 +235,7 @@ def test_a_restore_reports_a_cached_value_that_it_cannot_persist(cached_value, m
 @pytest.mark.parametrize("moment", range(1, 5))
 def test_a_cached_value_that_goes_during_a_restore_is_restored(moment, cached_value, monkeypatch):
     first, reader, lost = cached_value.machines
-    survey, surveys = MemberReplicas._survey, itertools.count(1)
+    survey, surveys = MemberSurvey._survey, itertools.count(1)
 
     async def evict_afterwards(self, keys):
         found = await survey(self, keys)
@@ -245,7 +243,7 @@ def test_a_cached_value_that_goes_during_a_restore_is_restored(moment, cached_va
             reader.agent.parts.blocks.store.delete(keys)
         return found
 
-    monkeypatch.setattr(MemberReplicas, "_survey", evict_afterwards)
+    monkeypatch.setattr(MemberSurvey, "_survey", evict_afterwards)
     assert restore(first, lost) == 0
     assert len(first.disk.blocks) == 1
     assert values_of([first, reader]) == {OLD}

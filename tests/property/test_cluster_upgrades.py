@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from dpu_agent.features.cluster.replication.values import ClusterValues
+from dpu_agent.features.values.earlier_releases import EarlierMembers
 from kvlane.cluster.deletions import DeletionJournal
 from kvlane.cluster.roster import Roster, rumor_of
 from kvlane.cluster.stamps import StampClock
@@ -21,14 +21,14 @@ from tests.support.cluster.operated_cluster import (
 
 @pytest.fixture
 def cluster(new_cluster, monkeypatch):
-    monkeypatch.setattr(ClusterValues, "of_former_release", lambda _: [rumor_of(Member(boot=1))])
+    monkeypatch.setattr(EarlierMembers, "running", lambda _: [rumor_of(Member(boot=1))])
     return new_cluster(ADDRESSES, 2)
 
 
 @pytest.mark.slow
 def test_a_stalled_store_turns_no_later_one_back(cluster):
     stalled, writer, _ = cluster.start(3)
-    loop, values = stalled.agent.loop, stalled.agent.member._values
+    loop, values = stalled.agent.loop, stalled.agent.member._values.earlier
     outrank_copies = values.outrank_copies
 
     async def after_pause(*arguments):

@@ -7,8 +7,8 @@ from random import Random
 
 import pytest
 
-from dpu_agent.features.cluster.replication import tied_values
 from dpu_agent.features.cluster.replication.offers import OfferTerms
+from dpu_agent.features.values import ties as tied_values
 from kvlane.capsule import KeyStatus
 from kvlane.cluster.limits import SECOND
 from kvlane.cluster.placement import rows_of

@@ -23,7 +23,6 @@ from dpu_agent.core.block_entries import (
 from dpu_agent.features.backup.known_blocks import Origin
 from dpu_agent.features.backup.packs import Packer
 from dpu_agent.features.backup.parts import BackupParts
-from dpu_agent.features.nvmeof.keys import PLACES
 from dpu_agent.segments.layout import EntryFlags
 from dpu_agent.segments.requests import Advance
 from dpu_agent.tiers.lower_tier import Mask
@@ -42,14 +41,14 @@ class ChangedBlocks:
     ) -> None:
         self._parts, self._blocks, self._told = parts, parts.blocks, told
         self._origin, self._reader, self._packer = origin, reader, packer
-        self._marks = parts.value_marks()
+        self._values = parts.values.known()
 
     def mark_persistent(self, entries: Entries) -> None:
         """Mark the values of persistent keys. One listed during its Store lacks the mark."""
         unmarked = np.flatnonzero(~are_persistent(entries))
-        rows, places = self._marks.places_among(key_array(entries[unmarked]))
+        rows, places = self._values.places_among(key_array(entries[unmarked]))
         by_place = self._blocks.is_persistent(places.reshape(-1, KEY_BYTES))
-        is_persistent = by_place.reshape(-1, len(PLACES)).any(axis=1)
+        is_persistent = by_place.reshape(places.shape[:2]).any(axis=1)
         entries["flags"][unmarked[rows[is_persistent]]] = EntryFlags.PERSISTENT
 
     def send(self, missed: Entries) -> Iterator[Entries]:
@@ -73,7 +72,7 @@ class ChangedBlocks:
         keys = key_array(missed)
         rows = np.flatnonzero(self._blocks.exist(keys) == KeyStatus.OK)
         found = {row: keys[row : row + 1] for row in rows.tolist()}
-        rows, places = self._marks.places_among(keys)
+        rows, places = self._values.places_among(keys)
         found.update(zip(rows.tolist(), places, strict=True))
         return found
 

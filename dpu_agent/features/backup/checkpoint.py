@@ -238,6 +238,6 @@ def _settings(parts: BackupParts) -> BackupContents:
         learnt=parts.learnt.states(),
         key_ids={namespace: b"".join(sorted(ids)) for namespace, ids in needed.items()},
         tenants=tenant_settings(config),
-        value_marks=parts.value_marks().raw,
+        value_marks=parts.values.known().raw,
         has_policy=bool(config.security.policy_file),
     )

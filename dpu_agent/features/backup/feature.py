@@ -11,15 +11,14 @@ from dpu_agent.base.supervisor import Loop
 from dpu_agent.config import AgentConfig
 from dpu_agent.control.server import AddService
 from dpu_agent.core.feature import AgentParts, Check, Feature
+from dpu_agent.core.value_rules import ValueRules
 from dpu_agent.features.backup.counters import COUNTERS
-from dpu_agent.features.backup.known_namespaces import KnownNamespaces, marks_of_names
 from dpu_agent.features.backup.parts import BackupParts
 from dpu_agent.features.backup.service import DurabilityService
 from dpu_agent.features.backup.targets import open_target
 from dpu_agent.features.backup.warden import UNRESTORED, Warden, mark_if_new
 from dpu_agent.features.conversations.feature import Conversations
 from dpu_agent.features.scrub.feature import Scrubbing
-from dpu_agent.tiers.ssd.nvme import readable_directories
 from kvlane.control.v1.durability_pb2 import TaskOutcome
 
 
@@ -40,11 +39,9 @@ class Backups(Feature):
 
     def __init__(self, parts: AgentParts) -> None:
         super().__init__(parts)
-        config, keeper = parts.config(), parts.feature(Conversations).keeper
-        namespaces = KnownNamespaces(readable_directories(config.nvme).split(":"))
-        namespaces.add(marks_of_names(config.nvmeof.served()))
-        parts.agent.mirrored.each.append(namespaces.file)
-        self._warden = Warden(BackupParts(**vars(parts), keeper=keeper, nvme_namespaces=namespaces))
+        keeper = parts.feature(Conversations).keeper
+        values = parts.feature(ValueRules)
+        self._warden = Warden(BackupParts(**vars(parts), keeper=keeper, values=values))
 
     async def open(self) -> None:
         await self._warden.recover()

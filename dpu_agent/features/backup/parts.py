@@ -9,27 +9,21 @@ from typing import Any, TypeVar
 
 from dpu_agent.base.key_set import KeySet
 from dpu_agent.core.feature import AgentParts
-from dpu_agent.features.backup.known_namespaces import KnownNamespaces, marks_of_names
+from dpu_agent.core.value_rules import ValueRules
 from dpu_agent.features.conversations.collection import Reprieve
 from dpu_agent.features.conversations.keeper import Keeper
-from kvlane.cluster.value_marks import ValueMarks
 
 T = TypeVar("T")
 
 
 @dataclass(frozen=True)
 class BackupParts(AgentParts):
-    """The shared parts, and the conversations."""
+    """The shared parts, the conversations and the NVMe values."""
 
     keeper: Keeper
+    values: ValueRules
     once_persistent: KeySet = field(default_factory=KeySet)
     """The persistent blocks that a restore has brought to an agent without files."""
-    nvme_namespaces: KnownNamespaces = field(default_factory=KnownNamespaces)
-
-    def value_marks(self) -> ValueMarks:
-        """Return the marks of the agent's and its cluster's NVMe namespaces, served or not."""
-        own = marks_of_names(self.config().nvmeof.listed()) + self.nvme_namespaces.marks
-        return self.agent.replicas.value_marks().joined(own)
 
     def in_ledger(self, function: Callable[..., T], *arguments: Any) -> T:
         """Call a function in the ledger's thread, and wait for it."""

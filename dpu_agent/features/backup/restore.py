@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 
 from dpu_agent.base.key_set import KeySet
 from dpu_agent.base.tenant_names import names_of
+from dpu_agent.cache.stamps import Stamps
 from dpu_agent.core.block_entries import (
     Bytes,
     Entries,
@@ -25,7 +26,7 @@ from dpu_agent.core.block_entries import (
     key_array,
 )
 from dpu_agent.core.local_blocks import LocalBlocks, NewBlocks, Positions
-from dpu_agent.core.replicas import Whereabouts
+from dpu_agent.core.value_rules import HaveOvertaken
 from dpu_agent.features.backup.checkpoint import split_key_ids, tenant_settings
 from dpu_agent.features.backup.exposed_blocks import ExposedBlocks, count_evicted, find_exposed
 from dpu_agent.features.backup.kept_tables import restore_tables
@@ -34,15 +35,13 @@ from dpu_agent.features.backup.parts import BackupParts
 from dpu_agent.features.backup.repository import SPARED, Repository
 from dpu_agent.features.backup.restored_conversations import RestoredConversations, is_held
 from dpu_agent.features.backup.restored_room import RoomPlan, Wanted
-from dpu_agent.features.backup.restored_values import NewerValues
-from dpu_agent.features.backup.unlisted_values import find_overwritten
 from dpu_agent.offload.frames import data_key_id
 from dpu_agent.segments.requests import Advance
 from dpu_agent.tenants.sources import tenant_id
 from dpu_agent.tiers.lower_tier import Mask, key_rows
 from dpu_agent.tiers.ssd.block_codec import BlockCodec
-from kvlane.capsule import KeyArray, KeyStatus
-from kvlane.cluster.stamps import OLDEST, RESTORED_SPAN_NS
+from kvlane.capsule import KeyArray
+from kvlane.cluster.stamps import OLDEST
 from kvlane.control.v1.backups_pb2 import BackupContents
 from kvlane.control.v1.durability_pb2 import RunTaskRequest, TaskOutcome
 from kvlane.errors import CapacityError, ConfigError, StorageError, StorageFormatError
@@ -50,15 +49,6 @@ from kvlane.errors import CapacityError, ConfigError, StorageError, StorageForma
 _KEPT_AT_ONCE, _MOST_TOLD = 1024, 8
 _NO_ACCOUNT = -1
 _UNDOES = "Blocks and conversations that were deleted after this backup are back."
-_REMEDIES: dict[int, str] = {
-    Whereabouts.UNHEARD: "Members that have not answered may have newer values; bring back or "
-    "forget those that `kvlane cluster status` shows as away or withholding, and restore again.",
-    Whereabouts.LOST: "No member has the newer values; restore a newer backup, or give them up "
-    "with --overwritten-values.",
-    Whereabouts.UNLISTED: "This is judged by the form of their keys; add all former namespaces to "
-    "nvmeof.namespaces, restart and restore again. Only then pass --overwritten-values for the "
-    "rest, because it can turn values of unlisted namespaces back.",
-}
 _LACKS_OF_ROOM = {
     "skipped_conversations": "conversations are not restored, because the catalogue would "
     "displace others for them; raise conversations.catalogue_bytes, and restore again.",
@@ -73,33 +63,20 @@ class _Holds(NamedTuple):
     rooms: NDArray[np.int64]
 
 
-def _stamped(parts: BackupParts, entries: Entries, began: int, newer: NewerValues) -> Entries:
-    """Give entries the stamps with which they come back, for a restore that ``began`` at a stamp.
-
-    A member that restores before it joins keeps the backup's, and so undoes nothing.
-    Two members may restore different values of a key at once, so each value gets its own stamp.
-    """
-    if parts.config().cluster.listen:
-        stamps = np.maximum(entries["stamp"], OLDEST)
-        stamps = parts.agent.replicas.restored_stamps(key_array(entries), stamps, began)
-        entries["stamp"] = stamps + newer.stamp_offsets(entries) * (stamps > entries["stamp"])
-    return entries
-
-
-def _are_wanted(parts: BackupParts, entries: Entries, newer: NewerValues) -> Mask:
+def _are_wanted(parts: BackupParts, entries: Entries, overtaken: HaveOvertaken) -> Mask:
     """Return which blocks no host has deleted or overwritten since the restore began."""
     is_admitted = parts.agent.replicas.admit(key_array(entries), entries["stamp"])
-    return is_admitted & ~newer.have_overtaken(entries)
+    return is_admitted & ~overtaken(entries)
 
 
 async def _put(
-    parts: BackupParts, entries: Entries, contents: Sequence[Bytes], newer: NewerValues
+    parts: BackupParts, entries: Entries, contents: Sequence[Bytes], overtaken: HaveOvertaken
 ) -> None:
     """Store blocks, move them to the lowest tier, and leave the upper ones as they were."""
     blocks, keys = parts.blocks, key_array(entries)
 
     def are_wanted(rows: Positions) -> Mask:
-        return _are_wanted(parts, entries[rows], newer)
+        return _are_wanted(parts, entries[rows], overtaken)
 
     async def move_on(rows: Positions) -> None:
         blocks.stamp(keys[rows], entries["stamp"][rows])
@@ -144,10 +121,13 @@ class _Restore:
         self._parts, self._repository, self._advance = parts, repository, advance
         self._name = repository.chosen(request.backup)
         self._tenant, self._backup = request.tenant, repository.read(self._name)
-        self._undoes_stores = request.overwritten_values
         self._began = parts.agent.replicas.latest_stamp()
-        self._marks = parts.value_marks().joined(self._backup.contents.value_marks)
-        self._unlisted = self._find_unlisted_values()
+        self._values = parts.values.begin_restore(
+            self._backup.contents.value_marks,
+            map(key_array, repository.blocks_of(self._name, self._backup)),
+            advance,
+            undoes_stores=request.overwritten_values,
+        )
         directory = parts.offload.key_directory
         self._destroyed_ids = directory.destroyed_ids() if directory else frozenset()
         self._listed, self._held = KeySet(), KeySet()
@@ -157,17 +137,13 @@ class _Restore:
         """The needed blocks without room, and the conversations that stay out."""
         self._lacks = Counter[str]()
         """The figures of ``_LACKS_OF_ROOM``."""
-        self._cached = 0
-        """The present values that could not be made persistent."""
-        self._left_out = Counter[int]()
-        """The NVMe values that stay out, by the ``Whereabouts`` of their keys' present values."""
 
     def run(self) -> TaskOutcome:
         parts, contents, tenant = self._parts, self._backup.contents, self._tenant
         plan, total_bytes = self._plan()
         exposed = self._spare_conversations(plan)
         lacking_ids = _adopt_key_ids(parts, contents, tenant)
-        parts.nvme_namespaces.add(contents.value_marks)
+        self._values.adopt_namespaces()
         lost_tables = restore_tables(self._repository, contents.tables, parts.offload.tables)
         self._counts["policies"] = 0 if tenant else parts.learnt.adopt(contents.learnt)
         copier = _Copier(parts, self._repository, lacking_ids, total_bytes, self._advance)
@@ -183,8 +159,8 @@ class _Restore:
         if lost_tables:
             raise StorageFormatError(lost_tables[0].replace(";", ", and all else is restored;", 1))
         self._require_whole(copier)
-        self._counts["present_blocks"] += self._left_out.pop(Whereabouts.PRESENT, 0)
-        if not (tenant or self._hidden or self._left_out or self._lacks.total()):
+        self._counts["present_blocks"] += self._values.present
+        if not (tenant or self._hidden or self._values.outdated or self._lacks.total()):
             with suppress(StorageError):  # the target may be read-only
                 self._repository.target.delete(SPARED, self._name)
         figures = dict(self._counts)
@@ -195,11 +171,11 @@ class _Restore:
                 f"{self._hidden} of the existing conversations are older than the backup's, or "
                 f"were begun anew; a spared backup stays spared for them."
             )
-        if outdated := self._left_out.total():
+        if outdated := self._values.outdated:
             figures["outdated_values"] = outdated
             notes.append(
                 f"However, {outdated} NVMe values are not restored, because their keys have "
-                f"changed since this backup. {_REMEDIES[max(self._left_out)]}"
+                f"changed since this backup. {self._values.remedy}"
             )
         for name, text in _LACKS_OF_ROOM.items():
             if count := self._lacks[name]:
@@ -227,17 +203,6 @@ class _Restore:
                 "evict those of present ones; raise conversations.catalogue_bytes and the capacity"
             )
 
-    def _find_unlisted_values(self) -> KeySet:
-        parts = self._parts
-        has_marks = self._backup.contents.value_marks and not parts.nvme_namespaces.has_gaps
-        if has_marks or self._undoes_stores:
-            return KeySet()
-        absent = (
-            keys[(parts.blocks.exist(keys) != KeyStatus.OK) & ~self._marks.are_places(keys)]
-            for keys in map(key_array, self._repository.blocks_of(self._name, self._backup))
-        )
-        return find_overwritten(absent, parts.blocks.stores, self._advance)
-
     def _plan(self) -> tuple[RoomPlan, int]:
         """Return the plan, and the bytes of the blocks that the agent lacks."""
         found, lowest = 0, self._parts.blocks.stores[-1]
@@ -253,7 +218,7 @@ class _Restore:
             is_lacking = ~self._parts.blocks.is_readable(key_array(wanted.entries))
             total_bytes += int(wanted.entries["stored_length"][is_lacking].sum(dtype=np.uint64))
             found += len(wanted.entries)
-        if self._tenant and not (found or self._left_out):
+        if self._tenant and not (found or self._values.present or self._values.outdated):
             raise ConfigError(
                 f"backup {self._name} has nothing of tenant {self._tenant!r}; check the name"
             )
@@ -273,64 +238,38 @@ class _Restore:
     def _wanted(self, *, persists: bool = False) -> Iterator[Wanted]:
         """With ``persists``, the present values of persistent keys become persistent too."""
         tenants = _ids_of(self._tenant, self._backup.contents) if self._tenant else None
-        self._left_out.clear()
+        self._values.begin_walk()
         for saved in self._repository.blocks_of(self._name, self._backup):
             entries = saved
             if tenants is not None:
                 entries = saved[
                     self._listed.has(key_array(saved)) | np.isin(saved["tenant"], tenants)
                 ]
-            entries = self._without_outdated(entries, persists=persists)
+            entries = self._values.choose(entries, self._stamps_of, persists=persists)
             keys = key_array(entries)
             yield Wanted(
                 entries, are_persistent(entries) | self._held.has(keys), self._listed.has(keys)
             )
             self._advance(0, 0)
 
-    def _without_outdated(self, saved: Entries, *, persists: bool) -> Entries:
-        """Stamp entries, and leave out the NVMe values that could erase newer ones."""
-        newer = NewerValues(self._parts, self._marks, saved)
-        if persists:  # before the survey, because a cached value that it counts may be evicted
-            self._cached += newer.persist(saved[are_persistent(saved)])
-        # The stamps come first, so that a Store which the survey misses has a higher one.
-        entries = _stamped(self._parts, saved.copy(), self._began, newer)
-        found = newer.whereabouts(entries)
-        found[self._unlisted.has(key_array(saved))] = Whereabouts.UNLISTED
-        if (entries["stamp"] > saved["stamp"]).any():
-            self._require_marks()
-            # The journal may have forgotten a Store meanwhile, whose floor must then not count.
-            again = _stamped(self._parts, saved.copy(), self._began, newer)
-            entries["stamp"] = np.minimum(entries["stamp"], again["stamp"])
-        may_return = found == Whereabouts.UNHEARD
-        if not self._undoes_stores:
-            may_return |= found == Whereabouts.LOST
-        is_raised = entries["stamp"] > np.maximum(saved["stamp"], OLDEST + RESTORED_SPAN_NS)
-        outdated = np.flatnonzero(may_return & is_raised)
-        stays_out = np.isin(found, (Whereabouts.UNLISTED, Whereabouts.PRESENT))
-        stays_out[outdated] = True
-        is_here = self._parts.blocks.is_readable(key_array(entries[outdated]))
-        found[outdated[is_here]] = Whereabouts.PRESENT
-        self._left_out.update(found[stays_out].tolist())
-        return entries[~stays_out]
-
-    def _require_marks(self) -> None:
-        if self._marks.is_full:
-            raise CapacityError(
-                "the cluster has had too many NVMe namespaces to tell deleted blocks from "
-                "overwritten values; restore into a new cluster"
-            )
+    def _stamps_of(self, entries: Entries) -> Stamps:
+        """A member that restores before it joins keeps the backup's, and so undoes nothing."""
+        stamps: Stamps = entries["stamp"]
+        if not self._parts.config().cluster.listen:
+            return stamps
+        return self._parts.agent.replicas.restored_stamps(
+            key_array(entries), np.maximum(stamps, OLDEST), self._began
+        )
 
     def _copy(self, wanted: Wanted, is_chosen: Mask, copier: _Copier) -> None:
         parts, blocks, chosen = self._parts, self._parts.blocks, wanted.entries[is_chosen]
-        newer, is_present = (
-            NewerValues(parts, self._marks, wanted.entries),
-            blocks.is_readable(key_array(chosen)),
-        )
+        overtaken = self._values.watch(wanted.entries)
+        is_present = blocks.is_readable(key_array(chosen))
         parts.on_loop(_secure(blocks, chosen[is_present]))
-        copier.copy(chosen[~is_present], newer)
+        copier.copy(chosen[~is_present], overtaken)
         if parts.files is None:
             parts.once_persistent.add(key_array(chosen[are_persistent(chosen)]))
-        is_wanted = _are_wanted(parts, wanted.entries, newer)
+        is_wanted = _are_wanted(parts, wanted.entries, overtaken)
         keys = key_array(wanted.entries[is_wanted])
         is_kept = blocks.is_in_files if blocks.has_files else blocks.is_readable
         self._lost += int(np.count_nonzero(~is_kept(keys[wanted.is_needed[is_wanted]])))
@@ -380,9 +319,9 @@ class _Restore:
                 f"restored; see `kvlane status`, raise the capacity or the tenant's share, and "
                 f"restore again"
             )
-        if self._cached:
+        if cached := self._values.only_cached:
             raise CapacityError(
-                f"{self._cached} persistent NVMe values exist only as cache, and all else is "
+                f"{cached} persistent NVMe values exist only as cache, and all else is "
                 f"restored; see `kvlane status` for full disks or silent members, and restore again"
             )
 
@@ -453,11 +392,11 @@ class _Copier:
         self.locked = KeySet()
         """The blocks whose data key is lacking."""
 
-    def copy(self, entries: Entries, newer: NewerValues) -> None:
+    def copy(self, entries: Entries, overtaken: HaveOvertaken) -> None:
         """Store the blocks of these entries, and mark the damaged packs."""
         for name, nbytes, some in by_pack(entries):
             memory = self._workers.memory(nbytes)
-            self._workers.start(partial(self._copy_pack, name, some, newer, memory), memory)
+            self._workers.start(partial(self._copy_pack, name, some, overtaken, memory), memory)
             self._done_bytes += int(some["stored_length"].sum(dtype=np.uint64))
             self._advance(self._done_bytes, max(self._total_bytes, self._done_bytes))
         self._workers.wait()
@@ -469,7 +408,9 @@ class _Copier:
         """Wait for the work that has begun."""
         self._workers.close()
 
-    def _copy_pack(self, name: str, entries: Entries, newer: NewerValues, memory: Bytes) -> None:
+    def _copy_pack(
+        self, name: str, entries: Entries, overtaken: HaveOvertaken, memory: Bytes
+    ) -> None:
         pack = read_pack(self._repository, name, int(entries["pack_bytes"][0]), memory)
         sound = entries[are_right(entries, pack)]
         damaged, rows, blocks, locked = len(entries) - len(sound), [], [], []
@@ -486,7 +427,7 @@ class _Copier:
             self.locked.add(key_rows(locked))
             self.damaged_blocks += damaged
             self._damaged_packs.update([name] if damaged else ())
-        self._parts.on_loop(_put(self._parts, sound[rows], blocks, newer))
+        self._parts.on_loop(_put(self._parts, sound[rows], blocks, overtaken))
 
 
 def _decoded(entries: Entries, pack: Bytes) -> Iterator[Bytes | None]:

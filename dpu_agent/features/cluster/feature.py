@@ -82,12 +82,18 @@ class Cluster(Feature):
     async def open(self) -> None:
         from dpu_agent.features.cluster.fetching.rdma_path import RdmaPath
         from dpu_agent.features.cluster.member import ClusterMember, Outside
+        from dpu_agent.features.cluster.replication.value_protocol import ReplicatedValues
         from dpu_agent.features.cluster.transport.etcd import EtcdClient
 
         parts, resources = self.parts, self._resources
         etcd, open_path = EtcdClient(parts.config().cluster), partial(RdmaPath, parts, resources)
         outside = Outside(resources.sockets, resources.secrets, etcd, open_path)
-        self._member = ClusterMember(parts, outside, parts.feature(Conversations).keeper)
+        self._member = ClusterMember(
+            parts,
+            outside,
+            keeper=parts.feature(Conversations).keeper,
+            values=parts.feature(ReplicatedValues),
+        )
         self._is_open = True
         self.parts.offload.on_unreadable = self._member.purge_elsewhere
 

@@ -67,7 +67,7 @@ class LiveSettings:
         self._apply(self._named)
         if saved.revision:
             self._take(saved.revision, saved.document)
-        edge.before_flush.append(self._stop_assuming_copies)
+        edge.call_before_flush(self._stop_assuming_copies)
 
     def check(self, config: ClusterConfig, tenants: Tenants) -> None:
         """Raise ``ConfigError`` if a reloaded file's shares do not fit the shared settings."""

@@ -23,7 +23,7 @@ from dpu_agent.data.remote.deferred import DeferredCommand, Execute
 from dpu_agent.features.cluster.advisor import Advisor
 from dpu_agent.features.cluster.commands import Commands
 from dpu_agent.features.cluster.conversations.copies import ConversationCopies
-from dpu_agent.features.cluster.conversations.heads import Heads, prefix_of
+from dpu_agent.features.cluster.conversations.heads import Heads
 from dpu_agent.features.cluster.conversations.members import ConversationMembers
 from dpu_agent.features.cluster.conversations.repairs import ConversationRepairs
 from dpu_agent.features.cluster.counters import COUNTERS
@@ -35,7 +35,6 @@ from dpu_agent.features.cluster.journal.deletions import Deletions
 from dpu_agent.features.cluster.journal.journal_file import JournalFile
 from dpu_agent.features.cluster.journal.known_members import KnownMembers
 from dpu_agent.features.cluster.live_settings import LiveSettings
-from dpu_agent.features.cluster.replication.claims import Claims
 from dpu_agent.features.cluster.replication.copies import Copies
 from dpu_agent.features.cluster.replication.drain import Drain
 from dpu_agent.features.cluster.replication.handover import HandedOver, Handover
@@ -43,7 +42,7 @@ from dpu_agent.features.cluster.replication.intake import Intake
 from dpu_agent.features.cluster.replication.offers import Offers, OfferTerms
 from dpu_agent.features.cluster.replication.replicas import MemberReplicas
 from dpu_agent.features.cluster.replication.shares import Shares
-from dpu_agent.features.cluster.replication.values import ClusterValues
+from dpu_agent.features.cluster.replication.value_protocol import MemberParts, ReplicatedValues
 from dpu_agent.features.cluster.transport.edge import Edge
 from dpu_agent.features.cluster.transport.etcd import Etcd
 from dpu_agent.features.cluster.transport.sockets import Secure, Sockets, endpoint_text
@@ -93,7 +92,9 @@ class Outside(NamedTuple):
 class ClusterMember:
     """Lives on the agent's loop; the methods for other threads say so."""
 
-    def __init__(self, parts: AgentParts, outside: Outside, keeper: Keeper) -> None:
+    def __init__(
+        self, parts: AgentParts, outside: Outside, *, keeper: Keeper, values: ReplicatedValues
+    ) -> None:
         config, agent, tiers, sources = parts.config(), parts.agent, parts.tiers, parts.sources
         self._environment = parts.environment
         self._config, self._agent, self._host = config, agent, outside.sockets.host
@@ -115,17 +116,17 @@ class ClusterMember:
             files.follow_replicas(lambda: node.settings.copies > 1)
         self._announcer = announcer = BlockAnnouncer(edge, own)
         self._etcd, self._path = outside.etcd, outside.open_path(edge)
-        self._intake = intake = Intake(parts, edge, self._path)
+        self._intake = intake = Intake(
+            parts, edge=edge, path=self._path, are_values=values.are_values
+        )
         offers = Offers(edge, own, intake, sources)
         self._copies = copies = Copies(edge, own, offers, intake, announcer)
         self._handover = Handover(edge, own, offers, copies, announcer)
         self._shares, self.drain = Shares(edge, offers, self._handover), Drain(edge)
         self.deletions = deletions = Deletions(edge, file, self._apply, self._drop_all)
         deletions.on_late = copies.note_loss
-        self._values = ClusterValues(parts, edge, intake, copies, deletions)
-        if cluster.etcd:
-            self._values.claims = Claims(prefix_of(cluster), outside.etcd, edge)
-        agent.replicas = MemberReplicas(edge, own, intake, self._values)
+        self._values = values.join(MemberParts(edge, intake, copies, deletions, outside.etcd))
+        agent.replicas = MemberReplicas(edge=edge, own=own, intake=intake)
         self._conversations = self._open_conversations(sources)
         self._repairs = ConversationRepairs(
             edge, keeper, self._conversations.copies, lambda: self._settings.are_current
@@ -142,9 +143,7 @@ class ClusterMember:
     def _saved_journal(self, file: JournalFile | None) -> list[Journal]:
         saved = file.read(readable_directories(self._config.nvme).split(":")) if file else []
         if not saved and file and self._known.journal_of == self._files_id:
-            return [
-                Journal(current_until_ms=GIVEN_UP_MS)
-            ]  # it is lost, so any deletion may be missed
+            return [Journal(current_until_ms=GIVEN_UP_MS)]  # lost, so any deletion may be missed
         if not saved and self.own.highest_stamp:  # a restore has brought blocks of a cluster
             return [Journal(restored_stamp=self.own.highest_stamp)]
         return saved
@@ -231,7 +230,7 @@ class ClusterMember:
 
     def _loops(self) -> dict[str, Loop]:
         conversations, deletions = self._conversations, self.deletions
-        repairs = *self._repairs.steps, self._copies.repair_blocks, self._values.end_older
+        repairs = *self._repairs.steps, self._repair_blocks, self._values.end_older
         return {
             "announcements": self._announcer.keep_announcing,
             "recommended size": self.advisor.keep_advising,
@@ -244,6 +243,9 @@ class ClusterMember:
             "repairs": partial(self._copies.keep_repairing, deletions, repairs),
             **self._path.loops(),
         }
+
+    async def _repair_blocks(self) -> int:
+        return await self._copies.repair_blocks(self._values)
 
     async def stop(self) -> None:
         """Leave the cluster; the agent's tiers must still be open."""
@@ -401,12 +403,10 @@ class ClusterMember:
         return {"cluster_unreachable": f"{effect} until seed {min(node.seeds.unmet)} has answered"}
 
     def _note_member(self, old: Rumor | None, new: Rumor) -> None:
-        if self._intake.value_keys:
-            self._copies.least.note_member(old, new)
+        self._values.note_member(old, new)
         self._known.changed.set()
         self.deletions.changed.set()
         self._settings.note_member(new)
-        self._values.note_members()
         if new is self.node.roster.me and new.member.withholds and old and not old.member.withholds:
             self._withhold()
         if old is None or (old.boot, old.state) != (new.boot, new.state):

@@ -1,6 +1,7 @@
 """The limits of the NVMe over Fabrics target."""
 
-MAX_NVME_KEY_BYTES = 16
+from dpu_agent.config.nvmeof import MAX_NVME_KEY_BYTES as MAX_NVME_KEY_BYTES
+
 MAX_VALUE_BYTES, MAX_CMX_VALUE_BYTES = 16 << 20, 8 << 20
 MAX_LISTED_KEYS = 1 << 16
 

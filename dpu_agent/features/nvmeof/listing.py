@@ -13,8 +13,8 @@ import numpy as np
 
 from dpu_agent.cache.cursor import PIECE_SLOTS, ChangedSlots, piece_at, pieces
 from dpu_agent.cache.store import BlockStore
-from dpu_agent.features.nvmeof.keys import NO_NAMES, PLACES, KeyMap, Names, name_of
 from dpu_agent.features.nvmeof.limits import LIST_WINDOW_KEYS, LIST_WINDOWS
+from dpu_agent.features.values.keys import NO_NAMES, PLACES, KeyMap, Names, name_of
 from dpu_agent.tiers.lower_tier import Mask, present
 
 

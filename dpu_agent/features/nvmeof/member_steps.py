@@ -5,11 +5,11 @@ from __future__ import annotations
 import ctypes
 from typing import Any
 
-from dpu_agent.core.replicas import SharedValues, ValueKey, ValueStore
 from dpu_agent.features.nvmeof.data._value_kernels import FIRST, Step
 from dpu_agent.features.nvmeof.data.records import ENTRY_AT, KEYS_AT
-from dpu_agent.features.nvmeof.keys import PLACES
 from dpu_agent.features.nvmeof.wire import COMMAND, ONLY_IF_ABSENT, ONLY_IF_PRESENT, Kv, NvmeCommand
+from dpu_agent.features.values.keys import PLACES
+from dpu_agent.features.values.shared import SharedValues, ValueKey, ValueStore
 from kvlane.cluster.placement import rows_of
 from kvlane.errors import KvlaneError
 from kvlane.limits import KEY_BYTES

@@ -39,7 +39,7 @@ class BridgeSession:
                 record.is_persistent = values.config.persistent
             else:  # which syncs a value when it makes the copies
                 record.order = values.member.order_address
-            record.places, record.turns = values.keys.table.ctypes.data, values.tickets.ctypes.data
+            record.places, record.turns = values.key_table.ctypes.data, values.tickets.ctypes.data
 
 
 class Sessions:

@@ -26,6 +26,7 @@ from dpu_agent.features.nvmeof.sessions import ALL_BUFFERS, BridgeSession, Sessi
 from dpu_agent.features.nvmeof.subsystem import Subsystem
 from dpu_agent.features.nvmeof.tasks import Promise
 from dpu_agent.features.nvmeof.values import AgentFacts, Values
+from dpu_agent.features.values.feature import NvmeValues
 from dpu_agent.security.guard import is_loopback
 from kvlane.codecs.steps import QUANTISE, parse_pipeline
 from kvlane.errors import ConfigError
@@ -56,6 +57,7 @@ class NvmeTarget:
         settings, top = config.nvmeof, parts.tiers.ports[0]
         self._random = parts.environment.random
         self._set_up = SetUpThreads()
+        self._values = parts.feature(NvmeValues)
         self._agent, self._loop = agent, asyncio.get_running_loop()
         self._listings, self._listing = Listings(top.stores), asyncio.Lock()
         for name in settings.served():
@@ -90,7 +92,7 @@ class NvmeTarget:
 
     def start(self) -> tuple[str, ...]:
         """Serve hosts from now on; return the addresses, as bound."""
-        if (shared := self._agent.replicas.values) is not None:
+        if (shared := self._values.member) is not None:
             for values in self._subsystem.namespaces.values():
                 values.share(shared)
         self._is_started = True

@@ -8,11 +8,12 @@ from functools import cached_property
 import numpy as np
 from numpy.typing import NDArray
 
-from dpu_agent.config.nvmeof import NvmeNamespaceConfig
-from dpu_agent.core.replicas import SharedValues
-from dpu_agent.features.nvmeof.data.records import TURN_COUNT
-from dpu_agent.features.nvmeof.keys import KeyMap
+from dpu_agent.config.nvmeof import MAX_NVME_KEY_BYTES, NvmeNamespaceConfig
+from dpu_agent.features.nvmeof.data.libraries import write_schedule
+from dpu_agent.features.nvmeof.data.records import LENGTH_BYTES, MARKS_AT, TURN_COUNT
 from dpu_agent.features.nvmeof.member_steps import MemberSteps
+from dpu_agent.features.values.keys import KeyMap
+from dpu_agent.features.values.shared import SharedValues
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,6 +41,16 @@ class Values:
         Each namespace has its own, because a command keeps its turn while its quota holds it back.
         """
         return np.zeros((TURN_COUNT, 2), np.int64)
+
+    @cached_property
+    def key_table(self) -> NDArray[np.int64]:
+        """The AES schedules and marks from which lanes compute ``KeyMap.places_of``."""
+        table = np.zeros((MAX_NVME_KEY_BYTES, LENGTH_BYTES // 8), np.int64)
+        for length, row in enumerate(table, 1):
+            secret, marks = self.keys.recipe_of(length)
+            write_schedule(secret, row.ctypes.data)
+            row[MARKS_AT // 8 :] = (*marks, self.keys.tenant)
+        return table
 
     def share(self, shared: SharedValues) -> None:
         """Order the values with those of a cluster, before the first session."""

@@ -18,6 +18,7 @@ from dpu_agent.cache.policy.registry import make_policy
 from dpu_agent.cache.shape import StoreShape
 from dpu_agent.config import AgentConfig
 from dpu_agent.config.nvmeof import NvmeofConfig
+from dpu_agent.core.feature import AgentParts
 from dpu_agent.core.frame_purge import FramePurge
 from dpu_agent.core.load_meter import RecentLoad
 from dpu_agent.core.local_blocks import LocalBlocks
@@ -40,6 +41,8 @@ from dpu_agent.features.conversations.caller import SessionCaller
 from dpu_agent.features.conversations.keeper import Keeper
 from dpu_agent.features.conversations.ledger import LISTED_RIVALS
 from dpu_agent.features.conversations.service import ConversationService
+from dpu_agent.features.values.feature import NvmeValues
+from dpu_agent.features.values.known_namespaces import KnownNamespaces
 from dpu_agent.offload.opening import Offload
 from dpu_agent.tenants.sources import Sources
 from dpu_agent.tiers.lower_tier import key_rows
@@ -85,9 +88,13 @@ class Site:
     """The machines that have no NVMe target, and only keep replicas of values."""
 
 
-class _Parts(BackupParts):
+class _Parts(AgentParts):
     def on_loop(self, work: Coroutine[Any, Any, T]) -> T:
         return cast(VirtualLoop, self.loop).wait_for(work)
+
+
+class _BackupParts(BackupParts, _Parts):
+    pass
 
 
 class _Core:
@@ -131,6 +138,7 @@ class SimulatedAgent:
 
     parts: BackupParts
     keeper: Keeper
+    values: NvmeValues
     member: ClusterMember
     lane: SimulatedLane
     conversations: _Calls
@@ -191,11 +199,11 @@ class SimulatedAgent:
         secrets = read_keys(Path(self._config.cluster.key_file))
         etcd = EtcdConnection(self._site.etcd, self.loop.host, self._rng)
         outside = Outside(Sockets(port, port, self.loop.host), secrets, etcd, self._open_path)
-        self.member = ClusterMember(self.parts, outside, self.keeper)
+        self.member = ClusterMember(self.parts, outside, keeper=self.keeper, values=self.values)
         self.parts.offload.on_unreadable = self.member.purge_elsewhere
         self.conversations = _Calls(self)
         if self.has_nvmeof:
-            self.nvme = SimulatedTarget(self.parts, self.lane, self.session(NAMESPACE))
+            self.nvme = SimulatedTarget(self.parts, self.lane, self.session(NAMESPACE), self.values)
         await self.member.start("")
         self._core.supervisor.start("collection", partial(self.keeper.keep_collecting, bool))
         self.has_started = True
@@ -212,7 +220,7 @@ class SimulatedAgent:
         if offload.key_directory is not None:
             self._core.purge = FramePurge(offload.key_directory, blocks).purge
             self.keeper.ledger.destroyed_ids = offload.key_directory.destroyed_ids
-        self.parts = _Parts(
+        parts = _Parts(
             agent=cast(Any, self._core),
             tiers=tiers,
             blocks=blocks,
@@ -226,8 +234,9 @@ class SimulatedAgent:
             loop=self.loop,
             after_stop=self._undo,
             features=[],
-            keeper=self.keeper,
         )
+        self.values = NvmeValues(parts, KnownNamespaces())
+        self.parts = _BackupParts(**vars(parts), keeper=self.keeper, values=self.values)
 
     def _watch_commits(self, catalogue: Any) -> None:
         """Keep ``Disk.commits`` current, and report those that a transaction removes."""

@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from dpu_agent.features.nvmeof.keys import KeyMap
+from dpu_agent.features.values.keys import KeyMap
 from dpu_agent.offload.frames import data_key_id
 from dpu_agent.offload.key_directory import KeyDirectory
 from kvlane.cluster.roster import ALIVE

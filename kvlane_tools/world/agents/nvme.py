@@ -23,6 +23,7 @@ from dpu_agent.features.nvmeof.data.libraries import aes_address
 from dpu_agent.features.nvmeof.data.records import OwnedRecord
 from dpu_agent.features.nvmeof.values import Values
 from dpu_agent.features.nvmeof.wire import COMMAND, Kv, NvmeCommand, NvmeStatusError, Status
+from dpu_agent.features.values.feature import NvmeValues
 from dpu_agent.tiers.lower_tier import key_rows
 from kvlane.capsule import KeyStatus, Opcode
 from kvlane.cluster.stamps import ABSENT
@@ -55,11 +56,13 @@ class _Command:
 class SimulatedTarget:
     """Runs the commands of a key in turn, as the target's lanes do."""
 
-    def __init__(self, parts: AgentParts, lane: SimulatedLane, session: Session) -> None:
+    def __init__(
+        self, parts: AgentParts, lane: SimulatedLane, session: Session, feature: NvmeValues
+    ) -> None:
         self._parts, self._lane, self._session = parts, lane, session
         self._values = Values(NAMESPACE, NvmeNamespaceConfig(id=1, hosts=("any",), persistent=True))
-        assert parts.agent.replicas.values is not None
-        self._values.share(parts.agent.replicas.values)
+        assert feature.member is not None
+        self._values.share(feature.member)
         self._turns: defaultdict[bytes, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._queue, self._controller = OwnedRecord(records.QUEUE), OwnedRecord(records.CONTROLLER)
         self._queue.fields.controller = self._controller.address
@@ -86,7 +89,7 @@ class SimulatedTarget:
         command, member = _Command(entry, value, self._queue.address), self._values.member
         assert member is not None
         row, now_ns = command.row, self._parts.environment.now_ns
-        derive_keys(command.record, self._values.keys.table.ctypes.data, aes_address())
+        derive_keys(command.record, self._values.key_table.ctypes.data, aes_address())
         async with self._turns[key]:
             kernels.begin(command.record)
             while row.step != Step.DONE:

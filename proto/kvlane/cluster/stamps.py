@@ -75,6 +75,10 @@ class StampClock:
         self._last = lowest + (index - lowest) % members
         return self._last
 
+    def take_position(self, position: tuple[int, int]) -> None:
+        """Use another ``position``."""
+        self.position = position
+
     def hear(self, stamp: int) -> None:
         """Raise the clock to a stamp."""
         self._offset_ns = max(self._offset_ns, stamp - self._now_ns())

@@ -55,7 +55,7 @@ class RdmaPath:
         board = WantBoard(most * len(self._lanes))
         self._boards = [LaneBoard(board, most * index) for index in range(len(self._lanes))]
         self._routes = Routes(edge.node, board, blocks.store.shape.capacity_bytes)
-        edge.before_flush.append(lambda: self._routes.follow(edge.now_ns()))
+        edge.call_before_flush(lambda: self._routes.follow(edge.now_ns()))
         self._lookups = self._start_lookups(resources.sockets.udp)
         checks = {
             name: PathCheck(lane, protects=encrypts(name)) for name, lane in self._lanes.items()

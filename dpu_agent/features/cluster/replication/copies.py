@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from itertools import compress
+from typing import Protocol
 
 import numpy as np
 
@@ -18,7 +19,6 @@ from dpu_agent.features.cluster.directory.announcer import BlockAnnouncer
 from dpu_agent.features.cluster.journal.deletions import Deletions
 from dpu_agent.features.cluster.replication.intake import Intake
 from dpu_agent.features.cluster.replication.jobs import Jobs
-from dpu_agent.features.cluster.replication.least_copies import LeastCopies
 from dpu_agent.features.cluster.replication.offer_window import MOST_OFFERS
 from dpu_agent.features.cluster.replication.offers import Offers, OfferTerms, by_source
 from dpu_agent.features.cluster.replication.progress import Progress
@@ -46,6 +46,16 @@ RepairStep = Callable[[], Awaitable[int]]
 _log = logging.getLogger(__name__)
 
 
+class RepairWatcher(Protocol):
+    """Is told of the repairs of blocks."""
+
+    def begin_repair(self) -> None:
+        """Note that a repair begins. It mends only the losses so far."""
+
+    def end_repair(self) -> None:
+        """Note that the repair has left no replica lacking."""
+
+
 class Copies:
     """A batch is placed by its first key, so that a chain stays together."""
 
@@ -66,7 +76,6 @@ class Copies:
         """True if the last persistent write has got too few copies."""
         self.progress = Progress(edge.now_s)
         """That of the running repair, in blocks of the files."""
-        self.least = LeastCopies(edge, has_blocks=own.stores[-1].stats().blocks > 0)
 
     async def keep(self, store: DeferredCommand) -> Statuses:
         """Stamp the blocks of a persistent STORE, also those that existed, and ``secure`` them.
@@ -280,11 +289,11 @@ class Copies:
     def _repairs_blocks(self) -> bool:
         return self._node.settings.copies > 1 and keeps_copies(self._node.roster.me)
 
-    async def repair_blocks(self) -> int:
+    async def repair_blocks(self, watcher: RepairWatcher) -> int:
         """Make the missing copies of all persistent blocks, and count those left short."""
         if not self._repairs_blocks:
             return 0
-        self.least.begin_repair()
+        watcher.begin_repair()
         await self._announcer.announce()
         own, lacking = self._own, 0
 
@@ -310,7 +319,7 @@ class Copies:
                     await jobs.start(repair, source, listed)
                 await asyncio.sleep(0)
         if not lacking:
-            self.least.end_repair()
+            watcher.end_repair()
         return lacking
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections.abc import Callable
 from contextlib import suppress
 
 import numpy as np
@@ -21,7 +22,6 @@ from dpu_agent.features.cluster.replication.key_turns import KeyTurns
 from dpu_agent.features.cluster.transport.edge import Edge
 from dpu_agent.features.cluster.transport.sockets import PEER_ERRORS
 from dpu_agent.features.cluster.transport.troubles import KEYS_MISSING
-from dpu_agent.features.nvmeof.keys import KeyMap
 from dpu_agent.tiers.lower_tier import Mask, fitting_count
 from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.cluster.roster import Rumor
@@ -38,18 +38,23 @@ _LACK_SHOWN_S = 300.0
 class Intake:
     """Lives on the agent's loop."""
 
-    def __init__(self, parts: AgentParts, edge: Edge, path: DataPath) -> None:
-        self._parts, self._own, self._edge, self._path = parts, parts.blocks, edge, path
+    def __init__(
+        self,
+        parts: AgentParts,
+        *,
+        edge: Edge,
+        path: DataPath,
+        are_values: Callable[[KeyArray], Mask],
+    ) -> None:
+        self._parts = parts
+        self._own = parts.blocks
+        self._edge = edge
         self._node = edge.node
+        self._path = path
+        self.are_values = are_values
         self.turns = KeyTurns()
-        self._spare_bytes, self._measured_at_s = 0, -math.inf
-        self.value_keys = [KeyMap(each) for each in parts.config().nvmeof.served()]
-        journal, served = edge.node.journal, b"".join(each.marks.raw for each in self.value_keys)
-        journal.value_marks = journal.value_marks.joined(served)
-
-    def are_values(self, keys: KeyArray) -> Mask:
-        """Return which blocks hold values of the cluster's NVMe namespaces."""
-        return self._node.journal.value_marks.are_places(keys)
+        self._spare_bytes = 0
+        self._measured_at_s = -math.inf
 
     async def take(
         self,

@@ -84,7 +84,7 @@ class Edge:
         self._unreachable_until_s: dict[str, float] = {}
         self._pings: dict[int, asyncio.Event] = {}
         self._idle: dict[str, dict[Channel, asyncio.TimerHandle]] = {}
-        self.before_flush: list[Callable[[], None]] = []
+        self._before_flush: list[Callable[[], None]] = []
         self.troubles = Troubles(self.now_s)
         self._limiter = RateLimiter(self._loop.time())
         self.on_contact: Callable[[str, Packet | None], None] = lambda _address, _answer: None
@@ -145,12 +145,16 @@ class Edge:
             self._warn_at_s[message] = self._loop.time() + _WARN_EVERY_S
             _log.warning(message, *arguments)
 
+    def call_before_flush(self, call: Callable[[], None]) -> None:
+        """Have each ``flush`` begin with a call."""
+        self._before_flush.append(call)
+
     def flush(self) -> None:
         """Send what the node has queued, and set its timer."""
         node, now = self.node, self.now_ns()
         if self._server is None:
             return
-        for call in self.before_flush:
+        for call in self._before_flush:
             call()
         for address, datagram in node.take_datagrams(now):
             with contextlib.suppress(OSError, ConfigError):  # the protocol repairs a loss

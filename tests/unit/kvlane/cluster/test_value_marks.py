@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from dpu_agent.features.nvmeof.keys import KeyMap
+from dpu_agent.features.values.keys import KeyMap
 from kvlane.cluster.deletions import DeletionJournal
 from kvlane.cluster.placement import rows_of
 from kvlane.cluster.roster import rumor_of

@@ -3,9 +3,9 @@
 import pytest
 
 from dpu_agent.features.nvmeof.data import libraries
-from dpu_agent.features.nvmeof.keys import KeyMap
 from dpu_agent.features.nvmeof.values import Values
 from dpu_agent.features.nvmeof.wire import Fabrics, Kv, Pdu, Property, Status
+from dpu_agent.features.values.keys import KeyMap
 from kvlane.capsule import CommandStatus, KeyStatus, Opcode
 from kvlane_tools.nvme_host.host import fabrics, kv_command
 from kvlane_tools.nvme_host.transports import NvmeCompletion

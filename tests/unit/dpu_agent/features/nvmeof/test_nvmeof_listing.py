@@ -6,7 +6,7 @@ import pytest
 
 from dpu_agent.cache._slot_kernels import RING_SLOTS
 from dpu_agent.features.nvmeof import listing
-from dpu_agent.features.nvmeof.keys import KeyMap, name_of
+from dpu_agent.features.values.keys import KeyMap, name_of
 from dpu_agent.tiers.lower_tier import key_rows
 from tests.support.blocks import random_keys
 from tests.support.storage.plain_stores import make_store, put

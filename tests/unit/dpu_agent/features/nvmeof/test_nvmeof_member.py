@@ -4,10 +4,10 @@ from random import Random
 
 import pytest
 
-from dpu_agent.features.cluster.replication import value_order
-from dpu_agent.features.cluster.replication.value_order import ValueOrder
-from dpu_agent.features.nvmeof.keys import EMPTY, FIRST, SECOND, KeyMap
 from dpu_agent.features.nvmeof.wire import ONLY_IF_ABSENT, ONLY_IF_PRESENT, Kv, Status
+from dpu_agent.features.values import lane_floors as value_order
+from dpu_agent.features.values.keys import EMPTY, FIRST, SECOND, KeyMap
+from dpu_agent.features.values.lane_floors import ValueOrder
 from kvlane.capsule import CommandStatus, KeyStatus, Opcode
 from kvlane.cluster.deletions import DeletionJournal
 from kvlane.cluster.limits import NEVER

@@ -5,8 +5,8 @@ import itertools
 import numpy as np
 import pytest
 
-from dpu_agent.features.nvmeof.keys import KeyMap, name_of
 from dpu_agent.features.nvmeof.wire import Kv
+from dpu_agent.features.values.keys import KeyMap, name_of
 from kvlane_tools.nvme_host.host import kv_command
 from tests.support.nvmeof import nvme_rig as rig
 

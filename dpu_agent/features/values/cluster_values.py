@@ -3,6 +3,10 @@
 A Store asks all members for their versions, writes to another place than the newest value has,
 makes the copies, and then ends all older values by a deletion with its own stamp. A read that finds
 a value without that deletion finishes its Store.
+
+Invariants:
+- The membership counts as sound only while no change of it waits to be judged.
+- A Store's stamp is above its key's floor at its beginning, and above the span of restores.
 """
 
 from __future__ import annotations
@@ -18,21 +22,23 @@ from numpy.typing import NDArray
 from dpu_agent.cache.cursor import pieces
 from dpu_agent.cache.stamps import Stamps
 from dpu_agent.core.feature import AgentParts
-from dpu_agent.core.replicas import ValueKey
-from dpu_agent.features.cluster.journal.deletions import Deletions
-from dpu_agent.features.cluster.replication.claims import Claims
-from dpu_agent.features.cluster.replication.copies import Copies
-from dpu_agent.features.cluster.replication.intake import Intake, surveyed_stamps
-from dpu_agent.features.cluster.replication.tied_values import TiedValues
-from dpu_agent.features.cluster.replication.value_order import ValueOrder
-from dpu_agent.features.cluster.transport.edge import TCP_TIMEOUT_S, Edge
-from dpu_agent.features.cluster.transport.sockets import PEER_ERRORS
+from dpu_agent.features.cluster.conversations.heads import prefix_of
+from dpu_agent.features.cluster.replication.intake import surveyed_stamps
+from dpu_agent.features.cluster.replication.value_protocol import MemberParts
+from dpu_agent.features.values.claims import Claims
+from dpu_agent.features.values.earlier_releases import EarlierMembers
+from dpu_agent.features.values.keys import KeyMap
+from dpu_agent.features.values.lane_floors import ValueOrder
+from dpu_agent.features.values.least_copies import LeastCopies
+from dpu_agent.features.values.member_survey import MemberSurvey
+from dpu_agent.features.values.shared import ValueKey
+from dpu_agent.features.values.ties import TiedValues, separate_stamps
 from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.cluster.limits import NEVER
 from kvlane.cluster.roster import ALIVE, Rumor
 from kvlane.cluster.search import Search
 from kvlane.cluster.stamps import ABSENT, OLDEST, RESTORED_SPAN_NS
-from kvlane.cluster.v1.gossip_pb2 import Packet
+from kvlane.cluster.value_marks import ValueMarks
 from kvlane.errors import AgentUnreachableError
 from kvlane.limits import KEY_BYTES
 
@@ -53,31 +59,55 @@ class _Newest(NamedTuple):
 
 
 class ClusterValues:
-    """The ``SharedValues`` of a member."""
+    """The ``SharedValues`` and the ``MemberValues`` of a member."""
 
-    def __init__(
-        self,
-        parts: AgentParts,
-        edge: Edge,
-        intake: Intake,
-        copies: Copies,
-        deletions: Deletions,
-    ) -> None:
-        self.own, self._sources = parts.blocks, parts.sources
-        self.edge, self._node, self._journal = edge, edge.node, edge.node.journal
-        self.intake, self._copies, self._deletions = intake, copies, deletions
-        self.claims: Claims | None = None
+    def __init__(self, parts: AgentParts, member: MemberParts) -> None:
+        config = parts.config()
+        self.own = parts.blocks
+        self.edge = edge = member.edge
+        self.intake = member.intake
+        self._sources = parts.sources
+        self._node = edge.node
+        self._journal = edge.node.journal
+        self._copies = member.copies
+        self._deletions = member.deletions
+        self._served = [KeyMap(each) for each in config.nvmeof.served()]
+        self._journal.values.add_served_marks(b"".join(each.marks.raw for each in self._served))
+        self._claims = (
+            Claims(prefix_of(config.cluster), member.etcd, edge) if config.cluster.etcd else None
+        )
         """They order conditional Stores, if the cluster has etcd."""
-        self._is_sound = self._will_look = False
-        self._order = ValueOrder(self._journal, (each.tenant for each in intake.value_keys))
+        self._least = LeastCopies(edge, has_blocks=self.own.stores[-1].stats().blocks > 0)
+        self.begin_repair = self._least.begin_repair
+        self.end_repair = self._least.end_repair
+        self._is_sound = False
+        self._will_look = False
+        self._order = ValueOrder(self._journal, (each.tenant for each in self._served))
         self.order_address = self._order.address
-        self.ties = TiedValues(parts, edge, intake, self)
-        if intake.value_keys:
-            edge.before_flush += self._publish, self.ties.look
-        self.note_members()
+        self.ties = TiedValues(parts, member, served=self._served, values=self)
+        self.earlier = EarlierMembers(self.own, member, values=self)
+        self.survey = MemberSurvey(edge=edge, own=self.own, intake=self.intake)
+        if self._served:
+            edge.call_before_flush(self._publish)
+            edge.call_before_flush(self.ties.look)
+        self._look_soon()
 
-    def note_members(self) -> None:
-        """Follow a change of the membership, once all changes of this moment are in."""
+    def _assert_invariants(self) -> None:
+        assert not (self._is_sound and self._will_look)
+
+    @property
+    def marks(self) -> ValueMarks:
+        """The marks of the cluster's namespaces. Any thread may ask."""
+        return self._journal.values.marks
+
+    def note_member(self, old: Rumor | None, new: Rumor) -> None:
+        """Follow a change of the membership."""
+        if self._served:
+            self._least.note_member(old, new)
+        self._look_soon()
+
+    def _look_soon(self) -> None:
+        """Judge the membership once all changes of this moment are in."""
         self._is_sound = False
         self._publish()
         if not self._will_look:
@@ -85,11 +115,12 @@ class ClusterValues:
             asyncio.get_running_loop().call_soon(self._look)
 
     def _look(self) -> None:
-        roster, self._will_look = self._node.roster, False
+        self._will_look = False
+        roster = self._node.roster
         present = roster.by_boot.values()
         are_well = all(each.state == ALIVE and not each.member.withholds for each in present)
         self._is_sound = are_well and not roster.away()
-        self._node.clock.position = roster.position()
+        separate_stamps(self._node)
         self._publish()
 
     @property
@@ -99,6 +130,7 @@ class ClusterValues:
         return self._node.settled_at if knows_all else NEVER
 
     def _publish(self) -> None:
+        self._assert_invariants()
         self._order.publish(self._complete_at)
 
     # Reading
@@ -149,14 +181,14 @@ class ClusterValues:
         await self.edge.learn_members()
         survey = await self.edge.search(Search.survey, places)
         floors = self._journal.floors.of(places)
-        stamps = self._stamps_in(survey, places, floors)
+        stamps = self.stamps_in(survey, places, floors)
         admitted = np.where(stamps >= floors, stamps, ABSENT).max(axis=0)
         stamp, place = int(admitted.max()), int(admitted.argmax())
         unheard = len(survey.unheard) + NEVER * node.awaits_seed
         has_older = bool(((stamps > 0) & (stamps < stamp)).any())
         return _Newest(None if stamp == ABSENT else place, stamp, has_older, unheard, survey)
 
-    def _stamps_in(self, survey: Search, keys: KeyArray, floors: Stamps) -> Stamps:
+    def stamps_in(self, survey: Search, keys: KeyArray, floors: Stamps) -> Stamps:
         """Return one row of stamps for this member, and one for each holder."""
         ours = np.where(self.own.is_readable(keys), self.own.versions(keys)["stamp"], ABSENT)
         return np.array([ours, *(surveyed_stamps(survey, boot, floors) for boot in survey.holders)])
@@ -188,7 +220,7 @@ class ClusterValues:
     def _require_absent(self, key: ValueKey, newest: _Newest, *, has_copies: bool) -> None:
         """Raise if so many members are unheard that they may have a key's only value."""
         is_known = self._journal.has_successor(key.places.tobytes())
-        enough_to_hide = self._copies.least.among(newest.survey.unheard) if has_copies else 1
+        enough_to_hide = self._least.among(newest.survey.unheard) if has_copies else 1
         if newest.unheard >= (1 if is_known else enough_to_hide):
             raise self.refusal(
                 "members that do not answer may have its value; start them, or see `kvlane cluster "
@@ -202,14 +234,16 @@ class ClusterValues:
 
         A failed Store or a restore may leave some. Reads tell only while the journal reaches back.
         """
-        own, failed, present = self.own, 0, self._node.roster.by_boot.values()
-        if not (self.intake.value_keys and all(each.member.orders_writes for each in present)):
+        own = self.own
+        failed = 0
+        present = self._node.roster.by_boot.values()
+        if not (self._served and all(each.member.orders_writes for each in present)):
             return 0
         for piece in pieces(own.stores[-1:]):
-            keys = piece.keys[self.intake.are_values(piece.keys)]
+            keys = piece.keys[self.marks.are_places(piece.keys)]
             # Equal values of an earlier release have another stamp on each member.
             keys = keys[own.keeps(keys) & (own.versions(keys)["stamp"] != self._journal.base_stamp)]
-            for key_map in self.intake.value_keys if len(keys) else ():
+            for key_map in self._served if len(keys) else ():
                 _, rows = key_map.marks.places_among(keys)
                 for first in range(0, len(rows), _COMPARED_AT_ONCE):
                     some = rows[first : first + _COMPARED_AT_ONCE]
@@ -222,7 +256,7 @@ class ClusterValues:
         keys = rows.reshape(-1, KEY_BYTES)
         survey = await self.edge.search(Search.survey_holders, keys)
         has_failed = (survey.statuses == KeyStatus.ABORTED).reshape(len(rows), -1).any(axis=1)
-        stamps = self._stamps_in(survey, keys, np.zeros(len(keys), np.int64))
+        stamps = self.stamps_in(survey, keys, np.zeros(len(keys), np.int64))
         by_key = stamps.reshape(len(stamps), len(rows), -1)
         is_older = (by_key > 0) & (by_key < by_key.max(axis=(0, 2), keepdims=True))
         for row in np.flatnonzero(is_older.any(axis=(0, 2))):
@@ -241,7 +275,8 @@ class ClusterValues:
         if self._node.awaits_seed:
             raise self.refusal("this member has not found its cluster; see `kvlane status`")
         async with AsyncExitStack() as claim:
-            claims, until = self.claims if must_exist is not None else None, NEVER
+            claims = self._claims if must_exist is not None else None
+            until = NEVER
             if claims is not None:
                 until = await claim.enter_async_context(claims.on(key.places[0].tobytes()))
             find = self._find_newest if must_exist is None else self._find_or_rule_out
@@ -252,9 +287,9 @@ class ClusterValues:
             if must_exist not in (None, newest.place is not None):
                 return None
             place = len(key.places) - 1 if is_empty else int(newest.place == 0)
-            self._require_former_release(newest.survey)
+            self.earlier.require_answers(newest.survey)
             if not is_empty:
-                await self._clear_former_release(key, place, newest.survey)
+                await self.earlier.clear_place(key, place, newest.survey)
             store = _Store(self, key, place, until)
             await store.begin(claim)
             return store
@@ -265,7 +300,9 @@ class ClusterValues:
         if key.is_persistent and not (await self._copies.secure(block, stamp, owner))[0]:
             return bool(self._journal.floors.of(block)[0] > stamp)  # a newer change has ended it
         deletion = self._node.new_deletion()
-        deletion.keys, deletion.stamp, deletion.has_successor = key.places.tobytes(), stamp, True
+        deletion.keys = key.places.tobytes()
+        deletion.stamp = stamp
+        deletion.has_successor = True
         deletion.is_binding = True
         deletion.store_id = 0 if is_read else deletion.id
         former_keys = np.delete(key.places, place, axis=0).tobytes()
@@ -280,69 +317,23 @@ class ClusterValues:
         self.edge.warn("an NVMe command is refused, because %s", cause)
         return AgentUnreachableError(cause)
 
-    # Beside members of an earlier release, whose values have no stamps
-
-    def of_former_release(self) -> list[Rumor]:
-        """Return those that may be running."""
-        members = self._node.roster.members.values()
-        return [each for each in members if not (each.member.orders_writes or each.has_stopped)]
-
-    def _require_former_release(self, survey: Search) -> None:
-        """The older value of a silent one would pass for a new one at its return."""
-        for each in self.of_former_release() if survey.unheard else ():
-            if each.boot in survey.unheard:
-                raise self.refusal(
-                    f"{each.address} runs an earlier release and does not answer; start it, or see "
-                    f"`kvlane cluster forget`"
-                )
-
-    async def _clear_former_release(self, key: ValueKey, place: int, survey: Search) -> None:
-        """They would count an older block in the place as a copy."""
-        for boot, held in survey.holders.items():
-            peer = self._node.roster.by_boot.get(boot)
-            if peer is not None and place in held and not peer.member.orders_writes:
-                removal = Packet(remove=key.places[place].tobytes(), receiver=boot)
-                try:
-                    await asyncio.wait_for(self.edge.ask(peer.address, removal), TCP_TIMEOUT_S)
-                except PEER_ERRORS:
-                    raise self.refusal(f"{peer.address} does not answer; store again") from None
-
-    async def outrank_copies(self, key: ValueKey, place: int) -> bool:
-        """Finish a Store again with new stamps, until no member has a block in another place.
-
-        A copy of their older value is stamped as it arrives, which may be during the Store.
-        """
-        block, others = key.places[place:][:1], np.delete(key.places, place, axis=0)
-        present = self._node.roster.by_boot
-        for _ in range(_MOST_SURVEYS):
-            self._require_former_release(survey := await self.edge.search(Search.survey, others))
-            if any(not present[boot].member.withholds for boot in survey.unheard & present.keys()):
-                break
-            highest = self._stamps_in(survey, others, self._journal.floors.of(others)).max()
-            if highest == ABSENT:
-                return True
-            # The block may also be that of a later Store, whose deletion this member has missed.
-            for boot in survey.versions.keys() & survey.holders.keys():
-                if boot not in present or not await self._deletions.learn_from(present[boot]):
-                    return False
-            async with self.intake.turns.on(block):
-                ours = self.own.versions(block)["stamp"]
-                if not self._journal.floors.admit(block, ours)[0]:  # a newer change has ended it
-                    return True
-                self.own.stamp(block, stamp := int(max(highest, ours[0])) + 1)
-            if not await self.finish(key, place, stamp):
-                break
-        return False
-
 
 class _Store:
     """The ``ValueStore`` of a member. It has the turn of its place until the block is stamped."""
 
     def __init__(self, values: ClusterValues, key: ValueKey, place: int, until: int) -> None:
         """``until`` is the stamp at which its claim ends."""
-        self._values, self._key, self.place, self._until = values, key, place, until
-        self._block, self._clock = key.places[place:][:1], values.edge.node.clock
-        self._stamp, self._is_upgrading = 0, bool(values.of_former_release())
+        self._values = values
+        self._key = key
+        self.place = place
+        self._until = until
+        self._block = key.places[place:][:1]
+        self._clock = values.edge.node.clock
+        self._stamp = 0
+        self._is_upgrading = bool(values.earlier.running())
+
+    def _assert_invariants(self, floor: int) -> None:
+        assert self._stamp > floor + RESTORED_SPAN_NS
 
     async def begin(self, claim: AsyncExitStack) -> None:
         values = self._values
@@ -354,8 +345,10 @@ class _Store:
             floor = int(values.edge.node.journal.floors.of(self._block)[0])
             self._clock.hear(floor + RESTORED_SPAN_NS)
             self._stamp = self._clock.new_stamp()
+            self._assert_invariants(floor)
             self._require_claim()
-            self._turn, self._claim = turn.pop_all(), claim.pop_all()
+            self._turn = turn.pop_all()
+            self._claim = claim.pop_all()
 
     async def end(self, *, is_stored: bool) -> None:
         async with self._claim:
@@ -364,8 +357,8 @@ class _Store:
                     self._values.own.stamp(self._block, self._stamp)
             if is_stored:
                 lasts = await self._values.finish(self._key, self.place, self._stamp)
-                if lasts and (self._is_upgrading or self._values.of_former_release()):
-                    lasts = await self._values.outrank_copies(self._key, self.place)
+                if lasts and (self._is_upgrading or self._values.earlier.running()):
+                    lasts = await self._values.earlier.outrank_copies(self._key, self.place)
                 if not (lasts and await self._values.ties.settle(self._key)):
                     raise self._values.refusal(
                         "too few members have synced it; see `kvlane status`"

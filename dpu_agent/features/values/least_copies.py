@@ -26,7 +26,7 @@ class LeastCopies:
         self._lowered: dict[int, int] = {}
         """The numbers of the present members that have said nothing since a loss."""
         self._lowered_until_s = 0.0
-        edge.before_flush.append(self._announce)
+        edge.call_before_flush(self._announce)
 
     def among(self, boots: Collection[int]) -> int:
         """Return the lowest number of these members."""

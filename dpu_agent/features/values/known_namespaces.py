@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 from dpu_agent.base.mirrored_file import FileFormat, MirroredFile
-from dpu_agent.features.nvmeof.keys import KeyMap
+from dpu_agent.features.values.keys import KeyMap
 from kvlane.cluster.limits import MAX_VALUE_MARKS
 from kvlane.cluster.value_marks import ValueMarks
 from kvlane.errors import StorageFormatError

@@ -5,10 +5,10 @@ from random import Random
 import pytest
 
 from dpu_agent.base.mirrored_file import FileFormat, MirroredFile
-from dpu_agent.features.backup import known_namespaces
-from dpu_agent.features.backup.known_namespaces import KnownNamespaces, marks_of_names
-from dpu_agent.features.backup.unlisted_values import find_overwritten
-from dpu_agent.features.nvmeof.keys import KeyMap
+from dpu_agent.features.values import known_namespaces
+from dpu_agent.features.values.earlier_releases import find_overwritten
+from dpu_agent.features.values.keys import KeyMap
+from dpu_agent.features.values.known_namespaces import KnownNamespaces, marks_of_names
 from dpu_agent.tiers.lower_tier import key_rows
 from tests.support.storage.plain_stores import make_store, put
 

@@ -16,10 +16,8 @@ import numpy as np
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 from numpy.typing import NDArray
 
+from dpu_agent.config.nvmeof import MAX_NVME_KEY_BYTES
 from dpu_agent.data.fairness.terms import tenant_digest
-from dpu_agent.features.nvmeof.data.libraries import write_schedule
-from dpu_agent.features.nvmeof.data.records import LENGTH_BYTES, MARKS_AT
-from dpu_agent.features.nvmeof.limits import MAX_NVME_KEY_BYTES
 from kvlane.capsule import KeyArray
 from kvlane.cluster.value_marks import PLACE_COUNT, ValueMarks
 
@@ -57,14 +55,9 @@ class KeyMap:
         """The marks by which this namespace's blocks are recognised."""
         return ValueMarks(np.array(list(self._marks.values()), "<i8").tobytes())
 
-    @cached_property
-    def table(self) -> NDArray[np.int64]:
-        """The AES schedules and marks from which lanes compute ``places_of``."""
-        table = np.zeros((MAX_NVME_KEY_BYTES, LENGTH_BYTES // 8), np.int64)
-        for length, row in enumerate(table, 1):
-            write_schedule(self._secrets[length], row.ctypes.data)
-            row[MARKS_AT // 8 :] = (*self._marks[length], self.tenant)
-        return table
+    def recipe_of(self, length: int) -> tuple[bytes, tuple[int, ...]]:
+        """Return the AES key and the marks for NVMe keys of a length."""
+        return self._secrets[length], self._marks[length]
 
     def places_of(self, key: bytes) -> list[bytes]:
         """Return the block's key for each place; only one thread may call."""

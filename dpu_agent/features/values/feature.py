@@ -1,0 +1,79 @@
+"""NVMe values as a feature. An agent that works alone imports nothing of the cluster's edge."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from functools import partial
+from typing import TYPE_CHECKING
+
+from dpu_agent.base.key_set import KeySet
+from dpu_agent.core.feature import AgentParts, Feature
+from dpu_agent.features.values.known_namespaces import KnownNamespaces, marks_of_names
+from dpu_agent.features.values.restoring import RestoredValues, ValueSurvey
+from dpu_agent.segments.requests import Advance
+from dpu_agent.tiers.lower_tier import Mask
+from dpu_agent.tiers.ssd.nvme import readable_directories
+from kvlane.capsule import KeyArray, KeyStatus
+from kvlane.cluster.value_marks import ValueMarks
+
+if TYPE_CHECKING:
+    from dpu_agent.features.cluster.replication.value_protocol import MemberParts
+    from dpu_agent.features.values.cluster_values import ClusterValues
+
+
+class NvmeValues(Feature):
+    """Implements ``ValueRules`` and ``ReplicatedValues``.
+
+    It is on also without an NVMe target, because any agent may hold or restore values.
+    """
+
+    def __init__(self, parts: AgentParts, namespaces: KnownNamespaces | None = None) -> None:
+        """Without ``namespaces``, they are kept in the agent's directories."""
+        super().__init__(parts)
+        if namespaces is None:
+            config = parts.config()
+            namespaces = KnownNamespaces(readable_directories(config.nvme).split(":"))
+            namespaces.add(marks_of_names(config.nvmeof.served()))
+            parts.agent.mirrored.each.append(namespaces.file)
+        self._namespaces = namespaces
+        self.member: ClusterValues | None = None
+        """None in an agent that works alone, and until a member joins."""
+
+    def join(self, member: MemberParts) -> ClusterValues:
+        from dpu_agent.features.values.cluster_values import ClusterValues
+
+        self.member = ClusterValues(self.parts, member)
+        return self.member
+
+    def are_values(self, keys: KeyArray) -> Mask:
+        assert self.member is not None
+        return self.member.marks.are_places(keys)
+
+    def known(self) -> ValueMarks:
+        own = marks_of_names(self.parts.config().nvmeof.listed()) + self._namespaces.marks
+        return (self.member.marks if self.member else ValueMarks()).joined(own)
+
+    def begin_restore(
+        self, known: bytes, blocks: Iterable[KeyArray], advance: Advance, *, undoes_stores: bool
+    ) -> RestoredValues:
+        marks = self.known().joined(known)
+        has_marks = known and not self._namespaces.has_gaps
+        return RestoredValues(
+            self.parts,
+            marks=marks,
+            unlisted=KeySet()
+            if has_marks or undoes_stores
+            else self._guess(marks, blocks, advance),
+            survey=lambda: self.member.survey if self.member else ValueSurvey(),
+            adopt_namespaces=partial(self._namespaces.add, known),
+            undoes_stores=undoes_stores,
+        )
+
+    def _guess(self, marks: ValueMarks, blocks: Iterable[KeyArray], advance: Advance) -> KeySet:
+        from dpu_agent.features.values.earlier_releases import find_overwritten
+
+        own = self.parts.blocks
+        absent = (
+            keys[(own.exist(keys) != KeyStatus.OK) & ~marks.are_places(keys)] for keys in blocks
+        )
+        return find_overwritten(absent, own.stores, advance)
