@@ -62,6 +62,11 @@ class AgentService(control_pb2_grpc.AgentServiceServicer):
         self.is_member = False
         self._is_draining = self._withholds = False
 
+    def join(self, *, on_cancelled_drain: Callable[[], None]) -> None:
+        """Answer as a member of a cluster from now on."""
+        self.on_cancelled_drain = on_cancelled_drain
+        self.is_member = True
+
     async def GetCapabilities(
         self, request: control_pb2.GetCapabilitiesRequest, context: Context
     ) -> control_pb2.GetCapabilitiesResponse:

@@ -137,7 +137,6 @@ class Agent:
         self._unmatched = UnmatchedEntries()
         self.conditions.sources += self._unmatched.causes, self._offload.causes, self.guard.troubles
         self.replicas = Replicas()
-        """A member of a cluster puts its own here."""
         self.mirrored = MirroredFiles()
         self.mirrored.each.append(self._offload.needed_keys.file)
         if (key_directory := self._offload.key_directory) is not None:
@@ -474,6 +473,11 @@ class Agent:
             nvme=parts.figures_of_nvme(nvme) if nvme is not None else None,
             evicted_ages=self.load.evicted_ages(),
         )
+
+    def join(self, *, replicas: Replicas, await_admission: Callable[[], Awaitable[None]]) -> None:
+        """Become a member of a cluster, before the first host is served."""
+        self.replicas = replicas
+        self.await_admission = await_admission
 
     async def defer_to(self, defer: Defer, board: WantBoard) -> None:
         """Have all lanes pass the commands that need a cluster to ``board`` or ``defer``."""

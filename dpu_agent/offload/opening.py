@@ -45,6 +45,10 @@ class Offload:
         self.pools = AgentPools(config)
         self._threads = config.threads
 
+    def watch_unreadable(self, watcher: Callable[[KeyArray], None]) -> None:
+        """Have ``on_unreadable`` call a function."""
+        self.on_unreadable = watcher
+
     def new_server(
         self,
         blocks: Blocks,

@@ -33,7 +33,7 @@ from dpu_agent.features.backup.kept_tables import restore_tables
 from dpu_agent.features.backup.packs import PackWorkers, by_pack, read_pack
 from dpu_agent.features.backup.parts import BackupParts
 from dpu_agent.features.backup.repository import SPARED, Repository
-from dpu_agent.features.backup.restored_conversations import RestoredConversations, is_held
+from dpu_agent.features.backup.restored_conversations import RestoredConversations
 from dpu_agent.features.backup.restored_room import RoomPlan, Wanted
 from dpu_agent.offload.frames import data_key_id
 from dpu_agent.segments.requests import Advance
@@ -228,11 +228,10 @@ class _Restore:
     def _conversations(self) -> Iterator[RestoredConversations]:
         keeper = self._parts.keeper
         for part in self._repository.conversations_of(self._name, self._backup):
-            chats = RestoredConversations(part, self._tenant, keeper, self._destroyed_ids)
-            chats.keeps_copies = bool(
-                self._parts.config().cluster.listen and not keeper.members.address
+            will_join = bool(self._parts.config().cluster.listen and not keeper.members.address)
+            yield RestoredConversations(
+                part, self._tenant, keeper, self._destroyed_ids, keeps_copies=will_join
             )
-            yield chats
             self._advance(0, 0)
 
     def _wanted(self, *, persists: bool = False) -> Iterator[Wanted]:
@@ -295,7 +294,7 @@ class _Restore:
         now_ms = self._parts.keeper.now_ms()
         for wants_held in (True, False):
             for chats in self._conversations():
-                chats.records = [e for e in chats.records if is_held(e, now_ms) == wants_held]
+                chats.retain(held=wants_held, now_ms=now_ms)
                 yield chats
 
     def _require_whole(self, copier: _Copier) -> None:

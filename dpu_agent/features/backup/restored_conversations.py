@@ -33,7 +33,13 @@ class RestoredConversations:
     unless it stems from an older backup."""
 
     def __init__(
-        self, contents: BackupContents, tenant: str, keeper: Keeper, destroyed_ids: Container[bytes]
+        self,
+        contents: BackupContents,
+        tenant: str,
+        keeper: Keeper,
+        destroyed_ids: Container[bytes],
+        *,
+        keeps_copies: bool = False,
     ) -> None:
         """``destroyed_ids`` name the data keys whose tokens the backup's may replace."""
         self._destroyed_ids = destroyed_ids
@@ -44,7 +50,7 @@ class RestoredConversations:
             if not tenant or tenant in names_of(each.facts.namespace)
         ]
         self.counts = Counter(conversations=0, present_conversations=0, ended_holds=0)
-        self.keeps_copies = False
+        self.keeps_copies = keeps_copies
         """Whether a copy stays one. Otherwise it counts as its conversation."""
         self.hidden = 0
         """The conversations that stay out for a present one that does not continue them."""
@@ -53,6 +59,10 @@ class RestoredConversations:
         self._placed: dict[int, int] = {}
         """The agent's node for each of the backup's, so that forks cost no more than before."""
         self._collected = 0
+
+    def retain(self, *, held: bool, now_ms: int) -> None:
+        """Keep only the held conversations, or only the others."""
+        self.records = [each for each in self.records if is_held(each, now_ms) == held]
 
     def blocks(self, *, only_held: bool) -> tuple[KeyArray, list[int]]:
         """Return the keys and the lengths of the listed blocks."""
@@ -126,7 +136,7 @@ class RestoredConversations:
                 if present and not _continues(present, record):
                     self.hidden += 1
                 return
-            keeper.is_used = True
+            keeper.note_use()
             try:
                 is_added = await keeper.run(self._add, record, part)
             except OverQuotaError:

@@ -59,7 +59,7 @@ def _opened_duty(parts: BackupParts) -> SparingDuty:
     parts.agent.mirrored.each.append(duty.file)
     files.log.call_on_loss(duty.note_loss)
     catalogue = parts.keeper.ledger.catalogue
-    catalogue.on_loss = duty.note_loss
+    catalogue.call_on_loss(duty.note_loss)
     if files.log.losses or catalogue.losses:
         duty.note_loss()
     return duty
@@ -114,7 +114,7 @@ class Warden:
             if not request.tenant and "skipped_conversations" not in outcome.figures:
                 self._own.restored.add(outcome.backup)
                 if "outdated_conversations" not in outcome.figures:
-                    self.parts.keeper.ledger.catalogue.lost_changes = 0
+                    self.parts.keeper.ledger.catalogue.note_restore()
                 if not outcome.is_flawed:
                     self._flaws["blocks_discarded"] = self._flaws["restore_incomplete"] = ""
             return outcome

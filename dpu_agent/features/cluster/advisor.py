@@ -22,6 +22,7 @@ class Advisor:
     def __init__(
         self,
         edge: Edge,
+        *,
         meter: LoadMeter,
         kept_bytes: Callable[[], int],
         known: KnownMembers,
@@ -52,15 +53,14 @@ class Advisor:
         """Return the number of members that serve, and of those that are down."""
         known = self._known
         counted = counted_members(self._node.roster, known.counted, self._advice.members)
-        if counted != known.counted:
-            known.counted = counted
-            known.changed.set()
+        known.note_counted(counted)
         serving = len(self._serving())
         return serving, len(counted) - serving
 
     def _advise(self) -> None:
         node = self._node
-        node.membership.load = own = self._load()
+        own = self._load()
+        node.membership.tell_load(own)
         known = node.membership.loads | {node.mail.boot: own}
         loads = [known[each.boot] for each in self._serving() if each.boot in known]
         serving, down = self._advised_for = self._count()

@@ -33,7 +33,7 @@ class Commands:
     """Every command is executed in the end, whatever its search has come to."""
 
     def __init__(
-        self, edge: Edge, own: LocalBlocks, deletions: Deletions, copies: Copies, intake: Intake
+        self, edge: Edge, *, own: LocalBlocks, deletions: Deletions, copies: Copies, intake: Intake
     ) -> None:
         self._intake = intake
         self._edge, self._own, self._deletions, self._copies = edge, own, deletions, copies

@@ -18,6 +18,7 @@ from dpu_agent.features.cluster.counters import COUNTERS
 from dpu_agent.features.conversations.feature import Conversations
 from dpu_agent.tiers.ssd.nvme import readable_directories
 from kvlane.settings.key_file import read_keys
+from kvlane.verbs.transports import TCP
 from kvlane.warm_ups import CLUSTER, device_sets
 
 if TYPE_CHECKING:
@@ -80,22 +81,25 @@ class Cluster(Feature):
         self._is_open = False
 
     async def open(self) -> None:
+        from dpu_agent.features.cluster.fetching.data_connections import DataConnections
         from dpu_agent.features.cluster.fetching.rdma_path import RdmaPath
         from dpu_agent.features.cluster.member import ClusterMember, Outside
         from dpu_agent.features.cluster.replication.value_protocol import ReplicatedValues
         from dpu_agent.features.cluster.transport.etcd import EtcdClient
 
-        parts, resources = self.parts, self._resources
-        etcd, open_path = EtcdClient(parts.config().cluster), partial(RdmaPath, parts, resources)
-        outside = Outside(resources.sockets, resources.secrets, etcd, open_path)
-        self._member = ClusterMember(
-            parts,
-            outside,
-            keeper=parts.feature(Conversations).keeper,
-            values=parts.feature(ReplicatedValues),
+        parts = self.parts
+        resources = self._resources
+        outside = Outside(
+            sockets=resources.sockets,
+            secrets=resources.secrets,
+            etcd=EtcdClient(parts.config().cluster),
+            open_path=partial(RdmaPath, parts, resources),
+            take_data=DataConnections().take if TCP in resources.devices else None,
         )
+        keeper = parts.feature(Conversations).keeper
+        values = parts.feature(ReplicatedValues)
+        self._member = ClusterMember(parts, outside, keeper=keeper, values=values)
         self._is_open = True
-        self.parts.offload.on_unreadable = self._member.purge_elsewhere
 
     def services(self) -> Iterable[AddService]:
         from dpu_agent.features.cluster.service import add_service

@@ -42,6 +42,7 @@ class LiveSettings:
     def __init__(
         self,
         config: ClusterConfig,
+        *,
         edge: Edge,
         tenants: Tenants,
         stores: Sequence[BlockStore],
@@ -171,8 +172,7 @@ class LiveSettings:
             self._apply(self._named)
 
     def _save_soon(self) -> None:
-        self._known.etcd = EtcdSettings(self.revision, self._document, self._etcd_copies)
-        self._known.changed.set()
+        self._known.note_settings(EtcdSettings(self.revision, self._document, self._etcd_copies))
 
     def _choose_key(self) -> None:
         node = self._edge.node

@@ -43,14 +43,14 @@ from dpu_agent.features.cluster.replication.offers import Offers, OfferTerms
 from dpu_agent.features.cluster.replication.replicas import MemberReplicas
 from dpu_agent.features.cluster.replication.shares import Shares
 from dpu_agent.features.cluster.replication.value_protocol import MemberParts, ReplicatedValues
-from dpu_agent.features.cluster.transport.edge import Edge
+from dpu_agent.features.cluster.transport.edge import Edge, TakeData
 from dpu_agent.features.cluster.transport.etcd import Etcd
 from dpu_agent.features.cluster.transport.sockets import Secure, Sockets, endpoint_text
 from dpu_agent.features.conversations.keeper import Keeper
 from dpu_agent.features.conversations.order import Order
 from dpu_agent.security.guard import Guard
 from dpu_agent.tenants.sources import Sources
-from dpu_agent.tiers.ssd.nvme import readable_directories
+from dpu_agent.tiers.ssd.nvme import NvmeTier, readable_directories
 from kvlane.capsule import KeyArray
 from kvlane.cluster.fencing import GIVEN_UP_MS
 from kvlane.cluster.key_ring import KeyRing
@@ -87,6 +87,7 @@ class Outside(NamedTuple):
     etcd: Etcd
     """Is used only if the settings name a server."""
     open_path: Callable[[Edge], DataPath]
+    take_data: TakeData | None = None
 
 
 class ClusterMember:
@@ -95,50 +96,125 @@ class ClusterMember:
     def __init__(
         self, parts: AgentParts, outside: Outside, *, keeper: Keeper, values: ReplicatedValues
     ) -> None:
-        config, agent, tiers, sources = parts.config(), parts.agent, parts.tiers, parts.sources
         self._environment = parts.environment
-        self._config, self._agent, self._host = config, agent, outside.sockets.host
-        self._loop, self._keeper = asyncio.get_running_loop(), keeper
-        cluster, files = config.cluster, tiers.files
-        self.own = own = parts.blocks
-        self._files_id = (int.from_bytes(files.log_id[:8], "big") or 1) if files else 0
-        self._known = KnownMembers(config)
-        file = JournalFile(files.directories, self._files_id) if files else None
-        self.node = node = self._new_node(outside, self._saved_journal(file))
-        node.on_change, node.keeps, node.versions = self._note_member, own.keeps, own.versions
-        node.may_return = files.may_return if files else None
-        agent.mirrored.each += [self._known.file, file] if file else [self._known.file]
-        node.roster.hear(self._known.rumors, self._environment.now_ns())
-        secure = _secure_of(agent.guard)
-        self.edge = edge = Edge(node, outside.sockets, self._transfer, secure, parts.environment)
-        self._settings = LiveSettings(cluster, edge, config.tenant_table(), own.stores, self._known)
-        if files:
-            files.follow_replicas(lambda: node.settings.copies > 1)
-        self._announcer = announcer = BlockAnnouncer(edge, own)
-        self._etcd, self._path = outside.etcd, outside.open_path(edge)
-        self._intake = intake = Intake(
-            parts, edge=edge, path=self._path, are_values=values.are_values
-        )
-        offers = Offers(edge, own, intake, sources)
-        self._copies = copies = Copies(edge, own, offers, intake, announcer)
-        self._handover = Handover(edge, own, offers, copies, announcer)
-        self._shares, self.drain = Shares(edge, offers, self._handover), Drain(edge)
-        self.deletions = deletions = Deletions(edge, file, self._apply, self._drop_all)
-        deletions.on_late = copies.note_loss
-        self._values = values.join(MemberParts(edge, intake, copies, deletions, outside.etcd))
-        agent.replicas = MemberReplicas(edge=edge, own=own, intake=intake)
-        self._conversations = self._open_conversations(sources)
-        self._repairs = ConversationRepairs(
-            edge, keeper, self._conversations.copies, lambda: self._settings.are_current
-        )
-        self._purges = Purges(edge, agent.purge)
-        self._commands = Commands(edge, own, deletions, copies, intake)
-        self.advisor = Advisor(edge, agent.load, self._kept_bytes, self._known)
-        self.on_withholding: Callable[[], object] = lambda: None
-        self.count_sessions = agent.load.count_sessions
-        agent.await_admission = deletions.await_admission
+        self._config = parts.config()
+        self._agent = parts.agent
+        self._loop = asyncio.get_running_loop()
+        self._keeper = keeper
+        self._host = outside.sockets.host
+        self._etcd = outside.etcd
+        self.own = parts.blocks
+        self.count_sessions = parts.agent.load.count_sessions
+        self._withholding_watchers: list[Callable[[], object]] = []
         self._base_stamp = 0
+        file = self._open_node(parts, outside)
+        self._open_transport(parts, outside)
+        self._open_replication(parts, file, values)
+        self._open_conversations(parts.sources)
+        edge = self.edge
+        self._purges = Purges(edge, parts.agent.purge)
+        self._commands = Commands(
+            edge, own=self.own, deletions=self.deletions, copies=self._copies, intake=self._intake
+        )
+        self.advisor = Advisor(
+            edge, meter=parts.agent.load, kept_bytes=self._kept_bytes, known=self._known
+        )
+        parts.offload.watch_unreadable(self.purge_elsewhere)
         self._stamp_unstamped()
+
+    def _open_node(self, parts: AgentParts, outside: Outside) -> JournalFile | None:
+        files = parts.files
+        self._files_id = (int.from_bytes(files.log_id[:8], "big") or 1) if files else 0
+        self._known = KnownMembers(self._config)
+        file = JournalFile(files.directories, self._files_id) if files else None
+        self.node = self._new_node(outside, self._saved_journal(file), files)
+        parts.agent.mirrored.each.extend([self._known.file, file] if file else [self._known.file])
+        self.node.roster.hear(self._known.rumors, self._environment.now_ns())
+        return file
+
+    def _open_transport(self, parts: AgentParts, outside: Outside) -> None:
+        self.edge = Edge(
+            self.node,
+            sockets=outside.sockets,
+            transfer=self._transfer,
+            secure=_secure_of(parts.agent.guard),
+            take_data=outside.take_data,
+            environment=parts.environment,
+        )
+        self._settings = LiveSettings(
+            self._config.cluster,
+            edge=self.edge,
+            tenants=self._config.tenant_table(),
+            stores=self.own.stores,
+            known=self._known,
+        )
+        if parts.files:
+            parts.files.follow_replicas(lambda: self.node.settings.copies > 1)
+        self._announcer = BlockAnnouncer(self.edge, self.own)
+        self._path = outside.open_path(self.edge)
+
+    def _open_replication(
+        self, parts: AgentParts, file: JournalFile | None, values: ReplicatedValues
+    ) -> None:
+        edge = self.edge
+        own = self.own
+        self._intake = Intake(parts, edge=edge, path=self._path, are_values=values.are_values)
+        offers = Offers(edge, own=own, intake=self._intake, sources=parts.sources)
+        self._copies = Copies(
+            edge, own=own, offers=offers, intake=self._intake, announcer=self._announcer
+        )
+        self._handover = Handover(
+            edge, own=own, offers=offers, copies=self._copies, announcer=self._announcer
+        )
+        self._shares = Shares(edge, offers=offers, handover=self._handover)
+        self.drain = Drain(edge)
+        self.deletions = Deletions(
+            edge,
+            file=file,
+            apply=self._apply,
+            drop_all=self._drop_all,
+            on_late=self._copies.note_loss,
+        )
+        self._values = values.join(
+            MemberParts(edge, self._intake, self._copies, self.deletions, self._etcd)
+        )
+        parts.agent.join(
+            replicas=MemberReplicas(edge=edge, own=own, intake=self._intake),
+            await_admission=self.deletions.await_admission,
+        )
+
+    def _open_conversations(self, sources: Sources) -> None:
+        cluster = self._config.cluster
+        copies = ConversationCopies(
+            self.edge,
+            keeper=self._keeper,
+            intake=self._intake,
+            sources=sources,
+            heads=Heads(cluster, self._etcd, self.node.roster) if cluster.etcd else None,
+            replicas=self._agent.replicas,
+            on_untold_loss=self._copies.note_loss,
+        )
+        self._conversations = ConversationMembers(
+            self.edge,
+            keeper=self._keeper,
+            copies=copies,
+            deletions=self.deletions,
+            sources=sources,
+            is_etcd_up=lambda: self._settings.has_etcd,
+        )
+        self._repairs = ConversationRepairs(
+            self.edge,
+            keeper=self._keeper,
+            copies=copies,
+            are_settings_current=lambda: self._settings.are_current,
+        )
+        self._keeper.join(
+            self._conversations,
+            now_ms=self._now_ms,
+            order=Order(self.node.clock, self.node.journal),
+            commits_alone=lambda: not copies.are_wanted,
+            has_original=copies.has_original,
+        )
 
     def _saved_journal(self, file: JournalFile | None) -> list[Journal]:
         saved = file.read(readable_directories(self._config.nvme).split(":")) if file else []
@@ -147,19 +223,6 @@ class ClusterMember:
         if not saved and self.own.highest_stamp:  # a restore has brought blocks of a cluster
             return [Journal(restored_stamp=self.own.highest_stamp)]
         return saved
-
-    def _open_conversations(self, sources: Sources) -> ConversationMembers:
-        cluster, keeper, node = self._config.cluster, self._keeper, self.node
-        heads = Heads(cluster, self._etcd, node.roster) if cluster.etcd else None
-        copies = ConversationCopies(self.edge, keeper, self._intake, sources, heads)
-        copies.on_untold_loss = self._copies.note_loss
-        copies.replicas = self._agent.replicas
-        members = ConversationMembers(self.edge, keeper, copies, self.deletions, sources)
-        members.agreement.is_etcd_up = lambda: self._settings.has_etcd
-        keeper.members, keeper.now_ms = members, self._now_ms
-        keeper.ledger.order = Order(node.clock, node.journal)
-        keeper.ledger.commits_alone = lambda: not copies.are_wanted
-        return members
 
     def _now_ms(self) -> int:
         """A wrong wall clock must not end conversations, which have copies elsewhere."""
@@ -177,7 +240,7 @@ class ClusterMember:
         await self._conversations.copies.remove_all_ended()
         await self._conversations.compare_first()
 
-    def _new_node(self, outside: Outside, saved: Sequence[Journal]) -> Node:
+    def _new_node(self, outside: Outside, saved: Sequence[Journal], files: NvmeTier | None) -> Node:
         cluster, events = self._config.cluster, self._config.events
         me = Member(
             address=endpoint_text(self._host, outside.sockets.tcp.getsockname()[1]),
@@ -199,11 +262,26 @@ class ClusterMember:
             raise ConfigError("the endpoints of events are too long for gossip; shorten them")
         me.machine = zlib.crc32(os.fsencode(self._environment.host_name())) or 1
         random = self._environment.random
-        ring, timing = KeyRing(outside.secrets, random), TIMINGS[cluster.network]
-        parts = ring, timing, cluster.seeds, self.own.exist, Random(random.getrandbits(128))
-        clock = StampClock(now_ns := self._environment.now_ns, self._environment.wall_ms)
+        ring = KeyRing(outside.secrets, random)
+        rng = Random(random.getrandbits(128))
+        clock = StampClock(self._environment.now_ns, self._environment.wall_ms)
         clock.hear(self.own.highest_stamp)
-        return Node(me, *parts, now_ns(), cluster=cluster.name, saved=saved, clock=clock)
+        return Node(
+            me,
+            ring,
+            TIMINGS[cluster.network],
+            cluster.seeds,
+            self.own.exist,
+            rng,
+            self._environment.now_ns(),
+            cluster=cluster.name,
+            saved=saved,
+            clock=clock,
+            on_change=self._note_member,
+            keeps=self.own.keeps,
+            may_return=files.may_return if files else None,
+            versions=self.own.versions,
+        )
 
     def _reachable(self, endpoint: str) -> str:
         """An endpoint with the advertised host in the place of a wildcard."""
@@ -214,7 +292,7 @@ class ClusterMember:
         edge = self.edge
         self.node.roster.announce(self._environment.now_ns(), control=self._reachable(control))
         if await self.deletions.save():
-            self._known.journal_of = self._files_id
+            self._known.note_journal(self._files_id)
         await edge.start()
         await self._path.start(self._defer)
         for name, loop in self._loops().items():
@@ -421,14 +499,21 @@ class ClusterMember:
         if is_new and new.member.started_ms > self.node.roster.me.member.started_ms:
             self._shares.welcome(new)
 
+    def watch_withholding(self, watcher: Callable[[], object]) -> None:
+        """Call a function whenever the member stops serving, and now if it does not serve."""
+        self._withholding_watchers.append(watcher)
+        if not self.deletions.serves.is_set():
+            watcher()
+
     def _withhold(self) -> None:
         """Stop serving, because the cluster has forgotten this member while it ran."""
         self.deletions.serves.clear()
-        self._announcer.is_withdrawn = True
+        self._announcer.note_withdrawal()
         self._path.end_sessions()
         reason = "the cluster has forgotten this agent, which withholds its blocks"
         self.edge.spawn(self._agent.close_sessions(reason))
-        self.on_withholding()
+        for watcher in self._withholding_watchers:
+            watcher()
 
     async def _apply(self, deletions: Sequence[Deletion]) -> Statuses:
         """Delete what is older than these deletions; return the statuses of all their keys."""

@@ -28,11 +28,8 @@ from kvlane.settings.config import render
 def add_service(member: ClusterMember, server: grpc.aio.Server, agent: AgentService) -> str:
     """Serve a member's API beside the agent's, and return the service's name."""
     service = ClusterService(member, agent.drain)
-    agent.on_cancelled_drain = member.cancel_drain
-    agent.is_member = True
-    member.on_withholding = lambda: member.edge.spawn(_withhold(member, agent))
-    if not member.deletions.serves.is_set():
-        member.on_withholding()
+    agent.join(on_cancelled_drain=member.cancel_drain)
+    member.watch_withholding(lambda: member.edge.spawn(_withhold(member, agent)))
     cluster_pb2_grpc.add_ClusterServiceServicer_to_server(service, server)  # type: ignore[no-untyped-call]
     return str(messages.DESCRIPTOR.services_by_name["ClusterService"].full_name)
 

@@ -180,6 +180,14 @@ class Catalogue:
             self._note_damage(error)
         return 0
 
+    def call_on_loss(self, on_loss: Callable[[], None]) -> None:
+        """Have ``on_loss`` called from now on."""
+        self.on_loss = on_loss
+
+    def note_restore(self) -> None:
+        """Note that a restore has made up for the lost changes."""
+        self.lost_changes = 0
+
     def causes(self) -> dict[str, str]:
         """Return the present conditions. Any thread may ask."""
         causes = {"conversations_damaged": self.damage} if self.damage else {}

@@ -72,6 +72,10 @@ class Collection:
         self._leaving = b""
         """The id of the copy that the last step has crowded out."""
 
+    def join(self, *, has_original: Callable[[ConversationRecord], bool]) -> None:
+        """Ask a cluster from now on before a copy is displaced."""
+        self.has_original = has_original
+
     def would_displace(self, record: ConversationRecord) -> bool:
         """Return whether a copy of this record belongs elsewhere.
 

@@ -40,9 +40,13 @@ class Conversations(Feature):
 
     def __init__(self, parts: AgentParts) -> None:
         super().__init__(parts)
-        self.keeper = Keeper(parts.config(), parts.blocks, parts.environment)
-        if parts.offload.key_directory is not None:
-            self.keeper.ledger.destroyed_ids = parts.offload.key_directory.destroyed_ids
+        keys = parts.offload.key_directory
+        self.keeper = Keeper(
+            parts.config(),
+            parts.blocks,
+            parts.environment,
+            destroyed_ids=keys.destroyed_ids if keys is not None else frozenset,
+        )
         self._service = ConversationService(parts.agent, self.keeper, parts.fairness)
 
     def services(self) -> Iterable[AddService]:

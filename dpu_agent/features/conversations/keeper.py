@@ -33,6 +33,7 @@ from dpu_agent.features.conversations.ledger import (
 )
 from dpu_agent.features.conversations.members import Members, out_of_reach, unconfirmed_drop
 from dpu_agent.features.conversations.opening import open_catalogue
+from dpu_agent.features.conversations.order import Order
 from dpu_agent.features.conversations.tree import StoredBlock
 from dpu_agent.features.conversations.windows import Windows, split_by_window
 from dpu_agent.tiers.lower_tier import key_rows
@@ -67,7 +68,14 @@ def keys_of(blocks: Sequence[StoredBlock]) -> KeyArray:
 class Keeper:
     """Serves the conversations that are here, and brings others here for their writers."""
 
-    def __init__(self, config: AgentConfig, blocks: LocalBlocks, environment: Environment) -> None:
+    def __init__(
+        self,
+        config: AgentConfig,
+        blocks: LocalBlocks,
+        environment: Environment,
+        *,
+        destroyed_ids: Callable[[], frozenset[bytes]],
+    ) -> None:
         """Raise ``StorageError`` if the catalogue is unusable."""
         self.blocks, self.members = blocks, Members()
         self.now_ms, self._random = environment.wall_ms, environment.random
@@ -75,8 +83,14 @@ class Keeper:
         holds = Holds(lowest, (files or lowest.shape).capacity_bytes, config)
         drafts = Drafts(holds, files.cold_keys if files else Counter())
         catalogue = open_catalogue(files.log if files else None, environment)
-        self.ledger = Ledger(catalogue, holds, drafts, config.conversations)
-        self.ledger.tier_bytes = files.capacity_bytes if files else 0
+        self.ledger = Ledger(
+            catalogue,
+            holds,
+            drafts,
+            config.conversations,
+            tier_bytes=files.capacity_bytes if files else 0,
+            destroyed_ids=destroyed_ids,
+        )
         self.collection = Collection(self.ledger, self.blocks.discard)
         self._windows = Windows(self.ledger.tree)
         self._thread = environment.threads(1, "kvlane-conversations")
@@ -85,6 +99,25 @@ class Keeper:
         """By a tenant's name, the function that is told of its blocks outside a window."""
         self.is_used = catalogue.has_file
         """Until a conversation may exist, collection wakes no thread."""
+
+    def join(
+        self,
+        members: Members,
+        *,
+        now_ms: Callable[[], int],
+        order: Order,
+        commits_alone: Callable[[], bool],
+        has_original: Callable[[ConversationRecord], bool],
+    ) -> None:
+        """Keep conversations with other members from now on. A restore at the start comes first."""
+        self.members = members
+        self.now_ms = now_ms
+        self.ledger.join(order, commits_alone=commits_alone)
+        self.collection.join(has_original=has_original)
+
+    def note_use(self) -> None:
+        """Note that a conversation may exist from now on."""
+        self.is_used = True
 
     def close(self) -> None:
         """Wait for the ledger, and close it. The tiers must still be open."""
@@ -106,7 +139,7 @@ class Keeper:
 
     async def reconfigure(self, config: AgentConfig) -> None:
         """Apply reloaded limits."""
-        self.ledger.config = config.conversations
+        self.ledger.reconfigure(config.conversations)
         await self.run(self.ledger.holds.reconfigure, config)
 
     def shown(self, record: ConversationRecord) -> Conversation:

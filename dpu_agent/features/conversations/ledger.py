@@ -85,14 +85,21 @@ class Ledger:
     """Methods change the records that they are given, which are void after an exception."""
 
     def __init__(
-        self, catalogue: Catalogue, holds: Holds, drafts: Drafts, config: ConversationsConfig
+        self,
+        catalogue: Catalogue,
+        holds: Holds,
+        drafts: Drafts,
+        config: ConversationsConfig,
+        *,
+        tier_bytes: int,
+        destroyed_ids: Callable[[], frozenset[bytes]],
     ) -> None:
         """Put the catalogue's holds in force."""
         self.catalogue, self.holds, self.drafts, self.config = catalogue, holds, drafts, config
         self.tree = Tree(catalogue)
-        self.tier_bytes = 0
+        self.tier_bytes = tier_bytes
         """The capacity of the nvme tier."""
-        self.destroyed_ids: Callable[[], frozenset[bytes]] = frozenset
+        self.destroyed_ids = destroyed_ids
         """Gives the ids of the destroyed data keys."""
         self.order: Order | None = None
         """An agent that works alone has none."""
@@ -109,6 +116,15 @@ class Ledger:
                 for root, rows in groupby(page, itemgetter(0)):
                     holds.change(names[root], [row[1:] for row in rows], 1)
             self.list_rivals()
+
+    def join(self, order: Order, *, commits_alone: Callable[[], bool]) -> None:
+        """Follow a cluster's order from now on."""
+        self.order = order
+        self.commits_alone = commits_alone
+
+    def reconfigure(self, config: ConversationsConfig) -> None:
+        """Use other limits."""
+        self.config = config
 
     def list_rivals(self) -> None:
         """Bring ``rivals`` up to date."""

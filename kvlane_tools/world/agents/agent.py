@@ -109,6 +109,10 @@ class _Core:
         self.purge: Any = None
         self.replicas, self.session_ends = Replicas(), 0
 
+    def join(self, *, replicas: Replicas, await_admission: object) -> None:  # noqa: ARG002
+        """Take the member's replicas; ``serves`` is the gate here."""
+        self.replicas = replicas
+
     async def end_sessions(self, _reason: str) -> None:
         """Leave the running calls without an answer; ``serves`` keeps new ones out."""
         self.session_ends += 1
@@ -200,7 +204,6 @@ class SimulatedAgent:
         etcd = EtcdConnection(self._site.etcd, self.loop.host, self._rng)
         outside = Outside(Sockets(port, port, self.loop.host), secrets, etcd, self._open_path)
         self.member = ClusterMember(self.parts, outside, keeper=self.keeper, values=self.values)
-        self.parts.offload.on_unreadable = self.member.purge_elsewhere
         self.conversations = _Calls(self)
         if self.has_nvmeof:
             self.nvme = SimulatedTarget(self.parts, self.lane, self.session(NAMESPACE), self.values)
@@ -214,12 +217,13 @@ class SimulatedAgent:
         tiers = self._open_tiers(sources)
         blocks = LocalBlocks(tiers, sources, environment.now_ns)
         offload = Offload(config.offload, config.nvme.directories)
-        self.keeper = Keeper(config, blocks, environment)
+        keys = offload.key_directory
+        destroyed_ids = keys.destroyed_ids if keys is not None else frozenset
+        self.keeper = Keeper(config, blocks, environment, destroyed_ids=destroyed_ids)
         self._undo.callback(self.keeper.close)
         self._watch_commits(self.keeper.ledger.catalogue)
         if offload.key_directory is not None:
             self._core.purge = FramePurge(offload.key_directory, blocks).purge
-            self.keeper.ledger.destroyed_ids = offload.key_directory.destroyed_ids
         parts = _Parts(
             agent=cast(Any, self._core),
             tiers=tiers,

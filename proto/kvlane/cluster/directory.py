@@ -92,6 +92,10 @@ class Directory:
         """True while some holder has more entries to send. Any thread may call."""
         return bool(self._partial)
 
+    def watch_holders(self, on_holders: Callable[[], None]) -> None:
+        """Have ``on_holders`` called from now on."""
+        self.on_holders = on_holders
+
     def holders(self, fingerprints: Words, asker: Rumor, most: int) -> tuple[list[int], list[int]]:
         """Positions of fingerprints, and the boot number of another holder for each."""
         found = self.table.find(fingerprints, self._costs(asker), most)

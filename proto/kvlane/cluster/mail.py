@@ -51,6 +51,12 @@ class Mail:
         sealed = self.seal(packet, len(addresses))
         self.datagrams += [(address, sealed) for address in addresses]
 
+    def take_datagrams(self) -> list[tuple[str, bytes]]:
+        """Return the queued datagrams, and empty the queue."""
+        queued = self.datagrams
+        self.datagrams = []
+        return queued
+
     def open(self, sealed: bytes) -> Packet:
         """The packet inside a seal; ``ProtocolError`` when no member has sent it."""
         try:

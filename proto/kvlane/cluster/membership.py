@@ -65,6 +65,10 @@ class Membership:
             "nack": self._on_nack,
         }
 
+    def tell_load(self, load: Load) -> None:
+        """Have pings and their acks carry this load."""
+        self.load = load
+
     def due_at(self) -> int:
         """The time of the next ``tick``."""
         return min(

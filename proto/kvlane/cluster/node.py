@@ -69,7 +69,7 @@ _OTHER_ZONE, _SUSPECTED = 100, 1000
 class Node:
     """Membership, directory and searches of one agent."""
 
-    def __init__(  # noqa: PLR0913 - the last three are optional keywords
+    def __init__(  # noqa: PLR0913 - most are optional keywords
         self,
         me: Member,
         ring: KeyRing,
@@ -82,6 +82,10 @@ class Node:
         cluster: str = "",
         saved: Sequence[Journal] = (),
         clock: StampClock | None = None,
+        on_change: Callable[[Rumor | None, Rumor], None] = lambda _old, _new: None,
+        keeps: Callable[[KeyArray], NDArray[np.bool_]] | None = None,
+        may_return: Callable[[KeyArray], NDArray[np.bool_]] | None = None,
+        versions: Callable[[KeyArray], Versions] | None = None,
     ) -> None:
         """``exist(keys)`` gives the ``KeyStatus`` of each key in the agent's own tiers. ``cluster``
         is the cluster's name, and ``saved`` the journal of deletions as the files have it."""
@@ -91,8 +95,7 @@ class Node:
         self.journal = DeletionJournal(me, saved, now, self.clock)
         self.repairs = RepairSchedule(now)
         me.withholds = not self.journal.is_current
-        self.roster = Roster(me, timing)
-        self.roster.forgotten_runs = self.journal.forgotten_runs
+        self.roster = Roster(me, timing, forgotten_runs=self.journal.forgotten_runs)
         self.stops = WitnessedStops()
         self.inquiries = Inquiries(self.roster, self.journal, rng, now)
         self.membership = Membership(self.roster, self.mail, timing, seeds, rng, now)
@@ -102,13 +105,13 @@ class Node:
             self.roster, self.mail, lambda: self.around().placement, rng, timing.spread_ns
         )
         self.requests = Requests(self.mail)
-        self.on_change: Callable[[Rumor | None, Rumor], None] = lambda _old, _new: None
+        self.on_change = on_change
         self.on_placement: Callable[[], None] = lambda: None
-        self.keeps: Callable[[KeyArray], NDArray[np.bool_]] | None = None
+        self.keeps = keeps
         """Says which blocks the agent's files have as persistent."""
-        self.may_return: Callable[[KeyArray], NDArray[np.bool_]] | None = None
+        self.may_return = may_return
         """Says which blocks the agent's files would have after a crash."""
-        self.versions: Callable[[KeyArray], Versions] | None = None
+        self.versions = versions
         """Gives the version of each of the agent's blocks."""
         self._exist = exist
         self.seeds = Seeds(seeds, me.address, now)
@@ -123,6 +126,15 @@ class Node:
         for part in (self.membership, self.directory, self.publisher, self.requests):
             self._handlers.update(part.handlers.items())
 
+    def watch_directory(
+        self, *, on_holders: Callable[[], None], on_rebuild: Callable[[], None]
+    ) -> None:
+        """Tell of each change of the placement or the holders, and of each new table in memory."""
+        self.on_placement = on_holders
+        self.directory.watch_holders(on_holders)
+        self.directory.table.watch_rebuilds(on_rebuild)
+        self.publisher.held.watch_rebuilds(on_rebuild)
+
     def due_at(self) -> int:
         """The time of the next ``tick``."""
         parts = (self.directory.due_at, self.publisher.due_at, self.requests.due_at)
@@ -132,7 +144,7 @@ class Node:
         """Do what is due."""
         self.membership.tick(now)
         if self.needs_all_seeds and self.roster.peers:  # while it is alone, the membership calls
-            self.mail.exchanges += self.seeds.due_calls(now)
+            self.mail.exchanges.extend(self.seeds.due_calls(now))
         self.requests.note_time(now)
         self._take_changes(now)
         for part in (self.directory, self.publisher, self.requests):
@@ -159,8 +171,7 @@ class Node:
     def take_datagrams(self, now: int) -> list[tuple[str, bytes]]:
         """The datagrams for other members; those to this one are delivered here."""
         outgoing = []
-        while self.mail.datagrams:
-            queued, self.mail.datagrams = self.mail.datagrams, []
+        while queued := self.mail.take_datagrams():
             for datagram in queued:
                 if datagram[0] == self.mail.address:
                     self.receive(datagram[1], now)
@@ -182,7 +193,7 @@ class Node:
             self.journal.fencing.end_founding()
         self.roster.merge(packet.rumors, now)
         if was_alone:  # the others know each other already
-            self.roster.unsent = {self.mail.address: [0, self.roster.me.raw]}
+            self.roster.gossip_only_self()
         self._take_changes(now)
 
     def configure(self, settings: SharedSettings, now: int) -> None:
@@ -467,8 +478,7 @@ class Node:
     def _take_changes(self, now: int) -> None:
         if not self.seeds.unmet and len(self.roster.members) >= max(2, self.settings.copies):
             self.journal.fencing.end_founding()
-        changes, self.roster.changes = self.roster.changes, []
-        for old, new in changes:
+        for old, new in self.roster.take_changes():
             self.stops.note_member(old, new)
             if old is None or _role_of(old) != _role_of(new):
                 self._note_placement(now)

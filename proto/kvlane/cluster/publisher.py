@@ -322,8 +322,8 @@ class Publisher:
         """Return the outbox of a run that counts, and give it a turn."""
         if run not in self._outboxes:
             home = self._homes[run]
-            self._outboxes[run] = Outbox(home, run, self._mail)
-            self._outboxes[run].replaces_run = home.address in self._told
+            is_told = home.address in self._told
+            self._outboxes[run] = Outbox(home, run, self._mail, replaces_run=is_told)
         return self._busy.setdefault(run, self._outboxes[run])
 
     def _mark_partial(self, run: int, now: int) -> None:

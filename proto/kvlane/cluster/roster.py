@@ -130,7 +130,13 @@ class _Suspicion:
 class Roster:
     """One node's list of members."""
 
-    def __init__(self, me: Member, timing: Timing) -> None:
+    def __init__(
+        self,
+        me: Member,
+        timing: Timing,
+        *,
+        forgotten_runs: Mapping[int, gossip_pb2.ForgottenRun] | None = None,
+    ) -> None:
         self.me = rumor_of(me).but(state=ALIVE)
         self.members = {self.me.address: self.me}
         self.by_boot = {self.me.boot: self.me}
@@ -145,7 +151,7 @@ class Roster:
         """Each change as (old, new), until the node takes the list."""
         self.farewells: list[Rumor] = []
         """The rumors that may give this member up, until the node takes the list."""
-        self.forgotten_runs: Mapping[int, gossip_pb2.ForgottenRun] = {}
+        self.forgotten_runs = {} if forgotten_runs is None else forgotten_runs
         """The journal's, by boot number."""
         self.unsent: dict[str, list[Any]] = {}
         """[transmissions so far, rumor's bytes] by the member's address."""
@@ -326,6 +332,16 @@ class Roster:
                     self.write_off(address, now)
             elif now - since > FORGET_NS:
                 del self.gone[address], self.members[address]
+
+    def take_changes(self) -> list[tuple[Rumor | None, Rumor]]:
+        """Return the changes since the last call."""
+        changes = self.changes
+        self.changes = []
+        return changes
+
+    def gossip_only_self(self) -> None:
+        """Drop all unsent rumors but this member's own."""
+        self.unsent = {self.me.address: [0, self.me.raw]}
 
     def take_rumors(self, transmissions: int, room: int = MAX_BODY_BYTES) -> list[bytes]:
         """The rumors for one packet, those sent least often first; count ``transmissions``."""

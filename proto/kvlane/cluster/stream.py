@@ -27,11 +27,11 @@ class Outbox:
     Places in the run count the bytes of its records.
     """
 
-    def __init__(self, home: Rumor, run: int, mail: Mail) -> None:
+    def __init__(self, home: Rumor, run: int, mail: Mail, *, replaces_run: bool = False) -> None:
         self.home, self.run, self._mail = home, run, mail
         self.backlog = bytearray()
         self.acknowledged = 0
-        self.replaces_run = False
+        self.replaces_run = replaces_run
         """True if the home may have entries of a former run until it takes the first batch."""
         self._backlog_since = 0
         self._flying: deque[_Batch] = deque()

@@ -50,6 +50,10 @@ class EntryTable:
         self.on_rebuild: Callable[[], None] = lambda: None
         self.clear()
 
+    def watch_rebuilds(self, on_rebuild: Callable[[], None]) -> None:
+        """Call a function whenever earlier views have become void."""
+        self.on_rebuild = on_rebuild
+
     def clear(self) -> None:
         """Remove all entries."""
         self._rows = np.zeros((1, SHARD_WORDS), np.int64)

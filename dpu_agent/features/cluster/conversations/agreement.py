@@ -62,15 +62,17 @@ class Agreement:
     def __init__(
         self,
         edge: Edge,
+        *,
         keeper: Keeper,
         copies: ConversationCopies,
         deletions: Deletions,
         survey: Callable[[bytes], Awaitable[Survey]],
+        is_etcd_up: Callable[[], bool],
     ) -> None:
         self._edge, self._keeper, self._copies, self._survey = edge, keeper, copies, survey
         self._deletions, self._heads = deletions, copies.heads
         self._roster, self._address = edge.node.roster, edge.node.mail.address
-        self.is_etcd_up: Callable[[], bool] = lambda: True
+        self._is_etcd_up = is_etcd_up
         self._dead_heads: dict[bytes, set[bytes]] = {}
         """The stamps of removed conversations, whose heads etcd may still have."""
         self._tombstones: dict[bytes, bytes] = {}
@@ -78,7 +80,7 @@ class Agreement:
         self._tombstones_until_s = 0.0
         self._ended_heads: dict[bytes, set[bytes]] = {}
         """Dead heads that the deleting member removes, unless it fails first."""
-        copies.on_ended = self._note_ended
+        copies.watch_ended(self._note_ended)
 
     # Commits
 
@@ -217,7 +219,7 @@ class Agreement:
     async def unknown_writers(self, conversation: bytes) -> list[str]:
         """Return the member that etcd names for a conversation, if this one has not met it."""
         head = Head()
-        if self._heads is not None and self.is_etcd_up():
+        if self._heads is not None and self._is_etcd_up():
             with contextlib.suppress(ConversationUnavailableError):
                 head = await self._head_of(self._heads, conversation)
         # A member that has met no other may stand in for a former one at its own address.
@@ -237,7 +239,7 @@ class Agreement:
         if await self._keeper.load(conversation) is None:
             return None
         head = None
-        if self.is_etcd_up():
+        if self._is_etcd_up():
             with contextlib.suppress(ConversationUnavailableError):
                 head = await self._head_of(heads, conversation)
         if (record := await self._keeper.load(conversation)) is None:  # it is as new as the head
@@ -280,7 +282,7 @@ class Agreement:
         if node.awaits_seed and self._copies.are_wanted:
             raise _without_cluster("the drop is refused")
         self._require_final(record, self._unheard(()), len(node.around().copies.members))
-        if self._heads is not None and self.is_etcd_up():
+        if self._heads is not None and self._is_etcd_up():
             with contextlib.suppress(ConversationUnavailableError):  # it may be of a newer side
                 head = await self._heads.get(conversation)
                 record.heads.extend([head.stamp] if head.revision and not head.dropped_at else [])

@@ -57,19 +57,34 @@ class ConversationCopies:
     """Lives on the agent's loop."""
 
     def __init__(
-        self, edge: Edge, keeper: Keeper, intake: Intake, sources: Sources, heads: Heads | None
+        self,
+        edge: Edge,
+        *,
+        keeper: Keeper,
+        intake: Intake,
+        sources: Sources,
+        heads: Heads | None,
+        replicas: Replicas,
+        on_untold_loss: Callable[[], None],
     ) -> None:
-        self._edge, self._keeper, self._intake, self._sources = edge, keeper, intake, sources
-        self._node, self._ledger, self.heads = edge.node, keeper.ledger, heads
+        self._edge = edge
+        self._node = edge.node
+        self._keeper = keeper
+        self._ledger = keeper.ledger
+        self._intake = intake
+        self._sources = sources
+        self.heads = heads
+        self._replicas = replicas
+        self.on_untold_loss = on_untold_loss
+        """Is called when a copy is displaced, and its conversation's member does not answer."""
         self.uncompared: set[str] = set()
         """The members that may have a second side of a conversation that is here."""
-        self.replicas = Replicas()
         self._used: dict[bytes, None] = {}
-        keeper.collection.has_original = self._has_original
-        self.on_ended: Callable[[Sequence[ConversationRecord]], None] = lambda _records: None
-        """Is told of the records that deletions have removed."""
-        self.on_untold_loss: Callable[[], None] = lambda: None
-        """Is called when a copy is displaced, and its conversation's member does not answer."""
+        self._watchers: list[Callable[[Sequence[ConversationRecord]], None]] = []
+
+    def watch_ended(self, watcher: Callable[[Sequence[ConversationRecord]], None]) -> None:
+        """Tell a function of the records that deletions remove."""
+        self._watchers.append(watcher)
 
     @property
     def are_wanted(self) -> bool:
@@ -233,14 +248,14 @@ class ConversationCopies:
             if not parcel.HasField("shared_blocks"):  # the copy here has commits of its own
                 self._node.repairs.ask(self._edge.now_ns())
             return False
-        keeper.is_used = True
+        keeper.note_use()
         async with self.blocks_of(parcel, sender):
             copy = await keeper.run(parcels.keep_copy, self._ledger, parcel)
         if copy is not None and unseen_leases(parcel.record, copy):
             self._node.repairs.ask(self._edge.now_ns())
         return copy is not None
 
-    def _has_original(self, copy: ConversationRecord) -> bool:
+    def has_original(self, copy: ConversationRecord) -> bool:
         """Return whether the member that has sent a copy serves. Any thread may call."""
         present = list(self._node.roster.by_boot.values())
         return copy.sender in {0, *(each.identity for each in present if not each.member.withholds)}
@@ -347,7 +362,9 @@ class ConversationCopies:
             return ended
 
         if drops:
-            self.on_ended(await self._keeper.run(remove))
+            ended = await self._keeper.run(remove)
+            for watcher in self._watchers:
+                watcher(ended)
 
     async def remove_all_ended(self) -> None:
         """Remove all that the journal's deletions have ended, since the catalogue may be older."""
@@ -454,7 +471,7 @@ class ConversationCopies:
         names = [held[row][1] for row in lost.tolist()]
         owners = np.array([*map(self._sources.owner_of_name, names)], np.int64)
         are_persistent = np.zeros(len(lost), np.bool_)
-        return await self.replicas.rescue(keys[lost], owners, are_persistent, discarding)
+        return await self._replicas.rescue(keys[lost], owners, are_persistent, discarding)
 
     async def settle(
         self, ours: ConversationRecord, theirs: ConversationRecord, *, is_first: bool

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 
 from dpu_agent.features.cluster.conversations.agreement import UNMET, Agreement, Survey
 from dpu_agent.features.cluster.conversations.calls import (
@@ -65,18 +65,27 @@ class ConversationMembers(Members):
     def __init__(
         self,
         edge: Edge,
+        *,
         keeper: Keeper,
         copies: ConversationCopies,
         deletions: Deletions,
         sources: Sources,
+        is_etcd_up: Callable[[], bool],
     ) -> None:
         super().__init__()
         self._edge, self._keeper, self._sources = edge, keeper, sources
         self._roster, self.address = edge.node.roster, edge.node.mail.address
         self.copies, self.uncompared = copies, copies.uncompared
         self._deletions = deletions
-        self.agreement = Agreement(edge, keeper, copies, deletions, self._survey)
-        edge.handlers["conversation"] = self._on_call
+        self.agreement = Agreement(
+            edge,
+            keeper=keeper,
+            copies=copies,
+            deletions=deletions,
+            survey=self._survey,
+            is_etcd_up=is_etcd_up,
+        )
+        edge.serve("conversation", self._on_call)
 
     def causes(self) -> dict[str, str]:
         """Return the present conditions."""

@@ -34,6 +34,7 @@ class ConversationRepairs:
     def __init__(
         self,
         edge: Edge,
+        *,
         keeper: Keeper,
         copies: ConversationCopies,
         are_settings_current: Callable[[], bool],

@@ -29,13 +29,13 @@ class BlockAnnouncer:
         self._looked_at = self._edge.now_ns()
         self._crowded_since: dict[tuple[int, int], int] = {}
         """The time at which each of the publisher's ``crowded_positions`` was first seen."""
-        self.is_withdrawn = False
+        self._is_withdrawn = False
         """True if the node has withdrawn all blocks, so that the next look announces them anew."""
         self._node.publisher.note_announcing(self._looked_at, is_announcing=True)
 
     def lag_ns(self, now: int) -> int:
         """The age of the oldest change that some home lacks."""
-        is_behind = self._blocks.has_changed or self.is_withdrawn or self._turn.locked()
+        is_behind = self._blocks.has_changed or self._is_withdrawn or self._turn.locked()
         is_behind &= not self._node.roster.me.member.withholds
         return max(self._node.publisher.lag_ns(now), now - self._looked_at if is_behind else 0)
 
@@ -43,7 +43,7 @@ class BlockAnnouncer:
         """Announce for ever."""
         while True:
             begin_s = self._edge.now_s()
-            if self._blocks.has_changed or self.is_withdrawn:
+            if self._blocks.has_changed or self._is_withdrawn:
                 await self.announce()
             else:
                 self._looked_at = self._edge.now_ns()
@@ -56,17 +56,21 @@ class BlockAnnouncer:
         async with self._turn:
             self._looked_at = self._edge.now_ns()
             while not self._node.roster.me.member.withholds:
-                if self.is_withdrawn:
-                    self.is_withdrawn, self._blocks = False, self._new_changes()
+                if self._is_withdrawn:
+                    self._is_withdrawn, self._blocks = False, self._new_changes()
                 may_walk = self._blocks.is_walking and not self._awaits_homes()
                 await self._look(may_walk=may_walk)
-                if self._blocks.is_walking or self.is_withdrawn:
+                if self._blocks.is_walking or self._is_withdrawn:
                     await asyncio.sleep(0 if may_walk else _LOOK_AGAIN_S)
                     continue
                 if publisher.is_announcing:
                     publisher.note_announcing(self._edge.now_ns(), is_announcing=False)
                     self._edge.flush()
                 return
+
+    def note_withdrawal(self) -> None:
+        """Note that the node has withdrawn all blocks."""
+        self._is_withdrawn = True
 
     async def withdraw(self, keys: KeyArray) -> None:
         """Take deleted blocks out of the directory, and wait briefly for the homes."""
@@ -94,10 +98,10 @@ class BlockAnnouncer:
         try:
             for _ in self._blocks.look(may_walk=may_walk):
                 await asyncio.sleep(0)
-                if self.is_withdrawn:
+                if self._is_withdrawn:
                     return
         except Exception:
-            self.is_withdrawn = True  # the counts of copies may be wrong, so all is told again
+            self._is_withdrawn = True  # the counts of copies may be wrong, so all is told again
             self._node.publisher.withdraw_all(self._edge.now_ns())
             raise
 

@@ -43,10 +43,9 @@ class Routes:
         self.open: set[tuple[int, int]] = set()
         """The holder's boot number and the owner of each route that the fetcher has opened."""
         self._due_at = 0
-        node.on_placement = node.directory.on_holders = self._outdate
         self.lookups = LookupService(node, board)
         self._views: tuple[TableView, TableView] | None = None
-        node.directory.table.on_rebuild = node.publisher.held.on_rebuild = self._note_rebuild
+        node.watch_directory(on_holders=self._outdate, on_rebuild=self._note_rebuild)
 
     def _outdate(self) -> None:
         self._due_at = 0

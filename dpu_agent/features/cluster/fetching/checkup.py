@@ -64,7 +64,7 @@ class Checkup:
         self._members_at: dict[str, str] = {}
         """The member that has last answered at each seed."""
         self._overruled = 0
-        edge.on_contact = self._note_contact
+        edge.watch_contacts(self._note_contact)
 
     def causes(self) -> dict[str, str]:
         """The member's conditions; this is asked once a second."""

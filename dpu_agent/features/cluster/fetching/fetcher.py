@@ -69,7 +69,7 @@ class Fetcher:
         self._edge, self._lanes, self._most_sessions = edge, lanes, most_sessions
         self._sessions: dict[tuple[int, int], _FetchSession] = {}
         self._choice = choice
-        choice.on_choice = self._follow_choice
+        choice.watch(self._follow_choice)
 
     def counts(self) -> Counter[str]:
         """Count the open sessions by transport."""

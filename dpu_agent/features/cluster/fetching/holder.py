@@ -56,10 +56,10 @@ class Holder:
         self._sessions: dict[int, _Session] = {}
         """The sessions of all transports, in the order of their last use."""
         self._answers: set[asyncio.Task[None]] = set()
-        edge.handlers["attach"] = self._on_attach
+        edge.serve("attach", self._on_attach)
         loop = asyncio.get_running_loop()
         for sender, worker in ports.values():
-            sender.on_closed = lambda number: loop.call_soon_threadsafe(self._close_channel, number)
+            sender.watch_closings(lambda at: loop.call_soon_threadsafe(self._close_channel, at))
             if len(own.stores) > 1:
                 sender.promote_by(partial(self._promote, worker))
 
@@ -115,7 +115,7 @@ class Holder:
         try:
             await asyncio.wait_for(self._attach(session), TCP_TIMEOUT_S)
             while True:
-                session.sender.overdue_ns = self._edge.node.settings.call_timeout_ms * MS
+                session.sender.limit_wants(self._edge.node.settings.call_timeout_ms * MS)
                 idle = asyncio.get_running_loop().call_later(2 * IDLE_S, channel.close)
                 request = await channel.receive()
                 idle.cancel()

@@ -23,7 +23,7 @@ class Purges:
     def __init__(self, edge: Edge, purge: Callable[[KeyArray], Awaitable[bool]] | None) -> None:
         """``purge`` is ``FramePurge.purge``, if the agent has keys."""
         self._edge, self._purge = edge, purge
-        edge.handlers["purge"] = self._on_purge
+        edge.serve("purge", self._on_purge)
 
     async def ask_holders(self, keys: KeyArray) -> None:
         """Ask once; a holder that fails is asked again after the next unreadable fetch."""

@@ -19,7 +19,6 @@ from dpu_agent.data.worker import DataWorker
 from dpu_agent.features.cluster.directory.lookups.thread import LookupThread
 from dpu_agent.features.cluster.directory.routes import LaneBoard, Routes
 from dpu_agent.features.cluster.fetching.checkup import Checkup
-from dpu_agent.features.cluster.fetching.data_connections import DataConnections
 from dpu_agent.features.cluster.fetching.fetcher import DEPTH, Fetcher
 from dpu_agent.features.cluster.fetching.holder import Holder, SendingPort
 from dpu_agent.features.cluster.fetching.opening import DevicePair, Resources, fetched_into
@@ -29,7 +28,6 @@ from dpu_agent.features.cluster.fetching.transport_choice import TransportChoice
 from dpu_agent.features.cluster.transport.edge import Edge
 from dpu_agent.security.upkeep import follow_rejections
 from kvlane.cluster.timing import TIMINGS
-from kvlane.verbs.transports import TCP
 
 _log = logging.getLogger(__name__)
 
@@ -50,8 +48,6 @@ class RdmaPath:
         holder = Holder(edge, parts.blocks, self._ports)
         for port in self._ports.values():
             port.worker.start()
-        if TCP in self._ports:
-            edge.take_data = DataConnections().take
         board = WantBoard(most * len(self._lanes))
         self._boards = [LaneBoard(board, most * index) for index in range(len(self._lanes))]
         self._routes = Routes(edge.node, board, blocks.store.shape.capacity_bytes)

@@ -90,9 +90,8 @@ class Sender:
     ``new_queues``."""
 
     def __init__(self, device: Device, blocks: Blocks, *, protects: bool = False) -> None:
-        self.overdue_ns = NEVER
-        """A session is closed when the other agent takes longer than this to read a want."""
-        self.on_closed: Callable[[int], object] = lambda _number: None
+        self._overdue_ns = NEVER
+        self._watchers: list[Callable[[int], object]] = []
         self._promote: Promote = lambda _keys, answer: answer()
         self._options = QpOptions(_SENDS, RECEIVES, protected=protects)
         self._device, self._arena = device, blocks.pool.arena.buffer
@@ -118,6 +117,14 @@ class Sender:
     def wanted_blocks(self) -> int:
         """The number of blocks that other agents have read for wants; any thread may ask."""
         return int(self._record["sent_blocks"][0])
+
+    def watch_closings(self, watcher: Callable[[int], object]) -> None:
+        """Tell a function the number of each closed session; call this before the first one."""
+        self._watchers.append(watcher)
+
+    def limit_wants(self, overdue_ns: int) -> None:
+        """Close each session that takes longer than this to read a want; any thread may call."""
+        self._overdue_ns = overdue_ns
 
     def promote_by(self, promote: Promote) -> None:
         """Serve wants from the lower tiers too; call this before the first session."""
@@ -182,7 +189,8 @@ class Sender:
             kernels.assign(self._sending, session.index, 0)
             for done in session.flying.values():
                 done(None)
-            self.on_closed(number)
+            for watcher in self._watchers:
+                watcher(number)
 
     def has_wants_before(self, time_ns: int) -> bool:
         """Return whether another agent still reads blocks that it wanted before this time."""
@@ -232,7 +240,7 @@ class Sender:
 
     def _close_overdue(self) -> None:
         wanted_at = self._peers["wanted_at"]
-        is_overdue = (wanted_at != 0) & (wanted_at < time.monotonic_ns() - self.overdue_ns)
+        is_overdue = (wanted_at != 0) & (wanted_at < time.monotonic_ns() - self._overdue_ns)
         for number in self._peers["number"][is_overdue.nonzero()[0]].tolist():
             self.close(number)
 

@@ -64,7 +64,11 @@ class TransportChoice:
         self._choices: dict[int, _Choice] = {}
         self._surveys: dict[int, Survey] = {}
         """The running surveys that fetches have begun, by the holder's boot number."""
-        self.on_choice: Callable[[int, str], None] = lambda _boot, _transport: None
+        self._watchers: list[Callable[[int, str], None]] = []
+
+    def watch(self, watcher: Callable[[int, str], None]) -> None:
+        """Tell a function of each choice, by the holder's boot number and the transport."""
+        self._watchers.append(watcher)
 
     async def transport_to(self, holder: Rumor) -> str:
         """Return the transport for a new session. A survey goes on if its caller gives up."""
@@ -154,5 +158,6 @@ class TransportChoice:
             reason = survey.reasons() if passed_over else "this member's first choice"
             _log.info("blocks of member %s come over %s (%s)", survey.address, transport, reason)
             if passed_over:  # a short stall may be the cause, so the checkup soon tries again
-                self._edge.on_contact(survey.address, None)
-        self.on_choice(survey.boot, transport)
+                self._edge.note_contact(survey.address, None)
+        for watcher in self._watchers:
+            watcher(survey.boot, transport)

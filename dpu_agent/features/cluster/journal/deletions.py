@@ -40,29 +40,39 @@ _log = logging.getLogger(__name__)
 
 
 class Deletions:
-    """``apply(deletions)`` deletes durably, and gives the statuses of all their keys in a row.
-    ``drop_all()`` counts what it deletes."""
+    """Lives on the agent's loop."""
 
     def __init__(
         self,
         edge: Edge,
+        *,
         file: JournalFile | None,
         apply: Callable[[Sequence[Deletion]], Awaitable[Statuses]],
         drop_all: Callable[[], Awaitable[int]],
+        on_late: Callable[[], None],
     ) -> None:
-        self._edge, self._node, self._journal, self._file = edge, edge.node, edge.node.journal, file
-        self._apply, self._drop_all = apply, drop_all
-        self.on_late: Callable[[], None] = lambda: None
-        """Is called when a deletion that this member had missed has ended a block."""
+        """``apply`` deletes durably, and gives the statuses of all keys in a row. ``drop_all``
+        counts what it deletes. ``on_late`` is told when a missed deletion has ended a block."""
+        self._edge = edge
+        self._node = edge.node
+        self._journal = edge.node.journal
+        self._file = file
+        self._apply = apply
+        self._drop_all = drop_all
+        self._on_late = on_late
         self._behind: dict[int, bool] = {}
         """The members that have missed a deletion of this one, and whether each is being told."""
-        self._saving, self._learning = asyncio.Lock(), asyncio.Lock()
-        self._began_s, self._asking = self._edge.now_s(), 0
+        self._saving = asyncio.Lock()
+        self._learning = asyncio.Lock()
+        self._began_s = self._edge.now_s()
+        self._asking = 0
         self._files_refuse = False
-        self.changed, self.serves = asyncio.Event(), asyncio.Event()
+        self.changed = asyncio.Event()
+        self.serves = asyncio.Event()
         if not self._node.roster.me.member.withholds:
             self.serves.set()
-        edge.handlers |= {"journal": self._on_question, "remove": self._on_remove}
+        edge.serve("journal", self._on_question)
+        edge.serve("remove", self._on_remove)
 
     @property
     def is_settled(self) -> bool:
@@ -264,7 +274,7 @@ class Deletions:
         if deletions:
             statuses = await self._apply([*map(self._stamped, deletions)])
             if KeyStatus.OK in statuses:
-                self.on_late()
+                self._on_late()
             self._files_refuse = KeyStatus.ABORTED in statuses
             if self._files_refuse:
                 raise StorageError("the files take no deletion; see the conditions")
@@ -296,7 +306,8 @@ class Deletions:
             ):
                 called_at_s = self._edge.now_s()  # the members that it awaits may be no seeds
                 away = [address for address in node.roster.away() if "/" not in address]
-                node.mail.exchanges += self._edge.random.sample(away, min(len(away), _MOST_CALLED))
+                called = self._edge.random.sample(away, min(len(away), _MOST_CALLED))
+                node.mail.exchanges.extend(called)
                 self._edge.flush()
             with contextlib.suppress(asyncio.TimeoutError):
                 await asyncio.wait_for(self.changed.wait(), _LOOK_EVERY_S)

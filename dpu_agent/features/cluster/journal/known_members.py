@@ -63,6 +63,21 @@ class KnownMembers:
         self.changed, self._saving = asyncio.Event(), asyncio.Lock()
         self._written: Mapping[str, object] | None = None
 
+    def note_settings(self, etcd: EtcdSettings) -> None:
+        """Have the next write keep these settings."""
+        self.etcd = etcd
+        self.changed.set()
+
+    def note_counted(self, counted: Sequence[str]) -> None:
+        """Have the next write keep the members that make up the cluster's size."""
+        if counted != self.counted:
+            self.counted = counted
+            self.changed.set()
+
+    def note_journal(self, files_id: int) -> None:
+        """Note that the journal of these files is saved."""
+        self.journal_of = files_id
+
     async def follow(self, roster: Roster) -> None:
         """Write the files at once, which repairs them, and whenever ``changed`` is set."""
         while self.file.paths:

@@ -62,6 +62,7 @@ class Copies:
     def __init__(
         self,
         edge: Edge,
+        *,
         own: LocalBlocks,
         offers: Offers,
         intake: Intake,
@@ -134,8 +135,8 @@ class Copies:
         takers, done = Takers(self._node, self._offers, keys, is_store=True), []
         for start in range(0, len(keys), size):
             batch = keys[start : start + size]
-            takers.plan = self._node.around().copies
-            copying = Copying(takers.plan, takers, [[self._me]] * len(batch), self._is_last_resort)
+            plan = takers.renew_plan()
+            copying = Copying(plan, takers, [[self._me]] * len(batch), self._is_last_resort)
             await self._spread(copying, source, batch, terms, "copied_blocks_total")
             if len(unsynced := np.flatnonzero((await here)[start : start + size] != OK)):
                 copying.note(self._me, unsynced.tolist(), [False] * len(unsynced))

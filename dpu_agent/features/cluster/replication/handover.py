@@ -88,6 +88,7 @@ class Handover:
     def __init__(
         self,
         edge: Edge,
+        *,
         own: LocalBlocks,
         offers: Offers,
         copies: Copies,

@@ -56,12 +56,12 @@ def by_source(piece: Piece, size: int) -> Iterator[tuple[int, KeyArray]]:
 class Offers:
     """Makes offers, and takes those of other members."""
 
-    def __init__(self, edge: Edge, own: LocalBlocks, intake: Intake, sources: Sources) -> None:
+    def __init__(self, edge: Edge, *, own: LocalBlocks, intake: Intake, sources: Sources) -> None:
         self._edge, self._own, self._intake, self._sources = edge, own, intake, sources
         self._failed_at_s: dict[int, float] = {}
         self._refused_at_s: dict[int, float] = {}
         self.window = OfferWindow(edge, own.store.shape.capacity_bytes)
-        edge.handlers["offer"] = self._on_offer
+        edge.serve("offer", self._on_offer)
 
     def batch_blocks(self, block_bytes: int = 0) -> int:
         """The most blocks of this length, or of the usual one, for one batch."""

@@ -20,7 +20,7 @@ _USUAL_OFFER_S = 0.1
 class Shares:
     """One walk serves all members that have come before it began."""
 
-    def __init__(self, edge: Edge, offers: Offers, handover: Handover) -> None:
+    def __init__(self, edge: Edge, *, offers: Offers, handover: Handover) -> None:
         self._edge, self._offers, self._handover = edge, offers, handover
         self._waiting: set[int] = set()
         self._served: set[int] = set()

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 from dpu_agent.features.cluster.replication.offers import Offers
 from kvlane.capsule import KeyArray
+from kvlane.cluster.copies import CopyPlan
 from kvlane.cluster.node import DOUBTFUL, FAILED, LAGGING, Node
 from kvlane.cluster.placement import fingerprints_of
 
@@ -18,6 +19,11 @@ class Takers:
         self._node, self._offers, self._is_store = node, offers, is_store
         self._fingerprint = int(fingerprints_of(keys[:1])[0])
         self.plan = node.around().copies
+
+    def renew_plan(self) -> CopyPlan:
+        """Follow the present members from now on, and return their plan."""
+        self.plan = self._node.around().copies
+        return self.plan
 
     def __iter__(self) -> Iterator[int]:
         ranked = self._node.copy_takers(self.plan, self._fingerprint, self._flaw_of)

@@ -54,6 +54,9 @@ _log = logging.getLogger(__name__)
 _parsed = functools.lru_cache(maxsize=4096)(parse_endpoint)
 
 Handler = Callable[[Packet, Channel], Awaitable[None]]
+TakeData = Callable[[asyncio.StreamWriter], Awaitable[bool]]
+"""Sees each accepted connection first, and returns whether it has taken it."""
+ContactWatcher = Callable[[str, Packet | None], None]
 
 
 class Edge:
@@ -62,18 +65,21 @@ class Edge:
     def __init__(
         self,
         node: Node,
+        *,
         sockets: Sockets,
         transfer: Callable[[MemberRequest], Awaitable[Packet]],
         secure: Secure | None,
+        take_data: TakeData | None,
         environment: Environment,
     ) -> None:
+        self._take_data = take_data
         self._secure = secure
         self.now_ns, self.now_s = environment.now_ns, environment.now_s
         self.random = environment.random
         self.node = node
         self._sockets, self._transfer = sockets, transfer
         self._loop = asyncio.get_running_loop()
-        self.handlers: dict[str | None, Handler] = {"push_pull": self._on_push_pull}
+        self._handlers: dict[str | None, Handler] = {"push_pull": self._on_push_pull}
         """The servers of TCP connections, by the kind of their first packet."""
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = NEVER
@@ -87,10 +93,7 @@ class Edge:
         self._before_flush: list[Callable[[], None]] = []
         self.troubles = Troubles(self.now_s)
         self._limiter = RateLimiter(self._loop.time())
-        self.on_contact: Callable[[str, Packet | None], None] = lambda _address, _answer: None
-        """Is told the answer of each exchange, and None for a failed exchange or transfer."""
-        self.take_data: Callable[[asyncio.StreamWriter], Awaitable[bool]] | None = None
-        """Sees each accepted connection first, and returns whether it has taken it."""
+        self._contact_watchers: list[ContactWatcher] = []
 
     @property
     def call_timeout_s(self) -> float:
@@ -144,6 +147,20 @@ class Edge:
         if self._loop.time() >= self._warn_at_s.get(message, 0):
             self._warn_at_s[message] = self._loop.time() + _WARN_EVERY_S
             _log.warning(message, *arguments)
+
+    def serve(self, kind: str, handler: Handler) -> None:
+        """Have a handler serve the TCP connections whose first packet is of a kind."""
+        assert kind not in self._handlers
+        self._handlers[kind] = handler
+
+    def watch_contacts(self, watcher: ContactWatcher) -> None:
+        """Tell a function of each ``note_contact``."""
+        self._contact_watchers.append(watcher)
+
+    def note_contact(self, address: str, answer: Packet | None) -> None:
+        """Note the answer of an exchange, or None for a failed exchange or transfer."""
+        for watcher in self._contact_watchers:
+            watcher(address, answer)
 
     def call_before_flush(self, call: Callable[[], None]) -> None:
         """Have each ``flush`` begin with a call."""
@@ -275,7 +292,7 @@ class Edge:
         try:
             answer = await asyncio.wait_for(ask(), TCP_TIMEOUT_S)
         except PEER_ERRORS as error:
-            self.on_contact(address, None)
+            self.note_contact(address, None)
             if isinstance(error, ConnectionRefusedError):
                 self.node.note_refusal(called, self.now_ns())
                 self.flush()
@@ -287,7 +304,7 @@ class Edge:
                     reason_of(error),
                 )
             return False
-        self.on_contact(address, answer)
+        self.note_contact(address, answer)
         if self.is_twin(answer):
             return False
         if answer.boot == self.node.mail.boot:
@@ -384,7 +401,7 @@ class Edge:
         try:
             answer = await asyncio.wait_for(self._transfer(request), self.call_timeout_s)
         except PEER_ERRORS as error:
-            self.on_contact(request.peer.address, None)
+            self.note_contact(request.peer.address, None)
             self.warn(
                 "%s has failed a transfer (%r), which costs hits", request.peer.address, error
             )
@@ -393,7 +410,7 @@ class Edge:
         self.flush()
 
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        if self._secure is None and self.take_data is None:
+        if self._secure is None and self._take_data is None:
             self._start_serving(reader, writer)
         else:
             self.spawn(self._sort(reader, writer))
@@ -405,7 +422,7 @@ class Edge:
         transport.pause_reading()
         with contextlib.ExitStack() as undo, contextlib.suppress(*PEER_ERRORS):
             undo.callback(transport.abort)
-            if self.take_data is not None and await self.take_data(writer):
+            if self._take_data is not None and await self._take_data(writer):
                 return
             if self._secure is None:
                 transport.resume_reading()
@@ -433,13 +450,13 @@ class Edge:
             packet = await asyncio.wait_for(channel.receive(), TCP_TIMEOUT_S)
             if self.is_twin(packet):
                 self.note_twin(f"an agent that calls from {sender[0] if sender else 'elsewhere'}")
-            handler = self.handlers.get(packet.WhichOneof("body"))
+            handler = self._handlers.get(packet.WhichOneof("body"))
             while handler is not None and packet.receiver in (0, self.node.mail.boot):
                 await handler(packet, channel)
                 # The other side closes first, when it has the whole answer, or asks again.
                 packet = await asyncio.wait_for(channel.receive(), TCP_TIMEOUT_S)
                 kind = packet.WhichOneof("body")
-                handler = self.handlers.get(kind) if kind in _REPEATABLE else None
+                handler = self._handlers.get(kind) if kind in _REPEATABLE else None
         except ProtocolError as error:
             self._refuse(sender, error)
         except PEER_ERRORS as error:

@@ -42,6 +42,7 @@ def test_only_a_block_that_was_lost_is_fetched_again_at_once(
     keys, execute = np.zeros((1, 32), np.uint8), Mock(return_value=Future())
     command = DeferredCommand(Opcode.RETRIEVE, keys, 0, Mock(), time.monotonic_ns(), False)
     own = Mock(kept=kept, store=store, exist=store.exist, is_readable=lambda _: np.zeros(1, bool))
-    commands.Commands(edge, own, Mock(), Mock(), Mock()).take(command, execute)
+    parts = {name: Mock() for name in ("deletions", "copies", "intake")}
+    commands.Commands(edge, own=own, **parts).take(command, execute)
     asyncio.run(edge.spawn.call_args.args[0])
     assert (len(searches), missing_counts, execute.call_count) == (fetches, [], 1)

@@ -78,7 +78,7 @@ def test_a_read_key_ends_with_its_session() -> None:
 def test_a_faulty_want_ends_its_session(messages: list[bytes], is_faulty: bool) -> None:
     with udp_ends(protected=False) as (peer, holder):
         sender, peer, closed = sender_of(holder), UdpEnd(peer.device, False, timer=14), []
-        sender.on_closed = closed.append
+        sender.watch_closings(closed.append)
         queues = sender.new_queues()
         peer.qp.connect(queues.qp.endpoint)
         queues.qp.connect(peer.qp.endpoint)

@@ -47,7 +47,7 @@ def test_the_offers_to_a_newcomer_do_not_grow_with_the_cluster(members):
     edge = SimpleNamespace(node=node, spawn=loop.create_task, now_s=loop.time, random=rng)
     offers = SimpleNamespace(window=SimpleNamespace(is_slow=lambda _: False))
     for _ in range(members):
-        Shares(edge, offers, handover).welcome(NEWCOMER)
+        Shares(edge, offers=offers, handover=handover).welcome(NEWCOMER)
     network.run(10 * SECOND)
     loop.kill()
     network.run(0)
