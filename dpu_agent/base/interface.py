@@ -140,6 +140,7 @@ class AgentStats:
     members: dict[str, int] = field(default_factory=dict)
     tenants: Sequence[TenantStats] = ()
     conversations: dict[str, int] = field(default_factory=dict)
+    away_members: list[str] = field(default_factory=list)
     trouble_counters: list[str] = field(default_factory=list)
     """The names of the ``device_counters`` that are declared to count errors."""
     transports: Sequence[TransportUse] = ()

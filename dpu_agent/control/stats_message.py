@@ -32,6 +32,7 @@ def stats_message(stats: AgentStats, boot_id: bytes, device: str) -> control_pb2
         device=device,
         conditions=stats.conditions,
         members=stats.members,
+        away_members=stats.away_members,
         conversations=stats.conversations,
         trouble_counters=stats.trouble_counters,
         tenants=[

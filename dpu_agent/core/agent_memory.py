@@ -19,7 +19,7 @@ from dpu_agent.core.open_tiers import top_shape
 from dpu_agent.data.connection import completions_max
 from dpu_agent.data.state import RESPONSE_BYTES
 from dpu_agent.offload.workspace_pool import most_offload_bytes, pool_bytes
-from kvlane.errors import ConfigError, VerbsError
+from kvlane.errors import ConfigError, LockedMemoryError
 from kvlane.limits import CREDIT_SLACK, MAX_CAPSULE_BYTES, MAX_WORKERS, PROBE_BYTES
 from kvlane.report.units import bytes_text
 from kvlane.settings.config import load_mapping
@@ -184,10 +184,8 @@ def locking_store(config: AgentConfig, lanes: int) -> Iterator[None]:
     )
     try:
         yield
-    except VerbsError as error:
-        if "limit of locked memory" in str(error):
-            raise ConfigError(found) from error
-        raise
+    except LockedMemoryError as error:
+        raise ConfigError(found) from error
     if limit_bytes >= locked.store_bytes and not has_emulated_devices():
         _log.warning("sessions may be refused: %s", found)
 

@@ -6,6 +6,7 @@ import threading
 from collections.abc import Mapping, Sequence
 
 from dpu_agent.core.lane import Lane
+from kvlane.errors import cause_in
 from kvlane.limits import MAX_PORT_ADDRESSES
 from kvlane.verbs.endpoint import PortAddress
 from kvlane.verbs.health import PortHealth, RecoveringDevice, WatchedDevice
@@ -66,7 +67,7 @@ class NicPorts:
             self._incident = health.incident or self._incident
         has_other = any(not self._trouble_of(lane) for lane in self._lanes if _port_of(lane))
         return {
-            lane: f"{self._trouble_of(lane).partition(';')[0]}; connect again"
+            lane: f"{cause_in(self._trouble_of(lane))}; connect again"
             for lane in self._lanes
             if self._health_of(lane).failure or (has_other and self._trouble_of(lane))
         }

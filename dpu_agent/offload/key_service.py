@@ -92,8 +92,9 @@ class MasterKeyFile:
         try:
             return parse_keys(text, str(self.path))
         except ConfigError as error:
-            cause = str(error).rpartition(";")[0] or error  # its remedy is for a cluster's keys
-            raise ConfigError(f"{cause}; restore the file that `kvlane keys init` wrote") from None
+            raise ConfigError.because(  # its own remedy is for a cluster's keys
+                error.cause, remedy="restore the file that `kvlane keys init` wrote"
+            ) from None
 
     def add_key(self) -> None:
         """Add a key that wraps from now on. A missing file is created."""

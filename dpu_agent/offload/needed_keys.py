@@ -116,7 +116,7 @@ class NeededKeys:
                 if cause := self._lack(directory, namespace):
                     return {"keys_missing": cause}
             except StorageError as error:
-                return {"keys_refused": str(error).partition("; ")[0]}
+                return {"keys_refused": error.cause}
             del self._refused[namespace]
         return {}
 

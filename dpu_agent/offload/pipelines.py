@@ -355,7 +355,7 @@ class Pipelines:
         try:
             cipher.prepare(algorithm)
         except (ConfigError, StorageError) as error:
-            self._refusal = time.monotonic() + _REFUSAL_SHOWN_S, str(error).partition("; ")[0]
+            self._refusal = time.monotonic() + _REFUSAL_SHOWN_S, error.cause
             raise
         self._refusal = 0.0, ""
 

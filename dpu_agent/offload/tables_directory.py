@@ -155,4 +155,4 @@ class TablesDirectory:
 
 def _unusable(stamp: tuple[int, ...], error: StorageError) -> _TablesFile:
     _log.warning("%s", error)
-    return _TablesFile(stamp, fault=str(error).partition("; ")[0])
+    return _TablesFile(stamp, fault=error.cause)

@@ -189,7 +189,7 @@ class KeyFiles:
                     self._verify(keys)
                 self.write(keys)
         except KvlaneError as error:
-            self._behind[name] = f"{self._path / name} is not repaired ({_cause_of(error)})"
+            self._behind[name] = f"{self._path / name} is not repaired ({error.cause})"
         return name not in self._behind
 
     # Reading
@@ -277,7 +277,3 @@ def _stamps_in(folder: Path) -> Iterator[tuple[str, tuple[int, int, int]]]:
             if _KEY_FILE.fullmatch(entry.name):
                 facts = entry.stat()
                 yield entry.name, (facts.st_ino, facts.st_mtime_ns, facts.st_size)
-
-
-def _cause_of(error: KvlaneError) -> str:
-    return str(error).partition("; ")[0]

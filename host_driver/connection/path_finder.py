@@ -28,6 +28,7 @@ from kvlane.errors import (
     SessionError,
     TransferError,
     VerbsError,
+    cause_in,
 )
 from kvlane.limits import MAX_NAMED_PORTS, MAX_REASON_CHARS
 from kvlane.namespace import Namespace
@@ -173,7 +174,7 @@ class PathFinder:
     def _reason(self) -> str:
         if self._only:
             return "it works again"
-        causes = (f"{name}: {str(e).partition('; ')[0]}" for name, e in self._failures.items())
+        causes = (f"{name}: {cause_in(e)}" for name, e in self._failures.items())
         text = "; ".join(causes) or reason_for_first(self._config, self._agent.transports)
         return "".join(filter(str.isprintable, text))[:MAX_REASON_CHARS]
 

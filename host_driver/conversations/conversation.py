@@ -335,9 +335,8 @@ class SyncConversation:
             self._begin(self._facts, self._committed)
             self._draft.follows_discarded = True
             if draft.is_in_doubt:
-                cause = str(error).partition("; ")[0]
                 raise StaleVersionError(
-                    f"{cause}, and an earlier try of this commit may have lasted; read the "
+                    f"{error.cause}, and an earlier try of this commit may have lasted; read the "
                     f"conversation, and append only the tokens that it lacks"
                 ) from None
             raise

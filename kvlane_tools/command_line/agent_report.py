@@ -85,6 +85,8 @@ class AgentReport:
     """The counters that the agent declares as trouble. The NIC's are known by their names."""
     transports: Sequence[Mapping[str, Value]] = ()
     """The name, reason and number of sessions of each choice that hosts have made."""
+    away_members: Sequence[str] = ()
+    """The addresses that the condition ``member_away`` names."""
 
     @classmethod
     def of(
@@ -126,6 +128,7 @@ class AgentReport:
             members=dict(sorted(stats.members.items())),
             tenants=[_tenant_fields(each) for each in stats.tenants],
             conversations=dict(sorted(stats.conversations.items())),
+            away_members=list(stats.away_members),
             trouble_counters=list(stats.trouble_counters),
             transports=[_fields_of(each) for each in stats.transports],
         )

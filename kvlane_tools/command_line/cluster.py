@@ -82,7 +82,8 @@ def status(target: str, tls_directory: str, as_json: bool) -> None:
     if revision := figures["settings_revision"]:
         source = f"etcd, revision {revision}{'' if figures['etcd_up'] else ' (unreachable now)'}"
     with closing(ControlClient(target, tls_directory=tls_directory)) as client:
-        conditions = dict(sorted(client.stats().conditions.items()))
+        stats = client.stats()
+    conditions = dict(sorted(stats.conditions.items()))
     drains = any(each.draining for each in view.members if each.address == view.address)
     filling = "; filling, so lookups are slower" if figures.get("filling_directory") else ""
     rows = [
@@ -107,7 +108,7 @@ def status(target: str, tls_directory: str, as_json: bool) -> None:
     facts |= {"name": view.name, "advice": view.advice}
     _show(facts | {"conditions": conditions}, as_json, rows)
     if not as_json:
-        echo_remedies(conditions, target, tls_directory)
+        echo_remedies(stats.away_members, target, tls_directory)
 
 
 @_command

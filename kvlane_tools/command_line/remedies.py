@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable
 
 import click
 
-from kvlane.cluster.forgetting import addresses_to_forget, forget_command
+from kvlane.cluster.forgetting import forget_command
 
 
-def echo_remedies(conditions: Mapping[str, str], target: str, tls_directory: str) -> None:
+def echo_remedies(away_members: Iterable[str], target: str, tls_directory: str) -> None:
     """Print each command on a line of its own, since a table would wrap it.
 
     It reaches the agent in the same way as the command that prints it.
     """
-    if addresses := addresses_to_forget(conditions.get("member_away", "")):
+    if addresses := [each for each in away_members if each.isprintable()]:
         tls = ["--tls-directory", str(tls_directory)] if tls_directory else []
         click.echo("\nOnly for a member that is gone for good:")
         for address in addresses:

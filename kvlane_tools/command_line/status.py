@@ -50,7 +50,7 @@ def status(target: str, everything: bool, tls_directory: str, as_json: bool) -> 
         return
     parts = report.to_tables() if everything else screen(report, terminal_lines())
     click.echo(terminal_text(*parts), nl=False)
-    echo_remedies(report.conditions, target, tls_directory)
+    echo_remedies(report.away_members, target, tls_directory)
 
 
 def screen(report: AgentReport, lines: int) -> list[Table | Text]:

@@ -43,8 +43,6 @@ from kvlane.verbs.backends import options_type
 from kvlane.verbs.transports import RDMA
 from kvlane_tools.diagnosis.findings import PROBLEM, WARNING, ExaminedMachine, Finding, judged
 
-_IN_USE = os.strerror(errno.EADDRINUSE)
-
 
 def check_start(machine: ExaminedMachine) -> Iterator[Finding]:
     """Yield a finding for each cause; one failed check does not hide the next."""
@@ -57,11 +55,17 @@ def check_start(machine: ExaminedMachine) -> Iterator[Finding]:
                 found = f"{error.filename or name}: {error.strerror or error}"
                 yield Finding(PROBLEM, name, found, "correct the setting, or the permissions")
             except KvlaneError as error:
-                found, _, remedy = str(error).partition("; ")
-                if _IN_USE in found:
-                    yield Finding(WARNING, name, found, f"{remedy}, unless the agent runs already")
+                if _is_address_in_use(error):
+                    remedy = f"{error.remedy}, unless the agent runs already"
+                    yield Finding(WARNING, name, error.cause, remedy)
                 else:
-                    yield Finding(PROBLEM, name, found, remedy or "correct the setting")
+                    yield Finding(PROBLEM, name, error.cause, error.remedy or "correct the setting")
+
+
+def _is_address_in_use(error: BaseException | None) -> bool:
+    while error is not None and not isinstance(error, OSError):
+        error = error.__cause__ or error.__context__
+    return error is not None and error.errno == errno.EADDRINUSE
 
 
 def _security(config: AgentConfig) -> Iterator[Check]:

@@ -62,8 +62,8 @@ def _try(finder: PathFinder, control: ControlClient, offer: TransportOffer) -> F
     except (UnusableTransportError, VerbsError, ConfigError) as error:
         if isinstance(error, ConfigError) and offer.name != RDMA:
             raise
-        found, _, remedy = str(error).partition("; ")
-        return Finding(WARNING if offer.name == RDMA else NOTE, offer.name, found, remedy)
+        level = WARNING if offer.name == RDMA else NOTE
+        return Finding(level, offer.name, error.cause, error.remedy)
 
 
 def _measure(finder: PathFinder, control: ControlClient, offer: TransportOffer) -> str:

@@ -2,20 +2,46 @@
 
 from __future__ import annotations
 
-from typing import Any
+from functools import cached_property
+from typing import Any, TypeVar
+
+E = TypeVar("E", bound="KvlaneError")
+_BEFORE_REMEDY = "; "
 
 
 class KvlaneError(Exception):
-    """Root of everything that kvlane raises on purpose."""
+    """Root of everything that kvlane raises on purpose. Its text is "cause; remedy"."""
 
     results: Any = None
     """The partial results of a call that failed after it began, else None. Unanswered keys have
     ``KeyStatus.ABORTED``, and their blocks may or may not be stored. ``match`` and ``exist`` report
     the blocks that were confirmed before the failure."""
 
+    @classmethod
+    def because(cls: type[E], cause: str, *, effect: str = "", remedy: str) -> E:
+        """Return the error "cause, so effect; remedy". Its fields may contain any text."""
+        error = cls(f"{cause}{effect and f', so {effect}'}{_BEFORE_REMEDY}{remedy}")
+        vars(error).update(cause=cause, remedy=remedy)
+        return error
+
+    @cached_property
+    def cause(self) -> str:
+        """What has gone wrong."""
+        return str(self).partition(_BEFORE_REMEDY)[0]
+
+    @cached_property
+    def remedy(self) -> str:
+        """What to do about it; empty if the error does not say."""
+        return str(self).partition(_BEFORE_REMEDY)[2]
+
     def __reduce__(self) -> tuple[Any, ...]:
         """Support pickling and copying for subclasses with any constructor."""
         return _restored, (type(self), self.args, self.__dict__.copy())
+
+
+def cause_in(failure: BaseException | str) -> str:
+    """Return the cause of any error, or of an error's text that was kept or sent."""
+    return (failure if isinstance(failure, KvlaneError) else KvlaneError(str(failure))).cause
 
 
 def _restored(error_type: type[KvlaneError], args: tuple[Any, ...], fields: dict[str, Any]) -> Any:
@@ -95,6 +121,10 @@ class VerbsError(KvlaneError):
     """The NIC refused or failed an operation."""
 
 
+class LockedMemoryError(VerbsError):
+    """A device has refused a call, and the limit of locked memory may be the cause."""
+
+
 class DeviceLostError(VerbsError):
     """All queue pairs of an RDMA device have ended. Its other objects work again after a reset."""
 
@@ -169,6 +199,7 @@ GRPC_STATUS: dict[type[KvlaneError], str] = {
     ConversationUnavailableError: "UNAVAILABLE",
     VerbsError: "INTERNAL",
     DeviceLostError: "INTERNAL",
+    LockedMemoryError: "INTERNAL",
     QueueFullError: "RESOURCE_EXHAUSTED",
     CreditError: "RESOURCE_EXHAUSTED",
     AgentUnreachableError: "UNAVAILABLE",

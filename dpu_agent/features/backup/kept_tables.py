@@ -59,13 +59,13 @@ def verify_tables(repository: Repository, sizes: Mapping[str, int], *, is_quick:
 
 def restore_tables(
     repository: Repository, sizes: Mapping[str, int], directory: TablesDirectory
-) -> list[str]:
-    """Give the agent the tables that it lacks, and return a note on each that is damaged."""
-    notes = []
+) -> list[StorageFormatError]:
+    """Give the agent the tables that it lacks, and return the error of each that is damaged."""
+    errors = []
     for name, nbytes in sizes.items():
         try:
             if not (_NAME.fullmatch(name) and directory.read(bytes.fromhex(name), or_memory=False)):
                 directory.add(fetch_tables(repository, name, nbytes))
         except StorageFormatError as error:
-            notes.append(str(error))
-    return notes
+            errors.append(error)
+    return errors

@@ -102,7 +102,7 @@ class Repository:
                     if damaged and (bad := self._packs_among(each, damaged)):
                         backups[-1].damage = f"packs are damaged: {len(bad)}"
                 except StorageFormatError as error:
-                    backups[-1].damage = str(error).partition("; ")[0]
+                    backups[-1].damage = error.cause
         return backups
 
     def _packs_among(self, backup: str, packs: set[str]) -> set[str]:

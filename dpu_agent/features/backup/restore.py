@@ -157,7 +157,9 @@ class _Restore:
         parts.in_ledger(parts.keeper.ledger.catalogue.wipe_journal)  # this syncs them all
         parts.loop.call_soon_threadsafe(parts.agent.replicas.ask_for_repair)
         if lost_tables:
-            raise StorageFormatError(lost_tables[0].replace(";", ", and all else is restored;", 1))
+            raise StorageFormatError.because(
+                f"{lost_tables[0].cause}, and all else is restored", remedy=lost_tables[0].remedy
+            )
         self._require_whole(copier)
         self._counts["present_blocks"] += self._values.present
         if not (tenant or self._hidden or self._values.outdated or self._lacks.total()):

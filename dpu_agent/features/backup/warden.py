@@ -29,7 +29,7 @@ from dpu_agent.segments.volume import MANIFEST_FILE
 from dpu_agent.tiers.ssd.nvme import readable_directories
 from kvlane.control.conversations import require_name
 from kvlane.control.v1.durability_pb2 import RunTaskRequest, TaskOutcome
-from kvlane.errors import ConfigError, KvlaneError, StorageError, StorageFormatError
+from kvlane.errors import ConfigError, KvlaneError, StorageError, StorageFormatError, cause_in
 
 _LOOK_EVERY_S, _MOST_TOLD = 60, 8
 _LOG_ID_BYTES = 16
@@ -180,7 +180,7 @@ class Warden:
 
     def _note(self, name: str, error: KvlaneError | None) -> None:
         others = {key: cause for key, cause in self._failures.items() if key != name}
-        self._failures = others | ({name: str(error).partition("; ")[0]} if error else {})
+        self._failures = others | ({name: error.cause} if error else {})
 
     def _look(self) -> None:
         """List the target for this agent's newest backups; spare one after a loss."""
@@ -276,7 +276,7 @@ class Warden:
                     cause = f"{skipped} conversations of backup {backup} do not fit the catalogue"
             except StorageFormatError as error:
                 cause = str(error)
-        self._flaws["restore_incomplete"] = cause.partition("; ")[0]
+        self._flaws["restore_incomplete"] = cause_in(cause)
 
     def _newest_usable(self, url: str) -> tuple[str, str]:
         """Return the backup, and the reason if it is not the newest."""

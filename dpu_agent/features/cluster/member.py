@@ -30,7 +30,7 @@ from dpu_agent.features.cluster.counters import COUNTERS
 from dpu_agent.features.cluster.directory.announcer import BlockAnnouncer
 from dpu_agent.features.cluster.fetching.data_path import DataPath
 from dpu_agent.features.cluster.fetching.purges import Purges
-from dpu_agent.features.cluster.journal.away import away_cause
+from dpu_agent.features.cluster.journal.away import away_cause, named_away
 from dpu_agent.features.cluster.journal.deletions import Deletions
 from dpu_agent.features.cluster.journal.journal_file import JournalFile
 from dpu_agent.features.cluster.journal.known_members import KnownMembers
@@ -447,6 +447,10 @@ class ClusterMember:
             "drain_remaining_blocks": blocks,
             "drain_remaining_seconds": progress.remaining_s,
         }
+
+    def named_away(self) -> list[str]:
+        """Return the members that the condition ``member_away`` names."""
+        return named_away(self.node.roster)
 
     def count_members(self) -> dict[str, int]:
         """Count the members by state."""

@@ -536,7 +536,7 @@ class Keeper:
                     has_worked = bool(step.removed) or (has_worked and step.has_more)
                 self._failure = ""
             except KvlaneError as error:
-                self._failure = str(error).partition("; ")[0]
+                self._failure = error.cause
             await asyncio.sleep(rest_s)
 
     def causes(self) -> dict[str, str]:

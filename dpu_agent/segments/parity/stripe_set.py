@@ -20,7 +20,7 @@ from dpu_agent.segments.direct_file import failure_of
 from dpu_agent.segments.layout import STRIPED_VERSION
 from dpu_agent.segments.state import FULL_DISK
 from dpu_agent.segments.volume import MANIFEST_FILE, MOVE_BY_BACKUP, Manifest, Volume, VolumeOpener
-from kvlane.errors import ConfigError, StorageError, StorageFormatError
+from kvlane.errors import ConfigError, StorageError, StorageFormatError, cause_in
 
 _log = logging.getLogger(__name__)
 _STEPS = 2
@@ -75,7 +75,7 @@ def survey(
             if (manifest := volume.manifest()) is not None:
                 manifests[path] = manifest
         except (OSError, StorageFormatError) as error:
-            causes[path] = f"is unreadable ({str(error).partition('; ')[0]})"
+            causes[path] = f"is unreadable ({cause_in(error)})"
     is_new = not has_segments and not causes
     if not is_new and not manifests:
         told = ", ".join(f"{path} {cause}" for path, cause in causes.items())

@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from kvlane.errors import DeviceLostError, QueueFullError, VerbsError
+from kvlane.errors import DeviceLostError, QueueFullError, VerbsError, cause_in
 from kvlane.hardware import _verb_kernels as kernels
 from kvlane.hardware.core import Sleepers
 from kvlane.hardware.failures import GONE, POSTING, explained
@@ -286,7 +286,7 @@ class CompiledVerbs:
             if fault is DataFault.NONE:
                 return None
             if self.recovers and fault in _FATAL:
-                self.failure = _TEXTS[fault].partition(";")[0]
+                self.failure = cause_in(_TEXTS[fault])
                 self.suspend()
             if self.recovers and fault in (*_FATAL, DataFault.LOST):
                 return DeviceLostError(_TEXTS[fault])

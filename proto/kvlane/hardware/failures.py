@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
-from kvlane.errors import ConfigError, QueueFullError, VerbsError
+from kvlane.errors import ConfigError, LockedMemoryError, QueueFullError, VerbsError
 from kvlane.hardware.binding import Binding
 
 
@@ -36,6 +36,7 @@ _LIMIT = (
     f"memory is reached; {_MEMLOCK}"
 )
 _NO_LOCKING = f"the limit of locked memory is 0; {_MEMLOCK}"
+_LOCKING = {errno.ENOMEM: LockedMemoryError, errno.EPERM: LockedMemoryError}
 _ANY = {errno.ENODEV: GONE, errno.EIO: GONE}
 _NO_ACCESS = (
     "this process may not use /dev/infiniband/uverbs*; give its user access, pass the device "
@@ -61,7 +62,8 @@ CREATING = Call(
         errno.EPERM: _NO_LOCKING,
         errno.EINVAL: "the device does not take these sizes; lower the depth",
         errno.EMFILE: _NO_DESCRIPTOR,
-    }
+    },
+    _LOCKING,
 )
 REGISTERING = Call(
     {
@@ -70,7 +72,8 @@ REGISTERING = Call(
         errno.EFAULT: "the memory is not mapped, or is mapped read-only",
         errno.EINVAL: "the device does not offer this access to this memory",
         errno.EOPNOTSUPP: "the device does not offer this access to this memory",
-    }
+    },
+    _LOCKING,
 )
 CONNECTING = Call(
     {

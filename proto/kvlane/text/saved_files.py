@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import IO, Any, cast
 
 from kvlane import limits
+from kvlane.errors import cause_in
 from kvlane.text.byte_sizes import format_bytes
 
 STANDARD_INPUT = Path("-")
@@ -37,7 +38,7 @@ class UnreadableFileError(ValueError):
 
 def cause_of(error: Exception) -> str:
     """Return why a file cannot be read, for a message that has its own remedy."""
-    return getattr(error, "strerror", None) or str(error).partition("; ")[0]
+    return getattr(error, "strerror", None) or cause_in(error)
 
 
 def open_text(path: Path, *, errors: str = "strict", most_bytes: int | None = None) -> IO[str]:

@@ -106,3 +106,19 @@ def test_errors_pass_between_processes(
     assert type(twin) is type(error)
     assert str(twin) == str(error)
     assert vars(twin) == vars(error)
+
+
+@pytest.mark.parametrize(
+    ("text", "cause", "remedy"),
+    [("it is full; wait; or add one", "it is full", "wait; or add one"), ("gone", "gone", "")],
+)
+def test_a_text_gives_the_cause_and_the_remedy(text, cause, remedy):
+    error = errors.CapacityError(text)
+    assert (error.cause, error.remedy, errors.cause_in(text)) == (cause, remedy, cause)
+
+
+def test_given_fields_keep_their_semicolons_also_in_a_copy():
+    error = errors.ConfigError.because("a; b is odd", effect="it stops", remedy="do c; or d")
+    for each in error, pickle.loads(pickle.dumps(error)):
+        assert str(each) == "a; b is odd, so it stops; do c; or d"
+        assert (errors.cause_in(each), each.remedy) == ("a; b is odd", "do c; or d")

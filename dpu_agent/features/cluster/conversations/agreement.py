@@ -121,10 +121,10 @@ class Agreement:
                 await self._copies.require_copies(conversation)
                 await self._move_head(conversation, head, new)
             except ConversationUnavailableError as error:
-                effect, _, remedy = str(error).rpartition("; ")
-                cause = effect.partition(", so ")[0]
-                raise ConversationUnavailableError(
-                    f"{cause}, so the commit may or may not last; {remedy}, then commit again"
+                raise ConversationUnavailableError.because(
+                    error.cause,
+                    effect="the commit may or may not last",
+                    remedy=f"{error.remedy}, then commit again",
                 ) from None
 
     async def require_known(self, record: ConversationRecord) -> None:

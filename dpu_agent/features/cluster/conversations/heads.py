@@ -120,11 +120,13 @@ class Heads:
             yield
         except EtcdFullError:
             self.is_full = True
-            raise ConversationUnavailableError(
-                f"{_FULL}, so nothing is committed; {REMEDIES['etcd_full']}"
+            raise ConversationUnavailableError.because(
+                _FULL, effect="nothing is committed", remedy=REMEDIES["etcd_full"]
             ) from None
         except AgentUnreachableError as error:
-            raise ConversationUnavailableError(
-                f"etcd fails ({error}), so nothing is committed; check etcd, and that "
-                f"cluster.etcd_user may write below {self._config.etcd_key}/heads/"
+            raise ConversationUnavailableError.because(
+                f"etcd fails ({error})",
+                effect="nothing is committed",
+                remedy="check etcd, and that cluster.etcd_user may write below "
+                f"{self._config.etcd_key}/heads/",
             ) from None

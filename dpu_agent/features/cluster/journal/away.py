@@ -18,14 +18,19 @@ def way_out(*addresses: str) -> str:
     return f"{'if it' if len(addresses) == 1 else 'for each that'} is gone for good, run {commands}"
 
 
+def named_away(roster: Roster) -> list[str]:
+    """Return the first members that are away. The silent ones matter most."""
+    away = sorted(roster.away(), key=lambda address: roster.members[address].has_stopped)
+    return away[:_MOST_NAMED]
+
+
 def away_cause(node: Node) -> str:
     """Return the cause of the condition ``member_away``; empty if no member is away."""
     roster = node.roster
     if not (away := roster.away()):
         return ""
-    away.sort(key=lambda address: roster.members[address].has_stopped)  # the silent ones matter
-    named = away[:_MOST_NAMED]
-    who = ", ".join(_described(roster, each) for each in named) + ", ..." * (away != named)
+    named = named_away(roster)
+    who = ", ".join(_described(roster, each) for each in named) + ", ..." * (len(away) > len(named))
     effect = "deletions are noted for that"
     if not node.confirms_deletions():
         effect = "each DELETE answers ABORTED"

@@ -34,7 +34,7 @@ from kvlane.cluster.roster import ALIVE, Rumor
 from kvlane.cluster.search import Search
 from kvlane.cluster.stamps import ClockSkewError
 from kvlane.cluster.v1.gossip_pb2 import Packet
-from kvlane.errors import ConfigError, PermissionDeniedError, ProtocolError
+from kvlane.errors import ConfigError, PermissionDeniedError, ProtocolError, cause_in
 from kvlane.settings.config import parse_endpoint
 
 TCP_TIMEOUT_S = 10.0
@@ -387,7 +387,7 @@ class Edge:
     def _note_skew(self, error: BaseException) -> bool:
         """Record an error that is due to a member's clock, and return whether it is one."""
         if is_skew := isinstance(error, ClockSkewError):
-            self.troubles.note(CLOCK_REFUSED, "", str(error).partition("; ")[0], _CALLER_LASTS_S)
+            self.troubles.note(CLOCK_REFUSED, "", cause_in(error), _CALLER_LASTS_S)
         return is_skew
 
     def _note_stranger(self, sender: Any, error: Exception) -> None:

@@ -15,7 +15,7 @@ from dpu_agent.config.cluster import ClusterConfig
 from kvlane.cluster.limits import MAX_MESSAGE_BYTES
 from kvlane.cluster.mail import Mail
 from kvlane.cluster.v1.gossip_pb2 import Packet
-from kvlane.errors import ConfigError, KvlaneError, PermissionDeniedError, ProtocolError
+from kvlane.errors import ConfigError, KvlaneError, PermissionDeniedError, ProtocolError, cause_in
 from kvlane.settings.config import parse_endpoint
 
 PEER_ERRORS = (OSError, EOFError, UnicodeError, asyncio.TimeoutError, KvlaneError)
@@ -61,7 +61,7 @@ def reason_of(error: BaseException) -> str:
         return "no answer in time"
     if isinstance(error, OSError) and error.errno:
         return os.strerror(error.errno) if error.errno > 0 else str(error.strerror)
-    return str(error).partition("; ")[0] or type(error).__name__
+    return cause_in(error) or type(error).__name__
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,5 +1,6 @@
 """The formula for peak and locked memory, and how the start and doctor judge it."""
 
+import errno
 import resource
 from contextlib import nullcontext
 
@@ -115,25 +116,25 @@ def test_only_an_effective_capability_of_the_machine_lifts_the_limit(
 
 
 @pytest.mark.parametrize(
-    ("limit", "said", "raised"),
+    ("limit", "code", "raised"),
     [
         *(
-            (8 * MIB, hint, ConfigError if "MEMLOCK" in hint else VerbsError)
-            for hint in REGISTERING.hints.values()
+            (8 * MIB, code, ConfigError if "MEMLOCK" in hint else VerbsError)
+            for code, hint in REGISTERING.hints.items()
         ),
-        (None, "the limit of locked memory is reached", VerbsError),
-        (8 * MIB, "", None),
+        (None, errno.ENOMEM, VerbsError),
+        (8 * MIB, 0, None),
     ],
 )
 def test_the_start_names_the_figure_only_if_the_device_refuses_for_the_limit(
-    limit, said, raised, monkeypatch, caplog
+    limit, code, raised, monkeypatch, caplog
 ):
     monkeypatch.setattr(agent_memory, "lock_limit_bytes", lambda: limit)
     text = r"is 8.* MiB, but RDMA locks 1.* GiB for the store" if raised is ConfigError else None
     ending = pytest.raises(raised, match=text) if raised else nullcontext()
     with ending, locking_store(on_rdma(), 2):
-        if said:
-            raise VerbsError(said)
+        if code:
+            raise REGISTERING.errors.get(code, VerbsError)("registering has failed")
     assert not caplog.text
 
 
