@@ -1,8 +1,8 @@
-"""The part of a simulated machine that its lane and its files use."""
+"""The part of a simulated machine that its lane and its lookup thread use."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Any, Protocol
 
 import numpy as np
@@ -10,7 +10,6 @@ from numpy.typing import NDArray
 
 from kvlane.capsule import KeyArray
 from kvlane.cluster.node import Node
-from kvlane.cluster.roster import Rumor
 
 
 class SimulatedAgent(Protocol):
@@ -26,9 +25,6 @@ class SimulatedAgent(Protocol):
     def after(self, delay_ns: int, function: Callable[..., None], *arguments: Any) -> None:
         """Call a function later."""
 
-    def tell(self, member: Rumor, method: Callable[..., None], *arguments: Any) -> None:
-        """Call a method for another member."""
-
     def look_up_at(self, boot: int, message: NDArray[np.int64]) -> None:
         """Send a datagram of the lookup thread."""
 
@@ -37,12 +33,3 @@ class SimulatedAgent(Protocol):
 
     def exist(self, keys: KeyArray) -> NDArray[np.uint8]:
         """The status of each key in the store."""
-
-    def persist(self, keys: KeyArray) -> None:
-        """Sync blocks to the files."""
-
-    def announce_all(self) -> None:
-        """Tell the directory of all blocks."""
-
-    def remove(self, keys: Iterable[bytes]) -> None:
-        """Delete blocks."""

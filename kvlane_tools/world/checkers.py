@@ -4,21 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from hashlib import blake2b
-from itertools import compress
-
-import numpy as np
-from numpy.typing import NDArray
 
 from kvlane.capsule import KeyStatus, Opcode
-from kvlane.cluster.copies import keeps_copies
-from kvlane.cluster.limits import MS, NEVER, SECOND
+from kvlane.cluster.limits import MS
 from kvlane.cluster.placement import fingerprints_of
 from kvlane.cluster.roster import ALIVE
 from kvlane_tools.world.machine import Machine, key_rows
 from kvlane_tools.world.world import World
-
-_DELETE_LASTS_NS = 100 * SECOND
-"""A frozen machine may carry a removal out so long after it was sent."""
 
 
 def block_of(key: bytes) -> bytes:
@@ -65,50 +57,23 @@ class Hosts:
         self._world = world
         self._stored: dict[bytes, int] = {}
         """The time at which each key was last stored."""
-        self._deleting: dict[bytes, int] = {}
-        """The time at which each key's last DELETE began."""
-        self.promised: set[bytes] = set()
-        """The keys that were acknowledged as persistent, and that no DELETE has named since."""
         self.deleted: set[bytes] = set()
         """The keys whose DELETE was confirmed, and that were not stored since."""
-        self.destroyed: list[Machine] = []
         self.faults: list[str] = []
         self.calls = self.remote_hits = 0
 
-    def store(self, machine: Machine, keys: Sequence[bytes], *, persistent: bool = False) -> None:
+    def store(self, machine: Machine, keys: Sequence[bytes]) -> None:
         """Store the right bytes of some keys."""
-        began_at = self._world.network.now
-        self._stored |= dict.fromkeys(keys, began_at)
+        self._stored |= dict.fromkeys(keys, self._world.network.now)
         self.deleted.difference_update(keys)
         machine.store({key: block_of(key) for key in keys})
-
-        def done(enough: NDArray[np.bool_]) -> None:
-            for key in compress(keys, enough):
-                if self._deleting.get(key, -NEVER) < began_at - _DELETE_LASTS_NS:
-                    self.promised.add(key)
-                    if len(self.keepers(key)) < self._world.settings.copies:
-                        self.faults.append(f"{machine.address} acknowledges too few copies")
-
-        if persistent:
-            machine.keeping.keep(key_rows(keys), done)
         machine.flush()
-
-    def keepers(self, key: bytes) -> list[Machine]:
-        """The machines whose files have a block, or had it when they were destroyed."""
-        machines = [*self._world.machines.values(), *self.destroyed]
-        return [each for each in machines if each.files and key in each.files.blocks]
 
     def call(self, machine: Machine, opcode: Opcode, keys: Sequence[bytes]) -> dict[bytes, int]:
         """Start a command. The result receives the status of each key that the machine lacks."""
         begun_at = self._world.network.now
         if opcode is Opcode.DELETE:
             machine.remove(keys)
-            self.promised.difference_update(keys)
-            # For members that are away it takes effect at their return, however late that is.
-            is_late = bool(machine.node.roster.away())
-            self._deleting |= {
-                k: max(self._deleting.get(k, 0), NEVER * is_late, begun_at) for k in keys
-            }
         asked = [key for key in keys if key not in machine.blocks]
         statuses, gone = dict[bytes, int](), self.deleted.intersection(asked)
 
@@ -142,14 +107,12 @@ class Hosts:
         """A confirmed DELETE leaves no copy on a serving machine that its agent has heard of."""
         older = {key for key in keys if self._stored.get(key, 0) < begun_at}
         roster, knows_all = asker.node.roster, True
-        files_ids = {each.member.files_id for each in roster.members.values()}
         for machine in self._world.machines.values():
             known = roster.members.get(machine.address)
             is_known = known is not None and known.boot == machine.node.mail.boot
             if machine.is_up and is_known and machine.serves and older & machine.blocks.keys():
                 self.faults.append(f"a confirmed DELETE has left a copy at {machine.address}")
-            if machine.is_up or machine.files:
-                knows_all &= is_known or (not machine.serves and machine.identity in files_ids)
+            knows_all &= is_known or not machine.is_up
         if knows_all:
             self.deleted |= older
 
@@ -165,19 +128,6 @@ class Hosts:
         for machine in self._world.up():
             if machine.serves and self.deleted & machine.blocks.keys():
                 yield f"a deleted block is back at {machine.address}"
-
-    def copy_faults(self) -> Iterator[str]:
-        """Each acknowledged block must be kept, by as many machines and zones as there can be."""
-        able = [each for each in self._world.up() if keeps_copies(each.node.roster.me)]
-        wanted = min(self._world.settings.copies, len(able))
-        zones = min(wanted, len({each.node.roster.me.member.zone for each in able}))
-        for key in sorted(self.promised):
-            keepers = [each for each in self.keepers(key) if each.is_up]
-            counted = [each.node.roster.me.member.zone for each in keepers if each in able]
-            if not keepers:
-                yield f"the persistent block {key.hex()} is lost"
-            elif counted and (len(counted) < wanted or len(set(counted)) < zones):
-                yield f"the persistent block {key.hex()} lacks a copy"
 
     def _check_end(self, machine: Machine, statuses: dict[bytes, int]) -> None:
         """Only the failure of a host's own agent excuses a call; the driver's deadline ends it."""

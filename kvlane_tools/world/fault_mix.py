@@ -2,23 +2,20 @@
 
 from __future__ import annotations
 
-from copy import copy
 from dataclasses import dataclass, field
 from hashlib import sha256
 from itertools import cycle
 from random import Random
 
 from kvlane.capsule import KeyStatus, Opcode
-from kvlane.cluster.limits import MS, PROTOCOL_VERSION, RESTART_GRACE_NS, SECOND
+from kvlane.cluster.limits import MS, PROTOCOL_VERSION, SECOND
 from kvlane.cluster.node import WAYS
 from kvlane.cluster.settings import SharedSettings
 from kvlane_tools.world.checkers import Hosts, directory_faults, membership_faults
-from kvlane_tools.world.files import Files
 from kvlane_tools.world.machine import Machine
-from kvlane_tools.world.world import World, address_of
+from kvlane_tools.world.world import SEED_MACHINES, World, address_of
 
 _TROUBLE_NS, _SETTLING_NS = 40 * SECOND, 120 * SECOND
-_REPAIR_NS = RESTART_GRACE_NS + _SETTLING_NS
 _FAULTS, _CALLS, _CONVERSATIONS, _DOOMED = 12, 60, 8, 2
 _SHUNNING_OVER_NS = 8 * SECOND
 
@@ -59,11 +56,9 @@ class _Story:
         settings = SharedSettings(
             directory_replicas=rng.randint(1, 3),
             mirror_members=rng.choice((0, 0, 5, 16)),
-            copies=rng.choice((1, 2, 2, 3)),
         )
         self._is_upgrade = seed % 4 == 3
         """The two seeds are of an earlier release until they restart."""
-        self._part_with_files = rng.choice((0, 0.6, 1, 1))
         self._world = World(rng.getrandbits(64), settings=settings)
         self._rng, self._network = self._world.rng, self._world.network
         self._hosts = Hosts(self._world)
@@ -89,12 +84,8 @@ class _Story:
 
     def _start(self, number: int) -> str:
         rng, former = self._rng, self._world.machines.get(address_of(number))
-        files = former.files if former else None
-        if files is None and rng.random() < self._part_with_files:
-            files = Files(rng.randrange(1, 1 << 64))
         machine = self._world.start(
             number,
-            files=files,
             drift=rng.uniform(-0.05, 0.05),
             version=PROTOCOL_VERSION + rng.randrange(2),
             capacity_blocks=rng.choice((50, 100, 400)),
@@ -111,7 +102,7 @@ class _Story:
         if not self._takes_calls(machine):
             return
         if opcode is Opcode.STORE:
-            self._hosts.store(machine, keys, persistent=self._rng.random() < 0.6)
+            self._hosts.store(machine, keys)
         elif opcode is Opcode.DELETE and number % 2:  # these blocks must stay
             self._hosts.call(machine, Opcode.EXIST, keys)
         else:
@@ -123,7 +114,9 @@ class _Story:
 
         def trouble() -> None:
             if holder.is_up:
-                self._tell(rng.choice((self._stop, self._stop, self._weather))(holder))
+                self._tell(
+                    rng.choice((self._stop, self._isolate, self._isolate, self._weather))(holder)
+                )
 
         def delete() -> None:
             machine = rng.choice(self._world.up())
@@ -131,7 +124,7 @@ class _Story:
                 self._hosts.call(machine, Opcode.DELETE, keys)
 
         if self._takes_calls(holder):
-            self._hosts.store(holder, keys, persistent=True)
+            self._hosts.store(holder, keys)
             network.at(network.now + SECOND, trouble)
             for seconds in (2, 10, 18, 30):
                 network.at(network.now + seconds * SECOND, delete)
@@ -148,7 +141,7 @@ class _Story:
             self._stop,
             self._restart,
             self._stop,
-            self._rarely,
+            self._stop_all,
             self._freeze,
             self._slow,
             self._drain,
@@ -165,13 +158,7 @@ class _Story:
         machine.is_up, machine.refuses = False, self._rng.random() < 0.7
         return f"{machine.address} {'leaves' if is_orderly else 'crashes'}"
 
-    def _rarely(self, machine: Machine) -> str:
-        """Destroy fewer files than a block has copies, or stop and start the whole cluster."""
-        may_destroy = len(self._hosts.destroyed) + 1 < self._world.settings.copies
-        if machine.files and may_destroy and len(self._world.up()) > 2:
-            self._hosts.destroyed.append(wreck := copy(machine))
-            wreck.is_up, machine.is_up, machine.files = False, False, None
-            return f"{machine.address} is destroyed with its files"
+    def _stop_all(self, _: Machine) -> str:
         for each in self._world.up():
             each.is_up, each.refuses = False, True
         numbers = [n for n in range(self._size + 1) if address_of(n) in self._world.machines]
@@ -203,6 +190,13 @@ class _Story:
         self._network.cuts = [(some, rest), (rest, some)][:ways]
         return f"{sorted(some)} are cut off in {ways} of 2 directions"
 
+    def _isolate(self, machine: Machine) -> str:
+        """A holder cannot withdraw its entries from one home, or seems dead to all."""
+        others = sorted(self._world.machines.keys() - {machine.address})
+        unreached = self._rng.sample(others, self._rng.choice((1, len(others))))
+        self._network.cuts.append((frozenset([machine.address]), frozenset(unreached)))
+        return f"{machine.address} cannot reach {sorted(unreached)}"
+
     def _weather(self, _: Machine) -> str:
         network = self._network
         network.loss, network.duplication = self._rng.choice((0, 0.05, 0.3)), 0.1
@@ -210,17 +204,13 @@ class _Story:
         return f"{network.loss:.0%} loss, {network.jitter_ns // MS} ms of jitter"
 
     def _make_peace(self) -> None:
-        """End all faults. Files come back, and two seeds run, so that all find each other.
-
-        If all files were lost, the new cluster also needs as many members as there are copies.
-        """
-        network, needed = self._network, max(2, self._world.settings.copies)
+        """End all faults. The seeds run, so that all find each other."""
+        network = self._network
         network.cuts, network.loss, network.jitter_ns = [], 0, MS
         for machine in self._world.up():
             machine.slowness_ns = 0
-        for number in range(self._size + 1):
-            former = self._world.machines.get(address_of(number))
-            if former is not None and not former.is_up and (former.files or number < needed):
+        for number in range(SEED_MACHINES):
+            if not self._world.machines[address_of(number)].is_up:
                 self._start(number)
         thaw = max(machine.frozen_until for machine in self._world.up())
         network.run(max(thaw - network.now, 0) + _SHUNNING_OVER_NS)
@@ -238,11 +228,6 @@ class _Story:
             self.verdict.faults.append("a member is still away, or withholds its blocks")
             return
         self.verdict.faults += self._hosts.deletion_faults()
-        if not world.run_until(lambda: not [*self._hosts.copy_faults()], _REPAIR_NS):
-            self.verdict.faults += list(self._hosts.copy_faults())[:3]
-        world.run_until(
-            lambda: not any(each.keeping.is_repairing for each in world.up()), _SETTLING_NS
-        )
         if not world.run_until(lambda: not unsettled(), _SETTLING_NS):
             self.verdict.faults += unsettled()
             return

@@ -1,4 +1,4 @@
-"""A simulated agent: a real node, on a processor and a clock that can fail, over a model store."""
+"""A simulated agent: a real node, on a processor and a clock that can fail, over a model cache."""
 
 from __future__ import annotations
 
@@ -19,7 +19,6 @@ from kvlane.cluster.placement import fingerprints_of, rows_of
 from kvlane.cluster.requests import MemberRequest
 from kvlane.cluster.roster import Rumor
 from kvlane.cluster.v1.gossip_pb2 import Packet
-from kvlane_tools.world.files import Files, Keeping
 from kvlane_tools.world.lane import SimulatedLane
 from kvlane_tools.world.network import Network
 
@@ -38,7 +37,6 @@ class Machine:
     """One run of an agent, from its start to its crash."""
 
     node: Node
-    keeping: Keeping
 
     def __init__(self, address: str, network: Network, machines: Mapping[str, Machine]) -> None:
         self.address = address
@@ -47,7 +45,6 @@ class Machine:
         """The store, oldest block first."""
         self.arrived: dict[bytes, bytes] = {}
         """Every block that was ever in the store."""
-        self.files: Files | None = None
         self.is_up = True
         self.refuses = False
         """True if the agent has ended, and its machine refuses connections."""
@@ -72,11 +69,6 @@ class Machine:
         """True if the machine runs, and takes the calls of hosts."""
         return self.is_up and not self.node.roster.me.member.withholds
 
-    @property
-    def identity(self) -> int:
-        """The number that stands for the machine's blocks."""
-        return self.node.roster.me.identity
-
     @cached_property
     def lane(self) -> SimulatedLane:
         """The lane that takes the commands of hosts."""
@@ -93,12 +85,6 @@ class Machine:
                 self.flush()
 
         self._network.at(self._network.now + delay_ns, fire)
-
-    def tell(self, member: Rumor, method: Callable[..., None], *arguments: Any) -> None:
-        """Call ``method(keeping, this machine, *arguments)`` for another member, over TCP."""
-        if (peer := self._machine_of(member)) is not None:
-            call = peer._run, method, peer.keeping, self, *arguments
-            self._network.message(self.address, peer.address, *call)
 
     def fetch(self, boot: int, keys: KeyArray, done: Callable[[], None]) -> None:
         """Copy the blocks that a member has; if it does not answer, ``done`` is never called."""
@@ -134,27 +120,13 @@ class Machine:
         self.blocks |= new
         self.arrived |= new
         self.node.publish(key_rows(new), key_rows([]), self.now)
-        kept = self.files.blocks if self.files else {}
-        excess = len(self.blocks) - len(kept) - self.node.roster.me.member.capacity_blocks
+        excess = len(self.blocks) - self.node.roster.me.member.capacity_blocks
         if excess > 0:
-            self.remove([key for key in self.blocks if key not in kept][:excess])
-
-    def persist(self, keys: KeyArray) -> None:
-        """Sync the present ones of these blocks to the files, if there are any."""
-        if self.files is not None:
-            self.files.blocks |= {k: self.blocks[k] for k in map(bytes, keys) if k in self.blocks}
-
-    def announce_all(self) -> None:
-        """Tell the directory of the blocks that the files have brought."""
-        self.node.publish(key_rows(self.blocks), key_rows([]), self.now)
-        self.node.publisher.note_announcing(self.now, is_announcing=False)
+            self.remove(list(self.blocks)[:excess])
 
     def remove(self, keys: Iterable[bytes]) -> None:
         """Delete blocks."""
         removed = [key for key in keys if self.blocks.pop(key, None) is not None]
-        kept = self.files.blocks if self.files else {}
-        for key in removed:
-            kept.pop(key, None)
         self.node.publish(key_rows([]), key_rows(removed), self.now)
 
     def flush(self) -> None:
@@ -258,7 +230,8 @@ class Machine:
         self.node.publisher.hurry(self.now)
         if packet.HasField("deletion"):
             packet.deletion.keys = packet.remove
-            answer.has_custody = self.keeping.note(packet.deletion)
+            self.node.follow_journal(self.now)
+            answer.has_custody = self.node.journal.note(packet.deletion)
         until = self.now + self.node.answer_timeout_ns
 
         def answer_once_unlisted() -> None:

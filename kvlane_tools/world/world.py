@@ -12,11 +12,10 @@ from kvlane.cluster.node import Node
 from kvlane.cluster.settings import SharedSettings
 from kvlane.cluster.timing import TIMINGS, Timing
 from kvlane.cluster.v1.gossip_pb2 import Member
-from kvlane_tools.world.files import Files, Keeping
 from kvlane_tools.world.machine import Machine
 from kvlane_tools.world.network import Network
 
-_SEEDS = 2
+SEED_MACHINES = 2
 _EPOCH_MS = 1 << 40
 """A start time with as many digits as a real one, so that rumors have their real size."""
 _FACTS: dict[str, Any] = {
@@ -55,7 +54,6 @@ class World:
         *,
         drift: float = 0.0,
         version: int = PROTOCOL_VERSION,
-        files: Files | None = None,
         **facts: Any,
     ) -> Machine:
         """Start a machine, or start it again; ``facts`` are fields of its ``Member``."""
@@ -64,8 +62,6 @@ class World:
             self.machines[address].is_up = False
         machine = self.machines[address] = Machine(address, self.network, self.machines)
         machine.clock_offset_ns, machine.clock_rate = rng.randrange(3600 * SECOND), 1 + drift
-        machine.files, machine.blocks = files, dict(files.blocks if files else {})
-        facts.setdefault("files_id", files.files_id if files else 0)
         me = Member(
             address=address,
             boot=rng.randrange(1, 1 << 64),
@@ -74,11 +70,12 @@ class World:
             started_ms=_EPOCH_MS + self.network.now // MS,
             **_FACTS | facts,
         )
-        ring, seeds = KeyRing(self.secrets, rng, version), list(map(address_of, range(_SEEDS)))
-        parts = ring, self.timing, seeds, machine.exist, rng, machine.now
-        machine.node = Node(me, *parts, saved=files.journal if files else ())
+        ring, seeds = (
+            KeyRing(self.secrets, rng, version),
+            list(map(address_of, range(SEED_MACHINES))),
+        )
+        machine.node = Node(me, ring, self.timing, seeds, machine.exist, rng, machine.now)
         machine.node.configure(self.settings, machine.now)
-        machine.keeping = Keeping(machine, machine.files)
         machine.flush()
         return machine
 

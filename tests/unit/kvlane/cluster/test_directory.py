@@ -146,7 +146,8 @@ def test_a_member_that_still_announces_is_asked_for_its_blocks(nodes, mirror_mem
     assert answered(world, asker, Search.match, KEYS).prefix == len(KEYS)
     assert answered(world, asker, Search.retrieve, KEYS[:40]).prefix == 40
 
-    started.announce_all()
+    started.node.publish(key_rows(started.blocks), key_rows([]), started.now)
+    started.node.publisher.note_announcing(started.now, is_announcing=False)
     started.flush()
     assert_settles(world)
     assert asker.node.has_whole_directory(asker.now) == bool(mirror_members)

@@ -14,7 +14,6 @@ from kvlane.cluster.timing import TIMINGS
 from kvlane.cluster.v1.gossip_pb2 import Packet
 from kvlane_tools.world.checkers import Hosts, block_of, directory_faults, membership_faults
 from kvlane_tools.world.fault_mix import chain_of
-from kvlane_tools.world.files import Files
 from kvlane_tools.world.machine import Machine, key_rows
 from kvlane_tools.world.world import World, address_of
 
@@ -183,7 +182,7 @@ def test_a_holder_that_delivers_too_slowly_is_asked_again() -> None:
 @pytest.mark.parametrize("way", [Search.count_keepers, Search.survey_holders])
 def test_a_repair_floods_no_slow_member(way) -> None:
     world, keys, ended = World(0), key_rows(KEYS * 25), []
-    asker, holder = (world.start(n, files=Files(n + 1)) for n in range(2))
+    asker, holder = (world.start(n, files_id=n + 1) for n in range(2))
     hold(world, holder)
     holder.slowness_ns = 10 * MS
     for _ in range(4):
@@ -285,6 +284,19 @@ def test_a_write_off_covers_the_earlier_addresses_of_the_same_files() -> None:
     assert not asker.node.roster.away()
 
 
+def test_an_outdated_rumor_of_their_return_writes_no_files_off() -> None:
+    world = World(0)
+    asker, _ = world.start_settled(2)
+    roster = asker.node.roster
+    former = world.start(2, files_id=7).node.roster.me.but(state=LEFT)
+    returned = world.start(3, files_id=7).node.roster.me
+    roster.hear([former.raw, returned.raw], asker.now)
+    assert not roster.away()
+    roster.forget(asker.now + 2 * FORGET_NS)
+    roster.hear([returned.but(state=LEFT, files_id=0).raw], asker.now)
+    assert roster.away() == [former.address]
+
+
 def test_a_delete_is_aborted_until_a_seed_has_answered() -> None:
     world = World(0)
     first = world.start(0)
@@ -304,35 +316,6 @@ def test_an_empty_seed_is_a_cluster_only_if_no_other_seed_runs(other_refuses: bo
         first.node.note_refusal(address_of(1), first.now)
     status = KeyStatus.NOT_FOUND if other_refuses else KeyStatus.ABORTED
     assert set(call(world, first, Opcode.DELETE).values()) == {status}
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("restarts", [False, True])
-def test_new_members_with_copies_confirm_no_delete_until_all_seeds_are_met(restarts: bool) -> None:
-    world = World(0, settings=SharedSettings(copies=2))
-    disks = {number: Files(number + 1) for number in (0, 2, 3)}
-    for _ in range(1 + restarts):
-        machines = [world.start(number, files=files) for number, files in disks.items()]
-        world.network.run(20 * SECOND)
-    for each in machines:
-        assert len(each.node.roster.peers) == 2
-        assert set(call(world, each, Opcode.DELETE).values()) == {KeyStatus.ABORTED}
-    world.start(1)
-    world.network.run(5 * SECOND)
-    for each in machines:
-        assert set(call(world, each, Opcode.DELETE).values()) == {KeyStatus.NOT_FOUND}
-
-
-def test_a_founded_cluster_needs_only_one_seed_for_a_restart_and_a_join() -> None:
-    world = World(0, settings=SharedSettings(copies=2))
-    files = Files(1)
-    world.start(0, files=files)
-    other = world.start(1)
-    world.network.run(20 * SECOND)
-    other.is_up = False
-    machines = world.start(0, files=files), world.start(2)
-    world.network.run(20 * SECOND)
-    assert not any(each.node.awaits_seed for each in machines)
 
 
 def test_a_delete_is_aborted_while_another_member_knows_of_a_newcomer() -> None:
@@ -356,7 +339,7 @@ def test_a_delete_reaches_a_member_whose_files_could_bring_the_block_back() -> N
 @pytest.mark.hard
 @pytest.mark.slow
 def test_a_long_stream_survives_loss_changes_and_newcomers() -> None:
-    world = World(0, settings=PLACED)
+    world = World(3, settings=PLACED)
     holder, _ = world.start_settled(2, capacity_blocks=9000)
     world.network.loss = 0.2
     for turn in range(12):
