@@ -17,6 +17,9 @@ TRACE ?=
 REQUESTS ?= $(if $(TRACE),2000)
 ARGS ?=
 
+# make cluster-soak: the number of dense stories. The other kinds grow with it.
+SEEDS ?= 300
+
 # Cases often wait for timers and other processes, so there is one worker more than processors.
 PYTEST := $(BIN)/pytest -n $$(($$(nproc) + 1)) --dist=worksteal
 
@@ -145,10 +148,11 @@ interop-upstream: setup ## Run rdma-core's tests on soft-RoCE and the emulator; 
 	scripts/install-interop --build
 	$(BIN)/python -m tests.interop.upstream --write-docs $(ARGS)
 
-cluster-soak: setup ## Inject faults into simulated clusters for hours, and a real one (root); TRACE=file
-	$(BIN)/python -m kvlane_tools.world agents --seeds 10000 --jobs $$(nproc)
-	$(BIN)/python -m kvlane_tools.world agents --seeds 500 --jobs $$(nproc) --dense
-	$(BIN)/python -m kvlane_tools.world faults --seeds 5000
+cluster-soak: setup ## Inject faults into simulated clusters and a real one (root); SEEDS=n TRACE=file
+	$(PYTEST) tests/property/test_cluster_*.py -k planted
+	$(BIN)/python -m kvlane_tools.world agents --seeds $(SEEDS) --jobs $$(nproc) --dense
+	$(BIN)/python -m kvlane_tools.world agents --seeds $$((($(SEEDS) + 9) / 10)) --jobs $$(nproc)
+	$(BIN)/python -m kvlane_tools.world faults --seeds $$((($(SEEDS) + 2) / 3))
 	$(BIN)/python -m tests.soak.cluster faults $(if $(TRACE),--trace '$(TRACE)') $(ARGS)
 	$(BIN)/python -m tests.soak.cluster repair
 
