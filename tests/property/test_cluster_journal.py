@@ -13,7 +13,7 @@ from dpu_agent.core.open_tiers import OpenedTiers, open_store
 from dpu_agent.data.arena import plain_arena
 from dpu_agent.data.blocks import Blocks
 from kvlane.capsule import KeyStatus
-from kvlane.cluster import deletions
+from kvlane.cluster import deletion_log
 from kvlane.cluster.deletions import Standing
 from kvlane.cluster.limits import SECOND
 from kvlane_tools.world.agents.agent import SimulatedAgent
@@ -181,7 +181,7 @@ def test_a_stop_of_all_may_last_longer_than_deletions_are_remembered(three_membe
 def test_a_member_whose_deletions_are_not_all_known_withholds_over_restarts(
     cause, three_members, monkeypatch
 ):
-    monkeypatch.setattr(deletions, "MAX_DELETIONS", 2)
+    monkeypatch.setattr(deletion_log, "MAX_DELETIONS", 2)
     members = three_members(deletions_kept_s=20 if cause == "time" else 1000)
     members.kill(2)
     for key in KEYS * (cause == "count"):
