@@ -16,7 +16,6 @@ from emulator.roce.state import MAX_INLINE_BYTES, MAX_RD_ATOMIC
 from kvlane.errors import VerbsError
 from kvlane.verbs.enums import Mtu
 
-MAX_DEPTH = SOFT_ROCE.max_wr
 _SGE_BYTES = 16
 _MAX_RETRIES = 7
 _MAX_ASKED_RD_ATOMIC = 128
