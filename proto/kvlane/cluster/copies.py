@@ -1,4 +1,9 @@
-"""Copies of persistent blocks and conversations: how many are enough, who gets them, and when."""
+"""Copies of persistent blocks and conversations: how many are enough, who gets them, and when.
+
+Invariants:
+- The pause before a repair is repeated stays between the first and the last one.
+- The schedule loses its patience only while copies are lacking.
+"""
 
 from __future__ import annotations
 
@@ -173,6 +178,10 @@ class RepairSchedule:
         self._restarting: dict[int, int] = {}
         """The end of the grace of each member that restarts or drains, by its files."""
 
+    def _assert_invariants(self) -> None:
+        assert _FIRST_RETRY_NS <= self._retry_ns <= _LAST_RETRY_NS
+        assert self.is_patient or self.lacking > 0
+
     @property
     def due_at(self) -> int:
         """The time of the next repair. Only a loss does not wait for the members that restart."""
@@ -202,6 +211,7 @@ class RepairSchedule:
         elif was_keeper or (files_id and ((new.state == LEFT and was_here) or is_withholding)):
             self._restarting.setdefault(files_id, now + RESTART_GRACE_NS)
             self.ask(now)
+        self._assert_invariants()
 
     def begin(self, now: int) -> None:
         """Note that a repair begins; changes from now on need another."""
@@ -222,3 +232,4 @@ class RepairSchedule:
         self._retry_ns = min(2 * self._retry_ns, _LAST_RETRY_NS) if is_stuck else _FIRST_RETRY_NS
         if lacking:
             self._wanted_at = min(self._wanted_at, now + self._retry_ns)
+        self._assert_invariants()

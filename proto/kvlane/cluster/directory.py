@@ -1,4 +1,10 @@
-"""A home's part of the directory: it follows one stream from each holder and answers lookups."""
+"""A home's part of the directory: it follows one stream from each holder and answers lookups.
+
+Invariants:
+- A stream's number stands for its holder until it is retired.
+- Number 0 stands for no holder, and is never free or retired. Each number has a zone.
+- A removal is scheduled exactly while retired numbers wait for it.
+"""
 
 from __future__ import annotations
 
@@ -81,6 +87,14 @@ class Directory:
         self.on_holders: Callable[[], None] = lambda: None
         """Is called when a holder has gained or lost its number, or ``doubt`` may have changed."""
         self.handlers = {"changes": self._on_changes, "where": self._on_where}
+
+    def _assert_invariants(self, stream: _HolderStream | None = None) -> None:
+        if stream is not None and stream.number:
+            assert int(self._boots[stream.number]) == stream.boot
+        assert not self._boots[0]
+        assert len(self._free) + len(self._retired) + len(self._dropping) < len(self._boots)
+        assert len(self._zones) == len(self._boots)
+        assert bool(self._retired or self._dropping) == (self._drop_at != NEVER)
 
     @property
     def due_at(self) -> int:
@@ -174,6 +188,7 @@ class Directory:
             self._free += self._dropping
             self._dropping = []
         self._drop_at = now + _STEP_NS if self._dropping or self._retired else NEVER
+        self._assert_invariants()
 
     def _ask_for_runs(self, now: int) -> None:
         self._upkeep_at = NEVER
@@ -198,6 +213,7 @@ class Directory:
             self.on_holders()
             self._upkeep_at = min(self._upkeep_at, now + _UPKEEP_NS)
             self._drop_at = min(self._drop_at, now + _UPKEEP_NS)
+            self._assert_invariants()
 
     def _new_number(self, holder: Rumor) -> int:
         if not self._free:
@@ -227,6 +243,7 @@ class Directory:
             if stream.number and batch.sequence == stream.sequence:
                 position.differing_buckets.extend(self._take(stream, batch))
             self._acknowledge(holder.address, stream, position)
+        self._assert_invariants(stream)
 
     def _take(self, stream: _HolderStream, batch: Changes) -> list[int]:
         """Apply the next batch of a stream; return the buckets that its digests show as wrong."""

@@ -2,12 +2,17 @@
 
 A key's **floor** is the highest stamp among its deletions. All that has a lower stamp is dead,
 whether it comes by an offer, a fetch or a restore. So deletions may come twice, and in any order.
+
+Invariants:
+- After ``add`` no floor of a deletion's keys is below its stamp. After ``forget`` none equals it.
+- A conversation's name has each expiry once, and no entry without any.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from copy import copy
+from itertools import islice
 
 import numpy as np
 from numpy.typing import NDArray
@@ -32,6 +37,14 @@ class Floors:
         self._expiries: dict[bytes, tuple[Expiry, ...]] = {}
         self._watcher: Watcher | None = None
 
+    def _assert_invariants(self, deletion: Deletion, *, is_added: bool) -> None:
+        for name, stamp in islice(_floors_in(deletion), 1):  # one key stands for all
+            floor = self._stamps.get(name, 0)
+            assert floor >= stamp if is_added else floor != stamp
+        for expiry in deletion.expiries:
+            assert self.expiries_of(expiry.id).count(expiry) == int(is_added)
+            assert self._expiries.get(expiry.id) != ()
+
     def watch(self, watcher: Watcher) -> None:
         """Tell a function of each block's floor, now and whenever it changes."""
         self._watcher = watcher
@@ -54,6 +67,7 @@ class Floors:
         for expiry in deletion.expiries:
             if expiry not in (known := self.expiries_of(expiry.id)):
                 self._expiries[expiry.id] = *known, copy(expiry)  # it must not keep its packet
+        self._assert_invariants(deletion, is_added=True)
 
     def forget(self, deletion: Deletion) -> None:
         """Remove the floors that a deletion has set, unless later ones have raised them."""
@@ -69,6 +83,7 @@ class Floors:
                 self._expiries[expiry.id] = left
             else:
                 self._expiries.pop(expiry.id, None)
+        self._assert_invariants(deletion, is_added=False)
 
     def of(self, keys: KeyArray) -> NDArray[np.int64]:
         """Return each key's floor; 0 for none."""

@@ -4,6 +4,10 @@
 
 AES-GCM authenticates version and epoch too. A ring seals with one key and opens with all of them,
 so keys rotate while agents run.
+
+Invariants:
+- Each key has a cipher, and the sealing epoch has a key.
+- A seal's head names the epoch whose key seals.
 """
 
 from __future__ import annotations
@@ -38,6 +42,11 @@ class KeyRing:
         self._nonce = rng.getrandbits(8 * _NONCE_BYTES - 1)
         self.change(secrets)
 
+    def _assert_invariants(self) -> None:
+        assert self._ciphers.keys() == self.secrets.keys()
+        assert self.epoch in self._ciphers
+        assert _HEAD.unpack(self._head) == (self._version, self.epoch)
+
     def __len__(self) -> int:
         return len(self._ciphers)
 
@@ -47,6 +56,7 @@ class KeyRing:
         self._ciphers = {each: AESGCM(secret) for each, secret in secrets.items()}
         self.epoch = epoch if epoch in secrets else next(iter(secrets))
         self._head = _HEAD.pack(self._version, self.epoch)
+        self._assert_invariants()
 
     def seal(self, plain: bytes) -> bytes:
         """Encrypt and authenticate a message."""

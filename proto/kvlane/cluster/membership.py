@@ -1,4 +1,9 @@
-"""Failure detection and gossip: SWIM with Lifeguard's additions (Dadgar et al., 2018)."""
+"""Failure detection and gossip: SWIM with Lifeguard's additions (Dadgar et al., 2018).
+
+Invariants:
+- A probe has at most four indirect rounds, and its timer stops exactly after the last.
+- A probe misses no more nacks than it has relays.
+"""
 
 from __future__ import annotations
 
@@ -65,6 +70,12 @@ class Membership:
             "nack": self._on_nack,
         }
 
+    def _assert_invariants(self) -> None:
+        if (probe := self._probe) is not None:
+            assert probe.rounds <= _INDIRECT_ROUNDS
+            assert (probe.indirect_at == NEVER) == (probe.rounds == _INDIRECT_ROUNDS)
+            assert probe.missing_nacks <= self._timing.indirect_probes * probe.has_relays
+
     def tell_load(self, load: Load) -> None:
         """Have pings and their acks carry this load."""
         self.load = load
@@ -95,6 +106,7 @@ class Membership:
             self._gossip(now)
         if now >= self._reconnect_at:
             self._reconnect(now)
+        self._assert_invariants()
 
     def leave(self, now: int, *, for_good: bool = False) -> None:
         """Tell some members that this one stops; they tell the rest."""

@@ -3,6 +3,10 @@
 An edge calls ``receive``, ``tick`` and ``search`` with the time. After each call it sends
 ``take_datagrams()``, starts ``mail.exchanges`` and ``requests.transfers``, and sets its timer to
 ``due_at()``. ``dpu_agent.features.cluster`` and ``kvlane_tools.world.machine`` are the two edges.
+
+Invariants:
+- Once changes are taken in, a member whose journal is not current withholds its blocks.
+- The cached surroundings plan as many copies as the settings demand.
 """
 
 from __future__ import annotations
@@ -125,6 +129,11 @@ class Node:
         self._handlers: dict[str | None, Callable[[Packet, int], None]] = {"holds": self._on_holds}
         for part in (self.membership, self.directory, self.publisher, self.requests):
             self._handlers.update(part.handlers.items())
+
+    def _assert_invariants(self) -> None:
+        assert self.journal.is_current or self.roster.me.member.withholds
+        if self._around is not None:
+            assert self._around.copies.copies == self.settings.copies
 
     def watch_directory(
         self, *, on_holders: Callable[[], None], on_rebuild: Callable[[], None]
@@ -318,6 +327,7 @@ class Node:
         self.journal.follow(self.roster, awaits_seed=is_alone or lacks_seeds)
         self.journal.advance(now, 1000 * self.settings.deletions_kept_s)
         self._withhold_if_given_up(now)
+        self._assert_invariants()
 
     def _withhold_if_given_up(self, now: int) -> None:
         if not (self.journal.is_current or self.roster.me.member.withholds):
@@ -499,6 +509,7 @@ class Node:
         while self.roster.farewells:
             self.journal.hear_farewell(self.roster.farewells.pop())
         self._withhold_if_given_up(now)
+        self._assert_invariants()
 
     def _is_clone(self, rumor: Rumor) -> bool:
         """Return whether a member withholds files from which another one serves."""

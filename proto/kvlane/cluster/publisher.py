@@ -3,6 +3,11 @@
 When homes change, the holder copies the partitions concerned to their new homes, and keeps the
 former homes up to date until the new ones have all. A home that needs everything again gets a new
 run, which counts as a new home. Each home is told whether it still lacks entries.
+
+Invariants:
+- Each run that counts has one address and one home.
+- Only such runs have an outbox, and only runs with an outbox are busy or partial.
+- Copying and releasing have a sweep. Resting and lingering have none.
 """
 
 from __future__ import annotations
@@ -97,6 +102,14 @@ class Publisher:
         self._step_at = 0
         self.handlers = {"position": self._on_position, "lists": self._on_lists}
 
+    def _assert_invariants(self) -> None:
+        assert len(self._runs) == len(self._homes)
+        assert len(self._outboxes) <= len(self._homes)
+        assert len(self._busy) <= len(self._outboxes)
+        assert len(self._partial) <= len(self._outboxes)
+        if self._phase is not _Phase.MENDING:
+            assert (self._sweep is None) == (self._phase in (_Phase.RESTING, _Phase.LINGERING))
+
     @property
     def due_at(self) -> int:
         """The time of the next ``tick``."""
@@ -148,6 +161,7 @@ class Publisher:
         self._phase, self._sweep, self.is_announcing = _Phase.RESTING, None, True
         for home in list(self._homes.values()):
             self._begin_again(home, now)
+        self._assert_invariants()
 
     def may_be_listed(self, fingerprints: Words) -> NDArray[np.bool_]:
         """True for each fingerprint that some home may list for this member, now or later."""
@@ -179,6 +193,7 @@ class Publisher:
             self._end_run(member.address)
         if member.state < DEAD and self._runs.get(member.address) not in self._outboxes:
             self._begin_again(member, now)
+        self._assert_invariants()
 
     def tick(self, now: int) -> None:
         """Move a few entries, and give some homes their turn."""
@@ -193,6 +208,7 @@ class Publisher:
         self._give_turns(now)
         if now >= self._compare_at:
             self._compare_next(now)
+        self._assert_invariants()
 
     def _give_turns(self, now: int) -> None:
         turns = _HOMES_PER_STEP

@@ -1,6 +1,11 @@
 """Requests to other members, in rounds that always end in time.
 
 A call is a generator that yields a list of requests and goes on when all are answered or overdue.
+
+Invariants:
+- A call runs exactly while it has unanswered requests, and their numbers lead to it.
+- A running call is due by its deadline.
+- A round sends each datagram at most three times.
 """
 
 from __future__ import annotations
@@ -77,6 +82,13 @@ class Requests:
         self._now = 0
         self.handlers = {"holders": self._on_answer, "found": self._on_answer}
 
+    def _assert_invariants(self, call: _Call) -> None:
+        assert (call in self._calls) == bool(call.unanswered)
+        if call.unanswered:
+            assert self._call_of.get(next(reversed(call.unanswered))) is call
+            assert call.due_at <= call.deadline
+        assert 0 <= call.tries_left < _TRIES
+
     @property
     def due_at(self) -> int:
         """The time of the next ``tick``."""
@@ -107,6 +119,7 @@ class Requests:
         call = _Call(rounds, done, deadline, answer_ns // _TRIES)
         self._calls[call] = None
         self._next_round(call, now)
+        self._assert_invariants(call)
 
     def settle(self, number: int, answer: Packet | None, now: int) -> None:
         """End a request with its answer, or with None for a failure. A late answer is ignored."""
@@ -124,6 +137,7 @@ class Requests:
             self._failed[boot] = now + _SHUN_NS
         if not call.unanswered:
             self._next_round(call, now)
+        self._assert_invariants(call)
 
     def tick(self, now: int) -> None:
         """Repeat datagrams, and give up overdue requests."""

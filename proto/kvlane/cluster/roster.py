@@ -1,6 +1,12 @@
 """The members that one node knows, the rules by which rumors change them, and rumors to pass on.
 
 The rules are those of SWIM (Das, Gupta and Motivala, 2002), section 4.2.
+
+Invariants:
+- This member is listed at its own address, and is never gone.
+- Another member is gone exactly while it is dead or has left.
+- A member has a suspicion exactly while it is suspect, and ``verdict_at`` is no later than its end.
+- The awareness stays below ``MAX_AWARENESS``, and is never negative.
 """
 
 from __future__ import annotations
@@ -161,6 +167,14 @@ class Roster:
         self._suspicions: dict[str, _Suspicion] = {}
         self._timing = timing
 
+    def _assert_invariants(self, changed: Rumor) -> None:
+        assert self.members[self.me.address] is self.me
+        assert (changed.address in self.gone) == (changed.state >= DEAD and changed is not self.me)
+        suspicion = self._suspicions.get(changed.address)
+        assert (suspicion is not None) == (changed.state == SUSPECT)
+        assert suspicion is None or self.verdict_at <= suspicion.verdict_at
+        assert 0 <= self.awareness < MAX_AWARENESS
+
     def hear(self, rumors: Iterable[bytes], now: int) -> None:
         """Take in gossip."""
         for raw in rumors:
@@ -232,6 +246,7 @@ class Roster:
             self._confirm(new)
         self.unsent[address] = [0, new.raw]
         self.changes.append((old, new))
+        self._assert_invariants(new)
         if old is not None and old.boot != new.boot:
             self._keep_files_away(old, new, now)
 

@@ -4,6 +4,10 @@ Each signal is a demand in members, which hardly changes when members come and g
 when a demand stays above its size, and shrinks by one when on average all would fit three
 quarters of the smaller cluster. Between the two it stays, so a steady load causes no oscillation.
 It never shrinks while a member is down, because an autoscaler would remove a healthy one.
+
+Invariants:
+- The advice for the serving members exceeds ``copies``.
+- It is at most one below their number, and at most twice that unless ``copies`` needs more.
 """
 
 from __future__ import annotations
@@ -66,6 +70,11 @@ class ScalingRule:
         self._readings: deque[tuple[int, float, float]] = deque()
         """Time, pressing demand and whole demand, since the last change of the members."""
 
+    def _assert_invariants(self, advice: Advice, copies: int) -> None:
+        assert advice.members > copies
+        assert advice.members >= self._members - 1
+        assert advice.members <= max(2 * self._members, copies + 1)
+
     def advise(
         self, members: int, loads: Sequence[Load], shared: SharedSettings, now: int, down: int = 0
     ) -> Advice:
@@ -74,6 +83,7 @@ class ScalingRule:
         ``loads`` are of some or all serving members.
         """
         advice = self._advise_serving(members, loads, shared, now)
+        self._assert_invariants(advice, shared.copies)
         size = members + down
         if not down:
             return advice

@@ -1,4 +1,9 @@
-"""One command's way through the cluster: homes name holders, and holders send or delete."""
+"""One command's way through the cluster: homes name holders, and holders send or delete.
+
+Invariants:
+- ``statuses`` has one status for each key.
+- Only a member that was asked for a block has denied it.
+"""
 
 from __future__ import annotations
 
@@ -67,6 +72,10 @@ class Search:
         """The number of found blocks that this member had, or was writing, when they were sent."""
         self.without_room: set[int] = set()
         """The positions of blocks that exist, but have found no slot at their holder or here."""
+
+    def _assert_invariants(self) -> None:
+        assert len(self.statuses) == len(self._keys)
+        assert len(self._denied) <= len(self._tried)
 
     def match(self) -> Rounds:
         """Find the longest prefix of a chain. Later keys may stay NOT_FOUND although they exist."""
@@ -341,6 +350,7 @@ class Search:
                     self.without_room.add(position)
                 elif status == _NOT_FOUND:
                     self._denied.add((request.peer.boot, position))
+        self._assert_invariants()
 
     def _requests(self, groups: Groups, **fields: Any) -> Iterator[MemberRequest]:
         """Yield the datagrams that ask members whether they hold some keys."""

@@ -1,4 +1,9 @@
-"""The answers of a member's seeds, from which it tells whether a cluster runs without it."""
+"""The answers of a member's seeds, from which it tells whether a cluster runs without it.
+
+Invariants:
+- Each unmet or silent seed is a present address of a listed one.
+- This member's own address is neither unmet nor silent.
+"""
 
 from __future__ import annotations
 
@@ -23,6 +28,12 @@ class Seeds:
         self.has_others = bool(self.unmet)
         self.has_this_member = False
         self._call_at = now + SECOND
+        self._assert_invariants()
+
+    def _assert_invariants(self) -> None:
+        others = self._all() - {self._own_address}
+        assert self.unmet <= others
+        assert self.silent <= others
 
     @property
     def may_list_newcomers(self) -> bool:
@@ -39,6 +50,7 @@ class Seeds:
         new = present - former - {self._own_address}
         self.unmet = (self.unmet & present) | new
         self.silent = (self.silent & present) | new
+        self._assert_invariants()
 
     def note_own_name(self, address: str) -> None:
         """Take in that this member itself has answered at an address."""

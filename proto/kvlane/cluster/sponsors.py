@@ -3,6 +3,10 @@
 It may have joined a side that is cut off, and have copies of that side's data. The other side names
 only its sponsors as away. So it has missed whatever they have missed, unless it has learnt that.
 Nor does the other side's drop wait for it, unless that side knows a member beside it.
+
+Invariants:
+- A member that all know has no sponsors, and keeps no list of who knows whom.
+- The answers of at most 32 peers are kept.
 """
 
 from __future__ import annotations
@@ -35,6 +39,13 @@ class Sponsors:
         self._staying: set[int] = set()
         self._stayed_ms = _KNOWN_AFTER_MS
 
+    def _assert_invariants(self) -> None:
+        if not self._oldest_stamp:
+            assert not self.learnt
+            assert not self.known_by
+            assert not self._peers_known_by
+        assert len(self._peers_known_by) <= _MOST_SPONSORS
+
     def meet(self, identity: int, answer: Journal | None = None) -> None:
         """Take in that a member has asked for this journal, or has answered with its own."""
         if not self.known_by:
@@ -45,6 +56,7 @@ class Sponsors:
             self._peers_known_by[identity] = set(answer.known_by)
             if len(self._peers_known_by) > _MOST_SPONSORS:
                 del self._peers_known_by[next(iter(self._peers_known_by))]
+        self._assert_invariants()
 
     def is_known(self, peer: Rumor, members: Sequence[Rumor]) -> bool:
         """Return whether a peer has said that all these members know it."""
@@ -73,6 +85,7 @@ class Sponsors:
             self.learnt[name] = max(stamp, *forgotten)
         for deletion in deletions if unknown else ():
             self.note(deletion)
+        self._assert_invariants()
 
     def note(self, deletion: Deletion) -> None:
         """Take in a deletion that this member has learnt."""
@@ -115,6 +128,7 @@ class Sponsors:
         self._complete_ms = self._complete_ms + passed_ms if self._is_complete else 0
         if self._complete_ms > _KNOWN_AFTER_MS:
             self.end()
+        self._assert_invariants()
 
     def end(self) -> None:
         """Go on without sponsors, since the others name this member itself."""

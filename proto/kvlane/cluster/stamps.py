@@ -3,6 +3,10 @@
 A **stamp** is a reading of a hybrid clock (Kulkarni et al., 2014), in nanoseconds since 1970. Each
 packet raises the receiver's clock to the sender's, so whatever follows a message has a higher
 stamp than whatever preceded it. Cache has the stamp 0, which every deletion outranks.
+
+Invariants:
+- A new stamp exceeds ``OLDEST``, and so outranks cache and restored blocks without a stamp.
+- A new stamp is the member's index modulo the number of members.
 """
 
 from __future__ import annotations
@@ -64,6 +68,11 @@ class StampClock:
         self.position = 0, 1
         """This member's index among all members, and their number."""
 
+    def _assert_invariants(self, stamp: int, index: int, members: int) -> None:
+        """Reads no field, because another thread may take a stamp meanwhile."""
+        assert stamp > OLDEST
+        assert (stamp - index) % members == 0
+
     def read(self) -> int:
         """Return the present time, which no stamp that this member knows exceeds."""
         return max(self._now_ns() + self._offset_ns, self._last)
@@ -72,7 +81,9 @@ class StampClock:
         """Return a stamp above all earlier ones, which no member in another position gives."""
         index, members = self.position
         lowest = self.read() + 1
-        self._last = lowest + (index - lowest) % members
+        stamp = lowest + (index - lowest) % members
+        self._assert_invariants(stamp, index, members)
+        self._last = stamp
         return self._last
 
     def take_position(self, position: tuple[int, int]) -> None:

@@ -3,6 +3,10 @@
 A member that is cut off admits newcomers and restarted members, and these go on after its end.
 So a stop is **witnessed** only if its member has announced it, and since then no member has been
 away in any other way.
+
+Invariants:
+- A known member that is declared dead has no witnessed stop.
+- At most 4,096 stops are kept.
 """
 
 from __future__ import annotations
@@ -17,6 +21,10 @@ class WitnessedStops:
 
     def __init__(self) -> None:
         self._boots: dict[str, int] = {}
+
+    def _assert_invariants(self, changed: Rumor) -> None:
+        assert changed.state != DEAD or changed.address not in self._boots
+        assert len(self._boots) <= _MOST_STOPS
 
     def __contains__(self, member: Rumor) -> bool:
         return self._boots.get(member.address) == member.boot
@@ -36,6 +44,7 @@ class WitnessedStops:
                 del self._boots[next(iter(self._boots))]
         elif new.state >= DEAD or new.boot != old.boot:
             self._boots.clear()
+        self._assert_invariants(new)
 
 
 def _is_announced_stop(old: Rumor, new: Rumor) -> bool:

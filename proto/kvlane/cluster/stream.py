@@ -1,4 +1,10 @@
-"""One run of the stream from a holder to a home: numbered batches, sent until acknowledged."""
+"""One run of the stream from a holder to a home: numbered batches, sent until acknowledged.
+
+Invariants:
+- The batches in flight are numbered from ``acknowledged`` on, without a gap.
+- No more is acknowledged than was sent, and all of it when no batch is in flight.
+- The kept removals end between the acknowledged place and the end of the queue.
+"""
 
 from __future__ import annotations
 
@@ -44,6 +50,17 @@ class Outbox:
         self._gap_at = -1
         self._sent_at = self._progress_at = 0
         self._patience_ns = _FIRST_PATIENCE_NS
+
+    def _assert_invariants(self) -> None:
+        if self._flying:
+            assert self._flying[0].changes.sequence == self.acknowledged
+            assert self._flying[-1].changes.sequence == self.acknowledged + len(self._flying) - 1
+            assert self._acknowledged_bytes <= self._sent_bytes
+        else:
+            assert self._acknowledged_bytes == self._sent_bytes
+        if self._removals:
+            assert self._removals[0][0] >= self._acknowledged_bytes
+            assert self._removals[-1][0] <= self._queued_bytes
 
     @property
     def waiting_since(self) -> int | None:
@@ -140,6 +157,7 @@ class Outbox:
             self._repeat(now)
         if len(self.backlog) >= BATCH_BYTES:
             self.flush(now)
+        self._assert_invariants()
 
     @property
     def _queued_bytes(self) -> int:
@@ -162,6 +180,7 @@ class Outbox:
         changes.is_partial = self._told_partial = self._is_partial
         self._flying.append(_Batch(since, changes))
         self._send(len(self._flying) - 1, now)
+        self._assert_invariants()
 
     def _repeat(self, now: int) -> None:
         for index in range(len(self._flying)):

@@ -1,4 +1,9 @@
-"""Finds the held keys that one layout gives to other homes than another does, a few in a step."""
+"""Finds the held keys that one layout gives to other homes than another does, a few in a step.
+
+Invariants:
+- The keys that are read but not swept follow those that are swept.
+- They lie before the place at which reading goes on, which is not beyond the sweep's end.
+"""
 
 from __future__ import annotations
 
@@ -56,6 +61,12 @@ class Sweep:
         members = max(len(layout.runs), len(other.runs), 1)
         self._placed_at_once = max(1, _DRAWS_PER_STEP // members)
 
+    def _assert_invariants(self, swept: Words) -> None:
+        if len(self._unswept):
+            assert swept[-1] <= self._unswept[0]
+            assert self._unswept[-1] < self._start
+            assert self._start <= self._end
+
     @property
     def is_done(self) -> bool:
         """True when all keys are swept."""
@@ -71,6 +82,7 @@ class Sweep:
         if len(units) >= self._placed_at_once:
             keys = keys[: units[self._placed_at_once - 1] + 1]
         self._unswept = self._unswept[len(keys) :]
+        self._assert_invariants(keys)
         keys = keys[self._held.find(keys, np.zeros(HELD + 1, np.int64), 1)[:, 0] != 0]
         return keys, self._layout.runs_beyond(self._other, keys)
 

@@ -2,6 +2,11 @@
 
 A shard is a hash table for one range of fingerprints. It is rebuilt when it is too full or too
 empty, and split at its median when it is too large.
+
+Invariants:
+- The shards' ranges begin at 0 and ascend.
+- Each shard has a row with its address and length, by which the kernels reach its memory.
+- Each shard has an empty word, which ends every probe.
 """
 
 from __future__ import annotations
@@ -14,6 +19,7 @@ from numpy.typing import NDArray
 
 from kvlane.cluster import _table_kernels as kernels
 from kvlane.cluster._table_kernels import (
+    ADDRESS,
     COUNT,
     FIRST,
     LEAST_WORDS,
@@ -49,6 +55,16 @@ class EntryTable:
         self.secret = rng.getrandbits(SECRET_BITS)
         self.on_rebuild: Callable[[], None] = lambda: None
         self.clear()
+
+    def _assert_invariants(self, rebuilt: range) -> None:
+        rows = self._rows
+        assert len(rows) == len(self._shards)
+        assert rows[0, FIRST] == 0
+        for shard in rebuilt:
+            assert shard == 0 or rows[shard - 1, FIRST] < rows[shard, FIRST]
+            assert rows[shard, ADDRESS] == self._shards[shard].ctypes.data
+            assert rows[shard, WORDS] == len(self._shards[shard])
+            assert rows[shard, COUNT] < rows[shard, WORDS]
 
     def watch_rebuilds(self, on_rebuild: Callable[[], None]) -> None:
         """Call a function whenever earlier views have become void."""
@@ -158,4 +174,5 @@ class EntryTable:
         else:
             self._rows = np.concatenate([self._rows[:shard], rows, self._rows[shard + 1 :]])
         self._shards[shard : shard + 1] = shards
+        self._assert_invariants(range(shard, shard + len(shards)))
         self.on_rebuild()
