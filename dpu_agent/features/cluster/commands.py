@@ -1,9 +1,15 @@
-"""Hosts' commands that this agent cannot answer alone: search the cluster, then execute them."""
+"""Hosts' commands that this agent cannot answer alone: search the cluster, then execute them.
+
+Invariants:
+- The bytes that running RETRIEVEs want are never negative.
+- A block is listed as being fetched only until that fetch ends, so no command joins a past one.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import Iterable
 
 import numpy as np
 from numpy.typing import NDArray
@@ -39,6 +45,10 @@ class Commands:
         self._edge, self._own, self._deletions, self._copies = edge, own, deletions, copies
         self._fetching: dict[bytes, asyncio.Future[None]] = {}
         self._wanted_bytes = 0
+
+    def _assert_invariants(self, joined: Iterable[asyncio.Future[None]] = ()) -> None:
+        assert self._wanted_bytes >= 0
+        assert not any(each.done() for each in joined)
 
     def take(self, command: DeferredCommand, execute: Execute) -> None:
         """Begin with a command that a lane has deferred."""
@@ -126,6 +136,7 @@ class Commands:
                 statuses[len(piece) :] = NOT_FOUND  # or each piece would wait for a failing member
         finally:
             self._wanted_bytes -= len(piece) * room
+            self._assert_invariants()
 
     async def _replace_unreadable(
         self, command: DeferredCommand, keys: KeyArray, statuses: Statuses
@@ -152,6 +163,7 @@ class Commands:
         """
         names: list[bytes] = _names_of(keys).tolist()
         earlier = {self._fetching[name] for name in names if name in self._fetching}
+        self._assert_invariants(earlier)
         own = {name: row for row, name in enumerate(names) if name not in self._fetching}
         rows, came = list(own.values()), np.ones(len(keys), np.bool_)
         fetched: asyncio.Future[None] = asyncio.get_running_loop().create_future()

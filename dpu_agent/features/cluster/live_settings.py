@@ -4,6 +4,11 @@ No command ever waits for either. A source that fails or has a mistake leaves th
 etcd's document overrides the settings that it names. Its number of copies outlasts it, because a
 lower one discards data: members pass that number on until a document names another. A new
 member that has reached neither etcd nor its cluster acts as if there were two copies.
+
+Invariants:
+- The number of copies from etcd is 0 to ``MAX_COPIES``, whatever a member tells.
+- While the document in effect names a number of copies, that is the one which is passed on.
+- While the member assumes a number of copies, the node has 2.
 """
 
 from __future__ import annotations
@@ -69,6 +74,12 @@ class LiveSettings:
         if saved.revision:
             self._take(saved.revision, saved.document)
         edge.call_before_flush(self._stop_assuming_copies)
+
+    def _assert_invariants(self) -> None:
+        assert 0 <= self._etcd_copies <= MAX_COPIES
+        if "copies" in self._named:
+            assert self._etcd_copies == self._named["copies"]
+        assert not self._assumes_copies or self._edge.node.settings.copies == 2
 
     def check(self, config: ClusterConfig, tenants: Tenants) -> None:
         """Raise ``ConfigError`` if a reloaded file's shares do not fit the shared settings."""
@@ -161,6 +172,7 @@ class LiveSettings:
         self._choose_key()
         self._save_soon()
         self._edge.flush()
+        self._assert_invariants()
 
     def _knows_copies(self) -> bool:
         node = self._edge.node

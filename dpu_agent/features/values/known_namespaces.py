@@ -1,4 +1,9 @@
-"""The NVMe namespaces whose values an agent may have. Values outlast the settings."""
+"""The NVMe namespaces whose values an agent may have. Values outlast the settings.
+
+Invariants:
+- The rows that are written are distinct, and at most ``_KEPT_ROWS``. Until the first ``add``, each
+  mirror contributes its own.
+"""
 
 from __future__ import annotations
 
@@ -41,6 +46,11 @@ class KnownNamespaces:
         self.has_gaps = any(each.has_gaps for each in mirrors)
         """True once marks were lost, through damage or beyond the limit."""
 
+    def _assert_invariants(self) -> None:
+        rows = self._rows
+        assert len(rows) <= _KEPT_ROWS
+        assert len(set(rows)) == len(rows)
+
     @property
     def marks(self) -> bytes:
         """All rows of marks."""
@@ -51,6 +61,7 @@ class KnownNamespaces:
         rows = list(dict.fromkeys([*ValueMarks(marks).rows(), *self._rows]))
         self._rows = rows[:_KEPT_ROWS]
         self.has_gaps |= len(rows) > _KEPT_ROWS
+        self._assert_invariants()
         if rows or self.has_gaps:
             self.file.write({"marks": [row.hex() for row in self._rows], "has_gaps": self.has_gaps})
 

@@ -1,4 +1,9 @@
-"""The part of a member's journal from which lanes tell that an NVMe value is the newest."""
+"""The part of a member's journal from which lanes tell that an NVMe value is the newest.
+
+Invariants:
+- A row's count of keys is never negative, and the row has a floor exactly while it has keys.
+- A row's floor is at least that of each of its keys.
+"""
 
 from __future__ import annotations
 
@@ -32,6 +37,11 @@ class ValueOrder:
         if self._tenants:
             journal.floors.watch(self._note_floor)
 
+    def _assert_invariants(self, row: int, floor: int) -> None:
+        assert self._key_counts[row] >= 0
+        assert bool(self._floors[row]) == bool(self._key_counts[row])
+        assert self._floors[row] >= floor
+
     def publish(self, complete_at: int) -> None:
         """Show the journal's stamps, and the time from which the directory lacks no value."""
         record, journal = self._record, self._journal
@@ -49,3 +59,4 @@ class ValueOrder:
         else:
             self._floors[row] = 0
             del self._key_counts[row]
+        self._assert_invariants(row, floor)

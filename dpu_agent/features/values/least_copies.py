@@ -2,11 +2,14 @@
 
 It tells how many silent members may hide a value. A loss anywhere lowers it, and a member's own
 repair raises it. Others lower it for a member that has not heard of the loss.
+
+Invariants:
+- No loss lowers a number below 1, because 0 stands for a member that tells none.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 
 from dpu_agent.features.cluster.transport.edge import Edge
 from kvlane.cluster.roster import ALIVE, DEAD, Rumor
@@ -27,6 +30,11 @@ class LeastCopies:
         """The numbers of the present members that have said nothing since a loss."""
         self._lowered_until_s = 0.0
         edge.call_before_flush(self._announce)
+
+    def _assert_invariants(self, lowered: Iterable[int] = ()) -> None:
+        assert self._own >= 1
+        assert self._after_repair >= 1
+        assert all(number >= 1 for number in lowered)
 
     def among(self, boots: Collection[int]) -> int:
         """Return the lowest number of these members."""
@@ -63,6 +71,7 @@ class LeastCopies:
             for boot, each in self._roster.by_boot.items():
                 if (number := self._number_of(each)) > 1:
                     self._lowered[boot] = number - 1
+            self._assert_invariants(self._lowered.values())
 
     def _announce(self) -> None:
         """A raised number of copies holds for this member's values only after a repair."""
@@ -70,5 +79,6 @@ class LeastCopies:
             self._lowered.clear()
         me, copies = self._roster.me.member, self._node.settings.copies
         self._own, self._after_repair = min(self._own, copies), min(self._after_repair, copies)
+        self._assert_invariants()
         if self._own != me.least_copies and me.files_id:
             self._node.announce(self._edge.now_ns(), least_copies=self._own)

@@ -1,4 +1,9 @@
-"""Agreement on conversations. etcd names the newest version of each, and makes a drop final."""
+"""Agreement on conversations. etcd names the newest version of each, and makes a drop final.
+
+Invariants:
+- Without etcd, no head waits for its deletion.
+- The tombstones and the ended heads each number at most ``_MOST_DEAD_HEADS``.
+"""
 
 from __future__ import annotations
 
@@ -81,6 +86,14 @@ class Agreement:
         self._ended_heads: dict[bytes, set[bytes]] = {}
         """Dead heads that the deleting member removes, unless it fails first."""
         copies.watch_ended(self._note_ended)
+
+    def _assert_invariants(self) -> None:
+        if self._heads is None:
+            assert not self._dead_heads
+            assert not self._ended_heads
+            assert not self._tombstones
+        assert len(self._tombstones) <= _MOST_DEAD_HEADS
+        assert len(self._ended_heads) <= _MOST_DEAD_HEADS
 
     # Commits
 
@@ -356,6 +369,7 @@ class Agreement:
         if len(self._tombstones) < _MOST_DEAD_HEADS:
             self._tombstones[conversation] = new.stamp
             self._tombstones_until_s = self._edge.now_s() + _LEARNT_AFTER_S
+        self._assert_invariants()
 
     async def note_removed(self, removed: Sequence[ConversationRecord]) -> None:
         """End the copies of the conversations that have expired, and delete all their heads."""
@@ -374,11 +388,13 @@ class Agreement:
                     self._dead_heads[record.facts.id] = stamps
             if not is_behind:
                 await self._delete_heads(self._heads)
+        self._assert_invariants()
 
     def _note_ended(self, records: Sequence[ConversationRecord]) -> None:
         for record in records[: _MOST_DEAD_HEADS - len(self._ended_heads)] if self._heads else ():
             if stamps := heads_of(record):
                 self._ended_heads[record.copy_of or record.facts.id] = stamps
+        self._assert_invariants()
 
     async def clean_up(self) -> None:
         """Delete the heads that nothing needs, and look whether a full etcd has room again."""

@@ -2,6 +2,10 @@
 
 So its versions, holds and blocks are always in one agent. Other calls go to that member, which is
 found by asking all. A member keeps its lock while it asks, and so two never both find none.
+
+Invariants:
+- A conversation is locked here while it is sought for a caller that wants it alone, and until its
+  move to or from this member is saved.
 """
 
 from __future__ import annotations
@@ -87,6 +91,10 @@ class ConversationMembers(Members):
         )
         edge.serve("conversation", self._on_call)
 
+    def _assert_invariants(self, conversation: bytes) -> None:
+        assert conversation in self.turns
+        assert self.turns[conversation].locked()
+
     def causes(self) -> dict[str, str]:
         """Return the present conditions."""
         return self.copies.heads.causes() if self.copies.heads else {}
@@ -169,6 +177,7 @@ class ConversationMembers(Members):
                         return
 
     async def _bring(self, conversation: bytes, takes: bool) -> Whereabouts | None:
+        self._assert_invariants(conversation)
         if await self._keeper.load(conversation) is not None:
             return Whereabouts()
         found = await self._seek(conversation)
@@ -330,6 +339,7 @@ class ConversationMembers(Members):
                 await keeper.run(parcels.demote, keeper.ledger, record)
             else:
                 await keeper.run(keeper.ledger.remove, [record])
+            self._assert_invariants(conversation)
         send(channel, ConversationAnswer())
 
     async def _take(self, conversation: bytes, holder: Rumor) -> bool:
@@ -351,6 +361,7 @@ class ConversationMembers(Members):
                 if not await keeper.run(parcels.unpack, keeper.ledger, answer.parcel):
                     self.uncompared.update(self._roster.peers)
                     return False
+            self._assert_invariants(conversation)
             try:
                 send(channel, ConversationAnswer())
                 await asyncio.wait_for(receive(channel, ConversationAnswer), TCP_TIMEOUT_S)

@@ -1,4 +1,9 @@
-"""Tells the directory of the blocks that this agent gains and loses."""
+"""Tells the directory of the blocks that this agent gains and loses.
+
+Invariants:
+- A look at the stores holds the turn, so no two overlap.
+- No look begins while the member withholds, or with the counts from before a withdrawal.
+"""
 
 from __future__ import annotations
 
@@ -32,6 +37,11 @@ class BlockAnnouncer:
         self._is_withdrawn = False
         """True if the node has withdrawn all blocks, so that the next look announces them anew."""
         self._node.publisher.note_announcing(self._looked_at, is_announcing=True)
+
+    def _assert_invariants(self) -> None:
+        assert self._turn.locked()
+        assert not self._node.roster.me.member.withholds
+        assert not self._is_withdrawn
 
     def lag_ns(self, now: int) -> int:
         """The age of the oldest change that some home lacks."""
@@ -95,6 +105,7 @@ class BlockAnnouncer:
         self._edge.flush()
 
     async def _look(self, *, may_walk: bool) -> None:
+        self._assert_invariants()
         try:
             for _ in self._blocks.look(may_walk=may_walk):
                 await asyncio.sleep(0)

@@ -2,6 +2,9 @@
 
 A lost block's key is gone with it, so no store can be asked for a further copy. Copies are counted
 instead: the publisher's entry stands for one, and the others are surplus.
+
+Invariants:
+- The queue of losses has whole words, each a bare fingerprint without the bit ``_FILLED``.
 """
 
 from __future__ import annotations
@@ -69,6 +72,10 @@ class BlockChanges:
         self._losses = bytearray()
         """The fingerprints of the copies that are gone and still count, oldest first."""
 
+    def _assert_invariants(self, losses: Words) -> None:
+        assert len(self._losses) % _LOSS_BYTES == 0
+        assert not (losses >> FINGERPRINT_BITS).any()
+
     @property
     def is_walking(self) -> bool:
         """True until all slots are read: at first, and after more changes than a store notes."""
@@ -129,6 +136,7 @@ class BlockChanges:
             self._publish(new, _NONE)
 
     def _count_out(self, fingerprints: Words) -> None:
+        self._assert_invariants(fingerprints)
         last = []
         for fingerprint in fingerprints.tolist():
             if (surplus := self._surplus.pop(fingerprint, 0)) > 1:

@@ -1,5 +1,11 @@
 """Spreads deletions, learns those that this member has missed, and keeps it from serving until it
-has. ``kvlane.cluster.fencing`` has the rules."""
+has. ``kvlane.cluster.fencing`` has the rules.
+
+Invariants:
+- The count of open inquiries is never negative. It includes one whose answer is being applied, so
+  the member is not settled meanwhile.
+- Missed deletions are applied under the lock that ``admit`` takes.
+"""
 
 from __future__ import annotations
 
@@ -73,6 +79,12 @@ class Deletions:
             self.serves.set()
         edge.serve("journal", self._on_question)
         edge.serve("remove", self._on_remove)
+
+    def _assert_invariants(self, *, is_applying: bool = False) -> None:
+        assert self._asking >= 0
+        if is_applying:
+            assert self._asking
+            assert self._learning.locked()
 
     @property
     def is_settled(self) -> bool:
@@ -267,8 +279,10 @@ class Deletions:
         finally:
             self._asking -= 1
             self.changed.set()
+            self._assert_invariants()
 
     async def _apply_missed(self, deletions: Sequence[Deletion]) -> None:
+        self._assert_invariants(is_applying=True)
         for each in deletions:
             self._journal.floors.add(each)
         if deletions:

@@ -5,6 +5,10 @@
 
 Records are appended. The synced length follows each sync, so it tells damage from a record that a
 crash has cut. The file is written anew at each start, and when it is mostly outdated.
+
+Invariants:
+- Mirrors are written and repaired only under the lock.
+- The length of the sound mirrors is unknown (-1), or covers the head and at least one record.
 """
 
 from __future__ import annotations
@@ -42,6 +46,11 @@ class JournalFile(Mirrors):
         self._files_id = files_id
         self._nbytes = -1
         """The length of every sound mirror."""
+
+    def _assert_invariants(self) -> None:
+        nbytes = self._nbytes  # ``fall_behind`` takes no lock
+        assert self._lock.locked()
+        assert nbytes == -1 or nbytes >= _HEAD_BYTES + _RECORD.size
 
     def read(self, readable: Sequence[str]) -> list[Journal]:
         """Return the records of all mirrors, or raise ``StorageError`` if each is damaged."""
@@ -101,6 +110,7 @@ class JournalFile(Mirrors):
             else:
                 _log.warning("the journal of deletions is not saved; check the disk")
                 self.fall_behind()
+            self._assert_invariants()
             return is_saved
 
     def fall_behind(self) -> None:
@@ -120,6 +130,7 @@ class JournalFile(Mirrors):
 
     def _write_mirror(self, path: Path) -> bool:
         """Copy a sound mirror. Without one, the next write replaces all."""
+        self._assert_invariants()
         sources = (_bytes_of(each) for each in self.paths if each not in (path, *self._failed))
         if not (raw := next(filter(self._is_current, sources), b"")):
             self.fall_behind()

@@ -1,6 +1,9 @@
 """The file in which a member notes the others, and the shared settings from etcd.
 
 So a restart hides no member that is away, and changes no setting while etcd is unreachable.
+
+Invariants:
+- The noted number of copies is 0 to ``MAX_COPIES``. The next start would refuse any other.
 """
 
 from __future__ import annotations
@@ -63,9 +66,13 @@ class KnownMembers:
         self.changed, self._saving = asyncio.Event(), asyncio.Lock()
         self._written: Mapping[str, object] | None = None
 
+    def _assert_invariants(self) -> None:
+        assert 0 <= self.etcd.copies <= MAX_COPIES
+
     def note_settings(self, etcd: EtcdSettings) -> None:
         """Have the next write keep these settings."""
         self.etcd = etcd
+        self._assert_invariants()
         self.changed.set()
 
     def note_counted(self, counted: Sequence[str]) -> None:

@@ -1,6 +1,10 @@
 """Blocks for other members at a limited rate, when this agent drains.
 
 Blocks travel in batches of neighbours, placed by the first key, so that a chain stays together.
+
+Invariants:
+- The persistent blocks that are left are a part of all that are left.
+- No block counts as remaining unless a handover runs.
 """
 
 from __future__ import annotations
@@ -99,6 +103,10 @@ class Handover:
         self._turn = asyncio.Lock()
         self.progress = Progress(edge.now_s)
 
+    def _assert_invariants(self, counts: HandedOver) -> None:
+        assert 0 <= counts.left_persistent <= counts.left
+        assert self.is_running or not self.progress.remaining_blocks
+
     @property
     def is_running(self) -> bool:
         """True while ``hand_over_all`` runs."""
@@ -125,11 +133,13 @@ class Handover:
                     await asyncio.sleep(0)
             finally:
                 self.progress.reset(0)
+        self._assert_invariants(handing.counts)
         return handing.counts
 
     def _leave(self, handing: _Handing, keys: KeyArray) -> None:
         is_new = handing.marks.add(keys, _LEFT) & _LEFT == 0
         handing.counts.leave(self._own.may_be_persistent(keys[is_new]))
+        self._assert_invariants(handing.counts)
 
     async def _secure_all(self, handing: _Handing) -> None:
         async with Jobs(RESTORES_AT_ONCE) as jobs:

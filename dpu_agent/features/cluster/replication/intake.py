@@ -2,6 +2,9 @@
 
 A copy counts if no deletion has ended it, if it has the sender's bytes, if this agent has its data
 key, and once it is synced.
+
+Invariants:
+- Replicas that must displace no persistent block never overdraw the measured spare room.
 """
 
 from __future__ import annotations
@@ -55,6 +58,9 @@ class Intake:
         self.turns = KeyTurns()
         self._spare_bytes = 0
         self._measured_at_s = -math.inf
+
+    def _assert_invariants(self) -> None:
+        assert self._spare_bytes >= 0
 
     async def take(
         self,
@@ -163,6 +169,7 @@ class Intake:
             self._measured_at_s = self._edge.now_s()
         count = fitting_count(rooms, self._spare_bytes)
         self._spare_bytes -= int(rooms[:count].sum())
+        self._assert_invariants()
         fits: Mask = (np.arange(len(keys)) < count) | (rooms == 0)
         return fits
 

@@ -1,4 +1,9 @@
-"""Jobs that run side by side, and end with the block that has started them."""
+"""Jobs that run side by side, and end with the block that has started them.
+
+Invariants:
+- At most ``most`` jobs run, also with several callers of ``start``.
+- No job starts once the error of another is noted.
+"""
 
 from __future__ import annotations
 
@@ -19,6 +24,10 @@ class Jobs:
         self._one_ended = asyncio.Event()
         self._error: BaseException | None = None
 
+    def _assert_invariants(self) -> None:
+        assert len(self._running) <= self._most
+        assert self._error is None
+
     async def __aenter__(self) -> Jobs:
         return self
 
@@ -37,6 +46,7 @@ class Jobs:
         await self._await_fewer(self._most)
         self._running[task := asyncio.ensure_future(job(*arguments, **named))] = None
         task.add_done_callback(self._note_end)
+        self._assert_invariants()
 
     async def finish(self) -> None:
         """Wait for the running jobs, or raise the error of one."""

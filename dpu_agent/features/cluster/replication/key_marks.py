@@ -1,4 +1,9 @@
-"""A few bits for each key of a drain, in ten bytes, and without a step that grows with the keys."""
+"""A few bits for each key of a drain, in ten bytes, and without a step that grows with the keys.
+
+Invariants:
+- No table takes more keys than it was made for, so each keeps a free word that ends a search.
+- Marks stay in their five bits, and so change no fingerprint.
+"""
 
 from __future__ import annotations
 
@@ -53,6 +58,10 @@ class KeyMarks:
         self._tables, self._capacity = [_Table(expected_keys)], expected_keys
         self._tables[0].words.fill(0)
 
+    def _assert_invariants(self, marks: int) -> None:
+        assert self._tables[-1].room >= 0
+        assert 0 <= marks <= int(_MARKS)
+
     @property
     def nbytes(self) -> int:
         """The memory of all tables."""
@@ -73,6 +82,7 @@ class KeyMarks:
                 self._tables.append(_Table(more := max(len(absent), self._capacity // 4)))
                 self._capacity += more
             self._tables[-1].insert(homes[absent], names[absent], np.uint64(marks))
+        self._assert_invariants(marks)
         return former
 
     def of(self, keys: KeyArray) -> Marks:

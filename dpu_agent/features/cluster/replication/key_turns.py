@@ -1,4 +1,8 @@
-"""Turns on block keys, so that no deletion meets a block between its arrival and its stamp."""
+"""Turns on block keys, so that no deletion meets a block between its arrival and its stamp.
+
+Invariants:
+- A caller keeps all its keys until its turn ends, and no waiter is woken before that.
+"""
 
 from __future__ import annotations
 
@@ -17,6 +21,10 @@ class KeyTurns:
         self._taken: dict[bytes, asyncio.Event] = {}
         """For each key that has a caller, the end of its turn."""
 
+    def _assert_invariants(self, names: set[bytes], ended: asyncio.Event) -> None:
+        assert all(self._taken.get(name) is ended for name in names)
+        assert not ended.is_set()
+
     @asynccontextmanager
     async def on(self, keys: KeyArray) -> AsyncIterator[None]:
         """Have the keys alone. The work inside must not wait for another member's turn."""
@@ -26,6 +34,7 @@ class KeyTurns:
         self._taken.update(dict.fromkeys(names, ended := asyncio.Event()))
         try:
             yield
+            self._assert_invariants(names, ended)
         finally:
             for name in names:
                 del self._taken[name]

@@ -1,4 +1,11 @@
-"""The limits on the offers that all drains, repairs and shares of a member have in flight."""
+"""The limits on the offers that all drains, repairs and shares of a member have in flight.
+
+Invariants:
+- The window allows ``_LEAST_OFFERS`` to ``MOST_OFFERS`` offers. After it has shrunk, more than it
+  allows may be in flight, but never more than ``MOST_OFFERS``.
+- Each offer in flight has the turn of a taker of its own.
+- Only an offer that goes by itself may exceed the limit on bytes. Without offers, no bytes count.
+"""
 
 from __future__ import annotations
 
@@ -32,6 +39,13 @@ class OfferWindow:
         self._slow: set[int] = set()
         self._queue, self._changed = asyncio.Lock(), asyncio.Event()
         self._rest: asyncio.Task[None] | None = None
+
+    def _assert_invariants(self) -> None:
+        assert _LEAST_OFFERS <= self._allowed <= MOST_OFFERS
+        assert 0 <= self._offers <= MOST_OFFERS
+        assert self._offers <= len(self._busy)
+        assert self._offers == 1 or self._bytes <= self._most_bytes
+        assert self._offers or not self._bytes
 
     def is_busy(self, boot: int) -> bool:
         """Return whether some sender has a taker's turn."""
@@ -74,11 +88,13 @@ class OfferWindow:
         self._offers, self._bytes, began_s = self._offers + 1, self._bytes + nbytes, edge.now_s()
         lag = asyncio.get_running_loop().call_later(_LAG_S, self._note_lag, boot)
         try:
+            self._assert_invariants()
             yield rest
         finally:
             lag.cancel()
             self._offers, self._bytes = self._offers - 1, self._bytes - nbytes
             self._note_answer(boot, edge.now_s() - began_s)
+            self._assert_invariants()
 
     def _has_room(self, nbytes: int) -> bool:
         return self._offers < self._allowed and self._bytes + nbytes <= self._most_bytes

@@ -1,4 +1,8 @@
-"""Offers, by which a member has another fetch some of its blocks, and perhaps sync them."""
+"""Offers, by which a member has another fetch some of its blocks, and perhaps sync them.
+
+Invariants:
+- A paced offer is sent only within its taker's turn in the ``OfferWindow``.
+"""
 
 from __future__ import annotations
 
@@ -63,6 +67,9 @@ class Offers:
         self.window = OfferWindow(edge, own.store.shape.capacity_bytes)
         edge.serve("offer", self._on_offer)
 
+    def _assert_invariants(self, taker: Rumor, terms: OfferTerms) -> None:
+        assert not terms.is_paced or self.window.is_busy(taker.boot)
+
     def batch_blocks(self, block_bytes: int = 0) -> int:
         """The most blocks of this length, or of the usual one, for one batch."""
         nbytes = min(FETCH_BYTES, self._own.store.shape.capacity_bytes // _BATCHES_IN_MEMORY)
@@ -120,6 +127,7 @@ class Offers:
     async def _offer(
         self, taker: Rumor, source: int, keys: KeyArray, terms: OfferTerms
     ) -> Mask | None:
+        self._assert_invariants(taker, terms)
         edge = self._edge
         offer = Offer(keys=keys.tobytes(), may_evict=terms.may_evict, persistent=terms.persistent)
         offer.spares_persistent = terms.spares_persistent

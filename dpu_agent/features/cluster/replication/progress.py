@@ -1,4 +1,9 @@
-"""The blocks that a drain or a repair has before it, and the time that they will take."""
+"""The blocks that a drain or a repair has before it, and the time that they will take.
+
+Invariants:
+- The two samples of the speed are in order, and neither is ahead of the blocks that are done. So
+  the speed is never negative.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +20,10 @@ class Progress:
         self._now_s = now_s
         self.reset(0)
 
+    def _assert_invariants(self) -> None:
+        assert self._older[0] <= self._newer[0]
+        assert 0 <= self._older[1] <= self._newer[1] <= self._done
+
     def reset(self, blocks: int) -> None:
         """Begin work on so many blocks, or end it with 0."""
         self._blocks, self._done = blocks, 0
@@ -25,6 +34,7 @@ class Progress:
         self._done += blocks
         if self._now_s() >= self._newer[0] + _RECENT_S:
             self._older, self._newer = self._newer, (self._now_s(), self._done)
+        self._assert_invariants()
 
     @property
     def remaining_blocks(self) -> int:

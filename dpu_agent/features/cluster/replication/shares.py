@@ -1,4 +1,9 @@
-"""A newcomer's share: the batches that are placed on it, as far as it has free slots."""
+"""A newcomer's share: the batches that are placed on it, as far as it has free slots.
+
+Invariants:
+- One walk runs at a time.
+- At most one further walk waits, so each begins with at least one newcomer.
+"""
 
 from __future__ import annotations
 
@@ -26,6 +31,10 @@ class Shares:
         self._served: set[int] = set()
         self._turn = asyncio.Lock()
 
+    def _assert_invariants(self) -> None:
+        assert self._turn.locked()
+        assert self._served
+
     def welcome(self, newcomer: Rumor) -> None:
         """Copy a new member's share to it in the background."""
         if not self._waiting:
@@ -40,6 +49,7 @@ class Shares:
     async def _share(self) -> None:
         async with self._turn, Jobs(BATCHES_AT_ONCE) as jobs:
             self._served, self._waiting = self._waiting, set()
+            self._assert_invariants()
             placement = KeyPlacement(self._edge.node.around().placement.members, 1)
             turns = defaultdict[int, asyncio.Lock](asyncio.Lock)
             await self._make_way(_USUAL_OFFER_S)

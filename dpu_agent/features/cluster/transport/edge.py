@@ -1,4 +1,9 @@
-"""Drives a node on an asyncio loop: its datagrams, its timer and its TCP connections."""
+"""Drives a node on an asyncio loop: its datagrams, its timer and its TCP connections.
+
+Invariants:
+- A noted due time has a timer, since ``flush`` sets a new one only for an earlier time.
+- An address with a pool of idle connections has 1 to ``_MOST_IDLE`` of them.
+"""
 
 from __future__ import annotations
 
@@ -95,6 +100,12 @@ class Edge:
         self._limiter = RateLimiter(self._loop.time())
         self._contact_watchers: list[ContactWatcher] = []
 
+    def _assert_invariants(self, address: str = "") -> None:
+        if self._timer_at != NEVER:
+            assert self._timer is not None
+        if address in self._idle:
+            assert 1 <= len(self._idle[address]) <= _MOST_IDLE
+
     @property
     def call_timeout_s(self) -> float:
         """The time that one transfer may take."""
@@ -189,6 +200,7 @@ class Edge:
                 self._timer.cancel()
             self._timer_at = due_at
             self._timer = self._loop.call_later(max(due_at - now, 0) / SECOND, self._tick)
+        self._assert_invariants()
 
     async def search(
         self, way: Way, keys: KeyArray, owner: int = 0, deadline: int = NEVER, block_bytes: int = 0
@@ -252,12 +264,14 @@ class Edge:
                     channels[channel] = self._loop.call_later(
                         _IDLE_S, self._end_idle, address, channel
                     )
+                self._assert_invariants(address)
                 return answer
 
     def _wake(self, address: str, channel: Channel) -> Channel:
         self._idle[address].pop(channel).cancel()
         if not self._idle[address]:
             del self._idle[address]
+        self._assert_invariants(address)
         return channel
 
     def _end_idle(self, address: str, channel: Channel) -> None:

@@ -1,4 +1,8 @@
-"""A member's failures by subject. One that lasts is a condition; a passing one is not."""
+"""A member's failures by subject. One that lasts is a condition; a passing one is not.
+
+Invariants:
+- A condition has at most ``MOST_SUBJECTS`` subjects, however many strangers call.
+"""
 
 from __future__ import annotations
 
@@ -42,6 +46,9 @@ class Troubles:
         self._clock_s = clock_s
         self._failures: dict[str, dict[str, _Failure]] = {name: {} for name in GRACE_S}
 
+    def _assert_invariants(self, name: str) -> None:
+        assert len(self._failures[name]) <= MOST_SUBJECTS
+
     def note(self, name: str, subject: str, cause: str, lasts_s: float = math.inf) -> None:
         """Record a failure, which ends by ``end`` or when it is not noted for ``lasts_s``."""
         now_s, failures = self._clock_s(), self._present(name)
@@ -50,6 +57,7 @@ class Troubles:
             failure.ends_s = now_s + lasts_s
             if now_s - failure.since_s >= GRACE_S[name]:
                 failure.cause = cause[:_CAUSE_CHARACTERS]
+        self._assert_invariants(name)
 
     def lasts(self, name: str, subject: str) -> bool:
         """Return whether a failure has outlasted its grace."""
