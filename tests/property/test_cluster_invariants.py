@@ -5,7 +5,9 @@ from importlib import import_module
 
 import pytest
 
+from kvlane.cluster.limits import SECOND
 from kvlane_tools.world.agents.story import run_seed
+from tests.support.cluster.operated_cluster import ADDRESSES
 from tests.support.repository import module_name, package_files
 
 PACKAGES = "kvlane.cluster.", "dpu_agent.features.cluster.", "dpu_agent.features.values."
@@ -21,8 +23,23 @@ def checking_classes():
     }
 
 
+def tie_and_leave(cluster, monkeypatch):
+    """Few stories have a drain, and none has two Stores in one nanosecond."""
+    agents = [each.agent for each in cluster.start(3)]
+    clocks = [each.member.node.clock for each in agents]
+    stamp = max(each.read() for each in clocks) + SECOND // 10
+    with monkeypatch.context() as patch:
+        for clock in clocks:
+            clock.hear(stamp)
+            patch.setattr(clock, "new_stamp", lambda: stamp)
+        for number, agent in enumerate(agents):
+            agent.loop.create_task(agent.nvme.store(b"key", b"%d" % number, 0))
+        cluster.wait()
+    assert agents[0].loop.wait_for(agents[0].leave())
+
+
 @pytest.mark.slow
-def test_the_first_dense_seeds_run_all_invariants(monkeypatch):
+def test_the_simulation_runs_all_invariants(new_cluster, monkeypatch):
     unchecked = checking_classes()
     assert len(unchecked) > 10
 
@@ -35,7 +52,8 @@ def test_the_first_dense_seeds_run_all_invariants(monkeypatch):
 
     for kind in unchecked:
         monkeypatch.setattr(kind, "_assert_invariants", noting(kind, kind._assert_invariants))
-    for seed in range(20):
+    tie_and_leave(new_cluster(ADDRESSES, 2), monkeypatch)
+    for seed in range(10):
         if unchecked:
             assert run_seed(seed, is_dense=True).faults == []
     assert unchecked == set()

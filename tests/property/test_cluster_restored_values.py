@@ -155,7 +155,7 @@ def test_a_member_without_the_namespace_turns_no_value_back(stores, new_cluster)
     first, second, third = cluster.start(3)
     store_value(first, OLD)
     with pytest.MonkeyPatch.context() as patch:  # a backup of an earlier release has no marks
-        patch.setattr(type(first.agent.parts), "value_marks", lambda _: ValueMarks())
+        patch.setattr(type(first.agent.values), "known", lambda _: ValueMarks())
         store_and_back_up(first, OLD, 0)
     store_and_back_up(second, NEW, stores)
     assert restore(third, first) == 0
@@ -302,7 +302,7 @@ def test_a_value_without_a_stamp_is_restored_while_a_member_is_down(new_cluster)
 def test_a_value_that_a_restore_has_not_recognised_hides_no_newer(holder_is, stores, new_cluster):
     first, second, holder = (cluster := new_cluster(ADDRESSES, 1)).start(3)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(type(first.agent.parts), "value_marks", lambda _: ValueMarks())
+        patch.setattr(type(first.agent.values), "known", lambda _: ValueMarks())
         store_and_back_up(first, OLD)
         store_and_back_up(holder, NEW, stores)
         cluster.wait(1)
@@ -328,7 +328,7 @@ def test_a_value_that_a_restore_has_not_recognised_hides_no_newer(holder_is, sto
 @pytest.mark.usefixtures("backups_without_stamps")
 def test_members_agree_on_one_of_two_unrecognised_values(stores, new_cluster, monkeypatch):
     first, second, _ = (cluster := new_cluster(ADDRESSES, 1)).start(3)
-    monkeypatch.setattr(type(first.agent.parts), "value_marks", lambda _: ValueMarks())
+    monkeypatch.setattr(type(first.agent.values), "known", lambda _: ValueMarks())
     store_and_back_up(first, OLD)
     store_and_back_up(second, NEW, stores)
     first.agent.loop.wait_for(first.agent.nvme.delete(b"key"))

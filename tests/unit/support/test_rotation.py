@@ -82,7 +82,7 @@ def project(tmp_path):
 def run(project, *options, dies="", status=0):
     """Return pytest's output, and the cases in the order of their starts."""
     (project / "started").write_text("")
-    plugins = ["-ptests.support.rotation", "-ptests.support.left_out"]
+    plugins = ["-ptests.support.plugins.rotation", "-ptests.support.plugins.left_out"]
     arguments = ["-m", "pytest", *plugins, "-ra", "-m", "not long", *options]
     variables = {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "DIES": dies}
     done = run_python(arguments, cwd=project, env=variables)
