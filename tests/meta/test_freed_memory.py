@@ -22,6 +22,11 @@ def test_a_read_of_a_freed_array_fails(tmp_path):
     if not shutil.which("cc"):
         lacking("a C compiler")
     (tmp_path / "test_read.py").write_text(READS_FREED_ARRAY)
-    options = ["-c", str(ROOT / "pyproject.toml"), "--rootdir=.", "-ptests.support.plugins.freed_memory"]
+    options = [
+        "-c",
+        str(ROOT / "pyproject.toml"),
+        "--rootdir=.",
+        "-ptests.support.plugins.freed_memory",
+    ]
     done = run_python(["-m", "pytest", *options, "test_read.py"], cwd=tmp_path)
     assert "0x5a5a5a5a5a5a0000" in done.stdout

@@ -1,5 +1,6 @@
 """A member that was away serves no block whose DELETE was confirmed meanwhile."""
 
+import asyncio
 from dataclasses import replace
 from itertools import compress
 from types import SimpleNamespace
@@ -12,6 +13,7 @@ from dpu_agent.cache.shape import StoreShape
 from dpu_agent.core.open_tiers import OpenedTiers, open_store
 from dpu_agent.data.arena import plain_arena
 from dpu_agent.data.blocks import Blocks
+from dpu_agent.features.cluster.journal.journal_file import JournalFile
 from kvlane.capsule import KeyStatus
 from kvlane.cluster import deletion_log
 from kvlane.cluster.deletions import Standing
@@ -298,3 +300,22 @@ def test_a_founded_cluster_needs_only_one_seed_for_a_restart_and_a_join(new_clus
     members.add(has_files=False)
     members.cluster.wait(10)
     assert not any(members.node(number).awaits_seed for number in (0, 2))
+
+
+def test_a_cancelled_save_leaves_its_deletions_to_the_next(new_cluster):
+    machine = new_cluster(ADDRESSES, 1).start(2)[0]
+    member = machine.agent.member
+    deletion = member.node.new_deletion()
+    deletion.keys = KEYS[0]
+
+    async def save_twice():
+        await member.deletions.save()
+        member.node.journal.note(deletion)
+        cancelled = asyncio.create_task(member.deletions.save())
+        await asyncio.sleep(0)
+        cancelled.cancel()
+        return await member.deletions.save()
+
+    assert machine.agent.loop.wait_for(save_twice())
+    parts = JournalFile([machine.disk.folder], None).read([str(machine.disk.folder)])
+    assert deletion.id in [each.id for part in parts for each in part.deletions]

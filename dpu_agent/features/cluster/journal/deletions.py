@@ -112,7 +112,7 @@ class Deletions:
                     whole = True
                     part = self._journal.take_unsaved(kept_ms, whole=True) or part
                 return await asyncio.to_thread(file.write, part, whole=whole)
-            except Exception:  # Linux has refused memory or a thread
+            except BaseException:  # a cancellation, or Linux has refused memory or a thread
                 file.fall_behind()
                 raise
 
