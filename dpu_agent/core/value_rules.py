@@ -73,6 +73,9 @@ class ValueRules(Protocol):
     def known(self) -> KnownValues:
         """Return the namespaces of the agent and of its cluster, served or not."""
 
+    def newest_of(self, stamps: Stamps) -> int:
+        """Return which of a key's blocks counts, by their stamps in the order of their places."""
+
     def begin_restore(
         self, known: bytes, blocks: Iterable[KeyArray], advance: Advance, *, undoes_stores: bool
     ) -> ValueRestore:

@@ -88,7 +88,7 @@ class World:
             roster.hear(rumors, machine.now)
             roster.unsent.clear()
             roster.changes.clear()
-            machine.node.journal.is_founding = False
+            machine.node.journal.fencing.end_founding()
         return machines
 
     def run_until(self, holds: Callable[[], object], limit_ns: int, step_ns: int = SECOND) -> bool:

@@ -117,6 +117,10 @@ class WantBoard:
         chosen = (self.routes["boot"].view(np.uint64) == boot) & (self.routes["owner"] == owner)
         return int(self.wants["made_at"].reshape(-1, WANTS)[chosen].max(initial=0))
 
+    def keep_directory(self, view: object) -> None:
+        """Keep the view to which the record now points alive, and let the former one go."""
+        self.directory = view
+
     def add_bell(self, wake_fd: int) -> int:
         """Return the address of a new BELL for the lane that sleeps on ``wake_fd``, or on -1."""
         if (fd := wake_fd) >= 0:  # others may still ring after this lane has closed its descriptor

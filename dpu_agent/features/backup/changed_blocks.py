@@ -86,7 +86,7 @@ class ChangedBlocks:
         if slots is None or not len(slots):
             return None
         try:
-            newest = int(self._blocks.store.stamps.of(slots).argmax())  # or else the first place
+            newest = self._parts.values.newest_of(self._blocks.store.stamps.of(slots))
             entry = self._reader.describe_pinned(slots[newest : newest + 1])
             block = self._blocks.pinned_bytes(int(slots[newest])).copy()
         finally:

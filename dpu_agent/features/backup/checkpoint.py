@@ -79,12 +79,12 @@ def create(
         if listed is not None:
             for chats, _ in conversation_parts(parts):
                 listed.add(keys_of(chats.nodes))
-        packer.coming_bytes = parts.blocks.stores[-1].stats().bytes
+        packer.expect(parts.blocks.stores[-1].stats().bytes)
         for entries in _wanted(parts, origin, reader, listed):
-            packer.coming_bytes = max(packer.coming_bytes - int(entries["length"].sum()), 0)
+            packer.expect(max(packer.coming_bytes - int(entries["length"].sum()), 0))
             packer.send(entries, reader.fill)
             told(0, 0)
-        packer.coming_bytes = 0
+        packer.expect(0)
         reader.unreadable.clear()
         spare()
         stack.enter_context(duty.checkpoint())

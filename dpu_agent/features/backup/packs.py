@@ -112,13 +112,17 @@ class Packer:
         self._sound, self._known = repository.packs(self._damaged), KnownBlocks(repository)
         self.sent_bytes = 0
         self.coming_bytes = 0
-        """An estimate of the blocks that later calls of ``send`` bring, for the progress."""
+        """An estimate for the progress."""
         self._done_bytes = 0
         self._counting = threading.Lock()
 
     def learn(self, load: LoadEntries) -> int:
         """Note a part's blocks whose packs are there, and return the number of all."""
         return self._known.learn(load, self._sound)
+
+    def expect(self, coming_bytes: int) -> None:
+        """Use another estimate of the blocks that later calls of ``send`` bring."""
+        self.coming_bytes = coming_bytes
 
     def send(self, entries: Entries, fill: Fill) -> Mask:
         """Give entries their places, and return which have one.

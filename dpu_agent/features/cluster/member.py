@@ -66,7 +66,8 @@ from kvlane.errors import CapacityError, ConfigError
 from kvlane.limits import KEY_BYTES
 
 _FIRST_JOIN_S = 1.0
-_HOSTS_MOVE_S, _LOOK_FOR_HOSTS_S = 30.0, 0.1
+_HOSTS_MOVE_S = 30.0
+_LOOK_FOR_HOSTS_S = 0.1
 _ANY_HOST = re.compile(r"(^|(?<=//))(\*|0\.0\.0\.0|\[::\])(?=:)")
 _log = logging.getLogger(__name__)
 
@@ -241,7 +242,8 @@ class ClusterMember:
         await self._conversations.compare_first()
 
     def _new_node(self, outside: Outside, saved: Sequence[Journal], files: NvmeTier | None) -> Node:
-        cluster, events = self._config.cluster, self._config.events
+        cluster = self._config.cluster
+        events = self._config.events
         me = Member(
             address=endpoint_text(self._host, outside.sockets.tcp.getsockname()[1]),
             boot=int.from_bytes(self._agent.boot_id[:8], "big") or 1,
@@ -307,7 +309,8 @@ class ClusterMember:
             await asyncio.wait([edge.spawn(self.deletions.serves.wait())], timeout=_FIRST_JOIN_S)
 
     def _loops(self) -> dict[str, Loop]:
-        conversations, deletions = self._conversations, self.deletions
+        conversations = self._conversations
+        deletions = self.deletions
         repairs = *self._repairs.steps, self._repair_blocks, self._values.end_older
         return {
             "announcements": self._announcer.keep_announcing,
@@ -412,7 +415,8 @@ class ClusterMember:
 
     async def figures(self) -> dict[str, float]:
         """Counters and gauges, by the names in ``counters.py``."""
-        node, now = self.node, self._environment.now_ns()
+        node = self.node
+        now = self._environment.now_ns()
         return {
             **COUNTERS.zeros(),
             **(node.mail.counts + self._path.counts()),
@@ -439,7 +443,8 @@ class ClusterMember:
         }
 
     def _drain_figures(self) -> dict[str, float]:
-        figures, progress = self.drain.figures(), self._handover.progress
+        figures = self.drain.figures()
+        progress = self._handover.progress
         is_preparing = "drain_running" in figures and not self._handover.is_running
         blocks = len(self.node.publisher.held) if is_preparing else progress.remaining_blocks
         return {

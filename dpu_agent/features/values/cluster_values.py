@@ -141,7 +141,8 @@ class ClusterValues:
             is_complete = self.edge.now_ns() >= self._complete_at
             return is_complete and not self._journal.has_successor(key.places.tobytes())
         block = key.places[hinted[0] :][:1]
-        stamp, floor = self.own.versions(block)["stamp"][0], self._journal.floors.of(block)[0]
+        stamp = self.own.versions(block)["stamp"][0]
+        floor = self._journal.floors.of(block)[0]
         return len(hinted) == 1 and stamp >= floor and self._is_finished(stamp, floor)
 
     def _is_finished(self, stamp: int, floor: int) -> bool:
@@ -177,13 +178,15 @@ class ClusterValues:
         raise self.refusal("its key changes faster than the members answer; try again")
 
     async def _find_newest(self, key: ValueKey) -> _Newest:
-        node, places = self._node, key.places
+        node = self._node
+        places = key.places
         await self.edge.learn_members()
         survey = await self.edge.search(Search.survey, places)
         floors = self._journal.floors.of(places)
         stamps = self.stamps_in(survey, places, floors)
         admitted = np.where(stamps >= floors, stamps, ABSENT).max(axis=0)
-        stamp, place = int(admitted.max()), int(admitted.argmax())
+        stamp = int(admitted.max())
+        place = int(admitted.argmax())
         unheard = len(survey.unheard) + NEVER * node.awaits_seed
         has_older = bool(((stamps > 0) & (stamps < stamp)).any())
         return _Newest(None if stamp == ABSENT else place, stamp, has_older, unheard, survey)
@@ -296,7 +299,8 @@ class ClusterValues:
 
     async def finish(self, key: ValueKey, place: int, stamp: int, *, is_read: bool = False) -> bool:
         """Give a value its copies, and end the older ones; return whether both will last."""
-        block, owner = key.places[place:][:1], self._owner_of(key)
+        block = key.places[place:][:1]
+        owner = self._owner_of(key)
         if key.is_persistent and not (await self._copies.secure(block, stamp, owner))[0]:
             return bool(self._journal.floors.of(block)[0] > stamp)  # a newer change has ended it
         deletion = self._node.new_deletion()

@@ -7,6 +7,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from dpu_agent.base.key_set import KeySet
+from dpu_agent.cache.stamps import Stamps
 from dpu_agent.core.feature import AgentParts, Feature
 from dpu_agent.features.values.known_namespaces import KnownNamespaces, marks_of_names
 from dpu_agent.features.values.restoring import RestoredValues, ValueSurvey
@@ -52,6 +53,9 @@ class NvmeValues(Feature):
     def known(self) -> ValueMarks:
         own = marks_of_names(self.parts.config().nvmeof.listed()) + self._namespaces.marks
         return (self.member.marks if self.member else ValueMarks()).joined(own)
+
+    def newest_of(self, stamps: Stamps) -> int:
+        return int(stamps.argmax())  # among equal stamps, the first place
 
     def begin_restore(
         self, known: bytes, blocks: Iterable[KeyArray], advance: Advance, *, undoes_stores: bool

@@ -7,7 +7,7 @@ A stamp has no writer's id. So:
 3. ``restored_offsets`` keeps apart the values that several members restore at once.
 
 Invariants:
-- A raised stamp is above the tied one, and below that of any change that began afterwards.
+- A tied stamp rises by less than ``_RAISED_BY_NS``, so that later changes still outrank it.
 """
 
 from __future__ import annotations

@@ -72,4 +72,4 @@ class Routes:
         if (view := self._views[0] if has_all else None) is not board.directory:
             place = (0, 0) if view is None else (int(view.rows.ctypes.data), len(view.rows))
             use_directory(board.address, *place, table.secret)
-            board.directory = view
+            board.keep_directory(view)

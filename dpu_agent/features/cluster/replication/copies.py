@@ -1,4 +1,8 @@
-"""The copies of persistent blocks: made for a STORE, counted and made again in a repair."""
+"""The copies of persistent blocks: made for a STORE, counted and made again in a repair.
+
+Invariants:
+- One repair runs at a time, and only begins while the member serves.
+"""
 
 from __future__ import annotations
 
@@ -77,6 +81,10 @@ class Copies:
         """True if the last persistent write has got too few copies."""
         self.progress = Progress(edge.now_s)
         """That of the running repair, in blocks of the files."""
+
+    def _assert_invariants(self, deletions: Deletions) -> None:
+        assert not self._is_running
+        assert deletions.serves.is_set()
 
     async def keep(self, store: DeferredCommand) -> Statuses:
         """Stamp the blocks of a persistent STORE, also those that existed, and ``secure`` them.
@@ -275,6 +283,7 @@ class Copies:
                 waited_s += _LOOK_EVERY_S
                 continue
             waited_s = 0.0
+            self._assert_invariants(deletions)
             schedule.begin(now)
             self._is_running = self._node.settings.copies > 1
             self.progress.reset(self._own.stores[-1].stats().blocks * self._repairs_blocks)

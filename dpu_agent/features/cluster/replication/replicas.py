@@ -47,7 +47,8 @@ class MemberReplicas(Replicas):
         self, keys: KeyArray, owners: Stamps, are_persistent: Mask, discarding: Collection[int] = ()
     ) -> int:
         """Return the number of blocks that others may have, and that the files still lack."""
-        own, lacking = self._own, 0
+        own = self._own
+        lacking = 0
         size = min(SURVEYED_AT_ONCE, own.piece_blocks)
         is_lost = ~own.is_in_files(keys)
         for owner in np.unique(owners[is_lost]).tolist():
