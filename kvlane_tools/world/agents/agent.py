@@ -109,9 +109,10 @@ class _Core:
         self.purge: Any = None
         self.replicas, self.session_ends = Replicas(), 0
 
-    def join(self, *, replicas: Replicas, await_admission: object) -> None:  # noqa: ARG002
-        """Take the member's replicas; ``serves`` is the gate here."""
+    def join(self, *, replicas: Replicas, await_admission: object) -> None:
+        """Do as ``Agent.join``."""
         self.replicas = replicas
+        self.await_admission = await_admission
 
     async def end_sessions(self, _reason: str) -> None:
         """Leave the running calls without an answer; ``serves`` keeps new ones out."""

@@ -12,7 +12,7 @@ FILES = {
     "pytest.ini": "[pytest]\nmarkers =\n hard\n long\n",
     "tests/conftest.py": """
 import os, pathlib, types, pytest
-from tests.support import rotation
+from tests.support.plugins import rotation
 
 LOG = pathlib.Path("started")
 collect_ignore = ["engines"]

@@ -40,7 +40,7 @@ def test_it_reports_what_the_process_grew_by(monkeypatch: pytest.MonkeyPatch) ->
 @pytest.mark.slow
 def test_a_full_store_is_resident(tmp_path: Path) -> None:
     """In a process that has no freed memory to use again; compiled, for there are many blocks."""
-    code = f"from kvlane_tools.bench import index; print(index.bytes_per_block({MANY}))"
+    code = f"from kvlane_tools.bench.storage import index; print(index.bytes_per_block({MANY}))"
     ran = run_python(["-c", code], cwd=tmp_path, env={"NUMBA_DISABLE_JIT": "0"})
     assert ran.returncode == 0, ran.stderr
     assert 75 < float(ran.stdout) < 120
