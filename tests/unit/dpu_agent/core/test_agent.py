@@ -33,7 +33,6 @@ from kvlane.errors import (
 )
 from kvlane.namespace import Namespace
 from kvlane.verbs.enums import WrOpcode
-from kvlane.verbs.protocols import QpEndpoint
 from tests.support.agent.capsule_host import BLOCK_BYTES, CapsuleHost, key_array
 from tests.support.rdma.loopback_verbs import LoopbackFabric
 from tests.support.waiting import until
@@ -58,7 +57,8 @@ class World:
         return host, opened
 
     def agent_qps(self) -> int:
-        return sum(qp.device is self.fabric.devices[0] for qp in self.fabric.qps.values())
+        with self.fabric.lock:
+            return sum(qp.device is self.fabric.devices[0] for qp in self.fabric.qps.values())
 
 
 @asynccontextmanager
@@ -242,36 +242,47 @@ async def test_another_descriptor_under_the_same_name_is_refused() -> None:
             await world.open(namespace=replace(NAMESPACE, kv_dtype="float8_e4m3"))
 
 
-@pytest.mark.parametrize("when", ["waiting", "running"])
+@pytest.mark.parametrize("when", ["connecting", "waiting", "running"])
 async def test_an_open_that_is_cancelled_leaves_no_session(
     when: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """An open connects in a set-up thread, waits for the lane's worker, and then runs in it."""
     async with running() as world:
-        entered, leave = threading.Event(), threading.Event()
-        server = world.agent._lanes[0].server
-        server_open = server.open
+        entered = threading.Event()
+        leave = threading.Event()
+        lane = world.agent._lanes[0]
 
         def block() -> None:
             entered.set()
             leave.wait(LIMIT_S)
 
-        def open_after_block(*arguments: Any, **options: Any) -> QpEndpoint:
-            block()
-            return server_open(*arguments, **options)
+        def block_after(name: str) -> None:
+            method = getattr(lane.server, name)
+
+            def blocking(*arguments: Any, **options: Any) -> object:
+                result = method(*arguments, **options)
+                block()
+                return result
+
+            monkeypatch.setattr(lane.server, name, blocking)
 
         if when == "waiting":
-            world.agent._lanes[0].worker.call(block)
-            await asyncio.to_thread(entered.wait, LIMIT_S)
+            lane.worker.call(block)
+            await until(entered.is_set)
+            opening = asyncio.create_task(world.open())
+            await until(lambda: lane.worker._inbox)
         else:
-            monkeypatch.setattr(server, "open", open_after_block)
-        opening = asyncio.create_task(world.open())
-        await asyncio.sleep(0)
-        await asyncio.to_thread(entered.wait, LIMIT_S)
+            block_after("connect" if when == "connecting" else "open")
+            opening = asyncio.create_task(world.open())
+            await until(entered.is_set)
+        assert world.agent_qps() == 1
         opening.cancel()
-        with contextlib.suppress(asyncio.CancelledError):
+        with pytest.raises(asyncio.CancelledError):
             await opening
         leave.set()
+        await asyncio.to_thread(lane.set_up.join)
         assert (await world.agent.stats()).sessions == 0
+        assert not lane.server._by_id
         assert world.agent_qps() == 0
 
 
