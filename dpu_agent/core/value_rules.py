@@ -74,7 +74,7 @@ class ValueRules(Protocol):
         """Return the namespaces of the agent and of its cluster, served or not."""
 
     def newest_of(self, stamps: Stamps) -> int:
-        """Return which of a key's blocks counts, by their stamps in the order of their places."""
+        """Return the index of a key's newest block. The stamps are in the order of its places."""
 
     def begin_restore(
         self, known: bytes, blocks: Iterable[KeyArray], advance: Advance, *, undoes_stores: bool

@@ -26,12 +26,12 @@ class KvlaneError(Exception):
 
     @cached_property
     def cause(self) -> str:
-        """What has gone wrong."""
+        """The cause of the error: its text without the remedy."""
         return str(self).partition(_BEFORE_REMEDY)[0]
 
     @cached_property
     def remedy(self) -> str:
-        """What to do about it; empty if the error does not say."""
+        """The remedy that the error names; empty if it names none."""
         return str(self).partition(_BEFORE_REMEDY)[2]
 
     def __reduce__(self) -> tuple[Any, ...]:

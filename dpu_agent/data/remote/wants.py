@@ -118,7 +118,7 @@ class WantBoard:
         return int(self.wants["made_at"].reshape(-1, WANTS)[chosen].max(initial=0))
 
     def keep_directory(self, view: object) -> None:
-        """Keep the view to which the record now points alive, and let the former one go."""
+        """Hold a reference to the directory's view, because the record has only its address."""
         self.directory = view
 
     def add_bell(self, wake_fd: int) -> int:

@@ -112,7 +112,7 @@ class Packer:
         self._sound, self._known = repository.packs(self._damaged), KnownBlocks(repository)
         self.sent_bytes = 0
         self.coming_bytes = 0
-        """An estimate for the progress."""
+        """An estimate of the bytes that later calls of ``send`` bring, for the progress."""
         self._done_bytes = 0
         self._counting = threading.Lock()
 
@@ -121,7 +121,7 @@ class Packer:
         return self._known.learn(load, self._sound)
 
     def expect(self, coming_bytes: int) -> None:
-        """Use another estimate of the blocks that later calls of ``send`` bring."""
+        """Set ``coming_bytes``."""
         self.coming_bytes = coming_bytes
 
     def send(self, entries: Entries, fill: Fill) -> Mask:

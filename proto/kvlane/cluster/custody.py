@@ -82,7 +82,7 @@ class Custody:
         self._assert_invariants()
 
     def stop_awaiting(self, files_id: int) -> None:
-        """Await some files no longer."""
+        """Remove a member's files from those that are awaited."""
         self.awaited.discard(files_id)
 
     def release(self, files_ids: Iterable[int]) -> None:
