@@ -28,7 +28,8 @@ from tests.support.driver.kv_target import SLOT_BYTES
 TESTS = "tests/integration/driver/test_kv_commands.py"
 CONTROL_PORT = 7600
 START_TIMEOUT_S = 400.0
-TESTS_TIMEOUT_S = 280.0
+TESTS_TIMEOUT_S = 900.0
+"""This only ends a run that hangs. The guest's emulated processor is slow on a busy machine."""
 _POLL_S = 0.1
 ON_THE_WIRE = {"link": "raw", "interface": TAP}
 _PYVERBS = "usr/lib/python3/dist-packages/pyverbs"
@@ -213,8 +214,12 @@ def run_in_guest(
     deadline = time.monotonic() + limit_s
     while ends.rxe.call("is_running", program=program) and time.monotonic() < deadline:
         time.sleep(_POLL_S)
+    is_late = ends.rxe.call("is_running", program=program)
     status = ends.rxe.call("finish", program=program, within_s=0.0)["status"]
-    return status, (ends.exchange / "program.log").read_text(errors="replace")
+    output = (ends.exchange / "program.log").read_text(errors="replace")
+    if is_late:
+        raise RemoteError(f"the guest's program did not end within {limit_s:g} s: {output[-1500:]}")
+    return status, output
 
 
 def _start_in_guest(ends: Ends, words: list[str], variables: Mapping[str, str], log: str) -> int:
