@@ -232,7 +232,11 @@ class Link(ABC):
         row.payload_bytes = nbytes
         if buffer is not None and nbytes:
             row.payload = buffer.address
-            row.lkey = await self.lkey_of(buffer)
+            try:
+                row.lkey = await self.lkey_of(buffer)
+            except (OSError, KvlaneError) as error:
+                self.queue.close(f"a buffer cannot be registered ({error})")
+                raise QueueEndedError from error
         moved = self._awaited[row.address] = Promise[None]()
         kernels.resume(row.address, state)
         await moved
