@@ -76,7 +76,9 @@ def test_a_damaged_copy_of_the_catalogue_is_outvoted(tmp_path):
         sound = (path := folder / "disk-0/conversations.db").read_bytes()
         tokens = said[0].to_bytes(4, "little")
         assert tokens in sound
-        path.write_bytes(sound.replace(tokens, b"????"))
+        # In place: the collector would meet a truncated file, and repair it before the scrub.
+        with path.open("r+b") as file:
+            file.write(sound.replace(tokens, b"????"))
         assert run(agent, "storage scrub")["repaired_catalogues"] == 1
     (folder / "disk-0/conversations.db").write_bytes(sound[:5000])
     with running(*options) as agent, host(agent) as dpu:
