@@ -45,8 +45,17 @@ class Wish:
     refusals: dict[bytes, KeyStatus] = field(default_factory=dict)
     """Keys that are not worth asking for again: unreadable, or without a slot for too long."""
 
+    @property
+    def needs_retry(self) -> bool:
+        """Whether a finished wish has no block and no refusal, though some blocks found no slot.
+
+        Its other blocks were deleted or evicted meanwhile. Callers would take that for a miss.
+        """
+        return self.is_cut and self.may_wait and not (self.pins or self.refusals)
+
     def add(self, part: Wish) -> None:
-        """Take over the pins and refusals of a finished wish for some of the keys."""
+        """Take over the result of a finished wish for some of the keys."""
+        self.is_cut |= part.is_cut
         self.pins += part.pins
         self.refusals |= part.refusals
 
@@ -204,7 +213,7 @@ class Promotions:
         self._upper.abort(np.array([each.slot for each in readings if each.is_unwanted], np.int64))
         generations = np.array([reading.lower_generation for reading in readings], np.uint32)
         self._lower.store.unpin(np.array(lower_slots), generations)
-        self._tell(readings)
+        self._tell(readings, now)
         return True
 
     def _publish(self, came: list[_Reading], now: int) -> None:
@@ -220,7 +229,7 @@ class Promotions:
                 self._figures.prefetched += 1
                 self._figures.prefetched_bytes += reading.length
 
-    def _tell(self, readings: list[_Reading]) -> None:
+    def _tell(self, readings: list[_Reading], now: int) -> None:
         """Notify the callers that waited for these reads."""
         ended: dict[int, tuple[Wish, list[bytes]]] = {}
         for reading in readings:
@@ -232,7 +241,9 @@ class Promotions:
             self._hold(wish, names)
             wish.missing -= len(names)
         for wish, _ in ended.values():
-            if wish.missing == 0:
+            if wish.missing == 0 and wish.needs_retry:
+                self.begin(wish, now)
+            elif wish.missing == 0:
                 wish.tell(wish)
 
     def _hold(self, wish: Wish, names: Sequence[bytes]) -> list[bytes]:

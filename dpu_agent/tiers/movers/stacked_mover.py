@@ -141,11 +141,13 @@ class StackedMover:
     def __init__(self, middle: BlockStore, upper: TierMover, lower: TierMover) -> None:
         self._middle, self._upper, self._lower = middle, upper, lower
         self._passages, self._now = Passages(middle), 0
+        self._retries: list[tuple[KeyArray, Callable[[Wish], None]]] = []
         lower.hurry_for(lambda: self._passages.has_waiting or upper.has_waiting)
 
     def want(self, keys: KeyArray, tell: Callable[[Wish], None], now: int) -> None:
         """Promote blocks from the middle tier at once, and from the lowest tier in pieces."""
-        self._now, whole = now, Wish(keys, tell, missing=2)
+        self._now = now
+        whole = Wish(keys, partial(self._answer_or_retry, tell), missing=2)
         near = Wish(keys, partial(_add, whole))
         self._upper.grant(near, now)
         is_alone = len(near.absent) == len(set(key_names(keys)))
@@ -155,6 +157,20 @@ class StackedMover:
         self._passages.begin(
             far, self._lower.lower.store, partial(self._lift, rest), lambda: rest.tell(rest)
         )
+
+    def _answer_or_retry(self, tell: Callable[[Wish], None], wish: Wish) -> None:
+        if wish.needs_retry:
+            # This may run in a turn of the room queue, which no waiter may join meanwhile.
+            self._retries.append((wish.keys, tell))
+        else:
+            tell(wish)
+
+    def _retry(self, now: int) -> bool:
+        retries = self._retries
+        self._retries = []
+        for keys, tell in retries:
+            self.want(keys, tell, now)
+        return bool(retries)
 
     def _lift(self, rest: Wish, piece: KeyArray, ended: Callable[[], None]) -> None:
         def go_on(in_middle: Wish) -> None:
@@ -243,7 +259,7 @@ class StackedMover:
         self._middle.let_wait(self._upper.room.count("tickets"))
         self._now, worked = now, self._lower.step(now)
         self._passages.may_drop = not self._lower.works(now)
-        while self._passages.go_on() or self._upper.step(now):
+        while self._passages.go_on() or self._upper.step(now) or self._retry(now):
             worked = True
             self._lower.step(now)
         return worked

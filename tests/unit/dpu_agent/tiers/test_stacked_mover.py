@@ -67,6 +67,63 @@ def test_what_lies_in_the_middle_stays_there_until_all_else_has_come() -> None:
     assert len(told) == 1
 
 
+@pytest.mark.parametrize(
+    ("wanted", "fate", "promoted"),
+    [
+        ((1,), "demoted", [1]),
+        ((1, 2), "demoted", [1, 2]),
+        ((1, 2), "deleted", [2]),
+        ((1,), "deleted", []),
+    ],
+)
+def test_a_waiting_promotion_reads_from_ssd_after_its_block_leaves_the_middle_tier(
+    wanted, fate, promoted
+) -> None:
+    rig = StackRig(hot=4, warm=16)
+    rig.store(2)
+    rig.leave(2)
+    fill_middle(rig, [1])
+    rig.lower.keep(key_array(1), lambda: None)
+    rig.step()
+    rig.store(11, 12, 13, 14)
+    pins = rig.hot.pin(key_array(11, 12, 13, 14), rig.now)
+    told: list[Wish] = []
+    rig.mover.want(key_array(*wanted), told.append, rig.now)
+    assert rig.upper.has_waiting
+
+    if fate == "demoted":
+        rig.warm.evict(key_array(1))
+    else:
+        rig.mover.delete(key_array(1), lambda _: None, rig.now)
+    rig.hot.unpin(pins, rig.hot.generations(pins))
+    rig.hot.delete(key_array(11, 12, 13, 14))
+    rig.step()
+
+    assert [(len(wish.pins), wish.refusals) for wish in told] == [(len(promoted), {})]
+    assert [key for key in wanted if rig.content(key) == key] == promoted
+
+
+def test_a_promotion_waits_for_room_if_its_first_piece_is_deleted() -> None:
+    rig = StackRig(hot=4, warm=2)
+    rig.store(1, 2)
+    rig.leave(1)
+    rig.leave(2)
+    told: list[Wish] = []
+    rig.mover.want(key_array(1, 2), told.append, rig.now)
+    rig.mover.delete(key_array(1), lambda _: None, rig.now)
+    rig.store(11, 12, 13, 14)
+    pins = rig.hot.pin(key_array(11, 12, 13, 14), rig.now)
+    rig.step()
+    assert told == []
+
+    rig.hot.unpin(pins, rig.hot.generations(pins))
+    rig.hot.delete(key_array(11, 12, 13, 14))
+    rig.step()
+
+    assert [(len(wish.pins), wish.refusals) for wish in told] == [(1, {})]
+    assert rig.content(2) == 2
+
+
 def test_what_is_kept_lies_in_files() -> None:
     rig = StackRig()
     rig.store(1)

@@ -109,6 +109,19 @@ def test_two_who_want_one_block_have_it_read_once() -> None:
     assert rig.hot.stats().pinned == 0
 
 
+def test_a_promotion_goes_on_if_its_only_read_block_is_deleted() -> None:
+    rig = Rig(hot=1)
+    for key in (1, 2):
+        rig.store(key)
+        rig.step()
+    told: list[Wish] = []
+    rig.mover.want(key_array(1, 2), told.append, rig.now)
+    rig.mover.delete(key_array(1), lambda _: None, rig.now)
+    rig.step()
+    assert [(len(wish.pins), wish.refusals) for wish in told] == [(1, {})]
+    assert rig.content(2) == 2
+
+
 def test_what_nobody_has_is_told_at_once() -> None:
     rig = Rig()
     told: list[int] = []
