@@ -21,6 +21,7 @@ import random
 import shutil
 import tempfile
 from collections.abc import Callable, Iterable
+from itertools import compress
 from pathlib import Path
 
 import numpy as np
@@ -258,6 +259,9 @@ class TieredStoreMachine(RuleBasedStateMachine):
     def keep(self, numbers: list[int]) -> None:
         was = self.counts()
         request = self.request(numbers, self.examine_kept)
+        # A block that has only an unreadable copy cannot be written again.
+        is_readable = self.store.tier.has(keys_of(*numbers))
+        request.expected &= {*self.model.memory, *self.model.warm, *compress(numbers, is_readable)}
         self.store.mover.keep(keys_of(*numbers), request.tell)
         self.look(was)
 
@@ -357,10 +361,14 @@ class TieredStoreMachine(RuleBasedStateMachine):
             while store.turns.perform():
                 pass
             if not self.step_once() and not store.turns.perform():
-                if (delay_ns := store.mover.next_step_in_ns(store.now)) is None:
+                delay_ns = store.mover.next_step_in_ns(store.now)
+                if delay_ns is None and store.medium.is_appending:
+                    continue
+                if delay_ns is None:
                     break
                 # Refused writes wait for the timers of the tiers' thread and of compaction.
                 waits = store.lower.has_waiting or (store.upper and store.upper.has_waiting)
+                waits = waits or store.faults.no_new_files  # on a full disk, until they time out
                 store.now += LONGEST_WAIT_NS if waits else delay_ns
                 store.log.compact_once(1 << 30)
             if turn % 4 == 3 and store.is_full:

@@ -194,6 +194,8 @@ class TieredModel:
         gone = self.files.keys() - files.keys() - set(deleted)
         if now.unread:  # Such a copy makes way for a new one of what memory has.
             gone -= self.memory.keys() | self.warm.keys()
+        if now.failed:  # So does a copy whose mark as persistent could not be written.
+            gone -= store.being_replaced()
         left = now.evicted_from_files - was.evicted_from_files + now.damaged - was.damaged
         assert len(gone) <= left, f"blocks {gone} are gone from the files, {left} have left"
         lost = (self.memory.keys() | self.warm.keys()) - anywhere.keys() - set(deleted)

@@ -102,6 +102,11 @@ class WatchedLog:
         self._appends[ticket] = list(records)
         return ticket
 
+    @property
+    def is_appending(self) -> bool:
+        """Whether an append has not been reported yet; the log may have refused it at once."""
+        return bool(self._appends)
+
     def read(self, reads: Sequence[Read]) -> int:
         return self.log.read(reads)
 
@@ -205,6 +210,11 @@ class TieredStore:
         held = store.arrays.table["hold"] & 3 == 2
         by_key = {keys[slot].tobytes(): slot for slot in np.flatnonzero(held).tolist()}
         return {int(n): by_key[key_of(int(n))] for n in np.flatnonzero(found)}
+
+    def being_replaced(self) -> set[int]:
+        """The blocks whose copies stay in the files, outside the index, until a write has ended."""
+        keys = self.cold.arrays.by_key.keys
+        return {int.from_bytes(keys[slot].tobytes(), "little") for slot in self.tier._former}
 
     def block_at(self, slot: int) -> tuple[bytes, int, int]:
         """Key, checksum and generation of a slot of memory."""
