@@ -47,15 +47,26 @@ def race_freely(cluster, rng):
     return store_together(cluster, rng, agents, WITHIN_S)
 
 
+def choose_stamp(patch, node, stamp):
+    """Have Stores choose ``stamp`` until one has ended with it. No clock would repeat it then."""
+    new_stamp = node.clock.new_stamp
+
+    def chosen():
+        floor = max(node.journal.floors._stamps.values(), default=0)
+        return stamp if floor < stamp else new_stamp()
+
+    node.clock.hear(stamp)
+    patch.setattr(node.clock, "new_stamp", chosen)
+
+
 def race_with_one_stamp(cluster, rng):
     """The raised stamps often tie again."""
-    clocks = [each.member.node.clock for each in cluster.running()]
-    stamp = max(each.read() for each in clocks) + SECOND // 10
+    nodes = [each.member.node for each in cluster.running()]
+    stamp = max(each.clock.read() for each in nodes) + SECOND // 10
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(tied_values, "_RAISED_BY_NS", 4)
-        for clock in clocks:
-            clock.hear(stamp)
-            patch.setattr(clock, "new_stamp", lambda: stamp)
+        for node in nodes:
+            choose_stamp(patch, node, stamp)
         return store_together(cluster, rng, rng.sample(cluster.running(), rng.randint(2, 3)), 0)
 
 
