@@ -124,7 +124,16 @@ def test_closing_devices_disconnects_their_peers(workspace: FixtureWorkspace) ->
 
 @pytest.mark.parametrize(
     "name",
-    ["parameters", "rejects", "mistakes", "migration", "killed_child", "threads", "two_families"],
+    [
+        "parameters",
+        "rejects",
+        "mistakes",
+        "migration",
+        "killed_child",
+        "threads",
+        "two_families",
+        "destroyed_channel",
+    ],
 )
 def test_check_holds_and_leaks_nothing(
     workspace: FixtureWorkspace, checks: Path, name: str

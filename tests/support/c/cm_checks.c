@@ -6,9 +6,13 @@
 #include <pthread.h>
 #include <rdma/rdma_verbs.h>
 #include <rdma/rsocket.h>
+#include <sched.h>
+#include <semaphore.h>
 #include <signal.h>
 #include <stdbool.h>
+#include <stdio.h>
 #include <string.h>
+#include <sys/syscall.h>
 #include <sys/wait.h>
 #include <unistd.h>
 
@@ -240,10 +244,99 @@ static void threads(void)
     rdma_destroy_event_channel(idle);
 }
 
+static struct {
+    pthread_t thread;
+    _Atomic long id;
+    _Atomic bool is_held;
+    sem_t may_run;
+} sleeper;
+
+static void hold_sleeper(int unused)
+{
+    sleeper.is_held = true;
+    OK(sem_wait(&sleeper.may_run));
+    sleeper.is_held = false;
+}
+
+/* With `is_late`, the thread takes one event and is then held before its next call. */
+static void *take_events(Id id, bool is_late)
+{
+    struct rdma_event_channel *channel = id->channel;
+
+    SKIP(id, ADDR_RESOLVED);
+    sleeper.id = syscall(SYS_gettid);
+    if (is_late)
+        hold_sleeper(0);
+    return wait_forever(channel);
+}
+
+static void *wait_in_time(void *id) { return take_events(id, false); }
+static void *wait_late(void *id) { return take_events(id, true); }
+
+static bool sleeper_is_asleep(void)
+{
+    char path[64], state;
+
+    snprintf(path, sizeof path, "/proc/self/task/%ld/stat", sleeper.id);
+    FILE *file = fopen(path, "r");
+    assert(file && fscanf(file, "%*d %*s %c", &state) == 1 && !fclose(file));
+    return state == 'S';
+}
+
+static void await_sleeper(bool is_held)
+{
+    while (!sleeper.id || sleeper.is_held != is_held || !sleeper_is_asleep())
+        sched_yield();
+}
+
+/* rping destroys its channel under its event thread, and exits with 255 if that thread fails. */
+static void destroy_under_thread(bool is_late, bool has_successor)
+{
+    Id id = new_id(), successor = NULL;
+    struct rdma_event_channel *channel = id->channel;
+
+    sleeper.id = 0;
+    OK(rdma_resolve_addr(id, NULL, LOOPBACK(1), 0));
+    OK(pthread_create(&sleeper.thread, NULL, is_late ? wait_late : wait_in_time, id));
+    await_sleeper(is_late);
+    if (!is_late)
+        OK(pthread_kill(sleeper.thread, SIGUSR1));
+    await_sleeper(true);
+    OK(rdma_destroy_id(id));
+    rdma_destroy_event_channel(channel);
+    if (has_successor) { /* it gets the same descriptor, and mostly the same address */
+        successor = new_id();
+        OK(rdma_resolve_addr(successor, NULL, LOOPBACK(1), 0));
+    }
+    OK(sem_post(&sleeper.may_run));
+    await_sleeper(false);
+    OK(pthread_cancel(sleeper.thread) || pthread_join(sleeper.thread, NULL));
+    if (successor)
+        SKIP(successor, ADDR_RESOLVED);
+}
+
+static void destroyed_channel(void)
+{
+    OK(sem_init(&sleeper.may_run, 0, 0));
+    signal(SIGUSR1, hold_sleeper);
+    destroy_under_thread(false, false);
+    destroy_under_thread(false, true);
+    destroy_under_thread(true, false);
+
+    Id id = new_id();
+    struct rdma_event_channel *channel = id->channel;
+    struct rdma_cm_event *event;
+    OK(rdma_resolve_addr(id, NULL, LOOPBACK(1), 0));
+    SKIP(id, ADDR_RESOLVED);
+    OK(rdma_destroy_id(id));
+    rdma_destroy_event_channel(channel);
+    FAILS(rdma_get_cm_event(channel, &event), EBADF);
+}
+
 int main(int count, char **words)
 {
 #define RUN(check) if (count == 2 && !strcmp(words[1], #check)) return check(), 0;
     RUN(parameters) RUN(rejects) RUN(mistakes) RUN(migration) RUN(killed_child) RUN(threads)
-    RUN(two_families)
+    RUN(two_families) RUN(destroyed_channel)
     return 2;
 }

@@ -18,9 +18,40 @@ struct kv_event {
     struct news news;
 };
 
+struct kv_event_channel {
+    struct rdma_event_channel public;
+    uint64_t serial; /* a later channel may get the same address and descriptor */
+    struct kv_event_channel *next;
+};
+
+/* A thread's call of rdma_get_cm_event. */
+struct wait {
+    struct rdma_event_channel *channel;
+    uint64_t serial;
+    struct pollfd watched[2];
+};
+
+enum { DESTROYED = -1 }; /* in place of an errno */
+
+/* The lock guards these two. */
+static struct kv_event_channel *channels;
+static uint64_t last_serial;
+/* The channel of this thread's last blocking call, unless this thread has destroyed it. */
+static __thread struct rdma_event_channel *awaited;
+
+/* Return the list's pointer to a channel, or its end. The channel's memory may be freed. */
+static struct kv_event_channel **link_to(const struct rdma_event_channel *channel)
+{
+    struct kv_event_channel **link = &channels;
+
+    while (*link && &(*link)->public != channel)
+        link = &(*link)->next;
+    return link;
+}
+
 struct rdma_event_channel *rdma_create_event_channel(void)
 {
-    struct rdma_event_channel *channel = malloc(sizeof *channel);
+    struct kv_event_channel *channel = malloc(sizeof *channel);
     struct kv_reply reply;
     int error = channel ? kv_open_session() ?: ASK(channel, &reply, "create_channel") : ENOMEM;
 
@@ -30,12 +61,24 @@ struct rdma_event_channel *rdma_create_event_channel(void)
         free(channel);
         return kv_null(error);
     }
-    channel->fd = reply.fds[0];
-    return channel;
+    channel->public.fd = reply.fds[0];
+    kv_lock();
+    channel->serial = ++last_serial;
+    channel->next = channels;
+    channels = channel;
+    kv_unlock();
+    return &channel->public;
 }
 
 void rdma_destroy_event_channel(struct rdma_event_channel *channel)
 {
+    kv_lock();
+    struct kv_event_channel **link = link_to(channel);
+    if (*link)
+        *link = (*link)->next;
+    kv_unlock();
+    if (awaited == channel)
+        awaited = NULL;
     ASK(channel, NULL, "destroy_channel");
     close(channel->fd);
     free(channel);
@@ -43,13 +86,22 @@ void rdma_destroy_event_channel(struct rdma_event_channel *channel)
 
 static struct kv_id *owner_of(struct kv_event *event) { return (void *)(intptr_t)event->news.id; }
 
+static int check_channel(const struct wait *wait)
+{
+    const struct kv_event_channel *channel = *link_to(wait->channel);
+
+    if (!channel || channel->serial != wait->serial)
+        return DESTROYED;
+    return wait->watched[0].revents & POLLNVAL ? EBADF : 0;
+}
+
 /* The lock keeps rdma_destroy_id from freeing the ID before the event is counted. */
-static int fetch(struct rdma_event_channel *channel, struct kv_event *event, struct kv_id *spare)
+static int fetch(const struct wait *wait, struct kv_event *event, struct kv_id *spare)
 {
     struct kv_reply reply;
 
     kv_lock();
-    int error = ASK(channel, &reply, "get_cm_event", (intptr_t)spare);
+    int error = check_channel(wait) ?: ASK(wait->channel, &reply, "get_cm_event", (intptr_t)spare);
     if (!error) {
         memcpy(&event->news, reply.words, sizeof event->news);
         owner_of(event)->unacknowledged++;
@@ -129,11 +181,11 @@ static void react(struct rdma_cm_event *event, const struct kv_route *route)
     }
 }
 
-static int take_event(struct rdma_event_channel *channel, struct rdma_cm_event **result)
+static int take_event(const struct wait *wait, struct rdma_cm_event **result)
 {
     struct kv_event *event = calloc(1, sizeof *event);
     struct kv_id *spare = calloc(1, sizeof *spare);
-    int error = event && spare ? fetch(channel, event, spare) : ENOMEM;
+    int error = event && spare ? fetch(wait, event, spare) : ENOMEM;
 
     if (!error) {
         describe(&event->public, &event->news);
@@ -150,17 +202,39 @@ static int take_event(struct rdma_event_channel *channel, struct rdma_cm_event *
     return error;
 }
 
+/* Return EAGAIN, since no event is taken yet, or DESTROYED. */
+static int begin_wait(struct wait *wait)
+{
+    kv_lock();
+    const struct kv_event_channel *channel = *link_to(wait->channel);
+    if (channel) {
+        wait->serial = channel->serial;
+        wait->watched[0] = (struct pollfd){.fd = channel->public.fd, .events = POLLIN};
+        wait->watched[1] = (struct pollfd){.fd = kv_session.fd};
+        awaited = fcntl(channel->public.fd, F_GETFL) & O_NONBLOCK ? NULL : wait->channel;
+    }
+    kv_unlock();
+    return channel ? EAGAIN : DESTROYED;
+}
+
 /* A waiting thread holds no lock and no memory, so the program may cancel it. */
 int rdma_get_cm_event(struct rdma_event_channel *channel, struct rdma_cm_event **result)
 {
     if (!channel || !result)
         return INVALID("the channel or the place for the event is NULL");
-    struct pollfd watched[] = {{.fd = channel->fd, .events = POLLIN}, {.fd = kv_session.fd}};
-    int timeout_ms = fcntl(channel->fd, F_GETFL) & O_NONBLOCK ? 0 : -1;
-    int error = kv_session.fd < 0 ? REFUSE(__func__, EBADF, KV_INHERITED) : EAGAIN;
+    struct wait wait = {.channel = channel};
+    int error = kv_session.fd < 0 ? REFUSE(__func__, EBADF, KV_INHERITED) : begin_wait(&wait);
+    bool blocks = awaited == channel;
 
-    while (error == EAGAIN && TEMP_FAILURE_RETRY(poll(watched, COUNT(watched), timeout_ms)))
-        error = watched[0].revents & POLLNVAL ? EBADF : take_event(channel, result);
+    while (error == EAGAIN &&
+           TEMP_FAILURE_RETRY(poll(wait.watched, COUNT(wait.watched), blocks ? -1 : 0)))
+        error = take_event(&wait, result);
+    /* Linux leaves a thread blocked whose channel another destroys, and rping relies on that. An
+     * event thread that was between two calls is treated alike, since only timing differs. */
+    while (error == DESTROYED && blocks)
+        pause();
+    if (error == DESTROYED)
+        error = REFUSE(__func__, EBADF, "the event channel is destroyed; create another");
     return kv_minus_one(error);
 }
 
