@@ -202,7 +202,7 @@ static int take_event(const struct wait *wait, struct rdma_cm_event **result)
     return error;
 }
 
-/* Return EAGAIN, since no event is taken yet, or DESTROYED. */
+/* Fill in a wait. Return EAGAIN if its channel exists, and otherwise DESTROYED. */
 static int begin_wait(struct wait *wait)
 {
     kv_lock();
@@ -229,8 +229,8 @@ int rdma_get_cm_event(struct rdma_event_channel *channel, struct rdma_cm_event *
     while (error == EAGAIN &&
            TEMP_FAILURE_RETRY(poll(wait.watched, COUNT(wait.watched), blocks ? -1 : 0)))
         error = take_event(&wait, result);
-    /* Linux leaves a thread blocked whose channel another destroys, and rping relies on that. An
-     * event thread that was between two calls is treated alike, since only timing differs. */
+    /* A waiting thread stays blocked in Linux when its channel is destroyed, and rping relies on
+     * that. A thread that was between two calls blocks too, since only the timing differs. */
     while (error == DESTROYED && blocks)
         pause();
     if (error == DESTROYED)
