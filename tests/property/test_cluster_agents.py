@@ -60,6 +60,26 @@ def test_all_claims_hold_in_dense_stories(seed):
     assert not verdict.faults, str(verdict)
 
 
+def test_a_silent_clone_can_be_forgotten_after_all_members_have_restarted():
+    verdict = run_seed(63, is_dense=True)
+    assert not verdict.faults, str(verdict)
+    assert any("has forgotten 10.0.0.4" in line for line in verdict.story)
+
+
+def test_a_damaged_block_is_owed_until_a_commit_rewinds_it(monkeypatch):
+    assert run_seed(39, is_dense=True).faults == []
+    check_copies = Checker._check_copies
+
+    def check_without_rewinds(self):
+        for history in self._chats.histories.values():
+            history.rewound.clear()
+        check_copies(self)
+
+    monkeypatch.setattr(Checker, "_check_copies", check_without_rewinds)
+    (fault,) = run_seed(39, is_dense=True).faults
+    assert "a copy is missing" in fault
+
+
 @pytest.mark.parametrize("seed", [11, 2626])
 def test_all_claims_hold_with_backups_of_many_parts(seed, monkeypatch):
     for module in (block_entries, checkpoint, known_blocks, repository):

@@ -126,7 +126,8 @@ class Chats:
             return False
         turn = history.turns[token] = Turn(hosts.now)
         turn.first = history.turns.get(tokens[1]) if tokens else None
-        tokens = [each for each in tokens if not each & _GUESS]
+        guesses = {each for each in tokens if each & _GUESS}
+        tokens = [each for each in tokens if each not in guesses]
         added = [token, token | _GUESS] if chat.rewinds else [token]
         blocks = chat.blocks([*(tokens or [PROMPT]), *added])[len(tokens) :]
         request = messages.WriteConversationRequest(
@@ -145,6 +146,7 @@ class Chats:
                 facts = await hosts.call(agent, _commit(agent, request, holds=holds))
                 turn.is_acknowledged, outcome = True, "OK"
                 turn.is_held = _PLAIN_LEASE in facts.leases
+                history.rewound |= guesses
                 break
             except KvlaneError as error:
                 outcome, request.repeated_tokens = str(error), blocks[-1].end

@@ -82,18 +82,21 @@ class Claims:
         return False
 
     async def _operate(self, forget: Forget, *, is_impatient: bool) -> None:
-        """Start all machines, and forget the files that none of them has."""
+        """Start all machines, and forget the files that none of them has, and silent clones."""
         cluster = self._cluster
         for machine in cluster.machines:
             if not machine.agent.loop.is_alive:
                 cluster.restart(machine)
         running = cluster.running()
         present = {each.member.node.roster.me.member.files_id for each in running}
+        addresses = {each.member.node.mail.address for each in running}
         for agent in running if len(running) == len(cluster.machines) else ():
             roster = agent.member.node.roster
             for address in roster.away():
-                # Only a list on the disk may name the files of a member that has left.
-                if roster.members[address].member.files_id not in present:
+                rumor = roster.members[address]
+                is_removed_clone = rumor.silent_machine and address not in addresses
+                # Else only a list on the disk may name the files of a member that is present.
+                if rumor.member.files_id not in present or (is_impatient and is_removed_clone):
                     await forget(agent, address)
             if "cluster_settings_stale" in (causes := agent.causes()):
                 cluster.site.etcd.put(SETTINGS_KEY, None)
@@ -140,13 +143,18 @@ class Claims:
                 )
 
     def _held_blocks(self, chat: Chat, tokens: list[int]) -> Iterator[bytes]:
-        """A failed commit at the end may have lost its block before that had a second copy."""
-        turns = self._chats.histories[chat].turns
-        acknowledged = {token for token, turn in turns.items() if turn.is_acknowledged}
+        """Yield the blocks that must have their copies. Damage may have ended two kinds.
+
+        A failed commit at the end may have lost its block before that had a second copy. And a
+        rewind collects the sound copy of a block that an outdated member then reverts to.
+        """
+        history, cluster = self._chats.histories[chat], self._cluster
+        acknowledged = {token for token, turn in history.turns.items() if turn.is_acknowledged}
         for at, block in enumerate(chat.blocks(tokens)):
             is_owed = not acknowledged.isdisjoint(map(commit_of, tokens[at:]))
-            was_alone = block.key in self._cluster.damaged_alone
-            if is_owed or not was_alone or self._count_readable(block.key):
+            was_alone = not is_owed and block.key in cluster.damaged_alone
+            was_rewound = tokens[at] in history.rewound and block.key in cluster.damaged
+            if not (was_alone or was_rewound) or self._count_readable(block.key):
                 yield block.key
 
     def _count_readable(self, key: bytes) -> int:

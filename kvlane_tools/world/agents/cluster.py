@@ -48,8 +48,10 @@ class Cluster:
         """Those that were destroyed or dropped, or that a snapshot has replaced."""
         self.forgotten: set[int] = set()
         """The files that the operator has written off. A snapshot of them must withhold."""
+        self.damaged: set[bytes] = set()
+        """The blocks that were damaged on some disk."""
         self.damaged_alone: set[bytes] = set()
-        """The blocks that were damaged while only one disk had them."""
+        """Those that only one disk had at that time."""
         self.cloned: set[bytes] = set()
         """The log ids of the disks that two machines have had at once."""
         self._hosts_made, self._folders_made = itertools.count(), itertools.count()

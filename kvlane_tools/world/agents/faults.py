@@ -182,6 +182,7 @@ class Faults:
         for key, saved in machine.disk.blocks.items():
             if self._rng.random() < 0.5:
                 machine.disk.blocks[key] = saved._replace(content=bytes(len(saved.content)))
+                self._cluster.damaged.add(key)
                 if sum(key in each.disk.blocks for each in self._cluster.machines) == 1:
                     self._cluster.damaged_alone.add(key)
         if machine.agent.serves:  # or else memory would hide the damage

@@ -93,6 +93,8 @@ class ConversationHistory:
     turns: dict[int, Turn] = field(default_factory=dict)
     drops: list[Call] = field(default_factory=list)
     reverts: int = 0
+    rewound: set[int] = field(default_factory=set)
+    """The guessed tokens that an acknowledged commit has removed."""
 
     def owed(self, begin: int) -> Iterator[int]:
         """Yield the tokens that were acknowledged before a time, and that no drop may have ended.
