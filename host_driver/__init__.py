@@ -60,6 +60,8 @@ if TYPE_CHECKING:
     from kvlane.keys import adopted_key, block_chain, block_key
     from kvlane.namespace import Namespace
 
+    __version__: str
+
 __all__ = [
     "AdminClient",
     "CacheLayout",
@@ -120,6 +122,8 @@ _HOMES = {
 
 
 def _import_attribute(name: str) -> object:
+    if name == "__version__":
+        return import_module("kvlane").__version__
     if name in _HOMES:
         globals()[name] = getattr(import_module(_HOMES[name]), name)
         return globals()[name]

@@ -80,6 +80,16 @@ class Dpu(Client, OffloadCalls[Coroutine[Any, Any, OffloadResult]]):
         """
         return await self._call(Session.retrieve, keys, into, offset=offset)
 
+    async def get(self, key: bytes) -> bytes | None:
+        """Return a block's bytes, or None if it is not stored. ``retrieve`` is faster.
+
+        A block that is stored and does not come raises ``TransferError``.
+        """
+        read = self._whole_block()
+        while read.is_open:
+            read.take(await self.retrieve([key], [read.buffer]))
+        return read.block
+
     async def match(self, keys: Keys) -> int:
         """Length in keys of the longest prefix of ``keys`` that is stored."""
         return await self._call(Session.match, keys)

@@ -63,6 +63,13 @@ class SyncDpu(Client, OffloadCalls[OffloadResult]):
         """Fetch the block of ``keys[i]``, or its part from ``offset`` on, into ``into[i]``."""
         return self._call(Session.retrieve, keys, into, offset=offset)
 
+    def get(self, key: bytes) -> bytes | None:
+        """Return a block's bytes, or None if it is not stored; see ``Dpu.get``."""
+        read = self._whole_block()
+        while read.is_open:
+            read.take(self.retrieve([key], [read.buffer]))
+        return read.block
+
     def match(self, keys: Keys) -> int:
         """Length in keys of the longest prefix of ``keys`` that is stored."""
         return self._call(Session.match, keys)

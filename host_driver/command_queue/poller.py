@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
 
+from host_driver.command_queue.interrupts import INTERRUPTED, without_interrupt
 from host_driver.command_queue.queue import CommandQueue
 from host_driver.command_queue.records import Left
 from host_driver.command_queue.single_job import SingleJob, SingleOperation
@@ -363,13 +364,17 @@ class Poller:
         self._queue.pump(self._clock())
 
     def _guarded(self, step: Callable[[], None]) -> None:
-        """Run a step under the lock; an exception fails the queue, so that no caller hangs."""
+        """Run a step under the lock. Ctrl-C waits for its end. Any exception within it fails the
+        queue, so that no caller hangs."""
+        without_interrupt(self._fail_on_error, step)
+
+    def _fail_on_error(self, step: Callable[[], None]) -> None:
         try:
             step()
         except Exception as error:
             self._queue.fail(_logged_failure(error))
         except BaseException:
-            self._queue.fail(TransferError("a call was interrupted in the middle of work"))
+            self._queue.fail(TransferError(INTERRUPTED))
             raise
 
     def _run(self) -> None:

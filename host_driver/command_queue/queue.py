@@ -18,6 +18,7 @@ import numpy as np
 from host_driver.command_queue import _queue_kernels as kernels
 from host_driver.command_queue._single_kernels import call_directly
 from host_driver.command_queue.faults import AgentIdentity, QueueFault, error_of
+from host_driver.command_queue.interrupts import INTERRUPTED
 from host_driver.command_queue.jobs import Job
 from host_driver.command_queue.records import CREDIT, FREE_CREDIT, QUEUE, Failure, Left
 from host_driver.command_queue.rings import CapsuleRing
@@ -284,7 +285,7 @@ class CommandQueue:
         if fault.failure in (Failure.NIC, Failure.POST):
             cause = self._device.take_fault()
             if cause is not None and not isinstance(cause, Exception):
-                self.fail(TransferError("a call was interrupted in the middle of work"))
+                self.fail(TransferError(INTERRUPTED))
                 raise cause
             return error_of(fault, self._peer, cause)
         return error_of(fault, self._peer)

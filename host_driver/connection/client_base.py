@@ -12,6 +12,7 @@ from host_driver.connection.forking import stays_in_its_process
 from host_driver.connection.session import Session
 from host_driver.connection.switch import Call, Switch
 from host_driver.offload.capabilities import OffloadCapabilities, pipeline_root
+from host_driver.operations.whole_block import WholeBlock
 
 _SHORT_OPCODES: dict[Call, int] = {
     Session.store: STORE,
@@ -85,6 +86,10 @@ class Client:
         """True while the agent drains: finish your calls, and connect elsewhere."""
         session = self._switch.session
         return session is not None and session.draining
+
+    def _whole_block(self) -> WholeBlock:
+        holder = self._switch.session or self._switch.pool
+        return WholeBlock(holder.namespace.block_bytes if holder is not None else 0)
 
     def __reduce__(self) -> NoReturn:
         raise stays_in_its_process()

@@ -104,7 +104,7 @@ def span_of(runs: Sequence[Rows], start: int, end: int) -> Rows:
 
 
 def rows_of(rows: Any, count: int) -> tuple[Rows, Any]:
-    """View a caller's rows as bytes, and return the array whose type quantising must check."""
+    """View a caller's rows as bytes, and return the arrays whose type quantising must check."""
     if isinstance(rows, list | tuple):
         views = [view_of(row, f"rows[{at}]", False) for at, row in enumerate(rows)]
         if len({(view.nbytes, view.dtype) for view in views}) > 1:
@@ -112,12 +112,13 @@ def rows_of(rows: Any, count: int) -> tuple[Rows, Any]:
         array = np.stack([view.reshape(-1) for view in views]) if views else np.empty((0, 0))
     else:
         array = view_of(rows, "rows", False)
+        views = [array]
     is_flat = array.ndim == 1 and array.size % max(count, 1) == 0
     if not array.ndim or not (is_flat or len(array) == count) or bool(array.size) != bool(count):
         raise ConfigError(
             f"{count} tokens have rows of the shape {array.shape}; pass one row for each token"
         )
-    return array.reshape(-1).view(np.uint8).reshape(count, array.nbytes // max(count, 1)), [array]
+    return array.reshape(-1).view(np.uint8).reshape(count, array.nbytes // max(count, 1)), views
 
 
 def tokens_of(blocks: Sequence[ListedBlock]) -> Tokens:

@@ -40,7 +40,7 @@ class HostPool:
     """Blocks in least recently used order. One thread calls at a time."""
 
     def __init__(self, capacity_bytes: int, namespace: Namespace) -> None:
-        self._capacity_bytes, self._namespace = capacity_bytes, namespace
+        self._capacity_bytes, self.namespace = capacity_bytes, namespace
         self._blocks: OrderedDict[bytes, bytes] = OrderedDict()
         self._unsent: OrderedDict[bytes, int] = OrderedDict()
         self._deleted: OrderedDict[bytes, int] = OrderedDict()
@@ -59,7 +59,7 @@ class HostPool:
         self, keys: Keys, blocks: Blocks, *, persistent: bool = False, positions: Positions = None
     ) -> StoreResult:
         """Copy blocks into the pool; none of them is persistent."""
-        names, listed = _names(keys), listed_blocks(blocks, self._namespace, self.quantised_type)
+        names, listed = _names(keys), listed_blocks(blocks, self.namespace, self.quantised_type)
         require_one_each(len(names), listed.at(positions), "blocks")
         self.require_reachable(listed)
         statuses = np.full(len(names), KeyStatus.NO_SPACE, np.uint8)
@@ -84,7 +84,7 @@ class HostPool:
 
     def retrieve(self, keys: Keys, into: Blocks, *, offset: int | None = None) -> RetrieveResult:
         """Copy blocks, or their parts from ``offset`` on, out of the pool."""
-        names, listed = _names(keys), listed_buffers(into, self._namespace, offset)
+        names, listed = _names(keys), listed_buffers(into, self.namespace, offset)
         require_one_each(len(names), listed, "into")
         self.require_reachable(listed)
         statuses = np.full(len(names), KeyStatus.NOT_FOUND, np.uint8)

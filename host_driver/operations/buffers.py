@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import sys
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from itertools import repeat
@@ -13,7 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from host_driver.config import require_whole
-from host_driver.operations.typed_buffers import require_stored_type
+from host_driver.operations.typed_buffers import ELEMENT_TYPE, require_stored_type
 from host_driver.regions._placement_kernels import (
     CONTIGUOUS,
     WRITEABLE,
@@ -232,14 +233,27 @@ def _rows_of(array: NDArray[Any], name: str, writable: bool, least_bytes: int) -
 
 
 def _numpy_of(tensor: HasNumpy, name: str) -> NDArray[Any]:
+    torch = sys.modules.get("torch")  # a caller who has its tensors has imported it
     try:
+        if torch is not None and isinstance(tensor, torch.Tensor):
+            return _numpy_of_torch(torch, tensor)
         return tensor.numpy()
     except (TypeError, RuntimeError) as error:
-        # torch says so of device tensors, and of dtypes that numpy lacks (bfloat16, float8).
         raise ConfigError(
-            f"{name} cannot be seen as an array ({error}); pass a CPU tensor viewed as bytes, "
-            f"such as tensor.view(torch.uint8)"
+            f"{name} cannot be seen as an array ({error}); pass a contiguous tensor on the CPU"
         ) from error
+
+
+def _numpy_of_torch(torch: Any, tensor: Any) -> NDArray[Any]:
+    """View a tensor as an array. A type that numpy lacks becomes integers of its size."""
+    tensor = tensor.detach()
+    dtype = str(tensor.dtype).removeprefix("torch.")
+    if not dtype.startswith(("bfloat16", "float8", "float4")):
+        array: NDArray[Any] = tensor.numpy()
+        return array
+    array = tensor.view(torch.int16 if tensor.element_size() == 2 else torch.uint8).numpy()
+    named: np.dtype[Any] = np.dtype(array.dtype, metadata={ELEMENT_TYPE: dtype})
+    return array.view(named)
 
 
 def _require_length(nbytes: int, name: str, least_bytes: int) -> None:

@@ -13,13 +13,20 @@ from kvlane.codecs.steps import DTYPES, QUANTISE, parse_pipeline
 from kvlane.errors import ConfigError
 from kvlane.namespace import Namespace
 
+ELEMENT_TYPE = "element_type"
+"""The key in a dtype's metadata that names a tensor's type which numpy lacks."""
+
 
 def typed(arrays: Any) -> Iterator[tuple[int, str]]:
     """Yield index and type of each of a ``BlockList``'s owners that is more than plain bytes."""
     for index, array in enumerate(arrays[:1] if isinstance(arrays, np.ndarray) else arrays):
         dtype = array.dtype
+        if dtype.metadata and ELEMENT_TYPE in dtype.metadata:
+            yield index, dtype.metadata[ELEMENT_TYPE]
         # numpy has no bfloat16, so its bits travel as small integers.
-        if not (dtype.type in (np.void, np.bytes_) or (dtype.kind in "iu" and dtype.itemsize <= 2)):
+        elif not (
+            dtype.type in (np.void, np.bytes_) or (dtype.kind in "iu" and dtype.itemsize <= 2)
+        ):
             yield index, str(dtype)
 
 
