@@ -170,7 +170,8 @@ class TraceReader:
             self._begin(record)
             fields = canonical(record)
             waits = fields.get(TIME) in _MISSING and fields.get(DELAY) not in _MISSING
-            yield self._request(fields, ""), waits
+            scope = str(fields.get("model_name") or "") if self._shape.is_lmcache else ""
+            yield self._request(fields, scope), waits
             return
         self._compounds += 1
         self._without_hashes += lacks_hashes(record)
@@ -189,23 +190,26 @@ class TraceReader:
         self._times = ArrivalTimes(self._time_unit, self._shape.time_unit)
 
     def _request(self, record: Mapping[str, Any], scope: str) -> Request:
+        shape = self._shape
         blocks = record.get(BLOCKS)
         if blocks is None:
             fields = ", ".join(map(str, record))
             raise ValueError(
                 foreign_format(record)
-                or f"field 'hash_ids' is missing, which names the blocks of the prompt; the fields "
-                f"here are {fields or 'none'}"
+                or f"field {shape.blocks_field!r} is missing, which names the blocks of the "
+                f"prompt; the fields here are {fields or 'none'}"
             )
+        names = block_names_of(blocks, scope, shape.blocks_field)
+        if record.get(INPUT) in _MISSING and shape.is_lmcache:
+            record = {**record, INPUT: len(names) * (shape.block_tokens or 0)}
         if record.get(INPUT) in _MISSING and not self._blocks_suffice:
             raise ValueError("field 'input_length' is missing; only kvlane plan does without it")
         session = record.get(SESSION)
-        names = block_names_of(blocks, scope)
         request = Request(
             timestamp_ms=self._arrival_ms(record, session),
             input_tokens=0 if record.get(INPUT) in _MISSING else length_of(record, INPUT),
             output_tokens=0 if record.get(OUTPUT) in _MISSING else length_of(record, OUTPUT),
-            block_ids=names if self._shape.is_chained else chained(names),
+            block_ids=names if shape.is_chained else chained(names),
         )
         if session is not None:
             if record.get(DELAY) not in _MISSING:

@@ -10,6 +10,9 @@ from typing import Any
 
 TIME, INPUT, OUTPUT, BLOCKS = "timestamp", "input_length", "output_length", "hash_ids"
 DELAY, SESSION = "delay", "session_id"
+_CHUNKS = "chunk_hashes"
+_LMCACHE_BLOCK_TOKENS = 256
+"""The default of LMCache, whose log within an engine's process states no size."""
 
 _OTHER_NAMES: Mapping[str, str] = {
     "created_time": TIME,
@@ -20,21 +23,23 @@ _OTHER_NAMES: Mapping[str, str] = {
     "input_tokens": INPUT,
     "prompt_tokens": INPUT,
     "in": INPUT,
+    "seq_len": INPUT,
     "output_tokens": OUTPUT,
     "completion_tokens": OUTPUT,
     "out": OUTPUT,
     "block_hashes": BLOCKS,
     "block_ids": BLOCKS,
+    _CHUNKS: BLOCKS,
     "input_sequence_hashes": BLOCKS,
     "delay_ms": DELAY,
     "conversation_id": SESSION,
 }
-"""Mooncake's name for each field name of Dynamo, aiperf and the engines."""
+"""Mooncake's name for each field name of Dynamo, aiperf, LMCache and the engines."""
 _WORDS = re.compile(r"(?<=[a-z0-9])(?=[A-Z])|[^A-Za-z0-9]+")
 MILLISECONDS, SECONDS = "ms", "s"
 _BAILIAN = frozenset({"chat_id", "parent_chat_id"})
 _BAILIAN_BLOCK_TOKENS = 16
-_BLOCK_TOKENS = ("block_size", "trace_block_size", "block_tokens")
+_BLOCK_TOKENS = ("block_size", "trace_block_size", "block_tokens", "chunk_size")
 _NESTED = ("requests", "turns", "data", "records", "traces")
 _REQUEST_ENDED = "request_end"
 _ONLY_LENGTHS = (
@@ -86,6 +91,13 @@ class Shape:
     """Tokens per block, if the format states them."""
     is_chained: bool = True
     """Whether the name of a block stands for the blocks before it too."""
+    blocks_field: str = BLOCKS
+    """The name that errors give the field of the blocks."""
+
+    @property
+    def is_lmcache(self) -> bool:
+        """Whether this is LMCache's log of lookups, whose hashes leave the model out."""
+        return self.blocks_field == _CHUNKS
 
 
 def shape_of(record: Mapping[str, Any]) -> Shape:
@@ -97,6 +109,8 @@ def shape_of(record: Mapping[str, Any]) -> Shape:
         record = _replay_of(dynamo)
     stated = next((record[name] for name in _BLOCK_TOKENS if name in record), None)
     block_tokens = stated if type(stated) is int and stated > 0 else None
+    if _CHUNKS in record:
+        return Shape(SECONDS, block_tokens or _LMCACHE_BLOCK_TOKENS, blocks_field=_CHUNKS)
     nested = _nested(record)
     if not nested:
         return Shape(MILLISECONDS, block_tokens)

@@ -51,7 +51,7 @@ def length_of(record: Mapping[str, Any], name: str) -> int:
     return int(number)
 
 
-def block_names_of(value: object, scope: str = "") -> tuple[int, ...]:
+def block_names_of(value: object, scope: str = "", field: str = "hash_ids") -> tuple[int, ...]:
     """Convert a list of block names to integers from 0 to 2^64 - 1, or raise ``ValueError``.
 
     Negative integers wrap around, and decimal strings count as numbers. Other strings, and all
@@ -60,13 +60,13 @@ def block_names_of(value: object, scope: str = "") -> tuple[int, ...]:
     if isinstance(value, str):
         value = _listed(value)
     if not isinstance(value, list):
-        raise ValueError(f"hash_ids must be a list of block names, not {shown(value)}")
+        raise ValueError(f"{field} must be a list of block names, not {shown(value)}")
     if not value:
         return ()
     are_plain = not scope and set(map(type, value)) == _ONLY_INTEGERS
     if are_plain and min(value) >= 0 and max(value) <= MAX_BLOCK_ID:
         return tuple(value)
-    names = [_block_name(each, index) for index, each in enumerate(value)]
+    names = [_block_name(each, field, index) for index, each in enumerate(value)]
     return tuple(_hashed(f"{scope}\n{name}") for name in names) if scope else tuple(names)
 
 
@@ -95,7 +95,7 @@ def _listed(text: str) -> list[Any]:
     return [name.strip("'\"") for name in names if name]
 
 
-def _block_name(value: object, index: int) -> int:
+def _block_name(value: object, field: str, index: int) -> int:
     if isinstance(value, float) and value.is_integer() and abs(value) <= _EXACT_IN_A_FLOAT:
         value = int(value)
     if isinstance(value, str) and _DECIMAL.fullmatch(value.strip()):
@@ -106,7 +106,7 @@ def _block_name(value: object, index: int) -> int:
         if _LEAST_SIGNED <= value <= MAX_BLOCK_ID:
             return value & MAX_BLOCK_ID
         return _hashed(str(value))
-    raise ValueError(f"hash_ids[{index}] must be an integer or a text, not {shown(value)}")
+    raise ValueError(f"{field}[{index}] must be an integer or a text, not {shown(value)}")
 
 
 def _hashed(text: str) -> int:
