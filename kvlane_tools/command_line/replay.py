@@ -28,6 +28,7 @@ from kvlane.errors import ConfigError
 from kvlane.limits import DEFAULT_QUEUE_DEPTH, MAX_QUEUE_DEPTH
 from kvlane.namespace import Namespace
 from kvlane.report.page import check_can_write, write_page
+from kvlane.report.plain_text import plain_text
 from kvlane.report.run import RunCommand, run_of
 from kvlane.report.tier_remarks import lost_blocks, small_tiers
 from kvlane.settings.tier_sizes import DRAM, parse_policies, parse_tiers
@@ -39,6 +40,7 @@ from kvlane_tools.command_line.replay_tiers import check_has_tiers, lacking_room
 from kvlane_tools.command_line.virtual_run import virtual_replay
 from kvlane_tools.planning.profile import default_model
 from kvlane_tools.replay.chat import BLOCK_TOKENS
+from kvlane_tools.replay.conclusion import conclusion, next_steps
 from kvlane_tools.replay.page import as_page
 from kvlane_tools.replay.report import ReplayResult
 from kvlane_tools.replay.runner import Replay, ReplayOptions
@@ -357,6 +359,12 @@ def replay(  # noqa: PLR0913 - one argument for each option, as click passes the
     run = run_of(ctx, trace=workload.title, target=target, policy=policy_text)
     result = replace(result, remarks=remarks, run=run)
     _print_result(result, as_json=as_json)
+    if not as_json:
+        agent_text = "a private emulated agent" if target.startswith(SCHEME) else target
+        for line in conclusion(result, settings, workload.title, agent_text):
+            click.echo(plain_text(line))
+        if trace is None and target == SCHEME:
+            click.echo(next_steps(plain_text(sys.argv[0])))
     if report is not None:
         write_page(report, as_page(result, workload.title))
     if result.verification_errors:

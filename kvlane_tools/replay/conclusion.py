@@ -1,0 +1,40 @@
+"""The sentences that end a replay: what ran, what the cache saved, and what to try next."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from kvlane_tools.replay.report import ReplayResult
+from kvlane_tools.replay.runner import ReplayOptions
+
+_NEXT_STEPS = """\
+Try next, with the program {program}:
+  kvlane replay --capacity-gib 0.25   the same requests with a smaller cache
+  kvlane size MODEL                   the tokens that a capacity holds for your model
+  docs/quick-start.md                 an agent, and a first hit in vLLM"""
+
+
+def conclusion(
+    result: ReplayResult, options: ReplayOptions, workload: str, agent: str
+) -> Iterator[str]:
+    """Yield a sentence or two for each subject."""
+    checked = "Every byte came back right."
+    if result.verification_errors:
+        checked = f"{result.verification_errors:,} blocks came back wrong."
+    yield f"Ran: {result.requests:,} requests of {workload} against {agent}. {checked}"
+    tokens = result.tokens
+    share = f" ({tokens.saved / tokens.asked:.0%})" if tokens.asked else ""
+    yield (
+        f"Saved: the prefill of {tokens.saved:,} of {tokens.asked:,} prompt tokens{share}, which "
+        f"an engine would load instead of computing."
+    )
+    if not options.speed and options.concurrency > 1:
+        yield (
+            f"Latency: {options.concurrency} requests were always in flight, so the times above "
+            f"are mostly queueing. --concurrency 1 shows an idle agent's."
+        )
+
+
+def next_steps(program: str) -> str:
+    """Return advice for someone who has run the synthetic chat against a private agent."""
+    return _NEXT_STEPS.format(program=program)
