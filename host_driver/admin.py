@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import closing
 from pathlib import Path
 from typing import Any
 
-from host_driver.control import ControlClient
+from host_driver.control import ControlClient, reach_agent
 from kvlane.control.v1 import durability_pb2 as messages
 from kvlane.control.v1.durability_pb2 import ListedBackup, TaskOutcome
 from kvlane.errors import AgentUnreachableError, ConfigError
@@ -30,15 +30,30 @@ class AdminClient:
     """
 
     def __init__(
-        self, target: str, timeout_ms: int = _TIMEOUT_MS, tls_directory: str | Path = ""
+        self,
+        target: str,
+        timeout_ms: int = _TIMEOUT_MS,
+        tls_directory: str | Path = "",
+        *,
+        tls_names: Sequence[str] = (),
     ) -> None:
+        """The agent's certificate may have one of ``tls_names`` instead of its address."""
         parse_endpoint(target)
         self._reach = target, timeout_ms, tls_directory
+        self._tls_names = tls_names
 
     def storage(self) -> messages.GetStorageResponse:
         """Return the parity, each directory's state and the running tasks."""
         answer: messages.GetStorageResponse = self._call("GetStorage", messages.GetStorageRequest())
         return answer
+
+    def clear(
+        self, *, tenant: str | None = None, on_progress: OnProgress | None = None
+    ) -> TaskOutcome:
+        """Evict all blocks, or a tenant's, except the persistent and the held ones."""
+        if tenant == "":
+            raise ConfigError("tenant is empty; name one, or pass None for all")
+        return self._run("clear", on_progress, tenant=tenant)
 
     def scrub(
         self, *, bytes_per_s: int = SCRUB_BYTES_PER_S, on_progress: OnProgress | None = None
@@ -108,8 +123,13 @@ class AdminClient:
         fields = {"backup": backup, "tenant": tenant, "bytes_per_s": bytes_per_s}
         return self._run("restore", on_progress, overwritten_values=overwritten_values, **fields)
 
+    def _connect(self) -> ControlClient:
+        if self._tls_names:
+            return reach_agent(*self._reach, self._tls_names)[0]
+        return ControlClient(*self._reach)
+
     def _call(self, method: str, request: object) -> Any:
-        with closing(ControlClient(*self._reach)) as control:
+        with closing(self._connect()) as control:
             return control.durability(method, request)
 
     def _run(self, task: str, on_progress: OnProgress | None, **fields: Any) -> TaskOutcome:
@@ -118,7 +138,7 @@ class AdminClient:
         except (ValueError, TypeError):
             raise ConfigError("an argument is no valid text or is out of range; check it") from None
         outcome = None
-        with closing(ControlClient(*self._reach)) as control:
+        with closing(self._connect()) as control:
             for told in control.run_task(request):
                 if on_progress is not None and told.HasField("progress"):
                     on_progress(told.progress.done_bytes, told.progress.total_bytes)

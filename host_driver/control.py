@@ -25,6 +25,8 @@ from kvlane.control.v1 import control_pb2, control_pb2_grpc
 from kvlane.control.v1.conversations_pb2_grpc import ConversationServiceStub
 from kvlane.control.v1.durability_pb2 import RunTaskRequest, RunTaskResponse
 from kvlane.control.v1.durability_pb2_grpc import DurabilityServiceStub
+from kvlane.control.v1.traffic_pb2 import RecordRequest, RecordResponse
+from kvlane.control.v1.traffic_pb2_grpc import TrafficServiceStub
 from kvlane.errors import (
     AgentUnreachableError,
     ConfigError,
@@ -89,7 +91,7 @@ class ControlSession:
 class ControlClient:
     """One gRPC channel to one agent.
 
-    Every call but ``watch`` and ``run_task`` ends within ``timeout_ms``. A failed call raises the
+    Every call without a stream ends within ``timeout_ms``. A failed call raises the
     agent's ``KvlaneError``, ``AgentUnreachableError`` if no agent listens, or ``DeadlineError``.
     """
 
@@ -109,6 +111,7 @@ class ControlClient:
         self._conversations = ConversationServiceStub(self._channel)  # type: ignore[no-untyped-call]
         self._cluster = ClusterServiceStub(self._channel)  # type: ignore[no-untyped-call]
         self._durability = DurabilityServiceStub(self._channel)  # type: ignore[no-untyped-call]
+        self._traffic = TrafficServiceStub(self._channel)  # type: ignore[no-untyped-call]
         self._watches: list[SessionWatch] = []
         self._closed = False
 
@@ -246,10 +249,17 @@ class ControlClient:
 
     def run_task(self, request: RunTaskRequest) -> Iterator[RunTaskResponse]:
         """Begin a task, and yield its progress and then its outcome; ``close`` leaves the task."""
+        return self._stream(self._durability.RunTask, request)
+
+    def record(self, request: RecordRequest) -> Iterator[RecordResponse]:
+        """Yield the agent's lookups for a time; ``close`` ends the recording."""
+        return self._stream(self._traffic.Record, request)
+
+    def _stream(self, method: Any, request: object) -> Iterator[Any]:
         self._require_open()
         with calling():
             waits_inside(self, has_nic=False)
-            call = self._durability.RunTask(request)
+            call = method(request)
         with self._if_unknown(VersionMismatchError, _TOO_OLD):
             try:
                 yield from call

@@ -8,6 +8,7 @@ from enum import Enum
 from typing import NamedTuple, Protocol
 
 from kvlane.codecs.calibrated.layout import CacheLayout
+from kvlane.control.v1.control_pb2 import HitCurve
 from kvlane.namespace import Namespace
 from kvlane.verbs.protocols import QpEndpoint
 
@@ -99,6 +100,13 @@ class NamespaceTraffic:
     keys_requested: int = 0
     keys_retrieved: int = 0
 
+    @property
+    def lookups(self) -> tuple[int, int]:
+        """The keys asked for and found by MATCH and EXIST, or by RETRIEVE if hosts use neither."""
+        if self.keys_looked_up:
+            return self.keys_looked_up, self.keys_found
+        return self.keys_requested, self.keys_retrieved
+
 
 @dataclass(frozen=True, slots=True)
 class TenantStats:
@@ -144,6 +152,7 @@ class AgentStats:
     trouble_counters: list[str] = field(default_factory=list)
     """The names of the ``device_counters`` that are declared to count errors."""
     transports: Sequence[TransportUse] = ()
+    hit_curve: HitCurve = field(default_factory=HitCurve)
 
 
 class AgentCore(Protocol):

@@ -23,7 +23,13 @@ from dpu_agent.cache._guess_kernels import publish_guess
 from dpu_agent.cache._note_kernels import new_notes
 from dpu_agent.cache._presence_kernels import read_published
 from dpu_agent.cache._room_kernels import StoreArrays
-from dpu_agent.cache._slot_kernels import END_OF_LIST, RING_SLOTS, new_ledger, new_slot_table
+from dpu_agent.cache._slot_kernels import (
+    END_OF_LIST,
+    RING_SLOTS,
+    are_spared,
+    new_ledger,
+    new_slot_table,
+)
 from dpu_agent.cache._source_kernels import SHARE_BITS
 from dpu_agent.cache._store_kernels import ANY_FREE, AT_ONCE, slot_offsets
 from dpu_agent.cache._store_kernels import Statuses as Statuses
@@ -478,6 +484,12 @@ class BlockStore:
     def spare(self, keys: KeyArray) -> None:
         """Keep the write budget from skipping these blocks, also those that are being written."""
         spare_blocks(self.arrays, key_words(keys))
+
+    def are_spared(self, keys: KeyArray) -> NDArray[np.bool_]:
+        """Return which blocks ``spare`` or a persistent STORE has marked."""
+        slots = self.peek(keys)[:, 0]
+        found: NDArray[np.bool_] = (slots >= 0) & are_spared(self.arrays.table[slots])
+        return found
 
     def take_policy_fault(self) -> BaseException | None:
         """Return the policy's exception to the first caller after a fault, otherwise None."""

@@ -183,6 +183,8 @@ class _GuardedCall:
             self._require_own(request.name)
         elif self._action == "RunTask":
             self._target = " ".join(filter(None, (request.task, request.backup, request.tenant)))
+        elif self._action == "Record":
+            self._target = request.tenant
         elif self._method in _CONVERSATIONS:
             named = request.conversation
             self._target = f"{named.tenant}: {named.name}"

@@ -42,6 +42,7 @@ def stats_message(stats: AgentStats, boot_id: bytes, device: str) -> control_pb2
         kvlane_version=installed_release(),
         namespaces_left_out=len(stats.namespaces) - len(namespaces),
         traffic=_traffic_message(stats.traffic),
+        hit_curve=stats.hit_curve if stats.hit_curve.capacity_bytes else None,
     )
 
 

@@ -15,6 +15,7 @@ from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from itertools import zip_longest
 from typing import Any, TypeVar
 
 import numpy as np
@@ -24,6 +25,7 @@ from dpu_agent.base.conditions import Conditions
 from dpu_agent.base.interface import (
     AgentStats,
     Applicant,
+    NamespaceTraffic,
     OpenedSession,
     RemoteRegion,
     SessionNews,
@@ -46,6 +48,7 @@ from dpu_agent.data.fairness.shares import Fairness
 from dpu_agent.data.pool import PayloadPool
 from dpu_agent.data.remote.deferred import Defer
 from dpu_agent.data.remote.wants import WantBoard
+from dpu_agent.data.sampling.key_ring import KeyRing
 from dpu_agent.data.set_up import SessionQueues
 from dpu_agent.data.worker import WorkerDeadError
 from dpu_agent.offload.config import OffloadConfig
@@ -236,6 +239,7 @@ class Agent:
         session_id = self._table.attach(client_name, namespace).session_id
         self.guard.sessions[session_id] = applicant
         tenant = self._tenants.row_of(namespace.name)
+        self._tenants.note_tokens(namespace)
         owner = self._owner_of(namespace)
 
         def adopt(lane: Lane, queues: SessionQueues | None = None) -> QpEndpoint:
@@ -363,6 +367,23 @@ class Agent:
         for lane in self._lanes:
             await lane.run(partial(lane.server.trace_to, take_marks))
 
+    @property
+    def samples(self) -> list[KeyRing]:
+        """Each lane's ring of sampled keys."""
+        return [lane.server.sample for lane in self._lanes]
+
+    def record_into(self, rings: Sequence[KeyRing]) -> asyncio.Future[Any]:
+        """Have each lane write its lookups into one of the rings; without rings they stop."""
+        changes = []
+        for lane, ring in zip_longest(self._lanes, rings):
+            with suppress(WorkerDeadError):
+                changes.append(lane.worker.call(partial(lane.server.record_into, ring)))
+        return asyncio.gather(*map(asyncio.wrap_future, changes), return_exceptions=True)
+
+    def traffic(self) -> NamespaceTraffic:
+        """Return the traffic of all namespaces. Any thread may call."""
+        return traffic_of(np.sum([lane.server.counts.tenants for lane in self._lanes], axis=(0, 1)))
+
     async def nic_counters(self) -> Counter[str]:
         """Return the sums of all ports' counters."""
         counters: Counter[str] = Counter()
@@ -472,6 +493,11 @@ class Agent:
             memory=parts.figures_of_lower(memory) if memory is not None else None,
             nvme=parts.figures_of_nvme(nvme) if nvme is not None else None,
             evicted_ages=self.load.evicted_ages(),
+            block_tokens=self._tenants.block_tokens(),
+            transports=Counter(
+                (self._tenants.label_of(who.namespace), who.transport or "nvme")
+                for who in list(self.guard.sessions.values())
+            ),
         )
 
     def join(self, *, replicas: Replicas, await_admission: Callable[[], Awaitable[None]]) -> None:

@@ -29,12 +29,17 @@ from kvlane.verbs.backends import options_type
 from kvlane.verbs.transports import RDMA, SHM, TCP, UDP
 
 _KIB, _MIB = 1 << 10, 1 << 20
-BASE_BYTES = 104 * _MIB
-"""Python, the kernels and the control plane. Pages of files are left out: Linux can drop them."""
+BASE_BYTES = 112 * _MIB
+"""Python, kernels, control plane and hit curve. Pages of files are left out: Linux drops them."""
 DIRECTORY_BYTES = 16 * _MIB
 """The buffers of one directory of the nvme tier."""
-LANE_BYTES: Mapping[str, int] = {SHM: 1280 * _KIB, RDMA: _MIB, TCP: 512 * _KIB, UDP: 1280 * _KIB}
-"""A lane's threads and device, without its completion queue."""
+LANE_BYTES: Mapping[str, int] = {
+    SHM: 1536 * _KIB,
+    RDMA: 1280 * _KIB,
+    TCP: 768 * _KIB,
+    UDP: 1536 * _KIB,
+}
+"""A lane's threads, device and sample, without its completion queue."""
 COMPLETION_BYTES = 2 * 64
 """An entry of a lane's completion queue, which has room for two generations of sessions."""
 _BUFFERS_BYTES = MAX_CAPSULE_BYTES + RESPONSE_BYTES

@@ -235,6 +235,17 @@ class LocalBlocks:
         """True for each block that was stored as persistent, or stems from files of version 1."""
         return self.files.may_be_persistent(keys) if self.files else np.zeros(len(keys), np.bool_)
 
+    def are_needed(self, keys: KeyArray) -> Mask:
+        """True for each block of a hold or a draft, or that is on its way to being persistent."""
+        held = self.stores[-1].held
+        assert held is not None
+        is_needed = held.protects(keys, np.zeros(len(keys), np.int64))
+        if self.files is not None:
+            is_needed |= self.files.retention.are_spared(keys)
+            for store in self.stores[:-1]:
+                is_needed |= store.are_spared(keys) & ~self.is_in_files(keys)
+        return is_needed
+
     def owners(self, keys: KeyArray) -> NDArray[np.int64]:
         """The owner of each block in the lowest tier."""
         slots = self.stores[-1].peek(keys)[:, 0]
@@ -440,13 +451,17 @@ class LocalBlocks:
             statuses[:] = KeyStatus.ABORTED
         return statuses
 
-    def discard(self, names: Sequence[bytes]) -> int:
-        """Delete the blocks that are not persistent, and count them. This blocks its thread."""
+    def discard(self, names: Sequence[bytes], tell: Callable[[bool], None] = lambda _: None) -> int:
+        """Delete the blocks that are not persistent, and count them. This blocks its thread.
+
+        Any thread may then ``tell`` whether the deletion is durable.
+        """
         keys = key_rows(names)
         if (lower := self._lower) is None:
+            tell(True)
             return int(np.count_nonzero(self.store.delete(keys) == OK))
         counts: queue.SimpleQueue[int] = queue.SimpleQueue()
-        lower.submit(Discard(keys), lambda count, _no_pins: counts.put(count))
+        lower.submit(Discard(keys, tell), lambda count, _no_pins: counts.put(count))
         try:
             return counts.get(timeout=_TIERS_ANSWER_S)
         except queue.Empty:

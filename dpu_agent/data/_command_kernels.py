@@ -29,6 +29,8 @@ from dpu_agent.data.remote import _fetch_kernels as fetches
 from dpu_agent.data.remote import _want_kernels as wants
 from dpu_agent.data.remote._query_kernels import begin_query
 from dpu_agent.data.remote.wants import board_at
+from dpu_agent.data.sampling._ring_kernels import record_lookup, sample_command
+from dpu_agent.data.sampling.rings import CHAIN_HINT
 from dpu_agent.data.state import CHECKED_STAMP_AT, Serving, server_at
 from dpu_agent.data.tiering import _tier_kernels as tiers
 from dpu_agent.data.tiering._store_ticket_kernels import await_room
@@ -372,11 +374,27 @@ def _delete(serving: Serving, command: Any, reported: int) -> bool:
 
 
 @kernel
+def _pass_keys_on(server: Any, connection: Any, command: Any, now: int) -> None:
+    """Give a command's keys to the hit curve, and a lookup's to a recording."""
+    if not command.is_check:
+        sample_command(server.sample, command, now)
+    if server.recording == 0 or _KINDS[command.opcode] != Input.LOOKUP.value:
+        return
+    keys = capsules.keys_of(command)
+    if not command.is_check:
+        record_lookup(server.recording, connection, command.opcode, keys, now)
+    elif capsules.is_chain_hint(command) and len(keys) > 1:
+        record_lookup(server.recording, connection, CHAIN_HINT, keys[1:], now)
+
+
+@kernel
 def _respond(server: Any, connection: Any, command: Any, now: int) -> None:
     if command.quota != 0:
         terms.settle_quota(command, now)
     if server.reports != 0 and not command.is_heartbeat:
         terms.note_report(server, connection, command)
+    if command.status == CommandStatus.OK.value:
+        _pass_keys_on(server, connection, command, now)
     if wants.answers_want(connection, command):
         wants.end_want(server, connection, command)
     capsules.write_response(command, connection.session, server.boot_id)

@@ -31,6 +31,7 @@ from dpu_agent.data.fairness.shares import Fairness
 from dpu_agent.data.fairness.terms import DEFAULT_TERMS, SessionTerms
 from dpu_agent.data.remote.deferred import DeferredCommand, Holders
 from dpu_agent.data.remote.wants import WantBoard
+from dpu_agent.data.sampling.key_ring import KeyRing
 from dpu_agent.data.set_up import SessionQueues
 from dpu_agent.data.state import CONNECTION, Serving, Trouble
 from dpu_agent.data.tiering._tier_kernels import (
@@ -53,6 +54,7 @@ from kvlane.limits import (
     KEY_BYTES,
     MAX_KEYS_PER_CAPSULE,
     MAX_QUEUE_DEPTH,
+    SAMPLE_RING_BYTES,
 )
 from kvlane.native._clock_kernels import SCRATCH_WORDS
 from kvlane.verbs.calls import FAULT
@@ -112,6 +114,7 @@ class CapsuleServer:
         rows = max_sessions * (max_queue_depth + CREDIT_SLACK)
         self.counts = LaneCounts(max_sessions, rows)
         """Written by the kernels; any thread may read them."""
+        self.sample = KeyRing(SAMPLE_RING_BYTES)
         self._awaiting = np.zeros((rows, 2), np.int64)
         self._told_keys = np.zeros((MAX_KEYS_PER_CAPSULE, KEY_BYTES), np.uint8)
         self._told_lengths = np.zeros(MAX_KEYS_PER_CAPSULE, np.int64)
@@ -159,6 +162,7 @@ class CapsuleServer:
         for field, array in self._arrays.items():
             record[field] = array.ctypes.data
         record.cq = self._cq.handle
+        record.sample = self.sample.address
         record.pool_addr, record.pool_lkey = pool.addr, pool.lkey
         record.pool_copier = pool.arena.copier
         record.awaiting_size = len(self._awaiting)
@@ -263,6 +267,11 @@ class CapsuleServer:
         """Pass the MARK records of traced commands to ``take_marks``, which must not block."""
         self._take_marks, self._arrays["marks"] = take_marks, np.zeros(state.MARKS, state.MARK)
         self._record["marks"] = self._arrays["marks"].ctypes.data
+
+    def record_into(self, ring: KeyRing | None) -> None:
+        """Write each lookup into a ring, or with None into no ring any more."""
+        self._record["recording"] = ring.address if ring else 0
+        self._arrays["recording"] = ring
 
     def share_by(self, fairness: Fairness) -> None:
         """Apply an agent's turns and quotas; call this before the first session."""

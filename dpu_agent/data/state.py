@@ -118,6 +118,8 @@ SERVER = int_record(
     "report_count",
     "marks",  # address of the MARK records that Python has not seen yet; 0 = tracing is off
     "mark_count",
+    "sample",  # address of the RING of the hit curve's sample
+    "recording",  # address of the RING of a recording, or 0
     "attention",  # 1 = the loop has left work for Python
     "interrupt",  # 1 = another thread wants the loop to return
 )

@@ -27,6 +27,7 @@ from dpu_agent.runtime.starting import StartProbes
 from dpu_agent.security.guard import Guard
 from dpu_agent.security.upkeep import follow_certificate, follow_policy, follow_rejections
 from dpu_agent.telemetry.metrics.figures import AgentFigures
+from dpu_agent.telemetry.metrics.history import History
 from dpu_agent.telemetry.metrics.server import MetricsServer
 from dpu_agent.telemetry.tracing import CommandSpans
 from dpu_agent.tenants.isolation import IsolationRecord, isolating_settings
@@ -101,7 +102,9 @@ async def listen_and_start(
     opi, scraped_at = OpiServices(agent), ""
     services = [*opi.additions(), *(add for each in parts.features for add in each.services())]
     if config.metrics.listen:
-        metrics = MetricsServer(config.metrics.listen, partial(_figures, parts))
+        history = History(agent.traffic, parts.environment.now_s)
+        agent.supervisor.start("history", history.keep_reading)
+        metrics = MetricsServer(config.metrics.listen, partial(_figures, parts), history.windows)
         undo.push_async_callback(asyncio.to_thread, metrics.close)
         scraped_at = metrics.address
     control = await serve(agent, config.control.listen, services, agent.guard)

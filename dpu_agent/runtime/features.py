@@ -13,6 +13,8 @@ FEATURES: list[type[Feature]] = [
     for name in (
         "dpu_agent.features.conversations.feature:Conversations",
         "dpu_agent.features.scrub.feature:Scrubbing",
+        "dpu_agent.features.traffic.feature:Traffic",
+        "dpu_agent.features.clearing.feature:Clearing",
         "dpu_agent.features.values.feature:NvmeValues",
         "dpu_agent.features.backup.feature:Backups",
         "dpu_agent.features.recoding.feature:Recoding",

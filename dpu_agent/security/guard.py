@@ -17,6 +17,7 @@ from dpu_agent.security.audit_config import AuditConfig
 from dpu_agent.security.config import SecurityConfig
 from dpu_agent.security.policy import ALLOW_ALL, DELETE, READ, WRITE, parse_policy, read_policy_file
 from kvlane.control.choices import EXPOSED, POLICY, PSP, TLS, require_protection
+from kvlane.control.v1.control_pb2 import HitCurve
 from kvlane.errors import ConfigError, PermissionDeniedError
 from kvlane.settings.config import parse_endpoint
 from kvlane.verbs.backends import protection_of, transport_of_device
@@ -131,7 +132,9 @@ class Guard:
         sessions = sum(entry.sessions for entry in own)
         stats = replace(stats, conditions=dict.fromkeys(stats.conditions, "ask an administrator"))
         tenants = [each for each in stats.tenants if self.policy.operations(identity, each.name)]
-        stats = replace(stats, tenants=tenants, conversations={}, transports=())
+        stats = replace(
+            stats, tenants=tenants, conversations={}, transports=(), hit_curve=HitCurve()
+        )
         return replace(stats, namespaces=own, sessions=sessions, traffic=None, commands={})
 
     def note(

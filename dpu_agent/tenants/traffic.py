@@ -18,6 +18,7 @@ from dpu_agent.data.counting import (
     TenantWord,
     Words,
 )
+from kvlane.namespace import BY_HEAD, Namespace
 
 OTHER = "other"
 """The name of the shared row; a namespace with this name is counted there too."""
@@ -29,6 +30,7 @@ class TenantRows:
     def __init__(self) -> None:
         self._names: dict[int, str] = {}
         self._rows = {OTHER: OTHER_TENANTS}
+        self._block_tokens: dict[int, float] = {}
 
     def row_of(self, name: str) -> int:
         """Return a tenant's row, which is assigned at the first call and never changes."""
@@ -41,6 +43,20 @@ class TenantRows:
             self._names[row] = OTHER if row == OTHER_TENANTS else name
         return row
 
+    def note_tokens(self, namespace: Namespace) -> None:
+        """Note the tokens that a block of a namespace with a row saves, if they are known."""
+        row = self.own_row_of(namespace.name)
+        if row is not None and (tokens := _saved_tokens(namespace)):
+            self._block_tokens.setdefault(row, tokens)
+
+    def block_tokens(self) -> Mapping[int, float]:
+        """Return the noted tokens by row."""
+        return dict(self._block_tokens)
+
+    def label_of(self, name: str) -> str:
+        """Return the name under which a namespace is counted. Any thread may call."""
+        return OTHER if self.own_row_of(name) is None else name
+
     def own_row_of(self, name: str) -> int | None:
         """Return a tenant's own row, or None if it has none."""
         row = self._rows.get(name, OTHER_TENANTS)
@@ -49,6 +65,19 @@ class TenantRows:
     def names(self) -> Mapping[int, str]:
         """Return the names of the used rows."""
         return dict(self._names)
+
+
+def _saved_tokens(namespace: Namespace) -> float:
+    """Return a block's part of its tokens, or 0 if an unknown number of blocks has them too.
+
+    Engines store several blocks for the same tokens if a model is hybrid or split by head, and
+    where their blocks differ in size.
+    """
+    has_parts = bool(namespace.engine_key_format) and not namespace.block_bytes
+    if has_parts or namespace.group or namespace.layout.endswith(BY_HEAD):
+        return 0
+    ranks = namespace.tensor_size * namespace.pipeline_size * namespace.context_size
+    return namespace.block_tokens / max(ranks, 1)
 
 
 def traffic_of(words: Words) -> NamespaceTraffic:

@@ -215,16 +215,22 @@ class Delete(Request[Deletion]):
             end(early[0])
 
 
+@dataclass(eq=False)
 class Discard(Request[int]):
     """Deletes the blocks that are not persistent.
 
     Only the tier thread marks blocks persistent, so no mark falls between check and deletion.
     """
 
+    tell: Callable[[bool], None]
+    """Is told later whether the deletion is durable."""
+
     def begin(self, tiers: TierStack, answer: Answer[int], now: int) -> None:
         """Answer at once with the number of deleted blocks."""
         keys = self.keys
         if tiers.files is not None:
             keys = keys[~tiers.files.may_be_persistent(keys)]
-        removed = tiers.mover.delete(keys, lambda _: None, now) if len(keys) else ()
+        if not len(keys):
+            self.tell(True)
+        removed = tiers.mover.delete(keys, self.tell, now) if len(keys) else ()
         answer(int(np.count_nonzero(removed)), no_pins)

@@ -87,6 +87,8 @@ class AgentReport:
     """The name, reason and number of sessions of each choice that hosts have made."""
     away_members: Sequence[str] = ()
     """The addresses that the condition ``member_away`` names."""
+    hit_curve: Mapping[str, Any] = field(default_factory=dict)
+    """The fields of the message ``HitCurve``; empty if the agent sends none."""
 
     @classmethod
     def of(
@@ -131,6 +133,7 @@ class AgentReport:
             away_members=list(stats.away_members),
             trouble_counters=list(stats.trouble_counters),
             transports=[_fields_of(each) for each in stats.transports],
+            hit_curve=_curve_fields(stats.hit_curve) if stats.HasField("hit_curve") else {},
         )
 
     @property
@@ -233,6 +236,14 @@ def _traffic(namespaces: Sequence[Mapping[str, Value]]) -> Table:
         traffic = (_amount(name, namespace.get(name)) for name in _TRAFFIC_TITLES)
         table.add_row(cell(_text(namespace["name"])), _text(namespace["sessions"]), *traffic)
     return table
+
+
+def _curve_fields(curve: control_pb2.HitCurve) -> dict[str, Any]:
+    return {
+        "capacity_bytes": curve.capacity_bytes,
+        "hit_rates": dict(sorted(curve.hit_rates.items())),
+        "misses": dict(sorted(curve.misses.items())),
+    }
 
 
 _BY_TIER = ("blocks", "share_blocks", "used_bytes", "share_bytes")

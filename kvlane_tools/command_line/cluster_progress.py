@@ -11,7 +11,7 @@ from rich.console import Console
 
 from host_driver.cluster import ClusterClient
 from kvlane.errors import KvlaneError
-from kvlane_tools.command_line.status import duration_text
+from kvlane.report.units import duration_text
 
 _LOOK_EVERY_S = 1.0
 

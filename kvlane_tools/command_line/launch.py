@@ -47,6 +47,7 @@ def _log_ready(ready: Ready) -> None:
         log.info("NVMe over Fabrics at %s", ", ".join(ready.nvmeof))
     if ready.metrics:
         log.info("metrics at http://%s/metrics", ready.metrics)
+        log.info("dashboard at http://%s/", ready.metrics)
 
 
 def _print_json(ready: Ready) -> None:

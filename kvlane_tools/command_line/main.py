@@ -5,6 +5,8 @@ from __future__ import annotations
 import io
 import sys
 import traceback
+from difflib import get_close_matches
+from pkgutil import resolve_name
 from typing import Any
 
 import click
@@ -21,6 +23,7 @@ EXIT_INTERRUPTED = 130
 GROUPS = {
     "Try and plan": {
         "replay": "Replay a trace or synthetic chat, and verify every byte.",
+        "record": "Write a running agent's lookups as a trace.",
         "plan": "Simulate a trace's hit rates by policy and capacity.",
         "size": "Compute a model's blocks, and the settings that fit them.",
         "codec": "Fit a model's tables, and compare the lossy steps.",
@@ -38,6 +41,7 @@ GROUPS = {
         "support-bundle": "Collect the facts for a bug report.",
     },
     "Manage stored data": {
+        "clear": "Evict the cache of a tenant, an agent or a cluster.",
         "conversations": "List, hold, prefetch, fork and drop conversations.",
         "storage": "See, scrub and rebuild an agent's files.",
         "backup": "Make, verify and restore backups.",
@@ -78,53 +82,23 @@ class KvlaneGroup(click.Group):
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:  # noqa: ARG002
         """Import a subcommand; None when there is none of that name."""
-        command: click.Command | None = None
-        match cmd_name:
-            case "replay":
-                from kvlane_tools.command_line.replay import replay as command
-            case "conversations":
-                from kvlane_tools.command_line.conversations import conversations as command
-            case "storage":
-                from kvlane_tools.command_line.storage import storage as command
-            case "backup":
-                from kvlane_tools.command_line.backup import backup as command
-            case "plan":
-                from kvlane_tools.command_line.plan import plan as command
-            case "size":
-                from kvlane_tools.command_line.size import size as command
-            case "agent":
-                from kvlane_tools.command_line.agent import agent as command
-            case "status":
-                from kvlane_tools.command_line.status import status as command
-            case "top":
-                from kvlane_tools.command_line.top import top as command
-            case "doctor":
-                from kvlane_tools.command_line.doctor import doctor as command
-            case "support-bundle":
-                from kvlane_tools.command_line.support_bundle import support_bundle as command
-            case "cluster":
-                from kvlane_tools.command_line.cluster import cluster as command
-            case "keys":
-                from kvlane_tools.command_line.keys import keys as command
-            case "codec":
-                from kvlane_tools.command_line.codec import codec as command
-            case "certs":
-                from kvlane_tools.command_line.certs import certs as command
-            case "audit":
-                from kvlane_tools.command_line.audit import audit as command
-            case "config":
-                from kvlane_tools.command_line.config import config as command
-            case "emulate":
-                from kvlane_tools.command_line.emulate import emulate as command
-            case "run":
-                from kvlane_tools.command_line.run import run as command
-            case "fabric":
-                from kvlane_tools.command_line.fabric import fabric as command
-            case "compile":
-                from kvlane_tools.command_line.compile import compile_kernels as command
-            case "bench":
-                from kvlane_tools.command_line.bench import bench as command
+        if cmd_name not in SUBCOMMANDS:
+            return None
+        module = cmd_name.replace("-", "_")
+        function = "compile_kernels" if module == "compile" else module
+        command: click.Command = resolve_name(f"kvlane_tools.command_line.{module}:{function}")
         return command
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        """Suggest the nearest subcommands for a mistyped one."""
+        name = args[0]
+        if name not in SUBCOMMANDS and not ctx.resilient_parsing:
+            near = " or ".join(map(repr, get_close_matches(name.lower(), SUBCOMMANDS, 2, 0.7)))
+            if near:
+                ctx.fail(f"No such command {name!r}. Did you mean {near}?")
+        return super().resolve_command(ctx, args)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:  # noqa: ARG002
         """List the subcommands by use, without importing them."""

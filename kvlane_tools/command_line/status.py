@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing
 from typing import Any
@@ -13,19 +14,22 @@ from rich.text import Text
 
 from host_driver.control import ControlClient
 from kvlane.control.choices import EXPOSED, POLICY, PSP, TLS
+from kvlane.errors import AgentUnreachableError, DeadlineError
+from kvlane.report.hit_curve import MISS_CAUSES, capacity_text
 from kvlane.report.terminal import cell, terminal_lines, terminal_text
-from kvlane.report.units import bytes_text, drive_writes_text
+from kvlane.report.units import bytes_text, drive_writes_text, duration_text
 from kvlane_tools.command_line import options
 from kvlane_tools.command_line.access import reaches_agent
 from kvlane_tools.command_line.agent_report import AgentReport, LookupCounts, Value, number
 from kvlane_tools.command_line.remedies import echo_remedies
 
-_LINES_BESIDE_NAMESPACES = 16
+_LINES_BESIDE_NAMESPACES = 18
 _MOST_TENANTS = 8
+_MOST_WAIT_S = 86_400
+_ASK_EVERY_S = 0.2
 _MOST_CHOICES = 4
 _LINES_OF_A_NAMESPACE = 2
 _DAY_MS = 86_400_000
-_UNITS_MS = (("d", 86_400_000), ("h", 3_600_000), ("min", 60_000), ("s", 1_000))
 
 
 def fetch_report(target: str, tls_directory: str) -> AgentReport:
@@ -34,17 +38,46 @@ def fetch_report(target: str, tls_directory: str) -> AgentReport:
         return AgentReport.of(client.get_capabilities(), client.stats())
 
 
+def await_report(target: str, tls_directory: str, timeout_s: int) -> AgentReport:
+    """Ask until the agent answers, and neither drains nor is fenced; or raise ``DeadlineError``."""
+    end_s = time.monotonic() + timeout_s
+    while True:
+        try:
+            report = fetch_report(target, tls_directory)
+            if report.agent["draining"]:
+                lack = "it is draining; cancel the drain, or restart it"
+            elif not (lack := report.conditions.get("blocks_withheld", "")):
+                return report
+        except (AgentUnreachableError, DeadlineError) as error:
+            lack = str(error)
+        if time.monotonic() >= end_s:
+            raise DeadlineError(f"{target} takes no sessions after {timeout_s} s: {lack}")
+        time.sleep(_ASK_EVERY_S)
+
+
 @click.command()
 @reaches_agent
 @click.option("--all", "everything", is_flag=True, help="Print every figure and namespace.")
+@click.option("--wait", "waits", is_flag=True, help="Wait until the agent takes sessions.")
+@click.option(
+    "--timeout-s",
+    default=300,
+    type=click.IntRange(1, _MOST_WAIT_S),
+    help="The longest time that --wait takes.",
+)
 @options.as_json
-def status(target: str, everything: bool, tls_directory: str, as_json: bool) -> None:
+def status(
+    target: str, everything: bool, waits: bool, timeout_s: int, tls_directory: str, as_json: bool
+) -> None:
     """Show state, hit rate, room and trouble of the agent at TARGET.
 
     TARGET is the host:port of its control plane, 127.0.0.1:50057 by default. --config reads it from
     the agent's file instead. The exit code is 0 when the agent answers.
     """
-    report = fetch_report(target, tls_directory)
+    if waits:
+        report = await_report(target, tls_directory, timeout_s)
+    else:
+        report = fetch_report(target, tls_directory)
     if as_json:
         click.echo(report.to_json())
         return
@@ -79,6 +112,8 @@ def overview(report: AgentReport) -> Iterator[tuple[str, str]]:
     rate, found, keys = report.lookups.hit_rate, report.lookups.found, report.lookups.keys
     counts = f"{found:,} of {keys:,} blocks looked up"
     yield "hit rate", "no lookups yet" if rate is None else f"{rate:.1%}, {counts}"
+    if report.hit_curve and keys:
+        yield from _hit_curve(**report.hit_curve)
     yield "room", _room(report.store, number(report.agent, "max_block_bytes"))
     yield from _lower_tiers(report.device_counters)
     if "nvme_device_bytes" in report.device_counters:
@@ -109,6 +144,21 @@ def overview(report: AgentReport) -> Iterator[tuple[str, str]]:
     yield "agent", f"{named}control API {report.agent['version']}"
     yield from _transports(report)
     yield "NIC", str(report.agent["device"])
+
+
+def _hit_curve(
+    capacity_bytes: int, hit_rates: Mapping[str, float], misses: Mapping[str, float]
+) -> Iterator[tuple[str, str]]:
+    if not hit_rates:
+        yield "would hit", "too little traffic to predict other capacities"
+        return
+    others = (
+        f"{rate:.0%} {capacity_text(factor, capacity_bytes, before='with ')}"
+        for factor, rate in hit_rates.items()
+        if factor != "1"
+    )
+    yield "would hit", ", ".join(others)
+    yield "misses", ", ".join(f"{misses[cause]:.1%} {text}" for cause, text in MISS_CAUSES.items())
 
 
 def _transports(report: AgentReport) -> Iterator[tuple[str, str]]:
@@ -208,16 +258,6 @@ def _wear(counters: Mapping[str, Value], uptime_ms: int) -> str:
         number(counters, "nvme_skipped"),
     )
     return f"{text}; budget {drive_writes_text(budget / size)}, {skipped:,} blocks skipped"
-
-
-def duration_text(milliseconds: int) -> str:
-    """The two largest units of a duration, such as 3 d 4 h."""
-    parts: list[str] = []
-    for unit, length in _UNITS_MS:
-        count, milliseconds = divmod(milliseconds, length)
-        if count or parts:
-            parts.append(f"{count} {unit}")
-    return " ".join(parts[:2]) or "0 s"
 
 
 def _interest(namespace: Mapping[str, Value]) -> tuple[int, int]:

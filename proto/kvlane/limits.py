@@ -149,8 +149,17 @@ MAX_REASON_CHARS = 512
 PROBE_BYTES = 256 << 10
 """The size of the two regions of a lane with which hosts test their path."""
 
+MAX_SAMPLED_KEYS = 1 << 16
+"""The keys that an agent's hit curve remembers."""
+LEAST_SAMPLED_LOOKUPS = 1000
+"""The sampled keys that hosts must have looked up before the curve is shown."""
+SAMPLE_RING_BYTES = 256 << 10
+RECORDING_RING_BYTES = 2 << 20
+"""The two rings of a lane. The second exists only during a recording."""
+MAX_RECORDING_S = 7 * 86_400
+
 CONTROL_MAJOR = 1
-CONTROL_MINOR = 6
+CONTROL_MINOR = 7
 CONTROL_PATCH = 0
 """Version of the control API and the capsules (semantic versioning)."""
 

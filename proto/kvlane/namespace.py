@@ -18,6 +18,8 @@ HASH_ALGORITHM = "blake2b-256"
 HASH_VERSION = 1
 _MAX_PEER_FIELD_CHARS = 4096
 """The longest path that Linux opens."""
+BY_HEAD = "/by head"
+"""Ends the layout of a namespace in which each KV head has blocks of its own."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -1,7 +1,7 @@
 # The figures of dpu_agent/core/agent_memory.py, which explains them. A test compares the two.
-baseBytes: 109051904
+baseBytes: 117440512
 directoryBytes: 16777216
-laneBytes: {shm: 1310720, rdma: 1048576, tcp: 524288, udp: 1310720}
+laneBytes: {shm: 1572864, rdma: 1310720, tcp: 786432, udp: 1572864}
 completionBytes: 128
 commandBytes: 91200
 sessionBytes: 524288

@@ -17,6 +17,7 @@ from dpu_agent.features.backup.parts import BackupParts
 from dpu_agent.features.backup.service import DurabilityService
 from dpu_agent.features.backup.targets import open_target
 from dpu_agent.features.backup.warden import UNRESTORED, Warden, mark_if_new
+from dpu_agent.features.clearing.feature import Clearing
 from dpu_agent.features.conversations.feature import Conversations
 from dpu_agent.features.scrub.feature import Scrubbing
 from kvlane.control.v1.durability_pb2 import TaskOutcome
@@ -47,7 +48,8 @@ class Backups(Feature):
         await self._warden.recover()
 
     def services(self) -> Iterable[AddService]:
-        return [DurabilityService(self._warden, self.parts.feature(Scrubbing)).add_to]
+        others = self.parts.feature(Scrubbing), self.parts.feature(Clearing)
+        return [DurabilityService(self._warden, *others).add_to]
 
     def loops(self) -> Mapping[str, Loop]:
         return {"backups": self._warden.follow_schedule}

@@ -12,6 +12,8 @@ import grpc
 
 from dpu_agent.control.service import AgentService, Context, errors_as_status
 from dpu_agent.features.backup.warden import Warden
+from dpu_agent.features.clearing.feature import TASK as CLEAR
+from dpu_agent.features.clearing.feature import Clearing
 from dpu_agent.features.scrub.feature import TASKS as SCRUB_TASKS
 from dpu_agent.features.scrub.feature import Scrubbing
 from kvlane.control.v1 import durability_pb2 as messages
@@ -24,8 +26,10 @@ _GO_ON_ALONE = ("rebuild", "restore")
 class DurabilityService(durability_pb2_grpc.DurabilityServiceServicer):
     """durability.proto says what each method does."""
 
-    def __init__(self, warden: Warden, scrubbing: Scrubbing) -> None:
-        self._warden, self._scrubbing = warden, scrubbing
+    def __init__(self, warden: Warden, scrubbing: Scrubbing, clearing: Clearing) -> None:
+        self._warden = warden
+        self._scrubbing = scrubbing
+        self._clearing = clearing
 
     def add_to(self, server: grpc.aio.Server, _agent: AgentService) -> str:
         """Serve beside the agent's service, and return this one's name."""
@@ -57,6 +61,8 @@ class DurabilityService(durability_pb2_grpc.DurabilityServiceServicer):
         async with errors_as_status(context):
             if request.task in SCRUB_TASKS:
                 task = self._scrubbing.start_task(request.task, request.bytes_per_s)
+            elif request.task == CLEAR:
+                task = self._clearing.start_task(request.tenant)
             else:
                 task = self._warden.start(request)
             if task.name not in _GO_ON_ALONE:

@@ -69,6 +69,10 @@ _MEANINGS = {
         "kvlane_lookup_misses_total namespace operation tier": (
             "keys not found in the tier; MATCH counts all keys after the prefix"
         ),
+        "kvlane_saved_tokens_total namespace": (
+            "prompt tokens in the blocks that hosts have retrieved, divided by their ranks; absent "
+            "where a block's tokens are not known"
+        ),
     },
     "Bytes moved": {
         "kvlane_host_bytes_total namespace direction": "payload `stored` or `retrieved` by hosts",
@@ -105,7 +109,7 @@ _MEANINGS = {
             "`space`, early so that nvme does not fill up"
         ),
         "kvlane_evicted_block_age_seconds tier": "time from storing to eviction, in sampled slots",
-        "kvlane_deleted_blocks_total tier": "blocks deleted by hosts; nvme counts damaged ones too",
+        "kvlane_deleted_blocks_total tier": "blocks deleted or cleared; in nvme also damaged ones",
         "kvlane_skipped_blocks_total tier": "cache that the write budget has kept from this tier",
         "kvlane_dropped_blocks_total tier": (
             "blocks evicted from above without a copy in this tier: this tier was full or "
@@ -153,6 +157,7 @@ _MEANINGS = {
         "kvlane_build_info version boot_id device": "always 1; `boot_id` is new at every start",
         "kvlane_uptime_seconds": "time since the agent was started",
         "kvlane_sessions": "sessions that are open",
+        "kvlane_namespace_sessions namespace transport": "the same by namespace and transport",
         "kvlane_draining": "1 while the agent refuses new sessions, else 0",
         "kvlane_condition condition": "1 while the agent has this condition, else 0",
     },

@@ -161,6 +161,8 @@ class AgentCollector(Collector):
         page.add("kvlane_build_info", 1, self._version, figures.boot_id.hex(), figures.device)
         page.add("kvlane_uptime_seconds", figures.uptime_ns / 1e9)
         page.add("kvlane_sessions", figures.sessions)
+        for labels, sessions in figures.transports.items():
+            page.add("kvlane_namespace_sessions", sessions, *labels)
         page.add("kvlane_draining", int(figures.draining))
         for name in REMEDIES:
             page.add("kvlane_condition", int(name in figures.conditions), name)
@@ -211,6 +213,9 @@ def _add_tenants(page: Page, figures: AgentFigures, tiers: Mapping[Depth, str]) 
             _add_lookups(page, found, namespace, operation, tiers)
         for direction, word in _HOST_BYTES.items():
             page.add("kvlane_host_bytes_total", row[word], namespace, direction)
+        if number in figures.block_tokens:
+            blocks = sum(row[TenantWord.RETRIEVE_KEYS :][: counting.NOWHERE])
+            page.add("kvlane_saved_tokens_total", blocks * figures.block_tokens[number], namespace)
 
 
 def _add_lookups(

@@ -93,3 +93,7 @@ class AgentFigures:
     certificate_expires: datetime | None = None
     evicted_ages: Sequence[tuple[int, float]] = ()
     """The number of sampled evictions and the sum of their ages in seconds, from the top tier."""
+    block_tokens: Mapping[int, float] = field(default_factory=dict)
+    """The tokens that one retrieved block saves, for the rows of ``tenants`` that know them."""
+    transports: Mapping[tuple[str, str], int] = field(default_factory=dict)
+    """The number of sessions by the name of their row and their transport."""

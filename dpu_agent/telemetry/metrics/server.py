@@ -1,4 +1,4 @@
-"""The HTTP server that Prometheus scrapes. Each connection gets a thread and a timeout."""
+"""The HTTP server for Prometheus and browsers. Each connection gets a thread and a timeout."""
 
 from __future__ import annotations
 
@@ -7,14 +7,16 @@ import logging
 import socket
 import socketserver
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 from wsgiref.simple_server import WSGIRequestHandler, WSGIServer
 
 from prometheus_client import CollectorRegistry, PlatformCollector, ProcessCollector, make_wsgi_app
 
 from dpu_agent.telemetry.metrics.collector import AgentCollector
+from dpu_agent.telemetry.metrics.dashboard import dashboard
 from dpu_agent.telemetry.metrics.figures import AgentFigures
+from dpu_agent.telemetry.metrics.history import Window
 from kvlane.errors import ConfigError
 from kvlane.settings.config import parse_endpoint
 
@@ -22,15 +24,27 @@ _PATIENCE_S = 10.0
 _MOST_SCRAPES = 8
 """The most connections at a time; further ones are closed at once."""
 _STOP_POLL_S = 0.1
+_PAGE_HEADERS = {
+    "Content-Type": "text/html; charset=utf-8",
+    "Content-Security-Policy": "default-src 'none'; style-src 'unsafe-inline'",
+    "X-Content-Type-Options": "nosniff",
+    "Cache-Control": "no-store",
+    "Refresh": "10",
+}
 _log = logging.getLogger(__name__)
 
 
 class MetricsServer:
     """Serves metrics from construction until ``close``."""
 
-    def __init__(self, listen: str, figures: Callable[[], AgentFigures]) -> None:
+    def __init__(
+        self,
+        listen: str,
+        figures: Callable[[], AgentFigures],
+        windows: Callable[[], Sequence[Window]] = tuple,
+    ) -> None:
         """Listen at ``host:port``, or raise ``ConfigError``; port 0 takes a free one. The server's
-        threads call ``figures``."""
+        threads call ``figures`` and ``windows``."""
         host, port = parse_endpoint(listen)
         self._collector = AgentCollector(figures)
         registry = CollectorRegistry()
@@ -44,7 +58,9 @@ class MetricsServer:
                 f"metrics cannot be served at {listen} ({error.strerror or error}); stop what is "
                 f"listening there, or choose another address or port"
             ) from error
-        self._server.set_app(_logged(make_wsgi_app(registry)))
+        self._windows = windows
+        self._scrape = make_wsgi_app(registry)
+        self._server.set_app(_logged(self._answer))
         shown = f"[{host}]" if ":" in host else host
         self.address = f"{shown}:{self._server.server_port}"
         """``host:port`` as bound, so never with port 0."""
@@ -55,6 +71,15 @@ class MetricsServer:
             daemon=True,
         )
         self._thread.start()
+
+    def _answer(self, environ: Any, start_response: Any) -> Any:
+        """Scrapers get the metrics at any path. Some of them accept HTML, but none XHTML."""
+        is_browser = "application/xhtml+xml" in environ.get("HTTP_ACCEPT", "")
+        if not is_browser or (environ["REQUEST_METHOD"], environ["PATH_INFO"]) != ("GET", "/"):
+            return self._scrape(environ, start_response)
+        text = dashboard(self._collector.collect(), self._windows())
+        start_response("200 OK", list(_PAGE_HEADERS.items()))
+        return [text.encode()]
 
     def close(self) -> None:
         """Stop listening, and ask for no figures any more."""

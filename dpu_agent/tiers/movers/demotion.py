@@ -205,8 +205,9 @@ class Demotions:
         is_skipped[rows] = evict_unspared(self._upper.arrays, victims.slots[rows])
         if is_stalled:
             self._figures.dropped += int(is_skipped.sum())
-        else:
+        elif self._budget is not None and is_skipped.any():
             self._figures.skipped += int(is_skipped.sum())
+            self._budget.tell_skipped(keys_of(victims)[is_skipped])
         return is_skipped
 
     def keep(self, keys: KeyArray, tell: Callable[[], None], *, persistent: bool = True) -> None:

@@ -26,9 +26,14 @@ class WriteBudget:
         self._state = kernels.BudgetState(bytes_per_day / kernels.DAY_S, keys, now)
         self._fingerprints = Fingerprints()
         self._charged_bytes = written_bytes()
+        self.tell_skipped: Callable[[KeyArray], None] = lambda _keys: None
         # Load the kernels now, so that no demotion waits for that.
         self.notice(none := key_rows([]))
         self.skips(none, now)
+
+    def watch_skips(self, watcher: Callable[[KeyArray], None]) -> None:
+        """Have the tier thread tell a function of the blocks that were skipped."""
+        self.tell_skipped = watcher
 
     def notice(self, chain: KeyArray) -> None:
         """Learn from a MATCH's chain."""

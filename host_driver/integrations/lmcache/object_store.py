@@ -79,8 +79,8 @@ class ObjectStore:
         self.figures.found += found
 
     def missing(self, keys: KeyArray) -> NDArray[np.bool_]:
-        """Mark the keys that the agent confirms to be absent."""
-        found = self._asking.call(lambda dpu: dpu.exist(keys), None)
+        """Mark the keys that the agent confirms to be absent. This counts as no lookup."""
+        found = self._asking.probe(keys)
         return np.zeros(len(keys), np.bool_) if found is None else ~found
 
     def move(

@@ -23,7 +23,7 @@ from host_driver.integrations.vllm.model_identity import (
 )
 from host_driver.integrations.vllm.settings import ConnectorSettings
 from kvlane.errors import ConfigError
-from kvlane.namespace import Namespace
+from kvlane.namespace import BY_HEAD, Namespace
 
 
 def describe_rank(  # noqa: PLR0913 - each is known in another place
@@ -88,7 +88,7 @@ def describe_rank(  # noqa: PLR0913 - each is known in another place
     if settings.split_heads:
         described = replace(
             described,
-            layout=f"{described.layout}/by head",
+            layout=described.layout + BY_HEAD,
             block_bytes=described.block_bytes // len(heads_of(engine, cache, tensor_rank)),
             num_kv_heads=1,
             tensor_rank=0,

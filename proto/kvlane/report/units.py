@@ -4,6 +4,7 @@ from __future__ import annotations
 
 _BYTES = (("PiB", 50), ("TiB", 40), ("GiB", 30), ("MiB", 20), ("KiB", 10))
 _THOUSANDS = ((1e18, "E"), (1e15, "P"), (1e12, "T"), (1e9, "G"), (1e6, "M"), (1e3, "k"))
+_UNITS_MS = (("d", 86_400_000), ("h", 3_600_000), ("min", 60_000), ("s", 1_000))
 
 _LARGE = 99.95
 
@@ -42,3 +43,13 @@ def ms_text(milliseconds: float | None) -> str:
 def drive_writes_text(per_day: float) -> str:
     """Format wear, such as 0.58 DWPD."""
     return f"{per_day:,.0f} DWPD" if per_day >= 100 else f"{per_day:.3g} DWPD"
+
+
+def duration_text(milliseconds: int) -> str:
+    """The two largest units of a duration, such as 3 d 4 h."""
+    parts: list[str] = []
+    for unit, length in _UNITS_MS:
+        count, milliseconds = divmod(milliseconds, length)
+        if count or parts:
+            parts.append(f"{count} {unit}")
+    return " ".join(parts[:2]) or "0 s"

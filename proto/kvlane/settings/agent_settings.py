@@ -250,7 +250,7 @@ class DataConfig:
 
 @dataclass(frozen=True, slots=True)
 class MetricsConfig:
-    """Metrics for Prometheus, over HTTP at /metrics."""
+    """Metrics for Prometheus at /metrics, and a dashboard for browsers at /, over HTTP."""
 
     listen: str = setting(
         "",

@@ -25,5 +25,5 @@ def test_agents_agree_with_a_dictionary_of_what_they_acknowledged(
     story = Story(seed=third, folder=tmp_path)
     story.play(rounds=1, chosen=UPHEAVALS[third::3])
     outcomes = ("hits", "misses", "stored OK", "stored EXISTS", "deleted OK")
-    outcomes += "versions read", "flood hits", "flood misses", *CHAT_CALLS
+    outcomes += "versions read", "flood hits", "flood misses", "cleared blocks", *CHAT_CALLS
     assert [each for each in outcomes if not story.counts[each]] == []

@@ -5,7 +5,7 @@ A ``Story`` plays seeded steps through the public API, and checks these claims:
 - A block is right or missing.
 - An acknowledged persistent block is there, unless its data key is destroyed.
 - Any acknowledged block is there at the first read while its member runs, however many hosts read,
-  until a flood of cache turns that member's files over.
+  until a flood of cache turns that member's files over, or a clear evicts it.
 - A block whose deletion was confirmed stays deleted.
 - No file and no backup holds plain bytes of a tenant that encrypts.
 - All that holds over two lost directories, over damage to all files of one, and over the loss of
@@ -179,6 +179,8 @@ class Story(ChatSteps, CodedSteps, FloodSteps, NvmeSteps):
                         self._calls(CALLS_BETWEEN, *CODED_CALLS, *chat_calls, *RARE_CALLS)
                         if index and index % 2 == 0:  # the first two meet files with room
                             self._calls(CALLS_BETWEEN // 4, "flood")
+                        elif index % 4 == 3:
+                            self._step("clear")
                         self._step(upheaval)
                 self._calls(CALLS_BETWEEN)
                 self._step("cut_power")

@@ -2,7 +2,7 @@
 
 - A block of a flood is right or missing, also after a restart.
 - A deleted one stays deleted, whether it was new, old or already evicted.
-- A flood displaces no persistent block and no held conversation.
+- A flood or a clear removes no persistent block and no held conversation.
 """
 
 import hashlib
@@ -12,6 +12,7 @@ import numpy as np
 
 from host_driver import KeyStatus
 from host_driver.connection.session import Session
+from tests.support.backup.backups import run
 
 TIER_BYTES = 8 << 20
 SECRET = b"a secret of a tenant that encrypts"
@@ -54,6 +55,16 @@ class FloodSteps:
         statuses = zip(watched[::2], dpu.delete(watched[::2]), strict=True)
         deleted = {key for key, status in statuses if status != KeyStatus.ABORTED}
         self._floods.append((member, host, watched, deleted))
+        self._drop_cut_chats()
+        self._check_all()
+
+    def clear(self):
+        """Clear a tenant or all, on all members."""
+        tenant = self._rng.choice(("", " --tenant=team-a", " --tenant=plain"))
+        cleared = run(self._members[0].agent, f"clear --yes --all-nodes{tenant}")
+        self.counts["cleared blocks"] += cleared["cleared_blocks"]
+        for entry in self._entries.values():
+            entry.held.clear()
         self._drop_cut_chats()
         self._check_all()
 

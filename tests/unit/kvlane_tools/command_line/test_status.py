@@ -15,8 +15,9 @@ from kvlane.control import convert
 from kvlane.control.v1 import control_pb2
 from kvlane.namespace import Namespace
 from kvlane.report.terminal import terminal_text
+from kvlane.report.units import duration_text
 from kvlane_tools.command_line.agent_report import AgentReport
-from kvlane_tools.command_line.status import duration_text, screen
+from kvlane_tools.command_line.status import screen
 from tests.support.user_texts import USER_TEXTS
 
 CAPABILITIES = AgentCapabilities(

@@ -1,15 +1,11 @@
 """The report as a browser shows it."""
 
-import shutil
-import subprocess
 from xml.etree import ElementTree
 
-import numpy as np
 import pytest
-from PIL import Image
 
 from kvlane.jit import JIT_ENABLED
-from tests.support.requirements import lacking
+from tests.support.browser import count_colours, screenshot
 from tests.support.roce.fabrics import kvlane_fabric
 
 pytestmark = pytest.mark.skipif(not JIT_ENABLED, reason="a scenario has thousands of packets")
@@ -24,17 +20,7 @@ def report(folder, *words):
 
 def pixels(path, colours):
     """Count the pixels of some colours in the first screen."""
-    if not (chromium := shutil.which("chromium")):
-        lacking("chromium is not installed; it is Debian's package of that name")
-    picture = path.with_suffix(".png")
-    options = "--headless", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage"
-    offline = "--disable-background-networking", "--host-resolver-rules=MAP * ~NOTFOUND"
-    files = f"--user-data-dir={path.with_name('profile')}", f"--screenshot={picture}", path.as_uri()
-    command = [chromium, *options, *offline, "--window-size=1200,800", *files]
-    subprocess.run(command, check=True, capture_output=True, timeout=120)
-    with Image.open(picture) as image:
-        found = np.array(image.convert("RGB"))
-    return [int((found == colour).all(axis=2).sum()) for colour in colours]
+    return count_colours(screenshot(path.as_uri(), path.with_suffix(".png")), colours)
 
 
 @pytest.mark.slow

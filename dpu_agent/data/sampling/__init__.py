@@ -1,0 +1,1 @@
+"""The keys that a lane passes on for the hit curve and for recordings."""

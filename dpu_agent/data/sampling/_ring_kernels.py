@@ -1,0 +1,135 @@
+"""Write commands' keys into a lane's rings, and take them out in another thread."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+
+from dpu_agent.data import _capsule_kernels as capsules
+from dpu_agent.data.sampling.rings import (
+    EVENT_BITS,
+    EVENT_WORDS,
+    HEAD_AT,
+    LOOKUP_WORDS,
+    RANK_BITS,
+    RANKS,
+    Event,
+    ring_at,
+)
+from kvlane.capsule import KeyStatus, Opcode
+from kvlane.jit import kernel
+from kvlane.native.atomics import load_acquire, store_release
+from kvlane.native.rawmem import words_at
+
+_OK, _NOT_FOUND = int(KeyStatus.OK), int(KeyStatus.NOT_FOUND)
+_STORED = (_OK, int(KeyStatus.EXISTS), int(KeyStatus.NOT_PERSISTENT))
+_REFUSED = (int(KeyStatus.NO_SPACE), int(KeyStatus.BAD_LENGTH))
+_NO_EVENT = -1
+# No product or sum exceeds 63 bits, so that the same arithmetic runs interpreted.
+_GOLDEN = 0x61C88647
+_FACTORS = (0x3C6EF373, 0x510E527F, 0x6A09E667, 0x5BE0CD19)
+_FOLDED_BITS = 29
+
+
+@kernel
+def _rank_of(keys: Any, row: int) -> int:
+    """This runs for every key, so it reads only two words."""
+    word = keys[row, 0] ^ keys[row, 3] >> 1
+    return int(((word ^ word >> 31) & (RANKS - 1)) * _GOLDEN & (RANKS - 1))
+
+
+@kernel
+def _fingerprint_of(keys: Any, row: int) -> int:
+    total = np.int64(0)
+    for column in range(capsules.KEY_WORDS):
+        word = keys[row, column]
+        folded = word ^ word >> _FOLDED_BITS ^ word >> 2 * _FOLDED_BITS
+        total += (folded & ((1 << _FOLDED_BITS) - 1)) * _FACTORS[column]
+    return int(((total ^ total >> 31) & 0x7FFFFFFF) << RANK_BITS | _rank_of(keys, row))
+
+
+@kernel
+def fingerprints_of(keys: Any) -> Any:
+    """Return the fingerprint of each key."""
+    found = np.empty(len(keys), np.int64)
+    for row in range(len(keys)):
+        found[row] = _fingerprint_of(keys, row)
+    return found
+
+
+@kernel
+def _event_of(command: Any, row: int) -> int:
+    """Return the last word of a key's entry in the sample, or ``_NO_EVENT``."""
+    if command.opcode == Opcode.MATCH.value:
+        return Event.LOOKUP_HIT.value if row < command.matched else Event.LOOKUP_MISS.value
+    if command.opcode == Opcode.EXIST.value:
+        is_found = capsules.statuses_of(command)[row] == _OK
+        return Event.LOOKUP_HIT.value if is_found else Event.LOOKUP_MISS.value
+    if command.opcode == Opcode.DELETE.value:
+        return Event.DELETED.value
+    result = capsules.results_of(command)[row]
+    status = np.int64(result["status"])
+    if command.opcode == Opcode.RETRIEVE.value:
+        return Event.RETRIEVE_MISS.value if status == _NOT_FOUND else Event.RETRIEVE_HIT.value
+    if status in _STORED:
+        return int(np.int64(result["length"]) << EVENT_BITS | Event.STORED.value)
+    return Event.NOT_ADMITTED.value if status in _REFUSED else _NO_EVENT
+
+
+@kernel
+def sample_command(address: int, command: Any, now: int) -> None:
+    """Write an event for each sampled key of an answered command."""
+    if command.opcode == Opcode.OFFLOAD.value or command.part_offset > 0:
+        return
+    ring, keys = ring_at(address, 0), capsules.keys_of(command)
+    tail, mask, threshold = ring.tail, ring.mask, ring.threshold
+    for row in range(len(keys)):
+        if _rank_of(keys, row) >= threshold:
+            continue
+        if tail + EVENT_WORDS - load_acquire(address + HEAD_AT) > mask:
+            ring.lost += 1
+            return
+        words, event = words_at(ring.words, mask + 1), _event_of(command, row)
+        if event != _NO_EVENT:
+            words[tail & mask] = now
+            words[(tail + 1) & mask] = _fingerprint_of(keys, row)
+            words[(tail + 2) & mask] = event
+            tail += EVENT_WORDS
+    if command.opcode == Opcode.RETRIEVE.value:
+        ring.requested += len(keys)
+    elif command.opcode in (Opcode.MATCH.value, Opcode.EXIST.value):
+        ring.looked_up += len(keys)
+    store_release(address, tail)
+
+
+@kernel
+def record_lookup(address: int, connection: Any, opcode: int, keys: Any, now: int) -> None:
+    """Write a lookup with all its keys."""
+    ring = ring_at(address, 0)
+    tail, mask = ring.tail, ring.mask
+    if tail + LOOKUP_WORDS + len(keys) - load_acquire(address + HEAD_AT) > mask:
+        ring.lost += 1
+        return
+    words = words_at(ring.words, mask + 1)
+    words[tail & mask] = ~len(keys)
+    words[(tail + 1) & mask] = now
+    words[(tail + 2) & mask] = connection.session
+    words[(tail + 3) & mask] = connection.owner
+    words[(tail + 4) & mask] = opcode
+    tail += LOOKUP_WORDS
+    for row in range(len(keys)):
+        words[(tail + row) & mask] = _fingerprint_of(keys, row)
+    store_release(address, tail + len(keys))
+
+
+@kernel
+def take_words(address: int) -> Any:
+    """Remove and return all words of a ring. One thread at a time may call."""
+    ring, tail = ring_at(address, 0), load_acquire(address)
+    words, head, mask = words_at(ring.words, ring.mask + 1), ring.head, ring.mask
+    taken = np.empty(tail - head, np.int64)
+    for at in range(len(taken)):
+        taken[at] = words[(head + at) & mask]
+    store_release(address + HEAD_AT, tail)
+    return taken

@@ -1,0 +1,58 @@
+"""The records of the rings through which a lane passes fingerprints of keys to one reader.
+
+A fingerprint has 63 bits. Its low ``RANK_BITS`` are its rank, and a sample has the keys whose rank
+lies below a threshold.
+
+Invariants:
+- Only the lane moves ``tail``, and only the reader ``head``.
+- A command is written whole or not at all, so a full ring never delays the lane.
+"""
+
+from __future__ import annotations
+
+from enum import IntEnum
+
+from kvlane.native.rawmem import int_record, record_accessor
+
+RANK_BITS = 32
+RANKS = 1 << RANK_BITS
+
+
+class Event(IntEnum):
+    """The things that happen to a sampled key."""
+
+    LOOKUP_HIT = 0
+    LOOKUP_MISS = 1
+    RETRIEVE_HIT = 2
+    RETRIEVE_MISS = 3
+    STORED = 4
+    NOT_ADMITTED = 5
+    DELETED = 6
+
+
+EVENT_BITS = 3
+EVENT_WORDS = 3
+"""An entry of a sample: time, fingerprint, and the block's length above the ``Event``."""
+
+CHAIN_HINT = 0
+"""Stands for a chain hint where a recording has an opcode."""
+LOOKUP_WORDS = 5
+"""The head of a recorded lookup: the complement of its key count, which is the ring's only negative
+word, then time, session, owner and opcode. The fingerprints follow."""
+
+RING = int_record(
+    "tail",
+    "words",  # address
+    "mask",  # the number of words, less 1
+    "threshold",  # of a sample
+    "looked_up",  # keys of the MATCH and EXIST commands that a sample covers
+    "requested",  # the same for RETRIEVE
+    "lost",  # commands that have found the ring full
+    "padding",  # to the end of the lane's cache line
+    "head",
+)
+HEAD_AT = 64
+ring_at = record_accessor(RING)
+
+assert RING.names is not None
+assert (RING.names.index("tail"), RING.names.index("head") * 8) == (0, HEAD_AT)

@@ -1,0 +1,1 @@
+"""The eviction of all cache, or of one tenant's, on request."""

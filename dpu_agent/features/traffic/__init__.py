@@ -1,0 +1,1 @@
+"""The hit rate at other capacities, the causes of misses, and recordings of lookups."""

@@ -1,0 +1,218 @@
+"""The page that a browser gets at the metrics port.
+
+The port has no authentication. So the page is made only of a scrape's samples and their history,
+and shows nothing that a scraper could not read.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+
+from prometheus_client.core import Metric
+
+from dpu_agent.base.conditions import REMEDIES
+from dpu_agent.telemetry.metrics.history import Window
+from kvlane.report import page as html
+from kvlane.report.hit_curve import MISS_CAUSES, UNBOUNDED, capacity_text
+from kvlane.report.line_chart import Chart, Line
+from kvlane.report.over_time import TimeAxis, time_figure
+from kvlane.report.page import Cell, Section, Text
+from kvlane.report.units import amount_text, bytes_text, duration_text
+from kvlane.settings.tier_sizes import REMOTE
+
+_MEMBER_STATES = ("alive", "suspect", "dead", "left")
+_REMEDIES_OF_MISSES = {
+    "never_seen": "The prompt is new. No capacity helps.",
+    "evicted": "The block was stored before. More capacity or another policy helps.",
+    "not_admitted": "The policy, the SSD write budget or a lack of room has refused the block.",
+}
+
+
+class _Scrape:
+    """The samples of one scrape, by name without ``kvlane_``."""
+
+    def __init__(self, metrics: Iterable[Metric]) -> None:
+        self._samples: dict[str, list[tuple[Mapping[str, str], float]]] = defaultdict(list)
+        for sample in (sample for metric in metrics for sample in metric.samples):
+            self._samples[sample.name.removeprefix("kvlane_")].append((sample.labels, sample.value))
+
+    def rows(self, name: str, **wanted: str) -> list[tuple[Mapping[str, str], float]]:
+        return [row for row in self._samples[name] if wanted.items() <= row[0].items()]
+
+    def total(self, name: str, **wanted: str) -> float:
+        return sum(value for _, value in self.rows(name, **wanted))
+
+    def by(self, name: str, label: str) -> dict[str, float]:
+        totals: dict[str, float] = defaultdict(float)
+        for labels, value in self.rows(name):
+            totals[labels[label]] += value
+        return dict(totals)
+
+    def hit_rate_text(self, **wanted: str) -> str:
+        """That of MATCH and EXIST, or of RETRIEVE if hosts use neither."""
+        top = next(iter(self.by("tier_blocks", "tier")), "")
+        for operations in ("match", "exist"), ("retrieve",):
+            found = asked = 0.0
+            for operation in operations:
+                labels = wanted | {"operation": operation}
+                found += self.total("lookup_hits_total", **labels)
+                asked += self.total("lookup_hits_total", **labels, tier=top)
+                asked += self.total("lookup_misses_total", **labels, tier=top)
+            if asked:
+                return f"{found / asked:.1%}"
+        return "-"
+
+
+def dashboard(metrics: Iterable[Metric], windows: Sequence[Window]) -> str:
+    """Render the whole page."""
+    scrape = _Scrape(metrics)
+    sections = [
+        Section("Conditions", _conditions(scrape)),
+        Section("Since the start", [_headline(scrape), *_capacity(scrape)]),
+        Section("The last hour", [html.charts(list(_over_time(windows)))]),
+        Section("Tiers", [_tiers(scrape)]),
+        Section("Tenants", list(_tenants(scrape))),
+        Section("Sessions", [_sessions(scrape)]),
+        Section("Members", _members(scrape)),
+    ]
+    version = next(iter(scrape.by("build_info", "version")), "")
+    title = f"kvlane agent {version}" + ", draining" * bool(scrape.total("draining"))
+    return html.page(title, [each for each in sections if each.parts])
+
+
+def _conditions(scrape: _Scrape) -> list[str]:
+    names = [name for name, value in scrape.by("condition", "condition").items() if value]
+    return [
+        html.fault(name, f"`kvlane status` has the cause. Remedy: {REMEDIES[name]}.")
+        for name in names
+    ]
+
+
+def _headline(scrape: _Scrape) -> str:
+    tokens = scrape.total("saved_tokens_total")
+    retrieved = scrape.total("host_bytes_total", direction="retrieved")
+    facts = [
+        ("prefill tokens saved", f"{tokens:,.0f}" if tokens or not retrieved else "not counted"),
+        ("hit rate", scrape.hit_rate_text()),
+        ("retrieved", bytes_text(retrieved)),
+        ("stored", bytes_text(scrape.total("host_bytes_total", direction="stored"))),
+        ("conditions", f"{scrape.total('condition'):.0f}"),
+        ("uptime", duration_text(int(1000 * scrape.total("uptime_seconds")))),
+    ]
+    return html.facts(facts)
+
+
+def _over_time(windows: Sequence[Window]) -> Iterator[str]:
+    is_long = bool(windows) and windows[0].age_s > 300
+    unit, unit_s = ("minutes", 60) if is_long else ("seconds", 1)
+    time = TimeAxis(f"{unit} from now", [-round(each.age_s / unit_s, 1) or 0.0 for each in windows])
+    rates = [None if each.hit_rate is None else 100 * each.hit_rate for each in windows]
+    yield time_figure(
+        "Hit rate",
+        "% of the blocks looked up",
+        time,
+        {"hits": rates},
+        "An interval without lookups has no point.",
+        lambda value: f"{value:.1f}%",
+    )
+    throughput = {
+        "retrieved": [each.retrieved_bytes_per_s for each in windows],
+        "stored": [each.stored_bytes_per_s for each in windows],
+    }
+    yield time_figure(
+        "Throughput",
+        "bytes a second",
+        time,
+        throughput,
+        "The blocks that hosts have moved.",
+        lambda value: amount_text(value, "B/s"),
+    )
+
+
+def _capacity(scrape: _Scrape) -> list[str]:
+    rates = scrape.by("predicted_hit_ratio", "capacity")
+    if not rates:
+        return [html.paragraph("There is too little traffic to predict other capacities.")]
+    capacity_bytes = scrape.total("hit_curve_capacity_bytes")
+    names = {factor: capacity_text(factor, capacity_bytes) for factor in rates}
+    points = [(float(factor), 100 * rate) for factor, rate in rates.items() if factor != UNBOUNDED]
+    bound = [(factor, 100 * rates[UNBOUNDED]) for factor, _ in points]
+    chart = Chart(
+        title="Hit rate by capacity",
+        x_name="capacity",
+        y_name="% of the blocks looked up",
+        lines=[Line("predicted", points, is_chosen=True), Line(UNBOUNDED, bound, is_bound=True)],
+        x_labels={float(factor): name for factor, name in names.items() if factor != UNBOUNDED},
+        x_is_log=True,
+        label_ends=True,
+    )
+    rows = [[names[each] + " (now)" * (each == "1"), f"{rate:.1%}"] for each, rate in rates.items()]
+    curve = html.figure(chart, "From a sample of the keys.", ["capacity", "hit rate"], rows)
+    misses = scrape.by("miss_cause_ratio", "cause")
+    causes: list[list[Cell]] = [
+        [name, f"{misses[cause]:.1%}", Text(_REMEDIES_OF_MISSES[cause])]
+        for cause, name in MISS_CAUSES.items()
+    ]
+    return [html.charts([curve, html.table(["cause of a miss", "of lookups", "meaning"], causes)])]
+
+
+def _tiers(scrape: _Scrape) -> str:
+    rows = [
+        [
+            tier,
+            bytes_text(scrape.total("tier_used_bytes", tier=tier)),
+            bytes_text(scrape.total("tier_capacity_bytes", tier=tier)),
+            f"{blocks:,.0f}",
+            f"{scrape.total('lookup_hits_total', tier=tier, operation='retrieve'):,.0f}",
+            f"{scrape.total('evicted_blocks_total', tier=tier):,.0f}",
+        ]
+        for tier, blocks in scrape.by("tier_blocks", "tier").items()
+        if tier != REMOTE
+    ]
+    return html.table(["tier", "used", "capacity", "blocks", "retrieved", "evicted"], rows)
+
+
+def _tenants(scrape: _Scrape) -> Iterator[str]:
+    shares: list[list[Cell]] = [
+        [
+            Text(labels["namespace"]),
+            labels["tier"],
+            bytes_text(scrape.total("tenant_used_bytes", **labels)),
+            bytes_text(share_bytes),
+            f"{scrape.total('tenant_evicted_blocks_total', **labels):,.0f}",
+        ]
+        for labels, share_bytes in scrape.rows("tenant_share_bytes")
+    ]
+    if shares:
+        yield html.table(["tenant", "tier", "used", "share", "evicted"], shares)
+    tokens = scrape.by("saved_tokens_total", "namespace")
+    rows: list[list[Cell]] = [
+        [
+            Text(name),
+            scrape.hit_rate_text(namespace=name),
+            f"{tokens[name]:,.0f}" if name in tokens else "not counted",
+            bytes_text(scrape.total("host_bytes_total", namespace=name, direction="retrieved")),
+            bytes_text(scrape.total("host_bytes_total", namespace=name, direction="stored")),
+        ]
+        for name in scrape.by("host_bytes_total", "namespace")
+    ]
+    if rows:
+        yield html.table(["namespace", "hit rate", "tokens saved", "retrieved", "stored"], rows)
+
+
+def _sessions(scrape: _Scrape) -> str:
+    rows: list[list[Cell]] = [
+        [Text(labels["namespace"]), labels["transport"], f"{count:,.0f}"]
+        for labels, count in scrape.rows("namespace_sessions")
+    ]
+    if not rows:
+        return html.paragraph("No host is connected.")
+    return html.table(["namespace", "transport", "sessions"], rows)
+
+
+def _members(scrape: _Scrape) -> list[str]:
+    if not scrape.rows("cluster_alive_members"):
+        return []
+    counts = [(each, f"{scrape.total(f'cluster_{each}_members'):,.0f}") for each in _MEMBER_STATES]
+    return [html.facts(counts), html.note("`kvlane cluster members` lists their addresses.")]

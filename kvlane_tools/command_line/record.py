@@ -1,0 +1,177 @@
+"""``kvlane record``: write a running agent's lookups as a trace."""
+
+from __future__ import annotations
+
+import gzip
+import os
+import shlex
+import signal
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import IO, cast
+
+import click
+
+from host_driver.control import ControlClient
+from kvlane.control.v1.traffic_pb2 import RecordRequest, RecordResponse
+from kvlane.errors import ConfigError
+from kvlane.limits import MAX_RECORDING_S
+from kvlane.report.plain_text import plain_text
+from kvlane.report.units import bytes_text
+from kvlane.text.byte_sizes import parse_bytes
+from kvlane_tools.command_line.access import reaches_agent
+from kvlane_tools.replay.recorded import RecordedRequests
+
+_STANDARD_OUTPUT = Path("-")
+
+
+@dataclass
+class _Trace:
+    """A trace that is being written."""
+
+    file: IO[bytes]
+    most_bytes: int
+    pending: RecordedRequests = field(default_factory=RecordedRequests)
+    requests: int = 0
+    blocks: int = 0
+    written_bytes: int = 0
+    is_full: bool = False
+    block_tokens: set[int] = field(default_factory=set)
+    progress: RecordResponse = field(default_factory=RecordResponse)
+
+    def add(self, response: RecordResponse) -> None:
+        if not response.key_counts:
+            self.progress = response
+        self.pending.add(response)
+        self.write()
+
+    def write(self, *, is_last: bool = False) -> None:
+        for request in self.pending.take(is_last=is_last):
+            line = request.line()
+            self.is_full |= self.written_bytes + len(line) > self.most_bytes
+            if self.is_full:
+                return
+            self.file.write(line)
+            self.written_bytes += len(line)
+            self.requests += 1
+            self.blocks += len(request.ids)
+            self.block_tokens.add(request.block_tokens)
+
+    def summary(self, path: Path) -> Iterator[str]:
+        yield (
+            f"Recorded {self.requests:,} requests with {self.blocks:,} blocks in "
+            f"{bytes_text(self.written_bytes)}."
+        )
+        if self.is_full:
+            yield "The recording has ended at --max-bytes."
+        if self.progress.lost_lookups:
+            yield (
+                f"{self.progress.lost_lookups:,} lookups came too fast and are missing, so the "
+                f"trace has too few hits; record on a faster machine or network."
+            )
+        if len(self.block_tokens) > 1:
+            yield "The namespaces differ in their tokens per block; record one with --tenant."
+        if self.requests and path != _STANDARD_OUTPUT:
+            sizes = f"16GiB,256GiB --block-bytes {self.progress.block_bytes}"
+            capacities = sizes if self.progress.block_bytes else "1000,16000"
+            yield f"Next: kvlane plan {shlex.quote(str(path))} --capacities {capacities}"
+
+
+@click.command()
+@reaches_agent
+@click.argument("trace", type=click.Path(dir_okay=False, allow_dash=True, path_type=Path))
+@click.option(
+    "--duration-s",
+    default=600.0,
+    type=click.FloatRange(0.001, MAX_RECORDING_S),
+    help="End after so many seconds.",
+)
+@click.option(
+    "--max-bytes",
+    default="1GiB",
+    metavar="BYTES",
+    callback=lambda _ctx, _option, size: parse_bytes(size),
+    help="End before the trace exceeds this size, uncompressed.",
+)
+@click.option("--tenant", help="Record only this tenant or namespace.")
+def record(
+    target: str,
+    tls_directory: str,
+    trace: Path,
+    duration_s: float,
+    max_bytes: int,
+    tenant: str | None,
+) -> None:
+    """Write the lookups of the agent at TARGET into TRACE, for `kvlane plan` and `kvlane replay`.
+
+    TRACE is a new file, compressed if its name ends in .gz, or - for standard output. It has times
+    and random ids, and no tokens, keys or names. Ctrl-C ends the recording early and keeps the
+    trace. This needs the permission administer. The exit code is 1 if no lookup came.
+    """
+    if tenant == "" or not duration_s > 0:
+        raise click.UsageError("--tenant is empty, or --duration-s is no number; correct it")
+    if trace != _STANDARD_OUTPUT and os.path.lexists(trace):
+        raise ConfigError(f"{trace} exists already; name a new file")
+    request = RecordRequest(duration_ms=round(1000 * duration_s), tenant=tenant)
+    with closing(ControlClient(target, tls_directory=tls_directory)) as client:
+        responses = client.record(request)
+        next(responses)  # a refusal must leave no file
+        with _created(trace) as file, _noting_interrupts() as is_interrupted:
+            click.echo(f"Recording for {duration_s:,g} s; Ctrl-C ends it earlier.", err=True)
+            written = _Trace(file, max_bytes)
+            try:
+                for response in responses:
+                    written.add(response)
+                    if written.is_full or is_interrupted():
+                        break
+            finally:
+                written.write(is_last=True)
+                for line in written.summary(trace):
+                    click.echo(plain_text(line), err=True)
+    if not written.requests:
+        if trace != _STANDARD_OUTPUT:
+            trace.unlink()
+        raise click.exceptions.Exit(1)
+
+
+@contextmanager
+def _created(path: Path) -> Iterator[IO[bytes]]:
+    """Open the trace. A failure to create or write it raises ``ConfigError``."""
+    try:
+        if path == _STANDARD_OUTPUT:
+            yield sys.stdout.buffer
+            return
+        with gzip.open(path, "xb", 1) if path.suffix == ".gz" else path.open("xb") as file:
+            yield cast(IO[bytes], file)
+    except OSError as error:
+        raise ConfigError(
+            f"{path}: cannot be written ({error.strerror}); name a file in a writable folder "
+            f"with room"
+        ) from error
+
+
+@contextmanager
+def _noting_interrupts() -> Iterator[Callable[[], bool]]:
+    """Let the first SIGINT or SIGTERM end the recording between two lines."""
+    interrupted = threading.Event()
+    is_main = threading.current_thread() is threading.main_thread()
+    former = {each: signal.getsignal(each) for each in (signal.SIGINT, signal.SIGTERM) if is_main}
+
+    def restore() -> None:
+        for number, handler in former.items():
+            signal.signal(number, handler)
+
+    def note(*_: object) -> None:
+        interrupted.set()
+        restore()
+
+    for number in former:
+        signal.signal(number, note)
+    try:
+        yield interrupted.is_set
+    finally:
+        restore()

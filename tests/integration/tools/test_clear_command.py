@@ -1,0 +1,118 @@
+"""``kvlane clear`` evicts cache, and leaves persistent blocks and held conversations."""
+
+import json
+from concurrent.futures import ThreadPoolExecutor
+from threading import Event
+
+import pytest
+
+from host_driver import AdminClient, KeyStatus
+from tests.support.agent.replays import kvlane
+from tests.support.agent.secured_agent import HOST, SecuredAgent
+from tests.support.backup.backups import BLOCK_BYTES, disks, found, run, running, store
+from tests.support.cluster import clusters
+from tests.support.conversations.chats import heard, host, say
+
+CACHE, KEPT = list(range(200)), list(range(200, 230))
+
+
+def test_a_clear_asks_first_and_keeps_a_held_conversation():
+    with running() as agent, host(agent) as dpu:
+        store(agent, CACHE, persistent=False)
+        said = say(held := dpu.conversation("held"), 0, 32)
+        held.hold(600)
+        say(unheld := dpu.conversation("unheld"), 1, 16)
+        declined = kvlane("clear", agent.control, typed="n\n", exit_code=1)
+        assert f"all tenants on {agent.control}?" in declined.stderr
+        assert found(agent, CACHE) == CACHE
+        figures = json.loads(kvlane("clear", agent.control, "--json", typed="y\n").stdout)
+        assert (figures["cleared_blocks"], figures["kept_blocks"]) == (len(CACHE) + 1, 2)
+        assert (found(agent, CACHE), heard(held), heard(unheld)) == ([], said, [])
+        assert (store(agent, CACHE, persistent=False) == KeyStatus.OK).all()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("layout", [(), ("--set=hbm.capacity_bytes=1MiB",)], ids=["two", "three"])
+def test_a_tenant_is_cleared_from_all_tiers_for_good(tmp_path, layout):
+    options = *disks(tmp_path / "files"), "--set=tenants.team-a/big={share: 0.3}", *layout
+    names = "team-a/model", "team-a/big", "team-ab"
+    with running(*options, memory="1MiB") as agent:
+        for name in names:
+            store(agent, CACHE, name, persistent=False)
+        store(agent, KEPT, names[0])
+        agent.process.terminate()  # which writes the memory out
+        agent.process.wait()
+    with running(*options, memory="1MiB") as agent:
+        assert [found(agent, CACHE, name) for name in names] == [CACHE] * 3
+        assert "not told apart" in run(agent, "clear --yes --tenant=team-a/model", 2)
+        assert "check its name" in run(agent, "clear --yes --tenant=team")["notes"][0]
+        progress = []
+        client = AdminClient(agent.control)
+        outcome = client.clear(tenant="team-a", on_progress=lambda *told: progress.append(told))
+        assert dict(outcome.figures) == {
+            "cleared_blocks": 2 * len(CACHE),
+            "cleared_bytes": 2 * len(CACHE) * BLOCK_BYTES,
+            "kept_blocks": len(KEPT),
+        }
+        assert progress[-1][0] == progress[-1][1] > 0
+    with running(*options, memory="1MiB") as agent:
+        assert [found(agent, CACHE, name) for name in names] == [[], [], CACHE]
+        assert found(agent, KEPT, names[0]) == KEPT
+
+
+@pytest.mark.slow
+def test_clears_beside_writers_remove_nothing_that_was_acknowledged(tmp_path):
+    has_ended = Event()
+
+    def keep_clearing():
+        while not has_ended.is_set():
+            AdminClient(agent.control).clear()
+
+    with (
+        running(*disks(tmp_path / "files")) as agent,
+        host(agent) as dpu,
+        ThreadPoolExecutor() as pool,
+    ):
+        clearing, acknowledged, chats = pool.submit(keep_clearing), [], {}
+        try:
+            for number in range(60):
+                if store(agent, [number])[0] == KeyStatus.OK:
+                    acknowledged.append(number)
+                (chat := dpu.conversation(str(number))).hold(600)
+                chats[chat] = say(chat, number, 40)
+        finally:
+            has_ended.set()
+        clearing.result()
+        assert found(agent, acknowledged) == acknowledged == list(range(60))
+        assert all(heard(chat) == said for chat, said in chats.items())
+
+
+@pytest.mark.slow
+def test_only_an_administrator_clears_and_is_audited(tmp_path):
+    with SecuredAgent(tmp_path) as agent, agent.connect("ann") as ann, agent.connect("bob") as bob:
+        keys = [bytes(range(32))]
+        for dpu in ann, bob:
+            dpu.store(keys, [b"block"])
+        words = "clear", agent.control, "--yes", "--tenant=ann"
+        refused = kvlane(*words, f"--tls-directory={tmp_path}/ann", exit_code=2)
+        assert "administer" in refused.stderr
+        kvlane(*words, f"--tls-directory={tmp_path}/root")
+        assert (ann.get(keys[0]), bob.get(keys[0])) == (None, b"block")
+        agent.await_record(identity=f"{HOST}root", target="clear ann", outcome="ok")
+
+
+@pytest.mark.slow
+def test_all_nodes_are_cleared_and_one_that_is_away_is_named():
+    with clusters.cluster_of(3) as cluster:
+        first, second, third = cluster.agents
+        keys = [clusters.keys_of(seed, 20) for seed in range(2)]
+        with clusters.host_of(first) as here, clusters.host_of(second) as there:
+            clusters.store(here, keys[0])
+            clusters.store(there, keys[1])
+            alone = run(first, "clear --yes")
+            assert (alone["cleared_blocks"], len(alone["notes"])) == (20, 1)
+            assert run(first, "clear --yes --all-nodes")["cleared_blocks"] == 20
+            assert not any(clusters.retrieved(here, keys[0]) + clusters.retrieved(here, keys[1]))
+        third.kill()
+        (note,) = run(first, "clear --yes --all-nodes", 1)["notes"]
+        assert "not cleared" in note
