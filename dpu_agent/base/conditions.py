@@ -42,14 +42,14 @@ REMEDIES = {
     "udp_buffer_small": "raise net.core.rmem_max to 4 MiB and restart, or use `kvlane agent`",
     "switch_gone": "start `kvlane fabric switch`, and restart the agent and its hosts",
     "clock_jumped": "check the time service, because certificates and audit records depend on it",
-    "certificate_expires": "renew it, because no new host or member connects after its end",
+    "certificate_expires": "renew it, because no new host or node connects after its end",
     "certificate_refused": "the former certificate stays in use until the files work",
     "reload_refused": "the former settings stay in force until a reload succeeds",
-    "member_away": "otherwise start the member, or see its status if it runs",
-    "blocks_withheld": "start or forget any members that it waits for; else `kvlane cluster "
+    "member_away": "otherwise start the node, or see its status if it runs",
+    "blocks_withheld": "start or forget any nodes that it waits for; else `kvlane cluster "
     "keep` serves the blocks, even deleted and overwritten ones, and `kvlane cluster drop` deletes "
     "them all",
-    "copies_missing": "if this lasts, end the other conditions first; then start or add members "
+    "copies_missing": "if this lasts, end the other conditions first; then start or add nodes "
     "with files and room, delete blocks, or lower cluster.shared.copies",
     "keys_missing": "restore the key directory, or run `kvlane keys destroy TENANT --config FILE`",
     "keys_refused": "give this agent the present master key, check the key service, or replace a "
@@ -61,11 +61,11 @@ REMEDIES = {
     "isolation_changed": "restart with the former settings to find them again, or accept that "
     "and restart",
     "cluster_unreachable": "start a seed, or check cluster.seeds and the network",
-    "cluster_refused": "give all members the same cluster.key_file, cluster.name and TLS authority",
-    "cluster_address_shared": "give each member its own address in cluster.advertise",
+    "cluster_refused": "give all nodes the same cluster.key_file, cluster.name and TLS authority",
+    "cluster_address_shared": "give each node its own address in cluster.advertise",
     "cluster_port_blocked": "check firewalls, cluster.advertise and both ends' NIC settings",
-    "cluster_clock_refused": "check the time service on both members",
-    "cluster_settings_differ": "give all members the same values",
+    "cluster_clock_refused": "check the time service on both nodes",
+    "cluster_settings_differ": "give all nodes the same values",
     "cluster_settings_stale": "correct the key file, or the document in etcd",
     "etcd_failed": "the last shared settings stay in force, and commits and conditional NVMe "
     "Stores are refused; check etcd and cluster.etcd",
@@ -202,7 +202,7 @@ class Conditions:
         for name, texts in causes.items():
             yield name, "; ".join(dict.fromkeys(texts))
         if vitals.disks.is_squeezed and not vitals.disks.troubles:
-            yield "disk_full", "other files have taken the room of the nvme tier"
+            yield "disk_full", "other files have taken the room of the SSD tier"
         for directory, number in vitals.disks.troubles.items():
             yield _BY_ERROR.get(number, "disk_failed"), f"{directory}: {os.strerror(number)}"
         if lost := ", ".join(map(" ".join, vitals.disks.lost.items())):

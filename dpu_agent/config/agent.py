@@ -193,7 +193,7 @@ class ConversationsConfig:
     catalogue_bytes: int = setting(
         0,
         "Room for the names, tokens and lists of blocks: in a file with nvme.directories, else in "
-        "memory. Near it, unheld conversations expire early. 0 is a 4096th of the nvme tier, and "
+        "memory. Near it, unheld conversations expire early. 0 is a 4096th of the SSD tier, and "
         "at least 256 MiB.",
         unit=BYTES,
         rule="Set at least 1 MiB. A block takes about 130 bytes, and 4 for each token.",

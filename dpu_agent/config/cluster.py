@@ -48,7 +48,7 @@ class ClusterConfig:
     )
     seeds: tuple[str, ...] = setting(
         (),
-        "host:port of some members; one that answers is enough.",
+        "host:port of some nodes; one that answers is enough.",
         rule="Give every agent the same two or three. A name may stand for several addresses.",
         check=parse_endpoint,
     )
@@ -64,7 +64,7 @@ class ClusterConfig:
         {},
         "Options of the NIC between agents. Empty: device.options on hardware; on the emulator "
         "the udp link with two free ports of the advertised host.",
-        rule="A link, faults or a switch here rule out all other transports between members.",
+        rule="A link, faults or a switch here rule out all other transports between nodes.",
     )
     max_peer_sessions: int = setting(
         64,
@@ -82,7 +82,7 @@ class ClusterConfig:
     etcd_key: str = setting("/kvlane/settings", "The key of the shared settings, in YAML.")
     handover_ms: int = setting(
         10_000,
-        "Longest time in which a stopping member without files copies its blocks to the others.",
+        "Longest time in which a stopping node without SSDs copies its blocks to the others.",
         unit="milliseconds",
         minimum=0,
         maximum=3_600_000,
@@ -101,7 +101,7 @@ class ClusterConfig:
     )
     name: str = setting(
         "",
-        "The cluster's name. Members with another name are refused; empty: no name is checked.",
+        "The cluster's name. Nodes with another name are refused; empty: no name is checked.",
         rule=f"It has {MAX_NAME_BYTES} bytes at most.",
     )
 

@@ -79,7 +79,7 @@ class PeakMemory:
 
     def parts_text(self) -> str:
         """Name the parts that take memory."""
-        names = "base", "store", "index of the nvme tier", "lanes", "sessions", "offload"
+        names = "base", "store", "index of the SSD tier", "lanes", "sessions", "offload"
         parts = zip(names, astuple(self), strict=True)
         return ", ".join(f"{name} {bytes_text(nbytes)}" for name, nbytes in parts if nbytes)
 
@@ -168,7 +168,7 @@ def memory_causes(config: AgentConfig, lanes: int, left_bytes: int | None) -> di
     if peak.ssd_index_bytes <= left_bytes:
         return {}
     wanted, left = bytes_text(peak.ssd_index_bytes), bytes_text(left_bytes)
-    cause = f"the full index of the nvme tier needs {wanted}, and {left} are left"
+    cause = f"the full index of the SSD tier needs {wanted}, and {left} are left"
     return {"index_too_large": cause}
 
 

@@ -487,7 +487,7 @@ class LocalBlocks:
             for first in range(0, len(keys), MAX_KEYS_PER_CAPSULE):
                 statuses = await self.delete(keys[first : first + MAX_KEYS_PER_CAPSULE])
                 if (statuses == KeyStatus.ABORTED).any():
-                    raise StorageError("the files take no deletion; see the conditions")
+                    raise StorageError("the SSD tier takes no deletion; see the conditions")
                 count += int(np.count_nonzero(statuses == OK))
         return count
 

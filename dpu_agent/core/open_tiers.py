@@ -121,7 +121,7 @@ def _enough_index_memory() -> Iterator[None]:
         yield
     except MemoryError as error:
         raise ConfigError(
-            "the index of the nvme tier needs more memory than Linux grants; raise "
+            "the index of the SSD tier needs more memory than Linux grants; raise "
             "nvme.mean_block_bytes, lower nvme.capacity_bytes, or use a smaller policy such as lru"
         ) from error
 

@@ -29,7 +29,7 @@ class SecurityConfig:
         "",
         "psp refuses RoCEv2 packets that are not encrypted, and plain allows them. Empty "
         "means psp with TLS, else plain.",
-        rule="Give all members of a cluster the same value. With TLS, TCP is always encrypted.",
+        rule="Give all nodes of a cluster the same value. With TLS, TCP is always encrypted.",
     )
     request_timeout_ms: int = setting(
         10_000,

@@ -40,7 +40,7 @@ class TenantConfig:
     )
     policy: str = setting("", "Eviction policy; empty uses each tier's own.", check=_check_policy)
     store_policy: str = setting("", "Overrides policy in the dram tier.", check=_check_policy)
-    nvme_policy: str = setting("", "Overrides policy in the nvme tier.", check=_check_policy)
+    nvme_policy: str = setting("", "Overrides policy in the SSD tier.", check=_check_policy)
     hbm_policy: str = setting("", "Overrides policy in the hbm tier.", check=_check_policy)
     pipeline: str = setting(
         "",

@@ -58,7 +58,7 @@ class MemberMoves:
             with closing(its):
                 return its.list_members() if "members" in offered.features else None
         except KvlaneError as error:
-            _logger.debug("%s lists no members: %s", address, error)
+            _logger.debug("%s lists no nodes: %s", address, error)
             return None
 
     def learn(self, session: Session) -> bool:
@@ -69,7 +69,7 @@ class MemberMoves:
         try:
             self._choice.learn(session.address, session.list_members())
         except KvlaneError as error:
-            _logger.debug("%s lists no members: %s", session.address, error)
+            _logger.debug("%s lists no nodes: %s", session.address, error)
             return False
         self._has_listed = True
         return True

@@ -253,8 +253,8 @@ def _numpy_of_torch(torch: Any, tensor: Any) -> NDArray[Any]:
         return array
     array = tensor.view(torch.int16 if tensor.element_size() == 2 else torch.uint8).numpy()
     named: np.dtype[Any] = np.dtype(array.dtype, metadata={ELEMENT_TYPE: dtype})
-    array = array.view(named)
-    return array
+    viewed: NDArray[Any] = array.view(named)
+    return viewed
 
 
 def _require_length(nbytes: int, name: str, least_bytes: int) -> None:

@@ -163,7 +163,7 @@ class AgentReport:
         parts: dict[str, Mapping[str, Value]] = {
             "agent": self.agent,
             "conditions": self.conditions,
-            "members of the cluster": self.members,
+            "nodes of the cluster": self.members,
             "store": self.store,
             "conversations": self.conversations,
             "commands": self.commands,

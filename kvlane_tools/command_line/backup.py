@@ -131,7 +131,7 @@ def prune(target: str, tls_directory: str, **arguments: Any) -> None:
 @click.option(
     "--overwritten-values",
     is_flag=True,
-    help="In a cluster, replace lost NVMe values by the backup's older ones. All members "
+    help="In a cluster, replace lost NVMe values by the backup's older ones. All nodes "
     "must answer or be forgotten. It can also turn back the values of former namespaces, so add "
     "those to nvmeof.namespaces first.",
 )

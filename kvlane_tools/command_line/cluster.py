@@ -31,7 +31,7 @@ _STATUS = {
     "members": "{alive_members} alive, {suspect_members} suspect, {dead_members} dead, "
     "{left_members} left",
     "blocks": "{held_blocks:,} held, {fetched_blocks_total:,} fetched, {sent_blocks_total:,} sent",
-    "directory": "{directory_entries:,} entries here, each on {directory_replicas} members; "
+    "directory": "{directory_entries:,} entries here, each on {directory_replicas} nodes; "
     "lag {lag_seconds:.2f} s{filling}",
     "searches": "{searches_total:,} with {hops_total:,} hops; {hits_total:,} hits, "
     "{misses_total:,} misses; {wants_total:,} direct fetches",
@@ -74,7 +74,7 @@ def _show(facts: Mapping[str, Any], as_json: bool, rows: Iterable[Iterable[objec
 
 @_command
 def status(target: str, tls_directory: str, as_json: bool) -> None:
-    """Show members, directory, copies and the recommended size as one agent sees them."""
+    """Show nodes, directory, replicas and the recommended size as one agent sees them."""
     view = ClusterClient(target, tls_directory=tls_directory).view()
     figures = {name: int(v) if v.is_integer() else v for name, v in sorted(view.figures.items())}
     figures = dict(sorted((dict.fromkeys(_NEWER_FIGURES, 0) | figures).items()))
@@ -98,7 +98,7 @@ def status(target: str, tls_directory: str, as_json: bool) -> None:
             for row in (("drain", drain_text(figures)), ("repair", repair_text(figures)))
             if row[1]
         ),
-        *[("advice", f"{figures.get('recommended_members')} members: {view.advice}")][
+        *[("advice", f"{figures.get('recommended_members')} nodes: {view.advice}")][
             : bool(view.advice)
         ],
         ("settings", f"from {source}; copies: {settings.get('copies', 1)}"),
@@ -113,7 +113,7 @@ def status(target: str, tls_directory: str, as_json: bool) -> None:
 
 @_command
 def members(target: str, tls_directory: str, as_json: bool) -> None:
-    """List all members with their state."""
+    """List all nodes with their state."""
     listed = [
         _facts_of(member)
         for member in ClusterClient(target, tls_directory=tls_directory).view().members
@@ -135,7 +135,7 @@ def _facts_of(member: Member) -> dict[str, Any]:
 @_command
 @click.argument("key")
 def where(key: str, target: str, tls_directory: str, as_json: bool) -> None:
-    """Name the members that hold the block of KEY, 64 hexadecimal digits; exit 1 for none."""
+    """Name the nodes that hold the block of KEY, 64 hexadecimal digits; exit 1 for none."""
     if not (digits := re.fullmatch(rf"(?:0x)?([0-9a-f]{{{2 * KEY_BYTES}}})", key.strip().lower())):
         raise ConfigError(f"{key!r} is not a key; write the 64 digits of bytes(key).hex()")
     found = ClusterClient(target, tls_directory=tls_directory).locate(bytes.fromhex(digits[1]))
@@ -200,14 +200,14 @@ def leave(if_surplus: bool, target: str, tls_directory: str, as_json: bool) -> N
 
 @_command
 def keep(target: str, tls_directory: str, as_json: bool) -> None:
-    """Have an agent serve the blocks that it withholds, although some may have been deleted."""
+    """Have a fenced node serve its blocks, although some may have been deleted."""
     kept = ClusterClient(target, tls_directory=tls_directory).admit(drops=False)
     _show({"kept_blocks": kept}, as_json)
 
 
 @_command
 def drop(target: str, tls_directory: str, as_json: bool) -> None:
-    """Have an agent delete all blocks and conversations that it withholds, and serve again."""
+    """Have a fenced node delete all its blocks and conversations, and serve again."""
     dropped = ClusterClient(target, tls_directory=tls_directory).admit(drops=True)
     _show({"dropped_blocks": dropped}, as_json)
 
@@ -216,14 +216,14 @@ def _tell_handover(done: HandOverResponse, as_json: bool) -> None:
     _show({field.name: getattr(done, field.name) for field in done.DESCRIPTOR.fields}, as_json)
     if done.left_persistent_blocks:
         click.echo(
-            f"{done.left_persistent_blocks:,} persistent blocks are in no other member's files; "
-            "keep this agent, or add a member with room in its files and drain again",
+            f"{done.left_persistent_blocks:,} persistent blocks are on no other node's SSDs; "
+            "keep this agent, or add a node with free SSD space and drain again",
             err=True,
         )
     if done.left_conversations:
         click.echo(
             f"{done.left_conversations:,} conversations are left; see this agent's log, add a "
-            "member with files and room for their holds, and drain again",
+            "node with SSDs and room for their holds, and drain again",
             err=True,
         )
 
@@ -231,10 +231,10 @@ def _tell_handover(done: HandOverResponse, as_json: bool) -> None:
 @_command
 @click.argument("address")
 def forget(address: str, target: str, tls_directory: str, as_json: bool) -> None:
-    """Declare that the member at ADDRESS never returns with its blocks.
+    """Declare that the node at ADDRESS never returns with its blocks.
 
     No more deletions are noted for it. If it is heard again, or starts with the same files, it
-    withholds its blocks.
+    is fenced.
     """
     ClusterClient(target, tls_directory=tls_directory).forget(address)
     _show({"forgotten": address}, as_json)

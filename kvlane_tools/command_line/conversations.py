@@ -57,7 +57,7 @@ def _command(name: str) -> Callable[[Callable[..., FoundConversations]], click.C
 
 @_command("list")
 def list_all(client: ConversationClient) -> FoundConversations:
-    """List the conversations that you may read; exit 1 if a member does not answer."""
+    """List the conversations that you may read; exit 1 if a node does not answer."""
     return client.find()
 
 

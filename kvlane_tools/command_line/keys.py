@@ -138,7 +138,7 @@ def rotate_master(directory: KeyDirectory, keep_old: bool, finish: bool) -> None
 
     No block is rewritten. With a key service, first rotate the master key there.
 
-    In a cluster, run this with --keep-old, copy the master key file to every member, run this
+    In a cluster, run this with --keep-old, copy the master key file to every node, run this
     with --finish, and copy the file again.
     """
     directory.rotate_master(keep_old=keep_old, add=not finish)

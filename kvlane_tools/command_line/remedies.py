@@ -16,6 +16,6 @@ def echo_remedies(away_members: Iterable[str], target: str, tls_directory: str) 
     """
     if addresses := [each for each in away_members if each.isprintable()]:
         tls = ["--tls-directory", str(tls_directory)] if tls_directory else []
-        click.echo("\nOnly for a member that is gone for good:")
+        click.echo("\nOnly for a node that is gone for good:")
         for address in addresses:
             click.echo(f"  {forget_command(address, '--target', target, *tls)}")

@@ -194,7 +194,7 @@ def _cluster(members: Mapping[str, int]) -> str:
     others = (
         f"{count:,} {state}" for state, count in members.items() if count and state != "alive"
     )
-    return "; ".join([f"{present:,} members" if present > 1 else "this member is alone", *others])
+    return "; ".join([f"{present:,} nodes" if present > 1 else "this node is alone", *others])
 
 
 def _security(features: Value) -> Iterator[tuple[str, str]]:

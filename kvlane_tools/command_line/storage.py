@@ -1,4 +1,4 @@
-"""``kvlane storage``: see, scrub and rebuild the files of a running agent."""
+"""``kvlane storage``: see, scrub and rebuild the SSD tier of a running agent."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from kvlane_tools.command_line.access import reaches_agent
 
 @click.group()
 def storage() -> None:
-    """See, scrub and rebuild the files of a running agent."""
+    """See, scrub and rebuild the SSD tier of a running agent."""
 
 
 @storage.command()

@@ -87,7 +87,7 @@ _DEFAULTS = NvmeConfig()
     "budget",
     type=click.FloatRange(0, 1e6),
     default=0.0,
-    help="Write budget of the nvme tier, like nvme.drive_writes_per_day; 0 means no limit.",
+    help="Write budget of the SSD tier, like nvme.drive_writes_per_day; 0 means no limit.",
 )
 @options.compared
 @click.option("--scales", default="0.25,0.5,1,2,4", help="Multiples of the tier sizes to compare.")

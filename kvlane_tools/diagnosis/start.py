@@ -156,7 +156,7 @@ def _cluster_nic(config: AgentConfig) -> None:
     nic: object = load_mapping(kind, given, "cluster.device_options")
     if isinstance(nic, NicOptions) and (nic.link == RAW or nic.pcap or nic.trace):
         raise ConfigError(
-            "cluster.device_options allow one port, and a member needs two; use neither the raw "
+            "cluster.device_options allow one port, and a node needs two; use neither the raw "
             "link nor pcap or trace there"
         )
 

@@ -268,7 +268,7 @@ def test_without_etcd_newcomers_of_a_forgotten_member_commit_nothing(
     if copies == 1:
         cluster.share(copies=1)
     assert writer.agent.serves
-    with pytest.raises(ConversationUnavailableError, match="without knowing the new members"):
+    with pytest.raises(ConversationUnavailableError, match="without knowing the new nodes"):
         cluster.change(writer, hold={"ttl_ms": 600_000})
     assert not cluster.commit(writer, skipped_tokens=2)
     cluster.site.network.cuts.clear()

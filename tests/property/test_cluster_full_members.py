@@ -181,7 +181,7 @@ def test_a_member_whose_files_refuse_a_missed_deletion_says_so(new_cluster):
     with patch.object(LocalBlocks, "delete", return_value=KeyStatus.ABORTED):
         cluster.restart(full)
         cluster.wait()
-    assert "files take no deletion" in full.agent.causes()["blocks_withheld"]
+    assert "SSD tier takes no deletion" in full.agent.causes()["blocks_withheld"]
     heal(cluster)
 
 

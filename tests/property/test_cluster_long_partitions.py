@@ -184,7 +184,7 @@ def test_a_call_fails_if_no_journal_syncs_that_a_member_has_missed_it(call, clus
         return not any(each.away for each in part.deletions) and write(file, part, whole=whole)
 
     monkeypatch.setattr(JournalFile, "write", write_without_names)
-    with pytest.raises(KvlaneError, match=r"too few members have synced|INTERNAL_ERROR"):
+    with pytest.raises(KvlaneError, match=r"too few nodes have synced|INTERNAL_ERROR"):
         cluster.change(first, drop=True) if call == "drop" else store_value(first)
 
 

@@ -95,7 +95,7 @@ def test_a_broken_link_is_named_and_then_delays_no_store(new_cluster):
     a_link_is_broken(cluster, faulty)
     first.agent.loop.create_task(checkup.keep_checking())
     cluster.wait(40)
-    assert f"{address} answers other members" in checkup.causes()["cluster_port_blocked"]
+    assert f"{address} answers other nodes" in checkup.causes()["cluster_port_blocked"]
     began_ns = network.now
     for key in (key_of(PLAIN, number) for number in range(8)):
         assert cluster.call(first, "store", {key: key}, persistent=True) == KeyStatus.OK

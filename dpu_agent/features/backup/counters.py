@@ -5,7 +5,7 @@ import math
 from dpu_agent.base.counters import FigureGroup, Gauge
 
 COUNTERS = FigureGroup(
-    "Parity and backups",
+    "RAID and backups",
     "kvlane_",
     Gauge(
         "backup_age_s",

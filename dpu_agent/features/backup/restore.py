@@ -323,7 +323,7 @@ class _Restore:
         if cached := self._values.only_cached:
             raise CapacityError(
                 f"{cached} persistent NVMe values exist only as cache, and all else is "
-                f"restored; see `kvlane status` for full disks or silent members, and restore again"
+                f"restored; see `kvlane status` for full disks or silent nodes, and restore again"
             )
 
 

@@ -55,7 +55,7 @@ class RoomPlan:
         ]
         if (files := parts.files) is not None:
             if not files.log.takes_appends():
-                raise StorageError("the files take no blocks; see `kvlane storage status`")
+                raise StorageError("the SSD tier takes no blocks; see `kvlane storage status`")
             self._limits.append(_RoomLimit(files.usable_bytes(), files.spare_bytes()))
         self._filled = np.array([int(_FILLED * each.usable) for each in self._limits])
         self._present, self._kept, self._needed, self._lacking = np.zeros(

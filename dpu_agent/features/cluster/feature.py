@@ -139,7 +139,7 @@ class Cluster(Feature):
             _log.warning("the handover has not ended in time; raise cluster.handover_ms")
         else:
             _log.info(
-                "other members have taken %d blocks, and %d are lost", counts.taken, counts.left
+                "other nodes have taken %d blocks, and %d are lost", counts.taken, counts.left
             )
 
     async def stop(self) -> None:

@@ -95,7 +95,7 @@ class LiveSettings:
         """Return the present conditions."""
         if not self._assumes_copies:
             return {}
-        cause = "neither etcd nor its cluster has told this new member the number of copies"
+        cause = "neither etcd nor its cluster has told this new node the number of copies"
         return {"copies_missing": f"{cause}, so it assumes 2"}
 
     def note_member(self, member: Rumor) -> None:

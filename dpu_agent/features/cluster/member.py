@@ -299,7 +299,7 @@ class ClusterMember:
         await self._path.start(self._defer)
         for name, loop in self._loops().items():
             edge.spawn(self._agent.supervisor.keep(name, loop))
-        _log.info("member %s of a cluster", self.node.mail.address)
+        _log.info("node %s of a cluster", self.node.mail.address)
         joins = [edge.spawn(edge.exchange(seed)) for seed in self._config.cluster.seeds]
         if self._config.cluster.etcd:
             joins.append(edge.spawn(self._settings.has_asked_etcd.wait()))
@@ -319,7 +319,7 @@ class ClusterMember:
             "etcd": partial(self._settings.follow_etcd, self._etcd),
             "forked conversations": conversations.keep_comparing,
             "uses of conversations": conversations.copies.keep_copying_uses,
-            "list of members": partial(self._known.follow, self.node.roster),
+            "list of nodes": partial(self._known.follow, self.node.roster),
             "deletions": partial(deletions.keep_learning, self._prepare_serving),
             "repairs": partial(self._copies.keep_repairing, deletions, repairs),
             **self._path.loops(),
@@ -385,7 +385,7 @@ class ClusterMember:
         has_heir = any(not roster.members[each].member.draining for each in roster.peers)
         if not has_heir and any(store.stats().blocks for store in self.own.stores):
             raise CapacityError(
-                "no other member can take this agent's blocks, so it goes on serving; start or "
+                "no other node can take this agent's blocks, so it goes on serving; start or "
                 "join one, or stop this agent without a drain"
             )
 
@@ -486,7 +486,7 @@ class ClusterMember:
         is_waiting = node.needs_all_seeds if node.roster.peers else node.lacks_cluster_clock
         if not (is_waiting and node.seeds.unmet):
             return {}
-        effect = "this new member confirms no deletion and no persistent write"
+        effect = "this new node confirms no deletion and no persistent write"
         return {"cluster_unreachable": f"{effect} until seed {min(node.seeds.unmet)} has answered"}
 
     def _note_member(self, old: Rumor | None, new: Rumor) -> None:
@@ -497,7 +497,7 @@ class ClusterMember:
         if new is self.node.roster.me and new.member.withholds and old and not old.member.withholds:
             self._withhold()
         if old is None or (old.boot, old.state) != (new.boot, new.state):
-            _log.info("member %r is %s", new.address, STATE_NAMES[new.state])
+            _log.info("node %r is %s", new.address, STATE_NAMES[new.state])
         if new.state == SUSPECT and new.member.accuser == self.node.mail.boot:
             self._path.doubt(new.address)
         has_changed = old is None or (old.boot, old.state) != (new.boot, new.state)

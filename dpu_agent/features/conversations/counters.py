@@ -8,7 +8,7 @@ COUNTERS = FigureGroup(
     Gauge("kept", "conversations that this agent keeps"),
     Gauge("held", "conversations that are held"),
     Gauge("forked", "renamed sides of forks by a partition, until they are dropped"),
-    Gauge("copies", "copies of other members' conversations"),
+    Gauge("copies", "replicas of other nodes' conversations"),
     Gauge("listed_blocks", "blocks that the kept versions list; a shared prefix counts once"),
     Gauge("drafts", "writers with uncommitted appends"),
     Gauge("held_bytes", "room of the held blocks in the lowest tier"),
@@ -23,7 +23,7 @@ COUNTERS = FigureGroup(
         "conversations that have expired early, because the catalogue was crowded",
     ),
     Count("collected_blocks_total", "blocks that were deleted because no conversation needed them"),
-    Count("taken_total", "conversations that have come from another member"),
+    Count("taken_total", "conversations that have come from another node"),
     Gauge(
         "tenant_held_bytes",
         "held room by the tenants that the settings name",

@@ -433,7 +433,7 @@ class Keeper:
             await self._secure_held(record, key_rows(keys))
         if not await self.members.copy(record) and asked.ttl_ms:
             raise ConversationUnavailableError(
-                "too few members have synced the hold, so it may or may not last; see `kvlane "
+                "too few nodes have synced the hold, so it may or may not last; see `kvlane "
                 "cluster status`, then hold again"
             )
 
@@ -450,7 +450,7 @@ class Keeper:
         if await self.members.fetch(missing, namespace) or blocks.is_readable(missing).any():
             await self.members.copy(record)  # the lease protects the other blocks
             raise ConversationUnavailableError(
-                "a member that may have blocks of the conversation does not send them; see "
+                "a node that may have blocks of the conversation does not send them; see "
                 "`kvlane cluster status`, then hold again"
             )
 
@@ -544,7 +544,7 @@ class Keeper:
         causes = {"conversations_failed": self._failure} if self._failure else {}
         causes |= self.ledger.catalogue.causes()
         if rivals := ", ".join(map(repr, self.ledger.rivals)):
-            causes["conversation_forked"] = f"members have committed apart, as in {rivals}"
+            causes["conversation_forked"] = f"nodes have committed apart, as in {rivals}"
         return causes
 
     async def figures(self) -> dict[str, int]:

@@ -34,7 +34,7 @@ def out_of_reach(name: str, unheard: Sequence[str]) -> ConversationUnavailableEr
     """Return the error for a conversation that only silent members can have."""
     return ConversationUnavailableError(
         f"conversation {name!r} may be with {', '.join(unheard[:3])}, which does not answer; "
-        f"start that member; {_IF_LOST}"
+        f"start that node; {_IF_LOST}"
     )
 
 
@@ -42,7 +42,7 @@ def unconfirmed_drop(unheard: Sequence[str]) -> ConversationUnavailableError:
     """Return the error for a drop that has reached only the members that answer."""
     return ConversationUnavailableError(
         f"{unheard[0]} does not answer, and may have a conversation of this name too, so the drop "
-        f"is applied but not confirmed; start that member, and call again; {_IF_LOST}"
+        f"is applied but not confirmed; start that node, and call again; {_IF_LOST}"
     )
 
 

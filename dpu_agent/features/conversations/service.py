@@ -146,7 +146,7 @@ class ConversationService(conversations_pb2_grpc.ConversationServiceServicer):
         stuck = await self._keeper.members.fetch(keys, caller.namespace)
         if keys[0].tobytes() in stuck:
             raise errors.ConversationUnavailableError(
-                "the conversation's rows find no room here, or a member that may have them does "
+                "the conversation's rows find no room here, or a node that may have them does "
                 "not answer; call again"
             )
         return messages.FetchConversationResponse(

@@ -7,7 +7,7 @@ COUNTERS = FigureGroup(
     "kvlane_",
     Gauge("nvmeof_controllers", "controllers of NVMe hosts; absent without the target"),
     Gauge("nvmeof_connections", "open connections, one for each queue"),
-    Count("nvmeof_member_steps", "steps of commands that a lane has left to the cluster's member"),
+    Count("nvmeof_member_steps", "steps of commands that a lane has left to the cluster's node"),
     Count(
         "nvmeof_refused_hosts",
         "hosts that were unknown, had a wrong key or found no free controller",

@@ -53,7 +53,7 @@ class MemberSteps:
             await self._stores.pop(row.address).end(is_stored=row.status == 0)
             return None
         if step is Step.REFUSE:
-            raise shared.refusal("a member or a disk has not confirmed its deletion")
+            raise shared.refusal("a node or a disk has not confirmed its deletion")
         taken = [place for place in PLACES if row.old & FIRST << place]
         if step is Step.VERIFY and shared.is_settled(key, taken):
             return taken[0] if taken else None

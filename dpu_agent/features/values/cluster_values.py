@@ -161,7 +161,7 @@ class ClusterValues:
                 return None
             if not fetches or await self._bring(key, newest):
                 return newest.place
-        raise self.refusal("the members that have its value do not send it; see their conditions")
+        raise self.refusal("the nodes that have its value do not send it; see their conditions")
 
     async def _find_or_rule_out(self, key: ValueKey) -> _Newest:
         """Return the newest value, or none once two surveys with the same floor have found none.
@@ -175,7 +175,7 @@ class ClusterValues:
             if newest.place is not None or floor == last_floor:
                 return newest
             last_floor = floor
-        raise self.refusal("its key changes faster than the members answer; try again")
+        raise self.refusal("its key changes faster than the nodes answer; try again")
 
     async def _find_newest(self, key: ValueKey) -> _Newest:
         node = self._node
@@ -226,7 +226,7 @@ class ClusterValues:
         enough_to_hide = self._least.among(newest.survey.unheard) if has_copies else 1
         if newest.unheard >= (1 if is_known else enough_to_hide):
             raise self.refusal(
-                "members that do not answer may have its value; start them, or see `kvlane cluster "
+                "nodes that do not answer may have its value; start them, or see `kvlane cluster "
                 "forget`"
             )
 
@@ -276,7 +276,7 @@ class ClusterValues:
     ) -> _Store | None:
         """Begin a Store; return None if its condition fails."""
         if self._node.awaits_seed:
-            raise self.refusal("this member has not found its cluster; see `kvlane status`")
+            raise self.refusal("this node has not found its cluster; see `kvlane status`")
         async with AsyncExitStack() as claim:
             claims = self._claims if must_exist is not None else None
             until = NEVER
@@ -365,7 +365,7 @@ class _Store:
                     lasts = await self._values.earlier.outrank_copies(self._key, self.place)
                 if not (lasts and await self._values.ties.settle(self._key)):
                     raise self._values.refusal(
-                        "too few members have synced it; see `kvlane status`"
+                        "too few nodes have synced it; see `kvlane status`"
                     )
                 self._require_claim()
 

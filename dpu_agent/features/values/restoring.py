@@ -37,9 +37,9 @@ class Whereabouts(IntEnum):
 
 
 _REMEDIES: dict[int, str] = {
-    Whereabouts.UNHEARD: "Members that have not answered may have newer values; bring back or "
+    Whereabouts.UNHEARD: "Nodes that have not answered may have newer values; bring back or "
     "forget those that `kvlane cluster status` shows as away or withholding, and restore again.",
-    Whereabouts.LOST: "No member has the newer values; restore a newer backup, or give them up "
+    Whereabouts.LOST: "No node has the newer values; restore a newer backup, or give them up "
     "with --overwritten-values.",
     Whereabouts.UNLISTED: "This is judged by the form of their keys; add all former namespaces to "
     "nvmeof.namespaces, restart and restore again. Only then pass --overwritten-values for the "

@@ -53,7 +53,7 @@ CORE_COUNTERS = (
             "packets that a NIC or the cluster's port has rejected",
             is_trouble=True,
         ),
-        Count("security_refused_members", "failed TLS handshakes between members", is_trouble=True),
+        Count("security_refused_members", "failed TLS handshakes between nodes", is_trouble=True),
         Count("security_ended_sessions", "sessions that have ended, for any reason"),
         Count("security_reloads", "changed policies and certificates that came into force"),
         Count(
@@ -96,7 +96,7 @@ CORE_COUNTERS = (
         Gauge("nvme_budget_bytes_per_day", "the write budget; absent without one", default=None),
     ),
     FigureGroup(
-        "Parity and backups",
+        "RAID and backups",
         "kvlane_",
         Gauge(
             "nvme_parity",

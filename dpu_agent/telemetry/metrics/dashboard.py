@@ -74,7 +74,7 @@ def dashboard(metrics: Iterable[Metric], windows: Sequence[Window]) -> str:
         Section("Tiers", [_tiers(scrape)]),
         Section("Tenants", list(_tenants(scrape))),
         Section("Sessions", [_sessions(scrape)]),
-        Section("Members", _members(scrape)),
+        Section("Nodes", _members(scrape)),
     ]
     version = next(iter(scrape.by("build_info", "version")), "")
     title = f"kvlane agent {version}" + ", draining" * bool(scrape.total("draining"))

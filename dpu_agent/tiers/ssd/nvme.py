@@ -114,7 +114,7 @@ class NvmeTier:
             lost = self._tier.load(found, clock(), partial(held_keys, log), self.discards.add)
             undo.pop_all()
         recovered = self.store.stats().blocks
-        _log.info("nvme tier: recovered %d blocks, discarded %d that did not fit", recovered, lost)
+        _log.info("SSD tier: recovered %d blocks, discarded %d that did not fit", recovered, lost)
         self.unreadable, self.may_be_persistent = self._tier.unreadable, self._tier.may_be_promised
         self.persistent_bytes, self.outdate = self._tier.kept_bytes, self._tier.outdate
         self.sync_stamps, self.is_persistent = self._tier.sync_stamps, self._tier.is_promised

@@ -226,7 +226,7 @@ class Node:
         if address not in self.roster.gone:
             known = "is running" if address in self.roster.members else "is unknown"
             away = ", ".join(self.roster.away()) or "none"
-            raise ConfigError(f"member {address!r} {known}; name one that is away ({away})")
+            raise ConfigError(f"node {address!r} {known}; name one that is away ({away})")
         roster = self.roster
         named = roster.members[address]
         files_id = named.member.files_id

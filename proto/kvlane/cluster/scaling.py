@@ -100,7 +100,7 @@ class ScalingRule:
             self._members, self._since = members, now
             self._readings.clear()
         if members < least:
-            return Advice(least, f"copies is {shared.copies}, and a restart needs one member more")
+            return Advice(least, f"copies is {shared.copies}, and a restart needs one node more")
         if not loads:
             return Advice(members, "no load is known yet")
         pressing, whole = _demands(members, loads, shared)

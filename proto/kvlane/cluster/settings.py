@@ -32,21 +32,21 @@ class SharedSettings:
 
     directory_replicas: int = setting(
         2,
-        "Members that keep each directory entry.",
+        "Nodes that keep each directory entry.",
         rule="It protects no block; copies does. Its former name, replicas, works too.",
         minimum=1,
         maximum=8,
     )
     mirror_members: int = setting(
         16,
-        "A cluster of up to so many members keeps the whole directory on each of them.",
-        rule="Lookups then need no hop, and each stored block costs 6 bytes to each member.",
+        "A cluster of up to so many nodes keeps the whole directory on each of them.",
+        rule="Lookups then need no hop, and each stored block costs 6 bytes to each node.",
         minimum=0,
         maximum=64,
     )
     answer_timeout_ms: int = setting(
         150,
-        "Time that another member has for a lookup, before the next one is asked.",
+        "Time that another node has for a lookup, before the next one is asked.",
         unit="milliseconds",
         rule="Several round trips. The network wan multiplies it by 6.",
         minimum=3,
@@ -54,7 +54,7 @@ class SharedSettings:
     )
     call_timeout_ms: int = setting(
         2_000,
-        "Time that one command may wait for other members; blocks that come later are misses.",
+        "Time that one command may wait for other nodes; blocks that come later are misses.",
         unit="milliseconds",
         rule="Less than the deadline of hosts, and enough to fetch the largest RETRIEVE.",
         minimum=10,
@@ -62,7 +62,7 @@ class SharedSettings:
     )
     handover_bytes_per_s: int = setting(
         256 << 20,
-        "Rate at which a member sends blocks in a drain, a repair, or when another one joins.",
+        "Rate at which a node sends blocks in a drain, a repair, or when another one joins.",
         unit=BYTES,
         minimum=1 << 10,
     )
@@ -74,37 +74,37 @@ class SharedSettings:
     )
     copies: int = setting(
         1,
-        "Members that sync each persistent block and each commit before it is acknowledged.",
-        rule="They need files, and lie in different zones where there are any.",
+        "Replicas: the nodes that sync a persistent block or a commit before it is acknowledged.",
+        rule="They need SSDs, and lie in different zones where there are any.",
         minimum=1,
         maximum=MAX_COPIES,
     )
     deletions_kept_s: int = setting(
         7 * 86_400,
-        "Time for which deletions are remembered for members that are away.",
+        "Time for which deletions are remembered for nodes that are away.",
         unit="seconds",
-        rule="It passes only while members run. One that was away for longer withholds its blocks.",
+        rule="It passes only while nodes run. One that was away for longer is fenced.",
         minimum=1,
         maximum=3650 * 86_400,
     )
     target_busy: float = setting(
         0.6,
-        "More members are recommended when lanes work for more than this part of their time.",
+        "More nodes are recommended when lanes work for more than this part of their time.",
         minimum=0.01,
         maximum=1.0,
     )
     target_evicted_age_s: int = setting(
         300,
-        "More members are recommended when evicted blocks are younger; 0 leaves their age out.",
+        "More nodes are recommended when evicted blocks are younger; 0 leaves their age out.",
         unit="seconds",
         minimum=0,
         maximum=3650 * 86_400,
     )
     scaling_window_s: int = setting(
         300,
-        "Time for which the load must stay low before one member less is recommended.",
+        "Time for which the load must stay low before one node less is recommended.",
         unit="seconds",
-        rule="More members are recommended after a fifth of it.",
+        rule="More nodes are recommended after a fifth of it.",
         minimum=5,
         maximum=86_400,
     )

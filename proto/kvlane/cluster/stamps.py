@@ -100,7 +100,7 @@ class StampClock:
         if abs(lead_s := wall_s - wall_ms // 1000) > MAX_CLOCK_SKEW_S:
             side = "ahead of" if lead_s > 0 else "behind"
             raise ClockSkewError(
-                f"the clock of {sender} is {abs(lead_s)} s {side} this member's, and the limit is "
+                f"the clock of {sender} is {abs(lead_s)} s {side} this node's, and the limit is "
                 f"{MAX_CLOCK_SKEW_S} s; check the time service of both"
             )
         self._agreed_offset_ms = wall_ms - self._now_ns() // MS

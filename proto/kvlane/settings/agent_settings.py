@@ -112,11 +112,11 @@ class HbmConfig:
 
 @dataclass(frozen=True, slots=True)
 class NvmeConfig:
-    """The nvme tier: files that hold the blocks demoted from dram."""
+    """The SSD tier: files that hold the blocks demoted from main memory."""
 
     directories: str = setting(
         "",
-        "Directories of the nvme tier; empty turns the tier off.",
+        "Directories of the SSD tier; empty turns the tier off.",
         rule="Use one per device, and let nothing else write there. Blocks survive a restart.",
         separator=":",
     )
@@ -128,7 +128,7 @@ class NvmeConfig:
     )
     parity: int = setting(
         0,
-        "Number of directories that may be lost at once; parity takes the room of as many.",
+        "Directories that may be lost at once: 1 is RAID 5, and 2 is RAID 6.",
         rule="It needs two directories more, 16 at most, and the extra kvlane[parity]. It is fixed "
         "when the files are made.",
         minimum=0,
@@ -148,7 +148,7 @@ class NvmeConfig:
         "A block costs up to 210 bytes of memory with lru.",
         minimum=0,
     )
-    policy: str = setting("lru", "Eviction policy of the nvme tier.", choices=POLICY_NAMES)
+    policy: str = setting("lru", "Eviction policy of the SSD tier.", choices=POLICY_NAMES)
     read_depth: int = setting(
         16, "Reads in flight per directory, beside those of the lanes.", minimum=1
     )
@@ -183,7 +183,7 @@ class NvmeConfig:
     )
     write_out_ms: int = setting(
         20_000,
-        "Time limit at shutdown for writing blocks from memory to the files; 0 writes none.",
+        "Time limit at shutdown for writing blocks from memory to SSD; 0 writes none.",
         unit="milliseconds",
         rule="Stay below the supervisor's kill timeout, such as systemd's TimeoutStopSec.",
         minimum=0,

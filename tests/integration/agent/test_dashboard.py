@@ -108,4 +108,4 @@ def test_a_secured_agents_page_names_no_identity_or_file(tmp_path):
 @pytest.mark.slow
 def test_a_members_page_counts_the_members():
     with cluster_of(2, METRICS) as cluster:
-        assert "Members alive 2 suspect 0" in text_of(cluster.agents[0])
+        assert "Nodes alive 2 suspect 0" in text_of(cluster.agents[0])

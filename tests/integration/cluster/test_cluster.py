@@ -181,4 +181,4 @@ def test_a_newcomer_gets_a_share_and_a_draining_agent_hands_over_all(tmp_path: P
         wait_until(lambda: new.figures()["left_members"] == 1)
         with host_of(new) as dpu:
             assert all(retrieved(dpu, keys))
-        assert "no other member" in command(new, "drain", exit_code=2)
+        assert "no other node" in command(new, "drain", exit_code=2)

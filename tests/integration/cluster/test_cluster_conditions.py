@@ -104,10 +104,10 @@ def test_other_keys_or_tls_are_named_at_both_ends(tmp_path: Path) -> None:
         wait_for_cause(seed, "cluster_refused", "alone, and refuses 127.0.0.1")
         wait_for_cause(stranger, "cluster_refused", f"{seed.address} takes no connection")
         assert scrape(stranger.metrics).value("kvlane_condition", condition="cluster_refused") == 1
-        assert "condition cluster_refused: the member at" in stranger.log.read_text()
+        assert "condition cluster_refused: the node at" in stranger.log.read_text()
         assert "cluster_refused" in command(stranger, "status")
         rows = rows_of_status(stranger)
-        assert rows["cluster"] == "this member is alone"
+        assert rows["cluster"] == "this node is alone"
         assert "cluster_refused" in rows["trouble"]
         with closing(ControlClient(secure.control, tls_directory=tmp_path / "agent")) as client:
             wait_until(
@@ -116,7 +116,7 @@ def test_other_keys_or_tls_are_named_at_both_ends(tmp_path: Path) -> None:
 
         other_keys.write_text(cluster.key_file.read_text())
         wait_until(lambda: not conditions_of(stranger) and not conditions_of(seed))
-        assert rows_of_status(stranger)["cluster"].startswith("2 members"), (
+        assert rows_of_status(stranger)["cluster"].startswith("2 nodes"), (
             "the one with TLS stays out"
         )
 
@@ -143,4 +143,4 @@ def test_a_shared_address_and_unequal_settings_are_named() -> None:
 
         usual.process.terminate()
         wait_until(lambda: not conditions_of(odd))
-        assert rows_of_status(odd)["cluster"] == "this member is alone; 1 left"
+        assert rows_of_status(odd)["cluster"] == "this node is alone; 1 left"

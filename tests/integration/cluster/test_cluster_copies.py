@@ -102,7 +102,7 @@ def test_too_few_members_are_named_by_status_and_a_newcomer_gets_the_copies(tmp_
             with pytest.raises(errors.ConversationUnavailableError, match="nothing is committed"):
                 say(chat, 0, 21)
             wait_until(
-                lambda: "only 1 members" in stats(alone).conditions.get("copies_missing", "")
+                lambda: "only 1 nodes" in stats(alone).conditions.get("copies_missing", "")
             )
             newcomer = cluster.add(*files_in(tmp_path / "newcomer"))
             wait_until(lambda: alone.figures()["repaired_blocks_total"] == 8)
@@ -128,7 +128,7 @@ def test_a_replaced_member_confirms_and_denies_nothing_until_it_has_found_its_cl
         wait_until(lambda: other.address in stats(empty).conditions.get("cluster_unreachable", ""))
         with host(empty) as talker, NvmeHost(empty.nvmeof[0]) as device:
             assert set(talker.delete(keys_of(4, 2)).tolist()) == {KeyStatus.ABORTED}
-            with pytest.raises(errors.ConversationUnavailableError, match="another member"):
+            with pytest.raises(errors.ConversationUnavailableError, match="another node"):
                 talker.conversation("a").drop()
             with pytest.raises(NvmeStatusError) as refusal:
                 device.exist(b"key")

@@ -108,7 +108,7 @@ def test_a_drain_without_an_heir_is_refused_and_a_running_one_can_be_cancelled()
         (giver,) = cluster.agents
         with host_of(giver) as dpu:
             store(dpu, PLAIN)
-            with pytest.raises(CapacityError, match="no other member"):
+            with pytest.raises(CapacityError, match="no other node"):
                 ClusterClient(giver.control).drain()
             assert not dpu.stats().draining
             heir = cluster.add()

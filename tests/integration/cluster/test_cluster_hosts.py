@@ -161,7 +161,7 @@ def test_a_member_of_another_cluster_is_refused_and_one_without_a_name_is_not():
         cluster.add("--set=cluster.name=''")
         cluster.settle()
         assert "in cluster blue" in (status := command(blue, "status"))
-        assert "2 members: the fewest that are recommended" in status
+        assert "2 nodes: the fewest that are recommended" in status
         with host_driver.connect_sync(blue.control) as dpu:
             for seed in range(4):
                 dpu.store(keys_of(seed, 200), np.zeros((200, BLOCK_BYTES), np.uint8))

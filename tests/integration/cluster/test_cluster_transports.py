@@ -249,7 +249,7 @@ def test_a_step_down_from_rdma_is_a_condition(tmp_path: Path) -> None:
         wait_until(lambda: fetches(cluster, agent, peer))
         assert fetches(cluster, agent, holder)
         assert sessions_of(agent) == {"rdma": 1, "tcp": 1}
-        cause = f"member {holder.address} come over tcp (the holder serves only tcp)"
+        cause = f"node {holder.address} come over tcp (the holder serves only tcp)"
         with closing(ControlClient(agent.control)) as client:
             wait_until(lambda: cause in client.stats().conditions.get("rdma_not_used", ""))
             holder.kill()

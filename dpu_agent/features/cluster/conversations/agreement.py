@@ -31,7 +31,7 @@ from kvlane.cluster.v1.gossip_pb2 import Deletion, Packet
 from kvlane.control.v1.conversations_pb2 import ConversationRecord
 from kvlane.errors import ConversationUnavailableError, KvlaneError, StaleVersionError
 
-UNMET = "another member"
+UNMET = "another node"
 """The name of the unheard members while this one has not found its cluster."""
 _MOST_DEAD_HEADS = 1 << 16
 _DROP_ROUNDS = 3
@@ -57,7 +57,7 @@ class Survey(NamedTuple):
 
 def _without_cluster(effect: str) -> ConversationUnavailableError:
     return ConversationUnavailableError(
-        f"this member has not found its cluster, so {effect}; see `kvlane status`"
+        f"this node has not found its cluster, so {effect}; see `kvlane status`"
     )
 
 
@@ -159,13 +159,13 @@ class Agreement:
                 return
         raise ConversationUnavailableError(
             f"{unaware[0].address} does not answer, and may drop the conversation without knowing "
-            f"the new members here; bring it back, or {way_out(unaware[0].address)}"
+            f"the new nodes here; bring it back, or {way_out(unaware[0].address)}"
         )
 
     async def _move_head(self, conversation: bytes, former: Head, new: Head) -> None:
         if self._heads is not None and not await self._heads.replace(conversation, former, new):
             self._copies.uncompared.update(self._roster.peers)
-            raise StaleVersionError("another member has committed; read it, and append again")
+            raise StaleVersionError("another node has committed; read it, and append again")
 
     async def _head_of(self, heads: Heads, conversation: bytes) -> Head:
         """Read a head. One that tells of a drop counts as that drop.
@@ -188,7 +188,7 @@ class Agreement:
         if len(absent := self._may_run(self._unheard(()))) >= node.settings.copies:
             raise ConversationUnavailableError(
                 f"etcd does not know the conversation, and {absent[0]} does not answer, so it may "
-                f"have been dropped; start that member and call again, or {way_out(absent[0])}"
+                f"have been dropped; start that node and call again, or {way_out(absent[0])}"
             )
 
     async def _require_outdated(self, record: ConversationRecord, head: Head) -> None:
@@ -204,19 +204,19 @@ class Agreement:
         is_newest = all(supersedes(record, copy) for _, copy in found.copies)
         if found.holder is not None or not (is_newest or found.unheard):
             raise StaleVersionError(
-                "another member has a newer version; read the conversation, and append again"
+                "another node has a newer version; read the conversation, and append again"
             )
         if is_newest and has_seen(record, head.stamp):
             return
         if found.unheard or not (record.tips or is_surveyed):
             raise ConversationUnavailableError(
-                f"etcd names a version that {head.member} has committed, and not all members "
+                f"etcd names a version that {head.member} has committed, and not all nodes "
                 f"answer; start them, or run `kvlane cluster forget`, and drop the conversation "
                 f"if it is lost"
             )
         if record.tips and not record.is_restored:
             self._edge.warn(
-                "etcd names a version of %r that no member has, so the one here goes on",
+                "etcd names a version of %r that no node has, so the one here goes on",
                 record.facts.name,
             )
 
@@ -266,7 +266,7 @@ class Agreement:
                 await self._require_outdated(record, head)
         except StaleVersionError:
             raise ConversationUnavailableError(
-                "another member has a newer version, which this one is about to learn; call again"
+                "another node has a newer version, which this one is about to learn; call again"
             ) from None
         return record
 
@@ -276,12 +276,12 @@ class Agreement:
         if found.unheard:
             raise ConversationUnavailableError(
                 f"neither etcd nor {found.unheard[0]} answers, so the conversation here may be "
-                f"outdated; check etcd, or start that member"
+                f"outdated; check etcd, or start that node"
             )
         record = await self._keeper.load(record.facts.id) or record
         if found.holder or not all(supersedes(record, copy) for _, copy in found.copies):
             self._copies.uncompared.update(self._roster.peers)
-            raise StaleVersionError("another member has a newer version; call again")
+            raise StaleVersionError("another node has a newer version; call again")
 
     # Drops and expiries
 
@@ -311,7 +311,7 @@ class Agreement:
         self._require_final(record, unheard, spread.custodians, "may or may not last")
         if not await self._deletions.bind(deletion, spread):
             raise ConversationUnavailableError(
-                "too few members have synced the drop, so it may or may not last; see "
+                "too few nodes have synced the drop, so it may or may not last; see "
                 "`kvlane cluster status`, and call again"
             )
         return running if self._heads is None else []
@@ -365,7 +365,7 @@ class Agreement:
             # A member that has learnt the drop has deleted the ended head meanwhile.
             is_buried = await heads.replace(conversation, head, new)
         if not is_buried:
-            raise ConversationUnavailableError("another member commits meanwhile; call again")
+            raise ConversationUnavailableError("another node commits meanwhile; call again")
         if len(self._tombstones) < _MOST_DEAD_HEADS:
             self._tombstones[conversation] = new.stamp
             self._tombstones_until_s = self._edge.now_s() + _LEARNT_AFTER_S

@@ -82,7 +82,7 @@ async def calling(
             answer = await while_alive(edge, member.boot, asyncio.ensure_future(ask()), limit_s)
         except PEER_ERRORS as error:
             raise ConversationUnavailableError(
-                f"member {member.address} does not answer ({reason_of(error)}); call again"
+                f"node {member.address} does not answer ({reason_of(error)}); call again"
             ) from None
         if answer.error_class:
             raise _ERRORS.get(answer.error_class, KvlaneError)(answer.error)

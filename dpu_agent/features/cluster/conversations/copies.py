@@ -105,8 +105,8 @@ class ConversationCopies:
         plan = self._node.around().copies
         if not plan.is_enough(plan.members):
             raise ConversationUnavailableError(
-                f"cluster.shared.copies is {plan.copies}, but only {len(plan.members)} members "
-                f"keep copies, so nothing is committed; start members with files"
+                f"cluster.shared.copies is {plan.copies}, but only {len(plan.members)} nodes "
+                f"keep copies, so nothing is committed; start nodes with SSDs"
             )
         return True
 
@@ -114,7 +114,7 @@ class ConversationCopies:
         """Give a locked conversation's newest version its copies, or raise."""
         if not await self.spread(conversation, is_commit=True):
             raise ConversationUnavailableError(
-                "too few members have synced the version; see `kvlane cluster status`"
+                "too few nodes have synced the version; see `kvlane cluster status`"
             )
 
     async def spread(
@@ -307,12 +307,12 @@ class ConversationCopies:
             if len(left):
                 raise ConversationUnavailableError(
                     f"the conversation's blocks do not come from {holder.address}, where it stays; "
-                    f"see the conditions of both members, and call again"
+                    f"see the conditions of both nodes, and call again"
                 )
             if not await self._has_data_keys(keys[piece], were_here=is_here[piece[0]]):
                 raise ConversationUnavailableError(
                     f"{self._node.mail.address} lacks the data key of the conversation's blocks; "
-                    f"give all members the same key directory"
+                    f"give all nodes the same key directory"
                 )
             if blocks.has_files or draft.is_held:
                 await blocks.keep(keys[piece])

@@ -143,7 +143,7 @@ class ConversationMembers(Members):
             if address := next(filter(self._edge.is_unreachable, found.unheard), None):
                 raise ConversationUnavailableError(
                     f"{self.address} cannot reach {address}, which may have the conversation; "
-                    f"check the network between them, or call at another member"
+                    f"check the network between them, or call at another node"
                 )
             return found._replace(is_busy=True)
         is_final = not found.unheard
@@ -159,7 +159,7 @@ class ConversationMembers(Members):
             await asyncio.sleep(pause_s * self._edge.random.randrange(1000) / 1000)
             pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
         raise ConversationUnavailableError(
-            "a member that may have the conversation is busy with it, or does not answer; see "
+            "a node that may have the conversation is busy with it, or does not answer; see "
             "`kvlane cluster status`, and call again"
         )
 

@@ -142,7 +142,7 @@ class Checkup:
             ends = f"{me.address} and {address}"
             return PORT_BLOCKED, f"gossip (UDP) between {ends} is lost, though TCP passes"
         if not survey.passed:
-            source = f"{_nic_in(answers)}member {address}"
+            source = f"{_nic_in(answers)}node {address}"
             cause = f"no block comes over the data path from {source} ({survey.reasons()})"
             return PORT_BLOCKED, cause
         return None
@@ -151,22 +151,22 @@ class Checkup:
         reason = reason_of(error)
         if is_refusal(error):
             hint = "its TLS differs" if has_gossip else "its keys, its name or its TLS differ"
-            return REFUSED, f"the member at {address} takes no connection, so {hint} ({reason})"
+            return REFUSED, f"the node at {address} takes no connection, so {hint} ({reason})"
         if has_gossip:
             return PORT_BLOCKED, f"TCP to {address} fails ({reason}), though gossip (UDP) passes"
         if (member := self._roster.members.get(address)) is not None and member.state == ALIVE:
-            return PORT_BLOCKED, f"{address} answers other members, but not this one ({reason})"
+            return PORT_BLOCKED, f"{address} answers other nodes, but not this one ({reason})"
         # A seed may be the first to start, and any member may be the last one that runs.
         may_be_alone = self._is_seed or bool(self._roster.gone)
         if self._roster.peers or (may_be_alone and isinstance(error, ConnectionRefusedError)):
             return None
-        return UNREACHABLE, f"this member is alone, and cannot reach {address} ({reason})"
+        return UNREACHABLE, f"this node is alone, and cannot reach {address} ({reason})"
 
     def _compare_settings(self) -> None:
         me, found = self._roster.me, {}
         for peer in self._roster.by_boot.values():
             if names := _differences(me, peer):
-                found[peer.address] = f"member {peer.address} has another {', '.join(names)}"
+                found[peer.address] = f"node {peer.address} has another {', '.join(names)}"
         for address in set(self._troubles.subjects(SETTINGS_DIFFER)) - found.keys():
             self._troubles.end(SETTINGS_DIFFER, address)
         for address, cause in found.items():
@@ -175,7 +175,7 @@ class Checkup:
     def _look_for_twin(self) -> None:
         overruled = max(self._roster.overruled.values(), default=0)
         if overruled > self._overruled and overruled >= _OVERRULED_TIMES:
-            self._edge.note_twin("an agent that other members know", _RUMOR_LASTS_S)
+            self._edge.note_twin("an agent that other nodes know", _RUMOR_LASTS_S)
         self._overruled = overruled
 
 

@@ -53,7 +53,7 @@ def member_transports(config: AgentConfig) -> tuple[str, ...]:
     if names := tuple(name for name in config.transports() if name != SHM or may_share):
         return names
     raise ConfigError(
-        "device.transports has only shm, which members cannot use with TLS or without /proc; "
+        "device.transports has only shm, which nodes cannot use with TLS or without /proc; "
         "add tcp"
     )
 
@@ -91,7 +91,7 @@ def open_resources(config: AgentConfig, undo: ExitStack) -> Resources:
             is_asked_for = "listen" in given if ":" in sockets.host else bool(given)
             if transport != UDP or TCP not in transports or is_asked_for:
                 raise
-            _log.info("this member does not serve udp: %s", reason_of(error))
+            _log.info("this node does not serve udp: %s", reason_of(error))
     return Resources(sockets, secrets, devices)
 
 
@@ -105,7 +105,7 @@ def _open_pair(config: AgentConfig, transport: str, host: str, undo: ExitStack) 
         raise ConfigError(f"the NIC between agents (cluster.device_options): {error}") from error
     if len(devices) < 2:
         raise ConfigError(
-            "cluster.device_options allow one port, and a member needs two; use neither the raw "
+            "cluster.device_options allow one port, and a node needs two; use neither the raw "
             "link nor pcap or trace there"
         )
     for device in devices:

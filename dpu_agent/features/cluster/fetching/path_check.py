@@ -36,7 +36,7 @@ async def ask_for_session(channel: Channel, transport: str, boot: int) -> Packet
 def require_served(transport: str, theirs: Attach) -> None:
     """Raise ``TransferError`` unless a holder has opened its side on this transport."""
     if theirs.refusal:
-        raise TransferError(f"{theirs.refusal}; give the members a common transport")
+        raise TransferError(f"{theirs.refusal}; give the nodes a common transport")
     if transport not in transports_for(theirs.endpoint.gid):
         raise TransferError("the holder has an earlier release; upgrade it")
 

@@ -88,7 +88,7 @@ class RdmaPath:
         try:
             thread = LookupThread(routes.lookups, routes.board, gossip, edge.random)
         except OSError as error:
-            _log.warning("lookups at other members run in Python, which is slow: %s", error)
+            _log.warning("lookups at other nodes run in Python, which is slow: %s", error)
             return None
         edge.node.roster.announce(edge.now_ns(), answers_lookups=True)
         return thread

@@ -101,7 +101,7 @@ class TransportChoice:
             return {}
         first = self._choices[lowered[0]]
         more = f" and {len(lowered) - 1} more" if len(lowered) > 1 else ""
-        who = f"member {present[lowered[0]].address}{more}"
+        who = f"node {present[lowered[0]].address}{more}"
         cause = f"blocks of {who} come over {first.transport} ({first.passed_over[RDMA]})"
         return {"rdma_not_used": cause}
 
@@ -138,7 +138,7 @@ class TransportChoice:
             answer = await ask_for_session(channel, transport, survey.boot)
             survey.answers.append(answer)
             if answer.sender == self._edge.node.mail.address:
-                raise TransferError("the holder has this member's address; give it another")
+                raise TransferError("the holder has this node's address; give it another")
             survey.boot = answer.boot
             require_served(transport, answer.attach)
             await self._checks[transport].read(channel, answer.attach, survey.address)
@@ -155,8 +155,8 @@ class TransportChoice:
         former = self._choices.get(survey.boot)
         self._choices[survey.boot] = _Choice(transport, passed_over)
         if former is None or former.transport != transport:
-            reason = survey.reasons() if passed_over else "this member's first choice"
-            _log.info("blocks of member %s come over %s (%s)", survey.address, transport, reason)
+            reason = survey.reasons() if passed_over else "this node's first choice"
+            _log.info("blocks of node %s come over %s (%s)", survey.address, transport, reason)
             if passed_over:  # a short stall may be the cause, so the checkup soon tries again
                 self._edge.note_contact(survey.address, None)
         for watcher in self._watchers:

@@ -42,5 +42,5 @@ def _described(roster: Roster, address: str) -> str:
     lost = roster.members[address].member
     namesakes = [e.member for e in roster.by_boot.values() if e.member.machine == lost.machine != 0]
     if len(namesakes) == 1 and namesakes[0].started_ms > lost.started_ms:
-        return f"{address} (the later member {namesakes[0].address} has its host name)"
+        return f"{address} (the later node {namesakes[0].address} has its host name)"
     return address

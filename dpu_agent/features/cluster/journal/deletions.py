@@ -291,7 +291,7 @@ class Deletions:
                 self._on_late()
             self._files_refuse = KeyStatus.ABORTED in statuses
             if self._files_refuse:
-                raise StorageError("the files take no deletion; see the conditions")
+                raise StorageError("the SSD tier takes no deletion; see the conditions")
 
     async def keep_learning(self, before_serving: Callable[[], Awaitable[None]]) -> None:
         """Ask other members now and then, and serve once that is safe."""
@@ -359,5 +359,5 @@ class Deletions:
         unheard = fencing.unheard(roster)
         named = sorted(at for at, each in roster.members.items() if each.member.files_id in unheard)
         return _CAUSES[fencing.reason(roster, files_refuse=self._files_refuse)].format(
-            twin=twin and twin.address, unheard=", ".join(named[:_MOST_CALLED]) or "other members"
+            twin=twin and twin.address, unheard=", ".join(named[:_MOST_CALLED]) or "other nodes"
         )

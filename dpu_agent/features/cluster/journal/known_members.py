@@ -51,7 +51,7 @@ class KnownMembers:
         try:
             copies = self.file.read()
         except StorageFormatError as error:
-            raise StorageError(f"{error}; delete it while all other members run") from None
+            raise StorageError(f"{error}; delete it while all other nodes run") from None
         # A crash or a failed write leaves older copies, which would bring back forgotten members.
         newest = max(copies, key=lambda copy: copy.serial, default=_Saved())
         self._serial = newest.serial

@@ -254,14 +254,14 @@ class Copies:
         """The present conditions."""
         copies, members = self._node.settings.copies, len(self._node.around().copies.members)
         if members < copies > 1 and not self._node.roster.me.member.withholds:
-            cause = f"{members} members keep copies, so nothing is acknowledged as persistent"
+            cause = f"{members} nodes keep copies, so nothing is acknowledged as persistent"
             cause += ", and no deletion is confirmed" * self._node.awaits_seed
             return {"copies_missing": f"cluster.shared.copies is {copies}, but only {cause}"}
         if copies > 1 and self._has_refused and (full := self._count_full()):
-            cause = f"{full} of {members} members have no room for them"
+            cause = f"{full} of {members} nodes have no room for them"
             return {"copies_missing": f"persistent writes fail, because {cause}"}
         if copies > 1 and (lacking := self._node.repairs.lacking):
-            cause = "lacked a copy at the last repair, or a member has not answered for them"
+            cause = "lacked a copy at the last repair, or a node has not answered for them"
             return {"copies_missing": f"{lacking:,} blocks or conversations {cause}"}
         return {}
 

@@ -312,8 +312,8 @@ class Edge:
                 self.flush()
             if not self.node.roster.peers:
                 self.warn(
-                    "no member answers at %s (%s); check cluster.seeds and cluster.key_file, "
-                    "the cluster's name, and that all members or none have TLS",
+                    "no node answers at %s (%s); check cluster.seeds and cluster.key_file, "
+                    "the cluster's name, and that all nodes or none have TLS",
                     address,
                     reason_of(error),
                 )
@@ -407,7 +407,7 @@ class Edge:
     def _note_stranger(self, sender: Any, error: Exception) -> None:
         """A member that is alone and refuses its callers may be the one with the wrong files."""
         if not self._note_skew(error) and sender and not self.node.roster.peers:
-            cause = f"this member is alone, and refuses {sender[0]} ({reason_of(error)})"
+            cause = f"this node is alone, and refuses {sender[0]} ({reason_of(error)})"
             self.troubles.note(REFUSED, "", cause, _CALLER_LASTS_S)
 
     async def _settle(self, request: MemberRequest) -> None:

@@ -43,7 +43,7 @@ class MemberTls:
             identity = uris[0] if len(uris) == 1 else ANONYMOUS
             if not is_agent(identity):
                 raise PermissionDeniedError(
-                    f"{identity!r} is no agent; give every member an agent's certificate"
+                    f"{identity!r} is no agent; give every node an agent's certificate"
                 )
         except BaseException as error:
             plain.transport.abort()
