@@ -11,83 +11,12 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 
 from dpu_agent.base import descriptors
+from dpu_agent.base.condition_catalogue import CONDITIONS
 from dpu_agent.base.supervisor import Supervisor
 from kvlane.errors import CapacityError
 from kvlane.system.memory_left import memory_left_bytes
 
-REMEDIES = {
-    "disk_full": "make room on the disk, or lower nvme.capacity_bytes",
-    "disk_read_only": "make the directory writable",
-    "disk_failed": "check the device",
-    "disk_slow": "check the device and its other users",
-    "reads_failed": "see `dmesg`, check the device, and run `kvlane storage scrub`",
-    "parity_degraded": "replace or mount the device, and run `kvlane storage rebuild`",
-    "parity_exhausted": "persistent stores, commits and deletions are refused until `kvlane "
-    "storage rebuild` has filled a directory",
-    "files_damaged": "check the devices, restore the backup that `kvlane storage scrub` names, "
-    "and scrub again",
-    "blocks_discarded": "raise nvme.capacity_bytes or store.block_bytes again and restore the "
-    "spared backup, or accept the loss and restart the agent",
-    "mirror_missing": "the agent tries again every 5 s; check the disk and its room",
-    "memory_short": "free memory, raise the limit, or lower store.capacity_bytes",
-    "index_too_large": "set nvme.mean_block_bytes to the length of your blocks, or lower "
-    "nvme.capacity_bytes or store.capacity_bytes; the policy lru needs the least",
-    "descriptors_short": "raise the limit of open files",
-    "loop_failed": "the agent restarts it; see the log, and report a failure that repeats",
-    "address_missing": "give it to an interface, or correct the setting",
-    "nic_port_down": "the agent waits for the port, and serves its other ports and transports",
-    "nic_failed": "see `dmesg`; the agent opens the card again when it is back",
-    "nic_error": "see `dmesg`, the log and the NIC's counters",
-    "rdma_not_used": "run `kvlane doctor --target` there, or forbid TCP in device.transports",
-    "udp_buffer_small": "raise net.core.rmem_max to 4 MiB and restart, or use `kvlane agent`",
-    "switch_gone": "start `kvlane fabric switch`, and restart the agent and its hosts",
-    "clock_jumped": "check the time service, because certificates and audit records depend on it",
-    "certificate_expires": "renew it, because no new host or node connects after its end",
-    "certificate_refused": "the former certificate stays in use until the files work",
-    "reload_refused": "the former settings stay in force until a reload succeeds",
-    "member_away": "otherwise start the node, or see its status if it runs",
-    "blocks_withheld": "start or forget any nodes that it waits for; else `kvlane cluster "
-    "keep` serves the blocks, even deleted and overwritten ones, and `kvlane cluster drop` deletes "
-    "them all",
-    "copies_missing": "if this lasts, end the other conditions first; then start or add nodes "
-    "with files and room, delete blocks, or lower cluster.shared.copies",
-    "keys_missing": "restore the key directory, or run `kvlane keys destroy TENANT --config FILE`",
-    "keys_refused": "give this agent the present master key, check the key service, or replace a "
-    "damaged key file by its saved copy",
-    "tables_missing": "put a sound file into offload.tables_directory or restore a backup, and "
-    "remove a damaged one",
-    "tenant_unmatched": "unless its hosts are yet to come, write an engine's tenant or a "
-    "namespace's whole name, without a star",
-    "isolation_changed": "restart with the former settings to find them again, or accept that "
-    "and restart",
-    "cluster_unreachable": "start a seed, or check cluster.seeds and the network",
-    "cluster_refused": "give all nodes the same cluster.key_file, cluster.name and TLS authority",
-    "cluster_address_shared": "give each node its own address in cluster.advertise",
-    "cluster_port_blocked": "check firewalls, cluster.advertise and both ends' NIC settings",
-    "cluster_clock_refused": "check the time service on both nodes",
-    "cluster_settings_differ": "give all nodes the same values",
-    "cluster_settings_stale": "correct the key file, or the document in etcd",
-    "etcd_failed": "the last shared settings stay in force, and commits and conditional NVMe "
-    "Stores are refused; check etcd and cluster.etcd",
-    "etcd_full": "run `etcdctl compact` with the revision of `etcdctl endpoint status -w json`, "
-    "then `etcdctl defrag` and `etcdctl alarm disarm`, and start etcd with "
-    "--auto-compaction-retention=10m",
-    "backup_failed": "`kvlane backup create` and `kvlane backup verify` give the remedy",
-    "backup_age_unknown": "check the clock, and run `kvlane backup create`",
-    "restore_incomplete": "`kvlane backup restore` gives the remedy; or accept the loss and "
-    "restart the agent",
-    "conversations_failed": "nothing expires meanwhile; check the disk and its room",
-    "conversations_lost": "restore the backup that `kvlane backup list` marks as spared, or "
-    "accept the loss and restart the agent after its next commit",
-    "conversations_damaged": "check the device. A repair gives up all commits since the last "
-    "backup, so let hosts read what they need first; then stop the agent, move conversations.db "
-    "out of all directories, start it, and restore that backup",
-    "conversations_unverified": "a restart ends this condition. If you distrust the "
-    "device, stop the agent, move conversations.db out of all directories, start it, and restore "
-    "the last backup",
-    "conversation_forked": "compare both sides, since either may have the commits that you need. "
-    "Fork the one with ~fork- in its name if you want to keep it, and then drop it",
-}
+REMEDIES = {name: each.remedy for name, each in CONDITIONS.items()}
 """Every condition, with the text that follows its cause."""
 LEAST_MEMORY_BYTES = 32 << 20
 SLOW_IO_NS = JUMP_NS = 2_000_000_000

@@ -114,7 +114,7 @@ class ConversationExistsError(KvlaneError):
 
 
 class ConversationUnavailableError(KvlaneError):
-    """A member, etcd or a tier that a conversation needs does not answer. The session is sound."""
+    """A node, etcd or a tier that a conversation needs does not answer. The session is sound."""
 
 
 class VerbsError(KvlaneError):

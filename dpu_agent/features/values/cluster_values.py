@@ -364,9 +364,7 @@ class _Store:
                 if lasts and (self._is_upgrading or self._values.earlier.running()):
                     lasts = await self._values.earlier.outrank_copies(self._key, self.place)
                 if not (lasts and await self._values.ties.settle(self._key)):
-                    raise self._values.refusal(
-                        "too few nodes have synced it; see `kvlane status`"
-                    )
+                    raise self._values.refusal("too few nodes have synced it; see `kvlane status`")
                 self._require_claim()
 
     def _require_claim(self) -> None:

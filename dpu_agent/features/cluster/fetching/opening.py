@@ -53,8 +53,7 @@ def member_transports(config: AgentConfig) -> tuple[str, ...]:
     if names := tuple(name for name in config.transports() if name != SHM or may_share):
         return names
     raise ConfigError(
-        "device.transports has only shm, which nodes cannot use with TLS or without /proc; "
-        "add tcp"
+        "device.transports has only shm, which nodes cannot use with TLS or without /proc; add tcp"
     )
 
 

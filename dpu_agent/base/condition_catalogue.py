@@ -1,0 +1,308 @@
+"""Every condition of an agent. Status, metrics, dashboard and the reference follow from it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+
+class Condition(NamedTuple):
+    """What an operator must know about a fault."""
+
+    begins: str
+    meanwhile: str
+    remedy: str
+    """The text that follows the cause."""
+
+
+CONDITIONS: Mapping[str, Condition] = {
+    "disk_full": Condition(
+        begins="other files take the SSD tier's space, or Linux refuses a file",
+        meanwhile="persistent blocks stay; new ones may be `NOT_PERSISTENT`",
+        remedy="make room on the disk, or lower nvme.capacity_bytes",
+    ),
+    "disk_read_only": Condition(
+        begins="a write or a sync is not permitted",
+        meanwhile="the directory is only read. Without another one, new blocks are "
+        "`NOT_PERSISTENT` and deletions `ABORTED`",
+        remedy="make the directory writable",
+    ),
+    "disk_failed": Condition(
+        begins="a write or a sync fails",
+        meanwhile="the directory is only read. Without another one, new blocks are "
+        "`NOT_PERSISTENT` and deletions `ABORTED`",
+        remedy="check the device",
+    ),
+    "reads_failed": Condition(
+        begins="a read from SSD fails; it ends 30 s later",
+        meanwhile="the block is `NOT_FOUND`, unless a second read or RAID brings it. It "
+        "stays for another try",
+        remedy="see `dmesg`, check the device, and run `kvlane storage scrub`",
+    ),
+    "disk_slow": Condition(
+        begins="a read or write takes 2 s; it ends 30 s later",
+        meanwhile="commands that need the SSDs wait",
+        remedy="check the device and its other users",
+    ),
+    "parity_degraded": Condition(
+        begins="RAID stands in for a directory",
+        meanwhile="all goes on",
+        remedy="replace or mount the device, and run `kvlane storage rebuild`",
+    ),
+    "parity_exhausted": Condition(
+        begins="RAID has no redundancy left",
+        meanwhile="the SSD tier is read-only",
+        remedy="persistent stores, commits and deletions are refused until `kvlane storage "
+        "rebuild` has filled a directory",
+    ),
+    "files_damaged": Condition(
+        begins="a start, a read or a scrub has found damage beyond repair, or a start has "
+        "accepted lost segment files; a clean scrub or a restart ends it",
+        meanwhile="such blocks are misses",
+        remedy="check the devices, restore the backup that `kvlane storage scrub` names, and "
+        "scrub again",
+    ),
+    "blocks_discarded": Condition(
+        begins="persistent or held blocks do not fit after a restart with smaller settings",
+        meanwhile="they are misses, and the last backup is spared",
+        remedy="raise nvme.capacity_bytes or store.block_bytes again and restore the spared "
+        "backup, or accept the loss and restart the agent",
+    ),
+    "mirror_missing": Condition(
+        begins="a directory does not take its mirror of `conversations.db`, "
+        "`deletions.journal`, a key file or another file",
+        meanwhile="the other mirrors serve a restart",
+        remedy="the agent tries again every 5 s; check the disk and its room",
+    ),
+    "index_too_large": Condition(
+        begins="at the start, the memory that is left would not hold the SSD tier's full index",
+        meanwhile="all is served, until the index outgrows the memory",
+        remedy="set nvme.mean_block_bytes to the length of your blocks, or lower "
+        "nvme.capacity_bytes or store.capacity_bytes; the policy lru needs the least",
+    ),
+    "memory_short": Condition(
+        begins="the machine or the control group has less than 32 MiB left",
+        meanwhile="new sessions are refused",
+        remedy="free memory, raise the limit, or lower store.capacity_bytes",
+    ),
+    "descriptors_short": Condition(
+        begins="fewer than 4 file descriptors are left",
+        meanwhile="new sessions and new files are refused",
+        remedy="raise the limit of open files",
+    ),
+    "loop_failed": Condition(
+        begins="a background loop of the agent ends with an unforeseen error; it ends 30 s "
+        "after the restart",
+        meanwhile="the loop restarts after 1 s, and after up to 30 s if it fails again",
+        remedy="the agent restarts it; see the log, and report a failure that repeats",
+    ),
+    "address_missing": Condition(
+        begins="the machine lacks an address that the agent should listen at",
+        meanwhile="the start waits; only the log and `systemctl status` show this one",
+        remedy="give it to an interface, or correct the setting",
+    ),
+    "nic_port_down": Condition(
+        begins="an RDMA port is missing, is down, or has no address",
+        meanwhile="the agent waits for it, and hosts take another port or TCP",
+        remedy="the agent waits for the port, and serves its other ports and transports",
+    ),
+    "nic_failed": Condition(
+        begins="a completion queue has overrun, or the device reports a fatal error",
+        meanwhile="the port's sessions end, and the agent opens it again",
+        remedy="see `dmesg`; the agent opens the card again when it is back",
+    ),
+    "nic_error": Condition(
+        begins="a port was down for a moment, or the device has ended a queue pair; it ends "
+        "30 s later",
+        meanwhile="hosts that lost their session connect again",
+        remedy="see `dmesg`, the log and the NIC's counters",
+    ),
+    "rdma_not_used": Condition(
+        begins="a host or node cannot use RDMA",
+        meanwhile="its blocks go over TCP",
+        remedy="run `kvlane doctor --target` there, or forbid TCP in device.transports",
+    ),
+    "udp_buffer_small": Condition(
+        begins="a session uses the emulated NIC, and Linux limits its socket's buffer",
+        meanwhile="throughput falls with the round trip",
+        remedy="raise net.core.rmem_max to 4 MiB and restart, or use `kvlane agent`",
+    ),
+    "switch_gone": Condition(
+        begins="the live switch has ended",
+        meanwhile="all frames are lost",
+        remedy="start `kvlane fabric switch`, and restart the agent and its hosts",
+    ),
+    "clock_jumped": Condition(
+        begins="the wall clock jumps by 2 s; it ends 30 s later",
+        meanwhile="commands are unaffected; certificates may seem invalid",
+        remedy="check the time service, because certificates and audit records depend on it",
+    ),
+    "certificate_expires": Condition(
+        begins="the certificate or one of its issuers has less than 30 days and a quarter of "
+        "its life left",
+        meanwhile="after its end, no new host or node connects",
+        remedy="renew it, because no new host or node connects after its end",
+    ),
+    "certificate_refused": Condition(
+        begins="replaced TLS files are unusable",
+        meanwhile="the former ones stay in use",
+        remedy="the former certificate stays in use until the files work",
+    ),
+    "reload_refused": Condition(
+        begins="a reload fails",
+        meanwhile="the former settings stay",
+        remedy="the former settings stay in force until a reload succeeds",
+    ),
+    "member_away": Condition(
+        begins="a node is dead, or has stopped with blocks on its SSDs",
+        meanwhile="deletions are noted for it, and not confirmed if it may still run",
+        remedy="otherwise start the node, or see its status if it runs",
+    ),
+    "blocks_withheld": Condition(
+        begins="the node may have missed deletions",
+        meanwhile="it is fenced, and refuses sessions",
+        remedy="start or forget any nodes that it waits for; else `kvlane cluster keep` "
+        "serves the blocks, even deleted and overwritten ones, and `kvlane cluster "
+        "drop` deletes them all",
+    ),
+    "copies_missing": Condition(
+        begins="too few nodes keep replicas, a repair has left some lacking, or a new node "
+        "awaits their number from etcd",
+        meanwhile="stores are `NOT_PERSISTENT`, or a further loss costs blocks",
+        remedy="if this lasts, end the other conditions first; then start or add nodes with "
+        "files and room, delete blocks, or lower cluster.shared.copies",
+    ),
+    "keys_missing": Condition(
+        begins="a STORE or a scrub finds that keys of stored blocks are gone, or a node "
+        "lacks the key of a replica",
+        meanwhile="its sessions and new blocks are refused, or the replica is",
+        remedy="restore the key directory, or run `kvlane keys destroy TENANT --config FILE`",
+    ),
+    "tables_missing": Condition(
+        begins="a block needs tables that the agent lacks, or a file of them is damaged",
+        meanwhile="these blocks miss, and stay",
+        remedy="put a sound file into offload.tables_directory or restore a backup, and "
+        "remove a damaged one",
+    ),
+    "keys_refused": Condition(
+        begins="a session's data key cannot be opened; it ends with the next one that can, "
+        "or after 5 minutes. Or a scrub finds a key file and its mirror damaged",
+        meanwhile="sessions that encrypt are refused",
+        remedy="give this agent the present master key, check the key service, or replace a "
+        "damaged key file by its saved copy",
+    ),
+    "isolation_changed": Condition(
+        begins="an agent with stored blocks starts, and `security.policy_file` or a tenant's "
+        "`stored_bytes` was turned on or off",
+        meanwhile="the former blocks of these tenants are misses, also held and persistent ones",
+        remedy="restart with the former settings to find them again, or accept that and restart",
+    ),
+    "tenant_unmatched": Condition(
+        begins="a session has opened, and an entry for a tenant has matched none since the start",
+        meanwhile="the entry's pipeline, share or quota applies to nothing",
+        remedy="unless its hosts are yet to come, write an engine's tenant or a namespace's "
+        "whole name, without a star",
+    ),
+    "cluster_unreachable": Condition(
+        begins="a node is alone, and reaches no seed or lost node for 10 s; or a new node "
+        "lacks a seed",
+        meanwhile="it serves only its own blocks; the new node refuses deletions, persistent "
+        "STOREs, commits and NVMe Stores",
+        remedy="start a seed, or check cluster.seeds and the network",
+    ),
+    "cluster_refused": Condition(
+        begins="nodes refuse each other for 4 s, because their key files, names or TLS differ",
+        meanwhile="they share no blocks",
+        remedy="give all nodes the same cluster.key_file, cluster.name and TLS authority",
+    ),
+    "cluster_address_shared": Condition(
+        begins="another agent advertises this node's address",
+        meanwhile="at most one of them is a node",
+        remedy="give each node its own address in cluster.advertise",
+    ),
+    "cluster_port_blocked": Condition(
+        begins="for 8 s, only some of gossip (UDP), TCP and the data path reach a node, or "
+        "only others reach it",
+        meanwhile="that node flaps, or its blocks are misses and its conversations are "
+        "refused here",
+        remedy="check firewalls, cluster.advertise and both ends' NIC settings",
+    ),
+    "cluster_clock_refused": Condition(
+        begins="another node's wall clock differs by more than 60 s",
+        meanwhile="the two refuse each other, as in a partition",
+        remedy="check the time service on both nodes",
+    ),
+    "cluster_settings_differ": Condition(
+        begins="a node's `cluster.shared` differs for 4 s",
+        meanwhile="some blocks may be misses",
+        remedy="give all nodes the same values",
+    ),
+    "cluster_settings_stale": Condition(
+        begins="the key file or etcd's document is invalid, or the key of `key_epoch` is missing",
+        meanwhile="the last keys and settings stay",
+        remedy="correct the key file, or the document in etcd",
+    ),
+    "etcd_failed": Condition(
+        begins="for 8 s, no server of etcd answers and accepts the agent",
+        meanwhile="the last settings stay; commits and conditional NVMe Stores are refused",
+        remedy="the last shared settings stay in force, and commits and conditional NVMe "
+        "Stores are refused; check etcd and cluster.etcd",
+    ),
+    "etcd_full": Condition(
+        begins="etcd has refused a commit, because it has reached its quota",
+        meanwhile="no conversation commits",
+        remedy="run `etcdctl compact` with the revision of `etcdctl endpoint status -w "
+        "json`, then `etcdctl defrag` and `etcdctl alarm disarm`, and start etcd with "
+        "--auto-compaction-retention=10m",
+    ),
+    "backup_failed": Condition(
+        begins="the last backup or verification has failed, or the target is out of reach",
+        meanwhile="older backups stay",
+        remedy="`kvlane backup create` and `kvlane backup verify` give the remedy",
+    ),
+    "backup_age_unknown": Condition(
+        begins="the ID of this agent's newest backup lies in the future",
+        meanwhile="a scheduled backup is due, and ends the condition",
+        remedy="check the clock, and run `kvlane backup create`",
+    ),
+    "restore_incomplete": Condition(
+        begins="`backup.restore_from` has met damage, lacked data keys, reported "
+        "`outdated_values` or `skipped_conversations`, or found no backup under this "
+        "`{host}`",
+        meanwhile="the agent serves all that was sound",
+        remedy="`kvlane backup restore` gives the remedy; or accept the loss and restart the agent",
+    ),
+    "conversations_lost": Condition(
+        begins="`conversations.db` is missing, empty or older than its last acknowledged "
+        "change; a whole restore ends it",
+        meanwhile="conversations are absent or outdated, and the last backup is spared",
+        remedy="restore the backup that `kvlane backup list` marks as spared, or accept the "
+        "loss and restart the agent after its next commit",
+    ),
+    "conversations_damaged": Condition(
+        begins="a read or a scrub finds damage in `conversations.db` that no mirror repairs",
+        meanwhile="calls that need the damaged page fail, and so do backups",
+        remedy="check the device. A repair gives up all commits since the last backup, so "
+        "let hosts read what they need first; then stop the agent, move "
+        "conversations.db out of all directories, start it, and restore that backup",
+    ),
+    "conversations_unverified": Condition(
+        begins="`conversations.db-sums` is lost, no mirror confirms the pages, and you have "
+        "accepted them; the next start ends it",
+        meanwhile="all is served, and the last backup is spared",
+        remedy="a restart ends this condition. If you distrust the device, stop the agent, "
+        "move conversations.db out of all directories, start it, and restore the last "
+        "backup",
+    ),
+    "conversations_failed": Condition(
+        begins="the catalogue of conversations cannot be written",
+        meanwhile="nothing expires or is collected",
+        remedy="nothing expires meanwhile; check the disk and its room",
+    ),
+    "conversation_forked": Condition(
+        begins="a partition, or two nodes that have failed, have forked a conversation",
+        meanwhile="both sides stay",
+        remedy="compare both sides, since either may have the commits that you need. Fork "
+        "the one with ~fork- in its name if you want to keep it, and then drop it",
+    ),
+}
