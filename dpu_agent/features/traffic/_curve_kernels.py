@@ -13,7 +13,8 @@ from kvlane.jit import kernel
 
 FINGERPRINT, ROOM = range(2)
 """The columns of the log. A room is 0 in a gap, and negative for a block that was not admitted."""
-CAPACITY, USED, OLDEST = range(3)
+CACHE_COLUMNS = 4
+CAPACITY, USED, KEYS, OLDEST = range(CACHE_COLUMNS)
 """The columns of a cache."""
 FACTORS = (0.5, 1, 2, 8)
 """The capacity of each cache, as a multiple of the agent's."""
@@ -52,6 +53,7 @@ def _remove(caches: Any, log: Any, row: int) -> None:
     for cache in range(len(caches)):
         if row >= caches[cache, OLDEST]:
             caches[cache, USED] -= abs(log[row, ROOM])
+            caches[cache, KEYS] -= log[row, ROOM] != 0
     log[row, ROOM] = 0
 
 
@@ -61,8 +63,10 @@ def _append(caches: Any, log: Any, row: int, fingerprint: int, room: int) -> Non
     log[row, ROOM] = room
     for cache in range(len(caches)):
         caches[cache, USED] += abs(room)
+        caches[cache, KEYS] += room != 0
         while caches[cache, USED] > caches[cache, CAPACITY]:
             caches[cache, USED] -= abs(log[caches[cache, OLDEST], ROOM])
+            caches[cache, KEYS] -= log[caches[cache, OLDEST], ROOM] != 0
             caches[cache, OLDEST] += 1
 
 

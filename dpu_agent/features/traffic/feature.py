@@ -22,8 +22,8 @@ from kvlane.capsule import KeyArray
 from kvlane.limits import KEY_BYTES
 
 _BUSY_S, _IDLE_S = 0.02, 0.1
-_BUSY_FILL, _CROWDED_FILL = 0.02, 0.25
-_BUSY_THRESHOLD = RANKS // 16
+_BUSY_FILL, _CROWDED_FILL = 0.25, 0.5
+_BUSY_THRESHOLD = RANKS // 128
 """A small, quiet agent follows all its keys. A busy one thins them out, down to this part."""
 _MOST_BATCHES = 4096
 

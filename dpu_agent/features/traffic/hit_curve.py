@@ -26,6 +26,8 @@ from kvlane.report.hit_curve import UNBOUNDED
 
 _LOG_ROWS = 2 * MAX_SAMPLED_KEYS
 _LEAST_THRESHOLD = RANKS >> 20
+_MOST_CACHED_KEYS = 4096
+"""The sampled keys within the agent's capacity. More would cost time, and gain under a point."""
 _OWN = FACTORS.index(1)
 _CAUSES = {
     "never_seen": kernels.NEVER_SEEN,
@@ -62,7 +64,7 @@ class HitCurve:
         self._log = np.zeros((_LOG_ROWS, 2), np.int64)
         self._index = np.zeros(2 * _LOG_ROWS, np.int32)
         self._end = 1
-        self._caches = np.zeros((len(FACTORS), 3), np.int64)
+        self._caches = np.zeros((len(FACTORS), kernels.CACHE_COLUMNS), np.int64)
         self._capacity_bytes = shape.capacity_bytes
         self._sampled = np.zeros((2, kernels.COUNTS), np.int64)
         self._weighted = np.zeros_like(self._sampled)
@@ -83,6 +85,8 @@ class HitCurve:
             if self._end + len(piece) > _LOG_ROWS:
                 self.thin_out(self.threshold)
             self._apply(piece[piece[:, 1] % RANKS < self.threshold], usual_bytes)
+            if self._caches[_OWN, kernels.KEYS] > _MOST_CACHED_KEYS:
+                self.thin_out(max(self.threshold // 2, _LEAST_THRESHOLD))
 
     def _apply(self, events: Words, usual_bytes: int) -> None:
         weight = RANKS // self.threshold
@@ -99,8 +103,7 @@ class HitCurve:
         Too many keys halve the sample, as long as it has enough blocks for the agent's capacity.
         Then the oldest are forgotten, which lie beyond 32 times that capacity.
         """
-        cached = self._log[self._caches[_OWN, kernels.OLDEST] : self._end, kernels.ROOM]
-        may_halve = np.count_nonzero(cached) > MAX_SAMPLED_KEYS // 32
+        may_halve = self._caches[_OWN, kernels.KEYS] > MAX_SAMPLED_KEYS // 32
         rows = self._log[: self._end]
         rows = rows[rows[:, kernels.ROOM] != 0]
         ranks = rows[:, kernels.FINGERPRINT] % RANKS

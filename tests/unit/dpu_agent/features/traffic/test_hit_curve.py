@@ -80,6 +80,14 @@ def test_endless_new_keys_leave_the_capacity_enough_sampled_blocks(monkeypatch):
     assert (rates["unbounded"], misses["never_seen"]) == (0, 1)
 
 
+def test_the_sample_of_a_large_cache_stays_small():
+    names = fingerprints_of(random_keys(100_000))
+    curve = new_curve()
+    for first in range(0, len(names), 1000):
+        curve.follow(events_of(names[first : first + 1000], Event.STORED, 0), 1 << 40, BLOCK_BYTES)
+    assert 2000 < len(names) * curve.threshold / RANKS < 4200
+
+
 def test_few_lookups_give_no_prediction():
     assert predicted(new_curve(), skewed(999, 99), 10, np.ones(99, int)) == ({}, {})
 
