@@ -22,6 +22,7 @@ up under load."""
 _STOP_POLL_S = 0.1
 _LINGER_MS = 200
 """The time that the last batches get to leave at a stop."""
+_END_WITHIN_S = 10.0
 _log = logging.getLogger(__name__)
 
 
@@ -54,7 +55,10 @@ class EventPublisher:
         """Publish that all blocks are gone, and stop the thread."""
         self._ended.set()
         self.thread.join()
-        self._context.destroy(linger=_LINGER_MS)
+        # libzmq can hang here whatever the linger, which must not hold up a stop.
+        ending = threading.Thread(target=self._context.destroy, args=(_LINGER_MS,), daemon=True)
+        ending.start()
+        ending.join(_END_WITHIN_S)
 
     def _publish_until_ended(self) -> None:
         if self._has_begun:  # the failure may have lost changes
@@ -105,6 +109,7 @@ def _bound(
     context: zmq.Context[zmq.Socket[bytes]], kind: int, endpoint: str, name: str
 ) -> zmq.Socket[bytes]:
     bound = context.socket(kind)
+    bound.linger = _LINGER_MS  # connections inherit the value of the time of the bind
     try:
         bound.bind(endpoint)
     except zmq.ZMQError as error:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -57,6 +58,20 @@ def test_who_comes_late_is_right_at_once_and_stays_so(config: EventsConfig, rig:
             for reader in (early, late):
                 follow(reader, lambda blocks=reader.blocks: blocks.match(NAMES[1:]) == 5)
                 assert NAMES[0] not in reader.blocks
+
+
+def test_a_hanging_zmq_does_not_hold_up_the_stop(config, monkeypatch) -> None:
+    released = threading.Event()
+    term = zmq.Context.term
+    monkeypatch.setattr(zmq.Context, "term", lambda context: released.wait() and term(context))
+    monkeypatch.setattr("dpu_agent.telemetry.events.publisher._END_WITHIN_S", 0)
+    publisher = EventPublisher(config, Rig().teller)
+    try:
+        publisher.close()
+        assert not publisher._context.closed
+    finally:
+        released.set()
+    wait_until(lambda: publisher._context.closed)
 
 
 async def test_changes_that_a_failure_has_lost_follow_the_restart(config, monkeypatch) -> None:
