@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from kvlane_tools.command_line.main import SUBCOMMANDS
 from tests.support import tidy
 from tests.support.repository import (
     ROOT,
@@ -81,6 +82,7 @@ def test_every_test_file_asserts_something() -> None:
 @pytest.mark.slow
 def test_no_module_is_dead() -> None:
     used = tidy.named_modules((ROOT / "pyproject.toml").read_text())
+    used |= {f"kvlane_tools.command_line.{name.replace('-', '_')}" for name in SUBCOMMANDS}
     for path in [*python_files(), ROOT / "scripts/wheel"]:
         is_package = path.name == "__init__.py"
         used |= tidy.imported_modules(tree_of(path), module_name(path), is_package=is_package)

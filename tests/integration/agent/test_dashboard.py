@@ -16,6 +16,7 @@ from tests.support.blocks import random_keys
 from tests.support.browser import count_colours, screenshot
 from tests.support.cluster.clusters import cluster_of
 from tests.support.html_page import PageReader
+from tests.support.waiting import wait_until
 
 METRICS = "--metrics=127.0.0.1:0"
 BROWSER = "text/html,application/xhtml+xml,application/xml;q=0.9,*/*;q=0.8"
@@ -41,6 +42,7 @@ def busy():
         replay(agent, "--requests=200")
         namespace = Namespace(name=MARKUP, model="a secret model")
         with host_driver.connect_sync(agent.control, namespace=namespace) as agent.dpu:
+            wait_until(lambda: agent.dpu.stats().conditions)
             yield agent
 
 

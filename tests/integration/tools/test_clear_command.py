@@ -96,7 +96,7 @@ def test_only_an_administrator_clears_and_is_audited(tmp_path):
         words = "clear", agent.control, "--yes", "--tenant=ann"
         refused = kvlane(*words, f"--tls-directory={tmp_path}/ann", exit_code=2)
         assert "administer" in refused.stderr
-        kvlane(*words, f"--tls-directory={tmp_path}/root")
+        kvlane(*words, "--tls-directory", tmp_path / "root")
         assert (ann.get(keys[0]), bob.get(keys[0])) == (None, b"block")
         agent.await_record(identity=f"{HOST}root", target="clear ann", outcome="ok")
 

@@ -12,12 +12,15 @@ from tests.support.repository import run_python
 
 COMPILER = {"numba", "llvmlite"}
 WITH_KERNELS = {"agent", "bench", "codec", "compile", "emulate", "fabric", "plan", "replay", "run"}
+WITH_TRAFFIC = {"record"}
+"""It fails without lookups, so a test of its own checks it."""
 WITH_NIC_CHECKS = {"config", "doctor", "support-bundle"}
 """They load the NIC's backend, to check its options or to test it."""
 USES = {
     "audit": "keygen audit.key",
     "backup": "create --config agent.yaml",
     "certs": "certs --agent 127.0.0.1",
+    "clear": "--yes --config agent.yaml",
     "cluster": "status --config agent.yaml",
     "conversations": "list --config agent.yaml",
     "keys": "init --key-directory keys --master-key-file master.key",
@@ -28,10 +31,10 @@ USES = {
 }
 
 
-def imported_by(words, folder):
+def imported_by(words, folder, exit_code=0):
     program = ["-X", "importtime", "-m", "host_driver.cli.main", *words.split()]
     done = run_python(program, cwd=folder)
-    assert done.returncode == 0, done.stderr[-1000:]
+    assert done.returncode == exit_code, done.stderr[-1000:]
     modules = {line.rpartition("|")[2].strip() for line in done.stderr.splitlines()}
     assert "click" in modules
     return modules
@@ -45,7 +48,7 @@ def agent(tmp_path_factory):
 
 
 def test_every_command_is_checked_or_exempt():
-    assert sorted([*USES, *WITH_KERNELS, *WITH_NIC_CHECKS]) == sorted(SUBCOMMANDS)
+    assert sorted([*USES, *WITH_KERNELS, *WITH_TRAFFIC, *WITH_NIC_CHECKS]) == sorted(SUBCOMMANDS)
 
 
 def test_the_help_imports_no_large_library(tmp_path):
@@ -64,3 +67,9 @@ def test_a_command_without_a_data_path_imports_no_compiler(command, agent, tmp_p
     (tmp_path / "agent.yaml").write_text(json.dumps(settings))
     (tmp_path / "config.json").write_text(json.dumps(LLAMA_8B))
     assert not imported_by(f"{command} {USES[command]}", tmp_path) & COMPILER
+
+
+@pytest.mark.slow
+def test_a_recording_imports_no_compiler(agent, tmp_path):
+    words = f"record trace.jsonl {agent.control} --duration-s 0.1"
+    assert not imported_by(words, tmp_path, exit_code=1) & COMPILER

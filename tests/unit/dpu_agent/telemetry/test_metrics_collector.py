@@ -71,14 +71,18 @@ def test_names_are_as_prometheus_wants_them() -> None:
 
 
 def test_every_metric_is_there_and_nothing_else() -> None:
+    labelled = {
+        name: {"a": 1} for name in ("tenant_held_bytes", "predicted_hit_ratio", "miss_cause_ratio")
+    }
     page = page_for(
         replace(
             BUSY,
             counters={name: 1 for group in CORE_COUNTERS for name in group.zeros()},
             features={
-                feature.COUNTERS: {**feature.COUNTERS.zeros(), "tenant_held_bytes": {"a": 1}}
-                for feature in FEATURES
+                feature.COUNTERS: {**feature.COUNTERS.zeros(), **labelled} for feature in FEATURES
             },
+            block_tokens={0: 16},
+            transports={("a tenant", "tcp"): 1},
             data=replace(BUSY.data, busy_ns=[1]),
             evicted_ages=[(1, 2.0)],
             certificate_expires=datetime.fromtimestamp(9, timezone.utc),

@@ -83,7 +83,7 @@ def test_a_writable_buffer_is_written_in_place(buffer: Any) -> None:
         ("text", r"into\[1\] is a str"),
         (b"", r"into\[1\]"),
         (np.zeros(0, np.uint8), r"into\[1\] has 0 bytes"),
-        (Tensor(TypeError("no bfloat16")), r"into\[1\].*no bfloat16.*view\(torch.uint8\)"),
+        (Tensor(TypeError("on a GPU")), r"into\[1\].*on a GPU.*tensor on the CPU"),
     ],
 )
 def test_an_unusable_buffer_is_named(item: Any, text: str) -> None:
