@@ -8,7 +8,7 @@ control:
   listen: "127.0.0.1:50057"
 
 device:
-  # Empty lets each host take the best transport that works; see docs/network.md.
+  # Empty lets each host take the best transport that works; see docs/concepts.md.
   transports: []
   # A folder through which other users and containers get shared memory. The agent trusts whoever
   # can write to it.
@@ -55,8 +55,8 @@ data:
   spin_us: 50
 
 metrics:
-  # The host:port for Prometheus; empty is off. There is no authentication: keep it on
-  # loopback, or on a trusted network. grafana/kvlane.json is a dashboard.
+  # The host:port for Prometheus and the dashboard; empty is off. There is no authentication: keep
+  # it on loopback, or on a trusted network.
   listen: ""
 
 events:

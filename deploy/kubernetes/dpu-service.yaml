@@ -15,7 +15,7 @@ spec:
     source:
       repoURL: https://charts.example.com
       chart: kvlane
-      version: 0.2.0
+      version: 0.3.0
     values:
       image:
         repository: localhost/kvlane

@@ -1,4 +1,4 @@
-# A static pod for the kubelet on a BlueField: copy it to /etc/kubelet.d/. docs/bluefield.md has the
+# A static pod for the kubelet on a BlueField: copy it to /etc/kubelet.d/. docs/deploy.md has the
 # steps before that.
 apiVersion: v1
 kind: Pod
@@ -10,7 +10,7 @@ spec:
   securityContext: {runAsNonRoot: true, runAsUser: 4791, runAsGroup: 4791}
   containers:
     - name: agent
-      image: localhost/kvlane:0.2.0
+      image: localhost/kvlane:0.3.0
       imagePullPolicy: IfNotPresent
       # The agent gets IPC_LOCK, which lifts the memlock limit that the pod inherits.
       command: [setpriv-ipc-lock, --inh-caps=+ipc_lock, --ambient-caps=+ipc_lock, kvlane]

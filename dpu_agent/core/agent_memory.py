@@ -54,7 +54,7 @@ MEMBER_LANES = 2
 _CPUS_A_LANE = 2
 LOCK_REMEDY = (
     "raise it (ulimit -l unlimited, LimitMEMLOCK=infinity), or in a pod add the capability "
-    "IPC_LOCK as deploy/README.md shows"
+    "IPC_LOCK as docs/deploy.md shows"
 )
 _log = logging.getLogger(__name__)
 

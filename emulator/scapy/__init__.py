@@ -1,4 +1,4 @@
-"""Scapy layers for RoCEv2 and for capsules; docs/testing.md has examples.
+"""Scapy layers for RoCEv2 and for capsules; docs/reference/fixtures.md has examples.
 
 Scapy is under the GPL. It is optional, and no other module of kvlane imports this package.
 """

@@ -53,8 +53,8 @@ def test_what_is_pinned_is_a_release_that_kvlane_names_as_tested(script: ModuleT
     pinned = script.releases(script.GROUPS["others"])
     for engine in (LMCACHE, SGLANG, TRANSFORMERS):
         assert pinned[engine.package] in engine.tested
-        page = (ROOT / "docs/reference/engines.md").read_text()
-        assert f"Tested with {engine.title} {' and '.join(engine.tested)}" in page
+        page = (ROOT / "docs/supported.md").read_text()
+        assert f"| {engine.title} {' and '.join(engine.tested)}" in page
 
 
 def test_cases_are_counted_and_failures_named(script: ModuleType, tmp_path: Path) -> None:

@@ -32,7 +32,7 @@ def test_the_image_fails_to_build_without_kernels_in_the_package() -> None:
 def test_podman_is_told_to_keep_the_health_check() -> None:
     place_of("HEALTHCHECK", "kvlane")
     builds = re.findall(
-        r"podman build .*Containerfile .*", TEXT + (ROOT / "deploy/README.md").read_text()
+        r"podman build .*Containerfile .*", TEXT + (ROOT / "docs/deploy.md").read_text()
     )
     assert len(builds) == 2
     assert all("--format docker" in build for build in builds)

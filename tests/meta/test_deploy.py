@@ -21,6 +21,7 @@ from kvlane_tools.command_line.main import main
 from tests.support.repository import ROOT
 
 DEPLOY = ROOT / "deploy"
+MANUAL = (ROOT / "docs/deploy.md").read_text()
 UNIT = (DEPLOY / "kvlane-agent.service").read_text()
 CONTAINERFILE = (DEPLOY / "Containerfile").read_text()
 
@@ -83,8 +84,7 @@ def test_ports_are_those_of_the_contract() -> None:
     config = agent_config()
     assert config.control.listen.endswith(f":{DEFAULT_CONTROL_PORT}")
     assert image_words("EXPOSE") == [f"{DEFAULT_CONTROL_PORT}/tcp"]
-    prose = (DEPLOY / "README.md").read_text()
-    assert f"TCP {DEFAULT_CONTROL_PORT}" in prose
+    assert f"TCP {DEFAULT_CONTROL_PORT}" in MANUAL
 
 
 def test_no_file_takes_the_port_of_rdma_cards() -> None:
@@ -95,7 +95,7 @@ def test_no_file_takes_the_port_of_rdma_cards() -> None:
 
 
 def test_the_printed_container_listens_at_its_published_port() -> None:
-    for text in (CONTAINERFILE, (DEPLOY / "README.md").read_text()):
+    for text in (CONTAINERFILE, MANUAL):
         ((port, command),) = re.findall(r"podman run .* -p \d+:(\d+) (.*)", text)
         check_command(command.split())
         assert command.endswith(f"--listen 0.0.0.0:{port}")
@@ -140,7 +140,7 @@ def test_unit_waits_for_a_start_and_gives_a_stop_its_time() -> None:
 def test_unit_gives_the_agent_folders_that_stay() -> None:
     folders = [f"/var/lib/{name}" for name in unit_value("StateDirectory").split()]
     assert unit_value("ProtectSystem") == "strict", "all others are read-only"
-    for text in ((DEPLOY / "README.md").read_text(), (DEPLOY / "agent.yaml").read_text()):
+    for text in (MANUAL, (DEPLOY / "agent.yaml").read_text()):
         assert set(re.findall(r"/var/lib/[\w/]+\w", text)) == set(folders[1:])
 
 
@@ -149,7 +149,7 @@ def test_the_drop_in_for_devices_of_their_own_names_one_folder_for_one_user() ->
     (folder,) = re.findall(r"^ReadWritePaths=(.*)$", drop_in, re.M)
     assert f"\nRequiresMountsFor={folder}\n" in drop_in
     assert f"-o {unit_value('User')} -g {unit_value('User')} {folder}\n" in drop_in
-    assert folder in (DEPLOY / "README.md").read_text()
+    assert folder in MANUAL
 
 
 def test_image_does_not_run_as_root() -> None:
@@ -173,7 +173,7 @@ def test_control_commands(words: list[str]) -> None:
 def test_the_files_for_dpf_have_what_its_named_release_demands() -> None:
     text = (DEPLOY / "kubernetes/dpu-service.yaml").read_text()
     (release,) = re.findall(r"DPF \d+\.\d+", text)
-    assert f"**NVIDIA {release}**" in (ROOT / "docs/bluefield.md").read_text()
+    assert f"**NVIDIA {release}**" in (ROOT / "docs/reference/deployment.md").read_text()
     spec = yaml.safe_load(text)["spec"]
     is_privileged = spec["helmChart"]["values"]["securityContext"].get("privileged", False)
     assert spec["security"] == {"privileged": is_privileged}

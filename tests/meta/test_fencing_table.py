@@ -7,7 +7,7 @@ import pytest
 from kvlane.cluster.fencing import REASONS, TRANSITIONS, Event, Reason, Standing
 from tests.support.repository import ROOT
 
-_MANUAL = (ROOT / "docs/cluster.md").read_text()
+_MANUAL = (ROOT / "docs/recovery.md").read_text()
 TABLE = _MANUAL.partition("| it is fenced because it | do this |\n| --- | --- |\n")[2]
 TABLE = TABLE.partition("\n\n")[0]
 

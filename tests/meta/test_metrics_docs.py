@@ -67,7 +67,8 @@ def dashboard_queries() -> Iterator[tuple[str, str]]:
 
 
 def documented_queries() -> list[str]:
-    return re.findall(r"^```promql\n(.*?)^```$", TEXT, re.M | re.S)
+    text = TEXT + (ROOT / "docs/reference/counters.md").read_text()
+    return re.findall(r"^```promql\n(.*?)^```$", text, re.M | re.S)
 
 
 @pytest.mark.parametrize("page", ["monitoring.md", "reference/metrics.md", "reference/counters.md"])
@@ -82,7 +83,8 @@ def test_every_metric_is_documented() -> None:
 
 
 def test_the_settings_in_it_are_settings() -> None:
-    blocks = re.findall(r"^```yaml\n(.*?)^```$", TEXT, re.M | re.S)
+    text = TEXT + (ROOT / "docs/reference/kv-events.md").read_text()
+    blocks = re.findall(r"^```yaml\n(.*?)^```$", text, re.M | re.S)
     agent, prometheus, events = (yaml.safe_load(block) for block in blocks)
     assert load_mapping(AgentConfig, events).events.replay_endpoint
     listen = load_mapping(AgentConfig, agent).metrics.listen

@@ -7,6 +7,7 @@ import re
 import pytest
 
 from dpu_agent.cache.policy.registry import POLICIES
+from dpu_agent.core.block_memory import SLOT_BYTES
 from kvlane.jit import JIT_ENABLED
 from kvlane.trace import read_trace
 from kvlane_tools.planning.accesses import flatten
@@ -27,6 +28,11 @@ def first_cells(text: str) -> list[str]:
 def test_every_policy_is_explained() -> None:
     assert sorted(first_cells(LIST)) == sorted(POLICIES)
     assert sorted(first_cells(RATES)) == sorted([*POLICIES, BELADY])
+
+
+def test_the_bytes_of_a_slot_are_those_of_the_code() -> None:
+    stated = re.findall(r"^\| `(\w+)` \|.*\| (\d+)[^|]*\|$", LIST, re.M)
+    assert {policy: int(nbytes) for policy, nbytes in stated} == SLOT_BYTES
 
 
 @pytest.mark.skipif(not JIT_ENABLED, reason="17 million accesses take the interpreter hours")

@@ -1,4 +1,4 @@
-"""The root that the guest boots from: Debian with systemd, and kvlane as deploy/README.md says.
+"""The root that the guest boots from: Debian with systemd, and kvlane as docs/deploy.md says.
 
 The guest installs the platform wheel, because its emulated processor would compile for an hour.
 """
@@ -97,7 +97,7 @@ def _new_wheel(work: Path) -> Path:
 
 
 def _install_kvlane(cache: Path, wheel: Path, root: Path) -> None:
-    """As deploy/README.md does it, with packages that this machine has fetched."""
+    """As docs/deploy.md does it, with packages that this machine has fetched."""
     packages = cache / "packages"
     (packages / wheel.name).unlink(missing_ok=True)  # pip would read the older wheel's needs
     choice = ["--only-binary=:all:", f"--python-version={PYTHON_VERSION}", f"--dest={packages}"]

@@ -1,1 +1,1 @@
-"""KV events: the agent tells routers which blocks it has. See docs/monitoring.md."""
+"""KV events: the agent tells routers which blocks it has. See docs/reference/kv-events.md."""

@@ -318,7 +318,7 @@ class TieredEngine(SimulatedEngine):
     """With vLLM's offloading, and a real agent as its secondary tier, set up as in the manual."""
 
     def __init__(self, model, rng, kinds, target, **settings) -> None:
-        (command,) = printed("docs/engines.md", "KvlaneTier")
+        (command,) = printed("docs/reference/engines.md", "KvlaneTier")
         transfer = json.loads(command[-1])
         transfer["kv_connector_extra_config"]["cpu_bytes_to_use"] = 1 << 20
         transfer["kv_connector_extra_config"]["secondary_tiers"][0].update(settings, target=target)

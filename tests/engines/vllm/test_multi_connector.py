@@ -153,7 +153,7 @@ def test_statistics_reach_the_scheduler_and_the_front_end(beside):
 @pytest.fixture
 def with_nixl(model, order, monkeypatch):
     """The manual's recipe, with the scheduler's half of NIXL."""
-    (command,) = printed("docs/engines.md", "MultiConnector")
+    (command,) = printed("docs/reference/engines.md", "MultiConnector")
     transfer = json.loads(command[-1])
     extra = transfer["kv_connector_extra_config"]
     extra["connectors"] = extra["connectors"][order]

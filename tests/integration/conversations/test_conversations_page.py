@@ -1,4 +1,4 @@
-"""The first program of docs/conversations.md, and its commands, run as printed."""
+"""The manual's program for conversations, and its commands, run as printed."""
 
 import shlex
 
@@ -6,18 +6,17 @@ import pytest
 
 from tests.support.agent_process import AgentProcess
 from tests.support.conversations.chats import command
+from tests.support.documents import section
 from tests.support.repository import ROOT, run_python
 
-PAGE = (ROOT / "docs/conversations.md").read_text()
+PAGE = section((ROOT / "docs/python-api.md").read_text(), "Conversations")
 
 
 @pytest.mark.slow
 def test_the_program_and_the_commands_run(tmp_path):
     with AgentProcess() as agent:
         program = PAGE.split("```python\n")[1].split("```")[0]
-        done = run_python(["-c", program.replace("127.0.0.1:50057", agent.control)], cwd=tmp_path)
+        done = run_python(["-c", program.replace("emulated:", agent.control)], cwd=tmp_path)
         assert done.returncode == 0, done.stderr
-        for line in (
-            PAGE.partition("## By name")[2].split("```sh\n")[1].split("```")[0].splitlines()
-        ):
+        for line in PAGE.split("```sh\n")[1].split("```")[0].splitlines():
             assert "user-42" in command(agent, *shlex.split(line, comments=True)[2:])

@@ -1,4 +1,4 @@
-"""The examples of docs/python-api.md run as printed, and its tables match the code."""
+"""The examples of docs/python-api.md run as printed, and the reference has all exported names."""
 
 from __future__ import annotations
 
@@ -17,7 +17,9 @@ EXAMPLES = re.findall(r"^```python\n(.*?)^```$", PAGE, re.M | re.S)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("example", EXAMPLES, ids=["blocking", "registered", "asyncio", "fallback"])
+@pytest.mark.parametrize(
+    "example", EXAMPLES, ids=["blocking", "registered", "asyncio", "fallback", "chat", "jobs"]
+)
 def test_example_runs(example: str, tmp_path: Path) -> None:
     assert "assert" in example
     result = run_python(["-c", example], cwd=tmp_path)
@@ -25,9 +27,11 @@ def test_example_runs(example: str, tmp_path: Path) -> None:
 
 
 def test_every_exported_name_is_mentioned() -> None:
-    assert [name for name in host_driver.__all__ if not re.search(rf"\b{name}\b", PAGE)] == []
+    text = PAGE + (ROOT / "docs/reference/driver.md").read_text()
+    assert [name for name in host_driver.__all__ if not re.search(rf"\b{name}\b", text)] == []
 
 
 def test_every_driver_setting_has_a_row() -> None:
-    rows = re.findall(r"^\| `(\w+)` \|", section(PAGE, "Driver settings"), re.M)
+    table = section((ROOT / "docs/reference/settings.md").read_text(), "Driver settings")
+    rows = re.findall(r"^\| `(\w+)` \|", table, re.M)
     assert rows == [field.name for field in fields(host_driver.DriverConfig)]

@@ -1,6 +1,6 @@
-"""The README's first commands and the page Getting started work, and print what they show.
+"""The first commands of the README and the manual work, and print what they show.
 
-Only the port differs from the printed text. The installation is the subject of test_wheel.py.
+Only the ports differ from the printed text. The installation is the subject of test_wheel.py.
 """
 
 from __future__ import annotations
@@ -31,7 +31,8 @@ class Reader:
 
     def follow(self, text: str) -> int:
         """Return the number of lines of output that were compared."""
-        text = text.replace("127.0.0.1:50057", self.stack.enter_context(held_address()))
+        for address in "127.0.0.1:50057", "127.0.0.1:9464":
+            text = text.replace(address, self.stack.enter_context(held_address()))
         compared = 0
         for kind, block in re.findall(r"^```(\w*)\n(.*?)^```$", text, re.M | re.S):
             lines = block.splitlines()
@@ -81,12 +82,15 @@ class Reader:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("page", "heading"), [("README.md", "Install"), ("docs/getting-started.md", "")]
+    ("page", "heading"),
+    [
+        ("README.md", "Install"),
+        ("docs/quick-start.md", "Start an agent"),
+        ("docs/security.md", "Two teams on one agent"),
+    ],
 )
 def test_a_page_prints_what_it_shows(page: str, heading: str, tmp_path: Path) -> None:
-    text = (ROOT / page).read_text()
-    if heading:
-        text = section(text, heading)
+    text = section((ROOT / page).read_text(), heading)
     with ExitStack() as stack:
         assert Reader(tmp_path, stack).follow(text) > 0
 

@@ -1,4 +1,4 @@
-"""Tiers of blocks in plain Python, as docs/sizing.md tells of them; what the kernels must equal."""
+"""Tiers of blocks in plain Python, as docs/reference/sizing.md has them; the kernels' model."""
 
 from __future__ import annotations
 

@@ -123,7 +123,7 @@ def it_comes_back_after(signal_name: str) -> Callable[[], None]:
 
 
 def files_may_lie_on_a_device_of_their_own() -> None:
-    """As deploy/README.md says, with a file system in memory for the device."""
+    """As docs/deploy.md says, with a file system in memory for the device."""
     run("useradd", "--system", "kvlane")
     device = Path("/mnt/nvme0")
     device.mkdir()

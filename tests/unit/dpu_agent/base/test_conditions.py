@@ -113,6 +113,6 @@ def test_a_reload_that_lacks_memory_is_refused_and_the_next_one_works(lack: Exce
 
 
 def test_the_manual_lists_conditions_and_reloadable_settings() -> None:
-    for page, names in ("reference/conditions", REMEDIES), ("operating", RELOADABLE):
+    for page, names in ("reference/conditions", REMEDIES), ("reference/agent", RELOADABLE):
         text = (ROOT / "docs" / f"{page}.md").read_text()
         assert [name for name in names if f"`{name}`" not in text] == []
