@@ -84,6 +84,11 @@ class Conditions:
         texts = {name: f"{cause}; {REMEDIES[name]}" for name, cause in causes.items()}
         return {n: text.encode(errors="backslashreplace").decode() for n, text in texts.items()}
 
+    @property
+    def has_reading(self) -> bool:
+        """Whether the machine and the sources have been read at all."""
+        return self._offset_ns is not None
+
     def require_memory(self) -> None:
         """Raise ``CapacityError`` while a new session could get the agent killed."""
         if text := self.present.get("memory_short"):

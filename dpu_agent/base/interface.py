@@ -153,6 +153,8 @@ class AgentStats:
     """The names of the ``device_counters`` that are declared to count errors."""
     transports: Sequence[TransportUse] = ()
     hit_curve: HitCurve = field(default_factory=HitCurve)
+    starting: list[str] = field(default_factory=list)
+    """The parts whose start has not ended."""
 
 
 class AgentCore(Protocol):

@@ -31,6 +31,7 @@ def stats_message(stats: AgentStats, boot_id: bytes, device: str) -> control_pb2
         device_counters=stats.device_counters,
         device=device,
         conditions=stats.conditions,
+        is_starting=bool(stats.starting),
         members=stats.members,
         away_members=stats.away_members,
         conversations=stats.conversations,

@@ -453,6 +453,7 @@ class Agent:
             traffic=traffic_of(words.sum(axis=0)),
             commands=dict(commands),
             device_counters=dict(counters),
+            starting=[] if self.conditions.has_reading else ["conditions"],
             conditions=self.conditions.present,
             tenants=self._tenant_table.stats(self._stores, self._fairness),
             transports=self.transports.uses(),

@@ -89,6 +89,7 @@ class AgentReport:
     """The addresses that the condition ``member_away`` names."""
     hit_curve: Mapping[str, Any] = field(default_factory=dict)
     """The fields of the message ``HitCurve``; empty if the agent sends none."""
+    is_starting: bool = False
 
     @classmethod
     def of(
@@ -134,6 +135,7 @@ class AgentReport:
             trouble_counters=list(stats.trouble_counters),
             transports=[_fields_of(each) for each in stats.transports],
             hit_curve=_curve_fields(stats.hit_curve) if stats.HasField("hit_curve") else {},
+            is_starting=stats.is_starting,
         )
 
     @property

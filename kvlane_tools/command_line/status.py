@@ -39,14 +39,18 @@ def fetch_report(target: str, tls_directory: str) -> AgentReport:
 
 
 def await_report(target: str, tls_directory: str, timeout_s: int) -> AgentReport:
-    """Ask until the agent answers, and neither drains nor is fenced; or raise ``DeadlineError``."""
+    """Ask until the agent takes sessions and knows its conditions; or raise ``DeadlineError``."""
     end_s = time.monotonic() + timeout_s
     while True:
         try:
             report = fetch_report(target, tls_directory)
             if report.agent["draining"]:
-                lack = "it is draining; cancel the drain, or restart it"
-            elif not (lack := report.conditions.get("blocks_withheld", "")):
+                lack = "it is draining; run `kvlane cluster drain --cancel`, or restart it"
+            elif "blocks_withheld" in report.conditions:
+                lack = report.conditions["blocks_withheld"]
+            elif report.is_starting:
+                lack = "it is still starting; see its log, or raise --timeout-s"
+            else:
                 return report
         except (AgentUnreachableError, DeadlineError) as error:
             lack = str(error)
@@ -104,7 +108,7 @@ def screen(report: AgentReport, lines: int) -> list[Table | Text]:
 
 def overview(report: AgentReport) -> Iterator[tuple[str, str]]:
     """Yield the label and the text of each row."""
-    yield "state", _state(report.agent)
+    yield "state", _state(report)
     yield from (("condition", f"{name}: {text}") for name, text in report.conditions.items())
     if report.members:
         yield "cluster", _cluster(report.members)
@@ -210,8 +214,11 @@ def _listed(counters: Mapping[str, int]) -> str:
     return ", ".join(f"{name} {count:,}" for name, count in counters.items())
 
 
-def _state(agent: Mapping[str, Value]) -> str:
+def _state(report: AgentReport) -> str:
+    agent = report.agent
     state = "draining, takes no new sessions" if agent["draining"] else "serving"
+    if "blocks_withheld" in report.conditions:
+        state = "fenced, takes no sessions"
     sessions = number(agent, "sessions")
     noun = "session" if sessions == 1 else "sessions"
     return f"{state}; {sessions:,} {noun}; up {duration_text(number(agent, 'uptime_ms'))}"

@@ -125,6 +125,8 @@ class Cluster(Feature):
     async def add_to_status(self, stats: AgentStats) -> None:
         stats.members.update(self._member.count_members())
         stats.away_members.extend(self._member.named_away())
+        if not self._member.node.journal.is_current:
+            stats.starting.append("cluster")
 
     async def drain(self) -> None:
         limit_ms = self.drain_ms(self.parts.config())
