@@ -142,7 +142,7 @@ def restore(target: str, tls_directory: str, **arguments: Any) -> None:
     """Add a backup, by default the newest, to the running agent. This undoes later deletions.
 
     Blocks and conversations that the agent has stay as they are. It goes on if this command is
-    interrupted. It exits with 1 if NVMe keys stay without a value.
+    interrupted. It exits with 1 if conversations or NVMe values are left out.
     """
     if arguments["tenant"] == "":
         raise click.UsageError("--tenant is empty; name a tenant")

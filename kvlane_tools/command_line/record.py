@@ -76,8 +76,9 @@ class _Trace:
         if len(self.block_tokens) > 1:
             yield "The namespaces differ in their tokens per block; record one with --tenant."
         if self.requests and path != _STANDARD_OUTPUT:
-            sizes = f"16GiB,256GiB --block-bytes {self.progress.block_bytes}"
-            capacities = sizes if self.progress.block_bytes else "1000,16000"
+            capacities = ",".join(str(max(self.blocks // part, 1)) for part in (64, 16, 4))
+            if self.progress.block_bytes:
+                capacities += f" --block-bytes {self.progress.block_bytes}"
             yield f"Next: kvlane plan {shlex.quote(str(path))} --capacities {capacities}"
 
 
