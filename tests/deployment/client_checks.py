@@ -30,7 +30,7 @@ def test_pydpu_reads_the_inventory(address: str) -> None:
 def test_grpcurl_lists_and_describes_every_method(address: str) -> None:
     grpcurl = "grpcurl", "-plaintext", address
     services = tool(*grpcurl, "list").split()
-    assert len(services) == 12
+    assert len(services) == 13
     for service in services:
         for method in tool(*grpcurl, "list", service).split():
             assert "is a method" in tool(*grpcurl, "describe", method)
