@@ -7,6 +7,7 @@ import json
 import random
 from itertools import count
 from pathlib import Path
+from statistics import median
 
 import pytest
 
@@ -116,8 +117,12 @@ def endless_chats(requests: int) -> list[list[int]]:
 def test_a_full_agent_has_the_simulated_hits_writes_and_capacity() -> None:
     size = hits.HitsSize(BLOCK_BYTES, MEMORY_BLOCKS, ssd_blocks=768, engine_blocks=0)
     prompts = endless_chats(960)
-    (real,) = hits.run(prompts, ["lru"], size, lambda _text: None).rows
-    assert real.turnovers >= 3
+    # The race between writes and reclaiming moves each figure of a single run by about a point.
+    runs = [hits.run(prompts, ["lru"], size, lambda _text: None).rows[0] for _ in range(5)]
+    assert min(run.turnovers for run in runs) >= 3
+    hit_rate = median(run.hit_rate for run in runs)
+    written_over_stored = median(run.written_over_stored for run in runs)
+    readable_over_capacity = median(run.readable_over_capacity for run in runs)
 
     sizes = [f"dram={MEMORY_BLOCKS * BLOCK_BYTES}", f"nvme={size.ssd_blocks * BLOCK_BYTES}"]
     tiers = virtual_tiers(sizes, ["lru"], BLOCK_BYTES)
@@ -127,7 +132,7 @@ def test_a_full_agent_has_the_simulated_hits_writes_and_capacity() -> None:
     asked = whole.total("asked") - first_half.total("asked")
     found = whole.prefix_hits - first_half.prefix_hits
     written = whole.written_blocks(1) - first_half.written_blocks(1)
-    assert found / asked == pytest.approx(real.hit_rate, abs=0.02)
-    assert written / (asked - found) == pytest.approx(real.written_over_stored, rel=0.15)
+    assert found / asked == pytest.approx(hit_rate, abs=0.02)
+    assert written / (asked - found) == pytest.approx(written_over_stored, rel=0.15)
     usable_share = usable_blocks(tiers, 1) / size.ssd_blocks
-    assert usable_share == pytest.approx(real.readable_over_capacity, abs=0.03)
+    assert usable_share == pytest.approx(readable_over_capacity, abs=0.03)
