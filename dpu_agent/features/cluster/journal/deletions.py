@@ -37,8 +37,8 @@ _CAUSES = {
     Reason.OUTDATED: "it was away for longer than cluster.shared.deletions_kept_s, or for more "
     f"than {MAX_DELETIONS:,} deletions and NVMe Stores, was forgotten, has a clone of a disk that "
     f"served, or has lost its {NAME}",
-    Reason.FILES_REFUSE: "its files take no deletion, so repair them first (see `kvlane storage "
-    "status`)",
+    Reason.FILES_REFUSE: "its SSD tier takes no deletion, so repair it first (see `kvlane "
+    "storage status`)",
     Reason.SILENT_TWIN: "it waits for {twin}, which may serve from a copy of its files",
     Reason.UNHEARD: "it waits to hear from {unheard} which blocks were deleted meanwhile",
 }
