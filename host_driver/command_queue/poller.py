@@ -150,7 +150,9 @@ class Poller:
                 if self._inbox:
                     self._wake()
                     return Left.DECLINED
-                return self._queue.call_directly(job, opcode, count, rows, regions)
+                return without_interrupt(
+                    self._queue.call_directly, job, opcode, count, rows, regions
+                )
             finally:
                 self._in_direct_call = False
 
@@ -203,7 +205,7 @@ class Poller:
     def rouse_agent(self) -> None:
         """Wake a sleeping agent, unless operations are in flight already."""
         if self._turn_of is None and self._queue.idle:
-            self._queue.rouse_peer()
+            without_interrupt(self._queue.rouse_peer)
 
     def finish(self, operation: Operation[Any]) -> None:
         """Drive until an operation has ended that was submitted by ``attempt`` or ``post``."""
@@ -348,10 +350,9 @@ class Poller:
             spin_ns = 0 if is_ahead or self._queue.idle else self._spin_ns
             if stay_ns > STAY_LIMIT_NS and not self._queue.has_time_until(self._clock() + stay_ns):
                 stay_ns = STAY_LIMIT_NS
-            # Ctrl-C loses nothing here, because all state is in the records.
-            left = self._queue.run(
-                spin_ns, stay_ns, may_sleep=awaited is not None, wake_fd=self._wake_fd
-            )
+            # All state is in the records, but Ctrl-C could leave the device's lock held.
+            run = partial(self._queue.run, may_sleep=awaited is not None, wake_fd=self._wake_fd)
+            left = without_interrupt(run, spin_ns, stay_ns)
             self._guarded(self._settle)
         if left is Left.CANNOT_SLEEP:
             self._require_slept()

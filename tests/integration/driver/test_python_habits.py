@@ -13,6 +13,7 @@ import kvlane
 from host_driver import DriverConfig, FallbackConfig, Namespace
 from host_driver.command_queue.queue import CommandQueue
 from kvlane.errors import ConfigError
+from kvlane.verbs.device_lock import DeviceLock
 from tests.support.agent_process import AgentProcess
 from tests.support.blocks import random_keys
 
@@ -77,6 +78,29 @@ def test_ctrl_c_within_a_step_comes_after_it(agent, interruptible, monkeypatch, 
             for _ in range(1000):
                 dpu.store(keys, blocks)
         assert dpu.store(keys, blocks).ok.all()
+
+
+@pytest.mark.parametrize("count", [1, 2000], ids=["direct", "driven"])
+@pytest.mark.parametrize("step", ["_take_at_once", "__exit__"])
+def test_ctrl_c_leaves_the_device_unlocked(agent, interruptible, monkeypatch, step, count):
+    keys, original, locks = random_keys(count, seed=5), getattr(DeviceLock, step), []
+
+    def interrupted(lock, *arguments):
+        taken = step == "_take_at_once" and original(lock)
+        if threading.current_thread() is threading.main_thread():
+            monkeypatch.undo()
+            locks.append(lock)
+            signal.raise_signal(signal.SIGINT)
+        return taken if step == "_take_at_once" else original(lock, *arguments)
+
+    with host_driver.connect_sync(agent.control) as dpu:
+        dpu.exist(keys)
+        monkeypatch.setattr(DeviceLock, step, interrupted)
+        with pytest.raises(KeyboardInterrupt):  # noqa: PT012 - the poller's thread may take a step
+            for _ in range(1000):
+                dpu.exist(keys)
+        assert not locks[0].is_held_here()
+        assert not dpu.exist(keys).any()
 
 
 @pytest.mark.slow
