@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import gzip
+import math
 import os
 import shlex
 import signal
 import sys
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
@@ -119,15 +121,16 @@ def record(
         raise ConfigError(f"{trace} exists already; name a new file")
     request = RecordRequest(duration_ms=round(1000 * duration_s), tenant=tenant)
     with closing(ControlClient(target, tls_directory=tls_directory)) as client:
+        start_s = time.monotonic()  # before the agent's start, so that Ctrl-C cuts nothing off
         responses = client.record(request)
         next(responses)  # a refusal must leave no file
-        with _created(trace) as file, _noting_interrupts() as is_interrupted:
+        with _created(trace) as file, _noting_interrupts() as interrupted_s:
             click.echo(f"Recording for {duration_s:,g} s; Ctrl-C ends it earlier.", err=True)
             written = _Trace(file, max_bytes)
             try:
                 for response in responses:
                     written.add(response)
-                    if written.is_full or is_interrupted():
+                    if written.is_full or start_s + response.complete_us / 1e6 > interrupted_s():
                         break
             finally:
                 written.write(is_last=True)
@@ -156,9 +159,9 @@ def _created(path: Path) -> Iterator[IO[bytes]]:
 
 
 @contextmanager
-def _noting_interrupts() -> Iterator[Callable[[], bool]]:
-    """Let the first SIGINT or SIGTERM end the recording between two lines."""
-    interrupted = threading.Event()
+def _noting_interrupts() -> Iterator[Callable[[], float]]:
+    """Catch the first SIGINT or SIGTERM. The function gives its monotonic time, or infinity."""
+    interrupted_s = math.inf
     is_main = threading.current_thread() is threading.main_thread()
     former = {each: signal.getsignal(each) for each in (signal.SIGINT, signal.SIGTERM) if is_main}
 
@@ -167,12 +170,13 @@ def _noting_interrupts() -> Iterator[Callable[[], bool]]:
             signal.signal(number, handler)
 
     def note(*_: object) -> None:
-        interrupted.set()
+        nonlocal interrupted_s
+        interrupted_s = time.monotonic()
         restore()
 
     for number in former:
         signal.signal(number, note)
     try:
-        yield interrupted.is_set
+        yield lambda: interrupted_s
     finally:
         restore()

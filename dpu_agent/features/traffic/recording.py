@@ -96,20 +96,22 @@ class TrafficService(traffic_pb2_grpc.TrafficServiceServicer):
         # A generator whose reader is cancelled is closed only by the garbage collector.
         context.add_done_callback(lambda _: self._end(context))  # type: ignore[arg-type]
         secret = environment.random.randbytes(_SECRET_BYTES)
-        coder = LookupCoder(self._parts.sources, request.tenant, secret, environment.now_ns())
+        start_ns = environment.now_ns()
+        coder = LookupCoder(self._parts.sources, request.tenant, secret, start_ns)
         rings = [KeyRing(RECORDING_RING_BYTES) for _ in agent.samples]
         await asyncio.shield(agent.record_into(rings))
         end_s = environment.now_s() + request.duration_ms / 1000
-        yield self._progress(rings)
+        yield self._progress(rings, 0)
         tell_s = 0.0
         while True:
             now_s = environment.now_s()
+            complete_us = (environment.now_ns() - start_ns) // 1000
             for ring in rings:
                 if ring.fill:
                     yield coder.response_of(ring.take())
             if now_s >= min(tell_s, end_s):
                 tell_s = now_s + _TELL_EVERY_S
-                yield self._progress(rings)
+                yield self._progress(rings, complete_us)
             if now_s >= end_s:
                 self._end(context)
                 return
@@ -123,11 +125,12 @@ class TrafficService(traffic_pb2_grpc.TrafficServiceServicer):
         if self._recorder is not None:
             raise CapacityError("the agent is being recorded already; wait until that has ended")
 
-    def _progress(self, rings: Sequence[KeyRing]) -> messages.RecordResponse:
+    def _progress(self, rings: Sequence[KeyRing], complete_us: int) -> messages.RecordResponse:
         lowest = max(self._parts.blocks.stores, key=lambda store: store.evictable_blocks)
         return messages.RecordResponse(
             lost_lookups=sum(ring.count("lost") for ring in rings),
             block_bytes=lowest.usual_bytes if lowest.evictable_blocks else 0,
+            complete_us=complete_us,
         )
 
     def _end(self, context: Context) -> None:

@@ -74,6 +74,15 @@ def test_a_trace_has_one_tenants_lookups_and_ids_of_its_own(tmp_path):
 
 
 @pytest.mark.slow
+def test_ctrl_c_keeps_the_lookups_that_are_still_on_their_way(tmp_path):
+    keys, trace = random_keys(1000), tmp_path / "trace.jsonl"
+    with small_agent() as agent, host(agent) as dpu, recording(agent, trace, is_stopped=True):
+        for _ in range(100):
+            dpu.match(keys)
+    assert len(requests_in(trace)) == 100
+
+
+@pytest.mark.slow
 def test_a_recording_ends_at_its_limits_and_replaces_no_file(tmp_path):
     trace = tmp_path / "trace.jsonl"
     with small_agent() as agent:

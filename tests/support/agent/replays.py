@@ -31,15 +31,21 @@ def status_of(agent, *words):
 
 
 @contextmanager
-def recording(agent, trace, *options):
-    """Run ``kvlane record`` meanwhile, and end it with Ctrl-C. Gives a list for its messages."""
+def recording(agent, trace, *options, is_stopped=False):
+    """Run ``kvlane record`` meanwhile, and end it with Ctrl-C. Gives a list for its messages.
+
+    With ``is_stopped`` the command reads nothing until then.
+    """
     arguments = "record", str(trace), agent.control, *options
     with spawn(*arguments, module="kvlane_tools.command_line.main") as process:
         try:
             messages = [process.stderr.readline()]
             assert messages[0].startswith("Recording"), messages[0] + process.stderr.read()
+            if is_stopped:
+                process.send_signal(signal.SIGSTOP)
             yield messages
             process.send_signal(signal.SIGINT)
+            process.send_signal(signal.SIGCONT)
             messages += process.communicate(timeout=LIMIT_S)[1].splitlines()
         finally:
             process.kill()

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1fkvlane/control/v1/traffic.proto\x12\x11kvlane.control.v1\"4\n\rRecordRequest\x12\x13\n\x0b\x64uration_ms\x18\x01 \x01(\x04\x12\x0e\n\x06tenant\x18\x02 \x01(\t\"\xa7\x01\n\x0eRecordResponse\x12\x10\n\x08times_us\x18\x01 \x03(\x04\x12\x10\n\x08sessions\x18\x02 \x03(\x04\x12\x0f\n\x07opcodes\x18\x03 \x03(\r\x12\x14\n\x0c\x62lock_tokens\x18\x04 \x03(\r\x12\x12\n\nkey_counts\x18\x05 \x03(\r\x12\x0b\n\x03ids\x18\x06 \x01(\x0c\x12\x14\n\x0clost_lookups\x18\x07 \x01(\x04\x12\x13\n\x0b\x62lock_bytes\x18\x08 \x01(\x04\x32\x61\n\x0eTrafficService\x12O\n\x06Record\x12 .kvlane.control.v1.RecordRequest\x1a!.kvlane.control.v1.RecordResponse0\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1fkvlane/control/v1/traffic.proto\x12\x11kvlane.control.v1\"4\n\rRecordRequest\x12\x13\n\x0b\x64uration_ms\x18\x01 \x01(\x04\x12\x0e\n\x06tenant\x18\x02 \x01(\t\"\xbc\x01\n\x0eRecordResponse\x12\x10\n\x08times_us\x18\x01 \x03(\x04\x12\x10\n\x08sessions\x18\x02 \x03(\x04\x12\x0f\n\x07opcodes\x18\x03 \x03(\r\x12\x14\n\x0c\x62lock_tokens\x18\x04 \x03(\r\x12\x12\n\nkey_counts\x18\x05 \x03(\r\x12\x0b\n\x03ids\x18\x06 \x01(\x0c\x12\x14\n\x0clost_lookups\x18\x07 \x01(\x04\x12\x13\n\x0b\x62lock_bytes\x18\x08 \x01(\x04\x12\x13\n\x0b\x63omplete_us\x18\t \x01(\x04\x32\x61\n\x0eTrafficService\x12O\n\x06Record\x12 .kvlane.control.v1.RecordRequest\x1a!.kvlane.control.v1.RecordResponse0\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -34,7 +34,7 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_RECORDREQUEST']._serialized_start=54
   _globals['_RECORDREQUEST']._serialized_end=106
   _globals['_RECORDRESPONSE']._serialized_start=109
-  _globals['_RECORDRESPONSE']._serialized_end=276
-  _globals['_TRAFFICSERVICE']._serialized_start=278
-  _globals['_TRAFFICSERVICE']._serialized_end=375
+  _globals['_RECORDRESPONSE']._serialized_end=297
+  _globals['_TRAFFICSERVICE']._serialized_start=299
+  _globals['_TRAFFICSERVICE']._serialized_end=396
 # @@protoc_insertion_point(module_scope)

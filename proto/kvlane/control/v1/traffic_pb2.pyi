@@ -15,7 +15,7 @@ class RecordRequest(_message.Message):
     def __init__(self, duration_ms: _Optional[int] = ..., tenant: _Optional[str] = ...) -> None: ...
 
 class RecordResponse(_message.Message):
-    __slots__ = ("times_us", "sessions", "opcodes", "block_tokens", "key_counts", "ids", "lost_lookups", "block_bytes")
+    __slots__ = ("times_us", "sessions", "opcodes", "block_tokens", "key_counts", "ids", "lost_lookups", "block_bytes", "complete_us")
     TIMES_US_FIELD_NUMBER: _ClassVar[int]
     SESSIONS_FIELD_NUMBER: _ClassVar[int]
     OPCODES_FIELD_NUMBER: _ClassVar[int]
@@ -24,6 +24,7 @@ class RecordResponse(_message.Message):
     IDS_FIELD_NUMBER: _ClassVar[int]
     LOST_LOOKUPS_FIELD_NUMBER: _ClassVar[int]
     BLOCK_BYTES_FIELD_NUMBER: _ClassVar[int]
+    COMPLETE_US_FIELD_NUMBER: _ClassVar[int]
     times_us: _containers.RepeatedScalarFieldContainer[int]
     sessions: _containers.RepeatedScalarFieldContainer[int]
     opcodes: _containers.RepeatedScalarFieldContainer[int]
@@ -32,4 +33,5 @@ class RecordResponse(_message.Message):
     ids: bytes
     lost_lookups: int
     block_bytes: int
-    def __init__(self, times_us: _Optional[_Iterable[int]] = ..., sessions: _Optional[_Iterable[int]] = ..., opcodes: _Optional[_Iterable[int]] = ..., block_tokens: _Optional[_Iterable[int]] = ..., key_counts: _Optional[_Iterable[int]] = ..., ids: _Optional[bytes] = ..., lost_lookups: _Optional[int] = ..., block_bytes: _Optional[int] = ...) -> None: ...
+    complete_us: int
+    def __init__(self, times_us: _Optional[_Iterable[int]] = ..., sessions: _Optional[_Iterable[int]] = ..., opcodes: _Optional[_Iterable[int]] = ..., block_tokens: _Optional[_Iterable[int]] = ..., key_counts: _Optional[_Iterable[int]] = ..., ids: _Optional[bytes] = ..., lost_lookups: _Optional[int] = ..., block_bytes: _Optional[int] = ..., complete_us: _Optional[int] = ...) -> None: ...
