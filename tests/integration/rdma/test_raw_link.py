@@ -341,19 +341,29 @@ def test_other_traffic_does_not_wake_it(hosts: Hosts, pair: Pair) -> None:
         assert is_readable(pair[1], PATIENCE_MS / 1000)
 
 
-def test_the_kernel_does_not_answer_for_us(hosts: Hosts, pair: Pair) -> None:
-    """Without the claim on port 4791 it would say "port unreachable"."""
-    one, two = hosts
+def test_the_kernel_does_not_answer_for_us() -> None:
+    """Without the claim on port 4791 it would say "port unreachable".
+
+    It does say so to the datagram that seeks the peer's MAC. The hosts are new, because Linux
+    limits the rate of these answers.
+    """
     with (
+        cable() as (one, two),
+        opened(one) as near,
+        opened(two) as far,
         one.entered(),
         closing(socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_ICMP)) as icmp,
     ):
-        pair[0].send(burst_of([frame_between(one.ipv4, two.ipv4, ip_frag=0x4000)] * 5))
-        received(pair[1], 5, (pair[0],))
-        assert not is_readable(icmp)
+        near.send(burst_of([frame_between(one.ipv4, two.ipv4, ip_frag=0x4000)] * 2))
+        received(far, 2, (near,))
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
             probe.sendto(b"", (two.ipv4, 5001))  # a control: no socket listens there
-        assert is_readable(icmp, PATIENCE_MS / 1000)
+        ports = []
+        while 5001 not in ports:
+            assert is_readable(icmp, PATIENCE_MS / 1000), ports
+            quoted_udp = icmp.recv(1500)[20 + 8 + 20 :]  # after the headers of IP, ICMP and IP
+            ports.append(int.from_bytes(quoted_udp[2:4], "big"))
+        assert 4791 not in ports
 
 
 def test_a_closed_link_is_silent(hosts: Hosts) -> None:
