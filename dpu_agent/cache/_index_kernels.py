@@ -88,11 +88,14 @@ def hash_key(secrets: NDArray[np.int64], keys: KeyWords, row: int) -> int:
 
 @kernel
 def identity_of(secrets: NDArray[np.int64], keys: KeyWords, row: int) -> int:
-    """Return a 62-bit fingerprint of ``keys[row]`` for policies: its hash, then its sum. Two keys
-    collide with probability 2^-31, for any keys that hosts choose."""
+    """Return a 62-bit fingerprint of ``keys[row]``: its hash, then the low bits of its sum.
+
+    The sum is not reduced, so it adds to what the hash tells. Two random keys collide with a
+    probability of about 2^-48, and any two that hosts choose with about 2^-31 at most.
+    """
     pieces = _pieces_at(int(keys.ctypes.data) + KEY_BYTES * row, _SUM_TERMS)
     total = _sum_of(secrets, pieces, 0)
-    return int(_through_polynomial(secrets, total) << 31 | _folded(total))
+    return int(_through_polynomial(secrets, total) << 31 | total & PRIME)
 
 
 @kernel

@@ -1,7 +1,5 @@
 """A MATCH uses its prefix in every tier, because an engine reads nothing that its GPU has."""
 
-import os
-
 import numpy as np
 import pytest
 
@@ -10,7 +8,6 @@ from host_driver.operations.buffers import key_array
 from kvlane.capsule import MAX_HINTED_KEYS
 from tests.support.agent_process import AgentProcess
 from tests.support.driver.driver_calls import chain, payload
-from tests.support.repository import SOURCE_ROOTS
 
 BLOCK_BYTES = 16 << 10
 BLOCKS = payload(16, BLOCK_BYTES)
@@ -65,22 +62,13 @@ def store_all(dpu, keys):
         assert dpu.store(some, BLOCKS[: len(some)]).ok.all()
 
 
-def seeded_agent(folder, *options):
-    """Return an agent whose index has a fixed seed."""
-    hook = "from dpu_agent.core import open_tiers\nopen_tiers._index_seed = lambda: 0\n"
-    (folder / "sitecustomize.py").write_text(hook)
-    path = os.pathsep.join(map(str, [folder, *SOURCE_ROOTS]))
-    return AgentProcess(*options, environment={"PYTHONPATH": path})
-
-
 @pytest.mark.slow
-def test_a_prompt_of_several_turns_and_commands_leaves_memory_from_its_end(tmp_path):
-    """Chain notes tell keys apart by 31 bits, so with some seeds a collision misplaces blocks."""
+def test_a_prompt_of_several_turns_and_commands_leaves_memory_from_its_end():
     slots = MAX_HINTED_KEYS
     blocks = payload(slots, 4096)
     memory = ("--link=pcie", f"--capacity={blocks.nbytes}", "--block-bytes=4096")
     cases = [(48, 16), (1025, 1025), (2046, 1024), (6000, 0), (6000, 6000), (slots, 2500)]
-    with seeded_agent(tmp_path, *memory) as agent, host_driver.connect_sync(agent.control) as dpu:
+    with AgentProcess(*memory) as agent, host_driver.connect_sync(agent.control) as dpu:
         for number, (length, stored) in enumerate(cases):
             prompt = chain(dpu, length, 2 * number)
             idle = chain(dpu, slots, 2 * number + 1)

@@ -42,6 +42,19 @@ def test_hash_is_the_function_of_the_proof() -> None:
     assert kernels.hash_all(secrets, words[:0]).tolist() == []
 
 
+def test_fingerprints_tell_apart_keys_with_the_same_hash() -> None:
+    """Chain notes compare them without their last two bits, and never see the keys."""
+    secrets = new_index(4, seed=5).secrets
+    words = key_words(random_keys(200_000))
+    hashes = kernels.hash_all(secrets, words)
+    values, counts = np.unique(hashes, return_counts=True)
+    rows = np.flatnonzero(np.isin(hashes, values[counts > 1])).tolist()
+    assert len(rows) > 20
+    fingerprints = [kernels.identity_of(secrets, words, row) for row in rows]
+    assert [each >> 31 for each in fingerprints] == hashes[rows].tolist()
+    assert len({each >> 2 for each in fingerprints}) == len(rows)
+
+
 @pytest.mark.parametrize("capacity", [1, 2, 3, 64, 150])
 def test_like_a_dict_up_to_full(capacity: int) -> None:
     index = new_index(capacity, seed=capacity)
