@@ -12,6 +12,7 @@ from enum import IntEnum
 
 import numpy as np
 
+from emulator.roce.counters import PORT_COUNTERS
 from kvlane.native.rawmem import int_record, record_accessor
 from kvlane.verbs.records import WC
 
@@ -97,49 +98,7 @@ NIC = int_record(
     "foreign_write",  # (context, address, local source, bytes)
 )
 
-COUNTER_NAMES = (
-    "rx_frames",
-    "tx_frames",
-    "rx_bytes",
-    "tx_bytes",
-    "rx_runt",
-    "rx_icrc_encapsulated",  # frames with a wrong ICRC, by mlx5's name
-    "rx_accepted",  # frames that passed all checks of their headers
-    "rx_bad_header",
-    "rx_unknown_qp",
-    "rx_bad_pkey",
-    "rx_bad_qkey",
-    "rx_wrong_state",
-    "rx_no_receive",  # UC and UD messages for which no receive was posted
-    "rx_too_long",  # UD messages longer than the receive or the port's MTU
-    "rx_uc_gap",  # UC messages given up because a packet is missing
-    "rx_write_requests",
-    "rx_read_requests",
-    "rx_atomic_requests",
-    "rx_atomic_write_requests",
-    "rx_flush_requests",
-    "out_of_sequence",
-    "duplicate_request",
-    "packet_seq_err",  # NAK-sequence received
-    "implied_nak_seq_err",
-    "local_ack_timeout_err",
-    "rnr_nak_retry_err",  # RNR NAK received
-    "rnr_nak_sent",
-    "resp_local_length_error",
-    "resp_remote_access_errors",
-    "resp_invalid_request",
-    "req_remote_access_errors",
-    "req_remote_invalid_request",
-    "req_cqe_error",
-    "resp_cqe_error",
-    "retransmitted_packets",
-    "cq_overflow",
-    "events_lost",  # events that found the event ring full
-    "np_ecn_marked_roce_packets",
-    "np_cnp_sent",
-    "rp_cnp_handled",
-    "rp_cnp_ignored",
-)
+COUNTER_NAMES = tuple(counter.name for group in PORT_COUNTERS.values() for counter in group)
 COUNTERS = int_record(*COUNTER_NAMES)
 
 QP = int_record(

@@ -11,12 +11,11 @@ from pathlib import Path
 from pydoc_data.topics import topics
 
 from kvlane.errors import ConfigError
-from kvlane.limits import MAX_PASSAGES_CHARS
+from kvlane.limits import MAX_PASSAGE_FILES, MAX_PASSAGES_CHARS
 from kvlane.text.saved_files import UnreadableFileError, open_text
 
 _CHARS_OF_A_TOKEN = 6
 """A passage has so many characters for each token, which is enough for nearly all text."""
-_MOST_FILES = 10_000
 
 
 def digest_of(passage: str) -> str:
@@ -50,8 +49,8 @@ def _of_python(chars: int) -> Iterator[str]:
 def _of_files(paths: Sequence[Path], chars: int) -> Iterator[str]:
     """Yield the first passage of each file, then the second of each, and so on."""
     files = [each for path in paths for each in _files_in(path)]
-    if len(files) > _MOST_FILES:
-        raise ConfigError(f"--text names {len(files)} files; name {_MOST_FILES} at most")
+    if len(files) > MAX_PASSAGE_FILES:
+        raise ConfigError(f"--text names {len(files)} files; name {MAX_PASSAGE_FILES} at most")
     skipped = 0
     while files and skipped + chars <= MAX_PASSAGES_CHARS:
         longer = []

@@ -20,10 +20,9 @@ from pathlib import Path
 
 from kvlane.errors import ConfigError, KvlaneError
 from kvlane.jit.origin import host_name, origin
-from kvlane.limits import MAX_PIPED_LOG_BYTES
+from kvlane.limits import LOG_TAIL_BYTES, MAX_PIPED_LOG_BYTES
 from kvlane.text.byte_sizes import format_bytes
 
-_LOG_BYTES = 2 << 20
 _NAMED = r"(?:(?:password|passwd|secret)\w{0,32}|token|salt|api[-_]?key|authorization)"
 _SECRETS = (
     r"(?s)()-----BEGIN [A-Z ]*PRIVATE KEY-----.*?(?:-----END [A-Z ]+-----|\Z)",
@@ -56,14 +55,14 @@ def end_of_log(path: Path) -> str:
     """Return the last whole lines of a log."""
     with path.open("rb") as log:
         if log.seekable():
-            log.seek(max(0, path.stat().st_size - 2 * _LOG_BYTES))
-        pieces = iter(partial(log.read, _LOG_BYTES), b"")
-        end = b"".join(deque(islice(pieces, MAX_PIPED_LOG_BYTES // _LOG_BYTES), maxlen=2))
+            log.seek(max(0, path.stat().st_size - 2 * LOG_TAIL_BYTES))
+        pieces = iter(partial(log.read, LOG_TAIL_BYTES), b"")
+        end = b"".join(deque(islice(pieces, MAX_PIPED_LOG_BYTES // LOG_TAIL_BYTES), maxlen=2))
         if not path.is_file() and log.read(1):
             limit = format_bytes(MAX_PIPED_LOG_BYTES)
             raise ConfigError(f"{path} is longer than {limit}; pass it through tail")
-    if len(end) > _LOG_BYTES:
-        end = end[-_LOG_BYTES:].split(b"\n", 1)[-1]
+    if len(end) > LOG_TAIL_BYTES:
+        end = end[-LOG_TAIL_BYTES:].split(b"\n", 1)[-1]
     text = end.decode(errors="replace")
     if "\0" in text:
         raise ConfigError(f"{path} is not UTF-8 text, so its secrets cannot be found; unpack it")

@@ -166,14 +166,19 @@ CONTROL_PATCH = 0
 assert 64 + MAX_KEYS_PER_CAPSULE * (KEY_BYTES + 24) <= MAX_CAPSULE_BYTES
 assert DEFAULT_QUEUE_DEPTH <= MAX_QUEUE_DEPTH
 
-# The files that users name; docs/reference/limits.md states these.
+# The files that users name; scripts/write-reference puts these into docs/reference/limits.md.
 MAX_SETTINGS_FILE_BYTES = 16 << 20
 """A file that is read whole and has no other limit: settings, profiles, policies and keys."""
+MAX_YAML_DEPTH = 50
+MAX_YAML_VALUES = 100_000
 MAX_PEM_FILE_BYTES = 1 << 20
 MAX_RECORD_CHARS = 256 << 20
 """A record of a streamed file, with the blank lines before it."""
+MAX_PASSAGE_FILES = 10_000
 MAX_PASSAGES_CHARS = 64 << 20
 """The beginning of a text, from which passages are taken."""
+LOG_TAIL_BYTES = 2 << 20
+"""The end of a log, which a support bundle takes."""
 MAX_PIPED_LOG_BYTES = 1 << 30
 """A log whose end can only be reached by reading all of it."""
 WRITER_WAIT_S = 10

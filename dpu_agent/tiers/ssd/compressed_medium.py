@@ -102,18 +102,14 @@ def encoded(codec: BlockCodec, job: CompressionJob) -> list[Record]:
 
 @dataclass(slots=True)
 class CompressionFigures:
-    """Compression counters since the agent started."""
+    """Compression counters since the agent started; ``tiers/counters.py`` has their meanings."""
 
     compressed: int = 0
     stored_raw: int = 0
-    """Blocks stored uncompressed, because compression is off or saved too little."""
     plain_bytes: int = 0
-    """The uncompressed size of all appended blocks."""
     stored_bytes: int = 0
-    """The size of the same blocks in the log."""
     decompressed: int = 0
     compress_cpu_us: int = 0
-    """CPU time, including attempts on blocks that were then stored raw."""
     decompress_cpu_us: int = 0
 
 

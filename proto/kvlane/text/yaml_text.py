@@ -9,9 +9,8 @@ from typing import Any
 import yaml
 
 from kvlane.errors import ConfigError
+from kvlane.limits import MAX_YAML_DEPTH, MAX_YAML_VALUES
 
-_MOST_DEPTH = 50
-_MOST_VALUES = 100_000
 _OCTAL = re.compile(r"[-+]?0[0-9_]+")
 _TAB = "'\\t' that cannot start"
 
@@ -46,16 +45,16 @@ class _StrictLoader(yaml.SafeLoader):
         mark = self.peek_event().start_mark  # type: ignore[no-untyped-call]
         is_alias = self.check_event(yaml.AliasEvent)
         self._depth += 1
-        if self._depth > _MOST_DEPTH:
-            raise _refusal(f"nested more than {_MOST_DEPTH} deep", mark)
+        if self._depth > MAX_YAML_DEPTH:
+            raise _refusal(f"nested more than {MAX_YAML_DEPTH} deep", mark)
         node = super().compose_node(parent, index)
         self._depth -= 1
         if is_alias and node not in self._values_in:
             raise _refusal("an alias refers to a value that contains it", mark)
         if not is_alias:
             self._values_in[node] = 1 + sum(self._values_in[each] for each in _children(node))
-        if self._values_in[node] > _MOST_VALUES:
-            raise _refusal(f"the aliases stand for more than {_MOST_VALUES:,} values", mark)
+        if self._values_in[node] > MAX_YAML_VALUES:
+            raise _refusal(f"the aliases stand for more than {MAX_YAML_VALUES:,} values", mark)
         return node
 
     def construct_mapping(self, node: yaml.MappingNode, deep: bool = False) -> dict[Hashable, Any]:

@@ -1,4 +1,4 @@
-"""docs/reference/emulator.md lists the counters that exist."""
+"""docs/reference/emulator.md lists each counter once, by the name that real NICs use."""
 
 from __future__ import annotations
 

@@ -22,7 +22,6 @@ from dpu_agent.security.audit_verify import verify_log
 from dpu_agent.security.policy import read_policy_file
 from kvlane import limits
 from kvlane.errors import KvlaneError
-from kvlane.limits import MAX_SCENARIO_BYTES, MAX_TABLES_BYTES
 from kvlane.settings.config import load_file
 from kvlane.settings.key_file import read_keys
 from kvlane.text.saved_files import UnreadableFileError, read_bytes, read_text
@@ -32,9 +31,8 @@ from kvlane_tools.bench.gains.agents import compression
 from kvlane_tools.bench.gains.sessions import read_traced_sessions
 from kvlane_tools.diagnosis.bundle import end_of_log
 from kvlane_tools.fabric.scenario import scenario_text
-from kvlane_tools.model_size.config_file import MAX_CONFIG_BYTES, read_config
+from kvlane_tools.model_size.config_file import read_config
 from kvlane_tools.planning.profile import load_profile
-from tests.support.repository import ROOT
 
 ZEROS = Path("/dev/zero")
 Reader = Callable[[Path], object]
@@ -138,19 +136,3 @@ def test_a_silent_writer_is_awaited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "set_blocking", write_only_now)
     assert read_bytes(Path(f"/dev/fd/{theirs}"), 4) == b"late"
     os.close(theirs)
-
-
-def test_the_reference_states_the_limits() -> None:
-    page = (ROOT / "docs/reference/limits.md").read_text()
-    stated = {
-        "settings and profiles": f"{limits.MAX_SETTINGS_FILE_BYTES >> 20} MiB",
-        "certificates and their keys": f"{limits.MAX_PEM_FILE_BYTES >> 20} MiB",
-        "scenario": f"{MAX_SCENARIO_BYTES >> 10} KiB",
-        "a model's `config.json`": f"{MAX_CONFIG_BYTES >> 20} MiB",
-        "a model's tables": f"{MAX_TABLES_BYTES >> 30} GiB",
-        "trace, streamed": f"{limits.MAX_RECORD_CHARS:,}",
-        "text": f"{limits.MAX_PASSAGES_CHARS:,}",
-        "the agent's log": f"{limits.MAX_PIPED_LOG_BYTES >> 30} GiB",
-    }
-    rows = {line.split(" | ")[0].removeprefix("| "): line for line in page.splitlines()}
-    assert [name for name, limit in stated.items() if f" {limit}" not in rows[name]] == []
