@@ -77,8 +77,8 @@ class StoreResult:
     @property
     def ok(self) -> NDArray[np.bool_]:
         """True where the agent has the block now, from this writer or from an earlier one."""
-        kept: NDArray[np.bool_] = (self.statuses == KeyStatus.OK) | (
-            self.statuses == KeyStatus.EXISTS
+        kept: NDArray[np.bool_] = (self.statuses == KeyStatus.OK.value) | (
+            self.statuses == KeyStatus.EXISTS.value
         )
         return kept
 
@@ -100,7 +100,7 @@ class RetrieveResult:
     @property
     def ok(self) -> NDArray[np.bool_]:
         """True where the block is in its buffer."""
-        delivered: NDArray[np.bool_] = self.statuses == KeyStatus.OK
+        delivered: NDArray[np.bool_] = self.statuses == KeyStatus.OK.value
         return delivered
 
     def __repr__(self) -> str:
@@ -128,7 +128,7 @@ class OffloadResult:
     @property
     def ok(self) -> NDArray[np.bool_]:
         """True where the output is complete."""
-        complete: NDArray[np.bool_] = self.statuses == KeyStatus.OK
+        complete: NDArray[np.bool_] = self.statuses == KeyStatus.OK.value
         return complete
 
     @property

@@ -15,24 +15,20 @@ INTERRUPTED = "a signal's handler has raised in the middle of a call; connect an
 
 
 def without_interrupt(function: Callable[..., T], *arguments: Any) -> T:
-    """Call a function, and only then raise a ``KeyboardInterrupt`` that has come meanwhile.
-
-    A handler that the program has installed itself is left alone.
-    """
-    is_default = _signal.getsignal(_signal.SIGINT) is _signal.default_int_handler
-    if not is_default or threading.current_thread() is not threading.main_thread():
+    """Call a function, and only then the handler of each SIGINT that has come meanwhile."""
+    handler = _signal.getsignal(_signal.SIGINT)
+    if not callable(handler) or threading.current_thread() is not threading.main_thread():
         return function(*arguments)
-    interrupts: list[object] = []
+    frames: list[object] = []
 
-    def note(number: int, _frame: object) -> None:
-        interrupts.append(number)
+    def note(_number: int, frame: object) -> None:
+        frames.append(frame)
 
     try:
         _signal.signal(_signal.SIGINT, note)
-        result = function(*arguments)
+        return function(*arguments)
     finally:
         if _signal.getsignal(_signal.SIGINT) is note:
-            _signal.signal(_signal.SIGINT, _signal.default_int_handler)
-    if interrupts:
-        raise KeyboardInterrupt
-    return result
+            _signal.signal(_signal.SIGINT, handler)
+        while frames:
+            handler(_signal.SIGINT, frames.pop())

@@ -119,7 +119,7 @@ def retrieve_prefix(
         vain_tries = 0 if result.ok.any() else vain_tries + 1
         is_lost = np.isin(result.statuses, _UNUSABLE)
         is_lost |= result.ok & (result.lengths != lengths[wanted])
-        is_missed = result.statuses == KeyStatus.NOT_FOUND
+        is_missed = result.statuses == KeyStatus.NOT_FOUND.value
         missed = list(compress(keys, is_missed))[:MAX_KEYS_PER_CAPSULE]
         # The frames of a destroyed data key are fetched, and missed again.
         if not (missed and in_cluster and vain_tries < _TRIES and calls.fetch(missed)):

@@ -79,7 +79,7 @@ class HostPool:
                 statuses[index] = KeyStatus.OK
         self._touch(names)
         if persistent:
-            statuses[statuses != KeyStatus.NO_SPACE] = KeyStatus.NOT_PERSISTENT
+            statuses[statuses != KeyStatus.NO_SPACE.value] = KeyStatus.NOT_PERSISTENT
         return StoreResult(statuses)
 
     def retrieve(self, keys: Keys, into: Blocks, *, offset: int | None = None) -> RetrieveResult:

@@ -239,7 +239,7 @@ class RetrieveOperation(Transfer[RetrieveResult]):
         if staged_at is None and not self._checksums:
             return
         results = self._results[span]
-        came = results["status"] == KeyStatus.OK
+        came = results["status"] == KeyStatus.OK.value
         lengths = results["length"].astype(np.int64)
         targets = self._blocks.addrs[span]
         if staged_at is not None:

@@ -22,7 +22,7 @@ class WholeBlock:
 
     def take(self, result: RetrieveResult) -> None:
         """Take the result of a RETRIEVE into ``buffer``, or raise ``TransferError``."""
-        status = result.statuses[0]
+        status = int(result.statuses[0])
         length = int(result.lengths[0])
         if status == KeyStatus.BAD_LENGTH and length > len(self.buffer):
             self.buffer = np.empty(length, np.uint8)

@@ -1,8 +1,10 @@
 """The driver fits Python's habits: bytes, versions, and Ctrl-C."""
 
+import enum
 import os
 import signal
 import threading
+import traceback
 from importlib import metadata
 
 import numpy as np
@@ -24,11 +26,15 @@ def agent():
         yield agent
 
 
-@pytest.fixture
-def interruptible():
-    former = signal.signal(signal.SIGINT, signal.default_int_handler)
+def own_handler(_number, _frame):
+    raise KeyboardInterrupt
+
+
+@pytest.fixture(params=[signal.default_int_handler, own_handler], ids=["default", "own handler"])
+def interruptible(request):
+    former = signal.signal(signal.SIGINT, request.param)
     yield
-    assert signal.signal(signal.SIGINT, former) is signal.default_int_handler
+    assert signal.signal(signal.SIGINT, former) is request.param
 
 
 def test_both_packages_have_the_installed_version():
@@ -101,6 +107,30 @@ def test_ctrl_c_leaves_the_device_unlocked(agent, interruptible, monkeypatch, st
                 dpu.exist(keys)
         assert not locks[0].is_held_here()
         assert not dpu.exist(keys).any()
+
+
+def test_no_call_compares_numpy_values_with_an_enum(agent, monkeypatch):
+    """numpy then asks the enum's class for attributes, and discards a Ctrl-C that comes there."""
+    keys, asked = random_keys(2000, seed=6), []
+    blocks = np.ones((2000, 64), np.uint8)
+    original = getattr(enum.EnumMeta, "__getattr__", type.__getattribute__)
+
+    def noting(kind, name):
+        if name.startswith("__array"):
+            asked.append("".join(traceback.format_stack(limit=3)))
+        return original(kind, name)
+
+    with host_driver.connect_sync(agent.control) as dpu:
+        for is_warm in (False, True):
+            if is_warm:
+                monkeypatch.setattr(enum.EnumMeta, "__getattr__", noting, raising=False)
+            for count in (1, 2000):
+                assert dpu.store(keys[:count], blocks[:count]).ok.all()
+                assert dpu.retrieve(keys[:count], blocks[:count]).ok.all()
+                assert dpu.match(keys[:count]) == count
+            assert dpu.get(bytes(keys[0])) == bytes(blocks[0])
+            assert dpu.get(bytes(32)) is None
+    assert asked == []
 
 
 @pytest.mark.slow
