@@ -18,6 +18,11 @@ else:
     from tests.engines.vllm.conversations import Transcript, hold_conversations
     from tests.engines.vllm.engines import Engine, NewEngine
 
+    @pytest.fixture(autouse=True)
+    def unset_state_layout(monkeypatch: pytest.MonkeyPatch) -> None:
+        """With AVX512-BF16, an earlier test's configuration sets this variable, which is keyed."""
+        monkeypatch.delenv("VLLM_SSM_CONV_STATE_LAYOUT", raising=False)
+
     @pytest.fixture(scope="session")
     def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
         folder = tmp_path_factory.mktemp("model")

@@ -24,7 +24,11 @@ def config_of(model, **options):
     usual |= connector_options("nowhere:1")
     arguments = EngineArgs(model=str(model), skip_tokenizer_init=True, **usual | options)
     # Since 0.35 vLLM refuses a processor without Triton, which only its kernels need.
-    with patch("vllm.triton_utils.HAS_TRITON", True):
+    # With AVX512-BF16 it changes the type of the SSM cache, so keys would depend on the machine.
+    with (
+        patch("vllm.triton_utils.HAS_TRITON", True),
+        patch("torch.cpu._is_avx512_bf16_supported", return_value=False),
+    ):
         config = arguments.create_engine_config()
     config.cache_config.kv_cache_layout = "LBHNC"
     return config
