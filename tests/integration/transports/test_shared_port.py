@@ -289,8 +289,8 @@ async def test_a_host_whose_packets_vanish_loses_its_session(port, monkeypatch) 
     cable = port.connect(b"")
     Relay(near, cable, lambda: None).start()
     assert (await watch.read()).state == control_pb2.SESSION_STATE_OPEN
-    loop.remove_reader(near)
-    loop.remove_reader(cable)
+    # A ping that has arrived must still be answered, or gRPC sends no other.
+    cable.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     drop_all = ctypes.create_string_buffer(struct.pack("HBBI", BPF_RETURN, 0, 0, 0))
     program = struct.pack("HP", 1, ctypes.addressof(drop_all))
     cable.setsockopt(socket.SOL_SOCKET, SO_ATTACH_FILTER, program)
