@@ -48,6 +48,7 @@ def test_what_a_child_does_with_it_the_parent_does_not_see(held: bool) -> None:
         device.close()
         gc.collect()
 
+    gc.collect()  # the finalisers of earlier tests could wait for threads that the child lacks
     try:
         if held:
             with device.hold():
