@@ -45,7 +45,8 @@ def test_a_backup_in_parts_is_built_on_pruned_checked_and_restored(tmp_path):
             assert present(other, keys).all()
         dpu.delete(keys[~is_left])
         more = random_keys(BACKUP_PART_BLOCKS, 5)
-        assert dpu.store(more, more).ok.all()
+        for some in np.split(more, 16):  # the blocks of one call arrive in any order
+            assert dpu.store(some, some).ok.all()
         run(agent, "backup create")
         assert run(agent, "backup prune --keep 1")["freed_bytes"] > 4096 * len(keys) // 2
         assert run(agent, "backup create")["sent_bytes"] == 0
