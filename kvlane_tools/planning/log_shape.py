@@ -52,7 +52,7 @@ def log_shape(capacity_bytes: int, block_bytes: int) -> LogShape | None:
     unused_bytes = (segment_bytes - FIRST_BATCH) % with_header_bytes
     # The agent counts a segment's unused end as taken, but not its headers.
     taken_bytes = record_bytes + unused_bytes // segment_blocks
-    ahead_bytes = ahead_bytes_of(segments, segment_bytes)
+    ahead_bytes = ahead_bytes_of(segments, segment_bytes, _BATCH_BLOCKS * block_bytes)
     least_bytes = protected_bytes_of(segments, segment_bytes, ahead_bytes, LEAST_PROTECTED_SHARE)
     return LogShape(
         segments,

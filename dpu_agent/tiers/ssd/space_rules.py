@@ -12,7 +12,7 @@ _MOST_AHEAD_PART = 16
 _WRITES_AHEAD = 2
 
 
-def ahead_bytes_of(segments: int, segment_bytes: int, write_bytes: int = 0) -> int:
+def ahead_bytes_of(segments: int, segment_bytes: int, write_bytes: int) -> int:
     """Return the free room below which a directory reclaims, if it takes writes of this length."""
     whole_bytes = segments * segment_bytes
     for_writes = min(_WRITES_AHEAD * write_bytes, whole_bytes // _MOST_AHEAD_PART)
