@@ -114,7 +114,7 @@ def occupy(arrays: StoreArrays, slot: int, length: int) -> None:
     arrays.table[slot]["length"] = length
     book, room = arrays.ledger[0], room_in(arrays, slot)
     book["free_bytes"] -= room
-    tally(book, arrays.by_key.keys, slot, room)
+    tally(arrays, slot, room)
     if arrays.extents != 0:
         allocator.place(arrays.extents, slot, allocator.find_hole(arrays.extents, room), room)
 
@@ -149,7 +149,7 @@ def withdraw(arrays: StoreArrays, slot: int, evicted: int) -> None:
     book = arrays.ledger[0]
     slot_table.judge_guess(arrays.table, arrays.ledger, slot, False)
     ask_policy(arrays, arrays.policy.removed, slot, evicted)
-    tally(book, arrays.by_key.keys, slot, -room_in(arrays, slot))
+    tally(arrays, slot, -room_in(arrays, slot))
     remove(arrays.by_key, slot)
     slot_table.note_change(arrays.ledger, slot)
     book["blocks"] -= 1

@@ -175,12 +175,12 @@ def unpin(
 def _begin_writing(arrays: StoreArrays, keys: KeyWords, row: int, length: int, owner: int) -> int:
     slot = slot_table.take_free(arrays.table, arrays.ledger)
     insert(arrays.by_key, keys, row, slot)
+    if len(arrays.sources) > 0:
+        arrays.sources[slot] = source_of(owner)
     rooms.occupy(arrays, slot, length)
     slot_table.bump_generation(arrays.table, slot)
     slot_table.set_state(arrays.table, slot, _WRITING)
     tell_move(arrays, slot, base.BEGUN)
-    if len(arrays.sources) > 0:
-        arrays.sources[slot] = source_of(owner)
     arrays.ledger[0]["writing"] += 1
     return int(slot)
 
@@ -214,7 +214,7 @@ def shorten(arrays: StoreArrays, slot: int, former: int, length: int, checksum: 
 
 @kernel
 def _resize(arrays: StoreArrays, slot: int, length: int, event: int) -> None:
-    tally(arrays.ledger[0], arrays.by_key.keys, slot, -rooms.room_in(arrays, slot))
+    tally(arrays, slot, -rooms.room_in(arrays, slot))
     rooms.vacate(arrays, slot)
     rooms.occupy(arrays, slot, length)  # behind the block that was trimmed before, as a rule
     tell_move(arrays, slot, event)
@@ -381,7 +381,7 @@ def abort(arrays: StoreArrays, slots: base.SlotArray) -> int:
     if wrong >= 0:
         return wrong
     for i in range(len(slots)):
-        tally(arrays.ledger[0], arrays.by_key.keys, slots[i], -rooms.room_in(arrays, slots[i]))
+        tally(arrays, slots[i], -rooms.room_in(arrays, slots[i]))
         remove(arrays.by_key, slots[i])
         tell_move(arrays, slots[i], base.GIVEN_UP)
         rooms.free_slot(arrays, slots[i])
@@ -395,7 +395,7 @@ def abort(arrays: StoreArrays, slots: base.SlotArray) -> int:
 def cancel(arrays: StoreArrays, slot: int) -> None:
     """Free the key of a reserved slot that has a pin. Its room is free after the pin."""
     book = arrays.ledger[0]
-    tally(book, arrays.by_key.keys, slot, -rooms.room_in(arrays, slot))
+    tally(arrays, slot, -rooms.room_in(arrays, slot))
     remove(arrays.by_key, slot)
     tell_move(arrays, slot, base.GIVEN_UP)
     slot_table.set_state(arrays.table, slot, _CONDEMNED)

@@ -21,8 +21,9 @@ TALLY_WORDS = 2
 
 
 @kernel
-def tally(book: Any, keys: Any, slot: int, nbytes: int) -> None:
-    """Add to the tally of the tenant whose key is in a slot. ``book`` is the store's ledger."""
+def tally(arrays: Any, slot: int, nbytes: int) -> None:
+    """Add to the tally of the tenant whose key is in a slot."""
+    book, keys = arrays.ledger[0], arrays.by_key.keys
     for row in range(book["tally_count"]):
         address = book["tallies"] + row * TALLY_WORDS * 8
         words, key = words_at(address, TALLY_WORDS), keys[slot]
@@ -41,5 +42,5 @@ def begin_tallies(arrays: Any, tallies: int, count: int) -> None:
         for slot in range(book["fresh"]):
             if state_of(arrays.table, slot) in (SlotState.WRITING.value, SlotState.PUBLISHED.value):
                 room = room_for(book, np.int64(arrays.table[slot]["length"]))
-                tally(book, arrays.by_key.keys, slot, room)
+                tally(arrays, slot, room)
     leave(arrays.gate)
