@@ -77,6 +77,10 @@ class Sources:
         distinct, places = np.unique(owners, return_inverse=True)
         return np.array([*map(self.id_of, distinct.tolist())], np.uint64)[places]
 
+    def listed(self) -> list[tuple[Namespace | None, int]]:
+        """Return the namespace, where it is known, and the ``tenant_id`` of every source."""
+        return self._sources[1:]
+
     def namespace_of(self, source: int) -> Namespace | None:
         """The namespace of a number; None where it is not known."""
         return self._sources[source][0]
