@@ -298,8 +298,8 @@ def publish(serving: Serving, connection: Any, command: Any, end_key: int, now: 
 
 @kernel
 def mark_volatile(serving: Serving, command: Any) -> None:
-    """Mark the stored keys without a readable copy in the files as NOT_PERSISTENT."""
-    results, copies = results_of(command), tiers.copies_in_files(serving, keys_of(command))
+    """Mark the stored keys without a readable, persistent copy in the files as NOT_PERSISTENT."""
+    results, copies = results_of(command), tiers.persistent_copies(serving, keys_of(command))
     for i in range(len(results)):
         if results[i]["status"] in capsules.SUCCEEDED and copies[i, 0] < 0:
             results[i]["status"] = KeyStatus.NOT_PERSISTENT.value

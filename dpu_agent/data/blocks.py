@@ -24,6 +24,8 @@ class Blocks:
     """The index of nvme, if the agent has that tier."""
     unreadable: NDArray[np.bool_] | None = None
     """Marks the slots of ``cold`` whose last read has failed."""
+    classes: NDArray[np.uint8] | None = None
+    """The retention class of each slot of ``cold``."""
 
     @property
     def stores(self) -> list[BlockStore]:

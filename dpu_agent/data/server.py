@@ -168,6 +168,8 @@ class CapsuleServer:
         record.awaiting_size = len(self._awaiting)
         if self._blocks.unreadable is not None:
             record.unreadable = self._blocks.unreadable.ctypes.data
+        if self._blocks.classes is not None:
+            record.classes = self._blocks.classes.ctypes.data
         if self._lower is not None:
             record.has_tiers = self._lower.low_water_bytes != 0
             record.lowest = self._blocks.lowest

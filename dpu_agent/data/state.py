@@ -96,6 +96,7 @@ SERVER = int_record(
     "defers",  # 1 = commands that need other members of a cluster wait for Python
     "purges",  # 1 = a STORE of a known key first waits for a purge of undecryptable frames
     "unreadable",  # address of Blocks.unreadable, or 0
+    "classes",  # address of Blocks.classes, or 0
     "stamps",  # address of the address of each tier's STAMPS, by Depth
     "reader",  # address of the READER; 0 = the tier thread reads all blocks from SSD
     "board",  # address of the want BOARD; 0 = the agent works alone

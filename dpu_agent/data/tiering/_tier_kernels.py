@@ -14,6 +14,7 @@ from dpu_agent.cache._demotion_kernels import peek
 from dpu_agent.cache._promotion_kernels import stamp_of
 from dpu_agent.cache._slot_kernels import LEDGER
 from dpu_agent.cache._use_kernels import match_chain, order_chain, use_copies
+from dpu_agent.cache.policy._protection_kernels import PERSISTENT_CLASS
 from dpu_agent.data._capsule_kernels import (
     SUCCEEDED,
     descriptor_of,
@@ -95,6 +96,16 @@ def copies_in_files(serving: Serving, keys: Any) -> Any:
     copies, unreadable = peek(serving.cold, keys), server_at(serving.server, 0).unreadable
     for i in range(len(keys)):
         if copies[i, 0] >= 0 and unreadable != 0 and bytes_at(unreadable + copies[i, 0], 1)[0] != 0:
+            copies[i, 0] = -1
+    return copies
+
+
+@kernel
+def persistent_copies(serving: Serving, keys: Any) -> Any:
+    """Return the rows of ``copies_in_files``. A copy that is only cache counts as none."""
+    copies, classes = copies_in_files(serving, keys), server_at(serving.server, 0).classes
+    for i in range(len(keys) if classes != 0 else 0):
+        if copies[i, 0] >= 0 and bytes_at(classes + copies[i, 0], 1)[0] != PERSISTENT_CLASS:
             copies[i, 0] = -1
     return copies
 
