@@ -21,6 +21,14 @@ CONDITIONS: Mapping[str, Condition] = {
         meanwhile="persistent blocks stay; new ones may be `NOT_PERSISTENT`",
         remedy="make room on the disk, or lower nvme.capacity_bytes",
     ),
+    "persistent_space_low": Condition(
+        begins="persistent and held blocks take 80 % of their limit, in the SSD tier or in a "
+        "share; or a persistent block is refused, and for 30 s after that",
+        meanwhile="they all stay, and cache is served. At the limit, new ones are "
+        "`NOT_PERSISTENT`, and holds are refused",
+        remedy="let hosts delete blocks or end holds, run `kvlane clear --persistent --tenant "
+        "NAME`, or raise nvme.capacity_bytes or the tenant's share",
+    ),
     "disk_read_only": Condition(
         begins="a write or a sync is not permitted",
         meanwhile="the directory is only read. Without another one, new blocks are "
@@ -63,7 +71,7 @@ CONDITIONS: Mapping[str, Condition] = {
         "scrub again",
     ),
     "blocks_discarded": Condition(
-        begins="persistent or held blocks do not fit after a restart with smaller settings",
+        begins="`accept-loss` has let a start discard persistent or held blocks that do not fit",
         meanwhile="they are misses, and the last backup is spared",
         remedy="raise nvme.capacity_bytes or store.block_bytes again and restore the spared "
         "backup, or accept the loss and restart the agent",
@@ -266,9 +274,8 @@ CONDITIONS: Mapping[str, Condition] = {
         remedy="check the clock, and run `kvlane backup create`",
     ),
     "restore_incomplete": Condition(
-        begins="`backup.restore_from` has met damage, lacked data keys, reported "
-        "`outdated_values` or `skipped_conversations`, or found no backup under this "
-        "`{host}`",
+        begins="`backup.restore_from` has met damage, lacked data keys, or reported "
+        "`outdated_values` or `skipped_conversations`",
         meanwhile="the agent serves all that was sound",
         remedy="`kvlane backup restore` gives the remedy; or accept the loss and restart the agent",
     ),
