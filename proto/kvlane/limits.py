@@ -174,6 +174,8 @@ MAX_YAML_VALUES = 100_000
 MAX_PEM_FILE_BYTES = 1 << 20
 MAX_RECORD_CHARS = 256 << 20
 """A record of a streamed file, with the blank lines before it."""
+MAX_SORTED_TRACE_BYTES = 64 << 30
+"""The temporary file in which a trace is sorted; a block takes 8 bytes of it."""
 MAX_PASSAGE_FILES = 10_000
 MAX_PASSAGES_CHARS = 64 << 20
 """The beginning of a text, from which passages are taken."""

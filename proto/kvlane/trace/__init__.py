@@ -6,8 +6,7 @@
 the prompt in order; since each name stands for the block and all before it, equal names
 are equal prefixes. Other fields are passed over. docs/reference/sizing.md has other formats.
 
-Requests are taken in the file's order; a timestamp that goes back (shards merged by hand have
-such) is no error.
+Requests are taken in the order of their times, so the logs of several servers can be joined.
 """
 
 from __future__ import annotations
@@ -31,5 +30,5 @@ __all__ = [
 
 
 def read_trace(path: Path, *, blocks_suffice: bool = False) -> Iterator[Request]:
-    """Stream the requests of a trace file; see ``TraceReader`` for arguments and errors."""
+    """Yield the requests of a trace file by time; see ``TraceReader`` for arguments and errors."""
     return iter(TraceReader(path, blocks_suffice=blocks_suffice))

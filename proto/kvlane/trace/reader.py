@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import heapq
 from array import array
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -34,6 +32,7 @@ from kvlane.trace.shapes import (
     scope_of,
     shape_of,
 )
+from kvlane.trace.time_order import in_time_order
 from kvlane.trace.values import ArrivalTimes, block_names_of, chained, length_of
 
 _CANDIDATES = tuple(1 << power for power in range(17))
@@ -105,11 +104,11 @@ class TraceReader:
         self._has_begun = self._has_times = False
         self._sessions = Sessions()
         self._input_tokens, self._block_counts = array("q"), array("q")
-        self._span_ms = 0.0
-        self._compounds = self._without_hashes = self._too_early = 0
+        self._span_ms = self._last_stated_ms = 0.0
+        self._compounds = self._without_hashes = 0
 
     def __iter__(self) -> Iterator[Request]:
-        """Yield requests in file order, except that turns with a ``delay`` are sorted in by time.
+        """Read the whole trace, and yield its requests by time; equal times keep the file's order.
 
         An unreadable line or an empty trace raises ``TraceFormatError``.
         """
@@ -127,34 +126,17 @@ class TraceReader:
             raise TraceFormatError(f"{self.name}: no request in it; a line looks like {EXAMPLE}")
 
     def _from_zero(self) -> Iterator[Request]:
-        """Yield requests with times of at least 0. Dynamo logs a request when it ends, so the
-        file's first request may not be the earliest."""
+        """Yield requests with times of at least 0. Dates count from that of the first line, which
+        need not be the earliest."""
         shift_ms = None
-        for request in self._in_order():
+        for request in in_time_order(self._requests(), self.name):
             if shift_ms is None:
                 shift_ms = max(0.0, -request.timestamp_ms)
             time_ms = request.timestamp_ms + shift_ms
-            if shift_ms or time_ms < 0:
-                self._too_early += time_ms < 0
-                yield replace(request, timestamp_ms=max(0.0, time_ms))
-            else:
-                yield request
+            yield replace(request, timestamp_ms=time_ms) if shift_ms else request
 
-    def _in_order(self) -> Iterator[Request]:
-        waiting: list[tuple[float, int, Request]] = []
-        order = count()
-        for request, is_due_later in self._requests():
-            if is_due_later:
-                heapq.heappush(waiting, (request.timestamp_ms, next(order), request))
-                continue
-            while waiting and waiting[0][0] <= request.timestamp_ms:
-                yield heapq.heappop(waiting)[2]
-            yield request
-        while waiting:
-            yield heapq.heappop(waiting)[2]
-
-    def _requests(self) -> Iterator[tuple[Request, bool]]:
-        """Yield each request, and whether later lines of the file may be due before it."""
+    def _requests(self) -> Iterator[Request]:
+        """Yield the requests in the file's order."""
         try:
             with open_text(self._path, errors="surrogateescape") as lines:
                 for line, record in read_rows(lines, self.name):
@@ -165,13 +147,12 @@ class TraceReader:
         except UnreadableFileError as error:
             raise TraceFormatError(f"{self.name}: {error}") from error
 
-    def _read(self, record: dict[str, Any]) -> Iterator[tuple[Request, bool]]:
+    def _read(self, record: dict[str, Any]) -> Iterator[Request]:
         if BLOCKS in record or not is_compound(record):
             self._begin(record)
             fields = canonical(record)
-            waits = fields.get(TIME) in _MISSING and fields.get(DELAY) not in _MISSING
             scope = str(fields.get("model_name") or "") if self._shape.is_lmcache else ""
-            yield self._request(fields, scope), waits
+            yield self._request(fields, scope)
             return
         self._compounds += 1
         self._without_hashes += lacks_hashes(record)
@@ -179,7 +160,7 @@ class TraceReader:
         scope = scope_of(record, place)
         for inner in requests_of(record, place):
             self._begin(record)
-            yield self._request(inner, scope), True
+            yield self._request(inner, scope)
 
     def _begin(self, first: Mapping[str, Any]) -> None:
         """Take the shape of the trace from its first record with a request."""
@@ -221,7 +202,8 @@ class TraceReader:
         time = record.get(TIME)
         if time not in _MISSING:
             self._has_times = True
-            return self._times.milliseconds(time)
+            self._last_stated_ms = self._times.milliseconds(time)
+            return self._last_stated_ms
         delay = record.get(DELAY)
         if delay not in _MISSING and session is None:
             raise ValueError("a delay needs a session_id to identify the previous request")
@@ -229,7 +211,9 @@ class TraceReader:
             return self._sessions.time_after_ms(str(session), self._times.duration_ms(delay))
         if self._has_times and not self._blocks_suffice and session is None:
             raise ValueError("field 'timestamp' is missing, but earlier lines have it")
-        return 0
+        if session is not None and str(session) in self._sessions:
+            return self._sessions.time_after_ms(str(session), 0)
+        return self._last_stated_ms
 
     def block_tokens(self, given: int | None, usual: int) -> BlockTokens:
         """Return the tokens per block once the requests are read; see ``choose_block_tokens``."""
@@ -258,11 +242,6 @@ class TraceReader:
             found.append(
                 f"Requests without replay.input_sequence_hashes were left out: "
                 f"{self._without_hashes:,}."
-            )
-        if self._too_early:
-            found.append(
-                f"Requests dated before the first one: {self._too_early:,}. They count as coming "
-                f"at its time; sort the trace by time."
             )
         turns = self._sessions.completed_turns
         if turns:

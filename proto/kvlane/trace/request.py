@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 
 MAX_BLOCK_ID = (1 << 64) - 1
 """A block's name is hashed into its key as 8 bytes."""
-_MOST = (1 << 63) - 1
+MAX_TOKENS = (1 << 63) - 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,8 +33,8 @@ class StoredRequests:
         self._ends = array("q")
         for request in requests:
             self._times_ms.append(request.timestamp_ms)
-            self._tokens.append(min(request.input_tokens, _MOST))
-            self._tokens.append(min(request.output_tokens, _MOST))
+            self._tokens.append(min(request.input_tokens, MAX_TOKENS))
+            self._tokens.append(min(request.output_tokens, MAX_TOKENS))
             self._blocks.extend(request.block_ids)
             self._ends.append(len(self._blocks))
 
@@ -57,6 +57,9 @@ class Sessions:
         self._last: dict[str, Request] = {}
         self.completed_turns = 0
         """The number of turns that named only their new blocks."""
+
+    def __contains__(self, session: str) -> bool:
+        return session in self._last
 
     def time_after_ms(self, session: str, delay_ms: float) -> float:
         """Return the time that lies ``delay_ms`` after the session's latest turn."""

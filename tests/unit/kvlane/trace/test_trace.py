@@ -23,12 +23,6 @@ def test_a_line_becomes_a_request(tmp_path: Path) -> None:
     assert list(read_trace(trace)) == [Request(3052, 900, 80, (0, 42))]
 
 
-def test_order_is_the_files_and_times_may_go_back(tmp_path: Path) -> None:
-    lines = [json.dumps({**GOOD, "timestamp": t}) for t in (5, 7.5, 2)]
-    requests = list(read_trace(write(tmp_path / "t.jsonl", *lines)))
-    assert [request.timestamp_ms for request in requests] == [5, 7.5, 2]
-
-
 def test_fields_of_related_formats_and_blank_lines_are_passed_over(tmp_path: Path) -> None:
     line = json.dumps({**GOOD, "type": "text", "turn": 3})
     assert len(list(read_trace(write(tmp_path / "t.jsonl", line, "", line, "  ")))) == 2
@@ -39,10 +33,10 @@ def test_the_largest_block_name_is_read(tmp_path: Path) -> None:
     assert next(read_trace(trace)).block_ids == (2**64 - 1,)
 
 
-def test_lines_are_read_as_they_are_needed(tmp_path: Path) -> None:
+def test_a_bad_line_is_reported_before_any_request(tmp_path: Path) -> None:
+    """It may hide an earlier request."""
     requests = read_trace(write(tmp_path / "t.jsonl", json.dumps(GOOD), "broken"))
-    assert next(requests).input_tokens == 900
-    with pytest.raises(TraceFormatError):
+    with pytest.raises(TraceFormatError, match=":2: not JSON"):
         next(requests)
 
 

@@ -218,10 +218,9 @@ def test_an_empty_time_beside_a_delay_is_a_missing_one(tmp_path: Path) -> None:
     assert times_ms(TraceReader(path)) == [0, 5, 9]
 
 
-def test_dates_before_the_first_request_are_remarked(tmp_path: Path) -> None:
+def test_dates_count_from_the_earliest_request(tmp_path: Path) -> None:
     reader = TraceReader(write(tmp_path, record(1_770_000_009, [1]), record(1_770_000_000, [2])))
-    assert times_ms(reader) == [0, 0]
-    assert "sort the trace by time" in " ".join(reader.remarks())
+    assert (times_ms(reader), reader.remarks()) == ([0, 9000], [])
 
 
 def test_blocks_of_bailian_are_equal_only_behind_equal_prefixes(tmp_path: Path) -> None:
