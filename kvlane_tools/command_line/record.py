@@ -112,8 +112,9 @@ def record(
     """Write the lookups of the agent at TARGET into TRACE, for `kvlane plan` and `kvlane replay`.
 
     TRACE is a new file, compressed if its name ends in .gz, or - for standard output. It has times
-    and random ids, and no tokens, keys or names. Ctrl-C ends the recording early and keeps the
-    trace. This needs the permission administer. The exit code is 1 if no lookup came.
+    and random ids, and no tokens, keys or names. Ctrl-C or a closed terminal ends the recording
+    early and keeps the trace. This needs the permission administer. The exit code is 1 if no lookup
+    came.
     """
     if tenant == "" or not duration_s > 0:
         raise click.UsageError("--tenant is empty, or --duration-s is no number; correct it")
@@ -124,8 +125,8 @@ def record(
         start_s = time.monotonic()  # before the agent's start, so that Ctrl-C cuts nothing off
         responses = client.record(request)
         next(responses)  # a refusal must leave no file
-        with _created(trace) as file, _noting_interrupts() as interrupted_s:
-            click.echo(f"Recording for {duration_s:,g} s; Ctrl-C ends it earlier.", err=True)
+        with _noting_interrupts() as interrupted_s, _created(trace) as file:
+            _tell(f"Recording for {duration_s:,g} s; Ctrl-C ends it earlier.")
             written = _Trace(file, max_bytes)
             try:
                 for response in responses:
@@ -135,7 +136,7 @@ def record(
             finally:
                 written.write(is_last=True)
                 for line in written.summary(trace):
-                    click.echo(plain_text(line), err=True)
+                    _tell(line)
     if not written.requests:
         if trace != _STANDARD_OUTPUT:
             trace.unlink()
@@ -160,23 +161,34 @@ def _created(path: Path) -> Iterator[IO[bytes]]:
 
 @contextmanager
 def _noting_interrupts() -> Iterator[Callable[[], float]]:
-    """Catch the first SIGINT or SIGTERM. The function gives its monotonic time, or infinity."""
-    interrupted_s = math.inf
-    is_main = threading.current_thread() is threading.main_thread()
-    former = {each: signal.getsignal(each) for each in (signal.SIGINT, signal.SIGTERM) if is_main}
+    """Catch SIGINT, SIGTERM and SIGHUP. The function gives the first one's time, or infinity.
 
-    def restore() -> None:
+    A second SIGINT or SIGTERM raises ``KeyboardInterrupt``. A closing terminal may send several
+    SIGHUP, and under ``nohup`` they stay ignored.
+    """
+    times_s: dict[int, float] = {}
+
+    def note(number: int, _frame: object) -> None:
+        if number in times_s and number != signal.SIGHUP:
+            raise KeyboardInterrupt
+        times_s.setdefault(number, time.monotonic())
+
+    numbers = [signal.SIGINT, signal.SIGTERM]
+    if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:
+        numbers.append(signal.SIGHUP)
+    is_main = threading.current_thread() is threading.main_thread()
+    former = {number: signal.signal(number, note) for number in numbers if is_main}
+    try:
+        yield lambda: min(times_s.values(), default=math.inf)
+    finally:
         for number, handler in former.items():
             signal.signal(number, handler)
 
-    def note(*_: object) -> None:
-        nonlocal interrupted_s
-        interrupted_s = time.monotonic()
-        restore()
 
-    for number in former:
-        signal.signal(number, note)
+def _tell(line: str) -> None:
+    """Print on standard error, unless its terminal or pipe is closed."""
     try:
-        yield lambda: interrupted_s
-    finally:
-        restore()
+        click.echo(plain_text(line), err=True)
+    except OSError:
+        with Path(os.devnull).open("wb") as nowhere:  # else Python fails to flush it at its exit
+            os.dup2(nowhere.fileno(), sys.stderr.fileno())

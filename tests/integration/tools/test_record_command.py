@@ -2,7 +2,10 @@
 
 import gzip
 import json
-from contextlib import closing
+import os
+import signal
+import subprocess
+from contextlib import closing, contextmanager
 
 import numpy as np
 import pytest
@@ -13,7 +16,7 @@ from kvlane.errors import CapacityError, ConfigError, PermissionDeniedError
 from kvlane.limits import MAX_RECORDING_S
 from tests.support.agent.replays import BLOCK_BYTES, kvlane, recording, replay
 from tests.support.agent.secured_agent import HOST, SecuredAgent
-from tests.support.agent_process import AgentProcess
+from tests.support.agent_process import LIMIT_S, AgentProcess, spawn
 from tests.support.blocks import random_keys
 from tests.support.conversations.chats import host
 from tests.support.waiting import wait_until
@@ -80,6 +83,65 @@ def test_ctrl_c_keeps_the_lookups_that_are_still_on_their_way(tmp_path):
         for _ in range(100):
             dpu.match(keys)
     assert len(requests_in(trace)) == 100
+
+
+@contextmanager
+def recorder(agent, trace, on_hangup):
+    """A running ``kvlane record`` whose messages nobody reads any more."""
+    former = signal.signal(signal.SIGHUP, on_hangup)
+    try:
+        process = spawn(
+            "record", str(trace), agent.control, module="kvlane_tools.command_line.main"
+        )
+    finally:
+        signal.signal(signal.SIGHUP, former)
+    with process:
+        try:
+            assert process.stderr.readline().startswith("Recording")
+            process.stderr.close()
+            yield process
+        finally:
+            process.kill()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["trace.jsonl", "trace.jsonl.gz"])
+def test_a_closed_terminal_ends_a_recording_and_keeps_it(name, tmp_path):
+    """The kernel and the shell each send SIGHUP, and systemd adds SIGTERM."""
+    keys, trace = random_keys(100), tmp_path / name
+    with (
+        small_agent() as agent,
+        host(agent) as dpu,
+        recorder(agent, trace, signal.SIG_DFL) as process,
+    ):
+        agent_pid = agent.process.pid
+        for _ in range(50):
+            dpu.match(keys)
+        os.kill(agent_pid, signal.SIGSTOP)  # the recorder cannot end before the last signal
+        try:
+            for number in signal.SIGHUP, signal.SIGHUP, signal.SIGTERM, signal.SIGHUP:
+                process.send_signal(number)
+        finally:
+            os.kill(agent_pid, signal.SIGCONT)
+        assert process.wait(LIMIT_S) == 0
+    assert len(requests_in(trace)) == 50
+
+
+@pytest.mark.slow
+def test_a_recording_under_nohup_outlasts_its_terminal(tmp_path):
+    trace = tmp_path / "trace.jsonl"
+    with (
+        small_agent() as agent,
+        host(agent) as dpu,
+        recorder(agent, trace, signal.SIG_IGN) as process,
+    ):
+        process.send_signal(signal.SIGHUP)
+        with pytest.raises(subprocess.TimeoutExpired):
+            process.wait(1)
+        dpu.match(random_keys(3))
+        process.terminate()
+        assert process.wait(LIMIT_S) == 0
+    assert len(requests_in(trace)) == 1
 
 
 @pytest.mark.slow
