@@ -88,6 +88,8 @@ def size(  # noqa: PLR0913 - one for each option
     MODEL is a config.json, a model's folder, or a name such as Qwen/Qwen3-8B. A name is looked up
     in the Hugging Face cache; otherwise only its configuration is fetched. HF_HOME, HF_HUB_CACHE,
     HF_ENDPOINT, HF_TOKEN and HF_HUB_OFFLINE apply.
+
+    An unknown model type with the usual fields gets an estimate, which is marked as such.
     """
     capacity_bytes = _bytes_of("--capacity", capacity)
     nvme_bytes = _bytes_of("--nvme-capacity", nvme_capacity) if nvme_capacity else 0
@@ -109,9 +111,11 @@ def size(  # noqa: PLR0913 - one for each option
     if as_json:
         asked = {"engine": engine, "ranks": ranks, "capacity_bytes": capacity_bytes}
         asked |= {"nvme": files._asdict()} if files else {}
-        click.echo(json.dumps({"model": asdict(layers), **asked, **asdict(cache)}, indent=2))
+        facts = {"model": asdict(layers), "is_estimate": layers.is_estimate}
+        click.echo(json.dumps(facts | asked | asdict(cache), indent=2))
         return
     title = f"{layers.model_type} with {engine} on {ranks} rank{'s' * (ranks > 1)}"
+    title += " (estimate)" * layers.is_estimate
     rows = _rows(layers, setup, cache)
     if files:
         rows += [
@@ -121,6 +125,11 @@ def size(  # noqa: PLR0913 - one for each option
             ("the same in a cluster", bytes_text(files.member_index_bytes)),
         ]
     click.echo(terminal_text(pairs_table(title, rows)), nl=False)
+    if layers.is_estimate:
+        click.echo(
+            f"This is an estimate: kvlane does not know the type {layers.model_type}, and assumes "
+            f"the usual attention. The engine's log names the real size of its blocks."
+        )
     if cache.stored is None:
         click.echo(f"No settings: {cache.obstacle}")
         return

@@ -1,6 +1,6 @@
 """The values of ``model_type`` whose layers are known, and what their fields mean when absent.
 
-A list of known types is the only safe rule: a new type may change its cache in any field.
+A new type may change its cache in any field, so the size of an unknown type is only an estimate.
 """
 
 from __future__ import annotations
@@ -80,6 +80,7 @@ DEFAULTS: dict[str, dict[str, Any]] = {
     "olmo3": _UNGROUPED | {"sliding_window": 4096, "sliding_window_pattern": 4},
     "gpt_oss": {"sliding_window": 128, "sliding_window_pattern": 2},
 }
+UNKNOWN_DEFAULTS = _UNGROUPED
 
 OTHER_NAMES = {
     "num_hidden_layers": ("n_layer",),
@@ -122,8 +123,8 @@ _COMPRESSING_LAYERS = {
     "compressed_sparse_attention": BY_4,
     "heavily_compressed_attention": BY_128,
 }
+USUAL_LAYER_LISTS: dict[str, dict[Any, str]] = {"layer_types": _ATTENTION}
 _LISTS: dict[tuple[str, ...], dict[str, dict[Any, str]]] = {
-    tuple(DEFAULTS): {"layer_types": _ATTENTION},
     RECURRENT: {"layer_types": _HYBRID},
     SPARSE_LATENT: {"indexer_types": _INDEXERS, "index_topk_pattern": _INDEXERS},
     COMPRESSING: {
@@ -139,7 +140,7 @@ _LISTS: dict[tuple[str, ...], dict[str, dict[Any, str]]] = {
     LLAMA_4: {"layer_types": {"full_attention": FULL, "chunked_attention": FULL}},
 }
 LAYER_LISTS = {name: lists for names, lists in _LISTS.items() for name in names}
-"""The fields that can list a type's layers, and the kind that each entry means."""
+"""The fields that can list an unusual type's layers, and the kind that each entry means."""
 
 CACHE_FIELDS = {
     r"kv_lora_rank": LATENT,
@@ -160,3 +161,8 @@ CACHE_FIELDS = {
 
 The first pattern that matches decides.
 """
+UNUSUAL_FIELDS = (
+    r"hybrid_|full_attention_interval|attn_type_list|layer_group_size|block_types|lru_width|"
+    r"use_cla$|(num_)?loop(s|_num)$|total_ut_steps"
+)
+"""The beginnings of fields that tell of recurrent, sharing or repeated layers in a new type."""

@@ -20,7 +20,7 @@ class ConfigFields:
         self.given: Mapping[str, Any] = nested if isinstance(nested, dict) else config
         self._prefix = "text_config." if self.given is nested else ""
         self.family = str(self.given.get("model_type", config.get("model_type")))
-        self._defaults = families.DEFAULTS.get(self.family, {})
+        self._defaults = families.DEFAULTS.get(self.family, families.UNKNOWN_DEFAULTS)
         if self.given is nested:
             self._defaults = self._defaults | {"dtype": _first(config, "dtype")[1]}
 

@@ -17,7 +17,7 @@ _LISTING_DRAFT_LAYERS = (*families.COMPRESSING, *families.STEP)
 
 def kinds_of(fields: ConfigFields) -> list[str]:
     """Return the kind of each layer, as ``families`` names them."""
-    lists = families.LAYER_LISTS[fields.family]
+    lists = families.LAYER_LISTS.get(fields.family, families.USUAL_LAYER_LISTS)
     name = next((name for name in lists if fields.get(name) is not None), None)
     if name is None or fields.family == "falcon_h1":
         kinds = _by_rule(fields, range(fields.count("num_hidden_layers", most=MAX_LAYERS)))

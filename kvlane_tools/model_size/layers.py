@@ -19,6 +19,8 @@ ELEMENT_BYTES = {"bfloat16": 2, "float16": 2, "float32": 4, "fp8": 1}
 
 _NO_DECODER = ("is_encoder_decoder", "add_cross_attention", "use_bidirectional_attention")
 _LENGTH_DEPENDENT_ROPE = ("dynamic", "longrope")
+_TYPE_NAME = re.compile(r"[\w.-]{1,100}", re.ASCII)
+_GENERATING_CLASS = re.compile("CausalLM|ConditionalGeneration|LMHead")
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,6 +66,11 @@ class ModelLayers:
     index_dim: int
     compressed: dict[int, int]
     """The full layers by the tokens that share one vector. Each counts as windowed too."""
+
+    @property
+    def is_estimate(self) -> bool:
+        """True for an unknown type, whose fields are read as those of the usual decoder."""
+        return self.model_type not in families.DEFAULTS
 
     @property
     def full_heads(self) -> KvHeads:
@@ -127,15 +134,31 @@ def _require_known(fields: ConfigFields, config: Mapping[str, Any]) -> None:
     if fields.get("is_causal") is False:
         fields.refuse("is_causal", "an encoder has no KV cache")
     if fields.family not in families.DEFAULTS:
+        _require_usual_decoder(fields, config)
+    for name, value in fields.given.items():
+        pattern = next((each for each in families.CACHE_FIELDS if re.match(each, name)), None)
+        if value and pattern and fields.family not in families.CACHE_FIELDS[pattern]:
+            fields.refuse(name, f"kvlane does not know its effect on the cache of {fields.family}")
+
+
+def _require_usual_decoder(fields: ConfigFields, config: Mapping[str, Any]) -> None:
+    """An unknown type must show that it generates text, by its class or else by its KV heads."""
+    named = fields.given.get("model_type", config.get("model_type"))
+    if not isinstance(named, str) or not _TYPE_NAME.fullmatch(named):
+        fields.refuse("model_type", "it must name the model's type, such as llama")
+    if classes := config.get("architectures"):
+        is_decoder = bool(_GENERATING_CLASS.search(str(classes)))
+    else:
+        is_decoder = fields.get("num_key_value_heads") is not None
+    if not is_decoder or "bert" in named:
         fields.refuse(
             "model_type",
             "kvlane knows no decoder of this type, and an encoder has no KV cache. For a decoder, "
             "connect the engine: its log names the size of its blocks",
         )
     for name, value in fields.given.items():
-        pattern = next((each for each in families.CACHE_FIELDS if re.match(each, name)), None)
-        if value and pattern and fields.family not in families.CACHE_FIELDS[pattern]:
-            fields.refuse(name, f"kvlane does not know its effect on the cache of {fields.family}")
+        if value and re.match(families.UNUSUAL_FIELDS, name):
+            fields.refuse(name, f"kvlane does not know its effect on the cache of {named}")
 
 
 def _require_known_compression(fields: ConfigFields, compressed: dict[int, int]) -> None:

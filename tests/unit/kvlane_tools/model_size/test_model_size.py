@@ -21,6 +21,7 @@ from tests.support.engines.model_configs import LLAMA_8B, LLAMA_70B, run_size, s
 from tests.support.engines.vllm_requests import FakeRequest
 
 KIB, MIB, GIB = 1 << 10, 1 << 20, 1 << 30
+UNKNOWN = LLAMA_8B | {"model_type": "novel"}
 
 
 @pytest.mark.parametrize(
@@ -235,6 +236,15 @@ def test_a_model_that_is_not_served_gets_no_settings(config: Any, engine: str, r
         ({}, "", "'model_type' is missing"),
         (LLAMA_8B | {"model_type": "bert"}, "", "'model_type' is 'bert'"),
         (LLAMA_8B | {"model_type": "\x1b[2J[red]"}, "", r"'\x1b[2J[red]'"),
+        (UNKNOWN | {"architectures": ["NovelForMaskedLM"]}, "", "an encoder has no KV cache"),
+        (models.GPT2 | {"model_type": "novel"}, "", "an encoder has no KV cache"),
+        (UNKNOWN | {"model_type": 7}, "", "'model_type' is 7"),
+        (UNKNOWN | {"kv_lora_rank": 512}, "", "'kv_lora_rank'"),
+        (UNKNOWN | {"linear_num_key_heads": 16}, "", "'linear_num_key_heads'"),
+        (UNKNOWN | {"layer_types": ["linear_attention"] * 32}, "", "no layer 'linear_attention'"),
+        (UNKNOWN | {"hybrid_layer_pattern": [0, 1] * 16}, "", "'hybrid_layer_pattern'"),
+        (UNKNOWN | {"full_attention_interval": 4}, "", "'full_attention_interval'"),
+        (UNKNOWN | {"num_hidden_layers": None}, "", "'num_hidden_layers'"),
         (LLAMA_8B | {"is_encoder_decoder": True}, "", "'is_encoder_decoder'"),
         (LLAMA_8B | {"is_causal": False}, "", "'is_causal'"),
         (LLAMA_8B | {"kv_lora_rank": 512}, "", "'kv_lora_rank'"),
@@ -282,6 +292,32 @@ def test_a_refusal_names_its_cause(config: Any, options: str, named: str) -> Non
     result = run_size("-", *options.split(), stdin=json.dumps(config))
     assert (result.exit_code, result.stdout) == (2, "")
     assert named in result.stderr
+
+
+@pytest.mark.parametrize(
+    ("config", "layers", "token_bytes"),
+    [
+        (UNKNOWN, (32, 0), 128 * KIB),
+        (UNKNOWN | {"head_dim": 64}, (32, 0), 64 * KIB),
+        ({"model_type": "novel_vl", "text_config": UNKNOWN}, (32, 0), 128 * KIB),
+        (models.GPT2 | {"model_type": "novel", "architectures": ["NovelForCausalLM"]},
+         (12, 0), 36 * KIB),
+        (UNKNOWN | {"layer_types": ["sliding_attention", "full_attention"] * 16,
+                    "sliding_window": 128}, (16, 16), 128 * KIB),
+    ],
+)  # fmt: skip
+def test_an_unknown_type_with_the_usual_fields_is_estimated(
+    config: dict[str, Any], layers: tuple[int, int], token_bytes: int
+) -> None:
+    facts = sized(config)
+    assert (facts["model"]["full"], facts["model"]["windowed"]) == layers
+    assert (facts["token_bytes"], facts["is_estimate"]) == (token_bytes, True)
+    assert "This is an estimate" in run_size("-", stdin=json.dumps(config)).stdout
+
+
+def test_a_known_type_is_no_estimate() -> None:
+    assert sized(LLAMA_8B)["is_estimate"] is False
+    assert "estimate" not in run_size("-", stdin=json.dumps(LLAMA_8B)).stdout
 
 
 def test_a_calibrated_step_counts_its_typical_size_and_states_a_limit_for_the_full_one() -> None:
