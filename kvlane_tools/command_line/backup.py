@@ -3,22 +3,28 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
+from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from host_driver.admin import AdminClient
-from kvlane.control.v1.durability_pb2 import ListedBackup
+from host_driver.control import ControlClient
+from kvlane.control.v1.durability_pb2 import ListBackupsRequest, ListedBackup
+from kvlane.errors import ConfigError
 from kvlane.limits import MAX_BACKUPS
 from kvlane_tools.command_line import options, tasks
 from kvlane_tools.command_line.access import NamedAgent, names_agent, reaches_agent
+from kvlane_tools.command_line.confirmation import confirm, counted, yes_option
 
 if TYPE_CHECKING:
     from dpu_agent.features.backup.repository import Repository
 
 _COLUMNS = ("id", "host", "blocks", "conversations", "bytes", "sent_bytes")
 _SUMMARY = (*_COLUMNS[1:], "persistent_blocks", "unreadable_blocks")
+_LIST_TIMEOUT_MS = 300_000
 _rate = tasks.rate_option("0", "Bytes in a second; 0 takes backup.bytes_per_s.")
 _which = click.argument("backup", metavar="[ID]", default="")
 
@@ -117,12 +123,50 @@ def verify(agent: NamedAgent, **arguments: Any) -> None:
 @_rate
 @reaches_agent
 @options.as_json
-def prune(target: str, tls_directory: str, **arguments: Any) -> None:
+@yes_option
+def prune(target: str, tls_directory: str, yes: bool, **arguments: Any) -> None:
     """Remove old backups, and the bytes that no other one needs."""
     if arguments["remove"] == "":
         raise click.UsageError("--remove has no ID; see `kvlane backup list`")
+    if arguments["remove"] and arguments["keep"]:
+        raise click.UsageError("a prune either keeps the newest backups or removes one; give one")
+    if not yes:
+        _confirm_prune(target, tls_directory, arguments["keep"], arguments["remove"])
     client = AdminClient(target, tls_directory=tls_directory)
     tasks.run_task("prune", client.prune_backups, **arguments)
+
+
+def _confirm_prune(target: str, tls_directory: str, keep: int | None, remove: str | None) -> None:
+    with closing(ControlClient(target, _LIST_TIMEOUT_MS, tls_directory)) as control:
+        listed = control.durability("ListBackups", ListBackupsRequest())
+    backups = listed.backups
+    if remove:
+        named = _described(_chosen(backups, remove))
+        confirm(f"Remove {named}, and keep {counted(len(backups) - 1, 'backup')}?")
+    elif old := backups[: -(keep or listed.keep or 1)]:
+        ids = " to ".join(dict.fromkeys([old[0].id, old[-1].id]))
+        confirm(
+            f"Remove up to {len(old):,} of {len(backups):,} backups ({ids})? Spared backups and "
+            f"each agent's last whole one stay."
+        )
+
+
+def _chosen(backups: Sequence[ListedBackup], asked: str) -> ListedBackup:
+    """Return the backup with an ID; the empty one stands for the newest."""
+    if not (found := [each for each in backups if asked in ("", each.id)]):
+        named = f" {asked[:64]!r}" * bool(asked)
+        raise ConfigError(f"there is no backup{named}; see `kvlane backup list`")
+    return found[-1]
+
+
+def _described(backup: ListedBackup) -> str:
+    if not backup.HasField("summary"):
+        return f"backup {backup.id}, whose manifest is unusable"
+    blocks, conversations = backup.summary.blocks, backup.summary.conversations
+    return (
+        f"backup {backup.id} with {counted(blocks, 'block')} and "
+        f"{counted(conversations, 'conversation')}"
+    )
 
 
 @backup.command()
@@ -138,13 +182,19 @@ def prune(target: str, tls_directory: str, **arguments: Any) -> None:
 @tasks.rate_option("0", "Bytes in a second; 0 means no limit.")
 @reaches_agent
 @options.as_json
-def restore(target: str, tls_directory: str, **arguments: Any) -> None:
+@yes_option
+def restore(target: str, tls_directory: str, yes: bool, **arguments: Any) -> None:
     """Add a backup, by default the newest, to the running agent. This undoes later deletions.
 
     Blocks and conversations that the agent has stay as they are. It goes on if this command is
-    interrupted. It exits with 1 if conversations or NVMe values are left out.
+    interrupted. It exits with 1 if conversations or NVMe values are left out. It asks for
+    confirmation only with --overwritten-values.
     """
     if arguments["tenant"] == "":
         raise click.UsageError("--tenant is empty; name a tenant")
     client = AdminClient(target, tls_directory=tls_directory)
+    if arguments["overwritten_values"] and not yes:
+        chosen = _chosen(client.list_backups(), arguments["backup"])
+        confirm(f"Replace NVMe values by the older ones of {_described(chosen)}?")
+        arguments["backup"] = chosen.id
     tasks.run_task("restore", client.restore_backup, **arguments)

@@ -25,6 +25,7 @@ from kvlane.settings.key_file import add_key
 from kvlane_tools.command_line import options
 from kvlane_tools.command_line.access import reaches_agent
 from kvlane_tools.command_line.cluster_progress import drain_text, repair_text, showing_drain
+from kvlane_tools.command_line.confirmation import confirm, counted, yes_option
 from kvlane_tools.command_line.remedies import echo_remedies
 
 _STATUS = {
@@ -206,10 +207,28 @@ def keep(target: str, tls_directory: str, as_json: bool) -> None:
 
 
 @_command
-def drop(target: str, tls_directory: str, as_json: bool) -> None:
+@yes_option
+def drop(target: str, tls_directory: str, as_json: bool, yes: bool) -> None:
     """Have a fenced node delete all its blocks and conversations, and serve again."""
+    if not yes:
+        confirm(_drop_question(target, tls_directory))
     dropped = ClusterClient(target, tls_directory=tls_directory).admit(drops=True)
     _show({"dropped_blocks": dropped}, as_json)
+
+
+def _drop_question(target: str, tls_directory: str) -> str:
+    if not ClusterClient(target, tls_directory=tls_directory).view().figures.get("withholding", 1):
+        raise ConfigError("this agent withholds nothing; name one that has blocks_withheld")
+    with closing(ControlClient(target, tls_directory=tls_directory)) as client:
+        stats = client.stats()
+    on_ssd = stats.device_counters.get("nvme_blocks", 0)
+    in_memory = stats.store.blocks + stats.device_counters.get("memory_blocks", 0)
+    conversations = stats.conversations.get("kept", 0) + stats.conversations.get("copies", 0)
+    return (
+        f"Delete {counted(on_ssd, 'block')} on SSD, {in_memory:,} in memory, and "
+        f"{counted(conversations, 'conversation')} of {target}? That includes persistent and held "
+        f"data, also if no other node has a copy."
+    )
 
 
 def _tell_handover(done: HandOverResponse, as_json: bool) -> None:

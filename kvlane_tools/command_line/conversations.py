@@ -17,6 +17,7 @@ from kvlane.limits import MAX_HOLD_S
 from kvlane.report.units import bytes_text
 from kvlane_tools.command_line import options
 from kvlane_tools.command_line.access import reaches_agent
+from kvlane_tools.command_line.confirmation import confirm, counted, yes_option
 from kvlane_tools.command_line.tasks import grid
 
 _COLUMNS = ("name", "namespace", "version", "tokens", "used", "held until")
@@ -65,9 +66,7 @@ def list_all(client: ConversationClient) -> FoundConversations:
 @click.argument("name")
 def show(client: ConversationClient, name: str) -> FoundConversations:
     """Show a conversation's versions, holds and expiry, and the tiers of its blocks."""
-    if not any(found := client.find(name)):
-        raise ConversationNotFoundError(f"conversation {name!r} does not exist; see the list")
-    return found
+    return _existing(client, name)
 
 
 @_command("hold")
@@ -100,9 +99,29 @@ def fork(
 
 @_command("drop")
 @click.argument("name")
-def drop(client: ConversationClient, name: str) -> FoundConversations:
+@yes_option
+def drop(client: ConversationClient, name: str, yes: bool) -> FoundConversations:
     """Remove a conversation, also a held one, and free the blocks that nothing else needs."""
+    if not yes:
+        confirm(_drop_question(name, _existing(client, name)))
     return FoundConversations(client.drop(name), [])
+
+
+def _existing(client: ConversationClient, name: str) -> FoundConversations:
+    """Return the conversations of a name. There are none only if a node is unheard."""
+    if not any(found := client.find(name)):
+        raise ConversationNotFoundError(f"conversation {name!r} does not exist; see the list")
+    return found
+
+
+def _drop_question(name: str, found: FoundConversations) -> str:
+    parts = [
+        f"{counted(len(each.versions), 'version')} with {counted(each.blocks, 'block')} in "
+        f"{each.namespace!r}{', held' * bool(each.leases)}"
+        for each in found.conversations
+    ]
+    parts += [f"an unknown part on {node}, which does not answer" for node in found.unheard]
+    return f"Drop conversation {name!r} ({'; '.join(parts)})?"
 
 
 def _facts_of(each: Conversation, *, has_blocks: bool) -> dict[str, Any]:

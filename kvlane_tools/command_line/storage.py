@@ -13,6 +13,7 @@ from kvlane.report.units import bytes_text
 from kvlane.text.byte_sizes import format_bytes
 from kvlane_tools.command_line import options, tasks
 from kvlane_tools.command_line.access import reaches_agent
+from kvlane_tools.command_line.confirmation import confirm, yes_option
 
 
 @click.group()
@@ -75,10 +76,17 @@ def scrub(target: str, tls_directory: str, **arguments: Any) -> None:
 @tasks.rate_option("0", "Bytes of each directory to fill in a second; 0 means no limit.")
 @reaches_agent
 @options.as_json
-def rebuild(target: str, tls_directory: str, **arguments: Any) -> None:
+@yes_option
+def rebuild(target: str, tls_directory: str, yes: bool, **arguments: Any) -> None:
     """Fill the lost directories from the others; mount the new devices first.
 
     It overwrites the segments in them, and goes on if this command is interrupted.
     """
     client = AdminClient(target, tls_directory=tls_directory)
+    found = [] if yes else client.storage().directories
+    if lost := [f"{each.path} ({each.state})" for each in found if each.state != "sound"]:
+        confirm(
+            f"Delete the segments in {len(lost)} of {len(found)} directories, and fill them from "
+            f"the others: {', '.join(lost)}?"
+        )
     tasks.run_task("rebuild", client.rebuild, **arguments)

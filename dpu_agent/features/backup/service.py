@@ -52,7 +52,7 @@ class DurabilityService(durability_pb2_grpc.DurabilityServiceServicer):
         async with errors_as_status(context):
             url = config.target or config.restore_from
             backups = await asyncio.to_thread(lambda: self._warden.repository(url).listed())
-        return messages.ListBackupsResponse(backups=backups)
+        return messages.ListBackupsResponse(backups=backups, keep=config.keep)
 
     async def RunTask(
         self, request: messages.RunTaskRequest, context: Context

@@ -42,7 +42,8 @@ def running(*options, memory="8MiB"):
 def run(agent, words, exit_code=0):
     """The JSON that a command prints, or its error. ``agent`` may be None."""
     at = [] if agent is None else [f"--target={agent.control}"]
-    result = CliRunner().invoke(main, [*words.split(), *at, "--json"])
+    yes = ["--yes"] * words.startswith(("backup prune", "backup restore", "storage rebuild"))
+    result = CliRunner().invoke(main, [*words.split(), *at, *yes, "--json"])
     assert result.exit_code == exit_code, (result.output, result.exception)
     return result.output if exit_code == 2 else json.loads(result.stdout)
 

@@ -99,7 +99,8 @@ def wait_for_cause(agent: LocalAgent, name: str, words: str) -> None:
 
 def command(agent: LocalAgent, *words: str, exit_code: int = 0) -> Any:
     """The output of ``kvlane cluster``, parsed if it is JSON."""
-    result = CliRunner().invoke(main, ["cluster", *words, f"--target={agent.control}"])
+    yes = ["--yes"] * (words[0] == "drop")
+    result = CliRunner().invoke(main, ["cluster", *words, *yes, f"--target={agent.control}"])
     assert result.exit_code == exit_code, (result.output, result.exception)
     return json.loads(result.stdout) if "--json" in words else result.output
 

@@ -73,7 +73,8 @@ def flood(dpu, nbytes, seed=99):
 
 def command(agent, *words, exit_code=0):
     """The output of ``kvlane conversations``; with --json, its conversations."""
-    result = CliRunner().invoke(main, ["conversations", *words, f"--target={agent.control}"])
+    yes = ["--yes"] * (words[0] == "drop")
+    result = CliRunner().invoke(main, ["conversations", *words, *yes, f"--target={agent.control}"])
     assert result.exit_code == exit_code, (result.output, result.exception)
     return json.loads(result.stdout)["conversations"] if "--json" in words else result.output
 

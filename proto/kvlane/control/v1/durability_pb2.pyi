@@ -40,10 +40,12 @@ class ListBackupsRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class ListBackupsResponse(_message.Message):
-    __slots__ = ("backups",)
+    __slots__ = ("backups", "keep")
     BACKUPS_FIELD_NUMBER: _ClassVar[int]
+    KEEP_FIELD_NUMBER: _ClassVar[int]
     backups: _containers.RepeatedCompositeFieldContainer[ListedBackup]
-    def __init__(self, backups: _Optional[_Iterable[_Union[ListedBackup, _Mapping]]] = ...) -> None: ...
+    keep: int
+    def __init__(self, backups: _Optional[_Iterable[_Union[ListedBackup, _Mapping]]] = ..., keep: _Optional[int] = ...) -> None: ...
 
 class ListedBackup(_message.Message):
     __slots__ = ("id", "summary", "is_verified", "damage", "is_spared")
