@@ -145,6 +145,18 @@ CONDITIONS: Mapping[str, Condition] = {
         meanwhile="commands are unaffected; certificates may seem invalid",
         remedy="check the time service, because certificates and audit records depend on it",
     ),
+    "callers_refused": Condition(
+        begins="a caller is not trusted, or has no rule in the policy; it ends 5 minutes later",
+        meanwhile="that caller gets nothing, and an engine works without the cache",
+        remedy="if they are yours, add them to security.trusted_networks, "
+        "security.trusted_users or the policy",
+    ),
+    "sessions_refused": Condition(
+        begins="a session is refused for a limit, a permission or its settings; it ends 5 "
+        "minutes later",
+        meanwhile="that host gets an error, and an engine works without the cache",
+        remedy="these hosts have no cache until that is mended",
+    ),
     "certificate_expires": Condition(
         begins="the certificate or one of its issuers has less than 30 days and a quarter of "
         "its life left",

@@ -25,7 +25,7 @@ KEPT = 2 * _PER_CONNECTION + 3
 """Descriptors kept for a refusal, ``kvlane status``, a data connection and briefly opened files."""
 LACKS = (errno.EMFILE, errno.ENFILE)
 """Error numbers for a process, or a system, that is out of descriptors."""
-_FOR_CONTROL_PLANE = 13
+_FOR_CONTROL_PLANE = 14
 """Descriptors that the port and gRPC need to listen; with fewer gRPC aborts the process."""
 _MOST_WANTED = 65536
 _LOOK_EVERY_S = 5.0

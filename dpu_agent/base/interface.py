@@ -140,6 +140,7 @@ class AgentStats:
     draining: bool
     store: StoreStats
     namespaces: Sequence[NamespaceStats] = ()
+    max_sessions: int = 0
     commands: dict[str, int] = field(default_factory=dict)
     device_counters: dict[str, int] = field(default_factory=dict)
     traffic: NamespaceTraffic | None = None

@@ -60,7 +60,7 @@ class ControlConfig:
         f"127.0.0.1:{DEFAULT_CONTROL_PORT}",
         "host:port or [ipv6]:port of the control plane and of blocks over TCP; port 0"
         " picks a free port.",
-        rule="Beyond loopback, set security.tls_directory.",
+        rule="Beyond loopback, set security.tls_directory or security.trusted_networks.",
         check=parse_endpoint,
     )
     health_listen: str = setting(
@@ -138,7 +138,7 @@ class SessionsConfig:
     max_sessions: int = setting(
         64,
         "Most sessions open at once; further ones are refused.",
-        rule="Allow one session for each worker process of each host.",
+        rule="Allow one for each rank of each engine, and one more for the scheduler of a vLLM.",
         minimum=1,
         maximum=MAX_SESSIONS,
     )
@@ -290,8 +290,7 @@ class EventsConfig:
     endpoint: str = setting(
         "",
         "ZMQ endpoint for subscribers, such as tcp://*:5557; empty turns events off.",
-        rule="Events have no authentication and name namespaces; bind to a trusted network. They "
-        "need the extra kvlane[events].",
+        rule="Only trusted callers may subscribe. Events need the extra kvlane[events].",
     )
     replay_endpoint: str = setting(
         "",
@@ -315,9 +314,9 @@ class EventsConfig:
         maximum=60_000,
     )
     hashes: str = setting(
-        "bytes",
-        "How events name a block: by its 32-byte key, or by the last 8 bytes as an integer.",
-        rule="SGLang's types and Dynamo take integers only; kvlane's reader and vLLM take both.",
+        "integers",
+        "How events name a block: by its last 8 bytes as an integer, or by its 32-byte key.",
+        rule="With the key, a subscriber can read and delete the block.",
         choices=HASH_FORMS,
     )
     batches: str = setting(
@@ -327,8 +326,26 @@ class EventsConfig:
         choices=("arrays", "maps"),
     )
 
+    def endpoints(self) -> dict[str, str]:
+        """Return the endpoints that are set, by the name of their setting."""
+        named = {"events.endpoint": self.endpoint, "events.replay_endpoint": self.replay_endpoint}
+        return {name: endpoint for name, endpoint in named.items() if endpoint}
+
+    def tcp_addresses(self) -> dict[str, str]:
+        """Return ``host:port`` by the name of each setting that names a TCP endpoint."""
+        return {
+            name: text.replace("//*:", "//0.0.0.0:").replace(":*", ":0").removeprefix("tcp://")
+            for name, text in self.endpoints().items()
+            if text.startswith("tcp://")
+        }
+
     def validate(self) -> None:
-        """Raise ``ConfigError`` if only the replay endpoint is set."""
+        """Raise ``ConfigError`` for a faulty endpoint, or if only the replay's is set."""
+        for name, endpoint in self.endpoints().items():
+            if not re.fullmatch(r"tcp://\S+:(\*|\d+)|ipc://.+", endpoint):
+                raise ConfigError(
+                    f"{name.partition('.')[2]} is no endpoint; write tcp://*:PORT or ipc://PATH"
+                )
         if self.replay_endpoint and not self.endpoint:
             raise ConfigError("replay_endpoint needs endpoint; set both")
 
@@ -375,6 +392,19 @@ class AgentConfig:
         if device.shared_directory or not self.security.tls_directory:
             served.add(SHM)
         return tuple(name for name in TRANSPORTS if name in served)
+
+    def hosts_for_callers(self) -> dict[str, str]:
+        """Return the host of each setting that listens for data or status, unless it has keys."""
+        listens = {
+            "control.listen": self.control.listen,
+            "cluster.listen": self.cluster.listen,
+            "metrics.listen": self.metrics.listen,
+            **self.events.tcp_addresses(),
+        }
+        hosts = {name: parse_endpoint(listen)[0] for name, listen in listens.items() if listen}
+        for at, port in enumerate(() if self.nvmeof.keys_file else self.nvmeof.ports()):
+            hosts[f"nvmeof.listen[{at}]"] = port.host
+        return hosts
 
     def _is_on_gpu(self) -> bool:
         return self.hbm.capacity_bytes > 0 and self.hbm.memory == "cuda"

@@ -10,6 +10,7 @@ import asyncio
 import inspect
 import re
 from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
 from functools import partial
 from typing import Any
 
@@ -18,7 +19,9 @@ from google.protobuf.message import DecodeError
 from grpc import aio
 
 from dpu_agent.control.health import SERVICE_NAME
+from dpu_agent.control.strangers import Arrival
 from dpu_agent.security.guard import ANONYMOUS, OK, Guard
+from dpu_agent.security.trust import identity_of
 from kvlane.control.convert import parse_session_name
 from kvlane.control.status import status_of
 from kvlane.errors import DeadlineError, KvlaneError, PermissionDeniedError, ProtocolError
@@ -39,15 +42,22 @@ _CONVERSATIONS = {
     )
 }
 """Their service checks the permissions for each namespace."""
+_HEALTH = {"/grpc.health.v1.Health/Check", "/grpc.health.v1.Health/Watch"}
+_STATUS = {
+    "/kvlane.cluster.v1.ClusterService/GetCluster",
+    "/kvlane.cluster.v1.ClusterService/Locate",
+    "/kvlane.control.v1.DurabilityService/GetStorage",
+    "/kvlane.control.v1.DurabilityService/ListBackups",
+}
+"""They only read, but show all tenants, so a policy keeps them for those who administer."""
 _FOR_ALL_KNOWN = {
+    *_HEALTH,
     *_CONVERSATIONS,
     *_FOR_OWNERS,
     _OPEN_SESSION,
     f"/{SERVICE_NAME}/GetCapabilities",
     f"/{SERVICE_NAME}/GetStats",
     "/kvlane.cluster.v1.ClusterService/ListMembers",
-    "/grpc.health.v1.Health/Check",
-    "/grpc.health.v1.Health/Watch",
     "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
     "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
     "/opi_api.lifecycle.v1.HeartbeatService/Ping",
@@ -55,9 +65,15 @@ _FOR_ALL_KNOWN = {
 }
 """Every other method, a future one too, needs ``administer``."""
 _SPIFFE_ID = re.compile(rb"spiffe://[a-z0-9._-]+(/(?!\.\.?(/|$))[\w.-]+)+")
+_caller = ContextVar("caller", default=ANONYMOUS)
 
 
-def identity_of(context: aio.ServicerContext[Any, Any]) -> str:
+def caller_identity() -> str:
+    """Return the identity that has made the present call."""
+    return _caller.get()
+
+
+def _certified_identity(context: aio.ServicerContext[Any, Any]) -> str:
     """Return the SPIFFE identity of the caller's certificate, or ``ANONYMOUS``."""
     found = next(iter(context.auth_context().get("peer_spiffe_id", ())), b"")
     return found.decode() if _SPIFFE_ID.fullmatch(found) else ANONYMOUS
@@ -66,8 +82,8 @@ def identity_of(context: aio.ServicerContext[Any, Any]) -> str:
 class CallGate(aio.ServerInterceptor):  # type: ignore[type-arg]
     """Wraps the methods of all services."""
 
-    def __init__(self, guard: Guard, identify: Callable[[str], str]) -> None:
-        """``identify`` returns the real address of the peer that gRPC names."""
+    def __init__(self, guard: Guard, identify: Callable[[str], Arrival | None]) -> None:
+        """``identify`` returns the real connection of the peer that gRPC names."""
         self._guard = guard
         self._identify = identify
 
@@ -87,6 +103,7 @@ class CallGate(aio.ServerInterceptor):  # type: ignore[type-arg]
         call = _GuardedCall(self._guard, method, context, self._identify(context.peer()))
         try:
             call.authorise()
+            _caller.set(call.identity)
             if inner is None:
                 await context.abort(grpc.StatusCode.UNIMPLEMENTED, "the agent has no such method")
             return await call.run(inner, stream)
@@ -103,10 +120,14 @@ class CallGate(aio.ServerInterceptor):  # type: ignore[type-arg]
 
 
 class _GuardedCall:
-    def __init__(self, guard: Guard, method: str, context: Any, address: str) -> None:
-        self._address = address
+    def __init__(self, guard: Guard, method: str, context: Any, arrival: Arrival | None) -> None:
+        self._arrival = arrival
         self._guard, self._method, self._context = guard, method, context
-        self._identity, self._target = identity_of(context), ""
+        self.identity, self._target = ANONYMOUS, ""
+        if guard.tls is not None:
+            self.identity = _certified_identity(context)
+        elif arrival is not None:
+            self.identity = identity_of(arrival.peer)
         self._action = method.rpartition("/")[2][:64]
         self._numbers: dict[str, int] = {}
         self.is_noted = False
@@ -115,29 +136,35 @@ class _GuardedCall:
         counter = "calls" if outcome == OK else "refused_calls"
         self._guard.note(
             counter,
-            self._identity,
+            self.identity,
             self._action,
             self._target,
             outcome,
-            self._address,
+            self._arrival.address if self._arrival else "unknown",
             **self._numbers,
         )
         self.is_noted = True
 
     def authorise(self) -> None:
-        who, policy = self._identity, self._guard.policy
-        if who == ANONYMOUS and self._guard.tls is not None:
+        guard, who = self._guard, self.identity
+        if self._arrival is None:
+            raise PermissionDeniedError("the call has not passed the agent's port; connect there")
+        if guard.tls is None and self._method not in _HEALTH:
+            guard.trust.admit(self._arrival.peer, "control.listen", takes_tls=True)
+        if who == ANONYMOUS:
             raise PermissionDeniedError(
                 "the certificate names no valid identity; give it one URI, spiffe://DOMAIN/PATH"
             )
-        if not policy.knows(who):
+        if not guard.policy.knows(who):
+            guard.trust.refusals.note(f"{who}, for which the policy has no rule")
             raise PermissionDeniedError(
                 f"the agent's policy has no rule for {who}; add one, or use the TLS directory "
                 "of an identity that it lists"
             )
-        if self._method not in _FOR_ALL_KNOWN and not policy.administers(who):
+        is_status = self._method in _STATUS and not guard.config.policy_file
+        if not (self._method in _FOR_ALL_KNOWN or is_status or guard.policy.administers(who)):
             raise PermissionDeniedError(
-                f"{who} may not call {self._action!r}; grant it administer in the agent's policy"
+                f"{who} may not call {self._action!r}; {_way_to_administer(guard)}"
             )
 
     async def run(self, inner: Any, stream: Any) -> Any:
@@ -198,8 +225,19 @@ class _GuardedCall:
     def _require_own(self, session: str) -> str:
         """Return the namespace of a session, unless it is another identity's."""
         owner = self._guard.sessions.get(parse_session_name(session))
-        if owner is not None and owner.identity != self._identity:
+        if owner is not None and owner.identity != self.identity:
             raise PermissionDeniedError(
                 f"{session} belongs to another identity; open a session of your own"
             )
         return owner.namespace if owner else session
+
+
+def _way_to_administer(guard: Guard) -> str:
+    if guard.config.policy_file:
+        return "grant it administer in the agent's policy"
+    if guard.tls is not None:
+        return "administer with a certificate from `kvlane certs --operator NAME`"
+    return (
+        "administer as root or as the agent's user on its machine, or set security.tls_directory "
+        "and use a certificate from `kvlane certs --operator NAME`"
+    )

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import socket
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import grpc
@@ -15,6 +16,7 @@ from dpu_agent.base.interface import AgentCore
 from dpu_agent.control.gate import CallGate
 from dpu_agent.control.health import SERVICE_NAME, AgentHealth, bind_probes
 from dpu_agent.control.listeners import open_listeners
+from dpu_agent.control.private_socket import PrivateSocket
 from dpu_agent.control.reflection import add_reflection
 from dpu_agent.control.service import AgentService
 from dpu_agent.control.shared_port import SharedPort
@@ -87,9 +89,9 @@ async def serve(
     host, number = _parse_listen(listen)
     listeners = _listen(host, number)
     address = f"{host}:{listeners[0].getsockname()[1]}"
-    port = SharedPort(listeners, guard or Guard())
+    port = SharedPort(listeners, gatekeeper := guard or Guard())
     logging.getLogger("grpc._cython.cygrpc").addFilter(_is_worth_logging)
-    server = _new_server(guard or Guard(), port)
+    server = _new_server(gatekeeper, port)
     health = AgentHealth()
     health.attach(server)
     await health.set_serving(True)
@@ -97,12 +99,9 @@ async def serve(
     add_AgentServiceServicer_to_server(service, server)  # type: ignore[no-untyped-call]
     names = [add(server, service) for add in more]
     add_reflection(server, [SERVICE_NAME, *names, HEALTH_SERVICE_NAME])
-    if guard is not None and guard.tls is not None:
-        server.add_secure_port(port.grpc_address, _credentials(guard.tls))
-    else:
-        server.add_insecure_port(port.grpc_address)
+    grpc_socket = PrivateSocket(partial(_bind, server, gatekeeper.tls))
     await server.start()
-    port.start()
+    port.start(grpc_socket)
     return ControlServer(server, service, health, address, port)
 
 
@@ -124,11 +123,19 @@ def _is_worth_logging(record: logging.LogRecord) -> bool:
 
 def _new_server(guard: Guard, port: SharedPort) -> aio.Server:
     timeout_ms = guard.config.request_timeout_ms
-    options = [*SERVER_OPTIONS, ("grpc.server_handshake_timeout_ms", timeout_ms)]
-    if not guard.is_active:
-        return aio.server(options=options)
-    options.append(("grpc.max_concurrent_streams", _MAX_CALLS_PER_CONNECTION))
+    options = [
+        *SERVER_OPTIONS,
+        ("grpc.server_handshake_timeout_ms", timeout_ms),
+        ("grpc.max_concurrent_streams", _MAX_CALLS_PER_CONNECTION),
+    ]
     return aio.server(options=options, interceptors=[CallGate(guard, port.identify)])
+
+
+def _bind(server: aio.Server, tls: TlsDirectory | None, path: str) -> None:
+    if tls is None:
+        server.add_insecure_port(f"unix:{path}")
+    else:
+        server.add_secure_port(f"unix:{path}", _credentials(tls))
 
 
 def _credentials(directory: TlsDirectory) -> grpc.ServerCredentials:

@@ -13,7 +13,7 @@ from typing import Any
 from grpc import aio
 
 from dpu_agent.base.interface import AgentCore, Applicant, SessionNews
-from dpu_agent.control.gate import identity_of
+from dpu_agent.control.gate import caller_identity
 from dpu_agent.control.health import AgentHealth
 from dpu_agent.control.requests import (
     regions_from_messages,
@@ -106,7 +106,7 @@ class AgentService(control_pb2_grpc.AgentServiceServicer):
                 convert.endpoint_from_message(request.endpoint),
                 regions_from_messages(request.regions),
                 request.queue_depth,
-                *self._optional_arguments(request, context),
+                *self._optional_arguments(request),
             )
             if request.client_version.minor < 1 and QUANTISE in parse_pipeline(opened.pipeline):
                 await self._core.close_session(opened.session_id, "the driver is too old")
@@ -124,15 +124,13 @@ class AgentService(control_pb2_grpc.AgentServiceServicer):
             boot_id=self._core.boot_id,
         )
 
-    def _optional_arguments(
-        self, request: control_pb2.OpenSessionRequest, context: Context
-    ) -> list[Any]:
+    def _optional_arguments(self, request: control_pb2.OpenSessionRequest) -> list[Any]:
         """The pipeline, the applicant and the layout, as far as they are given."""
         wishes = request.namespace.name, request.service_class, bool(request.endpoint.psp)
         given: list[Any] = [request.pipeline, None, None]
         if self._guard is not None:
             given[1] = Applicant(
-                identity_of(context),
+                caller_identity(),
                 *wishes,
                 transport_reason=request.transport_reason,
                 lacks_rdma=request.lacks_rdma,
@@ -194,7 +192,7 @@ class AgentService(control_pb2_grpc.AgentServiceServicer):
         async with errors_as_status(context):
             stats = await self._core.stats()
         if self._guard is not None:
-            stats = self._guard.visible(stats, identity_of(context))
+            stats = self._guard.visible(stats, caller_identity())
         return stats_message(stats, self._core.boot_id, self._core.device_name)
 
     async def Drain(

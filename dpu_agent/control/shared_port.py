@@ -1,6 +1,6 @@
 """The agent's one port: data connections go to their queue pairs, and all others to gRPC.
 
-gRPC listens on an abstract Unix socket behind a relay, so its TLS stays end to end. The port has a
+gRPC listens on a private Unix socket behind a relay, so its TLS stays end to end. The port has a
 thread and a loop of its own, so gRPC answers keepalive pings while the agent's loop is busy.
 """
 
@@ -18,11 +18,13 @@ from contextlib import closing, suppress
 from functools import partial
 
 from dpu_agent.control.listeners import peer_address
+from dpu_agent.control.private_socket import PrivateSocket
 from dpu_agent.control.relay import Relay
 from dpu_agent.control.strangers import Arrival, Strangers
 from dpu_agent.security.guard import Guard
 from kvlane.control.options import KEEPALIVE_TIMEOUT_MS
 from kvlane.errors import KvlaneError
+from kvlane.system.peers import peer_of
 from kvlane.tcp import greeting
 
 _SCHEME = "unix-abstract:"
@@ -43,9 +45,6 @@ class SharedPort:
         self._listeners = listeners
         self._has_tls = guard.tls is not None
         self._timeout_s = guard.config.request_timeout_ms / 1000
-        self._grpc_name = _random_name()
-        self.grpc_address = _SCHEME + self._grpc_name
-        """The address at which gRPC must listen."""
         self._arrivals: set[Arrival] = set()
         self._relayed: dict[str, Arrival] = {}
         self._strangers = Strangers(guard)
@@ -53,19 +52,19 @@ class SharedPort:
         self._loop = asyncio.SelectorEventLoop()
         self._thread = threading.Thread(target=self._run, name="port", daemon=True)
 
-    def start(self) -> None:
-        """Accept connections."""
+    def start(self, grpc_socket: PrivateSocket) -> None:
+        """Accept connections, and take over the way to gRPC's socket."""
+        self._grpc_socket = grpc_socket
         for listener in self._listeners:
             self._watch(listener)
         self._thread.start()
 
-    def identify(self, grpc_peer: str) -> str:
-        """Return the real address of a call's peer, which is no stranger from now on."""
+    def identify(self, grpc_peer: str) -> Arrival | None:
+        """Return the connection of a call, which is no stranger from now on."""
         arrival = self._relayed.get(grpc_peer.removeprefix(_SCHEME))
-        if arrival is None:
-            return "unknown"
-        self._tell(partial(self._strangers.discard, arrival))
-        return arrival.address
+        if arrival is not None and self._has_tls:  # without TLS, its first bytes have sufficed
+            self._tell(partial(self._strangers.discard, arrival))
+        return arrival
 
     def stop_listening(self) -> None:
         """Refuse new connections."""
@@ -103,6 +102,7 @@ class SharedPort:
             self._drop(arrival)
         self._strangers.note_refusals()
         self._attaching.shutdown(wait=False)
+        self._grpc_socket.close()
 
     def _watch(self, listener: socket.socket) -> None:
         if listener in self._listeners:
@@ -177,11 +177,13 @@ class SharedPort:
     def _relay(self, arrival: Arrival) -> None:
         # As on gRPC's own sockets, an unacknowledged ping ends the connection of a vanished host.
         arrival.stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, KEEPALIVE_TIMEOUT_MS)
+        if not self._has_tls:
+            arrival.peer = peer_of(arrival.stream)
         arrival.to_grpc = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
         arrival.name = _random_name()
         self._relayed[arrival.name] = arrival
         arrival.to_grpc.bind(f"\0{arrival.name}")
-        arrival.to_grpc.connect(f"\0{self._grpc_name}")
+        arrival.to_grpc.connect(self._grpc_socket.path)
         arrival.to_grpc.sendall(arrival.first_bytes, socket.MSG_NOSIGNAL)
         Relay(arrival.stream, arrival.to_grpc, partial(self._drop, arrival)).start()
         if not self._has_tls and arrival.first_bytes.startswith(_HTTP2_PREFACE):

@@ -24,6 +24,7 @@ def stats_message(stats: AgentStats, boot_id: bytes, device: str) -> control_pb2
         boot_id=boot_id,
         uptime_ms=stats.uptime_ms,
         sessions=stats.sessions,
+        max_sessions=stats.max_sessions,
         draining=stats.draining,
         store=control_pb2.StoreStats(**asdict(stats.store)),
         namespaces=namespaces,

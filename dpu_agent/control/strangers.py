@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from socket import socket
 
 from dpu_agent.base import descriptors
 from dpu_agent.security.guard import ANONYMOUS, Guard
+from kvlane.system.peers import Peer
 
 _NOTE_EVERY_S = 1.0
 
@@ -19,6 +20,7 @@ class Arrival:
 
     stream: socket
     address: str
+    peer: Peer = field(default_factory=Peer)
     first_bytes: bytes = b""
     to_grpc: socket | None = None
     name: str = ""

@@ -31,6 +31,7 @@ from dpu_agent.base.interface import (
     SessionNews,
 )
 from dpu_agent.base.mirrored_file import MirroredFiles
+from dpu_agent.base.refusals import Refusals
 from dpu_agent.base.supervisor import Supervisor
 from dpu_agent.base.tenant_names import UnmatchedEntries
 from dpu_agent.cache.policy.base import ANYBODY
@@ -42,7 +43,7 @@ from dpu_agent.core.nic_ports import NicPorts, Readings
 from dpu_agent.core.replicas import Replicas
 from dpu_agent.core.session_lanes import SessionLanes
 from dpu_agent.core.session_transports import SessionTransports
-from dpu_agent.core.sessions import HostSession, SessionTable
+from dpu_agent.core.sessions import HostSession, SessionTable, refusal_noted
 from dpu_agent.data.blocks import Blocks
 from dpu_agent.data.fairness.shares import Fairness
 from dpu_agent.data.pool import PayloadPool
@@ -62,7 +63,7 @@ from dpu_agent.tenants.traffic import TenantRows, traffic_of
 from dpu_agent.tiers.lower_tiers import LowerTiers
 from kvlane.capsule import KeyArray
 from kvlane.codecs.calibrated.layout import CacheLayout
-from kvlane.errors import CapacityError, PermissionDeniedError, SessionNotFoundError, VerbsError
+from kvlane.errors import PermissionDeniedError, SessionNotFoundError, VerbsError
 from kvlane.namespace import Namespace
 from kvlane.seams import Clock
 from kvlane.verbs.backends import transport_of_device
@@ -134,11 +135,13 @@ class Agent:
         self._graces: dict[int, asyncio.TimerHandle] = {}
         self._background: set[asyncio.Task[None]] = set()
         self._tenants, self._tenant_table = TenantRows(), Tenants({})
-        self._without_descriptors, files = 0, lower.nvme if lower else None
+        self._refusals = Refusals("sessions_refused")
+        files = lower.nvme if lower else None
         self.supervisor = supervisor or Supervisor()
         self.conditions = Conditions(files.health if files else None, self.supervisor)
         self._unmatched = UnmatchedEntries()
         self.conditions.sources += self._unmatched.causes, self._offload.causes, self.guard.troubles
+        self.conditions.sources.append(self._refusals.causes)
         self.replicas = Replicas()
         self.mirrored = MirroredFiles()
         self.mirrored.each.append(self._offload.needed_keys.file)
@@ -226,17 +229,18 @@ class Agent:
         applicant = applicant or Applicant(ANONYMOUS, namespace.name)
         if not applicant.is_nvme_host:
             applicant = replace(applicant, transport=self.transports.name_for(endpoint.gid))
-        self.guard.terms_of(applicant)  # a stranger must learn nothing of the tenant's pipeline
-        steps = await asyncio.to_thread(
-            self._offload.pipeline_for, namespace, pipeline, self.max_block_bytes, layout
-        )
-        await self.await_admission()
-        terms = self.guard.terms_of(applicant)  # the policy may have changed meanwhile
-        self._require_descriptors()
-        self.conditions.require_memory()
-        depth = min(queue_depth, self.max_queue_depth)
-        lanes = self._session_lanes.candidates(applicant, endpoint)
-        session_id = self._table.attach(client_name, namespace).session_id
+        with refusal_noted(self._refusals, client_name):
+            self.guard.terms_of(applicant)  # a stranger must learn nothing of the tenant's pipeline
+            steps = await asyncio.to_thread(
+                self._offload.pipeline_for, namespace, pipeline, self.max_block_bytes, layout
+            )
+            await self.await_admission()
+            terms = self.guard.terms_of(applicant)  # the policy may have changed meanwhile
+            descriptors.require_for_session()
+            self.conditions.require_memory()
+            depth = min(queue_depth, self.max_queue_depth)
+            lanes = self._session_lanes.candidates(applicant, endpoint)
+            session_id = self._table.attach(client_name, namespace).session_id
         self.guard.sessions[session_id] = applicant
         tenant = self._tenants.row_of(namespace.name)
         self._tenants.note_tokens(namespace)
@@ -320,13 +324,6 @@ class Agent:
         offload = self._session_lanes.of[session_id].offload
         assert offload is not None
         return namespace.name, self._owner_of(namespace), offload.pipelines[session_id]
-
-    def _require_descriptors(self) -> None:
-        try:
-            descriptors.require_for_session()
-        except CapacityError:
-            self._without_descriptors += 1
-            raise
 
     async def apply_policy(self) -> None:
         """Give all sessions the terms of the guard's policy; close those that it grants nothing."""
@@ -447,6 +444,7 @@ class Agent:
         stats = AgentStats(
             uptime_ms=(self._clock() - self._started_at) // 1_000_000,
             sessions=len(self._table),
+            max_sessions=self._limits.max_sessions,
             draining=self._table.draining,
             store=self._store.stats(),
             namespaces=parts.namespace_stats(self._table.namespaces(), self._tenants, words),
@@ -471,8 +469,7 @@ class Agent:
         counters |= self.guard.counters()
         if self._fairness is not None:
             counters |= self._fairness.counters()
-        if self._without_descriptors:
-            counters["refused_without_descriptors"] = self._without_descriptors
+        counters["refused_sessions"] = self._refusals.count
         return counters
 
     def figures(self) -> AgentFigures:

@@ -2,11 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 from dpu_agent.base.interface import SessionNews
-from kvlane.errors import CapacityError, DrainingError, SessionNotFoundError
+from dpu_agent.base.refusals import Refusals
+from kvlane.errors import (
+    CapacityError,
+    DrainingError,
+    KvlaneError,
+    SessionNotFoundError,
+    VerbsError,
+)
 from kvlane.namespace import Namespace
 
 MAX_NAMESPACES = 4096
@@ -14,6 +22,18 @@ MAX_NAMESPACES = 4096
 
 Watcher = Callable[[SessionNews, str], None]
 """Receives a session's new state and the reason; must not block or raise."""
+
+
+@contextmanager
+def refusal_noted(refusals: Refusals, client_name: str) -> Iterator[None]:
+    """Note the error that refuses a session, unless the host then takes another node or path."""
+    try:
+        yield
+    except (DrainingError, VerbsError):
+        raise
+    except KvlaneError as error:
+        refusals.note(f"a session of {client_name!r} ({error})")
+        raise
 
 
 @dataclass(slots=True)

@@ -104,7 +104,8 @@ async def listen_and_start(
     if config.metrics.listen:
         history = History(agent.traffic, parts.environment.now_s)
         agent.supervisor.start("history", history.keep_reading)
-        metrics = MetricsServer(config.metrics.listen, partial(_figures, parts), history.windows)
+        figures = partial(_figures, parts)
+        metrics = MetricsServer(config.metrics.listen, figures, history.windows, agent.guard.trust)
         undo.push_async_callback(asyncio.to_thread, metrics.close)
         scraped_at = metrics.address
     control = await serve(agent, config.control.listen, services, agent.guard)

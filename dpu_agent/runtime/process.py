@@ -33,6 +33,7 @@ from dpu_agent.runtime.signals import AgentSignals
 from dpu_agent.runtime.starting import StartProbes, StartWaits
 from dpu_agent.runtime.warmup import warm_up
 from dpu_agent.security.guard import Guard, prepare_protection
+from dpu_agent.security.trust import require_named_callers
 from dpu_agent.segments.segment_log import SegmentLog
 from dpu_agent.telemetry.events.opening import compile_events, open_events
 from dpu_agent.tiers.policy_memory import PolicyMemory
@@ -82,6 +83,7 @@ def run_agent(
     with AgentSignals(reloads=read_again is not None) as signals, ExitStack() as undo:
         control, reloader = config.control, Reloader(config, read_again)
         manager = manager or ServiceManager()
+        require_named_callers(config.security, config.hosts_for_callers())
         waits = StartWaits(manager, stop_at_stdin_eof=stop_at_stdin_eof)
         if control.health_listen:
             waits.for_addresses(control.health_listen)
@@ -110,9 +112,6 @@ def _run(
     serve: Callable[[OpenedParts], Coroutine[Any, Any, int]],
 ) -> int:
     config = reloader.config
-    for listen in (config.control.listen, config.cluster.listen):
-        if warning := guard.check_address(listen):
-            _log.warning("%s", warning)
     if config.security.policy_file and config.events.endpoint:
         _log.warning(
             "with security.policy_file, KV events carry rewritten keys, so a router that computes "
@@ -147,7 +146,7 @@ def _run(
         warn_of_peak(config, workers, left_bytes)
         _rehearse(devices, config, colder=has_tiers, events=has_events)
         threads = [guard.audit.thread] if guard.audit.thread else []
-        if events := open_events(config.events, tiers.ports[0], tenants.sources):
+        if events := open_events(config.events, tiers.ports[0], tenants.sources, guard.trust):
             undo.callback(events.close)
             threads.append(events.thread)
         opened = OpenedParts(tiers, learnt, tenants, offload, guard, reloader, threads, causes)

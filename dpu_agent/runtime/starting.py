@@ -74,8 +74,7 @@ class StartWaits:
         """Wait for all addresses at which an agent listens."""
         self.for_addresses(config.control.listen, config.metrics.listen, config.cluster.listen)
         self.for_addresses(str(config.device.options.get("listen", "")))
-        for endpoint in config.events.endpoint, config.events.replay_endpoint:
-            self.for_addresses(endpoint.removeprefix("tcp://"))
+        self.for_addresses(*config.events.tcp_addresses().values())
         for port in config.nvmeof.ports():
             self._wait("address_missing", partial(_missing, port.host))
 

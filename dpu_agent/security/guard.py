@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import ipaddress
-import socket
 import threading
 from collections import Counter
 from contextlib import closing
@@ -15,11 +13,19 @@ from dpu_agent.data.fairness.terms import SessionTerms
 from dpu_agent.security.audit import AuditLog
 from dpu_agent.security.audit_config import AuditConfig
 from dpu_agent.security.config import SecurityConfig
-from dpu_agent.security.policy import ALLOW_ALL, DELETE, READ, WRITE, parse_policy, read_policy_file
+from dpu_agent.security.policy import (
+    DELETE,
+    READ,
+    WRITE,
+    AccessPolicy,
+    DefaultPolicy,
+    parse_policy,
+    read_policy_file,
+)
+from dpu_agent.security.trust import Trust
 from kvlane.control.choices import EXPOSED, POLICY, PSP, TLS, require_protection
 from kvlane.control.v1.control_pb2 import HitCurve
-from kvlane.errors import ConfigError, PermissionDeniedError
-from kvlane.settings.config import parse_endpoint
+from kvlane.errors import PermissionDeniedError
 from kvlane.verbs.backends import protection_of, transport_of_device
 from kvlane.verbs.protocols import Device, QpOptions
 
@@ -27,7 +33,7 @@ if TYPE_CHECKING:
     from kvlane.tls import TlsDirectory
 
 ANONYMOUS = "anonymous"
-"""The identity of a caller without a certificate."""
+"""The identity of a caller that nothing identifies."""
 OK = "ok"
 _MAX_TARGET_CHARS = 200
 
@@ -42,10 +48,11 @@ class Guard:
         *,
         is_member: bool = False,
     ) -> None:
-        """Raise ``ConfigError`` if a file is unusable. Without settings it allows everything."""
+        """Raise ``ConfigError`` if a file or a trusted user is unusable."""
         self.config, audit = config or SecurityConfig(), audit or AuditConfig()
         self.is_active = bool(self.config.tls_directory or audit.file)
-        self.is_exposed = False
+        """Whether calls and commands are counted and audited."""
+        self.trust = Trust(self.config)
         self.tls: TlsDirectory | None = None
         if self.config.tls_directory:
             from kvlane import tls
@@ -53,7 +60,8 @@ class Guard:
             self.tls = tls.TlsDirectory(
                 self.config.tls_directory, of_agent=True, of_member=is_member
             )
-        self.policy, self.policy_content = ALLOW_ALL, b""
+        self.policy: AccessPolicy = DefaultPolicy(operators=self.trust.operators)
+        self.policy_content = b""
         if path := self.config.policy_file:
             self.policy_content = read_policy_file(path)
             self.policy = parse_policy(self.policy_content, path)
@@ -63,25 +71,13 @@ class Guard:
         self._lock = threading.Lock()
         self.audit = AuditLog(audit)
 
-    def check_address(self, listen: str) -> str:
-        """Return a warning if ``listen`` is open to a network without TLS, or refuse that."""
-        if self.tls is not None or not listen or is_loopback(parse_endpoint(listen)[0]):
-            return ""
-        warning = (
-            f"the agent listens at {listen} without TLS, so its blocks are open to that network; "
-            f"run `kvlane certs` and set security.tls_directory"
-        )
-        if self.config.require_tls:
-            raise ConfigError(f"security.require_tls is set, but {warning}")
-        self.is_exposed = True
-        return warning
-
     def troubles(self) -> dict[str, str]:
-        """Return the causes of the certificate's conditions, by name."""
+        """Return the causes of the conditions of certificate and callers, by name."""
         if self.tls is None:
-            return {}
+            return self.trust.refusals.causes()
         end = self.tls.files.near_end()
         causes = {
+            **self.trust.refusals.causes(),
             "certificate_expires": end and f"{self.tls.path}: {end}",
             "certificate_refused": self.tls.problem,
         }
@@ -93,7 +89,7 @@ class Guard:
             TLS: self.tls is not None,
             POLICY: bool(self.config.policy_file),
             PSP: self.config.requires_psp(),
-            EXPOSED: self.is_exposed,
+            EXPOSED: self.tls is None and bool(self.config.trusted_networks),
         }
         return [name for name in has if has[name]]
 
@@ -125,8 +121,8 @@ class Guard:
         )
 
     def visible(self, stats: AgentStats, identity: str) -> AgentStats:
-        """Leave other tenants out of the statistics, unless the identity administers."""
-        if self.policy.administers(identity):
+        """Leave the tenants out of the statistics that a policy keeps from an identity."""
+        if not self.config.policy_file or self.policy.administers(identity):
             return stats
         own = [n for n in stats.namespaces if self.policy.operations(identity, n.namespace.name)]
         sessions = sum(entry.sessions for entry in own)
@@ -169,7 +165,8 @@ class Guard:
     def counters(self) -> dict[str, int]:
         """Return the guard's counters and those of the audit log."""
         with self._lock:
-            return {**self._counts, **self.audit.counters()} if self.is_active else {}
+            counts = {**self._counts, **self.audit.counters()} if self.is_active else {}
+        return counts | {"security_refused_callers": self.trust.refusals.count}
 
 
 def prepare_protection(device: Device, config: SecurityConfig) -> str:
@@ -181,12 +178,3 @@ def prepare_protection(device: Device, config: SecurityConfig) -> str:
         with closing(device.create_cq(2)) as completions:
             device.create_qp(completions, QpOptions(1, 1, protected=True)).close()
     return protection
-
-
-def is_loopback(host: str) -> bool:
-    """Return whether only this machine can reach a name or address."""
-    try:
-        found = socket.getaddrinfo(host, 0)
-    except (OSError, UnicodeError):
-        return False
-    return all(ipaddress.ip_address(entry[4][0]).is_loopback for entry in found)

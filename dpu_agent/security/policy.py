@@ -12,6 +12,7 @@ import yaml
 
 from dpu_agent.base.tenant_names import names_of
 from kvlane.control.choices import SERVICE_CLASSES
+from kvlane.control.identities import AGENT, OPERATOR, role_of
 from kvlane.errors import ConfigError
 from kvlane.limits import MAX_SETTINGS_FILE_BYTES
 from kvlane.text.saved_files import UnreadableFileError, cause_of, read_bytes
@@ -74,8 +75,17 @@ class AccessPolicy:
         return [rule for rule in self._rules_of(identity) if rule.covers(namespace)]
 
 
-ALLOW_ALL = AccessPolicy((AccessRule(("*",), ("*",), frozenset(OPERATIONS)),))
-"""The policy of an agent without a policy file."""
+@dataclass(frozen=True, slots=True)
+class DefaultPolicy(AccessPolicy):
+    """The policy without a file: each served caller gets all data, and operators administer."""
+
+    rules: tuple[AccessRule, ...] = (AccessRule(("*",), ("*",), frozenset((READ, WRITE, DELETE))),)
+    operators: frozenset[str] = frozenset()
+    """The identities that administer without a certificate."""
+
+    def administers(self, identity: str) -> bool:
+        """Return whether the identity is an operator or an agent."""
+        return identity in self.operators or role_of(identity) in (AGENT, OPERATOR)
 
 
 def _matches(name: str, patterns: Sequence[str]) -> bool:

@@ -17,12 +17,14 @@ from emulator.cm import events
 from emulator.cm.gsi import GsiQueuePair
 from emulator.cm.manager import ConnectionManager
 from emulator.cm.rendezvous import EPHEMERAL_PORTS, address_book, claim_any
-from emulator.link.gid import gid_ip
+from emulator.link.addressing import VirtualAddressing
+from emulator.link.gid import gid_halves, gid_ip
 from emulator.nic.softnic import SoftNic
 from emulator.wire import cm
 from emulator.wire.ip_cm import HEADER_BYTES, IpCmHeader, PortSpace, service_id
 from kvlane.errors import ConfigError, VerbsError
 from kvlane.limits import ROCE_V2_UDP_PORT
+from kvlane.system.peers import Peer, peer_at_udp
 from kvlane.verbs.enums import Mtu
 from kvlane.verbs.protocols import Device, QpEndpoint
 
@@ -43,8 +45,9 @@ def _connect(qp: Any, gid: bytes, theirs: cm.Req | cm.Rep, own_psn: int, mtu: in
 class EmulatedCaller:
     """Implements ``RdmaCaller``."""
 
-    def __init__(self, port: CmPort, request: events.ConnectRequest) -> None:
+    def __init__(self, port: CmPort, request: events.ConnectRequest, peer: Peer) -> None:
         self._port, self._request = port, request
+        self.peer = peer
         self.private_data = request.req.private_data[HEADER_BYTES:]
         self.reads = request.req.responder_resources
         self.on_leave: Callable[[], None] = lambda: None
@@ -175,8 +178,13 @@ class CmPort:
             _log.warning("%s proposes a larger MTU than this NIC's", gid_ip(request.gid))
             self.manager.reject(request.comm_id, b"", now, cm.RejectReason.INVALID_PATH_MTU)
             return
-        self._callers.append(caller := EmulatedCaller(self, request))
+        self._callers.append(caller := EmulatedCaller(self, request, self._peer_of(request.gid)))
         self._watchers[request.comm_id] = lambda _: caller.on_leave()
+
+    def _peer_of(self, gid: bytes) -> Peer:
+        """On the udp link a GID names a socket, whose user Linux knows if it is local."""
+        bound = None if self._is_raw else VirtualAddressing().socket_address(*gid_halves(gid), 0)
+        return peer_at_udp(*bound) if bound else Peer(gid_ip(gid))
 
     def flush(self) -> None:
         """Send the manager's MADs."""

@@ -21,7 +21,7 @@ from kvlane.settings.config import load_mapping, read_mapping
 from kvlane.settings.short_names import SHORT_NAMES
 from kvlane_tools.command_line import options
 from kvlane_tools.command_line.launch import Launch, launch_options
-from kvlane_tools.command_line.overrides import add_settings, put_setting
+from kvlane_tools.command_line.overrides import add_settings, put_setting, trust_option, trusting
 
 
 class CannotStartError(click.ClickException):
@@ -79,6 +79,7 @@ def _log_to_stderr() -> None:
 @click.command()
 @options.config
 @click.option("--listen", help="host:port of the control plane; overrides control.listen.")
+@trust_option
 @click.option("--capacity", help="Memory for blocks, as 8GiB; overrides store.capacity_bytes.")
 @click.option("--block-bytes", help="Length of the longest block; overrides store.block_bytes.")
 @click.option(
@@ -96,6 +97,7 @@ def agent(
     launch: Launch,
     path: Path | None,
     listen: str | None,
+    networks: tuple[str, ...],
     settings: tuple[str, ...],
     warm: bool,
     notify_socket: str,
@@ -115,7 +117,7 @@ def agent(
             if size is not None:
                 put_setting(mapping, SHORT_NAMES[name], size)
         add_settings(mapping, settings)
-        loaded = load_mapping(AgentConfig, mapping, str(path or "--set"))
+        loaded = trusting(load_mapping(AgentConfig, mapping, str(path or "--set")), networks)
         if listen is None:
             return loaded
         return replace(loaded, control=replace(loaded.control, listen=listen))

@@ -104,6 +104,7 @@ class AgentReport:
             "transports": [each.name for each in capabilities.transports],
             "uptime_ms": stats.uptime_ms,
             "sessions": stats.sessions,
+            "max_sessions": stats.max_sessions,
             "draining": stats.draining,
             "features": sorted(capabilities.features),
             "max_block_bytes": capabilities.max_block_bytes,

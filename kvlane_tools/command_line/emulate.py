@@ -15,7 +15,7 @@ from kvlane.settings.short_names import NIC_SECTION, SHORT_NAMES, short_value
 from kvlane.verbs.transports import TCP, UDP
 from kvlane_tools.command_line.agent import run_command
 from kvlane_tools.command_line.launch import Launch, launch_options
-from kvlane_tools.command_line.overrides import add_settings, put_setting
+from kvlane_tools.command_line.overrides import add_settings, put_setting, trust_option, trusting
 
 
 def _flag(short_name: str, path: str) -> click.Option:
@@ -39,6 +39,7 @@ def _flag(short_name: str, path: str) -> click.Option:
     metavar="URL",
     help="Be an NVMe over Fabrics target at tcp://IP:PORT or rdma://IP:PORT.  [nvmeof.listen]",
 )
+@trust_option
 @click.option(
     "--set",
     "settings",
@@ -70,7 +71,7 @@ def config_of(flags: Mapping[str, Any]) -> AgentConfig:
     if flags.get("nvmeof"):
         put_setting(mapping, "nvmeof.listen", ",".join(flags["nvmeof"]))
     add_settings(mapping, flags["settings"])
-    return load_mapping(AgentConfig, mapping, "command line")
+    return trusting(load_mapping(AgentConfig, mapping, "command line"), flags.get("networks", ()))
 
 
 def _preferring_udp(config: AgentConfig) -> AgentConfig:

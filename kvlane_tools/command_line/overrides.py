@@ -1,12 +1,37 @@
-"""The option ``--set``, which overrides single settings of an agent."""
+"""The options ``--set`` and ``--trust``, which override single settings of an agent."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+import click
 
 from kvlane.errors import ConfigError
 from kvlane.text.yaml_text import parse_yaml
+
+if TYPE_CHECKING:
+    from dpu_agent.config import AgentConfig
+
+trust_option = click.option(
+    "--trust",
+    "networks",
+    multiple=True,
+    metavar="NETWORK",
+    help="Serve the hosts of an address or network, such as 10.0.0.0/24, without TLS; adds to "
+    "security.trusted_networks.",
+)
+
+
+def trusting(config: AgentConfig, networks: Iterable[str]) -> AgentConfig:
+    """Add the networks of ``--trust`` to those of the settings."""
+    added = [each.strip() for text in networks for each in text.split(",")]
+    security = replace(
+        config.security, trusted_networks=(*config.security.trusted_networks, *added)
+    )
+    security.validate()
+    return replace(config, security=security)
 
 
 def add_settings(mapping: dict[str, Any], settings: Iterable[str]) -> None:

@@ -204,7 +204,7 @@ def _cluster(members: Mapping[str, int]) -> str:
 def _security(features: Value) -> Iterator[tuple[str, str]]:
     names = features if isinstance(features, list) else []
     if EXPOSED in names:
-        yield "security", "none: listens beyond loopback without TLS; see kvlane certs"
+        yield "security", "serves its trusted networks, without TLS; see kvlane certs"
     elif TLS in names:
         packets = "PSP required" if PSP in names else "plain RoCEv2 allowed"
         yield "security", f"mutual TLS; {packets}; {'a' if POLICY in names else 'no'} policy"
@@ -219,9 +219,10 @@ def _state(report: AgentReport) -> str:
     state = "draining, takes no new sessions" if agent["draining"] else "serving"
     if "blocks_withheld" in report.conditions:
         state = "fenced, takes no sessions"
-    sessions = number(agent, "sessions")
-    noun = "session" if sessions == 1 else "sessions"
-    return f"{state}; {sessions:,} {noun}; up {duration_text(number(agent, 'uptime_ms'))}"
+    sessions, most = number(agent, "sessions"), number(agent, "max_sessions")
+    noun = "session" if (most or sessions) == 1 else "sessions"
+    count = f"{sessions:,} of {most:,}" if most else f"{sessions:,}"
+    return f"{state}; {count} {noun}; up {duration_text(number(agent, 'uptime_ms'))}"
 
 
 def _room(store: Mapping[str, Value], max_block_bytes: int) -> str:

@@ -24,8 +24,8 @@ from dpu_agent.offload.tenant_key_files import MIRROR
 from dpu_agent.runtime.features import features_of
 from dpu_agent.security.audit_file import end_of_chain
 from dpu_agent.security.audit_keys import read_signing_key
-from dpu_agent.security.guard import Guard
 from dpu_agent.security.policy import parse_policy, read_policy_file
+from dpu_agent.security.trust import Trust, require_named_callers
 from dpu_agent.segments import layout
 from dpu_agent.segments.config import SegmentLogConfig
 from dpu_agent.segments.parity.erasure import isal
@@ -72,9 +72,8 @@ def _security(config: AgentConfig) -> Iterator[Check]:
     security, audit = config.security, config.audit
     if security.tls_directory:
         yield "TLS", partial(_certificate, config)
-    else:
-        for listen in config.control.listen, config.cluster.listen:
-            yield "TLS", partial(Guard(security).check_address, listen)
+    yield "callers", lambda: require_named_callers(security, config.hosts_for_callers())
+    yield "callers", partial(Trust, security)
     if path := security.policy_file:
         yield "policy", lambda: parse_policy(read_policy_file(path), path)
     if audit.file:
@@ -198,14 +197,8 @@ def _addresses(config: AgentConfig) -> Iterator[Check]:
         "control.listen": config.control.listen,
         "control.health_listen": config.control.health_listen,
         "metrics.listen": config.metrics.listen,
+        **config.events.tcp_addresses(),
     }
-    for name in "endpoint", "replay_endpoint":
-        scheme, _, rest = getattr(config.events, name).partition("://")
-        host, _, port = rest.replace("*", "0").rpartition(":")
-        if scheme == "tcp" and host not in (each for _, each in socket.if_nameindex()):
-            listens[f"events.{name}"] = f"{host}:{port}"
-        elif scheme not in ("", "tcp", "ipc", "inproc", "ws"):
-            yield "address", partial(_refuse, f"events.{name} is no endpoint; write tcp://*:PORT")
     for feature in features_of(config):
         listens |= feature.addresses(config)
     taken: dict[str, str] = {}

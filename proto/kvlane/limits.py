@@ -18,6 +18,10 @@ MAX_QUEUE_DEPTH = 256
 CREDIT_SLACK = 8
 """Receive buffers beyond the credits, so that an excess is answered and not just RNR-NAKed."""
 
+MAX_TRUSTED = 1024
+"""The most trusted networks of an agent, and the most trusted users."""
+MAX_SUBSCRIBERS = 256
+"""The most connections to an agent's ports for KV events."""
 MAX_SESSIONS = 256
 MAX_WORKERS = 64
 MAX_NAMED_PORTS = 16

@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 import grpc
 
 from dpu_agent.base.tenant_names import names_of, tenant_of
-from dpu_agent.control.gate import identity_of
+from dpu_agent.control.gate import caller_identity
 from dpu_agent.control.service import AgentService, Context, errors_as_status
 from dpu_agent.core.agent import Agent
 from dpu_agent.data.fairness.lane_terms import isolation_of
@@ -86,13 +86,13 @@ class ConversationService(conversations_pb2_grpc.ConversationServiceServicer):
         self, request: messages.FindConversationsRequest, context: Context
     ) -> messages.FindConversationsResponse:
         """Return a page of conversations."""
-        return await self._serve(self._find(request, identity_of(context)), context)
+        return await self._serve(self._find(request, caller_identity()), context)
 
     async def ChangeConversation(
         self, request: messages.ChangeConversationRequest, context: Context
     ) -> messages.ChangeConversationResponse:
         """Change a session's conversation, or those of a tenant's namespaces."""
-        return await self._serve(self._change(request, identity_of(context)), context)
+        return await self._serve(self._change(request, caller_identity()), context)
 
     def _may(self, identity: str, operation: str, namespace: str) -> bool:
         policy = self._guard.policy

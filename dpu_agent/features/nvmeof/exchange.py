@@ -18,6 +18,7 @@ from dpu_agent.features.nvmeof.tasks import Allowance, Tasks
 from dpu_agent.features.nvmeof.wire import NvmeCommand, NvmeStatusError, Status
 from kvlane.errors import KvlaneError, TransferError
 from kvlane.system.anonymous_pages import anonymous_memory
+from kvlane.system.peers import Peer
 from kvlane.verbs.enums import AccessFlags
 from kvlane.verbs.protocols import Device, MemoryRegion, register_payload
 
@@ -96,6 +97,7 @@ class QueueLink(Protocol):
 
     port: PortAddress
     """The address at which the host has reached the target."""
+    peer: Peer
 
     def require_span(self, exchange: Exchange, nbytes: int) -> None:
         """Raise ``NvmeStatusError`` unless the command describes at least so many bytes."""

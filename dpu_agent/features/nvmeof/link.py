@@ -23,6 +23,7 @@ from dpu_agent.features.nvmeof.subsystem import Subsystem
 from dpu_agent.features.nvmeof.tasks import Promise
 from dpu_agent.features.nvmeof.wire import NvmeStatusError, Status
 from kvlane.errors import KvlaneError
+from kvlane.system.peers import Peer
 
 ROWS_BYTES = records.ROW_COUNT * records.COMMAND_BYTES
 _TICK_NS = 250_000_000
@@ -82,9 +83,12 @@ class Links:
 class Link(ABC):
     """One connection; a ``QueueLink``. It stays until its lane has dropped it and is idle."""
 
-    def __init__(self, links: Links, port: PortAddress, rows: NDArray[np.uint8]) -> None:
+    def __init__(
+        self, links: Links, port: PortAddress, peer: Peer, rows: NDArray[np.uint8]
+    ) -> None:
         """``rows`` has ``ROWS_BYTES``. A subclass fills in its part, and calls ``start``."""
         self._links, self._subsystem, self.port = links, links.subsystem, port
+        self.peer = peer
         self.bridge: NvmeBridge = links.bridges.least_used()
         self.queue, self._owned = Queue(links.subsystem, self), OwnedRecord(records.QUEUE)
         self.record, self.address = self._owned.fields, self._owned.address

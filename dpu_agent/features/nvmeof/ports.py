@@ -14,6 +14,7 @@ from dpu_agent.features.nvmeof.link import Links
 from dpu_agent.features.nvmeof.rdma import RdmaPort
 from dpu_agent.features.nvmeof.tcp import TcpLink
 from kvlane.errors import ConfigError
+from kvlane.system.peers import peer_of
 from kvlane.verbs.backends import open_listener
 from kvlane.verbs.protocols import Device
 
@@ -115,8 +116,13 @@ class Ports:
             self._subsystem.counts["nvmeof_failed_connections"] += 1
             stream.close()
             return
+        try:
+            peer = peer_of(stream)
+        except OSError:  # the host has left
+            stream.close()
+            return
         stream.setblocking(False)
         stream.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for option, value in _TCP_OPTIONS.items():
             stream.setsockopt(socket.IPPROTO_TCP, option, value)
-        TcpLink(self._links, port._replace(host=stream.getsockname()[0]), stream).start()
+        TcpLink(self._links, port._replace(host=stream.getsockname()[0]), peer, stream).start()

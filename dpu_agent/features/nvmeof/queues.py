@@ -14,6 +14,7 @@ from dpu_agent.features.nvmeof.exchange import Exchange, QueueEndedError, QueueL
 from dpu_agent.features.nvmeof.io_commands import run_io
 from dpu_agent.features.nvmeof.subsystem import Controller, Subsystem
 from dpu_agent.features.nvmeof.wire import Fabrics, NvmeStatusError, Status
+from kvlane.errors import PermissionDeniedError
 
 _QUEUE_ID_AT, _SIZE_AT, _IN_DATA = 42, 44, 1 << 16
 _CONTROLLER_AT, _SUBSYSTEM_AT, _HOST_AT = _IN_DATA | 16, _IN_DATA | 256, _IN_DATA | 512
@@ -169,6 +170,8 @@ class Queue:
         _require(1 < entries <= limits.MAX_QUEUE_ENTRIES, _SIZE_AT)
         _require(nqn in (subsystem.nqn, DISCOVERY_NQN), _SUBSYSTEM_AT)
         _require(is_nqn(host_nqn), _HOST_AT)
+        if not subsystem.keys:
+            self._require_trusted(host_nqn)
         if number:
             controller = self._controller_of(controller_id, (host_nqn, host_id), number)
             _require(nqn == subsystem.nqn, _SUBSYSTEM_AT)
@@ -188,6 +191,14 @@ class Queue:
         self._become(QueueState.AUTHENTICATING if self._authentication else QueueState.READY)
         controller.queues[number] = self
         return controller.id | wire.NEEDS_AUTHENTICATION * bool(self._authentication)
+
+    def _require_trusted(self, host_nqn: str) -> None:
+        """Without keys, a host's name proves nothing, so each of its queues needs trust."""
+        try:
+            self._subsystem.agent.admit(self._link.peer)
+        except PermissionDeniedError as error:
+            self._subsystem.refuse(host_nqn, str(error))
+            raise NvmeStatusError(Status.INVALID_HOST) from None
 
     def _admit(self, host_nqn: str, *, discovers: bool) -> None:
         subsystem = self._subsystem

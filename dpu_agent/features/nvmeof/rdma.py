@@ -67,7 +67,7 @@ class RdmaLink(Link):
     """The queue pair of one queue. The first lane posts and takes its work requests."""
 
     def __init__(self, port: RdmaPort, caller: RdmaCaller, queues: _Queues) -> None:
-        super().__init__(port.links, port.address, queues.memory)
+        super().__init__(port.links, port.address, caller.peer, queues.memory)
         self._port = port
         self._caller = caller
         self._queues = queues

@@ -20,6 +20,7 @@ from dpu_agent.features.nvmeof.tasks import Allowance, Tasks
 from dpu_agent.features.nvmeof.values import AgentFacts, Values
 from dpu_agent.features.nvmeof.wire import Kv, NvmeStatusError, Status
 from kvlane.errors import KvlaneError
+from kvlane.system.peers import Peer
 
 T = TypeVar("T")
 _CONTROLLER_IDS = range(1, 0xFFF0)
@@ -51,6 +52,9 @@ class AgentSide(Protocol):
 
     def set_up(self, make: Callable[[], T]) -> Awaitable[T]:
         """Make a slow call of the NIC in another thread; raise ``CapacityError`` without one."""
+
+    def admit(self, peer: Peer) -> None:
+        """Raise ``PermissionDeniedError`` unless the agent trusts a peer."""
 
     def note_refusal(self, host: str, reason: str) -> None:
         """Audit a refused host."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import select
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
@@ -27,15 +26,14 @@ from dpu_agent.features.nvmeof.subsystem import Subsystem
 from dpu_agent.features.nvmeof.tasks import Promise
 from dpu_agent.features.nvmeof.values import AgentFacts, Values
 from dpu_agent.features.values.feature import NvmeValues
-from dpu_agent.security.guard import is_loopback
 from kvlane.codecs.steps import QUANTISE, parse_pipeline
 from kvlane.errors import ConfigError
 from kvlane.namespace import Namespace
+from kvlane.system.peers import Peer
 from kvlane.text.saved_files import UnreadableFileError, read_text
 from kvlane.verbs.protocols import QpEndpoint
 
 T = TypeVar("T")
-_log = logging.getLogger(__name__)
 
 
 def read_chap_keys(config: NvmeofConfig) -> dict[str, ChapKey]:
@@ -87,8 +85,6 @@ class NvmeTarget:
             bridge.poller.register(lane.worker.wake_fd, select.EPOLLIN)
         self._lane = lanes[0]
         agent.nic_ports.add(self._ports.device)
-        if not (settings.keys_file or all(is_loopback(port.host) for port in settings.ports())):
-            _log.warning("NVMe hosts need not prove their names; set nvmeof.keys_file")
 
     def start(self) -> tuple[str, ...]:
         """Serve hosts from now on; return the addresses, as bound."""
@@ -160,6 +156,10 @@ class NvmeTarget:
                 return await asyncio.to_thread(self._listings.page, values.keys, first, most)
 
         return self.on_loop(listed())
+
+    def admit(self, peer: Peer) -> None:
+        """Raise ``PermissionDeniedError`` unless the agent trusts a peer."""
+        self._agent.guard.trust.admit(peer, "nvmeof.listen")
 
     def note_refusal(self, host: str, reason: str) -> None:
         """Audit a refused host."""

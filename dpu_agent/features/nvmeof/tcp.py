@@ -19,6 +19,7 @@ from dpu_agent.features.nvmeof.limits import IN_CAPSULE_BYTES, STALL_NS
 from dpu_agent.features.nvmeof.link import ROWS_BYTES, Link, Links
 from dpu_agent.features.nvmeof.queues import QueueState
 from dpu_agent.features.nvmeof.wire import DIGEST_BYTES, Fatal, NvmeStatusError, Status
+from kvlane.system.peers import Peer
 
 _EVENTS = select.EPOLLIN | select.EPOLLOUT | select.EPOLLRDHUP | select.EPOLLET
 _FAULTS = {
@@ -35,9 +36,9 @@ def digest_of(data: Any) -> bytes:
 class TcpLink(Link):
     """Once closed, it sends what is left, and closes the socket when the host has done so."""
 
-    def __init__(self, links: Links, port: PortAddress, stream: socket.socket) -> None:
+    def __init__(self, links: Links, port: PortAddress, peer: Peer, stream: socket.socket) -> None:
         """Take over a socket that does not block."""
-        super().__init__(links, port, np.zeros(ROWS_BYTES, np.uint8))
+        super().__init__(links, port, peer, np.zeros(ROWS_BYTES, np.uint8))
         self._stream, record = stream, self.record
         record.fd = stream.fileno()
         record.inbox = self._owned.words(records.INBOX_BYTES // 8)

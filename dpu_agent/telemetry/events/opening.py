@@ -13,6 +13,7 @@ from dpu_agent.cache.presence import PresentBlocks
 from dpu_agent.cache.store import BlockStore, empty_store
 from dpu_agent.config import EventsConfig
 from dpu_agent.data.blocks import Blocks
+from dpu_agent.security.trust import Trust
 from dpu_agent.tenants.sources import Sources
 from kvlane.errors import ConfigError
 from kvlane.limits import KEY_BYTES
@@ -21,7 +22,9 @@ if TYPE_CHECKING:
     from dpu_agent.telemetry.events.publisher import EventPublisher
 
 
-def open_events(config: EventsConfig, blocks: Blocks, sources: Sources) -> EventPublisher | None:
+def open_events(
+    config: EventsConfig, blocks: Blocks, sources: Sources, trust: Trust
+) -> EventPublisher | None:
     """Start publishing if an endpoint is set, or raise ``ConfigError``."""
     if not config.endpoint:
         return None
@@ -42,7 +45,7 @@ def open_events(config: EventsConfig, blocks: Blocks, sources: Sources) -> Event
         hashes=config.hashes,
         as_maps=config.batches == "maps",
     )
-    return EventPublisher(config, teller)
+    return EventPublisher(config, teller, trust)
 
 
 def _present_in(stores: list[BlockStore]) -> PresentBlocks:

@@ -10,6 +10,9 @@ import zmq
 
 from dpu_agent.base.supervisor import LoopThread
 from dpu_agent.config import EventsConfig
+from dpu_agent.security.config import SecurityConfig
+from dpu_agent.security.trust import Trust
+from dpu_agent.telemetry.events.subscriber_ports import SubscriberPorts
 from dpu_agent.telemetry.events.teller import EventTeller
 from kvlane.errors import ConfigError
 from kvlane.events.wire import END_OF_REPLAY, NUMBER_BYTES
@@ -29,7 +32,9 @@ _log = logging.getLogger(__name__)
 class EventPublisher:
     """Publishes events from construction until ``close``."""
 
-    def __init__(self, config: EventsConfig, teller: EventTeller) -> None:
+    def __init__(
+        self, config: EventsConfig, teller: EventTeller, trust: Trust | None = None
+    ) -> None:
         """Raise ``ConfigError`` if an endpoint cannot be bound."""
         self._teller = teller
         self._topic = config.topic.encode()
@@ -37,17 +42,15 @@ class EventPublisher:
         self._interval_s = config.interval_ms / 1000
         self._context = zmq.Context()
         self._ended, self._has_begun = threading.Event(), False
+        self._ports = SubscriberPorts(config, trust or Trust(SecurityConfig()))
         try:
-            self._news = _bound(self._context, zmq.PUB, config.endpoint, "endpoint")
+            self._news = self._bound(zmq.PUB, "events.endpoint")
             self._requests: zmq.Socket[bytes] | None = None
             if config.replay_endpoint:
-                self._requests = _bound(
-                    self._context, zmq.ROUTER, config.replay_endpoint, "replay_endpoint"
-                )
-                # No send limit, so that ZMQ never discards a part of a replay.
-                self._requests.sndhwm = 0
+                self._requests = self._bound(zmq.ROUTER, "events.replay_endpoint")
         except ConfigError:
             self._context.destroy(linger=0)
+            self._ports.close()
             raise
         self.thread = LoopThread("events", self._publish_until_ended)
 
@@ -59,6 +62,16 @@ class EventPublisher:
         ending = threading.Thread(target=self._context.destroy, args=(_LINGER_MS,), daemon=True)
         ending.start()
         ending.join(_END_WITHIN_S)
+        self._ports.close()
+
+    def _bound(self, kind: int, setting: str) -> zmq.Socket[bytes]:
+        bound = self._context.socket(kind)
+        # Connections inherit the values of the time of the bind.
+        bound.linger = _LINGER_MS
+        if kind == zmq.ROUTER:
+            bound.sndhwm = 0  # no send limit, so that ZMQ never discards a part of a replay
+        self._ports.open(setting, lambda path: bound.bind(f"ipc://{path}"))
+        return bound
 
     def _publish_until_ended(self) -> None:
         if self._has_begun:  # the failure may have lost changes
@@ -103,19 +116,3 @@ class EventPublisher:
         for number, batch in self._teller.since(int.from_bytes(wanted, "big")):
             requests.send_multipart([address, delimiter, *self._message(number, batch)[first:]])
         requests.send_multipart([address, delimiter, *[b"", END_OF_REPLAY, b""][first:]])
-
-
-def _bound(
-    context: zmq.Context[zmq.Socket[bytes]], kind: int, endpoint: str, name: str
-) -> zmq.Socket[bytes]:
-    bound = context.socket(kind)
-    bound.linger = _LINGER_MS  # connections inherit the value of the time of the bind
-    try:
-        bound.bind(endpoint)
-    except zmq.ZMQError as error:
-        raise ConfigError(
-            f"events.{name}: cannot listen at {endpoint} ({error.strerror}); write such as "
-            f"tcp://*:5557, and stop what is listening there"
-        ) from error
-    _log.info("KV events: %s at %s", name, bound.getsockopt_string(zmq.LAST_ENDPOINT))
-    return bound

@@ -39,6 +39,16 @@ CORE_COUNTERS = (
             is_trouble=True,
         ),
         Count(
+            "security_refused_callers",
+            "calls and connections of callers that are not trusted, or not in the policy",
+            is_trouble=True,
+        ),
+        Count(
+            "refused_sessions",
+            "sessions that were refused for a limit, a permission or their settings",
+            is_trouble=True,
+        ),
+        Count(
             "security_refused_connections",
             "connections that were silent, too many, or meant for another agent",
         ),

@@ -13,17 +13,21 @@ from wsgiref.simple_server import WSGIRequestHandler, WSGIServer
 
 from prometheus_client import CollectorRegistry, PlatformCollector, ProcessCollector, make_wsgi_app
 
+from dpu_agent.security.config import SecurityConfig
+from dpu_agent.security.trust import Trust
 from dpu_agent.telemetry.metrics.collector import AgentCollector
 from dpu_agent.telemetry.metrics.dashboard import dashboard
 from dpu_agent.telemetry.metrics.figures import AgentFigures
 from dpu_agent.telemetry.metrics.history import Window
-from kvlane.errors import ConfigError
+from kvlane.errors import ConfigError, PermissionDeniedError
 from kvlane.settings.config import parse_endpoint
+from kvlane.system.peers import peer_of
 
 _PATIENCE_S = 10.0
 _MOST_SCRAPES = 8
 """The most connections at a time; further ones are closed at once."""
 _STOP_POLL_S = 0.1
+_PEER = "kvlane.peer"
 _PAGE_HEADERS = {
     "Content-Type": "text/html; charset=utf-8",
     "Content-Security-Policy": "default-src 'none'; style-src 'unsafe-inline'",
@@ -42,6 +46,7 @@ class MetricsServer:
         listen: str,
         figures: Callable[[], AgentFigures],
         windows: Callable[[], Sequence[Window]] = tuple,
+        trust: Trust | None = None,
     ) -> None:
         """Listen at ``host:port``, or raise ``ConfigError``; port 0 takes a free one. The server's
         threads call ``figures`` and ``windows``."""
@@ -59,6 +64,7 @@ class MetricsServer:
                 f"listening there, or choose another address or port"
             ) from error
         self._windows = windows
+        self._trust = trust or Trust(SecurityConfig())
         self._scrape = make_wsgi_app(registry)
         self._server.set_app(_logged(self._answer))
         shown = f"[{host}]" if ":" in host else host
@@ -74,6 +80,11 @@ class MetricsServer:
 
     def _answer(self, environ: Any, start_response: Any) -> Any:
         """Scrapers get the metrics at any path. Some of them accept HTML, but none XHTML."""
+        try:
+            self._trust.admit(environ[_PEER], "metrics.listen")
+        except PermissionDeniedError as error:
+            start_response("403 Forbidden", [("Content-Type", "text/plain; charset=utf-8")])
+            return [f"{error}\n".encode()]
         is_browser = "application/xhtml+xml" in environ.get("HTTP_ACCEPT", "")
         if not is_browser or (environ["REQUEST_METHOD"], environ["PATH_INFO"]) != ("GET", "/"):
             return self._scrape(environ, start_response)
@@ -104,6 +115,10 @@ def _logged(app: Callable[..., Any]) -> Callable[..., Any]:
 
 class _Handler(WSGIRequestHandler):
     timeout = _PATIENCE_S
+
+    def get_environ(self) -> dict[str, Any]:
+        """Add the caller."""
+        return super().get_environ() | {_PEER: peer_of(self.connection)}
 
     def log_message(self, format: str, *args: object) -> None:  # noqa: A002 - its name in the base
         """Do not log scrapes."""

@@ -6,7 +6,9 @@ import time
 
 import zmq
 
+from kvlane.errors import PermissionDeniedError
 from kvlane.events.directory import BlockDirectory
+from kvlane.events.refusal import decode_refusal
 from kvlane.events.wire import END_OF_REPLAY, NUMBER_BYTES, decode_batch
 
 _PATIENCE_S = 5.0
@@ -30,6 +32,9 @@ class EventReader:
         self._news.rcvhwm = 0  # new batches queue here during a replay
         self._news.subscribe(topic)
         self._news.connect(endpoint)
+        # libzmq hides the reason of a refusal, so a raw connection listens until the first batch.
+        self._raw = self._context.socket(zmq.STREAM)
+        self._raw.connect(endpoint)
         self._replay_endpoint = replay
         self._replay: zmq.Socket[bytes] | None = None
         """The socket of the replay in progress."""
@@ -44,10 +49,16 @@ class EventReader:
 
     def update(self, timeout_s: float = 0.0) -> None:
         """Apply all pending batches, waiting up to ``timeout_s`` for the first. Raises
-        ``ProtocolError`` for a malformed batch."""
+        ``ProtocolError`` for a malformed batch, and ``PermissionDeniedError`` for a refusal."""
         until = time.monotonic() + timeout_s
         while self._next(until):
             until = 0.0
+            self._raw.close(linger=0)
+        reason = ""
+        while not self._raw.closed and self._raw.poll(0):
+            reason = decode_refusal(self._raw.recv_multipart()[1]) or reason
+        if reason:
+            raise PermissionDeniedError(reason)
 
     def _next(self, until: float) -> bool:
         """Handle one batch or the end of a replay; return False on a timeout."""

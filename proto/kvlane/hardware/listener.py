@@ -20,12 +20,15 @@ from kvlane.hardware.device import HardwareDevice
 from kvlane.hardware.port import OpenPort
 from kvlane.hardware.queue_pair import HardwareQp
 from kvlane.limits import ROCE_V2_UDP_PORT
+from kvlane.system.peers import Peer, plain_address
 from kvlane.verbs.enums import Mtu, QpState
 from kvlane.verbs.protocols import QpEndpoint
 from kvlane.verbs.structs import IbvContext, IbvDevice, IbvQpAttr
 
 _TCP_SPACE, _BACKLOG, _READS, _RETRIES = 0x0106, 128, 16, 7
 _CONNECT_REQUEST, _ESTABLISHED = 4, 9
+_DESTINATION_AT = 160
+"""The offset of ``route.addr.dst_addr``, behind four pointers and a ``sockaddr_storage``."""
 
 
 class ForeignAddressError(ConfigError):
@@ -76,11 +79,19 @@ def _socket_address(host: str, port: int) -> bytes:
     )
 
 
+def _peer_of(cm_id: int) -> Peer:
+    """Read the peer's ``sockaddr`` from an ``rdma_cm_id``; no NIC tells a user."""
+    address = ctypes.string_at(cm_id + _DESTINATION_AT, 24)
+    is_ipv6 = struct.unpack_from("=H", address)[0] == socket.AF_INET6
+    return Peer(plain_address(address[8:] if is_ipv6 else address[4:8]))
+
+
 class HardwareCaller:
     """Implements ``RdmaCaller``."""
 
     def __init__(self, library: Any, event: _Event, forget: Callable[[int], object]) -> None:
         self._library, self._id, self._forget = library, c_void_p(event.id), forget
+        self.peer = _peer_of(event.id)
         terms = event.terms
         self.private_data = ctypes.string_at(terms.private_data or 0, terms.private_data_len)
         # librdmacm has swapped both counts, so that they fit the call that accepts.

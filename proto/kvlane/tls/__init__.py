@@ -26,6 +26,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from kvlane.control.identities import AGENT, HOST, OPERATOR, role_of
 from kvlane.errors import ConfigError
 from kvlane.limits import MAX_PEM_FILE_BYTES
 from kvlane.text.saved_files import UnreadableFileError, cause_of, read_bytes
@@ -43,7 +44,7 @@ from kvlane.tls.trial import TlsEnd, grpc_refusal, ssl_refusal
 
 CA_FILE, CERT_FILE, KEY_FILE = FILES = ("ca.pem", "cert.pem", "key.pem")
 TRUST_DOMAIN = "spiffe://kvlane"
-AGENT, AUTHORITY = "agent", "authority"
+AUTHORITY = "authority"
 DEFAULT_DAYS = 365
 _AUTHORITY_DAYS = 3650
 _CLOCK_SKEW = timedelta(hours=1)
@@ -97,7 +98,7 @@ class TlsFiles:
 
 def is_agent(identity: str) -> bool:
     """Return whether a SPIFFE identity's path is /agent or lies below it."""
-    return identity.startswith("spiffe://") and identity.split("/")[3:4] == [AGENT]
+    return role_of(identity) == AGENT
 
 
 class TlsDirectory:
@@ -257,8 +258,9 @@ def make_certificates(
     agent_hosts: Iterable[str],
     host_names: Iterable[str],
     days: float = DEFAULT_DAYS,
+    operator_names: Iterable[str] = (),
 ) -> dict[str, Path]:
-    """Write folder/agent and folder/NAME for each host; return the directories by identity.
+    """Write folder/agent, and folder/NAME for each host and operator; return them by identity.
 
     The authority in folder/authority is made once, so a later call adds or renews certificates.
     """
@@ -266,18 +268,22 @@ def make_certificates(
     wanted: dict[str, list[x509.GeneralName]] = {}
     if hosts:
         wanted[AGENT] = [_address(host) for host in dict.fromkeys([*hosts, *_LOOPBACK])]
-    for name in host_names:
+    roles = dict.fromkeys(host_names, HOST)
+    for name in operator_names:
+        if roles.setdefault(name, OPERATOR) == HOST:
+            raise ConfigError(f"{name!r} names a host and an operator; give each its own name")
+    for name in roles:
         if not _NAME.fullmatch(name) or name.lower() in (AGENT, AUTHORITY):
             raise ConfigError(
-                f"{name!r} cannot name a host; use up to 64 letters, digits, dots and dashes, "
-                f"and neither {AGENT} nor {AUTHORITY}"
+                f"{name!r} cannot name a host or operator; use up to 64 letters, digits, dots and "
+                f"dashes, and neither {AGENT} nor {AUTHORITY}"
             )
         wanted[name] = []
     made = {}
     try:
         issuer = _authority(folder / AUTHORITY)
         for name, addresses in wanted.items():
-            identity = f"{TRUST_DOMAIN}/{AGENT if addresses else f'host/{name}'}"
+            identity = f"{TRUST_DOMAIN}/{AGENT if addresses else f'{roles[name]}/{name}'}"
             made[identity] = folder / name
             _write(folder / name, issuer[0], *_issue(name, identity, addresses, days, issuer))
     except OSError as error:

@@ -9,12 +9,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Protocol
 
+from kvlane.system.peers import Peer
 from kvlane.verbs.protocols import Device
 
 
 class RdmaCaller(Protocol):
     """A peer's request for a connection, and then that connection."""
 
+    peer: Peer
     private_data: bytes
     reads: int
     """The number of READs that the peer answers at once."""

@@ -158,6 +158,9 @@ class Target(Subsystem):
     async def set_up(self, make):
         return make()
 
+    def admit(self, peer):
+        pass
+
     def note_refusal(self, host, reason):
         self.blocks.refusals.append(reason)
 

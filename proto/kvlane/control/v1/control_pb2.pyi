@@ -351,7 +351,7 @@ class NamespaceStats(_message.Message):
     def __init__(self, namespace: _Optional[_Union[Namespace, _Mapping]] = ..., sessions: _Optional[int] = ..., traffic: _Optional[_Union[NamespaceTraffic, _Mapping]] = ...) -> None: ...
 
 class GetStatsResponse(_message.Message):
-    __slots__ = ("boot_id", "uptime_ms", "sessions", "draining", "store", "namespaces", "commands", "device_counters", "device", "kvlane_version", "namespaces_left_out", "traffic", "conditions", "members", "tenants", "conversations", "trouble_counters", "transports", "away_members", "hit_curve", "is_starting")
+    __slots__ = ("boot_id", "uptime_ms", "sessions", "draining", "store", "namespaces", "commands", "device_counters", "device", "kvlane_version", "namespaces_left_out", "traffic", "conditions", "members", "tenants", "conversations", "trouble_counters", "transports", "away_members", "hit_curve", "is_starting", "max_sessions")
     class CommandsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -408,6 +408,7 @@ class GetStatsResponse(_message.Message):
     AWAY_MEMBERS_FIELD_NUMBER: _ClassVar[int]
     HIT_CURVE_FIELD_NUMBER: _ClassVar[int]
     IS_STARTING_FIELD_NUMBER: _ClassVar[int]
+    MAX_SESSIONS_FIELD_NUMBER: _ClassVar[int]
     boot_id: bytes
     uptime_ms: int
     sessions: int
@@ -429,7 +430,8 @@ class GetStatsResponse(_message.Message):
     away_members: _containers.RepeatedScalarFieldContainer[str]
     hit_curve: HitCurve
     is_starting: bool
-    def __init__(self, boot_id: _Optional[bytes] = ..., uptime_ms: _Optional[int] = ..., sessions: _Optional[int] = ..., draining: bool = ..., store: _Optional[_Union[StoreStats, _Mapping]] = ..., namespaces: _Optional[_Iterable[_Union[NamespaceStats, _Mapping]]] = ..., commands: _Optional[_Mapping[str, int]] = ..., device_counters: _Optional[_Mapping[str, int]] = ..., device: _Optional[str] = ..., kvlane_version: _Optional[str] = ..., namespaces_left_out: _Optional[int] = ..., traffic: _Optional[_Union[NamespaceTraffic, _Mapping]] = ..., conditions: _Optional[_Mapping[str, str]] = ..., members: _Optional[_Mapping[str, int]] = ..., tenants: _Optional[_Iterable[_Union[TenantStats, _Mapping]]] = ..., conversations: _Optional[_Mapping[str, int]] = ..., trouble_counters: _Optional[_Iterable[str]] = ..., transports: _Optional[_Iterable[_Union[TransportUse, _Mapping]]] = ..., away_members: _Optional[_Iterable[str]] = ..., hit_curve: _Optional[_Union[HitCurve, _Mapping]] = ..., is_starting: bool = ...) -> None: ...
+    max_sessions: int
+    def __init__(self, boot_id: _Optional[bytes] = ..., uptime_ms: _Optional[int] = ..., sessions: _Optional[int] = ..., draining: bool = ..., store: _Optional[_Union[StoreStats, _Mapping]] = ..., namespaces: _Optional[_Iterable[_Union[NamespaceStats, _Mapping]]] = ..., commands: _Optional[_Mapping[str, int]] = ..., device_counters: _Optional[_Mapping[str, int]] = ..., device: _Optional[str] = ..., kvlane_version: _Optional[str] = ..., namespaces_left_out: _Optional[int] = ..., traffic: _Optional[_Union[NamespaceTraffic, _Mapping]] = ..., conditions: _Optional[_Mapping[str, str]] = ..., members: _Optional[_Mapping[str, int]] = ..., tenants: _Optional[_Iterable[_Union[TenantStats, _Mapping]]] = ..., conversations: _Optional[_Mapping[str, int]] = ..., trouble_counters: _Optional[_Iterable[str]] = ..., transports: _Optional[_Iterable[_Union[TransportUse, _Mapping]]] = ..., away_members: _Optional[_Iterable[str]] = ..., hit_curve: _Optional[_Union[HitCurve, _Mapping]] = ..., is_starting: bool = ..., max_sessions: _Optional[int] = ...) -> None: ...
 
 class HitCurve(_message.Message):
     __slots__ = ("capacity_bytes", "hit_rates", "misses")
