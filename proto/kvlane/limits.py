@@ -46,6 +46,8 @@ MAX_CHANNELS = 16
 """Processors that copy together for one device of the pcie link."""
 MAX_REGIONS_PER_SESSION = 1024
 MAX_TENANT_ENTRIES = 1024
+MAX_TENANT_NAMES = 1 << 14
+"""The present and former entries of tenants whose blocks an agent recognises."""
 MAX_TENANT_SHARES = 16
 """The most tenants with a share on one agent."""
 

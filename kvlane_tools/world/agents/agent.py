@@ -27,6 +27,8 @@ from dpu_agent.core.open_tiers import OpenedTiers, open_store
 from dpu_agent.core.replicas import Replicas
 from dpu_agent.data.arena import plain_arena
 from dpu_agent.data.blocks import Blocks
+from dpu_agent.data.fairness.config import FairnessConfig
+from dpu_agent.data.fairness.shares import Fairness
 from dpu_agent.features.backup.checkpoint import create
 from dpu_agent.features.backup.known_blocks import Origin
 from dpu_agent.features.backup.parts import BackupParts
@@ -232,7 +234,7 @@ class SimulatedAgent:
             learnt=PolicyMemory(""),
             offload=offload,
             sources=sources,
-            fairness=cast(Any, None),
+            fairness=Fairness(FairnessConfig()),
             tasks=LongTasks(),
             config=lambda: config,
             environment=environment,
