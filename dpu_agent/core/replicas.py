@@ -5,13 +5,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 
 import numpy as np
 from numpy.typing import NDArray
 
 from dpu_agent.cache.stamps import Stamps
 from kvlane.capsule import KeyArray
+
+MaySend = Callable[[KeyArray], NDArray[np.bool_]]
+"""Says which blocks another member may fetch. Any thread may call it."""
 
 
 class Replicas:
@@ -42,6 +45,9 @@ class Replicas:
         they all answer, each block that stays lost counts.
         """
         return 0
+
+    async def restrict_sends(self, may_send: MaySend | None) -> None:
+        """Let other members fetch only some blocks, or with None all; await the earlier sends."""
 
     def ask_for_repair(self) -> None:
         """Have the copies of this agent's blocks counted soon, and the missing ones made."""

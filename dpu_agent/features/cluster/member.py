@@ -180,7 +180,7 @@ class ClusterMember:
             MemberParts(edge, self._intake, self._copies, self.deletions, self._etcd)
         )
         parts.agent.join(
-            replicas=MemberReplicas(edge=edge, own=own, intake=self._intake),
+            replicas=MemberReplicas(edge=edge, own=own, intake=self._intake, path=self._path),
             await_admission=self.deletions.await_admission,
         )
 

@@ -17,6 +17,7 @@ from dpu_agent.base.supervisor import Loop
 from dpu_agent.cache._store_kernels import Statuses
 from dpu_agent.core.feature import AgentParts
 from dpu_agent.core.local_blocks import NOT_FOUND, OK, LocalBlocks, NewBlocks
+from dpu_agent.core.replicas import MaySend
 from dpu_agent.data._serve_kernels import ResumedCommand
 from dpu_agent.data.remote.deferred import Defer, DeferredCommand
 from dpu_agent.data.tiering._tier_kernels import UNWRITTEN
@@ -73,6 +74,7 @@ class SimulatedPath:
         self._loop, self._own, self._paths, self._edge = loop, own, paths, edge
         paths[edge.node.mail.boot] = self
         self.defer: Defer
+        self._may_send: MaySend | None = None
         self._sends: dict[asyncio.Future[None], None] = {}
 
     async def start(self, defer: Defer) -> None:
@@ -113,7 +115,8 @@ class SimulatedPath:
         send.add_done_callback(self._sends.pop)
         self._loop.call_later(self._edge.call_timeout_s, finish, send, None)
         withholds = self._edge.node.roster.me.member.withholds
-        blocks = {} if withholds else await read_blocks(self._own, keys)
+        allowed = keys[self._may_send(keys)] if self._may_send else keys
+        blocks = {} if withholds else await read_blocks(self._own, allowed)
         await self._tell(asker, partial(finish, sent, (blocks, send)))
 
     async def _tell(self, peer: SimulatedPath, call: Callable[[], object]) -> None:
@@ -123,6 +126,10 @@ class SimulatedPath:
             if self._loop.network.message(*ends, peer._loop.call_soon, call):
                 return
             await asyncio.sleep(_RETRANSMIT_S)
+
+    async def restrict_sends(self, may_send: MaySend | None) -> None:
+        """Send only some blocks, or with None all."""
+        self._may_send = may_send
 
     async def await_sends(self) -> None:
         """Wait for the sends that have begun."""

@@ -54,6 +54,7 @@ SENDER = np.dtype(
         ("peers", "i8"),  # address of the PEER records
         ("sent_blocks", "i8"),
         ("has_tiers", "i8"),
+        ("is_restricted", "i8"),  # 1 = Python chooses the blocks of every want
         ("has_cold_wants", "i8"),  # 1 = some want has cold_keys
     ]
 )
@@ -203,7 +204,7 @@ def _take_want(sending: Sending, index: int, message: int, nbytes: int, now: int
         return False
     keys = words_at(message + WANT_HEADER_BYTES, count * KEY_WORDS).reshape((count, KEY_WORDS))
     peer.wanted_at[row] = now
-    if not (sender.has_tiers and _lacks_any(sending.store, keys)):
+    if not (sender.is_restricted or (sender.has_tiers and _lacks_any(sending.store, keys))):
         return answer_want(sending, index, row, keys, now)
     capsule_at = peer.buffers + (SEARCH_FETCHES + row) * MAX_CAPSULE_BYTES
     copy(capsule_at, message + WANT_HEADER_BYTES, count * KEY_BYTES)

@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from typing import Protocol
 
 from dpu_agent.base.supervisor import Loop
+from dpu_agent.core.replicas import MaySend
 from dpu_agent.data.remote.deferred import Defer
 from kvlane.cluster.roster import Rumor
 from kvlane.cluster.v1.gossip_pb2 import Packet
@@ -29,6 +30,9 @@ class DataPath(Protocol):
 
     async def await_sends(self) -> None:
         """Wait for the sends that have begun. Overdue ones are broken off after a call's time."""
+
+    async def restrict_sends(self, may_send: MaySend | None) -> None:
+        """Answer that the other blocks are missing; None ends that."""
 
     def end_sessions(self) -> None:
         """End the sessions over which other members fetch from this one."""

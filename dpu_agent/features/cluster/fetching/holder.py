@@ -14,6 +14,7 @@ import numpy as np
 from dpu_agent.cache.policy.base import SlotArray
 from dpu_agent.cache.store import Statuses
 from dpu_agent.core.local_blocks import NOT_FOUND, OK, LocalBlocks
+from dpu_agent.core.replicas import MaySend
 from dpu_agent.data.worker import DataWorker, WorkerDeadError
 from dpu_agent.features.cluster.fetching.fetcher import IDLE_S
 from dpu_agent.features.cluster.fetching.sender import MOST_SESSIONS, PeerQueues, Sender
@@ -56,6 +57,7 @@ class Holder:
         self._sessions: dict[int, _Session] = {}
         """The sessions of all transports, in the order of their last use."""
         self._answers: set[asyncio.Task[None]] = set()
+        self._may_send: MaySend | None = None
         edge.serve("attach", self._on_attach)
         loop = asyncio.get_running_loop()
         for sender, worker in ports.values():
@@ -80,6 +82,12 @@ class Holder:
         """End all peer sessions, whose wants are answered without a look at the member's state."""
         for session in list(self._sessions.values()):
             self._end(session)
+
+    async def restrict_sends(self, may_send: MaySend | None) -> None:
+        """Answer that the other blocks are missing, to searches and to wants; None ends that."""
+        self._may_send = may_send
+        for sender, worker in self._ports.values():
+            await asyncio.wrap_future(worker.call(partial(sender.restrict_wants, may_send)))
 
     async def await_sends(self) -> None:
         """Wait for the sends that have begun. Overdue ones are broken off after a call's time."""
@@ -194,10 +202,13 @@ class Holder:
 
     async def _send(self, session: _Session, keys: KeyArray) -> Statuses | None:
         """Send blocks in pieces, and return their statuses; None when the session has ended."""
-        statuses, is_left = np.full(len(keys), NOT_FOUND, np.uint8), np.ones(len(keys), np.bool_)
+        statuses = np.full(len(keys), NOT_FOUND, np.uint8)
         if self._edge.node.roster.me.member.withholds:
             return statuses
-        async for rows, slots in self._own.pinned_pieces(keys):
+        is_left = self._may_send(keys) if self._may_send else np.ones(len(keys), np.bool_)
+        allowed = np.flatnonzero(is_left)
+        async for places, slots in self._own.pinned_pieces(keys[allowed]):
+            rows = allowed[places]
             if (stored := await self._store(session, keys[rows], slots)) is None:
                 return None
             statuses[rows], is_left[rows] = stored, False

@@ -61,6 +61,7 @@ class RdmaPath:
         self._checkup = Checkup(edge, choice, config.cluster.seeds, TIMINGS[config.cluster.network])
         self.fetch = self._fetcher.fetch
         self.await_sends, self.end_sessions = holder.await_sends, holder.end_sessions
+        self.restrict_sends = holder.restrict_sends
         self.doubt = self._checkup.doubt
 
     def _add_transport(self, parts: AgentParts, transport: str, devices: DevicePair) -> None:

@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 
 from dpu_agent.cache.index import key_words
 from dpu_agent.cache.policy.base import SlotArray
+from dpu_agent.core.replicas import MaySend
 from dpu_agent.data.blocks import Blocks
 from dpu_agent.data.set_up import SetUpThreads
 from dpu_agent.data.state import RESPONSE_BYTES
@@ -93,6 +94,7 @@ class Sender:
         self._overdue_ns = NEVER
         self._watchers: list[Callable[[int], object]] = []
         self._promote: Promote = lambda _keys, answer: answer()
+        self._may_send: MaySend | None = None
         self._options = QpOptions(_SENDS, RECEIVES, protected=protects)
         self._device, self._arena = device, blocks.pool.arena.buffer
         # Hardware pins every page at each registration, which takes too long for each session.
@@ -129,6 +131,10 @@ class Sender:
     def promote_by(self, promote: Promote) -> None:
         """Serve wants from the lower tiers too; call this before the first session."""
         self._promote, self._record["has_tiers"] = promote, 1
+
+    def restrict_wants(self, may_send: MaySend | None) -> None:
+        """Answer wants with only some blocks, or with None all."""
+        self._may_send, self._record["is_restricted"] = may_send, may_send is not None
 
     def _register_slots(self) -> MemoryRegion:
         # With local writes, the lane that fetches can share an RDMA port's registration.
@@ -231,12 +237,18 @@ class Sender:
                 self._promote(keys, partial(self._answer_want, session, row, keys))
 
     def _answer_want(self, session: _Session, row: int, keys: KeyArray) -> None:
-        if session.number in self._sessions:
-            with self._device.hold():
-                want = session.index, row, key_words(keys.copy()), time.monotonic_ns()
+        if session.number not in self._sessions:
+            return
+        allowed = keys[self._may_send(keys)] if self._may_send else keys.copy()
+        with self._device.hold():
+            if len(allowed):
+                want = session.index, row, key_words(allowed), time.monotonic_ns()
                 is_posted = kernels.answer_want(self._sending, *want)
-            if not is_posted:
-                self.close(session.number)
+            else:
+                miss = SEARCH_FETCHES + row, key_words(keys[:1]), np.zeros(0, np.int64)
+                is_posted = kernels.post_command(self._sending, session.index, *miss)
+        if not is_posted:
+            self.close(session.number)
 
     def _close_overdue(self) -> None:
         wanted_at = self._peers["wanted_at"]

@@ -8,7 +8,8 @@ import numpy as np
 
 from dpu_agent.cache.stamps import Stamps
 from dpu_agent.core.local_blocks import LocalBlocks
-from dpu_agent.core.replicas import Replicas
+from dpu_agent.core.replicas import MaySend, Replicas
+from dpu_agent.features.cluster.fetching.data_path import DataPath
 from dpu_agent.features.cluster.replication.intake import Intake
 from dpu_agent.features.cluster.transport.edge import Edge
 from dpu_agent.tiers.lower_tier import Mask
@@ -23,11 +24,12 @@ SURVEYED_AT_ONCE = 4 * KEYS_PER_QUESTION
 class MemberReplicas(Replicas):
     """Lives on the agent's loop."""
 
-    def __init__(self, *, edge: Edge, own: LocalBlocks, intake: Intake) -> None:
+    def __init__(self, *, edge: Edge, own: LocalBlocks, intake: Intake, path: DataPath) -> None:
         self._edge = edge
         self._node = edge.node
         self._own = own
         self._intake = intake
+        self._path = path
         self._floors = edge.node.journal.floors
 
     def latest_stamp(self) -> int:
@@ -63,6 +65,12 @@ class MemberReplicas(Replicas):
                 await own.try_to_keep(keys[some])
                 lacking += int((is_known & ~own.is_in_files(keys[some])).sum())
         return lacking
+
+    async def restrict_sends(self, may_send: MaySend | None) -> None:
+        """Tell the data path, and wait for the sends that it had begun."""
+        await self._path.restrict_sends(may_send)
+        if may_send is not None:
+            await self._path.await_sends()
 
     def ask_for_repair(self) -> None:
         """Schedule a repair."""
