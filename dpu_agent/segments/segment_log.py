@@ -119,14 +119,14 @@ class SegmentLog:
             self._follow_losses()
         return segments
 
-    def cursor(self, tell: TellUnlisted = lambda _: None) -> SegmentCursor:
-        """Return a cursor over the live records."""
+    def cursor(self, tell: TellUnlisted = lambda _: None, life: Life = Life.LIVE) -> SegmentCursor:
+        """Return a cursor over the live records, or over those with another ``life``."""
 
         def on_loss(records: int) -> None:
             self._reader.on_loss()
             tell(records)
 
-        return SegmentCursor(self._log, on_loss)
+        return SegmentCursor(self._log, on_loss, life)
 
     def listed(self, tell: TellUnlisted = lambda _: None) -> Iterator[LiveRecords]:
         """Yield all records of a cursor, with their stamps."""

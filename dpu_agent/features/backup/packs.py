@@ -22,6 +22,7 @@ from dpu_agent.segments.direct_file import aligned_buffer
 from dpu_agent.segments.layout import PAGE_BYTES
 from dpu_agent.segments.requests import Advance
 from dpu_agent.tiers.lower_tier import Mask, fitting_count
+from dpu_agent.tiers.ssd.block_codec import BlockCodec
 from kvlane.errors import StorageError
 from kvlane.limits import PACK_BYTES
 
@@ -75,6 +76,18 @@ class PackWorkers:
 def read_pack(repository: Repository, name: str, nbytes: int, memory: Bytes) -> Bytes:
     """Return what the target has of a pack, with one more byte if it is too long."""
     return memory[: max(repository.target.read(PACKS, name, memory[: nbytes + 1].data), 0)]
+
+
+def decoded_blocks(entries: Entries, pack: Bytes) -> Iterator[Bytes | None]:
+    """Yield each block of a pack as the tiers had it, or None for a damaged one."""
+    codec = None
+    for offset, stored, length in entries[["offset", "stored_length", "length"]].tolist():
+        if stored == length:
+            yield pack[offset : offset + length]
+            continue
+        codec = codec or BlockCodec(1, 1, int(entries["length"].max()))
+        (block := np.empty(length, np.uint8))[:stored] = pack[offset : offset + stored]
+        yield block if codec.decode(block.ctypes.data, stored, length) else None
 
 
 def by_pack(entries: Entries) -> Iterator[tuple[str, int, Entries]]:

@@ -30,7 +30,7 @@ from dpu_agent.core.value_rules import HaveOvertaken
 from dpu_agent.features.backup.checkpoint import split_key_ids, tenant_settings
 from dpu_agent.features.backup.exposed_blocks import ExposedBlocks, count_evicted, find_exposed
 from dpu_agent.features.backup.kept_tables import restore_tables
-from dpu_agent.features.backup.packs import PackWorkers, by_pack, read_pack
+from dpu_agent.features.backup.packs import PackWorkers, by_pack, decoded_blocks, read_pack
 from dpu_agent.features.backup.parts import BackupParts
 from dpu_agent.features.backup.repository import SPARED, Repository
 from dpu_agent.features.backup.restored_conversations import RestoredConversations
@@ -39,7 +39,6 @@ from dpu_agent.offload.frames import data_key_id
 from dpu_agent.segments.requests import Advance
 from dpu_agent.tenants.sources import tenant_id
 from dpu_agent.tiers.lower_tier import Mask, key_rows
-from dpu_agent.tiers.ssd.block_codec import BlockCodec
 from kvlane.capsule import KeyArray
 from kvlane.cluster.stamps import OLDEST
 from kvlane.control.v1.backups_pb2 import BackupContents
@@ -415,7 +414,7 @@ class _Copier:
         pack = read_pack(self._repository, name, int(entries["pack_bytes"][0]), memory)
         sound = entries[are_right(entries, pack)]
         damaged, rows, blocks, locked = len(entries) - len(sound), [], [], []
-        for row, block in enumerate(_decoded(sound, pack)):
+        for row, block in enumerate(decoded_blocks(sound, pack)):
             key = sound["key"][row].tobytes()
             if block is None:
                 damaged += 1
@@ -429,17 +428,6 @@ class _Copier:
             self.damaged_blocks += damaged
             self._damaged_packs.update([name] if damaged else ())
         self._parts.on_loop(_put(self._parts, sound[rows], blocks, overtaken))
-
-
-def _decoded(entries: Entries, pack: Bytes) -> Iterator[Bytes | None]:
-    codec = None
-    for offset, stored, length in entries[["offset", "stored_length", "length"]].tolist():
-        if stored == length:
-            yield pack[offset : offset + length]
-            continue
-        codec = codec or BlockCodec(1, 1, int(entries["length"].max()))
-        (block := np.empty(length, np.uint8))[:stored] = pack[offset : offset + stored]
-        yield block if codec.decode(block.ctypes.data, stored, length) else None
 
 
 def _notes(

@@ -1,1 +1,1 @@
-"""The eviction of all cache, or of one tenant's, on request."""
+"""The eviction of all cache or of one tenant's, and the erasure of a tenant, on request."""

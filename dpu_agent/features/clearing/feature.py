@@ -1,117 +1,113 @@
-"""Clearing as a feature of the agent.
+"""Clearing and erasing as a feature of the agent.
 
-Invariants: no persistent block and no held one is removed. The check for a hold and the removal run
-in the ledger's thread, in which holds change, and the tier thread checks for persistence.
+In a cluster, a node that is done would fetch the blocks again from one that is not. So a command
+first starts the task ``pause`` on every node, which stops sending the blocks that are to go. That
+task ends with the node's removal, or when its caller leaves.
 """
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Callable, Iterator
 from functools import partial
-from queue import Empty, SimpleQueue
-
-import numpy as np
+from threading import Event
 
 from dpu_agent.base.tenant_names import names_of
-from dpu_agent.cache.cursor import Piece, pieces
 from dpu_agent.core.feature import AgentParts, Feature
-from dpu_agent.core.local_blocks import NOT_FOUND
 from dpu_agent.core.long_tasks import LongTask
+from dpu_agent.features.clearing.erasure import erase
+from dpu_agent.features.clearing.removal import Removal
+from dpu_agent.features.clearing.tenant_blocks import TenantBlocks
 from dpu_agent.features.conversations.feature import Conversations
-from dpu_agent.features.traffic.feature import Traffic
 from dpu_agent.segments.requests import Advance
 from dpu_agent.tenants.sources import tenant_id
 from kvlane.control.conversations import require_name
 from kvlane.control.v1.durability_pb2 import TaskOutcome
-from kvlane.errors import ConfigError, StorageError
-from kvlane.key_names import key_names
+from kvlane.errors import ConfigError
 
-TASK = "clear"
-_DURABLE_WITHIN_S = 30.0
-
-
-def _is_durable(ends: SimpleQueue[bool]) -> bool:
-    """Wait for a piece's tombstones, so that they do not pile up in memory."""
-    try:
-        return ends.get(timeout=_DURABLE_WITHIN_S)
-    except Empty:
-        raise StorageError("the SSDs do not answer; see `kvlane status`, and clear again") from None
+_PAUSE = "pause for "
+_CLEAR, _ERASE, _FIND = "clear", "erase", "find tenant"
+TASK = _CLEAR
+TASKS = _CLEAR, _ERASE, _FIND, _PAUSE + _CLEAR, _PAUSE + _ERASE
+_LOOK_EVERY_S = 0.05
+_MOST_NAMED = 20
 
 
 class Clearing(Feature):
-    """Runs the task on request."""
+    """Runs the tasks on request."""
 
     def __init__(self, parts: AgentParts) -> None:
         super().__init__(parts)
         self._keeper = parts.feature(Conversations).keeper
-        self._traffic = parts.feature(Traffic)
+        self._pauses: dict[tuple[str, str], Event] = {}
+        """The pause that is in force, by its task and tenant. The event ends it."""
 
-    def start_task(self, tenant: str) -> LongTask:
-        """Begin to clear a tenant, or with an empty name all."""
-        ids = self._ids_of(tenant) if tenant else None
-        return self.parts.tasks.start(TASK, TASK, partial(self._clear, tenant, ids), 0)
+    def start_task(self, tenant: str, name: str = _CLEAR) -> LongTask:
+        """Begin one of ``TASKS``. Only a clear takes an empty name, for all tenants."""
+        task, tasks = name.removeprefix(_PAUSE), self.parts.tasks
+        if tenant or task != _CLEAR:
+            require_name(tenant, "the tenant")
+        if task == _FIND:
+            return tasks.start(_FIND, _FIND, partial(self._find, tenant), 0)
+        if task == _CLEAR:
+            self._require_told_apart(tenant)
+        if name != task:
+            return tasks.start(_PAUSE, name, partial(self._pause, task, tenant), 0)
+        return tasks.start(_CLEAR, name, partial(self._remove, task, tenant), 0)
 
-    def _ids_of(self, tenant: str) -> list[int]:
-        """A block names the longest tenant with a share that covers it, or else the shortest."""
-        require_name(tenant, "the tenant")
-        shares = self.parts.config().tenant_table().shares
-        if len(names_of(tenant)) > 1 and tenant not in shares:
+    def _require_told_apart(self, tenant: str) -> None:
+        if len(names_of(tenant)) > 1 and tenant not in self.parts.config().tenant_table().shares:
             raise ConfigError(
                 f"the blocks of {tenant!r} are not told apart, because it has no share; clear "
                 f"{names_of(tenant)[-1]!r}"
             )
-        return [tenant_id(name) for name in {tenant, *shares} if tenant in names_of(name)]
 
-    def _clear(self, tenant: str, ids: list[int] | None, advance: Advance) -> TaskOutcome:
-        blocks = self.parts.blocks
-        figures = Counter({"cleared_blocks": 0, "cleared_bytes": 0, "kept_blocks": 0})
-        outcome = TaskOutcome()
-        for piece in self._pieces(advance):
-            if ids is not None:
-                tenants = self.parts.sources.ids_of(piece.owners)
-                piece = piece.only(np.isin(tenants, np.array(ids, np.uint64)))
-            if not len(piece.keys):
-                continue
-            ends: SimpleQueue[bool] = SimpleQueue()
-            self.parts.on_loop(self._keeper.run(self._discard_unheld, piece, ends.put))
-            is_gone = blocks.exist(piece.keys) == NOT_FOUND
-            gone = piece.only(is_gone)
-            self._traffic.forget(gone.keys)
-            outcome.is_flawed |= not _is_durable(ends)
-            figures["cleared_blocks"] += len(gone.keys)
-            figures["cleared_bytes"] += int(gone.lengths.sum())
-            figures["kept_blocks"] += self._count_lowest_copies(piece.only(~is_gone))
-        if outcome.is_flawed:
-            outcome.notes.append(
-                "The SSDs take no deletion, so cleared blocks may return at the next start; see "
-                "`kvlane status`."
-            )
-        if tenant and not figures.total():
-            outcome.notes.append(f"Tenant {tenant!r} has no blocks here; check its name.")
-        outcome.figures.update(figures)
+    def blocks_of(self, tenant: str, *more_names: str) -> TenantBlocks:
+        """Return the test for a tenant's blocks. This blocks, so a task's thread calls it."""
+        names = {*self._known_names(), *more_names} if tenant else set()
+        return TenantBlocks(tenant, self.parts.sources, names)
+
+    def _known_names(self) -> set[str]:
+        """Return the tenants and namespaces of settings, sessions, keys and conversations."""
+        parts, config = self.parts, self.parts.config()
+        names = {*config.tenants, *config.fairness.tenants, *config.offload.pipelines}
+        names.update(config.nvmeof.served(), parts.offload.needed_keys.ids)
+        names.update(each.name for each, _ in parts.sources.listed() if each is not None)
+        statement = "SELECT DISTINCT namespace FROM conversations"
+        rows = parts.on_loop(self._keeper.run(self._keeper.ledger.catalogue.run, statement))
+        return names.union(namespace for (namespace,) in rows)
+
+    def _find(self, tenant: str, _advance: Advance) -> TaskOutcome:
+        """The outcome is flawed for an unknown tenant, and then names the known ones."""
+        names = {each for name in self._known_names() for each in names_of(name)}
+        ids = {each for _, each in self.parts.sources.listed()}
+        if tenant in names or tenant_id(tenant) in ids:
+            return TaskOutcome()
+        tenants = sorted({names_of(name)[-1] for name in names})
+        shown = [*map(repr, tenants[:_MOST_NAMED])]
+        if others := len(tenants[_MOST_NAMED:]) + len(ids - {*map(tenant_id, names)}):
+            shown.append(f"{others} more")
+        return TaskOutcome(is_flawed=True, notes=[", ".join(shown) or "none"])
+
+    def _pause(self, task: str, tenant: str, advance: Advance) -> TaskOutcome:
+        """Its progress is complete once no block that is to go can reach another member."""
+        parts, has_ended = self.parts, Event()
+        removal = Removal(parts, self.blocks_of(tenant), erases=task == _ERASE)
+        try:
+            parts.on_loop(parts.agent.replicas.restrict_sends(removal.spares))
+            self._pauses[task, tenant] = has_ended
+            while not has_ended.is_set():
+                advance(1, 1)
+                has_ended.wait(_LOOK_EVERY_S)
+        finally:
+            self._pauses.clear()
+            parts.on_loop(parts.agent.replicas.restrict_sends(None))
+        return TaskOutcome()
+
+    def _remove(self, task: str, tenant: str, advance: Advance) -> TaskOutcome:
+        pause, whose = self._pauses.get((task, tenant)), self.blocks_of(tenant)
+        if task == _ERASE:
+            outcome = erase(self.parts, whose, advance)
+        else:
+            outcome = Removal(self.parts, whose, erases=False).run(advance)
+        if pause is not None:
+            pause.set()
         return outcome
-
-    def _pieces(self, advance: Advance) -> Iterator[Piece]:
-        """Yield the blocks of all tiers, and report the progress."""
-        stores = self.parts.blocks.stores
-        total_bytes = sum(store.stats().bytes for store in stores)
-        done_bytes = 0
-        for piece in pieces(stores, once=False):
-            advance(min(done_bytes, total_bytes), total_bytes)
-            done_bytes += int(piece.lengths.sum())
-            for lower in stores[piece.tier + 1 :]:  # those copies go with this one
-                done_bytes += int(piece.lengths[lower.exist(piece.keys) != NOT_FOUND].sum())
-            yield piece
-        advance(total_bytes, total_bytes)
-
-    def _discard_unheld(self, piece: Piece, tell: Callable[[bool], None]) -> None:
-        blocks = self.parts.blocks
-        blocks.discard(key_names(piece.keys[~blocks.are_needed(piece.keys)]), tell)
-
-    def _count_lowest_copies(self, piece: Piece) -> int:
-        """Count the blocks that no lower tier has, so that each counts once."""
-        keys = piece.keys
-        for lower in self.parts.blocks.stores[piece.tier + 1 :]:
-            keys = keys[lower.exist(keys) == NOT_FOUND]
-        return len(keys)

@@ -36,8 +36,11 @@ class SegmentCursor:
     again. Records have the flags of their marks, and not the stamps.
     """
 
-    def __init__(self, log: LogState, on_loss: TellUnlisted = lambda _: None) -> None:
-        self._log, self._on_loss = log, on_loss
+    def __init__(
+        self, log: LogState, on_loss: TellUnlisted = lambda _: None, life: Life = Life.LIVE
+    ) -> None:
+        """With another ``life``, it lists those records in the place of the live ones."""
+        self._log, self._on_loss, self._life = log, on_loss, life
         self._visited: set[int] = set()
 
     def unvisited(self) -> list[Segment]:
@@ -76,7 +79,7 @@ class SegmentCursor:
     def _rows_of(self, segment: Segment) -> Any:
         log = self._log
         with log.lock:
-            if not segment.live_bytes:  # it may be freed by now
+            if not self._has_records(segment):
                 return np.zeros(0, HELD_ENTRY)
             entries = segment.entries.copy()
             if entries.is_whole:
@@ -88,8 +91,15 @@ class SegmentCursor:
             with log.lock:
                 segment.holders -= 1
 
+    def _has_records(self, segment: Segment) -> bool:
+        """A segment may be freed by now."""
+        if self._life is Life.LIVE:
+            return bool(segment.live_bytes)
+        is_in_use = segment.incarnation in self._log.table.in_use
+        return is_in_use and bool((segment.entries.rows["life"] == self._life.value).any())
+
     def _live(self, segment: Segment, rows: Any) -> LiveRecords:
-        is_live = rows["life"] == Life.LIVE.value
+        is_live = rows["life"] == self._life.value
         ordinals = (is_live & (rows["kind"] == EntryKind.BLOCK.value)).nonzero()[0]
         if unlisted := int(np.count_nonzero(is_live)) - len(ordinals):
             self._note_loss(segment, unlisted, "its summary and some batch headers are damaged")
@@ -97,6 +107,8 @@ class SegmentCursor:
         return LiveRecords(location_of(segment.incarnation, 0) + ordinals, entries)
 
     def _note_loss(self, segment: Segment, records: int, cause: object) -> None:
+        if self._life is not Life.LIVE:  # compaction may be freeing the segment
+            return
         self._on_loss(records)
         if (loss := (segment.incarnation, 0)) not in self._log.losses:
             name = self._log.directories[segment.directory].volume.name

@@ -45,7 +45,6 @@ def test_a_tenant_is_cleared_from_all_tiers_for_good(tmp_path, layout):
     with running(*options, memory="1MiB") as agent:
         assert [found(agent, CACHE, name) for name in names] == [CACHE] * 3
         assert "not told apart" in run(agent, "clear --yes --tenant=team-a/model", 2)
-        assert "check its name" in run(agent, "clear --yes --tenant=team")["notes"][0]
         progress = []
         client = AdminClient(agent.control)
         outcome = client.clear(tenant="team-a", on_progress=lambda *told: progress.append(told))

@@ -1,0 +1,116 @@
+"""The erasure of a tenant: its conversations and blocks go, whether or not they are encrypted."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import compress
+
+from dpu_agent.base.tenant_names import names_of
+from dpu_agent.cache.cursor import pieces
+from dpu_agent.core.feature import AgentParts
+from dpu_agent.features.clearing.removal import Removal
+from dpu_agent.features.clearing.tenant_blocks import TenantBlocks
+from dpu_agent.features.conversations.feature import Conversations
+from dpu_agent.features.conversations.keeper import Keeper
+from dpu_agent.segments.requests import Advance
+from kvlane.cluster.v1.conversation_calls_pb2 import ConversationCall
+from kvlane.control.v1.conversations_pb2 import ConversationRecord, FindConversationsRequest
+from kvlane.control.v1.durability_pb2 import TaskOutcome
+from kvlane.errors import ConversationUnavailableError
+from kvlane.limits import CONVERSATIONS_PER_PAGE
+
+
+def erase(parts: AgentParts, whose: TenantBlocks, advance: Advance) -> TaskOutcome:
+    """Erase a tenant from this agent. The outcome is flawed if any of its data may be left."""
+    outcome = TaskOutcome()
+    dropped, failure = _drop_conversations(parts, whose, advance)
+    if failure:
+        outcome.is_flawed = True
+        outcome.notes.append(f"Conversations may be left on other nodes: {failure}.")
+    outcome.MergeFrom(Removal(parts, whose, erases=True).run(advance))
+    outcome.figures["dropped_conversations"] = dropped
+    if _has_doubtful_plain_block(parts, whose, advance):
+        outcome.is_flawed = True
+        outcome.notes.append(_doubt_about(whose.tenant))
+    directory = parts.offload.key_directory
+    covered = directory.covered_by(whose.tenant) if directory else []
+    outcome.figures["destroyed_keys"] = sum(len(keys.destroyed) for keys in covered)
+    return outcome
+
+
+def _drop_conversations(
+    parts: AgentParts, whose: TenantBlocks, advance: Advance
+) -> tuple[int, str]:
+    """Drop the tenant's conversations on all members; return their number, and the last failure."""
+    keeper, dropped, failure = parts.feature(Conversations).keeper, 0, ""
+    for conversation in _conversations_of(parts, keeper, whose):
+        advance(0, 0)
+        failure = parts.on_loop(_drop(keeper, conversation)) or failure
+        dropped += 1
+    # Replicas without an original are left, and conversations whose drop the cluster has refused.
+    for records in _records_of(parts, keeper, whose):
+        advance(0, 0)
+        parts.on_loop(keeper.run(keeper.ledger.remove, records))
+    while parts.on_loop(keeper.run(keeper.collection.take_garbage)).has_more:
+        advance(0, 0)
+    parts.on_loop(keeper.run(keeper.ledger.catalogue.wipe_journal))
+    return dropped, failure
+
+
+def _conversations_of(parts: AgentParts, keeper: Keeper, whose: TenantBlocks) -> Iterator[bytes]:
+    """Ask all members, because a writer may move a conversation to one that has been erased."""
+    request = FindConversationsRequest()
+    request.conversation.tenant = whose.tenant
+    while True:
+        others, _ = parts.on_loop(keeper.members.find(ConversationCall(find=request)))
+        found = {each.id for each in (*others, *parts.on_loop(keeper.find(request)))}
+        if not (page := sorted(found)[:CONVERSATIONS_PER_PAGE]):
+            return
+        yield from page
+        request.after = page[-1]
+
+
+def _records_of(
+    parts: AgentParts, keeper: Keeper, whose: TenantBlocks
+) -> Iterator[list[ConversationRecord]]:
+    where, after = f"id > ? ORDER BY id LIMIT {CONVERSATIONS_PER_PAGE}", b""
+    while records := parts.on_loop(keeper.run(keeper.ledger.catalogue.records, where, after)):
+        yield [each for each in records if whose.covers(each.facts.namespace)]
+        after = records[-1].facts.id
+
+
+async def _drop(keeper: Keeper, conversation: bytes) -> str:
+    """Return the cause if the cluster does not confirm the drop."""
+    async with keeper.members.turn(conversation):
+        record = await keeper.load(conversation) or ConversationRecord()
+        record.facts.id = conversation
+        try:
+            await keeper.drop(record)
+        except ConversationUnavailableError as error:
+            return error.cause
+    return ""
+
+
+def _has_doubtful_plain_block(parts: AgentParts, whose: TenantBlocks, advance: Advance) -> bool:
+    """An encrypted block is another tenant's, or has lost its key. A plain one may be its own."""
+    blocks = parts.blocks
+    for piece in pieces(blocks.stores):
+        doubtful, most = piece.keys[whose.are_doubtful(piece.owners)], blocks.piece_blocks
+        for first in range(0, len(doubtful), most):
+            advance(0, 0)
+            ids = parts.on_loop(blocks.data_key_ids(keys := doubtful[first : first + most]))
+            if not all(compress(ids, blocks.is_readable(keys))):
+                return True
+    return False
+
+
+def _doubt_about(tenant: str) -> str:
+    if (shortest := names_of(tenant)[-1]) != tenant:
+        return (
+            f"Plain blocks are left that may belong to {tenant!r} or to another part of "
+            f"{shortest!r}; delete them, or destroy the keys of {shortest!r}."
+        )
+    return (
+        "Plain blocks are left whose files name no tenant; delete them, or stop the agent and "
+        "empty its SSD directories."
+    )

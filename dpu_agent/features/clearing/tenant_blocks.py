@@ -1,0 +1,67 @@
+"""Tells a tenant's blocks from the others.
+
+A block knows its namespace until the agent stops. Files and backups keep only the id of the longest
+tenant with a share that covered it when it was stored, or else of its shortest name.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dpu_agent.base.tenant_names import names_of
+from dpu_agent.tenants.sources import Sources, source_of, tenant_id
+from dpu_agent.tiers.lower_tier import Mask
+
+Owners = NDArray[np.int64]
+_NO_TENANT = 0
+
+
+class TenantBlocks:
+    """Any thread may call. The empty name stands for all tenants."""
+
+    def __init__(self, tenant: str, sources: Sources, names: Iterable[str]) -> None:
+        """``names`` has the known tenants and namespaces, any of which may have had a share."""
+        self.tenant, self._sources = tenant, sources
+        covering = {each for name in (tenant, *names) for each in names_of(name)}
+        self.own_ids = _ids_of(filter(self.covers, covering))
+        self.shared_ids = np.append(_ids_of(names_of(tenant)[1:]), np.uint64(_NO_TENANT))
+        """The ids under which its blocks may lie among those of other tenants."""
+
+    def covers(self, namespace: str) -> bool:
+        """Return whether a namespace is the tenant's."""
+        return not self.tenant or self.tenant in names_of(namespace)
+
+    def are_own(self, owners: Owners) -> Mask:
+        """Return which blocks are surely the tenant's."""
+
+        def is_own(owner: int) -> bool:
+            if (namespace := self._sources.namespace_of(source_of(owner))) is not None:
+                return self.covers(namespace.name)
+            return not self.tenant or np.uint64(self._sources.id_of(owner)) in self.own_ids
+
+        return _for_each(owners, is_own)
+
+    def are_doubtful(self, owners: Owners) -> Mask:
+        """Return which blocks may be the tenant's or another's."""
+
+        def is_doubtful(owner: int) -> bool:
+            has_name = self._sources.namespace_of(source_of(owner)) is not None
+            return not has_name and np.uint64(self._sources.id_of(owner)) in self.shared_ids
+
+        return _for_each(owners, is_doubtful)
+
+    def may_have(self, ids: NDArray[np.uint64]) -> Mask:
+        """Return which ids of files or backups may stand for the tenant."""
+        return np.isin(ids, np.concatenate([self.own_ids, self.shared_ids])) | (not self.tenant)
+
+
+def _ids_of(names: Iterable[str]) -> NDArray[np.uint64]:
+    return np.array([*map(tenant_id, names)], np.uint64)
+
+
+def _for_each(owners: Owners, test: Callable[[int], bool]) -> Mask:
+    distinct, places = np.unique(owners, return_inverse=True)
+    return np.array([*map(test, distinct.tolist())], np.bool_)[places]
