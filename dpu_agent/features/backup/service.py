@@ -11,8 +11,9 @@ from collections.abc import AsyncIterator
 import grpc
 
 from dpu_agent.control.service import AgentService, Context, errors_as_status
+from dpu_agent.features.backup import readable_backups
 from dpu_agent.features.backup.warden import Warden
-from dpu_agent.features.clearing.feature import TASK as CLEAR
+from dpu_agent.features.clearing.feature import TASKS as CLEARING_TASKS
 from dpu_agent.features.clearing.feature import Clearing
 from dpu_agent.features.scrub.feature import TASKS as SCRUB_TASKS
 from dpu_agent.features.scrub.feature import Scrubbing
@@ -61,8 +62,10 @@ class DurabilityService(durability_pb2_grpc.DurabilityServiceServicer):
         async with errors_as_status(context):
             if request.task in SCRUB_TASKS:
                 task = self._scrubbing.start_task(request.task, request.bytes_per_s)
-            elif request.task == CLEAR:
-                task = self._clearing.start_task(request.tenant)
+            elif request.task in CLEARING_TASKS:
+                task = self._clearing.start_task(request.tenant, request.task)
+            elif request.task == readable_backups.TASK:
+                task = readable_backups.start_search(self._warden, request.tenant)
             else:
                 task = self._warden.start(request)
             if task.name not in _GO_ON_ALONE:

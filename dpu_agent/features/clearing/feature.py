@@ -25,7 +25,6 @@ from kvlane.errors import ConfigError
 
 _PAUSE = "pause for "
 _CLEAR, _ERASE, _FIND = "clear", "erase", "find tenant"
-TASK = _CLEAR
 TASKS = _CLEAR, _ERASE, _FIND, _PAUSE + _CLEAR, _PAUSE + _ERASE
 _LOOK_EVERY_S = 0.05
 _MOST_NAMED = 20
@@ -40,7 +39,7 @@ class Clearing(Feature):
         self._pauses: dict[tuple[str, str], Event] = {}
         """The pause that is in force, by its task and tenant. The event ends it."""
 
-    def start_task(self, tenant: str, name: str = _CLEAR) -> LongTask:
+    def start_task(self, tenant: str, name: str) -> LongTask:
         """Begin one of ``TASKS``. Only a clear takes an empty name, for all tenants."""
         task, tasks = name.removeprefix(_PAUSE), self.parts.tasks
         if tenant or task != _CLEAR:
