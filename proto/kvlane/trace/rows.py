@@ -159,6 +159,8 @@ def _table_rows(
     try:
         columns = [column.strip("\ufeff ") for column in next(reader)]
         for cells in reader:
+            if [cell.strip("\ufeff ") for cell in cells] == columns:
+                continue  # the heading of the next joined table
             if any(cell.strip() for cell in cells[len(columns) :]):
                 raise TraceFormatError(
                     f"{name}:{number + reader.line_num - 1}: {len(cells)} cells under "

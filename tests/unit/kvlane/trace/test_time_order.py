@@ -41,6 +41,12 @@ def test_joined_logs_read_as_one_sorted_log(form, tmp_path):
     assert [each.timestamp_ms for each in requests] == [1000 * second for second in range(60)]
 
 
+def test_joined_tables_may_repeat_their_heading(tmp_path):
+    heading = "\ufefftimestamp,input_length,hash_ids\n"
+    (path := tmp_path / "t.csv").write_text(f"{heading}2,1,[2]\n{heading}1,1,[1]\n")
+    assert first_blocks(read_trace(path)) == [1, 2]
+
+
 def test_equal_times_keep_the_files_order(tmp_path):
     records = [{"timestamp": 9 - 9 * (n % 2), "hash_ids": [n]} for n in range(6)]
     assert first_blocks(read_trace(written(tmp_path / "t", records))) == [1, 3, 5, 0, 2, 4]
