@@ -2,9 +2,18 @@
 # Install it as /etc/kvlane/agent.yaml. `kvlane config show` prints every setting.
 
 control:
-  # The address of the DPU's Arm cores that hosts reach. Set security.tls_directory,
-  # or use a network that only the hosts of this agent share.
+  # The address of the DPU's Arm cores that hosts reach. Beyond loopback, the agent starts only
+  # with security.trusted_networks or tls_directory.
   listen: "127.0.0.1:50057"
+
+security:
+  # Without TLS, the agent serves its own user and root on its machine, who also administer it.
+  # These networks and users get data and status, such as [192.0.2.0/24] and [vllm].
+  trusted_networks: []
+  trusted_users: []
+  # A folder from `kvlane certs`. Hosts then need a certificate, and the two lists open only
+  # metrics, events and NVMe.
+  tls_directory: ""
 
 device:
   # Needs the system's libibverbs. pyverbs sets the device up if it is installed; ibverbs never uses it.

@@ -3,9 +3,17 @@
 # every setting with its meaning.
 
 control:
-  # Beyond loopback, set security.tls_directory (see `kvlane certs`), or use a network that only
-  # the hosts of this agent share.
+  # Beyond loopback, the agent starts only with security.trusted_networks or tls_directory.
   listen: "127.0.0.1:50057"
+
+security:
+  # Without TLS, the agent serves its own user and root on its machine, who also administer it.
+  # These networks and users get data and status, such as [192.0.2.0/24] and [vllm].
+  trusted_networks: []
+  trusted_users: []
+  # A folder from `kvlane certs`. Hosts then need a certificate, and the two lists open only
+  # metrics, events and NVMe.
+  tls_directory: ""
 
 device:
   # Empty lets each host take the best transport that works; see docs/concepts.md.
@@ -55,12 +63,13 @@ data:
   spin_us: 50
 
 metrics:
-  # The host:port for Prometheus and the dashboard; empty is off. There is no authentication: keep
-  # it on loopback, or on a trusted network.
+  # The host:port for Prometheus and the dashboard; empty is off. Add the address of Prometheus
+  # to security.trusted_networks.
   listen: ""
 
 events:
   # ZMQ endpoints that tell routers which blocks are here, such as tcp://*:5557 and tcp://*:5558;
-  # empty is off. Events need pip install 'kvlane[events]' and a trusted network.
+  # empty is off. Events need pip install 'kvlane[events]', and the routers' addresses in
+  # security.trusted_networks.
   endpoint: ""
   replay_endpoint: ""

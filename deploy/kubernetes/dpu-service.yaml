@@ -1,4 +1,5 @@
-# The chart as a service of NVIDIA DPF 26.8. Name your own chart repository, image and interface.
+# The chart as a service of NVIDIA DPF 26.8. Name your own chart repository, image,
+# interface and network.
 apiVersion: svc.dpu.nvidia.com/v1alpha1
 kind: DPUService
 metadata:
@@ -20,6 +21,8 @@ spec:
       image:
         repository: localhost/kvlane
       hostNetwork: false
+      # The network of the hosts and of Prometheus. For certificates, add tlsSecret.
+      trustedNetworks: [192.0.2.0/24]
       config:
         device: {verbs: pyverbs}
         data: {workers: 4}

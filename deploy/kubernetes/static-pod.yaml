@@ -1,5 +1,5 @@
-# A static pod for the kubelet on a BlueField: copy it to /etc/kubelet.d/. docs/deploy.md has the
-# steps before that.
+# A static pod for the kubelet on a BlueField: copy it to /etc/kubelet.d/. It serves the hosts
+# that /etc/kvlane/agent.yaml trusts; docs/reference/deployment.md has the steps.
 apiVersion: v1
 kind: Pod
 metadata:

@@ -23,7 +23,7 @@ from kvlane.settings.config import load_mapping, parse_bytes, parse_endpoint
 from kvlane.system.release import installed_release
 from kvlane_tools.command_line.main import main
 from kvlane_tools.command_line.overrides import add_settings
-from tests.deployment.tools import CHART, DEPLOY, arguments_of, pod_of, read, rendered, tool
+from tests.deployment.tools import CHART, DEPLOY, arguments_of, helm, pod_of, read, rendered, tool
 
 SERVICE = read("kubernetes/dpu-service.yaml")
 FROM_DPF = {
@@ -36,6 +36,7 @@ FROM_DPF = {
 }
 VALUES = {
     "defaults": {},
+    "only TLS": {"tlsSecret": "tls", "trustedNetworks": []},
     "DPUService": SERVICE["spec"]["helmChart"]["values"],
     "everything": {
         "serviceDaemonSet": FROM_DPF,
@@ -148,7 +149,7 @@ def test_values_without_the_newer_ones_give_the_same_pod() -> None:
 def test_settings_from_the_environment_are_left_to_the_agent() -> None:
     arguments = ["--set=store.capacity_bytes=$(SIZE)", "--set=data.workers=$(LANES)"]
     pod, _ = pod_of({"extraArgs": arguments, "requests": {"cpu": "100m"}})
-    assert arguments_of(pod)[-2:] == arguments
+    assert [each for each in arguments_of(pod) if re.search("capacity|workers", each)] == arguments
     assert pod["containers"][0]["resources"]["requests"] == {"cpu": "100m"}
 
 
@@ -173,7 +174,7 @@ def test_only_a_user_other_than_root_needs_escalation_for_ipc_lock(
 
 @pytest.mark.parametrize("name", VALUES)
 def test_the_chart_passes_lint_and_the_schema(name: str, tmp_path: Path) -> None:
-    tool("helm", "lint", "--strict", CHART, "-f-", given=json.dumps(VALUES[name]))
+    helm("lint", "--strict", values=VALUES[name])
     validate([each for each in rendered(VALUES[name]) if each["kind"] != "ScaledObject"], tmp_path)
 
 
@@ -233,8 +234,51 @@ def test_the_scaled_object_passes_the_schema_of_keda(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("lacking", [{"keySecret": ""}, {"autoscaling": {"enabled": True}}])
 def test_a_stateful_set_without_keys_or_prometheus_is_refused(lacking: dict[str, Any]) -> None:
-    values = json.dumps({"statefulSet": A_SET | lacking})
-    assert " is empty; " in tool("helm", "template", "kv", CHART, "-f-", given=values, fails=True)
+    values = {"statefulSet": A_SET | lacking}
+    assert " is empty; " in helm("template", "kv", values=values, fails=True)
+
+
+@pytest.mark.parametrize("empty", [[], [""], "", " ", None])
+@pytest.mark.parametrize("kind", [{}, {"hostNetwork": False}, {"statefulSet": A_SET}])
+def test_an_agent_without_tls_or_trusted_networks_is_refused(kind: Any, empty: Any) -> None:
+    said = helm("template", "kv", values=kind | {"trustedNetworks": empty}, fails=True)
+    assert "tlsSecret and trustedNetworks are both empty" in said
+
+
+def test_autoscaling_without_a_way_for_prometheus_is_refused() -> None:
+    values = VALUES["scaled"] | VALUES["only TLS"]
+    assert "network of Prometheus" in helm("template", "kv", values=values, fails=True)
+
+
+@pytest.mark.parametrize(
+    "values",
+    [
+        {"trustedNetworks": ["10.0.0.0/8", "fd00::"]},
+        {"trustedNetworks": "10.0.0.0/8, fd00::"},
+        {"config": {"security": {"trusted_networks": ["10.0.0.0/8", "fd00::"]}}},
+        {"trustedNetworks": ["10.0.0.0/8"], "config": {"security": {"trusted_networks": "fd00::"}}},
+        {"extraArgs": ["--set", "security.trusted_networks=[10.0.0.0/8, 'fd00::']"]},
+    ],
+)
+def test_each_way_to_name_networks_reaches_the_agent(values: dict[str, Any]) -> None:
+    config = config_of(*pod_of({"trustedNetworks": []} | values))
+    assert config.security.trusted_networks == ("10.0.0.0/8", "fd00::")
+    assert config.metrics.listen == "0.0.0.0:9464"
+
+
+def test_tls_from_a_volume_of_ones_own_needs_no_secret() -> None:
+    values = {"trustedNetworks": [], "config": {"security": {"tls_directory": "/tls"}}}
+    assert config_of(*pod_of(values)).security.tls_directory == "/tls"
+
+
+def test_the_notes_tell_how_prometheus_gets_in() -> None:
+    install = "install", "--dry-run=client", "kv"
+    assert "To let Prometheus in" in helm(*install, values=VALUES["only TLS"])
+    assert "serves the metrics to 192.0.2.0/24" in helm(*install, values={})
+
+
+def test_the_dpu_service_names_its_hosts() -> None:
+    assert rendered({"trustedNetworks": []} | VALUES["DPUService"])
 
 
 def test_the_static_pod_passes_the_schema_and_a_typo_does_not(tmp_path: Path) -> None:

@@ -13,6 +13,7 @@ from tests.support.repository import ROOT
 
 DEPLOY = ROOT / "deploy"
 CHART = DEPLOY / "helm/kvlane"
+NETWORK = "192.0.2.0/24"
 TOOLS_PYTHON = ROOT / ".tools/python/bin/python"
 PATH = os.pathsep.join(
     [os.environ["PATH"], *(f"{ROOT}/.tools/{n}/bin" for n in ("conda", "debian/usr", "python"))]
@@ -31,11 +32,15 @@ def read(name: str) -> Any:
     return yaml.safe_load((DEPLOY / name).read_text())
 
 
+def helm(*words: str, values: dict[str, Any], fails: bool = False) -> str:
+    """Run helm on the chart. It trusts ``NETWORK``, unless the values name ``trustedNetworks``."""
+    given = json.dumps({"trustedNetworks": [NETWORK]} | values)
+    return tool("helm", *words, CHART, "-f-", given=given, fails=fails)
+
+
 def rendered(values: dict[str, Any]) -> list[Any]:
     """Return the chart's objects."""
-    return [
-        *yaml.safe_load_all(tool("helm", "template", "kv", CHART, "-f-", given=json.dumps(values)))
-    ]
+    return [*yaml.safe_load_all(helm("template", "kv", values=values))]
 
 
 def pod_of(values: dict[str, Any] | None) -> tuple[Any, str]:
@@ -47,5 +52,5 @@ def pod_of(values: dict[str, Any] | None) -> tuple[Any, str]:
     return pods["spec"]["template"]["spec"], parts["ConfigMap"]["data"]["agent.yaml"]
 
 
-def arguments_of(pod: Any) -> list[str]:
-    return [each.replace("$(POD_IP)", "127.0.0.1") for each in pod["containers"][0]["args"]]
+def arguments_of(pod: Any, pod_ip: str = "127.0.0.1") -> list[str]:
+    return [each.replace("$(POD_IP)", pod_ip) for each in pod["containers"][0]["args"]]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import shlex
+import subprocess
 from dataclasses import fields, replace
 from pathlib import Path
 
@@ -12,6 +13,7 @@ import pytest
 import yaml
 
 from dpu_agent.config import AgentConfig, DeviceConfig
+from dpu_agent.security.trust import require_named_callers
 from kvlane.hardware.options import HardwareOptions
 from kvlane.limits import DEFAULT_CONTROL_PORT, ROCE_V2_UDP_PORT
 from kvlane.settings.config import load_file, load_mapping
@@ -54,6 +56,7 @@ def check_command(words: list[str]) -> None:
 def test_example_configuration_is_the_default() -> None:
     config, default = agent_config(), AgentConfig()
     assert config.control == default.control
+    assert config.security == default.security
     assert config.store == default.store
     assert config.sessions == default.sessions
     assert config.metrics == default.metrics
@@ -72,9 +75,8 @@ def test_example_for_rdma_devices_differs_in_the_device_alone() -> None:
 def test_the_drop_in_for_rdma_devices_lifts_what_the_unit_forbids() -> None:
     drop_in = (DEPLOY / "rdma.conf").read_text()
     assert unit_value("PrivateDevices") == "yes"
-    assert "AF_NETLINK" not in unit_value("RestrictAddressFamilies")
+    assert "AF_NETLINK" in unit_value("RestrictAddressFamilies")
     assert "\nPrivateDevices=no\n" in drop_in
-    assert "\nRestrictAddressFamilies=AF_NETLINK\n" in drop_in, "such a list adds to the unit's"
     assert "\nDeviceAllow=char-infiniband_verbs rw\n" in drop_in
     assert "\nDeviceAllow=/dev/infiniband/rdma_cm rw\n" in drop_in
     assert "\nAfter=modprobe@rdma_ucm.service\n" in drop_in, "a path is resolved at the start"
@@ -94,11 +96,32 @@ def test_no_file_takes_the_port_of_rdma_cards() -> None:
     assert not [path for path in files if taken.search(path.read_text())]
 
 
-def test_the_printed_container_listens_at_its_published_port() -> None:
+def test_the_printed_container_sees_its_callers_and_names_them() -> None:
+    """The forwarder of a published port would lend its own rights to every caller."""
     for text in (CONTAINERFILE, MANUAL):
-        ((port, command),) = re.findall(r"podman run .* -p \d+:(\d+) (.*)", text)
+        ((options, command),) = re.findall(r"podman run (.*) (kvlane agent .*)", text)
         check_command(command.split())
-        assert command.endswith(f"--listen 0.0.0.0:{port}")
+        assert "--network host" in options
+        assert "-p" not in options.split()
+        assert f"--listen 0.0.0.0:{DEFAULT_CONTROL_PORT} --trust " in command
+
+
+@pytest.mark.parametrize("page", ["deploy.md", "reference/deployment.md"])
+def test_the_printed_edits_give_an_agent_that_serves_its_hosts(page: str, tmp_path: Path) -> None:
+    text = (ROOT / "docs" / page).read_text()
+    steps = re.findall(r"^sudo ((?:install|sed) .*/etc/kvlane/agent.yaml.*)", text, re.M)
+    script = "\n".join(steps).replace("/etc/kvlane", str(tmp_path))
+    subprocess.run(["sh", "-ec", script], cwd=ROOT, check=True)
+    config = load_file(AgentConfig, tmp_path / "agent.yaml")
+    assert config.control.listen == f"192.0.2.7:{DEFAULT_CONTROL_PORT}"
+    assert config.security.trusted_networks == ("192.0.2.0/24",)
+    require_named_callers(config.security, config.hosts_for_callers())
+
+
+def test_the_printed_node_of_a_cluster_may_start() -> None:
+    settings = re.findall(r"```yaml\n(.*?)```", (ROOT / "docs/cluster.md").read_text(), re.S)[0]
+    config = load_mapping(AgentConfig, yaml.safe_load(settings))
+    require_named_callers(config.security, config.hosts_for_callers())
 
 
 def test_unit_starts_a_command_that_exists() -> None:

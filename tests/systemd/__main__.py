@@ -19,7 +19,7 @@ from tests.systemd.root import BuildError, build, cache_folder, make_disk
 
 GOOD, BAD, NO_RESULT, INTERRUPTED = 0, 1, 2, 130
 LIMIT_S = 3600
-CHECKS = 10
+CHECKS = 11
 """How many there must be, so that none is lost by a mistake."""
 _MARK = "kvlane-check: "
 

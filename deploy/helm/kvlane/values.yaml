@@ -23,8 +23,13 @@ stateHostPath: ""
 # A directory on each node, owned by user 4791. Pods that mount it get shared memory instead of TCP,
 # and the agent trusts them.
 sharedHostPath: ""
-# A Secret with ca.pem, cert.pem and key.pem. Without it, any client that reaches a node is served.
+
+# Set at least one of the next two.
+# A Secret with the agent's ca.pem, cert.pem and key.pem. Hosts then need a certificate.
 tlsSecret: ""
+# Addresses and networks, such as [10.244.0.0/16]. Without tlsSecret they get data and status. They
+# always get the metrics, which have no TLS, so include Prometheus. Empty keeps those on loopback.
+trustedNetworks: []
 
 # These two change the defaults: user 4791, a read-only root, no capability.
 podSecurityContext: {}
@@ -61,7 +66,7 @@ statefulSet:
     enabled: false
     minReplicas: 2
     maxReplicas: 6
-    # The URL of a Prometheus that scrapes the pods' port 9464.
+    # The URL of a Prometheus that scrapes the pods' port 9464 from one of the trustedNetworks.
     prometheus: ""
     # The labels of their series. Empty takes the labels namespace and pod.
     selector: ""

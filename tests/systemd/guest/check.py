@@ -82,6 +82,15 @@ def start_returns_when_hosts_are_served() -> None:
     blocks_are_there(0, store=True)
 
 
+def another_user_is_served_once_it_is_trusted() -> None:
+    status = "runuser", "-u", "nobody", "--", "/opt/kvlane/bin/kvlane", "status"
+    refused = subprocess.run(status, capture_output=True, text=True, timeout=LIMIT_S)
+    assert "security.trusted_users" in refused.stderr, refused.stdout + refused.stderr
+    CONFIG.write_text(CONFIG.read_text().replace("trusted_users: []", "trusted_users: [nobody]"))
+    systemctl("restart")
+    run(*status)
+
+
 def blocks_outlive_a_restart() -> None:
     systemctl("restart")
     blocks_are_there(0)
@@ -157,6 +166,7 @@ CHECKS: dict[str, Callable[[], None]] = {
     "the unit is valid": unit_is_valid,
     "the unit is confined": unit_is_confined,
     "start returns when hosts are served": start_returns_when_hosts_are_served,
+    "another user is served once it is trusted": another_user_is_served_once_it_is_trusted,
     "blocks outlive a restart": blocks_outlive_a_restart,
     "a stop takes the time that memory needs": a_stop_takes_the_time_that_memory_needs,
     "what policies learn is kept": what_policies_learn_is_kept,

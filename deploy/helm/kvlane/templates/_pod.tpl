@@ -24,6 +24,7 @@ else new pods could found a second cluster while the old ones wait for a node.
 {{- $onHost := and .Values.hostNetwork (not $set.enabled) }}
 {{- $hasFiles := or .Values.stateHostPath (and $set.enabled $set.storage) }}
 {{- $sized := include "kvlane.sized" . | fromJson }}
+{{- $networks := include "kvlane.trustedNetworks" . | fromJsonArray }}
 {{- $ofPod := dict "runAsNonRoot" true "runAsUser" 4791 "runAsGroup" 4791 "fsGroup" 4791 "seccompProfile" (dict "type" "RuntimeDefault") }}
 {{- $ofPod = mergeOverwrite $ofPod (.Values.podSecurityContext | default dict) }}
 {{- $given := .Values.securityContext | default dict }}
@@ -71,7 +72,7 @@ spec:
         - --config=/etc/kvlane/agent.yaml
         - --set=control.listen=0.0.0.0:50057
         - --set=control.health_listen=0.0.0.0:50059
-        - --set=metrics.listen=0.0.0.0:9464
+        - --set=metrics.listen={{ empty $networks | ternary "127.0.0.1" "0.0.0.0" }}:9464
         {{- with .Values.sharedHostPath }}
         - {{ printf "--set=device.shared_directory=%s" (toJson .) | toJson }}
         {{- end }}
@@ -88,6 +89,9 @@ spec:
         {{- end }}
         {{- range .Values.extraArgs }}
         - {{ toJson . }}
+        {{- end }}
+        {{- with $networks }}
+        - {{ printf "--set=security.trusted_networks=%s" (toJson .) | toJson }}
         {{- end }}
         {{- with $sized.lanes }}
         - --set=data.workers={{ . }}
