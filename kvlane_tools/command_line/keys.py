@@ -11,15 +11,22 @@ from typing import Any
 
 import click
 
+from dpu_agent.base.tenant_names import names_of
 from dpu_agent.config import AgentConfig
 from dpu_agent.offload.config import OffloadConfig
 from dpu_agent.offload.key_directory import KeyDirectory
 from dpu_agent.offload.needed_keys import NeededKeys
-from kvlane.errors import ConfigError
+from kvlane.control.conversations import require_name
+from kvlane.errors import ConfigError, KvlaneError
 from kvlane.namespace import Namespace
 from kvlane.report.plain_text import plain_text
-from kvlane.settings.config import load_file
+from kvlane.settings.config import load_file, parse_endpoint
 from kvlane_tools.command_line import options
+from kvlane_tools.command_line.access import NamedAgent
+from kvlane_tools.command_line.nodes import Nodes
+from kvlane_tools.command_line.tasks import show_outcome
+
+_MOST_NAMED = 20
 
 
 def _with_directory(command: Callable[..., None]) -> Callable[..., None]:
@@ -90,8 +97,9 @@ def list_keys(directory: KeyDirectory, as_json: bool) -> None:
 @_with_directory
 @click.argument("tenants", nargs=-1)
 @click.option("--all", "everyone", is_flag=True, help="Rotate for every tenant that has a key.")
-def rotate(directory: KeyDirectory, tenants: tuple[str, ...], everyone: bool) -> None:
-    """Give TENANTS a new data key, or their first.
+@click.option("--new", is_flag=True, help="Give a namespace without keys its first one.")
+def rotate(directory: KeyDirectory, tenants: tuple[str, ...], everyone: bool, new: bool) -> None:
+    """Give TENANTS a new data key.
 
     New blocks use the new key, and old blocks stay readable.
     """
@@ -99,7 +107,10 @@ def rotate(directory: KeyDirectory, tenants: tuple[str, ...], everyone: bool) ->
         raise click.UsageError("name either tenants or --all")
     named: list[str] = []
     for tenant in tenants:
-        named += [k.tenant for k in directory.covered_by(tenant)] or [Namespace(name=tenant).name]
+        name, covered = Namespace(name=tenant).name, directory.covered_by(tenant)
+        if not (covered or new):
+            raise _unknown(directory, name)
+        named += [each.tenant for each in covered] or [name]
     for tenant in dict.fromkeys(named) or [
         each.tenant for each in directory.tenants() if each.wrapped
     ]:
@@ -150,14 +161,79 @@ def rotate_master(directory: KeyDirectory, keep_old: bool, finish: bool) -> None
 @keys.command()
 @_with_directory
 @click.argument("tenant")
+@click.option("--target", metavar="TARGET", help="The agent.  [default: that of --config]")
+@options.tls_directory
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
-def destroy(directory: KeyDirectory, tenant: str, yes: bool) -> None:
-    """Make TENANT's encrypted blocks unreadable for good.
+def destroy(
+    directory: KeyDirectory, tenant: str, target: str | None, tls_directory: str, yes: bool
+) -> None:
+    """Make all data of TENANT unreadable for good.
 
-    With --config this includes the agent's blocks whose keys are lost, so that it starts again.
+    This destroys its keys. The agent and the other nodes of its cluster then delete its blocks,
+    conversations and NVMe values, also the persistent and the plain ones, and check their backups.
+    That needs the permission administer. The exit code is 1 if readable data may be left; the
+    command says where, and can be repeated.
+
+    With --config this includes the agent's keys that are lost, so that it starts again.
     """
-    needed = NeededKeys(click.get_current_context().obj.nvme.directories).ids
-    names = ", ".join(repr(k.tenant) for k in directory.covered_by(tenant, needed) if k.wrapped)
-    if names and not yes:
-        click.confirm(f"Make all encrypted blocks of {names} unreadable?", abort=True)
-    click.echo(f"destroyed keys of tenant {tenant!r}: {directory.destroy(tenant, needed)}")
+    context = click.get_current_context()
+    needed = NeededKeys(context.obj.nvme.directories).ids
+    nodes = _reach(NamedAgent(target, context.params["path"], tls_directory))
+    if not (covered := directory.covered_by(tenant, needed)):
+        _require_data(nodes, _unknown(directory, tenant), tenant)
+    if not yes:
+        names = ", ".join(repr(each.tenant) for each in covered) or repr(tenant)
+        where = f" on {', '.join(nodes.addresses)}" if isinstance(nodes, Nodes) else ""
+        click.confirm(plain_text(f"Destroy all data of {names}{where} for good?"), abort=True)
+    count = directory.destroy(tenant, needed) if covered else 0
+    click.echo(f"destroyed keys of tenant {tenant!r}: {count}")
+    if isinstance(nodes, Nodes):
+        _erase(nodes, directory, tenant)
+        show_outcome(nodes.outcome, as_json=False)
+        return
+    left = f"All that {tenant!r} has stored without encryption is left, also in backups"
+    click.echo(plain_text(f"{left}: {nodes}. Then run this again."))
+    context.exit(1)
+
+
+def _reach(agent: NamedAgent) -> Nodes | KvlaneError:
+    """Return the agent's nodes, or why they are out of reach. The keys can go without them."""
+    if agent.target is None and agent.path is None:
+        return ConfigError("no agent is named; pass --config or --target")
+    if agent.target is not None:
+        parse_endpoint(agent.target)
+    try:
+        return Nodes(*agent.access(), all_nodes=True)
+    except KvlaneError as error:
+        return error
+
+
+def _require_data(nodes: Nodes | KvlaneError, unknown: ConfigError, tenant: str) -> None:
+    """A tenant without keys may still have data from before encryption."""
+    require_name(tenant, "the tenant")
+    if not isinstance(nodes, Nodes):
+        cause = f"{unknown.cause}, and its plain data is out of reach ({nodes.cause})"
+        raise ConfigError.because(cause, remedy="check the name and the agent")
+    nodes.require_known(tenant)
+
+
+def _erase(nodes: Nodes, directory: KeyDirectory, tenant: str) -> None:
+    destroyed = sum(len(each.destroyed) for each in directory.covered_by(tenant))
+    for address, outcome in nodes.remove("erase", tenant, goes_on=True).items():
+        if outcome.figures.get("destroyed_keys", destroyed) < destroyed:
+            nodes.note_flaw(
+                address,
+                f"Its key directory lacks the destruction; copy {directory.path} there, and run "
+                f"this again.",
+            )
+        nodes.check_backups(address, tenant)
+    nodes.outcome.figures.pop("destroyed_keys", None)
+
+
+def _unknown(directory: KeyDirectory, tenant: str) -> ConfigError:
+    known = sorted({names_of(each.tenant)[-1] for each in directory.tenants()})
+    shown = ", ".join(map(repr, known[:_MOST_NAMED])) + ", ..." * (len(known) > _MOST_NAMED)
+    return ConfigError.because(
+        f"tenant {tenant!r} has no keys (the directory knows {shown or 'none'})",
+        remedy="check the name, or pass --new to create its first key",
+    )

@@ -23,4 +23,4 @@ class EncryptingAgent(AgentProcess):
         """Destroy the one tenant's key. A block that is lost by this was encrypted."""
         (listed,) = json.loads(self._keys.run("list", "--json"))
         assert listed["tenant"].startswith("ann/")
-        self._keys.run("destroy", "--yes", listed["tenant"])
+        self._keys.destroy(listed["tenant"])

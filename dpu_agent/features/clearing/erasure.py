@@ -32,9 +32,9 @@ def erase(parts: AgentParts, whose: TenantBlocks, advance: Advance) -> TaskOutco
     if _has_doubtful_plain_block(parts, whose, advance):
         outcome.is_flawed = True
         outcome.notes.append(_doubt_about(whose.tenant))
-    directory = parts.offload.key_directory
-    covered = directory.covered_by(whose.tenant) if directory else []
-    outcome.figures["destroyed_keys"] = sum(len(keys.destroyed) for keys in covered)
+    if (directory := parts.offload.key_directory) is not None:
+        covered = directory.covered_by(whose.tenant)
+        outcome.figures["destroyed_keys"] = sum(len(keys.destroyed) for keys in covered)
     return outcome
 
 

@@ -39,7 +39,7 @@ def test_a_name_gives_back_tokens_and_cache(tmp_path, name):
         assert loaded >= 96
         ids = torch.cat((ids, torch.tensor([text(2, 9)])), 1)
         assert generate(model, ids, cache=cache).tolist() == generate(model, ids).tolist()
-        keys.run("destroy", "a", "--yes")
+        keys.destroy("a")
         assert prompts.resume("s").input_ids.numel() == 0
 
 

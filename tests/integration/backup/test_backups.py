@@ -262,7 +262,7 @@ def test_encrypted_blocks_stay_encrypted_and_need_their_keys(tmp_path):
         host(agent, "team-a") as dpu,
     ):
         assert (found(agent, ALL[:9]), heard(dpu.conversation("a"))) == (ALL[:9], said)
-        keys.run("destroy", "team-a", "--yes")
+        keys.destroy("team-a")
         run(agent, "backup restore")
         assert found(agent, ALL[:9]) == []
 

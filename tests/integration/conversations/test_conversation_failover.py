@@ -136,7 +136,7 @@ def test_a_conversation_that_arrives_with_a_destroyed_key_erases_no_shared_token
         giver, heir = cluster.agents
         with host(giver) as dpu:
             say(dpu.conversation("old"), 0, 32)
-        keys.run("destroy", "chat", "--yes")
+        keys.destroy("chat")
         with host(heir) as dpu:
             said = say(live := dpu.conversation("live"), 0, 32) + say(live, 1, 5)
             assert ClusterClient(giver.control).drain().handed_conversations == 1

@@ -173,7 +173,7 @@ def test_tokens_rest_encrypted_and_go_with_their_keys(tmp_path):
         assert (rests(said), rests(readable), heard(chat)) == (False, True, said)
         other.drop()
         assert not rests(readable)
-        keys.run("destroy", "a", "--yes")
+        keys.destroy("a")
         read = chat.read()
         assert (read.is_whole, len(read.tokens), len(read.lost_tokens)) == (False, 0, 0)
         chat = dpu.conversation("a")

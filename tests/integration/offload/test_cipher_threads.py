@@ -103,7 +103,7 @@ def test_a_destroyed_key_opens_and_seals_nothing_more(tmp_path, steps):
     with running(*place.agent_options) as agent, host(agent, steps) as dpu:
         store(dpu, 0)
         assert statuses_of(dpu, before := store(dpu, 100)) == {KeyStatus.OK}
-        place.run("destroy", "a", "--yes")
+        place.destroy("a")
         after = [store(dpu, first) for first in (200, 300)]
         assert statuses_of(dpu, before) == {KeyStatus.NOT_FOUND}
         assert [statuses_of(dpu, keys) for keys in after] == [{KeyStatus.OK}] * 2

@@ -73,7 +73,7 @@ def test_a_destroyed_key_leaves_no_byte_in_the_host(agent: AgentProcess, place: 
             rows_of(dpu, NBYTES, is_shared=True),
         )
         assert dpu.store(keys, payload(COUNT, NBYTES)).ok.all()
-        place.run("destroy", "gone", "--yes")
+        place.destroy("gone")
         assert set(dpu.retrieve(keys, into).statuses.tolist()) == {KeyStatus.NOT_FOUND}
         assert not into.any()
 

@@ -99,7 +99,7 @@ def test_rotation_keeps_and_destroy_ends_every_tier(agent: AgentProcess, place: 
         place.run("rotate-master")
         store(dpu, *late)
         assert statuses(dpu, *many) == statuses(dpu, *late) == OK
-        place.run("destroy", "leaves", "--yes")
+        place.destroy("leaves")
         assert statuses(dpu, *late) == statuses(dpu, *many) == NOT_FOUND
         assert not dpu.exist(many[0]).any()
         store(dpu, *many)
@@ -195,7 +195,7 @@ def test_cluster_members_share_blocks_and_their_destruction(tmp_path: Path) -> N
             store(one, *each)
         cluster.settle()
         assert statuses(two, *fetched) == statuses(two, *large) == OK
-        place.run("destroy", "a", "--yes")
+        place.destroy("a")
         assert statuses(two, *fetched) == statuses(two, *remote) == NOT_FOUND
         assert statuses(one, *fetched) == NOT_FOUND
         for each in (fetched, remote):

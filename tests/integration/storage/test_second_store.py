@@ -76,7 +76,7 @@ def test_a_block_that_is_stored_after_its_key_was_destroyed_survives_a_kill(
         assert other.store(others := keys_of(2, COUNT), OLD, persistent=True).ok.all()
         if place == "files":
             push_down(dpu, 1, 2 * SLOTS)
-        keys.run("destroy", "a", "--yes")
+        keys.destroy("a")
         assert dpu.store(KEYS, NEW, persistent=True).statuses.tolist() == [KeyStatus.OK] * COUNT
         assert other.store(others, NEW).statuses.tolist() == [KeyStatus.EXISTS] * COUNT
     with agent_in(tmp_path, *options) as agent, host(agent, "a") as dpu:
@@ -117,7 +117,7 @@ def test_a_members_frames_of_a_destroyed_key_hide_no_new_block(tmp_path: Path) -
         writer, stale, reader = (host(each, "a") for each in (cluster.agents[0], *near))
         with writer, stale, reader:
             assert stale.store(KEYS, OLD).ok.all()
-            keys.run("destroy", "a", "--yes")
+            keys.destroy("a")
             assert writer.store(KEYS, NEW).ok.all()
             cluster.settle()
             wait_until(lambda: reader.retrieve(KEYS, np.zeros_like(NEW)).ok.all())

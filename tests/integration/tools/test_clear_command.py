@@ -2,16 +2,23 @@
 
 import json
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
+from functools import partial
 from threading import Event
 
+import numpy as np
 import pytest
 
 from host_driver import AdminClient, KeyStatus
+from host_driver.control import ControlClient
+from kvlane.control.v1.durability_pb2 import RunTaskRequest
 from tests.support.agent.replays import kvlane
 from tests.support.agent.secured_agent import HOST, SecuredAgent
 from tests.support.backup.backups import BLOCK_BYTES, disks, found, run, running, store
 from tests.support.cluster import clusters
 from tests.support.conversations.chats import heard, host, say
+from tests.support.repeating import repeating
+from tests.support.waiting import wait_until
 
 CACHE, KEPT = list(range(200)), list(range(200, 230))
 
@@ -45,6 +52,7 @@ def test_a_tenant_is_cleared_from_all_tiers_for_good(tmp_path, layout):
     with running(*options, memory="1MiB") as agent:
         assert [found(agent, CACHE, name) for name in names] == [CACHE] * 3
         assert "not told apart" in run(agent, "clear --yes --tenant=team-a/model", 2)
+        assert "knows 'team-a', 'team-ab')" in run(agent, "clear --yes --tenant=team", 2)
         progress = []
         client = AdminClient(agent.control)
         outcome = client.clear(tenant="team-a", on_progress=lambda *told: progress.append(told))
@@ -115,3 +123,67 @@ def test_all_nodes_are_cleared_and_one_that_is_away_is_named():
         third.kill()
         (note,) = run(first, "clear --yes --all-nodes", 1)["notes"]
         assert "not cleared" in note
+
+
+@pytest.mark.slow
+def test_a_tenant_is_known_by_its_blocks_after_a_restart(tmp_path):
+    options = disks(tmp_path / "files")
+    with running(*options) as agent:
+        store(agent, KEPT)
+    with running(*options) as agent:
+        assert "'team_a' is unknown" in run(agent, "clear --yes --tenant=team_a", 2)
+        assert run(agent, "clear --yes --tenant=team-a")["kept_blocks"] == len(KEPT)
+
+
+@pytest.mark.slow
+def test_a_tenant_that_only_another_node_knows_is_cleared_twice():
+    with clusters.cluster_of(2) as cluster:
+        first, second = cluster.agents
+        with host(second, "team-a/chat") as dpu:
+            clusters.store(dpu, clusters.keys_of(0, 20))
+        assert "knows 'team-a'" in run(first, "clear --yes --all-nodes --tenant=team_a", 2)
+        for count in 20, 0:
+            assert run(first, "clear --yes --all-nodes --tenant=team-a")["cleared_blocks"] == count
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_files", [False, True], ids=["memory", "files"])
+@pytest.mark.parametrize("tenant", ["", "--tenant=team-a"], ids=["all", "tenant"])
+def test_blocks_that_hosts_are_reading_are_cleared_from_all_nodes(tmp_path, has_files, tenant):
+    with clusters.cluster_of(0) as cluster, ExitStack() as stack:
+        for number in range(3):
+            cluster.add(*clusters.files_in(tmp_path / str(number)) if has_files else ())
+        cluster.settle()
+        hosts = [stack.enter_context(host(each, "team-a")) for each in cluster.agents]
+        for seed, holder in enumerate(hosts):
+            clusters.store(holder, keys := clusters.keys_of(seed, 16))
+            cluster.settle()
+            with repeating(*(partial(clusters.retrieved, each, keys) for each in hosts)):
+                run(cluster.agents[0], f"clear --yes --all-nodes {tenant}")
+            assert not any(any(clusters.retrieved(each, keys)) for each in hosts)
+
+
+@pytest.mark.slow
+def test_a_pause_stops_only_what_is_to_go_and_ends_with_its_caller(tmp_path):
+    with clusters.cluster_of(0, clusters.shared(copies=1)) as cluster:
+        holder, reader = (cluster.add(*clusters.files_in(tmp_path / name)) for name in "ab")
+        cluster.settle()
+        warm, cache, kept, others = (clusters.keys_of(seed, 8) for seed in range(4))
+        with host(holder, "team-a") as own, host(holder, "team-b") as other:
+            clusters.store(own, np.concatenate([warm, cache]))
+            clusters.store(own, kept, persistent=True)
+            clusters.store(other, others)
+        cluster.settle()
+        with host(reader, "team-a") as own, host(reader, "team-b") as other:
+            assert all(clusters.retrieved(own, warm))  # the next fetches are direct
+            with closing(ControlClient(holder.control, 60_000)) as command:
+                pause = command.run_task(RunTaskRequest(task="pause for clear", tenant="team-a"))
+                assert any(told.progress.done_bytes for told in pause)
+                assert not any(clusters.retrieved(own, cache))
+                mixed = np.concatenate([cache, kept])
+                assert clusters.retrieved(own, mixed) == [False] * 8 + [True] * 8
+                assert all(clusters.retrieved(other, others))
+                refusal = run(reader, "clear --yes --all-nodes", 2)
+                assert f"node {holder.control} refuses" in refusal
+                assert own.exist(warm).all()
+            wait_until(lambda: all(clusters.retrieved(own, cache)))

@@ -34,6 +34,12 @@ class KeyPlace:
         assert result.exit_code == exit_code, result.output
         return result.output
 
+    def destroy(self, tenant: str, *words: str) -> str:
+        """Destroy keys without telling an agent, which then keeps the unreadable frames."""
+        output = self.run("destroy", tenant, "--yes", *words, exit_code=1)
+        assert "destroyed keys" in output
+        return output
+
     def start(self, asked: str = AES, tenant: str = "a", **settings: Any) -> Pipeline:
         """A session's pipeline, as a newly started agent makes it."""
         pipelines = Pipelines(OffloadConfig(**(self.settings | settings)))

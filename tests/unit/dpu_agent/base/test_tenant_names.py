@@ -68,12 +68,12 @@ def test_keys_commands_cover_a_tenants_namespaces(tmp_path: Path) -> None:
     assert epochs == dict(zip(names, (2, 2, 1), strict=True))
     assert {decoded(*each) for each in own} == {BLOCK.tobytes()}
     assert names[1] in place.run("destroy", "a", exit_code=1)
-    place.run("destroy", "a", "--yes")
+    place.destroy("a")
     for each in own:
         with pytest.raises(CodecError, match="destroyed"):
             decoded(*each)
     assert decoded(*other) == BLOCK.tobytes()
-    assert place.run("destroy", names[2], "--yes").endswith(": 1\n")
+    assert place.destroy(names[2]).splitlines()[0].endswith(": 1")
 
 
 def test_ranks_share_one_quota_and_find_each_others_keys() -> None:

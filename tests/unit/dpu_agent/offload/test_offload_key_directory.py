@@ -35,7 +35,7 @@ def place(tmp_path: Path) -> KeyPlace:
 
 def test_rotations_keep_blocks_readable(place: KeyPlace) -> None:
     frames, old_master = [encoded(running := place.start())], place.master.read_text()
-    for words in ("rotate a", "rotate-master --keep-old", "rotate --all", "init"):
+    for words in ("rotate --new a", "rotate-master --keep-old", "rotate --all", "init"):
         place.run(*words.split())
         frames.append(encoded(running))
     assert len({frame[32:40].tobytes() for frame in frames}) == 3
@@ -104,7 +104,7 @@ def test_destroy_ends_all_epochs_of_one_tenant(place: KeyPlace) -> None:
     second = encoded(running)
     assert "Aborted" in place.run("destroy", "a", exit_code=1)
     assert decoded(running, first) == PLAIN
-    place.run("destroy", "a", "--yes")
+    place.destroy("a")
     for pipeline in (running, place.start("")):
         for frame in (first, second):
             with pytest.raises(CodecError, match="destroyed"):
@@ -146,7 +146,7 @@ def test_agents_that_start_together_agree_on_one_key(place: KeyPlace) -> None:
 
 def test_any_name_gets_a_private_file_in_the_directory(place: KeyPlace) -> None:
     names = ["../a", ".", "a/b", "a", "A", " ", "lock", "鍵" * 128]
-    place.run("rotate", *names)
+    place.run("rotate", "--new", *names)
     assert [row["tenant"] for row in json.loads(place.run("list", "--json"))] == sorted(names)
     assert set(place.master.parent.iterdir()) == {place.master, place.directory}
     assert not any(path.stat().st_mode & 0o77 for path in place.master.parent.rglob("*"))
@@ -166,7 +166,7 @@ def test_a_bad_master_key_is_refused(place: KeyPlace, text: str, mode: int, caus
     place.master.chmod(mode)
     with pytest.raises(ConfigError, match=cause):
         place.start("")
-    for words in ("init", "rotate a", "rotate-master"):
+    for words in ("init", "rotate --new a", "rotate-master"):
         assert cause in place.run(*words.split(), exit_code=2)
     assert place.master.read_text() == text
 
@@ -214,8 +214,11 @@ def test_a_key_service_may_fail_and_return(place: KeyPlace) -> None:
 
 def test_commands_read_the_agents_file_and_explain_mistakes(place: KeyPlace) -> None:
     (path := place.master.with_name("agent.yaml")).write_text(f"offload: {place.settings}")
-    assert "epoch 1" in CliRunner().invoke(main, ["keys", "rotate", "a", f"--config={path}"]).output
+    words = ["keys", "rotate", "a", "--new", f"--config={path}"]
+    assert "epoch 1" in CliRunner().invoke(main, words).output
     assert "--key-directory" in CliRunner().invoke(main, ["keys", "list"]).output
     assert "--all" in place.run("rotate", exit_code=2)
-    for tenant in ("b", ""):
-        assert "has no keys" in place.run("destroy", tenant, "--yes", exit_code=2)
+    assert "printable" in place.run("destroy", "", "--yes", exit_code=2)
+    for words in ("destroy", "b", "--yes"), ("rotate", "a", "b"):
+        assert "has no keys (the directory knows 'a')" in place.run(*words, exit_code=2)
+    assert [each["epoch"] for each in json.loads(place.run("list", "--json"))] == [1]

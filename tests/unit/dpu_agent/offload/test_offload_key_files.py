@@ -30,10 +30,14 @@ class Keys(KeyPlace):
     def are_equal(self):
         return self.both[0].read_bytes() == self.both[1].read_bytes()
 
+    def change(self, *words: str) -> None:
+        """Run a command; ``destroy`` exits with 1, because it reaches no agent."""
+        self.run(*words, exit_code=int(words[0] == "destroy"))
+
     def as_an_earlier_release(self, *words):
         """Run a command that writes neither checksum nor mirror."""
         before = {path: path.read_bytes() for path in self.mirrors.iterdir()}
-        self.run(*words)
+        self.change(*words)
         for path, content in before.items():
             path.write_bytes(content)
             saved = json.loads((file := self.directory / path.name).read_text())
@@ -50,7 +54,7 @@ def keys(tmp_path):
 @pytest.mark.slow
 @either
 def test_any_flipped_bit_is_found_and_changes_no_key(keys, which):
-    keys.run("destroy", "a", "--yes")
+    keys.destroy("a")
     keys.run("rotate", "a")
     keys.run("rotate-master", "--keep-old")
     path, expected = keys.both[which], keys.opened.read("a")
@@ -88,7 +92,7 @@ def test_a_lost_file_is_written_again(keys, which, content, repair):
 @pytest.mark.parametrize("command", ["rotate a", "rotate-master", "destroy a --yes"])
 def test_a_write_that_the_disk_has_dropped_undoes_no_command(keys, which, command):
     stale = keys.both[which].read_bytes()
-    keys.run(*command.split())
+    keys.change(*command.split())
     expected = keys.opened.read("a")
     keys.both[which].write_bytes(stale)
     keys.start("")
@@ -126,7 +130,7 @@ def test_a_file_of_a_newer_release_is_refused_and_kept(keys):
 def test_destroy_and_rotate_master_leave_no_old_key_in_any_file(keys):
     for words in ("rotate-master", "destroy a --yes"):
         ((wrapped,),) = keys.opened.read("a").wrapped.values()
-        keys.run(*words.split())
+        keys.change(*words.split())
         assert not any(wrapped.hex() in p.read_text() for p in keys.directory.rglob("*.json*"))
     keys.file.unlink()
     with pytest.raises(CodecError, match="destroyed"):

@@ -67,7 +67,7 @@ def test_an_agent_without_its_keys_does_not_start(files: Files, loss: str) -> No
         files.directory.mkdir()
     if loss == "foreign":
         files.run("init")
-        files.run("rotate", "a/x", "b")
+        files.run("rotate", "--new", "a/x", "b")
     before = sorted(files.directory.parent.rglob("*"))
     with pytest.raises(ConfigError, match=r"restore.* empty.* the nvme directories"):
         files.agent()
@@ -91,9 +91,11 @@ def test_emptied_directories_need_no_keys(files: Files) -> None:
 def test_destroy_gives_up_only_the_blocks_of_the_lost_keys(files: Files) -> None:
     files.lose_file()
     config = files.master.with_name("agent.yaml")
-    config.write_text(f"nvme: {{directories: '{files.directories}'}}")
+    config.write_text(
+        f"control: {{listen: '127.0.0.1:0'}}\nnvme: {{directories: '{files.directories}'}}"
+    )
     assert "'a/x'" in files.run("destroy", "a", f"--config={config}", exit_code=1)
-    files.run("destroy", "a", "--yes", f"--config={config}")
+    files.destroy("a", f"--config={config}")
     agent = files.agent()
     with pytest.raises(CodecError, match="destroyed"):
         decoded(session(agent, "a/x"), files.frames["a/x"])

@@ -258,7 +258,7 @@ def test_a_retrieve_of_two_ciphers_and_epochs_notices_a_destroyed_key(
     store(strong)
     store(weak)
     assert retrieved(0, 1, 2) == blocks
-    place.run("destroy", tenant, "--yes")
+    place.destroy(tenant)
     store(strong)
     assert retrieved(3, 0, 1, 2) == [blocks[3], None, None, None]
     assert rig.store.stats().blocks == 1

@@ -182,7 +182,7 @@ def test_python_fills_the_trimmed_slots_after_a_rotation(rig, place, compression
         assert not store(rig, host, keys_from(first)).any()
         assert rig.python_commands == 1
     assert not any(retrieve(rig, host, keys_from(first)).any() for first in (1, 100, 200))
-    place.run("destroy", "a", "--yes")
+    place.destroy("a")
     assert set(retrieve(rig, host, keys_from(200))) == {KeyStatus.NOT_FOUND}
 
 
