@@ -96,7 +96,7 @@ def test_readable_tokens_win_over_those_of_a_destroyed_key(tmp_path):
         say(old, 0, 32)
         former = run(agent, "backup create")["backup"]
         old.drop()
-        keys.run("destroy", "team-a", "--yes")
+        keys.destroy("team-a")
         said = say(live, 0, 32) + say(live, 1, 40)
         run(agent, "backup create")
         run(agent, f"backup restore {former}")

@@ -390,8 +390,8 @@ class Story(ChatSteps, CodedSteps, FloodSteps, NvmeSteps):
     def destroy_keys(self) -> None:
         self._check_files()
         host = self._rng.choice([each for each in HOSTS if each.tenant])
-        self._keys.run("rotate", host.tenant)  # a tenant without keys has none to destroy
-        self._keys.run("destroy", host.tenant, "--yes")
+        self._keys.run("rotate", "--new", host.tenant)  # or it may have no key to destroy
+        self._keys.destroy(host.tenant)
         for number in range(KEYS_OF_A_HOST):
             self._entries[host, number] = Entry()
         self._destroy_chats(host)
