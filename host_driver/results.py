@@ -19,7 +19,8 @@ _STORED = {
     KeyStatus.NO_SPACE: "no room came free in time; store again, or give the agent more memory",
     KeyStatus.BAD_LENGTH: "too long; raise the agent's store.block_bytes",
     KeyStatus.CHECKSUM_MISMATCH: "damaged on the way, and not kept; store again",
-    KeyStatus.ABORTED: "unknown whether they are stored; connect anew and store again",
+    KeyStatus.ABORTED: "unknown whether they are stored; store again, after an error on a new "
+    "connection",
     KeyStatus.BAD_DATA: "an odd length, which cannot be quantised; pass whole 16-bit elements",
     KeyStatus.NOT_PERSISTENT: "stored, and lost if the agent crashes",
 }

@@ -29,6 +29,14 @@ def exist(arrays: StoreArrays, keys: KeyWords) -> Statuses:
 
 
 @kernel
+def being_written(arrays: StoreArrays, keys: KeyWords) -> NDArray[np.bool_]:
+    enter(arrays.gate)
+    result = batches.being_written(arrays, keys)
+    leave(arrays.gate)
+    return result
+
+
+@kernel
 def match(arrays: StoreArrays, keys: KeyWords, now: int, owner: int) -> int:
     enter(arrays.gate)
     result = batches.match(arrays, keys, now, owner)

@@ -91,6 +91,15 @@ def exist(arrays: StoreArrays, keys: KeyWords) -> Statuses:
 
 
 @kernel
+def being_written(arrays: StoreArrays, keys: KeyWords) -> NDArray[np.bool_]:
+    """True for each key whose slot is reserved, and not yet published."""
+    slots, found = find_all(arrays.by_key, keys), np.empty(len(keys), np.bool_)
+    for i in range(len(keys)):
+        found[i] = slots[i] >= 0 and slot_table.state_of(arrays.table, slots[i]) == _WRITING
+    return found
+
+
+@kernel
 def announce(arrays: StoreArrays, keys: KeyWords, now: int, owner: int) -> int:
     """Report a request's chain to the policy, if it implements ``asked``. Return the keys sent."""
     if arrays.policy.asked == base.NOT_INTERESTED:

@@ -127,7 +127,7 @@ def is_chain_hint(command: Any) -> bool:
 
 @kernel
 def patience_ns_of(command: Any) -> int:
-    """Return the time for which a STORE may wait for room, or 0 if it names none."""
+    """Return the time for which a STORE may wait for room or a writer, or 0 if it names none."""
     return int(words_at(command.capsule, _HEADER_WORDS)[4] & 0xFFFFFFFF) * 1_000_000
 
 

@@ -14,6 +14,7 @@ from dpu_agent.cache import _shared_store_kernels as store_kernels
 from dpu_agent.data import _capsule_kernels as capsules
 from dpu_agent.data import _pin_kernels as pins
 from dpu_agent.data import _transfer_kernels as transfers
+from dpu_agent.data import _writer_kernels as writers
 from dpu_agent.data._counting_kernels import count_for_tenant
 from dpu_agent.data._mark_kernels import mark_state, read_trace
 from dpu_agent.data._posting_kernels import enqueue, enqueue_response, seek_key
@@ -106,6 +107,10 @@ def _act(  # noqa: PLR0915 - one branch for each action
         event = _outcome(transfers.reserve_freed(serving, connection, command))
     elif action == Action.RESERVE_LAST.value:
         transfers.reserve_last(serving, connection, command)
+    elif action == Action.AWAIT_WRITER.value:
+        writers.await_writer(server, connection, now)
+    elif action == Action.TAKE_OVER.value:
+        event = _outcome(writers.take_over(serving, connection, command, now))
     elif action == Action.CHECK_REGIONS.value:
         transfers.check_regions(connection, command)
     elif action == Action.MOVE.value:
@@ -115,7 +120,7 @@ def _act(  # noqa: PLR0915 - one branch for each action
     elif action == Action.UNPIN.value:
         pins.unpin(serving.store, connection, command)
     elif action == Action.PERSIST.value:
-        event = _persist(server, command)
+        event = _persist(serving, command, now)
     elif action == Action.MARK_UNCOPIED.value:
         transfers.mark_uncopied(command, reported)
     elif action == Action.MARK_VOLATILE.value:
@@ -205,7 +210,7 @@ def _check(serving: Serving, connection: Any, command: Any) -> int:
     server = server_at(serving.server, 0)
     command.number, command.waited_for = connection.begun, Depth.HOT.value
     connection.begun += 1
-    command.needs_tier_thread = 0
+    command.needs_tier_thread = command.contested_until = 0
     command.status = capsules.read_command(connection, command)
     if server.marks != 0:
         read_trace(command)
@@ -276,8 +281,13 @@ def _ask_cluster(serving: Serving, connection: Any, command: Any) -> None:
 
 
 @kernel
-def _persist(server: Any, command: Any) -> int:
-    if command.command_flags & _PERSISTENT == 0 or capsules.count_succeeded(command) == 0:
+def _persist(serving: Serving, command: Any, now: int) -> int:
+    server = server_at(serving.server, 0)
+    if command.command_flags & _PERSISTENT == 0:
+        return Input.COMPLETE.value
+    if writers.mark_contested(serving, command, now):
+        return Input.CONTESTED.value
+    if capsules.count_succeeded(command) == 0:
         return Input.COMPLETE.value
     if server.defers:  # a member stamps the blocks, and gives them their copies
         return Input.NEEDS_CLUSTER.value

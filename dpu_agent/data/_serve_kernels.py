@@ -23,9 +23,10 @@ from dpu_agent.data._posting_kernels import (
     unpack_work_id,
 )
 from dpu_agent.data._transfer_kernels import publish, sum_arrived
+from dpu_agent.data._writer_kernels import is_wait_over
 from dpu_agent.data.cipher._task_queue_kernels import call_ciphers
 from dpu_agent.data.cipher.cipher_state import CipherCall, ciphers_at
-from dpu_agent.data.command_states import NOTHING, CommandInput
+from dpu_agent.data.command_states import NOTHING, CommandInput, CommandState
 from dpu_agent.data.fairness._quota_kernels import START, WAIT
 from dpu_agent.data.fairness._sharing_kernels import ACTIVE_NS, post_in_turns
 from dpu_agent.data.fairness._terms_kernels import ask_quota
@@ -59,6 +60,7 @@ _INTERRUPT = offsets(state.SERVER, "interrupt")[0]
 _RETRY_NS = 500_000
 """Held work is looked at this often, because neither time nor another lane sends a completion."""
 _CHECK_WANTS_NS = 5_000_000
+_CHECK_WRITERS_NS = 250_000
 _SPIN_AFTER_WAKE = 8
 """The loop spins this many times longer after a wake-up, because a command is about to arrive."""
 
@@ -211,15 +213,36 @@ def _admit_held(serving: Serving, now: int) -> None:
                 goes_on |= _admit_first(serving, connection, now)
 
 
+@kernel
+def _attend_contested(serving: Serving, now: int) -> None:
+    """Go on with the STOREs whose wait for another writer is over."""
+    server, waiting = server_at(serving.server, 0), CommandState.AWAITING_WRITER.value
+    server.writers_due_at = 0
+    for index in range(serving.connection_count):
+        connection = connection_at(serving.connections, index)
+        if not (connection.in_use and connection.has_contested):
+            continue
+        connection.has_contested = 0
+        for row in range(connection.row_count if connection.trouble == _NO_TROUBLE else 0):
+            command = command_at(connection.commands, row)
+            if command.state == waiting and is_wait_over(serving, command, now):
+                advance(serving, connection, command, CommandInput.WRITER_ENDED.value, 0, now)
+                connection.touched = 1
+            if command.state == waiting:
+                connection.has_contested, server.writers_due_at = 1, now + _CHECK_WRITERS_NS
+
+
 @shared_kernel
 def _post_due(serving: Serving, now: int) -> None:
-    """Start and post all that quotas and turns allow."""
+    """Start and post all that other writers, quotas and turns allow."""
     server = server_at(serving.server, 0)
+    if 0 < server.writers_due_at <= now:
+        _attend_contested(serving, now)
     if server.has_held:
         _admit_held(serving, now)
     _post_touched(serving)
     waits = server.turns != 0 and post_in_turns(serving, now)
-    server.retry_at = now + _RETRY_NS if waits or server.has_held else 0
+    server.retry_at = now + _RETRY_NS if waits or server.has_held or server.writers_due_at else 0
 
 
 @kernel

@@ -150,14 +150,20 @@ def _new_positions(command: Any) -> Words:
 
 
 @kernel
-def reserve(serving: Serving, connection: Any, command: Any) -> bool:
-    """Reserve slots for a new STORE; return whether some keys must wait for one."""
+def reserve_keys(serving: Serving, connection: Any, command: Any, positions: Words) -> bool:
+    """Reserve slots for some keys of a STORE; return whether some must wait for one."""
     urgency = UNHURRIED if server_at(serving.server, 0).has_tiers else AT_ONCE
-    inside = check_regions(connection, command)
-    waits = _reserve(serving.store, connection, command, inside, urgency)
+    waits = _reserve(serving.store, connection, command, positions, urgency)
+    watch_room(serving)
+    return waits
+
+
+@kernel
+def reserve(serving: Serving, connection: Any, command: Any) -> bool:
+    """Do the same for all keys of a new STORE."""
+    waits = reserve_keys(serving, connection, command, check_regions(connection, command))
     if not answers_want(connection, command):
         expect_chain(serving.store, keys_at(command, _new_positions(command)))
-    watch_room(serving)
     return waits
 
 

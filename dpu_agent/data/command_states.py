@@ -37,6 +37,7 @@ class CommandState(IntEnum):
     AWAITING_WANT = auto()  # A RETRIEVE waits for the next blocks of its wants.
     AWAITING_SEARCH = auto()  # A RETRIEVE waits for a search, since its wants have not sufficed.
     AWAITING_SLOTS = auto()  # A STORE waits in the room queue, and holds no room.
+    AWAITING_WRITER = auto()  # A persistent STORE waits for another writer, and holds no slot.
     AWAITING_PERSISTENCE = auto()  # A persistent STORE waits until its blocks are in files.
     AWAITING_COPIES = auto()  # A persistent STORE waits until enough members have synced it.
     AWAITING_PROMOTION = auto()  # A RETRIEVE waits for blocks from lower tiers.
@@ -56,6 +57,7 @@ class CommandInput(IntEnum):
     CLUSTER_DONE = auto()  # The search of the cluster has ended.
     HOLDER_FOUND = auto()  # The homes have named the holders from which to want the missing keys.
     WANT_NEWS = auto()  # A want may have brought blocks, ended or become overdue.
+    WRITER_ENDED = auto()  # The other writer has published or failed, or the wait has timed out.
     ADMITTED = auto()  # The tenant's quotas let the command start.
     OVER_QUOTA = auto()  # The wait for a quota cannot help, or has lasted too long.
     INVALID = auto()  # The capsule is malformed or denied, names another session or has no credit.
@@ -63,6 +65,7 @@ class CommandInput(IntEnum):
     NEEDS_QUOTA = auto()  # The command moves payload, and its tenant has quotas.
     NEEDS_CLUSTER = auto()  # Other members may change the answer.
     WANTED = auto()  # The keys that are missing are to come by wants.
+    CONTESTED = auto()  # Another writer has taken some keys, and has not published them.
     PARTLY_PINNED = auto()  # Some blocks are pinned, and others are still missing.
     ALL_HERE = auto()  # The tiers have all keys that are still awaited.
     STORE = auto()  # The command is a STORE.
@@ -89,6 +92,8 @@ class CommandAction(IntEnum):
     ASK_ROOM = auto()  # Join the room queue.
     RESERVE_FREED = auto()  # Reserve, and leave the room queue. Returns COMPLETE or NEEDS_TIERS.
     RESERVE_LAST = auto()  # Reserve, and leave the room queue; keys without room are NO_SPACE.
+    AWAIT_WRITER = auto()  # Have the loop watch the first contested key.
+    TAKE_OVER = auto()  # Reserve contested keys without a block. Returns COMPLETE or NEEDS_TIERS.
     PIN = auto()  # Check regions and pin blocks. Returns COMPLETE or NEEDS_TIERS.
     PIN_PROMOTED = auto()  # Pin the awaited blocks that have come. Returns COMPLETE or NEEDS_TIERS.
     TAKE_REFUSALS = auto()  # End the awaited keys that were unreadable, or found no room in time.
@@ -101,7 +106,7 @@ class CommandAction(IntEnum):
     MOVE = auto()  # Queue READs or WRITEs, cipher tasks or offload work. May return MOVED.
     PUBLISH = auto()  # Compare checksums if the host asked, and publish the blocks.
     UNPIN = auto()  # Unpin the blocks; a block whose slot was reused is ABORTED.
-    PERSIST = auto()  # Decide whether to wait. Returns COMPLETE, NEEDS_TIERS or NEEDS_CLUSTER.
+    PERSIST = auto()  # Returns COMPLETE, or a wait: CONTESTED, NEEDS_TIERS or NEEDS_CLUSTER.
     MARK_VOLATILE = auto()  # In a persistent STORE, mark keys that no file has NOT_PERSISTENT.
     MARK_UNCOPIED = auto()  # Mark the keys that too few members have synced NOT_PERSISTENT.
     LOOK_UP = auto()  # Find the keys in all tiers, and add the cluster's answer.
@@ -160,7 +165,9 @@ RULES: Mapping[CommandState, Mapping[CommandInput, tuple[CommandState, list[Comm
         _I.COMPLETE: (_S.RESPONDING, [_A.MARK_VOLATILE, _A.RESPOND]),
         _I.NEEDS_TIERS: (_S.AWAITING_PERSISTENCE, [_A.ASK_TIERS]),
         _I.NEEDS_CLUSTER: (_S.AWAITING_COPIES, [_A.ASK_COPIES]),
+        _I.CONTESTED: (_S.AWAITING_WRITER, [_A.AWAIT_WRITER]),
     },
+    _S.AWAITING_WRITER: {_I.WRITER_ENDED: (_S.RESERVING, [_A.TAKE_OVER])},
     _S.AWAITING_COPIES: {_I.CLUSTER_DONE: (_S.RESPONDING, [_A.MARK_UNCOPIED, _A.RESPOND])},
     _S.AWAITING_PERSISTENCE: {
         _I.TIERS_DONE: (_S.RESPONDING, [_A.MARK_VOLATILE, _A.RESPOND]),
@@ -226,7 +233,7 @@ TABLE = _as_array()
 """``RULES`` for kernels: ``TABLE[state, input]`` is the next state, followed by the actions."""
 IS_MOVING = _accepting(_I.MOVED)
 IS_WAITING = _accepting(_I.TIERS_DONE, _I.CLUSTER_DONE)
-IS_RUNNING = _accepting(_I.MOVED, _I.TIERS_DONE, _I.WANT_NEWS)
+IS_RUNNING = _accepting(_I.MOVED, _I.TIERS_DONE, _I.WANT_NEWS, _I.WRITER_ENDED)
 """1 for each state in which a command has checked its regions and may still use them."""
 IS_RUNNING[_S.AWAITING_SEARCH] = 1
 IS_IN_FLIGHT = IS_RUNNING | IS_WAITING | _accepting(_I.ADMITTED)

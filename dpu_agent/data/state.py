@@ -114,6 +114,7 @@ SERVER = int_record(
     "yielding_gap_ns",  # as FairnessConfig.yielding_gap_us
     "yielding_bytes",  # as FairnessConfig.yielding_bytes
     "has_held",  # 1 = some command may be waiting for a quota
+    "writers_due_at",  # time of the next look at STOREs that wait for a writer; 0 = there is none
     "retry_at",  # time at which work that was held back is looked at again; 0 = there is none
     "reports",  # address of the REPORT records that Python has not seen yet; 0 = none are wanted
     "report_count",
@@ -163,6 +164,7 @@ CONNECTION = int_record(
     "region_sizes",
     "is_deregistering",  # 1 = a deregistration waits for transfers to end
     "has_moved",  # 1 = some command has has_moved or has_read set
+    "has_contested",  # 1 = some STORE may be waiting for another writer
     "has_pipeline",  # 1 = the blocks of STOREs are encoded
     "frame_bytes",  # a frame has at most so many bytes,
     "frame_bytes_per_mib",  # and so many more for each MiB of its block
@@ -222,13 +224,15 @@ COMMAND = int_record(
     "open_readings",  # blocks that the lane is reading from SSD for this RETRIEVE
     "has_read",  # 1 = they have ended, and the input TIERS_DONE is due
     "needs_tier_thread",  # 1 = such a read has failed
+    "contested_key",  # first key for whose other writer this STORE waits
+    "contested_until",  # end of its patience with other writers; 0 = it has met none
     "is_heartbeat",
     "is_check",  # 1 = an EXIST whose keys do not count as lookups
     "matched",  # length of the prefix that a MATCH found
     "waited_for",  # Depth of the tier under which the latency is counted
     "response_bytes",
     "quota",  # address of the QUOTA in which the command is in flight, or 0
-    "admitted_at",  # end of the row's latest wait for a quota, piece or round; may be stale
+    "admitted_at",  # end of its last wait for a quota, writer, piece or round; may be stale
     "asked_bytes",  # payload that the quota is charged at the start
     "trace_high",  # this and the next two words are the header's TRACE_BYTES
     "trace_low",

@@ -96,7 +96,8 @@ class KeyStatus(IntEnum):
 
     OK = 0
     EXISTS = 1
-    """STORE: an earlier writer has this key, published or on its way; nothing was read."""
+    """STORE: an earlier writer has this key; nothing was read. Unless the STORE is PERSISTENT, that
+    writer's block may still be on its way."""
     NOT_FOUND = 2
     NO_SPACE = 3
     """STORE: no slot became free in time, or the policy refused the block. RETRIEVE: the block
@@ -111,7 +112,8 @@ class KeyStatus(IntEnum):
     ABORTED = 7
     """RETRIEVE: the slot was reused during the transfer, so the buffer may mix two blocks. DELETE:
     the block is gone but may return after a crash. The driver also sets this status for keys
-    without a response; such a STORE may or may not have been published."""
+    without a response; such a STORE may or may not have been published. STORE with PERSISTENT:
+    another writer of the key has not ended in time."""
     NOT_PERSISTENT = 8
     """STORE with PERSISTENT: the block is stored but would not survive a crash, because the nvme
     tier is absent, full or failed."""

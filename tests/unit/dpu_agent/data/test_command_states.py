@@ -36,14 +36,17 @@ RETURNS = {
     Action.DISPATCH: KINDS,
     Action.RESERVE: OUTCOMES,
     Action.RESERVE_FREED: OUTCOMES,
+    Action.TAKE_OVER: OUTCOMES,
     Action.PIN: OUTCOMES,
-    Action.PERSIST: {*OUTCOMES, Input.NEEDS_CLUSTER},
+    Action.PERSIST: {*OUTCOMES, Input.NEEDS_CLUSTER, Input.CONTESTED},
     Action.DELETE: OUTCOMES,
 }
 ENDED_BY: dict[str, set[str]] = {
     "RESERVE": {"PUBLISH"},
     "RESERVE_FREED": {"PUBLISH"},
     "RESERVE_LAST": {"PUBLISH"},
+    "TAKE_OVER": {"PUBLISH"},
+    "AWAIT_WRITER": {"WRITER_ENDED"},
     "PIN": {"UNPIN"},
     "PIN_PROMOTED": {"UNPIN"},
     "PIN_ARRIVED": {"UNPIN"},
@@ -109,6 +112,7 @@ def walk(rules: Any) -> set[tuple[State, Input]]:
         for name in (event.name, *(action.name for action in actions)):
             assert not (name == "RESPOND" and started), "the response comes too early"
             assert not (name == "ASK_ROOM" and started), "it waits for room while it holds some"
+            assert not (name == "AWAIT_WRITER" and started), "two writers may wait for each other"
             assert not (name in ("PUBLISH", "UNPIN") and "MOVE" in started), "bytes still move"
             assert all(ENDED_BY[each] != ENDED_BY.get(name) for each in started), "started twice"
             started = frozenset(each for each in started if name not in ENDED_BY[each])
