@@ -24,10 +24,10 @@ def parse_network(text: str) -> IPv4Network | IPv6Network:
         ) from None
 
 
-def user_number(name: str) -> int:
+def user_number(name: str | int) -> int:
     """Return the number of a user of this machine, or raise ``ConfigError``."""
     try:
-        return int(name) if name.isdecimal() else pwd.getpwnam(name).pw_uid
+        return int(name) if str(name).isdecimal() else pwd.getpwnam(str(name)).pw_uid
     except (KeyError, ValueError):
         raise ConfigError(
             f"security.trusted_users has {shown(name)}, and this machine has no such user; write "
@@ -71,8 +71,9 @@ class SecurityConfig:
         "Addresses and networks, such as 10.0.0.0/24, whose hosts get data and status without a "
         "certificate.",
         rule="With TLS they get only metrics, events and NVMe. `--trust` adds one.",
+        check=parse_network,
     )
-    trusted_users: tuple[str, ...] = setting(
+    trusted_users: tuple[str | int, ...] = setting(
         (),
         "Names or numbers of the users of the agent's machine that are trusted likewise.",
         rule="The agent's own user and root need no entry.",
@@ -90,9 +91,7 @@ class SecurityConfig:
         return transport != SHM and self.requires_psp()
 
     def validate(self) -> None:
-        """Raise ``ConfigError`` for a faulty list, or a setting that needs the absent TLS."""
-        for network in self.trusted_networks:
-            parse_network(network)
+        """Raise ``ConfigError`` for too long a list, or a setting that needs the absent TLS."""
         if max(len(self.trusted_networks), len(self.trusted_users)) > MAX_TRUSTED:
             raise ConfigError(
                 f"a list has more than {MAX_TRUSTED} trusted entries; name whole networks"

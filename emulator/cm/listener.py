@@ -183,7 +183,11 @@ class CmPort:
 
     def _peer_of(self, gid: bytes) -> Peer:
         """On the udp link a GID names a socket, whose user Linux knows if it is local."""
-        bound = None if self._is_raw else VirtualAddressing().socket_address(*gid_halves(gid), 0)
+        bound = (
+            None
+            if self._is_raw
+            else VirtualAddressing().socket_address(*gid_halves(gid), ROCE_V2_UDP_PORT)
+        )
         return peer_at_udp(*bound) if bound else Peer(gid_ip(gid))
 
     def flush(self) -> None:

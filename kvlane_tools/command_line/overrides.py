@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from kvlane.errors import ConfigError
+from kvlane.settings.config import load_mapping
 from kvlane.text.yaml_text import parse_yaml
 
 if TYPE_CHECKING:
@@ -27,11 +28,9 @@ trust_option = click.option(
 def trusting(config: AgentConfig, networks: Iterable[str]) -> AgentConfig:
     """Add the networks of ``--trust`` to those of the settings."""
     added = [each.strip() for text in networks for each in text.split(",")]
-    security = replace(
-        config.security, trusted_networks=(*config.security.trusted_networks, *added)
-    )
-    security.validate()
-    return replace(config, security=security)
+    listed = {"trusted_networks": [*config.security.trusted_networks, *added]}
+    checked = load_mapping(type(config.security), listed, "--trust").trusted_networks
+    return replace(config, security=replace(config.security, trusted_networks=checked))
 
 
 def add_settings(mapping: dict[str, Any], settings: Iterable[str]) -> None:

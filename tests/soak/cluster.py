@@ -48,7 +48,7 @@ def add_agent(
     inside = ["nsenter", "--net", f"--target={keeper.pid}"]
     steps = f"address add {host}/24 dev wire\nlink set wire up\nlink set lo up\n"
     subprocess.run([*inside, "ip", "-batch", "-"], input=steps, text=True, check=True)
-    return cluster.add(*options, host=host, prefix=[*inside, *prefix])
+    return cluster.add(*options, f"--trust={SUBNET}.0/24", host=host, prefix=[*inside, *prefix])
 
 
 def add_bridge() -> None:

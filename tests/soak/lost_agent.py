@@ -59,7 +59,8 @@ class Replay:
 def start(place: Host, undo: ExitStack) -> AgentProcess:
     addresses = f"--listen={place.ipv4}:{DEFAULT_CONTROL_PORT}", f"--data-listen={place.ipv4}:0"
     with place.entered():
-        return undo.enter_context(AgentProcess(*addresses, f"--block-bytes={BLOCK_BYTES}"))
+        options = f"--trust={place.ipv4}/24", f"--block-bytes={BLOCK_BYTES}"
+        return undo.enter_context(AgentProcess(*addresses, *options))
 
 
 def strike(agent: AgentProcess, place: Host, dpu: Any, undo: ExitStack) -> None:

@@ -127,6 +127,8 @@ def _agent_settings(setup: StoreSetup, server: LabMachine) -> Iterator[str]:
     yield f"store.capacity_bytes={setup.capacity_bytes // len(servers)}"
     if setup.has_tls:
         yield f"security.tls_directory={setup.folder / 'agent'}"
+    else:
+        yield f"security.trusted_networks={setup.lab.host.ipv4}"
     if len(servers) > 1:
         yield f"cluster.listen={server.ipv4}:{_CLUSTER_PORT}"
         yield f"cluster.seeds={json.dumps([f'{each.ipv4}:{_CLUSTER_PORT}' for each in servers])}"

@@ -318,7 +318,13 @@ def _convert(
         return ReadOnlyMapping(section)
     try:
         if get_origin(hint) is tuple:
-            return tuple(_scalar(e, str, Setting.of(field)) for e in _listed(value))
+            takes_numbers = int in get_args(get_args(hint)[0])
+            return tuple(
+                _scalar(
+                    each, int if takes_numbers and type(each) is int else str, Setting.of(field)
+                )
+                for each in _listed(value)
+            )
         if separator := Setting.of(field).separator:
             value = joined(value, field.name, separator)
         return _scalar(value, hint, Setting.of(field))

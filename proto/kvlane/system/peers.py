@@ -98,7 +98,7 @@ def _rows_of(*tables: str) -> Iterator[tuple[tuple[_End, _End], _Owner]]:
     """Yield the local and remote end, and the owner, of the sockets in tables of /proc/net."""
     for table in tables:
         with suppress(FileNotFoundError):  # IPv6 is off
-            for line in Path("/proc/self/net", table).read_text().splitlines()[1:]:
+            for line in Path("/proc/thread-self/net", table).read_text().splitlines()[1:]:
                 row = line.split()
                 yield (_listed_end(row[1]), _listed_end(row[2])), _Owner(int(row[7]), int(row[9]))
 

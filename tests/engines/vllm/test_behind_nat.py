@@ -45,7 +45,8 @@ def test_the_readmes_server_gets_hits_from_behind_nat(model, monkeypatch):
     with new_lab() as lab, ExitStack() as undo:
         target = host_behind_nat(lab, undo)
         with inside(lab.servers[0].path):
-            undo.enter_context(running([*agent, f"--listen=0.0.0.0:{AGENT_PORT}"], agent_answers))
+            listens = f"--listen=0.0.0.0:{AGENT_PORT}", "--trust=10.0.0.0/8"
+            undo.enter_context(running([*agent, *listens], agent_answers))
         with (
             inside(lab.host.path),
             printed_server(serve, model, target, "--enforce-eager", "--dtype=float32") as url,

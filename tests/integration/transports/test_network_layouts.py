@@ -32,7 +32,8 @@ ANY_ADDRESS = f"--listen=[::]:{AGENT_PORT}"
 @contextmanager
 def serving(machine, command, *options):
     small = "--set=store.capacity_bytes=32MiB"
-    with closing(launch_agent(machine, command, small, *options)) as agent:
+    trust = "--trust=0.0.0.0/0,::/0"  # layouts change the host's address, and the lab is closed
+    with closing(launch_agent(machine, command, small, trust, *options)) as agent:
         try:
             agent.wait_ready()
             yield

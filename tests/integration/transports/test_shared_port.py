@@ -21,6 +21,7 @@ from dpu_agent.base import descriptors
 from dpu_agent.control import server as server_module
 from dpu_agent.control import shared_port
 from dpu_agent.control.listeners import open_listeners
+from dpu_agent.control.private_socket import PrivateSocket
 from dpu_agent.control.relay import Relay
 from dpu_agent.security.audit_config import AuditConfig
 from dpu_agent.security.audit_keys import make_key_pair
@@ -156,7 +157,9 @@ async def test_both_families_are_served_and_audited_by_address(port, listen, has
     await port.call("[::1]")
     records = await port.stop()
     assert [parse_endpoint(each["address"])[0] for each in records] == ["127.0.0.1", "::1"]
-    assert records[0]["identity"] == ("spiffe://kvlane/host/ann" if has_tls else "anonymous")
+    assert records[0]["identity"] == (
+        "spiffe://kvlane/host/ann" if has_tls else f"user:{os.geteuid()}"
+    )
 
 
 @pytest.mark.parametrize("listen", ["192.0.2.1:0", "[2001:db8::1]:0", "a..b:0"])
@@ -248,9 +251,9 @@ async def test_the_relay_holds_a_sender_back_and_loses_no_byte(port, is_inbound)
     port.number = listeners[0].getsockname()[1]
     shared = shared_port.SharedPort(listeners, Guard())
     behind = port.undo.enter_context(socket.socket(socket.AF_UNIX))
-    behind.bind(shared.grpc_address.replace("unix-abstract:", "\0"))
+    private = PrivateSocket(behind.bind)
     behind.listen()
-    shared.start()
+    shared.start(private)
     port.undo.push_async_callback(shared.close)
     outer = port.connect(PREFACE)
     inner = port.undo.enter_context(behind.accept()[0])

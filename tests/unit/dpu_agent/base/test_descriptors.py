@@ -49,10 +49,10 @@ def test_a_session_is_refused_with_the_cause_while_some_are_left(limits: tuple[i
 
 
 def test_a_start_with_too_few_is_refused(limits: tuple[int, int]) -> None:
-    leave(21, limits[1])
+    leave(22, limits[1])
     with pytest.raises(CapacityError, match="to start with"):
         descriptors.require_for_start()
-    leave(22, limits[1])
+    leave(23, limits[1])
     descriptors.require_for_start()
 
 

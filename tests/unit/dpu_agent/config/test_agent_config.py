@@ -70,6 +70,8 @@ def test_every_setting_is_documented() -> None:
         ({"sessions": {"watch_grace": 5}}, "sessions.watch_grace"),
         ({"metrics": {"listen": "9100"}}, "metrics.listen"),
         ({"events": {"replay_endpoint": "tcp://*:5558"}}, "events.replay_endpoint"),
+        ({"events": {"endpoint": "localhost:5557"}}, "events.endpoint"),
+        ({"security": {"trusted_networks": ["gpu1"]}}, "security.trusted_networks"),
         ({"events": {"buffer_steps": 0}}, "events.buffer_steps"),
         ({"tenants": {"a": {}}}, "tenants.a.share"),
         ({"tenants": {"a": {"share": 0}}}, "tenants.a.share"),

@@ -91,12 +91,8 @@ def test_settings_that_need_tls(settings: dict[str, str]) -> None:
         load_mapping(SecurityConfig, settings)
 
 
-def test_listening_beyond_loopback_is_told_or_refused(tmp_path: Path) -> None:
-    lax, strict = Guard(), Guard(SecurityConfig(require_tls=True))
-    assert not strict.check_address("127.0.0.1:1") + guard_in(tmp_path).check_address("0.0.0.0:1")
-    with pytest.raises(ConfigError, match="require_tls"):
-        strict.check_address("[::]:1")
-    assert "without TLS" in lax.check_address("0.0.0.0:1")
+def test_the_status_tells_that_networks_are_served_without_tls() -> None:
+    lax = Guard(SecurityConfig(trusted_networks=("192.0.2.0/24",)))
     offered = AgentCapabilities((1, 1, 0), frozenset(lax.features()), 1, 1, 1, 1, "", b"")
     assert "without TLS" in terminal_text(*screen(AgentReport.of(offered, GetStatsResponse()), 24))
 

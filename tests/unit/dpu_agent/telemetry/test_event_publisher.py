@@ -185,4 +185,4 @@ def test_a_publisher_of_something_else_is_refused(tmp_path: Path) -> None:
 
 def test_an_endpoint_that_cannot_be_had_is_said_by_name(config: EventsConfig) -> None:
     with pytest.raises(ConfigError, match=r"events\.endpoint"):
-        EventPublisher(EventsConfig(endpoint="nowhere"), Rig().teller)
+        EventPublisher(EventsConfig(endpoint="tcp://192.0.2.1:5557"), Rig().teller)

@@ -44,6 +44,8 @@ VALUES = {
     "hosts": ["nqn.2026-12.local.a:one", "nqn.2026-12.local.a:two"],
     "listen": ["tcp://127.0.0.1:1", "rdma://127.0.0.1:2"],
     "transports": ["tcp", "udp"],
+    "trusted_networks": ["10.0.0.0/24", "::1"],
+    "trusted_users": ["root", "1000"],
     "pfc": ["3", "4"],
     "dscp_map": ["0-63=1", "3=3"],
     "weights": ["14", "14", "14", "15", "15", "14", "14", "0"],

@@ -121,7 +121,8 @@ def test_all_missing_files_are_named_at_once() -> None:
             "address",
             "both have",
         ),
-        ("events.endpoint=localhost:5557", "address", "no endpoint"),
+        ("events.endpoint=tcp://*:0", "callers", "no setting says whom to serve"),
+        ("security.trusted_users=no-such-user", "callers", "no such user"),
         ("device.options.pcap=absent/file", "capture", "is missing"),
         ("device.options.link=raw device.options.interface=absent", "raw link", "no interface"),
         ("device.verbs=pyverbs", "data path", "cannot encrypt"),
@@ -173,5 +174,5 @@ def test_missing_tls_and_missing_extras_are_problems(monkeypatch: pytest.MonkeyP
         "control.listen=0.0.0.0:0",
         "events.endpoint=ipc://events",
     )
-    assert "require_tls" in found["TLS"]
+    assert "require_tls" in found["callers"]
     assert found["events"] == "zmq is missing"
