@@ -204,6 +204,10 @@ class BlockStore:
         """Return OK or NOT_FOUND for each key. Pins nothing and counts no use."""
         return kernels.exist(self.arrays, key_words(keys))
 
+    def being_written(self, keys: KeyArray) -> NDArray[np.bool_]:
+        """Return for each key whether a writer has reserved it, and has not published it yet."""
+        return kernels.being_written(self.arrays, key_words(keys))
+
     def match(self, keys: KeyArray, now: int = 0, owner: int = ANYBODY) -> int:
         """Return the length of the longest stored prefix of ``keys``, and report the chain to the
         policy as a request of ``owner``. Pins nothing and counts no use."""
