@@ -146,10 +146,11 @@ CONDITIONS: Mapping[str, Condition] = {
         remedy="check the time service, because certificates and audit records depend on it",
     ),
     "callers_refused": Condition(
-        begins="a caller is not trusted, or has no rule in the policy; it ends 5 minutes later",
+        begins="a caller is not trusted, fails its TLS handshake, or has no rule in the policy; "
+        "it ends 5 minutes later",
         meanwhile="that caller gets nothing, and an engine works without the cache",
-        remedy="if they are yours, add them to security.trusted_networks, "
-        "security.trusted_users or the policy",
+        remedy="if they are yours, add them to security.trusted_networks or "
+        "security.trusted_users and restart, or give them a certificate and a rule",
     ),
     "sessions_refused": Condition(
         begins="a session is refused for a limit, a permission or its settings; it ends 5 "

@@ -102,7 +102,7 @@ class NvmeofConfig:
         check=_check_nqn,
     )
     namespaces: Mapping[str, NvmeNamespaceConfig] = setting(
-        {}, "NVMe namespaces by their names, which tenants cover; empty gives any host `nvme`."
+        {}, "NVMe namespaces by their names, which tenants cover; empty gives all hosts `nvme`."
     )
     keys_file: str = setting(
         "", "File with one NQN and its DH-HMAC-CHAP key on each line; with it, hosts authenticate."

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import secrets
+import select
 import socket
 import threading
 import time
@@ -44,6 +45,7 @@ class SharedPort:
     def __init__(self, listeners: list[socket.socket], guard: Guard) -> None:
         self._listeners = listeners
         self._has_tls = guard.tls is not None
+        self._refusals = guard.trust.refusals
         self._timeout_s = guard.config.request_timeout_ms / 1000
         self._arrivals: set[Arrival] = set()
         self._relayed: dict[str, Arrival] = {}
@@ -63,6 +65,7 @@ class SharedPort:
         """Return the connection of a call, which is no stranger from now on."""
         arrival = self._relayed.get(grpc_peer.removeprefix(_SCHEME))
         if arrival is not None and self._has_tls:  # without TLS, its first bytes have sufficed
+            arrival.has_called = True
             self._tell(partial(self._strangers.discard, arrival))
         return arrival
 
@@ -185,9 +188,16 @@ class SharedPort:
         arrival.to_grpc.bind(f"\0{arrival.name}")
         arrival.to_grpc.connect(self._grpc_socket.path)
         arrival.to_grpc.sendall(arrival.first_bytes, socket.MSG_NOSIGNAL)
-        Relay(arrival.stream, arrival.to_grpc, partial(self._drop, arrival)).start()
+        Relay(arrival.stream, arrival.to_grpc, partial(self._end_relay, arrival)).start()
         if not self._has_tls and arrival.first_bytes.startswith(_HTTP2_PREFACE):
             self._strangers.discard(arrival)
+
+    def _end_relay(self, arrival: Arrival) -> None:
+        """gRPC reports no failed handshake, but it closes such a connection before any call."""
+        assert arrival.to_grpc is not None
+        if self._has_tls and not arrival.has_called and _has_hung_up(arrival.to_grpc):
+            self._refusals.note(f"the host {arrival.host}, whose TLS handshake failed")
+        self._drop(arrival)
 
     def _refuse(self, arrival: Arrival, cause: str) -> None:
         self._drop(arrival)
@@ -219,6 +229,12 @@ def _attach(arrival: Arrival) -> None:
     finally:
         if not is_taken:
             arrival.stream.close()
+
+
+def _has_hung_up(stream: socket.socket) -> bool:
+    poller = select.poll()
+    poller.register(stream, select.POLLRDHUP)
+    return bool(poller.poll(0))
 
 
 def _random_name() -> str:

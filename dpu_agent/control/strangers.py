@@ -25,6 +25,8 @@ class Arrival:
     to_grpc: socket | None = None
     name: str = ""
     """The name of ``to_grpc``, which gRPC reports as its peer."""
+    has_called: bool = False
+    """Whether a call has come over its TLS."""
 
     @property
     def host(self) -> str:

@@ -40,7 +40,7 @@ CORE_COUNTERS = (
         ),
         Count(
             "security_refused_callers",
-            "calls and connections of callers that are not trusted, or not in the policy",
+            "calls and connections of callers that lack trust, a certificate or a rule",
             is_trouble=True,
         ),
         Count(

@@ -255,7 +255,7 @@ class MetricsConfig:
     listen: str = setting(
         "",
         "host:port or [ipv6]:port of the metrics; port 0 picks a free port, empty turns them off.",
-        rule="Metrics have no authentication and name namespaces; bind to a trusted network.",
+        rule="Only trusted callers get them; see security.trusted_networks.",
         check=lambda listen: listen and parse_endpoint(listen),
     )
 
