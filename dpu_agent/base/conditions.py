@@ -21,7 +21,8 @@ REMEDIES = {name: each.remedy for name, each in CONDITIONS.items()}
 LEAST_MEMORY_BYTES = 32 << 20
 SLOW_IO_NS = JUMP_NS = 2_000_000_000
 _LINGERS_NS = dict.fromkeys(
-    ("disk_slow", "reads_failed", "clock_jumped", "nic_error"), 30_000_000_000
+    ("disk_slow", "reads_failed", "clock_jumped", "nic_error", "persistent_space_low"),
+    30_000_000_000,
 )
 """An event stays a condition for so long that a scrape sees it."""
 _BY_ERROR = {
@@ -46,6 +47,7 @@ class DiskHealth:
     """The directories for which parity stands in, each with its cause."""
     is_exhausted: bool = False
     read_failure: str = ""
+    persistent_shortage: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,6 +147,8 @@ class Conditions:
             yield "parity_exhausted", "too few directories are left for any parity"
         if vitals.disks.read_failure:
             yield "reads_failed", vitals.disks.read_failure
+        if vitals.disks.persistent_shortage:
+            yield "persistent_space_low", vitals.disks.persistent_shortage
         if vitals.disks.slowest_ns >= SLOW_IO_NS:
             yield "disk_slow", f"a read or write has taken {vitals.disks.slowest_ns / 1e9:.0f} s"
         if (left := vitals.memory_left_bytes) is not None and left < LEAST_MEMORY_BYTES:

@@ -52,7 +52,6 @@ ON_THE_LOOP_BYTES = 1 << 20
 """A longer copy runs in a thread."""
 _KEPT_AT_ONCE = 256
 _TIERS_ANSWER_S = 30.0
-_MOST_PERSISTENT = 0.9
 _REPLACE_PAUSES_S = 0, 0.001, 0.005, 0.025
 """Other pins must end first, such as that of the promotion."""
 
@@ -208,9 +207,8 @@ class LocalBlocks:
         return self.files.persistent_bytes() if self.files else 0
 
     def spare_persistent_bytes(self) -> int:
-        """The room for further persistent blocks that displace none of the present ones."""
-        room = int(_MOST_PERSISTENT * self.files.usable_bytes()) if self.files else 0
-        return max(0, room - self.persistent_bytes())
+        """The room for further persistent blocks in the whole tier."""
+        return self.files.persistent_room.free_bytes() if self.files else 0
 
     def keeps(self, keys: KeyArray) -> Mask:
         """True for each block that the files have as persistent, and can read."""
@@ -319,7 +317,8 @@ class LocalBlocks:
         if self._lower is not None:
             await self._ask(Persist(keys))
         statuses = self.exist(keys)
-        statuses[(statuses == OK) & ~self.is_in_files(keys)] = KeyStatus.NOT_PERSISTENT
+        is_kept = self.is_in_files(keys) & self.is_persistent(keys)
+        statuses[(statuses == OK) & ~is_kept] = KeyStatus.NOT_PERSISTENT
         statuses[await self.sync_stamps(keys)] = KeyStatus.NOT_PERSISTENT
         return statuses
 
@@ -451,8 +450,14 @@ class LocalBlocks:
             statuses[:] = KeyStatus.ABORTED
         return statuses
 
-    def discard(self, names: Sequence[bytes], tell: Callable[[bool], None] = lambda _: None) -> int:
-        """Delete the blocks that are not persistent, and count them. This blocks its thread.
+    def discard(
+        self,
+        names: Sequence[bytes],
+        tell: Callable[[bool], None] = lambda _: None,
+        *,
+        takes_persistent: bool = False,
+    ) -> int:
+        """Delete blocks, by default no persistent one, and count them. This blocks its thread.
 
         Any thread may then ``tell`` whether the deletion is durable.
         """
@@ -461,7 +466,9 @@ class LocalBlocks:
             tell(True)
             return int(np.count_nonzero(self.store.delete(keys) == OK))
         counts: queue.SimpleQueue[int] = queue.SimpleQueue()
-        lower.submit(Discard(keys, tell), lambda count, _no_pins: counts.put(count))
+        lower.submit(
+            Discard(keys, tell, takes_persistent), lambda count, _no_pins: counts.put(count)
+        )
         try:
             return counts.get(timeout=_TIERS_ANSWER_S)
         except queue.Empty:

@@ -193,7 +193,10 @@ def open_tiers(
                     held_keys=held_keys,
                 )
             learnt.keep(_NVME, nvme.store)
-            ports = [replace(each, cold=nvme.store, unreadable=nvme.unreadable) for each in ports]
+            ports = [
+                replace(each, cold=nvme.store, unreadable=nvme.unreadable, classes=nvme.classes)
+                for each in ports
+            ]
             if below is not None:
                 below.tier.stand_on(nvme.mover)
             else:

@@ -217,18 +217,19 @@ class Delete(Request[Deletion]):
 
 @dataclass(eq=False)
 class Discard(Request[int]):
-    """Deletes the blocks that are not persistent.
+    """Deletes the blocks that are not persistent, or with ``takes_persistent`` all.
 
     Only the tier thread marks blocks persistent, so no mark falls between check and deletion.
     """
 
     tell: Callable[[bool], None]
     """Is told later whether the deletion is durable."""
+    takes_persistent: bool = False
 
     def begin(self, tiers: TierStack, answer: Answer[int], now: int) -> None:
         """Answer at once with the number of deleted blocks."""
         keys = self.keys
-        if tiers.files is not None:
+        if tiers.files is not None and not self.takes_persistent:
             keys = keys[~tiers.files.may_be_persistent(keys)]
         if not len(keys):
             self.tell(True)

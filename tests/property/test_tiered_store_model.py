@@ -255,14 +255,14 @@ class TieredStoreMachine(RuleBasedStateMachine):
         self.store.mover.end(wish)
         self.look(self.counts())
 
-    @rule(numbers=SEVERAL)
-    def keep(self, numbers: list[int]) -> None:
+    @rule(numbers=SEVERAL, persistent=st.booleans())
+    def keep(self, numbers: list[int], persistent: bool = False) -> None:
         was = self.counts()
         request = self.request(numbers, self.examine_kept)
         # A block that has only an unreadable copy cannot be written again.
         is_readable = self.store.tier.has(keys_of(*numbers))
         request.expected &= {*self.model.memory, *self.model.warm, *compress(numbers, is_readable)}
-        self.store.mover.keep(keys_of(*numbers), request.tell)
+        self.store.mover.keep(keys_of(*numbers), request.tell, persistent=persistent)
         self.look(was)
 
     def examine_kept(self, request: Request) -> None:
@@ -271,6 +271,7 @@ class TieredStoreMachine(RuleBasedStateMachine):
         reasons = now.failed + now.refused + now.evicted_from_files + now.damaged + now.dropped
         reasons -= was.failed + was.refused + was.evicted_from_files + was.damaged + was.dropped
         reasons += now.pushed_out_of_warm - was.pushed_out_of_warm
+        reasons += self.store.tier.persistent_room.has_blocks  # they may leave no room
         assert not missing or reasons, f"blocks {missing} are not kept, and nothing has failed"
 
     @rule(numbers=SEVERAL)
@@ -402,6 +403,8 @@ class TieredStoreMachine(RuleBasedStateMachine):
         slots = np.array([*store.slots_of(store.cold).values()], np.int64)
         promised = store.cold.lengths(slots[store.tier.slots.are_persistent(slots)])
         assert store.tier.kept_bytes() == store.cold.shape.rooms_of(promised).sum()
+        assert store.tier.slots.persistent_blocks == len(promised)
+        assert store.tier.slots.evicted_persistent == 0
         require_right_totals(store.log)
         if not self.is_troubled and not self.model.rotten:
             kept = {each.location for each in store.log.records()}

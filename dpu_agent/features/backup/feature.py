@@ -14,9 +14,10 @@ from dpu_agent.core.feature import AgentParts, Check, Feature
 from dpu_agent.core.value_rules import ValueRules
 from dpu_agent.features.backup.counters import COUNTERS
 from dpu_agent.features.backup.parts import BackupParts
+from dpu_agent.features.backup.repository import Repository
 from dpu_agent.features.backup.service import DurabilityService
 from dpu_agent.features.backup.targets import open_target
-from dpu_agent.features.backup.warden import UNRESTORED, Warden, mark_if_new
+from dpu_agent.features.backup.warden import UNRESTORED, Warden, mark_if_new, will_restore
 from dpu_agent.features.clearing.feature import Clearing
 from dpu_agent.features.conversations.feature import Conversations
 from dpu_agent.features.scrub.feature import Scrubbing
@@ -35,8 +36,17 @@ class Backups(Feature):
         def list_backups(url: str) -> None:
             open_target(url, config.backup).list("backups")
 
-        for url in sorted({config.backup.target, config.backup.restore_from} - {""}):
+        if (url := config.backup.target) not in ("", config.backup.restore_from):
             yield "backup", partial(list_backups, url)
+
+        def require_restorable(url: str) -> None:
+            if will_restore(config):
+                Repository(open_target(url, config.backup)).ids_to_restore()
+            else:
+                list_backups(url)
+
+        if url := config.backup.restore_from:
+            yield "backup", partial(require_restorable, url)
 
     def __init__(self, parts: AgentParts) -> None:
         super().__init__(parts)

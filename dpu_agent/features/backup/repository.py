@@ -33,6 +33,7 @@ from kvlane.limits import BACKUP_PART_BLOCKS, MAX_BACKUP_MANIFEST_BYTES, MAX_BAC
 
 BACKUPS, PACKS, VERIFIED, DAMAGED, LOCKS = "backups", "packs", "verified", "damaged", "locks"
 SPARED, SUCCEEDED, PARTS = "spared", "succeeded", "parts"
+_MARKS, _NEW = "marks", "new"
 LoadEntries = Callable[[], Entries]
 """Reads the blocks of one part, or raises ``StorageFormatError``."""
 _SALT_BYTES = 16
@@ -73,6 +74,22 @@ class Repository:
     def ids(self, folder: str = BACKUPS) -> list[str]:
         """Return the ids, oldest first."""
         return sorted(filter(made_ms, self.target.list(folder)))
+
+    def mark_as_new(self) -> None:
+        """Note that the target is the right one, although it has no backup yet."""
+        self.target.put(_MARKS, _NEW, b"")
+
+    def ids_to_restore(self) -> list[str]:
+        """Return the ids, or raise ``StorageError`` for an empty target that is not marked as new.
+
+        Such a target may be a bare mount point, or a mistyped name.
+        """
+        if not (ids := self.ids()) and _NEW not in self.target.list(_MARKS):
+            raise StorageError(
+                f"{self.target.url} has no backup; mount it or correct its name, or if it is new, "
+                f"run `kvlane backup init --config FILE`"
+            )
+        return ids
 
     def chosen(self, backup: str) -> str:
         """Return an id that exists; the empty one stands for the newest."""

@@ -6,7 +6,7 @@ import asyncio
 import errno
 import logging
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from hashlib import blake2b
@@ -23,7 +23,7 @@ from dpu_agent.features.backup.parts import BackupParts
 from dpu_agent.features.backup.repository import SPARED, SUCCEEDED, VERIFIED, Repository
 from dpu_agent.features.backup.restore import restore
 from dpu_agent.features.backup.sparing_duty import SparingDuty
-from dpu_agent.features.backup.targets import HOST, ImpatientTarget, open_target
+from dpu_agent.features.backup.targets import ImpatientTarget, open_target
 from dpu_agent.segments.requests import Advance
 from dpu_agent.segments.volume import MANIFEST_FILE
 from dpu_agent.tiers.ssd.nvme import readable_directories
@@ -42,11 +42,21 @@ def _directories(config: AgentConfig) -> list[Path]:
     return [Path(each) for each in readable_directories(config.nvme).split(":") if each]
 
 
+def _are_new(paths: Iterable[Path]) -> bool:
+    return not any((path / MANIFEST_FILE).exists() for path in paths)
+
+
+def will_restore(config: AgentConfig) -> bool:
+    """Return whether the next start restores ``backup.restore_from``, if that is set."""
+    paths = _directories(config)
+    return _are_new(paths) or any((path / UNRESTORED).exists() for path in paths)
+
+
 def mark_if_new(config: AgentConfig) -> None:
     """Mark new directories for ``backup.restore_from``. Call it before the log is opened."""
     paths = _directories(config)
     with suppress(OSError):  # opening the log tells of an unusable directory
-        if config.backup.restore_from and not any((p / MANIFEST_FILE).exists() for p in paths):
+        if config.backup.restore_from and _are_new(paths):
             for path in paths:
                 write_durably(path / UNRESTORED, "")
 
@@ -280,7 +290,7 @@ class Warden:
 
     def _newest_usable(self, url: str) -> tuple[str, str]:
         """Return the backup, and the reason if it is not the newest."""
-        ids, cause = (repository := self.repository(url)).ids(), ""
+        ids, cause = (repository := self.repository(url)).ids_to_restore(), ""
         for backup in reversed(ids):
             try:
                 repository.require_usable(backup)
@@ -290,10 +300,7 @@ class Warden:
                 cause = cause or str(error)
             else:
                 return backup, cause
-        cause = f"{repository.target.url} has no backup yet, so the agent starts empty"
-        _log.warning("%s", cause)
-        if HOST in url:
-            return "", f"{cause}, though its backups may lie under a former host name"
+        _log.info("%s is marked as new, so the agent starts empty", repository.target.url)
         return "", ""
 
     async def follow_schedule(self) -> None:

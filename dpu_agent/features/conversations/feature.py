@@ -47,6 +47,8 @@ class Conversations(Feature):
             parts.environment,
             destroyed_ids=keys.destroyed_ids if keys is not None else frozenset,
         )
+        if parts.files is not None:
+            self.keeper.ledger.holds.share_room_with(parts.files.persistent_room)
         self._service = ConversationService(parts.agent, self.keeper, parts.fairness)
 
     def services(self) -> Iterable[AddService]:

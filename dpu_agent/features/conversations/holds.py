@@ -14,6 +14,7 @@ from dpu_agent.cache.store import BlockStore
 from dpu_agent.config import AgentConfig
 from dpu_agent.tenants.traffic import OTHER
 from dpu_agent.tiers.lower_tier import key_rows
+from dpu_agent.tiers.ssd.persistent_room import PersistentRoom
 from kvlane.errors import OverQuotaError
 
 Sized = Sequence[Sequence[Any]]
@@ -31,7 +32,20 @@ class Holds:
         """Each account is named by those entries of the settings that cover its namespaces."""
         self._changes: list[tuple[tuple[str, ...], Sized, int]] | None = None
         self._named = {*config.tenants, *config.fairness.tenants}
+        self._room: PersistentRoom | None = None
         self.reconfigure(config)
+
+    def share_room_with(self, room: PersistentRoom) -> None:
+        """Count held and persistent blocks under one limit."""
+        self._room = room
+        room.follow_holds(self._by_share)
+
+    def _by_share(self) -> list[int]:
+        """Return the held bytes in the order of the shares. Any thread may ask."""
+        if not (names := dict.fromkeys(each.name for each in self._lowest.owner_figures())):
+            return [self.nbytes]
+        sums = self.by_tenant(names)
+        return [sums[name] for name in names]
 
     def reconfigure(self, config: AgentConfig) -> None:
         """Take new limits. Holds beyond them stay until they end."""
@@ -90,6 +104,7 @@ class Holds:
                     f"{who} would hold {nbytes} bytes ({added} more than now), and the limit is "
                     f"{most}; release other holds, or raise {remedy}"
                 )
+        self._require_room(namespace, added)
 
     def _figures(self, namespace: str) -> Iterator[tuple[str, int, int, str]]:
         """Yield holder, held bytes, limit and setting for each limit of a namespace."""
@@ -104,10 +119,24 @@ class Holds:
         who = "the tenants without a share" if share == OTHER else f"tenant {share!r}"
         yield who, self.by_tenant(shares)[share], most, "conversations.held_share or the capacity"
 
+    def _require_room(self, namespace: str, added_bytes: int) -> None:
+        """Raise ``OverQuotaError`` if persistent blocks leave the holds too little room."""
+        names = [each.name for each in self._lowest.owner_figures()]
+        share = name if (name := tenant_of(namespace, dict.fromkeys(names))) in names else OTHER
+        for fill in self._room.fills() if self._room and self._room.has_blocks else ():
+            is_own = fill.share is None or names[fill.share] == share
+            if is_own and fill.taken_bytes > fill.most_bytes:
+                raise OverQuotaError(
+                    f"persistent and held blocks would take {fill.taken_bytes} bytes of "
+                    f"{fill.place} ({added_bytes} more than now), and the limit is "
+                    f"{fill.most_bytes}; delete persistent blocks, release other holds, or raise "
+                    f"nvme.capacity_bytes"
+                )
+
     def by_tenant(self, among: Mapping[str, object] | None = None) -> Counter[str]:
         """Return the held bytes by the longest entry that covers them, and those of all others."""
         sums: Counter[str] = Counter()
-        for account, nbytes in self._nbytes.items():
+        for account, nbytes in list(self._nbytes.items()):
             sums[next((name for name in account if among is None or name in among), OTHER)] += (
                 nbytes
             )

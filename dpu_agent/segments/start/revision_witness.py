@@ -10,6 +10,7 @@ torn write. ``segments.synced-0`` and ``-1`` have the synced ends of a directory
 from __future__ import annotations
 
 import logging
+import os
 import threading
 import zlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -78,9 +79,9 @@ class RevisionWitness:
             self._record_loss()
         self._require_accepted(damaged)
         self.add(sum(each.found for each in heads))
+        spend_consent(self._directories)
         for directory in self._directories:
             with suppress(OSError):
-                (directory / CONSENT).unlink(missing_ok=True)
                 _spend_consents(directory)
         return is_lost
 
@@ -92,7 +93,7 @@ class RevisionWitness:
             name = f"{_ACCEPTED}{incarnation}-{pages}"
             if kept.pop(name, None) or kept.pop(f"{_ACCEPTED}{incarnation}", None):
                 continue
-            if not any((each / CONSENT).exists() for each in self._directories):
+            if not has_consent(self._directories):
                 raise _refusal(self._directories, "have damaged batch headers; restore the files")
             self._record_loss()
             (self._directories[0] / name).touch()
@@ -133,6 +134,18 @@ class RevisionWitness:
                 witness_file.note(directory / FILE, self._total)
 
 
+def has_consent(directories: Iterable[Path]) -> bool:
+    """Return whether the operator has accepted a loss for the next start."""
+    return any(os.path.exists(each / CONSENT) for each in directories)
+
+
+def spend_consent(directories: Iterable[Path]) -> None:
+    """End that consent."""
+    for directory in directories:
+        with suppress(OSError):
+            (directory / CONSENT).unlink(missing_ok=True)
+
+
 def lacks_segments(directories: Sequence[Path]) -> bool:
     """Read all superblocks, and return whether some are lost. The log may be open."""
     noted = _noted_in(directories)  # first, because an open log adds revisions
@@ -155,11 +168,8 @@ def _lacks(noted: int, heads: Iterable[Revisions]) -> bool:
 
 def _require_consent(directories: Sequence[Path], heads: Iterable[Revisions]) -> None:
     """Renaming a damaged file is consent for one start. Without records, nothing can return."""
-    has_consent = any(
-        (each / CONSENT).exists() or not all(map(Path.exists, _marks_of_set_aside(each)))
-        for each in directories
-    )
-    if not has_consent and any(each.found for each in heads):
+    is_renamed = any(not all(map(Path.exists, _marks_of_set_aside(each))) for each in directories)
+    if not (is_renamed or has_consent(directories)) and any(each.found for each in heads):
         raise _refusal(
             directories, "are missing, overwritten or older than they were; put them back"
         )

@@ -88,9 +88,22 @@ CORE_COUNTERS = (
         ),
         Count(
             "nvme_evicted_persistent",
-            "blocks evicted from nvme that were stored as persistent",
+            "persistent blocks evicted from nvme; any but 0 is a bug",
             metric="kvlane_evicted_persistent_blocks",
             is_trouble=True,
+            default=None,
+        ),
+        Count(
+            "nvme_refused_persistent",
+            "persistent blocks that found no room on nvme, and were `NOT_PERSISTENT`",
+            metric="kvlane_refused_persistent_blocks",
+            is_trouble=True,
+            default=None,
+        ),
+        Gauge("nvme_persistent_bytes", "the space that persistent blocks take", default=None),
+        Gauge(
+            "nvme_persistent_free_bytes",
+            "the space that is left for persistent and held blocks",
             default=None,
         ),
     ),

@@ -28,7 +28,8 @@ from dpu_agent.tiers.lower_tier import (
 )
 from dpu_agent.tiers.ssd.found_blocks import FoundBlocks, Worth
 from dpu_agent.tiers.ssd.medium import DurableNotes, Medium, RecentMoves, Space, Told, newest_of
-from dpu_agent.tiers.ssd.retention import PERSISTENT, EvictionRule, Incoming, Retention
+from dpu_agent.tiers.ssd.persistent_room import PersistentRoom
+from dpu_agent.tiers.ssd.retention import EvictionRule, Incoming, Retention
 from dpu_agent.tiers.ssd.slots import SsdSlots
 from kvlane.capsule import KeyArray
 from kvlane.key_names import key_names
@@ -71,6 +72,7 @@ class ColdTier(LowerTier):
         self.slots = SsdSlots(store, medium)
         self.retention = Retention()
         self.space = new_space(self.slots, self.retention)
+        self.persistent_room = PersistentRoom(self.slots, self.space, self.retention)
         self.locations = self.slots.locations
         self.unreadable = self.slots.unreadable
         self._removals = DurableNotes(medium.bury, self._make_room_for_note)
@@ -94,12 +96,13 @@ class ColdTier(LowerTier):
         found: FoundBlocks,
         now: int,
         held_keys: Callable[[], Container[bytes]] = set,
-        record_loss: Callable[[int], None] = lambda _blocks: None,
+        allow_loss: Callable[[int, NDArray[np.uint32]], None] = lambda _blocks, _lengths: None,
     ) -> int:
         """Index the medium's blocks, the oldest first; delete and count any that do not fit.
 
         ``held_keys()`` gives the keys of held blocks. It is asked only if some block must go.
-        ``record_loss(blocks)`` counts the persistent and held ones before any block is deleted.
+        If persistent or held ones must, ``allow_loss`` gets their number and the lengths of all
+        such blocks. It may raise, and no block is deleted before it returns.
         """
         rows, owners = found.oldest_first, found.owners(self.tenants.owner_of)
         worths = None if found.fit(self.store.shape) else found.worths(held_keys())
@@ -114,7 +117,7 @@ class ColdTier(LowerTier):
         worths = found.worths(held_keys()) if worths is None else worths
         self.discarded_promised = int(np.count_nonzero(worths[is_unfit] != Worth.CACHE))
         if self.discarded_promised:
-            record_loss(self.discarded_promised)
+            allow_loss(self.discarded_promised, found.blocks["length"][worths != Worth.CACHE])
         unfit = found.blocks["location"][is_unfit]
         for first in range(0, len(unfit), _LOADED_AT_ONCE):
             self._forget(unfit[first : first + _LOADED_AT_ONCE].tolist())
@@ -208,6 +211,26 @@ class ColdTier(LowerTier):
         if not len(keys) or not self.space.takes_blocks():
             return np.full(len(keys), -1)
         owners = np.full(len(keys), ANYBODY) if owners is None else owners
+        if not persistent:
+            return self._reserve(keys, lengths, owners, persistent=False)
+        slots = np.full(len(keys), -1)
+        fits = self.is_promised(keys)  # a successor has the room of its former copy
+        fits[~fits] = self.persistent_room.admit(lengths[~fits], owners[~fits])
+        if fits.any():
+            slots[fits] = self._reserve(keys[fits], lengths[fits], owners[fits], persistent=True)
+            self.slots.set_persistent(slots[slots >= 0], is_persistent=True)
+            if len(slotless := keys[fits & (slots < 0)]):
+                self.persistent_room.refused += int(np.count_nonzero(self._slots_of(slotless) < 0))
+        return slots
+
+    def _reserve(
+        self,
+        keys: KeyArray,
+        lengths: NDArray[np.int64],
+        owners: NDArray[np.int64],
+        *,
+        persistent: bool,
+    ) -> SlotArray:
         # Do this first, so that the evictions below cannot choose these copies.
         aside, rooms = self._set_aside(keys), lengths.copy()
         for row, copy in aside.items():  # it needs its slot again if the write fails
@@ -254,10 +277,10 @@ class ColdTier(LowerTier):
             blocks = keys[rows], lengths[rows], owners[rows]
             if not rows.any():
                 continue
-            if rule.victims & PERSISTENT or not has_persistent:
-                slots[rows] = self._reserve_evicting(*blocks)
-            else:
+            if has_persistent:
                 slots[rows] = self._reserve_sparing(*blocks, is_aside[rows], rule)
+            else:
+                slots[rows] = self._reserve_evicting(*blocks)
             if (slots[rows & is_aside] < 0).any():  # such a copy needs its room again
                 break
         return slots
@@ -298,6 +321,8 @@ class ColdTier(LowerTier):
         while self.slots.take_victims(self._lacking_bytes(lengths), rule, owners, is_late=False):
             pass
         slots = np.full(len(keys), -1)
+        if self._lacking_bytes(lengths[is_aside]) > 0:  # a longer one would take another's room
+            return slots
         for rows in filter(np.any, (is_aside, ~is_aside)):
             slots[rows], _ = reserve_for(
                 self.store, keys[rows], lengths[rows], owners[rows], evicts=False
@@ -324,7 +349,7 @@ class ColdTier(LowerTier):
         entries["stamp"] = self.store.stamps.of(slots)
         if renewed := [slot for slot, copy in self._former.items() if copy.is_promised]:
             entries["flags"][np.isin(slots, renewed)] |= _PERSISTENT
-        self.slots.set_persistent(slots, is_persistent=False)
+        self.slots.set_persistent(slots[entries["flags"] == 0], is_persistent=False)
         self.slots.set_persistent(slots[entries["flags"] != 0], is_persistent=True)
         turn = self._moves.begin()
         ticket = self._medium.append(records, durable=True)
@@ -351,6 +376,10 @@ class ColdTier(LowerTier):
         self.locations[slots[is_kept]] = places[is_kept]
         self.store.publish(slots[is_kept], checksums[is_kept], now)
         if not is_kept.all():
+            had_no_space = done.have(ItemStatus.NO_SPACE)[blocks.positions] & ~is_kept
+            self.persistent_room.refused += int(
+                self.slots.are_persistent(slots[had_no_space]).sum()
+            )
             self.slots.set_persistent(slots[~is_kept], is_persistent=False)
             self.store.abort(slots[~is_kept])
             self._forget(places[~is_kept & done.have(ItemStatus.OK)[blocks.positions]].tolist())
@@ -403,11 +432,21 @@ class ColdTier(LowerTier):
         return found
 
     def promise(self, keys: KeyArray, tell: Callable[[], None]) -> None:
-        """Mark pinned blocks as persistent, in the files too, and then call ``tell()``."""
+        """Mark the pinned blocks that fit as persistent, in the files too; then call ``tell()``."""
         slots = self._slots_of(keys)
         is_new = (slots >= 0) & ~self.slots.are_persistent(slots)
+        if is_new.any():
+            new = slots[is_new]
+            is_new[is_new] = self.persistent_room.admit(
+                self.store.lengths(new), self.store.owners(new)
+            )
+        if not is_new.any():
+            tell()
+            return
+        marked = self.store.lengths(slots[is_new]), self.store.owners(slots[is_new])
 
         def end(is_durable: bool) -> None:
+            self.persistent_room.note_marks(*marked, -1)
             there = self._slots_of(keys[is_new])
             # An unmarked copy counts as none: this STORE is NOT_PERSISTENT, the next writes it.
             if is_durable:
@@ -417,10 +456,8 @@ class ColdTier(LowerTier):
                 self.unreadable[there[there >= 0]] = True
             tell()
 
-        if is_new.any():
-            self._marks.begin(key_names(keys[is_new]), end)
-        else:
-            tell()
+        self.persistent_room.note_marks(*marked, 1)
+        self._marks.begin(key_names(keys[is_new]), end)
 
     def sync_stamps(self, keys: KeyArray, told: Told) -> None:
         """Write the raised stamps of blocks to the files, and then call ``told(succeeded)``."""

@@ -69,6 +69,10 @@ class Space:
         """Return False while the medium would refuse a write."""
         return True
 
+    def most_persistent_bytes(self) -> int | None:
+        """Return the limit for persistent and held blocks, or None. Any thread may call."""
+        return None
+
     def expect(self, nbytes: int) -> None:
         """Prepare for a write."""
 

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import cast
 
 import numpy as np
+from numpy.typing import NDArray
 
 from dpu_agent.base.conditions import DiskHealth
 from dpu_agent.base.supervisor import LoopThread
@@ -32,7 +33,7 @@ from dpu_agent.segments.direct_file import failure_of
 from dpu_agent.segments.layout import PAGE_BYTES
 from dpu_agent.segments.requests import Usage
 from dpu_agent.segments.segment_log import SegmentLog
-from dpu_agent.segments.start.revision_witness import RevisionWitness
+from dpu_agent.segments.start.revision_witness import RevisionWitness, has_consent, spend_consent
 from dpu_agent.segments.volume import longest_segment_bytes
 from dpu_agent.tiers.figures import TierFigures
 from dpu_agent.tiers.lower_tier import Mask, present
@@ -49,6 +50,7 @@ from dpu_agent.tiers.ssd.lane_reads import LaneReads
 from dpu_agent.tiers.ssd.reclaim_thread import ReclaimThread
 from dpu_agent.tiers.ssd.retention import Situation
 from dpu_agent.tiers.ssd.space import LogSpace
+from dpu_agent.tiers.ssd.unfit_blocks import unfit_error
 from dpu_agent.tiers.ssd.write_budget import WriteBudget
 from kvlane.capsule import KeyArray
 from kvlane.errors import ConfigError
@@ -86,11 +88,12 @@ class NvmeTier:
     ) -> None:
         """``address`` is the start of the upper tier's memory; ``seed`` goes to ``BlockStore``.
         Raises ``ConfigError`` or ``StorageError`` if a directory is unusable."""
-        self._above = above
+        self._above, self._config = above, config
         self._threads: list[ReclaimThread] = []
         size, compresses = above.block_bytes, config.compression != "none"
         log_config = log_config_of(config, size, above.shape.nominal_bytes)
         witness = RevisionWitness(log_config.directories, partial(_record_lost_files, config))
+        accepts_loss = has_consent(log_config.directories)  # the opening spends it
         self._segments = log = SegmentLog.open(
             log_config, witness=None if config.parity else witness
         )
@@ -106,15 +109,17 @@ class NvmeTier:
                 log, codec, compresses=compresses, block_bytes=size, threads=usable_processors()
             )
             undo.callback(self._medium.close)
-            self._tier = ColdTier(self.store, self._medium, partial(LogSpace, log))
+            self._tier = ColdTier(
+                self.store, self._medium, partial(LogSpace, log, is_compressed=is_compressed)
+            )
             self._space = cast(LogSpace, self._tier.space)
-            self.retention = self._tier.retention
             self._tier.tenants = tenants or TenantIds()
             self.discards = DiscardRecord(readable_directories(config).split(":"))
-            lost = self._tier.load(found, clock(), partial(held_keys, log), self.discards.add)
+            shape_for = partial(index_shape_of, above=above.shape, is_compressed=is_compressed)
+            refusal = None if accepts_loss else partial(unfit_error, config, shape_for)
+            self._load(found, clock(), partial(held_keys, log), refusal)
             undo.pop_all()
-        recovered = self.store.stats().blocks
-        _log.info("SSD tier: recovered %d blocks, discarded %d that did not fit", recovered, lost)
+        self.retention, self.persistent_room = self._tier.retention, self._tier.persistent_room
         self.unreadable, self.may_be_persistent = self._tier.unreadable, self._tier.may_be_promised
         self.persistent_bytes, self.outdate = self._tier.kept_bytes, self._tier.outdate
         self.sync_stamps, self.is_persistent = self._tier.sync_stamps, self._tier.is_promised
@@ -125,8 +130,7 @@ class NvmeTier:
         self.log_id, self.cold_keys = log.log_id, self._medium.cold_keys
         self.log, self.directories, self.compresses = log, log_config.directories, compresses
         self.capacity_bytes = config.capacity_bytes * (len(self.directories) - config.parity)
-        self.write_out_ms = config.write_out_ms
-        self.mode = PrefetchMode(config.prefetch)
+        self.write_out_ms, self.mode = config.write_out_ms, PrefetchMode(config.prefetch)
         pace = Pace(self.mode, config.prefetch_bytes_per_s, config.demote_bytes_per_s)
         self._device_bytes = config.capacity_bytes * len(self.directories)
         self._budget_bytes_per_day = config.drive_writes_per_day * self._device_bytes
@@ -136,11 +140,35 @@ class NvmeTier:
                 self._budget_bytes_per_day, self.store, lambda: log.written_bytes, clock()
             )
         self.mover = TierMover(above, self._tier, address, pace, self._may_write_down, self.budget)
-        self._compact_bytes_per_s = config.compact_bytes_per_s
         self._prefetch_bytes_per_s: int | None = config.prefetch_bytes_per_s
         if is_compressed or self.mode is PrefetchMode.NONE:
             self._prefetch_bytes_per_s = None
         self.lane_reads: LaneReads | None = None
+        self._refusals_told = 0
+
+    def _load(
+        self,
+        found: FoundBlocks,
+        now: int,
+        held_keys: Callable[[], Container[bytes]],
+        refusal: Callable[[int, NDArray[np.uint32]], ConfigError] | None,
+    ) -> None:
+        """Index the blocks. If persistent or held ones do not fit, raise the ``refusal``."""
+
+        def allow_loss(blocks: int, lengths: NDArray[np.uint32]) -> None:
+            if refusal is not None:
+                raise refusal(blocks, lengths)
+            self.discards.add(blocks)
+
+        lost = self._tier.load(found, now, held_keys, allow_loss)
+        spend_consent(_paths_of(self._config))
+        recovered = self.store.stats().blocks
+        _log.info("SSD tier: recovered %d blocks, discarded %d that did not fit", recovered, lost)
+
+    @property
+    def classes(self) -> NDArray[np.uint8]:
+        """The retention class of each slot."""
+        return self._tier.slots.classes
 
     def open_to_lanes(self) -> None:
         """Let the lanes read the files, because the tier above is the top one."""
@@ -162,7 +190,7 @@ class NvmeTier:
 
     def start(self, press: Callable[[], None]) -> None:
         """Start the directories' threads, which call ``press()`` to wake the tier thread."""
-        rate = self._compact_bytes_per_s // len(self._space.reclaimers)
+        rate = self._config.compact_bytes_per_s // len(self._space.reclaimers)
         self._threads = [
             ReclaimThread(self.log, number, reclaimer, press=press, tidy_bytes_per_s=rate)
             for number, reclaimer in enumerate(self._space.reclaimers)
@@ -192,6 +220,7 @@ class NvmeTier:
         figures = {**asdict(self.moves), **asdict(self._medium.figures)}
         figures |= {"blocks": stats.blocks, "evicted": stats.evicted}
         figures["evicted_persistent"] = self.evicted_persistent
+        figures |= self.persistent_figures()
         figures["evicted_protected"] = self._tier.forced_evictions()
         figures |= self.guesses.outcomes()
         for name in ("live_bytes", "dead_bytes", "free_bytes", "user_bytes", "written_bytes"):
@@ -204,6 +233,14 @@ class NvmeTier:
             figures["lane_reads_repeated"] = lanes.count("failed")
             figures["lane_reads_off"] = not lanes.are_open
         return {f"nvme_{name}": int(value) for name, value in figures.items()}
+
+    def persistent_figures(self) -> dict[str, int]:
+        """Return the figures of the limit for persistent and held blocks. Thread-safe."""
+        return {
+            "persistent_bytes": self.persistent_bytes(),
+            "persistent_free_bytes": self.persistent_room.free_bytes(),
+            "refused_persistent": self.persistent_room.refused,
+        }
 
     def wear_figures(self) -> dict[str, int]:
         """Return the figures of which drive writes a day consist. Thread-safe."""
@@ -268,11 +305,11 @@ class NvmeTier:
         return max(capacity_bytes - reserved_bytes - self.usable_bytes(), 0)
 
     def sparing(self) -> AbstractContextManager[None]:
-        """Evict no persistent block meanwhile, not even for a host. One thread may call."""
+        """Lift the limit for persistent and held blocks meanwhile. One thread may call."""
         return self.retention.restoring()
 
     def follow_replicas(self, has_replicas: Callable[[], bool]) -> None:
-        """Evict no persistent block while a function is true. The tier thread calls it."""
+        """Let persistent blocks cross shares while a function is true. Any thread may call it."""
         self.retention.follow(Situation.REPLICATED, has_replicas)
 
     def health(self) -> DiskHealth:
@@ -284,7 +321,8 @@ class NvmeTier:
             lost = {
                 str(stripes.paths[at]): cause for at, cause in (stripes.lost | stripes.gone).items()
             }
-        troubles, is_squeezed = log.troubles(), self._space.is_squeezed(log.usage())
+        self._space.follow_capacity(usage := log.usage())
+        troubles, is_squeezed = log.troubles(), self._space.is_squeezed(usage)
         slowest_ns = log.take_slowest_ns()
         lane_failure = ""
         if self.lane_reads is not None:
@@ -297,7 +335,13 @@ class NvmeTier:
             lost,
             is_exhausted,
             read_failure=log.take_read_failure() or lane_failure,
+            persistent_shortage=self._take_shortage(),
         )
+
+    def _take_shortage(self) -> str:
+        told, self._refusals_told = self._refusals_told, self.persistent_room.refused
+        refusal = "persistent blocks have found no room in the SSD tier or in their tenant's share"
+        return self.persistent_room.shortage() or refusal * (self._refusals_told > told)
 
     def stop_compaction(self) -> None:
         """Stop compaction. Call this before stopping the tier thread, which compaction wakes."""
@@ -336,7 +380,7 @@ def _shape_of(
     if longest > above.block_bytes and not above.stated_bytes:
         raise ConfigError(
             f"the files have a block of {longest} bytes, but the capacities limit blocks to "
-            f"{above.block_bytes}; set store.block_bytes to {longest}, or lower to discard it"
+            f"{above.block_bytes}; set store.block_bytes to {longest}, or lower if it is cache"
         )
     shape = index_shape_of(config, above, is_compressed=is_compressed)
     if not (config.mean_block_bytes and is_compressed):

@@ -1,6 +1,6 @@
 """The one table that says which block may displace which on SSD.
 
-Invariants: no rule evicts a held block, and cache evicts no persistent block.
+Invariants: no rule evicts a held block or a persistent one.
 """
 
 from __future__ import annotations
@@ -37,8 +37,9 @@ class Situation(Enum):
 
     ALWAYS = auto()
     RESTORING = auto()
+    """A backup may have more persistent blocks than hosts could store."""
     REPLICATED = auto()
-    """All replicas of a persistent block would be evicted at about the same time."""
+    """The cluster chooses the nodes that keep a persistent block, whatever their shares have."""
     SQUEEZED = auto()
     """Other files have filled the disk since the start, and may go again."""
 
@@ -54,7 +55,7 @@ class EvictionRule(NamedTuple):
 
 RULES = {
     (Situation.ALWAYS, Incoming.CACHE): EvictionRule(CACHE | UNSURE),
-    (Situation.ALWAYS, Incoming.KEPT): EvictionRule(CACHE | UNSURE | PERSISTENT),
+    (Situation.ALWAYS, Incoming.KEPT): EvictionRule(CACHE | UNSURE),
     (Situation.RESTORING, Incoming.CACHE): EvictionRule(CACHE | UNSURE),
     (Situation.RESTORING, Incoming.KEPT): EvictionRule(CACHE | UNSURE),
     (Situation.REPLICATED, Incoming.CACHE): EvictionRule(CACHE | UNSURE),
@@ -64,7 +65,7 @@ RULES = {
 }
 """A victim must be allowed in each situation that holds."""
 
-assert not RULES[Situation.ALWAYS, Incoming.CACHE].victims & PERSISTENT
+assert not any(rule.victims & PERSISTENT for rule in RULES.values())
 
 
 class Retention:
@@ -94,7 +95,7 @@ class Retention:
 
     def rule_for(self, incoming: Incoming) -> EvictionRule:
         """Return what a write may evict now."""
-        victims = CACHE | UNSURE | PERSISTENT
+        victims = CACHE | UNSURE
         crosses_shares = False
         for situation, holds in self._tests.items():
             if holds():

@@ -9,7 +9,7 @@ from __future__ import annotations
 from contextlib import ExitStack
 
 import numpy as np
-from numpy.typing import NDArray
+from numpy.typing import ArrayLike, NDArray
 
 from dpu_agent.cache import _eviction_kernels as kernels
 from dpu_agent.cache._source_kernels import SHARE_MASK
@@ -19,10 +19,11 @@ from dpu_agent.cache.policy.base import SlotArray
 from dpu_agent.cache.policy.persistent_last import protection_of
 from dpu_agent.cache.policy.tenant_shares import TenantShares
 from dpu_agent.cache.store import BlockStore
+from dpu_agent.segments.layout import PAGE_BYTES
 from dpu_agent.segments.locations import NOWHERE, ORDINAL_BITS, incarnation_of
 from dpu_agent.tiers.lower_tier import Mask
 from dpu_agent.tiers.ssd.medium import Medium
-from dpu_agent.tiers.ssd.retention import PERSISTENT, EvictionRule
+from dpu_agent.tiers.ssd.retention import EvictionRule
 
 VICTIMS_AT_ONCE = 8192
 """The most blocks that one call unprotects or evicts, because STOREs wait for the tier thread."""
@@ -45,7 +46,12 @@ class SsdSlots:
         self.classes = self.protection.classes
         self._persistent_lengths = np.zeros(store.capacity_blocks, np.uint32)
         """A slot may have its next block by the time that an evicted one is cleared."""
+        shares = len(store.owner_figures())
+        self._persistent_shares = np.zeros(store.capacity_blocks if shares else 0, np.int8)
         self.persistent_bytes = 0
+        self.persistent_blocks = 0
+        self.persistent_by_share = np.zeros(max(shares, 1), np.int64)
+        """The sums of ``file_rooms_of``. A tier without shares has one element."""
         self.evicted_persistent = 0
         self.evicted_protected = 0
         self._writers = np.zeros(0, np.int64)
@@ -63,12 +69,26 @@ class SsdSlots:
         if not len(slots := slots[self.are_persistent(slots) != is_persistent]):
             return
         slots = np.unique(slots)
+        shares = self.store.share_column
         if is_persistent:
             self._persistent_lengths[slots] = self.store.lengths(slots)
+            if shares is not None:
+                self._persistent_shares[slots] = shares[slots]
         self.classes[slots] = PERSISTENT_CLASS if is_persistent else CACHE_CLASS
-        nbytes = int(self.store.shape.rooms_of(self._persistent_lengths[slots]).sum())
-        self.persistent_bytes += nbytes if is_persistent else -nbytes
+        sign, lengths = 1 if is_persistent else -1, self._persistent_lengths[slots]
+        self.persistent_bytes += sign * int(self.store.shape.rooms_of(lengths).sum())
+        self.persistent_blocks += sign * len(slots)
+        if shares is None:
+            self.persistent_by_share[0] += sign * self.file_rooms_of(lengths).sum()
+        else:
+            rows = self._persistent_shares[slots]
+            np.add.at(self.persistent_by_share, rows, sign * self.file_rooms_of(lengths))
         assert self.persistent_bytes >= 0
+
+    def file_rooms_of(self, lengths: ArrayLike) -> NDArray[np.int64]:
+        """Return the room of blocks in the index, in the whole pages that files give them."""
+        rooms = self.store.shape.rooms_of(lengths)
+        return rooms + -rooms % PAGE_BYTES
 
     def note_write(self, owners: NDArray[np.int64]) -> None:
         """Remember the owners of the latest write."""
@@ -171,7 +191,6 @@ class SsdSlots:
     def _evict_listed(
         self, slots: SlotArray, are_forced: Mask, rule: EvictionRule, now: int
     ) -> SlotArray:
-        assert not rule.victims & PERSISTENT
         address = self.protection.address
         return kernels.evict_listed(
             self.store.arrays, address, slots, are_forced, rule.victims, now

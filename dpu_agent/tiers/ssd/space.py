@@ -19,6 +19,7 @@ from dpu_agent.tiers.ssd.space_rules import (
     LEAST_PROTECTED_SHARE,
     PROTECTED_SHARE,
     ahead_bytes_of,
+    persistent_bytes_of,
     protected_bytes_of,
 )
 
@@ -31,8 +32,11 @@ _FADING = 0.9
 class LogSpace(Space):
     """The space of a segment log. It belongs to the tier thread."""
 
-    def __init__(self, log: SegmentLog, slots: SsdSlots, retention: Retention) -> None:
+    def __init__(
+        self, log: SegmentLog, slots: SsdSlots, retention: Retention, *, is_compressed: bool = False
+    ) -> None:
         self._log = log
+        self._is_compressed = is_compressed
         self._slots = slots
         self._config = config = log.config
         self.reclaimers: list[Reclaimer] = []
@@ -46,6 +50,7 @@ class LogSpace(Space):
         self._is_short: bool | None = None
         self._was_squeezed = False
         self._first_capacity_bytes = log.usage().capacity_bytes
+        self._capacity_bytes = self._first_capacity_bytes
         self._first_segments = sum(each.room().segments for each in log.compactors)
         retention.follow(Situation.SQUEEZED, lambda: self._was_squeezed)
 
@@ -60,6 +65,18 @@ class LogSpace(Space):
     def has_spare(self) -> bool:
         """Return whether the log takes blocks without any eviction."""
         return self._lacking_bytes(self._log.usage()) <= 0
+
+    def follow_capacity(self, usage: Usage) -> None:
+        """Note how much the disks have room for by now. Thread-safe."""
+        self._capacity_bytes = usage.capacity_bytes
+
+    def most_persistent_bytes(self) -> int:
+        """Return the limit for persistent and held blocks, before compression. Thread-safe."""
+        row_bytes = len(self.reclaimers) * self._config.segment_bytes
+        most_bytes: float = persistent_bytes_of(self._capacity_bytes, row_bytes)
+        if self._is_compressed:
+            most_bytes /= min(file_bytes_per_byte(self._log, self._slots), 1)
+        return int(min(most_bytes, LEAST_PROTECTED_SHARE * self._slots.store.shape.capacity_bytes))
 
     def expect(self, nbytes: int) -> None:
         """Prepare for a write. A look may ask Linux about each disk, so not every write has one."""

@@ -19,6 +19,12 @@ def ahead_bytes_of(segments: int, segment_bytes: int, write_bytes: int) -> int:
     return max(segment_bytes // 2, whole_bytes // _AHEAD_PART, for_writes)
 
 
+def persistent_bytes_of(capacity_bytes: int, row_bytes: int) -> int:
+    """Return the bytes that persistent and held blocks may take, so that some segment stays worth
+    emptying. ``row_bytes`` is the size of one segment in each directory."""
+    return int(LEAST_PROTECTED_SHARE * max(capacity_bytes - _OPEN_SEGMENTS * row_bytes, 0))
+
+
 def protected_bytes_of(
     segments: int, segment_bytes: int, ahead_bytes: int, share: float = PROTECTED_SHARE
 ) -> int:

@@ -34,6 +34,7 @@ from dpu_agent.tiers.ssd.cold_tier import ColdTier, TenantIds
 from dpu_agent.tiers.ssd.found_blocks import FoundBlocks
 from dpu_agent.tiers.ssd.medium import Space
 from dpu_agent.tiers.ssd.retention import Situation
+from dpu_agent.tiers.ssd.space_rules import persistent_bytes_of
 from dpu_agent.tiers.thread import TierWork
 from kvlane.capsule import KeyArray
 from kvlane.cluster.limits import SECOND
@@ -219,6 +220,9 @@ class _SimulatedSpace(Space):
     def takes_blocks(self) -> bool:
         return self._log.takes_appends()
 
+    def most_persistent_bytes(self) -> int:
+        return persistent_bytes_of(CAPACITY_BYTES, 0)
+
 
 class SimulatedFiles:
     """The part of ``NvmeTier`` that movers and features use."""
@@ -235,7 +239,7 @@ class SimulatedFiles:
         shape = StoreShape.of_tier(CAPACITY_BYTES, top.block_bytes, top.block_bytes)
         self.store = BlockStore.lowest(shape, make_policy("lru", shape.slots), 0)
         tier = ColdTier(self.store, log, lambda *_: _SimulatedSpace(log))
-        self.retention = tier.retention
+        self.retention, self.persistent_room = tier.retention, tier.persistent_room
         tier.tenants = TenantIds(sources.id_of, sources.owner_of_id)
         tier.load(FoundBlocks(log.listed(), len(log.records())), 0)
         self.unreadable, self.may_be_persistent = tier.unreadable, tier.may_be_promised

@@ -270,7 +270,7 @@ def test_blocks_that_come_faster_than_few_files_are_emptied_wait(folder: Path, t
         slots, _ = hot.reserve(keys, np.full(BATCH, BLOCK_BYTES))
         hot.publish(slots, np.full(BATCH, checksum, np.uint32), turn)
         told: list[bool] = []
-        mover.keep(keys, lambda told=told: told.append(True))
+        mover.keep(keys, lambda told=told: told.append(True), persistent=False)
         while not told:
             turn += 1
             mover.step(turn * TURN_NS)

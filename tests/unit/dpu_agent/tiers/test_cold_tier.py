@@ -175,22 +175,19 @@ def test_millions_that_do_not_fit_are_forgotten_a_part_at_a_time() -> None:
 
 
 @pytest.mark.parametrize("makes_room", ["rows", "files"])
-def test_what_is_kept_may_be_evicted_and_that_is_counted(makes_room: str) -> None:
+def test_a_full_tier_evicts_no_persistent_block(makes_room: str) -> None:
     rig = Rig(cold=4 if makes_room == "rows" else 64)
     for key in range(1, 5):
         rig.leave(key)
-    assert rig.tier.slots.evicted_persistent == 0
     rig.is_short = makes_room == "files"
     rig.store(5, 6)
     rig.mover.keep(key_array(5, 6), lambda: None)
     rig.step()
-    gone = [key for key in range(1, 5) if not rig.places(key)[1]]
-    assert len(gone) == rig.tier.slots.evicted_persistent == rig.cold.stats().evicted > 0
-    rig.mover.delete(key_array(5), lambda _: None, rig.now)
-    assert rig.tier.slots.evicted_persistent == len(gone)
+    assert rig.tier.has(key_array(1, 2, 3, 4)).all()
+    assert rig.tier.persistent_room.refused == (2 if makes_room == "rows" else 0)
 
 
-def test_what_could_not_be_read_and_lost_its_place_counts_as_evicted() -> None:
+def test_an_unreadable_persistent_block_keeps_its_place_beside_a_new_one() -> None:
     rig = Rig(cold=1)
     rig.leave(2)
     rig.medium.fails = True
@@ -199,8 +196,7 @@ def test_what_could_not_be_read_and_lost_its_place_counts_as_evicted() -> None:
     rig.store(1, 2)
     rig.mover.keep(key_array(1, 2), lambda: None)
     rig.step()
-    assert [rig.places(key)[1] for key in (1, 2)] == [True, False]
-    assert rig.tier.slots.evicted_persistent == 1
+    assert [rig.places(key)[1] for key in (1, 2)] == [False, True]
     assert len(rig.medium.blocks) == 1
 
 
@@ -217,8 +213,7 @@ def test_what_is_kept_stays_so_when_it_is_written_anew() -> None:
     rig.step()
     assert [rig.places(key)[1] for key in (1, 2)] == [True, False]
     rig.leave(2)
-    assert [rig.places(key)[1] for key in (1, 2)] == [False, True]
-    assert rig.tier.slots.evicted_persistent == 1
+    assert [rig.places(key)[1] for key in (1, 2)] == [True, False]
 
 
 def test_a_copy_whose_mark_has_failed_is_not_persistent_until_it_is_written_again(monkeypatch):

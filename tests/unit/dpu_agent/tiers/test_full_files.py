@@ -15,7 +15,7 @@ def full_rig(*colder: int) -> Rig:
     """Files that take no more, with some blocks that are in memory too."""
     rig = Rig()
     rig.store(*colder)
-    rig.mover.keep(key_array(*colder), lambda: None)
+    rig.mover.keep(key_array(*colder), lambda: None, persistent=False)
     rig.step()
     rig.medium.is_full = True
     return rig

@@ -1,4 +1,4 @@
-"""Held, then persistent, then cache: in a full tier a lower kind never displaces a higher one.
+"""In a full tier only cache is displaced, and persistent blocks have a limit.
 
 The log is real. Its threads, compaction and the clock take turns, so each seed has one outcome.
 """
@@ -23,6 +23,7 @@ from dpu_agent.segments.volume import DirectoryVolume
 from dpu_agent.tiers.lower_tier import key_rows, present
 from dpu_agent.tiers.movers.mover import TierMover
 from dpu_agent.tiers.ssd.cold_tier import ColdTier
+from dpu_agent.tiers.ssd.retention import Situation
 from dpu_agent.tiers.ssd.space import LogSpace
 from tests.support.storage.segment_blocks import Memory, key_of
 from tests.support.storage.turns import Turns
@@ -34,6 +35,8 @@ SLOTS = {"bytes": 256, "slots": 48}
 """By what runs out first. Short and well compressed blocks run out of slots."""
 FITTING = {"bytes": 84, "slots": 48}
 """The blocks with which the tier is at its limit, and has evicted none."""
+MOST_PERSISTENT = {"bytes": 76, "slots": 38}
+"""Four fifths of six segments, or of the slots."""
 
 
 def lowest_store(slots, promised, *, has_shares):
@@ -78,6 +81,11 @@ class Files:
             self._hot.delete(some)
         return keys, taken
 
+    def put_as_restore(self, kind, blocks):
+        """Write blocks beyond the limit, as a backup or an earlier release may have them."""
+        with self.tier.retention.restoring():
+            return self.put(kind, blocks)[0]
+
     def delete(self, key):
         """Return whether the deletion is durable."""
         told = []
@@ -102,16 +110,54 @@ class Files:
 @pytest.mark.parametrize("has_shares", [False, True])
 @pytest.mark.parametrize("limit", SLOTS)
 @pytest.mark.parametrize(("old", "new"), list(product(KINDS, KINDS)))
-def test_each_kind_displaces_only_its_equals_and_lower_ones(tmp_path, old, new, limit, has_shares):
+def test_each_kind_displaces_only_cache(tmp_path, old, new, limit, has_shares):
     with closing(Files(tmp_path, limit, has_shares=has_shares, seed=old + new)) as files:
-        olds, _ = files.put(old, FITTING[limit])
+        olds = files.put_as_restore(old, FITTING[limit])
         before = files.count(olds)
         assert old == CACHE or before == len(olds)
-        _, taken = files.put(new, 24, owner=int(has_shares))  # within its share
-        if old == HELD or KINDS.index(new) < KINDS.index(old):
-            assert files.count(olds) == before
+        blocks = 16 if (new, limit) == (PERSISTENT, "slots") else 24  # within its share
+        _, taken = files.put(new, blocks, owner=int(has_shares))
+        if old == CACHE:
+            assert (taken, files.count(olds) < before) == (blocks, True)
         else:
-            assert (taken, files.count(olds) < before) == (24, True)
+            assert files.count(olds) == before
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("limit", SLOTS)
+def test_deletes_give_refused_persistent_blocks_their_room(tmp_path, limit, seed):
+    most, rng = MOST_PERSISTENT[limit], Random(seed)
+    with closing(Files(tmp_path, limit, seed=seed)) as files:
+        kept = []
+        for _ in range(8):
+            keys, taken = files.put(PERSISTENT, 100)
+            assert len(kept) + taken == most
+            kept += list(keys[files.tier.is_promised(keys)])
+            assert files.put(CACHE, 40)[1] == 40
+            assert files.count(np.array(kept)) == most
+            rng.shuffle(kept)
+            assert all(files.delete(kept.pop()) for _ in range(rng.randrange(1, 20)))
+
+
+@pytest.mark.parametrize("is_replicated", [False, True])
+def test_persistent_blocks_stay_within_their_share_unless_they_are_replicas(
+    tmp_path, is_replicated
+):
+    with closing(Files(tmp_path, "slots", has_shares=True)) as files:
+        files.tier.retention.follow(Situation.REPLICATED, lambda: is_replicated)
+        taken = [files.put(PERSISTENT, 48, owner)[1] for owner in (0, 1)]
+        assert taken == ([38, 0] if is_replicated else [19, 19])
+
+
+def test_marks_that_are_under_way_count_against_the_limit(tmp_path):
+    with closing(Files(tmp_path, "slots")) as files:
+        keys, told = files.put(CACHE, 48)[0], []
+        for some in np.split(keys, 4):
+            files.tier.promise(some, lambda: told.append(True))
+        while len(told) < 4:
+            files._turn()
+        assert (files.tier.is_promised(keys).sum(), files.count(keys)) == (38, 48)
 
 
 @pytest.mark.slow
@@ -119,7 +165,8 @@ def test_each_kind_displaces_only_its_equals_and_lower_ones(tmp_path, old, new, 
 @pytest.mark.parametrize("limit", SLOTS)
 def test_a_flood_of_cache_costs_nothing_and_leaves_room_to_be_made(tmp_path, limit, seed):
     with closing(Files(tmp_path, limit, seed=seed)) as files:
-        kept, held = files.put(PERSISTENT, FITTING[limit] - 20)[0], files.put(HELD, 20)[0]
+        kept = files.put(PERSISTENT, {"bytes": 56, "slots": 20}[limit])[0]
+        held = files.put(HELD, 20)[0]
         files.put(CACHE, 400)  # for longer than refused writes wait
         assert (files.count(kept), files.count(held)) == (len(kept), len(held))
         assert files.put(PERSISTENT, 8)[1] == 8
@@ -130,7 +177,7 @@ def test_a_flood_of_cache_costs_nothing_and_leaves_room_to_be_made(tmp_path, lim
 @pytest.mark.parametrize("limit", SLOTS)
 def test_cache_turns_over_beside_persistent_blocks_beyond_their_share(tmp_path, limit, has_shares):
     with closing(Files(tmp_path, limit, has_shares=has_shares)) as files:
-        kept, _ = files.put(PERSISTENT, {"bytes": 56, "slots": 32}[limit])
+        kept = files.put_as_restore(PERSISTENT, {"bytes": 56, "slots": 28}[limit])
         cache, taken = files.put(CACHE, 200, owner=int(has_shares))
         # The first batch shares a segment with persistent blocks, which is never reused.
         assert (taken, files.count(cache[BATCH:100]), files.count(kept)) == (200, 0, len(kept))
@@ -144,7 +191,7 @@ def test_deletes_of_cache_cost_no_persistent_block(tmp_path, blocks):
     with closing(Files(tmp_path, "bytes")) as files:
         kept, cache = [], []
         for _ in range(blocks // BATCH):
-            kept += list(files.put(PERSISTENT, BATCH)[0])
+            kept += list(files.put_as_restore(PERSISTENT, BATCH))
             cache += list(files.put(CACHE, BATCH)[0])
         cache += list(files.put(CACHE, 100)[0])
         before = files.count(np.array(kept))
@@ -154,7 +201,7 @@ def test_deletes_of_cache_cost_no_persistent_block(tmp_path, blocks):
 
 def test_cache_beyond_a_share_takes_no_cache_from_within_another(tmp_path):
     with closing(Files(tmp_path, "slots", has_shares=True)) as files:
-        kept, theirs = files.put(PERSISTENT, 32)[0], files.put(CACHE, 16, owner=1)[0]
+        kept, theirs = files.put_as_restore(PERSISTENT, 32), files.put(CACHE, 16, owner=1)[0]
         assert (files.put(CACHE, 16)[1], files.count(kept), files.count(theirs)) == (0, 32, 16)
 
 

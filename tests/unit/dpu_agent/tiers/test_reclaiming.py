@@ -31,7 +31,7 @@ def new_tier(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("holding", list(product([False, True], repeat=3)))
-def test_only_a_kept_block_evicts_a_persistent_one_and_only_in_no_special_situation(holding):
+def test_no_situation_lets_a_block_evict_a_persistent_one(holding):
     retention = Retention()
     special = Situation.RESTORING, Situation.REPLICATED, Situation.SQUEEZED
     for situation, holds in zip(special, holding, strict=True):
@@ -39,7 +39,7 @@ def test_only_a_kept_block_evicts_a_persistent_one_and_only_in_no_special_situat
     for incoming in Incoming:
         rule = retention.rule_for(incoming)
         is_kept = incoming is Incoming.KEPT
-        assert bool(rule.victims & PERSISTENT) == (is_kept and not any(holding))
+        assert not rule.victims & PERSISTENT
         assert bool(rule.victims & UNSURE) == (not holding[2])
         assert rule.crosses_shares == (is_kept and holding[1])
 

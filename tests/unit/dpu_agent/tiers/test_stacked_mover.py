@@ -185,7 +185,10 @@ def test_what_is_kept_together_does_not_push_itself_out_of_full_files(warm: int)
     rig = StackRig(hot=16, warm=warm, cold=6)
     for key in (1, 101, 102, 103, 104, 105):
         rig.store(key)
-        rig.leave(key)
+        rig.mover.keep(key_array(key), lambda: None, persistent=False)
+        rig.step()
+        for store in (rig.hot, rig.warm):
+            store.delete(key_array(key))
     assert rig.cold.free_blocks == 0
     keys = range(1, 6)
     rig.store(*keys)
