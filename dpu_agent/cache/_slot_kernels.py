@@ -67,7 +67,7 @@ LEDGER = record_type(
     i8="free_head fresh free free_bytes kept_bytes asked_bytes waiting capacity_bytes unit_bytes "
     "least_bytes crowded moved_bytes blocks bytes pinned writing hits misses stored "
     "already_stored displaced demoted deleted aborted refused policy_faults next_evicted "
-    "guessed guessed_bytes useful useful_bytes wasted wasted_bytes tallies tally_count "
+    "guessed guessed_bytes useful useful_bytes wasted wasted_bytes tallies "
     "changed changed_slots notes",
     align=True,
 )
@@ -76,7 +76,7 @@ LEDGER = record_type(
 which pins left no hole. ``next_evicted`` is the eviction cursor after a policy fault. An evicted
 block was ``displaced`` by a new block, or ``demoted`` ahead of need. A prefetched block is
 ``guessed`` until it is read (``useful``) or removed unread (``wasted``).
-``tallies`` is the address of the rows of ``_tally_kernels``. ``changed`` counts the blocks that
+``tallies`` is the address of the table of ``_tally_kernels``. ``changed`` counts the blocks that
 were published or withdrawn, and the ring at ``changed_slots`` has the slots of the last ones.
 ``notes`` is the address of the table of ``_note_kernels``."""
 RING_SLOTS = 1 << 16

@@ -43,6 +43,7 @@ from dpu_agent.cache.policy.persistent_last import persistent_last
 from dpu_agent.cache.policy.tenant_shares import OwnerFigures, TenantShares
 from dpu_agent.cache.shape import StoreShape
 from dpu_agent.cache.stamps import SlotStamps
+from dpu_agent.cache.tallies import Tallies
 from kvlane.capsule import KeyArray
 from kvlane.errors import ConfigError
 from kvlane.limits import MAX_BLOCK_BYTES, MIN_BLOCK_BYTES
@@ -118,7 +119,7 @@ class BlockStore:
         self.held: HeldKeys | None = None
         """The held keys, if this is an agent's lowest tier."""
         self._untold_fault = [True]
-        self._tallies: NDArray[np.int64] | None = None
+        self._tallies: Tallies | None = None
         self._gate = np.zeros(GATE_WORDS, np.int64)
         self.arrays = StoreArrays(
             by_key=new_index(capacity_blocks, seed),
@@ -186,17 +187,17 @@ class BlockStore:
         if not len(self.arrays.sources):
             self.arrays = self.arrays._replace(sources=np.zeros(self.capacity_blocks, np.uint16))
 
-    def tally_into(self, tallies: NDArray[np.int64]) -> None:
-        """Count the room of single tenants' blocks in the rows of ``_tally_kernels``."""
-        begin_tallies(self.arrays, tallies.ctypes.data, len(tallies))
+    def tally_into(self, tallies: Tallies) -> None:
+        """Count the room of the present and future blocks of some tenants."""
+        begin_tallies(self.arrays, tallies.by_source.ctypes.data)
         self._tallies = tallies  # the ledger's address keeps nothing alive
 
-    def are_tallied(self, keys: KeyArray) -> NDArray[np.bool_]:
-        """Return which keys belong to a tenant whose room is counted."""
-        words = key_words(keys)
-        return np.isin(
-            words[:, 0] ^ words[:, 2], () if self._tallies is None else self._tallies[:, 1]
-        )
+    def are_tallied(self, slots: SlotArray) -> NDArray[np.bool_]:
+        """Return which slots belong to a tenant whose room is counted."""
+        if self._tallies is None or not len(self.arrays.sources):
+            return np.zeros(len(slots), np.bool_)
+        found: NDArray[np.bool_] = self._tallies.by_source[self.arrays.sources[slots]] != 0
+        return found
 
     # Lookups that move nothing
 

@@ -154,6 +154,7 @@ class Agent:
         """The features, each of which adds its figures to a status."""
         self.await_admission: Callable[[], Awaitable[None]] = _admit_at_once
         """The gate of all hosts. A member's raises while it withholds its blocks."""
+        self._await_keys: Callable[[str], Awaitable[None]] | None = None
         self.worker_death: asyncio.Future[BaseException] = self._loop.create_future()
         """Receives the error when a data worker dies, which ends the agent."""
         self.purge: Callable[[KeyArray], Coroutine[Any, Any, bool]] | None = None
@@ -205,6 +206,10 @@ class Agent:
         if self.guard.is_active:
             lane.server.report_to(self.guard.note_command)
 
+    def admit_by(self, await_keys: Callable[[str], Awaitable[None]]) -> None:
+        """Have each new session wait until the keys of its namespace are certain."""
+        self._await_keys = await_keys
+
     def add_lane(self, device: Device, blocks: Blocks) -> Lane:
         """Start a lane for NVMe hosts, before anything is set up in all lanes."""
         pool = PayloadPool(device, blocks.pool.arena)
@@ -235,6 +240,8 @@ class Agent:
                 self._offload.pipeline_for, namespace, pipeline, self.max_block_bytes, layout
             )
             await self.await_admission()
+        if self._await_keys is not None and not applicant.is_nvme_host:
+            await self._await_keys(namespace.name)
             terms = self.guard.terms_of(applicant)  # the policy may have changed meanwhile
             descriptors.require_for_session()
             self.conditions.require_memory()
@@ -542,10 +549,13 @@ class Agent:
         await self.drain()
         await self.close_sessions(reason)
 
-    async def close_sessions(self, reason: str) -> None:
-        """Close every open session."""
+    async def close_sessions(
+        self, reason: str, only: Callable[[Applicant], bool] = lambda _: True
+    ) -> None:
+        """Close every open session, or ``only`` some."""
         for session_id in self._table.ids():
-            await self._close_if_open(session_id, reason)
+            if session_id in self._table and only(self.guard.sessions[session_id]):
+                await self._close_if_open(session_id, reason)
 
     async def stop(self) -> None:
         """End the sessions and the workers; the devices are not used afterwards."""

@@ -171,7 +171,7 @@ class TierReader:
         entries = plain_entries(piece)
         entries["write"] = piece.slots << _SLOT_SHIFT | piece.generations
         entries["write"] |= np.uint64(IN_MEMORY | piece.tier << _TIER_SHIFT)
-        entries["tenant"] = self._sources.ids_of(piece.owners)
+        entries["tenant"] = self._sources.saved_ids_of(piece.owners)
         return entries
 
     def describe_pinned(self, slots: SlotArray) -> Entries:

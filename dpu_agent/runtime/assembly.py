@@ -30,10 +30,8 @@ from dpu_agent.telemetry.metrics.figures import AgentFigures
 from dpu_agent.telemetry.metrics.history import History
 from dpu_agent.telemetry.metrics.server import MetricsServer
 from dpu_agent.telemetry.tracing import CommandSpans
-from dpu_agent.tenants.isolation import IsolationRecord, isolating_settings
 from dpu_agent.tenants.table import Tenants
 from dpu_agent.tiers.policy_memory import PolicyMemory
-from dpu_agent.tiers.ssd.nvme import readable_directories
 from kvlane.capsule import BOOT_ID_BYTES
 from kvlane.tracing import SpanExport
 
@@ -126,7 +124,9 @@ async def listen_and_start(
 
 def _start_core(opened: OpenedParts, environment: Environment, undo: AsyncExitStack) -> AgentParts:
     config, tiers = opened.reloader.config, opened.tiers
-    sources, fairness = opened.tenants.sources, Fairness(opened.tenants.fairness)
+    sources = opened.tenants.sources
+    sources.sort_out(tiers.ports[0].stores[-1])
+    fairness = Fairness(opened.tenants.fairness, sources.tallies)
     after_stop = undo.enter_context(ExitStack())
     agent = Agent(
         tiers.ports,
@@ -146,7 +146,6 @@ def _start_core(opened: OpenedParts, environment: Environment, undo: AsyncExitSt
     undo.callback(blocks.close)
     agent.watch_entries(config)
     _describe_transports(config, agent)
-    _record_isolation(config, agent, tiers)
     _begin_upkeep(config, agent, opened.learnt)
     for thread in (*opened.threads, *(tiers.files.threads if tiers.files else ())):
         agent.supervisor.start(thread.name, thread.watch)
@@ -201,17 +200,6 @@ def _figures(parts: AgentParts) -> AgentFigures:
     features = {group: found for group, found in values.items() if found}
     is_member = bool(parts.config().cluster.listen)
     return replace(parts.agent.figures(), features=features, is_member=is_member)
-
-
-def _record_isolation(config: AgentConfig, agent: Agent, tiers: OpenedTiers) -> None:
-    quotas, has_policy = config.tenant_table().fairness.tenants, bool(config.security.policy_file)
-    record = IsolationRecord(
-        readable_directories(config.nvme).split(":"),
-        isolating_settings(quotas, has_policy=has_policy),
-        has_blocks=any(store.stats().blocks for store in tiers.ports[0].stores),
-    )
-    agent.mirrored.each.append(record.file)
-    agent.conditions.sources.append(record.causes)
 
 
 def _begin_upkeep(config: AgentConfig, agent: Agent, learnt: PolicyMemory) -> None:

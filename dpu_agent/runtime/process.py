@@ -36,6 +36,7 @@ from dpu_agent.security.guard import Guard, prepare_protection
 from dpu_agent.security.trust import require_named_callers
 from dpu_agent.segments.segment_log import SegmentLog
 from dpu_agent.telemetry.events.opening import compile_events, open_events
+from dpu_agent.tenants.isolation import IsolationRecord
 from dpu_agent.tiers.policy_memory import PolicyMemory
 from dpu_agent.tiers.ssd.nvme import readable_directories
 from kvlane.errors import ConfigError, VerbsError
@@ -118,6 +119,8 @@ def _run(
             "the hosts' keys finds no match; route without them, and leave events.endpoint empty"
         )
     tenants = config.tenant_table()
+    if stored := IsolationRecord(readable_directories(config.nvme).split(":")).found:
+        tenants.sources.remember(stored.subtenants)
     offload = Offload(tenants.offload, readable_directories(config.nvme), tenants.cold_steps)
     has_tiers = bool(config.hbm.capacity_bytes or config.nvme.directories)
     has_events = bool(config.events.endpoint)

@@ -60,7 +60,7 @@ def require_reloadable(old: AgentConfig, new: AgentConfig) -> None:
         is_former = name in old.fairness.tenants or name in new.fairness.tenants
         return "fairness." * is_former + f"tenants.{name}"
 
-    # A limit of stored bytes rewrites the tenant's keys.
+    # The start counts the blocks of the tenants that have a limit of stored bytes.
     limited, still = ({n for n in q if q[n].stored_bytes} for q in (old_quotas, new_quotas))
     fixed += [f"{path_of(name)}.stored_bytes from or to 0" for name in sorted(limited ^ still)]
     # An entry that takes namespaces out of such a limit, or gives them back, needs a restart too.

@@ -1,58 +1,70 @@
-"""Records the settings that isolate hosts' keys, because a change of them hides stored blocks."""
+"""``isolation.json``: what a start must know to find the blocks in the files, and their tenants."""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
+from dataclasses import dataclass
 from typing import Any
 
 from dpu_agent.base.mirrored_file import FileFormat, MirroredFile
-from dpu_agent.base.tenant_names import names_of
-from dpu_agent.data.fairness.config import TenantQuota
+from dpu_agent.data.fairness.key_rules import KeyRules
 from kvlane.errors import StorageFormatError
 
-_FORMAT = FileFormat("isolation.json", version=1, first_with_checksum=1)
-_MOST_NAMED = 4
+_FORMAT = FileFormat("isolation.json", version=2, first_with_checksum=1)
+_ENTRY, _LIMIT = "tenants.", ".stored_bytes"
 
 _log = logging.getLogger(__name__)
 
 
-def isolating_settings(quotas: Mapping[str, TenantQuota], *, has_policy: bool) -> set[str]:
-    """Name the settings by which the agent rewrites keys."""
-    limited = {name for name, quota in quotas.items() if quota.stored_bytes}
-    # Such an entry takes its namespaces out of the limit above it.
-    below = {name for name in quotas.keys() - limited if limited.intersection(names_of(name)[1:])}
-    return {
-        *(f"tenants.{name}.stored_bytes" for name in limited),
-        *(f"tenants.{name}" for name in below),
-        *(["security.policy_file"] if has_policy else []),
-    }
+@dataclass(frozen=True, slots=True)
+class StoredKeys:
+    """The content of the file."""
+
+    has_policy: bool
+    rules: KeyRules
+    subtenants: tuple[str, ...] = ()
+    """``Sources.subtenants``."""
+    serial: int = 0
+    """Counts the writes, because a directory may have missed some. Version 1 has 0."""
 
 
 class IsolationRecord:
-    """Compares these settings with those of the last start, and records them in the files."""
+    """Reads and writes the file in all directories."""
 
-    def __init__(self, folders: Iterable[str], settings: set[str], *, has_blocks: bool) -> None:
+    def __init__(self, folders: Iterable[str]) -> None:
+        """Raise ``StorageFormatError`` for no file, because the blocks' keys tell most of it."""
         self.file = MirroredFile(_FORMAT, folders, _parse)
         try:
-            former = self.file.read() if has_blocks else []
+            mirrors = self.file.read()
         except StorageFormatError as error:
-            _log.warning("%s, so changed settings go unnoticed at this start", error)
-            former = []
-        self._changed = sorted({name for each in former for name in each ^ settings})
-        self.file.write({"settings": sorted(settings)})
-        for name, cause in self.causes().items():  # the conditions are first looked at later
-            _log.warning("%s: %s", name, cause)
+            _log.warning("%s, so the keys of the stored blocks are examined", error)
+            mirrors = []
+        self.found = max(mirrors, key=lambda each: each.serial, default=None)
+        """The content at the start; None if there was no sound file."""
+        self._serial = self.found.serial if self.found else 0
 
-    def causes(self) -> dict[str, str]:
-        """Return the condition, which lasts for this run."""
-        if not self._changed:
-            return {}
-        named = ", ".join(map(repr, self._changed[:_MOST_NAMED]))
-        more = " and others" if len(self._changed) > _MOST_NAMED else ""
-        cause = f"hosts miss the blocks that were stored before {named}{more} came or went"
-        return {"isolation_changed": cause}
+    def write(self, rules: KeyRules, subtenants: Iterable[str], *, has_policy: bool) -> bool:
+        """Return False if the agent has directories, and none has taken the content."""
+        self._serial += 1
+        content = {"has_policy": has_policy, "rules": rules.text, "subtenants": list(subtenants)}
+        return self.file.write({**content, "serial": self._serial}) or not self.file.paths
 
 
-def _parse(saved: dict[str, Any]) -> set[str]:
-    return set(map(str, saved["settings"]))
+def _parse(saved: dict[str, Any]) -> StoredKeys:
+    if saved["format"] == 1:
+        return _parse_settings(set(map(str, saved["settings"])))
+    return StoredKeys(
+        bool(saved["has_policy"]),
+        KeyRules.parse(saved["rules"]),
+        tuple(map(str, saved["subtenants"])),
+        int(saved["serial"]),
+    )
+
+
+def _parse_settings(settings: set[str]) -> StoredKeys:
+    """Version 1 names the settings that rewrote keys."""
+    entries = [each.removeprefix(_ENTRY) for each in settings if each.startswith(_ENTRY)]
+    limited = [each.removesuffix(_LIMIT) for each in entries if each.endswith(_LIMIT)]
+    below = [each for each in entries if not each.endswith(_LIMIT)]
+    return StoredKeys("security.policy_file" in settings, KeyRules.among(below, limited))

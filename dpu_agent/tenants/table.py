@@ -48,7 +48,7 @@ class Tenants(TenantSections):
     ) -> None:
         """Raise ``ConfigError`` if the entries contradict each other or the other sections."""
         super().__init__(entries, fairness, offload)
-        self.sources = Sources(list(self._config))
+        self.sources = Sources(list(self._config), self.fairness.tenants)
 
     def stats(self, stores: Sequence[BlockStore], fairness: Fairness | None) -> list[TenantStats]:
         """Describe each tenant that the settings name. ``stores`` has the agent's tiers."""

@@ -18,7 +18,7 @@ class TenantQuota:
     weight: int = setting(1, "Share of a busy lane, within the class.", minimum=1, maximum=100)
     stored_bytes: int = setting(
         0,
-        "Room for the tenant's blocks in all tiers together. A limit also isolates its keys.",
+        "Room for the tenant's blocks in all tiers together.",
         unit=BYTES,
         minimum=0,
         maximum=1 << 60,

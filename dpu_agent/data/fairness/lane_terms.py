@@ -13,7 +13,7 @@ from dpu_agent.base.tenant_names import tenant_of
 from dpu_agent.data.fairness._terms_kernels import BAD_REGION
 from dpu_agent.data.fairness.config import FairnessConfig
 from dpu_agent.data.fairness.shares import Fairness
-from dpu_agent.data.fairness.terms import SessionTerms, tenant_digest
+from dpu_agent.data.fairness.terms import SessionTerms
 from dpu_agent.data.state import REPORT, REPORT_BATCH
 from kvlane.capsule import CommandStatus, Opcode
 
@@ -22,16 +22,6 @@ OnReport = Callable[[int, str, int, str], None]
 _OPCODE_NAMES = {opcode.value: opcode.name for opcode in Opcode}
 _OUTCOMES = {BAD_REGION: "bad_region"} | {each.value: each.name.lower() for each in CommandStatus}
 _log = logging.getLogger(__name__)
-
-
-def isolation_of(terms: SessionTerms, fairness: FairnessConfig) -> tuple[bool, int, int]:
-    """Return whether a session's keys are rewritten, and the two words of their digest."""
-    tenant = tenant_of(terms.tenant, fairness.tenants)
-    is_tallied = tenant in fairness.tenants and fairness.tenants[tenant].stored_bytes > 0
-    # A tally knows its tenant by the low word. Under a policy, the high one parts namespaces.
-    low = tenant_digest(tenant if is_tallied else terms.tenant)[0]
-    high = tenant_digest(terms.tenant if terms.isolates_keys else tenant)[1]
-    return terms.isolates_keys or (is_tallied and not terms.keeps_keys), low, high
 
 
 class LaneTerms:
@@ -53,9 +43,8 @@ class LaneTerms:
             tenant_of(terms.tenant, self.fairness.config.tenants),
         )
         record["denied"] = sum(1 << bit for bit, op in enumerate(Opcode) if not terms.allows(op))
-        record["isolates_keys"], record["digest_low"], record["digest_high"] = isolation_of(
-            terms, self.fairness.config
-        )
+        isolation = self.fairness.key_rules.isolation_of(terms)
+        record["isolates_keys"], record["digest_low"], record["digest_high"] = isolation
         record["audit_every"] = terms.audit_every
         record["quota"] = self.fairness.quota_of(tenant)
         self.sessions[index] = replace(terms, tenant=tenant)

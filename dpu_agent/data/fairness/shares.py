@@ -9,12 +9,13 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from dpu_agent.cache._tally_kernels import TALLY_WORDS
+from dpu_agent.cache.tallies import Tallies
 from dpu_agent.data.blocks import Blocks
 from dpu_agent.data.fairness._quota_kernels import QUOTA
 from dpu_agent.data.fairness._turn_kernels import TURN
 from dpu_agent.data.fairness.config import FairnessConfig, TenantQuota
-from dpu_agent.data.fairness.terms import SERVICE_CLASSES, SessionTerms, tenant_digest
+from dpu_agent.data.fairness.key_rules import KeyRules
+from dpu_agent.data.fairness.terms import SERVICE_CLASSES, SessionTerms
 from dpu_agent.data.state import CHUNK_BYTES
 from kvlane.native._ticket_kernels import GATE_WORDS
 
@@ -25,17 +26,23 @@ _UNLIMITED = TenantQuota()
 class Fairness:
     """The shares of one agent. Any thread may call."""
 
-    def __init__(self, config: FairnessConfig) -> None:
+    def __init__(self, config: FairnessConfig, tallies: Tallies | None = None) -> None:
+        """``tallies`` has the tenants with a limit of stored bytes."""
         self.config = config
+        self.key_rules = KeyRules()
         self._lock = threading.Lock()
-        self._tallied = [name for name, each in config.tenants.items() if each.stored_bytes]
-        self._tallies = np.zeros((len(self._tallied), TALLY_WORDS), np.int64)
+        self._tallies = Tallies() if tallies is None else tallies
         self._gates: list[Any] = []
         self._quotas: dict[str, Any] = {}
         self.change(config)
-        for name, tally in zip(self._tallied, self._tallies, strict=True):
-            tally[1] = tenant_digest(name)[0]
-            self._quotas[name]["tally"] = tally.ctypes.data
+        for name, limits in config.tenants.items():
+            if limits.stored_bytes:
+                assert self._tallies.address_of(name), "a limit needs a tally"
+                self._quotas[name]["tally"] = self._tallies.address_of(name)
+
+    def rewrite_by(self, rules: KeyRules) -> None:
+        """Set the rules for the sessions that open from now on."""
+        self.key_rules = rules
 
     def change(self, config: FairnessConfig) -> None:
         """Take settings in which the same tenants have a limit of stored bytes.
@@ -64,7 +71,7 @@ class Fairness:
 
     def watch(self, blocks: Blocks) -> None:
         """Count the present and future blocks of the tenants that have a limit of stored bytes."""
-        for store in blocks.stores if self._tallied else ():
+        for store in blocks.stores if len(self._tallies) else ():
             store.tally_into(self._tallies)
 
     def limits_of(self, tenant: str) -> TenantQuota:
@@ -73,7 +80,7 @@ class Fairness:
 
     def stored_bytes(self, tenant: str) -> int:
         """Return the room of a tenant's blocks; 0 unless it has a limit of stored bytes."""
-        return int(self._tallies[self._tallied.index(tenant), 0]) if tenant in self._tallied else 0
+        return self._tallies.nbytes(tenant)
 
     def quota_of(self, tenant: str) -> int:
         """Return the address of a tenant's QUOTA, or 0 if it has no limit."""

@@ -31,7 +31,7 @@ class SessionTerms:
     isolates_keys: bool = False
     """Whether keys are rewritten on arrival, so that they name only this namespace's blocks."""
     keeps_keys: bool = False
-    """Whether keys arrive in the form that a quota of stored bytes would give them."""
+    """Whether keys stay as they arrive, whatever the ``KeyRules`` say."""
     service_class: str = "batch"
     audit_every: int = 0
     """One of this many commands is reported although it was not refused; 0 reports none."""

@@ -237,7 +237,8 @@ def _settings(parts: BackupParts) -> BackupContents:
     return BackupContents(
         learnt=parts.learnt.states(),
         key_ids={namespace: b"".join(sorted(ids)) for namespace, ids in needed.items()},
-        tenants=tenant_settings(config),
+        tenants=dict.fromkeys(parts.sources.subtenants, "{}") | tenant_settings(config),
+        key_rules=parts.fairness.key_rules.text,
         value_marks=parts.values.known().raw,
         has_policy=bool(config.security.policy_file),
     )

@@ -21,7 +21,7 @@ from kvlane.control.v1.backups_pb2 import BackupContents, BackupSummary
 from kvlane.errors import StorageFormatError
 from kvlane.limits import MAX_BLOCK_BYTES
 
-_MAGIC, _VERSION, _DIGEST_BYTES = b"KVBK", 4, 32
+_MAGIC, _VERSION, _DIGEST_BYTES = b"KVBK", 5, 32
 _START = struct.Struct("<4sII")
 HEAD_BYTES = 1024
 """A manifest's summary lies within its first bytes."""

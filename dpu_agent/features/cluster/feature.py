@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from dpu_agent.base.counters import Values
 from dpu_agent.base.interface import AgentStats
+from dpu_agent.base.supervisor import Loop
 from dpu_agent.config import AgentConfig
 from dpu_agent.control.server import AddService
 from dpu_agent.core.feature import AgentParts, Check, Feature
@@ -22,6 +23,7 @@ from kvlane.verbs.transports import TCP
 from kvlane.warm_ups import CLUSTER, device_sets
 
 if TYPE_CHECKING:
+    from dpu_agent.features.cluster.key_agreement import KeyAgreement
     from dpu_agent.features.cluster.member import ClusterMember
 
 _log = logging.getLogger(__name__)
@@ -33,6 +35,7 @@ class Cluster(Feature):
     COUNTERS = COUNTERS
     RELOADABLE = ("cluster.handover_ms", "cluster.shared.*")
     _member: ClusterMember
+    _keys: KeyAgreement
 
     @staticmethod
     def is_on(config: AgentConfig) -> bool:
@@ -83,6 +86,7 @@ class Cluster(Feature):
     async def open(self) -> None:
         from dpu_agent.features.cluster.fetching.data_connections import DataConnections
         from dpu_agent.features.cluster.fetching.rdma_path import RdmaPath
+        from dpu_agent.features.cluster.key_agreement import KeyAgreement
         from dpu_agent.features.cluster.member import ClusterMember, Outside
         from dpu_agent.features.cluster.replication.value_protocol import ReplicatedValues
         from dpu_agent.features.cluster.transport.etcd import EtcdClient
@@ -100,6 +104,7 @@ class Cluster(Feature):
         values = parts.feature(ReplicatedValues)
         self._member = ClusterMember(parts, outside, keeper=keeper, values=values)
         self._is_open = True
+        self._keys = KeyAgreement(parts, self._member.edge)
 
     def services(self) -> Iterable[AddService]:
         from dpu_agent.features.cluster.service import add_service
@@ -110,6 +115,9 @@ class Cluster(Feature):
         await self._member.start(control)
         return {"cluster": self._member.node.mail.address}
 
+    def loops(self) -> Mapping[str, Loop]:
+        return {"keys of tenants": self._keys.keep_agreeing}
+
     def check_reload(self, config: AgentConfig) -> None:
         self._member.check_reload(config)
 
@@ -117,7 +125,7 @@ class Cluster(Feature):
         self._member.reconfigure(config)
 
     def causes(self) -> Mapping[str, str]:
-        return self._member.causes()
+        return self._member.causes() | self._keys.causes()
 
     def counters(self) -> Values:
         return self.parts.on_loop(self._member.figures())

@@ -15,7 +15,6 @@ from dpu_agent.base.tenant_names import names_of, tenant_of
 from dpu_agent.control.gate import caller_identity
 from dpu_agent.control.service import AgentService, Context, errors_as_status
 from dpu_agent.core.agent import Agent
-from dpu_agent.data.fairness.lane_terms import isolation_of
 from dpu_agent.data.fairness.shares import Fairness
 from dpu_agent.features.conversations.caller import SessionCaller
 from dpu_agent.features.conversations.keeper import Keeper
@@ -111,7 +110,7 @@ class ConversationService(conversations_pb2_grpc.ConversationServiceServicer):
         terms = self._guard.terms_of(applicant := self._guard.sessions[session])
         if operation not in self._guard.policy.operations(applicant.identity, namespace):
             raise _denied(applicant.identity, operation, namespace)
-        isolation = isolation_of(terms, self._fairness.config)
+        isolation = self._fairness.key_rules.isolation_of(terms)
         caller = SessionCaller(session, namespace, owner, pipeline, isolation)
         return caller, conversation_id(namespace, named.scope, named.name)
 

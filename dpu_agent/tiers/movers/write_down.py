@@ -80,7 +80,7 @@ class WriteDown:
             rows, keys = arrays.table[slots], arrays.by_key.keys[slots].view(np.uint8)
         is_there = states(rows) == SlotState.PUBLISHED
         # A quota counts each copy, so a needless one would take room from its tenant.
-        is_wanted = is_there & ~self._lower.has(keys) & ~self._upper.are_tallied(keys)
+        is_wanted = is_there & ~self._lower.has(keys) & ~self._upper.are_tallied(slots)
         rooms = self._lower.store.shape.rooms_of(rows["length"]) * is_wanted
         most = min(_BATCH, max(1, fitting_count(rooms[is_wanted], reserve_bytes(self._upper))))
         count = fitting_count(is_wanted.astype(np.int64), most)

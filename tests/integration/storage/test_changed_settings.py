@@ -1,4 +1,4 @@
-"""A restart with other settings keeps the blocks of most worth, and reports those that it hides."""
+"""A restart with other settings keeps the blocks of most worth."""
 
 import shutil
 from contextlib import closing
@@ -41,17 +41,6 @@ def test_less_room_keeps_held_and_then_persistent_blocks(tmp_path, parity, persi
             wait_until(lambda: "blocks_discarded" in conditions_of(agent))
         run(agent, "backup create")
         assert run(agent, "backup list")["backups"][0]["is_spared"] == is_lossy
-
-
-def test_a_quota_that_hides_blocks_is_reported_and_can_be_taken_back(tmp_path):
-    files, quota = disks(tmp_path / "files"), "--set=tenants.team-a={stored_bytes: 1GiB}"
-    with running(*files) as agent:
-        store(agent, range(5))
-    for options, left in (([quota], []), ([], list(range(5)))):
-        with running(*files, *options) as agent:
-            wait_until(lambda: "isolation_changed" in conditions_of(agent))
-            assert "tenants.team-a.stored_bytes" in conditions_of(agent)["isolation_changed"]
-            assert found(agent, range(5)) == left
 
 
 def test_a_directory_that_an_idle_run_has_missed_stands_in_for_another(tmp_path):

@@ -204,6 +204,7 @@ class ServerRig:
             policy=policy or make_policy("lru", capacity_blocks),
             seed=1,
         )
+        self.store.note_sources()
         memory = self.agent_device.alloc(capacity_blocks * BLOCK_BYTES)
         self.pool = PayloadPool(self.agent_device, Arena(memory, copier))
         self.failures: list[tuple[int, str]] = []

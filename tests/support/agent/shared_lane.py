@@ -7,14 +7,23 @@ from typing import Any
 from dpu_agent.data.fairness.config import FairnessConfig, TenantQuota
 from dpu_agent.data.fairness.shares import Fairness
 from dpu_agent.data.fairness.terms import SessionTerms
+from dpu_agent.tenants.sources import Sources
 from kvlane.capsule import Opcode, Response
 from tests.support.agent import capsule_host
 from tests.support.agent.capsule_host import CapsuleHost, ServerRig, key_array
 
 
+class Limited(Fairness):
+    """Quotas with the sources that their tallies count."""
+
+    def __init__(self, config: FairnessConfig) -> None:
+        self.sources = Sources(quotas=config.tenants)
+        super().__init__(config, self.sources.tallies)
+
+
 def limited(max_wait_ms: int = 2000, **limits: Any) -> Fairness:
     """Shares in which the tenant "a" has these limits."""
-    return Fairness(FairnessConfig(max_wait_ms=max_wait_ms, tenants={"a": TenantQuota(**limits)}))
+    return Limited(FairnessConfig(max_wait_ms=max_wait_ms, tenants={"a": TenantQuota(**limits)}))
 
 
 def send(host: CapsuleHost, opcode: Opcode, *numbers: int) -> None:
@@ -36,7 +45,9 @@ class SharedLane(ServerRig):
         self.server.report_to(lambda *report: self.reports.append(report))
 
     def host(self, tenant: str, **terms: Any) -> CapsuleHost:
-        self.hosts.append(host := self.attach(len(self.hosts) + 1))
+        sources = self.fairness.sources if isinstance(self.fairness, Limited) else Sources()
+        host = self.attach(len(self.hosts) + 1, owner=sources.owner_of_name(tenant))
+        self.hosts.append(host)
         self.server.set_terms(host.session, SessionTerms(tenant, **terms))
         return host
 

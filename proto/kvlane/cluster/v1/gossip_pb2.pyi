@@ -22,7 +22,7 @@ MEMBER_STATE_DEAD: MemberState
 MEMBER_STATE_LEFT: MemberState
 
 class Member(_message.Message):
-    __slots__ = ("address", "boot", "incarnation", "state", "accuser", "capacity_blocks", "zone", "draining", "control", "events", "events_replay", "started_ms", "block_bytes", "files_id", "shared_sums", "capacity_bytes", "keeps_conversations", "learns_deletions", "withholds", "has_stopped", "forgotten_files", "etcd_copies", "leaves", "orders_writes", "losses", "knows_partitions", "answers_lookups", "least_copies", "machine")
+    __slots__ = ("address", "boot", "incarnation", "state", "accuser", "capacity_blocks", "zone", "draining", "control", "events", "events_replay", "started_ms", "block_bytes", "files_id", "shared_sums", "capacity_bytes", "keeps_conversations", "learns_deletions", "withholds", "has_stopped", "forgotten_files", "etcd_copies", "leaves", "orders_writes", "losses", "knows_partitions", "answers_lookups", "least_copies", "machine", "key_rules_digest", "key_rules_names", "needs_key_rules")
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     BOOT_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
@@ -52,6 +52,9 @@ class Member(_message.Message):
     ANSWERS_LOOKUPS_FIELD_NUMBER: _ClassVar[int]
     LEAST_COPIES_FIELD_NUMBER: _ClassVar[int]
     MACHINE_FIELD_NUMBER: _ClassVar[int]
+    KEY_RULES_DIGEST_FIELD_NUMBER: _ClassVar[int]
+    KEY_RULES_NAMES_FIELD_NUMBER: _ClassVar[int]
+    NEEDS_KEY_RULES_FIELD_NUMBER: _ClassVar[int]
     address: str
     boot: int
     incarnation: int
@@ -81,7 +84,10 @@ class Member(_message.Message):
     answers_lookups: bool
     least_copies: int
     machine: int
-    def __init__(self, address: _Optional[str] = ..., boot: _Optional[int] = ..., incarnation: _Optional[int] = ..., state: _Optional[_Union[MemberState, str]] = ..., accuser: _Optional[int] = ..., capacity_blocks: _Optional[int] = ..., zone: _Optional[str] = ..., draining: bool = ..., control: _Optional[str] = ..., events: _Optional[str] = ..., events_replay: _Optional[str] = ..., started_ms: _Optional[int] = ..., block_bytes: _Optional[int] = ..., files_id: _Optional[int] = ..., shared_sums: _Optional[_Iterable[int]] = ..., capacity_bytes: _Optional[int] = ..., keeps_conversations: bool = ..., learns_deletions: bool = ..., withholds: bool = ..., has_stopped: bool = ..., forgotten_files: _Optional[int] = ..., etcd_copies: _Optional[int] = ..., leaves: bool = ..., orders_writes: bool = ..., losses: _Optional[int] = ..., knows_partitions: bool = ..., answers_lookups: bool = ..., least_copies: _Optional[int] = ..., machine: _Optional[int] = ...) -> None: ...
+    key_rules_digest: int
+    key_rules_names: int
+    needs_key_rules: bool
+    def __init__(self, address: _Optional[str] = ..., boot: _Optional[int] = ..., incarnation: _Optional[int] = ..., state: _Optional[_Union[MemberState, str]] = ..., accuser: _Optional[int] = ..., capacity_blocks: _Optional[int] = ..., zone: _Optional[str] = ..., draining: bool = ..., control: _Optional[str] = ..., events: _Optional[str] = ..., events_replay: _Optional[str] = ..., started_ms: _Optional[int] = ..., block_bytes: _Optional[int] = ..., files_id: _Optional[int] = ..., shared_sums: _Optional[_Iterable[int]] = ..., capacity_bytes: _Optional[int] = ..., keeps_conversations: bool = ..., learns_deletions: bool = ..., withholds: bool = ..., has_stopped: bool = ..., forgotten_files: _Optional[int] = ..., etcd_copies: _Optional[int] = ..., leaves: bool = ..., orders_writes: bool = ..., losses: _Optional[int] = ..., knows_partitions: bool = ..., answers_lookups: bool = ..., least_copies: _Optional[int] = ..., machine: _Optional[int] = ..., key_rules_digest: _Optional[int] = ..., key_rules_names: _Optional[int] = ..., needs_key_rules: bool = ...) -> None: ...
 
 class Load(_message.Message):
     __slots__ = ("sessions", "lanes", "busy", "evicted_age_s", "turnover_s", "kept")
@@ -235,7 +241,7 @@ class ForgottenRun(_message.Message):
     def __init__(self, boot: _Optional[int] = ..., incarnation: _Optional[int] = ..., clock_ms: _Optional[int] = ..., identity: _Optional[int] = ...) -> None: ...
 
 class Packet(_message.Message):
-    __slots__ = ("sender", "boot", "rumors", "number", "receiver", "wants_all", "unmoved", "asked_members", "noted_members", "deletion", "has_custody", "is_synced", "asks_kept", "load", "cluster", "stamp", "wall_s", "asks_versions", "versions", "asked_deletion", "is_founding", "ping", "ack", "ping_request", "nack", "push_pull", "changes", "position", "where", "holders", "holds", "found", "attach", "fetch", "remove", "offer", "purge", "conversation", "journal", "lists")
+    __slots__ = ("sender", "boot", "rumors", "number", "receiver", "wants_all", "unmoved", "asked_members", "noted_members", "deletion", "has_custody", "is_synced", "asks_kept", "load", "cluster", "stamp", "wall_s", "asks_versions", "versions", "asked_deletion", "is_founding", "ping", "ack", "ping_request", "nack", "push_pull", "changes", "position", "where", "holders", "holds", "found", "attach", "fetch", "remove", "offer", "purge", "conversation", "journal", "lists", "key_rules")
     SENDER_FIELD_NUMBER: _ClassVar[int]
     BOOT_FIELD_NUMBER: _ClassVar[int]
     RUMORS_FIELD_NUMBER: _ClassVar[int]
@@ -276,6 +282,7 @@ class Packet(_message.Message):
     CONVERSATION_FIELD_NUMBER: _ClassVar[int]
     JOURNAL_FIELD_NUMBER: _ClassVar[int]
     LISTS_FIELD_NUMBER: _ClassVar[int]
+    KEY_RULES_FIELD_NUMBER: _ClassVar[int]
     sender: str
     boot: int
     rumors: _containers.RepeatedScalarFieldContainer[bytes]
@@ -316,7 +323,8 @@ class Packet(_message.Message):
     conversation: bytes
     journal: Journal
     lists: bytes
-    def __init__(self, sender: _Optional[str] = ..., boot: _Optional[int] = ..., rumors: _Optional[_Iterable[bytes]] = ..., number: _Optional[int] = ..., receiver: _Optional[int] = ..., wants_all: bool = ..., unmoved: _Optional[int] = ..., asked_members: _Optional[int] = ..., noted_members: _Optional[int] = ..., deletion: _Optional[_Union[Deletion, _Mapping]] = ..., has_custody: bool = ..., is_synced: bool = ..., asks_kept: bool = ..., load: _Optional[_Union[Load, _Mapping]] = ..., cluster: _Optional[str] = ..., stamp: _Optional[int] = ..., wall_s: _Optional[int] = ..., asks_versions: bool = ..., versions: _Optional[bytes] = ..., asked_deletion: _Optional[int] = ..., is_founding: bool = ..., ping: bool = ..., ack: bool = ..., ping_request: _Optional[str] = ..., nack: bool = ..., push_pull: bool = ..., changes: _Optional[_Union[Changes, _Mapping]] = ..., position: _Optional[_Union[Position, _Mapping]] = ..., where: _Optional[bytes] = ..., holders: _Optional[_Union[Holders, _Mapping]] = ..., holds: _Optional[bytes] = ..., found: _Optional[bytes] = ..., attach: _Optional[_Union[Attach, _Mapping]] = ..., fetch: _Optional[bytes] = ..., remove: _Optional[bytes] = ..., offer: _Optional[_Union[Offer, _Mapping]] = ..., purge: _Optional[bytes] = ..., conversation: _Optional[bytes] = ..., journal: _Optional[_Union[Journal, _Mapping]] = ..., lists: _Optional[bytes] = ...) -> None: ...
+    key_rules: str
+    def __init__(self, sender: _Optional[str] = ..., boot: _Optional[int] = ..., rumors: _Optional[_Iterable[bytes]] = ..., number: _Optional[int] = ..., receiver: _Optional[int] = ..., wants_all: bool = ..., unmoved: _Optional[int] = ..., asked_members: _Optional[int] = ..., noted_members: _Optional[int] = ..., deletion: _Optional[_Union[Deletion, _Mapping]] = ..., has_custody: bool = ..., is_synced: bool = ..., asks_kept: bool = ..., load: _Optional[_Union[Load, _Mapping]] = ..., cluster: _Optional[str] = ..., stamp: _Optional[int] = ..., wall_s: _Optional[int] = ..., asks_versions: bool = ..., versions: _Optional[bytes] = ..., asked_deletion: _Optional[int] = ..., is_founding: bool = ..., ping: bool = ..., ack: bool = ..., ping_request: _Optional[str] = ..., nack: bool = ..., push_pull: bool = ..., changes: _Optional[_Union[Changes, _Mapping]] = ..., position: _Optional[_Union[Position, _Mapping]] = ..., where: _Optional[bytes] = ..., holders: _Optional[_Union[Holders, _Mapping]] = ..., holds: _Optional[bytes] = ..., found: _Optional[bytes] = ..., attach: _Optional[_Union[Attach, _Mapping]] = ..., fetch: _Optional[bytes] = ..., remove: _Optional[bytes] = ..., offer: _Optional[_Union[Offer, _Mapping]] = ..., purge: _Optional[bytes] = ..., conversation: _Optional[bytes] = ..., journal: _Optional[_Union[Journal, _Mapping]] = ..., lists: _Optional[bytes] = ..., key_rules: _Optional[str] = ...) -> None: ...
 
 class Changes(_message.Message):
     __slots__ = ("run", "sequence", "records", "is_partial", "digests", "cleared_bucket")

@@ -30,8 +30,8 @@ def test_stored_bytes_are_limited_until_blocks_leave() -> None:
 
 
 def test_blocks_that_a_lower_tier_has_at_the_start_count_once() -> None:
-    before = SharedLane()
-    before.call(before.host("a", isolates_keys=True), Opcode.STORE, 1, 2)
+    before = SharedLane(limited(stored_bytes=2 * BLOCK_BYTES))
+    before.call(before.host("a"), Opcode.STORE, 1, 2)
     fairness = limited(stored_bytes=3 * BLOCK_BYTES)
     rig, _other_lane = (SharedLane(fairness, cold=before.store) for _ in range(2))
     host = rig.host("a")

@@ -1,41 +1,58 @@
-"""The recorded settings change exactly when a restart changes a tenant's keys."""
+"""The record gives back the rules of keys, also from version 1 and from mirrors that differ."""
 
-from itertools import combinations, product
+from itertools import product
 
-from dpu_agent.data.fairness.config import FairnessConfig, TenantQuota
-from dpu_agent.data.fairness.lane_terms import isolation_of
+import pytest
+
+from dpu_agent.base.mirrored_file import FileFormat, MirroredFile
+from dpu_agent.data.fairness.config import TenantQuota
+from dpu_agent.data.fairness.key_rules import KeyRules
 from dpu_agent.data.fairness.terms import SessionTerms
-from dpu_agent.tenants.isolation import IsolationRecord, isolating_settings
+from dpu_agent.tenants.isolation import IsolationRecord
 
 ENTRIES = [None, TenantQuota(weight=2), TenantQuota(stored_bytes=1 << 20)]
+RULES = KeyRules(frozenset({"a", "b/x"}), frozenset({"a/y"}))
 
 
-def keys_under(quotas, has_policy):
-    """The rewriting of some namespaces' keys."""
-    terms = [
-        SessionTerms(tenant=name, isolates_keys=has_policy) for name in ("a", "a/x", "a/y", "b")
+def test_version_1_gives_the_rules_of_its_settings(tmp_path):
+    settings = ["tenants.a.stored_bytes", "tenants.b/x.stored_bytes", "tenants.a/y"]
+    file = MirroredFile(FileFormat("isolation.json", 1, 1), [str(tmp_path)], dict)
+    for has_policy in (False, True):
+        file.write({"settings": settings + ["security.policy_file"] * has_policy})
+        found = IsolationRecord([str(tmp_path)]).found
+        assert (found.rules, found.has_policy) == (RULES, has_policy)
+
+
+def test_the_newest_sound_mirror_counts(tmp_path):
+    folders = [tmp_path / name for name in "abc"]
+    for folder in folders:
+        folder.mkdir()
+    IsolationRecord(map(str, folders)).write(KeyRules(), [], has_policy=False)
+    IsolationRecord(map(str, folders[1:])).write(RULES, ["a/y"], has_policy=True)
+    (folders[1] / "isolation.json").write_text("")
+    found = IsolationRecord(map(str, folders)).found
+    assert (found.rules, found.subtenants, found.has_policy) == (RULES, ("a/y",), True)
+    assert IsolationRecord([str(folders[1])]).found is None
+
+
+@pytest.mark.parametrize("has_policy", [False, True])
+def test_rules_differ_for_each_tenant_whose_keys_differ(has_policy):
+    def keys(rules, name):
+        way = rules.isolation_of(SessionTerms(name, isolates_keys=has_policy))
+        return way[0] and way
+
+    all_rules = [
+        KeyRules.of_quotas({n: e for n, e in zip(("a", "a/x", "b"), each, strict=True) if e})
+        for each in product(ENTRIES, repeat=3)
     ]
-    ways = [isolation_of(each, FairnessConfig(tenants=quotas)) for each in terms]
-    return [way if way[0] else None for way in ways]
+    for ours, theirs, name in product(all_rules, all_rules, ("a", "a/x", "a/x/1", "a/y", "b/x")):
+        assert name[0] in ours.differences(theirs) or keys(ours, name) == keys(theirs, name)
+        mixed = ours.taking(theirs, {"a"})
+        assert keys(mixed, name) == keys(theirs if name[0] == "a" else ours, name)
+    assert all(KeyRules.parse(each.text) == each for each in all_rules)
 
 
-def test_settings_with_equal_records_give_equal_keys():
-    seen = []
-    for outer, inner, has_policy in product(ENTRIES, ENTRIES, (False, True)):
-        quotas = {name: entry for name, entry in (("a", outer), ("a/x", inner)) if entry}
-        seen.append(
-            (isolating_settings(quotas, has_policy=has_policy), keys_under(quotas, has_policy))
-        )
-    for (first, first_keys), (second, second_keys) in combinations(seen, 2):
-        assert first != second or first_keys == second_keys, (first, second)
-
-
-def test_only_a_change_above_stored_blocks_is_a_condition(tmp_path):
-    def is_reported(settings, *, has_blocks=True):
-        return bool(IsolationRecord([str(tmp_path)], settings, has_blocks=has_blocks).causes())
-
-    assert not is_reported({"a"}), "earlier releases kept no record"
-    assert [is_reported(each) for each in ({"a"}, set(), set())] == [False, True, False]
-    assert not is_reported({"b"}, has_blocks=False)
-    (tmp_path / "isolation.json").write_text("")
-    assert [is_reported(each) for each in ({"a"}, {"b"})] == [False, True]
+@pytest.mark.parametrize("text", ["", "[]", '{"rewritten": 1, "exempt": []}', '{"exempt": []}'])
+def test_malformed_rules_are_refused(text):
+    with pytest.raises(ValueError, match=r"malformed|Expecting"):
+        KeyRules.parse(text)

@@ -14,7 +14,6 @@ from dpu_agent.cache.store import BlockStore
 from dpu_agent.segments.layout import EntryFlags
 from dpu_agent.segments.requests import Record
 from dpu_agent.segments.segment_log import SegmentLog
-from dpu_agent.tenants.isolation import IsolationRecord
 from dpu_agent.tiers.lower_tier import key_rows
 from dpu_agent.tiers.ssd.cold_tier import TenantIds
 from dpu_agent.tiers.ssd.discard_record import DiscardRecord
@@ -108,10 +107,3 @@ def test_a_damaged_record_counts_as_one_more_loss(tmp_path):
 def test_worth_goes_before_shares(folder, blocks, kept):
     with started(folder, blocks, new_policy=halves, tenants=TenantIds(int, int)) as tier:
         assert tuple(count(tier, each) for each in (CACHE, PERSISTENT, HELD)) == kept
-
-
-def test_changed_isolation_is_logged_by_the_start(tmp_path, caplog):
-    for settings in (set(), {"tenants.a.stored_bytes"}):
-        assert not caplog.text
-        IsolationRecord([str(tmp_path)], settings, has_blocks=True)
-    assert "tenants.a.stored_bytes" in caplog.text

@@ -1,0 +1,1 @@
+"""Keeps stored blocks findable when the rewriting of keys would change."""
