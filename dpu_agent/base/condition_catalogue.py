@@ -212,11 +212,12 @@ CONDITIONS: Mapping[str, Condition] = {
         remedy="give this agent the present master key, check the key service, or replace a "
         "damaged key file by its saved copy",
     ),
-    "isolation_changed": Condition(
-        begins="an agent with stored blocks starts, and `security.policy_file` or a tenant's "
-        "`stored_bytes` was turned on or off",
-        meanwhile="the former blocks of these tenants are misses, also held and persistent ones",
-        remedy="restart with the former settings to find them again, or accept that and restart",
+    "cluster_keys_differ": Condition(
+        begins="two nodes have persistent or held blocks of a tenant, and a release up to 0.3.0 "
+        "has rewritten its keys under `stored_bytes` on only one",
+        meanwhile="sessions of that tenant are refused",
+        remedy="stop the nodes of one side, and empty their nvme directories; an agent outside "
+        "the cluster can still serve those",
     ),
     "tenant_unmatched": Condition(
         begins="a session has opened, and an entry for a tenant has matched none since the start",

@@ -34,6 +34,7 @@ from dpu_agent.features.backup.packs import PackWorkers, by_pack, decoded_blocks
 from dpu_agent.features.backup.parts import BackupParts
 from dpu_agent.features.backup.repository import SPARED, Repository
 from dpu_agent.features.backup.restored_conversations import RestoredConversations
+from dpu_agent.features.backup.restored_keys import adopt_keys
 from dpu_agent.features.backup.restored_room import RoomPlan, Wanted
 from dpu_agent.offload.frames import data_key_id
 from dpu_agent.segments.requests import Advance
@@ -86,7 +87,7 @@ async def _put(
         else:
             blocks.demote(keys[rows])
 
-    owners = np.array([*map(parts.sources.owner_of_id, entries["tenant"].tolist())], np.int64)
+    owners = parts.sources.owners_of_saved(keys, entries["tenant"])
     with blocks.sparing(keys):
         await blocks.put(
             NewBlocks(keys, contents, entries["checksum"], owners, are_wanted, move_on)
@@ -142,6 +143,7 @@ class _Restore:
         plan, total_bytes = self._plan()
         exposed = self._spare_conversations(plan)
         lacking_ids = _adopt_key_ids(parts, contents, tenant)
+        adopt_keys(parts, contents, self._wanted)
         self._values.adopt_namespaces()
         lost_tables = restore_tables(self._repository, contents.tables, parts.offload.tables)
         self._counts["policies"] = 0 if tenant else parts.learnt.adopt(contents.learnt)

@@ -69,6 +69,7 @@ class Clearing(Feature):
         parts, config = self.parts, self.parts.config()
         names = {*config.tenants, *config.fairness.tenants, *config.offload.pipelines}
         names.update(config.nvmeof.served(), parts.offload.needed_keys.ids)
+        names.update(parts.sources.subtenants)
         names.update(each.name for each, _ in parts.sources.listed() if each is not None)
         statement = "SELECT DISTINCT namespace FROM conversations"
         rows = parts.on_loop(self._keeper.run(self._keeper.ledger.catalogue.run, statement))

@@ -1,7 +1,7 @@
 """Tells a tenant's blocks from the others.
 
 A block knows its namespace until the agent stops. Files and backups keep only the id of the longest
-tenant with a share that covered it when it was stored, or else of its shortest name.
+tenant with a share or quota that covered it when it was stored, or else of its shortest name.
 """
 
 from __future__ import annotations
