@@ -15,6 +15,7 @@ from host_driver.control import ControlClient
 from kvlane.control.v1.durability_pb2 import ListBackupsRequest, ListedBackup
 from kvlane.errors import ConfigError
 from kvlane.limits import MAX_BACKUPS
+from kvlane.report.plain_text import plain_text
 from kvlane_tools.command_line import options, tasks
 from kvlane_tools.command_line.access import NamedAgent, names_agent, reaches_agent
 from kvlane_tools.command_line.confirmation import confirm, counted, yes_option
@@ -47,6 +48,43 @@ def _repository(path: Path) -> Repository:
 
     config = load_mapping(AgentConfig, read_mapping(path), str(path)).backup
     return Repository(open_target(config.target or config.restore_from, config))
+
+
+@backup.command()
+@click.argument("url", metavar="[FOLDER]", default="")
+@options.config
+@click.option(
+    "--host",
+    "hosts",
+    multiple=True,
+    metavar="NAME",
+    help="The machine for {host} in the target; repeat it for several.  [default: this one]",
+)
+def init(url: str, path: Path | None, hosts: Sequence[str]) -> None:
+    """Mark a target as new, so that an agent with backup.restore_from starts without a backup.
+
+    The target is FOLDER, or else backup.restore_from of --config. Mount it first.
+    """
+    from dpu_agent.config import AgentConfig
+    from dpu_agent.features.backup.repository import Repository
+    from dpu_agent.features.backup.targets import HOST, open_target
+    from kvlane.settings.config import load_file
+
+    config = (load_file(AgentConfig, path) if path else AgentConfig()).backup
+    if not (url := url or config.restore_from or config.target):
+        raise ConfigError(
+            "no target is named; give a folder, or a --config with backup.restore_from"
+        )
+    if hosts and (HOST not in url or not all(hosts)):
+        raise ConfigError(f"--host needs a name, and {HOST} in the target; else leave it out")
+    for each in [url.replace(HOST, name) for name in hosts] or [url]:
+        repository = Repository(open_target(each, config))
+        if ids := repository.ids():
+            told = f"has {counted(len(ids), 'backup')}, and needs no mark"
+        else:
+            repository.mark_as_new()
+            told = "is marked as new"
+        click.echo(plain_text(f"{repository.target.url} {told}"))
 
 
 @backup.command()

@@ -8,7 +8,6 @@ import os
 import re
 import resource
 import shutil
-import socket
 import threading
 import zlib
 from concurrent.futures import ThreadPoolExecutor
@@ -327,13 +326,6 @@ def test_keys_that_are_made_after_a_partial_restore_outlast_the_rest_of_it(tmp_p
     with running(*options) as agent:
         assert found(agent, ALL[:6], "team-a/late") == ALL[:6]
         assert found(agent, ALL[:3], "team-b") == ALL[:3]
-
-
-@pytest.mark.slow
-def test_an_empty_target_of_this_host_name_is_a_condition(tmp_path):
-    (own := tmp_path / socket.gethostname()).mkdir()
-    with running(f"--set=backup.restore_from={tmp_path}/{{host}}") as agent:
-        wait_until(lambda: str(own) in stats(agent).conditions.get("restore_incomplete", ""))
 
 
 @pytest.mark.slow

@@ -5,8 +5,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from dpu_agent.config import AgentConfig
+from dpu_agent.config import AgentConfig, BackupConfig
 from dpu_agent.features.backup.buckets import read_s3_keys
+from dpu_agent.features.backup.repository import Repository
+from dpu_agent.features.backup.targets import open_target
 from kvlane.errors import ConfigError
 from kvlane.settings.config import load_mapping
 from tests.support.backup.backups import delete, disks, found, run, running, store
@@ -24,6 +26,8 @@ def test_a_bucket_keeps_backups_and_its_faults_are_explained(tmp_path):
     with s3_server(tmp_path / "server") as (url, server):
         reach = f"--set=backup.s3_endpoint={url}", f"--set=backup.s3_key_file={key_file}"
         reach += f"--set=backup.target={bucket}", f"--set=backup.restore_from={bucket}"
+        config = BackupConfig(s3_endpoint=url, s3_key_file=str(key_file))
+        Repository(open_target(bucket, config)).mark_as_new()
         with running(*disks(tmp_path / "first"), *reach) as agent, host(agent) as dpu:
             store(agent, numbers)
             said = say(dpu.conversation("a"), 0, 50)

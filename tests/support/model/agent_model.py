@@ -34,6 +34,8 @@ from random import Random
 import numpy as np
 
 import host_driver
+from dpu_agent.features.backup.repository import Repository
+from dpu_agent.features.backup.targets import FolderTarget
 from host_driver import DriverConfig, KeyStatus, Namespace, SyncDpu
 from host_driver.cluster import ClusterClient
 from kvlane.capsule import HEARTBEAT_KEY
@@ -475,6 +477,7 @@ class Story(ChatSteps, CodedSteps, FloodSteps, NvmeSteps):
         member = Member(self._folder / f"member-{number}", has_hbm=number % 2 == 1)
         for path in (*member.directories, member.folder / "target"):
             path.mkdir(parents=True)
+        Repository(FolderTarget(str(member.folder / "target"))).mark_as_new()
         return member
 
     def _options(self, member: Member) -> Iterator[str]:
