@@ -16,16 +16,24 @@ from kvlane_tools.command_line.tasks import show_outcome
 @reaches_agent
 @click.option("--tenant", help="Clear only this tenant's blocks.")
 @click.option("--all-nodes", is_flag=True, help="Clear all nodes of TARGET's cluster.")
+@click.option("--persistent", is_flag=True, help="Delete persistent blocks and NVMe values too.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @options.as_json
 def clear(
-    target: str, tls_directory: str, tenant: str | None, all_nodes: bool, yes: bool, as_json: bool
+    target: str,
+    tls_directory: str,
+    tenant: str | None,
+    *,
+    all_nodes: bool,
+    persistent: bool,
+    yes: bool,
+    as_json: bool,
 ) -> None:
     """Evict the cached blocks of the agent at TARGET, from memory and SSD.
 
-    Persistent blocks and held conversations stay. This erases nothing: the bytes may remain on the
-    SSDs and in backups. It needs the permission administer. The exit code is 1 if a node was not
-    cleared.
+    Held conversations stay, and without --persistent so do persistent blocks. This erases nothing:
+    the bytes may remain on the SSDs and in backups. It needs the permission administer. The exit
+    code is 1 if a node was not cleared.
     """
     if tenant == "":
         raise ConfigError("--tenant is empty; name one, or leave the option out to clear all")
@@ -34,10 +42,14 @@ def clear(
         nodes.require_known(tenant)
     if not yes:
         whose = "all tenants" if tenant is None else f"tenant {tenant!r}"
-        question = f"Evict the cache of {whose} on {', '.join(nodes.addresses)}?"
+        action = "Evict the cache"
         stays = "Only persistent blocks and held conversations stay."
+        if persistent:
+            action = "Delete the persistent blocks, NVMe values and cache"
+            stays = "Only held conversations stay."
+        question = f"{action} of {whose} on {', '.join(nodes.addresses)}?"
         click.confirm(plain_text(f"{question} {stays}"), abort=True, err=True)
-    nodes.remove("clear", tenant or "", goes_on=False)
+    nodes.remove("clear persistent" if persistent else "clear", tenant or "", goes_on=False)
     if nodes.is_member and not all_nodes:
         nodes.outcome.notes.append("The other nodes still serve their blocks; see --all-nodes.")
     show_outcome(nodes.outcome, as_json)

@@ -23,7 +23,7 @@ from kvlane_tools.command_line.tasks import progress_of
 
 Pause = Iterator[RunTaskResponse]
 Errors = type[KvlaneError] | tuple[()]
-_DONE = {"clear": "cleared", "erase": "erased"}
+_DONE = {"clear": "cleared", "clear persistent": "cleared", "erase": "erased"}
 _MOST_LISTS = 3
 
 

@@ -25,7 +25,9 @@ from kvlane.errors import ConfigError
 
 _PAUSE = "pause for "
 _CLEAR, _ERASE, _FIND = "clear", "erase", "find tenant"
-TASKS = _CLEAR, _ERASE, _FIND, _PAUSE + _CLEAR, _PAUSE + _ERASE
+_CLEAR_PERSISTENT = "clear persistent"
+_REMOVALS = _CLEAR, _CLEAR_PERSISTENT, _ERASE
+TASKS = _FIND, *_REMOVALS, *(_PAUSE + each for each in _REMOVALS)
 _LOOK_EVERY_S = 0.05
 _MOST_NAMED = 20
 
@@ -42,11 +44,12 @@ class Clearing(Feature):
     def start_task(self, tenant: str, name: str) -> LongTask:
         """Begin one of ``TASKS``. Only a clear takes an empty name, for all tenants."""
         task, tasks = name.removeprefix(_PAUSE), self.parts.tasks
-        if tenant or task != _CLEAR:
+        is_clear = task in (_CLEAR, _CLEAR_PERSISTENT)
+        if tenant or not is_clear:
             require_name(tenant, "the tenant")
         if task == _FIND:
             return tasks.start(_FIND, _FIND, partial(self._find, tenant), 0)
-        if task == _CLEAR:
+        if is_clear:
             self._require_told_apart(tenant)
         if name != task:
             return tasks.start(_PAUSE, name, partial(self._pause, task, tenant), 0)
@@ -87,10 +90,13 @@ class Clearing(Feature):
             shown.append(f"{others} more")
         return TaskOutcome(is_flawed=True, notes=[", ".join(shown) or "none"])
 
+    def _removal(self, task: str, whose: TenantBlocks) -> Removal:
+        return Removal(self.parts, whose, erases=task == _ERASE, takes_persistent=task != _CLEAR)
+
     def _pause(self, task: str, tenant: str, advance: Advance) -> TaskOutcome:
         """Its progress is complete once no block that is to go can reach another member."""
         parts, has_ended = self.parts, Event()
-        removal = Removal(parts, self.blocks_of(tenant), erases=task == _ERASE)
+        removal = self._removal(task, self.blocks_of(tenant))
         try:
             parts.on_loop(parts.agent.replicas.restrict_sends(removal.spares))
             self._pauses[task, tenant] = has_ended
@@ -107,7 +113,7 @@ class Clearing(Feature):
         if task == _ERASE:
             outcome = erase(self.parts, whose, advance)
         else:
-            outcome = Removal(self.parts, whose, erases=False).run(advance)
+            outcome = self._removal(task, whose).run(advance)
         if pause is not None:
             pause.set()
         return outcome

@@ -1,8 +1,8 @@
 """The walk that removes a tenant's blocks from all tiers.
 
-Invariants: unless it erases, no persistent block and no held one is removed. The check for a hold
-and the removal run in the ledger's thread, in which holds change, and the tier thread checks for
-persistence.
+Invariants: a held block is removed only by an erasure, and a persistent one only if that is asked
+for. The check for a hold and the removal run in the ledger's thread, in which holds change, and the
+tier thread checks for persistence.
 """
 
 from __future__ import annotations
@@ -34,9 +34,17 @@ _DURABLE_WITHIN_S = 30.0
 class Removal:
     """One walk, in a task's thread. With ``erases``, persistent and held blocks go too."""
 
-    def __init__(self, parts: AgentParts, whose: TenantBlocks, *, erases: bool) -> None:
+    def __init__(
+        self,
+        parts: AgentParts,
+        whose: TenantBlocks,
+        *,
+        erases: bool,
+        takes_persistent: bool = False,
+    ) -> None:
+        """With ``takes_persistent``, only held blocks stay."""
         self._parts, self._blocks = parts, parts.blocks
-        self._whose, self._erases = whose, erases
+        self._whose, self._erases, self._takes_persistent = whose, erases, takes_persistent
         self._keeper = parts.feature(Conversations).keeper
         self._traffic = parts.feature(Traffic)
         self._figures = Counter[str]()
@@ -50,7 +58,8 @@ class Removal:
             is_spared[rows] = True
             is_own[rows] |= self._whose.are_own(piece.owners)
         if not self._erases:
-            is_own &= ~(self._blocks.are_needed(keys) | self._blocks.may_be_persistent(keys))
+            is_own &= ~self._blocks.are_needed(keys)
+            is_own &= self._takes_persistent | ~self._blocks.may_be_persistent(keys)
         return is_spared & ~is_own
 
     def run(self, advance: Advance) -> TaskOutcome:
@@ -129,7 +138,8 @@ class Removal:
             ) from None
 
     def _discard_unheld(self, keys: KeyArray, tell: Callable[[bool], None]) -> None:
-        self._blocks.discard(key_names(keys[~self._blocks.are_needed(keys)]), tell)
+        names = key_names(keys[~self._blocks.are_needed(keys)])
+        self._blocks.discard(names, tell, takes_persistent=self._takes_persistent)
 
     def _count_lowest_copies(self, piece: Piece) -> int:
         """Count the blocks that no lower tier has, so that each counts once."""
