@@ -1,6 +1,7 @@
-"""A start with less room keeps blocks by worth, and records a loss before it deletes any block."""
+"""A start that lacks room for persistent or held blocks needs consent, and records the loss."""
 
 import errno
+import re
 import time
 from contextlib import closing
 from functools import partial
@@ -18,7 +19,7 @@ from dpu_agent.tiers.lower_tier import key_rows
 from dpu_agent.tiers.ssd.cold_tier import TenantIds
 from dpu_agent.tiers.ssd.discard_record import DiscardRecord
 from dpu_agent.tiers.ssd.nvme import NvmeTier, log_config_of
-from kvlane.errors import StorageError
+from kvlane.errors import ConfigError, StorageError
 from kvlane.settings.agent_settings import NvmeConfig
 from tests.support.storage.segment_blocks import Memory, append, key_of
 
@@ -65,7 +66,25 @@ def folder(tmp_path):
     return tmp_path
 
 
+def test_a_refused_start_costs_no_block_and_names_a_capacity_that_fits(folder):
+    for _ in range(2):
+        with pytest.raises(ConfigError, match="36 of 100 persistent or held blocks") as refusal:
+            started(folder, 64)
+    mebibytes = int(re.search(r"nvme\.capacity_bytes to (\d+)MiB", str(refusal.value))[1])
+    with started(folder, (mebibytes << 20) // BLOCK_BYTES) as tier:
+        assert (count(tier, range(200)), tier.discarded_ever) == (200, 0)
+
+
+def test_consent_lasts_for_one_start(folder):
+    (folder / "accept-loss").touch()
+    with started(folder, 400):
+        pass
+    with pytest.raises(ConfigError, match="accept-loss"):
+        started(folder, 64)
+
+
 def test_a_loss_is_on_the_disk_before_the_first_delete(folder, monkeypatch):
+    (folder / "accept-loss").touch()
     seen, delete = [], SegmentLog.delete
 
     def watched(log, locations, *, durable):
@@ -88,6 +107,7 @@ def test_a_loss_that_cannot_be_recorded_stops_the_start_and_costs_nothing(folder
     def refuse(*_, **__):
         raise OSError(errno.ENOSPC, "full")
 
+    (folder / "accept-loss").touch()
     monkeypatch.setattr(mirrored_file, "write_durably", refuse)
     with pytest.raises(StorageError, match="former capacity"):
         started(folder, 64)
@@ -105,5 +125,6 @@ def test_a_damaged_record_counts_as_one_more_loss(tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize(("blocks", "kept"), [(64, (0, 44, 20)), (128, (28, 80, 20))])
 def test_worth_goes_before_shares(folder, blocks, kept):
+    (folder / "accept-loss").touch()
     with started(folder, blocks, new_policy=halves, tenants=TenantIds(int, int)) as tier:
         assert tuple(count(tier, each) for each in (CACHE, PERSISTENT, HELD)) == kept
