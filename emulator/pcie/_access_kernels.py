@@ -93,7 +93,14 @@ def reads_unshared(peer: Any, entry: Any) -> bool:
     """Whether a request is a permitted READ of bytes that the peer does not share."""
     if entry.opcode != WrOpcode.RDMA_READ.value or entry.length == 0:
         return False
-    permitted, map_id, _ = _place(peer, (entry.remote_addr, entry.rkey, entry.length), False)
+    return is_unshared(peer, entry)
+
+
+@kernel
+def is_unshared(peer: Any, entry: Any) -> bool:
+    """Whether a READ or WRITE is permitted, and names bytes that the peer does not share."""
+    writes = entry.opcode != WrOpcode.RDMA_READ.value
+    permitted, map_id, _ = _place(peer, (entry.remote_addr, entry.rkey, entry.length), writes)
     return permitted and map_id == layout.NO_MAP
 
 

@@ -7,7 +7,7 @@ from typing import Any
 from emulator.driving.faults import Fault
 from emulator.pcie import _ring_kernels as ring
 from emulator.pcie import layout
-from emulator.pcie._access_kernels import LATER, UNREACHABLE, move, opens
+from emulator.pcie._access_kernels import LATER, UNREACHABLE, is_unshared, move, opens
 from emulator.pcie._bounce_kernels import FAULTED, STALLED, ask_or_collect, put_chunk
 from emulator.pcie._completion_kernels import GONE, believable, end_oldest, fail_oldest, has_room
 from kvlane.jit import kernel
@@ -133,7 +133,8 @@ def _move_chunk(context: Any, qp: Any, entry: Any) -> int:
 @kernel
 def _bounce_chunk(context: Any, qp: Any, peer: Any, entry: Any) -> int:
     """Let the owner of the memory copy: see ``_bounce_kernels``."""
-    if peer.is_bounced == 0 and not peer.is_revocable:
+    # Shared memory is bounced only until its MAP message comes, which needs no warning.
+    if peer.is_bounced == 0 and not peer.is_revocable and is_unshared(peer, entry):
         peer.is_bounced = 1
         context.remarks = context.attend_due = 1
     if entry.opcode == _READ:
