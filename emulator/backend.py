@@ -332,7 +332,13 @@ class EmulatedDevice:
         self._qps: weakref.WeakSet[EmulatedQp] = weakref.WeakSet()
         self._cqs: weakref.WeakSet[EmulatedCq] = weakref.WeakSet()
         self._regions: weakref.WeakSet[EmulatedRegion] = weakref.WeakSet()
+        self._is_traced = bool(options.trace)
         self._open = True
+
+    @property
+    def calls_python(self) -> bool:
+        """Whether packets pass Python: for a trace, a capture, faults or PSP."""
+        return self._is_traced or not self._nic.has_compiled_link
 
     def alloc(self, nbytes: int) -> NDArray[np.uint8]:
         """Page-aligned zeroed memory."""

@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 from host_driver.config import DriverConfig
 from host_driver.connection.arguments import read_arguments
 from host_driver.connection.client_base import Client, short_opcode
-from host_driver.connection.endings import Endings
+from host_driver.connection.endings import Endings, outlast
 from host_driver.connection.opening import Opening
 from host_driver.connection.session import Session
 from host_driver.connection.switch import RETURNED
@@ -39,9 +39,9 @@ D = TypeVar("D", bound="Dpu")
 class Dpu(Client, OffloadCalls[Coroutine[Any, Any, OffloadResult]]):
     """A connection to an agent, made by ``connect``.
 
-    Calls may overlap and end in any order. Cancelling a call discards only its result: the transfer
-    goes on, so do not reuse its buffers until ``free`` or ``close`` has returned. Offload jobs
-    differ; see ``offload``.
+    Calls may overlap and end in any order. A call that has ended touches no buffer of the caller's.
+    So a cancelled one first waits for its sent commands on registered memory, at most until its
+    deadline. Sent commands take effect.
     """
 
     @cached_property
@@ -125,21 +125,18 @@ class Dpu(Client, OffloadCalls[Coroutine[Any, Any, OffloadResult]]):
         Buffers and errors are as for ``store``, but a buffer may be empty. Without ``into``, the
         call allocates the outputs. A thread of the host runs what the agent cannot. A wrong tag
         raises ``AuthenticationError``; any other failure of a buffer is only a status.
-
-        A cancelled call first waits for the work that has begun, so it writes nothing afterwards.
         """
         if (session := self._switch.session) is None:
             request = OffloadRequest(steps, sources, into)
             self._switch.begin_host_call()
-            job = asyncio.get_running_loop().run_in_executor(None, run_on_host, request)
-            await await_writer(job, request)
+            in_thread = asyncio.get_running_loop().run_in_executor
+            await await_writer(partial(in_thread, None, run_on_host, request), request)
             return request.conclude()
         operation = session.offload(steps, sources, into)
-        request, ended = operation.request, self._end_of(operation)
-        session.start(operation)
-        await await_writer(ended, request)
+        request = operation.request
+        await self._run(session, session.start, operation)
         if request.needs_host:
-            await await_writer(session.jobs.fallback.start(request), request)
+            await await_writer(partial(session.jobs.fallback.start, request), request)
         return session.jobs.conclude(request)
 
     def free(self, memory: Any) -> asyncio.Future[None]:
@@ -171,15 +168,39 @@ class Dpu(Client, OffloadCalls[Coroutine[Any, Any, OffloadResult]]):
                 try:
                     short = session.short_path.operation(opcode, *arguments) if opcode else None
                     operation = short or call(session, *arguments, **options)
-                    ended = self._end_of(operation)
-                    (session.poller.submit if short else session.start)(operation)
-                    await ended
+                    start = session.poller.submit if short else session.start
+                    await self._run(session, start, operation)
                     result = session.short_path.result_of(short) if short else operation.outcome()
                     break
                 except switch.losses as error:
                     switch.give_up(session, error)
             result = switch.ask_pool(call, *arguments, **options)
         return cast("T", result)
+
+    async def _run(
+        self, session: Session, start: Callable[[Operation[Any]], None], operation: Operation[Any]
+    ) -> None:
+        """Start an operation and await its end, or after an exception its last use of buffers."""
+        ended = self._end_of(operation)
+        try:
+            try:
+                start(operation)
+                await ended
+            except asyncio.CancelledError as error:
+                released = ended.get_loop().create_future()
+                # Not the shared ``Endings``, which a signal's handler may have interrupted.
+                tell = partial(Endings(ended.get_loop()).tell, released)
+                if session.poller.cancel(operation, tell):
+                    await outlast(released, error)
+                raise
+        except asyncio.CancelledError:
+            raise
+        except BaseException:  # a signal's handler has raised, or the coroutine is being closed
+            try:
+                session.poller.cancel_and_wait(operation)
+            finally:
+                session.poller.cancel_and_wait(operation)  # a second handler may have raised first
+            raise
 
     def _in_thread(self, function: Callable[[], T]) -> asyncio.Future[T]:
         """Make a control call in the session's threads, which the loop's work cannot occupy."""

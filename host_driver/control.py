@@ -6,11 +6,13 @@ import re
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, fields
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import grpc
 
+from host_driver.command_queue.interrupts import interruptibly
 from host_driver.connection.control_pause import calling, waits_inside
 from host_driver.connection.session_watch import OnNews, SessionWatch
 from host_driver.offload.capabilities import OfferedStep, OffloadCapabilities
@@ -305,8 +307,9 @@ class ControlClient:
         self._require_open()
         timeout_ms = max(self.timeout_ms, least_ms)
         try:
+            call = partial(method, request, timeout=timeout_ms / 1000, wait_for_ready=False)
             with calling():
-                return method(request, timeout=timeout_ms / 1000, wait_for_ready=False)
+                return interruptibly(call) if least_ms else call()
         except grpc.RpcError as failure:
             self._require_open()  # another thread may have closed the channel under this call
             raise error_of(failure, self.target, timeout_ms) from failure

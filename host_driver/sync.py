@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
+from host_driver.command_queue.interrupts import defers_signals, undoing
 from host_driver.config import DriverConfig
 from host_driver.connection.arguments import read_arguments
 from host_driver.connection.client_base import Client, short_opcode
@@ -23,6 +24,7 @@ from host_driver.operations.base import Operation
 from host_driver.operations.buffers import Blocks, Keys, Positions
 from host_driver.results import OffloadResult, RetrieveResult, StoreResult
 from kvlane.control.v1 import control_pb2
+from kvlane.errors import TransferError
 from kvlane.namespace import Namespace
 
 if TYPE_CHECKING:
@@ -35,8 +37,14 @@ D = TypeVar("D", bound="SyncDpu")
 class Begun(Generic[T]):
     """A call that has been started and may still run."""
 
-    def __init__(self, operation: Operation[T] | None, finish: Callable[[], T]) -> None:
+    def __init__(
+        self,
+        operation: Operation[T] | None,
+        finish: Callable[[], T],
+        cancel: Callable[[], None] = lambda: None,
+    ) -> None:
         self._operation, self._finish, self._results = operation, finish, list[T]()
+        self._cancel = cancel
 
     @property
     def ended(self) -> bool:
@@ -44,9 +52,9 @@ class Begun(Generic[T]):
         return self._operation is None or self._operation.ended
 
     def result(self) -> T:
-        """Wait for the call, and return its result or raise its error."""
+        """Wait for the call, and return its result or raise its error. Ctrl-C cancels it."""
         if not self._results:  # the pool must not be asked twice
-            self._results.append(self._finish())
+            self._results.append(undoing(self._cancel, self._finish))
         return self._results[0]
 
 
@@ -86,6 +94,7 @@ class SyncDpu(Client, OffloadCalls[OffloadResult]):
         """Delete blocks, and return each key's ``KeyStatus``; see ``Dpu.delete``."""
         return self._call(Session.delete, keys)
 
+    @defers_signals
     def conversation(self, name: str, **options: Unpack[ConversationOptions]) -> SyncConversation:
         """Open a conversation, or begin one; see ``Dpu.conversation``."""
         return SyncConversation(self._switch, self.root_key, name, **options)
@@ -122,26 +131,26 @@ class SyncDpu(Client, OffloadCalls[OffloadResult]):
         if call and loaded and (short := jobs.run_short(loaded, call)):
             return short if isinstance(short, OffloadResult) else jobs.finish(short)
         operation = session.offload(steps, sources, into, call)
-        try:
-            session.run(operation)
-        except BaseException:
-            operation.request.is_cancelled = True  # after Ctrl-C, the poller's thread would go on
-            raise
+        session.run(operation)
         return jobs.finish(operation.request)
 
+    @defers_signals
     def free(self, memory: Any) -> None:
         """Deregister memory; no transfer touches it after this returns."""
         self._switch.require_open()
         self._switch.memory.release(self._switch.memory.forget(memory))
 
+    @defers_signals
     def stats(self) -> control_pb2.GetStatsResponse:
         """The agent's counters and gauges."""
         return self._switch.needed_session().stats()
 
+    @defers_signals
     def close(self) -> None:
         """End the session; other threads' calls fail. A second call does nothing."""
         self._switch.end(True)
 
+    @defers_signals
     def abandon(self) -> None:
         """Close without waiting for the agent, which may not answer."""
         self._switch.end(False)
@@ -180,8 +189,12 @@ class SyncDpu(Client, OffloadCalls[OffloadResult]):
         switch = self._switch
         if (session := switch.session) is not None:
             try:
-                start(session, operation := call(session, *arguments))
-                return Begun(operation, partial(self._finish, session, operation, call, arguments))
+                operation = call(session, *arguments)
+                cancel = partial(session.poller.cancel_and_wait, operation)
+                finish = partial(self._finish, session, operation, call, arguments)
+                begun = Begun(operation, finish, cancel)
+                undoing(cancel, start, session, operation)
+                return begun
             except switch.losses as error:
                 switch.give_up(session, error)
         result = self._call(call, *arguments)
@@ -194,6 +207,8 @@ class SyncDpu(Client, OffloadCalls[OffloadResult]):
         call: Callable[..., Operation[T]],
         arguments: tuple[Any, ...],
     ) -> T:
+        if operation.is_cancelled:
+            raise TransferError("an exception in result() has cancelled this call; begin it again")
         try:
             if not operation.ended:
                 session.finish(operation)

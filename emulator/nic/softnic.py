@@ -16,7 +16,7 @@ import numpy as np
 
 from emulator.driving.device_lock import guard
 from emulator.driving.faults import fault_error, verb_calls
-from emulator.link.calls import LinkCalls, LinkCover, calls_of
+from emulator.link.calls import CompiledLink, LinkCalls, LinkCover, calls_of
 from emulator.link.frames import Burst, Link
 from emulator.nic import _entry_kernels as kernels
 from emulator.nic._entry_kernels import SCRATCH_WORDS, SOFT_NIC
@@ -108,6 +108,11 @@ class SoftNic:
         with self.lock:
             self._use_link(layer.cover(self.link, self._tx, self._rx, self._callbacks))
             self._layer = layer
+
+    @property
+    def has_compiled_link(self) -> bool:
+        """Whether frames reach the link through compiled code alone."""
+        return isinstance(self.link, CompiledLink) and self._layer is None
 
     def set_carrier(self, *, is_up: bool) -> None:
         """Plug or pull the cable. Without it, the frames of both directions are lost."""

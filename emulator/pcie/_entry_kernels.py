@@ -23,8 +23,10 @@ from kvlane.verbs.enums import QpState
 
 
 @kernel
-def progress(context: int, _now: int, _second: int, _third: int) -> int:
-    return turns.progress(context_at(context, 0))
+def progress(context: int, _now: int, forbids_python: int, _third: int) -> int:
+    device = context_at(context, 0)
+    device.forbids_python = forbids_python
+    return turns.progress(device)
 
 
 @kernel
@@ -123,7 +125,9 @@ def kick_sleepers(context: int) -> None:
 
 @kernel
 def prepare_sleep(context: int) -> bool:
-    return turns.prepare_sleep(context_at(context, 0), False)
+    device = context_at(context, 0)
+    device.forbids_python = 0
+    return turns.prepare_sleep(device, False)
 
 
 def _progress_entry(context: int, now: int, second: int, third: int) -> int:

@@ -12,7 +12,7 @@ from emulator.pcie._send_kernels import execute, retire
 from kvlane.jit import kernel, shared_kernel
 from kvlane.native.atomics import load_acquire
 from kvlane.native.calls import call
-from kvlane.verbs.calls import FAULT
+from kvlane.verbs.calls import FAULT, NEEDS_PYTHON
 from kvlane.verbs.enums import QpState, WrOpcode
 
 _SEND = int(WrOpcode.SEND)
@@ -72,6 +72,8 @@ def progress(context: Any) -> int:
     worked = _attend(context)
     if context.has_fault:
         return FAULT
+    if worked == NEEDS_PYTHON:
+        return NEEDS_PYTHON
     context.posted_bytes = 0
     moved, count = 0, context.live_count
     for _ in range(count):
@@ -102,6 +104,9 @@ def _attend(context: Any) -> int:
     ):
         context.attend_due = 0
         return 0
+    if context.forbids_python:
+        context.attend_due = 1
+        return NEEDS_PYTHON
     context.attend_due = 0
     return int(call(context.attend, 0, 0, 0, 0))
 

@@ -146,6 +146,7 @@ CONTEXT = np.dtype(
         ("posted_bytes", "i8"),  # carried out by posts since the last progress
         ("attend", "i8"),  # function that handles control messages and deaths
         ("attend_due", "i8"),
+        ("forbids_python", "i8"),  # the argument of the last ``progress``
         ("attend_fd", "i8"),  # epoll of the control socket and of peers' pidfds
         ("unattached", "i8"),  # connected queue pairs that wait for their peer
         ("backlog_due_ns", "i8"),  # when to retry queued control messages; 0 if none

@@ -23,7 +23,7 @@ from kvlane.native._scheduling_kernels import wait_a_turn
 from kvlane.native.atomics import load_acquire
 from kvlane.native.rawmem import copy, record_accessor, words_at
 from kvlane.verbs import _call_kernels as verbs
-from kvlane.verbs.calls import FAULT, PostResult, VerbCalls
+from kvlane.verbs.calls import FAULT, NEEDS_PYTHON, PostResult, VerbCalls
 from kvlane.verbs.enums import WcOpcode, WcStatus
 from kvlane.verbs.records import RECV_WR, SEND_WR, WC
 
@@ -277,7 +277,9 @@ def run_until(
     leave_at = now + limit_ns
     idle_since = now
     while True:
-        worked = verbs.progress(calls, now)
+        worked = verbs.progress_compiled(calls, now, queue.direct)
+        if worked == NEEDS_PYTHON:
+            return _ASKED
         if worked == FAULT:
             queue.failure = _NIC
             return _FAILED

@@ -91,6 +91,14 @@ class Job:
         answered = record[_SPAN_COUNT] - record[_OPEN_SPANS]
         return int(record[_NEXT_SPAN] - answered)
 
+    def drop_unsent(self) -> bool:
+        """Drop the commands that are not sent; return True if no response will finish the job."""
+        record = self._record
+        unsent = record.item(_SPAN_COUNT) - record.item(_NEXT_SPAN)
+        record[_SPAN_COUNT] -= unsent
+        record[_OPEN_SPANS] -= unsent
+        return bool(unsent and not record[_OPEN_SPANS])
+
     @property
     def next_address(self) -> int:
         """The address of the next job in the same list, or 0."""

@@ -15,7 +15,15 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
 
-from host_driver.command_queue.interrupts import INTERRUPTED, without_interrupt
+from host_driver.command_queue.interrupts import (
+    HANDLER_WAIT_S,
+    INTERRUPTED,
+    are_handlers_due,
+    deferring,
+    defers_signals,
+    is_deferring,
+    run_handlers,
+)
 from host_driver.command_queue.queue import CommandQueue
 from host_driver.command_queue.records import Left
 from host_driver.command_queue.single_job import SingleJob, SingleOperation
@@ -60,7 +68,11 @@ def _logged_failure(error: Exception) -> TransferError:
 
 
 class Poller:
-    """Drives one command queue. Any thread may call any method."""
+    """Drives one command queue. Any thread may call any method.
+
+    Signal handlers run between two stays in compiled code. If one raises, the operation that the
+    caller waits for is cancelled.
+    """
 
     def __init__(self, device: Device, queue: CommandQueue, clock: Clock, spin_us: int = 0) -> None:
         self._spin_ns = spin_us * 1_000
@@ -139,40 +151,76 @@ class Poller:
     def call_directly(
         self, job: SingleJob, opcode: int, count: int, rows: Any, regions: Any
     ) -> int:
-        """Run one command in compiled code, if no other is in flight; return a ``Left``."""
+        """Run one command in compiled code, if no other is in flight; return a ``Left``.
+
+        This defers no signals, so ``cancel_direct`` must follow an exception.
+        """
         if self._in_direct_call or self._turn_of is not None or self._queue.operations:
             return Left.DECLINED
         with self._gate, self._lock:
             try:
                 self._in_direct_call = self._had_direct_call = True
                 if self._is_woken:
-                    self._clear_wake()
+                    deferring(self._clear_wake)
                 if self._inbox:
                     self._wake()
                     return Left.DECLINED
-                return without_interrupt(
-                    self._queue.call_directly, job, opcode, count, rows, regions
-                )
+                return self._queue.call_directly(job, opcode, count, rows, regions)
             finally:
                 self._in_direct_call = False
 
     def finish_direct(self, job: SingleJob, left: int) -> SingleOperation:
-        """Drive a direct call that has not ended in its one step."""
+        """Drive a direct call that has not ended in its one step. The caller defers signals."""
         with self._undriven():
             self._guarded(self._settle)
-            operation, job.operation = job.operation, None
+            operation = job.operation
             assert operation is not None
             operation.when_ended(self._announce_turn)
         if left == Left.CANNOT_SLEEP:
             self._require_slept()
         self.finish(operation)
+        job.operation = None
         return operation
+
+    def cancel_direct(self, job: SingleJob) -> None:
+        """Do as ``cancel_and_wait`` for a direct call. The caller defers signals."""
+        with self._undriven():
+            self._guarded(self._queue.adopt_direct)
+        if job.operation is not None:
+            self.cancel_and_wait(job.operation)
+
+    @defers_signals
+    def cancel(self, operation: Operation[Any], on_release: Callable[[], None]) -> bool:
+        """Send no further command of an operation, and copy nothing more for it.
+
+        Return True if the agent still uses the caller's memory in place. ``on_release`` is then
+        called when it has answered, or when the deadline has closed the connection.
+        """
+        if operation.ended:
+            return False
+        sender = operation.cancel()
+        with self._undriven():
+            self._guarded(partial(self._queue.cancel, sender))
+            if sender.lends_buffers:
+                sender.when_ended(on_release)
+                return True
+        return False
+
+    @defers_signals
+    def cancel_and_wait(self, operation: Operation[Any]) -> None:
+        """Cancel an operation, and drive until nothing touches its caller's buffers."""
+        if self.cancel(operation, self._announce_turn):
+            self.finish(operation.cancel())
 
     def run(self, operation: Operation[Any]) -> None:
         """Submit an operation and drive until it has ended."""
-        self._begin(operation)
-        self.finish(operation)
+        deferring(self._run_to_end, operation)
 
+    def _run_to_end(self, operation: Operation[Any]) -> None:
+        self._begin(operation)
+        self._drive_to_end(operation, LONG_STAY_NS)
+
+    @defers_signals
     def attempt(self, operation: Operation[Any]) -> None:
         """Submit an operation and drive for about ``STAY_LIMIT_NS``; the poller's thread does the
         rest."""
@@ -187,6 +235,7 @@ class Poller:
         if not operation.ended:
             self._hand_to_thread()
 
+    @defers_signals
     def post(self, operation: Operation[Any]) -> None:
         """Submit an operation and send its first commands; ``finish`` must follow soon."""
         self._begin(operation)
@@ -205,15 +254,13 @@ class Poller:
     def rouse_agent(self) -> None:
         """Wake a sleeping agent, unless operations are in flight already."""
         if self._turn_of is None and self._queue.idle:
-            without_interrupt(self._queue.rouse_peer)
+            deferring(self._queue.rouse_peer)
 
     def finish(self, operation: Operation[Any]) -> None:
         """Drive until an operation has ended that was submitted by ``attempt`` or ``post``."""
-        try:
-            self._drive_to_end(operation, LONG_STAY_NS)
-        finally:
-            self._leave_turn(operation)
+        deferring(self._drive_to_end, operation, LONG_STAY_NS)
 
+    @defers_signals
     def post_in_stream(self, operation: Operation[Any]) -> None:
         """Like ``post``, for a stream: a background thread that keeps several operations going."""
         if not (self._is_streaming and self._lock.acquire(blocking=False)):
@@ -227,13 +274,12 @@ class Poller:
 
     def finish_in_stream(self, operation: Operation[Any]) -> None:
         """Like ``finish``. The caller returns soon, so the poller's thread may stay asleep."""
-        try:
-            self._drive_to_end(operation, STREAM_STAY_NS)
-            if self._is_streaming or self._device.moves_alone:
-                self._kept_until_ns = self._clock() + STAY_LIMIT_NS
-                self._is_streaming = True
-        finally:
-            self._leave_turn(operation)
+        deferring(self._drive_to_end, operation, STREAM_STAY_NS, self._keep_for_stream)
+
+    def _keep_for_stream(self) -> None:
+        if self._is_streaming or self._device.moves_alone:
+            self._kept_until_ns = self._clock() + STAY_LIMIT_NS
+            self._is_streaming = True
 
     def fail(self, error: KvlaneError) -> None:
         """Fail the connection from another thread, for example when the session has ended."""
@@ -285,15 +331,15 @@ class Poller:
     def _accept(self, operation: Operation[Any]) -> None:
         self._inbox.append(operation)
         if self._is_parked_long:
-            self._unparked.set()
+            deferring(self._unparked.set)
         if self._queue.failure is not None:
-            self._end_rejected()
+            deferring(self._end_rejected)
 
     def _hand_to_thread(self) -> None:
         """Have the queue driven for an operation that no caller will drive."""
         if self._is_streaming and self._turn_of is None:
             self._is_streaming = False
-            self._unparked.set()
+            deferring(self._unparked.set)
         self._wake()
 
     def _end_rejected(self) -> None:
@@ -350,9 +396,8 @@ class Poller:
             spin_ns = 0 if is_ahead or self._queue.idle else self._spin_ns
             if stay_ns > STAY_LIMIT_NS and not self._queue.has_time_until(self._clock() + stay_ns):
                 stay_ns = STAY_LIMIT_NS
-            # All state is in the records, but Ctrl-C could leave the device's lock held.
-            run = partial(self._queue.run, may_sleep=awaited is not None, wake_fd=self._wake_fd)
-            left = without_interrupt(run, spin_ns, stay_ns)
+            may_sleep = awaited is not None
+            left = self._queue.run(spin_ns, stay_ns, may_sleep=may_sleep, wake_fd=self._wake_fd)
             self._guarded(self._settle)
         if left is Left.CANNOT_SLEEP:
             self._require_slept()
@@ -365,11 +410,7 @@ class Poller:
         self._queue.pump(self._clock())
 
     def _guarded(self, step: Callable[[], None]) -> None:
-        """Run a step under the lock. Ctrl-C waits for its end. Any exception within it fails the
-        queue, so that no caller hangs."""
-        without_interrupt(self._fail_on_error, step)
-
-    def _fail_on_error(self, step: Callable[[], None]) -> None:
+        """Run a step under the lock. Any exception fails the queue, so that no caller hangs."""
         try:
             step()
         except Exception as error:
@@ -418,10 +459,37 @@ class Poller:
             return True
         return self._turn_of is not None or self._clock() < self._kept_until_ns
 
-    def _drive_to_end(self, awaited: Operation[Any], stay_ns: int) -> None:
-        if not awaited.ended and self._take_turn(awaited):
-            while not awaited.ended:
-                self._drive_once(awaited, stay_ns)
+    def _drive_to_end(
+        self, awaited: Operation[Any], stay_ns: int, then: Callable[[], None] | None = None
+    ) -> None:
+        """An exception cancels the operation, and is raised once the caller's buffers are free."""
+        raised: BaseException | None = None
+        try:
+            while not awaited.ended and (raised is None or awaited.lends_buffers):
+                if are_handlers_due():
+                    raised = self._run_handlers(awaited) or raised
+                elif self._turn_of is awaited or self._take_turn(awaited):
+                    self._drive_once(awaited, stay_ns)
+            if then is not None:
+                then()
+        except BaseException as error:
+            if self.cancel(awaited, self._announce_turn):
+                self.fail(TransferError(f"the driver cannot wait ({error!r}); connect anew"))
+            raise
+        finally:
+            self._leave_turn(awaited)
+        if raised is not None:
+            raise raised
+
+    def _run_handlers(self, awaited: Operation[Any]) -> BaseException | None:
+        """Run the deferred signal handlers; return the exception of one, after a ``cancel``."""
+        self._leave_turn(awaited)  # a handler may wait for other calls
+        try:
+            run_handlers()
+        except BaseException as error:
+            self.cancel(awaited, self._announce_turn)
+            return error
+        return None
 
     def _drive_once(self, awaited: Operation[Any], stay_ns: int = STAY_LIMIT_NS) -> None:
         if self._drive(awaited, stay_ns) is Left.ASKED:
@@ -447,14 +515,17 @@ class Poller:
     # Turns of blocking callers
 
     def _take_turn(self, operation: Operation[Any], *, must_wait: bool = True) -> bool:
-        """Take the turn. Return False if the operation has ended, or the turn is taken and
-        ``must_wait`` is False."""
+        """Take the turn. Return False if the operation has ended, or the turn is taken and the
+        caller cannot wait: ``must_wait`` is False, or signal handlers may be due."""
         with self._turn_lock:
             if self._turn_of is not None:
                 if not must_wait:
                     return False
-                self._await(lambda: operation.ended or self._turn_of is None)
-            if operation.ended:
+                if self._is_driving_here():
+                    return True  # in a signal's handler, whose direct call blocks the turn's owner
+                timeout_s = HANDLER_WAIT_S if is_deferring() else None
+                self._await(lambda: operation.ended or self._turn_of is None, timeout_s)
+            if operation.ended or self._turn_of is not None:
                 return False
             self._turn_of = operation
             self._turn_thread = threading.get_ident()

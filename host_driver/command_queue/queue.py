@@ -18,17 +18,19 @@ import numpy as np
 from host_driver.command_queue import _queue_kernels as kernels
 from host_driver.command_queue._single_kernels import call_directly
 from host_driver.command_queue.faults import AgentIdentity, QueueFault, error_of
-from host_driver.command_queue.interrupts import INTERRUPTED
+from host_driver.command_queue.interrupts import INTERRUPTED, deferring
 from host_driver.command_queue.jobs import Job
 from host_driver.command_queue.records import CREDIT, FREE_CREDIT, QUEUE, Failure, Left
 from host_driver.command_queue.rings import CapsuleRing
 from host_driver.command_queue.single_job import SingleJob, SingleOperation
 from host_driver.operations.base import Operation, same_error
 from kvlane.errors import DeadlineError, KvlaneError, TransferError, VerbsError
+from kvlane.jit import JIT_ENABLED
 from kvlane.native._clock_kernels import SCRATCH_WORDS
+from kvlane.verbs.device_lock import DeviceLock
 from kvlane.verbs.enums import QpState
 from kvlane.verbs.health import WatchedDevice
-from kvlane.verbs.protocols import CompletionQueue, Device, QueuePair
+from kvlane.verbs.protocols import CompletionQueue, Device, PartlyCompiledDevice, QueuePair
 from kvlane.verbs.records import RECV_WR, SEND_WR, WC, new_records
 
 LOOK_INTERVAL_NS = 5_000_000
@@ -41,6 +43,13 @@ _DIRECT, _CLOSED = _FIELDS.index("direct"), _FIELDS.index("closed")
 _LEFT = tuple(Left)
 _FEW = 8
 _deadline_of = attrgetter("deadline_ns")
+
+
+def _lock_if_compiled(device: Device) -> DeviceLock | None:
+    """Return the device's lock, unless its verbs run Python, in which a handler could raise."""
+    if not JIT_ENABLED or (isinstance(device, PartlyCompiledDevice) and device.calls_python):
+        return None
+    return lock if isinstance(lock := device.hold(), DeviceLock) else None
 
 
 class CommandQueue:
@@ -70,6 +79,7 @@ class CommandQueue:
         """The jobs that the kernels know, by the address of their record."""
         self._direct: SingleJob | None = None
         """The job of the last direct call."""
+        self._direct_lock = _lock_if_compiled(device)
         self._next_look_ns = 0
         self._asks_state = not isinstance(device, WatchedDevice)
         """An RDMA device flushes the posted receives anyway, and a query waits for its firmware."""
@@ -132,23 +142,45 @@ class CommandQueue:
     def call_directly(
         self, job: SingleJob, opcode: int, count: int, rows: Any, regions: Any
     ) -> int:
-        """Run one command without an operation, and return a ``Left``."""
+        """Run one command without an operation, and return a ``Left``.
+
+        A signal's handler may raise at any step of this.
+        """
+        if self._words[_DIRECT]:
+            return Left.DECLINED
+        self._direct, lock = job, self._direct_lock
+        arguments = job.address, opcode, count, rows, regions
+        left = None if lock is None else lock.call_if_free(call_directly, arguments)
+        return deferring(self._call_holding, arguments) if left is None else left
+
+    def _call_holding(self, arguments: tuple[int, int, int, Any, Any]) -> int:
         with self._device.hold():
-            if self._words[_DIRECT]:
-                return Left.DECLINED
-            self._direct = job
-            return call_directly(job.address, opcode, count, rows, regions)
+            return call_directly(*arguments)
 
     def adopt_direct(self) -> None:
         """Give an unfinished direct call an operation.
 
-        Ctrl-C may have taken its caller away, so every method that handles jobs begins with this.
+        Its caller releases the queue first, so every method that handles jobs begins with this.
         """
         if self._words[_DIRECT] and (job := self._direct) is not None:
             job.operation = operation = SingleOperation(job)
             self.operations[operation] = None
             self._feed(operation)
             self._words[_DIRECT] = 0
+
+    def cancel(self, operation: Operation[Any]) -> None:
+        """Withdraw the unsent commands of a cancelled operation; it ends with the sent ones."""
+        if operation not in self.operations:
+            return
+        for job in list(operation.open_jobs):
+            kernels.withdraw(self.address, job.address)
+            if job.drop_unsent():
+                del self._jobs[job.address]
+                operation.complete(job)
+        self._end_if_done(operation)
+        if operation in self._line:
+            self._line.remove(operation)
+        self._feed_line()
 
     def pump(self, now_ns: int) -> bool:
         """Take completions, expire operations and send commands; True if anything happened."""
@@ -223,6 +255,8 @@ class CommandQueue:
 
     def _feed(self, operation: Operation[Any]) -> None:
         """Enqueue every job that an operation can give now."""
+        if operation.is_cancelled:
+            return
         if self._line and operation is not self._line[0] and operation.needs_staging:
             self._line.append(operation)
             return

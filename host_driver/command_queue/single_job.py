@@ -40,6 +40,7 @@ class SingleJob(Job):
         self.keys = np.empty((MAX_KEYS_PER_CAPSULE, KEY_BYTES), np.uint8)
         self.key_bytes = self.keys.reshape(-1).data
         self.buffers, self.lengths, addrs, rkeys = np.empty((4, MAX_KEYS_PER_CAPSULE), np.int64)
+        self._named_addrs = addrs
         results = np.empty(MAX_KEYS_PER_CAPSULE, KEY_RESULT)
         self._columns = results["status"], results["length"], results["checksum"]
         self._statuses, self._matched = results.view(np.uint8), results.view(np.int64).data
@@ -72,6 +73,12 @@ class SingleJob(Job):
         self.words[_AT["source_bytes"]] = 0
         self.buffers[:end:2], self.lengths[:end:2] = sources.addrs, sources.lengths
         self.buffers[1:end:2], self.lengths[1:end:2] = targets.addrs, targets.lengths
+
+    def names_buffers(self, opcode: int, count: int) -> bool:
+        """Whether the prepared command names memory of the caller's, and not only staging."""
+        if opcode in (STORE, RETRIEVE):
+            return bool((self._named_addrs[:count] == self.buffers[:count]).any())
+        return opcode == OFFLOAD
 
     def result(self, opcode: int, count: int) -> Any:
         """Copy the results into the form that the API returns."""
@@ -106,6 +113,11 @@ class SingleOperation(Operation[Any]):
     def exhausted(self) -> bool:
         """True once the queue has the job."""
         return self._begun
+
+    @property
+    def lends_buffers(self) -> bool:
+        """True while the agent may read or write the caller's memory in place."""
+        return bool(self._open) and self.job.names_buffers(self.opcode, len(self.keys))
 
     def next_job(self) -> Job | None:
         """Return the job, once."""

@@ -7,6 +7,7 @@ from typing import Any, NoReturn
 import numpy as np
 from numpy.typing import NDArray
 
+from host_driver.command_queue.interrupts import defers_signals
 from host_driver.command_queue.single_job import DELETE, EXIST, MATCH, RETRIEVE, STORE
 from host_driver.connection.forking import stays_in_its_process
 from host_driver.connection.session import Session
@@ -42,11 +43,13 @@ class Client:
         self.root_key = root
         """The parent of every chain: keys are ``block_chain(root_key, tokens, block_tokens)``."""
 
+    @defers_signals
     def alloc(self, nbytes: int) -> NDArray[np.uint8]:
         """Return zeroed registered memory; it and its views are transferred without a copy."""
         self._switch.require_open()
         return self._switch.memory.alloc(nbytes)
 
+    @defers_signals
     def register(self, memory: Any) -> None:
         """Register the caller's memory until ``free``, for transfers without a copy.
 
@@ -55,6 +58,7 @@ class Client:
         self._switch.require_open()
         self._switch.memory.register(memory)
 
+    @defers_signals
     def counters(self) -> dict[str, int]:
         """Return the counters of this host's NIC and of this connection's offload jobs."""
         return self._switch.needed_session().counters()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import deque
+from typing import Any
 
 
 class Endings:
@@ -28,7 +29,19 @@ class Endings:
 
     def _resolve(self) -> None:
         self._told = False  # first, so that a later ending schedules a new call
-        while self._ended:
-            future = self._ended.popleft()
-            if not future.done():
-                future.set_result(None)
+        try:
+            while self._ended:
+                if not (future := self._ended[0]).done():
+                    future.set_result(None)
+                self._ended.popleft()
+        except BaseException:  # a signal's handler has raised, and the loop may run again
+            self.loop.call_soon(self._resolve)
+            raise
+
+
+async def outlast(work: asyncio.Future[Any], error: BaseException) -> None:
+    """Wait for work on a caller's buffers before ``error`` ends the call, however often it is
+    cancelled. A coroutine that is being closed cannot wait."""
+    while not (work.done() or isinstance(error, GeneratorExit)):
+        with contextlib.suppress(asyncio.CancelledError):
+            await asyncio.wait([work])

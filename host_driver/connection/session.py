@@ -15,6 +15,7 @@ from typing import Any, TypeGuard, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
+from host_driver.command_queue.interrupts import deferring
 from host_driver.command_queue.poller import Poller
 from host_driver.config import DriverConfig
 from host_driver.connection.choice import TransportChoice
@@ -198,7 +199,7 @@ class Session:
     def start(self, operation: Operation[Any], *, traced: bool = True) -> None:
         """Start an operation and return at once; its callbacks come from other threads."""
         if traced and self._spans is not None:
-            self._spans.follow(operation)
+            deferring(self._spans.follow, operation)
         work: Callable[[Any], None]
         if _is_oversized(operation):
             thread, work = self._oversized_thread, self._oversized.run
@@ -208,18 +209,18 @@ class Session:
             self.poller.submit(operation)
             return
         try:
-            thread.submit(self._contained, work, operation)
+            deferring(thread.submit, self._contained, work, operation)
         except RuntimeError:  # shut down since the operation was made
             operation.give_up(SessionError(self._why_closed))
 
     def run(self, operation: Operation[Any]) -> None:
         """Drive an operation to its end in the calling thread."""
-        self._begin(operation, self.poller.run)
+        deferring(self._begin, operation, self.poller.run)
 
     def post(self, operation: Operation[Any]) -> None:
         """Send an operation's first commands; call ``finish`` next. An oversized transfer runs to
         its end here."""
-        self._begin(operation, self.poller.post)
+        deferring(self._begin, operation, self.poller.post)
 
     def attempt(self, operation: Operation[Any]) -> None:
         """Drive an operation without buffers for a few milliseconds; the poller does the rest."""

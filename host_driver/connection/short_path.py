@@ -16,6 +16,7 @@ from typing import Any
 import numpy as np
 
 from host_driver.command_queue._single_kernels import prepare
+from host_driver.command_queue.interrupts import deferring, undoing
 from host_driver.command_queue.poller import LONG_STAY_NS, STAY_LIMIT_NS, Poller
 from host_driver.command_queue.records import Left
 from host_driver.command_queue.single_job import OFFLOAD, RETRIEVE, SingleJob, SingleOperation
@@ -74,21 +75,31 @@ class ShortPath:
         job, rows = self._load(opcode, keys, blocks) if loaded is None else (loaded, NO_BLOCKS)
         if job is None:
             return None
-        count, regions = len(keys), self._memory.snapshot
-        left = self._poller.call_directly(job, opcode, count, rows, regions)
-        if left == _DONE:
-            result = job.result(opcode, count)
-        elif left != _DECLINED:
-            return self.result_of(self._poller.finish_direct(job, left))
-        elif self._poller.has_room() and prepare(job.address, opcode, count, rows, regions, False):
-            self._poller.run(operation := SingleOperation(job))
-            return self.result_of(operation)
-        else:
+        count = len(keys)
+        cancel = partial(self._poller.cancel_direct, job)
+        ended = undoing(cancel, self._run, job, opcode, count, rows)
+        if ended is False:
             self._decline(job)
             return None
+        if ended is not True:
+            return self.result_of(ended)
+        result = job.result(opcode, count)
         job.owners = None
         self._free.append(job)
         return result
+
+    def _run(self, job: SingleJob, opcode: int, count: int, rows: Any) -> SingleOperation | bool:
+        """Return the call's ended operation; or, if it has none, whether it was made."""
+        poller, regions = self._poller, self._memory.snapshot
+        left = poller.call_directly(job, opcode, count, rows, regions)
+        if left == _DONE:
+            return True
+        if left != _DECLINED:
+            return deferring(poller.finish_direct, job, left)
+        if poller.has_room() and prepare(job.address, opcode, count, rows, regions, False):
+            poller.run(operation := SingleOperation(job))
+            return operation
+        return False
 
     def offload(self, packed_steps: bytes, sources: Any, targets: Any) -> Callable[[], Any] | None:
         """Load an OFFLOAD over two arrays of byte rows, or two ``BlockList``; return its call.

@@ -12,6 +12,7 @@ from typing import Any, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
+from host_driver.command_queue.interrupts import defers_signals
 from host_driver.connection.forking import why_left
 from host_driver.connection.session import Session
 from host_driver.fallback.config import FallbackHealth
@@ -86,6 +87,7 @@ class Switch:
         """Send all further calls to a session."""
         self.session, self.pipeline = session, session.pipeline
 
+    @defers_signals
     def give_up(self, session: Session, reason: object) -> None:
         """Send no more calls to a session."""
         with self.lock:
@@ -109,6 +111,7 @@ class Switch:
             raise self._outage()
         return self.pool
 
+    @defers_signals
     def ask_pool(self, call: Call, *arguments: Any, **options: Any) -> Any:
         """Return the pool's answer, or ``RETURNED``."""
         with self.lock:

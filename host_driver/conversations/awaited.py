@@ -6,11 +6,12 @@ import asyncio
 from collections.abc import Callable
 from contextvars import copy_context
 from functools import partial
-from typing import Any, ParamSpec, TypeVar
+from typing import Any, TypeVar
 
+from host_driver.command_queue.interrupts import deferring
+from host_driver.connection.endings import outlast
 from host_driver.conversations.conversation import ConversationRows, SyncConversation
 
-P = ParamSpec("P")
 T = TypeVar("T")
 
 
@@ -18,7 +19,8 @@ class Conversation:
     """Made by ``Dpu.conversation``, with the calls of ``SyncConversation``.
 
     The calls run in a thread, one at a time and in their order. A call that is cancelled while it
-    waits never runs. One that has begun goes on, with its buffers, and ends before the next.
+    waits never runs. One that has begun goes on, and ends before the next; if it has a buffer of
+    the caller's, the cancellation waits for that.
     """
 
     def __init__(self, blocking: SyncConversation) -> None:
@@ -38,7 +40,7 @@ class Conversation:
 
     async def append(self, tokens: Any, rows: Any) -> None:
         """Add tokens, each with its row."""
-        await self._in_turn(self._blocking.append, tokens, rows)
+        await self._in_turn(partial(self._blocking.append, tokens, rows), has_buffers=True)
 
     async def commit(self) -> int:
         """Make the appends a version, and return its number."""
@@ -46,7 +48,8 @@ class Conversation:
 
     async def read(self, version: int | None = None, *, into: Any = None) -> ConversationRows:
         """Return a version, as far as its blocks are left."""
-        return await self._in_turn(self._blocking.read, version, into=into)
+        read = partial(self._blocking.read, version, into=into)
+        return await self._in_turn(read, has_buffers=into is not None)
 
     async def versions(self) -> dict[int, int]:
         """Return the length of each kept version, by its number."""
@@ -76,17 +79,27 @@ class Conversation:
         """Remove the conversation, and free the blocks that nothing else needs."""
         await self._in_turn(self._blocking.drop)
 
-    async def _in_turn(self, call: Callable[P, T], *arguments: P.args, **options: P.kwargs) -> T:
+    async def _in_turn(
+        self, call: Callable[..., T], *arguments: Any, has_buffers: bool = False
+    ) -> T:
         """Run a call after all earlier ones. The turn ends with its thread, not with its caller."""
-        work = partial(call, *arguments, **options)
+        work = partial(call, *arguments)
+        started: list[asyncio.Future[T]] = []
         await self._turn.acquire()
         try:
-            running = asyncio.get_running_loop().run_in_executor(None, copy_context().run, work)
-        except BaseException:
-            self._turn.release()
+            deferring(lambda: started.append(self._start(work)))
+            return await asyncio.shield(started[0])
+        except BaseException as error:
+            if not started:
+                self._turn.release()
+            elif has_buffers:
+                await outlast(started[0], error)
             raise
+
+    def _start(self, work: Callable[[], T]) -> asyncio.Future[T]:
+        running = asyncio.get_running_loop().run_in_executor(None, copy_context().run, work)
         running.add_done_callback(self._end_turn)
-        return await asyncio.shield(running)
+        return running
 
     def _end_turn(self, ended: asyncio.Future[Any]) -> None:
         self._turn.release()

@@ -12,6 +12,7 @@ from typing import Any, TypedDict
 import numpy as np
 from numpy.typing import NDArray
 
+from host_driver.command_queue.interrupts import defers_signals
 from host_driver.connection.switch import Switch
 from host_driver.conversations.by_name import fork_message, version_number, whole_number
 from host_driver.conversations.calls import ConversationCalls, pieces_of
@@ -124,6 +125,7 @@ class SyncConversation:
         """The position of the next token, with the uncommitted appends."""
         return self._draft.position.tokens + self._draft.waiting_tokens
 
+    @defers_signals
     def append(self, tokens: Any, rows: Any) -> None:
         """Add tokens, each with a row of the same length; the buffers are free on return.
 
@@ -149,6 +151,7 @@ class SyncConversation:
             draft.waiting.append((ids.copy(), new.copy()))
             draft.waiting_tokens, draft.row_bytes = left, new.shape[1]
 
+    @defers_signals
     def commit(self) -> int:
         """Make the appends a version, and return its number. With files it survives a crash.
 
@@ -168,6 +171,7 @@ class SyncConversation:
                 self._send(self._draft.waiting, 0, commits=True)
             return self.version
 
+    @defers_signals
     def read(self, version: int | None = None, *, into: Any = None) -> ConversationRows:
         """Return a version, by default the newest, as far as its blocks are left.
 
@@ -193,11 +197,13 @@ class SyncConversation:
             next((range(a.end, b.start) for a, b in gaps if a.end != b.start), range(0)),
         )
 
+    @defers_signals
     def versions(self) -> dict[int, int]:
         """Return the length of each kept version, by its number."""
         kept = self._calls.read(last_tokens=1).conversation.versions
         return {each.number: each.tokens for each in kept}
 
+    @defers_signals
     def revert(self, version: int) -> int:
         """Commit a kept version's content as the next version, and discard uncommitted appends."""
         with self._lock:
@@ -208,6 +214,7 @@ class SyncConversation:
             self._open(facts.versions[-1].number, facts)
             return self.version
 
+    @defers_signals
     def rewind(self, length: int) -> None:
         """Go on behind the first ``length`` committed tokens, and discard uncommitted appends."""
         with self._lock:
@@ -237,6 +244,7 @@ class SyncConversation:
                     self._begin(self._facts, self._committed)
                     raise
 
+    @defers_signals
     def fork(self, name: str, version: int | None = None) -> SyncConversation:
         """Return a new conversation with a committed version, by default this writer's.
 
@@ -251,6 +259,7 @@ class SyncConversation:
         switch, root_key = self._calls.switch, self._calls.root_key
         return SyncConversation(switch, root_key, name, increment_tokens=self._increment_tokens)
 
+    @defers_signals
     def hold(self, ttl_s: float) -> None:
         """Keep all versions and later appends from eviction and expiry, for ``ttl_s`` from now.
 
@@ -258,10 +267,12 @@ class SyncConversation:
         """
         self._calls.hold(ttl_s)
 
+    @defers_signals
     def prefetch(self) -> None:
         """Promote the newest version's blocks, as far as they fill half of the top tier."""
         self._calls.change(prefetch=True)
 
+    @defers_signals
     def drop(self) -> None:
         """Remove the conversation, and free the blocks that nothing else needs.
 

@@ -9,6 +9,7 @@ from typing import Any, TypeGuard
 import numpy as np
 from numpy.typing import NDArray
 
+from host_driver.command_queue.interrupts import defers_signals
 from host_driver.offload.capabilities import OffloadCapabilities
 from host_driver.offload.fallback import HostFallback
 from host_driver.offload.operation import COMMAND_BYTES, OPEN_COMMANDS, OffloadOperation
@@ -113,6 +114,7 @@ class OffloadDispatch:
         request.take_results(0, statuses, lengths)
         return request
 
+    @defers_signals
     def finish(self, request: OffloadRequest) -> OffloadResult:
         """Run the buffers that the agent has left, in this thread, and conclude the call."""
         if request.needs_host:

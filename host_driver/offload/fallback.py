@@ -6,10 +6,11 @@ import asyncio
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 
 import numpy as np
 
+from host_driver.command_queue.interrupts import deferring, run_handlers
+from host_driver.connection.endings import outlast
 from host_driver.offload.request import UNSUPPORTED, OffloadRequest
 from host_driver.results import bytes_of
 from kvlane.capsule import KeyStatus
@@ -37,6 +38,7 @@ class HostFallback:
             try:
                 self._running.add(lock)
                 for index in np.flatnonzero(request.statuses == UNSUPPORTED).tolist():
+                    run_handlers()
                     request.error = self._why_ended()
                     if request.error is not None or request.is_cancelled:
                         return
@@ -61,15 +63,16 @@ class HostFallback:
                 pass
 
 
-async def await_writer(writer: asyncio.Future[None], request: OffloadRequest) -> None:
-    """Await a part of a call. A cancellation stops it, and is raised only after its last write."""
+async def await_writer(start: Callable[[], asyncio.Future[None]], request: OffloadRequest) -> None:
+    """Await the host's part. A cancellation stops it, and is raised only after its last write."""
+    started: list[asyncio.Future[None]] = []
     try:
-        await asyncio.shield(writer)
-    except asyncio.CancelledError:
+        deferring(lambda: started.append(start()))
+        await asyncio.shield(started[0])
+    except BaseException as error:
         request.is_cancelled = True
-        while not writer.done():
-            with suppress(asyncio.CancelledError):
-                await asyncio.wait([writer])
+        if started:
+            await outlast(started[0], error)
         raise
 
 
@@ -77,6 +80,7 @@ def run_on_host(request: OffloadRequest) -> None:
     """Process all buffers of a call that has no session."""
     warm_up(request.steps)
     for index in range(request.count):
+        run_handlers()
         if not request.is_cancelled:
             request.statuses[index], request.on_host[index] = _run_buffer(request, index), True
 

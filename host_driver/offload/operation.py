@@ -101,10 +101,6 @@ class OffloadOperation(Operation[OffloadResult]):
 
     def next_job(self) -> Job | None:
         """Return the next command, or None while it must wait for staging or earlier ones."""
-        if self.request.is_cancelled:
-            self._next = self.request.count
-            if not self._open:
-                self.deadline_ns = 0  # no response will end it, so the queue must expire it
         if self.exhausted or len(self._open) >= OPEN_COMMANDS:
             return None
         start, stop = self._next, self._next_stop()
@@ -166,7 +162,7 @@ class OffloadOperation(Operation[OffloadResult]):
 
     def _settle(self, job: Job) -> None:
         sent, request = self._sent.pop(job, None), self.request
-        if sent is None or request.is_cancelled:
+        if sent is None:
             return
         span = slice(sent.start, sent.stop)
         statuses, lengths = sent.results["status"], sent.results["length"]

@@ -56,7 +56,7 @@ class OffloadRequest:
         self.on_host = np.zeros(count, np.bool_)
         self.error: KvlaneError | None = None
         self.is_cancelled = False
-        """Any thread may set this; no further command or buffer begins then."""
+        """Any thread may set this; the host begins no further buffer then."""
 
     def _require_types(self) -> None:
         """Refuse arrays of another type than the one that is quantised or restored."""

@@ -6,7 +6,7 @@ import logging
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -61,8 +61,8 @@ class TimedKeys:
 class Operation(Generic[T]):
     """One call of the API. It ends once, when its last job has ended.
 
-    Jobs change under the poller's lock; any thread may read ``ended``. Ctrl-C may interrupt the end
-    of a job, which is then repeated, so every step of it is idempotent.
+    Jobs change under the poller's lock; any thread may read ``ended``. An exception may interrupt
+    the end of a job, which is then repeated, so every step of it is idempotent.
     """
 
     opcode: Opcode
@@ -72,6 +72,8 @@ class Operation(Generic[T]):
     """The ids of a sampled call's span, which its commands carry."""
     sequel: Operation[None] | None = None
     """An operation that the queue submits after this one, and that no caller awaits."""
+    is_cancelled = False
+    """True once its caller has left: no job begins, and no result is copied out of staging."""
 
     def __init__(self, request: TimedKeys) -> None:
         self.keys = request.keys
@@ -100,6 +102,16 @@ class Operation(Generic[T]):
     def open_jobs(self) -> Iterable[Job]:
         """Jobs that were given out and have not ended."""
         return self._open
+
+    @property
+    def lends_buffers(self) -> bool:
+        """True while the agent may read or write the caller's memory in place."""
+        return bool(self._open and self.regions)
+
+    def cancel(self) -> Operation[Any]:
+        """Set ``is_cancelled``, and return the operation that has the commands."""
+        self.is_cancelled = True
+        return self
 
     def when_ended(self, callback: Callable[[], None]) -> None:
         """Add a callback before submission. It runs in the ending thread, possibly twice."""
@@ -145,7 +157,7 @@ class Operation(Generic[T]):
 
     def finish_if_done(self) -> None:
         """End when no job is open and none is to follow."""
-        if not self._open and self.exhausted:
+        if not self._open and (self.is_cancelled or self.exhausted):
             self.finish()
 
     def _opened(self, job: Job) -> Job:
@@ -167,7 +179,8 @@ class Operation(Generic[T]):
 
     def _close(self, job: Job) -> None:
         try:
-            self._settle(job)
+            if not self.is_cancelled:
+                self._settle(job)
             self._release(job)
         except Exception:
             # Leaking staging is better than leaving the caller waiting.

@@ -14,6 +14,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from host_driver.command_queue.interrupts import HANDLER_WAIT_S, run_handlers
 from host_driver.operations.base import Operation
 from host_driver.operations.transfer import Transfer
 from host_driver.regions.registrations import Registrations
@@ -43,13 +44,16 @@ class OversizedTransfers:
 
     def run(self, transfer: Transfer[Any]) -> None:
         """Move all blocks; returns when the transfer has ended, well or not."""
-        remaining_s = (transfer.deadline_ns - self._clock()) / 1e9
-        if not self._busy.acquire(timeout=max(remaining_s, 0)):
-            name = transfer.opcode.name
-            transfer.give_up(DeadlineError(f"{name} waited for other large ones for too long"))
-            return
+        while not self._busy.acquire(timeout=HANDLER_WAIT_S):
+            run_handlers()
+            if self._clock() >= transfer.deadline_ns:
+                name = transfer.opcode.name
+                transfer.give_up(DeadlineError(f"{name} waited for other large ones for too long"))
+                return
         try:
             for span in lots(transfer.placement.oversized, TEMPORARY_REGIONS):
+                if transfer.is_cancelled:
+                    break
                 part = self._run_lot(transfer, span)
                 if part.error is not None:
                     transfer.note(part.error)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -49,6 +49,8 @@ class Transfer(Operation[T]):
 
     patience_ms = 0
     """The longest wait of a STORE for room; 0 leaves it to the agent."""
+    _part: Transfer[T] | None = None
+    """The last result of ``part``."""
 
     def __init__(
         self,
@@ -93,8 +95,15 @@ class Transfer(Operation[T]):
             part_offset=self._part_offset,
             results=self._results[span],
         )
-        part.patience_ms = self.patience_ms
+        part.patience_ms, self._part = self.patience_ms, part
+        if self.is_cancelled:  # after the assignment, which ``cancel`` reads after setting this
+            part.cancel()
         return part
+
+    def cancel(self) -> Operation[Any]:
+        """Cancel the running part too."""
+        super().cancel()
+        return self if self._part is None else self._part.cancel()
 
     @property
     def exhausted(self) -> bool:

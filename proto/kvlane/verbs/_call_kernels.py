@@ -20,6 +20,12 @@ def progress(calls: VerbCalls, now: int) -> int:
 
 
 @kernel
+def progress_compiled(calls: VerbCalls, now: int, forbids_python: int) -> int:
+    """As ``progress``; with ``forbids_python`` it may return ``NEEDS_PYTHON``."""
+    return int(call(calls.progress, calls.context, now, forbids_python, 0))
+
+
+@kernel
 def poll_cq(calls: VerbCalls, cq: int, completions: int, count: int) -> int:
     return int(call(calls.poll_cq, calls.context, cq, completions, count))
 

@@ -21,6 +21,8 @@ from kvlane.verbs.records import RECV_WR, SEND_WR, WC, RecordArray
 
 FAULT = -1
 """The result of a failed function. ``Device.take_fault`` returns the error."""
+NEEDS_PYTHON = -2
+"""The result of a ``progress`` that forbids Python, if the device's next step runs some."""
 
 
 class PostResult(IntEnum):
@@ -38,7 +40,8 @@ class VerbCalls(NamedTuple):
     wanted: int
     """Address of a word that is nonzero while another thread waits; release the device soon."""
     progress: int
-    """(context, now in ns): do pending work; return 1 if there was any, else 0."""
+    """(context, now in ns, forbids Python): do pending work; return 1 if there was any, else 0.
+    The ban also holds for a ``sleep`` that follows."""
     poll_cq: int
     """(context, queue handle, address of ``WC``, capacity): return the completion count."""
     post_send: int

@@ -6,9 +6,11 @@ import os
 import threading
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any
+from typing import Any, TypeVar
 
 from kvlane.native._sleep_kernels import add_to_word
+
+T = TypeVar("T")
 
 
 class DeviceLock:
@@ -36,6 +38,19 @@ class DeviceLock:
 
     def __exit__(self, *_exception: object) -> None:
         self._main.release()
+
+    def call_if_free(self, function: Callable[..., T], arguments: tuple[Any, ...]) -> T | None:
+        """Call a function under the lock, or return None if another thread has that.
+
+        Unlike ``with``, this releases the lock wherever a signal's handler raises.
+        """
+        try:
+            return function(*arguments) if self._main.acquire(False) else None
+        finally:
+            try:  # noqa: SIM105  (a handler could raise in ``suppress``, before the release)
+                self._main.release()
+            except RuntimeError:
+                pass
 
     def take_within(self, patience_s: float) -> bool:
         """Acquire the lock; return False on timeout."""

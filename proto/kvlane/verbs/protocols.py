@@ -212,6 +212,15 @@ class Device(Protocol):
         """Release everything that was created on this device."""
 
 
+@runtime_checkable
+class PartlyCompiledDevice(Protocol):
+    """A device whose ``calls`` may run Python even where that is forbidden."""
+
+    @property
+    def calls_python(self) -> bool:
+        """Whether they do so with the device's present options."""
+
+
 def require_registrable(buffer: NDArray[np.uint8], access: AccessFlags) -> None:
     """Raise ``VerbsError`` if no device could register this memory with this access."""
     if not buffer.flags.c_contiguous:

@@ -184,7 +184,7 @@ async def test_an_agent_that_hangs_costs_a_deadline_and_not_for_ever(
 
 
 @pytest.mark.slow
-async def test_a_cancelled_call_keeps_its_buffer_until_the_transfer_has_ended(
+async def test_a_cancelled_call_releases_its_buffer_with_its_last_response(
     mortal_agent: EmulatedAgent,
 ) -> None:
     async with await host_driver.connect(mortal_agent.control) as dpu:

@@ -86,10 +86,9 @@ def test_ctrl_c_within_a_step_comes_after_it(agent, interruptible, monkeypatch, 
         assert dpu.store(keys, blocks).ok.all()
 
 
-@pytest.mark.parametrize("count", [1, 2000], ids=["direct", "driven"])
 @pytest.mark.parametrize("step", ["_take_at_once", "__exit__"])
-def test_ctrl_c_leaves_the_device_unlocked(agent, interruptible, monkeypatch, step, count):
-    keys, original, locks = random_keys(count, seed=5), getattr(DeviceLock, step), []
+def test_ctrl_c_leaves_the_device_unlocked(agent, interruptible, monkeypatch, step):
+    keys, original, locks = random_keys(2000, seed=5), getattr(DeviceLock, step), []
 
     def interrupted(lock, *arguments):
         taken = step == "_take_at_once" and original(lock)

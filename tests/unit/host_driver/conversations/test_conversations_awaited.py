@@ -62,8 +62,10 @@ async def test_a_cancelled_call_ends_before_the_next_or_never_begins(
     await asyncio.sleep(0)
     running.cancel()
     waiting.cancel()
-    await asyncio.wait([running, waiting])
+    await asyncio.wait([waiting])
     asked = asyncio.create_task(chat.versions())
+    assert not running.done()  # its thread has the rows
     await threads.end(2)
+    assert running.cancelled()
     assert await asked == appended
     assert threads.begun.empty()
