@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import wait
 from functools import partial
 from itertools import compress
@@ -23,6 +24,7 @@ from kvlane.limits import MAX_KEYS_PER_CAPSULE
 
 T = TypeVar("T")
 _TRIES = 3
+_FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.001, 0.05
 _UNUSABLE = (KeyStatus.BAD_LENGTH, KeyStatus.BAD_DATA)
 """For a RETRIEVE, another writer has given the key a block of another length."""
 
@@ -36,19 +38,70 @@ def write_piece(
     joins = bool(plan.sources) and not piece.start
     join = BlockJoin(sources=plan.sources, deletes_last=bool(plan.keys)) if joins else None
     write = partial(calls.write, blocks, join=join, **fields)
-    store = partial(_store_all, tie, plan, insists=False)
+    stores = _Stores(tie, plan)
     if fields["commits"]:
-        store(numbers)
-        missing = list((answer := write(needs_all=True)).missing)
+        stores.store(numbers)
+        answer = write(needs_all=True)
+        missing = {numbers[at] for at in answer.missing}
     else:
-        store(numbers[:joins])
-        answer = _meanwhile(tie, write, partial(store, numbers[joins:]))
-        missing = _still_missing(tie, blocks, answer.missing)
+        stores.store(numbers[:joins])
+        answer = _meanwhile(tie, write, partial(stores.store, numbers[joins:]))
+        # In a cluster, the check also counts a block that only another member is said to have.
+        missing = {numbers[at] for at in _still_missing(tie, blocks, answer.missing)}
+        missing |= stores.contested.intersection(numbers[at] for at in answer.missing)
     if missing:
-        store([numbers[at] for at in missing], insists=True)
+        stores.insist(missing, lambda: (numbers[at] for at in write(commits=False).missing))
         if fields["commits"] or joins:
             answer = write()
     return answer
+
+
+class _Stores:
+    """The STOREs of a plan's rows."""
+
+    def __init__(self, tie: SessionTie, plan: Increment) -> None:
+        self._tie, self._plan = tie, plan
+        self.contested: set[int] = set()
+        """The blocks that were EXISTS. Their first writer may not have finished, and may fail."""
+        self._deadline_ns = 0
+        """That of the latest STORE."""
+
+    def store(self, wanted: Sequence[int], *, insists: bool = False) -> None:
+        """Store some blocks' rows. If it ``insists``, go on while any are taken, and then raise."""
+        session, plan = self._tie.needed_session(), self._plan
+        left = np.array(wanted if plan.keys else (), np.int64)
+        while len(left):
+            listed = BlockList(plan.rows.addrs[left], plan.rows.lengths[left], plan.rows.owners)
+            if session.coded_layout:
+                listed = listed.at([plan.blocks[at].start for at in left.tolist()])
+            operation = session.store_listed([plan.keys[at] for at in left.tolist()], listed)
+            session.run(operation)
+            result, self._deadline_ns = operation.outcome(), operation.deadline_ns
+            self.contested.update(left[result.statuses == KeyStatus.EXISTS.value].tolist())
+            left = left[~result.ok]
+            if len(left) and np.isin(result.statuses, _UNUSABLE).any():
+                raise ConfigError(f"the agent cannot take the rows: {result}")
+            if not insists:
+                return
+            if not result.ok.any():
+                raise CapacityError(f"the agent has not taken the rows: {result}")
+
+    def insist(self, missing: set[int], list_missing: Callable[[], Iterable[int]]) -> None:
+        """Store blocks until each has come, from this host or from the one that was first."""
+        until_ns, pause_s = 0, _FIRST_PAUSE_S
+        while True:
+            self.contested.clear()
+            self.store(sorted(missing), insists=True)
+            if not self.contested or not (missing := self.contested.intersection(list_missing())):
+                return
+            until_ns = until_ns or self._deadline_ns
+            if time.monotonic_ns() >= until_ns:
+                raise ConversationUnavailableError(
+                    "another host has begun to store the same rows, and has not finished within "
+                    "operation_timeout_ms; call again"
+                )
+            time.sleep(pause_s)
+            pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
 
 
 def _meanwhile(tie: SessionTie, call: Callable[[], T], transfer: Callable[[], None]) -> T:
@@ -74,26 +127,6 @@ def _still_missing(
         session.run(check := session.exist([HEARTBEAT_KEY, *(blocks[at].key for at in some)]))
         missing += compress(some, ~check.outcome()[1:])
     return missing
-
-
-def _store_all(tie: SessionTie, plan: Increment, wanted: Sequence[int], *, insists: bool) -> None:
-    """Store some of a plan's rows. If it ``insists``, go on while any are taken, and then raise."""
-    session, left = tie.needed_session(), np.array(wanted if plan.keys else (), np.int64)
-    while len(left):
-        listed = BlockList(plan.rows.addrs[left], plan.rows.lengths[left], plan.rows.owners)
-        if session.coded_layout:
-            listed = listed.at([plan.blocks[at].start for at in left.tolist()])
-        session.run(
-            operation := session.store_listed([plan.keys[at] for at in left.tolist()], listed)
-        )
-        result = operation.outcome()
-        left = left[~result.ok]
-        if len(left) and np.isin(result.statuses, _UNUSABLE).any():
-            raise ConfigError(f"the agent cannot take the rows: {result}")
-        if not insists:
-            return
-        if not result.ok.any():
-            raise CapacityError(f"the agent has not taken the rows: {result}")
 
 
 def retrieve_prefix(

@@ -23,6 +23,11 @@ def lose_blocks(cluster, machine):
     cluster.wait(1)
 
 
+def hold_without_blocks(cluster, machine):
+    with pytest.raises(KvlaneError, match="so the hold protects only the others"):
+        hold(cluster, machine)
+
+
 @pytest.mark.parametrize("side", [0, 1], ids=["conversation", "replica"])
 def test_held_blocks_that_a_full_member_has_lost_are_replicated_elsewhere(side, new_cluster):
     *sides, third = committed(cluster := new_cluster(ADDRESSES, 2), 3)
@@ -85,7 +90,7 @@ def test_blocks_that_no_member_has_hold_up_nothing_while_one_is_away(leaves, new
     for machine in first, keeper:
         lose_blocks(cluster, machine)
     cluster.wait(5)
-    hold(cluster, first)
+    hold_without_blocks(cluster, first)
     lost.agent.kill()
     cluster.wait(30)
     if leaves:
@@ -103,7 +108,7 @@ def test_a_surplus_replica_that_has_missed_the_hold_gives_its_blocks_first(new_c
     keeper.agent.kill()
     cluster.share(copies=1)
     cluster.wait(30)
-    hold(cluster, first)
+    hold_without_blocks(cluster, first)
     cluster.restart(keeper)
     cluster.wait(60)
     assert set(first.disk.blocks) == keys

@@ -9,7 +9,9 @@ import numpy as np
 
 from dpu_agent.core.block_entries import Bytes
 from dpu_agent.core.local_blocks import ON_THE_LOOP_BYTES, LocalBlocks, NewBlocks
+from dpu_agent.core.other_writers import WriterPatience
 from dpu_agent.data.cipher.frame_mark import MARK_BYTES, mark_of
+from dpu_agent.features.conversations.absent_rows import unfinished_write
 from dpu_agent.features.conversations.tree import StoredBlock
 from dpu_agent.offload.calibrated import BlockPast
 from dpu_agent.offload.frames import plain_length
@@ -19,6 +21,7 @@ from dpu_agent.tiers.lower_tier import key_rows
 from kvlane.capsule import KeyArray
 from kvlane.errors import CodecError, MissingTablesError
 
+_VAIN_TRIES = 2
 _MOST_READ_BLOCKS = 4
 """The sources of a join have at most the bytes of so many longest blocks."""
 
@@ -26,7 +29,10 @@ _MOST_READ_BLOCKS = 4
 async def join_blocks(
     blocks: LocalBlocks, joined: StoredBlock, sources: KeyArray, pipeline: Pipeline, owner: int
 ) -> None:
-    """Store the first bytes of some blocks as one, unless one of them is missing."""
+    """Store the first bytes of some blocks as one, unless one of them is missing.
+
+    If another writer has the block's key, wait for it, and take over if it fails.
+    """
     keys = key_rows([joined.stored_key])
     if blocks.is_readable(keys)[0] or not blocks.is_readable(sources).all():
         return
@@ -40,7 +46,18 @@ async def join_blocks(
         block = _joined(joined, stored, pipeline)
     if block is not None:
         checksums = np.array([crc32_of(block.data)], np.uint32)
-        await blocks.put(NewBlocks(keys, [block], checksums, np.array([owner], np.int64)))
+        await _put(blocks, NewBlocks(keys, [block], checksums, np.array([owner], np.int64)))
+
+
+async def _put(blocks: LocalBlocks, joined: NewBlocks) -> None:
+    """``put`` passes over a key that has a writer, and that one may have failed a moment later."""
+    patience, keys, vain_tries = WriterPatience(blocks.store), joined.keys, 0
+    while vain_tries < _VAIN_TRIES and not blocks.is_readable(keys)[0]:
+        await blocks.put(joined)
+        if not blocks.store.being_written(keys)[0]:
+            vain_tries += 1
+        elif not await patience.await_writers(keys):
+            raise unfinished_write()
 
 
 async def _read(blocks: LocalBlocks, sources: KeyArray) -> dict[int, Bytes]:

@@ -17,6 +17,8 @@ from dpu_agent.base.environment import Environment
 from dpu_agent.base.tenant_names import names_of
 from dpu_agent.config import AgentConfig
 from dpu_agent.core.local_blocks import LocalBlocks
+from dpu_agent.core.other_writers import WriterPatience
+from dpu_agent.features.conversations.absent_rows import incomplete_hold, unfinished_write
 from dpu_agent.features.conversations.ancestry import stamp_of
 from dpu_agent.features.conversations.caller import SessionCaller
 from dpu_agent.features.conversations.collection import Collected, Collection
@@ -280,8 +282,9 @@ class Keeper:
     ) -> None:
         sources = key_rows(names := caller.stored_keys(join.sources))
         await self.members.fetch(sources, caller.namespace)
+        has_last = self.blocks.is_readable(sources[-1:]).any()  # or its writer still needs it
         await join_blocks(self.blocks, block, sources, caller.pipeline, caller.owner)
-        if join.deletes_last:
+        if join.deletes_last and (has_last or self.blocks.is_readable(keys_of([block])).any()):
             await self.run(self.collection.free, names[-1:])
 
     async def secure(self, keys: KeyArray, namespace: str, *, is_held: bool) -> bool:
@@ -292,18 +295,31 @@ class Keeper:
         if keeps:
             await blocks.keep(keys)
         absent = keys[~blocks.is_readable(keys)]
+        await self.members.await_replacements(absent)
         for first in range(0, len(absent) if self.members.address else 0, blocks.piece_blocks):
             await self.members.fetch(piece := absent[first:][: blocks.piece_blocks], namespace)
             self.members.stamp(piece)
             await blocks.keep(piece if keeps else piece[:0])
-        return not len(absent) or bool(blocks.is_readable(absent).all())
+        return not len(await self._absent(absent))
+
+    async def _absent(self, keys: KeyArray) -> KeyArray:
+        """Return the keys without a readable block."""
+        if len(keys) and len(keys := keys[~self.blocks.is_readable(keys)]):
+            await self.members.await_replacements(keys)
+            keys = keys[~self.blocks.is_readable(keys)]
+        return keys
 
     async def _commit(
         self, draft: Draft, request: messages.WriteConversationRequest
     ) -> ConversationRecord:
         self.members.require_clock()  # before the rows get their stamps
         keys = keys_of(draft.blocks)
+        contested = keys[self.blocks.store.being_written(keys)]
+        contested = contested[~self.blocks.is_readable(contested)]
+        await WriterPatience(self.blocks.store).await_writers(contested)
         is_whole = await self.secure(keys, draft.namespace, is_held=draft.is_held)
+        if len(await self._absent(contested)):
+            raise unfinished_write()
         if draft.is_held and request.row_bytes and not is_whole:
             raise StaleVersionError(
                 "the appends follow rows that were lost, or are lost themselves; read the "
@@ -327,7 +343,7 @@ class Keeper:
 
         Blocks that a longer one or a window has replaced do not count, since they are collected.
         """
-        if not (gone := set(key_names(keys[~self.blocks.is_readable(keys)]))):
+        if not (gone := set(key_names(await self._absent(keys)))):
             return False
 
         def blocks_of_version() -> list[StoredBlock]:
@@ -436,6 +452,17 @@ class Keeper:
                 "too few nodes have synced the hold, so it may or may not last; see `kvlane "
                 "cluster status`, then hold again"
             )
+        if asked.ttl_ms and (lost_blocks := await self._count_lost(record)):
+            raise incomplete_hold(record.facts, lost_blocks)
+
+    async def _count_lost(self, record: ConversationRecord) -> int:
+        """Count the newest version's absent blocks, unless an engine is about to replace it."""
+
+        def listed() -> list[bytes]:
+            is_replaced = not record.facts.row_bytes and self.ledger.drafts.of(record.facts.id)
+            return [] if is_replaced else self.ledger.tree.keys(record.tips[-1:])
+
+        return len(await self._absent(key_rows(await self.run(listed))))
 
     async def _secure_held(self, record: ConversationRecord, keys: KeyArray) -> None:
         """Secure the newly held blocks, and those that a failed hold has left outside the files."""

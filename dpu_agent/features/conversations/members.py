@@ -80,6 +80,9 @@ class Members:
         """Copy the absent blocks from their holders; return the missing ones that may exist."""
         return []
 
+    async def await_replacements(self, keys: KeyArray) -> None:
+        """Wait while newer writes of other members replace these blocks, which hides them."""
+
     def committing(
         self, record: ConversationRecord, stamp: bytes
     ) -> AbstractAsyncContextManager[list[bytes]]:

@@ -7,6 +7,7 @@
 - No file holds plain tokens of a tenant that encrypts.
 """
 
+from contextlib import suppress
 from dataclasses import dataclass, field
 from unittest.mock import patch
 
@@ -24,7 +25,7 @@ SECRET_TOKEN = int.from_bytes(b"s3cr", "little")
 SECRET_TOKENS = b"s3cr" * 3
 CHAT_CALLS = ("talk", "talk", "talk", "talk_stale", "go_back", "fork", "hold", "drop", "hear")
 CHAT_CALLS += ("talk_held",)
-_ROW_BYTES = 128
+ROW_BYTES = 128
 
 
 @dataclass
@@ -41,6 +42,11 @@ class Chat:
         for old in list(self.versions)[:-VERSIONS]:
             if not (self.is_held and old == self.asking):
                 del self.versions[old]
+
+    def hold(self, real, ttl_s):
+        """The rows of a destroyed data key may be gone. The hold then says so, and stays."""
+        with suppress(*[errors.ConversationUnavailableError] * (self.newest is None)):
+            real.hold(ttl_s)
 
     @property
     def newest(self):
@@ -59,7 +65,7 @@ class ChatSteps:
     def _say(self, real, host):
         tokens = [SECRET_TOKEN] * 3 * bool(host.tenant)
         tokens += self._rng.choices(range(2), k=self._rng.choice((1, 5, 16, 40)))
-        real.append(tokens, rows_for(tokens, _ROW_BYTES))
+        real.append(tokens, rows_for(tokens, ROW_BYTES))
         return tokens
 
     def talk(self):
@@ -78,7 +84,7 @@ class ChatSteps:
         """Commit a version that asks for the hold, and then enough others to push it out."""
         dpu, host, name, chat = self._chat()
         real, write = dpu.conversation(name), ConversationCalls.write
-        real.hold(3600)
+        chat.hold(real, 3600)
         chat.is_held, chat.asking = True, max(chat.versions, default=0) + 1
         asking = {"commit_id": commit_id_for("")}
 
@@ -123,7 +129,7 @@ class ChatSteps:
     def hold(self):
         dpu, _, name, chat = self._chat()
         chat.is_held = not (chat.is_held and chat.versions)
-        dpu.conversation(name).hold(3600 * chat.is_held)
+        chat.hold(dpu.conversation(name), 3600 * chat.is_held)
         dpu.conversation(name).prefetch()
 
     def drop(self):
@@ -143,7 +149,7 @@ class ChatSteps:
                 wait_until(lambda number=number: real.read(number).is_whole)
             tokens, rows = real.read(number)
             assert tokens.tolist() == (said or []), f"version {number} of {name} has other tokens"
-            assert rows.tobytes() == rows_for(np.array(said or []), _ROW_BYTES).tobytes()
+            assert rows.tobytes() == rows_for(np.array(said or []), ROW_BYTES).tobytes()
             self.counts["versions read"] += 1
 
     def _check_chats(self):
@@ -164,7 +170,7 @@ class ChatSteps:
             for number, said in chat.versions.items():
                 tokens, rows = real.read(number)
                 assert tokens.tolist() == (said or [])[: len(tokens)], f"{name} has other tokens"
-                assert rows.tobytes() == rows_for(tokens, _ROW_BYTES).tobytes()
+                assert rows.tobytes() == rows_for(tokens, ROW_BYTES).tobytes()
                 is_cut |= len(tokens) < len(said or [])
             if is_cut:
                 self.counts["conversations cut"] += 1

@@ -13,6 +13,7 @@ from itertools import filterfalse
 
 import numpy as np
 
+from dpu_agent.core.other_writers import WriterPatience
 from dpu_agent.core.replicas import Replicas
 from dpu_agent.features.cluster.conversations.calls import LONG_CALL_S, ask, ask_each, others
 from dpu_agent.features.cluster.conversations.heads import Head, Heads, has_seen
@@ -72,6 +73,7 @@ class ConversationCopies:
         self._keeper = keeper
         self._ledger = keeper.ledger
         self._intake = intake
+        self.key_turns = intake.turns
         self._sources = sources
         self.heads = heads
         self._replicas = replicas
@@ -296,12 +298,14 @@ class ConversationCopies:
         rest, size = np.flatnonzero(~is_here), blocks.piece_blocks
         pieces = [rest[first : first + size] for first in range(0, len(rest), size)]
         for piece in filter(len, [np.flatnonzero(is_here), *pieces]):
-            left = piece
+            left, patience = piece, WriterPatience(blocks.store)
             for pause_s in FETCH_PAUSES_S:
                 await asyncio.sleep(pause_s)
                 with contextlib.suppress(*PEER_ERRORS):
                     versions = None if offered is None else offered[left]
-                    statuses = await self._intake.take(holder, owner, keys[left], versions)
+                    statuses = await self._intake.take(
+                        holder, owner, keys[left], versions, patience=patience
+                    )
                     if not len(left := left[np.isin(statuses, _NOT_COME)]):
                         break
             if len(left):

@@ -20,6 +20,7 @@ from dpu_agent.cache.stamps import Stamps
 from dpu_agent.cache.store import Statuses
 from dpu_agent.core.feature import AgentParts
 from dpu_agent.core.local_blocks import NOT_FOUND, OK, Positions
+from dpu_agent.core.other_writers import WriterPatience
 from dpu_agent.features.cluster.fetching.data_path import DataPath
 from dpu_agent.features.cluster.replication.key_turns import KeyTurns
 from dpu_agent.features.cluster.transport.edge import Edge
@@ -36,6 +37,7 @@ SUPERSEDED = int(KeyStatus.EXISTS)
 _NO_SPACE, _ABORTED = int(KeyStatus.NO_SPACE), int(KeyStatus.ABORTED)
 _MEASURED_FOR_S, _SHORT_FOR_S = 1.0, 0.05
 _LACK_SHOWN_S = 300.0
+_CONTESTED_TRIES = 4
 
 
 class Intake:
@@ -71,40 +73,66 @@ class Intake:
         most_fetched: int | None = None,
         *,
         has_values: bool = False,
+        patience: WriterPatience | None = None,
     ) -> Statuses:
         """Give the tiers a holder's blocks with their stamps, in the place of older ones.
 
         Each is then OK, ``SUPERSEDED``, NOT_FOUND at the holder, or NO_SPACE if it has not come.
         ``offered`` is None from an earlier release, whose blocks are stamped as they arrive.
         ``has_values`` tells of NVMe values that this agent may not recognise yet.
+        With ``patience``, a key that has a writer here is fetched after it, or else is ABORTED.
         """
-        own, purge = self._own, self._parts.agent.purge
         is_value = self.are_values(keys) | has_values
+        for _ in range(_CONTESTED_TRIES):
+            statuses, has_rival = await self._take(
+                holder, owner, keys, offered, most_fetched, is_value
+            )
+            left = np.flatnonzero(statuses == _NO_SPACE)
+            if not (patience and has_rival and len(left)):
+                break
+            if not await patience.await_writers(keys[left]):
+                statuses[left] = _ABORTED
+                break
+        return statuses
+
+    async def _take(
+        self,
+        holder: Rumor | None,
+        owner: int,
+        keys: KeyArray,
+        offered: Versions | None,
+        most_fetched: int | None,
+        is_value: Mask,
+    ) -> tuple[Statuses, bool]:
+        """Try it once, and return also whether the fetch has met another writer."""
+        own, purge, has_rival = self._own, self._parts.agent.purge, False
         async with self.turns.on(keys):
             ours = own.versions(keys)
             differs = offered is None or ours["checksum"] != offered["checksum"]
             doubtful = keys[(ours["stamp"] != ABSENT) & differs]
             if purge is not None and len(doubtful) and not await purge(doubtful):
-                return np.full(len(keys), _ABORTED, np.uint8)
+                return np.full(len(keys), _ABORTED, np.uint8), False
             rows = np.flatnonzero(self._statuses(keys, offered, is_value) == _NO_SPACE)
             rows = rows[:most_fetched]
             is_gone, has_come = np.zeros((2, len(keys)), np.bool_)
             async with own.superseding(keys[rows[own.exist(keys[rows]) == OK]]):
                 try:
                     if len(rows) and holder is not None:
-                        is_gone[rows], has_come[rows] = await self._fetch(holder, owner, keys[rows])
+                        found, has_rival = await self._fetch(holder, owner, keys[rows])
+                        is_gone[rows] = found == NOT_FOUND
+                        has_come[rows] = (found == OK) & (not has_rival)
                 finally:
                     self._stamp(keys, offered, rows, is_value & ~has_come)
             statuses = self._statuses(keys, offered, is_value)
         statuses[is_gone & (statuses == _NO_SPACE)] = NOT_FOUND
-        return statuses
+        return statuses, has_rival
 
-    async def _fetch(self, holder: Rumor, owner: int, keys: KeyArray) -> tuple[Mask, Mask]:
-        """Return which blocks the holder lacks, and which have surely come from it."""
+    async def _fetch(self, holder: Rumor, owner: int, keys: KeyArray) -> tuple[Statuses, bool]:
+        """Return the holder's statuses, and whether some OK stands for another writer's block."""
         fetching = self._path.fetch(holder, owner, keys.tobytes())
         answer = await asyncio.wait_for(fetching, self._edge.call_timeout_s)
         statuses = np.frombuffer(answer.found.ljust(len(keys), b"\xff"), np.uint8, len(keys))
-        return statuses == NOT_FOUND, (statuses == OK) & (not answer.unmoved)
+        return statuses, bool(answer.unmoved)
 
     def _stamp(
         self, keys: KeyArray, offered: Versions | None, fetched: Positions, is_unsure: Mask

@@ -15,6 +15,7 @@ import numpy as np
 from dpu_agent.cache.cursor import Piece
 from dpu_agent.cache.store import Statuses
 from dpu_agent.core.local_blocks import OK, LocalBlocks
+from dpu_agent.core.other_writers import WriterPatience
 from dpu_agent.features.cluster.replication.intake import SUPERSEDED, Intake
 from dpu_agent.features.cluster.replication.offer_window import OfferWindow
 from dpu_agent.features.cluster.transport.edge import Edge
@@ -170,9 +171,10 @@ class Offers:
         most = None if offer.may_evict else self._own.spare_blocks
         if offered is not None and not offer.persistent:  # cache replaces no persistent block
             offered = np.where(self._own.keeps(keys), self._own.versions(keys), offered)
+        patience = WriterPatience(self._own.store) if offer.persistent else None
         with self._own.sparing(keys if offer.persistent else keys[:0]):
             statuses = await self._intake.take(
-                holder, owner, keys, offered, most, has_values=offer.has_values
+                holder, owner, keys, offered, most, has_values=offer.has_values, patience=patience
             )
         if offer.persistent:
             await self._persist(keys, statuses, offer)
