@@ -385,6 +385,11 @@ class ConversationMembers(Members):
             keys = keys[~is_here(keys)]
         return key_names(keys)
 
+    async def await_replacements(self, keys: KeyArray) -> None:
+        """Wait while newer writes of other members replace these blocks, which hides them."""
+        async with self.copies.key_turns.on(keys):
+            pass
+
     async def hand_over_all(self) -> int:
         """Give every conversation to an heir, and count those that have gone."""
         handed = 0
