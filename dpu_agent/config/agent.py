@@ -8,7 +8,6 @@ from dataclasses import dataclass
 from pathlib import PurePath
 from typing import TYPE_CHECKING
 
-from dpu_agent.base.tenant_names import tenant_of
 from dpu_agent.config.cluster import ClusterConfig
 from dpu_agent.config.nvmeof import NvmeofConfig
 from dpu_agent.data.fairness.config import FairnessConfig
@@ -344,8 +343,6 @@ class EventsConfig:
         for name, endpoint in self.endpoints().items():
             if not re.fullmatch(r"tcp://\S+:(\*|\d+)|ipc://.+", endpoint):
                 raise ConfigError(
-                    f"{name.partition('.')[2]} is no endpoint; write tcp://*:PORT or ipc://PATH"
-                )
         if self.replay_endpoint and not self.endpoint:
             raise ConfigError("replay_endpoint needs endpoint; set both")
 
@@ -428,7 +425,8 @@ class AgentConfig:
         if self.hbm.capacity_bytes > 0:
             self.store.require_one_block("hbm.capacity_bytes", self.hbm.capacity_bytes)
         self._check_transports()
-        self._check_nvmeof(TenantSections(self.tenants, self.fairness, self.offload).fairness)
+        TenantSections(self.tenants, self.fairness, self.offload)  # it checks the entries
+        self._check_nvmeof()
         for directory in filter(None, self.nvme.directories.split(":")):
             if self.backup.target and PurePath(self.backup.target).is_relative_to(directory):
                 raise ConfigError(
@@ -451,7 +449,7 @@ class AgentConfig:
         if self.security.tls_directory and SHM in device.transports and not device.shared_directory:
             raise ConfigError("with TLS, shm needs a folder; set device.shared_directory")
 
-    def _check_nvmeof(self, fairness: FairnessConfig) -> None:
+    def _check_nvmeof(self) -> None:
         nvmeof = self.nvmeof
         demands_tls = self.security.tls_directory or self.security.require_tls
         if nvmeof.listen and demands_tls and not (nvmeof.keys_file or nvmeof.allow_unauthenticated):
@@ -462,13 +460,5 @@ class AgentConfig:
         for name, namespace in nvmeof.served().items():
             if namespace.persistent and not self.nvme.directories:
                 raise ConfigError(f"nvmeof.namespaces.{name} is persistent; set nvme.directories")
-            tenant = tenant_of(name, fairness.tenants)
-            if (
-                "/" in tenant
-                and tenant in fairness.tenants
-                and fairness.tenants[tenant].stored_bytes
-            ):
-                raise ConfigError(
-                    f"nvmeof.namespaces.{name} counts only for a quota of stored_bytes of "
                     f"{name.partition('/')[0]}; give it to that tenant, and not to {tenant}"
                 )

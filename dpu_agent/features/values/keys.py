@@ -1,8 +1,8 @@
 """The keys of the blocks that hold an NVMe key's value. Stored blocks depend on this rule.
 
 A block's key is E, E0 XOR T, E1 XOR M. E is the padded NVMe key under AES, which spreads it and
-which List can undo; nothing is secret. T is the tenant's digest, by which quotas count room. M
-marks the namespace, the key's length and the place, so that these never meet a rewritten key.
+which List can undo; nothing is secret. T is the tenant's digest. M marks the namespace, the
+key's length and the place, so that these never meet a rewritten key.
 """
 
 from __future__ import annotations

@@ -93,7 +93,7 @@ def test_a_hold_beyond_a_limit_is_refused_with_both_figures():
 )
 def test_versions_forks_and_holds_survive_a_kill(tmp_path, pipeline):
     options = *SMALL, *files(tmp_path), *KeyPlace(tmp_path).agent_options
-    options += ("--set=tenants.chat={stored_bytes: 1GiB}",)  # which rewrites the keys
+    options += ("--set=tenants.chat={stored_bytes: 1GiB}",)
     with AgentProcess(*options) as agent, host(agent, pipeline=pipeline) as dpu:
         chat = dpu.conversation("a")
         first, second = say(chat, 0, 21), say(chat, 1, 300)

@@ -576,11 +576,6 @@ def test_the_fixture_gives_a_target_on_both_transports(kvlane_nvmeof):
         ({"namespaces": {"a": {"hosts": "any"}, "b": {"hosts": "any"}}}, {}, "have the id 1"),
         ({"namespaces": {"a": {"hosts": "any", "persistent": True}}}, {}, "set nvme.directories"),
         ({}, {"security": {"tls_directory": "/tls"}}, "nvmeof.allow_unauthenticated"),
-        (
-            {"namespaces": {"a/b": {"hosts": "any"}}},
-            {"tenants": {"a/b": {"stored_bytes": 1 << 20}}},
-            "give it to that tenant",
-        ),
     ],
 )
 def test_bad_settings_are_refused_with_a_remedy(nvmeof, others, text):
