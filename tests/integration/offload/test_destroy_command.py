@@ -210,3 +210,19 @@ def test_only_an_administrator_erases(tmp_path, keys):
         keys.run(*words, f"--tls-directory={tmp_path}/root")
         assert ann.get(key) is None
         agent.await_record(target="erase ann", outcome="ok")
+
+
+@pytest.mark.slow
+def test_nvme_values_are_erased_on_all_nodes_and_can_be_stored_again(tmp_path, keys):
+    namespaces = "--set=nvmeof.namespaces={team-a/kv: {hosts: any, persistent: true}}"
+    options = clusters.shared(copies=2), "--nvmeof=tcp://127.0.0.1:0", namespaces
+    with clusters.cluster_of(0, *options) as cluster, ExitStack() as stack:
+        agents = [cluster.add(*clusters.files_in(tmp_path / name)) for name in "ab"]
+        cluster.settle()
+        hosts = [stack.enter_context(NvmeHost(each.nvmeof[0])) for each in agents]
+        for nvme in hosts:
+            nvme.store(b"a", b"old")
+        destroy(keys, agents[0])
+        assert not any(each.exist(b"a") for each in hosts)
+        hosts[0].store(b"a", b"new")
+        assert hosts[1].retrieve(b"a")[0] == b"new"

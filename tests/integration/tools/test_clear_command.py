@@ -187,3 +187,21 @@ def test_a_pause_stops_only_what_is_to_go_and_ends_with_its_caller(tmp_path):
                 assert f"node {holder.control} refuses" in refusal
                 assert own.exist(warm).all()
             wait_until(lambda: all(clusters.retrieved(own, cache)))
+
+
+@pytest.mark.slow
+def test_replicas_are_made_beside_clears_of_all_nodes(tmp_path):
+    with clusters.cluster_of(0, clusters.shared(copies=2)) as cluster:
+        first, second, _ = (cluster.add(*clusters.files_in(tmp_path / name)) for name in "abc")
+        cluster.settle()
+        keys, said = clusters.keys_of(0, 40), []
+        with host(first) as dpu, repeating(partial(run, second, "clear --yes --all-nodes")):
+            (chat := dpu.conversation("held")).hold(600)
+            for number in range(len(keys)):
+                clusters.store(dpu, keys[number : number + 1], persistent=True)
+                said += say(chat, number, 20)
+        first.kill()
+        clusters.await_repair(cluster)
+        with host(second) as dpu:
+            assert all(clusters.retrieved(dpu, keys))
+            assert heard(dpu.conversation("held")) == said

@@ -35,7 +35,7 @@ def place(tmp_path: Path) -> KeyPlace:
 
 def test_rotations_keep_blocks_readable(place: KeyPlace) -> None:
     frames, old_master = [encoded(running := place.start())], place.master.read_text()
-    for words in ("rotate --new a", "rotate-master --keep-old", "rotate --all", "init"):
+    for words in ("rotate a", "rotate-master --keep-old", "rotate --all", "init"):
         place.run(*words.split())
         frames.append(encoded(running))
     assert len({frame[32:40].tobytes() for frame in frames}) == 3
