@@ -103,13 +103,13 @@ def test_nvme_values_from_before_encryption_are_erased(tmp_path, keys):
     with running(*options, *encrypting(keys)) as agent, NvmeHost(agent.nvmeof[0]) as nvme:
         assert nvme.exist(b"a")
         destroy(keys, agent)
-        assert not (nvme.exist(b"a") or nvme.exist(b"empty"))
+        assert not any(map(nvme.exist, (b"a", b"empty")))
     with running(*options, *encrypting(keys)) as agent, NvmeHost(agent.nvmeof[0]) as nvme:
-        assert not (nvme.exist(b"a") or nvme.exist(b"empty"))
+        assert not any(map(nvme.exist, (b"a", b"empty")))
 
 
 @pytest.mark.slow
-def test_evicted_blocks_do_not_return_after_a_kill(tmp_path, keys):
+def test_a_full_tier_stays_erased_after_a_kill(tmp_path, keys):
     options, many = disks(tmp_path / "files", capacity="32MiB"), list(range(2000))
     with running(*options, memory="1MiB") as agent:
         store(agent, many, OWN, persistent=False)
@@ -207,7 +207,7 @@ def test_only_an_administrator_erases(tmp_path, keys):
         words = "destroy", "ann", "--yes", f"--target={agent.control}"
         refused = keys.run(*words, f"--tls-directory={tmp_path}/ann", exit_code=1)
         assert ("not erased" in refused, ann.get(key)) == (True, b"block")
-        keys.run(*words, f"--tls-directory={tmp_path}/root")
+        keys.run(*words, "--tls-directory", str(tmp_path / "root"))
         assert ann.get(key) is None
         agent.await_record(target="erase ann", outcome="ok")
 
