@@ -343,6 +343,8 @@ class EventsConfig:
         for name, endpoint in self.endpoints().items():
             if not re.fullmatch(r"tcp://\S+:(\*|\d+)|ipc://.+", endpoint):
                 raise ConfigError(
+                    f"{name.partition('.')[2]} is no endpoint; write tcp://*:PORT or ipc://PATH"
+                )
         if self.replay_endpoint and not self.endpoint:
             raise ConfigError("replay_endpoint needs endpoint; set both")
 
@@ -460,5 +462,3 @@ class AgentConfig:
         for name, namespace in nvmeof.served().items():
             if namespace.persistent and not self.nvme.directories:
                 raise ConfigError(f"nvmeof.namespaces.{name} is persistent; set nvme.directories")
-                    f"{name.partition('/')[0]}; give it to that tenant, and not to {tenant}"
-                )
