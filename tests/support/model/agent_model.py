@@ -11,6 +11,7 @@ A ``Story`` plays seeded steps through the public API, and checks these claims:
 - All that holds over two lost directories, over damage to all files of one, and over the loss of
   all after a backup.
 - With two copies it holds over the loss of a machine.
+- It holds although each start has other quotas, and a quota counts the blocks in the files.
 
 ``chat_model`` adds the claims of conversations, ``coded_model`` those of lossy blocks,
 ``nvme_model`` those of NVMe values, and ``flood_model`` those of a full tier.
@@ -79,6 +80,8 @@ HOSTS = (
 )
 TRANSPORTS = ("tcp", "udp", "shm")
 """Hosts take them in turn, and a member prefers another one after each start."""
+LIMITED = ("plain", "packed", "team-a", HOSTS[2].namespace, "team-b", "coded", "values")
+"""Each start gives some of these a limit of stored bytes, which no story reaches."""
 CODED = Host("coded", f"fast,{AES}")
 
 
@@ -148,6 +151,7 @@ class Story(ChatSteps, CodedSteps, FloodSteps, NvmeSteps):
         self._entries: defaultdict[tuple[Host, int], Entry] = defaultdict(Entry)
         self._chats, self._coded, self._values, self._nvme_rng = {}, {}, {}, Random(seed)
         self._floods = []
+        self._quota_rng = Random(seed)
         self._members: list[Member] = []
         self._runs = itertools.count()
         self._keys = KeyPlace(folder)
@@ -432,6 +436,20 @@ class Story(ChatSteps, CodedSteps, FloodSteps, NvmeSteps):
             if not entry.right:
                 self._read(self._members[0], host, [number])
 
+    def _check_quotas(self) -> None:
+        """A tally has at least the persistent blocks, and all tallies fit into the tiers."""
+        for member in self._members:
+            stats = member.dpu(HOSTS[0]).stats()
+            tallies = {each.name: each for each in stats.tenants if each.most_stored_bytes}
+            assert all(each.stored_bytes >= 0 for each in tallies.values())
+            most_bytes = TIER_BYTES * DIRECTORIES + 2 * SLOTS * SLOT_BYTES
+            assert sum(each.stored_bytes for each in tallies.values()) <= most_bytes
+            if (tally := tallies.get(HOSTS[0].namespace)) is not None:
+                entries = [entry for (host, _), entry in self._entries.items() if host is HOSTS[0]]
+                kept = [min(map(len, each.right)) for each in entries if member in each.kept]
+                assert tally.stored_bytes >= sum(kept), "a quota misses persistent blocks"
+                self.counts["counted quotas"] += 1
+
     def _check_files(self) -> None:
         for path in [*self._folder.rglob("segment-*"), *self._folder.rglob("packs/*")]:
             assert SECRET not in path.read_bytes(), f"{path.name} holds plain bytes of a tenant"
@@ -489,6 +507,9 @@ class Story(ChatSteps, CodedSteps, FloodSteps, NvmeSteps):
         yield from (f"--nvme-capacity={capacity_bytes}", f"--nvme-segment={capacity_bytes // 16}")
         for setting in ("target", "restore_from"):
             yield f"--set=backup.{setting}={member.folder / 'target'}"
+        limited = [name for name in LIMITED if self._quota_rng.random() < 0.5]
+        quotas = {name: {"stored_bytes": 1 << 40} for name in limited}
+        yield f"--set=fairness.tenants={json.dumps(quotas)}"
         yield f"--set=nvme.parity={0 if member.has_hbm else 2}"
         if member.has_hbm:
             yield f"--set=hbm.capacity_bytes={SLOTS * SLOT_BYTES}"
@@ -515,6 +536,7 @@ class Story(ChatSteps, CodedSteps, FloodSteps, NvmeSteps):
         self._check_coded()
         self._check_nvme()
         self._check_floods()
+        self._check_quotas()
 
 
 def _keys(host: Host, numbers: list[int]) -> list[bytes]:
