@@ -240,8 +240,8 @@ class Agent:
                 self._offload.pipeline_for, namespace, pipeline, self.max_block_bytes, layout
             )
             await self.await_admission()
-        if self._await_keys is not None and not applicant.is_nvme_host:
-            await self._await_keys(namespace.name)
+            if self._await_keys is not None and not applicant.is_nvme_host:
+                await self._await_keys(namespace.name)
             terms = self.guard.terms_of(applicant)  # the policy may have changed meanwhile
             descriptors.require_for_session()
             self.conditions.require_memory()
