@@ -6,8 +6,8 @@ One thread calls all methods, and passes the time in milliseconds since 1970.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext, suppress
 from itertools import groupby, pairwise
 from operator import itemgetter
 
@@ -138,16 +138,27 @@ class Ledger:
         *,
         durable: bool = True,
         check: Callable[[], None] = lambda: None,
+        limits_holds: bool = True,
     ) -> Iterator[None]:
         """Save a record after the changes inside, or change nothing. ``check`` sees the result."""
         self.require_admitted(record)
+        limits = self.holds.within_limits(record.facts.namespace) if limits_holds else nullcontext()
         with self.holds.undone_on_error(), self.catalogue.transaction(durable=durable):
-            with self.holds.within_limits(record.facts.namespace):
+            with limits:
                 yield
-            leases = record.facts.leases.values()
-            blocks = self.tree.measure(record.tips[-1])[0] if record.tips else 0
-            self.catalogue.save(record, blocks, max(leases, default=0) or _expiry_ms(record.facts))
+            self._write(record)
             check()
+
+    def _write(self, record: ConversationRecord) -> None:
+        leases = record.facts.leases.values()
+        blocks = self.tree.measure(record.tips[-1])[0] if record.tips else 0
+        self.catalogue.save(record, blocks, max(leases, default=0) or _expiry_ms(record.facts))
+
+    def save_times(self, records: Iterable[ConversationRecord]) -> None:
+        """Write records of which only the times have changed: all of them, or none."""
+        with self.catalogue.transaction():
+            for record in records:
+                self._write(record)
 
     def admits(self, record: ConversationRecord) -> bool:
         """Return whether the cluster's deletions have left a conversation or a copy."""
