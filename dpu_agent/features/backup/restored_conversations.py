@@ -13,7 +13,6 @@ from dpu_agent.base.key_set import KeySet
 from dpu_agent.base.tenant_names import names_of
 from dpu_agent.features.conversations.ancestry import stamp_of, supersedes
 from dpu_agent.features.conversations.keeper import Keeper
-from dpu_agent.features.conversations.leases import set_leases
 from dpu_agent.features.conversations.parcels import inherit_holds
 from dpu_agent.features.conversations.tree import StoredBlock, root_of
 from dpu_agent.offload.frames import data_key_id
@@ -21,7 +20,7 @@ from dpu_agent.tiers.lower_tier import key_rows
 from kvlane.capsule import KeyArray
 from kvlane.control.v1.backups_pb2 import BackupContents, BackupNode
 from kvlane.control.v1.conversations_pb2 import ConversationRecord
-from kvlane.errors import OverQuotaError, StorageFormatError
+from kvlane.errors import StorageFormatError
 
 
 class _CrowdedError(Exception):
@@ -137,14 +136,10 @@ class RestoredConversations:
                     self.hidden += 1
                 return
             keeper.note_use()
-            try:
-                is_added = await keeper.run(self._add, record, part)
-            except OverQuotaError:
-                is_added = await keeper.run(partial(self._add, record, part, ends_holds=True))
-                self.counts["ended_holds"] += is_added
+            is_added = await keeper.run(self._add, record, part)
             self.counts["conversations" if is_added else "present_conversations"] += 1
 
-    def _add(self, saved: ConversationRecord, part: float, *, ends_holds: bool = False) -> bool:
+    def _add(self, saved: ConversationRecord, part: float) -> bool:
         """Return False if a replica that is no older has taken over since the caller's check."""
         ledger, record = self._keeper.ledger, ConversationRecord()
         record.CopyFrom(saved)
@@ -162,15 +157,14 @@ class RestoredConversations:
             inherit_holds(ledger, record, former)
         elif ledger.order is not None:
             ledger.order.note_birth(record)  # an operator's restore undoes the drops
-        if ends_holds:
-            set_leases(record, {})
         require_room = partial(self._require_room, record, part)
         require_room()
         # A failed transaction and collection both give the numbers of nodes to others.
         placed = self._placed if self._collected == ledger.tree.collected else {}
         self._placed, root = {}, root_of(record)
         ledger.require_room()
-        with ledger.changing(record, durable=False, check=require_room):
+        # As after a lowered limit, a hold that was granted stays until it ends.
+        with ledger.changing(record, durable=False, check=require_room, limits_holds=False):
             for tip in saved.tips:
                 for node in reversed(list(self._upwards(tip, placed))):
                     listed = node.key or node.stored_key, node.start, node.size, node.length

@@ -5,7 +5,7 @@ import pytest
 from kvlane_tools.nvme_host import NvmeHost
 from tests.support.backup.backups import disks, found, run, running, store, target_in
 from tests.support.backup.paused_bucket import PausedBucket
-from tests.support.conversations.chats import heard, host, say, stats
+from tests.support.conversations.chats import ROW_BYTES, figure, heard, host, say, stats
 from tests.support.offload.pipelines import AES, KeyPlace
 
 pytestmark = pytest.mark.slow
@@ -149,7 +149,9 @@ def test_cache_that_comes_during_a_restore_displaces_nothing_of_more_worth(tmp_p
     with PausedBucket(target) as bucket, running(*options, *bucket.options, memory="1MiB") as agent:
         with bucket.restoring(agent) as restored:
             store(agent, range(2000, 2600), persistent=False)
-        assert restored.result()["ended_holds"] == (held_bytes == "4KiB")
+        assert restored.result()["conversations"] == 1
+        assert figure(agent, "held_bytes") >= 2000 * ROW_BYTES
+        store(agent, range(3000, 4500), persistent=False)  # it would evict an unheld conversation
         with host(agent) as dpu:
             assert (found(agent, SAVED), heard(dpu.conversation("a"))) == (SAVED, said)
             assert dpu.conversation("a").read().is_whole
