@@ -327,6 +327,7 @@ class ConversationMembers(Members):
             if (record := await keeper.load(conversation)) is None:
                 send(channel, ConversationAnswer())
                 return
+            self._require_lasting(record, taker)
             parcel = await self.copies.pack(parcels.pack, record)
             send(channel, ConversationAnswer(has=True, parcel=parcel))
             try:
@@ -341,6 +342,16 @@ class ConversationMembers(Members):
                 await keeper.run(keeper.ledger.remove, [record])
             self._assert_invariants(conversation)
         send(channel, ConversationAnswer())
+
+    def _require_lasting(self, record: ConversationRecord, taker: int) -> None:
+        """Raise if a move would take the only copy of a held conversation off the SSDs."""
+        is_only_here = self._keeper.blocks.has_files and not self.copies.are_wanted
+        member = self._roster.by_boot.get(taker)
+        if record.facts.leases and is_only_here and member and not member.member.files_id:
+            raise ConversationUnavailableError(
+                f"conversation {record.facts.name!r} is held on the SSDs of {self.address}, and "
+                f"{member.address} has none; write it at a node with SSDs, or end its holds"
+            )
 
     async def _take(self, conversation: bytes, holder: Rumor) -> bool:
         """Copy a conversation with its blocks, and have its holder forget it; False if not."""
