@@ -177,7 +177,7 @@ class ClusterMember:
             on_late=self._copies.note_loss,
         )
         self._values = values.join(
-            MemberParts(edge, self._intake, self._copies, self.deletions, self._etcd)
+            MemberParts(edge, self._intake, self._copies, self.deletions, self._etcd, self._keeper)
         )
         parts.agent.join(
             replicas=MemberReplicas(edge=edge, own=own, intake=self._intake, path=self._path),

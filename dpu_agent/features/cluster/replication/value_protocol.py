@@ -9,6 +9,7 @@ from dpu_agent.features.cluster.replication.copies import Copies, RepairWatcher
 from dpu_agent.features.cluster.replication.intake import Intake
 from dpu_agent.features.cluster.transport.edge import Edge
 from dpu_agent.features.cluster.transport.etcd import Etcd
+from dpu_agent.features.conversations.keeper import Keeper
 from dpu_agent.tiers.lower_tier import Mask
 from kvlane.capsule import KeyArray
 from kvlane.cluster.roster import Rumor
@@ -22,6 +23,7 @@ class MemberParts(NamedTuple):
     copies: Copies
     deletions: Deletions
     etcd: Etcd
+    keeper: Keeper
 
 
 class MemberValues(RepairWatcher, Protocol):
