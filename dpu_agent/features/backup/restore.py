@@ -437,8 +437,6 @@ def _notes(
 ) -> Iterator[str]:
     if count := figures["present_conversations"]:
         yield f"{count} conversations exist and stay as they are; drop one to restore it."
-    if count := figures["ended_holds"]:
-        yield f"{count} conversations are not held any more, because of their tenants' limits."
     if count := figures["skipped_blocks"]:
         yield f"{count} blocks that are neither persistent nor held have found no room."
     config = parts.config()

@@ -48,7 +48,7 @@ class RestoredConversations:
             for each in contents.conversations
             if not tenant or tenant in names_of(each.facts.namespace)
         ]
-        self.counts = Counter(conversations=0, present_conversations=0, ended_holds=0)
+        self.counts = Counter(conversations=0, present_conversations=0)
         self.keeps_copies = keeps_copies
         """Whether a copy stays one. Otherwise it counts as its conversation."""
         self.hidden = 0
