@@ -21,6 +21,7 @@ from dpu_agent.core.other_writers import WriterPatience
 from dpu_agent.features.conversations.absent_rows import incomplete_hold, unfinished_write
 from dpu_agent.features.conversations.ancestry import stamp_of
 from dpu_agent.features.conversations.caller import SessionCaller
+from dpu_agent.features.conversations.clock import ConversationClock
 from dpu_agent.features.conversations.collection import Collected, Collection
 from dpu_agent.features.conversations.counters import COUNTERS
 from dpu_agent.features.conversations.drafts import Draft, Drafts
@@ -80,7 +81,7 @@ class Keeper:
     ) -> None:
         """Raise ``StorageError`` if the catalogue is unusable."""
         self.blocks, self.members = blocks, Members()
-        self.now_ms, self._random = environment.wall_ms, environment.random
+        self._random = environment.random
         files, lowest = blocks.files, blocks.stores[-1]
         holds = Holds(lowest, (files or lowest.shape).capacity_bytes, config)
         drafts = Drafts(holds, files.cold_keys if files else Counter())
@@ -93,6 +94,8 @@ class Keeper:
             tier_bytes=files.capacity_bytes if files else 0,
             destroyed_ids=destroyed_ids,
         )
+        self._clock = ConversationClock(environment, self.ledger, self.run)
+        self.now_ms = self._clock.now_ms
         self.collection = Collection(self.ledger, self.blocks.discard)
         self._windows = Windows(self.ledger.tree)
         self._thread = environment.threads(1, "kvlane-conversations")
@@ -113,7 +116,7 @@ class Keeper:
     ) -> None:
         """Keep conversations with other members from now on. A restore at the start comes first."""
         self.members = members
-        self.now_ms = now_ms
+        self._clock.join(now_ms)
         self.ledger.join(order, commits_alone=commits_alone)
         self.collection.join(has_original=has_original)
 
@@ -550,6 +553,7 @@ class Keeper:
         while True:
             began_s, rest_s = loop.time(), _LOOK_EVERY_S
             try:
+                await self._clock.follow(self.members)
                 if (self.is_used or self.members.turns) and self.members.may_expire():
                     self.is_used = True
                     step = await self.run(collect)
