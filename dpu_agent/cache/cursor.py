@@ -103,3 +103,17 @@ class ChangedSlots:
             has_wrapped = self._count() - first > len(ring)
         slots = np.sort(slots).astype(np.int64)  # np.unique hashes, too slowly for an event loop
         return None if has_wrapped else slots[np.diff(slots, prepend=-1) != 0]
+
+    def take_keys(self) -> KeyArray | None:
+        """Do as ``take``, but return the slots' last keys, whether or not they have a block.
+
+        They are read in the same hold of the lock, so no block moves on unseen.
+        """
+        ring, first = self._store.changed_slots, self._taken
+        with self._store.quiet():
+            self._taken = self._count()
+            if self._taken - first > len(ring):
+                return None
+            slots = ring[np.arange(first, self._taken) % len(ring)]
+            keys: KeyArray = self._store.arrays.by_key.keys[slots].view(np.uint8)
+        return keys

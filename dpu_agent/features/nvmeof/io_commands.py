@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import logging
 import struct
 
 from dpu_agent.features.nvmeof.admin_commands import namespace_of
 from dpu_agent.features.nvmeof.exchange import Exchange
-from dpu_agent.features.nvmeof.limits import MAX_LISTED_KEYS, MAX_NVME_KEY_BYTES, MAX_VALUE_BYTES
+from dpu_agent.features.nvmeof.limits import MAX_NVME_KEY_BYTES, MAX_VALUE_BYTES
 from dpu_agent.features.nvmeof.subsystem import Controller
 from dpu_agent.features.nvmeof.values import Values
 from dpu_agent.features.nvmeof.wire import (
@@ -17,10 +18,13 @@ from dpu_agent.features.nvmeof.wire import (
     NvmeStatusError,
     Status,
 )
+from dpu_agent.features.values.listing import MAX_LISTED_KEYS
+from kvlane.errors import KvlaneError
 
 _BOTH_CONDITIONS = ONLY_IF_PRESENT | ONLY_IF_ABSENT
 _ALL_NAMESPACES = 0xFFFF_FFFF
 _COUNT_BYTES = _LEAST_ENTRY_BYTES = 4
+_log = logging.getLogger(__name__)
 
 
 async def run_io(controller: Controller, exchange: Exchange) -> int | None:
@@ -33,9 +37,8 @@ async def run_io(controller: Controller, exchange: Exchange) -> int | None:
     opcode, length = command.opcode, command.dword11 & 0xFF
     if opcode not in subsystem.opcodes:
         raise NvmeStatusError(Status.INVALID_OPCODE)
-    if opcode == Kv.FLUSH:  # the controller reports no write cache
-        if command.nsid != _ALL_NAMESPACES:
-            namespace_of(controller, command)
+    if opcode == Kv.FLUSH:
+        _flush(controller, command)
         return 0
     values = namespace_of(controller, command)
     if length > MAX_NVME_KEY_BYTES or not (length or opcode == Kv.LIST):
@@ -49,6 +52,24 @@ async def run_io(controller: Controller, exchange: Exchange) -> int | None:
     exchange.require_span(nbytes)
     exchange.hand_back(await controller.session(values))
     return None
+
+
+def _flush(controller: Controller, command: NvmeCommand) -> None:
+    """Each Store of a persistent namespace has synced its value. No other can promise that."""
+    if command.nsid == _ALL_NAMESPACES:
+        flushed = list(controller.namespaces.values())
+    else:
+        flushed = [namespace_of(controller, command)]
+    for values in flushed:
+        if not values.config.persistent:
+            if not values.has_refused_flush:
+                _log.warning(
+                    "a Flush is refused, because the NVMe namespace %s is a cache; set its "
+                    "`persistent`, or send no Flush",
+                    values.name,
+                )
+            values.has_refused_flush = True
+            raise NvmeStatusError(Status.INVALID_OPCODE)
 
 
 def _payload_bytes(command: NvmeCommand, value_bytes: int) -> int:
@@ -69,7 +90,11 @@ async def _list(controller: Controller, exchange: Exchange, values: Values, firs
         raise NvmeStatusError(Status.INVALID_FIELD)
     buffer, end, count = await exchange.room(room, controller.allowance), _COUNT_BYTES, 0
     most = min(room // _LEAST_ENTRY_BYTES, MAX_LISTED_KEYS)
-    for key in await controller.subsystem.agent.list_keys(values, first, most):
+    try:
+        keys = await controller.subsystem.agent.list_keys(values, first, most)
+    except KvlaneError as error:
+        raise NvmeStatusError(Status.INTERNAL_ERROR) from error
+    for key in keys:
         entry = struct.pack(f"<H{len(key)}s", len(key), key) + bytes(-(2 + len(key)) % 4)
         if end + len(entry) > room:
             break

@@ -3,7 +3,6 @@
 from dpu_agent.config.nvmeof import MAX_NVME_KEY_BYTES as MAX_NVME_KEY_BYTES
 
 MAX_VALUE_BYTES, MAX_CMX_VALUE_BYTES = 16 << 20, 8 << 20
-MAX_LISTED_KEYS = 1 << 16
 
 MAX_CONNECTIONS, MAX_RDMA_CONNECTIONS = 256, 128
 """Each queue has a connection. RDMA connections must fit one completion queue of soft-RoCE."""
@@ -26,5 +25,3 @@ STALL_NS = 30 * 10**9
 """A connection ends if no byte moves for so long while the target waits for one."""
 SETUP_NS = 120 * 10**9
 """The time from a new connection to the end of its Connect and authentication."""
-LIST_WINDOW_KEYS, LIST_WINDOWS = 1 << 18, 4
-"""The keys that one walk over the tiers sorts for a List, and the listings that keep theirs."""

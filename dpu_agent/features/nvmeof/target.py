@@ -19,7 +19,6 @@ from dpu_agent.features.nvmeof.authentication import ChapKey, parse_keys
 from dpu_agent.features.nvmeof.bridge import Bridges
 from dpu_agent.features.nvmeof.limits import MAX_CMX_VALUE_BYTES, MAX_VALUE_BYTES
 from dpu_agent.features.nvmeof.link import Links
-from dpu_agent.features.nvmeof.listing import Listings
 from dpu_agent.features.nvmeof.ports import Ports
 from dpu_agent.features.nvmeof.sessions import ALL_BUFFERS, BridgeSession, Sessions
 from dpu_agent.features.nvmeof.subsystem import Subsystem
@@ -57,7 +56,6 @@ class NvmeTarget:
         self._set_up = SetUpThreads()
         self._values = parts.feature(NvmeValues)
         self._agent, self._loop = agent, asyncio.get_running_loop()
-        self._listings, self._listing = Listings(top.stores), asyncio.Lock()
         for name in settings.served():
             pipeline = parts.offload.pipeline_for(Namespace(name=name), "", agent.max_block_bytes)
             if QUANTISE in parse_pipeline(pipeline.text):
@@ -149,13 +147,11 @@ class NvmeTarget:
             self.on_loop(self._agent.close_session(session.id, "closed by the NVMe host"))
 
     def list_keys(self, values: Values, first: bytes, most: int) -> Promise[list[bytes]]:
-        """List keys in another thread, for one command at a time."""
-
-        async def listed() -> list[bytes]:
-            async with self._listing:
-                return await asyncio.to_thread(self._listings.page, values.keys, first, most)
-
-        return self.on_loop(listed())
+        """List keys on the agent's loop."""
+        is_persistent = values.config.persistent
+        return self.on_loop(
+            self._values.page(values.keys, first, most, is_persistent=is_persistent)
+        )
 
     def admit(self, peer: Peer) -> None:
         """Raise ``PermissionDeniedError`` unless the agent trusts a peer."""

@@ -33,6 +33,8 @@ class Values:
         self.name, self.config, self.keys = name, config, KeyMap(name)
         self.member: MemberSteps | None = None
         """None in an agent that works alone."""
+        self.has_refused_flush = False
+        """Only the first refusal is logged."""
 
     @cached_property
     def tickets(self) -> NDArray[np.int64]:

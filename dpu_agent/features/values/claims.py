@@ -1,7 +1,7 @@
-"""Claims in etcd, by which one conditional NVMe Store of a key runs at a time.
+"""Claims, by which one conditional NVMe Store of a key runs at a time.
 
-A claim is a key with the stamp at which it ends. Its holder deletes it, and a member that finds one
-beyond its end takes it over. The key has a hash, and nothing of the value.
+In etcd, a claim is a key with the stamp at which it ends. Its holder deletes it, and a member that
+finds one beyond its end takes it over. The key has a hash, and nothing of the value.
 """
 
 from __future__ import annotations
@@ -13,10 +13,24 @@ from hashlib import blake2b
 
 from dpu_agent.features.cluster.transport.edge import Edge
 from dpu_agent.features.cluster.transport.etcd import Etcd
+from dpu_agent.features.conversations.members import Members
 from kvlane.cluster.limits import CLAIM_NS
+from kvlane.control.conversations import ID_BYTES
 from kvlane.errors import AgentUnreachableError
 
 _LONGEST_PAUSE_S = 0.02
+
+
+@asynccontextmanager
+async def claim_among_members(members: Members, name: bytes) -> AsyncIterator[bool]:
+    """Claim a key without etcd, and give whether all members have agreed.
+
+    The claim is the lock that keeps two members from creating one conversation, for an id that no
+    conversation has.
+    """
+    claimed = blake2b(name, digest_size=ID_BYTES, person=b"nvme claim").digest()
+    async with members.alone_with(claimed, takes=False) as found:
+        yield not found.unheard
 
 
 class Claims:

@@ -25,11 +25,12 @@ from dpu_agent.core.feature import AgentParts
 from dpu_agent.features.cluster.conversations.heads import prefix_of
 from dpu_agent.features.cluster.replication.intake import surveyed_stamps
 from dpu_agent.features.cluster.replication.value_protocol import MemberParts
-from dpu_agent.features.values.claims import Claims
+from dpu_agent.features.values.claims import Claims, claim_among_members
 from dpu_agent.features.values.earlier_releases import EarlierMembers
 from dpu_agent.features.values.keys import KeyMap
 from dpu_agent.features.values.lane_floors import ValueOrder
 from dpu_agent.features.values.least_copies import LeastCopies
+from dpu_agent.features.values.member_listing import MemberListing, OwnPage
 from dpu_agent.features.values.member_survey import MemberSurvey
 from dpu_agent.features.values.shared import ValueKey
 from dpu_agent.features.values.ties import TiedValues, separate_stamps
@@ -45,6 +46,7 @@ from kvlane.limits import KEY_BYTES
 _FETCH_PAUSES_S = 0, 0.005, 0.05
 _MOST_SURVEYS = 8
 _COMPARED_AT_ONCE = 256
+_START_OR_FORGET = "start them, or see `kvlane cluster forget`"
 
 
 class _Newest(NamedTuple):
@@ -61,7 +63,7 @@ class _Newest(NamedTuple):
 class ClusterValues:
     """The ``SharedValues`` and the ``MemberValues`` of a member."""
 
-    def __init__(self, parts: AgentParts, member: MemberParts) -> None:
+    def __init__(self, parts: AgentParts, member: MemberParts, *, own_page: OwnPage) -> None:
         config = parts.config()
         self.own = parts.blocks
         self.edge = edge = member.edge
@@ -77,6 +79,8 @@ class ClusterValues:
             Claims(prefix_of(config.cluster), member.etcd, edge) if config.cluster.etcd else None
         )
         """They order conditional Stores, if the cluster has etcd."""
+        self._keeper = member.keeper
+        self._listing = MemberListing(edge, own_page)
         self._least = LeastCopies(edge, has_blocks=self.own.stores[-1].stats().blocks > 0)
         self.begin_repair = self._least.begin_repair
         self.end_repair = self._least.end_repair
@@ -163,6 +167,16 @@ class ClusterValues:
                 return newest.place
         raise self.refusal("the nodes that have its value do not send it; see their conditions")
 
+    async def page(
+        self, keys: KeyMap, first: bytes, most: int, *, is_persistent: bool
+    ) -> list[bytes]:
+        """List the keys of all members. Silent ones must not hide a persistent value."""
+        found, unheard = await self._listing.page(keys, first, most)
+        may_hide = self._node.awaits_seed or len(unheard) >= self._least.among(unheard)
+        if is_persistent and may_hide:
+            raise self.refusal(f"nodes that do not answer may have keys; {_START_OR_FORGET}")
+        return found
+
     async def _find_or_rule_out(self, key: ValueKey) -> _Newest:
         """Return the newest value, or none once two surveys with the same floor have found none.
 
@@ -225,10 +239,7 @@ class ClusterValues:
         is_known = self._journal.has_successor(key.places.tobytes())
         enough_to_hide = self._least.among(newest.survey.unheard) if has_copies else 1
         if newest.unheard >= (1 if is_known else enough_to_hide):
-            raise self.refusal(
-                "nodes that do not answer may have its value; start them, or see `kvlane cluster "
-                "forget`"
-            )
+            raise self.refusal(f"nodes that do not answer may have its value; {_START_OR_FORGET}")
 
     # Repairs
 
@@ -279,9 +290,12 @@ class ClusterValues:
             raise self.refusal("this node has not found its cluster; see `kvlane status`")
         async with AsyncExitStack() as claim:
             claims = self._claims if must_exist is not None else None
-            until = NEVER
+            name, until, is_claimed = key.places[0].tobytes(), NEVER, True
             if claims is not None:
-                until = await claim.enter_async_context(claims.on(key.places[0].tobytes()))
+                until = await claim.enter_async_context(claims.on(name))
+            elif must_exist is False:  # two Stores that demand a value may both be right
+                claiming = claim_among_members(self._keeper.members, name)
+                is_claimed = await claim.enter_async_context(claiming)
             find = self._find_newest if must_exist is None else self._find_or_rule_out
             newest = await find(key)
             if must_exist is not None and newest.place is None:
@@ -289,6 +303,8 @@ class ClusterValues:
                 self._require_absent(key, newest, has_copies=has_copies)
             if must_exist not in (None, newest.place is not None):
                 return None
+            if not is_claimed:
+                raise self.refusal(f"nodes that do not answer may store it too; {_START_OR_FORGET}")
             place = len(key.places) - 1 if is_empty else int(newest.place == 0)
             self.earlier.require_answers(newest.survey)
             if not is_empty:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterable
 from functools import partial
 from typing import TYPE_CHECKING
@@ -9,7 +10,9 @@ from typing import TYPE_CHECKING
 from dpu_agent.base.key_set import KeySet
 from dpu_agent.cache.stamps import Stamps
 from dpu_agent.core.feature import AgentParts, Feature
+from dpu_agent.features.values.keys import KeyMap
 from dpu_agent.features.values.known_namespaces import KnownNamespaces, marks_of_names
+from dpu_agent.features.values.listing import Listings
 from dpu_agent.features.values.restoring import RestoredValues, ValueSurvey
 from dpu_agent.segments.requests import Advance
 from dpu_agent.tiers.lower_tier import Mask
@@ -37,14 +40,28 @@ class NvmeValues(Feature):
             namespaces.add(marks_of_names(config.nvmeof.served()))
             parts.agent.mirrored.each.append(namespaces.file)
         self._namespaces = namespaces
+        self._listings = Listings(parts.blocks.stores)
+        self._listing = asyncio.Lock()
         self.member: ClusterValues | None = None
         """None in an agent that works alone, and until a member joins."""
 
     def join(self, member: MemberParts) -> ClusterValues:
         from dpu_agent.features.values.cluster_values import ClusterValues
 
-        self.member = ClusterValues(self.parts, member)
+        self.member = ClusterValues(self.parts, member, own_page=self._own_page)
         return self.member
+
+    async def page(
+        self, keys: KeyMap, first: bytes, most: int, *, is_persistent: bool
+    ) -> list[bytes]:
+        """Return up to ``most`` NVMe keys from ``first`` on, or raise a ``KvlaneError``."""
+        if self.member is None:
+            return await self._own_page(keys, first, most)
+        return await self.member.page(keys, first, most, is_persistent=is_persistent)
+
+    async def _own_page(self, keys: KeyMap, first: bytes, most: int) -> list[bytes]:
+        async with self._listing:
+            return await asyncio.to_thread(self._listings.page, keys, first, most)
 
     def are_values(self, keys: KeyArray) -> Mask:
         assert self.member is not None

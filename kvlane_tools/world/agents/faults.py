@@ -276,6 +276,7 @@ class Faults:
         self._tell("etcd goes back to a snapshot")
         etcd.keys, etcd.revision = snapshot
         self._hosts.has_agreement = False
+        self._hosts.has_lost_claims = True
 
     async def _change_settings(self, _machine: Machine) -> None:
         document = self._rng.choice(

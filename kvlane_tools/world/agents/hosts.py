@@ -34,6 +34,8 @@ class Hosts:
         self._network, self.rng, self.copies = network, rng, copies
         self.has_agreement = has_etcd
         """False without etcd, and once it has gone back to a snapshot."""
+        self.has_lost_claims = False
+        """True once etcd has gone back to a snapshot."""
         self.is_sound = False
         """True while no fault lasts, and the cluster has recovered from all."""
         self.restores: list[Call] = []
@@ -181,7 +183,7 @@ class Values:
         if if_absent and write.is_acknowledged:
             if None not in history.possible(write.begin, hosts.restores):
                 hosts.complain("a Store only if absent has overwritten", repr(key))
-            elif hosts.has_agreement and history.was_created_twice(write):
+            elif not hosts.has_lost_claims and history.was_created_twice(write):
                 hosts.complain("two Stores only if absent have succeeded", repr(key))
         return write.is_acknowledged
 

@@ -127,7 +127,8 @@ def test_a_host_that_takes_no_answers_gets_a_limited_number_of_buffers():
 
 def test_a_missed_keep_alive_ends_the_controller():
     admin, io = rig.connected(subsystem := rig.subsystem_of(), keep_alive_ms=5000)
-    for queue, command in (admin, NvmeCommand(Admin.KEEP_ALIVE)), (io, kv_command(Kv.FLUSH, b"")):
+    store = kv_command(Kv.STORE, b"k")
+    for queue, command in (admin, NvmeCommand(Admin.KEEP_ALIVE)), (io, store):
         subsystem.now += 5 * 10**9
         admin.tick()
         assert queue.run(command)[0] == 0
