@@ -21,6 +21,7 @@ from dpu_agent.features.nvmeof.values import AgentFacts
 from dpu_agent.features.nvmeof.wire import Fabrics, Kv, Pdu, Property
 from kvlane.capsule import CommandFlags, KeyStatus, Opcode
 from kvlane.native.calls import PROTOTYPE
+from kvlane.system.peers import Peer
 from kvlane.verbs.enums import WrOpcode
 from kvlane.verbs.protocols import QpOptions
 from kvlane.verbs.records import RECV_WR, SEND_WR, WC, new_records
@@ -216,7 +217,7 @@ class Wire:
         subsystem.streams += pair
         for each in pair:
             each.setblocking(False)
-        self.link = TcpLink(subsystem.links, parse_port(ADDRESS), theirs)
+        self.link = TcpLink(subsystem.links, parse_port(ADDRESS), Peer(), theirs)
         self.link.start()
         if initialises:
             assert self.feed(initialisation(digests))[0][0] == Pdu.IC_RESPONSE
