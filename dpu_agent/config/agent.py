@@ -343,7 +343,7 @@ class EventsConfig:
         for name, endpoint in self.endpoints().items():
             if not re.fullmatch(r"tcp://\S+:(\*|\d+)|ipc://.+", endpoint):
                 raise ConfigError(
-                    f"{name.partition('.')[2]} is no endpoint; write tcp://*:PORT or ipc://PATH"
+                    f"{name.partition('.')[2]} is not ZMQ's tcp or ipc; write tcp://*:PORT or ipc://PATH"
                 )
         if self.replay_endpoint and not self.endpoint:
             raise ConfigError("replay_endpoint needs endpoint; set both")

@@ -10,6 +10,7 @@ import zmq
 
 import host_driver
 from host_driver import Dpu, DriverConfig, Namespace
+from kvlane.events.hashes import number_of
 from kvlane.events.wire import AllCleared, BlocksStored, decode_batch
 from kvlane.keys import adopted_key, root_key
 from tests.support.agent.event_endpoints import Endpoints, seen
@@ -98,7 +99,7 @@ async def test_a_replay_is_asked_for_as_engines_are_asked(endpoints: Endpoints) 
     cleared, stored = decode_batch(everything).events
     assert isinstance(cleared, AllCleared)
     assert isinstance(stored, BlocksStored)
-    assert (set(stored.hashes), stored.namespace) == (set(KEYS[:2]), "llama")
+    assert (set(stored.hashes), stored.namespace) == ({*map(number_of, KEYS[:2])}, "llama")
 
 
 @pytest.mark.slow

@@ -160,7 +160,8 @@ def test_nvme_hosts_reach_the_device_that_has_the_address(verbs, environment, ad
     with reserved_port() as port:
         listen = f"rdma://127.0.0.1:{port}"
         device = f"device.verbs={verbs}", "device.options.device=kvlane1,kvlane0"
-        agent = agent_at(address, environment, *device, f"nvmeof.listen={listen}")
+        trust = "security.trusted_networks=127.0.0.1"  # an RDMA NIC tells no user
+        agent = agent_at(address, environment, *device, f"nvmeof.listen={listen}", trust)
         with agent, NvmeHost(listen) as host:
             host.store(b"key", value := bytes(range(256)) * 300)
             assert host.retrieve(b"key") == (value, len(value))

@@ -101,6 +101,7 @@ def agent_at(ends: Ends, end: str, **sections: object) -> Iterator[str]:
     device = {"verbs": "pyverbs"} if end == RXE else {"options": ON_THE_WIRE}
     config = {
         "control": {"listen": f"{host}:{CONTROL_PORT}"},
+        "security": {"trusted_networks": [f"{host}/24"]},
         "device": device,
         "store": {"capacity_bytes": 256 << 20, "block_bytes": SLOT_BYTES},
         # A completion queue for the default of 64 is more than soft-RoCE has.
