@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 import numpy as np
 from numpy.typing import NDArray
 
+from host_driver.command_queue.interrupts import defers_signals
 from host_driver.config import DriverConfig
 from host_driver.connection.arguments import read_arguments
 from host_driver.connection.client_base import Client, short_opcode
@@ -139,6 +140,7 @@ class Dpu(Client, OffloadCalls[Coroutine[Any, Any, OffloadResult]]):
             await await_writer(partial(session.jobs.fallback.start, request), request)
         return session.jobs.conclude(request)
 
+    @defers_signals
     def free(self, memory: Any) -> asyncio.Future[None]:
         """Deregister memory of ``alloc`` or ``register``. Once the result is awaited, no transfer
         touches the memory."""
@@ -202,6 +204,7 @@ class Dpu(Client, OffloadCalls[Coroutine[Any, Any, OffloadResult]]):
                 session.poller.cancel_and_wait(operation)  # a second handler may have raised first
             raise
 
+    @defers_signals
     def _in_thread(self, function: Callable[[], T]) -> asyncio.Future[T]:
         """Make a control call in the session's threads, which the loop's work cannot occupy."""
         loop, session = asyncio.get_running_loop(), self._switch.session

@@ -120,6 +120,21 @@ def undoing(undo: Callable[[], None], function: Callable[..., T], *arguments: An
         raise
 
 
+def holding(lock: threading.RLock, function: Callable[..., T], *arguments: Any) -> T:
+    """Call a function under a lock, without deferring signals.
+
+    From Python 3.14 on, a handler that raises at the start of a ``with`` leaves its lock held.
+    """
+    try:
+        lock.acquire()
+        return function(*arguments)
+    finally:
+        try:  # noqa: SIM105  (a handler could raise in ``suppress``, before the release)
+            lock.release()
+        except RuntimeError:
+            pass
+
+
 def is_deferring() -> bool:
     """Whether this thread's waits must end after ``HANDLER_WAIT_S``, to run handlers."""
     return bool(_main.deferred_until_ns) and threading.get_ident() == _main.thread

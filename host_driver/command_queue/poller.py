@@ -21,6 +21,7 @@ from host_driver.command_queue.interrupts import (
     are_handlers_due,
     deferring,
     defers_signals,
+    holding,
     is_deferring,
     run_handlers,
 )
@@ -157,17 +158,21 @@ class Poller:
         """
         if self._in_direct_call or self._turn_of is not None or self._queue.operations:
             return Left.DECLINED
-        with self._gate, self._lock:
-            try:
-                self._in_direct_call = self._had_direct_call = True
-                if self._is_woken:
-                    deferring(self._clear_wake)
-                if self._inbox:
-                    self._wake()
-                    return Left.DECLINED
-                return self._queue.call_directly(job, opcode, count, rows, regions)
-            finally:
-                self._in_direct_call = False
+        arguments = job, opcode, count, rows, regions
+        left: int = holding(self._gate, holding, self._lock, self._call_under_locks, arguments)
+        return left
+
+    def _call_under_locks(self, arguments: tuple[SingleJob, int, int, Any, Any]) -> int:
+        try:
+            self._in_direct_call = self._had_direct_call = True
+            if self._is_woken:
+                deferring(self._clear_wake)
+            if self._inbox:
+                self._wake()
+                return Left.DECLINED
+            return self._queue.call_directly(*arguments)
+        finally:
+            self._in_direct_call = False
 
     def finish_direct(self, job: SingleJob, left: int) -> SingleOperation:
         """Drive a direct call that has not ended in its one step. The caller defers signals."""
@@ -364,11 +369,13 @@ class Poller:
             self._inbox.popleft()
 
     def _wake(self) -> None:
-        with self._wake_lock:
-            self._queue.interrupt()
-            if self._wake_fd >= 0 and not self._is_woken:
-                os.eventfd_write(self._wake_fd, 1)
-                self._is_woken = True
+        holding(self._wake_lock, self._write_wake)
+
+    def _write_wake(self) -> None:
+        self._queue.interrupt()
+        if self._wake_fd >= 0 and not self._is_woken:
+            os.eventfd_write(self._wake_fd, 1)
+            self._is_woken = True
 
     def _clear_wake(self) -> None:
         """Clear the pending wake-ups; the caller handles their causes next."""

@@ -69,9 +69,11 @@ def reason_for_first(config: DriverConfig, offers: Sequence[TransportOffer]) -> 
 def device_config(config: DriverConfig, offer: TransportOffer, address: str) -> DriverConfig:
     """Return the settings for one transport; an error says why it cannot work here."""
     folder = {"directory": os.path.dirname(offer.socket)} if offer.socket else {}
+    # Unless the link is revocable, an agent that is stopped in mid-copy writes after a deadline.
+    shared = {"link": "pcie", "revocable": True, **folder}
     if offer.name == transport_of(config.verbs, config.device_options):
         if offer.name == SHM:
-            return replace(config, device_options={**folder, **config.device_options})
+            return replace(config, device_options={**shared, **config.device_options})
         return toward(address, config)
     config = replace(config, transports="")
     if offer.name == TCP:
@@ -82,8 +84,7 @@ def device_config(config: DriverConfig, offer: TransportOffer, address: str) -> 
         return replace(config, verbs="ibverbs", device_options=options)
     if offer.name == SHM:
         _require_shared(offer)
-        options = {"link": "pcie", "revocable": True, **folder}
-        return replace(config, verbs="emulator", device_options=options)
+        return replace(config, verbs="emulator", device_options=shared)
     return toward(address, replace(config, verbs="emulator", device_options={}))
 
 

@@ -102,6 +102,7 @@ class Switch:
                 # As text: a kept record would keep the call's buffers through the traceback.
                 _logger.warning("kvlane: going on without the agent: %s", str(reason))
 
+    @defers_signals
     def begin_host_call(self) -> HostPool:
         """Count a call of the outage, or raise if the connection takes none."""
         with self.lock:

@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any
 
 from host_driver.client import Dpu
+from host_driver.command_queue.interrupts import defers_signals
 from host_driver.config import DriverConfig
 from host_driver.connection.arguments import Attachment, read_arguments
 from host_driver.connection.client_base import Client
@@ -33,6 +34,7 @@ class FallbackClient(Client):
     def __init__(self, supervisor: Supervisor) -> None:
         super().__init__(supervisor.switch, supervisor.root_key)
 
+    @defers_signals
     def health(self) -> FallbackHealth:
         """Return the connection's state and counters."""
         switch = self._switch

@@ -9,7 +9,7 @@ from typing import Any, TypeGuard
 import numpy as np
 from numpy.typing import NDArray
 
-from host_driver.command_queue.interrupts import defers_signals
+from host_driver.command_queue.interrupts import deferring, holding
 from host_driver.offload.capabilities import OffloadCapabilities
 from host_driver.offload.fallback import HostFallback
 from host_driver.offload.operation import COMMAND_BYTES, OPEN_COMMANDS, OffloadOperation
@@ -106,31 +106,30 @@ class OffloadDispatch:
             return None
         (statuses, lengths), count = results, len(sources)
         if request is None and error is None and statuses.tobytes().count(OK) == count:
-            with self._counting:
-                self.counters["offload_agent_buffers"] += count
+            holding(self._counting, self._count, count, 0, 0)
             return OffloadResult(statuses, lengths, np.zeros(count, np.bool_), targets)
         request = request or OffloadRequest(steps, sources, targets)
         request.error = error
         request.take_results(0, statuses, lengths)
         return request
 
-    @defers_signals
     def finish(self, request: OffloadRequest) -> OffloadResult:
         """Run the buffers that the agent has left, in this thread, and conclude the call."""
         if request.needs_host:
-            self.fallback.run(request)
+            deferring(self.fallback.run, request)
         return self.conclude(request)
 
     def conclude(self, request: OffloadRequest) -> OffloadResult:
         """Count an ended call's buffers, and return its result or raise its error."""
-        counters = self.counters
         ended = request.count - request.count_of(ABORTED) - request.count_of(UNSUPPORTED)
         on_host = int(np.count_nonzero(request.on_host))
-        with self._counting:
-            counters["offload_agent_buffers"] += ended - on_host
-            counters["offload_host_buffers"] += on_host
-            counters["offload_bad_tags"] += request.count_of(BAD_TAG)
+        holding(self._counting, self._count, ended - on_host, on_host, request.count_of(BAD_TAG))
         return request.conclude()
+
+    def _count(self, on_agent: int, on_host: int, bad_tags: int) -> None:
+        self.counters["offload_agent_buffers"] += on_agent
+        self.counters["offload_host_buffers"] += on_host
+        self.counters["offload_bad_tags"] += bad_tags
 
 
 def _are_rows(sources: Any, into: Any) -> TypeGuard[NDArray[np.uint8]]:

@@ -15,6 +15,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from host_driver.command_queue.interrupts import holding
 from host_driver.config import require_whole
 from host_driver.operations.buffers import BlockList, view_of
 from host_driver.regions.table import CALLER_REGIONS, REMOTE_ACCESS, HostRegions, Located, Region
@@ -49,7 +50,8 @@ class Registrations:
         """The table for kernels. It is replaced and never changed, so readers need no lock."""
         self._held = 0
         """Number of callers' regions, including those that are being freed."""
-        self._table_lock = threading.Lock()
+        self._table_lock = threading.RLock()
+        """A signal's handler may enter it again in ``locate``."""
         self._agent_lock = threading.Lock()
         """Serialises announcements, so that the agent gets each once and in order."""
 
@@ -96,8 +98,7 @@ class Registrations:
 
     def locate(self, blocks: BlockList) -> Located:
         """The regions that hold blocks."""
-        with self._table_lock:
-            return self._table.locate(blocks.addrs, blocks.lengths)
+        return holding(self._table_lock, self._table.locate, blocks.addrs, blocks.lengths)
 
     def announce(self, regions: Sequence[Region]) -> None:
         """Announce the regions that the agent does not know yet."""

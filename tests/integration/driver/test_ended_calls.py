@@ -18,7 +18,9 @@ import pytest
 from click.testing import CliRunner
 
 import host_driver
+from emulator.pcie.connections import Connections
 from host_driver import DriverConfig
+from host_driver.command_queue.interrupts import is_deferring
 from kvlane.errors import DeadlineError, KvlaneError, TransferError
 from kvlane_tools.command_line.cluster import cluster
 from tests.support.agent_process import AgentProcess
@@ -346,6 +348,45 @@ def test_a_handler_that_returns_may_call_the_driver_and_cancels_nothing(agent, w
         finally:
             signal.signal(signal.SIGTERM, former)
     assert set(saved) == {1}
+
+
+def test_a_direct_call_leaves_the_control_messages_to_a_deferred_step(agent, monkeypatch):
+    """Compiled code would discard the exception of a handler that runs in its callback."""
+    attend, deferred = Connections.attend, []
+
+    def noting(connections):
+        if threading.current_thread() is threading.main_thread():
+            deferred.append(is_deferring())
+        return attend(connections)
+
+    with connect(agent, "shm") as dpu:
+        context, keys = dpu._switch.session._path.device.state.context, random_keys(1, seed=8)
+        monkeypatch.setattr(Connections, "attend", noting)
+        while len(deferred) < 20:
+            context.remarks = context.attend_due = 1
+            assert not dpu.exist(keys).any()
+        assert all(deferred)
+
+
+@slow
+def test_an_agent_that_stops_in_a_copy_over_a_named_link_writes_nothing_later(agent, witness):
+    keys, config = random_keys(16, seed=9), DriverConfig(device_options={"link": "pcie"})
+    assert witness.store(keys, np.ones((16, 1 << 20), np.uint8)).ok.all()
+    for _ in range(5):
+        with host_driver.connect_sync(agent.control, config=config) as dpu:
+            into = dpu.alloc(16 << 20).reshape(16, -1)
+            assert dpu.retrieve(keys, into).ok.all()
+            shorten_operations(dpu, 200)
+            try:
+                with signalled(agent.process.pid, signal.SIGSTOP, 0.01), suppress(DeadlineError):
+                    while True:
+                        dpu.retrieve(keys, into)
+                into[:] = 0
+            finally:
+                agent.process.send_signal(signal.SIGCONT)
+            assert witness.exist(keys).all()
+        assert not into.any()
+    witness.delete(keys)
 
 
 def test_a_begun_call_that_was_cancelled_gives_no_result(agent):
