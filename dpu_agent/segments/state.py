@@ -7,6 +7,7 @@ import logging
 import os
 import threading
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from typing import Any, NamedTuple
 
@@ -115,6 +116,14 @@ class LogState:
     stands for the entries that a segment lacked when the log was opened, and the incarnation 0 for
     whole files."""
     witness: RevisionWitness | None = None
+
+    def close_files(self) -> None:
+        """Close all segment files."""
+        files = [segment.file for segment in self.table.in_use.values()]
+        files += [free.file for each in self.table.free for free in each if free.file is not None]
+        for file in files:
+            with suppress(OSError):
+                file.close()
 
     def segments_left(self, directory: LogFolder) -> int:
         """Return how many more segments may be opened, in free files or new ones."""

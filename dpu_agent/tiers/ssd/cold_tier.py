@@ -107,7 +107,8 @@ class ColdTier(LowerTier):
         rows, owners = found.oldest_first, found.owners(self.tenants.owner_of)
         worths = None if found.fit(self.store.shape) else found.worths(held_keys())
         if worths is not None:
-            rows = rows[found.chosen_for(self.store, worths, owners)[rows]]
+            shares = self.store.owner_figures()
+            rows = rows[found.chosen_for(self.store.shape, worths, shares, owners)[rows]]
         is_unfit = np.ones(len(found.blocks), np.bool_)
         for first in range(0, len(rows), _LOADED_AT_ONCE):
             blocks = found.blocks.take(some := rows[first : first + _LOADED_AT_ONCE])
@@ -491,6 +492,10 @@ class ColdTier(LowerTier):
         """Return which blocks are persistent, or stem from version 1. Thread-safe."""
         slots = self._slots_of(keys)
         found: Mask = (slots >= 0) & (self.slots.classes[slots] != CACHE_CLASS)
+        # The index does not show a block while its successor is being written.
+        if renewed := [slot for slot, copy in self._former.copy().items() if copy.is_promised]:
+            names = set(key_names(self.store.arrays.by_key.keys[renewed].view(np.uint8)))
+            found |= np.fromiter(map(names.__contains__, key_names(keys)), np.bool_, len(keys))
         return found
 
     def kept_bytes(self) -> int:

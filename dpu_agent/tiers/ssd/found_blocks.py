@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterable
+from collections.abc import Callable, Container, Iterable, Sequence
 from enum import IntEnum
 from typing import Any
 
@@ -10,8 +10,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dpu_agent.cache._source_kernels import SHARE_MASK
+from dpu_agent.cache.policy.tenant_shares import OwnerFigures
 from dpu_agent.cache.shape import StoreShape
-from dpu_agent.cache.store import BlockStore
 from dpu_agent.segments.layout import EntryFlags
 from dpu_agent.segments.reads.cursor import LiveRecords
 from dpu_agent.segments.segment_log import SegmentLog
@@ -95,14 +95,18 @@ class FoundBlocks:
         return np.array([*map(owner_of, self.tenants)], np.int64)
 
     def chosen_for(
-        self, store: BlockStore, worths: NDArray[np.uint8], owners: NDArray[np.int64]
+        self,
+        shape: StoreShape,
+        worths: NDArray[np.uint8],
+        figures: Sequence[OwnerFigures] = (),
+        owners: NDArray[np.int64] | None = None,
     ) -> NDArray[np.bool_]:
         """Return which blocks get room: by worth, then by shares in proportion, then the newest."""
-        shape, newest_first = store.shape, self.oldest_first[::-1]
+        newest_first = self.oldest_first[::-1]
         rows = newest_first[worths[newest_first].argsort(kind="stable")]
         rows = rows[self.blocks["length"][rows] <= shape.block_bytes]
         rooms = shape.rooms_of(self.blocks["length"][rows])
-        if figures := store.owner_figures():
+        if figures and owners is not None:
             shares, claims = (owners & SHARE_MASK)[self.blocks["tenant"][rows]], np.zeros(len(rows))
             for share, each in enumerate(figures):
                 claims[shares == share] = rooms[shares == share].cumsum() / max(1, each.entitled)

@@ -45,7 +45,7 @@ from dpu_agent.tiers.ssd.cold_tier import ColdTier, TenantIds
 from dpu_agent.tiers.ssd.compressed_medium import CompressedMedium, CompressionFigures
 from dpu_agent.tiers.ssd.device_queues import queues_below
 from dpu_agent.tiers.ssd.discard_record import DiscardRecord
-from dpu_agent.tiers.ssd.found_blocks import FoundBlocks, found_in
+from dpu_agent.tiers.ssd.found_blocks import FoundBlocks, Worth, found_in
 from dpu_agent.tiers.ssd.lane_reads import LaneReads
 from dpu_agent.tiers.ssd.reclaim_thread import ReclaimThread
 from dpu_agent.tiers.ssd.retention import Situation
@@ -386,6 +386,16 @@ def _shape_of(
     if not (config.mean_block_bytes and is_compressed):
         return shape
     return replace(shape, capacity_bytes=max(shape.capacity_bytes, found.room_bytes(shape)))
+
+
+def require_room_for(found: FoundBlocks, config: NvmeConfig, above: StoreShape) -> None:
+    """Raise the ``ConfigError`` of a start that leaves persistent blocks no room."""
+    is_compressed = config.compression != "none" or found.has_compressed
+    shape = _shape_of(config, above, found, is_compressed=is_compressed)
+    is_persistent = (worths := found.worths(())) != Worth.CACHE
+    if unfit := int(np.count_nonzero(is_persistent & ~found.chosen_for(shape, worths))):
+        shape_for = partial(index_shape_of, above=above, is_compressed=is_compressed)
+        raise unfit_error(config, shape_for, unfit, found.blocks["length"][is_persistent])
 
 
 def index_shape_of(config: NvmeConfig, above: StoreShape, *, is_compressed: bool) -> StoreShape:

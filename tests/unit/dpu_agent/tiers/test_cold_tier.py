@@ -216,6 +216,18 @@ def test_what_is_kept_stays_so_when_it_is_written_anew() -> None:
     assert [rig.places(key)[1] for key in (1, 2)] == [True, False]
 
 
+def test_a_block_counts_as_persistent_while_it_is_written_anew() -> None:
+    """Else a clear or a dropped conversation would discard it during a recoding."""
+    rig, keys = Rig(), key_array(1, 2)
+    rig.store(1, 2)
+    rig.mover.keep(keys[:1], lambda: None)
+    rig.step()
+    rig.tier.outdate(keys, are_outdated=True)
+    rig.mover.keep(keys, lambda: None, persistent=False)
+    assert rig.medium.pending
+    assert rig.tier.may_be_promised(keys).tolist() == [True, False]
+
+
 def test_a_copy_whose_mark_has_failed_is_not_persistent_until_it_is_written_again(monkeypatch):
     rig = Rig()
     rig.store(1)
