@@ -3,7 +3,7 @@
 Each round stores, retrieves and deletes from several threads, kills the agent at a random moment,
 and restarts it over the same files, with or without compression. Blocks acknowledged as persistent
 must be present, blocks acknowledged as deleted absent, and every byte right. A second run uses
-files that hold half of the blocks, so there a persistent block may be evicted.
+files that hold half of the blocks, so there many are refused.
 """
 
 from __future__ import annotations
@@ -143,7 +143,7 @@ def check(dpu: SyncDpu, expected: Expected) -> None:
         found = set(retrieve_right(dpu, numbers))
         lost = expected.present & set(numbers) - found
         back = expected.absent & found
-        assert not lost or expected.room == TIGHT, f"acknowledged and lost: {sorted(lost)}"
+        assert not lost, f"acknowledged and lost: {sorted(lost)}"
         assert not back, f"deleted and back: {sorted(back)}"
 
 
@@ -199,7 +199,7 @@ def main() -> None:
         expected = run_rounds(Path(folder), rounds, arguments.seed, TIGHT)
     print(
         f"{rounds} kills over files that are too small, {expected.acknowledged} blocks "
-        f"acknowledged: none back, no wrong byte"
+        f"acknowledged: none lost, none back, no wrong byte"
     )
 
 

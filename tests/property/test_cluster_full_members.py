@@ -120,8 +120,8 @@ def test_a_write_finds_the_only_other_member_with_room(new_cluster):
 def test_a_drain_displaces_no_persistent_block(terms, new_cluster, monkeypatch):
     monkeypatch.setattr(disk, "CAPACITY_BYTES", 128 * BLOCK_BYTES)
     first, _, last = machines = (cluster := new_cluster(ADDRESSES, 2)).start(3)
-    keys = [key_of(PLAIN, number) for number in range(159)]
-    for machine, key in zip(machines * 53, keys, strict=True):
+    keys = [key_of(PLAIN, number) for number in range(141)]
+    for machine, key in zip(machines * 47, keys, strict=True):
         block = {key: key.ljust(BLOCK_BYTES)}
         assert cluster.call(machine, "store", block, persistent=True) == KeyStatus.OK
     last.agent.loop.wait_for(last.agent.member.hand_over(**terms))

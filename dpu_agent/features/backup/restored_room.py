@@ -98,8 +98,8 @@ class RoomPlan:
 
     def settle(self) -> None:
         """Divide the free room among the parts, or raise ``CapacityError``."""
-        # A burst may have filled the spare room of the backup's agent. Once that room is used, the
-        # next stores evict. So it is left alone if the agent must keep blocks beyond the backup's.
+        # An earlier release may have filled the spare room of the backup's agent. Without that room
+        # the tier takes no cache, so it is left alone if the agent must keep other blocks too.
         uses_spare, taken = self._kept_beyond <= 0, self._kept + self._needed
         # The error names the files, which are smaller than their index.
         for limit, nbytes in reversed(list(zip(self._limits, taken.tolist(), strict=True))):

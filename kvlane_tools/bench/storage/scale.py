@@ -195,7 +195,7 @@ def _hits(root: Path, *, restarts: bool) -> int:
                 host_driver.connect_sync(agent.control, config=_DRIVER) as dpu,
             ):
                 for keys in np.split(part.reshape(-1, prompts.shape[2]), 2 * len(part)):
-                    dpu.store(keys, [bytes(_SHORT_BLOCK_BYTES)] * len(keys), persistent=True)
+                    dpu.store(keys, [bytes(_SHORT_BLOCK_BYTES)] * len(keys))
                 found = sum(map(dpu.match, prompts[10:18]))
     return found
 

@@ -160,6 +160,7 @@ def test_a_start_with_smaller_files_keeps_the_short_blocks_that_still_fit(tmp_pa
     with host_driver.connect_sync(f"{target}256MiB") as dpu:
         for n, block in enumerate(blocks):
             assert dpu.store(keys[n : n + 1], [block], persistent=n < 12).ok.all()
+    (tmp_path / "accept-loss").touch()
     with host_driver.connect_sync(f"{target}32MiB") as dpu:
         assert dpu.exist(keys).tolist().count(True) == 10 + 18
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import compress
 from pathlib import Path
 
 import pytest
@@ -69,7 +70,7 @@ def test_a_start_with_less_capacity_keeps_a_share(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("policy", ["lru", "reuse"])
-def test_full_files_evict_persistent_blocks_last(tmp_path: Path, policy: str) -> None:
+def test_full_files_evict_no_persistent_block(tmp_path: Path, policy: str) -> None:
     common = *options_in(tmp_path), f"--set=nvme.policy={policy}"
     at_once, later, never = (list(map(bytes, keys_of(seed, 10))) for seed in range(3))
     with AgentProcess(*common) as agent, host(agent, "a") as dpu:
@@ -87,15 +88,14 @@ def test_full_files_evict_persistent_blocks_last(tmp_path: Path, policy: str) ->
 
 
 @pytest.mark.parametrize("compression", ["none", "zstd"])
-def test_files_full_of_persistent_blocks_drop_new_cache(tmp_path: Path, compression: str) -> None:
+def test_files_full_of_persistent_blocks_take_cache(tmp_path: Path, compression: str) -> None:
     options = *options_in(tmp_path), f"--set=nvme.compression={compression}"
-    keys = list(map(bytes, keys_of(7, 600)))
+    keys, kept = list(map(bytes, keys_of(7, 600))), []
     with AgentProcess(*options) as agent, host(agent, "a") as dpu:
         for first in range(0, len(keys), 8):
-            assert dpu.store(keys[first : first + 8], [BLOCK] * 8, persistent=True).ok.all()
-        evicted = dpu.stats().device_counters["nvme_evicted_persistent"]
-        assert evicted
+            some = keys[first : first + 8]
+            kept += compress(some, dpu.store(some, [BLOCK] * 8, persistent=True).ok)
+        assert 0 < len(kept) < len(keys)
         for number in range(100, 200):  # one long STORE would outwait its limit on a busy disk
             assert dpu.store(keys_of(number, 15), [BLOCK] * 15).ok.all()
-        assert dpu.stats().device_counters["nvme_evicted_persistent"] == evicted
-        assert dpu.store(keys_of(9, 8), [BLOCK] * 8, persistent=True).ok.all()
+        assert dpu.exist(kept).all()

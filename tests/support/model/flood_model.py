@@ -3,6 +3,7 @@
 - A block of a flood is right or missing, also after a restart.
 - A deleted one stays deleted, whether it was new, old or already evicted.
 - A flood or a clear removes no persistent block and no held conversation.
+- A tier that is full of persistent blocks keeps them, and takes new ones after deletions.
 """
 
 import hashlib
@@ -57,6 +58,37 @@ class FloodSteps:
         self._floods.append((member, host, watched, deleted))
         self._drop_cut_chats()
         self._check_all()
+
+    def fill_with_persistent(self):
+        """Store persistent blocks until they are refused, flood and crash, and delete them."""
+        member, host, _ = self._choose()
+        for entry in self._entries.values():
+            entry.held.clear()  # replicas fill the other members too
+        keys, kept = self._store_until_refused(member.dpu(host), host)
+        assert len(kept) > _TIER_CALLS, "a tier with room refuses persistent blocks"
+        self.flood()
+        self.cut_power()
+        dpu = member.dpu(host)
+        assert self._read_flooded(dpu, host, kept) == set(kept), "a persistent block is lost"
+        assert KeyStatus.ABORTED not in dpu.delete(keys)
+        self._floods.append((member, host, keys[:_WATCHED_BLOCKS], set(keys)))
+        keys, again = self._store_until_refused(dpu, host)
+        assert len(again) > len(kept) // 2, "deletions give persistent blocks no room"
+        assert KeyStatus.ABORTED not in dpu.delete(keys)
+        self._drop_cut_chats()
+        self._check_all()
+
+    def _store_until_refused(self, dpu, host):
+        """Return all keys, and the acknowledged ones. Replicas may lie on any member."""
+        keys, kept = [], []
+        for _ in range(_TIER_CALLS * len(self._members)):
+            new = [self._rng.randbytes(32) for _ in range(_CALL_BLOCKS)]
+            stored = dpu.store(new, [_block(host, key) for key in new], persistent=True)
+            assert set(stored.statuses) <= {KeyStatus.OK, KeyStatus.NOT_PERSISTENT}
+            keys += new
+            kept += itertools.compress(new, stored.ok)
+        assert len(kept) < len(keys), "the tiers take more than they hold"
+        return keys, kept
 
     def clear(self):
         """Clear a tenant or all, on all members."""
