@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import os
 import resource
 import secrets
 from collections import Counter, defaultdict
@@ -16,8 +15,7 @@ import numpy as np
 from dpu_agent.segments.config import SegmentLogConfig
 from dpu_agent.segments.entry_list import DESCRIBING, HELD_ENTRY, Life
 from dpu_agent.segments.io_queue import IoQueue, Workers
-from dpu_agent.segments.key_index import SECRET_BYTES, shard_bits_for
-from dpu_agent.segments.layout import LOG_ID_BYTES, MAX_ENTRIES_PER_BATCH, EntryFlags
+from dpu_agent.segments.layout import MAX_ENTRIES_PER_BATCH, EntryFlags
 from dpu_agent.segments.locations import NOWHERE, incarnation_of
 from dpu_agent.segments.parity.striped_volume import StripedVolume
 from dpu_agent.segments.reads.cursor import LiveRecords, SegmentCursor, TellUnlisted, with_stamps
@@ -25,11 +23,12 @@ from dpu_agent.segments.reads.reading import Reader
 from dpu_agent.segments.reads.segment_map import SegmentMap
 from dpu_agent.segments.record_batch import RecordBatch
 from dpu_agent.segments.requests import Advance, Completion, ItemStatus, Kept, Read, Record, Usage
-from dpu_agent.segments.segment_table import Segment, SegmentTable
+from dpu_agent.segments.segment_table import Segment
 from dpu_agent.segments.start import opening
+from dpu_agent.segments.start.finding import found_state
 from dpu_agent.segments.start.revision_witness import RevisionWitness
-from dpu_agent.segments.state import LogFolder, LogState, Moves, usage_of
-from dpu_agent.segments.tickets import Ticket, TicketDesk
+from dpu_agent.segments.state import LogState, Moves, usage_of
+from dpu_agent.segments.tickets import Ticket
 from dpu_agent.segments.upkeep.compaction import Compacted, Compactor
 from dpu_agent.segments.upkeep.scrubbing import ScrubProgress, TellDamaged, scrub
 from dpu_agent.segments.volume import DirectoryVolume, Volume, VolumeOpener
@@ -37,7 +36,6 @@ from dpu_agent.segments.writes.appender import Appender
 from dpu_agent.segments.writes.pending import Pending
 from kvlane.errors import ConfigError, StorageError
 
-_UPKEEP_THREADS = 3
 _LEAST_SHARE_BYTES = 4 << 20
 """An append is divided among the directories, but into no shorter parts."""
 _CLOSE_TIMEOUT_S = 60.0
@@ -452,12 +450,7 @@ class SegmentLog:
         self._log.lock.wait_for(lambda: not any(s.sealing for s in segments), _CLOSE_TIMEOUT_S)
 
     def _close_files(self) -> None:
-        table = self._log.table
-        files = [segment.file for segment in table.in_use.values()]
-        files += [free.file for each in table.free for free in each if free.file is not None]
-        for file in files:
-            with contextlib.suppress(OSError):
-                file.close()
+        self._log.close_files()
         for directory in self._log.directories:
             directory.volume.close()
         self._log.desk.close()
@@ -549,34 +542,10 @@ def _recovered(
     witness: RevisionWitness | None,
     undo: contextlib.ExitStack,
 ) -> SegmentLog:
-    log_id = opening.agree_on_log(volumes, secrets.token_bytes(LOG_ID_BYTES))
-    lock = workers.new_lock()
-    disks = [0] if config.parity else [os.stat(path).st_dev for path in config.directories]
-    config = config.striped() if config.parity else config
-    directories = [
-        LogFolder(
-            number,
-            volume,
-            workers.new_queue(f"segments-read-{number}", config.read_depth),
-            workers.new_queue(f"segments-write-{number}", config.write_depth),
-            workers.new_queue(f"segments-upkeep-{number}", _UPKEEP_THREADS),
-            sharers=disks.count(disks[number]),
-        )
-        for number, volume in enumerate(volumes)
-    ]
-    desk = TicketDesk(lock, config.max_waiting)
-    undo.callback(desk.close)
-    shard_bits = shard_bits_for(len(volumes) * config.capacity_bytes)
-    secret = secrets.token_bytes(SECRET_BYTES)
-    table = SegmentTable(len(volumes), config.segment_bytes, secret, shard_bits)
-    state = LogState(config, log_id, lock, table, directories, desk, witness=witness)
-    losers = opening.find_segments(state)
-    opening.enrol(volumes, log_id, only_new=True)
+    state, losers = found_state(config, volumes, workers, witness, undo)
+    opening.enrol(volumes, state.log_id, only_new=True)
     opening.keep_room(state)
     state.next_sequence += secrets.randbits(_SEQUENCE_GAP_BITS)
-    for segment in table.in_use.values():
-        for mark, entry in table.needed_marks(segment):
-            entry["flags"] = mark["flags"] or entry["flags"]
     log = SegmentLog(state)
     log._resume(opening.reopen(state))
     # A write of stripes would make a directory stale that is only missing at this start.
@@ -584,7 +553,7 @@ def _recovered(
         opening.add_summaries(state)
     if witness is not None:
         witness.forget_synced()
-    opening.enrol(volumes, log_id, only_new=False)
+    opening.enrol(volumes, state.log_id, only_new=False)
     log._end_losers(losers)
     if log.stripes is not None:
         log.stripes.directories.on_change = log._follow_losses

@@ -42,6 +42,7 @@ from kvlane.tls import TlsDirectory
 from kvlane.verbs.backends import options_type
 from kvlane.verbs.transports import RDMA
 from kvlane_tools.diagnosis.findings import PROBLEM, WARNING, ExaminedMachine, Finding, judged
+from kvlane_tools.diagnosis.stored_blocks import check_stored_blocks
 
 
 def check_start(machine: ExaminedMachine) -> Iterator[Finding]:
@@ -261,6 +262,7 @@ def _storage(config: AgentConfig) -> Iterator[Check]:
         yield "state", partial(_require_folder, Path(config.state.directory))
     if config.nvme.directories:
         yield "nvme log", partial(_parity if config.nvme.parity else _segment_log, config)
+        yield "stored blocks", partial(_stored_blocks, config)
     if config.hbm.capacity_bytes and config.hbm.memory == "cuda" and _emulated_nic(config):
         text = "the emulated NIC cannot access GPU memory; set device.verbs, or hbm.memory: host"
         yield "hbm", partial(_refuse, text)
@@ -292,6 +294,17 @@ def _segment_log(config: AgentConfig) -> None:
     volumes = [*map(_UnlockedVolume, log.directories)]
     agree_on_log(volumes, b"")
     _require_segment_bytes(volumes, log)
+
+
+def _stored_blocks(config: AgentConfig) -> Finding | None:
+    try:
+        shape = top_shape(config)
+        log = log_config_of(config.nvme, shape.block_bytes, shape.nominal_bytes)
+        if not log.parity:
+            _segment_log(config)
+    except (OSError, KvlaneError):
+        return None  # it has a finding of its own
+    return check_stored_blocks(config, log, [*map(_UnlockedVolume, log.directories)])
 
 
 def _require_segment_bytes(volumes: Iterable[_UnlockedVolume], log: SegmentLogConfig) -> None:
