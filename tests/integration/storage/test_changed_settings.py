@@ -32,7 +32,9 @@ def test_less_room_keeps_held_and_then_persistent_blocks(tmp_path, parity, persi
         (chat := dpu.conversation("a")).hold(3600)
         said = say(chat, 0, 400)
         run(agent, "backup create")
+    (consent := tmp_path / "files/disk-0/accept-loss").touch()
     with running(*options(16)) as agent, host(agent) as dpu:
+        assert not consent.exists()
         assert heard(dpu.conversation("a")) == said
         assert len(found(agent, cache)) < len(cache)
         is_lossy = found(agent, kept) != kept
