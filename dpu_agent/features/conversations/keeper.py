@@ -294,22 +294,24 @@ class Keeper:
         """Give blocks a copy here that lasts as promised; return whether none is lost."""
         blocks = self.blocks
         keeps = blocks.has_files or is_held
-        self.members.stamp(keys)
-        if keeps:
-            await blocks.keep(keys)
-        absent = keys[~blocks.is_readable(keys)]
-        await self.members.await_replacements(absent)
+
+        async def keep(some: KeyArray) -> KeyArray:
+            async with self.members.unreplaced(some):
+                self.members.stamp(some)
+                await blocks.keep(some if keeps else some[:0])
+                return some[~blocks.is_readable(some)]
+
+        absent = await keep(keys)
         for first in range(0, len(absent) if self.members.address else 0, blocks.piece_blocks):
             await self.members.fetch(piece := absent[first:][: blocks.piece_blocks], namespace)
-            self.members.stamp(piece)
-            await blocks.keep(piece if keeps else piece[:0])
+            await keep(piece)
         return not len(await self._absent(absent))
 
     async def _absent(self, keys: KeyArray) -> KeyArray:
         """Return the keys without a readable block."""
         if len(keys) and len(keys := keys[~self.blocks.is_readable(keys)]):
-            await self.members.await_replacements(keys)
-            keys = keys[~self.blocks.is_readable(keys)]
+            async with self.members.unreplaced(keys):
+                keys = keys[~self.blocks.is_readable(keys)]
         return keys
 
     async def _commit(

@@ -80,8 +80,9 @@ class Members:
         """Copy the absent blocks from their holders; return the missing ones that may exist."""
         return []
 
-    async def await_replacements(self, keys: KeyArray) -> None:
-        """Wait while newer writes of other members replace these blocks, which hides them."""
+    def unreplaced(self, keys: KeyArray) -> AbstractAsyncContextManager[None]:
+        """Keep newer writes of other members from replacing these blocks, which hides them."""
+        return nullcontext()
 
     def committing(
         self, record: ConversationRecord, stamp: bytes

@@ -21,7 +21,12 @@ from numpy.typing import NDArray
 import host_driver
 from host_driver import Namespace, SyncConversation, SyncDpu
 from host_driver.emulated import EmulatedAgent, parse_emulated
-from kvlane.errors import ConfigError, OverQuotaError, TraceFormatError
+from kvlane.errors import (
+    ConfigError,
+    ConversationUnavailableError,
+    OverQuotaError,
+    TraceFormatError,
+)
 from kvlane.text.saved_files import RecordLines, UnreadableFileError, open_text
 from kvlane_tools.bench.workload import PCIE, driver_config
 
@@ -192,7 +197,7 @@ def _play(dpu: SyncDpu, sessions: list[list[AgentTurn]], hints: bool) -> Found:
         sums += writer.take_turn(turn := turns[number])
         later = [(each.at_s, _TURN) for each in turns[number + 1 : number + 2]]
         if hints:
-            with suppress(OverQuotaError):
+            with suppress(OverQuotaError, ConversationUnavailableError):
                 writer.chat.hold(86_400 * turn.calls_tool)
         if hints and turn.calls_tool:
             later += (

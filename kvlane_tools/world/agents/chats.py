@@ -5,13 +5,19 @@ from __future__ import annotations
 import itertools
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
+from contextlib import suppress
 from hashlib import sha256
 from typing import NamedTuple
 
 from dpu_agent.features.conversations.catalogue import OWN
 from kvlane.control.conversations import ID_BYTES, TOKEN_BYTES, ListedBlock, blocks_message
 from kvlane.control.v1 import conversations_pb2 as messages
-from kvlane.errors import KvlaneError, StaleVersionError, TransferError
+from kvlane.errors import (
+    ConversationUnavailableError,
+    KvlaneError,
+    StaleVersionError,
+    TransferError,
+)
 from kvlane_tools.world.agents.agent import SimulatedAgent
 from kvlane_tools.world.agents.cluster import Cluster
 from kvlane_tools.world.agents.history import Call, ConversationHistory, Turn
@@ -184,9 +190,10 @@ async def _commit(
     request.CopyFrom(asked)
     if holds:
         hold = messages.ConversationHold(ttl_ms=_DAY_MS)
-        await calls.change(
-            messages.ChangeConversationRequest(conversation=request.conversation, hold=hold)
-        )
+        with suppress(ConversationUnavailableError):  # the commit's answer shows if it is held
+            await calls.change(
+                messages.ChangeConversationRequest(conversation=request.conversation, hold=hold)
+            )
     await calls.write(request)
     rows = {key: key for key in request.blocks.keys}
     await agent.lane.store(agent.session(request.conversation.session), rows, persistent=False)

@@ -243,5 +243,5 @@ def test_hosts_that_write_the_same_keys_at_once_all_succeed(tmp_path, members, c
             assert heard(chat) == said
 
         with ThreadPoolExecutor(len(hosts)) as threads:
-            for seed in range(8):
+            for seed in range(15):
                 list(threads.map(partial(write, seed=seed), range(len(hosts))))

@@ -319,7 +319,8 @@ class ConversationCopies:
                     f"give all nodes the same key directory"
                 )
             if blocks.has_files or draft.is_held:
-                await blocks.keep(keys[piece])
+                async with self.key_turns.on(keys[piece]):
+                    await blocks.keep(keys[piece])
 
     async def _has_data_keys(self, keys: KeyArray, *, were_here: bool) -> bool:
         """The blocks that a conversation here lists were checked before, unlike mere cache."""

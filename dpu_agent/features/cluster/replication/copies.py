@@ -16,7 +16,7 @@ import numpy as np
 
 from dpu_agent.cache.cursor import pieces
 from dpu_agent.cache.store import Statuses
-from dpu_agent.core.local_blocks import OK, LocalBlocks
+from dpu_agent.core.local_blocks import OK, LocalBlocks, Positions
 from dpu_agent.data.remote.deferred import DeferredCommand
 from dpu_agent.data.tiering._tier_kernels import UNWRITTEN
 from dpu_agent.features.cluster.directory.announcer import BlockAnnouncer
@@ -36,7 +36,7 @@ from kvlane.cluster.limits import SECOND
 from kvlane.cluster.search import Search
 from kvlane.cluster.stamps import ABSENT, are_equal
 from kvlane.errors import KvlaneError
-from kvlane.limits import MAX_KEYS_PER_CAPSULE
+from kvlane.limits import MAX_KEYS_PER_CAPSULE, MAX_PATIENCE_MS
 
 RESTORES_AT_ONCE = 4
 """Each ``restore`` asks other members for up to ``MAX_KEYS_PER_CAPSULE`` keys, in datagrams."""
@@ -44,6 +44,7 @@ _FOR_A_STORE = OfferTerms(persistent=True, spares_persistent=True, is_paced=Fals
 _FOR_A_REPAIR = OfferTerms(persistent=True, spares_persistent=True)
 _LOOK_EVERY_S = 0.1
 _QUICK_S, _RETRY_PAUSES_S = 1.0, (0, 0.005, 0.02)
+_RIVAL_PAUSES_S = 0.005, 0.02, 0.05, 0.1, 0.2
 _SOON_NS = 5 * SECOND
 RepairStep = Callable[[], Awaitable[int]]
 """Makes missing copies, and counts the blocks or conversations that still lack one."""
@@ -90,8 +91,23 @@ class Copies:
         """Stamp the blocks of a persistent STORE, also those that existed, and ``secure`` them.
 
         Until then they are cache, which an offer may have replaced. Such a key is EXISTS.
+        Rivals may also cost a key its stamp or its block, so that it needs another round.
         """
-        keys, written = store.keys, np.asarray(store.checksums)
+        keys, until_s = store.keys, self._edge.now_s() + MAX_PATIENCE_MS / 1000
+        statuses, rows = np.empty(len(keys), np.uint8), np.arange(len(keys))
+        for pause_s in (*_RIVAL_PAUSES_S, None):
+            statuses[rows], stamp = await self._keep_once(store, rows)
+            rows = rows[statuses[rows] == KeyStatus.NOT_PERSISTENT]
+            rows = rows[self._own.versions(keys[rows])["stamp"] != stamp] if len(rows) else rows
+            if not len(rows) or pause_s is None or self._edge.now_s() > until_s:
+                break
+            await asyncio.sleep(pause_s * self._edge.random.random())
+            await self._take_absent(keys[rows], store.owner)
+        return statuses
+
+    async def _keep_once(self, store: DeferredCommand, rows: Positions) -> tuple[Statuses, int]:
+        """Return the statuses of some keys, and the stamp that their blocks have got."""
+        keys, written = store.keys[rows], np.asarray(store.checksums)[rows]
         async with self._intake.turns.on(keys):
             is_replaced = (written != UNWRITTEN) & (written != self._own.versions(keys)["checksum"])
             self._own.stamp(keys, stamp := self._node.clock.new_stamp())
@@ -99,7 +115,12 @@ class Copies:
         statuses = np.where(is_replaced, KeyStatus.EXISTS, OK).astype(np.uint8)
         is_secure = await self.secure(keys, stamp, store.owner, store.buffer_bytes)
         statuses[~is_secure | may_be_outranked] = KeyStatus.NOT_PERSISTENT
-        return statuses
+        return statuses, stamp
+
+    async def _take_absent(self, keys: KeyArray, owner: int) -> None:
+        if len(gone := keys[~self._own.is_readable(keys)]):
+            survey = await self._edge.search(Search.survey, gone)
+            await self._intake.take_newest(gone, owner, survey)
 
     async def secure(
         self, keys: KeyArray, least_stamp: int, owner: int, block_bytes: int = 0
@@ -119,9 +140,7 @@ class Copies:
             if enough.all() or self._edge.now_s() > until_s:
                 break
             await asyncio.sleep(pause_s * self._edge.random.random())
-            if len(gone := keys[~enough & ~own.is_readable(keys)]):
-                survey = await self._edge.search(Search.survey, gone)
-                await self._intake.take_newest(gone, owner, survey)
+            await self._take_absent(keys[~enough], owner)
             async with self._intake.turns.on(keys):
                 is_here = own.is_readable(keys) & (own.versions(keys)["stamp"] >= least_stamp)
             if len(rows := np.flatnonzero(~enough & is_here)):

@@ -184,7 +184,8 @@ class Intake:
         own, statuses = self._own, np.full(len(keys), _NO_SPACE, np.uint8)
         fits = self._fitting(keys) if spares_persistent else np.ones(len(keys), np.bool_)
         if fits.any():
-            statuses[fits] = await own.persist(keys[fits])
+            async with self.turns.on(keys):  # a replacement would hide them
+                statuses[fits] = await own.persist(keys[fits])
         return statuses
 
     def _fitting(self, keys: KeyArray) -> Mask:
