@@ -396,10 +396,9 @@ class ConversationMembers(Members):
             keys = keys[~is_here(keys)]
         return key_names(keys)
 
-    async def await_replacements(self, keys: KeyArray) -> None:
-        """Wait while newer writes of other members replace these blocks, which hides them."""
-        async with self.copies.key_turns.on(keys):
-            pass
+    def unreplaced(self, keys: KeyArray) -> contextlib.AbstractAsyncContextManager[None]:
+        """Take the turn of these keys. The work inside must not wait for another member."""
+        return self.copies.key_turns.on(keys)
 
     async def hand_over_all(self) -> int:
         """Give every conversation to an heir, and count those that have gone."""
