@@ -93,6 +93,8 @@ class FloodSteps:
     def clear(self):
         """Clear a tenant or all, on all members."""
         tenant = self._rng.choice(("", " --tenant=team-a", " --tenant=plain"))
+        for host, _ in self._entries:  # an agent without files forgets its tenants at a restart
+            self._members[0].dpu(host)
         cleared = run(self._members[0].agent, f"clear --yes --all-nodes{tenant}")
         self.counts["cleared blocks"] += cleared["cleared_blocks"]
         for entry in self._entries.values():
