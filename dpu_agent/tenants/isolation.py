@@ -33,7 +33,7 @@ class IsolationRecord:
     """Reads and writes the file in all directories."""
 
     def __init__(self, folders: Iterable[str]) -> None:
-        """Raise ``StorageFormatError`` for no file, because the blocks' keys tell most of it."""
+        """A damaged file costs only a warning, because the blocks' keys tell most of it."""
         self.file = MirroredFile(_FORMAT, folders, _parse)
         try:
             mirrors = self.file.read()

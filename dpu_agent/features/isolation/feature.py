@@ -81,8 +81,9 @@ class Isolation(Feature):
 
     def _open(self) -> None:
         found, rules = self._record.found, self._stored_rules()
-        if found is not None and found.has_policy != self._has_policy:
-            stored, remedy = ("with", "set") if found.has_policy else ("without", "remove")
+        is_change = found is not None and found.has_policy != self._has_policy
+        if is_change:
+            stored, remedy = ("without", "remove") if self._has_policy else ("with", "set")
             self._give_up(every_block, f"{stored} security.policy_file", f"{remedy} that setting")
             rules = rules if self.parts.config().cluster.listen else KeyRules()
         elif found is None and not self._has_policy:
@@ -91,7 +92,7 @@ class Isolation(Feature):
                 "under security.policy_file, or under a tenant's stored_bytes by an older release",
                 "start with the former settings",
             )
-        self._save(rules)
+        self._save(rules, is_change=is_change)
         self.parts.fairness.rewrite_by(rules)
         for consent in self._consents:
             with suppress(OSError):
@@ -120,11 +121,10 @@ class Isolation(Feature):
             _log.warning("deleting %d persistent or held blocks that hosts would miss", count)
         self._blocks.delete(hidden)
 
-    def _save(self, rules: KeyRules) -> None:
-        subtenants, found = self.parts.sources.subtenants, self._record.found
-        is_saved = self._record.write(rules, subtenants, has_policy=self._has_policy)
-        is_known = found and (found.rules, found.has_policy) == (rules, self._has_policy)
-        if not (is_saved or is_known):
+    def _save(self, rules: KeyRules, *, is_change: bool = True) -> None:
+        """Only a change must be durable at once, so that a full disk stops no usual start."""
+        subtenants = self.parts.sources.subtenants
+        if not self._record.write(rules, subtenants, has_policy=self._has_policy) and is_change:
             raise StorageError("no nvme directory takes isolation.json; check the disks")
 
     async def _await_rules(self, namespace: str) -> None:
