@@ -205,6 +205,37 @@ def test_a_handler_may_raise_at_every_step_of_a_direct_call(
         assert step > 20
 
 
+@slow
+@each_transport
+def test_signals_in_one_thread_spare_the_calls_of_another(agent, witness, rng, transport):
+    keys, blocks, is_over = random_keys(8, seed=10), np.ones((8, 4096), np.uint8), threading.Event()
+
+    def keep_reading():
+        while not is_over.wait(0.0005):
+            assert dpu.retrieve(keys, into := np.zeros_like(blocks)).ok.all()
+            assert into.all()
+
+    def read_until_interrupted(before):
+        while len(handled) == before:
+            dpu.retrieve(keys, rows, offset=offset)
+
+    with connect(agent, transport) as dpu, ThreadPoolExecutor(1) as thread:
+        assert dpu.store(keys, blocks).ok.all()
+        memories = dpu.alloc(blocks.nbytes).reshape(8, -1), np.zeros_like(blocks)
+        reader = thread.submit(keep_reading)
+        try:
+            with raising_handlers() as handled:
+                for _ in range(200 * ROUNDS):
+                    rows, offset = memories[rng.integers(2)], (None, 0)[rng.integers(2)]
+                    interrupt_at_a_time(partial(read_until_interrupted, len(handled)), rng, handled)
+                    rows[:] = 0
+                    assert is_usable(dpu, witness)
+                    assert not rows.any()
+        finally:
+            is_over.set()
+        reader.result(PATIENCE_S)
+
+
 async def cancel(task, rng):
     """Cancel at a random moment, and in half of the trials again in each round of the loop."""
     await asyncio.sleep(10 ** rng.uniform(-4, -2) * rng.integers(2))
