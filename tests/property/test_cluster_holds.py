@@ -168,7 +168,7 @@ def test_a_hold_that_exceeds_the_winner_s_limit_stays_on_its_copies(new_cluster)
     assert leases(cluster.machines) == [{""}] * 2
 
 
-def test_a_newer_backup_is_restored_without_a_hold_that_exceeds_the_limit(new_cluster, tmp_path):
+def test_a_newer_backup_is_restored_with_a_hold_that_exceeds_the_limit(new_cluster, tmp_path):
     first, *_ = committed(cluster := new_cluster(ADDRESSES, 1), 3)
     agent, wait_for = first.agent, first.agent.loop.wait_for
     for name in ("older", "newer"):
@@ -182,4 +182,4 @@ def test_a_newer_backup_is_restored_without_a_hold_that_exceeds_the_limit(new_cl
     limit_holds(cluster, first, agent.keeper.ledger.holds.nbytes)
     wait_for(agent.restore(tmp_path / "newer"))
     assert [len(each.facts.versions) for each in records(first)] == [2]
-    assert leases([first]) == [set()]
+    assert leases([first]) == [{""}]
