@@ -37,7 +37,9 @@ from kvlane.errors import ConversationUnavailableError
 from kvlane.jit import JIT_ENABLED
 from kvlane.key_names import key_names
 from kvlane_tools.world.agents.agent import SimulatedAgent
+from kvlane_tools.world.agents.chats import Chat, Chats
 from kvlane_tools.world.agents.claims import Claims as Checker
+from kvlane_tools.world.agents.hosts import PLAIN
 from kvlane_tools.world.agents.lanes import put_blocks
 from kvlane_tools.world.agents.story import run_seed
 from kvlane_tools.world.machine import key_rows
@@ -66,18 +68,19 @@ def test_a_silent_clone_can_be_forgotten_after_all_members_have_restarted():
     assert any("has forgotten 10.0.0.4" in line for line in verdict.story)
 
 
-def test_a_damaged_block_is_owed_until_a_commit_rewinds_it(monkeypatch):
-    assert run_seed(39, is_dense=True).faults == []
-    check_copies = Checker._check_copies
-
-    def check_without_rewinds(self):
-        for history in self._chats.histories.values():
-            history.rewound.clear()
-        check_copies(self)
-
-    monkeypatch.setattr(Checker, "_check_copies", check_without_rewinds)
-    (fault,) = run_seed(39, is_dense=True).faults
-    assert "a copy is missing" in fault
+def test_a_damaged_block_is_owed_until_a_commit_rewinds_it(new_cluster):
+    agent = (cluster := new_cluster(ADDRESSES, 2)).start(2)[0].agent
+    chats, chat = Chats(cluster._hosts, cluster), Chat(PLAIN, "guessing", rewinds=True)
+    checker = Checker(cluster, cluster._hosts, None, None, chats, None, None)
+    assert agent.loop.wait_for(chats.append(agent, chat))
+    tokens, _ = agent.loop.wait_for(chats.read(agent, chat))
+    *kept, guess = (block.key for block in chat.blocks(tokens))
+    cluster.damaged.add(guess)
+    for disk in (each.disk for each in cluster.machines):
+        disk.blocks[guess] = disk.blocks[guess]._replace(content=bytes(len(guess)))
+    assert list(checker._held_blocks(chat, tokens)) == [*kept, guess]
+    assert agent.loop.wait_for(chats.append(agent, chat))
+    assert list(checker._held_blocks(chat, tokens)) == kept
 
 
 @pytest.mark.parametrize("seed", [11, 2626])
