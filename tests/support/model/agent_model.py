@@ -15,6 +15,7 @@ A ``Story`` plays seeded steps through the public API, and checks these claims:
 
 ``chat_model`` adds the claims of conversations, ``coded_model`` those of lossy blocks,
 ``nvme_model`` those of NVMe values, and ``flood_model`` those of a full tier.
+``race_model`` adds those of two writers.
 A new step is a method of ``Story``, with its name in ``CALLS`` or ``UPHEAVALS``.
 """
 
@@ -48,6 +49,7 @@ from tests.support.model.chat_model import CHAT_CALLS, SECRET_TOKENS, VERSIONS, 
 from tests.support.model.coded_model import CODED_CALLS, CODED_TENANT, LAYOUT, CodedSteps
 from tests.support.model.flood_model import SECRET, TIER_BYTES, FloodSteps
 from tests.support.model.nvme_model import NVME_CALLS, NVME_OPTIONS, NvmeSteps
+from tests.support.model.race_model import RACE_CALLS, RaceSteps
 from tests.support.offload.codec_tables import tables_in, tables_of
 from tests.support.offload.pipelines import AES, KeyPlace
 from tests.support.waiting import wait_until
@@ -141,7 +143,7 @@ class Entry:
     """A drain has promised that some member keeps it."""
 
 
-class Story(ChatSteps, CodedSteps, FloodSteps, NvmeSteps):
+class Story(ChatSteps, CodedSteps, FloodSteps, NvmeSteps, RaceSteps):
     """One seed's steps. A broken claim raises ``AssertionError``."""
 
     def __init__(self, seed: int, folder: Path) -> None:
@@ -181,7 +183,7 @@ class Story(ChatSteps, CodedSteps, FloodSteps, NvmeSteps):
                         upheavals.sort(key="destroy_keys".__eq__)
                     for index, upheaval in enumerate(upheavals):
                         chat_calls = self._rng.choices(CHAT_CALLS, k=CALLS_BETWEEN)
-                        self._calls(0, *NVME_CALLS)
+                        self._calls(0, *NVME_CALLS, *RACE_CALLS * 2)
                         self._calls(CALLS_BETWEEN, *CODED_CALLS, *chat_calls, *RARE_CALLS)
                         if index and index % 2 == 0:  # the first two meet files with room
                             self._calls(CALLS_BETWEEN // 4, "flood")
@@ -483,6 +485,9 @@ class Story(ChatSteps, CodedSteps, FloodSteps, NvmeSteps):
         if self._rng.random() < 0.3 and entry.right:
             return min(entry.right)
         return SECRET + new if host.tenant else new
+
+    def _keys_of(self, host: Host, numbers: list[int]) -> list[bytes]:
+        return _keys(host, numbers)
 
     def _coded_dpu(self) -> SyncDpu:
         return self._rng.choice(self._members).dpu(CODED)
