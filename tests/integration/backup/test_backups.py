@@ -382,7 +382,7 @@ def test_damaged_backups_are_named_and_the_next_one_is_sound(copy, tmp_path):
             whole[:-1],
             whole + b"!",
             b"PK" * 99,
-            whole[:4] + b"\5" + whole[5:],
+            whole[:4] + bytes([whole[4] + 1]) + whole[5:],
         ):
             manifest.write_bytes(harmed)
             for command in ("verify", "restore", "prune"):
