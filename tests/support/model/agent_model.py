@@ -60,6 +60,7 @@ CALLS += ("delete", "read_together")
 RARE_CALLS = ("undo_deletion",)
 UPHEAVALS = ("kill", "stop", "cut_power", "join", "drain", "rotate_keys", "destroy_keys")
 UPHEAVALS += ("lose_directories", "lose_files", "lose_machine", "leave", "damage_files")
+UPHEAVALS += ("fill_with_persistent",)
 CALLS_BETWEEN, DIRECTORIES = 40, 4
 _READS = 3
 """A read may miss a block that is being moved, or that another member sends too late."""
