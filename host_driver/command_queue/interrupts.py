@@ -50,6 +50,9 @@ class _State:
         self.deferred_until_ns = 0
         """0 outside ``deferring``, and while a handler runs."""
         self.due: deque[tuple[Handler, int, object]] = deque()
+        self.handlers: list[object] = []
+        self.handled: list[int] = []
+        """The signals for which ``handlers``, the last look at all of them, has a function."""
 
 
 class _StandIn:
@@ -181,7 +184,9 @@ def _run(handler: Handler, number: int, frame: object) -> None:
 
 
 def _replace_handlers() -> None:
-    for number in compress(_NUMBERS, map(callable, map(_signal.getsignal, _NUMBERS))):
+    if (handlers := [*map(_signal.getsignal, _NUMBERS)]) != _main.handlers:
+        _main.handlers, _main.handled = handlers, [*compress(_NUMBERS, map(callable, handlers))]
+    for number in _main.handled:
         if (handler := _signal.getsignal(number)) is not _stand_ins.get(number):
             _stand_ins[number] = stand_in = _StandIn(number, handler)
             _signal.signal(number, stand_in)

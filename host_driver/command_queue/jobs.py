@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import cache
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -110,10 +111,16 @@ class Job:
         return self._record.item(_REFUSAL)
 
 
+@cache
+def _one_span(count: int) -> NDArray[np.int64]:
+    """Jobs share the array, which nothing changes."""
+    return np.array([[0, count]], np.int64)
+
+
 def full_spans(count: int) -> NDArray[np.int64]:
     """Spans of ``count`` keys in as few commands as they fit."""
     if 0 < count <= MAX_KEYS_PER_CAPSULE:
-        return np.array([[0, count]], np.int64)
+        return _one_span(count)
     starts = np.arange(0, count, MAX_KEYS_PER_CAPSULE, dtype=np.int64)
     stops = np.minimum(starts + MAX_KEYS_PER_CAPSULE, count)
     return np.ascontiguousarray(np.stack((starts, stops), axis=1))
