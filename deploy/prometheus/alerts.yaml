@@ -38,11 +38,16 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} has read damaged blocks; check its disks"
-      - alert: KvlanePersistentBlocksEvicted
-        expr: increase(kvlane_evicted_persistent_blocks_total[15m]) > 0
+      - alert: KvlanePersistentBlocksRefused
+        expr: increase(kvlane_refused_persistent_blocks_total[15m]) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} refuses persistent blocks; delete some, or raise nvme.capacity_bytes"
+      - alert: KvlaneSessionsRefused
+        expr: increase(kvlane_refused_sessions_total[15m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} evicts persistent blocks; raise nvme.capacity_bytes"
+          summary: "{{ $labels.instance }} refuses sessions, so engines work without the cache; kvlane status gives the cause"
       - alert: KvlaneParityExhausted
         expr: kvlane_parity_lost_directories >= kvlane_parity_directories
         labels: {severity: critical}

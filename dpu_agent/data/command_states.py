@@ -107,7 +107,7 @@ class CommandAction(IntEnum):
     PUBLISH = auto()  # Compare checksums if the host asked, and publish the blocks.
     UNPIN = auto()  # Unpin the blocks; a block whose slot was reused is ABORTED.
     PERSIST = auto()  # Returns COMPLETE, or a wait: CONTESTED, NEEDS_TIERS or NEEDS_CLUSTER.
-    MARK_VOLATILE = auto()  # In a persistent STORE, mark keys that no file has NOT_PERSISTENT.
+    MARK_VOLATILE = auto()  # In a persistent STORE, mark keys with no such copy NOT_PERSISTENT.
     MARK_UNCOPIED = auto()  # Mark the keys that too few members have synced NOT_PERSISTENT.
     LOOK_UP = auto()  # Find the keys in all tiers, and add the cluster's answer.
     DELETE = auto()  # Delete from the top tier. Returns COMPLETE or NEEDS_TIERS.

@@ -60,7 +60,7 @@ class CommandFlags(IntFlag):
     CHECKSUM = 1
     """STORE: compare each descriptor's checksum with the bytes that arrived."""
     PERSISTENT = 2
-    """STORE: answer when the blocks survive a crash of the agent; they may still be evicted."""
+    """STORE: answer when the blocks survive a crash of the agent; they are never evicted."""
     PART = 4
     """RETRIEVE: fill each buffer with its block's bytes from ``part_offset`` on."""
 

@@ -71,7 +71,7 @@ MAX_PIPELINE_SHRINK = 16
 """A block that passes a pipeline may be so many times as large as ``store.block_bytes``."""
 
 MAX_PATIENCE_MS = 10_000
-"""The longest wait for room in an agent. A third of the driver's default timeout."""
+"""An agent's longest wait for room or for another writer; a third of the driver's timeout."""
 MAX_SAVE_BACKLOG_BYTES = 16 << 30
 """A rank drops new saves while so many bytes wait: 131,072 tokens of Llama 3.1 8B."""
 
