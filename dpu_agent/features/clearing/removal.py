@@ -59,7 +59,8 @@ class Removal:
             is_own[rows] |= self._whose.are_own(piece.owners)
         if not self._erases:
             is_own &= ~self._blocks.are_needed(keys)
-            is_own &= self._takes_persistent | ~self._blocks.may_be_persistent(keys)
+            if not self._takes_persistent:
+                is_own &= ~self._blocks.may_be_persistent(keys)
         return is_spared & ~is_own
 
     def run(self, advance: Advance) -> TaskOutcome:
