@@ -61,7 +61,8 @@ class Removal:
             is_own &= ~self._blocks.are_needed(keys)
             if not self._takes_persistent:
                 is_own &= ~self._blocks.may_be_persistent(keys)
-        return is_spared & ~is_own
+        is_spared &= ~is_own
+        return is_spared
 
     def run(self, advance: Advance) -> TaskOutcome:
         """Remove the blocks, and count them."""
