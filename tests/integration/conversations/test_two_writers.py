@@ -245,3 +245,23 @@ def test_hosts_that_write_the_same_keys_at_once_all_succeed(tmp_path, members, c
         with ThreadPoolExecutor(len(hosts)) as threads:
             for seed in range(15):
                 list(threads.map(partial(write, seed=seed), range(len(hosts))))
+
+
+@SLOW
+def test_a_writer_that_stalls_for_good_holds_up_no_node_beyond_its_patience(tmp_path):
+    with cluster_of(0, shared(copies=2), TRANSPORTS) as cluster, ExitStack() as stack:
+        agents = [cluster.add(*files_in(tmp_path / str(number))) for number in range(2)]
+        cluster.settle()
+        near, far = (stack.enter_context(host(each)) for each in agents)
+        chat, rows = near.conversation("a"), rows_for(tokens := tokens_of(0, 16))
+        chat.append(tokens[:5], rows[:5])
+        chat.commit()
+        chat.append(tokens[5:], rows[5:])
+        # TCP gives a silent host up only some seconds after the end of that patience.
+        keys, blocks, _ = begin_store(stack.enter_context(slow_writer(agents[0])), tokens)
+        with ThreadPoolExecutor() as threads:
+            joining = threads.submit(chat.commit)
+            stores = [threads.submit(e.store, keys, blocks, persistent=True) for e in (near, far)]
+        assert "another host has begun" in str(joining.exception())
+        statuses = [each.result().statuses[0] for each in stores]
+        assert statuses == [KeyStatus.ABORTED, KeyStatus.NOT_PERSISTENT]
