@@ -28,7 +28,7 @@ def test_a_block_that_leaves_memory_before_its_pin_is_left_out(gone, monkeypatch
     top = SimpleNamespace(store=store, stores=[store], pool=SimpleNamespace(arena=arena))
     tiers, sources = (
         SimpleNamespace(ports=[top], lower=None, files=None),
-        SimpleNamespace(ids_of=lambda _: 0),
+        SimpleNamespace(saved_ids_of=lambda _: 0),
     )
     reader = block_entries.TierReader(tiers, sources)
     (entries,), pin = reader.walk(), store.hold

@@ -27,7 +27,7 @@ DELETING_NOTHING = {
     "adds, marks or repairs": [
         *("backup create", "backup verify", "cluster join", "cluster keep", "cluster keygen"),
         *("conversations fork", "conversations hold", "conversations prefetch", "keys init"),
-        *("keys merge", "keys rotate", "storage scrub"),
+        *("backup init", "keys merge", "keys rotate", "storage scrub"),
     ],
     "wraps every data key anew before the old master key goes": ["keys rotate-master"],
     "gives up only what other nodes have taken, or else fails": ["cluster drain", "cluster leave"],
