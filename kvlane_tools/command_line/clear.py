@@ -5,9 +5,9 @@ from __future__ import annotations
 import click
 
 from kvlane.errors import ConfigError
-from kvlane.report.plain_text import plain_text
 from kvlane_tools.command_line import options
 from kvlane_tools.command_line.access import reaches_agent
+from kvlane_tools.command_line.confirmation import confirm, yes_option
 from kvlane_tools.command_line.nodes import Nodes
 from kvlane_tools.command_line.tasks import show_outcome
 
@@ -17,7 +17,7 @@ from kvlane_tools.command_line.tasks import show_outcome
 @click.option("--tenant", help="Clear only this tenant's blocks.")
 @click.option("--all-nodes", is_flag=True, help="Clear all nodes of TARGET's cluster.")
 @click.option("--persistent", is_flag=True, help="Delete persistent blocks and NVMe values too.")
-@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@yes_option
 @options.as_json
 def clear(
     target: str,
@@ -48,7 +48,7 @@ def clear(
             action = "Delete the persistent blocks, NVMe values and cache"
             stays = "Only held conversations stay."
         question = f"{action} of {whose} on {', '.join(nodes.addresses)}?"
-        click.confirm(plain_text(f"{question} {stays}"), abort=True, err=True)
+        confirm(f"{question} {stays}")
     nodes.remove("clear persistent" if persistent else "clear", tenant or "", goes_on=False)
     if nodes.is_member and not all_nodes:
         nodes.outcome.notes.append("The other nodes still serve their blocks; see --all-nodes.")

@@ -23,6 +23,7 @@ from kvlane.report.plain_text import plain_text
 from kvlane.settings.config import load_file, parse_endpoint
 from kvlane_tools.command_line import options
 from kvlane_tools.command_line.access import NamedAgent
+from kvlane_tools.command_line.confirmation import confirm, yes_option
 from kvlane_tools.command_line.nodes import Nodes
 from kvlane_tools.command_line.tasks import show_outcome
 
@@ -163,7 +164,7 @@ def rotate_master(directory: KeyDirectory, keep_old: bool, finish: bool) -> None
 @click.argument("tenant")
 @click.option("--target", metavar="TARGET", help="The agent.  [default: that of --config]")
 @options.tls_directory
-@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@yes_option
 def destroy(
     directory: KeyDirectory, tenant: str, target: str | None, tls_directory: str, yes: bool
 ) -> None:
@@ -184,7 +185,7 @@ def destroy(
     if not yes:
         names = ", ".join(repr(each.tenant) for each in covered) or repr(tenant)
         where = f" on {', '.join(nodes.addresses)}" if isinstance(nodes, Nodes) else ""
-        click.confirm(plain_text(f"Destroy all data of {names}{where} for good?"), abort=True)
+        confirm(f"Destroy all data of {names}{where} for good?")
     count = directory.destroy(tenant, needed) if covered else 0
     click.echo(f"destroyed keys of tenant {tenant!r}: {count}")
     if isinstance(nodes, Nodes):
