@@ -12,6 +12,7 @@ from dpu_agent.features.backup.packs import by_pack, decoded_blocks, read_pack
 from dpu_agent.features.backup.parts import BackupParts
 from dpu_agent.features.backup.repository import Repository
 from dpu_agent.features.backup.restored_conversations import RestoredConversations
+from dpu_agent.features.backup.upkeep import has_unlisted_bytes, remove_unlisted_bytes
 from dpu_agent.features.backup.warden import Warden
 from dpu_agent.features.clearing.feature import Clearing
 from dpu_agent.features.clearing.tenant_blocks import TenantBlocks
@@ -21,7 +22,7 @@ from dpu_agent.segments.requests import Advance
 from kvlane.control.conversations import require_name
 from kvlane.control.v1.backups_pb2 import BackupContents
 from kvlane.control.v1.durability_pb2 import TaskOutcome
-from kvlane.errors import StorageFormatError
+from kvlane.errors import StorageError, StorageFormatError
 from kvlane.key_names import key_names
 
 TASK = "find backups"
@@ -34,7 +35,10 @@ def start_search(warden: Warden, tenant: str) -> LongTask:
 
 
 def _search_targets(warden: Warden, tenant: str, advance: Advance) -> TaskOutcome:
-    """Check the backups of both targets in the settings. The outcome is flawed for any finding."""
+    """Check the backups of both targets in the settings. The outcome is flawed for any finding.
+
+    A target without one then loses the bytes of removed backups.
+    """
     parts = warden.parts
     config, outcome = parts.config().backup, TaskOutcome()
     for url in sorted({config.target, config.restore_from} - {""}):
@@ -47,7 +51,27 @@ def _search_targets(warden: Warden, tenant: str, advance: Advance) -> TaskOutcom
                 f"{', '.join(found)}. Make a new backup for the other tenants, and remove each "
                 f"with `kvlane backup prune --remove ID`."
             )
+        elif left := _wipe(repository, advance, may_change=url == config.target):
+            outcome.is_flawed = True
+            outcome.notes.append(
+                f"Packs in {repository.target.url} may have plain bytes of {tenant!r} from removed "
+                f"backups: {left}."
+            )
     return outcome
+
+
+def _wipe(repository: Repository, advance: Advance, *, may_change: bool) -> str:
+    """Remove the bytes that no backup lists, whose tenant is unknown; return why any are left."""
+    if not has_unlisted_bytes(repository, advance):
+        return ""
+    if not may_change:
+        return "the agent only reads backup.restore_from; make it backup.target, or remove it"
+    try:
+        remove_unlisted_bytes(repository, advance)
+    except StorageError as error:
+        return str(error)
+    is_left = has_unlisted_bytes(repository, advance)
+    return "some cannot be written again; see `kvlane backup verify`" * is_left
 
 
 class _Search:

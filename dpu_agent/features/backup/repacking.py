@@ -7,6 +7,7 @@ from contextlib import closing
 from itertools import compress
 
 import numpy as np
+from numpy.typing import NDArray
 
 from dpu_agent.base.key_set import KeySet
 from dpu_agent.core.block_entries import Bytes, Entries, are_right
@@ -28,11 +29,22 @@ _OFFSET_BITS = 32
 class Usage:
     """The objects that some backups name, and a bit for each sampled place that they need."""
 
-    def __init__(self, repository: Repository, ids: Sequence[str], advance: Advance) -> None:
-        """Read all manifests, or raise ``StorageFormatError``."""
+    def __init__(
+        self,
+        repository: Repository,
+        ids: Sequence[str],
+        advance: Advance,
+        *,
+        is_strict: bool = False,
+    ) -> None:
+        """Read all manifests, or raise ``StorageFormatError``.
+
+        If it ``is_strict``, a pack is sparse unless one list names all of its bytes.
+        """
         self.packs, self._named = repository.sound_packs(), KeySet()
         covered = np.zeros(len(self.packs), np.uint64)
         is_used = np.zeros(len(self.packs), np.bool_)
+        is_whole = is_used.copy()
         for name in ids:
             contents = (backup := repository.read(name)).contents
             parts = *contents.block_parts, *contents.conversation_parts
@@ -42,11 +54,14 @@ class Usage:
                 is_sound = (rows := self.packs.rows_of(entries)) >= 0
                 np.bitwise_or.at(covered, rows[is_sound], _covered_by(entries[is_sound]))
                 is_used[rows[is_sound]] = True
+                if is_strict:
+                    is_whole[_filled_by(entries[is_sound], rows[is_sound])] = True
                 advance(0, 0)
         samples = np.zeros(len(covered), np.uint8)
         for bit in range(_SAMPLES):
             samples += (covered >> np.uint64(bit) & np.uint64(1)).astype(np.uint8)
-        self.is_sparse: Mask = is_used & (samples < _LEAST_USED * _SAMPLES)
+        is_dense = is_whole if is_strict else samples >= _LEAST_USED * _SAMPLES
+        self.is_sparse: Mask = is_used & ~is_dense
         """For each row of ``packs``."""
 
     def unused_among(self, names: Sequence[str]) -> list[str]:
@@ -62,6 +77,16 @@ def _covered_by(entries: Entries) -> Entries:
         _POINTS.searchsorted(at / entries["pack_bytes"]).astype(np.uint64) for at in bounds
     )
     return (np.uint64(1) << end) - (np.uint64(1) << first)
+
+
+def _filled_by(entries: Entries, packs: NDArray[np.int64]) -> NDArray[np.int64]:
+    """Return those of the entries' packs that have no other bytes."""
+    _, firsts = np.unique(packs << _OFFSET_BITS | entries["offset"], return_index=True)
+    entries, packs = entries[firsts], packs[firsts]
+    _, places = np.unique(packs, return_inverse=True)
+    listed_bytes = np.bincount(places, rooms_of(entries["stored_length"]))
+    filled: NDArray[np.int64] = packs[listed_bytes[places] >= entries["pack_bytes"]]
+    return filled
 
 
 def repack(repository: Repository, ids: Sequence[str], used: Usage, advance: Advance) -> bool:

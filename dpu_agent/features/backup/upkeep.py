@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
 from functools import partial
 from hashlib import sha256
@@ -133,6 +133,25 @@ def prune(repository: Repository, keep: int, remove: str, advance: Advance) -> T
     return TaskOutcome(figures=figures, notes=notes)
 
 
+def has_unlisted_bytes(repository: Repository, advance: Advance) -> bool:
+    """Return whether the target may have blocks or tokens that no backup lists."""
+    used = Usage(repository, repository.ids(), advance, is_strict=True)
+    return bool(used.is_sparse.any()) or any(_unused(repository, used))
+
+
+def remove_unlisted_bytes(repository: Repository, advance: Advance) -> None:
+    """Remove all such bytes, by writing the packs again that have any. Every backup stays."""
+    with repository.locked("alone") as renew:
+
+        def told(done: int, total: int) -> None:
+            renew(False)
+            advance(done, total)
+
+        ids = repository.ids()
+        repack(repository, ids, Usage(repository, ids, told, is_strict=True), told)
+        _sweep(repository, ids, Usage(repository, ids, told), renew)
+
+
 def _without_succeeded_logs(repository: Repository) -> list[ListedBackup]:
     """List the backups, but for logs whose last one was restored and then backed up anew."""
     listed, succeeded = repository.listed(), repository.ids(SUCCEEDED)
@@ -174,11 +193,17 @@ def _sweep(
     for folder in (VERIFIED, SPARED, SUCCEEDED):
         for each in set(repository.ids(folder)) - set(ids):
             target.delete(folder, each)
+    for folder, name in _unused(repository, used):
+        renew(False)
+        target.delete(folder, name)
+
+
+def _unused(repository: Repository, used: Usage) -> Iterator[tuple[str, str]]:
+    """Yield the folder and name of each draft, and of each object that no backup needs."""
     for folder in (PACKS, PARTS, DAMAGED, BACKUPS, TABLES):
-        for page in target.pages(folder):
+        for page in repository.target.pages(folder):
             names = (
                 list(filter(PACK_NAME.fullmatch, page)) if folder not in (BACKUPS, TABLES) else []
             )
             for name in [*used.unused_among(names), *filter(DRAFT.fullmatch, page)]:
-                renew(False)
-                target.delete(folder, name)
+                yield folder, name
