@@ -31,6 +31,7 @@ from dpu_agent.segments.state import LogState, Moves, usage_of
 from dpu_agent.segments.tickets import Ticket
 from dpu_agent.segments.upkeep.compaction import Compacted, Compactor
 from dpu_agent.segments.upkeep.scrubbing import ScrubProgress, TellDamaged, scrub
+from dpu_agent.segments.upkeep.wiping import Unwanted, Wiper
 from dpu_agent.segments.volume import DirectoryVolume, Volume, VolumeOpener
 from dpu_agent.segments.writes.appender import Appender
 from dpu_agent.segments.writes.pending import Pending
@@ -178,6 +179,13 @@ class SegmentLog:
                 if appender.segment in self._log.table.condemned.values():
                     appender.seal()
         return counts
+
+    def wipe(self, is_unwanted: Unwanted, advance: Advance, wake: Callable[[], None]) -> int:
+        """Remove the bytes of deleted records from the files; see ``Wiper``. It blocks."""
+        rewritten = Wiper(self._log, self.compactors, advance, wake).run(is_unwanted)
+        if self.stripes is not None and self.stripes.directories.lost:
+            raise StorageError("a directory is lost; erase or replace its device, and rebuild it")
+        return rewritten
 
     @property
     def losses(self) -> int:

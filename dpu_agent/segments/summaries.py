@@ -45,6 +45,11 @@ def reserved_bytes(config: SegmentLogConfig, entries: int) -> int:
     return nbytes if nbytes <= config.segment_bytes // _MOST_RESERVED_PART else 0
 
 
+def used_bytes(config: SegmentLogConfig, segment: Segment) -> int:
+    """Return the offset behind a sealed segment's batches and summary."""
+    return segment.end + _room_bytes(config, segment.summary.entries)
+
+
 def can_have_summary(config: SegmentLogConfig, segment: Segment) -> bool:
     """Return whether a summary fits, and would say what a scan of the headers says."""
     fits = segment.end + _room_bytes(config, len(segment.entries)) <= config.segment_bytes

@@ -155,6 +155,11 @@ class LowerTiers:
         assert self._thread is not None
         self._thread.submit(request, answer)
 
+    def press(self) -> None:
+        """Give the tier thread a turn, in which it follows compaction; any thread may call."""
+        assert self._thread is not None
+        self._thread.press()
+
     def counters(self) -> dict[str, int]:
         """Return all counters, each prefixed with its tier's name."""
         return {name: value for tier in self._tiers for name, value in tier.counters().items()}

@@ -215,7 +215,11 @@ def _require_data(nodes: Nodes | KvlaneError, unknown: ConfigError, tenant: str)
     if not isinstance(nodes, Nodes):
         cause = f"{unknown.cause}, and its plain data is out of reach ({nodes.cause})"
         raise ConfigError.because(cause, remedy="check the name and the agent")
-    nodes.require_known(tenant)
+    nodes.require_known(
+        tenant,
+        "check the name; if only bytes of its deleted blocks are left, first name it with "
+        "`kvlane keys rotate --new`",
+    )
 
 
 def _erase(nodes: Nodes, directory: KeyDirectory, tenant: str) -> None:

@@ -71,7 +71,7 @@ class Nodes:
         tls_names = [parse_endpoint(self._target)[0]]
         return _Node(address, tls_directory=self._tls_directory, tls_names=tls_names)
 
-    def require_known(self, tenant: str) -> None:
+    def require_known(self, tenant: str, remedy: str = "check the name") -> None:
         """Raise ``ConfigError`` if no node that answers knows a tenant."""
         lists = []
         for address in self.addresses:
@@ -87,9 +87,7 @@ class Nodes:
             lists.append(f"{address} knows {found.notes[0]}")
         if lists:
             known = ", and ".join(lists[:_MOST_LISTS])
-            raise ConfigError.because(
-                f"tenant {tenant!r} is unknown ({known})", remedy="check the name"
-            )
+            raise ConfigError.because(f"tenant {tenant!r} is unknown ({known})", remedy=remedy)
 
     def remove(self, task: str, tenant: str, *, goes_on: bool) -> dict[str, TaskOutcome]:
         """Run ``clear`` or ``erase`` on each node, and return the outcomes of those that did it.

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
 from itertools import compress
+from typing import Any
 
 from dpu_agent.base.tenant_names import names_of
 from dpu_agent.cache.cursor import pieces
@@ -12,11 +14,12 @@ from dpu_agent.features.clearing.removal import Removal
 from dpu_agent.features.clearing.tenant_blocks import TenantBlocks
 from dpu_agent.features.conversations.feature import Conversations
 from dpu_agent.features.conversations.keeper import Keeper
+from dpu_agent.offload.frames import data_key_id
 from dpu_agent.segments.requests import Advance
 from kvlane.cluster.v1.conversation_calls_pb2 import ConversationCall
 from kvlane.control.v1.conversations_pb2 import ConversationRecord, FindConversationsRequest
 from kvlane.control.v1.durability_pb2 import TaskOutcome
-from kvlane.errors import ConversationUnavailableError
+from kvlane.errors import ConversationUnavailableError, StorageError
 from kvlane.limits import CONVERSATIONS_PER_PAGE
 
 
@@ -32,6 +35,13 @@ def erase(parts: AgentParts, whose: TenantBlocks, advance: Advance) -> TaskOutco
     if _has_doubtful_plain_block(parts, whose, advance):
         outcome.is_flawed = True
         outcome.notes.append(_doubt_about(whose.tenant))
+    try:
+        if (lower := parts.tiers.lower) is not None and lower.nvme is not None:
+            rewritten = lower.nvme.log.wipe(partial(_has_plain, whose), advance, lower.press)
+            outcome.figures["rewritten_segments"] = rewritten
+    except StorageError as error:
+        outcome.is_flawed = True
+        outcome.notes.append(f"Plain bytes may be left in the SSD files: {error}.")
     if (directory := parts.offload.key_directory) is not None:
         covered = directory.covered_by(whose.tenant)
         outcome.figures["destroyed_keys"] = sum(len(keys.destroyed) for keys in covered)
@@ -102,6 +112,12 @@ def _has_doubtful_plain_block(parts: AgentParts, whose: TenantBlocks, advance: A
             if not all(compress(ids, blocks.is_readable(keys))):
                 return True
     return False
+
+
+def _has_plain(whose: TenantBlocks, entries: Any, read_page: Callable[[int], Any]) -> bool:
+    """Return whether any record may be the tenant's, and is not encrypted."""
+    own = entries[whose.may_have(entries["tenant"])][["key", "page"]]
+    return not all(data_key_id(key, read_page(page)) for key, page in own.tolist())
 
 
 def _doubt_about(tenant: str) -> str:

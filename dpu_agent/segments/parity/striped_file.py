@@ -231,6 +231,13 @@ class StripedFile:
                     is_bad[:, (starts < each.stop) & (starts + stripe_bytes > each.start)] = False
                 self._mend(stage, first, is_bad)
 
+    def is_blank(self, offset: int, nbytes: int) -> bool:
+        """Return whether whole stripes have only zeros, in their parity too."""
+        stripe_bytes = self._code.data * PAGE_BYTES
+        with self._admission.shared(), self._stripes.staged(nbytes // stripe_bytes) as stage:
+            failures = self._get(stage, (offset - FIRST_BATCH) // stripe_bytes, self._readable())
+            return not failures and not stage[self._readable()].any()
+
     def cut_positions(self) -> list[int]:
         """Return the positions whose file is shorter than the others."""
         with self._admission.shared():

@@ -140,6 +140,20 @@ class Compactor:
             moved = self._empty(victim, 1, STEP_BYTES) if is_due and self._fits(victim) else 0
             return Compacted(moved, 0 if moved else self._free_empty())
 
+    def vacate(self, victim: Segment) -> Compacted:
+        """Do one step to free any segment. An open one is sealed once the copies have room."""
+        with self._log.lock:
+            for appender in (self._for_callers, self._appender):
+                if appender.segment is victim and self._log.segments_left(self._directory):
+                    appender.seal()
+                    self._pump()
+            is_settled = victim.is_settled
+        return self.reclaim(victim) if is_settled else Compacted(0, 0)
+
+    def sync(self, segment: Segment) -> bool:
+        """Sync a segment's file, and return whether that has worked."""
+        return self._did(segment, lambda each: each.file.sync())
+
     def run(self, budget_bytes: int, *, is_costly: bool = True) -> Compacted:
         """Move up to about ``budget_bytes`` out of segments of its own choice, and free them."""
         with self.running:
@@ -177,6 +191,8 @@ class Compactor:
         """Return whether there is room to move the whole segment; a part would free nothing."""
         config = self._log.config
         with self._log.lock:
+            if self._log.segments_left(self._directory) > 1:
+                return True
             entries = victim.records + self._log.table.needed_entries(victim)
             steps = min(victim.records, 2 * config.segment_bytes // STEP_BYTES)
             batches = 2 + steps + entries // layout.MAX_ENTRIES_PER_BATCH
@@ -308,7 +324,7 @@ class Compactor:
             return 0
         freed = 0
         # A record that was appended without a sync may be the replacement of one of theirs.
-        stable = all(self._did(segment, lambda s: s.file.sync()) for segment in others)
+        stable = all(map(self.sync, others))
         for segment in empty:
             done = stable and self._did(segment, self._mark_free)
             with self._log.lock:
