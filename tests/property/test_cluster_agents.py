@@ -338,7 +338,7 @@ PLANTED = {
     ),
     "a damaged block ignores its copy": Planted(
         "a copy is missing without a condition",
-        7,
+        23,
         {(MemberReplicas, "rescue"): do_nothing, (Copies, "_tell_of_losses"): lambda *_: None},
     ),
 }
