@@ -5,13 +5,15 @@ from __future__ import annotations
 import logging
 import threading
 import time
+from collections import deque
 from collections.abc import Callable
 
 from kvlane.report.plain_text import plain_text
 
 _LINGERS_S = 300
-_MOST_NAMED = 4
-_LOG_EVERY_S = 1.0
+_MOST_NAMED = 8
+_LOG_WINDOW_S = 10.0
+"""The log gets at most ``_MOST_NAMED`` lines in this time."""
 _log = logging.getLogger(__name__)
 
 
@@ -21,29 +23,29 @@ class Refusals:
     def __init__(self, condition: str, now_s: Callable[[], float] = time.monotonic) -> None:
         self._condition, self._now_s = condition, now_s
         self.count = 0
-        self._latest: dict[str, float] = {}
-        """The time of the last refusals by their text, oldest first."""
-        self._log_at_s = float("-inf")
+        self._latest: dict[str, tuple[float, str]] = {}
+        """The time and the text of each caller's last refusal, oldest first."""
+        self._logged_at_s = deque([float("-inf")], _MOST_NAMED)
         self._lock = threading.Lock()
 
-    def note(self, text: str) -> None:
-        """Count a refusal; the text says who was refused, and why."""
-        text, now_s = plain_text(text), self._now_s()
+    def note(self, caller: str, detail: str) -> None:
+        """Count a refusal; ``detail`` says where or why."""
+        text, now_s = plain_text(f"{caller} {detail}"), self._now_s()
         with self._lock:
             self.count += 1
-            is_new = self._latest.pop(text, None) is None
-            self._latest[text] = now_s
+            is_new = self._latest.pop(caller, None) is None
+            self._latest[caller] = now_s, text
             if len(self._latest) > _MOST_NAMED:
                 del self._latest[next(iter(self._latest))]
-            if not is_new or now_s < self._log_at_s:
+            if not is_new or now_s < self._logged_at_s[0] + _LOG_WINDOW_S:
                 return
-            self._log_at_s = now_s + _LOG_EVERY_S
+            self._logged_at_s.append(now_s)
         _log.warning("refused: %s", text)
 
     def causes(self) -> dict[str, str]:
-        """Return the condition, which names the last refusals of the past five minutes."""
+        """Return the condition, which names the last refused callers of the past five minutes."""
         since_s = self._now_s() - _LINGERS_S
         with self._lock:
-            self._latest = {text: at_s for text, at_s in self._latest.items() if at_s > since_s}
-            texts = list(self._latest)
+            self._latest = {who: last for who, last in self._latest.items() if last[0] > since_s}
+            texts = [text for _, text in self._latest.values()]
         return {self._condition: f"the agent has refused {', and '.join(texts)}"} if texts else {}

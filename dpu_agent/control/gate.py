@@ -156,7 +156,7 @@ class _GuardedCall:
                 "the certificate names no valid identity; give it one URI, spiffe://DOMAIN/PATH"
             )
         if not guard.policy.knows(who):
-            guard.trust.refusals.note(f"{who}, for which the policy has no rule")
+            guard.trust.refusals.note(who, "(the policy has no rule for it)")
             raise PermissionDeniedError(
                 f"the agent's policy has no rule for {who}; add one, or use the TLS directory "
                 "of an identity that it lists"

@@ -196,7 +196,7 @@ class SharedPort:
         """gRPC reports no failed handshake, but it closes such a connection before any call."""
         assert arrival.to_grpc is not None
         if self._has_tls and not arrival.has_called and _has_hung_up(arrival.to_grpc):
-            self._refusals.note(f"the host {arrival.host}, whose TLS handshake failed")
+            self._refusals.note(f"the host {arrival.host}", "(its TLS handshake failed)")
         self._drop(arrival)
 
     def _refuse(self, arrival: Arrival, cause: str) -> None:

@@ -32,7 +32,7 @@ def refusal_noted(refusals: Refusals, client_name: str) -> Iterator[None]:
     except (DrainingError, VerbsError):
         raise
     except KvlaneError as error:
-        refusals.note(f"a session of {client_name!r} ({error})")
+        refusals.note(f"a session ({error})", f"of {client_name!r}")
         raise
 
 

@@ -39,7 +39,7 @@ class Trust:
         else:
             who = f"the host {peer.host}"
             remedy = f"add {peer.host} to its security.trusted_networks"
-        self.refusals.note(f"{who} at {port}")
+        self.refusals.note(who, f"at {port}")
         other_remedy = f", or {_USE_TLS}" if takes_tls else ""
         raise PermissionDeniedError(f"the agent does not serve {who}; {remedy}{other_remedy}")
 

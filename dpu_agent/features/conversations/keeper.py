@@ -18,7 +18,11 @@ from dpu_agent.base.tenant_names import names_of
 from dpu_agent.config import AgentConfig
 from dpu_agent.core.local_blocks import LocalBlocks
 from dpu_agent.core.other_writers import WriterPatience
-from dpu_agent.features.conversations.absent_rows import incomplete_hold, unfinished_write
+from dpu_agent.features.conversations.absent_rows import (
+    incomplete_hold,
+    require_lengths,
+    unfinished_write,
+)
 from dpu_agent.features.conversations.ancestry import stamp_of
 from dpu_agent.features.conversations.caller import SessionCaller
 from dpu_agent.features.conversations.clock import ConversationClock
@@ -227,7 +231,10 @@ class Keeper:
         if request.HasField("join"):
             await self._join(caller, blocks[0], request.join)
         has_bytes = np.flatnonzero([block.length for block in blocks])
-        missing = has_bytes[~self.blocks.is_readable(keys_of(blocks))].tolist()
+        keys = keys_of(blocks)
+        if request.row_bytes and not caller.pipeline.text:  # else all lengths would differ
+            await require_lengths(self.blocks, keys, [blocks[at].length for at in has_bytes])
+        missing = has_bytes[~self.blocks.is_readable(keys)].tolist()
         if not request.commits or (missing and request.needs_all):
             return messages.WriteConversationResponse(missing=missing)
         starts = (block.start for block in draft.blocks)

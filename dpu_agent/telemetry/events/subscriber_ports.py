@@ -110,7 +110,7 @@ class SubscriberPorts:
 
     def _relay(self, stream: socket.socket, inner: PrivateSocket) -> None:
         if len(self._relayed) >= MAX_SUBSCRIBERS:
-            self._trust.refusals.note(f"a subscriber of KV events beyond {MAX_SUBSCRIBERS}")
+            self._trust.refusals.note("a subscriber", f"beyond the limit of {MAX_SUBSCRIBERS}")
             stream.close()
             return
         if stream.family != socket.AF_UNIX:

@@ -438,8 +438,9 @@ def log_config_of(config: NvmeConfig, block_bytes: int, usual_bytes: int = 0) ->
     least = MIN_SEGMENTS * longest_segment_bytes(paths)
     if not config.segment_bytes and config.capacity_bytes < least:
         raise ConfigError(
-            f"capacity_bytes ({config.capacity_bytes}) must hold {MIN_SEGMENTS} of the existing "
-            f"segment files; raise it to {least}, or empty all directories to begin anew"
+            f"nvme.capacity_bytes ({config.capacity_bytes}) must hold {MIN_SEGMENTS} of the "
+            f"existing segment files; raise it to {least} or its former value. Less needs empty "
+            f"directories, so back up persistent blocks and conversations first"
         )
     return SegmentLogConfig(
         directories=paths,

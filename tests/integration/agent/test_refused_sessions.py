@@ -43,4 +43,4 @@ def test_a_refused_session_shows_in_status_metrics_and_log(most, dtype, error, c
     assert all(each in told for each in (f"1 of {most} session", cause, "refused_sessions 3"))
     assert "kvlane_refused_sessions_total 3" in metrics
     assert 'kvlane_condition{condition="sessions_refused"} 1' in metrics  # KvlaneCondition's series
-    assert "refused: a session of" in log
+    assert "refused: a session (" in log

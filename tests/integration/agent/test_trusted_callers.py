@@ -216,7 +216,7 @@ def test_each_caller_gets_its_verdict_at_each_port(has_tls, subtests, tmp_path):
 
         status = sys.executable, "-m", "kvlane_tools.command_line.main", "status", own[0], "--json"
         status += (f"--tls-directory={own[1]}",)
-        last = "10.77.1.2, whose TLS handshake failed" if has_tls else "10.77.3.2"
+        last = "10.77.1.2 (its TLS handshake failed)" if has_tls else "10.77.3.2"
         wait_until(lambda: last in run(machines["agent"], *status))
         report = json.loads(run(machines["agent"], *status))
         assert f"the host {last}" in report["conditions"]["callers_refused"]

@@ -265,3 +265,42 @@ def test_a_writer_that_stalls_for_good_holds_up_no_node_beyond_its_patience(tmp_
         assert "another host has begun" in str(joining.exception())
         statuses = [each.result().statuses[0] for each in stores]
         assert statuses == [KeyStatus.ABORTED, KeyStatus.NOT_PERSISTENT]
+
+
+@pytest.mark.parametrize("pipeline", ["", pytest.param(AES, marks=SLOW)])
+@pytest.mark.parametrize("clashing", [0, pytest.param(3, marks=SLOW)])
+def test_rows_are_refused_where_a_block_of_another_length_has_their_key(
+    agent, name, pipeline, clashing
+):
+    with host(agent, name, pipeline=pipeline) as first, host(agent, name) as dpu:
+        keys = chain(first, said := tokens_of(0, 64))
+        assert first.store(keys[clashing : clashing + 1], [b"first"]).ok.all()
+        chat = dpu.conversation("a")
+        with pytest.raises(errors.ConfigError, match="another length"):
+            say(chat, 0, len(said))
+        assert dpu.conversation("a").version == 0
+
+
+@SLOW
+def test_of_two_nodes_rival_writers_only_the_one_whose_bytes_stay_gets_ok(tmp_path):
+    with cluster_of(0, shared(copies=2)) as cluster, ExitStack() as stack:
+        agents = cluster.add_together(files_in(tmp_path / each) for each in "ab")
+        cluster.settle()
+        hosts, barrier = (
+            [stack.enter_context(host(each)) for each in agents],
+            Barrier(2, timeout=120),
+        )
+
+        def write(number, keys):
+            barrier.wait()
+            blocks = np.full((len(keys), BLOCK_BYTES), number, np.uint8)
+            return hosts[number].store(keys, blocks, persistent=True)
+
+        with ThreadPoolExecutor(2) as threads:
+            for seed in range(15):
+                keys = chain(hosts[0], tokens_of(seed, 128))
+                results = list(threads.map(partial(write, keys=keys), range(2)))
+                for number, result in enumerate(results):
+                    assert result.ok.all(), result
+                    for at in np.flatnonzero(result.statuses == KeyStatus.OK):
+                        assert {dpu.get(keys[at])[0] for dpu in hosts} == {number}

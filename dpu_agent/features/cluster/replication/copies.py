@@ -90,8 +90,9 @@ class Copies:
     async def keep(self, store: DeferredCommand) -> Statuses:
         """Stamp the blocks of a persistent STORE, also those that existed, and ``secure`` them.
 
-        Until then they are cache, which an offer may have replaced. Such a key is EXISTS.
-        Rivals may also cost a key its stamp or its block, so that it needs another round.
+        Until then they are cache, which an offer may have replaced. Such a key is EXISTS, as
+        is one whose keeper has a rival's newer block. Rivals may also cost a key its stamp or its
+        block, so that it needs another round.
         """
         keys, until_s = store.keys, self._edge.now_s() + MAX_PATIENCE_MS / 1000
         statuses, rows = np.empty(len(keys), np.uint8), np.arange(len(keys))
@@ -113,7 +114,10 @@ class Copies:
             self._own.stamp(keys, stamp := self._node.clock.new_stamp())
             may_be_outranked = self._node.lacks_cluster_clock
         statuses = np.where(is_replaced, KeyStatus.EXISTS, OK).astype(np.uint8)
-        is_secure = await self.secure(keys, stamp, store.owner, store.buffer_bytes)
+        outranked: set[bytes] = set()
+        is_secure = await self.secure(keys, stamp, store.owner, store.buffer_bytes, outranked)
+        if outranked:
+            statuses[[bytes(key) in outranked for key in keys]] = KeyStatus.EXISTS
         statuses[~is_secure | may_be_outranked] = KeyStatus.NOT_PERSISTENT
         return statuses, stamp
 
@@ -123,14 +127,19 @@ class Copies:
             await self._intake.take_newest(gone, owner, survey)
 
     async def secure(
-        self, keys: KeyArray, least_stamp: int, owner: int, block_bytes: int = 0
+        self,
+        keys: KeyArray,
+        least_stamp: int,
+        owner: int,
+        block_bytes: int = 0,
+        outranked: set[bytes] | None = None,
     ) -> Mask:
         """Sync a write's blocks here and on others at once; return those with all copies.
 
         A rival's write may replace a block between two steps, so a quick failure is tried again.
         """
         own, until_s = self._own, self._edge.now_s() + _QUICK_S
-        terms = _FOR_A_STORE._replace(least_stamp=least_stamp)
+        terms = _FOR_A_STORE._replace(least_stamp=least_stamp, outranked=outranked)
         # A failed replacement leaves the former block, whose copies must not count for this write.
         enough: Mask = own.versions(keys)["stamp"] >= least_stamp
         enough &= await self._secure_once(keys, terms, owner, block_bytes)

@@ -47,6 +47,8 @@ class OfferTerms(NamedTuple):
     is_paced: bool = True
     least_stamp: int = 0
     """A block that is older at the moment of the offer does not count as taken."""
+    outranked: set[bytes] | None = None
+    """Receives the keys for which a taker has a newer block."""
 
 
 def by_source(piece: Piece, size: int) -> Iterator[tuple[int, KeyArray]]:
@@ -152,9 +154,12 @@ class Offers:
         if terms.persistent and _WITHOUT_ROOM.issuperset(answer.found):
             self._refused_at_s = {b: at for b, at in self._refused_at_s.items() if self.is_full(b)}
             self._refused_at_s[taker.boot] = edge.now_s()
-        taken: Mask = np.isin(np.frombuffer(answer.found, np.uint8), (OK, SUPERSEDED))
+        statuses = np.frombuffer(answer.found, np.uint8)
+        taken: Mask = np.isin(statuses, (OK, SUPERSEDED))
         if len(taken) != len(keys):
             return None
+        if terms.outranked is not None:
+            terms.outranked.update(map(bytes, keys[statuses == SUPERSEDED]))
         taken &= versions["stamp"] >= terms.least_stamp
         return taken
 

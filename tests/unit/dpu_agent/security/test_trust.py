@@ -85,10 +85,12 @@ def test_a_flood_of_refusals_is_counted_whole_and_logged_rarely(caplog):
     now_s = 0.0
     refusals = Refusals("refused", lambda: now_s)
     for number in range(1000):
-        refusals.note(f"host {number}\n")
-    assert refusals.count == 1000
-    assert len(caplog.records) == 1
+        refusals.note(f"host {number}", "at a port\n")
+    for port in range(100):
+        refusals.note("host 992", f"at port {port}")
+    assert refusals.count == 1100
+    assert len(caplog.records) == 8
     cause = refusals.causes()["refused"]
-    assert (cause.count("host"), "host 999" in cause, "\n" in cause) == (4, True, False)
+    assert (cause.count("host"), "host 999" in cause, "\n" in cause) == (8, True, False)
     now_s = 301
     assert refusals.causes() == {}
