@@ -53,7 +53,7 @@ def test_blocks_and_commits_of_a_tenant_outlive_two_machines_in_turn(tmp_path):
             (*files_in(tmp_path / str(n)), f"--set=cluster.zone={z}") for n, z in enumerate("aabb")
         ]
         first, near, *far = cluster.add_together(zones)
-        cluster.settle()
+        await_repair(cluster)  # the one for their arrival may add a replica to a running STORE's
         with (
             host_of(first, namespace=ENGINE) as dpu,
             host_of(first) as other,
