@@ -25,7 +25,7 @@ from dpu_agent.runtime.features import features_of
 from dpu_agent.security.audit_file import end_of_chain
 from dpu_agent.security.audit_keys import read_signing_key
 from dpu_agent.security.policy import parse_policy, read_policy_file
-from dpu_agent.security.trust import Trust, require_named_callers
+from dpu_agent.security.trust import Trust, is_loopback, require_named_callers
 from dpu_agent.segments import layout
 from dpu_agent.segments.config import SegmentLogConfig
 from dpu_agent.segments.parity.erasure import isal
@@ -73,13 +73,23 @@ def _security(config: AgentConfig) -> Iterator[Check]:
     security, audit = config.security, config.audit
     if security.tls_directory:
         yield "TLS", partial(_certificate, config)
-    yield "callers", lambda: require_named_callers(security, config.hosts_for_callers())
+    yield "callers", partial(_callers, config)
     yield "callers", partial(Trust, security)
     if path := security.policy_file:
         yield "policy", lambda: parse_policy(read_policy_file(path), path)
     if audit.file:
         yield "audit key", partial(read_signing_key, Path(audit.signing_key_file))
         yield "audit log", partial(_audit_log, config)
+
+
+def _callers(config: AgentConfig) -> Finding | None:
+    hosts = config.hosts_for_callers()
+    require_named_callers(config.security, hosts)
+    for name, host in () if config.security.trusted_networks else hosts.items():
+        if name not in ("control.listen", "cluster.listen") and not is_loopback(host):
+            found = f"{name} has no TLS, so it refuses all other machines"
+            return Finding(WARNING, "callers", found, "name them in security.trusted_networks")
+    return None
 
 
 def _certificate(config: AgentConfig) -> Finding:

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from dpu_agent.offload import key_ciphers
 from tests.support.offload.pipelines import KeyPlace, encoded
 
-EVENTS = ("crash", "share", "copy", "rotate a", "rotate-master", "destroy a --yes")
+EVENTS = ("crash", "share", "copy", "rotate a", "rotate-master", "destroy")
 ZEROS = np.zeros(16, np.uint8)
 """Their ciphertext is the key stream, which repeats if key and nonce do."""
 
@@ -37,6 +37,8 @@ def repeats(history: list[tuple[str, int]]) -> int:
                 place = KeyPlace(shutil.copytree(place.master.parent, copy, ignore=drafts))
             if event in EVENTS[:3]:
                 agents.append((place, place.start()))
+            elif event == "destroy":
+                place.destroy("a")
             else:
                 place.run(*event.split())
             frames += [each.result() for each in work] + [encoded(p, ZEROS) for _, p in agents]

@@ -33,6 +33,7 @@ def agent_with(log, *settings, prefix=()):
         "control.listen=127.0.0.1:0",
         "store.capacity_bytes=16MiB",
         "data.workers=1",
+        "security.trusted_networks=127.0.0.1",  # an RDMA NIC tells no user
         *settings,
     )
     command = [*prefix, *KVLANE, "agent", "--ready-json", "--exit-on-stdin-eof"]

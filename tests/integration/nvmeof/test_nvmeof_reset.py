@@ -24,7 +24,6 @@ def test_a_reset_during_a_set_up_costs_only_that_connection(tmp_path, rdma_devic
     with reserved_port() as port:
         listen = f"rdma://127.0.0.1:{port}"
         settings = "device.verbs=ibverbs", "device.transports=tcp", f"nvmeof.listen={listen}"
-        settings += ("security.trusted_networks=127.0.0.1",)  # an RDMA NIC tells no user
         with (
             agent_with(log := tmp_path / "log", *settings) as agent,
             closing(ControlClient(ready_line(agent)["control"])) as operator,

@@ -39,6 +39,7 @@ SETTINGS = """{
 "store": {"capacity_bytes": "1MiB", "block_bytes": "64KiB"}
 }"""
 OPEN_NVME = "nvmeof.allow_unauthenticated=true"
+WITHOUT_TLS = "security.tls_directory='' security.policy_file=''"
 START_CHECKS = {"TLS", "policy", "audit key", "audit log", "keys", "cluster keys", "profile"}
 
 
@@ -121,7 +122,7 @@ def test_all_missing_files_are_named_at_once() -> None:
             "address",
             "both have",
         ),
-        ("events.endpoint=tcp://*:0", "callers", "no setting says whom to serve"),
+        (f"{WITHOUT_TLS} events.endpoint=tcp://*:0", "callers", "no setting says whom to serve"),
         ("security.trusted_users=no-such-user", "callers", "no such user"),
         ("device.options.pcap=absent/file", "capture", "is missing"),
         ("device.options.link=raw device.options.interface=absent", "raw link", "no interface"),
@@ -163,6 +164,14 @@ def test_usable_files_pass_also_beside_their_agent() -> None:
         assert "in use" in findings(listen, level="warning")["address"]
     write_directory(Path("tls/agent"), contents([root := authority(days=(-99, 1))], leaf(root)))
     assert "expires at" in findings(level="warning")["TLS"]
+
+
+@pytest.mark.usefixtures("_used_files")
+def test_a_port_without_tls_that_serves_no_other_machine_is_a_warning() -> None:
+    opened = "control.listen=0.0.0.0:0", "metrics.listen=0.0.0.0:0"
+    assert findings(*opened, level="warning")["callers"].startswith("metrics.listen has no TLS")
+    named = findings(*opened, "security.trusted_networks=192.0.2.0/24", level="warning")
+    assert "callers" not in named
 
 
 def test_missing_tls_and_missing_extras_are_problems(monkeypatch: pytest.MonkeyPatch) -> None:
