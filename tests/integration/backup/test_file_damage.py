@@ -112,6 +112,7 @@ def test_a_loss_spares_its_backup_though_the_target_was_away_until_a_kill(tmp_pa
         damage(files, 1, "block")
     elif loss == "less room":
         options[1] = "--nvme-capacity=16MiB"
+        (files / "disk-0" / "accept-loss").touch()
     else:
         for path in files.glob("*/conversations.db*"):
             path.write_bytes(b"")
