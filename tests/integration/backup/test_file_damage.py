@@ -123,6 +123,8 @@ def test_a_loss_spares_its_backup_though_the_target_was_away_until_a_kill(tmp_pa
             for turn in range(3):
                 say(dpu.conversation("a"), 100 + turn, 1)
     (tmp_path / "away").rename(target)
+    if loss == "less room":  # the kill may have come before the deletions were synced
+        (files / "disk-0" / "accept-loss").touch()
     with running(*options) as agent, host(agent) as dpu:
         run(agent, "backup create")
         if loss == "emptied catalogue":
