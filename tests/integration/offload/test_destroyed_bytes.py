@@ -198,7 +198,7 @@ def test_an_operator_wipes_all_nodes_of_a_cluster_with_tls(tmp_path, keys):
             say_marked(dpu.conversation(str(number)), number)
         assert all(marked_files(tmp_path / name) for name in "ab")
         destroy(keys, agents[0], f"--tls-directory={tmp_path}/ann", exit_code=2)
-        destroy(keys, agents[0], f"--tls-directory={tmp_path}/root")
+        destroy(keys, agents[0], f"--tls-directory={tmp_path / 'root'}")
         assert not any(marked_files(tmp_path / name) for name in "ab")
         assert heard(other.conversation("kept")) == said
 

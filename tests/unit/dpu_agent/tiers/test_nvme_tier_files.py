@@ -165,5 +165,5 @@ def test_existing_files_keep_their_size_when_the_capacity_grows(tmp_path, blocks
 
 def test_a_capacity_below_four_existing_files_is_refused_with_the_least_one(tmp_path):
     write(tmp_path, "none")
-    with pytest.raises(ConfigError, match=f"raise it to {4 * SEGMENT_BYTES}, or empty"):
+    with pytest.raises(ConfigError, match=f"raise it to {4 * SEGMENT_BYTES} or its former"):
         log_config_of(NvmeConfig(directories=str(tmp_path), capacity_bytes=1 << 20), BLOCK_BYTES)
