@@ -187,7 +187,9 @@ def require_verdict(caller, attempt, outcome, has_tls):
 @pytest.mark.slow
 @pytest.mark.hard
 @pytest.mark.parametrize("has_tls", [False, True], ids=["plain", "tls"])
-def test_each_caller_gets_its_verdict_at_each_port(has_tls, subtests, tmp_path):
+def test_each_caller_gets_its_verdict_at_each_port(has_tls, subtests, tmp_path, monkeypatch):
+    # Emulated RDMA listeners claim their addresses there, whatever their network namespace.
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
     with new_lab(servers=2) as lab, serving(lab, tmp_path, has_tls) as agent:
         machines = {"agent": lab.servers[0], "trusted": lab.host, "other": lab.servers[1]}
         ports = addresses_at(lab.servers[0].ipv4)
