@@ -321,6 +321,33 @@ def test_a_frozen_agent_holds_a_call_until_its_deadline_at_most(
 
 @slow
 @each_transport
+@pytest.mark.parametrize("end", ["result", "close"])
+@pytest.mark.parametrize("call", ["begin_store", "begin_retrieve"])
+def test_a_begun_call_outlasts_a_signal_until_its_result_or_close(
+    agent, witness, rng, transport, call, end
+):
+    for is_registered in (False, True):
+        with connect(agent, transport) as dpu, raising_handlers():
+            memory = dpu.alloc(ARENA_BYTES) if is_registered else np.ones(ARENA_BYTES, np.uint8)
+            trial, is_store = Trial(rng, memory, witness), call == "begin_store"
+            keys, buffers = (
+                (trial.keys, trial.rows) if is_store else (trial.stored(), trial.outputs)
+            )
+            with hesitating(agent, rng):
+                begun = getattr(dpu, call)(keys, buffers)
+                with pytest.raises(Stop):
+                    signal.raise_signal(signal.SIGTERM)
+                if end == "result":
+                    assert begun.result().ok.all()
+                    assert (buffers == trial.blocks).all()
+                else:
+                    dpu.close()
+                trial.overwrite()
+        trial.check()
+
+
+@slow
+@each_transport
 async def test_a_staged_call_is_cancelled_while_its_agent_stays_frozen(agent, transport):
     keys, into = random_keys(64, seed=3), np.zeros((64, 16384), np.uint8)
     async with await connect(agent, transport, is_awaited=True) as dpu:
