@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from host_driver.connection.switch import SessionTie, Switch
@@ -11,6 +11,7 @@ from kvlane.control.conversations import (
     ListedBlock,
     blocks_message,
     commit_id_for,
+    incomplete_hold,
     keeps_hold,
     require_name,
     scope_of,
@@ -84,18 +85,32 @@ class ConversationCalls:
         """Set the end of a lease, and return the conversation if it exists."""
         return self.change(hold=messages.ConversationHold(ttl_ms=ttl_ms_of(ttl_s), lease=lease))
 
-    def overwrite(self, blocks: Sequence[ListedBlock], commit_id: int = 0) -> int:
+    def overwrite(
+        self,
+        blocks: Sequence[ListedBlock],
+        commit_id: int = 0,
+        store_again: Callable[[], Sequence[ListedBlock]] | None = None,
+    ) -> int:
         """Commit blocks that an engine has stored as a whole version, and return its number.
 
         With an id from ``commit_id_for``, that lease keeps the version whenever it runs.
+        If a block is missing, as after the death of its first writer, ``store_again`` is called
+        once, and returns the blocks to commit.
         """
-        draft = secrets.randbits(64)
+        fields = {"draft": secrets.randbits(64), "overwrites": True, "commit_id": commit_id}
         with self.tie.held():
-            for piece in pieces_of(blocks):
-                is_last = piece.stop == len(blocks)
-                fields = {"draft": draft, "offset": piece.start, "commits": is_last}
-                answer = self.write(blocks[piece], overwrites=True, commit_id=commit_id, **fields)
+            answer = self._write_version(blocks, needs_all=store_again is not None, **fields)
+            if store_again is not None and answer.missing:
+                answer = self._write_version(store_again(), **fields)
         return answer.conversation.versions[-1].number
+
+    def _write_version(
+        self, blocks: Sequence[ListedBlock], **fields: Any
+    ) -> messages.WriteConversationResponse:
+        for piece in pieces_of(blocks):
+            is_last = piece.stop == len(blocks)
+            answer = self.write(blocks[piece], offset=piece.start, commits=is_last, **fields)
+        return answer
 
     def hold_commit(self, blocks: Sequence[ListedBlock], commit_id: int, ttl_s: float) -> None:
         """Hold the version that ``overwrite`` has made, and commit it again if it is gone."""
@@ -107,6 +122,7 @@ class ConversationCalls:
 
         The hold comes between draft and commit, so no other writer can push the version out.
         If the agent refuses the version or the hold, the other still takes effect.
+        If blocks are missing, both take effect, and ``ConversationUnavailableError`` says so.
         """
         for _ in range(_HOLD_TRIES):
             if self._try_held_commit(blocks, ttl_s, lease):
@@ -129,9 +145,14 @@ class ConversationCalls:
             try:
                 held = self.hold(ttl_s, lease)
             finally:
-                fields["commit_id"] = commit_id_for(lease)
-                answer = self.write([], offset=len(blocks), commits=True, **fields)
-        return all(keeps_hold(answer.conversation, each, lease) for each in held)
+                fields |= {"commit_id": commit_id_for(lease), "offset": len(blocks)}
+                answer = self.write([], commits=True, needs_all=True, **fields)
+                if lost_blocks := len(answer.missing):
+                    answer = self.write([], commits=True, **fields)
+        is_held = all(keeps_hold(answer.conversation, each, lease) for each in held)
+        if is_held and lost_blocks:
+            raise incomplete_hold(answer.conversation, lost_blocks)
+        return is_held
 
 
 def pieces_of(blocks: Sequence[ListedBlock]) -> Iterator[slice]:

@@ -177,9 +177,17 @@ class PromptCache:
         if conversation is None:
             return saved
         blocks = self._listed(ids, saved, snapshot)
+
+        def store_again() -> list[ListedBlock]:
+            nonlocal saved, blocks
+            saved, snapshot = self._save(tensors, ids, length)
+            blocks = self._listed(ids, saved, snapshot)
+            return blocks
+
         commit_id = commit_id_for("") if ttl_s else 0
-        commit = partial(ConversationCalls.overwrite, blocks=blocks, commit_id=commit_id)
-        version = self.link.converse(conversation, commit, 0)
+        version = self.link.converse(
+            conversation, lambda calls: calls.overwrite(blocks, commit_id, store_again), 0
+        )
         if ttl_s and version:
             self.link.converse(
                 conversation, lambda calls: calls.hold_commit(blocks, commit_id, ttl_s), None

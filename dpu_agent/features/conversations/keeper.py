@@ -19,7 +19,6 @@ from dpu_agent.config import AgentConfig
 from dpu_agent.core.local_blocks import LocalBlocks
 from dpu_agent.core.other_writers import WriterPatience
 from dpu_agent.features.conversations.absent_rows import (
-    incomplete_hold,
     require_lengths,
     unfinished_write,
 )
@@ -45,7 +44,13 @@ from dpu_agent.features.conversations.tree import StoredBlock
 from dpu_agent.features.conversations.windows import Windows, split_by_window
 from dpu_agent.tiers.lower_tier import key_rows
 from kvlane.capsule import KeyArray
-from kvlane.control.conversations import blocks_message, blocks_of, conversation_id, version_made_by
+from kvlane.control.conversations import (
+    blocks_message,
+    blocks_of,
+    conversation_id,
+    incomplete_hold,
+    version_made_by,
+)
 from kvlane.control.v1 import conversations_pb2 as messages
 from kvlane.control.v1.conversations_pb2 import Conversation, ConversationRecord
 from kvlane.errors import (
@@ -232,9 +237,12 @@ class Keeper:
             await self._join(caller, blocks[0], request.join)
         has_bytes = np.flatnonzero([block.length for block in blocks])
         keys = keys_of(blocks)
-        if request.row_bytes and not caller.pipeline.text:  # else all lengths would differ
-            await require_lengths(self.blocks, keys, [blocks[at].length for at in has_bytes])
         missing = has_bytes[~self.blocks.is_readable(keys)].tolist()
+        if request.row_bytes:
+            lengths = [blocks[at].length for at in has_bytes]
+            await require_lengths(self.blocks, keys, lengths, has_frames=bool(caller.pipeline.text))
+        if request.overwrites and request.commits and request.needs_all:
+            missing = await self._missing_in(draft)
         if not request.commits or (missing and request.needs_all):
             return messages.WriteConversationResponse(missing=missing)
         starts = (block.start for block in draft.blocks)
@@ -248,6 +256,19 @@ class Keeper:
         if record.facts.terms.window_tokens:
             await self._follow_window(record.facts, request.base, kept_tokens)
         return messages.WriteConversationResponse(conversation=self.shown(record))
+
+    async def _missing_in(self, draft: Draft) -> list[int]:
+        """Return the positions of the blocks that neither a writer nor another member brings."""
+        has_bytes = np.flatnonzero([block.length for block in draft.blocks])
+        keys = keys_of(draft.blocks)
+        if not len(absent := await self._absent(keys)):
+            return []
+        await WriterPatience(self.blocks.store).await_writers(absent)
+        self.members.require_clock()
+        if await self.secure(absent, draft.namespace, is_held=draft.is_held):
+            return []
+        missing: list[int] = has_bytes[~self.blocks.is_readable(keys)].tolist()
+        return missing
 
     async def _follow_window(self, facts: Conversation, base: bytes, kept_tokens: int) -> None:
         told = [self.on_outside[e] for e in names_of(facts.namespace) if e in self.on_outside][:1]

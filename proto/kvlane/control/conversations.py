@@ -12,7 +12,7 @@ from kvlane.control.v1.conversations_pb2 import (
     ConversationBlocks,
     ConversationVersion,
 )
-from kvlane.errors import ConfigError
+from kvlane.errors import ConfigError, ConversationUnavailableError
 from kvlane.limits import MAX_CONVERSATION_NAME_CHARS, MAX_HOLD_S
 
 ID_BYTES = 16
@@ -112,3 +112,12 @@ def _hash_of(lease: str) -> int:
     """Never 0, which stands for a commit without an id."""
     digest = blake2b(lease.encode(), digest_size=_HALF_ID_BITS // 8, person=b"kvlane-lease-v1")
     return int.from_bytes(digest.digest(), "big") or 1
+
+
+def incomplete_hold(facts: Conversation, lost_blocks: int) -> ConversationUnavailableError:
+    """Return the error for a hold that has come after an eviction."""
+    remedy = "read it, and append its lost tokens" if facts.row_bytes else "repeat its request"
+    return ConversationUnavailableError(
+        f"conversation {facts.name!r} lacks {lost_blocks} of its blocks, so the hold protects "
+        f"only the others; {remedy}"
+    )

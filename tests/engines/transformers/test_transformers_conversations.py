@@ -1,8 +1,12 @@
 """``PromptCache`` resumes a conversation by its name, after a flood and a kill of the agent."""
 
+from functools import partial
+
+import numpy as np
 import pytest
 import torch
 
+from host_driver import DriverConfig, connect_sync
 from host_driver.integrations.transformers import PromptCache
 from kvlane.errors import AgentUnreachableError, ConfigError
 from tests.engines.examples import run_example
@@ -12,7 +16,13 @@ from tests.engines.transformers.test_transformers_hybrids import generate, model
 from tests.support.agent_process import AgentProcess
 from tests.support.cluster.clusters import files_in
 from tests.support.conversations.chats import flood, host
+from tests.support.networks.slow_writer import SlowWriter
 from tests.support.offload.pipelines import AES, KeyPlace
+
+
+def host_like(prompts, agent):
+    namespace, config = prompts.link._asked.namespace, DriverConfig(transports="tcp")
+    return connect_sync(agent.control, namespace=namespace, config=config)
 
 
 @pytest.mark.parametrize("name", ["llama", next(iter(FORMS))])
@@ -41,6 +51,26 @@ def test_a_name_gives_back_tokens_and_cache(tmp_path, name):
         assert generate(model, ids, cache=cache).tolist() == generate(model, ids).tolist()
         keys.destroy("a")
         assert prompts.resume("s").input_ids.numel() == 0
+
+
+@pytest.mark.parametrize("ttl_s", [None, 600])
+def test_a_save_takes_over_from_a_writer_that_dies(ttl_s):
+    model = model_of("llama")
+    with (
+        AgentProcess("--capacity=16MiB", "--set=device.transports=[tcp,shm]") as agent,
+        PromptCache(agent.control, model, deadline_ms=30_000) as prompts,
+        SlowWriter(agent, partial(host_like, prompts)) as slow,
+    ):
+        cache = prompts.resume("s").cache
+        said = generate(model, [text(1, 100)], cache=cache)
+        block = np.random.default_rng(0).bytes(prompts._rows.shape[1])
+        second_key = prompts._keys(said[0].numpy(), 2)[1]
+        slow.begin(partial(slow.dpu.store, [second_key], [block]), block)
+        save = partial(prompts.save, cache, said, conversation="s", ttl_s=ttl_s)
+        saved = slow.race(save, fails=True, waits=False)
+        _, loaded, ids = prompts.resume("s")
+        assert (loaded, ids.tolist()) == (saved, said.tolist())
+        assert loaded >= 96
 
 
 @pytest.mark.slow

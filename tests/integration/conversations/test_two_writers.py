@@ -168,6 +168,52 @@ def test_an_engines_commit_waits_for_the_first_writer_and_fails_with_it(agent, n
             assert blocks_at(dpu, keys) == blocks.tobytes()
 
 
+def begin_engine(slow, dpu, stalled=slice(None)):
+    """Store four blocks, some after a stalled writer; return their list and a further STORE."""
+    keys, blocks = chain(dpu, said := tokens_of(0, 64)), rows_for(said).reshape(4, -1)
+    slow.begin(partial(slow.dpu.store, keys[stalled], blocks[stalled]), blocks[stalled][0])
+    listed = [ListedBlock(bytes(key), 16 * at, 16, BLOCK_BYTES) for at, key in enumerate(keys)]
+
+    def store():
+        assert dpu.store(keys, blocks).ok.all()
+        return listed
+
+    return store(), store
+
+
+@SLOW
+@pytest.mark.parametrize("end", ["ends", "dies", "has died"])
+@pytest.mark.parametrize("piece_blocks", [4, 1])
+def test_an_engine_that_still_has_its_blocks_takes_over_from_the_first_writer(
+    agent, name, monkeypatch, piece_blocks, end
+):
+    monkeypatch.setattr("host_driver.conversations.calls.MAX_WRITTEN_BLOCKS", piece_blocks)
+    with slow_writer(agent, name) as slow, host(agent, name) as dpu:
+        listed, store = begin_engine(slow, dpu, slice(1, 2))
+        commit = partial(dpu.conversation("a")._calls.overwrite, listed, store_again=store)
+        if end == "has died":
+            slow.die()
+        assert (commit() if end == "has died" else slow.race(commit, fails=end == "dies")) == 1
+        keys = [block.key for block in listed]
+        assert blocks_at(dpu, keys) == rows_for(tokens_of(0, 64)).tobytes()
+
+
+@SLOW
+@pytest.mark.parametrize("end", ["dies", "has died"])
+def test_an_engines_hold_reports_a_dead_writers_block_and_protects_the_rest(agent, name, end):
+    with slow_writer(agent, name) as slow, host(agent, name) as dpu:
+        listed, _ = begin_engine(slow, dpu, slice(1, 2))
+        calls, before = dpu.conversation("a")._calls, figure(agent, "held_bytes")
+        commit = partial(calls.overwrite_and_hold, listed, 600, "job")
+        if end == "has died":
+            slow.die()
+        with pytest.raises(errors.ConversationUnavailableError, match="lacks 1 of its blocks"):
+            commit() if end == "has died" else slow.race(commit, fails=True)
+        assert [each.number for each in calls.read().conversation.versions] == [1]
+        assert figure(agent, "held_bytes") == before + 4 * BLOCK_BYTES
+        calls.change(drop=True)
+
+
 @pytest.mark.parametrize("has_files", [True, pytest.param(False, marks=SLOW)])
 def test_a_hold_after_a_loss_says_so_and_protects_the_rest(agent, has_files):
     with ExitStack() as stack:
@@ -267,18 +313,53 @@ def test_a_writer_that_stalls_for_good_holds_up_no_node_beyond_its_patience(tmp_
         assert statuses == [KeyStatus.ABORTED, KeyStatus.NOT_PERSISTENT]
 
 
-@pytest.mark.parametrize("pipeline", ["", pytest.param(AES, marks=SLOW)])
-@pytest.mark.parametrize("clashing", [0, pytest.param(3, marks=SLOW)])
+@pytest.mark.parametrize("first_pipeline", ["", pytest.param(AES, marks=SLOW)])
+@pytest.mark.parametrize("pipeline", ["", AES, pytest.param("zstd", marks=SLOW)])
+@pytest.mark.parametrize(
+    ("begun", "count", "clashing"),
+    [
+        pytest.param(0, 64, 0, id="commit"),
+        pytest.param(0, 64, 3, id="end of a commit", marks=SLOW),
+        pytest.param(0, 300, 3, id="append", marks=SLOW),
+        pytest.param(5, 64, 0, id="join", marks=SLOW),
+    ],
+)
 def test_rows_are_refused_where_a_block_of_another_length_has_their_key(
-    agent, name, pipeline, clashing
+    agent, name, first_pipeline, pipeline, begun, count, clashing
 ):
-    with host(agent, name, pipeline=pipeline) as first, host(agent, name) as dpu:
-        keys = chain(first, said := tokens_of(0, 64))
-        assert first.store(keys[clashing : clashing + 1], [b"first"]).ok.all()
-        chat = dpu.conversation("a")
+    with (
+        host(agent, name, pipeline=first_pipeline) as first,
+        host(agent, name, pipeline=pipeline) as dpu,
+    ):
+        chat, rows = dpu.conversation("a"), rows_for(tokens := tokens_of(0, count))
+        chat.append(tokens[:begun], rows[:begun])
+        version = chat.commit()
+
+        def talk():
+            chat.append(tokens[begun:], rows[begun:])
+            chat.commit()
+
+        clashing_keys = chain(first, tokens)[clashing : clashing + 1]
+        assert first.store(clashing_keys, [b"first"]).ok.all()
         with pytest.raises(errors.ConfigError, match="another length"):
-            say(chat, 0, len(said))
-        assert dpu.conversation("a").version == 0
+            talk()
+        assert dpu.conversation("a").version == version
+
+
+@SLOW
+@pytest.mark.parametrize("first_pipeline", ["", AES, "zstd"])
+@pytest.mark.parametrize("pipeline", ["", AES, "zstd"])
+def test_rows_share_a_block_of_their_length_whatever_its_pipeline(
+    agent, name, first_pipeline, pipeline
+):
+    with (
+        host(agent, name, pipeline=first_pipeline) as first,
+        host(agent, name, pipeline=pipeline) as dpu,
+    ):
+        tokens = tokens_of(0, 64)
+        assert first.store(chain(first, tokens), rows_for(tokens).reshape(4, -1)).ok.all()
+        said = say(chat := dpu.conversation("a"), 0, 64)
+        assert heard(chat) == said
 
 
 @SLOW
@@ -304,3 +385,31 @@ def test_of_two_nodes_rival_writers_only_the_one_whose_bytes_stay_gets_ok(tmp_pa
                     assert result.ok.all(), result
                     for at in np.flatnonzero(result.statuses == KeyStatus.OK):
                         assert {dpu.get(keys[at])[0] for dpu in hosts} == {number}
+
+
+@SLOW
+def test_rival_writers_at_three_nodes_leave_one_whole_block_that_outlasts_a_node(tmp_path):
+    """Several may get OK, as a key names its content. No node mixes their bytes, or lacks them."""
+    with cluster_of(0, shared(copies=2)) as cluster:
+        agents = cluster.add_together(files_in(tmp_path / each) for each in "abc")
+        cluster.settle()
+        barrier, written = Barrier(3, timeout=120), []
+        rivals = {bytes([number]) * BLOCK_BYTES for number in range(3)}
+
+        def write(number, keys):
+            barrier.wait()
+            blocks = np.full((len(keys), BLOCK_BYTES), number, np.uint8)
+            return hosts[number].store(keys, blocks, persistent=True)
+
+        with ExitStack() as stack, ThreadPoolExecutor(3) as threads:
+            hosts = [stack.enter_context(host(each)) for each in agents]
+            for seed in range(8):
+                written += (keys := chain(hosts[0], tokens_of(seed, 128)))
+                for result in threads.map(partial(write, keys=keys), range(3)):
+                    assert result.ok.all(), result
+            assert {dpu.get(key) for dpu in hosts for key in written} <= rivals
+        agents[0].kill()
+        cluster.settle()
+        for survivor in agents[1:]:
+            with host(survivor) as dpu:
+                assert {dpu.get(key) for key in written} <= rivals

@@ -42,6 +42,10 @@ class SlowWriter:
         wait_until(lambda: self._relay.has_stalled or begun.done())
         return begun
 
+    def die(self) -> None:
+        """Cut the connection in the middle of the stalled block."""
+        self._relay.cut()
+
     def race(self, call: Callable[[], Any], *, fails: bool, waits: bool = True) -> Any:
         """Return the result of another host's call, during which this one goes on or dies."""
         second = self._threads.submit(call)
