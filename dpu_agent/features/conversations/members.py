@@ -93,8 +93,12 @@ class Members:
         """
         return nullcontext([])
 
+    def has_heads(self) -> bool:
+        """Return whether etcd names the newest versions. Without it, any side takes a hold."""
+        return False
+
     async def require_fresh(self, conversation: bytes) -> IsFresh:
-        """Raise if the conversation is here, and etcd shows that this may be an old side."""
+        """Raise if the conversation is here, and this may be an old side."""
         return lambda _record: True
 
     async def is_uncommitted(self, conversation: bytes) -> bool:

@@ -5,7 +5,7 @@ The functions run in the ledger's thread.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Container, Iterable, Sequence
 from hashlib import blake2b
 
 from dpu_agent.features.conversations.ancestry import (
@@ -25,6 +25,7 @@ from kvlane.control.conversations import blocks_message, blocks_of, conversation
 from kvlane.control.v1.conversations_pb2 import ConversationRecord
 from kvlane.limits import MAX_CONVERSATION_NAME_CHARS
 
+_KEPT_KEEPERS = 64
 _KEPT_ARRIVALS = 8
 
 
@@ -171,10 +172,19 @@ def promote(ledger: Ledger, conversation: bytes, is_restored: bool, now_ms: int)
     record.is_restored |= is_restored
     record.written += 1  # it is in use here, so the expiry of the side that it replaces spares it
     note_parting(record, now_ms)
+    note_former_keepers(record, added=[record.sender])
     with ledger.changing(record):
         ledger.catalogue.delete(kept.facts.id)
     ledger.counts["taken_total"] += 1
     ledger.list_rivals()
+
+
+def note_former_keepers(
+    record: ConversationRecord, *, added: Iterable[int] = (), cleared: Container[int] = ()
+) -> None:
+    """Change the list of the members at which another side may begin, beside the keepers."""
+    listed = dict.fromkeys([*record.former_keepers, *sorted(added)])
+    record.former_keepers[:] = [each for each in listed if each not in cleared][-_KEPT_KEEPERS:]
 
 
 def settle(

@@ -10,6 +10,7 @@ from hashlib import sha256
 from typing import NamedTuple
 
 from dpu_agent.features.conversations.catalogue import OWN
+from kvlane.cluster.v1.conversation_calls_pb2 import ConversationCall
 from kvlane.control.conversations import ID_BYTES, TOKEN_BYTES, ListedBlock, blocks_message
 from kvlane.control.v1 import conversations_pb2 as messages
 from kvlane.errors import (
@@ -75,6 +76,8 @@ class Chats:
         self._hosts, self._cluster = hosts, cluster
         self._tokens = itertools.count(PROMPT + 1)
         self.histories: dict[Chat, ConversationHistory] = defaultdict(ConversationHistory)
+        self._bases: dict[int, list[int]] = {}
+        """The tokens to which each one was appended."""
         self._forked: set[Chat] = set()
         """Those that may have had a fork at a drop. It has its own name, and so stays."""
         self.void: set[Chat] = set()
@@ -103,14 +106,43 @@ class Chats:
     async def read(
         self, agent: SimulatedAgent, chat: Chat
     ) -> tuple[list[int], messages.ReadConversationResponse]:
-        """Return the tokens and the answer. With etcd, an answer is never outdated."""
+        """Return the tokens and the answer. A whole answer is never outdated."""
         hosts, begin = self._hosts, self._hosts.now
         request = messages.ReadConversationRequest(conversation=chat.named)
         answer = await hosts.call(agent, agent.conversations.read(request))
         tokens = [int.from_bytes(each, "little") for each in answer.blocks.tokens]
-        if chat not in self.void and hosts.has_agreement and not answer.unheard:
-            self.judge(chat, [tokens], begin, f"a read at {agent.loop.host}")
+        if chat not in self.void and not answer.unheard:
+            where = f"a read at {agent.loop.host}"
+            if hosts.has_agreement:
+                self.judge(chat, [tokens], begin, where)
+            elif not hosts.has_lost_claims:
+                self._judge_side(chat, tokens, begin, where)
         return tokens, answer
+
+    def _judge_side(self, chat: Chat, tokens: Sequence[int], begin: int, where: str) -> None:
+        """Complain of a version that an acknowledged commit continues. Any other may be a fork."""
+        history, read = self.histories[chat], [each for each in tokens if not each & _GUESS]
+        for token in history.owed(begin) if len(read) > 1 else ():
+            if self._bases.get(token, [])[: len(read)] == read:
+                detail = f"{chat.name} in {where} has {tokens}, without {token}"
+                self._hosts.complain("a read gives an old version", detail)
+
+    async def _base_at(
+        self, agent: SimulatedAgent, chat: Chat
+    ) -> tuple[list[int], messages.Conversation]:
+        """Return what a writer appends to. One that has the conversation open needs no read."""
+        try:
+            tokens, answer = await self.read(agent, chat)
+        except ConversationUnavailableError:
+            if self._hosts.has_agreement:
+                raise
+            request = messages.FindConversationsRequest(conversation={"name": chat.name})
+            found = await self._hosts.call(agent, _find(agent, request))
+            for facts, tokens in self.sides_of(chat):
+                if any(facts.versions == each.versions for each in found[:1]):
+                    return tokens, facts
+            raise
+        return tokens, answer.conversation
 
     def judge(self, chat: Chat, sides: Sequence[Sequence[int]], begin: int, where: str) -> None:
         """Complain unless a conversation and its forks have just the tokens that they should."""
@@ -127,25 +159,26 @@ class Chats:
     async def append(self, agent: SimulatedAgent, chat: Chat) -> bool:
         """Commit one token, if need be at other members; return whether that is acknowledged."""
         hosts, history, token = self._hosts, self.histories[chat], next(self._tokens)
-        tokens, answer = await self.read(agent, chat)
+        tokens, base = await self._base_at(agent, chat)
         if chat in self.void and not chat.idle_s:
             return False
         turn = history.turns[token] = Turn(hosts.now)
         turn.first = history.turns.get(tokens[1]) if tokens else None
         guesses = {each for each in tokens if each & _GUESS}
         tokens = [each for each in tokens if each not in guesses]
+        self._bases[token] = tokens
         added = [token, token | _GUESS] if chat.rewinds else [token]
         blocks = chat.blocks([*(tokens or [PROMPT]), *added])[len(tokens) :]
         request = messages.WriteConversationRequest(
             conversation=chat.named,
             blocks=blocks_message(blocks),
-            base=answer.conversation.versions[-1].stamp if tokens else b"",
+            base=base.versions[-1].stamp if tokens else b"",
             kept_tokens=len(tokens),
             row_bytes=_ROW_BYTES,
             terms=messages.ConversationTerms(idle_s=chat.idle_s, window_tokens=chat.window_tokens),
             commit_id=token,
         )
-        holds = chat.is_held and _PLAIN_LEASE not in answer.conversation.leases
+        holds = chat.is_held and _PLAIN_LEASE not in base.leases
         for number in range(_TRIES):
             request.draft = token * _TRIES + number
             try:
@@ -180,6 +213,14 @@ class Chats:
         if any(each.may_have_fork(chat.name) for each in self._cluster.runs):
             self._forked.add(chat)
         hosts.tell(f"{agent.loop.host} drops {chat.name}: {outcome}")
+
+
+async def _find(
+    agent: SimulatedAgent, request: messages.FindConversationsRequest
+) -> list[messages.Conversation]:
+    """List the conversations at an agent, and then those at the members that it reaches."""
+    elsewhere, _ = await agent.keeper.members.find(ConversationCall(find=request))
+    return [*await agent.keeper.find(request), *elsewhere]
 
 
 async def _commit(

@@ -9,9 +9,9 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Container, Mapping, Sequence
-from typing import NamedTuple
 
-from dpu_agent.features.cluster.conversations.copies import ConversationCopies, Found
+from dpu_agent.features.cluster.conversations.copies import ConversationCopies
+from dpu_agent.features.cluster.conversations.freshness import UNMET, Freshness, Survey
 from dpu_agent.features.cluster.conversations.heads import (
     Head,
     Heads,
@@ -31,28 +31,11 @@ from kvlane.cluster.v1.gossip_pb2 import Deletion, Packet
 from kvlane.control.v1.conversations_pb2 import ConversationRecord
 from kvlane.errors import ConversationUnavailableError, KvlaneError, StaleVersionError
 
-UNMET = "another node"
-"""The name of the unheard members while this one has not found its cluster."""
 _MOST_DEAD_HEADS = 1 << 16
 _DROP_ROUNDS = 3
 _PINGED_PEERS, _PING_S = 3, 0.5
 _LEARNT_AFTER_S = 60.0
 """In this time after the last member's return, those that it has admitted learn the drops."""
-
-
-class Survey(NamedTuple):
-    """The answers of all members about one conversation."""
-
-    holder: Rumor | None
-    copies: Found
-    is_busy: bool
-    """A member may be about to create, take or serve it."""
-    unheard: list[str]
-    """The members that are away, silent or withholding."""
-    have_all_answered: bool
-    """No member that counts as present was silent."""
-    rivals: list[str]
-    """The members that have a second side of it, beside the holder's."""
 
 
 def _without_cluster(effect: str) -> ConversationUnavailableError:
@@ -78,6 +61,7 @@ class Agreement:
         self._deletions, self._heads = deletions, copies.heads
         self._roster, self._address = edge.node.roster, edge.node.mail.address
         self._is_etcd_up = is_etcd_up
+        self._freshness = Freshness(edge, keeper=keeper, copies=copies, survey=survey)
         self._dead_heads: dict[bytes, set[bytes]] = {}
         """The stamps of removed conversations, whose heads etcd may still have."""
         self._tombstones: dict[bytes, bytes] = {}
@@ -242,8 +226,9 @@ class Agreement:
     async def require_fresh(self, conversation: bytes) -> IsFresh:
         """Raise if the conversation is here, and may lack an acknowledged commit or drop."""
         if self._heads is None:
-            return lambda _record: True
-        fresh = await self._fresh_record(self._heads, conversation)
+            fresh = await self._freshness.fresh_record(conversation)
+        else:
+            fresh = await self._fresh_record(self._heads, conversation)
         if fresh is None:
             return lambda _record: False
         return lambda record: record.tips == fresh.tips or supersedes(record, fresh)

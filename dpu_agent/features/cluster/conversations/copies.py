@@ -136,6 +136,9 @@ class ConversationCopies:
         places = {files_id: place for place, files_id in enumerate(former)}
         ranked.sort(key=lambda boot: places.get(files[boot], len(places)))
         record.sender = me.identity
+        if is_repair and not {*former}.issubset(record.former_keepers):
+            # A keeper that lacks its copy may have taken over, and passed the conversation on.
+            await keeper.run(self.note_former_keepers, conversation, former)
 
         def is_unreachable(boot: int) -> bool:
             return self._edge.is_unreachable(plan.members[boot].address)
@@ -208,8 +211,17 @@ class ConversationCopies:
     def note_keepers(self, conversation: bytes, keepers: Sequence[int]) -> None:
         """Save which files have a conversation's copies. It runs in the ledger's thread."""
         if (record := self._ledger.catalogue.load(conversation)) is not None:
+            parcels.note_former_keepers(record, added={*record.keepers} - {*keepers})
             record.keepers[:] = keepers
             self._ledger.save(record, durable=False)
+
+    def note_former_keepers(
+        self, conversation: bytes, added: Collection[int], cleared: Collection[int] = ()
+    ) -> None:
+        """Save at which members another side may begin. It runs in the ledger's thread."""
+        if (record := self._ledger.catalogue.load(conversation)) is not None:
+            parcels.note_former_keepers(record, added=added, cleared=cleared)
+            self._ledger.save(record, durable=bool(added))
 
     async def _offer(self, taker: Rumor, record: ConversationRecord, has_former: bool) -> bool:
         try:

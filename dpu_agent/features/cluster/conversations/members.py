@@ -14,7 +14,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Sequence
 
-from dpu_agent.features.cluster.conversations.agreement import UNMET, Agreement, Survey
+from dpu_agent.features.cluster.conversations.agreement import Agreement
 from dpu_agent.features.cluster.conversations.calls import (
     LONG_CALL_S,
     ask,
@@ -27,6 +27,7 @@ from dpu_agent.features.cluster.conversations.calls import (
     send,
 )
 from dpu_agent.features.cluster.conversations.copies import FETCH_PAUSES_S, ConversationCopies
+from dpu_agent.features.cluster.conversations.freshness import UNMET, Survey
 from dpu_agent.features.cluster.journal.deletions import Deletions
 from dpu_agent.features.cluster.replication.jobs import Jobs
 from dpu_agent.features.cluster.replication.offer_window import MOST_OFFERS
@@ -329,6 +330,8 @@ class ConversationMembers(Members):
                 return
             self._require_lasting(record, taker)
             parcel = await self.copies.pack(parcels.pack, record)
+            if (member := self._roster.by_boot.get(taker)) is not None:  # the move may break
+                await keeper.run(self.copies.note_former_keepers, conversation, [member.identity])
             send(channel, ConversationAnswer(has=True, parcel=parcel))
             try:
                 confirmed = asyncio.ensure_future(receive(channel, ConversationAnswer))
@@ -368,6 +371,7 @@ class ConversationMembers(Members):
                 return False
             if self.copies.are_wanted:  # the holder keeps one
                 answer.parcel.record.keepers.insert(0, holder.member.files_id)
+            parcels.note_former_keepers(answer.parcel.record, added=[holder.identity])
             async with self.copies.blocks_of(answer.parcel, holder):
                 if not await keeper.run(parcels.unpack, keeper.ledger, answer.parcel):
                     self.uncompared.update(self._roster.peers)
@@ -378,6 +382,10 @@ class ConversationMembers(Members):
                 await asyncio.wait_for(receive(channel, ConversationAnswer), TCP_TIMEOUT_S)
             except PEER_ERRORS:
                 self.uncompared.add(holder.address)
+            else:
+                await keeper.run(
+                    self.copies.note_former_keepers, conversation, (), [holder.identity]
+                )
         return True
 
     async def fetch(self, keys: KeyArray, namespace: str) -> list[bytes]:
@@ -452,8 +460,12 @@ class ConversationMembers(Members):
         """Make the version that is saved inside the newest in the cluster, or raise."""
         return self.agreement.committing(record, stamp)
 
+    def has_heads(self) -> bool:
+        """Return whether etcd names the newest versions."""
+        return self.copies.heads is not None
+
     async def require_fresh(self, conversation: bytes) -> IsFresh:
-        """Raise if the conversation is here, and etcd shows that this may be an old side."""
+        """Raise if the conversation is here, and this may be an old side."""
         return await self.agreement.require_fresh(conversation)
 
     async def is_uncommitted(self, conversation: bytes) -> bool:

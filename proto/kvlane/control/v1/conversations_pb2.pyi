@@ -252,7 +252,7 @@ class ChangeConversationResponse(_message.Message):
     def __init__(self, conversations: _Optional[_Iterable[_Union[Conversation, _Mapping]]] = ...) -> None: ...
 
 class ConversationRecord(_message.Message):
-    __slots__ = ("facts", "scope", "tips", "heads", "arrivals", "moves", "is_restored", "copy_of", "keepers", "sender", "takeovers", "repeats", "born", "written", "dropped", "seen_leases", "lease_stamps")
+    __slots__ = ("facts", "scope", "tips", "heads", "arrivals", "moves", "is_restored", "copy_of", "keepers", "sender", "takeovers", "repeats", "born", "written", "dropped", "seen_leases", "lease_stamps", "former_keepers")
     class TakeoversEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -284,6 +284,7 @@ class ConversationRecord(_message.Message):
     DROPPED_FIELD_NUMBER: _ClassVar[int]
     SEEN_LEASES_FIELD_NUMBER: _ClassVar[int]
     LEASE_STAMPS_FIELD_NUMBER: _ClassVar[int]
+    FORMER_KEEPERS_FIELD_NUMBER: _ClassVar[int]
     facts: Conversation
     scope: bytes
     tips: _containers.RepeatedScalarFieldContainer[int]
@@ -301,4 +302,5 @@ class ConversationRecord(_message.Message):
     dropped: int
     seen_leases: _containers.RepeatedScalarFieldContainer[int]
     lease_stamps: _containers.ScalarMap[str, int]
-    def __init__(self, facts: _Optional[_Union[Conversation, _Mapping]] = ..., scope: _Optional[bytes] = ..., tips: _Optional[_Iterable[int]] = ..., heads: _Optional[_Iterable[bytes]] = ..., arrivals: _Optional[_Iterable[bytes]] = ..., moves: _Optional[int] = ..., is_restored: bool = ..., copy_of: _Optional[bytes] = ..., keepers: _Optional[_Iterable[int]] = ..., sender: _Optional[int] = ..., takeovers: _Optional[_Mapping[int, int]] = ..., repeats: _Optional[_Iterable[_Union[ConversationVersion, _Mapping]]] = ..., born: _Optional[int] = ..., written: _Optional[int] = ..., dropped: _Optional[int] = ..., seen_leases: _Optional[_Iterable[int]] = ..., lease_stamps: _Optional[_Mapping[str, int]] = ...) -> None: ...
+    former_keepers: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, facts: _Optional[_Union[Conversation, _Mapping]] = ..., scope: _Optional[bytes] = ..., tips: _Optional[_Iterable[int]] = ..., heads: _Optional[_Iterable[bytes]] = ..., arrivals: _Optional[_Iterable[bytes]] = ..., moves: _Optional[int] = ..., is_restored: bool = ..., copy_of: _Optional[bytes] = ..., keepers: _Optional[_Iterable[int]] = ..., sender: _Optional[int] = ..., takeovers: _Optional[_Mapping[int, int]] = ..., repeats: _Optional[_Iterable[_Union[ConversationVersion, _Mapping]]] = ..., born: _Optional[int] = ..., written: _Optional[int] = ..., dropped: _Optional[int] = ..., seen_leases: _Optional[_Iterable[int]] = ..., lease_stamps: _Optional[_Mapping[str, int]] = ..., former_keepers: _Optional[_Iterable[int]] = ...) -> None: ...
