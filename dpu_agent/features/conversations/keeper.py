@@ -449,7 +449,8 @@ class Keeper:
         async with self.members.turn(conversation):
             if (record := await self.load(conversation)) is None:
                 return None
-            if request.hold.ttl_ms or request.HasField("fork"):  # neither moves its head in etcd
+            # Neither moves its head in etcd.
+            if request.HasField("fork") or (request.hold.ttl_ms and self.members.has_heads()):
                 is_fresh = await self.members.require_fresh(conversation)
                 if not is_fresh(record):
                     return None
