@@ -45,7 +45,7 @@ class SharedPort:
     def __init__(self, listeners: list[socket.socket], guard: Guard) -> None:
         self._listeners = listeners
         self._has_tls = guard.tls is not None
-        self._refusals = guard.trust.refusals
+        self._trust = guard.trust
         self._timeout_s = guard.config.request_timeout_ms / 1000
         self._arrivals: set[Arrival] = set()
         self._relayed: dict[str, Arrival] = {}
@@ -62,9 +62,9 @@ class SharedPort:
         self._thread.start()
 
     def identify(self, grpc_peer: str) -> Arrival | None:
-        """Return the connection of a call, which is no stranger from now on."""
+        """Return the connection of a call, which with TLS is no stranger from now on."""
         arrival = self._relayed.get(grpc_peer.removeprefix(_SCHEME))
-        if arrival is not None and self._has_tls:  # without TLS, its first bytes have sufficed
+        if arrival is not None and self._has_tls:
             arrival.has_called = True
             self._tell(partial(self._strangers.discard, arrival))
         return arrival
@@ -144,10 +144,11 @@ class SharedPort:
             self._refuse(surplus, "too_many")
 
     def _expire(self, arrival: Arrival) -> None:
-        if arrival.to_grpc:  # gRPC ends an unfinished handshake after the same time
-            self._strangers.discard(arrival)
-        else:
+        """An untrusted peer may go on probing the health, and stays a stranger meanwhile."""
+        if not arrival.to_grpc:
             self._refuse(arrival, "deadline_exceeded")
+        elif self._has_tls:  # gRPC ends an unfinished handshake after the same time
+            self._strangers.discard(arrival)
 
     def _sort(self, arrival: Arrival) -> None:
         """Read the first bytes, and pass the connection on once they show its kind."""
@@ -189,14 +190,14 @@ class SharedPort:
         arrival.to_grpc.connect(self._grpc_socket.path)
         arrival.to_grpc.sendall(arrival.first_bytes, socket.MSG_NOSIGNAL)
         Relay(arrival.stream, arrival.to_grpc, partial(self._end_relay, arrival)).start()
-        if not self._has_tls and arrival.first_bytes.startswith(_HTTP2_PREFACE):
+        if self._trust.covers(arrival.peer) and arrival.first_bytes.startswith(_HTTP2_PREFACE):
             self._strangers.discard(arrival)
 
     def _end_relay(self, arrival: Arrival) -> None:
         """gRPC reports no failed handshake, but it closes such a connection before any call."""
         assert arrival.to_grpc is not None
         if self._has_tls and not arrival.has_called and _has_hung_up(arrival.to_grpc):
-            self._refusals.note(f"the host {arrival.host}", "(its TLS handshake failed)")
+            self._trust.refusals.note(f"the host {arrival.host}", "(its TLS handshake failed)")
         self._drop(arrival)
 
     def _refuse(self, arrival: Arrival, cause: str) -> None:

@@ -27,11 +27,15 @@ class Trust:
         self._networks = [parse_network(text) for text in config.trusted_networks]
         self.refusals = Refusals("callers_refused")
 
+    def covers(self, peer: Peer) -> bool:
+        """Return whether a peer is trusted."""
+        if peer.user in self._users:
+            return True
+        return peer.host is not None and any(peer.host in network for network in self._networks)
+
     def admit(self, peer: Peer, port: str, *, takes_tls: bool = False) -> None:
         """Raise ``PermissionDeniedError`` unless a peer is trusted. Any thread may call."""
-        if peer.user in self._users:
-            return
-        if peer.host is not None and any(peer.host in network for network in self._networks):
+        if self.covers(peer):
             return
         if peer.user is not None:
             who = f"user {peer.user} of its machine"

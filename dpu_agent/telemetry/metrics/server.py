@@ -21,11 +21,11 @@ from dpu_agent.telemetry.metrics.figures import AgentFigures
 from dpu_agent.telemetry.metrics.history import Window
 from kvlane.errors import ConfigError, PermissionDeniedError
 from kvlane.settings.config import parse_endpoint
-from kvlane.system.peers import peer_of
+from kvlane.system.peers import Peer, peer_of
 
 _PATIENCE_S = 10.0
 _MOST_SCRAPES = 8
-"""The most connections at a time; further ones are closed at once."""
+"""The most trusted connections at a time, and the most others; further ones are closed at once."""
 _STOP_POLL_S = 0.1
 _PEER = "kvlane.peer"
 _PAGE_HEADERS = {
@@ -56,15 +56,15 @@ class MetricsServer:
         registry.register(self._collector)
         ProcessCollector(registry=registry)
         PlatformCollector(registry=registry)
+        self._trust = trust or Trust(SecurityConfig())
         try:
-            self._server = _Server(host, port)
+            self._server = _Server(host, port, self._trust)
         except OSError as error:
             raise ConfigError(
                 f"metrics cannot be served at {listen} ({error.strerror or error}); stop what is "
                 f"listening there, or choose another address or port"
             ) from error
         self._windows = windows
-        self._trust = trust or Trust(SecurityConfig())
         self._scrape = make_wsgi_app(registry)
         self._server.set_app(_logged(self._answer))
         shown = f"[{host}]" if ":" in host else host
@@ -115,10 +115,11 @@ def _logged(app: Callable[..., Any]) -> Callable[..., Any]:
 
 class _Handler(WSGIRequestHandler):
     timeout = _PATIENCE_S
+    server: _Server
 
     def get_environ(self) -> dict[str, Any]:
         """Add the caller."""
-        return super().get_environ() | {_PEER: peer_of(self.connection)}
+        return super().get_environ() | {_PEER: self.server.peers[self.connection]}
 
     def log_message(self, format: str, *args: object) -> None:  # noqa: A002 - its name in the base
         """Do not log scrapes."""
@@ -132,9 +133,11 @@ class _Server(socketserver.ThreadingMixIn, WSGIServer):
     daemon_threads = True
     allow_reuse_port = False  # newer Pythons let two servers have one port, by turns
 
-    def __init__(self, host: str, port: int) -> None:
+    def __init__(self, host: str, port: int, trust: Trust) -> None:
         self.address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        self._room = threading.BoundedSemaphore(_MOST_SCRAPES)
+        self._trust = trust
+        self.peers: dict[socket.socket, Peer] = {}
+        """The caller of each open connection. Only the accepting thread adds any."""
         super().__init__((host, port), _Handler)
 
     def server_bind(self) -> None:
@@ -144,21 +147,21 @@ class _Server(socketserver.ThreadingMixIn, WSGIServer):
         self.server_name, self.server_port = host, port
         self.setup_environ()
 
-    def process_request(self, request: Any, client_address: Any) -> None:
-        if not self._room.acquire(blocking=False):
-            self.shutdown_request(request)
-            return
+    def verify_request(self, request: Any, client_address: Any) -> bool:  # noqa: ARG002
+        """Count untrusted connections apart, so that they cannot keep a scraper out."""
         try:
-            super().process_request(request, client_address)
-        except BaseException:
-            self._room.release()  # no thread was started that would release it
-            raise
+            peer = peer_of(request)
+        except OSError:  # it has left
+            return False
+        verdicts = [*map(self._trust.covers, self.peers.copy().values())]
+        if verdicts.count(self._trust.covers(peer)) >= _MOST_SCRAPES:
+            return False
+        self.peers[request] = peer
+        return True
 
-    def process_request_thread(self, request: Any, client_address: Any) -> None:
-        try:
-            super().process_request_thread(request, client_address)
-        finally:
-            self._room.release()
+    def shutdown_request(self, request: Any) -> None:
+        self.peers.pop(request, None)
+        super().shutdown_request(request)
 
     def handle_error(self, request: Any, client_address: Any) -> None:  # noqa: ARG002
         _log.debug("a scrape was cut off", exc_info=True)

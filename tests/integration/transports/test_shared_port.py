@@ -31,6 +31,7 @@ from host_driver.control import ControlClient
 from kvlane.control.v1 import control_pb2
 from kvlane.errors import ConfigError
 from kvlane.settings.config import parse_endpoint
+from kvlane.system.peers import Peer, peer_of
 from kvlane.tcp import greeting
 from kvlane.tls import make_certificates
 from tests.support.agent.control_plane import client_of, open_session, stub_of
@@ -40,6 +41,7 @@ from tests.support.waiting import PATIENCE_S, is_readable, until
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 SETTINGS = b"\0\0\0\4\0\0\0\0\0"
+SETTINGS_ACK = b"\0\0\0\4\1\0\0\0\0"
 PING = b"\0\0\x08\6\0\0\0\0\0" + b"answer!!"
 TICKET = greeting.greeting_of(b"h" * 16, b"a" * 16)
 SO_ATTACH_FILTER = 26
@@ -205,6 +207,40 @@ async def test_idle_connections_displace_only_each_other(port, monkeypatch, firs
     calls = [each["address"] for each in records if each["outcome"] == "ok"]
     assert calls[0] == calls[1] != calls[2]
     assert sum(each["numbers"]["count"] for each in records if each["outcome"] == "too_many") == 24
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_passed_deadline", [False, True])
+async def test_untrusted_connections_displace_only_each_other(
+    port, monkeypatch, has_passed_deadline
+) -> None:
+    def peer_of_other_machine(stream):
+        peer = peer_of(stream)
+        return Peer(peer.host) if str(peer.host) == "127.0.0.2" else peer
+
+    def connect_untrusted():
+        stream = port.connect(PREFACE + SETTINGS, source="127.0.0.2")
+        assert stream.recv(4096)[3] == SETTINGS[3]
+        stream.sendall(SETTINGS_ACK)
+        return stream
+
+    monkeypatch.setattr(descriptors, "MAX_UNIDENTIFIED_CONNECTIONS", 8)
+    monkeypatch.setattr(shared_port, "peer_of", peer_of_other_machine)
+    await port.start(timeout_ms=2000 if has_passed_deadline else 600_000)
+    known = await port.call()
+    streams = [connect_untrusted() for _ in range(8)]
+    if has_passed_deadline:
+        read_to_end(port.connect(b""))
+    for _ in range(8):
+        connect_untrusted()
+    for stream in streams:
+        read_to_end(stream)
+    await asyncio.to_thread(known.get_capabilities)
+    await port.call()
+    records = await port.stop()
+    calls = [each["address"] for each in records if each["outcome"] == "ok"]
+    assert calls[0] == calls[1]
+    assert sum(each["numbers"]["count"] for each in records if each["outcome"] == "too_many") == 9
 
 
 @pytest.mark.slow

@@ -16,6 +16,7 @@ from dpu_agent.telemetry.metrics import server as module
 from dpu_agent.telemetry.metrics.figures import AgentFigures
 from dpu_agent.telemetry.metrics.server import MetricsServer
 from kvlane.errors import ConfigError
+from kvlane.system.peers import Peer, peer_of
 from tests.support.agent.metrics_page import SCRAPE_TIMEOUT_S, scrape
 from tests.support.agent.snapshots import BUSY
 
@@ -31,9 +32,9 @@ def serving(
         server.close()
 
 
-def connect(server: MetricsServer) -> socket.socket:
+def connect(server: MetricsServer, source: str = "") -> socket.socket:
     host, _, port = server.address.rpartition(":")
-    return socket.create_connection((host, int(port)), timeout=SCRAPE_TIMEOUT_S)
+    return socket.create_connection((host, int(port)), SCRAPE_TIMEOUT_S, (source, 0))
 
 
 def get(server: MetricsServer, path: str = "/metrics", **headers: str) -> tuple[str, str]:
@@ -123,6 +124,20 @@ def test_too_many_connections_are_closed_and_make_room_again() -> None:
                 continue
         else:
             pytest.fail("no connection was let in again")
+
+
+def test_untrusted_connections_keep_no_scraper_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    def peer_of_other_machine(stream: socket.socket) -> Peer:
+        peer = peer_of(stream)
+        return Peer(peer.host) if str(peer.host) == "127.0.0.2" else peer
+
+    monkeypatch.setattr(module, "peer_of", peer_of_other_machine)
+    monkeypatch.setattr(module._Handler, "timeout", None)
+    with serving() as server, contextlib.ExitStack() as undo:
+        for _ in range(module._MOST_SCRAPES + 1):
+            last = undo.enter_context(connect(server, source="127.0.0.2"))
+        assert last.recv(1) == b""
+        assert scrape(server.address).samples
 
 
 def test_who_is_silent_is_cut_off(monkeypatch: pytest.MonkeyPatch) -> None:
