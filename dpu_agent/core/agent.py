@@ -8,24 +8,19 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
 from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from itertools import zip_longest
-from typing import Any, TypeVar
-
-import numpy as np
+from typing import Any
 
 from dpu_agent.base import descriptors
 from dpu_agent.base.conditions import Conditions
 from dpu_agent.base.interface import (
     AgentStats,
     Applicant,
-    NamespaceTraffic,
     OpenedSession,
     RemoteRegion,
     SessionNews,
@@ -37,7 +32,8 @@ from dpu_agent.base.tenant_names import UnmatchedEntries
 from dpu_agent.cache.policy.base import ANYBODY
 from dpu_agent.config import DEFAULT_SPIN_US, AgentConfig, SessionsConfig
 from dpu_agent.core import part_figures as parts
-from dpu_agent.core.lane import Lane, read_counters
+from dpu_agent.core.lane import Lane
+from dpu_agent.core.lanes import LaneParts, Lanes
 from dpu_agent.core.load_meter import LoadMeter
 from dpu_agent.core.nic_ports import NicPorts, Readings
 from dpu_agent.core.replicas import Replicas
@@ -46,10 +42,8 @@ from dpu_agent.core.session_transports import SessionTransports
 from dpu_agent.core.sessions import HostSession, SessionTable, refusal_noted
 from dpu_agent.data.blocks import Blocks
 from dpu_agent.data.fairness.shares import Fairness
-from dpu_agent.data.pool import PayloadPool
 from dpu_agent.data.remote.deferred import Defer
 from dpu_agent.data.remote.wants import WantBoard
-from dpu_agent.data.sampling.key_ring import KeyRing
 from dpu_agent.data.set_up import SessionQueues
 from dpu_agent.data.worker import WorkerDeadError
 from dpu_agent.offload.config import OffloadConfig
@@ -66,11 +60,9 @@ from kvlane.codecs.calibrated.layout import CacheLayout
 from kvlane.errors import PermissionDeniedError, SessionNotFoundError, VerbsError
 from kvlane.namespace import Namespace
 from kvlane.seams import Clock
-from kvlane.verbs.backends import transport_of_device
 from kvlane.verbs.health import WatchedDevice
 from kvlane.verbs.protocols import Device, QpEndpoint
 
-T = TypeVar("T")
 _QUIET_S = 0.05
 _PORTS_EVERY_S = 0.5
 _log = logging.getLogger(__name__)
@@ -84,12 +76,6 @@ def _names_of(devices: Sequence[Device]) -> str:
     """Name each port of RDMA devices once. The first lane of a software NIC stands for all."""
     names = {each.port_name: each.name for each in devices if isinstance(each, WatchedDevice)}
     return "; ".join(names.values()) or devices[0].name
-
-
-def _place_of(device: Device) -> tuple[str, str]:
-    """Return a device's transport, and its port if it is on an RDMA card."""
-    port = device.port_name if isinstance(device, WatchedDevice) else ""
-    return transport_of_device(device), port
 
 
 class Agent:
@@ -158,53 +144,27 @@ class Agent:
         self.worker_death: asyncio.Future[BaseException] = self._loop.create_future()
         """Receives the error when a data worker dies, which ends the agent."""
         self.purge: Callable[[KeyArray], Coroutine[Any, Any, bool]] | None = None
-        self._lanes: list[Lane] = []
-        self._start_parts(ports, spin_us)
-        self.nic_ports = NicPorts(self._lanes)
+        shared = LaneParts(
+            boot_id=boot_id,
+            limits=limits,
+            lower=lower,
+            offload=self._offload,
+            fairness=fairness,
+            guard=self.guard,
+            on_failure=self._report_failure,
+            on_death=self.report_worker_death,
+        )
+        self.lanes = Lanes(ports, shared, spin_us)
+        self.nic_ports = NicPorts(self.lanes.each)
         self._session_lanes = SessionLanes(self.nic_ports, clock)
-        self.transports = SessionTransports(self._lanes, self.nic_ports, self.guard.sessions)
+        self.transports = SessionTransports(self.lanes.each, self.nic_ports, self.guard.sessions)
         self.conditions.sources += self.nic_ports.causes, self.transports.causes
-        self.load = LoadMeter(self._lanes, self._stores, files, self._table.__len__)
+        self.load = LoadMeter(self.lanes.each, self._stores, files, self._table.__len__)
 
     @property
     def device_name(self) -> str:
         """The ports that serve hosts, as they are now."""
         return _names_of(self._devices)
-
-    def _start_parts(self, ports: Sequence[Blocks], spin_us: int) -> None:
-        if (lower := self._lower) is not None:
-            lower.start(self.report_worker_death)
-        try:
-            rivals = Counter(map(_place_of, self._devices))
-            for blocks in ports:
-                # A new session takes the emptiest lane of a port, so none exceeds its share.
-                most = math.ceil(self._limits.max_sessions / rivals[_place_of(blocks.pool.device)])
-                self._lanes.append(self._new_lane(blocks, spin_us, most))
-                self._equip(self._lanes[-1])
-        except BaseException:
-            for lane in self._lanes:
-                lane.stop()
-            if lower is not None:
-                lower.close()
-            raise
-
-    def _new_lane(self, blocks: Blocks, spin_us: int, most_sessions: int) -> Lane:
-        return Lane(
-            blocks,
-            replace(self._limits, max_sessions=most_sessions),
-            boot_id=self.boot_id,
-            spin_ns=spin_us * 1_000,
-            on_failure=self._report_failure,
-            on_death=self.report_worker_death,
-            tier=self._lower.new_lane() if self._lower else None,
-        )
-
-    def _equip(self, lane: Lane) -> None:
-        lane.add_offload(self._offload)
-        if self._fairness is not None:
-            lane.add_fairness(self._fairness)
-        if self.guard.is_active:
-            lane.server.report_to(self.guard.note_command)
 
     def admit_by(self, await_keys: Callable[[str], Awaitable[None]]) -> None:
         """Have each new session wait until the keys of its namespace are certain."""
@@ -212,11 +172,8 @@ class Agent:
 
     def add_lane(self, device: Device, blocks: Blocks) -> Lane:
         """Start a lane for NVMe hosts, before anything is set up in all lanes."""
-        pool = PayloadPool(device, blocks.pool.arena)
-        lane = self._new_lane(replace(blocks, pool=pool), 0, self._limits.max_sessions)
+        lane = self.lanes.add(device, blocks)
         self._session_lanes.nvme.append(lane)
-        self._lanes.append(lane)
-        self._equip(lane)
         return lane
 
     async def open_session(
@@ -356,7 +313,7 @@ class Agent:
         """Apply the reloaded settings of sessions, lanes, fairness and the write-out."""
         self._limits = config.sessions
         self.watch_entries(config)
-        for lane in self._lanes:
+        for lane in self.lanes.each:
             lane.worker.spin_ns = (
                 config.data.spin_us * 1_000 * (lane not in self._session_lanes.nvme)
             )
@@ -365,35 +322,6 @@ class Agent:
         if self._fairness is not None:
             self._fairness.change(self._tenant_table.fairness)
         await self.apply_policy()
-
-    async def trace_to(self, take_marks: Callable[[Any], None]) -> None:
-        """Have all lanes pass the marks of traced commands to ``take_marks``."""
-        for lane in self._lanes:
-            await lane.run(partial(lane.server.trace_to, take_marks))
-
-    @property
-    def samples(self) -> list[KeyRing]:
-        """Each lane's ring of sampled keys."""
-        return [lane.server.sample for lane in self._lanes]
-
-    def record_into(self, rings: Sequence[KeyRing]) -> asyncio.Future[Any]:
-        """Have each lane write its lookups into one of the rings; without rings they stop."""
-        changes = []
-        for lane, ring in zip_longest(self._lanes, rings):
-            with suppress(WorkerDeadError):
-                changes.append(lane.worker.call(partial(lane.server.record_into, ring)))
-        return asyncio.gather(*map(asyncio.wrap_future, changes), return_exceptions=True)
-
-    def traffic(self) -> NamespaceTraffic:
-        """Return the traffic of all namespaces. Any thread may call."""
-        return traffic_of(np.sum([lane.server.counts.tenants for lane in self._lanes], axis=(0, 1)))
-
-    async def nic_counters(self) -> Counter[str]:
-        """Return the sums of all ports' counters."""
-        counters: Counter[str] = Counter()
-        for lane in parts.one_for_each_port(self._lanes):
-            counters.update(await read_counters(lane.device, lane.worker))
-        return counters
 
     async def close_session(self, session_id: int, reason: str) -> None:
         """End a session; see ``AgentCore.close_session``."""
@@ -441,13 +369,11 @@ class Agent:
 
     async def stats(self) -> AgentStats:
         """Return the statistics; the store's counters in them are consistent."""
-        commands: Counter[str] = Counter()
-        for lane in self._lanes:
-            commands.update(await lane.run(partial(parts.executed_by, lane)))
-        counters = await self.nic_counters()
+        commands = await self.lanes.executed()
+        counters = await self.lanes.nic_counters()
         # The tiers' counters wait for the log's lock.
         counters.update(await asyncio.to_thread(self.counters) if self._lower else self.counters())
-        words = np.sum([lane.server.counts.tenants for lane in self._lanes], axis=0)
+        words = self.lanes.tenant_counts()
         stats = AgentStats(
             uptime_ms=(self._clock() - self._started_at) // 1_000_000,
             sessions=len(self._table),
@@ -471,7 +397,7 @@ class Agent:
     def counters(self) -> dict[str, int]:
         """Return the counters of tiers, offload, security and fairness. Any thread may call."""
         counters = self._lower.counters() if self._lower is not None else {}
-        offloaded = parts.offload_counts(self._lanes, self._offload.counts)
+        offloaded = self.lanes.offload_counts()
         counters |= {f"offload_{name}": count for name, count in offloaded.items()}
         counters |= self.guard.counters()
         if self._fairness is not None:
@@ -490,7 +416,7 @@ class Agent:
             sessions=len(self._table),
             draining=self._table.draining,
             tenants=self._tenants.names(),
-            data=parts.figures_of_lanes(self._lanes),
+            data=self.lanes.figures(),
             counters=self.counters(),
             conditions=tuple(self.conditions.present),
             certificate_expires=self.guard.tls.files.expires if self.guard.tls else None,
@@ -512,8 +438,7 @@ class Agent:
 
     async def defer_to(self, defer: Defer, board: WantBoard) -> None:
         """Have all lanes pass the commands that need a cluster to ``board`` or ``defer``."""
-        for lane in self._lanes:
-            await lane.run(partial(lane.defer_to, defer, board))
+        await self.lanes.run_in_each(lambda lane: lane.defer_to(defer, board))
 
     async def purge_by(self, purge: Callable[[KeyArray], Coroutine[Any, Any, bool]]) -> None:
         """Let each STORE of a known key wait for ``purge``; see ``FramePurge``."""
@@ -522,8 +447,7 @@ class Agent:
         def begin(keys: KeyArray) -> Future[bool]:
             return asyncio.run_coroutine_threadsafe(purge(keys), self._loop)
 
-        for lane in self._lanes:
-            await lane.run(partial(lane.purge_by, begin))
+        await self.lanes.run_in_each(lambda lane: lane.purge_by(begin))
 
     async def drain(self) -> int:
         """Refuse new sessions from now on; return how many are open."""
@@ -538,10 +462,10 @@ class Agent:
         """Wait until the hosts have left, or have no command in flight and send no new one."""
         until_s, before = self._loop.time() + limit_ms / 1000, None
         while len(self._table) and self._loop.time() < until_s:
-            executed = [lane.server.executed for lane in self._lanes]
+            executed = [lane.server.executed for lane in self.lanes.each]
             if executed == before:
                 return
-            before = None if any(lane.server.in_flight for lane in self._lanes) else executed
+            before = None if any(lane.server.in_flight for lane in self.lanes.each) else executed
             await asyncio.sleep(_QUIET_S)
 
     async def end_sessions(self, reason: str) -> None:
@@ -563,12 +487,7 @@ class Agent:
             if not self.worker_death.done():
                 await self.end_sessions("the agent is stopping")
         finally:
-            for lane in self._lanes:
-                await asyncio.to_thread(lane.stop)
-            if self._lower is not None:
-                if not self.worker_death.done():
-                    await asyncio.to_thread(self._lower.write_out)
-                await asyncio.to_thread(self._lower.close)
+            await self.lanes.stop(writes_out=lambda: not self.worker_death.done())
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Future[None]:
         """Start ``work``; cancelling the future that is returned does not cancel it."""

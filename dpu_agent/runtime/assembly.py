@@ -100,7 +100,7 @@ async def listen_and_start(
     opi, scraped_at = OpiServices(agent), ""
     services = [*opi.additions(), *(add for each in parts.features for add in each.services())]
     if config.metrics.listen:
-        history = History(agent.traffic, parts.environment.now_s)
+        history = History(agent.lanes.traffic, parts.environment.now_s)
         agent.supervisor.start("history", history.keep_reading)
         figures = partial(_figures, parts)
         metrics = MetricsServer(config.metrics.listen, figures, history.windows, agent.guard.trust)
@@ -187,7 +187,7 @@ async def _equip_lanes(parts: AgentParts, undo: AsyncExitStack) -> None:
         spans = CommandSpans(SpanExport(config.tracing.endpoint, "kvlane-agent"), config)
         undo.push_async_callback(asyncio.to_thread, spans.close)
         agent.supervisor.start(spans.thread.name, spans.thread.watch)
-        await agent.trace_to(spans.take)
+        await agent.lanes.trace_to(spans.take)
     if (key_directory := parts.offload.key_directory) is not None:
         from dpu_agent.core.frame_purge import FramePurge
 
@@ -213,8 +213,10 @@ def _begin_upkeep(config: AgentConfig, agent: Agent, learnt: PolicyMemory) -> No
         "ports": agent.watch_ports,
         "security policy": partial(follow_policy, agent.guard, agent.apply_policy),
         "certificate": partial(follow_certificate, agent.guard),
-        "rejected packets": partial(follow_rejections, agent.guard, agent.nic_counters, Counter()),
-        "switch": partial(agent.conditions.watch_switch, switch, agent.nic_counters),
+        "rejected packets": partial(
+            follow_rejections, agent.guard, agent.lanes.nic_counters, Counter()
+        ),
+        "switch": partial(agent.conditions.watch_switch, switch, agent.lanes.nic_counters),
     }
     for name, loop in loops.items():
         agent.supervisor.start(name, loop)

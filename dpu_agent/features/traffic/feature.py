@@ -82,17 +82,17 @@ class Traffic(Feature):
 
     async def _keep_sampling(self) -> None:
         while True:
-            fill = max(ring.fill for ring in self.parts.agent.samples)
+            fill = max(ring.fill for ring in self.parts.agent.lanes.samples)
             if fill or self._noted:
                 self._take_samples()
             if fill > _CROWDED_FILL and self._curve.threshold > _BUSY_THRESHOLD:
                 self._curve.thin_out(self._curve.threshold // 2)
-            for ring in self.parts.agent.samples if fill else ():
+            for ring in self.parts.agent.lanes.samples if fill else ():
                 ring.sample_below(self._curve.threshold)
             await asyncio.sleep(_BUSY_S if fill > _BUSY_FILL else _IDLE_S)
 
     def _take_samples(self) -> None:
-        batches = [ring.take().reshape(-1, EVENT_WORDS) for ring in self.parts.agent.samples]
+        batches = [ring.take().reshape(-1, EVENT_WORDS) for ring in self.parts.agent.lanes.samples]
         while self._noted:
             batches.append(self._noted.popleft())
         self._curve.follow(np.concatenate(batches), self._capacity_bytes, self._lowest.usual_bytes)
@@ -116,11 +116,11 @@ class Traffic(Feature):
     def _predict(self) -> Prediction:
         """The hit rate is that of MATCH and EXIST, or of RETRIEVE if hosts use neither."""
         agent = self.parts.agent
-        traffic = agent.traffic()
+        traffic = agent.lanes.traffic()
         asked, found = traffic.lookups
         of_retrieves = not traffic.keys_looked_up
         counter = "requested" if of_retrieves else "looked_up"
-        covered_keys = sum(ring.count(counter) for ring in agent.samples)
+        covered_keys = sum(ring.count(counter) for ring in agent.lanes.samples)
         return self._curve.predict(found / max(asked, 1), covered_keys, of_retrieves=of_retrieves)
 
     def counters(self) -> Values:

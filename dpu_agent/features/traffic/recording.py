@@ -98,8 +98,8 @@ class TrafficService(traffic_pb2_grpc.TrafficServiceServicer):
         secret = environment.random.randbytes(_SECRET_BYTES)
         start_ns = environment.now_ns()
         coder = LookupCoder(self._parts.sources, request.tenant, secret, start_ns)
-        rings = [KeyRing(RECORDING_RING_BYTES) for _ in agent.samples]
-        await asyncio.shield(agent.record_into(rings))
+        rings = [KeyRing(RECORDING_RING_BYTES) for _ in agent.lanes.samples]
+        await asyncio.shield(agent.lanes.record_into(rings))
         end_s = environment.now_s() + request.duration_ms / 1000
         yield self._progress(rings, 0)
         tell_s = 0.0
@@ -136,4 +136,4 @@ class TrafficService(traffic_pb2_grpc.TrafficServiceServicer):
     def _end(self, context: Context) -> None:
         if self._recorder is context:
             self._recorder = None
-            self._parts.agent.record_into(())
+            self._parts.agent.lanes.record_into(())

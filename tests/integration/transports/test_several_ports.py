@@ -68,7 +68,7 @@ class Card:
         return self.operator.stats().conditions
 
     def raise_event(self, lane, event):
-        context = self.agent._lanes[lane].device.port.opened.chosen.context
+        context = self.agent.lanes.each[lane].device.port.opened.chosen.context
         context.async_events.put(AsyncEvent(event, 0))
 
 
@@ -162,7 +162,7 @@ def test_a_port_that_cannot_reach_the_host_leaves_it_to_the_other(card, monkeypa
     card.connect()
     card.connect()
     assert (card.sessions(), tried.count(FIRST)) == ({SECOND: 2}, 1)
-    assert sum(lane.sessions for lane in card.agent._lanes) == 2
+    assert sum(lane.sessions for lane in card.agent.lanes.each) == 2
 
 
 def test_a_host_whose_commands_never_came_gets_the_other_port_next(card):
@@ -234,7 +234,7 @@ def test_a_session_that_is_closed_while_it_connects_leaves_nothing(card, monkeyp
     monkeypatch.setattr(QP, "to_rtr", to_rtr)
     with pytest.raises(VerbsError, match="closed while it connected"):
         card.connect()
-    assert not any(lane.server._cq.queue_pairs or lane.sessions for lane in card.agent._lanes)
+    assert not any(lane.server._cq.queue_pairs or lane.sessions for lane in card.agent.lanes.each)
 
 
 def test_no_lane_connects_registers_or_reads_counters(card, monkeypatch):
@@ -278,7 +278,7 @@ def test_a_host_goes_on_to_its_port_on_the_agents_network_and_remembers_it(link_
     config = replace(HOST, device_options={"device": "absent,kvlane1,kvlane2"})
     caplog.set_level(logging.DEBUG, "host_driver")
     store = StoreConfig(capacity_bytes=16 << 20)
-    with installed(fabric), serving(FIRST, store, guarded=True) as (_, address):
+    with installed(fabric), serving(FIRST, store) as (_, address):
         for _ in range(2):
             with host_driver.connect_sync(address, config=config) as dpu:
                 assert dpu.store(chain(dpu, 4), payload(4)).ok.all()
@@ -299,7 +299,7 @@ def test_infiniband_ends_need_the_same_partition(pkey_index, works, monkeypatch)
     options = {"device": SECOND, "pkey_index": pkey_index, "service_level": 3}
     store = StoreConfig(capacity_bytes=16 << 20)
     with installed(FabricConfig(devices=2, link_layer="infiniband")), ExitStack() as undo:
-        _, address = undo.enter_context(serving(FIRST, store, pkey_index=1, guarded=True))
+        _, address = undo.enter_context(serving(FIRST, store, pkey_index=1))
         if not works:
             undo.enter_context(pytest.raises(KvlaneError, match=r"at LID .* their partition"))
         with host_driver.connect_sync(address, config=replace(HOST, device_options=options)) as dpu:

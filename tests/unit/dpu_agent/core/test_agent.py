@@ -250,7 +250,7 @@ async def test_an_open_that_is_cancelled_leaves_no_session(
     async with running() as world:
         entered = threading.Event()
         leave = threading.Event()
-        lane = world.agent._lanes[0]
+        lane = world.agent.lanes.each[0]
 
         def block() -> None:
             entered.set()
@@ -291,7 +291,9 @@ async def test_memory_is_taken_back_after_its_last_command() -> None:
         host, opened = await world.open()
         world.fabric.hold(WrOpcode.RDMA_READ)
         host.send(Opcode.STORE, key_array(1), host.descriptors(0))
-        await until(lambda: len(world.agent._lanes[0].server._by_id[host.session]._running()) == 1)
+        await until(
+            lambda: len(world.agent.lanes.each[0].server._by_id[host.session]._running()) == 1
+        )
         rkeys = [host.region.rkey]
         taking = asyncio.create_task(world.agent.deregister_memory(opened.session_id, rkeys))
         await asyncio.sleep(0)  # the call is on its way
@@ -326,7 +328,7 @@ async def test_a_dead_worker_is_reported_and_calls_fail(monkeypatch: pytest.Monk
         def fail(spin_ns: int, limit_ns: int, wake_fd: int) -> None:
             raise bug
 
-        monkeypatch.setattr(world.agent._lanes[0].server, "run", fail)
+        monkeypatch.setattr(world.agent.lanes.each[0].server, "run", fail)
         assert await asyncio.wait_for(world.agent.worker_death, LIMIT_S) is bug
         with pytest.raises(WorkerDeadError):
             await world.agent.stats()
@@ -334,7 +336,7 @@ async def test_a_dead_worker_is_reported_and_calls_fail(monkeypatch: pytest.Monk
 
 def lanes_in_use(world: World) -> list[int]:
     """Queue pairs of the agent at each of its ports."""
-    ports = [lane.device for lane in world.agent._lanes]
+    ports = [lane.device for lane in world.agent.lanes.each]
     return [sum(qp.device is port for qp in world.fabric.qps.values()) for port in ports]
 
 
@@ -369,10 +371,10 @@ async def test_a_session_that_fails_leaves_its_lane() -> None:
     async with running(more_lanes=1) as world:
         host, _ = await world.open()
         await world.open()
-        world.agent._lanes[0].server._on_failure(host.session, "it broke")
-        await until(lambda: world.agent._lanes[0].sessions == 0)
+        world.agent.lanes.each[0].server._on_failure(host.session, "it broke")
+        await until(lambda: world.agent.lanes.each[0].sessions == 0)
         await world.open()
-        assert world.agent._lanes[0].sessions == 1
+        assert world.agent.lanes.each[0].sessions == 1
 
 
 async def test_one_dead_worker_ends_the_agent_whichever_it_is(
@@ -382,7 +384,7 @@ async def test_one_dead_worker_ends_the_agent_whichever_it_is(
         raise RuntimeError("out of order")
 
     async with running(more_lanes=1) as world:
-        for lane in world.agent._lanes:
+        for lane in world.agent.lanes.each:
             monkeypatch.setattr(lane.server, "run", fail)
             lane.worker.call(lambda: None)
         error = await asyncio.wait_for(world.agent.worker_death, LIMIT_S)
@@ -403,7 +405,7 @@ async def test_figures_are_the_sums_over_lanes_and_outlive_sessions() -> None:
         assert figures.tenants == {0: "a", 1: "b"}
         nowhere = TenantWord.EXIST_KEYS + NOWHERE
         assert figures.data.tenants[:3, nowhere].tolist() == [4, 2, 0]
-        assert figures.data.nic_counters == world.agent._lanes[0].device.counters()
+        assert figures.data.nic_counters == world.agent.lanes.each[0].device.counters()
         assert (figures.sessions, figures.data.in_flight, figures.nvme) == (0, 0, None)
 
 
