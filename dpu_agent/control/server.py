@@ -89,9 +89,10 @@ async def serve(
     host, number = _parse_listen(listen)
     listeners = _listen(host, number)
     address = f"{host}:{listeners[0].getsockname()[1]}"
-    port = SharedPort(listeners, gatekeeper := guard or Guard())
+    guard = guard or Guard()
+    port = SharedPort(listeners, guard)
     logging.getLogger("grpc._cython.cygrpc").addFilter(_is_worth_logging)
-    server = _new_server(gatekeeper, port)
+    server = _new_server(guard, port)
     health = AgentHealth()
     health.attach(server)
     await health.set_serving(True)
@@ -99,7 +100,7 @@ async def serve(
     add_AgentServiceServicer_to_server(service, server)  # type: ignore[no-untyped-call]
     names = [add(server, service) for add in more]
     add_reflection(server, [SERVICE_NAME, *names, HEALTH_SERVICE_NAME])
-    grpc_socket = PrivateSocket(partial(_bind, server, gatekeeper.tls))
+    grpc_socket = PrivateSocket(partial(_bind, server, guard.tls))
     await server.start()
     port.start(grpc_socket)
     return ControlServer(server, service, health, address, port)

@@ -50,10 +50,28 @@ async def errors_as_status(context: Context) -> AsyncIterator[None]:
         await context.abort(code, text, metadata)
 
 
+def _applicant_of(request: control_pb2.OpenSessionRequest) -> Applicant:
+    return Applicant(
+        caller_identity(),
+        request.namespace.name,
+        request.service_class,
+        offers_psp=bool(request.endpoint.psp),
+        transport_reason=request.transport_reason,
+        lacks_rdma=request.lacks_rdma,
+    )
+
+
+def _layout_of(request: control_pb2.OpenSessionRequest) -> CacheLayout | None:
+    if not request.HasField("cache_layout"):
+        return None
+    told = request.cache_layout
+    return CacheLayout.of_numbers(list(told.numbers), told.model, told.rotation)
+
+
 class AgentService(control_pb2_grpc.AgentServiceServicer):
     """``kvlane.control.v1.AgentService``; control.proto says what each method does."""
 
-    def __init__(self, core: AgentCore, health: AgentHealth, guard: Guard | None = None) -> None:
+    def __init__(self, core: AgentCore, health: AgentHealth, guard: Guard) -> None:
         self._guard = guard
         self._core = core
         self._health = health
@@ -76,7 +94,7 @@ class AgentService(control_pb2_grpc.AgentServiceServicer):
         offered = getattr(self._core, "accelerators", None)  # a core need not offload
         more = ["conversations"] if getattr(self._core, "count_conversations", None) else []
         more += ["members"] if self.is_member else []
-        protections = self._guard.features() if self._guard else []
+        protections = self._guard.features()
         transports = getattr(self._core, "transports", None)
         offers = transports.offers() if transports else []
         return control_pb2.GetCapabilitiesResponse(
@@ -106,7 +124,9 @@ class AgentService(control_pb2_grpc.AgentServiceServicer):
                 convert.endpoint_from_message(request.endpoint),
                 regions_from_messages(request.regions),
                 request.queue_depth,
-                *self._optional_arguments(request),
+                request.pipeline,
+                _applicant_of(request),
+                _layout_of(request),
             )
             if request.client_version.minor < 1 and QUANTISE in parse_pipeline(opened.pipeline):
                 await self._core.close_session(opened.session_id, "the driver is too old")
@@ -123,24 +143,6 @@ class AgentService(control_pb2_grpc.AgentServiceServicer):
             probe_regions=[asdict(each) for each in opened.probe_regions],
             boot_id=self._core.boot_id,
         )
-
-    def _optional_arguments(self, request: control_pb2.OpenSessionRequest) -> list[Any]:
-        """The pipeline, the applicant and the layout, as far as they are given."""
-        wishes = request.namespace.name, request.service_class, bool(request.endpoint.psp)
-        given: list[Any] = [request.pipeline, None, None]
-        if self._guard is not None:
-            given[1] = Applicant(
-                caller_identity(),
-                *wishes,
-                transport_reason=request.transport_reason,
-                lacks_rdma=request.lacks_rdma,
-            )
-        if request.HasField("cache_layout"):
-            told = request.cache_layout
-            given[2] = CacheLayout.of_numbers(list(told.numbers), told.model, told.rotation)
-        while given and not given[-1]:
-            given.pop()
-        return given
 
     async def WatchSession(
         self, request: control_pb2.WatchSessionRequest, context: Context
@@ -191,8 +193,7 @@ class AgentService(control_pb2_grpc.AgentServiceServicer):
         """Counters and gauges."""
         async with errors_as_status(context):
             stats = await self._core.stats()
-        if self._guard is not None:
-            stats = self._guard.visible(stats, caller_identity())
+        stats = self._guard.visible(stats, caller_identity())
         return stats_message(stats, self._core.boot_id, self._core.device_name)
 
     async def Drain(

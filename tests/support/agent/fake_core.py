@@ -61,6 +61,7 @@ class FakeCore:
         endpoint: QpEndpoint,
         regions: Sequence[RemoteRegion],
         queue_depth: int,
+        *_wishes: object,
     ) -> OpenedSession:
         if self.draining:
             raise DrainingError("the agent is draining; connect to another one")

@@ -68,9 +68,9 @@ def agent_here(device_name: str, store: StoreConfig) -> Iterator[str]:
 
 @contextmanager
 def serving(
-    names: str, store: StoreConfig, lanes: int = 1, *, guarded: bool = False, **options: object
+    names: str, store: StoreConfig, lanes: int = 1, **options: object
 ) -> Iterator[tuple[Agent, str]]:
-    """The same on one or more ports, with the agent itself. Hosts probe a ``guarded`` one."""
+    """The same on one or more ports, with the agent itself."""
     devices = open_ports("pyverbs", {"device": names, **options}, lanes)
     ready, started = threading.Event(), []
     loop = asyncio.new_event_loop()
@@ -82,7 +82,7 @@ def serving(
         agent = Agent(ports, SessionsConfig(), boot_id=boot_id, clock=time.monotonic_ns)
         watches = [*map(asyncio.create_task, (agent.watch_ports(), agent.conditions.watch()))]
         try:
-            control = await serve(agent, "127.0.0.1:0", guard=agent.guard if guarded else None)
+            control = await serve(agent, "127.0.0.1:0", guard=agent.guard)
             started.append((agent, control.address))
             ready.set()
             await stop
