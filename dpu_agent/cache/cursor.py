@@ -91,17 +91,22 @@ class ChangedSlots:
         """Whether ``take`` has news. This takes no lock."""
         return self._count() != self._taken
 
-    def take(self) -> SlotArray | None:
-        """Return the slots since the last call, ascending; None if the store's ring has wrapped."""
-        ring, first = self._store.changed_slots, self._taken
-        with self._store.quiet():
-            self._taken = self._count()
+    def _slots_since(self, first: int) -> NDArray[np.int32] | None:
+        """Return the ring's slots from ``first`` to the last taken one, unless they exceed it."""
+        ring = self._store.changed_slots
         if self._taken - first > len(ring):
             return None
-        slots = ring[np.arange(first, self._taken) % len(ring)]
+        return ring[np.arange(first, self._taken) % len(ring)]
+
+    def take(self) -> SlotArray | None:
+        """Return the slots since the last call, ascending; None if the store's ring has wrapped."""
         with self._store.quiet():
-            has_wrapped = self._count() - first > len(ring)
-        slots = np.sort(slots).astype(np.int64)  # np.unique hashes, too slowly for an event loop
+            first, self._taken = self._taken, self._count()
+        if (changed := self._slots_since(first)) is None:
+            return None
+        with self._store.quiet():
+            has_wrapped = self._count() - first > len(self._store.changed_slots)
+        slots = np.sort(changed).astype(np.int64)  # np.unique hashes, too slowly for an event loop
         return None if has_wrapped else slots[np.diff(slots, prepend=-1) != 0]
 
     def take_keys(self) -> KeyArray | None:
@@ -109,11 +114,9 @@ class ChangedSlots:
 
         They are read in the same hold of the lock, so no block moves on unseen.
         """
-        ring, first = self._store.changed_slots, self._taken
         with self._store.quiet():
-            self._taken = self._count()
-            if self._taken - first > len(ring):
+            first, self._taken = self._taken, self._count()
+            if (slots := self._slots_since(first)) is None:
                 return None
-            slots = ring[np.arange(first, self._taken) % len(ring)]
             keys: KeyArray = self._store.arrays.by_key.keys[slots].view(np.uint8)
         return keys
