@@ -13,7 +13,8 @@ ASKING = {
     "keys destroy": "a tenant's keys, and so its data",
     "storage rebuild": "the segments in lost directories",
 }
-"""What each deletes. test_deleting_commands.py and the tests of clear and keys see them ask."""
+"""The commands that ask first, with the data that each deletes. Their questions are tested in
+test_deleting_commands.py and with clear and keys."""
 DELETING_NOTHING = {
     "only reads": [
         *("backup list", "cluster members", "cluster status", "cluster where", "config show"),

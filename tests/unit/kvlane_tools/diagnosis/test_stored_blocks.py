@@ -32,7 +32,7 @@ def findings(folder, blocks, block_bytes=BLOCK_BYTES):
 
 @pytest.fixture
 def folder(tmp_path):
-    """Of 200 blocks, 100 are persistent. Their log stays open, as in a running agent."""
+    """An SSD directory with 100 persistent and 100 cached blocks, open as in a running agent."""
     memory = Memory(BLOCK_BYTES)
     one = memory.record(0, 1, BLOCK_BYTES)
     flags = [EntryFlags.PERSISTENT] * 100 + [0] * 100
