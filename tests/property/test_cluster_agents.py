@@ -27,6 +27,7 @@ from dpu_agent.features.cluster.replication.replicas import MemberReplicas
 from dpu_agent.features.cluster.transport.edge import Edge
 from dpu_agent.features.conversations import parcels
 from dpu_agent.features.conversations.keeper import Keeper
+from dpu_agent.features.conversations.writes import Writes
 from dpu_agent.features.values.claims import Claims
 from dpu_agent.features.values.cluster_values import ClusterValues
 from dpu_agent.features.values.feature import NvmeValues
@@ -109,13 +110,13 @@ def test_a_story_frees_its_agents(monkeypatch):
 
 @pytest.mark.parametrize("is_planted", [False, True], ids=["product", "planted"])
 def test_a_commit_whose_rows_are_lost_while_it_waits_is_not_acknowledged(is_planted, monkeypatch):
-    commit_in_turn, check_copies, lost = Keeper._commit_in_turn, Checker._check_copies, {}
+    commit_in_turn, check_copies, lost = Writes._commit_in_turn, Checker._check_copies, {}
 
     async def lose_rows_once(self, draft, request):
         is_first_try = request.commit_id not in lost and not request.HasField("repeated_tokens")
-        if is_first_try and not self.ledger.commits_alone():  # so the host stores them again
+        if is_first_try and not self._ledger.commits_alone():  # so the host stores them again
             lost[request.commit_id] = draft.blocks[-1].key
-            await self.blocks.delete_older(key_rows([draft.blocks[-1].key]), np.array([NEVER]))
+            await self._blocks.delete_older(key_rows([draft.blocks[-1].key]), np.array([NEVER]))
         return await commit_in_turn(self, draft, request)
 
     def check_with_losses(self):
@@ -125,24 +126,24 @@ def test_a_commit_whose_rows_are_lost_while_it_waits_is_not_acknowledged(is_plan
     async def overlook(*_):
         return False
 
-    monkeypatch.setattr(Keeper, "_commit_in_turn", lose_rows_once)
+    monkeypatch.setattr(Writes, "_commit_in_turn", lose_rows_once)
     monkeypatch.setattr(Checker, "_check_copies", check_with_losses)
     if is_planted:
-        monkeypatch.setattr(Keeper, "_has_lost_rows", overlook)
+        monkeypatch.setattr(Writes, "_has_lost_rows", overlook)
     verdict = run_seed(3)
     assert any("a copy is missing" in each for each in verdict.faults) == is_planted
     assert any("rows were lost before they had" in line for line in verdict.story) != is_planted
 
 
 def test_a_commit_whose_replaced_blocks_are_collected_is_acknowledged(monkeypatch):
-    has_lost_rows, answers = Keeper._has_lost_rows, []
+    has_lost_rows, answers = Writes._has_lost_rows, []
 
     async def add_a_collected_block(self, committed, keys):
         drafted = np.concatenate([key_rows([bytes(32)]), keys])
         answers.append(await has_lost_rows(self, committed, drafted))
         return answers[-1]
 
-    monkeypatch.setattr(Keeper, "_has_lost_rows", add_a_collected_block)
+    monkeypatch.setattr(Writes, "_has_lost_rows", add_a_collected_block)
     assert run_seed(3).faults == []
     assert set(answers) == {False}
 

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from dpu_agent.features.conversations.keeper import Keeper
+from dpu_agent.features.conversations.writes import Writes
 from kvlane.cluster.limits import NEVER
 from kvlane.control.conversations import blocks_message
 from kvlane.control.v1.conversations_pb2 import WriteConversationRequest
@@ -28,16 +28,16 @@ def overwrite(agent, token, **fields):
 
 @pytest.mark.parametrize("versions", [1, 2])
 def test_a_repeated_commit_whose_rows_are_lost_is_refused(versions, new_cluster, monkeypatch):
-    agent, confirm = new_cluster(ADDRESSES, copies=2).start(3)[0].agent, Keeper._confirm
+    agent, confirm = new_cluster(ADDRESSES, copies=2).start(3)[0].agent, Writes._confirm
 
     async def lose_the_rows(self, draft, request):
         record = await confirm(self, draft, request)
-        await self.blocks.delete_older(key_rows([request.blocks.keys[0]]), np.array([NEVER]))
+        await self._blocks.delete_older(key_rows([request.blocks.keys[0]]), np.array([NEVER]))
         return record
 
     for token in range(1, versions + 1):
         overwrite(agent, token, draft=token)
     assert overwrite(agent, 1, draft=3, repeated_tokens=1).versions[-1].number == 1
-    monkeypatch.setattr(Keeper, "_confirm", lose_the_rows)
+    monkeypatch.setattr(Writes, "_confirm", lose_the_rows)
     with pytest.raises(ConversationUnavailableError, match="rows were lost"):
         overwrite(agent, 1, draft=4, repeated_tokens=1)

@@ -11,50 +11,26 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, TypeVar
 
-import numpy as np
-
 from dpu_agent.base.environment import Environment
-from dpu_agent.base.tenant_names import names_of
 from dpu_agent.config import AgentConfig
 from dpu_agent.core.local_blocks import LocalBlocks
-from dpu_agent.core.other_writers import WriterPatience
-from dpu_agent.features.conversations.absent_rows import (
-    require_lengths,
-    unfinished_write,
-)
-from dpu_agent.features.conversations.ancestry import stamp_of
-from dpu_agent.features.conversations.caller import SessionCaller
 from dpu_agent.features.conversations.clock import ConversationClock
 from dpu_agent.features.conversations.collection import Collected, Collection
 from dpu_agent.features.conversations.counters import COUNTERS
-from dpu_agent.features.conversations.drafts import Draft, Drafts
+from dpu_agent.features.conversations.drafts import Drafts
 from dpu_agent.features.conversations.holds import Holds
-from dpu_agent.features.conversations.joining import join_blocks
-from dpu_agent.features.conversations.ledger import (
-    Ledger,
-    is_cold,
-    new_record,
-    require_base,
-    tip_of,
-)
-from dpu_agent.features.conversations.members import Members, out_of_reach, unconfirmed_drop
+from dpu_agent.features.conversations.ledger import Ledger, new_record, require_base, tip_of
+from dpu_agent.features.conversations.members import Members, unconfirmed_drop
 from dpu_agent.features.conversations.opening import open_catalogue
 from dpu_agent.features.conversations.order import Order
 from dpu_agent.features.conversations.tree import StoredBlock
 from dpu_agent.features.conversations.windows import Windows, split_by_window
 from dpu_agent.tiers.lower_tier import key_rows
 from kvlane.capsule import KeyArray
-from kvlane.control.conversations import (
-    blocks_message,
-    blocks_of,
-    conversation_id,
-    incomplete_hold,
-    version_made_by,
-)
+from kvlane.control.conversations import blocks_message, incomplete_hold
 from kvlane.control.v1 import conversations_pb2 as messages
 from kvlane.control.v1.conversations_pb2 import Conversation, ConversationRecord
 from kvlane.errors import (
-    ConfigError,
     ConversationExistsError,
     ConversationUnavailableError,
     KvlaneError,
@@ -78,7 +54,7 @@ def keys_of(blocks: Sequence[StoredBlock]) -> KeyArray:
 
 
 class Keeper:
-    """Serves the conversations that are here, and brings others here for their writers."""
+    """Serves the conversations that are here. ``Writes`` adds their drafts and commits."""
 
     def __init__(
         self,
@@ -106,7 +82,7 @@ class Keeper:
         self._clock = ConversationClock(environment, self.ledger, self.run)
         self.now_ms = self._clock.now_ms
         self.collection = Collection(self.ledger, self.blocks.discard)
-        self._windows = Windows(self.ledger.tree)
+        self.windows = Windows(self.ledger.tree)
         self._thread = environment.threads(1, "kvlane-conversations")
         self._failure = ""
         self.on_outside: dict[str, Callable[[KeyArray], None]] = {}
@@ -156,6 +132,10 @@ class Keeper:
         self.ledger.reconfigure(config.conversations)
         await self.run(self.ledger.holds.reconfigure, config)
 
+    def new_stamp(self) -> bytes:
+        """Return the stamp of a new version."""
+        return self._random.randbytes(_STAMP_BYTES)
+
     def shown(self, record: ConversationRecord) -> Conversation:
         """Return a record's facts for a host."""
         facts = self.ledger.shown(record)
@@ -182,9 +162,9 @@ class Keeper:
                 tip, tree = tip_of(record, request.version), self.ledger.tree
                 last = request.last_tokens
                 blocks = tree.listed(tip, tree.measure(tip)[1] - last if last else -1)
-            self._use(record)
+            self.use(record)
             if not request.last_tokens:
-                self._windows.forget(conversation)
+                self.windows.forget(conversation)
             columns = blocks_message(blocks)
             return messages.ReadConversationResponse(
                 conversation=self.shown(record), blocks=columns
@@ -192,7 +172,8 @@ class Keeper:
 
         return await self.run(listed)
 
-    def _use(self, record: ConversationRecord) -> None:
+    def use(self, record: ConversationRecord) -> None:
+        """Write down that a conversation is used. Only the ledger's thread may call."""
         if abs(self.now_ms() - record.facts.used_ms) >= _USE_GRAIN_MS:
             self.ledger.use(record, self.now_ms())
             if self.ledger.has_uncopied_use(record):
@@ -220,103 +201,7 @@ class Keeper:
 
         return await self.run(listed)
 
-    # Writing
-
-    async def write(
-        self, caller: SessionCaller, request: messages.WriteConversationRequest
-    ) -> messages.WriteConversationResponse:
-        """Add blocks to a draft, and commit it if the request says so."""
-        named, self.is_used = request.conversation, True
-        conversation = conversation_id(caller.namespace, named.scope, named.name)
-        may_exist = request.base or (request.overwrites and not request.commits)
-        if may_exist and not request.offset and self.members.address:
-            async with self.members.alone_with(conversation, takes=True):
-                pass  # its hold and its unfinished block are here now
-        draft, blocks = await self.run(self._claim, caller, conversation, request)
-        if request.HasField("join"):
-            await self._join(caller, blocks[0], request.join)
-        has_bytes = np.flatnonzero([block.length for block in blocks])
-        keys = keys_of(blocks)
-        missing = has_bytes[~self.blocks.is_readable(keys)].tolist()
-        if request.row_bytes:
-            lengths = [blocks[at].length for at in has_bytes]
-            await require_lengths(self.blocks, keys, lengths, has_frames=bool(caller.pipeline.text))
-        if request.overwrites and request.commits and request.needs_all:
-            missing = await self._missing_in(draft)
-        if not request.commits or (missing and request.needs_all):
-            return messages.WriteConversationResponse(missing=missing)
-        starts = (block.start for block in draft.blocks)
-        kept_tokens = 0 if request.overwrites else min([request.kept_tokens, *starts])
-        try:
-            record = await self._commit(draft, request)
-        except StaleVersionError:
-            self.ledger.counts["stale_commits_total"] += 1
-            await self.run(self.ledger.drafts.discard, draft)
-            raise
-        if record.facts.terms.window_tokens:
-            await self._follow_window(record.facts, request.base, kept_tokens)
-        return messages.WriteConversationResponse(conversation=self.shown(record))
-
-    async def _missing_in(self, draft: Draft) -> list[int]:
-        """Return the positions of the blocks that neither a writer nor another member brings."""
-        has_bytes = np.flatnonzero([block.length for block in draft.blocks])
-        keys = keys_of(draft.blocks)
-        if not len(absent := await self._absent(keys)):
-            return []
-        await WriterPatience(self.blocks.store).await_writers(absent)
-        self.members.require_clock()
-        if await self.secure(absent, draft.namespace, is_held=draft.is_held):
-            return []
-        missing: list[int] = has_bytes[~self.blocks.is_readable(keys)].tolist()
-        return missing
-
-    async def _follow_window(self, facts: Conversation, base: bytes, kept_tokens: int) -> None:
-        told = [self.on_outside[e] for e in names_of(facts.namespace) if e in self.on_outside][:1]
-        if not (told or len(self.blocks.stores) > 1):
-            return
-
-        def split() -> tuple[list[StoredBlock], list[StoredBlock]]:
-            record = self.ledger.catalogue.load(facts.id)
-            if not (record and record.tips):
-                return [], []
-            is_next = stamp_of(record) == facts.versions[-1].stamp
-            return self._windows.split(record, base, kept_tokens * is_next)
-
-        ends, middle = await self.run(split)
-        if len(self.blocks.stores) > 1:
-            await self.blocks.keep(keys_of(middle if not self.blocks.has_files else []))
-            self.blocks.demote(keys_of(middle))
-            await self.blocks.prefetch(keys_of(ends))
-        for tell in told:
-            tell(keys_of(middle))
-
-    def _claim(
-        self, caller: SessionCaller, conversation: bytes, request: messages.WriteConversationRequest
-    ) -> tuple[Draft, list[StoredBlock]]:
-        self.ledger.require_room()
-        blocks = caller.stored(blocks_of(request.blocks))
-        if request.row_bytes and blocks and self.ledger.tree.has_other_length(blocks[0]):
-            raise ConfigError(
-                "another conversation has these tokens with rows of another length; give each "
-                "kind of rows its own namespace"
-            )
-        if (record := self.ledger.catalogue.load(conversation)) and not request.commits:
-            self._use(record)
-        facts = (record or ConversationRecord()).facts
-        facts.terms.MergeFrom(request.terms)
-        names = caller.session, request.draft, conversation, caller.namespace
-        new = Draft(*names, bool(facts.leases), is_cold(facts))
-        return self.ledger.drafts.write(new, request.offset, blocks), blocks
-
-    async def _join(
-        self, caller: SessionCaller, block: StoredBlock, join: messages.BlockJoin
-    ) -> None:
-        sources = key_rows(names := caller.stored_keys(join.sources))
-        await self.members.fetch(sources, caller.namespace)
-        has_last = self.blocks.is_readable(sources[-1:]).any()  # or its writer still needs it
-        await join_blocks(self.blocks, block, sources, caller.pipeline, caller.owner)
-        if join.deletes_last and (has_last or self.blocks.is_readable(keys_of([block])).any()):
-            await self.run(self.collection.free, names[-1:])
+    # Blocks
 
     async def secure(self, keys: KeyArray, namespace: str, *, is_held: bool) -> bool:
         """Give blocks a copy here that lasts as promised; return whether none is lost."""
@@ -333,112 +218,14 @@ class Keeper:
         for first in range(0, len(absent) if self.members.address else 0, blocks.piece_blocks):
             await self.members.fetch(piece := absent[first:][: blocks.piece_blocks], namespace)
             await keep(piece)
-        return not len(await self._absent(absent))
+        return not len(await self.absent(absent))
 
-    async def _absent(self, keys: KeyArray) -> KeyArray:
+    async def absent(self, keys: KeyArray) -> KeyArray:
         """Return the keys without a readable block."""
         if len(keys) and len(keys := keys[~self.blocks.is_readable(keys)]):
             async with self.members.unreplaced(keys):
                 keys = keys[~self.blocks.is_readable(keys)]
         return keys
-
-    async def _commit(
-        self, draft: Draft, request: messages.WriteConversationRequest
-    ) -> ConversationRecord:
-        self.members.require_clock()  # before the rows get their stamps
-        keys = keys_of(draft.blocks)
-        contested = keys[self.blocks.store.being_written(keys)]
-        contested = contested[~self.blocks.is_readable(contested)]
-        await WriterPatience(self.blocks.store).await_writers(contested)
-        is_whole = await self.secure(keys, draft.namespace, is_held=draft.is_held)
-        if len(await self._absent(contested)):
-            raise unfinished_write()
-        if draft.is_held and request.row_bytes and not is_whole:
-            raise StaleVersionError(
-                "the appends follow rows that were lost, or are lost themselves; read the "
-                "conversation, and append again"
-            )
-        async with self.members.alone_with(draft.conversation, takes=True) as found:
-            if found.unheard and request.base:
-                raise out_of_reach(request.conversation.name, found.unheard)
-            record = await self._commit_in_turn(draft, request)
-            # A keeper passes over the blocks that are gone, since older ones may be evicted.
-            has_copies = is_whole and not self.ledger.commits_alone()
-            if has_copies and await self._has_lost_rows(record, keys):
-                raise ConversationUnavailableError(
-                    "rows were lost before they had their copies, so the commit may or may not "
-                    "last; see `kvlane status`, then commit again"
-                )
-            return record
-
-    async def _has_lost_rows(self, committed: ConversationRecord, keys: KeyArray) -> bool:
-        """Return whether a committed version lacks a block of its draft.
-
-        Blocks that a longer one or a window has replaced do not count, since they are collected.
-        """
-        if not (gone := set(key_names(await self._absent(keys)))):
-            return False
-
-        def blocks_of_version() -> list[StoredBlock]:
-            record = self.ledger.catalogue.load(committed.facts.id) or ConversationRecord()
-            for version, tip in zip(record.facts.versions, record.tips, strict=True):
-                if version.stamp == stamp_of(committed):
-                    return self.ledger.tree.path(tip)
-            return []
-
-        listed = key_names(keys_of(await self.run(blocks_of_version)))
-        return not (listed and gone.isdisjoint(listed))
-
-    async def _commit_in_turn(
-        self, draft: Draft, request: messages.WriteConversationRequest
-    ) -> ConversationRecord:
-        stamp = self._random.randbytes(_STAMP_BYTES)
-        if request.HasField("repeated_tokens") and (made := await self._confirm(draft, request)):
-            return made
-
-        def commit(heads: Sequence[bytes] = ()) -> ConversationRecord:
-            record = self._base(draft, request)
-            record.heads[:] = heads
-            self.ledger.commit(record, draft, request, stamp, self.now_ms())
-            return record
-
-        if not self.members.address:
-            return await self.run(commit)
-        former = await self.run(self._base, draft, request)
-        async with self.members.committing(former, stamp) as heads:
-            return await self.run(commit, heads)
-
-    async def _confirm(
-        self, draft: Draft, request: messages.WriteConversationRequest
-    ) -> ConversationRecord | None:
-        """Finish a commit whose version an earlier try has saved; None if there is no such one.
-
-        The returned record ends with that version, on which the writer then stands.
-        """
-        record = await self.load(draft.conversation) or ConversationRecord()
-        made = version_made_by(record.facts, request.commit_id)
-        if made is None or made.tokens != request.repeated_tokens:
-            return None
-        async with self.members.committing(record, stamp_of(record)):
-            await self.run(self.ledger.drafts.end, draft)
-        while record.facts.versions[-1].number > made.number:
-            del record.facts.versions[-1]
-        return record
-
-    def _base(self, draft: Draft, request: messages.WriteConversationRequest) -> ConversationRecord:
-        record, named = self.ledger.catalogue.load(draft.conversation), request.conversation
-        made = version_made_by(record.facts, request.commit_id) if record else None
-        if made and made.tokens >= request.kept_tokens:
-            require_base(record, made.stamp)
-        elif not request.overwrites:
-            require_base(record, request.base)
-        is_fixed = record and any(each.tokens for each in record.facts.versions)
-        if record and is_fixed and record.facts.row_bytes != request.row_bytes:
-            raise ConfigError(
-                f"conversation {named.name!r} has blocks of another layout; drop it, or take "
-                f"another name"
-            )
-        return record or new_record(draft.namespace, named.scope, named.name, self.now_ms())
 
     # Other changes
 
@@ -465,9 +252,9 @@ class Keeper:
                 case "drop":
                     await self.drop(record)
                 case _:
-                    await self.run(self._use, record)
+                    await self.run(self.use, record)
         if request.prefetch:
-            await self.run(self._windows.forget, conversation)
+            await self.run(self.windows.forget, conversation)
             ends, middle = split_by_window(await self._newest(conversation), record.facts.terms)
             await self.blocks.prefetch(keys_of(ends + middle))
         return self.shown(record)
@@ -496,7 +283,7 @@ class Keeper:
             is_replaced = not record.facts.row_bytes and self.ledger.drafts.of(record.facts.id)
             return [] if is_replaced else self.ledger.tree.keys(record.tips[-1:])
 
-        return len(await self._absent(key_rows(await self.run(listed))))
+        return len(await self.absent(key_rows(await self.run(listed))))
 
     async def _secure_held(self, record: ConversationRecord, keys: KeyArray) -> None:
         """Secure the newly held blocks, and those that a failed hold has left outside the files."""
@@ -544,7 +331,7 @@ class Keeper:
     async def _branch(
         self, record: ConversationRecord, source: ConversationRecord, tip: int
     ) -> None:
-        stamp = self._random.randbytes(_STAMP_BYTES)
+        stamp = self.new_stamp()
 
         def branch() -> None:
             self.ledger.require_admitted(source)  # a deletion does not wait for its lock

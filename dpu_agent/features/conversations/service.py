@@ -20,6 +20,7 @@ from dpu_agent.features.conversations.caller import SessionCaller
 from dpu_agent.features.conversations.keeper import Keeper
 from dpu_agent.features.conversations.ledger import new_record
 from dpu_agent.features.conversations.members import out_of_reach, unconfirmed_drop
+from dpu_agent.features.conversations.writes import Writes
 from dpu_agent.security.policy import DELETE, READ, WRITE
 from dpu_agent.tiers.lower_tier import key_rows
 from kvlane import errors, limits
@@ -38,7 +39,7 @@ class ConversationService(conversations_pb2_grpc.ConversationServiceServicer):
 
     def __init__(self, agent: Agent, keeper: Keeper, fairness: Fairness) -> None:
         self._agent, self._keeper, self._guard = agent, keeper, agent.guard
-        self._fairness = fairness
+        self._fairness, self._writes = fairness, Writes(keeper)
         self._calls: set[asyncio.Task[Any]] = set()
 
     def add_to(self, server: grpc.aio.Server, _agent: AgentService) -> str:
@@ -163,7 +164,7 @@ class ConversationService(conversations_pb2_grpc.ConversationServiceServicer):
             )
         if request.HasField("join"):
             await self._prepare_join(caller, request)
-        return await self._keeper.write(caller, request)
+        return await self._writes.write(caller, request)
 
     async def _prepare_join(
         self, caller: SessionCaller, request: messages.WriteConversationRequest
