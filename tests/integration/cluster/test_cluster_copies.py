@@ -43,6 +43,10 @@ def holders(agent, key):
     return set(ClusterClient(agent.control).locate(bytes(key)).holders)
 
 
+def away_at(agent):
+    return stats(agent).conditions.get("member_away", "")
+
+
 @pytest.mark.hard
 @pytest.mark.slow
 def test_blocks_and_commits_of_a_tenant_outlive_two_machines_in_turn(tmp_path):
@@ -81,6 +85,12 @@ def test_blocks_and_commits_of_a_tenant_outlive_two_machines_in_turn(tmp_path):
             assert (came.tolist(), np.array_equal(into[3:], blocks[3:])) == (
                 [False] * 3 + [True] * (len(keys) - 3),
                 True,
+            )
+            with pytest.raises(errors.ConversationUnavailableError, match="cluster forget"):
+                talker.conversation("a").read()  # the two could be cut off, and commit
+            ClusterClient(near.control).forget(first.address)
+            wait_until(
+                lambda: all(first.address not in away_at(each) for each in cluster.running())
             )
             chat = talker.conversation("a")
             assert heard(chat) == said
