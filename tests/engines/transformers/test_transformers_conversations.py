@@ -12,7 +12,7 @@ from kvlane.errors import AgentUnreachableError, ConfigError
 from tests.engines.examples import run_example
 from tests.engines.hybrid_models import FORMS
 from tests.engines.make_model import main as make_model
-from tests.engines.transformers.test_transformers_hybrids import generate, model_of, text
+from tests.engines.transformers.test_transformers_hybrids import computed, generate, model_of, text
 from tests.support.agent_process import AgentProcess
 from tests.support.cluster.clusters import files_in
 from tests.support.conversations.chats import flood, host
@@ -55,21 +55,20 @@ def test_a_name_gives_back_tokens_and_cache(tmp_path, name):
 
 @pytest.mark.parametrize("ttl_s", [None, 600])
 def test_a_save_takes_over_from_a_writer_that_dies(ttl_s):
-    model = model_of("llama")
+    model, said = model_of("llama"), text(1, 100)
+    cache = computed(model, said)
     with (
         AgentProcess("--capacity=16MiB", "--set=device.transports=[tcp,shm]") as agent,
         PromptCache(agent.control, model, deadline_ms=30_000) as prompts,
         SlowWriter(agent, partial(host_like, prompts)) as slow,
     ):
-        cache = prompts.resume("s").cache
-        said = generate(model, [text(1, 100)], cache=cache)
         block = np.random.default_rng(0).bytes(prompts._rows.shape[1])
-        second_key = prompts._keys(said[0].numpy(), 2)[1]
-        slow.begin(partial(slow.dpu.store, [second_key], [block]), block)
+        second_key = prompts._keys(np.array(said), 2)[1]
+        assert slow.begin(partial(slow.dpu.store, [second_key], [block]), block).running()
         save = partial(prompts.save, cache, said, conversation="s", ttl_s=ttl_s)
-        saved = slow.race(save, fails=True, waits=False)
+        saved = slow.race(save, fails=True)
         _, loaded, ids = prompts.resume("s")
-        assert (loaded, ids.tolist()) == (saved, said.tolist())
+        assert (loaded, ids.tolist()) == (saved, [said])
         assert loaded >= 96
 
 
