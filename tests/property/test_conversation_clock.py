@@ -73,3 +73,29 @@ def test_a_conversation_that_is_in_use_during_a_jump_keeps_its_hold(new_cluster)
     del turn  # collection passes over a conversation while its lock exists
     cluster.wait(5)
     assert held([machine]) == [True]
+
+
+@pytest.mark.parametrize("count", [1, 3], ids=["one agent", "cluster"])
+@pytest.mark.parametrize(
+    "steps_days", [(1,), (400,), (400, 400), (400, -400), (-400, 400)], ids=str
+)
+def test_starts_with_a_wrong_clock_end_no_hold_and_no_conversation(new_cluster, count, steps_days):
+    cluster = new_cluster(ADDRESSES[:count], copies := min(count, 2))
+    first, *_ = machines = cluster.start(count)
+    assert cluster.commit(first)
+    assert cluster.commit(first, IDLE)
+    hold(cluster, first, ttl_ms=1000 * HOLD_S)
+    idle_tokens = cluster.count_tokens(first, IDLE)
+    cluster.wait(100)
+    for step_days in steps_days:
+        for machine in machines:
+            machine.agent.kill()
+        jump(machines, step_days * DAY_MS)
+        for machine in machines:
+            cluster.restart(machine)
+        cluster.wait(40 // len(steps_days))
+    cluster.wait(HOLD_S - 180)
+    assert held(machines) == [True] * copies
+    assert cluster.count_tokens(first, IDLE) == idle_tokens > 0
+    cluster.wait(80)
+    assert held(machines) == [False] * copies

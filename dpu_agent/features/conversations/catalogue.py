@@ -40,6 +40,7 @@ SERIAL_FILE = "conversations.serial"
 CONSENT_FILE = "conversations.accept"
 """The operator creates it, so that one start takes pages that nothing can show to be stale."""
 _INSERTED_AT_ONCE = 32
+_TIME_FILE, _TIME_GRAIN_MS = "conversations.time", 10_000
 _log = logging.getLogger(__name__)
 
 
@@ -107,6 +108,7 @@ class Catalogue:
         self._is_unverified = False
         """Whether it has taken pages that nothing could show to be stale."""
         self._is_opening = True
+        self._noted_ms = 0
         with self.explained(), ExitStack() as on_failure:
             self._db = upgraded(Database(path if path and has_copy(path.parent) else None))
             on_failure.callback(self._db.close)
@@ -141,6 +143,20 @@ class Catalogue:
         for directory in self._directories:
             with suppress(OSError):
                 (directory / CONSENT_FILE).unlink()
+
+    def note_time(self, now_ms: int) -> None:
+        """Note now and then until when the agent has run."""
+        if self._db.path is not None and abs(now_ms - self._noted_ms) >= _TIME_GRAIN_MS:
+            witness_file.note(self._db.path.with_name(_TIME_FILE), now_ms)
+            self._noted_ms = now_ms
+
+    def last_time_ms(self) -> int:
+        """Return the last note or use of a conversation, whichever is later; 0 for neither."""
+        if self._db.path is None:
+            return 0
+        with self.explained():
+            rows = self.run(f"SELECT max(used_ms) FROM conversations WHERE {OWN}")
+        return max(witness_file.noted(self._db.path.with_name(_TIME_FILE)), int(rows[0][0] or 0))
 
     @property
     def has_file(self) -> bool:

@@ -2,11 +2,14 @@
 
 Records have wall times, because they outlast a restart. So after a jump this clock keeps its pace
 until the records have moved by the same step, and only then follows the wall clock again.
+
+A start cannot tell a long stop from a wrong clock. It takes both for a jump, which ends no hold.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Container, Iterator
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 from dpu_agent.base.conditions import JUMP_NS
@@ -15,11 +18,13 @@ from dpu_agent.features.conversations.leases import leases_of, set_leases
 from dpu_agent.features.conversations.ledger import Ledger
 from dpu_agent.features.conversations.members import Members
 from kvlane.control.v1.conversations_pb2 import ConversationRecord
+from kvlane.errors import KvlaneError
 from kvlane.limits import MAX_HOLD_S
 
 _NS_PER_MS = 1_000_000
 _JUMP_MS = JUMP_NS // _NS_PER_MS
 _RECORDS_AT_ONCE = 256
+_LONGEST_COUNTED_STOP_MS = 60_000
 
 
 class _Jump(NamedTuple):
@@ -60,6 +65,14 @@ class ConversationClock:
         self._run = run
         self._lead_ms = self._wall_ms() - self._monotonic_ms()
         """The lead over the monotonic clock of the wall clock that the records have."""
+        with suppress(KvlaneError):  # after a failed write, ``follow`` makes the jump
+            self._skip_stop()
+
+    def _skip_stop(self) -> None:
+        last_ms = self._ledger.catalogue.last_time_ms()
+        if last_ms and abs(step_ms := self._wall_ms() - last_ms) > _LONGEST_COUNTED_STOP_MS:
+            self._lead_ms -= step_ms
+            self._make_jump(step_ms, busy=())
 
     def join(self, wall_ms: Callable[[], int]) -> None:
         """Follow a cluster's wall clock from now on."""
@@ -94,6 +107,7 @@ class ConversationClock:
             self._ledger.save_times(map(self._jump_by(step_ms).move, idle))
         jump = self._jump_by(step_ms)
         self._lead_ms += step_ms
+        self._ledger.catalogue.note_time(self._steady_ms())
         return jump
 
     def _jump_by(self, step_ms: int) -> _Jump:

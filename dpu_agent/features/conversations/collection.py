@@ -139,6 +139,7 @@ class Collection:
     def step(self, busy: Container[bytes], now_ms: int) -> Collected:
         """Do the next piece of work. The ``busy`` conversations are in the middle of a call."""
         ledger, self._leaving = self._ledger, b""
+        ledger.catalogue.note_time(now_ms)
         is_crowded = self._is_above(_CROWDED)
         if (garbage := self.take_garbage()).has_more:
             return garbage._replace(is_urgent=is_crowded)
