@@ -12,6 +12,7 @@ from dpu_agent.features.cluster.transport.liveness import while_alive
 from dpu_agent.features.cluster.transport.sockets import PEER_ERRORS, Channel
 from dpu_agent.features.values.keys import KeyMap, name_of
 from dpu_agent.features.values.listing import MAX_LISTED_KEYS
+from kvlane.cluster.placement import rows_of
 from kvlane.cluster.roster import Rumor
 from kvlane.cluster.v1.gossip_pb2 import Packet, ValuePage
 from kvlane.errors import CapacityError
@@ -31,7 +32,19 @@ class MemberListing:
         edge.serve("value_page", self._on_question)
 
     async def page(self, keys: KeyMap, first: bytes, most: int) -> tuple[list[bytes], set[int]]:
-        """Return up to ``most`` keys from ``first`` on, and the members that are unheard."""
+        """Return up to ``most`` keys from ``first`` on, and the members that are unheard.
+
+        Stores can move a value past every question. The journal names the keys of those.
+        """
+        index = self._edge.node.journal.values
+        with index.watching() as changed:
+            found, unheard = await self._ask_all(keys, first, most)
+        stored = rows_of(b"".join(each for each in changed if index.has_successor(each)))
+        names = keys.names_in(stored).tolist()
+        found.update(name[: name[-1]] for name in names if name >= name_of(first))
+        return sorted(found, key=name_of)[:most], unheard
+
+    async def _ask_all(self, keys: KeyMap, first: bytes, most: int) -> tuple[set[bytes], set[int]]:
         roster = self._edge.node.roster
         question = ValuePage(namespace=keys.namespace, first=first, most=most)
         found, unheard = set[bytes](), set[int]()
@@ -49,7 +62,7 @@ class MemberListing:
             unheard.update(each.boot for each in others)
             found.update(await self._own_page(keys, first, most))
             await asyncio.gather(*map(ask, asked))
-        return sorted(found, key=name_of)[:most], unheard
+        return found, unheard
 
     async def _page_of(self, member: Rumor, question: ValuePage) -> list[bytes]:
         packet = Packet(value_page=question, receiver=member.boot)

@@ -7,6 +7,9 @@ Invariants:
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+
 from kvlane.cluster.v1.gossip_pb2 import Deletion
 from kvlane.cluster.value_marks import PLACE_COUNT, ValueMarks, marks_of
 from kvlane.limits import KEY_BYTES
@@ -22,6 +25,7 @@ class ValueIndex:
         """Those of all NVMe namespaces, since a member keeps replicas also of the unserved ones."""
         self.tied_keys: set[bytes] = set()
         """The keys that have got a ``tied_stamp``, until the tie is settled."""
+        self._watches: dict[object, set[bytes]] = {}
         self._deletions: dict[bytes, tuple[Deletion, ...]] = {}
         """The deletions of each key that no later one replaces."""
 
@@ -51,6 +55,8 @@ class ValueIndex:
             return []
         if deletion.has_successor:
             self.learn_marks(marks_of(places))
+        for changed in self._watches.values():
+            changed.add(places)
         former = self._deletions.get(places, ())
         if any(_replaces(each, deletion) for each in former):
             return None
@@ -60,6 +66,15 @@ class ValueIndex:
             self.tied_keys.add(places)
         self._assert_invariants(places)
         return [each for each in former if _replaces(deletion, each)]
+
+    @contextmanager
+    def watching(self) -> Iterator[set[bytes]]:
+        """Collect the keys whose Stores and Deletes arrive meanwhile."""
+        changed = self._watches[watch := object()] = set[bytes]()
+        try:
+            yield changed
+        finally:
+            del self._watches[watch]
 
     def remove(self, deletion: Deletion) -> None:
         """Remove a deletion that the log has forgotten."""
