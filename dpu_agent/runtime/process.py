@@ -38,6 +38,7 @@ from dpu_agent.segments.segment_log import SegmentLog
 from dpu_agent.telemetry.events.opening import compile_events, open_events
 from dpu_agent.tenants.isolation import IsolationRecord
 from dpu_agent.tiers.policy_memory import PolicyMemory
+from dpu_agent.tiers.ssd.mounts import KnownMounts
 from dpu_agent.tiers.ssd.nvme import readable_directories
 from kvlane.errors import ConfigError, VerbsError
 from kvlane.jit import mark_warm
@@ -118,6 +119,8 @@ def _run(
             "with security.policy_file, KV events carry rewritten keys, so a router that computes "
             "the hosts' keys finds no match; route without them, and leave events.endpoint empty"
         )
+    mounts = KnownMounts(config.nvme.directories, config.state.directory)
+    mounts.require()
     tenants = config.tenant_table()
     if stored := IsolationRecord(readable_directories(config.nvme).split(":")).found:
         tenants.sources.remember(stored.subtenants)
@@ -146,6 +149,7 @@ def _run(
             _log.warning("%s; %s", cause, REMEDIES[name])
         with locking_store(config, workers):
             tiers = open_tiers(devices, config, tenants, learnt, THIS_MACHINE.now_ns, held_keys)
+        mounts.note()
         warn_of_peak(config, workers, left_bytes)
         _rehearse(devices, config, colder=has_tiers, events=has_events)
         threads = [guard.audit.thread] if guard.audit.thread else []

@@ -32,6 +32,7 @@ from dpu_agent.segments.parity.erasure import isal
 from dpu_agent.segments.parity.stripe_set import place, survey
 from dpu_agent.segments.start.opening import agree_on_log, require_segment_bytes
 from dpu_agent.segments.volume import DirectoryVolume
+from dpu_agent.tiers.ssd.mounts import KnownMounts
 from dpu_agent.tiers.ssd.nvme import log_config_of, readable_directories
 from emulator.nic.links import RAW, UDP
 from emulator.nic.options import NicOptions
@@ -271,6 +272,7 @@ def _storage(config: AgentConfig) -> Iterator[Check]:
     if config.state.directory:
         yield "state", partial(_require_folder, Path(config.state.directory))
     if config.nvme.directories:
+        yield "nvme mounts", KnownMounts(config.nvme.directories, config.state.directory).require
         yield "nvme log", partial(_parity if config.nvme.parity else _segment_log, config)
         yield "stored blocks", partial(_stored_blocks, config)
     if config.hbm.capacity_bytes and config.hbm.memory == "cuda" and _emulated_nic(config):
