@@ -11,7 +11,7 @@ from dpu_agent.base.mirrored_file import FileFormat, MirroredFile
 from dpu_agent.data.fairness.key_rules import KeyRules
 from kvlane.errors import StorageFormatError
 
-_FORMAT = FileFormat("isolation.json", version=2, first_with_checksum=1)
+_FORMAT = FileFormat("isolation.json", version=3, first_with_checksum=1)
 _ENTRY, _LIMIT = "tenants.", ".stored_bytes"
 
 _log = logging.getLogger(__name__)
@@ -27,6 +27,8 @@ class StoredKeys:
     """``Sources.subtenants``."""
     serial: int = 0
     """Counts the writes, because a directory may have missed some. Version 1 has 0."""
+    inherited_ids: tuple[int, ...] | None = None
+    """``Sources.inherited_ids``; None before version 3."""
 
 
 class IsolationRecord:
@@ -44,11 +46,19 @@ class IsolationRecord:
         """The content at the start; None if there was no sound file."""
         self._serial = self.found.serial if self.found else 0
 
-    def write(self, rules: KeyRules, subtenants: Iterable[str], *, has_policy: bool) -> bool:
+    def write(
+        self,
+        rules: KeyRules,
+        subtenants: Iterable[str],
+        *,
+        has_policy: bool,
+        inherited_ids: Iterable[int] = (),
+    ) -> bool:
         """Return False if the agent has directories, and none has taken the content."""
         self._serial += 1
         content = {"has_policy": has_policy, "rules": rules.text, "subtenants": list(subtenants)}
-        return self.file.write({**content, "serial": self._serial}) or not self.file.paths
+        content |= {"inherited_ids": sorted(inherited_ids), "serial": self._serial}
+        return self.file.write(content) or not self.file.paths
 
 
 def _parse(saved: dict[str, Any]) -> StoredKeys:
@@ -59,6 +69,7 @@ def _parse(saved: dict[str, Any]) -> StoredKeys:
         KeyRules.parse(saved["rules"]),
         tuple(map(str, saved["subtenants"])),
         int(saved["serial"]),
+        tuple(map(int, saved["inherited_ids"])) if saved["format"] > 2 else None,
     )
 
 

@@ -73,6 +73,8 @@ class Sources:
         self.tallies, self._limits = Tallies(limits.rewritten), limits.names
         self._entries = {*shares, *self._limits}
         self._names = {tenant_id(name): name for name in sorted(self._entries)}
+        self.inherited_ids = frozenset[int]()
+        """The ids from earlier releases, which kept no names. Each may be that of a subtenant."""
         for name in sorted(self._entries) if self._limits else ():
             self.owner_of_name(name)  # while numbers are left
 
@@ -85,6 +87,12 @@ class Sources:
         """Learn former ``subtenants`` before their blocks arrive; return whether any is new."""
         new = {tenant_id(name): name for name in names if tenant_id(name) not in self._names}
         self._names.update(list(new.items())[: max(0, MAX_TENANT_NAMES - len(self._names))])
+        return bool(new)
+
+    def inherit(self, ids: Iterable[int]) -> bool:
+        """Add to ``inherited_ids``, up to ``MAX_SOURCE``; return whether any is new."""
+        new = sorted({*ids} - self.inherited_ids - {0})[: MAX_SOURCE - len(self.inherited_ids)]
+        self.inherited_ids = self.inherited_ids.union(new)
         return bool(new)
 
     def owner_of(self, namespace: Namespace) -> int:

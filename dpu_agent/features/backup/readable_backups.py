@@ -12,6 +12,7 @@ from dpu_agent.features.backup.packs import by_pack, decoded_blocks, read_pack
 from dpu_agent.features.backup.parts import BackupParts
 from dpu_agent.features.backup.repository import Repository
 from dpu_agent.features.backup.restored_conversations import RestoredConversations
+from dpu_agent.features.backup.restored_keys import inherited_ids
 from dpu_agent.features.backup.upkeep import has_unlisted_bytes, remove_unlisted_bytes
 from dpu_agent.features.backup.warden import Warden
 from dpu_agent.features.clearing.feature import Clearing
@@ -95,7 +96,8 @@ class _Search:
             if any(map(self._has_tokens, repository.conversations_of(name, backup))):
                 return True
             names = *backup.contents.tenants, *backup.contents.key_ids
-            whose = self._parts.feature(Clearing).blocks_of(self._tenant, *names)
+            ids = inherited_ids(backup.contents, repository.blocks_of(name, backup))
+            whose = self._parts.feature(Clearing).blocks_of(self._tenant, *names, inherited_ids=ids)
             return any(self._has_blocks(each, whose) for each in repository.blocks_of(name, backup))
         except StorageFormatError:
             return True

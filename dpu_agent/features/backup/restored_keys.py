@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 
 import numpy as np
 
-from dpu_agent.core.block_entries import key_array
+from dpu_agent.core.block_entries import Entries, key_array
 from dpu_agent.data.fairness.key_rules import KeyRules
 from dpu_agent.features.backup.parts import BackupParts
 from dpu_agent.features.backup.restored_room import Wanted
@@ -33,12 +33,21 @@ def rules_of(contents: BackupContents) -> KeyRules:
     return KeyRules.among(with_quota, [name for name in entries if "stored_bytes" in entries[name]])
 
 
+def inherited_ids(contents: BackupContents, blocks: Iterable[Entries]) -> set[int]:
+    """Return the tenants' ids of a manifest up to version 4, which names no former share."""
+    if contents.key_rules:
+        return set()
+    return {each for entries in blocks for each in np.unique(entries["tenant"]).tolist()}
+
+
 def adopt_keys(
     parts: BackupParts, contents: BackupContents, walk: Callable[[], Iterator[Wanted]]
 ) -> None:
     """Take the backup's keys for the tenants that it has blocks of, or raise ``ConfigError``."""
-    if names := [name for name in contents.tenants if "/" in name]:
-        parts.on_loop(parts.feature(Isolation).remember(names))
+    names = [name for name in contents.tenants if "/" in name]
+    ids = inherited_ids(contents, (each.entries for each in walk()))
+    if names or ids:
+        parts.on_loop(parts.feature(Isolation).remember(names, ids))
     values = ValueMarks(parts.values.known().raw + contents.value_marks)
     if contents.has_policy != bool(parts.config().security.policy_file):
         _require_only_cache(walk(), values, has_policy=contents.has_policy)

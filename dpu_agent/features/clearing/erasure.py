@@ -32,9 +32,9 @@ def erase(parts: AgentParts, whose: TenantBlocks, advance: Advance) -> TaskOutco
         outcome.notes.append(f"Conversations may be left on other nodes: {failure}.")
     outcome.MergeFrom(Removal(parts, whose, erases=True).run(advance))
     outcome.figures["dropped_conversations"] = dropped
-    if _has_doubtful_plain_block(parts, whose, advance):
+    if (owner := _owner_of_doubtful_plain_block(parts, whose, advance)) is not None:
         outcome.is_flawed = True
-        outcome.notes.append(_doubt_about(whose.tenant))
+        outcome.notes.append(_doubt_about(whose, parts.sources.id_of(owner)))
     try:
         if (lower := parts.tiers.lower) is not None and lower.nvme is not None:
             rewritten = lower.nvme.log.wipe(partial(_has_plain, whose), advance, lower.press)
@@ -101,17 +101,21 @@ async def _drop(keeper: Keeper, conversation: bytes) -> str:
     return ""
 
 
-def _has_doubtful_plain_block(parts: AgentParts, whose: TenantBlocks, advance: Advance) -> bool:
+def _owner_of_doubtful_plain_block(
+    parts: AgentParts, whose: TenantBlocks, advance: Advance
+) -> int | None:
     """An encrypted block is another tenant's, or has lost its key. A plain one may be its own."""
     blocks = parts.blocks
     for piece in pieces(blocks.stores):
-        doubtful, most = piece.keys[whose.are_doubtful(piece.owners)], blocks.piece_blocks
-        for first in range(0, len(doubtful), most):
+        doubtful, most = piece.only(whose.are_doubtful(piece.owners)), blocks.piece_blocks
+        for first in range(0, len(doubtful.keys), most):
             advance(0, 0)
-            ids = parts.on_loop(blocks.data_key_ids(keys := doubtful[first : first + most]))
-            if not all(compress(ids, blocks.is_readable(keys))):
-                return True
-    return False
+            ids = parts.on_loop(blocks.data_key_ids(keys := doubtful.keys[first : first + most]))
+            owners = doubtful.owners[first : first + most].tolist()
+            for key_id, owner in compress(zip(ids, owners, strict=True), blocks.is_readable(keys)):
+                if not key_id:
+                    return int(owner)
+    return None
 
 
 def _has_plain(whose: TenantBlocks, entries: Any, read_page: Callable[[int], Any]) -> bool:
@@ -120,7 +124,14 @@ def _has_plain(whose: TenantBlocks, entries: Any, read_page: Callable[[int], Any
     return not all(data_key_id(key, read_page(page)) for key, page in own.tolist())
 
 
-def _doubt_about(tenant: str) -> str:
+def _doubt_about(whose: TenantBlocks, saved_id: int) -> str:
+    tenant = whose.tenant
+    if saved_id in whose.nameless_ids.tolist():
+        return (
+            f"Plain blocks of an earlier release are left whose owner has no known name, and may "
+            f"be a former share below {tenant!r}; name each former share and each other tenant "
+            f"with `kvlane keys rotate --new NAME`, and run this again."
+        )
     if (shortest := names_of(tenant)[-1]) != tenant:
         return (
             f"Plain blocks are left that may belong to {tenant!r} or to another part of "

@@ -7,6 +7,7 @@ task ends with the node's removal, or when its caller leaves.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from functools import partial
 from threading import Event
 
@@ -62,10 +63,12 @@ class Clearing(Feature):
                 f"{names_of(tenant)[-1]!r}"
             )
 
-    def blocks_of(self, tenant: str, *more_names: str) -> TenantBlocks:
+    def blocks_of(
+        self, tenant: str, *more_names: str, inherited_ids: Iterable[int] = ()
+    ) -> TenantBlocks:
         """Return the test for a tenant's blocks. This blocks, so a task's thread calls it."""
         names = {*self._known_names(), *more_names} if tenant else set()
-        return TenantBlocks(tenant, self.parts.sources, names)
+        return TenantBlocks(tenant, self.parts.sources, names, inherited_ids)
 
     def _known_names(self) -> set[str]:
         """Return the tenants and namespaces of settings, sessions, keys and conversations."""
@@ -73,6 +76,8 @@ class Clearing(Feature):
         names = {*config.tenants, *config.fairness.tenants, *config.offload.pipelines}
         names.update(config.nvmeof.served(), parts.offload.needed_keys.ids)
         names.update(parts.sources.subtenants)
+        if (directory := parts.offload.key_directory) is not None:
+            names.update(each.tenant for each in directory.tenants())
         names.update(each.name for each, _ in parts.sources.listed() if each is not None)
         statement = "SELECT DISTINCT namespace FROM conversations"
         rows = parts.on_loop(self._keeper.run(self._keeper.ledger.catalogue.run, statement))

@@ -22,12 +22,21 @@ _NO_TENANT = 0
 class TenantBlocks:
     """Any thread may call. The empty name stands for all tenants."""
 
-    def __init__(self, tenant: str, sources: Sources, names: Iterable[str]) -> None:
-        """``names`` has the known tenants and namespaces, any of which may have had a share."""
+    def __init__(
+        self, tenant: str, sources: Sources, names: Iterable[str], inherited_ids: Iterable[int] = ()
+    ) -> None:
+        """``names`` has the known tenants and namespaces, any of which may have had a share.
+
+        ``inherited_ids`` adds those of a backup to ``Sources.inherited_ids``.
+        """
         self.tenant, self._sources = tenant, sources
         covering = {each for name in (tenant, *names) for each in names_of(name)}
         self.own_ids = _ids_of(filter(self.covers, covering))
-        self.shared_ids = np.append(_ids_of(names_of(tenant)[1:]), np.uint64(_NO_TENANT))
+        nameless = sources.inherited_ids.union(inherited_ids) - {*map(tenant_id, covering)}
+        self.nameless_ids = np.array(sorted(nameless), np.uint64)
+        """The ids without a known name, any of which may be that of a former share."""
+        above = np.append(_ids_of(names_of(tenant)[1:]), np.uint64(_NO_TENANT))
+        self.shared_ids = np.concatenate([above, self.nameless_ids])
         """The ids under which its blocks may lie among those of other tenants."""
 
     def covers(self, namespace: str) -> bool:

@@ -14,6 +14,8 @@ from collections.abc import Collection, Iterable
 from contextlib import suppress
 from pathlib import Path
 
+import numpy as np
+
 from dpu_agent.base.tenant_names import names_of
 from dpu_agent.core.feature import AgentParts, Feature
 from dpu_agent.data.fairness.key_rules import KeyRules
@@ -24,6 +26,7 @@ from dpu_agent.features.isolation.hidden_blocks import (
     hidden_by,
     unexplained_by,
 )
+from dpu_agent.segments.entry_list import Life
 from dpu_agent.tenants.isolation import IsolationRecord
 from dpu_agent.tiers.ssd.nvme import readable_directories
 from kvlane.errors import ConfigError, DrainingError, StorageError
@@ -81,6 +84,7 @@ class Isolation(Feature):
 
     def _open(self) -> None:
         found, rules = self._record.found, self._stored_rules()
+        self._inherit_ids()
         is_change = found is not None and found.has_policy != self._has_policy
         if is_change:
             stored, remedy = ("without", "remove") if self._has_policy else ("with", "set")
@@ -97,6 +101,16 @@ class Isolation(Feature):
         for consent in self._consents:
             with suppress(OSError):
                 consent.unlink(missing_ok=True)
+
+    def _inherit_ids(self) -> None:
+        """Without a list, an earlier release may have written any record, also a deleted one."""
+        found, files, sources = self._record.found, self.parts.files, self.parts.sources
+        if found is not None and found.inherited_ids is not None:
+            sources.inherit(found.inherited_ids)
+        elif files is not None:
+            for life in (Life.LIVE, Life.DELETED, Life.DEAD):
+                for _, records in files.log.cursor(life=life).rest():
+                    sources.inherit(np.unique(records["tenant"]).tolist())
 
     def _stored_rules(self) -> KeyRules:
         """A member also keeps the rules that only the blocks of other members need."""
@@ -123,8 +137,14 @@ class Isolation(Feature):
 
     def _save(self, rules: KeyRules, *, is_change: bool = True) -> None:
         """Only a change must be durable at once, so that a full disk stops no usual start."""
-        subtenants = self.parts.sources.subtenants
-        if not self._record.write(rules, subtenants, has_policy=self._has_policy) and is_change:
+        sources = self.parts.sources
+        is_saved = self._record.write(
+            rules,
+            sources.subtenants,
+            has_policy=self._has_policy,
+            inherited_ids=sources.inherited_ids,
+        )
+        if is_change and not is_saved:
             raise StorageError("no nvme directory takes isolation.json; check the disks")
 
     async def _await_rules(self, namespace: str) -> None:
@@ -140,10 +160,10 @@ class Isolation(Feature):
             return f"the agent is adopting other keys for tenant {tenant!r}; connect again"
         return self._peers.dispute(namespace)
 
-    async def remember(self, names: Iterable[str]) -> None:
-        """Learn the names of tenants whose blocks are about to arrive."""
+    async def remember(self, names: Iterable[str], inherited_ids: Iterable[int]) -> None:
+        """Learn the names and ids of tenants whose blocks are about to arrive."""
         async with self._turn:
-            if self.parts.sources.remember(names):
+            if self.parts.sources.remember(names) | self.parts.sources.inherit(inherited_ids):
                 await asyncio.to_thread(self._save, self.rules)
 
     async def switch(self, rules: KeyRules) -> int:

@@ -226,3 +226,23 @@ def test_nvme_values_are_erased_on_all_nodes_and_can_be_stored_again(tmp_path, k
         assert not any(each.exist(b"a") for each in hosts)
         hosts[0].store(b"a", b"new")
         assert hosts[1].retrieve(b"a")[0] == b"new"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_names", [True, False], ids=["with names", "as earlier releases"])
+def test_plain_blocks_of_a_removed_share_go_or_are_named_as_left(tmp_path, keys, has_names):
+    options = *disks(tmp_path / "files"), *keys.agent_options
+    keys.run("rotate", "--new", "team-a")
+    with running(*options, f"--set=tenants.{OWN}={{share: 0.3}}") as agent:
+        for name in OWN, OTHER:
+            store(agent, KEPT, name)
+    if not has_names:
+        (tmp_path / "files/disk-0/isolation.json").unlink()
+    with running(*options) as agent:
+        store(agent, KEPT, "newcomer")
+    with running(*options) as agent:
+        for name in () if has_names else (OWN, OTHER):
+            assert "no known name" in destroy(keys, agent, exit_code=1)
+            keys.run("rotate", "--new", name)
+        destroy(keys, agent)
+        assert [found(agent, KEPT, each) for each in (OWN, OTHER, "newcomer")] == [[], KEPT, KEPT]
