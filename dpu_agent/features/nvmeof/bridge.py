@@ -62,6 +62,7 @@ class Bridges:
         record.event_words, record.event_fd_at = _EVENT_LAYOUT
         record.lane_count, record.control_fd = count, -1
         record.value_bytes, record.has_files = facts.value_bytes, facts.has_files
+        record.refusals = facts.refusals_address
         record.takes_delete = config.profile != CMX
         record.aes, record.crc32c = libraries.aes_address(), libraries.crc32c_address()
         record.links = self._owned.words(1 << records.LINK_BITS)

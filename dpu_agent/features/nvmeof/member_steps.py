@@ -7,11 +7,18 @@ from typing import Any
 
 from dpu_agent.features.nvmeof.data._value_kernels import FIRST, Step
 from dpu_agent.features.nvmeof.data.records import ENTRY_AT, KEYS_AT
-from dpu_agent.features.nvmeof.wire import COMMAND, ONLY_IF_ABSENT, ONLY_IF_PRESENT, Kv, NvmeCommand
+from dpu_agent.features.nvmeof.wire import (
+    COMMAND,
+    ONLY_IF_ABSENT,
+    ONLY_IF_PRESENT,
+    Kv,
+    NvmeCommand,
+    Status,
+)
 from dpu_agent.features.values.keys import PLACES
 from dpu_agent.features.values.shared import SharedValues, ValueKey, ValueStore
 from kvlane.cluster.placement import rows_of
-from kvlane.errors import KvlaneError
+from kvlane.errors import CapacityError, KvlaneError
 from kvlane.limits import KEY_BYTES
 
 _CONDITIONS = {ONLY_IF_PRESENT: True, ONLY_IF_ABSENT: False}
@@ -50,7 +57,10 @@ class MemberSteps:
             return await self._begin(row, key, command)
         if step is Step.END:
             row.is_storing = 0
-            await self._stores.pop(row.address).end(is_stored=row.status == 0)
+            try:
+                await self._stores.pop(row.address).end(is_stored=row.status == 0)
+            except CapacityError:
+                row.status = Status.CAPACITY_EXCEEDED
             return None
         if step is Step.REFUSE:
             raise shared.refusal("a node or a disk has not confirmed its deletion")

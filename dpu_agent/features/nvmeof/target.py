@@ -68,6 +68,7 @@ class NvmeTarget:
             top.stores[-1].shape.capacity_bytes,
             min(most, agent.max_block_bytes),
             has_files=top.cold is not None,
+            refusals_address=parts.files.persistent_room.refusals.ctypes.data if parts.files else 0,
         )
         self._subsystem = Subsystem(settings, facts, read_chap_keys(settings), self)
         self._bridges = bridges = Bridges(top.pool.arena, parts.tiers.workers, settings, facts)

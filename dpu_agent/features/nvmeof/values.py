@@ -24,6 +24,8 @@ class AgentFacts:
     value_bytes: int
     """The longest value."""
     has_files: bool = False
+    refusals_address: int = 0
+    """The address of ``PersistentRoom.refusals``; 0 without SSDs."""
 
 
 class Values:

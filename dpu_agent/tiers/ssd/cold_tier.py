@@ -221,7 +221,7 @@ class ColdTier(LowerTier):
             slots[fits] = self._reserve(keys[fits], lengths[fits], owners[fits], persistent=True)
             self.slots.set_persistent(slots[slots >= 0], is_persistent=True)
             if len(slotless := keys[fits & (slots < 0)]):
-                self.persistent_room.refused += int(np.count_nonzero(self._slots_of(slotless) < 0))
+                self.persistent_room.refusals += int(np.count_nonzero(self._slots_of(slotless) < 0))
         return slots
 
     def _reserve(
@@ -378,7 +378,7 @@ class ColdTier(LowerTier):
         self.store.publish(slots[is_kept], checksums[is_kept], now)
         if not is_kept.all():
             had_no_space = done.have(ItemStatus.NO_SPACE)[blocks.positions] & ~is_kept
-            self.persistent_room.refused += int(
+            self.persistent_room.refusals += int(
                 self.slots.are_persistent(slots[had_no_space]).sum()
             )
             self.slots.set_persistent(slots[~is_kept], is_persistent=False)

@@ -48,8 +48,13 @@ class PersistentRoom:
         self._marking_bytes = np.zeros_like(slots.persistent_by_share)
         """The room of the admitted blocks whose marks are being written."""
         self._most_blocks = LEAST_PROTECTED_SHARE * slots.store.capacity_blocks
-        self.refused = 0
-        """The number of persistent blocks that have found no room."""
+        self.refusals = np.zeros(1, np.int64)
+        """The number of persistent blocks that have found no room. Lanes read it too."""
+
+    @property
+    def refused(self) -> int:
+        """The same as a number."""
+        return int(self.refusals[0])
 
     def follow_holds(self, held_bytes: Callable[[], Sequence[int]]) -> None:
         """Let a function give the room of the held blocks, with an element for each share."""
@@ -93,7 +98,7 @@ class PersistentRoom:
         for fill in reversed(self.fills()):
             rows = fits if fill.share is None else fits & (owners & SHARE_MASK == fill.share)
             fits = fits & ~(rows & ((rooms * rows).cumsum() > fill.free_bytes))
-        self.refused += len(fits) - int(np.count_nonzero(fits))
+        self.refusals += len(fits) - int(np.count_nonzero(fits))
         return fits
 
     def note_marks(self, lengths: NDArray[np.int64], owners: NDArray[np.int64], sign: int) -> None:

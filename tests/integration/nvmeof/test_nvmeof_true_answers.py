@@ -93,3 +93,23 @@ def test_the_nodes_of_a_cluster_answer_as_one(tmp_path, copies):
             assert status_of(hosts[0].list_keys) == Status.INTERNAL_ERROR
         else:
             assert hosts[0].list_keys() == keys
+
+
+@pytest.mark.parametrize(("nodes", "copies"), [(0, 1), (2, 1), (2, 2)], ids=["alone", "1", "2"])
+def test_full_ssds_answer_a_store_with_capacity_exceeded(tmp_path, nodes, copies):
+    with ExitStack() as stack:
+        if nodes:
+            options = TCP, PERSISTENT, shared(copies=copies), "--set=cluster.network=local"
+            sizes = "--block-bytes=256KiB", "--capacity=16MiB"
+            cluster = stack.enter_context(cluster_of(0, *options, *sizes))
+            small = [*files_in(tmp_path / "b"), "--nvme-capacity=32MiB"]
+            agent, _ = cluster.add_together([list(files_in(tmp_path / "a")), small])
+            await_repair(cluster)
+        else:
+            agent = stack.enter_context(AgentProcess(TCP, PERSISTENT, *files_in(tmp_path)))
+        host, value = stack.enter_context(NvmeHost(agent.nvmeof[0])), bytes(range(256)) * 1024
+        wait_until(lambda: not status_of(host.store, b"first", value))
+        statuses = (status_of(host.store, b"%d" % number, value) for number in range(500))
+        refusals = list(itertools.islice(filter(None, statuses), 5))
+        assert refusals == [Status.CAPACITY_EXCEEDED] * 5
+        assert host.retrieve(b"first")[0] == value

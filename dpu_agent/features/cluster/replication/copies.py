@@ -182,6 +182,11 @@ class Copies:
                 self._node.repairs.ask(self._edge.now_ns())
         return np.concatenate(done)
 
+    @property
+    def has_full_peer(self) -> bool:
+        """Whether another member has lately had no room for an offer."""
+        return self._offers.count_full() > 0
+
     def _is_last_resort(self, boot: int) -> bool:
         return self._offers.has_failed(boot) or self._offers.is_full(boot)
 

@@ -183,6 +183,11 @@ def _end_turn(target: Any, command: Any, session: Any) -> None:
 
 
 @kernel
+def _refusals_of(target: Any) -> int:
+    return int(words_at(target.refusals, 1)[0]) if target.refusals else 0
+
+
+@kernel
 def _run_in_turn(bridge: Any, command: Any) -> None:
     """Take a command's next step, once the earlier commands of its key have ended."""
     target, session = target_at(bridge.target, 0), session_at(command.session, 0)
@@ -197,11 +202,14 @@ def _run_in_turn(bridge: Any, command: Any) -> None:
             return
         session.credit_count -= 1
         command.credit = words_at(session.credits + 8 * session.credit_count, 1)[0]
+        command.refusals = _refusals_of(target)
         member.begin(command) if session.order else values.begin(command)
     elif command.state == State.RESPONDED.value and session.order:
         member.go_on(command, session.order, bridge.now)
     elif command.state == State.RESPONDED.value:
         values.go_on(command, target.has_files)
+        if _refusals_of(target) != command.refusals:
+            values.blame_lack_of_room(command)
     command.state = State.SUBMITTING.value
     if command.step == values.Step.DONE.value:
         _end_turn(target, command, session)

@@ -174,6 +174,17 @@ def go_on(command: Any, has_files: int) -> None:
 
 
 @kernel
+def blame_lack_of_room(command: Any) -> None:
+    """Correct the status of a failed Store, during which the SSDs have lacked room.
+
+    NOT_PERSISTENT alone does not tell full SSDs from failed ones.
+    """
+    has_failed = command.step == Step.DONE.value and command.status == Status.INTERNAL_ERROR.value
+    if has_failed and entry_of(command)[0] & 0xFF == Kv.STORE.value:
+        command.status = Status.CAPACITY_EXCEEDED.value
+
+
+@kernel
 def _is_forgiven(command: Any) -> bool:
     controller = controller_at(queue_at(command.queue, 0).controller, 0)
     nsid = entry_of(command)[0] >> 32 & 0xFFFFFFFF

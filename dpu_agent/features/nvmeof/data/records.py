@@ -24,6 +24,7 @@ TARGET = int_record(
     *("event_words", "event_fd_at"),  # the layout of struct epoll_event, in 32-bit words
     *("bridges", "lane_count"),  # the BRIDGE of each lane
     *("value_bytes", "has_files", "takes_delete"),
+    "refusals",  # the count of persistent blocks that have found no room; 0 without SSDs
     *("aes", "crc32c"),  # see ``libraries``
     *("nic", "nic_progress", "nic_poll_cq", "nic_post_send", "nic_post_recv", "nic_sleep"),
     "nic_idle",  # like ``nic_sleep``, for a port that has been quiet for a while
@@ -102,6 +103,7 @@ COMMAND = int_record(
     *("capsule_status", "reply"),  # of the last response; ``reply`` is the start of its results
     "stamp",  # of the first block here among the keys of a member's FIND
     *("tries", "is_storing"),  # see ``_member_kernels``; a Store that has begun must be ended
+    "refusals",  # the count at the target's ``refusals`` when it began
     "zero",
 )
 ENTRY_AT, KEYS_AT, HEAD_AT, TAIL_AT, COMMAND_BYTES = 320, 384, 544, 704, 768
