@@ -40,7 +40,7 @@ from kvlane.cluster.roster import ALIVE, Rumor
 from kvlane.cluster.search import Search
 from kvlane.cluster.stamps import ABSENT, OLDEST, RESTORED_SPAN_NS
 from kvlane.cluster.value_marks import ValueMarks
-from kvlane.errors import AgentUnreachableError
+from kvlane.errors import AgentUnreachableError, CapacityError
 from kvlane.limits import KEY_BYTES
 
 _FETCH_PAUSES_S = 0, 0.005, 0.05
@@ -69,6 +69,7 @@ class ClusterValues:
         self.edge = edge = member.edge
         self.intake = member.intake
         self._sources = parts.sources
+        self._files = parts.files
         self._node = edge.node
         self._journal = edge.node.journal
         self._copies = member.copies
@@ -329,6 +330,16 @@ class ClusterValues:
         spread = await self._deletions.spread(deletion, former_keys)
         return await self._deletions.bind(deletion, spread)
 
+    @property
+    def refused_blocks(self) -> int:
+        """The number of persistent blocks for which this member has had no room."""
+        return self._files.persistent_room.refused if self._files else 0
+
+    def require_room(self, refused_before: int) -> None:
+        """Raise ``CapacityError`` if full SSDs, here or elsewhere, explain a failed Store."""
+        if self.refused_blocks > refused_before or self._copies.has_full_peer:
+            raise CapacityError("too few nodes have room for the value; delete some, or add SSDs")
+
     def _owner_of(self, key: ValueKey) -> int:
         return self._sources.owner_of_name(key.namespace)
 
@@ -376,7 +387,10 @@ class _Store:
                 if is_stored:
                     self._values.own.stamp(self._block, self._stamp)
             if is_stored:
+                refused = self._values.refused_blocks
                 lasts = await self._values.finish(self._key, self.place, self._stamp)
+                if not lasts and self._key.is_persistent:
+                    self._values.require_room(refused)
                 if lasts and (self._is_upgrading or self._values.earlier.running()):
                     lasts = await self._values.earlier.outrank_copies(self._key, self.place)
                 if not (lasts and await self._values.ties.settle(self._key)):
