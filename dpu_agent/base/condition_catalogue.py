@@ -179,6 +179,12 @@ CONDITIONS: Mapping[str, Condition] = {
         meanwhile="deletions are noted for it, and not confirmed if it may still run",
         remedy="otherwise start the node, or see its status if it runs",
     ),
+    "majority_missing": Condition(
+        begins="a node with NVMe namespaces reaches half of the nodes or fewer",
+        meanwhile="NVMe Stores are refused; below half, persistent values cannot be read and "
+        "others miss",
+        remedy="start the other nodes, or `kvlane cluster forget` those that are gone for good",
+    ),
     "blocks_withheld": Condition(
         begins="the node may have missed deletions",
         meanwhile="it is fenced, and refuses sessions",

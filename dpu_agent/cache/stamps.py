@@ -20,6 +20,7 @@ STAMPS = int_record("highest", "rows")
 ORDER = int_record(
     "floors",  # FLOOR_COUNT stamps, by the first word of a key; none is below its key's floor
     "complete_at",  # the time from which a value that the directory lacks does not exist
+    "leased_until",  # the time until which the journal lacks no acknowledged Store
     *("base_stamp", "forgotten_stamp"),  # as the journal's
 )
 """The part of a member's journal with which lanes compare the stamps of NVMe values."""

@@ -400,7 +400,7 @@ class ClusterMember:
 
     def causes(self) -> dict[str, str]:
         """Return the present conditions."""
-        causes = self._away() | self._unmet_seeds()
+        causes = self._away() | self._unmet_seeds() | self._values.causes()
         for part in self._path, self.deletions, self._copies, self._settings, self._conversations:
             causes |= part.causes()
         return causes

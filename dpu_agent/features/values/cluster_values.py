@@ -2,7 +2,7 @@
 
 A Store asks all members for their versions, writes to another place than the newest value has,
 makes the copies, and then ends all older values by a deletion with its own stamp. A read that finds
-a value without that deletion finishes its Store.
+a value without that deletion finishes its Store. Both need a majority: ``kvlane.cluster.majority``.
 
 Invariants:
 - The membership counts as sound only while no change of it waits to be judged.
@@ -32,10 +32,11 @@ from dpu_agent.features.values.lane_floors import ValueOrder
 from dpu_agent.features.values.least_copies import LeastCopies
 from dpu_agent.features.values.member_listing import MemberListing, OwnPage
 from dpu_agent.features.values.member_survey import MemberSurvey
+from dpu_agent.features.values.read_lease import ReadLease
 from dpu_agent.features.values.shared import ValueKey
 from dpu_agent.features.values.ties import TiedValues, separate_stamps
 from kvlane.capsule import KeyArray, KeyStatus
-from kvlane.cluster.limits import NEVER
+from kvlane.cluster.limits import NEVER, SECOND
 from kvlane.cluster.roster import ALIVE, Rumor
 from kvlane.cluster.search import Search
 from kvlane.cluster.stamps import ABSENT, OLDEST, RESTORED_SPAN_NS
@@ -47,6 +48,7 @@ _FETCH_PAUSES_S = 0, 0.005, 0.05
 _MOST_SURVEYS = 8
 _COMPARED_AT_ONCE = 256
 _START_OR_FORGET = "start them, or see `kvlane cluster forget`"
+_NO_MAJORITY = f"half of the nodes or more do not answer; {_START_OR_FORGET}"
 
 
 class _Newest(NamedTuple):
@@ -87,12 +89,14 @@ class ClusterValues:
         self.end_repair = self._least.end_repair
         self._is_sound = False
         self._will_look = False
+        self._lease = ReadLease(edge, member.deletions)
         self._order = ValueOrder(self._journal, (each.tenant for each in self._served))
         self.order_address = self._order.address
         self.ties = TiedValues(parts, member, served=self._served, values=self)
         self.earlier = EarlierMembers(self.own, member, values=self)
         self.survey = MemberSurvey(edge=edge, own=self.own, intake=self.intake)
         if self._served:
+            edge.call_before_flush(self._lease.look)
             edge.call_before_flush(self._publish)
             edge.call_before_flush(self.ties.look)
         self._look_soon()
@@ -136,12 +140,23 @@ class ClusterValues:
 
     def _publish(self) -> None:
         self._assert_invariants()
-        self._order.publish(self._complete_at)
+        self._order.publish(self._complete_at, self._lease.until_ns)
+
+    def causes(self) -> dict[str, str]:
+        """Return the present conditions."""
+        majority, roster = self._node.majority, self._node.roster
+        count = len(roster.by_boot), roster.absent()
+        if not self._served or (majority.may_store(*count) and majority.may_read(*count)):
+            return {}
+        members = len(roster.by_boot) + len(roster.away())
+        return {"majority_missing": f"this node reaches {len(roster.by_boot)} of {members} nodes"}
 
     # Reading
 
     def is_settled(self, key: ValueKey, hinted: Sequence[int]) -> bool:
         """Return whether the places that an EXIST has found need no survey."""
+        if self._lease.until_ns <= self.edge.now_ns():
+            return False
         if not hinted:
             is_complete = self.edge.now_ns() >= self._complete_at
             return is_complete and not self._journal.has_successor(key.places.tobytes())
@@ -157,6 +172,10 @@ class ClusterValues:
 
     async def locate(self, key: ValueKey, *, fetches: bool) -> int | None:
         """Return the place of the newest value. With ``fetches``, bring it here."""
+        if not await self._lease.hold():
+            if key.is_persistent:
+                raise self.refusal(_NO_MAJORITY)
+            return None
         for pause_s in _FETCH_PAUSES_S:  # another Store may replace the value meanwhile
             await asyncio.sleep(pause_s)
             newest = await self._find_or_rule_out(key)
@@ -287,8 +306,11 @@ class ClusterValues:
         self, key: ValueKey, must_exist: bool | None, *, is_empty: bool
     ) -> _Store | None:
         """Begin a Store; return None if its condition fails."""
+        roster = self._node.roster
         if self._node.awaits_seed:
             raise self.refusal("this node has not found its cluster; see `kvlane status`")
+        if not self._node.majority.may_store(len(roster.by_boot), roster.absent()):
+            raise self.refusal(_NO_MAJORITY)
         async with AsyncExitStack() as claim:
             claims = self._claims if must_exist is not None else None
             name, until, is_claimed = key.places[0].tobytes(), NEVER, True
@@ -328,7 +350,13 @@ class ClusterValues:
         deletion.store_id = 0 if is_read else deletion.id
         former_keys = np.delete(key.places, place, axis=0).tobytes()
         spread = await self._deletions.spread(deletion, former_keys)
-        return await self._deletions.bind(deletion, spread)
+        if (bound := await self._deletions.bind(deletion, spread)) is None:
+            return False
+        if bound.leased_ns and not is_read:
+            await asyncio.sleep(bound.leased_ns / SECOND)
+        return self._node.majority.may_store(
+            bound.voters, self._node.roster.of_boots(bound.unheard)
+        )
 
     @property
     def refused_blocks(self) -> int:

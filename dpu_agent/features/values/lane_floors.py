@@ -42,11 +42,12 @@ class ValueOrder:
         assert bool(self._floors[row]) == bool(self._key_counts[row])
         assert self._floors[row] >= floor
 
-    def publish(self, complete_at: int) -> None:
-        """Show the journal's stamps, and the time from which the directory lacks no value."""
+    def publish(self, complete_at: int, leased_until: int) -> None:
+        """Show the journal's stamps, and the two times of ``ORDER``."""
         record, journal = self._record, self._journal
         record.complete_at = complete_at
         record.base_stamp, record.forgotten_stamp = journal.base_stamp, journal.forgotten_stamp
+        record.leased_until = leased_until
 
     def _note_floor(self, key: bytes, former: int, floor: int) -> None:
         first, third = _WORDS.unpack(key)

@@ -25,6 +25,7 @@ from kvlane_tools.world.agents.nvme import NAMESPACE
 
 Forget = Callable[[SimulatedAgent, str], Awaitable[None]]
 _PURGE_S, _RACED = 0.1, 100
+_LEAST_FOR_MAJORITY = 3
 _OVERWRITES, _READ_PAUSE_S = 3, 0.002
 _SETTLING_S, _PATIENCE_S, _QUIET_S, _SILENCE_S = 420, 45, 2, 7
 """The first covers the grace of a member that has stopped in order."""
@@ -265,7 +266,7 @@ class Claims:
         calls: dict[str, Coroutine[Any, Any, bool]] = {
             "a persistent STORE": self._blocks.store(writer, PLAIN, [0], persistent=True),
         }
-        if writer.has_nvmeof:
+        if writer.has_nvmeof and len(self._cluster.machines) >= _LEAST_FOR_MAJORITY:
             calls["an NVMe Store"] = self._values.store(writer, b"k0")
         if hosts.has_agreement and hosts.copies > 1:
             calls["a commit"] = self._chats.append(writer, Chat(PLAIN, "held"))

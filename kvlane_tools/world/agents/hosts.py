@@ -129,7 +129,14 @@ class Blocks:
         blocks = await hosts.call(agent, agent.lane.retrieve(agent.session(namespace), keys))
         for number, block in zip(numbers, blocks, strict=True):
             what = f"block {namespace} {number} at {agent.loop.host}"
-            judge(hosts, self.histories[namespace, number], block, begin, what, is_sound=is_sound)
+            judge(
+                hosts,
+                self.histories[namespace, number],
+                block,
+                begin,
+                what,
+                must_be_newest=is_sound,
+            )
         return blocks
 
     def note_destroyed_keys(self) -> None:
@@ -197,7 +204,8 @@ class Values:
         begin, is_sound = hosts.now, hosts.is_sound
         value = await hosts.call(agent, _target_of(agent).retrieve(key))
         what = f"value {key!r} at {agent.loop.host}"
-        judge(hosts, self.histories[key], value, begin, what, is_sound=is_sound)
+        must_be_newest = is_sound or value is not None
+        judge(hosts, self.histories[key], value, begin, what, must_be_newest=must_be_newest)
         return value
 
     async def _change(
@@ -228,13 +236,19 @@ def key_of(namespace: str, number: int) -> bytes:
 
 
 def judge(
-    hosts: Hosts, history: KeyHistory, value: bytes | None, begin: int, what: str, *, is_sound: bool
+    hosts: Hosts,
+    history: KeyHistory,
+    value: bytes | None,
+    begin: int,
+    what: str,
+    *,
+    must_be_newest: bool,
 ) -> None:
     """Complain of a read that the key's writes do not allow."""
     if value not in {each.value for each in history.writes}:
         hosts.complain("wrong bytes", what)
     elif value not in history.not_deleted(begin, hosts.restores):
         hosts.complain("a confirmed deletion is undone", what)
-    elif is_sound and value not in history.possible(begin, hosts.restores):
+    elif must_be_newest and value not in history.possible(begin, hosts.restores):
         claim = "an acknowledged write is lost" if value is None else "an overwritten value is back"
         hosts.complain(claim, f"{what} is {value!r}")

@@ -38,6 +38,8 @@ class DeletionLog:
         """The highest stamp among the forgotten deletions."""
         self.forgotten_for = dict(state.forgotten_for)
         """The same among the binding ones that each member was away for."""
+        self.last_missed = dict(state.forgotten_for)
+        """For each member, a number that changes with each deletion that it was away for."""
         self.floors = Floors()
         self.nbytes = 0
         self._deletions: dict[int, Deletion] = {}
@@ -72,6 +74,7 @@ class DeletionLog:
         if deletion.id in self._deletions or deletion.clock_ms < self.horizon_ms:
             return
         self._clock.hear(deletion.stamp)
+        self.last_missed |= dict.fromkeys(deletion.away, deletion.id)
         if (replaced := self._values.add(deletion)) is None:
             return
         for each in replaced:
@@ -96,11 +99,14 @@ class DeletionLog:
             self.forgotten_for[name] = max(self.forgotten_for.get(name, 0), its)
 
     def drop_departed(self, roster: Roster) -> None:
-        """Limit the former members in ``forgotten_for``."""
-        if len(stamps := self.forgotten_for) > _KEPT_DEPARTED:
+        """Limit the former members in ``forgotten_for`` and ``last_missed``."""
+        stamps = self.forgotten_for
+        if max(len(stamps), len(self.last_missed)) > _KEPT_DEPARTED:
             known = {each.identity for each in roster.members.values()}
             for name in sorted(stamps.keys() - known, key=stamps.__getitem__)[:-_KEPT_DEPARTED]:
                 del stamps[name]
+            for name in [each for each in self.last_missed if each not in known][:-_KEPT_DEPARTED]:
+                del self.last_missed[name]
 
     # Time
 

@@ -61,6 +61,8 @@ MAX_VALUE_MARKS = 1 << 16
 """The rows of marks that a member learns. Each NVMe namespace has 16."""
 MAX_CLOCK_SKEW_S = 60
 """Members whose wall clocks differ by more refuse each other."""
+LEASE_NS = 2 * SECOND
+"""A member reads NVMe values for so long after half of the members have said that it may."""
 CLAIM_NS = 30 * SECOND
 """A conditional NVMe Store has so long, before another may take its key over."""
 

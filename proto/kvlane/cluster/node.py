@@ -36,6 +36,7 @@ from kvlane.cluster.limits import (
 )
 from kvlane.cluster.lookup import Surroundings
 from kvlane.cluster.mail import Mail
+from kvlane.cluster.majority import Majority
 from kvlane.cluster.membership import Membership
 from kvlane.cluster.placement import FormerHomes, KeyPlacement, fingerprints_of, rows_of
 from kvlane.cluster.publisher import Publisher
@@ -101,6 +102,7 @@ class Node:
         me.withholds = not self.journal.is_current
         self.roster = Roster(me, timing, forgotten_runs=self.journal.forgotten_runs)
         self.stops = WitnessedStops()
+        self.majority = Majority(self.roster, self.journal, self.stops, now)
         self.inquiries = Inquiries(self.roster, self.journal, rng, now)
         self.membership = Membership(self.roster, self.mail, timing, seeds, rng, now)
         self.directory = Directory(self.roster, self.mail, rng)
@@ -253,7 +255,7 @@ class Node:
         ``noted`` is the XOR of the members for which the DELETE is noted. That suffices only for
         those that have stopped, and will ask for it before they serve again.
         """
-        away = [self.roster.members[address] for address in self.roster.away()]
+        away = self.roster.absent()
         if not all(each.has_stopped and each.member.learns_deletions for each in away):
             return False
         is_noted = reduce(xor, {each.identity for each in away}, 0) == noted
@@ -311,7 +313,7 @@ class Node:
 
     def new_deletion(self) -> Deletion:
         """Return a deletion with a new stamp, and with the members that are away now."""
-        absent = [self.roster.members[address] for address in self.roster.away()]
+        absent = self.roster.absent()
         away = sorted({each.identity for each in absent})
         deletion = Deletion(id=self._rng.getrandbits(64), clock_ms=self.journal.clock_ms, away=away)
         deletion.stamp = self.clock.new_stamp()
@@ -523,7 +525,7 @@ class Node:
         self.publisher.note_placement(now)
         self.on_placement()
 
-    def _on_holds(self, packet: Packet, _now: int) -> None:
+    def _on_holds(self, packet: Packet, now: int) -> None:
         asked = packet.holds
         if packet.HasField("asked_deletion"):
             asked = self.journal.keys_of(packet.asked_deletion) or b""
@@ -550,6 +552,9 @@ class Node:
         answer = Packet(receiver=packet.boot, number=packet.number, found=found.tobytes())
         if packet.asks_versions and self.versions is not None:
             answer.versions = self.versions(keys).tobytes()
+        if packet.HasField("lease"):
+            answer.lease.CopyFrom(self.majority.grant(packet.lease, now))
+            answer.is_newcomer = self.majority.is_newcomer
         self.mail.send(packet.sender, answer)
 
 

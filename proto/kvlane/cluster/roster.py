@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import functools
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -294,6 +294,14 @@ class Roster:
             return successor is not None and not rumor.may_serve_beside(successor)
 
         return sorted(each.address for each in rumors if not is_back(each))
+
+    def absent(self) -> list[Rumor]:
+        """The members at the addresses of ``away``."""
+        return [self.members[address] for address in self.away()]
+
+    def of_boots(self, boots: Collection[int]) -> list[Rumor]:
+        """The members that have these boot numbers, also those that are gone."""
+        return [each for each in self.members.values() if each.boot in boots] if boots else []
 
     def position(self) -> tuple[int, int]:
         """Return this member's index among all members, and their number.

@@ -8,7 +8,7 @@ Invariants:
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from functools import reduce
 from itertools import chain, islice
 from operator import xor
@@ -22,7 +22,7 @@ from kvlane.cluster.limits import FETCH_BYTES, KEYS_PER_QUESTION
 from kvlane.cluster.lookup import QUESTIONS_AT_ONCE, Groups, Lookup, Surroundings
 from kvlane.cluster.requests import MemberRequest, Rounds
 from kvlane.cluster.stamps import VERSION, Versions, versions_in
-from kvlane.cluster.v1.gossip_pb2 import Deletion, Packet
+from kvlane.cluster.v1.gossip_pb2 import Deletion, Lease, Packet
 from kvlane.limits import MAX_KEYS_PER_CAPSULE
 
 _OK, _NOT_FOUND, _ABORTED = int(KeyStatus.OK), int(KeyStatus.NOT_FOUND), int(KeyStatus.ABORTED)
@@ -63,6 +63,12 @@ class Search:
         """After ``spread``: the members that have synced the deletion."""
         self.custodians = 0
         """After ``spread``: the journals that the members which are away will ask."""
+        self.voters = 0
+        """After ``spread`` and ``ask_for_lease``: the members that count for a majority."""
+        self.leased_ns = 0
+        """After ``spread``: the time for which members that are away may read without it."""
+        self.missed: dict[int, int] = {}
+        """After ``ask_for_lease``: the ``Lease.missed`` of each member that has refused."""
         self.views: dict[int, str] = {}
         """After ``spread`` of a drop: a member's address for each digest of present members."""
         self._removed = np.full_like(self.statuses, _NOT_FOUND)
@@ -208,8 +214,29 @@ class Search:
 
     def _away(self) -> set[int]:
         """They are not asked, even if they return before the answers have come."""
-        roster = self._around.roster
-        return {roster.members[address].boot for address in roster.away()}
+        return {each.boot for each in self._around.roster.absent()}
+
+    def ask_for_lease(self, questions: Mapping[int, Lease]) -> Rounds:
+        """Ask members for a lease. ``unheard`` has those that have granted none, or are away."""
+        present = [self._around.roster.by_boot[boot] for boot in questions]
+        self.unheard = {each.boot for each in present} | self._away()
+        for first in range(0, len(present), QUESTIONS_AT_ONCE):
+            requests = [
+                MemberRequest(each, Packet(holds=b"", lease=questions[each.boot]), [])
+                for each in present[first : first + QUESTIONS_AT_ONCE]
+            ]
+            yield requests
+            for request in requests:
+                self._note_grant(request)
+
+    def _note_grant(self, request: MemberRequest) -> None:
+        if (answer := request.answer) is None:
+            return
+        if answer.lease.missed == request.packet.lease.missed:
+            self.unheard.discard(request.peer.boot)
+            self.voters += not answer.is_newcomer
+        else:
+            self.missed[request.peer.boot] = answer.lease.missed
 
     def spread(self, deletion: Deletion, former_keys: bytes) -> Rounds:
         """Have all present members apply and note a deletion. ``unheard`` has those that have not.
@@ -220,7 +247,7 @@ class Search:
         by_boot, named = self._around.roster.by_boot, set(deletion.away)
         present = [each for each in by_boot.values() if each.identity not in named]
         self.unheard = {*by_boot} | self._away()
-        self.journals = self.custodians = 0
+        self.journals = self.custodians = self.voters = 0
         for first in range(0, len(present), QUESTIONS_AT_ONCE):
             peers = present[first : first + QUESTIONS_AT_ONCE]
             positions = list(range(len(self._keys)))
@@ -237,6 +264,8 @@ class Search:
             self.unheard.discard(request.peer.boot)
             self.journals += request.answer.is_synced
             self.custodians += request.answer.has_custody
+            self.voters += not request.answer.is_newcomer
+            self.leased_ns = max(self.leased_ns, request.answer.leased_ns)
             if request.answer.HasField("asked_members"):
                 self.views[request.answer.asked_members] = request.peer.address
         for position, status in _answers(request):

@@ -144,13 +144,12 @@ class Deletions:
         self._note_behind(search := await self._edge.search(way, rows_of(b"")))
         return search
 
-    async def bind(self, deletion: Deletion, spread: Search) -> bool:
-        """Note a deletion for the members that have missed it; return whether enough journals have.
+    async def bind(self, deletion: Deletion, spread: Search) -> Search | None:
+        """Note a deletion for the members that have missed it; None if too few journals have.
 
         They may stay silent for longer than the journals reach, and must then withhold.
         """
-        members = self._node.roster.members.values() if spread.unheard else ()
-        silent = [each for each in members if each.boot in spread.unheard]
+        silent = self._node.roster.of_boots(spread.unheard)
         silent = [each for each in silent if not self._is_covered_stop(each, deletion)]
         missed_by = {each.identity for each in silent if each.is_away or each.member.orders_writes}
         if not missed_by.issubset(deletion.away if deletion.is_binding else ()):
@@ -159,10 +158,10 @@ class Deletions:
             binding.away[:] = sorted(missed_by.union(deletion.away))
             spread = await self.spread(binding)
         if not missed_by:
-            return True
+            return spread
         keepers = self._node.around().copies.members.values()
         able = sum(each.member.orders_writes and each.identity not in missed_by for each in keepers)
-        return spread.journals >= min(able, self._node.settings.copies)
+        return spread if spread.journals >= min(able, self._node.settings.copies) else None
 
     def _is_covered_stop(self, member: Rumor, deletion: Deletion) -> bool:
         """A stopped member finds out at its start whether the journals reach back far enough.
@@ -194,6 +193,8 @@ class Deletions:
             has_custody = self._journal.note(deletion)
             answer.is_synced = await self.save()
             answer.has_custody = answer.is_synced and has_custody
+            answer.leased_ns = self._node.majority.leased_ns(deletion.away, self._edge.now_ns())
+            answer.is_newcomer = self._node.majority.is_newcomer
         if deletion.conversations:
             answer.asked_members = self._node.around().members_digest
         return answer

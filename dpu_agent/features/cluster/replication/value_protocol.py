@@ -32,6 +32,9 @@ class MemberValues(RepairWatcher, Protocol):
     def note_member(self, old: Rumor | None, new: Rumor) -> None:
         """Follow a change of the membership."""
 
+    def causes(self) -> dict[str, str]:
+        """Return the present conditions."""
+
     async def end_older(self) -> int:
         """End the older values of the persistent keys here, and count the keys that fail."""
 

@@ -77,6 +77,8 @@ def finish_store(command: Any, status: int) -> None:
 @kernel
 def _is_settled(command: Any, order: Any, now: int) -> bool:
     """Return True only where ``SharedValues.is_settled`` does, which knows the exact floor."""
+    if now >= order.leased_until:
+        return False
     first_word = words_at(command.address + KEYS_AT + KEY_BYTES, 1)[0]
     floor, stamp = load_acquire(order.floors + 8 * (first_word & (FLOOR_COUNT - 1))), command.stamp
     if command.old == 0:

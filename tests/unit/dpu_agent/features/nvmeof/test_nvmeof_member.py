@@ -27,7 +27,7 @@ class Cluster:
         self.journal = DeletionJournal(Member(boot=1), [], 0)
         self.order = ValueOrder(self.journal, [KEYS.tenant])
         self.order_address, self.place, self.calls = self.order.address, SECOND, []
-        self.order.publish(0)
+        self.order.publish(0, NEVER)
 
     def is_settled(self, key, hinted):
         return False
@@ -93,14 +93,25 @@ def test_a_doubtful_key_is_located(target, cluster, stamps, floor, complete_at):
     for place, stamp in stamps.items():
         target.blocks.blocks[PLACES[place]], target.blocks.stamps[PLACES[place]] = b"old", stamp
     cluster.journal.floors.add(Deletion(keys=b"".join(PLACES), stamp=floor))
-    cluster.order.publish(complete_at)
+    cluster.order.publish(complete_at, NEVER)
     cluster.place = None
     assert rig.connected(target)[1].run(kv_command(Kv.EXIST, b"k"))[0] == Status.KEY_DOES_NOT_EXIST
     assert cluster.calls == ["locate"]
 
 
+@pytest.mark.parametrize("has_value", [False, True])
+def test_a_settled_key_is_located_without_a_lease(target, cluster, has_value):
+    if has_value:
+        target.blocks.blocks[PLACES[FIRST]], target.blocks.stamps[PLACES[FIRST]] = b"v", 7
+        cluster.journal.floors.add(Deletion(keys=b"".join(PLACES), stamp=7))
+    cluster.order.publish(0, leased_until=0)
+    cluster.place = None
+    assert rig.connected(target)[1].retrieve(b"k") is None
+    assert cluster.calls == ["fetch"]
+
+
 def test_a_value_that_vanishes_before_each_read_fails_the_retrieve(target, cluster):
-    cluster.order.publish(NEVER)
+    cluster.order.publish(NEVER, NEVER)
     status = rig.connected(target)[1].run(kv_command(Kv.RETRIEVE, b"k", 8), nbytes=8)[0]
     assert (status, cluster.calls) == (Status.INTERNAL_ERROR, ["fetch"] * 4)
 
