@@ -127,7 +127,8 @@ def test_members_agree_after_two_have_restored_different_values(deleted_key, mon
     part(deleted_key, first)
     for each in first, second:
         restore(each, each)
-    assert [retrieve_value(first), retrieve_value(second)] == [OLD, NEW]
+    assert retrieve_value(second) == NEW
+    assert OLD in [each.content for each in first.disk.blocks.values()]
     heal(deleted_key)
     assert values_of(deleted_key.machines) in ({OLD}, {NEW})
     store_value(first, b"later")

@@ -17,7 +17,6 @@ from tests.support.cluster.operated_cluster import (
     ADDRESSES,
     KEY,
     heal,
-    part,
     retrieve_value,
     store_value,
 )
@@ -95,8 +94,8 @@ def test_a_key_always_has_a_value_that_no_acknowledged_store_has_ended(race, see
                 assert retrieve_value(rng.choice(machines)) in allowed
 
 
-def store_in_one_nanosecond(cluster, machines, *, lists_differ=True):
-    """Return the acknowledged values, which have one checksum."""
+def store_in_one_nanosecond(cluster, machines, *, lists_differ=True, refused=0):
+    """Return the values, which have one checksum. The first ``refused`` Stores fail."""
     moment, tasks = machines[0].agent.member.node.clock.read() + SECOND, {}
     with pytest.MonkeyPatch.context() as patch:
         for number, agent in enumerate(each.agent for each in machines):
@@ -106,7 +105,9 @@ def store_in_one_nanosecond(cluster, machines, *, lists_differ=True):
             value = bytes([number]) + zlib.crc32(bytes([number])).to_bytes(4, "little")
             tasks[value] = agent.loop.create_task(store_later(agent, value, 0))
         cluster.site.network.run_until(lambda: all(each.done() for each in tasks.values()))
-    assert all(each.result() for each in tasks.values())
+    assert [not each.result() for each in tasks.values()] == [
+        number < refused for number in range(len(tasks))
+    ]
     return set(tasks)
 
 
@@ -129,10 +130,10 @@ def test_members_agree_after_stores_in_the_same_nanosecond(copies, lists_differ,
 @pytest.mark.parametrize("place", ["same", "other"])
 def test_members_agree_after_both_sides_have_stored_with_one_stamp(place, then, new_cluster):
     first, second, _ = machines = (cluster := new_cluster(ADDRESSES, 1)).start(3)
-    part(cluster, first)
+    cluster.cut_off(0)  # its Stores take effect until it has noticed that, and then fail
     if place == "other":
-        store_value(first)
-    stored = store_in_one_nanosecond(cluster, [first, second])
+        first.agent.loop.wait_for(store_later(first.agent, b"value", 0))
+    stored = store_in_one_nanosecond(cluster, [first, second], refused=1)
     if then == "store":
         store_value(second, b"later")
         stored = {b"later"}

@@ -159,7 +159,8 @@ class ClusterValues:
             return False
         if not hinted:
             is_complete = self.edge.now_ns() >= self._complete_at
-            return is_complete and not self._journal.has_successor(key.places.tobytes())
+            # A restore may just have brought a deleted value back, ahead of the directory.
+            return is_complete and not self._journal.floors.of(key.places).any()
         block = key.places[hinted[0] :][:1]
         stamp = self.own.versions(block)["stamp"][0]
         floor = self._journal.floors.of(block)[0]
