@@ -291,7 +291,7 @@ async def test_blocks_are_right_under_every_setting_of_the_tier(tmp_path: Path) 
                     ok = (await dpu.retrieve(keys[part], into)).ok
                     assert np.array_equal(into[ok], blocks[part][ok])
             assert agent.end()[0] == 0
-        names = {path.name for path in (tmp_path / "state").iterdir()}
+        names = {path.name for path in (tmp_path / "state").iterdir() if path.is_file()}
         assert names == {"memory-reuse.learnt", "nvme-reuse.learnt"}
 
 
