@@ -156,7 +156,7 @@ CONDITIONS: Mapping[str, Condition] = {
         begins="a session is refused for a limit, a permission or its settings; it ends 5 "
         "minutes later",
         meanwhile="that host gets an error, and an engine works without the cache",
-        remedy="these hosts have no cache until that is mended",
+        remedy="raise the limit, or correct the permission or setting, that the cause names",
     ),
     "certificate_expires": Condition(
         begins="the certificate or one of its issuers has less than 30 days and a quarter of "

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from dpu_agent.base.refusals import Refusals
 from dpu_agent.security.config import SecurityConfig, parse_network, user_number
 from kvlane.errors import ConfigError, PermissionDeniedError
-from kvlane.system.peers import Peer
+from kvlane.system.peers import Peer, user_of_strangers
 
 _USE_TLS = "run `kvlane certs` and set security.tls_directory"
 
@@ -19,11 +19,16 @@ class Trust:
     """The agent's own user and root, and the users and networks that the settings name."""
 
     def __init__(self, config: SecurityConfig) -> None:
-        """Raise ``ConfigError`` for a user that this machine lacks."""
+        """Raise ``ConfigError`` for a user that this machine lacks, or that stands for many."""
         owners = {0, os.geteuid()}
         self.operators = frozenset(identity_of(Peer(user=user)) for user in owners)
         """The identities that administer without TLS."""
         self._users = owners | set(map(user_number, config.trusted_users))
+        if (shared := user_of_strangers()) in self._users:
+            raise ConfigError(
+                f"all users outside this user namespace appear as user {shared}; run the agent as "
+                f"another user, and keep {shared} out of security.trusted_users"
+            )
         self._networks = [parse_network(text) for text in config.trusted_networks]
         self.refusals = Refusals("callers_refused")
 

@@ -67,6 +67,14 @@ def peer_at_udp(host: str, port: int) -> Peer:
     return Peer(bound.host, users.pop() if len(users) == 1 else None)
 
 
+def user_of_strangers() -> int | None:
+    """Return the number that all users outside this user namespace have here, if there are any."""
+    table = Path("/proc/self/uid_map")  # a kernel without user namespaces has none
+    if not table.exists() or sum(map(int, table.read_text().split()[2::3])) == _ALL_BITS:
+        return None
+    return int(Path("/proc/sys/kernel/overflowuid").read_text())
+
+
 class _Owner(NamedTuple):
     user: int
     inode: int

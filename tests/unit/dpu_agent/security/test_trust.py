@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from ipaddress import ip_address
 
 import pytest
@@ -15,6 +17,7 @@ from kvlane.limits import MAX_TRUSTED
 from kvlane.settings.config import load_mapping
 from kvlane.system.peers import Peer
 from kvlane_tools.command_line.overrides import add_settings, trusting
+from tests.support.requirements import lacking
 
 OPEN = [
     "control.listen=0.0.0.0:1",
@@ -94,3 +97,21 @@ def test_a_flood_of_refusals_is_counted_whole_and_logged_rarely(caplog):
     assert (cause.count("host"), "host 999" in cause, "\n" in cause) == (8, True, False)
     now_s = 301
     assert refusals.causes() == {}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("options", "trusted", "is_refused"),
+    [([], [], True), (["--map-root-user"], ["65534"], True), (["--map-root-user"], [], False)],
+)
+def test_the_number_of_unmapped_users_is_never_trusted(options, trusted, is_refused):
+    if subprocess.run(["unshare", "--user", "true"], check=False).returncode:
+        lacking("user namespaces")
+    program = (
+        "from dpu_agent.security.trust import SecurityConfig, Trust\n"
+        f"Trust(SecurityConfig(trusted_users={tuple(trusted)}))"
+    )
+    command = ["unshare", "--user", *options, sys.executable, "-c", program]
+    ended = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert ended.returncode == is_refused
+    assert ("appear as user 65534" in ended.stderr) == is_refused
