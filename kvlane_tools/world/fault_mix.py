@@ -155,7 +155,9 @@ class _Story:
         if is_orderly := self._rng.random() < 0.3:
             machine.node.membership.leave(machine.now)
             machine.flush()
-        machine.is_up, machine.refuses = False, self._rng.random() < 0.7
+        machine.is_up = False
+        if self._rng.random() < 0.7:  # else the machine has lost power
+            machine.kill()
         return f"{machine.address} {'leaves' if is_orderly else 'crashes'}"
 
     def _stop_all(self, _: Machine) -> str:
@@ -188,7 +190,9 @@ class _Story:
         some = frozenset(self._rng.sample(addresses, self._rng.randrange(len(addresses))))
         rest, ways = frozenset(addresses) - some, self._rng.randint(1, 2)
         self._network.cuts = [(some, rest), (rest, some)][:ways]
-        return f"{sorted(some)} are cut off in {ways} of 2 directions"
+        self._network.rejects = self._rng.random() < 0.5
+        how = "rejected" if self._network.rejects else "cut off"
+        return f"{sorted(some)} are {how} in {ways} of 2 directions"
 
     def _isolate(self, machine: Machine) -> str:
         """A holder cannot withdraw its entries from one home, or seems dead to all."""

@@ -86,6 +86,16 @@ class Machine:
 
         self._network.at(self._network.now + delay_ns, fire)
 
+    def kill(self) -> None:
+        """End the agent. Its machine closes the watches on it, and refuses connections."""
+        self.is_up, self.refuses = False, True
+        for other in self._machines.values():
+            if other.is_up and self.node.mail.boot in other.node.watches.wanted():
+                self._tell(other, "_note_end", self)
+
+    def _note_end(self, peer: Machine) -> None:
+        self.node.watches.note_end(peer.address, peer.node.mail.boot)
+
     def fetch(self, boot: int, keys: KeyArray, done: Callable[[], None]) -> None:
         """Copy the blocks that a member has; if it does not answer, ``done`` is never called."""
         if (holder := self._machine_of(self.node.roster.by_boot.get(boot))) is not None:
@@ -201,7 +211,10 @@ class Machine:
         self.node.receive(datagram, self.now)
 
     def _push(self, address: str, *, pull: bool) -> None:
-        if (peer := self._machines.get(address)) is not None and peer.refuses:
+        peer = self._machines.get(address)
+        if peer is not None and self._network.is_rejected(self.address, address):
+            self._network.at(self._network.now, self._run, self._note_refusal, peer)
+        elif peer is not None and peer.refuses:
             self._network.message(address, self.address, self._run, self._note_refusal, peer)
         elif peer is not None:
             sealed = self.node.mail.seal(self.node.all_members())

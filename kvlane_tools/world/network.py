@@ -24,6 +24,8 @@ class Network:
         self.delay_ns, self.jitter_ns = MS // 5, MS // 2
         self.cuts: list[tuple[frozenset[str], frozenset[str]]] = []
         """Pairs of senders and receivers between which nothing passes."""
+        self.rejects = False
+        """True if a firewall makes the cuts, and refuses each new connection across them."""
         self._events: list[tuple[int, int, Callable[..., None], tuple[Any, ...]]] = []
         self._order = itertools.count()
 
@@ -55,11 +57,18 @@ class Network:
 
     def message(self, sender: str, receiver: str, *call: Any) -> bool:
         """Make a call when a message arrives over TCP; False if either direction is cut."""
-        if self._is_cut(sender, receiver) or self._is_cut(receiver, sender):
+        if self._are_parted(sender, receiver):
             return False
         late_ns = _TCP_RETRY_NS if self._rng.random() < self.loss else 0
         self.at(self._arrival() + late_ns, *call)
         return True
+
+    def is_rejected(self, sender: str, receiver: str) -> bool:
+        """Return whether a firewall refuses a new connection."""
+        return self.rejects and self._are_parted(sender, receiver)
+
+    def _are_parted(self, one: str, other: str) -> bool:
+        return self._is_cut(one, other) or self._is_cut(other, one)
 
     def _arrival(self) -> int:
         return self.now + self.delay_ns + int(self._rng.random() * self.jitter_ns)

@@ -9,6 +9,7 @@ COUNTERS = FigureGroup(
     Gauge("suspect_members", "nodes that have failed a probe and may still refute it"),
     Gauge("dead_members", "nodes that were declared dead in the last day"),
     Gauge("left_members", "nodes that have stopped in order in the last day"),
+    Gauge("watched_members", "nodes whose crash this node would tell from a partition"),
     Gauge("awareness", "0 to 7: signs that this node itself is slow or cut off"),
     Gauge("held_blocks", "blocks that this node has announced"),
     Gauge("directory_entries", "directory entries that this node keeps"),

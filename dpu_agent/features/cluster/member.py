@@ -46,6 +46,7 @@ from dpu_agent.features.cluster.replication.value_protocol import MemberParts, R
 from dpu_agent.features.cluster.transport.edge import Edge, TakeData
 from dpu_agent.features.cluster.transport.etcd import Etcd
 from dpu_agent.features.cluster.transport.sockets import Secure, Sockets, endpoint_text
+from dpu_agent.features.cluster.transport.watcher import Watcher
 from dpu_agent.features.conversations.keeper import Keeper
 from dpu_agent.features.conversations.order import Order
 from dpu_agent.security.guard import Guard
@@ -142,6 +143,7 @@ class ClusterMember:
             take_data=outside.take_data,
             environment=parts.environment,
         )
+        self._watcher = Watcher(self.edge)
         self._settings = LiveSettings(
             self._config.cluster,
             edge=self.edge,
@@ -314,6 +316,7 @@ class ClusterMember:
         repairs = *self._repairs.steps, self._repair_blocks, self._values.end_older
         return {
             "announcements": self._announcer.keep_announcing,
+            "watches on nodes": self._watcher.keep_watching,
             "recommended size": self.advisor.keep_advising,
             "cluster keys": self._settings.follow_key_file,
             "etcd": partial(self._settings.follow_etcd, self._etcd),
@@ -421,6 +424,7 @@ class ClusterMember:
             **COUNTERS.zeros(),
             **(node.mail.counts + self._path.counts()),
             **{f"{name}_members": count for name, count in self.count_members().items()},
+            "watched_members": self._watcher.watched_members,
             "awareness": node.roster.awareness,
             "held_blocks": len(node.publisher.held),
             "directory_entries": len(node.directory.table),

@@ -110,7 +110,9 @@ class Faults:
         some = frozenset(self._rng.sample(hosts, self._rng.randint(1, len(hosts) - 1)))
         rest, ways = frozenset(hosts) - some, self._rng.randint(1, 2)
         network.cuts += (cuts := [(some, rest), (rest, some)][:ways])
-        self._tell(f"{sorted(some)} are cut off in {ways} of 2 directions")
+        network.rejects = self._rng.random() < 0.5
+        how = "rejected" if network.rejects else "cut off"
+        self._tell(f"{sorted(some)} are {how} in {ways} of 2 directions")
         await self._wait(20)
         self.on_return(machine)
         await self._wait(1)

@@ -150,6 +150,8 @@ class ConnectedLoop(VirtualLoop):
 
     async def create_connection(self, new_protocol: Any, host: str, *_: Any) -> Any:
         while True:
+            if self.network.is_rejected(self.host, host):
+                raise ConnectionRefusedError
             peer, answered = self._loops.get(host), self.create_future()
             answer = self.call_soon, finish, answered, None
             if peer and peer.has_power and self.network.message(self.host, host, *answer):

@@ -49,6 +49,7 @@ from kvlane.cluster.stamps import StampClock, Versions
 from kvlane.cluster.stops import WitnessedStops
 from kvlane.cluster.timing import TIMINGS, Timing
 from kvlane.cluster.v1.gossip_pb2 import Deletion, Journal, Member, Packet
+from kvlane.cluster.watches import Watches
 from kvlane.errors import ConfigError
 from kvlane.limits import KEY_BYTES, MAX_KEYS_PER_CAPSULE
 from kvlane.seams import Rng
@@ -103,6 +104,7 @@ class Node:
         self.roster = Roster(me, timing, forgotten_runs=self.journal.forgotten_runs)
         self.stops = WitnessedStops()
         self.majority = Majority(self.roster, self.journal, self.stops, now)
+        self.watches = Watches(self.roster)
         self.inquiries = Inquiries(self.roster, self.journal, rng, now)
         self.membership = Membership(self.roster, self.mail, timing, seeds, rng, now)
         self.directory = Directory(self.roster, self.mail, rng)
@@ -246,8 +248,9 @@ class Node:
     def note_refusal(self, address: str, now: int) -> None:
         """Take in that a connection to this address was refused."""
         self.seeds.silent.discard(address)
-        self.roster.note_refusal(address, now)
-        self._take_changes(now)
+        if self.watches.has_ended(address):  # else a firewall may refuse for a member that runs
+            self.roster.note_refusal(address, now)
+            self._take_changes(now)
 
     def reaches_all(self, noted: int = 0) -> bool:
         """False while a member may serve blocks that a DELETE from here would miss.
@@ -492,6 +495,7 @@ class Node:
             self.journal.fencing.end_founding()
         for old, new in self.roster.take_changes():
             self.stops.note_member(old, new)
+            self.watches.note_member(old, new)
             if old is None or _role_of(old) != _role_of(new):
                 self._note_placement(now)
                 self.directory.note_member(old, new, now)

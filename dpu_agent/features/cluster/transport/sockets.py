@@ -26,6 +26,8 @@ Secure = Callable[[asyncio.StreamWriter, bool], Awaitable[Streams]]
 _LENGTH = struct.Struct("<I")
 _RECEIVE_BUFFER_BYTES = 4 << 20
 _FREE_PORT_TRIES = 20
+_KEEPALIVE = {socket.TCP_KEEPIDLE: 10, socket.TCP_KEEPINTVL: 10, socket.TCP_KEEPCNT: 30}
+"""A probe every 10 s; five minutes of silence end the connection."""
 
 
 def endpoint_text(host: str, port: int) -> str:
@@ -135,6 +137,19 @@ class Channel:
         if length > MAX_MESSAGE_BYTES:
             raise ProtocolError("the message is too long; only agents should connect to this port")
         return self._mail.open(await self._reader.readexactly(length))
+
+    def keep_alive(self) -> None:
+        """Have Linux probe the idle connection, so that firewalls keep it and its loss shows."""
+        if self._writer.is_closing():
+            raise ConnectionResetError("the connection has ended")
+        stream = self._writer.get_extra_info("socket")
+        stream.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        for option, value in _KEEPALIVE.items():
+            stream.setsockopt(socket.IPPROTO_TCP, option, value)
+
+    async def await_end(self) -> bool:
+        """Return True at the other end's FIN, and False at a byte. A reset raises ``OSError``."""
+        return not await self._reader.read(1)
 
     def close(self) -> None:
         """End the connection at once."""
