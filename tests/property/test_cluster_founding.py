@@ -141,7 +141,7 @@ def test_a_lone_member_remembers_over_a_restart_that_etcd_names_no_copies(docume
 
 
 def test_a_delete_at_a_replaced_seed_holds_when_the_stopped_members_return(new_cluster):
-    cluster = new_cluster(ADDRESSES, copies=1)
+    cluster = new_cluster(ADDRESSES[:1], copies=1)
     replaced, *others = cluster.start(3)
     assert cluster.store(others[0]) == KeyStatus.OK
     for each in others:

@@ -487,10 +487,11 @@ class ClusterMember:
 
     def _unmet_seeds(self) -> dict[str, str]:
         node = self.node
+        is_lone_seed = node.seeds.has_this_member and node.awaits_seed
         is_waiting = node.needs_all_seeds if node.roster.peers else node.lacks_cluster_clock
-        if not (is_waiting and node.seeds.unmet):
+        if not ((is_waiting or is_lone_seed) and node.seeds.unmet):
             return {}
-        effect = "this new node confirms no deletion and no persistent write"
+        effect = "this new node confirms no deletion" + " and no persistent write" * is_waiting
         return {"cluster_unreachable": f"{effect} until seed {min(node.seeds.unmet)} has answered"}
 
     def _note_member(self, old: Rumor | None, new: Rumor) -> None:

@@ -247,7 +247,6 @@ class Node:
 
     def note_refusal(self, address: str, now: int) -> None:
         """Take in that a connection to this address was refused."""
-        self.seeds.silent.discard(address)
         if self.watches.has_ended(address):  # else a firewall may refuse for a member that runs
             self.roster.note_refusal(address, now)
             self._take_changes(now)
@@ -270,7 +269,7 @@ class Node:
         return self.needs_all_seeds or self._may_be_cut_off()
 
     def _may_be_cut_off(self) -> bool:
-        """A seed that is alone is not, if it remembers other members or no other seed runs."""
+        """A seed that is alone is not, if it remembers other members or is the only seed."""
         seeds = self.seeds
         if self.has_exchanged or self.roster.peers or not seeds.has_others:
             return False

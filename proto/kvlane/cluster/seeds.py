@@ -24,7 +24,7 @@ class Seeds:
         self.unmet = set(listed) - {own_address}
         """The seeds that have not told their members."""
         self.silent = set(self.unmet)
-        """The seeds that may run: they are not this member, and have refused no connection."""
+        """The seeds that are not this member. One that refuses may run behind a firewall."""
         self.has_others = bool(self.unmet)
         self.has_this_member = False
         self._call_at = now + SECOND

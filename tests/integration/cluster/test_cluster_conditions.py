@@ -89,10 +89,10 @@ def test_each_blocked_port_and_a_missing_seed_are_named() -> None:
         wait_for_cause(hub, "cluster_port_blocked", f"TCP to {no_tcp.address} fails (Connection")
         wait_for_cause(no_data, "cluster_port_blocked", "over the data path from UDP 127.0.0.")
         wait_for_cause(lone, "cluster_unreachable", f"cannot reach {nobody} (Connection refused)")
-        assert " condition cluster_" not in first.log.read_text()
+        wait_for_cause(first, "cluster_unreachable", f"no deletion until seed {nobody} has")
 
         add(cluster, "", f"--set=cluster.listen={nobody}")
-        wait_until(lambda: not conditions_of(lone))
+        wait_until(lambda: not conditions_of(lone) and not conditions_of(first))
 
 
 def test_other_keys_or_tls_are_named_at_both_ends(tmp_path: Path) -> None:

@@ -307,15 +307,14 @@ def test_a_delete_is_aborted_until_a_seed_has_answered() -> None:
 
 
 @pytest.mark.parametrize("other_refuses", [False, True])
-def test_an_empty_seed_is_a_cluster_only_if_no_other_seed_runs(other_refuses: bool) -> None:
+def test_an_empty_seed_is_no_cluster_while_another_seed_may_run(other_refuses: bool) -> None:
     world = World(0)
     first = world.start(0)
     first.node.seeds.note_own_name(first.address)
     first.node.merge(first.node.mail.open(first.node.mail.seal(Packet())), first.now)
     if other_refuses:
         first.node.note_refusal(address_of(1), first.now)
-    status = KeyStatus.NOT_FOUND if other_refuses else KeyStatus.ABORTED
-    assert set(call(world, first, Opcode.DELETE).values()) == {status}
+    assert set(call(world, first, Opcode.DELETE).values()) == {KeyStatus.ABORTED}
 
 
 def test_a_delete_is_aborted_while_another_member_knows_of_a_newcomer() -> None:
