@@ -28,7 +28,8 @@ class KnownMounts:
         self._directories = [
             Path(os.path.realpath(each)) for each in directories.split(":") if each
         ]
-        self._folder = Path(state_directory or _default_folder(), "mounts")
+        default = Path("/", os.path.expanduser("~"), ".local/state/kvlane")
+        self._folder = Path(state_directory or default, "mounts")
 
     def require(self) -> None:
         """Raise ``ConfigError`` if no directory has a log, and a known mount is missing."""
@@ -64,10 +65,3 @@ class KnownMounts:
 
     def _mark_of(self, point: Path) -> Path:
         return self._folder / sha256(bytes(point)).hexdigest()
-
-
-def _default_folder() -> Path:
-    if of_unit := os.environ.get("STATE_DIRECTORY"):  # systemd lists the unit's folders
-        return Path(of_unit.split(":")[0])
-    home = Path("/", os.path.expanduser("~"))
-    return Path(os.environ.get("XDG_STATE_HOME") or home / ".local/state", "kvlane")

@@ -22,6 +22,7 @@ def lose_and_find_the_mount(folder: Path, below: str) -> None:
     for path in point / below, aside:
         path.mkdir(parents=True)
     options = f"--nvme={point / below}", "--nvme-capacity=64MiB"
+    options += (f"--set=state.directory={folder}",)
 
     def new_device():
         mount("-t", "tmpfs", "ssd", point)
@@ -54,11 +55,10 @@ def lose_and_find_the_mount(folder: Path, below: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("below", "variable"), [("", "XDG_STATE_HOME"), ("kv", "STATE_DIRECTORY")])
-def test_a_bare_mount_point_stops_each_start(tmp_path, monkeypatch, below, variable):
+@pytest.mark.parametrize("below", ["", "kv"])
+def test_a_bare_mount_point_stops_each_start(tmp_path, below):
     if subprocess.run(["sh", "-c", "unshare --mount true"], capture_output=True).returncode:
         lacking("the right to make a mount namespace")
-    monkeypatch.setenv(variable, str(tmp_path / "state"))
     own = sys.executable, "-m", "tests.integration.storage.test_unmounted_ssds", tmp_path, below
     subprocess.run(["unshare", "--mount", *own], check=True, cwd=Path(__file__).parents[3])
 
