@@ -5,13 +5,16 @@ from contextlib import suppress
 import pytest
 
 from dpu_agent.features.cluster.conversations import members
+from dpu_agent.features.cluster.conversations.freshness import Freshness
 from dpu_agent.features.cluster.conversations.members import ConversationMembers
 from dpu_agent.features.conversations.catalogue import COPIES, OWN
 from kvlane.cluster.limits import SECOND
 from kvlane.cluster.v1.conversation_calls_pb2 import ConversationAnswer
 from kvlane.errors import ConversationUnavailableError
+from kvlane_tools.world.agents.chats import Chats
 from tests.support.cluster.operated_cluster import (
     ADDRESSES,
+    CHAT,
     committed,
     forget,
     part,
@@ -141,3 +144,15 @@ def test_the_last_replica_is_read_once_a_lost_node_is_forgotten(new_cluster):
         cluster.count_tokens(keeper)
     forget(keeper, first)
     assert cluster.count_tokens(keeper) == 2
+
+
+def test_the_checker_complains_of_an_old_read_in_a_partition(new_cluster, monkeypatch):
+    first, second = (cluster := new_cluster(ADDRESSES, 2)).start(3)[:2]
+    chats = Chats(cluster._hosts, cluster)
+    assert first.agent.loop.wait_for(chats.append(first.agent, CHAT))
+    part(cluster, first)
+    assert second.agent.loop.wait_for(chats.append(second.agent, CHAT))
+    cluster.wait(1)
+    monkeypatch.setattr(Freshness, "fresh_record", lambda self, name: self._keeper.load(name))
+    first.agent.loop.wait_for(chats.read(first.agent, CHAT))
+    assert "a read gives an old version" in cluster._hosts.faults.pop()
