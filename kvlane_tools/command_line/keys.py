@@ -193,7 +193,7 @@ def destroy(
         show_outcome(nodes.outcome, as_json=False)
         return
     left = f"All that {tenant!r} has stored without encryption is left, also in backups"
-    click.echo(plain_text(f"{left}: {nodes}. Then run this again."))
+    click.echo(plain_text(f"{left}: {nodes.rstrip('.')}. Then run this again."))
     context.exit(1)
 
 
