@@ -179,7 +179,7 @@ class OffloadOperation(_message.Message):
     def __init__(self, algorithm: _Optional[str] = ..., undo: bool = ..., max_buffer_bytes: _Optional[int] = ..., key_bytes: _Optional[int] = ..., tag_bytes: _Optional[int] = ..., bytes_per_second: _Optional[int] = ...) -> None: ...
 
 class OpenSessionRequest(_message.Message):
-    __slots__ = ("client_version", "client_name", "namespace", "endpoint", "regions", "queue_depth", "pipeline", "service_class", "cache_layout", "transport_reason", "lacks_rdma")
+    __slots__ = ("client_version", "client_name", "namespace", "endpoint", "regions", "queue_depth", "pipeline", "service_class", "cache_layout", "transport_reason", "lacks_rdma", "follows_clears")
     CLIENT_VERSION_FIELD_NUMBER: _ClassVar[int]
     CLIENT_NAME_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
@@ -191,6 +191,7 @@ class OpenSessionRequest(_message.Message):
     CACHE_LAYOUT_FIELD_NUMBER: _ClassVar[int]
     TRANSPORT_REASON_FIELD_NUMBER: _ClassVar[int]
     LACKS_RDMA_FIELD_NUMBER: _ClassVar[int]
+    FOLLOWS_CLEARS_FIELD_NUMBER: _ClassVar[int]
     client_version: Version
     client_name: str
     namespace: Namespace
@@ -202,7 +203,8 @@ class OpenSessionRequest(_message.Message):
     cache_layout: CacheLayout
     transport_reason: str
     lacks_rdma: bool
-    def __init__(self, client_version: _Optional[_Union[Version, _Mapping]] = ..., client_name: _Optional[str] = ..., namespace: _Optional[_Union[Namespace, _Mapping]] = ..., endpoint: _Optional[_Union[QpEndpoint, _Mapping]] = ..., regions: _Optional[_Iterable[_Union[MemoryRegion, _Mapping]]] = ..., queue_depth: _Optional[int] = ..., pipeline: _Optional[str] = ..., service_class: _Optional[str] = ..., cache_layout: _Optional[_Union[CacheLayout, _Mapping]] = ..., transport_reason: _Optional[str] = ..., lacks_rdma: bool = ...) -> None: ...
+    follows_clears: bool
+    def __init__(self, client_version: _Optional[_Union[Version, _Mapping]] = ..., client_name: _Optional[str] = ..., namespace: _Optional[_Union[Namespace, _Mapping]] = ..., endpoint: _Optional[_Union[QpEndpoint, _Mapping]] = ..., regions: _Optional[_Iterable[_Union[MemoryRegion, _Mapping]]] = ..., queue_depth: _Optional[int] = ..., pipeline: _Optional[str] = ..., service_class: _Optional[str] = ..., cache_layout: _Optional[_Union[CacheLayout, _Mapping]] = ..., transport_reason: _Optional[str] = ..., lacks_rdma: bool = ..., follows_clears: bool = ...) -> None: ...
 
 class CacheLayout(_message.Message):
     __slots__ = ("model", "rotation", "numbers")
@@ -215,7 +217,7 @@ class CacheLayout(_message.Message):
     def __init__(self, model: _Optional[str] = ..., rotation: _Optional[str] = ..., numbers: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class OpenSessionResponse(_message.Message):
-    __slots__ = ("name", "session_id", "endpoint", "queue_depth", "pipeline", "boot_id", "probe_regions")
+    __slots__ = ("name", "session_id", "endpoint", "queue_depth", "pipeline", "boot_id", "probe_regions", "generation")
     NAME_FIELD_NUMBER: _ClassVar[int]
     SESSION_ID_FIELD_NUMBER: _ClassVar[int]
     ENDPOINT_FIELD_NUMBER: _ClassVar[int]
@@ -223,6 +225,7 @@ class OpenSessionResponse(_message.Message):
     PIPELINE_FIELD_NUMBER: _ClassVar[int]
     BOOT_ID_FIELD_NUMBER: _ClassVar[int]
     PROBE_REGIONS_FIELD_NUMBER: _ClassVar[int]
+    GENERATION_FIELD_NUMBER: _ClassVar[int]
     name: str
     session_id: int
     endpoint: QpEndpoint
@@ -230,7 +233,8 @@ class OpenSessionResponse(_message.Message):
     pipeline: str
     boot_id: bytes
     probe_regions: _containers.RepeatedCompositeFieldContainer[MemoryRegion]
-    def __init__(self, name: _Optional[str] = ..., session_id: _Optional[int] = ..., endpoint: _Optional[_Union[QpEndpoint, _Mapping]] = ..., queue_depth: _Optional[int] = ..., pipeline: _Optional[str] = ..., boot_id: _Optional[bytes] = ..., probe_regions: _Optional[_Iterable[_Union[MemoryRegion, _Mapping]]] = ...) -> None: ...
+    generation: int
+    def __init__(self, name: _Optional[str] = ..., session_id: _Optional[int] = ..., endpoint: _Optional[_Union[QpEndpoint, _Mapping]] = ..., queue_depth: _Optional[int] = ..., pipeline: _Optional[str] = ..., boot_id: _Optional[bytes] = ..., probe_regions: _Optional[_Iterable[_Union[MemoryRegion, _Mapping]]] = ..., generation: _Optional[int] = ...) -> None: ...
 
 class WatchSessionRequest(_message.Message):
     __slots__ = ("name",)
