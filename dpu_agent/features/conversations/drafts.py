@@ -32,6 +32,14 @@ class Draft:
     blocks: list[StoredBlock] = field(default_factory=list)
 
 
+def is_mere_list(row_bytes: int, blocks: Sequence[StoredBlock], *, is_held: bool) -> bool:
+    """Return whether a version only lists an engine's cache, and so forces no write of a block.
+
+    Such a version has neither rows nor tokens, and any client of the engine can ask for one.
+    """
+    return not (is_held or row_bytes or any(block.tokens for block in blocks))
+
+
 class Drafts:
     """A draft's blocks are never collected or refused, and are held while its conversation is."""
 

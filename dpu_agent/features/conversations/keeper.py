@@ -203,10 +203,12 @@ class Keeper:
 
     # Blocks
 
-    async def secure(self, keys: KeyArray, namespace: str, *, is_held: bool) -> bool:
+    async def secure(
+        self, keys: KeyArray, namespace: str, *, is_held: bool, is_cache: bool = False
+    ) -> bool:
         """Give blocks a copy here that lasts as promised; return whether none is lost."""
         blocks = self.blocks
-        keeps = blocks.has_files or is_held
+        keeps = is_held or (blocks.has_files and not is_cache)
 
         async def keep(some: KeyArray) -> KeyArray:
             async with self.members.unreplaced(some):

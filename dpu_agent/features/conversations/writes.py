@@ -11,7 +11,7 @@ from dpu_agent.core.other_writers import WriterPatience
 from dpu_agent.features.conversations.absent_rows import require_lengths, unfinished_write
 from dpu_agent.features.conversations.ancestry import stamp_of
 from dpu_agent.features.conversations.caller import SessionCaller
-from dpu_agent.features.conversations.drafts import Draft
+from dpu_agent.features.conversations.drafts import Draft, is_mere_list
 from dpu_agent.features.conversations.joining import join_blocks
 from dpu_agent.features.conversations.keeper import Keeper, keys_of
 from dpu_agent.features.conversations.ledger import is_cold, new_record, require_base
@@ -56,7 +56,7 @@ class Writes:
                 self._blocks, keys, lengths, has_frames=bool(caller.pipeline.text)
             )
         if request.overwrites and request.commits and request.needs_all:
-            missing = await self._missing_in(draft)
+            missing = await self._missing_in(draft, request.row_bytes)
         if not request.commits or (missing and request.needs_all):
             return messages.WriteConversationResponse(missing=missing)
         starts = (block.start for block in draft.blocks)
@@ -71,7 +71,7 @@ class Writes:
             await self._follow_window(record.facts, request.base, kept_tokens)
         return messages.WriteConversationResponse(conversation=self._keeper.shown(record))
 
-    async def _missing_in(self, draft: Draft) -> list[int]:
+    async def _missing_in(self, draft: Draft, row_bytes: int) -> list[int]:
         """Return the positions of the blocks that neither a writer nor another member brings."""
         has_bytes = np.flatnonzero([block.length for block in draft.blocks])
         keys = keys_of(draft.blocks)
@@ -79,10 +79,16 @@ class Writes:
             return []
         await WriterPatience(self._blocks.store).await_writers(absent)
         self._keeper.members.require_clock()
-        if await self._keeper.secure(absent, draft.namespace, is_held=draft.is_held):
+        is_cache = is_mere_list(row_bytes, draft.blocks, is_held=draft.is_held)
+        if await self._secure(absent, draft, is_cache):
             return []
         missing: list[int] = has_bytes[~self._blocks.is_readable(keys)].tolist()
         return missing
+
+    async def _secure(self, keys: KeyArray, draft: Draft, is_cache: bool) -> bool:
+        return await self._keeper.secure(
+            keys, draft.namespace, is_held=draft.is_held, is_cache=is_cache
+        )
 
     async def _follow_window(self, facts: Conversation, base: bytes, kept_tokens: int) -> None:
         told = [
@@ -144,7 +150,8 @@ class Writes:
         contested = keys[self._blocks.store.being_written(keys)]
         contested = contested[~self._blocks.is_readable(contested)]
         await WriterPatience(self._blocks.store).await_writers(contested)
-        is_whole = await self._keeper.secure(keys, draft.namespace, is_held=draft.is_held)
+        is_cache = is_mere_list(request.row_bytes, draft.blocks, is_held=draft.is_held)
+        is_whole = await self._secure(keys, draft, is_cache)
         if len(await self._keeper.absent(contested)):
             raise unfinished_write()
         if draft.is_held and request.row_bytes and not is_whole:
@@ -157,7 +164,7 @@ class Writes:
                 raise out_of_reach(request.conversation.name, found.unheard)
             record = await self._commit_in_turn(draft, request)
             # A keeper passes over the blocks that are gone, since older ones may be evicted.
-            has_copies = is_whole and not self._ledger.commits_alone()
+            has_copies = is_whole and not (is_cache or self._ledger.commits_alone())
             if has_copies and await self._has_lost_rows(record, keys):
                 raise ConversationUnavailableError(
                     "rows were lost before they had their copies, so the commit may or may not "

@@ -27,7 +27,7 @@ from dpu_agent.features.conversations.ancestry import (
     number_of,
     supersedes,
 )
-from dpu_agent.features.conversations.drafts import NO_SESSION, Draft
+from dpu_agent.features.conversations.drafts import NO_SESSION, Draft, is_mere_list
 from dpu_agent.features.conversations.keeper import Keeper, keys_of
 from dpu_agent.features.conversations.leases import unseen_leases
 from dpu_agent.features.conversations.ledger import Ledger, is_cold
@@ -263,7 +263,7 @@ class ConversationCopies:
                 self._node.repairs.ask(self._edge.now_ns())
             return False
         keeper.note_use()
-        async with self.blocks_of(parcel, sender):
+        async with self.blocks_of(parcel, sender, is_copy=True):
             copy = await keeper.run(parcels.keep_copy, self._ledger, parcel)
         if copy is not None and unseen_leases(parcel.record, copy):
             self._node.repairs.ask(self._edge.now_ns())
@@ -280,8 +280,13 @@ class ConversationCopies:
             self._ledger.order.note_birth(record)
 
     @contextlib.asynccontextmanager
-    async def blocks_of(self, parcel: ConversationParcel, holder: Rumor) -> AsyncIterator[None]:
-        """Fetch and keep a parcel's blocks, which nothing collects until the end."""
+    async def blocks_of(
+        self, parcel: ConversationParcel, holder: Rumor, *, is_copy: bool = False
+    ) -> AsyncIterator[None]:
+        """Fetch and keep a parcel's blocks, which nothing collects until the end.
+
+        Those of a mere list stay cache: a copy needs none, and a move brings them into memory.
+        """
         keeper, facts, blocks = self._keeper, parcel.record.facts, parcels.blocks_in(parcel)
         names = parcels.copy_id(facts.id), facts.namespace
         draft = Draft(
@@ -294,13 +299,16 @@ class ConversationCopies:
         try:
             await keeper.run(self._ledger.drafts.write, draft, 0, blocks)
             keys = keys_of(blocks)
-            await self._fetch(keys, versions_in(parcel.versions, len(keys)), holder, draft)
+            is_cache = is_mere_list(facts.row_bytes, blocks, is_held=draft.is_held)
+            if not (is_cache and is_copy):
+                offered = versions_in(parcel.versions, len(keys))
+                await self._fetch(keys, offered, holder, draft, is_cache)
             yield
         finally:
             await keeper.run(self._ledger.drafts.end, draft)
 
     async def _fetch(
-        self, keys: KeyArray, offered: Versions | None, holder: Rumor, draft: Draft
+        self, keys: KeyArray, offered: Versions | None, holder: Rumor, draft: Draft, is_cache: bool
     ) -> None:
         """The blocks that are here already come first, so that one call stamps them all."""
         blocks, owner = self._keeper.blocks, self._sources.owner_of_name(draft.namespace)
@@ -330,7 +338,7 @@ class ConversationCopies:
                     f"{self._node.mail.address} lacks the data key of the conversation's blocks; "
                     f"give all nodes the same key directory"
                 )
-            if blocks.has_files or draft.is_held:
+            if draft.is_held or (blocks.has_files and not is_cache):
                 async with self.key_turns.on(keys[piece]):
                     await blocks.keep(keys[piece])
 
