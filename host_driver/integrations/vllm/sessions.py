@@ -6,9 +6,11 @@ The workers store the blocks as for any request. The conversation only lists the
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from hashlib import blake2b
 from itertools import compress
 from threading import BoundedSemaphore
 from typing import Any, NamedTuple
@@ -18,12 +20,20 @@ from host_driver.integrations.agent_link import AgentLink
 from host_driver.integrations.vllm.groups import FULL, CacheGroups
 from host_driver.integrations.vllm.lookup import Names
 from kvlane.control.conversations import ListedBlock, require_name, ttl_ms_of
+from kvlane.customers import customer_id, customer_label
 from kvlane.errors import ConfigError
 from kvlane.key_names import key_names
-from kvlane.limits import MAX_CONVERSATION_NAME_CHARS, MAX_ENGINE_HOLD_S, MAX_WAITING_COMMITS
+from kvlane.limits import (
+    MAX_CONVERSATION_NAME_CHARS,
+    MAX_ENGINE_HOLD_S,
+    MAX_LEASES,
+    MAX_WAITING_COMMITS,
+)
 from kvlane.native.key_batches import keys_by_root
 
 _DEFAULT_TTL_S = 300
+_DIGEST_BYTES = 12
+_ENDS_IN_DIGEST = re.compile(rf"~[0-9a-f]{{{2 * _DIGEST_BYTES}}}\Z")
 _logger = logging.getLogger(__name__)
 
 RootBytes = Sequence[Mapping[bytes, int]]
@@ -37,7 +47,20 @@ class Lease(NamedTuple):
     ttl_s: float
 
 
-def leases_of(request: Any) -> list[Lease]:
+def conversation_name(name: str, cache_salt: str | None = None, salt: str = "") -> str:
+    """Return the conversation of a client's name, which no other ``cache_salt`` can reach.
+
+    ``salt`` is the engine's setting. A name that is cut, or that looks like another client's, gets
+    the digest too.
+    """
+    if not (cache_salt or len(name) > MAX_CONVERSATION_NAME_CHARS or _ENDS_IN_DIGEST.search(name)):
+        return name
+    parts = ascii((salt, cache_salt or "", name)).encode()
+    suffix = "~" + blake2b(parts, digest_size=_DIGEST_BYTES, person=b"kvlane session").hexdigest()
+    return name[: MAX_CONVERSATION_NAME_CHARS - len(suffix)] + suffix
+
+
+def leases_of(request: Any, max_hold_s: float = MAX_ENGINE_HOLD_S) -> list[Lease]:
     """Read ``kv_transfer_params`` and ``kv_hints``; raise ``ConfigError`` for an invalid hint."""
     params, payloads = getattr(request, "kv_transfer_params", None), []
     if isinstance(params, Mapping) and "kvlane" in params:
@@ -51,23 +74,35 @@ def leases_of(request: Any) -> list[Lease]:
             payloads.append(
                 action.payload | {"ttl_s": 0} if "release" in action.action_type else action.payload
             )
+    if payloads and not max_hold_s:
+        raise ConfigError("clients may not hold; set max_hold_s in kv_connector_extra_config")
+    if len(payloads) > MAX_LEASES:  # each costs a commit
+        raise ConfigError(f"a request has {len(payloads)} hints; pass {MAX_LEASES} at most")
     leases = []
     for payload in payloads:
         name, ttl_s = payload["lease_id"], payload.get("ttl_s")
         require_name("-" if name == "" else name, "lease_id")
         ttl_s = _DEFAULT_TTL_S if ttl_s is None else ttl_s
         is_number = isinstance(ttl_s, int | float) and not isinstance(ttl_s, bool)
-        leases.append(
-            Lease(name, ttl_ms_of(min(ttl_s, MAX_ENGINE_HOLD_S) if is_number else ttl_s) / 1000)
-        )
+        leases.append(Lease(name, ttl_ms_of(min(ttl_s, max_hold_s) if is_number else ttl_s) / 1000))
     return leases
 
 
 class SessionConversations:
     """A thread makes the calls, so the scheduler never waits. A failed call loses its version."""
 
-    def __init__(self, links: Sequence[tuple[AgentLink, RootBytes]], groups: CacheGroups) -> None:
+    def __init__(
+        self,
+        links: Sequence[tuple[AgentLink, RootBytes]],
+        groups: CacheGroups,
+        *,
+        salt: str = "",
+        max_hold_s: float = 0,
+        customers_of: str | None = None,
+    ) -> None:
+        """``customers_of`` is the engine's tenant, if its requests' salts name customers."""
         self._links, self._groups = links, groups
+        self._salt, self._max_hold_s, self._customers_of = salt, max_hold_s, customers_of
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="kvlane-sessions")
         self._room, self._has_warned = BoundedSemaphore(MAX_WAITING_COMMITS), False
 
@@ -81,15 +116,20 @@ class SessionConversations:
             self._warn(error)
             return
         try:
-            leases = leases_of(request)
+            leases = leases_of(request, self._max_hold_s)
         except ConfigError as error:
             self._warn(error)
             leases = []
+        if not session and not all(lease.name for lease in leases):
+            self._warn("a hold needs a session_id or a lease_id")  # or none can find it again
+            leases = [lease for lease in leases if lease.name]
         if not (session or leases):
             return
+        named = partial(self._name_of, getattr(request, "cache_salt", None))
+        holds = [(named(session or f"lease/{lease.name}"), lease) for lease in leases]
         if self._room.acquire(blocking=False):
             turn = self._thread.submit(
-                self._commit, session, leases, names, tokens, {*ends, tokens}
+                self._commit, session and named(session), holds, names, tokens, {*ends, tokens}
             )
             turn.add_done_callback(lambda _: self._room.release())
         else:
@@ -99,24 +139,31 @@ class SessionConversations:
         """Finish the waiting commits."""
         self._thread.shutdown()
 
+    def _name_of(self, cache_salt: str | None, name: str) -> str:
+        """An erasure finds a customer's conversations by the label at their start."""
+        if cache_salt and self._customers_of is not None:
+            name = f"{customer_label(customer_id(self._customers_of, cache_salt))}/{name}"
+        return conversation_name(name, cache_salt, self._salt)
+
     def _warn(self, cause: object) -> None:
         if not self._has_warned:  # clients choose the hints, and must not fill the log
             self._has_warned = True
             _logger.warning("kvlane: a request's session or hint is ignored: %s", cause)
 
     def _commit(
-        self, session: str | None, leases: list[Lease], names: Names, tokens: int, ends: set[int]
+        self,
+        session: str | None,
+        holds: list[tuple[str, Lease]],
+        names: Names,
+        tokens: int,
+        ends: set[int],
     ) -> None:
-        holds = [(session or _name_of(lease), lease) for lease in leases]
-        if not session:  # without a name, only a lease can be found again
-            holds = [(name, lease) for name, lease in holds if lease.name]
-            if len(holds) < len(leases):
-                self._warn("a hold needs a session_id or a lease_id")
-        is_written = bool(session) or any(lease.ttl_s for _, lease in holds)
+        is_held = any(lease.ttl_s for _, lease in holds)
+        is_written = is_held or bool(session)
         try:
             for link, roots in self._links:
                 blocks = self._blocks(link, roots, names, tokens, ends) if is_written else []
-                if session and not any(lease.ttl_s for lease in leases):
+                if session and not is_held:
                     link.converse(session, partial(ConversationCalls.overwrite, blocks=blocks), 0)
                 for name, lease in holds:
                     link.converse(name, partial(_follow, lease=lease, blocks=blocks), None)
@@ -156,7 +203,3 @@ def _follow(calls: ConversationCalls, lease: Lease, blocks: Sequence[ListedBlock
         calls.overwrite_and_hold(blocks, lease.ttl_s, lease.name)
     else:
         calls.hold(0, lease.name)
-
-
-def _name_of(lease: Lease) -> str:
-    return f"lease/{lease.name}"[:MAX_CONVERSATION_NAME_CHARS]

@@ -10,7 +10,12 @@ import pytest
 from host_driver import ConversationClient, Namespace
 from host_driver.integrations.agent_link import AgentLink
 from host_driver.integrations.vllm.groups import FULL, STATE, WINDOW, CacheGroup, CacheGroups
-from host_driver.integrations.vllm.sessions import Lease, SessionConversations, leases_of
+from host_driver.integrations.vllm.sessions import (
+    Lease,
+    SessionConversations,
+    conversation_name,
+    leases_of,
+)
 from kvlane.errors import ConfigError
 from kvlane.keys import adopted_key
 from tests.support.agent_process import AgentProcess
@@ -31,11 +36,14 @@ def hints(*actions):
     return SimpleNamespace(actions=[SimpleNamespace(action_version="1.0", **e) for e in named])
 
 
-def run_requests(agent, requests, groups=PLAIN):
+def run_requests(agent, requests, groups=PLAIN, max_hold_s=86_400, salt=""):
     """Schedule each request in one step, and report its saves after its end."""
     link = AgentLink(agent.control, Namespace(name="team-a/vllm x rank 0"), deadline_ms=60_000)
     sessions = SessionConversations(
-        [(link, [dict.fromkeys(ROOTS, LENGTH)] * len(groups.each))], groups
+        [(link, [dict.fromkeys(ROOTS, LENGTH)] * len(groups.each))],
+        groups,
+        max_hold_s=max_hold_s,
+        salt=salt,
     )
     with closing(new_side(link, ROOTS, groups=groups, loads=False, sessions=sessions)) as side:
         for request in requests:
@@ -111,6 +119,59 @@ def test_an_invalid_hint_is_refused(own):
 def test_a_client_cannot_hold_for_more_than_a_day():
     request = FakeRequest("1", 9, kv_transfer_params={"kvlane": {"ttl_s": 10**400}, "other": 1})
     assert leases_of(request) == [Lease("", 86_400)]
+
+
+def salted(cache_salt, *arguments, **fields):
+    request = FakeRequest(*arguments, text=ascii(cache_salt)[:20], **fields)
+    request.cache_salt = cache_salt
+    return request
+
+
+@pytest.mark.parametrize("session", ["default", None])
+def test_a_client_cannot_release_the_hold_of_another_cache_salt(agent, session):
+    def request(number, cache_salt, ttl_s):
+        hint = {"kvlane": {"ttl_s": ttl_s, "lease_id": "a"}}
+        return salted(cache_salt, str(number), 9, session_id=session, kv_transfer_params=hint)
+
+    requests = [request(1, "secret-1", 60), request(2, "secret-2", 60)]
+    requests += [request(3, "secret-2", 0), request(4, None, 0)]
+    found = run_requests(agent, requests, salt="engine").find().conversations
+    held = conversation_name(session or "lease/a", "secret-1", "engine")
+    assert [(each.name, len(each.versions)) for each in found if each.leases] == [(held, 1)]
+    assert "secret" not in str(found)
+
+
+def test_no_two_clients_get_one_name():
+    names = ["s", "x" * 256, "x" * 255 + "y", "lease/" + "x" * 256, "lease/" + "x" * 255 + "y"]
+    salts = [None, "a", "b", "a', 's", "\ud800", "é" * 1000]
+    names += [conversation_name(name, salt) for name in names for salt in salts[1:]]  # forged
+    made = [conversation_name(name, salt) for name in names for salt in salts]
+    assert len(set(made)) == len(names) * len(salts)
+    assert max(map(len, made)) == 256
+    assert conversation_name("s", "") == conversation_name("s", None, "engine") == "s"
+    assert conversation_name("s", "a") != conversation_name("s", "a", "engine")
+
+
+def test_clients_neither_hold_nor_release_unless_the_engine_allows_it(agent, caplog):
+    def request(session, **hint):
+        return FakeRequest(str(session), 9, session_id=session, **hint)
+
+    run_requests(agent, [request("kept")], max_hold_s=0).hold("kept", 600)
+    requests = [
+        request("kept", kv_transfer_params={"kvlane": {"ttl_s": 0}}),
+        request("plain", kv_transfer_params={"kvlane": {"ttl_s": 60}}),
+        request(None, kv_hints=hints(("cpu.retain", {"lease_id": "a"}))),
+    ]
+    found = run_requests(agent, requests, max_hold_s=0).find().conversations
+    assert {each.name: list(each.leases) for each in found} == {"kept": [""], "plain": []}
+    assert caplog.text.count("set max_hold_s") == 1
+
+
+def test_the_engines_limit_cuts_each_hold_and_a_request_has_few_hints():
+    retains = [("cpu.retain", {"lease_id": str(number)}) for number in range(17)]
+    assert leases_of(FakeRequest("1", 9, kv_hints=hints(retains[0])), 20) == [Lease("0", 20)]
+    with pytest.raises(ConfigError, match="16 at most"):
+        leases_of(FakeRequest("1", 9, kv_hints=hints(*retains)))
 
 
 def kept_numbers(client):
