@@ -241,6 +241,9 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
         if manager.block_pool.enable_kv_cache_events:
             self._announcer = Announcer(parts, self._groups, manager, settings.event_medium)
         has_siblings = self._parents.have_other_children
+        sessions = SessionConversations(
+            links, self._groups, salt=settings.salt, max_hold_s=settings.max_hold_s
+        )
         duties = Duties(
             loads=transfer.is_kv_consumer,
             saves=transfer.is_kv_producer,
@@ -248,7 +251,7 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
             siblings=SiblingLoads(manager.evict_blocks) if has_siblings else None,
             block_bytes=ranks[0].block_bytes if settings.compute_if_faster else (),
             announce=self._announcer.offer if self._announcer else None,
-            sessions=SessionConversations(links, self._groups) if transfer.is_kv_producer else None,
+            sessions=sessions if transfer.is_kv_producer else None,
             shares_loads=manager.enable_caching,
             handover_s=settings.deadline_ms / 1e3,
             is_cacheable=cacheable_under(self._vllm_config),

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 from host_driver.integrations.given_settings import EngineSettings
 from kvlane.errors import ConfigError
+from kvlane.limits import MAX_ENGINE_HOLD_S
 
 _MEDIUM = re.compile(r"[A-Za-z0-9_-]{1,32}")
 _logger = logging.getLogger(__name__)
@@ -31,6 +32,8 @@ class ConnectorSettings(EngineSettings):
     """Store each KV head by itself, so that engines of any tensor parallelism share blocks."""
     compute_if_faster: bool = False
     """Compute a stored prefix if the measured rates say that loading it takes longer."""
+    max_hold_s: float = 0
+    """The longest hold that a request may ask for. With 0, clients neither hold nor release."""
     event_medium: str = "STORAGE"
     """The medium in the KV events of the agent's blocks, by which a router weighs them."""
 
@@ -39,6 +42,13 @@ class ConnectorSettings(EngineSettings):
         if not (isinstance(self.event_medium, str) and _MEDIUM.fullmatch(self.event_medium)):
             raise ConfigError(
                 f"event_medium is {self.event_medium!r:.80}; write up to 32 letters, digits, - or _"
+            )
+        if (
+            type(self.max_hold_s) not in (int, float)
+            or not 0 <= self.max_hold_s <= MAX_ENGINE_HOLD_S
+        ):
+            raise ConfigError(
+                f"max_hold_s is {self.max_hold_s!r:.80}; write 0 to {MAX_ENGINE_HOLD_S}"
             )
         if self.driver.pipeline:
             self.load_whole_blocks("a pipeline decodes whole blocks")

@@ -18,7 +18,9 @@ def test_a_held_session_outlasts_a_flood_and_its_fork_outlasts_its_drop(model, t
     folder = model if kind == "llama" else write_hybrid(kind, tmp_path / "model")
     prompt = random.Random(1).choices(range(256), k=1100)
     with AgentProcess("--capacity=32MiB") as agent, host(agent) as other:
-        options = connector_options(agent.control, tenant="team-a", deadline_ms=30_000)
+        options = connector_options(
+            agent.control, tenant="team-a", deadline_ms=30_000, max_hold_s=600
+        )
         options |= {} if kind == "llama" else {"dtype": "bfloat16"}  # vLLM needs it on a CPU
         client = ConversationClient(agent.control, tenant="team-a")
         with Engine(
