@@ -42,6 +42,8 @@ class Job:
     """The time that the mover's thread has given to it, so jobs that overlap count none twice."""
     has_failed = False
     """True after an exception. The mover then settles no further batch."""
+    is_cancelled = False
+    """True for a load that nobody waits for. The mover then begins no further batch."""
 
     def open(self, batch: int, slot: int) -> Batch:
         """Prepare a batch. No other batch of this direction has ``slot`` until it is settled."""
@@ -50,6 +52,9 @@ class Job:
     def settle(self, batch: int, slot: int, result: Any) -> bool:
         """Take a ``RetrieveResult`` or a ``StoreResult``; return whether to go on."""
         raise NotImplementedError
+
+    def note_progress(self) -> None:
+        """Hear that a batch other than the last has ended, and that ``seconds`` covers it."""
 
     def drain(self) -> None:
         """Wait for the device's copies, after the last batch."""

@@ -11,13 +11,17 @@ Invariants, which the methods assert:
 from __future__ import annotations
 
 import math
+from bisect import insort
 from collections import deque
 from dataclasses import dataclass
+from operator import attrgetter
 
 from host_driver.integrations.mover.jobs import Job
 
 LOADS_PER_SAVE = 4
 """While there are loads, saves get one batch for so many of theirs."""
+TURNS_PER_AGE = 8
+"""A waiting load counts as one batch shorter after so many turns, so that none starves."""
 _MOST_GAPS = 4096
 """The requests whose dropped saves are remembered."""
 
@@ -34,6 +38,8 @@ class Entry:
     begun_batches: int = 0
     is_cut: bool = False
     """True if no further batch may begin."""
+    rank: float = 0.0
+    """The lowest is served first. Jobs of equal rank keep their order."""
 
 
 @dataclass(slots=True, eq=False)
@@ -69,7 +75,7 @@ class Line:
 
     def add(self, job: Job, now_s: float) -> bool:
         """Queue a job; return False if it is dropped instead."""
-        self._waiting.append(Entry(job, self._arrivals, now_s, self._stalled_s))
+        self._place(Entry(job, self._arrivals, now_s, self._stalled_s))
         self._arrivals += 1
         self.jobs += 1
         return True
@@ -93,6 +99,9 @@ class Line:
         else:
             self._stalled_s += stalled_s
 
+    def _place(self, entry: Entry) -> None:
+        self._waiting.append(entry)
+
     def _begin_first(self) -> Turn:
         entry = self._waiting[0]
         batches = entry.job.batches
@@ -109,19 +118,26 @@ class Line:
 
 
 class LoadLine(Line):
-    """Loads take turns, one batch each. A new one goes before the one that was served last."""
-
-    _has_served_first = False
+    """The load with the fewest batches left goes first, which gives the shortest mean wait."""
 
     def take(self) -> Turn | None:
         """Return the next turn, if a slot is free."""
         if not (self._free and self._waiting):
             return None
-        if self._has_served_first:
-            self._waiting.rotate(-1)
-        turn = self._begin_first()
-        self._has_served_first = not turn.is_last
-        return turn
+        self._waiting[0].rank -= 1
+        return self._begin_first()
+
+    def cancel(self, job: Job) -> None:
+        """Let a load end with the next turn, unless its last turn has begun."""
+        if entry := next((each for each in self._waiting if each.job is job), None):
+            self._waiting.remove(entry)
+            self._place(entry)
+
+    def _place(self, entry: Entry) -> None:
+        entry.is_cut = entry.job.is_cancelled
+        age = self.finished_turns / TURNS_PER_AGE
+        entry.rank = -math.inf if entry.is_cut else entry.job.batches + age
+        insort(self._waiting, entry, key=attrgetter("rank"))
 
 
 class SaveLine(Line):

@@ -97,6 +97,12 @@ class Mover:
                 return
         _end(job)
 
+    def cancel(self, load: Job) -> None:
+        """End a load after the batches in flight, also if it still waits for the device."""
+        with self._lock:
+            load.is_cancelled = True
+            self._loads.cancel(load)
+
     def close(self) -> None:
         """Return when all jobs have ended. The links stay open."""
         for gate in self._gates.values():
@@ -179,6 +185,8 @@ class Mover:
                 self._news[self._saves].notify()
         if turn.is_last:
             _end(job)
+        else:
+            job.note_progress()
 
     def _settle(self, turn: Turn, flight: _Flight, begun_s: float) -> float | None:
         """Wait for a batch; return the time that this took, or None if a block has moved."""

@@ -23,10 +23,15 @@ class _RequestLoad(Job):
     is_load = True
 
     def __init__(
-        self, staged: StagedCache, runs: list[BlockRun], report: Callable[[_RequestLoad], None]
+        self,
+        staged: StagedCache,
+        runs: list[BlockRun],
+        figures: Figures,
+        report: Callable[[_RequestLoad], None],
     ) -> None:
         self.runs = runs
         self._staged = staged
+        self._figures = figures
         self._report = report
         self._spans = [
             (run, span)
@@ -39,7 +44,8 @@ class _RequestLoad(Job):
         self._run_keys: KeyArray
         self._has_gap = False
         self.loaded_blocks = 0
-        self.loaded_bytes = 0
+        self._uncounted_bytes = 0
+        self._counted_s = 0.0
 
     def open(self, batch: int, slot: int) -> Batch:
         staged = self._staged
@@ -62,9 +68,15 @@ class _RequestLoad(Job):
         rows = staged.rows(slot, count, cache.block_bytes)
         staged.keep_for(slot, cache.scatter(rows, run.block_ids[span.start : span.start + count]))
         self.loaded_blocks += count
-        self.loaded_bytes += rows.nbytes
+        self._uncounted_bytes += rows.nbytes
         self._has_gap = bool(from_gap)
         return not from_gap
+
+    def note_progress(self) -> None:
+        # The scheduler learns the link's rate and backlog from these, while a long load runs.
+        seconds = self.seconds - self._counted_s
+        self._figures.add(loaded_bytes=self._uncounted_bytes, load_seconds=seconds)
+        self._uncounted_bytes, self._counted_s = 0, self.seconds
 
     def drain(self) -> None:
         self._staged.wait_for_all()
@@ -72,7 +84,8 @@ class _RequestLoad(Job):
     def end(self) -> None:
         if self.has_failed:
             self.loaded_blocks = 0
-            self.loaded_bytes = 0
+            self._uncounted_bytes = 0
+        self.note_progress()
         self._report(self)
 
 
@@ -84,13 +97,21 @@ class Loader:
         self._staged = staged
         self._figures = figures
         self._lock = threading.Lock()
+        self._loads: dict[str, _RequestLoad] = {}
         self._ended: dict[str, bool] = {}
         self._missing: set[int] = set()
 
     def begin(self, runs: Iterable[BlockRun], ready: Wait) -> None:
         """Queue loads, which start when ``ready`` returns."""
-        for _, of_request in groupby(runs, lambda run: run.request_id):
-            self._mover.submit(_RequestLoad(self._staged, list(of_request), self._report), ready)
+        for request_id, of_request in groupby(runs, lambda run: run.request_id):
+            load = _RequestLoad(self._staged, list(of_request), self._figures, self._report)
+            self._loads[request_id] = load
+            self._mover.submit(load, ready)
+
+    def cancel(self, request_id: str) -> None:
+        """Stop a request's load. Its end is reported as usual."""
+        if load := self._loads.get(request_id):
+            self._mover.cancel(load)
 
     def wait_for_layer(self, name: str) -> None:
         """Nothing to wait for: a request is computed when all its layers are there."""
@@ -115,9 +136,8 @@ class Loader:
             self._figures.add(
                 loads=1,
                 loaded_blocks=load.loaded_blocks,
-                loaded_bytes=load.loaded_bytes,
-                missing_blocks=len(missing),
-                load_seconds=load.seconds,
+                missing_blocks=0 if load.is_cancelled else len(missing),
             )
             self._missing.update(missing)
+            self._loads.pop(load.runs[0].request_id, None)
             self._ended[load.runs[0].request_id] = not missing

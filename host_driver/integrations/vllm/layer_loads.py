@@ -144,6 +144,9 @@ class LayerLoader:
         if self._silent:
             self._wait_for(max(self._silent.values()))
 
+    def cancel(self, request_id: str) -> None:
+        """Nothing to stop: a load ends within its step."""
+
     def wait_for_layer(self, name: str) -> None:
         """Wait until this layer of every block has arrived or failed."""
         # A layer without a KV cache does not wait.

@@ -43,6 +43,8 @@ class StepPlan:
     """If not 0, the number under which each worker reports its weights."""
     turns: list[dict[Rank, Turn]] = field(default_factory=list)
     """For each group, the ranks that store the saves."""
+    aborted: list[str] = field(default_factory=list)
+    """The requests that have left while they loaded."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -54,10 +54,12 @@ class WorkerSide:
         self.saver = Saver(self._mover, new_staged(), self.figures)
 
     def begin_loads(self, plan: StepPlan) -> None:
-        """Start the plan's loads in the background."""
+        """Start the plan's loads in the background, and stop those of aborted requests."""
         if plan.loads:
             # The engine may clear blocks before it gives them to a request.
             self.loads.begin(plan.loads, self._written())
+        for request_id in plan.aborted:
+            self.loads.cancel(request_id)
 
     def begin_saves(self, plan: StepPlan) -> None:
         """Start the plan's saves, which wait until this step has written the blocks."""

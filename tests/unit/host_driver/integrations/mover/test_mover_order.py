@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 from host_driver.integrations.mover.jobs import Job
-from host_driver.integrations.mover.order import LOADS_PER_SAVE, LoadLine, SaveLine
+from host_driver.integrations.mover.order import LOADS_PER_SAVE, TURNS_PER_AGE, LoadLine, SaveLine
 from kvlane.limits import MAX_SAVE_BACKLOG_BYTES
 
 LIMIT_S = 3
@@ -45,12 +45,58 @@ def test_a_short_load_waits_only_for_the_two_batches_in_flight():
     assert loads.take().entry.job.request == "s"
 
 
-@pytest.mark.parametrize(("direction", "order"), [(0, "abcaca"), (1, "aaabcc")])
-def test_loads_interleave_and_saves_stay_in_order(direction, order):
+@pytest.mark.parametrize(("direction", "order"), [(0, "bccaaa"), (1, "aaabcc")])
+def test_the_shortest_load_goes_first_and_saves_stay_in_order(direction, order):
     line = lines()[direction]
     for request, batches in zip("abc", (3, 1, 2), strict=True):
         line.add(job(request, batches), 0)
     assert served(line) == order
+
+
+def test_equal_loads_end_one_by_one():
+    loads, _ = lines()
+    for request in "abc":
+        loads.add(job(request, 3), 0)
+    assert served(loads) == "aaabbbccc"
+
+
+def test_a_load_that_is_nearly_done_stays_before_a_shorter_one():
+    loads, _ = lines()
+    loads.add(job("l", 20), 0)
+    served(loads, 18)
+    loads.add(job("s", 3), 0)
+    assert served(loads) == "llsss"
+
+
+@pytest.mark.parametrize("batches", [2, 10, 100])
+def test_a_stream_of_short_loads_starves_no_long_one(batches):
+    loads, _ = lines()
+    loads.add(job("l", batches), 0)
+    order = ""
+    for _ in range((TURNS_PER_AGE + 1) * batches):
+        loads.add(job("s", 1), 0)
+        order += served(loads, 1)
+    assert order[0] == "s"
+    assert order.count("l") == batches
+
+
+@pytest.mark.parametrize("turns", [None, 0, 2, 5])
+def test_a_cancelled_load_ends_before_all_others(turns):
+    loads, _ = lines()
+    cancelled = job("c", 9)
+    if turns is not None:  # else it still waits for the device
+        loads.add(cancelled, 0)
+        served(loads, turns)
+    loads.add(job("s", 1), 0)
+    cancelled.is_cancelled = True
+    loads.cancel(cancelled)
+    if turns is None:
+        loads.add(cancelled, 0)
+    turn = loads.take()
+    assert (turn.entry.job, turn.batch, turn.is_last) == (cancelled, None, True)
+    loads.finish(turn, 0)
+    loads.cancel(cancelled)
+    assert served(loads) == "s"
 
 
 def test_saves_yield_to_loads_and_do_not_starve():

@@ -229,3 +229,21 @@ def test_loads_that_overlap_count_their_time_once(room: Room) -> None:
     room.slow_down("retrieve", 0.5)
     queue_three_loads(room, run)
     assert room.figures.take()["load_seconds"] == room.now_s
+
+
+def test_a_load_shows_its_progress_and_stops_when_it_is_cancelled(room: Room) -> None:
+    run = room.save(*range(1, 11))
+    room.end_saves()
+    retrieve, progress = room.link.retrieve, []
+
+    def cancel_in_second_batch(*told: Any) -> Any:
+        progress.append(room.figures.take().get("loaded_bytes", 0))
+        if any(progress):
+            room.loader.cancel("b")
+        return retrieve(*told)
+
+    room.link.retrieve = cancel_in_second_batch
+    assert {19, 20} <= room.load(run, *range(11, 21))
+    assert 2 * BLOCK_BYTES in progress
+    assert room.figures.take()["missing_blocks"] == 0
+    room.loader.cancel("b")
