@@ -19,6 +19,6 @@ lmcache bench l2 --no-skip-verify --num-keys 16 --in-flight 4 --data-size-kb 204
   "module_path": "host_driver.integrations.lmcache",
   "class_name": "KvlaneL2Adapter",
   "adapter_params": {
-    "target": "'"$target"'"}}'
+    "target": "'"$target"'", "weights_version": "benchmark"}}'
 
 kvlane status "$target"

@@ -14,7 +14,7 @@ _KEY_FORMAT = "lmcache object key 1"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AdapterSettings(EngineSettings):
-    """Settings of one adapter. LMCache's keys omit the weights, so set ``weights_version``."""
+    """Settings of one adapter. LMCache's keys omit the weights, so it needs their version."""
 
     OPTION = "adapter_params"
     POSITIVE = ("connections", "deadline_ms", "lock_s")
@@ -34,6 +34,11 @@ class AdapterSettings(EngineSettings):
         EngineSettings.__post_init__(self)  # super() fails in a dataclass with slots
         if self.max_capacity_gb < 0:
             raise ConfigError(f"max_capacity_gb must be 0 or more, not {self.max_capacity_gb}")
+        if not isinstance(self.weights_version, str) or not self.weights_version.strip():
+            raise ConfigError(
+                f'LMCache\'s keys do not name the weights; give {self.OPTION} a "weights_version", '
+                f"a text that changes with the checkpoint, its quantisation and its overrides"
+            )
 
     @property
     def namespace(self) -> Namespace:

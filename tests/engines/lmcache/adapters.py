@@ -45,6 +45,7 @@ class Adapter:
                 "class_name": "KvlaneL2Adapter",
                 "adapter_params": {
                     "target": target,
+                    "weights_version": "1",
                     "driver": {"device_options": {"link": "pcie"}},
                     **params,
                 },

@@ -35,6 +35,7 @@ def linked(target: str, namespace: Namespace, pipeline: str) -> closing[AgentLin
 @pytest.mark.parametrize("kind", [ConnectorSettings, AdapterSettings])
 def test_the_setting_becomes_the_drivers(kind: type[EngineSettings]) -> None:
     given = {"target": "there:1", "pipeline": "int8,zstd", "driver": {"queue_depth": 3}}
+    given["weights_version"] = "1"
     assert kind.from_mapping(given).driver == DriverConfig(queue_depth=3, pipeline="int8,zstd")
     for wrong in ({"pipeline": "int3"}, {"pipeline": [["lz4"]]}, {"driver": {"pipeline": "lz4"}}):
         with pytest.raises(ConfigError, match="pipeline"):

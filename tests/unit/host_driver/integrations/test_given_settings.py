@@ -39,7 +39,7 @@ BESIDE = {
     ],
 )
 def test_settings_reach_the_driver_from_either_place(engine: Any, values: dict[str, Any]) -> None:
-    settings = engine.from_mapping({"target": "there:1", **values})
+    settings = engine.from_mapping({"target": "there:1", "weights_version": "1", **values})
     assert settings.driver == DriverConfig(**ON_A_DEVICE, **BESIDE)
 
 
