@@ -3,23 +3,46 @@
 from __future__ import annotations
 
 import logging
-from collections import defaultdict
-from typing import Any
+from collections.abc import Mapping
+from functools import partial
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary, finalize
 
 import torch
 
+from host_driver.integrations.releases import TRANSFORMERS
+from host_driver.integrations.tensor_checksums import checksum_of
 from host_driver.integrations.transformers_adapters import adapter_settings
-from host_driver.integrations.transformers_model import config_fields, plain_tensors
+from host_driver.integrations.transformers_model import config_fields, tensors_in
 
-_SAMPLES = 8
+with TRANSFORMERS.fitting():
+    from transformers import Cache
+
 _OWN_HOOKS = ("accelerate", "kernels", "torch", "transformers")
 """Packages whose hooks move or record tensors, or only round differently."""
 
 _logger = logging.getLogger(__name__)
 
 
+class _State(NamedTuple):
+    """All of a model that shapes its keys and values."""
+
+    hooks: list[Any]
+    drops_out: bool
+    config: dict[str, Any]
+    modules: list[type]
+    adapters: str
+    weights: bytes
+
+
+_watches: WeakValueDictionary[int, ModelWatch] = WeakValueDictionary()
+"""The open watches by their ``id``. A hook has only that, so that its model can be copied."""
+_origins: WeakKeyDictionary[Any, _State | None] = WeakKeyDictionary()
+"""The state of the model that has filled each cache, or None if there were several."""
+
+
 class ModelWatch:
-    """Compares a model with its state at the start, without reading all weights."""
+    """Compares a model with its state at the start. Each comparison reads all weights."""
 
     def __init__(self, model: Any, *, names_hooks: bool) -> None:
         """A configuration in place of ``model`` never changes.
@@ -27,18 +50,38 @@ class ModelWatch:
         With ``names_hooks``, the namespace stands for the hooks that the model has now.
         """
         self._model = model if isinstance(model, torch.nn.Module) else None
-        self._first = self._state()
-        self._named_hooks = _hooks_of(self._model) if names_hooks else []
         self._has_warned = False
+        self._followed: WeakSet[Any] = WeakSet()
+        """The caches that the model has run on since their load or their last save."""
+        self._handles: list[Any] = []
+        if self._model is None:
+            return
+        first = _state_of(model)
+        self._first = first._replace(hooks=first.hooks if names_hooks else [], drops_out=False)
+        self._writes = _writes_to(model)
+        self._innermost = _innermost_models(model)
+        _watches[id(self)] = self
+        hook = partial(_after_forward, id(self))
+        self._handles = [
+            finalize(self, each.register_forward_hook(hook).remove) for each in self._innermost
+        ]
+
+    def close(self) -> None:
+        """Remove the hooks."""
+        for remove in self._handles:
+            remove()
 
     def is_unchanged(self) -> bool:
         """Whether weights, adapters and configuration are as at the start. Warn once if not."""
-        if _hooks_of(self._model) != self._named_hooks:
+        if self._model is None:
+            return True
+        state = _state_of(self._model)
+        if state.hooks != self._first.hooks:
             self._warn(
                 "hooks or replaced forward methods in the model may change its keys and values",
                 "remove them, or create a PromptCache whose weights_version names them",
             )
-        elif self._state() != self._first or _drops_out(self._model):
+        elif state != self._first or _writes_to(self._model) != self._writes:
             self._warn(
                 "the model's weights, adapters or configuration have changed, or its dropout is on",
                 "call eval(), and create a new PromptCache for the changed model",
@@ -47,33 +90,61 @@ class ModelWatch:
             return True
         return False
 
+    def note_load(self, cache: Any) -> None:
+        """Note that a cache has blocks of the model as it was at the start."""
+        if self._model is not None:
+            _origins[cache] = self._first
+
+    def note_forward(self, module: Any, cache: Any) -> None:
+        """Note the state in which the model begins to fill a cache. Decoding costs no check."""
+        if cache not in self._followed and module in self._innermost:
+            self._followed.add(cache)
+            state = _state_of(self._model)
+            _origins[cache] = state if _origins.get(cache, state) == state else None
+
+    def may_save(self, cache: Any) -> bool:
+        """Whether the model is as at the start, and has filled the cache in that state."""
+        self._followed.discard(cache)
+        if not self.is_unchanged():
+            return False
+        if self._model is None or _origins.get(cache, self._first) == self._first:
+            return True
+        self._warn(
+            "a cache was filled under other weights, adapters or hooks",
+            "save only the caches of the model as the PromptCache found it",
+        )
+        return False
+
     def _warn(self, cause: str, remedy: str) -> None:
         if not self._has_warned:
             self._has_warned = True
             _logger.warning("kvlane: %s, so nothing is loaded or saved; %s", cause, remedy)
 
-    def _state(self) -> object:
-        if (model := self._model) is None:
-            return None
-        fields = config_fields(model.config)
+
+def _after_forward(number: int, module: Any, _inputs: Any, output: Any) -> None:
+    if torch.compiler.is_compiling() or (watch := _watches.get(number)) is None:
+        return
+    for value in output.values() if isinstance(output, Mapping) else output:
+        if isinstance(value, Cache):
+            watch.note_forward(module, value)
+
+
+def _state_of(model: Any) -> _State:
+    fields = config_fields(model.config)
+    return _State(
+        _hooks_of(model),
+        _drops_out(model),
         # Programs set these for generate, often after the start.
-        config = {name: value for name, value in fields.items() if not name.endswith("_token_id")}
-        modules = [type(module) for module in model.modules()]
-        return config, modules, repr(adapter_settings(model)), _weights_state(model)
+        {name: value for name, value in fields.items() if not name.endswith("_token_id")},
+        [type(module) for module in model.modules()],
+        repr(adapter_settings(model)),
+        checksum_of((name, each) for name, each in tensors_in(model) if not each.is_meta),
+    )
 
 
-def _weights_state(model: Any) -> object:
-    """Return torch's counts of writes, and samples for writes through ``data``, which it misses."""
-    writes, samples = [], defaultdict(list)
-    for parameter in model.parameters():
-        writes.append(0 if parameter.is_inference() else parameter._version)
-        for tensor in plain_tensors(parameter):
-            if tensor.is_contiguous() and not tensor.is_meta:
-                step = max(1, tensor.numel() // _SAMPLES)
-                samples[tensor.device, tensor.dtype].append(tensor.view(-1)[::step])
-    # One copy for each device and type, because each copy waits for the device.
-    joined = (torch.cat(each).view(torch.uint8).cpu() for each in samples.values())
-    return writes, [each.numpy().tobytes() for each in joined]
+def _writes_to(model: Any) -> list[int]:
+    """Return torch's counts of writes, which also show a change that was undone."""
+    return [0 if each.is_inference() else each._version for each in model.parameters()]
 
 
 def _hooks_of(model: Any) -> list[Any]:
@@ -81,8 +152,6 @@ def _hooks_of(model: Any) -> list[Any]:
 
     Those of the model as a whole see only what the caller passes and gets.
     """
-    if model is None:
-        return []
     of_all = torch.nn.modules.module
     hooks = [*of_all._global_forward_pre_hooks.values(), *of_all._global_forward_hooks.values()]
     for module in _inner_modules(model):
@@ -92,13 +161,18 @@ def _hooks_of(model: Any) -> list[Any]:
 
 
 def _inner_modules(model: Any) -> list[Any]:
-    """Return the parts of each innermost transformers model, such as an encoder and a decoder."""
+    return [
+        part for each in _innermost_models(model) for part in each.modules() if part is not each
+    ]
+
+
+def _innermost_models(model: Any) -> list[Any]:
+    """Return the transformers models that contain no other, such as an encoder and a decoder."""
 
     def models_in(module: Any) -> list[Any]:
         return [each for each in module.modules() if hasattr(type(each), "config_class")]
 
-    innermost = [each for each in models_in(model) if len(models_in(each)) == 1] or [model]
-    return [part for each in innermost for part in each.modules() if part is not each]
+    return [each for each in models_in(model) if len(models_in(each)) == 1] or [model]
 
 
 def _package_of(hook: Any) -> str:
@@ -110,9 +184,7 @@ def _package_of(hook: Any) -> str:
 
 def _drops_out(model: Any) -> bool:
     """Whether the model's results are random, as in training."""
-    return model is not None and any(
-        module.training and _dropout_of(module) for module in model.modules()
-    )
+    return any(module.training and _dropout_of(module) for module in model.modules())
 
 
 def _dropout_of(module: Any) -> bool:

@@ -12,6 +12,7 @@ import torch
 
 from host_driver.integrations.naming import named_by_content
 from host_driver.integrations.releases import TRANSFORMERS
+from host_driver.integrations.tensor_checksums import checksum_of
 from host_driver.integrations.transformers_adapters import (
     adapter_configs,
     adapter_settings,
@@ -39,7 +40,6 @@ _KEEPS_ALL = {
 """The classes of layers that can be restored, and whether they keep the keys of all tokens."""
 _RESUMING = ("falcon_h1", "granitemoehybrid", "lfm2", "qwen3_5_text", "qwen3_next")
 """Recurrent models that are tested. Others, such as Jamba, drop their state before a prefill."""
-_SAMPLES = 64
 _DIGEST_BYTES = 12
 
 
@@ -116,7 +116,7 @@ def describe_model(
         raise ConfigError(f"kvlane keeps caches of {listed}, not of {form.dtype}")
     described = Namespace(
         model=f"{config.model_type} {_digest(config_fields(config))}",
-        weights_version=weights_version or _weights_digest(_tensors(model)),
+        weights_version=weights_version or _weights_digest(tensors_in(model)),
         kv_dtype=str(form.dtype).removeprefix("torch."),
         layout=_LAYOUT,
         block_tokens=block_tokens,
@@ -180,7 +180,7 @@ def _adapters_digest(model: Any) -> str:
     if not isinstance(model, torch.nn.Module) or not (settings := adapter_settings(model)):
         return ""
     names = adapter_configs(model).keys()
-    own = [(name, tensor) for name, tensor in _tensors(model) if names & set(name.split("."))]
+    own = [(name, tensor) for name, tensor in tensors_in(model) if names & set(name.split("."))]
     return _digest({**settings, "weights": _weights_digest(own)})
 
 
@@ -191,31 +191,26 @@ def _digest(told: dict[str, Any]) -> str:
 
 def _weights_digest(tensors: Iterable[tuple[str, Any]]) -> str:
     """Hash the weights' content, because a model's name may later mean other weights."""
-    hasher = blake2b(digest_size=_DIGEST_BYTES)
-    for name, tensor in tensors:
+    listed = list(tensors)
+    for name, tensor in listed:
         if tensor.is_meta:
             raise ConfigError(f"{name} is not in memory; give weights_version to name the weights")
-        octets = tensor.reshape(-1).view(torch.uint8)
-        words = octets.view(torch.int32) if len(octets) % 4 == 0 else octets
-        # The sum detects changed values, and the samples detect reordered ones.
-        samples = words[:: max(1, len(words) // _SAMPLES)].tolist()
-        hasher.update(f"{name} {tuple(tensor.shape)} {int(words.sum())} {samples};".encode())
-    return hasher.hexdigest()
+    return checksum_of(listed).hex()
 
 
-def _tensors(model: Any) -> Iterator[tuple[str, Any]]:
+def tensors_in(model: Any) -> Iterator[tuple[str, Any]]:
     """Yield weights and buffers. Unsaved position buffers count: ``model.to`` rounds them."""
     if not isinstance(model, torch.nn.Module):
         raise ConfigError("a configuration does not say which weights: give weights_version too")
     for name, value in {**model.state_dict(), **dict(model.named_buffers())}.items():
         if isinstance(value, torch.Tensor) and value.numel():
-            yield from ((name, tensor) for tensor in plain_tensors(value))
+            yield from ((name, tensor) for tensor in _plain_tensors(value))
 
 
-def plain_tensors(tensor: Any) -> list[Any]:
+def _plain_tensors(tensor: Any) -> list[Any]:
     """Return a tensor's data: itself, or the elements and scales that a quantised one wraps."""
     if not hasattr(tensor, "__tensor_flatten__"):
         return [tensor.detach()]
     inner = (getattr(tensor, name) for name in tensor.__tensor_flatten__()[0])
     parts = (each for each in inner if isinstance(each, torch.Tensor))
-    return [plain for part in parts for plain in plain_tensors(part)]
+    return [plain for part in parts for plain in _plain_tensors(part)]

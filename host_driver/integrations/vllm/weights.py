@@ -1,24 +1,13 @@
-"""A checksum of the weights in a worker's memory, which shows whether they have changed.
-
-It reads every byte, on the device. Samples would miss a change of few weights, and a copy to the
-host would take too long.
-"""
+"""Shows whether the weights in a worker's memory have changed."""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator
-from hashlib import blake2b
+from collections.abc import Callable
 from typing import Any
 
-import torch
-
+from host_driver.integrations.tensor_checksums import checksum_of
 from host_driver.integrations.vllm.epoch import private_epoch
-
-_CHUNK_ELEMENTS = 1 << 20
-"""The sum of a chunk takes 24 bytes of the device's memory for each element."""
-_INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int32}
-"""The type in which the elements of each size are read."""
 
 _logger = logging.getLogger(__name__)
 
@@ -46,8 +35,8 @@ class Weights:
         if (packed := _packed_layers(model)) != self._packed:
             self._packed, self._packing = packed, _unknown("vLLM has packed them anew")
         try:
-            return checksum_of(model) + self._packing
-        except (RuntimeError, KeyError, AttributeError) as error:
+            return checksum_of(model.state_dict().items()) + self._packing
+        except (RuntimeError, TypeError, AttributeError) as error:
             return _unknown(error)
 
 
@@ -66,33 +55,6 @@ def _unknown(cause: object) -> bytes:
         cause,
     )
     return private_epoch()
-
-
-def checksum_of(model: Any) -> bytes:
-    """Hash the names and bytes of a model's parameters and persistent buffers."""
-    hasher = blake2b(digest_size=16)
-    factors: dict[torch.device, torch.Tensor] = {}
-    for name, tensor in model.state_dict().items():
-        if tensor.device not in factors:
-            factors[tensor.device] = _factors().to(tensor.device)
-        own = factors[tensor.device]
-        sums = [(chunk * own[: len(chunk)]).sum() for chunk in _chunks(tensor)]
-        hasher.update(repr((name, torch.stack(sums).tolist())).encode())
-    return hasher.digest()
-
-
-def _factors() -> torch.Tensor:
-    """Odd numbers that every engine draws alike. Sums of products wrap around at 64 bits."""
-    generator = torch.Generator(device="cpu").manual_seed(0)
-    drawn = torch.randint(1 << 62, (_CHUNK_ELEMENTS,), generator=generator, device="cpu")
-    return drawn * 2 + 1
-
-
-def _chunks(tensor: torch.Tensor) -> Iterator[torch.Tensor]:
-    # In the order of its memory, a transposed tensor needs no copy.
-    axes = sorted(range(tensor.ndim), key=tensor.stride, reverse=True)
-    flat = tensor.permute(axes).contiguous().view(-1)
-    yield from flat.view(_INTEGERS[tensor.element_size()]).split(_CHUNK_ELEMENTS)
 
 
 def _packed_layers(model: Any) -> list[Any]:

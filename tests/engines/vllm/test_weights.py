@@ -7,7 +7,7 @@ import copy
 import pytest
 import torch
 
-from host_driver.integrations.vllm import weights
+from host_driver.integrations import tensor_checksums
 from host_driver.integrations.vllm.callers import is_scheduler_paused, model_getter
 from host_driver.integrations.vllm.weights import Weights
 
@@ -25,7 +25,7 @@ def model_of(dtype):
 
 @pytest.mark.parametrize("dtype", TYPES, ids=str)
 def test_every_changed_bit_changes_the_checksum(dtype, monkeypatch):
-    monkeypatch.setattr(weights, "_CHUNK_ELEMENTS", 4)
+    monkeypatch.setattr(tensor_checksums, "_ROW_WORDS", 2)
     model, octets = model_of(dtype)
     watched, seen = Weights(lambda: model), {b""}
     for bit in range(8 * len(octets)):

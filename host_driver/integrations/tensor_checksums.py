@@ -1,0 +1,50 @@
+"""A checksum of every byte of some tensors, which is taken on their device.
+
+Samples would miss a change of few weights, and a copy to the host would take too long. So a
+tensor's memory is read as a table of 64-bit words, and only the sums of its rows and columns are
+hashed. A change goes unnoticed only if it cancels out in every row and in every column.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable
+
+import torch
+from blake3 import blake3
+
+_ROW_WORDS = 2039
+"""A prime, so that the rows and columns of a model's matrices do not align with the table's."""
+_WORD_BYTES = 8
+_CHECKSUM_BYTES = 16
+
+
+def checksum_of(tensors: Iterable[tuple[str, torch.Tensor]]) -> bytes:
+    """Hash the names, forms and bytes of tensors. The result is the same on every device."""
+    hasher = blake3()
+    parts: dict[torch.device, list[torch.Tensor]] = defaultdict(list)
+    for name, tensor in tensors:
+        hasher.update(repr((name, tensor.dtype, tuple(tensor.shape), tensor.stride())).encode())
+        if tensor.numel():
+            parts[tensor.device] += _folded(_bytes_of(tensor.detach()))
+    for own in parts.values():  # one copy for each device, because each copy waits for it
+        hasher.update(torch.cat(own).cpu().numpy().data)
+    return hasher.digest(_CHECKSUM_BYTES)
+
+
+def _bytes_of(tensor: torch.Tensor) -> torch.Tensor:
+    # In the order of its memory, a transposed tensor needs no copy.
+    axes = sorted(range(tensor.ndim), key=tensor.stride, reverse=True)
+    flat = tensor.permute(axes).contiguous().as_strided((tensor.numel(),), (1,))
+    octets = flat.view(torch.uint8)
+    is_aligned = not (octets.storage_offset() % _WORD_BYTES or octets.data_ptr() % _WORD_BYTES)
+    return octets if is_aligned else octets.clone()
+
+
+def _folded(octets: torch.Tensor) -> list[torch.Tensor]:
+    """Return the table's sums, which wrap around, and the bytes after its last whole row."""
+    end = len(octets) - len(octets) % (_ROW_WORDS * _WORD_BYTES)
+    if not end:
+        return [octets]
+    table = octets[:end].view(torch.int64).view(-1, _ROW_WORDS)
+    return [table.sum(0).view(torch.uint8), table.sum(1).view(torch.uint8), octets[end:]]
