@@ -3,15 +3,21 @@
 from __future__ import annotations
 
 import os
+import re
 import time
 from collections.abc import Collection
 from contextlib import suppress
+from hashlib import sha1, sha256
 from pathlib import Path
+from typing import Any
 
 from blake3 import blake3
 
 from host_driver.integrations.file_history import Record, Stamp, add_record, claim, records_of
 
+HUB_HASH = re.compile(r"[0-9a-f]{40}|[0-9a-f]{64}")
+"""The hub names a file as git does, or a large one by its SHA-256."""
+_GIT_HASH_CHARS = 40
 _READ_BYTES = 16 << 20
 """Each read waits for the interpreter's lock, which a serving engine holds most of the time."""
 _CLAIM_PATIENCE_S = 600.0
@@ -24,12 +30,25 @@ _UNTIMED_FILE_SYSTEMS = ("tmpfs", "ramfs", "hugetlbfs", "squashfs", "erofs")
 
 
 def hash_file(path: Path) -> str:
-    """Hash every byte of a file."""
-    hasher = blake3()
+    """Hash every byte of a file. A blob gets the hub's hash, which is its name if it is intact."""
+    hasher = _hasher_for(path)
     with path.open("rb", buffering=0) as file:
         while piece := file.read(_READ_BYTES):
             hasher.update(piece)
     return hasher.hexdigest()
+
+
+def is_blob(path: Path) -> bool:
+    """Whether a path names a file in the hub's cache by its hash."""
+    return path.parent.name == "blobs" and bool(HUB_HASH.fullmatch(path.name))
+
+
+def _hasher_for(path: Path) -> Any:
+    if not is_blob(path):
+        return blake3()
+    if len(path.name) == _GIT_HASH_CHARS:
+        return sha1(b"blob %d\0" % path.stat().st_size, usedforsecurity=False)
+    return sha256()
 
 
 def digests_of(paths: Collection[Path], began_ns: int) -> dict[Path, Record]:

@@ -2,6 +2,8 @@
 
 Files are hashed beside or after the load, so a digest counts only if the file still has the bytes
 of the engine's start. Otherwise the name is random, and the engine shares no blocks.
+
+A download of the hub is named by its commit, once its blobs prove to be the published ones.
 """
 
 from __future__ import annotations
@@ -13,9 +15,10 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 from hashlib import blake2b
+from itertools import filterfalse
 from pathlib import Path
 
-from host_driver.integrations.downloads import shaping_files
+from host_driver.integrations.downloads import has_replaced_weights, shaping_files, weight_blobs
 from host_driver.integrations.file_digests import (
     digests_of,
     has_reliable_times,
@@ -38,9 +41,10 @@ _logger = logging.getLogger(__name__)
 class _Note:
     """The state of an engine's files before their load."""
 
-    def __init__(self, folders: Sequence[Path]) -> None:
+    def __init__(self, folders: Sequence[Path], downloads: Sequence[Path]) -> None:
         self.files = {folder: _model_files(folder) for folder in folders}
         self.stamps = {path: Stamp.of(path) for files in self.files.values() for path in files}
+        self.stamps |= {blob: Stamp.of(blob) for each in downloads for blob in weight_blobs(each)}
         self._watch = WriteWatch(self.stamps)
 
     def proves(self, path: Path, hashed: Record, began_ns: int) -> bool:
@@ -61,39 +65,60 @@ _notes: dict[int, _Note] = {}
 class FolderName:
     """Hashes folders in the background, for an engine that has read them after ``began_ns``."""
 
-    def __init__(self, folders: Sequence[Path], began_ns: int) -> None:
-        self.value: bytes | None = None if folders else b""
+    def __init__(
+        self, folders: Sequence[Path], began_ns: int, downloads: Sequence[Path] = ()
+    ) -> None:
+        """A snapshot among ``downloads`` counts as a folder if it lacks the published weights."""
+        downloads = [each for each in downloads if each not in folders and weight_files(each)]
+        hashed = [*folders, *downloads]
+        self.value: bytes | None = None if hashed else b""
         """The name; None until it is known, and empty without folders."""
-        self._note = _notes.get(began_ns)
-        if folders:
+        self._note, self._began_ns = _notes.get(began_ns), began_ns
+        if hashed:
             thread = threading.Thread(
-                target=self._find, args=(folders, began_ns), name="kvlane-hash", daemon=True
+                target=self._find, args=(folders, downloads), name="kvlane-hash", daemon=True
             )
             thread.start()
             thread.join(_START_WAIT_S)
         if self.value is None:
-            _logger.warning("kvlane: this engine shares blocks once it has hashed %s", folders[0])
+            _logger.warning("kvlane: this engine shares blocks once it has hashed %s", hashed[0])
 
-    def _find(self, folders: Sequence[Path], began_ns: int) -> None:
+    def _find(self, folders: Sequence[Path], downloads: Sequence[Path]) -> None:
         try:
-            listed = [_loaded_digests(folder, began_ns, self._note) for folder in folders]
-            self.value = blake2b(ascii(listed).encode(), digest_size=_NAME_BYTES).digest()
+            folders = [*folders, *filterfalse(self._is_published, downloads)]
+            listed = [_loaded_digests(folder, self._began_ns, self._note) for folder in folders]
+            name = blake2b(ascii(listed).encode(), digest_size=_NAME_BYTES).digest()
+            self.value = name if listed else b""
         except OSError as error:
             _logger.warning("kvlane: %s, so this engine shares no blocks; restart it", error)
             self.value = os.urandom(_NAME_BYTES)
 
+    def _is_published(self, download: Path) -> bool:
+        """Whether the engine has loaded the weights that a snapshot's commit names."""
+        if has_replaced_weights(download):
+            return False
+        note, began_ns = self._note, self._began_ns
+        return all(
+            record.digest == blob.name
+            # A blob that was not noted has been downloaded during this start.
+            and (not note or blob not in note.stamps or note.proves(blob, record, began_ns))
+            for blob, record in digests_of(weight_blobs(download), began_ns).items()
+        )
 
-def note_before_load(folders: Sequence[Path], began_ns: int) -> None:
+
+def note_before_load(
+    folders: Sequence[Path], began_ns: int, downloads: Sequence[Path] = ()
+) -> None:
     """Note the files that an engine is about to load, and begin to hash them.
 
     The first note of a start counts, in this process and in those that it forks.
     """
-    if not folders or began_ns in _notes:
+    if not (folders or downloads) or began_ns in _notes:
         return
     _notes.clear()
     record_shaping_files(folders, began_ns)
     with suppress(OSError):  # FolderName reports it
-        note = _Note(folders)
+        note = _Note(folders, downloads)
         _notes[began_ns] = note
         threading.Thread(
             target=_hash_ahead, args=(list(note.stamps), began_ns), name="kvlane-hash", daemon=True

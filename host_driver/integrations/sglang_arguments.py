@@ -13,6 +13,7 @@ from typing import Any
 
 import torch
 
+from host_driver.integrations.downloads import CONFIG_FILE, model_folder
 from host_driver.integrations.folder_name import BY_FILES
 from host_driver.integrations.naming import weight_files
 from host_driver.integrations.releases import SGLANG
@@ -175,6 +176,14 @@ def keyed_paths() -> list[str]:
     return [str(path) for path in paths if path]
 
 
+def download_of(path: str) -> Path | None:
+    """Return the snapshot of a draft model or an adapter, if ``path`` is its name on the hub."""
+    is_draft = path == argument("speculative_draft_model_path")
+    revision = argument("speculative_draft_model_revision") if is_draft else None
+    found = (model_folder(path, file, revision) for file in (CONFIG_FILE, "adapter_config.json"))
+    return next((folder for folder in found if folder != Path(path)), None)
+
+
 def _comparable(name: str, value: Any) -> Any:
     """Return an argument in a form that is equal on all hosts."""
     if name == "lora_paths":
@@ -187,4 +196,6 @@ def _comparable(name: str, value: Any) -> Any:
 def _name_of(path: str) -> str:
     """Hash a name. Local weights are named by their bytes, wherever they lie."""
     name = BY_FILES if weight_files(Path(path)) else path
+    if download := download_of(path):  # a branch may later mean another commit
+        name += f"@{download.name}"
     return blake2b(name.encode(), digest_size=_DIGEST_BYTES).hexdigest()

@@ -15,7 +15,7 @@ from host_driver.integrations.naming import within_limit
 from host_driver.integrations.releases import SGLANG
 from host_driver.integrations.sglang_arguments import argument, unusual_arguments
 from host_driver.integrations.sglang_settings import HiCacheSettings
-from host_driver.integrations.sglang_weights import loaded_weights
+from host_driver.integrations.sglang_weights import loaded_weights, require_named_weights
 from kvlane.errors import ConfigError
 from kvlane.namespace import Namespace
 
@@ -102,6 +102,7 @@ def _is_split(pool: Any, group: str) -> bool:
 
 
 def _weights_version(pool: Any, settings: HiCacheSettings) -> str:
+    require_named_weights(settings.weights_version)
     words = [settings.weights_version, loaded_weights()]
     if unusual := unusual_arguments(has_raw_bytes=pool.dtype == torch.uint8):
         words.append(unusual)

@@ -1,7 +1,7 @@
 """Names the weights of the SGLang server in this process, which training may change at any time.
 
 Weights from files are named by the files, and others by their ``weight_version``. An update without
-either gets a name that no other server has.
+either gets a name that no other server has. Each update adds the checksum of its result.
 """
 
 from __future__ import annotations
@@ -16,20 +16,28 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-import torch
-
-from host_driver.integrations.downloads import edited_files, has_replaced_weights, model_folder
+from host_driver.integrations.downloads import (
+    edited_files,
+    has_replaced_weights,
+    model_folder,
+    snapshot_in,
+)
 from host_driver.integrations.folder_name import BY_FILES, FolderName, note_before_load
 from host_driver.integrations.releases import SGLANG
-from host_driver.integrations.sglang_arguments import argument, keyed_paths
+from host_driver.integrations.sglang_arguments import argument, download_of, keyed_paths
+from host_driver.integrations.sglang_checksums import RankChecksums, group_store
 from host_driver.integrations.sglang_plugin import SCHEDULER
+from kvlane.errors import ConfigError
 
 with SGLANG.fitting():
     from sglang.srt.runtime_context import get_context
 
 _UPDATER = "sglang.srt.managers.scheduler_components.weight_updater"
+_COMPLETING_CALLS = ("end_weight_update", "update_weights_from_ipc", "update_weights_from_disk")
 _SERVER_ID = "kvlane/server"
 _ID_BYTES = 16
+_REMOTE_FORMATS = ("remote", "remote_instance")
+_UNNAMED_VERSIONS = (None, "", "default")
 
 _logger = logging.getLogger(__name__)
 
@@ -38,6 +46,7 @@ class _Updates:
     """The updates of this process's weights. SGLang reports none to a storage."""
 
     def __init__(self) -> None:
+        self.checksums = RankChecksums()
         self._count = 0
         self._reloads = _reloads()
         self._unnamed: tuple[str, str] | None = None
@@ -90,10 +99,21 @@ def follow_updates() -> None:
         updater = module.SchedulerWeightUpdaterManager
         _wrap_once(updater, "begin_weight_update", _on_begin)
         _wrap_once(updater, "record_weight_version_after_update", _on_update)
+        for name in _COMPLETING_CALLS:
+            _wrap_once(updater, name, _on_write, _on_written)
 
 
 def _on_begin(*_: object, **__: object) -> None:
     _updates().begin()
+    _on_write()
+
+
+def _on_write(*_: object, **__: object) -> None:
+    _updates().checksums.begin()
+
+
+def _on_written(updater: object) -> None:
+    _updates().checksums.end(updater)
 
 
 def _on_update(weight_version: str | None) -> None:
@@ -101,13 +121,21 @@ def _on_update(weight_version: str | None) -> None:
 
 
 @cache
-def _wrap_once(owner: type, name: str, before: Callable[..., None]) -> None:
+def _wrap_once(
+    owner: type,
+    name: str,
+    before: Callable[..., None],
+    after: Callable[[object], None] | None = None,
+) -> None:
     original = getattr(owner, name)
 
     @wraps(original)
     def followed(self: object, *args: Any, **kwargs: Any) -> Any:
         before(*args, **kwargs)
-        return original(self, *args, **kwargs)
+        result = original(self, *args, **kwargs)
+        if after:
+            after(self)
+        return result
 
     setattr(owner, name, followed)
 
@@ -116,16 +144,29 @@ def _wrap_once(owner: type, name: str, before: Callable[..., None]) -> None:
 def server_id() -> str:
     """Return a random name on which all ranks of this server agree."""
     proposed = os.urandom(_ID_BYTES).hex()
-    if not torch.distributed.is_initialized():
+    if (store := group_store()) is None:
         return proposed
-    store = torch.distributed.group.WORLD.get_group_store()
     return bytes(store.compare_set(_SERVER_ID, "", proposed)).decode()
 
 
 def served_version() -> str:
     """Name the server's current weights."""
-    version = _reported_version()
-    return version + _updates().name_beside(version)
+    version, checksums = _reported_version(), _updates().checksums
+    if (checksum := checksums.name()) is None:
+        checksum = f"{server_id()} {checksums.update}"
+    return version + _updates().name_beside(version) + checksum
+
+
+def require_named_weights(weights_version: str) -> None:
+    """Refuse weights that come from elsewhere than files or the hub, unless they have a name."""
+    paths = [str(argument("model_path")), *keyed_paths()]
+    sources = [path for path in paths if "://" in path]
+    sources += [each for each in _REMOTE_FORMATS if each == argument("load_format")]
+    if sources and not weights_version and argument("weight_version") in _UNNAMED_VERSIONS:
+        raise ConfigError(
+            f"cannot determine the version of the weights from {sources[0]}; give one as "
+            f'"weights_version" in the extra config, or as --weight-version'
+        )
 
 
 def loaded_weights() -> str:
@@ -147,13 +188,15 @@ def _folder_name_at(
 ) -> FolderName:
     is_first_load = not reloads and SCHEDULER in sys.modules  # the server has started this process
     began_ns = _process_began_ns() if is_first_load else time.time_ns()
-    return FolderName(_local_folders(model, revision, others), began_ns)
+    return FolderName(
+        _local_folders(model, revision, others), began_ns, _downloads(model, revision, others)
+    )
 
 
 def note_folders() -> None:
     """Note the local files that the server is about to load."""
-    folders = _local_folders(argument("model_path"), argument("revision"), tuple(keyed_paths()))
-    note_before_load(folders, _process_began_ns())
+    named = argument("model_path"), argument("revision"), tuple(keyed_paths())
+    note_before_load(_local_folders(*named), _process_began_ns(), _downloads(*named))
 
 
 def _local_folders(model: str | None, revision: str | None, others: tuple[str, ...]) -> list[Path]:
@@ -161,6 +204,17 @@ def _local_folders(model: str | None, revision: str | None, others: tuple[str, .
     if model and has_replaced_weights(download := model_folder(model, revision=revision)):
         folders.append(download)
     return folders
+
+
+def _downloads(model: str | None, revision: str | None, others: tuple[str, ...]) -> list[Path]:
+    """Return the snapshots whose commits name the weights of the model, its draft and adapters."""
+    found = {path: download_of(path) for path in others}
+    if model and not Path(model).exists():
+        found[model] = model_folder(model, revision=revision)
+    snapshots = {name: folder for name, folder in found.items() if folder and folder.exists()}
+    cache = argument("download_dir")
+    elsewhere = [snapshot_in(cache, name, each.name) for name, each in snapshots.items() if cache]
+    return [*snapshots.values(), *elsewhere]
 
 
 @cache

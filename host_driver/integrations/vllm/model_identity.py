@@ -14,6 +14,7 @@ from host_driver.integrations.downloads import (
     edited_files,
     has_replaced_weights,
     model_folder,
+    snapshot_in,
 )
 from host_driver.integrations.folder_name import (
     BY_FILES,
@@ -61,13 +62,16 @@ def weights_of(model: Any, named: str, option: str) -> str:
 
 def folder_name_of(engine: Any, named: str) -> FolderName:
     """Begin to name the local folders of an engine that has loaded its weights."""
-    return FolderName(_hashed_folders(engine, named), _began_ns(engine))
+    return FolderName(_hashed_folders(engine, named), _began_ns(engine), _downloads(engine, named))
 
 
 def note_folders(engine: Any, named: str, *, is_front_end: bool) -> None:
     """Note the local files of an engine before their load. A front end reads no weights."""
-    note = record_shaping_files if is_front_end else note_before_load
-    note(_hashed_folders(engine, named), _began_ns(engine))
+    folders, began_ns = _hashed_folders(engine, named), _began_ns(engine)
+    if is_front_end:
+        record_shaping_files(folders, began_ns)
+    else:
+        note_before_load(folders, began_ns, _downloads(engine, named))
 
 
 def _began_ns(engine: Any) -> int:
@@ -83,6 +87,19 @@ def _hashed_folders(engine: Any, named: str) -> list[Path]:
         for model, version in ((engine.model_config, named), (draft_of(engine), ""))
         if model is not None
         if (version or _version_of(model)) == BY_FILES or has_replaced_weights(_folder_of(model))
+    ]
+
+
+def _downloads(engine: Any, named: str) -> list[Path]:
+    """Return the snapshots whose commits name the weights of the model and its draft."""
+    models = [None if named else engine.model_config, draft_of(engine)]
+    cache = getattr(getattr(engine, "load_config", None), "download_dir", None)
+    return [
+        snapshot_in(cache, model.model, commit)
+        if cache and not Path(model.model).exists()
+        else _folder_of(model)
+        for model in models
+        if model is not None and (commit := commit_of(model))
     ]
 
 

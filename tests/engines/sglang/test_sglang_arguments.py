@@ -31,9 +31,11 @@ from host_driver.integrations.sglang_arguments import (
     KEYED_VARIABLES,
     unusual_arguments,
 )
+from kvlane.errors import ConfigError
 from tests.engines.sglang.judged_arguments import JUDGED
 from tests.engines.sglang.storages import attach, page_hashes
 from tests.support.driver.driver_calls import start_agent
+from tests.support.engines.hub_cache import download
 from tests.support.waiting import wait_until
 
 ARGUMENTS = set(ServerArgs.__struct_fields__)
@@ -156,17 +158,49 @@ def test_a_hub_model_whose_branch_has_moved_has_other_keys(
     agent: EmulatedAgent, server: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path))
-    download, keys = tmp_path / "models--a--model", []
-    (download / "refs").mkdir(parents=True)
+    repository, keys = tmp_path / "models--a--model", []
+    (repository / "refs").mkdir(parents=True)
     for commit in ("1" * 40, "2" * 40):
-        (download / "snapshots" / commit).mkdir(parents=True)
-        (download / "snapshots" / commit / "config.json").write_text("{}")
-        (download / "refs" / "main").write_text(commit)
+        (repository / "snapshots" / commit).mkdir(parents=True)
+        (repository / "snapshots" / commit / "config.json").write_text("{}")
+        (repository / "refs" / "main").write_text(commit)
         sglang_weights._weights_at.cache_clear()  # as in a new server
         server(model_path="a/model")
         keys.append(new_key(agent))
     server(model_path="a/model", revision="1" * 40)
     assert keys[1] != keys[0] == new_key(agent)
+
+
+@pytest.mark.parametrize("name", ["model_path", "lora_paths", "speculative_draft_model_path"])
+def test_other_weights_under_one_name_on_the_hub_change_the_key(
+    agent: EmulatedAgent, server: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    def restarted() -> str:
+        sglang_weights._weights_at.cache_clear()
+        sglang_weights._folder_name_at.cache_clear()
+        return new_key(agent)
+
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path))
+    server(**{name: [LoRARef(lora_path="a/model")] if name == "lora_paths" else "a/model"})
+    download(tmp_path, "1" * 40, b"first")
+    first = restarted()
+    weights = download(tmp_path, "2" * 40, b"second")
+    second = restarted()
+    weights.write_bytes(b"edited")
+    assert len({first, second, restarted()}) == 3
+
+
+@pytest.mark.parametrize(
+    "source", [{"model_path": "s3://bucket/model"}, {"load_format": "remote_instance"}], ids=str
+)
+def test_weights_that_kvlane_cannot_read_need_a_version(
+    agent: EmulatedAgent, server: Any, source: dict[str, str]
+) -> None:
+    server(**source)
+    with pytest.raises(ConfigError, match="weights_version"):
+        new_key(agent)
+    server(weight_version="1")
+    assert new_key(agent)
 
 
 @pytest.mark.parametrize("file", ["model.safetensors", "config.json", "adapter_config.json"])

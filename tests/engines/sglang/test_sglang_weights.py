@@ -10,6 +10,7 @@ from types import SimpleNamespace
 from unittest.mock import MagicMock
 
 import pytest
+import torch
 
 from tests.engines.sglang.host_pools import host_pool  # first, for its stand-in
 
@@ -31,7 +32,9 @@ class Server:
 
     def __init__(self, storage):
         self._storage, worker, scheduler = storage, MagicMock(), MagicMock()
+        self.weight = torch.zeros(8)
         self._runner = MagicMock()
+        self._runner.model.state_dict.return_value = {"weight": self.weight}
         updater = self._runner.weight_updater
         updater.load_rejection.return_value = updater.end_weight_update.return_value = None
         updater.update_weights_from_tensor.return_value = True, ""
@@ -129,22 +132,55 @@ def test_an_update_that_repeats_the_present_version_counts_as_unnamed(keys_after
     assert len({first[1], first[2], second[2]}) == 3
 
 
+@pytest.mark.parametrize("way", NAMED)
+def test_two_runs_that_use_one_version_for_other_weights_share_nothing(keys_after, way):
+    def with_weight(value):
+        return lambda server: (server.weight[3].fill_(value), NAMED[way](server))
+
+    first, other, same = (keys_after(with_weight(value))[-1] for value in (1, 2, 1))
+    assert first == same != other
+
+
+def test_weights_that_are_half_updated_are_not_shared(keys_after):
+    def begin(server):
+        server.updater.begin_weight_update(SimpleNamespace(selector="all"))
+        server.updater.update_weights_from_tensor(MagicMock(selector="all", weight_version="2"))
+
+    assert keys_after(begin)[-1] != keys_after(begin)[-1]
+
+
 _RANK = """
 import sys, torch
+from unittest.mock import MagicMock
 import tests.engines.sglang.host_pools
+from host_driver.integrations.sglang_checksums import RankChecksums
 from host_driver.integrations.sglang_weights import server_id
 store, rank = f"file://{sys.argv[1]}", int(sys.argv[2])
 torch.distributed.init_process_group("gloo", store, world_size=2, rank=rank)
-print("id", server_id())
+checksums, updater, runner = RankChecksums(), MagicMock(), MagicMock()
+updater.tp_worker.weight_update_runners.return_value = [("target", runner)]
+names = []
+for value in (0, rank):
+    runner.model.state_dict.return_value = {"weight": torch.tensor([value])}
+    for turn in range(2):
+        if turn == rank:
+            checksums.end(updater)
+            assert (checksums.name() is None) == (rank == 0)
+        torch.distributed.barrier()
+    names.append(checksums.name())
+    torch.distributed.barrier()
+assert names[0] != names[1]
+print("id", server_id(), names)
 torch.distributed.barrier()
 """
 
 
 @pytest.mark.slow
-def test_the_ranks_of_a_server_agree_on_its_id(tmp_path, monkeypatch):
+def test_the_ranks_of_a_server_agree_on_its_id_and_its_weights(tmp_path, monkeypatch):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
     command = [sys.executable, "-c", _RANK, str(tmp_path / "store")]
     ranks = [subprocess.Popen([*command, rank], stdout=subprocess.PIPE, text=True) for rank in "01"]
     first, second = (rank.communicate()[0].rpartition("id ")[2].strip() for rank in ranks)
     assert [rank.returncode for rank in ranks] == [0, 0]
-    assert first == second != sglang_weights.server_id()
+    assert first == second
+    assert sglang_weights.server_id() not in first
