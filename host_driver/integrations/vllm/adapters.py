@@ -1,9 +1,9 @@
 """Identifies LoRA adapters by their files, because vLLM hashes only their names and paths.
 
 Engines share an adapter's blocks while its files stay as each engine first loaded them. After a
-change, the workers may have either weights, and vLLM's own cache still has the former blocks. So
-such an adapter, like one whose files cannot be read, gets a suffix that no other engine has. So
-does one that has the id of another adapter, because the workers find their weights by the id.
+change, the workers may have either weights, and may read the files again at any time. So such an
+adapter is not cached, like one whose files cannot be read. Neither is one that has the id of
+another adapter, because the workers find their weights by the id.
 """
 
 from __future__ import annotations
@@ -29,35 +29,40 @@ Stamp = set[tuple[int, int, int]]
 
 
 class _Load(NamedTuple):
-    """One loaded adapter, as its last request found it."""
+    """The files of an adapter, as its last request found them."""
 
     stamp: Stamp
     digest: bytes
-    suffix: bytes
 
 
 class AdapterSuffixes:
     """Gives the part of a block's name that stands for the request's adapter."""
 
     def __init__(self) -> None:
-        self._loads: dict[tuple[str, int, bool], _Load] = {}
+        self._loads: dict[str, _Load] = {}
         self._digests: dict[str, set[bytes]] = {}
         """All contents that each path has had."""
         self._paths: dict[int, str] = {}
         """The path of the last request with each id."""
-        self._reused: dict[int, bytes] = {}
-        """The suffix of each id that has had several paths."""
+        self._reused: set[int] = set()
+        """The ids that have had several paths."""
+        self._warned: set[str] = set()
 
     def of(self, lora: Any) -> bytes:
-        """Return the suffix for a ``LoRARequest``, or an empty one for None."""
+        """Return the suffix for a ``LoRARequest``, or an empty one for None.
+
+        An adapter that is not cached gets a new one each time, which finds no block and ends the
+        request's saves.
+        """
         if lora is None:
             return b""
         self._note_path(lora)
         # With load_inplace the workers read the request's own path.
-        if lora.lora_int_id in self._reused and not lora.load_inplace:
-            return self._reused[lora.lora_int_id]
+        is_reused = lora.lora_int_id in self._reused and not lora.load_inplace
+        if is_reused or not (digest := self._by_files(lora)):
+            return os.urandom(_SUFFIX_BYTES)
         is_fused = getattr(lora, "is_3d_lora_weight", False)
-        return self._by_files(lora) + (_FUSED_EXPERTS if is_fused else b"")
+        return digest + (_FUSED_EXPERTS if is_fused else b"")
 
     def note_load(self, lora: Any) -> None:
         """Record the files that the workers load ahead of the first request."""
@@ -77,42 +82,38 @@ class AdapterSuffixes:
         if self._paths.get(number, path) != path:
             if number not in self._reused and not lora.load_inplace:
                 _logger.warning(
-                    "the LoRA adapter %s has the id of %s, so no other engine shares its blocks; "
+                    "the LoRA adapter %s has the id of %s, so its requests are not cached; "
                     "give each adapter an id of its own",
                     path,
                     self._paths[number],
                 )
-            self._reused[number] = os.urandom(_SUFFIX_BYTES)
+            self._reused.add(number)
         self._paths[number] = path
 
     def _by_files(self, lora: Any) -> bytes:
-        name = lora.lora_path, lora.lora_int_id, lora.load_inplace
-        known = self._loads.get(name)
+        """Return the digest of the only content that the adapter's path has had, or nothing."""
+        path = lora.lora_path
+        known = self._loads.get(path)
         try:
-            folder = _folder_of(lora.lora_path)
+            folder = _folder_of(path)
             stamp = _stamp_of(folder)
             digest = known.digest if known and known.stamp == stamp else _digest_of(folder)
         except OSError:
             stamp, digest = set(), b""
-        if known and known.digest == digest:
-            suffix = known.suffix
-        else:
-            suffix = self._new_suffix(lora.lora_path, digest)
-        self._loads[name] = _Load(stamp, digest, suffix)
-        return suffix
-
-    def _new_suffix(self, path: str, digest: bytes) -> bytes:
-        if digest:
-            self._digests.setdefault(path, set()).add(digest)
-            if len(self._digests[path]) == 1:
-                return digest
-        _logger.warning(
-            "the files of the LoRA adapter %s %s, so no other engine shares its blocks; load each "
-            "version from a folder of its own",
-            path,
-            "have changed" if digest else "cannot be read",
-        )
-        return os.urandom(_SUFFIX_BYTES)
+        self._loads[path] = _Load(stamp, digest)
+        contents = self._digests.setdefault(path, set())
+        contents.update([digest] if digest else [])
+        if digest and len(contents) == 1:
+            return digest
+        if path not in self._warned:
+            self._warned.add(path)
+            _logger.warning(
+                "the files of the LoRA adapter %s %s, so its requests are not cached; load each "
+                "version from a folder of its own",
+                path,
+                "have changed" if digest else "cannot be read",
+            )
+        return b""
 
 
 def _folder_of(path: str) -> Path:

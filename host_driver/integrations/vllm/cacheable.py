@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Callable
+from functools import cache
 from typing import Any
 
 NOT_CAUSAL = ("HrmTextForCausalLM", "NemotronForDecision", "UnlimitedOCRForCausalLM")
@@ -15,6 +17,8 @@ _PLACEHOLDER_FIELDS = tuple(
     for medium in ("image", "video", "audio")
     for ending in ("id", "index")
 )
+_UNIQUE_ID = re.compile(r"[0-9a-f]{8}(-?[0-9a-f]{4}){3}-?[0-9a-f]{12}", re.IGNORECASE)
+"""A UUID or a digest, such as vLLM's own hash of a medium."""
 
 _logger = logging.getLogger(__name__)
 
@@ -40,6 +44,7 @@ def cacheable_under(engine: Any) -> Callable[[Any], bool]:
             return False
         return not (
             _has_own_mask(request)
+            or _has_reusable_media_id(request)
             or _has_ambiguous_embeddings(request)
             or _has_media_elsewhere(request, placeholders)
         )
@@ -72,6 +77,23 @@ def _names_media_by_counter(engine: Any) -> bool:
     if media is None:
         return False
     return not media.mm_processor_cache_gb and not engine.cache_config.enable_prefix_caching
+
+
+def _has_reusable_media_id(request: Any) -> bool:
+    """Whether a client has named a medium, as "image-1", which vLLM then takes for its hash."""
+    names = (medium.mm_hash or medium.identifier for medium in request.mm_features or ())
+    if all(map(_UNIQUE_ID.search, names)):
+        return False
+    _warn_of_media_ids()
+    return True
+
+
+@cache
+def _warn_of_media_ids() -> None:
+    _logger.warning(
+        "kvlane: a request is not cached, because the uuid of its medium may mean another medium "
+        "elsewhere; give a random UUID or a digest of the medium, or leave the uuid out"
+    )
 
 
 def _has_own_mask(request: Any) -> bool:

@@ -16,13 +16,17 @@ from host_driver.integrations.vllm.cacheable import NOT_CAUSAL, cacheable_under
 from tests.engines.vllm.real_config import changed, config_of
 
 PLACEHOLDER = 9
-IMAGE = MultiModalFeatureSpec(None, "image", "name", PlaceholderRange(1, 1))
+IMAGE = MultiModalFeatureSpec(None, "image", "5e" * 32, PlaceholderRange(1, 1))
 HANDOVER = {"kv_transfer_params": {"do_remote_prefill": True}}
 MIXED = {"prompt_embeds": torch.ones(3, 8), "prompt_is_token_ids": [True, False, True]}
 
 
 def request(tokens=(1, 2, 3), arguments=None, **fields):
     return Request("a", list(tokens), SamplingParams(extra_args=arguments), None, **fields)
+
+
+def named(uuid):
+    return MultiModalFeatureSpec(None, "image", uuid, PlaceholderRange(2, 1))
 
 
 def configured(config, **fields):
@@ -42,6 +46,7 @@ def engine(model):
     [
         {},
         {"mm_features": [IMAGE]},
+        {"mm_features": [named("3F2504E0-4F89-41D3-9A0C-0305E82C3301")]},
         {"resumable": True},
         {"arguments": {"of_a_plugin": 1}},
         {"arguments": HANDOVER},
@@ -66,6 +71,7 @@ def test_a_pooling_request_is_cached(engine):
         {"arguments": {"kv_transfer_params": {"mrope_position_delta": -4}}},
         {"arguments": HANDOVER, "tokens": [1, PLACEHOLDER]},
         {"tokens": [0, 2, 3], **MIXED},
+        {"mm_features": [IMAGE, named("image-1")]},
     ],
 )
 def test_a_request_with_input_outside_its_hashes_is_not_cached(engine, fields):

@@ -35,12 +35,17 @@ def test_changed_files_are_not_shared_because_the_engine_may_save_former_blocks(
     assert len({first, engine.of(loaded(folder, 2)), AdapterSuffixes().of(loaded(folder))}) == 3
 
 
-def test_missing_files_give_each_load_its_own_blocks(tmp_path, caplog):
+def test_an_adapter_that_the_workers_may_reload_unseen_is_not_cached(folder):
     engine = AdapterSuffixes()
-    first = engine.of(loaded(tmp_path))
-    assert engine.of(loaded(tmp_path)) == first
+    engine.of(loaded(folder))
+    (folder / "adapter_model.safetensors").write_text("other weights")
+    assert not engine.is_unchanged(loaded(folder), engine.of(loaded(folder)))
+
+
+def test_an_adapter_without_files_is_not_cached(tmp_path, caplog):
+    engine = AdapterSuffixes()
+    assert not engine.is_unchanged(loaded(tmp_path), engine.of(loaded(tmp_path)))
     assert caplog.text.count("cannot be read") == 1
-    assert first not in (engine.of(loaded(tmp_path, 2)), AdapterSuffixes().of(loaded(tmp_path)))
 
 
 @pytest.mark.parametrize("path", ["~", "owner/adapter"])
@@ -59,10 +64,10 @@ def other(folder, tmp_path_factory):
     return copy
 
 
-def test_an_adapter_with_the_id_of_another_is_not_shared(folder, other, caplog):
+def test_an_adapter_with_the_id_of_another_is_not_cached(folder, other, caplog):
     engine = AdapterSuffixes()
     suffixes = [engine.of(loaded(path)) for path in (folder, other, folder)]
-    assert engine.of(loaded(folder)) == suffixes[-1]
+    assert not engine.is_unchanged(loaded(folder), suffixes[-1])
     assert len({*suffixes, AdapterSuffixes().of(loaded(other))}) == 4
     assert caplog.text.count("has the id of") == 1
 

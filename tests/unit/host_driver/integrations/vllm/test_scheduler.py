@@ -323,10 +323,14 @@ def adapter(path: Path | str, number: int, *, in_place: bool = False) -> SimpleN
     return SimpleNamespace(lora_path=str(path), lora_int_id=number, load_inplace=in_place)
 
 
-def test_adapters_of_one_name_are_told_apart(side: SchedulerSide, link: FakeLink) -> None:
+def test_adapters_of_one_name_are_told_apart(side: SchedulerSide, tmp_path: Path) -> None:
     # 4: the engine's hash has only the adapter's name.
-    first = FakeRequest("a", 9, lora_request=adapter("there/one", 1))
-    second = FakeRequest("b", 9, lora_request=adapter("there/two", 2))
+    for name in ("one", "two"):
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "adapter_config.json").write_text("{}")
+        (tmp_path / name / "adapter_model.safetensors").write_text(name)
+    first = FakeRequest("a", 9, lora_request=adapter(tmp_path / "one", 1))
+    second = FakeRequest("b", 9, lora_request=adapter(tmp_path / "two", 2))
     names = []
     for request in (first, second):
         loadable(side, request)
@@ -403,22 +407,21 @@ def test_a_question_that_fails_finds_nothing(
 
 @pytest.mark.parametrize("changed", ["adapter.safetensors", "adapter_config.json"])
 @pytest.mark.parametrize(("number", "in_place"), [(2, False), (1, True), (1, False)])
-def test_an_adapter_that_was_loaded_anew_has_other_blocks(
-    side: SchedulerSide, tmp_path: Path, changed: str, number: int, in_place: bool
+def test_an_adapter_that_was_loaded_anew_neither_loads_nor_saves(
+    side: SchedulerSide, link: FakeLink, tmp_path: Path, changed: str, number: int, in_place: bool
 ) -> None:
     # 4: an adapter that is trained on keeps its name and its folder.
-    def saved_names(name: str, lora: SimpleNamespace) -> set[bytes]:
-        loadable(side, FakeRequest(name, 9, lora_request=lora))
-        (run,) = side.plan_step(FakeStep({name: 9}, {name: [1, 2, 3]})).saves
-        return set(run.names)
+    def run(name: str, lora: SimpleNamespace) -> tuple[int | None, list[bytes]]:
+        tokens = loadable(side, FakeRequest(name, 9, lora_request=lora))
+        saves = side.plan_step(FakeStep({name: 9}, {name: [1, 2, 3]})).saves
+        return tokens, [block for each in saves for block in each.names]
 
     (tmp_path / "adapter.safetensors").write_text("first")
     (tmp_path / "adapter_config.json").write_text("first")
-    before = saved_names("a", adapter(tmp_path, 1))
+    store_names(link, ROOTS, run("a", adapter(tmp_path, 1))[1])
+    assert run("b", adapter(tmp_path, 1))[0] == 8
     (tmp_path / changed).write_text("second")
-    after = saved_names("b", adapter(tmp_path, number, in_place=in_place))
-    assert not before & after
-    assert saved_names("c", adapter(tmp_path, number, in_place=in_place)) == after
+    assert run("c", adapter(tmp_path, number, in_place=in_place)) == (0, [])
 
 
 def test_a_request_whose_adapter_is_replaced_saves_nothing(
