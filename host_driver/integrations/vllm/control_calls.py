@@ -19,8 +19,10 @@ _FREQUENT_CALLS = ("flush_aux_output", "release_late_interaction_query_cache")
 def follow_weights(on_doubt: Callable[[], None], on_reset: Callable[[], None]) -> None:
     """Report the events after which the weights may have changed.
 
-    ``on_doubt`` follows a pause, and a call to the workers such as ``update_weights``. ``on_reset``
-    follows a reset of vLLM's own cache, also one that failed or left the connector out.
+    ``on_doubt`` follows a pause, and a call to the workers such as ``update_weights``. In the
+    user's own process, which can write to the model unseen, it also follows each idle time.
+    ``on_reset`` follows a reset of vLLM's own cache, also one that failed or left the connector
+    out.
     """
     scheduler, core = nearest_caller("SchedulerInterface"), nearest_caller("EngineCore")
 
@@ -32,11 +34,17 @@ def follow_weights(on_doubt: Callable[[], None], on_reset: Callable[[], None]) -
         if method not in _FREQUENT_CALLS:
             on_doubt()
 
+    def before_request(*_: object, **__: object) -> None:
+        if not scheduler.has_unfinished_requests():
+            on_doubt()
+
     if scheduler is not None:
         _follow(scheduler, "set_pause_state", before=before_new_state)
     if core is not None:
         _follow(core, "collective_rpc", after=after_call)
         _follow(core, "reset_prefix_cache", after=lambda *_, **__: on_reset())
+        if nearest_caller("InprocClient") is not None:
+            _follow(core, "add_request", before=before_request)
 
 
 def follow_adapters(on_load: Callable[[Any], None]) -> None:

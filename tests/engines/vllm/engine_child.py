@@ -91,6 +91,11 @@ class Driver:
         }
 
 
+def worker_of(engine: LLM) -> Any:
+    """The worker of an engine in this process, as a trainer reaches it."""
+    return engine.llm_engine.model_executor.driver_worker
+
+
 def least_lead(engine: LLM, prompt: list[int], max_tokens: int) -> float:
     """The least lead of a greedy token over the next best, in log probability."""
     sampling = SamplingParams(temperature=0, max_tokens=max_tokens, ignore_eos=True, logprobs=2)
@@ -140,6 +145,7 @@ def main() -> None:
         "block_tokens": lambda: engine.llm_engine.vllm_config.cache_config.block_size,
         "least_bytes": lambda **told: engine.collective_rpc("least_bytes", kwargs=told)[0],
         "scale_norms": lambda **told: engine.collective_rpc("scale_norms", kwargs=told),
+        "scale_norms_unseen": lambda **told: worker_of(engine).scale_norms(**told),
         "sleep": lambda: [engine.sleep(level=1), engine.wake_up()],
         "figures": lambda: figures(engine),
         "ready": lambda: engine.llm_engine.vllm_config.scheduler_config.async_scheduling,

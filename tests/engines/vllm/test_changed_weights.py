@@ -50,3 +50,18 @@ def test_blocks_follow_the_weights_of_a_running_engine(new_engine, options):
         engine.ask("scale_norms", factor=0.25)
         assert loaded_after_sleep(engine, 2)[1] == 0, "it was computed with the other weights"
         assert answer(engine, 1) == (first, STORED_TOKENS)
+
+
+def test_a_write_in_the_engines_own_process_needs_no_reset(new_engine):
+    with AgentProcess() as agent:
+        options = connector_options(agent.control) | {
+            "one_process": True,
+            "distributed_executor_backend": "uni",
+            "enable_prefix_caching": False,
+        }
+        with new_engine(**options) as engine:
+            first, _ = answer(engine, 1)
+            wait_until(lambda: answer(engine, 1) == (first, STORED_TOKENS))
+            engine.ask("scale_norms_unseen", factor=4.0)
+            second, cached = answer(engine, 1)
+            assert (second == first, cached) == (False, 0)
