@@ -40,6 +40,9 @@ class DriverConfig:
     all. ``listen`` of the emulator is by default the local address of the route to the agent, with
     a free port.
 
+    ``near``: a GPU's PCI address, or "cpu". If blocks go over RDMA, the nearest device is taken,
+    unless ``device_options`` has a ``near``. Engines set it for each rank.
+
     ``queue_depth``: commands in flight that are asked for; the agent may grant fewer.
 
     ``staging_bytes``: registered memory through which buffers that are not registered are copied.
@@ -93,6 +96,7 @@ class DriverConfig:
     tracing_endpoint: str = ""
     tracing_ratio: float = 0.01
     transports: str = ""
+    near: str = ""
 
     def __post_init__(self) -> None:
         self._require_kinds()
@@ -149,6 +153,8 @@ class DriverConfig:
         object.__setattr__(self, "device_options", FrozenOptions(self.device_options))
         if not isinstance(self.verbs, str):
             raise ConfigError(f"verbs must be a backend's name, not {self.verbs!r}")
+        if not isinstance(self.near, str):
+            raise ConfigError(f"near must be a PCI address or 'cpu', not {self.near!r}")
         if isinstance(self.verify_checksums, str):
             raise ConfigError(
                 f"verify_checksums must be True or False, not {self.verify_checksums!r}"

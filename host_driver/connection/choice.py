@@ -74,13 +74,15 @@ def device_config(config: DriverConfig, offer: TransportOffer, address: str) -> 
     if offer.name == transport_of(config.verbs, config.device_options):
         if offer.name == SHM:
             return replace(config, device_options={**shared, **config.device_options})
+        if offer.name == RDMA and config.near:
+            return replace(config, device_options={"near": config.near, **config.device_options})
         return toward(address, config)
     config = replace(config, transports="")
     if offer.name == TCP:
         return replace(config, verbs=TCP, device_options={}, data_path="")
     if offer.name == RDMA:
         traffic_class = config.device_options.get("traffic_class", 0)
-        options = {"near": "cpu", "traffic_class": traffic_class}
+        options = {"near": config.near or "cpu", "traffic_class": traffic_class}
         return replace(config, verbs="ibverbs", device_options=options)
     if offer.name == SHM:
         _require_shared(offer)

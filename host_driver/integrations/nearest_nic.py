@@ -8,19 +8,15 @@ import sys
 from dataclasses import replace
 
 from host_driver.config import DriverConfig
-from kvlane.verbs.backends import HARDWARE_BACKENDS
 
 _CUDA = "libcuda.so.1"
 _ADDRESS_BYTES = 32
 
 
 def with_nearest_nic(config: DriverConfig) -> DriverConfig:
-    """Set the option ``near``, unless it is given. Call this in the rank's own thread: the current
-    GPU belongs to a thread, and later sessions are opened by another."""
-    if config.verbs not in HARDWARE_BACKENDS or "near" in config.device_options:
-        return config
-    near = _gpu_of_cuda() or _gpu_of_torch() or "cpu"
-    return replace(config, device_options={**config.device_options, "near": near})
+    """Set ``near``, unless it is given. Call this in the rank's own thread: the current GPU belongs
+    to a thread, and later sessions are opened by another."""
+    return replace(config, near=config.near or _gpu_of_cuda() or _gpu_of_torch() or "cpu")
 
 
 def _gpu_of_torch() -> str:

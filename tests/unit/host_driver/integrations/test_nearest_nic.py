@@ -10,10 +10,12 @@ from types import SimpleNamespace
 import pytest
 
 from host_driver import DriverConfig, Namespace
+from host_driver.connection.choice import device_config
 from host_driver.fallback import supervisor
 from host_driver.integrations import nearest_nic
 from host_driver.integrations.agent_link import AgentLink
 from kvlane.errors import ConfigError
+from kvlane.verbs.transports import RDMA, TransportOffer
 from tests.support.rdma.verbs_checks import require_headers
 
 CUDA = """
@@ -28,8 +30,10 @@ int cuDeviceGetPCIBusId(char *text, int most, int device)
 
 @pytest.fixture
 def options_of(monkeypatch):
+    """Returns the options of the RDMA device that a link opens when an agent offers RDMA."""
+
     def refuse(_target, _namespace, config, _tls_names):
-        raise ConfigError(dict(config.device_options))
+        raise ConfigError(dict(device_config(config, TransportOffer(RDMA), "").device_options))
 
     def opened_with(**settings):
         with pytest.raises(ConfigError) as refusal:
@@ -86,8 +90,9 @@ def test_without_cuda_a_rank_asks_the_torch_that_it_runs(options_of, monkeypatch
     monkeypatch.setattr(nearest_nic, "_CUDA", "no such library")
     monkeypatch.setitem(sys.modules, "torch.cuda", cuda)
     assert options_of(verbs="ibverbs") == {"near": near}
+    assert options_of()["near"] == near
 
 
-def test_a_given_place_and_an_emulated_nic_stay_as_they_are(options_of):
+def test_a_given_place_stays(options_of):
     assert options_of(verbs="ibverbs", device_options={"near": ""}) == {"near": ""}
-    assert options_of() == {}
+    assert options_of(near="0000:05:00.0")["near"] == "0000:05:00.0"
