@@ -74,6 +74,8 @@ class Timeline {
 
   size_t end() const { return done_ + queued_.size(); }
 
+  bool has_run(size_t position) const { return done_ >= position; }
+
   void run_until(size_t position) {
     while (done_ < position) {
       auto work = std::move(queued_.front());
@@ -151,10 +153,16 @@ struct Guard final : c10::impl::DeviceGuardImplInterface {
     delete static_cast<Event*>(event);
   }
 
-  void synchronizeEvent(void* event) const override {
-    if (event != nullptr) {
-      wait_for(*static_cast<Event*>(event));
+  // The first query runs the work, and answers as if it had not ended. An event cannot be waited
+  // for in another way, because a real device would spin.
+  bool queryEvent(void* event) const override {
+    Lock lock(mutex);
+    Event end = *static_cast<Event*>(event);
+    if (end.timeline->has_run(end.position)) {
+      return true;
     }
+    wait_for(end);
+    return false;
   }
 
   void synchronizeStream(const Stream& stream) const override { wait_for(end_of(stream)); }

@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 
 from host_driver.integrations.mover.jobs import Wait
 from host_driver.integrations.vllm.block_map import BlockMap, map_blocks
+from host_driver.integrations.vllm.device_waits import sleeping_wait
 
 _WORDS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 """Types by their size. A device's kernels move one element in each thread."""
@@ -173,12 +174,11 @@ def _own_stream(device: torch.device) -> Iterator[torch.Stream]:
 
 def _end_of(stream: torch.Stream) -> Wait:
     """Return a function that waits, in any thread, for the work that the stream has now."""
-    device, event = stream.device, torch.Event(stream.device)
-    event.record(stream)
+    device, sleep = stream.device, sleeping_wait(stream)
 
     def wait() -> None:
         _select(device)
-        event.synchronize()
+        sleep()
 
     return wait
 
