@@ -102,8 +102,8 @@ class PromptCache:
     ) -> None:
         """Connect for ``model``, which may be a configuration if ``weights_version`` is given.
 
-        Create a new ``PromptCache`` when weights or adapters change; this one then loads and saves
-        nothing. An unsupported model raises ``ConfigError``.
+        It serves the model as it is now, and loads and saves nothing once weights or adapters have
+        changed. An unsupported model raises ``ConfigError``.
 
         ``salt`` is a tenant's secret. ``pipeline`` lists steps for stored blocks.
         ``tenant`` goes before the namespace's name, for an agent's policy. ``settings`` are the
@@ -270,6 +270,7 @@ class PromptCache:
 
     def close(self) -> None:
         """End the connection."""
+        self._watch.close()
         self.link.close()
 
     def __enter__(self) -> PromptCache:
@@ -282,10 +283,12 @@ class PromptCache:
         cache = cache_of(self._config, tensors, length)
         if not is_unchanged:
             self._of_changed_model.add(cache)
+        elif length:
+            self._watch.note_load(cache)
         return cache
 
     def _may_save(self, cache: Any) -> bool:
-        return cache not in self._of_changed_model and self._watch.is_unchanged()
+        return cache not in self._of_changed_model and self._watch.may_save(cache)
 
     def _save(self, tensors: Tensors, ids: Any, length: int) -> tuple[int, dict[bytes, int]]:
         """Return the number of tokens that can be loaded, and the blocks of their snapshot."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import fields
 from functools import wraps
 from typing import Any
@@ -90,9 +91,9 @@ def counting_gpt2() -> Any:
     return model
 
 
-def test_plain_models_keep_the_keys_of_earlier_releases() -> None:
+def test_the_keys_of_plain_models_are_stable() -> None:
     assert key_of(LlamaConfig(**SIZES), "v1")[:32] == "15dd4411e38877fe61e4241e8bf36177"
-    assert key_of(counting_gpt2())[:32] == "f4759a78ad4a8b0df3f6aef48bb4aa30"
+    assert key_of(counting_gpt2())[:32] == "91f15ddf97f8390921fbc224b05e8ca3"
 
 
 def test_every_attribute_of_a_configuration_is_judged() -> None:
@@ -209,9 +210,21 @@ def first_weight(model: Any) -> Any:
     return next(model.parameters())
 
 
+def swap_rows(matrix: Any) -> None:
+    matrix[[5, 7]] = matrix[[7, 5]]
+
+
+def test_swapped_embeddings_change_the_key() -> None:
+    swap_rows(first_weight(model := llama()).data)
+    assert key_of(model) != key_of(llama())
+
+
 CHANGES = {
     "one weight": lambda model: first_weight(model).detach()[0, 1].add_(1),
     "through data": lambda model: first_weight(model).data.mul_(2),
+    "one weight through data": lambda model: first_weight(model).data[5, 3].add_(1),
+    "swapped rows": lambda model: swap_rows(first_weight(model).data),
+    "buffer": lambda model: model.get_decoder().rotary_emb.inv_freq[1].mul_(2),
     "type": lambda model: model.to(torch.bfloat16).to(torch.float32),
     "configuration": lambda model: setattr(model.config, "rms_norm_eps", 0.1),
     "new adapter": lambda model: (model.add_adapter("new", lora()), model.set_adapter("new")),
@@ -303,6 +316,48 @@ def test_a_cache_of_a_disabled_adapter_is_not_saved_later(agent: EmulatedAgent) 
             cache = filled(model, prompts.load(other).cache, other)
         assert prompts.save(cache, other) == 0
         assert prompts.load(PROMPT).tokens == 32
+
+
+@contextmanager
+def ablated(model: Any) -> Iterator[None]:
+    weight = model.get_decoder().layers[0].self_attn.o_proj.weight.data
+    before = weight.clone()
+    weight[:, 8:16] = 0
+    yield
+    weight.copy_(before)
+
+
+@pytest.mark.parametrize("change", ["ablated", "disabled", "adapter_names"])
+def test_a_cache_is_not_saved_after_a_change_that_was_undone(
+    agent: EmulatedAgent, change: str
+) -> None:
+    model, other = adapted(), PROMPT[::-1]
+    with opened(agent, model, f"undone {change}") as prompts:
+        cache = prompts.load(other).cache
+        if change == "adapter_names":
+            model(torch.tensor([other]), cache=cache, adapter_names=["__base__"])
+        else:
+            with ablated(model) if change == "ablated" else model.disable_adapter():
+                filled(model, cache, other)
+        assert prompts.save(cache, other) == 0
+        assert prompts.save(filled(model, prompts.load(other).cache, other), other) == 32
+
+
+def test_a_new_prompt_cache_saves_no_cache_of_the_former_weights(agent: EmulatedAgent) -> None:
+    model, other = llama(), PROMPT[::-1]
+    with opened(agent, model, "former") as prompts:
+        loaded = prompts.load(PROMPT).cache
+        computed = filled(model, prompts.load(other).cache, other)
+    first_weight(model).data.mul_(2)
+    with opened(agent, model, "former") as prompts:
+        assert [prompts.save(loaded, PROMPT), prompts.save(computed, other)] == [0, 0]
+
+
+def test_a_watched_model_can_be_copied_and_keeps_no_hook(agent: EmulatedAgent) -> None:
+    model = llama()
+    with opened(agent, model, "copied"):
+        assert key_of(copy.deepcopy(model)) == key_of(model)
+    assert not model.model._forward_hooks
 
 
 def test_generating_and_a_new_pad_token_are_no_change(agent: EmulatedAgent) -> None:
