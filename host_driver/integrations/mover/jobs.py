@@ -45,8 +45,11 @@ class Job:
     is_cancelled = False
     """True for a load that nobody waits for. The mover then begins no further batch."""
 
-    def open(self, batch: int, slot: int) -> Batch:
-        """Prepare a batch. No other batch of this direction has ``slot`` until it is settled."""
+    def open(self, batch: int, slot: int) -> Batch | None:
+        """Prepare a batch, or return None to send no more.
+
+        No other batch of this direction has ``slot`` until it is settled.
+        """
         raise NotImplementedError
 
     def settle(self, batch: int, slot: int, result: Any) -> bool:

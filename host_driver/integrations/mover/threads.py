@@ -148,8 +148,11 @@ class Mover:
             for _ in self._links:
                 links.rotate()
                 if links[0].is_up:
-                    return self._send(links[0], job, job.open(turn.batch, turn.slot))
-            links[0].figures.skipped += 1
+                    if batch := job.open(turn.batch, turn.slot):
+                        return self._send(links[0], job, batch)
+                    break
+            else:
+                links[0].figures.skipped += 1
         except Exception:
             _fail(job)
         turn.entry.is_cut = True

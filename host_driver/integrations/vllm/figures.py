@@ -16,6 +16,7 @@ FIGURES = {
     "saved_blocks": "Blocks that the agent has because of this engine, or had already.",
     "saved_bytes": "Bytes of those blocks.",
     "dropped_blocks": "Blocks that were not saved: too late, or refused.",
+    "nonfinite_blocks": "Dropped blocks with NaN or infinity, and their requests' later ones.",
     "declined_tokens": "Stored tokens that were computed, because that was faster.",
 }
 """Each counter's name and help text."""
