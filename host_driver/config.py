@@ -66,6 +66,8 @@ class DriverConfig:
     ``cache_layout``: the model and the order of a block's elements, for the steps "fast" and
     "strong". Engines set it themselves.
 
+    ``follows_clears``: a clear of the namespace ends the session. Engines set it themselves.
+
     ``tls_directory``: a directory with ca.pem, cert.pem and key.pem, which turns mutual TLS on.
 
     ``data_path``: "psp" encrypts RoCEv2, and is the default with TLS. "plain" does not,
@@ -97,6 +99,7 @@ class DriverConfig:
     tracing_ratio: float = 0.01
     transports: str = ""
     near: str = ""
+    follows_clears: bool = False
 
     def __post_init__(self) -> None:
         self._require_kinds()

@@ -88,6 +88,7 @@ class ControlSession:
     """The steps that the session's blocks pass."""
     probe_regions: Sequence[control_pb2.MemoryRegion] = ()
     """A region to write and one to read, for a test of the path; none from an earlier release."""
+    generation: int = 0
 
 
 class ControlClient:
@@ -164,6 +165,7 @@ class ControlClient:
         *,
         transport_reason: str = "",
         lacks_rdma: bool = False,
+        follows_clears: bool = False,
     ) -> ControlSession:
         """Attach to a namespace and connect; ``watch`` then holds the session open.
 
@@ -180,6 +182,7 @@ class ControlClient:
             service_class=service_class,
             transport_reason=transport_reason,
             lacks_rdma=lacks_rdma,
+            follows_clears=follows_clears,
         )
         if layout is not None:
             told = request.cache_layout
@@ -198,6 +201,7 @@ class ControlClient:
             queue_depth=answer.queue_depth,
             pipeline=answer.pipeline,
             probe_regions=tuple(answer.probe_regions),
+            generation=answer.generation,
             boot_id=answer.boot_id,
         )
 

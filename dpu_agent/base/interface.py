@@ -44,6 +44,8 @@ class Applicant:
     """The agent finds it from the endpoint. The next two fields are the host's words."""
     transport_reason: str = ""
     lacks_rdma: bool = False
+    follows_clears: bool = False
+    """An engine, whose session a clear ends."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,6 +57,7 @@ class OpenedSession:
     queue_depth: int
     pipeline: str = ""
     probe_regions: Sequence[RemoteRegion] = ()
+    generation: int = 0
 
 
 class TransportUse(NamedTuple):

@@ -209,7 +209,8 @@ class _GuardedCall:
             self._target = request.name
             self._require_own(request.name)
         elif self._action == "RunTask":
-            self._target = " ".join(filter(None, (request.task, request.backup, request.tenant)))
+            words = request.task, request.backup, request.tenant, *request.namespaces
+            self._target = " ".join(filter(None, words))
         elif self._action == "Record":
             self._target = request.tenant
         elif self._method in _CONVERSATIONS:

@@ -58,6 +58,7 @@ def _applicant_of(request: control_pb2.OpenSessionRequest) -> Applicant:
         offers_psp=bool(request.endpoint.psp),
         transport_reason=request.transport_reason,
         lacks_rdma=request.lacks_rdma,
+        follows_clears=request.follows_clears,
     )
 
 
@@ -141,6 +142,7 @@ class AgentService(control_pb2_grpc.AgentServiceServicer):
             queue_depth=opened.queue_depth,
             pipeline=opened.pipeline,
             probe_regions=[asdict(each) for each in opened.probe_regions],
+            generation=opened.generation,
             boot_id=self._core.boot_id,
         )
 

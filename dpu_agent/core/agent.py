@@ -32,6 +32,7 @@ from dpu_agent.base.tenant_names import UnmatchedEntries
 from dpu_agent.cache.policy.base import ANYBODY
 from dpu_agent.config import DEFAULT_SPIN_US, AgentConfig, SessionsConfig
 from dpu_agent.core import part_figures as parts
+from dpu_agent.core.generations import Generations
 from dpu_agent.core.lane import Lane
 from dpu_agent.core.lanes import LaneParts, Lanes
 from dpu_agent.core.load_meter import LoadMeter
@@ -127,15 +128,15 @@ class Agent:
         self.conditions = Conditions(files.health if files else None, self.supervisor)
         self._unmatched = UnmatchedEntries()
         self.conditions.sources += self._unmatched.causes, self._offload.causes, self.guard.troubles
-        self.conditions.sources.append(self._refusals.causes)
         self.replicas = Replicas()
+        self.generations = Generations(files.discards.file.paths if files else ())
         self.mirrored = MirroredFiles()
-        self.mirrored.each.append(self._offload.needed_keys.file)
+        self.mirrored.each += self._offload.needed_keys.file, self.generations.file
         if (key_directory := self._offload.key_directory) is not None:
             self.mirrored.each.append(key_directory.files)
         if files is not None:
             self.mirrored.each.append(files.discards.file)
-        self.conditions.sources.append(self.mirrored.causes)
+        self.conditions.sources += self._refusals.causes, self.mirrored.causes
         self.status_sources: list[Callable[[AgentStats], Awaitable[None]]] = []
         """The features, each of which adds its figures to a status."""
         self.await_admission: Callable[[], Awaitable[None]] = _admit_at_once
@@ -199,6 +200,8 @@ class Agent:
             await self.await_admission()
             if self._await_keys is not None and not applicant.is_nvme_host:
                 await self._await_keys(namespace.name)
+            # No wait may follow before the session is in the table, where a clear finds it.
+            generation = await self.generations.admit(applicant)
             terms = self.guard.terms_of(applicant)  # the policy may have changed meanwhile
             descriptors.require_for_session()
             self.conditions.require_memory()
@@ -232,7 +235,7 @@ class Agent:
                 queues.close()
                 raise
             local = await lane.open(session_id, queues, partial(adopt, lane, queues))
-            return OpenedSession(session_id, local, depth, steps.text, probed)
+            return OpenedSession(session_id, local, depth, steps.text, probed, generation)
 
         try:
             opened = await self._session_lanes.open_in_first(
@@ -281,6 +284,11 @@ class Agent:
     def has_session(self, session_id: int) -> bool:
         """Return whether a session is open. Any thread may ask."""
         return session_id in self._table
+
+    def count_watched(self, only: Callable[[Applicant], bool]) -> int:
+        """Count some of the sessions whose hosts have completed the handshake."""
+        watched = (each for each in self._table.ids() if self._table.get(each).watchers)
+        return sum(only(self.guard.sessions[each]) for each in watched)
 
     def session_of(self, session_id: int) -> tuple[str, int, Pipeline]:
         """Return a session's namespace, owner and pipeline, or raise ``SessionNotFoundError``."""

@@ -218,6 +218,7 @@ class PathFinder:
                 config.cache_layout,
                 transport_reason=self._reason(),
                 lacks_rdma=self.lacks_rdma,
+                follows_clears=config.follows_clears,
             )
         except ConfigError as error:
             if self._namespace.block_bytes > self._agent.max_block_bytes:

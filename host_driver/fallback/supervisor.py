@@ -75,6 +75,7 @@ class Supervisor:
         self._causes = OutageCauses(_logger)
         self._session: Session | None = None
         self._was_trusted = False
+        self._generation = 0
         self.root_key = b""
         self.switch = switch = Switch(memory, lambda _tells: self.close())
         switch.losses, switch.pipeline = LOSSES, asked.config.pipeline
@@ -157,6 +158,9 @@ class Supervisor:
         session = self._attach(self._moves.target() if self._moves else self._asked.target)
         self._session = self.switch.candidate = session
         self._was_trusted = False
+        if session.generation != self._generation:  # a clear has ended the last session
+            self._generation = session.generation
+            self._breaker.note_end(was_planned=True)
         if self._moves is not None:
             self._moves.learn(session)
         return session

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from typing import Any
+from typing import Any, NamedTuple
 
 from host_driver.command_queue.single_job import RETRIEVE, STORE, SingleOperation
 from host_driver.connection.session import Session
@@ -12,6 +12,15 @@ from host_driver.operations.buffers import Blocks, Positions
 from kvlane.capsule import KeyArray
 
 _NEVER_NS = 1 << 62
+
+
+class SaveTerms(NamedTuple):
+    """The conditions of a save."""
+
+    generation: int | None = None
+    """The link's generation when the engine began its blocks. A later clear drops the save."""
+    replaces: bool = False
+    """Whether the agent's blocks under the same keys are deleted first."""
 
 
 def send_retrieve(

@@ -48,6 +48,8 @@ MAX_REGIONS_PER_SESSION = 1024
 MAX_TENANT_ENTRIES = 1024
 MAX_TENANT_NAMES = 1 << 14
 """The present and former entries of tenants whose blocks an agent recognises."""
+MAX_CLEARED_NAMES = 4096
+"""The tenants and namespaces with a generation of their own. One more raises that of all."""
 MAX_TENANT_SHARES = 16
 """The most tenants with a share on one agent."""
 

@@ -63,7 +63,7 @@ class DurabilityService(durability_pb2_grpc.DurabilityServiceServicer):
             if request.task in SCRUB_TASKS:
                 task = self._scrubbing.start_task(request.task, request.bytes_per_s)
             elif request.task in CLEARING_TASKS:
-                task = self._clearing.start_task(request.tenant, request.task)
+                task = self._clearing.start_task(request)
             elif request.task == readable_backups.TASK:
                 task = readable_backups.start_search(self._warden, request.tenant)
             else:

@@ -15,22 +15,27 @@ from dpu_agent.base.tenant_names import names_of
 from dpu_agent.core.feature import AgentParts, Feature
 from dpu_agent.core.long_tasks import LongTask
 from dpu_agent.features.clearing.erasure import erase
+from dpu_agent.features.clearing.fence import engines_kept_out
 from dpu_agent.features.clearing.removal import Removal
+from dpu_agent.features.clearing.scope import NamespaceBlocks, Scope, with_all_ranks
 from dpu_agent.features.clearing.tenant_blocks import TenantBlocks
 from dpu_agent.features.conversations.feature import Conversations
 from dpu_agent.segments.requests import Advance
 from dpu_agent.tenants.sources import tenant_id
 from kvlane.control.conversations import require_name
-from kvlane.control.v1.durability_pb2 import TaskOutcome
+from kvlane.control.v1.durability_pb2 import RunTaskRequest, TaskOutcome
 from kvlane.errors import ConfigError
+from kvlane.limits import MAX_CLEARED_NAMES
 
 _PAUSE = "pause for "
 _CLEAR, _ERASE, _FIND = "clear", "erase", "find tenant"
 _CLEAR_PERSISTENT = "clear persistent"
-_REMOVALS = _CLEAR, _CLEAR_PERSISTENT, _ERASE
-TASKS = _FIND, *_REMOVALS, *(_PAUSE + each for each in _REMOVALS)
+_CLEAR_NAMESPACES, _FIND_NAMESPACE = "clear namespaces", "find namespace"
+_REMOVALS = _CLEAR, _CLEAR_PERSISTENT, _CLEAR_NAMESPACES, _ERASE
+TASKS = _FIND, _FIND_NAMESPACE, *_REMOVALS, *(_PAUSE + each for each in _REMOVALS)
 _LOOK_EVERY_S = 0.05
 _MOST_NAMED = 20
+_HIGHEST_GENERATION = 1 << 62
 
 
 class Clearing(Feature):
@@ -39,28 +44,47 @@ class Clearing(Feature):
     def __init__(self, parts: AgentParts) -> None:
         super().__init__(parts)
         self._keeper = parts.feature(Conversations).keeper
-        self._pauses: dict[tuple[str, str], Event] = {}
-        """The pause that is in force, by its task and tenant. The event ends it."""
+        self._pauses: dict[tuple[str, Scope], Event] = {}
+        """The pause that is in force, by its task and scope. The event ends it."""
 
-    def start_task(self, tenant: str, name: str) -> LongTask:
+    def start_task(self, request: RunTaskRequest) -> LongTask:
         """Begin one of ``TASKS``. Only a clear takes an empty name, for all tenants."""
-        task, tasks = name.removeprefix(_PAUSE), self.parts.tasks
+        name, tasks = request.task, self.parts.tasks
+        task = name.removeprefix(_PAUSE)
+        scope = self._scope_of(task, request)
+        if task == _FIND:
+            return tasks.start(_FIND, _FIND, partial(self._find, scope.tenant), 0)
+        if task == _FIND_NAMESPACE:
+            return tasks.start(_FIND, name, partial(self._find_namespace, min(scope.namespaces)), 0)
+        if name != task:
+            return tasks.start(_PAUSE, name, partial(self._pause, task, scope), 0)
+        if request.generation > _HIGHEST_GENERATION:
+            raise ConfigError("the generation is above 2^62; pass the time in milliseconds")
+        least = request.generation or self.parts.environment.wall_ms()
+        return tasks.start(_CLEAR, name, partial(self._remove, task, scope, least), 0)
+
+    def _scope_of(self, task: str, request: RunTaskRequest) -> Scope:
+        tenant, namespaces = request.tenant, frozenset(request.namespaces)
+        if task in (_CLEAR_NAMESPACES, _FIND_NAMESPACE):
+            if tenant or not 0 < len(namespaces) <= MAX_CLEARED_NAMES:
+                raise ConfigError(f"name 1 to {MAX_CLEARED_NAMES} namespaces, and no tenant")
+            for each in namespaces:
+                require_name(each, "the namespace")
+            return Scope("", namespaces)
+        if namespaces:
+            raise ConfigError(f"the task {task} takes no namespaces; use {_CLEAR_NAMESPACES!r}")
         is_clear = task in (_CLEAR, _CLEAR_PERSISTENT)
         if tenant or not is_clear:
             require_name(tenant, "the tenant")
-        if task == _FIND:
-            return tasks.start(_FIND, _FIND, partial(self._find, tenant), 0)
         if is_clear:
             self._require_told_apart(tenant)
-        if name != task:
-            return tasks.start(_PAUSE, name, partial(self._pause, task, tenant), 0)
-        return tasks.start(_CLEAR, name, partial(self._remove, task, tenant), 0)
+        return Scope(tenant)
 
     def _require_told_apart(self, tenant: str) -> None:
         if len(names_of(tenant)) > 1 and tenant not in self.parts.config().tenant_table().shares:
             raise ConfigError(
                 f"the blocks of {tenant!r} are not told apart, because it has no share; clear "
-                f"{names_of(tenant)[-1]!r}"
+                f"{names_of(tenant)[-1]!r}, or a namespace with --namespace"
             )
 
     def blocks_of(
@@ -90,35 +114,67 @@ class Clearing(Feature):
         if tenant in names or tenant_id(tenant) in ids:
             return TaskOutcome()
         tenants = sorted({names_of(name)[-1] for name in names})
-        shown = [*map(repr, tenants[:_MOST_NAMED])]
-        if others := len(tenants[_MOST_NAMED:]) + len(ids - {*map(tenant_id, names)}):
-            shown.append(f"{others} more")
-        return TaskOutcome(is_flawed=True, notes=[", ".join(shown) or "none"])
+        return _unknown(tenants, len(ids - {*map(tenant_id, names)}))
+
+    def _find_namespace(self, name: str, _advance: Advance) -> TaskOutcome:
+        """The notes name the namespaces of all ranks, or in a flawed outcome the known ones."""
+        known = [each for each, _ in self.parts.sources.listed() if each is not None]
+        if names := with_all_ranks(name, known):
+            return TaskOutcome(notes=sorted(names))
+        return _unknown(sorted({each.name for each in known}))
+
+    def _blocks_in(self, scope: Scope) -> TenantBlocks:
+        if scope.namespaces:
+            return NamespaceBlocks(scope.namespaces, self.parts.sources)
+        return self.blocks_of(scope.tenant)
 
     def _removal(self, task: str, whose: TenantBlocks) -> Removal:
-        return Removal(self.parts, whose, erases=task == _ERASE, takes_persistent=task != _CLEAR)
+        takes_persistent = task in (_CLEAR_PERSISTENT, _ERASE)
+        return Removal(self.parts, whose, erases=task == _ERASE, takes_persistent=takes_persistent)
 
-    def _pause(self, task: str, tenant: str, advance: Advance) -> TaskOutcome:
-        """Its progress is complete once no block that is to go can reach another member."""
+    def _pause(self, task: str, scope: Scope, advance: Advance) -> TaskOutcome:
+        """Its progress is complete once no block that is to go can reach a member or an engine."""
         parts, has_ended = self.parts, Event()
-        removal = self._removal(task, self.blocks_of(tenant))
-        try:
-            parts.on_loop(parts.agent.replicas.restrict_sends(removal.spares))
-            self._pauses[task, tenant] = has_ended
-            while not has_ended.is_set():
-                advance(1, 1)
-                has_ended.wait(_LOOK_EVERY_S)
-        finally:
-            self._pauses.clear()
-            parts.on_loop(parts.agent.replicas.restrict_sends(None))
+        removal = self._removal(task, self._blocks_in(scope))
+        with engines_kept_out(parts, scope.fenced_names):
+            try:
+                parts.on_loop(parts.agent.replicas.restrict_sends(removal.spares))
+                self._pauses[task, scope] = has_ended
+                while not has_ended.is_set():
+                    advance(1, 1)
+                    has_ended.wait(_LOOK_EVERY_S)
+            finally:
+                self._pauses.clear()
+                parts.on_loop(parts.agent.replicas.restrict_sends(None))
         return TaskOutcome()
 
-    def _remove(self, task: str, tenant: str, advance: Advance) -> TaskOutcome:
-        pause, whose = self._pauses.get((task, tenant)), self.blocks_of(tenant)
-        if task == _ERASE:
-            outcome = erase(self.parts, whose, advance)
-        else:
-            outcome = self._removal(task, whose).run(advance)
+    def _remove(self, task: str, scope: Scope, generation: int, advance: Advance) -> TaskOutcome:
+        pause, whose = self._pauses.get((task, scope)), self._blocks_in(scope)
+        with engines_kept_out(self.parts, scope.fenced_names):
+            is_durable = self.parts.agent.generations.advance(scope.fenced_names, generation)
+            if task == _ERASE:
+                outcome = erase(self.parts, whose, advance)
+            else:
+                outcome = self._removal(task, whose).run(advance)
         if pause is not None:
             pause.set()
+        if isinstance(whose, NamespaceBlocks) and whose.takes_others:
+            outcome.notes.append(
+                "Blocks from before the agent's start, or from other nodes, name only their "
+                "tenant, so those of its other namespaces are cleared too."
+            )
+        if not is_durable:
+            outcome.is_flawed = True
+            outcome.notes.append(
+                "No directory takes generations.json, so an engine that is away until the next "
+                "start may store its blocks again; check the disks."
+            )
         return outcome
+
+
+def _unknown(known: list[str], nameless: int = 0) -> TaskOutcome:
+    """Return the outcome of a search that has failed, which lists the ``known`` names."""
+    shown = [*map(repr, known[:_MOST_NAMED])]
+    if others := len(known[_MOST_NAMED:]) + nameless:
+        shown.append(f"{others} more")
+    return TaskOutcome(is_flawed=True, notes=[", ".join(shown) or "none"])

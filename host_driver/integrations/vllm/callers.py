@@ -9,12 +9,12 @@ from typing import Any
 from host_driver.integrations.releases import VLLM
 
 
-def among_callers(class_name: str) -> Iterator[Any]:
-    """Yield the instances of a vLLM class that this thread's frames hold, the nearest first."""
+def among_callers(class_name: str, package: str = "vllm") -> Iterator[Any]:
+    """Yield the instances of a class that this thread's frames hold, the nearest first."""
     frame = inspect.currentframe()
     while frame := frame and frame.f_back:
         for value in list(frame.f_locals.values()):
-            if any(_is_named(kind, class_name) for kind in type(value).__mro__):
+            if any(_is_named(kind, class_name, package) for kind in type(value).__mro__):
                 yield value
 
 
@@ -30,9 +30,9 @@ def model_getter() -> Callable[[], Any] | None:
     return next((worker.get_model for worker in among_callers("WorkerBase")), None)
 
 
-def nearest_caller(class_name: str) -> Any:
-    """Return the nearest instance of a vLLM class, or None."""
-    return next(among_callers(class_name), None)
+def nearest_caller(class_name: str, package: str = "vllm") -> Any:
+    """Return the nearest instance of a package's class, or None."""
+    return next(among_callers(class_name, package), None)
 
 
 def is_scheduler_paused() -> bool:
@@ -40,5 +40,5 @@ def is_scheduler_paused() -> bool:
     return any(scheduler.pause_state for scheduler in among_callers("SchedulerInterface"))
 
 
-def _is_named(kind: type, class_name: str) -> bool:
-    return kind.__name__ == class_name and kind.__module__.startswith("vllm.")
+def _is_named(kind: type, class_name: str, package: str) -> bool:
+    return kind.__name__ == class_name and kind.__module__.startswith(f"{package}.")

@@ -62,7 +62,7 @@ class ListedBackup(_message.Message):
     def __init__(self, id: _Optional[str] = ..., summary: _Optional[_Union[_backups_pb2.BackupSummary, _Mapping]] = ..., is_verified: bool = ..., damage: _Optional[str] = ..., is_spared: bool = ...) -> None: ...
 
 class RunTaskRequest(_message.Message):
-    __slots__ = ("task", "bytes_per_s", "backup", "is_quick", "keep", "tenant", "overwritten_values")
+    __slots__ = ("task", "bytes_per_s", "backup", "is_quick", "keep", "tenant", "overwritten_values", "namespaces", "generation")
     TASK_FIELD_NUMBER: _ClassVar[int]
     BYTES_PER_S_FIELD_NUMBER: _ClassVar[int]
     BACKUP_FIELD_NUMBER: _ClassVar[int]
@@ -70,6 +70,8 @@ class RunTaskRequest(_message.Message):
     KEEP_FIELD_NUMBER: _ClassVar[int]
     TENANT_FIELD_NUMBER: _ClassVar[int]
     OVERWRITTEN_VALUES_FIELD_NUMBER: _ClassVar[int]
+    NAMESPACES_FIELD_NUMBER: _ClassVar[int]
+    GENERATION_FIELD_NUMBER: _ClassVar[int]
     task: str
     bytes_per_s: int
     backup: str
@@ -77,7 +79,9 @@ class RunTaskRequest(_message.Message):
     keep: int
     tenant: str
     overwritten_values: bool
-    def __init__(self, task: _Optional[str] = ..., bytes_per_s: _Optional[int] = ..., backup: _Optional[str] = ..., is_quick: bool = ..., keep: _Optional[int] = ..., tenant: _Optional[str] = ..., overwritten_values: bool = ...) -> None: ...
+    namespaces: _containers.RepeatedScalarFieldContainer[str]
+    generation: int
+    def __init__(self, task: _Optional[str] = ..., bytes_per_s: _Optional[int] = ..., backup: _Optional[str] = ..., is_quick: bool = ..., keep: _Optional[int] = ..., tenant: _Optional[str] = ..., overwritten_values: bool = ..., namespaces: _Optional[_Iterable[str]] = ..., generation: _Optional[int] = ...) -> None: ...
 
 class RunTaskResponse(_message.Message):
     __slots__ = ("progress", "outcome")

@@ -1,0 +1,42 @@
+"""Keeps engines away from the blocks that a removal takes."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Collection, Iterator
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+
+from dpu_agent.base.interface import Applicant
+from dpu_agent.core.agent import Agent
+from dpu_agent.core.feature import AgentParts
+from dpu_agent.core.generations import is_covered
+
+_LOOK_EVERY_S = 0.02
+_MOST_LOOKS = 100
+
+
+@contextmanager
+def engines_kept_out(parts: AgentParts, names: Collection[str]) -> Iterator[None]:
+    """End the engines' sessions that some names cover, and admit none. A task's thread calls."""
+    stack = AsyncExitStack()
+    parts.on_loop(stack.enter_async_context(_kept_out(parts.agent, names)))
+    try:
+        yield
+    finally:
+        parts.on_loop(stack.aclose())
+
+
+@asynccontextmanager
+async def _kept_out(agent: Agent, names: Collection[str]) -> AsyncIterator[None]:
+    def is_affected(who: Applicant) -> bool:
+        return who.follows_clears and is_covered(who.namespace, names)
+
+    with agent.generations.closed(names):
+        ended = agent.count_watched(is_affected)
+        await agent.close_sessions("its blocks are being cleared", is_affected)
+        yield
+    # The caller's next request should meet engines that know of the clear.
+    for _ in range(_MOST_LOOKS):
+        if agent.is_draining() or agent.count_watched(is_affected) >= ended:
+            return
+        await asyncio.sleep(_LOOK_EVERY_S)
