@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Generic, TypeVar
 
@@ -31,7 +31,7 @@ from host_driver.integrations.engine_pipeline import (
     require_same_quantiser,
 )
 from host_driver.integrations.nearest_nic import with_nearest_nic
-from host_driver.integrations.sent_transfer import outcome_of, send_retrieve, send_store
+from host_driver.integrations.sent_transfer import SaveTerms, outcome_of, send_retrieve, send_store
 from host_driver.operations.base import Operation
 from host_driver.operations.buffers import Blocks, Keys, Positions, key_array
 from host_driver.results import RetrieveResult, StoreResult
@@ -64,6 +64,10 @@ _SETUP_ERRORS = (ConfigError, NamespaceMismatchError, VersionMismatchError)
 """Setup errors, which a retry cannot fix."""
 
 _logger = logging.getLogger(__name__)
+
+
+class _OutdatedSaveError(KvlaneError):
+    """A save has blocks from before a clear."""
 
 
 @dataclass(slots=True)
@@ -107,7 +111,13 @@ class AgentLink:
         for the first attempt, as the link to a private agent always does.
         """
         asked = read_arguments(target, namespace, salt, config)
-        self._asked = asked._replace(config=with_nearest_nic(asked.config))
+        # A private agent ends with its session.
+        config = replace(asked.config, follows_clears=not is_emulated(asked.target))
+        self._asked = asked._replace(config=with_nearest_nic(config))
+        self.generation = self._told_generation = 0
+        """Rises when a new session tells of a clear, before any call takes that session."""
+        self.address = ""
+        """The agent of the last session."""
         self.deadline_ms = deadline_ms
         self.patience_ms = min(max(int(deadline_ms) // 2, 1), MAX_PATIENCE_MS)
         """A sent STORE's wait for room. A load that needs room behind it keeps half its time."""
@@ -159,10 +169,14 @@ class AgentLink:
             return LinkCall(True, lambda: None)
         return LinkCall(begun.ended, partial(self._attempt, begun.result, None))
 
-    def store(self, keys: Keys, blocks: Any, positions: Any = None) -> NDArray[np.bool_]:
+    def store(
+        self, keys: Keys, blocks: Any, positions: Any = None, generation: int | None = None
+    ) -> NDArray[np.bool_]:
         """Store blocks, and mark those that the agent now has. Warn of blocks that are too long."""
         told = positions if self._asked.config.cache_layout else None
-        if (result := self.call(lambda dpu: dpu.store(keys, blocks, positions=told), None)) is None:
+        store = self._unless_outdated(generation, Session.store)
+        result = self.call(lambda dpu: dpu._call(store, keys, blocks, positions=told), None)
+        if result is None:
             return np.zeros(len(keys), np.bool_)
         self._warn_of_length(result)
         return result.ok
@@ -177,7 +191,7 @@ class AgentLink:
         )
 
     def send_store(
-        self, keys: KeyArray, blocks: Blocks, positions: Positions
+        self, keys: KeyArray, blocks: Blocks, positions: Positions, terms: SaveTerms
     ) -> Callable[[], StoreResult]:
         """Send a STORE with ``patience_ms``, and return the wait for it.
 
@@ -185,7 +199,10 @@ class AgentLink:
         """
         told = positions if self._asked.config.cache_layout else None
         timeout_ms = self.deadline_ms + MAX_PATIENCE_MS
-        wait = self._send(timeout_ms, send_store, keys, blocks, told, self.patience_ms)
+        if terms.replaces:
+            self.call(lambda dpu: dpu.delete(keys), None)
+        send = self._unless_outdated(terms.generation, send_store)
+        wait = self._send(timeout_ms, send, keys, blocks, told, self.patience_ms)
 
         def result() -> StoreResult:
             stored = wait() or StoreResult(_aborted(keys))
@@ -274,13 +291,29 @@ class AgentLink:
 
     def _accept(self, session: Session) -> None:
         require_same_quantiser(self._asked.config.pipeline, session.pipeline)
-        self.pipeline = session.pipeline
+        self.pipeline, self.address = session.pipeline, session.address
+        # Another node's clear may have a lower number, because its clock is behind.
+        if session.generation not in (0, self._told_generation):
+            self._told_generation = session.generation
+            self.generation = max(session.generation, self.generation + 1)
         adopted_keys(HEARTBEAT_KEY, _UNCOUNTED)  # loads the kernel outside the engine's threads
         self.figures.connects += 1
         # Engines configure only their own loggers, so the driver's line would be lost.
         if session.transport.name != self._transport and not _logger.isEnabledFor(logging.INFO):
             to_stderr(str(session.transport))
         self._transport = session.transport.name
+
+    def _unless_outdated(
+        self, generation: int | None, store: Callable[..., Operation[T]]
+    ) -> Callable[..., Operation[T]]:
+        """Test a save when its session is chosen. A later clear ends that session."""
+
+        def tested(session: Session, *arguments: Any, **options: Any) -> Operation[T]:
+            if generation is not None and generation < self.generation:
+                raise _OutdatedSaveError
+            return store(session, *arguments, **options)
+
+        return tested
 
     def _send(
         self, timeout_ms: int, send: Callable[..., Operation[Any]], *arguments: Any
@@ -322,6 +355,8 @@ class AgentLink:
     def _note_failure(self, error: KvlaneError) -> None:
         if isinstance(error, ConfigError):
             raise error
+        if isinstance(error, _OutdatedSaveError):
+            return
         self.figures.failed += 1
         # The session is sound after a refusal: an engine that may only read keeps its hits.
         is_refusal = isinstance(error, PermissionDeniedError | OverQuotaError)

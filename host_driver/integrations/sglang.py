@@ -23,6 +23,8 @@ from host_driver.integrations.mover.in_place import InPlaceJob
 from host_driver.integrations.mover.threads import Mover
 from host_driver.integrations.naming import named_by_content, of_tenant, within_limit
 from host_driver.integrations.releases import SGLANG
+from host_driver.integrations.sent_transfer import SaveTerms
+from host_driver.integrations.sglang_clears import Flushes, clear_namespace
 from host_driver.integrations.sglang_namespace import (
     describe_pool,
     has_equal_ranks,
@@ -36,7 +38,6 @@ from host_driver.integrations.sglang_weights import (
     folder_name,
     follow_updates,
     served_version,
-    server_id,
 )
 from host_driver.sync import SyncDpu
 from kvlane.capsule import KeyArray
@@ -82,7 +83,8 @@ class KvlaneHiCache(HiCacheStorage):
         self._settings = HiCacheSettings.from_mapping(storage_config.extra_config or {})
         self._salt = self._settings.salt.encode()
         self._pools: dict[str, _Pool] = {}
-        self._clearings, self._epoch = 0, ""
+        self._name = ""
+        self._flushes: Flushes | None = None
         follow_updates()
         self._first_folder_name = folder_name()
         self._link: AgentLink | None = None
@@ -103,14 +105,16 @@ class KvlaneHiCache(HiCacheStorage):
         super().register_mem_pool_host(mem_pool_host)
         pool = self._describe(mem_pool_host, PoolName.KV)
         settings = self._settings
-        self._link = AgentLink(
+        namespace = of_tenant(settings.tenant, named_by_content("sglang", pool.namespace))
+        self._link = link = AgentLink(
             settings.target,
-            of_tenant(settings.tenant, named_by_content("sglang", pool.namespace)),
+            namespace,
             salt=self._salt,
             config=settings.driver,
             deadline_ms=settings.deadline_ms,
         )
-        self._mover = Mover([self._link])
+        self._name, self._flushes = namespace.name, Flushes(lambda: link.generation)
+        self._mover = Mover([link])
         self._add(PoolName.KV, pool)
         if settings.kv_events:
             self._inventory = Inventory(self._are_stored)
@@ -125,22 +129,17 @@ class KvlaneHiCache(HiCacheStorage):
             self._add(host_pool_name, pool)
 
     def clear(self) -> None:
-        """Hide all stored pages by changing the keys; eviction frees their indices later.
-
-        Ranks that share pages need equal keys, so they count the clearings of their server.
-        """
-        self._clearings += 1
-        is_shared = has_equal_ranks(self._config) and self._config.tp_size > 1
-        if is_shared:
-            self._epoch = f"{server_id()} {self._clearings}"
-        else:
-            self._epoch = os.urandom(_EPOCH_BYTES).hex()
+        """Clear this rank's namespace on all nodes; a refusal raises a ``KvlaneError``."""
+        assert self._link is not None, "register_mem_pool_host comes first"
+        settings = self._settings
+        address = self._link.address or settings.target
+        clear_namespace(address, str(settings.driver.tls_directory), self._name)
         if self._inventory is not None:
             self._inventory.clear()
 
     def close(self) -> None:
         """End the connection; no transfer touches any pool when this returns."""
-        for each in (self._inventory, self._link, self._mover):
+        for each in (self._flushes, self._inventory, self._link, self._mover):
             if each is not None:
                 each.close()
 
@@ -281,7 +280,7 @@ class KvlaneHiCache(HiCacheStorage):
         pool = self._pools[name]
         if (folders := self._folder_names()) is None:  # a reload has overtaken this call
             folders = os.urandom(_EPOCH_BYTES)
-        version = f"{served_version()} {self._epoch}{folders.hex()}"
+        version = f"{served_version()} {folders.hex()}"
         known, root = pool.root
         if known != version:
             weights = within_limit(f"{pool.namespace.weights_version} {version}")
@@ -338,7 +337,9 @@ class KvlaneHiCache(HiCacheStorage):
         """Load or save pages, and mark those whose parts have all moved."""
         assert self._mover is not None, "register_mem_pool_host comes first"
         ended: SimpleQueue[InPlaceJob] = SimpleQueue()
-        self._mover.submit(InPlaceJob(self._keys(name, hashes), parts, ended.put, is_load=is_load))
+        job = InPlaceJob(self._keys(name, hashes), parts, ended.put, is_load=is_load)
+        job.terms = SaveTerms(self._flushes.generation() if self._flushes else None)
+        self._mover.submit(job)
         return _by_page(ended.get().ok, len(hashes))
 
     def _ask(self, operation: Callable[[SyncDpu], T], otherwise: T) -> T:

@@ -45,6 +45,8 @@ from kvlane.keys import block_chain, block_key, token_array
 from kvlane.text import listed_values
 
 DEFAULT_BLOCK_TOKENS = 16
+_GENERATIONS = "_kvlane_generations"
+"""An attribute of caches, which their copies inherit: the generation by target."""
 _BUFFER_BYTES = 32 << 20
 """Size of the registered buffer for transfers. It grows to hold at least one block."""
 
@@ -130,7 +132,7 @@ class PromptCache:
             layout = CacheLayout.of_model(self._config, block_tokens, "layer kv head token element")
             config = replace(config, cache_layout=layout)
         self._device = getattr(model, "device", torch.device("cpu"))
-        self._block_tokens = block_tokens
+        self._target, self._block_tokens = target, block_tokens
         self._root = engine_root(namespace, salt, config.pipeline)
         form, tensors = self._form, len(self._form.full) or 2 * len(self._form.kinds)
         count = max(1, _BUFFER_BYTES // (tensors * form.tensor_bytes * block_tokens))
@@ -171,16 +173,16 @@ class PromptCache:
             require_name(conversation, "conversation")
             ttl_ms_of(ttl_s or 0)
         ids = _flat(tokens)
-        tensors = self._form.states_of(cache)
+        tensors, generation = self._form.states_of(cache), self._generation_of(cache)
         length = _length_of(cache) if self._may_save(cache) else 0
-        saved, snapshot = self._save(tensors, ids, length)
+        saved, snapshot = self._save(tensors, ids, length, generation)
         if conversation is None:
             return saved
         blocks = self._listed(ids, saved, snapshot)
 
         def store_again() -> list[ListedBlock]:
             nonlocal saved, blocks
-            saved, snapshot = self._save(tensors, ids, length)
+            saved, snapshot = self._save(tensors, ids, length, generation)
             blocks = self._listed(ids, saved, snapshot)
             return blocks
 
@@ -219,8 +221,9 @@ class PromptCache:
     def load(self, tokens: Any) -> LoadedPrompt:
         """Return the longest stored prefix of ``tokens``, leaving the last token to compute."""
         ids, is_unchanged = _flat(tokens), self._watch.is_unchanged()
+        generation = self.link.generation
         tensors, found = self._load(ids) if is_unchanged else ({}, 0)
-        return LoadedPrompt(self._hand_out(tensors, found, is_unchanged), found)
+        return LoadedPrompt(self._hand_out(tensors, found, is_unchanged, generation), found)
 
     def save_batch(self, batch: LoadedBatch, tokens: Any) -> list[int]:
         """``save`` each row of a batch; ``tokens`` is the batch with the generated tokens."""
@@ -237,7 +240,7 @@ class PromptCache:
             own = one_prompt(tensors, row, length)
             if self._form.is_hybrid and length > len(ids):  # its state has read padding since
                 own, length = self._compute(*self._load(ids), torch.as_tensor(ids)), len(ids)
-            saved.append(self._save(own, ids, length)[0])
+            saved.append(self._save(own, ids, length, self._generation_of(batch.cache))[0])
         return saved
 
     def load_batch(self, prompts: Any, pad_token_id: int | None = None) -> LoadedBatch:
@@ -258,14 +261,14 @@ class PromptCache:
             usual = self._model.generation_config
             named = (each for each in (usual.pad_token_id, usual.eos_token_id) if each is not None)
             pad_token_id = int(np.ravel(next(named, 0))[0])
-        is_unchanged = self._watch.is_unchanged()
+        is_unchanged, generation = self._watch.is_unchanged(), self.link.generation
         hits = [self._load(row.numpy()) if is_unchanged else ({}, 0) for row in rows]
         rest = min(len(row) - found for row, (_, found) in zip(rows, hits, strict=True))
         caught_up = [self._compute(*hit, row[:-rest]) for row, hit in zip(rows, hits, strict=True)]
         pad = partial(torch.nn.utils.rnn.pad_sequence, batch_first=True, padding_side="left")
         ids = pad(rows, padding_value=pad_token_id).to(self._device)
         mask = pad([torch.ones_like(row) for row in rows]).to(self._device)
-        cache = self._hand_out(joined(caught_up), ids.shape[1] - rest, is_unchanged)
+        cache = self._hand_out(joined(caught_up), ids.shape[1] - rest, is_unchanged, generation)
         return LoadedBatch(cache, ids, mask, [found for _, found in hits], pad_token_id)
 
     def close(self) -> None:
@@ -279,29 +282,37 @@ class PromptCache:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def _hand_out(self, tensors: Tensors, length: int, is_unchanged: bool) -> Any:
+    def _hand_out(self, tensors: Tensors, length: int, is_unchanged: bool, generation: int) -> Any:
         cache = cache_of(self._config, tensors, length)
+        setattr(cache, _GENERATIONS, {self._target: generation})
         if not is_unchanged:
             self._of_changed_model.add(cache)
         elif length:
             self._watch.note_load(cache)
         return cache
 
+    def _generation_of(self, cache: Any) -> int:
+        """Return the link's generation when a cache was loaded, or else first saved."""
+        by_target: dict[str, int] = vars(cache).setdefault(_GENERATIONS, {})
+        return by_target.setdefault(self._target, self.link.generation)
+
     def _may_save(self, cache: Any) -> bool:
         return cache not in self._of_changed_model and self._watch.may_save(cache)
 
-    def _save(self, tensors: Tensors, ids: Any, length: int) -> tuple[int, dict[bytes, int]]:
+    def _save(
+        self, tensors: Tensors, ids: Any, length: int, generation: int
+    ) -> tuple[int, dict[bytes, int]]:
         """Return the number of tokens that can be loaded, and the blocks of their snapshot."""
         form, size = self._form, self._block_tokens
         keys = self._keys(ids, min(len(ids), length) // size)
-        stored = self._store_blocks(tensors, keys) if form.full else len(keys)
+        stored = self._store_blocks(tensors, keys, generation) if form.full else len(keys)
         if not form.is_hybrid:
             return stored * size, {}
         if stored < len(keys) or not 0 < length <= len(ids):
             return 0, {}
         rest = tensors | {name: tensors[name][:, :, stored * size :] for name in form.full}
         key = self._snapshots.key([self._root, *keys], ids, length)
-        snapshot = self._snapshots.store(key, rest)
+        snapshot = self._snapshots.store(key, rest, generation)
         return length if snapshot else 0, snapshot
 
     def _listed(self, ids: Any, saved: int, snapshot: dict[bytes, int]) -> list[ListedBlock]:
@@ -346,7 +357,7 @@ class PromptCache:
     def _match(self, keys: list[bytes]) -> int:
         return self.link.call(lambda dpu: dpu.match(keys), otherwise=0) if keys else 0
 
-    def _store_blocks(self, tensors: Tensors, keys: list[bytes]) -> int:
+    def _store_blocks(self, tensors: Tensors, keys: list[bytes], generation: int) -> int:
         """Store the blocks that the agent lacks, and count those before the first failure."""
         stored = self._match(keys)
         with self._buffer_lock:
@@ -355,7 +366,8 @@ class PromptCache:
                 for at, name in enumerate(self._form.full):
                     self._blocks[: len(part), at] = self._by_block(tensors[name], stored, len(part))
                 starts = (stored + np.arange(len(part))) * self._block_tokens
-                stored += (kept := unbroken(self.link.store(part, self._rows[: len(part)], starts)))
+                rows = self._rows[: len(part)]
+                stored += (kept := unbroken(self.link.store(part, rows, starts, generation)))
                 if kept < len(part):
                     break
         return stored

@@ -41,12 +41,12 @@ class Snapshots:
             found = self._link.check([self.key(chain, ids, tokens) for tokens in tried])
             yield from (tried[at] for at in np.flatnonzero(found))
 
-    def store(self, key: bytes, tensors: Tensors) -> dict[bytes, int]:
+    def store(self, key: bytes, tensors: Tensors, generation: int) -> dict[bytes, int]:
         """Store a snapshot. Return the length of each block by its key, or nothing if one fails."""
         data = safetensors.torch.save({name: t.cpu().contiguous() for name, t in tensors.items()})
         whole = np.frombuffer(len(data).to_bytes(_LENGTH_BYTES, "little") + data, np.uint8)
         calls = list(self._calls(key, whole, 0))
-        if not all(self._link.store(*call).all() for call in calls):
+        if not all(self._link.store(*call, generation=generation).all() for call in calls):
             return {}
         return {name: len(block) for call in calls for name, block in zip(*call, strict=True)}
 

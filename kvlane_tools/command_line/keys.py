@@ -16,6 +16,7 @@ from dpu_agent.config import AgentConfig
 from dpu_agent.offload.config import OffloadConfig
 from dpu_agent.offload.key_directory import KeyDirectory
 from dpu_agent.offload.needed_keys import NeededKeys
+from host_driver.nodes import Nodes
 from kvlane.control.conversations import require_name
 from kvlane.errors import ConfigError, KvlaneError
 from kvlane.namespace import Namespace
@@ -24,8 +25,7 @@ from kvlane.settings.config import load_file, parse_endpoint
 from kvlane_tools.command_line import options
 from kvlane_tools.command_line.access import NamedAgent
 from kvlane_tools.command_line.confirmation import confirm, yes_option
-from kvlane_tools.command_line.nodes import Nodes
-from kvlane_tools.command_line.tasks import show_outcome
+from kvlane_tools.command_line.tasks import progress_of, show_outcome
 
 _MOST_NAMED = 20
 
@@ -204,7 +204,7 @@ def _reach(agent: NamedAgent) -> Nodes | KvlaneError:
     if agent.target is not None:
         parse_endpoint(agent.target)
     try:
-        return Nodes(*agent.access(), all_nodes=True)
+        return Nodes(*agent.access(), all_nodes=True, show=progress_of)
     except KvlaneError as error:
         return error
 

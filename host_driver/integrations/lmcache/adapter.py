@@ -19,6 +19,7 @@ from numpy.typing import NDArray
 
 from host_driver.integrations.engine_pipeline import element_type, engine_root, quantiser_of
 from host_driver.integrations.lmcache.bookkeeping import Holding, Holdings, Locks
+from host_driver.integrations.lmcache.clears import NewPrompts
 from host_driver.integrations.lmcache.l1_memory import L1Memory, MemoryObject
 from host_driver.integrations.lmcache.lookups import Lookups
 from host_driver.integrations.lmcache.object_keys import KeyMaker, ObjectKey
@@ -56,6 +57,7 @@ class KvlaneL2Adapter(L2AdapterInterface):
         self._holdings = Holdings()
         self._stored_since_asked = 0
         self._store = ObjectStore(settings)
+        self._prompts = NewPrompts(self._store.generation)
         self._memory = L1Memory(l1_memory_desc, self._store.register)
         self._numbers = itertools.count()
         self._stores: Results[L2StoreResult] = Results()
@@ -83,7 +85,8 @@ class KvlaneL2Adapter(L2AdapterInterface):
             packed = self._keys_of_objects(keys, objects)
             sizes = [each.get_size() for each in objects]
             report = partial(self._end_store, number, keys, packed, sizes)
-            self._store.move(packed, self._memory.blocks_of(objects), report, is_load=False)
+            blocks, generation = self._memory.blocks_of(objects), self._prompts.generation_of(keys)
+            self._store.move(packed, blocks, report, is_load=False, generation=generation)
         return number
 
     def pop_completed_store_tasks(self) -> dict[int, L2StoreResult]:
@@ -98,6 +101,7 @@ class KvlaneL2Adapter(L2AdapterInterface):
             if layout.dtypes:  # LMCache's benchmark names none
                 self._maker.learn_types(keys[0].model_name, group, layout.dtypes)
         number = next(self._numbers)
+        self._prompts.note_lookup(keys)
         self._lookups.submit(number, keys)
         return number
 

@@ -14,6 +14,7 @@ from host_driver.integrations.lmcache.settings import AdapterSettings
 from host_driver.integrations.mover.in_place import InPlaceJob
 from host_driver.integrations.mover.threads import Mover
 from host_driver.integrations.naming import of_tenant
+from host_driver.integrations.sent_transfer import SaveTerms
 from host_driver.operations.buffers import Blocks
 from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.limits import KEY_BYTES
@@ -61,6 +62,10 @@ class ObjectStore:
         for link in self._transfers:
             link.register(memory)
 
+    def generation(self) -> int:
+        """Return the highest generation of which a link has heard."""
+        return max(link.generation for link in self._links)
+
     def rouse(self) -> None:
         """Wake the agent ahead of a lookup."""
         self._asking.rouse()
@@ -84,7 +89,13 @@ class ObjectStore:
         return np.zeros(len(keys), np.bool_) if found is None else ~found
 
     def move(
-        self, keys: KeyArray, blocks: Blocks, report: Callable[[InPlaceJob], None], *, is_load: bool
+        self,
+        keys: KeyArray,
+        blocks: Blocks,
+        report: Callable[[InPlaceJob], None],
+        *,
+        is_load: bool,
+        generation: int | None = None,
     ) -> None:
         """Start a load or a store, whose end any thread may ``report``."""
 
@@ -93,7 +104,9 @@ class ObjectStore:
             report(job)
 
         links = len(self._transfers)
-        self._mover.submit(InPlaceJob(keys, blocks, count_and_report, is_load=is_load, links=links))
+        job = InPlaceJob(keys, blocks, count_and_report, is_load=is_load, links=links)
+        job.terms = SaveTerms(generation)
+        self._mover.submit(job)
 
     def _count(self, job: InPlaceJob) -> None:
         moved = int(np.count_nonzero(job.statuses == KeyStatus.OK))

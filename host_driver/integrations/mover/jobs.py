@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
+from host_driver.integrations.sent_transfer import SaveTerms
 from host_driver.operations.buffers import Blocks, Positions
 from kvlane.capsule import KeyArray
 from kvlane.limits import DEFAULT_QUEUE_DEPTH, MAX_KEYS_PER_CAPSULE
@@ -36,6 +37,7 @@ class Job:
     batches = 0
     nbytes = 0
     """The size of a save."""
+    terms = SaveTerms()
     request = ""
     """Names the saves that continue each other, if the engine tells."""
     seconds = 0.0

@@ -164,7 +164,7 @@ class Mover:
         if job.is_load:
             result = link.send_retrieve(batch.keys, batch.blocks, batch.offset)
         else:
-            result = link.send_store(batch.keys, batch.blocks, batch.positions)
+            result = link.send_store(batch.keys, batch.blocks, batch.positions, job.terms)
         return _Flight(link, batch, sent_s, result)
 
     def _finish(self, line: Line, turn: Turn, flight: _Flight | None) -> None:

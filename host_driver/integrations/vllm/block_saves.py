@@ -30,7 +30,7 @@ class _RunSave(Job):
         self._saved_blocks = 0
         self.batches = len(self._spans)
         self.nbytes = len(run.names) * self._cache.block_bytes
-        self.request = run.request_id
+        self.request, self.terms = run.request_id, run.terms
 
     def open(self, batch: int, slot: int) -> Batch:
         run = self._run

@@ -30,6 +30,7 @@ from host_driver.integrations.vllm.announcer import Announcer
 from host_driver.integrations.vllm.block_layout import layout_of, require_codable
 from host_driver.integrations.vllm.cacheable import cacheable_under
 from host_driver.integrations.vllm.callers import is_scheduler_paused, model_getter
+from host_driver.integrations.vllm.clears import Clears
 from host_driver.integrations.vllm.control_calls import (
     follow_adapters,
     follow_weights,
@@ -212,7 +213,8 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
         reports, self._reports = self._reports, []
         name = self._take_folder_name()
         names = [] if name is None else [name]
-        return EndedSaves(tickets, reports, names) if tickets or reports or names else None
+        news = tickets, reports, names, self._working().take_generation()
+        return EndedSaves(*news) if any(news) else None
 
     def _take_folder_name(self) -> bytes | None:
         """Return the name of the model's folders once, as soon as it is known."""
@@ -252,6 +254,8 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
             block_bytes=ranks[0].block_bytes if settings.compute_if_faster else (),
             announce=self._announcer.offer if self._announcer else None,
             sessions=sessions if transfer.is_kv_producer else None,
+            clears=Clears(manager, lambda: max(link.generation for link, _ in links)),
+            may_replace=settings.clients_may_replace,
             shares_loads=manager.enable_caching,
             handover_s=settings.deadline_ms / 1e3,
             is_cacheable=cacheable_under(self._vllm_config),
@@ -324,6 +328,7 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
         )
         if told.kv_connector_worker_meta:
             side.saves_ended(told.kv_connector_worker_meta.tickets)
+            side.generation_reported(told.kv_connector_worker_meta.generation)
             side.epoch.add_folder_names(told.kv_connector_worker_meta.folder_names)
             has_new_keys = side.weights_reported(told.kv_connector_worker_meta.weights)
             if has_new_keys and self._announcer:

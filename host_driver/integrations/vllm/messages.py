@@ -53,6 +53,8 @@ class EndedSaves(KVConnectorWorkerMetadata):
     tickets: list[int]
     weights: list[WeightsReport] = field(default_factory=list)
     folder_names: list[bytes] = field(default_factory=list)
+    generation: int = 0
+    """The generation of a worker's link, if that has risen."""
 
     def aggregate(self, other: EndedSaves) -> EndedSaves:
         """Add the report of another worker."""
@@ -60,6 +62,7 @@ class EndedSaves(KVConnectorWorkerMetadata):
             self.tickets + other.tickets,
             self.weights + other.weights,
             self.folder_names + other.folder_names,
+            max(self.generation, other.generation),
         )
 
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from host_driver.integrations.sent_transfer import SaveTerms
+
 Rank = tuple[int, int]
 """A worker's pipeline stage, and its place among the workers of that stage."""
 
@@ -30,6 +32,7 @@ class BlockRun:
     """The number by which each worker reports the end of a save."""
     positions: list[int] = field(default_factory=list)
     """For a save, the position of each block's first token."""
+    terms: SaveTerms = field(default_factory=SaveTerms)
 
 
 @dataclass(slots=True)

@@ -28,6 +28,8 @@ class RequestParams:
     """The prefix that a prefill engine is saving."""
     is_prefill: bool = False
     """Whether another engine decodes the request."""
+    replaces: bool = False
+    """Whether it computes all its blocks, and stores them in place of the agent's."""
 
 
 def params_of(request: Any) -> RequestParams:
@@ -40,6 +42,7 @@ def params_of(request: Any) -> RequestParams:
         max_offload_tokens=_count(given, "max_offload_tokens", UNLIMITED),
         handed_tokens=_count(given, SAVED_TOKENS, 0),
         is_prefill=bool(given.get("do_remote_decode")),
+        replaces=given.get("kvlane_replace") is True,
     )
 
 

@@ -9,8 +9,10 @@ from functools import partial
 from itertools import compress
 from typing import Any, TypeVar
 
+from host_driver.integrations.sent_transfer import SaveTerms
 from host_driver.integrations.vllm import saves
 from host_driver.integrations.vllm.adapters import AdapterSuffixes
+from host_driver.integrations.vllm.clears import Clears
 from host_driver.integrations.vllm.epoch import Epoch, private_epoch
 from host_driver.integrations.vllm.figures import Figures
 from host_driver.integrations.vllm.gain import Gain
@@ -49,6 +51,9 @@ class Duties:
     announce: Callable[[Any, bytes, int, range], None] | None = None
     """Takes a request, its suffix, a group and the positions of blocks that may be stored."""
     sessions: SessionConversations | None = None
+    clears: Clears | None = None
+    may_replace: bool = False
+    """Whether a request may replace stored blocks."""
     shares_loads: bool = False
     """Whether vLLM's prefix cache gives one request's loaded blocks to the others."""
     handover_s: float = 0.0
@@ -88,6 +93,7 @@ class SchedulerSide:
         """Track a new request and start its lookup."""
         if request.request_id in self._tracked:
             return
+        self._follow_clears()
         params, adapter = self._params_of(request), self.adapters.of(request.lora_request)
         tracked = Tracked(request, self._groups, params, adapter, self.epoch.suffix)
         self._tracked[request.request_id] = tracked
@@ -172,6 +178,7 @@ class SchedulerSide:
             self._uncertain.begin_step()
         plan, self._plan = self._plan, StepPlan()
         self.lookups.next_step()
+        self._follow_clears()
         return plan
 
     def _plan_run(
@@ -281,6 +288,24 @@ class SchedulerSide:
             self._isolate_requests()
         return self.epoch.suffix != before
 
+    def generation_reported(self, generation: int) -> None:
+        """Record a clear of which a worker has heard."""
+        if self._duties.clears:
+            self._duties.clears.hear(generation)
+
+    def _follow_clears(self) -> None:
+        """After a clear, a request that has blocks saves no more. Call this between steps."""
+        if not ((clears := self._duties.clears) and clears.is_due):
+            return
+        outdated = []
+        for tracked in self._tracked.values():
+            if tracked.has_run or tracked.request.num_computed_tokens:
+                tracked.params = replace(tracked.params, max_offload_tokens=0)
+                outdated.append(tracked.request)
+            else:
+                tracked.lookup = None
+        clears.follow(outdated)
+
     def _isolate_requests(self) -> None:
         """Give names that no lookup will use to the requests, which may mix two sets of weights."""
         for tracked in self._tracked.values():
@@ -297,7 +322,11 @@ class SchedulerSide:
         params, is_cacheable = params_of(request), self._duties.is_cacheable
         if not self.epoch.has_folder_names or (is_cacheable and not is_cacheable(request)):
             return replace(params, max_load_tokens=0, max_offload_tokens=0)
-        if not self._duties.loads or _wants_all_computed(request):
+        if params.replaces and not self._duties.may_replace:
+            params = replace(params, replaces=False)
+        if params.replaces:
+            request.skip_reading_prefix_cache = True  # vLLM's own blocks may be wrong too
+        if params.replaces or not self._duties.loads or _wants_all_computed(request):
             return replace(params, max_load_tokens=0)
         return params
 
@@ -384,7 +413,10 @@ class SchedulerSide:
             self._saving[ticket] = tracked, group, blocks
             tracked.saves += 1
             request_id = tracked.request.request_id
-            self._plan.saves.append(BlockRun(request_id, names, block_ids, group, ticket, starts))
+            clears = self._duties.clears
+            terms = SaveTerms(clears.generation if clears else None, tracked.params.replaces)
+            run = BlockRun(request_id, names, block_ids, group, ticket, starts, terms=terms)
+            self._plan.saves.append(run)
 
     def _announce(self, tracked: Tracked, group: int, blocks: range) -> None:
         is_current = tracked.epoch == self.epoch.suffix

@@ -20,7 +20,7 @@ class ConnectorSettings(EngineSettings):
 
     OPTION = "kv_connector_extra_config"
     POSITIVE = ("deadline_ms", "staging_bytes")
-    SWITCHES = ("split_heads", "compute_if_faster")
+    SWITCHES = ("clients_may_replace", "split_heads", "compute_if_faster")
 
     deadline_ms: int = 3_000
     """The longest that a request waits while none of its blocks arrives. It then computes them."""
@@ -34,6 +34,8 @@ class ConnectorSettings(EngineSettings):
     """Compute a stored prefix if the measured rates say that loading it takes longer."""
     max_hold_s: float = 0
     """The longest hold that a request may ask for. With 0, clients neither hold nor release."""
+    clients_may_replace: bool = True
+    """Let a request with ``kvlane_replace`` compute its prompt anew, and replace its blocks."""
     event_medium: str = "STORAGE"
     """The medium in the KV events of the agent's blocks, by which a router weighs them."""
 

@@ -18,6 +18,7 @@ from host_driver.integrations.given_settings import EngineSettings
 from host_driver.integrations.naming import of_tenant
 from host_driver.integrations.releases import VLLM
 from host_driver.integrations.vllm.callers import callers_config
+from host_driver.integrations.vllm.clears import TierClears
 from host_driver.integrations.vllm.describe_tier import describe_tier
 from host_driver.integrations.vllm.model_identity import folder_name_of
 from host_driver.integrations.vllm.tier_epoch import TierEpoch
@@ -76,6 +77,7 @@ class KvlaneTier(base.SecondaryTierManager):
             config=driver,
             deadline_ms=settings.deadline_ms,
         )
+        self._clears = TierClears(link)
         self._jobs = TierJobs(
             link,
             engine_root(namespace, salt, driver.pipeline),
@@ -142,7 +144,9 @@ class KvlaneTier(base.SecondaryTierManager):
     def drain_jobs(self) -> None:
         """Wait for all jobs, and have the weights checked: vLLM calls this only for a reset."""
         self._jobs.wait_for_jobs()
-        self._epoch.reset()
+        self._clears.has_stepped = False
+        if not self._clears.is_resetting:
+            self._epoch.reset()
         self._jobs.forget_all(self._epoch.suffix)
 
     def shutdown(self) -> None:
@@ -169,4 +173,4 @@ class KvlaneTier(base.SecondaryTierManager):
         """vLLM expects a job without rows to succeed."""
         names = list(job.keys) if has_rows else []
         row_ids = [int(row_id) for row_id in job.chunk_ids] if has_rows else []
-        self._jobs.submit(TierJob(job.job_id, names, row_ids, is_load))
+        self._jobs.submit(TierJob(job.job_id, names, row_ids, is_load, self._clears.generation))

@@ -21,6 +21,7 @@ from host_driver.integrations.agent_link import AgentLink
 from host_driver.integrations.inventory import Inventory, Notice, Offer
 from host_driver.integrations.mover.in_place import InPlaceJob
 from host_driver.integrations.mover.threads import Mover
+from host_driver.integrations.sent_transfer import SaveTerms
 from host_driver.integrations.vllm.epoch import private_epoch
 from host_driver.integrations.vllm.tier_lookups import TierLookups
 from kvlane.capsule import KeyArray
@@ -35,6 +36,7 @@ class TierJob:
     names: list[bytes]
     row_ids: list[int]
     is_load: bool
+    generation: int | None = None
     moved: list[bytes] = field(default_factory=list)
     """The names of the rows that have arrived."""
     seconds: float = 0.0
@@ -67,7 +69,9 @@ class TierJobs:
         count = len(job.names) if self._link.has_connected else 0
         keys = self._keys(job.names[:count])
         rows = [self._rows[row_id] for row_id in job.row_ids[:count]]
-        self._mover.submit(InPlaceJob(keys, rows, partial(self._report, job), is_load=job.is_load))
+        moving = InPlaceJob(keys, rows, partial(self._report, job), is_load=job.is_load)
+        moving.terms = SaveTerms(job.generation)
+        self._mover.submit(moving)
 
     def take_ended(self) -> list[TierJob]:
         """Return the jobs that have ended since the last call."""

@@ -35,6 +35,7 @@ class WorkerSide:
         by_group = [shard_roots(roots, shards, group) for group in range(len(caches))]
         self._link, self._written = link, caches[0].written
         self.figures = Figures()
+        self._generation = 0
 
         def new_staged() -> StagedCache:
             widest = max(caches, key=lambda cache: cache.block_bytes)
@@ -52,6 +53,11 @@ class WorkerSide:
         else:
             self.loads = Loader(self._mover, loading, self.figures)
         self.saver = Saver(self._mover, new_staged(), self.figures)
+
+    def take_generation(self) -> int:
+        """Return the link's generation once, and else 0."""
+        former, self._generation = self._generation, self._link.generation
+        return self._generation if self._generation > former else 0
 
     def begin_loads(self, plan: StepPlan) -> None:
         """Start the plan's loads in the background, and stop those of aborted requests."""

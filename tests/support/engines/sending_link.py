@@ -15,6 +15,7 @@ class SendingLink:
     pipeline = ""
     deadline_ms = 1000
     patience_ms = 500
+    generation = 0
 
     def __init__(self):
         self.stored = {}
@@ -33,7 +34,7 @@ class SendingLink:
             row[:] = 0xEE
         return self._sent(lambda: self.retrieve(list(map(bytes, keys)), rows, offset or 0))
 
-    def send_store(self, keys, rows, positions):
+    def send_store(self, keys, rows, positions, terms):
         blocks = list(map(bytes, rows))
 
         def result():

@@ -117,6 +117,8 @@ class FakeStep:
 class FakeLink:
     """A connection to an agent that holds keys, or that is away."""
 
+    generation = 0
+
     def __init__(self, stored: dict[bytes, bytes] | None = None) -> None:
         self.stored = {} if stored is None else stored
         self.is_up = True

@@ -1,0 +1,94 @@
+"""After a clear, vLLM neither saves nor reads the blocks that it had before."""
+
+from __future__ import annotations
+
+import random
+from contextlib import ExitStack
+
+import pytest
+
+from host_driver import AdminClient
+from tests.engines.vllm.engines import BLOCK_TOKENS
+from tests.engines.vllm.simulated_steps import WRONG, ConnectedEngine, TieredEngine, answer_to
+from tests.support.agent_process import AgentProcess
+from tests.support.waiting import wait_until
+
+PROMPT = random.Random(0).choices(range(1, 100), k=5 * BLOCK_TOKENS + 1)
+KINDS = "FullAttention", "SlidingWindow FullAttention", "Mamba FullAttention"
+
+
+def spoil(engine):
+    for cells in engine._cells.values():
+        cells[:] = [WRONG] * BLOCK_TOKENS
+
+
+def is_answered_rightly(engine, name, prompt=PROMPT, **params):
+    engine.add(name, prompt, **params)
+    wait_until(lambda: engine.step() or not engine.scheduler.has_requests(), 120)
+    return list(engine.requests[name].output_token_ids) == answer_to(prompt)
+
+
+@pytest.mark.parametrize("kinds", KINDS)
+@pytest.mark.parametrize("teller", ["link", "worker"])
+def test_a_running_request_leaves_no_block_behind_a_clear(model, kinds, teller):
+    """The simulated worker refuses a wrong block."""
+    engine = ConnectedEngine(model, random.Random(1), kinds.split(), 120)
+    assert is_answered_rightly(engine, "first")
+    engine.add("running", PROMPT, tokens=3 * BLOCK_TOKENS)
+    running = engine.requests["running"]
+    wait_until(lambda: engine.step() or (running.output_token_ids and not engine.is_moving_blocks))
+    spoil(engine)
+    engine.link.stored.clear()
+    if teller == "link":
+        engine.link.generation = 5
+    else:
+        engine.scheduler.connector._scheduler.generation_reported(5)
+    engine.run()
+    assert not engine.link.stored
+    assert is_answered_rightly(engine, "again")
+    assert is_answered_rightly(engine, "longer", list(running.all_token_ids))
+    other = ConnectedEngine(model, random.Random(1), kinds.split(), 120, link=engine.link)
+    assert is_answered_rightly(other, "shared")
+    assert other.loaded_blocks
+
+
+def test_a_save_has_the_generation_at_which_its_request_began(model):
+    engine = ConnectedEngine(model, random.Random(1), ["FullAttention"], 120)
+    engine.link.generation = 5
+    engine.add("after", PROMPT)
+    wait_until(lambda: engine.step() or engine.last_output.kv_connector_metadata.plan.saves)
+    assert engine.last_output.kv_connector_metadata.plan.saves[0].terms.generation == 5
+
+
+def test_a_request_that_replaces_reads_no_cache(model):
+    engine = ConnectedEngine(model, random.Random(1), ["FullAttention"], 120)
+    assert is_answered_rightly(engine, "first")
+    spoil(engine)
+    engine.link.stored.clear()
+    assert is_answered_rightly(engine, "repair", kvlane_replace=True)
+    assert len(engine.link.stored) == len(PROMPT) // BLOCK_TOKENS
+
+
+def test_the_tier_resets_both_caches_and_shares_again(model):
+    with AgentProcess() as agent, ExitStack() as stack:
+        engine, other = (
+            TieredEngine(
+                model, random.Random(0), ["FullAttention"], agent.control, deadline_ms=60_000
+            )
+            for _ in range(2)
+        )
+        for each in engine, other:
+            stack.callback(each.scheduler.shutdown)
+        assert is_answered_rightly(engine, "first")
+        engine.add("running", PROMPT, tokens=3 * BLOCK_TOKENS)
+        wait_until(lambda: engine.step() or engine.requests["running"].output_token_ids)
+        spoil(engine)
+        engine._rows()[:] = WRONG
+        AdminClient(agent.control).clear()
+        for link in engine.tier._jobs._link, other.tier._jobs._link:
+            wait_until(lambda link=link: link.generation and link.is_up)
+        del link
+        assert is_answered_rightly(engine, "again")
+        assert 0 not in engine.requests["running"].output_token_ids
+        assert is_answered_rightly(other, "shared")
+        assert other.loaded_blocks == len(PROMPT) // BLOCK_TOKENS
