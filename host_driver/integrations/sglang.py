@@ -22,9 +22,12 @@ from host_driver.integrations.inventory import Inventory, Notice, Offer
 from host_driver.integrations.mover.in_place import InPlaceJob
 from host_driver.integrations.mover.threads import Mover
 from host_driver.integrations.naming import named_by_content, of_tenant, within_limit
+from host_driver.integrations.nonfinite import FloatLayout, FloatTest, NonfiniteDrops
 from host_driver.integrations.releases import SGLANG
 from host_driver.integrations.sent_transfer import SaveTerms
 from host_driver.integrations.sglang_clears import Flushes, clear_namespace
+from host_driver.integrations.sglang_hints import skips_load
+from host_driver.integrations.sglang_metrics import TransferLog
 from host_driver.integrations.sglang_namespace import (
     describe_pool,
     has_equal_ranks,
@@ -66,6 +69,8 @@ class _Pool:
 
     pages: PoolPages
     namespace: Namespace
+    floats: list[FloatLayout]
+    """The values of each part of a page."""
     root: tuple[str, bytes] = ("", b"")
     """The weights' version and the root of all keys for it."""
 
@@ -85,6 +90,7 @@ class KvlaneHiCache(HiCacheStorage):
         self._pools: dict[str, _Pool] = {}
         self._name = ""
         self._flushes: Flushes | None = None
+        self.nonfinite, self._transfers = NonfiniteDrops(), TransferLog()
         follow_updates()
         self._first_folder_name = folder_name()
         self._link: AgentLink | None = None
@@ -143,6 +149,14 @@ class KvlaneHiCache(HiCacheStorage):
             if each is not None:
                 each.close()
 
+    def get_stats(self) -> Any:
+        """Return the pages and the rate of each transfer since the last call."""
+        return self._transfers.take()
+
+    def consumes_kv_hints(self) -> bool:
+        """True: a request's hints may ask that its prompt be computed."""
+        return True
+
     def pending_kv_events(self) -> int:
         """Return 1 if ``take_kv_events`` has events, or soon will, and else 0."""
         return int(self._inventory is not None and self._inventory.is_busy)
@@ -158,7 +172,7 @@ class KvlaneHiCache(HiCacheStorage):
             parts = len(self._pools[PoolName.KV].pages.part_bytes)
             return dpu.match(self._keys(PoolName.KV, keys)) // parts
 
-        return self._ask(look, 0) if keys else 0
+        return self._ask(look, 0) if keys and not skips_load(extra_info) else 0
 
     def batch_get_v1(
         self, keys: Sequence[str], host_indices: Any, extra_info: Any = None
@@ -188,7 +202,8 @@ class KvlaneHiCache(HiCacheStorage):
             found = usable_prefix(PoolName.KV, stored[PoolName.KV], others)
             return PoolTransferResult(found.pages, found.by_pool, found.lengths)
 
-        return self._ask(look, PoolTransferResult.empty()) if keys else PoolTransferResult.empty()
+        nothing = PoolTransferResult.empty()
+        return self._ask(look, nothing) if keys and not skips_load(extra_info) else nothing
 
     def batch_get_v2(self, transfers: Sequence[Any], extra_info: Any = None) -> dict[str, Any]:
         """``batch_get_v1`` for each of several pools."""
@@ -251,9 +266,11 @@ class KvlaneHiCache(HiCacheStorage):
     def _describe(self, host_pool: Any, name: str) -> _Pool:
         pages = pages_of(host_pool)
         group = "" if name == PoolName.KV else str(name)
-        return _Pool(
-            pages, describe_pool(self._config, host_pool, pages.part_bytes, self._settings, group)
-        )
+        namespace = describe_pool(self._config, host_pool, pages.part_bytes, self._settings, group)
+        # A draft model's raw bytes may have another type than the one that the server names.
+        is_named = name in (PoolName.KV, PoolName.SWA)
+        kv_dtype = namespace.kv_dtype.partition(" ")[2] if is_named else ""
+        return _Pool(pages, namespace, pages.floats(kv_dtype))
 
     def _announced(self, outcome: T, extra_info: Any) -> T:
         """Offer the pages that SGLang has described for a transfer, and return its outcome."""
@@ -337,10 +354,15 @@ class KvlaneHiCache(HiCacheStorage):
         """Load or save pages, and mark those whose parts have all moved."""
         assert self._mover is not None, "register_mem_pool_host comes first"
         ended: SimpleQueue[InPlaceJob] = SimpleQueue()
-        job = InPlaceJob(self._keys(name, hashes), parts, ended.put, is_load=is_load)
+        keys, floats = self._keys(name, hashes), self._pools[name].floats
+        test = None if is_load else FloatTest(floats * len(hashes), len(floats))
+        job = InPlaceJob(keys, parts, ended.put, is_load=is_load, test=test)
         job.terms = SaveTerms(self._flushes.generation() if self._flushes else None)
         self._mover.submit(job)
-        return _by_page(ended.get().ok, len(hashes))
+        ended.get()
+        self.nonfinite.add(job.nonfinite_blocks)
+        self._transfers.add(job, len(hashes))
+        return _by_page(job.ok, len(hashes))
 
     def _ask(self, operation: Callable[[SyncDpu], T], otherwise: T) -> T:
         """Return the operation's result, or ``otherwise`` after any error and without keys."""

@@ -13,6 +13,14 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from host_driver.integrations.nonfinite import (
+    PLAIN_FP8_MULTIPLE,
+    FloatLayout,
+    float_type,
+    fp8_type,
+    latent_page,
+    page_of,
+)
 from host_driver.integrations.releases import SGLANG
 from kvlane.errors import ConfigError
 
@@ -54,6 +62,25 @@ class PoolPages:
             raise ValueError(f"a page has {sum(self.part_bytes)} bytes, not {len(octets)}")
         return np.split(octets, np.cumsum(self.part_bytes)[:-1])
 
+    def floats(self, kv_dtype: str) -> list[FloatLayout]:
+        """Describe each part's values. ``kv_dtype`` names the type of raw keys and values."""
+        pool, is_fnuz = self._pool, None if torch.version.hip else False
+        fp8 = fp8_type(kv_dtype, is_fnuz=is_fnuz) if pool.dtype == torch.uint8 else None
+        token_bytes = getattr(pool, "kv_cache_dim", 0)
+        layouts = {}
+        for dtype, nbytes in (parts := list(zip(self._types(), self.part_bytes, strict=True))):
+            if fp8 and token_bytes % PLAIN_FP8_MULTIPLE:
+                page = latent_page(token_bytes, nbytes, is_fnuz=is_fnuz, is_by_token=True)
+            else:
+                is_plain = token_bytes or hasattr(pool, "head_num")
+                page = page_of(float_type(dtype) or (fp8 if is_plain else None), nbytes)
+            layouts[dtype, nbytes] = FloatLayout([page])
+        return [layouts[part] for part in parts]
+
+    def _types(self) -> list[Any]:
+        """The element type of each part."""
+        raise NotImplementedError
+
     def _parts(self, indices: Any) -> list[Part]:
         raise NotImplementedError
 
@@ -78,6 +105,13 @@ class PagesInPlace(PoolPages):
         addresses, sizes = self._pool.get_page_buffer_meta(indices)
         ranges = zip(_flat(addresses), _flat(sizes), strict=True)
         return [self._at(address, size) for address, size in ranges]
+
+    def _types(self) -> list[Any]:
+        tensors = list(zip(self.memory, _tensors(self._pool), strict=True))
+        return [
+            next(tensor.dtype for memory, tensor in tensors if np.may_share_memory(part, memory))
+            for part in self._parts(torch.arange(self._page_indices))
+        ]
 
     def _at(self, address: int, size: int) -> Part:
         for start, memory in zip(self._starts, self.memory, strict=True):
@@ -104,6 +138,9 @@ class CopiedPages(PoolPages):
     def _parts(self, indices: Any) -> list[Part]:
         return [octets_of(self._pool.get_data_page(index)) for index in self._firsts(indices)]
 
+    def _types(self) -> list[Any]:
+        return [self._pool.get_dummy_flat_data_page().dtype]
+
     def _firsts(self, indices: Any) -> list[int]:
         firsts: list[int] = indices[:: self._page_indices].tolist()
         return firsts
@@ -120,6 +157,10 @@ class EmptyPages(PoolPages):
     def split(self, page: Any) -> list[Part]:  # noqa: ARG002 - it is empty
         """Return the byte that stands for a page."""
         return [np.zeros(1, np.uint8)]
+
+    def floats(self, kv_dtype: str) -> list[FloatLayout]:  # noqa: ARG002
+        """Return a layout without values."""
+        return [FloatLayout()]
 
     def _parts(self, indices: Any) -> list[Part]:
         return list(np.zeros((len(indices) // self._page_indices, 1), np.uint8))

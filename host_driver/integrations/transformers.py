@@ -21,6 +21,7 @@ from host_driver.integrations.agent_link import DEFAULT_DEADLINE_MS, AgentLink, 
 from host_driver.integrations.engine_pipeline import engine_root, quantiser_of, with_pipeline
 from host_driver.integrations.given_settings import EngineSettings
 from host_driver.integrations.naming import of_tenant
+from host_driver.integrations.nonfinite import FloatLayout, NonfiniteDrops, float_type, page_of
 from host_driver.integrations.transformers_changes import ModelWatch
 from host_driver.integrations.transformers_model import describe_model
 from host_driver.integrations.transformers_snapshots import Snapshots
@@ -139,6 +140,7 @@ class PromptCache:
         shape = (count, tensors, form.heads, block_tokens, form.head_dim)
         self._blocks = torch.empty(shape, dtype=form.dtype)
         self._rows: NDArray[np.uint8] = self._blocks.view(count, -1).view(torch.uint8).numpy()
+        self._floats = FloatLayout([page_of(float_type(form.dtype), self._rows.shape[1])])
         self._buffer_lock = threading.Lock()
         self.link = AgentLink(
             target,
@@ -150,7 +152,9 @@ class PromptCache:
         )
         """The connection; ``is_up`` and ``figures`` show its state."""
         self.link.register(self._rows)
-        self._snapshots = Snapshots(self.link, block_tokens, self._rows.shape[1])
+        self.nonfinite = NonfiniteDrops()
+        """Its ``blocks`` counts those that were not saved because of NaN or infinity."""
+        self._snapshots = Snapshots(self.link, block_tokens, self._rows.shape[1], self.nonfinite)
 
     def save(
         self,
@@ -365,9 +369,14 @@ class PromptCache:
                 part = keys[stored : stored + len(self._rows)]
                 for at, name in enumerate(self._form.full):
                     self._blocks[: len(part), at] = self._by_block(tensors[name], stored, len(part))
-                starts = (stored + np.arange(len(part))) * self._block_tokens
-                rows = self._rows[: len(part)]
-                stored += (kept := unbroken(self.link.store(part, rows, starts, generation)))
+                rows = self._rows[: self._floats.count_finite(self._rows[: len(part)])]
+                if len(rows) < len(part):
+                    self.nonfinite.add(len(keys) - stored - len(rows))
+                if not len(rows):
+                    break
+                starts = (stored + np.arange(len(rows))) * self._block_tokens
+                kept = unbroken(self.link.store(part[: len(rows)], rows, starts, generation))
+                stored += kept
                 if kept < len(part):
                     break
         return stored

@@ -13,6 +13,7 @@ import numpy as np
 import safetensors.torch
 
 from host_driver.integrations.agent_link import AgentLink
+from host_driver.integrations.nonfinite import NonfiniteDrops
 from host_driver.integrations.transformers_tensors import Tensors
 from kvlane.keys import adopted_key, block_key
 from kvlane.limits import MAX_KEYS_PER_CAPSULE
@@ -24,7 +25,10 @@ _CALL_BYTES = 32 << 20
 class Snapshots:
     """Stores and finds snapshots by the tokens that they follow."""
 
-    def __init__(self, link: AgentLink, block_tokens: int, block_bytes: int) -> None:
+    def __init__(
+        self, link: AgentLink, block_tokens: int, block_bytes: int, drops: NonfiniteDrops
+    ) -> None:
+        self._drops = drops
         self._link, self._block_tokens, self._block_bytes = link, block_tokens, block_bytes
         self._at_once = max(_CALL_BYTES // block_bytes, 1)
 
@@ -43,8 +47,12 @@ class Snapshots:
 
     def store(self, key: bytes, tensors: Tensors, generation: int) -> dict[bytes, int]:
         """Store a snapshot. Return the length of each block by its key, or nothing if one fails."""
-        data = safetensors.torch.save({name: t.cpu().contiguous() for name, t in tensors.items()})
+        on_host = {name: tensor.cpu().contiguous() for name, tensor in tensors.items()}
+        data = safetensors.torch.save(on_host)
         whole = np.frombuffer(len(data).to_bytes(_LENGTH_BYTES, "little") + data, np.uint8)
+        if not all(tensor.isfinite().all() for tensor in on_host.values()):
+            self._drops.add(-(-len(whole) // self._block_bytes))
+            return {}
         calls = list(self._calls(key, whole, 0))
         if not all(self._link.store(*call, generation=generation).all() for call in calls):
             return {}

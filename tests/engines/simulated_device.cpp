@@ -358,6 +358,24 @@ Tensor addcmul(const Tensor& self, const Tensor& left, const Tensor& right, cons
   return result;
 }
 
+Tensor& bitwise_and(Tensor& self, const c10::Scalar& bits) {
+  launch(self.device(), counts.kernels, [bits](Tensor to) { to.bitwise_and_(bits); }, self);
+  return self;
+}
+
+Tensor& bitwise_xor(Tensor& self, const c10::Scalar& bits) {
+  launch(self.device(), counts.kernels, [bits](Tensor to) { to.bitwise_xor_(bits); }, self);
+  return self;
+}
+
+// Keeps only the first axis.
+Tensor amax(const Tensor& self, c10::IntArrayRef axes, bool /*keepdim*/) {
+  Tensor result = self.new_empty({self.size(0)});
+  auto work = [axes = axes.vec()](Tensor from, Tensor to) { to.copy_(from.amax(axes)); };
+  launch(self.device(), counts.kernels, work, self, result);
+  return result;
+}
+
 }  // namespace
 
 TORCH_LIBRARY_IMPL(aten, PrivateUse1, library) {
@@ -372,6 +390,9 @@ TORCH_LIBRARY_IMPL(aten, PrivateUse1, library) {
   library.impl("index_select", index_select);
   library.impl("index_copy_", index_copy);
   library.impl("addcmul", addcmul);
+  library.impl("bitwise_and_.Scalar", bitwise_and);
+  library.impl("bitwise_xor_.Scalar", bitwise_xor);
+  library.impl("amax", amax);
 }
 
 extern "C" Counts* simulated_counts() { return &counts; }

@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 import torch
 from lmcache.lmcache_native import Bitmap
+from lmcache.v1.distributed.api import KeyEntry, KeyListPage
 from lmcache.v1.distributed.internal_api import L2StoreResult
 from lmcache.v1.distributed.l2_adapters.base import L2AdapterInterface
 from numpy.typing import NDArray
@@ -22,6 +23,7 @@ from host_driver.integrations.lmcache.bookkeeping import Holding, Holdings, Lock
 from host_driver.integrations.lmcache.clears import NewPrompts
 from host_driver.integrations.lmcache.l1_memory import L1Memory, MemoryObject
 from host_driver.integrations.lmcache.lookups import Lookups
+from host_driver.integrations.lmcache.object_floats import float_test_of
 from host_driver.integrations.lmcache.object_keys import KeyMaker, ObjectKey
 from host_driver.integrations.lmcache.object_store import ObjectStore
 from host_driver.integrations.lmcache.results import Results
@@ -52,6 +54,7 @@ class KvlaneL2Adapter(L2AdapterInterface):
         namespace, pipeline = settings.namespace, settings.driver.pipeline
         root = engine_root(namespace, settings.salt.encode(), pipeline)
         self._maker = KeyMaker(root, settings.kv_dtype)
+        self._kv_dtype = settings.kv_dtype
         self._quantised_type = element_type(namespace) if quantiser_of(pipeline) else ""
         self._locks = Locks(time.monotonic_ns, int(settings.lock_s * 1e9))
         self._holdings = Holdings()
@@ -86,7 +89,10 @@ class KvlaneL2Adapter(L2AdapterInterface):
             sizes = [each.get_size() for each in objects]
             report = partial(self._end_store, number, keys, packed, sizes)
             blocks, generation = self._memory.blocks_of(objects), self._prompts.generation_of(keys)
-            self._store.move(packed, blocks, report, is_load=False, generation=generation)
+            test = float_test_of(objects, self._kv_dtype)
+            self._store.move(
+                packed, blocks, report, is_load=False, generation=generation, test=test
+            )
         return number
 
     def pop_completed_store_tasks(self) -> dict[int, L2StoreResult]:
@@ -140,6 +146,21 @@ class KvlaneL2Adapter(L2AdapterInterface):
         free = [i for i, key in enumerate(key_names(packed)) if not self._locks.held(key)]
         if free:
             self._record_gone(packed[free][self._store.delete(packed[free])])
+
+    def list_l2_keys(
+        self, model_name: str | None = None, page_size: int = 500, cursor: str | None = None
+    ) -> KeyListPage:
+        """List the objects that this adapter has stored, and that the agent still has.
+
+        The agent knows only digests of LMCache's keys, so other servers' objects have no names.
+        """
+        held, next_cursor = self._holdings.page(model_name, page_size, cursor)
+        packed = pack_keys(list(held))
+        is_gone = self._store.missing(packed)
+        self._record_gone(packed[is_gone])
+        there = itertools.compress(held.values(), ~is_gone)
+        entries = (KeyEntry(key.to_encoded_object_key(), nbytes) for key, nbytes in there)
+        return KeyListPage(tuple(entries), next_cursor)
 
     def get_memory_tags(self) -> Any:
         """Describe the agent as remote DRAM."""

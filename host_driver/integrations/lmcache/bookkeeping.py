@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+import heapq
 import threading
 from collections import Counter
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from typing import NamedTuple
 
 from host_driver.integrations.lmcache.object_keys import ObjectKey
+from kvlane.limits import KEY_BYTES
 from kvlane.seams import Clock
 
 _FIRST_SWEEP = 1024
+_MOST_LISTED = 10_000
+"""The objects in one page of a listing."""
 
 
 class Locks:
@@ -105,6 +110,33 @@ class Holdings:
             for key in keys:
                 self._held[key] = self._held.pop(key)
         return keys
+
+    def page(
+        self, model_name: str | None, count: int, cursor: str | None
+    ) -> tuple[dict[bytes, Holding], str | None]:
+        """Return the objects after a cursor by block key, and the next cursor if there are more.
+
+        A bad count or cursor raises ``ValueError``, as LMCache demands.
+        """
+        if count <= 0:
+            raise ValueError(f"page_size is {count}; pass a positive number")
+        after = b""
+        if cursor is not None:
+            with suppress(ValueError):
+                after = bytes.fromhex(cursor)
+            if len(after) != KEY_BYTES:
+                raise ValueError("the cursor is malformed; pass the token of the previous page")
+        with self._lock:
+            held = self._held.copy()
+        later = (
+            key
+            for key, holding in held.items()
+            if key > after and model_name in (None, holding.key.model_name)
+        )
+        count = min(count, _MOST_LISTED)
+        keys = heapq.nsmallest(count + 1, later)
+        next_cursor = keys[count - 1].hex() if len(keys) > count else None
+        return {key: held[key] for key in keys[:count]}, next_cursor
 
     def __len__(self) -> int:
         return len(self._held)

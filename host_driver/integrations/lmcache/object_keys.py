@@ -43,6 +43,9 @@ class ObjectKey(Protocol):
     def cache_salt(self) -> str:
         """The owner's salt, which never contains ``@``."""
 
+    def to_encoded_object_key(self) -> Any:
+        """Return the key as LMCache's listings show it."""
+
 
 class KeyMaker:
     """Makes block keys from the full value of every field. Thread-safe."""

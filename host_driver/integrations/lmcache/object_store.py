@@ -14,6 +14,7 @@ from host_driver.integrations.lmcache.settings import AdapterSettings
 from host_driver.integrations.mover.in_place import InPlaceJob
 from host_driver.integrations.mover.threads import Mover
 from host_driver.integrations.naming import of_tenant
+from host_driver.integrations.nonfinite import FloatTest, NonfiniteDrops
 from host_driver.integrations.sent_transfer import SaveTerms
 from host_driver.operations.buffers import Blocks
 from kvlane.capsule import KeyArray, KeyStatus
@@ -45,7 +46,7 @@ class ObjectStore:
 
     def __init__(self, settings: AdapterSettings) -> None:
         self.figures = ObjectFigures()
-        self._settings = settings
+        self._settings, self._nonfinite = settings, NonfiniteDrops()
         self._asking = self._connect(MIN_STAGING_BYTES, START_WAIT_S)
         wait_s = START_WAIT_S if self._asking.is_up else 0
         self._transfers = [
@@ -96,6 +97,7 @@ class ObjectStore:
         *,
         is_load: bool,
         generation: int | None = None,
+        test: FloatTest | None = None,
     ) -> None:
         """Start a load or a store, whose end any thread may ``report``."""
 
@@ -104,7 +106,7 @@ class ObjectStore:
             report(job)
 
         links = len(self._transfers)
-        job = InPlaceJob(keys, blocks, count_and_report, is_load=is_load, links=links)
+        job = InPlaceJob(keys, blocks, count_and_report, is_load=is_load, links=links, test=test)
         job.terms = SaveTerms(generation)
         self._mover.submit(job)
 
@@ -115,6 +117,7 @@ class ObjectStore:
             self.figures.loaded += moved
             return
         stored_before = int(np.count_nonzero(job.statuses == KeyStatus.EXISTS))
+        self._nonfinite.add(job.nonfinite_blocks)
         self.figures.stored += moved
         self.figures.stored_before += stored_before
         self.figures.not_stored += len(job.statuses) - moved - stored_before
@@ -141,6 +144,7 @@ class ObjectStore:
             "calls_failed": sum(link.figures.failed for link in self._links),
             "calls_skipped": sum(link.figures.skipped for link in self._links),
             **asdict(self.figures),
+            "nonfinite": self._nonfinite.blocks,
         }
 
     def close(self) -> None:

@@ -9,6 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from host_driver.integrations.mover.jobs import MOST_BATCH_KEYS, Batch, Job
+from host_driver.integrations.nonfinite import FloatTest
 from host_driver.operations.buffers import Blocks
 from kvlane.capsule import KeyArray, KeyStatus
 
@@ -29,8 +30,12 @@ class InPlaceJob(Job):
         *,
         is_load: bool,
         links: int = 1,
+        test: FloatTest | None = None,
     ) -> None:
-        """A short job is still divided among so many ``links``."""
+        """A short job is still divided among so many ``links``.
+
+        With a ``test``, a save ends before the first NaN or infinity.
+        """
         if len(keys) != len(blocks):
             raise ValueError(f"{len(keys)} keys have {len(blocks)} blocks; pass one for each")
         self._keys = keys
@@ -39,6 +44,7 @@ class InPlaceJob(Job):
         self._lengths = _lengths_of(blocks)
         self.statuses = np.full(len(keys), KeyStatus.ABORTED, np.uint8)
         """Each block's ``KeyStatus``; ABORTED without an answer."""
+        self._test = test
         self.is_load = is_load
         self.nbytes = int(self._lengths.sum())
         share_bytes = max(-(-self.nbytes // links), _LEAST_SHARE_BYTES)
@@ -50,10 +56,18 @@ class InPlaceJob(Job):
         """True for the blocks that were loaded, or that the agent now has."""
         return self.statuses <= KeyStatus.EXISTS.value
 
-    def open(self, batch: int, slot: int) -> Batch:  # noqa: ARG002
+    @property
+    def nonfinite_blocks(self) -> int:
+        """The number of blocks that the test has kept from being stored."""
+        return self._test.dropped_blocks if self._test else 0
+
+    def open(self, batch: int, slot: int) -> Batch | None:  # noqa: ARG002
         """Return some of the blocks."""
         span = self._spans[batch]
-        return Batch(self._keys[span], self._blocks[span])
+        if self._test:
+            stop = self._test.count_storable(self._blocks, span.stop)
+            span = self._spans[batch] = slice(span.start, stop)
+        return Batch(self._keys[span], self._blocks[span]) if span.start < span.stop else None
 
     def settle(self, batch: int, slot: int, result: Any) -> bool:  # noqa: ARG002
         """Note the blocks' statuses."""

@@ -19,8 +19,13 @@ class Cache(Protocol):
 
     block_bytes: int
 
-    def gather(self, block_ids: Sequence[int], rows: NDArray[np.uint8]) -> Wait | None:
-        """Copy each block into one row. Return a wait if the copy has not ended."""
+    def gather(
+        self, block_ids: Sequence[int], rows: NDArray[np.uint8], nonfinite: NDArray[np.bool_]
+    ) -> Wait | None:
+        """Copy each block into one row, and mark the first with NaN or infinity.
+
+        Return a wait if that has not ended.
+        """
 
     def scatter(
         self, rows: NDArray[np.uint8], block_ids: Sequence[int], first_layer: int = 0

@@ -20,6 +20,7 @@ from host_driver.integrations.releases import VLLM
 from host_driver.integrations.vllm.callers import callers_config
 from host_driver.integrations.vllm.clears import TierClears
 from host_driver.integrations.vllm.describe_tier import describe_tier
+from host_driver.integrations.vllm.float_layouts import row_layouts
 from host_driver.integrations.vllm.model_identity import folder_name_of
 from host_driver.integrations.vllm.tier_epoch import TierEpoch
 from host_driver.integrations.vllm.tier_jobs import TierJob, TierJobs
@@ -83,6 +84,7 @@ class KvlaneTier(base.SecondaryTierManager):
             engine_root(namespace, salt, driver.pipeline),
             np.asarray(rows).view(np.uint8),
             announces=events.enable_kv_cache_events,
+            floats=row_layouts(engine, callers_config("KVCacheConfig"), offloading_spec.config),
         )
 
     def on_new_request(self, req_context: Any) -> Any:
@@ -173,4 +175,5 @@ class KvlaneTier(base.SecondaryTierManager):
         """vLLM expects a job without rows to succeed."""
         names = list(job.keys) if has_rows else []
         row_ids = [int(row_id) for row_id in job.chunk_ids] if has_rows else []
-        self._jobs.submit(TierJob(job.job_id, names, row_ids, is_load, self._clears.generation))
+        generation, request_id = self._clears.generation, job.req_context.req_id
+        self._jobs.submit(TierJob(job.job_id, names, row_ids, is_load, generation, request_id))

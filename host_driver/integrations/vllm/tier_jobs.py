@@ -9,7 +9,7 @@ import gc
 import threading
 import time
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import compress
@@ -21,11 +21,21 @@ from host_driver.integrations.agent_link import AgentLink
 from host_driver.integrations.inventory import Inventory, Notice, Offer
 from host_driver.integrations.mover.in_place import InPlaceJob
 from host_driver.integrations.mover.threads import Mover
+from host_driver.integrations.nonfinite import (
+    FloatLayout,
+    FloatTest,
+    NonfiniteDrops,
+    NonfiniteRequests,
+)
 from host_driver.integrations.sent_transfer import SaveTerms
 from host_driver.integrations.vllm.epoch import private_epoch
 from host_driver.integrations.vllm.tier_lookups import TierLookups
 from kvlane.capsule import KeyArray
 from kvlane.native.key_batches import keys_by_root
+
+_GROUP_BYTES = 4
+"""vLLM ends the name of a row with the number of its group."""
+_UNKNOWN = FloatLayout()
 
 
 @dataclass(slots=True)
@@ -37,6 +47,7 @@ class TierJob:
     row_ids: list[int]
     is_load: bool
     generation: int | None = None
+    request_id: str = ""
     moved: list[bytes] = field(default_factory=list)
     """The names of the rows that have arrived."""
     seconds: float = 0.0
@@ -48,8 +59,17 @@ class TierJobs:
     """One thread calls at a time. Lookups, loads and stores do not wait for each other."""
 
     def __init__(
-        self, link: AgentLink, root: bytes, rows: NDArray[np.uint8], *, announces: bool = False
+        self,
+        link: AgentLink,
+        root: bytes,
+        rows: NDArray[np.uint8],
+        *,
+        announces: bool = False,
+        floats: Mapping[int, FloatLayout] | None = None,
     ) -> None:
+        """``floats`` describes the rows of each group."""
+        self._floats = {at.to_bytes(_GROUP_BYTES, "big"): its for at, its in (floats or {}).items()}
+        self._nonfinite, self.nonfinite_drops = NonfiniteRequests(), NonfiniteDrops()
         self._link, self._root, self._rows = link, root, rows
         link.register(rows)
         self.epoch = b""
@@ -69,7 +89,8 @@ class TierJobs:
         count = len(job.names) if self._link.has_connected else 0
         keys = self._keys(job.names[:count])
         rows = [self._rows[row_id] for row_id in job.row_ids[:count]]
-        moving = InPlaceJob(keys, rows, partial(self._report, job), is_load=job.is_load)
+        test = None if job.is_load else self._test_of(job)
+        moving = InPlaceJob(keys, rows, partial(self._report, job), is_load=job.is_load, test=test)
         moving.terms = SaveTerms(job.generation)
         self._mover.submit(moving)
 
@@ -111,6 +132,10 @@ class TierJobs:
         del self._link, self._mover
         gc.collect()
 
+    def _test_of(self, job: TierJob) -> FloatTest:
+        floats = [self._floats.get(name[-_GROUP_BYTES:], _UNKNOWN) for name in job.names]
+        return FloatTest(floats, request_id=job.request_id, requests=self._nonfinite)
+
     def _keys(self, names: Iterable[bytes]) -> KeyArray:
         keys: KeyArray = keys_by_root([self._root], [name + self.epoch for name in names])[0]
         return keys
@@ -127,6 +152,7 @@ class TierJobs:
     def _report(self, job: TierJob, moved: InPlaceJob) -> None:
         job.moved = list(compress(job.names, moved.ok))
         job.seconds = moved.seconds
+        self.nonfinite_drops.add(moved.nonfinite_blocks)
         job.ended_s = time.monotonic()
         self._ended.append(job)
         with self._idle:

@@ -6,9 +6,11 @@ import sys
 import threading
 from contextlib import closing
 
+import numpy as np
 import pytest
 import torch
 
+from host_driver.integrations.nonfinite import latent_page
 from host_driver.integrations.vllm import layer_loads, paged_cache
 from host_driver.integrations.vllm.paged_cache import PagedCache
 from host_driver.integrations.vllm.plan import BlockRun, StepPlan
@@ -25,6 +27,7 @@ COUNTS = simulated_device.load()
 DEVICE, ROOT = 1, bytes(32)
 DEFAULT_STREAM = torch.accelerator.current_stream(DEVICE)
 TOKENS = 16
+FLOATS = "float16", "bfloat16", "float32", "float8_e4m3fn", "float8_e5m2", "float8_e4m3fnuz"
 EQUAL = ((2, 32),) * 3
 """The heads of each layer, and the bytes of a token in each head."""
 SHAPES = {
@@ -258,6 +261,37 @@ def test_each_copy_thread_has_a_stream_that_waits_for_no_later_step():
         rank.end_load()
         assert COUNTS.pending == len(rank.layers)
         assert COUNTS.streams == streams + 2
+
+
+@pytest.mark.parametrize("name", FLOATS)
+@pytest.mark.parametrize("heads", [1, 2])
+def test_the_device_finds_each_kind_of_nonfinite_value_as_a_cpu_does(name, heads):
+    dtype, rng = getattr(torch, name), torch.Generator().manual_seed(0)
+    octets = torch.randint(256, (2, 512, 2, 1, 8), dtype=torch.uint8, generator=rng)
+    octets[:, ::7, 1, 0, -2:] = torch.tensor([0xFF, 0x80 if "uz" in name else 0xFF])
+    values = octets.view(dtype)
+    expected = ~values.double().isfinite().movedim(1, 0).flatten(1).all(1).numpy()
+    layers = {str(n): on_device(each, DEVICE) for n, each in enumerate(values)}
+    cache = PagedCache(layers, 512, heads)
+    rows, marks = cache.new_staging(octets.numel()), np.zeros(512, np.bool_)
+    cache.gather(range(512), rows, marks)()
+    assert 0 < expected.sum() < 512
+    assert marks.tolist() == expected.tolist()
+    assert rows.sum() == octets.sum(), "the test has changed the bytes"
+    assert (COUNTS.waits, COUNTS.pageable_transfers) == (1, 0)
+
+
+def test_the_device_tests_only_the_values_of_a_packed_page():
+    octets = torch.zeros((3, 700, 1, 2, 584), dtype=torch.uint8)
+    places = torch.arange(700) * 5 % (2 * 584)
+    octets.view(3, 700, -1)[torch.arange(700) % 3, torch.arange(700), places] = 0xFF
+    layers = {str(n): on_device(each, DEVICE) for n, each in enumerate(octets)}
+    pages = {name: [latent_page(584, 2 * 584, is_fnuz=False)] for name in layers}
+    cache = PagedCache(layers, 700, 1, pages)
+    marks = np.zeros(700, np.bool_)
+    cache.gather(range(700), cache.new_staging(octets.numel()), marks)()
+    # One such byte is NaN in FP8, but not in bfloat16.
+    assert marks.tolist() == ((places < 2 * 576) & (places % 576 < 448)).tolist()
 
 
 # Controls: without any one of the waits, the checks above fail.

@@ -326,19 +326,20 @@ class TieredEngine(SimulatedEngine):
         (self.tier,) = self.scheduler.connector.connector_scheduler.manager.secondary_tiers
 
     def _rows(self):
-        return np.asarray(self.tier._primary_kv_view).view(np.int64)[:, :BLOCK_TOKENS]
+        """Each cell is four 16-bit digits, since the tier stores only finite numbers."""
+        return np.asarray(self.tier._primary_kv_view).view(np.float32)[:, : 4 * BLOCK_TOKENS]
 
     def _load(self, metadata, loss: float) -> KVConnectorOutput:
         for job in metadata.load_jobs.values():
             for row, block_id in zip(job.src_spec.block_ids, job.dst_spec.block_ids, strict=True):
-                self._cells[block_id] = self._rows()[row].tolist()
+                self._cells[block_id] = self._rows()[row].astype(np.int16).view(np.int64).tolist()
                 self.loaded_blocks += 1
         return KVConnectorOutput(finished_recving={j.req_id for j in metadata.load_jobs.values()})
 
     def _save(self, metadata, outcome: KVConnectorOutput) -> None:
         for job in metadata.store_jobs.values():
             for block_id, row in zip(job.src_spec.block_ids, job.dst_spec.block_ids, strict=True):
-                self._rows()[row] = self._cells[block_id]
+                self._rows()[row] = np.array(self._cells[block_id], np.int64).view(np.int16)
         ended = dict.fromkeys([*metadata.load_jobs, *metadata.store_jobs], 1)
         outcome.kv_connector_worker_meta = OffloadingWorkerMetadata(ended)
 

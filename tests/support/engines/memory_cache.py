@@ -18,11 +18,13 @@ class MemoryCache:
         self.layer_starts = list(range(0, block_bytes + 1, self.layer_bytes))
         rng = np.random.default_rng(5)
         self.blocks = rng.integers(1, 256, (BLOCKS, block_bytes), np.uint8)
+        self.nonfinite_ids: set[int] = set()
         self.before_gather: Callable[[], None] = lambda: None
 
-    def gather(self, block_ids: Sequence[int], rows: NDArray[np.uint8]) -> None:
+    def gather(self, block_ids: Sequence[int], rows: NDArray[np.uint8], nonfinite) -> None:
         """Copy blocks out, one a row."""
         self.before_gather()
+        nonfinite[:] = [each in self.nonfinite_ids for each in block_ids]
         rows[:] = self.blocks[list(block_ids)]
 
     def scatter(

@@ -1,0 +1,35 @@
+"""LMCache's adapter stores no NaN and no infinity, where an object tells its type."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+
+from tests.engines.lmcache.adapters import OBJECT_BYTES, object_keys
+from tests.support.waiting import wait_until
+
+HALF = OBJECT_BYTES // 2
+
+
+@pytest.mark.parametrize(
+    ("tensors", "kv_dtype", "stored"),
+    [
+        ([((HALF,), torch.bfloat16)], "", 2),
+        ([((HALF,), torch.uint8), ((HALF // 4,), torch.float32)], "", 2),
+        ([((HALF // 2,), torch.float16), ((HALF,), torch.int8)], "", 4),
+        ([((2, HALF), torch.uint8)], "fp8_e4m3", 2),
+        ([((2, HALF), torch.uint8)], "", 4),
+        ([((OBJECT_BYTES,), torch.uint8)], "fp8_e4m3", 4),  # a serialiser's
+    ],
+)
+def test_a_store_ends_before_the_object_with_nan(new_adapter, tensors, kv_dtype, stored):
+    adapter = new_adapter(kv_dtype=kv_dtype)
+    wait_until(lambda: adapter.plugin.report_status()["is_healthy"])
+    keys, objects = object_keys(4, model_name=str(tensors)), adapter.objects(4)
+    for each in objects:
+        each.metadata.shapes = [torch.Size(shape) for shape, _ in tensors]
+        each.metadata.dtypes = [dtype for _, dtype in tensors]
+    objects[2].raw_data[-4:] = 0xFF
+    assert adapter.store(keys, objects).is_successful() == (stored == 4)
+    assert adapter.look_up(keys) == list(range(stored))
+    assert adapter.plugin.report_status()["nonfinite"] == 4 - stored
