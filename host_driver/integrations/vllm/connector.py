@@ -20,6 +20,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import (
 from vllm.distributed.parallel_state import get_dcp_group, get_pcp_group, get_pp_group, get_tp_group
 from vllm.utils.hashing import get_hash_fn_by_name
 from vllm.v1.core.kv_cache_utils import resolve_none_hash_seed
+from vllm.v1.metrics.cache_hit_source import CacheHitSource
 
 from host_driver.integrations.agent_link import AgentLink
 from host_driver.integrations.engine_pipeline import engine_root
@@ -37,6 +38,7 @@ from host_driver.integrations.vllm.control_calls import (
     has_no_used_blocks,
 )
 from host_driver.integrations.vllm.describe import describe_rank, heads_of
+from host_driver.integrations.vllm.float_layouts import layer_pages
 from host_driver.integrations.vllm.groups import groups_of
 from host_driver.integrations.vllm.held_blocks import (
     HeldBlocks,
@@ -72,6 +74,9 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
 
     vLLM creates one connector in its scheduler and one in each worker.
     """
+
+    _cache_hit_source = CacheHitSource.DISK
+    """vLLM's name for the medium ``STORAGE``, under which it counts the tier's hits too."""
 
     @VLLM.fitting()
     def __init__(self, vllm_config: Any, role: KVConnectorRole, kv_cache_config: Any) -> None:
@@ -132,10 +137,10 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
         labels = [] if self._settings.split_heads else shards.labels
         heads = heads_of(engine, config, rank) if self._settings.split_heads else range(0)
         layers = [group.layer_names for group in config.kv_cache_groups]
+        parts = len(heads) or 1
+        pages = layer_pages(engine, config, kv_caches, parts)
         caches = [
-            PagedCache(
-                {name: kv_caches[name] for name in names}, config.num_blocks, len(heads) or 1
-            )
+            PagedCache({name: kv_caches[name] for name in names}, config.num_blocks, parts, pages)
             for names in layers
         ]
         namespace = describe_rank(
