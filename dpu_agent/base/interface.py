@@ -46,6 +46,8 @@ class Applicant:
     lacks_rdma: bool = False
     follows_clears: bool = False
     """An engine, whose session a clear ends."""
+    arrived_s: int = 0
+    """The Unix time of its request. An engine's session belongs to that period of ``max_age_s``."""
 
 
 @dataclass(frozen=True, slots=True)

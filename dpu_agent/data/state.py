@@ -186,6 +186,8 @@ CONNECTION = int_record(
     "isolates_keys",  # 1 = keys are rewritten with the tenant's digest
     "digest_low",
     "digest_high",
+    "max_age_s",  # these two as in SessionTerms
+    "store_period",
     "audit_every",  # as SessionTerms.audit_every
     "quota",  # address of the tenant's QUOTA, or 0
     "held",  # ring of command rows that wait for the quota

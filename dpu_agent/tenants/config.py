@@ -8,6 +8,7 @@ from typing import Any
 from dpu_agent.data.fairness.config import TenantQuota
 from kvlane.codecs.steps import QUANTISE, calibrated_step, nominal_bits, parse_pipeline
 from kvlane.errors import ConfigError
+from kvlane.limits import MAX_BLOCK_AGE_S
 from kvlane.settings.agent_settings import POLICY_NAMES
 from kvlane.settings.config import BYTES, declaration, setting
 
@@ -65,6 +66,14 @@ class TenantConfig:
     held_bytes: int = setting(
         0, "Most room that the tenant's held conversations may take.", unit=BYTES, minimum=0
     )
+    max_age_s: int = setting(
+        0,
+        "Longest time for which a block or conversation can be read; 0 means no limit.",
+        rule="All of them end at each multiple of it in Unix time, also persistent and held ones.",
+        unit="seconds",
+        minimum=0,
+        maximum=MAX_BLOCK_AGE_S,
+    )
 
     @property
     def quota(self) -> TenantQuota | None:
@@ -80,7 +89,10 @@ class TenantConfig:
         """Raise ``ConfigError`` for an entry without effect, or a policy without a share."""
         has_policy = any(map(self.policy_in, ("store", "hbm", "nvme")))
         if not self.share > 0 and (
-            has_policy or not (self.pipeline or self.quota or self.held_bytes or self.cold_step)
+            has_policy
+            or not (
+                self.pipeline or self.quota or self.held_bytes or self.max_age_s or self.cold_step
+            )
         ):
             raise ConfigError(
                 f"share ({self.share}) must be more than 0 and at most 1; only an entry with a "

@@ -90,6 +90,7 @@ MAX_WRITTEN_BLOCKS, MAX_WRITTEN_TOKENS = 1 << 12, 1 << 19
 MAX_JOINED_BLOCKS = 1 << 16
 MAX_SESSION_DRAFT_BYTES, MAX_DRAFT_BYTES = 192 << 20, 512 << 20
 """The agent's memory for the lists of uncommitted blocks: of one session, and of all."""
+MAX_BLOCK_AGE_S = 10 * 365 * 86_400
 MAX_LEASES = 16
 MAX_HOLD_S = 30 * 86_400
 MAX_ENGINE_HOLD_S = 86_400
