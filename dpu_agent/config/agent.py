@@ -414,6 +414,10 @@ class AgentConfig:
 
         return Tenants(self.tenants, self.fairness, self.offload)
 
+    def max_ages_s(self) -> dict[str, int]:
+        """Return the ``max_age_s`` of each tenant that has one."""
+        return {name: entry.max_age_s for name, entry in self.tenants.items() if entry.max_age_s}
+
     def tenant_entries(self) -> dict[str, list[str]]:
         """Return the names in each section that takes tenants."""
         return {
@@ -462,3 +466,8 @@ class AgentConfig:
         for name, namespace in nvmeof.served().items():
             if namespace.persistent and not self.nvme.directories:
                 raise ConfigError(f"nvmeof.namespaces.{name} is persistent; set nvme.directories")
+            if (tenant := name.partition("/")[0]) in self.max_ages_s():
+                raise ConfigError(
+                    f"tenants.{tenant}.max_age_s cannot bound the NVMe values of {name!r}; give "
+                    f"that namespace another tenant"
+                )

@@ -17,6 +17,7 @@ FEATURES: list[type[Feature]] = [
         "dpu_agent.features.clearing.feature:Clearing",
         "dpu_agent.features.values.feature:NvmeValues",
         "dpu_agent.features.isolation.feature:Isolation",
+        "dpu_agent.features.expiry.feature:Expiry",
         "dpu_agent.features.backup.feature:Backups",
         "dpu_agent.features.recoding.feature:Recoding",
         "dpu_agent.features.cluster.feature:Cluster",

@@ -94,7 +94,12 @@ def run_agent(
         waits.for_listeners(config)
         for listen in filter(None, (control.listen, config.metrics.listen)):
             _require_free(listen)
-        guard = Guard(config.security, config.audit, is_member=bool(config.cluster.listen))
+        guard = Guard(
+            config.security,
+            config.audit,
+            is_member=bool(config.cluster.listen),
+            max_ages_s=config.max_ages_s(),
+        )
         with closing(guard.audit):
             serve = partial(
                 _serve,

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import threading
 from collections import Counter
+from collections.abc import Mapping
 from contextlib import closing
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from dpu_agent.base.interface import AgentStats, Applicant
+from dpu_agent.base.tenant_names import names_of
 from dpu_agent.data.fairness.terms import SessionTerms
 from dpu_agent.security.audit import AuditLog
 from dpu_agent.security.audit_config import AuditConfig
@@ -47,11 +49,13 @@ class Guard:
         audit: AuditConfig | None = None,
         *,
         is_member: bool = False,
+        max_ages_s: Mapping[str, int] | None = None,
     ) -> None:
         """Raise ``ConfigError`` if a file or a trusted user is unusable."""
         self.config, audit = config or SecurityConfig(), audit or AuditConfig()
         self.is_active = bool(self.config.tls_directory or audit.file)
         """Whether calls and commands are counted and audited."""
+        self._max_ages_s = max_ages_s or {}
         self.trust = Trust(self.config)
         self.tls: TlsDirectory | None = None
         if self.config.tls_directory:
@@ -108,6 +112,7 @@ class Guard:
                 "the agent refuses plain RoCEv2 and TCP; leave the host's data_path empty, or for "
                 "RoCEv2 set the agent's security.data_path to plain too"
             )
+        max_age_s = self._max_ages_s.get(names_of(who.namespace)[-1], 0)
         wanted = who.service_class or SessionTerms().service_class
         return SessionTerms(
             tenant=who.namespace,
@@ -115,6 +120,8 @@ class Guard:
             may_write=WRITE in granted,
             may_delete=DELETE in granted,
             isolates_keys=bool(self.config.policy_file),
+            max_age_s=max_age_s,
+            store_period=who.arrived_s // max_age_s if max_age_s and who.follows_clears else 0,
             service_class=self.policy.service_class(who.identity, who.namespace, wanted),
             audit_every=self._audit_every,
             protects=who.offers_psp and self.tls is not None,

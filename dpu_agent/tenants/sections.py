@@ -77,7 +77,12 @@ def _check(entries: Mapping[str, TenantConfig], shares: Mapping[str, TenantConfi
         )
     if OTHER in entries:
         raise ConfigError(f"tenants.{OTHER} is reserved for unnamed tenants; rename the namespace")
-    for name in entries:
+    for name, entry in entries.items():
+        if entry.max_age_s and "/" in name:
+            raise ConfigError(
+                f"tenants.{name}.max_age_s is for a whole tenant; set it for "
+                f"{name.partition('/')[0]!r}"
+            )
         try:
             Namespace(name=name)
         except ConfigError as error:

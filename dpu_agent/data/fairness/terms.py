@@ -32,6 +32,10 @@ class SessionTerms:
     """Whether keys are rewritten on arrival, so that they name only this namespace's blocks."""
     keeps_keys: bool = False
     """Whether keys stay as they arrive, whatever the ``KeyRules`` say."""
+    max_age_s: int = 0
+    """The length of the periods to which keys are bound; 0 means none."""
+    store_period: int = 0
+    """The period of an engine's STOREs, which must carry no block over; 0 is the present one."""
     service_class: str = "batch"
     audit_every: int = 0
     """One of this many commands is reported although it was not refused; 0 reports none."""
@@ -44,6 +48,10 @@ class SessionTerms:
                 f"the service class {self.service_class!r} is unknown; "
                 f"use one of {', '.join(SERVICE_CLASSES)}"
             )
+
+    def generation(self, of_clears: int) -> int:
+        """Return an engine's generation, which a new period changes as a clear does."""
+        return of_clears + self.store_period * self.max_age_s
 
     def allows(self, opcode: Opcode) -> bool:
         """Return whether the session may send commands with this opcode."""

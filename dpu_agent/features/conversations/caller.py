@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
+from hashlib import blake2b
 
 import numpy as np
 
 from dpu_agent.cache.index import key_words
 from dpu_agent.data.fairness._isolation_kernels import isolate
+from dpu_agent.data.fairness._period_kernels import bind_to_period
 from dpu_agent.features.conversations.tree import StoredBlock
 from dpu_agent.offload.pipelines import Pipeline
 from dpu_agent.tiers.lower_tier import key_rows
@@ -30,6 +32,16 @@ class SessionCaller:
     pipeline: Pipeline
     isolation: tuple[bool, int, int]
     """The result of ``isolation_of``."""
+    max_age_s: int = 0
+    period: int = 0
+    """The present one of a tenant with ``max_age_s``."""
+
+    def stored_scope(self, scope: bytes) -> bytes:
+        """Return a scope of the period's own, so that a conversation ends with its blocks."""
+        if not self.max_age_s:
+            return scope
+        period = f"{self.max_age_s} {self.period}".encode()
+        return blake2b(scope + period, digest_size=len(scope), person=b"period").digest()
 
     @cached_property
     def _sealing(self) -> Pipeline:
@@ -42,6 +54,8 @@ class SessionCaller:
         if not self.isolation[0]:
             return list(keys)
         isolate(words := key_words(key_rows(keys)), *self.isolation[1:])
+        if self.max_age_s:
+            bind_to_period(words, self.max_age_s, self.period)
         return key_names(words.view(np.uint8))
 
     def stored(self, blocks: Sequence[ListedBlock]) -> list[StoredBlock]:

@@ -49,7 +49,9 @@ class Conversations(Feature):
         )
         if parts.files is not None:
             self.keeper.ledger.holds.share_room_with(parts.files.persistent_room)
-        self._service = ConversationService(parts.agent, self.keeper, parts.fairness)
+        self._service = ConversationService(
+            parts.agent, self.keeper, parts.fairness, parts.environment.wall_ms
+        )
 
     def services(self) -> Iterable[AddService]:
         return [self._service.add_to]

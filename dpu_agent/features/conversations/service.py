@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, TypeVar
 
 import grpc
@@ -37,7 +37,10 @@ _NEEDS = {"hold": WRITE, "prefetch": READ, "fork": WRITE, "revert": WRITE, "drop
 class ConversationService(conversations_pb2_grpc.ConversationServiceServicer):
     """conversations.proto says what each method does."""
 
-    def __init__(self, agent: Agent, keeper: Keeper, fairness: Fairness) -> None:
+    def __init__(
+        self, agent: Agent, keeper: Keeper, fairness: Fairness, wall_ms: Callable[[], int]
+    ) -> None:
+        self._wall_ms = wall_ms
         self._agent, self._keeper, self._guard = agent, keeper, agent.guard
         self._fairness, self._writes = fairness, Writes(keeper)
         self._calls: set[asyncio.Task[Any]] = set()
@@ -101,7 +104,10 @@ class ConversationService(conversations_pb2_grpc.ConversationServiceServicer):
     def _caller(
         self, named: messages.ConversationName, operation: str
     ) -> tuple[SessionCaller, bytes]:
-        """Return the session, which the gate has found to be the caller's own, and the id."""
+        """Return the session, which the gate has found to be the caller's own, and the id.
+
+        ``named`` gets the scope as the catalogue has it.
+        """
         require_name(named.name)
         if len(named.scope) != ID_BYTES:
             raise errors.ConfigError(f"the scope has {len(named.scope)} bytes; send {ID_BYTES}")
@@ -112,7 +118,11 @@ class ConversationService(conversations_pb2_grpc.ConversationServiceServicer):
         if operation not in self._guard.policy.operations(applicant.identity, namespace):
             raise _denied(applicant.identity, operation, namespace)
         isolation = self._fairness.key_rules.isolation_of(terms)
-        caller = SessionCaller(session, namespace, owner, pipeline, isolation)
+        period = terms.max_age_s and self._wall_ms() // 1000 // terms.max_age_s
+        caller = SessionCaller(
+            session, namespace, owner, pipeline, isolation, terms.max_age_s, period
+        )
+        named.scope = caller.stored_scope(named.scope)
         return caller, conversation_id(namespace, named.scope, named.name)
 
     async def _read(

@@ -19,6 +19,7 @@ from tests.support.conversations.chats import (
     figure,
     flood,
     host,
+    stats,
     tokens_of,
 )
 from tests.support.waiting import wait_until
@@ -226,3 +227,24 @@ def test_a_held_version_moves_with_its_conversation_and_is_in_its_copy(tmp_path)
             (engine := Engine(dpu)).side_turns(1)
             assert (engine.numbers, dpu.exist(keys).all()) == ([2, 5, 6], True)
         assert figure(first, "forked") == figure(second, "forked") == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("copies", [1, 2])
+def test_only_a_hold_writes_an_engines_blocks_on_any_node(tmp_path, copies):
+    quota = "--set=tenants.chat={stored_bytes: 1GiB}"  # so an idle SSD writes nothing down
+    with cluster_of(0, shared(copies=copies), "--set=cluster.network=local", quota) as cluster:
+        nodes = cluster.add_together([files_in(tmp_path / name) for name in "ab"])
+        cluster.settle()
+
+        def blocks_on_ssds():
+            return sum(stats(node).device_counters["nvme_blocks"] for node in nodes)
+
+        keys = []
+        for seed, node in enumerate(nodes):  # the second turn moves the conversation
+            with host(node) as dpu:
+                keys += Engine(dpu).turn(seed)
+        with host(nodes[1]) as dpu:
+            assert (blocks_on_ssds(), dpu.exist(keys).all()) == (0, True)
+            Engine(dpu).calls.hold(600)
+        assert blocks_on_ssds() == copies * len(keys)

@@ -38,6 +38,13 @@ def test_one_entry_gives_what_three_sections_gave():
         ("tenants: {a: {weight: 2, policy: lru}}", "share"),
         ("tenants: {a: {}}", "share"),
         ("tenants: {other: {weight: 2}}", "reserved"),
+        ("tenants: {a/b: {max_age_s: 5}}", "set it for 'a'"),
+        ("tenants: {a: {max_age_s: -1}}", "max_age_s"),
+        (
+            "{tenants: {a: {max_age_s: 5}}, "
+            "nvmeof: {listen: 'tcp://127.0.0.1:4420', namespaces: {a/b: {id: 1, hosts: any}}}}",
+            "NVMe values",
+        ),
     ],
 )
 def test_a_contradictory_entry_is_refused_with_its_cause(text, cause):
@@ -73,6 +80,7 @@ def test_shares_and_quotas_reload(new):
         ("a: {share: 0.5, pipeline: zstd}", "tenants.a.pipeline"),
         ("a: {share: 0.5, stored_bytes: 1GiB}", "tenants.a.stored_bytes"),
         ("a: {share: 0.5}, b: {share: 0.1}", "tenants with a share"),
+        ("a: {share: 0.5, max_age_s: 60}", "tenants.a.max_age_s"),
     ],
 )
 def test_a_reload_names_the_setting_that_needs_a_restart(entries, name):

@@ -1,0 +1,38 @@
+"""Bind keys to a period of time, after whose end no command can name their blocks.
+
+A tenant's period number is the Unix time divided by its ``max_age_s``. So all tiers, members and
+backups obey the limit without keeping a time for any block.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from kvlane.capsule import Opcode
+from kvlane.jit import kernel
+from kvlane.native._clock_kernels import wall_s
+
+TAG_MASK = 0xFF
+"""A key shows these bits of its period in the XOR of its second and third half word."""
+_FACTOR, _PRIME = 0x1E3779B1, (1 << 31) - 1
+
+
+@kernel
+def bind_to_period(keys: Any, max_age_s: int, period: int) -> None:
+    """Rewrite isolated keys in place. The marks of their tenant and their customer stay."""
+    half = (period + 1) * max_age_s * _FACTOR % _PRIME  # another for each end, for 68 years
+    mask = half << 32 | half
+    for key in keys:
+        tagged = mask ^ (key[0] >> 32 ^ key[1] ^ period) & TAG_MASK
+        key[0] ^= mask
+        key[1] ^= tagged
+        key[2] ^= mask
+        key[3] ^= tagged
+
+
+@kernel
+def bind_to_present(keys: Any, connection: Any, opcode: int, clock: int) -> None:
+    """Bind a command's keys. ``clock`` is the address of the clock's scratch words."""
+    is_bound = opcode == Opcode.STORE.value and connection.store_period != 0
+    period = connection.store_period if is_bound else wall_s(clock) // connection.max_age_s
+    bind_to_period(keys, connection.max_age_s, period)
