@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import aclosing, asynccontextmanager
 from dataclasses import asdict
@@ -59,6 +60,7 @@ def _applicant_of(request: control_pb2.OpenSessionRequest) -> Applicant:
         transport_reason=request.transport_reason,
         lacks_rdma=request.lacks_rdma,
         follows_clears=request.follows_clears,
+        arrived_s=int(time.time()),
     )
 
 

@@ -235,7 +235,9 @@ class Agent:
                 queues.close()
                 raise
             local = await lane.open(session_id, queues, partial(adopt, lane, queues))
-            return OpenedSession(session_id, local, depth, steps.text, probed, generation)
+            return OpenedSession(
+                session_id, local, depth, steps.text, probed, terms.generation(generation)
+            )
 
         try:
             opened = await self._session_lanes.open_in_first(

@@ -26,6 +26,7 @@ from dpu_agent.data.command_states import CommandInput as Input
 from dpu_agent.data.counting import NOWHERE, Depth, TenantWord
 from dpu_agent.data.fairness import _terms_kernels as terms
 from dpu_agent.data.fairness._isolation_kernels import isolate
+from dpu_agent.data.fairness._period_kernels import bind_to_present
 from dpu_agent.data.remote import _fetch_kernels as fetches
 from dpu_agent.data.remote import _want_kernels as wants
 from dpu_agent.data.remote._query_kernels import begin_query
@@ -230,6 +231,8 @@ def _check(serving: Serving, connection: Any, command: Any) -> int:
         return Input.INVALID.value
     if connection.isolates_keys and command.opcode != Opcode.OFFLOAD.value:
         isolate(capsules.keys_of(command), connection.digest_low, connection.digest_high)
+        if connection.max_age_s != 0:
+            bind_to_present(capsules.keys_of(command), connection, command.opcode, server.clock)
     if capsules.is_chain_hint(command):
         tiers.follow_hint(serving, capsules.keys_of(command)[1:])
         capsules.statuses_of(command)[:] = _NOT_FOUND
