@@ -45,6 +45,8 @@ MAX_STALL_MS = 600_000
 MAX_CHANNELS = 16
 """Processors that copy together for one device of the pcie link."""
 MAX_REGIONS_PER_SESSION = 1024
+MAX_CUSTOMER_KEYS = 10_000
+"""The most customers of one tenant that have data keys, counted in each of its namespaces."""
 MAX_TENANT_ENTRIES = 1024
 MAX_TENANT_NAMES = 1 << 14
 """The present and former entries of tenants whose blocks an agent recognises."""
