@@ -21,6 +21,7 @@ from kvlane_tools.bench.gains import study as gains
 from kvlane_tools.bench.gains.claims import GainsInputs
 from kvlane_tools.bench.network import study as network
 from kvlane_tools.bench.nic import fabric
+from kvlane_tools.bench.paced import study as paced
 from kvlane_tools.bench.report import FailedBench, Form, Report, show
 from kvlane_tools.bench.storage import packing, policy, scale, ssd
 from kvlane_tools.bench.workload import LINKS, PCIE
@@ -51,6 +52,12 @@ _TRACED: dict[str, Callable[..., Report]] = {
 @click.option("--inputs", type=options.FILE, help="YAML file with the model and prices for gains.")
 @click.option("--html", type=options.FILE, help="Write the report of gains to this file too.")
 @click.option("--only-sessions", is_flag=True, help="Run only the rows of gains for AI agents.")
+@click.option(
+    "--only-paced",
+    multiple=True,
+    type=click.Choice([ALL, *paced.PARTS]),
+    help="Run only this part of gains, at a GPU's pace; it can be repeated, and needs root.",
+)
 @click.option(
     "--blocks",
     multiple=True,
@@ -88,6 +95,7 @@ def bench(  # noqa: PLR0913 - one for each option
     inputs: Path | None,
     html: Path | None,
     only_sessions: bool,
+    only_paced: tuple[str, ...],
     blocks: tuple[int, ...],
     as_json: bool,
     as_markdown: bool,
@@ -111,9 +119,12 @@ def bench(  # noqa: PLR0913 - one for each option
     _check_owner(name, network.NAME, "--row", rows)
     _check_owner(name, ssd.NAME, "--part", parts)
     _check_owner(name, gains.NAME, "--only-sessions", only_sessions)
+    _check_owner(name, gains.NAME, "--only-paced", only_paced)
+    if only_sessions and only_paced:
+        raise click.UsageError("--only-sessions and --only-paced exclude each other")
     bench_hits.check_options(name)
     if name == gains.NAME:
-        _show_gains(rounds, traces, inputs, html, only_sessions, form)
+        _show_gains(rounds, traces, inputs, html, only_sessions, only_paced, form)
         return
     if inputs or html:
         raise click.UsageError(f"--inputs and --html are for {gains.NAME} only")
@@ -154,6 +165,7 @@ def _show_gains(
     inputs: Path | None,
     html: Path | None,
     only_sessions: bool,
+    only_paced: tuple[str, ...],
     form: Form,
 ) -> None:
     given = load_file(GainsInputs, str(inputs), "--inputs") if inputs else GainsInputs()
@@ -161,6 +173,9 @@ def _show_gains(
         check_can_write(html)
     if only_sessions:
         found = gains.run_sessions(_say, given)
+    elif only_paced:
+        parts = paced.PARTS if ALL in only_paced else only_paced
+        found = gains.run_paced(rounds, _say, traces, given, parts)
     else:
         found = gains.run(rounds, _say, traces, given)
     show(found, form)

@@ -18,7 +18,8 @@ from kvlane_tools.bench.gains.session_figures import SIDE_HEADINGS, SessionFigur
 from kvlane_tools.bench.report import markdown_table, processor
 from kvlane_tools.planning.profile import DEFAULT_PROFILE
 
-MEASURED, MODELLED, NOT_RUN = "measured", "modelled", "not run"
+MEASURED, MODELLED, PACED, NOT_RUN = "measured", "modelled", "paced", "not run"
+_LINKS_GB_PER_S = (1.3, 3.1, 12.0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +50,24 @@ class GainsInputs:
     store_bytes: int = setting(
         1 << 30, "Memory of each store for the sessions.", unit=BYTES, minimum=64 << 20
     )
+    paced: bool = setting(False, "Add all paced rows to a whole run. They need root.")
+    paced_gb_per_s: float = setting(
+        0.0, "The link of the paced rows; 0 tries 1.3, 3.1 and 12.", minimum=0, maximum=100
+    )
+    paced_steps: str = setting("", "A CSV file of a GPU's step times, in place of the 8B model's.")
+    paced_token_bytes: int = setting(
+        128 << 10, "A token's KV on that GPU.", unit=BYTES, minimum=16 << 10, maximum=4 << 20
+    )
+    paced_seed: int = setting(1, "Draws the mix of lengths, the arrivals and the users.", minimum=0)
+    paced_requests: int = setting(80, "Requests at each rate.", minimum=10, maximum=2000)
+    paced_scale: int = setting(
+        8, "Tokens and time shrink by this factor in the search for rates.", minimum=1, maximum=32
+    )
+    paced_sides_at_once: int = setting(3, "Stores that search at once.", minimum=1, maximum=3)
+
+    def links_gb_per_s(self) -> tuple[float, ...]:
+        """Return the rates of the paced links."""
+        return (self.paced_gb_per_s,) if self.paced_gb_per_s else _LINKS_GB_PER_S
 
     def python(self) -> Path:
         """Return the engine's interpreter, or raise ``ConfigError``."""
@@ -95,6 +114,8 @@ class Gains:
     claims: list[GainClaim] = field(default_factory=list)
     curves: list[Chart] = field(default_factory=list)
     sessions: SessionFigures | None = None
+    assumptions: str = ""
+    """The assumptions of the paced rows."""
 
     def _sides(self) -> list[list[str]]:
         return [*self.sessions.table()] if self.sessions else []
@@ -110,6 +131,7 @@ class Gains:
             pairs = zip(SIDE_HEADINGS[1:], values, strict=True)
             line = "; ".join(f"{heading}: {value}" for heading, value in pairs)
             parts += [Padding(cell(f"AI agents, {side}"), 0), Padding(cell(line), (0, 0, 0, 2))]
+        parts += [Padding(cell(self.assumptions), (1, 0, 0, 0))] if self.assumptions else []
         return terminal_text(*parts, width=terminal_columns())
 
     def as_json(self) -> str:
@@ -117,11 +139,13 @@ class Gains:
         curves = {c.title: {line.name: line.points for line in c.lines} for c in self.curves}
         claims = [*map(asdict, self.claims)]
         found = {"claims": claims, "curves": curves, "inputs": asdict(self.inputs)}
+        found |= {"assumptions": self.assumptions} if self.assumptions else {}
         return json.dumps(found | {"sessions": self.sessions and self.sessions.as_mapping()})
 
     def as_markdown(self) -> str:
         """Format as a Markdown table, and one of the sides."""
         claims, sides = markdown_table(_HEADINGS, [*map(astuple, self.claims)]), self._sides()
+        claims += f"\n{self.assumptions}\n" if self.assumptions else ""
         return f"{claims}\n{markdown_table(SIDE_HEADINGS, sides)}" if sides else claims
 
     def as_page(self) -> str:
@@ -131,8 +155,9 @@ class Gains:
             for c in self.claims
         ]
         inputs = [[name, page.Text(str(value))] for name, value in asdict(self.inputs).items()]
+        notes = [page.note(text) for text in (self.assumptions, processor()) if text]
         sections = [
-            page.Section("Claims", [page.table(_HEADINGS, rows), page.note(processor())]),
+            page.Section("Claims", [page.table(_HEADINGS, rows), *notes]),
             page.Section("Hit rates", [page.charts([*map(_figure, self.curves)])]),
             page.Section("Inputs", [page.table(["input", "value"], inputs)]),  # type: ignore[arg-type]
         ]

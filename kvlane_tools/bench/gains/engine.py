@@ -24,10 +24,10 @@ _MODULE = "kvlane_tools.bench.peers.children.vllm_child"
 _BLOCK_TOKENS, _SHRINK = 32, 16
 """A trace's block of 512 tokens becomes vLLM's least one, and answers shrink alike."""
 _LONGEST_BLOCKS, _OWN_BLOCKS, _LONGEST_ANSWER_TOKENS = 48, 56, 64
-_ENVIRONMENT = {"VLLM_CPU_KVCACHE_SPACE": "1", "VLLM_NO_USAGE_STATS": "1"}
+VLLM_ENVIRONMENT = {"VLLM_CPU_KVCACHE_SPACE": "1", "VLLM_NO_USAGE_STATS": "1"}
 # Threads that spin for each other would count as work.
-_ENVIRONMENT |= {"VLLM_CPU_OMP_THREADS_BIND": "nobind", "OMP_NUM_THREADS": "1"}
-_ENVIRONMENT |= {"VLLM_HOST_IP": "127.0.0.1"}
+VLLM_ENVIRONMENT |= {"VLLM_CPU_OMP_THREADS_BIND": "nobind", "OMP_NUM_THREADS": "1"}
+VLLM_ENVIRONMENT |= {"VLLM_HOST_IP": "127.0.0.1"}
 _PATIENCE_S = 1800.0
 """A first start loads the model and compiles kernels."""
 _ALONE, _KVLANE, _FILES = "no tier", "kvlane", "vLLM's file tier"
@@ -60,7 +60,7 @@ def _connectors(agent: str, files: str) -> dict[str, Any]:
 
 
 def _start(inputs: GainsInputs, connector: Any, undo: ExitStack) -> Child:
-    child = Child(_MODULE, _ENVIRONMENT, inputs.python())
+    child = Child(_MODULE, VLLM_ENVIRONMENT, inputs.python())
     undo.callback(child.close)
     child.answer_timeout_s = _PATIENCE_S
     child.call(

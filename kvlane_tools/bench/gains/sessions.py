@@ -27,6 +27,7 @@ class TracedTurn(NamedTuple):
     hashes: tuple[int, ...]
     """A number for each 64 tokens of the prompt."""
     answer_tokens: int
+    time_s: float = 0
 
 
 class TracedSession(NamedTuple):
@@ -71,7 +72,10 @@ def read_traced_sessions(path: Path) -> list[TracedSession]:
 
 def _session_of(fields: Any, line_number: int) -> TracedSession:
     requests = [each for each in fields["requests"] if "requests" not in each]
-    turns = [TracedTurn(tuple(map(int, each["hash_ids"])), int(each["out"])) for each in requests]
+    turns = [
+        TracedTurn(tuple(map(int, each["hash_ids"])), int(each["out"]), float(each.get("t") or 0))
+        for each in requests
+    ]
     name = f"{fields['id']}" if "id" in fields else f"line {line_number}"
     return TracedSession(name, [turn for turn in turns if turn.hashes])
 

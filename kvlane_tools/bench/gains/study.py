@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from itertools import islice
 from pathlib import Path
 
@@ -14,6 +14,7 @@ from kvlane_tools.bench.gains.engine import engine_claims
 from kvlane_tools.bench.gains.serving import SessionStudy
 from kvlane_tools.bench.gains.session_claims import session_claims
 from kvlane_tools.bench.gains.traces import TraceClaims
+from kvlane_tools.bench.paced.study import PARTS, PacedStudy
 from kvlane_tools.bench.rounds import Progress
 from kvlane_tools.bench.storage.policy import CHAT_REQUESTS
 from kvlane_tools.planning.accesses import flatten
@@ -27,6 +28,34 @@ def _read(path: Path, profile: LatencyProfile) -> tuple[str, list[Request], Late
     requests = list(reader := TraceReader(path))
     tokens = reader.block_tokens(None, profile.model.block_tokens).tokens
     return path.name, requests, with_block_tokens(profile, tokens)
+
+
+def _synthetic() -> tuple[str, list[Request]]:
+    return "synthetic chat", [*islice(chat_requests(1), CHAT_REQUESTS)]
+
+
+def run_paced(
+    rounds: int,
+    progress: Progress,
+    paths: Sequence[Path],
+    inputs: GainsInputs,
+    parts: Collection[str],
+) -> Gains:
+    """Run only some parts of the paced rows. The first trace is their chat."""
+    gains, profile = Gains(inputs), load_profile(inputs.profile)
+    trace = _read(paths[0], profile) if paths else (*_synthetic(), profile)
+    _paced_study(inputs, parts, trace, progress).add_to(gains, rounds)
+    return gains
+
+
+def _paced_study(
+    inputs: GainsInputs,
+    parts: Collection[str],
+    trace: tuple[str, list[Request], LatencyProfile],
+    progress: Progress,
+) -> PacedStudy:
+    name, requests, profile = trace
+    return PacedStudy(inputs, parts, (name, requests, profile.model.block_tokens), progress)
 
 
 def run_sessions(progress: Progress, inputs: GainsInputs) -> Gains:
@@ -45,7 +74,8 @@ def run(rounds: int, progress: Progress, paths: Sequence[Path], inputs: GainsInp
     sessions = SessionStudy(inputs, progress) if inputs.sessions and inputs.model else None
     compression = agents.compression(inputs.codec_figures)
     traces = [_read(path, profile) for path in paths]
-    traces = traces or [("synthetic chat", [*islice(chat_requests(1), CHAT_REQUESTS)], profile)]
+    traces = traces or [(*_synthetic(), profile)]
+    paced = _paced_study(inputs, PARTS, traces[0], progress) if inputs.paced else None
     judges = [TraceClaims(name, flatten(requests), gains, own) for name, requests, own in traces]
     gains.claims += engine_claims(inputs, *traces[0][:2], progress)
     progress("hit rates")
@@ -59,4 +89,6 @@ def run(rounds: int, progress: Progress, paths: Sequence[Path], inputs: GainsInp
     gains.claims.append(agents.cluster_size(inputs.nodes))
     gains.sessions = sessions.run() if sessions else None
     gains.claims += session_claims(gains.sessions)
+    if paced:
+        paced.add_to(gains, rounds)
     return gains

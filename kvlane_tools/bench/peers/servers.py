@@ -36,12 +36,12 @@ class GroupServer(PeerProcess):
         super().__init__(name, lambda _: words)
         self.pid = self._process.pid
 
-    def wait_for_port(self, port: int) -> None:
+    def wait_for_port(self, port: int, host: str = LOOPBACK) -> None:
         """Return when the server listens, or raise ``PeerUnavailableError``."""
         deadline_s = time.monotonic() + _START_TIMEOUT_S
         while self._process.poll() is None and time.monotonic() < deadline_s:
             with socket.socket() as probe:
-                if probe.connect_ex((LOOPBACK, port)) == 0:
+                if probe.connect_ex((host, port)) == 0:
                     return
             time.sleep(_LOOK_EVERY_S)
         raise PeerUnavailableError(f"{self._name} does not start; {self.last_output()}")

@@ -45,6 +45,8 @@ class TierStarter:
     capacity_bytes: int
     block_tokens: int
     undo: ExitStack
+    host: str = LOOPBACK
+    """The address of a store that need not share the engine's machine."""
 
     def kvlane(self, link: str) -> Tier:
         """Start an emulated agent. Agent and connector keep their defaults."""
@@ -53,10 +55,10 @@ class TierStarter:
         settings: dict[str, Any] = {"target": agent.control}
         if link != UDP:
             settings["driver"] = {"device_options": {"link": link}}
-        connector = _connector("KvlaneConnector", settings, "host_driver.integrations.vllm")
+        connector = transfer_config("KvlaneConnector", settings, "host_driver.integrations.vllm")
         return Tier(connector, leaders={"agent": agent.pid})
 
-    def lmcache(self) -> Tier:
+    def lmcache(self, *options: str) -> Tier:
         """Start LMCache's server, with chunks of one block, in memory that the engine shares."""
         environment = {"PYTHONPATH": str(self._installed("lmcache")), **_LMCACHE_QUIET}
         environment["OMP_NUM_THREADS"] = "1"
@@ -71,11 +73,12 @@ class TierStarter:
             *(f"--chunk-size={self.block_tokens}", "--eviction-policy=LRU"),
             *("--supported-transfer-mode=auto", f"--shm-name={segment}"),
             "--disable-observability",
+            *options,
         ]
         server = self._server("lmcache", command, environment, port)
         settings = {"lmcache.mp.host": f"tcp://{LOOPBACK}", "lmcache.mp.port": port}
         module = "lmcache.integration.vllm.lmcache_mp_connector"
-        connector = _connector("LMCacheMPConnector", settings, module)
+        connector = transfer_config("LMCacheMPConnector", settings, module)
         return Tier(connector, environment, {"server": server})
 
     def mooncake(self) -> Tier:
@@ -84,24 +87,28 @@ class TierStarter:
         Its transfer engine listens on all interfaces, whichever address it is given.
         """
         folder = self._installed("mooncake")
-        environment = {**MOONCAKE_QUIET, "MC_TCP_BIND_ADDRESS": LOOPBACK}
+        environment = {**MOONCAKE_QUIET, "MC_TCP_BIND_ADDRESS": self.host}
         master_port, client_port = self._port(), self._port()
         master = [
             str(folder / "mooncake" / "mooncake_master"),
-            *(f"--rpc_address={LOOPBACK}", f"--rpc_port={master_port}"),
-            *(f"--metrics_host={LOOPBACK}", f"--metrics_port={self._port()}"),
+            *(f"--rpc_address={self.host}", f"--rpc_port={master_port}"),
+            *(f"--metrics_host={self.host}", f"--metrics_port={self._port()}"),
             "--enable_metric_reporting=false",
         ]
-        shared = {"master_server_address": f"{LOOPBACK}:{master_port}", "protocol": "tcp"}
+        shared = {"master_server_address": f"{self.host}:{master_port}", "protocol": "tcp"}
         shared["metadata_server"] = "P2PHANDSHAKE"
         client = [
             str(folder / "mooncake" / "mooncake_client"),
-            *(f"--host={LOOPBACK}", f"--port={client_port}"),
+            *(f"--host={self.host}", f"--port={client_port}"),
             *(f"--{name}={value}" for name, value in shared.items()),
             f"--global_segment_size={self.capacity_bytes}",
         ]
-        leaders = {"master": self._server("mooncake_master", master, environment, master_port)}
-        leaders["client"] = self._server("mooncake_client", client, environment, client_port)
+        leaders = {
+            "master": self._server("mooncake_master", master, environment, master_port, self.host)
+        }
+        leaders["client"] = self._server(
+            "mooncake_client", client, environment, client_port, self.host
+        )
         sizes = {"global_segment_size": 0, "local_buffer_size": _MOONCAKE_BUFFER_BYTES}
         files = self.undo.enter_context(tempfile.TemporaryDirectory(prefix="kvlane-bench-"))
         path = Path(files, "mooncake.json")
@@ -109,7 +116,7 @@ class TierStarter:
         environment |= {"PYTHONPATH": str(folder), "MOONCAKE_CONFIG_PATH": str(path)}
         environment["VLLM_RPC_BASE_PATH"] = files  # the connector leaves its socket there
         # The other stores keep generated tokens by default.
-        connector = _connector("MooncakeStoreConnector", {"save_decode_cache": True})
+        connector = transfer_config("MooncakeStoreConnector", {"save_decode_cache": True})
         return Tier(connector, environment, leaders)
 
     def _installed(self, package: str) -> Path:
@@ -125,14 +132,22 @@ class TierStarter:
         return self.undo.enter_context(reserved_port())
 
     def _server(
-        self, name: str, command: Sequence[str], environment: Mapping[str, str], port: int
+        self,
+        name: str,
+        command: Sequence[str],
+        environment: Mapping[str, str],
+        port: int,
+        host: str = LOOPBACK,
     ) -> int:
         server = self.undo.enter_context(closing(GroupServer(name, command, environment)))
-        server.wait_for_port(port)
+        server.wait_for_port(port, host)
         return server.pid
 
 
-def _connector(name: str, settings: Mapping[str, Any], module: str | None = None) -> dict[str, Any]:
+def transfer_config(
+    name: str, settings: Mapping[str, Any], module: str | None = None
+) -> dict[str, Any]:
+    """Return the part of vLLM's ``--kv-transfer-config`` that names a connector."""
     return {
         "kv_connector": name,
         "kv_connector_module_path": module,

@@ -29,6 +29,7 @@ from kvlane.trace import read_trace
 from kvlane_tools.bench.features.agent_sessions import read_sessions
 from kvlane_tools.bench.gains.agents import compression
 from kvlane_tools.bench.gains.sessions import read_traced_sessions
+from kvlane_tools.bench.paced.pace import measured_model
 from kvlane_tools.diagnosis.bundle import end_of_log
 from kvlane_tools.fabric.scenario import scenario_text
 from kvlane_tools.model_size.config_file import read_config
@@ -46,6 +47,7 @@ WHOLE: dict[str, Reader] = {
     "scenario": lambda path: scenario_text(str(path)),
     "model": lambda path: read_config(str(path), {}),
     "codec figures": lambda path: compression(str(path)),
+    "paced steps": lambda path: measured_model(path, 1),
 }
 STREAMED: dict[str, Reader] = {
     "trace": lambda path: list(read_trace(path)),
