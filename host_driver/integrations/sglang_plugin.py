@@ -1,4 +1,4 @@
-"""The plugin that notes a model's files before SGLang loads them.
+"""The plugin that notes a model's files before SGLang loads them, and follows their updates.
 
 Every SGLang beside kvlane runs it, so it imports little unless the server may use kvlane.
 """
@@ -30,3 +30,5 @@ def _note_files(*_: object, **__: object) -> None:
         may_be_kvlane = "KvlaneHiCache" in settings or settings.startswith("@")  # a file
         if argument("hicache_storage_backend") == "dynamic" and may_be_kvlane:
             import_module("host_driver.integrations.sglang_weights").note_folders()
+        if argument("enable_hierarchical_cache"):  # the storage may be attached after an update
+            import_module("host_driver.integrations.sglang_weights").follow_updates()

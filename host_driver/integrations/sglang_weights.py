@@ -162,6 +162,7 @@ def require_named_weights(weights_version: str) -> None:
     paths = [str(argument("model_path")), *keyed_paths()]
     sources = [path for path in paths if "://" in path]
     sources += [each for each in _REMOTE_FORMATS if each == argument("load_format")]
+    sources += ["the weight cache"] if argument("weight_cache_mode") == "client" else []
     if sources and not weights_version and argument("weight_version") in _UNNAMED_VERSIONS:
         raise ConfigError(
             f"cannot determine the version of the weights from {sources[0]}; give one as "

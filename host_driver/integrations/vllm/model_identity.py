@@ -36,6 +36,8 @@ _BY_LONGEST_PROMPT = '"longrope"'
 """A position encoding whose factors vLLM selects by ``--max-model-len``."""
 _WITHOUT_CACHE = ("medusa", "mlp_speculator", "ngram", "ngram_gpu", "suffix")
 """Speculative methods that keep no KV."""
+_OTHER_SOURCES = ("ipc_cache", "modelexpress", "npcache", "tensorizer")
+"""Load formats that take the weights from elsewhere than the model's files."""
 _SNAPSHOT = re.compile(r"/models--(?P<name>[^/]+)/snapshots/(?P<commit>[0-9a-f]{40})/?$")
 """A download of the hub. With ``HF_HUB_OFFLINE``, vLLM puts its path in place of the name."""
 
@@ -54,8 +56,12 @@ def weights_of(model: Any, named: str, option: str) -> str:
     """Return ``named``, or else a version of the weights; ``option`` is where users name one."""
     if weights := named or _version_of(model):
         return weights
-    raise ConfigError(
-        f"cannot determine the version of the weights of {model.model}; give one as "
+    raise _unknown_version(f"of {model.model}", option)
+
+
+def _unknown_version(origin: str, option: str) -> ConfigError:
+    return ConfigError(
+        f"cannot determine the version of the weights {origin}; give one as "
         f'"weights_version" in {option}'
     )
 
@@ -124,6 +130,9 @@ def depends_on_length(configuration: str) -> bool:
 def departures_of(engine: Any, named: str, option: str) -> dict[str, Any]:
     """Return all in which an engine departs from its model as the files describe it."""
     model, departures = engine.model_config, unusual_settings(engine)
+    source = getattr(getattr(engine, "load_config", None), "load_format", None)
+    if source in _OTHER_SOURCES and not named:
+        raise _unknown_version(f"from {source}", option)
     revision = getattr(model, "revision", None)
     # vLLM makes the default revision a text too, and keeps the requested one beside it.
     if named and getattr(revision, "initial", revision):

@@ -66,3 +66,14 @@ def test_the_plugin_tells_metadata_from_bytes(scheduler, tmp_path, caplog, backe
         wait_until(lambda: sglang_weights.folder_name().value)
     is_sharing = "shares no blocks" not in caplog.text
     assert is_sharing == (backend == "dynamic" and change is chmod)
+
+
+@pytest.mark.parametrize("is_hierarchical", [False, True])
+def test_updates_are_followed_wherever_a_storage_may_be_attached_later(
+    scheduler, monkeypatch, is_hierarchical
+):
+    steps = []
+    monkeypatch.setattr(sglang_weights, "follow_updates", lambda: steps.append("follow"))
+    with get_context().override_server_args(enable_hierarchical_cache=is_hierarchical):
+        scheduler(lambda: steps.append("load"))
+    assert steps == (["follow", "load"] if is_hierarchical else ["load"])

@@ -6,7 +6,7 @@ import copy
 import pickle
 import shutil
 import time
-from functools import reduce
+from functools import partial, reduce
 
 import pytest
 import torch
@@ -20,6 +20,7 @@ from host_driver.integrations.vllm import keyed_settings
 from host_driver.integrations.vllm.describe_tier import KEYED_FOR_TIER, VARIABLES_FOR_TIER
 from host_driver.integrations.vllm.layer_forms import KEYED_OF_SPEC
 from host_driver.integrations.vllm.model_identity import departures_of
+from kvlane.errors import ConfigError
 from tests.engines.vllm.real_config import changed, config_of, connector_key, folders_key, tier_key
 from tests.engines.vllm.vllm_fields import installed_fields, verdicts
 
@@ -192,8 +193,16 @@ def test_engines_with_an_unusual_option_share_only_with_each_other(model, plain,
 )
 def test_a_loaders_setting_counts_only_with_that_loader(plain, key, load_format, path, value):
     loading = changed(plain, "load_config.load_format", load_format)
-    assert key(changed(loading, path, value)) != key(loading)
+    named = partial(key, weights_version="1")
+    assert named(changed(loading, path, value)) != named(loading)
     assert key(changed(plain, path, value)) == key(plain)
+
+
+@KEYS
+@pytest.mark.parametrize("load_format", ["ipc_cache", "modelexpress", "npcache", "tensorizer"])
+def test_weights_from_elsewhere_than_the_models_files_need_a_version(plain, key, load_format):
+    with pytest.raises(ConfigError, match=f"from {load_format}; .*weights_version"):
+        key(changed(plain, "load_config.load_format", load_format))
 
 
 @KEYS
