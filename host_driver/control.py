@@ -219,6 +219,11 @@ class ControlClient:
         request = control_pb2.DeregisterMemoryRequest(name=name, rkeys=rkeys)
         self._call(self._stub.DeregisterMemory, request)
 
+    def report_nonfinite(self, name: str, blocks: int) -> None:
+        """Have the agent count blocks that were not stored because of NaN or infinity."""
+        request = control_pb2.ReportNonfiniteRequest(name=name, blocks=blocks)
+        self._call(self._stub.ReportNonfinite, request)
+
     def stats(self) -> control_pb2.GetStatsResponse:
         """The agent's counters and gauges."""
         answer: control_pb2.GetStatsResponse = self._call(

@@ -201,6 +201,9 @@ class AgentCore(Protocol):
     async def register_memory(self, session_id: int, regions: Sequence[RemoteRegion]) -> None:
         """Add regions to a session; an exact repetition is accepted."""
 
+    def count_nonfinite(self, session_id: int, blocks: int) -> None:
+        """Count blocks that a session's engine has not stored because of NaN or infinity."""
+
     async def deregister_memory(self, session_id: int, rkeys: Sequence[int]) -> None:
         """Remove regions, and wait for the commands that use them."""
 

@@ -29,7 +29,13 @@ from kvlane.errors import DeadlineError, KvlaneError, PermissionDeniedError, Pro
 _OPEN_SESSION = f"/{SERVICE_NAME}/OpenSession"
 _FOR_OWNERS = {
     f"/{SERVICE_NAME}/{name}"
-    for name in ("WatchSession", "RegisterMemory", "DeregisterMemory", "CloseSession")
+    for name in (
+        "WatchSession",
+        "RegisterMemory",
+        "DeregisterMemory",
+        "ReportNonfinite",
+        "CloseSession",
+    )
 }
 _CONVERSATIONS = {
     f"/kvlane.control.v1.ConversationService/{name}"

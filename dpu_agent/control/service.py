@@ -182,6 +182,14 @@ class AgentService(control_pb2_grpc.AgentServiceServicer):
             await self._core.deregister_memory(session_id, list(request.rkeys))
         return control_pb2.DeregisterMemoryResponse()
 
+    async def ReportNonfinite(
+        self, request: control_pb2.ReportNonfiniteRequest, context: Context
+    ) -> control_pb2.ReportNonfiniteResponse:
+        """Count an engine's blocks with NaN or infinity."""
+        async with errors_as_status(context):
+            self._core.count_nonfinite(convert.parse_session_name(request.name), request.blocks)
+        return control_pb2.ReportNonfiniteResponse()
+
     async def CloseSession(
         self, request: control_pb2.CloseSessionRequest, context: Context
     ) -> control_pb2.CloseSessionResponse:

@@ -122,7 +122,7 @@ class Agent:
         self._graces: dict[int, asyncio.TimerHandle] = {}
         self._background: set[asyncio.Task[None]] = set()
         self._tenants, self._tenant_table = TenantRows(), Tenants({})
-        self._refusals = Refusals("sessions_refused")
+        self._refusals, self._nonfinite_blocks = Refusals("sessions_refused"), 0
         files = lower.nvme if lower else None
         self.supervisor = supervisor or Supervisor()
         self.conditions = Conditions(files.health if files else None, self.supervisor)
@@ -347,6 +347,11 @@ class Agent:
         lane = self._session_lanes.of[session_id]
         await lane.run(lambda: lane.server.register(session_id, regions))
 
+    def count_nonfinite(self, session_id: int, blocks: int) -> None:
+        """Count an engine's drops; see ``AgentCore.count_nonfinite``."""
+        self._table.get(session_id)
+        self._nonfinite_blocks += blocks
+
     async def deregister_memory(self, session_id: int, rkeys: Sequence[int]) -> None:
         """Take regions away; see ``AgentCore.deregister_memory``."""
         self._table.get(session_id)
@@ -413,6 +418,7 @@ class Agent:
         if self._fairness is not None:
             counters |= self._fairness.counters()
         counters["refused_sessions"] = self._refusals.count
+        counters["nonfinite_blocks"] = self._nonfinite_blocks
         return counters
 
     def figures(self) -> AgentFigures:

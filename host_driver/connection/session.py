@@ -246,6 +246,10 @@ class Session:
         self.require_open()
         return self._path.device.counters() | self.jobs.counters
 
+    def report_nonfinite(self, blocks: int) -> None:
+        """Have the agent count blocks that were not stored because of NaN or infinity."""
+        self._control.report_nonfinite(self._opened.name, blocks)
+
     def stats(self) -> control_pb2.GetStatsResponse:
         """The agent's counters and gauges."""
         self.require_open()

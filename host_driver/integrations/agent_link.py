@@ -255,6 +255,14 @@ class AgentLink:
 
         return self.call(attempt, otherwise)
 
+    def report_nonfinite(self, blocks: int) -> None:
+        """Tell the agent of dropped blocks. An absent or older one does not count them."""
+        if (session := self._supervisor.switch.session) is not None:
+            try:
+                session.report_nonfinite(blocks)
+            except KvlaneError as error:
+                _logger.debug("kvlane: could not report blocks with NaN: %s", error)
+
     def rouse(self) -> None:
         """Wake a sleeping agent ahead of a call."""
         try:

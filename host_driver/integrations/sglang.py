@@ -121,6 +121,7 @@ class KvlaneHiCache(HiCacheStorage):
         )
         self._name, self._flushes = namespace.name, Flushes(lambda: link.generation)
         self._mover = Mover([link])
+        self.nonfinite = NonfiniteDrops(link.report_nonfinite)
         self._add(PoolName.KV, pool)
         if settings.kv_events:
             self._inventory = Inventory(self._are_stored)

@@ -152,7 +152,7 @@ class PromptCache:
         )
         """The connection; ``is_up`` and ``figures`` show its state."""
         self.link.register(self._rows)
-        self.nonfinite = NonfiniteDrops()
+        self.nonfinite = NonfiniteDrops(self.link.report_nonfinite)
         """Its ``blocks`` counts those that were not saved because of NaN or infinity."""
         self._snapshots = Snapshots(self.link, block_tokens, self._rows.shape[1], self.nonfinite)
 

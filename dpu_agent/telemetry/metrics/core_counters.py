@@ -81,6 +81,11 @@ CORE_COUNTERS = (
         "Evictions and losses",
         "kvlane_",
         Count(
+            "nonfinite_blocks",
+            "blocks that engines have not stored because they computed NaN or infinity",
+            is_trouble=True,
+        ),
+        Count(
             "nvme_evicted_protected",
             "blocks evicted from nvme because it had no time to copy them",
             metric="kvlane_evicted_protected_blocks",

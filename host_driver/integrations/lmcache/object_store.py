@@ -46,7 +46,7 @@ class ObjectStore:
 
     def __init__(self, settings: AdapterSettings) -> None:
         self.figures = ObjectFigures()
-        self._settings, self._nonfinite = settings, NonfiniteDrops()
+        self._settings = settings
         self._asking = self._connect(MIN_STAGING_BYTES, START_WAIT_S)
         wait_s = START_WAIT_S if self._asking.is_up else 0
         self._transfers = [
@@ -55,6 +55,7 @@ class ObjectStore:
         ]
         self._links = [self._asking, *self._transfers]
         self._mover = Mover(self._transfers)
+        self._nonfinite = NonfiniteDrops(self._asking.report_nonfinite)
         for _ in range(_WARM_UPS):
             self.find(np.zeros((1, KEY_BYTES), np.uint8)).result()
 

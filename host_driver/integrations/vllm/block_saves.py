@@ -75,13 +75,19 @@ class _RunSave(Job):
 class Saver:
     """Reports each save's ticket once, also if its blocks were dropped."""
 
-    def __init__(self, mover: Mover, staged: StagedCache, figures: Figures) -> None:
+    def __init__(
+        self,
+        mover: Mover,
+        staged: StagedCache,
+        figures: Figures,
+        drops: NonfiniteDrops | None = None,
+    ) -> None:
         self._mover = mover
         self._staged = staged
         self._figures = figures
         self._ended: deque[int] = deque()
         self._nonfinite = NonfiniteRequests()
-        self._drops = NonfiniteDrops()
+        self._drops = drops or NonfiniteDrops()
 
     def begin(self, run: BlockRun, written: Wait) -> None:
         """Queue a save, which starts when ``written`` returns."""

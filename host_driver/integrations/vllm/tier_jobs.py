@@ -69,7 +69,8 @@ class TierJobs:
     ) -> None:
         """``floats`` describes the rows of each group."""
         self._floats = {at.to_bytes(_GROUP_BYTES, "big"): its for at, its in (floats or {}).items()}
-        self._nonfinite, self.nonfinite_drops = NonfiniteRequests(), NonfiniteDrops()
+        self._nonfinite = NonfiniteRequests()
+        self.nonfinite_drops = NonfiniteDrops(link.report_nonfinite)
         self._link, self._root, self._rows = link, root, rows
         link.register(rows)
         self.epoch = b""
@@ -129,7 +130,7 @@ class TierJobs:
         self._link.close()
         self._rows = np.empty((0, 1), np.uint8)
         # The errors of a lost session refer to rows, through the link and through cycles.
-        del self._link, self._mover
+        del self._link, self._mover, self.nonfinite_drops
         gc.collect()
 
     def _test_of(self, job: TierJob) -> FloatTest:

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from host_driver.integrations.agent_link import AgentLink
 from host_driver.integrations.mover.threads import Mover
+from host_driver.integrations.nonfinite import NonfiniteDrops
 from host_driver.integrations.vllm.block_loads import Loader
 from host_driver.integrations.vllm.block_saves import Saver
 from host_driver.integrations.vllm.figures import Figures
@@ -52,7 +53,8 @@ class WorkerSide:
             self.loads = LayerLoader(self._mover, loading, self.figures, link, layers)
         else:
             self.loads = Loader(self._mover, loading, self.figures)
-        self.saver = Saver(self._mover, new_staged(), self.figures)
+        drops = NonfiniteDrops(link.report_nonfinite)
+        self.saver = Saver(self._mover, new_staged(), self.figures, drops)
 
     def take_generation(self) -> int:
         """Return the link's generation once, and else 0."""

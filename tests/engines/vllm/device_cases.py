@@ -288,8 +288,8 @@ def test_the_device_tests_only_the_values_of_a_packed_page():
     layers = {str(n): on_device(each, DEVICE) for n, each in enumerate(octets)}
     pages = {name: [latent_page(584, 2 * 584, is_fnuz=False)] for name in layers}
     cache = PagedCache(layers, 700, 1, pages)
-    marks = np.zeros(700, np.bool_)
-    cache.gather(range(700), cache.new_staging(octets.numel()), marks)()
+    rows, marks = cache.new_staging(octets.numel()), np.zeros(700, np.bool_)
+    cache.gather(range(700), rows, marks)()
     # One such byte is NaN in FP8, but not in bfloat16.
     assert marks.tolist() == ((places < 2 * 576) & (places % 576 < 448)).tolist()
 

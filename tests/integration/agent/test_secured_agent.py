@@ -251,7 +251,8 @@ def test_a_session_belongs_to_its_identity(agent: SecuredAgent, host: str) -> No
         number = agent.await_record(target=f"ann-{host}", outcome="ok")["numbers"]["session"]
         request = control_pb2.CloseSessionRequest(name=f"sessions/{number}").SerializeToString()
         with open_channel(agent.control, agent.folder / host) as channel:
-            for method in ("WatchSession", "RegisterMemory", "DeregisterMemory", "CloseSession"):
+            of_memory = "RegisterMemory", "DeregisterMemory"
+            for method in ("WatchSession", *of_memory, "ReportNonfinite", "CloseSession"):
                 assert code_of(channel, SERVICE + method, request) == Code.PERMISSION_DENIED
         assert dpu.match(keys_of(2)) == 0
 

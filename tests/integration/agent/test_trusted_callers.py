@@ -42,7 +42,7 @@ NEEDS = {
     DATA: """shm tcp udp
         AgentService/GetCapabilities AgentService/GetStats AgentService/OpenSession
         AgentService/WatchSession AgentService/RegisterMemory AgentService/DeregisterMemory
-        AgentService/CloseSession ConversationService/ReadConversation
+        AgentService/ReportNonfinite AgentService/CloseSession ConversationService/ReadConversation
         ConversationService/FetchConversation ConversationService/WriteConversation
         ConversationService/FindConversations ConversationService/ChangeConversation
         ClusterService/GetCluster ClusterService/ListMembers ClusterService/Locate

@@ -26,6 +26,9 @@ class SendingLink:
     def register(self, memory):
         """Any memory will do."""
 
+    def report_nonfinite(self, blocks):
+        """Nobody counts them."""
+
     def close(self):
         """Nothing is open."""
 

@@ -274,6 +274,18 @@ class DeregisterMemoryResponse(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 
+class ReportNonfiniteRequest(_message.Message):
+    __slots__ = ("name", "blocks")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    BLOCKS_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    blocks: int
+    def __init__(self, name: _Optional[str] = ..., blocks: _Optional[int] = ...) -> None: ...
+
+class ReportNonfiniteResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
 class CloseSessionRequest(_message.Message):
     __slots__ = ("name",)
     NAME_FIELD_NUMBER: _ClassVar[int]

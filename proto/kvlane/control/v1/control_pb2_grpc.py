@@ -60,6 +60,11 @@ class AgentServiceStub(object):
                 request_serializer=kvlane_dot_control_dot_v1_dot_control__pb2.DeregisterMemoryRequest.SerializeToString,
                 response_deserializer=kvlane_dot_control_dot_v1_dot_control__pb2.DeregisterMemoryResponse.FromString,
                 _registered_method=True)
+        self.ReportNonfinite = channel.unary_unary(
+                '/kvlane.control.v1.AgentService/ReportNonfinite',
+                request_serializer=kvlane_dot_control_dot_v1_dot_control__pb2.ReportNonfiniteRequest.SerializeToString,
+                response_deserializer=kvlane_dot_control_dot_v1_dot_control__pb2.ReportNonfiniteResponse.FromString,
+                _registered_method=True)
         self.CloseSession = channel.unary_unary(
                 '/kvlane.control.v1.AgentService/CloseSession',
                 request_serializer=kvlane_dot_control_dot_v1_dot_control__pb2.CloseSessionRequest.SerializeToString,
@@ -122,6 +127,13 @@ class AgentServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ReportNonfinite(self, request, context):
+        """ReportNonfinite counts blocks that an engine has not stored because of NaN or infinity.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def CloseSession(self, request, context):
         """CloseSession ends a session; when it returns, no transfer of it is under way.
         """
@@ -177,6 +189,11 @@ def add_AgentServiceServicer_to_server(servicer, server):
                     servicer.DeregisterMemory,
                     request_deserializer=kvlane_dot_control_dot_v1_dot_control__pb2.DeregisterMemoryRequest.FromString,
                     response_serializer=kvlane_dot_control_dot_v1_dot_control__pb2.DeregisterMemoryResponse.SerializeToString,
+            ),
+            'ReportNonfinite': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReportNonfinite,
+                    request_deserializer=kvlane_dot_control_dot_v1_dot_control__pb2.ReportNonfiniteRequest.FromString,
+                    response_serializer=kvlane_dot_control_dot_v1_dot_control__pb2.ReportNonfiniteResponse.SerializeToString,
             ),
             'CloseSession': grpc.unary_unary_rpc_method_handler(
                     servicer.CloseSession,
@@ -335,6 +352,33 @@ class AgentService(object):
             '/kvlane.control.v1.AgentService/DeregisterMemory',
             kvlane_dot_control_dot_v1_dot_control__pb2.DeregisterMemoryRequest.SerializeToString,
             kvlane_dot_control_dot_v1_dot_control__pb2.DeregisterMemoryResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReportNonfinite(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvlane.control.v1.AgentService/ReportNonfinite',
+            kvlane_dot_control_dot_v1_dot_control__pb2.ReportNonfiniteRequest.SerializeToString,
+            kvlane_dot_control_dot_v1_dot_control__pb2.ReportNonfiniteResponse.FromString,
             options,
             channel_credentials,
             insecure,
