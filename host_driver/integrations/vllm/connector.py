@@ -45,6 +45,7 @@ from host_driver.integrations.vllm.held_blocks import (
     UncertainBlocks,
     expected_hit_tokens,
 )
+from host_driver.integrations.vllm.load_rule import EngineShape
 from host_driver.integrations.vllm.lookup import StoredParts
 from host_driver.integrations.vllm.messages import EndedSaves, RankMetadata, StepMetadata, ranks_of
 from host_driver.integrations.vllm.model_identity import folder_name_of
@@ -119,6 +120,11 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
     def requires_kv_delivery(self) -> bool:
         """False: a block that was not saved is computed again."""
         return False
+
+    @property
+    def supports_transfer_polling(self) -> bool:
+        """Whether vLLM 0.36 may ask for ended loads between steps. ``by_layer`` would block it."""
+        return not self._settings.by_layer
 
     # In the workers.
 
@@ -257,6 +263,12 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
             uncertain=UncertainBlocks(manager.evict_blocks) if settings.by_layer else None,
             siblings=SiblingLoads(manager.evict_blocks) if has_siblings else None,
             block_bytes=ranks[0].block_bytes if settings.compute_if_faster else (),
+            shape=EngineShape(
+                self._vllm_config.scheduler_config.max_num_batched_tokens,
+                overlap=self._vllm_config.max_concurrent_batches,
+                part_tokens=self._groups.hit_tokens if self._groups.is_plain else 0,
+                loads_in_step=settings.by_layer,
+            ),
             announce=self._announcer.offer if self._announcer else None,
             sessions=sessions if transfer.is_kv_producer else None,
             clears=Clears(manager, lambda: max(link.generation for link, _ in links)),
@@ -328,6 +340,10 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
     def update_connector_output(self, connector_output: Any) -> None:
         """Process the workers' report of loads and saves."""
         side, told = self._scheduling(), connector_output
+        counts = own_counts(told.kv_connector_stats)
+        if seconds := counts.get("load_seconds"):
+            ranks = self._vllm_config.parallel_config.world_size
+            side.gain.count_loads(counts["loaded_bytes"] / ranks, seconds / ranks)
         side.worker_reported(
             told.invalid_block_ids, told.finished_recving or (), told.failed_recving or ()
         )
@@ -338,10 +354,6 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
             has_new_keys = side.weights_reported(told.kv_connector_worker_meta.weights)
             if has_new_keys and self._announcer:
                 self._announcer.clear()
-        counts = own_counts(told.kv_connector_stats)
-        if counts.get("loads"):
-            ranks = self._vllm_config.parallel_config.world_size
-            side.gain.count_loads(counts["loaded_bytes"] / ranks, counts["load_seconds"] / ranks)
 
     @VLLM.fitting()
     def request_finished_all_groups(
@@ -390,6 +402,8 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
 
     def get_kv_connector_stats(self) -> KvlaneStats | None:
         """Return the counts since the last call."""
+        if self._scheduler:
+            self._scheduler.gain.end_step()  # vLLM makes no other call for every step's output
         half = self._scheduler or self._worker
         figures = half.figures.take() if half else {}
         if self._scheduler and (gauges := self._scheduler.gain.gauges()) != self._gauges:

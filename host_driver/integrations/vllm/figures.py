@@ -17,7 +17,8 @@ FIGURES = {
     "saved_bytes": "Bytes of those blocks.",
     "dropped_blocks": "Blocks that were not saved: too late, or refused.",
     "nonfinite_blocks": "Dropped blocks with NaN or infinity, and their requests' later ones.",
-    "declined_tokens": "Stored tokens that were computed, because that was faster.",
+    "declined_hits": "Hits that were computed wholly or in part, because that was faster.",
+    "declined_tokens": "The computed tokens of those hits.",
 }
 """Each counter's name and help text."""
 GAUGES = {

@@ -81,6 +81,14 @@ class CacheGroups:
             return self.interval_tokens or self.hit_tokens
         return self.interval_tokens
 
+    def loaded(self, start: int, end: int) -> list[range]:
+        """Return the positions that each group loads, if the engine has ``start`` tokens."""
+        return [
+            range(max(group.needed(end).start, start // size), end // size)
+            for group in self.each
+            for size in [group.block_tokens]
+        ]
+
     def of_kind(self, *kinds: str) -> dict[int, CacheGroup]:
         """Return the groups of some kinds, by their numbers."""
         return {at: group for at, group in enumerate(self.each) if group.kind in kinds}

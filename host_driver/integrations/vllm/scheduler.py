@@ -19,6 +19,7 @@ from host_driver.integrations.vllm.gain import Gain
 from host_driver.integrations.vllm.groups import FULL, STATE, CacheGroups
 from host_driver.integrations.vllm.held_blocks import HeldBlocks, UncertainBlocks
 from host_driver.integrations.vllm.hits import Hits
+from host_driver.integrations.vllm.load_rule import EngineShape
 from host_driver.integrations.vllm.lookup import StoredParts, StoredPrompts
 from host_driver.integrations.vllm.plan import BlockRun, StepPlan, WeightsReport
 from host_driver.integrations.vllm.request_lookups import Lookups
@@ -48,6 +49,7 @@ class Duties:
     """Given beside other connectors."""
     block_bytes: Sequence[int] = ()
     """One rank's bytes in a block of each group. Given if slow loads are to be declined."""
+    shape: EngineShape = EngineShape()  # noqa: RUF009
     announce: Callable[[Any, bytes, int, range], None] | None = None
     """Takes a request, its suffix, a group and the positions of blocks that may be stored."""
     sessions: SessionConversations | None = None
@@ -79,11 +81,13 @@ class SchedulerSide:
         self._parts, self._groups, self.held = parts, groups, held
         self._duties, self._uncertain = duties, duties.uncertain
         self._siblings = duties.siblings
-        self.figures, self.gain, self.epoch = Figures(), Gain(), Epoch(held.workers)
+        self.figures, self.epoch = Figures(), Epoch(held.workers)
         new_thread = partial(ThreadPoolExecutor, 1, thread_name_prefix="kvlane-match")
         self.lookups = Lookups(StoredPrompts(parts, groups), new_thread, deadline_s, self.figures)
         self._hits = Hits(self.lookups, duties.handover_s, self._announce_hit)
         self._tracked: dict[str, Tracked] = {}
+        own_tokens = duties.expected_tokens if duties.shares_loads else None
+        self.gain = Gain(self._tracked, self.figures, duties.shape, duties.block_bytes, own_tokens)
         self._plan = StepPlan()
         self._saving: dict[int, tuple[Tracked, int, range]] = {}
         """The request, group and positions of each unfinished save, by ticket."""
@@ -129,11 +133,8 @@ class SchedulerSide:
             return 0
         if self._duties.shares_loads and self._hits.is_loaded_by_another(tracked):
             return None
-        if self._is_too_slow(local_tokens, end):
-            self.figures.add(declined_tokens=end - local_tokens)
-            tracked.stored, tracked.is_settled = 0, True
-            return 0
-        return end - local_tokens
+        chosen = self.gain.chosen_end(tracked)
+        return None if chosen is None else chosen - local_tokens
 
     def allocated(self, request: Any, tables: BlockTables, external_tokens: int) -> None:
         """Plan a load into the blocks that vLLM has allocated."""
@@ -142,14 +143,15 @@ class SchedulerSide:
                 self._siblings.admit(self._tracked[request.request_id], tables)
             return
         tracked = self._tracked[request.request_id]
+        tracked.stored = tracked.local + external_tokens  # only its beginning may be loaded
         runs = [
             _load_of(tracked, group, blocks, tables[group])
-            for group, blocks in enumerate(self._needed(tracked.local, external_tokens))
+            for group, blocks in enumerate(self._groups.loaded(tracked.local, tracked.stored))
         ]
         tracked.loading = [block_id for run in runs for block_id in run.block_ids]
         # A load without blocks must still report its end.
         self._plan.loads += [run for run in runs if run.block_ids] or runs[:1]
-        self.gain.loaded_tokens += external_tokens
+        self.gain.begin_load(tracked, external_tokens)
         if self._uncertain:
             self._uncertain.add(request, tracked.local // self._groups.hit_tokens, tables[0])
         else:
@@ -159,17 +161,16 @@ class SchedulerSide:
         """Return the workers' plan for the step that vLLM has just scheduled."""
         self._review_sibling_loads()
         for request_id in output.preempted_req_ids or ():
-            self.gain.count_computed(request_id, 0, has_left=True)
             if tracked := self._tracked.get(request_id):
                 tracked.has_run = False
                 # A reset preempts between steps, so the request may be loading again.
                 if all(run.request_id != request_id for run in self._plan.loads):
                     tracked.loading = []
         block_state = output.kv_connector_block_state
-        step_tokens = sum(output.num_scheduled_tokens.values())
+        self.gain.begin_step(output.num_scheduled_tokens)
         for request_id, tokens in output.num_scheduled_tokens.items():
             tables = partial(block_state.get_block_ids, request_id)
-            self._plan_run(self._tracked[request_id], tokens, step_tokens, tables)
+            self._plan_run(self._tracked[request_id], tokens, tables)
         for request_id, offers in block_state.boundary_state_offloads.items():
             tracked = self._tracked.get(request_id)
             if tracked and self._may_save(tracked):
@@ -181,17 +182,13 @@ class SchedulerSide:
         self._follow_clears()
         return plan
 
-    def _plan_run(
-        self, tracked: Tracked, tokens: int, step_tokens: int, tables: Callable[[], BlockTables]
-    ) -> None:
+    def _plan_run(self, tracked: Tracked, tokens: int, tables: Callable[[], BlockTables]) -> None:
         """Plan the saves of a request that computes ``tokens`` in this step."""
         request = tracked.request
         self._ask_for_weights()
         # Only a preemption brings another query, and by then the request has saved blocks.
         tracked.has_run, tracked.lookup, tracked.is_settled = True, None, False
         start, certain = request.num_computed_tokens, _certain_tokens(request)
-        self.gain.count_computed(request.request_id, certain)
-        self.gain.count_scheduled(request.request_id, start, request.num_tokens, step_tokens)
         if self._siblings and tracked in self._siblings:
             self._siblings.extend(tracked, tables()[0])
         # A failed load by layer makes this step's results wrong, so the next step saves them.
@@ -207,6 +204,7 @@ class SchedulerSide:
             return
         if self._uncertain:
             self._uncertain.settle(missing)
+        self.gain.end_loads(ended)
         for request_id in ended:
             self._hits.loading.pop(request_id, None)
         for request_id, tracked in self._tracked.items():
@@ -235,8 +233,9 @@ class SchedulerSide:
 
     def finished(self, request: Any, tables: BlockTables) -> dict[str, int] | None:
         """Save a request's last blocks, and forget it. Return what a decode engine must know."""
-        self.gain.count_computed(request.request_id, _certain_tokens(request), has_left=True)
-        self._hits.loading.pop(request.request_id, None)
+        if self._hits.loading.pop(request.request_id, None):
+            self._plan.aborted.append(request.request_id)
+            self.gain.end_loads([request.request_id])
         self._review_sibling_loads()
         tracked = self._tracked.pop(request.request_id, None)
         if tracked is None or not tracked.has_run:
@@ -340,20 +339,6 @@ class SchedulerSide:
     def _ask_for_weights(self) -> None:
         """Call this for a query or a computed request: only then are the weights final."""
         self._plan.reset = self.epoch.take_question() or self._plan.reset
-
-    def _needed(self, local_tokens: int, external_tokens: int) -> list[range]:
-        """Return the positions that each group loads."""
-        end = local_tokens + external_tokens
-        return [
-            range(max(group.needed(end).start, local_tokens // size), end // size)
-            for group in self._groups.each
-            for size in [group.block_tokens]
-        ]
-
-    def _is_too_slow(self, local_tokens: int, end: int) -> bool:
-        sizes = zip(self._duties.block_bytes, self._needed(local_tokens, end - local_tokens))  # noqa: B905
-        nbytes = sum(size * len(blocks) for size, blocks in sizes)
-        return self.gain.is_computing_faster(end - local_tokens, nbytes)
 
     def _review_sibling_loads(self, missing: Collection[int] = ()) -> None:
         if self._siblings:

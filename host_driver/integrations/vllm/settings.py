@@ -30,8 +30,8 @@ class ConnectorSettings(EngineSettings):
     """Registered memory for loads, and the same amount again for saves."""
     split_heads: bool = False
     """Store each KV head by itself, so that engines of any tensor parallelism share blocks."""
-    compute_if_faster: bool = False
-    """Compute a stored prefix if the measured rates say that loading it takes longer."""
+    compute_if_faster: bool = True
+    """Compute a hit, or its end, if the measured speeds and queues say that this is faster."""
     max_hold_s: float = 0
     """The longest hold that a request may ask for. With 0, clients neither hold nor release."""
     clients_may_replace: bool = True

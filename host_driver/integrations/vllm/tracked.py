@@ -4,13 +4,22 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from host_driver.integrations.vllm.groups import CacheGroups
 from host_driver.integrations.vllm.handover import Handover
 from host_driver.integrations.vllm.lookup import Hit, Names
 from host_driver.integrations.vllm.request_lookups import Lookup
 from host_driver.integrations.vllm.request_params import RequestParams
+
+
+class Choice(NamedTuple):
+    """The load rule's answer for a request's hit."""
+
+    hit: range
+    end: int
+    """The length up to which the hit is loaded."""
+    made_s: float
 
 
 @dataclass(slots=True)
@@ -34,7 +43,9 @@ class Tracked:
     hit: Hit | None = None
     """The lookup's answer that the counts below follow."""
     is_settled: bool = False
-    """Whether a load has failed or was declined, so that no lookup follows until it has run."""
+    """Whether a load has failed, so that no lookup follows until it has run."""
+    choice: Choice | None = None
+    """Kept until the request runs."""
     stored: int = 0
     """The length of the hit."""
     shared: int = 0

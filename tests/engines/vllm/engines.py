@@ -21,7 +21,11 @@ FAULT_FILE = "KVLANE_TEST_FAULTS"
 
 
 def connector_options(target: str, **extra: Any) -> dict[str, Any]:
-    """Return the options that connect an engine to an agent."""
+    """Return the options that connect an engine to an agent.
+
+    It loads every hit, so that no count of tokens depends on the machine's speed.
+    """
+    extra = {"compute_if_faster": False} | extra
     return {
         "kv_transfer_config": {
             "kv_connector": "KvlaneConnector",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 
-from tests.engines.vllm.engines import connector_options
+from tests.engines.vllm.engines import BLOCK_TOKENS, connector_options
 
 
 def test_a_prefix_is_computed_once_loading_has_become_slower(new_engine, agent):
@@ -30,8 +30,12 @@ def test_a_prefix_is_computed_once_loading_has_become_slower(new_engine, agent):
         assert 0 < fast["kvlane_saved_seconds"] < computing_s
 
         engine.set_faults("slow")
-        assert [run(), run()] == [(answer, 1024), (answer, 0)]
+        assert run() == (answer, 1024)
+        again, cached = run()
+        assert again == answer
+        assert cached <= BLOCK_TOKENS, "at most a block is loaded, to see the link recover"
         slow = engine.ask("figures")
         assert slow["kvlane_load_bytes_per_second"] < fast["kvlane_load_bytes_per_second"]
         assert slow["kvlane_saved_seconds"] < 0
-        assert slow["kvlane_declined_tokens"] == 1024
+        assert slow["kvlane_declined_tokens"] == 1024 - cached
+        assert slow["kvlane_declined_hits"] == 1

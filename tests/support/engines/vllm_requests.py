@@ -51,6 +51,7 @@ class FakeRequest:
     session_id: Any = None
     kv_transfer_params: Any = None
     kv_hints: Any = None
+    status: Any = field(default_factory=lambda: SimpleNamespace(name="WAITING"))
 
     @property
     def block_hashes(self) -> list[bytes]:

@@ -7,7 +7,6 @@ from functools import partial
 
 import pytest
 
-from host_driver.integrations.vllm.gain import Gain
 from host_driver.integrations.vllm.groups import FULL, STATE, WINDOW, CacheGroup, CacheGroups
 from host_driver.integrations.vllm.lookup import StoredParts, StoredPrompts
 from tests.support.engines.vllm_requests import (
@@ -104,40 +103,6 @@ def test_a_failed_load_is_computed_and_saved_from_the_start():
     side.forget_all()
     side.saves_ended([saves[1].ticket] * 2)
     assert announced == [(1, range(3))]
-    side.close()
-
-
-def measured(clock):
-    """A prefill of 1,000 tokens a second, and loads of 100 bytes a second."""
-    gain = Gain(lambda: clock[0])
-    gain.count_scheduled("short", 0, 100, 100)
-    for start in (0, 400):
-        gain.count_computed("long", start)
-        gain.count_scheduled("long", start, 800, 500)
-        clock[0] += 0.5
-    assert gain.gauges() == {}
-    gain.count_computed("long", 800)
-    assert not gain.is_computing_faster(1, 10**9)
-    gain.count_loads(200, 2.0)
-    return gain
-
-
-def test_the_gain_is_the_time_to_compute_less_the_time_to_load():
-    gain = measured(clock := [0.0])
-    gain.loaded_tokens = 5000
-    assert list(gain.gauges().values()) == [100, 1000, 3]
-    assert [gain.is_computing_faster(1000, nbytes) for nbytes in (99, 101)] == [False, True]
-    clock[0] += 61
-    assert not gain.is_computing_faster(1000, 101), "the agent may have recovered"
-
-
-@pytest.mark.parametrize(("block_bytes", "tokens"), [((), 24), ((1, 0, 0), 24), ((1, 1, 0), 0)])
-def test_a_slow_load_is_declined_only_on_request(block_bytes, tokens):
-    request = FakeRequest("a", 25)
-    side = new_side(stored_link(request), ROOTS, groups=GROUPS, block_bytes=block_bytes)
-    side.gain = measured([0.0])
-    assert loadable(side, request) == loadable(side, request) == tokens
-    assert side.figures.take().get("declined_tokens", 0) == 24 - tokens
     side.close()
 
 
