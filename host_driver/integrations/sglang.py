@@ -138,9 +138,7 @@ class KvlaneHiCache(HiCacheStorage):
     def clear(self) -> None:
         """Clear this rank's namespace on all nodes; a refusal raises a ``KvlaneError``."""
         assert self._link is not None, "register_mem_pool_host comes first"
-        settings = self._settings
-        address = self._link.address or settings.target
-        clear_namespace(address, str(settings.driver.tls_directory), self._name)
+        clear_namespace(self._link, str(self._settings.driver.tls_directory), self._name)
         if self._inventory is not None:
             self._inventory.clear()
 

@@ -13,22 +13,27 @@ from functools import wraps
 from importlib import import_module
 from typing import Any
 
+from host_driver.integrations.agent_link import AgentLink
 from host_driver.integrations.sglang_weights import server_id
 from host_driver.integrations.vllm.callers import nearest_caller
 from host_driver.nodes import Nodes
-from kvlane.errors import CapacityError, StorageError
+from kvlane.errors import AgentUnreachableError, CapacityError, StorageError
 
 _LONGEST_WAIT_S = 60.0
 _RETRY_S = 0.5
+_LOOK_EVERY_S = 0.01
+_RETURN_S = 2.0
 
 _logger = logging.getLogger(__name__)
 
 
-def clear_namespace(address: str, tls_directory: str, name: str) -> None:
+def clear_namespace(link: AgentLink, tls_directory: str, name: str) -> None:
     """Clear a namespace on all nodes, or raise a ``KvlaneError``. Other ranks may go first."""
+    if not link.address:
+        raise AgentUnreachableError("no agent has answered yet; start it, and clear again")
     until_s = time.monotonic() + _LONGEST_WAIT_S
     while True:
-        nodes = Nodes(address, tls_directory, all_nodes=True)
+        nodes = Nodes(link.address, tls_directory, all_nodes=True)
         try:
             nodes.remove("clear namespaces", "", goes_on=False, namespaces=[name])
             break
@@ -38,6 +43,9 @@ def clear_namespace(address: str, tls_directory: str, name: str) -> None:
         time.sleep(random.uniform(0, _RETRY_S))
     if nodes.outcome.is_flawed:
         raise StorageError(" ".join(nodes.outcome.notes))
+    until_s = time.monotonic() + _RETURN_S
+    while not link.is_up and time.monotonic() < until_s:  # the clear has ended its session
+        time.sleep(_LOOK_EVERY_S)
 
 
 class Flushes:

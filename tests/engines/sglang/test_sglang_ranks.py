@@ -20,6 +20,7 @@ from kvlane.errors import ConfigError
 from tests.engines.sglang.host_pools import PAGE, host_pool, latent_pool, page
 from tests.engines.sglang.storages import attach, page_hashes
 from tests.support.driver.driver_calls import start_agent
+from tests.support.waiting import wait_until
 
 # isort: split
 # After ``host_pools``, without which it cannot be imported here.
@@ -119,7 +120,7 @@ def test_ranks_share_pages_if_these_are_equal_whatever_the_model(
     assert second.batch_exists(hashes) == is_replicated
     for storage in (first, second):  # as all ranks do, when the weights change
         storage.clear()
-    first.batch_set_v1(hashes, torch.arange(PAGE))
+    wait_until(lambda: all(first.batch_set_v1(hashes, torch.arange(PAGE))))
     assert second.batch_exists(hashes) == is_replicated
 
 
