@@ -14,6 +14,7 @@ from kvlane import capsule
 from kvlane.capsule import HEADER_BYTES, CommandStatus, KeyStatus, Opcode
 from kvlane.jit import kernel
 from kvlane.limits import CAPSULE_VERSION, KEY_BYTES, MAX_CAPSULE_BYTES, MAX_KEYS_PER_CAPSULE
+from kvlane.lookup_marks import Mark
 from kvlane.native.rawmem import array_accessor, bytes_at, copy, record_accessor, words_at
 
 RESULT = np.dtype([("status", "u4"), ("length", "u4"), ("checksum", "u4"), ("generation", "u4")])
@@ -119,10 +120,23 @@ def read_command(connection: Any, command: Any) -> int:
 
 
 @kernel
+def mark_of(command: Any) -> int:
+    """Return the ``Mark`` of a MATCH or a check, and 0 for other commands."""
+    if command.opcode != Opcode.MATCH.value and command.is_check == 0:
+        return 0
+    return int(words_at(command.capsule, _HEADER_WORDS)[4] & 0xFFFFFFFF)
+
+
+@kernel
+def is_counted_match(command: Any) -> bool:
+    """Return whether the keys of a MATCH count as lacked."""
+    return mark_of(command) not in (Mark.TENTATIVE.value, Mark.REFRESH.value)
+
+
+@kernel
 def is_chain_hint(command: Any) -> bool:
     """Return whether the command is a check with the mark of a chain hint."""
-    part_offset = words_at(command.capsule, _HEADER_WORDS)[4] & 0xFFFFFFFF
-    return bool(command.is_check != 0 and part_offset == capsule.CHAIN_HINT)
+    return bool(command.is_check != 0 and mark_of(command) == capsule.CHAIN_HINT)
 
 
 @kernel

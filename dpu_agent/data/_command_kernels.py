@@ -32,7 +32,7 @@ from dpu_agent.data.remote import _want_kernels as wants
 from dpu_agent.data.remote._query_kernels import begin_query
 from dpu_agent.data.remote.wants import board_at
 from dpu_agent.data.sampling._ring_kernels import record_lookup, sample_command
-from dpu_agent.data.sampling.rings import CHAIN_HINT
+from dpu_agent.data.sampling.rings import CHAIN_HINT, LACK
 from dpu_agent.data.state import CHECKED_STAMP_AT, Serving, server_at
 from dpu_agent.data.tiering import _tier_kernels as tiers
 from dpu_agent.data.tiering._store_ticket_kernels import await_room
@@ -45,10 +45,12 @@ from kvlane.capsule import (
     Opcode,
 )
 from kvlane.jit import kernel, shared_kernel
+from kvlane.lookup_marks import Mark
 from kvlane.native.rawmem import bytes_at, copy_elements, words_at
 
 _OK, _NOT_FOUND = int(KeyStatus.OK), int(KeyStatus.NOT_FOUND)
 _PERSISTENT = int(CommandFlags.PERSISTENT)
+_MATCH_MISSES = TenantWord.MATCH_KEYS.value + NOWHERE
 _HEARTBEAT = np.frombuffer(HEARTBEAT_KEY, np.int64)
 _KINDS = np.full(256, Input.LOOKUP, np.int64)
 """The input for each opcode."""
@@ -233,10 +235,14 @@ def _check(serving: Serving, connection: Any, command: Any) -> int:
         isolate(capsules.keys_of(command), connection.digest_low, connection.digest_high)
         if connection.max_age_s != 0:
             bind_to_present(capsules.keys_of(command), connection, command.opcode, server.clock)
-    if capsules.is_chain_hint(command):
-        tiers.follow_hint(serving, capsules.keys_of(command)[1:])
+    is_rest = command.is_check != 0 and capsules.mark_of(command) == Mark.REST.value
+    if is_rest or capsules.is_chain_hint(command):
+        if is_rest:
+            count_for_tenant(connection, _MATCH_MISSES, command.key_count - 1)
+        else:
+            tiers.follow_hint(serving, capsules.keys_of(command)[1:])
         capsules.statuses_of(command)[:] = _NOT_FOUND
-        command.is_heartbeat = 1  # answered at once, and not counted
+        command.is_heartbeat = 1  # answered at once, and not counted as a command
         return Input.HEARTBEAT.value
     if connection.quota != 0 and capsules.moves_payload(command.opcode):
         return Input.NEEDS_QUOTA.value
@@ -329,7 +335,8 @@ def _merge(command: Any, reported: int) -> None:
 @kernel
 def _match(serving: Serving, connection: Any, command: Any, reported: int, now: int) -> None:
     server, keys = server_at(serving.server, 0), capsules.keys_of(command)
-    end = here = np.int64(tiers.match(serving, connection, keys, now))
+    is_counted = capsules.is_counted_match(command)
+    end = here = np.int64(tiers.match(serving, connection, keys, now, is_counted))
     if server.defers and here < len(keys):
         theirs = _elsewhere(server, keys, here, reported)
         depths = tiers.depths_of(serving, keys[here:], Depth.HOT.value)
@@ -340,8 +347,9 @@ def _match(serving: Serving, connection: Any, command: Any, reported: int, now: 
         if reported == 0 and server.board != 0:
             wants.count_lookups(server.board, only_elsewhere, len(keys) - end)
     command.matched = end
-    count_for_tenant(connection, TenantWord.MATCH_ELSEWHERE.value, end - here)
-    count_for_tenant(connection, TenantWord.MATCH_KEYS.value + NOWHERE, len(keys) - end)
+    if is_counted:
+        count_for_tenant(connection, TenantWord.MATCH_ELSEWHERE.value, end - here)
+        count_for_tenant(connection, _MATCH_MISSES, len(keys) - end)
 
 
 @kernel
@@ -359,8 +367,12 @@ def _exist(serving: Serving, connection: Any, command: Any, reported: int) -> No
         nowhere += statuses[i] != _OK
     if command.is_check and server.defers and HEADER_BYTES + len(keys) <= CHECKED_STAMP_AT:
         words_at(command.response + CHECKED_STAMP_AT, 1)[0] = tiers.first_stamp(serving, keys)
-    if not command.is_check:
-        tiers.count_depths(connection, TenantWord.EXIST_KEYS.value, depths)
+    if capsules.mark_of(command) in (Mark.LACK.value, Mark.SHARED_LACK.value):
+        tiers.count_depths(connection, TenantWord.MATCH_KEYS.value, depths[1:], True)
+        count_for_tenant(connection, TenantWord.MATCH_ELSEWHERE.value, elsewhere)
+        count_for_tenant(connection, _MATCH_MISSES, nowhere - (statuses[0] != _OK))
+    elif not command.is_check:
+        tiers.count_depths(connection, TenantWord.EXIST_KEYS.value, depths, True)
         count_for_tenant(connection, TenantWord.EXIST_ELSEWHERE.value, elsewhere)
         count_for_tenant(connection, TenantWord.EXIST_KEYS.value + NOWHERE, nowhere)
         if reported == 0 and server.board != 0 and here < len(keys):
@@ -389,13 +401,21 @@ def _delete(serving: Serving, command: Any, reported: int) -> bool:
 @kernel
 def _pass_keys_on(server: Any, connection: Any, command: Any, now: int) -> None:
     """Give a command's keys to the hit curve, and a lookup's to a recording."""
-    if not command.is_check:
+    mark = capsules.mark_of(command)
+    if command.is_check:
+        is_sampled = mark in (Mark.LACK.value, Mark.REST.value)
+    else:
+        is_sampled = mark != Mark.TENTATIVE.value
+    if is_sampled:
         sample_command(server.sample, command, now)
     if server.recording == 0 or _KINDS[command.opcode] != Input.LOOKUP.value:
         return
     keys = capsules.keys_of(command)
     if not command.is_check:
-        record_lookup(server.recording, connection, command.opcode, keys, now)
+        if capsules.is_counted_match(command):
+            record_lookup(server.recording, connection, command.opcode, keys, now)
+    elif mark == Mark.LACK.value and len(keys) > 1:
+        record_lookup(server.recording, connection, LACK, keys[1:], now)
     elif capsules.is_chain_hint(command) and len(keys) > 1:
         record_lookup(server.recording, connection, CHAIN_HINT, keys[1:], now)
 

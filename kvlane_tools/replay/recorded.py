@@ -1,8 +1,8 @@
 """Turns the lookups of a recording into the lines of a trace.
 
 A lookup is one request, unless a chain hint follows. The driver asks for a long prompt in pieces
-and stops at the first miss, and vLLM skips what its GPU has. Their hint names the whole prompt, so
-it takes the place of those pieces.
+and stops at the first miss. Its hint names the whole prompt, so it takes the place of those pieces.
+vLLM reports the blocks that a request lacks, and a full stretch of them has a sequel.
 """
 
 from __future__ import annotations
@@ -18,8 +18,9 @@ import numpy as np
 
 from kvlane.capsule import Opcode
 from kvlane.control.v1.traffic_pb2 import RecordResponse
+from kvlane.limits import MAX_KEYS_PER_CAPSULE
 
-_HINT = 0
+_HINT, _LACK = 0, 3
 _HELD_US = 2_000_000
 """A lookup waits so long for its hint, and for earlier lookups of other lanes."""
 
@@ -56,6 +57,8 @@ class RecordedRequests:
         """The held MATCHes that no hint has claimed, by session and first id."""
         self._hinted: dict[int, list[int]] = {}
         """The end of the chain that a session's hints have named so far."""
+        self._unfinished: dict[int, RecordedRequest] = {}
+        """The held request whose lacked blocks a session is reporting."""
 
     def add(self, response: RecordResponse) -> None:
         """Take in some lookups."""
@@ -71,6 +74,8 @@ class RecordedRequests:
             if opcode == _HINT:
                 self._follow_hint(session, request.ids)
                 continue
+            if opcode == _LACK and self._continues_lack(request):
+                continue
             heapq.heappush(self._held, (time_us, next(self._numbers), request))
             if opcode == Opcode.MATCH:
                 self._pieces[session, request.ids[0]].append(request)
@@ -79,9 +84,20 @@ class RecordedRequests:
         """Yield the requests that nothing can change any more."""
         while self._held and (is_last or self._held[0][0] < self._newest_us - _HELD_US):
             request = heapq.heappop(self._held)[2]
+            if self._unfinished.get(request.session) is request:
+                del self._unfinished[request.session]
             if request.ids:
                 self._unlist(request)
                 yield request
+
+    def _continues_lack(self, stretch: RecordedRequest) -> bool:
+        """Append a stretch of lacked blocks to the full one before it, if there is one."""
+        request = self._unfinished.pop(stretch.session, stretch)
+        if len(stretch.ids) == MAX_KEYS_PER_CAPSULE - 1:
+            self._unfinished[stretch.session] = request
+        if request is not stretch:
+            request.ids += stretch.ids
+        return request is not stretch
 
     def _follow_hint(self, session: int, stretch: list[int]) -> None:
         """A chain's stretches overlap by one key, and come last first."""

@@ -62,6 +62,8 @@ def fingerprints_of(keys: Any) -> Any:
 def _event_of(command: Any, row: int) -> int:
     """Return the last word of a key's entry in the sample, or ``_NO_EVENT``."""
     if command.opcode == Opcode.MATCH.value:
+        if not capsules.is_counted_match(command):
+            return Event.REFRESHED.value if row < command.matched else _NO_EVENT
         return Event.LOOKUP_HIT.value if row < command.matched else Event.LOOKUP_MISS.value
     if command.opcode == Opcode.EXIST.value:
         is_found = capsules.statuses_of(command)[row] == _OK
@@ -84,7 +86,8 @@ def sample_command(address: int, command: Any, now: int) -> None:
         return
     ring, keys = ring_at(address, 0), capsules.keys_of(command)
     tail, mask, threshold = ring.tail, ring.mask, ring.threshold
-    for row in range(len(keys)):
+    first = int(command.is_check != 0)
+    for row in range(first, len(keys)):
         if _rank_of(keys, row) >= threshold:
             continue
         if tail + EVENT_WORDS - load_acquire(address + HEAD_AT) > mask:
@@ -99,7 +102,7 @@ def sample_command(address: int, command: Any, now: int) -> None:
     if command.opcode == Opcode.RETRIEVE.value:
         ring.requested += len(keys)
     elif command.opcode in (Opcode.MATCH.value, Opcode.EXIST.value):
-        ring.looked_up += len(keys)
+        ring.looked_up += (len(keys) - first) * capsules.is_counted_match(command)
     store_release(address, tail)
 
 

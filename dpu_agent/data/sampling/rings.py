@@ -28,14 +28,15 @@ class Event(IntEnum):
     STORED = 4
     NOT_ADMITTED = 5
     DELETED = 6
+    REFRESHED = 7
 
 
 EVENT_BITS = 3
 EVENT_WORDS = 3
 """An entry of a sample: time, fingerprint, and the block's length above the ``Event``."""
 
-CHAIN_HINT = 0
-"""Stands for a chain hint where a recording has an opcode."""
+CHAIN_HINT, LACK = 0, 3
+"""They stand for a chain hint and a check with ``Mark.LACK`` where a recording has an opcode."""
 LOOKUP_WORDS = 5
 """The head of a recorded lookup: the complement of its key count, which is the ring's only negative
 word, then time, session, owner and opcode. The fingerprints follow."""
@@ -45,7 +46,7 @@ RING = int_record(
     "words",  # address
     "mask",  # the number of words, less 1
     "threshold",  # of a sample
-    "looked_up",  # keys of the MATCH and EXIST commands that a sample covers
+    "looked_up",  # keys of the counted lookups that a sample covers
     "requested",  # the same for RETRIEVE
     "lost",  # commands that have found the ring full
     "padding",  # to the end of the lane's cache line

@@ -145,16 +145,17 @@ def found_prefix(depths: Any) -> int:
 
 
 @kernel
-def count_depths(connection: Any, first_word: int, depths: Any) -> int:
+def count_depths(connection: Any, first_word: int, depths: Any, is_counted: bool) -> int:
     """Count the keys of each tier for the session's tenant; return how many are in lower tiers."""
     hot = warm = cold = 0
     for i in range(len(depths)):
         hot += depths[i] == _HOT
         warm += depths[i] == _WARM
         cold += depths[i] == _COLD
-    count_for_tenant(connection, first_word + _HOT, hot)
-    count_for_tenant(connection, first_word + _WARM, warm)
-    count_for_tenant(connection, first_word + _COLD, cold)
+    if is_counted:
+        count_for_tenant(connection, first_word + _HOT, hot)
+        count_for_tenant(connection, first_word + _WARM, warm)
+        count_for_tenant(connection, first_word + _COLD, cold)
     return warm + cold
 
 
@@ -178,12 +179,12 @@ def follow_hint(serving: Serving, keys: Any) -> None:
 
 
 @kernel
-def match(serving: Serving, connection: Any, keys: Any, now: int) -> int:
+def match(serving: Serving, connection: Any, keys: Any, now: int, is_counted: bool) -> int:
     """Return the length of the longest prefix of ``keys`` that the tiers have, and count a use
     of the chain in each tier."""
     server, word, lower = server_at(serving.server, 0), TenantWord.MATCH_KEYS.value, 0
     matched = int(match_chain(serving.store, keys, now, connection.owner))
-    count_for_tenant(connection, word + _HOT, matched)
+    count_for_tenant(connection, word + _HOT, matched * is_counted)
     if server.has_tiers:
         store_kernels.announce(serving.warm, keys, now, connection.owner)
         store_kernels.announce(serving.cold, keys, now, connection.owner)
@@ -191,7 +192,7 @@ def match(serving: Serving, connection: Any, keys: Any, now: int) -> int:
     if matched < len(keys) and has_lower_blocks(serving):
         depths = depths_of(serving, keys[matched:], _HOT)
         end = found_prefix(depths)
-        lower = count_depths(connection, word, depths[:end])
+        lower = count_depths(connection, word, depths[:end], is_counted)
         if lower > 0 and _guess_cold(server, keys[matched:], depths[:end], now):
             lower = 0
         matched += end
