@@ -104,13 +104,7 @@ class NamespaceTraffic:
     retrieved_bytes: int
     keys_requested: int = 0
     keys_retrieved: int = 0
-
-    @property
-    def lookups(self) -> tuple[int, int]:
-        """The keys asked for and found by MATCH and EXIST, or by RETRIEVE if hosts use neither."""
-        if self.keys_looked_up:
-            return self.keys_looked_up, self.keys_found
-        return self.keys_requested, self.keys_retrieved
+    keys_lacked: int = 0
 
 
 @dataclass(frozen=True, slots=True)

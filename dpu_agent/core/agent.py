@@ -396,7 +396,7 @@ class Agent:
             draining=self._table.draining,
             store=self._store.stats(),
             namespaces=parts.namespace_stats(self._table.namespaces(), self._tenants, words),
-            traffic=traffic_of(words.sum(axis=0)),
+            traffic=traffic_of(words),
             commands=dict(commands),
             device_counters=dict(counters),
             starting=[] if self.conditions.has_reading else ["conditions"],

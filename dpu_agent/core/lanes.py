@@ -138,7 +138,7 @@ class Lanes:
 
     def traffic(self) -> NamespaceTraffic:
         """Return the traffic of all namespaces. Any thread may call."""
-        return traffic_of(self.tenant_counts().sum(axis=0))
+        return traffic_of(self.tenant_counts())
 
     async def executed(self) -> Counter[str]:
         """Return the number of commands by opcode."""

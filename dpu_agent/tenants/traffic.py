@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+import numpy as np
+
 from dpu_agent.base.interface import NamespaceTraffic
 from dpu_agent.data.counting import (
     ELSEWHERE,
@@ -18,6 +20,7 @@ from dpu_agent.data.counting import (
     TenantWord,
     Words,
 )
+from kvlane.hit_rate import lacked_keys
 from kvlane.namespace import BY_HEAD, Namespace
 
 OTHER = "other"
@@ -81,18 +84,20 @@ def _saved_tokens(namespace: Namespace) -> float:
 
 
 def traffic_of(words: Words) -> NamespaceTraffic:
-    """Sum a tenant's row over all tiers, and over the other members of a cluster."""
-    looked_up = found = 0
+    """Sum one tenant's row, or several, over all tiers and the other members of a cluster."""
+    rows = np.atleast_2d(words)
+    found = missed = np.zeros(len(rows), np.int64)
     for first, word in ELSEWHERE.items():
-        keys, elsewhere = words[first : first + FOUND_WORDS].tolist(), int(words[word])
-        looked_up += sum(keys) + elsewhere
-        found += sum(keys[:NOWHERE]) + elsewhere
-    requested = words[TenantWord.RETRIEVE_KEYS :][:FOUND_WORDS].tolist()
+        found = found + rows[:, first : first + NOWHERE].sum(axis=1) + rows[:, word]
+        missed = missed + rows[:, first + NOWHERE]
+    requested = rows[:, TenantWord.RETRIEVE_KEYS :][:, :FOUND_WORDS]
+    counts = (found + missed).tolist(), found.tolist(), requested.sum(axis=1).tolist()
     return NamespaceTraffic(
-        keys_looked_up=looked_up,
-        keys_found=found,
-        stored_bytes=int(words[TenantWord.STORED_BYTES]),
-        retrieved_bytes=int(words[TenantWord.RETRIEVED_BYTES]),
-        keys_requested=sum(requested),
-        keys_retrieved=sum(requested[:NOWHERE]),
+        keys_looked_up=int((found + missed).sum()),
+        keys_found=int(found.sum()),
+        stored_bytes=int(rows[:, TenantWord.STORED_BYTES].sum()),
+        retrieved_bytes=int(rows[:, TenantWord.RETRIEVED_BYTES].sum()),
+        keys_requested=int(requested.sum()),
+        keys_retrieved=int(requested[:, :NOWHERE].sum()),
+        keys_lacked=sum(map(lacked_keys, *counts)),
     )

@@ -45,7 +45,12 @@ from host_driver.operations.buffers import (
     listed_buffers,
     require_one_each,
 )
-from host_driver.operations.matching import ChainHints, MatchEachOperation, MatchOperation
+from host_driver.operations.matching import (
+    ChainHints,
+    LackReport,
+    MatchEachOperation,
+    MatchOperation,
+)
 from host_driver.operations.oversized import OversizedTransfers
 from host_driver.operations.transfer import BlockAccess, RetrieveOperation, StoreOperation, Transfer
 from host_driver.operations.typed_buffers import quantised_type
@@ -56,6 +61,7 @@ from kvlane.cluster.v1.cluster_pb2 import ListMembersResponse
 from kvlane.codecs.steps import needs_tables
 from kvlane.control.v1 import control_pb2
 from kvlane.errors import KvlaneError, SessionError, TransferError
+from kvlane.lookup_marks import Mark
 from kvlane.namespace import Namespace
 
 _CONTROL_THREADS = 2
@@ -171,15 +177,22 @@ class Session:
         """A MATCH of a key chain."""
         return MatchOperation(self._request(keys))
 
-    def match_each(self, chains: Sequence[Keys]) -> Operation[NDArray[np.int64]]:
+    def match_each(
+        self, chains: Sequence[Keys], mark: Mark = Mark.NONE
+    ) -> Operation[NDArray[np.int64]]:
         """A MATCH of each of many key chains."""
         self.require_open()
-        return MatchEachOperation(key_chains(chains), self._deadline_ns())
+        return MatchEachOperation(key_chains(chains), self._deadline_ns(), mark)
 
     def hint_chains(self, chains: Sequence[Keys]) -> Operation[None]:
         """The hints for chains of at least two keys."""
         self.require_open()
         return ChainHints(list(map(key_array, chains)), self._deadline_ns())
+
+    def report_lack(self, keys: Keys, mark: Mark) -> Operation[None]:
+        """The report of at least one block that the host lacks."""
+        self.require_open()
+        return LackReport([key_array(keys)], mark, self._deadline_ns())
 
     def exist(self, keys: Keys) -> Operation[NDArray[np.bool_]]:
         """An EXIST of each key."""

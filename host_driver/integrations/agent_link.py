@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Generic, TypeVar
@@ -48,6 +48,7 @@ from kvlane.errors import (
 )
 from kvlane.jit.progress import to_stderr
 from kvlane.limits import MAX_KEYS_PER_CAPSULE, MAX_PATIENCE_MS
+from kvlane.lookup_marks import Mark
 from kvlane.namespace import Namespace
 from kvlane.native.key_batches import adopted_keys
 
@@ -233,11 +234,20 @@ class AgentLink:
         if chains := [each for each in chains if len(each) > 1]:
             self.call(lambda dpu: dpu._call(Session.hint_chains, chains), None)
 
-    def start_match(self, keys: KeyArray) -> None:
+    def match_chains(self, chains: Sequence[Keys], mark: Mark) -> NDArray[np.int64] | None:
+        """Return each chain's stored prefix, or None if the agent fails."""
+        return self.call(lambda dpu: dpu._call(Session.match_each, chains, mark), None)
+
+    def start_refresh(self, keys: KeyArray) -> None:
         """Send a MATCH for its effect on eviction, and ignore its answer."""
         session = self._supervisor.switch.session
         if session is not None and session.poller.has_room():
-            self._attempt(lambda: session.start(session.match(keys)), None)
+            self._attempt(lambda: session.start(session.match_each([keys], Mark.REFRESH)), None)
+
+    def report_lack(self, keys: KeyArray, mark: Mark) -> None:
+        """Tell the agent of blocks that the engine lacks, without waiting."""
+        if (session := self._supervisor.switch.session) is not None:
+            self._attempt(lambda: session.start(session.report_lack(keys, mark)), None)
 
     def converse(self, name: str, operation: Callable[[ConversationCalls], T], otherwise: T) -> T:
         """Like ``call``, for a conversation. Each kind of failure is logged once."""

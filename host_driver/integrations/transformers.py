@@ -43,6 +43,7 @@ from kvlane.control.conversations import (
 )
 from kvlane.errors import AgentUnreachableError, ConfigError, ConversationUnavailableError
 from kvlane.keys import block_chain, block_key, token_array
+from kvlane.lookup_marks import Mark
 from kvlane.text import listed_values
 
 DEFAULT_BLOCK_TOKENS = 16
@@ -363,7 +364,8 @@ class PromptCache:
 
     def _store_blocks(self, tensors: Tensors, keys: list[bytes], generation: int) -> int:
         """Store the blocks that the agent lacks, and count those before the first failure."""
-        stored = self._match(keys)
+        found = self.link.match_chains([keys], Mark.REFRESH) if keys else None
+        stored = 0 if found is None else int(found[0])
         with self._buffer_lock:
             while stored < len(keys) and self.link.is_up:
                 part = keys[stored : stored + len(self._rows)]

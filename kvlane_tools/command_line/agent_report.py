@@ -13,6 +13,7 @@ from rich.table import Table
 
 from host_driver.control import AgentCapabilities
 from kvlane.control.v1 import control_pb2
+from kvlane.hit_rate import hit_rate_of, lacked_keys
 from kvlane.report.terminal import cell, pairs_table
 from kvlane.report.units import bytes_text
 
@@ -45,22 +46,30 @@ _TRAFFIC_TITLES = {
 
 @dataclass(frozen=True, slots=True)
 class LookupCounts:
-    """The number of keys that hosts looked up, and the number that the agent found."""
+    """The number of blocks that hosts lacked, and the number that they retrieved."""
 
-    keys: int
-    found: int
+    lacked: int
+    retrieved: int
 
     @classmethod
     def of(cls, traffic: Mapping[str, Value]) -> LookupCounts:
-        """Key counts of MATCH and EXIST, or of RETRIEVE if hosts use neither."""
-        if asked := number(traffic, "keys_looked_up"):
-            return cls(asked, number(traffic, "keys_found"))
-        return cls(number(traffic, "keys_requested"), number(traffic, "keys_retrieved"))
+        """Read a ``NamespaceTraffic``. An older agent sends no ``keys_lacked``."""
+        looked_up, found, requested, retrieved, lacked = (
+            number(traffic, f"keys_{name}")
+            for name in ("looked_up", "found", "requested", "retrieved", "lacked")
+        )
+        if number(traffic, "retrieved_bytes") and not requested:  # it counts no key of RETRIEVE
+            return cls(looked_up, found)
+        return cls(lacked or lacked_keys(looked_up, found, requested), retrieved)
+
+    def since(self, earlier: LookupCounts) -> LookupCounts:
+        """Return the counts of the interval."""
+        return LookupCounts(self.lacked - earlier.lacked, self.retrieved - earlier.retrieved)
 
     @property
     def hit_rate(self) -> float | None:
-        """The share that was found; None before the first key."""
-        return self.found / self.keys if self.keys else None
+        """The share that was retrieved; None before the first block."""
+        return hit_rate_of(self.retrieved, self.lacked)
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,7 +151,7 @@ class AgentReport:
     @property
     def lookups(self) -> LookupCounts:
         """The key counts of all hosts."""
-        if (counts := LookupCounts.of(self.traffic)).keys or self.members:
+        if (counts := LookupCounts.of(self.traffic)).lacked or self.members:
             return counts
         hits = number(self.store, "hits")  # an older agent counts RETRIEVE only there
         return LookupCounts(hits + number(self.store, "misses"), hits)

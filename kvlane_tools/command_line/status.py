@@ -113,10 +113,11 @@ def overview(report: AgentReport) -> Iterator[tuple[str, str]]:
     if report.members:
         yield "cluster", _cluster(report.members)
     yield from _security(report.agent["features"])
-    rate, found, keys = report.lookups.hit_rate, report.lookups.found, report.lookups.keys
-    counts = f"{found:,} of {keys:,} blocks looked up"
+    lookups = report.lookups
+    rate = lookups.hit_rate
+    counts = f"{lookups.retrieved:,} retrieved of {lookups.lacked:,} lacked blocks"
     yield "hit rate", "no lookups yet" if rate is None else f"{rate:.1%}, {counts}"
-    if report.hit_curve and keys:
+    if report.hit_curve and lookups.lacked:
         yield from _hit_curve(**report.hit_curve)
     yield "room", _room(report.store, number(report.agent, "max_block_bytes"))
     yield from _lower_tiers(report.device_counters)
@@ -162,7 +163,10 @@ def _hit_curve(
         if factor != "1"
     )
     yield "would hit", ", ".join(others)
-    yield "misses", ", ".join(f"{misses[cause]:.1%} {text}" for cause, text in MISS_CAUSES.items())
+    causes = (
+        f"{misses[cause]:.1%} {text}" for cause, text in MISS_CAUSES.items() if cause in misses
+    )
+    yield "misses", ", ".join(causes)
 
 
 def _transports(report: AgentReport) -> Iterator[tuple[str, str]]:

@@ -134,18 +134,18 @@ def view(before: AgentReport, now: AgentReport) -> RenderableType:
     )
     earlier = {str(each["name"]): each for each in before.namespaces}
     rows = [(_rises(earlier.get(str(each["name"]), {}), each), each) for each in now.namespaces]
-    for (keys, found, *moved), each in sorted(rows, key=lambda row: sum(row[0]), reverse=True):
-        lookups = f"{keys / seconds:,.0f}", f"{found / keys:.1%}" if keys else "-"
+    for (lacked, hits, *moved), each in sorted(rows, key=lambda row: sum(row[0]), reverse=True):
+        rate = LookupCounts(lacked, hits).hit_rate
+        lookups = f"{lacked / seconds:,.0f}", "-" if rate is None else f"{rate:.1%}"
         speeds = (bytes_text(int(nbytes / seconds)) for nbytes in moved)
         table.add_row(cell(str(each["name"])), str(each["sessions"]), *lookups, *speeds)
     return Group(head, Text(), table)
 
 
 def _rises(before: Mapping[str, Value], now: Mapping[str, Value]) -> list[int]:
-    """A namespace's keys, hits, and bytes stored and retrieved between two reports."""
-    risen = {name: _rise(before, now, name) for name in now}
-    lookups = LookupCounts.of(risen)
-    return [lookups.keys, lookups.found, *(number(risen, name) for name in _BYTES)]
+    """A namespace's lacked blocks, hits, and bytes stored and retrieved between two reports."""
+    lookups = LookupCounts.of(now).since(LookupCounts.of(before))
+    return [lookups.lacked, lookups.retrieved, *(_rise(before, now, name) for name in _BYTES)]
 
 
 def _rise(before: Mapping[str, Value], now: Mapping[str, Value], name: str) -> int:

@@ -99,6 +99,10 @@ MAX_ENGINE_HOLD_S = 86_400
 """The hints of an engine's clients are cut to this time."""
 MAX_WAITING_REFRESHES = 256
 """The prompts of one engine that wait to be marked as used at the agent; others are skipped."""
+MAX_WATCHED_ANSWERS = 16_384
+"""The last answers of one engine for which it notices whether a later prompt repeats them."""
+MAX_TEMPLATE_BYTES = 16 << 20
+"""The part of a file with a chat template that is searched for signs of reasoning."""
 MAX_WAITING_COMMITS = 1024
 """The ended requests of one engine that may wait to become versions."""
 CONVERSATIONS_PER_PAGE = 256

@@ -43,7 +43,8 @@ class Traffic(Feature):
         ),
         Gauge(
             "miss_cause_ratio",
-            "part of all lookups that has missed a block: `never_seen`, `evicted`, `not_admitted`",
+            "part of the lacked blocks that was `never_seen`, `evicted`, `not_admitted`, "
+            "or stored but `not_loaded`",
             label="cause",
         ),
     )
@@ -114,14 +115,18 @@ class Traffic(Feature):
         return max(rooms)
 
     def _predict(self) -> Prediction:
-        """The hit rate is that of MATCH and EXIST, or of RETRIEVE if hosts use neither."""
+        """The sample is that of the lookups, or of RETRIEVE if hosts use none."""
         agent = self.parts.agent
         traffic = agent.lanes.traffic()
-        asked, found = traffic.lookups
+        lacked = max(traffic.keys_lacked, 1)
+        missed = traffic.keys_looked_up - traffic.keys_found
+        hit_rate = traffic.keys_retrieved / lacked
+        not_loaded = (traffic.keys_lacked - missed - traffic.keys_requested) / lacked
         of_retrieves = not traffic.keys_looked_up
         counter = "requested" if of_retrieves else "looked_up"
         covered_keys = sum(ring.count(counter) for ring in agent.lanes.samples)
-        return self._curve.predict(found / max(asked, 1), covered_keys, of_retrieves=of_retrieves)
+        found = self._curve.predict(hit_rate + not_loaded, covered_keys, of_retrieves=of_retrieves)
+        return found.of_loads(hit_rate, not_loaded)
 
     def counters(self) -> Values:
         hit_rates, misses = self._predict()

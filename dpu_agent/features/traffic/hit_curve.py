@@ -28,6 +28,8 @@ _LOG_ROWS = 2 * MAX_SAMPLED_KEYS
 _LEAST_THRESHOLD = RANKS >> 20
 _MOST_CACHED_KEYS = 4096
 """The sampled keys within the agent's capacity. More would cost time, and gain under a point."""
+_ASSUMED_LOADED = 0.01
+"""Added to the stored and the retrieved part, so that a few unloaded blocks flatten no curve."""
 _OWN = FACTORS.index(1)
 _CAUSES = {
     "never_seen": kernels.NEVER_SEEN,
@@ -37,12 +39,27 @@ _CAUSES = {
 
 
 class Prediction(NamedTuple):
-    """Parts of all lookups. Both mappings are empty while there are too few."""
+    """Parts of the lacked blocks. Both mappings are empty while there are too few."""
 
     hit_rates: dict[str, float]
     """By multiple of the capacity."""
     misses: dict[str, float]
     """By cause."""
+
+    def of_loads(self, hit_rate: float, not_loaded: float) -> Prediction:
+        """Turn rates of stored blocks into rates of retrieved ones.
+
+        Hosts would load the same share of the blocks that another capacity gains or loses.
+        """
+        if not self.hit_rates:
+            return self
+        stored = hit_rate + not_loaded
+        share = (hit_rate + _ASSUMED_LOADED) / (stored + _ASSUMED_LOADED)
+        rates = {
+            factor: max(hit_rate + (rate - stored) * share, 0)
+            for factor, rate in self.hit_rates.items()
+        }
+        return Prediction(rates, self.misses | {"not_loaded": not_loaded})
 
 
 def events_of(fingerprints: Words, event: Event | Words, now: int) -> Words:

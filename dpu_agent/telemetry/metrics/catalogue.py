@@ -63,6 +63,10 @@ _MEANINGS = {
         ),
     },
     "Hits and misses": {
+        "kvlane_lacked_blocks_total namespace": "blocks that hosts needed and did not have",
+        "kvlane_retrieved_blocks_total namespace": (
+            "blocks that hosts have retrieved; the hit rate is this divided by the lacked blocks"
+        ),
         "kvlane_lookup_hits_total namespace operation tier": (
             "keys found in the tier; MATCH counts only the prefix"
         ),

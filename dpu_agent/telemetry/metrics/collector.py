@@ -21,6 +21,7 @@ from dpu_agent.telemetry.metrics.figures import (
     TierBelowFigures,
 )
 from dpu_agent.telemetry.metrics.page import Page
+from dpu_agent.tenants.traffic import traffic_of
 from kvlane.settings.tier_sizes import REMOTE
 from kvlane.system.release import installed_release
 
@@ -213,9 +214,12 @@ def _add_tenants(page: Page, figures: AgentFigures, tiers: Mapping[Depth, str]) 
             _add_lookups(page, found, namespace, operation, tiers)
         for direction, word in _HOST_BYTES.items():
             page.add("kvlane_host_bytes_total", row[word], namespace, direction)
+        traffic = traffic_of(figures.data.tenants[number])
+        page.add("kvlane_lacked_blocks_total", traffic.keys_lacked, namespace)
+        page.add("kvlane_retrieved_blocks_total", traffic.keys_retrieved, namespace)
         if number in figures.block_tokens:
-            blocks = sum(row[TenantWord.RETRIEVE_KEYS :][: counting.NOWHERE])
-            page.add("kvlane_saved_tokens_total", blocks * figures.block_tokens[number], namespace)
+            tokens = traffic.keys_retrieved * figures.block_tokens[number]
+            page.add("kvlane_saved_tokens_total", tokens, namespace)
 
 
 def _add_lookups(

@@ -13,6 +13,7 @@ from prometheus_client.core import Metric
 
 from dpu_agent.base.conditions import REMEDIES
 from dpu_agent.telemetry.metrics.history import Window
+from kvlane.hit_rate import hit_rate_of
 from kvlane.report import page as html
 from kvlane.report.hit_curve import MISS_CAUSES, UNBOUNDED, capacity_text
 from kvlane.report.line_chart import Chart, Line
@@ -26,6 +27,7 @@ _REMEDIES_OF_MISSES = {
     "never_seen": "The prompt is new. No capacity helps.",
     "evicted": "The block was stored before. More capacity or another policy helps.",
     "not_admitted": "The policy, the SSD write budget or a lack of room has refused the block.",
+    "not_loaded": "The block was stored, but the engine computed it. A faster link may help.",
 }
 
 
@@ -50,18 +52,11 @@ class _Scrape:
         return dict(totals)
 
     def hit_rate_text(self, **wanted: str) -> str:
-        """That of MATCH and EXIST, or of RETRIEVE if hosts use neither."""
-        top = next(iter(self.by("tier_blocks", "tier")), "")
-        for operations in ("match", "exist"), ("retrieve",):
-            found = asked = 0.0
-            for operation in operations:
-                labels = wanted | {"operation": operation}
-                found += self.total("lookup_hits_total", **labels)
-                asked += self.total("lookup_hits_total", **labels, tier=top)
-                asked += self.total("lookup_misses_total", **labels, tier=top)
-            if asked:
-                return f"{found / asked:.1%}"
-        return "-"
+        rate = hit_rate_of(
+            self.total("retrieved_blocks_total", **wanted),
+            self.total("lacked_blocks_total", **wanted),
+        )
+        return "-" if rate is None else f"{rate:.1%}"
 
 
 def dashboard(metrics: Iterable[Metric], windows: Sequence[Window]) -> str:
@@ -110,7 +105,7 @@ def _over_time(windows: Sequence[Window]) -> Iterator[str]:
     rates = [None if each.hit_rate is None else 100 * each.hit_rate for each in windows]
     yield time_figure(
         "Hit rate",
-        "% of the blocks looked up",
+        "% of the lacked blocks",
         time,
         {"hits": rates},
         "An interval without lookups has no point.",
@@ -141,7 +136,7 @@ def _capacity(scrape: _Scrape) -> list[str]:
     chart = Chart(
         title="Hit rate by capacity",
         x_name="capacity",
-        y_name="% of the blocks looked up",
+        y_name="% of the lacked blocks",
         lines=[Line("predicted", points, is_chosen=True), Line(UNBOUNDED, bound, is_bound=True)],
         x_labels={float(factor): name for factor, name in names.items() if factor != UNBOUNDED},
         x_is_log=True,
@@ -154,7 +149,9 @@ def _capacity(scrape: _Scrape) -> list[str]:
         [name, f"{misses[cause]:.1%}", Text(_REMEDIES_OF_MISSES[cause])]
         for cause, name in MISS_CAUSES.items()
     ]
-    return [html.charts([curve, html.table(["cause of a miss", "of lookups", "meaning"], causes)])]
+    return [
+        html.charts([curve, html.table(["cause of a miss", "of lacked blocks", "meaning"], causes)])
+    ]
 
 
 def _tiers(scrape: _Scrape) -> str:

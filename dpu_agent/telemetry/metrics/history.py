@@ -10,6 +10,7 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from dpu_agent.base.interface import NamespaceTraffic
+from kvlane.hit_rate import hit_rate_of
 
 _READ_EVERY_S = 2.0
 _READINGS = 1800
@@ -22,7 +23,7 @@ class Window(NamedTuple):
     age_s: float
     """The time from its end until now."""
     hit_rate: float | None
-    """None without a lookup."""
+    """None if no host has lacked a block."""
     stored_bytes_per_s: float
     retrieved_bytes_per_s: float
 
@@ -58,7 +59,7 @@ class History:
             keys = NamespaceTraffic(
                 *(a - b for a, b in zip(astuple(new), astuple(old), strict=True))
             )
-            asked, found = keys.lookups
+            hit_rate = hit_rate_of(keys.keys_retrieved, keys.keys_lacked)
             rates = keys.stored_bytes / seconds, keys.retrieved_bytes / seconds
-            windows.append(Window(now_s - end_s, found / asked if asked else None, *rates))
+            windows.append(Window(now_s - end_s, hit_rate, *rates))
         return windows

@@ -16,8 +16,8 @@ from host_driver.integrations.mover.threads import Mover
 from host_driver.integrations.naming import of_tenant
 from host_driver.integrations.nonfinite import FloatTest, NonfiniteDrops
 from host_driver.integrations.sent_transfer import SaveTerms
-from host_driver.operations.buffers import Blocks
-from kvlane.capsule import KeyArray, KeyStatus
+from host_driver.operations.buffers import Blocks, key_array
+from kvlane.capsule import HEARTBEAT_KEY, KeyArray, KeyStatus
 from kvlane.limits import KEY_BYTES
 
 _WARM_UPS = 8
@@ -57,7 +57,7 @@ class ObjectStore:
         self._mover = Mover(self._transfers)
         self._nonfinite = NonfiniteDrops(self._asking.report_nonfinite)
         for _ in range(_WARM_UPS):
-            self.find(np.zeros((1, KEY_BYTES), np.uint8)).result()
+            self.find(key_array([HEARTBEAT_KEY, bytes(KEY_BYTES)])).result()  # counts as no lookup
 
     def register(self, memory: NDArray[np.uint8]) -> None:
         """Let objects in ``memory`` move without a copy."""
@@ -78,7 +78,7 @@ class ObjectStore:
 
     def touch(self, keys: KeyArray) -> None:
         """Have the agent count a use of the keys up to the first that it lacks."""
-        self._asking.start_match(keys)
+        self._asking.start_refresh(keys)
 
     def count_lookup(self, looked_up: int, found: int) -> None:
         """Count a lookup's keys and hits."""

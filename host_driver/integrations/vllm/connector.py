@@ -28,6 +28,7 @@ from host_driver.integrations.folder_name import FolderName
 from host_driver.integrations.naming import of_tenant
 from host_driver.integrations.releases import VLLM
 from host_driver.integrations.vllm.announcer import Announcer
+from host_driver.integrations.vllm.answers import Answers, may_reason
 from host_driver.integrations.vllm.block_layout import layout_of, require_codable
 from host_driver.integrations.vllm.cacheable import cacheable_under
 from host_driver.integrations.vllm.callers import is_scheduler_paused, model_getter
@@ -60,6 +61,7 @@ from host_driver.integrations.vllm.siblings import Parents, own_counts, register
 from host_driver.integrations.vllm.statistics import KvlaneMetrics, KvlaneStats
 from host_driver.integrations.vllm.weights import Weights
 from host_driver.integrations.vllm.worker import WorkerSide
+from kvlane.answer_rule import AnswerRule
 from kvlane.codecs.calibrated.layout import CacheLayout
 from kvlane.codecs.steps import needs_tables
 from kvlane.errors import ConfigError
@@ -183,6 +185,7 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
     def start_load_kv(self, forward_context: Any, **kwargs: Any) -> None:  # noqa: ARG002
         """Begin this step's loads, and check the weights if the plan asks."""
         plan = self._get_connector_metadata().plan
+        self._working().report_lacks(plan, self._place)
         self._working().begin_loads(plan)
         if plan.reset and self._weights:
             self._reports.append(WeightsReport(plan.reset, self._place, self._weights.change()))
@@ -273,6 +276,12 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
             sessions=sessions if transfer.is_kv_producer else None,
             clears=Clears(manager, lambda: max(link.generation for link, _ in links)),
             may_replace=settings.clients_may_replace,
+            answers=Answers(
+                settings.save_answers,
+                AnswerRule(may_reason=may_reason(self._vllm_config)),
+                self._groups,
+                manager.block_pool.get_num_free_blocks,
+            ),
             shares_loads=manager.enable_caching,
             handover_s=settings.deadline_ms / 1e3,
             is_cacheable=cacheable_under(self._vllm_config),
@@ -329,7 +338,7 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
         if self._announcer:
             self._announcer.follow_reset()
         plan = self._scheduling().plan_step(scheduler_output)
-        if plan.saves:
+        if plan.saves or plan.lacks:
             plan.turns = self._turns
         if plan.loads:
             # vLLM then starts them before the step. Behind it, they would end one step later.

@@ -5,8 +5,9 @@ from __future__ import annotations
 import threading
 
 FIGURES = {
-    "asked_blocks": "Blocks of prompts that the agent was asked for.",
-    "found_blocks": "Blocks that the agent said it had.",
+    "asked_blocks": "Blocks of admitted prompts beyond the hit in vLLM's own cache.",
+    "found_blocks": "Those of them that the agent said it had.",
+    "lacked_blocks": "Blocks that ranks lacked. The hit rate is loaded_blocks divided by this.",
     "loads": "Requests for which blocks were loaded.",
     "loaded_blocks": "Blocks that were loaded.",
     "loaded_bytes": "Bytes that were loaded.",

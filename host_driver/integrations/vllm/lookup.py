@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from operator import methodcaller
 from typing import NamedTuple
 
 import numpy as np
@@ -13,6 +12,7 @@ from host_driver.integrations.agent_link import AgentLink
 from host_driver.integrations.vllm.groups import FULL, STATE, WINDOW, CacheGroup, CacheGroups
 from kvlane.capsule import MAX_HINTED_KEYS
 from kvlane.limits import KEY_BYTES, MAX_KEYS_PER_CAPSULE
+from kvlane.lookup_marks import Mark
 from kvlane.native.key_batches import keys_by_root
 
 _TRIED_ENDS = (4, 256)
@@ -45,7 +45,7 @@ class StoredParts:
         """Return the length of each chain's stored prefix. A silent agent has no blocks."""
         return [self.stored_prefix(names) or 0 for names in chains]
 
-    def stored_prefix(self, names: Sequence[bytes]) -> int | None:
+    def stored_prefix(self, names: Sequence[bytes], mark: Mark = Mark.TENTATIVE) -> int | None:
         """Count a chain's first stored blocks, as a use of them; None if the agent does not answer.
 
         It asks piece by piece, so that a miss costs no keys beyond its piece.
@@ -57,8 +57,7 @@ class StoredParts:
             piece = names[first : first + MAX_KEYS_PER_CAPSULE]
             found = len(piece)
             for link, roots in self._links:
-                ask = methodcaller("match_each", list(keys_by_root(roots, piece)))
-                if (lengths := link.call(ask, None)) is None:
+                if (lengths := link.match_chains(list(keys_by_root(roots, piece)), mark)) is None:
                     return None
                 found = min(found, *lengths)
             if found < len(piece):
@@ -109,7 +108,7 @@ class StoredPrompts:
 
         With windows or states, shorter hits may not exist. If the engine has all, nothing is asked.
         """
-        end = self._match(names, start, most) or start
+        end = self._match(names, start, most, Mark.TENTATIVE) or start
         shared = end if self._full else 0
         if not self._tails or start == most:
             return Hit(end, shared)
@@ -135,18 +134,18 @@ class StoredPrompts:
 
         None means that the agent has not answered.
         """
-        stored = self._match(names, 0, start)
+        stored = self._match(names, 0, start, Mark.REFRESH)
         for at, group in self._full.items():
             self.parts[at].order(names(at, group.needed(most)))
         return stored
 
-    def _match(self, names: Names, start: int, most: int) -> int | None:
+    def _match(self, names: Names, start: int, most: int, mark: Mark) -> int | None:
         """Return where the stored full attention after ``start`` ends; None without an answer."""
         end = most
         for at, group in self._full.items():
             size = group.block_tokens
-            found = self.parts[at].stored_prefix(names(at, range(start // size, most // size)))
-            if found is None:
+            asked = names(at, range(start // size, most // size))
+            if (found := self.parts[at].stored_prefix(asked, mark)) is None:
                 return None
             end = min(end, start + found * size)
         return end - end % self.groups.hit_tokens

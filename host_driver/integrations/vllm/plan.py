@@ -18,6 +18,13 @@ class Turn(NamedTuple):
     ranks: int
 
 
+class Lack(NamedTuple):
+    """The blocks of one group that an admitted request must load or compute."""
+
+    group: int
+    names: list[bytes]
+
+
 @dataclass(slots=True)
 class BlockRun:
     """Blocks of one request and one group."""
@@ -42,6 +49,7 @@ class StepPlan:
     loads: list[BlockRun] = field(default_factory=list)
     """A request's runs are adjacent."""
     saves: list[BlockRun] = field(default_factory=list)
+    lacks: list[Lack] = field(default_factory=list)
     reset: int = 0
     """If not 0, the number under which each worker reports its weights."""
     turns: list[dict[Rank, Turn]] = field(default_factory=list)

@@ -13,7 +13,6 @@ from concurrent.futures import Executor, Future, wait
 from dataclasses import dataclass
 from threading import BoundedSemaphore
 
-from host_driver.integrations.vllm.figures import Figures
 from host_driver.integrations.vllm.handover import Handover
 from host_driver.integrations.vllm.lookup import Hit, Names, StoredPrompts
 from kvlane.limits import MAX_WAITING_REFRESHES
@@ -48,6 +47,8 @@ class Lookup:
     queried_step: int = _NEVER
     """The last step in which vLLM wanted the answer."""
     repeats: int = 0
+    is_counted: bool = False
+    """Whether the hit rate includes its request's blocks."""
 
 
 class Lookups:
@@ -58,14 +59,13 @@ class Lookups:
         prompts: StoredPrompts,
         new_thread: Callable[[], Executor],
         deadline_s: float,
-        figures: Figures,
     ) -> None:
         """A lookup misses when the agent has answered no lookup for ``deadline_s``."""
         self._prompts = prompts
         self._thread = new_thread()
         self._refresher = new_thread()
         self._room = BoundedSemaphore(MAX_WAITING_REFRESHES)
-        self._deadline_s, self._figures = deadline_s, figures
+        self._deadline_s = deadline_s
         self.clock_s: Callable[[], float] = time.monotonic
         self._step = 0
         self._answered_s = self._scheduled_s = 0.0
@@ -150,7 +150,6 @@ class Lookups:
             _logger.exception("kvlane: blocks were not looked up")
             found = Hit(0, 0)
         self._answered_s = self.clock_s()
-        self._count(lookup.most_tokens - start, max(found.tokens - start, 0))
         return found
 
     def _begin_refresh(self, lookup: Lookup) -> None:
@@ -161,13 +160,8 @@ class Lookups:
     def _refresh(self, lookup: Lookup) -> None:
         try:
             stored = self._prompts.refresh(lookup.names, lookup.start_tokens, lookup.most_tokens)
-            self._count(lookup.start_tokens, stored or 0)
             lookup.stored_before = stored
         except Exception:
             _logger.exception("kvlane: blocks were not refreshed")
         finally:
             self._room.release()
-
-    def _count(self, asked_tokens: int, found_tokens: int) -> None:
-        size = self._prompts.groups.hit_tokens
-        self._figures.add(asked_blocks=asked_tokens // size, found_blocks=found_tokens // size)

@@ -30,6 +30,8 @@ class RequestParams:
     """Whether another engine decodes the request."""
     replaces: bool = False
     """Whether it computes all its blocks, and stores them in place of the agent's."""
+    save_answers: bool | None = None
+    """Whether the generated tokens are saved too. None leaves that to the engine."""
 
 
 def params_of(request: Any) -> RequestParams:
@@ -43,6 +45,7 @@ def params_of(request: Any) -> RequestParams:
         handed_tokens=_count(given, SAVED_TOKENS, 0),
         is_prefill=bool(given.get("do_remote_decode")),
         replaces=given.get("kvlane_replace") is True,
+        save_answers=_switch(given, "save_answers"),
     )
 
 
@@ -59,11 +62,19 @@ def _count(given: Mapping[str, Any], name: str, default: int) -> int:
     if type(value) is int and value >= 0:
         return value
     if value is not None:
-        _warn_once(name)
+        _warn_once(name, "a whole number from 0 on")
     return default
 
 
+def _switch(given: Mapping[str, Any], name: str) -> bool | None:
+    value = given.get(name)
+    if value is None or isinstance(value, bool):
+        return value
+    _warn_once(name, "true or false")
+    return None
+
+
 @cache
-def _warn_once(name: str) -> None:
+def _warn_once(name: str, valid: str) -> None:
     """Clients choose the parameters, and must not fill the log."""
-    _logger.warning("kvlane: a request's %s is ignored; pass a whole number from 0 on", name)
+    _logger.warning("kvlane: a request's %s is ignored; pass %s", name, valid)

@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 from host_driver.integrations.sent_transfer import SaveTerms
 from host_driver.integrations.vllm import saves
 from host_driver.integrations.vllm.adapters import AdapterSuffixes
+from host_driver.integrations.vllm.answers import Answers
 from host_driver.integrations.vllm.clears import Clears
 from host_driver.integrations.vllm.epoch import Epoch, private_epoch
 from host_driver.integrations.vllm.figures import Figures
@@ -19,6 +20,7 @@ from host_driver.integrations.vllm.gain import Gain
 from host_driver.integrations.vllm.groups import FULL, STATE, CacheGroups
 from host_driver.integrations.vllm.held_blocks import HeldBlocks, UncertainBlocks
 from host_driver.integrations.vllm.hits import Hits
+from host_driver.integrations.vllm.lacks import count_lacks
 from host_driver.integrations.vllm.load_rule import EngineShape
 from host_driver.integrations.vllm.lookup import StoredParts, StoredPrompts
 from host_driver.integrations.vllm.plan import BlockRun, StepPlan, WeightsReport
@@ -56,6 +58,8 @@ class Duties:
     clears: Clears | None = None
     may_replace: bool = False
     """Whether a request may replace stored blocks."""
+    answers: Answers | None = None
+    """Without it, every answer is saved."""
     shares_loads: bool = False
     """Whether vLLM's prefix cache gives one request's loaded blocks to the others."""
     handover_s: float = 0.0
@@ -83,7 +87,7 @@ class SchedulerSide:
         self._siblings = duties.siblings
         self.figures, self.epoch = Figures(), Epoch(held.workers)
         new_thread = partial(ThreadPoolExecutor, 1, thread_name_prefix="kvlane-match")
-        self.lookups = Lookups(StoredPrompts(parts, groups), new_thread, deadline_s, self.figures)
+        self.lookups = Lookups(StoredPrompts(parts, groups), new_thread, deadline_s)
         self._hits = Hits(self.lookups, duties.handover_s, self._announce_hit)
         self._tracked: dict[str, Tracked] = {}
         own_tokens = duties.expected_tokens if duties.shares_loads else None
@@ -101,6 +105,8 @@ class SchedulerSide:
         params, adapter = self._params_of(request), self.adapters.of(request.lora_request)
         tracked = Tracked(request, self._groups, params, adapter, self.epoch.suffix)
         self._tracked[request.request_id] = tracked
+        if self._duties.answers:
+            self._duties.answers.begin(request, params.save_answers)
         if self.epoch.is_known:
             expected_tokens = self._duties.expected_tokens
             self._hits.begin(tracked, expected_tokens(request) if expected_tokens else 0)
@@ -144,6 +150,7 @@ class SchedulerSide:
             return
         tracked = self._tracked[request.request_id]
         tracked.stored = tracked.local + external_tokens  # only its beginning may be loaded
+        self._plan.lacks += count_lacks(tracked, external_tokens, self.figures)
         runs = [
             _load_of(tracked, group, blocks, tables[group])
             for group, blocks in enumerate(self._groups.loaded(tracked.local, tracked.stored))
@@ -166,6 +173,9 @@ class SchedulerSide:
                 # A reset preempts between steps, so the request may be loading again.
                 if all(run.request_id != request_id for run in self._plan.loads):
                     tracked.loading = []
+        if self._duties.answers:
+            running = output.num_scheduled_tokens
+            self._duties.answers.watch_preemptions(running, lambda at: self._tracked[at].request)
         block_state = output.kv_connector_block_state
         self.gain.begin_step(output.num_scheduled_tokens)
         for request_id, tokens in output.num_scheduled_tokens.items():
@@ -186,6 +196,7 @@ class SchedulerSide:
         """Plan the saves of a request that computes ``tokens`` in this step."""
         request = tracked.request
         self._ask_for_weights()
+        self._plan.lacks += count_lacks(tracked, 0, self.figures)
         # Only a preemption brings another query, and by then the request has saved blocks.
         tracked.has_run, tracked.lookup, tracked.is_settled = True, None, False
         start, certain = request.num_computed_tokens, _certain_tokens(request)
@@ -238,10 +249,13 @@ class SchedulerSide:
             self.gain.end_loads([request.request_id])
         self._review_sibling_loads()
         tracked = self._tracked.pop(request.request_id, None)
+        computed = _certain_tokens(request)
+        if tracked and tracked.has_run:
+            self._save_up_to(tracked, computed, lambda: tables)
+        if self._duties.answers:
+            self._duties.answers.end(request)
         if tracked is None or not tracked.has_run:
             return None
-        computed = _certain_tokens(request)
-        self._save_up_to(tracked, computed, lambda: tables)
         self._save_chosen(tracked, saves.last_windows(tracked, computed, tables), lambda: tables)
         tracked.has_ended = True
         self._end_turn(tracked)
@@ -357,10 +371,14 @@ class SchedulerSide:
         tracked.params = replace(tracked.params, max_offload_tokens=0)
         return False
 
+    def _most_saved_tokens(self, tracked: Tracked) -> int:
+        most, answers = tracked.params.max_offload_tokens, self._duties.answers
+        return min(most, answers.most_tokens(tracked.request)) if answers else most
+
     def _save_up_to(self, tracked: Tracked, tokens: int, tables: Callable[[], BlockTables]) -> None:
         """Save the new whole blocks of attention. vLLM offers the states by itself."""
         # The tokens of a last block may be unknown yet.
-        end = min(tokens, tracked.named_tokens, tracked.params.max_offload_tokens)
+        end = min(tokens, tracked.named_tokens, self._most_saved_tokens(tracked))
         if tracked.unchecked is not None:
             self._save_chosen(tracked, saves.evicted_blocks(tracked, end), tables)
         if end > tracked.planned and self._save_chosen(
@@ -384,7 +402,7 @@ class SchedulerSide:
     def _save_states(self, tracked: Tracked, offers: Iterable[tuple[int, int, int]]) -> None:
         for group, block_id, tokens in offers:
             # vLLM offers a state that was just loaded too.
-            is_new = tokens != tracked.stored and tokens <= tracked.params.max_offload_tokens
+            is_new = tokens != tracked.stored and tokens <= self._most_saved_tokens(tracked)
             if is_new and tokens % self._groups.hit_tokens == 0:
                 self._save(tracked, group, self._groups.each[group].needed(tokens), [block_id])
                 tracked.states.add(tokens)

@@ -36,11 +36,17 @@ class ConnectorSettings(EngineSettings):
     """The longest hold that a request may ask for. With 0, clients neither hold nor release."""
     clients_may_replace: bool = True
     """Let a request with ``kvlane_replace`` compute its prompt anew, and replace its blocks."""
+    save_answers: bool | None = None
+    """Save generated tokens too. None saves those that later prompts are likely to repeat."""
     event_medium: str = "STORAGE"
     """The medium in the KV events of the agent's blocks, by which a router weighs them."""
 
     def __post_init__(self) -> None:
         EngineSettings.__post_init__(self)  # super() fails in a dataclass with slots
+        if not isinstance(self.save_answers, bool | None):
+            raise ConfigError(
+                f"save_answers is {self.save_answers!r:.80}; write true or false, without quotes"
+            )
         if not (isinstance(self.event_medium, str) and _MEDIUM.fullmatch(self.event_medium)):
             raise ConfigError(
                 f"event_medium is {self.event_medium!r:.80}; write up to 32 letters, digits, - or _"

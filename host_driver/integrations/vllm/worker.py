@@ -12,10 +12,11 @@ from host_driver.integrations.vllm.block_loads import Loader
 from host_driver.integrations.vllm.block_saves import Saver
 from host_driver.integrations.vllm.figures import Figures
 from host_driver.integrations.vllm.layer_loads import LayerLoader, Layers
-from host_driver.integrations.vllm.plan import StepPlan
+from host_driver.integrations.vllm.plan import Rank, StepPlan
 from host_driver.integrations.vllm.settings import ConnectorSettings
 from host_driver.integrations.vllm.shards import shard_roots
 from host_driver.integrations.vllm.staged_cache import StagedCache
+from kvlane.lookup_marks import Mark
 
 if TYPE_CHECKING:
     from host_driver.integrations.vllm.paged_cache import PagedCache
@@ -45,6 +46,7 @@ class WorkerSide:
             return StagedCache(caches, by_group, staging)
 
         loading = new_staged()
+        self._keys = loading.keys
         self._mover = Mover([link], loading.slots)
         self.loads: Loader | LayerLoader
         if settings.by_layer:
@@ -60,6 +62,15 @@ class WorkerSide:
         """Return the link's generation once, and else 0."""
         former, self._generation = self._generation, self._link.generation
         return self._generation if self._generation > former else 0
+
+    def report_lacks(self, plan: StepPlan, rank: Rank) -> None:
+        """Count the blocks that new requests lack, here and at the agent. Call before the loads."""
+        for group, names in plan.lacks:
+            self.figures.add(lacked_blocks=len(names))
+            if self._link.is_up:
+                turn = plan.turns[group].get(rank)
+                mark = Mark.LACK if turn and not turn.place else Mark.SHARED_LACK
+                self._link.report_lack(self._keys(group, names), mark)
 
     def begin_loads(self, plan: StepPlan) -> None:
         """Start the plan's loads in the background, and stop those of aborted requests."""

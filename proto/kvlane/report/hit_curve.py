@@ -6,7 +6,12 @@ from kvlane.report.units import bytes_text
 
 UNBOUNDED = "unbounded"
 """The name of the largest capacity in a ``HitCurve``. The others are multiples of the agent's."""
-MISS_CAUSES = {"never_seen": "never seen", "evicted": "evicted", "not_admitted": "not admitted"}
+MISS_CAUSES = {
+    "never_seen": "never seen",
+    "evicted": "evicted",
+    "not_admitted": "not admitted",
+    "not_loaded": "not loaded",
+}
 
 
 def capacity_text(factor: str, capacity_bytes: float, before: str = "") -> str:

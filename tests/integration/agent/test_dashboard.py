@@ -55,7 +55,7 @@ def test_the_page_has_all_parts_and_names_stay_text(busy):
     assert "default-src 'none'" in headers["Content-Security-Policy"]
     stats = busy.dpu.stats()
     assert f"prefill tokens saved {512 * stats.traffic.keys_retrieved:,}" in text
-    assert f"hit rate {stats.traffic.keys_found / stats.traffic.keys_looked_up:.1%}" in text
+    assert f"hit rate {stats.traffic.keys_retrieved / stats.traffic.keys_lacked:.1%}" in text
     assert f"{MARKUP} {busy.dpu.transport} 1" in text
     assert REMEDIES["tenant_unmatched"] in text
     assert "a secret model" not in text

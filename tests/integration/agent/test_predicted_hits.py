@@ -70,7 +70,8 @@ def test_removed_blocks_count_as_never_seen(is_cleared):
         def remove(dpu, keys):
             kvlane("clear", agent.control, "--yes") if is_cleared else dpu.delete(keys)
 
-        assert misses_after(agent, remove) == {"never_seen": 1, "evicted": 0, "not_admitted": 0}
+        misses = misses_after(agent, remove)
+    assert misses == {"never_seen": 1, "evicted": 0, "not_admitted": 0, "not_loaded": 0}
 
 
 @pytest.mark.slow

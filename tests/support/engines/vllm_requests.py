@@ -137,6 +137,9 @@ class FakeLink:
         found = [[bytes(key) in self.stored for key in chain] + [False] for chain in chains]
         return np.array([chain.index(False) for chain in found])
 
+    def match_chains(self, chains: Sequence[Sequence[bytes]], _mark: int) -> Any:
+        return self.call(lambda dpu: dpu.match_each(chains), None)
+
     def probe(self, keys: Sequence[bytes]) -> Any:
         """Which keys are there."""
         return np.array([bytes(key) in self.stored for key in keys], bool) if self.is_up else None

@@ -341,20 +341,22 @@ class StoreStats(_message.Message):
     def __init__(self, capacity_blocks: _Optional[int] = ..., block_bytes: _Optional[int] = ..., blocks: _Optional[int] = ..., bytes: _Optional[int] = ..., hits: _Optional[int] = ..., misses: _Optional[int] = ..., stored: _Optional[int] = ..., already_stored: _Optional[int] = ..., evicted: _Optional[int] = ..., deleted: _Optional[int] = ..., aborted: _Optional[int] = ..., refused: _Optional[int] = ..., pinned: _Optional[int] = ..., writing: _Optional[int] = ..., policy_faults: _Optional[int] = ..., capacity_bytes: _Optional[int] = ..., used_bytes: _Optional[int] = ..., moved_bytes: _Optional[int] = ...) -> None: ...
 
 class NamespaceTraffic(_message.Message):
-    __slots__ = ("keys_looked_up", "keys_found", "stored_bytes", "retrieved_bytes", "keys_requested", "keys_retrieved")
+    __slots__ = ("keys_looked_up", "keys_found", "stored_bytes", "retrieved_bytes", "keys_requested", "keys_retrieved", "keys_lacked")
     KEYS_LOOKED_UP_FIELD_NUMBER: _ClassVar[int]
     KEYS_FOUND_FIELD_NUMBER: _ClassVar[int]
     STORED_BYTES_FIELD_NUMBER: _ClassVar[int]
     RETRIEVED_BYTES_FIELD_NUMBER: _ClassVar[int]
     KEYS_REQUESTED_FIELD_NUMBER: _ClassVar[int]
     KEYS_RETRIEVED_FIELD_NUMBER: _ClassVar[int]
+    KEYS_LACKED_FIELD_NUMBER: _ClassVar[int]
     keys_looked_up: int
     keys_found: int
     stored_bytes: int
     retrieved_bytes: int
     keys_requested: int
     keys_retrieved: int
-    def __init__(self, keys_looked_up: _Optional[int] = ..., keys_found: _Optional[int] = ..., stored_bytes: _Optional[int] = ..., retrieved_bytes: _Optional[int] = ..., keys_requested: _Optional[int] = ..., keys_retrieved: _Optional[int] = ...) -> None: ...
+    keys_lacked: int
+    def __init__(self, keys_looked_up: _Optional[int] = ..., keys_found: _Optional[int] = ..., stored_bytes: _Optional[int] = ..., retrieved_bytes: _Optional[int] = ..., keys_requested: _Optional[int] = ..., keys_retrieved: _Optional[int] = ..., keys_lacked: _Optional[int] = ...) -> None: ...
 
 class NamespaceStats(_message.Message):
     __slots__ = ("namespace", "sessions", "traffic")

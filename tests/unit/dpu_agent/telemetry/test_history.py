@@ -11,7 +11,7 @@ class Steady:
 
     def traffic(self):
         keys = 4 * max(self.now_s - 60, 0)
-        return NamespaceTraffic(keys, keys // 4, 10 * self.now_s, 0)
+        return NamespaceTraffic(keys, keys // 2, 10 * self.now_s, 0, keys // 4, keys // 4, keys)
 
     def windows_after(self, seconds):
         history = History(self.traffic, lambda: self.now_s)

@@ -82,7 +82,7 @@ def row(text: str, label: str) -> str:
 def test_the_screen_tells_state_hit_rate_room_and_trouble() -> None:
     text = shown(report())
     assert row(text, "state") == "serving; 2 sessions; up 1 d 1 h"
-    assert row(text, "hit rate") == "11.3%, 152 of 1,346 blocks looked up"
+    assert row(text, "hit rate") == "11.3%, 152 retrieved of 1,346 lacked blocks"
     assert (
         row(text, "room") == "1.0 MiB of 2.0 MiB used (50%); 512 blocks, limit 1.0 MiB; 7 evicted"
     )
@@ -104,10 +104,26 @@ def test_a_new_agent_has_no_hit_rate_and_no_trouble() -> None:
 
 
 def test_the_hit_rate_is_of_all_namespaces_where_the_agent_tells_it() -> None:
-    traffic = control_pb2.NamespaceTraffic(keys_looked_up=200, keys_found=50, stored_bytes=1024)
+    traffic = control_pb2.NamespaceTraffic(keys_lacked=200, keys_retrieved=50, stored_bytes=1024)
     text = shown(report(traffic=traffic))
-    assert row(text, "hit rate") == "25.0%, 50 of 200 blocks looked up"
+    assert row(text, "hit rate") == "25.0%, 50 retrieved of 200 lacked blocks"
     assert row(text, "moved") == "1.0 KiB stored, 0 B retrieved"
+
+
+@pytest.mark.parametrize(
+    ("counts", "rate"),
+    [
+        ((100, 80, 0, 0), 0),
+        ((100, 80, 40, 40), 0.4),
+        ((0, 0, 40, 30), 0.75),
+        ((20, 0, 80, 80), 0.8),
+    ],
+    ids=["only found", "half loaded", "only RETRIEVE", "both kinds of hosts"],
+)
+def test_an_older_agent_has_the_rate_of_its_retrieved_blocks(counts, rate) -> None:
+    names = "keys_looked_up", "keys_found", "keys_requested", "keys_retrieved"
+    traffic = control_pb2.NamespaceTraffic(**dict(zip(names, counts, strict=True)))
+    assert report(traffic=traffic).lookups.hit_rate == rate
 
 
 def test_draining_is_a_state() -> None:

@@ -242,7 +242,7 @@ def test_a_long_log_in_a_pipe_gives_its_last_whole_lines() -> None:
 
 def report(boot: str, uptime_ms: int, keys: int, found: int) -> AgentReport:
     agent = dict.fromkeys(("draining", "features", "kvlane_version", "version", "device"), "")
-    namespace = {"name": "[b]", "sessions": 1, "keys_looked_up": keys, "keys_found": found}
+    namespace = {"name": "[b]", "sessions": 1, "keys_lacked": keys, "keys_retrieved": found}
     return AgentReport(
         agent | {"boot_id": boot, "uptime_ms": uptime_ms}, {}, {}, {}, [namespace], {}
     )
