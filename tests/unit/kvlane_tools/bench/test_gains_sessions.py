@@ -86,9 +86,9 @@ def test_the_distinct_blocks_count_a_shared_prefix_once_and_a_rewritten_prompt_a
 
 
 def test_subagents_empty_prompts_and_empty_lines_are_left_out(tmp_path):
-    requests = [{"hash_ids": [1], "out": 5}, {"requests": []}, {"hash_ids": [], "out": 1}]
+    requests = [{"hash_ids": [1], "out": 5, "t": 7}, {"requests": []}, {"hash_ids": [], "out": 1}]
     (path := tmp_path / "trace").write_text(f"\n{json.dumps({'requests': requests})}\n")
-    assert read_traced_sessions(path) == [("line 2", [((1,), 5)])]
+    assert read_traced_sessions(path) == [("line 2", [((1,), 5, 7)])]
 
 
 @pytest.mark.parametrize(
