@@ -42,7 +42,8 @@ class LinkRate:
         if self._busy_s >= LEAST_BUSY_S:
             if not was_counted:
                 nbytes, seconds = self._busy_bytes, self._busy_s
-            kept = math.exp(-seconds / _MEMORY_S)
+            # One long stall must weigh no more than any other recent time.
+            kept = math.exp(-seconds / _MEMORY_S) * _MEMORY_S / max(self._seconds, _MEMORY_S)
             self._bytes = self._bytes * kept + nbytes
             self._seconds = self._seconds * kept + seconds
 

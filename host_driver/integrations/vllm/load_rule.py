@@ -75,6 +75,9 @@ class LoadRule:
         self._ended_s = self._loaded_s = -math.inf
         """When the last step ended, and when a load last began or made progress."""
         self._loads: dict[str, _Load] = {}
+        self._counted_step: int | None = None
+        """The step whose report completes the counts of the ended loads. An end that vLLM has
+        polled overtakes its counts."""
         self._untimed_link_s = 0.0
         """The link's work since a prefill was last timed."""
         self._is_waiting = False
@@ -103,6 +106,7 @@ class LoadRule:
         if self._shape.loads_in_step:
             for name in list(self._loads):
                 self.end_load(name)
+        self._follow_idle_link()
         if not step.is_timed or seconds <= 0:
             return None
         self.steps.count(step.tokens, step.pairs, seconds, is_prefill=step.is_prefill)
@@ -129,8 +133,8 @@ class LoadRule:
 
     def end_load(self, name: str) -> None:
         """Note that a load has ended, or that its request has left."""
-        if self._loads.pop(name, None) and not self._loads and self.link.note_idle():
-            self._loaded_s = -math.inf  # a longer probe may show a still higher rate
+        if self._loads.pop(name, None):
+            self._counted_step = self._step
 
     def is_loading(self, name: str) -> bool:
         """Whether a request's load has begun, and not ended."""
@@ -159,6 +163,13 @@ class LoadRule:
     @property
     def _oldest_step(self) -> int:
         return self._step - len(self._flying)
+
+    def _follow_idle_link(self) -> None:
+        if self._loads or self._counted_step is None or self._oldest_step <= self._counted_step:
+            return
+        self._counted_step = None
+        if self.link.note_idle():
+            self._loaded_s = -math.inf  # a longer probe may show a still higher rate
 
     def _best_end(
         self, now_s: float, prompt: Prompt, cost: Cost, queues: Callable[[], Queues]

@@ -56,7 +56,7 @@ class Request:
 class VirtualEngine:
     """``policy`` is "rule", "load" for every hit, or "none" for no cache."""
 
-    def __init__(self, pace, gb_per_s, policy="rule", *, shares_link=False, **shape):
+    def __init__(self, pace, gb_per_s, policy="rule", *, shares_link=False, polls=False, **shape):
         self.pace, self.gb_per_s, self._policy = pace, gb_per_s, policy
         self._shape = EngineShape(**{"overlap": 2, "part_tokens": BLOCK_TOKENS} | shape)
         self.rule = LoadRule(self._shape)
@@ -66,6 +66,8 @@ class VirtualEngine:
         self._shares_link, self._save_bytes = shares_link, 0.0
         self._waiting, self._running, self._loading, self._loaded = [], [], [], []
         self._flying = deque()
+        self._late_counts = deque([None] * self._shape.overlap * polls)
+        """With polling, the end of a load overtakes its counts."""
         self._count = 0
 
     def warm_up(self):
@@ -185,8 +187,9 @@ class VirtualEngine:
             room = max(room - before, 0.0)
             moved += min(before, size) - min(request.left_bytes, size)
         self._save_bytes = max(self._save_bytes - (all_bytes - offered + room), 0.0)
-        if begun:
-            self.rule.count_progress(self.now_s, moved, seconds * (offered - room) / offered)
+        self._late_counts.append(begun and (moved, seconds * (offered - room) / offered))
+        if counts := self._late_counts.popleft():
+            self.rule.count_progress(self.now_s, *counts)
         for request in begun:
             if not request.left_bytes:
                 self._loading.remove(request)

@@ -7,6 +7,7 @@ from statistics import mean, quantiles
 
 import pytest
 
+from host_driver.integrations.vllm.link_rate import LinkRate
 from tests.support.engines.virtual_engine import (
     LLAMA_8B,
     LLAMA_70B,
@@ -48,7 +49,9 @@ def test_twelve_hits_use_both_link_and_device():
 @pytest.mark.parametrize("pace", PACES)
 @pytest.mark.parametrize("gb_per_s", LINKS)
 @pytest.mark.parametrize(
-    "shape", [{}, {"overlap": 1}, {"step_tokens": 2048}, {"part_tokens": 0}], ids=str
+    "shape",
+    [{}, {"overlap": 1}, {"step_tokens": 2048}, {"part_tokens": 0}, {"polls": True}],
+    ids=str,
 )
 def test_no_burst_is_slower_than_the_better_fixed_policy(pace, gb_per_s, shape):
     assert max(ratios(pace, gb_per_s, BURSTS, **shape)) < 1.05
@@ -82,9 +85,9 @@ def test_under_load_even_a_slow_link_adds_throughput(gb_per_s, per_s, most, shar
 
 @pytest.mark.slow
 @pytest.mark.parametrize("part_tokens", WHOLE_OR_PARTS)
-@pytest.mark.parametrize("slow_gb_per_s", [0.2, 1.3])
-def test_the_rule_follows_a_link_that_slows_and_recovers(part_tokens, slow_gb_per_s):
-    engine = VirtualEngine(LLAMA_8B, 12, part_tokens=part_tokens).warm_up()
+@pytest.mark.parametrize(("slow_gb_per_s", "polls"), [(0.2, False), (1.3, True)])
+def test_the_rule_follows_a_link_that_slows_and_recovers(part_tokens, slow_gb_per_s, polls):
+    engine = VirtualEngine(LLAMA_8B, 12, part_tokens=part_tokens, polls=polls).warm_up()
     assert loaded(engine, 2) == [PREFIX] * 2
     engine.gb_per_s = slow_gb_per_s
     loaded(engine, 1)
@@ -92,6 +95,15 @@ def test_the_rule_follows_a_link_that_slows_and_recovers(part_tokens, slow_gb_pe
     engine.gb_per_s = 12
     engine.now_s += 2 if part_tokens else 60
     assert min(loaded(engine, 5)[2:]) > 0.9 * PREFIX
+
+
+@pytest.mark.parametrize("stall_s", [0.5, 5, 50])
+def test_a_stall_is_forgotten_after_a_second_of_loading(stall_s):
+    link = LinkRate()
+    link.count(0, stall_s)
+    for _ in range(50):
+        link.count(20, 0.02)
+    assert link.seconds(1000) == pytest.approx(1, rel=0.05)
 
 
 def test_short_loads_do_not_make_a_fast_link_look_slow():
