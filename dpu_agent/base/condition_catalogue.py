@@ -218,6 +218,13 @@ CONDITIONS: Mapping[str, Condition] = {
         remedy="give this agent the present master key, check the key service, or replace a "
         "damaged key file by its saved copy",
     ),
+    "customer_keys_full": Condition(
+        begins="a tenant has data keys for 10,000 customers, and another stores a block; it ends "
+        "5 minutes after the last such block",
+        meanwhile="the blocks of that tenant's new customers are not stored",
+        remedy="run `kvlane keys destroy` for its former customers, and let the gateway set "
+        "cache_salt",
+    ),
     "cluster_keys_differ": Condition(
         begins="two nodes have persistent or held blocks of a tenant, and a release up to 0.3.0 "
         "has rewritten its keys under `stored_bytes` on only one",

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterable, Mapping
 
+from kvlane.customers import BY_SALT, may_be_in, named_customer
+
 _MOST_SHOWN = 5
 
 
@@ -42,6 +44,8 @@ class UnmatchedEntries:
         self._latest = namespace
         for names in self._entries.values():
             self._matched.update(set(names).intersection(names_of(namespace)))
+            if namespace.endswith(BY_SALT):
+                self._matched.update(n for n in names if may_be_in(named_customer(n), namespace))
 
     def causes(self) -> dict[str, str]:
         """Return the condition. Before the first session no entry is suspect."""

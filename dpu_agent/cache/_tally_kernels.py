@@ -2,6 +2,7 @@
 
 A slot's source names its tenant, however the block came: from a host, a tier, a member or a
 restart. A store's ledger has the address of a table with the address of each source's tally, or 0.
+The table's last word is the address of the sketch of the customers' rooms.
 """
 
 from __future__ import annotations
@@ -10,22 +11,30 @@ from typing import Any
 
 import numpy as np
 
+from dpu_agent.cache._customer_kernels import count_room, customer_in
 from dpu_agent.cache._slot_kernels import SlotState, room_for, state_of
 from dpu_agent.cache._source_kernels import MAX_SOURCE
+from kvlane.customers import NO_CUSTOMER
 from kvlane.jit import kernel
 from kvlane.native._ticket_kernels import enter, leave
 from kvlane.native.atomics import fetch_add
 from kvlane.native.rawmem import words_at
 
+SKETCH_AT = MAX_SOURCE + 1
+
 
 @kernel
 def tally(arrays: Any, slot: int, nbytes: int) -> None:
-    """Add to the tally of the tenant whose block is in a slot, if it has one."""
+    """Add to the tally of the tenant whose block is in a slot, and to that of its customer."""
     table = arrays.ledger[0]["tallies"]
     if table != 0 and len(arrays.sources) > 0:
-        address = words_at(table, MAX_SOURCE + 1)[np.int64(arrays.sources[slot])]
+        addresses = words_at(table, SKETCH_AT + 1)
+        address = addresses[np.int64(arrays.sources[slot])]
         if address != 0:
             fetch_add(address, nbytes)
+        customer = customer_in(arrays.by_key.keys[slot])
+        if customer != NO_CUSTOMER:
+            count_room(addresses[SKETCH_AT], customer, nbytes)
 
 
 @kernel

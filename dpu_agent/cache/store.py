@@ -197,7 +197,7 @@ class BlockStore:
         if self._tallies is None or not len(self.arrays.sources):
             return np.zeros(len(slots), np.bool_)
         found: NDArray[np.bool_] = self._tallies.by_source[self.arrays.sources[slots]] != 0
-        return found
+        return found | self._tallies.are_limited(self.arrays.by_key.keys[slots].view(np.uint8))
 
     # Lookups that move nothing
 

@@ -5,16 +5,24 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 import numpy as np
+from numpy.typing import NDArray
 
-from dpu_agent.cache._source_kernels import MAX_SOURCE
+from dpu_agent.cache._customer_kernels import ROW_SHIFT_BITS, ROW_WORDS, SKETCH_ROWS
+from dpu_agent.cache._tally_kernels import SKETCH_AT
+from kvlane.capsule import KeyArray
+from kvlane.customers import customers_of, named_customer
 
 
 class Tallies:
     """One word for each tenant, and the table of ``_tally_kernels``."""
 
     def __init__(self, tenants: Iterable[str] = ()) -> None:
+        """With any tenant, all customers are counted too."""
         self._words = {name: np.zeros(1, np.int64) for name in tenants}
-        self.by_source = np.zeros(MAX_SOURCE + 1, np.int64)
+        self._customers = np.array([*map(named_customer, self._words)], np.int64)
+        self.by_source = np.zeros(SKETCH_AT + 1, np.int64)
+        self._rooms = np.zeros((SKETCH_ROWS, ROW_WORDS if self._words else 0), np.int64)
+        self.by_source[SKETCH_AT] = self.sketch = self._rooms.ctypes.data if self._words else 0
 
     def __len__(self) -> int:
         return len(self._words)
@@ -27,6 +35,14 @@ class Tallies:
         """Return the address of a tenant's word, or 0 if it has none."""
         return int(self._words[tenant].ctypes.data) if tenant in self._words else 0
 
+    def are_limited(self, keys: KeyArray) -> NDArray[np.bool_]:
+        """Return which blocks belong to a customer that has one of the names."""
+        return np.isin(customers_of(keys), self._customers)
+
     def nbytes(self, tenant: str) -> int:
-        """Return the room of a tenant's blocks, or 0 if it is not counted."""
-        return int(self._words[tenant][0]) if tenant in self._words else 0
+        """Return the room of the tenant or customer of this name, or 0 if it is not counted."""
+        if tenant not in self._words:
+            return 0
+        rows = np.arange(SKETCH_ROWS)
+        columns = (named_customer(tenant) >> rows * ROW_SHIFT_BITS) % ROW_WORDS
+        return int(self._words[tenant][0] + self._rooms[rows, columns].min())

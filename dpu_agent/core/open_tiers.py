@@ -180,7 +180,8 @@ def open_tiers(
         learnt.keep(_MEMORY, store)
         if config.nvme.directories:
             seed, policy = _index_seed(), policies(_NVME)
-            ids = TenantIds(tenants.sources.id_of, tenants.sources.owner_of_id)
+            sources = tenants.sources
+            ids = TenantIds(sources.id_of, sources.owner_of_id, sources.customers.with_shares)
             with _enough_index_memory():
                 nvme = NvmeTier(
                     config.nvme,

@@ -23,6 +23,7 @@ from dpu_agent.data.cipher._task_queue_kernels import cancel_tasks
 from dpu_agent.data.cipher.cipher_state import ciphers_at
 from dpu_agent.data.command_states import IS_MOVING
 from dpu_agent.data.counting import TenantWord, Words
+from dpu_agent.data.fairness._customer_kernels import end_of_run, owner_of_key
 from dpu_agent.data.fairness._quota_kernels import quota_at, settle
 from dpu_agent.data.remote._query_kernels import leave_query
 from dpu_agent.data.remote._want_kernels import (
@@ -112,15 +113,29 @@ def watch_room(serving: Serving) -> None:
 
 @kernel
 def _reserve(store: Any, connection: Any, command: Any, positions: Words, urgency: int) -> bool:
+    keys, first, waits = keys_at(command, positions), 0, False
+    while first < len(keys):
+        end = end_of_run(connection, keys, first)
+        places = positions[first:end]
+        waits |= _reserve_run(store, connection, command, places, keys[first:end], urgency)
+        first = end
+    return waits
+
+
+@kernel
+def _reserve_run(
+    store: Any, connection: Any, command: Any, positions: Words, keys: Any, urgency: int
+) -> bool:
+    """Reserve slots for keys that have one owner."""
     results, held = results_of(command), slots_of(command)
-    keys, lengths = keys_at(command, positions), np.empty(len(positions), np.int64)
+    owner, lengths = owner_of_key(connection, keys[0]), np.empty(len(positions), np.int64)
     for i in range(len(positions)):
         lengths[i] = capsules.stored_length(connection, command, positions[i], store.block_bytes)
     # No write budget may skip a block between here and its sync: neither an old nor a new one.
     is_persistent = command.command_flags & _PERSISTENT != 0
     if is_persistent:
         spare_blocks(store, keys)
-    slots, statuses, unfit = store_kernels.reserve(store, keys, lengths, connection.owner, urgency)
+    slots, statuses, unfit = store_kernels.reserve(store, keys, lengths, owner, urgency)
     if is_persistent:
         spare_blocks(store, keys)
     waits = False

@@ -182,6 +182,10 @@ CONNECTION = int_record(
     "touched",  # 1 = there may be something to post
     "tenant",  # address of TENANT_WORDS words, which sessions of one tenant share
     "owner",  # owner of the blocks that the session stores; 0 for tenants without a share
+    "customers",  # address of the customers' TABLE, or 0
+    "has_customers",  # 1 = the session's namespace is by salt
+    "customer_bytes",  # limit of stored bytes of its customers without an entry, or 0
+    "tenant_bits",  # that its customers' ids must have, or ANY_TENANT
     "denied",  # one bit for each opcode that the session may not use, in the order of Opcode
     "isolates_keys",  # 1 = keys are rewritten with the tenant's digest
     "digest_low",

@@ -11,12 +11,10 @@ import os
 import secrets
 import threading
 from dataclasses import dataclass, field
-from weakref import WeakValueDictionary
 
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from dpu_agent.offload.config import OffloadConfig
 from dpu_agent.offload.frames import (
     BODY_AT,
     HEADER,
@@ -32,7 +30,7 @@ from dpu_agent.offload.keyring import Keyring
 from dpu_agent.offload.needed_keys import NeededKeys
 from dpu_agent.offload.tenant_key_files import TenantKeys
 from kvlane.codecs.steps import KEY_BYTES, NONCE_BYTES, TAG_BYTES
-from kvlane.errors import AuthenticationError, ConfigError, StorageError
+from kvlane.errors import AuthenticationError, StorageError
 
 WORKING_KEY_LIMIT_BYTES = 1 << 36
 """A working key is replaced after so many bytes, which keeps it within GCM's safety margin."""
@@ -51,6 +49,9 @@ class _WorkingKey:
 
 class TenantCipher:
     """One tenant's keys in an agent. Each block or cipher task checks them by a stat."""
+
+    suits_threads = True
+    """Whether the keyring has the keys of all the blocks of its sessions."""
 
     def __init__(self, directory: KeyDirectory, tenant: str, needed: NeededKeys) -> None:
         self._needed = needed
@@ -158,21 +159,3 @@ class TenantCipher:
         self._reading.clear()
         self.keyring.clear(stamp)
         self._stamp = stamp or None
-
-
-class TenantCiphers:
-    """The ciphers of the tenants with open sessions. Unusable keys raise ``ConfigError`` here."""
-
-    def __init__(self, config: OffloadConfig, needed: NeededKeys) -> None:
-        self.directory, self._needed = KeyDirectory(config), needed
-        try:
-            needed.begin(self.directory)
-        except StorageError as error:
-            raise ConfigError(str(error)) from error
-        self._lock = threading.Lock()
-        self._open: WeakValueDictionary[str, TenantCipher] = WeakValueDictionary()
-
-    def of(self, tenant: str) -> TenantCipher:
-        """Return the cipher that a tenant's sessions share. This touches no file."""
-        with self._lock:
-            return self._open.setdefault(tenant, TenantCipher(self.directory, tenant, self._needed))

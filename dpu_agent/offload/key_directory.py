@@ -17,6 +17,7 @@ from dpu_agent.offload.frames import KEY_ID_BYTES
 from dpu_agent.offload.key_service import MasterKeyFile, open_key_service, wrap_with
 from dpu_agent.offload.tenant_key_files import KeyFiles
 from dpu_agent.offload.tenant_key_files import TenantKeys as TenantKeys
+from kvlane.customers import labelled_customer, named_customer
 from kvlane.errors import ConfigError, StorageError
 
 _DATA_KEY_BYTES = 32
@@ -66,12 +67,17 @@ class KeyDirectory:
         return [keys for keys in self.files.read_all() if keys.tenant != _CHECK]
 
     def covered_by(self, tenant: str, needed: KeyIds | None = None) -> list[TenantKeys]:
-        """Return the keys of each of a tenant's namespaces. Lost ``needed`` keys count too."""
+        """Return a tenant's or customer's keys by namespace. Lost ``needed`` keys count too."""
         found = {keys.tenant: keys for keys in self.tenants()}
         for name, ids in (needed or {}).items():
             keys = found.setdefault(name, TenantKeys(name))
             keys.wrapped |= {lost: [] for lost in set(ids) - {*keys.wrapped, *keys.destroyed}}
-        return [keys for name, keys in found.items() if tenant in names_of(name)]
+        customer = named_customer(tenant)
+        return [
+            keys
+            for name, keys in found.items()
+            if tenant in names_of(name) or labelled_customer(name) == customer
+        ]
 
     def unwrap(self, keys: TenantKeys, key_id: bytes) -> bytes:
         """Return a data key."""

@@ -47,7 +47,8 @@ from kvlane.limits import MAX_LOSSY_PASSES
 from kvlane.namespace import Namespace
 
 if TYPE_CHECKING:
-    from dpu_agent.offload.key_ciphers import TenantCipher, TenantCiphers
+    from dpu_agent.offload.key_ciphers import TenantCipher
+    from dpu_agent.offload.open_ciphers import TenantCiphers
 
 _STRENGTH = {"aes-256-gcm": 1, "sha256": 1}
 _DEFAULT_GROUP = 128
@@ -137,9 +138,15 @@ class Pipeline:
         """Return the pipeline without its other steps."""
         return Pipeline(Recipe(encrypt=self._steps.encrypt), self.cipher)
 
+    @property
+    def suits_threads(self) -> bool:
+        """Whether the cipher threads can run the steps, and can have all keys that those need."""
+        has_keys = not (self.cipher and self.recipe.encrypt) or self.cipher.suits_threads
+        return has_keys and not self.recipe.quantise
+
     def equip_threads(self) -> None:
         """Give the cipher threads a sealing key, if they can run this pipeline and need one."""
-        if self.cipher and self.recipe.encrypt and not self.recipe.quantise:
+        if self.cipher and self.recipe.encrypt and self.suits_threads:
             self.cipher.equip(self.recipe.encrypt)
 
     def bound(self, nbytes: int) -> int:
@@ -274,9 +281,9 @@ class Pipelines:
         """The end of the condition, and its cause."""
         if config.key_directory:
             # An agent without keys does not pay for importing the library.
-            from dpu_agent.offload import key_ciphers
+            from dpu_agent.offload import open_ciphers
 
-            self._ciphers = key_ciphers.TenantCiphers(config, self.needed_keys)
+            self._ciphers = open_ciphers.TenantCiphers(config, self.needed_keys)
             if self.needed_keys.has_earlier_blocks:
                 _log.warning(
                     "%s may hold blocks in plain text, from before their tenant was encrypted; "
@@ -363,7 +370,8 @@ class Pipelines:
         """Return the conditions of the keys and the tables."""
         until_s, cause = self._refusal
         refused = {"keys_refused": cause} if time.monotonic() < until_s else {}
-        return (self.needed_keys.causes() or refused) | self.tables.causes()
+        full = self._ciphers.customers.causes() if self._ciphers else {}
+        return (self.needed_keys.causes() or refused) | self.tables.causes() | full
 
 
 def _merged(*texts: str) -> dict[str, str]:

@@ -98,7 +98,7 @@ class Work:
     @property
     def suits_threads(self) -> bool:
         """Whether cipher threads can run commands like this one."""
-        return self.means.slots.are_seen and not self.pipeline.recipe.quantise
+        return self.means.slots.are_seen and self.pipeline.suits_threads
 
     def items(self) -> Iterator[WorkItem]:
         """List the items. One whose status is not OK is only concluded."""

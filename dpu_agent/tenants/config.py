@@ -74,6 +74,13 @@ class TenantConfig:
         minimum=0,
         maximum=MAX_BLOCK_AGE_S,
     )
+    customer_stored_bytes: int = setting(
+        0,
+        "The stored_bytes of each of its customers (tenant_by_salt) that has no entry.",
+        unit=BYTES,
+        minimum=0,
+        maximum=1 << 60,
+    )
 
     @property
     def quota(self) -> TenantQuota | None:
@@ -88,11 +95,9 @@ class TenantConfig:
     def validate(self) -> None:
         """Raise ``ConfigError`` for an entry without effect, or a policy without a share."""
         has_policy = any(map(self.policy_in, ("store", "hbm", "nvme")))
+        has_limit = self.quota or self.held_bytes or self.customer_stored_bytes
         if not self.share > 0 and (
-            has_policy
-            or not (
-                self.pipeline or self.quota or self.held_bytes or self.max_age_s or self.cold_step
-            )
+            has_policy or not (self.pipeline or has_limit or self.max_age_s or self.cold_step)
         ):
             raise ConfigError(
                 f"share ({self.share}) must be more than 0 and at most 1; only an entry with a "

@@ -15,6 +15,7 @@ from dpu_agent.cache.policy.base import ANYBODY
 from dpu_agent.cache.store import BlockStore
 from dpu_agent.cache.tallies import Tallies
 from dpu_agent.data.fairness.config import TenantQuota
+from dpu_agent.data.fairness.customers import CustomerTerms
 from dpu_agent.data.fairness.key_rules import KeyRules
 from dpu_agent.data.fairness.terms import tenant_digest
 from kvlane.capsule import KeyArray
@@ -61,16 +62,26 @@ class Sources:
     """
 
     def __init__(
-        self, shares: Sequence[str] = (), quotas: Mapping[str, TenantQuota] | None = None
+        self,
+        shares: Sequence[str] = (),
+        quotas: Mapping[str, TenantQuota] | None = None,
+        customer_bytes: Mapping[str, int] | None = None,
     ) -> None:
-        """``shares`` has the tenants with a share, which are numbered from 1."""
+        """``shares`` has the tenants with a share, which are numbered from 1.
+
+        ``customer_bytes`` has the tenants' limits for their customers without an entry.
+        """
         self._shares = {name: number for number, name in enumerate(shares, ANYBODY + 1)}
         self._share_of_id = {tenant_id(name): number for name, number in self._shares.items()}
         self._share_ids = [0, *self._share_of_id]
         self._numbers: dict[Namespace | int, int] = {0: UNKNOWN_SOURCE}
         self._sources = [_Source(None, 0, 0)]
         limits = KeyRules.of_quotas(quotas or {})
-        self.tallies, self._limits = Tallies(limits.rewritten), limits.names
+        counted = limits.rewritten.union(
+            name for name in customer_bytes or () if limits.rewritten.isdisjoint(names_of(name))
+        )
+        self.tallies, self._limits = Tallies(counted), limits.names | counted
+        self.customers = CustomerTerms(self._shares, quotas, customer_bytes, self.tallies.sketch)
         self._entries = {*shares, *self._limits}
         self._names = {tenant_id(name): name for name in sorted(self._entries)}
         self.inherited_ids = frozenset[int]()
@@ -116,7 +127,8 @@ class Sources:
             above = np.array([*map(tenant_id, names_of(self._names[mark]))], np.uint64)
             ids[(marks == np.uint64(mark)) & np.isin(ids, above)] = mark
         distinct, places = np.unique(ids, return_inverse=True)
-        return np.array([*map(self.owner_of_id, distinct.tolist())], np.int64)[places]
+        owners = np.array([*map(self.owner_of_id, distinct.tolist())], np.int64)[places]
+        return self.customers.with_shares(keys, owners)
 
     def sort_out(self, store: BlockStore) -> None:
         """Apply ``owners_of_saved`` to a store that was just loaded, and has no tallies yet."""

@@ -27,6 +27,7 @@ from host_driver.offload.capabilities import PIPELINES
 from host_driver.regions.block_kernels import warm_up
 from host_driver.tracing import CallSpans
 from kvlane.codecs.steps import parse_pipeline
+from kvlane.customers import BY_SALT, CUSTOMERS
 from kvlane.errors import (
     AgentUnreachableError,
     CapacityError,
@@ -188,6 +189,10 @@ def _require_usable(agent: AgentCapabilities, namespace: Namespace, config: Driv
             f"the agent takes capsules of {agent.max_capsule_bytes} bytes and "
             f"{agent.max_keys_per_capsule} keys, this driver sends {MAX_CAPSULE_BYTES} and "
             f"{MAX_KEYS_PER_CAPSULE}; use the same release on both sides"
+        )
+    if namespace.name.endswith(BY_SALT) and CUSTOMERS not in agent.features:
+        raise VersionMismatchError(
+            "the agent tells no customers apart; upgrade it, or turn tenant_by_salt off"
         )
     if PIPELINES in agent.features:
         return  # only the agent knows the size of a block after its pipeline

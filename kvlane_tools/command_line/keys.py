@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 from functools import wraps
 from pathlib import Path
@@ -14,10 +15,11 @@ import click
 from dpu_agent.base.tenant_names import names_of
 from dpu_agent.config import AgentConfig
 from dpu_agent.offload.config import OffloadConfig
-from dpu_agent.offload.key_directory import KeyDirectory
+from dpu_agent.offload.key_directory import KeyDirectory, TenantKeys
 from dpu_agent.offload.needed_keys import NeededKeys
 from host_driver.nodes import Nodes
 from kvlane.control.conversations import require_name
+from kvlane.customers import without_salt
 from kvlane.errors import ConfigError, KvlaneError
 from kvlane.namespace import Namespace
 from kvlane.report.plain_text import plain_text
@@ -65,6 +67,7 @@ def keys() -> None:
     """Manage the keys that encrypt stored blocks.
 
     A TENANT covers the namespace of that name, and all that begin with TENANT/.
+    It may also be a customer; see `kvlane customer`.
     The commands change files. A running agent notices a change at its next block.
     """
 
@@ -189,11 +192,12 @@ def destroy(
     count = directory.destroy(tenant, needed) if covered else 0
     click.echo(f"destroyed keys of tenant {tenant!r}: {count}")
     if isinstance(nodes, Nodes):
-        _erase(nodes, directory, tenant)
+        for each in _meant_by(nodes, tenant, covered):
+            _erase(nodes, directory, each)
         show_outcome(nodes.outcome, as_json=False)
         return
     left = f"All that {tenant!r} has stored without encryption is left, also in backups"
-    click.echo(plain_text(f"{left}: {nodes.rstrip('.')}. Then run this again."))
+    click.echo(plain_text(f"{left}: {str(nodes).rstrip('.')}. Then run this again."))
     context.exit(1)
 
 
@@ -220,6 +224,15 @@ def _require_data(nodes: Nodes | KvlaneError, unknown: ConfigError, tenant: str)
         "check the name; if only bytes of its deleted blocks are left, first name it with "
         "`kvlane keys rotate --new`",
     )
+
+
+def _meant_by(nodes: Nodes, name: str, covered: list[TenantKeys]) -> list[str]:
+    """Return the tenant and the customer that a name means. A node's failure shows later."""
+    with suppress(KvlaneError):
+        return nodes.require_known(name)
+    if covered and not any(name in names_of(each.tenant) for each in covered):
+        return [without_salt(name)]
+    return [name]
 
 
 def _erase(nodes: Nodes, directory: KeyDirectory, tenant: str) -> None:

@@ -42,6 +42,7 @@ GROUPS = {
     },
     "Manage stored data": {
         "clear": "Evict the cache of a tenant, an agent or a cluster.",
+        "customer": "Name a customer without its cache salt.",
         "conversations": "List, hold, prefetch, fork and drop conversations.",
         "storage": "See, scrub and rebuild an agent's files.",
         "backup": "Make, verify and restore backups.",

@@ -21,10 +21,14 @@ from kvlane.capsule import KeyArray
 
 BY_SALT = " by salt"
 """Ends the name of a namespace whose keys may carry customers."""
+CUSTOMERS = "customers"
+"""The feature of an agent that reads them."""
 NO_CUSTOMER = 0
 KEY_MAGIC = 0x6B76_6375
 HALF_BITS, HALF_MASK = 32, 0xFFFF_FFFF
 SALT_BITS = 48
+NAME_TAG = b"\xffkvlane\xfe"
+SUFFIX_BYTES = len(NAME_TAG) + 8
 _TENANT_BITS = 15
 _LABEL = re.compile(r"(?:^|/)@([0-7][0-9a-f]{15})\Z")
 
@@ -63,10 +67,31 @@ def named_customer(name: str) -> int:
     )
 
 
+def customer_name(tenant: str, customer: int) -> str:
+    """Return the name by which an operator means a customer, without its salt."""
+    return f"{tenant}/" * bool(tenant) + customer_label(customer)
+
+
+def without_salt(name: str) -> str:
+    """Return the ``customer_name`` for a name that ``named_customer`` takes."""
+    tenant, slash, _ = name.partition("/")
+    return customer_name(tenant if slash else "", named_customer(name))
+
+
 def may_be_in(customer: int, namespace: str) -> bool:
     """Return whether a namespace may have blocks of a customer."""
     tenants = tenant_bits(namespace), tenant_bits("")
     return namespace.endswith(BY_SALT) and customer >> SALT_BITS in tenants
+
+
+def customer_suffix(tenant: str, cache_salt: str | None) -> bytes:
+    """Return the part of a block's name that stands for its customer; empty without a salt."""
+    return NAME_TAG + customer_id(tenant, cache_salt).to_bytes(8, "big") if cache_salt else b""
+
+
+def customer_of_suffix(suffix: bytes) -> int:
+    """Reverse ``customer_suffix``."""
+    return int.from_bytes(suffix.removeprefix(NAME_TAG), "big")
 
 
 def mark_keys(keys: NDArray[np.uint8], customer: int) -> None:

@@ -10,6 +10,7 @@ from dpu_agent.cache._slot_kernels import room_for
 from dpu_agent.data import _capsule_kernels as capsules
 from dpu_agent.data._region_kernels import is_inside
 from dpu_agent.data.counting import NOWHERE, Depth
+from dpu_agent.data.fairness import _customer_kernels as customers
 from dpu_agent.data.fairness._quota_kernels import START, ask, quota_at, settle
 from dpu_agent.data.state import REPORT_BATCH, Serving, report_at
 from dpu_agent.data.tiering._tier_kernels import depths_of
@@ -60,6 +61,19 @@ def _has_room(serving: Serving, connection: Any, quota: Any, command: Any) -> bo
         for i in range(command.key_count):
             left += rooms[i] * (depths[i] != NOWHERE)
     return bool(left >= 0)
+
+
+@kernel
+def judge_customers(serving: Serving, connection: Any, command: Any) -> int:
+    """Return OK, or the status that refuses a STORE because of a customer in its keys."""
+    keys = capsules.keys_of(command)
+    if customers.has_foreign_customer(connection, keys):
+        return CommandStatus.DENIED.value
+    if customers.has_quotas(connection):
+        is_new = depths_of(serving, keys, Depth.HOT.value) == NOWHERE
+        if customers.exceeds_quota(serving.store, connection, command, is_new):
+            return CommandStatus.OVER_QUOTA.value
+    return CommandStatus.OK.value
 
 
 @kernel

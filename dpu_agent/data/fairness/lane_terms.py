@@ -12,10 +12,12 @@ import numpy as np
 from dpu_agent.base.tenant_names import tenant_of
 from dpu_agent.data.fairness._terms_kernels import BAD_REGION
 from dpu_agent.data.fairness.config import FairnessConfig
+from dpu_agent.data.fairness.customers import ANY_TENANT
 from dpu_agent.data.fairness.shares import Fairness
 from dpu_agent.data.fairness.terms import SessionTerms
 from dpu_agent.data.state import REPORT, REPORT_BATCH
 from kvlane.capsule import CommandStatus, Opcode
+from kvlane.customers import BY_SALT, tenant_bits
 
 OnReport = Callable[[int, str, int, str], None]
 """Takes a session's id, the opcode's name, the number of keys and the outcome."""
@@ -48,6 +50,10 @@ class LaneTerms:
         record["max_age_s"], record["store_period"] = terms.max_age_s, terms.store_period
         record["audit_every"] = terms.audit_every
         record["quota"] = self.fairness.quota_of(tenant)
+        record["customers"] = self.fairness.customers.address
+        record["has_customers"] = terms.tenant.endswith(BY_SALT)
+        record["customer_bytes"] = self.fairness.customers.usual_bytes_in(terms.tenant)
+        record["tenant_bits"] = tenant_bits(terms.tenant) if terms.isolates_keys else ANY_TENANT
         self.sessions[index] = replace(terms, tenant=tenant)
         self._plan_turns()
 

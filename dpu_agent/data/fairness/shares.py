@@ -14,6 +14,7 @@ from dpu_agent.data.blocks import Blocks
 from dpu_agent.data.fairness._quota_kernels import QUOTA
 from dpu_agent.data.fairness._turn_kernels import TURN
 from dpu_agent.data.fairness.config import FairnessConfig, TenantQuota
+from dpu_agent.data.fairness.customers import CustomerTerms
 from dpu_agent.data.fairness.key_rules import KeyRules
 from dpu_agent.data.fairness.terms import SERVICE_CLASSES, SessionTerms
 from dpu_agent.data.state import CHUNK_BYTES
@@ -26,10 +27,16 @@ _UNLIMITED = TenantQuota()
 class Fairness:
     """The shares of one agent. Any thread may call."""
 
-    def __init__(self, config: FairnessConfig, tallies: Tallies | None = None) -> None:
+    def __init__(
+        self,
+        config: FairnessConfig,
+        tallies: Tallies | None = None,
+        customers: CustomerTerms | None = None,
+    ) -> None:
         """``tallies`` has the tenants with a limit of stored bytes."""
         self.config = config
         self.key_rules = KeyRules()
+        self.customers = customers or CustomerTerms()
         self._lock = threading.Lock()
         self._tallies = Tallies() if tallies is None else tallies
         self._gates: list[Any] = []
@@ -56,6 +63,8 @@ class Fairness:
                 quotas[name] = np.zeros(1, QUOTA)
                 quotas[name]["gate"] = self._gates[-1].ctypes.data
         self._quotas, self.config = quotas, config
+        if config.tenants:
+            self.customers.set_limits(config.tenants)
         for name, quota in quotas.items():
             self._set_limits(quota, self.limits_of(name))
 

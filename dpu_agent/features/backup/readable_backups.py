@@ -20,9 +20,11 @@ from dpu_agent.features.clearing.tenant_blocks import TenantBlocks
 from dpu_agent.offload.frames import data_key_id
 from dpu_agent.segments.direct_file import aligned_buffer
 from dpu_agent.segments.requests import Advance
+from dpu_agent.tiers.lower_tier import key_rows
 from kvlane.control.conversations import require_name
 from kvlane.control.v1.backups_pb2 import BackupContents
 from kvlane.control.v1.durability_pb2 import TaskOutcome
+from kvlane.customers import customers_of, labelled_customer
 from kvlane.errors import StorageError, StorageFormatError
 from kvlane.key_names import key_names
 
@@ -106,6 +108,9 @@ class _Search:
         self._advance(0, 0)
         chats = RestoredConversations(part, self._tenant, self._parts.keeper, ())
         listed = set(key_names(chats.blocks(only_held=False)[0]))
+        if customer := labelled_customer(self._tenant):
+            keys = key_rows([node.stored_key for node in part.nodes if node.tokens])
+            listed.update(key_names(keys[customers_of(keys) == customer]))
         return not all(
             data_key_id(node.key or node.stored_key, np.frombuffer(node.tokens, np.uint8))
             in self._destroyed_ids
@@ -115,7 +120,7 @@ class _Search:
 
     def _has_blocks(self, entries: Entries, whose: TenantBlocks) -> bool:
         self._advance(0, 0)
-        for pack, nbytes, some in by_pack(entries[whose.may_have(entries["tenant"])]):
+        for pack, nbytes, some in by_pack(entries[whose.may_have(entries)]):
             if (listed := (pack, hash(some["offset"].tobytes()))) not in self._verdicts:
                 self._advance(0, 0)
                 memory = np.frombuffer(aligned_buffer(nbytes + 1), np.uint8)
@@ -127,7 +132,7 @@ class _Search:
 
     def _is_any_readable(self, entries: Entries, pack: Bytes, whose: TenantBlocks) -> bool:
         """A block that may be another tenant's counts only if it is plain."""
-        are_own = np.isin(entries["tenant"], whose.own_ids)
+        are_own = whose.surely_has(entries)
         blocks = zip(entries["key"].tolist(), decoded_blocks(entries, pack), are_own, strict=True)
         for key, block, is_own in blocks:
             key_id = b"" if block is None else data_key_id(key, block)

@@ -69,6 +69,10 @@ def _drop_conversations(
 
 def _conversations_of(parts: AgentParts, keeper: Keeper, whose: TenantBlocks) -> Iterator[bytes]:
     """Ask all members, because a writer may move a conversation to one that has been erased."""
+    if whose.customer:  # members search by whole names only, so each finds those that it has
+        for records in _records_of(parts, keeper, whose):
+            yield from (each.facts.id for each in records)
+        return
     request = FindConversationsRequest()
     request.conversation.tenant = whose.tenant
     while True:
@@ -85,7 +89,7 @@ def _records_of(
 ) -> Iterator[list[ConversationRecord]]:
     where, after = f"id > ? ORDER BY id LIMIT {CONVERSATIONS_PER_PAGE}", b""
     while records := parts.on_loop(keeper.run(keeper.ledger.catalogue.records, where, after)):
-        yield [each for each in records if whose.covers(each.facts.namespace)]
+        yield [each for each in records if whose.has_conversation(each)]
         after = records[-1].facts.id
 
 
@@ -107,7 +111,7 @@ def _owner_of_doubtful_plain_block(
     """An encrypted block is another tenant's, or has lost its key. A plain one may be its own."""
     blocks = parts.blocks
     for piece in pieces(blocks.stores):
-        doubtful, most = piece.only(whose.are_doubtful(piece.owners)), blocks.piece_blocks
+        doubtful, most = piece.only(whose.are_doubtful(piece)), blocks.piece_blocks
         for first in range(0, len(doubtful.keys), most):
             advance(0, 0)
             ids = parts.on_loop(blocks.data_key_ids(keys := doubtful.keys[first : first + most]))
@@ -120,7 +124,7 @@ def _owner_of_doubtful_plain_block(
 
 def _has_plain(whose: TenantBlocks, entries: Any, read_page: Callable[[int], Any]) -> bool:
     """Return whether any record may be the tenant's, and is not encrypted."""
-    own = entries[whose.may_have(entries["tenant"])][["key", "page"]]
+    own = entries[whose.may_have(entries)][["key", "page"]]
     return not all(data_key_id(key, read_page(page)) for key, page in own.tolist())
 
 

@@ -7,13 +7,17 @@ tenant with a share or quota that covered it when it was stored, or else of its 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from dpu_agent.base.tenant_names import names_of
+from dpu_agent.cache.cursor import Piece
 from dpu_agent.tenants.sources import Sources, source_of, tenant_id
 from dpu_agent.tiers.lower_tier import Mask
+from kvlane.control.v1.conversations_pb2 import ConversationRecord
+from kvlane.customers import NO_CUSTOMER
 
 Owners = NDArray[np.int64]
 _NO_TENANT = 0
@@ -21,6 +25,8 @@ _NO_TENANT = 0
 
 class TenantBlocks:
     """Any thread may call. The empty name stands for all tenants."""
+
+    customer = NO_CUSTOMER
 
     def __init__(
         self, tenant: str, sources: Sources, names: Iterable[str], inherited_ids: Iterable[int] = ()
@@ -43,7 +49,11 @@ class TenantBlocks:
         """Return whether a namespace is the tenant's."""
         return not self.tenant or self.tenant in names_of(namespace)
 
-    def are_own(self, owners: Owners) -> Mask:
+    def has_conversation(self, record: ConversationRecord) -> bool:
+        """Return whether a conversation is the tenant's."""
+        return self.covers(record.facts.namespace)
+
+    def are_own(self, piece: Piece) -> Mask:
         """Return which blocks are surely the tenant's."""
 
         def is_own(owner: int) -> bool:
@@ -51,20 +61,25 @@ class TenantBlocks:
                 return self.covers(namespace.name)
             return not self.tenant or np.uint64(self._sources.id_of(owner)) in self.own_ids
 
-        return _for_each(owners, is_own)
+        return _for_each(piece.owners, is_own)
 
-    def are_doubtful(self, owners: Owners) -> Mask:
+    def are_doubtful(self, piece: Piece) -> Mask:
         """Return which blocks may be the tenant's or another's."""
 
         def is_doubtful(owner: int) -> bool:
             has_name = self._sources.namespace_of(source_of(owner)) is not None
             return not has_name and np.uint64(self._sources.id_of(owner)) in self.shared_ids
 
-        return _for_each(owners, is_doubtful)
+        return _for_each(piece.owners, is_doubtful)
 
-    def may_have(self, ids: NDArray[np.uint64]) -> Mask:
-        """Return which ids of files or backups may stand for the tenant."""
-        return np.isin(ids, np.concatenate([self.own_ids, self.shared_ids])) | (not self.tenant)
+    def surely_has(self, entries: Any) -> Mask:
+        """Return which entries of files or backups are surely the tenant's."""
+        return np.isin(entries["tenant"], self.own_ids)
+
+    def may_have(self, entries: Any) -> Mask:
+        """Return which entries of files or backups may be the tenant's."""
+        ids = np.concatenate([self.own_ids, self.shared_ids])
+        return np.isin(entries["tenant"], ids) | (not self.tenant)
 
 
 def _ids_of(names: Iterable[str]) -> NDArray[np.uint64]:

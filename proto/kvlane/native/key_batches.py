@@ -8,6 +8,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from kvlane.capsule import KeyArray
+from kvlane.customers import NAME_TAG, SUFFIX_BYTES, customer_of_suffix, mark_keys
 from kvlane.jit import JIT_ENABLED
 from kvlane.keys import _ADOPT, adopted_key
 from kvlane.limits import KEY_BYTES
@@ -30,10 +31,29 @@ def adopted_keys(root: bytes, *columns: NDArray[np.uint8]) -> KeyArray:
 
 
 def keys_by_root(roots: Sequence[bytes], names: Sequence[bytes]) -> NDArray[np.uint8]:
-    """Return the keys of engine hashes under several roots, by root, hash and byte."""
+    """Return the keys of engine hashes under several roots, by root, hash and byte.
+
+    The key of a name that contains a ``customer_suffix`` carries that customer.
+    """
+    joined = b"".join(names)
     if len(names) < _FEW_KEYS or len(set(map(len, names))) > 1:
-        return _one_by_one(roots, names)
-    return _adopt(roots, np.frombuffer(b"".join(names), np.uint8).reshape(len(names), -1))
+        keys = _one_by_one(roots, names)
+    else:
+        keys = _adopt(roots, np.frombuffer(joined, np.uint8).reshape(len(names), -1))
+    if not (suffix := _suffix_in(joined)):
+        return keys
+    if joined.count(suffix) == len(names):
+        mark_keys(keys, customer_of_suffix(suffix))
+        return keys
+    for row, name in enumerate(names):
+        if suffix := _suffix_in(name):
+            mark_keys(keys[:, row], customer_of_suffix(suffix))
+    return keys
+
+
+def _suffix_in(name: bytes) -> bytes:
+    at = name.find(NAME_TAG)
+    return name[at : at + SUFFIX_BYTES] if at >= 0 else b""
 
 
 def _one_by_one(roots: Sequence[bytes], names: Sequence[bytes]) -> NDArray[np.uint8]:

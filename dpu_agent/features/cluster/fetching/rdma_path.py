@@ -13,6 +13,8 @@ from dpu_agent.base.supervisor import Loop
 from dpu_agent.config import SessionsConfig
 from dpu_agent.core.feature import AgentParts
 from dpu_agent.core.lane import Lane, read_counters
+from dpu_agent.data.fairness.config import FairnessConfig
+from dpu_agent.data.fairness.shares import Fairness
 from dpu_agent.data.remote.deferred import Defer
 from dpu_agent.data.remote.wants import WantBoard
 from dpu_agent.data.worker import DataWorker
@@ -82,6 +84,9 @@ class RdmaPath:
             on_death=agent.report_worker_death,
             tier=tiers.lower.new_lane() if tiers.lower else None,
         )
+        # Fetched blocks get the shares of their customers, but take no turns and meet no quota.
+        turnless = FairnessConfig(turns="never")
+        self._lanes[transport].add_fairness(Fairness(turnless, customers=parts.sources.customers))
 
     def _start_lookups(self, gossip: socket.socket) -> LookupThread | None:
         edge, routes = self._edge, self._routes

@@ -16,7 +16,7 @@ from kvlane_tools.command_line.main import main
 
 WITHOUT_AGENT = {
     *("agent", "audit", "backup init", "bench", "certs", "cluster keygen", "codec", "compile"),
-    *("config", "doctor", "emulate", "fabric", "keys", "plan", "run", "size"),
+    *("config", "customer", "doctor", "emulate", "fabric", "keys", "plan", "run", "size"),
 }
 """Commands and groups that reach no running agent. Any other one is tested."""
 READ_THE_BACKUP_TARGET = {"backup list", "backup verify"}

@@ -19,7 +19,7 @@ DELETING_NOTHING = {
     "only reads": [
         *("backup list", "cluster members", "cluster status", "cluster where", "config show"),
         *("conversations list", "conversations show", "doctor", "fabric show", "keys list"),
-        *("plan", "size", "status", "storage status", "top"),
+        *("customer", "plan", "size", "status", "storage status", "top"),
     ],
     "writes only its own output": [
         *("audit keygen", "audit verify", "certs", "codec calibrate", "compile"),

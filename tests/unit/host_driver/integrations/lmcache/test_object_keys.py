@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 import numpy as np
 
 from host_driver.integrations.lmcache.object_keys import KeyMaker
+from kvlane.customers import customer_id, customers_of
 
 ROOT = bytes(range(32))
 
@@ -51,3 +52,12 @@ def test_a_key_is_the_same_in_any_company_and_any_process() -> None:  # 1 and 2
 def test_another_root_makes_other_keys() -> None:
     mine, theirs = (KeyMaker(root).keys_of([PLAIN]) for root in (ROOT, bytes(32)))
     assert (mine != theirs).any()
+
+
+def test_with_a_tenant_each_key_carries_the_customer_of_its_salt() -> None:
+    salts = ["a", "", "b", "a"]
+    objects = [replace(PLAIN, kv_rank=rank, cache_salt=salt) for rank, salt in enumerate(salts)]
+    keys = KeyMaker(ROOT, tenant="shop").keys_of(objects)
+    assert customers_of(keys).tolist() == [customer_id("shop", s) if s else 0 for s in salts]
+    np.testing.assert_array_equal(KeyMaker(ROOT, tenant="shop").keys_of(objects[:1]), keys[:1])
+    assert not customers_of(KeyMaker(ROOT).keys_of(objects)).any()

@@ -1,0 +1,102 @@
+"""Give the blocks of a customer its share, hold it to its quota, and keep its id in its keys."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+
+from dpu_agent.cache._customer_kernels import customer_in, room_of
+from dpu_agent.cache._slot_kernels import room_for
+from dpu_agent.cache._source_kernels import SHARE_MASK
+from dpu_agent.data import _capsule_kernels as capsules
+from dpu_agent.data.fairness._isolation_kernels import isolate
+from dpu_agent.data.fairness.customers import ANY_TENANT, entry_at, table_at
+from kvlane.customers import HALF_BITS, HALF_MASK, KEY_MAGIC, NO_CUSTOMER, SALT_BITS
+from kvlane.jit import kernel
+
+_NO_ROW = -1
+
+
+@kernel
+def rewrite(keys: Any, digest_low: int, digest_high: int, has_customers: int) -> None:
+    """Do as ``isolate``. With ``has_customers``, a key that has a customer keeps it."""
+    for i in range(len(keys)):
+        customer = customer_in(keys[i]) if has_customers else NO_CUSTOMER
+        isolate(keys[i : i + 1], digest_low, digest_high)
+        if customer != NO_CUSTOMER:
+            keys[i, 1] = keys[i, 1] & HALF_MASK | (keys[i, 0] ^ KEY_MAGIC) << HALF_BITS
+            keys[i, 3] = keys[i, 1] ^ customer
+
+
+@kernel
+def _row_of(table: Any, customer: int) -> int:
+    low, high = 0, np.int64(table.entry_count)
+    while low < high:
+        middle = (low + high) // 2
+        found = entry_at(table.entries, middle).customer
+        if found == customer:
+            return int(middle)
+        low, high = (middle + 1, high) if found < customer else (low, middle)
+    return _NO_ROW
+
+
+@kernel
+def owner_of_key(connection: Any, key: Any) -> int:
+    """Return the session's owner, with the share of the key's customer if it has one."""
+    owner, customer = np.int64(connection.owner), customer_in(key)
+    if connection.customers == 0 or customer == NO_CUSTOMER:
+        return int(owner)
+    table = table_at(connection.customers, 0)
+    row = _row_of(table, customer)
+    share = 0 if row == _NO_ROW else entry_at(table.entries, row).share
+    return int(owner if share == 0 else owner & ~SHARE_MASK | share)
+
+
+@kernel
+def end_of_run(connection: Any, keys: Any, first: int) -> int:
+    """Return the end of the keys from ``first`` on that have the same owner."""
+    if connection.customers != 0:
+        owner = owner_of_key(connection, keys[first])
+        for i in range(first + 1, len(keys)):
+            if owner_of_key(connection, keys[i]) != owner:
+                return i
+    return len(keys)
+
+
+@kernel
+def has_foreign_customer(connection: Any, keys: Any) -> bool:
+    """Return whether a policy binds the session, and a key has a customer of another tenant."""
+    for i in range(len(keys) if connection.tenant_bits != ANY_TENANT else 0):
+        customer = customer_in(keys[i])
+        if customer != NO_CUSTOMER and customer >> SALT_BITS != connection.tenant_bits:
+            return True
+    return False
+
+
+@kernel
+def has_quotas(connection: Any) -> bool:
+    """Return whether any customer of the agent has a limit of stored bytes."""
+    return bool(connection.customers != 0 and table_at(connection.customers, 0).sketch != 0)
+
+
+@kernel
+def exceeds_quota(store: Any, connection: Any, command: Any, is_new: Any) -> bool:
+    """Return whether the new blocks of a STORE would take any customer above its limit."""
+    table, keys = table_at(connection.customers, 0), capsules.keys_of(command)
+    is_counted = np.zeros(len(keys), np.bool_)
+    for first in range(len(keys)):
+        customer = NO_CUSTOMER if is_counted[first] else customer_in(keys[first])
+        if customer == NO_CUSTOMER:
+            continue
+        row, asked = _row_of(table, customer), 0
+        most = connection.customer_bytes if row == _NO_ROW else entry_at(table.entries, row).most
+        for i in range(first, len(keys)):
+            if customer_in(keys[i]) == customer:
+                length = capsules.stored_length(connection, command, i, store.block_bytes)
+                is_counted[i] = True
+                if is_new[i] and length <= store.block_bytes:
+                    asked += room_for(store.ledger[0], length)
+        if asked > 0 and 0 < most < room_of(table.sketch, customer) + asked:
+            return True
+    return False

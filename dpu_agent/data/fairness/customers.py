@@ -1,0 +1,69 @@
+"""The shares and quotas of customers, as the lanes read them.
+
+Every entry of the settings may name a customer, so each has a row under the id of its name.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dpu_agent.base.tenant_names import names_of
+from dpu_agent.cache._source_kernels import SHARE_MASK
+from dpu_agent.data.fairness.config import TenantQuota
+from kvlane.capsule import KeyArray
+from kvlane.customers import customers_of, named_customer
+from kvlane.native.rawmem import int_record, record_accessor
+
+ANY_TENANT = -1
+"""The ``tenant_bits`` of a session that no policy binds."""
+TABLE = int_record("entries", "entry_count", "sketch")
+"""The address of the ENTRY rows, which are sorted, and that of the sketch of rooms, or 0."""
+ENTRY = int_record("customer", "share", "most")
+"""The number of a customer's share, and its limit of stored bytes; 0 is none."""
+table_at = record_accessor(TABLE)
+entry_at = record_accessor(ENTRY)
+
+
+class CustomerTerms:
+    """The entries stay the same until the agent stops. Any thread may call."""
+
+    def __init__(
+        self,
+        shares: Mapping[str, int] | None = None,
+        quotas: Mapping[str, TenantQuota] | None = None,
+        usual_bytes: Mapping[str, int] | None = None,
+        sketch: int = 0,
+    ) -> None:
+        """``usual_bytes`` has each tenant's limit for the customers without an entry."""
+        self._usual_bytes = usual_bytes or {}
+        self._shares = {named_customer(name): share for name, share in (shares or {}).items()}
+        limited = (name for name, quota in (quotas or {}).items() if quota.stored_bytes)
+        self._customers = sorted({*self._shares, *map(named_customer, limited)})
+        self._entries = np.zeros(len(self._customers), ENTRY)
+        self._entries["customer"] = self._customers
+        self._entries["share"] = [self._shares.get(each, 0) for each in self._customers]
+        self.set_limits(quotas or {})
+        self._table = np.array([(self._entries.ctypes.data, len(self._entries), sketch)], TABLE)
+        self.address = int(self._table.ctypes.data) if self._customers or sketch else 0
+        """Of the TABLE; 0 if no customer can have a share or a quota."""
+
+    def set_limits(self, quotas: Mapping[str, TenantQuota]) -> None:
+        """Take the entries' limits of stored bytes."""
+        limits = {named_customer(name): quota.stored_bytes for name, quota in quotas.items()}
+        self._entries["most"] = [limits.get(each, 0) for each in self._customers]
+
+    def usual_bytes_in(self, namespace: str) -> int:
+        """Return the limit of a namespace's customers without an entry; 0 is none."""
+        return next(filter(None, map(self._usual_bytes.get, names_of(namespace))), 0)
+
+    def with_shares(self, keys: KeyArray, owners: NDArray[np.int64]) -> NDArray[np.int64]:
+        """Return the owners of blocks, each with the share of its customer if that has one."""
+        if not self._shares:
+            return owners
+        customers = customers_of(keys)
+        for customer, share in self._shares.items() if customers.any() else ():
+            owners = np.where(customers == customer, owners & ~SHARE_MASK | share, owners)
+        return owners

@@ -1,0 +1,175 @@
+"""A customer of a namespace by salt has a share, a quota, a clear and data keys of its own."""
+
+import json
+from hashlib import sha256
+
+import numpy as np
+import pytest
+
+from kvlane.customers import BY_SALT, customer_id, customer_label, customer_name, customer_suffix
+from kvlane.errors import OverQuotaError, PermissionDeniedError
+from kvlane.native.key_batches import keys_by_root
+from tests.support.agent.replays import kvlane
+from tests.support.agent.secured_agent import SecuredAgent
+from tests.support.backup.backups import disks, run, running, target_in
+from tests.support.cluster import clusters
+from tests.support.conversations.chats import host, say, stats
+from tests.support.offload.pipelines import AES, KeyPlace
+
+NAMESPACE, BLOCK_BYTES = f"shop/model{BY_SALT}", 8192
+QUIET, BUSY = "quiet/secret", "busy-secret"
+QUIET_NAME = customer_name("shop", customer_id("shop", QUIET))
+QUIET_SHARE = f"--set=tenants.{QUIET_NAME}={{share: 0.4}}"
+
+
+def keys_of(salt, count=16, first=0, tenant="shop"):
+    hashes = (sha256(b"%d" % number).digest() for number in range(first, first + count))
+    return keys_by_root([bytes(32)], [each + customer_suffix(tenant, salt) for each in hashes])[0]
+
+
+def blocks_of(keys):
+    return np.tile(keys, BLOCK_BYTES // keys.shape[1])
+
+
+def store(dpu, keys, **options):
+    return dpu.store(keys, blocks_of(keys), **options).ok.all()
+
+
+def count_found(dpu, keys):
+    blocks = np.zeros((len(keys), BLOCK_BYTES), np.uint8)
+    ok = dpu.retrieve(keys, blocks).ok
+    assert (blocks == blocks_of(keys))[ok].all()
+    return ok.sum()
+
+
+def flood(dpu, nbytes):
+    for first in range(0, nbytes // BLOCK_BYTES, 16):
+        dpu.match(keys := keys_of(BUSY, first=first))
+        store(dpu, keys)
+
+
+def share_blocks(agent):
+    return [list(each.blocks) for each in stats(agent).tenants]
+
+
+def test_a_customer_keeps_its_share_beside_a_busy_one():
+    with running(QUIET_SHARE, memory="2MiB") as agent, host(agent, NAMESPACE) as dpu:
+        mixed = np.stack([keys_of(QUIET), keys_of("third")], axis=1).reshape(32, -1)
+        assert store(dpu, mixed)
+        assert share_blocks(agent) == [[16]]
+        flood(dpu, 8 << 20)
+        assert count_found(dpu, keys_of(QUIET)) == 16
+        assert "tenant_unmatched" not in kvlane("status", agent.control, "--json").stdout
+
+
+def test_each_of_thousands_of_customers_has_its_own_quota():
+    limits = "shop={customer_stored_bytes: 16KiB}", f"{QUIET_NAME}={{stored_bytes: 128KiB}}"
+    options = (f"--set=tenants.{each}" for each in limits)
+    with running(*options, memory="128MiB") as agent, host(agent, NAMESPACE) as dpu:
+        many = np.concatenate([keys_of(f"salt-{number}", 2) for number in range(3000)])
+        assert store(dpu, many)
+        assert store(dpu, keys_of(QUIET))
+        for salt in "salt-0", "salt-2999", QUIET:
+            assert store(dpu, keys_of(salt, 2))  # these need no room
+            with pytest.raises(OverQuotaError):
+                store(dpu, keys_of(salt, 1, first=16))
+        assert store(dpu, keys_of(None))
+        assert [each.stored_bytes for each in stats(agent).tenants] == [128 << 10]
+        assert run(agent, "clear --yes --tenant=shop/salt-0")["cleared_blocks"] == 2
+        assert store(dpu, keys_of("salt-0", 2, first=16))
+        assert stats(agent).sessions == 1
+
+
+@pytest.mark.slow
+def test_share_quota_and_clear_outlast_a_restart(tmp_path):
+    limit = "--set=tenants.shop={customer_stored_bytes: 128KiB}"
+    options = *disks(tmp_path / "files"), QUIET_SHARE, limit
+    with running(*options) as agent:
+        with host(agent, NAMESPACE) as dpu:
+            assert all(store(dpu, keys_of(salt)) for salt in (QUIET, BUSY))
+        agent.process.terminate()
+        agent.process.wait()
+    with running(*options) as agent:
+        assert share_blocks(agent) == [[0, 16]]
+        assert run(agent, f"clear --yes --tenant=shop/{QUIET}")["cleared_blocks"] == 16
+        assert "is unknown" in run(agent, "clear --yes --tenant=shop/nobody", 2)
+    with running(*options) as agent, host(agent, NAMESPACE) as dpu:
+        with pytest.raises(OverQuotaError):
+            store(dpu, keys_of(BUSY, 1, first=16))
+        assert [count_found(dpu, keys_of(salt)) for salt in (QUIET, BUSY)] == [0, 16]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", [QUIET_NAME, f"shop/{QUIET}"], ids=["label", "salt"])
+def test_destroyed_keys_take_one_customer_from_tiers_and_backups(tmp_path, name):
+    keys, salts = KeyPlace(tmp_path), (QUIET, BUSY, None)
+    options = *disks(tmp_path / "files"), target_in(tmp_path / "target"), *keys.agent_options
+    options += (f"--set=offload.pipeline={AES}",)
+    with running(*options) as agent, host(agent, NAMESPACE) as dpu:
+        assert all(store(dpu, keys_of(salt), persistent=True) for salt in salts)
+        backup = run(agent, "backup create")["backup"]
+    assert len(json.loads(keys.run("list", "--json"))) == len(salts)
+    with running(*options) as agent:
+        keys.run("destroy", name, "--yes", f"--target={agent.control}")
+        run(agent, f"backup restore {backup}")
+        with host(agent, NAMESPACE) as dpu:
+            assert [count_found(dpu, keys_of(salt)) for salt in salts] == [0, 16, 16]
+            assert store(dpu, keys_of(QUIET))
+            assert count_found(dpu, keys_of(QUIET)) == 16
+    files = [path for path in tmp_path.rglob("*") if path.is_file()]
+    assert not any(b"secret" in path.read_bytes() for path in files)
+
+
+@pytest.mark.slow
+def test_an_erasure_takes_only_the_customers_plain_blocks_and_conversations(tmp_path):
+    keys = KeyPlace(tmp_path)
+    with running(*disks(tmp_path / "files")) as agent, host(agent, NAMESPACE) as dpu:
+        names = [f"{customer_label(customer_id('shop', salt))}/chat" for salt in (QUIET, BUSY)]
+        for salt, name in zip((QUIET, BUSY), names, strict=True):
+            assert store(dpu, keys_of(salt, 2))
+            say(dpu.conversation(name), 0, 20)
+        keys.run("destroy", QUIET_NAME, "--yes", f"--target={agent.control}")
+        assert [count_found(dpu, keys_of(salt, 2)) for salt in (QUIET, BUSY)] == [0, 2]
+        assert [dpu.conversation(name).read().version for name in names] == [0, 1]
+
+
+@pytest.mark.slow
+def test_a_policy_keeps_the_customer_and_refuses_that_of_another_tenant(tmp_path):
+    with SecuredAgent(tmp_path, f"--set=tenants.ann/{QUIET}={{share: 0.4}}") as agent:
+        own, other = (keys_of(salt, tenant="ann") for salt in (QUIET, BUSY))
+        with agent.connect("ann", f"ann/model{BY_SALT}") as dpu:
+            assert store(dpu, own)
+            assert store(dpu, other)
+            with pytest.raises(PermissionDeniedError):
+                store(dpu, keys_of(QUIET))
+            with agent.connect("ann", f"ann/other{BY_SALT}") as neighbour:
+                assert count_found(neighbour, own) == 0
+            with agent.client("root") as root:
+                assert list(root.stats().tenants[0].blocks) == [16]
+            run(agent, f"clear --yes --tenant=ann/{QUIET} --tls-directory={tmp_path / 'root'}")
+            assert (count_found(dpu, own), count_found(dpu, other)) == (0, 16)
+
+
+@pytest.mark.slow
+def test_replicas_and_fetched_copies_belong_to_their_customer(tmp_path):
+    with clusters.cluster_of(0, clusters.shared(copies=2), QUIET_SHARE) as cluster:
+        first, second = (cluster.add(*clusters.files_in(tmp_path / name)) for name in "ab")
+        cluster.settle()
+        with host(first, NAMESPACE) as here, host(second, NAMESPACE) as there:
+            assert store(here, keys_of(QUIET), persistent=True)
+            assert share_blocks(second)[0][-1] == 16
+            cache = np.concatenate([keys_of(QUIET, first=16), keys_of(BUSY)])
+            assert store(here, cache)
+            cluster.settle()
+            assert count_found(there, cache) == 32
+            assert share_blocks(second)[0][0] == 32
+            run(first, f"clear --yes --all-nodes --persistent --tenant=shop/{QUIET}")
+            for dpu in here, there:
+                assert count_found(dpu, keys_of(QUIET, 32)) == 0
+                assert count_found(dpu, keys_of(BUSY)) == 16
+
+
+def test_the_command_names_customers_without_their_salts():
+    printed = kvlane("customer", "--tenant=shop", typed=f"{QUIET}\r\n{BUSY}").stdout
+    assert printed.split() == [QUIET_NAME, customer_name("shop", customer_id("shop", BUSY))]
+    assert "empty" in kvlane("customer", typed="\n", exit_code=2).stderr
