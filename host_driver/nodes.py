@@ -79,10 +79,15 @@ class Nodes:
         tls_names = [parse_endpoint(self._target)[0]]
         return _Node(address, tls_directory=self._tls_directory, tls_names=tls_names)
 
-    def require_known(self, tenant: str, remedy: str = "check the name") -> None:
-        """Raise ``ConfigError`` if no node that answers knows a tenant."""
+    def require_known(self, tenant: str, remedy: str = "check the name") -> list[str]:
+        """Return the tenant and the customer that a name means, as ``remove`` takes them.
+
+        Raise ``ConfigError`` if no node that answers knows the name.
+        """
         # The removal tells of a bad name, or of an earlier release.
-        self._find("tenant", tenant, remedy, ConfigError, tenant=tenant)
+        return sorted({*self._find("tenant", tenant, remedy, ConfigError, tenant=tenant)}) or [
+            tenant
+        ]
 
     def with_all_ranks(self, namespaces: Iterable[str]) -> list[str]:
         """Add the namespaces of the engines' other ranks. An unknown one raises ``ConfigError``."""

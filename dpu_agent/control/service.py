@@ -29,6 +29,7 @@ from kvlane.codecs.steps import QUANTISE, parse_pipeline
 from kvlane.control import convert
 from kvlane.control.status import status_of
 from kvlane.control.v1 import control_pb2, control_pb2_grpc
+from kvlane.customers import CUSTOMERS
 from kvlane.errors import DrainingError, KvlaneError, VersionMismatchError
 
 Context = aio.ServicerContext[Any, Any]
@@ -102,7 +103,7 @@ class AgentService(control_pb2_grpc.AgentServiceServicer):
         offers = transports.offers() if transports else []
         return control_pb2.GetCapabilitiesResponse(
             transports=[convert.offer_message(each) for each in offers],
-            features=(["offload", "pipelines"] if offered else []) + more + protections,
+            features=(["offload", "pipelines", CUSTOMERS] if offered else []) + more + protections,
             offload=offered.operations() if offered else [],
             offload_profile=offered.name if offered else "",
             version=convert.version_message(),

@@ -24,8 +24,8 @@ from dpu_agent.data.command_states import IS_IN_FLIGHT, MAX_ACTIONS, NOTHING, TA
 from dpu_agent.data.command_states import CommandAction as Action
 from dpu_agent.data.command_states import CommandInput as Input
 from dpu_agent.data.counting import NOWHERE, Depth, TenantWord
+from dpu_agent.data.fairness import _customer_kernels as customers
 from dpu_agent.data.fairness import _terms_kernels as terms
-from dpu_agent.data.fairness._isolation_kernels import isolate
 from dpu_agent.data.fairness._period_kernels import bind_to_present
 from dpu_agent.data.remote import _fetch_kernels as fetches
 from dpu_agent.data.remote import _want_kernels as wants
@@ -232,7 +232,8 @@ def _check(serving: Serving, connection: Any, command: Any) -> int:
     if command.status != CommandStatus.OK.value:
         return Input.INVALID.value
     if connection.isolates_keys and command.opcode != Opcode.OFFLOAD.value:
-        isolate(capsules.keys_of(command), connection.digest_low, connection.digest_high)
+        low, high = connection.digest_low, connection.digest_high
+        customers.rewrite(capsules.keys_of(command), low, high, connection.has_customers)
         if connection.max_age_s != 0:
             bind_to_present(capsules.keys_of(command), connection, command.opcode, server.clock)
     is_rest = command.is_check != 0 and capsules.mark_of(command) == Mark.REST.value
@@ -244,6 +245,10 @@ def _check(serving: Serving, connection: Any, command: Any) -> int:
         capsules.statuses_of(command)[:] = _NOT_FOUND
         command.is_heartbeat = 1  # answered at once, and not counted as a command
         return Input.HEARTBEAT.value
+    if connection.has_customers and command.opcode == Opcode.STORE.value:
+        command.status = terms.judge_customers(serving, connection, command)
+        if command.status != CommandStatus.OK.value:
+            return Input.INVALID.value
     if connection.quota != 0 and capsules.moves_payload(command.opcode):
         return Input.NEEDS_QUOTA.value
     return _start(serving, command)

@@ -14,7 +14,7 @@ from kvlane_tools.command_line.tasks import progress_of, show_outcome
 
 @click.command()
 @reaches_agent
-@click.option("--tenant", help="Clear only this tenant's blocks.")
+@click.option("--tenant", help="Clear only this tenant's or customer's blocks.")
 @click.option(
     "--namespace",
     "namespaces",
@@ -50,8 +50,7 @@ def clear(
         raise ConfigError("persistent blocks name only their tenant; pass --tenant instead")
     nodes = Nodes(target, tls_directory, all_nodes=all_nodes, show=progress_of)
     names = nodes.with_all_ranks(namespaces)
-    if tenant is not None:
-        nodes.require_known(tenant)
+    meant = [""] if tenant is None else nodes.require_known(tenant)
     if not yes:
         whose = "all tenants" if tenant is None else f"tenant {tenant!r}"
         whose = ", ".join(f"namespace {name!r}" for name in names) or whose
@@ -63,7 +62,8 @@ def clear(
         question = f"{action} of {whose} on {', '.join(nodes.addresses)}?"
         confirm(f"{question} {stays}")
     task = "clear namespaces" if names else "clear persistent" if persistent else "clear"
-    nodes.remove(task, tenant or "", goes_on=False, namespaces=names)
+    for each in meant:
+        nodes.remove(task, each, goes_on=False, namespaces=names)
     if nodes.is_member and not all_nodes:
         nodes.outcome.notes.append("The other nodes still serve their blocks; see --all-nodes.")
     show_outcome(nodes.outcome, as_json)

@@ -25,6 +25,7 @@ from dpu_agent.data._capsule_kernels import (
 from dpu_agent.data._counting_kernels import count_for_tenant
 from dpu_agent.data.command_states import IS_WAITING, CommandState
 from dpu_agent.data.counting import NOWHERE, Depth, TenantWord
+from dpu_agent.data.fairness._customer_kernels import owner_of_key
 from dpu_agent.data.state import Notices, Serving, command_at, server_at
 from dpu_agent.data.tiering._prefetch_kernels import lanes_prefetch, queue_guesses
 from dpu_agent.data.tiering.ssd_state import reader_at, ssd_tier_at, waiter_at
@@ -183,11 +184,12 @@ def match(serving: Serving, connection: Any, keys: Any, now: int, is_counted: bo
     """Return the length of the longest prefix of ``keys`` that the tiers have, and count a use
     of the chain in each tier."""
     server, word, lower = server_at(serving.server, 0), TenantWord.MATCH_KEYS.value, 0
-    matched = int(match_chain(serving.store, keys, now, connection.owner))
+    owner = owner_of_key(connection, keys[0])
+    matched = int(match_chain(serving.store, keys, now, owner))
     count_for_tenant(connection, word + _HOT, matched * is_counted)
     if server.has_tiers:
-        store_kernels.announce(serving.warm, keys, now, connection.owner)
-        store_kernels.announce(serving.cold, keys, now, connection.owner)
+        store_kernels.announce(serving.warm, keys, now, owner)
+        store_kernels.announce(serving.cold, keys, now, owner)
     use_below(serving, keys, now)
     if matched < len(keys) and has_lower_blocks(serving):
         depths = depths_of(serving, keys[matched:], _HOT)

@@ -7,13 +7,15 @@ task ends with the node's removal, or when its caller leaves.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from functools import partial
 from threading import Event
 
 from dpu_agent.base.tenant_names import names_of
+from dpu_agent.cache.cursor import pieces
 from dpu_agent.core.feature import AgentParts, Feature
 from dpu_agent.core.long_tasks import LongTask
+from dpu_agent.features.clearing.customer_blocks import CustomerBlocks, find_customer, names_around
 from dpu_agent.features.clearing.erasure import erase
 from dpu_agent.features.clearing.fence import engines_kept_out
 from dpu_agent.features.clearing.removal import Removal
@@ -24,6 +26,7 @@ from dpu_agent.segments.requests import Advance
 from dpu_agent.tenants.sources import tenant_id
 from kvlane.control.conversations import require_name
 from kvlane.control.v1.durability_pb2 import RunTaskRequest, TaskOutcome
+from kvlane.customers import labelled_customer
 from kvlane.errors import ConfigError
 from kvlane.limits import MAX_CLEARED_NAMES
 
@@ -76,7 +79,7 @@ class Clearing(Feature):
         is_clear = task in (_CLEAR, _CLEAR_PERSISTENT)
         if tenant or not is_clear:
             require_name(tenant, "the tenant")
-        if is_clear:
+        if is_clear and not labelled_customer(tenant):
             self._require_told_apart(tenant)
         return Scope(tenant)
 
@@ -91,6 +94,8 @@ class Clearing(Feature):
         self, tenant: str, *more_names: str, inherited_ids: Iterable[int] = ()
     ) -> TenantBlocks:
         """Return the test for a tenant's blocks. This blocks, so a task's thread calls it."""
+        if labelled_customer(tenant):
+            return CustomerBlocks(tenant, self.parts.sources)
         names = {*self._known_names(), *more_names} if tenant else set()
         return TenantBlocks(tenant, self.parts.sources, names, inherited_ids)
 
@@ -107,12 +112,22 @@ class Clearing(Feature):
         rows = parts.on_loop(self._keeper.run(self._keeper.ledger.catalogue.run, statement))
         return names.union(namespace for (namespace,) in rows)
 
-    def _find(self, tenant: str, _advance: Advance) -> TaskOutcome:
-        """The outcome is flawed for an unknown tenant, and then names the known ones."""
+    def _find(self, tenant: str, advance: Advance) -> TaskOutcome:
+        """The notes have the tenant and the customer that a name means.
+
+        The outcome is flawed for an unknown name, and then names the known tenants.
+        """
+        if labelled_customer(tenant):
+            return TaskOutcome(notes=[tenant])
+        meant = [*filter(None, [find_customer(self.parts, tenant, advance)])]
         names = {each for name in self._known_names() for each in names_of(name)}
         ids = {each for _, each in self.parts.sources.listed()}
         if tenant in names or tenant_id(tenant) in ids:
-            return TaskOutcome()
+            # An entry with a slash may only stand for the customer.
+            is_tenant = "/" not in tenant or self._has_blocks(tenant, advance)
+            return TaskOutcome(notes=meant + [tenant] * is_tenant)
+        if meant:
+            return TaskOutcome(notes=meant)
         tenants = sorted({names_of(name)[-1] for name in names})
         return _unknown(tenants, len(ids - {*map(tenant_id, names)}))
 
@@ -128,6 +143,19 @@ class Clearing(Feature):
             return NamespaceBlocks(scope.namespaces, self.parts.sources)
         return self.blocks_of(scope.tenant)
 
+    def _has_blocks(self, tenant: str, advance: Advance) -> bool:
+        whose = self.blocks_of(tenant)
+        for piece in pieces(self.parts.blocks.stores, once=False):
+            advance(0, 0)
+            if whose.are_own(piece).any():
+                return True
+        return False
+
+    def _fenced_by(self, scope: Scope) -> Collection[str]:
+        if labelled_customer(scope.tenant):
+            return names_around(scope.tenant, self.parts.sources)
+        return scope.fenced_names
+
     def _removal(self, task: str, whose: TenantBlocks) -> Removal:
         takes_persistent = task in (_CLEAR_PERSISTENT, _ERASE)
         return Removal(self.parts, whose, erases=task == _ERASE, takes_persistent=takes_persistent)
@@ -136,7 +164,7 @@ class Clearing(Feature):
         """Its progress is complete once no block that is to go can reach a member or an engine."""
         parts, has_ended = self.parts, Event()
         removal = self._removal(task, self._blocks_in(scope))
-        with engines_kept_out(parts, scope.fenced_names):
+        with engines_kept_out(parts, self._fenced_by(scope)):
             try:
                 parts.on_loop(parts.agent.replicas.restrict_sends(removal.spares))
                 self._pauses[task, scope] = has_ended
@@ -150,8 +178,8 @@ class Clearing(Feature):
 
     def _remove(self, task: str, scope: Scope, generation: int, advance: Advance) -> TaskOutcome:
         pause, whose = self._pauses.get((task, scope)), self._blocks_in(scope)
-        with engines_kept_out(self.parts, scope.fenced_names):
-            is_durable = self.parts.agent.generations.advance(scope.fenced_names, generation)
+        with engines_kept_out(self.parts, fenced := self._fenced_by(scope)):
+            is_durable = self.parts.agent.generations.advance(fenced, generation)
             if task == _ERASE:
                 outcome = erase(self.parts, whose, advance)
             else:

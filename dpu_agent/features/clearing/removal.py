@@ -56,7 +56,7 @@ class Removal:
         is_own = is_spared.copy()
         for piece, rows in copies_of(self._blocks.stores, keys):
             is_spared[rows] = True
-            is_own[rows] |= self._whose.are_own(piece.owners)
+            is_own[rows] |= self._whose.are_own(piece)
         if not self._erases:
             is_own &= ~self._blocks.are_needed(keys)
             if not self._takes_persistent:
@@ -99,7 +99,7 @@ class Removal:
 
     def _remove(self, piece: Piece) -> Piece:
         """Remove the tenant's blocks of a piece, and return those that stay."""
-        piece = piece.only(self._whose.are_own(piece.owners))
+        piece = piece.only(self._whose.are_own(piece))
         if not len(piece.keys):
             return piece
         if self._erases:
@@ -116,7 +116,7 @@ class Removal:
         """An eviction syncs no tombstone, so a crash could bring its block back."""
         files = self._blocks.files
         for _, records in files.log.cursor(life=Life.DELETED).rest() if files else ():
-            names = records["key"][self._whose.may_have(records["tenant"])]
+            names = records["key"][self._whose.may_have(records)]
             evicted = np.ascontiguousarray(names).view(np.uint8).reshape(-1, KEY_BYTES)
             for first in range(0, len(evicted), PIECE_SLOTS):
                 advance(0, 0)

@@ -10,13 +10,14 @@ from hashlib import blake2b
 import numpy as np
 
 from dpu_agent.cache.index import key_words
-from dpu_agent.data.fairness._isolation_kernels import isolate
+from dpu_agent.data.fairness._customer_kernels import rewrite
 from dpu_agent.data.fairness._period_kernels import bind_to_period
 from dpu_agent.features.conversations.tree import StoredBlock
 from dpu_agent.offload.pipelines import Pipeline
 from dpu_agent.tiers.lower_tier import key_rows
 from kvlane.control.conversations import TOKEN_BYTES, ListedBlock
 from kvlane.control.v1.conversations_pb2 import ConversationBlocks
+from kvlane.customers import BY_SALT
 from kvlane.errors import CodecError, ConfigError
 from kvlane.key_names import key_names
 from kvlane.limits import KEY_BYTES, MAX_BLOCK_BYTES, MAX_CONVERSATION_TOKENS
@@ -53,7 +54,8 @@ class SessionCaller:
             raise ConfigError(f"a key has another length; send {KEY_BYTES} bytes for each")
         if not self.isolation[0]:
             return list(keys)
-        isolate(words := key_words(key_rows(keys)), *self.isolation[1:])
+        has_customers = int(self.namespace.endswith(BY_SALT))
+        rewrite(words := key_words(key_rows(keys)), *self.isolation[1:], has_customers)
         if self.max_age_s:
             bind_to_period(words, self.max_age_s, self.period)
         return key_names(words.view(np.uint8))

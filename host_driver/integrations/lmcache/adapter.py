@@ -53,7 +53,8 @@ class KvlaneL2Adapter(L2AdapterInterface):
         super().__init__(int(settings.max_capacity_gb * (1 << 30)))
         namespace, pipeline = settings.namespace, settings.driver.pipeline
         root = engine_root(namespace, settings.salt.encode(), pipeline)
-        self._maker = KeyMaker(root, settings.kv_dtype)
+        tenant = settings.tenant if settings.tenant_by_salt else None
+        self._maker = KeyMaker(root, settings.kv_dtype, tenant)
         self._kv_dtype = settings.kv_dtype
         self._quantised_type = element_type(namespace) if quantiser_of(pipeline) else ""
         self._locks = Locks(time.monotonic_ns, int(settings.lock_s * 1e9))

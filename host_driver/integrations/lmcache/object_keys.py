@@ -10,6 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from kvlane.capsule import KeyArray
+from kvlane.customers import customer_id, mark_keys
 from kvlane.keys import adopted_key
 from kvlane.limits import KEY_BYTES
 from kvlane.native.key_batches import adopted_keys
@@ -50,9 +51,12 @@ class ObjectKey(Protocol):
 class KeyMaker:
     """Makes block keys from the full value of every field. Thread-safe."""
 
-    def __init__(self, root: bytes, kv_dtype: str = "") -> None:
-        """``kv_dtype`` is the element type that ``root`` names, if any."""
-        self._root = root
+    def __init__(self, root: bytes, kv_dtype: str = "", tenant: str | None = None) -> None:
+        """``kv_dtype`` is the element type that ``root`` names, if any.
+
+        With a ``tenant``, which may be empty, each key carries the customer of its salt.
+        """
+        self._root, self._tenant = root, tenant
         self._usual_types = {*_USUAL_TYPES, kv_dtype}
         self._types: dict[tuple[str, int], str] = {}
         """The end of the scope of each model and group: its element types, if any is unusual."""
@@ -76,14 +80,21 @@ class KeyMaker:
         hashes = [each.chunk_hash for each in objects]
         lengths = list(map(len, hashes))
         if _have_one_value_each(models, groups, salts, lengths):
-            root = self._root_of(models[0], groups[0], salts[0], lengths[0])
-            return adopted_keys(root, *_columns(ranks, hashes))
+            return self._keys_in((models[0], groups[0], salts[0], lengths[0]), ranks, hashes)
         keys = np.empty((len(objects), KEY_BYTES), np.uint8)
         scopes = list(zip(models, groups, salts, lengths, strict=True))
         for scope in set(scopes):
             chosen = [i for i, each in enumerate(scopes) if each == scope]
-            columns = _columns([ranks[i] for i in chosen], [hashes[i] for i in chosen])
-            keys[chosen] = adopted_keys(self._root_of(*scope), *columns)
+            columns = [ranks[i] for i in chosen], [hashes[i] for i in chosen]
+            keys[chosen] = self._keys_in(scope, *columns)
+        return keys
+
+    def _keys_in(
+        self, scope: tuple[str, int, str, int], ranks: Sequence[int], hashes: Sequence[bytes]
+    ) -> KeyArray:
+        keys = adopted_keys(self._root_of(*scope), *_columns(ranks, hashes))
+        if self._tenant is not None and (salt := scope[2]):
+            mark_keys(keys, customer_id(self._tenant, salt))
         return keys
 
     def _root_of(self, model: str, group: int, salt: str, length: int) -> bytes:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from host_driver.integrations.by_salt import by_salt, require_tenant
 from host_driver.integrations.given_settings import EngineSettings
 from host_driver.integrations.naming import named_by_content
 from kvlane.errors import ConfigError
@@ -18,6 +19,7 @@ class AdapterSettings(EngineSettings):
 
     OPTION = "adapter_params"
     POSITIVE = ("connections", "deadline_ms", "lock_s")
+    SWITCHES = ("tenant_by_salt",)
 
     kv_dtype: str = ""
     """The element type, which LMCache's keys omit. Set it if servers of one model differ."""
@@ -29,9 +31,13 @@ class AdapterSettings(EngineSettings):
     """The time after which an unreleased lock expires."""
     connections: int = 2
     """Connections for transfers. The agent serves one per lane at a time."""
+    tenant_by_salt: bool = False
+    """Make each ``cache_salt`` a customer below the tenant, with a quota and keys of its own."""
 
     def __post_init__(self) -> None:
         EngineSettings.__post_init__(self)  # super() fails in a dataclass with slots
+        if self.tenant_by_salt:
+            require_tenant(self)
         if self.max_capacity_gb < 0:
             raise ConfigError(f"max_capacity_gb must be 0 or more, not {self.max_capacity_gb}")
         if not isinstance(self.weights_version, str) or not self.weights_version.strip():
@@ -50,4 +56,5 @@ class AdapterSettings(EngineSettings):
             layout=self.layout,
             engine_key_format=_KEY_FORMAT,
         )
-        return named_by_content("lmcache", described)
+        named = named_by_content("lmcache", described)
+        return by_salt(named) if self.tenant_by_salt else named

@@ -23,6 +23,7 @@ from vllm.v1.core.kv_cache_utils import resolve_none_hash_seed
 from vllm.v1.metrics.cache_hit_source import CacheHitSource
 
 from host_driver.integrations.agent_link import AgentLink
+from host_driver.integrations.by_salt import by_salt, suffix_of_request
 from host_driver.integrations.engine_pipeline import engine_root
 from host_driver.integrations.folder_name import FolderName
 from host_driver.integrations.naming import of_tenant
@@ -164,6 +165,7 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
             tensors=kv_caches,
         )
         self._unreported_name = folder_name_of(engine, self._settings.weights_version)
+        namespace = by_salt(namespace) if self._settings.tenant_by_salt else namespace
         root = engine_root(namespace, self._salt, self._settings.driver.pipeline)
         roots = [adopted_key(root, b"head %d" % head) for head in heads] or [root]
         layout = None
@@ -257,8 +259,13 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
         if manager.block_pool.enable_kv_cache_events:
             self._announcer = Announcer(parts, self._groups, manager, settings.event_medium)
         has_siblings = self._parents.have_other_children
+        tenant = settings.tenant if settings.tenant_by_salt else None
         sessions = SessionConversations(
-            links, self._groups, salt=settings.salt, max_hold_s=settings.max_hold_s
+            links,
+            self._groups,
+            salt=settings.salt,
+            max_hold_s=settings.max_hold_s,
+            customers_of=tenant,
         )
         duties = Duties(
             loads=transfer.is_kv_consumer,
@@ -284,6 +291,7 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
             ),
             shares_loads=manager.enable_caching,
             handover_s=settings.deadline_ms / 1e3,
+            customer_of=None if tenant is None else partial(suffix_of_request, tenant),
             is_cacheable=cacheable_under(self._vllm_config),
             expected_tokens=partial(expected_hit_tokens, manager.block_pool, self._groups),
         )

@@ -66,6 +66,8 @@ class Duties:
     """The wait for a prefill engine's saves while none of their blocks arrives."""
     is_cacheable: Callable[[Any], bool] | None = None
     """Whether a request's block hashes cover all that its blocks depend on."""
+    customer_of: Callable[[Any], bytes] | None = None
+    """Returns the suffix of a request's customer. Given with ``tenant_by_salt``."""
     expected_tokens: Callable[[Any], int] | None = None
     """Estimates a new request's hit in vLLM's own cache."""
 
@@ -104,6 +106,8 @@ class SchedulerSide:
         self._follow_clears()
         params, adapter = self._params_of(request), self.adapters.of(request.lora_request)
         tracked = Tracked(request, self._groups, params, adapter, self.epoch.suffix)
+        if self._duties.customer_of:
+            tracked.customer = self._duties.customer_of(request)
         self._tracked[request.request_id] = tracked
         if self._duties.answers:
             self._duties.answers.begin(request, params.save_answers)

@@ -6,6 +6,7 @@ import logging
 import re
 from dataclasses import dataclass
 
+from host_driver.integrations.by_salt import require_tenant
 from host_driver.integrations.given_settings import EngineSettings
 from kvlane.errors import ConfigError
 from kvlane.limits import MAX_ENGINE_HOLD_S
@@ -20,7 +21,7 @@ class ConnectorSettings(EngineSettings):
 
     OPTION = "kv_connector_extra_config"
     POSITIVE = ("deadline_ms", "staging_bytes")
-    SWITCHES = ("clients_may_replace", "split_heads", "compute_if_faster")
+    SWITCHES = ("clients_may_replace", "tenant_by_salt", "split_heads", "compute_if_faster")
 
     deadline_ms: int = 3_000
     """The longest that a request waits while none of its blocks arrives. It then computes them."""
@@ -38,6 +39,8 @@ class ConnectorSettings(EngineSettings):
     """Let a request with ``kvlane_replace`` compute its prompt anew, and replace its blocks."""
     save_answers: bool | None = None
     """Save generated tokens too. None saves those that later prompts are likely to repeat."""
+    tenant_by_salt: bool = False
+    """Make each ``cache_salt`` a customer below the tenant, with a quota and keys of its own."""
     event_medium: str = "STORAGE"
     """The medium in the KV events of the agent's blocks, by which a router weighs them."""
 
@@ -58,6 +61,8 @@ class ConnectorSettings(EngineSettings):
             raise ConfigError(
                 f"max_hold_s is {self.max_hold_s!r:.80}; write 0 to {MAX_ENGINE_HOLD_S}"
             )
+        if self.tenant_by_salt:
+            require_tenant(self)
         if self.driver.pipeline:
             self.load_whole_blocks("a pipeline decodes whole blocks")
         if self.split_heads:

@@ -32,6 +32,8 @@ class Tracked:
     adapter: bytes
     """The LoRA adapter's suffix."""
     epoch: bytes
+    customer: bytes = b""
+    """The suffix that puts its customer into its keys."""
     awaits_epoch: bool = False
     """Whether ``epoch`` is a private one that stands in until the engine's is known."""
     handover: Handover | None = None
@@ -70,7 +72,7 @@ class Tracked:
     @property
     def suffix(self) -> bytes:
         """Appended to each block hash."""
-        return self.adapter + self.epoch
+        return self.customer + self.adapter + self.epoch
 
     @property
     def named_tokens(self) -> int:
