@@ -7,7 +7,7 @@ from tests.support.waiting import wait_until
 
 
 def period_now(max_age_s):
-    return int(time.time()) // max_age_s
+    return time.time_ns() // 10**9 // max_age_s
 
 
 def await_next_period(max_age_s):
