@@ -61,7 +61,7 @@ def _applicant_of(request: control_pb2.OpenSessionRequest) -> Applicant:
         transport_reason=request.transport_reason,
         lacks_rdma=request.lacks_rdma,
         follows_clears=request.follows_clears,
-        arrived_s=int(time.time()),
+        arrived_s=time.time_ns() // 1_000_000_000,
     )
 
 
