@@ -1,13 +1,13 @@
 """Steps within one period of a tenant's ``max_age_s``, whose clock the data path reads itself."""
 
-import time
 from contextlib import contextmanager, suppress
 
+from dpu_agent.base.environment import THIS_MACHINE
 from tests.support.waiting import wait_until
 
 
 def period_now(max_age_s):
-    return time.time_ns() // 10**9 // max_age_s
+    return THIS_MACHINE.wall_ms() // 1000 // max_age_s
 
 
 def await_next_period(max_age_s):
