@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import aclosing, asynccontextmanager
 from dataclasses import asdict
@@ -13,6 +12,7 @@ from typing import Any
 
 from grpc import aio
 
+from dpu_agent.base.environment import THIS_MACHINE
 from dpu_agent.base.interface import AgentCore, Applicant, SessionNews
 from dpu_agent.control.gate import caller_identity
 from dpu_agent.control.health import AgentHealth
@@ -61,7 +61,7 @@ def _applicant_of(request: control_pb2.OpenSessionRequest) -> Applicant:
         transport_reason=request.transport_reason,
         lacks_rdma=request.lacks_rdma,
         follows_clears=request.follows_clears,
-        arrived_s=time.time_ns() // 1_000_000_000,
+        arrived_s=THIS_MACHINE.wall_ms() // 1000,
     )
 
 
