@@ -45,7 +45,6 @@ class Adapter:
                 "class_name": "KvlaneL2Adapter",
                 "adapter_params": {
                     "target": target,
-                    "weights_version": "1",
                     "driver": {"device_options": {"link": "pcie"}},
                     **params,
                 },

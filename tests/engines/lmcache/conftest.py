@@ -28,7 +28,8 @@ else:
         made: list[Adapter] = []
 
         def make(**params: object) -> Adapter:
-            made.append(Adapter(agent.control, salt=request.node.name[:64], **params))
+            named = {"weights_version": "1", **params}
+            made.append(Adapter(agent.control, salt=request.node.name[:64], **named))
             return made[-1]
 
         yield make

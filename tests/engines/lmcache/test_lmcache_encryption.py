@@ -14,7 +14,7 @@ SLOT_BYTES = OBJECT_BYTES + (4 << 10)
 
 def test_encrypted_objects_come_back_until_their_key_is_destroyed(tmp_path: Path) -> None:
     agent = EncryptingAgent(tmp_path, "--link=pcie", f"--block-bytes={SLOT_BYTES}")
-    with agent, closing(Adapter(agent.control, **ENCRYPTING)) as adapter:
+    with agent, closing(Adapter(agent.control, weights_version="1", **ENCRYPTING)) as adapter:
         keys, stored, loaded = object_keys(3), adapter.objects(3), adapter.objects(3, first=3)
         fill(stored)
         assert adapter.store(keys, stored).is_successful()

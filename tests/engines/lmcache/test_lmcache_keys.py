@@ -12,6 +12,7 @@ import torch
 from lmcache.v1.distributed import api
 from lmcache.v1.memory_management import MemoryObjMetadata
 
+from kvlane.errors import ConfigError
 from tests.engines.lmcache.adapters import Adapter, object_keys
 from tests.support.waiting import wait_until
 
@@ -78,7 +79,7 @@ def test_usual_and_declared_types_keep_the_keys_of_earlier_releases(
     agent: Any, dtype: torch.dtype, settings: dict[str, str], expected: str
 ) -> None:
     keys = object_keys(1)
-    with closing(Adapter(agent.control, **settings)) as adapter:
+    with closing(Adapter(agent.control, weights_version="1", **settings)) as adapter:
         adapter.look_up(keys, dtype)
         adapter.store(keys, holding(adapter.objects(1), dtype))
         assert key_of(adapter, keys[0]) == expected
@@ -112,3 +113,8 @@ def test_serialised_objects_keep_the_type_that_the_lookup_named(
     assert adapter.store(keys, adapter.objects(1)).is_successful()
     assert adapter.look_up(keys, torch.float16) == [0]
     assert adapter.look_up(keys, torch.bfloat16) == []
+
+
+def test_an_adapter_without_a_weights_version_does_not_start(agent: Any) -> None:
+    with pytest.raises(ConfigError, match="weights_version"):
+        Adapter(agent.control)

@@ -36,4 +36,4 @@ def test_a_release_that_asks_for_more_is_refused_by_name() -> None:
         one_more_method(L2AdapterInterface, "host_driver.integrations.lmcache.adapter"),
         pytest.raises(ConfigError, match=refused),
     ):
-        Adapter("127.0.0.1:1")
+        Adapter("127.0.0.1:1", weights_version="1")

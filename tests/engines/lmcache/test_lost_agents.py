@@ -38,7 +38,7 @@ def expect_nothing(adapter: Adapter) -> None:
 
 def test_a_dead_agent_has_nothing() -> None:  # 20 and 22
     with AgentProcess(*AGENT_OPTIONS) as agent:
-        adapter = Adapter(agent.control)
+        adapter = Adapter(agent.control, weights_version="1")
         adapter.store(object_keys(2), adapter.objects(2))
         agent.process.kill()
         agent.process.wait()
@@ -66,7 +66,7 @@ def test_closing_ends_what_waits_for_a_frozen_agent(  # 18 and 21
 
 
 def test_an_agent_that_is_back_is_used_again(address: str) -> None:  # 30
-    adapter = Adapter(address)
+    adapter = Adapter(address, weights_version="1")
     expect_nothing(adapter)
     with AgentProcess(*AGENT_OPTIONS, f"--listen={address}"):
         pause = threading.Event()
@@ -83,7 +83,7 @@ def test_an_agent_that_is_back_is_used_again(address: str) -> None:  # 30
 def test_an_agent_that_is_lost_in_the_middle_of_transfers(lost_by: int) -> None:  # 18 and 21
     """Every task ends, though some have begun; and the dead write no more."""
     with AgentProcess(*AGENT_OPTIONS) as agent:
-        adapter = Adapter(agent.control, deadline_ms=500)
+        adapter = Adapter(agent.control, weights_version="1", deadline_ms=500)
         keys, into = object_keys(16), adapter.objects(16, first=16)
         fill(adapter.objects(16))
         adapter.store(keys, adapter.objects(16))
