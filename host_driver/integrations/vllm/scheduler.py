@@ -291,6 +291,7 @@ class SchedulerSide:
             self._tracked[request_id] = Tracked(
                 old.request, old.groups, old.params, old.adapter, private_epoch(), awaits_epoch=True
             )
+            self._tracked[request_id].customer = old.customer
 
     def forget_all(self) -> None:
         """Hide all stored blocks, because the weights may have changed."""
