@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-import psutil  # type: ignore[import-untyped]
 import vllm.v1.worker.cpu.shm  # noqa: F401 - replaces the CUDA events that the peers use
 from vllm import distributed
 from vllm.config import set_current_vllm_config
@@ -207,5 +206,6 @@ def is_link_quiet(watch_s: float) -> bool:
 
 
 def _link_bytes() -> int:
-    counts = psutil.net_io_counters(pernic=True)["eth0"]
-    return int(counts.bytes_sent + counts.bytes_recv)
+    """Return the received and the sent bytes of the lab's interface; see proc_pid_net(5)."""
+    counts = Path("/proc/net/dev").read_text().partition("eth0:")[2].split()
+    return int(counts[0]) + int(counts[8])
