@@ -101,6 +101,8 @@ MAX_WAITING_REFRESHES = 256
 """The prompts of one engine that wait to be marked as used at the agent; others are skipped."""
 MAX_WATCHED_ANSWERS = 16_384
 """The last answers of one engine for which it notices whether a later prompt repeats them."""
+MAX_PLANNED_ANSWER_TOKENS, MAX_PLANNED_ANSWER_BLOCKS = 1 << 17, 1 << 27
+"""The planner cuts each answer to so many tokens, and refuses more blocks in all answers."""
 MAX_TEMPLATE_BYTES = 16 << 20
 """The part of a file with a chat template that is searched for signs of reasoning."""
 MAX_WAITING_COMMITS = 1024
