@@ -29,6 +29,13 @@ policy = click.option(
     metavar="[TIER=]NAME",
     help=f"Eviction policy of TIER, or of the lowest tier.  [default: {HOTTER_POLICY}]",
 )
+save_answers = click.option(
+    "--save-answers",
+    type=click.Choice(["auto", "always", "never"]),
+    default="auto",
+    help="The answers that are stored. auto omits those that later prompts drop, as vLLM's "
+    "connector does.",
+)
 compared = click.option(
     "--policies",
     "compared",

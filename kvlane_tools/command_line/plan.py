@@ -28,12 +28,14 @@ from kvlane.trace.options import TRACE_FILE, time_unit_option
 from kvlane.warm_ups import PLAN, VIRTUAL_REPLAY, policy_sets
 from kvlane_tools.command_line import options
 from kvlane_tools.planning.accesses import flatten
+from kvlane_tools.planning.answers import AUTO, with_answers
 from kvlane_tools.planning.hierarchy import VirtualTier, usable_blocks
 from kvlane_tools.planning.planner import PlannedRate, plan_rates, policy_names
 from kvlane_tools.planning.sizing import compare_policies
 
 MAX_CAPACITY_BLOCKS = 1 << 28
 """More blocks than one agent keeps, and few enough for the policies' 4-byte slot links."""
+_USUAL_BLOCK_TOKENS = 512
 _THOUSANDS = re.compile(r"[1-9]\d{0,2}(?:,\d{3})+", re.ASCII)
 """A number with thousands separators, which looks like a list of small capacities."""
 _LIST_OF_THOUSANDS = re.compile(r"(?:\d{1,3},)+\d{3},\d{1,2}(?:,\d{1,3})*,\d{3}", re.ASCII)
@@ -55,6 +57,7 @@ _UNLIKELY_DIGITS = 9
     metavar="SIZE",
     help="Plan SSD tiers of these capacities below so much memory.  [default: plan memory alone]",
 )
+@options.save_answers
 @time_unit_option
 @options.as_json
 def plan(
@@ -65,6 +68,7 @@ def plan(
     time_unit: str | None,
     as_json: bool,
     memory: str | None = None,
+    save_answers: str = AUTO,
 ) -> None:
     """Simulate a cache over TRACE and print its hit rates.
 
@@ -82,7 +86,9 @@ def plan(
     title = plain_text(title_of(trace))
     with errors.status(escape(f"reading {title}")):
         reader = TraceReader(trace, blocks_suffice=True, time_unit=time_unit)
-        accesses = flatten(reader)
+        prompts = flatten(reader)
+        tokens = reader.block_tokens(None, _USUAL_BLOCK_TOKENS).tokens
+        accesses = with_answers(prompts, tokens, save_answers)
     for remark in reader.remarks():
         click.echo(remark, err=True)
     compile_sets([VIRTUAL_REPLAY if hierarchies else PLAN, *policy_sets(names)])

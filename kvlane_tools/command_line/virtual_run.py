@@ -32,6 +32,7 @@ from kvlane.trace.options import TRACE_FILE, block_tokens_option, time_unit_opti
 from kvlane.warm_ups import VIRTUAL_REPLAY, policy_sets
 from kvlane_tools.command_line import options
 from kvlane_tools.planning.accesses import flatten
+from kvlane_tools.planning.answers import with_answers
 from kvlane_tools.planning.hierarchy import VirtualPrefetch, VirtualTier, usable_blocks
 from kvlane_tools.planning.planner import policy_names
 from kvlane_tools.planning.profile import (
@@ -99,6 +100,7 @@ _DEFAULTS = NvmeConfig()
 )
 @click.option("--block-bytes", help="Size of a block.  [default: set by the profile's model]")
 @block_tokens_option
+@options.save_answers
 @time_unit_option
 @options.requests
 @click.option(
@@ -126,6 +128,7 @@ def virtual_replay(  # noqa: PLR0913 - one argument for each option, as click pa
     profile_name: str,
     block_bytes: str | int | None,
     block_tokens: int | None,
+    save_answers: str,
     time_unit: str | None,
     limit: int | None,
     want_hit_rate: float | None,
@@ -152,8 +155,9 @@ def virtual_replay(  # noqa: PLR0913 - one argument for each option, as click pa
     compile_sets([VIRTUAL_REPLAY, *policy_sets(names)])
     with Console(stderr=True).status(escape(f"reading {plain_text(title_of(trace))}")) as status:
         reader = TraceReader(trace, time_unit=time_unit)
-        accesses = flatten(islice(reader, limit))
+        prompts = flatten(islice(reader, limit))
         tokens = reader.block_tokens(block_tokens, profile.model.block_tokens)
+        accesses = with_answers(prompts, tokens.tokens, save_answers)
         profile = with_block_tokens(profile, tokens.tokens)
         size = given_bytes or profile.model.block_bytes
         chosen = _with_budget(virtual_tiers(tiers, policies, size), budget)

@@ -241,5 +241,8 @@ def run_hierarchy(
     if not walk(tables.address, accesses, over, guesses, served):
         names = ", ".join(tier.policy for tier in tiers)
         raise AssertionError(f"a policy of {names} found nothing to evict")
+    in_window = np.maximum.accumulate(accesses.arrivals_ns) // window_ns
+    answers = np.bincount(in_window, accesses.answer_blocks, windows)
+    totals["asked"] -= np.cumsum(answers).astype(np.int64)
     duplicated = int(np.count_nonzero(tables.blocks["copies"] > 1))
     return Outcome(tuple(tiers), counts, totals, window_ns, served, duplicated)

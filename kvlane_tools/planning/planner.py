@@ -67,7 +67,7 @@ def hits_of(policy: str, accesses: Accesses, capacity_blocks: int) -> Hits:
 def planned_rate(policy: str, capacity_blocks: int, accesses: Accesses) -> PlannedRate:
     """Return the hit rates of a policy or a bound at one capacity."""
     hits, prefix_hits = hits_of(policy, accesses, capacity_blocks)
-    total = len(accesses.blocks)
+    total = len(accesses.blocks) - int(accesses.answer_blocks.sum())
     return PlannedRate(policy, capacity_blocks, hits / total, prefix_hits / total)
 
 

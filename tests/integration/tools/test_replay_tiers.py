@@ -97,7 +97,8 @@ def test_small_memory_above_large_files_finds_what_virtual_time_says(tmp_path: P
     """Requests store more than is free in hbm, and most of it must pass three tiers."""
     trace = str(chat_trace(tmp_path / "trace.jsonl"))
     tiers = ["--tier=hbm=128KiB", "--tier=dram=256KiB", "--tier=nvme=64MiB"]
-    virtual = said_by_replay(trace, "--virtual", *tiers, "--policies=lru", "--scales=1")
+    options = "--virtual", "--policies=lru", "--scales=1", "--save-answers=never"
+    virtual = said_by_replay(trace, *options, *tiers)
     real = replayed(trace, *tiers, requests=REQUESTS_UNDER_PRESSURE)
     assert virtual["hit_rate"] > 10 * TOLERANCE
     assert abs(real["hit_rate"] - virtual["hit_rate"]) < TOLERANCE
