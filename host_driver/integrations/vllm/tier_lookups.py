@@ -57,7 +57,8 @@ class TierLookups:
         if name in request.lost:
             return False
         if name not in request.answers:
-            self._queue(request, [name])
+            request.answers[name] = None
+            self._unsent.setdefault(request, []).append(name)
         if (answer := request.answers[name]) is False:
             request.watched.add(name)
         return answer
@@ -69,8 +70,7 @@ class TierLookups:
             self._renew(self._checking.result())
             self._checking = None
         if self._unsent:
-            found = self._thread.submit(_found_by, self._look_up, list(self._unsent.values()))
-            self._sent.append((self._unsent, found))
+            self._send(self._unsent, self._look_up)
             self._unsent = {}
         if self._checking is None and time.monotonic() >= self._next_check_s:
             self._next_check_s = time.monotonic() + _CHECK_EVERY_S
@@ -98,9 +98,9 @@ class TierLookups:
         """End the thread."""
         self._thread.shutdown(cancel_futures=True)
 
-    def _queue(self, request: _Request, names: Sequence[bytes]) -> None:
-        request.answers.update(dict.fromkeys(names))
-        self._unsent.setdefault(request, []).extend(names)
+    def _send(self, question: _Question, are_stored: AreStored) -> None:
+        found = self._thread.submit(_found_by, are_stored, list(question.values()))
+        self._sent.append((question, found))
 
     def _take_answers(self) -> None:
         while self._sent and self._sent[0][1].done():
@@ -113,11 +113,16 @@ class TierLookups:
                 request.watched.update(misses[:1])
 
     def _renew(self, arrived: set[bytes]) -> None:
+        """Ask for misses again, by a check, because the hit rate has counted them."""
+        question: _Question = {}
         for request in self._requests.values():
             if not request.watched.isdisjoint(arrived):
                 request.watched.clear()
                 misses = [name for name, answer in request.answers.items() if answer is False]
-                self._queue(request, misses)
+                request.answers.update(dict.fromkeys(misses))
+                question[request] = misses
+        if question:
+            self._send(question, self._check)
 
 
 def _found_by(are_stored: AreStored, lists: Iterable[Sequence[bytes]]) -> set[bytes]:

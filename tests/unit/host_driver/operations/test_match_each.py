@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
+
 import numpy as np
 import pytest
 from hypothesis import given, settings
@@ -9,9 +11,17 @@ from hypothesis import strategies as st
 
 from host_driver.operations.buffers import key_chains
 from host_driver.operations.matching import MatchEachOperation
-from kvlane.capsule import HEARTBEAT_KEY, MAX_HINTED_KEYS, CommandStatus, KeyArray, Opcode
+from kvlane.capsule import (
+    CHAIN_HINT,
+    HEARTBEAT_KEY,
+    MAX_HINTED_KEYS,
+    CommandStatus,
+    KeyArray,
+    Opcode,
+)
 from kvlane.errors import ProtocolError, TransferError
 from kvlane.limits import MAX_KEYS_PER_CAPSULE
+from kvlane.lookup_marks import Mark
 from tests.support.driver.scripted_agent import Received, Rig
 
 FOR_EVER_NS = 1 << 62
@@ -38,15 +48,15 @@ def match_each(rig: Rig, chains: list[KeyArray]) -> MatchEachOperation:
     return operation
 
 
-def answer_hints(rig: Rig, status: CommandStatus = CommandStatus.OK) -> list[KeyArray]:
-    """Answer the chain hints, and return their stretches."""
-    stretches = []
+def answer_hints(rig: Rig, status: CommandStatus = CommandStatus.OK) -> dict[int, list[KeyArray]]:
+    """Answer the checks that follow a MATCH, and return their stretches by mark."""
+    stretches = defaultdict(list)
     rig.pump()
     while received := rig.agent.commands():
         for item in received:
             assert item.command.opcode is Opcode.EXIST
             assert item.command.keys[0].tobytes() == HEARTBEAT_KEY
-            stretches.append(item.command.keys[1:].copy())
+            stretches[item.command.part_offset].append(item.command.keys[1:].copy())
             rig.agent.answer(item, status=status)
         rig.pump()
     return stretches
@@ -62,7 +72,10 @@ def test_hints_for_a_long_chain_follow_the_result(length: int, status: CommandSt
     rig.pump()
     assert operation.ended
     operation.keys[:] = 0
-    head, *rest = reversed(answer_hints(rig, status))
+    stretches = answer_hints(rig, status)
+    unsent = np.concatenate(stretches[Mark.REST])
+    assert np.array_equal(unsent, chain(1, length)[MAX_KEYS_PER_CAPSULE:])
+    head, *rest = reversed(stretches[CHAIN_HINT])
     hinted = np.concatenate([head, *(stretch[1:] for stretch in rest)])
     assert np.array_equal(hinted, chain(1, min(length, MAX_HINTED_KEYS)))
     assert operation.outcome().tolist() == [3, 3]

@@ -64,9 +64,9 @@ def test_a_request_that_waits_unasked_finds_what_was_stored_meanwhile(agent, loo
     step_until(lookups, lambda: len(agent.checked) > 2)
     assert agent.checked[-1] == [b"two"], "only the first miss can lengthen the hit"
     agent.stored = set(NAMES)
-    step_until(lookups, lambda: len(agent.looked_up) == 2)
-    assert agent.looked_up[1] == [b"two", b"three"]
+    step_until(lookups, lambda: [b"two", b"three"] in agent.checked)
     assert answers(lookups) == [True] * 3
+    assert agent.looked_up == [NAMES], "the hit rate counts each block once"
 
 
 def test_a_later_miss_that_vllm_has_read_is_checked_too(agent, lookups):
