@@ -53,7 +53,7 @@ from host_driver.integrations.vllm.messages import EndedSaves, RankMetadata, Ste
 from host_driver.integrations.vllm.model_identity import folder_name_of
 from host_driver.integrations.vllm.paged_cache import PagedCache
 from host_driver.integrations.vllm.plan import Rank, StepPlan, Turn, WeightsReport
-from host_driver.integrations.vllm.scheduler import Duties, SchedulerSide
+from host_driver.integrations.vllm.scheduler import Duties, Offer, SchedulerSide
 from host_driver.integrations.vllm.sessions import RootBytes, SessionConversations
 from host_driver.integrations.vllm.settings import ConnectorSettings
 from host_driver.integrations.vllm.shards import own_part, shards_of, turns_of
@@ -381,6 +381,14 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
         if any(isinstance(each, KvlaneConnector) for each in self._parents.earlier_children):
             return False, None  # vLLM stops if two children answer with the same key
         return False, params
+
+    @VLLM.fitting()
+    def register_finished_partial_tail(
+        self, request: Any, block_ids: tuple[list[int], ...], partial_tail_offloads: list[Offer]
+    ) -> bool:
+        """Save the state of a request that ends within a block. The saves hold their own blocks."""
+        self._scheduling().save_states(request.request_id, partial_tail_offloads, lambda: block_ids)
+        return False
 
     def request_finished(
         self, request: Any, block_ids: list[int]

@@ -32,6 +32,13 @@ _AHEAD = b"ahead"
 
 
 @dataclass(frozen=True, slots=True)
+class Ends:
+    """Unfinished blocks, each given by the length of the text that ends within it."""
+
+    tokens: Sequence[int]
+
+
+@dataclass(frozen=True, slots=True)
 class CacheGroup:
     """Layers that share a table of blocks."""
 
@@ -58,11 +65,20 @@ class CacheGroups:
     """The hashes after a block that its name covers, because a draft model reads ahead."""
     interval_tokens: int | None = 0
     """vLLM's ``prefix_cache_retention_interval``."""
+    has_partial_hits: bool = False
+    """Whether a hit may also end at a hash within a block, as with ``--prefix-match-unit``.
+
+    Each group then stores its unfinished block, which is named by that hash."""
 
     @cached_property
     def hit_tokens(self) -> int:
-        """A hit is a multiple of so many tokens."""
+        """A hit of whole blocks is a multiple of so many tokens."""
         return math.lcm(*(group.block_tokens for group in self.each))
+
+    @property
+    def step_tokens(self) -> int:
+        """Any hit is a multiple of so many tokens."""
+        return self.hash_tokens if self.has_partial_hits else self.hit_tokens
 
     @property
     def is_plain(self) -> bool:
@@ -84,7 +100,7 @@ class CacheGroups:
     def loaded(self, start: int, end: int) -> list[range]:
         """Return the positions that each group loads, if the engine has ``start`` tokens."""
         return [
-            range(max(group.needed(end).start, start // size), end // size)
+            range(max(group.needed(end).start, start // size), -(-end // size))
             for group in self.each
             for size in [group.block_tokens]
         ]
@@ -99,10 +115,12 @@ class CacheGroups:
         return block_hashes[(blocks.start + 1) * step - 1 : blocks.stop * step : step]
 
     def names(
-        self, block_hashes: Sequence[bytes], suffix: bytes, group: int, blocks: range
+        self, block_hashes: Sequence[bytes], suffix: bytes, group: int, blocks: range | Ends
     ) -> list[bytes]:
         """Return the rank-independent names of a group's blocks."""
         suffix += b"" if self.is_plain else group.to_bytes(4, "big")
+        if isinstance(blocks, Ends):
+            return [block_hashes[end // self.hash_tokens - 1] + suffix for end in blocks.tokens]
         if self.hashes_ahead and self.each[group].kind != STATE:
             block_hashes, suffix = block_hashes[self.hashes_ahead :], suffix + _AHEAD
         return [each + suffix for each in self.hashes(block_hashes, group, blocks)]
@@ -134,7 +152,14 @@ def groups_of(engine: Any, cache: Any) -> CacheGroups:
     hash_tokens = getattr(settings, "prefix_match_unit", None) or math.gcd(*sizes)
     hashes_ahead = -(-_unhashed_lookahead_tokens(engine) // hash_tokens)
     interval_tokens = getattr(cache, "prefix_cache_retention_interval", None)
-    return CacheGroups(each, hash_tokens, hashes_ahead, interval_tokens)
+    # vLLM resumes within a block only from a state. Drafts and context ranks write ahead or apart.
+    has_partial_hits = (
+        set(kinds) == {FULL, STATE}
+        and hash_tokens < min(sizes) == max(sizes)
+        and getattr(engine, "speculative_config", None) is None
+        and engine.parallel_config.decode_context_parallel_size == 1
+    )
+    return CacheGroups(each, hash_tokens, hashes_ahead, interval_tokens, has_partial_hits)
 
 
 def context_ranks_of(engine: Any, group: Any) -> int:

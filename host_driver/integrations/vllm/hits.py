@@ -118,4 +118,4 @@ def _most_tokens(tracked: Tracked) -> int:
     limit = tracked.params.max_load_tokens
     # The last token must be computed to know the next.
     most = min(int(tracked.request.num_tokens) - 1, tracked.named_tokens, tracked.local + limit)
-    return most - most % tracked.groups.hit_tokens if limit else 0
+    return most - most % tracked.groups.step_tokens if limit else 0

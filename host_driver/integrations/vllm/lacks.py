@@ -8,7 +8,7 @@ lacked blocks, in the session in which it retrieves.
 from __future__ import annotations
 
 from host_driver.integrations.vllm.figures import Figures
-from host_driver.integrations.vllm.groups import STATE
+from host_driver.integrations.vllm.groups import STATE, Ends
 from host_driver.integrations.vllm.plan import Lack
 from host_driver.integrations.vllm.tracked import Tracked
 
@@ -35,6 +35,8 @@ def count_lacks(tracked: Tracked, loaded_tokens: int, figures: Figures) -> list[
             stop = end // group.block_tokens
             names += tracked.names(at, range(max(group.needed(end).start, first), stop))
             first = stop
+        if (local + loaded_tokens) % step:
+            names += tracked.names(at, Ends([local + loaded_tokens]))
         if names:
             lacks.append(Lack(at, names))
     return lacks

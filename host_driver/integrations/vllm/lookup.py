@@ -3,21 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from itertools import compress
 from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from host_driver.integrations.agent_link import AgentLink
-from host_driver.integrations.vllm.groups import FULL, STATE, WINDOW, CacheGroup, CacheGroups
+from host_driver.integrations.vllm.groups import FULL, STATE, WINDOW, CacheGroup, CacheGroups, Ends
 from kvlane.capsule import MAX_HINTED_KEYS
 from kvlane.limits import KEY_BYTES, MAX_KEYS_PER_CAPSULE
 from kvlane.lookup_marks import Mark
 from kvlane.native.key_batches import keys_by_root
 
 _TRIED_ENDS = (4, 256)
+_MOST_PARTIAL_ENDS = 1024
+"""A lookup tries so many hashes within blocks, back from the end of the stored full attention."""
 
-Names = Callable[[int, range], list[bytes]]
+Names = Callable[[int, range | Ends], list[bytes]]
 """Returns the names of a request's blocks, by group and positions."""
 
 
@@ -94,7 +97,7 @@ class StoredParts:
 
 
 class StoredPrompts:
-    """Asks for the blocks of prompts. All lengths are tokens, and multiples of ``hit_tokens``."""
+    """Asks for the blocks of prompts. All lengths are tokens, and multiples of ``step_tokens``."""
 
     def __init__(self, parts: Sequence[StoredParts], groups: CacheGroups) -> None:
         """``parts`` has an entry for each group."""
@@ -108,6 +111,18 @@ class StoredPrompts:
 
         With windows or states, shorter hits may not exist. If the engine has all, nothing is asked.
         """
+        hit = self._hit_of_whole_blocks(names, start, most)
+        if not self.groups.has_partial_hits or start == most:
+            return hit
+        size, step = self.groups.hit_tokens, self.groups.hash_tokens
+        last = min(most, hit.shared_tokens + size)
+        tried = range(last, max(hit.tokens, start), -step)[:_MOST_PARTIAL_ENDS]
+        ends = [end for end in tried if end % size]
+        for at, parts in enumerate(self.parts):
+            ends = list(compress(ends, parts.exist(names(at, Ends(ends))))) if ends else ends
+        return Hit(ends[0], hit.shared_tokens) if ends else hit
+
+    def _hit_of_whole_blocks(self, names: Names, start: int, most: int) -> Hit:
         end = self._match(names, start, most, Mark.TENTATIVE) or start
         shared = end if self._full else 0
         if not self._tails or start == most:

@@ -37,6 +37,8 @@ from host_driver.integrations.vllm.sibling_loads import SiblingLoads
 from host_driver.integrations.vllm.tracked import Tracked
 
 T = TypeVar("T")
+Offer = tuple[int, int, int]
+"""A state's group, its block id, and the tokens that it follows."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -186,9 +188,7 @@ class SchedulerSide:
             tables = partial(block_state.get_block_ids, request_id)
             self._plan_run(self._tracked[request_id], tokens, tables)
         for request_id, offers in block_state.boundary_state_offloads.items():
-            tracked = self._tracked.get(request_id)
-            if tracked and self._may_save(tracked):
-                self._save_states(tracked, offers)
+            self.save_states(request_id, offers, partial(block_state.get_block_ids, request_id))
         if self._uncertain:
             self._uncertain.begin_step()
         plan, self._plan = self._plan, StepPlan()
@@ -271,7 +271,8 @@ class SchedulerSide:
             return 0
         most = min(tracked.planned, tracked.request.num_prompt_tokens - 1)
         if any(group.kind == STATE for group in self._groups.each):
-            return max(end for end in (0, tracked.stored, *tracked.states) if end <= most)
+            ends = 0, tracked.stored, *tracked.states
+            return max(end for end in ends if end <= most and not end % self._groups.hit_tokens)
         return int(most - most % self._groups.hit_tokens)
 
     def _end_turn(self, tracked: Tracked) -> None:
@@ -404,21 +405,38 @@ class SchedulerSide:
                 self._save(tracked, group, blocks, found[group][blocks.start : blocks.stop])
         return True
 
-    def _save_states(self, tracked: Tracked, offers: Iterable[tuple[int, int, int]]) -> None:
+    def save_states(
+        self, request_id: str, offers: Iterable[Offer], tables: Callable[[], BlockTables]
+    ) -> None:
+        """Save the states that vLLM offers. One within a block needs that block's attention too."""
+        tracked = self._tracked.get(request_id)
+        if not (tracked and self._may_save(tracked)):
+            return
+        groups = self._groups
         for group, block_id, tokens in offers:
             # vLLM offers a state that was just loaded too.
             is_new = tokens != tracked.stored and tokens <= self._most_saved_tokens(tracked)
-            if is_new and tokens % self._groups.hit_tokens == 0:
-                self._save(tracked, group, self._groups.each[group].needed(tokens), [block_id])
-                tracked.states.add(tokens)
+            if not is_new or tokens % groups.step_tokens:
+                continue
+            if tokens % groups.hit_tokens:
+                at = tokens // groups.hit_tokens
+                self._save(tracked, group, range(at, at + 1), [block_id], tokens)
+                for full in groups.of_kind(FULL) if tokens not in tracked.states else ():
+                    self._save(tracked, full, range(at, at + 1), [tables()[full][at]], tokens)
+            else:
+                self._save(tracked, group, groups.each[group].needed(tokens), [block_id])
+            tracked.states.add(tokens)
 
-    def _save(self, tracked: Tracked, group: int, blocks: range, ids: Sequence[int]) -> None:
+    def _save(
+        self, tracked: Tracked, group: int, blocks: range, ids: Sequence[int], end: int = 0
+    ) -> None:
+        """Save blocks. An ``end`` within a block names that one, of which no router is told."""
         size = self._groups.each[group].block_tokens
         if block_ids := _with_data(ids, ids):
-            names = _with_data(tracked.names(group, blocks), ids)
+            names = _with_data(tracked.names_up_to(group, blocks, end), ids)
             starts = _with_data(range(blocks.start * size, blocks.stop * size, size), ids)
             ticket = self.held.hold(block_ids)
-            self._saving[ticket] = tracked, group, blocks
+            self._saving[ticket] = tracked, group, range(0) if end else blocks
             tracked.saves += 1
             request_id = tracked.request.request_id
             clears = self._duties.clears
@@ -439,7 +457,7 @@ class SchedulerSide:
 def _load_of(tracked: Tracked, group: int, blocks: range, table: Sequence[int]) -> BlockRun:
     """Plan the load of one group. A draft model's window has memory only for its last blocks."""
     ids = table[blocks.start : blocks.stop]
-    names = _with_data(tracked.names(group, blocks), ids)
+    names = _with_data(tracked.names_up_to(group, blocks, tracked.stored), ids)
     return BlockRun(tracked.request.request_id, names, _with_data(ids, ids), group)
 
 

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 from host_driver.conversations.calls import ConversationCalls
 from host_driver.integrations.agent_link import AgentLink
-from host_driver.integrations.vllm.groups import FULL, CacheGroups
+from host_driver.integrations.vllm.groups import FULL, CacheGroups, Ends
 from host_driver.integrations.vllm.lookup import Names
 from kvlane.control.conversations import ListedBlock, require_name, ttl_ms_of
 from kvlane.customers import customer_id, customer_label
@@ -193,6 +193,12 @@ class SessionConversations:
                             full.append(ListedBlock(key, position * size, size, length))
                         else:
                             rest[key] = ListedBlock(key, tokens - 1, 1, length)
+            partial_ends = Ends([end for end in ends if end % step and end <= tokens])
+            if self._groups.has_partial_hits and partial_ends.tokens:
+                chains = keys_by_root(list(roots[at]), names(at, partial_ends))
+                for keys, length in zip(chains, roots[at].values(), strict=True):
+                    for key in key_names(keys):
+                        rest[key] = ListedBlock(key, tokens - 1, 1, length)
         full.sort(key=lambda block: block.end)
         return [*full, *compress(rest.values(), link.check(list(rest)))]
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple
 
-from host_driver.integrations.vllm.groups import CacheGroups
+from host_driver.integrations.vllm.groups import CacheGroups, Ends
 from host_driver.integrations.vllm.handover import Handover
 from host_driver.integrations.vllm.lookup import Hit, Names
 from host_driver.integrations.vllm.request_lookups import Lookup
@@ -79,9 +79,15 @@ class Tracked:
         """The tokens whose blocks have names so far."""
         return self.groups.named_tokens(len(self.request.block_hashes))
 
-    def names(self, group: int, blocks: range) -> list[bytes]:
+    def names(self, group: int, blocks: range | Ends) -> list[bytes]:
         """Return the names of some of its blocks."""
         return self.groups.names(self.request.block_hashes, self.suffix, group, blocks)
+
+    def names_up_to(self, group: int, blocks: range, end: int) -> list[bytes]:
+        """Like ``names``, but the last block is unfinished if ``end`` lies within it."""
+        if not end % self.groups.hit_tokens:
+            return self.names(group, blocks)
+        return self.names(group, blocks[:-1]) + self.names(group, Ends([end]))
 
     def frozen_names(self) -> Names:
         """Return ``names`` for another thread, which may use them while the request grows."""
