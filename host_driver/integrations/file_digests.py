@@ -35,7 +35,7 @@ def hash_file(path: Path) -> str:
     with path.open("rb", buffering=0) as file:
         while piece := file.read(_READ_BYTES):
             hasher.update(piece)
-    return hasher.hexdigest()
+    return str(hasher.hexdigest())
 
 
 def is_blob(path: Path) -> bool:

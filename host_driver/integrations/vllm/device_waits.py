@@ -21,7 +21,8 @@ def sleeping_wait(stream: torch.Stream) -> Wait:
     if stream.device.type == "cuda":  # also ROCm
         blocking = torch.cuda.Event(blocking=True)
         blocking.record(stream)
-        return blocking.synchronize
+        wait: Wait = blocking.synchronize
+        return wait
     event = torch.Event(stream.device)
     event.record(stream)
     return partial(_poll, event)
