@@ -48,13 +48,14 @@ class LinkRate:
             self._seconds = self._seconds * kept + seconds
 
     def note_idle(self) -> bool:
-        """Note that all loads have ended, and return whether they have raised the rate.
+        """Note that all loads have ended, and return whether they were clearly faster.
 
         Latency only slows a load, so a fast one counts however short it is.
         """
         self._least_byte_s = min(self._least_byte_s, self._busy_s / max(self._busy_bytes, 1.0))
         expected_s = self.seconds(self._busy_bytes)
-        if is_faster := 0 < self._busy_s < min(_MEMORY_S, expected_s / _CLEARLY_FASTER):
+        is_faster = 0 < self._busy_s < expected_s / _CLEARLY_FASTER
+        if 0 < self._busy_s < min(_MEMORY_S, expected_s):
             self._bytes, self._seconds = self._busy_bytes, self._busy_s
         self._busy_bytes = self._busy_s = 0.0
         return is_faster
