@@ -47,4 +47,5 @@ def _is_finite(address: int, span: Words) -> bool:
 @kernel
 def _signs_of_nonzero(word: np.uint64, low: np.uint64) -> np.uint64:
     """Set the highest bit of each value that is not zero. ``low`` has all their other bits."""
-    return ((word & low) + low) | word
+    signs: np.uint64 = ((word & low) + low) | word
+    return signs
