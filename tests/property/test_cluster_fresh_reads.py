@@ -17,6 +17,7 @@ from tests.support.cluster.operated_cluster import (
     CHAT,
     committed,
     forget,
+    heal,
     part,
     records,
     stop,
@@ -156,3 +157,17 @@ def test_the_checker_complains_of_an_old_read_in_a_partition(new_cluster, monkey
     monkeypatch.setattr(Freshness, "fresh_record", lambda self, name: self._keeper.load(name))
     first.agent.loop.wait_for(chats.read(first.agent, CHAT))
     assert "a read gives an old version" in cluster._hosts.faults.pop()
+
+
+@pytest.mark.parametrize("copies", [1, 2])
+def test_a_restored_conversation_is_not_read_while_its_holder_may_go_on(copies, new_cluster):
+    cluster = new_cluster(ADDRESSES, copies)
+    holder, _, lonely = committed(cluster, 3)
+    holder.agent.loop.wait_for(holder.agent.back_up(holder.backups))
+    part(cluster, lonely)
+    lonely.agent.loop.wait_for(lonely.agent.restore(holder.backups))
+    assert cluster.commit(holder)
+    with pytest.raises(ConversationUnavailableError, match="may have a newer version"):
+        cluster.count_tokens(lonely)
+    heal(cluster)
+    assert cluster.count_tokens(lonely) == cluster.count_tokens(holder) == 3

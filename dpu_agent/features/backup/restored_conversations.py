@@ -13,7 +13,7 @@ from dpu_agent.base.key_set import KeySet
 from dpu_agent.base.tenant_names import names_of
 from dpu_agent.features.conversations.ancestry import stamp_of, supersedes
 from dpu_agent.features.conversations.keeper import Keeper
-from dpu_agent.features.conversations.parcels import inherit_holds
+from dpu_agent.features.conversations.parcels import inherit_holds, note_former_keepers
 from dpu_agent.features.conversations.tree import StoredBlock, root_of
 from dpu_agent.offload.frames import data_key_id
 from dpu_agent.tiers.lower_tier import key_rows
@@ -136,6 +136,8 @@ class RestoredConversations:
                     self.hidden += 1
                 return
             keeper.note_use()
+            # A silent member may go on with it, so reads must ask.
+            note_former_keepers(record, added=keeper.members.may_run(found.unheard))
             is_added = await keeper.run(self._add, record, part)
             self.counts["conversations" if is_added else "present_conversations"] += 1
 

@@ -114,6 +114,10 @@ class Members:
     def stamp(self, keys: KeyArray) -> None:
         """Count the blocks of a commit as written now, so that no earlier DELETE ends them."""
 
+    def may_run(self, addresses: Sequence[str]) -> list[int]:
+        """Return the identities of those members that are not known to have stopped."""
+        return []
+
     def may_expire(self) -> bool:
         """Return False while the conversations here may be outdated."""
         return True

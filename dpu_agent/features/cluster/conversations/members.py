@@ -484,6 +484,11 @@ class ConversationMembers(Members):
         """Count the blocks of a commit as written now."""
         self._keeper.blocks.stamp(keys, self._edge.node.clock.new_stamp())
 
+    def may_run(self, addresses: Sequence[str]) -> list[int]:
+        """Return the identities of those members that are not known to have stopped."""
+        members = filter(None, map(self._roster.members.get, addresses))
+        return [each.identity for each in members if not each.has_stopped]
+
     def may_expire(self) -> bool:
         """Return False while the member withholds."""
         return not self._roster.me.member.withholds
