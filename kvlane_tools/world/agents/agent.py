@@ -127,7 +127,9 @@ class _Calls(ConversationService):
     """The service without gRPC. A request names its namespace as its session."""
 
     def __init__(self, agent: SimulatedAgent) -> None:
-        super().__init__(agent.parts.agent, agent.keeper, agent.parts.fairness)
+        super().__init__(
+            agent.parts.agent, agent.keeper, agent.parts.fairness, agent.parts.environment.wall_ms
+        )
         self._session = agent.session
         self.read, self.write = self._read, self._write
         self.change = partial(self._change, identity="")
