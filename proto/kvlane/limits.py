@@ -97,6 +97,8 @@ MAX_LEASES = 16
 MAX_HOLD_S = 30 * 86_400
 MAX_ENGINE_HOLD_S = 86_400
 """The hints of an engine's clients are cut to this time."""
+LEAST_REPLACEMENT_GAP_S = 10
+"""An engine's clients replace one prompt's blocks in this time, since each costs synced DELETEs."""
 MAX_WAITING_REFRESHES = 256
 """The prompts of one engine that wait to be marked as used at the agent; others are skipped."""
 MAX_WATCHED_ANSWERS = 16_384

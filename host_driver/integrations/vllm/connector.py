@@ -282,7 +282,7 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
             announce=self._announcer.offer if self._announcer else None,
             sessions=sessions if transfer.is_kv_producer else None,
             clears=Clears(manager, lambda: max(link.generation for link, _ in links)),
-            may_replace=settings.clients_may_replace,
+            may_replace=bool(settings.clients_may_replace),
             answers=Answers(
                 settings.save_answers,
                 AnswerRule(may_reason=may_reason(self._vllm_config)),

@@ -35,6 +35,7 @@ from host_driver.integrations.vllm.saves import BlockTables, Choices
 from host_driver.integrations.vllm.sessions import SessionConversations
 from host_driver.integrations.vllm.sibling_loads import SiblingLoads
 from host_driver.integrations.vllm.tracked import Tracked
+from kvlane.limits import LEAST_REPLACEMENT_GAP_S
 
 T = TypeVar("T")
 Offer = tuple[int, int, int]
@@ -96,6 +97,7 @@ class SchedulerSide:
         self._tracked: dict[str, Tracked] = {}
         own_tokens = duties.expected_tokens if duties.shares_loads else None
         self.gain = Gain(self._tracked, self.figures, duties.shape, duties.block_bytes, own_tokens)
+        self._replaces_from_s = 0.0
         self._plan = StepPlan()
         self._saving: dict[int, tuple[Tracked, int, range]] = {}
         """The request, group and positions of each unfinished save, by ticket."""
@@ -341,9 +343,11 @@ class SchedulerSide:
         params, is_cacheable = params_of(request), self._duties.is_cacheable
         if not self.epoch.has_folder_names or (is_cacheable and not is_cacheable(request)):
             return replace(params, max_load_tokens=0, max_offload_tokens=0)
-        if params.replaces and not self._duties.may_replace:
+        now_s = self.gain.clock_s()
+        if params.replaces and not (self._duties.may_replace and now_s >= self._replaces_from_s):
             params = replace(params, replaces=False)
         if params.replaces:
+            self._replaces_from_s = now_s + LEAST_REPLACEMENT_GAP_S
             request.skip_reading_prefix_cache = True  # vLLM's own blocks may be wrong too
         if params.replaces or not self._duties.loads or _wants_all_computed(request):
             return replace(params, max_load_tokens=0)

@@ -21,7 +21,7 @@ class ConnectorSettings(EngineSettings):
 
     OPTION = "kv_connector_extra_config"
     POSITIVE = ("deadline_ms", "staging_bytes")
-    SWITCHES = ("clients_may_replace", "tenant_by_salt", "split_heads", "compute_if_faster")
+    SWITCHES = ("tenant_by_salt", "split_heads", "compute_if_faster")
 
     deadline_ms: int = 3_000
     """The longest that a request waits while none of its blocks arrives. It then computes them."""
@@ -35,8 +35,8 @@ class ConnectorSettings(EngineSettings):
     """Compute a hit, or its end, if the measured speeds and queues say that this is faster."""
     max_hold_s: float = 0
     """The longest hold that a request may ask for. With 0, clients neither hold nor release."""
-    clients_may_replace: bool = True
-    """Let a request with ``kvlane_replace`` compute its prompt anew, and replace its blocks."""
+    clients_may_replace: bool | None = None
+    """Obey a request's ``kvlane_replace``. None does so only while clients cannot hold blocks."""
     save_answers: bool | None = None
     """Save generated tokens too. None saves those that later prompts are likely to repeat."""
     tenant_by_salt: bool = False
@@ -46,10 +46,11 @@ class ConnectorSettings(EngineSettings):
 
     def __post_init__(self) -> None:
         EngineSettings.__post_init__(self)  # super() fails in a dataclass with slots
-        if not isinstance(self.save_answers, bool | None):
-            raise ConfigError(
-                f"save_answers is {self.save_answers!r:.80}; write true or false, without quotes"
-            )
+        for name in ("clients_may_replace", "save_answers"):
+            if not isinstance(value := getattr(self, name), bool | None):
+                raise ConfigError(f"{name} is {value!r:.80}; write true or false, without quotes")
+        if self.clients_may_replace is None:
+            object.__setattr__(self, "clients_may_replace", not self.max_hold_s)
         if not (isinstance(self.event_medium, str) and _MEDIUM.fullmatch(self.event_medium)):
             raise ConfigError(
                 f"event_medium is {self.event_medium!r:.80}; write up to 32 letters, digits, - or _"

@@ -67,6 +67,8 @@ def test_a_request_that_replaces_reads_no_cache(model):
     engine.link.stored.clear()
     assert is_answered_rightly(engine, "repair", kvlane_replace=True)
     assert len(engine.link.stored) == len(PROMPT) // BLOCK_TOKENS
+    spoil(engine)
+    assert not is_answered_rightly(engine, "too soon", kvlane_replace=True)
 
 
 def test_the_tier_resets_both_caches_and_shares_again(model):
