@@ -171,9 +171,14 @@ def _first_difference(hashes: Sequence[bytes], others: Sequence[bytes], most: in
 
 
 def _found_tokens(tracked: Tracked) -> int:
-    """Return a waiting request's hit as far as the agent has answered."""
+    """Return a waiting request's hit. Until the agent has answered, it counts as whole.
+
+    A long miss that then is none would have had the hits before it computed.
+    """
     if tracked.is_settled or (lookup := tracked.lookup) is None:
         return tracked.stored
     pending = lookup.pending
+    if pending and not pending.done() and lookup.hit is None:
+        return min(tracked.named_tokens, tracked.request.num_tokens - 1)
     hit = pending.result() if pending and pending.done() else lookup.hit
     return hit.tokens if hit else 0
