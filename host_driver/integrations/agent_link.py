@@ -44,6 +44,7 @@ from kvlane.errors import (
     NamespaceMismatchError,
     OverQuotaError,
     PermissionDeniedError,
+    StaleVersionError,
     VersionMismatchError,
 )
 from kvlane.jit.progress import to_stderr
@@ -67,7 +68,7 @@ _SETUP_ERRORS = (ConfigError, NamespaceMismatchError, VersionMismatchError)
 _logger = logging.getLogger(__name__)
 
 
-class _OutdatedSaveError(KvlaneError):
+class _OutdatedSaveError(StaleVersionError):
     """A save has blocks from before a clear."""
 
 
