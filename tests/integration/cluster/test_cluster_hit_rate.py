@@ -35,7 +35,9 @@ def test_blocks_of_other_members_are_hits(tmp_path: Path) -> None:
             chain = np.vstack([ours, theirs[6:], missing])
             assert dpu.match(chain) == 8
             assert dpu.exist(chain[2:]).sum() == 6
-            assert hit_rate(agent) == 14 / 18
+            assert hit_rate(agent) == 6 / 18, "a found block is no hit until it is retrieved"
+            assert sum(retrieved(dpu, chain[:8])) == 8
+            assert hit_rate(agent) == 14 / 20
             (name,) = (each.namespace.name for each in dpu.stats().namespaces)
 
         page = scrape(agent.metrics)

@@ -148,7 +148,7 @@ def test_a_check_of_many_keys_leaves_the_hit_rate_alone():
         assert link.store(keys[::7], [b"x"] * len(keys[::7])).all()
         assert link.check(keys).tolist() == [number % 7 == 0 for number in range(2500)]
         assert link.call(lambda dpu: dpu.exist(keys[:7]).sum(), 0) == 1
-        assert fetch_report(agent.control, "").lookups.keys == 7
+        assert fetch_report(agent.control, "").lookups.lacked == 7
 
 
 def test_an_inventory_announces_once_and_withdraws_beyond_its_limit(monkeypatch):

@@ -23,6 +23,7 @@ USES = {
     "clear": "--yes --config agent.yaml",
     "cluster": "status --config agent.yaml",
     "conversations": "list --config agent.yaml",
+    "customer": "--help",
     "keys": "init --key-directory keys --master-key-file master.key",
     "size": "config.json",
     "status": "--config agent.yaml",
