@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+from dpu_agent.base.environment import THIS_MACHINE
 from dpu_agent.base.interface import Applicant
 from dpu_agent.base.mirrored_file import FileFormat, MirroredFile
 from dpu_agent.base.tenant_names import names_of
@@ -46,7 +46,7 @@ class Generations:
             self._by_name = max(self.file.read(), key=_highest, default={})
         except StorageFormatError as error:
             _log.warning("%s, so all engines drop their caches; check the disk", error)
-            self._by_name = {_ALL: time.time_ns() // 1_000_000}
+            self._by_name = {_ALL: THIS_MACHINE.wall_ms()}
         if self._by_name:
             self.file.write({"generations": self._by_name})
 

@@ -6,11 +6,11 @@ Until it has, its saves have the former generation, and the link sends none.
 from __future__ import annotations
 
 import logging
-import random
 import time
 from collections.abc import Callable
 from functools import wraps
 from importlib import import_module
+from random import SystemRandom
 from typing import Any
 
 from host_driver.integrations.agent_link import AgentLink
@@ -40,7 +40,7 @@ def clear_namespace(link: AgentLink, tls_directory: str, name: str) -> None:
         except CapacityError:
             if time.monotonic() > until_s:
                 raise
-        time.sleep(random.uniform(0, _RETRY_S))
+        time.sleep(SystemRandom().uniform(0, _RETRY_S))
     if nodes.outcome.is_flawed:
         raise StorageError(" ".join(nodes.outcome.notes))
     until_s = time.monotonic() + _RETURN_S

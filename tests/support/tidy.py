@@ -47,10 +47,11 @@ BANS = (
         # Spans, conversations, tables and OPI's Ping do too; a condition names that clock's jumps.
         r"^(emulator/pyverbs/cq|tests/unit/emulator/pyverbs/test_pyverbs_cq"
         r"|dpu_agent/telemetry/events/opening"
+        r"|host_driver/nodes"  # a clear's generation is its date
         # An engine's start is compared with the times of its model's files.
         r"|host_driver/integrations/(file_digests|folder_name|sglang_weights|vllm/model_identity)"
         r"|tests/engines/vllm/(stored_bytes|test_keyed_settings)"
-        r"|tests/unit/host_driver/integrations/test_folder_name"
+        r"|tests/unit/host_driver/integrations/test_(folder_name|hub_weights)"
         r"|proto/kvlane/(report/run|tls/__init__|tracing)|kvlane_tools/codec/calibration"
         r"|dpu_agent/(security/audit|base/(conditions|environment)|control/opi/services))\.py$",
     ),
