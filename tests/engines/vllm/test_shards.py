@@ -89,7 +89,7 @@ class Ranks:
                 self.handshakes[0, tp + pcp * ranks * (context_ranks > 1)] = metadata
         self.scheduler = KvlaneConnector(config, KVConnectorRole.SCHEDULER, planned.config)
         stack.callback(self.scheduler.shutdown)
-        pool = SimpleNamespace(enable_kv_cache_events=False)
+        pool = SimpleNamespace(enable_kv_cache_events=False, get_num_free_blocks=lambda: 0)
         self.scheduler._kv_cache_manager = SimpleNamespace(block_pool=pool, enable_caching=True)
         self.scheduler.set_xfer_handshake_metadata_pp_aware(self.handshakes)
         assert self.scheduler._scheduler.held.workers == len(self.workers)
