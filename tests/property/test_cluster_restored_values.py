@@ -167,15 +167,16 @@ def test_a_member_without_the_namespace_turns_no_value_back(stores, new_cluster)
 
 @pytest.mark.parametrize("stores", [1])
 def test_a_store_that_is_forgotten_during_a_restore_keeps_its_rank(lost_holder, monkeypatch):
-    first, _, holder = lost_holder.machines
-    journal, survey = first.agent.member.node.journal, MemberSurvey.whereabouts
-    surveys = []
+    first, second, holder = lost_holder.machines
+    logs = [each.agent.member.node.journal.log for each in (first, second)]
+    survey, surveys = MemberSurvey.whereabouts, []
 
     async def forget_and_survey(replicas, places):
         surveys.append(places)
         if len(surveys) == 2:  # the first one is for the plan
-            for deletion in list(journal.log):
-                journal.log.forget(deletion)
+            for log in logs:  # or one member would learn it again from the other
+                for deletion in list(log):
+                    log.forget(deletion)
         return await survey(replicas, places)
 
     monkeypatch.setattr(MemberSurvey, "whereabouts", forget_and_survey)
