@@ -122,6 +122,10 @@ def test_members_agree_after_stores_in_the_same_nanosecond(copies, lists_differ,
     for machine in machines[: copies - 1]:
         cluster.renew_disk(machine)
     cluster.wait(10)
+    survivor = machines[-1].agent
+    for lost in survivor.member.node.roster.away():  # their successors make no majority
+        survivor.loop.wait_for(survivor.forget(lost))
+    cluster.wait(10)
     assert set(map(retrieve_value, machines)) == {value}
 
 
