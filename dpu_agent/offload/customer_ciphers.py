@@ -17,7 +17,7 @@ from kvlane.errors import CodecError
 from kvlane.limits import MAX_CUSTOMER_KEYS
 
 _OPEN_CIPHERS = 256
-"""So many customers' keys stay in memory. Each takes about 100 KiB."""
+"""The number of customers' keys that stay in memory. Each takes about 100 KiB."""
 _COUNT_EVERY_S = 10.0
 _REFUSAL_SHOWN_S = 300.0
 

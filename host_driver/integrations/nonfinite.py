@@ -195,7 +195,7 @@ class FloatTest:
     layouts: Sequence[FloatLayout]
     """One for each block."""
     parts: int = 1
-    """So many adjacent blocks are stored or dropped together."""
+    """The number of adjacent blocks that are stored or dropped together."""
     request_id: str = ""
     requests: NonfiniteRequests = field(default_factory=NonfiniteRequests)
     dropped_blocks: int = 0

@@ -48,7 +48,7 @@ class CustomerTerms:
         self.set_limits(quotas or {})
         self._table = np.array([(self._entries.ctypes.data, len(self._entries), sketch)], TABLE)
         self.address = int(self._table.ctypes.data) if self._customers or sketch else 0
-        """Of the TABLE; 0 if no customer can have a share or a quota."""
+        """The address of the TABLE; 0 if no customer can have a share or a quota."""
 
     def set_limits(self, quotas: Mapping[str, TenantQuota]) -> None:
         """Take the entries' limits of stored bytes."""

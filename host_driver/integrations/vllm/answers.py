@@ -16,7 +16,7 @@ from kvlane.answer_rule import AnswerRule
 from kvlane.limits import MAX_TEMPLATE_BYTES, MAX_WATCHED_ANSWERS
 
 _OPENING_TOKENS = 4
-"""So many tokens at a prompt's end may open the reasoning, and vanish with it."""
+"""The number of tokens at a prompt's end that may open the reasoning, and vanish with it."""
 _RESERVE_BLOCKS = 2
 """A preemption is near when each running request has fewer free blocks in each group."""
 _TOKENIZER_FILE = "tokenizer_config.json"
@@ -24,7 +24,7 @@ _REASONING = re.compile(r"</(\w+:)?think(ing)?>|reasoning_content|\[/THINK\]|<\|
 
 
 class _EndedTurn(NamedTuple):
-    """What identifies the next prompt of a chat, and whether that repeats the answer."""
+    """A chat's last turn. It identifies the next prompt, and shows if that repeats the answer."""
 
     tail: range
     """The positions of the prompt's tokens after its last hash, without the opening ones."""

@@ -27,7 +27,7 @@ class SendingLink:
         """Any memory will do."""
 
     def report_nonfinite(self, blocks):
-        """Nobody counts them."""
+        """This link counts no dropped blocks."""
 
     def close(self):
         """Nothing is open."""

@@ -65,7 +65,7 @@ def test_a_later_prompt_loads_the_unfinished_blocks(at_its_end, tokens, local, a
 
 
 @pytest.mark.parametrize("lost", range(4))
-def test_there_is_no_hit_if_one_rank_lacks_any_block(lost):
+def test_a_block_that_one_rank_lacks_prevents_the_hit(lost):
     saves = saves_of_a_prompt()
     link = link_with(saves)
     del link.stored[adopted_key(ROOTS[-1], saves[lost].names[-1])]
