@@ -13,6 +13,34 @@ from kvlane.capsule import KeyArray
 from kvlane.customers import customers_of, named_customer
 
 
+class CustomerRooms:
+    """A sketch of ``_customer_kernels``."""
+
+    def __init__(self) -> None:
+        self._words = np.zeros(SKETCH_ROWS * ROW_WORDS, np.int64)
+        self.address = int(self._words.ctypes.data)
+
+    def of(self, customers: NDArray[np.int64]) -> NDArray[np.int64]:
+        """Return each customer's room."""
+        rooms: NDArray[np.int64] = self._words[_places_of(customers)].min(axis=0)
+        return rooms
+
+    def add(self, customers: NDArray[np.int64], rooms: NDArray[np.int64]) -> NDArray[np.int64]:
+        """Count blocks, and return the room that each one's customer had before it."""
+        order = np.argsort(customers, kind="stable")
+        sums = np.cumsum(rooms[order]) - rooms[order]
+        before = self.of(customers)
+        before[order] += sums - sums[np.searchsorted(customers[order], customers[order])]
+        for places in _places_of(customers):
+            np.add.at(self._words, places, rooms)
+        return before
+
+
+def _places_of(customers: NDArray[np.int64]) -> NDArray[np.int64]:
+    rows = np.arange(SKETCH_ROWS)[:, None]
+    return rows * ROW_WORDS + (customers >> rows * ROW_SHIFT_BITS) % ROW_WORDS
+
+
 class Tallies:
     """One word for each tenant, and the table of ``_tally_kernels``."""
 
@@ -21,8 +49,8 @@ class Tallies:
         self._words = {name: np.zeros(1, np.int64) for name in tenants}
         self._customers = np.array([*map(named_customer, self._words)], np.int64)
         self.by_source = np.zeros(SKETCH_AT + 1, np.int64)
-        self._rooms = np.zeros((SKETCH_ROWS, ROW_WORDS if self._words else 0), np.int64)
-        self.by_source[SKETCH_AT] = self.sketch = self._rooms.ctypes.data if self._words else 0
+        self.rooms = CustomerRooms() if self._words else None
+        self.by_source[SKETCH_AT] = self.rooms.address if self.rooms else 0
 
     def __len__(self) -> int:
         return len(self._words)
@@ -41,8 +69,6 @@ class Tallies:
 
     def nbytes(self, tenant: str) -> int:
         """Return the room of the tenant or customer of this name, or 0 if it is not counted."""
-        if tenant not in self._words:
+        if self.rooms is None or tenant not in self._words:
             return 0
-        rows = np.arange(SKETCH_ROWS)
-        columns = (named_customer(tenant) >> rows * ROW_SHIFT_BITS) % ROW_WORDS
-        return int(self._words[tenant][0] + self._rooms[rows, columns].min())
+        return int(self._words[tenant][0] + self.rooms.of(np.array([named_customer(tenant)]))[0])

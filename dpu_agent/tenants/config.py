@@ -74,6 +74,14 @@ class TenantConfig:
         minimum=0,
         maximum=MAX_BLOCK_AGE_S,
     )
+    customer_share_bytes: int = setting(
+        0,
+        "Room that each of its customers (tenant_by_salt) may take in its share; 0 means all.",
+        rule="A customer's further blocks use the room that no share guarantees.",
+        unit=BYTES,
+        minimum=0,
+        maximum=1 << 60,
+    )
     customer_stored_bytes: int = setting(
         0,
         "The stored_bytes of each of its customers (tenant_by_salt) that has no entry.",
@@ -94,6 +102,8 @@ class TenantConfig:
 
     def validate(self) -> None:
         """Raise ``ConfigError`` for an entry without effect, or a policy without a share."""
+        if self.customer_share_bytes and not self.share:
+            raise ConfigError("customer_share_bytes divides the tenant's share; set share too")
         has_policy = any(map(self.policy_in, ("store", "hbm", "nvme")))
         has_limit = self.quota or self.held_bytes or self.customer_stored_bytes
         if not self.share > 0 and (

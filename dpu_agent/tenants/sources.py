@@ -66,10 +66,11 @@ class Sources:
         shares: Sequence[str] = (),
         quotas: Mapping[str, TenantQuota] | None = None,
         customer_bytes: Mapping[str, int] | None = None,
+        share_bytes: Mapping[str, int] | None = None,
     ) -> None:
         """``shares`` has the tenants with a share, which are numbered from 1.
 
-        ``customer_bytes`` has the tenants' limits for their customers without an entry.
+        ``customer_bytes`` and ``share_bytes`` have the tenants' limits for each customer.
         """
         self._shares = {name: number for number, name in enumerate(shares, ANYBODY + 1)}
         self._share_of_id = {tenant_id(name): number for name, number in self._shares.items()}
@@ -77,11 +78,14 @@ class Sources:
         self._numbers: dict[Namespace | int, int] = {0: UNKNOWN_SOURCE}
         self._sources = [_Source(None, 0, 0)]
         limits = KeyRules.of_quotas(quotas or {})
+        with_customers = {*(customer_bytes or ()), *(share_bytes or ())}
         counted = limits.rewritten.union(
-            name for name in customer_bytes or () if limits.rewritten.isdisjoint(names_of(name))
+            name for name in with_customers if limits.rewritten.isdisjoint(names_of(name))
         )
         self.tallies, self._limits = Tallies(counted), limits.names | counted
-        self.customers = CustomerTerms(self._shares, quotas, customer_bytes, self.tallies.sketch)
+        self.customers = CustomerTerms(
+            self._shares, quotas, customer_bytes, share_bytes, self.tallies.rooms
+        )
         self._entries = {*shares, *self._limits}
         self._names = {tenant_id(name): name for name in sorted(self._entries)}
         self.inherited_ids = frozenset[int]()

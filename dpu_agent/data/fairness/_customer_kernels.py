@@ -14,6 +14,7 @@ from dpu_agent.data.fairness._isolation_kernels import isolate
 from dpu_agent.data.fairness.customers import ANY_TENANT, entry_at, table_at
 from kvlane.customers import HALF_BITS, HALF_MASK, KEY_MAGIC, NO_CUSTOMER, SALT_BITS
 from kvlane.jit import kernel
+from kvlane.native.rawmem import words_at
 
 _NO_ROW = -1
 
@@ -43,14 +44,18 @@ def _row_of(table: Any, customer: int) -> int:
 
 @kernel
 def owner_of_key(connection: Any, key: Any) -> int:
-    """Return the session's owner, with the share of the key's customer if it has one."""
+    """Return the session's owner, with the share that a new block of the key's customer gets."""
     owner, customer = np.int64(connection.owner), customer_in(key)
     if connection.customers == 0 or customer == NO_CUSTOMER:
         return int(owner)
     table = table_at(connection.customers, 0)
     row = _row_of(table, customer)
     share = 0 if row == _NO_ROW else entry_at(table.entries, row).share
-    return int(owner if share == 0 else owner & ~SHARE_MASK | share)
+    if share == 0:
+        most = words_at(table.share_bytes, SHARE_MASK + 1)[owner & SHARE_MASK]
+        if most == 0 or room_of(table.sketch, customer) < most:
+            return int(owner)
+    return int(owner & ~SHARE_MASK | share)
 
 
 @kernel

@@ -1,6 +1,9 @@
 """The shares and quotas of customers, as the lanes read them.
 
 Every entry of the settings may name a customer, so each has a row under the id of its name.
+
+A customer without a share stores into its tenant's. Beyond ``customer_share_bytes`` it stores into
+that of ``ANYBODY``, so a busy one cannot fill the share in which the quiet ones are.
 """
 
 from __future__ import annotations
@@ -12,15 +15,17 @@ from numpy.typing import NDArray
 
 from dpu_agent.base.tenant_names import names_of
 from dpu_agent.cache._source_kernels import SHARE_MASK
+from dpu_agent.cache.tallies import CustomerRooms
 from dpu_agent.data.fairness.config import TenantQuota
 from kvlane.capsule import KeyArray
-from kvlane.customers import customers_of, named_customer
+from kvlane.customers import NO_CUSTOMER, customers_of, named_customer
 from kvlane.native.rawmem import int_record, record_accessor
 
 ANY_TENANT = -1
 """The ``tenant_bits`` of a session that no policy binds."""
-TABLE = int_record("entries", "entry_count", "sketch")
-"""The address of the ENTRY rows, which are sorted, and that of the sketch of rooms, or 0."""
+TABLE = int_record("entries", "entry_count", "sketch", "share_bytes")
+"""The addresses of the sorted ENTRY rows, of the sketch of rooms (or 0), and of each share's
+``customer_share_bytes``."""
 ENTRY = int_record("customer", "share", "most")
 """The number of a customer's share, and its limit of stored bytes; 0 is none."""
 table_at = record_accessor(TABLE)
@@ -35,9 +40,14 @@ class CustomerTerms:
         shares: Mapping[str, int] | None = None,
         quotas: Mapping[str, TenantQuota] | None = None,
         usual_bytes: Mapping[str, int] | None = None,
-        sketch: int = 0,
+        share_bytes: Mapping[str, int] | None = None,
+        rooms: CustomerRooms | None = None,
     ) -> None:
-        """``usual_bytes`` has each tenant's limit for the customers without an entry."""
+        """``usual_bytes`` and ``share_bytes`` have the tenants' limits for each customer."""
+        self._rooms, self._loaded = rooms, CustomerRooms() if share_bytes else None
+        self._share_bytes = np.zeros(SHARE_MASK + 1, np.int64)
+        for name, share in (shares or {}).items():
+            self._share_bytes[share] = (share_bytes or {}).get(name, 0)
         self._usual_bytes = usual_bytes or {}
         self._shares = {named_customer(name): share for name, share in (shares or {}).items()}
         limited = (name for name, quota in (quotas or {}).items() if quota.stored_bytes)
@@ -46,7 +56,9 @@ class CustomerTerms:
         self._entries["customer"] = self._customers
         self._entries["share"] = [self._shares.get(each, 0) for each in self._customers]
         self.set_limits(quotas or {})
-        self._table = np.array([(self._entries.ctypes.data, len(self._entries), sketch)], TABLE)
+        sketch = rooms.address if rooms else 0
+        row = self._entries.ctypes.data, len(self._entries), sketch, self._share_bytes.ctypes.data
+        self._table = np.array([row], TABLE)
         self.address = int(self._table.ctypes.data) if self._customers or sketch else 0
         """The address of the TABLE; 0 if no customer can have a share or a quota."""
 
@@ -59,11 +71,23 @@ class CustomerTerms:
         """Return the limit of a namespace's customers without an entry; 0 is none."""
         return next(filter(None, map(self._usual_bytes.get, names_of(namespace))), 0)
 
-    def with_shares(self, keys: KeyArray, owners: NDArray[np.int64]) -> NDArray[np.int64]:
-        """Return the owners of blocks, each with the share of its customer if that has one."""
-        if not self._shares:
+    def with_shares(
+        self, keys: KeyArray, owners: NDArray[np.int64], lengths: NDArray[np.int64] | None = None
+    ) -> NDArray[np.int64]:
+        """Return the owners of new blocks, with the shares that ``owner_of_key`` would choose.
+
+        The start passes the ``lengths`` of the blocks that it loads, since nothing counts them yet.
+        """
+        if not self._shares or not (customers := customers_of(keys)).any():
             return owners
-        customers = customers_of(keys)
-        for customer, share in self._shares.items() if customers.any() else ():
+        if self._rooms and self._loaded:
+            if lengths is None:
+                rooms = self._rooms.of(customers)
+            else:
+                rooms = self._loaded.add(customers, lengths)
+            most = self._share_bytes[owners & SHARE_MASK]
+            is_beyond = (customers != NO_CUSTOMER) & (most != 0) & (rooms >= most)
+            owners = np.where(is_beyond, owners & ~SHARE_MASK, owners)
+        for customer, share in self._shares.items():
             owners = np.where(customers == customer, owners & ~SHARE_MASK | share, owners)
         return owners

@@ -56,8 +56,8 @@ class TenantIds(NamedTuple):
 
     id_of: Callable[[int], int] = lambda _owner: 0
     owner_of: Callable[[int], int] = lambda _id: ANYBODY
-    with_shares: Callable[[KeyArray, NDArray[np.int64]], NDArray[np.int64]] = lambda _, same: same
-    """Gives blocks the shares of the customers in their keys."""
+    with_shares: Callable[..., NDArray[np.int64]] = lambda _keys, owners, _lengths: owners
+    """``CustomerTerms.with_shares``."""
 
 
 class ColdTier(LowerTier):
@@ -129,8 +129,9 @@ class ColdTier(LowerTier):
     def _load_some(self, blocks: Any, owners: NDArray[np.int64], now: int) -> Mask:
         """Index blocks for which there is room, and return those that the policy has taken."""
         keys = blocks["key"].copy().view(np.uint8).reshape(-1, KEY_BYTES)
-        owners = self.tenants.with_shares(keys, owners)
-        slots, _ = reserve_for(self.store, keys, blocks["length"].astype(np.int64), owners)
+        lengths = blocks["length"].astype(np.int64)
+        owners = self.tenants.with_shares(keys, owners, lengths)
+        slots, _ = reserve_for(self.store, keys, lengths, owners)
         has_slot: Mask = slots >= 0
         slots, blocks = slots[has_slot], blocks.compress(has_slot)
         self.slots.classes[slots[blocks["flags"] & _UNSURE != 0]] = UNSURE_CLASS

@@ -62,6 +62,35 @@ def test_a_customer_keeps_its_share_beside_a_busy_one():
         assert "tenant_unmatched" not in kvlane("status", agent.control, "--json").stdout
 
 
+def quiet_keys(customers):
+    return np.concatenate([keys_of(f"salt-{number}", 1) for number in range(customers)])
+
+
+@pytest.mark.slow
+def test_a_busy_customer_evicts_none_of_thousands_without_an_entry():
+    entry = "--set=tenants.shop={share: 0.7, customer_share_bytes: 128KiB}"
+    with running(entry, memory="32MiB") as agent, host(agent, NAMESPACE) as dpu:
+        early, late = np.split(quiet_keys(2000), 2)
+        assert store(dpu, early)
+        flood(dpu, 64 << 20)
+        assert stats(agent).store.blocks > 3500  # the busy one borrows the free room
+        assert store(dpu, late)
+        flood(dpu, 64 << 20)
+        assert count_found(dpu, early) + count_found(dpu, late) == 2000
+        assert share_blocks(agent) == [[2000 + 16]]
+
+
+@pytest.mark.slow
+def test_a_restart_keeps_a_busy_customer_out_of_the_share(tmp_path):
+    entry = "--set=tenants.shop={share: 0.5, customer_share_bytes: 128KiB}"
+    options, quiet = (entry, *disks(tmp_path / "files")), quiet_keys(200)
+    with running(*options) as agent, host(agent, NAMESPACE) as dpu:
+        assert store(dpu, np.concatenate([quiet, keys_of(BUSY, 300)]), persistent=True)
+    with running(*options) as agent:
+        assert share_blocks(agent) == [[0, 200 + 16]]
+        assert run(agent, "clear --yes --persistent --tenant=shop")["cleared_blocks"] == 500
+
+
 def test_each_of_thousands_of_customers_has_its_own_quota():
     limits = "shop={customer_stored_bytes: 16KiB}", f"{QUIET_NAME}={{stored_bytes: 128KiB}}"
     options = (f"--set=tenants.{each}" for each in limits)
