@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
 from typing import Any
 
 from dpu_agent.base.mirrored_file import FileFormat, MirroredFile
@@ -29,6 +29,8 @@ class StoredKeys:
     """Counts the writes, because a directory may have missed some. Version 1 has 0."""
     inherited_ids: tuple[int, ...] | None = None
     """``Sources.inherited_ids``; None before version 3."""
+    max_ages_s: Mapping[str, int] = field(default_factory=dict)
+    """The ``max_age_s`` of each tenant that had one."""
 
 
 class IsolationRecord:
@@ -53,11 +55,13 @@ class IsolationRecord:
         *,
         has_policy: bool,
         inherited_ids: Iterable[int] = (),
+        max_ages_s: Mapping[str, int] | None = None,
     ) -> bool:
         """Return False if the agent has directories, and none has taken the content."""
         self._serial += 1
         content = {"has_policy": has_policy, "rules": rules.text, "subtenants": list(subtenants)}
         content |= {"inherited_ids": sorted(inherited_ids), "serial": self._serial}
+        content |= {"max_ages_s": dict(max_ages_s or {})}
         return self.file.write(content) or not self.file.paths
 
 
@@ -70,6 +74,7 @@ def _parse(saved: dict[str, Any]) -> StoredKeys:
         tuple(map(str, saved["subtenants"])),
         int(saved["serial"]),
         tuple(map(int, saved["inherited_ids"])) if saved["format"] > 2 else None,
+        {str(name): int(age_s) for name, age_s in saved.get("max_ages_s", {}).items()},
     )
 
 

@@ -12,6 +12,7 @@ from contextlib import suppress
 from typing import Any, TypeVar
 
 from dpu_agent.base.environment import Environment
+from dpu_agent.base.tenant_names import names_of
 from dpu_agent.config import AgentConfig
 from dpu_agent.core.local_blocks import LocalBlocks
 from dpu_agent.features.conversations.clock import ConversationClock
@@ -66,7 +67,7 @@ class Keeper:
     ) -> None:
         """Raise ``StorageError`` if the catalogue is unusable."""
         self.blocks, self.members = blocks, Members()
-        self._random = environment.random
+        self._random, self._max_ages_s = environment.random, config.max_ages_s()
         files, lowest = blocks.files, blocks.stores[-1]
         holds = Holds(lowest, (files or lowest.shape).capacity_bytes, config)
         drafts = Drafts(holds, files.cold_keys if files else Counter())
@@ -137,8 +138,12 @@ class Keeper:
         return self._random.randbytes(_STAMP_BYTES)
 
     def shown(self, record: ConversationRecord) -> Conversation:
-        """Return a record's facts for a host."""
+        """Return a record's facts for a host. Nothing lasts beyond its tenant's ``max_age_s``."""
         facts = self.ledger.shown(record)
+        if age_ms := 1000 * self._max_ages_s.get(names_of(facts.namespace)[-1], 0):
+            end_ms = (facts.created_ms // age_ms + 1) * age_ms
+            facts.expires_ms = min(facts.expires_ms or end_ms, end_ms)
+            facts.leases.update({name: min(ms, end_ms) for name, ms in facts.leases.items()})
         facts.member = self.members.address
         return facts
 

@@ -22,6 +22,7 @@ from dpu_agent.data.fairness.key_rules import KeyRules
 from dpu_agent.features.isolation.hidden_blocks import (
     Choice,
     HostBlocks,
+    blocks_of,
     every_block,
     hidden_by,
     unexplained_by,
@@ -59,6 +60,7 @@ class Isolation(Feature):
         self._record = IsolationRecord(folders)
         self._consents = [Path(folder, CONSENT) for folder in folders if folder]
         self._has_policy = bool(parts.config().security.policy_file)
+        self._max_ages_s = parts.config().max_ages_s()
         self._blocks = HostBlocks(parts)
         self._peers = Peers()
         self._turn = asyncio.Lock()
@@ -96,7 +98,14 @@ class Isolation(Feature):
                 "under security.policy_file, or under a tenant's stored_bytes by an older release",
                 "start with the former settings",
             )
-        self._save(rules, is_change=is_change)
+        former_s = found.max_ages_s if found else {}
+        if changed := sorted({name for name, _ in former_s.items() ^ self._max_ages_s.items()}):
+            self._give_up(
+                blocks_of(changed, self.parts.sources),
+                f"with another max_age_s for {', '.join(map(repr, changed))}",
+                "start with the former settings",
+            )
+        self._save(rules, is_change=is_change or bool(changed))
         self.parts.fairness.rewrite_by(rules)
         for consent in self._consents:
             with suppress(OSError):
@@ -143,6 +152,7 @@ class Isolation(Feature):
             sources.subtenants,
             has_policy=self._has_policy,
             inherited_ids=sources.inherited_ids,
+            max_ages_s=self._max_ages_s,
         )
         if is_change and not is_saved:
             raise StorageError("no nvme directory takes isolation.json; check the disks")

@@ -37,6 +37,12 @@ def every_block(keys: KeyArray, _tenants: Ids) -> Mask:
     return np.ones(len(keys), np.bool_)
 
 
+def blocks_of(tenants: Iterable[str], sources: Sources) -> Choice:
+    """Choose the blocks of some tenants, by their shortest names."""
+    chosen = sources.ids_under(tenants)
+    return lambda _keys, ids: np.isin(ids, chosen)
+
+
 def hidden_by(old: KeyRules, new: KeyRules, changed: Iterable[str], sources: Sources) -> Choice:
     """Choose the blocks of the ``changed`` tenants, except those that ``new`` brings to light."""
     tenants = np.append(sources.ids_under(changed), np.uint64(0))  # 0 may be any tenant

@@ -5,10 +5,20 @@ from contextlib import ExitStack, closing
 import numpy as np
 import pytest
 
+from dpu_agent.features.isolation.feature import CONSENT
 from host_driver import ConversationClient, Namespace
 from host_driver.integrations.agent_link import AgentLink
 from tests.support.agent.periods import one_period, period_now, with_enough_time
-from tests.support.backup.backups import disks, found, keys_of, run, running, store, target_in
+from tests.support.backup.backups import (
+    disks,
+    found,
+    keys_of,
+    refusal_of,
+    run,
+    running,
+    store,
+    target_in,
+)
 from tests.support.cluster.clusters import cluster_of, files_in, shared
 from tests.support.conversations.chats import BLOCK_BYTES, heard, host, say, stats
 from tests.support.waiting import wait_until
@@ -49,6 +59,23 @@ def test_neither_a_restart_nor_a_restore_brings_an_expired_block_back(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("ages_s", [(0, 9**8), (9**8, 8**8), (9**8, 0)], ids=str)
+def test_another_max_age_takes_persistent_blocks_only_with_consent(tmp_path, ages_s):
+    files = disks(tmp_path / "files")
+    former, new = ([f"--set=tenants.short={{max_age_s: {each}}}"] * bool(each) for each in ages_s)
+    with running(*former, *files) as agent:
+        for name in NAMES:
+            store(agent, SOME, name)
+    refusal = refusal_of(*new, *files)
+    assert "4 persistent or held blocks" in refusal
+    assert "max_age_s for 'short'" in refusal
+    (tmp_path / "files/disk-0" / CONSENT).touch()
+    with running(*new, *files) as agent:
+        assert blocks_in(agent) == 2 * len(SOME)
+        assert [found(agent, SOME, name) for name in NAMES] == [[], SOME, SOME]
+
+
+@pytest.mark.slow
 def test_a_held_conversation_ends_with_its_tokens_and_frees_its_room(tmp_path):
     def story(age_s):
         with (
@@ -62,6 +89,9 @@ def test_a_held_conversation_ends_with_its_tokens_and_frees_its_room(tmp_path):
                 tokens = say(chat := dpu.conversation("c"), 0, 40)
                 chat.hold(600)
                 assert heard(chat) == tokens
+                (shown,) = ConversationClient(agent.control, tenant="short").find().conversations
+                end_ms = 1000 * age_s * (period_now(age_s) + 1)
+                assert {shown.expires_ms, *shown.leases.values()} == {end_ms}
             got = dpu.conversation("c").read()
             assert (len(got.tokens), got.is_whole) == (0, True)
             listed = ConversationClient(agent.control).find

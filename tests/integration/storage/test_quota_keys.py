@@ -4,7 +4,7 @@ import pytest
 
 from dpu_agent.features.isolation.feature import CONSENT
 from kvlane.errors import OverQuotaError
-from tests.support.backup.backups import keys_of, running, target_in
+from tests.support.backup.backups import keys_of, refusal_of, running, target_in
 from tests.support.conversations.chats import say
 from tests.support.storage.quota_files import (
     NAMESPACES,
@@ -23,13 +23,6 @@ OTHER_QUOTAS = tuple(f"--set=tenants.{name}={{stored_bytes: 1GiB}}" for name in 
 def stored_bytes(access, agent):
     with access.host(agent, "a") as dpu:
         return {each.name: each.stored_bytes for each in dpu.stats().tenants}
-
-
-def refusal_of(*options):
-    with pytest.raises(AssertionError, match="did not start") as refusal, running(*options):
-        pass
-    assert "Traceback" not in str(refusal.value)
-    return " ".join(str(refusal.value).split())
 
 
 @with_and_without_policy

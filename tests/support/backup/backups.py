@@ -6,6 +6,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import numpy as np
+import pytest
 from click.testing import CliRunner
 
 from kvlane_tools.command_line.main import main
@@ -37,6 +38,13 @@ def running(*options, memory="8MiB"):
         agent.process.kill()
         log = agent.end()[2]
     assert "Traceback" not in log, log
+
+
+def refusal_of(*options):
+    with pytest.raises(AssertionError, match="did not start") as refusal, running(*options):
+        pass
+    assert "Traceback" not in str(refusal.value)
+    return " ".join(str(refusal.value).split())
 
 
 def run(agent, words, exit_code=0):
