@@ -57,6 +57,10 @@ class Gain:
         self._load_s = 0.0
         self.loaded_tokens = 0
 
+    def note_request(self) -> None:
+        """Note that a request has come."""
+        self._rule.note_request(self.clock_s(), is_alone=len(self._requests) == 1)
+
     def chosen_end(self, tracked: Tracked) -> int | None:
         """Return the length up to which a request loads its hit, or None if it should wait."""
         # A decode engine is there to compute no prompts.

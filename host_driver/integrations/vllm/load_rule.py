@@ -34,6 +34,9 @@ _PROBE_SHARE, _COLD_PROBE_SHARE = 0.01, 0.25
 """The share of the time that measuring the unused way may cost, later and at first."""
 _LEAST_PROBE_GAP_S, _MOST_PROBE_GAP_S = 2.0, 60.0
 _PROBE_TOKENS = 2 * LEAST_PREFILL_TOKENS
+_ARRIVALS_MEMORY_S = 30.0
+_QUIET_S = 2.0
+"""The rate of arrivals starts from so much work without any."""
 
 
 class EngineShape(NamedTuple):
@@ -63,6 +66,31 @@ class _Load:
     step: int
 
 
+@dataclass(slots=True)
+class _Arrivals:
+    """The steps during which requests came, for each second of steps.
+
+    Requests that meet an idle engine do not count, so neither does a client that waits for each
+    answer.
+    """
+
+    count: float = 0.0
+    busy_s: float = 0.0
+    at_s: float = -math.inf
+
+    def add(self, now_s: float, count: int, busy_s: float) -> None:
+        kept = self._kept(now_s)
+        self.count, self.busy_s = self.count * kept + count, self.busy_s * kept + busy_s
+        self.at_s = now_s
+
+    def per_s(self, now_s: float) -> float:
+        kept = self._kept(now_s)
+        return self.count * kept / (self.busy_s * kept + _QUIET_S)
+
+    def _kept(self, now_s: float) -> float:
+        return math.exp(min(self.at_s - now_s, 0.0) / _ARRIVALS_MEMORY_S)
+
+
 class LoadRule:
     """Learns from an engine's steps and loads, and chooses for each of its hits."""
 
@@ -82,6 +110,15 @@ class LoadRule:
         """The link's work since a prefill was last timed."""
         self._is_waiting = False
         """Whether a hit waits in this step, so that the later ones wait too."""
+        self._arrivals = _Arrivals()
+        self._has_arrival = False
+        """Whether a request has come since the last step was scheduled."""
+
+    def note_request(self, now_s: float, *, is_alone: bool) -> None:
+        """Note that a request has come, with a hit or without."""
+        if not (is_alone or self._has_arrival):
+            self._arrivals.add(now_s, 1, 0.0)
+        self._has_arrival = True
 
     def begin_step(self, now_s: float, spans: Collection[tuple[int, int]]) -> None:
         """Note a scheduled step, also an empty one, with the tokens of each request."""
@@ -95,7 +132,7 @@ class LoadRule:
         is_timed = tokens > 0 and not (self._shape.loads_in_step and self._loads)
         self._flying.append(_Step(now_s, tokens, pairs / 2, is_prefill, is_timed))
         self._step += 1
-        self._is_waiting = False
+        self._is_waiting = self._has_arrival = False
 
     def end_step(self, now_s: float) -> tuple[int, float] | None:
         """Note the end of the oldest step. Return its tokens and seconds if it was a prefill."""
@@ -107,6 +144,8 @@ class LoadRule:
             for name in list(self._loads):
                 self.end_load(name)
         self._follow_idle_link()
+        if step.tokens:
+            self._arrivals.add(now_s, 0, seconds)
         if not step.is_timed or seconds <= 0:
             return None
         self.steps.count(step.tokens, step.pairs, seconds, is_prefill=step.is_prefill)
@@ -178,7 +217,7 @@ class LoadRule:
         if self.link.seconds(prompt.nbytes) * _CLEAR_GAIN <= compute_s:
             return prompt.hit
         queued = queues()
-        price = self._pricing(prompt, cost, queued)
+        price = self._pricing(prompt, cost, queued, self._arrivals.per_s(now_s))
         shares = _PARTS if len(queued.waiting) <= _MOST_PROMPTS_FOR_PARTS else ()
         parts = {self._cut(prompt, share * (prompt.hit - prompt.start)) for share in shares}
         prices = {end: price(end) for end in (prompt.hit, prompt.start)}
@@ -213,7 +252,9 @@ class LoadRule:
             return prompt.hit
         return min(math.ceil((prompt.start + tokens) / unit) * unit, prompt.hit)
 
-    def _pricing(self, prompt: Prompt, cost: Cost, queued: Queues) -> Callable[[int], float]:
+    def _pricing(
+        self, prompt: Prompt, cost: Cost, queued: Queues, arrivals_per_s: float
+    ) -> Callable[[int], float]:
         """Return a function for the seconds that all requests wait if a load ends at a length."""
 
         def part(end: int) -> Prompt:
@@ -227,7 +268,9 @@ class LoadRule:
 
         def price(end: int, eagerness: float) -> float:
             forecast = Forecast(outlook, queued, part(end), eagerness)
-            return forecast.waits_s + queued.more * forecast.device_s
+            # A request that comes while the device has this work waits for half of it.
+            later = queued.more + arrivals_per_s * forecast.device_s / 2
+            return forecast.waits_s + later * forecast.device_s
 
         ways = _EAGERNESSES if has_hits else _EAGERNESSES[:1]
         return lambda end: min(price(end, eagerness) for eagerness in ways)

@@ -113,6 +113,7 @@ class SchedulerSide:
         if self._duties.customer_of:
             tracked.customer = self._duties.customer_of(request)
         self._tracked[request.request_id] = tracked
+        self.gain.note_request()
         if self._duties.answers:
             self._duties.answers.begin(request, params.save_answers)
         if self.epoch.is_known:

@@ -91,6 +91,8 @@ class VirtualEngine:
             if not (self._has_requests or self._flying):
                 self.now_s = max(self.now_s, coming[0].arrived_s)
             while coming and coming[0].arrived_s <= self.now_s:
+                is_alone = not (self._has_requests or self._flying)
+                self.rule.note_request(self.now_s, is_alone=is_alone)
                 self._waiting.append(coming.popleft())
             if self._has_requests:
                 self._schedule()

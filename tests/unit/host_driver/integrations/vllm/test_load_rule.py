@@ -83,6 +83,28 @@ def test_under_load_even_a_slow_link_adds_throughput(gb_per_s, per_s, most, shar
         assert ruled < most * min(fixed)
 
 
+def test_a_long_hit_is_loaded_only_while_computing_it_would_hold_up_others():
+    engine = VirtualEngine(LLAMA_8B, 1.3).warm_up()
+    assert loaded(engine, 3, tokens=65536)[-1] < 1024
+    misses = poisson(Random(1), 30, 2, [PREFIX], hit_share=0)
+    hit = Request(misses[-1].arrived_s + 2, 65536, 65600)
+    engine.serve([*misses, hit])
+    assert hit.loaded >= 49152
+    engine.now_s += 300
+    assert loaded(engine, 1, tokens=65536)[0] < 1024
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("gb_per_s", LINKS)
+def test_rare_long_hits_in_steady_traffic_are_no_slower_than_a_fixed_policy(gb_per_s):
+    def mean_wait_s(policy):
+        requests = poisson(Random(1), 500, 1, [2048] * 8 + [PREFIX] * 8 + [98304])
+        engine = VirtualEngine(LLAMA_8B, gb_per_s, policy).warm_up()
+        return mean(each.first_s for each in engine.serve(requests))
+
+    assert mean_wait_s("rule") < 1.05 * min(map(mean_wait_s, ("load", "none")))
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("part_tokens", WHOLE_OR_PARTS)
 @pytest.mark.parametrize(("slow_gb_per_s", "polls"), [(0.2, False), (1.3, True)])
