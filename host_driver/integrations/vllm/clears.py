@@ -41,21 +41,22 @@ class Clears:
         self.generation = max(self._told(), self._reported)
         if self._outdated is None:
             self._outdated = WeakSet()
-            _skip_caching(self._manager.coordinator, self._outdated)
+            for method in "cache_full_blocks", "cache_partial_block":
+                _skip(self._manager.block_pool, method, self._outdated)
         self._outdated.update(outdated)
         self._manager.evict_blocks(set(range(self._manager.block_pool.num_gpu_blocks)))
         _logger.warning("kvlane: the agent's blocks were cleared, so the prefix cache is emptied")
 
 
-def _skip_caching(coordinator: Any, requests: WeakSet[Any]) -> None:
-    original = coordinator.cache_blocks
+def _skip(pool: Any, method: str, requests: WeakSet[Any]) -> None:
+    """Wrap the pool itself: vLLM also caches states when it allocates or frees their blocks."""
+    original = getattr(pool, method)
 
     @wraps(original)
-    def cache_blocks(request: Any, *args: Any, **kwargs: Any) -> None:
-        if request not in requests:
-            original(request, *args, **kwargs)
+    def cache(request: Any, *args: Any, **kwargs: Any) -> Any:
+        return None if request in requests else original(request, *args, **kwargs)
 
-    coordinator.cache_blocks = cache_blocks
+    setattr(pool, method, cache)
 
 
 class TierClears:

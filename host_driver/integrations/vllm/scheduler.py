@@ -259,6 +259,8 @@ class SchedulerSide:
         computed = _certain_tokens(request)
         if tracked and tracked.has_run:
             self._save_up_to(tracked, computed, lambda: tables)
+        elif tracked:
+            request.num_computed_tokens = 0  # else vLLM 0.36 caches a state that was not loaded
         if self._duties.answers:
             self._duties.answers.end(request)
         if tracked is None or not tracked.has_run:
@@ -349,7 +351,8 @@ class SchedulerSide:
             params = replace(params, replaces=False)
         if params.replaces:
             self._replaces_from_s = now_s + LEAST_REPLACEMENT_GAP_S
-            request.skip_reading_prefix_cache = True  # vLLM's own blocks may be wrong too
+            # vLLM's own blocks may be wrong too. Its later releases read the second field.
+            request.skip_reading_prefix_cache, request.prefix_cache_hit_limit = True, 0
         if params.replaces or not self._duties.loads or _wants_all_computed(request):
             return replace(params, max_load_tokens=0)
         return params

@@ -134,6 +134,12 @@ class SimulatedEngine:
     def weights(self, weights: int) -> None:
         self.core.model_executor.model.weight.fill_(weights)
 
+    @property
+    def cached_blocks(self) -> list[Any]:
+        """The blocks that vLLM's prefix cache can give to a request."""
+        pool = self.scheduler.kv_cache_manager.block_pool
+        return [each for each in pool.blocks if each.block_hash]
+
     def sleep(self, weights: int) -> None:
         """Sleep as vLLM's engine does, and wake up with these weights."""
         self.scheduler.set_pause_state(PauseState.PAUSED_ALL)

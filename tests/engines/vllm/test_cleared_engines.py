@@ -6,6 +6,7 @@ import random
 from contextlib import ExitStack
 
 import pytest
+from vllm.v1.request import RequestStatus
 
 from host_driver import AdminClient
 from tests.engines.vllm.engines import BLOCK_TOKENS
@@ -22,6 +23,13 @@ def spoil(engine):
         cells[:] = [WRONG] * BLOCK_TOKENS
 
 
+def with_sparse_states(model, kinds):
+    """Return an engine in which vLLM 0.36 caches an answer's last state when it frees it."""
+    engine = ConnectedEngine(model, random.Random(2), kinds.split(), 120)
+    assert engine.scheduler.kv_cache_config.prefix_cache_retention_interval == 0
+    return engine
+
+
 def is_answered_rightly(engine, name, prompt=PROMPT, **params):
     engine.add(name, prompt, **params)
     wait_until(lambda: engine.step() or not engine.scheduler.has_requests(), 120)
@@ -32,7 +40,7 @@ def is_answered_rightly(engine, name, prompt=PROMPT, **params):
 @pytest.mark.parametrize("teller", ["link", "worker"])
 def test_a_running_request_leaves_no_block_behind_a_clear(model, kinds, teller):
     """The simulated worker refuses a wrong block."""
-    engine = ConnectedEngine(model, random.Random(1), kinds.split(), 120)
+    engine = with_sparse_states(model, kinds)
     assert is_answered_rightly(engine, "first")
     engine.add("running", PROMPT, tokens=3 * BLOCK_TOKENS)
     running = engine.requests["running"]
@@ -45,11 +53,27 @@ def test_a_running_request_leaves_no_block_behind_a_clear(model, kinds, teller):
         engine.scheduler.connector._scheduler.generation_reported(5)
     engine.run()
     assert not engine.link.stored
+    assert not engine.cached_blocks
     assert is_answered_rightly(engine, "again")
     assert is_answered_rightly(engine, "longer", list(running.all_token_ids))
     other = ConnectedEngine(model, random.Random(1), kinds.split(), 120, link=engine.link)
     assert is_answered_rightly(other, "shared")
     assert other.loaded_blocks
+
+
+@pytest.mark.parametrize("kinds", KINDS)
+def test_an_aborted_load_of_an_answer_leaves_no_block_in_the_prefix_cache(model, kinds):
+    engine, answer = with_sparse_states(model, kinds), [1] * 2 * BLOCK_TOKENS
+    engine.remember(PROMPT + answer, share=1)
+    engine.add("resumed", PROMPT, tokens=3 * BLOCK_TOKENS)
+    resumed = engine.requests["resumed"]
+    resumed.append_output_token_ids(answer)
+    resumed.num_preemptions = 1
+    wait_until(lambda: engine.step() or resumed.num_computed_tokens)
+    assert resumed.status == RequestStatus.WAITING_FOR_REMOTE_KVS
+    engine.scheduler.finish_requests("resumed", RequestStatus.FINISHED_ABORTED)
+    wait_until(lambda: engine.step(loss=1) or not engine.scheduler.requests)
+    assert not engine.cached_blocks
 
 
 def test_a_save_has_the_generation_at_which_its_request_began(model):
