@@ -58,7 +58,7 @@ from host_driver.integrations.vllm.sessions import RootBytes, SessionConversatio
 from host_driver.integrations.vllm.settings import ConnectorSettings
 from host_driver.integrations.vllm.shards import own_part, shards_of, turns_of
 from host_driver.integrations.vllm.sibling_loads import SiblingLoads
-from host_driver.integrations.vllm.siblings import Parents, own_counts, register_by_name
+from host_driver.integrations.vllm.siblings import Parents, register_by_name
 from host_driver.integrations.vllm.statistics import KvlaneMetrics, KvlaneStats
 from host_driver.integrations.vllm.weights import Weights
 from host_driver.integrations.vllm.worker import WorkerSide
@@ -224,12 +224,13 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
         return missing if self._groups.is_plain else set()
 
     def build_connector_worker_meta(self) -> EndedSaves | None:
-        """Report the saves that have ended, and the weights if the plan has asked."""
+        """Report the ended saves, the loads' progress, and the weights if the plan has asked."""
         tickets = self._working().saver.take_ended()
         reports, self._reports = self._reports, []
         name = self._take_folder_name()
         names = [] if name is None else [name]
-        news = tickets, reports, names, self._working().take_generation()
+        loading = self._working().figures.take_loading()
+        news = tickets, reports, names, self._working().take_generation(), *loading
         return EndedSaves(*news) if any(news) else None
 
     def _take_folder_name(self) -> bytes | None:
@@ -357,18 +358,18 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
     def update_connector_output(self, connector_output: Any) -> None:
         """Process the workers' report of loads and saves."""
         side, told = self._scheduling(), connector_output
-        counts = own_counts(told.kv_connector_stats)
-        if seconds := counts.get("load_seconds"):
+        news = told.kv_connector_worker_meta
+        if news and news.load_s:
             ranks = self._vllm_config.parallel_config.world_size
-            side.gain.count_loads(counts["loaded_bytes"] / ranks, seconds / ranks)
+            side.gain.count_loads(news.loaded_bytes / ranks, news.load_s / ranks)
         side.worker_reported(
             told.invalid_block_ids, told.finished_recving or (), told.failed_recving or ()
         )
-        if told.kv_connector_worker_meta:
-            side.saves_ended(told.kv_connector_worker_meta.tickets)
-            side.generation_reported(told.kv_connector_worker_meta.generation)
-            side.epoch.add_folder_names(told.kv_connector_worker_meta.folder_names)
-            has_new_keys = side.weights_reported(told.kv_connector_worker_meta.weights)
+        if news:
+            side.saves_ended(news.tickets)
+            side.generation_reported(news.generation)
+            side.epoch.add_folder_names(news.folder_names)
+            has_new_keys = side.weights_reported(news.weights)
             if has_new_keys and self._announcer:
                 self._announcer.clear()
 

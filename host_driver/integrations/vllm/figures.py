@@ -36,15 +36,24 @@ class Figures:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._sums: dict[str, float] = {}
+        self._loading: dict[str, float] = {"loaded_bytes": 0, "load_seconds": 0}
 
     def add(self, **amounts: float) -> None:
         """Add to counters of ``FIGURES``."""
         with self._lock:
             for name, amount in amounts.items():
                 self._sums[name] = self._sums.get(name, 0) + amount
+                if name in self._loading:
+                    self._loading[name] += amount
 
     def take(self) -> dict[str, float]:
         """Return and reset the counts."""
         with self._lock:
             sums, self._sums = self._sums, {}
         return sums
+
+    def take_loading(self) -> tuple[float, float]:
+        """Return the bytes and the seconds of loading since the last call."""
+        with self._lock:
+            sums, self._loading = self._loading, dict.fromkeys(self._loading, 0)
+        return sums["loaded_bytes"], sums["load_seconds"]

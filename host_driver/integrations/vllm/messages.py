@@ -48,13 +48,16 @@ class RankMetadata(KVConnectorHandshakeMetadata):
 
 @dataclass
 class EndedSaves(KVConnectorWorkerMetadata):
-    """The message in which workers report their saves, their weights and their folders' name."""
+    """The message in which workers report their transfers, weights and folders' name."""
 
     tickets: list[int]
     weights: list[WeightsReport] = field(default_factory=list)
     folder_names: list[bytes] = field(default_factory=list)
     generation: int = 0
     """The generation of a worker's link, if that has risen."""
+    loaded_bytes: float = 0
+    load_s: float = 0
+    """The loads' progress. vLLM's statistics would bring it a step after a polled end."""
 
     def aggregate(self, other: EndedSaves) -> EndedSaves:
         """Add the report of another worker."""
@@ -63,6 +66,8 @@ class EndedSaves(KVConnectorWorkerMetadata):
             self.weights + other.weights,
             self.folder_names + other.folder_names,
             max(self.generation, other.generation),
+            self.loaded_bytes + other.loaded_bytes,
+            self.load_s + other.load_s,
         )
 
 

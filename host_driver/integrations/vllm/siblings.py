@@ -13,7 +13,6 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorHandsha
 
 from host_driver.integrations.vllm.callers import among_callers
 from host_driver.integrations.vllm.plan import Rank
-from host_driver.integrations.vllm.statistics import KvlaneStats
 
 
 @dataclass
@@ -47,13 +46,6 @@ class Parents:
             for parent in self._each:
                 parent.get_handshake_metadata = partial(_collect_handshakes, parent)
                 parent.set_xfer_handshake_metadata_pp_aware = partial(_deliver_handshakes, parent)
-
-
-def own_counts(stats: Any) -> Mapping[str, Any]:
-    """Return kvlane's counts, also from among the statistics of all children."""
-    if isinstance(stats, multi_connector.MultiKVConnectorStats):
-        return next(filter(None, map(own_counts, stats.data.values())), {})
-    return stats.data if isinstance(stats, KvlaneStats) else {}
 
 
 def register_by_name(connector: type) -> None:

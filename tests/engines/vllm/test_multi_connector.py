@@ -10,14 +10,16 @@ from unittest.mock import patch
 
 import pytest
 from prometheus_client import Counter, Gauge, Histogram
-from vllm.distributed.kv_transfer.kv_connector.v1.multi_connector import MultiKVConnectorStats
+from vllm.distributed.kv_transfer.kv_connector.v1.multi_connector import (
+    MultiKVConnectorWorkerMetadata,
+)
 from vllm.distributed.kv_transfer.kv_connector.v1.nixl.connector import NixlConnector
 from vllm.distributed.kv_transfer.kv_connector.v1.nixl.metadata import NixlHandshakePayload
 from vllm.v1.outputs import KVConnectorOutput
 
 from host_driver.integrations.vllm import scheduler
+from host_driver.integrations.vllm.messages import EndedSaves
 from host_driver.integrations.vllm.request_params import SAVED_TOKENS
-from host_driver.integrations.vllm.statistics import KvlaneStats
 from kvlane.errors import ConfigError
 from tests.engines.manual import printed
 from tests.engines.vllm.beside_siblings import MultiEngine, kvlane, multi, sibling
@@ -138,9 +140,10 @@ def test_two_kvlane_connectors_give_one_handover(model):
 def test_statistics_reach_the_scheduler_and_the_front_end(beside):
     engine = beside(sibling())
     parent = engine.scheduler.connector
-    counts = KvlaneStats(data={"loads": 1, "loaded_bytes": 600, "load_seconds": 2})
-    stats = MultiKVConnectorStats(data={"KvlaneConnector": counts})
-    parent.update_connector_output(KVConnectorOutput(kv_connector_stats=stats))
+    news = EndedSaves([], loaded_bytes=600, load_s=2)
+    of_all = tuple(news if each is engine.kvlane else None for each in parent.sub_connectors)
+    told = KVConnectorOutput(kv_connector_worker_meta=MultiKVConnectorWorkerMetadata(of_all))
+    parent.update_connector_output(told)
     sent = parent.get_kv_connector_stats().to_dict()
     types = {kind: partial(kind, registry=None) for kind in (Counter, Gauge, Histogram)}
     parent.build_prom_metrics(engine.scheduler.vllm_config, types, ["engine"], {0: [0]}).observe(

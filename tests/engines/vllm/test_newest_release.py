@@ -12,9 +12,11 @@ from tests.engines.unpacked import unpacked
 from tests.support.repository import ROOT
 
 WITHOUT_KERNELS = (
+    "polled_loads.py",
     "test_announced_runs.py",
     "test_busy_steps.py",
     "test_cacheable_requests.py",
+    "test_cleared_engines.py",
     "test_engine_events.py",
     "test_float_layouts.py",
     "test_judged_fields.py",
