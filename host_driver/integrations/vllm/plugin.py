@@ -1,4 +1,4 @@
-"""The plugin that notes a model's files before vLLM loads them.
+"""The plugin that notes a model's files before vLLM loads them, and names adapters to LMCache.
 
 Every vLLM beside kvlane runs it, so it imports little unless the engine uses kvlane.
 """
@@ -14,6 +14,7 @@ from host_driver.integrations.vllm.callers import nearest_caller
 
 _CONNECTOR = "KvlaneConnector"
 _TIER = "KvlaneTier"
+_LMCACHE = "LMCacheMPConnector"
 
 
 def register() -> None:
@@ -51,6 +52,8 @@ def _note_files(engine: Any, *, is_front_end: bool = False) -> None:
             identity = import_module("host_driver.integrations.vllm.model_identity")
             named = settings.get("weights_version", "")
             identity.note_folders(engine, named, is_front_end=is_front_end)
+        if engine.lora_config and _LMCACHE in str(engine.kv_transfer_config):
+            import_module("host_driver.integrations.lmcache.lora").keep_adapters_apart()
 
 
 def _own_settings(transfer: dict[str, Any]) -> list[dict[str, Any]]:
