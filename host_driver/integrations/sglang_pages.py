@@ -29,6 +29,8 @@ Part = NDArray[np.uint8]
 
 _IN_PLACE = ("page_first", "page_first_direct", "page_head")
 _SCATTERED = "layer_first"
+_V4_TOKEN_BYTES, _V4_ALIGNMENT_BYTES = 584, 576
+_V4_COMPRESSIONS = (1, 4, 128)
 
 
 class PoolPages:
@@ -67,18 +69,23 @@ class PoolPages:
         pool, is_fnuz = self._pool, None if torch.version.hip else False
         fp8 = fp8_type(kv_dtype, is_fnuz=is_fnuz) if pool.dtype == torch.uint8 else None
         token_bytes = getattr(pool, "kv_cache_dim", 0)
+        if tokens := _tokens_of_v4_row(pool):
+            row = latent_page(_V4_TOKEN_BYTES, tokens * _V4_TOKEN_BYTES, is_fnuz=is_fnuz)
+            row = row._replace(nbytes=pool.item_bytes)
+            by_bytes = {n: FloatLayout([row] * (n // row.nbytes)) for n in set(self.part_bytes)}
+            return [by_bytes[nbytes] for nbytes in self.part_bytes]
         layouts = {}
         for dtype, nbytes in (parts := list(zip(self._types(), self.part_bytes, strict=True))):
             if fp8 and token_bytes % PLAIN_FP8_MULTIPLE:
                 page = latent_page(token_bytes, nbytes, is_fnuz=is_fnuz, is_by_token=True)
             else:
-                is_plain = token_bytes or hasattr(pool, "head_num")
+                is_plain = dtype is not None and (token_bytes or hasattr(pool, "head_num"))
                 page = page_of(float_type(dtype) or (fp8 if is_plain else None), nbytes)
             layouts[dtype, nbytes] = FloatLayout([page])
         return [layouts[part] for part in parts]
 
     def _types(self) -> list[Any]:
-        """The element type of each part."""
+        """The element type of each part; None for MXFP8's scales, whose 1.0 looks like NaN."""
         raise NotImplementedError
 
     def _parts(self, indices: Any) -> list[Part]:
@@ -107,9 +114,14 @@ class PagesInPlace(PoolPages):
         return [self._at(address, size) for address, size in ranges]
 
     def _types(self) -> list[Any]:
-        tensors = list(zip(self.memory, _tensors(self._pool), strict=True))
+        scales = [getattr(self._pool, f"{each}_scale_host", None) for each in "kv"]
+        types = [
+            None if any(tensor is each for each in scales) else tensor.dtype
+            for tensor in _tensors(self._pool)
+        ]
+        typed = list(zip(self.memory, types, strict=True))
         return [
-            next(tensor.dtype for memory, tensor in tensors if np.may_share_memory(part, memory))
+            next(dtype for memory, dtype in typed if np.may_share_memory(part, memory))
             for part in self._parts(torch.arange(self._page_indices))
         ]
 
@@ -191,6 +203,17 @@ def _require_scales(pool: Any) -> None:
         raise ConfigError(
             f"the pages of a {type(pool).__name__} lack their scales; use another --kv-cache-dtype"
         )
+
+
+def _tokens_of_v4_row(pool: Any) -> int:
+    """Count the tokens in one layer's page of DeepSeek-V4's keys; 0 for any other format."""
+    if getattr(pool, "page_aligned_only", True):
+        return 0
+    for tokens in (pool.page_size // each for each in _V4_COMPRESSIONS):
+        nbytes = tokens * _V4_TOKEN_BYTES
+        if pool.item_bytes == nbytes + -nbytes % _V4_ALIGNMENT_BYTES:
+            return int(tokens)
+    return 0
 
 
 def _flat(numbers: Sequence[Any]) -> list[int]:

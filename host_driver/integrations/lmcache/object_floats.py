@@ -16,8 +16,10 @@ from host_driver.integrations.nonfinite import (
     Page,
     float_type,
     fp8_type,
+    latent_page,
     page_of,
 )
+from kvlane.errors import ConfigError
 
 _MOST_LAYOUTS = 256
 
@@ -49,8 +51,14 @@ def _layout_of(
 
 
 def _page_of(shape: Any, dtype: Any, kv_dtype: str) -> Page:
-    kind = float_type(dtype)
-    # A serialiser's bytes have one axis.
-    if dtype == torch.uint8 and len(shape) > 1 and not shape[-1] % PLAIN_FP8_MULTIPLE:
-        kind = fp8_type(kv_dtype, is_fnuz=None if torch.version.hip else False)
-    return page_of(kind, math.prod(shape) * dtype.itemsize)
+    nbytes, is_fnuz = math.prod(shape) * dtype.itemsize, None if torch.version.hip else False
+    if dtype != torch.uint8 or len(shape) <= 1:  # a serialiser's bytes have one axis
+        return page_of(float_type(dtype), nbytes)
+    if shape[-1] % PLAIN_FP8_MULTIPLE:
+        return latent_page(shape[-1], nbytes, is_fnuz=is_fnuz, is_by_token=True)
+    if not kv_dtype:
+        raise ConfigError(
+            "an object holds raw bytes, which cannot be tested for NaN without their type; "
+            'name it as "kv_dtype" in adapter_params, for example "fp8_e4m3"'
+        )
+    return page_of(fp8_type(kv_dtype, is_fnuz=is_fnuz), nbytes)

@@ -18,7 +18,8 @@ HALF = OBJECT_BYTES // 2
         ([((HALF,), torch.uint8), ((HALF // 4,), torch.float32)], "", 2),
         ([((HALF // 2,), torch.float16), ((HALF,), torch.int8)], "", 4),
         ([((2, HALF), torch.uint8)], "fp8_e4m3", 2),
-        ([((2, HALF), torch.uint8)], "", 4),
+        ([((2, HALF), torch.uint8)], "nvfp4", 4),
+        ([((OBJECT_BYTES - 1312,), torch.int8), ((2, 656), torch.uint8)], "", 2),  # FlashMLA's
         ([((OBJECT_BYTES,), torch.uint8)], "fp8_e4m3", 4),  # a serialiser's
     ],
 )
@@ -33,3 +34,11 @@ def test_a_store_ends_before_the_object_with_nan(new_adapter, tensors, kv_dtype,
     assert adapter.store(keys, objects).is_successful() == (stored == 4)
     assert adapter.look_up(keys) == list(range(stored))
     assert adapter.plugin.report_status()["nonfinite"] == 4 - stored
+
+
+def test_raw_keys_and_values_are_not_stored_without_their_type(adapter, caplog):
+    keys, objects = object_keys(1), adapter.objects(1)
+    objects[0].metadata.shapes = [torch.Size((2, HALF))]
+    assert not adapter.store(keys, objects).is_successful()
+    assert adapter.look_up(keys) == []
+    assert '"kv_dtype"' in caplog.text

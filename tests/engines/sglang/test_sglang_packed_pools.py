@@ -87,6 +87,25 @@ def test_deepseek_v4s_pages_come_back_to_another_rank(agent: EmulatedAgent, layo
             assert torch.equal(theirs[name].get_data_page(loaded), ours[name].get_data_page(stored))
 
 
+@pytest.mark.parametrize("layout", ["page_first", "page_first_direct", "layer_first"])
+@pytest.mark.parametrize("tokens", [PAGE, PAGE // 4])
+def test_deepseek_v4s_keys_are_tested_for_nan_but_not_their_scales_and_padding(
+    agent: EmulatedAgent, layout: str, tokens: int
+) -> None:
+    nbytes, name = (tokens + 1) * 576, PoolName.DEEPSEEK_V4_C4
+    rows = [torch.zeros(PAGES, nbytes, dtype=torch.uint8) for _ in range(LAYERS)]
+    with host_memory_budget_scope(1 << 30):
+        pool = DeepSeekV4PagedHostPool("c4", rows, nbytes, PAGES, PAGE, layout, pin_memory=False)
+    page = torch.zeros(LAYERS, nbytes, dtype=torch.uint8)
+    page[:, tokens * 576 :] = 0xFF
+    pool.set_from_flat_data_page(0, page.flatten())
+    page[-1, tokens * 576 - 2 :] = 0xFF
+    pool.set_from_flat_data_page(PAGE, page.flatten())
+    with closing(deepseek_storage(agent, layout, {name: pool}, 0)) as storage:
+        transfer = PoolTransfer(name, FIRST, keys=page_hashes(2, "nan"))
+        assert storage.batch_set_v2([transfer]) == {name: [True, False]}
+
+
 def with_scales(pool: Any) -> Any:
     shape = (pool.page_num, LAYERS, SCALE_BYTES)
     pool.k_scale_host, pool.v_scale_host = (torch.zeros(shape, dtype=torch.uint8) for _ in "kv")
@@ -109,8 +128,9 @@ def test_mxfp8_pages_come_back_with_their_scales_if_sglang_offers_them(
         with pytest.raises(ConfigError, match=r"MXFP8Host; use SGLang 1\.0\.1"):
             attach(agent.control, ours, SETTINGS)
         return
-    for tensor in ours.get_hybrid_pool_buffer():
-        tensor.random_(1, 256)
+    ours.kv_buffer.random_(1, 0x7F)  # which is NaN here, and 1.0 in a scale
+    ours.k_scale_host.random_(0x7E, 0x81)
+    ours.v_scale_host.random_(0x7E, 0x81)
     with (
         closing(attach(agent.control, ours, SETTINGS)) as writer,
         closing(attach(agent.control, theirs, SETTINGS)) as reader,
