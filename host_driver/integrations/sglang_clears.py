@@ -55,13 +55,15 @@ class Flushes:
         """``told`` gives the link's generation."""
         self._told = told
         self._generation = self._warned_of = told()
-        self._is_closed = False
+        self._is_closed = self._is_refused = False
         self._tree = nearest_caller("BasePrefixCache", "sglang")
         if self._tree is not None:
             self._follow_resets(self._tree)
             scheduler = nearest_caller("Scheduler", "sglang")
             if hasattr(scheduler, "_poll_timeout_aborts"):
                 self._flush_when_idle(scheduler)
+            if hasattr(scheduler, "send_control_output"):
+                self._report_refusals(scheduler)
 
     def generation(self) -> int:
         """Return the number of the last clear from before which the tree has no page."""
@@ -72,13 +74,29 @@ class Flushes:
             self._warned_of = told
             _logger.warning(
                 "kvlane: the agent's pages were cleared, so this server stores none until it has "
-                "flushed its cache; let it become idle, or pause it and send POST /flush_cache"
+                "flushed its cache; send it no requests until it has been idle once"
             )
         return self._generation
 
     def close(self) -> None:
         """Ask for no more flushes."""
         self._is_closed = True
+
+    def _report_refusals(self, scheduler: Any) -> None:
+        """SGLang ignores the result of a clear, and would answer its request with success."""
+        clear, send = self._tree.clear_storage_backend, scheduler.send_control_output
+
+        def clear_and_note() -> bool:
+            self._is_refused = not clear()
+            return not self._is_refused
+
+        def correct_and_send(output: Any, *args: Any, **kwargs: Any) -> None:
+            if self._is_refused and type(output).__name__ == "ClearHiCacheReqOutput":
+                output.success = False
+            send(output, *args, **kwargs)
+
+        self._tree.clear_storage_backend = clear_and_note
+        scheduler.send_control_output = correct_and_send
 
     def _follow_resets(self, tree: Any) -> None:
         original = tree.reset

@@ -31,6 +31,17 @@ class BasePrefixCache:
     def reset(self):
         self.resets += 1
 
+    def clear_storage_backend(self):
+        try:
+            self.storage.clear()
+        except PermissionDeniedError:
+            return False
+        return True
+
+
+class ClearHiCacheReqOutput:
+    success = True
+
 
 class Scheduler:
     """Stands in for one rank's scheduler."""
@@ -38,9 +49,9 @@ class Scheduler:
     __module__ = "sglang.stand_in"
     is_idle = False
 
-    def __init__(self, target):
+    def __init__(self, target, extra=PATIENT):
         self.tree = tree = BasePrefixCache()
-        self.storage = attach(target, pool := host_pool(), PATIENT)
+        self.storage = tree.storage = attach(target, pool := host_pool(), extra)
         self.slots = pool.alloc(PAGE)
         del tree
 
@@ -49,6 +60,14 @@ class Scheduler:
 
     def process_input_requests(self, requests):
         pass
+
+    def send_control_output(self, output, request):
+        self.answer = output
+
+    def clears(self):
+        self.tree.clear_storage_backend()
+        self.send_control_output(ClearHiCacheReqOutput(), None)
+        return self.answer.success
 
     def is_fully_idle(self):
         return self.is_idle
@@ -64,13 +83,19 @@ class Scheduler:
 def test_sglangs_scheduler_has_the_methods_of_the_stand_in():
     source = Path(find_spec("sglang").origin).with_name("srt") / "managers/scheduler.py"
     names = "_poll_timeout_aborts", "process_input_requests", "is_fully_idle", "flush_cache"
-    assert all(f"    def {name}(self" in source.read_text() for name in names)
+    names += ("send_control_output",)
+    assert all(f"    def {name}(" in source.read_text() for name in names)
 
 
-def test_all_ranks_flush_once_the_server_is_idle_and_then_share_again(monkeypatch):
-    # The real module needs torchvision.
-    messages = SimpleNamespace(AbortReq=SimpleNamespace)
-    monkeypatch.setitem(sys.modules, "sglang.srt.managers.io_struct", messages)
+@pytest.fixture(autouse=True)
+def messages(monkeypatch):
+    """The real module needs torchvision."""
+    module = SimpleNamespace(AbortReq=SimpleNamespace)
+    monkeypatch.setitem(sys.modules, "sglang.srt.managers.io_struct", module)
+    return module
+
+
+def test_all_ranks_flush_once_the_server_is_idle_and_then_share_again(messages):
     with AgentProcess() as agent:
         first, second = ranks = [Scheduler(agent.control) for _ in range(2)]
 
@@ -93,18 +118,20 @@ def test_all_ranks_flush_once_the_server_is_idle_and_then_share_again(monkeypatc
             assert second.stores(NEW)
             assert [first.storage.batch_exists(each) for each in (OLD, NEW)] == [0, 1]
 
-            first.storage.clear()
+            assert first.clears()
             assert not first.stores(NEW)
             first.flush_cache()
             assert first.stores(OLD)
             assert first.storage.batch_exists(NEW) == 0
 
 
-def test_a_clear_without_the_permission_raises_and_keeps_the_pages(tmp_path):
+def test_a_clear_without_the_permission_reports_failure_and_keeps_the_pages(tmp_path):
     with SecuredAgent(tmp_path) as agent:
         extra = {**PATIENT, "tenant": "ann", "driver": {"tls_directory": str(tmp_path / "ann")}}
-        with closing(attach(agent.control, pool := host_pool(), extra)) as storage:
-            assert all(storage.batch_set_v1(OLD, pool.alloc(PAGE)))
+        server = Scheduler(agent.control, extra)
+        with closing(server.storage) as storage:
+            assert server.stores(OLD)
+            assert not server.clears()
             with pytest.raises(PermissionDeniedError, match="administer"):
                 storage.clear()
             assert storage.batch_exists(OLD) == 1
