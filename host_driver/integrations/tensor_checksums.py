@@ -23,10 +23,14 @@ def checksum_of(tensors: Iterable[tuple[str, torch.Tensor]]) -> bytes:
     """Hash the names, forms and bytes of tensors. The result is the same on every device."""
     hasher = blake3()
     parts: dict[torch.device, list[torch.Tensor]] = defaultdict(list)
-    for name, tensor in tensors:
-        hasher.update(repr((name, tensor.dtype, tuple(tensor.shape), tensor.stride())).encode())
+    folded: dict[object, list[torch.Tensor]] = {}
+    for name, tensor in list(tensors):  # which keeps their addresses apart
+        form = tensor.dtype, tuple(tensor.shape), tensor.stride()
+        hasher.update(repr((name, *form)).encode())
         if tensor.numel():
-            parts[tensor.device] += _folded(_bytes_of(tensor.detach()))
+            if (place := (tensor.device, tensor.data_ptr(), form)) not in folded:  # tied weights
+                folded[place] = _folded(_bytes_of(tensor.detach()))
+            parts[tensor.device] += folded[place]
     for own in parts.values():  # one copy for each device, because each copy waits for it
         hasher.update(torch.cat(own).cpu().numpy().data)
     return hasher.digest(_CHECKSUM_BYTES)

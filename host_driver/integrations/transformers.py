@@ -127,7 +127,8 @@ class PromptCache:
         if self._form.is_hybrid and (step := quantiser_of(config.pipeline)):
             raise ConfigError(f"{step} cannot quantise windows and states; remove it from pipeline")
         self._model, self._config = model, getattr(model, "config", model)
-        self._watch = ModelWatch(model, names_hooks=bool(weights_version))
+        checksum = b"" if weights_version else bytes.fromhex(namespace.weights_version)
+        self._watch = ModelWatch(model, names_hooks=bool(weights_version), checksum=checksum)
         self._of_changed_model: WeakSet[Any] = WeakSet()
         """Caches that were handed out while the model was changed, and must never be saved."""
         if needs_tables(config.pipeline):
@@ -352,6 +353,7 @@ class PromptCache:
         if length == len(ids):
             return tensors
         cache = cache_of(self._config, tensors, length)
+        self._watch.exempt(cache)
         with torch.no_grad():  # the base model leaves out the logits
             self._model.base_model(ids[None, length:].to(self._device), cache=cache, use_cache=True)
         return tensors_of(cache)

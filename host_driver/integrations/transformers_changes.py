@@ -44,10 +44,11 @@ _origins: WeakKeyDictionary[Any, _State | None] = WeakKeyDictionary()
 class ModelWatch:
     """Compares a model with its state at the start. Each comparison reads all weights."""
 
-    def __init__(self, model: Any, *, names_hooks: bool) -> None:
+    def __init__(self, model: Any, *, names_hooks: bool, checksum: bytes = b"") -> None:
         """A configuration in place of ``model`` never changes.
 
         With ``names_hooks``, the namespace stands for the hooks that the model has now.
+        ``checksum`` is that of the weights, if the caller has just taken it.
         """
         self._model = model if isinstance(model, torch.nn.Module) else None
         self._has_warned = False
@@ -56,7 +57,7 @@ class ModelWatch:
         self._handles: list[Any] = []
         if self._model is None:
             return
-        first = _state_of(model)
+        first = _state_of(model, checksum)
         self._first = first._replace(hooks=first.hooks if names_hooks else [], drops_out=False)
         self._writes = _writes_to(model)
         self._innermost = _innermost_models(model)
@@ -95,6 +96,10 @@ class ModelWatch:
         if self._model is not None:
             _origins[cache] = self._first
 
+    def exempt(self, cache: Any) -> None:
+        """Spare the check for a cache that the model fills right after one."""
+        self._followed.add(cache)
+
     def note_forward(self, module: Any, cache: Any) -> None:
         """Note the state in which the model begins to fill a cache. Decoding costs no check."""
         if cache not in self._followed and module in self._innermost:
@@ -129,7 +134,7 @@ def _after_forward(number: int, module: Any, _inputs: Any, output: Any) -> None:
             watch.note_forward(module, value)
 
 
-def _state_of(model: Any) -> _State:
+def _state_of(model: Any, checksum: bytes = b"") -> _State:
     fields = config_fields(model.config)
     return _State(
         _hooks_of(model),
@@ -138,7 +143,8 @@ def _state_of(model: Any) -> _State:
         {name: value for name, value in fields.items() if not name.endswith("_token_id")},
         [type(module) for module in model.modules()],
         repr(adapter_settings(model)),
-        checksum_of((name, each) for name, each in tensors_in(model) if not each.is_meta),
+        checksum
+        or checksum_of((name, each) for name, each in tensors_in(model) if not each.is_meta),
     )
 
 
