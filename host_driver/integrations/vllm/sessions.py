@@ -66,6 +66,8 @@ def leases_of(request: Any, max_hold_s: float = MAX_ENGINE_HOLD_S) -> list[Lease
     if isinstance(params, Mapping) and "kvlane" in params:
         if not isinstance(own := params["kvlane"], Mapping) or own.keys() - {"ttl_s", "lease_id"}:
             raise ConfigError("kv_transfer_params.kvlane is invalid; pass ttl_s and lease_id")
+        if own.get("ttl_s") is None and not own.get("lease_id"):
+            raise ConfigError("kv_transfer_params.kvlane asks for nothing; pass ttl_s or lease_id")
         payloads.append({"lease_id": "", **own})
     for action in getattr(getattr(request, "kv_hints", None), "actions", ()):
         is_known = action.action_version.partition(".")[0] == "1"

@@ -116,6 +116,12 @@ def test_an_invalid_hint_is_refused(own):
         leases_of(FakeRequest("1", 9, kv_transfer_params={"kvlane": own}))
 
 
+@pytest.mark.parametrize("own", [{}, {"ttl_s": None}, {"lease_id": ""}])
+def test_a_hint_without_a_time_or_a_lease_is_refused(own):
+    with pytest.raises(ConfigError, match="pass ttl_s or lease_id"):
+        leases_of(FakeRequest("1", 9, kv_transfer_params={"kvlane": own}))
+
+
 def test_a_client_cannot_hold_for_more_than_a_day():
     request = FakeRequest("1", 9, kv_transfer_params={"kvlane": {"ttl_s": 10**400}, "other": 1})
     assert leases_of(request) == [Lease("", 86_400)]
