@@ -49,7 +49,7 @@ def _command(name: str) -> Callable[[Callable[..., FoundConversations]], click.C
                 raise click.exceptions.Exit(1)
 
         tenant = click.option(
-            "--tenant", default="", show_default=False, help="A tenant or a namespace."
+            "--tenant", default="", show_default=False, help="A tenant, customer or namespace."
         )
         return conversations.command(name)(reaches_agent(options.as_json(tenant(command))))
 

@@ -29,6 +29,7 @@ from dpu_agent.features.conversations.database import (
 )
 from dpu_agent.features.conversations.page_sums import SUFFIX
 from kvlane.control.v1.conversations_pb2 import ConversationRecord
+from kvlane.customers import BY_SALT, customer_label, named_customer
 from kvlane.errors import StorageError, StorageFormatError
 from kvlane.limits import CONVERSATIONS_PER_PAGE
 
@@ -323,11 +324,15 @@ class Catalogue:
         return next(iter(self.records("id = ?", conversation)), None)
 
     def page(self, tenant: str, name: str, after: bytes) -> list[ConversationRecord]:
-        """Return the next records of a tenant and a name; an empty one means any."""
+        """Return the next records of a tenant or customer, and a name; an empty one means any."""
         named = "name = ?2" if name else "?2 = ''"
         covered = "?1 IN ('', namespace) OR substr(namespace, 1, length(?1) + 1) = ?1 || '/'"
-        where = f"({covered}) AND {named} AND {OWN} AND id > ?3 ORDER BY id"
-        return self.records(f"{where} LIMIT {CONVERSATIONS_PER_PAGE}", tenant, name, after)
+        by_salt = f"instr(namespace, ?5) = 1 AND namespace GLOB '*{BY_SALT}'"
+        labelled = f"instr(name, ?4) = 1 AND {by_salt}"
+        where = f"({covered} OR {labelled}) AND {named} AND {OWN} AND id > ?3 ORDER BY id"
+        label, above = customer_label(named_customer(tenant)), tenant[: tenant.find("/") + 1]
+        values = tenant, name, after, f"{label}/", above
+        return self.records(f"{where} LIMIT {CONVERSATIONS_PER_PAGE}", *values)
 
     def save(self, record: ConversationRecord, blocks: int, due_ms: int) -> None:
         """Write a record. At ``due_ms`` its hold ends, or it expires by its own terms."""
