@@ -69,8 +69,9 @@ class LongTask:
             outcome = ended.result()
             told = [f"{name} {count}" for name, count in sorted(outcome.figures.items())]
             _log.info("%s %s: %s", self.name, outcome.backup or "has ended", ", ".join(told))
+            level = logging.WARNING if outcome.is_flawed else logging.INFO
             for note in outcome.notes:
-                _log.warning("%s: %s", self.name, note)
+                _log.log(level, "%s: %s", self.name, note)
         elif isinstance(error, StoppedTaskError):
             _log.warning("%s", error)
         else:

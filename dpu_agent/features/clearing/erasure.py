@@ -25,12 +25,13 @@ from kvlane.limits import CONVERSATIONS_PER_PAGE
 
 def erase(parts: AgentParts, whose: TenantBlocks, advance: Advance) -> TaskOutcome:
     """Erase a tenant from this agent. The outcome is flawed if any of its data may be left."""
-    outcome = TaskOutcome()
+    outcome, removal = TaskOutcome(), Removal(parts, whose, erases=True)
+    removal.run(advance)  # dropping the conversations would free their blocks uncounted
     dropped, failure = _drop_conversations(parts, whose, advance)
     if failure:
         outcome.is_flawed = True
         outcome.notes.append(f"Conversations may be left on other nodes: {failure}.")
-    outcome.MergeFrom(Removal(parts, whose, erases=True).run(advance))
+    outcome.MergeFrom(removal.run(advance))
     outcome.figures["dropped_conversations"] = dropped
     if (owner := _owner_of_doubtful_plain_block(parts, whose, advance)) is not None:
         outcome.is_flawed = True

@@ -9,8 +9,10 @@ from typing import NamedTuple
 import numpy as np
 
 from dpu_agent.base.tenant_names import names_of
+from dpu_agent.cache.cursor import Piece
 from dpu_agent.features.clearing.tenant_blocks import TenantBlocks
-from dpu_agent.tenants.sources import Sources, tenant_id
+from dpu_agent.tenants.sources import Sources, source_of, tenant_id
+from dpu_agent.tiers.lower_tier import Mask
 from kvlane.namespace import Namespace
 
 _DIGEST = re.compile(r" [0-9a-f]{8}\b")
@@ -36,8 +38,16 @@ class NamespaceBlocks(TenantBlocks):
         super().__init__(min(namespaces), sources, ())
         ids = {tenant_id(name) for each in namespaces for name in names_of(each)}
         self.own_ids = np.array(sorted(ids), np.uint64)
-        self.takes_others = any(each is None and its in ids for each, its in sources.listed())
-        """Whether blocks of the tenant's other namespaces may count."""
+        self.takes_others = False
+        """Whether blocks of the tenant's other namespaces may have counted."""
+
+    def are_own(self, piece: Piece) -> Mask:
+        """Return which blocks count, and note whether any of them names no namespace."""
+        is_own = super().are_own(piece)
+        sources = map(source_of, np.unique(piece.owners[is_own]).tolist())
+        if any(self._sources.namespace_of(each) is None for each in sources):
+            self.takes_others = True
+        return is_own
 
     def covers(self, namespace: str) -> bool:
         """Return whether a namespace is one of these."""
