@@ -24,6 +24,7 @@ RELOADABLE = (
     "nvme.write_out_ms",
     "sessions.watch_grace_ms",
     "tenants.*.share",
+    "tenants.*.customer_*_bytes",
     *(pattern for feature in FEATURES for pattern in feature.RELOADABLE),
 )
 _log = logging.getLogger(__name__)
@@ -63,6 +64,10 @@ def require_reloadable(old: AgentConfig, new: AgentConfig) -> None:
     # The start counts the blocks of the tenants that have a limit of stored bytes.
     limited, still = ({n for n in q if q[n].stored_bytes} for q in (old_quotas, new_quotas))
     fixed += [f"{path_of(name)}.stored_bytes from or to 0" for name in sorted(limited ^ still)]
+    limits = (each.tenant_table().customer_limits for each in (old, new))
+    for kind, was, now in zip(("stored", "share"), *limits, strict=True):
+        switched = sorted(was.keys() ^ now.keys())
+        fixed += [f"tenants.{name}.customer_{kind}_bytes from or to 0" for name in switched]
     # An entry that takes namespaces out of such a limit, or gives them back, needs a restart too.
     for name in sorted(old_quotas.keys() ^ new_quotas.keys()):
         if limited.intersection(names_of(name)[1:]):
@@ -96,6 +101,7 @@ class Reloader:
             changed, self.config = list(changed_settings(self.config, new)), new
             if not new.cluster.listen:  # a member's shares follow the shared settings too
                 new.tenant_table().set_shares({}, parts.blocks.stores)
+            parts.sources.customers.set_usual_limits(*new.tenant_table().customer_limits)
             await agent.reconfigure(new)
             for feature in parts.features:
                 await feature.reconfigure(new)

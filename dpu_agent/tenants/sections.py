@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
-from dataclasses import replace
+from dataclasses import fields, replace
 from typing import TypeVar
 
 from dpu_agent.data.fairness.config import FairnessConfig
 from dpu_agent.offload.config import OffloadConfig
 from dpu_agent.tenants.config import TenantConfig
 from dpu_agent.tenants.traffic import OTHER
+from kvlane.customers import labelled_customer
 from kvlane.errors import ConfigError
 from kvlane.limits import MAX_TENANT_ENTRIES, MAX_TENANT_SHARES
 from kvlane.namespace import Namespace
@@ -17,6 +19,8 @@ from kvlane.namespace import Namespace
 T = TypeVar("T")
 _ROUNDING = 1e-9
 """Tolerance for the sum of shares, which are floats."""
+_LIKE_A_LABEL = re.compile(r"(^|/)@[0-9a-fA-F]{12,}\Z")
+_FOR_CUSTOMERS = "share", "policy", "store_policy", "nvme_policy", "hbm_policy", "stored_bytes"
 
 
 class TenantSections:
@@ -34,6 +38,9 @@ class TenantSections:
         fairness, offload = fairness or FairnessConfig(), offload or OffloadConfig()
         quotas = {name: quota for name, entry in entries.items() if (quota := entry.quota)}
         steps = {name: entry.pipeline for name, entry in entries.items() if entry.pipeline}
+        usual = {n: e.customer_stored_bytes for n, e in entries.items() if e.customer_stored_bytes}
+        shared = {n: e.customer_share_bytes for n, e in entries.items() if e.customer_share_bytes}
+        self.customer_limits = usual, shared
         self.cold_steps = {name: e.cold_step for name, e in entries.items() if e.cold_step}
         for name in self.cold_steps:
             if not offload.tables_directory:
@@ -68,6 +75,16 @@ def _joined(own: Mapping[str, T], former: Mapping[str, T], section: str) -> dict
     return {**former, **own}
 
 
+def _check_customer(name: str, entry: TenantConfig) -> None:
+    if not labelled_customer(name):
+        raise ConfigError(f"tenants.{name} is no customer's name; copy it from `kvlane customer`")
+    for each in fields(entry):
+        if each.name not in _FOR_CUSTOMERS and getattr(entry, each.name) != each.default:
+            raise ConfigError(
+                f"tenants.{name}.{each.name} has no effect on a customer; set it for its tenant"
+            )
+
+
 def _check(entries: Mapping[str, TenantConfig], shares: Mapping[str, TenantConfig]) -> None:
     if len(entries) > MAX_TENANT_ENTRIES:
         raise ConfigError(f"tenants: {len(entries)} are named; name {MAX_TENANT_ENTRIES} at most")
@@ -78,6 +95,8 @@ def _check(entries: Mapping[str, TenantConfig], shares: Mapping[str, TenantConfi
     if OTHER in entries:
         raise ConfigError(f"tenants.{OTHER} is reserved for unnamed tenants; rename the namespace")
     for name, entry in entries.items():
+        if _LIKE_A_LABEL.search(name):
+            _check_customer(name, entry)
         if entry.max_age_s and "/" in name:
             raise ConfigError(
                 f"tenants.{name}.max_age_s is for a whole tenant; set it for "

@@ -48,9 +48,7 @@ class Tenants(TenantSections):
     ) -> None:
         """Raise ``ConfigError`` if the entries contradict each other or the other sections."""
         super().__init__(entries, fairness, offload)
-        usual = {n: e.customer_stored_bytes for n, e in entries.items() if e.customer_stored_bytes}
-        shared = {n: e.customer_share_bytes for n, e in entries.items() if e.customer_share_bytes}
-        self.sources = Sources(list(self._config), self.fairness.tenants, usual, shared)
+        self.sources = Sources(list(self._config), self.fairness.tenants, *self.customer_limits)
 
     def stats(self, stores: Sequence[BlockStore], fairness: Fairness | None) -> list[TenantStats]:
         """Describe each tenant that the settings name. ``stores`` has the agent's tiers."""

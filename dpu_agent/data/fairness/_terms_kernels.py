@@ -12,11 +12,12 @@ from dpu_agent.data._region_kernels import is_inside
 from dpu_agent.data.counting import NOWHERE, Depth
 from dpu_agent.data.fairness import _customer_kernels as customers
 from dpu_agent.data.fairness._quota_kernels import START, ask, quota_at, settle
+from dpu_agent.data.fairness.customers import table_at
 from dpu_agent.data.state import REPORT_BATCH, Serving, report_at
 from dpu_agent.data.tiering._tier_kernels import depths_of
 from kvlane.capsule import CommandStatus, KeyStatus, Opcode
 from kvlane.jit import kernel
-from kvlane.native.atomics import load_acquire
+from kvlane.native.atomics import fetch_add, load_acquire
 from kvlane.native.rawmem import words_at
 
 BAD_REGION = -1
@@ -72,6 +73,7 @@ def judge_customers(serving: Serving, connection: Any, command: Any) -> int:
     if customers.has_quotas(connection):
         is_new = depths_of(serving, keys, Depth.HOT.value) == NOWHERE
         if customers.exceeds_quota(serving.store, connection, command, is_new):
+            fetch_add(table_at(connection.customers, 0).refused, 1)
             return CommandStatus.OVER_QUOTA.value
     return CommandStatus.OK.value
 

@@ -23,9 +23,9 @@ from kvlane.native.rawmem import int_record, record_accessor
 
 ANY_TENANT = -1
 """The ``tenant_bits`` of a session that no policy binds."""
-TABLE = int_record("entries", "entry_count", "sketch", "share_bytes")
-"""The addresses of the sorted ENTRY rows, of the sketch of rooms (or 0), and of each share's
-``customer_share_bytes``."""
+TABLE = int_record("entries", "entry_count", "sketch", "share_bytes", "refused")
+"""The addresses of the sorted ENTRY rows, of the sketch of rooms (or 0), of each share's
+``customer_share_bytes``, and of the count of refused commands."""
 ENTRY = int_record("customer", "share", "most")
 """The number of a customer's share, and its limit of stored bytes; 0 is none."""
 table_at = record_accessor(TABLE)
@@ -46,9 +46,9 @@ class CustomerTerms:
         """``usual_bytes`` and ``share_bytes`` have the tenants' limits for each customer."""
         self._rooms, self._loaded = rooms, CustomerRooms() if share_bytes else None
         self._share_bytes = np.zeros(SHARE_MASK + 1, np.int64)
-        for name, share in (shares or {}).items():
-            self._share_bytes[share] = (share_bytes or {}).get(name, 0)
-        self._usual_bytes = usual_bytes or {}
+        self._share_numbers = shares or {}
+        self.set_usual_limits(usual_bytes or {}, share_bytes or {})
+        self.refused = np.zeros(1, np.int64)
         self._shares = {named_customer(name): share for name, share in (shares or {}).items()}
         limited = (name for name, quota in (quotas or {}).items() if quota.stored_bytes)
         self._customers = sorted({*self._shares, *map(named_customer, limited)})
@@ -58,7 +58,7 @@ class CustomerTerms:
         self.set_limits(quotas or {})
         sketch = rooms.address if rooms else 0
         row = self._entries.ctypes.data, len(self._entries), sketch, self._share_bytes.ctypes.data
-        self._table = np.array([row], TABLE)
+        self._table = np.array([(*row, self.refused.ctypes.data)], TABLE)
         self.address = int(self._table.ctypes.data) if self._customers or sketch else 0
         """The address of the TABLE; 0 if no customer can have a share or a quota."""
 
@@ -66,6 +66,14 @@ class CustomerTerms:
         """Take the entries' limits of stored bytes."""
         limits = {named_customer(name): quota.stored_bytes for name, quota in quotas.items()}
         self._entries["most"] = [limits.get(each, 0) for each in self._customers]
+
+    def set_usual_limits(
+        self, usual_bytes: Mapping[str, int], share_bytes: Mapping[str, int]
+    ) -> None:
+        """Take the tenants' limits for each customer."""
+        self._usual_bytes = usual_bytes
+        for name, share in self._share_numbers.items():
+            self._share_bytes[share] = share_bytes.get(name, 0)
 
     def usual_bytes_in(self, namespace: str) -> int:
         """Return the limit of a namespace's customers without an entry; 0 is none."""

@@ -103,10 +103,12 @@ class Fairness:
 
     def counters(self) -> dict[str, int]:
         """Count the commands that started late because of a quota, and those that it refused."""
-        return {
+        counts = {
             f"quota_{name}": sum(int(quota[name][0]) for quota in self._quotas.values())
             for name in ("waited", "refused")
         }
+        counts["quota_refused"] += int(self.customers.refused[0])
+        return counts
 
     def _wants_turns(self, sessions: Mapping[int, SessionTerms]) -> bool:
         """Turns tie a lane's tenants to its slowest host, so they need a setting or a class."""

@@ -12,12 +12,15 @@ from pathlib import Path
 from typing import Any
 
 import grpc
+import numpy as np
 import pytest
 from click.testing import CliRunner
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 import host_driver
+from kvlane.customers import BY_SALT, customer_suffix
 from kvlane.errors import OverQuotaError
+from kvlane.native.key_batches import keys_by_root
 from kvlane.opi.v1 import lifecycle_pb2, lifecycle_pb2_grpc
 from kvlane_tools.command_line.main import main
 from tests.support.agent.metrics_page import scrape
@@ -30,12 +33,12 @@ from tests.support.waiting import wait_until
 class FileAgent:
     """``kvlane agent`` with a file, and a host of the tenant "a"."""
 
-    def __init__(self, folder: Path, undo: ExitStack) -> None:
+    def __init__(self, folder: Path, undo: ExitStack, **sections: Any) -> None:
         self.control, self.health, self.metrics = (
             undo.enter_context(held_address()) for _ in "123"
         )
         self.path = folder / "agent.yaml"
-        self.write()
+        self.write(**sections)
         words = "agent", f"--config={self.path}", f"--set=control.health_listen={self.health}"
         words += ("--set=store.block_bytes=16KiB",)  # without it, the file is invalid
         self.process = undo.enter_context(spawn(*words, module="kvlane_tools.command_line.main"))
@@ -93,6 +96,28 @@ def test_a_reload_changes_all_settings_or_none(agent: FileAgent) -> None:
         store(agent.dpu, keys_of(2, 1))
     agent.reload(fairness=slow | {"tenants": {"a": {"gb_per_s": 100}}})
     assert all(retrieved(agent.dpu, keys_of(1, 8)))
+
+
+@pytest.mark.slow
+def test_a_reload_changes_the_limits_of_customers(tmp_path: Path) -> None:
+    def tenants(nbytes: int) -> dict[str, Any]:
+        return {
+            "a": {"share": 0.5, "customer_stored_bytes": nbytes, "customer_share_bytes": nbytes}
+        }
+
+    names = [bytes([n]) * 32 + customer_suffix("a", "salt") for n in range(2)]
+    keys, block = keys_by_root([bytes(32)], names)[0], np.ones((1, 16 << 10), np.uint8)
+    namespace = host_driver.Namespace(name=f"a/model{BY_SALT}")
+    with ExitStack() as undo:
+        agent = FileAgent(tmp_path, undo, tenants=tenants(block.nbytes))
+        dpu = undo.enter_context(host_driver.connect_sync(agent.control, namespace=namespace))
+        assert dpu.store(keys[:1], block).ok.all()
+        with pytest.raises(OverQuotaError):
+            dpu.store(keys[1:], block)
+        assert "reloaded" in agent.reload(tenants=tenants(2 * block.nbytes))
+        assert dpu.store(keys[1:], block).ok.all()
+        assert list(dpu.stats().tenants[0].blocks) == [2]
+        assert "customer_stored_bytes from or to 0" in agent.reload(tenants=tenants(0))
 
 
 @pytest.mark.slow

@@ -6,11 +6,14 @@ from hashlib import sha256
 import numpy as np
 import pytest
 
+from dpu_agent.tenants.config import TenantConfig
+from dpu_agent.tenants.sections import TenantSections
 from kvlane.customers import BY_SALT, customer_id, customer_label, customer_name, customer_suffix
-from kvlane.errors import OverQuotaError, PermissionDeniedError
+from kvlane.errors import ConfigError, OverQuotaError, PermissionDeniedError
 from kvlane.native.key_batches import keys_by_root
 from tests.support.agent.replays import kvlane
 from tests.support.agent.secured_agent import SecuredAgent
+from tests.support.agent_process import AgentProcess
 from tests.support.backup.backups import disks, run, running, target_in
 from tests.support.cluster import clusters
 from tests.support.conversations.chats import host, say, stats
@@ -102,6 +105,7 @@ def test_each_of_thousands_of_customers_has_its_own_quota():
             assert store(dpu, keys_of(salt, 2))  # these need no room
             with pytest.raises(OverQuotaError):
                 store(dpu, keys_of(salt, 1, first=16))
+        assert stats(agent).device_counters["quota_refused"] == 3
         assert store(dpu, keys_of(None))
         assert [each.stored_bytes for each in stats(agent).tenants] == [128 << 10]
         assert run(agent, "clear --yes --tenant=shop/salt-0")["cleared_blocks"] == 2
@@ -157,6 +161,10 @@ def test_an_erasure_takes_only_the_customers_plain_blocks_and_conversations(tmp_
         for salt, name in zip((QUIET, BUSY), names, strict=True):
             assert store(dpu, keys_of(salt, 2))
             say(dpu.conversation(name), 0, 20)
+        for tenant in QUIET_NAME, f"shop/{QUIET}":
+            listed = run(agent, f"conversations list --tenant={tenant}")["conversations"]
+            assert [each["name"] for each in listed] == names[:1]
+        assert not run(agent, f"conversations list --tenant=lab/{names[0][:-5]}")["conversations"]
         keys.run("destroy", QUIET_NAME, "--yes", f"--target={agent.control}")
         assert [count_found(dpu, keys_of(salt, 2)) for salt in (QUIET, BUSY)] == [0, 2]
         assert [dpu.conversation(name).read().version for name in names] == [0, 1]
@@ -196,6 +204,40 @@ def test_replicas_and_fetched_copies_belong_to_their_customer(tmp_path):
             for dpu in here, there:
                 assert count_found(dpu, keys_of(QUIET, 32)) == 0
                 assert count_found(dpu, keys_of(BUSY)) == 16
+
+
+def test_an_erasure_counts_the_blocks_of_conversations(tmp_path):
+    with running() as agent, host(agent, NAMESPACE) as dpu:
+        say(dpu.conversation("chat"), 0, 200)
+        blocks = stats(agent).store.blocks
+        printed = KeyPlace(tmp_path).run("destroy", "shop", "--yes", f"--target={agent.control}")
+        assert blocks > 0
+        assert f"erased blocks {blocks} " in " ".join(printed.replace(",", " ").split())
+
+
+def test_a_clear_of_a_namespace_warns_of_nothing_on_a_new_agent():
+    with AgentProcess("--capacity=8MiB", "--set=tenants.shop={stored_bytes: 4MiB}") as agent:
+        with host(agent, "shop/model") as dpu:
+            assert store(dpu, keys_of(None))
+        outcome = run(agent, "clear --yes --namespace=shop/model")
+        assert (outcome["cleared_blocks"], outcome.get("notes", [])) == (16, [])
+        run(agent, "clear --yes --tenant=shop")
+        agent.process.kill()
+        assert "WARNING dpu_agent.core.long_tasks" not in agent.end()[2]
+
+
+@pytest.mark.parametrize(
+    ("name", "entry", "cause"),
+    [
+        (QUIET_NAME, {"gb_per_s": 1}, "gb_per_s has no effect"),
+        (QUIET_NAME, {"share": 0.1, "pipeline": "int8"}, "pipeline has no effect"),
+        (QUIET_NAME[:-1], {"share": 0.1}, "no customer's name"),
+        (QUIET_NAME + "0", {"share": 0.1}, "no customer's name"),
+    ],
+)
+def test_a_customers_entry_without_effect_is_refused(name, entry, cause):
+    with pytest.raises(ConfigError, match=cause):
+        TenantSections({name: TenantConfig(**entry)})
 
 
 def test_the_command_names_customers_without_their_salts():
