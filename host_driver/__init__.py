@@ -32,7 +32,6 @@ from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
 from host_driver import namesakes  # noqa: F401 - first: from here on all others are found
-from kvlane import former_names  # noqa: F401 - before the modules that it completes
 
 # isort: split
 from kvlane import errors

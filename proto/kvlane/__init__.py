@@ -3,8 +3,6 @@
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from kvlane import former_names  # noqa: F401
-
 __version__: str
 
 

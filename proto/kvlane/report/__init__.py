@@ -1,3 +1,1 @@
 """Building blocks of reports: terminal tables, SVG line charts and self-contained HTML pages."""
-
-from kvlane import former_names  # noqa: F401

@@ -14,7 +14,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 
-from kvlane import former_names  # noqa: F401
 from kvlane.trace.reader import TraceReader
 from kvlane.trace.request import MAX_BLOCK_ID, Request, StoredRequests
 from kvlane.trace.values import TIME_UNITS_MS

@@ -12,7 +12,7 @@ assert not {"grpc", "numpy", "numba"} & sys.modules.keys()
 host_driver.AdminClient, host_driver.ConversationClient, host_driver.cluster.ClusterClient
 assert "numba" not in sys.modules
 assert host_driver.fallback.config.FallbackConfig is host_driver.FallbackConfig
-assert host_driver.session is host_driver.connection.session
+assert host_driver.connection.session.Session
 from host_driver import *
 assert all(globals()[name] is vars(host_driver)[name] for name in host_driver.__all__)
 """
@@ -31,7 +31,7 @@ with host_driver.connect_sync("emulated:", namespace=host_driver.Namespace(name=
 """
 
 
-def test_names_submodules_and_former_names_are_found_on_first_use(tmp_path):
+def test_names_and_submodules_are_found_on_first_use(tmp_path):
     done = run_python(["-c", NAMES], cwd=tmp_path)
     assert done.returncode == 0, done.stderr
 
