@@ -26,8 +26,8 @@ PYTEST := $(BIN)/pytest -n $$(($$(nproc) + 1)) --dist=worksteal
 # make test-nojit leaves out most tests that start whole processes: as plain Python they take half an
 # hour and reach the same kernels.
 INTERPRETED ?= tests/unit tests/property tests/fuzz tests/integration/driver/test_driver_end_to_end.py
-INTERPRETED_QUICK := tests/integration/driver/test_kv_commands.py tests/unit/kvlane/native/test_rawmem.py \
-	tests/unit/kvlane/cluster/test_entry_table.py tests/property/test_store_model.py \
+INTERPRETED_QUICK := tests/integration/driver/test_kv_commands.py tests/unit/kvlane/kernels/native/test_rawmem.py \
+	tests/unit/dpu_agent/cluster/directory/test_entry_table.py tests/property/test_store_model.py \
 	tests/property/test_policy_models.py tests/property/test_roce_lossy.py \
 	tests/property/test_hierarchy_model.py
 

@@ -1,4 +1,4 @@
-"""The ``emulator`` verbs backend: ``kvlane.verbs.protocols`` over the emulated NIC."""
+"""The ``emulator`` verbs backend: ``kvlane.transport.verbs.protocols`` over the emulated NIC."""
 
 from __future__ import annotations
 
@@ -27,21 +27,21 @@ from emulator.pcie.channels import automatic_channels
 from emulator.pcie.device import PcieDevice
 from emulator.roce.attributes import REQUIRED, AddressHandle, QpAttributes, QpCaps, QpMask
 from emulator.roce.queue_pairs import MAX_READ_WINDOW_BYTES
+from kvlane.base.settings.config import load_mapping, parse_endpoint
+from kvlane.base.system.anonymous_pages import HUGE_PAGE_BYTES as HUGE_PAGE_BYTES
+from kvlane.base.system.anonymous_pages import anonymous_memory as anonymous_memory
 from kvlane.errors import ConfigError, VerbsError
-from kvlane.jit import JIT_ENABLED
-from kvlane.settings.config import load_mapping, parse_endpoint
-from kvlane.system.anonymous_pages import HUGE_PAGE_BYTES as HUGE_PAGE_BYTES
-from kvlane.system.anonymous_pages import anonymous_memory as anonymous_memory
-from kvlane.verbs.calls import VerbCalls
-from kvlane.verbs.enums import AccessFlags, Mtu, QpState, QpType
-from kvlane.verbs.protocols import (
+from kvlane.kernels.jit import JIT_ENABLED
+from kvlane.transport.verbs.calls import VerbCalls
+from kvlane.transport.verbs.enums import AccessFlags, Mtu, QpState, QpType
+from kvlane.transport.verbs.protocols import (
     Device,
     QpEndpoint,
     QpOptions,
     require_registrable,
     require_same_protection,
 )
-from kvlane.verbs.records import RecordArray
+from kvlane.transport.verbs.records import RecordArray
 
 if TYPE_CHECKING:
     from emulator.cm.listener import CmPort

@@ -8,10 +8,10 @@ from pathlib import Path
 from typing import Any
 
 from host_driver.control import ControlClient, reach_agent
+from kvlane.base.settings.config import parse_endpoint
 from kvlane.control.v1 import durability_pb2 as messages
 from kvlane.control.v1.durability_pb2 import ListedBackup, TaskOutcome
 from kvlane.errors import AgentUnreachableError, ConfigError
-from kvlane.settings.config import parse_endpoint
 
 OnProgress = Callable[[int, int], object]
 """Receives the bytes that are done and their total, which may change."""

@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 
 from host_driver.control import DEFAULT_TIMEOUT_MS, ControlClient
+from kvlane.base.settings.config import parse_endpoint
 from kvlane.cluster.v1 import cluster_pb2 as messages
-from kvlane.settings.config import parse_endpoint
 
 _JOIN_TIMEOUT_MS = 15_000
 _HANDOVER_TIMEOUT_MS = 1000 * 24 * 3_600_000

@@ -7,8 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from host_driver.cluster import ClusterClient
-from kvlane.cluster.roster import DEAD
-from kvlane.cluster.v1.gossip_pb2 import Member
+from kvlane.cluster.v1.gossip_pb2 import MEMBER_STATE_DEAD, Member
 from kvlane.errors import KvlaneError
 from kvlane.events.reader import EventReader
 
@@ -66,4 +65,6 @@ class ClusterEvents:
 
 
 def _present(client: ClusterClient) -> dict[int, Member]:
-    return {member.boot: member for member in client.view().members if member.state < DEAD}
+    return {
+        member.boot: member for member in client.view().members if member.state < MEMBER_STATE_DEAD
+    }

@@ -9,14 +9,14 @@ from operator import index
 from pathlib import Path
 
 from host_driver.frozen_options import FrozenOptions
+from kvlane.base.text.listed_values import joined
+from kvlane.base.tracing import check_collector
 from kvlane.codecs.calibrated.layout import CacheLayout
 from kvlane.codecs.steps import parse_pipeline
 from kvlane.control.choices import SERVICE_CLASSES, wants_psp
 from kvlane.errors import ConfigError
 from kvlane.limits import DEFAULT_QUEUE_DEPTH, MAX_QUEUE_DEPTH
-from kvlane.text.listed_values import joined
-from kvlane.tracing import check_collector
-from kvlane.verbs.transports import require_known, require_unbound
+from kvlane.transport.verbs.transports import require_known, require_unbound
 
 MIN_STAGING_BYTES = 4096
 MAX_SPIN_US = 1_000_000

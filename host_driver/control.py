@@ -37,11 +37,11 @@ from kvlane.errors import (
     VersionMismatchError,
 )
 from kvlane.namespace import Namespace
-from kvlane.verbs.endpoint import QpEndpoint
-from kvlane.verbs.transports import TRANSPORTS, TransportOffer
+from kvlane.transport.verbs.endpoint import QpEndpoint
+from kvlane.transport.verbs.transports import TRANSPORTS, TransportOffer
 
 if TYPE_CHECKING:
-    from kvlane.verbs.protocols import MemoryRegion
+    from kvlane.transport.verbs.protocols import MemoryRegion
 
 _Request = TypeVar("_Request")
 _Response = TypeVar("_Response")

@@ -17,17 +17,17 @@ from urllib.parse import parse_qsl
 from host_driver.config import EMULATED_START_TIMEOUT_MS
 from host_driver.connection.forking import belongs_to_this_process
 from host_driver.namesakes import without_namesakes
+from kvlane.base.settings.config import load_mapping
+from kvlane.base.settings.short_names import FIELD_OF, NIC_SECTION, SHORT_NAMES, short_value
+from kvlane.base.settings.short_names import EmulatedOptions as EmulatedOptions
+from kvlane.base.system.descriptors import pidfd_open
+from kvlane.base.system.interpreter import module_arguments
+from kvlane.base.text.yaml_text import parse_yaml
 from kvlane.errors import AgentUnreachableError, ConfigError
-from kvlane.jit.ahead import compile_sets
-from kvlane.jit.folder import child_environment
-from kvlane.jit.progress import Patience
-from kvlane.settings.config import load_mapping
-from kvlane.settings.short_names import FIELD_OF, NIC_SECTION, SHORT_NAMES, short_value
-from kvlane.settings.short_names import EmulatedOptions as EmulatedOptions
-from kvlane.system.descriptors import pidfd_open
-from kvlane.system.interpreter import module_arguments
-from kvlane.text.yaml_text import parse_yaml
-from kvlane.warm_ups import agent_sets, device_sets
+from kvlane.kernels.jit.ahead import compile_sets
+from kvlane.kernels.jit.folder import child_environment
+from kvlane.kernels.jit.progress import Patience
+from kvlane.kernels.warm_ups import agent_sets, device_sets
 
 SCHEME = "emulated:"
 PROGRAM = module_arguments("emulator")

@@ -11,7 +11,8 @@ from typing import Any
 from host_driver.admin import AdminClient, OnProgress
 from host_driver.cluster import ClusterClient
 from host_driver.control import DEFAULT_TIMEOUT_MS, reach_agent
-from kvlane.cluster.roster import DEAD
+from kvlane.base.settings.config import parse_endpoint
+from kvlane.cluster.v1.gossip_pb2 import MEMBER_STATE_DEAD
 from kvlane.control.v1.durability_pb2 import RunTaskRequest, RunTaskResponse, TaskOutcome
 from kvlane.errors import (
     AgentUnreachableError,
@@ -20,7 +21,6 @@ from kvlane.errors import (
     KvlaneError,
     PermissionDeniedError,
 )
-from kvlane.settings.config import parse_endpoint
 
 Pause = Iterator[RunTaskResponse]
 Errors = type[KvlaneError] | tuple[()]
@@ -70,7 +70,7 @@ class Nodes:
         """Return the control addresses of the running nodes, and the nodes that may return."""
         view = ClusterClient(self._target, tls_directory=self._tls_directory).view()
         others = [each for each in view.members if each.address != view.address]
-        running = sorted(each.control for each in others if each.state < DEAD)
+        running = sorted(each.control for each in others if each.state < MEMBER_STATE_DEAD)
         client, _ = reach_agent(self._target, DEFAULT_TIMEOUT_MS, self._tls_directory)
         with closing(client):
             return [self._target, *running], list(client.stats().away_members)

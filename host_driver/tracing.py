@@ -9,7 +9,7 @@ import numpy as np
 
 from host_driver.config import DriverConfig
 from host_driver.operations.base import Operation
-from kvlane.tracing import SpanExport
+from kvlane.base.tracing import SpanExport
 
 
 class CallSpans:

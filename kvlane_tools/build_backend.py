@@ -25,7 +25,7 @@ _FOLDERS = ("proto", "dpu_agent", "host_driver", "emulator", "kvlane_tools")
 _COMPILED = Path("proto", "kvlane", "jit", "compiled")
 _COMPILE = """
 import pathlib, platform, sys
-from kvlane.jit import catalogue, shipping
+from kvlane.kernels.jit import catalogue, shipping
 sets = catalogue.sets() if sys.argv[2] == "all" else shipping.common_sets()
 shipping.ship(pathlib.Path(sys.argv[1]), platform.machine(), list(sets))
 """

@@ -10,7 +10,7 @@ from typing import NamedTuple, Protocol
 from kvlane.codecs.calibrated.layout import CacheLayout
 from kvlane.control.v1.control_pb2 import HitCurve
 from kvlane.namespace import Namespace
-from kvlane.verbs.protocols import QpEndpoint
+from kvlane.transport.verbs.protocols import QpEndpoint
 
 
 class SessionNews(Enum):

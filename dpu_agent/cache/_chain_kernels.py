@@ -16,7 +16,7 @@ from dpu_agent.cache._note_kernels import ABSENT, prefetch_note, set_value, valu
 from dpu_agent.cache._room_kernels import StoreArrays, ask_policy
 from dpu_agent.cache.policy.base import FOLLOWS, NOT_INTERESTED
 from kvlane.capsule import MAX_HINTED_KEYS
-from kvlane.jit import kernel
+from kvlane.kernels.jit import kernel
 from kvlane.limits import MAX_KEYS_PER_CAPSULE
 
 ARRIVED, UNCOUNTED, COUNTED = range(3)

@@ -10,8 +10,8 @@ from __future__ import annotations
 from typing import Any
 
 from kvlane.customers import HALF_BITS, HALF_MASK, KEY_MAGIC, NO_CUSTOMER
-from kvlane.jit import kernel
-from kvlane.native.atomics import fetch_add, load_acquire
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.atomics import fetch_add, load_acquire
 
 SKETCH_ROWS, ROW_WORDS = 3, 1 << 18
 ROW_SHIFT_BITS = 15

@@ -30,10 +30,10 @@ from dpu_agent.cache._slot_kernels import (
 )
 from dpu_agent.cache._store_kernels import find_published
 from dpu_agent.cache.policy.base import LEAVING, NOBODY, STAYING, SlotArray
-from kvlane.jit import kernel
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native._ticket_kernels import enter, leave
+from kvlane.kernels.native.rawmem import copy_elements
 from kvlane.limits import KEY_BYTES
-from kvlane.native._ticket_kernels import enter, leave
-from kvlane.native.rawmem import copy_elements
 
 ALL_BYTES = 1 << 62
 """The ``enough_bytes`` of a choice that only a count limits."""

@@ -28,9 +28,9 @@ from dpu_agent.cache.policy._protection_kernels import (
     segment_of,
 )
 from dpu_agent.cache.policy.base import NOBODY, SlotArray
-from kvlane.jit import kernel
-from kvlane.native._ticket_kernels import enter, leave
-from kvlane.native.rawmem import bytes_at, words_at
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native._ticket_kernels import enter, leave
+from kvlane.kernels.native.rawmem import bytes_at, words_at
 
 _AT_ONCE = 256
 """The most blocks for one hold of the store's lock."""

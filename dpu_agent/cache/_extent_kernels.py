@@ -14,9 +14,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dpu_agent.cache.records import KernelState, record_type
-from kvlane.jit import kernel
-from kvlane.native._ticket_kernels import GATE_WORDS
-from kvlane.native.rawmem import record_accessor, words_at
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native._ticket_kernels import GATE_WORDS
+from kvlane.kernels.native.rawmem import record_accessor, words_at
 
 NO_ROW = -1
 _STEPS, _LEVELS = 16, 52

@@ -25,11 +25,11 @@ from dpu_agent.cache._extent_kernels import (
 )
 from dpu_agent.cache._slot_kernels import SlotState, SlotTable, pins_of, state_of
 from dpu_agent.cache.policy.base import SlotArray
-from kvlane.jit import kernel
-from kvlane.native._scheduling_kernels import yield_core
-from kvlane.native.atomics import load_acquire, store_release
-from kvlane.native.calls import call
-from kvlane.native.rawmem import copy
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native._scheduling_kernels import yield_core
+from kvlane.kernels.native.atomics import load_acquire, store_release
+from kvlane.kernels.native.calls import call
+from kvlane.kernels.native.rawmem import copy
 
 _WRITING = int(SlotState.WRITING)
 _CANDIDATES = 32

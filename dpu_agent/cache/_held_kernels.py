@@ -13,10 +13,10 @@ import numpy as np
 from dpu_agent.cache._index_kernels import KEY_WORDS, SECRETS, KeyWords, identity_of
 from dpu_agent.cache._slot_kernels import SLOT
 from dpu_agent.cache.records import record_type
-from kvlane.jit import kernel
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native._ticket_kernels import enter, leave
+from kvlane.kernels.native.rawmem import record_accessor, words_at
 from kvlane.limits import KEY_BYTES
-from kvlane.native._ticket_kernels import enter, leave
-from kvlane.native.rawmem import record_accessor, words_at
 
 TABLE = record_type(i8="entries mask used releases secrets keys gate")
 """``releases`` counts the ends of protection. The last three are addresses within the store."""

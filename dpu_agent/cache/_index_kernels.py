@@ -20,10 +20,10 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from kvlane.jit import by_reference, kernel
+from kvlane.kernels.jit import by_reference, kernel
+from kvlane.kernels.native.atomics import prefetch
+from kvlane.kernels.native.rawmem import array_accessor
 from kvlane.limits import KEY_BYTES
-from kvlane.native.atomics import prefetch
-from kvlane.native.rawmem import array_accessor
 
 PRIME = (1 << 31) - 1
 KEY_WORDS = 4

@@ -10,9 +10,9 @@ from __future__ import annotations
 import numpy as np
 
 from dpu_agent.cache.records import KernelState, record_type
-from kvlane.jit import kernel
-from kvlane.native.atomics import prefetch
-from kvlane.native.rawmem import record_accessor, words_at
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.atomics import prefetch
+from kvlane.kernels.native.rawmem import record_accessor, words_at
 
 MAX_NOTES = 131_072
 """Enough for the longest ordered prompt on eight ranks."""

@@ -16,9 +16,9 @@ from dpu_agent.cache._index_kernels import KEY_WORDS, IndexArrays, KeyWords, fin
 from dpu_agent.cache._room_kernels import StoreArrays
 from dpu_agent.cache._slot_kernels import SlotState, SlotTable, state_of
 from dpu_agent.cache.records import record_type
-from kvlane.jit import kernel
-from kvlane.native._ticket_kernels import enter, leave
-from kvlane.native.rawmem import copy_elements
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native._ticket_kernels import enter, leave
+from kvlane.kernels.native.rawmem import copy_elements
 
 SLOTS_AT_ONCE = 256
 """Slots read under the lock at once. This takes less time than a command with as many keys."""

@@ -19,10 +19,10 @@ from dpu_agent.cache._room_kernels import StoreArrays, drop_pin
 from dpu_agent.cache._slot_kernels import SlotState
 from dpu_agent.cache._use_kernels import renew_copies
 from dpu_agent.cache.stamps import STAMP_ROW, STAMPS
-from kvlane.cluster.stamps import ABSENT
-from kvlane.jit import kernel
-from kvlane.native._ticket_kernels import enter, leave
-from kvlane.native.rawmem import bytes_at, record_accessor, stack_words
+from dpu_agent.cluster.stamps import ABSENT
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native._ticket_kernels import enter, leave
+from kvlane.kernels.native.rawmem import bytes_at, record_accessor, stack_words
 
 NO_ROOM, NOT_NEEDED = -1, -2
 """Results of ``reserve_copy`` other than a slot."""

@@ -19,9 +19,9 @@ from dpu_agent.cache._index_kernels import IndexArrays, remove
 from dpu_agent.cache._source_kernels import share_of
 from dpu_agent.cache._tally_kernels import tally
 from dpu_agent.cache.policy import base
-from kvlane.jit import by_reference, kernel
-from kvlane.native._ticket_kernels import enter, leave
-from kvlane.native.calls import call
+from kvlane.kernels.jit import by_reference, kernel
+from kvlane.kernels.native._ticket_kernels import enter, leave
+from kvlane.kernels.native.calls import call
 
 _WRITING = int(slot_table.SlotState.WRITING)
 _PUBLISHED = int(slot_table.SlotState.PUBLISHED)

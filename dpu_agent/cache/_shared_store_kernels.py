@@ -16,8 +16,8 @@ from dpu_agent.cache._room_kernels import StoreArrays
 from dpu_agent.cache._slot_kernels import Ledger
 from dpu_agent.cache._store_kernels import Statuses
 from dpu_agent.cache.policy.base import NOT_INTERESTED, SlotArray
-from kvlane.jit import kernel, shared_kernel
-from kvlane.native._ticket_kernels import enter, leave
+from kvlane.kernels.jit import kernel, shared_kernel
+from kvlane.kernels.native._ticket_kernels import enter, leave
 
 
 @kernel

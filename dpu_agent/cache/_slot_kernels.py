@@ -26,8 +26,8 @@ from numpy.typing import NDArray
 
 from dpu_agent.cache.policy.base import SlotArray
 from dpu_agent.cache.records import record_type
-from kvlane.jit import kernel
-from kvlane.native.rawmem import array_accessor, record_accessor
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.rawmem import array_accessor, record_accessor
 
 
 class SlotState(IntEnum):

@@ -6,7 +6,7 @@ the number of a share is also a valid owner.
 
 from __future__ import annotations
 
-from kvlane.jit import kernel
+from kvlane.kernels.jit import kernel
 from kvlane.limits import MAX_TENANT_SHARES
 
 SHARE_BITS = 8

@@ -28,9 +28,9 @@ from dpu_agent.cache._source_kernels import source_of
 from dpu_agent.cache._tally_kernels import tally
 from dpu_agent.cache.policy import base
 from kvlane.capsule import KeyStatus
-from kvlane.jit import kernel
-from kvlane.native.atomics import prefetch
-from kvlane.native.rawmem import keep
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.atomics import prefetch
+from kvlane.kernels.native.rawmem import keep
 
 Statuses = NDArray[np.uint8]
 """Shape (n,): a ``KeyStatus`` a key."""

@@ -23,8 +23,8 @@ from dpu_agent.cache._room_kernels import StoreArrays, ask_policy
 from dpu_agent.cache._slot_kernels import set_matched
 from dpu_agent.cache._store_kernels import announce, find_published, pin_found
 from dpu_agent.cache.policy.base import NOT_INTERESTED, RENEWED, SlotArray
-from kvlane.jit import kernel
-from kvlane.native._ticket_kernels import enter, leave
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native._ticket_kernels import enter, leave
 
 
 @kernel

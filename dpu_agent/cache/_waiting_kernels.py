@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from kvlane.jit import kernel
-from kvlane.native.atomics import fetch_add
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.atomics import fetch_add
 
 
 @kernel

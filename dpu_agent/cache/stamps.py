@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 from dpu_agent.cache._slot_kernels import SlotTable
 from dpu_agent.cache.policy.base import SlotArray
-from kvlane.native.rawmem import int_record
+from kvlane.kernels.native.rawmem import int_record
 
 Stamps = NDArray[np.int64]
 STAMP_ROW = np.dtype([("stamp", "i8"), ("generation", "u4"), ("is_unsynced", "u4")])

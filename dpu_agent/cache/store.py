@@ -46,8 +46,8 @@ from dpu_agent.cache.stamps import SlotStamps
 from dpu_agent.cache.tallies import Tallies
 from kvlane.capsule import KeyArray
 from kvlane.errors import ConfigError
+from kvlane.kernels.native._ticket_kernels import GATE_WORDS, enter, leave
 from kvlane.limits import MAX_BLOCK_BYTES, MIN_BLOCK_BYTES
-from kvlane.native._ticket_kernels import GATE_WORDS, enter, leave
 
 CROWDED_FACTOR = 3
 """A block that pins leave no hole asks for so many times its room."""

@@ -12,7 +12,7 @@ from dpu_agent.config.agent import (
     TracingConfig,
 )
 from dpu_agent.tenants.config import TenantConfig
-from kvlane.settings.agent_settings import (
+from kvlane.base.settings.agent_settings import (
     DEFAULT_SPIN_US,
     DataConfig,
     HbmConfig,

@@ -1,4 +1,4 @@
-"""The agent's settings. The driver shares the sections of ``kvlane.settings.agent_settings``."""
+"""The agent's settings. The driver shares the sections of ``agent_settings``."""
 
 from __future__ import annotations
 
@@ -16,6 +16,15 @@ from dpu_agent.security.audit_config import AuditConfig
 from dpu_agent.security.config import SecurityConfig
 from dpu_agent.tenants.config import TenantConfig
 from dpu_agent.tenants.sections import TenantSections
+from kvlane.base.settings.agent_settings import (
+    DataConfig,
+    HbmConfig,
+    MetricsConfig,
+    NvmeConfig,
+    StoreConfig,
+)
+from kvlane.base.settings.config import BYTES, parse_endpoint, setting
+from kvlane.base.tracing import check_collector
 from kvlane.errors import ConfigError
 from kvlane.events.hashes import HASH_FORMS
 from kvlane.limits import (
@@ -25,17 +34,8 @@ from kvlane.limits import (
     MAX_QUEUE_DEPTH,
     MAX_SESSIONS,
 )
-from kvlane.settings.agent_settings import (
-    DataConfig,
-    HbmConfig,
-    MetricsConfig,
-    NvmeConfig,
-    StoreConfig,
-)
-from kvlane.settings.config import BYTES, parse_endpoint, setting
-from kvlane.tracing import check_collector
-from kvlane.verbs.backends import BACKENDS
-from kvlane.verbs.transports import (
+from kvlane.transport.verbs.backends import BACKENDS
+from kvlane.transport.verbs.transports import (
     RDMA,
     ROCE,
     SHM,

@@ -6,12 +6,12 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 
-from kvlane.cluster.limits import MAX_ADDRESS_BYTES, MAX_NAME_BYTES
-from kvlane.cluster.settings import SharedSettings
-from kvlane.cluster.timing import TIMINGS
+from dpu_agent.cluster.limits import MAX_ADDRESS_BYTES, MAX_NAME_BYTES
+from dpu_agent.cluster.membership.timing import TIMINGS
+from dpu_agent.cluster.settings import SharedSettings
+from kvlane.base.settings.config import parse_endpoint, setting
 from kvlane.errors import ConfigError
 from kvlane.limits import MAX_SESSIONS
-from kvlane.settings.config import parse_endpoint, setting
 
 ANY_ADDRESS = ("0.0.0.0", "::")
 

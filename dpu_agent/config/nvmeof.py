@@ -8,10 +8,10 @@ from dataclasses import dataclass
 from ipaddress import ip_address
 from typing import NamedTuple
 
+from kvlane.base.settings.config import parse_endpoint, setting
+from kvlane.base.text.shown_values import shown
 from kvlane.errors import ConfigError
 from kvlane.namespace import Namespace
-from kvlane.settings.config import parse_endpoint, setting
-from kvlane.text.shown_values import shown
 
 MAX_LISTENERS, MAX_NQN_BYTES = 8, 223
 MAX_NVME_KEY_BYTES = 16

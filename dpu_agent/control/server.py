@@ -26,7 +26,7 @@ from kvlane.control.v1.control_pb2_grpc import add_AgentServiceServicer_to_serve
 from kvlane.errors import ConfigError
 
 if TYPE_CHECKING:
-    from kvlane.tls import TlsDirectory
+    from kvlane.control.tls import TlsDirectory
 
 _MAX_CALLS_PER_CONNECTION = 256
 

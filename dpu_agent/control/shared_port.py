@@ -23,10 +23,10 @@ from dpu_agent.control.private_socket import PrivateSocket
 from dpu_agent.control.relay import Relay
 from dpu_agent.control.strangers import Arrival, Strangers
 from dpu_agent.security.guard import Guard
+from kvlane.base.system.peers import peer_of
 from kvlane.control.options import KEEPALIVE_TIMEOUT_MS
 from kvlane.errors import KvlaneError
-from kvlane.system.peers import peer_of
-from kvlane.tcp import greeting
+from kvlane.transport.tcp import greeting
 
 _SCHEME = "unix-abstract:"
 _DATA_START = greeting.MAGIC[:4]

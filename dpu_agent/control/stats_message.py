@@ -6,10 +6,10 @@ from collections.abc import Iterable
 from dataclasses import asdict
 
 from dpu_agent.base.interface import AgentStats, NamespaceStats, NamespaceTraffic
+from kvlane.base.system.release import installed_release
 from kvlane.control import convert
 from kvlane.control.v1 import control_pb2
 from kvlane.limits import MAX_TENANT_ENTRIES
-from kvlane.system.release import installed_release
 
 MAX_NAMESPACE_LIST_BYTES = 3 << 20
 """gRPC clients take messages of 4 MiB; the rest is for counters, which are some kilobytes."""

@@ -9,7 +9,7 @@ from socket import socket
 
 from dpu_agent.base import descriptors
 from dpu_agent.security.guard import ANONYMOUS, Guard
-from kvlane.system.peers import Peer
+from kvlane.base.system.peers import Peer
 
 _NOTE_EVERY_S = 1.0
 

@@ -56,13 +56,13 @@ from dpu_agent.telemetry.metrics.figures import AgentFigures, StoreFigures
 from dpu_agent.tenants.table import Tenants
 from dpu_agent.tenants.traffic import TenantRows, traffic_of
 from dpu_agent.tiers.lower_tiers import LowerTiers
+from kvlane.base.seams import Clock
 from kvlane.capsule import KeyArray
 from kvlane.codecs.calibrated.layout import CacheLayout
 from kvlane.errors import PermissionDeniedError, SessionNotFoundError, VerbsError
 from kvlane.namespace import Namespace
-from kvlane.seams import Clock
-from kvlane.verbs.health import WatchedDevice
-from kvlane.verbs.protocols import Device, QpEndpoint
+from kvlane.transport.verbs.health import WatchedDevice
+from kvlane.transport.verbs.protocols import Device, QpEndpoint
 
 _QUIET_S = 0.05
 _PORTS_EVERY_S = 0.5

@@ -19,14 +19,14 @@ from dpu_agent.core.open_tiers import top_shape
 from dpu_agent.data.connection import completions_max
 from dpu_agent.data.state import RESPONSE_BYTES
 from dpu_agent.offload.workspace_pool import most_offload_bytes, pool_bytes
+from kvlane.base.report.units import bytes_text
+from kvlane.base.settings.config import load_mapping
+from kvlane.base.system.locked_memory import has_emulated_devices, lock_limit_bytes
+from kvlane.base.system.processors import usable_processors
 from kvlane.errors import ConfigError, LockedMemoryError
 from kvlane.limits import CREDIT_SLACK, MAX_CAPSULE_BYTES, MAX_WORKERS, PROBE_BYTES
-from kvlane.report.units import bytes_text
-from kvlane.settings.config import load_mapping
-from kvlane.system.locked_memory import has_emulated_devices, lock_limit_bytes
-from kvlane.system.processors import usable_processors
-from kvlane.verbs.backends import options_type
-from kvlane.verbs.transports import RDMA, SHM, TCP, UDP
+from kvlane.transport.verbs.backends import options_type
+from kvlane.transport.verbs.transports import RDMA, SHM, TCP, UDP
 
 _KIB, _MIB = 1 << 10, 1 << 20
 BASE_BYTES = 112 * _MIB

@@ -21,8 +21,8 @@ from dpu_agent.tenants.sources import Sources
 from dpu_agent.tiers.lower_tier import Mask, present
 from dpu_agent.tiers.ssd.encoded_block import plain_facts
 from kvlane.capsule import KeyArray
+from kvlane.kernels.native.rawmem import crc32
 from kvlane.limits import BACKUP_PART_BLOCKS, KEY_BYTES
-from kvlane.native.rawmem import crc32
 
 Bytes = NDArray[np.uint8]
 ENTRY = np.dtype(

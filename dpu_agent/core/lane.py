@@ -32,10 +32,10 @@ from dpu_agent.offload.server import OffloadServer
 from dpu_agent.tiers.lane_tier import LaneTier
 from kvlane.capsule import KeyArray
 from kvlane.limits import PROBE_BYTES
-from kvlane.verbs.backends import transport_of_device
-from kvlane.verbs.enums import AccessFlags
-from kvlane.verbs.health import WatchedDevice
-from kvlane.verbs.protocols import Device, MemoryRegion, QpEndpoint
+from kvlane.transport.verbs.backends import transport_of_device
+from kvlane.transport.verbs.enums import AccessFlags
+from kvlane.transport.verbs.health import WatchedDevice
+from kvlane.transport.verbs.protocols import Device, MemoryRegion, QpEndpoint
 
 _log = logging.getLogger(__name__)
 T = TypeVar("T")

@@ -28,9 +28,9 @@ from dpu_agent.security.guard import Guard
 from dpu_agent.telemetry.metrics.figures import DataFigures
 from dpu_agent.tenants.traffic import traffic_of
 from dpu_agent.tiers.lower_tiers import LowerTiers
-from kvlane.verbs.backends import transport_of_device
-from kvlane.verbs.health import WatchedDevice
-from kvlane.verbs.protocols import Device
+from kvlane.transport.verbs.backends import transport_of_device
+from kvlane.transport.verbs.health import WatchedDevice
+from kvlane.transport.verbs.protocols import Device
 
 
 @dataclass(frozen=True, slots=True)

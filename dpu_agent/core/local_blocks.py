@@ -16,6 +16,7 @@ from dpu_agent.cache.index import key_words
 from dpu_agent.cache.policy.base import ANYBODY, SlotArray
 from dpu_agent.cache.stamps import Stamps
 from dpu_agent.cache.store import BlockStore, Statuses
+from dpu_agent.cluster.stamps import ABSENT, VERSION, Versions
 from dpu_agent.core.block_entries import Bytes, TierReader
 from dpu_agent.core.open_tiers import OpenedTiers
 from dpu_agent.offload.frames import BODY_AT, data_key_id
@@ -39,11 +40,10 @@ from dpu_agent.tiers.requests import (
     SyncStamps,
     T,
 )
+from kvlane.base.seams import Clock
 from kvlane.capsule import KeyArray, KeyStatus
-from kvlane.cluster.stamps import ABSENT, VERSION, Versions
 from kvlane.errors import StorageError
 from kvlane.limits import MAX_BLOCK_BYTES, MAX_KEYS_PER_CAPSULE
-from kvlane.seams import Clock
 
 OK = int(KeyStatus.OK)
 NOT_FOUND = int(KeyStatus.NOT_FOUND)

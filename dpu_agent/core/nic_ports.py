@@ -8,9 +8,9 @@ from collections.abc import Mapping, Sequence
 from dpu_agent.core.lane import Lane
 from kvlane.errors import cause_in
 from kvlane.limits import MAX_PORT_ADDRESSES
-from kvlane.verbs.endpoint import PortAddress
-from kvlane.verbs.health import PortHealth, RecoveringDevice, WatchedDevice
-from kvlane.verbs.routes import Reach, reach
+from kvlane.transport.verbs.endpoint import PortAddress
+from kvlane.transport.verbs.health import PortHealth, RecoveringDevice, WatchedDevice
+from kvlane.transport.verbs.routes import Reach, reach
 
 AVOIDED_NS = 60_000_000_000
 """A host avoids a port for so long after the path between both has failed."""

@@ -25,10 +25,10 @@ from dpu_agent.tiers.movers.prefetch import PrefetchMode
 from dpu_agent.tiers.policy_memory import PolicyMemory
 from dpu_agent.tiers.ssd.cold_tier import TenantIds
 from dpu_agent.tiers.ssd.nvme import HeldKeysOf, NvmeTier, longest_block_for
+from kvlane.base.seams import Clock
 from kvlane.errors import ConfigError
-from kvlane.seams import Clock
-from kvlane.verbs.backends import transport_of_device
-from kvlane.verbs.protocols import Device
+from kvlane.transport.verbs.backends import transport_of_device
+from kvlane.transport.verbs.protocols import Device
 
 _HBM, _MEMORY, _NVME = "hbm", "memory", "nvme"
 """Tier names, as used in the file names of saved policy state."""

@@ -11,11 +11,11 @@ from typing import TypeVar
 from dpu_agent.base.interface import Applicant
 from dpu_agent.core.lane import Lane
 from dpu_agent.core.nic_ports import NicPorts
+from kvlane.base.seams import Clock
 from kvlane.errors import CapacityError, VerbsError
-from kvlane.seams import Clock
-from kvlane.verbs.endpoint import PortAddress
-from kvlane.verbs.health import WatchedDevice
-from kvlane.verbs.protocols import QpEndpoint
+from kvlane.transport.verbs.endpoint import PortAddress
+from kvlane.transport.verbs.health import WatchedDevice
+from kvlane.transport.verbs.protocols import QpEndpoint
 
 T = TypeVar("T")
 _log = logging.getLogger(__name__)

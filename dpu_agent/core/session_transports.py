@@ -9,7 +9,14 @@ from dpu_agent.base.interface import Applicant, TransportUse
 from dpu_agent.core.lane import Lane
 from dpu_agent.core.nic_ports import NicPorts
 from kvlane.errors import VerbsError
-from kvlane.verbs.transports import RDMA, SHM, UDP, TransportOffer, memory_domain, transports_for
+from kvlane.transport.verbs.transports import (
+    RDMA,
+    SHM,
+    UDP,
+    TransportOffer,
+    memory_domain,
+    transports_for,
+)
 
 
 class SessionTransports:

@@ -18,9 +18,9 @@ from dpu_agent.cache._slot_kernels import new_ledger, new_slot_table
 from dpu_agent.cache.index import new_index
 from dpu_agent.cache.policy.base import PolicyCalls
 from dpu_agent.data.state import Serving
-from kvlane.jit import JIT_ENABLED
-from kvlane.jit.references import as_passed
-from kvlane.verbs.calls import VerbCalls
+from kvlane.kernels.jit import JIT_ENABLED
+from kvlane.kernels.jit.references import as_passed
+from kvlane.transport.verbs.calls import VerbCalls
 
 
 def _serving_type() -> Any:

@@ -44,9 +44,9 @@ from kvlane.capsule import (
     KeyStatus,
     Opcode,
 )
-from kvlane.jit import kernel, shared_kernel
+from kvlane.kernels.jit import kernel, shared_kernel
+from kvlane.kernels.native.rawmem import bytes_at, copy_elements, words_at
 from kvlane.lookup_marks import Mark
-from kvlane.native.rawmem import bytes_at, copy_elements, words_at
 
 _OK, _NOT_FOUND = int(KeyStatus.OK), int(KeyStatus.NOT_FOUND)
 _PERSISTENT = int(CommandFlags.PERSISTENT)

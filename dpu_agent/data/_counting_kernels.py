@@ -13,8 +13,8 @@ import numpy as np
 from dpu_agent.data import counting
 from dpu_agent.data.counting import ANSWER_WORDS, LATENCY_ROWS, LATENCY_WORDS, OPERATIONS, Depth
 from kvlane.capsule import CommandStatus
-from kvlane.jit import kernel
-from kvlane.native.rawmem import words_at
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.rawmem import words_at
 
 _FIRST_ROWS = np.zeros(256, np.int64)
 """The first latency row of each opcode."""

@@ -6,8 +6,8 @@ from typing import Any
 
 from dpu_agent.data.state import MARKS, mark_at
 from kvlane.capsule import TRACE_AT, CommandStatus
-from kvlane.jit import kernel
-from kvlane.native.rawmem import words_at
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.rawmem import words_at
 
 
 @kernel

@@ -28,9 +28,9 @@ from dpu_agent.data.counting import NOWHERE, Depth, TenantWord, Words
 from dpu_agent.data.state import Serving, Trouble, server_at
 from dpu_agent.data.tiering import _tier_kernels as tiers
 from kvlane.capsule import KeyStatus, Opcode
-from kvlane.jit import kernel
-from kvlane.native.calls import call
-from kvlane.native.rawmem import bytes_at, words_at
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.calls import call
+from kvlane.kernels.native.rawmem import bytes_at, words_at
 
 _OK, _NOT_FOUND = int(KeyStatus.OK), int(KeyStatus.NOT_FOUND)
 

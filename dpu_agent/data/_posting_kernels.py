@@ -23,13 +23,13 @@ from dpu_agent.data.remote._want_kernels import NO_ROW, take_due
 from dpu_agent.data.remote.wants import WANT_BYTES, route_at, want_at
 from dpu_agent.data.state import CHUNK_REQUESTS, Serving, Trouble, command_at, server_at
 from kvlane.capsule import HEADER_BYTES, Opcode
-from kvlane.jit import kernel
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.rawmem import record_accessor, words_at
 from kvlane.limits import CREDIT_SLACK, MAX_CAPSULE_BYTES, MAX_QUEUE_DEPTH, MAX_SESSIONS
-from kvlane.native.rawmem import record_accessor, words_at
-from kvlane.verbs import _call_kernels as verbs
-from kvlane.verbs.calls import PostResult
-from kvlane.verbs.enums import SendFlags, WrOpcode
-from kvlane.verbs.records import RECV_WR, SEND_WR
+from kvlane.transport.verbs import _call_kernels as verbs
+from kvlane.transport.verbs.calls import PostResult
+from kvlane.transport.verbs.enums import SendFlags, WrOpcode
+from kvlane.transport.verbs.records import RECV_WR, SEND_WR
 
 _send_wr_at = record_accessor(SEND_WR)
 _recv_wr_at = record_accessor(RECV_WR)

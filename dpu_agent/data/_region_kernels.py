@@ -12,8 +12,8 @@ from dpu_agent.data.counting import Words
 from dpu_agent.data.state import command_at
 from dpu_agent.data.tiering._tier_kernels import is_awaited
 from kvlane.capsule import Opcode
-from kvlane.jit import kernel
-from kvlane.native.rawmem import words_at
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.rawmem import words_at
 
 
 @kernel

@@ -40,18 +40,18 @@ from dpu_agent.data.tiering._tier_kernels import hand_over
 from dpu_agent.data.tiering.room_state import LANE_POLL_NS, client_at, ticket_at
 from dpu_agent.data.tiering.ssd_state import reader_at
 from kvlane.capsule import Opcode
-from kvlane.jit import kernel, shared_kernel
+from kvlane.kernels.jit import kernel, shared_kernel
+from kvlane.kernels.native._clock_kernels import monotonic_ns
+from kvlane.kernels.native._eventfd_kernels import silence
+from kvlane.kernels.native._scheduling_kernels import wait_a_turn
+from kvlane.kernels.native.atomics import load_acquire
+from kvlane.kernels.native.calls import call
+from kvlane.kernels.native.rawmem import keep, record_accessor, words_at
 from kvlane.limits import MAX_CAPSULE_BYTES
-from kvlane.native._clock_kernels import monotonic_ns
-from kvlane.native._eventfd_kernels import silence
-from kvlane.native._scheduling_kernels import wait_a_turn
-from kvlane.native.atomics import load_acquire
-from kvlane.native.calls import call
-from kvlane.native.rawmem import keep, record_accessor, words_at
-from kvlane.verbs import _call_kernels as verbs
-from kvlane.verbs.calls import FAULT
-from kvlane.verbs.enums import WcStatus
-from kvlane.verbs.records import WC
+from kvlane.transport.verbs import _call_kernels as verbs
+from kvlane.transport.verbs.calls import FAULT
+from kvlane.transport.verbs.enums import WcStatus
+from kvlane.transport.verbs.records import WC
 
 _wc_at = record_accessor(WC)
 _NO_TROUBLE, _BROKEN = int(Trouble.NONE), int(Trouble.BROKEN)

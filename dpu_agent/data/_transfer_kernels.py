@@ -36,9 +36,9 @@ from dpu_agent.data.state import STAGING_BYTES, Serving, Trouble, command_at, se
 from dpu_agent.data.tiering import _room_queue_kernels as room_queue
 from dpu_agent.data.tiering import _tier_kernels as tiers
 from kvlane.capsule import CommandFlags, KeyStatus, Opcode
-from kvlane.jit import kernel
-from kvlane.native.calls import call
-from kvlane.native.rawmem import bytes_at, crc32
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.calls import call
+from kvlane.kernels.native.rawmem import bytes_at, crc32
 
 _CHECKSUM, _PERSISTENT = int(CommandFlags.CHECKSUM), int(CommandFlags.PERSISTENT)
 _OK, _NOT_FOUND = int(KeyStatus.OK), int(KeyStatus.NOT_FOUND)

@@ -20,7 +20,7 @@ from dpu_agent.data.state import Serving
 from dpu_agent.data.tiering._tier_kernels import AWAITS_SLOT, copies_in_files
 from dpu_agent.data.tiering.room_state import PATIENCE_NS
 from kvlane.capsule import KeyStatus
-from kvlane.jit import kernel
+from kvlane.kernels.jit import kernel
 
 _EXISTS = int(KeyStatus.EXISTS)
 

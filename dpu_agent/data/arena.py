@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from kvlane.system.anonymous_pages import anonymous_memory
+from kvlane.base.system.anonymous_pages import anonymous_memory
 
 SEEN = 0
 """The ``Arena.copier`` of memory that the processor can address directly."""
@@ -20,8 +20,8 @@ class Arena:
     buffer: NDArray[np.uint8]
     """Gives the address and size. Never read its bytes unless ``copier`` is ``SEEN``."""
     copier: int = SEEN
-    """Address of a ``kvlane.native.calls`` function (destination, source, bytes, 0) that copies
-    to and from device memory. A negative result means failure."""
+    """Address of a ``kvlane.kernels.native.calls`` function (destination, source, bytes, 0) that
+    copies to and from device memory. A negative result means failure."""
     owner: object = None
     """An object that must stay alive as long as the buffer."""
 

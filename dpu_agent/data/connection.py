@@ -23,8 +23,8 @@ from dpu_agent.data.tiering.room_state import TICKET
 from kvlane.capsule import DESCRIPTOR, HEADER_BYTES, KEY_RESULT
 from kvlane.errors import VerbsError
 from kvlane.limits import CREDIT_SLACK, KEY_BYTES, MAX_KEYS_PER_CAPSULE
-from kvlane.verbs.enums import SendFlags
-from kvlane.verbs.records import new_records
+from kvlane.transport.verbs.enums import SendFlags
+from kvlane.transport.verbs.records import new_records
 
 _OFFLOAD_FIELDS = ["number", "row", "buffer", "key_count", "opcode", "command_flags", "part_offset"]
 _offload_fields = itemgetter(*map((state.COMMAND.names or ()).index, _OFFLOAD_FIELDS))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvlane.verbs.enums import WcStatus
+from kvlane.transport.verbs.enums import WcStatus
 
 _CAUSES = {
     WcStatus.RETRY_EXC_ERR: "the host does not answer on the data path any more",

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from dpu_agent.data.arena import Arena
-from kvlane.verbs.enums import AccessFlags
-from kvlane.verbs.protocols import Device, register_payload
+from kvlane.transport.verbs.enums import AccessFlags
+from kvlane.transport.verbs.protocols import Device, register_payload
 
 
 class PayloadPool:

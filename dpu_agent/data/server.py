@@ -49,6 +49,7 @@ from kvlane.errors import (
     SessionNotFoundError,
     VerbsError,
 )
+from kvlane.kernels.native._clock_kernels import SCRATCH_WORDS
 from kvlane.limits import (
     CREDIT_SLACK,
     KEY_BYTES,
@@ -56,11 +57,10 @@ from kvlane.limits import (
     MAX_QUEUE_DEPTH,
     SAMPLE_RING_BYTES,
 )
-from kvlane.native._clock_kernels import SCRATCH_WORDS
-from kvlane.verbs.calls import FAULT
-from kvlane.verbs.health import take_loss
-from kvlane.verbs.protocols import CompletionQueue, Device, QpEndpoint, QueuePair
-from kvlane.verbs.records import RECV_WR, SEND_WR, WC, new_records
+from kvlane.transport.verbs.calls import FAULT
+from kvlane.transport.verbs.health import take_loss
+from kvlane.transport.verbs.protocols import CompletionQueue, Device, QpEndpoint, QueuePair
+from kvlane.transport.verbs.records import RECV_WR, SEND_WR, WC, new_records
 
 _OPCODES = 256
 _AWAITING_MEMBERS = (

@@ -12,14 +12,20 @@ from concurrent.futures import Future
 from contextlib import ExitStack
 from typing import TypeVar
 
+from dpu_agent.cluster.limits import WANTS
 from dpu_agent.data.cipher.offloaded import OFFLOAD_REQUESTS
 from dpu_agent.data.remote.wants import WANT_BYTES
 from dpu_agent.data.state import RESPONSE_BYTES, SEND_QUEUE_DEPTH
-from kvlane.cluster.limits import WANTS
 from kvlane.errors import CapacityError
 from kvlane.limits import CREDIT_SLACK, MAX_CAPSULE_BYTES
-from kvlane.verbs.enums import AccessFlags
-from kvlane.verbs.protocols import CompletionQueue, Device, MemoryRegion, QpEndpoint, QpOptions
+from kvlane.transport.verbs.enums import AccessFlags
+from kvlane.transport.verbs.protocols import (
+    CompletionQueue,
+    Device,
+    MemoryRegion,
+    QpEndpoint,
+    QpOptions,
+)
 
 T = TypeVar("T")
 

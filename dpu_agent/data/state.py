@@ -11,10 +11,10 @@ from typing import NamedTuple
 
 from dpu_agent.cache._room_kernels import StoreArrays
 from kvlane.capsule import HEADER_BYTES, KEY_RESULT
-from kvlane.jit import by_reference
+from kvlane.kernels.jit import by_reference
+from kvlane.kernels.native.rawmem import int_record, record_accessor
 from kvlane.limits import MAX_KEYS_PER_CAPSULE
-from kvlane.native.rawmem import int_record, record_accessor
-from kvlane.verbs.calls import VerbCalls
+from kvlane.transport.verbs.calls import VerbCalls
 
 SEND_QUEUE_DEPTH = 256
 CHUNK_REQUESTS = SEND_QUEUE_DEPTH // 2

@@ -11,9 +11,9 @@ import numpy as np
 from numba import types
 
 from dpu_agent.data.cipher._recipe_kernels import LZ4, SHA256, ZSTD, digest_bytes
-from kvlane.jit import external, kernel
-from kvlane.native.calls import call, call_five, call_seven
-from kvlane.native.rawmem import bytes_at, stack_bytes, stack_words
+from kvlane.kernels.jit import external, kernel
+from kvlane.kernels.native.calls import call, call_five, call_seven
+from kvlane.kernels.native.rawmem import bytes_at, stack_bytes, stack_words
 
 FAILED = -1
 _LZ4_VERSION = 100

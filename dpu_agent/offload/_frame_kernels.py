@@ -12,9 +12,9 @@ from dpu_agent.offload import _gcm_kernels as gcm
 from dpu_agent.offload._keyring_kernels import find_key, is_key_of, take_nonces
 from dpu_agent.offload.thread_state import ORIGIN_BYTES, SECRET_BYTES, key_at
 from kvlane.codecs.steps import NONCE_BYTES
-from kvlane.jit import kernel
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.rawmem import bytes_at, copy, crc32
 from kvlane.limits import KEY_BYTES
-from kvlane.native.rawmem import bytes_at, copy, crc32
 
 _LEVEL = 1
 

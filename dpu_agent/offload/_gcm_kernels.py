@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from kvlane.codecs.steps import TAG_BYTES
-from kvlane.jit import kernel
-from kvlane.native.calls import call, call_five
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.calls import call, call_five
 
 _GET_TAG, _SET_TAG = 0x10, 0x11  # EVP_CTRL_AEAD_* of openssl/evp.h
 _LOW_HALF = 0xFFFFFFFF

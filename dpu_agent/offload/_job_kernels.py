@@ -16,9 +16,9 @@ from dpu_agent.offload import _codec_kernels as codecs
 from dpu_agent.offload import _gcm_kernels as gcm
 from dpu_agent.offload._codec_kernels import FAILED
 from kvlane.codecs.steps import DIGEST_ONLY, NONCE_BYTES, TAG_BYTES, UNDO
-from kvlane.jit import kernel
-from kvlane.native.calls import call
-from kvlane.native.rawmem import bytes_at, copy
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.calls import call
+from kvlane.kernels.native.rawmem import bytes_at, copy
 
 _ADDED_BYTES = NONCE_BYTES + TAG_BYTES
 

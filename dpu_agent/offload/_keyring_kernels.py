@@ -18,9 +18,9 @@ from dpu_agent.offload.thread_state import (
     keyring_at,
 )
 from kvlane.codecs.steps import TAG_BYTES
-from kvlane.jit import external, kernel
-from kvlane.native._ticket_kernels import enter, leave
-from kvlane.native.rawmem import bytes_at, copy, words_at
+from kvlane.kernels.jit import external, kernel
+from kvlane.kernels.native._ticket_kernels import enter, leave
+from kvlane.kernels.native.rawmem import bytes_at, copy, words_at
 
 _KEY_BYTES = WORKING_KEY.itemsize
 _AT_FDCWD, _STATX_BASIC_STATS = -100, 0x7FF

@@ -11,12 +11,12 @@ from dpu_agent.offload._gcm_kernels import forget_key
 from dpu_agent.offload._job_kernels import run_job
 from dpu_agent.offload._keyring_kernels import erase_key, look_at_file
 from dpu_agent.offload.thread_state import PATH_BYTES, keyring_at, thread_at
-from kvlane.jit import kernel
-from kvlane.native._clock_kernels import monotonic_ns
-from kvlane.native._eventfd_kernels import ring, silence
-from kvlane.native._ticket_kernels import enter, leave
-from kvlane.native.atomics import load_acquire, store_release
-from kvlane.native.rawmem import copy, words_at
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native._clock_kernels import monotonic_ns
+from kvlane.kernels.native._eventfd_kernels import ring, silence
+from kvlane.kernels.native._ticket_kernels import enter, leave
+from kvlane.kernels.native.atomics import load_acquire, store_release
+from kvlane.kernels.native.rawmem import copy, words_at
 
 
 @kernel

@@ -26,9 +26,9 @@ from dpu_agent.offload._thread_kernels import run_tasks
 from dpu_agent.offload.libraries import Libraries
 from dpu_agent.offload.work import Means
 from dpu_agent.offload.workspace_pool import Borrower
-from kvlane import warm_ups
-from kvlane.jit.ahead import compile_sets, is_compiled
-from kvlane.native._ticket_kernels import GATE_WORDS
+from kvlane.kernels import warm_ups
+from kvlane.kernels.jit.ahead import compile_sets, is_compiled
+from kvlane.kernels.native._ticket_kernels import GATE_WORDS
 
 _COUNTED = "decoded_blocks", "encoded_blocks", "plain_bytes", "encoded_bytes", "buffers"
 

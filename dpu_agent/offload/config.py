@@ -7,11 +7,11 @@ from dataclasses import dataclass
 from typing import Any
 
 from dpu_agent.base.tenant_names import names_of
+from kvlane.base.settings.config import setting
+from kvlane.base.text.shown_values import shown
 from kvlane.codecs.steps import ENCRYPT, KINDS, QUANTISE, parse_pipeline
 from kvlane.errors import ConfigError
 from kvlane.limits import MAX_OFFLOAD_THREADS
-from kvlane.settings.config import setting
-from kvlane.text.shown_values import shown
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,10 +16,10 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from dpu_agent.base.durable_files import write_durably
+from dpu_agent.cluster.membership.key_ring import SECRET_BYTES, key_line, parse_keys
 from dpu_agent.offload.config import OffloadConfig
-from kvlane.cluster.key_ring import SECRET_BYTES, key_line, parse_keys
+from kvlane.base.text.saved_files import UnreadableFileError, read_text
 from kvlane.errors import ConfigError
-from kvlane.text.saved_files import UnreadableFileError, read_text
 
 
 @runtime_checkable

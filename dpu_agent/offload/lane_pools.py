@@ -9,8 +9,8 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 
 from dpu_agent.offload.workspace_pool import AgentPools, Borrower
-from kvlane.verbs.enums import AccessFlags
-from kvlane.verbs.protocols import Device, MemoryRegion, register_payload
+from kvlane.transport.verbs.enums import AccessFlags
+from kvlane.transport.verbs.protocols import Device, MemoryRegion, register_payload
 
 
 @dataclass(slots=True)

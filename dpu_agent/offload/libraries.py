@@ -14,7 +14,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field
 
 from dpu_agent.segments.reads.aio import system_calls
-from kvlane.native.symbols import LIBCRYPTO, LIBCRYPTO_REMEDY, address_in
+from kvlane.kernels.native.symbols import LIBCRYPTO, LIBCRYPTO_REMEDY, address_in
 
 _MAKE, _FREE = ctypes.CFUNCTYPE(ctypes.c_void_p), ctypes.CFUNCTYPE(None, ctypes.c_void_p)
 _log = logging.getLogger(__name__)

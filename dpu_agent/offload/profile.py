@@ -10,11 +10,11 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
+from kvlane.base.settings.config import load_file, setting
+from kvlane.base.text.shown_values import shown
 from kvlane.codecs.steps import ALGORITHMS, KEY_BYTES, TAG_BYTES
 from kvlane.control.v1.control_pb2 import OffloadOperation
 from kvlane.errors import ConfigError
-from kvlane.settings.config import load_file, setting
-from kvlane.text.shown_values import shown
 
 _FOLDER = Path(__file__).with_name("profiles")
 Way = tuple[str, bool]

@@ -25,11 +25,11 @@ from dpu_agent.offload.cipher_threads import CipherThreads, has_kernels, word_of
 from dpu_agent.offload.lane_pools import LanePools, OpenPool
 from dpu_agent.offload.pipelines import Pipeline
 from dpu_agent.offload.work import WORK_OF, Means, Work
+from kvlane.base.system.processors import keep_apart
 from kvlane.errors import KvlaneError
-from kvlane.system.processors import keep_apart
-from kvlane.verbs.enums import WrOpcode
-from kvlane.verbs.protocols import Device
-from kvlane.verbs.records import SEND_WR
+from kvlane.transport.verbs.enums import WrOpcode
+from kvlane.transport.verbs.protocols import Device
+from kvlane.transport.verbs.records import SEND_WR
 
 _log = logging.getLogger(__name__)
 

@@ -14,8 +14,8 @@ from dpu_agent.data.arena import SEEN, Arena
 from dpu_agent.tiers.lane_tier import LaneTier
 from kvlane.capsule import KeyArray
 from kvlane.errors import StorageError
+from kvlane.kernels.native.calls import PROTOTYPE
 from kvlane.limits import MAX_BLOCK_BYTES
-from kvlane.native.calls import PROTOTYPE
 
 
 class SlotBytes:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import zlib
 from ctypes import CFUNCTYPE, addressof, c_char, c_size_t, c_uint32, c_void_p
 
-from kvlane.native.rawmem import CRC32_ADDRESS
+from kvlane.kernels.native.rawmem import CRC32_ADDRESS
 
 _PROTOTYPE = CFUNCTYPE(c_uint32, c_uint32, c_void_p, c_size_t)
 _libdeflate_crc32 = None if CRC32_ADDRESS is None else _PROTOTYPE(CRC32_ADDRESS)

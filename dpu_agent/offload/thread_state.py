@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from kvlane.native.rawmem import int_record, record_accessor
+from kvlane.kernels.native.rawmem import int_record, record_accessor
 
 PATH_BYTES, SCRATCH_BYTES = 4096, 256
 SECRET_BYTES = ORIGIN_BYTES = 32

@@ -16,9 +16,9 @@ from dpu_agent.data.cipher.offloaded import SPARE_WORKSPACES
 from dpu_agent.data.cipher.pool_state import BORROWER, NO_UNIT, POOL
 from dpu_agent.offload.config import OffloadConfig
 from dpu_agent.offload.profile import Accelerators
+from kvlane.base.system.anonymous_pages import anonymous_memory
+from kvlane.kernels.native._ticket_kernels import GATE_WORDS
 from kvlane.limits import MAX_PIPELINE_SHRINK, NOMINAL_BLOCK_BYTES
-from kvlane.native._ticket_kernels import GATE_WORDS
-from kvlane.system.anonymous_pages import anonymous_memory
 
 MOST_WORKSPACES = 32
 LONG_UNIT_BYTES = 2 << 20

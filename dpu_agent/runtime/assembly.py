@@ -32,8 +32,8 @@ from dpu_agent.telemetry.metrics.server import MetricsServer
 from dpu_agent.telemetry.tracing import CommandSpans
 from dpu_agent.tenants.table import Tenants
 from dpu_agent.tiers.policy_memory import PolicyMemory
+from kvlane.base.tracing import SpanExport
 from kvlane.capsule import BOOT_ID_BYTES
-from kvlane.tracing import SpanExport
 
 _SAVE_EVERY_S = 300.0
 

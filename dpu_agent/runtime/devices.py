@@ -9,8 +9,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from dpu_agent.config import AgentConfig
-from kvlane.settings.config import parse_endpoint
-from kvlane.verbs.transports import SHM, TCP, UDP, transport_of
+from kvlane.base.settings.config import parse_endpoint
+from kvlane.transport.verbs.transports import SHM, TCP, UDP, transport_of
 
 _LOOPBACK = "127.0.0.1"
 _SIOCGIFADDR = 0x8915

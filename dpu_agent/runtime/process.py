@@ -40,15 +40,12 @@ from dpu_agent.tenants.isolation import IsolationRecord
 from dpu_agent.tiers.policy_memory import PolicyMemory
 from dpu_agent.tiers.ssd.mounts import KnownMounts
 from dpu_agent.tiers.ssd.nvme import readable_directories
+from kvlane.base.settings.config import parse_endpoint
+from kvlane.base.system.memory_left import memory_left_bytes
 from kvlane.errors import ConfigError, VerbsError
-from kvlane.jit import mark_warm
-from kvlane.jit.ahead import compile_sets
-from kvlane.settings.config import parse_endpoint
-from kvlane.system.memory_left import memory_left_bytes
-from kvlane.verbs.backends import open_agent_ports, open_device
-from kvlane.verbs.health import WatchedDevice
-from kvlane.verbs.protocols import Device
-from kvlane.warm_ups import (
+from kvlane.kernels.jit import mark_warm
+from kvlane.kernels.jit.ahead import compile_sets
+from kvlane.kernels.warm_ups import (
     CODEC,
     ENCRYPTION,
     EVENTS,
@@ -59,6 +56,9 @@ from kvlane.warm_ups import (
     agent_warm_up,
     device_sets,
 )
+from kvlane.transport.verbs.backends import open_agent_ports, open_device
+from kvlane.transport.verbs.health import WatchedDevice
+from kvlane.transport.verbs.protocols import Device
 
 _STOP_GRACE_S = 1.0
 _NO_OWNER = "end of standard input"

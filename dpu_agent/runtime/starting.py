@@ -20,10 +20,10 @@ from dpu_agent.config import AgentConfig
 from dpu_agent.config.nvmeof import RDMA
 from dpu_agent.control.health import LIVENESS, OVERALL, SERVICE_NAME, bind_probes
 from dpu_agent.runtime.service_manager import ServiceManager
+from kvlane.base.settings.config import parse_endpoint
 from kvlane.errors import ConfigError
-from kvlane.settings.config import parse_endpoint
-from kvlane.verbs.health import RecoveringDevice
-from kvlane.verbs.protocols import Device
+from kvlane.transport.verbs.health import RecoveringDevice
+from kvlane.transport.verbs.protocols import Device
 
 _LOOK_EVERY_MS = 200
 _PROBE_THREADS = 4

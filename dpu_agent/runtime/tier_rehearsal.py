@@ -29,8 +29,8 @@ from dpu_agent.tiers.movers.promotion import Wish
 from dpu_agent.tiers.ssd._shuffle_kernels import shuffle, unshuffle
 from dpu_agent.tiers.ssd.cold_tier import ColdTier
 from dpu_agent.tiers.ssd.retention import EvictionRule
+from kvlane.base.seams import Clock
 from kvlane.capsule import KeyArray, Opcode
-from kvlane.seams import Clock
 
 _COLD_BLOCKS = 8
 

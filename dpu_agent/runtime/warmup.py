@@ -22,14 +22,14 @@ from dpu_agent.data.pool import PayloadPool
 from dpu_agent.data.server import CapsuleServer
 from dpu_agent.runtime.tier_rehearsal import TierRehearsal
 from kvlane import capsule
+from kvlane.base.seams import Clock
 from kvlane.capsule import BOOT_ID_BYTES, NO_FLAGS, CommandFlags, CommandStatus, KeyArray, Opcode
 from kvlane.errors import VerbsError
-from kvlane.jit.progress import Patience
+from kvlane.kernels.jit.progress import Patience
 from kvlane.limits import KEY_BYTES, MAX_CAPSULE_BYTES
-from kvlane.seams import Clock
-from kvlane.verbs.enums import AccessFlags, SendFlags, WcOpcode, WcStatus, WrOpcode
-from kvlane.verbs.protocols import Device, QpOptions
-from kvlane.verbs.records import RECV_WR, SEND_WR, WC, new_records
+from kvlane.transport.verbs.enums import AccessFlags, SendFlags, WcOpcode, WcStatus, WrOpcode
+from kvlane.transport.verbs.protocols import Device, QpOptions
+from kvlane.transport.verbs.records import RECV_WR, SEND_WR, WC, new_records
 
 _SESSION = 1
 _CAPACITY_BLOCKS = 2

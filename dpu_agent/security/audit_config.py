@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from kvlane.base.settings.config import BYTES, setting
 from kvlane.errors import ConfigError
-from kvlane.settings.config import BYTES, setting
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,8 +24,8 @@ from dpu_agent.security import audit_records as records
 from dpu_agent.security.audit_config import AuditConfig
 from dpu_agent.security.audit_keys import read_signing_key
 from dpu_agent.security.audit_records import Record
+from kvlane.base.text.saved_files import UnreadableFileError, open_text
 from kvlane.errors import ConfigError
-from kvlane.text.saved_files import UnreadableFileError, open_text
 
 _DIGITS = 16
 _NEWEST_FILES = 3

@@ -11,8 +11,8 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 
 from dpu_agent.base.durable_files import create_private, sync_directory
+from kvlane.base.text.saved_files import UnreadableFileError, cause_of, read_text
 from kvlane.errors import ConfigError
-from kvlane.text.saved_files import UnreadableFileError, cause_of, read_text
 
 
 def make_key_pair(path: Path) -> Path:

@@ -12,8 +12,8 @@ from typing import NamedTuple
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
 from dpu_agent.security.audit_records import MAX_LINE_CHARS, Record, is_signed_by, parse_record
+from kvlane.base.text.saved_files import RecordLines, UnreadableFileError, open_text
 from kvlane.errors import ConfigError
-from kvlane.text.saved_files import RecordLines, UnreadableFileError, open_text
 
 MAX_PROBLEMS = 100
 _MAX_UNSIGNED_LINES = 500_000

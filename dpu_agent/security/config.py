@@ -6,12 +6,12 @@ import pwd
 from dataclasses import dataclass
 from ipaddress import IPv4Network, IPv6Network, ip_network
 
+from kvlane.base.settings.config import setting
+from kvlane.base.text.shown_values import shown
 from kvlane.control.choices import wants_psp
 from kvlane.errors import ConfigError
 from kvlane.limits import MAX_TRUSTED
-from kvlane.settings.config import setting
-from kvlane.text.shown_values import shown
-from kvlane.verbs.transports import SHM, TCP
+from kvlane.transport.verbs.transports import SHM, TCP
 
 
 def parse_network(text: str) -> IPv4Network | IPv6Network:

@@ -28,11 +28,11 @@ from dpu_agent.security.trust import Trust
 from kvlane.control.choices import EXPOSED, POLICY, PSP, TLS, require_protection
 from kvlane.control.v1.control_pb2 import HitCurve
 from kvlane.errors import PermissionDeniedError
-from kvlane.verbs.backends import protection_of, transport_of_device
-from kvlane.verbs.protocols import Device, QpOptions
+from kvlane.transport.verbs.backends import protection_of, transport_of_device
+from kvlane.transport.verbs.protocols import Device, QpOptions
 
 if TYPE_CHECKING:
-    from kvlane.tls import TlsDirectory
+    from kvlane.control.tls import TlsDirectory
 
 ANONYMOUS = "anonymous"
 """The identity of a caller that nothing identifies."""
@@ -59,7 +59,7 @@ class Guard:
         self.trust = Trust(self.config)
         self.tls: TlsDirectory | None = None
         if self.config.tls_directory:
-            from kvlane import tls
+            from kvlane.control import tls
 
             self.tls = tls.TlsDirectory(
                 self.config.tls_directory, of_agent=True, of_member=is_member

@@ -11,11 +11,11 @@ from typing import NoReturn
 import yaml
 
 from dpu_agent.base.tenant_names import names_of
+from kvlane.base.text.saved_files import UnreadableFileError, cause_of, read_bytes
 from kvlane.control.choices import SERVICE_CLASSES
 from kvlane.control.identities import AGENT, OPERATOR, role_of
 from kvlane.errors import ConfigError
 from kvlane.limits import MAX_SETTINGS_FILE_BYTES
-from kvlane.text.saved_files import UnreadableFileError, cause_of, read_bytes
 
 READ, WRITE, DELETE, ADMINISTER = OPERATIONS = ("read", "write", "delete", "administer")
 _RULE_KEYS = ("identities", "tenants", "namespaces", "operations", "service_class")

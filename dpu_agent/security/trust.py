@@ -9,8 +9,8 @@ from collections.abc import Mapping
 
 from dpu_agent.base.refusals import Refusals
 from dpu_agent.security.config import SecurityConfig, parse_network, user_number
+from kvlane.base.system.peers import Peer, user_of_strangers
 from kvlane.errors import ConfigError, PermissionDeniedError
-from kvlane.system.peers import Peer, user_of_strangers
 
 _USE_TLS = "run `kvlane certs` and set security.tls_directory"
 

@@ -8,8 +8,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dpu_agent.segments.locations import NOWHERE
-from kvlane.jit import kernel
-from kvlane.native.rawmem import int_record, record_accessor
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.rawmem import int_record, record_accessor
 
 FINGERPRINT = np.dtype([("low", "<u4"), ("middle", "<u4"), ("high", "<u4")])
 INDEX_ROW = np.dtype([*FINGERPRINT.descr, ("location", "<i8")])

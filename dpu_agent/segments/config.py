@@ -7,9 +7,9 @@ from math import ceil
 from pathlib import Path
 
 from dpu_agent.segments.layout import FIRST_BATCH, MAX_HEADER_BYTES, PAGE_BYTES, padded
+from kvlane.base.settings.config import parse_bytes
 from kvlane.errors import ConfigError
 from kvlane.limits import MAX_STRIPED_DIRECTORIES
-from kvlane.settings.config import parse_bytes
 
 DIRECT_MODES = ("auto", "require", "off")
 MIN_SEGMENTS = 4

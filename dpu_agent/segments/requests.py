@@ -41,7 +41,7 @@ class Record:
     address: int
     length: int
     checksum: int
-    """CRC-32 of the bytes (``kvlane.native.rawmem.crc32``)."""
+    """CRC-32 of the bytes (``kvlane.kernels.native.rawmem.crc32``)."""
     tag: bytes = bytes(TAG_BYTES)
     encoding: int = 0
     """16 bits in which the caller describes the payload's encoding."""

@@ -12,8 +12,8 @@ from dpu_agent.base.supervisor import LoopThread
 from dpu_agent.config import AgentConfig
 from dpu_agent.data.command_states import CommandState
 from dpu_agent.data.counting import Depth
+from kvlane.base.tracing import SpanExport
 from kvlane.capsule import CommandStatus, Opcode
-from kvlane.tracing import SpanExport
 
 _MOST_WAITING_BATCHES = 64
 _MOST_OPEN_COMMANDS = 4096

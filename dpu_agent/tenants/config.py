@@ -6,11 +6,11 @@ from dataclasses import dataclass, field, fields
 from typing import Any
 
 from dpu_agent.data.fairness.config import TenantQuota
+from kvlane.base.settings.agent_settings import POLICY_NAMES
+from kvlane.base.settings.config import BYTES, declaration, setting
 from kvlane.codecs.steps import QUANTISE, calibrated_step, nominal_bits, parse_pipeline
 from kvlane.errors import ConfigError
 from kvlane.limits import MAX_BLOCK_AGE_S
-from kvlane.settings.agent_settings import POLICY_NAMES
-from kvlane.settings.config import BYTES, declaration, setting
 
 
 def _of_quota(name: str) -> Any:

@@ -18,8 +18,8 @@ from dpu_agent.tiers.lower_tier import Mask
 from dpu_agent.tiers.requests import Delete, Deletion, Persist, Promote, Release
 from dpu_agent.tiers.ssd.lane_reads import LaneReads
 from dpu_agent.tiers.thread import TierWork
+from kvlane.base.seams import Clock
 from kvlane.capsule import KeyArray, Opcode
-from kvlane.seams import Clock
 
 _log = logging.getLogger(__name__)
 

@@ -20,9 +20,9 @@ from dpu_agent.tiers.movers.stacked_mover import Mover, StackedMover
 from dpu_agent.tiers.requests import Answer, Request, T, TierStack
 from dpu_agent.tiers.ssd.nvme import NvmeTier
 from dpu_agent.tiers.thread import TierThread, TierWork
+from kvlane.base.seams import Clock
 from kvlane.capsule import KeyArray
 from kvlane.limits import KEY_BYTES
-from kvlane.seams import Clock
 
 _MOST_AT_ONCE = 64
 _NOTICES = {

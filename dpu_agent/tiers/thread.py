@@ -17,8 +17,8 @@ from contextlib import suppress
 from functools import partial
 
 from dpu_agent.tiers.requests import Answer, Release, Request, T, TierStack, no_pins
+from kvlane.base.seams import Clock
 from kvlane.capsule import KeyArray
-from kvlane.seams import Clock
 
 _log = logging.getLogger(__name__)
 

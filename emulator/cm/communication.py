@@ -7,8 +7,8 @@ from dataclasses import dataclass
 
 from emulator.cm.states import TIMER_OF, CmState, Send, Timer
 from emulator.wire import cm
+from kvlane.base.seams import Rng
 from kvlane.errors import CapacityError
-from kvlane.seams import Rng
 
 NEVER = 1 << 62
 """The deadline when no timer runs, ns."""

@@ -17,8 +17,16 @@ from emulator.roce.state import ARM_NEXT, RQE, WQE
 from emulator.wire.mad import GSI_QKEY, GSI_QPN, MAD_BYTES
 from kvlane.errors import QueueFullError
 from kvlane.limits import ROCE_V2_UDP_PORT
-from kvlane.verbs.enums import AccessFlags, QpState, QpType, SendFlags, WcOpcode, WcStatus, WrOpcode
-from kvlane.verbs.records import WC, RecordArray, new_records
+from kvlane.transport.verbs.enums import (
+    AccessFlags,
+    QpState,
+    QpType,
+    SendFlags,
+    WcOpcode,
+    WcStatus,
+    WrOpcode,
+)
+from kvlane.transport.verbs.records import WC, RecordArray, new_records
 
 _RECEIVES = 256
 """Number of receive buffers; further MADs are lost until the next poll, and their senders retry."""

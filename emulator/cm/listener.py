@@ -22,11 +22,11 @@ from emulator.link.gid import gid_halves, gid_ip
 from emulator.nic.softnic import SoftNic
 from emulator.wire import cm
 from emulator.wire.ip_cm import HEADER_BYTES, IpCmHeader, PortSpace, service_id
+from kvlane.base.system.peers import Peer, peer_at_udp
 from kvlane.errors import ConfigError, VerbsError
 from kvlane.limits import ROCE_V2_UDP_PORT
-from kvlane.system.peers import Peer, peer_at_udp
-from kvlane.verbs.enums import Mtu
-from kvlane.verbs.protocols import Device, QpEndpoint
+from kvlane.transport.verbs.enums import Mtu
+from kvlane.transport.verbs.protocols import Device, QpEndpoint
 
 _BACKLOG, _READS, _RETRIES, _ACK_TIMEOUT_CODE = 128, 16, 7, 15
 _SHARED_WAIT_MS = 5.0

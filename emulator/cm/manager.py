@@ -26,8 +26,8 @@ from emulator.cm.states import CALLS, RULES, TIMER_OF, CmInput, CmState, Send, T
 from emulator.wire import cm
 from emulator.wire.errors import WireError
 from emulator.wire.ip_cm import IpAddress, IpCmHeader
+from kvlane.base.seams import Rng
 from kvlane.errors import VerbsError
-from kvlane.seams import Rng
 
 _LINGER_INTERVALS = 4
 """A finished communication is kept for this many of the peer's retry intervals."""

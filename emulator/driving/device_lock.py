@@ -8,7 +8,7 @@ import threading
 import weakref
 from typing import Protocol
 
-from kvlane.verbs.device_lock import DeviceLock
+from kvlane.transport.verbs.device_lock import DeviceLock
 
 _log = logging.getLogger(__name__)
 PATIENCE_S = 2.0

@@ -6,7 +6,7 @@ from enum import IntEnum
 from types import ModuleType
 
 from kvlane.errors import VerbsError
-from kvlane.verbs.calls import VerbCalls
+from kvlane.transport.verbs.calls import VerbCalls
 
 
 class Fault(IntEnum):

@@ -32,10 +32,10 @@ from emulator.roce._pacing_kernels import wire_bytes
 from emulator.roce._receive_kernels import receive_burst
 from emulator.roce._transmit_kernels import next_deadline, transmit_burst
 from emulator.roce.state import MAX_FRAME_BYTES, nic_at
-from kvlane.jit import kernel
-from kvlane.native.rawmem import array_accessor, words_at
-from kvlane.verbs.enums import SendFlags, WrOpcode
-from kvlane.verbs.records import RECV_WR, SEND_WR, WC
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.rawmem import array_accessor, words_at
+from kvlane.transport.verbs.enums import SendFlags, WrOpcode
+from kvlane.transport.verbs.records import RECV_WR, SEND_WR, WC
 
 HOST_BITS = 24
 """A simulated host's address is 10.0.0.1 plus its number."""

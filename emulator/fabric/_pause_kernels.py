@@ -16,8 +16,8 @@ from emulator.fabric.state import (
 )
 from emulator.link.frames import PRIORITIES, frame_at
 from emulator.wire._byte_kernels import get_be, put_be
-from kvlane.jit import kernel
-from kvlane.native.rawmem import bytes_at, words_at
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.rawmem import bytes_at, words_at
 
 # The frame of IEEE 802.3 annex 31D, without its FCS.
 _PAUSE_BYTES, _VECTOR_AT, _TIMES_AT = 60, 16, 18

@@ -26,8 +26,8 @@ from emulator.fabric.state import (
 )
 from emulator.link.cable import MAX_BODY_BYTES
 from emulator.link.frames import frame_at
-from kvlane.jit import kernel
-from kvlane.native.rawmem import copy, words_at
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.rawmem import copy, words_at
 
 _MOST_OFFERED = 1024
 """A NIC that keeps to its credits stays below so many waiting frames."""

@@ -20,8 +20,8 @@ from emulator.fabric._wire_kernels import (
 )
 from emulator.fabric.state import NEVER, NO_PORT, ONE, packet_at, port_at, switch_at
 from emulator.link.frames import PRIORITIES, frame_at
-from kvlane.jit import kernel
-from kvlane.native.rawmem import words_at
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.rawmem import words_at
 
 _RESUME_BYTES = 3072
 """XON is sent so far below the threshold."""

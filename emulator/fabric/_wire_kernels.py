@@ -17,8 +17,8 @@ from emulator.fabric.state import (
     queue_at,
 )
 from emulator.link.frames import PRIORITIES
-from kvlane.jit import kernel
-from kvlane.native.rawmem import words_at
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.rawmem import words_at
 
 _MASK = (1 << 31) - 1
 _TURNS_OF_A_BYTE = 1024

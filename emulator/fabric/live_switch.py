@@ -24,10 +24,10 @@ from emulator.fabric.state import NEVER, PS_PER_NS, PS_PER_S, PS_PER_US
 from emulator.link import cable
 from emulator.link.cable import CREDIT_FRAMES, HEAD, MAX_BODY_BYTES, NIC_COUNTERS
 from emulator.roce._pacing_kernels import IPV6_FRAMING_BYTES
+from kvlane.base.settings.config import declaration as declared
+from kvlane.base.settings.config import load_mapping, parse_endpoint, setting
 from kvlane.errors import ConfigError
 from kvlane.limits import MAX_LIVE_SWITCH_PORTS
-from kvlane.settings.config import declaration as declared
-from kvlane.settings.config import load_mapping, parse_endpoint, setting
 
 _FRAME_BYTES = MAX_BODY_BYTES + IPV6_FRAMING_BYTES
 _PACKETS, _DELAY_NS, _MOVED_BYTES, _SOCKET_BYTES = 1 << 16, 1000, 1 << 17, 1 << 17

@@ -17,9 +17,9 @@ from emulator.fabric.settings import SwitchSettings
 from emulator.fabric.state import NEVER, NO_PORT, ONE, PS_PER_NS, PS_PER_US, SLOT_BYTES, TIMERS
 from emulator.link.cable import NIC_COUNTERS
 from emulator.link.frames import PRIORITIES, dscp_bits
+from kvlane.base.seams import Rng
 from kvlane.errors import ConfigError
-from kvlane.seams import Rng
-from kvlane.verbs.records import new_records
+from kvlane.transport.verbs.records import new_records
 
 SWITCH_COUNTERS = {
     "SAI_PORT_STAT_PFC_{}_RX_PKTS": "rx_pauses",

@@ -10,9 +10,9 @@ from typing import Any
 
 from emulator.fabric.state import PAUSE_WIRE_BYTES
 from emulator.link.frames import DSCPS, PRIORITIES, USUAL_PRIORITIES
+from kvlane.base.settings.config import BYTES, setting
 from kvlane.errors import ConfigError
 from kvlane.limits import MAX_SWITCH_BUFFER_BYTES
-from kvlane.settings.config import BYTES, setting
 
 _MOST = MAX_SWITCH_BUFFER_BYTES
 _FRAMES_IN_HEADROOM = 3

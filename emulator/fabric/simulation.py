@@ -32,13 +32,13 @@ from emulator.roce.congestion.settings import DcqcnSettings, parse_dcqcn
 from emulator.roce.engine import EngineLimits, RoceEngine
 from emulator.roce.queue_pairs import MAX_READ_WINDOW_BYTES, MAX_WINDOW_BYTES
 from emulator.wire.ip import emit_packet
+from kvlane.base.seams import Rng
+from kvlane.base.settings.config import BYTES, setting
 from kvlane.errors import CapacityError, ConfigError
 from kvlane.limits import MAX_FABRIC_CONNECTIONS, MAX_FLOW_BYTES, MAX_PORT_CONNECTIONS
-from kvlane.seams import Rng
-from kvlane.settings.config import BYTES, setting
-from kvlane.verbs.enums import AccessFlags, Mtu, QpState, QpType, WrOpcode
-from kvlane.verbs.protocols import QpOptions
-from kvlane.verbs.records import RecordArray, new_records
+from kvlane.transport.verbs.enums import AccessFlags, Mtu, QpState, QpType, WrOpcode
+from kvlane.transport.verbs.protocols import QpOptions
+from kvlane.transport.verbs.records import RecordArray, new_records
 
 OFF = "off"
 _ACCESS = AccessFlags.LOCAL_WRITE | AccessFlags.REMOTE_WRITE | AccessFlags.REMOTE_READ

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from emulator.link.cable import MAX_BODY_BYTES
 from emulator.link.frames import FRAME, PRIORITIES
-from kvlane.native.rawmem import int_record, record_accessor
+from kvlane.kernels.native.rawmem import int_record, record_accessor
 
 NEVER = 1 << 62
 PS_PER_NS, PS_PER_US, PS_PER_MS, PS_PER_S = 10**3, 10**6, 10**9, 10**12

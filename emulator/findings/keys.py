@@ -9,8 +9,8 @@ import numpy as np
 from emulator.findings.ledger import Reason
 from emulator.roce.regions import index_mask_of
 from emulator.roce.state import MR_REGION, MR_WINDOW_2
-from kvlane.verbs.enums import AccessFlags
-from kvlane.verbs.records import RecordArray
+from kvlane.transport.verbs.enums import AccessFlags
+from kvlane.transport.verbs.records import RecordArray
 
 _ADDRESS_MASK = (1 << 64) - 1
 

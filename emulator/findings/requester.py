@@ -9,7 +9,7 @@ from emulator.findings.ledger import Reason
 from emulator.link.gid import gid_ip, gid_of_halves
 from emulator.roce.engine import RoceEngine
 from emulator.roce.state import MAX_MESSAGE_BYTES
-from kvlane.verbs.enums import AccessFlags, QpState, QpType, WcStatus, WrOpcode
+from kvlane.transport.verbs.enums import AccessFlags, QpState, QpType, WcStatus, WrOpcode
 
 _NAMES = {
     WrOpcode.RDMA_WRITE: "WRITE",

@@ -17,7 +17,7 @@ from emulator.wire.imm import Ieth
 from emulator.wire.opcode import Opcode
 from emulator.wire.packet import RocePacket
 from emulator.wire.reth import Reth
-from kvlane.verbs.enums import AccessFlags
+from kvlane.transport.verbs.enums import AccessFlags
 
 _WORD_BYTES = 8
 _OPERATIONS = {

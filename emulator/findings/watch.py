@@ -13,8 +13,8 @@ from emulator.link.gid import gid_of_halves
 from emulator.roce.engine import RoceEngine
 from emulator.roce.state import Failure
 from emulator.wire.aeth import NakCode
-from kvlane.native.calls import Callbacks
-from kvlane.verbs.enums import WcStatus
+from kvlane.kernels.native.calls import Callbacks
+from kvlane.transport.verbs.enums import WcStatus
 
 _log = logging.getLogger(__name__)
 _LAST_TRY_TIMEOUTS = 8

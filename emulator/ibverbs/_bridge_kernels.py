@@ -18,15 +18,15 @@ from emulator.link.frames import burst_at
 from emulator.roce._mark_kernels import next_marked, unmark
 from emulator.roce._queue_kernels import post_receives, post_srq_receives, post_work
 from emulator.roce.state import ARM_SOLICITED, RQE, WQE, cq_at, nic_at, qp_at, srq_at, wqe_at
-from kvlane.jit import external, kernel
-from kvlane.jit.target import TARGET
-from kvlane.native._clock_kernels import monotonic_ns
-from kvlane.native._eventfd_kernels import silence
-from kvlane.native._scheduling_kernels import yield_core
-from kvlane.native.atomics import fetch_add, full_fence, load_acquire, store_release
-from kvlane.native.calls import call, exported
-from kvlane.native.rawmem import array_accessor, stack_words
-from kvlane.verbs.enums import SendFlags
+from kvlane.kernels.jit import external, kernel
+from kvlane.kernels.jit.target import TARGET
+from kvlane.kernels.native._clock_kernels import monotonic_ns
+from kvlane.kernels.native._eventfd_kernels import silence
+from kvlane.kernels.native._scheduling_kernels import yield_core
+from kvlane.kernels.native.atomics import fetch_add, full_fence, load_acquire, store_release
+from kvlane.kernels.native.calls import call, exported
+from kvlane.kernels.native.rawmem import array_accessor, stack_words
+from kvlane.transport.verbs.enums import SendFlags
 
 _NAPS, _NEWS, _POLLERS, _RETIRED = (
     offset_of(layout.DEVICE_PAGE, name) for name in ("naps", "news", "pollers", "retired")

@@ -22,10 +22,10 @@ from emulator.ibverbs.state import (
     vector_at,
 )
 from emulator.roce.state import FOR_ATOMIC, OWNER_SHIFT
-from kvlane.jit import external, kernel
-from kvlane.jit.target import TARGET
-from kvlane.native.calls import exported
-from kvlane.native.rawmem import copy, publish, record_accessor, stack_words
+from kvlane.kernels.jit import external, kernel
+from kvlane.kernels.jit.target import TARGET
+from kvlane.kernels.native.calls import exported
+from kvlane.kernels.native.rawmem import copy, publish, record_accessor, stack_words
 
 _ADDRESS_MASK = (1 << OWNER_SHIFT) - 1
 _BOUNCE_AT = offset_of(CONTEXT_PAGE, "bounce")

@@ -13,7 +13,7 @@ from emulator.pyverbs._device_attributes import DeviceAttr, DeviceAttrEx
 from emulator.pyverbs._posting import OPCODES
 from emulator.pyverbs.config import MAX_DEVICES
 from emulator.roce import state
-from kvlane.verbs.enums import QpType, WrOpcode
+from kvlane.transport.verbs.enums import QpType, WrOpcode
 
 _STRUCTS = {
     state.WQE: "wqe",

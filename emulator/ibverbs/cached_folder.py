@@ -7,7 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from kvlane.errors import StorageError
-from kvlane.jit import folder
+from kvlane.kernels.jit import folder
 
 
 def cached_folder(name: str, fill: Callable[[Path], None]) -> Path:

@@ -28,7 +28,7 @@ from emulator.roce.completion_queues import first_free
 from emulator.roce.engine import AsyncEvent, RoceEngine
 from emulator.roce.state import ARM_SOLICITED, CQE, OWNER_SHIFT
 from kvlane.errors import VerbsError
-from kvlane.verbs.enums import EventType, MwType, QpState, QpType
+from kvlane.transport.verbs.enums import EventType, MwType, QpState, QpType
 
 _CQ_PAGE_BYTES = layout.CQ_PAGE.itemsize
 

@@ -16,7 +16,7 @@ from emulator.ibverbs.port import ProgramPort
 from emulator.nic.infiniband import SM_LID
 from emulator.pyverbs._device_attributes import DeviceAttr
 from kvlane.errors import StorageError
-from kvlane.jit import folder
+from kvlane.kernels.jit import folder
 
 _PREFIX = "running-devices-"
 _OF_A_DEVICE = {

@@ -14,7 +14,7 @@ from emulator.pyverbs._device_attributes import DeviceAttr
 from emulator.roce.attributes import FIELD_OF_BIT, QpAttributes, QpCaps, QpMask
 from emulator.roce.state import MAX_INLINE_BYTES, MAX_RD_ATOMIC
 from kvlane.errors import VerbsError
-from kvlane.verbs.enums import Mtu
+from kvlane.transport.verbs.enums import Mtu
 
 _SGE_BYTES = 16
 _MAX_RETRIES = 7

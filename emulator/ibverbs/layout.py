@@ -10,7 +10,7 @@ import numpy as np
 from emulator.injection.plan import Verb
 from emulator.roce.engine import EngineLimits
 from emulator.roce.state import MAX_INLINE_BYTES, RQE, WQE
-from kvlane.native.rawmem import int_record
+from kvlane.kernels.native.rawmem import int_record
 
 LIMITS = EngineLimits(max_qps=1 << 17, max_cqs=1 << 12, max_srqs=1 << 10, max_mrs=1 << 17)
 """Untouched entries take no memory, and no loop visits them."""

@@ -12,7 +12,7 @@ from pathlib import Path
 from emulator.ibverbs.c_header import header_text
 from emulator.ibverbs.cached_folder import cached_folder
 from kvlane.errors import ConfigError
-from kvlane.jit.origin import digest_of
+from kvlane.kernels.jit.origin import digest_of
 
 SOURCES = Path(__file__).with_name("c")
 SHIPPED = Path(__file__).with_name("built")

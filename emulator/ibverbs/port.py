@@ -30,11 +30,11 @@ from emulator.pyverbs.config import ADDRESSING
 from emulator.pyverbs.fabric import Port, RdmaDevice
 from emulator.roce.attributes import AddressHandle
 from emulator.roce.engine import RoceEngine
-from kvlane.native.calls import Callbacks
-from kvlane.system.descriptors import memfd_create
-from kvlane.system.processors import keep_apart
-from kvlane.verbs.enums import QpState
-from kvlane.verbs.records import RecordArray, new_records
+from kvlane.base.system.descriptors import memfd_create
+from kvlane.base.system.processors import keep_apart
+from kvlane.kernels.native.calls import Callbacks
+from kvlane.transport.verbs.enums import QpState
+from kvlane.transport.verbs.records import RecordArray, new_records
 
 _log = logging.getLogger(__name__)
 _REMEMBERED_WARNINGS = 256

@@ -10,7 +10,7 @@ from emulator.link.gid import gid_halves, gid_of_halves
 from emulator.pyverbs.fabric import PORT_NUM
 from emulator.roce.attributes import AddressHandle, QpAttributes, QpMask
 from kvlane.errors import VerbsError
-from kvlane.verbs.enums import QpState
+from kvlane.transport.verbs.enums import QpState
 
 QP_FIELDS = tuple(field.name for field in fields(QpAttributes) if field.name != "ah")
 ROUTE_FIELDS = ("sgid_index", "flow_label", "hop_limit", "traffic_class")

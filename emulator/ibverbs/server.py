@@ -33,10 +33,10 @@ from emulator.injection.plan import VERBS, Verb
 from emulator.nic.links import UDP
 from emulator.pyverbs.config import IPV4, FabricConfig
 from emulator.pyverbs.fabric import RdmaDevice
-from kvlane.jit.ahead import compile_sets
+from kvlane.base.report.plain_text import plain_text
+from kvlane.kernels.jit.ahead import compile_sets
+from kvlane.kernels.warm_ups import IBVERBS, device_sets
 from kvlane.limits import ROCE_V2_UDP_PORT
-from kvlane.report.plain_text import plain_text
-from kvlane.warm_ups import IBVERBS, device_sets
 
 _log = logging.getLogger(__name__)
 _RETRY_S = 0.5

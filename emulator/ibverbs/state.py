@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvlane.native.rawmem import int_record, record_accessor
+from kvlane.kernels.native.rawmem import int_record, record_accessor
 
 MAX_CONTEXTS = 1024
 MAX_VECTORS = 256

@@ -17,8 +17,8 @@ import numpy as np
 
 from emulator.injection.plan import DeviceFault, Effect, Verb
 from emulator.roce.engine import AsyncEvent, RoceEngine
-from kvlane.seams import Rng
-from kvlane.verbs.enums import EventType, QpState, WcStatus
+from kvlane.base.seams import Rng
+from kvlane.transport.verbs.enums import EventType, QpState, WcStatus
 
 _log = logging.getLogger(__name__)
 NO_QP = -1

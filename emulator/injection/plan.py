@@ -16,7 +16,7 @@ from typing import NamedTuple
 from emulator.link.faults import FaultPlan
 from kvlane.errors import ConfigError
 from kvlane.limits import MAX_DEVICE_FAULTS, MAX_FAULT_CALL, MAX_FAULT_TIME_S, MAX_STALL_MS
-from kvlane.verbs.enums import WcStatus
+from kvlane.transport.verbs.enums import WcStatus
 
 _ITEM = re.compile(r"(?:([^/=@]*)/)?([^=@]*)(?:=([^@]*))?(?:@(.*))?", re.DOTALL)
 _TIME = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,9})?) *(m?s)")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from emulator.link._ethernet_kernels import is_ipv4_gid
 from emulator.link.frames import IPV4_MAPPED_LOW
-from kvlane.jit import kernel
+from kvlane.kernels.jit import kernel
 from kvlane.limits import ROCE_V2_UDP_PORT
 
 MAPPED = 0

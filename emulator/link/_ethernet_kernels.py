@@ -7,9 +7,9 @@ from typing import Any
 from emulator.wire._byte_kernels import get_be, get_be64, put_be
 from emulator.wire.icrc import IPV4_HEADER_BYTES, IPV6_HEADER_BYTES
 from emulator.wire.ip import HOP_LIMIT, PROTOCOL_UDP, UDP_HEADER_BYTES
-from kvlane.jit import kernel
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.rawmem import bytes_at
 from kvlane.limits import ROCE_V2_UDP_PORT
-from kvlane.native.rawmem import bytes_at
 
 ETHERNET_BYTES = 14
 MAC_BYTES = 6

@@ -7,9 +7,9 @@ from typing import Any
 import numpy as np
 
 from emulator.link.frames import burst_at
-from kvlane.jit import kernel
-from kvlane.native.calls import call, exported
-from kvlane.native.rawmem import record_accessor
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.calls import call, exported
+from kvlane.kernels.native.rawmem import record_accessor
 
 PATH = np.dtype(
     [

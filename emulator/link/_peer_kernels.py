@@ -10,8 +10,8 @@ from typing import Any
 
 import numpy as np
 
-from kvlane.jit import kernel
-from kvlane.native.rawmem import record_accessor
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.rawmem import record_accessor
 
 PEER = np.dtype(
     [

@@ -8,9 +8,9 @@ import numpy as np
 
 from emulator.link.frames import FRAME, burst_at, frame_at
 from emulator.wire._byte_kernels import get_be, get_be64, put_be
-from kvlane.jit import kernel
-from kvlane.native.calls import call, call_five, exported
-from kvlane.native.rawmem import copy, record_accessor
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.calls import call, call_five, exported
+from kvlane.kernels.native.rawmem import copy, record_accessor
 
 FIRST_WORD = 0x11_01_02_01
 """Next header UDP; no cookie; two words in clear; version 0 (AES-128-GCM) and the fixed bit."""

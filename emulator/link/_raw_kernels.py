@@ -10,8 +10,8 @@ from emulator.link import _ethernet_kernels as ethernet
 from emulator.link._peer_kernels import DOUBT_NS, find_peer, hear_peer, peer_at
 from emulator.link._socket_kernels import TRUNCATED, message_at, vector_at
 from emulator.link.frames import frame_at
-from kvlane.jit import kernel
-from kvlane.native.rawmem import record_accessor
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.rawmem import record_accessor
 
 HEADER_ROOM_BYTES = 64
 VECTORS_PER_MESSAGE = 2

@@ -8,8 +8,8 @@ import socket
 import numpy as np
 from numba import types
 
-from kvlane.jit import external, kernel
-from kvlane.native.rawmem import bytes_at, record_accessor
+from kvlane.kernels.jit import external, kernel
+from kvlane.kernels.native.rawmem import bytes_at, record_accessor
 
 VECTOR = np.dtype([("base", "i8"), ("nbytes", "i8")])
 """``struct iovec``."""

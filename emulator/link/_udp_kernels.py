@@ -9,8 +9,8 @@ import numpy as np
 
 from emulator.link import _socket_kernels as sockets
 from emulator.link.frames import frame_at
-from kvlane.jit import kernel
-from kvlane.native.rawmem import record_accessor
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.rawmem import record_accessor
 
 MAX_PAYLOAD_BYTES = 65507
 """UDP payload of the largest IPv4 packet; also the most that one call may carry."""

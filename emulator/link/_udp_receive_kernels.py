@@ -10,8 +10,8 @@ from emulator.link import _socket_kernels as sockets
 from emulator.link import _udp_kernels as udp
 from emulator.link._addressing_kernels import endpoint_of
 from emulator.link.frames import FRAME, burst_at, frame_at
-from kvlane.jit import kernel
-from kvlane.native.calls import exported
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.calls import exported
 
 _DONT_FRAGMENT = 0x4000
 

@@ -9,8 +9,8 @@ from emulator.link import _socket_kernels as sockets
 from emulator.link import _udp_kernels as udp
 from emulator.link._addressing_kernels import NO_SOCKET, socket_of
 from emulator.link.frames import burst_at, frame_at
-from kvlane.jit import kernel
-from kvlane.native.calls import call, exported
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.calls import call, exported
 
 _SEGMENTS_REFUSED = (errno.EINVAL, errno.EIO, errno.ENOPROTOOPT, errno.EOPNOTSUPP)
 MAX_SEND_SEGMENTS = 64

@@ -6,12 +6,12 @@ from abc import ABC, abstractmethod
 from typing import NamedTuple, Protocol
 
 from emulator.link.frames import Burst, Link
-from kvlane.native.calls import Callbacks
+from kvlane.kernels.native.calls import Callbacks
 
 
 class LinkCalls(NamedTuple):
-    """Function addresses (``kvlane.native.calls``). A burst is passed as ``Burst.address``, unused
-    arguments are 0, and a negative result means that an exception was saved."""
+    """Function addresses (``kvlane.kernels.native.calls``). A burst is ``Burst.address``,
+    unused arguments are 0, and a negative result means that an exception was saved."""
 
     context: int
     """First argument of every function."""

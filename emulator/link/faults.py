@@ -20,9 +20,9 @@ import numpy as np
 from emulator.link import _fault_kernels as kernels
 from emulator.link.calls import CompiledLink, GatedLink, LinkCalls, calls_of, method_calls
 from emulator.link.frames import FRAME, Burst, Datagram, Link, LinkWrapper, datagrams_of, fill
+from kvlane.base.seams import Rng
 from kvlane.errors import ConfigError
-from kvlane.native.calls import Callbacks
-from kvlane.seams import Rng
+from kvlane.kernels.native.calls import Callbacks
 
 MAX_SPOILT_BYTES = 16
 MAX_TRAILING_BYTES = 16

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from kvlane.native.rawmem import record_accessor
+from kvlane.kernels.native.rawmem import record_accessor
 
 FRAME = np.dtype(
     [

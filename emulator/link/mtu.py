@@ -6,7 +6,7 @@ import errno
 import socket
 
 from kvlane.errors import ConfigError
-from kvlane.verbs.enums import Mtu
+from kvlane.transport.verbs.enums import Mtu
 
 HEADER_BYTES = 20 + 8 + 12 + 16 + 4 + 4
 """Maximum overhead of a packet: IPv4, UDP, BTH, RETH, immediate data and ICRC (IBTA 1.7 sections

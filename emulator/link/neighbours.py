@@ -16,7 +16,7 @@ from typing import Any
 from emulator.link._peer_kernels import ASK_AGAIN_NS, DOUBT_NS, PEER, find_peer, learn_peer
 from emulator.link.gid import gid_ip, gid_of_halves
 from emulator.link.netlink import IpAddress, Neighbour, Netlink
-from kvlane.verbs.records import new_records
+from kvlane.transport.verbs.records import new_records
 
 MAX_PEERS = 1024
 """Table capacity. Beyond it, peers are removed and looked up again when needed."""

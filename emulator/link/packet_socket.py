@@ -18,7 +18,7 @@ from emulator.link.netlink import Interface, IpAddress
 from emulator.link.socket_buffer import TRUESIZE_FACTOR, enlarge_buffers
 from kvlane.errors import ConfigError
 from kvlane.limits import ROCE_V2_UDP_PORT
-from kvlane.verbs.records import new_records
+from kvlane.transport.verbs.records import new_records
 
 # Opcodes from linux/bpf_common.h: absolute loads, comparisons with a constant, return.
 _LOAD_WORD = 0x20

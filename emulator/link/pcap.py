@@ -18,8 +18,8 @@ from emulator.wire.errors import WireError
 from emulator.wire.icrc import icrc
 from emulator.wire.ip import emit_headers, emit_packet
 from emulator.wire.packet import ICRC_BYTES, MIN_PACKET_BYTES, emit_icrc
+from kvlane.base.seams import Clock
 from kvlane.limits import ROCE_V2_UDP_PORT
-from kvlane.seams import Clock
 
 LINKTYPE_RAW = 101
 """Packets begin with an IPv4 or IPv6 header."""

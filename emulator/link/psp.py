@@ -18,9 +18,9 @@ from emulator.link.frames import Burst, Link
 from emulator.link.mtu import HEADER_BYTES, interface_mtu_bytes, largest_mtu
 from emulator.link.psp_cipher import PacketKey, fastest_key_maker
 from emulator.link.psp_keys import MasterKeys, PspGrant
-from kvlane.native.calls import Callbacks
-from kvlane.seams import Clock
-from kvlane.verbs.records import new_records
+from kvlane.base.seams import Clock
+from kvlane.kernels.native.calls import Callbacks
+from kvlane.transport.verbs.records import new_records
 
 
 def protected_mtu_bytes(host: str) -> int:

@@ -20,9 +20,9 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from emulator.link import _psp_kernels as kernels
 from emulator.link._psp_kernels import CLEAR_BYTES, ICV_BYTES, INNER_UDP_AT, SPI_AT
 from kvlane.errors import VerbsError
-from kvlane.native.calls import PROTOTYPE, Callbacks
-from kvlane.native.symbols import LIBCRYPTO, library_of
-from kvlane.verbs.records import RecordArray, new_records
+from kvlane.kernels.native.calls import PROTOTYPE, Callbacks
+from kvlane.kernels.native.symbols import LIBCRYPTO, library_of
+from kvlane.transport.verbs.records import RecordArray, new_records
 
 _log = logging.getLogger(__name__)
 _GCRY_AES128, _GCRY_MODE_GCM = 7, 9

@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 from cryptography.hazmat.primitives.ciphers.algorithms import AES
 from cryptography.hazmat.primitives.cmac import CMAC
 
+from kvlane.base.seams import Clock
 from kvlane.errors import VerbsError
-from kvlane.seams import Clock
 
 MASTER_BIT = 1 << 31
 """The bit of an SPI that selects the master key."""

@@ -25,9 +25,9 @@ from emulator.link.neighbours import ASK_INTERVAL_NS, Answer, Halves, Neighbours
 from emulator.link.netlink import Interface, Netlink, find_interface
 from emulator.link.packet_socket import FrameOutbox, Inbox, PacketSocket, PortClaim, error_text
 from emulator.link.socket_buffer import DEFAULT_BUFFER_BYTES
+from kvlane.base.seams import Clock
 from kvlane.limits import ROCE_V2_UDP_PORT
-from kvlane.seams import Clock
-from kvlane.verbs.records import new_records
+from kvlane.transport.verbs.records import new_records
 
 ENTRY_BYTES = 4352
 """Room for one received frame: the largest RoCE packet with all headers has 4217 bytes."""

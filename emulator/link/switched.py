@@ -18,8 +18,8 @@ from emulator.link import cable
 from emulator.link.cable import CREDIT_FRAMES, HEAD, MAX_BODY_BYTES, NIC_COUNTERS
 from emulator.link.frames import DSCP_SHIFT, PRIORITIES, Burst, Link, LinkWrapper
 from emulator.link.gid import gid_halves
+from kvlane.base.settings.config import parse_endpoint
 from kvlane.errors import ConfigError
-from kvlane.settings.config import parse_endpoint
 
 _ANSWER_S, _RETRY_NS, _READ_BYTES = 10, 1_000_000, 1 << 18
 _log = logging.getLogger(__name__)

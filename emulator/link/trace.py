@@ -8,7 +8,7 @@ from emulator.link.frames import Burst, Datagram, Link, LinkWrapper, datagrams_o
 from emulator.trace.events import Direction
 from emulator.trace.packets import packet_event
 from emulator.trace.sinks import Sink
-from kvlane.seams import Clock
+from kvlane.base.seams import Clock
 
 
 class TraceLink(LinkWrapper):

@@ -29,9 +29,9 @@ from emulator.link.frames import Burst
 from emulator.link.gid import gid_of_halves
 from emulator.link.socket_buffer import DEFAULT_BUFFER_BYTES, TRUESIZE_FACTOR, enlarge_buffers
 from kvlane.errors import ConfigError
+from kvlane.kernels.native.calls import Callbacks
 from kvlane.limits import ROCE_V2_UDP_PORT
-from kvlane.native.calls import Callbacks
-from kvlane.verbs.records import new_records
+from kvlane.transport.verbs.records import new_records
 
 __all__ = ["MAX_PAYLOAD_BYTES", "UdpLink"]
 

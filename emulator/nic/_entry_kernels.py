@@ -16,15 +16,15 @@ from emulator.roce._completion_kernels import forget_events
 from emulator.roce._receive_kernels import receive_burst
 from emulator.roce._transmit_kernels import next_deadline, transmit_burst
 from emulator.roce.state import CQ_INDEX_MASK, cq_at, nic_at, qp_at
-from kvlane.jit import kernel
-from kvlane.native._clock_kernels import monotonic_ns
-from kvlane.native._eventfd_kernels import ring, silence
-from kvlane.native._sleep_kernels import poll_descriptors, watch
-from kvlane.native.atomics import full_fence, load_acquire
-from kvlane.native.calls import call, exported
-from kvlane.native.rawmem import array_accessor, copy, record_accessor, stack_words
-from kvlane.verbs.calls import FAULT, PostResult
-from kvlane.verbs.records import RECV_WR, SEND_WR, WC
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native._clock_kernels import monotonic_ns
+from kvlane.kernels.native._eventfd_kernels import ring, silence
+from kvlane.kernels.native._sleep_kernels import poll_descriptors, watch
+from kvlane.kernels.native.atomics import full_fence, load_acquire
+from kvlane.kernels.native.calls import call, exported
+from kvlane.kernels.native.rawmem import array_accessor, copy, record_accessor, stack_words
+from kvlane.transport.verbs.calls import FAULT, PostResult
+from kvlane.transport.verbs.records import RECV_WR, SEND_WR, WC
 
 SCRATCH_WORDS = 8
 SOFT_NIC = np.dtype(

@@ -16,9 +16,9 @@ from emulator.roce.congestion.settings import parse_dcqcn
 from emulator.roce.engine import EngineLimits, RoceEngine
 from emulator.trace.sinks import JsonLines
 from emulator.trace.tracer import Tracer
+from kvlane.base.seams import Clock
 from kvlane.errors import ConfigError
-from kvlane.seams import Clock
-from kvlane.verbs.enums import Mtu
+from kvlane.transport.verbs.enums import Mtu
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

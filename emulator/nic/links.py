@@ -13,7 +13,7 @@ from emulator.link.raw import RawLink
 from emulator.link.switched import SwitchedLink
 from emulator.link.udp import UdpLink
 from kvlane.errors import ConfigError
-from kvlane.verbs.enums import Mtu
+from kvlane.transport.verbs.enums import Mtu
 
 UDP = "udp"
 RAW = "raw"

@@ -9,10 +9,10 @@ from emulator.nic import links
 from emulator.nic.links import AUTO_MTU, PCIE, UDP
 from emulator.pcie.channels import AUTO_CHANNELS
 from emulator.roce.congestion.settings import DCQCN_DOC, parse_dcqcn
+from kvlane.base.settings.agent_settings import SharedNicOptions
+from kvlane.base.settings.config import parse_endpoint, setting
 from kvlane.errors import ConfigError
-from kvlane.settings.agent_settings import SharedNicOptions
-from kvlane.settings.config import parse_endpoint, setting
-from kvlane.verbs.backends import traffic_class_setting
+from kvlane.transport.verbs.backends import traffic_class_setting
 
 _PACKET_OPTIONS = (
     "interface",

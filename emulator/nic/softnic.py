@@ -21,12 +21,12 @@ from emulator.link.frames import Burst, Link
 from emulator.nic import _entry_kernels as kernels
 from emulator.nic._entry_kernels import SCRATCH_WORDS, SOFT_NIC
 from emulator.roce.engine import AsyncEvent, RoceEngine
-from kvlane.native._sleep_kernels import add_to_word
-from kvlane.native.calls import Callbacks
-from kvlane.seams import Clock
-from kvlane.verbs.calls import VerbCalls
-from kvlane.verbs.device_lock import waking_lock
-from kvlane.verbs.records import RecordArray, new_records
+from kvlane.base.seams import Clock
+from kvlane.kernels.native._sleep_kernels import add_to_word
+from kvlane.kernels.native.calls import Callbacks
+from kvlane.transport.verbs.calls import VerbCalls
+from kvlane.transport.verbs.device_lock import waking_lock
+from kvlane.transport.verbs.records import RecordArray, new_records
 
 _BURST_FRAMES = 256
 _TX_ARENA_BYTES = 256 * 1024

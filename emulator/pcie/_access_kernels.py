@@ -9,9 +9,9 @@ from emulator.pcie import _ring_kernels as ring
 from emulator.pcie import layout
 from emulator.pcie._channel_kernels import copy_shared, sum_over
 from emulator.pcie._completion_kernels import believable
-from kvlane.jit import kernel
-from kvlane.native.atomics import full_fence, load_acquire, store_release
-from kvlane.verbs.enums import AccessFlags, WcStatus, WrOpcode
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.atomics import full_fence, load_acquire, store_release
+from kvlane.transport.verbs.enums import AccessFlags, WcStatus, WrOpcode
 
 _REGION_BYTES = int(layout.REGION.itemsize)
 _ADDR, _LENGTH, _ACCESS, _MAP_ID, _MAP_OFFSET = 8, 16, 24, 32, 40

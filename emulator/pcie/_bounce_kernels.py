@@ -17,10 +17,10 @@ from emulator.pcie._access_kernels import is_inside, opens, reads_unshared
 from emulator.pcie._channel_kernels import copy_shared, sum_over
 from emulator.pcie._completion_kernels import enter_error
 from emulator.pcie._foreign_kernels import fetch_own, store_own
-from kvlane.jit import kernel
-from kvlane.native.atomics import store_release
-from kvlane.native.rawmem import copy, publish
-from kvlane.verbs.enums import AccessFlags, WcStatus
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.atomics import store_release
+from kvlane.kernels.native.rawmem import copy, publish
+from kvlane.transport.verbs.enums import AccessFlags, WcStatus
 
 _ADDRESS, _NBYTES, _KEY = 1, 2, 3
 _WISH_BYTES = 8

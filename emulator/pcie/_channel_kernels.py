@@ -11,16 +11,22 @@ from typing import Any
 
 import numpy as np
 
-from kvlane.jit import kernel
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native import _summed_copy_kernels as summed_copy
+from kvlane.kernels.native._clock_kernels import SCRATCH_WORDS, monotonic_ns
+from kvlane.kernels.native._crc_shift_kernels import appended
+from kvlane.kernels.native._eventfd_kernels import ring, silence
+from kvlane.kernels.native._scheduling_kernels import yield_core
+from kvlane.kernels.native.atomics import (
+    fetch_add,
+    full_fence,
+    load_acquire,
+    spin_hint,
+    store_release,
+)
+from kvlane.kernels.native.calls import call
+from kvlane.kernels.native.rawmem import copy, crc32, record_accessor, stack_words
 from kvlane.limits import MAX_CHANNELS
-from kvlane.native import _summed_copy_kernels as summed_copy
-from kvlane.native._clock_kernels import SCRATCH_WORDS, monotonic_ns
-from kvlane.native._crc_shift_kernels import appended
-from kvlane.native._eventfd_kernels import ring, silence
-from kvlane.native._scheduling_kernels import yield_core
-from kvlane.native.atomics import fetch_add, full_fence, load_acquire, spin_hint, store_release
-from kvlane.native.calls import call
-from kvlane.native.rawmem import copy, crc32, record_accessor, stack_words
 
 LARGE_BYTES = 128 << 10
 """Shorter copies finish before another core could join."""

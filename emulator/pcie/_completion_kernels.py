@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import Any
 
 from emulator.pcie import layout
-from kvlane.jit import kernel
-from kvlane.native.atomics import load_acquire, store_release
-from kvlane.native.rawmem import copy
-from kvlane.verbs.enums import QpState, SendFlags, WcOpcode, WcStatus, WrOpcode
-from kvlane.verbs.records import WC
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.atomics import load_acquire, store_release
+from kvlane.kernels.native.rawmem import copy
+from kvlane.transport.verbs.enums import QpState, SendFlags, WcOpcode, WcStatus, WrOpcode
+from kvlane.transport.verbs.records import WC
 
 GONE = int(WcStatus.RETRY_EXC_ERR)  # the status for a lost peer
 _BELIEVABLE = (

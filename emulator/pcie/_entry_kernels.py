@@ -15,11 +15,11 @@ from emulator.pcie import _send_kernels as sends
 from emulator.pcie import _sleep_kernels as sleeping
 from emulator.pcie._sleep_kernels import kick
 from emulator.pcie.layout import PROGRESS_BYTES, QUEUE_INDEX_MASK, News, context_at, cq_at, qp_at
-from kvlane.jit import JIT_ENABLED, kernel
-from kvlane.native._sleep_kernels import add_to_word, load_word, store_word
-from kvlane.native.calls import exported
-from kvlane.verbs.calls import FAULT, PostResult
-from kvlane.verbs.enums import QpState
+from kvlane.kernels.jit import JIT_ENABLED, kernel
+from kvlane.kernels.native._sleep_kernels import add_to_word, load_word, store_word
+from kvlane.kernels.native.calls import exported
+from kvlane.transport.verbs.calls import FAULT, PostResult
+from kvlane.transport.verbs.enums import QpState
 
 
 @kernel

@@ -9,10 +9,10 @@ import numpy as np
 from numba import types
 
 from emulator.pcie._completion_kernels import GONE
-from kvlane.jit import external, kernel
-from kvlane.native.atomics import store_release
-from kvlane.native.rawmem import copy, record_accessor
-from kvlane.verbs.enums import WcStatus
+from kvlane.kernels.jit import external, kernel
+from kvlane.kernels.native.atomics import store_release
+from kvlane.kernels.native.rawmem import copy, record_accessor
+from kvlane.transport.verbs.enums import WcStatus
 
 UNREACHABLE = -1
 """Returned in place of a ``WcStatus``: Linux forbids access, so the owner must copy."""

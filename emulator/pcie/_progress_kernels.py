@@ -9,11 +9,11 @@ from emulator.pcie import _sleep_kernels as sleeping
 from emulator.pcie import layout
 from emulator.pcie._receive_kernels import receive
 from emulator.pcie._send_kernels import execute, retire
-from kvlane.jit import kernel, shared_kernel
-from kvlane.native.atomics import load_acquire
-from kvlane.native.calls import call
-from kvlane.verbs.calls import FAULT, NEEDS_PYTHON
-from kvlane.verbs.enums import QpState, WrOpcode
+from kvlane.kernels.jit import kernel, shared_kernel
+from kvlane.kernels.native.atomics import load_acquire
+from kvlane.kernels.native.calls import call
+from kvlane.transport.verbs.calls import FAULT, NEEDS_PYTHON
+from kvlane.transport.verbs.enums import QpState, WrOpcode
 
 _SEND = int(WrOpcode.SEND)
 _SEND_WITH_IMM = int(WrOpcode.SEND_WITH_IMM)

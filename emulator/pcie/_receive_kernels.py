@@ -9,10 +9,10 @@ from emulator.pcie import layout
 from emulator.pcie._access_kernels import opens
 from emulator.pcie._bounce_kernels import serve
 from emulator.pcie._completion_kernels import enter_error, has_room, push
-from kvlane.jit import kernel
-from kvlane.native.rawmem import copy
-from kvlane.verbs.enums import AccessFlags, QpState, WcFlags, WcOpcode, WcStatus, WrOpcode
-from kvlane.verbs.records import RECV_WR
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.rawmem import copy
+from kvlane.transport.verbs.enums import AccessFlags, QpState, WcFlags, WcOpcode, WcStatus, WrOpcode
+from kvlane.transport.verbs.records import RECV_WR
 
 _WR_BYTES = int(RECV_WR.itemsize)
 _SEND = int(WrOpcode.SEND)

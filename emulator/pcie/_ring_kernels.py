@@ -7,9 +7,9 @@ its head in private memory, and publishes a copy; the other side's copy is check
 from __future__ import annotations
 
 from emulator.pcie import layout
-from kvlane.jit import kernel
-from kvlane.native.atomics import load_acquire, store_release
-from kvlane.native.rawmem import copy
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.atomics import load_acquire, store_release
+from kvlane.kernels.native.rawmem import copy
 
 _MASK = layout.RING_BYTES - 1
 BROKEN = -1

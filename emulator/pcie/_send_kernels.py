@@ -10,11 +10,11 @@ from emulator.pcie import layout
 from emulator.pcie._access_kernels import LATER, UNREACHABLE, is_unshared, move, opens
 from emulator.pcie._bounce_kernels import FAULTED, STALLED, ask_or_collect, put_chunk
 from emulator.pcie._completion_kernels import GONE, believable, end_oldest, fail_oldest, has_room
-from kvlane.jit import kernel
-from kvlane.native.atomics import load_acquire
-from kvlane.native.rawmem import copy
-from kvlane.verbs.enums import AccessFlags, SendFlags, WcStatus, WrOpcode
-from kvlane.verbs.records import SEND_WR
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.atomics import load_acquire
+from kvlane.kernels.native.rawmem import copy
+from kvlane.transport.verbs.enums import AccessFlags, SendFlags, WcStatus, WrOpcode
+from kvlane.transport.verbs.records import SEND_WR
 
 _WR_BYTES = int(SEND_WR.itemsize)
 _ENTRY_BYTES = int(layout.SEND_ENTRY.itemsize)

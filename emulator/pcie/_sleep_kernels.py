@@ -14,12 +14,12 @@ import numpy as np
 from numba import types
 
 from emulator.pcie.layout import BOARD_SLEEPING, SLEEPING_BITS, News, Sleeping, peer_at
-from kvlane.jit import external, kernel
-from kvlane.native._clock_kernels import SCRATCH_WORDS, monotonic_ns
-from kvlane.native._eventfd_kernels import ring, silence
-from kvlane.native._sleep_kernels import poll_descriptors, watch
-from kvlane.native.atomics import full_fence, load_acquire, store_release
-from kvlane.native.rawmem import stack_words
+from kvlane.kernels.jit import external, kernel
+from kvlane.kernels.native._clock_kernels import SCRATCH_WORDS, monotonic_ns
+from kvlane.kernels.native._eventfd_kernels import ring, silence
+from kvlane.kernels.native._sleep_kernels import poll_descriptors, watch
+from kvlane.kernels.native.atomics import full_fence, load_acquire, store_release
+from kvlane.kernels.native.rawmem import stack_words
 
 _POLLED = 4
 _ATTEND, _BELL, _KICK = 1, 2, 4

@@ -12,11 +12,11 @@ from functools import partial
 
 from emulator.pcie import _channel_kernels as kernels
 from emulator.pcie._channel_kernels import CHANNELS, HELPER, MAX_PATIENCE_NS
-from kvlane.jit import JIT_ENABLED
+from kvlane.base.system.processors import usable_processors
+from kvlane.kernels.jit import JIT_ENABLED
+from kvlane.kernels.native.calls import Callbacks
 from kvlane.limits import MAX_CHANNELS
-from kvlane.native.calls import Callbacks
-from kvlane.system.processors import usable_processors
-from kvlane.verbs.records import RecordArray, new_records
+from kvlane.transport.verbs.records import RecordArray, new_records
 
 AUTO_CHANNELS = 0
 """The channel count that selects ``automatic_channels``."""

@@ -17,8 +17,8 @@ from emulator.pcie.peers import Copy, Introduction, PeerDevice, Peers, QpLink, R
 from emulator.pcie.regions import Allocation, Allocations, Board
 from emulator.pcie.state import State, index_of
 from kvlane.errors import CapacityError, ProtocolError, VerbsError
-from kvlane.verbs.enums import QpState
-from kvlane.verbs.protocols import QpEndpoint
+from kvlane.transport.verbs.enums import QpState
+from kvlane.transport.verbs.protocols import QpEndpoint
 
 _log = logging.getLogger(__name__)
 QUIET_TIMEOUT_S = 2.0

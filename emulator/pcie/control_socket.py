@@ -24,9 +24,9 @@ from typing import Protocol
 from emulator.pcie import messages
 from emulator.pcie.layout import MAX_WAITING_MESSAGES, PEER_CAPACITY
 from emulator.pcie.socket_places import AbstractNamespace, SocketDirectory, new_socket
+from kvlane.base.system.descriptors import pidfd_open
 from kvlane.errors import CapacityError, VerbsError
-from kvlane.system.descriptors import pidfd_open
-from kvlane.verbs.transports import SHM_GID_PREFIX
+from kvlane.transport.verbs.transports import SHM_GID_PREFIX
 
 FIRST_DELAY_NS = 1_000_000
 MAX_DELAY_NS = 100_000_000

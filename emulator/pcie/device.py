@@ -23,13 +23,13 @@ from emulator.pcie.peers import QpLink, Reach, why_not_reached
 from emulator.pcie.regions import NOWHERE, REMOTE, Allocations, Board
 from emulator.pcie.state import State, index_of
 from kvlane.errors import CapacityError, QueueFullError, VerbsError
+from kvlane.kernels.native.calls import PROTOTYPE
 from kvlane.limits import ROCE_V2_UDP_PORT
-from kvlane.native.calls import PROTOTYPE
-from kvlane.verbs.calls import FAULT, PostResult
-from kvlane.verbs.device_lock import waking_lock
-from kvlane.verbs.enums import AccessFlags, QpState
-from kvlane.verbs.protocols import QpEndpoint, QpOptions, require_registrable
-from kvlane.verbs.records import RecordArray
+from kvlane.transport.verbs.calls import FAULT, PostResult
+from kvlane.transport.verbs.device_lock import waking_lock
+from kvlane.transport.verbs.enums import AccessFlags, QpState
+from kvlane.transport.verbs.protocols import QpEndpoint, QpOptions, require_registrable
+from kvlane.transport.verbs.records import RecordArray
 
 _MTU_BYTES = 4096
 """A nominal MTU. The link has no packets, but the control plane requires an MTU and a port."""

@@ -9,8 +9,8 @@ from enum import IntEnum, IntFlag
 
 import numpy as np
 
-from kvlane.native.rawmem import record_accessor
-from kvlane.verbs.records import RECV_WR, SEND_WR, WC
+from kvlane.kernels.native.rawmem import record_accessor
+from kvlane.transport.verbs.records import RECV_WR, SEND_WR, WC
 
 PAGE_BYTES = 4096
 CACHE_LINE_BYTES = 64

@@ -18,9 +18,9 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from kvlane.base.system import descriptors
 from kvlane.errors import CapacityError, ProtocolError, VerbsError
-from kvlane.native._sleep_kernels import add_to_word
-from kvlane.system import descriptors
+from kvlane.kernels.native._sleep_kernels import add_to_word
 
 _STATUS_BLOCK_BYTES = 512
 """The unit of ``st_blocks`` in stat(2)."""

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from enum import IntEnum
 from typing import NamedTuple
 
-from kvlane.verbs.transports import SHM_GID_PREFIX
+from kvlane.transport.verbs.transports import SHM_GID_PREFIX
 
 NAME_PREFIX = b"kvlane-pcie-"
 _BELL = b"-bell"

@@ -17,8 +17,8 @@ from numpy.typing import NDArray
 from emulator.pcie import layout
 from emulator.pcie.mapping import SharedFile, shared_memory
 from kvlane.errors import CapacityError
-from kvlane.native._sleep_kernels import store_word
-from kvlane.verbs.enums import AccessFlags
+from kvlane.kernels.native._sleep_kernels import store_word
+from kvlane.transport.verbs.enums import AccessFlags
 
 REMOTE = AccessFlags.REMOTE_READ | AccessFlags.REMOTE_WRITE
 _INDEX_BITS = layout.REGION_INDEX_MASK.bit_length()

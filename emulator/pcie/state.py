@@ -6,9 +6,9 @@ import numpy as np
 
 from emulator.pcie import layout
 from kvlane.errors import CapacityError
-from kvlane.verbs.enums import QpState
-from kvlane.verbs.protocols import QpOptions
-from kvlane.verbs.records import RECV_WR, WC, RecordArray, new_records
+from kvlane.transport.verbs.enums import QpState
+from kvlane.transport.verbs.protocols import QpOptions
+from kvlane.transport.verbs.records import RECV_WR, WC, RecordArray, new_records
 
 _GENERATIONS = (1 << 12) - 1
 """A number has 24 bits: twelve of the index, twelve of the generation, which is never 0."""

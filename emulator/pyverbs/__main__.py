@@ -16,11 +16,11 @@ from emulator.pyverbs.config import FabricConfig
 from emulator.pyverbs.fabric_options import fabric_config, fabric_options
 from emulator.pyverbs.loader import installed
 from kvlane.errors import ConfigError
-from kvlane.jit import JIT_ENABLED
-from kvlane.jit.ahead import compile_sets
-from kvlane.verbs.backends import open_device
-from kvlane.verbs.self_test import self_test
-from kvlane.warm_ups import PYVERBS, device_sets
+from kvlane.kernels.jit import JIT_ENABLED
+from kvlane.kernels.jit.ahead import compile_sets
+from kvlane.kernels.warm_ups import PYVERBS, device_sets
+from kvlane.transport.verbs.backends import open_device
+from kvlane.transport.verbs.self_test import self_test
 
 
 @dataclass(frozen=True, slots=True)

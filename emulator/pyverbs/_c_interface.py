@@ -13,8 +13,8 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from emulator.pyverbs.wr import SGE, RecvWR, SendWR
-from kvlane.native.calls import PROTOTYPE
-from kvlane.verbs import structs
+from kvlane.kernels.native.calls import PROTOTYPE
+from kvlane.transport.verbs import structs
 
 _MASK_32, _MASK_64 = (1 << 32) - 1, (1 << 64) - 1
 _WC_FIELDS = ("wr_id", "status", "opcode", "byte_len", "imm_data", "qp_num", "src_qp", "wc_flags")

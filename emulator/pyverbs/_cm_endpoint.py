@@ -26,7 +26,7 @@ from emulator.roce.attributes import QpMask
 from emulator.wire.cm import RejectReason, Rep, Req, SidrStatus
 from emulator.wire.ip_cm import IpAddress, IpCmHeader, PortSpace, service_id
 from kvlane.errors import VerbsError
-from kvlane.verbs.enums import QpState
+from kvlane.transport.verbs.enums import QpState
 
 _E = rdma_cm_event_type
 _PSN_BITS = 24

@@ -12,7 +12,7 @@ from emulator.pyverbs.fabric import PORT_NUM, Port
 from emulator.roce.attributes import REQUIRED, QpMask
 from emulator.wire.cm import PathRecord, Rep, Req
 from emulator.wire.ip_cm import PortSpace
-from kvlane.verbs.enums import AccessFlags, Mtu, QpState, QpType
+from kvlane.transport.verbs.enums import AccessFlags, Mtu, QpState, QpType
 
 UDP_QKEY = 0x01234567
 """Q_Key of all datagram queue pairs of connection management (RDMA_UDP_QKEY)."""

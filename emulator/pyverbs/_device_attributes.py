@@ -13,7 +13,7 @@ from emulator.pyverbs.fabric import Port, RdmaDevice
 from emulator.pyverbs.utils import be64toh, gid_str
 from emulator.roce.engine import EngineLimits
 from emulator.roce.state import MAX_RD_ATOMIC, MAX_SGE
-from kvlane.verbs.enums import Mtu
+from kvlane.transport.verbs.enums import Mtu
 
 GID_TABLE_LENGTH = 16
 NUM_COMP_VECTORS = 1

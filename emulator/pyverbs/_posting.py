@@ -17,8 +17,8 @@ from emulator.pyverbs.wr import Element, RecvWR, SendWR
 from emulator.roce.engine import RoceEngine
 from emulator.roce.state import RQE, WQE
 from kvlane.errors import QueueFullError, VerbsError
-from kvlane.verbs.enums import MwType, QpType, SendFlags, WrOpcode
-from kvlane.verbs.records import RecordArray, new_records
+from kvlane.transport.verbs.enums import MwType, QpType, SendFlags, WrOpcode
+from kvlane.transport.verbs.records import RecordArray, new_records
 
 if TYPE_CHECKING:
     from emulator.pyverbs.mr import MW, MWBind

@@ -19,7 +19,7 @@ from emulator.pyverbs.utils import (
     qp_state_to_str,
     qp_type_to_str,
 )
-from kvlane.verbs.enums import Mtu, QpState, QpType
+from kvlane.transport.verbs.enums import Mtu, QpState, QpType
 
 if TYPE_CHECKING:
     from emulator.pyverbs.pd import PD

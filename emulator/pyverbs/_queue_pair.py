@@ -22,7 +22,7 @@ from emulator.pyverbs.srq import SRQ
 from emulator.pyverbs.utils import qp_state_to_str, qp_type_to_str
 from emulator.pyverbs.wr import RecvWR, SendWR
 from emulator.roce.attributes import REQUIRED, AddressHandle, QpAttributes, QpCaps, QpMask
-from kvlane.verbs.enums import MwType, QpState, QpType
+from kvlane.transport.verbs.enums import MwType, QpState, QpType
 
 _INIT_MASKS = e.ibv_qp_init_attr_mask
 _SUPPORTED_INIT_MASK = (

@@ -42,7 +42,7 @@ from emulator.pyverbs.pd import PD
 from emulator.pyverbs.pyverbs_error import PyverbsRDMAError, PyverbsUserError
 from emulator.pyverbs.qp import ECE, QP, QPAttr, QPInitAttr
 from emulator.pyverbs.wr import SGE, RecvWR, SendWR
-from kvlane.verbs.enums import AccessFlags, SendFlags, WrOpcode
+from kvlane.transport.verbs.enums import AccessFlags, SendFlags, WrOpcode
 
 __all__ = ["CMID", "AddrInfo", "CMEvent", "CMEventChannel", "ConnParam", "JoinMCAttrEx", "UDParam"]
 

@@ -28,8 +28,8 @@ from emulator.nic.links import (
 )
 from emulator.nic.profiles import LENIENT, PROFILES, SOFT_ROCE, DeviceProfile
 from emulator.roce.congestion.settings import DCQCN_DOC, parse_dcqcn
+from kvlane.base.settings.config import parse_endpoint, setting
 from kvlane.errors import ConfigError
-from kvlane.settings.config import parse_endpoint, setting
 
 MAX_DEVICES = 64
 MAX_PORT = 65535

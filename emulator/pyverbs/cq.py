@@ -26,9 +26,9 @@ from emulator.pyverbs.base import (
 from emulator.pyverbs.fabric import EventQueue
 from emulator.pyverbs.pyverbs_error import PyverbsRDMAError, PyverbsUserError
 from emulator.roce.state import ARM_NEXT, ARM_SOLICITED
-from kvlane.verbs.enums import WcFlags, WcOpcode, WcStatus
-from kvlane.verbs.records import WC as WC_RECORD
-from kvlane.verbs.records import new_records
+from kvlane.transport.verbs.enums import WcFlags, WcOpcode, WcStatus
+from kvlane.transport.verbs.records import WC as WC_RECORD
+from kvlane.transport.verbs.records import new_records
 
 if TYPE_CHECKING:
     from emulator.pyverbs.device import Context

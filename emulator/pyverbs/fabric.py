@@ -37,10 +37,10 @@ from emulator.pyverbs.config import ADDRESSING, FabricConfig
 from emulator.roce.attributes import AddressHandle
 from emulator.roce.engine import DEFAULT_PKEY, AsyncEvent, EngineLimits, RoceEngine
 from emulator.wire.ip_cm import IpAddress
+from kvlane.base.system.descriptors import memfd_create
 from kvlane.errors import ConfigError, VerbsError
 from kvlane.limits import ROCE_V2_UDP_PORT
-from kvlane.system.descriptors import memfd_create
-from kvlane.verbs.enums import EventType, Mtu
+from kvlane.transport.verbs.enums import EventType, Mtu
 
 T = TypeVar("T")
 

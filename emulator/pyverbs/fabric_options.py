@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 import click
 
 from emulator.pyverbs.config import FabricConfig
-from kvlane.settings.config import load_file, load_mapping
+from kvlane.base.settings.config import load_file, load_mapping
 
 F = TypeVar("F", bound=Callable[..., Any])
 

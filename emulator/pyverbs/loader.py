@@ -17,7 +17,7 @@ from types import ModuleType
 
 from emulator.pyverbs import fabric
 from emulator.pyverbs.config import FabricConfig
-from kvlane.settings.config import load_mapping
+from kvlane.base.settings.config import load_mapping
 
 _FOREIGN = "pyverbs"
 _OWN = "emulator.pyverbs"

@@ -21,7 +21,7 @@ from emulator.pyverbs.mem_alloc import Buffer
 from emulator.pyverbs.pd import PD
 from emulator.pyverbs.pyverbs_error import PyverbsRDMAError, PyverbsUserError
 from emulator.pyverbs.utils import rereg_error_to_str
-from kvlane.verbs.enums import AccessFlags, MwType
+from kvlane.transport.verbs.enums import AccessFlags, MwType
 
 if TYPE_CHECKING:
     from emulator.pyverbs.device import DM

@@ -20,7 +20,7 @@ from emulator.pyverbs.pyverbs_error import PyverbsRDMAError, PyverbsUserError
 from emulator.pyverbs.wr import Element, SendWR, copy_elements
 from emulator.wire.errors import WireError
 from emulator.wire.feth import Feth, Selectivity
-from kvlane.verbs.enums import SendFlags, WrOpcode
+from kvlane.transport.verbs.enums import SendFlags, WrOpcode
 
 __all__ = ["ECE", "QP", "DataBuffer", "QPAttr", "QPCap", "QPEx", "QPInitAttr", "QPInitAttrEx"]
 

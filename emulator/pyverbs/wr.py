@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from emulator.pyverbs._structure import Field, PlainObject, i32, read_only, text_lines, u32, u64
 from emulator.pyverbs.base import inc_rkey
 from emulator.pyverbs.pyverbs_error import PyverbsUserError
-from kvlane.verbs.enums import SendFlags, WrOpcode
+from kvlane.transport.verbs.enums import SendFlags, WrOpcode
 
 if TYPE_CHECKING:
     from emulator.pyverbs.addr import AH

@@ -8,9 +8,9 @@ from emulator.roce import state
 from emulator.roce._completion_kernels import enter_error, push_event, tell_failure
 from emulator.roce._psn_kernels import packets_of, psn_add, psn_diff
 from emulator.wire.aeth import UNLIMITED_CREDITS, NakCode
-from kvlane.jit import kernel
-from kvlane.native.rawmem import copy
-from kvlane.verbs.enums import EventType, QpType
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.rawmem import copy
+from kvlane.transport.verbs.enums import EventType, QpType
 
 _NAK_CLASS = 0x60
 RNR_CLASS = 0x20

@@ -21,10 +21,10 @@ from emulator.roce.state import counters_at, wqe_at
 from emulator.wire._byte_kernels import get_be64
 from emulator.wire._icrc_kernels import continued_sum
 from emulator.wire.aeth import RNR_TIMER_NS, NakCode, SyndromeClass
-from kvlane.jit import kernel
-from kvlane.native.atomics import full_fence
-from kvlane.native.rawmem import array_accessor
-from kvlane.verbs.enums import QpState, WcStatus, WrOpcode
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.atomics import full_fence
+from kvlane.kernels.native.rawmem import array_accessor
+from kvlane.transport.verbs.enums import QpState, WcStatus, WrOpcode
 
 _READ = int(WrOpcode.RDMA_READ)
 _CMP_SWAP = int(WrOpcode.ATOMIC_CMP_AND_SWP)

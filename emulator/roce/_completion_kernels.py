@@ -6,9 +6,17 @@ from typing import Any
 
 from emulator.roce import state
 from emulator.roce._mark_kernels import mark
-from kvlane.jit import kernel, shared_kernel
-from kvlane.native.calls import call
-from kvlane.verbs.enums import EventType, QpState, QpType, SendFlags, WcOpcode, WcStatus, WrOpcode
+from kvlane.kernels.jit import kernel, shared_kernel
+from kvlane.kernels.native.calls import call
+from kvlane.transport.verbs.enums import (
+    EventType,
+    QpState,
+    QpType,
+    SendFlags,
+    WcOpcode,
+    WcStatus,
+    WrOpcode,
+)
 
 
 @kernel

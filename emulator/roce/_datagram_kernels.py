@@ -16,9 +16,9 @@ from emulator.roce._message_kernels import receive_domain, take_receive
 from emulator.roce.state import Failure, counters_at, rqe_at
 from emulator.wire._byte_kernels import get_be, put_be
 from emulator.wire.opcode import Opcode
-from kvlane.jit import kernel
-from kvlane.native.rawmem import bytes_at
-from kvlane.verbs.enums import AccessFlags, WcFlags, WcOpcode, WcStatus
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.rawmem import bytes_at
+from kvlane.transport.verbs.enums import AccessFlags, WcFlags, WcOpcode, WcStatus
 
 GRH_BYTES = 40
 """Room for the network header at the head of every UD receive (IBTA 1.7 section 11.4.1.2)."""

@@ -8,9 +8,9 @@ from emulator.link.frames import frame_at
 from emulator.roce.state import MAX_FRAME_BYTES, counters_at
 from emulator.wire._byte_kernels import put_be
 from emulator.wire._icrc_kernels import icrc_from_sum
-from kvlane.jit import kernel
-from kvlane.native._crc_shift_kernels import appended
-from kvlane.native.rawmem import bytes_at, crc32
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native._crc_shift_kernels import appended
+from kvlane.kernels.native.rawmem import bytes_at, crc32
 
 BTH_BYTES = 12
 RETH_BYTES = 16

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvlane.jit import kernel
-from kvlane.native.rawmem import bytes_at, int_record, record_accessor
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.rawmem import bytes_at, int_record, record_accessor
 
 MARKS_IN_A_WORD = 8
 

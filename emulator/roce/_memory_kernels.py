@@ -15,12 +15,12 @@ from emulator.roce.state import (
     mr_at,
 )
 from emulator.wire._byte_kernels import signed
-from kvlane.jit import kernel
-from kvlane.native._summed_copy_kernels import copy_and_sum
-from kvlane.native.atomics import prefetch
-from kvlane.native.calls import call
-from kvlane.native.rawmem import copy, copy_past_cache, record_accessor
-from kvlane.verbs.enums import AccessFlags, SendFlags
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native._summed_copy_kernels import copy_and_sum
+from kvlane.kernels.native.atomics import prefetch
+from kvlane.kernels.native.calls import call
+from kvlane.kernels.native.rawmem import copy, copy_past_cache, record_accessor
+from kvlane.transport.verbs.enums import AccessFlags, SendFlags
 
 _WRITE_AHEAD_BYTES = 1024
 """Little, because a destination is often cached already, and prefetching then only costs."""

@@ -33,9 +33,9 @@ from emulator.roce.state import (
 )
 from emulator.wire._byte_kernels import get_be, get_be64
 from emulator.wire.opcode import Opcode
-from kvlane.jit import kernel
-from kvlane.native.rawmem import publish
-from kvlane.verbs.enums import AccessFlags, EventType, QpType, WcFlags, WcOpcode, WcStatus
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.rawmem import publish
+from kvlane.transport.verbs.enums import AccessFlags, EventType, QpType, WcFlags, WcOpcode, WcStatus
 
 _SEND_FIRST = int(Opcode.RC_SEND_FIRST)
 _SEND_MIDDLE = int(Opcode.RC_SEND_MIDDLE)

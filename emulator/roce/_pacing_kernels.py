@@ -7,7 +7,7 @@ from typing import Any
 from emulator.link.frames import DSCP_SHIFT
 from emulator.roce.congestion import _dcqcn_kernels as dcqcn
 from emulator.roce.congestion.state import CongestionAlgorithm
-from kvlane.jit import kernel
+from kvlane.kernels.jit import kernel
 
 _BURST_NS = 10_000
 """The most delay that a sender may catch up at once; more would defeat pacing."""

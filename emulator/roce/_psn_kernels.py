@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvlane.jit import kernel
+from kvlane.kernels.jit import kernel
 
 PSN_MASK = 0xFFFFFF
 _HALF = 0x800000

@@ -8,9 +8,9 @@ from emulator.roce import state
 from emulator.roce._completion_kernels import end_users_of_failed_cqs, push_cqe, wc_opcode_of
 from emulator.roce._mark_kernels import mark
 from emulator.roce._message_kernels import copy_request
-from kvlane.jit import kernel
-from kvlane.native.rawmem import copy
-from kvlane.verbs.enums import QpState, SendFlags, WcOpcode, WcStatus
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.rawmem import copy
+from kvlane.transport.verbs.enums import QpState, SendFlags, WcOpcode, WcStatus
 
 _CQE_BYTES = state.CQE.itemsize
 _WQE_BYTES = state.WQE.itemsize

@@ -17,9 +17,9 @@ from emulator.wire._byte_kernels import get_be
 from emulator.wire._icrc_kernels import frame_icrc
 from emulator.wire.aeth import SyndromeClass
 from emulator.wire.opcode import Opcode, Transport
-from kvlane.jit import kernel, shared_kernel
-from kvlane.native.rawmem import bytes_at
-from kvlane.verbs.enums import EventType, QpState, QpType
+from kvlane.kernels.jit import kernel, shared_kernel
+from kvlane.kernels.native.rawmem import bytes_at
+from kvlane.transport.verbs.enums import EventType, QpState, QpType
 
 _WRITE_FIRST = int(Opcode.RC_RDMA_WRITE_FIRST)
 _WRITE_ONLY = int(Opcode.RC_RDMA_WRITE_ONLY)

@@ -18,8 +18,8 @@ from emulator.roce._psn_kernels import packets_of, psn_add, psn_diff, psn_span
 from emulator.roce.state import MAX_MESSAGE_BYTES, counters_at, wqe_at
 from emulator.wire._byte_kernels import put_be
 from emulator.wire.opcode import Opcode, Transport
-from kvlane.jit import kernel
-from kvlane.verbs.enums import (
+from kvlane.kernels.jit import kernel
+from kvlane.transport.verbs.enums import (
     EventType,
     QpState,
     QpType,

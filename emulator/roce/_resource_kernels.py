@@ -41,9 +41,9 @@ from emulator.roce.state import (
 from emulator.wire._byte_kernels import get_be, get_be64
 from emulator.wire.feth import LEVEL_SHIFT, PLACEMENT_MASK, Placement, Selectivity
 from emulator.wire.opcode import Opcode
-from kvlane.jit import kernel
-from kvlane.native.rawmem import publish
-from kvlane.verbs.enums import AccessFlags
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.rawmem import publish
+from kvlane.transport.verbs.enums import AccessFlags
 
 _PLACEMENTS = int(Placement.GLOBAL | Placement.PERSISTENT)
 _LEVEL_MASK = 3

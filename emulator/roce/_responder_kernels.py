@@ -24,7 +24,7 @@ from emulator.roce.state import (
     counters_at,
 )
 from emulator.wire.opcode import Opcode
-from kvlane.jit import kernel
+from kvlane.kernels.jit import kernel
 
 
 @kernel

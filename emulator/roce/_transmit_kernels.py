@@ -32,9 +32,9 @@ from emulator.roce.state import (
 from emulator.wire._byte_kernels import put_be
 from emulator.wire.aeth import UNLIMITED_CREDITS
 from emulator.wire.opcode import Opcode
-from kvlane.jit import kernel, shared_kernel
-from kvlane.native.rawmem import bytes_at
-from kvlane.verbs.enums import AccessFlags, EventType, QpState
+from kvlane.kernels.jit import kernel, shared_kernel
+from kvlane.kernels.native.rawmem import bytes_at
+from kvlane.transport.verbs.enums import AccessFlags, EventType, QpState
 
 _QUOTA = 60
 """Packets that a queue pair may send in one turn. 60 full packets fill four socket calls of

@@ -11,7 +11,7 @@ from emulator.roce.state import MAX_RD_ATOMIC
 from emulator.roce.transitions import require_transition
 from kvlane.errors import VerbsError
 from kvlane.limits import ROCE_V2_UDP_PORT
-from kvlane.verbs.enums import Mtu, QpState, QpType
+from kvlane.transport.verbs.enums import Mtu, QpState, QpType
 
 
 class QpMask(IntFlag):

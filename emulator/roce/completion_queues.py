@@ -10,7 +10,7 @@ import numpy as np
 from emulator.roce import _queue_kernels as queues
 from emulator.roce.state import CQ, CQ_INDEX_BITS, CQE, MAX_SGE, RQE, SRQ
 from kvlane.errors import CapacityError, QueueFullError, VerbsError
-from kvlane.verbs.records import RecordArray, new_records
+from kvlane.transport.verbs.records import RecordArray, new_records
 
 UNSOUND_TEXT = f"a work request's length must be the sum of its elements, at most {MAX_SGE} of them"
 

@@ -25,9 +25,9 @@ from emulator.roce.regions import RegionTable
 from emulator.roce.state import COUNTER_NAMES, COUNTERS, EVENT, MAX_EVENTS, NIC
 from emulator.wire import bth
 from emulator.wire._icrc_kernels import ICRC_WORK
-from kvlane.seams import Rng
-from kvlane.verbs.enums import EventType, Mtu
-from kvlane.verbs.records import new_records
+from kvlane.base.seams import Rng
+from kvlane.transport.verbs.enums import EventType, Mtu
+from kvlane.transport.verbs.records import new_records
 
 DEFAULT_PKEY = bth.DEFAULT_PKEY
 _ECT0, _USUAL_DCQCN = 2, DcqcnSettings()

@@ -40,10 +40,10 @@ from emulator.roce.state import (
     WQE,
 )
 from emulator.wire.bth import DEFAULT_PKEY
+from kvlane.base.seams import Rng
 from kvlane.errors import CapacityError, QueueFullError, VerbsError
-from kvlane.seams import Rng
-from kvlane.verbs.enums import Mtu, QpState, QpType, WcStatus
-from kvlane.verbs.records import RecordArray, new_records
+from kvlane.transport.verbs.enums import Mtu, QpState, QpType, WcStatus
+from kvlane.transport.verbs.records import RecordArray, new_records
 
 _FIRST_QPN = 0x100
 """Numbers 0 and 1 are the management queue pairs; starting well above makes traces clearer."""

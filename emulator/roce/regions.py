@@ -7,10 +7,10 @@ from typing import Any
 import numpy as np
 
 from emulator.roce.state import KEY_INDEX_MASK, MR, MR_REGION, MR_WINDOW_1, MR_WINDOW_2
+from kvlane.base.seams import Rng
 from kvlane.errors import CapacityError, VerbsError
-from kvlane.seams import Rng
-from kvlane.verbs.enums import AccessFlags, MwType
-from kvlane.verbs.records import new_records
+from kvlane.transport.verbs.enums import AccessFlags, MwType
+from kvlane.transport.verbs.records import new_records
 
 _MOST_ENTRIES = 1 << 20
 _REMOTE_WRITERS = AccessFlags.REMOTE_WRITE | AccessFlags.REMOTE_ATOMIC

@@ -13,8 +13,8 @@ from enum import IntEnum
 import numpy as np
 
 from emulator.roce.counters import PORT_COUNTERS
-from kvlane.native.rawmem import int_record, record_accessor
-from kvlane.verbs.records import WC
+from kvlane.kernels.native.rawmem import int_record, record_accessor
+from kvlane.transport.verbs.records import WC
 
 FOR_ATOMIC = -1
 """Stands for the bytes that follow in a ``foreign_read`` of an atomic's word."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvlane.errors import VerbsError
-from kvlane.verbs.enums import QpState
+from kvlane.transport.verbs.enums import QpState
 
 TRANSITIONS: dict[QpState, frozenset[QpState]] = {
     QpState.RESET: frozenset({QpState.INIT}),

@@ -6,7 +6,7 @@ from dataclasses import asdict, dataclass
 from enum import Enum
 from typing import Any
 
-from kvlane.verbs.enums import QpState
+from kvlane.transport.verbs.enums import QpState
 
 
 class Direction(str, Enum):

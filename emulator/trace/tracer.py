@@ -33,8 +33,8 @@ from emulator.wire.aeth import RNR_TIMER_NS, Aeth, SyndromeClass
 from emulator.wire.bth import Bth
 from emulator.wire.errors import WireError
 from emulator.wire.opcode import OPERATION_MASK, Opcode, Transport
-from kvlane.seams import Clock
-from kvlane.verbs.enums import QpState, QpType
+from kvlane.base.seams import Clock
+from kvlane.transport.verbs.enums import QpState, QpType
 
 DROP_COUNTERS = (
     "rx_runt",

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from kvlane.jit import kernel
-from kvlane.native.rawmem import bytes_at
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.rawmem import bytes_at
 
 
 @kernel

@@ -11,9 +11,9 @@ from typing import Any
 import numpy as np
 
 from emulator.wire.icrc import IPV4_HEADER_BYTES, PSEUDO_LRH
-from kvlane.jit import kernel
-from kvlane.native._crc_shift_kernels import moved_on
-from kvlane.native.rawmem import crc32, record_accessor
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native._crc_shift_kernels import moved_on
+from kvlane.kernels.native.rawmem import crc32, record_accessor
 
 ENTRIES = 64
 """Size of the cache of header terms (see ``frame_icrc``); a power of two."""

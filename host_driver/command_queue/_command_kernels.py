@@ -16,9 +16,9 @@ from kvlane.capsule import (
     TRACE_AT,
     TRACE_BYTES,
 )
-from kvlane.jit import kernel
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.rawmem import array_accessor, copy, record_accessor, words_at
 from kvlane.limits import CAPSULE_VERSION, KEY_BYTES
-from kvlane.native.rawmem import array_accessor, copy, record_accessor, words_at
 
 _DESCRIPTOR_BYTES = int(DESCRIPTOR.itemsize)
 _HEADER_WORDS = HEADER_BYTES // 8

@@ -16,16 +16,16 @@ from host_driver.command_queue._response_kernels import (
     response_failure,
 )
 from host_driver.command_queue.records import CREDIT_BITS, FREE_CREDIT, Failure, Left
-from kvlane.jit import kernel, shared_kernel
+from kvlane.kernels.jit import kernel, shared_kernel
+from kvlane.kernels.native._clock_kernels import monotonic_ns
+from kvlane.kernels.native._scheduling_kernels import wait_a_turn
+from kvlane.kernels.native.atomics import load_acquire
+from kvlane.kernels.native.rawmem import copy, record_accessor, words_at
 from kvlane.limits import MAX_CAPSULE_BYTES
-from kvlane.native._clock_kernels import monotonic_ns
-from kvlane.native._scheduling_kernels import wait_a_turn
-from kvlane.native.atomics import load_acquire
-from kvlane.native.rawmem import copy, record_accessor, words_at
-from kvlane.verbs import _call_kernels as verbs
-from kvlane.verbs.calls import FAULT, NEEDS_PYTHON, PostResult, VerbCalls
-from kvlane.verbs.enums import WcOpcode, WcStatus
-from kvlane.verbs.records import RECV_WR, SEND_WR, WC
+from kvlane.transport.verbs import _call_kernels as verbs
+from kvlane.transport.verbs.calls import FAULT, NEEDS_PYTHON, PostResult, VerbCalls
+from kvlane.transport.verbs.enums import WcOpcode, WcStatus
+from kvlane.transport.verbs.records import RECV_WR, SEND_WR, WC
 
 _NONE, _COMPLETION = int(Failure.NONE), int(Failure.COMPLETION)
 _NIC, _POST = int(Failure.NIC), int(Failure.POST)

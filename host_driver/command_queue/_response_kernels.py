@@ -16,9 +16,9 @@ from kvlane.capsule import (
     KeyStatus,
     Opcode,
 )
-from kvlane.jit import kernel
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.rawmem import bytes_at, copy, record_accessor, words_at
 from kvlane.limits import CAPSULE_VERSION, MAX_CAPSULE_BYTES
-from kvlane.native.rawmem import bytes_at, copy, record_accessor, words_at
 
 
 def _offset(header: np.dtype[Any], name: str) -> int:

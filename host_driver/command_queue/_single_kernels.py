@@ -11,9 +11,9 @@ from host_driver.command_queue._response_kernels import job_at, queue_at, result
 from host_driver.command_queue.records import MOST_PIECES, SINGLE, Left
 from host_driver.regions._placement_kernels import NOWHERE, Words, region_of
 from kvlane.capsule import KeyStatus, Opcode
-from kvlane.jit import kernel
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.rawmem import bytes_at, copy, record_accessor, words_at
 from kvlane.limits import MAX_BLOCK_BYTES
-from kvlane.native.rawmem import bytes_at, copy, record_accessor, words_at
 
 _single_at = record_accessor(SINGLE)
 _LINE_MASK = 63

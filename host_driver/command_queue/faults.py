@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 from host_driver.command_queue.records import Failure
 from kvlane.capsule import parse_response
 from kvlane.errors import KvlaneError, ProtocolError, TransferError
-from kvlane.verbs.enums import WcStatus
+from kvlane.transport.verbs.enums import WcStatus
 
 
 @dataclass(frozen=True, slots=True)

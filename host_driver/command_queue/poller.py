@@ -29,11 +29,11 @@ from host_driver.command_queue.queue import CommandQueue
 from host_driver.command_queue.records import Left
 from host_driver.command_queue.single_job import SingleJob, SingleOperation
 from host_driver.operations.base import Operation
+from kvlane.base.seams import Clock
 from kvlane.errors import KvlaneError, TransferError
-from kvlane.jit import JIT_ENABLED
+from kvlane.kernels.jit import JIT_ENABLED
 from kvlane.limits import MAX_QUEUE_DEPTH
-from kvlane.seams import Clock
-from kvlane.verbs.protocols import Device
+from kvlane.transport.verbs.protocols import Device
 
 BUSY_WAIT_MS = 5.0
 """Longest sleep while commands are in flight: deadlines are looked at that often."""

@@ -25,13 +25,18 @@ from host_driver.command_queue.rings import CapsuleRing
 from host_driver.command_queue.single_job import SingleJob, SingleOperation
 from host_driver.operations.base import Operation, same_error
 from kvlane.errors import DeadlineError, KvlaneError, TransferError, VerbsError
-from kvlane.jit import JIT_ENABLED
-from kvlane.native._clock_kernels import SCRATCH_WORDS
-from kvlane.verbs.device_lock import DeviceLock
-from kvlane.verbs.enums import QpState
-from kvlane.verbs.health import WatchedDevice
-from kvlane.verbs.protocols import CompletionQueue, Device, PartlyCompiledDevice, QueuePair
-from kvlane.verbs.records import RECV_WR, SEND_WR, WC, new_records
+from kvlane.kernels.jit import JIT_ENABLED
+from kvlane.kernels.native._clock_kernels import SCRATCH_WORDS
+from kvlane.transport.verbs.device_lock import DeviceLock
+from kvlane.transport.verbs.enums import QpState
+from kvlane.transport.verbs.health import WatchedDevice
+from kvlane.transport.verbs.protocols import (
+    CompletionQueue,
+    Device,
+    PartlyCompiledDevice,
+    QueuePair,
+)
+from kvlane.transport.verbs.records import RECV_WR, SEND_WR, WC, new_records
 
 LOOK_INTERVAL_NS = 5_000_000
 """Interval between checks of the deadlines and of the queue pair's state."""

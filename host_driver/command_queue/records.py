@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from enum import IntEnum
 
+from kvlane.kernels.native.rawmem import int_record
 from kvlane.limits import MAX_QUEUE_DEPTH
-from kvlane.native.rawmem import int_record
 
 JOB = int_record(
     "opcode",

@@ -8,9 +8,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from kvlane.limits import MAX_CAPSULE_BYTES
-from kvlane.verbs.enums import AccessFlags, SendFlags, WrOpcode
-from kvlane.verbs.protocols import Device, MemoryRegion, QueuePair
-from kvlane.verbs.records import RECV_WR, SEND_WR, new_records
+from kvlane.transport.verbs.enums import AccessFlags, SendFlags, WrOpcode
+from kvlane.transport.verbs.protocols import Device, MemoryRegion, QueuePair
+from kvlane.transport.verbs.records import RECV_WR, SEND_WR, new_records
 
 _NO_MEMORY: NDArray[np.uint8] = np.empty((0, MAX_CAPSULE_BYTES), np.uint8)
 

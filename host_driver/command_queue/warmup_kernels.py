@@ -18,7 +18,7 @@ from host_driver.regions._placement_kernels import (
     locate_blocks,
     sum_room,
 )
-from kvlane.jit import JIT_ENABLED
+from kvlane.kernels.jit import JIT_ENABLED
 from kvlane.limits import KEY_BYTES
 
 

@@ -6,10 +6,10 @@ import re
 from typing import NamedTuple
 
 from host_driver.config import DriverConfig
+from kvlane.base.text.listed_values import joined
 from kvlane.errors import ConfigError
 from kvlane.keys import root_key
 from kvlane.namespace import Namespace
-from kvlane.text.listed_values import joined
 
 
 class Attachment(NamedTuple):

@@ -9,10 +9,10 @@ from typing import NamedTuple
 
 from host_driver.config import DriverConfig
 from host_driver.connection.route import toward
+from kvlane.base.settings.config import load_mapping
 from kvlane.errors import ConfigError, VerbsError
-from kvlane.settings.config import load_mapping
-from kvlane.verbs.backends import options_type
-from kvlane.verbs.transports import (
+from kvlane.transport.verbs.backends import options_type
+from kvlane.transport.verbs.transports import (
     RDMA,
     ROCE,
     SHM,

@@ -12,12 +12,17 @@ from host_driver.regions.staging import Staging
 from host_driver.regions.table import REMOTE_ACCESS, Region
 from kvlane.control.choices import require_protection
 from kvlane.control.v1.control_pb2 import MemoryRegion
-from kvlane.jit.progress import Patience
-from kvlane.verbs.backends import open_device, protection_of
-from kvlane.verbs.enums import SendFlags, WrOpcode
-from kvlane.verbs.protocols import DiallingQueuePair, QpEndpoint, QpOptions, register_payload
-from kvlane.verbs.records import SEND_WR, new_records
-from kvlane.verbs.self_test import await_completions
+from kvlane.kernels.jit.progress import Patience
+from kvlane.transport.verbs.backends import open_device, protection_of
+from kvlane.transport.verbs.enums import SendFlags, WrOpcode
+from kvlane.transport.verbs.protocols import (
+    DiallingQueuePair,
+    QpEndpoint,
+    QpOptions,
+    register_payload,
+)
+from kvlane.transport.verbs.records import SEND_WR, new_records
+from kvlane.transport.verbs.self_test import await_completions
 
 
 class DataPath:

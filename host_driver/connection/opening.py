@@ -26,6 +26,7 @@ from host_driver.emulated import (
 from host_driver.offload.capabilities import PIPELINES
 from host_driver.regions.block_kernels import warm_up
 from host_driver.tracing import CallSpans
+from kvlane.base.settings.config import parse_endpoint
 from kvlane.codecs.steps import parse_pipeline
 from kvlane.customers import BY_SALT, CUSTOMERS
 from kvlane.errors import (
@@ -38,11 +39,10 @@ from kvlane.errors import (
     SessionError,
     VersionMismatchError,
 )
+from kvlane.kernels.warm_ups import DRIVER
 from kvlane.limits import MAX_CAPSULE_BYTES, MAX_KEYS_PER_CAPSULE
 from kvlane.namespace import Namespace
-from kvlane.settings.config import parse_endpoint
-from kvlane.verbs.transports import binding_option
-from kvlane.warm_ups import DRIVER
+from kvlane.transport.verbs.transports import binding_option
 
 
 class Opening:

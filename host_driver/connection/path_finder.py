@@ -21,6 +21,7 @@ from host_driver.connection.choice import (
 from host_driver.connection.data_path import DataPath
 from host_driver.control import AgentCapabilities, ControlClient, ControlSession
 from host_driver.emulated import compile_ahead
+from kvlane.base.settings.config import parse_endpoint
 from kvlane.errors import (
     AgentUnreachableError,
     ConfigError,
@@ -30,15 +31,22 @@ from kvlane.errors import (
     VerbsError,
     cause_in,
 )
+from kvlane.kernels.warm_ups import PSP, device_sets
 from kvlane.limits import MAX_NAMED_PORTS, MAX_REASON_CHARS
 from kvlane.namespace import Namespace
-from kvlane.settings.config import parse_endpoint
-from kvlane.verbs.backends import ranked_options
-from kvlane.verbs.endpoint import QpEndpoint
-from kvlane.verbs.enums import WrOpcode
-from kvlane.verbs.self_test import PAYLOAD_BYTES, self_test
-from kvlane.verbs.transports import RDMA, ROCE, SHM, TCP, UDP, TransportOffer, transport_of
-from kvlane.warm_ups import PSP, device_sets
+from kvlane.transport.verbs.backends import ranked_options
+from kvlane.transport.verbs.endpoint import QpEndpoint
+from kvlane.transport.verbs.enums import WrOpcode
+from kvlane.transport.verbs.self_test import PAYLOAD_BYTES, self_test
+from kvlane.transport.verbs.transports import (
+    RDMA,
+    ROCE,
+    SHM,
+    TCP,
+    UDP,
+    TransportOffer,
+    transport_of,
+)
 
 PROBE_OPCODES = (WrOpcode.RDMA_WRITE, WrOpcode.RDMA_READ)
 """The request for each of a session's probe regions."""

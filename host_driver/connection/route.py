@@ -6,8 +6,8 @@ import socket
 from dataclasses import replace
 
 from host_driver.config import DriverConfig
+from kvlane.base.settings.config import parse_endpoint
 from kvlane.errors import AgentUnreachableError, ConfigError
-from kvlane.settings.config import parse_endpoint
 
 _LOOPBACK_IPV6 = "::1"
 _LOOPBACK = "127.0.0.1"

@@ -9,11 +9,11 @@ from typing import Any, NamedTuple
 
 from host_driver.config import require_whole
 from host_driver.control import ControlClient
+from kvlane.base.settings.config import parse_endpoint
 from kvlane.control.conversations import require_name, ttl_ms_of
 from kvlane.control.v1 import conversations_pb2 as messages
 from kvlane.control.v1.conversations_pb2 import Conversation
 from kvlane.errors import ConfigError
-from kvlane.settings.config import parse_endpoint
 
 _TIMEOUT_MS = 60_000
 

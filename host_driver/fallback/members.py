@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from urllib.parse import parse_qsl
 
+from kvlane.base.seams import Rng
+from kvlane.base.settings.config import parse_endpoint
+from kvlane.base.text.listed_values import joined
 from kvlane.cluster.v1.cluster_pb2 import Contact, ListMembersResponse
 from kvlane.errors import ConfigError
-from kvlane.seams import Rng
-from kvlane.settings.config import parse_endpoint
-from kvlane.text.listed_values import joined
 
 PREFIX = "cluster://"
 _MOST_TRIED = 8

@@ -13,9 +13,9 @@ from host_driver.connection.session import Session
 from host_driver.connection.switch import Switch
 from host_driver.control import reach_agent
 from host_driver.fallback.members import MemberChoice
+from kvlane.base.settings.config import parse_endpoint
 from kvlane.cluster.v1.cluster_pb2 import ListMembersResponse
 from kvlane.errors import KvlaneError
-from kvlane.settings.config import parse_endpoint
 
 _LOOK_EVERY_S = 2.0
 _LEAST_LINGER_S, _MOST_LINGER_S = 0.2, 600.0

@@ -31,7 +31,7 @@ from host_driver.operations.typed_buffers import quantised_type
 from host_driver.outage_causes import OutageCauses
 from kvlane.capsule import HEARTBEAT_KEY
 from kvlane.errors import CapacityError, ConfigError, KvlaneError, TransferError
-from kvlane.verbs.transports import RDMA
+from kvlane.transport.verbs.transports import RDMA
 
 _HOLD_PART, _LONGEST_HOLD_S = 0.1, 0.25
 _LONGEST_LOOK_MS = 2000

@@ -5,8 +5,8 @@ from __future__ import annotations
 import numpy as np
 from numpy.typing import NDArray
 
-from kvlane.jit import kernel
-from kvlane.native.rawmem import bytes_at, words_at
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.rawmem import bytes_at, words_at
 
 Words = NDArray[np.int64]
 

@@ -47,11 +47,11 @@ from kvlane.errors import (
     StaleVersionError,
     VersionMismatchError,
 )
-from kvlane.jit.progress import to_stderr
+from kvlane.kernels.jit.progress import to_stderr
+from kvlane.kernels.native.key_batches import adopted_keys
 from kvlane.limits import MAX_KEYS_PER_CAPSULE, MAX_PATIENCE_MS
 from kvlane.lookup_marks import Mark
 from kvlane.namespace import Namespace
-from kvlane.native.key_batches import adopted_keys
 
 T = TypeVar("T")
 

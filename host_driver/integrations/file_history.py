@@ -81,7 +81,7 @@ def claim(path: Path) -> Iterator[bool]:
 
 
 def _cache_root() -> Path:
-    """Return kvlane's cache. ``kvlane.jit`` would import numba, which stops vLLM's CPU workers."""
+    """Return kvlane's cache. ``jit`` would import numba, which stops vLLM's CPU workers."""
     caches = os.environ.get("XDG_CACHE_HOME") or Path("/", os.path.expanduser("~"), ".cache")
     return Path(os.environ.get("KVLANE_CACHE_DIR") or Path(caches, "kvlane"))
 

@@ -9,8 +9,8 @@ from typing import Any, ClassVar, TypeVar
 
 from host_driver.config import DriverConfig
 from host_driver.integrations.agent_link import DEFAULT_DEADLINE_MS
+from kvlane.base.text.listed_values import joined
 from kvlane.errors import ConfigError
-from kvlane.text.listed_values import joined
 
 T = TypeVar("T", bound="EngineSettings")
 

@@ -29,6 +29,6 @@ def _note_files(*_: object, **__: object) -> None:
         settings = str(argument("hicache_storage_backend_extra_config"))
         may_be_kvlane = "KvlaneHiCache" in settings or settings.startswith("@")  # a file
         if argument("hicache_storage_backend") == "dynamic" and may_be_kvlane:
-            import_module("host_driver.integrations.sglang_weights").note_folders()
+            import_module("host_driver.integrations.sglang.weights").note_folders()
         if argument("enable_hierarchical_cache"):  # the storage may be attached after an update
-            import_module("host_driver.integrations.sglang_weights").follow_updates()
+            import_module("host_driver.integrations.sglang.weights").follow_updates()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 from numpy.typing import NDArray
 
-from kvlane.jit import kernel
+from kvlane.kernels.jit import kernel
 from kvlane.limits import MAX_KEYS_PER_CAPSULE
 
 Words = NDArray[np.int64]

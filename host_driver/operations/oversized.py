@@ -19,10 +19,10 @@ from host_driver.operations.base import Operation
 from host_driver.operations.transfer import Transfer
 from host_driver.regions.registrations import Registrations
 from host_driver.regions.table import TEMPORARY_REGIONS
+from kvlane.base.seams import Clock
 from kvlane.capsule import Opcode
 from kvlane.errors import DeadlineError, KvlaneError
-from kvlane.seams import Clock
-from kvlane.verbs.enums import AccessFlags
+from kvlane.transport.verbs.enums import AccessFlags
 
 _ACCESS = {
     Opcode.STORE: AccessFlags.REMOTE_READ,

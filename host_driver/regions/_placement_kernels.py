@@ -10,9 +10,9 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from kvlane.jit import kernel
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.rawmem import record_accessor
 from kvlane.limits import MAX_BLOCK_BYTES
-from kvlane.native.rawmem import record_accessor
 
 Words = NDArray[np.int64]
 

@@ -6,8 +6,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from host_driver.command_queue.warmup_kernels import compile_queue_kernels
-from kvlane.jit import kernel
-from kvlane.native.rawmem import copy, crc32
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.rawmem import copy, crc32
 
 
 @kernel

@@ -20,8 +20,8 @@ from host_driver.config import require_whole
 from host_driver.operations.buffers import BlockList, view_of
 from host_driver.regions.table import CALLER_REGIONS, REMOTE_ACCESS, HostRegions, Located, Region
 from kvlane.errors import CapacityError, ConfigError, KvlaneError
-from kvlane.verbs.enums import AccessFlags
-from kvlane.verbs.protocols import Device, MemoryRegion, register_payload
+from kvlane.transport.verbs.enums import AccessFlags
+from kvlane.transport.verbs.protocols import Device, MemoryRegion, register_payload
 
 Announce = Callable[[Sequence[MemoryRegion]], None]
 """Tells the agent of regions; raises ``KvlaneError``."""

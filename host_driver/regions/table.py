@@ -11,8 +11,8 @@ from numpy.typing import NDArray
 from host_driver.regions._placement_kernels import NOWHERE, SEVERAL, locate_blocks
 from kvlane.errors import ConfigError
 from kvlane.limits import MAX_REGIONS_PER_SESSION
-from kvlane.verbs.enums import AccessFlags
-from kvlane.verbs.protocols import MemoryRegion
+from kvlane.transport.verbs.enums import AccessFlags
+from kvlane.transport.verbs.protocols import MemoryRegion
 
 REMOTE_ACCESS = AccessFlags.LOCAL_WRITE | AccessFlags.REMOTE_READ | AccessFlags.REMOTE_WRITE
 """The access that an agent needs: it reads blocks on a store, and writes them on a retrieve."""

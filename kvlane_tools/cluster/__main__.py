@@ -7,8 +7,8 @@ from pathlib import Path
 
 import click
 
+from kvlane.base.report.terminal import terminal_text
 from kvlane.errors import KvlaneError
-from kvlane.report.terminal import terminal_text
 from kvlane_tools.cluster.local import LocalCluster
 from kvlane_tools.cluster.replay import BLOCK_BYTES, PARTS, ClusterReplay
 from kvlane_tools.command_line.cluster import cluster as cluster_command

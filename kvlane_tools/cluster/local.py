@@ -10,12 +10,12 @@ from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 
+from dpu_agent.security.cluster_key_file import add_key
 from host_driver.cluster import ClusterClient
 from host_driver.emulated import LaunchedAgent, Spawn, compile_ahead, spawn_program
+from kvlane.base.system.ports import reserved_port
 from kvlane.errors import DeadlineError
-from kvlane.settings.key_file import add_key
-from kvlane.system.ports import reserved_port
-from kvlane.warm_ups import CLUSTER, DRIVER, agent_sets, device_sets
+from kvlane.kernels.warm_ups import CLUSTER, DRIVER, agent_sets, device_sets
 
 _PATIENCE_S = 90.0
 _LOOK_EVERY_S = 0.05

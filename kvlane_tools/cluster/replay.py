@@ -13,8 +13,8 @@ import numpy as np
 from rich.table import Table
 
 import host_driver
+from kvlane.base.report.line_chart import Chart, Line
 from kvlane.limits import KEY_BYTES
-from kvlane.report.line_chart import Chart, Line
 from kvlane_tools.cluster.local import LocalAgent
 from kvlane_tools.replay.payload import fill, verify
 from kvlane_tools.replay.workload import Workload

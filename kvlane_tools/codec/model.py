@@ -12,7 +12,7 @@ import numpy as np
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer, DynamicCache
 
-from host_driver.integrations.transformers_model import describe_model
+from host_driver.integrations.transformers.model import describe_model
 from kvlane.codecs.buffers import Bytes
 from kvlane.codecs.calibrated.layout import CacheLayout
 from kvlane.codecs.calibrated.tables import Floats

@@ -10,9 +10,9 @@ from itertools import zip_longest
 from pathlib import Path
 from pydoc_data.topics import topics
 
+from kvlane.base.text.saved_files import UnreadableFileError, open_text
 from kvlane.errors import ConfigError
 from kvlane.limits import MAX_PASSAGE_FILES, MAX_PASSAGES_CHARS
-from kvlane.text.saved_files import UnreadableFileError, open_text
 
 _CHARS_OF_A_TOKEN = 6
 """A passage has so many characters for each token, which is enough for nearly all text."""

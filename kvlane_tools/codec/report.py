@@ -6,9 +6,9 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from kvlane.report.line_chart import Chart, Line
-from kvlane.report.plain_text import plain_text
-from kvlane.report.terminal import cell, figures_table, terminal_text
+from kvlane.base.report.line_chart import Chart, Line
+from kvlane.base.report.plain_text import plain_text
+from kvlane.base.report.terminal import cell, figures_table, terminal_text
 
 _BAR_COLUMNS = 25
 _LEAST_KL = 1e-6

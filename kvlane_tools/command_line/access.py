@@ -10,9 +10,9 @@ from typing import Any
 
 import click
 
+from kvlane.base.settings.config import load_file, parse_endpoint
 from kvlane.errors import ConfigError
 from kvlane.limits import DEFAULT_CONTROL_PORT
-from kvlane.settings.config import load_file, parse_endpoint
 from kvlane_tools.command_line import options
 
 DEFAULT_TARGET = f"127.0.0.1:{DEFAULT_CONTROL_PORT}"

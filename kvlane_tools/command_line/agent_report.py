@@ -12,10 +12,10 @@ from google.protobuf.message import Message
 from rich.table import Table
 
 from host_driver.control import AgentCapabilities
+from kvlane.base.report.terminal import cell, pairs_table
+from kvlane.base.report.units import bytes_text
 from kvlane.control.v1 import control_pb2
 from kvlane.hit_rate import hit_rate_of, lacked_keys
-from kvlane.report.terminal import cell, pairs_table
-from kvlane.report.units import bytes_text
 
 Value = str | int | bool | list[str]
 

@@ -12,10 +12,10 @@ import click
 
 from host_driver.admin import AdminClient
 from host_driver.control import ControlClient
+from kvlane.base.report.plain_text import plain_text
 from kvlane.control.v1.durability_pb2 import ListBackupsRequest, ListedBackup
 from kvlane.errors import ConfigError
 from kvlane.limits import MAX_BACKUPS
-from kvlane.report.plain_text import plain_text
 from kvlane_tools.command_line import options, tasks
 from kvlane_tools.command_line.access import NamedAgent, names_agent, reaches_agent
 from kvlane_tools.command_line.confirmation import confirm, counted, yes_option
@@ -44,7 +44,7 @@ def _repository(path: Path) -> Repository:
     from dpu_agent.config import AgentConfig
     from dpu_agent.features.backup.repository import Repository
     from dpu_agent.features.backup.targets import open_target
-    from kvlane.settings.config import load_mapping, read_mapping
+    from kvlane.base.settings.config import load_mapping, read_mapping
 
     config = load_mapping(AgentConfig, read_mapping(path), str(path)).backup
     return Repository(open_target(config.target or config.restore_from, config))
@@ -68,7 +68,7 @@ def init(url: str, path: Path | None, hosts: Sequence[str]) -> None:
     from dpu_agent.config import AgentConfig
     from dpu_agent.features.backup.repository import Repository
     from dpu_agent.features.backup.targets import HOST, open_target
-    from kvlane.settings.config import load_file
+    from kvlane.base.settings.config import load_file
 
     config = (load_file(AgentConfig, path) if path else AgentConfig()).backup
     if not (url := url or config.restore_from or config.target):

@@ -8,9 +8,9 @@ from typing import Any
 
 import click
 
+from kvlane.base.report.page import check_can_write, write_page
+from kvlane.base.settings.config import load_file
 from kvlane.errors import KvlaneError
-from kvlane.report.page import check_can_write, write_page
-from kvlane.settings.config import load_file
 from kvlane_tools.bench.catalogue import BENCHES, STUDIES
 from kvlane_tools.bench.ceiling.study import Ceilings
 from kvlane_tools.bench.data_path import trace as requests

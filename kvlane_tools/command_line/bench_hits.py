@@ -10,8 +10,8 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
+from kvlane.base.settings.tier_sizes import DRAM, NVME, TierSize
 from kvlane.errors import ConfigError
-from kvlane.settings.tier_sizes import DRAM, NVME, TierSize
 from kvlane.trace import read_trace
 from kvlane_tools.bench.features.agent_sessions import read_sessions
 from kvlane_tools.bench.full_tier import hits, prompts

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import click
 
-from kvlane.report.plain_text import plain_text
-from kvlane.tls import DEFAULT_DAYS, make_certificates
+from kvlane.base.report.plain_text import plain_text
+from kvlane.control.tls import DEFAULT_DAYS, make_certificates
 
 
 @click.command()

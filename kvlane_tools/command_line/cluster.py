@@ -12,16 +12,16 @@ from typing import Any
 import click
 from rich.table import Table
 
+from dpu_agent.cluster.membership.roster import DEAD, STATE_NAMES
+from dpu_agent.security.cluster_key_file import add_key
 from host_driver.cluster import ClusterClient
 from host_driver.control import ControlClient
-from kvlane.cluster.roster import DEAD, STATE_NAMES
+from kvlane.base.report.terminal import cell, terminal_text
+from kvlane.base.settings.config import parse_endpoint
 from kvlane.cluster.v1.cluster_pb2 import HandOverResponse
 from kvlane.cluster.v1.gossip_pb2 import Member
 from kvlane.errors import AgentUnreachableError, ConfigError
 from kvlane.limits import KEY_BYTES
-from kvlane.report.terminal import cell, terminal_text
-from kvlane.settings.config import parse_endpoint
-from kvlane.settings.key_file import add_key
 from kvlane_tools.command_line import options
 from kvlane_tools.command_line.access import reaches_agent
 from kvlane_tools.command_line.cluster_progress import drain_text, repair_text, showing_drain

@@ -10,8 +10,8 @@ from contextlib import contextmanager, suppress
 from rich.console import Console
 
 from host_driver.cluster import ClusterClient
+from kvlane.base.report.units import duration_text
 from kvlane.errors import KvlaneError
-from kvlane.report.units import duration_text
 
 _LOOK_EVERY_S = 1.0
 

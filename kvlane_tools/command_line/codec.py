@@ -13,16 +13,16 @@ from typing import TYPE_CHECKING
 
 import click
 
+from kvlane.base.report.line_chart import as_svg
+from kvlane.base.report.page import check_can_write, write_page
+from kvlane.base.report.plain_text import plain_text
+from kvlane.base.report.units import bytes_text
 from kvlane.codecs.calibrated.files import read_tables, write_tables
 from kvlane.codecs.calibrated.layout import model_name
 from kvlane.codecs.calibrated.tables import SUFFIX, Tables
 from kvlane.codecs.steps import COMPRESS, FAST, KIND_OF, QUANTISE, STRONG, calibrated_step
 from kvlane.errors import ConfigError
 from kvlane.limits import MAX_CODEC_CONTEXTS, MAX_CODEC_TOKENS, MAX_LOSSY_PASSES
-from kvlane.report.line_chart import as_svg
-from kvlane.report.page import check_can_write, write_page
-from kvlane.report.plain_text import plain_text
-from kvlane.report.units import bytes_text
 from kvlane_tools.codec import report
 from kvlane_tools.codec.fitting import BLOCK_TOKENS
 from kvlane_tools.codec.passages import passages_of

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import click
 
-from kvlane.jit import catalogue, folder, shipped
-from kvlane.jit.ahead import compile_sets
-from kvlane.jit.shipping import common_sets, unloadable
+from kvlane.kernels.jit import catalogue, folder, shipped
+from kvlane.kernels.jit.ahead import compile_sets
+from kvlane.kernels.jit.shipping import common_sets, unloadable
 
 
 @click.command("compile", epilog=f"Sets: {', '.join(catalogue.sets())}.")

@@ -7,8 +7,8 @@ from pathlib import Path
 import click
 
 from dpu_agent.config import AgentConfig
-from kvlane.settings.config import load_file, load_mapping, render
-from kvlane.verbs.backends import options_type
+from kvlane.base.settings.config import load_file, load_mapping, render
+from kvlane.transport.verbs.backends import options_type
 from kvlane_tools.command_line import options
 
 _DECIDING_OPTIONS = {"link", "listen"}

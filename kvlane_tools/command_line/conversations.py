@@ -11,10 +11,10 @@ from typing import Any
 import click
 
 from host_driver.conversations.by_name import ConversationClient, FoundConversations
+from kvlane.base.report.units import bytes_text
 from kvlane.control.v1.conversations_pb2 import Conversation
 from kvlane.errors import ConversationNotFoundError
 from kvlane.limits import MAX_HOLD_S
-from kvlane.report.units import bytes_text
 from kvlane_tools.command_line import options
 from kvlane_tools.command_line.access import reaches_agent
 from kvlane_tools.command_line.confirmation import confirm, counted, yes_option

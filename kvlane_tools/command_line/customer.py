@@ -6,10 +6,10 @@ import sys
 
 import click
 
+from kvlane.base.report.plain_text import plain_text
 from kvlane.customers import customer_id, customer_name
 from kvlane.errors import ConfigError
 from kvlane.namespace import Namespace
-from kvlane.report.plain_text import plain_text
 
 _MOST_LINE_BYTES = 1 << 16
 

@@ -12,9 +12,9 @@ from rich.table import Table
 from rich.text import Text
 
 from dpu_agent.config import AgentConfig
-from kvlane.report.terminal import cell, terminal_text
-from kvlane.settings.config import load_file, load_mapping
-from kvlane.verbs.backends import options_type
+from kvlane.base.report.terminal import cell, terminal_text
+from kvlane.base.settings.config import load_file, load_mapping
+from kvlane.transport.verbs.backends import options_type
 from kvlane_tools.command_line import options
 from kvlane_tools.command_line.access import NamedAgent, names_agent
 from kvlane_tools.diagnosis.checkup import examine

@@ -10,9 +10,9 @@ import click
 
 from dpu_agent.config import AgentConfig
 from emulator.nic.options import NicOptions
-from kvlane.settings.config import BYTES, Setting, declaration, load_mapping
-from kvlane.settings.short_names import NIC_SECTION, SHORT_NAMES, short_value
-from kvlane.verbs.transports import TCP, UDP
+from kvlane.base.settings.config import BYTES, Setting, declaration, load_mapping
+from kvlane.base.settings.short_names import NIC_SECTION, SHORT_NAMES, short_value
+from kvlane.transport.verbs.transports import TCP, UDP
 from kvlane_tools.command_line.agent import run_command
 from kvlane_tools.command_line.launch import Launch, launch_options
 from kvlane_tools.command_line.overrides import add_settings, put_setting, trust_option, trusting

@@ -14,11 +14,11 @@ import click
 from click.core import ParameterSource
 
 from emulator.fabric.live_switch import LiveSwitch, LiveSwitchSettings
+from kvlane.base.report.page import check_can_write, write_page
+from kvlane.base.report.plain_text import plain_text
+from kvlane.base.report.run import RunCommand, run_of
+from kvlane.base.text.yaml_text import parse_yaml
 from kvlane.errors import ConfigError
-from kvlane.report.page import check_can_write, write_page
-from kvlane.report.plain_text import plain_text
-from kvlane.report.run import RunCommand, run_of
-from kvlane.text.yaml_text import parse_yaml
 from kvlane_tools.command_line import options
 from kvlane_tools.fabric import report as shown
 from kvlane_tools.fabric.playing import CAPTURED_FRAMES, FabricRun

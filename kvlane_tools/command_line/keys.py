@@ -18,12 +18,12 @@ from dpu_agent.offload.config import OffloadConfig
 from dpu_agent.offload.key_directory import KeyDirectory, TenantKeys
 from dpu_agent.offload.needed_keys import NeededKeys
 from host_driver.nodes import Nodes
+from kvlane.base.report.plain_text import plain_text
+from kvlane.base.settings.config import load_file, parse_endpoint
 from kvlane.control.conversations import require_name
 from kvlane.customers import without_salt
 from kvlane.errors import ConfigError, KvlaneError
 from kvlane.namespace import Namespace
-from kvlane.report.plain_text import plain_text
-from kvlane.settings.config import load_file, parse_endpoint
 from kvlane_tools.command_line import options
 from kvlane_tools.command_line.access import NamedAgent
 from kvlane_tools.command_line.confirmation import confirm, yes_option

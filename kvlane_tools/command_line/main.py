@@ -11,8 +11,8 @@ from typing import Any
 
 import click
 
+from kvlane.base.report.plain_text import plain_text
 from kvlane.errors import KvlaneError
-from kvlane.report.plain_text import plain_text
 
 EXIT_ERROR = 2
 """Exit code of a failed command; click uses the same for a usage error."""

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from kvlane.base.settings.config import load_mapping
+from kvlane.base.text.yaml_text import parse_yaml
 from kvlane.errors import ConfigError
-from kvlane.settings.config import load_mapping
-from kvlane.text.yaml_text import parse_yaml
 
 if TYPE_CHECKING:
     from dpu_agent.config import AgentConfig

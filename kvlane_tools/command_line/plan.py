@@ -15,17 +15,17 @@ from rich.progress import Progress
 from rich.table import Table
 
 from dpu_agent.cache.shape import StoreShape, longest_block_bytes
+from kvlane.base.report.plain_text import plain_text
+from kvlane.base.report.run import RunCommand, run_of
+from kvlane.base.report.terminal import cell, figures_table
+from kvlane.base.settings.tier_sizes import DRAM, NVME
+from kvlane.base.text.byte_sizes import parse_bytes
+from kvlane.base.text.saved_files import title_of
 from kvlane.errors import ConfigError
-from kvlane.jit.ahead import compile_sets
-from kvlane.report.plain_text import plain_text
-from kvlane.report.run import RunCommand, run_of
-from kvlane.report.terminal import cell, figures_table
-from kvlane.settings.tier_sizes import DRAM, NVME
-from kvlane.text.byte_sizes import parse_bytes
-from kvlane.text.saved_files import title_of
+from kvlane.kernels.jit.ahead import compile_sets
+from kvlane.kernels.warm_ups import PLAN, VIRTUAL_REPLAY, policy_sets
 from kvlane.trace import TraceReader
 from kvlane.trace.options import TRACE_FILE, time_unit_option
-from kvlane.warm_ups import PLAN, VIRTUAL_REPLAY, policy_sets
 from kvlane_tools.command_line import options
 from kvlane_tools.planning.accesses import flatten
 from kvlane_tools.planning.answers import AUTO, with_answers

@@ -19,12 +19,12 @@ from typing import IO, cast
 import click
 
 from host_driver.control import ControlClient
+from kvlane.base.report.plain_text import plain_text
+from kvlane.base.report.units import bytes_text
+from kvlane.base.text.byte_sizes import parse_bytes
 from kvlane.control.v1.traffic_pb2 import RecordRequest, RecordResponse
 from kvlane.errors import ConfigError
 from kvlane.limits import MAX_RECORDING_S
-from kvlane.report.plain_text import plain_text
-from kvlane.report.units import bytes_text
-from kvlane.text.byte_sizes import parse_bytes
 from kvlane_tools.command_line.access import reaches_agent
 from kvlane_tools.replay.recorded import RecordedRequests
 

@@ -23,16 +23,16 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 from host_driver.config import MIN_STAGING_BYTES, DriverConfig
 from host_driver.connecting import connect
 from host_driver.emulated import SCHEME
+from kvlane.base.report.page import check_can_write, write_page
+from kvlane.base.report.plain_text import plain_text
+from kvlane.base.report.run import RunCommand, run_of
+from kvlane.base.report.tier_remarks import lost_blocks, small_tiers
+from kvlane.base.settings.tier_sizes import DRAM, parse_policies, parse_tiers
+from kvlane.base.text.byte_sizes import parse_bytes
 from kvlane.control.choices import DATA_PATHS
 from kvlane.errors import ConfigError
 from kvlane.limits import DEFAULT_QUEUE_DEPTH, MAX_QUEUE_DEPTH
 from kvlane.namespace import Namespace
-from kvlane.report.page import check_can_write, write_page
-from kvlane.report.plain_text import plain_text
-from kvlane.report.run import RunCommand, run_of
-from kvlane.report.tier_remarks import lost_blocks, small_tiers
-from kvlane.settings.tier_sizes import DRAM, parse_policies, parse_tiers
-from kvlane.text.byte_sizes import parse_bytes
 from kvlane.trace.options import TRACE_FILE, block_tokens_option, time_unit_option
 from kvlane_tools.command_line import options
 from kvlane_tools.command_line.access import NamedAgent, config_option

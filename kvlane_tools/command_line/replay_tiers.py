@@ -10,9 +10,8 @@ from pathlib import Path
 from urllib.parse import urlencode
 
 from host_driver.emulated import SCHEME
-from kvlane.errors import ConfigError
-from kvlane.report.units import bytes_text
-from kvlane.settings.tier_sizes import (
+from kvlane.base.report.units import bytes_text
+from kvlane.base.settings.tier_sizes import (
     DRAM,
     HBM,
     NVME,
@@ -21,6 +20,7 @@ from kvlane.settings.tier_sizes import (
     parse_policies,
     parse_tiers,
 )
+from kvlane.errors import ConfigError
 from kvlane_tools.replay.workload import available_memory_bytes
 
 _PAGE_BYTES = 4096

@@ -19,8 +19,8 @@ import click
 from emulator.ibverbs import libraries
 from emulator.ibverbs.server import DeviceServer
 from emulator.pyverbs.fabric_options import fabric_config, fabric_options
+from kvlane.base.report.plain_text import plain_text
 from kvlane.errors import ConfigError
-from kvlane.report.plain_text import plain_text
 
 _PASSED_ON = (
     signal.SIGINT,

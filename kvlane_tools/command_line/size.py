@@ -9,13 +9,13 @@ from typing import NamedTuple
 
 import click
 
+from dpu_agent.cluster.settings import SharedSettings
 from dpu_agent.core.block_memory import block_index_bytes, member_block_bytes
 from dpu_agent.segments.layout import padded
-from kvlane.cluster.settings import SharedSettings
+from kvlane.base.report.terminal import pairs_table, terminal_text
+from kvlane.base.report.units import bytes_text
+from kvlane.base.text.byte_sizes import parse_bytes
 from kvlane.errors import ConfigError
-from kvlane.report.terminal import pairs_table, terminal_text
-from kvlane.report.units import bytes_text
-from kvlane.text.byte_sizes import parse_bytes
 from kvlane_tools.command_line import options
 from kvlane_tools.model_size.blocks import CacheSize, StoredBlocks, size_of
 from kvlane_tools.model_size.config_file import read_config

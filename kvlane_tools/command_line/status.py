@@ -13,11 +13,11 @@ from rich.table import Table
 from rich.text import Text
 
 from host_driver.control import ControlClient
+from kvlane.base.report.hit_curve import MISS_CAUSES, capacity_text
+from kvlane.base.report.terminal import cell, terminal_lines, terminal_text
+from kvlane.base.report.units import bytes_text, drive_writes_text, duration_text
 from kvlane.control.choices import EXPOSED, POLICY, PSP, TLS
 from kvlane.errors import AgentUnreachableError, DeadlineError
-from kvlane.report.hit_curve import MISS_CAUSES, capacity_text
-from kvlane.report.terminal import cell, terminal_lines, terminal_text
-from kvlane.report.units import bytes_text, drive_writes_text, duration_text
 from kvlane_tools.command_line import options
 from kvlane_tools.command_line.access import reaches_agent
 from kvlane_tools.command_line.agent_report import AgentReport, LookupCounts, Value, number

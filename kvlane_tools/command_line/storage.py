@@ -8,9 +8,9 @@ from typing import Any
 import click
 
 from host_driver.admin import SCRUB_BYTES_PER_S, AdminClient
+from kvlane.base.report.units import bytes_text
+from kvlane.base.text.byte_sizes import format_bytes
 from kvlane.control.v1.durability_pb2 import GetStorageResponse
-from kvlane.report.units import bytes_text
-from kvlane.text.byte_sizes import format_bytes
 from kvlane_tools.command_line import options, tasks
 from kvlane_tools.command_line.access import reaches_agent
 from kvlane_tools.command_line.confirmation import confirm, yes_option

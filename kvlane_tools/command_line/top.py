@@ -21,9 +21,9 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
+from kvlane.base.report.terminal import cell, figures_table, terminal_text
+from kvlane.base.report.units import bytes_text
 from kvlane.errors import KvlaneError
-from kvlane.report.terminal import cell, figures_table, terminal_text
-from kvlane.report.units import bytes_text
 from kvlane_tools.command_line import options
 from kvlane_tools.command_line.access import reaches_agent
 from kvlane_tools.command_line.agent_report import AgentReport, LookupCounts, Value, number

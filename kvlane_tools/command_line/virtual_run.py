@@ -17,19 +17,19 @@ from rich.table import Table
 from dpu_agent.cache.policy.registry import POLICIES
 from dpu_agent.config import NvmeConfig
 from dpu_agent.tiers.movers.prefetch import PrefetchMode
+from kvlane.base.report.page import check_can_write, write_page
+from kvlane.base.report.plain_text import plain_text
+from kvlane.base.report.run import Run, RunCommand, run_of
+from kvlane.base.report.terminal import figures_table, pairs_table
+from kvlane.base.report.units import amount_text, bytes_text, ms_text, share_text
+from kvlane.base.settings.tier_sizes import DRAM, NVME, REMOTE, parse_policies, parse_tiers
+from kvlane.base.text.byte_sizes import format_bytes, parse_bytes
+from kvlane.base.text.saved_files import title_of
 from kvlane.errors import ConfigError
-from kvlane.jit.ahead import compile_sets
-from kvlane.report.page import check_can_write, write_page
-from kvlane.report.plain_text import plain_text
-from kvlane.report.run import Run, RunCommand, run_of
-from kvlane.report.terminal import figures_table, pairs_table
-from kvlane.report.units import amount_text, bytes_text, ms_text, share_text
-from kvlane.settings.tier_sizes import DRAM, NVME, REMOTE, parse_policies, parse_tiers
-from kvlane.text.byte_sizes import format_bytes, parse_bytes
-from kvlane.text.saved_files import title_of
+from kvlane.kernels.jit.ahead import compile_sets
+from kvlane.kernels.warm_ups import VIRTUAL_REPLAY, policy_sets
 from kvlane.trace import TraceReader
 from kvlane.trace.options import TRACE_FILE, block_tokens_option, time_unit_option
-from kvlane.warm_ups import VIRTUAL_REPLAY, policy_sets
 from kvlane_tools.command_line import options
 from kvlane_tools.planning.accesses import flatten
 from kvlane_tools.planning.answers import with_answers

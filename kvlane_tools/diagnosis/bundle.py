@@ -18,10 +18,10 @@ from importlib import metadata
 from itertools import islice
 from pathlib import Path
 
+from kvlane.base.text.byte_sizes import format_bytes
 from kvlane.errors import ConfigError, KvlaneError
-from kvlane.jit.origin import host_name, origin
+from kvlane.kernels.jit.origin import host_name, origin
 from kvlane.limits import LOG_TAIL_BYTES, MAX_PIPED_LOG_BYTES
-from kvlane.text.byte_sizes import format_bytes
 
 _NAMED = r"(?:(?:password|passwd|secret)\w{0,32}|token|salt|api[-_]?key|authorization)"
 _SECRETS = (

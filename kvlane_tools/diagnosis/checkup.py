@@ -22,15 +22,15 @@ from dpu_agent.core.agent_memory import (
 from dpu_agent.core.open_tiers import top_shape
 from dpu_agent.offload.libraries import slow_algorithms
 from dpu_agent.tiers.ssd.nvme import segment_bytes_of
+from kvlane.base.report.units import bytes_text
+from kvlane.base.system.descriptors import pidfd_open
+from kvlane.base.system.locked_memory import has_emulated_devices, has_ipc_lock, lock_limit_bytes
+from kvlane.base.system.memory_left import memory_left_bytes, numbers_in
+from kvlane.base.system.processors import text_of
 from kvlane.errors import ConfigError
-from kvlane.jit import folder, shipped
-from kvlane.jit.ahead import is_compiled
-from kvlane.report.units import bytes_text
-from kvlane.system.descriptors import pidfd_open
-from kvlane.system.locked_memory import has_emulated_devices, has_ipc_lock, lock_limit_bytes
-from kvlane.system.memory_left import memory_left_bytes, numbers_in
-from kvlane.system.processors import text_of
-from kvlane.warm_ups import AGENT
+from kvlane.kernels.jit import folder, shipped
+from kvlane.kernels.jit.ahead import is_compiled
+from kvlane.kernels.warm_ups import AGENT
 from kvlane_tools.diagnosis.findings import (
     NOTE,
     OK,

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from dpu_agent.config import AgentConfig
-from kvlane.verbs.backends import HARDWARE_BACKENDS
+from kvlane.transport.verbs.backends import HARDWARE_BACKENDS
 
 OK, NOTE, WARNING, PROBLEM = "ok", "note", "warning", "problem"
 """A warning costs speed or safety. A problem keeps this configuration from working."""

@@ -12,9 +12,9 @@ from pathlib import Path
 from shlex import quote
 from typing import Any
 
-from kvlane.settings.config import load_mapping
-from kvlane.system.processors import text_of
-from kvlane.verbs.backends import options_type
+from kvlane.base.settings.config import load_mapping
+from kvlane.base.system.processors import text_of
+from kvlane.transport.verbs.backends import options_type
 from kvlane_tools.diagnosis.findings import NOTE, PROBLEM, WARNING, ExaminedMachine, Finding, judged
 
 _FULL_MTU_BYTES = 4200

@@ -36,12 +36,12 @@ from dpu_agent.tiers.ssd.mounts import KnownMounts
 from dpu_agent.tiers.ssd.nvme import log_config_of, readable_directories
 from emulator.nic.links import RAW, UDP
 from emulator.nic.options import NicOptions
+from kvlane.base.settings.config import load_mapping, parse_endpoint
 from kvlane.control.choices import require_protection
+from kvlane.control.tls import TlsDirectory
 from kvlane.errors import ConfigError, KvlaneError, StorageFormatError
-from kvlane.settings.config import load_mapping, parse_endpoint
-from kvlane.tls import TlsDirectory
-from kvlane.verbs.backends import options_type
-from kvlane.verbs.transports import RDMA
+from kvlane.transport.verbs.backends import options_type
+from kvlane.transport.verbs.transports import RDMA
 from kvlane_tools.diagnosis.findings import PROBLEM, WARNING, ExaminedMachine, Finding, judged
 from kvlane_tools.diagnosis.stored_blocks import check_stored_blocks
 

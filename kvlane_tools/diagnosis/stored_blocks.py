@@ -14,8 +14,8 @@ from dpu_agent.segments.start.revision_witness import has_consent
 from dpu_agent.segments.volume import Volume, segment_files
 from dpu_agent.tiers.ssd.found_blocks import FoundBlocks
 from dpu_agent.tiers.ssd.nvme import require_room_for
+from kvlane.base.report.units import bytes_text
 from kvlane.errors import StorageError, StorageFormatError
-from kvlane.report.units import bytes_text
 from kvlane_tools.diagnosis.findings import WARNING, Finding
 
 _MOST_READ_BYTES = 64 << 30

@@ -16,8 +16,8 @@ from kvlane.control.choices import PLAIN, PSP
 from kvlane.errors import ConfigError, NamespaceMismatchError, PermissionDeniedError, VerbsError
 from kvlane.limits import PROBE_BYTES
 from kvlane.namespace import Namespace
-from kvlane.verbs.enums import WrOpcode
-from kvlane.verbs.transports import RDMA, TransportOffer
+from kvlane.transport.verbs.enums import WrOpcode
+from kvlane.transport.verbs.transports import RDMA, TransportOffer
 from kvlane_tools.diagnosis.findings import NOTE, OK, PROBLEM, WARNING, Finding
 
 _MEASURE_S = 0.15

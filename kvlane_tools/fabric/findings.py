@@ -10,9 +10,9 @@ import numpy as np
 
 from emulator.fabric.simulation import OFF
 from emulator.fabric.state import PS_PER_MS, PS_PER_S
+from kvlane.base.report.units import ms_text
 from kvlane.limits import MAX_FLOW_BYTES
-from kvlane.report.units import ms_text
-from kvlane.verbs.enums import WcStatus, WrOpcode
+from kvlane.transport.verbs.enums import WcStatus, WrOpcode
 from kvlane_tools.fabric.playing import FabricRun
 from kvlane_tools.fabric.victims import victims
 

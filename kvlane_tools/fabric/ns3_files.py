@@ -17,8 +17,8 @@ from emulator.fabric.network import Cable
 from emulator.fabric.state import PS_PER_S
 from emulator.link.frames import PRIORITIES
 from kvlane import limits
+from kvlane.base.text.saved_files import UnreadableFileError, cause_of, read_text
 from kvlane.errors import ConfigError
-from kvlane.text.saved_files import UnreadableFileError, cause_of, read_text
 from kvlane_tools.fabric.topologies import MOST_DELAY_NS, MOST_GBPS, Topology
 
 _NUMBER = r"((?:\d{1,15}(?:\.\d{0,30})?|\.\d{1,30})(?:[eE][-+]?\d{1,2})?)"

@@ -6,7 +6,7 @@ import numpy as np
 
 from emulator.fabric.simulation import Simulation
 from emulator.fabric.state import PS_PER_S
-from kvlane.verbs.enums import WrOpcode
+from kvlane.transport.verbs.enums import WrOpcode
 from kvlane_tools.fabric.scenario import FRAMING_BYTES
 
 _LATER_FRAMING_BYTES = FRAMING_BYTES - 16

@@ -14,7 +14,7 @@ from emulator.fabric.simulation import Simulation
 from emulator.fabric.state import NEVER, PS_PER_MS, PS_PER_US
 from kvlane.errors import CapacityError
 from kvlane.limits import MAX_FABRIC_PACKETS
-from kvlane.verbs.enums import WrOpcode
+from kvlane.transport.verbs.enums import WrOpcode
 from kvlane_tools.fabric.paths import FlowPaths
 from kvlane_tools.fabric.scenario import FabricScenario
 

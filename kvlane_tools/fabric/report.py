@@ -14,12 +14,12 @@ from typing import Any
 import numpy as np
 
 from emulator.fabric.state import PS_PER_MS
-from kvlane.report import page
-from kvlane.report.line_chart import Chart, Line, Points, tick_text
-from kvlane.report.run import Run
-from kvlane.report.terminal import cell, figures_table, pairs_table, terminal_text
-from kvlane.report.units import bytes_text, ms_text
-from kvlane.text.byte_sizes import format_bytes
+from kvlane.base.report import page
+from kvlane.base.report.line_chart import Chart, Line, Points, tick_text
+from kvlane.base.report.run import Run
+from kvlane.base.report.terminal import cell, figures_table, pairs_table, terminal_text
+from kvlane.base.report.units import bytes_text, ms_text
+from kvlane.base.text.byte_sizes import format_bytes
 from kvlane_tools.fabric.findings import findings
 from kvlane_tools.fabric.picture import topology_figure
 from kvlane_tools.fabric.playing import FabricRun, Sample

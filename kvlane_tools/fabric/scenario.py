@@ -16,11 +16,11 @@ import yaml
 from emulator.fabric.network import FabricNetwork
 from emulator.fabric.settings import SwitchSettings, with_texts
 from emulator.fabric.simulation import OFF, SimulatedNicSettings
+from kvlane.base.settings.config import load_mapping, setting
+from kvlane.base.text.saved_files import UnreadableFileError, cause_of, read_text
+from kvlane.base.text.yaml_text import parse_yaml
 from kvlane.errors import ConfigError
 from kvlane.limits import MAX_FABRIC_CABLES, MAX_FABRIC_PACKETS, MAX_SCENARIO_BYTES
-from kvlane.settings.config import load_mapping, setting
-from kvlane.text.saved_files import UnreadableFileError, cause_of, read_text
-from kvlane.text.yaml_text import parse_yaml
 from kvlane_tools.command_line.overrides import put_setting
 from kvlane_tools.fabric.ns3_files import FabricFileError, read_topology
 from kvlane_tools.fabric.topologies import (

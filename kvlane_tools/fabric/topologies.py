@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from emulator.fabric.network import Cable
+from kvlane.base.settings.config import setting
 from kvlane.errors import ConfigError
 from kvlane.limits import MAX_FABRIC_CABLES, MAX_FABRIC_HOSTS, MAX_FABRIC_SWITCHES
-from kvlane.settings.config import setting
 
 Pairs = Iterator[tuple[str, str]]
 

@@ -16,12 +16,12 @@ from emulator.fabric.network import FabricNetwork
 from emulator.fabric.settings import SwitchSettings
 from emulator.fabric.state import FLOW, PS_PER_MS, PS_PER_NS, PS_PER_S, PS_PER_US
 from emulator.link.frames import DSCPS
+from kvlane.base.settings.config import BYTES, setting
 from kvlane.errors import ConfigError
 from kvlane.limits import MAX_FABRIC_BYTES, MAX_FLOW_BYTES, MAX_FLOWS
-from kvlane.settings.config import BYTES, setting
 from kvlane.trace.request import Request
-from kvlane.verbs.enums import WrOpcode
-from kvlane.verbs.records import RecordArray, new_records
+from kvlane.transport.verbs.enums import WrOpcode
+from kvlane.transport.verbs.records import RecordArray, new_records
 from kvlane_tools.fabric.ns3_files import FabricFileError, read_flows, read_sizes
 from kvlane_tools.fabric.topologies import Topology, require_at_most
 

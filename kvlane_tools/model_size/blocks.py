@@ -7,6 +7,8 @@ from dataclasses import dataclass, replace
 from dpu_agent.cache.shape import StoreShape, longest_block_bytes
 from dpu_agent.offload.calibrated_head import HEAD_BYTES
 from dpu_agent.offload.frames import Recipe
+from kvlane.base.report.units import bytes_text
+from kvlane.base.text.byte_sizes import format_bytes
 from kvlane.codecs.run import output_bound
 from kvlane.codecs.steps import (
     DTYPES,
@@ -21,8 +23,6 @@ from kvlane.codecs.steps import (
 )
 from kvlane.errors import ConfigError
 from kvlane.limits import MAX_BLOCK_BYTES
-from kvlane.report.units import bytes_text
-from kvlane.text.byte_sizes import format_bytes
 from kvlane_tools.model_size import families
 from kvlane_tools.model_size.groups import (
     FULL,

@@ -9,8 +9,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from kvlane.base.text.saved_files import STANDARD_INPUT, UnreadableFileError, read_text
 from kvlane.errors import ConfigError
-from kvlane.text.saved_files import STANDARD_INPUT, UnreadableFileError, read_text
 from kvlane_tools.model_size import hub
 
 MAX_CONFIG_BYTES = 8 << 20

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, NoReturn
 
+from kvlane.base.text.shown_values import shown
 from kvlane.errors import ConfigError
-from kvlane.text.shown_values import shown
 from kvlane_tools.model_size import families
 
 MAX_COUNT = 1 << 30

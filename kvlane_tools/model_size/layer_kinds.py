@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvlane.text.shown_values import shown
+from kvlane.base.text.shown_values import shown
 from kvlane_tools.model_size import families
 from kvlane_tools.model_size.families import BOTH, FULL, INDEXED, STATE, WINDOWED
 from kvlane_tools.model_size.fields import ConfigFields

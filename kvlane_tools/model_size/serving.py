@@ -5,9 +5,9 @@ from __future__ import annotations
 import json
 from dataclasses import dataclass
 
+from kvlane.base.text.byte_sizes import format_bytes
 from kvlane.codecs.steps import QUANTISE, parse_pipeline
 from kvlane.errors import ConfigError
-from kvlane.text.byte_sizes import format_bytes
 from kvlane_tools.model_size import families
 from kvlane_tools.model_size.layers import ModelLayers
 from kvlane_tools.model_size.rank_cache import is_packed

@@ -25,9 +25,9 @@ from dpu_agent.features.nvmeof.wire import (
 )
 from emulator.cm.listener import CmPort
 from kvlane.errors import TransferError
-from kvlane.verbs.enums import AccessFlags, SendFlags, WrOpcode
-from kvlane.verbs.protocols import QpOptions
-from kvlane.verbs.pump import Pump, Row
+from kvlane.transport.verbs.enums import AccessFlags, SendFlags, WrOpcode
+from kvlane.transport.verbs.protocols import QpOptions
+from kvlane.transport.verbs.pump import Pump, Row
 
 Memory = NDArray[np.uint8]
 PATIENCE_S = 60.0

@@ -16,9 +16,9 @@ from numpy.typing import NDArray
 from dpu_agent.cache.policy.base import FOLLOWS, NOT_INTERESTED, NOT_WORTH_A_SLOT, RENEWED
 from dpu_agent.tiers.movers import _rule_kernels as rules
 from dpu_agent.tiers.ssd._budget_kernels import charge, note_chain, rank_of, written_share
-from kvlane.jit import kernel
-from kvlane.native.calls import call
-from kvlane.native.rawmem import keep, words_at
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.calls import call
+from kvlane.kernels.native.rawmem import keep, words_at
 from kvlane_tools.planning import _log_kernels as logs
 from kvlane_tools.planning._tier_state_kernels import (
     NONE,

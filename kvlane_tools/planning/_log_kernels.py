@@ -9,8 +9,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dpu_agent.cache.records import record_type
-from kvlane.jit import kernel
-from kvlane.native.rawmem import record_accessor, words_at
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.rawmem import record_accessor, words_at
 from kvlane_tools.planning._tier_state_kernels import NONE, small_at
 from kvlane_tools.planning.log_shape import LogShape
 

@@ -19,8 +19,8 @@ from dpu_agent.tiers.movers._next_turn_kernels import (
     take_due,
 )
 from dpu_agent.tiers.movers._pacing_kernels import is_open, opens_in_ns, take
-from kvlane.jit import kernel
-from kvlane.native.rawmem import words_at
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.rawmem import words_at
 from kvlane_tools.planning._hierarchy_kernels import highest_tier, prefetch_block, should_promote
 from kvlane_tools.planning._tier_state_kernels import NONE, block_at, hierarchy_at, totals_at
 from kvlane_tools.planning.accesses import Accesses

@@ -12,9 +12,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dpu_agent.cache.policy.base import FOLLOWS, NOT_INTERESTED, NOT_WORTH_A_SLOT, PolicyCalls
-from kvlane.jit import kernel
-from kvlane.native.calls import call
-from kvlane.native.rawmem import keep
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.calls import call
+from kvlane.kernels.native.rawmem import keep
 from kvlane_tools.planning.accesses import Accesses
 
 FAULT = -1

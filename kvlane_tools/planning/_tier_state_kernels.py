@@ -8,8 +8,8 @@ from __future__ import annotations
 import numpy as np
 from numpy.typing import NDArray
 
-from kvlane.jit import kernel
-from kvlane.native.rawmem import array_accessor, record_accessor
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.rawmem import array_accessor, record_accessor
 
 MAX_TIERS = 4
 NONE = -1

@@ -7,8 +7,8 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from kvlane.jit import kernel
-from kvlane.native.rawmem import copy
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.rawmem import copy
 from kvlane_tools.planning._hierarchy_kernels import learn_chain, serve
 from kvlane_tools.planning._prefetch_kernels import PrefetchState, advance, follow, hear
 from kvlane_tools.planning._tier_state_kernels import (

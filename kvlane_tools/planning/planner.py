@@ -11,8 +11,8 @@ from typing import TypeVar
 from dpu_agent.cache._slot_kernels import new_slot_table
 from dpu_agent.cache.policy.base import EvictionPolicy
 from dpu_agent.cache.policy.registry import POLICIES, make_policy
+from kvlane.base.system.processors import usable_processors
 from kvlane.errors import ConfigError
-from kvlane.system.processors import usable_processors
 from kvlane_tools.planning._simulation_kernels import FAULT, simulate, simulate_belady
 from kvlane_tools.planning.accesses import Accesses
 

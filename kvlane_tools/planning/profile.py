@@ -8,8 +8,8 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from kvlane.base.settings.config import BYTES, load_file, setting
 from kvlane.errors import ConfigError
-from kvlane.settings.config import BYTES, load_file, setting
 
 DEFAULT_PROFILE = "llama-3-70b-fp16"
 _SHIPPED = Path(__file__).parent / "profiles"

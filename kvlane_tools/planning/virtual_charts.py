@@ -5,17 +5,17 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from kvlane.report.distributions import distribution_figure, spread_of
-from kvlane.report.line_chart import Chart, Line
-from kvlane.report.over_time import (
+from kvlane.base.report.distributions import distribution_figure, spread_of
+from kvlane.base.report.line_chart import Chart, Line
+from kvlane.base.report.over_time import (
     TimeAxis,
     bytes_figure,
     hits_figure,
     prefetch_figure,
     time_figure,
 )
-from kvlane.report.page import figure
-from kvlane.report.units import bytes_text, drive_writes_text, ms_text
+from kvlane.base.report.page import figure
+from kvlane.base.report.units import bytes_text, drive_writes_text, ms_text
 from kvlane_tools.planning.costs import tokens_left
 from kvlane_tools.planning.planner import BOUNDS, UNBOUNDED, PlannedRate
 from kvlane_tools.planning.sizing import total_blocks

@@ -10,9 +10,9 @@ from functools import partial
 import numpy as np
 
 from dpu_agent.tiers.movers.prefetch import PrefetchMode
-from kvlane.report.run import Run
-from kvlane.report.tier_remarks import small_tiers
-from kvlane.report.units import bytes_text, share_text
+from kvlane.base.report.run import Run
+from kvlane.base.report.tier_remarks import small_tiers
+from kvlane.base.report.units import bytes_text, share_text
 from kvlane_tools.planning.accesses import Accesses
 from kvlane_tools.planning.costs import Prefill, Spread, Values, first_token_ms, load_ms, prefill_of
 from kvlane_tools.planning.hierarchy import (

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from dpu_agent.tiers.movers.prefetch import PrefetchMode
-from kvlane.report.page import (
+from kvlane.base.report.page import (
     Section,
     Text,
     charts,
@@ -17,7 +17,7 @@ from kvlane.report.page import (
     run_section,
     table,
 )
-from kvlane.report.units import amount_text, bytes_text, ms_text, share_text
+from kvlane.base.report.units import amount_text, bytes_text, ms_text, share_text
 from kvlane_tools.planning import virtual_charts
 from kvlane_tools.planning.sizing import LeastCapacity, WorthwhileCapacity
 from kvlane_tools.planning.virtual_figures import as_figures, prefetch_figures, windows_of

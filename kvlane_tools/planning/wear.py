@@ -7,8 +7,8 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from dpu_agent.tiers.ssd._budget_kernels import DAY_S
-from kvlane.report.units import drive_writes_text, share_text
-from kvlane.settings.tier_sizes import NVME
+from kvlane.base.report.units import drive_writes_text, share_text
+from kvlane.base.settings.tier_sizes import NVME
 from kvlane_tools.planning.accesses import Accesses
 from kvlane_tools.planning.hierarchy import Outcome, VirtualPrefetch, VirtualTier, run_hierarchy
 from kvlane_tools.planning.planner import on_all_processors

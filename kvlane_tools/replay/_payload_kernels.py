@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from kvlane.jit import kernel
+from kvlane.kernels.jit import kernel
 
 _GAMMA = np.uint64(0x9E3779B97F4A7C15)
 _MULTIPLY_1 = np.uint64(0xBF58476D1CE4E5B9)

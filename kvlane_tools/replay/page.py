@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from kvlane.report.distributions import SHARES, distribution_figure
-from kvlane.report.over_time import (
+from kvlane.base.report.distributions import SHARES, distribution_figure
+from kvlane.base.report.over_time import (
     TimeAxis,
     bytes_figure,
     hit_rates,
@@ -14,7 +14,7 @@ from kvlane.report.over_time import (
     prefetch_figure,
     time_figure,
 )
-from kvlane.report.page import (
+from kvlane.base.report.page import (
     Section,
     Text,
     charts,
@@ -27,8 +27,8 @@ from kvlane.report.page import (
     run_section,
     table,
 )
-from kvlane.report.units import amount_text, ms_text, share_text
-from kvlane.settings.tier_sizes import TIER_NAMES
+from kvlane.base.report.units import amount_text, ms_text, share_text
+from kvlane.base.settings.tier_sizes import TIER_NAMES
 from kvlane_tools.replay.report import ReplayResult
 from kvlane_tools.replay.tier_watch import TierRecord
 

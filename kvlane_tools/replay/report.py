@@ -10,10 +10,10 @@ from dataclasses import asdict, dataclass, field
 import numpy as np
 from rich.table import Table
 
-from kvlane.report.distributions import SHARES
-from kvlane.report.run import Run
-from kvlane.report.terminal import pairs_table
-from kvlane.report.units import amount_text, bytes_text
+from kvlane.base.report.distributions import SHARES
+from kvlane.base.report.run import Run
+from kvlane.base.report.terminal import pairs_table
+from kvlane.base.report.units import amount_text, bytes_text
 from kvlane_tools.replay.tier_watch import TierRecord
 
 WINDOWS = 60

@@ -13,9 +13,9 @@ from itertools import pairwise
 
 from prometheus_client.parser import text_string_to_metric_families
 
+from kvlane.base.seams import Clock
+from kvlane.base.settings.tier_sizes import DRAM
 from kvlane.errors import AgentUnreachableError
-from kvlane.seams import Clock
-from kvlane.settings.tier_sizes import DRAM
 
 _TIMEOUT_S = 10.0
 _NAMES = {"memory": DRAM}

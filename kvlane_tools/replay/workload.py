@@ -8,7 +8,7 @@ from functools import cached_property
 from itertools import islice
 from pathlib import Path
 
-from kvlane.text.saved_files import STANDARD_INPUT, title_of
+from kvlane.base.text.saved_files import STANDARD_INPUT, title_of
 from kvlane.trace import Request, StoredRequests, TraceReader
 from kvlane.trace.reader import BlockTokens
 from kvlane_tools.replay.chat import BLOCK_TOKENS, chat_requests

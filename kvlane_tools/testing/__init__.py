@@ -1,1 +1,1 @@
-"""The objects behind the fixtures of ``kvlane.pytest_plugin``."""
+"""The objects behind the fixtures of ``kvlane_tools.pytest_plugin``."""

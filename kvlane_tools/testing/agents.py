@@ -24,10 +24,10 @@ from host_driver.emulated import (
     parse_emulated,
 )
 from host_driver.regions.block_kernels import warm_up
-from kvlane.jit.folder import child_environment
-from kvlane.settings.short_names import NIC_SECTION
-from kvlane.verbs.backends import open_device
-from kvlane.warm_ups import CLUSTER, DRIVER
+from kvlane.base.settings.short_names import NIC_SECTION
+from kvlane.kernels.jit.folder import child_environment
+from kvlane.kernels.warm_ups import CLUSTER, DRIVER
+from kvlane.transport.verbs.backends import open_device
 from kvlane_tools.cluster.local import LocalCluster
 from kvlane_tools.testing.workspace import (
     CAPTURE_PACKETS,

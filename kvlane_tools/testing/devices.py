@@ -19,9 +19,9 @@ from emulator.link.frames import Link
 from emulator.link.pcap import PcapLink, bounded_target
 from emulator.pyverbs.config import FabricConfig
 from host_driver.emulated import compile_ahead
-from kvlane.jit.folder import child_environment
-from kvlane.settings.config import load_mapping
-from kvlane.warm_ups import IBVERBS, device_sets
+from kvlane.base.settings.config import load_mapping
+from kvlane.kernels.jit.folder import child_environment
+from kvlane.kernels.warm_ups import IBVERBS, device_sets
 from kvlane_tools.testing.programs import TIMEOUT_S, StartedProgram, as_text
 from kvlane_tools.testing.workspace import CAPTURE_PACKETS, FixtureWorkspace, require_count
 

@@ -17,8 +17,8 @@ from contextlib import suppress
 from typing import IO
 
 from host_driver.namesakes import without_namesakes
+from kvlane.base.system.interpreter import module_arguments
 from kvlane.errors import AgentUnreachableError
-from kvlane.system.interpreter import module_arguments
 
 MESSAGE_BYTES = 1 << 18
 START_TIMEOUT_S = 90.0

@@ -13,8 +13,8 @@ import socket
 from contextlib import suppress
 from importlib import import_module
 
-from kvlane.system.descriptors import pidfd_open
-from kvlane.warm_ups import agent_sets, device_sets
+from kvlane.base.system.descriptors import pidfd_open
+from kvlane.kernels.warm_ups import agent_sets, device_sets
 from kvlane_tools.testing.launcher import MESSAGE_BYTES
 
 _COMMAND = "kvlane_tools.command_line.emulate"
@@ -32,9 +32,9 @@ _FILES_OF_AN_ORDER = 4
 def _load_kernels() -> None:
     """Load the usual kernels of an agent, as far as they are compiled."""
     catalogue, dispatch, folder = (
-        import_module(f"kvlane.jit.{name}") for name in ("catalogue", "dispatch", "folder")
+        import_module(f"kvlane.kernels.jit.{name}") for name in ("catalogue", "dispatch", "folder")
     )
-    if not import_module("kvlane.jit").JIT_ENABLED:
+    if not import_module("kvlane.kernels.jit").JIT_ENABLED:
         return
     for name in (*agent_sets(["lru"], colder=False), *device_sets("emulator", {})):
         for entry in map(catalogue.entry_of, catalogue.sets()[name]):

@@ -8,8 +8,8 @@ from typing import Any, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
+from dpu_agent.cluster.node import Node
 from kvlane.capsule import KeyArray
-from kvlane.cluster.node import Node
 
 
 class SimulatedAgent(Protocol):

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from hashlib import blake2b
 
+from dpu_agent.cluster.limits import MS
+from dpu_agent.cluster.membership.roster import ALIVE
+from dpu_agent.cluster.placement.homes import fingerprints_of
 from kvlane.capsule import KeyStatus, Opcode
-from kvlane.cluster.limits import MS
-from kvlane.cluster.placement import fingerprints_of
-from kvlane.cluster.roster import ALIVE
 from kvlane_tools.world.machine import Machine, key_rows
 from kvlane_tools.world.world import World
 

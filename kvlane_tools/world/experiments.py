@@ -10,11 +10,11 @@ from functools import partial
 
 import numpy as np
 
+from dpu_agent.cluster.limits import FINGERPRINT_BITS, MS, SECOND
+from dpu_agent.cluster.membership.roster import DEAD, Rumor, rumor_of
+from dpu_agent.cluster.membership.timing import TIMINGS
+from dpu_agent.cluster.placement.homes import KeyPlacement, fingerprints_of, rows_of
 from kvlane.capsule import Opcode
-from kvlane.cluster.limits import FINGERPRINT_BITS, MS, SECOND
-from kvlane.cluster.placement import KeyPlacement, fingerprints_of, rows_of
-from kvlane.cluster.roster import DEAD, Rumor, rumor_of
-from kvlane.cluster.timing import TIMINGS
 from kvlane.cluster.v1.gossip_pb2 import Member
 from kvlane.limits import KEY_BYTES
 from kvlane_tools.world.checkers import Hosts

@@ -7,10 +7,10 @@ from hashlib import sha256
 from itertools import cycle
 from random import Random
 
+from dpu_agent.cluster.limits import MS, PROTOCOL_VERSION, SECOND
+from dpu_agent.cluster.node import WAYS
+from dpu_agent.cluster.settings import SharedSettings
 from kvlane.capsule import KeyStatus, Opcode
-from kvlane.cluster.limits import MS, PROTOCOL_VERSION, SECOND
-from kvlane.cluster.node import WAYS
-from kvlane.cluster.settings import SharedSettings
 from kvlane_tools.world.checkers import Hosts, directory_faults, membership_faults
 from kvlane_tools.world.machine import Machine
 from kvlane_tools.world.world import SEED_MACHINES, World, address_of

@@ -8,14 +8,14 @@ from typing import Any
 import numpy as np
 
 from dpu_agent.cache.index import key_words
+from dpu_agent.cluster.directory.search import Search
+from dpu_agent.cluster.limits import MS, WANTS
+from dpu_agent.cluster.node import WAYS
+from dpu_agent.cluster.placement.homes import rows_of
 from dpu_agent.data.remote import _want_kernels as kernels
 from dpu_agent.data.remote.wants import WANT, WANT_BYTES, WANT_HEADER_BYTES, WantBoard, WantStage
 from dpu_agent.features.cluster.directory.routes import Routes
 from kvlane.capsule import KeyArray, KeyStatus, Opcode
-from kvlane.cluster.limits import MS, WANTS
-from kvlane.cluster.node import WAYS
-from kvlane.cluster.placement import rows_of
-from kvlane.cluster.search import Search
 from kvlane_tools.world.agent_view import SimulatedAgent
 from kvlane_tools.world.queries import SimulatedQueries
 

@@ -11,13 +11,13 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from dpu_agent.cluster.limits import MAX_DATAGRAM_BYTES, MS, NEVER
+from dpu_agent.cluster.membership.key_ring import SEAL_BYTES
+from dpu_agent.cluster.membership.requests import MemberRequest
+from dpu_agent.cluster.membership.roster import Rumor
+from dpu_agent.cluster.node import Node
+from dpu_agent.cluster.placement.homes import fingerprints_of, rows_of
 from kvlane.capsule import KeyArray, KeyStatus
-from kvlane.cluster.key_ring import SEAL_BYTES
-from kvlane.cluster.limits import MAX_DATAGRAM_BYTES, MS, NEVER
-from kvlane.cluster.node import Node
-from kvlane.cluster.placement import fingerprints_of, rows_of
-from kvlane.cluster.requests import MemberRequest
-from kvlane.cluster.roster import Rumor
 from kvlane.cluster.v1.gossip_pb2 import Packet
 from kvlane_tools.world.lane import SimulatedLane
 from kvlane_tools.world.network import Network

@@ -7,6 +7,8 @@ from collections.abc import Callable
 import numpy as np
 
 from dpu_agent.cache.index import key_words
+from dpu_agent.cluster.limits import MS
+from dpu_agent.cluster.placement.homes import Words
 from dpu_agent.data.counting import NOWHERE
 from dpu_agent.data.remote._query_kernels import QUERY_BYTES, begin_query, leave_query
 from dpu_agent.data.remote.queries import Column, QueryStage
@@ -14,8 +16,6 @@ from dpu_agent.features.cluster.directory.lookups import _lookup_kernels as kern
 from dpu_agent.features.cluster.directory.lookups.records import MESSAGE_WORDS
 from dpu_agent.features.cluster.directory.routes import Routes
 from kvlane.capsule import KeyArray, Opcode
-from kvlane.cluster.limits import MS
-from kvlane.cluster.placement import Words
 from kvlane_tools.world.agent_view import SimulatedAgent
 
 _CHECK_OPEN_NS = 5 * MS

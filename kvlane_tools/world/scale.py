@@ -9,12 +9,12 @@ from functools import partial
 
 import numpy as np
 
+from dpu_agent.cluster.directory.search import Search
+from dpu_agent.cluster.limits import MS, SECOND
+from dpu_agent.cluster.membership.requests import Rounds
+from dpu_agent.cluster.node import Way
+from dpu_agent.cluster.placement.homes import rows_of
 from kvlane.capsule import KeyArray, KeyStatus, Opcode
-from kvlane.cluster.limits import MS, SECOND
-from kvlane.cluster.node import Way
-from kvlane.cluster.placement import rows_of
-from kvlane.cluster.requests import Rounds
-from kvlane.cluster.search import Search
 from kvlane.limits import KEY_BYTES, MAX_KEYS_PER_CAPSULE
 from kvlane.trace import Request
 from kvlane_tools.world.checkers import Hosts

@@ -6,11 +6,11 @@ from collections.abc import Callable
 from random import Random
 from typing import Any
 
-from kvlane.cluster.key_ring import SECRET_BYTES, KeyRing
-from kvlane.cluster.limits import MS, PROTOCOL_VERSION, SECOND
-from kvlane.cluster.node import Node
-from kvlane.cluster.settings import SharedSettings
-from kvlane.cluster.timing import TIMINGS, Timing
+from dpu_agent.cluster.limits import MS, PROTOCOL_VERSION, SECOND
+from dpu_agent.cluster.membership.key_ring import SECRET_BYTES, KeyRing
+from dpu_agent.cluster.membership.timing import TIMINGS, Timing
+from dpu_agent.cluster.node import Node
+from dpu_agent.cluster.settings import SharedSettings
 from kvlane.cluster.v1.gossip_pb2 import Member
 from kvlane_tools.world.machine import Machine
 from kvlane_tools.world.network import Network

@@ -21,9 +21,9 @@ from dpu_agent.cache.store import BlockStore
 from emulator.ibverbs.server import DeviceServer
 from emulator.pyverbs.config import FabricConfig
 from host_driver import Step
+from kvlane.base.system.ports import reserved_port
 from kvlane.codecs.steps import CALIBRATED
-from kvlane.jit import shipped
-from kvlane.system.ports import reserved_port
+from kvlane.kernels.jit import shipped
 from tests.support.agent.secured_agent import SecuredAgent
 from tests.support.agent_process import AgentProcess
 from tests.support.backup.backups import disks
@@ -41,7 +41,7 @@ from tests.support.waiting import wait_until
 
 SMALL = ("--capacity=1MiB", "--block-bytes=64KiB")
 PATIENT = {"control_timeout_ms": 60_000, "verify_checksums": True}
-CONTRACT = "tests/unit/kvlane/verbs/test_verbs_contract.py"
+CONTRACT = "tests/unit/kvlane/transport/verbs/test_verbs_contract.py"
 KEYS = keys_of(1, 64)
 NUMBERS = np.random.default_rng(1).normal(size=(len(KEYS), 16384)).astype(np.float16)
 STEPS = [Step(name) for name in ("zstd", "lz4", "deflate", "crc32c", "sha256")]

@@ -18,9 +18,9 @@ from dpu_agent.control.health import LIVENESS
 from dpu_agent.core.agent_memory import peak_memory, unplanned_offload_bytes
 from dpu_agent.runtime.draining import longest_stop_ms
 from dpu_agent.runtime.features import CATALOGUE
+from kvlane.base.settings.config import load_mapping, parse_bytes, parse_endpoint
+from kvlane.base.system.release import installed_release
 from kvlane.limits import DEFAULT_CONTROL_PORT
-from kvlane.settings.config import load_mapping, parse_bytes, parse_endpoint
-from kvlane.system.release import installed_release
 from kvlane_tools.command_line.main import main
 from kvlane_tools.command_line.overrides import add_settings
 from tests.deployment.tools import CHART, DEPLOY, arguments_of, helm, pod_of, read, rendered, tool

@@ -18,8 +18,8 @@ import numpy as np
 import pytest
 
 import host_driver
+from kvlane.base.system.processors import control_groups
 from kvlane.errors import CapacityError
-from kvlane.system.processors import control_groups
 from kvlane_tools.replay.payload import fill, verify
 from tests.support.agent.metrics_page import scrape
 from tests.support.agent_process import AgentProcess

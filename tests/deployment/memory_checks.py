@@ -19,8 +19,8 @@ import pytest
 import host_driver
 from dpu_agent.config import AgentConfig
 from dpu_agent.core.agent_memory import peak_memory
+from kvlane.base.settings.config import load_mapping
 from kvlane.limits import MAX_KEYS_PER_CAPSULE
-from kvlane.settings.config import load_mapping
 from kvlane_tools.command_line.overrides import add_settings
 from tests.deployment.tools import tool
 

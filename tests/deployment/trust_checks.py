@@ -16,8 +16,8 @@ from typing import Any
 
 import pytest
 
-from kvlane.settings.key_file import add_key
-from kvlane.tls import make_certificates
+from dpu_agent.security.cluster_key_file import add_key
+from kvlane.control.tls import make_certificates
 from kvlane_tools.bench.network.lab import Lab, LabMachine, inside
 from tests.deployment.tools import arguments_of, pod_of, tool
 from tests.support.networks.network_layouts import new_lab

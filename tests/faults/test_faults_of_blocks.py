@@ -16,7 +16,7 @@ import host_driver
 from dpu_agent.cache.invariants import check_invariants
 from host_driver import Dpu, DriverConfig, Namespace
 from kvlane.capsule import CommandFlags, KeyStatus, Opcode
-from kvlane.verbs.enums import WrOpcode
+from kvlane.transport.verbs.enums import WrOpcode
 from tests.support.agent.capsule_host import CapsuleHost, ServerRig, key_array
 from tests.support.agent_process import AgentProcess
 from tests.support.driver.driver_calls import chain

@@ -17,11 +17,11 @@ from host_driver.emulated import EmulatedAgent
 from host_driver.operations.buffers import block_list
 from host_driver.regions.registrations import Registrations
 from kvlane.errors import ConfigError, VerbsError
-from kvlane.hardware.abi import GidType
-from kvlane.hardware.backend import open_device
-from kvlane.hardware.gids import choose_gid
-from kvlane.hardware.options import AUTO_GID_INDEX
-from kvlane.verbs.protocols import MemoryRegion
+from kvlane.transport.hardware.abi import GidType
+from kvlane.transport.hardware.backend import open_device
+from kvlane.transport.hardware.gids import choose_gid
+from kvlane.transport.hardware.options import AUTO_GID_INDEX
+from kvlane.transport.verbs.protocols import MemoryRegion
 from tests.support.driver.driver_calls import BLOCK, chain, payload
 from tests.support.rdma.fake_rdma import FakeContext, fake_binding
 

@@ -19,7 +19,7 @@ from kvlane.capsule import Opcode
 from kvlane.events.directory import BlockDirectory
 from kvlane.keys import block_chain, root_key
 from kvlane.namespace import Namespace
-from kvlane.verbs.backends import open_device
+from kvlane.transport.verbs.backends import open_device
 from tests.support.agent.capsule_host import CapsuleHost, key_array
 from tests.support.agent.event_endpoints import Endpoints, seen
 from tests.support.agent_process import AgentProcess

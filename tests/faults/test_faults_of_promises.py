@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from host_driver.emulated import EmulatedAgent
-from host_driver.integrations.sglang_prefixes import PoolPresence, usable_prefix
+from host_driver.integrations.sglang.prefixes import PoolPresence, usable_prefix
 from host_driver.integrations.vllm.plan import BlockRun
 from tests.support.driver.driver_calls import frozen
 from tests.support.engines.small_engine import SmallEngine

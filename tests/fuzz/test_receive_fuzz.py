@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvlane.jit import JIT_ENABLED
+from kvlane.kernels.jit import JIT_ENABLED
 from tests.support.roce.fuzz_world import OUTCOMES, FuzzWorld, attack
 from tests.support.roce.roce_pair import Frame
 

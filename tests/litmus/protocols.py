@@ -25,11 +25,14 @@ class Protocol(NamedTuple):
     second: tuple[str, str]
 
 
-_LOCK = "proto/kvlane/native/_ticket_kernels.py"
+_LOCK = "proto/kvlane/kernels/native/_ticket_kernels.py"
 _RING, _SLEEP, _ACCESS, _HELP = (
     f"emulator/pcie/_{name}_kernels.py" for name in ("ring", "sleep", "access", "channel")
 )
-_WORDS, _BRIDGE = "proto/kvlane/native/_sleep_kernels.py", "emulator/ibverbs/_bridge_kernels.py"
+_WORDS, _BRIDGE = (
+    "proto/kvlane/kernels/native/_sleep_kernels.py",
+    "emulator/ibverbs/_bridge_kernels.py",
+)
 _POST, _POLL = (f"emulator/ibverbs/c/verbs/{name}.c" for name in ("posting", "polling"))
 _LEAVE, _ENTER = f"{_LOCK}:leave: _PASSING_AT", f"{_LOCK}:enter: _PASSING_AT"
 _PUT, _GET = f"{_RING}:publish: CHANNEL_TAIL", f"{_RING}:available: CHANNEL_TAIL"

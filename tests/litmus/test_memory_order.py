@@ -14,10 +14,10 @@ from tests.support.repository import copy_listed, run_python
 RECORDED = json.loads(assembly.VERDICTS.read_text())
 _EMIT = """
 import llvmlite.binding as llvm, numba
-from kvlane.native.atomics import *
-from kvlane.jit import kernel
-from kvlane.native.rawmem import _release
-from kvlane.jit.target import TARGET
+from kvlane.kernels.native.atomics import *
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.rawmem import _release
+from kvlane.kernels.jit.target import TARGET
 backend = TARGET.choose("aarch64", "cortex-a78")
 @kernel
 def steps(at):

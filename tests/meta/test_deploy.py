@@ -14,10 +14,10 @@ import yaml
 
 from dpu_agent.config import AgentConfig, DeviceConfig
 from dpu_agent.security.trust import require_named_callers
-from kvlane.hardware.options import HardwareOptions
+from kvlane.base.settings.config import load_file, load_mapping
 from kvlane.limits import DEFAULT_CONTROL_PORT, ROCE_V2_UDP_PORT
-from kvlane.settings.config import load_file, load_mapping
-from kvlane.verbs.backends import options_type
+from kvlane.transport.hardware.options import HardwareOptions
+from kvlane.transport.verbs.backends import options_type
 from kvlane_tools.command_line.agent import CannotStartError
 from kvlane_tools.command_line.main import main
 from tests.support.repository import ROOT
@@ -142,7 +142,7 @@ def test_image_starts_and_asks_with_commands_that_exist() -> None:
 def test_unit_keeps_kernels_where_the_code_looks_for_them() -> None:
     assert unit_value("Environment") == f"KVLANE_CACHE_DIR=%C/{unit_value('CacheDirectory')}"
     assert "KVLANE_CACHE_DIR=/var/cache/kvlane" in CONTAINERFILE
-    assert "KVLANE_CACHE_DIR" in (ROOT / "proto" / "kvlane" / "jit" / "folder.py").read_text()
+    assert "KVLANE_CACHE_DIR" in (ROOT / "proto/kvlane/kernels/jit/folder.py").read_text()
 
 
 def test_unit_is_confined_but_may_compile_and_pin_memory() -> None:

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from kvlane.jit import JIT_ENABLED, catalogue
+from kvlane.kernels.jit import JIT_ENABLED, catalogue
 from tests.support.plugins.compiled_ahead import LAZY_VARIABLE
 from tests.support.repository import module_name, package_files, run_python
 from tests.warm import record, suite_entries
@@ -13,7 +13,7 @@ from tests.warm.called_kernels import called_kernels
 needs_jit = pytest.mark.skipif(not JIT_ENABLED, reason="plain Python has no entries")
 
 UNLISTED = """
-from kvlane.jit import kernel
+from kvlane.kernels.jit import kernel
 @kernel
 def echo(value):
     return value

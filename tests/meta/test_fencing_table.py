@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from kvlane.cluster.fencing import REASONS, TRANSITIONS, Event, Reason, Standing
+from dpu_agent.cluster.deletions.fencing import REASONS, TRANSITIONS, Event, Reason, Standing
 from tests.support.repository import ROOT
 
 _MANUAL = (ROOT / "docs/recovery.md").read_text()

@@ -33,7 +33,7 @@ def test_every_contract_is_kept() -> None:
         ("emulator/breach.py", "import host_driver", "emulator.breach"),
         ("dpu_agent/tiers/breach.py", "import dpu_agent.core.agent", "dpu_agent.tiers.breach"),
         ("proto/kvlane/breach.py", "import host_driver", "kvlane.breach"),
-        ("host_driver/breach.py", "import kvlane.hardware.device", "host_driver.breach"),
+        ("host_driver/breach.py", "import kvlane.transport.hardware.device", "host_driver.breach"),
         ("emulator/breach.py", "import pyverbs.cq", "emulator.breach"),
         ("emulator/wire/breach.py", "import time", "emulator.wire.breach"),
         ("dpu_agent/cache/breach.py", "import random", "dpu_agent.cache.breach"),

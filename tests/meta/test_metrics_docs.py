@@ -14,7 +14,7 @@ from prometheus_client import CollectorRegistry, ProcessCollector
 from dpu_agent.config import AgentConfig
 from dpu_agent.runtime.features import CATALOGUE
 from dpu_agent.telemetry.metrics.catalogue import MetricKind
-from kvlane.settings.config import load_mapping
+from kvlane.base.settings.config import load_mapping
 from tests.support.repository import ROOT
 
 TEXT = (ROOT / "docs/monitoring.md").read_text()

@@ -8,7 +8,7 @@ import pytest
 
 from dpu_agent.cache.policy.registry import POLICIES
 from dpu_agent.core.block_memory import SLOT_BYTES
-from kvlane.jit import JIT_ENABLED
+from kvlane.kernels.jit import JIT_ENABLED
 from kvlane.trace import read_trace
 from kvlane_tools.planning.accesses import flatten
 from kvlane_tools.planning.planner import BELADY, plan_rates

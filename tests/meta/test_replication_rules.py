@@ -8,7 +8,7 @@ import pytest
 from tests.support.repository import ROOT, package_files
 
 REPLICATION = (
-    "proto/kvlane/cluster/",
+    "dpu_agent/cluster/",
     "dpu_agent/features/cluster/",
     "dpu_agent/features/values/",
     "dpu_agent/features/conversations/",
@@ -61,7 +61,7 @@ def test_no_part_sets_the_attributes_of_another():
     found = {name: foreign_assignments(source) for name, source in sources(*REPLICATION).items()}
     # The node completes the message that describes it.
     assert {n: each for n, each in found.items() if each} == {
-        "proto/kvlane/cluster/node.py": ["me.withholds"]
+        "dpu_agent/cluster/node.py": ["me.withholds"]
     }
 
 

@@ -127,9 +127,9 @@ def test_control_ordinary_places(text: str) -> None:
 @pytest.mark.parametrize(
     "code",
     [
-        "from kvlane.jit import kernel\n@kernel\ndef f(): pass",
+        "from kvlane.kernels.jit import kernel\n@kernel\ndef f(): pass",
         "from kvlane import jit\n@jit.kernel\ndef f(): pass",
-        "import kvlane.jit\nf = kvlane.jit.kernel(g)",
+        "import kvlane.kernels.jit\nf = kvlane.kernels.jit.kernel(g)",
         "from numba import njit",
         "import numba as nb",
     ],
@@ -143,13 +143,13 @@ def test_control_stray_kernels(code: str) -> None:
 @pytest.mark.parametrize(
     ("code", "instead"),
     [
-        ("import random\nx = random.random()", "kvlane.seams.Rng"),
-        ("from random import choice\nx = choice(y)", "kvlane.seams.Rng"),
+        ("import random\nx = random.random()", "kvlane.base.seams.Rng"),
+        ("from random import choice\nx = choice(y)", "kvlane.base.seams.Rng"),
         ("import random\nx = random.Random()", "without a seed"),
         ("import numpy as np\nx = np.random.rand(3)", "default_rng(seed)"),
         ("import numpy as np\nx = np.random.default_rng()", "without a seed"),
-        ("import time\nx = time.time()", "kvlane.seams.Clock"),
-        ("from datetime import datetime\nx = datetime.now()", "kvlane.seams.Clock"),
+        ("import time\nx = time.time()", "kvlane.base.seams.Clock"),
+        ("from datetime import datetime\nx = datetime.now()", "kvlane.base.seams.Clock"),
         ("print('x')", "click.echo"),
         ("import os\nx = os.environ['HOME']", "configuration"),
         ("import os\nx = os.environ.get('HOME')", "configuration"),
@@ -175,7 +175,7 @@ def test_control_banned(code: str, instead: str) -> None:
         ("def f(random):\n    return random.random()", "emulator/link/faults.py"),
         ("import time\nx = time.monotonic_ns()", "dpu_agent/data/worker.py"),
         ("print('x')", "kvlane_tools/command_line/main.py"),
-        ("import os\nx = os.environ.get('X')", "proto/kvlane/jit/folder.py"),
+        ("import os\nx = os.environ.get('X')", "proto/kvlane/kernels/jit/folder.py"),
     ],
 )
 def test_control_allowed(code: str, path: str) -> None:

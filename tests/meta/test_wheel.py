@@ -71,7 +71,9 @@ def assert_is_plain(wheel: Path) -> None:
 
 def test_a_crash_of_the_compiler_fails_no_build(tmp_path: Path) -> None:
     copy_listed(tmp_path, SOURCES)
-    (tmp_path / "proto/kvlane/jit/linking.py").write_text("import os; os.kill(os.getpid(), 9)")
+    (tmp_path / "proto/kvlane/kernels/jit/linking.py").write_text(
+        "import os; os.kill(os.getpid(), 9)"
+    )
     result = run_python(["-m", "build", "--no-isolation", "--wheel"], cwd=tmp_path, search=())
     assert result.returncode == 0, result.stdout + result.stderr
     assert "the kernels were not compiled" in result.stdout + result.stderr

@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from kvlane.cluster.settings import SharedSettings
+from dpu_agent.cluster.settings import SharedSettings
 from kvlane_tools.world.agents.agent import Site
 from kvlane_tools.world.agents.hosts import Hosts
 from kvlane_tools.world.agents.story import config_of

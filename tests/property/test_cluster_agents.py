@@ -13,6 +13,8 @@ from typing import NamedTuple
 import numpy as np
 import pytest
 
+from dpu_agent.cluster.deletions.journal import DeletionJournal
+from dpu_agent.cluster.limits import NEVER
 from dpu_agent.core import block_entries
 from dpu_agent.core.local_blocks import LocalBlocks
 from dpu_agent.data.tiering._tier_kernels import UNWRITTEN
@@ -32,10 +34,8 @@ from dpu_agent.features.values.claims import Claims
 from dpu_agent.features.values.cluster_values import ClusterValues
 from dpu_agent.features.values.feature import NvmeValues
 from kvlane.capsule import KeyStatus
-from kvlane.cluster.deletions import DeletionJournal
-from kvlane.cluster.limits import NEVER
 from kvlane.errors import ConversationUnavailableError
-from kvlane.jit import JIT_ENABLED
+from kvlane.kernels.jit import JIT_ENABLED
 from kvlane.key_names import key_names
 from kvlane_tools.world.agents.agent import SimulatedAgent
 from kvlane_tools.world.agents.chats import Chat, Chats

@@ -6,10 +6,10 @@ from unittest.mock import patch
 
 import pytest
 
+from dpu_agent.cluster.limits import MS
 from dpu_agent.core.local_blocks import LocalBlocks
 from dpu_agent.features.conversations.catalogue import OWN
 from kvlane.capsule import KeyStatus
-from kvlane.cluster.limits import MS
 from kvlane.errors import KvlaneError
 from kvlane_tools.world.agents import disk
 from kvlane_tools.world.agents.hosts import PLAIN, key_of

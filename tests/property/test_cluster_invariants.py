@@ -5,7 +5,7 @@ from importlib import import_module
 
 import pytest
 
-from kvlane.cluster.limits import SECOND
+from dpu_agent.cluster.limits import SECOND
 from kvlane_tools.world.agents.story import run_seed
 from tests.support.cluster.operated_cluster import ADDRESSES
 from tests.support.repository import module_name, package_files

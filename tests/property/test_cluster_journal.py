@@ -10,14 +10,14 @@ import pytest
 
 from dpu_agent.cache.policy.registry import make_policy
 from dpu_agent.cache.shape import StoreShape
+from dpu_agent.cluster.deletions import deletion_log
+from dpu_agent.cluster.deletions.journal import Standing
+from dpu_agent.cluster.limits import SECOND
 from dpu_agent.core.open_tiers import OpenedTiers, open_store
 from dpu_agent.data.arena import plain_arena
 from dpu_agent.data.blocks import Blocks
 from dpu_agent.features.cluster.journal.journal_file import JournalFile
 from kvlane.capsule import KeyStatus
-from kvlane.cluster import deletion_log
-from kvlane.cluster.deletions import Standing
-from kvlane.cluster.limits import SECOND
 from kvlane_tools.world.agents.agent import SimulatedAgent
 from kvlane_tools.world.agents.hosts import PLAIN, key_of
 from kvlane_tools.world.agents.lanes import BLOCK_BYTES

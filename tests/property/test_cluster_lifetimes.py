@@ -9,10 +9,10 @@ from random import Random
 
 import pytest
 
+from dpu_agent.cluster.limits import SECOND
+from dpu_agent.cluster.membership import roster
 from dpu_agent.features.conversations.catalogue import OWN
 from kvlane.capsule import KeyStatus
-from kvlane.cluster import roster
-from kvlane.cluster.limits import SECOND
 from kvlane.errors import ConversationUnavailableError
 from kvlane_tools.world.agents.hosts import PLAIN, key_of
 from tests.support.cluster.operated_cluster import ADDRESSES, CHAT, ETCD, records

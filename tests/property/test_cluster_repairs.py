@@ -5,16 +5,16 @@ from unittest.mock import patch
 
 import pytest
 
+from dpu_agent.cluster.directory.search import Search
+from dpu_agent.cluster.limits import MS, SECOND
+from dpu_agent.cluster.membership.timing import TIMINGS
+from dpu_agent.cluster.placement.copies import RepairSchedule
+from dpu_agent.cluster.placement.homes import rows_of
 from dpu_agent.features.cluster.fetching.checkup import Checkup
 from dpu_agent.features.cluster.fetching.transport_choice import TransportChoice
 from dpu_agent.features.cluster.replication import copies
 from dpu_agent.offload.key_directory import KeyDirectory
 from kvlane.capsule import KeyStatus
-from kvlane.cluster.copies import RepairSchedule
-from kvlane.cluster.limits import MS, SECOND
-from kvlane.cluster.placement import rows_of
-from kvlane.cluster.search import Search
-from kvlane.cluster.timing import TIMINGS
 from kvlane.errors import ConversationUnavailableError
 from kvlane_tools.world.agents.chats import Chat
 from kvlane_tools.world.agents.hosts import PLAIN, SECRET, key_of

@@ -6,9 +6,9 @@ from random import Random
 import pytest
 from click.testing import CliRunner
 
+from dpu_agent.cluster.limits import RESTART_GRACE_NS, SECOND
+from dpu_agent.cluster.placement.copies import CopyPlan
 from kvlane.capsule import KeyStatus
-from kvlane.cluster.copies import CopyPlan
-from kvlane.cluster.limits import RESTART_GRACE_NS, SECOND
 from kvlane_tools.world.__main__ import main
 from kvlane_tools.world.agents.hosts import Blocks, Hosts
 from kvlane_tools.world.agents.story import run_seed

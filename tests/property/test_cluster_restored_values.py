@@ -6,14 +6,14 @@ import zlib
 import numpy as np
 import pytest
 
+from dpu_agent.cluster.deletions.value_marks import ValueMarks
+from dpu_agent.cluster.directory.search import Search
+from dpu_agent.cluster.limits import SECOND
+from dpu_agent.cluster.stamps import RESTORED_SPAN_NS
 from dpu_agent.features.backup.repository import Repository
 from dpu_agent.features.values import ties
 from dpu_agent.features.values.member_survey import MemberSurvey
 from dpu_agent.features.values.restoring import ValueSurvey
-from kvlane.cluster.limits import SECOND
-from kvlane.cluster.search import Search
-from kvlane.cluster.stamps import RESTORED_SPAN_NS
-from kvlane.cluster.value_marks import ValueMarks
 from kvlane.errors import CapacityError, KvlaneError
 from kvlane_tools.world.agents.cluster import host_of
 from tests.support.cluster.operated_cluster import (
@@ -190,7 +190,7 @@ def test_a_store_that_is_forgotten_during_a_restore_keeps_its_rank(lost_holder, 
 @pytest.mark.parametrize("stores", [1])
 def test_a_restore_is_refused_if_marks_may_be_missing(lost_holder, monkeypatch):
     first = lost_holder.machines[0]
-    monkeypatch.setattr("kvlane.cluster.value_marks.MAX_VALUE_MARKS", 16)
+    monkeypatch.setattr("dpu_agent.cluster.deletions.value_marks.MAX_VALUE_MARKS", 16)
     with pytest.raises(CapacityError, match="too many NVMe namespaces"):
         restore(first, first)
 

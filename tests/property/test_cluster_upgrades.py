@@ -4,11 +4,11 @@ import asyncio
 
 import pytest
 
+from dpu_agent.cluster.deletions.journal import DeletionJournal
+from dpu_agent.cluster.membership.roster import Roster, rumor_of
+from dpu_agent.cluster.membership.timing import TIMINGS
+from dpu_agent.cluster.stamps import StampClock
 from dpu_agent.features.values.earlier_releases import EarlierMembers
-from kvlane.cluster.deletions import DeletionJournal
-from kvlane.cluster.roster import Roster, rumor_of
-from kvlane.cluster.stamps import StampClock
-from kvlane.cluster.timing import TIMINGS
 from kvlane.cluster.v1.gossip_pb2 import Journal, Member
 from tests.support.cluster.operated_cluster import (
     ADDRESSES,

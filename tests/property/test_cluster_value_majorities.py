@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from kvlane.cluster.limits import SECOND
+from dpu_agent.cluster.limits import SECOND
 from kvlane.errors import KvlaneError
 from kvlane_tools.world.agents.cluster import host_of
 from tests.support.cluster.operated_cluster import (

@@ -2,9 +2,9 @@
 
 import pytest
 
+from dpu_agent.cluster.membership import watches
 from dpu_agent.features.cluster.transport import watcher
 from kvlane.capsule import KeyStatus
-from kvlane.cluster import watches
 from tests.support.cluster.operated_cluster import ADDRESSES
 
 pytestmark = pytest.mark.slow

@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
+from dpu_agent.cluster.directory import search
 from kvlane.capsule import KeyStatus
-from kvlane.cluster import search
-from kvlane.jit import JIT_ENABLED
+from kvlane.kernels.jit import JIT_ENABLED
 from kvlane_tools.world import experiments
 from kvlane_tools.world.__main__ import main
 from kvlane_tools.world.fault_mix import run_seed

@@ -10,8 +10,8 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
+from kvlane.base.settings.config import BYTES, load_file, render, setting
 from kvlane.errors import ConfigError
-from kvlane.settings.config import BYTES, load_file, render, setting
 
 
 @dataclass(frozen=True, slots=True)

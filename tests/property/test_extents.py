@@ -14,9 +14,9 @@ from dpu_agent.cache import _extent_kernels as allocator
 from dpu_agent.cache.invariants import check_extents, check_invariants
 from dpu_agent.cache.policy.registry import POLICIES
 from kvlane.capsule import KeyStatus
-from kvlane.jit import JIT_ENABLED
-from kvlane.native.calls import Callbacks
-from kvlane.native.rawmem import copy
+from kvlane.kernels.jit import JIT_ENABLED
+from kvlane.kernels.native.calls import Callbacks
+from kvlane.kernels.native.rawmem import copy
 from tests.support.storage.sized_store import PAGE, SizedStore
 
 ROWS = 12

@@ -16,7 +16,7 @@ from dpu_agent.cache.policy.classic import LruKPolicy, MqPolicy
 from dpu_agent.cache.policy.registry import POLICIES, make_policy
 from dpu_agent.cache.store import BlockStore
 from kvlane.capsule import KeyStatus
-from kvlane.jit import JIT_ENABLED
+from kvlane.kernels.jit import JIT_ENABLED
 from kvlane.limits import MIN_BLOCK_BYTES
 from kvlane_tools.planning.planner import hits_of, simulated_hits
 from tests.support.policies.access_patterns import as_accesses, zipf_names

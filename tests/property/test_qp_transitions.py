@@ -19,7 +19,7 @@ from emulator.roce.attributes import OPTIONAL, REQUIRED, AddressHandle, QpAttrib
 from emulator.roce.engine import EngineLimits, RoceEngine
 from emulator.roce.transitions import BY_FAULT, TRANSITIONS
 from kvlane.errors import VerbsError
-from kvlane.verbs.enums import AccessFlags, QpState, QpType, WrOpcode
+from kvlane.transport.verbs.enums import AccessFlags, QpState, QpType, WrOpcode
 from tests.support.roce.roce_pair import Pair, mapped_gid
 from tests.support.roce.roce_work import part, post, post_receive, receive, to_port, work
 

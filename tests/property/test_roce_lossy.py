@@ -13,8 +13,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvlane.jit import JIT_ENABLED
-from kvlane.verbs.enums import QpType, WrOpcode
+from kvlane.kernels.jit import JIT_ENABLED
+from kvlane.transport.verbs.enums import QpType, WrOpcode
 from tests.support.roce.bad_link import Odds
 from tests.support.roce.datagram_workload import run_datagrams
 from tests.support.roce.rc_workload import CUT, HEAVY, LIGHT, TIGHT, Load, Outcome, Plan, run_plan

@@ -12,7 +12,7 @@ import sys
 
 import pytest
 
-from kvlane.jit import JIT_ENABLED
+from kvlane.kernels.jit import JIT_ENABLED
 from tests.support.repository import ROOT
 from tests.support.roce.engine_transcript import FUZZ, WORKLOAD, transcript
 

@@ -2,7 +2,7 @@
 
 from contextlib import closing
 
-from kvlane.verbs.backends import open_device
+from kvlane.transport.verbs.backends import open_device
 from tests.support.rdma.tcp_peer import fuzz_parser
 
 

@@ -19,8 +19,8 @@ from pathlib import Path
 import numpy as np
 
 import host_driver
-from kvlane.report.line_chart import as_svg
-from kvlane.report.terminal import terminal_text
+from kvlane.base.report.line_chart import as_svg
+from kvlane.base.report.terminal import terminal_text
 from kvlane_tools.cluster.local import LocalAgent, LocalCluster
 from kvlane_tools.cluster.replay import BLOCK_BYTES, ClusterReplay
 from kvlane_tools.replay.workload import Workload

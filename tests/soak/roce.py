@@ -10,7 +10,7 @@ import sys
 from collections.abc import Sequence
 from dataclasses import replace
 
-from kvlane.verbs.enums import QpType
+from kvlane.transport.verbs.enums import QpType
 from tests.support.roce.datagram_workload import run_datagrams
 from tests.support.roce.rc_workload import Plan, run_plan
 from tests.support.soak import soak

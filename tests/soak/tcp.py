@@ -4,7 +4,7 @@ import argparse
 import time
 from contextlib import closing
 
-from kvlane.verbs.backends import open_device
+from kvlane.transport.verbs.backends import open_device
 from tests.support.rdma.tcp_peer import fuzz_parser
 
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from kvlane.jit import kernel
-from kvlane.native.atomics import (
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.atomics import (
     fetch_add,
     full_fence,
     load_acquire,
@@ -11,10 +11,10 @@ from kvlane.native.atomics import (
     spin_hint,
     store_release,
 )
-from kvlane.native.calls import call, exported
-from kvlane.verbs import _call_kernels as verbs
-from kvlane.verbs.calls import FAULT, VerbCalls
-from kvlane.verbs.records import WC
+from kvlane.kernels.native.calls import call, exported
+from kvlane.transport.verbs import _call_kernels as verbs
+from kvlane.transport.verbs.calls import FAULT, VerbCalls
+from kvlane.transport.verbs.records import WC
 
 _SLEEP_NS = 5_000_000
 _WC_BYTES = int(WC.itemsize)

@@ -5,7 +5,7 @@ import threading
 from functools import partial
 
 from host_driver.emulated import EmulatedAgent
-from kvlane.jit.folder import child_environment
+from kvlane.kernels.jit.folder import child_environment
 from kvlane_tools.cluster.local import LocalCluster
 from kvlane_tools.testing.launcher import AgentLauncher
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from kvlane.jit import kernel
-from kvlane.native._ticket_kernels import enter, leave
-from kvlane.native.atomics import load_acquire, spin_hint, store_release
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native._ticket_kernels import enter, leave
+from kvlane.kernels.native.atomics import load_acquire, spin_hint, store_release
 
 _PAUSES = 20
 

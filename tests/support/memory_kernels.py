@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import numpy as np
 
-from kvlane.jit import kernel
-from kvlane.native._scheduling_kernels import wait_a_turn
-from kvlane.native.atomics import load_acquire
-from kvlane.native.rawmem import bytes_at, record_accessor
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native._scheduling_kernels import wait_a_turn
+from kvlane.kernels.native.atomics import load_acquire
+from kvlane.kernels.native.rawmem import bytes_at, record_accessor
 
 ROW = np.dtype([("id", "i8"), ("small", "u1"), ("wide", "<u4"), ("tail", "i8")])
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import select
 
-from kvlane.system.descriptors import pidfd_open
+from kvlane.base.system.descriptors import pidfd_open
 
 _PATIENCE_MS = 60_000
 

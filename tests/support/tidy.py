@@ -14,7 +14,7 @@ _REGISTRY = re.compile(
     r"py[p]i\.org|python[h]osted\.org|npm[j]s\.org|proxy\.go[l]ang\.org|docker\.[i]o"
     r"|index[-]url|https?://\S+/(?:simple|packages)/"
 )
-_KERNEL_FILE = re.compile(r"(^|/)(\w*kernels|kvlane/(jit/\w+|native/(rawmem|calls|atomics)))\.py$")
+_KERNEL_FILE = re.compile(r"(^|/)(\w*kernels|kernels/(jit/\w+|native/(rawmem|calls|atomics)))\.py$")
 _STACK_ARRAYS = {"stack_words", "stack_bytes"}
 _QUOTED_MODULE = re.compile(r'"([a-z_]\w*(?:\.\w+)+)(?::\w+)?"')
 
@@ -32,7 +32,7 @@ _EDGE = r"^(kvlane_tools/command_line/|tests/|benchmarks/|scripts/|examples/)"
 BANS = (
     Ban(
         r"random\.(?!Random$|SystemRandom$)\w+",
-        "an rng passed in (kvlane.seams.Rng)",
+        "an rng passed in (kvlane.base.seams.Rng)",
         # Seeds what tests that are not ours draw from the one generator of the process.
         r"^tests/conformance/child\.py$",
     ),
@@ -42,7 +42,7 @@ BANS = (
     ),
     Ban(
         r"time\.time(_ns)?|datetime\.datetime\.(now|utcnow|today)",
-        "`now` passed in (kvlane.seams.Clock); time.monotonic_ns at an edge",
+        "`now` passed in (kvlane.base.seams.Clock); time.monotonic_ns at an edge",
         # Completions, KV events, members, reports, certificates and audit records carry a date.
         # Spans, conversations, tables and OPI's Ping do too; a condition names that clock's jumps.
         r"^(emulator/pyverbs/cq|tests/unit/emulator/pyverbs/test_pyverbs_cq"
@@ -52,7 +52,8 @@ BANS = (
         r"|host_driver/integrations/(file_digests|folder_name|sglang_weights|vllm/model_identity)"
         r"|tests/engines/vllm/(stored_bytes|test_keyed_settings)"
         r"|tests/unit/host_driver/integrations/test_(folder_name|hub_weights)"
-        r"|proto/kvlane/(report/run|tls/__init__|tracing)|kvlane_tools/codec/calibration"
+        r"|proto/kvlane/(base/(report/run|tracing)|control/tls/__init__)"
+        r"|kvlane_tools/codec/calibration"
         r"|dpu_agent/(security/audit|base/(conditions|environment)|control/opi/services))\.py$",
     ),
     Ban("print", "click.echo in kvlane_tools/command_line, logging elsewhere", _EDGE),
@@ -60,9 +61,10 @@ BANS = (
         r"os\.(environ|getenv|putenv)(\.\w+)?",
         "a field of the configuration, or an option of the command line",
         # Backups hide the AWS variables from their S3 client.
-        rf"{_EDGE}|^(proto/kvlane/(jit/folder|pytest_plugin)|dpu_agent/features/backup/buckets"
+        rf"{_EDGE}|^(proto/kvlane/kernels/jit/folder|kvlane_tools/pytest_plugin"
+        r"|dpu_agent/features/backup/buckets"
         # Only variables reach a build under pip, its compilers, and the plugins of engines.
-        r"|kvlane_tools/build_backend|proto/kvlane/jit/target"
+        r"|kvlane_tools/build_backend|proto/kvlane/kernels/jit/target"
         r"|host_driver/integrations/file_history)\.py$",
     ),
     Ban(
@@ -70,7 +72,7 @@ BANS = (
         r"os\.(memfd_create|MFD_\w+|pidfd_\w+|P_PIDFD|RWF_\w+|copy_file_range)|fcntl\.F_\w*SEAL\w*"
         r"|signal\.pidfd_send_signal|select\.EPOLLEXCLUSIVE|mmap\.MADV_FREE|socket\.(SOL_RDS"
         r"|SO_INCOMING_CPU|TCP_NOTSENT_LOWAT|IPPROTO_MPTCP|IPV6_(DONTFRAG|(RECV)?PATHMTU))",
-        "kvlane.system.descriptors or Linux's number, since conda-forge's Python lacks this name",
+        "system.descriptors or Linux's number, since conda-forge's Python lacks this name",
     ),
     Ban(r"select\.select", "select.poll, which also takes descriptors above 1,023"),
     # It runs the text behind -c, as the interpreter does.
@@ -99,7 +101,7 @@ def stray_kernels(tree: ast.AST, path: str) -> list[str]:
         return []
     names = _imported_names(tree)
     used = {name for _, name in _used_names(tree, names)} | set(names.values())
-    decorators = ("kvlane.jit.kernel", "kvlane.jit.shared_kernel")
+    decorators = ("kvlane.kernels.jit.kernel", "kvlane.kernels.jit.shared_kernel")
     strays = sorted(n for n in used if n in decorators or n.split(".")[0] == "numba")
     return [f"{name} belongs in a module called *_kernels.py" for name in strays]
 

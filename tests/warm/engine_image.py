@@ -13,8 +13,8 @@ from tests.support.repository import ROOT
 from tests.warm.numba_releases import vllm_packages
 
 REPORT = """
-import numba, kvlane.jit.linking
-print(kvlane.__file__, numba.__file__, len(kvlane.jit.linking._libraries))
+import numba, kvlane.kernels.jit.linking
+print(kvlane.__file__, numba.__file__, len(kvlane.kernels.jit.linking._libraries))
 """
 
 

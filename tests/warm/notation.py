@@ -1,4 +1,4 @@
-"""Entries written as rows of the catalogue; ``kvlane.jit.catalogue`` reads them."""
+"""Entries written as rows of the catalogue; ``kvlane.kernels.jit.catalogue`` reads them."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ import numba
 import numpy as np
 from numba import types
 
-from kvlane.jit import ahead, catalogue
-from kvlane.jit.dispatch import Entry
-from kvlane.jit.origin import digest_of
+from kvlane.kernels.jit import ahead, catalogue
+from kvlane.kernels.jit.dispatch import Entry
+from kvlane.kernels.jit.origin import digest_of
 from tests.support.repository import PACKAGES
 
 _RECORDED = (*PACKAGES, "tests")

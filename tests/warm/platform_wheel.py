@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from kvlane.jit import shipped
-from kvlane.jit.dispatch import SUFFIX
+from kvlane.kernels.jit import shipped
+from kvlane.kernels.jit.dispatch import SUFFIX
 from kvlane_tools.bench.data_path.first_start import FIRST_BLOCK, install, start
 from tests.support.repository import ROOT, run_python
 from tests.warm import numba_releases

@@ -19,9 +19,9 @@ from pathlib import Path
 from typing import Any
 
 from dpu_agent.cache.policy.registry import POLICIES
-from kvlane import warm_ups
-from kvlane.jit import catalogue
-from kvlane.system.processors import usable_processors
+from kvlane.base.system.processors import usable_processors
+from kvlane.kernels import warm_ups
+from kvlane.kernels.jit import catalogue
 from tests.support.plugins.compiled_ahead import LAZY_VARIABLE
 from tests.support.programs import environment
 from tests.support.repository import PACKAGES, ROOT, SOURCE_ROOTS
@@ -55,16 +55,16 @@ def _tests(*names: str) -> str:
 
 
 RECIPES = {
-    "nic-udp": Recipe((f"{_SERVE} udp",), ("emulator", "kvlane.native._sleep_kernels")),
+    "nic-udp": Recipe((f"{_SERVE} udp",), ("emulator", "kvlane.kernels.native._sleep_kernels")),
     warm_ups.AGENT: Recipe((f"{_SERVE} udp",), ("dpu_agent", "kvlane."), _POLICY_SETS),
     "nic-pcie": Recipe((f"{_SERVE} pcie",), ("emulator", "kvlane.")),
     warm_ups.TCP: Recipe(
-        (_tests("kvlane/verbs/test_verbs_contract") + " -k tcp",),
-        ("kvlane.tcp", "kvlane.native._sleep_kernels"),
+        (_tests("kvlane/transport/verbs/test_verbs_contract") + " -k tcp",),
+        ("kvlane.transport.tcp", "kvlane.kernels.native._sleep_kernels"),
     ),
     warm_ups.HARDWARE: Recipe(
-        (_tests("kvlane/hardware/test_hardware_device"),),
-        ("kvlane.hardware", "kvlane.native._sleep_kernels"),
+        (_tests("kvlane/transport/hardware/test_hardware_device"),),
+        ("kvlane.transport.hardware", "kvlane.kernels.native._sleep_kernels"),
     ),
     warm_ups.FABRIC: Recipe(
         (f"{_KVLANE} fabric simulate victim", _tests("emulator/fabric/test_live_switch")),
@@ -97,9 +97,9 @@ RECIPES = {
         (
             f"{_SERVE} udp",
             f"{_KVLANE} replay --requests=5",
-            _tests("kvlane/native/test_key_batches"),
+            _tests("kvlane/kernels/native/test_key_batches"),
         ),
-        ("host_driver", "kvlane_tools.replay", "kvlane.native._digest_kernels"),
+        ("host_driver", "kvlane_tools.replay", "kvlane.kernels.native._digest_kernels"),
     ),
     **{f"policy-{name}": Recipe((f"tests.warm.programs policy {name}",)) for name in POLICIES},
     warm_ups.TENANTS: Recipe(

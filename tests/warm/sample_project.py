@@ -33,7 +33,10 @@ def prepare(wheel: Path | None, folder: Path) -> dict[str, str]:
     """Install the wheel beside a copy of the project; return variables with an empty cache."""
     shutil.copytree(SAMPLE, folder / "project")
     if wheel is None:
-        alone = {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_PLUGINS": "kvlane.pytest_plugin"}
+        alone = {
+            "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
+            "PYTEST_PLUGINS": "kvlane_tools.pytest_plugin",
+        }
         return alone | {"PYTHONDONTWRITEBYTECODE": ""}
     cache = {"KVLANE_CACHE_DIR": str(folder / "cache"), "PYTHONDONTWRITEBYTECODE": ""}
     return install(wheel, folder / "site") | cache

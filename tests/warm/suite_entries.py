@@ -7,9 +7,9 @@ import json
 from pathlib import Path
 from typing import Any
 
-from kvlane.jit import catalogue, folder
-from kvlane.jit.ahead import compile_rows, mark_compiled
-from kvlane.jit.dispatch import SUFFIX, Entry
+from kvlane.kernels.jit import catalogue, folder
+from kvlane.kernels.jit.ahead import compile_rows, mark_compiled
+from kvlane.kernels.jit.dispatch import SUFFIX, Entry
 
 FILE = Path(__file__).with_suffix(".json")
 SET = "tests"

@@ -25,10 +25,10 @@ from emulator.backend import open_device
 from host_driver import DriverConfig, KeyStatus, Namespace
 from host_driver.control import ControlClient
 from host_driver.emulated import EmulatedAgent, EmulatedOptions
+from kvlane.base.settings.config import load_file
 from kvlane.capsule import CommandFlags, CommandStatus, Opcode
 from kvlane.errors import DrainingError
-from kvlane.jit import CACHE_DIR, catalogue
-from kvlane.settings.config import load_file
+from kvlane.kernels.jit import CACHE_DIR, catalogue
 from tests.support.agent.capsule_host import CapsuleHost, key_array
 from tests.support.driver.driver_calls import chain, payload, start_agent
 from tests.support.repository import SOURCE_ROOTS

@@ -14,8 +14,8 @@ from dpu_agent.cache._slot_kernels import is_pinned_at
 from dpu_agent.cache.policy._list_kernels import append, oldest, unlink
 from dpu_agent.cache.policy.base import NO_VICTIM
 from dpu_agent.cache.records import record_type
-from kvlane.jit import kernel
-from kvlane.native.rawmem import record_accessor
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.rawmem import record_accessor
 
 STATE = record_type(i8="links slots head capacity blocks writes max_reads")
 """``blocks`` is the length of the list, and ``writes`` counts all insertions."""

@@ -8,7 +8,7 @@ from dpu_agent.cache._slot_kernels import is_pinned_at
 from dpu_agent.cache.policy._list_kernels import append, oldest, unlink
 from dpu_agent.cache.policy.base import NO_VICTIM
 from dpu_agent.cache.records import record_type
-from kvlane.native.rawmem import array_accessor, record_accessor
+from kvlane.kernels.native.rawmem import array_accessor, record_accessor
 
 SLOT = np.dtype(np.uint8)
 STATE = record_type(i8="links slots head blocks max_reads")

@@ -11,8 +11,8 @@ from __future__ import annotations
 import numpy as np
 
 from dpu_agent.cache.records import KernelState, record_type
-from kvlane.jit import kernel
-from kvlane.native.rawmem import bytes_at, record_accessor
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.rawmem import bytes_at, record_accessor
 
 _SKETCH = record_type(i8="counters row_width sample additions")
 _sketch_at = record_accessor(_SKETCH)

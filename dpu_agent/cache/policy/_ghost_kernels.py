@@ -19,8 +19,8 @@ from dpu_agent.cache.policy._list_kernels import (
 )
 from dpu_agent.cache.records import KernelState, record_type
 from kvlane.errors import ConfigError
-from kvlane.jit import kernel
-from kvlane.native.rawmem import array_accessor, record_accessor, words_at
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.rawmem import array_accessor, record_accessor, words_at
 
 FIRST, SECOND, _CLAIMED, _FREE = 0, 1, 2, 3
 _LISTS = 4

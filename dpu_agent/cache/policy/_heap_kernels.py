@@ -12,8 +12,8 @@ from numpy.typing import NDArray
 from dpu_agent.cache._slot_kernels import is_pinned_at
 from dpu_agent.cache.policy.base import NO_VICTIM
 from dpu_agent.cache.records import KernelState, record_type
-from kvlane.jit import kernel
-from kvlane.native.rawmem import record_accessor
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.rawmem import record_accessor
 
 _HEAP = record_type(i8="entries places filled")
 _ENTRY = record_type(i8="major minor slot")

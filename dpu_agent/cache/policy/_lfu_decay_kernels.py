@@ -11,8 +11,8 @@ import math
 
 from dpu_agent.cache.policy._heap_kernels import change, discard, least_unpinned, major_of, push
 from dpu_agent.cache.records import record_type
-from kvlane.jit import kernel
-from kvlane.native.rawmem import record_accessor
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.rawmem import record_accessor
 
 STATE = record_type(i8="heap clock half_life_ns")
 _state_at = record_accessor(STATE)

@@ -11,7 +11,7 @@ from dpu_agent.cache.policy._heap_kernels import change, discard, least_unpinned
 from dpu_agent.cache.policy._list_kernels import append, move_before, oldest_unpinned, unlink
 from dpu_agent.cache.policy.base import FOLLOWS, NO_VICTIM
 from dpu_agent.cache.records import record_type
-from kvlane.native.rawmem import record_accessor, words_at
+from kvlane.kernels.native.rawmem import record_accessor, words_at
 
 STATE = record_type(i8="links heap slots head clock")
 """``slots`` is the address of a use counter for each slot. ``clock`` counts all reads."""

@@ -21,8 +21,8 @@ from dpu_agent.cache.policy._heap_kernels import change, discard, least_unpinned
 from dpu_agent.cache.policy._list_kernels import append, move_before, oldest_unpinned, unlink
 from dpu_agent.cache.policy.base import FOLLOWS, NO_VICTIM
 from dpu_agent.cache.records import record_type
-from kvlane.jit import kernel
-from kvlane.native.rawmem import record_accessor, words_at
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.rawmem import record_accessor, words_at
 
 STATE = record_type(i8="links heap slots times ghosts ghost_times head k clock retained")
 """``times`` and ``ghost_times`` are addresses of K words for each slot, and for each ghost: when

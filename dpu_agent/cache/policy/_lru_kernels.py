@@ -5,7 +5,7 @@ from __future__ import annotations
 from dpu_agent.cache.policy._list_kernels import append, move_before, unlink, unpinned_after
 from dpu_agent.cache.policy.base import FOLLOWS, RENEWED
 from dpu_agent.cache.records import record_type
-from kvlane.native.rawmem import record_accessor
+from kvlane.kernels.native.rawmem import record_accessor
 
 STATE = record_type(i8="links head")
 """Address of the links, and the list's row."""

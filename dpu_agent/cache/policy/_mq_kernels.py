@@ -18,8 +18,8 @@ from dpu_agent.cache.policy._list_kernels import (
 )
 from dpu_agent.cache.policy.base import FOLLOWS, NO_VICTIM
 from dpu_agent.cache.records import record_type
-from kvlane.jit import kernel
-from kvlane.native.rawmem import record_accessor
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.rawmem import record_accessor
 
 QUEUES = 8
 GHOSTS_PER_BLOCK = 4

@@ -29,9 +29,9 @@ from dpu_agent.cache.policy.base import (
     STAYING,
 )
 from dpu_agent.cache.records import record_type
-from kvlane.jit import kernel
-from kvlane.native.calls import call
-from kvlane.native.rawmem import bytes_at, record_accessor
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.calls import call
+from kvlane.kernels.native.rawmem import bytes_at, record_accessor
 
 STATE = record_type(
     i8=" ".join(FORWARDED_CALLS) + " links slots protection classes places held parked unseen seen"

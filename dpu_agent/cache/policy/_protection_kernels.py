@@ -12,8 +12,8 @@ import numpy as np
 
 from dpu_agent.cache._slot_kernels import SLOT
 from dpu_agent.cache.records import record_type
-from kvlane.jit import kernel
-from kvlane.native.rawmem import record_accessor, words_at
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.rawmem import record_accessor, words_at
 
 PROTECTION = record_type(
     i8="slots classes places held slot_table locations segment_shift rows row_count "

@@ -30,8 +30,8 @@ from dpu_agent.cache.policy._reuse_layout_kernels import (
     state_at,
 )
 from dpu_agent.cache.policy._reuse_rank_kernels import consider, strike
-from kvlane.jit import kernel
-from kvlane.native.atomics import prefetch
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.atomics import prefetch
 
 _BLOCK_BYTES = int(BLOCK.itemsize)
 NO_KEY = -(1 << 63)

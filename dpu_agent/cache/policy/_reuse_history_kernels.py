@@ -22,8 +22,8 @@ from dpu_agent.cache.policy._reuse_layout_kernels import (
     state_at,
 )
 from dpu_agent.cache.records import record_type
-from kvlane.jit import kernel
-from kvlane.native.rawmem import record_accessor
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.rawmem import record_accessor
 
 KEPT = 32_768
 _SPAN_CAPACITIES = 4

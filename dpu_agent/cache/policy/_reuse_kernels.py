@@ -27,8 +27,8 @@ from dpu_agent.cache.policy._reuse_rank_kernels import (
 )
 from dpu_agent.cache.policy._reuse_request_kernels import ask
 from dpu_agent.cache.policy.base import LEAVING, NO_VICTIM, NOT_WORTH_A_SLOT, STAYING
-from kvlane.jit import kernel
-from kvlane.native.rawmem import words_at
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.rawmem import words_at
 
 
 @kernel

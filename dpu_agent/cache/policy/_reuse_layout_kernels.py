@@ -12,8 +12,8 @@ from typing import Any
 import numpy as np
 
 from dpu_agent.cache.records import record_type
-from kvlane.jit import kernel
-from kvlane.native.rawmem import array_accessor, record_accessor
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.rawmem import array_accessor, record_accessor
 
 NONE = -1
 DEPARTED = -2

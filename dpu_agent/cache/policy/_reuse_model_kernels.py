@@ -34,8 +34,8 @@ from dpu_agent.cache.policy._reuse_layout_kernels import (
     reals_at,
     state_at,
 )
-from kvlane.jit import kernel
-from kvlane.native.rawmem import copy_elements
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.rawmem import copy_elements
 
 _EFFECT_EVENTS = 10.0
 """The weight of an effect's prior, in events."""

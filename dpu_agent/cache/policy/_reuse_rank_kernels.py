@@ -34,8 +34,8 @@ from dpu_agent.cache.policy._reuse_layout_kernels import (
     state_at,
 )
 from dpu_agent.cache.records import record_type
-from kvlane.jit import kernel
-from kvlane.native.rawmem import record_accessor, words_at
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.rawmem import record_accessor, words_at
 
 _OVERHEAD_MS = 1000.0
 """Added to every expected time, so that very short waits do not inflate an index."""

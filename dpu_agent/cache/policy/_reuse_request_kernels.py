@@ -29,8 +29,8 @@ from dpu_agent.cache.policy._reuse_layout_kernels import (
 )
 from dpu_agent.cache.policy._reuse_model_kernels import fit, risk_of
 from dpu_agent.cache.policy._reuse_rank_kernels import find_indices, level_of, rank_lists
-from kvlane.jit import kernel, shared_kernel
-from kvlane.native.rawmem import words_at
+from kvlane.kernels.jit import kernel, shared_kernel
+from kvlane.kernels.native.rawmem import words_at
 
 _TICK_MS = 1.0
 """The least advance of the clock for each request, so that traces without times have ages."""

@@ -14,10 +14,10 @@ import numpy as np
 
 from dpu_agent.cache.policy import base
 from dpu_agent.cache.records import record_type
-from kvlane.jit import kernel
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.calls import call
+from kvlane.kernels.native.rawmem import record_accessor
 from kvlane.limits import MAX_TENANT_SHARES
-from kvlane.native.calls import call
-from kvlane.native.rawmem import record_accessor
 
 MAX_OWNERS = MAX_TENANT_SHARES + 1
 _ROUNDING = 1e-6

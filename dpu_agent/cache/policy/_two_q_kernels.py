@@ -12,7 +12,7 @@ from dpu_agent.cache.policy._ghost_kernels import ABSENT, claim, keep_ghosts, re
 from dpu_agent.cache.policy._list_kernels import append, move_before, oldest_unpinned, unlink
 from dpu_agent.cache.policy.base import FOLLOWS, LEAVING, NO_VICTIM, STAYING
 from dpu_agent.cache.records import record_type
-from kvlane.native.rawmem import record_accessor
+from kvlane.kernels.native.rawmem import record_accessor
 
 IN, MAIN = 0, 1
 QUEUES = 2

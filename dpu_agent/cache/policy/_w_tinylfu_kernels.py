@@ -14,8 +14,8 @@ from dpu_agent.cache.policy._frequency_sketch_kernels import add, estimate, set_
 from dpu_agent.cache.policy._list_kernels import append, oldest, oldest_unpinned, unlink
 from dpu_agent.cache.policy.base import LEAVING, NO_VICTIM, STAYING
 from dpu_agent.cache.records import record_type
-from kvlane.jit import kernel
-from kvlane.native.rawmem import record_accessor
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.rawmem import record_accessor
 
 WINDOW, TRIAL, KEPT = 0, 1, 2
 SEGMENTS = 3

@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 from dpu_agent.cache.policy import _nothing_kernels
 from dpu_agent.cache.records import KernelState
-from kvlane.native.calls import exported
+from kvlane.kernels.native.calls import exported
 
 SlotArray = NDArray[np.int64]
 """Slot numbers."""
@@ -43,7 +43,7 @@ has just left a higher tier, or a chain hint has named it."""
 
 
 class PolicyCalls(NamedTuple):
-    """A policy's functions by address (``kvlane.native.calls``), for the store's kernels.
+    """A policy's functions by address (``kvlane.kernels.native.calls``), for the store's kernels.
 
     For a new key the store calls ``missed``, then ``victim`` and ``removed`` until it fits. It
     calls ``inserted`` when the block is published: maybe much later, and never after an abort. Any
@@ -52,7 +52,7 @@ class PolicyCalls(NamedTuple):
     A key is a 62-bit fingerprint (``_index_kernels.identity_of``). An *owner* is a tenant's number,
     or ``ANYBODY``. Room is in the store's *units*; with equal slots a block has one. Unnamed
     arguments are 0. A negative result other than ``NO_VICTIM`` is a fault, such as an exception in
-    ``kvlane.native.calls.Callbacks``; the policy is not called again.
+    ``kvlane.kernels.native.calls.Callbacks``; the policy is not called again.
     """
 
     context: int

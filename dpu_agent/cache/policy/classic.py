@@ -28,7 +28,7 @@ from dpu_agent.cache.policy._ghost_kernels import ABSENT, GhostMemory
 from dpu_agent.cache.policy._heap_kernels import SlotHeap
 from dpu_agent.cache.policy._list_kernels import listed, new_links
 from dpu_agent.cache.policy.base import NO_VICTIM, CompiledPolicy, SlotArray
-from kvlane.native.calls import PROTOTYPE
+from kvlane.kernels.native.calls import PROTOTYPE
 
 
 class _ClassicPolicy(CompiledPolicy):

@@ -5,9 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+from kvlane.base.system.memory_left import numbers_in
+from kvlane.base.system.processors import text_of
 from kvlane.opi.v1.inventory_pb2 import Inventory
-from kvlane.system.memory_left import numbers_in
-from kvlane.system.processors import text_of
 
 _SMBIOS = {
     "bios": {name: f"bios_{name}" for name in ("vendor", "version", "date")},

@@ -19,8 +19,8 @@ from dpu_agent.base.interface import AgentCore
 from dpu_agent.control.opi.inventory import read_inventory
 from dpu_agent.control.server import AddService
 from dpu_agent.control.service import Context
+from kvlane.base.settings.config import parse_endpoint
 from kvlane.opi.v1 import inventory_pb2, lifecycle_pb2, lifecycle_v1_pb2
-from kvlane.settings.config import parse_endpoint
 
 
 class OpiServices:

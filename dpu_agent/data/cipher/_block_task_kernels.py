@@ -23,7 +23,7 @@ from dpu_agent.data.cipher.cipher_state import (
 )
 from dpu_agent.data.state import Serving, server_at
 from kvlane.capsule import HEADER_BYTES, CommandFlags, KeyStatus, Opcode
-from kvlane.jit import kernel
+from kvlane.kernels.jit import kernel
 from kvlane.limits import KEY_BYTES
 
 _CHECKSUM = int(CommandFlags.CHECKSUM)

@@ -32,12 +32,12 @@ from dpu_agent.data.cipher.pool_state import NO_UNIT
 from dpu_agent.data.fairness._quota_kernels import charge_cipher, quota_at
 from dpu_agent.data.state import Serving, Trouble, command_at, connection_at, server_at
 from kvlane.capsule import Opcode
-from kvlane.jit import kernel
-from kvlane.native.atomics import load_acquire
-from kvlane.native.calls import exported
-from kvlane.native.rawmem import bytes_at, record_accessor, words_at
-from kvlane.verbs.enums import SendFlags, WrOpcode
-from kvlane.verbs.records import SEND_WR
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.atomics import load_acquire
+from kvlane.kernels.native.calls import exported
+from kvlane.kernels.native.rawmem import bytes_at, record_accessor, words_at
+from kvlane.transport.verbs.enums import SendFlags, WrOpcode
+from kvlane.transport.verbs.records import SEND_WR
 
 _SIGNALED = int(SendFlags.SIGNALED)
 _send_wr_at = record_accessor(SEND_WR)

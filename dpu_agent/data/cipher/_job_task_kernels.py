@@ -25,9 +25,9 @@ from dpu_agent.data.cipher.cipher_state import (
 from dpu_agent.data.cipher.offloaded import DONE_PAIR
 from kvlane.capsule import HEADER_BYTES, KeyStatus
 from kvlane.codecs.steps import DIGEST_ONLY, DTYPES, HIGHEST_LEVEL, MOST_SHARING, NONCE_BYTES, UNDO
-from kvlane.jit import kernel
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.rawmem import bytes_at, copy
 from kvlane.limits import KEY_BYTES, MAX_AAD_BYTES, MAX_STEPS
-from kvlane.native.rawmem import bytes_at, copy
 
 _HIGHEST_LEVELS = np.array([HIGHEST_LEVEL.get(name, 1) for name in recipes.NUMBERS], np.int64)
 _DTYPE_COUNT = len(DTYPES)

@@ -10,8 +10,8 @@ from typing import Any
 
 from dpu_agent.data.cipher.frame_mark import MAGIC_HIGH, MAGIC_LOW
 from kvlane.codecs.steps import ALGORITHMS, TAG_BYTES
-from kvlane.jit import kernel
-from kvlane.native.rawmem import words_at
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.rawmem import words_at
 
 NUMBERS = {name: number for number, name in enumerate(("", *ALGORITHMS))}
 AES_128, AES_256 = NUMBERS["aes-128-gcm"], NUMBERS["aes-256-gcm"]

@@ -7,8 +7,8 @@ from enum import IntEnum, auto
 import numpy as np
 
 from kvlane.codecs.steps import KEY_BYTES, NONCE_BYTES
+from kvlane.kernels.native.rawmem import int_record, record_accessor
 from kvlane.limits import MAX_AAD_BYTES, MAX_STEPS
-from kvlane.native.rawmem import int_record, record_accessor
 
 TASK_BLOCKS, TASK_BYTES = 16, 1 << 20
 """A task has so much, which stays in the processor's cache, or one longer block."""

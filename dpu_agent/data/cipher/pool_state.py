@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvlane.native.rawmem import int_record, record_accessor
+from kvlane.kernels.native.rawmem import int_record, record_accessor
 
 NO_UNIT = -1
 

@@ -13,8 +13,8 @@ from dpu_agent.data import _capsule_kernels as capsules
 from dpu_agent.data.fairness._isolation_kernels import isolate
 from dpu_agent.data.fairness.customers import ANY_TENANT, entry_at, table_at
 from kvlane.customers import HALF_BITS, HALF_MASK, KEY_MAGIC, NO_CUSTOMER, SALT_BITS
-from kvlane.jit import kernel
-from kvlane.native.rawmem import words_at
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.rawmem import words_at
 
 _NO_ROW = -1
 

@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from kvlane.jit import kernel
+from kvlane.kernels.jit import kernel
 from kvlane.limits import KEY_BYTES
 
 _START = tuple(np.frombuffer(b"somepseudorandomlygeneratedbytes", ">u8").astype(np.uint64))

@@ -9,8 +9,8 @@ from __future__ import annotations
 from typing import Any
 
 from kvlane.capsule import Opcode
-from kvlane.jit import kernel
-from kvlane.native._clock_kernels import wall_s
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native._clock_kernels import wall_s
 
 TAG_MASK = 0xFF
 """A key shows these bits of its period in the XOR of its second and third half word."""

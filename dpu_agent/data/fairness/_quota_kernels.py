@@ -9,9 +9,9 @@ from __future__ import annotations
 from typing import Any
 
 from dpu_agent.cache.records import record_type
-from kvlane.jit import kernel
-from kvlane.native._ticket_kernels import enter, leave
-from kvlane.native.rawmem import record_accessor
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native._ticket_kernels import enter, leave
+from kvlane.kernels.native.rawmem import record_accessor
 
 QUOTA = record_type(
     i8="gate max_wait_ns tally most_stored in_flight most_in_flight bytes_paid_at offload_paid_at "

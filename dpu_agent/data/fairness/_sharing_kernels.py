@@ -12,7 +12,7 @@ from dpu_agent.data import state
 from dpu_agent.data._posting_kernels import can_post_chunk, post_chunk
 from dpu_agent.data.fairness._turn_kernels import next_turn, turn_at
 from dpu_agent.data.state import Serving, connection_at, server_at
-from kvlane.jit import kernel
+from kvlane.kernels.jit import kernel
 
 WINDOW_BYTES = 1 << 20
 """Posted payload of all sessions at which a contended lane pauses."""

@@ -16,9 +16,9 @@ from dpu_agent.data.fairness.customers import table_at
 from dpu_agent.data.state import REPORT_BATCH, Serving, report_at
 from dpu_agent.data.tiering._tier_kernels import depths_of
 from kvlane.capsule import CommandStatus, KeyStatus, Opcode
-from kvlane.jit import kernel
-from kvlane.native.atomics import fetch_add, load_acquire
-from kvlane.native.rawmem import words_at
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.atomics import fetch_add, load_acquire
+from kvlane.kernels.native.rawmem import words_at
 
 BAD_REGION = -1
 """The outcome of a command that was executed, but named memory outside its regions."""

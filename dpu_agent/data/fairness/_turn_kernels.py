@@ -8,8 +8,8 @@ from __future__ import annotations
 from typing import Any
 
 from dpu_agent.cache.records import record_type
-from kvlane.jit import kernel
-from kvlane.native.rawmem import record_accessor
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.rawmem import record_accessor
 
 TURN = record_type(
     i8="first children cursor quantum deficit is_ready chunk_bytes posted_at session"

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from kvlane.base.settings.config import BYTES, setting
 from kvlane.errors import ConfigError
-from kvlane.settings.config import BYTES, setting
 
 _LEAST_RATE = 1e-6
 

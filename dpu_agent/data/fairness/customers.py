@@ -19,7 +19,7 @@ from dpu_agent.cache.tallies import CustomerRooms
 from dpu_agent.data.fairness.config import TenantQuota
 from kvlane.capsule import KeyArray
 from kvlane.customers import NO_CUSTOMER, customers_of, named_customer
-from kvlane.native.rawmem import int_record, record_accessor
+from kvlane.kernels.native.rawmem import int_record, record_accessor
 
 ANY_TENANT = -1
 """The ``tenant_bits`` of a session that no policy binds."""

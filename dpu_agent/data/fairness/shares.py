@@ -18,7 +18,7 @@ from dpu_agent.data.fairness.customers import CustomerTerms
 from dpu_agent.data.fairness.key_rules import KeyRules
 from dpu_agent.data.fairness.terms import SERVICE_CLASSES, SessionTerms
 from dpu_agent.data.state import CHUNK_BYTES
-from kvlane.native._ticket_kernels import GATE_WORDS
+from kvlane.kernels.native._ticket_kernels import GATE_WORDS
 
 _CLASS_QUANTA = (CHUNK_BYTES, CHUNK_BYTES // 4, CHUNK_BYTES // 16)
 _UNLIMITED = TenantQuota()

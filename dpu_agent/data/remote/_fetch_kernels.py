@@ -19,8 +19,8 @@ from dpu_agent.data.remote.wants import board_at
 from dpu_agent.data.state import Serving, server_at
 from dpu_agent.data.tiering import _tier_kernels as tiers
 from kvlane.capsule import KeyStatus
-from kvlane.jit import kernel
-from kvlane.native.rawmem import words_at
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.rawmem import words_at
 
 
 @kernel

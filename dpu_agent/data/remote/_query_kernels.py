@@ -6,18 +6,18 @@ from typing import Any
 
 import numpy as np
 
+from dpu_agent.cluster.directory._chain_kernels import CHAIN, HERE, PREFIX, UNKNOWN, UNRELATED
+from dpu_agent.cluster.placement._placement_kernels import fingerprint_of
 from dpu_agent.data.counting import NOWHERE
 from dpu_agent.data.remote._want_kernels import ring_bell
 from dpu_agent.data.remote.queries import QUERIES, QUERY, Column, QueryStage, query_at
 from dpu_agent.data.remote.wants import board_at
 from kvlane.capsule import Opcode
-from kvlane.cluster._chain_kernels import CHAIN, HERE, PREFIX, UNKNOWN, UNRELATED
-from kvlane.cluster._placement_kernels import fingerprint_of
-from kvlane.jit import kernel
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native._ticket_kernels import enter, leave
+from kvlane.kernels.native.atomics import load_acquire, store_release
+from kvlane.kernels.native.rawmem import words_at
 from kvlane.limits import MAX_KEYS_PER_CAPSULE
-from kvlane.native._ticket_kernels import enter, leave
-from kvlane.native.atomics import load_acquire, store_release
-from kvlane.native.rawmem import words_at
 
 QUERY_BYTES = QUERY.itemsize
 _BELL_AT = 8 * (QUERY.names or ()).index("bell")

@@ -6,6 +6,9 @@ from typing import Any
 
 import numpy as np
 
+from dpu_agent.cluster.directory._table_kernels import find
+from dpu_agent.cluster.limits import FETCH_BYTES, WANT_KEYS, WANTS
+from dpu_agent.cluster.placement._placement_kernels import fingerprint_of
 from dpu_agent.data.remote.wants import (
     FIRST_WANT_ID,
     HOLDER_NUMBERS,
@@ -20,15 +23,12 @@ from dpu_agent.data.remote.wants import (
     route_at,
     want_at,
 )
-from kvlane.cluster._placement_kernels import fingerprint_of
-from kvlane.cluster._table_kernels import find
-from kvlane.cluster.limits import FETCH_BYTES, WANT_KEYS, WANTS
-from kvlane.jit import kernel
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native._eventfd_kernels import ring
+from kvlane.kernels.native._ticket_kernels import enter, leave
+from kvlane.kernels.native.atomics import full_fence, load_acquire, store_release
+from kvlane.kernels.native.rawmem import copy, stack_words, words_at
 from kvlane.limits import KEY_BYTES
-from kvlane.native._eventfd_kernels import ring
-from kvlane.native._ticket_kernels import enter, leave
-from kvlane.native.atomics import full_fence, load_acquire, store_release
-from kvlane.native.rawmem import copy, stack_words, words_at
 
 NO_ROW = -1
 RUNNING, ENDED, STALLED = range(3)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from enum import IntEnum
 
-from kvlane.native.rawmem import int_record, record_accessor
+from kvlane.kernels.native.rawmem import int_record, record_accessor
 
 QUERIES = 128
 """The queries of all lanes at one time. The cluster is searched for any further command."""
@@ -27,7 +27,7 @@ class Column(IntEnum):
     """A query's arrays, with a word for each key."""
 
     FINGERPRINTS = 0
-    STATES = 1  # as in kvlane.cluster._chain_kernels
+    STATES = 1  # as in dpu_agent.cluster.directory._chain_kernels
     HOLDERS = 2  # a boot number, or 0
     TARGETS = 3  # the boot number of the member to ask next; in the end, a KeyStatus byte each
     QUESTIONS = 4  # the number of the question that awaits its answer, or 0
@@ -38,7 +38,7 @@ QUERY = int_record(
     "bell",  # address of the BELL of the lane whose command waits; 0 = no command waits
     "columns",  # address of MAX_KEYS_PER_CAPSULE words for each Column
     "key_count",
-    "kind",  # as in kvlane.cluster._chain_kernels
+    "kind",  # as in dpu_agent.cluster.directory._chain_kernels
     "turn",
     "asks_homes",  # 1 = this round asks homes, 0 = it asks holders
     "unsent_keys",

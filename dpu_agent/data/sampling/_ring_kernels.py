@@ -18,9 +18,9 @@ from dpu_agent.data.sampling.rings import (
     ring_at,
 )
 from kvlane.capsule import KeyStatus, Opcode
-from kvlane.jit import kernel
-from kvlane.native.atomics import load_acquire, store_release
-from kvlane.native.rawmem import words_at
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.atomics import load_acquire, store_release
+from kvlane.kernels.native.rawmem import words_at
 
 _OK, _NOT_FOUND = int(KeyStatus.OK), int(KeyStatus.NOT_FOUND)
 _STORED = (_OK, int(KeyStatus.EXISTS), int(KeyStatus.NOT_PERSISTENT))

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from enum import IntEnum
 
-from kvlane.native.rawmem import int_record, record_accessor
+from kvlane.kernels.native.rawmem import int_record, record_accessor
 
 RANK_BITS = 32
 RANKS = 1 << RANK_BITS

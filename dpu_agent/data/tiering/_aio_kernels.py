@@ -23,10 +23,10 @@ from dpu_agent.data.tiering.ssd_state import (
 from dpu_agent.segments.layout import FIRST_BATCH, PAGE_BYTES
 from dpu_agent.segments.reads._map_kernels import map_at, row_of, segment_at
 from dpu_agent.segments.reads.aio import IO_EVENT, IOCB, IOVEC
-from kvlane.jit import external, kernel
-from kvlane.native._ticket_kernels import enter, leave
-from kvlane.native.atomics import fetch_add, full_fence
-from kvlane.native.rawmem import record_accessor, words_at
+from kvlane.kernels.jit import external, kernel
+from kvlane.kernels.native._ticket_kernels import enter, leave
+from kvlane.kernels.native.atomics import fetch_add, full_fence
+from kvlane.kernels.native.rawmem import record_accessor, words_at
 
 _syscall = external("syscall", types.int64(*[types.int64] * 6))
 _iocb_at = record_accessor(IOCB)

@@ -23,9 +23,9 @@ from dpu_agent.data.tiering.ssd_state import (
     waiter_at,
 )
 from dpu_agent.segments.reads._map_kernels import map_at
-from kvlane.jit import kernel
-from kvlane.native._ticket_kernels import enter, leave
-from kvlane.native.rawmem import copy_elements, stack_words, words_at
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native._ticket_kernels import enter, leave
+from kvlane.kernels.native.rawmem import copy_elements, stack_words, words_at
 
 _GUESS_BYTES, _WAITER_WORDS = GUESS.itemsize, WAITER.itemsize // 8
 _NS_PER_S = 1_000_000_000

@@ -24,9 +24,9 @@ from dpu_agent.data.tiering.ssd_state import (
     ssd_tier_at,
 )
 from dpu_agent.segments.reads import _map_kernels as maps
-from kvlane.jit import kernel
-from kvlane.native._ticket_kernels import enter, leave
-from kvlane.native.rawmem import bytes_at, copy_elements, crc32, words_at
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native._ticket_kernels import enter, leave
+from kvlane.kernels.native.rawmem import bytes_at, copy_elements, crc32, words_at
 
 BEGUN, GONE, UNREADABLE, NO_ROOM, NOT_NEEDED, LEFT = range(6)
 """What ``begin`` has done with a key. LEFT means that it was beyond the limit."""

@@ -28,11 +28,11 @@ from dpu_agent.data.tiering.room_state import (
     queue_at,
     ticket_at,
 )
-from kvlane.jit import kernel
-from kvlane.native._eventfd_kernels import ring
-from kvlane.native._ticket_kernels import enter, leave
-from kvlane.native.atomics import fetch_add
-from kvlane.native.rawmem import record_accessor, stack_words
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native._eventfd_kernels import ring
+from kvlane.kernels.native._ticket_kernels import enter, leave
+from kvlane.kernels.native.atomics import fetch_add
+from kvlane.kernels.native.rawmem import record_accessor, stack_words
 
 _ledger_at = record_accessor(LEDGER)
 

@@ -15,7 +15,7 @@ from dpu_agent.data.state import Serving, server_at
 from dpu_agent.data.tiering import _room_queue_kernels as room_queue
 from dpu_agent.data.tiering._tier_kernels import AWAITS_SLOT
 from dpu_agent.data.tiering.room_state import LOOK_AGAIN_NS, client_at, ticket_at
-from kvlane.jit import kernel
+from kvlane.kernels.jit import kernel
 
 
 @kernel

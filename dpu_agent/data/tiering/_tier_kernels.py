@@ -15,6 +15,7 @@ from dpu_agent.cache._promotion_kernels import stamp_of
 from dpu_agent.cache._slot_kernels import LEDGER
 from dpu_agent.cache._use_kernels import match_chain, order_chain, use_copies
 from dpu_agent.cache.policy._protection_kernels import PERSISTENT_CLASS
+from dpu_agent.cluster.stamps import ABSENT
 from dpu_agent.data._capsule_kernels import (
     SUCCEEDED,
     descriptor_of,
@@ -30,11 +31,10 @@ from dpu_agent.data.state import Notices, Serving, command_at, server_at
 from dpu_agent.data.tiering._prefetch_kernels import lanes_prefetch, queue_guesses
 from dpu_agent.data.tiering.ssd_state import reader_at, ssd_tier_at, waiter_at
 from kvlane.capsule import HEADER_BYTES, KeyStatus, Opcode
-from kvlane.cluster.stamps import ABSENT
-from kvlane.jit import kernel
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.atomics import load_acquire
+from kvlane.kernels.native.rawmem import bytes_at, copy, copy_elements, words_at
 from kvlane.limits import KEY_BYTES, MAX_BLOCK_BYTES
-from kvlane.native.atomics import load_acquire
-from kvlane.native.rawmem import bytes_at, copy, copy_elements, words_at
 
 WANTED, AWAITS_SLOT, AWAITED_WARM, AWAITED_COLD = 0xFC, 0xFD, 0xFE, 0xFF
 """Internal statuses of a key that waits for a member, a slot or a lower tier. Never sent."""

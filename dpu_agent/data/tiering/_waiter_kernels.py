@@ -30,9 +30,9 @@ from dpu_agent.data.tiering.ssd_state import (
     reader_at,
     waiter_at,
 )
-from kvlane.jit import kernel
-from kvlane.native.calls import exported
-from kvlane.native.rawmem import copy
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.calls import exported
+from kvlane.kernels.native.rawmem import copy
 
 _LOOK_AGAIN_NS = 100_000
 """A block that another thread is writing sends this lane no completion."""

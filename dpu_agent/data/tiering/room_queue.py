@@ -18,7 +18,7 @@ from dpu_agent.data.tiering.room_state import (
     ROOM_QUEUE,
     TICKET,
 )
-from kvlane.native._ticket_kernels import GATE_WORDS
+from kvlane.kernels.native._ticket_kernels import GATE_WORDS
 
 _STALL_CHECK_NS = 100_000_000
 """Lanes rely on the end of a write to wake the tier thread, but a stalled write has none."""

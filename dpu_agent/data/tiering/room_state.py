@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from kvlane.kernels.native.rawmem import int_record, record_accessor
 from kvlane.limits import MAX_PATIENCE_MS
-from kvlane.native.rawmem import int_record, record_accessor
 
 LONGEST_WAIT_NS = 2_000_000_000
 """The wait above a full or stalled tier after which blocks are dropped. The same time limits a

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvlane.native.rawmem import int_record, record_accessor
+from kvlane.kernels.native.rawmem import int_record, record_accessor
 
 REQUEST_PAGES = 32
 """The pages of one request. Linux refuses RWF_NOWAIT for a request that it must split."""

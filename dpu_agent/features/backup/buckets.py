@@ -18,10 +18,10 @@ from typing import Any, NamedTuple, TypeVar
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from dpu_agent.config import BackupConfig
+from kvlane.base.text.saved_files import UnreadableFileError, read_text
+from kvlane.control.tls.chain import certificates_in
 from kvlane.errors import ConfigError, StorageError
 from kvlane.limits import BACKUP_LISTING_PAGE
-from kvlane.text.saved_files import UnreadableFileError, read_text
-from kvlane.tls.chain import certificates_in
 
 T = TypeVar("T")
 RETRY_S = 60.0

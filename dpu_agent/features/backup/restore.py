@@ -18,6 +18,7 @@ from numpy.typing import NDArray
 from dpu_agent.base.key_set import KeySet
 from dpu_agent.base.tenant_names import names_of
 from dpu_agent.cache.stamps import Stamps
+from dpu_agent.cluster.stamps import OLDEST
 from dpu_agent.core.block_entries import (
     Bytes,
     Entries,
@@ -41,7 +42,6 @@ from dpu_agent.segments.requests import Advance
 from dpu_agent.tenants.sources import tenant_id
 from dpu_agent.tiers.lower_tier import Mask, key_rows
 from kvlane.capsule import KeyArray
-from kvlane.cluster.stamps import OLDEST
 from kvlane.control.v1.backups_pb2 import BackupContents
 from kvlane.control.v1.durability_pb2 import RunTaskRequest, TaskOutcome
 from kvlane.errors import CapacityError, ConfigError, StorageError, StorageFormatError

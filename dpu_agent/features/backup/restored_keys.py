@@ -7,13 +7,13 @@ from collections.abc import Callable, Iterable, Iterator
 
 import numpy as np
 
+from dpu_agent.cluster.deletions.value_marks import ValueMarks
 from dpu_agent.core.block_entries import Entries, key_array
 from dpu_agent.data.fairness.key_rules import KeyRules
 from dpu_agent.features.backup.parts import BackupParts
 from dpu_agent.features.backup.restored_room import Wanted
 from dpu_agent.features.isolation.feature import Isolation
 from dpu_agent.features.isolation.hidden_blocks import hidden_by
-from kvlane.cluster.value_marks import ValueMarks
 from kvlane.control.v1.backups_pb2 import BackupContents
 from kvlane.errors import ConfigError, StorageFormatError
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
+from dpu_agent.cluster.membership.roster import ALIVE, Rumor
+from dpu_agent.cluster.scaling import Advice, ScalingRule, counted_members
 from dpu_agent.core.load_meter import LoadMeter
 from dpu_agent.features.cluster.journal.known_members import KnownMembers
 from dpu_agent.features.cluster.transport.edge import Edge
-from kvlane.cluster.roster import ALIVE, Rumor
-from kvlane.cluster.scaling import Advice, ScalingRule, counted_members
 from kvlane.cluster.v1.cluster_pb2 import Contact, ListMembersResponse
 from kvlane.cluster.v1.gossip_pb2 import Load
 

@@ -15,6 +15,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dpu_agent.cache.store import Statuses
+from dpu_agent.cluster.directory.search import Search
+from dpu_agent.cluster.limits import MS, SECOND
+from dpu_agent.cluster.node import WAYS
 from dpu_agent.core.local_blocks import NOT_FOUND, OK, LocalBlocks
 from dpu_agent.data.remote.deferred import DeferredCommand, Execute
 from dpu_agent.data.tiering._tier_kernels import GIVEN_UP, PUT_OFF
@@ -24,9 +27,6 @@ from dpu_agent.features.cluster.replication.copies import Copies
 from dpu_agent.features.cluster.replication.intake import Intake
 from dpu_agent.features.cluster.transport.edge import Edge
 from kvlane.capsule import KeyArray, KeyStatus, Opcode
-from kvlane.cluster.limits import MS, SECOND
-from kvlane.cluster.node import WAYS
-from kvlane.cluster.search import Search
 from kvlane.limits import KEY_BYTES
 
 _NO_SPACE = int(KeyStatus.NO_SPACE)

@@ -17,10 +17,10 @@ from dpu_agent.control.server import AddService
 from dpu_agent.core.feature import AgentParts, Check, Feature
 from dpu_agent.features.cluster.counters import COUNTERS
 from dpu_agent.features.conversations.feature import Conversations
+from dpu_agent.security.cluster_key_file import read_keys
 from dpu_agent.tiers.ssd.nvme import readable_directories
-from kvlane.settings.key_file import read_keys
-from kvlane.verbs.transports import TCP
-from kvlane.warm_ups import CLUSTER, device_sets
+from kvlane.kernels.warm_ups import CLUSTER, device_sets
+from kvlane.transport.verbs.transports import TCP
 
 if TYPE_CHECKING:
     from dpu_agent.features.cluster.key_agreement import KeyAgreement

@@ -24,18 +24,18 @@ from pathlib import Path
 from typing import Any
 
 from dpu_agent.cache.store import BlockStore
+from dpu_agent.cluster.limits import MAX_COPIES
+from dpu_agent.cluster.membership.roster import DEAD, Rumor
+from dpu_agent.cluster.settings import SharedSettings
 from dpu_agent.config.cluster import ClusterConfig
 from dpu_agent.features.cluster.journal.known_members import EtcdSettings, KnownMembers
 from dpu_agent.features.cluster.transport.edge import Edge
 from dpu_agent.features.cluster.transport.etcd import Etcd
 from dpu_agent.features.cluster.transport.troubles import ETCD_FAILED, SETTINGS_STALE
+from dpu_agent.security.cluster_key_file import read_keys
 from dpu_agent.tenants.table import Tenants
-from kvlane.cluster.limits import MAX_COPIES
-from kvlane.cluster.roster import DEAD, Rumor
-from kvlane.cluster.settings import SharedSettings
+from kvlane.base.settings.config import named_values
 from kvlane.errors import ConfigError, KvlaneError
-from kvlane.settings.config import named_values
-from kvlane.settings.key_file import read_keys
 
 _LOOK_EVERY_S = 1.0
 _log = logging.getLogger(__name__)

@@ -17,6 +17,15 @@ import numpy as np
 
 from dpu_agent.base.supervisor import Loop
 from dpu_agent.cache.store import Statuses
+from dpu_agent.cluster.deletions.fencing import GIVEN_UP_MS
+from dpu_agent.cluster.limits import MAX_MEMBER_BYTES, SECOND
+from dpu_agent.cluster.membership.key_ring import KeyRing
+from dpu_agent.cluster.membership.requests import MemberRequest
+from dpu_agent.cluster.membership.roster import DEAD, STATE_NAMES, SUSPECT, Rumor
+from dpu_agent.cluster.membership.timing import TIMINGS
+from dpu_agent.cluster.node import Node
+from dpu_agent.cluster.placement.homes import rows_of
+from dpu_agent.cluster.stamps import StampClock
 from dpu_agent.config import AgentConfig
 from dpu_agent.core.feature import AgentParts
 from dpu_agent.data.remote.deferred import DeferredCommand, Execute
@@ -53,15 +62,6 @@ from dpu_agent.security.guard import Guard
 from dpu_agent.tenants.sources import Sources
 from dpu_agent.tiers.ssd.nvme import NvmeTier, readable_directories
 from kvlane.capsule import KeyArray
-from kvlane.cluster.fencing import GIVEN_UP_MS
-from kvlane.cluster.key_ring import KeyRing
-from kvlane.cluster.limits import MAX_MEMBER_BYTES, SECOND
-from kvlane.cluster.node import Node
-from kvlane.cluster.placement import rows_of
-from kvlane.cluster.requests import MemberRequest
-from kvlane.cluster.roster import DEAD, STATE_NAMES, SUSPECT, Rumor
-from kvlane.cluster.stamps import StampClock
-from kvlane.cluster.timing import TIMINGS
 from kvlane.cluster.v1.gossip_pb2 import Deletion, Journal, Member, Packet
 from kvlane.errors import CapacityError, ConfigError
 from kvlane.limits import KEY_BYTES

@@ -12,17 +12,17 @@ from collections.abc import Awaitable, Callable
 import grpc
 import yaml
 
+from dpu_agent.cluster.directory.search import Search
+from dpu_agent.cluster.placement.homes import fingerprints_of, rows_of
 from dpu_agent.control.service import AgentService, Context, errors_as_status
 from dpu_agent.core.local_blocks import OK
 from dpu_agent.features.cluster.member import ClusterMember
 from dpu_agent.features.cluster.replication.handover import HandedOver
-from kvlane.cluster.placement import fingerprints_of, rows_of
-from kvlane.cluster.search import Search
+from kvlane.base.settings.config import render
 from kvlane.cluster.v1 import cluster_pb2 as messages
 from kvlane.cluster.v1 import cluster_pb2_grpc
 from kvlane.errors import KvlaneError
 from kvlane.limits import KEY_BYTES
-from kvlane.settings.config import render
 
 
 def add_service(member: ClusterMember, server: grpc.aio.Server, agent: AgentService) -> str:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from dpu_agent.cluster.deletions.journal import DeletionJournal
+from dpu_agent.cluster.limits import MS
+from dpu_agent.cluster.stamps import StampClock
 from dpu_agent.features.conversations.ancestry import note_parting, outline_of, stamp_of, supersedes
-from kvlane.cluster.deletions import DeletionJournal
-from kvlane.cluster.limits import MS
-from kvlane.cluster.stamps import StampClock
 from kvlane.cluster.v1.gossip_pb2 import Expiry
 from kvlane.control.v1.conversations_pb2 import ConversationRecord
 

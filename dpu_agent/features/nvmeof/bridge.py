@@ -26,12 +26,12 @@ from dpu_agent.features.nvmeof.data.records import OwnedRecord
 from dpu_agent.features.nvmeof.limits import MAX_CONNECTIONS
 from dpu_agent.features.nvmeof.values import AgentFacts
 from kvlane.errors import VerbsError
-from kvlane.native._ticket_kernels import GATE_WORDS
-from kvlane.native.calls import PROTOTYPE, Callbacks
-from kvlane.verbs.calls import VerbCalls
-from kvlane.verbs.enums import AccessFlags, QpState
-from kvlane.verbs.protocols import Device, QpEndpoint, QpOptions
-from kvlane.verbs.records import RECV_WR, RecordArray
+from kvlane.kernels.native._ticket_kernels import GATE_WORDS
+from kvlane.kernels.native.calls import PROTOTYPE, Callbacks
+from kvlane.transport.verbs.calls import VerbCalls
+from kvlane.transport.verbs.enums import AccessFlags, QpState
+from kvlane.transport.verbs.protocols import Device, QpEndpoint, QpOptions
+from kvlane.transport.verbs.records import RECV_WR, RecordArray
 
 _OTHER_KEY = kernels.ARENA_KEY + 1
 _EVENT_LAYOUT = (3, 1) if platform.machine() == "x86_64" else (4, 2)

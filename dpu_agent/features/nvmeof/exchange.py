@@ -16,11 +16,11 @@ from dpu_agent.features.nvmeof.limits import (
 )
 from dpu_agent.features.nvmeof.tasks import Allowance, Tasks
 from dpu_agent.features.nvmeof.wire import NvmeCommand, NvmeStatusError, Status
+from kvlane.base.system.anonymous_pages import anonymous_memory
+from kvlane.base.system.peers import Peer
 from kvlane.errors import KvlaneError, TransferError
-from kvlane.system.anonymous_pages import anonymous_memory
-from kvlane.system.peers import Peer
-from kvlane.verbs.enums import AccessFlags
-from kvlane.verbs.protocols import Device, MemoryRegion, register_payload
+from kvlane.transport.verbs.enums import AccessFlags
+from kvlane.transport.verbs.protocols import Device, MemoryRegion, register_payload
 
 _log = logging.getLogger(__name__)
 

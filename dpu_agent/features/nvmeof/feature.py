@@ -11,7 +11,7 @@ from dpu_agent.config import AgentConfig
 from dpu_agent.config.nvmeof import RDMA
 from dpu_agent.core.feature import AgentParts, Check, Feature
 from dpu_agent.features.nvmeof.counters import COUNTERS
-from kvlane.warm_ups import NVME, NVME_RDMA, device_sets
+from kvlane.kernels.warm_ups import NVME, NVME_RDMA, device_sets
 
 
 class Nvmeof(Feature):

@@ -22,8 +22,8 @@ from dpu_agent.features.nvmeof.sessions import BridgeSession
 from dpu_agent.features.nvmeof.subsystem import Subsystem
 from dpu_agent.features.nvmeof.tasks import Promise
 from dpu_agent.features.nvmeof.wire import NvmeStatusError, Status
+from kvlane.base.system.peers import Peer
 from kvlane.errors import KvlaneError
-from kvlane.system.peers import Peer
 
 ROWS_BYTES = records.ROW_COUNT * records.COMMAND_BYTES
 _TICK_NS = 250_000_000

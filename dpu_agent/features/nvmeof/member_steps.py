@@ -5,6 +5,7 @@ from __future__ import annotations
 import ctypes
 from typing import Any
 
+from dpu_agent.cluster.placement.homes import rows_of
 from dpu_agent.features.nvmeof.data._value_kernels import FIRST, Step
 from dpu_agent.features.nvmeof.data.records import ENTRY_AT, KEYS_AT
 from dpu_agent.features.nvmeof.wire import (
@@ -17,7 +18,6 @@ from dpu_agent.features.nvmeof.wire import (
 )
 from dpu_agent.features.values.keys import PLACES
 from dpu_agent.features.values.shared import SharedValues, ValueKey, ValueStore
-from kvlane.cluster.placement import rows_of
 from kvlane.errors import CapacityError, KvlaneError
 from kvlane.limits import KEY_BYTES
 

@@ -12,7 +12,7 @@ from dpu_agent.features.nvmeof import limits
 from dpu_agent.features.nvmeof.subsystem import Controller, Subsystem
 from dpu_agent.features.nvmeof.values import Values
 from dpu_agent.features.nvmeof.wire import COMMAND, NEW_CONTROLLER, Admin, Kv
-from kvlane.system.release import installed_release
+from kvlane.base.system.release import installed_release
 
 PAGE_BYTES = 4096
 KV_COMMAND_SET = 1

@@ -13,10 +13,10 @@ from dpu_agent.features.nvmeof.limits import MAX_CONNECTIONS, STALL_NS
 from dpu_agent.features.nvmeof.link import Links
 from dpu_agent.features.nvmeof.rdma import RdmaPort
 from dpu_agent.features.nvmeof.tcp import TcpLink
+from kvlane.base.system.peers import peer_of
 from kvlane.errors import ConfigError
-from kvlane.system.peers import peer_of
-from kvlane.verbs.backends import open_listener
-from kvlane.verbs.protocols import Device
+from kvlane.transport.verbs.backends import open_listener
+from kvlane.transport.verbs.protocols import Device
 
 _TCP_OPTIONS = {
     socket.TCP_NODELAY: 1,

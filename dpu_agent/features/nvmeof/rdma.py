@@ -33,10 +33,10 @@ from dpu_agent.features.nvmeof.link import ROWS_BYTES, Link, Links
 from dpu_agent.features.nvmeof.queues import QueueState
 from dpu_agent.features.nvmeof.wire import COMMAND, NvmeStatusError, Status
 from kvlane.errors import KvlaneError
-from kvlane.verbs.enums import AccessFlags, WcStatus
-from kvlane.verbs.listening import Listener, RdmaCaller
-from kvlane.verbs.protocols import CompletionQueue, Device, QpOptions
-from kvlane.verbs.records import RECV_WR, new_records
+from kvlane.transport.verbs.enums import AccessFlags, WcStatus
+from kvlane.transport.verbs.listening import Listener, RdmaCaller
+from kvlane.transport.verbs.protocols import CompletionQueue, Device, QpOptions
+from kvlane.transport.verbs.records import RECV_WR, new_records
 
 _MOST_READS = 16
 _LOOK_EVERY_NS = 5_000_000

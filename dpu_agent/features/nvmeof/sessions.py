@@ -10,7 +10,7 @@ from dpu_agent.features.nvmeof.bridge import BridgeQueuePair, Bridges, NvmeBridg
 from dpu_agent.features.nvmeof.data._value_kernels import BUFFERS_RKEY
 from dpu_agent.features.nvmeof.values import Values
 from kvlane.errors import SessionNotFoundError
-from kvlane.verbs.protocols import QpEndpoint
+from kvlane.transport.verbs.protocols import QpEndpoint
 
 ALL_BUFFERS = RemoteRegion(addr=0, length=1 << 63, rkey=BUFFERS_RKEY)
 """Only the target writes descriptors, and they name its own buffers."""

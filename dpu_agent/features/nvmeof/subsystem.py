@@ -19,8 +19,8 @@ from dpu_agent.features.nvmeof.sessions import BridgeSession
 from dpu_agent.features.nvmeof.tasks import Allowance, Tasks
 from dpu_agent.features.nvmeof.values import AgentFacts, Values
 from dpu_agent.features.nvmeof.wire import Kv, NvmeStatusError, Status
+from kvlane.base.system.peers import Peer
 from kvlane.errors import KvlaneError
-from kvlane.system.peers import Peer
 
 T = TypeVar("T")
 _CONTROLLER_IDS = range(1, 0xFFF0)

@@ -25,12 +25,12 @@ from dpu_agent.features.nvmeof.subsystem import Subsystem
 from dpu_agent.features.nvmeof.tasks import Promise
 from dpu_agent.features.nvmeof.values import AgentFacts, Values
 from dpu_agent.features.values.feature import NvmeValues
+from kvlane.base.system.peers import Peer
+from kvlane.base.text.saved_files import UnreadableFileError, read_text
 from kvlane.codecs.steps import QUANTISE, parse_pipeline
 from kvlane.errors import ConfigError
 from kvlane.namespace import Namespace
-from kvlane.system.peers import Peer
-from kvlane.text.saved_files import UnreadableFileError, read_text
-from kvlane.verbs.protocols import QpEndpoint
+from kvlane.transport.verbs.protocols import QpEndpoint
 
 T = TypeVar("T")
 

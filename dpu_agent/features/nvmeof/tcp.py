@@ -19,7 +19,7 @@ from dpu_agent.features.nvmeof.limits import IN_CAPSULE_BYTES, STALL_NS
 from dpu_agent.features.nvmeof.link import ROWS_BYTES, Link, Links
 from dpu_agent.features.nvmeof.queues import QueueState
 from dpu_agent.features.nvmeof.wire import DIGEST_BYTES, Fatal, NvmeStatusError, Status
-from kvlane.system.peers import Peer
+from kvlane.base.system.peers import Peer
 
 _EVENTS = select.EPOLLIN | select.EPOLLOUT | select.EPOLLRDHUP | select.EPOLLET
 _FAULTS = {

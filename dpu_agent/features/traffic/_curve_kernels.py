@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Any
 
 from dpu_agent.data.sampling.rings import EVENT_BITS, RANK_BITS, Event
-from kvlane.jit import kernel
+from kvlane.kernels.jit import kernel
 
 FINGERPRINT, ROOM = range(2)
 """The columns of the log. A room is 0 in a gap, and negative for a block that was not admitted."""

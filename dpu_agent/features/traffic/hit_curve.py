@@ -21,8 +21,8 @@ from dpu_agent.data.counting import Words
 from dpu_agent.data.sampling.rings import EVENT_BITS, EVENT_WORDS, RANKS, Event
 from dpu_agent.features.traffic import _curve_kernels as kernels
 from dpu_agent.features.traffic._curve_kernels import FACTORS, REUSES
+from kvlane.base.report.hit_curve import UNBOUNDED
 from kvlane.limits import LEAST_SAMPLED_LOOKUPS, MAX_SAMPLED_KEYS
-from kvlane.report.hit_curve import UNBOUNDED
 
 _LOG_ROWS = 2 * MAX_SAMPLED_KEYS
 _LEAST_THRESHOLD = RANKS >> 20

@@ -11,10 +11,10 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from hashlib import blake2b
 
+from dpu_agent.cluster.limits import CLAIM_NS
 from dpu_agent.features.cluster.transport.edge import Edge
 from dpu_agent.features.cluster.transport.etcd import Etcd
 from dpu_agent.features.conversations.members import Members
-from kvlane.cluster.limits import CLAIM_NS
 from kvlane.control.conversations import ID_BYTES
 from kvlane.errors import AgentUnreachableError
 

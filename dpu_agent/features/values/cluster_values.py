@@ -2,7 +2,8 @@
 
 A Store asks all members for their versions, writes to another place than the newest value has,
 makes the copies, and then ends all older values by a deletion with its own stamp. A read that finds
-a value without that deletion finishes its Store. Both need a majority: ``kvlane.cluster.majority``.
+a value without that deletion finishes its Store. Both need a majority:
+``dpu_agent.cluster.deletions.majority``.
 
 Invariants:
 - The membership counts as sound only while no change of it waits to be judged.
@@ -21,6 +22,11 @@ from numpy.typing import NDArray
 
 from dpu_agent.cache.cursor import pieces
 from dpu_agent.cache.stamps import Stamps
+from dpu_agent.cluster.deletions.value_marks import ValueMarks
+from dpu_agent.cluster.directory.search import Search
+from dpu_agent.cluster.limits import NEVER, SECOND
+from dpu_agent.cluster.membership.roster import ALIVE, Rumor
+from dpu_agent.cluster.stamps import ABSENT, OLDEST, RESTORED_SPAN_NS
 from dpu_agent.core.feature import AgentParts
 from dpu_agent.features.cluster.conversations.heads import prefix_of
 from dpu_agent.features.cluster.replication.intake import surveyed_stamps
@@ -36,11 +42,6 @@ from dpu_agent.features.values.read_lease import ReadLease
 from dpu_agent.features.values.shared import ValueKey
 from dpu_agent.features.values.ties import TiedValues, separate_stamps
 from kvlane.capsule import KeyArray, KeyStatus
-from kvlane.cluster.limits import NEVER, SECOND
-from kvlane.cluster.roster import ALIVE, Rumor
-from kvlane.cluster.search import Search
-from kvlane.cluster.stamps import ABSENT, OLDEST, RESTORED_SPAN_NS
-from kvlane.cluster.value_marks import ValueMarks
 from kvlane.errors import AgentUnreachableError, CapacityError
 from kvlane.limits import KEY_BYTES
 

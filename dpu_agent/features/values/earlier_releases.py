@@ -18,6 +18,10 @@ from dpu_agent.base.key_set import KeySet
 from dpu_agent.cache.cursor import pieces
 from dpu_agent.cache.stamps import Stamps
 from dpu_agent.cache.store import BlockStore
+from dpu_agent.cluster.deletions.value_marks import PLACE_COUNT
+from dpu_agent.cluster.directory.search import Search
+from dpu_agent.cluster.membership.roster import Rumor
+from dpu_agent.cluster.stamps import ABSENT
 from dpu_agent.core.local_blocks import LocalBlocks
 from dpu_agent.features.cluster.replication.value_protocol import MemberParts
 from dpu_agent.features.cluster.transport.edge import TCP_TIMEOUT_S
@@ -26,11 +30,7 @@ from dpu_agent.features.values.shared import ValueKey
 from dpu_agent.segments.requests import Advance
 from dpu_agent.tiers.lower_tier import Mask, key_rows
 from kvlane.capsule import KeyArray
-from kvlane.cluster.roster import Rumor
-from kvlane.cluster.search import Search
-from kvlane.cluster.stamps import ABSENT
 from kvlane.cluster.v1.gossip_pb2 import Packet
-from kvlane.cluster.value_marks import PLACE_COUNT
 from kvlane.limits import KEY_BYTES
 
 _WORD_BYTES, _SHARED_BYTES = 8, 24

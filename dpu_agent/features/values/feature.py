@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from dpu_agent.base.key_set import KeySet
 from dpu_agent.cache.stamps import Stamps
+from dpu_agent.cluster.deletions.value_marks import ValueMarks
 from dpu_agent.core.feature import AgentParts, Feature
 from dpu_agent.features.values.keys import KeyMap
 from dpu_agent.features.values.known_namespaces import KnownNamespaces, marks_of_names
@@ -18,7 +19,6 @@ from dpu_agent.segments.requests import Advance
 from dpu_agent.tiers.lower_tier import Mask
 from dpu_agent.tiers.ssd.nvme import readable_directories
 from kvlane.capsule import KeyArray, KeyStatus
-from kvlane.cluster.value_marks import ValueMarks
 
 if TYPE_CHECKING:
     from dpu_agent.features.cluster.replication.value_protocol import MemberParts

@@ -16,10 +16,10 @@ import numpy as np
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 from numpy.typing import NDArray
 
+from dpu_agent.cluster.deletions.value_marks import PLACE_COUNT, ValueMarks
 from dpu_agent.config.nvmeof import MAX_NVME_KEY_BYTES
 from dpu_agent.data.fairness.terms import tenant_digest
 from kvlane.capsule import KeyArray
-from kvlane.cluster.value_marks import PLACE_COUNT, ValueMarks
 
 PLACES = FIRST, SECOND, EMPTY = range(PLACE_COUNT)
 """A key's values take the first two places in turn; a block in the third stands for no bytes."""

@@ -12,9 +12,9 @@ from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 from dpu_agent.base.mirrored_file import FileFormat, MirroredFile
+from dpu_agent.cluster.deletions.value_marks import ValueMarks
+from dpu_agent.cluster.limits import MAX_VALUE_MARKS
 from dpu_agent.features.values.keys import KeyMap
-from kvlane.cluster.limits import MAX_VALUE_MARKS
-from kvlane.cluster.value_marks import ValueMarks
 from kvlane.errors import StorageFormatError
 
 _FORMAT = FileFormat("nvme-namespaces.json", version=2, first_with_checksum=1)

@@ -16,8 +16,8 @@ from typing import Any, cast
 import numpy as np
 
 from dpu_agent.cache.stamps import FLOOR_COUNT, ORDER
-from kvlane.cluster.deletions import DeletionJournal
-from kvlane.cluster.limits import NEVER
+from dpu_agent.cluster.deletions.journal import DeletionJournal
+from dpu_agent.cluster.limits import NEVER
 
 _Record: Any = np.ctypeslib.as_ctypes_type(cast(Any, ORDER))
 _WORDS = struct.Struct("<q8xq8x")

@@ -11,8 +11,8 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 
+from dpu_agent.cluster.membership.roster import ALIVE, DEAD, Rumor
 from dpu_agent.features.cluster.transport.edge import Edge
-from kvlane.cluster.roster import ALIVE, DEAD, Rumor
 
 _HEARD_AFTER_S = 600.0
 """A member that is still present so long after a loss has heard of it."""

@@ -6,14 +6,14 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
+from dpu_agent.cluster.membership.roster import Rumor
+from dpu_agent.cluster.placement.homes import rows_of
 from dpu_agent.features.cluster.conversations.calls import LONG_CALL_S
 from dpu_agent.features.cluster.transport.edge import Edge
 from dpu_agent.features.cluster.transport.liveness import while_alive
 from dpu_agent.features.cluster.transport.sockets import PEER_ERRORS, Channel
 from dpu_agent.features.values.keys import KeyMap, name_of
 from dpu_agent.features.values.listing import MAX_LISTED_KEYS
-from kvlane.cluster.placement import rows_of
-from kvlane.cluster.roster import Rumor
 from kvlane.cluster.v1.gossip_pb2 import Packet, ValuePage
 from kvlane.errors import CapacityError
 

@@ -8,6 +8,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dpu_agent.cache.stamps import Stamps
+from dpu_agent.cluster.directory.search import Search
+from dpu_agent.cluster.stamps import ABSENT
 from dpu_agent.core.local_blocks import LocalBlocks
 from dpu_agent.features.cluster.replication.intake import Intake, surveyed_stamps
 from dpu_agent.features.cluster.replication.replicas import SURVEYED_AT_ONCE, lacks_answer
@@ -15,8 +17,6 @@ from dpu_agent.features.cluster.transport.edge import Edge
 from dpu_agent.features.values.restoring import ValueSurvey, Whereabouts
 from dpu_agent.tiers.lower_tier import Mask
 from kvlane.capsule import KeyArray
-from kvlane.cluster.search import Search
-from kvlane.cluster.stamps import ABSENT
 from kvlane.limits import KEY_BYTES
 
 

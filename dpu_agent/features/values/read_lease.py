@@ -1,6 +1,7 @@
 """The lease by which a member knows that it has missed no acknowledged NVMe Store.
 
-``kvlane.cluster.majority`` has the rules. A member renews its lease only while hosts read.
+``dpu_agent.cluster.deletions.majority`` has the rules. A member renews its lease only while
+hosts read.
 
 Invariants:
 - A lease ends no later than its grants, because it counts from before their question.
@@ -11,12 +12,12 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 
+from dpu_agent.cluster.directory.search import Search
+from dpu_agent.cluster.limits import LEASE_NS, SECOND
+from dpu_agent.cluster.membership.roster import Rumor
+from dpu_agent.cluster.placement.homes import rows_of
 from dpu_agent.features.cluster.journal.deletions import Deletions
 from dpu_agent.features.cluster.transport.edge import Edge
-from kvlane.cluster.limits import LEASE_NS, SECOND
-from kvlane.cluster.placement import rows_of
-from kvlane.cluster.roster import Rumor
-from kvlane.cluster.search import Search
 from kvlane.cluster.v1.gossip_pb2 import Lease
 
 _RENEWED_AFTER_NS = LEASE_NS // 4

@@ -11,14 +11,14 @@ from numpy.typing import NDArray
 
 from dpu_agent.base.key_set import KeySet
 from dpu_agent.cache.stamps import Stamps
+from dpu_agent.cluster.deletions.value_marks import ValueMarks
+from dpu_agent.cluster.stamps import OLDEST, RESTORED_SPAN_NS
 from dpu_agent.core.block_entries import Entries, are_persistent, key_array, keys_in
 from dpu_agent.core.feature import AgentParts
 from dpu_agent.core.value_rules import HaveOvertaken
 from dpu_agent.features.values.ties import restored_offsets
 from dpu_agent.tiers.lower_tier import Mask
 from kvlane.capsule import KeyStatus
-from kvlane.cluster.stamps import OLDEST, RESTORED_SPAN_NS
-from kvlane.cluster.value_marks import ValueMarks
 from kvlane.errors import CapacityError
 
 

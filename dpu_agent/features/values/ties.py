@@ -20,17 +20,17 @@ from typing import TYPE_CHECKING, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
+from dpu_agent.cluster.deletions.value_marks import PLACE_COUNT, ValueMarks
 from dpu_agent.core.block_entries import Entries, key_array
 from dpu_agent.core.feature import AgentParts
 from dpu_agent.features.values.keys import KeyMap
 from dpu_agent.features.values.shared import ValueKey
-from kvlane.cluster.value_marks import PLACE_COUNT, ValueMarks
 from kvlane.errors import KvlaneError
 from kvlane.limits import KEY_BYTES
 
 if TYPE_CHECKING:
+    from dpu_agent.cluster.node import Node
     from dpu_agent.features.cluster.replication.value_protocol import MemberParts
-    from kvlane.cluster.node import Node
 
 _RAISED_BY_NS = 1024
 _PAUSE_S = 1.0

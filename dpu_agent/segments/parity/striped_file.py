@@ -30,7 +30,7 @@ from dpu_agent.segments.parity.erasure import Columns, StripeCode
 from dpu_agent.segments.parity.stripe_set import StripeSet
 from dpu_agent.segments.state import FULL_DISK
 from dpu_agent.segments.writes._page_kernels import deal_pages
-from kvlane.system.anonymous_pages import anonymous_memory
+from kvlane.base.system.anonymous_pages import anonymous_memory
 
 _STAGED_BYTES = 8 << 20
 """Transfers pass a buffer of this size, in which each file's pages are adjacent."""

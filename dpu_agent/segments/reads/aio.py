@@ -13,7 +13,7 @@ import numpy as np
 
 from dpu_agent.segments.direct_file import aligned_buffer
 from dpu_agent.segments.layout import PAGE_BYTES
-from kvlane.native.rawmem import int_record
+from kvlane.kernels.native.rawmem import int_record
 
 IOCB = np.dtype(
     [

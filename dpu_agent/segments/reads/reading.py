@@ -17,7 +17,7 @@ from dpu_agent.segments.requests import ItemStatus, Read
 from dpu_agent.segments.segment_table import Segment
 from dpu_agent.segments.state import LogState
 from dpu_agent.segments.tickets import Ticket
-from kvlane.native.rawmem import copy, crc32
+from kvlane.kernels.native.rawmem import copy, crc32
 
 JOB_BYTES = 1 << 20
 """The most bytes that adjacent records share a read for. Beyond it parallel reads are faster."""

@@ -5,8 +5,8 @@ from __future__ import annotations
 import numpy as np
 from numpy.typing import NDArray
 
-from kvlane.jit import kernel
-from kvlane.native.rawmem import crc32
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.rawmem import crc32
 
 
 @kernel

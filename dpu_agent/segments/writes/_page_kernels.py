@@ -6,8 +6,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dpu_agent.segments.layout import PAGE_BYTES
-from kvlane.jit import kernel
-from kvlane.native.rawmem import bytes_at, copy
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.rawmem import bytes_at, copy
 
 Spans = NDArray[np.int64]
 """Shape (n, 2): the address and the length of runs of whole, aligned pages."""

@@ -16,11 +16,11 @@ from dpu_agent.control.listeners import open_listeners, peer_address
 from dpu_agent.control.private_socket import PrivateSocket
 from dpu_agent.control.relay import Relay
 from dpu_agent.security.trust import Trust
+from kvlane.base.settings.config import parse_endpoint
+from kvlane.base.system.peers import peer_of
 from kvlane.errors import ConfigError, PermissionDeniedError
 from kvlane.events.refusal import encode_refusal
 from kvlane.limits import MAX_SUBSCRIBERS
-from kvlane.settings.config import parse_endpoint
-from kvlane.system.peers import peer_of
 
 _RETRY_S = 0.1
 _FLUSH_S = 0.2

@@ -22,8 +22,8 @@ from dpu_agent.telemetry.metrics.figures import (
 )
 from dpu_agent.telemetry.metrics.page import Page
 from dpu_agent.tenants.traffic import traffic_of
-from kvlane.settings.tier_sizes import REMOTE
-from kvlane.system.release import installed_release
+from kvlane.base.settings.tier_sizes import REMOTE
+from kvlane.base.system.release import installed_release
 
 HBM, MEMORY, NVME = "hbm", "memory", "nvme"
 

@@ -13,14 +13,14 @@ from prometheus_client.core import Metric
 
 from dpu_agent.base.conditions import REMEDIES
 from dpu_agent.telemetry.metrics.history import Window
+from kvlane.base.report import page as html
+from kvlane.base.report.hit_curve import MISS_CAUSES, UNBOUNDED, capacity_text
+from kvlane.base.report.line_chart import Chart, Line
+from kvlane.base.report.over_time import TimeAxis, time_figure
+from kvlane.base.report.page import Cell, Section, Text
+from kvlane.base.report.units import amount_text, bytes_text, duration_text
+from kvlane.base.settings.tier_sizes import REMOTE
 from kvlane.hit_rate import hit_rate_of
-from kvlane.report import page as html
-from kvlane.report.hit_curve import MISS_CAUSES, UNBOUNDED, capacity_text
-from kvlane.report.line_chart import Chart, Line
-from kvlane.report.over_time import TimeAxis, time_figure
-from kvlane.report.page import Cell, Section, Text
-from kvlane.report.units import amount_text, bytes_text, duration_text
-from kvlane.settings.tier_sizes import REMOTE
 
 _MEMBER_STATES = ("alive", "suspect", "dead", "left")
 _REMEDIES_OF_MISSES = {

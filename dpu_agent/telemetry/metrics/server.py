@@ -19,9 +19,9 @@ from dpu_agent.telemetry.metrics.collector import AgentCollector
 from dpu_agent.telemetry.metrics.dashboard import dashboard
 from dpu_agent.telemetry.metrics.figures import AgentFigures
 from dpu_agent.telemetry.metrics.history import Window
+from kvlane.base.settings.config import parse_endpoint
+from kvlane.base.system.peers import Peer, peer_of
 from kvlane.errors import ConfigError, PermissionDeniedError
-from kvlane.settings.config import parse_endpoint
-from kvlane.system.peers import Peer, peer_of
 
 _PATIENCE_S = 10.0
 _MOST_SCRAPES = 8

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvlane.jit import kernel
-from kvlane.native.calls import call, exported
-from kvlane.native.rawmem import copy
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.calls import call, exported
+from kvlane.kernels.native.rawmem import copy
 
 
 def _copy_within_host(destination: int, source: int, nbytes: int, _unused: int) -> int:

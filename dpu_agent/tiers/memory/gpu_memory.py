@@ -14,7 +14,7 @@ import numpy as np
 
 from dpu_agent.data.arena import Arena
 from kvlane.errors import ConfigError
-from kvlane.native.calls import Callbacks
+from kvlane.kernels.native.calls import Callbacks
 
 _COPY_ANYWHERE = 4
 """cudaMemcpyDefault: CUDA infers the direction from the addresses."""

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from kvlane.jit import kernel
+from kvlane.kernels.jit import kernel
 
 NO_ROW = -1
 NEVER = (1 << 63) - 1

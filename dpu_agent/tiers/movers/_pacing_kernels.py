@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 from numpy.typing import NDArray
 
-from kvlane.jit import kernel
+from kvlane.kernels.jit import kernel
 
 NS_PER_S = 1_000_000_000
 UNLIMITED = 0

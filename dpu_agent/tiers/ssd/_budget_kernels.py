@@ -13,8 +13,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dpu_agent.cache.records import KernelState, record_type
-from kvlane.jit import kernel
-from kvlane.native.rawmem import record_accessor
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.rawmem import record_accessor
 
 DAY_S = 86_400
 LEAST_KEYS = 1 << 16

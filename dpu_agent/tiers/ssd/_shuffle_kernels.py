@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from functools import partial
 
-from kvlane.jit import JIT_ENABLED, kernel
-from kvlane.native.rawmem import bytes_at, copy
+from kvlane.kernels.jit import JIT_ENABLED, kernel
+from kvlane.kernels.native.rawmem import bytes_at, copy
 
 
 @kernel

@@ -10,7 +10,7 @@ from dpu_agent.segments.layout import PAGE_BYTES, padded
 from dpu_agent.tiers.ssd._shuffle_kernels import shuffle, unshuffle
 from dpu_agent.tiers.ssd.encoded_block import HEADER_BYTES, BlockHeader
 from kvlane.errors import StorageFormatError
-from kvlane.native.rawmem import crc32
+from kvlane.kernels.native.rawmem import crc32
 
 _LEAST_SAVED = 16
 """Compression must save at least 1/16 of the block, and at least one page."""

@@ -32,7 +32,7 @@ from dpu_agent.segments.requests import Completion, ItemStatus, Read, Record
 from dpu_agent.tiers.ssd.block_codec import BlockCodec
 from dpu_agent.tiers.ssd.encoded_block import HEADER_BYTES, ZSTD
 from dpu_agent.tiers.ssd.medium import PollableMedium
-from kvlane.native.rawmem import crc32
+from kvlane.kernels.native.rawmem import crc32
 
 _JOB_BYTES = 1 << 20
 """Small blocks are grouped into jobs of up to this size."""

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from dpu_agent.data.tiering.ssd_state import REQUEST_PAGES
 from dpu_agent.segments.layout import PAGE_BYTES
-from kvlane.system.processors import text_of
+from kvlane.base.system.processors import text_of
 
 BY_NUMBER = Path("/sys/dev/block")
 _REQUEST_KIB = REQUEST_PAGES * PAGE_BYTES >> 10

@@ -22,7 +22,7 @@ from dpu_agent.tiers.movers._rule_kernels import LATEST_NS
 from dpu_agent.tiers.ssd.cold_tier import ColdTier
 from dpu_agent.tiers.ssd.device_queues import DeviceQueues
 from kvlane.capsule import KeyArray
-from kvlane.native._ticket_kernels import GATE_WORDS
+from kvlane.kernels.native._ticket_kernels import GATE_WORDS
 
 _COUNTED = "promoted", "promoted_bytes", "prefetched", "prefetched_bytes"
 _log = logging.getLogger(__name__)

@@ -52,12 +52,12 @@ from dpu_agent.tiers.ssd.retention import Situation
 from dpu_agent.tiers.ssd.space import LogSpace
 from dpu_agent.tiers.ssd.unfit_blocks import unfit_error
 from dpu_agent.tiers.ssd.write_budget import WriteBudget
+from kvlane.base.seams import Clock
+from kvlane.base.settings.agent_settings import NvmeConfig
+from kvlane.base.system.processors import usable_processors
 from kvlane.capsule import KeyArray
 from kvlane.errors import ConfigError
 from kvlane.key_names import key_names
-from kvlane.seams import Clock
-from kvlane.settings.agent_settings import NvmeConfig
-from kvlane.system.processors import usable_processors
 
 _WRITTEN_DOWN_PART = 2
 """Write-down evicts only if the files hold the memory so many times, or it would empty them."""

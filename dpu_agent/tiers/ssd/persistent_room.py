@@ -18,7 +18,7 @@ from dpu_agent.tiers.ssd.medium import Space
 from dpu_agent.tiers.ssd.retention import Retention, Situation
 from dpu_agent.tiers.ssd.slots import SsdSlots
 from dpu_agent.tiers.ssd.space_rules import LEAST_PROTECTED_SHARE
-from kvlane.report.units import bytes_text
+from kvlane.base.report.units import bytes_text
 
 _LOW_ABOVE = 0.8
 """The part of a limit from which a condition warns."""

@@ -12,8 +12,8 @@ from numpy.typing import NDArray
 from dpu_agent.cache.shape import StoreShape
 from dpu_agent.segments.start.revision_witness import CONSENT
 from dpu_agent.segments.volume import longest_segment_bytes, segment_files
+from kvlane.base.settings.agent_settings import NvmeConfig
 from kvlane.errors import ConfigError
-from kvlane.settings.agent_settings import NvmeConfig
 
 _MEBIBYTE = 1 << 20
 _GROWTH = 1.0625

@@ -10,8 +10,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvlane.jit import kernel
-from kvlane.native.rawmem import int_record, record_accessor
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.rawmem import int_record, record_accessor
 
 ALPHA_ONE = 1 << 20
 """With the ten bits of its parameters, rounding would keep a small alpha from ever rising."""

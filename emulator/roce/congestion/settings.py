@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import asdict, dataclass
 from typing import Any
 
+from kvlane.base.settings.config import load_mapping, setting
 from kvlane.errors import ConfigError
-from kvlane.settings.config import load_mapping, setting
 
 _US, _MBPS, _MOST = "microseconds", "Mb/s", 1_000_000
 _PRESETS = {

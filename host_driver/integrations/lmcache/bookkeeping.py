@@ -10,8 +10,8 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from host_driver.integrations.lmcache.object_keys import ObjectKey
+from kvlane.base.seams import Clock
 from kvlane.limits import KEY_BYTES
-from kvlane.seams import Clock
 
 _FIRST_SWEEP = 1024
 _MOST_LISTED = 10_000

@@ -11,9 +11,9 @@ from numpy.typing import NDArray
 
 from kvlane.capsule import KeyArray
 from kvlane.customers import customer_id, mark_keys
+from kvlane.kernels.native.key_batches import adopted_keys
 from kvlane.keys import adopted_key
 from kvlane.limits import KEY_BYTES
-from kvlane.native.key_batches import adopted_keys
 
 _RANK_BYTES = 8
 _MOST_SCOPES = 1 << 16

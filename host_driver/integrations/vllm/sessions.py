@@ -22,6 +22,7 @@ from host_driver.integrations.vllm.lookup import Names
 from kvlane.control.conversations import ListedBlock, require_name, ttl_ms_of
 from kvlane.customers import customer_id, customer_label
 from kvlane.errors import ConfigError
+from kvlane.kernels.native.key_batches import keys_by_root
 from kvlane.key_names import key_names
 from kvlane.limits import (
     MAX_CONVERSATION_NAME_CHARS,
@@ -29,7 +30,6 @@ from kvlane.limits import (
     MAX_LEASES,
     MAX_WAITING_COMMITS,
 )
-from kvlane.native.key_batches import keys_by_root
 
 _DEFAULT_TTL_S = 300
 _DIGEST_BYTES = 12

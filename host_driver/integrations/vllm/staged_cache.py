@@ -10,8 +10,8 @@ from numpy.typing import NDArray
 
 from host_driver.integrations.mover.jobs import MOST_BATCH_KEYS, SLOTS_PER_LINK, Wait
 from kvlane.capsule import KeyArray
+from kvlane.kernels.native.key_batches import keys_by_root
 from kvlane.limits import KEY_BYTES
-from kvlane.native.key_batches import keys_by_root
 
 
 class Cache(Protocol):

@@ -31,7 +31,7 @@ from host_driver.integrations.sent_transfer import SaveTerms
 from host_driver.integrations.vllm.epoch import private_epoch
 from host_driver.integrations.vllm.tier_lookups import TierLookups
 from kvlane.capsule import KeyArray
-from kvlane.native.key_batches import keys_by_root
+from kvlane.kernels.native.key_batches import keys_by_root
 
 _GROUP_BYTES = 4
 """vLLM ends the name of a row with the number of its group."""

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from emulator.ibverbs.cached_folder import cached_folder
 from kvlane.errors import ConfigError, TransferError
-from kvlane.jit.origin import digest_of
+from kvlane.kernels.jit.origin import digest_of
 
 SOURCES = sorted(Path(__file__).with_name("c").glob("*.c"))
 SONAME = "libibverbs.so.1"

@@ -23,8 +23,8 @@ import host_driver
 from dpu_agent.config import AgentConfig
 from dpu_agent.core.open_tiers import OpenedTiers, open_tiers
 from dpu_agent.runtime import process
+from kvlane.base.settings.config import load_mapping
 from kvlane.limits import KEY_BYTES
-from kvlane.settings.config import load_mapping
 from kvlane_tools.bench.ceiling.instruments import Feed, Meters
 from kvlane_tools.bench.workload import REREAD_AFTER_TIERS, REREAD_EVERY, TURNOVERS
 

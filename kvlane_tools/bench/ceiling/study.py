@@ -15,10 +15,10 @@ from typing import Any
 from rich.table import Table
 
 from emulator.ibverbs.libraries import loader_variables
+from kvlane.base.report.terminal import cell, terminal_columns, terminal_text
+from kvlane.base.system.interpreter import module_arguments
 from kvlane.errors import KvlaneError
-from kvlane.jit.folder import child_environment
-from kvlane.report.terminal import cell, terminal_columns, terminal_text
-from kvlane.system.interpreter import module_arguments
+from kvlane.kernels.jit.folder import child_environment
 from kvlane_tools.bench.ceiling import instruments
 from kvlane_tools.bench.ceiling.scene import FRESH, GIL, MATCHED, RETRIEVE, STORE, Scene
 from kvlane_tools.bench.report import FailedBench, markdown_table

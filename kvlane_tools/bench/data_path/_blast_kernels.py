@@ -15,11 +15,11 @@ from emulator.link._socket_kernels import (
     send_message,
     vector_at,
 )
-from kvlane.jit import kernel
-from kvlane.native._clock_kernels import monotonic_ns
-from kvlane.native._sleep_kernels import poll_descriptors
-from kvlane.native.atomics import load_acquire
-from kvlane.native.rawmem import record_accessor
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native._clock_kernels import monotonic_ns
+from kvlane.kernels.native._sleep_kernels import poll_descriptors
+from kvlane.kernels.native.atomics import load_acquire
+from kvlane.kernels.native.rawmem import record_accessor
 
 SEGMENT_BYTES = 4116
 """A WRITE MIDDLE of 4 KiB: BTH, payload, ICRC."""

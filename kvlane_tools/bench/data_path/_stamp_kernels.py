@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import numpy as np
 
-from kvlane.jit import kernel
-from kvlane.native._clock_kernels import SCRATCH_WORDS, monotonic_ns
-from kvlane.native.atomics import store_release
-from kvlane.native.calls import call, exported
-from kvlane.native.rawmem import record_accessor
-from kvlane.verbs.calls import PostResult
-from kvlane.verbs.records import SEND_WR, WC
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native._clock_kernels import SCRATCH_WORDS, monotonic_ns
+from kvlane.kernels.native.atomics import store_release
+from kvlane.kernels.native.calls import call, exported
+from kvlane.kernels.native.rawmem import record_accessor
+from kvlane.transport.verbs.calls import PostResult
+from kvlane.transport.verbs.records import SEND_WR, WC
 
 POSTED = 0
 COMPLETED = 1

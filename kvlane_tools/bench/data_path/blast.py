@@ -21,8 +21,8 @@ import numpy as np
 from emulator.link._udp_kernels import IPPROTO_UDP, UDP_GRO, UDP_SEGMENT
 from emulator.link.socket_buffer import DEFAULT_BUFFER_BYTES, enlarge_buffers
 from kvlane.errors import KvlaneError
-from kvlane.native._sleep_kernels import watch
-from kvlane.verbs.records import new_records
+from kvlane.kernels.native._sleep_kernels import watch
+from kvlane.transport.verbs.records import new_records
 from kvlane_tools.bench.data_path import _blast_kernels as kernels
 from kvlane_tools.bench.data_path._blast_kernels import BLAST_END, DONE, SEGMENT_BYTES, TIMED_OUT
 from kvlane_tools.bench.workload import random_bytes

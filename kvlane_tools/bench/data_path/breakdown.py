@@ -21,9 +21,9 @@ import numpy as np
 from rich.table import Table
 
 import host_driver
+from kvlane.base.report.terminal import terminal_text
 from kvlane.errors import KvlaneError
-from kvlane.report.terminal import terminal_text
-from kvlane.verbs.enums import WcOpcode, WrOpcode
+from kvlane.transport.verbs.enums import WcOpcode, WrOpcode
 from kvlane_tools.bench.data_path.stamps import (
     LOG_OPTION,
     NAME,

@@ -15,8 +15,8 @@ from pathlib import Path
 
 from rich.table import Table
 
-from kvlane.report.line_chart import Chart, Line, as_svg
-from kvlane.report.terminal import terminal_text
+from kvlane.base.report.line_chart import Chart, Line, as_svg
+from kvlane.base.report.terminal import terminal_text
 from kvlane_tools.bench.data_path.transfer import (
     GBPS,
     LIMIT_NAMES,

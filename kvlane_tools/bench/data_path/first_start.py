@@ -16,11 +16,11 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from kvlane.errors import KvlaneError
-from kvlane.jit import shipped
-from kvlane.jit.dispatch import SUFFIX
-from kvlane.jit.folder import SPARE_VARIABLE, child_environment
-from kvlane.jit.machine_code import MachineCode
-from kvlane.jit.origin import host_name
+from kvlane.kernels.jit import shipped
+from kvlane.kernels.jit.dispatch import SUFFIX
+from kvlane.kernels.jit.folder import SPARE_VARIABLE, child_environment
+from kvlane.kernels.jit.machine_code import MachineCode
+from kvlane.kernels.jit.origin import host_name
 from kvlane_tools.bench.report import BenchResult, Better, MissingPeer, Report, summarise
 from kvlane_tools.bench.rounds import Progress
 

@@ -17,12 +17,12 @@ import numpy as np
 from emulator import backend
 from emulator.nic.options import NicOptions
 from host_driver.emulated import LaunchedAgent, spawn_program
-from kvlane.system.interpreter import module_arguments
-from kvlane.verbs.backends import BACKENDS
-from kvlane.verbs.calls import VerbCalls
-from kvlane.verbs.enums import WcOpcode, WrOpcode
-from kvlane.verbs.protocols import Device
-from kvlane.verbs.records import new_records
+from kvlane.base.system.interpreter import module_arguments
+from kvlane.transport.verbs.backends import BACKENDS
+from kvlane.transport.verbs.calls import VerbCalls
+from kvlane.transport.verbs.enums import WcOpcode, WrOpcode
+from kvlane.transport.verbs.protocols import Device
+from kvlane.transport.verbs.records import new_records
 from kvlane_tools.bench.data_path import _stamp_kernels as kernels
 from kvlane_tools.bench.data_path._stamp_kernels import COMPLETED, LOG, POSTED, STAMP, STAMPED
 

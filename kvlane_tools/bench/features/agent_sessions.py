@@ -21,13 +21,13 @@ from numpy.typing import NDArray
 import host_driver
 from host_driver import Namespace, SyncConversation, SyncDpu
 from host_driver.emulated import EmulatedAgent, parse_emulated
+from kvlane.base.text.saved_files import RecordLines, UnreadableFileError, open_text
 from kvlane.errors import (
     ConfigError,
     ConversationUnavailableError,
     OverQuotaError,
     TraceFormatError,
 )
-from kvlane.text.saved_files import RecordLines, UnreadableFileError, open_text
 from kvlane_tools.bench.workload import PCIE, driver_config
 
 HASH_TOKENS, BLOCK_TOKENS, ROW_BYTES = 64, 256, 16

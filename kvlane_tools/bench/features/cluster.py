@@ -15,9 +15,9 @@ from tempfile import TemporaryDirectory, mkdtemp
 import numpy as np
 
 import host_driver
+from dpu_agent.cluster.directory.table import EntryTable
+from dpu_agent.cluster.limits import FINGERPRINT_BITS, HOLDERS_PER_ANSWER
 from kvlane.capsule import KeyArray
-from kvlane.cluster.limits import FINGERPRINT_BITS, HOLDERS_PER_ANSWER
-from kvlane.cluster.table import EntryTable
 from kvlane.errors import KvlaneError
 from kvlane_tools.bench.report import BenchResult, Better, Goal, Report, summarise
 from kvlane_tools.bench.rounds import Measure, Progress, alternate, median_us, per_second, rate_gbps

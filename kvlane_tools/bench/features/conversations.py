@@ -23,10 +23,10 @@ import host_driver
 from host_driver import Namespace, SyncConversation, SyncDpu
 from host_driver.conversations.calls import ConversationCalls
 from host_driver.emulated import EmulatedAgent, LaunchedAgent, parse_emulated, spawn_program
+from kvlane.base.system.interpreter import module_arguments
 from kvlane.capsule import command_nbytes
 from kvlane.control.conversations import ListedBlock
 from kvlane.errors import KvlaneError
-from kvlane.system.interpreter import module_arguments
 from kvlane_tools.bench.features import agent_sessions
 from kvlane_tools.bench.features.agent_sessions import AgentTurn
 from kvlane_tools.bench.report import BenchResult, Better, Goal, Report, summarise

@@ -18,11 +18,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 import host_driver
+from kvlane.base.system.interpreter import module_arguments
 from kvlane.errors import KvlaneError
-from kvlane.jit.folder import child_environment
+from kvlane.kernels.jit.folder import child_environment
 from kvlane.limits import KEY_BYTES
 from kvlane.namespace import Namespace
-from kvlane.system.interpreter import module_arguments
 from kvlane_tools.bench.workload import MIB, bench_keys, driver_config, require_moved
 
 CALL_BLOCKS = 4

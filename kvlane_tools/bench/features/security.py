@@ -17,8 +17,8 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 import host_driver
 from host_driver.emulated import EmulatedAgent, parse_emulated
+from kvlane.control.tls import make_certificates
 from kvlane.namespace import Namespace
-from kvlane.tls import make_certificates
 from kvlane_tools.bench import workload
 from kvlane_tools.bench.data_path.transfer import GBPS
 from kvlane_tools.bench.features.flooder import CALL_BLOCKS, MAX_CALLERS, Flooder

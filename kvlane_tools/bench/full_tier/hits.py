@@ -11,8 +11,8 @@ from statistics import mean
 from rich.table import Table
 
 from dpu_agent.cache.policy.registry import POLICIES
+from kvlane.base.report.terminal import cell, terminal_columns, terminal_text
 from kvlane.errors import ConfigError
-from kvlane.report.terminal import cell, terminal_columns, terminal_text
 from kvlane_tools.bench.full_tier.agent import TierShape
 from kvlane_tools.bench.full_tier.prompts import Prompt, lru_hits
 from kvlane_tools.bench.full_tier.serving import PromptServer

@@ -14,9 +14,9 @@ import numpy as np
 
 import host_driver
 from host_driver.emulated import EmulatedAgent, parse_emulated
+from kvlane.base.text.saved_files import read_text
 from kvlane.errors import ConfigError
 from kvlane.limits import DEFAULT_QUEUE_DEPTH
-from kvlane.text.saved_files import read_text
 from kvlane_tools.bench.gains.claims import (
     MEASURED,
     MODELLED,

@@ -9,11 +9,11 @@ from pathlib import Path
 
 from rich.padding import Padding
 
+from kvlane.base.report import page
+from kvlane.base.report.line_chart import Chart
+from kvlane.base.report.terminal import cell, terminal_columns, terminal_text
+from kvlane.base.settings.config import BYTES, setting
 from kvlane.errors import ConfigError
-from kvlane.report import page
-from kvlane.report.line_chart import Chart
-from kvlane.report.terminal import cell, terminal_columns, terminal_text
-from kvlane.settings.config import BYTES, setting
 from kvlane_tools.bench.gains.session_figures import SIDE_HEADINGS, SessionFigures
 from kvlane_tools.bench.report import markdown_table, processor
 from kvlane_tools.planning.profile import DEFAULT_PROFILE

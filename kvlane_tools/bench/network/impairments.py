@@ -9,7 +9,7 @@ from pathlib import Path
 
 from emulator.ibverbs.cached_folder import cached_folder
 from kvlane.errors import ConfigError
-from kvlane.jit.origin import digest_of
+from kvlane.kernels.jit.origin import digest_of
 from kvlane_tools.bench.network.lab import UNPRIVILEGED, Lab, inside
 from kvlane_tools.bench.peers.processes import dying_with_us
 

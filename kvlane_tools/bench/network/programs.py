@@ -9,7 +9,7 @@ from pathlib import Path
 
 from host_driver.config import EMULATED_START_TIMEOUT_MS
 from host_driver.emulated import LaunchedAgent, agent_environment, spawn_program
-from kvlane.system.interpreter import module_arguments
+from kvlane.base.system.interpreter import module_arguments
 from kvlane_tools.bench.network.lab import UNPRIVILEGED, LabMachine, inside
 from kvlane_tools.bench.peers.child import Child
 

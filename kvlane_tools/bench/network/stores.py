@@ -10,9 +10,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from urllib.parse import urlencode
 
+from dpu_agent.security.cluster_key_file import add_key
 from kvlane.errors import KvlaneError
-from kvlane.settings.key_file import add_key
-from kvlane.verbs.transports import TCP
+from kvlane.transport.verbs.transports import TCP
 from kvlane_tools.bench.network.impairments import confined
 from kvlane_tools.bench.network.lab import Lab, LabMachine, inside
 from kvlane_tools.bench.network.programs import AGENT_PORT, launch_agent, launch_host

@@ -10,8 +10,8 @@ from functools import partial
 from itertools import count
 from pathlib import Path
 
+from kvlane.control.tls import make_certificates
 from kvlane.errors import KvlaneError
-from kvlane.tls import make_certificates
 from kvlane_tools.bench.data_path.trace import first_chains, room_blocks
 from kvlane_tools.bench.network import impairments
 from kvlane_tools.bench.network.lab import Lab

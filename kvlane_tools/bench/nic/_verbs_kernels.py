@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvlane.jit import kernel
-from kvlane.native._clock_kernels import monotonic_ns
-from kvlane.native.rawmem import stack_words
-from kvlane.verbs import _call_kernels as verbs
-from kvlane.verbs.calls import VerbCalls
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native._clock_kernels import monotonic_ns
+from kvlane.kernels.native.rawmem import stack_words
+from kvlane.transport.verbs import _call_kernels as verbs
+from kvlane.transport.verbs.calls import VerbCalls
 
 
 @kernel

@@ -16,8 +16,8 @@ from emulator.link.frames import Burst
 from emulator.roce.attributes import REQUIRED, AddressHandle, QpAttributes, QpCaps, QpMask
 from emulator.roce.engine import RoceEngine
 from emulator.roce.state import MAX_RD_ATOMIC
-from kvlane.verbs.enums import AccessFlags, Mtu, QpState, QpType, SendFlags, WrOpcode
-from kvlane.verbs.records import SEND_WR, WC, RecordArray, new_records
+from kvlane.transport.verbs.enums import AccessFlags, Mtu, QpState, QpType, SendFlags, WrOpcode
+from kvlane.transport.verbs.records import SEND_WR, WC, RecordArray, new_records
 from kvlane_tools.bench.report import Report, summarise
 from kvlane_tools.bench.rounds import Progress
 

@@ -13,7 +13,7 @@ from concurrent.futures import ProcessPoolExecutor
 from dataclasses import replace
 from pathlib import Path
 
-from kvlane.verbs.enums import Mtu
+from kvlane.transport.verbs.enums import Mtu
 from kvlane_tools.bench.nic import engine
 from kvlane_tools.bench.report import BenchResult, Better, Goal, Report, summarise
 from kvlane_tools.bench.rounds import Progress

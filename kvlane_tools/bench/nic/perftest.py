@@ -28,12 +28,12 @@ from emulator.nic.assembly import NicParts, assemble_nic
 from emulator.nic.softnic import SoftNic
 from emulator.pyverbs.config import FabricConfig
 from emulator.roce.state import MAX_RD_ATOMIC
+from kvlane.base.system.ports import reserved_port
+from kvlane.base.system.processors import keep_apart
 from kvlane.errors import KvlaneError
-from kvlane.jit.folder import child_environment
-from kvlane.system.ports import reserved_port
-from kvlane.system.processors import keep_apart
-from kvlane.verbs.enums import Mtu, WrOpcode
-from kvlane.verbs.records import RECV_WR, WC, RecordArray, new_records
+from kvlane.kernels.jit.folder import child_environment
+from kvlane.transport.verbs.enums import Mtu, WrOpcode
+from kvlane.transport.verbs.records import RECV_WR, WC, RecordArray, new_records
 from kvlane_tools.bench.data_path.transfer import GBPS
 from kvlane_tools.bench.nic._verbs_kernels import keep_busy
 from kvlane_tools.bench.nic.engine import BareEnd

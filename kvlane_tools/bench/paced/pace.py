@@ -12,8 +12,8 @@ from typing import NamedTuple
 
 import numpy as np
 
+from kvlane.base.text.saved_files import UnreadableFileError, cause_of, read_text
 from kvlane.errors import ConfigError
-from kvlane.text.saved_files import UnreadableFileError, cause_of, read_text
 
 BLOCK_TOKENS, TOKEN_BYTES = 32, 512
 """The stand-in's block, and the KV of one of its tokens."""

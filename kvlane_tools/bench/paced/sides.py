@@ -16,7 +16,7 @@ from typing import Any
 
 import kvlane
 import kvlane_tools
-from kvlane.system.interpreter import module_arguments
+from kvlane.base.system.interpreter import module_arguments
 from kvlane_tools.bench.gains.engine import VLLM_ENVIRONMENT
 from kvlane_tools.bench.network.lab import Lab, inside
 from kvlane_tools.bench.network.programs import AGENT_PORT, launch_agent

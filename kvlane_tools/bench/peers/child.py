@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from kvlane.jit import CACHE_DIR
+from kvlane.kernels.jit import CACHE_DIR
 from kvlane_tools.bench.peers.interface import PeerUnavailableError
 from kvlane_tools.bench.peers.processes import Pausable, dying_with_us
 

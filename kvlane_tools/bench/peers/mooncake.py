@@ -13,7 +13,7 @@ from collections.abc import Sequence
 import numpy as np
 from numpy.typing import NDArray
 
-from kvlane.system.ports import reserved_port
+from kvlane.base.system.ports import reserved_port
 from kvlane_tools.bench.peers.child import PEERS_FOLDER, Child
 from kvlane_tools.bench.peers.interface import BenchPeer, Keys, PeerUnavailableError, Store
 from kvlane_tools.bench.peers.processes import PeerProcess

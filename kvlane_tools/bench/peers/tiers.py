@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from host_driver.emulated import EmulatedAgent, parse_emulated
-from kvlane.system.ports import reserved_port
+from kvlane.base.system.ports import reserved_port
 from kvlane_tools.bench.peers.child import PEERS_FOLDER
 from kvlane_tools.bench.peers.interface import PeerUnavailableError
 from kvlane_tools.bench.peers.mooncake import ENVIRONMENT as MOONCAKE_QUIET

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from kvlane.system.ports import reserved_port
+from kvlane.base.system.ports import reserved_port
 from kvlane_tools.bench.peers.servers import LOOPBACK, GroupServer
 from kvlane_tools.bench.peers.tiers import Tier
 

@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 
 from dpu_agent.tiers.ssd.block_codec import BlockCodec
 from kvlane.errors import KvlaneError
-from kvlane.native.rawmem import copy, crc32
+from kvlane.kernels.native.rawmem import copy, crc32
 from kvlane_tools.bench.report import Report, summarise
 from kvlane_tools.bench.rounds import Measure, Progress, alternate, cpu_seconds_per_gb
 from kvlane_tools.bench.steps.kv_blocks import kv_block

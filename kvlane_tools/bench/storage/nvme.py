@@ -20,8 +20,8 @@ from dpu_agent.segments.direct_file import aligned_buffer
 from dpu_agent.segments.requests import Completion, ItemStatus, Read, Record
 from dpu_agent.segments.segment_log import SegmentLog
 from kvlane.errors import KvlaneError
+from kvlane.kernels.native.rawmem import crc32
 from kvlane.limits import KEY_BYTES
-from kvlane.native.rawmem import crc32
 from kvlane_tools.bench.peers.fio import FIO, Fio
 from kvlane_tools.bench.peers.interface import PeerUnavailableError
 from kvlane_tools.bench.report import Goal, MissingPeer, Report, summarise, unrivalled

@@ -33,8 +33,8 @@ from dpu_agent.segments.volume import DirectoryVolume
 from dpu_agent.tiers.ssd.cold_tier import ColdTier
 from dpu_agent.tiers.ssd.found_blocks import found_in
 from kvlane.errors import KvlaneError
+from kvlane.kernels.native.rawmem import crc32
 from kvlane.limits import KEY_BYTES
-from kvlane.native.rawmem import crc32
 from kvlane_tools.bench.report import Goal, Report, summarise
 from kvlane_tools.bench.rounds import Progress, alternate, per_second
 from kvlane_tools.bench.workload import MIB, random_bytes

@@ -12,10 +12,10 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
+from dpu_agent.security.cluster_key_file import add_key
 from host_driver.cluster import ClusterClient
 from host_driver.emulated import LaunchedAgent
 from kvlane.errors import DeadlineError
-from kvlane.settings.key_file import add_key
 from kvlane_tools.bench.storage.scale_walks import StartAgent, memory_bytes
 
 _SETTINGS = (

@@ -22,9 +22,9 @@ from dpu_agent.segments.config import SegmentLogConfig
 from dpu_agent.segments.io_queue import Workers
 from dpu_agent.segments.segment_log import SegmentLog
 from host_driver.emulated import LaunchedAgent
+from kvlane.base.system.ports import reserved_port
 from kvlane.capsule import KeyArray
 from kvlane.errors import KvlaneError
-from kvlane.system.ports import reserved_port
 from kvlane_tools.bench.report import BenchResult, Better, Goal, summarise
 from kvlane_tools.bench.rounds import Progress
 from kvlane_tools.bench.storage.sparse_log import SparseLog

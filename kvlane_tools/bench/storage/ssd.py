@@ -17,7 +17,7 @@ import numpy as np
 
 import host_driver
 from kvlane.errors import KvlaneError
-from kvlane.native.rawmem import crc32
+from kvlane.kernels.native.rawmem import crc32
 from kvlane_tools.bench import workload
 from kvlane_tools.bench.data_path.idle import cpu_seconds
 from kvlane_tools.bench.features.flooder import MAX_CALLERS, Flooder

@@ -46,6 +46,7 @@ from dpu_agent.features.conversations.service import ConversationService
 from dpu_agent.features.values.feature import NvmeValues
 from dpu_agent.features.values.known_namespaces import KnownNamespaces
 from dpu_agent.offload.opening import Offload
+from dpu_agent.security.cluster_key_file import read_keys
 from dpu_agent.tenants.sources import Sources
 from dpu_agent.tiers.lower_tier import key_rows
 from dpu_agent.tiers.lower_tiers import LowerTiers
@@ -55,7 +56,6 @@ from kvlane.control.conversations import blocks_message, conversation_id
 from kvlane.control.v1.conversations_pb2 import ConversationName, ConversationRecord
 from kvlane.control.v1.durability_pb2 import RunTaskRequest, TaskOutcome
 from kvlane.namespace import Namespace
-from kvlane.settings.key_file import read_keys
 from kvlane_tools.world.agents.disk import (
     CAPACITY_BYTES,
     Disk,

@@ -9,10 +9,10 @@ from typing import Any
 
 import numpy as np
 
+from dpu_agent.cluster.membership.roster import ALIVE
 from dpu_agent.features.values.keys import KeyMap
 from dpu_agent.offload.frames import data_key_id
 from dpu_agent.offload.key_directory import KeyDirectory
-from kvlane.cluster.roster import ALIVE
 from kvlane.errors import KvlaneError
 from kvlane_tools.world.agents.agent import SimulatedAgent
 from kvlane_tools.world.agents.chat_changes import ChatChanges

@@ -20,6 +20,7 @@ import numpy as np
 from dpu_agent.cache.policy.registry import make_policy
 from dpu_agent.cache.shape import StoreShape
 from dpu_agent.cache.store import BlockStore
+from dpu_agent.cluster.limits import SECOND
 from dpu_agent.segments.entry_list import DESCRIBING, HELD_ENTRY
 from dpu_agent.segments.layout import EntryFlags
 from dpu_agent.segments.locations import NOWHERE
@@ -36,10 +37,9 @@ from dpu_agent.tiers.ssd.medium import Space
 from dpu_agent.tiers.ssd.retention import Situation
 from dpu_agent.tiers.ssd.space_rules import persistent_bytes_of
 from dpu_agent.tiers.thread import TierWork
+from kvlane.base.seams import Clock
 from kvlane.capsule import KeyArray
-from kvlane.cluster.limits import SECOND
 from kvlane.key_names import key_names
-from kvlane.seams import Clock
 from kvlane_tools.world.agents.loop import VirtualLoop
 
 CAPACITY_BYTES = 4 << 20

@@ -6,9 +6,9 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
+from dpu_agent.cluster.limits import MS
 from dpu_agent.offload.key_directory import KeyDirectory
 from dpu_agent.tiers.lower_tier import key_rows
-from kvlane.cluster.limits import MS
 from kvlane.errors import ConfigError, KvlaneError
 from kvlane_tools.world.agents.agent import SimulatedAgent
 from kvlane_tools.world.agents.cluster import Cluster, Machine

@@ -11,9 +11,9 @@ from hashlib import sha256
 from random import Random
 from typing import Any, TypeVar
 
+from dpu_agent.cluster.limits import SECOND
 from dpu_agent.features.nvmeof.wire import ONLY_IF_ABSENT, NvmeStatusError, Status
 from kvlane.capsule import KeyStatus
-from kvlane.cluster.limits import SECOND
 from kvlane.errors import AgentUnreachableError, KvlaneError, TransferError
 from kvlane_tools.world.agents.agent import SimulatedAgent
 from kvlane_tools.world.agents.history import Call, KeyHistory, Write

@@ -15,6 +15,8 @@ from numpy.typing import ArrayLike
 
 from dpu_agent.base.supervisor import Loop
 from dpu_agent.cache._store_kernels import Statuses
+from dpu_agent.cluster.membership.roster import Rumor
+from dpu_agent.cluster.placement.homes import rows_of
 from dpu_agent.core.feature import AgentParts
 from dpu_agent.core.local_blocks import NOT_FOUND, OK, LocalBlocks, NewBlocks
 from dpu_agent.core.replicas import MaySend
@@ -25,8 +27,6 @@ from dpu_agent.features.cluster.transport.edge import Edge
 from dpu_agent.offload.pipelines import Pipeline
 from dpu_agent.tiers.lower_tier import key_rows
 from kvlane.capsule import KeyArray, KeyStatus, Opcode
-from kvlane.cluster.placement import rows_of
-from kvlane.cluster.roster import Rumor
 from kvlane.cluster.v1.gossip_pb2 import Packet
 from kvlane.errors import CodecError
 from kvlane.key_names import key_names

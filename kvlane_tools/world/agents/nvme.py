@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 
+from dpu_agent.cluster.stamps import ABSENT
 from dpu_agent.config.nvmeof import NvmeNamespaceConfig
 from dpu_agent.core.feature import AgentParts
 from dpu_agent.features.nvmeof.data import _member_kernels as kernels
@@ -26,7 +27,6 @@ from dpu_agent.features.nvmeof.wire import COMMAND, Kv, NvmeCommand, NvmeStatusE
 from dpu_agent.features.values.feature import NvmeValues
 from dpu_agent.tiers.lower_tier import key_rows
 from kvlane.capsule import KeyStatus, Opcode
-from kvlane.cluster.stamps import ABSENT
 from kvlane.limits import KEY_BYTES
 from kvlane_tools.nvme_host.host import kv_command
 from kvlane_tools.world.agents.lanes import BLOCK_BYTES, Session, SimulatedLane

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from random import Random
 from typing import Any
 
-from kvlane.cluster.limits import MAX_DATAGRAM_BYTES, SECOND
+from dpu_agent.cluster.limits import MAX_DATAGRAM_BYTES, SECOND
 from kvlane_tools.world.agents.loop import MachineClock, VirtualLoop, finish
 from kvlane_tools.world.network import Network
 

@@ -15,12 +15,12 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
+from dpu_agent.cluster.limits import SECOND
 from dpu_agent.config import AgentConfig, ConversationsConfig
 from dpu_agent.offload.key_directory import KeyDirectory
-from kvlane.cluster.limits import SECOND
+from dpu_agent.security.cluster_key_file import add_key
+from kvlane.base.settings.config import load_mapping
 from kvlane.errors import KvlaneError
-from kvlane.settings.config import load_mapping
-from kvlane.settings.key_file import add_key
 from kvlane_tools.world.agents.agent import SimulatedAgent, Site
 from kvlane_tools.world.agents.chat_changes import ChatChanges
 from kvlane_tools.world.agents.chats import Chat, Chats

@@ -1,1 +1,1 @@
-"""The protocol of a cluster, without input or output. Agents and the simulator both run it."""
+"""The messages and services of a cluster, whose package name is on the wire."""

@@ -24,9 +24,9 @@ from kvlane.codecs.number_formats import (
     PASSES,
     TensorPass,
 )
-from kvlane.jit import kernel
-from kvlane.jit.target import TARGET
-from kvlane.native.rawmem import array_accessor, copy, stack_bytes
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit.target import TARGET
+from kvlane.kernels.native.rawmem import array_accessor, copy, stack_bytes
 
 _NUMBERS = {work: number for number, work in enumerate(PASSES)}
 _FIRST_ENCODE, _FIRST_DECODE = map([work.action for work in PASSES].index, (ENCODE, DECODE))

@@ -13,7 +13,7 @@ import google_crc32c
 from kvlane.codecs.buffers import Bytes, address_of, put, room
 from kvlane.codecs.steps import Step
 from kvlane.errors import CodecError
-from kvlane.native.symbols import address_in
+from kvlane.kernels.native.symbols import address_in
 
 DIGEST_BYTES = {"crc32c": 4, "sha256": 32}
 _LONG_BYTES = 64 << 10

@@ -145,7 +145,7 @@ def _scale_table(work: TensorPass) -> tuple[NDArray[Any], int]:
 @functools.cache
 def _compiled() -> ModuleType | None:
     from kvlane.codecs import _pass_kernels
-    from kvlane.jit import JIT_ENABLED
+    from kvlane.kernels.jit import JIT_ENABLED
 
     return _pass_kernels if JIT_ENABLED else None
 

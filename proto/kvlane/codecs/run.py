@@ -10,11 +10,11 @@ from typing import Protocol, cast
 
 import numpy as np
 
-from kvlane import warm_ups
 from kvlane.codecs.buffers import Bytes as Bytes
 from kvlane.codecs.buffers import put
 from kvlane.codecs.steps import CHECKSUM, COMPRESS, ENCRYPT, NONCE_BYTES, QUANTISE, Step
 from kvlane.errors import AuthenticationError, ConfigError, OutputTooSmallError
+from kvlane.kernels import warm_ups
 from kvlane.limits import MAX_BLOCK_BYTES
 
 _MODULES = {
@@ -125,7 +125,7 @@ def warm_up(steps: Sequence[Step]) -> None:
 def _warm_up(algorithm: str, key_bytes: int) -> None:
     steps = [Step(algorithm, key=bytes(key_bytes))]
     if steps[0].kind == QUANTISE:
-        from kvlane.jit.ahead import compile_sets
+        from kvlane.kernels.jit.ahead import compile_sets
 
         compile_sets([warm_ups.OFFLOAD])
     run_steps([*steps, *inverse(steps)], np.zeros(2, np.uint8), np.empty(2, np.uint8))

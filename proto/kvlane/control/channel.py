@@ -11,7 +11,7 @@ from kvlane.control.options import CLIENT_OPTIONS
 from kvlane.errors import ConfigError
 
 if TYPE_CHECKING:
-    from kvlane.tls import TlsDirectory
+    from kvlane.control.tls import TlsDirectory
 
 _directories: dict[Path, TlsDirectory] = {}
 """The directories in use, which remember their last usable files."""
@@ -24,7 +24,7 @@ def open_channel(target: str, tls_directory: str | Path = "", tls_name: str = ""
     """
     if not tls_directory:
         return grpc.insecure_channel(target, options=CLIENT_OPTIONS)
-    from kvlane.tls import TlsDirectory
+    from kvlane.control.tls import TlsDirectory
 
     path = Path(tls_directory).expanduser().absolute()
     if path not in _directories:

@@ -14,9 +14,9 @@ from kvlane.errors import ProtocolError, VersionMismatchError
 from kvlane.limits import CONTROL_MAJOR, CONTROL_MINOR, CONTROL_PATCH, MAX_PORT_ADDRESSES
 from kvlane.limits import GID_BYTES as GID_BYTES
 from kvlane.namespace import Namespace
-from kvlane.verbs.endpoint import PortAddress, QpEndpoint
-from kvlane.verbs.enums import Mtu
-from kvlane.verbs.transports import TransportOffer
+from kvlane.transport.verbs.endpoint import PortAddress, QpEndpoint
+from kvlane.transport.verbs.enums import Mtu
+from kvlane.transport.verbs.transports import TransportOffer
 
 Version = tuple[int, int, int]
 """Major, minor, patch."""

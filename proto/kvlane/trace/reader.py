@@ -11,9 +11,9 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from kvlane.base.report.plain_text import plain_text
+from kvlane.base.text.saved_files import STANDARD_INPUT, UnreadableFileError, open_text
 from kvlane.errors import TraceFormatError
-from kvlane.report.plain_text import plain_text
-from kvlane.text.saved_files import STANDARD_INPUT, UnreadableFileError, open_text
 from kvlane.trace.request import Request, Sessions
 from kvlane.trace.rows import EXAMPLE, read_rows
 from kvlane.trace.shapes import (

@@ -9,9 +9,9 @@ from collections.abc import Iterator
 from itertools import chain
 from typing import IO, Any
 
+from kvlane.base.text.saved_files import RecordLines
 from kvlane.errors import TraceFormatError
 from kvlane.limits import MAX_RECORD_CHARS
-from kvlane.text.saved_files import RecordLines
 from kvlane.trace.shapes import BLOCKS, canonical_names, foreign_format
 
 EXAMPLE = '{"timestamp": 0, "input_length": 900, "output_length": 80, "hash_ids": [0, 1]}'

@@ -11,8 +11,8 @@ from hashlib import blake2b
 from itertools import accumulate
 from typing import Any
 
-from kvlane.text.shown_values import shown
-from kvlane.text.written_numbers import read_number
+from kvlane.base.text.shown_values import shown
+from kvlane.base.text.written_numbers import read_number
 from kvlane.trace.request import MAX_BLOCK_ID
 
 _ONLY_INTEGERS = {int}

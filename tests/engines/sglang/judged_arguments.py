@@ -1,7 +1,7 @@
 """The verdict on each server argument of SGLang 0.5.23 and 1.0.1 that kvlane does not hash.
 
 Add a new argument here only if it cannot change the meaning or the order of a page's bytes. If it
-can, it belongs into ``KEYED`` of host_driver/integrations/sglang_arguments.py.
+can, it belongs into ``KEYED`` of host_driver/integrations/sglang/arguments.py.
 """
 
 # In the key through the pool's shape and type, the ranks, the model's name or the weights.

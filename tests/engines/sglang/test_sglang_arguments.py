@@ -23,9 +23,10 @@ from sglang.srt.runtime_context import get_context
 from sglang.srt.server_args import ServerArgs
 
 from host_driver.emulated import EmulatedAgent, EmulatedOptions
-from host_driver.integrations import folder_name, sglang_weights
+from host_driver.integrations import folder_name
 from host_driver.integrations.file_history import claim
-from host_driver.integrations.sglang_arguments import (
+from host_driver.integrations.sglang import weights as sglang_weights
+from host_driver.integrations.sglang.arguments import (
     KEYED,
     KEYED_FOR_RAW_BYTES,
     KEYED_VARIABLES,

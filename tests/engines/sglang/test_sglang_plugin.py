@@ -12,8 +12,9 @@ from tests.engines.sglang import host_pools  # noqa: F401 - first, for its stand
 from sglang.srt import plugins
 from sglang.srt.runtime_context import get_context
 
-from host_driver.integrations import folder_name, sglang_weights
+from host_driver.integrations import folder_name
 from host_driver.integrations.file_history import claim
+from host_driver.integrations.sglang import weights as sglang_weights
 from host_driver.integrations.sglang_plugin import SCHEDULER
 from tests.support.waiting import wait_until
 

@@ -17,7 +17,7 @@ from tests.engines.sglang.host_pools import host_pool  # first, for its stand-in
 # isort: split
 from sglang.srt.runtime_context import get_context
 
-from host_driver.integrations import sglang_weights
+from host_driver.integrations.sglang import weights as sglang_weights
 from tests.engines.sglang.storages import attach, page_hashes
 
 # These modules import SGLang's whole server. No test here reads a message or checks weights.
@@ -153,8 +153,8 @@ _RANK = """
 import sys, torch
 from unittest.mock import MagicMock
 import tests.engines.sglang.host_pools
-from host_driver.integrations.sglang_checksums import RankChecksums
-from host_driver.integrations.sglang_weights import server_id
+from host_driver.integrations.sglang.checksums import RankChecksums
+from host_driver.integrations.sglang.weights import server_id
 store, rank = f"file://{sys.argv[1]}", int(sys.argv[2])
 torch.distributed.init_process_group("gloo", store, world_size=2, rank=rank)
 checksums, updater, runner = RankChecksums(), MagicMock(), MagicMock()

@@ -12,7 +12,7 @@ from transformers import DynamicCache, JambaConfig
 
 from host_driver.emulated import EmulatedOptions
 from host_driver.integrations.transformers import PromptCache
-from host_driver.integrations.transformers_tensors import cache_of, tensors_of
+from host_driver.integrations.transformers.tensors import cache_of, tensors_of
 from kvlane.errors import ConfigError
 from kvlane.keys import adopted_key
 from tests.engines.hybrid_models import FORMS, make_hybrid

@@ -23,10 +23,11 @@ from transformers import (
 )
 
 from host_driver.emulated import EmulatedAgent, EmulatedOptions
-from host_driver.integrations import transformers_adapters, transformers_model
 from host_driver.integrations.transformers import PromptCache
-from host_driver.integrations.transformers_changes import ModelWatch
-from host_driver.integrations.transformers_model import config_fields, describe_model
+from host_driver.integrations.transformers import adapters as transformers_adapters
+from host_driver.integrations.transformers import model as transformers_model
+from host_driver.integrations.transformers.changes import ModelWatch
+from host_driver.integrations.transformers.model import config_fields, describe_model
 from kvlane.errors import ConfigError
 from kvlane.keys import root_key
 from tests.support.driver.driver_calls import start_agent

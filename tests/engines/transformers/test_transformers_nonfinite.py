@@ -10,7 +10,7 @@ from transformers import DynamicCache
 
 from host_driver.emulated import EmulatedOptions
 from host_driver.integrations.transformers import PromptCache
-from host_driver.integrations.transformers_tensors import tensors_of
+from host_driver.integrations.transformers.tensors import tensors_of
 from tests.engines.hybrid_models import FORMS, make_hybrid
 from tests.engines.make_model import make_model
 from tests.support.driver.driver_calls import start_agent

@@ -19,8 +19,8 @@ from transformers import AutoModelForCausalLM, DynamicCache
 
 from host_driver import DriverConfig
 from host_driver.emulated import EmulatedAgent, EmulatedOptions
-from host_driver.integrations import transformers as integration
 from host_driver.integrations.transformers import PromptCache
+from host_driver.integrations.transformers import prompt_cache as integration
 from tests.engines.make_model import make_model
 from tests.engines.transformers.second_process import answer
 from tests.support.driver.driver_calls import freeze, start_agent

@@ -25,7 +25,7 @@ from transformers import (
 )
 from transformers.cache_utils import DynamicSlidingWindowLayer
 
-from host_driver.integrations.transformers_model import describe_model
+from host_driver.integrations.transformers.model import describe_model
 from kvlane.errors import ConfigError
 
 SIZES: dict[str, Any] = {

@@ -17,7 +17,7 @@ from kvlane.control import convert
 from kvlane.control.v1 import control_pb2
 from kvlane.control.v1.control_pb2_grpc import AgentServiceStub
 from kvlane.namespace import Namespace
-from kvlane.verbs.backends import open_device
+from kvlane.transport.verbs.backends import open_device
 from tests.support.agent.capsule_host import BLOCK_BYTES, CapsuleHost, key_array
 from tests.support.agent_process import LIMIT_S, AgentProcess, spawn
 

@@ -10,10 +10,10 @@ from types import SimpleNamespace
 import pytest
 
 from dpu_agent.security.audit_keys import make_key_pair
+from dpu_agent.security.cluster_key_file import add_key
 from host_driver import DriverConfig, connect_sync
+from kvlane.control.tls import make_certificates
 from kvlane.errors import ConfigError
-from kvlane.settings.key_file import add_key
-from kvlane.tls import make_certificates
 from tests.support.agent_process import AgentProcess
 from tests.support.cluster.clusters import keys_of
 from tests.support.offload.pipelines import AES, BLOCK, KeyPlace, decoded, encoded

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from kvlane.settings.key_file import add_key
+from dpu_agent.security.cluster_key_file import add_key
 from kvlane_tools.command_line.main import main
 from tests.support.backup.backups import disks, run, running, target_in
 from tests.support.conversations.chats import host, say

@@ -20,11 +20,11 @@ from google.protobuf import descriptor_pb2
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 
 from dpu_agent.config import AgentConfig
+from dpu_agent.security.cluster_key_file import add_key
 from host_driver.emulated import agent_environment
 from kvlane.control.channel import open_channel
-from kvlane.settings.key_file import add_key
-from kvlane.tls import make_certificates
-from kvlane.verbs.transports import TRANSPORTS
+from kvlane.control.tls import make_certificates
+from kvlane.transport.verbs.transports import TRANSPORTS
 from kvlane_tools.bench.network.lab import inside
 from kvlane_tools.bench.network.programs import launch_agent
 from tests.support.networks.network_layouts import new_lab

@@ -12,8 +12,8 @@ import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from host_driver.control import ControlClient
+from kvlane.base.system.ports import reserved_port
 from kvlane.errors import KvlaneError
-from kvlane.system.ports import reserved_port
 from kvlane_tools.nvme_host import NvmeHost
 from tests.support import programs
 from tests.support.networks.network_namespaces import cable

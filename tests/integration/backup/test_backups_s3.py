@@ -9,8 +9,8 @@ from dpu_agent.config import AgentConfig, BackupConfig
 from dpu_agent.features.backup.buckets import read_s3_keys
 from dpu_agent.features.backup.repository import Repository
 from dpu_agent.features.backup.targets import open_target
+from kvlane.base.settings.config import load_mapping
 from kvlane.errors import ConfigError
-from kvlane.settings.config import load_mapping
 from tests.support.backup.backups import delete, disks, found, run, running, store
 from tests.support.backup.s3_server import ACCESS_KEY, BUCKET, SECRET_KEY, s3_server
 from tests.support.conversations.chats import heard, host, say

@@ -7,8 +7,8 @@ from click.testing import CliRunner
 
 from dpu_agent.config import AgentConfig, BackupConfig
 from dpu_agent.features.backup.feature import Backups
+from kvlane.base.settings.agent_settings import NvmeConfig
 from kvlane.errors import StorageError
-from kvlane.settings.agent_settings import NvmeConfig
 from kvlane_tools.command_line.main import main
 from tests.support.agent_process import AgentProcess
 from tests.support.backup.backups import disks, found, run, running, store, target_in

@@ -9,10 +9,10 @@ from functools import partial
 import numpy as np
 import pytest
 
+from dpu_agent.cluster.membership.roster import ALIVE
 from dpu_agent.features.nvmeof.wire import NvmeStatusError, Status
 from host_driver import KeyStatus, Namespace, errors
 from host_driver.cluster import ClusterClient
-from kvlane.cluster.roster import ALIVE
 from kvlane_tools.nvme_host import NvmeHost
 from kvlane_tools.replay.payload import fill
 from tests.support.backup.backups import run

@@ -13,9 +13,9 @@ from click.testing import CliRunner
 
 from dpu_agent.config.cluster import ClusterConfig
 from dpu_agent.features.cluster.transport.etcd import EtcdClient, require_etcd_client
+from kvlane.base.settings.config import load_mapping
+from kvlane.control.tls import make_certificates
 from kvlane.errors import ConfigError
-from kvlane.settings.config import load_mapping
-from kvlane.tls import make_certificates
 from kvlane_tools.command_line.main import main
 from tests.support.cluster.clusters import (
     PATIENT,

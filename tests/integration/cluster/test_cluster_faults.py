@@ -13,8 +13,8 @@ import aetcd
 import numpy as np
 import pytest
 
+from dpu_agent.security.cluster_key_file import add_key
 from host_driver import KeyStatus
-from kvlane.settings.key_file import add_key
 from tests.support.agent.metrics_page import scrape
 from tests.support.agent_process import AgentProcess
 from tests.support.cluster.clusters import (

@@ -14,8 +14,8 @@ import pytest
 import host_driver
 from host_driver import DriverConfig, KeyStatus
 from host_driver.cluster import ClusterClient
-from kvlane.settings.config import parse_endpoint
-from kvlane.tls import make_certificates
+from kvlane.base.settings.config import parse_endpoint
+from kvlane.control.tls import make_certificates
 from kvlane_tools.cluster.local import is_settled
 from tests.support.cluster.clusters import cluster_of, keys_of, store
 from tests.support.networks.network_namespaces import cable

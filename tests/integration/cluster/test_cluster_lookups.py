@@ -12,13 +12,13 @@ import pytest
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 import host_driver
+from dpu_agent.cluster.placement.homes import fingerprints_of
 from dpu_agent.data.remote.queries import QUERIES
+from dpu_agent.security.cluster_key_file import add_key, read_keys
 from host_driver import DriverConfig, Namespace
 from host_driver.cluster import ClusterClient
+from kvlane.base.settings.config import parse_endpoint
 from kvlane.capsule import KeyStatus
-from kvlane.cluster.placement import fingerprints_of
-from kvlane.settings.config import parse_endpoint
-from kvlane.settings.key_file import add_key, read_keys
 from tests.support.cluster.clusters import (
     BLOCK_BYTES,
     cluster_of,

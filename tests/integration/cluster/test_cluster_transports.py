@@ -21,10 +21,10 @@ from host_driver import DriverConfig, KeyStatus, SyncDpu
 from host_driver.cluster import ClusterClient
 from host_driver.control import ControlClient
 from host_driver.emulated import spawn_program
-from kvlane.settings.config import parse_endpoint
-from kvlane.tcp import greeting
-from kvlane.tls import make_certificates
-from kvlane.verbs.transports import TRANSPORTS
+from kvlane.base.settings.config import parse_endpoint
+from kvlane.control.tls import make_certificates
+from kvlane.transport.tcp import greeting
+from kvlane.transport.verbs.transports import TRANSPORTS
 from kvlane_tools.cluster.local import LocalAgent, LocalCluster
 from tests.support.cluster.clusters import (
     BLOCK_BYTES,

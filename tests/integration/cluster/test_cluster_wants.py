@@ -13,8 +13,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from dpu_agent.cluster.limits import WANTS
 from host_driver import KeyStatus, Namespace, SyncDpu
-from kvlane.cluster.limits import WANTS
 from kvlane_tools.cluster.local import LocalAgent, LocalCluster
 from kvlane_tools.replay.payload import verify
 from tests.support.cluster.clusters import (

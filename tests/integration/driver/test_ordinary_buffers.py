@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 import host_driver
-from kvlane.jit import JIT_ENABLED
+from kvlane.kernels.jit import JIT_ENABLED
 from kvlane_tools.bench.workload import LINKS, bench_keys, driver_config
 from tests.support.agent_process import AgentProcess
 

@@ -15,7 +15,7 @@ import kvlane
 from host_driver import DriverConfig, FallbackConfig, Namespace
 from host_driver.command_queue.queue import CommandQueue
 from kvlane.errors import ConfigError
-from kvlane.verbs.device_lock import DeviceLock
+from kvlane.transport.verbs.device_lock import DeviceLock
 from tests.support.agent_process import AgentProcess
 from tests.support.blocks import random_keys
 

@@ -18,7 +18,7 @@ import host_driver
 from host_driver import DriverConfig, KeyStatus, Namespace, SyncDpu
 from host_driver.emulated import EmulatedAgent, EmulatedOptions
 from kvlane.errors import ConfigError, DeadlineError, SessionError
-from kvlane.jit import JIT_ENABLED
+from kvlane.kernels.jit import JIT_ENABLED
 from tests.support.driver.driver_calls import (
     BLOCK,
     chain,

@@ -22,9 +22,9 @@ from dpu_agent.features.nvmeof.wire import ONLY_IF_ABSENT, Admin
 from emulator.link.faults import FaultLink
 from emulator.nic import assembly
 from emulator.wire.opcode import Opcode
+from kvlane.base.settings.config import load_mapping
 from kvlane.errors import ConfigError, PermissionDeniedError, TransferError
 from kvlane.limits import PACK_BYTES
-from kvlane.settings.config import load_mapping
 from kvlane_tools.command_line.main import main
 from kvlane_tools.nvme_host import Kv, NvmeCommand, NvmeHost, Status, kv_command
 from kvlane_tools.nvme_host.host import HOST_NQN, execute

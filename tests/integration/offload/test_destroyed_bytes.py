@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from host_driver import AdminClient
-from kvlane.tls import make_certificates
+from kvlane.control.tls import make_certificates
 from tests.support.agent.secured_agent import POLICY
 from tests.support.backup.backups import (
     BLOCK_BYTES,

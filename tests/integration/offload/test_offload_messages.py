@@ -9,8 +9,8 @@ from dpu_agent.offload.pipelines import Pipelines
 from dpu_agent.offload.profile import Accelerators
 from dpu_agent.security.policy import parse_policy
 from host_driver import DriverConfig, KeyStatus, Namespace, connect_sync
+from kvlane.base.settings.config import load_text
 from kvlane.errors import ConfigError
-from kvlane.settings.config import load_text
 from tests.support.cluster.clusters import keys_of
 
 

@@ -9,8 +9,8 @@ from typing import Any
 import numpy as np
 import pytest
 
+from dpu_agent.cluster.membership.key_ring import key_line
 from host_driver import DriverConfig, KeyStatus, Namespace, SyncDpu, connect_sync
-from kvlane.cluster.key_ring import key_line
 from kvlane.control import convert
 from kvlane.errors import ConfigError, VersionMismatchError
 from tests.support.agent_process import AgentProcess

@@ -169,7 +169,7 @@ def test_the_files_show_each_runs_own_gids_and_end_with_it() -> None:
 def test_the_files_of_a_killed_run_are_removed_by_the_next(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvlane.jit.folder.CACHE_DIR", tmp_path)
+    monkeypatch.setattr("kvlane.kernels.jit.folder.CACHE_DIR", tmp_path)
     with device_files([]) as alive:
         shutil.copytree(alive, f"{alive}-unlocked", symlinks=True)
         with device_files([]) as new:

@@ -20,10 +20,10 @@ from emulator.pyverbs.config import FabricConfig
 from emulator.pyverbs.pyverbs_error import PyverbsRDMAError
 from emulator.pyverbs.qp import QPAttr
 from kvlane.errors import ConfigError, VerbsError
-from kvlane.verbs.enums import AccessFlags, Mtu, SendFlags, WcStatus, WrOpcode
-from kvlane.verbs.protocols import QpOptions
-from kvlane.verbs.records import SEND_WR, WC, new_records
-from kvlane.verbs.self_test import self_test
+from kvlane.transport.verbs.enums import AccessFlags, Mtu, SendFlags, WcStatus, WrOpcode
+from kvlane.transport.verbs.protocols import QpOptions
+from kvlane.transport.verbs.records import SEND_WR, WC, new_records
+from kvlane.transport.verbs.self_test import self_test
 from tests.support.networks.network_namespaces import Host, cable
 from tests.support.rdma.pyverbs_endpoints import QKEY, RC, SUCCESS, UD, Endpoint, poll
 from tests.support.repository import ROOT

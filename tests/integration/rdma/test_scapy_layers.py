@@ -26,8 +26,8 @@ from emulator.wire.mad import MadHeader
 from emulator.wire.opcode import Opcode
 from emulator.wire.packet import RocePacket, emit_icrc, pad_count
 from kvlane import capsule
-from kvlane.verbs.enums import AccessFlags
-from kvlane.verbs.protocols import QpOptions
+from kvlane.transport.verbs.enums import AccessFlags
+from kvlane.transport.verbs.protocols import QpOptions
 from kvlane_tools.testing.agents import AgentUnderTest
 from kvlane_tools.testing.workspace import FixtureWorkspace
 

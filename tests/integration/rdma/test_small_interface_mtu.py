@@ -28,7 +28,7 @@ with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as any_socket:
 
 import json, logging, time
 from emulator.backend import open_device
-from kvlane.verbs.self_test import self_test
+from kvlane.transport.verbs.self_test import self_test
 
 logging.basicConfig(format="%(message)s")
 device = open_device(json.loads(sys.argv[1]))

@@ -11,7 +11,7 @@ import pytest
 from emulator.backend import open_device
 from emulator.link import udp
 from emulator.link.socket_buffer import enlarge_buffers
-from kvlane.verbs.enums import WcStatus, WrOpcode
+from kvlane.transport.verbs.enums import WcStatus, WrOpcode
 from tests.support.networks.network_namespaces import Host, cable
 from tests.support.rdma.pcie_ends import End
 from tests.support.waiting import wait_until

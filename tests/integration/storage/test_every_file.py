@@ -7,8 +7,8 @@ from contextlib import ExitStack
 import numpy as np
 import pytest
 
+from dpu_agent.security.cluster_key_file import add_key
 from kvlane.errors import KvlaneError
-from kvlane.settings.key_file import add_key
 from tests.support.backup.backups import delete, disks, found, run, running, store, target_in
 from tests.support.conversations.chats import heard, host, say, stats
 from tests.support.offload.pipelines import KeyPlace

@@ -33,7 +33,7 @@ def run_project(folder: Path, source: str) -> subprocess.CompletedProcess[str]:
     (folder / "emulator").mkdir()
     (folder / "emulator" / "__init__.py").write_text("THEIRS = True\n")
     (folder / "test_theirs.py").write_text(f"import emulator, os, pytest, sys\n{source}")
-    options = ["-pkvlane.pytest_plugin", "--strict-markers", "-Werror", "--basetemp=a b"]
+    options = ["-pkvlane_tools.pytest_plugin", "--strict-markers", "-Werror", "--basetemp=a b"]
     alone = {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     return run_python(["-m", "pytest", *options], cwd=folder, env=alone)
 

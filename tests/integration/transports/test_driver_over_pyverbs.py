@@ -23,9 +23,9 @@ from emulator.pyverbs.loader import installed
 from host_driver import Dpu, DriverConfig, KeyStatus, Namespace
 from host_driver.control import ControlClient
 from kvlane.errors import DeadlineError, TransferError, VerbsError
-from kvlane.hardware.device import HardwareDevice
 from kvlane.limits import MAX_CAPSULE_BYTES
-from kvlane.verbs.enums import AccessFlags
+from kvlane.transport.hardware.device import HardwareDevice
+from kvlane.transport.verbs.enums import AccessFlags
 from tests.support.driver.driver_calls import BLOCK, chain, payload, start_agent
 from tests.support.rdma.pyverbs_agent import (
     ForeignAgent,

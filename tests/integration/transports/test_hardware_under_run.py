@@ -13,9 +13,9 @@ import pytest
 
 from emulator.ibverbs.server import DeviceServer
 from emulator.pyverbs.config import FabricConfig
-from kvlane.settings.config import parse_endpoint
-from kvlane.system.ports import reserved_port
-from kvlane.verbs.backends import HARDWARE_BACKENDS
+from kvlane.base.settings.config import parse_endpoint
+from kvlane.base.system.ports import reserved_port
+from kvlane.transport.verbs.backends import HARDWARE_BACKENDS
 from kvlane_tools.nvme_host import NvmeHost
 from tests.support import programs
 from tests.support.rdma.hardware_backend import under_run
@@ -28,14 +28,14 @@ PRELUDE = """
 import os, sys, threading
 import numpy as np
 from kvlane.errors import VerbsError
-from kvlane.verbs.backends import open_device
-from kvlane.verbs.enums import WrOpcode
+from kvlane.transport.verbs.backends import open_device
+from kvlane.transport.verbs.enums import WrOpcode
 from tests.support.rdma.verbs_backends import Pair
 verbs = sys.argv[1]
 """
 FOREIGN_ADDRESS = """
 from kvlane.errors import ConfigError
-from kvlane.verbs.backends import open_listener
+from kvlane.transport.verbs.backends import open_listener
 try:
     open_listener(verbs, {"device": "kvlane1"}, "127.0.0.1", 0)
 except ConfigError as error:
@@ -64,7 +64,7 @@ pair.near.post_send(pair.sends(opcode=WrOpcode.RDMA_WRITE))
 assert pair.completions(1).status[0] == 0 and (pair.far_bytes == 1).all()
 """
 CLOSE_UNDER_LOAD = """
-from kvlane.verbs.pump import Pump
+from kvlane.transport.verbs.pump import Pump
 from kvlane.errors import QueueFullError
 
 def until_closed(step, began):
@@ -122,7 +122,7 @@ def test_the_contract_of_the_verbs_holds(verbs, environment, tmp_path):
     command = [sys.executable, "-m", "pytest", "-n0", "-q", "-pno:cacheprovider"]
     command += [
         f"--basetemp={tmp_path / 'inner'}",
-        "tests/unit/kvlane/verbs/test_verbs_contract.py",
+        "tests/unit/kvlane/transport/verbs/test_verbs_contract.py",
     ]
     summary = output_of(command, environment | {"KVLANE_TEST_VERBS": verbs}).splitlines()[-1]
     assert int(summary.split()[0]) >= 50

@@ -13,7 +13,7 @@ from contextlib import ExitStack, closing, contextmanager
 
 import pytest
 
-from kvlane.tls import make_certificates
+from kvlane.control.tls import make_certificates
 from kvlane_tools.bench.network.lab import inside
 from kvlane_tools.bench.network.programs import AGENT_PORT, launch_agent, launch_host
 from tests.support.networks import network_layouts as layouts

@@ -25,9 +25,9 @@ from emulator.roce.engine import AsyncEvent
 from host_driver import DriverConfig, FallbackConfig
 from host_driver.control import ControlClient
 from kvlane.errors import CapacityError, KvlaneError, VerbsError
-from kvlane.hardware.abi import PortState
-from kvlane.hardware.device import HardwareDevice
-from kvlane.verbs.enums import EventType
+from kvlane.transport.hardware.abi import PortState
+from kvlane.transport.hardware.device import HardwareDevice
+from kvlane.transport.verbs.enums import EventType
 from tests.support.driver.driver_calls import chain, payload
 from tests.support.rdma.pyverbs_agent import serving
 from tests.support.waiting import PATIENCE_S, wait_until

@@ -28,12 +28,12 @@ from dpu_agent.security.audit_keys import make_key_pair
 from dpu_agent.security.config import SecurityConfig
 from dpu_agent.security.guard import Guard
 from host_driver.control import ControlClient
+from kvlane.base.settings.config import parse_endpoint
+from kvlane.base.system.peers import Peer, peer_of
+from kvlane.control.tls import make_certificates
 from kvlane.control.v1 import control_pb2
 from kvlane.errors import ConfigError
-from kvlane.settings.config import parse_endpoint
-from kvlane.system.peers import Peer, peer_of
-from kvlane.tcp import greeting
-from kvlane.tls import make_certificates
+from kvlane.transport.tcp import greeting
 from tests.support.agent.control_plane import client_of, open_session, stub_of
 from tests.support.agent.fake_core import FakeCore
 from tests.support.requirements import lacking

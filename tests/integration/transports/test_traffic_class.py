@@ -11,14 +11,14 @@ import pytest
 
 from dpu_agent.config import AgentConfig
 from dpu_agent.features.cluster.fetching.opening import open_resources
+from dpu_agent.security.cluster_key_file import add_key
 from emulator.pyverbs.config import FabricConfig
 from emulator.pyverbs.loader import installed
+from kvlane.base.settings.config import load_mapping
 from kvlane.errors import ConfigError
-from kvlane.settings.config import load_mapping
-from kvlane.settings.key_file import add_key
-from kvlane.verbs.backends import open_device
-from kvlane.verbs.enums import WrOpcode
-from kvlane.verbs.protocols import Device, QpOptions
+from kvlane.transport.verbs.backends import open_device
+from kvlane.transport.verbs.enums import WrOpcode
+from kvlane.transport.verbs.protocols import Device, QpOptions
 from tests.support.networks.tshark import needs_tshark, packet_fields
 from tests.support.rdma.verbs_backends import PATIENCE_S, Pair
 

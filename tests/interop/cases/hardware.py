@@ -16,7 +16,7 @@ import numpy as np
 import host_driver
 from host_driver.control import ControlClient
 from kvlane.errors import KvlaneError
-from kvlane.verbs.backends import HARDWARE_BACKENDS
+from kvlane.transport.verbs.backends import HARDWARE_BACKENDS
 from tests.interop.cases.kv import COMMAND, ON_THE_WIRE, agent_at, run_in_guest
 from tests.interop.cases.nvme import shell
 from tests.interop.ends import RXE, Ends
@@ -62,7 +62,7 @@ def run(ends: Ends, report: Report) -> None:
 
 def _contract(ends: Ends, verbs: str) -> None:
     words = [sys.executable, "-m", "pytest", "-q", "-pno:xdist", "-pno:cacheprovider"]
-    words += ["-pno:hypothesispytest", "tests/unit/kvlane/verbs/test_verbs_contract.py"]
+    words += ["-pno:hypothesispytest", "tests/unit/kvlane/transport/verbs/test_verbs_contract.py"]
     status, said = run_in_guest(ends, words, {"KVLANE_TEST_VERBS": verbs})
     require(status == 0, said[-3000:])
 

@@ -29,9 +29,9 @@ from kvlane.capsule import (
     parse_response,
 )
 from kvlane.limits import MAX_CAPSULE_BYTES
-from kvlane.verbs.enums import AccessFlags, SendFlags, WcOpcode, WcStatus, WrOpcode
-from kvlane.verbs.protocols import Device, QpEndpoint, QpOptions
-from kvlane.verbs.records import RECV_WR, SEND_WR, WC, new_records
+from kvlane.transport.verbs.enums import AccessFlags, SendFlags, WcOpcode, WcStatus, WrOpcode
+from kvlane.transport.verbs.protocols import Device, QpEndpoint, QpOptions
+from kvlane.transport.verbs.records import RECV_WR, SEND_WR, WC, new_records
 from tests.support.rdma.loopback_verbs import LoopbackDevice, LoopbackFabric
 
 BLOCK_BYTES = 256

@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from kvlane.control.options import CLIENT_OPTIONS
-from kvlane.tls import _now
+from kvlane.control.tls import _now
 
 PEM = serialization.Encoding.PEM
 SERVER, CLIENT = ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH

@@ -14,7 +14,7 @@ from host_driver.connection.session_watch import SessionState
 from host_driver.control import ControlClient, ControlSession
 from kvlane.control.v1 import control_pb2_grpc
 from kvlane.namespace import Namespace
-from kvlane.verbs.protocols import QpEndpoint
+from kvlane.transport.verbs.protocols import QpEndpoint
 
 GIVE_UP_S = 30
 """Only ends a test that would hang; nothing is measured by it."""

@@ -20,7 +20,7 @@ from dpu_agent.base.interface import (
 from dpu_agent.control.server import serve
 from kvlane.errors import CapacityError, DrainingError, SessionNotFoundError
 from kvlane.namespace import Namespace
-from kvlane.verbs.protocols import QpEndpoint
+from kvlane.transport.verbs.protocols import QpEndpoint
 
 AGENT_GID = bytes(10) + b"\xff\xff" + bytes([127, 0, 0, 1])
 

@@ -11,7 +11,7 @@ from typing import Any
 import host_driver
 from dpu_agent.security.audit_keys import make_key_pair
 from host_driver.control import ControlClient
-from kvlane.tls import make_certificates
+from kvlane.control.tls import make_certificates
 from tests.support.agent_process import AgentProcess
 from tests.support.waiting import PATIENCE_S, wait_until
 

@@ -24,7 +24,7 @@ import pytest
 import host_driver
 from host_driver import Dpu, DriverConfig, Namespace, SyncDpu
 from host_driver.emulated import EmulatedOptions
-from kvlane.jit import JIT_ENABLED
+from kvlane.kernels.jit import JIT_ENABLED
 from tests.support.driver.driver_calls import start_agent
 
 SLOT_BYTES = 65536

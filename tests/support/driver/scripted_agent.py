@@ -21,9 +21,9 @@ from kvlane.capsule import (
     emit_response,
     parse_command,
 )
-from kvlane.verbs.enums import WcOpcode, WcStatus
-from kvlane.verbs.protocols import QpOptions
-from kvlane.verbs.records import WC, RecordArray, new_records
+from kvlane.transport.verbs.enums import WcOpcode, WcStatus
+from kvlane.transport.verbs.protocols import QpOptions
+from kvlane.transport.verbs.records import WC, RecordArray, new_records
 from tests.support.rdma.loopback_verbs import LoopbackFabric, connect
 
 SESSION = 5

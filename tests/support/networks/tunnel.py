@@ -4,8 +4,8 @@ import socket
 import threading
 from contextlib import suppress
 
-from kvlane.settings.config import parse_endpoint
-from kvlane.tcp.greeting import MAGIC
+from kvlane.base.settings.config import parse_endpoint
+from kvlane.transport.tcp.greeting import MAGIC
 
 
 class Tunnel:

@@ -19,12 +19,12 @@ from dpu_agent.features.nvmeof.subsystem import Subsystem
 from dpu_agent.features.nvmeof.tcp import TcpLink, digest_of
 from dpu_agent.features.nvmeof.values import AgentFacts
 from dpu_agent.features.nvmeof.wire import Fabrics, Kv, Pdu, Property
+from kvlane.base.system.peers import Peer
 from kvlane.capsule import CommandFlags, KeyStatus, Opcode
-from kvlane.native.calls import PROTOTYPE
-from kvlane.system.peers import Peer
-from kvlane.verbs.enums import WrOpcode
-from kvlane.verbs.protocols import QpOptions
-from kvlane.verbs.records import RECV_WR, SEND_WR, WC, new_records
+from kvlane.kernels.native.calls import PROTOTYPE
+from kvlane.transport.verbs.enums import WrOpcode
+from kvlane.transport.verbs.protocols import QpOptions
+from kvlane.transport.verbs.records import RECV_WR, SEND_WR, WC, new_records
 from kvlane_tools.nvme_host.host import HOST_NQN, fabrics, kv_command
 from kvlane_tools.nvme_host.transports import NvmeCompletion
 

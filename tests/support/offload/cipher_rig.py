@@ -16,9 +16,9 @@ from dpu_agent.data.cipher.offloaded import OffloadedCommand
 from dpu_agent.offload.config import OffloadConfig
 from dpu_agent.offload.opening import Offload
 from dpu_agent.offload.slots import SlotBytes
-from kvlane import warm_ups
 from kvlane.capsule import Response
-from kvlane.jit.ahead import compile_sets
+from kvlane.kernels import warm_ups
+from kvlane.kernels.jit.ahead import compile_sets
 from kvlane.namespace import Namespace
 from tests.support.agent.capsule_host import BLOCK_BYTES, CapsuleHost, ServerRig
 

@@ -37,7 +37,7 @@ def _compile() -> list[str]:
     """Compile kernels and C libraries, and return their paths in the user's cache."""
     from emulator.ibverbs import libraries
     from kvlane.errors import ConfigError
-    from kvlane.jit import CACHE_DIR
+    from kvlane.kernels.jit import CACHE_DIR
     from tests.warm.suite_entries import compile_all
 
     try:
@@ -68,7 +68,7 @@ def listed_cache(
     pytestconfig: pytest.Config, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Path]:
     """The cache folder of this process and its children."""
-    from kvlane.jit import folder
+    from kvlane.kernels.jit import folder
     from tests.warm.suite_entries import all_rows, entry_of
 
     # The fingerprints are taken before a test patches a constant that kernels read too.

@@ -8,7 +8,7 @@ import numpy as np
 
 from dpu_agent.cache._slot_kernels import is_pinned_at
 from dpu_agent.cache.policy.base import NO_VICTIM, PolicyCalls, SlotArray
-from kvlane.native.calls import Callbacks
+from kvlane.kernels.native.calls import Callbacks
 
 
 class FailingPolicy:

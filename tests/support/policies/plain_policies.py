@@ -14,7 +14,7 @@ from dpu_agent.cache.policy.base import (
     PolicyCalls,
     SlotArray,
 )
-from kvlane.native.calls import Callbacks
+from kvlane.kernels.native.calls import Callbacks
 
 
 class PlainPolicy:

@@ -18,7 +18,7 @@ from emulator.pyverbs.librdmacm_enums import (
     rdma_port_space,
 )
 from emulator.pyverbs.qp import QPCap, QPInitAttr
-from kvlane.verbs.enums import QpType, WcStatus
+from kvlane.transport.verbs.enums import QpType, WcStatus
 from tests.support.rdma.cm_ports import PATIENCE_S
 from tests.support.waiting import is_readable
 

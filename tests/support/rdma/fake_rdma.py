@@ -11,9 +11,9 @@ from ipaddress import IPv6Address
 from types import SimpleNamespace
 from typing import Any
 
-from kvlane.hardware.abi import GidType, LinkLayer, PortState
-from kvlane.hardware.binding import Binding
-from kvlane.verbs.enums import Mtu
+from kvlane.transport.hardware.abi import GidType, LinkLayer, PortState
+from kvlane.transport.hardware.binding import Binding
+from kvlane.transport.verbs.enums import Mtu
 
 
 class FakePyverbsError(Exception):

@@ -23,10 +23,17 @@ import numpy as np
 from numpy.typing import NDArray
 
 from kvlane.errors import QueueFullError, VerbsError
-from kvlane.verbs.calls import DeviceOfMethods
-from kvlane.verbs.enums import AccessFlags, QpState, SendFlags, WcOpcode, WcStatus, WrOpcode
-from kvlane.verbs.protocols import CompletionQueue, QpEndpoint, QpOptions
-from kvlane.verbs.records import WC, RecordArray
+from kvlane.transport.verbs.calls import DeviceOfMethods
+from kvlane.transport.verbs.enums import (
+    AccessFlags,
+    QpState,
+    SendFlags,
+    WcOpcode,
+    WcStatus,
+    WrOpcode,
+)
+from kvlane.transport.verbs.protocols import CompletionQueue, QpEndpoint, QpOptions
+from kvlane.transport.verbs.records import WC, RecordArray
 from tests.support.waiting import wait_for_input
 
 _WC_OPCODE = {

@@ -18,9 +18,9 @@ from numpy.typing import NDArray
 
 from emulator.pcie.device import PcieDevice, PcieQp
 from emulator.pcie.peers import why_not_reached
-from kvlane.verbs.enums import AccessFlags, SendFlags, WcStatus, WrOpcode
-from kvlane.verbs.protocols import QpEndpoint, QpOptions
-from kvlane.verbs.records import RECV_WR, SEND_WR, WC, new_records
+from kvlane.transport.verbs.enums import AccessFlags, SendFlags, WcStatus, WrOpcode
+from kvlane.transport.verbs.protocols import QpEndpoint, QpOptions
+from kvlane.transport.verbs.records import RECV_WR, SEND_WR, WC, new_records
 from tests.support.rdma.verbs_backends import ALL_ACCESS, PATIENCE_S, completions
 
 _PR_SET_DUMPABLE = 4

@@ -23,7 +23,7 @@ from dpu_agent.control.server import serve
 from dpu_agent.core.agent import Agent
 from dpu_agent.core.open_tiers import open_blocks
 from kvlane.capsule import BOOT_ID_BYTES
-from kvlane.verbs.backends import open_ports
+from kvlane.transport.verbs.backends import open_ports
 from tests.support.repository import SOURCE_ROOTS
 
 LIMIT_S = 300.0
@@ -33,7 +33,7 @@ AGENT_PROGRAM = """
 import json, sys
 from dpu_agent.config import AgentConfig
 from dpu_agent.runtime.process import run_agent
-from kvlane.settings.config import load_mapping
+from kvlane.base.settings.config import load_mapping
 
 def announce(ready):
     print(json.dumps({"control": ready.control, "device": ready.device}), flush=True)

@@ -12,11 +12,11 @@ from random import Random
 import numpy as np
 
 from kvlane.limits import MAX_TCP_FRAME_BYTES
-from kvlane.tcp.records import FrameKind
-from kvlane.verbs.enums import AccessFlags, QpState, SendFlags, WcStatus, WrOpcode
-from kvlane.verbs.protocols import QpOptions
-from kvlane.verbs.records import RECV_WR, SEND_WR, WC, new_records
-from kvlane.verbs.transports import TCP_GID_PREFIX
+from kvlane.transport.tcp.records import FrameKind
+from kvlane.transport.verbs.enums import AccessFlags, QpState, SendFlags, WcStatus, WrOpcode
+from kvlane.transport.verbs.protocols import QpOptions
+from kvlane.transport.verbs.records import RECV_WR, SEND_WR, WC, new_records
+from kvlane.transport.verbs.transports import TCP_GID_PREFIX
 from tests.support.rdma.verbs_backends import ALL_ACCESS
 
 FIELDS = ("kind", "wants_ack", "length", "address", "key", "immediate", "received", "payload_sum")

@@ -9,10 +9,10 @@ from contextlib import closing, contextmanager
 
 from emulator.backend import EmulatedDevice
 from emulator.nic.options import NicOptions
-from kvlane.settings.config import load_mapping
-from kvlane.verbs.enums import AccessFlags, SendFlags, WcStatus, WrOpcode
-from kvlane.verbs.protocols import QpOptions
-from kvlane.verbs.records import SEND_WR, WC, new_records
+from kvlane.base.settings.config import load_mapping
+from kvlane.transport.verbs.enums import AccessFlags, SendFlags, WcStatus, WrOpcode
+from kvlane.transport.verbs.protocols import QpOptions
+from kvlane.transport.verbs.records import SEND_WR, WC, new_records
 
 ALL_ACCESS = AccessFlags.LOCAL_WRITE | AccessFlags.REMOTE_READ | AccessFlags.REMOTE_WRITE
 MEMORY_BYTES = 1 << 19

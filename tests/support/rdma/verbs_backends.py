@@ -18,10 +18,16 @@ from numpy.typing import NDArray
 
 from emulator.pyverbs.config import FabricConfig
 from emulator.pyverbs.loader import installed
-from kvlane.verbs.backends import open_device
-from kvlane.verbs.enums import AccessFlags, SendFlags, WrOpcode
-from kvlane.verbs.protocols import CompletionQueue, Device, MemoryRegion, QpOptions, QueuePair
-from kvlane.verbs.records import RECV_WR, SEND_WR, WC, RecordArray, new_records
+from kvlane.transport.verbs.backends import open_device
+from kvlane.transport.verbs.enums import AccessFlags, SendFlags, WrOpcode
+from kvlane.transport.verbs.protocols import (
+    CompletionQueue,
+    Device,
+    MemoryRegion,
+    QpOptions,
+    QueuePair,
+)
+from kvlane.transport.verbs.records import RECV_WR, SEND_WR, WC, RecordArray, new_records
 
 BACKENDS: dict[str, tuple[str, dict[str, object]]] = {
     "emulator": ("emulator", {"listen": "127.0.0.1:0"}),

@@ -7,8 +7,8 @@ from typing import Any
 
 import numpy as np
 
-from kvlane.verbs.enums import QpType, WcOpcode, WcStatus, WrOpcode
-from kvlane.verbs.protocols import QpOptions
+from kvlane.transport.verbs.enums import QpType, WcOpcode, WcStatus, WrOpcode
+from kvlane.transport.verbs.protocols import QpOptions
 from tests.support.roce.bad_link import BadLink
 from tests.support.roce.rc_workload import Plan
 from tests.support.roce.roce_pair import Pair

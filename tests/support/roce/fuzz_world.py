@@ -16,8 +16,8 @@ from emulator.wire.icrc import icrc
 from emulator.wire.ip import emit_headers
 from emulator.wire.opcode import Opcode
 from emulator.wire.packet import RocePacket
-from kvlane.verbs.enums import AccessFlags, MwType, QpState, QpType, WrOpcode
-from kvlane.verbs.protocols import QpOptions
+from kvlane.transport.verbs.enums import AccessFlags, MwType, QpState, QpType, WrOpcode
+from kvlane.transport.verbs.protocols import QpOptions
 from tests.support.roce.frame_strategies import new_frame
 from tests.support.roce.roce_pair import ALL_ACCESS, QKEY, Frame, Pair, reseal
 from tests.support.roce.roce_work import part, post, post_receive, receive, to_port, towards, work

@@ -7,8 +7,8 @@ from dataclasses import replace
 
 from emulator.wire.aeth import NakCode
 from emulator.wire.feth import Feth, Placement, Selectivity
-from kvlane.verbs.enums import AccessFlags, MwType, QpType, SendFlags, WrOpcode
-from kvlane.verbs.protocols import QpOptions
+from kvlane.transport.verbs.enums import AccessFlags, MwType, QpType, SendFlags, WrOpcode
+from kvlane.transport.verbs.protocols import QpOptions
 from tests.support.roce.roce_pair import ALL_ACCESS, Frame, Pair
 from tests.support.roce.roce_work import (
     part,

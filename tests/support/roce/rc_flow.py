@@ -16,7 +16,7 @@ from typing import Any
 import numpy as np
 
 from emulator.wire.feth import Feth, Placement, Selectivity
-from kvlane.verbs.enums import AccessFlags, MwType, SendFlags, WcFlags, WcOpcode, WrOpcode
+from kvlane.transport.verbs.enums import AccessFlags, MwType, SendFlags, WcFlags, WcOpcode, WrOpcode
 from tests.support.roce.roce_pair import ALL_ACCESS, Port, Region
 from tests.support.roce.roce_work import Element, part, towards, work
 

@@ -9,9 +9,9 @@ from typing import Any
 
 import numpy as np
 
-from kvlane.verbs.enums import WcOpcode, WcStatus, WrOpcode
-from kvlane.verbs.protocols import QpOptions
-from kvlane.verbs.records import WC, new_records
+from kvlane.transport.verbs.enums import WcOpcode, WcStatus, WrOpcode
+from kvlane.transport.verbs.protocols import QpOptions
+from kvlane.transport.verbs.records import WC, new_records
 from tests.support.roce.bad_link import BadLink, Odds
 from tests.support.roce.rc_flow import FLUSHABLE, LARGE_SLOTS, SENDS, SLOT, Flow
 from tests.support.roce.roce_pair import Channel, Frame, Pair, Port, Region

@@ -20,9 +20,9 @@ from emulator.roce.attributes import (
 from emulator.roce.engine import RoceEngine
 from emulator.wire.icrc import icrc
 from emulator.wire.ip import emit_headers
-from kvlane.verbs.enums import AccessFlags, Mtu, QpState, QpType, SendFlags, WrOpcode
-from kvlane.verbs.protocols import QpOptions
-from kvlane.verbs.records import RECV_WR, SEND_WR, WC, new_records
+from kvlane.transport.verbs.enums import AccessFlags, Mtu, QpState, QpType, SendFlags, WrOpcode
+from kvlane.transport.verbs.protocols import QpOptions
+from kvlane.transport.verbs.records import RECV_WR, SEND_WR, WC, new_records
 
 GUARD = 64
 """Bytes before and after every region that nothing may write."""

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from emulator.wire.feth import Feth, Placement, Selectivity
-from kvlane.verbs.enums import AccessFlags, WrOpcode
-from kvlane.verbs.protocols import QpOptions
+from kvlane.transport.verbs.enums import AccessFlags, WrOpcode
+from kvlane.transport.verbs.protocols import QpOptions
 from tests.support.roce.roce_pair import ALL_ACCESS, Pair, Port, Region
 from tests.support.roce.roce_script import (
     Script,

@@ -10,8 +10,8 @@ from emulator.wire.bth import Bth
 from emulator.wire.opcode import ExtensionHeader, Opcode
 from emulator.wire.packet import RocePacket, pad_count
 from emulator.wire.reth import Reth
-from kvlane.verbs.enums import QpType
-from kvlane.verbs.protocols import QpOptions
+from kvlane.transport.verbs.enums import QpType
+from kvlane.transport.verbs.protocols import QpOptions
 from tests.support.roce.frame_strategies import new_frame
 from tests.support.roce.roce_pair import OPTIONS, Frame, Pair, Port, Region, reseal
 

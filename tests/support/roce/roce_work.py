@@ -9,8 +9,8 @@ import numpy as np
 
 from emulator.link.gid import gid_halves
 from emulator.roce.state import RQE, WQE
-from kvlane.verbs.enums import SendFlags, WcStatus, WrOpcode
-from kvlane.verbs.records import new_records
+from kvlane.transport.verbs.enums import SendFlags, WcStatus, WrOpcode
+from kvlane.transport.verbs.records import new_records
 from tests.support.roce.roce_pair import QKEY, Port, Region
 
 Element = tuple[int, int, int]

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from emulator.trace.sinks import Recording
 from emulator.trace.tracer import Tracer
-from kvlane.verbs.enums import QpType, WrOpcode
-from kvlane.verbs.protocols import QpOptions
+from kvlane.transport.verbs.enums import QpType, WrOpcode
+from kvlane.transport.verbs.protocols import QpOptions
 from tests.support.roce.roce_pair import Pair
 
 MTU = 256

@@ -7,7 +7,7 @@ import tarfile
 import tempfile
 from pathlib import Path
 
-from kvlane.tls import make_certificates
+from kvlane.control.tls import make_certificates
 from tests.support.backup.backups import keys_of, run, running, target_in
 from tests.support.conversations.chats import heard, host, say, tokens_of
 

@@ -18,10 +18,10 @@ from dpu_agent.data.pool import PayloadPool
 from dpu_agent.data.server import CapsuleServer
 from dpu_agent.data.state import Notices
 from dpu_agent.tiers.ssd.nvme import NvmeTier
+from kvlane.base.settings.agent_settings import NvmeConfig
 from kvlane.capsule import DESCRIPTOR, Opcode
-from kvlane.native.rawmem import crc32
-from kvlane.settings.agent_settings import NvmeConfig
-from kvlane.verbs.enums import AccessFlags
+from kvlane.kernels.native.rawmem import crc32
+from kvlane.transport.verbs.enums import AccessFlags
 from tests.support.agent.capsule_host import BOOT_ID, CapsuleHost, NotedTier, key_array
 from tests.support.rdma.loopback_verbs import LoopbackFabric
 from tests.support.waiting import wait_for_input, wait_until

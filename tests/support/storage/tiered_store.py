@@ -27,7 +27,7 @@ from dpu_agent.tiers.movers.stacked_mover import Mover, StackedMover
 from dpu_agent.tiers.ssd.cold_tier import ColdTier
 from dpu_agent.tiers.ssd.found_blocks import found_in
 from kvlane.capsule import KeyArray, KeyStatus
-from kvlane.native.rawmem import crc32
+from kvlane.kernels.native.rawmem import crc32
 from tests.support.storage.faulty_volume import Faults
 from tests.support.storage.segment_blocks import Memory, fetch, key_of, payload_of
 from tests.support.storage.turns import SlowVolume, Turns

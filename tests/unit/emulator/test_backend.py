@@ -1,6 +1,6 @@
 """The options of the emulator backend.
 
-Behaviour common to all backends is tested in ``tests/unit/kvlane/verbs/test_verbs_contract.py``.
+Behaviour common to all backends is tested in ``test_verbs_contract.py``.
 """
 
 from __future__ import annotations
@@ -12,10 +12,10 @@ import pytest
 
 from emulator.backend import _numbered, open_device, open_ports
 from emulator.nic.options import NicOptions
+from kvlane.base.system.ports import reserved_port
 from kvlane.errors import ConfigError, VerbsError
-from kvlane.system.ports import reserved_port
-from kvlane.verbs.enums import QpState
-from kvlane.verbs.protocols import QpOptions
+from kvlane.transport.verbs.enums import QpState
+from kvlane.transport.verbs.protocols import QpOptions
 from tests.support.rdma.udp_ends import udp_ends
 
 

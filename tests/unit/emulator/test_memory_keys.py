@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from emulator.backend import EmulatedDevice
-from kvlane.verbs.enums import QpState, WcStatus
+from kvlane.transport.verbs.enums import QpState, WcStatus
 from tests.support.rdma.udp_ends import ALL_ACCESS, MEMORY_BYTES, UdpEnd, udp_ends
 
 

@@ -159,7 +159,7 @@ def test_a_start_outlasts_its_time_limit_while_kernels_compile(
     emulator: Write, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     emulator("import time; time.sleep(0.3)\n" + READY + UNTIL_EOF)
-    monkeypatch.setattr("kvlane.jit.folder.movement", object)
+    monkeypatch.setattr("kvlane.kernels.jit.folder.movement", object)
     agent = EmulatedAgent(EmulatedOptions(), start_timeout_ms=1)
     agent.close()
     assert agent.control

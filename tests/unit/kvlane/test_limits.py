@@ -16,7 +16,7 @@ from kvlane.capsule import (
     command_nbytes,
     results_nbytes,
 )
-from kvlane.verbs.protocols import QpOptions
+from kvlane.transport.verbs.protocols import QpOptions
 
 
 def largest(dtype: np.dtype[Any], field: str) -> int:

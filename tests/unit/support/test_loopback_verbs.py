@@ -6,9 +6,9 @@ import numpy as np
 import pytest
 
 from kvlane.errors import QueueFullError
-from kvlane.verbs.enums import AccessFlags, QpState, SendFlags, WcStatus, WrOpcode
-from kvlane.verbs.protocols import Device, QpOptions
-from kvlane.verbs.records import RECV_WR, SEND_WR, WC, new_records
+from kvlane.transport.verbs.enums import AccessFlags, QpState, SendFlags, WcStatus, WrOpcode
+from kvlane.transport.verbs.protocols import Device, QpOptions
+from kvlane.transport.verbs.records import RECV_WR, SEND_WR, WC, new_records
 from tests.support.rdma.loopback_verbs import LoopbackFabric, connect
 
 

@@ -97,13 +97,13 @@ def test_continuous_integration_requires_all() -> None:
 
 OTHER_REASONS = {
     "tests/meta/test_entries.py": "plain Python has no entries",
-    "tests/unit/kvlane/jit/test_jit_fingerprint.py": "plain Python has no machine code",
-    "tests/unit/kvlane/jit/test_jit_sharing.py": "plain Python has no machine code",
+    "tests/unit/kvlane/kernels/jit/test_jit_fingerprint.py": "plain Python has no machine code",
+    "tests/unit/kvlane/kernels/jit/test_jit_sharing.py": "plain Python has no machine code",
     "tests/support/requirements.py": "is where tests are skipped",
     "tests/support/plugins/rotation.py": "leaves out and counts the cases that are out of time",
     "tests/unit/support/test_rotation.py": "its sample project has skipped cases",
     "tests/support/networks/tshark.py": "asks whether all is required",
-    "tests/unit/kvlane/system/test_descriptors.py": (
+    "tests/unit/kvlane/base/system/test_descriptors.py": (
         "conda-forge's Python lacks the names to compare"
     ),
     "tests/unit/kvlane_tools/command_line/test_cli.py": (

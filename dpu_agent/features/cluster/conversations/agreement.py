@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Container, Mapping, Sequence
 
+from dpu_agent.cluster.membership.roster import Rumor
 from dpu_agent.features.cluster.conversations.copies import ConversationCopies
 from dpu_agent.features.cluster.conversations.freshness import UNMET, Freshness, Survey
 from dpu_agent.features.cluster.conversations.heads import (
@@ -26,7 +27,6 @@ from dpu_agent.features.cluster.transport.edge import Edge
 from dpu_agent.features.conversations.ancestry import supersedes
 from dpu_agent.features.conversations.keeper import Keeper
 from dpu_agent.features.conversations.members import IsFresh
-from kvlane.cluster.roster import Rumor
 from kvlane.cluster.v1.gossip_pb2 import Deletion, Packet
 from kvlane.control.v1.conversations_pb2 import ConversationRecord
 from kvlane.errors import ConversationUnavailableError, KvlaneError, StaleVersionError

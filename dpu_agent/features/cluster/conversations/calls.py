@@ -9,11 +9,11 @@ from typing import TypeVar
 
 from google.protobuf.message import DecodeError, Message
 
+from dpu_agent.cluster.limits import CONVERSATION_PIECE_BYTES, MAX_CONVERSATION_CALL_BYTES
+from dpu_agent.cluster.membership.roster import Rumor
 from dpu_agent.features.cluster.transport.edge import TCP_TIMEOUT_S, Edge
 from dpu_agent.features.cluster.transport.liveness import while_alive
 from dpu_agent.features.cluster.transport.sockets import PEER_ERRORS, Channel, reason_of
-from kvlane.cluster.limits import CONVERSATION_PIECE_BYTES, MAX_CONVERSATION_CALL_BYTES
-from kvlane.cluster.roster import Rumor
 from kvlane.cluster.v1.conversation_calls_pb2 import ConversationAnswer, ConversationCall
 from kvlane.cluster.v1.gossip_pb2 import Packet
 from kvlane.errors import (

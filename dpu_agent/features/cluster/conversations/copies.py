@@ -13,6 +13,11 @@ from itertools import filterfalse
 
 import numpy as np
 
+from dpu_agent.cluster.limits import FINGERPRINT_BITS
+from dpu_agent.cluster.membership.roster import Rumor
+from dpu_agent.cluster.placement.copies import Copying
+from dpu_agent.cluster.placement.homes import rows_of
+from dpu_agent.cluster.stamps import Versions, versions_in
 from dpu_agent.core.other_writers import WriterPatience
 from dpu_agent.core.replicas import Replicas
 from dpu_agent.features.cluster.conversations.calls import LONG_CALL_S, ask, ask_each, others
@@ -34,11 +39,6 @@ from dpu_agent.features.conversations.ledger import Ledger, is_cold
 from dpu_agent.tenants.sources import Sources
 from dpu_agent.tiers.lower_tier import key_rows
 from kvlane.capsule import KeyArray, KeyStatus
-from kvlane.cluster.copies import Copying
-from kvlane.cluster.limits import FINGERPRINT_BITS
-from kvlane.cluster.placement import rows_of
-from kvlane.cluster.roster import Rumor
-from kvlane.cluster.stamps import Versions, versions_in
 from kvlane.cluster.v1.conversation_calls_pb2 import ConversationCall, ConversationParcel
 from kvlane.cluster.v1.gossip_pb2 import Deletion
 from kvlane.control.conversations import ID_BYTES

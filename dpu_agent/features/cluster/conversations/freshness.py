@@ -10,6 +10,7 @@ import contextlib
 from collections.abc import Awaitable, Callable, Collection
 from typing import NamedTuple
 
+from dpu_agent.cluster.membership.roster import Rumor
 from dpu_agent.features.cluster.conversations.calls import ask_each, others
 from dpu_agent.features.cluster.conversations.copies import ConversationCopies, Found
 from dpu_agent.features.cluster.journal.away import way_out
@@ -17,7 +18,6 @@ from dpu_agent.features.cluster.transport.edge import Edge
 from dpu_agent.features.conversations import parcels
 from dpu_agent.features.conversations.ancestry import supersedes
 from dpu_agent.features.conversations.keeper import Keeper
-from kvlane.cluster.roster import Rumor
 from kvlane.cluster.v1.conversation_calls_pb2 import ConversationCall
 from kvlane.control.v1.conversations_pb2 import ConversationRecord
 from kvlane.errors import ConversationUnavailableError, KvlaneError

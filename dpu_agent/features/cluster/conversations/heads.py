@@ -11,10 +11,10 @@ from typing import NamedTuple
 from urllib.parse import quote
 
 from dpu_agent.base.conditions import REMEDIES
+from dpu_agent.cluster.membership.roster import Roster
 from dpu_agent.config.cluster import ClusterConfig
 from dpu_agent.features.cluster.transport.etcd import Etcd, EtcdFullError
 from dpu_agent.features.conversations.ancestry import stamp_of
-from kvlane.cluster.roster import Roster
 from kvlane.control.v1.conversations_pb2 import ConversationRecord
 from kvlane.errors import AgentUnreachableError, ConversationUnavailableError
 

@@ -14,6 +14,9 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Sequence
 
+from dpu_agent.cluster.directory.search import Search
+from dpu_agent.cluster.membership.roster import Rumor
+from dpu_agent.cluster.placement.homes import rows_of
 from dpu_agent.features.cluster.conversations.agreement import Agreement
 from dpu_agent.features.cluster.conversations.calls import (
     LONG_CALL_S,
@@ -40,9 +43,6 @@ from dpu_agent.features.conversations.keeper import Keeper
 from dpu_agent.features.conversations.members import IsFresh, Members, Whereabouts
 from dpu_agent.tenants.sources import Sources
 from kvlane.capsule import KeyArray, KeyStatus
-from kvlane.cluster.placement import rows_of
-from kvlane.cluster.roster import Rumor
-from kvlane.cluster.search import Search
 from kvlane.cluster.v1.conversation_calls_pb2 import (
     ConversationAnswer,
     ConversationCall,

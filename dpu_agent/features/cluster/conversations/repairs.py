@@ -6,6 +6,8 @@ import contextlib
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 
+from dpu_agent.cluster.membership.roster import Rumor
+from dpu_agent.cluster.settings import differing_names
 from dpu_agent.features.cluster.conversations.calls import LONG_CALL_S, ask, ask_each, others
 from dpu_agent.features.cluster.conversations.copies import ConversationCopies, Found
 from dpu_agent.features.cluster.conversations.heads import has_seen
@@ -21,8 +23,6 @@ from dpu_agent.features.conversations.keeper import Keeper
 from dpu_agent.features.conversations.leases import leases_of
 from dpu_agent.features.conversations.tree import root_of
 from dpu_agent.tiers.lower_tier import key_rows
-from kvlane.cluster.roster import Rumor
-from kvlane.cluster.settings import differing_names
 from kvlane.cluster.v1.conversation_calls_pb2 import ConversationCall
 from kvlane.control.v1.conversations_pb2 import ConversationRecord
 from kvlane.errors import CapacityError, ConversationUnavailableError, KvlaneError

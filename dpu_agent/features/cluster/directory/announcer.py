@@ -9,12 +9,12 @@ from __future__ import annotations
 
 import asyncio
 
+from dpu_agent.cluster.limits import MS, SECOND
+from dpu_agent.cluster.placement.homes import Words, fingerprints_of
 from dpu_agent.core.local_blocks import OK, LocalBlocks
 from dpu_agent.features.cluster.directory.block_changes import BlockChanges
 from dpu_agent.features.cluster.transport.edge import Edge
 from kvlane.capsule import KeyArray
-from kvlane.cluster.limits import MS, SECOND
-from kvlane.cluster.placement import Words, fingerprints_of
 
 _LOOK_EVERY_S, _LOOK_AGAIN_S = 0.02, 0.001
 _REST_FACTOR = 4

@@ -18,8 +18,8 @@ from numpy.typing import NDArray
 from dpu_agent.cache.cursor import ChangedSlots
 from dpu_agent.cache.policy.base import SlotArray
 from dpu_agent.cache.store import BlockStore
-from kvlane.cluster.limits import FINGERPRINT_BITS
-from kvlane.cluster.placement import Words, fingerprints_of
+from dpu_agent.cluster.limits import FINGERPRINT_BITS
+from dpu_agent.cluster.placement.homes import Words, fingerprints_of
 
 STEP_SLOTS = 2048
 _FILLED = 1 << FINGERPRINT_BITS

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import numpy as np
 
+from dpu_agent.cluster.directory.table import TableView
+from dpu_agent.cluster.limits import MS
+from dpu_agent.cluster.node import Node
 from dpu_agent.data.remote._want_kernels import use_directory
 from dpu_agent.data.remote.wants import BOARD, ROUTE, WantBoard
 from dpu_agent.features.cluster.directory.lookups.service import LookupService
-from kvlane.cluster.limits import MS
-from kvlane.cluster.node import Node
-from kvlane.cluster.table import TableView
-from kvlane.verbs.records import new_records
+from kvlane.transport.verbs.records import new_records
 
 _REFRESH_NS = 100 * MS
 _ROUNDS_IN_MEMORY = 4

@@ -10,17 +10,16 @@ from dpu_agent.cache import _shared_store_kernels as store_kernels
 from dpu_agent.cache._demotion_kernels import describe, unpin_held
 from dpu_agent.cache._room_kernels import StoreArrays
 from dpu_agent.cache._store_kernels import slot_offset
+from dpu_agent.cluster.limits import SEARCH_FETCHES, WANT_KEYS, WANTS
 from dpu_agent.data._capsule_kernels import KEY_WORDS, RESULT
 from dpu_agent.data.remote.wants import FIRST_WANT_ID, WANT_BYTES, WANT_HEADER_BYTES, WANT_MAGIC
 from dpu_agent.data.state import RESPONSE_BYTES
 from kvlane import capsule
 from kvlane.capsule import HEADER_BYTES, CommandFlags, KeyStatus, Opcode
-from kvlane.cluster.limits import SEARCH_FETCHES, WANT_KEYS, WANTS
-from kvlane.jit import kernel
-from kvlane.limits import CAPSULE_VERSION, KEY_BYTES, MAX_CAPSULE_BYTES
-from kvlane.native._clock_kernels import SCRATCH_WORDS, monotonic_ns
-from kvlane.native.atomics import load_acquire
-from kvlane.native.rawmem import (
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native._clock_kernels import SCRATCH_WORDS, monotonic_ns
+from kvlane.kernels.native.atomics import load_acquire
+from kvlane.kernels.native.rawmem import (
     array_accessor,
     copy,
     copy_elements,
@@ -28,10 +27,11 @@ from kvlane.native.rawmem import (
     stack_words,
     words_at,
 )
-from kvlane.verbs import _call_kernels as verbs
-from kvlane.verbs.calls import FAULT, PostResult, VerbCalls
-from kvlane.verbs.enums import SendFlags, WcOpcode, WcStatus, WrOpcode
-from kvlane.verbs.records import RECV_WR, SEND_WR, WC
+from kvlane.limits import CAPSULE_VERSION, KEY_BYTES, MAX_CAPSULE_BYTES
+from kvlane.transport.verbs import _call_kernels as verbs
+from kvlane.transport.verbs.calls import FAULT, PostResult, VerbCalls
+from kvlane.transport.verbs.enums import SendFlags, WcOpcode, WcStatus, WrOpcode
+from kvlane.transport.verbs.records import RECV_WR, SEND_WR, WC
 
 POLL_BATCH = 64
 CAPSULES = SEARCH_FETCHES + WANTS

@@ -11,6 +11,10 @@ import contextlib
 from collections.abc import Sequence
 from ipaddress import IPv6Address
 
+from dpu_agent.cluster.limits import SECOND
+from dpu_agent.cluster.membership.roster import ALIVE, LEFT, Rumor
+from dpu_agent.cluster.membership.timing import Timing
+from dpu_agent.cluster.settings import differing_names
 from dpu_agent.features.cluster.fetching.transport_choice import Survey, TransportChoice
 from dpu_agent.features.cluster.transport.edge import Edge
 from dpu_agent.features.cluster.transport.sockets import (
@@ -27,12 +31,8 @@ from dpu_agent.features.cluster.transport.troubles import (
     SETTINGS_DIFFER,
     UNREACHABLE,
 )
-from kvlane.cluster.limits import SECOND
-from kvlane.cluster.roster import ALIVE, LEFT, Rumor
-from kvlane.cluster.settings import differing_names
-from kvlane.cluster.timing import Timing
 from kvlane.cluster.v1.gossip_pb2 import Packet
-from kvlane.verbs.transports import ROCE, transports_for
+from kvlane.transport.verbs.transports import ROCE, transports_for
 
 _ROUND_S = 2.0
 _AGAIN_S = 30.0

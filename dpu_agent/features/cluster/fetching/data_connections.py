@@ -8,7 +8,7 @@ from contextlib import ExitStack, suppress
 
 from dpu_agent.base import descriptors
 from dpu_agent.features.cluster.transport.edge import TCP_TIMEOUT_S
-from kvlane.tcp import greeting
+from kvlane.transport.tcp import greeting
 
 _MARK = greeting.MAGIC[:4]
 

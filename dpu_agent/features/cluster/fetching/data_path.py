@@ -10,9 +10,9 @@ from collections.abc import Mapping
 from typing import Protocol
 
 from dpu_agent.base.supervisor import Loop
+from dpu_agent.cluster.membership.roster import Rumor
 from dpu_agent.core.replicas import MaySend
 from dpu_agent.data.remote.deferred import Defer
-from kvlane.cluster.roster import Rumor
 from kvlane.cluster.v1.gossip_pb2 import Packet
 
 

@@ -9,6 +9,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 
+from dpu_agent.cluster.limits import SEARCH_FETCHES, WANTS
+from dpu_agent.cluster.membership.roster import Rumor
 from dpu_agent.control.requests import regions_from_messages
 from dpu_agent.core.lane import Lane
 from dpu_agent.data.fairness.terms import SessionTerms
@@ -21,8 +23,6 @@ from dpu_agent.features.cluster.fetching.path_check import (
 from dpu_agent.features.cluster.fetching.transport_choice import TransportChoice
 from dpu_agent.features.cluster.transport.edge import Edge
 from dpu_agent.features.cluster.transport.sockets import PEER_ERRORS, Channel
-from kvlane.cluster.limits import SEARCH_FETCHES, WANTS
-from kvlane.cluster.roster import Rumor
 from kvlane.cluster.v1.gossip_pb2 import Packet
 from kvlane.control.convert import endpoint_from_message
 from kvlane.errors import TransferError

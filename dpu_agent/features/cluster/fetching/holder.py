@@ -13,6 +13,8 @@ import numpy as np
 
 from dpu_agent.cache.policy.base import SlotArray
 from dpu_agent.cache.store import Statuses
+from dpu_agent.cluster.limits import MS, SEARCH_FETCHES
+from dpu_agent.cluster.placement.homes import rows_of
 from dpu_agent.core.local_blocks import NOT_FOUND, OK, LocalBlocks
 from dpu_agent.core.replicas import MaySend
 from dpu_agent.data.worker import DataWorker, WorkerDeadError
@@ -21,13 +23,11 @@ from dpu_agent.features.cluster.fetching.sender import MOST_SESSIONS, PeerQueues
 from dpu_agent.features.cluster.transport.edge import TCP_TIMEOUT_S, Edge
 from dpu_agent.features.cluster.transport.sockets import Channel
 from kvlane.capsule import KeyArray, KeyStatus
-from kvlane.cluster.limits import MS, SEARCH_FETCHES
-from kvlane.cluster.placement import rows_of
 from kvlane.cluster.v1.gossip_pb2 import Attach, Packet
 from kvlane.control.convert import endpoint_from_message, endpoint_message
 from kvlane.control.v1.control_pb2 import MemoryRegion
 from kvlane.errors import CapacityError
-from kvlane.verbs.transports import ROCE, SHM, memory_domain
+from kvlane.transport.verbs.transports import ROCE, SHM, memory_domain
 
 _LOOK_AGAIN_S = 0.001
 

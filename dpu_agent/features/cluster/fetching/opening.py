@@ -15,12 +15,19 @@ from dpu_agent.data.blocks import Blocks
 from dpu_agent.data.pool import PayloadPool
 from dpu_agent.features.cluster.transport.etcd import require_etcd_client
 from dpu_agent.features.cluster.transport.sockets import Sockets, bind, endpoint_text, reason_of
+from dpu_agent.security.cluster_key_file import read_keys
 from dpu_agent.security.guard import prepare_protection
 from kvlane.errors import ConfigError
-from kvlane.settings.key_file import read_keys
-from kvlane.verbs.backends import open_agent_ports
-from kvlane.verbs.protocols import Device
-from kvlane.verbs.transports import SHM, TCP, UDP, binding_option, memory_domain, transport_of
+from kvlane.transport.verbs.backends import open_agent_ports
+from kvlane.transport.verbs.protocols import Device
+from kvlane.transport.verbs.transports import (
+    SHM,
+    TCP,
+    UDP,
+    binding_option,
+    memory_domain,
+    transport_of,
+)
 
 _log = logging.getLogger(__name__)
 

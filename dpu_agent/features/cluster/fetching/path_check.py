@@ -14,13 +14,13 @@ from kvlane.cluster.v1.gossip_pb2 import Attach, Packet
 from kvlane.control.convert import endpoint_from_message, endpoint_message
 from kvlane.errors import TransferError
 from kvlane.limits import PROBE_BYTES
-from kvlane.verbs.enums import AccessFlags, SendFlags, WcStatus, WrOpcode
-from kvlane.verbs.protocols import CompletionQueue, QpOptions, QueuePair
-from kvlane.verbs.records import SEND_WR, WC, new_records
-from kvlane.verbs.transports import TCP, memory_domain, transports_for
+from kvlane.transport.verbs.enums import AccessFlags, SendFlags, WcStatus, WrOpcode
+from kvlane.transport.verbs.protocols import CompletionQueue, QpOptions, QueuePair
+from kvlane.transport.verbs.records import SEND_WR, WC, new_records
+from kvlane.transport.verbs.transports import TCP, memory_domain, transports_for
 
 if TYPE_CHECKING:
-    from kvlane.tcp.queue_pair import TcpQp
+    from kvlane.transport.tcp.queue_pair import TcpQp
 
 _FIRST_LOOK_S = 0.001
 _LOOK_EVERY_S = 0.02

@@ -9,11 +9,11 @@ import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable
 
+from dpu_agent.cluster.directory.search import Search
+from dpu_agent.cluster.placement.homes import rows_of
 from dpu_agent.features.cluster.transport.edge import TCP_TIMEOUT_S, Edge
 from dpu_agent.features.cluster.transport.sockets import PEER_ERRORS, Channel
 from kvlane.capsule import KeyArray
-from kvlane.cluster.placement import rows_of
-from kvlane.cluster.search import Search
 from kvlane.cluster.v1.gossip_pb2 import Packet
 
 

@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from functools import partial
 
 from dpu_agent.base.supervisor import Loop
+from dpu_agent.cluster.membership.timing import TIMINGS
 from dpu_agent.config import SessionsConfig
 from dpu_agent.core.feature import AgentParts
 from dpu_agent.core.lane import Lane, read_counters
@@ -29,7 +30,6 @@ from dpu_agent.features.cluster.fetching.sender import Sender
 from dpu_agent.features.cluster.fetching.transport_choice import TransportChoice
 from dpu_agent.features.cluster.transport.edge import Edge
 from dpu_agent.security.upkeep import follow_rejections
-from kvlane.cluster.timing import TIMINGS
 
 _log = logging.getLogger(__name__)
 

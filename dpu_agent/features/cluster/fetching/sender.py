@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 
 from dpu_agent.cache.index import key_words
 from dpu_agent.cache.policy.base import SlotArray
+from dpu_agent.cluster.limits import NEVER, SEARCH_FETCHES, WANT_KEYS, WANTS
 from dpu_agent.core.replicas import MaySend
 from dpu_agent.data.blocks import Blocks
 from dpu_agent.data.set_up import SetUpThreads
@@ -30,21 +31,20 @@ from dpu_agent.features.cluster.fetching._sender_kernels import (
     Sending,
 )
 from kvlane.capsule import CommandStatus, KeyArray, parse_response
-from kvlane.cluster.limits import NEVER, SEARCH_FETCHES, WANT_KEYS, WANTS
 from kvlane.errors import CapacityError, KvlaneError, VerbsError
 from kvlane.limits import KEY_BYTES, PROBE_BYTES
-from kvlane.verbs.backends import protection_of
-from kvlane.verbs.calls import FAULT
-from kvlane.verbs.enums import AccessFlags, WcStatus
-from kvlane.verbs.health import take_loss
-from kvlane.verbs.protocols import (
+from kvlane.transport.verbs.backends import protection_of
+from kvlane.transport.verbs.calls import FAULT
+from kvlane.transport.verbs.enums import AccessFlags, WcStatus
+from kvlane.transport.verbs.health import take_loss
+from kvlane.transport.verbs.protocols import (
     Device,
     MemoryRegion,
     QpOptions,
     QueuePair,
     register_payload,
 )
-from kvlane.verbs.records import RECV_WR, SEND_WR, WC, new_records
+from kvlane.transport.verbs.records import RECV_WR, SEND_WR, WC, new_records
 
 MOST_SESSIONS = 256
 _SENDS = 4 * CAPSULES

@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from itertools import takewhile
 
+from dpu_agent.cluster.membership.roster import Rumor
 from dpu_agent.features.cluster.fetching.path_check import (
     PathCheck,
     ask_for_session,
@@ -16,10 +17,9 @@ from dpu_agent.features.cluster.fetching.path_check import (
 )
 from dpu_agent.features.cluster.transport.edge import Edge
 from dpu_agent.features.cluster.transport.sockets import PEER_ERRORS, reason_of
-from kvlane.cluster.roster import Rumor
 from kvlane.cluster.v1.gossip_pb2 import Packet
 from kvlane.errors import TransferError
-from kvlane.verbs.transports import RDMA
+from kvlane.transport.verbs.transports import RDMA
 
 _HEAD_START = 0.25
 """The part of a call's time for which a probe runs alone, before the next transport's begins."""

@@ -5,9 +5,9 @@ Only an operator may run it, because a member that seems replaced may be cut off
 
 from __future__ import annotations
 
-from kvlane.cluster.forgetting import forget_command
-from kvlane.cluster.node import Node
-from kvlane.cluster.roster import Roster
+from dpu_agent.cluster.membership.forgetting import forget_command
+from dpu_agent.cluster.membership.roster import Roster
+from dpu_agent.cluster.node import Node
 
 _MOST_NAMED = 8
 

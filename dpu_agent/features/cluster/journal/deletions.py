@@ -1,5 +1,5 @@
 """Spreads deletions, learns those that this member has missed, and keeps it from serving until it
-has. ``kvlane.cluster.fencing`` has the rules.
+has. ``dpu_agent.cluster.deletions.fencing`` has the rules.
 
 Invariants:
 - The count of open inquiries is never negative. It includes one whose answer is being applied, so
@@ -17,16 +17,16 @@ from copy import copy
 from functools import partial
 
 from dpu_agent.cache.store import Statuses
+from dpu_agent.cluster.deletions.fencing import Reason, Standing
+from dpu_agent.cluster.directory.search import Search
+from dpu_agent.cluster.limits import MAX_DELETIONS
+from dpu_agent.cluster.membership.roster import Rumor
+from dpu_agent.cluster.placement.homes import rows_of
 from dpu_agent.features.cluster.journal.away import away_cause
 from dpu_agent.features.cluster.journal.journal_file import NAME, JournalFile
 from dpu_agent.features.cluster.transport.edge import TCP_TIMEOUT_S, Edge
 from dpu_agent.features.cluster.transport.sockets import PEER_ERRORS, Channel
 from kvlane.capsule import KeyArray, KeyStatus
-from kvlane.cluster.fencing import Reason, Standing
-from kvlane.cluster.limits import MAX_DELETIONS
-from kvlane.cluster.placement import rows_of
-from kvlane.cluster.roster import Rumor
-from kvlane.cluster.search import Search
 from kvlane.cluster.v1.gossip_pb2 import Deletion, Packet
 from kvlane.errors import ConfigError, DrainingError, KvlaneError, StorageError
 

@@ -13,10 +13,10 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from dpu_agent.base.mirrored_file import FileFormat, MirroredFile
+from dpu_agent.cluster.limits import MAX_COPIES
+from dpu_agent.cluster.membership.roster import LEFT, Roster, rumor_of
 from dpu_agent.config import AgentConfig
 from dpu_agent.tiers.ssd.nvme import readable_directories
-from kvlane.cluster.limits import MAX_COPIES
-from kvlane.cluster.roster import LEFT, Roster, rumor_of
 from kvlane.cluster.v1.gossip_pb2 import Member
 from kvlane.errors import StorageError, StorageFormatError
 

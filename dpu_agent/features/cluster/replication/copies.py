@@ -16,6 +16,10 @@ import numpy as np
 
 from dpu_agent.cache.cursor import pieces
 from dpu_agent.cache.store import Statuses
+from dpu_agent.cluster.directory.search import Search
+from dpu_agent.cluster.limits import SECOND
+from dpu_agent.cluster.placement.copies import Copying, keeps_copies
+from dpu_agent.cluster.stamps import ABSENT, are_equal
 from dpu_agent.core.local_blocks import OK, LocalBlocks, Positions
 from dpu_agent.data.remote.deferred import DeferredCommand
 from dpu_agent.data.tiering._tier_kernels import UNWRITTEN
@@ -31,10 +35,6 @@ from dpu_agent.features.cluster.transport.edge import TCP_TIMEOUT_S, Edge
 from dpu_agent.tenants.sources import source_of
 from dpu_agent.tiers.lower_tier import Mask
 from kvlane.capsule import KeyArray, KeyStatus
-from kvlane.cluster.copies import Copying, keeps_copies
-from kvlane.cluster.limits import SECOND
-from kvlane.cluster.search import Search
-from kvlane.cluster.stamps import ABSENT, are_equal
 from kvlane.errors import KvlaneError
 from kvlane.limits import MAX_KEYS_PER_CAPSULE, MAX_PATIENCE_MS
 

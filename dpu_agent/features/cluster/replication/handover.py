@@ -14,6 +14,9 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 
 from dpu_agent.cache.cursor import pieces
+from dpu_agent.cluster.membership.roster import Rumor
+from dpu_agent.cluster.node import Node
+from dpu_agent.cluster.placement.homes import KeyPlacement, fingerprints_of
 from dpu_agent.core.local_blocks import OK, LocalBlocks
 from dpu_agent.features.cluster.directory.announcer import BlockAnnouncer
 from dpu_agent.features.cluster.replication.copies import RESTORES_AT_ONCE, Copies
@@ -25,9 +28,6 @@ from dpu_agent.features.cluster.replication.progress import Progress
 from dpu_agent.features.cluster.transport.edge import Edge
 from dpu_agent.tiers.lower_tier import Mask
 from kvlane.capsule import KeyArray
-from kvlane.cluster.node import Node
-from kvlane.cluster.placement import KeyPlacement, fingerprints_of
-from kvlane.cluster.roster import Rumor
 from kvlane.limits import MAX_KEYS_PER_CAPSULE
 
 BATCHES_AT_ONCE = 2 * MOST_OFFERS

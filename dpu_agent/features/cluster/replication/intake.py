@@ -18,6 +18,9 @@ import numpy as np
 
 from dpu_agent.cache.stamps import Stamps
 from dpu_agent.cache.store import Statuses
+from dpu_agent.cluster.directory.search import Search
+from dpu_agent.cluster.membership.roster import Rumor
+from dpu_agent.cluster.stamps import ABSENT, Versions, are_equal
 from dpu_agent.core.feature import AgentParts
 from dpu_agent.core.local_blocks import NOT_FOUND, OK, Positions
 from dpu_agent.core.other_writers import WriterPatience
@@ -28,9 +31,6 @@ from dpu_agent.features.cluster.transport.sockets import PEER_ERRORS
 from dpu_agent.features.cluster.transport.troubles import KEYS_MISSING
 from dpu_agent.tiers.lower_tier import Mask, fitting_count
 from kvlane.capsule import KeyArray, KeyStatus
-from kvlane.cluster.roster import Rumor
-from kvlane.cluster.search import Search
-from kvlane.cluster.stamps import ABSENT, Versions, are_equal
 
 SUPERSEDED = int(KeyStatus.EXISTS)
 """The status of a block whose key has a newer write or deletion here."""

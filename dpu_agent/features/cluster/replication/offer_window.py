@@ -13,8 +13,8 @@ import asyncio
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 
+from dpu_agent.cluster.limits import FETCH_BYTES
 from dpu_agent.features.cluster.transport.edge import Edge
-from kvlane.cluster.limits import FETCH_BYTES
 
 MOST_OFFERS = 16
 _FIRST_OFFERS, _LEAST_OFFERS = 4, 2

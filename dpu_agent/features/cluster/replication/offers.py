@@ -14,6 +14,10 @@ import numpy as np
 
 from dpu_agent.cache.cursor import Piece
 from dpu_agent.cache.store import Statuses
+from dpu_agent.cluster.limits import FETCH_BYTES
+from dpu_agent.cluster.membership.roster import Rumor
+from dpu_agent.cluster.placement.homes import rows_of
+from dpu_agent.cluster.stamps import versions_in
 from dpu_agent.core.local_blocks import OK, LocalBlocks
 from dpu_agent.core.other_writers import WriterPatience
 from dpu_agent.features.cluster.replication.intake import SUPERSEDED, Intake
@@ -24,10 +28,6 @@ from dpu_agent.features.cluster.transport.sockets import PEER_ERRORS, Channel
 from dpu_agent.tenants.sources import Sources, shareless_owner, source_of
 from dpu_agent.tiers.lower_tier import Mask, fitting_count
 from kvlane.capsule import KeyArray, KeyStatus
-from kvlane.cluster.limits import FETCH_BYTES
-from kvlane.cluster.placement import rows_of
-from kvlane.cluster.roster import Rumor
-from kvlane.cluster.stamps import versions_in
 from kvlane.cluster.v1.gossip_pb2 import Offer, Packet
 from kvlane.control.convert import namespace_from_message, namespace_message
 

@@ -7,6 +7,9 @@ from collections.abc import Collection
 import numpy as np
 
 from dpu_agent.cache.stamps import Stamps
+from dpu_agent.cluster.directory.search import Search
+from dpu_agent.cluster.limits import KEYS_PER_QUESTION
+from dpu_agent.cluster.membership.roster import Roster
 from dpu_agent.core.local_blocks import LocalBlocks
 from dpu_agent.core.replicas import MaySend, Replicas
 from dpu_agent.features.cluster.fetching.data_path import DataPath
@@ -14,9 +17,6 @@ from dpu_agent.features.cluster.replication.intake import Intake
 from dpu_agent.features.cluster.transport.edge import Edge
 from dpu_agent.tiers.lower_tier import Mask
 from kvlane.capsule import KeyArray
-from kvlane.cluster.limits import KEYS_PER_QUESTION
-from kvlane.cluster.roster import Roster
-from kvlane.cluster.search import Search
 
 SURVEYED_AT_ONCE = 4 * KEYS_PER_QUESTION
 

@@ -10,14 +10,14 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 
+from dpu_agent.cluster.membership.roster import Rumor
+from dpu_agent.cluster.placement.homes import KeyPlacement
 from dpu_agent.features.cluster.replication.handover import BATCHES_AT_ONCE, Handover, ranked_for
 from dpu_agent.features.cluster.replication.jobs import Jobs
 from dpu_agent.features.cluster.replication.offer_window import MOST_OFFERS
 from dpu_agent.features.cluster.replication.offers import Offers
 from dpu_agent.features.cluster.transport.edge import Edge
 from kvlane.capsule import KeyArray
-from kvlane.cluster.placement import KeyPlacement
-from kvlane.cluster.roster import Rumor
 
 _USUAL_OFFER_S = 0.1
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from dpu_agent.cluster.node import DOUBTFUL, FAILED, LAGGING, Node
+from dpu_agent.cluster.placement.copies import CopyPlan
+from dpu_agent.cluster.placement.homes import fingerprints_of
 from dpu_agent.features.cluster.replication.offers import Offers
 from kvlane.capsule import KeyArray
-from kvlane.cluster.copies import CopyPlan
-from kvlane.cluster.node import DOUBTFUL, FAILED, LAGGING, Node
-from kvlane.cluster.placement import fingerprints_of
 
 
 class Takers:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple, Protocol, runtime_checkable
 
+from dpu_agent.cluster.membership.roster import Rumor
 from dpu_agent.features.cluster.journal.deletions import Deletions
 from dpu_agent.features.cluster.replication.copies import Copies, RepairWatcher
 from dpu_agent.features.cluster.replication.intake import Intake
@@ -12,7 +13,6 @@ from dpu_agent.features.cluster.transport.etcd import Etcd
 from dpu_agent.features.conversations.keeper import Keeper
 from dpu_agent.tiers.lower_tier import Mask
 from kvlane.capsule import KeyArray
-from kvlane.cluster.roster import Rumor
 
 
 class MemberParts(NamedTuple):

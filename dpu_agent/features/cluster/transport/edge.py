@@ -17,6 +17,12 @@ from typing import Any, cast
 
 from dpu_agent.base.environment import Environment
 from dpu_agent.base.rate_limiter import RateLimiter
+from dpu_agent.cluster.directory.search import Search
+from dpu_agent.cluster.limits import NEVER, SECOND
+from dpu_agent.cluster.membership.requests import MemberRequest
+from dpu_agent.cluster.membership.roster import ALIVE, Rumor
+from dpu_agent.cluster.node import Node, Way
+from dpu_agent.cluster.stamps import ClockSkewError
 from dpu_agent.features.cluster.transport.sockets import (
     PEER_ERRORS,
     Channel,
@@ -31,16 +37,10 @@ from dpu_agent.features.cluster.transport.troubles import (
     REFUSED,
     Troubles,
 )
+from kvlane.base.settings.config import parse_endpoint
 from kvlane.capsule import KeyArray
-from kvlane.cluster.limits import NEVER, SECOND
-from kvlane.cluster.node import Node, Way
-from kvlane.cluster.requests import MemberRequest
-from kvlane.cluster.roster import ALIVE, Rumor
-from kvlane.cluster.search import Search
-from kvlane.cluster.stamps import ClockSkewError
 from kvlane.cluster.v1.gossip_pb2 import Packet
 from kvlane.errors import ConfigError, PermissionDeniedError, ProtocolError, cause_in
-from kvlane.settings.config import parse_endpoint
 
 TCP_TIMEOUT_S = 10.0
 _BURST_DATAGRAMS = 64

@@ -20,9 +20,9 @@ from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from dpu_agent.config.cluster import ClusterConfig
+from kvlane.base.text.saved_files import UnreadableFileError, read_bytes
 from kvlane.errors import AgentUnreachableError, ConfigError
 from kvlane.limits import MAX_PEM_FILE_BYTES
-from kvlane.text.saved_files import UnreadableFileError, read_bytes
 
 TIMEOUT_S = 2
 _LOGIN_TIMEOUT_S = 10

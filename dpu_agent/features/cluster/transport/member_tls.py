@@ -8,9 +8,9 @@ from typing import cast
 
 from dpu_agent.features.cluster.transport.sockets import Streams
 from dpu_agent.security.guard import ANONYMOUS, Guard
+from kvlane.control.tls import TlsDirectory, TlsFiles, is_agent
+from kvlane.control.tls.trial import TlsEnd, reason_of, ssl_context
 from kvlane.errors import PermissionDeniedError
-from kvlane.tls import TlsDirectory, TlsFiles, is_agent
-from kvlane.tls.trial import TlsEnd, reason_of, ssl_context
 
 
 class MemberTls:

@@ -11,12 +11,12 @@ import struct
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
+from dpu_agent.cluster.limits import MAX_MESSAGE_BYTES
+from dpu_agent.cluster.membership.mail import Mail
 from dpu_agent.config.cluster import ClusterConfig
-from kvlane.cluster.limits import MAX_MESSAGE_BYTES
-from kvlane.cluster.mail import Mail
+from kvlane.base.settings.config import parse_endpoint
 from kvlane.cluster.v1.gossip_pb2 import Packet
 from kvlane.errors import ConfigError, KvlaneError, PermissionDeniedError, ProtocolError, cause_in
-from kvlane.settings.config import parse_endpoint
 
 PEER_ERRORS = (OSError, EOFError, UnicodeError, asyncio.TimeoutError, KvlaneError)
 """All that another member, or the way to it, can cause."""

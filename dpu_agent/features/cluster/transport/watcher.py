@@ -1,4 +1,4 @@
-"""Both ends of the idle connections that ``kvlane.cluster.watches`` describes.
+"""Both ends of the idle connections that ``dpu_agent.cluster.membership.watches`` describes.
 
 Nothing is sent after a watch is accepted: Linux would answer unread bytes with a reset.
 """
@@ -8,10 +8,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 
+from dpu_agent.cluster.membership.watches import WATCHED_MEMBERS
 from dpu_agent.features.cluster.transport.edge import TCP_TIMEOUT_S, Edge
 from dpu_agent.features.cluster.transport.sockets import PEER_ERRORS, Channel
 from kvlane.cluster.v1.gossip_pb2 import Packet
-from kvlane.cluster.watches import WATCHED_MEMBERS
 
 MOST_ACCEPTED_WATCHES = 8 * WATCHED_MEMBERS
 """This leaves room for members whose lists differ, and for those that have lost power."""

@@ -31,18 +31,25 @@ from dpu_agent.features.nvmeof.data.records import (
     target_at,
 )
 from kvlane.capsule import HEADER_BYTES
-from kvlane.jit import external, kernel
-from kvlane.native._clock_kernels import monotonic_ns
-from kvlane.native._eventfd_kernels import silence
-from kvlane.native._scheduling_kernels import wait_a_turn
-from kvlane.native._sleep_kernels import poll_descriptors, watch
-from kvlane.native._ticket_kernels import enter, leave
-from kvlane.native.atomics import full_fence, load_acquire, store_release
-from kvlane.native.calls import call, exported
-from kvlane.native.rawmem import array_accessor, copy, keep, record_accessor, stack_words, words_at
-from kvlane.verbs.calls import FAULT
-from kvlane.verbs.enums import SendFlags, WcStatus, WrOpcode
-from kvlane.verbs.records import RECV_WR, SEND_WR, WC
+from kvlane.kernels.jit import external, kernel
+from kvlane.kernels.native._clock_kernels import monotonic_ns
+from kvlane.kernels.native._eventfd_kernels import silence
+from kvlane.kernels.native._scheduling_kernels import wait_a_turn
+from kvlane.kernels.native._sleep_kernels import poll_descriptors, watch
+from kvlane.kernels.native._ticket_kernels import enter, leave
+from kvlane.kernels.native.atomics import full_fence, load_acquire, store_release
+from kvlane.kernels.native.calls import call, exported
+from kvlane.kernels.native.rawmem import (
+    array_accessor,
+    copy,
+    keep,
+    record_accessor,
+    stack_words,
+    words_at,
+)
+from kvlane.transport.verbs.calls import FAULT
+from kvlane.transport.verbs.enums import SendFlags, WcStatus, WrOpcode
+from kvlane.transport.verbs.records import RECV_WR, SEND_WR, WC
 
 ARENA_KEY = 1
 """The lkey of memory that needs the arena's copier."""

@@ -31,10 +31,10 @@ from dpu_agent.features.nvmeof.limits import (
     MAX_VALUE_BYTES,
 )
 from dpu_agent.features.nvmeof.wire import Kv, Status
-from kvlane.jit import kernel
-from kvlane.native.atomics import fetch_add, load_acquire, store_release
-from kvlane.native.rawmem import record_accessor, words_at
-from kvlane.verbs.records import RECV_WR
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.atomics import fetch_add, load_acquire, store_release
+from kvlane.kernels.native.rawmem import record_accessor, words_at
+from kvlane.transport.verbs.records import RECV_WR
 
 _LOW_HALF = 0xFFFFFFFF
 _BOTH_CONDITIONS = wire.ONLY_IF_PRESENT | wire.ONLY_IF_ABSENT

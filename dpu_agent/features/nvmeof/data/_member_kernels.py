@@ -9,17 +9,17 @@ from __future__ import annotations
 from typing import Any
 
 from dpu_agent.cache.stamps import FLOOR_COUNT
+from dpu_agent.cluster.stamps import OLDEST
 from dpu_agent.features.nvmeof.data import _value_kernels as values
 from dpu_agent.features.nvmeof.data._queue_kernels import entry_of
 from dpu_agent.features.nvmeof.data._value_kernels import Step, ask, end, keys_with
 from dpu_agent.features.nvmeof.data.records import KEYS_AT, order_at
 from dpu_agent.features.nvmeof.wire import ONLY_IF_PRESENT, Kv, Status
 from kvlane.capsule import CommandStatus, KeyStatus
-from kvlane.cluster.stamps import OLDEST
-from kvlane.jit import kernel
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.atomics import load_acquire
+from kvlane.kernels.native.rawmem import words_at
 from kvlane.limits import KEY_BYTES
-from kvlane.native.atomics import load_acquire
-from kvlane.native.rawmem import words_at
 
 _TRIES = 4
 _OK = int(KeyStatus.OK)

@@ -22,9 +22,9 @@ from dpu_agent.features.nvmeof.data.records import (
 )
 from dpu_agent.features.nvmeof.limits import IN_CAPSULE_BYTES, MAX_VALUE_BYTES
 from dpu_agent.features.nvmeof.wire import DATA_DIGEST, DIGEST_BYTES, HEADER_DIGEST, Fatal, Pdu
-from kvlane.jit import kernel
-from kvlane.native.calls import call
-from kvlane.native.rawmem import bytes_at, copy, words_at
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.calls import call
+from kvlane.kernels.native.rawmem import bytes_at, copy, words_at
 
 _LOW_HALF = 0xFFFFFFFF
 _COMMON_BYTES = wire.PDU_HEADER.size

@@ -25,10 +25,10 @@ from dpu_agent.features.nvmeof.data.records import (
 )
 from dpu_agent.features.nvmeof.limits import IN_CAPSULE_BYTES
 from dpu_agent.features.nvmeof.wire import COMMAND, DO_NOT_RETRY, MAY_PASS
-from kvlane.jit import kernel
-from kvlane.native._eventfd_kernels import ring
-from kvlane.native.atomics import fetch_add, full_fence, load_acquire, store_release
-from kvlane.native.rawmem import copy, keep, stack_words, words_at
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native._eventfd_kernels import ring
+from kvlane.kernels.native.atomics import fetch_add, full_fence, load_acquire, store_release
+from kvlane.kernels.native.rawmem import copy, keep, stack_words, words_at
 
 RESPONDED, WAITING, READY, PASSED = offsets(BRIDGE, "responded waiting ready passed")
 FREE, OUTGOING, POSTED, _PHASE = offsets(QUEUE, "free outgoing posted phase")

@@ -19,13 +19,13 @@ from dpu_agent.features.nvmeof.data.records import (
     queue_at,
 )
 from dpu_agent.features.nvmeof.wire import COMPLETION
-from kvlane.jit import kernel
-from kvlane.native._ticket_kernels import enter, leave
-from kvlane.native.calls import call
-from kvlane.native.rawmem import record_accessor, words_at
-from kvlane.verbs.calls import FAULT
-from kvlane.verbs.enums import SendFlags, WrOpcode
-from kvlane.verbs.records import RECV_WR, SEND_WR, WC
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native._ticket_kernels import enter, leave
+from kvlane.kernels.native.calls import call
+from kvlane.kernels.native.rawmem import record_accessor, words_at
+from kvlane.transport.verbs.calls import FAULT
+from kvlane.transport.verbs.enums import SendFlags, WrOpcode
+from kvlane.transport.verbs.records import RECV_WR, SEND_WR, WC
 
 _BATCH = 64
 _REQUESTS_AT = _BATCH * WC.itemsize

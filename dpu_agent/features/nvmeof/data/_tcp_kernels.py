@@ -14,8 +14,8 @@ from numba import types
 from dpu_agent.features.nvmeof.data import _pdu_kernels as pdus
 from dpu_agent.features.nvmeof.data import _queue_kernels as queues
 from dpu_agent.features.nvmeof.data.records import INBOX_BYTES, Cause, Phase, command_at
-from kvlane.jit import external, kernel
-from kvlane.native.rawmem import words_at
+from kvlane.kernels.jit import external, kernel
+from kvlane.kernels.native.rawmem import words_at
 
 _READS_A_TURN = 4
 _SHORT_READ_BYTES = 4096

@@ -32,10 +32,10 @@ from kvlane.capsule import (
     KeyStatus,
     Opcode,
 )
-from kvlane.jit import kernel
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.calls import call
+from kvlane.kernels.native.rawmem import bytes_at, copy, words_at
 from kvlane.limits import CAPSULE_VERSION, KEY_BYTES
-from kvlane.native.calls import call
-from kvlane.native.rawmem import bytes_at, copy, words_at
 
 
 class Step(IntEnum):

@@ -1,4 +1,4 @@
-"""AES and CRC-32C for kernels, as functions of ``kvlane.native.calls``.
+"""AES and CRC-32C for kernels, as functions of ``kvlane.kernels.native.calls``.
 
 Where a library's symbol cannot be found, Python stands in for it, and the log says so.
 """
@@ -13,8 +13,8 @@ from collections.abc import Callable
 import google_crc32c
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
-from kvlane.native.calls import PROTOTYPE, Callbacks
-from kvlane.native.symbols import LIBCRYPTO, address_in
+from kvlane.kernels.native.calls import PROTOTYPE, Callbacks
+from kvlane.kernels.native.symbols import LIBCRYPTO, address_in
 
 _AES_BYTES = 16
 _stand_ins = Callbacks()

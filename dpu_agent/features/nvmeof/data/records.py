@@ -13,7 +13,7 @@ import numpy as np
 
 from dpu_agent.cache.stamps import ORDER
 from dpu_agent.features.nvmeof.limits import IN_CAPSULE_BYTES, MAX_QUEUE_ENTRIES, MAX_VALUE_BYTES
-from kvlane.native.rawmem import int_record, record_accessor
+from kvlane.kernels.native.rawmem import int_record, record_accessor
 
 TARGET = int_record(
     "is_python_wanted",

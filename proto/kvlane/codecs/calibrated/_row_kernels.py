@@ -8,7 +8,7 @@ from __future__ import annotations
 import numpy as np
 from numpy.typing import NDArray
 
-from kvlane.jit import kernel
+from kvlane.kernels.jit import kernel
 
 Floats = NDArray[np.float32]
 Words = NDArray[np.int64]

@@ -12,8 +12,8 @@ import pytest
 from dpu_agent.base.conditions import REMEDIES, Conditions, DiskHealth, Vitals
 from dpu_agent.config import AgentConfig
 from dpu_agent.runtime.reload import RELOADABLE, Reloader, require_reloadable
+from kvlane.base.settings.config import load_text
 from kvlane.errors import CapacityError, ConfigError
-from kvlane.settings.config import load_text
 from tests.support.repository import ROOT
 
 SECOND = 10**9

@@ -15,10 +15,10 @@ from dpu_agent.runtime.reload import require_reloadable
 from dpu_agent.security.policy import parse_policy
 from dpu_agent.tenants.table import Tenants
 from host_driver.integrations.naming import named_by_content, of_tenant
+from kvlane.base.settings.config import load_text
 from kvlane.capsule import CommandStatus, Opcode
 from kvlane.errors import CodecError, ConfigError
 from kvlane.namespace import Namespace
-from kvlane.settings.config import load_text
 from tests.support.agent.capsule_host import BLOCK_BYTES
 from tests.support.agent.shared_lane import SharedLane, limited, send
 from tests.support.offload.pipelines import AES, BLOCK, KeyPlace, decoded, encoded

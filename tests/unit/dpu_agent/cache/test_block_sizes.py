@@ -13,8 +13,8 @@ from dpu_agent.cache.shape import StoreShape, longest_block_bytes
 from dpu_agent.offload.config import OffloadConfig
 from dpu_agent.offload.opening import Offload
 from kvlane.capsule import KeyStatus
+from kvlane.kernels.native.calls import Callbacks
 from kvlane.namespace import Namespace
-from kvlane.native.calls import Callbacks
 from tests.support.policies.shares import lru_shares
 from tests.support.storage.sized_store import PAGE, SizedStore
 

@@ -12,7 +12,7 @@ from dpu_agent.cache.policy._reuse_history_kernels import KEPT
 from dpu_agent.cache.policy._reuse_layout_kernels import BINS, EDGES_MS, MAX_AWAITED
 from dpu_agent.cache.policy.reuse import ReusePolicy
 from kvlane.errors import ConfigError
-from kvlane.jit import JIT_ENABLED
+from kvlane.kernels.jit import JIT_ENABLED
 from kvlane.trace import Request, read_trace
 from kvlane_tools.planning._simulation_kernels import simulate
 from kvlane_tools.planning.accesses import Accesses, flatten

@@ -10,9 +10,9 @@ import pytest
 
 from dpu_agent.cache.policy.registry import POLICIES
 from dpu_agent.config import AgentConfig, SessionsConfig, StoreConfig, TenantConfig
+from kvlane.base.settings.config import load_file, load_mapping, parse_endpoint, render
 from kvlane.errors import ConfigError
 from kvlane.limits import MAX_BLOCK_BYTES, MAX_QUEUE_DEPTH, MAX_SESSIONS, MIN_BLOCK_BYTES
-from kvlane.settings.config import load_file, load_mapping, parse_endpoint, render
 
 
 def test_defaults() -> None:

@@ -8,8 +8,8 @@ import pytest
 
 from dpu_agent.config.cluster import ClusterConfig
 from dpu_agent.features.cluster.transport.sockets import bind
+from kvlane.base.settings.config import load_text, render
 from kvlane.errors import ConfigError
-from kvlane.settings.config import load_text, render
 
 MEMBER = "listen: 127.0.0.1:0\nkey_file: keys\n"
 

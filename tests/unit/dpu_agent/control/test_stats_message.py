@@ -9,9 +9,9 @@ import pytest
 from dpu_agent.base.interface import AgentStats, NamespaceStats, NamespaceTraffic, StoreStats
 from dpu_agent.control.stats_message import stats_message
 from dpu_agent.core.sessions import MAX_NAMESPACES
+from kvlane.base.system.release import installed_release
 from kvlane.limits import MAX_NAMESPACE_FIELD_CHARS
 from kvlane.namespace import Namespace
-from kvlane.system.release import installed_release
 
 GRPC_DEFAULT_BYTES = 4 << 20
 TRAFFIC = NamespaceTraffic(keys_looked_up=4, keys_found=3, stored_bytes=2, retrieved_bytes=1)

@@ -32,7 +32,7 @@ from kvlane.errors import (
     VerbsError,
 )
 from kvlane.namespace import Namespace
-from kvlane.verbs.enums import WrOpcode
+from kvlane.transport.verbs.enums import WrOpcode
 from tests.support.agent.capsule_host import BLOCK_BYTES, CapsuleHost, key_array
 from tests.support.rdma.loopback_verbs import LoopbackFabric
 from tests.support.waiting import until

@@ -17,11 +17,11 @@ from dpu_agent.core.agent_memory import (
     unplanned_offload_bytes,
     warn_of_peak,
 )
+from kvlane.base.settings.config import load_mapping
+from kvlane.base.system.locked_memory import lock_limit_bytes
 from kvlane.errors import ConfigError, VerbsError
-from kvlane.hardware.failures import REGISTERING
 from kvlane.limits import MAX_WORKERS
-from kvlane.settings.config import load_mapping
-from kvlane.system.locked_memory import lock_limit_bytes
+from kvlane.transport.hardware.failures import REGISTERING
 from kvlane_tools.diagnosis.checkup import examine
 from kvlane_tools.diagnosis.findings import ExaminedMachine
 

@@ -12,7 +12,7 @@ from dpu_agent.core.index_memory import full_index_bytes
 from dpu_agent.core.open_tiers import top_shape
 from dpu_agent.segments.start.opening import check_descriptors
 from dpu_agent.tiers.ssd.nvme import index_shape_of, log_config_of
-from kvlane.settings.config import load_mapping
+from kvlane.base.settings.config import load_mapping
 
 DPU_BYTES = 30 << 30
 

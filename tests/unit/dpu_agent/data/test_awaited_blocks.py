@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from kvlane.capsule import CommandFlags, CommandStatus, KeyStatus, Opcode, Response
-from kvlane.verbs.enums import WrOpcode
+from kvlane.transport.verbs.enums import WrOpcode
 from tests.support.agent.capsule_host import BLOCK_BYTES, CapsuleHost, ServerRig, key_array
 from tests.support.storage.cold_blocks import cold_rig, content, promote, refuse
 

@@ -26,7 +26,7 @@ from kvlane.capsule import (
 )
 from kvlane.errors import SessionError, VerbsError
 from kvlane.limits import CREDIT_SLACK, MAX_CAPSULE_BYTES
-from kvlane.verbs.enums import QpState, WrOpcode
+from kvlane.transport.verbs.enums import QpState, WrOpcode
 from tests.support.agent.capsule_host import BLOCK_BYTES, BOOT_ID, ServerRig, key_array
 from tests.support.policies.shares import lru_shares, shares_of
 from tests.support.rdma.loopback_verbs import LoopbackCq, LoopbackQp

@@ -17,7 +17,7 @@ from dpu_agent.data.command_states import CommandAction as Action
 from dpu_agent.data.command_states import CommandInput as Input
 from dpu_agent.data.command_states import CommandState as State
 from dpu_agent.data.state import COMMAND, CONNECTION
-from kvlane.verbs.records import new_records
+from kvlane.transport.verbs.records import new_records
 from tests.support.agent.capsule_host import ServerRig
 
 KINDS = {Input.STORE, Input.RETRIEVE, Input.LOOKUP, Input.DELETE}

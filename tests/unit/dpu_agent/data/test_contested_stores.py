@@ -11,7 +11,7 @@ from dpu_agent.cache.policy.registry import make_policy
 from dpu_agent.cache.store import BlockStore
 from dpu_agent.data.tiering.room_state import PATIENCE_NS
 from kvlane.capsule import CommandFlags, KeyStatus, Opcode
-from kvlane.verbs.enums import WrOpcode
+from kvlane.transport.verbs.enums import WrOpcode
 from tests.support.agent.capsule_host import BLOCK_BYTES, CapsuleHost, ServerRig, key_array
 
 KEYS = key_array(1, 2, 3)

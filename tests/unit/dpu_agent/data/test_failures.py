@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from dpu_agent.data.failures import explain
-from kvlane.verbs.enums import WcStatus
+from kvlane.transport.verbs.enums import WcStatus
 
 
 @pytest.mark.parametrize("status", [*WcStatus, 99])

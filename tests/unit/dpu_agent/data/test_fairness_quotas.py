@@ -8,7 +8,7 @@ from dpu_agent.data.arena import SEEN
 from dpu_agent.data.fairness.terms import SessionTerms
 from dpu_agent.data.tiering.room_state import PATIENCE_NS
 from kvlane.capsule import CommandStatus, Opcode
-from kvlane.verbs.enums import WrOpcode
+from kvlane.transport.verbs.enums import WrOpcode
 from tests.support.agent.capsule_host import BLOCK_BYTES
 from tests.support.agent.shared_lane import SharedLane, limited, send
 from tests.unit.dpu_agent.offload.test_offload_server import OffloadRig, job

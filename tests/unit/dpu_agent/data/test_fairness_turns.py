@@ -8,7 +8,7 @@ from dpu_agent.data.fairness.config import FairnessConfig
 from dpu_agent.data.fairness.shares import Fairness
 from dpu_agent.data.state import POSTED_BYTES
 from kvlane.capsule import Opcode
-from kvlane.verbs.enums import WrOpcode
+from kvlane.transport.verbs.enums import WrOpcode
 from tests.support.agent import capsule_host
 from tests.support.agent.capsule_host import CapsuleHost
 from tests.support.agent.shared_lane import SharedLane, limited, send

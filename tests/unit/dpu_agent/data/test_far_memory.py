@@ -9,7 +9,7 @@ import numpy as np
 
 from dpu_agent.data.state import STAGING_BYTES
 from kvlane.capsule import KeyStatus, Opcode
-from kvlane.native.calls import Callbacks
+from kvlane.kernels.native.calls import Callbacks
 from tests.support.agent.capsule_host import BLOCK_BYTES, ServerRig, key_array
 
 

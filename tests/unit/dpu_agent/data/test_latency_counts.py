@@ -26,7 +26,7 @@ from dpu_agent.data.counting import (
 )
 from kvlane.capsule import Opcode
 from kvlane.limits import CREDIT_SLACK
-from kvlane.verbs.enums import WrOpcode
+from kvlane.transport.verbs.enums import WrOpcode
 from tests.support.agent.capsule_host import ServerRig, key_array
 
 BOUNDS = BOUNDS_NS.tolist()

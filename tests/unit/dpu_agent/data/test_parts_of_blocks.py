@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from kvlane.capsule import CommandFlags, KeyStatus, Opcode, Response
-from kvlane.verbs.enums import WrOpcode
+from kvlane.transport.verbs.enums import WrOpcode
 from tests.support.agent.capsule_host import BLOCK_BYTES, CapsuleHost, ServerRig, key_array
 
 KEYS = key_array(1, 2, 3)

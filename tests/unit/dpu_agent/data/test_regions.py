@@ -12,7 +12,7 @@ from dpu_agent.data.regions import SessionRegions
 from dpu_agent.data.state import CONNECTION
 from kvlane.errors import CapacityError, SessionError
 from kvlane.limits import MAX_REGIONS_PER_SESSION
-from kvlane.verbs.records import new_records
+from kvlane.transport.verbs.records import new_records
 
 TOP = 1 << 64
 

@@ -7,7 +7,7 @@ import pytest
 
 from dpu_agent.data.tiering.room_state import LANE_POLL_NS, PATIENCE_NS
 from kvlane.capsule import CommandFlags, KeyStatus, Opcode
-from kvlane.verbs.enums import WrOpcode
+from kvlane.transport.verbs.enums import WrOpcode
 from tests.support.agent.capsule_host import CapsuleHost, ServerRig, key_array
 
 SLOTS = 4

@@ -9,8 +9,8 @@ from dpu_agent.offload.frames import data_key_id
 from dpu_agent.offload.pipelines import Pipelines
 from kvlane.customers import BY_SALT, customer_suffix
 from kvlane.errors import CodecError
+from kvlane.kernels.native.key_batches import keys_by_root
 from kvlane.namespace import Namespace
-from kvlane.native.key_batches import keys_by_root
 from tests.support.offload.pipelines import AES, BLOCK, KeyPlace
 
 

@@ -15,11 +15,11 @@ import numpy as np
 import pytest
 from click.testing import CliRunner
 
+from dpu_agent.cluster.membership.key_ring import key_line
 from dpu_agent.offload.config import OffloadConfig
 from dpu_agent.offload.key_directory import KeyDirectory
 from dpu_agent.offload.key_service import KeyService, MasterKeyFile
 from dpu_agent.offload.pipelines import Pipelines
-from kvlane.cluster.key_ring import key_line
 from kvlane.errors import CodecError, ConfigError, StorageError
 from kvlane.namespace import Namespace
 from kvlane_tools.command_line.main import main

@@ -25,10 +25,10 @@ from dpu_agent.offload.summing import crc32_of
 from kvlane.capsule import CommandStatus, KeyStatus, Opcode, Response
 from kvlane.codecs.steps import Step, pack_steps
 from kvlane.errors import ConfigError
+from kvlane.kernels.native.calls import Callbacks
+from kvlane.kernels.native.rawmem import copy
 from kvlane.namespace import Namespace
-from kvlane.native.calls import Callbacks
-from kvlane.native.rawmem import copy
-from kvlane.verbs.enums import WrOpcode
+from kvlane.transport.verbs.enums import WrOpcode
 from tests.support.agent.capsule_host import BLOCK_BYTES, CapsuleHost, ServerRig, key_array
 from tests.support.offload.pipelines import AES, KeyPlace
 

@@ -11,7 +11,7 @@ import pytest
 from dpu_agent.offload import cipher_threads, libraries
 from dpu_agent.offload.frames import recipe_of
 from kvlane.capsule import CommandFlags, KeyStatus, Opcode
-from kvlane.verbs.enums import WrOpcode
+from kvlane.transport.verbs.enums import WrOpcode
 from tests.support.agent.capsule_host import key_array
 from tests.support.offload.cipher_rig import CipherRig
 from tests.support.offload.pipelines import AES, KeyPlace, decoded

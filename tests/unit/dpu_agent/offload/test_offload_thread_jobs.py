@@ -8,8 +8,8 @@ from kvlane.capsule import KeyStatus, Opcode
 from kvlane.codecs.run import inverse, run_steps
 from kvlane.codecs.steps import Step, pack_steps, unpack_steps
 from kvlane.errors import ConfigError
-from kvlane.native.calls import Callbacks
-from kvlane.verbs.enums import WrOpcode
+from kvlane.kernels.native.calls import Callbacks
+from kvlane.transport.verbs.enums import WrOpcode
 from tests.support.agent.capsule_host import BLOCK_BYTES
 from tests.support.offload.cipher_rig import CipherRig
 from tests.support.offload.pipelines import AES, KEY

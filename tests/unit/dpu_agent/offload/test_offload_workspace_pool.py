@@ -26,7 +26,7 @@ from kvlane.capsule import KeyStatus, Opcode
 from kvlane.codecs.run import inverse, run_steps
 from kvlane.codecs.steps import Step, pack_steps
 from kvlane.errors import VerbsError
-from kvlane.verbs.enums import WrOpcode
+from kvlane.transport.verbs.enums import WrOpcode
 from tests.support.agent import capsule_host
 from tests.support.agent.capsule_host import BLOCK_BYTES, key_array
 from tests.support.offload.cipher_rig import CipherRig

@@ -4,8 +4,8 @@ import pytest
 
 from dpu_agent.config import AgentConfig
 from dpu_agent.runtime.devices import devices_of
+from kvlane.base.settings.config import load_mapping
 from kvlane.errors import ConfigError
-from kvlane.settings.config import load_mapping
 from kvlane_tools.command_line.overrides import add_settings
 
 TLS = "security.tls_directory=/tls"

@@ -13,7 +13,7 @@ from dpu_agent.config import TenantConfig
 from dpu_agent.runtime.warmup import warm_up
 from dpu_agent.tenants.table import Tenants
 from dpu_agent.tiers.policy_memory import PolicyMemory
-from kvlane.verbs.enums import WrOpcode
+from kvlane.transport.verbs.enums import WrOpcode
 from tests.support.rdma.loopback_verbs import LoopbackFabric
 
 

@@ -15,11 +15,11 @@ from host_driver import DriverConfig, Namespace
 from host_driver.control import AgentCapabilities
 from host_driver.integrations.given_settings import EngineSettings
 from host_driver.integrations.naming import of_tenant
+from kvlane.base.report.terminal import terminal_text
+from kvlane.base.settings.config import load_mapping
+from kvlane.control.tls import TlsDirectory, is_agent, make_certificates
 from kvlane.control.v1.control_pb2 import GetStatsResponse
 from kvlane.errors import ConfigError, PermissionDeniedError
-from kvlane.report.terminal import terminal_text
-from kvlane.settings.config import load_mapping
-from kvlane.tls import TlsDirectory, is_agent, make_certificates
 from kvlane_tools.command_line.agent_report import AgentReport
 from kvlane_tools.command_line.status import screen
 from tests.support.agent.secured_agent import HOST, POLICY

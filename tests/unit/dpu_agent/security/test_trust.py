@@ -12,10 +12,10 @@ from dpu_agent.base.refusals import Refusals
 from dpu_agent.config import AgentConfig
 from dpu_agent.security.config import SecurityConfig
 from dpu_agent.security.trust import Trust, require_named_callers
+from kvlane.base.settings.config import load_mapping
+from kvlane.base.system.peers import Peer
 from kvlane.errors import ConfigError, PermissionDeniedError
 from kvlane.limits import MAX_TRUSTED
-from kvlane.settings.config import load_mapping
-from kvlane.system.peers import Peer
 from kvlane_tools.command_line.overrides import add_settings, trusting
 from tests.support.requirements import lacking
 

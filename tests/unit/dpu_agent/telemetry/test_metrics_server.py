@@ -15,8 +15,8 @@ import pytest
 from dpu_agent.telemetry.metrics import server as module
 from dpu_agent.telemetry.metrics.figures import AgentFigures
 from dpu_agent.telemetry.metrics.server import MetricsServer
+from kvlane.base.system.peers import Peer, peer_of
 from kvlane.errors import ConfigError
-from kvlane.system.peers import Peer, peer_of
 from tests.support.agent.metrics_page import SCRAPE_TIMEOUT_S, scrape
 from tests.support.agent.snapshots import BUSY
 

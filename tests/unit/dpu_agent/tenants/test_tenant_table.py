@@ -6,9 +6,9 @@ import pytest
 
 from dpu_agent.config import AgentConfig
 from dpu_agent.runtime.reload import require_reloadable
+from kvlane.base.settings.config import load_text
 from kvlane.errors import ConfigError
 from kvlane.limits import MAX_TENANT_ENTRIES
-from kvlane.settings.config import load_text
 
 
 def config(text: str) -> AgentConfig:

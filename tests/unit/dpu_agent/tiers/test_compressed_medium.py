@@ -23,7 +23,7 @@ from dpu_agent.tiers.ssd.encoded_block import RAW, ZSTD, BlockHeader
 from dpu_agent.tiers.ssd.found_blocks import found_in
 from dpu_agent.tiers.ssd.medium import PollableMedium
 from kvlane.errors import ConfigError
-from kvlane.native.rawmem import crc32
+from kvlane.kernels.native.rawmem import crc32
 from tests.support.storage.cold_payloads import BlockMemory, noise, numbers
 from tests.support.storage.faulty_volume import Faults, FaultyVolume
 from tests.support.storage.segment_blocks import TIMEOUT_S, key_of

@@ -19,8 +19,8 @@ from dpu_agent.tiers.lower_tier import key_rows
 from dpu_agent.tiers.ssd.cold_tier import TenantIds
 from dpu_agent.tiers.ssd.discard_record import DiscardRecord
 from dpu_agent.tiers.ssd.nvme import NvmeTier, log_config_of
+from kvlane.base.settings.agent_settings import NvmeConfig
 from kvlane.errors import ConfigError, StorageError
-from kvlane.settings.agent_settings import NvmeConfig
 from tests.support.storage.segment_blocks import Memory, append, key_of
 
 BLOCK_BYTES, SEGMENT_BYTES = 16 << 10, 256 << 10

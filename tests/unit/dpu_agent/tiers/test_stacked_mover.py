@@ -12,7 +12,7 @@ from dpu_agent.cache.invariants import check_invariants
 from dpu_agent.tiers.movers.mover import Pace
 from dpu_agent.tiers.movers.promotion import Wish
 from kvlane.capsule import KeyStatus
-from kvlane.native.calls import Callbacks
+from kvlane.kernels.native.calls import Callbacks
 from tests.support.agent.capsule_host import key_array
 from tests.support.storage.lower_tier_rig import BLOCK_BYTES, StackRig
 

@@ -12,8 +12,8 @@ from emulator.link.gid import gid_halves
 from emulator.link.switched import SwitchedLink
 from emulator.link.udp import UdpLink
 from emulator.nic.options import NicOptions
+from kvlane.base.settings.config import load_mapping, parse_endpoint
 from kvlane.errors import ConfigError
-from kvlane.settings.config import load_mapping, parse_endpoint
 from tests.support.waiting import wait_until
 
 LOSSLESS, LOSSY = 26 << 2, 8 << 2

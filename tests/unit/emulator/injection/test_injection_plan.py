@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from emulator.injection.plan import Effect, Verb, parse_plan
 from emulator.link.faults import FaultPlan
 from kvlane.errors import ConfigError
-from kvlane.verbs.enums import WcStatus
+from kvlane.transport.verbs.enums import WcStatus
 
 
 def parsed(text, device="a"):

@@ -17,7 +17,7 @@ from emulator.link.faults import FAULTS, HOLD_NS, FaultLink, FaultPlan
 from emulator.link.frames import Burst, Link
 from emulator.link.memory import memory_link_pair
 from emulator.link.udp import UdpLink
-from kvlane.native.calls import PROTOTYPE, Callbacks
+from kvlane.kernels.native.calls import PROTOTYPE, Callbacks
 from tests.support.roce.link_bursts import burst_to, receive_frames, receive_once, wait_readable
 
 BURST_FRAMES = 20

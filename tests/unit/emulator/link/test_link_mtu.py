@@ -11,9 +11,9 @@ import pytest
 from emulator.backend import open_device
 from emulator.link.mtu import HEADER_BYTES, interface_mtu_bytes, largest_mtu
 from emulator.nic.options import NicOptions
+from kvlane.base.settings.config import load_mapping
 from kvlane.errors import ConfigError
-from kvlane.settings.config import load_mapping
-from kvlane.verbs.enums import AccessFlags, Mtu
+from kvlane.transport.verbs.enums import AccessFlags, Mtu
 
 _LARGEST_IPV4_PACKET = 65535
 

@@ -18,7 +18,7 @@ from emulator.link._peer_kernels import (
     learn_peer,
 )
 from emulator.link._raw_kernels import PORT
-from kvlane.verbs.records import new_records
+from kvlane.transport.verbs.records import new_records
 
 MAC, OTHER_MAC, GROUP_MAC = 0x02_00_00_00_00_02, 0x02_00_00_00_00_99, 0x01_00_5E_00_00_01
 BROADCAST_MAC = (1 << 48) - 1

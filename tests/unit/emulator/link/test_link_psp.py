@@ -18,9 +18,9 @@ from emulator.link import psp, psp_cipher
 from emulator.link.frames import Burst
 from emulator.link.psp_keys import MASTER_BIT, ROTATION_NS, MasterKeys, PspGrant, derive_key
 from kvlane.errors import VerbsError
-from kvlane.native.calls import PROTOTYPE, Callbacks
-from kvlane.verbs.backends import protection_of
-from kvlane.verbs.enums import WcStatus, WrOpcode
+from kvlane.kernels.native.calls import PROTOTYPE, Callbacks
+from kvlane.transport.verbs.backends import protection_of
+from kvlane.transport.verbs.enums import WcStatus, WrOpcode
 from tests.support.rdma.udp_ends import MEMORY_BYTES, UdpEnd, udp_ends
 
 Ends = tuple[UdpEnd, UdpEnd]

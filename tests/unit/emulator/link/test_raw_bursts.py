@@ -24,8 +24,8 @@ from emulator.link.frames import Burst
 from emulator.link.gid import gid_halves, ip_gid
 from emulator.link.packet_socket import FrameOutbox, Inbox
 from emulator.wire.ip import emit_packet
-from kvlane.native.rawmem import bytes_at
-from kvlane.verbs.records import new_records
+from kvlane.kernels.native.rawmem import bytes_at
+from kvlane.transport.verbs.records import new_records
 from tests.support.roce.frame_strategies import new_frame
 
 OWN = ("192.0.2.1", "2001:db8::1")

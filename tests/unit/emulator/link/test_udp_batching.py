@@ -17,7 +17,7 @@ from emulator.link.frames import IPV4_MAPPED_LOW, Burst
 from emulator.link.mtu import HEADER_BYTES
 from emulator.link.udp import MAX_PAYLOAD_BYTES, UdpLink
 from kvlane.errors import ConfigError
-from kvlane.verbs.enums import Mtu
+from kvlane.transport.verbs.enums import Mtu
 from tests.support.roce.link_bursts import (
     burst_to,
     receive_flood_of_empty,

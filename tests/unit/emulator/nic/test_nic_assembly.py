@@ -23,9 +23,9 @@ from emulator.wire.icrc import icrc
 from emulator.wire.ip import emit_headers, parse_packet
 from emulator.wire.opcode import Opcode
 from kvlane.errors import ConfigError
-from kvlane.verbs.enums import AccessFlags, SendFlags, WrOpcode
-from kvlane.verbs.protocols import QpOptions
-from kvlane.verbs.records import SEND_WR, WC, new_records
+from kvlane.transport.verbs.enums import AccessFlags, SendFlags, WrOpcode
+from kvlane.transport.verbs.protocols import QpOptions
+from kvlane.transport.verbs.records import SEND_WR, WC, new_records
 from tests.support.networks import tshark
 from tests.support.roce.frame_strategies import new_frame
 

@@ -21,9 +21,17 @@ from emulator.link.udp import UdpLink
 from emulator.nic.softnic import SoftNic
 from emulator.roce.attributes import REQUIRED, AddressHandle, QpAttributes, QpCaps, QpMask
 from emulator.roce.engine import RoceEngine
-from kvlane.verbs.calls import FAULT
-from kvlane.verbs.enums import AccessFlags, Mtu, QpState, QpType, SendFlags, WcStatus, WrOpcode
-from kvlane.verbs.records import SEND_WR, WC, new_records
+from kvlane.transport.verbs.calls import FAULT
+from kvlane.transport.verbs.enums import (
+    AccessFlags,
+    Mtu,
+    QpState,
+    QpType,
+    SendFlags,
+    WcStatus,
+    WrOpcode,
+)
+from kvlane.transport.verbs.records import SEND_WR, WC, new_records
 from tests.support.call_kernels import call_through
 from tests.support.waiting import wait_until
 

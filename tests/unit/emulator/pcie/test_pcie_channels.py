@@ -20,8 +20,8 @@ from emulator.pcie import _channel_kernels as kernels
 from emulator.pcie.channels import Channels, channels_for
 from emulator.pcie.device import PcieDevice
 from kvlane.errors import ConfigError, VerbsError
-from kvlane.jit import JIT_ENABLED
-from kvlane.verbs.enums import WrOpcode
+from kvlane.kernels.jit import JIT_ENABLED
+from kvlane.transport.verbs.enums import WrOpcode
 from tests.support.rdma.verbs_backends import ALL_ACCESS, Pair
 from tests.support.waiting import wait_until
 

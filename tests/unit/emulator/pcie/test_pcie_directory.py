@@ -19,8 +19,8 @@ from emulator.pcie.control_socket import ControlSocket
 from emulator.pcie.device import PcieDevice
 from emulator.pcie.messages import Message, MessageKind, socket_name
 from kvlane.errors import ConfigError, VerbsError
-from kvlane.verbs.enums import QpState, WcStatus, WrOpcode
-from kvlane.verbs.protocols import QpEndpoint
+from kvlane.transport.verbs.enums import QpState, WcStatus, WrOpcode
+from kvlane.transport.verbs.protocols import QpEndpoint
 from tests.support.rdma.pcie_ends import End, EndProcess, joined
 from tests.support.requirements import lacking
 from tests.support.waiting import wait_until
@@ -130,8 +130,8 @@ _GUEST = """
 import sys
 from emulator.pcie.device import PcieDevice
 from emulator.pcie import control_socket
-from kvlane.verbs.enums import WrOpcode
-from kvlane.verbs.protocols import QpEndpoint
+from kvlane.transport.verbs.enums import WrOpcode
+from kvlane.transport.verbs.protocols import QpEndpoint
 from tests.support.rdma.pcie_ends import End
 
 control_socket._SO_PASSPIDFD = -1

@@ -9,7 +9,7 @@ from typing import NamedTuple
 import numpy as np
 import pytest
 
-from kvlane.verbs.enums import AccessFlags, QpState, WcStatus, WrOpcode
+from kvlane.transport.verbs.enums import AccessFlags, QpState, WcStatus, WrOpcode
 from tests.support.rdma.pcie_ends import (
     SUM_SEED,
     EndProcess,

@@ -12,9 +12,9 @@ import pytest
 
 from emulator.pcie.device import PcieDevice
 from kvlane.errors import VerbsError
-from kvlane.verbs.enums import QpState, WcStatus, WrOpcode
-from kvlane.verbs.protocols import QpOptions
-from kvlane.verbs.records import WC, new_records
+from kvlane.transport.verbs.enums import QpState, WcStatus, WrOpcode
+from kvlane.transport.verbs.protocols import QpOptions
+from kvlane.transport.verbs.records import WC, new_records
 from tests.support.forked import in_child
 from tests.support.rdma.verbs_backends import ALL_ACCESS, Pair
 

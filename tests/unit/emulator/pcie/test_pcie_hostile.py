@@ -24,7 +24,7 @@ from emulator.pcie.layout import (
     RING_HEADER_BYTES,
     FragmentKind,
 )
-from kvlane.verbs.enums import AccessFlags, QpState, WcStatus, WrOpcode
+from kvlane.transport.verbs.enums import AccessFlags, QpState, WcStatus, WrOpcode
 from tests.support.rdma.pcie_ends import End, Place, not_permitted
 from tests.unit.emulator.pcie.test_pcie_ranges import WORDS
 

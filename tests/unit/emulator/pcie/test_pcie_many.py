@@ -11,9 +11,9 @@ import numpy as np
 import pytest
 
 from emulator.pcie.device import PcieDevice
-from kvlane.verbs.enums import QpState, SendFlags, WcStatus, WrOpcode
-from kvlane.verbs.protocols import QpOptions
-from kvlane.verbs.records import RECV_WR, SEND_WR, WC, new_records
+from kvlane.transport.verbs.enums import QpState, SendFlags, WcStatus, WrOpcode
+from kvlane.transport.verbs.protocols import QpOptions
+from kvlane.transport.verbs.records import RECV_WR, SEND_WR, WC, new_records
 from tests.support.rdma.pcie_ends import End
 from tests.support.rdma.verbs_backends import ALL_ACCESS, PATIENCE_S, Pair, device_of
 from tests.support.waiting import wait_until

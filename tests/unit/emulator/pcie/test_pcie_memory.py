@@ -17,10 +17,10 @@ from emulator.pcie import layout, mapping
 from emulator.pcie.device import PcieDevice
 from emulator.pcie.layout import MAP_CAPACITY
 from emulator.pcie.mapping import HUGE_PAGE_BYTES
+from kvlane.base.system import descriptors
 from kvlane.errors import CapacityError
-from kvlane.system import descriptors
-from kvlane.verbs.enums import AccessFlags, WcStatus, WrOpcode
-from kvlane.verbs.protocols import Device
+from kvlane.transport.verbs.enums import AccessFlags, WcStatus, WrOpcode
+from kvlane.transport.verbs.protocols import Device
 from tests.support.rdma.pcie_ends import End, Place, not_permitted
 from tests.support.rdma.verbs_backends import device_of
 

@@ -20,10 +20,10 @@ from emulator.pcie.device import PcieDevice
 from emulator.pcie.layout import CHANNEL_ACTIVE, MAX_OFFERS
 from emulator.pcie.messages import Message, MessageKind
 from emulator.pcie.peers import Introduction, PeerDevice, advice, why_not_reached
+from kvlane.base.system.descriptors import pidfd_open
 from kvlane.errors import CapacityError, VerbsError
-from kvlane.system.descriptors import pidfd_open
-from kvlane.verbs.enums import QpState, WcStatus
-from kvlane.verbs.protocols import QpEndpoint
+from kvlane.transport.verbs.enums import QpState, WcStatus
+from kvlane.transport.verbs.protocols import QpEndpoint
 from tests.support.rdma.pcie_ends import End
 
 _PATIENCE_S = 60.0

@@ -11,7 +11,7 @@ import pytest
 
 from emulator.pcie.device import PcieDevice
 from emulator.pcie.layout import CHANNEL_RING, LANDING_BYTES, LANDING_SLOTS, RING_HEADER_BYTES
-from kvlane.verbs.enums import WcStatus, WrOpcode
+from kvlane.transport.verbs.enums import WcStatus, WrOpcode
 from tests.support.rdma.pcie_ends import SUM_SEED, End, Place
 
 _NBYTES = 1 << 20

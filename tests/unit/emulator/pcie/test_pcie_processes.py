@@ -7,7 +7,7 @@ from multiprocessing.connection import Connection
 
 import pytest
 
-from kvlane.verbs.enums import QpState, WcStatus, WrOpcode
+from kvlane.transport.verbs.enums import QpState, WcStatus, WrOpcode
 from tests.support.rdma.verbs_backends import ALL_ACCESS, Pair, device_of
 
 

@@ -16,8 +16,8 @@ from emulator.pcie.layout import (
     PEER,
     REGION,
 )
-from kvlane.verbs.enums import AccessFlags
-from kvlane.verbs.records import new_records
+from kvlane.transport.verbs.enums import AccessFlags
+from kvlane.transport.verbs.records import new_records
 
 _LOW, _HIGH = -(1 << 63), (1 << 63) - 1
 _EDGES = st.sampled_from([_LOW, _LOW + 1, -1, 0, 1, 4096, 1 << 47, 1 << 62, _HIGH - 1, _HIGH])

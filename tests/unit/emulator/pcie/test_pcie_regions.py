@@ -9,8 +9,8 @@ import pytest
 
 from emulator.nic.options import NicOptions
 from kvlane.errors import ConfigError, VerbsError
-from kvlane.verbs.enums import AccessFlags, SendFlags, WcStatus, WrOpcode
-from kvlane.verbs.protocols import Device
+from kvlane.transport.verbs.enums import AccessFlags, SendFlags, WcStatus, WrOpcode
+from kvlane.transport.verbs.protocols import Device
 from tests.support.rdma.verbs_backends import ALL_ACCESS, Pair, device_of
 
 _NBYTES = 16 << 20

@@ -15,7 +15,7 @@ from emulator.backend import open_device
 from emulator.pcie import mapping
 from emulator.pcie.device import PcieDevice
 from emulator.pcie.layout import CHANNEL_ACTIVE
-from kvlane.verbs.enums import QpState, WcStatus, WrOpcode
+from kvlane.transport.verbs.enums import QpState, WcStatus, WrOpcode
 from tests.support.rdma.pcie_ends import End, EndProcess, cannot_be_reached, cannot_reach, joined
 from tests.support.waiting import wait_until
 

@@ -14,9 +14,9 @@ import pytest
 from emulator.pcie import _foreign_kernels as foreign
 from emulator.pcie.device import PcieDevice
 from emulator.pcie.layout import CONTEXT, PAGE_BYTES, PEER, SCRATCH_WORDS
-from kvlane.system.descriptors import pidfd_open
-from kvlane.verbs.enums import WcStatus, WrOpcode
-from kvlane.verbs.records import RecordArray, new_records
+from kvlane.base.system.descriptors import pidfd_open
+from kvlane.transport.verbs.enums import WcStatus, WrOpcode
+from kvlane.transport.verbs.records import RecordArray, new_records
 from tests.support.rdma.pcie_ends import End, EndProcess, joined
 from tests.support.requirements import lacking
 

@@ -10,7 +10,7 @@ import pytest
 _CHECK = """
 from emulator.pcie import _entry_kernels as kernels
 from emulator.pcie.device import PcieDevice
-from kvlane.jit import JIT_ENABLED
+from kvlane.kernels.jit import JIT_ENABLED
 
 PcieDevice().close()
 names = ("give_up_peer", "notify", "forget", "post_send", "post_recv", "poll_cq", "doze")

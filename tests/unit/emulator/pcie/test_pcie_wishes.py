@@ -11,9 +11,9 @@ import pytest
 from emulator.pcie.control_socket import ControlSocket
 from emulator.pcie.device import PcieDevice
 from emulator.pcie.layout import BOARD_SLEEPING, RING_BYTES, SLEEPING_BITS, Sleeping
-from kvlane.native.rawmem import words_at
-from kvlane.verbs.enums import WrOpcode
-from kvlane.verbs.protocols import QpEndpoint
+from kvlane.kernels.native.rawmem import words_at
+from kvlane.transport.verbs.enums import WrOpcode
+from kvlane.transport.verbs.protocols import QpEndpoint
 from tests.support.call_kernels import sleep_for
 from tests.support.rdma.pcie_ends import End, Place
 from tests.support.rdma.verbs_backends import PATIENCE_S

@@ -33,7 +33,7 @@ from emulator.pyverbs.librdmacm_enums import (
 )
 from emulator.pyverbs.pyverbs_error import PyverbsRDMAError
 from emulator.pyverbs.qp import ECE, QP, QPAttr
-from kvlane.verbs.enums import QpState, SendFlags
+from kvlane.transport.verbs.enums import QpState, SendFlags
 from tests.support.rdma.cm_ids import (
     IP,
     PORT,

@@ -30,7 +30,7 @@ from emulator.pyverbs.pyverbs_error import PyverbsRDMAError, PyverbsUserError
 from emulator.roce.attributes import QpMask
 from emulator.wire.cm import RejectReason
 from emulator.wire.ip_cm import PortSpace, service_id
-from kvlane.verbs.enums import Mtu, QpState
+from kvlane.transport.verbs.enums import Mtu, QpState
 from tests.support.rdma.cm_ids import (
     IP,
     PORT,

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from emulator.pyverbs.config import FabricConfig
+from kvlane.base.settings.config import load_file, load_mapping
 from kvlane.errors import ConfigError
-from kvlane.settings.config import load_file, load_mapping
 
 
 def test_a_file_may_hold_everything(tmp_path: Path) -> None:

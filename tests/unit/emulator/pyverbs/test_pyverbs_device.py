@@ -36,7 +36,7 @@ from emulator.pyverbs.pyverbs_error import PyverbsError, PyverbsRDMAError, Pyver
 from emulator.roce.engine import AsyncEvent, EngineLimits
 from emulator.roce.state import MAX_SGE
 from kvlane.errors import CapacityError
-from kvlane.verbs.enums import EventType
+from kvlane.transport.verbs.enums import EventType
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ import pytest
 
 from emulator.pyverbs import libibverbs_enums, librdmacm_enums
 from emulator.roce.attributes import QpMask
-from kvlane.verbs import enums as engine_enums
+from kvlane.transport.verbs import enums as engine_enums
 
 ENUMS = [getattr(libibverbs_enums, name) for name in libibverbs_enums.__all__]
 

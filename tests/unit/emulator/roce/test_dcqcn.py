@@ -17,8 +17,8 @@ from emulator.roce.congestion.settings import DcqcnSettings, parse_dcqcn
 from emulator.roce.congestion.state import CC_WORDS
 from emulator.wire.icrc import icrc
 from emulator.wire.opcode import Opcode
-from kvlane.verbs.enums import QpState, QpType, WcStatus, WrOpcode
-from kvlane.verbs.records import new_records
+from kvlane.transport.verbs.enums import QpState, QpType, WcStatus, WrOpcode
+from kvlane.transport.verbs.records import new_records
 from tests.support.roce.dcqcn_twin import PlainDcqcn
 from tests.support.roce.roce_pair import Frame, Pair, reseal
 from tests.support.roce.roce_work import part, pattern, post, statuses, to_port, towards, work

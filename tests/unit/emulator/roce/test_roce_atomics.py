@@ -9,8 +9,8 @@ from emulator.link.frames import Burst
 from emulator.wire.aeth import Aeth
 from emulator.wire.atomic_eth import AtomicAckEth
 from emulator.wire.opcode import Opcode
-from kvlane.verbs.enums import AccessFlags, QpState, WcOpcode, WcStatus, WrOpcode
-from kvlane.verbs.protocols import QpOptions
+from kvlane.transport.verbs.enums import AccessFlags, QpState, WcOpcode, WcStatus, WrOpcode
+from kvlane.transport.verbs.protocols import QpOptions
 from tests.support.roce.roce_pair import ALL_ACCESS, Pair, Region
 from tests.support.roce.roce_script import Script, atomic_eth
 from tests.support.roce.roce_work import part, post, statuses, towards, work, wr_ids

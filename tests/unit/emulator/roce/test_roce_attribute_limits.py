@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from emulator.roce.attributes import OPTIONAL, REQUIRED, AddressHandle, QpAttributes, QpMask
 from kvlane.errors import VerbsError
-from kvlane.verbs.enums import Mtu, QpState, QpType
+from kvlane.transport.verbs.enums import Mtu, QpState, QpType
 from tests.support.roce.roce_pair import OPTIONS, Port, mapped_gid
 
 U8, U16, U32 = 1 << 8, 1 << 16, 1 << 32

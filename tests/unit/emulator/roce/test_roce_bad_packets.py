@@ -14,7 +14,7 @@ from emulator.roce.attributes import REQUIRED, QpAttributes, QpMask
 from emulator.wire.icrc import icrc
 from emulator.wire.ip import emit_headers
 from emulator.wire.opcode import Opcode
-from kvlane.verbs.enums import QpState, WcStatus, WrOpcode
+from kvlane.transport.verbs.enums import QpState, WcStatus, WrOpcode
 from tests.support.roce.roce_pair import ALL_ACCESS, Pair, Region, reseal
 from tests.support.roce.roce_script import Script
 

@@ -15,8 +15,8 @@ from emulator.wire.feth import Feth, Placement
 from emulator.wire.imm import ImmDt
 from emulator.wire.opcode import ExtensionHeader, Opcode
 from emulator.wire.reth import Reth
-from kvlane.verbs.enums import AccessFlags, QpState
-from kvlane.verbs.protocols import QpOptions
+from kvlane.transport.verbs.enums import AccessFlags, QpState
+from kvlane.transport.verbs.protocols import QpOptions
 from tests.support.roce.roce_pair import ALL_ACCESS, reseal
 from tests.support.roce.roce_script import NAK_ACCESS, NAK_INVALID, RNR, Script
 

@@ -8,8 +8,8 @@ import pytest
 from emulator.roce.engine import AsyncEvent
 from emulator.roce.state import CQE
 from kvlane.errors import VerbsError
-from kvlane.verbs.enums import EventType, QpState, QpType, WcStatus, WrOpcode
-from kvlane.verbs.records import WC, new_records
+from kvlane.transport.verbs.enums import EventType, QpState, QpType, WcStatus, WrOpcode
+from kvlane.transport.verbs.records import WC, new_records
 from tests.support.roce.roce_pair import Pair, Port
 from tests.support.roce.roce_work import (
     part,

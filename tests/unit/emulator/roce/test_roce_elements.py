@@ -9,7 +9,7 @@ import pytest
 
 from emulator.roce.state import MAX_INLINE_BYTES, MAX_SGE
 from kvlane.errors import VerbsError
-from kvlane.verbs.enums import AccessFlags, QpState, SendFlags, WcStatus, WrOpcode
+from kvlane.transport.verbs.enums import AccessFlags, QpState, SendFlags, WcStatus, WrOpcode
 from tests.support.roce.roce_pair import Pair, Region
 from tests.support.roce.roce_work import (
     Element,

@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 from kvlane.errors import QueueFullError, VerbsError
-from kvlane.verbs.enums import AccessFlags, QpState, WcOpcode, WcStatus, WrOpcode
-from kvlane.verbs.protocols import QpOptions
+from kvlane.transport.verbs.enums import AccessFlags, QpState, WcOpcode, WcStatus, WrOpcode
+from kvlane.transport.verbs.protocols import QpOptions
 from tests.support.roce.roce_pair import Pair
 
 SIZES = [0, 1, 3, 255, 1023, 1024, 1025, 4096, 20_001]

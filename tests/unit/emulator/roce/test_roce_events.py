@@ -8,7 +8,7 @@ from emulator.roce.attributes import REQUIRED, AddressHandle, QpAttributes, QpMa
 from emulator.roce.engine import AsyncEvent
 from emulator.roce.state import MAX_EVENTS
 from emulator.wire.opcode import Opcode
-from kvlane.verbs.enums import EventType, Mtu, QpState, QpType, WcStatus, WrOpcode
+from kvlane.transport.verbs.enums import EventType, Mtu, QpState, QpType, WcStatus, WrOpcode
 from tests.support.roce.roce_pair import Pair, Port
 from tests.support.roce.roce_script import Script, reth
 from tests.support.roce.roce_work import part, post, statuses, towards, work

@@ -9,7 +9,7 @@ from emulator.roce.engine import AsyncEvent
 from emulator.wire.aeth import Aeth
 from emulator.wire.atomic_eth import AtomicAckEth
 from emulator.wire.opcode import Opcode
-from kvlane.verbs.enums import EventType, QpState, SendFlags, WcStatus, WrOpcode
+from kvlane.transport.verbs.enums import EventType, QpState, SendFlags, WcStatus, WrOpcode
 from tests.support.roce.roce_pair import Pair, Port
 from tests.support.roce.roce_script import RNR, Script
 from tests.support.roce.roce_work import part, post, post_receive, receive, statuses, towards, work

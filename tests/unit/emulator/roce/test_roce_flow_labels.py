@@ -8,7 +8,7 @@ import pytest
 
 from emulator.roce.attributes import AddressHandle, QpAttributes, QpMask
 from emulator.roce.engine import RoceEngine
-from kvlane.verbs.enums import QpState, QpType, WrOpcode
+from kvlane.transport.verbs.enums import QpState, QpType, WrOpcode
 from tests.support.roce.roce_pair import Frame, Pair, Port, ipv6_gid, mapped_gid
 from tests.support.roce.roce_work import part, post, to_port, towards, work
 

@@ -12,7 +12,7 @@ from emulator.wire.icrc import icrc
 from emulator.wire.ip import emit_headers
 from emulator.wire.packet import ICRC_BYTES, emit_icrc
 from kvlane.errors import VerbsError
-from kvlane.verbs.enums import Mtu, QpState, QpType, WcStatus, WrOpcode
+from kvlane.transport.verbs.enums import Mtu, QpState, QpType, WcStatus, WrOpcode
 from tests.support.roce.roce_pair import Frame, Pair
 from tests.support.roce.roce_work import part, post, statuses, to_port, work
 

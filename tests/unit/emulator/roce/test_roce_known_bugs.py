@@ -17,8 +17,8 @@ from emulator.wire.imm import ImmDt
 from emulator.wire.ip import emit_headers
 from emulator.wire.opcode import Opcode
 from emulator.wire.reth import Reth
-from kvlane.verbs.enums import QpState, QpType, SendFlags, WcOpcode, WcStatus, WrOpcode
-from kvlane.verbs.protocols import QpOptions
+from kvlane.transport.verbs.enums import QpState, QpType, SendFlags, WcOpcode, WcStatus, WrOpcode
+from kvlane.transport.verbs.protocols import QpOptions
 from tests.support.roce.roce_pair import Pair, ipv6_gid, mapped_gid, reseal
 from tests.support.roce.roce_script import (
     ACK,

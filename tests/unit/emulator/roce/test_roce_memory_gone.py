@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvlane.verbs.enums import WcStatus, WrOpcode
+from kvlane.transport.verbs.enums import WcStatus, WrOpcode
 from tests.support.roce.roce_pair import Pair
 from tests.support.roce.roce_work import (
     part,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from emulator.roce.state import ARM_NEXT, ARM_SOLICITED
-from kvlane.verbs.enums import SendFlags, WrOpcode
+from kvlane.transport.verbs.enums import SendFlags, WrOpcode
 from tests.support.roce.roce_pair import Pair, Port, Region
 from tests.support.roce.roce_work import part, post, post_receive, receive, towards, work
 

@@ -14,7 +14,7 @@ from emulator.wire.imm import ImmDt
 from emulator.wire.opcode import Opcode
 from emulator.wire.packet import RocePacket
 from emulator.wire.reth import Reth
-from kvlane.verbs.enums import MwType, QpState, QpType, WcOpcode, WcStatus, WrOpcode
+from kvlane.transport.verbs.enums import MwType, QpState, QpType, WcOpcode, WcStatus, WrOpcode
 from tests.support.roce.roce_pair import ALL_ACCESS, Pair, reseal
 from tests.support.roce.roce_script import ACK, NAK_ACCESS, NAK_INVALID, NAK_SEQUENCE, Script
 from tests.support.roce.roce_work import (

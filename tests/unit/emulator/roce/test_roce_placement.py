@@ -12,8 +12,16 @@ from emulator.wire.atomic_eth import AtomicAckEth
 from emulator.wire.feth import Feth, Placement, Selectivity
 from emulator.wire.opcode import Opcode
 from kvlane.errors import VerbsError
-from kvlane.verbs.enums import AccessFlags, MwType, QpState, SendFlags, WcOpcode, WcStatus, WrOpcode
-from kvlane.verbs.protocols import QpOptions
+from kvlane.transport.verbs.enums import (
+    AccessFlags,
+    MwType,
+    QpState,
+    SendFlags,
+    WcOpcode,
+    WcStatus,
+    WrOpcode,
+)
+from kvlane.transport.verbs.protocols import QpOptions
 from tests.support.roce.roce_pair import ALL_ACCESS, Pair, Region
 from tests.support.roce.roce_placement import (
     FLUSHABLE,

@@ -6,7 +6,7 @@ import pytest
 
 from emulator.roce.attributes import REQUIRED, QpAttributes, QpMask
 from kvlane.errors import VerbsError
-from kvlane.verbs.enums import Mtu, QpState, QpType, WcStatus, WrOpcode
+from kvlane.transport.verbs.enums import Mtu, QpState, QpType, WcStatus, WrOpcode
 from tests.support.roce.roce_pair import OPTIONS, Pair, Port
 from tests.support.roce.roce_work import (
     part,

@@ -10,7 +10,7 @@ import pytest
 from emulator.roce.attributes import QpAttributes, QpMask
 from emulator.roce.state import ARM_NEXT, RQE, WQE
 from kvlane.errors import QueueFullError, VerbsError
-from kvlane.verbs.enums import (
+from kvlane.transport.verbs.enums import (
     EventType,
     QpState,
     QpType,
@@ -19,8 +19,8 @@ from kvlane.verbs.enums import (
     WcStatus,
     WrOpcode,
 )
-from kvlane.verbs.protocols import QpOptions
-from kvlane.verbs.records import RECV_WR, SEND_WR, WC, new_records
+from kvlane.transport.verbs.protocols import QpOptions
+from kvlane.transport.verbs.records import RECV_WR, SEND_WR, WC, new_records
 from tests.support.roce.roce_pair import Pair, Port, Region
 
 OPCODES = {

@@ -7,7 +7,7 @@ import pytest
 from emulator.link.frames import Burst
 from emulator.roce._transmit_kernels import NEVER
 from emulator.wire.opcode import Opcode
-from kvlane.verbs.enums import QpType, WcStatus, WrOpcode
+from kvlane.transport.verbs.enums import QpType, WcStatus, WrOpcode
 from tests.support.roce.roce_pair import Pair
 from tests.support.roce.roce_work import part, post, statuses, to_port, towards, work
 

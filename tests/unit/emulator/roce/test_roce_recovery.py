@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 from emulator.wire.opcode import Opcode
-from kvlane.verbs.enums import QpState, WcStatus, WrOpcode
-from kvlane.verbs.protocols import QpOptions
+from kvlane.transport.verbs.enums import QpState, WcStatus, WrOpcode
+from kvlane.transport.verbs.protocols import QpOptions
 from tests.support.roce.roce_pair import Channel, Frame, LossyChannel, Pair, reseal
 
 MTU = 256

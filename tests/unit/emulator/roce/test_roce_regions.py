@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from kvlane.verbs.enums import AccessFlags, WcStatus, WrOpcode
+from kvlane.transport.verbs.enums import AccessFlags, WcStatus, WrOpcode
 from tests.support.roce.roce_pair import ALL_ACCESS, Pair, Region
 from tests.support.roce.roce_work import part, post, statuses, work
 

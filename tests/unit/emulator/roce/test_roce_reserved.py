@@ -9,7 +9,7 @@ import pytest
 from emulator.trace.events import NakSent
 from emulator.trace.tracer import Tracer
 from emulator.wire.opcode import Opcode
-from kvlane.verbs.enums import EventType, QpState, QpType, WcStatus
+from kvlane.transport.verbs.enums import EventType, QpState, QpType, WcStatus
 from tests.support.roce.roce_pair import reseal
 from tests.support.roce.roce_script import NAK_INVALID, NAK_SEQUENCE, Script, reth
 from tests.support.roce.roce_work import post_receive, receive, statuses

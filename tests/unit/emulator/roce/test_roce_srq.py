@@ -10,7 +10,7 @@ import pytest
 from emulator.roce.attributes import QpAttributes, QpMask
 from emulator.roce.engine import AsyncEvent
 from kvlane.errors import QueueFullError, VerbsError
-from kvlane.verbs.enums import EventType, QpState, QpType, WcStatus, WrOpcode
+from kvlane.transport.verbs.enums import EventType, QpState, QpType, WcStatus, WrOpcode
 from tests.support.roce.roce_pair import ALL_ACCESS, Pair, Port, Region
 from tests.support.roce.roce_work import (
     part,

@@ -7,7 +7,7 @@ import pytest
 from emulator.roce.attributes import QpAttributes, QpMask
 from emulator.wire.imm import ImmDt
 from emulator.wire.opcode import Opcode
-from kvlane.verbs.enums import AccessFlags, QpState, QpType, WcOpcode, WcStatus, WrOpcode
+from kvlane.transport.verbs.enums import AccessFlags, QpState, QpType, WcOpcode, WcStatus, WrOpcode
 from tests.support.roce.roce_pair import ALL_ACCESS, Frame, Pair
 from tests.support.roce.roce_script import Script, reth
 from tests.support.roce.roce_work import (

@@ -11,7 +11,7 @@ from emulator.roce.state import ARM_SOLICITED
 from emulator.wire.bth import Bth
 from emulator.wire.deth import Deth
 from emulator.wire.ip import emit_headers
-from kvlane.verbs.enums import (
+from kvlane.transport.verbs.enums import (
     AccessFlags,
     QpState,
     QpType,

@@ -7,7 +7,7 @@ import pytest
 from emulator.wire.aeth import Aeth
 from emulator.wire.imm import Ieth
 from emulator.wire.opcode import Opcode
-from kvlane.verbs.enums import (
+from kvlane.transport.verbs.enums import (
     AccessFlags,
     MwType,
     QpState,

@@ -17,8 +17,8 @@ from emulator.wire.icrc import icrc
 from emulator.wire.ip import emit_headers, emit_packet, parse_packet
 from emulator.wire.opcode import Opcode
 from emulator.wire.packet import RocePacket, emit_icrc
-from kvlane.verbs.enums import QpState, WcStatus, WrOpcode
-from kvlane.verbs.protocols import QpOptions
+from kvlane.transport.verbs.enums import QpState, WcStatus, WrOpcode
+from kvlane.transport.verbs.protocols import QpOptions
 from tests.support.rdma.cm_ports import ports
 from tests.support.roce.roce_pair import mapped_gid
 from tests.support.roce.roce_script import NAK_SEQUENCE, RNR, Script

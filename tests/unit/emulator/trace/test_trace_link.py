@@ -16,7 +16,7 @@ from emulator.trace.events import Direction, Packet, StateChange
 from emulator.trace.packets import packet_event
 from emulator.trace.sinks import JsonLines, Recording
 from emulator.wire.opcode import Opcode
-from kvlane.verbs.enums import QpState
+from kvlane.transport.verbs.enums import QpState
 from tests.support.roce.packet_kinds import every_kind
 from tests.support.roce.roce_pair import Frame, mapped_gid
 

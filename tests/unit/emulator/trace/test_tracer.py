@@ -22,8 +22,8 @@ from emulator.trace.events import (
 )
 from emulator.trace.tracer import DROP_COUNTERS, UC_DROP_COUNTERS
 from emulator.wire.opcode import Opcode
-from kvlane.verbs.enums import AccessFlags, QpState, QpType, WrOpcode
-from kvlane.verbs.protocols import QpOptions
+from kvlane.transport.verbs.enums import AccessFlags, QpState, QpType, WrOpcode
+from kvlane.transport.verbs.protocols import QpOptions
 from tests.support.roce.roce_pair import ALL_ACCESS, Channel, Frame, LossyChannel, Pair, reseal
 from tests.support.roce.roce_work import part, receive
 from tests.support.roce.traced_pair import (

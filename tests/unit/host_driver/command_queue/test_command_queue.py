@@ -29,7 +29,7 @@ from kvlane.errors import (
     TransferError,
 )
 from kvlane.limits import MAX_KEYS_PER_CAPSULE
-from kvlane.verbs.enums import QpState
+from kvlane.transport.verbs.enums import QpState
 from tests.support.driver.scripted_agent import Forgery, Received, Rig
 
 TIMEOUT_MS = 1000

@@ -15,7 +15,7 @@ import pytest
 from host_driver.command_queue.poller import Poller
 from host_driver.operations.base import ExistOperation, TimedKeys
 from kvlane.errors import SessionError, TransferError
-from kvlane.verbs.calls import VerbCalls
+from kvlane.transport.verbs.calls import VerbCalls
 from tests.support.driver.scripted_agent import Received, Rig
 from tests.support.rdma.loopback_verbs import LoopbackDevice
 from tests.support.waiting import is_readable, wait_for_input, wait_until

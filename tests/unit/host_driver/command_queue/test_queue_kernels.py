@@ -15,10 +15,10 @@ from host_driver.command_queue.jobs import NO_MOVES, Job, JobKeys, Moves, full_s
 from host_driver.command_queue.records import JOB, QUEUE, Left
 from host_driver.operations.base import ExistOperation, TimedKeys
 from kvlane.capsule import KEY_RESULT, CommandFlags, KeyStatus, Opcode
+from kvlane.kernels.native.rawmem import bytes_at
 from kvlane.limits import MAX_KEYS_PER_CAPSULE
-from kvlane.native.rawmem import bytes_at
-from kvlane.verbs.enums import WrOpcode
-from kvlane.verbs.records import new_records
+from kvlane.transport.verbs.enums import WrOpcode
+from kvlane.transport.verbs.records import new_records
 from tests.support.driver.scripted_agent import Received, Rig
 
 FOR_EVER_NS = 1 << 62

@@ -15,7 +15,7 @@ from host_driver.fallback import supervisor
 from host_driver.integrations import nearest_nic
 from host_driver.integrations.agent_link import AgentLink
 from kvlane.errors import ConfigError
-from kvlane.verbs.transports import RDMA, TransportOffer
+from kvlane.transport.verbs.transports import RDMA, TransportOffer
 from tests.support.rdma.verbs_checks import require_headers
 
 CUDA = """

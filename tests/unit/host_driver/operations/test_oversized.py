@@ -18,7 +18,7 @@ from host_driver.regions.registrations import Registrations
 from host_driver.regions.table import TEMPORARY_REGIONS
 from kvlane.capsule import KeyStatus
 from kvlane.errors import CapacityError, DeadlineError, KvlaneError, TransferError
-from kvlane.verbs.protocols import MemoryRegion
+from kvlane.transport.verbs.protocols import MemoryRegion
 from tests.support.driver.scripted_agent import Rig
 
 DEADLINE_NS = 1000

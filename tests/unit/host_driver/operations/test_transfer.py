@@ -19,7 +19,7 @@ from host_driver.operations.transfer import BlockAccess, RetrieveOperation, Stor
 from kvlane.capsule import CommandFlags, KeyStatus
 from kvlane.errors import ProtocolError, TransferError
 from kvlane.limits import MAX_KEYS_PER_CAPSULE
-from kvlane.verbs.records import RecordArray
+from kvlane.transport.verbs.records import RecordArray
 from tests.support.driver.scripted_agent import Received, Rig
 
 RKEY = 4711

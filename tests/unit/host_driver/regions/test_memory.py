@@ -7,7 +7,7 @@ import pytest
 
 from host_driver.regions.table import REMOTE_ACCESS, HostRegions, Region
 from kvlane.errors import ConfigError
-from kvlane.verbs.enums import AccessFlags
+from kvlane.transport.verbs.enums import AccessFlags
 
 
 class FixedRegion:

@@ -11,8 +11,8 @@ from host_driver.operations.buffers import block_list
 from host_driver.regions.registrations import Registrations
 from host_driver.regions.table import CALLER_REGIONS
 from kvlane.errors import CapacityError, ConfigError, KvlaneError, SessionNotFoundError
-from kvlane.verbs.enums import AccessFlags
-from kvlane.verbs.protocols import MemoryRegion
+from kvlane.transport.verbs.enums import AccessFlags
+from kvlane.transport.verbs.protocols import MemoryRegion
 from tests.support.rdma.loopback_verbs import LoopbackDevice, LoopbackFabric
 
 

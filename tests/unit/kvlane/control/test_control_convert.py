@@ -11,7 +11,7 @@ from kvlane.control.v1 import control_pb2
 from kvlane.errors import ConfigError, ProtocolError, VersionMismatchError
 from kvlane.limits import CONTROL_MAJOR
 from kvlane.namespace import Namespace
-from kvlane.verbs.protocols import QpEndpoint
+from kvlane.transport.verbs.protocols import QpEndpoint
 
 ENDPOINT = QpEndpoint(
     gid=bytes(range(16)), udp_port=4791, qp_num=0xFFFFFF, psn=0xFFFFFE, mtu_bytes=1024

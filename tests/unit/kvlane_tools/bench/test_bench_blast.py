@@ -9,9 +9,9 @@ import numpy as np
 import pytest
 
 from kvlane.errors import KvlaneError
-from kvlane.jit import JIT_ENABLED
-from kvlane.native._sleep_kernels import watch
-from kvlane.verbs.records import new_records
+from kvlane.kernels.jit import JIT_ENABLED
+from kvlane.kernels.native._sleep_kernels import watch
+from kvlane.transport.verbs.records import new_records
 from kvlane_tools.bench.data_path import _blast_kernels as kernels
 from kvlane_tools.bench.data_path import blast as blast_module
 from kvlane_tools.bench.data_path._blast_kernels import BLAST_END, DONE, TIMED_OUT, TOO_LONG

@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 from kvlane.errors import KvlaneError
-from kvlane.verbs.backends import BACKENDS
-from kvlane.verbs.enums import WcOpcode, WrOpcode
+from kvlane.transport.verbs.backends import BACKENDS
+from kvlane.transport.verbs.enums import WcOpcode, WrOpcode
 from kvlane_tools.bench.data_path._stamp_kernels import COMPLETED, POSTED, STAMP
 from kvlane_tools.bench.data_path.breakdown import (
     STAGES,

@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 from click.testing import CliRunner
 
-from kvlane.jit import JIT_ENABLED
+from kvlane.kernels.jit import JIT_ENABLED
 from kvlane_tools.bench.ceiling import study
 from kvlane_tools.command_line.main import main
 from tests.support.rdma.verbs_checks import require_headers

@@ -7,7 +7,7 @@ import pytest
 from click.testing import CliRunner
 
 from kvlane.errors import ConfigError
-from kvlane.jit import JIT_ENABLED
+from kvlane.kernels.jit import JIT_ENABLED
 from kvlane.trace import Request
 from kvlane_tools.bench.gains import agents, engine
 from kvlane_tools.command_line.bench import bench

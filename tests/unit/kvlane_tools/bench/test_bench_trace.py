@@ -5,7 +5,7 @@ from itertools import takewhile
 import pytest
 
 from kvlane.errors import ConfigError
-from kvlane.jit import JIT_ENABLED
+from kvlane.kernels.jit import JIT_ENABLED
 from kvlane_tools.bench.data_path import trace
 from kvlane_tools.bench.peers.children.requests_child import serve
 

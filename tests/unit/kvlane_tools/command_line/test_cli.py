@@ -11,8 +11,8 @@ from click.testing import CliRunner, Result
 
 from dpu_agent.config import AgentConfig
 from dpu_agent.runtime.devices import devices_of
+from kvlane.base.settings.config import load_text
 from kvlane.errors import ConfigError, TransferError
-from kvlane.settings.config import load_text
 from kvlane_tools.command_line.access import NamedAgent
 from kvlane_tools.command_line.main import GROUPS, SUBCOMMANDS, main
 from kvlane_tools.command_line.replay import driver_config, full_target

@@ -19,12 +19,12 @@ from dpu_agent.config.nvmeof import NvmeofConfig
 from dpu_agent.features.nvmeof.target import read_chap_keys
 from dpu_agent.security.audit_keys import read_public_key
 from dpu_agent.security.audit_verify import verify_log
+from dpu_agent.security.cluster_key_file import read_keys
 from dpu_agent.security.policy import read_policy_file
 from kvlane import limits
+from kvlane.base.settings.config import load_file
+from kvlane.base.text.saved_files import UnreadableFileError, read_bytes, read_text
 from kvlane.errors import KvlaneError
-from kvlane.settings.config import load_file
-from kvlane.settings.key_file import read_keys
-from kvlane.text.saved_files import UnreadableFileError, read_bytes, read_text
 from kvlane.trace import read_trace
 from kvlane_tools.bench.features.agent_sessions import read_sessions
 from kvlane_tools.bench.gains.agents import compression

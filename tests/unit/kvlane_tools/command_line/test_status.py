@@ -11,11 +11,11 @@ import pytest
 from dpu_agent.tiers.figures import TierFigures
 from emulator.roce.state import COUNTER_NAMES
 from host_driver.control import AgentCapabilities
+from kvlane.base.report.terminal import terminal_text
+from kvlane.base.report.units import duration_text
 from kvlane.control import convert
 from kvlane.control.v1 import control_pb2
 from kvlane.namespace import Namespace
-from kvlane.report.terminal import terminal_text
-from kvlane.report.units import duration_text
 from kvlane_tools.command_line.agent_report import AgentReport
 from kvlane_tools.command_line.status import screen
 from tests.support.user_texts import USER_TEXTS

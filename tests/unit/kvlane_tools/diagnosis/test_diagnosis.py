@@ -16,9 +16,9 @@ from click.testing import CliRunner
 
 from dpu_agent.config import AgentConfig, DeviceConfig
 from dpu_agent.control.opi.inventory import read_inventory
-from kvlane.report.terminal import terminal_text
-from kvlane.settings.config import load_mapping
-from kvlane.system.memory_left import memory_left_bytes
+from kvlane.base.report.terminal import terminal_text
+from kvlane.base.settings.config import load_mapping
+from kvlane.base.system.memory_left import memory_left_bytes
 from kvlane_tools.command_line.agent_report import AgentReport
 from kvlane_tools.command_line.main import main
 from kvlane_tools.command_line.top import view
@@ -122,8 +122,8 @@ def test_steps_without_their_library_are_named(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert levels_of("steps", tmp_path) == []
-    monkeypatch.setattr("kvlane.native.symbols._LINKING_LIBCRYPTO", ())
-    monkeypatch.setattr("kvlane.native.symbols._SYSTEM_LIBCRYPTOS", ())
+    monkeypatch.setattr("kvlane.kernels.native.symbols._LINKING_LIBCRYPTO", ())
+    monkeypatch.setattr("kvlane.kernels.native.symbols._SYSTEM_LIBCRYPTOS", ())
     found = finding_of("steps", tmp_path)
     assert "aes-256-gcm" in found.found
     assert "libssl3" in found.remedy

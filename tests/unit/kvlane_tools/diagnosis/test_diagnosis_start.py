@@ -17,12 +17,12 @@ from dpu_agent.config import AgentConfig
 from dpu_agent.offload.key_directory import KeyDirectory
 from dpu_agent.security.audit import AuditLog
 from dpu_agent.security.audit_keys import make_key_pair
+from dpu_agent.security.cluster_key_file import add_key
 from dpu_agent.segments.requests import Record
 from dpu_agent.segments.segment_log import SegmentLog
 from dpu_agent.tiers.ssd.nvme import log_config_of
-from kvlane.settings.config import load_mapping
-from kvlane.settings.key_file import add_key
-from kvlane.tls import make_certificates
+from kvlane.base.settings.config import load_mapping
+from kvlane.control.tls import make_certificates
 from kvlane_tools.command_line.main import main
 from kvlane_tools.command_line.overrides import add_settings
 from tests.support.agent.certificates import authority, contents, leaf, write_directory

@@ -10,7 +10,7 @@ from dpu_agent.segments.layout import EntryFlags
 from dpu_agent.segments.requests import Record
 from dpu_agent.segments.segment_log import SegmentLog
 from dpu_agent.tiers.ssd.nvme import log_config_of
-from kvlane.settings.agent_settings import NvmeConfig
+from kvlane.base.settings.agent_settings import NvmeConfig
 from kvlane_tools.diagnosis.findings import PROBLEM, WARNING
 from kvlane_tools.diagnosis.start import check_start
 from tests.support.storage.segment_blocks import Memory, append, key_of

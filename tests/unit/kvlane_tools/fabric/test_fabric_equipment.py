@@ -6,7 +6,7 @@ import re
 import pytest
 
 from kvlane.errors import ConfigError
-from kvlane.jit import JIT_ENABLED
+from kvlane.kernels.jit import JIT_ENABLED
 from kvlane_tools.fabric.scenario import read_scenario
 from tests.support.roce.fabrics import kvlane_fabric, played, told
 

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from emulator.fabric.state import PS_PER_S
-from kvlane.jit import JIT_ENABLED
+from kvlane.kernels.jit import JIT_ENABLED
 from kvlane_tools.fabric.ns3_files import read_flows, read_sizes, read_topology
 from kvlane_tools.fabric.scenario import read_scenario
 from tests.support.repository import ROOT

@@ -4,7 +4,7 @@ from xml.etree import ElementTree
 
 import pytest
 
-from kvlane.jit import JIT_ENABLED
+from kvlane.kernels.jit import JIT_ENABLED
 from tests.support.browser import count_colours, screenshot
 from tests.support.roce.fabrics import kvlane_fabric
 

@@ -9,7 +9,7 @@ from scapy.contrib.mac_control import MACControlClassBasedFlowControl
 from scapy.layers.l2 import Ether
 from scapy.utils import rdpcap
 
-from kvlane.jit import JIT_ENABLED
+from kvlane.kernels.jit import JIT_ENABLED
 from kvlane_tools.command_line.main import main
 from kvlane_tools.fabric.scenario import READY, read_scenario
 from tests.support.networks.tshark import needs_tshark, packet_fields

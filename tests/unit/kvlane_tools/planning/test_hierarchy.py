@@ -7,7 +7,7 @@ from itertools import product
 import pytest
 
 from dpu_agent.cache.policy.registry import POLICIES
-from kvlane.jit import JIT_ENABLED
+from kvlane.kernels.jit import JIT_ENABLED
 from kvlane.trace import Request, read_trace
 from kvlane_tools.planning.accesses import Accesses, flatten
 from kvlane_tools.planning.hierarchy import Outcome, VirtualTier, run_hierarchy

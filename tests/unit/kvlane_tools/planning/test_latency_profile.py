@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from kvlane.base.settings.tier_sizes import TIER_NAMES
 from kvlane.errors import ConfigError
-from kvlane.settings.tier_sizes import TIER_NAMES
 from kvlane_tools.planning.profile import DEFAULT_PROFILE, load_profile, shipped_profiles
 
 

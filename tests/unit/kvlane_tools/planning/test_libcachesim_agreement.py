@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from dpu_agent.cache.policy.classic import LruKPolicy
-from kvlane.jit import JIT_ENABLED
+from kvlane.kernels.jit import JIT_ENABLED
 from kvlane.trace import read_trace
 from kvlane_tools.planning.accesses import Accesses, flatten
 from kvlane_tools.planning.planner import hits_of, simulated_hits

@@ -13,7 +13,7 @@ from click.testing import CliRunner, Result
 
 from dpu_agent.cache.policy.registry import POLICIES
 from kvlane.errors import ConfigError
-from kvlane.jit import JIT_ENABLED
+from kvlane.kernels.jit import JIT_ENABLED
 from kvlane.trace import Request
 from kvlane_tools.command_line.main import main
 from kvlane_tools.planning.accesses import flatten

@@ -6,7 +6,7 @@ import dataclasses
 
 import pytest
 
-from kvlane.report.distributions import SHARES
+from kvlane.base.report.distributions import SHARES
 from kvlane_tools.replay.page import as_page
 from kvlane_tools.replay.report import (
     Latency,

@@ -6,6 +6,10 @@ from typing import Any
 
 import numpy as np
 
+from dpu_agent.cluster.directory import _chain_kernels as chains
+from dpu_agent.cluster.directory._table_kernels import fill_costs, find
+from dpu_agent.cluster.limits import PARTITION_SHIFT
+from dpu_agent.cluster.placement._placement_kernels import choose_homes
 from dpu_agent.data.remote._query_kernels import QUERY_BYTES, column_address, column_of, end_query
 from dpu_agent.data.remote.queries import QUERIES, Column, QueryStage, query_at
 from dpu_agent.data.remote.wants import HOLDER_NUMBERS, board_at
@@ -23,14 +27,10 @@ from dpu_agent.features.cluster.directory.lookups.records import (
     view_at,
 )
 from kvlane.capsule import KeyStatus
-from kvlane.cluster import _chain_kernels as chains
-from kvlane.cluster._placement_kernels import choose_homes
-from kvlane.cluster._table_kernels import fill_costs, find
-from kvlane.cluster.limits import PARTITION_SHIFT
-from kvlane.jit import kernel
-from kvlane.native._ticket_kernels import enter, leave
-from kvlane.native.atomics import load_acquire
-from kvlane.native.rawmem import array_accessor, bytes_at, words_at
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native._ticket_kernels import enter, leave
+from kvlane.kernels.native.atomics import load_acquire
+from kvlane.kernels.native.rawmem import array_accessor, bytes_at, words_at
 
 NO_MEMBER = -1
 _floats_at = array_accessor(np.dtype(np.float64))

@@ -1,4 +1,4 @@
-"""The lookup thread's loop: it seals and opens messages as ``kvlane.cluster.key_ring`` does."""
+"""The lookup thread's loop: it seals and opens messages as ``key_ring`` does."""
 
 from __future__ import annotations
 
@@ -7,6 +7,8 @@ from typing import Any
 import numpy as np
 from numba import types
 
+from dpu_agent.cluster.limits import MAX_DATAGRAM_BYTES
+from dpu_agent.cluster.membership.key_ring import SEAL_BYTES, SECRET_BYTES
 from dpu_agent.features.cluster.directory.lookups._lookup_kernels import (
     NO_MEMBER,
     next_question,
@@ -21,15 +23,20 @@ from dpu_agent.features.cluster.directory.lookups.records import (
 )
 from dpu_agent.offload import _gcm_kernels as gcm
 from dpu_agent.offload.thread_state import thread_at
-from kvlane.cluster.key_ring import SEAL_BYTES, SECRET_BYTES
-from kvlane.cluster.limits import MAX_DATAGRAM_BYTES
-from kvlane.jit import external, kernel
-from kvlane.native._clock_kernels import SCRATCH_WORDS, monotonic_ns
-from kvlane.native._eventfd_kernels import silence
-from kvlane.native._sleep_kernels import poll_descriptors, watch
-from kvlane.native._ticket_kernels import enter, leave
-from kvlane.native.atomics import load_acquire
-from kvlane.native.rawmem import bytes_at, copy, int_record, record_accessor, stack_words, words_at
+from kvlane.kernels.jit import external, kernel
+from kvlane.kernels.native._clock_kernels import SCRATCH_WORDS, monotonic_ns
+from kvlane.kernels.native._eventfd_kernels import silence
+from kvlane.kernels.native._sleep_kernels import poll_descriptors, watch
+from kvlane.kernels.native._ticket_kernels import enter, leave
+from kvlane.kernels.native.atomics import load_acquire
+from kvlane.kernels.native.rawmem import (
+    bytes_at,
+    copy,
+    int_record,
+    record_accessor,
+    stack_words,
+    words_at,
+)
 
 PORT = int_record(
     "is_stopping",  # first, so that the record's address is that of this word

@@ -10,9 +10,9 @@ from __future__ import annotations
 
 from enum import IntEnum
 
-from kvlane.cluster.key_ring import SEAL_BYTES
-from kvlane.cluster.limits import MAX_DATAGRAM_BYTES
-from kvlane.native.rawmem import int_record, record_accessor
+from dpu_agent.cluster.limits import MAX_DATAGRAM_BYTES
+from dpu_agent.cluster.membership.key_ring import SEAL_BYTES
+from kvlane.kernels.native.rawmem import int_record, record_accessor
 
 KIND, SENDER, RECEIVER, NUMBER, REMARK, HEAD_WORDS = range(6)
 KIND_BITS = 8

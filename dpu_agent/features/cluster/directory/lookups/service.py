@@ -10,6 +10,10 @@ from typing import Any
 
 import numpy as np
 
+from dpu_agent.cluster.directory.home import zone_number
+from dpu_agent.cluster.directory.lookup import Surroundings
+from dpu_agent.cluster.directory.table import TableView
+from dpu_agent.cluster.node import Node
 from dpu_agent.data.remote.wants import HOLDER_NUMBERS, WantBoard
 from dpu_agent.features.cluster.directory.lookups._lookup_kernels import use_view
 from dpu_agent.features.cluster.directory.lookups.records import (
@@ -18,14 +22,10 @@ from dpu_agent.features.cluster.directory.lookups.records import (
     SERVICE,
     VIEW,
 )
-from kvlane.cluster.directory import zone_number
-from kvlane.cluster.lookup import Surroundings
-from kvlane.cluster.node import Node
-from kvlane.cluster.table import TableView
+from kvlane.base.settings.config import parse_endpoint
 from kvlane.errors import ConfigError
-from kvlane.native._ticket_kernels import GATE_WORDS
-from kvlane.settings.config import parse_endpoint
-from kvlane.verbs.records import new_records
+from kvlane.kernels.native._ticket_kernels import GATE_WORDS
+from kvlane.transport.verbs.records import new_records
 
 _PATIENCE_PART = 3
 """A question gets as long as one try of a search, which repeats it if it was lost."""

@@ -11,14 +11,14 @@ from contextlib import ExitStack
 import numpy as np
 
 from dpu_agent.base.supervisor import LoopThread
+from dpu_agent.cluster.limits import MAX_DATAGRAM_BYTES
 from dpu_agent.data.remote.wants import WantBoard
 from dpu_agent.features.cluster.directory.lookups._socket_kernels import PORT, run
 from dpu_agent.features.cluster.directory.lookups.service import LookupService
 from dpu_agent.offload.libraries import aes_fields
 from dpu_agent.offload.thread_state import THREAD
-from kvlane.cluster.limits import MAX_DATAGRAM_BYTES
-from kvlane.native._sleep_kernels import store_word
-from kvlane.seams import Rng
+from kvlane.base.seams import Rng
+from kvlane.kernels.native._sleep_kernels import store_word
 
 _SO_ATTACH_REUSEPORT_CBPF = 51
 _BY_HIGHEST_BIT = (0x30, 0), (0x74, 7), (0x16, 0)

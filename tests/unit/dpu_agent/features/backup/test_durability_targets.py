@@ -12,8 +12,8 @@ import pytest
 from dpu_agent.config import BackupConfig
 from dpu_agent.features.backup.buckets import RETRY_S, BucketTarget
 from dpu_agent.features.backup.targets import open_target
+from kvlane.control.tls import make_certificates
 from kvlane.errors import ConfigError, StorageError
-from kvlane.tls import make_certificates
 
 
 class Recorder(BaseHTTPRequestHandler):

@@ -15,10 +15,10 @@ import numpy as np
 import pytest
 
 from dpu_agent.cache.store import empty_store
+from dpu_agent.cluster.limits import SECOND
 from dpu_agent.data.remote.deferred import DeferredCommand
 from dpu_agent.features.cluster import commands
 from kvlane.capsule import KeyStatus, Opcode
-from kvlane.cluster.limits import SECOND
 
 
 @pytest.mark.parametrize(("unmoved", "fetches"), [(1, 1), (0, 4)], ids=["written", "evicted"])

@@ -4,13 +4,13 @@ from random import Random
 
 import pytest
 
+from dpu_agent.cluster.deletions.journal import DeletionJournal
+from dpu_agent.cluster.limits import NEVER
 from dpu_agent.features.nvmeof.wire import ONLY_IF_ABSENT, ONLY_IF_PRESENT, Kv, Status
 from dpu_agent.features.values import lane_floors as value_order
 from dpu_agent.features.values.keys import EMPTY, FIRST, SECOND, KeyMap
 from dpu_agent.features.values.lane_floors import ValueOrder
 from kvlane.capsule import CommandStatus, KeyStatus, Opcode
-from kvlane.cluster.deletions import DeletionJournal
-from kvlane.cluster.limits import NEVER
 from kvlane.cluster.v1.gossip_pb2 import Deletion, Member
 from kvlane.errors import AgentUnreachableError
 from kvlane_tools.nvme_host.host import kv_command

@@ -4,11 +4,11 @@ from types import SimpleNamespace
 
 import pytest
 
+from dpu_agent.cluster.directory import publisher
+from dpu_agent.cluster.limits import MS, SECOND
+from dpu_agent.cluster.placement.homes import fingerprints_of
 from dpu_agent.features.cluster.directory import block_changes
 from dpu_agent.features.cluster.directory.announcer import BlockAnnouncer
-from kvlane.cluster import publisher
-from kvlane.cluster.limits import MS, SECOND
-from kvlane.cluster.placement import fingerprints_of
 from kvlane_tools.world.agents.loop import MachineClock, VirtualLoop
 from kvlane_tools.world.world import World
 from tests.support.blocks import random_keys

@@ -3,9 +3,9 @@
 import numpy as np
 import pytest
 
+from dpu_agent.cluster.placement.homes import fingerprints_of
 from dpu_agent.features.cluster.directory import block_changes
 from dpu_agent.features.cluster.directory.block_changes import BlockChanges
-from kvlane.cluster.placement import fingerprints_of
 from tests.support.blocks import random_keys
 from tests.support.storage.plain_stores import make_store, put
 

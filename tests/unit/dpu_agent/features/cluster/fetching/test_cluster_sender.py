@@ -9,14 +9,14 @@ import weakref
 import numpy as np
 import pytest
 
+from dpu_agent.cluster.limits import WANT_KEYS, WANTS
 from dpu_agent.config import StoreConfig
 from dpu_agent.core.open_tiers import open_blocks
 from dpu_agent.data.remote.wants import WANT_MAGIC
 from dpu_agent.features.cluster.fetching.sender import Sender
-from kvlane.cluster.limits import WANT_KEYS, WANTS
-from kvlane.verbs.enums import WcStatus, WrOpcode
-from kvlane.verbs.protocols import MemoryRegion
-from kvlane.verbs.records import WC, new_records
+from kvlane.transport.verbs.enums import WcStatus, WrOpcode
+from kvlane.transport.verbs.protocols import MemoryRegion
+from kvlane.transport.verbs.records import WC, new_records
 from tests.support.rdma.udp_ends import UdpEnd, udp_ends
 from tests.support.waiting import wait_until
 

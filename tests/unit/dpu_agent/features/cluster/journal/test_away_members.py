@@ -7,9 +7,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from dpu_agent.cluster.membership.roster import ALIVE, DEAD, LEFT, Roster, rumor_of
+from dpu_agent.cluster.membership.timing import TIMINGS
 from dpu_agent.features.cluster.journal.away import away_cause, named_away
-from kvlane.cluster.roster import ALIVE, DEAD, LEFT, Roster, rumor_of
-from kvlane.cluster.timing import TIMINGS
 from kvlane.cluster.v1.gossip_pb2 import Member
 from kvlane_tools.command_line.remedies import echo_remedies
 

@@ -1,11 +1,11 @@
 """The file of members opens in all of its versions."""
 
+from dpu_agent.cluster.membership.roster import Roster
+from dpu_agent.cluster.membership.timing import TIMINGS
 from dpu_agent.config import AgentConfig
 from dpu_agent.features.cluster.journal.known_members import EtcdSettings, KnownMembers
-from kvlane.cluster.roster import Roster
-from kvlane.cluster.timing import TIMINGS
+from kvlane.base.settings.config import load_mapping
 from kvlane.cluster.v1.gossip_pb2 import Member
-from kvlane.settings.config import load_mapping
 
 VERSION_1 = '{"format": 1, "serial": 3, "members": [["127.0.0.1:40313", 7, 9]]}'
 VERSION_2 = (

@@ -6,10 +6,10 @@ from types import SimpleNamespace
 
 import pytest
 
+from dpu_agent.cluster.limits import SECOND
+from dpu_agent.cluster.membership.roster import rumor_of
 from dpu_agent.features.cluster.replication.offer_window import MOST_OFFERS
 from dpu_agent.features.cluster.replication.shares import Shares
-from kvlane.cluster.limits import SECOND
-from kvlane.cluster.roster import rumor_of
 from kvlane.cluster.v1.gossip_pb2 import Member
 from kvlane_tools.world.agents.loop import MachineClock, VirtualLoop
 from kvlane_tools.world.fault_mix import chain_of

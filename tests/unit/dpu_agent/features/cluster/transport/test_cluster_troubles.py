@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from dpu_agent.base.conditions import REMEDIES
+from dpu_agent.cluster.membership.roster import Roster
+from dpu_agent.cluster.membership.timing import Timing
+from dpu_agent.cluster.settings import Quota, SharedSettings, differing_names
 from dpu_agent.features.cluster.transport.troubles import GRACE_S, MOST_SUBJECTS, REFUSED, Troubles
-from kvlane.cluster.roster import Roster
-from kvlane.cluster.settings import Quota, SharedSettings, differing_names
-from kvlane.cluster.timing import Timing
 from kvlane.cluster.v1.gossip_pb2 import Member
 
 

@@ -1,0 +1,1 @@
+"""The journal of deletions, and the rules by which a member may serve."""

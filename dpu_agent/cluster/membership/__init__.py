@@ -1,0 +1,1 @@
+"""The members of a cluster, and the sealed messages between them."""

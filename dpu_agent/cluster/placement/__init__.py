@@ -1,0 +1,1 @@
+"""The members that keep a key's directory entries, and its replicas."""

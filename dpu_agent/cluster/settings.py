@@ -1,0 +1,160 @@
+"""The settings that must be equal on all members. They come from etcd or each agent's file."""
+
+from __future__ import annotations
+
+import json
+import logging
+import zlib
+from collections.abc import Callable, Container, Mapping, Sequence
+from dataclasses import dataclass, fields
+from functools import wraps
+from typing import Any, ClassVar
+
+from dpu_agent.cluster.limits import MAX_COPIES
+from kvlane.base.settings.config import BYTES, setting
+from kvlane.errors import ConfigError
+
+_log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class Quota:
+    """A tenant's part of each tier of each agent."""
+
+    share: float = setting(0.0, "Replaces tenants.NAME.share.", minimum=0.0, maximum=1.0)
+
+
+@dataclass(frozen=True, slots=True)
+class SharedSettings:
+    """Settings of the whole cluster. With cluster.etcd, those that its document names win."""
+
+    RENAMED: ClassVar[Mapping[str, str]] = {"replicas": "directory_replicas"}
+
+    directory_replicas: int = setting(
+        2,
+        "Nodes that keep each directory entry.",
+        rule="It protects no block; copies does. Its former name, replicas, works too.",
+        minimum=1,
+        maximum=8,
+    )
+    mirror_members: int = setting(
+        16,
+        "A cluster of up to so many nodes keeps the whole directory on each of them.",
+        rule="Lookups then need no hop, and each stored block costs 6 bytes to each node.",
+        minimum=0,
+        maximum=64,
+    )
+    answer_timeout_ms: int = setting(
+        150,
+        "Time that another node has for a lookup, before the next one is asked.",
+        unit="milliseconds",
+        rule="Several round trips. The network wan multiplies it by 6.",
+        minimum=3,
+        maximum=60_000,
+    )
+    call_timeout_ms: int = setting(
+        2_000,
+        "Time that one command may wait for other nodes; blocks that come later are misses.",
+        unit="milliseconds",
+        rule="Less than the deadline of hosts, and enough to fetch the largest RETRIEVE.",
+        minimum=10,
+        maximum=600_000,
+    )
+    handover_bytes_per_s: int = setting(
+        256 << 20,
+        "Rate at which a node sends blocks in a drain, a repair, or when another one joins.",
+        unit=BYTES,
+        minimum=1 << 10,
+    )
+    key_epoch: int = setting(
+        0, "Epoch of the key that seals messages; 0 is the key file's first key.", minimum=0
+    )
+    quotas: Mapping[str, Quota] = setting(
+        {}, "Shares of tenants, by name. Agents list these tenants under tenants too."
+    )
+    copies: int = setting(
+        1,
+        "Replicas: the nodes that sync a persistent block or a commit before it is acknowledged.",
+        rule="They need SSDs, and lie in different zones where there are any.",
+        minimum=1,
+        maximum=MAX_COPIES,
+    )
+    deletions_kept_s: int = setting(
+        7 * 86_400,
+        "Time for which deletions are remembered for nodes that are away.",
+        unit="seconds",
+        rule="It passes only while nodes run. One that was away for longer is fenced.",
+        minimum=1,
+        maximum=3650 * 86_400,
+    )
+    target_busy: float = setting(
+        0.6,
+        "More nodes are recommended when lanes work for more than this part of their time.",
+        minimum=0.01,
+        maximum=1.0,
+    )
+    target_evicted_age_s: int = setting(
+        300,
+        "More nodes are recommended when evicted blocks are younger; 0 leaves their age out.",
+        unit="seconds",
+        minimum=0,
+        maximum=3650 * 86_400,
+    )
+    scaling_window_s: int = setting(
+        300,
+        "Time for which the load must stay low before one node less is recommended.",
+        unit="seconds",
+        rule="More nodes are recommended after a fifth of it.",
+        minimum=5,
+        maximum=86_400,
+    )
+
+    @property
+    def replicas(self) -> int:
+        """The former name of ``directory_replicas``."""
+        return self.directory_replicas
+
+    @staticmethod
+    def warn_of_names(names: Container[str], prefix: str) -> None:
+        """Log a warning if ``replicas`` may have been mistaken for ``copies``."""
+        if "replicas" in names and "copies" not in names:
+            _log.warning(
+                "%sreplicas counts directory entries and protects no block; set copies to "
+                "replicate blocks, or rename it to directory_replicas",
+                prefix,
+            )
+
+    def validate(self) -> None:
+        """``ConfigError`` for shares beyond the whole."""
+        if (whole := round(sum(quota.share for quota in self.quotas.values()), 9)) > 1:
+            raise ConfigError(f"quotas: the shares are {whole:g} together; lower them to 1 at most")
+
+    def sums(self) -> list[int]:
+        """A CRC-32 of each setting, for other members to compare. So add settings at the end."""
+        values = {each.name: getattr(self, each.name) for each in fields(self)}
+        values["quotas"] = sorted((name, quota.share) for name, quota in self.quotas.items())
+        return [zlib.crc32(json.dumps(value).encode()) for value in values.values()]
+
+
+def _accepting_replicas(init: Callable[..., None]) -> Callable[..., None]:
+    """The former keyword wins, because ``dataclasses.replace`` passes today's beside it."""
+
+    @wraps(init)
+    def accepting(self: SharedSettings, *values: Any, **named: Any) -> None:
+        self.warn_of_names(named, "SharedSettings: ")
+        if "replicas" in named:
+            named["directory_replicas"] = named.pop("replicas")
+        init(self, *values, **named)
+
+    return accepting
+
+
+SharedSettings.__init__ = _accepting_replicas(SharedSettings.__init__)  # type: ignore[method-assign]
+
+
+def differing_names(ours: Sequence[int], theirs: Sequence[int]) -> list[str]:
+    """The settings whose ``sums`` differ, among those that both members have summed."""
+    if ours == theirs:
+        return []
+    rows = zip(fields(SharedSettings), ours, theirs, strict=False)
+    return [each.name for each, one, other in rows if one != other]

@@ -1,0 +1,133 @@
+"""Clears SGLang's pages in the agents, and has SGLang flush its own after any clear.
+
+Until it has, its saves have the former generation, and the link sends none.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable
+from functools import wraps
+from importlib import import_module
+from random import SystemRandom
+from typing import Any
+
+from host_driver.integrations.agent_link import AgentLink
+from host_driver.integrations.sglang.weights import server_id
+from host_driver.integrations.vllm.callers import nearest_caller
+from host_driver.nodes import Nodes
+from kvlane.errors import AgentUnreachableError, CapacityError, StorageError
+
+_LONGEST_WAIT_S = 60.0
+_RETRY_S = 0.5
+_LOOK_EVERY_S = 0.01
+_RETURN_S = 2.0
+
+_logger = logging.getLogger(__name__)
+
+
+def clear_namespace(link: AgentLink, tls_directory: str, name: str) -> None:
+    """Clear a namespace on all nodes, or raise a ``KvlaneError``. Other ranks may go first."""
+    if not link.address:
+        raise AgentUnreachableError("no agent has answered yet; start it, and clear again")
+    until_s = time.monotonic() + _LONGEST_WAIT_S
+    while True:
+        nodes = Nodes(link.address, tls_directory, all_nodes=True)
+        try:
+            nodes.remove("clear namespaces", "", goes_on=False, namespaces=[name])
+            break
+        except CapacityError:
+            if time.monotonic() > until_s:
+                raise
+        time.sleep(SystemRandom().uniform(0, _RETRY_S))
+    if nodes.outcome.is_flawed:
+        raise StorageError(" ".join(nodes.outcome.notes))
+    until_s = time.monotonic() + _RETURN_S
+    while not link.is_up and time.monotonic() < until_s:  # the clear has ended its session
+        time.sleep(_LOOK_EVERY_S)
+
+
+class Flushes:
+    """Follows SGLang's radix tree. Create this while SGLang attaches the storage."""
+
+    def __init__(self, told: Callable[[], int]) -> None:
+        """``told`` gives the link's generation."""
+        self._told = told
+        self._generation = self._warned_of = told()
+        self._is_closed = self._is_refused = False
+        self._tree = nearest_caller("BasePrefixCache", "sglang")
+        if self._tree is not None:
+            self._follow_resets(self._tree)
+            scheduler = nearest_caller("Scheduler", "sglang")
+            if hasattr(scheduler, "_poll_timeout_aborts"):
+                self._flush_when_idle(scheduler)
+            if hasattr(scheduler, "send_control_output"):
+                self._report_refusals(scheduler)
+
+    def generation(self) -> int:
+        """Return the number of the last clear from before which the tree has no page."""
+        told = self._told()
+        if self._tree is None:
+            return told
+        if told > max(self._generation, self._warned_of):
+            self._warned_of = told
+            _logger.warning(
+                "kvlane: the agent's pages were cleared, so this server stores none until it has "
+                "flushed its cache; send it no requests until it has been idle once"
+            )
+        return self._generation
+
+    def close(self) -> None:
+        """Ask for no more flushes."""
+        self._is_closed = True
+
+    def _report_refusals(self, scheduler: Any) -> None:
+        """SGLang ignores the result of a clear, and would answer its request with success."""
+        clear, send = self._tree.clear_storage_backend, scheduler.send_control_output
+
+        def clear_and_note() -> bool:
+            self._is_refused = not clear()
+            return not self._is_refused
+
+        def correct_and_send(output: Any, *args: Any, **kwargs: Any) -> None:
+            if self._is_refused and type(output).__name__ == "ClearHiCacheReqOutput":
+                output.success = False
+            send(output, *args, **kwargs)
+
+        self._tree.clear_storage_backend = clear_and_note
+        scheduler.send_control_output = correct_and_send
+
+    def _follow_resets(self, tree: Any) -> None:
+        original = tree.reset
+
+        @wraps(original)
+        def reset() -> None:
+            told = self._told()
+            original()
+            self._generation = max(self._generation, told)
+
+        tree.reset = reset
+
+    def _flush_when_idle(self, scheduler: Any) -> None:
+        """All ranks must flush in one pass, so the first one sends a mark among its aborts."""
+        poll, process = scheduler._poll_timeout_aborts, scheduler.process_input_requests
+        abort = import_module("sglang.srt.managers.io_struct").AbortReq
+        mark = f"kvlane {server_id()} "  # no client knows it
+
+        def poll_and_mark() -> list[Any]:
+            aborts, told = list(poll()), self._told()
+            if told > self._generation and not self._is_closed and scheduler.is_fully_idle():
+                aborts.append(abort(rid=f"{mark}{told}"))
+            return aborts
+
+        def flush_and_process(requests: list[Any]) -> Any:
+            for each in () if self._is_closed else requests:
+                rid = str(each.rid) if type(each) is abort else ""
+                # Another rank's link may not have heard of the clear yet.
+                if rid.startswith(mark) and scheduler.flush_cache():
+                    self._generation = max(self._generation, int(rid.removeprefix(mark)))
+            return process(requests)
+
+        scheduler._poll_timeout_aborts = poll_and_mark
+        scheduler.process_input_requests = flush_and_process

@@ -1,0 +1,5 @@
+"""A cache of prompts for transformers."""
+
+from host_driver.integrations.transformers.prompt_cache import PromptCache
+
+__all__ = ["PromptCache"]

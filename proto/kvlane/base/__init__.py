@@ -1,0 +1,1 @@
+"""Settings, text, the operating system and reports. Nothing here knows of blocks."""

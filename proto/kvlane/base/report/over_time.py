@@ -1,0 +1,99 @@
+"""Charts of tier activity over time, for real and virtual replays."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+
+from kvlane.base.report.line_chart import Chart, Line
+from kvlane.base.report.page import figure
+from kvlane.base.report.units import amount_text
+
+Series = Mapping[str, Sequence[float]]
+"""One value per window, for each named line."""
+SparseSeries = Mapping[str, Sequence[float | None]]
+"""A ``Series`` in which some windows have no value."""
+_UNITS = (("TB", 1e12), ("GB", 1e9), ("MB", 1e6), ("kB", 1e3))
+
+
+@dataclass(frozen=True, slots=True)
+class TimeAxis:
+    """The label of a time axis, with its unit, and the end time of each window."""
+
+    name: str
+    ends: Sequence[float]
+
+
+def hits_figure(time: TimeAxis, asked: Sequence[int], hits: Mapping[str, Sequence[int]]) -> str:
+    """Chart each tier's hit rate over time."""
+    counts = dict(hits)
+    if len(hits) > 1:
+        counts["all tiers"] = [sum(each) for each in zip(*hits.values(), strict=True)]
+    rates = {name: hit_rates(each, asked) for name, each in counts.items()}
+    return time_figure(
+        "Hits per tier over time",
+        "hits by blocks asked for",
+        time,
+        rates,
+        "In each window: blocks of unbroken prefixes that were found in a tier.",
+        lambda value: f"{value:.4f}",
+        bounds=("all tiers",),
+    )
+
+
+def hit_rates(hits: Sequence[int], asked: Sequence[int]) -> list[float | None]:
+    """Return each window's hit rate, or None for a window without lookups."""
+    return [hit / whole if whole else None for hit, whole in zip(hits, asked, strict=True)]
+
+
+def bytes_figure(time: TimeAxis, moved: Series) -> str:
+    """Chart the bytes moved in each direction over time."""
+    most = max((value for values in moved.values() for value in values), default=0)
+    unit, size = next((each for each in _UNITS if most >= each[1]), _UNITS[-1])
+    return time_figure(
+        "Bytes moved over time",
+        f"{unit} in each window",
+        time,
+        {name: [value / size for value in values] for name, values in moved.items()},
+        "Bytes moved between hosts and tiers, promoted, and demoted.",
+        lambda value: amount_text(value * size, "B"),
+    )
+
+
+def prefetch_figure(time: TimeAxis, blocks: Series) -> str:
+    """Chart prefetched blocks and their outcomes over time."""
+    return time_figure(
+        "Prefetch over time",
+        "blocks in each window",
+        time,
+        blocks,
+        "Blocks count in the window in which they were prefetched, used, or evicted unused.",
+        lambda value: f"{value:,.0f}",
+    )
+
+
+def time_figure(
+    title: str,
+    y_name: str,
+    time: TimeAxis,
+    series: SparseSeries,
+    caption: str,
+    text: Callable[[float], str],
+    *,
+    bounds: Sequence[str] = (),
+) -> str:
+    """Chart one line per series; the names in ``bounds`` are drawn as limits."""
+    lines = [
+        Line(
+            name,
+            [(end, y) for end, y in zip(time.ends, values, strict=True) if y is not None],
+            is_bound=name in bounds,
+        )
+        for name, values in series.items()
+    ]
+    rows = [
+        [f"{end:,.4g}", *("-" if y is None else text(y) for y in values)]
+        for end, *values in zip(time.ends, *series.values(), strict=True)
+    ]
+    chart = Chart(title=title, x_name=time.name, y_name=y_name, lines=lines)
+    return figure(chart, caption, [time.name.split()[0], *series], rows)

@@ -1,0 +1,1 @@
+"""The compiler of kernels, and the native functions that kernels share."""

@@ -1,0 +1,322 @@
+"""Memory by address, for kernels: copy, checksum, records, and ordered loads and stores.
+
+An RDMA NIC is handed addresses, not objects. These few functions are the only way in
+which kernels turn an address into bytes; the caller has checked the range.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import zlib
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+from llvmlite import ir
+from numba import types
+from numba.core import cgutils
+from numba.extending import intrinsic
+from numba.np.arrayobj import get_itemsize, make_array, populate_array
+
+from kvlane.kernels.jit import JIT_ENABLED, external, kernel
+
+_LINE_BYTES = 64
+_memmove = external("memmove", types.int64(types.int64, types.int64, types.int64))
+
+
+def _emit_array(context: Any, builder: Any, array_type: Any, memory: Any, length: Any) -> Any:
+    """Emit an array of ``length`` elements over memory that it does not own."""
+    stride = context.get_constant(types.intp, get_itemsize(context, array_type))
+    array = make_array(array_type)(context, builder)
+    populate_array(
+        array, data=memory, shape=[length], strides=[stride], itemsize=stride, meminfo=None
+    )
+    return array._getvalue()
+
+
+@intrinsic  # type: ignore[untyped-decorator]
+def _array(_typing_context: Any, _address: Any, _count: Any, dtype: Any) -> Any:
+    """The array at an address. numba's ``carray`` would compile a function for each dtype."""
+    array_type = types.Array(dtype.dtype, 1, "C")
+
+    def codegen(context: Any, builder: Any, _signature: Any, args: Any) -> Any:
+        memory = builder.inttoptr(args[0], context.get_data_type(dtype.dtype).as_pointer())
+        return _emit_array(context, builder, array_type, memory, args[1])
+
+    return array_type(types.int64, types.int64, dtype), codegen
+
+
+def _stack_array(dtype: Any) -> Any:
+    """An intrinsic that makes an array of ``dtype`` on the stack of the kernel that calls it."""
+
+    def stack_array(_typing_context: Any, count: Any) -> Any:
+        if not isinstance(count, types.IntegerLiteral):
+            return None
+        array_type = types.Array(dtype, 1, "C")
+
+        def codegen(context: Any, builder: Any, _signature: Any, _args: Any) -> Any:
+            element = context.get_data_type(dtype)
+            length = context.get_constant(types.intp, count.literal_value)
+            memory = cgutils.alloca_once(builder, element, size=length)
+            memory.align = _LINE_BYTES
+            return _emit_array(context, builder, array_type, memory, length)
+
+        return array_type(count), codegen
+
+    return intrinsic(prefer_literal=True)(stack_array)
+
+
+if JIT_ENABLED:
+    stack_bytes = _stack_array(types.uint8)
+    stack_words = _stack_array(types.int64)
+
+    @intrinsic  # type: ignore[untyped-decorator]
+    def keep(_typing_context: Any, array: Any) -> Any:
+        """Keep an array of this kernel alive until here, because its address is in use.
+
+        numba frees an array after its last mention, even while a call works at its address.
+        """
+
+        def codegen(context: Any, _builder: Any, _signature: Any, _args: Any) -> Any:
+            return context.get_dummy_value()
+
+        return types.none(array), codegen
+
+else:
+
+    def stack_bytes(count: int) -> Any:
+        """Allocate a constant ``count`` of bytes that live until the calling kernel returns. Their
+        address is safe to pass on, whereas numba may free an ``np.empty`` early."""
+        return np.empty(count, np.uint8)
+
+    def stack_words(count: int) -> Any:
+        """Allocate 64-bit words, as ``stack_bytes`` allocates bytes."""
+        return np.empty(count, np.int64)
+
+    def keep(array: Any) -> None:
+        """Keep an array of this kernel alive until here, because its address is in use."""
+
+
+@kernel
+def copy(destination: int, source: int, length: int) -> None:
+    """Copy ``length`` bytes between two addresses; the ranges may overlap."""
+    if length > 0:
+        _memmove(destination, source, length)
+
+
+@kernel
+def copy_elements(target: Any, source: Any) -> None:
+    """``target[:] = source`` for arrays of one length; numba takes 4 s to compile that form."""
+    for i in range(len(target)):
+        target[i] = source[i]
+
+
+@intrinsic  # type: ignore[untyped-decorator]
+def _stream_line(_typing_context: Any, _destination: Any, _source: Any) -> Any:
+    """Copy 64 bytes to an aligned address with a non-temporal store."""
+
+    def codegen(context: Any, builder: Any, _signature: Any, args: Any) -> Any:
+        line = ir.VectorType(ir.IntType(64), _LINE_BYTES // 8).as_pointer()
+        value = builder.load(builder.inttoptr(args[1], line), align=1)
+        stored = builder.store(value, builder.inttoptr(args[0], line), align=_LINE_BYTES)
+        once = builder.module.add_metadata([ir.Constant(ir.IntType(32), 1)])
+        stored.set_metadata("nontemporal", once)
+        return context.get_dummy_value()
+
+    return types.none(types.int64, types.int64), codegen
+
+
+if JIT_ENABLED:
+
+    @kernel
+    def copy_past_cache(destination: int, source: int, length: int) -> None:
+        """Copy between disjoint ranges without reading or caching the destination.
+
+        Other threads are sure to see the bytes only after ``atomics.full_fence``.
+        """
+        head = min(-destination & (_LINE_BYTES - 1), length)
+        copy(destination, source, head)
+        lines_end = head + ((length - head) & ~(_LINE_BYTES - 1))
+        for at in range(head, lines_end, _LINE_BYTES):
+            _stream_line(destination + at, source + at)
+        copy(destination + lines_end, source + lines_end, length - lines_end)
+
+else:
+
+    def copy_past_cache(destination: int, source: int, length: int) -> None:
+        """Copy normally in plain Python."""
+        copy(destination, source, length)
+
+
+@intrinsic  # type: ignore[untyped-decorator]
+def _release(_typing_context: Any) -> Any:
+    """Emit a release fence."""
+
+    def codegen(context: Any, builder: Any, _signature: Any, _args: Any) -> Any:
+        builder.fence("release")
+        return context.get_dummy_value()
+
+    return types.none(), codegen
+
+
+if JIT_ENABLED:
+
+    @kernel
+    def bytes_at(address: int, length: int) -> Any:
+        """The bytes at an address as a ``uint8`` array that owns nothing."""
+        return _array(address, length, np.uint8)
+
+    @kernel
+    def publish() -> None:
+        """A thread that sees a store after this sees all stores before it."""
+        _release()
+
+else:
+
+    def bytes_at(address: int, length: int) -> Any:
+        """The bytes at an address as a ``uint8`` array that owns nothing."""
+        if length <= 0:
+            return np.empty(0, np.uint8)
+        memory: Any = (ctypes.c_uint8 * int(length)).from_address(int(address))
+        return np.frombuffer(memory, np.uint8)
+
+    def publish() -> None:
+        """The interpreter keeps stores in order by itself."""
+
+
+def int_record(*names: str) -> np.dtype[np.void]:
+    """Return a record type whose fields are all signed 64-bit integers."""
+    return np.dtype([(name, "i8") for name in names])
+
+
+def record_accessor(dtype: np.dtype[Any]) -> Callable[[int, int], Any]:
+    """A kernel ``(table address, index) -> record`` for a table of ``dtype``.
+
+    The record is a reference: assigning to its fields writes to the table.
+    """
+    size = dtype.itemsize
+    if JIT_ENABLED:
+
+        def record_at(table: int, index: int) -> Any:
+            return _array(table + index * size, 1, dtype)[0]
+
+        return kernel(record_at)
+
+    def record_at_plain(table: int, index: int) -> Any:
+        memory: Any = (ctypes.c_uint8 * size).from_address(int(table) + int(index) * size)
+        return np.frombuffer(memory, dtype).view(np.recarray)[0]
+
+    return record_at_plain
+
+
+def array_accessor(dtype: np.dtype[Any]) -> Callable[[int, int], Any]:
+    """A kernel ``(address, count) -> array`` over memory that holds ``count`` of ``dtype``."""
+    size = dtype.itemsize
+    if JIT_ENABLED:
+
+        def array_at(address: int, count: int) -> Any:
+            return _array(address, count, dtype)
+
+        return kernel(array_at)
+
+    def array_at_plain(address: int, count: int) -> Any:
+        if count <= 0:
+            return np.empty(0, dtype)
+        memory: Any = (ctypes.c_uint8 * (size * int(count))).from_address(int(address))
+        array = np.frombuffer(memory, dtype)
+        return array.view(np.recarray) if dtype.names else array
+
+    return array_at_plain
+
+
+words_at = array_accessor(np.dtype(np.int64))
+"""64-bit words at an address."""
+
+
+def _libdeflate_crc32_address() -> int | None:
+    """Find libdeflate's CRC-32 in the ``deflate`` wheel, and test it, since it is not public."""
+    try:
+        from deflate import _deflate
+
+        function = ctypes.CDLL(_deflate.__file__).libdeflate_crc32
+    except (ImportError, OSError, AttributeError):
+        return None
+    function.argtypes = [ctypes.c_uint32, ctypes.c_char_p, ctypes.c_uint64]
+    function.restype = ctypes.c_uint32
+    probe = bytes(range(256)) * 5
+    if function(0, probe, len(probe)) != zlib.crc32(probe):
+        return None
+    return ctypes.cast(function, ctypes.c_void_p).value
+
+
+def _crc_tables() -> np.ndarray[Any, np.dtype[np.uint32]]:
+    """Tables for slicing-by-8: table[k][b] is the CRC of byte b followed by k zero bytes."""
+    tables = np.zeros((8, 256), np.uint32)
+    for byte in range(256):
+        value = byte
+        for _ in range(8):
+            value = (value >> 1) ^ (0xEDB88320 if value & 1 else 0)
+        tables[0, byte] = value
+    for k in range(1, 8):
+        previous = tables[k - 1]
+        tables[k] = (previous >> np.uint32(8)) ^ tables[0][previous & np.uint32(0xFF)]
+    return tables
+
+
+_TABLES = _crc_tables()
+
+
+@kernel
+def crc32_sliced(seed: int, address: int, length: int) -> int:
+    """Compute a CRC-32 by slicing-by-8, the fallback without libdeflate."""
+    data = bytes_at(address, length)
+    crc = np.int64(seed) ^ 0xFFFFFFFF
+    i = 0
+    while i + 8 <= length:
+        low = crc ^ (
+            np.int64(data[i])
+            | np.int64(data[i + 1]) << 8
+            | np.int64(data[i + 2]) << 16
+            | np.int64(data[i + 3]) << 24
+        )
+        crc = np.int64(
+            _TABLES[7, low & 0xFF]
+            ^ _TABLES[6, (low >> 8) & 0xFF]
+            ^ _TABLES[5, (low >> 16) & 0xFF]
+            ^ _TABLES[4, (low >> 24) & 0xFF]
+            ^ _TABLES[3, data[i + 4]]
+            ^ _TABLES[2, data[i + 5]]
+            ^ _TABLES[1, data[i + 6]]
+            ^ _TABLES[0, data[i + 7]]
+        )
+        i += 8
+    while i < length:
+        crc = np.int64(_TABLES[0, (crc ^ np.int64(data[i])) & 0xFF]) ^ (crc >> 8)
+        i += 1
+    result: int = crc ^ 0xFFFFFFFF
+    return result
+
+
+CRC32_ADDRESS = _libdeflate_crc32_address()
+
+if not JIT_ENABLED:
+
+    def crc32(seed: int, address: int, length: int) -> int:
+        """CRC-32 (zlib's) of ``length`` bytes at ``address``, continued from ``seed``."""
+        return zlib.crc32(bytes_at(address, length).tobytes(), int(seed))
+
+elif CRC32_ADDRESS is not None:
+    _libdeflate_crc32 = external(
+        "kvlane_libdeflate_crc32",
+        types.uint32(types.uint32, types.int64, types.uint64),
+        CRC32_ADDRESS,
+    )
+
+    @kernel
+    def crc32(seed: int, address: int, length: int) -> int:
+        """CRC-32 (zlib's) of ``length`` bytes at ``address``, continued from ``seed``."""
+        result: int = np.int64(_libdeflate_crc32(np.uint32(seed), address, np.uint64(length)))
+        return result
+
+else:
+    crc32 = crc32_sliced

@@ -1,0 +1,103 @@
+"""A completion queue with a channel of its own."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from typing import Any
+
+from kvlane.errors import VerbsError
+from kvlane.transport.hardware import pointers
+from kvlane.transport.hardware.binding import open_channel
+from kvlane.transport.hardware.compiled_verbs import CompiledVerbs
+from kvlane.transport.hardware.core import DeviceCore
+from kvlane.transport.hardware.failures import CREATING, destroying, failing
+from kvlane.transport.verbs.records import RecordArray
+
+_NO_CHANNEL = -1
+"""Not 0, by which the kernels recognise a queue pair."""
+
+
+class HardwareCq:
+    """A completion queue. Without a ``context`` it is empty until ``resume``."""
+
+    def __init__(self, core: DeviceCore, verbs: CompiledVerbs, context: Any, depth: int) -> None:
+        self._core, self._verbs = core, verbs
+        self._qp_nums: set[int] = set()
+        self.depth = depth
+        self.cq: Any = None
+        self.fd = -1
+        self._record = verbs.add_cq(0, _NO_CHANNEL, self.fd)
+        self.handle = self._record.handle
+        self.is_open = True
+        try:
+            if context is not None:
+                self.resume(context)
+        except BaseException:
+            verbs.remove(self._record)
+            raise
+
+    def resume(self, context: Any) -> None:
+        """Create the device's queue behind the handle."""
+        core, depth = self._core, self.depth
+        doing = f"creating a queue of {depth} entries"
+        with failing(core.binding, doing, CREATING), ExitStack() as undo:
+            self._channel, self.fd = open_channel(core.binding, context)
+            undo.callback(self._channel.close)
+            cq = core.binding.cq.CQ(context, depth, None, self._channel)
+            undo.callback(cq.close)
+            owner, _ = pointers.context_of(context)
+            channel, _ = pointers.channel_of(self._channel, owner)
+            self.pointer = pointers.cq_of(cq, owner, channel)
+            self._verbs.repoint(self._record, self.pointer, channel, self.fd)
+            undo.pop_all()
+        self.cq = cq
+
+    def suspend(self) -> None:
+        """Destroy the device's queue and its channel, which the data path uses no more."""
+        cq, self.cq = self.cq, None
+        if cq is not None:
+            with destroying(self._core.binding, "destroying a completion queue"):
+                try:
+                    cq.close()
+                finally:
+                    self._channel.close()
+
+    @property
+    def queue_pairs(self) -> int:
+        """The number of open queue pairs that complete here."""
+        return len(self._qp_nums)
+
+    def attach(self, qp_num: int, work: object = None) -> None:  # noqa: ARG002
+        """Register a queue pair. ``work`` is unused, because the kernels retire requests."""
+        self._qp_nums.add(qp_num)
+
+    def detach(self, qp_num: int) -> None:
+        """Unregister a destroyed queue pair, whose completions ``poll`` discards."""
+        self._qp_nums.discard(qp_num)
+
+    def arm(self) -> bool:
+        """Make the next completion signal ``fd``; return True if completions already wait."""
+        return self._verbs.arm(self._record)
+
+    def take_event(self) -> bool:
+        """Take the event that made ``fd`` readable, unless another thread has."""
+        return self._verbs.take_event(self._record)
+
+    def poll(self, out: RecordArray) -> int:
+        """Move completions into ``out``."""
+        return self._verbs.poll(self._record, out)
+
+    def close(self) -> None:
+        """Destroy the queue and its channel."""
+        with self._verbs.lock, self._core.lock:
+            if not self._core.has(self):
+                return
+            if self.queue_pairs:
+                # pyverbs would destroy them too, and leave objects behind that crash when used.
+                raise VerbsError(
+                    f"{self.queue_pairs} queue pairs still use this queue; close them first"
+                )
+            self._verbs.remove(self._record)
+            self.is_open = False
+            self.suspend()
+            self._core.forget(self)

@@ -1,0 +1,220 @@
+"""The parser of frames: it checks each header, and names the place of its payload. No I/O."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native._crc_shift_kernels import appended
+from kvlane.kernels.native.rawmem import array_accessor, copy, crc32
+from kvlane.limits import MAX_TCP_FRAME_BYTES, MAX_TCP_READS
+from kvlane.transport.tcp._outgoing_kernels import allows, fail
+from kvlane.transport.tcp.records import (
+    HEADER_BYTES,
+    MAX_MESSAGE_BYTES,
+    SUMMED_BYTES,
+    FrameKind,
+    completion_at,
+    header_at,
+    range_at,
+    receive_at,
+    send_at,
+)
+from kvlane.transport.verbs.enums import AccessFlags, QpState, WcFlags, WcOpcode, WcStatus
+
+_LOCAL_WRITE = int(AccessFlags.LOCAL_WRITE)
+_REMOTE_WRITE = int(AccessFlags.REMOTE_WRITE)
+_REMOTE_READ = int(AccessFlags.REMOTE_READ)
+_WITH_IMM = int(WcFlags.WITH_IMM)
+_sums_at = array_accessor(np.dtype(np.uint32))
+
+
+@kernel
+def has_header(qp: Any) -> bool:
+    """Whether the next frame's header is complete, and the last frame has ended."""
+    return bool(qp.left_bytes == 0 and qp.filled_bytes == HEADER_BYTES)
+
+
+@kernel
+def _takes_receive(kind: int) -> bool:
+    return bool(FrameKind.WRITE_WITH_IMM.value <= kind <= FrameKind.SEND_WITH_IMM.value)
+
+
+@kernel
+def _refuse_frame(device: Any, qp: Any) -> None:
+    device.tcp_frame_errors += 1
+    fail(qp, WcStatus.BAD_RESP_ERR.value, WcStatus.REM_INV_REQ_ERR.value)
+
+
+@kernel
+def _refuse_sum(device: Any, qp: Any) -> None:
+    device.tcp_checksum_errors += 1
+    fail(qp, WcStatus.BAD_RESP_ERR.value, WcStatus.BAD_RESP_ERR.value)
+
+
+@kernel
+def _complete_acked(device: Any, qp: Any) -> None:
+    """Complete the acknowledged requests up to the first READ, which needs its response."""
+    while qp.done < qp.acked:
+        if send_at(qp.sends, qp.done % qp.send_depth).opcode == FrameKind.READ.value:
+            return
+        qp.done += 1
+        qp.moved_at = device.now
+
+
+@kernel
+def _begin_access(device: Any, qp: Any, header: Any) -> None:
+    is_read = header.kind == FrameKind.READ.value
+    access = _REMOTE_READ if is_read else _REMOTE_WRITE
+    if not allows(device, header.key, header.address, header.length, access):
+        device.tcp_remote_access_errors += 1
+        fail(qp, WcStatus.LOC_ACCESS_ERR.value, WcStatus.REM_ACCESS_ERR.value)
+    elif not is_read:
+        qp.target = header.address
+        qp.target_key = header.key
+    elif qp.reads_tail - qp.reads_head == MAX_TCP_READS:
+        _refuse_frame(device, qp)
+    else:
+        read = range_at(qp.reads, qp.reads_tail % MAX_TCP_READS)
+        read.address = header.address
+        read.length = header.length
+        read.key = header.key
+        read.access = access
+        qp.reads_tail += 1
+        qp.left_bytes = 0
+
+
+@kernel
+def _begin_send(device: Any, qp: Any, header: Any) -> None:
+    receive = receive_at(qp.receives, qp.receives_done % qp.receive_depth)
+    if header.length > receive.length - qp.message_bytes:
+        fail(qp, WcStatus.LOC_LEN_ERR.value, WcStatus.REM_INV_REQ_ERR.value)
+    elif not allows(device, receive.lkey, receive.local_addr, receive.length, _LOCAL_WRITE):
+        fail(qp, WcStatus.LOC_PROT_ERR.value, WcStatus.REM_OP_ERR.value)
+    qp.target = receive.local_addr + qp.message_bytes
+    qp.target_key = receive.lkey
+
+
+@kernel
+def _begin_response(device: Any, qp: Any, header: Any) -> None:
+    read = send_at(qp.sends, qp.done % qp.send_depth)
+    if qp.done == qp.acked or header.length != read.length - qp.read_bytes:
+        _refuse_frame(device, qp)
+    elif not allows(device, read.lkey, read.local_addr, read.length, _LOCAL_WRITE):
+        fail(qp, WcStatus.LOC_PROT_ERR.value, 0)
+    qp.target = read.local_addr + qp.read_bytes
+    qp.target_key = read.lkey
+    qp.is_summed |= read.sum_addr != 0
+
+
+@kernel
+def _end_response(device: Any, qp: Any, nbytes: int) -> None:
+    read = send_at(qp.sends, qp.done % qp.send_depth)
+    if read.sum_addr != 0:
+        sums = _sums_at(read.sum_addr, 1)
+        sums[0] = appended(int(sums[0]), qp.payload_sum, nbytes)
+    qp.read_bytes += nbytes
+    if qp.read_bytes == read.length:
+        qp.read_bytes = 0
+        qp.awaited_reads -= 1
+        qp.done += 1
+        _complete_acked(device, qp)
+
+
+@kernel
+def _end_request(qp: Any, header: Any) -> None:
+    if _takes_receive(header.kind):
+        arrival = completion_at(qp.arrivals, qp.receives_done % qp.receive_depth)
+        is_write = header.kind == FrameKind.WRITE_WITH_IMM.value
+        has_immediate = header.kind != FrameKind.SEND.value
+        arrival.opcode = WcOpcode.RECV_RDMA_WITH_IMM.value if is_write else WcOpcode.RECV.value
+        arrival.byte_len = qp.message_bytes
+        arrival.wc_flags = _WITH_IMM if has_immediate else 0
+        arrival.imm = header.immediate if has_immediate else 0
+        qp.receives_done += 1
+    qp.message_bytes = 0
+    qp.received += 1
+    qp.owes_ack |= header.wants_ack != 0
+
+
+@kernel
+def _end_frame(device: Any, qp: Any) -> None:
+    header = header_at(qp.header, 0)
+    nbytes = min(header.length, MAX_TCP_FRAME_BYTES)
+    if qp.tls == 0 and qp.payload_sum != header.payload_sum:
+        _refuse_sum(device, qp)
+    elif header.kind == FrameKind.READ_RESPONSE.value:
+        _end_response(device, qp, nbytes)
+    elif header.kind <= FrameKind.READ.value:
+        qp.message_bytes += nbytes
+        qp.message_kind = header.kind
+        if header.kind == FrameKind.READ.value or nbytes == header.length:
+            _end_request(qp, header)
+
+
+@kernel
+def _is_well_formed(qp: Any, header: Any) -> bool:
+    if not qp.acked <= header.received <= qp.framed:
+        return False
+    if header.kind == FrameKind.NAK.value:
+        return bool(0 < header.immediate <= WcStatus.REM_OP_ERR.value)
+    if header.kind == FrameKind.ACK.value:
+        return bool(header.length == 0)
+    if not 0 <= header.length <= MAX_MESSAGE_BYTES:
+        return False
+    if header.kind == FrameKind.READ_RESPONSE.value:
+        return True
+    if qp.message_bytes > 0:
+        return bool(header.kind == qp.message_kind)
+    return bool(0 <= header.kind <= FrameKind.READ.value)
+
+
+@kernel
+def begin_frame(device: Any, qp: Any) -> bool:
+    """Act on a complete header. Return False if its message must wait for a receive."""
+    header = header_at(qp.next_header, 0)
+    if crc32(0, qp.next_header, SUMMED_BYTES) != header.header_sum:
+        _refuse_sum(device, qp)
+        return True
+    if not _is_well_formed(qp, header):
+        _refuse_frame(device, qp)
+        return True
+    qp.acked = header.received
+    _complete_acked(device, qp)
+    if _takes_receive(header.kind) and qp.receives_done == qp.receives_posted:
+        return False
+    copy(qp.header, qp.next_header, HEADER_BYTES)
+    qp.filled_bytes = 0
+    qp.left_bytes = min(header.length, MAX_TCP_FRAME_BYTES)
+    qp.payload_sum = 0
+    qp.is_summed = qp.tls == 0
+    if header.kind == FrameKind.NAK.value:
+        fail(qp, header.immediate, 0)
+    elif header.kind == FrameKind.READ_RESPONSE.value:
+        _begin_response(device, qp, header)
+    elif FrameKind.SEND.value <= header.kind <= FrameKind.SEND_WITH_IMM.value:
+        _begin_send(device, qp, header)
+    elif header.kind != FrameKind.ACK.value:
+        _begin_access(device, qp, header)
+    if qp.state == QpState.RTS.value and qp.left_bytes == 0:
+        _end_frame(device, qp)
+    return True
+
+
+@kernel
+def note_received(device: Any, qp: Any, nbytes: int) -> None:
+    """Take bytes that have come to ``target``, and after the payload's end to ``next_header``."""
+    device.tcp_rx_bytes += nbytes
+    payload_bytes = min(nbytes, qp.left_bytes)
+    qp.filled_bytes += nbytes - payload_bytes
+    if payload_bytes == 0:
+        return
+    if qp.is_summed:
+        qp.payload_sum = crc32(qp.payload_sum, qp.target, payload_bytes)
+    qp.moved_at = device.now
+    qp.target += payload_bytes
+    qp.left_bytes -= payload_bytes
+    if qp.left_bytes == 0:
+        _end_frame(device, qp)

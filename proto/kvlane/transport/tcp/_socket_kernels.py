@@ -1,0 +1,209 @@
+"""Move a queue pair's bytes through its socket, directly or through OpenSSL. No call blocks."""
+
+from __future__ import annotations
+
+import errno
+import socket
+from typing import Any
+
+import numpy as np
+from numba import types
+
+from kvlane.kernels.jit import external, kernel, shared_kernel
+from kvlane.kernels.native.calls import call
+from kvlane.kernels.native.rawmem import bytes_at, words_at
+from kvlane.limits import MAX_TCP_FRAME_BYTES
+from kvlane.transport.tcp._incoming_kernels import begin_frame, has_header, note_received
+from kvlane.transport.tcp._outgoing_kernels import (
+    check_batch,
+    fail,
+    form_batch,
+    is_registered,
+    note_sent,
+)
+from kvlane.transport.tcp.records import HEADER_BYTES, Phase, part_at
+from kvlane.transport.verbs.enums import QpState, WcStatus
+
+_MESSAGE_WORDS = 7
+"""A ``struct msghdr``, with which the scratch begins. Two ``struct iovec`` follow."""
+SCRATCH_WORDS = _MESSAGE_WORDS + 4
+_PARTS_AT = 8 * _MESSAGE_WORDS
+_STEPS_A_TURN = 64
+_BYTES_A_KEY = 1 << 36
+"""A fifth of what AES-GCM may encrypt with one key (RFC 8446 section 5.5)."""
+_FLAGS = int(socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
+_SHUT_WR = int(socket.SHUT_WR)
+_EAGAIN = errno.EAGAIN
+_WANT_READ = 2
+_WANT_WRITE = 3
+_SIGN = 0x80000000
+
+_sendmsg = external("sendmsg", types.int64(types.int32, types.int64, types.int32))
+_recvmsg = external("recvmsg", types.int64(types.int32, types.int64, types.int32))
+_shutdown = external("shutdown", types.int32(types.int32, types.int32))
+_errno_address = external("__errno_location", types.int64())
+
+
+@kernel
+def _end_connection(qp: Any) -> None:
+    """Stop using the socket. A close with unread bytes would reset it, and lose a NAK."""
+    qp.phase = Phase.ENDED.value
+    _shutdown(np.int32(qp.fd), np.int32(_SHUT_WR))
+
+
+@kernel
+def _transfer(device: Any, qp: Any, parts: int, count: int, sends: bool) -> int:
+    """Send or receive once; return the number of bytes."""
+    message = words_at(device.scratch, _MESSAGE_WORDS)
+    for index in range(_MESSAGE_WORDS):
+        message[index] = 0
+    message[2] = parts
+    message[3] = count
+    wanted = 0
+    for index in range(count):
+        wanted += part_at(parts, index).length
+    error = bytes_at(_errno_address(), 1)
+    if sends:
+        nbytes = _sendmsg(np.int32(qp.fd), device.scratch, np.int32(_FLAGS))
+        qp.is_writable = nbytes == wanted
+    else:
+        nbytes = _recvmsg(np.int32(qp.fd), device.scratch, np.int32(_FLAGS))
+        qp.is_readable = nbytes == wanted
+    if nbytes == 0 or (nbytes < 0 and error[0] != _EAGAIN):
+        _end_connection(qp)
+    return max(nbytes, 0)
+
+
+# TLS
+
+
+@kernel
+def _call_c(function: int, first: int, second: int, third: int) -> int:
+    """Call a function that returns a C ``int``."""
+    return int(((call(function, first, second, third, 0) & 0xFFFFFFFF) ^ _SIGN) - _SIGN)
+
+
+@kernel
+def _call_tls(device: Any, qp: Any, function: int, address: int, length: int) -> int:
+    """Call a function of a TLS connection; return 0 if it must wait or has failed."""
+    result = _call_c(function, qp.tls, address, length)
+    if result > 0:
+        return result
+    # The thread's error queue may have entries of other code, which would read as a failure.
+    call(device.ERR_clear_error, 0, 0, 0, 0)
+    if not _WANT_READ <= _call_c(device.SSL_get_error, qp.tls, result, 0) <= _WANT_WRITE:
+        device.tcp_tls_errors += 1
+        fail(qp, WcStatus.BAD_RESP_ERR.value, 0)
+        _end_connection(qp)
+    return 0
+
+
+@kernel
+def _move_ciphertext(device: Any, qp: Any, sends: bool) -> bool:
+    """Move bytes once between OpenSSL's buffer and the socket; return whether there were any."""
+    part = device.scratch + _PARTS_AT
+    length = _call_c(device.BIO_nread0 if sends else device.BIO_nwrite0, qp.ciphertext, part, 0)
+    if length <= 0 or qp.phase == Phase.ENDED.value:
+        return False
+    part_at(part, 0).length = length
+    nbytes = _transfer(device, qp, part, 1, sends)
+    if nbytes > 0:
+        _call_c(device.BIO_nread if sends else device.BIO_nwrite, qp.ciphertext, part, nbytes)
+    return nbytes > 0
+
+
+@kernel
+def shake_hands(device: Any, qp: Any) -> bool:
+    """Take the next step of the TLS handshake; return whether there was one."""
+    worked = qp.is_readable != 0 and _move_ciphertext(device, qp, False)
+    if _call_tls(device, qp, device.SSL_do_handshake, 0, 0) and qp.phase != Phase.ENDED.value:
+        qp.phase = Phase.OPEN.value
+        qp.is_readable = 1
+    return _move_ciphertext(device, qp, True) or worked
+
+
+@kernel
+def _send_encrypted(device: Any, qp: Any) -> bool:
+    while qp.part_count > 0:
+        part = part_at(qp.parts, qp.next_part)
+        nbytes = _call_tls(device, qp, device.SSL_write, part.address, part.length)
+        if nbytes == 0:
+            break
+        note_sent(device, qp, nbytes)
+        qp.keyed_bytes += nbytes
+        if qp.keyed_bytes >= _BYTES_A_KEY:
+            qp.keyed_bytes = 0
+            _call_tls(device, qp, device.SSL_key_update, 0, 0)
+    worked = False
+    while qp.is_writable and _move_ciphertext(device, qp, True):
+        worked = True
+    return worked
+
+
+@kernel
+def _receive_encrypted(device: Any, qp: Any) -> int:
+    address = qp.target if qp.left_bytes else qp.next_header + qp.filled_bytes
+    length = qp.left_bytes or HEADER_BYTES - qp.filled_bytes
+    nbytes = _call_tls(device, qp, device.SSL_read, address, length)
+    if nbytes == 0:
+        qp.is_readable = _move_ciphertext(device, qp, False)
+    return nbytes
+
+
+# A turn
+
+
+@kernel
+def _receive_plain(device: Any, qp: Any) -> int:
+    """Receive the rest of the payload straight into its region, and the next header."""
+    parts = words_at(device.scratch + _PARTS_AT, 4)
+    parts[0] = qp.target if qp.left_bytes else 0
+    parts[1] = qp.left_bytes
+    parts[2] = qp.next_header + qp.filled_bytes
+    parts[3] = HEADER_BYTES - qp.filled_bytes
+    return _transfer(device, qp, device.scratch + _PARTS_AT, 2, False)
+
+
+@shared_kernel
+def send(device: Any, qp: Any) -> bool:
+    """Send up to one batch; return whether any byte has left."""
+    if qp.phase != Phase.OPEN.value:
+        return False
+    worked = False
+    if qp.is_writable:
+        check_batch(device, qp)
+        if qp.part_count == 0:
+            form_batch(device, qp)
+        qp.has_begun = qp.part_count > 0
+        if qp.tls != 0:
+            worked = _send_encrypted(device, qp)
+        elif qp.part_count > 0:
+            first = qp.parts + 16 * qp.next_part
+            nbytes = _transfer(device, qp, first, qp.part_count - qp.next_part, True)
+            worked = nbytes > 0
+            if worked:
+                note_sent(device, qp, nbytes)
+    if qp.state == QpState.ERR.value:
+        _end_connection(qp)
+    return worked
+
+
+@kernel
+def receive(device: Any, qp: Any) -> bool:
+    """Take in about one frame's worth of bytes; return whether there was anything to do."""
+    steps = 0
+    budget_bytes = MAX_TCP_FRAME_BYTES
+    while qp.phase == Phase.OPEN.value and qp.state == QpState.RTS.value:
+        if has_header(qp):
+            if not begin_frame(device, qp):
+                break
+        elif not qp.is_readable or budget_bytes <= 0 or steps >= _STEPS_A_TURN:
+            break
+        elif qp.left_bytes > 0 and not is_registered(device, qp.target_key):
+            fail(qp, WcStatus.LOC_ACCESS_ERR.value, WcStatus.REM_ACCESS_ERR.value)
+        else:
+            nbytes = _receive_encrypted(device, qp) if qp.tls else _receive_plain(device, qp)
+            note_received(device, qp, nbytes)
+            budget_bytes -= nbytes
+        steps += 1
+    return steps > 0

@@ -1,0 +1,324 @@
+"""The functions of ``VerbCalls`` for a TCP device. The caller holds the device.
+
+A completion queue is only a number. Completions stay in their queue pair until they are polled, so
+none overflows, and those of a closed queue pair are gone.
+"""
+
+from __future__ import annotations
+
+import select
+from typing import Any
+
+from kvlane.kernels.jit import kernel, shared_kernel
+from kvlane.kernels.native._clock_kernels import monotonic_ns
+from kvlane.kernels.native._eventfd_kernels import ring, silence
+from kvlane.kernels.native._sleep_kernels import poll_descriptors, watch
+from kvlane.kernels.native.atomics import full_fence, load_acquire
+from kvlane.kernels.native.calls import exported
+from kvlane.kernels.native.rawmem import copy, words_at
+from kvlane.limits import MAX_TCP_QUEUE_PAIRS
+from kvlane.transport.tcp._incoming_kernels import has_header
+from kvlane.transport.tcp._outgoing_kernels import fail
+from kvlane.transport.tcp._socket_kernels import receive, send, shake_hands
+from kvlane.transport.tcp.records import (
+    MAX_MESSAGE_BYTES,
+    Fault,
+    Phase,
+    completion_at,
+    device_at,
+    qp_at,
+    receive_at,
+    send_at,
+)
+from kvlane.transport.verbs.calls import FAULT, PostResult
+from kvlane.transport.verbs.enums import QpState, SendFlags, WcOpcode, WcStatus, WrOpcode
+from kvlane.transport.verbs.records import RECV_WR, SEND_WR, WC
+
+OWN_DESCRIPTORS = 2
+"""A list of descriptors begins with an eventfd of the device, and that of the sleeper."""
+KEEPALIVE_NS = 10_000_000_000
+"""An idle connection carries an ACK this often, so that no proxy or NAT forgets it."""
+_LONGEST_SLEEP_NS = 500_000_000
+"""The precision of timeouts."""
+_ROW_MASK = MAX_TCP_QUEUE_PAIRS - 1
+_SIGNALED = int(SendFlags.SIGNALED)
+_INLINE = int(SendFlags.INLINE)
+_POLLIN = select.POLLIN
+_POLLOUT = select.POLLOUT
+_SEND_BYTES = SEND_WR.itemsize
+_RECEIVE_BYTES = RECV_WR.itemsize
+_COMPLETION_BYTES = WC.itemsize
+
+
+@kernel
+def _refuse(device: Any, fault: int) -> int:
+    device.fault = fault
+    return FAULT
+
+
+@kernel
+def _address_of(device: Any, handle: int) -> int:
+    """Return the address of an open queue pair's record, or 0."""
+    address = int(words_at(device.qps, MAX_TCP_QUEUE_PAIRS)[handle & _ROW_MASK])
+    return address if address != 0 and qp_at(address, 0).handle == handle else 0
+
+
+@kernel
+def _wake_waiters(device: Any) -> None:
+    if device.waiters != 0 and device.has_rung == 0:
+        device.has_rung = 1
+        ring(device.waiters_fd, device.scratch)
+
+
+# Posting
+
+
+def _post_send(context: int, handle: int, requests: int, count: int) -> int:
+    device = device_at(context, 0)
+    if _address_of(device, handle) == 0:
+        return _refuse(device, Fault.QP_CLOSED.value)
+    qp = qp_at(_address_of(device, handle), 0)
+    if qp.state == QpState.INIT.value:
+        return _refuse(device, Fault.NOT_CONNECTED.value)
+    if count > qp.send_depth - (qp.posted - qp.retired):
+        return PostResult.QUEUE_FULL.value
+    for index in range(count):
+        request = send_at(requests, index)
+        is_known = 0 <= request.opcode <= WrOpcode.RDMA_READ.value
+        if not is_known or request.send_flags & _INLINE:
+            return _refuse(device, Fault.BAD_REQUEST.value)
+        if not 0 <= request.length <= MAX_MESSAGE_BYTES:
+            return _refuse(device, Fault.BAD_REQUEST.value)
+        row = (qp.posted + index) % qp.send_depth
+        copy(qp.sends + row * _SEND_BYTES, requests + index * _SEND_BYTES, _SEND_BYTES)
+    device.now = monotonic_ns(device.scratch)
+    if qp.done == qp.posted:
+        qp.moved_at = device.now
+    qp.posted += count
+    send(device, qp)
+    _wake_waiters(device)
+    return PostResult.POSTED.value
+
+
+def _post_recv(context: int, handle: int, requests: int, count: int) -> int:
+    device = device_at(context, 0)
+    if _address_of(device, handle) == 0:
+        return _refuse(device, Fault.QP_CLOSED.value)
+    qp = qp_at(_address_of(device, handle), 0)
+    if count > qp.receive_depth - (qp.receives_posted - qp.receives_retired):
+        return PostResult.QUEUE_FULL.value
+    for index in range(count):
+        if not 0 <= receive_at(requests, index).length <= MAX_MESSAGE_BYTES:
+            return _refuse(device, Fault.BAD_REQUEST.value)
+        row = (qp.receives_posted + index) % qp.receive_depth
+        copy(qp.receives + row * _RECEIVE_BYTES, requests + index * _RECEIVE_BYTES, _RECEIVE_BYTES)
+    qp.receives_posted += count
+    _wake_waiters(device)
+    return PostResult.POSTED.value
+
+
+# Polling
+
+
+@kernel
+def _ended_sends(qp: Any) -> int:
+    """A peer's early ACK must not free memory that the socket has yet to read."""
+    return int(qp.posted if qp.state == QpState.ERR.value else min(qp.done, qp.sent))
+
+
+@kernel
+def _ended_receives(qp: Any) -> int:
+    return int(qp.receives_posted if qp.state == QpState.ERR.value else qp.receives_done)
+
+
+@kernel
+def _status_of(qp: Any, number: int, done: int) -> int:
+    """The first request of each queue that is not done gets the cause of the failure."""
+    if number < done:
+        return WcStatus.SUCCESS.value
+    return int(qp.status) if number == done else WcStatus.WR_FLUSH_ERR.value
+
+
+@kernel
+def _completed_opcode(opcode: int) -> int:
+    if opcode == WrOpcode.RDMA_READ.value:
+        return WcOpcode.RDMA_READ.value
+    return WcOpcode.SEND.value if opcode >= WrOpcode.SEND.value else WcOpcode.RDMA_WRITE.value
+
+
+@kernel
+def _take_completions(qp: Any, out: int, capacity: int) -> int:
+    count = 0
+    while count < capacity and qp.retired < _ended_sends(qp):
+        request = send_at(qp.sends, qp.retired % qp.send_depth)
+        if request.send_flags & _SIGNALED or qp.retired >= qp.done:
+            completion = completion_at(out, count)
+            completion.wr_id = request.wr_id
+            completion.status = _status_of(qp, qp.retired, qp.done)
+            completion.opcode = _completed_opcode(request.opcode)
+            completion.byte_len = request.length
+            completion.qp_num = qp.handle
+            completion.wc_flags = 0
+            count += 1
+        qp.retired += 1
+    while count < capacity and qp.receives_retired < _ended_receives(qp):
+        row = qp.receives_retired % qp.receive_depth
+        arrival = qp.arrivals + row * _COMPLETION_BYTES
+        copy(out + count * _COMPLETION_BYTES, arrival, _COMPLETION_BYTES)
+        completion = completion_at(out, count)
+        completion.wr_id = receive_at(qp.receives, row).wr_id
+        completion.status = _status_of(qp, qp.receives_retired, qp.receives_done)
+        completion.qp_num = qp.handle
+        count += 1
+        qp.receives_retired += 1
+    return count
+
+
+def _poll_cq(context: int, handle: int, out: int, capacity: int) -> int:
+    device = device_at(context, 0)
+    if words_at(device.cqs, MAX_TCP_QUEUE_PAIRS)[handle & _ROW_MASK] != handle:
+        return _refuse(device, Fault.CQ_CLOSED.value)
+    addresses = words_at(device.qps, device.qp_rows)
+    count = 0
+    for _ in range(device.qp_rows):
+        device.polled_row = (device.polled_row + 1) % device.qp_rows
+        address = addresses[device.polled_row]
+        if address != 0 and qp_at(address, 0).cq == handle:
+            free = out + count * _COMPLETION_BYTES
+            count += _take_completions(qp_at(address, 0), free, capacity - count)
+        if count == capacity:
+            break
+    return count
+
+
+# Progress
+
+
+@kernel
+def _awaits_only_acks(qp: Any) -> bool:
+    """Whether all open requests are SENDs that have left. Their ACK may ride on a late command."""
+    for number in range(qp.done, qp.posted):
+        opcode = send_at(qp.sends, number % qp.send_depth).opcode
+        if number >= qp.sent or _completed_opcode(opcode) != WcOpcode.SEND.value:
+            return False
+    return True
+
+
+@kernel
+def _watch_time(device: Any, qp: Any) -> None:
+    """Give a peer up. As with RDMA, a queue pair without requests does not notice its loss."""
+    qp.owes_ack |= device.now - qp.framed_at > KEEPALIVE_NS
+    if qp.state != QpState.RTS.value or _ended_sends(qp) == qp.posted:
+        return
+    if qp.phase == Phase.ENDED.value:
+        fail(qp, WcStatus.RETRY_EXC_ERR.value, 0)
+    elif 0 < qp.patience_ns < device.now - qp.moved_at:
+        if qp.sent == qp.posted and _awaits_only_acks(qp):
+            qp.moved_at = device.now
+        else:
+            device.tcp_timeouts += 1
+            fail(qp, WcStatus.RETRY_EXC_ERR.value, 0)
+
+
+@kernel
+def _list_sockets(device: Any, address: int) -> Any:
+    """Write a ``struct pollfd`` for each row of queue pairs, after the two of the caller."""
+    addresses = words_at(device.qps, device.qp_rows)
+    descriptors = words_at(address + 8 * OWN_DESCRIPTORS, device.qp_rows)
+    for row in range(device.qp_rows):
+        watch(descriptors, row, -1)
+        if addresses[row] != 0:
+            qp = qp_at(addresses[row], 0)
+            events = (0 if has_header(qp) else _POLLIN) | (0 if qp.is_writable else _POLLOUT)
+            if events != 0 and Phase.AWAITED.value < qp.phase < Phase.ENDED.value:
+                descriptors[row] = qp.fd | events << 32
+    return descriptors
+
+
+@shared_kernel
+def _take_turns(device: Any) -> int:
+    """Give each queue pair a turn; return 1 if any had work.
+
+    Sending comes first. So an ACK waits for one turn, in which a response can take it along.
+    """
+    device.now = monotonic_ns(device.scratch)
+    addresses = words_at(device.qps, device.qp_rows)
+    descriptors = _list_sockets(device, device.descriptors)
+    poll_descriptors(descriptors, 0)
+    worked = False
+    for row in range(device.qp_rows):
+        if addresses[row] != 0:
+            qp = qp_at(addresses[row], 0)
+            events = descriptors[row] >> 48
+            qp.is_readable |= events & ~_POLLOUT != 0
+            qp.is_writable |= events & ~_POLLIN != 0
+            if qp.phase == Phase.HANDSHAKE.value:
+                worked |= shake_hands(device, qp)
+            worked |= send(device, qp)
+            worked |= receive(device, qp)
+            _watch_time(device, qp)
+    if worked:
+        _wake_waiters(device)
+    return int(worked)
+
+
+def _progress(context: int, _now: int, _third: int, _fourth: int) -> int:
+    return _take_turns(device_at(context, 0))
+
+
+# Sleeping
+
+
+@kernel
+def _prepare(device: Any, address: int, own_fd: int, wake_fd: int) -> int:
+    """List the descriptors for a sleep; return their number, or 0 if there is work."""
+    if device.is_closed or _take_turns(device):
+        return 0
+    for record in words_at(device.qps, device.qp_rows):
+        if record != 0:
+            qp = qp_at(record, 0)
+            if qp.retired < _ended_sends(qp) or qp.receives_retired < _ended_receives(qp):
+                return 0
+    own = words_at(address, OWN_DESCRIPTORS)
+    watch(own, 0, own_fd)
+    watch(own, 1, wake_fd)
+    return OWN_DESCRIPTORS + len(_list_sockets(device, address))
+
+
+@kernel
+def _poll(address: int, count: int, timeout_ns: int) -> int:
+    if count > OWN_DESCRIPTORS:
+        timeout_ns = min(timeout_ns, _LONGEST_SLEEP_NS)
+    return poll_descriptors(words_at(address, count), timeout_ns)
+
+
+def _sleep(context: int, timeout_ns: int, wake_fd: int, _patient: int) -> int:
+    device = device_at(context, 0)
+    count = _prepare(device, device.descriptors, device.kick_fd, wake_fd)
+    if count == 0:
+        return 0
+    device.sleepers = 1
+    full_fence()  # a thread that wants the lock counts itself, and then reads ``sleepers``
+    if load_acquire(device.wanted) == 0 and _poll(device.descriptors, count, timeout_ns) & 1:
+        silence(device.kick_fd, device.scratch)
+    device.sleepers = 0
+    return 0
+
+
+def _prepare_wait(context: int, descriptors: int, wake_fd: int, _fourth: int) -> int:
+    device = device_at(context, 0)
+    return _prepare(device, descriptors, device.waiters_fd, wake_fd)
+
+
+def _wait(_context: int, descriptors: int, count: int, timeout_ns: int) -> int:
+    """Sleep without holding the device."""
+    return _poll(descriptors, count, timeout_ns)
+
+
+PROGRESS = exported(_progress)
+POLL_CQ = exported(_poll_cq)
+POST_SEND = exported(_post_send)
+POST_RECV = exported(_post_recv)
+SLEEP = exported(_sleep)
+PREPARE_WAIT = exported(_prepare_wait)
+WAIT = exported(_wait)
