@@ -7,7 +7,6 @@ which kernels turn an address into bytes; the caller has checked the range.
 from __future__ import annotations
 
 import ctypes
-import zlib
 from collections.abc import Callable
 from typing import Any
 
@@ -18,7 +17,9 @@ from numba.core import cgutils
 from numba.extending import intrinsic
 from numba.np.arrayobj import get_itemsize, make_array, populate_array
 
+from kvlane.errors import ConfigError
 from kvlane.kernels.jit import JIT_ENABLED, external, kernel
+from kvlane.kernels.native.symbols import address_in
 
 _LINE_BYTES = 64
 _memmove = external("memmove", types.int64(types.int64, types.int64, types.int64))
@@ -233,90 +234,16 @@ words_at = array_accessor(np.dtype(np.int64))
 """64-bit words at an address."""
 
 
-def _libdeflate_crc32_address() -> int | None:
-    """Find libdeflate's CRC-32 in the ``deflate`` wheel, and test it, since it is not public."""
-    try:
-        from deflate import _deflate
-
-        function = ctypes.CDLL(_deflate.__file__).libdeflate_crc32
-    except (ImportError, OSError, AttributeError):
-        return None
-    function.argtypes = [ctypes.c_uint32, ctypes.c_char_p, ctypes.c_uint64]
-    function.restype = ctypes.c_uint32
-    probe = bytes(range(256)) * 5
-    if function(0, probe, len(probe)) != zlib.crc32(probe):
-        return None
-    return ctypes.cast(function, ctypes.c_void_p).value
-
-
-def _crc_tables() -> np.ndarray[Any, np.dtype[np.uint32]]:
-    """Tables for slicing-by-8: table[k][b] is the CRC of byte b followed by k zero bytes."""
-    tables = np.zeros((8, 256), np.uint32)
-    for byte in range(256):
-        value = byte
-        for _ in range(8):
-            value = (value >> 1) ^ (0xEDB88320 if value & 1 else 0)
-        tables[0, byte] = value
-    for k in range(1, 8):
-        previous = tables[k - 1]
-        tables[k] = (previous >> np.uint32(8)) ^ tables[0][previous & np.uint32(0xFF)]
-    return tables
-
-
-_TABLES = _crc_tables()
+CRC32_ADDRESS = address_in("deflate._deflate", "libdeflate_crc32")
+if not CRC32_ADDRESS:
+    raise ConfigError("libdeflate's CRC-32 cannot be loaded; install the wheel of deflate")
+_libdeflate_crc32 = external(
+    "kvlane_libdeflate_crc32", types.uint32(types.uint32, types.int64, types.uint64), CRC32_ADDRESS
+)
 
 
 @kernel
-def crc32_sliced(seed: int, address: int, length: int) -> int:
-    """Compute a CRC-32 by slicing-by-8, the fallback without libdeflate."""
-    data = bytes_at(address, length)
-    crc = np.int64(seed) ^ 0xFFFFFFFF
-    i = 0
-    while i + 8 <= length:
-        low = crc ^ (
-            np.int64(data[i])
-            | np.int64(data[i + 1]) << 8
-            | np.int64(data[i + 2]) << 16
-            | np.int64(data[i + 3]) << 24
-        )
-        crc = np.int64(
-            _TABLES[7, low & 0xFF]
-            ^ _TABLES[6, (low >> 8) & 0xFF]
-            ^ _TABLES[5, (low >> 16) & 0xFF]
-            ^ _TABLES[4, (low >> 24) & 0xFF]
-            ^ _TABLES[3, data[i + 4]]
-            ^ _TABLES[2, data[i + 5]]
-            ^ _TABLES[1, data[i + 6]]
-            ^ _TABLES[0, data[i + 7]]
-        )
-        i += 8
-    while i < length:
-        crc = np.int64(_TABLES[0, (crc ^ np.int64(data[i])) & 0xFF]) ^ (crc >> 8)
-        i += 1
-    result: int = crc ^ 0xFFFFFFFF
+def crc32(seed: int, address: int, length: int) -> int:
+    """CRC-32 (zlib's) of ``length`` bytes at ``address``, continued from ``seed``."""
+    result: int = np.int64(_libdeflate_crc32(np.uint32(seed), address, np.uint64(length)))
     return result
-
-
-CRC32_ADDRESS = _libdeflate_crc32_address()
-
-if not JIT_ENABLED:
-
-    def crc32(seed: int, address: int, length: int) -> int:
-        """CRC-32 (zlib's) of ``length`` bytes at ``address``, continued from ``seed``."""
-        return zlib.crc32(bytes_at(address, length).tobytes(), int(seed))
-
-elif CRC32_ADDRESS is not None:
-    _libdeflate_crc32 = external(
-        "kvlane_libdeflate_crc32",
-        types.uint32(types.uint32, types.int64, types.uint64),
-        CRC32_ADDRESS,
-    )
-
-    @kernel
-    def crc32(seed: int, address: int, length: int) -> int:
-        """CRC-32 (zlib's) of ``length`` bytes at ``address``, continued from ``seed``."""
-        result: int = np.int64(_libdeflate_crc32(np.uint32(seed), address, np.uint64(length)))
-        return result
-
-else:
-    crc32 = crc32_sliced

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import zlib
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -17,15 +16,12 @@ from kvlane.kernels.native.rawmem import (
     copy,
     copy_past_cache,
     crc32,
-    crc32_sliced,
     record_accessor,
 )
 from tests.support.memory_kernels import ROW, chain_rows, fill_bytes, sum_bytes
 from tests.support.repository import run_python
 
 DATA = np.frombuffer(np.random.default_rng(7).bytes(5000), np.uint8)
-
-Crc = Callable[[int, int, int], int]
 
 
 def plain_crc32(seed: int, data: bytes) -> int:
@@ -38,56 +34,49 @@ def plain_crc32(seed: int, data: bytes) -> int:
     return crc ^ 0xFFFFFFFF
 
 
-@pytest.mark.parametrize("crc", [crc32, crc32_sliced], ids=["crc32", "crc32_sliced"])
 class TestCrc32:
     @pytest.mark.parametrize("seed", [0, 1, 0xDEADBEEF, 0x80000000, 0xFFFFFFFF])
     @pytest.mark.parametrize("length", [*range(18), 63, 64, 65, 1031])
-    def test_is_that_of_zlib(self, crc: Crc, length: int, seed: int) -> None:
+    def test_is_that_of_zlib(self, length: int, seed: int) -> None:
         for start in (0, 1, 3, 8):
             expected = zlib.crc32(DATA[start : start + length].tobytes(), seed)
-            assert crc(seed, DATA.ctypes.data + start, length) == expected
+            assert crc32(seed, DATA.ctypes.data + start, length) == expected
 
-    def test_is_that_of_its_definition(self, crc: Crc) -> None:
-        assert crc(5, DATA.ctypes.data, 333) == plain_crc32(5, DATA[:333].tobytes())
+    def test_is_that_of_its_definition(self) -> None:
+        assert crc32(5, DATA.ctypes.data, 333) == plain_crc32(5, DATA[:333].tobytes())
 
-    def test_continues_from_the_checksum_of_what_went_before(self, crc: Crc) -> None:
-        whole = crc(0, DATA.ctypes.data, len(DATA))
+    def test_continues_from_the_checksum_of_what_went_before(self) -> None:
+        whole = crc32(0, DATA.ctypes.data, len(DATA))
         for cut in (0, 1, 7, 2048, len(DATA)):
-            first = crc(0, DATA.ctypes.data, cut)
-            assert crc(first, DATA.ctypes.data + cut, len(DATA) - cut) == whole
+            first = crc32(0, DATA.ctypes.data, cut)
+            assert crc32(first, DATA.ctypes.data + cut, len(DATA) - cut) == whole
 
-    def test_is_the_check_value_of_the_algorithm(self, crc: Crc) -> None:
+    def test_is_the_check_value_of_the_algorithm(self) -> None:
         digits = np.frombuffer(b"123456789", np.uint8)
-        assert crc(0, digits.ctypes.data, 9) == 0xCBF43926
+        assert crc32(0, digits.ctypes.data, 9) == 0xCBF43926
 
 
 CRC_PROGRAM = """
-import sys, zlib
-{before}
+import zlib
 import numpy as np
 from kvlane.kernels.native import rawmem
 data = np.arange(999, dtype=np.uint8)
-assert rawmem.crc32(3, data.ctypes.data + 1, 997) == zlib.crc32(data[1:998].tobytes(), 3)
-print(rawmem._libdeflate_crc32_address() is not None, rawmem.crc32 is rawmem.crc32_sliced)
+address = np.int64(data.ctypes.data + 1)
+assert rawmem.crc32(0xDEADBEEF, address, 997) == zlib.crc32(data[1:998].tobytes(), 0xDEADBEEF)
 """
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("before", "env", "printed"),
-    [
-        ("", {"NUMBA_DISABLE_JIT": "0"}, "True False"),
-        ("sys.modules['deflate'] = None", {"NUMBA_DISABLE_JIT": "0"}, "False True"),
-        ("", {"NUMBA_DISABLE_JIT": "1"}, "True False"),
-        ("sys.modules['deflate'] = None", {"NUMBA_DISABLE_JIT": "1"}, "False False"),
-    ],
-    ids=["libdeflate", "no libdeflate", "plain", "plain, no libdeflate"],
-)
-def test_crc32_is_right_with_and_without_libdeflate(
-    tmp_path: Path, before: str, env: dict[str, str], printed: str
-) -> None:
-    done = run_python(["-c", CRC_PROGRAM.format(before=before)], cwd=tmp_path, env=env)
-    assert done.stdout.strip() == printed, done.stderr
+def test_crc32_is_right_as_plain_python(tmp_path: Path) -> None:
+    done = run_python(["-c", CRC_PROGRAM], cwd=tmp_path, env={"NUMBA_DISABLE_JIT": "1"})
+    assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.slow
+def test_a_missing_libdeflate_is_an_error_with_the_remedy(tmp_path: Path) -> None:
+    hide = "import sys; sys.modules['deflate'] = None"
+    done = run_python(["-c", hide + CRC_PROGRAM], cwd=tmp_path)
+    assert "install the wheel of deflate" in done.stderr
 
 
 @pytest.mark.parametrize(
