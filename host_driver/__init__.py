@@ -54,7 +54,7 @@ if TYPE_CHECKING:
     from host_driver.results import OffloadResult, RetrieveResult, StoreResult
     from host_driver.sync import SyncDpu
     from kvlane.capsule import KeyStatus
-    from kvlane.codecs.calibrated.layout import CacheLayout
+    from kvlane.codecs.cache_layout import CacheLayout
     from kvlane.codecs.steps import Step
     from kvlane.keys import adopted_key, block_chain, block_key
     from kvlane.namespace import Namespace
@@ -92,7 +92,7 @@ __all__ = [
 
 _HOMES = {
     "AdminClient": "host_driver.admin",
-    "CacheLayout": "kvlane.codecs.calibrated.layout",
+    "CacheLayout": "kvlane.codecs.cache_layout",
     "Conversation": "host_driver.conversations.awaited",
     "ConversationClient": "host_driver.conversations.by_name",
     "ConversationRows": "host_driver.conversations.conversation",

@@ -11,7 +11,7 @@ from pathlib import Path
 from host_driver.frozen_options import FrozenOptions
 from kvlane.base.text.listed_values import joined
 from kvlane.base.tracing import check_collector
-from kvlane.codecs.calibrated.layout import CacheLayout
+from kvlane.codecs.cache_layout import CacheLayout
 from kvlane.codecs.steps import parse_pipeline
 from kvlane.control.choices import SERVICE_CLASSES, wants_psp
 from kvlane.errors import ConfigError

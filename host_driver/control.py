@@ -13,14 +13,14 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import grpc
 
 from host_driver.command_queue.interrupts import interruptibly
+from host_driver.connection.channel import open_channel
 from host_driver.connection.control_pause import calling, waits_inside
 from host_driver.connection.session_watch import OnNews, SessionWatch
 from host_driver.offload.capabilities import OfferedStep, OffloadCapabilities
 from kvlane.cluster.v1.cluster_pb2 import ListMembersRequest, ListMembersResponse
 from kvlane.cluster.v1.cluster_pb2_grpc import ClusterServiceStub
-from kvlane.codecs.calibrated.layout import CacheLayout
+from kvlane.codecs.cache_layout import CacheLayout
 from kvlane.control import convert
-from kvlane.control.channel import open_channel
 from kvlane.control.convert import offer_from_message
 from kvlane.control.status import error_of
 from kvlane.control.v1 import control_pb2, control_pb2_grpc

@@ -17,9 +17,9 @@ from urllib.parse import parse_qsl
 from host_driver.config import EMULATED_START_TIMEOUT_MS
 from host_driver.connection.forking import belongs_to_this_process
 from host_driver.namesakes import without_namesakes
+from host_driver.short_names import FIELD_OF, NIC_SECTION, SHORT_NAMES, short_value
+from host_driver.short_names import EmulatedOptions as EmulatedOptions
 from kvlane.base.settings.config import load_mapping
-from kvlane.base.settings.short_names import FIELD_OF, NIC_SECTION, SHORT_NAMES, short_value
-from kvlane.base.settings.short_names import EmulatedOptions as EmulatedOptions
 from kvlane.base.system.descriptors import pidfd_open
 from kvlane.base.system.interpreter import module_arguments
 from kvlane.base.text.yaml_text import parse_yaml

@@ -12,8 +12,8 @@ from dataclasses import dataclass, field
 
 from dpu_agent.base import descriptors
 from dpu_agent.base.condition_catalogue import CONDITIONS
+from dpu_agent.base.memory_left import memory_left_bytes
 from dpu_agent.base.supervisor import Supervisor
-from kvlane.base.system.memory_left import memory_left_bytes
 from kvlane.errors import CapacityError
 
 REMEDIES = {name: each.remedy for name, each in CONDITIONS.items()}

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import NamedTuple, Protocol
 
-from kvlane.codecs.calibrated.layout import CacheLayout
+from kvlane.codecs.cache_layout import CacheLayout
 from kvlane.control.v1.control_pb2 import HitCurve
 from kvlane.namespace import Namespace
 from kvlane.transport.verbs.protocols import QpEndpoint

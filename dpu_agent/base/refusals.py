@@ -8,7 +8,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 
-from kvlane.base.report.plain_text import plain_text
+from kvlane.base.text.plain_text import plain_text
 
 _LINGERS_S = 300
 _MOST_NAMED = 8

@@ -10,6 +10,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from dpu_agent.base._ticket_kernels import enter, leave
 from dpu_agent.cache._index_kernels import KeyWords, find_all
 from dpu_agent.cache._room_kernels import (
     StoreArrays,
@@ -31,7 +32,6 @@ from dpu_agent.cache._slot_kernels import (
 from dpu_agent.cache._store_kernels import find_published
 from dpu_agent.cache.policy.base import LEAVING, NOBODY, STAYING, SlotArray
 from kvlane.kernels.jit import kernel
-from kvlane.kernels.native._ticket_kernels import enter, leave
 from kvlane.kernels.native.rawmem import copy_elements
 from kvlane.limits import KEY_BYTES
 

@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from dpu_agent.base._ticket_kernels import enter, leave
 from dpu_agent.cache._held_kernels import is_held, table_at
 from dpu_agent.cache._room_kernels import (
     StoreArrays,
@@ -29,7 +30,6 @@ from dpu_agent.cache.policy._protection_kernels import (
 )
 from dpu_agent.cache.policy.base import NOBODY, SlotArray
 from kvlane.kernels.jit import kernel
-from kvlane.kernels.native._ticket_kernels import enter, leave
 from kvlane.kernels.native.rawmem import bytes_at, words_at
 
 _AT_ONCE = 256

@@ -13,9 +13,9 @@ import math
 import numpy as np
 from numpy.typing import NDArray
 
+from dpu_agent.base._ticket_kernels import GATE_WORDS
 from dpu_agent.cache.records import KernelState, record_type
 from kvlane.kernels.jit import kernel
-from kvlane.kernels.native._ticket_kernels import GATE_WORDS
 from kvlane.kernels.native.rawmem import record_accessor, words_at
 
 NO_ROW = -1

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import numpy as np
 
+from dpu_agent.base._ticket_kernels import enter, leave
 from dpu_agent.cache._room_kernels import StoreArrays
 from dpu_agent.cache._slot_kernels import mark_guessed
 from dpu_agent.cache._store_kernels import publish
 from kvlane.kernels.jit import kernel
-from kvlane.kernels.native._ticket_kernels import enter, leave
 
 
 @kernel

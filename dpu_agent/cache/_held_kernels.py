@@ -10,11 +10,11 @@ from typing import Any
 
 import numpy as np
 
+from dpu_agent.base._ticket_kernels import enter, leave
 from dpu_agent.cache._index_kernels import KEY_WORDS, SECRETS, KeyWords, identity_of
 from dpu_agent.cache._slot_kernels import SLOT
 from dpu_agent.cache.records import record_type
 from kvlane.kernels.jit import kernel
-from kvlane.kernels.native._ticket_kernels import enter, leave
 from kvlane.kernels.native.rawmem import record_accessor, words_at
 from kvlane.limits import KEY_BYTES
 

@@ -11,13 +11,13 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from dpu_agent.base._ticket_kernels import enter, leave
 from dpu_agent.cache._demotion_kernels import Victims, describe
 from dpu_agent.cache._index_kernels import KEY_WORDS, IndexArrays, KeyWords, find, insert, remove
 from dpu_agent.cache._room_kernels import StoreArrays
 from dpu_agent.cache._slot_kernels import SlotState, SlotTable, state_of
 from dpu_agent.cache.records import record_type
 from kvlane.kernels.jit import kernel
-from kvlane.kernels.native._ticket_kernels import enter, leave
 from kvlane.kernels.native.rawmem import copy_elements
 
 SLOTS_AT_ONCE = 256

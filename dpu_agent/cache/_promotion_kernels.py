@@ -11,6 +11,7 @@ from typing import Any
 
 import numpy as np
 
+from dpu_agent.base._ticket_kernels import enter, leave
 from dpu_agent.cache import _slot_kernels as slot_table
 from dpu_agent.cache import _store_kernels as batches
 from dpu_agent.cache._demotion_kernels import choose_victims, unpin_held
@@ -21,7 +22,6 @@ from dpu_agent.cache._use_kernels import renew_copies
 from dpu_agent.cache.stamps import STAMP_ROW, STAMPS
 from dpu_agent.cluster.stamps import ABSENT
 from kvlane.kernels.jit import kernel
-from kvlane.kernels.native._ticket_kernels import enter, leave
 from kvlane.kernels.native.rawmem import bytes_at, record_accessor, stack_words
 
 NO_ROOM, NOT_NEEDED = -1, -2

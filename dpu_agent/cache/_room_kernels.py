@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from dpu_agent.base._ticket_kernels import enter, leave
 from dpu_agent.cache import _extent_kernels as allocator
 from dpu_agent.cache import _gathering_kernels as gathering
 from dpu_agent.cache import _slot_kernels as slot_table
@@ -20,7 +21,6 @@ from dpu_agent.cache._source_kernels import share_of
 from dpu_agent.cache._tally_kernels import tally
 from dpu_agent.cache.policy import base
 from kvlane.kernels.jit import by_reference, kernel
-from kvlane.kernels.native._ticket_kernels import enter, leave
 from kvlane.kernels.native.calls import call
 
 _WRITING = int(slot_table.SlotState.WRITING)

@@ -8,6 +8,7 @@ from __future__ import annotations
 import numpy as np
 from numpy.typing import NDArray
 
+from dpu_agent.base._ticket_kernels import enter, leave
 from dpu_agent.cache import _gathering_kernels as gathering
 from dpu_agent.cache import _room_kernels as rooms
 from dpu_agent.cache import _store_kernels as batches
@@ -17,7 +18,6 @@ from dpu_agent.cache._slot_kernels import Ledger
 from dpu_agent.cache._store_kernels import Statuses
 from dpu_agent.cache.policy.base import NOT_INTERESTED, SlotArray
 from kvlane.kernels.jit import kernel, shared_kernel
-from kvlane.kernels.native._ticket_kernels import enter, leave
 
 
 @kernel

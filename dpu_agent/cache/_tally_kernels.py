@@ -11,12 +11,12 @@ from typing import Any
 
 import numpy as np
 
+from dpu_agent.base._ticket_kernels import enter, leave
 from dpu_agent.cache._customer_kernels import count_room, customer_in
 from dpu_agent.cache._slot_kernels import SlotState, room_for, state_of
 from dpu_agent.cache._source_kernels import MAX_SOURCE
 from kvlane.customers import NO_CUSTOMER
 from kvlane.kernels.jit import kernel
-from kvlane.kernels.native._ticket_kernels import enter, leave
 from kvlane.kernels.native.atomics import fetch_add
 from kvlane.kernels.native.rawmem import words_at
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 import numpy as np
 from numpy.typing import NDArray
 
+from dpu_agent.base._ticket_kernels import enter, leave
 from dpu_agent.cache._chain_kernels import (
     COUNTED,
     UNCOUNTED,
@@ -24,7 +25,6 @@ from dpu_agent.cache._slot_kernels import set_matched
 from dpu_agent.cache._store_kernels import announce, find_published, pin_found
 from dpu_agent.cache.policy.base import NOT_INTERESTED, RENEWED, SlotArray
 from kvlane.kernels.jit import kernel
-from kvlane.kernels.native._ticket_kernels import enter, leave
 
 
 @kernel

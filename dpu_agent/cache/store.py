@@ -15,6 +15,7 @@ from typing import Any, NamedTuple, TypeVar, cast
 import numpy as np
 from numpy.typing import NDArray
 
+from dpu_agent.base._ticket_kernels import GATE_WORDS, enter, leave
 from dpu_agent.base.interface import StoreStats
 from dpu_agent.cache import _shared_store_kernels as kernels
 from dpu_agent.cache._demotion_kernels import Victims, hold, peek, spare_blocks, unpin_held
@@ -46,7 +47,6 @@ from dpu_agent.cache.stamps import SlotStamps
 from dpu_agent.cache.tallies import Tallies
 from kvlane.capsule import KeyArray
 from kvlane.errors import ConfigError
-from kvlane.kernels.native._ticket_kernels import GATE_WORDS, enter, leave
 from kvlane.limits import MAX_BLOCK_BYTES, MIN_BLOCK_BYTES
 
 CROWDED_FACTOR = 3

@@ -24,7 +24,7 @@ from dpu_agent.control.requests import (
 from dpu_agent.control.stats_message import stats_message
 from dpu_agent.security.guard import Guard
 from kvlane import limits
-from kvlane.codecs.calibrated.layout import CacheLayout
+from kvlane.codecs.cache_layout import CacheLayout
 from kvlane.codecs.steps import QUANTISE, parse_pipeline
 from kvlane.control import convert
 from kvlane.control.status import status_of

@@ -58,7 +58,7 @@ from dpu_agent.tenants.traffic import TenantRows, traffic_of
 from dpu_agent.tiers.lower_tiers import LowerTiers
 from kvlane.base.seams import Clock
 from kvlane.capsule import KeyArray
-from kvlane.codecs.calibrated.layout import CacheLayout
+from kvlane.codecs.cache_layout import CacheLayout
 from kvlane.errors import PermissionDeniedError, SessionNotFoundError, VerbsError
 from kvlane.namespace import Namespace
 from kvlane.transport.verbs.health import WatchedDevice

@@ -12,6 +12,8 @@ from contextlib import contextmanager
 from dataclasses import astuple, dataclass
 from typing import Any
 
+from dpu_agent.base.locked_memory import has_emulated_devices, lock_limit_bytes
+from dpu_agent.base.report.units import bytes_text
 from dpu_agent.cache.shape import StoreShape
 from dpu_agent.config import AgentConfig
 from dpu_agent.core.index_memory import full_index_bytes, memory_index_bytes
@@ -19,9 +21,7 @@ from dpu_agent.core.open_tiers import top_shape
 from dpu_agent.data.connection import completions_max
 from dpu_agent.data.state import RESPONSE_BYTES
 from dpu_agent.offload.workspace_pool import most_offload_bytes, pool_bytes
-from kvlane.base.report.units import bytes_text
 from kvlane.base.settings.config import load_mapping
-from kvlane.base.system.locked_memory import has_emulated_devices, lock_limit_bytes
 from kvlane.base.system.processors import usable_processors
 from kvlane.errors import ConfigError, LockedMemoryError
 from kvlane.limits import CREDIT_SLACK, MAX_CAPSULE_BYTES, MAX_WORKERS, PROBE_BYTES

@@ -11,11 +11,10 @@ from typing import Any
 import numpy as np
 
 from kvlane import capsule
-from kvlane.capsule import HEADER_BYTES, CommandStatus, KeyStatus, Opcode
+from kvlane.capsule import HEADER_BYTES, CommandStatus, KeyStatus, Mark, Opcode
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.rawmem import array_accessor, bytes_at, copy, record_accessor, words_at
 from kvlane.limits import CAPSULE_VERSION, KEY_BYTES, MAX_CAPSULE_BYTES, MAX_KEYS_PER_CAPSULE
-from kvlane.lookup_marks import Mark
 
 RESULT = np.dtype([("status", "u4"), ("length", "u4"), ("checksum", "u4"), ("generation", "u4")])
 """KEY_RESULT with its three reserved zero bytes as the upper part of the status."""

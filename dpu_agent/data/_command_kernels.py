@@ -42,11 +42,11 @@ from kvlane.capsule import (
     CommandFlags,
     CommandStatus,
     KeyStatus,
+    Mark,
     Opcode,
 )
 from kvlane.kernels.jit import kernel, shared_kernel
 from kvlane.kernels.native.rawmem import bytes_at, copy_elements, words_at
-from kvlane.lookup_marks import Mark
 
 _OK, _NOT_FOUND = int(KeyStatus.OK), int(KeyStatus.NOT_FOUND)
 _PERSISTENT = int(CommandFlags.PERSISTENT)

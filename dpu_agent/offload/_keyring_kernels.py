@@ -6,6 +6,7 @@ from typing import Any
 
 from numba import types
 
+from dpu_agent.base._ticket_kernels import enter, leave
 from dpu_agent.data.cipher import _recipe_kernels as recipes
 from dpu_agent.data.cipher.cipher_state import task_block_at
 from dpu_agent.offload._codec_kernels import are_equal
@@ -19,7 +20,6 @@ from dpu_agent.offload.thread_state import (
 )
 from kvlane.codecs.steps import TAG_BYTES
 from kvlane.kernels.jit import external, kernel
-from kvlane.kernels.native._ticket_kernels import enter, leave
 from kvlane.kernels.native.rawmem import bytes_at, copy, words_at
 
 _KEY_BYTES = WORKING_KEY.itemsize

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from dpu_agent.base._ticket_kernels import enter, leave
 from dpu_agent.data.cipher._task_queue_kernels import state_address
 from dpu_agent.data.cipher.cipher_state import TaskKind, TaskState, ciphers_at, task_at
 from dpu_agent.offload._frame_kernels import open_frames, seal_frames, shrink_blocks
@@ -14,7 +15,6 @@ from dpu_agent.offload.thread_state import PATH_BYTES, keyring_at, thread_at
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native._clock_kernels import monotonic_ns
 from kvlane.kernels.native._eventfd_kernels import ring, silence
-from kvlane.kernels.native._ticket_kernels import enter, leave
 from kvlane.kernels.native.atomics import load_acquire, store_release
 from kvlane.kernels.native.rawmem import copy, words_at
 

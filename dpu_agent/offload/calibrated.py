@@ -11,12 +11,12 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from dpu_agent.offload.calibrated_head import HEAD, HEAD_BYTES
+from dpu_agent.offload.calibration.coding import coder_for
+from dpu_agent.offload.calibration.tables import Tables
 from dpu_agent.offload.frames import Bytes, Recipe, damaged
 from dpu_agent.offload.tables_directory import TablesDirectory
 from kvlane.codecs.buffers import put
-from kvlane.codecs.calibrated.coding import coder_for
-from kvlane.codecs.calibrated.layout import CacheLayout
-from kvlane.codecs.calibrated.tables import Tables
+from kvlane.codecs.cache_layout import CacheLayout
 from kvlane.codecs.steps import BEST_QUALITY
 from kvlane.errors import ConfigError
 from kvlane.limits import MAX_LOSSY_PASSES

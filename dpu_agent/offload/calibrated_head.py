@@ -2,8 +2,8 @@
 
 import struct
 
-from kvlane.codecs.calibrated.layout import NUMBERS
-from kvlane.codecs.calibrated.tables import ID_BYTES
+from dpu_agent.offload.calibration.tables import ID_BYTES
+from kvlane.codecs.cache_layout import NUMBERS
 
 HEAD = struct.Struct(f"<{ID_BYTES}sB?2xI{NUMBERS}I")
 HEAD_BYTES = HEAD.size

@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 
+from dpu_agent.base._ticket_kernels import GATE_WORDS
 from dpu_agent.data.cipher import _recipe_kernels as recipes
 from dpu_agent.data.cipher._cipher_kernels import CALL
 from dpu_agent.data.cipher.cipher_state import (
@@ -28,7 +29,6 @@ from dpu_agent.offload.work import Means
 from dpu_agent.offload.workspace_pool import Borrower
 from kvlane.kernels import warm_ups
 from kvlane.kernels.jit.ahead import compile_sets, is_compiled
-from kvlane.kernels.native._ticket_kernels import GATE_WORDS
 
 _COUNTED = "decoded_blocks", "encoded_blocks", "plain_bytes", "encoded_bytes", "buffers"
 

@@ -6,10 +6,10 @@ from typing import Any
 
 import numpy as np
 
+from dpu_agent.base._ticket_kernels import GATE_WORDS
 from dpu_agent.offload._keyring_kernels import write_keyring
 from dpu_agent.offload.thread_state import KEYRING, PATH_BYTES, WORKING_KEY
 from kvlane.codecs.steps import KEY_BYTES
-from kvlane.kernels.native._ticket_kernels import GATE_WORDS
 
 CIPHERS = tuple(KEY_BYTES)
 _OPENING_KEYS = 1024

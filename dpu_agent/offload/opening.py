@@ -15,7 +15,7 @@ from dpu_agent.offload.work import Means
 from dpu_agent.offload.workspace_pool import AgentPools, long_area_bytes, longest_plain_bytes
 from dpu_agent.tiers.lane_tier import LaneTier
 from kvlane.capsule import KeyArray
-from kvlane.codecs.calibrated.layout import CacheLayout
+from kvlane.codecs.cache_layout import CacheLayout
 from kvlane.errors import ConfigError
 from kvlane.namespace import Namespace
 

@@ -29,7 +29,7 @@ from dpu_agent.offload.frames import (
 )
 from dpu_agent.offload.needed_keys import NeededKeys
 from dpu_agent.offload.tables_directory import TablesDirectory
-from kvlane.codecs.calibrated.layout import CacheLayout
+from kvlane.codecs.cache_layout import CacheLayout
 from kvlane.codecs.element_types import quantisable_type
 from kvlane.codecs.run import output_bound, run_steps, warm_up
 from kvlane.codecs.steps import (

@@ -10,9 +10,9 @@ from typing import NamedTuple
 
 from threadpoolctl import threadpool_limits
 
-from kvlane.codecs.calibrated.files import read_head, read_tables, write_tables
-from kvlane.codecs.calibrated.layout import CacheLayout, model_name
-from kvlane.codecs.calibrated.tables import SUFFIX, Tables, TablesHeader
+from dpu_agent.offload.calibration.files import read_head, read_tables, write_tables
+from dpu_agent.offload.calibration.tables import SUFFIX, Tables, TablesHeader
+from kvlane.codecs.cache_layout import CacheLayout, model_name
 from kvlane.errors import ConfigError, MissingTablesError, StorageError
 from kvlane.limits import MAX_TABLES_FILES
 

@@ -10,6 +10,7 @@ import threading
 
 import numpy as np
 
+from dpu_agent.base._ticket_kernels import GATE_WORDS
 from dpu_agent.data.cipher._pool_kernels import borrow, give_back
 from dpu_agent.data.cipher.cipher_state import WORKSPACE_BYTES
 from dpu_agent.data.cipher.offloaded import SPARE_WORKSPACES
@@ -17,7 +18,6 @@ from dpu_agent.data.cipher.pool_state import BORROWER, NO_UNIT, POOL
 from dpu_agent.offload.config import OffloadConfig
 from dpu_agent.offload.profile import Accelerators
 from kvlane.base.system.anonymous_pages import anonymous_memory
-from kvlane.kernels.native._ticket_kernels import GATE_WORDS
 from kvlane.limits import MAX_PIPELINE_SHRINK, NOMINAL_BLOCK_BYTES
 
 MOST_WORKSPACES = 32

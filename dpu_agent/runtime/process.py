@@ -18,6 +18,7 @@ from typing import Any
 from dpu_agent.base import descriptors
 from dpu_agent.base.conditions import REMEDIES
 from dpu_agent.base.environment import THIS_MACHINE
+from dpu_agent.base.memory_left import memory_left_bytes
 from dpu_agent.config import AgentConfig
 from dpu_agent.core.agent_memory import lanes_of, locking_store, memory_causes, warn_of_peak
 from dpu_agent.core.open_tiers import open_tiers, policies_tried
@@ -41,7 +42,6 @@ from dpu_agent.tiers.policy_memory import PolicyMemory
 from dpu_agent.tiers.ssd.mounts import KnownMounts
 from dpu_agent.tiers.ssd.nvme import readable_directories
 from kvlane.base.settings.config import parse_endpoint
-from kvlane.base.system.memory_left import memory_left_bytes
 from kvlane.errors import ConfigError, VerbsError
 from kvlane.kernels.jit import mark_warm
 from kvlane.kernels.jit.ahead import compile_sets

@@ -10,6 +10,7 @@ from collections.abc import Mapping
 
 import numpy as np
 
+from dpu_agent.base.hit_rate import lacked_keys
 from dpu_agent.base.interface import NamespaceTraffic
 from dpu_agent.data.counting import (
     ELSEWHERE,
@@ -20,7 +21,6 @@ from dpu_agent.data.counting import (
     TenantWord,
     Words,
 )
-from kvlane.hit_rate import lacked_keys
 from kvlane.namespace import BY_HEAD, Namespace
 
 OTHER = "other"

@@ -25,7 +25,7 @@ from dpu_agent.tiers.movers.replacement import Replacement
 from dpu_agent.tiers.movers.stacked_mover import Mover
 from dpu_agent.tiers.ssd.nvme import NvmeTier
 from kvlane.capsule import KeyArray, KeyStatus
-from kvlane.key_names import key_names
+from kvlane.keys import key_names
 
 T = TypeVar("T")
 Release = Callable[[], None]

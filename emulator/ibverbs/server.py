@@ -33,7 +33,7 @@ from emulator.injection.plan import VERBS, Verb
 from emulator.nic.links import UDP
 from emulator.pyverbs.config import IPV4, FabricConfig
 from emulator.pyverbs.fabric import RdmaDevice
-from kvlane.base.report.plain_text import plain_text
+from kvlane.base.text.plain_text import plain_text
 from kvlane.kernels.jit.ahead import compile_sets
 from kvlane.kernels.warm_ups import IBVERBS, device_sets
 from kvlane.limits import ROCE_V2_UDP_PORT

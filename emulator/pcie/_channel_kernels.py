@@ -11,8 +11,8 @@ from typing import Any
 
 import numpy as np
 
+from emulator.wire import _summed_copy_kernels as summed_copy
 from kvlane.kernels.jit import kernel
-from kvlane.kernels.native import _summed_copy_kernels as summed_copy
 from kvlane.kernels.native._clock_kernels import SCRATCH_WORDS, monotonic_ns
 from kvlane.kernels.native._crc_shift_kernels import appended
 from kvlane.kernels.native._eventfd_kernels import ring, silence

@@ -15,8 +15,8 @@ from emulator.roce.state import (
     mr_at,
 )
 from emulator.wire._byte_kernels import signed
+from emulator.wire._summed_copy_kernels import copy_and_sum
 from kvlane.kernels.jit import kernel
-from kvlane.kernels.native._summed_copy_kernels import copy_and_sum
 from kvlane.kernels.native.atomics import prefetch
 from kvlane.kernels.native.calls import call
 from kvlane.kernels.native.rawmem import copy, copy_past_cache, record_accessor

@@ -57,11 +57,11 @@ from host_driver.operations.typed_buffers import quantised_type
 from host_driver.regions.registrations import Registrations
 from host_driver.results import RetrieveResult, StoreResult
 from host_driver.tracing import CallSpans
+from kvlane.capsule import Mark
 from kvlane.cluster.v1.cluster_pb2 import ListMembersResponse
 from kvlane.codecs.steps import needs_tables
 from kvlane.control.v1 import control_pb2
 from kvlane.errors import KvlaneError, SessionError, TransferError
-from kvlane.lookup_marks import Mark
 from kvlane.namespace import Namespace
 
 _CONTROL_THREADS = 2

@@ -23,7 +23,7 @@ from host_driver.operations.buffers import (
 from host_driver.results import RetrieveResult, StoreResult
 from kvlane.capsule import KeyStatus
 from kvlane.errors import CapacityError
-from kvlane.key_names import key_names
+from kvlane.keys import key_names
 from kvlane.limits import MAX_KEYS_PER_CAPSULE
 from kvlane.namespace import Namespace
 

@@ -30,13 +30,14 @@ from host_driver.integrations.engine_pipeline import (
     require_quantisable,
     require_same_quantiser,
 )
+from host_driver.integrations.key_batches import adopted_keys
 from host_driver.integrations.nearest_nic import with_nearest_nic
 from host_driver.integrations.sent_transfer import SaveTerms, outcome_of, send_retrieve, send_store
 from host_driver.operations.base import Operation
 from host_driver.operations.buffers import Blocks, Keys, Positions, key_array
 from host_driver.results import RetrieveResult, StoreResult
 from host_driver.sync import Begun, SyncDpu
-from kvlane.capsule import HEARTBEAT_KEY, KeyArray, KeyStatus
+from kvlane.capsule import HEARTBEAT_KEY, KeyArray, KeyStatus, Mark
 from kvlane.codecs.steps import needs_tables
 from kvlane.errors import (
     ConfigError,
@@ -48,9 +49,7 @@ from kvlane.errors import (
     VersionMismatchError,
 )
 from kvlane.kernels.jit.progress import to_stderr
-from kvlane.kernels.native.key_batches import adopted_keys
 from kvlane.limits import MAX_KEYS_PER_CAPSULE, MAX_PATIENCE_MS
-from kvlane.lookup_marks import Mark
 from kvlane.namespace import Namespace
 
 T = TypeVar("T")

@@ -13,9 +13,8 @@ from host_driver.command_queue.jobs import Job, JobKeys
 from host_driver.operations._chain_kernels import follow_chains, list_chains, write_spans
 from host_driver.operations.base import Operation, TimedKeys
 from host_driver.operations.buffers import KeyChains
-from kvlane.capsule import CHAIN_HINT, HEARTBEAT_KEY, MAX_HINTED_KEYS, KeyArray, Opcode
+from kvlane.capsule import CHAIN_HINT, HEARTBEAT_KEY, MAX_HINTED_KEYS, KeyArray, Mark, Opcode
 from kvlane.limits import MAX_KEYS_PER_CAPSULE
-from kvlane.lookup_marks import Mark
 
 _UNKNOWN = -1
 _CHECK_KEY = np.frombuffer(HEARTBEAT_KEY, np.uint8).reshape(1, -1)

@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from kvlane.codecs.calibrated.layout import CacheLayout
+from kvlane.codecs.cache_layout import CacheLayout
 from kvlane.codecs.element_types import quantisable_type
 from kvlane.codecs.steps import DTYPES, QUANTISE, parse_pipeline
 from kvlane.errors import ConfigError

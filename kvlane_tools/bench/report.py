@@ -17,9 +17,9 @@ from rich.padding import Padding
 from rich.table import Table
 from rich.text import Text
 
-from kvlane.base.report.terminal import cell, fits, terminal_columns, terminal_text
 from kvlane.base.system.processors import usable_processors
 from kvlane.kernels.jit.origin import host_name
+from kvlane_tools.report.terminal import cell, fits, terminal_columns, terminal_text
 
 _MET = {"yes": " met", "no": " missed", "": ""}
 _COLUMNS = ("bench", "median", "unit", "against", "its median", "ratio", "target", "met", "spread")

@@ -7,12 +7,12 @@ from pathlib import Path
 
 import click
 
-from kvlane.base.report.terminal import terminal_text
 from kvlane.errors import KvlaneError
 from kvlane_tools.cluster.local import LocalCluster
 from kvlane_tools.cluster.replay import BLOCK_BYTES, PARTS, ClusterReplay
 from kvlane_tools.command_line.cluster import cluster as cluster_command
 from kvlane_tools.replay.workload import Workload
+from kvlane_tools.report.terminal import terminal_text
 
 _AGENTS = 4
 _SECONDS = 16

@@ -13,9 +13,9 @@ from pathlib import Path
 from dpu_agent.security.cluster_key_file import add_key
 from host_driver.cluster import ClusterClient
 from host_driver.emulated import LaunchedAgent, Spawn, compile_ahead, spawn_program
-from kvlane.base.system.ports import reserved_port
 from kvlane.errors import DeadlineError
 from kvlane.kernels.warm_ups import CLUSTER, DRIVER, agent_sets, device_sets
+from kvlane_tools.ports import reserved_port
 
 _PATIENCE_S = 90.0
 _LOOK_EVERY_S = 0.05

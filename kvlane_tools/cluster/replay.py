@@ -13,7 +13,7 @@ import numpy as np
 from rich.table import Table
 
 import host_driver
-from kvlane.base.report.line_chart import Chart, Line
+from dpu_agent.base.report.line_chart import Chart, Line
 from kvlane.limits import KEY_BYTES
 from kvlane_tools.cluster.local import LocalAgent
 from kvlane_tools.replay.payload import fill, verify

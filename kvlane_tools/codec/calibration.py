@@ -10,8 +10,8 @@ from typing import Any
 import numpy as np
 import torch
 
-from kvlane.codecs.calibrated.coding import FIRST_TOKENS
-from kvlane.codecs.calibrated.tables import Tables, TablesHeader
+from dpu_agent.offload.calibration.coding import FIRST_TOKENS
+from dpu_agent.offload.calibration.tables import Tables, TablesHeader
 from kvlane.errors import ConfigError
 from kvlane.limits import MAX_TABLES_BYTES
 from kvlane_tools.codec.fitting import fit_tables

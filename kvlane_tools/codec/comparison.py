@@ -18,14 +18,14 @@ import numpy as np
 from threadpoolctl import threadpool_limits
 
 from dpu_agent.offload.calibrated import BlockPast
+from dpu_agent.offload.calibration.files import write_tables
+from dpu_agent.offload.calibration.tables import SUFFIX, Tables
 from dpu_agent.offload.config import OffloadConfig
 from dpu_agent.offload.pipelines import Pipelines
 from host_driver import DriverConfig, Namespace, connect_sync
 from host_driver.emulated import EmulatedAgent, EmulatedOptions
 from kvlane.codecs.buffers import Bytes
-from kvlane.codecs.calibrated.files import write_tables
-from kvlane.codecs.calibrated.layout import CacheLayout
-from kvlane.codecs.calibrated.tables import SUFFIX, Tables
+from kvlane.codecs.cache_layout import CacheLayout
 from kvlane.codecs.steps import DTYPES
 from kvlane.errors import TransferError
 from kvlane_tools.codec.fitting import BLOCK_TOKENS

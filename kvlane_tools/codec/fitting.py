@@ -7,16 +7,16 @@ from collections.abc import Callable, Sequence
 import numpy as np
 from numpy.typing import NDArray
 
-from kvlane.codecs.buffers import Bytes
-from kvlane.codecs.calibrated.coding import BlockCoder
-from kvlane.codecs.calibrated.layout import ROW_AXES, CacheLayout
-from kvlane.codecs.calibrated.tables import (
+from dpu_agent.offload.calibration.coding import BlockCoder
+from dpu_agent.offload.calibration.tables import (
     Floats,
     Tables,
     TablesHeader,
     emit_tables,
     parse_tables,
 )
+from kvlane.codecs.buffers import Bytes
+from kvlane.codecs.cache_layout import ROW_AXES, CacheLayout
 from kvlane.codecs.steps import DTYPES, FAST, STRONG, USUAL_QUALITY, nominal_bits
 from kvlane.errors import ConfigError
 

@@ -12,10 +12,10 @@ import numpy as np
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer, DynamicCache
 
+from dpu_agent.offload.calibration.tables import Floats
 from host_driver.integrations.transformers.model import describe_model
 from kvlane.codecs.buffers import Bytes
-from kvlane.codecs.calibrated.layout import CacheLayout
-from kvlane.codecs.calibrated.tables import Floats
+from kvlane.codecs.cache_layout import CacheLayout
 from kvlane.errors import ConfigError
 from kvlane_tools.codec.passages import digest_of
 

@@ -6,9 +6,9 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from kvlane.base.report.line_chart import Chart, Line
-from kvlane.base.report.plain_text import plain_text
-from kvlane.base.report.terminal import cell, figures_table, terminal_text
+from dpu_agent.base.report.line_chart import Chart, Line
+from kvlane.base.text.plain_text import plain_text
+from kvlane_tools.report.terminal import cell, figures_table, terminal_text
 
 _BAR_COLUMNS = 25
 _LEAST_KL = 1e-6

@@ -7,11 +7,11 @@ from __future__ import annotations
 
 import numpy as np
 
+from dpu_agent.offload.calibration.coding import BlockCoder
+from dpu_agent.offload.calibration.symbols import decode_symbols, encode_symbols, steps_of
+from dpu_agent.offload.calibration.tables import Floats, Tables
 from kvlane.codecs.buffers import Bytes
-from kvlane.codecs.calibrated.coding import BlockCoder
-from kvlane.codecs.calibrated.layout import CacheLayout
-from kvlane.codecs.calibrated.symbols import decode_symbols, encode_symbols, steps_of
-from kvlane.codecs.calibrated.tables import Floats, Tables
+from kvlane.codecs.cache_layout import CacheLayout
 from kvlane.codecs.steps import DTYPES, FAST, USUAL_QUALITY
 
 _GROUP, _ROUNDS = 64, 12

@@ -15,8 +15,8 @@ from dpu_agent.base.descriptors import LACKS, WITHOUT_DESCRIPTORS
 from dpu_agent.config import AgentConfig
 from dpu_agent.runtime.process import Ready, compile_ahead, run_agent
 from dpu_agent.runtime.service_manager import ServiceManager
+from host_driver.short_names import SHORT_NAMES
 from kvlane.base.settings.config import load_mapping, read_mapping
-from kvlane.base.settings.short_names import SHORT_NAMES
 from kvlane.errors import CapacityError, ConfigError, StorageError, VerbsError
 from kvlane.kernels.jit import folder, shipped
 from kvlane_tools.command_line import options

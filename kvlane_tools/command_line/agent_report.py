@@ -11,11 +11,11 @@ from typing import Any
 from google.protobuf.message import Message
 from rich.table import Table
 
+from dpu_agent.base.hit_rate import hit_rate_of, lacked_keys
+from dpu_agent.base.report.units import bytes_text
 from host_driver.control import AgentCapabilities
-from kvlane.base.report.terminal import cell, pairs_table
-from kvlane.base.report.units import bytes_text
 from kvlane.control.v1 import control_pb2
-from kvlane.hit_rate import hit_rate_of, lacked_keys
+from kvlane_tools.report.terminal import cell, pairs_table
 
 Value = str | int | bool | list[str]
 

@@ -13,7 +13,7 @@ from dpu_agent.base.durable_files import write_durably
 from dpu_agent.security.audit_keys import make_key_pair, read_public_key
 from dpu_agent.security.audit_records import Record, line_of
 from dpu_agent.security.audit_verify import MAX_PROBLEMS, AuditVerdict, read_head, verify_log
-from kvlane.base.report.plain_text import plain_text
+from kvlane.base.text.plain_text import plain_text
 from kvlane.errors import ConfigError
 from kvlane_tools.command_line import options
 

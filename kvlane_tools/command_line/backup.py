@@ -12,7 +12,7 @@ import click
 
 from host_driver.admin import AdminClient
 from host_driver.control import ControlClient
-from kvlane.base.report.plain_text import plain_text
+from kvlane.base.text.plain_text import plain_text
 from kvlane.control.v1.durability_pb2 import ListBackupsRequest, ListedBackup
 from kvlane.errors import ConfigError
 from kvlane.limits import MAX_BACKUPS

@@ -8,7 +8,7 @@ from typing import Any
 
 import click
 
-from kvlane.base.report.page import check_can_write, write_page
+from dpu_agent.base.report.page import check_can_write, write_page
 from kvlane.base.settings.config import load_file
 from kvlane.errors import KvlaneError
 from kvlane_tools.bench.catalogue import BENCHES, STUDIES

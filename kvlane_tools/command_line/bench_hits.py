@@ -10,7 +10,7 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
-from kvlane.base.settings.tier_sizes import DRAM, NVME, TierSize
+from dpu_agent.base.tier_sizes import DRAM, NVME, TierSize
 from kvlane.errors import ConfigError
 from kvlane.trace import read_trace
 from kvlane_tools.bench.features.agent_sessions import read_sessions

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import click
 
-from kvlane.base.report.plain_text import plain_text
+from kvlane.base.text.plain_text import plain_text
 from kvlane.control.tls import DEFAULT_DAYS, make_certificates
 
 

@@ -16,7 +16,6 @@ from dpu_agent.cluster.membership.roster import DEAD, STATE_NAMES
 from dpu_agent.security.cluster_key_file import add_key
 from host_driver.cluster import ClusterClient
 from host_driver.control import ControlClient
-from kvlane.base.report.terminal import cell, terminal_text
 from kvlane.base.settings.config import parse_endpoint
 from kvlane.cluster.v1.cluster_pb2 import HandOverResponse
 from kvlane.cluster.v1.gossip_pb2 import Member
@@ -27,6 +26,7 @@ from kvlane_tools.command_line.access import reaches_agent
 from kvlane_tools.command_line.cluster_progress import drain_text, repair_text, showing_drain
 from kvlane_tools.command_line.confirmation import confirm, counted, yes_option
 from kvlane_tools.command_line.remedies import echo_remedies
+from kvlane_tools.report.terminal import cell, terminal_text
 
 _STATUS = {
     "members": "{alive_members} alive, {suspect_members} suspect, {dead_members} dead, "

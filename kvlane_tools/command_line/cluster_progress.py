@@ -9,8 +9,8 @@ from contextlib import contextmanager, suppress
 
 from rich.console import Console
 
+from dpu_agent.base.report.units import duration_text
 from host_driver.cluster import ClusterClient
-from kvlane.base.report.units import duration_text
 from kvlane.errors import KvlaneError
 
 _LOOK_EVERY_S = 1.0

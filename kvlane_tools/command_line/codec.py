@@ -13,13 +13,13 @@ from typing import TYPE_CHECKING
 
 import click
 
-from kvlane.base.report.line_chart import as_svg
-from kvlane.base.report.page import check_can_write, write_page
-from kvlane.base.report.plain_text import plain_text
-from kvlane.base.report.units import bytes_text
-from kvlane.codecs.calibrated.files import read_tables, write_tables
-from kvlane.codecs.calibrated.layout import model_name
-from kvlane.codecs.calibrated.tables import SUFFIX, Tables
+from dpu_agent.base.report.line_chart import as_svg
+from dpu_agent.base.report.page import check_can_write, write_page
+from dpu_agent.base.report.units import bytes_text
+from dpu_agent.offload.calibration.files import read_tables, write_tables
+from dpu_agent.offload.calibration.tables import SUFFIX, Tables
+from kvlane.base.text.plain_text import plain_text
+from kvlane.codecs.cache_layout import model_name
 from kvlane.codecs.steps import COMPRESS, FAST, KIND_OF, QUANTISE, STRONG, calibrated_step
 from kvlane.errors import ConfigError
 from kvlane.limits import MAX_CODEC_CONTEXTS, MAX_CODEC_TOKENS, MAX_LOSSY_PASSES

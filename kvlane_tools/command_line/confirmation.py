@@ -6,7 +6,7 @@ import sys
 
 import click
 
-from kvlane.base.report.plain_text import plain_text
+from kvlane.base.text.plain_text import plain_text
 
 yes_option = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 

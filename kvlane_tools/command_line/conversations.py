@@ -10,8 +10,8 @@ from typing import Any
 
 import click
 
+from dpu_agent.base.report.units import bytes_text
 from host_driver.conversations.by_name import ConversationClient, FoundConversations
-from kvlane.base.report.units import bytes_text
 from kvlane.control.v1.conversations_pb2 import Conversation
 from kvlane.errors import ConversationNotFoundError
 from kvlane.limits import MAX_HOLD_S

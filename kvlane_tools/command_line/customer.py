@@ -6,7 +6,7 @@ import sys
 
 import click
 
-from kvlane.base.report.plain_text import plain_text
+from kvlane.base.text.plain_text import plain_text
 from kvlane.customers import customer_id, customer_name
 from kvlane.errors import ConfigError
 from kvlane.namespace import Namespace

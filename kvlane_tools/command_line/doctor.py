@@ -12,13 +12,13 @@ from rich.table import Table
 from rich.text import Text
 
 from dpu_agent.config import AgentConfig
-from kvlane.base.report.terminal import cell, terminal_text
 from kvlane.base.settings.config import load_file, load_mapping
 from kvlane.transport.verbs.backends import options_type
 from kvlane_tools.command_line import options
 from kvlane_tools.command_line.access import NamedAgent, names_agent
 from kvlane_tools.diagnosis.checkup import examine
 from kvlane_tools.diagnosis.findings import NOTE, OK, PROBLEM, WARNING, ExaminedMachine, Finding
+from kvlane_tools.report.terminal import cell, terminal_text
 
 _STYLES = {OK: "green", NOTE: "cyan", WARNING: "yellow", PROBLEM: "bold red"}
 

@@ -10,8 +10,8 @@ import click
 
 from dpu_agent.config import AgentConfig
 from emulator.nic.options import NicOptions
+from host_driver.short_names import NIC_SECTION, SHORT_NAMES, short_value
 from kvlane.base.settings.config import BYTES, Setting, declaration, load_mapping
-from kvlane.base.settings.short_names import NIC_SECTION, SHORT_NAMES, short_value
 from kvlane.transport.verbs.transports import TCP, UDP
 from kvlane_tools.command_line.agent import run_command
 from kvlane_tools.command_line.launch import Launch, launch_options

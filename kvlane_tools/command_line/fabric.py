@@ -13,10 +13,10 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
+from dpu_agent.base.report.page import check_can_write, write_page
+from dpu_agent.base.report.run import RunCommand, run_of
 from emulator.fabric.live_switch import LiveSwitch, LiveSwitchSettings
-from kvlane.base.report.page import check_can_write, write_page
-from kvlane.base.report.plain_text import plain_text
-from kvlane.base.report.run import RunCommand, run_of
+from kvlane.base.text.plain_text import plain_text
 from kvlane.base.text.yaml_text import parse_yaml
 from kvlane.errors import ConfigError
 from kvlane_tools.command_line import options

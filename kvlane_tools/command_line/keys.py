@@ -18,8 +18,8 @@ from dpu_agent.offload.config import OffloadConfig
 from dpu_agent.offload.key_directory import KeyDirectory, TenantKeys
 from dpu_agent.offload.needed_keys import NeededKeys
 from host_driver.nodes import Nodes
-from kvlane.base.report.plain_text import plain_text
 from kvlane.base.settings.config import load_file, parse_endpoint
+from kvlane.base.text.plain_text import plain_text
 from kvlane.control.conversations import require_name
 from kvlane.customers import without_salt
 from kvlane.errors import ConfigError, KvlaneError

@@ -11,7 +11,7 @@ from typing import Any
 
 import click
 
-from kvlane.base.report.plain_text import plain_text
+from kvlane.base.text.plain_text import plain_text
 from kvlane.errors import KvlaneError
 
 EXIT_ERROR = 2

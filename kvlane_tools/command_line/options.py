@@ -6,7 +6,7 @@ from pathlib import Path
 
 import click
 
-from kvlane.base.settings.tier_sizes import HOTTER_POLICY
+from dpu_agent.base.tier_sizes import HOTTER_POLICY
 
 FILE = click.Path(dir_okay=False, path_type=Path)
 COUNT = click.IntRange(min=1)

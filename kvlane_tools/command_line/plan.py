@@ -14,12 +14,11 @@ from rich.markup import escape
 from rich.progress import Progress
 from rich.table import Table
 
+from dpu_agent.base.report.run import RunCommand, run_of
+from dpu_agent.base.tier_sizes import DRAM, NVME
 from dpu_agent.cache.shape import StoreShape, longest_block_bytes
-from kvlane.base.report.plain_text import plain_text
-from kvlane.base.report.run import RunCommand, run_of
-from kvlane.base.report.terminal import cell, figures_table
-from kvlane.base.settings.tier_sizes import DRAM, NVME
 from kvlane.base.text.byte_sizes import parse_bytes
+from kvlane.base.text.plain_text import plain_text
 from kvlane.base.text.saved_files import title_of
 from kvlane.errors import ConfigError
 from kvlane.kernels.jit.ahead import compile_sets
@@ -32,6 +31,7 @@ from kvlane_tools.planning.answers import AUTO, with_answers
 from kvlane_tools.planning.hierarchy import VirtualTier, usable_blocks
 from kvlane_tools.planning.planner import PlannedRate, plan_rates, policy_names
 from kvlane_tools.planning.sizing import compare_policies
+from kvlane_tools.report.terminal import cell, figures_table
 
 MAX_CAPACITY_BLOCKS = 1 << 28
 """More blocks than one agent keeps, and few enough for the policies' 4-byte slot links."""

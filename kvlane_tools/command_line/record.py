@@ -18,10 +18,10 @@ from typing import IO, cast
 
 import click
 
+from dpu_agent.base.report.units import bytes_text
 from host_driver.control import ControlClient
-from kvlane.base.report.plain_text import plain_text
-from kvlane.base.report.units import bytes_text
 from kvlane.base.text.byte_sizes import parse_bytes
+from kvlane.base.text.plain_text import plain_text
 from kvlane.control.v1.traffic_pb2 import RecordRequest, RecordResponse
 from kvlane.errors import ConfigError
 from kvlane.limits import MAX_RECORDING_S

@@ -20,15 +20,14 @@ from click.core import ParameterSource
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 
+from dpu_agent.base.report.page import check_can_write, write_page
+from dpu_agent.base.report.run import RunCommand, run_of
+from dpu_agent.base.tier_sizes import DRAM, parse_policies, parse_tiers
 from host_driver.config import MIN_STAGING_BYTES, DriverConfig
 from host_driver.connecting import connect
 from host_driver.emulated import SCHEME
-from kvlane.base.report.page import check_can_write, write_page
-from kvlane.base.report.plain_text import plain_text
-from kvlane.base.report.run import RunCommand, run_of
-from kvlane.base.report.tier_remarks import lost_blocks, small_tiers
-from kvlane.base.settings.tier_sizes import DRAM, parse_policies, parse_tiers
 from kvlane.base.text.byte_sizes import parse_bytes
+from kvlane.base.text.plain_text import plain_text
 from kvlane.control.choices import DATA_PATHS
 from kvlane.errors import ConfigError
 from kvlane.limits import DEFAULT_QUEUE_DEPTH, MAX_QUEUE_DEPTH
@@ -46,6 +45,7 @@ from kvlane_tools.replay.report import ReplayResult
 from kvlane_tools.replay.runner import Replay, ReplayOptions
 from kvlane_tools.replay.tier_watch import TierWatch, read_counts
 from kvlane_tools.replay.workload import Workload, available_memory_bytes, capacity_bytes
+from kvlane_tools.report.tier_remarks import lost_blocks, small_tiers
 
 VIRTUAL = "--virtual"
 _AGENT = re.compile(rf"{SCHEME}.*|[^-/][^/]*:[0-9]{{1,5}}")

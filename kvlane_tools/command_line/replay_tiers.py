@@ -9,9 +9,8 @@ from contextlib import ExitStack
 from pathlib import Path
 from urllib.parse import urlencode
 
-from host_driver.emulated import SCHEME
-from kvlane.base.report.units import bytes_text
-from kvlane.base.settings.tier_sizes import (
+from dpu_agent.base.report.units import bytes_text
+from dpu_agent.base.tier_sizes import (
     DRAM,
     HBM,
     NVME,
@@ -20,6 +19,7 @@ from kvlane.base.settings.tier_sizes import (
     parse_policies,
     parse_tiers,
 )
+from host_driver.emulated import SCHEME
 from kvlane.errors import ConfigError
 from kvlane_tools.replay.workload import available_memory_bytes
 

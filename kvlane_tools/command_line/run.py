@@ -19,7 +19,7 @@ import click
 from emulator.ibverbs import libraries
 from emulator.ibverbs.server import DeviceServer
 from emulator.pyverbs.fabric_options import fabric_config, fabric_options
-from kvlane.base.report.plain_text import plain_text
+from kvlane.base.text.plain_text import plain_text
 from kvlane.errors import ConfigError
 
 _PASSED_ON = (

@@ -9,11 +9,10 @@ from typing import NamedTuple
 
 import click
 
+from dpu_agent.base.report.units import bytes_text
 from dpu_agent.cluster.settings import SharedSettings
 from dpu_agent.core.block_memory import block_index_bytes, member_block_bytes
 from dpu_agent.segments.layout import padded
-from kvlane.base.report.terminal import pairs_table, terminal_text
-from kvlane.base.report.units import bytes_text
 from kvlane.base.text.byte_sizes import parse_bytes
 from kvlane.errors import ConfigError
 from kvlane_tools.command_line import options
@@ -24,6 +23,7 @@ from kvlane_tools.model_size.heads import KvHeads
 from kvlane_tools.model_size.layers import ELEMENT_BYTES, ModelLayers, layers_of
 from kvlane_tools.model_size.serving import BLOCK_TOKENS, PROMPT_TOKENS, EngineSetup
 from kvlane_tools.planning.log_shape import log_shape
+from kvlane_tools.report.terminal import pairs_table, terminal_text
 
 MAX_RANKS = 1024
 MAX_BLOCK_TOKENS = 1 << 20

@@ -12,16 +12,16 @@ from rich import box
 from rich.table import Table
 from rich.text import Text
 
+from dpu_agent.base.report.hit_curve import MISS_CAUSES, capacity_text
+from dpu_agent.base.report.units import bytes_text, drive_writes_text, duration_text
 from host_driver.control import ControlClient
-from kvlane.base.report.hit_curve import MISS_CAUSES, capacity_text
-from kvlane.base.report.terminal import cell, terminal_lines, terminal_text
-from kvlane.base.report.units import bytes_text, drive_writes_text, duration_text
 from kvlane.control.choices import EXPOSED, POLICY, PSP, TLS
 from kvlane.errors import AgentUnreachableError, DeadlineError
 from kvlane_tools.command_line import options
 from kvlane_tools.command_line.access import reaches_agent
 from kvlane_tools.command_line.agent_report import AgentReport, LookupCounts, Value, number
 from kvlane_tools.command_line.remedies import echo_remedies
+from kvlane_tools.report.terminal import cell, terminal_lines, terminal_text
 
 _LINES_BESIDE_NAMESPACES = 18
 _MOST_TENANTS = 8

@@ -7,8 +7,8 @@ from typing import Any
 
 import click
 
+from dpu_agent.base.report.units import bytes_text
 from host_driver.admin import SCRUB_BYTES_PER_S, AdminClient
-from kvlane.base.report.units import bytes_text
 from kvlane.base.text.byte_sizes import format_bytes
 from kvlane.control.v1.durability_pb2 import GetStorageResponse
 from kvlane_tools.command_line import options, tasks

@@ -12,8 +12,8 @@ from pathlib import Path
 import click
 
 from dpu_agent.config import AgentConfig
-from kvlane.base.report.plain_text import plain_text
 from kvlane.base.settings.config import load_file, render
+from kvlane.base.text.plain_text import plain_text
 from kvlane.errors import ConfigError
 from kvlane_tools.command_line import options
 from kvlane_tools.command_line.access import NamedAgent, local_address, names_agent

@@ -13,13 +13,13 @@ from rich.console import Console
 from rich.progress import DownloadColumn, Progress, TransferSpeedColumn
 from rich.table import Table
 
-from kvlane.base.report.plain_text import plain_text
-from kvlane.base.report.terminal import cell, terminal_text
-from kvlane.base.report.units import bytes_text
+from dpu_agent.base.report.units import bytes_text
 from kvlane.base.settings.config import parse_bytes
+from kvlane.base.text.plain_text import plain_text
 from kvlane.control.v1.durability_pb2 import TaskOutcome
 from kvlane.errors import ConfigError
 from kvlane_tools.command_line.access import Command
+from kvlane_tools.report.terminal import cell, terminal_text
 
 _LINE_EVERY_S = 5
 

@@ -21,13 +21,13 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from kvlane.base.report.terminal import cell, figures_table, terminal_text
-from kvlane.base.report.units import bytes_text
+from dpu_agent.base.report.units import bytes_text
 from kvlane.errors import KvlaneError
 from kvlane_tools.command_line import options
 from kvlane_tools.command_line.access import reaches_agent
 from kvlane_tools.command_line.agent_report import AgentReport, LookupCounts, Value, number
 from kvlane_tools.command_line.status import fetch_report, overview
+from kvlane_tools.report.terminal import cell, figures_table, terminal_text
 
 _STDIN = 0
 _BYTES = ("stored_bytes", "retrieved_bytes")

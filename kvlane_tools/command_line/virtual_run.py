@@ -14,16 +14,15 @@ from rich.console import Console
 from rich.markup import escape
 from rich.table import Table
 
+from dpu_agent.base.report.page import check_can_write, write_page
+from dpu_agent.base.report.run import Run, RunCommand, run_of
+from dpu_agent.base.report.units import amount_text, bytes_text, ms_text, share_text
+from dpu_agent.base.tier_sizes import DRAM, NVME, REMOTE, parse_policies, parse_tiers
 from dpu_agent.cache.policy.registry import POLICIES
 from dpu_agent.config import NvmeConfig
 from dpu_agent.tiers.movers.prefetch import PrefetchMode
-from kvlane.base.report.page import check_can_write, write_page
-from kvlane.base.report.plain_text import plain_text
-from kvlane.base.report.run import Run, RunCommand, run_of
-from kvlane.base.report.terminal import figures_table, pairs_table
-from kvlane.base.report.units import amount_text, bytes_text, ms_text, share_text
-from kvlane.base.settings.tier_sizes import DRAM, NVME, REMOTE, parse_policies, parse_tiers
 from kvlane.base.text.byte_sizes import format_bytes, parse_bytes
+from kvlane.base.text.plain_text import plain_text
 from kvlane.base.text.saved_files import title_of
 from kvlane.errors import ConfigError
 from kvlane.kernels.jit.ahead import compile_sets
@@ -50,6 +49,7 @@ from kvlane_tools.planning.virtual_replay import (
 )
 from kvlane_tools.planning.virtual_report import as_page
 from kvlane_tools.planning.wear import wear_rows
+from kvlane_tools.report.terminal import figures_table, pairs_table
 
 MAX_SCALE = 1e6
 _KEEPING_COPIES = (DRAM, NVME, REMOTE)

@@ -12,6 +12,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from dpu_agent.base.descriptors import PER_HOST
+from dpu_agent.base.locked_memory import has_emulated_devices, has_ipc_lock, lock_limit_bytes
+from dpu_agent.base.memory_left import memory_left_bytes, numbers_in
+from dpu_agent.base.report.units import bytes_text
 from dpu_agent.core.agent_memory import (
     LOCK_REMEDY,
     lanes_of,
@@ -22,10 +25,7 @@ from dpu_agent.core.agent_memory import (
 from dpu_agent.core.open_tiers import top_shape
 from dpu_agent.offload.libraries import slow_algorithms
 from dpu_agent.tiers.ssd.nvme import segment_bytes_of
-from kvlane.base.report.units import bytes_text
 from kvlane.base.system.descriptors import pidfd_open
-from kvlane.base.system.locked_memory import has_emulated_devices, has_ipc_lock, lock_limit_bytes
-from kvlane.base.system.memory_left import memory_left_bytes, numbers_in
 from kvlane.base.system.processors import text_of
 from kvlane.errors import ConfigError
 from kvlane.kernels.jit import folder, shipped

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 
+from dpu_agent.base.report.units import bytes_text
 from dpu_agent.config import AgentConfig
 from dpu_agent.core.open_tiers import top_shape
 from dpu_agent.segments.config import SegmentLogConfig
@@ -14,7 +15,6 @@ from dpu_agent.segments.start.revision_witness import has_consent
 from dpu_agent.segments.volume import Volume, segment_files
 from dpu_agent.tiers.ssd.found_blocks import FoundBlocks
 from dpu_agent.tiers.ssd.nvme import require_room_for
-from kvlane.base.report.units import bytes_text
 from kvlane.errors import StorageError, StorageFormatError
 from kvlane_tools.diagnosis.findings import WARNING, Finding
 

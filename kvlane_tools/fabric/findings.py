@@ -8,9 +8,9 @@ from typing import NamedTuple
 
 import numpy as np
 
+from dpu_agent.base.report.units import ms_text
 from emulator.fabric.simulation import OFF
 from emulator.fabric.state import PS_PER_MS, PS_PER_S
-from kvlane.base.report.units import ms_text
 from kvlane.limits import MAX_FLOW_BYTES
 from kvlane.transport.verbs.enums import WcStatus, WrOpcode
 from kvlane_tools.fabric.playing import FabricRun

@@ -8,9 +8,9 @@ from typing import NamedTuple
 
 import numpy as np
 
+from dpu_agent.base.report.line_chart import escape
 from emulator.fabric.network import FabricNetwork
 from emulator.fabric.state import PS_PER_S
-from kvlane.base.report.line_chart import escape
 
 _WIDTH, _MARGIN, _ROW_HEIGHT, _LETTER_WIDTH = 1120, 30, 110, 6.8
 _BUSY, _PAUSED = 0.5, 0.01

@@ -13,17 +13,17 @@ from typing import Any
 
 import numpy as np
 
+from dpu_agent.base.report import page
+from dpu_agent.base.report.line_chart import Chart, Line, Points, tick_text
+from dpu_agent.base.report.run import Run
+from dpu_agent.base.report.units import bytes_text, ms_text
 from emulator.fabric.state import PS_PER_MS
-from kvlane.base.report import page
-from kvlane.base.report.line_chart import Chart, Line, Points, tick_text
-from kvlane.base.report.run import Run
-from kvlane.base.report.terminal import cell, figures_table, pairs_table, terminal_text
-from kvlane.base.report.units import bytes_text, ms_text
 from kvlane.base.text.byte_sizes import format_bytes
 from kvlane_tools.fabric.findings import findings
 from kvlane_tools.fabric.picture import topology_figure
 from kvlane_tools.fabric.playing import FabricRun, Sample
 from kvlane_tools.fabric.scenario import FabricScenario
+from kvlane_tools.report.terminal import cell, figures_table, pairs_table, terminal_text
 
 _PORT_COLUMNS = ["port", "peak queue", "drops", "marks", "XOFFs sent", "paused"]
 _PORTS_IN_A_TERMINAL, _PORTS_IN_A_PAGE, _ROWS_OF_A_CHART = 6, 100, 20

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
+from dpu_agent.base.report.units import bytes_text
 from dpu_agent.cache.shape import StoreShape, longest_block_bytes
 from dpu_agent.offload.calibrated_head import HEAD_BYTES
 from dpu_agent.offload.frames import Recipe
-from kvlane.base.report.units import bytes_text
 from kvlane.base.text.byte_sizes import format_bytes
 from kvlane.codecs.run import output_bound
 from kvlane.codecs.steps import (

@@ -27,7 +27,7 @@ from emulator.cm.listener import CmPort
 from kvlane.errors import TransferError
 from kvlane.transport.verbs.enums import AccessFlags, SendFlags, WrOpcode
 from kvlane.transport.verbs.protocols import QpOptions
-from kvlane.transport.verbs.pump import Pump, Row
+from kvlane_tools.nvme_host.pump import Pump, Row
 
 Memory = NDArray[np.uint8]
 PATIENCE_S = 60.0

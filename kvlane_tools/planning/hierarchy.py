@@ -9,6 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dpu_agent.base.rate_limiter import UNLIMITED
+from dpu_agent.base.tier_sizes import NVME
 from dpu_agent.cache._slot_kernels import new_slot_table
 from dpu_agent.cache.policy.base import EvictionPolicy
 from dpu_agent.cache.policy.registry import make_policy
@@ -18,7 +19,6 @@ from dpu_agent.tiers.movers._rule_kernels import MOST_WAITING, most_open
 from dpu_agent.tiers.movers.eviction import reserve_blocks
 from dpu_agent.tiers.movers.prefetch import MAX_CONVERSATIONS, MAX_KEPT_KEYS, PrefetchMode
 from dpu_agent.tiers.ssd._budget_kernels import DAY_S, LEAST_KEYS, BudgetState
-from kvlane.base.settings.tier_sizes import NVME
 from kvlane_tools.planning._log_kernels import VirtualLog
 from kvlane_tools.planning._prefetch_kernels import BOOK, WAITING, PrefetchState
 from kvlane_tools.planning._tier_state_kernels import (

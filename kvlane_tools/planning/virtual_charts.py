@@ -5,22 +5,22 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from kvlane.base.report.distributions import distribution_figure, spread_of
-from kvlane.base.report.line_chart import Chart, Line
-from kvlane.base.report.over_time import (
+from dpu_agent.base.report.line_chart import Chart, Line
+from dpu_agent.base.report.over_time import (
     TimeAxis,
     bytes_figure,
     hits_figure,
     prefetch_figure,
     time_figure,
 )
-from kvlane.base.report.page import figure
-from kvlane.base.report.units import bytes_text, drive_writes_text, ms_text
+from dpu_agent.base.report.page import figure
+from dpu_agent.base.report.units import bytes_text, drive_writes_text, ms_text
 from kvlane_tools.planning.costs import tokens_left
 from kvlane_tools.planning.planner import BOUNDS, UNBOUNDED, PlannedRate
 from kvlane_tools.planning.sizing import total_blocks
 from kvlane_tools.planning.virtual_replay import VirtualReplay
 from kvlane_tools.planning.wear import Wear
+from kvlane_tools.report.distributions import distribution_figure, spread_of
 
 _LEAST_MS, _LEAST_TOKENS = 1e-6, 1.0
 _MARKED_BYTES = tuple(float(1 << shift) for shift in range(10, 61, 4))

@@ -9,10 +9,9 @@ from functools import partial
 
 import numpy as np
 
+from dpu_agent.base.report.run import Run
+from dpu_agent.base.report.units import bytes_text, share_text
 from dpu_agent.tiers.movers.prefetch import PrefetchMode
-from kvlane.base.report.run import Run
-from kvlane.base.report.tier_remarks import small_tiers
-from kvlane.base.report.units import bytes_text, share_text
 from kvlane_tools.planning.accesses import Accesses
 from kvlane_tools.planning.costs import Prefill, Spread, Values, first_token_ms, load_ms, prefill_of
 from kvlane_tools.planning.hierarchy import (
@@ -36,6 +35,7 @@ from kvlane_tools.planning.sizing import (
     worthwhile_capacity,
 )
 from kvlane_tools.planning.wear import Wear, wear_of
+from kvlane_tools.report.tier_remarks import small_tiers
 
 WINDOWS = 60
 """The number of time windows in reports."""

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from dpu_agent.tiers.movers.prefetch import PrefetchMode
-from kvlane.base.report.page import (
+from dpu_agent.base.report.page import (
     Section,
     Text,
     charts,
@@ -17,7 +16,8 @@ from kvlane.base.report.page import (
     run_section,
     table,
 )
-from kvlane.base.report.units import amount_text, bytes_text, ms_text, share_text
+from dpu_agent.base.report.units import amount_text, bytes_text, ms_text, share_text
+from dpu_agent.tiers.movers.prefetch import PrefetchMode
 from kvlane_tools.planning import virtual_charts
 from kvlane_tools.planning.sizing import LeastCapacity, WorthwhileCapacity
 from kvlane_tools.planning.virtual_figures import as_figures, prefetch_figures, windows_of

@@ -6,9 +6,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
+from dpu_agent.base.report.units import drive_writes_text, share_text
+from dpu_agent.base.tier_sizes import NVME
 from dpu_agent.tiers.ssd._budget_kernels import DAY_S
-from kvlane.base.report.units import drive_writes_text, share_text
-from kvlane.base.settings.tier_sizes import NVME
 from kvlane_tools.planning.accesses import Accesses
 from kvlane_tools.planning.hierarchy import Outcome, VirtualPrefetch, VirtualTier, run_hierarchy
 from kvlane_tools.planning.planner import on_all_processors

@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from kvlane.base.report.distributions import SHARES, distribution_figure
-from kvlane.base.report.over_time import (
+from dpu_agent.base.report.over_time import (
     TimeAxis,
     bytes_figure,
     hit_rates,
@@ -14,7 +13,7 @@ from kvlane.base.report.over_time import (
     prefetch_figure,
     time_figure,
 )
-from kvlane.base.report.page import (
+from dpu_agent.base.report.page import (
     Section,
     Text,
     charts,
@@ -27,10 +26,11 @@ from kvlane.base.report.page import (
     run_section,
     table,
 )
-from kvlane.base.report.units import amount_text, ms_text, share_text
-from kvlane.base.settings.tier_sizes import TIER_NAMES
+from dpu_agent.base.report.units import amount_text, ms_text, share_text
+from dpu_agent.base.tier_sizes import TIER_NAMES
 from kvlane_tools.replay.report import ReplayResult
 from kvlane_tools.replay.tier_watch import TierRecord
+from kvlane_tools.report.distributions import SHARES, distribution_figure
 
 _LEAST_MS = 1e-6
 _WITHIN_FILES = "within files, to free room"

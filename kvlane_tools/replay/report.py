@@ -10,11 +10,11 @@ from dataclasses import asdict, dataclass, field
 import numpy as np
 from rich.table import Table
 
-from kvlane.base.report.distributions import SHARES
-from kvlane.base.report.run import Run
-from kvlane.base.report.terminal import pairs_table
-from kvlane.base.report.units import amount_text, bytes_text
+from dpu_agent.base.report.run import Run
+from dpu_agent.base.report.units import amount_text, bytes_text
 from kvlane_tools.replay.tier_watch import TierRecord
+from kvlane_tools.report.distributions import SHARES
+from kvlane_tools.report.terminal import pairs_table
 
 WINDOWS = 60
 

@@ -13,8 +13,8 @@ from itertools import pairwise
 
 from prometheus_client.parser import text_string_to_metric_families
 
+from dpu_agent.base.tier_sizes import DRAM
 from kvlane.base.seams import Clock
-from kvlane.base.settings.tier_sizes import DRAM
 from kvlane.errors import AgentUnreachableError
 
 _TIMEOUT_S = 10.0

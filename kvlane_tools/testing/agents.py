@@ -24,7 +24,7 @@ from host_driver.emulated import (
     parse_emulated,
 )
 from host_driver.regions.block_kernels import warm_up
-from kvlane.base.settings.short_names import NIC_SECTION
+from host_driver.short_names import NIC_SECTION
 from kvlane.kernels.jit.folder import child_environment
 from kvlane.kernels.warm_ups import CLUSTER, DRIVER
 from kvlane.transport.verbs.backends import open_device

@@ -12,8 +12,8 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 
 from host_driver.emulated import tail_of
-from kvlane.base.system.ports import reserved_port
 from kvlane.errors import ConfigError
+from kvlane_tools.ports import reserved_port
 from kvlane_tools.testing.launcher import AgentLauncher
 
 CAPTURE_PACKETS = 1000

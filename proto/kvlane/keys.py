@@ -121,3 +121,9 @@ def pack_keys(keys: Iterable[bytes]) -> KeyArray:
         for index, key in enumerate(listed):
             _require_key(f"key {index}", key)
     return np.frombuffer(b"".join(listed), np.uint8).reshape(len(listed), KEY_BYTES)
+
+
+def key_names(keys: KeyArray) -> list[bytes]:
+    """Reverse ``pack_keys``, without a Python loop."""
+    names: list[bytes] = np.ascontiguousarray(keys).view(f"V{KEY_BYTES}").ravel().tolist()
+    return names

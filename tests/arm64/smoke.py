@@ -21,9 +21,9 @@ from dpu_agent.cache.store import BlockStore
 from emulator.ibverbs.server import DeviceServer
 from emulator.pyverbs.config import FabricConfig
 from host_driver import Step
-from kvlane.base.system.ports import reserved_port
 from kvlane.codecs.steps import CALIBRATED
 from kvlane.kernels.jit import shipped
+from kvlane_tools.ports import reserved_port
 from tests.support.agent.secured_agent import SecuredAgent
 from tests.support.agent_process import AgentProcess
 from tests.support.backup.backups import disks

@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 from random import Random
 
-from kvlane.control.channel import open_channel
+from host_driver.connection.channel import open_channel
 from kvlane.control.v1.durability_pb2 import RunTaskRequest
 from kvlane.control.v1.durability_pb2_grpc import DurabilityServiceStub
 from tests.support.backup.backups import disks, found, keys_of, run, running, store, target_in

@@ -25,7 +25,7 @@ class Protocol(NamedTuple):
     second: tuple[str, str]
 
 
-_LOCK = "proto/kvlane/kernels/native/_ticket_kernels.py"
+_LOCK = "dpu_agent/base/_ticket_kernels.py"
 _RING, _SLEEP, _ACCESS, _HELP = (
     f"emulator/pcie/_{name}_kernels.py" for name in ("ring", "sleep", "access", "channel")
 )

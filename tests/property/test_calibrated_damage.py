@@ -12,9 +12,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dpu_agent.offload.calibrated import BlockPast, Calibration
+from dpu_agent.offload.calibration.tables import parse_tables
 from dpu_agent.offload.frames import Recipe
 from dpu_agent.offload.pipelines import Pipeline
-from kvlane.codecs.calibrated.tables import parse_tables
 from kvlane.codecs.steps import CALIBRATED
 from kvlane.errors import CodecError, ConfigError, MissingTablesError, StorageFormatError
 from tests.support.offload.codec_tables import BLOCK_BYTES, blocks_of, layout_of, tables_of

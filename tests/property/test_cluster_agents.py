@@ -36,7 +36,7 @@ from dpu_agent.features.values.feature import NvmeValues
 from kvlane.capsule import KeyStatus
 from kvlane.errors import ConversationUnavailableError
 from kvlane.kernels.jit import JIT_ENABLED
-from kvlane.key_names import key_names
+from kvlane.keys import key_names
 from kvlane_tools.world.agents.agent import SimulatedAgent
 from kvlane_tools.world.agents.chats import Chat, Chats
 from kvlane_tools.world.agents.claims import Claims as Checker

@@ -19,11 +19,11 @@ from pathlib import Path
 import numpy as np
 
 import host_driver
-from kvlane.base.report.line_chart import as_svg
-from kvlane.base.report.terminal import terminal_text
+from dpu_agent.base.report.line_chart import as_svg
 from kvlane_tools.cluster.local import LocalAgent, LocalCluster
 from kvlane_tools.cluster.replay import BLOCK_BYTES, ClusterReplay
 from kvlane_tools.replay.workload import Workload
+from kvlane_tools.report.terminal import terminal_text
 from tests.interop import network
 from tests.support.networks.network_namespaces import run_ip
 

@@ -21,8 +21,8 @@ from random import Random
 import numpy as np
 
 import host_driver
+from dpu_agent.base.report.line_chart import Chart, Line, as_svg
 from host_driver.cluster import ClusterClient
-from kvlane.base.report.line_chart import Chart, Line, as_svg
 from kvlane_tools.cluster.local import LocalCluster
 from kvlane_tools.replay.payload import fill, verify
 from tests.support.cluster.clusters import keys_of

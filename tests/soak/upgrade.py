@@ -21,9 +21,9 @@ from pathlib import Path
 import numpy as np
 
 import host_driver
-from kvlane.base.system.ports import reserved_port
 from kvlane_tools.cluster.local import LocalCluster
 from kvlane_tools.nvme_host import NvmeHost
+from kvlane_tools.ports import reserved_port
 from kvlane_tools.replay.payload import fill, verify
 from tests.support.cluster.clusters import keys_of
 from tests.support.conversations import chats

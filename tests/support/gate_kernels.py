@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from dpu_agent.base._ticket_kernels import enter, leave
 from kvlane.kernels.jit import kernel
-from kvlane.kernels.native._ticket_kernels import enter, leave
 from kvlane.kernels.native.atomics import load_acquire, spin_hint, store_release
 
 _PAUSES = 20

@@ -1,6 +1,6 @@
 """TCP ports that stay bound while servers with SO_REUSEADDR come and go there.
 
-UDP and other servers need ``kvlane.base.system.ports.reserved_port``.
+UDP and other servers need ``kvlane_tools.ports.reserved_port``.
 """
 
 from __future__ import annotations

@@ -99,7 +99,7 @@ RECIPES = {
             f"{_KVLANE} replay --requests=5",
             _tests("kvlane/kernels/native/test_key_batches"),
         ),
-        ("host_driver", "kvlane_tools.replay", "kvlane.kernels.native._digest_kernels"),
+        ("host_driver", "kvlane_tools.replay", "host_driver.integrations._digest_kernels"),
     ),
     **{f"policy-{name}": Recipe((f"tests.warm.programs policy {name}",)) for name in POLICIES},
     warm_ups.TENANTS: Recipe(

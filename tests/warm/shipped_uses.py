@@ -9,8 +9,8 @@ import pytest
 from dpu_agent.cache._demotion_kernels import describe
 from dpu_agent.cache.policy.registry import make_policy
 from dpu_agent.cache.store import BlockStore
+from host_driver.integrations._digest_kernels import digest_blocks
 from kvlane.kernels.jit import catalogue, shipped
-from kvlane.kernels.native._digest_kernels import digest_blocks
 from kvlane_tools.command_line.main import main
 from tests.warm import programs
 

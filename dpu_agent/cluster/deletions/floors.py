@@ -20,7 +20,7 @@ from numpy.typing import NDArray
 from kvlane.capsule import KeyArray
 from kvlane.cluster.v1.gossip_pb2 import Deletion, Expiry
 from kvlane.control.conversations import ID_BYTES
-from kvlane.key_names import key_names
+from kvlane.keys import key_names
 from kvlane.limits import KEY_BYTES
 
 Watcher = Callable[[bytes, int, int], None]

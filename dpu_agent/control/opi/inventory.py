@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from kvlane.base.system.memory_left import numbers_in
+from dpu_agent.base.memory_left import numbers_in
 from kvlane.base.system.processors import text_of
 from kvlane.opi.v1.inventory_pb2 import Inventory
 

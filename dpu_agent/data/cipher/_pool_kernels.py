@@ -10,10 +10,10 @@ from typing import Any
 
 import numpy as np
 
+from dpu_agent.base._ticket_kernels import enter, leave
 from dpu_agent.data.cipher.pool_state import BORROWER, NO_UNIT, borrower_at, pool_at
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native._eventfd_kernels import ring
-from kvlane.kernels.native._ticket_kernels import enter, leave
 from kvlane.kernels.native.atomics import load_acquire, store_release
 from kvlane.kernels.native.rawmem import stack_words, words_at
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import Any
 
+from dpu_agent.base._ticket_kernels import enter, leave
 from dpu_agent.data._borrow_kernels import address_of
 from dpu_agent.data.cipher.cipher_state import TASK, TaskState, ciphers_at, task_at
 from dpu_agent.data.state import Serving, server_at
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native._eventfd_kernels import ring
 from kvlane.kernels.native._scheduling_kernels import yield_core
-from kvlane.kernels.native._ticket_kernels import enter, leave
 from kvlane.kernels.native.atomics import load_acquire
 from kvlane.kernels.native.calls import call
 from kvlane.kernels.native.rawmem import words_at

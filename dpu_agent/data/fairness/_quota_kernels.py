@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from typing import Any
 
+from dpu_agent.base._ticket_kernels import enter, leave
 from dpu_agent.cache.records import record_type
 from kvlane.kernels.jit import kernel
-from kvlane.kernels.native._ticket_kernels import enter, leave
 from kvlane.kernels.native.rawmem import record_accessor
 
 QUOTA = record_type(

@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from dpu_agent.base._ticket_kernels import GATE_WORDS
 from dpu_agent.cache.tallies import Tallies
 from dpu_agent.data.blocks import Blocks
 from dpu_agent.data.fairness._quota_kernels import QUOTA
@@ -18,7 +19,6 @@ from dpu_agent.data.fairness.customers import CustomerTerms
 from dpu_agent.data.fairness.key_rules import KeyRules
 from dpu_agent.data.fairness.terms import SERVICE_CLASSES, SessionTerms
 from dpu_agent.data.state import CHUNK_BYTES
-from kvlane.kernels.native._ticket_kernels import GATE_WORDS
 
 _CLASS_QUANTA = (CHUNK_BYTES, CHUNK_BYTES // 4, CHUNK_BYTES // 16)
 _UNLIMITED = TenantQuota()

@@ -6,6 +6,7 @@ from typing import Any
 
 import numpy as np
 
+from dpu_agent.base._ticket_kernels import enter, leave
 from dpu_agent.cluster.directory._chain_kernels import CHAIN, HERE, PREFIX, UNKNOWN, UNRELATED
 from dpu_agent.cluster.placement._placement_kernels import fingerprint_of
 from dpu_agent.data.counting import NOWHERE
@@ -14,7 +15,6 @@ from dpu_agent.data.remote.queries import QUERIES, QUERY, Column, QueryStage, qu
 from dpu_agent.data.remote.wants import board_at
 from kvlane.capsule import Opcode
 from kvlane.kernels.jit import kernel
-from kvlane.kernels.native._ticket_kernels import enter, leave
 from kvlane.kernels.native.atomics import load_acquire, store_release
 from kvlane.kernels.native.rawmem import words_at
 from kvlane.limits import MAX_KEYS_PER_CAPSULE

@@ -6,6 +6,7 @@ from typing import Any
 
 import numpy as np
 
+from dpu_agent.base._ticket_kernels import enter, leave
 from dpu_agent.cluster.directory._table_kernels import find
 from dpu_agent.cluster.limits import FETCH_BYTES, WANT_KEYS, WANTS
 from dpu_agent.cluster.placement._placement_kernels import fingerprint_of
@@ -25,7 +26,6 @@ from dpu_agent.data.remote.wants import (
 )
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native._eventfd_kernels import ring
-from kvlane.kernels.native._ticket_kernels import enter, leave
 from kvlane.kernels.native.atomics import full_fence, load_acquire, store_release
 from kvlane.kernels.native.rawmem import copy, stack_words, words_at
 from kvlane.limits import KEY_BYTES

@@ -14,9 +14,9 @@ from typing import Any
 
 import numpy as np
 
+from dpu_agent.base._ticket_kernels import GATE_WORDS
 from dpu_agent.cluster.limits import HOLDER_BITS, WANT_KEYS, WANTS
 from dpu_agent.data.remote.queries import QUERIES, QUERY, Column
-from kvlane.kernels.native._ticket_kernels import GATE_WORDS
 from kvlane.kernels.native.rawmem import int_record, record_accessor
 from kvlane.limits import KEY_BYTES, MAX_KEYS_PER_CAPSULE
 from kvlane.transport.verbs.records import new_records

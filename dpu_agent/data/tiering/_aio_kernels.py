@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 from numba import types
 
+from dpu_agent.base._ticket_kernels import enter, leave
 from dpu_agent.data.tiering.ssd_state import (
     QUEUE_DEPTH,
     READINGS,
@@ -24,7 +25,6 @@ from dpu_agent.segments.layout import FIRST_BATCH, PAGE_BYTES
 from dpu_agent.segments.reads._map_kernels import map_at, row_of, segment_at
 from dpu_agent.segments.reads.aio import IO_EVENT, IOCB, IOVEC
 from kvlane.kernels.jit import external, kernel
-from kvlane.kernels.native._ticket_kernels import enter, leave
 from kvlane.kernels.native.atomics import fetch_add, full_fence
 from kvlane.kernels.native.rawmem import record_accessor, words_at
 

@@ -6,6 +6,7 @@ from typing import Any
 
 import numpy as np
 
+from dpu_agent.base._ticket_kernels import enter, leave
 from dpu_agent.cache._index_kernels import KeyWords
 from dpu_agent.cache._promotion_kernels import states_of
 from dpu_agent.data._capsule_kernels import KEY_WORDS
@@ -24,7 +25,6 @@ from dpu_agent.data.tiering.ssd_state import (
 )
 from dpu_agent.segments.reads._map_kernels import map_at
 from kvlane.kernels.jit import kernel
-from kvlane.kernels.native._ticket_kernels import enter, leave
 from kvlane.kernels.native.rawmem import copy_elements, stack_words, words_at
 
 _GUESS_BYTES, _WAITER_WORDS = GUESS.itemsize, WAITER.itemsize // 8

@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 
+from dpu_agent.base._ticket_kernels import enter, leave
 from dpu_agent.cache import _promotion_kernels as promotions
 from dpu_agent.cache._index_kernels import KeyWords
 from dpu_agent.cache._room_kernels import drop_pin
@@ -25,7 +26,6 @@ from dpu_agent.data.tiering.ssd_state import (
 )
 from dpu_agent.segments.reads import _map_kernels as maps
 from kvlane.kernels.jit import kernel
-from kvlane.kernels.native._ticket_kernels import enter, leave
 from kvlane.kernels.native.rawmem import bytes_at, copy_elements, crc32, words_at
 
 BEGUN, GONE, UNREADABLE, NO_ROOM, NOT_NEEDED, LEFT = range(6)

@@ -17,6 +17,7 @@ from typing import Any
 
 import numpy as np
 
+from dpu_agent.base._ticket_kernels import enter, leave
 from dpu_agent.cache._slot_kernels import LEDGER
 from dpu_agent.cache.store import CROWDED_FACTOR
 from dpu_agent.data.tiering.room_state import (
@@ -30,7 +31,6 @@ from dpu_agent.data.tiering.room_state import (
 )
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native._eventfd_kernels import ring
-from kvlane.kernels.native._ticket_kernels import enter, leave
 from kvlane.kernels.native.atomics import fetch_add
 from kvlane.kernels.native.rawmem import record_accessor, stack_words
 

@@ -9,6 +9,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from dpu_agent.base._ticket_kernels import GATE_WORDS
 from dpu_agent.cache.store import BlockStore
 from dpu_agent.data.tiering import _room_queue_kernels as kernels
 from dpu_agent.data.tiering.room_state import (
@@ -18,7 +19,6 @@ from dpu_agent.data.tiering.room_state import (
     ROOM_QUEUE,
     TICKET,
 )
-from kvlane.kernels.native._ticket_kernels import GATE_WORDS
 
 _STALL_CHECK_NS = 100_000_000
 """Lanes rely on the end of a write to wake the tier thread, but a stalled write has none."""

@@ -12,7 +12,7 @@ from dpu_agent.features.backup.parts import BackupParts
 from dpu_agent.segments.requests import Advance
 from dpu_agent.tiers.lower_tier import key_rows
 from kvlane.capsule import KeyArray
-from kvlane.key_names import key_names
+from kvlane.keys import key_names
 
 
 class ExposedBlocks(NamedTuple):

@@ -9,8 +9,8 @@ from contextlib import suppress
 import numpy as np
 
 from dpu_agent.features.backup.repository import Repository
+from dpu_agent.offload.calibration.tables import Tables, parse_tables
 from dpu_agent.offload.tables_directory import TablesDirectory
-from kvlane.codecs.calibrated.tables import Tables, parse_tables
 from kvlane.errors import StorageError, StorageFormatError
 from kvlane.limits import MAX_TABLES_BYTES, MAX_TABLES_HEADER_BYTES
 

@@ -26,7 +26,7 @@ from kvlane.control.v1.backups_pb2 import BackupContents
 from kvlane.control.v1.durability_pb2 import TaskOutcome
 from kvlane.customers import customers_of, labelled_customer
 from kvlane.errors import StorageError, StorageFormatError
-from kvlane.key_names import key_names
+from kvlane.keys import key_names
 
 TASK = "find backups"
 

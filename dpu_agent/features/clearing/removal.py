@@ -25,7 +25,7 @@ from dpu_agent.tiers.lower_tier import Mask
 from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.control.v1.durability_pb2 import TaskOutcome
 from kvlane.errors import StorageError
-from kvlane.key_names import key_names
+from kvlane.keys import key_names
 from kvlane.limits import KEY_BYTES, MAX_KEYS_PER_CAPSULE
 
 _DURABLE_WITHIN_S = 30.0

@@ -19,7 +19,7 @@ from kvlane.control.conversations import TOKEN_BYTES, ListedBlock
 from kvlane.control.v1.conversations_pb2 import ConversationBlocks
 from kvlane.customers import BY_SALT
 from kvlane.errors import CodecError, ConfigError
-from kvlane.key_names import key_names
+from kvlane.keys import key_names
 from kvlane.limits import KEY_BYTES, MAX_BLOCK_BYTES, MAX_CONVERSATION_TOKENS
 
 

@@ -38,7 +38,7 @@ from kvlane.errors import (
     StaleVersionError,
     StorageError,
 )
-from kvlane.key_names import key_names
+from kvlane.keys import key_names
 
 T = TypeVar("T")
 _STAMP_BYTES = 8

@@ -23,7 +23,7 @@ from kvlane.control.conversations import blocks_of, conversation_id, version_mad
 from kvlane.control.v1 import conversations_pb2 as messages
 from kvlane.control.v1.conversations_pb2 import Conversation, ConversationRecord
 from kvlane.errors import ConfigError, ConversationUnavailableError, StaleVersionError
-from kvlane.key_names import key_names
+from kvlane.keys import key_names
 
 
 class Writes:

@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from dpu_agent.base._ticket_kernels import GATE_WORDS
 from dpu_agent.config.nvmeof import CMX, NvmeofConfig
 from dpu_agent.data.arena import Arena
 from dpu_agent.features.nvmeof.data import _bridge_kernels as kernels
@@ -26,7 +27,6 @@ from dpu_agent.features.nvmeof.data.records import OwnedRecord
 from dpu_agent.features.nvmeof.limits import MAX_CONNECTIONS
 from dpu_agent.features.nvmeof.values import AgentFacts
 from kvlane.errors import VerbsError
-from kvlane.kernels.native._ticket_kernels import GATE_WORDS
 from kvlane.kernels.native.calls import PROTOTYPE, Callbacks
 from kvlane.transport.verbs.calls import VerbCalls
 from kvlane.transport.verbs.enums import AccessFlags, QpState

@@ -28,7 +28,7 @@ from dpu_agent.tenants.sources import tenant_id
 from dpu_agent.tiers.lower_tier import key_rows
 from kvlane.capsule import KeyArray
 from kvlane.errors import KvlaneError
-from kvlane.key_names import key_names
+from kvlane.keys import key_names
 
 T = TypeVar("T")
 _LOOKS_IN_IDLE_TIME, _LONGEST_REST_S, _TRY_AGAIN_S = 4, 60.0, 1.0

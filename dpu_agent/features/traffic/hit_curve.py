@@ -16,12 +16,12 @@ from typing import NamedTuple
 
 import numpy as np
 
+from dpu_agent.base.report.hit_curve import UNBOUNDED
 from dpu_agent.cache.shape import StoreShape
 from dpu_agent.data.counting import Words
 from dpu_agent.data.sampling.rings import EVENT_BITS, EVENT_WORDS, RANKS, Event
 from dpu_agent.features.traffic import _curve_kernels as kernels
 from dpu_agent.features.traffic._curve_kernels import FACTORS, REUSES
-from kvlane.base.report.hit_curve import UNBOUNDED
 from kvlane.limits import LEAST_SAMPLED_LOOKUPS, MAX_SAMPLED_KEYS
 
 _LOG_ROWS = 2 * MAX_SAMPLED_KEYS

@@ -6,10 +6,10 @@ from typing import Any
 
 import numpy as np
 
+from dpu_agent.base._ticket_kernels import enter, leave
 from dpu_agent.segments.entry_list import HELD_ENTRY, PLACE, Life
 from dpu_agent.segments.locations import MAX_ORDINAL, ORDINAL_BITS
 from kvlane.kernels.jit import kernel
-from kvlane.kernels.native._ticket_kernels import enter, leave
 from kvlane.kernels.native.rawmem import array_accessor, int_record, record_accessor
 
 MAP = int_record(

@@ -15,12 +15,12 @@ from functools import partial
 
 import numpy as np
 
+from dpu_agent.base._ticket_kernels import GATE_WORDS
 from dpu_agent.segments.direct_file import DescriptorFile
 from dpu_agent.segments.parity.striped_file import StripedFile
 from dpu_agent.segments.reads._map_kernels import MAP, MAPPED_SEGMENT, set_map
 from dpu_agent.segments.reads.aio import refusal_of
 from dpu_agent.segments.segment_table import Segment
-from kvlane.kernels.native._ticket_kernels import GATE_WORDS
 
 _SUBMIT_PAUSE_S = 0.0002
 _ROW_WORDS = MAPPED_SEGMENT.itemsize // 8

@@ -10,6 +10,7 @@ from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
 
 from dpu_agent.base.conditions import REMEDIES
+from dpu_agent.base.tier_sizes import REMOTE
 from dpu_agent.data import counting
 from dpu_agent.data.counting import Depth, TenantWord, latency_row
 from dpu_agent.telemetry.metrics.core_counters import CORE_COUNTERS
@@ -22,7 +23,6 @@ from dpu_agent.telemetry.metrics.figures import (
 )
 from dpu_agent.telemetry.metrics.page import Page
 from dpu_agent.tenants.traffic import traffic_of
-from kvlane.base.settings.tier_sizes import REMOTE
 from kvlane.base.system.release import installed_release
 
 HBM, MEMORY, NVME = "hbm", "memory", "nvme"

@@ -12,15 +12,15 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from prometheus_client.core import Metric
 
 from dpu_agent.base.conditions import REMEDIES
+from dpu_agent.base.hit_rate import hit_rate_of
+from dpu_agent.base.report import page as html
+from dpu_agent.base.report.hit_curve import MISS_CAUSES, UNBOUNDED, capacity_text
+from dpu_agent.base.report.line_chart import Chart, Line
+from dpu_agent.base.report.over_time import TimeAxis, time_figure
+from dpu_agent.base.report.page import Cell, Section, Text
+from dpu_agent.base.report.units import amount_text, bytes_text, duration_text
+from dpu_agent.base.tier_sizes import REMOTE
 from dpu_agent.telemetry.metrics.history import Window
-from kvlane.base.report import page as html
-from kvlane.base.report.hit_curve import MISS_CAUSES, UNBOUNDED, capacity_text
-from kvlane.base.report.line_chart import Chart, Line
-from kvlane.base.report.over_time import TimeAxis, time_figure
-from kvlane.base.report.page import Cell, Section, Text
-from kvlane.base.report.units import amount_text, bytes_text, duration_text
-from kvlane.base.settings.tier_sizes import REMOTE
-from kvlane.hit_rate import hit_rate_of
 
 _MEMBER_STATES = ("alive", "suspect", "dead", "left")
 _REMEDIES_OF_MISSES = {

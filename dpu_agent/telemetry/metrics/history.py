@@ -9,8 +9,8 @@ from dataclasses import astuple
 from itertools import pairwise
 from typing import NamedTuple
 
+from dpu_agent.base.hit_rate import hit_rate_of
 from dpu_agent.base.interface import NamespaceTraffic
-from kvlane.hit_rate import hit_rate_of
 
 _READ_EVERY_S = 2.0
 _READINGS = 1800

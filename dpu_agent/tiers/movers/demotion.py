@@ -38,7 +38,7 @@ from dpu_agent.tiers.movers.eviction import TierPair, keys_of, select
 from dpu_agent.tiers.movers.room_goal import RoomGoal
 from dpu_agent.tiers.ssd.write_budget import WriteBudget
 from kvlane.capsule import KeyArray
-from kvlane.key_names import key_names
+from kvlane.keys import key_names
 
 _BATCHES_UNDER_WAY = 4
 _MOST_DEPARTURES = 64

@@ -24,7 +24,7 @@ from dpu_agent.tiers.ssd.lane_reads import LaneReads
 from dpu_agent.tiers.ssd.medium import Told
 from dpu_agent.tiers.ssd.write_budget import WriteBudget
 from kvlane.capsule import KeyArray, KeyStatus
-from kvlane.key_names import key_names
+from kvlane.keys import key_names
 
 
 @dataclass(frozen=True, slots=True)

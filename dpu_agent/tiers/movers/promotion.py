@@ -23,7 +23,7 @@ from dpu_agent.tiers.lower_tier import fitting_count, key_rows, present, reserve
 from dpu_agent.tiers.movers import _rule_kernels as rules
 from dpu_agent.tiers.movers.eviction import TierPair, keys_of, rooms_in, select
 from kvlane.capsule import KeyArray, KeyStatus
-from kvlane.key_names import key_names
+from kvlane.keys import key_names
 
 
 @dataclass(slots=True)

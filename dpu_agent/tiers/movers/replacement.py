@@ -13,7 +13,7 @@ from dpu_agent.tiers.movers.mover import TierMover
 from dpu_agent.tiers.movers.stacked_mover import Mover
 from dpu_agent.tiers.ssd.cold_tier import ColdTier
 from kvlane.capsule import KeyArray
-from kvlane.key_names import key_names
+from kvlane.keys import key_names
 
 
 class Replacement:

@@ -23,7 +23,7 @@ from dpu_agent.tiers.movers.mover import TierMover
 from dpu_agent.tiers.movers.promotion import Wish
 from dpu_agent.tiers.ssd.medium import Told
 from kvlane.capsule import KeyArray
-from kvlane.key_names import key_names
+from kvlane.keys import key_names
 
 _PASSING_PART = 2
 """Passing blocks may take half of the middle tier; other moves need the rest."""

@@ -32,7 +32,7 @@ from dpu_agent.tiers.ssd.persistent_room import PersistentRoom
 from dpu_agent.tiers.ssd.retention import EvictionRule, Incoming, Retention
 from dpu_agent.tiers.ssd.slots import SsdSlots
 from kvlane.capsule import KeyArray
-from kvlane.key_names import key_names
+from kvlane.keys import key_names
 from kvlane.limits import KEY_BYTES
 
 _LEAVING_FOR_ONE = 2

@@ -10,6 +10,7 @@ from functools import partial
 
 import numpy as np
 
+from dpu_agent.base._ticket_kernels import GATE_WORDS
 from dpu_agent.cache.index import key_words
 from dpu_agent.cache.store import BlockStore
 from dpu_agent.data.tiering._prefetch_kernels import queue_guesses
@@ -22,7 +23,6 @@ from dpu_agent.tiers.movers._rule_kernels import LATEST_NS
 from dpu_agent.tiers.ssd.cold_tier import ColdTier
 from dpu_agent.tiers.ssd.device_queues import DeviceQueues
 from kvlane.capsule import KeyArray
-from kvlane.kernels.native._ticket_kernels import GATE_WORDS
 
 _COUNTED = "promoted", "promoted_bytes", "prefetched", "prefetched_bytes"
 _log = logging.getLogger(__name__)

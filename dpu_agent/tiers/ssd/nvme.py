@@ -57,7 +57,7 @@ from kvlane.base.settings.agent_settings import NvmeConfig
 from kvlane.base.system.processors import usable_processors
 from kvlane.capsule import KeyArray
 from kvlane.errors import ConfigError
-from kvlane.key_names import key_names
+from kvlane.keys import key_names
 
 _WRITTEN_DOWN_PART = 2
 """Write-down evicts only if the files hold the memory so many times, or it would empty them."""

@@ -12,13 +12,13 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from dpu_agent.base.report.units import bytes_text
 from dpu_agent.cache._source_kernels import SHARE_MASK
 from dpu_agent.tiers.lower_tier import Mask
 from dpu_agent.tiers.ssd.medium import Space
 from dpu_agent.tiers.ssd.retention import Retention, Situation
 from dpu_agent.tiers.ssd.slots import SsdSlots
 from dpu_agent.tiers.ssd.space_rules import LEAST_PROTECTED_SHARE
-from kvlane.base.report.units import bytes_text
 
 _LOW_ABOVE = 0.8
 """The part of a limit from which a condition warns."""

@@ -16,7 +16,7 @@ import numpy as np
 from dpu_agent.cache.policy import _protection_kernels as classes
 from dpu_agent.tiers.lower_tier import Mask
 from kvlane.capsule import KeyArray
-from kvlane.key_names import key_names
+from kvlane.keys import key_names
 
 CACHE = 1 << classes.CACHE_CLASS
 UNSURE = 1 << classes.UNSURE_CLASS

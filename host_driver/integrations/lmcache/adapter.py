@@ -32,8 +32,7 @@ from host_driver.integrations.mover.in_place import InPlaceJob
 from host_driver.integrations.releases import LMCACHE
 from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.errors import ConfigError
-from kvlane.key_names import key_names
-from kvlane.keys import pack_keys
+from kvlane.keys import key_names, pack_keys
 
 Keys = Sequence[ObjectKey]
 

@@ -9,9 +9,9 @@ from typing import Any, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
+from host_driver.integrations.key_batches import adopted_keys
 from kvlane.capsule import KeyArray
 from kvlane.customers import customer_id, mark_keys
-from kvlane.kernels.native.key_batches import adopted_keys
 from kvlane.keys import adopted_key
 from kvlane.limits import KEY_BYTES
 

@@ -19,6 +19,7 @@ from numpy.typing import NDArray
 from host_driver.integrations.agent_link import AgentLink
 from host_driver.integrations.engine_pipeline import engine_root
 from host_driver.integrations.inventory import Inventory, Notice, Offer
+from host_driver.integrations.key_batches import keys_by_root
 from host_driver.integrations.mover.in_place import InPlaceJob
 from host_driver.integrations.mover.threads import Mover
 from host_driver.integrations.naming import named_by_content, of_tenant, within_limit
@@ -45,7 +46,6 @@ from host_driver.integrations.sglang.weights import (
 from host_driver.sync import SyncDpu
 from kvlane.capsule import KeyArray
 from kvlane.errors import ConfigError
-from kvlane.kernels.native.key_batches import keys_by_root
 from kvlane.namespace import Namespace
 
 with SGLANG.fitting():

@@ -33,7 +33,8 @@ from host_driver.integrations.transformers.tensors import (
     tensors_of,
 )
 from kvlane.base.text import listed_values
-from kvlane.codecs.calibrated.layout import CacheLayout
+from kvlane.capsule import Mark
+from kvlane.codecs.cache_layout import CacheLayout
 from kvlane.codecs.steps import needs_tables
 from kvlane.control.conversations import (
     ListedBlock,
@@ -44,7 +45,6 @@ from kvlane.control.conversations import (
 )
 from kvlane.errors import AgentUnreachableError, ConfigError, ConversationUnavailableError
 from kvlane.keys import block_chain, block_key, token_array
-from kvlane.lookup_marks import Mark
 
 DEFAULT_BLOCK_TOKENS = 16
 _GENERATIONS = "_kvlane_generations"

@@ -19,7 +19,7 @@ from host_driver.integrations.vllm.describe import heads_of
 from host_driver.integrations.vllm.groups import CacheGroups, spec_of
 from host_driver.integrations.vllm.paged_cache import PagedCache
 from host_driver.integrations.vllm.settings import ConnectorSettings
-from kvlane.codecs.calibrated.layout import CacheLayout, rotation_of
+from kvlane.codecs.cache_layout import CacheLayout, rotation_of
 from kvlane.errors import ConfigError
 
 _MARK, _MARK_BITS = 0x3000, 10

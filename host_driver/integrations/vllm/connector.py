@@ -23,6 +23,7 @@ from vllm.v1.core.kv_cache_utils import resolve_none_hash_seed
 from vllm.v1.metrics.cache_hit_source import CacheHitSource
 
 from host_driver.integrations.agent_link import AgentLink
+from host_driver.integrations.answer_rule import AnswerRule
 from host_driver.integrations.by_salt import by_salt, suffix_of_request
 from host_driver.integrations.engine_pipeline import engine_root
 from host_driver.integrations.folder_name import FolderName
@@ -62,8 +63,7 @@ from host_driver.integrations.vllm.siblings import Parents, register_by_name
 from host_driver.integrations.vllm.statistics import KvlaneMetrics, KvlaneStats
 from host_driver.integrations.vllm.weights import Weights
 from host_driver.integrations.vllm.worker import WorkerSide
-from kvlane.answer_rule import AnswerRule
-from kvlane.codecs.calibrated.layout import CacheLayout
+from kvlane.codecs.cache_layout import CacheLayout
 from kvlane.codecs.steps import needs_tables
 from kvlane.errors import ConfigError
 from kvlane.keys import adopted_key

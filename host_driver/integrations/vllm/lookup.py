@@ -10,11 +10,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from host_driver.integrations.agent_link import AgentLink
+from host_driver.integrations.key_batches import keys_by_root
 from host_driver.integrations.vllm.groups import FULL, STATE, WINDOW, CacheGroup, CacheGroups, Ends
-from kvlane.capsule import MAX_HINTED_KEYS
-from kvlane.kernels.native.key_batches import keys_by_root
+from kvlane.capsule import MAX_HINTED_KEYS, Mark
 from kvlane.limits import KEY_BYTES, MAX_KEYS_PER_CAPSULE
-from kvlane.lookup_marks import Mark
 
 _TRIED_ENDS = (4, 256)
 _MOST_PARTIAL_ENDS = 1024

@@ -13,7 +13,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import (
 
 from host_driver.integrations.vllm.plan import Rank, StepPlan, WeightsReport
 from host_driver.integrations.vllm.shards import shard_roots
-from kvlane.codecs.calibrated.layout import CacheLayout
+from kvlane.codecs.cache_layout import CacheLayout
 from kvlane.errors import ConfigError
 from kvlane.namespace import Namespace
 

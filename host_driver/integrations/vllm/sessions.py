@@ -17,13 +17,13 @@ from typing import Any, NamedTuple
 
 from host_driver.conversations.calls import ConversationCalls
 from host_driver.integrations.agent_link import AgentLink
+from host_driver.integrations.key_batches import keys_by_root
 from host_driver.integrations.vllm.groups import FULL, CacheGroups, Ends
 from host_driver.integrations.vllm.lookup import Names
 from kvlane.control.conversations import ListedBlock, require_name, ttl_ms_of
 from kvlane.customers import customer_id, customer_label
 from kvlane.errors import ConfigError
-from kvlane.kernels.native.key_batches import keys_by_root
-from kvlane.key_names import key_names
+from kvlane.keys import key_names
 from kvlane.limits import (
     MAX_CONVERSATION_NAME_CHARS,
     MAX_ENGINE_HOLD_S,

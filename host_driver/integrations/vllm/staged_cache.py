@@ -8,9 +8,9 @@ from typing import Protocol
 import numpy as np
 from numpy.typing import NDArray
 
+from host_driver.integrations.key_batches import keys_by_root
 from host_driver.integrations.mover.jobs import MOST_BATCH_KEYS, SLOTS_PER_LINK, Wait
 from kvlane.capsule import KeyArray
-from kvlane.kernels.native.key_batches import keys_by_root
 from kvlane.limits import KEY_BYTES
 
 

@@ -19,6 +19,7 @@ from numpy.typing import NDArray
 
 from host_driver.integrations.agent_link import AgentLink
 from host_driver.integrations.inventory import Inventory, Notice, Offer
+from host_driver.integrations.key_batches import keys_by_root
 from host_driver.integrations.mover.in_place import InPlaceJob
 from host_driver.integrations.mover.threads import Mover
 from host_driver.integrations.nonfinite import (
@@ -31,7 +32,6 @@ from host_driver.integrations.sent_transfer import SaveTerms
 from host_driver.integrations.vllm.epoch import private_epoch
 from host_driver.integrations.vllm.tier_lookups import TierLookups
 from kvlane.capsule import KeyArray
-from kvlane.kernels.native.key_batches import keys_by_root
 
 _GROUP_BYTES = 4
 """vLLM ends the name of a row with the number of its group."""

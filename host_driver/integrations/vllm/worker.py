@@ -16,7 +16,7 @@ from host_driver.integrations.vllm.plan import Rank, StepPlan
 from host_driver.integrations.vllm.settings import ConnectorSettings
 from host_driver.integrations.vllm.shards import shard_roots
 from host_driver.integrations.vllm.staged_cache import StagedCache
-from kvlane.lookup_marks import Mark
+from kvlane.capsule import Mark
 
 if TYPE_CHECKING:
     from host_driver.integrations.vllm.paged_cache import PagedCache

@@ -15,7 +15,6 @@ from typing import Any
 from rich.table import Table
 
 from emulator.ibverbs.libraries import loader_variables
-from kvlane.base.report.terminal import cell, terminal_columns, terminal_text
 from kvlane.base.system.interpreter import module_arguments
 from kvlane.errors import KvlaneError
 from kvlane.kernels.jit.folder import child_environment
@@ -24,6 +23,7 @@ from kvlane_tools.bench.ceiling.scene import FRESH, GIL, MATCHED, RETRIEVE, STOR
 from kvlane_tools.bench.report import FailedBench, markdown_table
 from kvlane_tools.bench.rounds import Progress
 from kvlane_tools.bench.workload import new_directories
+from kvlane_tools.report.terminal import cell, terminal_columns, terminal_text
 
 NAME = "ceiling"
 MEMORY, SSD, ENCRYPTED, BOTH = PATHS = "memory", "SSD", "encrypted", "encrypted SSD"

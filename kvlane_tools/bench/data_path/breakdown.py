@@ -21,7 +21,6 @@ import numpy as np
 from rich.table import Table
 
 import host_driver
-from kvlane.base.report.terminal import terminal_text
 from kvlane.errors import KvlaneError
 from kvlane.transport.verbs.enums import WcOpcode, WrOpcode
 from kvlane_tools.bench.data_path.stamps import (
@@ -37,6 +36,7 @@ from kvlane_tools.bench.data_path.stamps import (
 from kvlane_tools.bench.report import markdown_table
 from kvlane_tools.bench.rounds import Progress
 from kvlane_tools.bench.workload import LINKS, MIB, BenchHost
+from kvlane_tools.report.terminal import terminal_text
 
 BREAKDOWN = "breakdown"
 _WARM_UP_CALLS = 20

@@ -15,8 +15,7 @@ from pathlib import Path
 
 from rich.table import Table
 
-from kvlane.base.report.line_chart import Chart, Line, as_svg
-from kvlane.base.report.terminal import terminal_text
+from dpu_agent.base.report.line_chart import Chart, Line, as_svg
 from kvlane_tools.bench.data_path.transfer import (
     GBPS,
     LIMIT_NAMES,
@@ -29,6 +28,7 @@ from kvlane_tools.bench.data_path.transfer import (
 from kvlane_tools.bench.report import Report, markdown_table
 from kvlane_tools.bench.rounds import Progress, alternate
 from kvlane_tools.bench.workload import LINKS, MIB
+from kvlane_tools.report.terminal import terminal_text
 
 NAME = "charts"
 RETRIEVE, STORE, LIMIT = "Retrieve", "Store", "limit"

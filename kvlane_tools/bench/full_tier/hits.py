@@ -11,7 +11,6 @@ from statistics import mean
 from rich.table import Table
 
 from dpu_agent.cache.policy.registry import POLICIES
-from kvlane.base.report.terminal import cell, terminal_columns, terminal_text
 from kvlane.errors import ConfigError
 from kvlane_tools.bench.full_tier.agent import TierShape
 from kvlane_tools.bench.full_tier.prompts import Prompt, lru_hits
@@ -19,6 +18,7 @@ from kvlane_tools.bench.full_tier.serving import PromptServer
 from kvlane_tools.bench.report import markdown_table
 from kvlane_tools.bench.rounds import Progress
 from kvlane_tools.bench.workload import TURNOVERS
+from kvlane_tools.report.terminal import cell, terminal_columns, terminal_text
 
 NAME = "hits"
 _FORMATS = {

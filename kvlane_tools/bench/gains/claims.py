@@ -9,14 +9,14 @@ from pathlib import Path
 
 from rich.padding import Padding
 
-from kvlane.base.report import page
-from kvlane.base.report.line_chart import Chart
-from kvlane.base.report.terminal import cell, terminal_columns, terminal_text
+from dpu_agent.base.report import page
+from dpu_agent.base.report.line_chart import Chart
 from kvlane.base.settings.config import BYTES, setting
 from kvlane.errors import ConfigError
 from kvlane_tools.bench.gains.session_figures import SIDE_HEADINGS, SessionFigures
 from kvlane_tools.bench.report import markdown_table, processor
 from kvlane_tools.planning.profile import DEFAULT_PROFILE
+from kvlane_tools.report.terminal import cell, terminal_columns, terminal_text
 
 MEASURED, MODELLED, PACED, NOT_RUN = "measured", "modelled", "paced", "not run"
 _LINKS_GB_PER_S = (1.3, 3.1, 12.0)

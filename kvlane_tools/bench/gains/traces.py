@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import numpy as np
 
-from kvlane.base.report.line_chart import Chart, Line
+from dpu_agent.base.report.line_chart import Chart, Line
 from kvlane_tools.bench.gains.claims import MEASURED, MODELLED, GainClaim, Gains, verdict
 from kvlane_tools.planning.accesses import Accesses
 from kvlane_tools.planning.costs import first_token_ms

@@ -28,7 +28,6 @@ from emulator.nic.assembly import NicParts, assemble_nic
 from emulator.nic.softnic import SoftNic
 from emulator.pyverbs.config import FabricConfig
 from emulator.roce.state import MAX_RD_ATOMIC
-from kvlane.base.system.ports import reserved_port
 from kvlane.base.system.processors import keep_apart
 from kvlane.errors import KvlaneError
 from kvlane.kernels.jit.folder import child_environment
@@ -39,6 +38,7 @@ from kvlane_tools.bench.nic._verbs_kernels import keep_busy
 from kvlane_tools.bench.nic.engine import BareEnd
 from kvlane_tools.bench.report import MissingPeer, Report, summarise
 from kvlane_tools.bench.rounds import Progress, alternate
+from kvlane_tools.ports import reserved_port
 
 NAME = "perftest"
 PROGRAMS = {

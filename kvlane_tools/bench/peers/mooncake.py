@@ -13,11 +13,11 @@ from collections.abc import Sequence
 import numpy as np
 from numpy.typing import NDArray
 
-from kvlane.base.system.ports import reserved_port
 from kvlane_tools.bench.peers.child import PEERS_FOLDER, Child
 from kvlane_tools.bench.peers.interface import BenchPeer, Keys, PeerUnavailableError, Store
 from kvlane_tools.bench.peers.processes import PeerProcess
 from kvlane_tools.bench.peers.servers import LOOPBACK
+from kvlane_tools.ports import reserved_port
 
 MOONCAKE = "mooncake store over TCP"
 _MODULE = "kvlane_tools.bench.peers.children.mooncake_child"

@@ -19,10 +19,10 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
-from kvlane.base.system.ports import reserved_port
 from kvlane_tools.bench.peers.interface import BenchPeer, Keys
 from kvlane_tools.bench.peers.processes import PeerProcess, find_program
 from kvlane_tools.bench.peers.streams import CR_LF, ReplyReader, UnixServer, send_all
+from kvlane_tools.ports import reserved_port
 
 REDIS = "redis"
 VALKEY = "valkey"

@@ -13,9 +13,9 @@ from typing import NamedTuple
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from kvlane.base.system.ports import reserved_port
 from kvlane_tools.bench.peers.servers import LOOPBACK, GroupServer
 from kvlane_tools.bench.peers.tiers import Tier
+from kvlane_tools.ports import reserved_port
 
 _ENVIRONMENT = {
     "VLLM_CPU_KVCACHE_SPACE": "1",

@@ -22,13 +22,13 @@ from dpu_agent.segments.config import SegmentLogConfig
 from dpu_agent.segments.io_queue import Workers
 from dpu_agent.segments.segment_log import SegmentLog
 from host_driver.emulated import LaunchedAgent
-from kvlane.base.system.ports import reserved_port
 from kvlane.capsule import KeyArray
 from kvlane.errors import KvlaneError
 from kvlane_tools.bench.report import BenchResult, Better, Goal, summarise
 from kvlane_tools.bench.rounds import Progress
 from kvlane_tools.bench.storage.sparse_log import SparseLog
 from kvlane_tools.nvme_host import NvmeHost
+from kvlane_tools.ports import reserved_port
 
 _BLOCK_BYTES, _SEGMENT_BLOCKS, _PAGE_BYTES = 4096, 1024, 1 << 20
 _MOST_MB, _MOST_HOLD_MS = 100, 10

@@ -39,7 +39,7 @@ from dpu_agent.tiers.ssd.space_rules import persistent_bytes_of
 from dpu_agent.tiers.thread import TierWork
 from kvlane.base.seams import Clock
 from kvlane.capsule import KeyArray
-from kvlane.key_names import key_names
+from kvlane.keys import key_names
 from kvlane_tools.world.agents.loop import VirtualLoop
 
 CAPACITY_BYTES = 4 << 20

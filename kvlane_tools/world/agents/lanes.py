@@ -29,7 +29,7 @@ from dpu_agent.tiers.lower_tier import key_rows
 from kvlane.capsule import KeyArray, KeyStatus, Opcode
 from kvlane.cluster.v1.gossip_pb2 import Packet
 from kvlane.errors import CodecError
-from kvlane.key_names import key_names
+from kvlane.keys import key_names
 from kvlane_tools.world.agents.loop import finish
 from kvlane_tools.world.agents.sockets import ConnectedLoop
 

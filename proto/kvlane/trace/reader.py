@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from kvlane.base.report.plain_text import plain_text
+from kvlane.base.text.plain_text import plain_text
 from kvlane.base.text.saved_files import STANDARD_INPUT, UnreadableFileError, open_text
 from kvlane.errors import TraceFormatError
 from kvlane.trace.request import Request, Sessions

@@ -17,7 +17,7 @@ from typing import Any
 from urllib.error import URLError
 from urllib.request import urlopen
 
-from kvlane.base.system.ports import reserved_port
+from kvlane_tools.ports import reserved_port
 
 PROGRAM = Path(sys.executable).with_name("lmcache")
 CHUNK_TOKENS = 256

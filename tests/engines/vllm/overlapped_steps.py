@@ -18,7 +18,7 @@ from vllm.v1.engine.core import EngineCore
 from vllm.v1.kv_cache_interface import SlidingWindowSpec
 from vllm.v1.request import Request
 
-from kvlane.kernels.native.key_batches import keys_by_root
+from host_driver.integrations.key_batches import keys_by_root
 from kvlane_tools.bench.paced.pace import BLOCK_TOKENS, Pace
 from kvlane_tools.bench.paced.stand_in import StampedText, StandInExecutor, StandInWorker
 from tests.support.waiting import wait_until

@@ -19,7 +19,7 @@ from urllib.request import Request, urlopen
 import pytest
 
 from host_driver.integrations.releases import VLLM
-from kvlane.base.system.ports import reserved_port
+from kvlane_tools.ports import reserved_port
 from tests.engines.manual import aimed_at, printed, printed_agent, printed_block, running
 from tests.support.agent.replays import status_of
 from tests.support.waiting import wait_until

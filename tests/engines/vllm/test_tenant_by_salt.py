@@ -5,9 +5,9 @@ from functools import partial
 
 import pytest
 
+from host_driver.integrations.key_batches import keys_by_root
 from host_driver.integrations.vllm import scheduler
 from kvlane.customers import NO_CUSTOMER, customer_id, customers_of
-from kvlane.kernels.native.key_batches import keys_by_root
 from tests.engines.vllm import simulated_steps
 from tests.engines.vllm.engines import BLOCK_TOKENS, connector_options
 from tests.support.engines.vllm_requests import AtOnce

@@ -18,9 +18,9 @@ from click.testing import CliRunner
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 import host_driver
+from host_driver.integrations.key_batches import keys_by_root
 from kvlane.customers import BY_SALT, customer_suffix
 from kvlane.errors import OverQuotaError
-from kvlane.kernels.native.key_batches import keys_by_root
 from kvlane.opi.v1 import lifecycle_pb2, lifecycle_pb2_grpc
 from kvlane_tools.command_line.main import main
 from tests.support.agent.metrics_page import scrape

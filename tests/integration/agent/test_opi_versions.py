@@ -7,7 +7,7 @@ from pathlib import Path
 import grpc
 import pytest
 
-from kvlane.control.channel import open_channel
+from host_driver.connection.channel import open_channel
 from kvlane.opi.v1 import lifecycle_pb2, lifecycle_pb2_grpc, lifecycle_v1_pb2, lifecycle_v1_pb2_grpc
 from tests.support.agent.secured_agent import SecuredAgent
 

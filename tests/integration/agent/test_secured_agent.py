@@ -27,12 +27,12 @@ from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 import host_driver
 from dpu_agent.security.cluster_key_file import add_key
 from host_driver.cluster import ClusterClient
+from host_driver.connection.channel import open_channel
 from host_driver.control import ControlClient, reach_agent
 from host_driver.fallback.moves import MemberMoves
 from host_driver.integrations.agent_link import AgentLink
 from kvlane.base.settings.config import parse_endpoint
 from kvlane.cluster.v1 import cluster_pb2
-from kvlane.control.channel import open_channel
 from kvlane.control.options import CLIENT_OPTIONS
 from kvlane.control.tls import make_certificates
 from kvlane.control.v1 import control_pb2

@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 from host_driver.integrations.agent_link import AgentLink
+from kvlane.capsule import Mark
 from kvlane.limits import MAX_KEYS_PER_CAPSULE
-from kvlane.lookup_marks import Mark
 from kvlane.namespace import Namespace
 from tests.support.agent.metrics_page import scrape
 from tests.support.agent.replays import recording, status_of

@@ -21,8 +21,8 @@ from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 
 from dpu_agent.config import AgentConfig
 from dpu_agent.security.cluster_key_file import add_key
+from host_driver.connection.channel import open_channel
 from host_driver.emulated import agent_environment
-from kvlane.control.channel import open_channel
 from kvlane.control.tls import make_certificates
 from kvlane.transport.verbs.transports import TRANSPORTS
 from kvlane_tools.bench.network.lab import inside

@@ -12,9 +12,9 @@ import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from host_driver.control import ControlClient
-from kvlane.base.system.ports import reserved_port
 from kvlane.errors import KvlaneError
 from kvlane_tools.nvme_host import NvmeHost
+from kvlane_tools.ports import reserved_port
 from tests.support import programs
 from tests.support.networks.network_namespaces import cable
 from tests.support.repository import ROOT

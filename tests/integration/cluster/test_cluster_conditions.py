@@ -15,10 +15,10 @@ from click.testing import CliRunner
 from dpu_agent.security.cluster_key_file import add_key
 from host_driver.cluster import ClusterClient
 from host_driver.control import ControlClient
-from kvlane.base.system.ports import reserved_port
 from kvlane.control.tls import make_certificates
 from kvlane_tools.cluster.local import LocalAgent, LocalCluster
 from kvlane_tools.command_line.main import main
+from kvlane_tools.ports import reserved_port
 from tests.support.agent.metrics_page import scrape
 from tests.support.cluster.clusters import (
     cluster_of,

@@ -6,9 +6,9 @@ from random import Random
 import pytest
 
 from host_driver.control import ControlClient
-from kvlane.base.system.ports import reserved_port
 from kvlane.errors import KvlaneError
 from kvlane_tools.nvme_host import NvmeHost
+from kvlane_tools.ports import reserved_port
 from tests.integration.agent.test_waiting_start import agent_with, ready_line
 from tests.support.waiting import wait_until
 

@@ -8,9 +8,9 @@ import pytest
 
 from dpu_agent.tenants.config import TenantConfig
 from dpu_agent.tenants.sections import TenantSections
+from host_driver.integrations.key_batches import keys_by_root
 from kvlane.customers import BY_SALT, customer_id, customer_label, customer_name, customer_suffix
 from kvlane.errors import ConfigError, OverQuotaError, PermissionDeniedError
-from kvlane.kernels.native.key_batches import keys_by_root
 from tests.support.agent.replays import kvlane
 from tests.support.agent.secured_agent import SecuredAgent
 from tests.support.agent_process import AgentProcess

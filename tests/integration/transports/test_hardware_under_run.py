@@ -14,9 +14,9 @@ import pytest
 from emulator.ibverbs.server import DeviceServer
 from emulator.pyverbs.config import FabricConfig
 from kvlane.base.settings.config import parse_endpoint
-from kvlane.base.system.ports import reserved_port
 from kvlane.transport.verbs.backends import HARDWARE_BACKENDS
 from kvlane_tools.nvme_host import NvmeHost
+from kvlane_tools.ports import reserved_port
 from tests.support import programs
 from tests.support.rdma.hardware_backend import under_run
 from tests.support.rdma.verbs_checks import require_headers
@@ -64,7 +64,7 @@ pair.near.post_send(pair.sends(opcode=WrOpcode.RDMA_WRITE))
 assert pair.completions(1).status[0] == 0 and (pair.far_bytes == 1).all()
 """
 CLOSE_UNDER_LOAD = """
-from kvlane.transport.verbs.pump import Pump
+from kvlane_tools.nvme_host.pump import Pump
 from kvlane.errors import QueueFullError
 
 def until_closed(step, began):

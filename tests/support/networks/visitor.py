@@ -13,7 +13,7 @@ from functools import partial
 import grpc
 
 import host_driver
-from kvlane.control.channel import open_channel
+from host_driver.connection.channel import open_channel
 from kvlane.errors import KvlaneError, PermissionDeniedError
 from kvlane.events.reader import EventReader
 from kvlane_tools.nvme_host import NvmeHost, NvmeStatusError, Status

@@ -5,10 +5,10 @@ import functools
 import numpy as np
 from threadpoolctl import threadpool_limits
 
+from dpu_agent.offload.calibration.files import write_tables
+from dpu_agent.offload.calibration.tables import TablesHeader
 from host_driver import CacheLayout, DriverConfig, Namespace, connect_sync
-from kvlane.codecs.calibrated.files import write_tables
-from kvlane.codecs.calibrated.layout import ROW_AXES
-from kvlane.codecs.calibrated.tables import TablesHeader
+from kvlane.codecs.cache_layout import ROW_AXES
 from kvlane_tools.codec.fitting import fit_tables
 
 LAYERS, HEADS, HEAD_DIM, TOKENS = 6, 4, 32, 16

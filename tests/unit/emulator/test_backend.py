@@ -12,10 +12,10 @@ import pytest
 
 from emulator.backend import _numbered, open_device, open_ports
 from emulator.nic.options import NicOptions
-from kvlane.base.system.ports import reserved_port
 from kvlane.errors import ConfigError, VerbsError
 from kvlane.transport.verbs.enums import QpState
 from kvlane.transport.verbs.protocols import QpOptions
+from kvlane_tools.ports import reserved_port
 from tests.support.rdma.udp_ends import udp_ends
 
 

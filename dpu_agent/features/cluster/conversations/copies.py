@@ -44,7 +44,7 @@ from kvlane.cluster.v1.gossip_pb2 import Deletion
 from kvlane.control.conversations import ID_BYTES
 from kvlane.control.v1.conversations_pb2 import ConversationRecord
 from kvlane.errors import ConversationUnavailableError, KvlaneError
-from kvlane.key_names import key_names
+from kvlane.keys import key_names
 
 _COMPARED_AT_ONCE = 1024
 _USES_EVERY_S = 1.0

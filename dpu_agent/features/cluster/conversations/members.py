@@ -56,7 +56,7 @@ from kvlane.errors import (
     DrainingError,
     KvlaneError,
 )
-from kvlane.key_names import key_names
+from kvlane.keys import key_names
 
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.004, 0.25
 _SEEKING_S = 60.0

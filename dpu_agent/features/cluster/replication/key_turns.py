@@ -12,7 +12,7 @@ from contextlib import asynccontextmanager
 from itertools import islice
 
 from kvlane.capsule import KeyArray
-from kvlane.key_names import key_names
+from kvlane.keys import key_names
 
 
 class KeyTurns:

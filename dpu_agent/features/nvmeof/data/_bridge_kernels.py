@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 from numba import types
 
+from dpu_agent.base._ticket_kernels import enter, leave
 from dpu_agent.data.state import CHECKED_STAMP_AT
 from dpu_agent.features.nvmeof.data import _queue_kernels as queues
 from dpu_agent.features.nvmeof.data import _rdma_kernels as rdma
@@ -36,7 +37,6 @@ from kvlane.kernels.native._clock_kernels import monotonic_ns
 from kvlane.kernels.native._eventfd_kernels import silence
 from kvlane.kernels.native._scheduling_kernels import wait_a_turn
 from kvlane.kernels.native._sleep_kernels import poll_descriptors, watch
-from kvlane.kernels.native._ticket_kernels import enter, leave
 from kvlane.kernels.native.atomics import full_fence, load_acquire, store_release
 from kvlane.kernels.native.calls import call, exported
 from kvlane.kernels.native.rawmem import (

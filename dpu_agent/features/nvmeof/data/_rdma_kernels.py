@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from dpu_agent.base._ticket_kernels import enter, leave
 from dpu_agent.features.nvmeof.data import _queue_kernels as queues
 from dpu_agent.features.nvmeof.data.records import (
     HEAD_AT,
@@ -20,7 +21,6 @@ from dpu_agent.features.nvmeof.data.records import (
 )
 from dpu_agent.features.nvmeof.wire import COMPLETION
 from kvlane.kernels.jit import kernel
-from kvlane.kernels.native._ticket_kernels import enter, leave
 from kvlane.kernels.native.calls import call
 from kvlane.kernels.native.rawmem import record_accessor, words_at
 from kvlane.transport.verbs.calls import FAULT

@@ -6,6 +6,7 @@ from contextlib import nullcontext
 
 import pytest
 
+from dpu_agent.base.locked_memory import lock_limit_bytes
 from dpu_agent.config import AgentConfig
 from dpu_agent.core import agent_memory
 from dpu_agent.core.agent_memory import (
@@ -18,7 +19,6 @@ from dpu_agent.core.agent_memory import (
     warn_of_peak,
 )
 from kvlane.base.settings.config import load_mapping
-from kvlane.base.system.locked_memory import lock_limit_bytes
 from kvlane.errors import ConfigError, VerbsError
 from kvlane.limits import MAX_WORKERS
 from kvlane.transport.hardware.failures import REGISTERING

@@ -7,9 +7,9 @@ from dpu_agent.offload import customer_ciphers
 from dpu_agent.offload.config import OffloadConfig
 from dpu_agent.offload.frames import data_key_id
 from dpu_agent.offload.pipelines import Pipelines
+from host_driver.integrations.key_batches import keys_by_root
 from kvlane.customers import BY_SALT, customer_suffix
 from kvlane.errors import CodecError
-from kvlane.kernels.native.key_batches import keys_by_root
 from kvlane.namespace import Namespace
 from tests.support.offload.pipelines import AES, BLOCK, KeyPlace
 

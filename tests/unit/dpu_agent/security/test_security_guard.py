@@ -15,13 +15,13 @@ from host_driver import DriverConfig, Namespace
 from host_driver.control import AgentCapabilities
 from host_driver.integrations.given_settings import EngineSettings
 from host_driver.integrations.naming import of_tenant
-from kvlane.base.report.terminal import terminal_text
 from kvlane.base.settings.config import load_mapping
 from kvlane.control.tls import TlsDirectory, is_agent, make_certificates
 from kvlane.control.v1.control_pb2 import GetStatsResponse
 from kvlane.errors import ConfigError, PermissionDeniedError
 from kvlane_tools.command_line.agent_report import AgentReport
 from kvlane_tools.command_line.status import screen
+from kvlane_tools.report.terminal import terminal_text
 from tests.support.agent.secured_agent import HOST, POLICY
 
 

@@ -19,10 +19,10 @@ from emulator.pyverbs.base import PyverbsCM
 from emulator.pyverbs.device import Context
 from emulator.pyverbs.fabric import EventQueue, Port, RdmaDevice
 from emulator.roce.engine import AsyncEvent
-from kvlane.base.system.ports import reserved_port
 from kvlane.errors import ConfigError
 from kvlane.limits import ROCE_V2_UDP_PORT
 from kvlane.transport.verbs.enums import EventType, Mtu
+from kvlane_tools.ports import reserved_port
 from tests.support.waiting import is_readable
 
 

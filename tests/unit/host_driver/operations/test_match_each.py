@@ -17,11 +17,11 @@ from kvlane.capsule import (
     MAX_HINTED_KEYS,
     CommandStatus,
     KeyArray,
+    Mark,
     Opcode,
 )
 from kvlane.errors import ProtocolError, TransferError
 from kvlane.limits import MAX_KEYS_PER_CAPSULE
-from kvlane.lookup_marks import Mark
 from tests.support.driver.scripted_agent import Received, Rig
 
 FOR_EVER_NS = 1 << 62

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from click.testing import CliRunner
 
-from kvlane.codecs.calibrated.coding import BlockCoder
+from dpu_agent.offload.calibration.coding import BlockCoder
 from kvlane.errors import ConfigError
 from kvlane_tools.codec.passages import passages_of
 from kvlane_tools.codec.rivals import RIVALS

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 from click.testing import CliRunner, Result
 
-from kvlane.base.settings.tier_sizes import parse_tiers
+from dpu_agent.base.tier_sizes import parse_tiers
 from kvlane_tools.command_line import replay_tiers
 from kvlane_tools.command_line.main import main
 from kvlane_tools.command_line.replay_tiers import lacking_room

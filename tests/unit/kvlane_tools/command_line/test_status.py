@@ -8,16 +8,16 @@ from typing import Any
 
 import pytest
 
+from dpu_agent.base.report.units import duration_text
 from dpu_agent.tiers.figures import TierFigures
 from emulator.roce.state import COUNTER_NAMES
 from host_driver.control import AgentCapabilities
-from kvlane.base.report.terminal import terminal_text
-from kvlane.base.report.units import duration_text
 from kvlane.control import convert
 from kvlane.control.v1 import control_pb2
 from kvlane.namespace import Namespace
 from kvlane_tools.command_line.agent_report import AgentReport
 from kvlane_tools.command_line.status import screen
+from kvlane_tools.report.terminal import terminal_text
 from tests.support.user_texts import USER_TEXTS
 
 CAPABILITIES = AgentCapabilities(

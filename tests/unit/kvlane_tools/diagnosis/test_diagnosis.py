@@ -14,17 +14,17 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
+from dpu_agent.base.memory_left import memory_left_bytes
 from dpu_agent.config import AgentConfig, DeviceConfig
 from dpu_agent.control.opi.inventory import read_inventory
-from kvlane.base.report.terminal import terminal_text
 from kvlane.base.settings.config import load_mapping
-from kvlane.base.system.memory_left import memory_left_bytes
 from kvlane_tools.command_line.agent_report import AgentReport
 from kvlane_tools.command_line.main import main
 from kvlane_tools.command_line.top import view
 from kvlane_tools.diagnosis.bundle import end_of_log, without_secrets
 from kvlane_tools.diagnosis.checkup import examine
 from kvlane_tools.diagnosis.findings import ExaminedMachine, Finding
+from kvlane_tools.report.terminal import terminal_text
 
 PORT = "sys/class/infiniband/mlx5_2/ports/1"
 HEALTHY = {

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from kvlane.base.settings.tier_sizes import TIER_NAMES
+from dpu_agent.base.tier_sizes import TIER_NAMES
 from kvlane.errors import ConfigError
 from kvlane_tools.planning.profile import DEFAULT_PROFILE, load_profile, shipped_profiles
 

@@ -6,7 +6,6 @@ import dataclasses
 
 import pytest
 
-from kvlane.base.report.distributions import SHARES
 from kvlane_tools.replay.page import as_page
 from kvlane_tools.replay.report import (
     Latency,
@@ -17,6 +16,7 @@ from kvlane_tools.replay.report import (
     quantiles_us,
 )
 from kvlane_tools.replay.tier_watch import TierRecord
+from kvlane_tools.report.distributions import SHARES
 from tests.support.html_page import PageReader
 
 TIMELINE = Timeline(block_tokens=512)

@@ -6,6 +6,7 @@ from typing import Any
 
 import numpy as np
 
+from dpu_agent.base._ticket_kernels import enter, leave
 from dpu_agent.cluster.directory import _chain_kernels as chains
 from dpu_agent.cluster.directory._table_kernels import fill_costs, find
 from dpu_agent.cluster.limits import PARTITION_SHIFT
@@ -28,7 +29,6 @@ from dpu_agent.features.cluster.directory.lookups.records import (
 )
 from kvlane.capsule import KeyStatus
 from kvlane.kernels.jit import kernel
-from kvlane.kernels.native._ticket_kernels import enter, leave
 from kvlane.kernels.native.atomics import load_acquire
 from kvlane.kernels.native.rawmem import array_accessor, bytes_at, words_at
 

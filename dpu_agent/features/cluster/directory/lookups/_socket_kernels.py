@@ -7,6 +7,7 @@ from typing import Any
 import numpy as np
 from numba import types
 
+from dpu_agent.base._ticket_kernels import enter, leave
 from dpu_agent.cluster.limits import MAX_DATAGRAM_BYTES
 from dpu_agent.cluster.membership.key_ring import SEAL_BYTES, SECRET_BYTES
 from dpu_agent.features.cluster.directory.lookups._lookup_kernels import (
@@ -27,7 +28,6 @@ from kvlane.kernels.jit import external, kernel
 from kvlane.kernels.native._clock_kernels import SCRATCH_WORDS, monotonic_ns
 from kvlane.kernels.native._eventfd_kernels import silence
 from kvlane.kernels.native._sleep_kernels import poll_descriptors, watch
-from kvlane.kernels.native._ticket_kernels import enter, leave
 from kvlane.kernels.native.atomics import load_acquire
 from kvlane.kernels.native.rawmem import (
     bytes_at,

@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 
+from dpu_agent.base._ticket_kernels import GATE_WORDS
 from dpu_agent.cluster.directory.home import zone_number
 from dpu_agent.cluster.directory.lookup import Surroundings
 from dpu_agent.cluster.directory.table import TableView
@@ -24,7 +25,6 @@ from dpu_agent.features.cluster.directory.lookups.records import (
 )
 from kvlane.base.settings.config import parse_endpoint
 from kvlane.errors import ConfigError
-from kvlane.kernels.native._ticket_kernels import GATE_WORDS
 from kvlane.transport.verbs.records import new_records
 
 _PATIENCE_PART = 3

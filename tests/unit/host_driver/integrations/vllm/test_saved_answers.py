@@ -8,9 +8,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from host_driver.integrations.answer_rule import AnswerRule
 from host_driver.integrations.vllm.answers import Answers, may_reason
 from host_driver.integrations.vllm.settings import ConnectorSettings
-from kvlane.answer_rule import AnswerRule
 from kvlane.errors import ConfigError
 from tests.support.engines.vllm_requests import (
     BLOCK_TOKENS,

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from kvlane.base.report.line_chart import Chart, Line
-from kvlane.base.report.over_time import TimeAxis, bytes_figure, hits_figure
-from kvlane.base.report.page import (
+from dpu_agent.base.report.line_chart import Chart, Line
+from dpu_agent.base.report.over_time import TimeAxis, bytes_figure, hits_figure
+from dpu_agent.base.report.page import (
     Section,
     Text,
     charts,
@@ -24,7 +24,7 @@ from kvlane.base.report.page import (
     table,
     write_page,
 )
-from kvlane.base.report.run import Run
+from dpu_agent.base.report.run import Run
 from kvlane.errors import ConfigError
 from tests.support.html_page import PageReader
 

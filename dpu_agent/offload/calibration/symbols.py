@@ -16,10 +16,10 @@ import numpy as np
 import zstandard
 from numpy.typing import NDArray
 
+from dpu_agent.offload.calibration._row_kernels import pack_symbols, unpack_symbols
+from dpu_agent.offload.calibration.tables import Floats
 from kvlane.codecs import compression
 from kvlane.codecs.buffers import Bytes
-from kvlane.codecs.calibrated._row_kernels import pack_symbols, unpack_symbols
-from kvlane.codecs.calibrated.tables import Floats
 from kvlane.codecs.steps import Step
 from kvlane.errors import CodecError
 

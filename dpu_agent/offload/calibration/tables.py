@@ -19,7 +19,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from kvlane.codecs.buffers import Bytes
-from kvlane.codecs.calibrated.layout import CacheLayout, model_name
+from kvlane.codecs.cache_layout import CacheLayout, model_name
 from kvlane.codecs.steps import FAST, STRONG
 from kvlane.errors import StorageFormatError
 from kvlane.limits import MAX_TABLES_BYTES, MAX_TABLES_HEADER_BYTES

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvlane.base.report.units import bytes_text
+from dpu_agent.base.report.units import bytes_text
 
 UNBOUNDED = "unbounded"
 """The name of the largest capacity in a ``HitCurve``. The others are multiples of the agent's."""

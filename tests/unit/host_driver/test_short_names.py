@@ -16,9 +16,9 @@ from dpu_agent.cache.policy.registry import POLICIES
 from dpu_agent.config import AgentConfig
 from emulator.nic.options import NicOptions
 from host_driver.emulated import EmulatedAgent, emulate_arguments, parse_emulated
+from host_driver.short_names import NIC_SECTION, PRIVATE_PRESET, SHORT_NAMES
 from kvlane.base.settings.agent_settings import POLICY_NAMES, SharedNicOptions
 from kvlane.base.settings.config import Setting, declaration, load_mapping, load_text
-from kvlane.base.settings.short_names import NIC_SECTION, PRIVATE_PRESET, SHORT_NAMES
 from kvlane.errors import AgentUnreachableError, ConfigError
 from kvlane_tools.command_line.emulate import config_of, emulate
 

@@ -7,7 +7,7 @@ import zlib
 import numpy as np
 import pytest
 
-from kvlane.kernels.native._summed_copy_kernels import FOLDING, copy_and_sum
+from emulator.wire._summed_copy_kernels import FOLDING, copy_and_sum
 
 
 @pytest.mark.parametrize("past_cache", [False, True])

@@ -8,8 +8,8 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from kvlane.base.report.line_chart import COLOURS, Chart, as_figure, escape, styles, swatch_line
-from kvlane.base.report.run import Run
+from dpu_agent.base.report.line_chart import COLOURS, Chart, as_figure, escape, styles, swatch_line
+from dpu_agent.base.report.run import Run
 from kvlane.errors import ConfigError
 
 _DARK_COLOURS = (

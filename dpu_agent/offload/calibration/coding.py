@@ -14,17 +14,17 @@ import threading
 import numpy as np
 from numpy.typing import NDArray
 
-from kvlane.codecs.buffers import Bytes
-from kvlane.codecs.calibrated._row_kernels import place_rows, scale_rows, turn_keys
-from kvlane.codecs.calibrated.layout import CacheLayout
-from kvlane.codecs.calibrated.symbols import (
+from dpu_agent.offload.calibration._row_kernels import place_rows, scale_rows, turn_keys
+from dpu_agent.offload.calibration.symbols import (
     LARGEST_SYMBOL,
     Levels,
     decode_symbols,
     encode_symbols,
     steps_of,
 )
-from kvlane.codecs.calibrated.tables import Floats, Tables
+from dpu_agent.offload.calibration.tables import Floats, Tables
+from kvlane.codecs.buffers import Bytes
+from kvlane.codecs.cache_layout import CacheLayout
 from kvlane.codecs.number_formats import ELEMENTS
 from kvlane.codecs.steps import DTYPES, FAST, USUAL_QUALITY
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvlane.base.report.tier_remarks import lost_blocks
+from kvlane_tools.report.tier_remarks import lost_blocks
 
 
 def test_each_tier_that_lost_blocks_is_named_and_no_other() -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvlane.base.report.plain_text import plain_text
+from kvlane.base.text.plain_text import plain_text
 from tests.support.user_texts import USER_TEXTS
 
 

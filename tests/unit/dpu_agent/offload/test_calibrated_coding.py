@@ -6,9 +6,9 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from kvlane.codecs.calibrated.coding import BlockCoder
-from kvlane.codecs.calibrated.layout import AXES, ROW_AXES, CacheLayout, rotation_of
-from kvlane.codecs.calibrated.symbols import decode_symbols, encode_symbols, steps_of
+from dpu_agent.offload.calibration.coding import BlockCoder
+from dpu_agent.offload.calibration.symbols import decode_symbols, encode_symbols, steps_of
+from kvlane.codecs.cache_layout import AXES, ROW_AXES, CacheLayout, rotation_of
 from kvlane.codecs.steps import CALIBRATED, nominal_bits, parse_pipeline
 from kvlane.errors import ConfigError
 from tests.support.offload.codec_tables import (

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
-from kvlane.base.report.line_chart import Chart, Line
-from kvlane.base.report.page import figure
-from kvlane.base.report.units import amount_text
+from dpu_agent.base.report.line_chart import Chart, Line
+from dpu_agent.base.report.page import figure
+from dpu_agent.base.report.units import amount_text
 
 Series = Mapping[str, Sequence[float]]
 """One value per window, for each named line."""

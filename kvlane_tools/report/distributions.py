@@ -7,8 +7,8 @@ from collections.abc import Callable, Mapping, Sequence
 import numpy as np
 from numpy.typing import NDArray
 
-from kvlane.base.report.line_chart import Chart, Line, Points
-from kvlane.base.report.page import figure
+from dpu_agent.base.report.line_chart import Chart, Line, Points
+from dpu_agent.base.report.page import figure
 
 SHARES = (0.01, 0.05, *(step / 20 for step in range(2, 19)), 0.95, 0.99, 0.999)
 """The quantiles at which distributions are sampled."""

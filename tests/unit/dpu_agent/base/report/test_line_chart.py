@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvlane.base.report.line_chart import (
+from dpu_agent.base.report.line_chart import (
     HEIGHT,
     WIDTH,
     Axis,

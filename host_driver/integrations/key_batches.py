@@ -7,10 +7,10 @@ from collections.abc import Sequence
 import numpy as np
 from numpy.typing import NDArray
 
+from host_driver.integrations._digest_kernels import BLOCK_BYTES, INITIAL, digest_blocks
 from kvlane.capsule import KeyArray
 from kvlane.customers import NAME_TAG, SUFFIX_BYTES, customer_of_suffix, mark_keys
 from kvlane.kernels.jit import JIT_ENABLED
-from kvlane.kernels.native._digest_kernels import BLOCK_BYTES, INITIAL, digest_blocks
 from kvlane.keys import _ADOPT, adopted_key
 from kvlane.limits import KEY_BYTES
 

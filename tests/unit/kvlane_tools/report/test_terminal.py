@@ -8,7 +8,7 @@ import sys
 import pytest
 from rich.table import Table
 
-from kvlane.base.report.terminal import cell, fits, terminal_text
+from kvlane_tools.report.terminal import cell, fits, terminal_text
 
 LONG = "word " * 60 + "x" * 100
 

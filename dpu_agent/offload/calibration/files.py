@@ -12,7 +12,7 @@ from typing import IO
 
 import numpy as np
 
-from kvlane.codecs.calibrated.tables import (
+from dpu_agent.offload.calibration.tables import (
     HEAD_BYTES,
     Tables,
     TablesHeader,

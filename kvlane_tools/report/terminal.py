@@ -10,7 +10,7 @@ from rich.measure import Measurement
 from rich.table import Column, Table
 from rich.text import Text
 
-from kvlane.base.report.plain_text import plain_text
+from kvlane.base.text.plain_text import plain_text
 
 _WHOLE_LINES = 1_000_000
 """The width assumed for a pipe, which no line reaches."""

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 
-from kvlane.kernels.native._ticket_kernels import GATE_WORDS
+from dpu_agent.base._ticket_kernels import GATE_WORDS
 from tests.support.gate_kernels import add_slowly
 
 

@@ -9,10 +9,10 @@ import numpy as np
 
 from kvlane.errors import VerbsError
 from kvlane.kernels.native.calls import PROTOTYPE
-from kvlane.transport.verbs._pump_kernels import IDLE, pump
 from kvlane.transport.verbs.calls import FAULT
 from kvlane.transport.verbs.protocols import CompletionQueue, Device, QueuePair
 from kvlane.transport.verbs.records import RECV_WR, SEND_WR, WC
+from kvlane_tools.nvme_host._pump_kernels import IDLE, pump
 
 Row = tuple[int, ...]
 """A work request or a completion, in the order of its record's fields."""

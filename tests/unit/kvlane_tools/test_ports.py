@@ -4,9 +4,9 @@ import socket
 
 import pytest
 
-from kvlane.base.system import ports
-from kvlane.base.system.ports import reserved_port
 from kvlane.errors import ConfigError
+from kvlane_tools import ports
+from kvlane_tools.ports import reserved_port
 
 KINDS = [socket.SOCK_STREAM, socket.SOCK_DGRAM]
 

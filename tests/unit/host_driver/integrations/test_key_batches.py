@@ -5,8 +5,8 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
+from host_driver.integrations.key_batches import adopted_keys, keys_by_root
 from kvlane.capsule import KeyArray
-from kvlane.kernels.native.key_batches import adopted_keys, keys_by_root
 from kvlane.keys import adopted_key
 
 ROOT = bytes(range(32))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvlane.base.settings.tier_sizes import TierSize, parse_policies, parse_tiers
+from dpu_agent.base.tier_sizes import TierSize, parse_policies, parse_tiers
 from kvlane.errors import ConfigError
 
 

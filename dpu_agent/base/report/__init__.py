@@ -1,0 +1,1 @@
+"""Parts of the dashboard and of the tools' reports: SVG charts and self-contained HTML pages."""

@@ -1,0 +1,1 @@
+"""Parts of the tools' reports: terminal tables, charts of distributions and warnings."""

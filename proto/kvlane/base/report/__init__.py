@@ -1,1 +1,0 @@
-"""Building blocks of reports: terminal tables, SVG line charts and self-contained HTML pages."""
