@@ -13,13 +13,13 @@ import numpy as np
 import pytest
 
 import host_driver
-from dpu_agent.cache.invariants import check_invariants
 from host_driver import Dpu, DriverConfig, Namespace
 from kvlane.capsule import CommandFlags, KeyStatus, Opcode
 from kvlane.transport.verbs.enums import WrOpcode
 from tests.support.agent.capsule_host import CapsuleHost, ServerRig, key_array
 from tests.support.agent_process import AgentProcess
 from tests.support.driver.driver_calls import chain
+from tests.support.storage.store_invariants import check_invariants
 
 OK, NO_SPACE, NOT_FOUND = KeyStatus.OK, KeyStatus.NO_SPACE, KeyStatus.NOT_FOUND
 

@@ -11,13 +11,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dpu_agent.cache import _extent_kernels as allocator
-from dpu_agent.cache.invariants import check_extents, check_invariants
 from dpu_agent.cache.policy.registry import POLICIES
 from kvlane.capsule import KeyStatus
 from kvlane.kernels.jit import JIT_ENABLED
 from kvlane.kernels.native.calls import Callbacks
 from kvlane.kernels.native.rawmem import copy
 from tests.support.storage.sized_store import PAGE, SizedStore
+from tests.support.storage.store_invariants import check_extents, check_invariants
 
 ROWS = 12
 CALLS = st.lists(st.tuples(st.integers(0, ROWS - 1), st.integers(1, 40)), max_size=80)

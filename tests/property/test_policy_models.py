@@ -10,7 +10,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dpu_agent.cache._demotion_kernels import ALL_BYTES, choose_victims, unpin_held
-from dpu_agent.cache.invariants import check_invariants
 from dpu_agent.cache.policy.base import EvictionPolicy
 from dpu_agent.cache.policy.classic import LruKPolicy, MqPolicy
 from dpu_agent.cache.policy.registry import POLICIES, make_policy
@@ -22,6 +21,7 @@ from kvlane_tools.planning.planner import hits_of, simulated_hits
 from tests.support.policies.access_patterns import as_accesses, zipf_names
 from tests.support.policies.policy_models import MODELS, lru_k, mq
 from tests.support.policies.shares import shares_of
+from tests.support.storage.store_invariants import check_invariants
 
 every_model = pytest.mark.parametrize("name", sorted(MODELS))
 every_exact_model = pytest.mark.parametrize("name", sorted(MODELS.keys() - {"w_tinylfu"}))

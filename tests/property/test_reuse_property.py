@@ -8,12 +8,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dpu_agent.cache._slot_kernels import SlotState, states
-from dpu_agent.cache.invariants import check_invariants
 from dpu_agent.cache.policy.reuse import ReusePolicy
 from dpu_agent.cache.store import BlockStore
 from kvlane.limits import MIN_BLOCK_BYTES
 from tests.support.call_kernels import call_through
 from tests.support.policies.reuse_checker import check_reuse
+from tests.support.storage.store_invariants import check_invariants
 
 _SECOND_NS = 1_000_000_000
 CAPACITY = 8

@@ -16,7 +16,6 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from dpu_agent.cache._demotion_kernels import ALL_BYTES, choose_victims, unpin_held
-from dpu_agent.cache.invariants import check_invariants
 from dpu_agent.cache.policy.base import EvictionPolicy
 from dpu_agent.cache.policy.classic import LruPolicy
 from dpu_agent.cache.store import BlockStore
@@ -25,6 +24,7 @@ from kvlane.keys import pack_keys
 from tests.support.blocks import random_keys
 from tests.support.policies.shares import lru_shares
 from tests.support.policies.shares_model import SharesModel
+from tests.support.storage.store_invariants import check_invariants
 from tests.support.storage.store_model import ModelBlock, StoreModel
 
 CAPACITY = 5

@@ -30,13 +30,13 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
 
-from dpu_agent.cache.invariants import check_invariants
 from dpu_agent.data.tiering.room_state import LONGEST_WAIT_NS
 from dpu_agent.segments.layout import PAGE_BYTES, SegmentState
 from dpu_agent.segments.requests import ItemStatus, Kept
 from dpu_agent.tiers.movers.promotion import Wish
 from kvlane.capsule import KeyStatus
 from tests.support.storage.segment_logs import require_right_totals
+from tests.support.storage.store_invariants import check_invariants
 from tests.support.storage.tiered_model import Counts, TieredModel
 from tests.support.storage.tiered_requests import Held, Request, Writer
 from tests.support.storage.tiered_store import (

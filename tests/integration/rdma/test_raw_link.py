@@ -18,9 +18,10 @@ from emulator.link.frames import FRAME, Burst
 from emulator.link.gid import gid_halves, gid_ip, ip_gid
 from emulator.link.netlink import Netlink
 from emulator.link.raw import MAX_WAIT_NS, RawLink
-from emulator.wire.ip import emit_packet, parse_packet
+from emulator.wire.ip import emit_packet
 from kvlane.errors import ConfigError
 from tests.support.networks.network_namespaces import Host, cable
+from tests.support.roce.ip_packets import parse_packet
 from tests.support.roce.link_bursts import PATIENCE_MS
 from tests.support.waiting import is_readable, wait_for_input
 

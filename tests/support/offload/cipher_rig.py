@@ -9,7 +9,6 @@ from typing import Any
 
 import numpy as np
 
-from dpu_agent.cache.invariants import check_invariants
 from dpu_agent.data.arena import SEEN
 from dpu_agent.data.blocks import Blocks
 from dpu_agent.data.cipher.offloaded import OffloadedCommand
@@ -21,6 +20,7 @@ from kvlane.kernels import warm_ups
 from kvlane.kernels.jit.ahead import compile_sets
 from kvlane.namespace import Namespace
 from tests.support.agent.capsule_host import BLOCK_BYTES, CapsuleHost, ServerRig
+from tests.support.storage.store_invariants import check_invariants
 
 
 class CipherRig(ServerRig):

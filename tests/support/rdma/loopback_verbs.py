@@ -23,7 +23,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from kvlane.errors import QueueFullError, VerbsError
-from kvlane.transport.verbs.calls import DeviceOfMethods
 from kvlane.transport.verbs.enums import (
     AccessFlags,
     QpState,
@@ -34,6 +33,7 @@ from kvlane.transport.verbs.enums import (
 )
 from kvlane.transport.verbs.protocols import CompletionQueue, QpEndpoint, QpOptions
 from kvlane.transport.verbs.records import WC, RecordArray
+from tests.support.rdma.python_devices import DeviceOfMethods
 from tests.support.waiting import wait_for_input
 
 _WC_OPCODE = {

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from emulator.trace.sinks import Recording
 from emulator.trace.tracer import Tracer
 from kvlane.transport.verbs.enums import QpType, WrOpcode
 from kvlane.transport.verbs.protocols import QpOptions
+from tests.support.roce.recording import Recording
 from tests.support.roce.roce_pair import Pair
 
 MTU = 256

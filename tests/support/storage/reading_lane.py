@@ -8,7 +8,6 @@ from contextlib import ExitStack, contextmanager
 
 import numpy as np
 
-from dpu_agent.cache.invariants import check_invariants
 from dpu_agent.cache.policy.registry import make_policy
 from dpu_agent.cache.shape import StoreShape
 from dpu_agent.core.open_tiers import open_store
@@ -24,6 +23,7 @@ from kvlane.kernels.native.rawmem import crc32
 from kvlane.transport.verbs.enums import AccessFlags
 from tests.support.agent.capsule_host import BOOT_ID, CapsuleHost, NotedTier, key_array
 from tests.support.rdma.loopback_verbs import LoopbackFabric
+from tests.support.storage.store_invariants import check_invariants
 from tests.support.waiting import wait_for_input, wait_until
 
 MEMORY_BYTES, LONGEST_BYTES = 8 << 20, 1 << 20

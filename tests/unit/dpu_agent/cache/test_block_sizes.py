@@ -7,7 +7,6 @@ import random
 import numpy as np
 import pytest
 
-from dpu_agent.cache.invariants import check_invariants
 from dpu_agent.cache.policy.registry import POLICIES, make_policy
 from dpu_agent.cache.shape import StoreShape, longest_block_bytes
 from dpu_agent.offload.config import OffloadConfig
@@ -17,6 +16,7 @@ from kvlane.kernels.native.calls import Callbacks
 from kvlane.namespace import Namespace
 from tests.support.policies.shares import lru_shares
 from tests.support.storage.sized_store import PAGE, SizedStore
+from tests.support.storage.store_invariants import check_invariants
 
 KIB, MIB, GIB = 1 << 10, 1 << 20, 1 << 30
 

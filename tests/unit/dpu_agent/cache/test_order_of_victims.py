@@ -6,11 +6,11 @@ import pytest
 from dpu_agent.cache._demotion_kernels import ALL_BYTES, choose_victims, unpin_held
 from dpu_agent.cache._use_kernels import expect_chain, match_chain, pin_chain
 from dpu_agent.cache.index import key_words
-from dpu_agent.cache.invariants import check_invariants
 from dpu_agent.cache.policy.registry import POLICIES, make_policy
 from dpu_agent.cache.policy.tenant_shares import Owner, TenantShares
 from dpu_agent.cache.shape import StoreShape
 from dpu_agent.cache.store import BlockStore
+from tests.support.storage.store_invariants import check_invariants
 
 SLOTS = 96
 PROMPTS = np.random.default_rng(1).integers(0, 256, (30, 12, 32), np.uint8)

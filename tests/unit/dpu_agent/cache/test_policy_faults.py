@@ -7,12 +7,12 @@ import logging
 import numpy as np
 import pytest
 
-from dpu_agent.cache.invariants import check_invariants
 from dpu_agent.cache.store import BlockStore
 from kvlane.capsule import KeyStatus, Opcode
 from tests.support.agent.capsule_host import BLOCK_BYTES, ServerRig, key_array
 from tests.support.blocks import random_keys
 from tests.support.policies.failing_policy import FailingPolicy
+from tests.support.storage.store_invariants import check_invariants
 
 CAPACITY = 4
 KEYS = random_keys(3 * CAPACITY)

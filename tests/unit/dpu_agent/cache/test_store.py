@@ -9,7 +9,6 @@ import pytest
 from numpy.typing import NDArray
 
 from dpu_agent.cache._slot_kernels import SlotState, states
-from dpu_agent.cache.invariants import check_invariants
 from dpu_agent.cache.policy.base import SlotArray
 from dpu_agent.cache.policy.classic import LruPolicy
 from dpu_agent.cache.store import BlockStore
@@ -18,6 +17,7 @@ from kvlane.errors import ConfigError
 from kvlane.limits import MAX_BLOCK_BYTES
 from tests.support.blocks import random_keys
 from tests.support.call_kernels import PINNED_SLOT_0
+from tests.support.storage.store_invariants import check_invariants
 
 OK, EXISTS, NOT_FOUND = KeyStatus.OK, KeyStatus.EXISTS, KeyStatus.NOT_FOUND
 NO_SPACE, BAD_LENGTH = KeyStatus.NO_SPACE, KeyStatus.BAD_LENGTH

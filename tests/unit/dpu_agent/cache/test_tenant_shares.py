@@ -6,7 +6,6 @@ import numpy as np
 import pytest
 
 from dpu_agent.cache._demotion_kernels import ALL_BYTES, choose_victims, unpin_held
-from dpu_agent.cache.invariants import check_invariants
 from dpu_agent.cache.policy.base import EvictionPolicy
 from dpu_agent.cache.policy.reuse import ReusePolicy
 from dpu_agent.cache.policy.tenant_shares import Owner, TenantShares, entitled_slots
@@ -16,6 +15,7 @@ from tests.support.agent.capsule_host import key_array
 from tests.support.policies.failing_policy import FailingPolicy
 from tests.support.policies.plain_policies import PlainPolicy
 from tests.support.policies.shares import lru_shares, shares_of
+from tests.support.storage.store_invariants import check_invariants
 
 BLOCK_BYTES = 4096
 SLOTS = 20

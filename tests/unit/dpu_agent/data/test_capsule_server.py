@@ -11,7 +11,6 @@ import numpy as np
 import pytest
 
 from dpu_agent.base.interface import RemoteRegion
-from dpu_agent.cache.invariants import check_invariants
 from dpu_agent.cache.policy.reuse import ReusePolicy
 from dpu_agent.cache.store import BlockStore, empty_store
 from dpu_agent.data.state import SEND_QUEUE_DEPTH
@@ -30,6 +29,7 @@ from kvlane.transport.verbs.enums import QpState, WrOpcode
 from tests.support.agent.capsule_host import BLOCK_BYTES, BOOT_ID, ServerRig, key_array
 from tests.support.policies.shares import lru_shares, shares_of
 from tests.support.rdma.loopback_verbs import LoopbackCq, LoopbackQp
+from tests.support.storage.store_invariants import check_invariants
 
 
 def agent_qps(rig: ServerRig) -> list[LoopbackQp]:

@@ -14,7 +14,6 @@ from typing import Any
 import numpy as np
 import pytest
 
-from dpu_agent.cache.invariants import check_invariants
 from dpu_agent.data.arena import SEEN
 from dpu_agent.data.blocks import Blocks
 from dpu_agent.offload.config import OffloadConfig
@@ -31,6 +30,7 @@ from kvlane.namespace import Namespace
 from kvlane.transport.verbs.enums import WrOpcode
 from tests.support.agent.capsule_host import BLOCK_BYTES, CapsuleHost, ServerRig, key_array
 from tests.support.offload.pipelines import AES, KeyPlace
+from tests.support.storage.store_invariants import check_invariants
 
 DIGEST = pack_steps([Step("sha256", digest_only=True)])
 COPIES = Callbacks()

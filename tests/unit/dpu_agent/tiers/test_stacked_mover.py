@@ -8,13 +8,13 @@ from collections.abc import Sequence
 import numpy as np
 import pytest
 
-from dpu_agent.cache.invariants import check_invariants
 from dpu_agent.tiers.movers.mover import Pace
 from dpu_agent.tiers.movers.promotion import Wish
 from kvlane.capsule import KeyStatus
 from kvlane.kernels.native.calls import Callbacks
 from tests.support.agent.capsule_host import key_array
 from tests.support.storage.lower_tier_rig import BLOCK_BYTES, StackRig
+from tests.support.storage.store_invariants import check_invariants
 
 
 def test_what_leaves_goes_one_tier_down_and_from_there_to_files() -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from dpu_agent.cache.invariants import check_invariants
 from dpu_agent.data.tiering.room_state import LONGEST_WAIT_NS, PATIENCE_NS
 from dpu_agent.segments.layout import TAG_BYTES
 from dpu_agent.segments.requests import Kept
@@ -16,6 +15,7 @@ from kvlane.capsule import KeyStatus
 from tests.support.agent.capsule_host import key_array
 from tests.support.policies.shares import lru_shares
 from tests.support.storage.found_records import found_of
+from tests.support.storage.store_invariants import check_invariants
 from tests.support.storage.tier_rig import BLOCK_BYTES, HOT_BLOCKS, Rig
 
 

@@ -17,9 +17,9 @@ from emulator.link.faults import (
     FaultPlan,
 )
 from emulator.link.frames import Burst
-from emulator.link.memory import MemoryLink, memory_link_pair
 from kvlane.errors import ConfigError
 from tests.support.roce.link_bursts import burst_to, receive_once
+from tests.support.roce.memory_link import MemoryLink, memory_link_pair
 
 FRAMES = 4000
 PAYLOADS = [number.to_bytes(4, "big") * 4 for number in range(FRAMES)]

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 import pytest
 
 from emulator.link.frames import Burst
-from emulator.link.memory import MemoryLink, memory_link_pair
 from tests.support.roce.link_bursts import burst_to, descriptor_to, receive_frames, receive_once
+from tests.support.roce.memory_link import MemoryLink, memory_link_pair
 from tests.support.waiting import is_readable
 
 Pair = tuple[MemoryLink, MemoryLink]

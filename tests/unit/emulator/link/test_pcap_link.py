@@ -15,16 +15,17 @@ from scapy.layers.inet import IP, UDP
 from scapy.utils import RawPcapNgReader
 
 from emulator.link.frames import FRAME, Burst, Datagram
-from emulator.link.memory import MemoryLink, memory_link_pair
 from emulator.link.pcap import PacketDirection, PcapLink, shown_packet
 from emulator.wire.bth import Bth
 from emulator.wire.icrc import icrc
-from emulator.wire.ip import emit_headers, parse_packet
+from emulator.wire.ip import emit_headers
 from emulator.wire.opcode import Opcode
 from emulator.wire.packet import emit_icrc
 from kvlane.limits import ROCE_V2_UDP_PORT
 from tests.support.repository import run_python
 from tests.support.roce.frame_strategies import new_frame
+from tests.support.roce.ip_packets import parse_packet
+from tests.support.roce.memory_link import MemoryLink, memory_link_pair
 
 FULL_DISK = "/dev/full"
 

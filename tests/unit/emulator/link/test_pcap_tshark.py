@@ -17,7 +17,6 @@ from scapy.layers.inet6 import IPv6
 from scapy.packet import Raw, raw
 
 from emulator.link.frames import Burst, Datagram
-from emulator.link.memory import memory_link_pair
 from emulator.link.pcap import PcapLink, shown_packet
 from emulator.wire.aeth import Aeth, SyndromeClass
 from emulator.wire.atomic_eth import AtomicAckEth, AtomicEth
@@ -27,6 +26,7 @@ from emulator.wire.opcode import Opcode
 from emulator.wire.packet import ICRC_BYTES, RocePacket
 from emulator.wire.reth import Reth
 from tests.support.networks import tshark
+from tests.support.roce.memory_link import memory_link_pair
 from tests.support.roce.packet_kinds import ANSWERED_CODES, every_kind
 from tests.support.roce.roce_pair import Frame, ipv6_gid, mapped_gid
 

@@ -17,10 +17,10 @@ from emulator.link.batching import MESSAGES, SEGMENTS
 from emulator.link.frames import IPV4_MAPPED_LOW, Burst
 from emulator.link.gid import gid_halves
 from emulator.link.udp import MAX_PAYLOAD_BYTES, UdpLink
-from emulator.wire.ip import parse_packet
 from kvlane.errors import ConfigError
 from tests.support.networks.network_namespaces import cable
 from tests.support.requirements import lacking
+from tests.support.roce.ip_packets import parse_packet
 from tests.support.roce.link_bursts import (
     PATIENCE_MS,
     burst_to,

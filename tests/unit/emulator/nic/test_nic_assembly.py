@@ -16,11 +16,10 @@ from scapy.utils import RawPcapNgReader
 from emulator.backend import EmulatedDevice, open_device
 from emulator.link.faults import FaultPlan
 from emulator.link.frames import Burst
-from emulator.link.memory import memory_link_pair
 from emulator.nic.assembly import NicParts, assemble_nic
 from emulator.wire.bth import Bth
 from emulator.wire.icrc import icrc
-from emulator.wire.ip import emit_headers, parse_packet
+from emulator.wire.ip import emit_headers
 from emulator.wire.opcode import Opcode
 from kvlane.errors import ConfigError
 from kvlane.transport.verbs.enums import AccessFlags, SendFlags, WrOpcode
@@ -28,6 +27,8 @@ from kvlane.transport.verbs.protocols import QpOptions
 from kvlane.transport.verbs.records import SEND_WR, WC, new_records
 from tests.support.networks import tshark
 from tests.support.roce.frame_strategies import new_frame
+from tests.support.roce.ip_packets import parse_packet
+from tests.support.roce.memory_link import memory_link_pair
 
 NBYTES = 10_000
 MTU = 1024

@@ -16,7 +16,6 @@ import pytest
 
 from emulator.link.faults import FaultLink, FaultPlan
 from emulator.link.frames import Burst, Link, LinkWrapper
-from emulator.link.memory import memory_link_pair
 from emulator.link.udp import UdpLink
 from emulator.nic.softnic import SoftNic
 from emulator.roce.attributes import REQUIRED, AddressHandle, QpAttributes, QpCaps, QpMask
@@ -33,6 +32,7 @@ from kvlane.transport.verbs.enums import (
 )
 from kvlane.transport.verbs.records import SEND_WR, WC, new_records
 from tests.support.call_kernels import call_through
+from tests.support.roce.memory_link import memory_link_pair
 from tests.support.waiting import wait_until
 
 GIVE_UP_S = 60.0

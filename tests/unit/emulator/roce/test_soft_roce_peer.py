@@ -14,12 +14,13 @@ from emulator.pyverbs._cm_terms import Terms, connected_attributes
 from emulator.wire.aeth import RNR_TIMER_NS
 from emulator.wire.cm import PathRecord, Rep, Req
 from emulator.wire.icrc import icrc
-from emulator.wire.ip import emit_headers, emit_packet, parse_packet
+from emulator.wire.ip import emit_headers, emit_packet
 from emulator.wire.opcode import Opcode
 from emulator.wire.packet import RocePacket, emit_icrc
 from kvlane.transport.verbs.enums import QpState, WcStatus, WrOpcode
 from kvlane.transport.verbs.protocols import QpOptions
 from tests.support.rdma.cm_ports import ports
+from tests.support.roce.ip_packets import parse_packet
 from tests.support.roce.roce_pair import mapped_gid
 from tests.support.roce.roce_script import NAK_SEQUENCE, RNR, Script
 from tests.support.roce.roce_work import part, post, statuses, work

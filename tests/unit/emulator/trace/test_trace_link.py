@@ -10,14 +10,15 @@ from collections.abc import Iterator
 import pytest
 
 from emulator.link.frames import Burst
-from emulator.link.memory import MemoryLink, memory_link_pair
 from emulator.link.trace import TraceLink
 from emulator.trace.events import Direction, Packet, StateChange
 from emulator.trace.packets import packet_event
-from emulator.trace.sinks import JsonLines, Recording
+from emulator.trace.sinks import JsonLines
 from emulator.wire.opcode import Opcode
 from kvlane.transport.verbs.enums import QpState
+from tests.support.roce.memory_link import MemoryLink, memory_link_pair
 from tests.support.roce.packet_kinds import every_kind
+from tests.support.roce.recording import Recording
 from tests.support.roce.roce_pair import Frame, mapped_gid
 
 

@@ -12,6 +12,7 @@ from emulator.link.gid import gid_halves
 from emulator.wire import ip
 from emulator.wire.errors import WireError
 from tests.support.roce.frame_strategies import frames, new_frame
+from tests.support.roce.ip_packets import parse_packet
 
 V4 = new_frame(
     src="::ffff:192.168.0.7",
@@ -40,7 +41,7 @@ def test_construct_ipv4() -> None:
 
 
 def test_deconstruct_ipv4() -> None:
-    frame, payload = ip.parse_packet(V4_HEADERS + PAYLOAD)
+    frame, payload = parse_packet(V4_HEADERS + PAYLOAD)
     expected = V4.copy()
     expected["length"] = 36
     assert frame == expected
@@ -57,7 +58,7 @@ def test_construct_ipv6() -> None:
 
 @given(frames())
 def test_packets_give_their_descriptor_back(frame: Any) -> None:
-    parsed, payload = ip.parse_packet(ip.emit_packet(frame, PAYLOAD))
+    parsed, payload = parse_packet(ip.emit_packet(frame, PAYLOAD))
     expected = frame.copy()
     expected["length"] = len(PAYLOAD)
     assert parsed == expected
@@ -65,7 +66,7 @@ def test_packets_give_their_descriptor_back(frame: Any) -> None:
 
 
 def test_ethernet_padding_is_ignored() -> None:
-    assert ip.parse_packet(V4_HEADERS + PAYLOAD + bytes(9))[1] == PAYLOAD
+    assert parse_packet(V4_HEADERS + PAYLOAD + bytes(9))[1] == PAYLOAD
 
 
 @pytest.mark.parametrize("frame", [V4, V6], ids=["ipv4", "ipv6"])
@@ -73,7 +74,7 @@ def test_every_truncation_is_refused(frame: Any) -> None:
     packet = ip.emit_packet(frame, PAYLOAD)
     for length in range(len(packet)):
         with pytest.raises(WireError):
-            ip.parse_packet(packet[:length])
+            parse_packet(packet[:length])
 
 
 def resealed(header: bytes) -> bytes:
@@ -99,19 +100,19 @@ def test_ipv4_that_carries_no_datagram(offset: int, value: int, text: str) -> No
     header = bytearray(V4_HEADERS)
     header[offset] = value
     with pytest.raises(WireError, match=text):
-        ip.parse_packet(resealed(bytes(header)) + PAYLOAD)
+        parse_packet(resealed(bytes(header)) + PAYLOAD)
 
 
 def test_wrong_ipv4_checksum() -> None:
     with pytest.raises(WireError, match="checksum"):
-        ip.parse_packet(V4_HEADERS[:8] + b"\x3f" + V4_HEADERS[9:] + PAYLOAD)
+        parse_packet(V4_HEADERS[:8] + b"\x3f" + V4_HEADERS[9:] + PAYLOAD)
 
 
 def test_ipv6_with_an_ipv4_mapped_address() -> None:
     packet = bytearray(ip.emit_packet(V6, PAYLOAD))
     packet[24:40] = bytes(10) + b"\xff\xff\x0a\0\0\1"
     with pytest.raises(WireError, match="mapped"):
-        ip.parse_packet(bytes(packet))
+        parse_packet(bytes(packet))
 
 
 def test_payload_that_no_packet_holds() -> None:

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from dpu_agent.cache.invariants import check_invariants
 from kvlane_tools.bench.storage import index
 from tests.support.repository import run_python
+from tests.support.storage.store_invariants import check_invariants
 
 BLOCKS = 2_000
 MANY = 400_000

@@ -1,4 +1,4 @@
-"""Checks that a block store is consistent between two calls. Slow; meant for tests."""
+"""Checks that a block store is consistent between two calls."""
 
 from __future__ import annotations
 

@@ -46,7 +46,7 @@ class MemoryLink:
             os.eventfd_write(self._event, 1)
         return min(room, burst.count)
 
-    def receive(self, burst: Burst, now: int) -> int:  # noqa: ARG002 (holds nothing back)
+    def receive(self, burst: Burst, now: int) -> int:
         """Take frames out of the queue while the burst has room."""
         if self._event < 0:
             return 0
@@ -58,7 +58,7 @@ class MemoryLink:
             os.eventfd_write(self._event, 1)
         return burst.count
 
-    def next_release(self, now: int) -> int | None:  # noqa: ARG002
+    def next_release(self, now: int) -> int | None:
         """Nothing is held back here."""
         return None
 
