@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from dpu_agent.cache.invariants import check_invariants
 from dpu_agent.tiers.movers.eviction import reserve_blocks
 from dpu_agent.tiers.movers.mover import Pace
 from dpu_agent.tiers.movers.prefetch import PrefetchMode
 from tests.support.agent.capsule_host import key_array
+from tests.support.storage.store_invariants import check_invariants
 from tests.support.storage.tier_rig import BLOCK_BYTES, Rig
 
 S = 1_000_000_000
