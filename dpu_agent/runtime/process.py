@@ -43,7 +43,6 @@ from dpu_agent.tiers.ssd.mounts import KnownMounts
 from dpu_agent.tiers.ssd.nvme import readable_directories
 from kvlane.base.settings.config import parse_endpoint
 from kvlane.errors import ConfigError, VerbsError
-from kvlane.kernels.jit import mark_warm
 from kvlane.kernels.jit.ahead import compile_sets
 from kvlane.kernels.warm_ups import (
     CODEC,
@@ -53,7 +52,6 @@ from kvlane.kernels.warm_ups import (
     PSP,
     TENANTS,
     agent_sets,
-    agent_warm_up,
     device_sets,
 )
 from kvlane.transport.verbs.backends import open_agent_ports, open_device
@@ -214,11 +212,6 @@ def _rehearse(
         if device is not None and not _is_usable(device):  # its link has just gone down
             return False
         raise
-    if device is not devices[0]:
-        return True
-    link = str(config.device.options.get("link", ""))
-    for depth in sorted({False, colder}):
-        mark_warm(agent_warm_up(config.device.verbs, link, colder=depth))
     return True
 
 

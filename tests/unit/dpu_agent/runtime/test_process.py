@@ -24,14 +24,6 @@ CONFIG = AgentConfig(
 )
 
 
-@pytest.fixture(autouse=True)
-def marks(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """Warm-ups that were noted as complete, instead of a note that outlives the test."""
-    noted: list[str] = []
-    monkeypatch.setattr(process, "mark_warm", noted.append)
-    return noted
-
-
 @pytest.fixture
 def device(monkeypatch: pytest.MonkeyPatch) -> LoopbackDevice:
     (only,) = LoopbackFabric(devices=1).devices
@@ -54,23 +46,20 @@ def test_a_signal_is_a_good_end_and_the_device_is_left_as_it_was(device: Loopbac
     assert (device.fabric.qps, device.regions) == ({}, {})
 
 
-@pytest.mark.parametrize("completed", [True, False])
-def test_kernels_are_noted_as_compiled_after_a_complete_warm_up_only(
-    completed: bool, device: LoopbackDevice, marks: list[str], monkeypatch: pytest.MonkeyPatch
+def test_an_agent_serves_also_after_an_incomplete_warm_up(
+    device: LoopbackDevice, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(process, "warm_up", lambda *_, **__: completed)
+    monkeypatch.setattr(process, "warm_up", lambda *_, **__: False)
     assert run_agent(CONFIG, announce=lambda _: os.kill(os.getpid(), signal.SIGTERM)) == 0
-    assert marks == (["agent-emulator"] if completed else [])
 
 
 @pytest.mark.parametrize("completed", [True, False])
 def test_compiling_ahead_serves_nobody_and_leaves_the_device_as_it_was(
-    completed: bool, device: LoopbackDevice, marks: list[str], monkeypatch: pytest.MonkeyPatch
+    completed: bool, device: LoopbackDevice, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if not completed:
         monkeypatch.setattr(process, "warm_up", lambda *_, **__: False)
     assert compile_ahead(CONFIG) is completed
-    assert marks == (["agent-emulator", "agent-emulator-tiers"] if completed else [])
     assert (device.fabric.qps, device.regions) == ({}, {})
 
 
