@@ -42,8 +42,3 @@ def policy_sets(policies: Iterable[str]) -> list[str]:
 def agent_sets(policies: Iterable[str], *, colder: bool) -> list[str]:
     """Return an agent's kernel sets without the NIC's. ``colder`` means it has lower tiers."""
     return [AGENT, *policy_sets(policies), *([TIERS] if colder else [])]
-
-
-def agent_warm_up(verbs: str, link: str, *, colder: bool) -> str:
-    """Return the ``kvlane.kernels.jit.is_warm`` name for this kind of agent."""
-    return f"agent-{verbs}{link}{'-tiers' if colder else ''}"

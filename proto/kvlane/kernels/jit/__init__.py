@@ -8,11 +8,8 @@ files; the others are linked into them. docs/internals/kernels.md has the whole 
 
 from __future__ import annotations
 
-import contextlib
 import ctypes
-import threading
-from collections.abc import Callable, Iterator
-from pathlib import Path
+from collections.abc import Callable
 from typing import Any, TypeVar, cast
 
 import llvmlite.binding as llvm
@@ -22,17 +19,13 @@ from numba import types
 from kvlane.kernels.jit import shipped
 from kvlane.kernels.jit.dispatch import Kernel, SharedKernel
 from kvlane.kernels.jit.folder import CACHE_DIR as CACHE_DIR
-from kvlane.kernels.jit.folder import claim
 from kvlane.kernels.jit.forking import guard_compiler
-from kvlane.kernels.jit.origin import origin as _origin
 from kvlane.kernels.jit.references import by_reference as by_reference
 
 F = TypeVar("F", bound=Callable[..., Any])
 
 JIT_ENABLED: bool = not numba.config.DISABLE_JIT
 """False under ``NUMBA_DISABLE_JIT=1``: kernels then run as plain Python."""
-
-_folder_gate = threading.RLock()
 
 guard_compiler()
 shipped.sets()  # now, because an upgrade may replace the files under a running process
@@ -79,39 +72,3 @@ def external(symbol: str, signature: Any, address: int | None = None) -> Callabl
     if address is not None:
         return prototype(address)
     return prototype((symbol, ctypes.CDLL(None)))
-
-
-def _mark_of(warm_up: str) -> Path:
-    return CACHE_DIR / f"{warm_up}-{_origin()['sources']}.warm"
-
-
-def is_warm(warm_up: str) -> bool:
-    """True when a program has called ``mark_warm(warm_up)`` with the same cache and sources."""
-    return not JIT_ENABLED or _mark_of(warm_up).exists()
-
-
-def mark_warm(warm_up: str) -> None:
-    """Note that a program has compiled its own kernels; a full disk loses only the note."""
-    if JIT_ENABLED:
-        with contextlib.suppress(OSError):
-            _mark_of(warm_up).touch()
-
-
-@contextlib.contextmanager
-def cached_in_our_folder(compiled: Any) -> Iterator[None]:
-    """Send numba's own cache to ``CACHE_DIR`` while the body calls ``compiled.enable_caching()``.
-
-    This serves programs that use numba directly beside ``kernel``.
-    """
-    with _folder_gate:
-        theirs, numba.config.CACHE_DIR = numba.config.CACHE_DIR, str(CACHE_DIR)
-        try:
-            yield
-        finally:
-            numba.config.CACHE_DIR = theirs
-    if (cache := getattr(compiled, "_cache", None)) is not None:
-        # Two processes that write numba's index at once give two functions the same file.
-        cache.save_overload = claim("numba")(cache.save_overload)
-        # numba looks only at the program's file, though kvlane's kernels are compiled in.
-        if (index := getattr(cache, "_cache_file", None)) is not None:
-            index._source_stamp = (index._source_stamp, _origin()["sources"])

@@ -14,7 +14,7 @@ from tests.support.repository import PACKAGES, run_python
 
 pytestmark = pytest.mark.slow
 
-WHERE = "from kvlane import jit; print(jit.CACHE_DIR)"
+WHERE = "from kvlane.kernels import jit; print(jit.CACHE_DIR)"
 SOURCES = "from kvlane.kernels.jit.origin import origin; print(origin()['sources'])"
 
 KERNEL = """
@@ -24,12 +24,9 @@ from kvlane.kernels import jit
 def half(x):
     return x / 2
 
-before = jit.is_warm("half")
 value = half(3)
 hits = sum(half.stats.cache_hits.values()) if jit.JIT_ENABLED else 0
-compiled = jit.is_warm("half")
-jit.mark_warm("half")
-print(before, value, hits, compiled, jit.is_warm("half"), jit.is_warm("whole"))
+print(value, hits)
 """
 
 
@@ -165,36 +162,14 @@ def test_kernels_of_other_packages_stay_where_they_are(tmp_path: Path) -> None:
 def test_second_process_loads_what_the_first_compiled(tmp_path: Path) -> None:
     (tmp_path / "half.py").write_text(KERNEL)
     env = {"KVLANE_CACHE_DIR": str(tmp_path / "cache")}
-    assert run(["half.py"], tmp_path, env) == "False 1.5 0 False True False"
-    assert run(["half.py"], tmp_path, env) == "True 1.5 1 True True False"
-
-
-def test_a_run_that_was_stopped_half_way_leaves_kernels_but_is_not_warm(tmp_path: Path) -> None:
-    """Its kernels are loaded by the next one, which still has the others to compile."""
-    stopped = KERNEL[: KERNEL.index("compiled =")] + "print(before, value, hits)\n"
-    (tmp_path / "stopped.py").write_text(stopped)
-    env = {"KVLANE_CACHE_DIR": str(tmp_path / "cache")}
-    assert run(["stopped.py"], tmp_path, env) == "False 1.5 0"
-    assert list((tmp_path / "cache").rglob("*.kernel"))
-    assert run(["stopped.py"], tmp_path, env) == "False 1.5 1"
-
-
-def test_other_sources_are_not_warm_because_the_old_ones_were(
-    tmp_path: Path, checkout: Path
-) -> None:
-    env = {"KVLANE_CACHE_DIR": str(tmp_path / "cache")}
-    run(["-c", "from kvlane import jit; jit.mark_warm('all')"], tmp_path, env, checkout)
-    ask = ["-c", "from kvlane import jit; print(jit.is_warm('all'))"]
-    assert run(ask, tmp_path, env, checkout) == "True"
-    with (checkout / "kvlane" / "kernels" / "native" / "rawmem.py").open("a") as source:
-        source.write("# edited\n")
-    assert run(ask, tmp_path, env, checkout) == "False"
+    assert run(["half.py"], tmp_path, env) == "1.5 0"
+    assert run(["half.py"], tmp_path, env) == "1.5 1"
 
 
 def test_without_the_jit_a_kernel_is_the_function_itself(tmp_path: Path) -> None:
     (tmp_path / "half.py").write_text(KERNEL)
     env = {"KVLANE_CACHE_DIR": str(tmp_path / "cache"), "NUMBA_DISABLE_JIT": "1"}
-    assert run(["half.py"], tmp_path, env) == "True 1.5 0 True True True"
+    assert run(["half.py"], tmp_path, env) == "1.5 0"
 
 
 RACE = """
@@ -229,26 +204,3 @@ def test_processes_that_want_one_kernel_at_once_compile_it_once(tmp_path: Path) 
     with ThreadPoolExecutor() as pool:
         printed = pool.map(lambda _: run(["race.py", "1"], tmp_path, env), range(3))
         assert sorted(printed) == ["1001\n0", "1001\n1", "1001\n1"]
-
-
-MANY_THREADS = """
-import numba, time
-from concurrent.futures import ThreadPoolExecutor
-from kvlane.kernels import jit
-
-before = numba.config.CACHE_DIR
-
-def set_up(turn):
-    with jit.cached_in_our_folder(None):
-        mine = numba.config.CACHE_DIR == str(jit.CACHE_DIR)
-        time.sleep(turn % 3 * 1e-4)
-        return mine and numba.config.CACHE_DIR == str(jit.CACHE_DIR)
-
-with ThreadPoolExecutor(8) as threads:
-    print(all(threads.map(set_up, range(400))), numba.config.CACHE_DIR == before)
-"""
-
-
-def test_threads_that_set_up_caching_at_once_all_find_our_folder(tmp_path: Path) -> None:
-    done = run_python(["-c", MANY_THREADS], cwd=tmp_path, env={"KVLANE_CACHE_DIR": str(tmp_path)})
-    assert (done.stdout.strip(), done.stderr) == ("True True", "")
