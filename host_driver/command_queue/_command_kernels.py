@@ -8,37 +8,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from host_driver.command_queue.records import JOB
-from kvlane.capsule import (
-    COMMAND_HEADER,
-    COMMAND_MAGIC,
-    DESCRIPTOR,
-    HEADER_BYTES,
-    TRACE_AT,
-    TRACE_BYTES,
-)
+from kvlane.capsule import DESCRIPTOR, HEADER_BYTES, TRACE_AT, TRACE_BYTES
+from kvlane.kernels._header_kernels import write_header
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.rawmem import array_accessor, copy, record_accessor, words_at
-from kvlane.limits import CAPSULE_VERSION, KEY_BYTES
+from kvlane.limits import KEY_BYTES
 
-_DESCRIPTOR_BYTES = int(DESCRIPTOR.itemsize)
-_HEADER_WORDS = HEADER_BYTES // 8
-
-
-def _signed(header: np.dtype[Any]) -> np.dtype[Any]:
-    """The same layout with a signed session, as all words of kernels are."""
-    fields = header.fields
-    assert fields is not None
-    return np.dtype(
-        {
-            "names": list(fields),
-            "formats": ["<i8" if name == "session" else fields[name][0] for name in fields],
-            "offsets": [fields[name][1] for name in fields],
-            "itemsize": header.itemsize,
-        }
-    )
-
-
-_command_at = record_accessor(_signed(COMMAND_HEADER))
 _descriptor_at = record_accessor(DESCRIPTOR)
 _sums_at = array_accessor(np.dtype(np.uint32))
 _job_at = record_accessor(JOB)
@@ -73,25 +48,12 @@ def write_command(out: int, job_address: int, span: int, command_id: int, sessio
     bounds = words_at(job.spans + 16 * span, 2)
     start = int(bounds[0])
     count = int(bounds[1]) - start
-    end = HEADER_BYTES + count * KEY_BYTES
-    length = end
     described = 0
     if job.addrs != 0:
         described = count
-        length += count * _DESCRIPTOR_BYTES
-        _write_descriptors(out + end, job, start, count)
-    words_at(out, _HEADER_WORDS)[:] = 0
-    header = _command_at(out, 0)
-    header.magic = COMMAND_MAGIC
-    header.version = CAPSULE_VERSION
-    header.opcode = job.opcode
-    header.flags = job.command_flags
-    header.command_id = command_id
-    header.key_count = count
-    header.session = session
-    header.length = length
-    header.descriptor_count = described
-    header.part_offset = job.part_offset
+        _write_descriptors(out + HEADER_BYTES + count * KEY_BYTES, job, start, count)
+    kind = job.opcode, job.command_flags, job.part_offset
+    length = write_header(out, kind, command_id, session, count, described)
     if job.trace_ids != 0:
         copy(out + TRACE_AT, job.trace_ids, TRACE_BYTES)
     copy(out + HEADER_BYTES, job.keys + start * KEY_BYTES, count * KEY_BYTES)

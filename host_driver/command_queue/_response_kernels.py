@@ -4,52 +4,16 @@ from __future__ import annotations
 
 from typing import Any
 
-import numpy as np
-
 from host_driver.command_queue.records import CREDIT, CREDIT_BITS, JOB, QUEUE, Failure
-from kvlane.capsule import (
-    HEADER_BYTES,
-    KEY_RESULT,
-    RESPONSE_HEADER,
-    RESPONSE_MAGIC,
-    CommandStatus,
-    KeyStatus,
-    Opcode,
-)
+from kvlane.capsule import HEADER_BYTES, KEY_RESULT, KeyStatus, Opcode
+from kvlane.kernels._header_kernels import is_malformed_response, response_at
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.rawmem import bytes_at, copy, record_accessor, words_at
-from kvlane.limits import CAPSULE_VERSION, MAX_CAPSULE_BYTES
-
-
-def _offset(header: np.dtype[Any], name: str) -> int:
-    fields = header.fields
-    assert fields is not None
-    return int(fields[name][1])
-
-
-_NUMBERS = ("magic", "version", "opcode", "status", "command_id", "key_count", "length", "result")
-_BOOT_ID = _offset(RESPONSE_HEADER, "boot_id")
-_RESPONSE = np.dtype(
-    {
-        "names": [*_NUMBERS, "session", "boot_low", "boot_high"],
-        "formats": [*(RESPONSE_HEADER[name] for name in _NUMBERS), "<i8", "<i8", "<i8"],
-        "offsets": [
-            *(_offset(RESPONSE_HEADER, name) for name in _NUMBERS),
-            _offset(RESPONSE_HEADER, "session"),
-            _BOOT_ID,
-            _BOOT_ID + 8,
-        ],
-        "itemsize": HEADER_BYTES,
-    }
-)
-"""``RESPONSE_HEADER`` with signed words for session and boot id, which kernels can read."""
 
 _RESULT = KEY_RESULT[["status", "length", "checksum"]]
 
 _RESULT_BYTES = int(KEY_RESULT.itemsize)
-_STORE, _RETRIEVE, _MATCH = int(Opcode.STORE), int(Opcode.RETRIEVE), int(Opcode.MATCH)
-_EXIST, _DELETE = int(Opcode.EXIST), int(Opcode.DELETE)
-_LAST_STATUS = int(max(CommandStatus))
+_STORE, _MATCH = int(Opcode.STORE), int(Opcode.MATCH)
 _LAST_KEY_STATUS = int(max(KeyStatus))
 _OK = int(KeyStatus.OK)
 _CREDIT_MASK = (1 << CREDIT_BITS) - 1
@@ -62,32 +26,7 @@ _UNKNOWN_KEY_STATUS, _TOO_LONG = int(Failure.UNKNOWN_KEY_STATUS), int(Failure.TO
 job_at = record_accessor(JOB)
 credit_at = record_accessor(CREDIT)
 queue_at = record_accessor(QUEUE)
-_response_at = record_accessor(_RESPONSE)
 result_at = record_accessor(_RESULT)
-
-
-@kernel
-def _results_nbytes(opcode: int, count: int) -> int:
-    """The compiled twin of ``kvlane.capsule.results_nbytes``."""
-    if opcode in (_STORE, _RETRIEVE, Opcode.OFFLOAD.value):
-        return count * _RESULT_BYTES
-    if opcode in (_EXIST, _DELETE):
-        return (count + 3) & ~3
-    return 0
-
-
-@kernel
-def _malformed(data: int, length: int) -> bool:
-    """True unless the bytes are a whole response of our version."""
-    if length < HEADER_BYTES or length > MAX_CAPSULE_BYTES:
-        return True
-    header = _response_at(data, 0)
-    if header.magic != RESPONSE_MAGIC or header.version != CAPSULE_VERSION:
-        return True
-    nbytes = HEADER_BYTES + _results_nbytes(int(header.opcode), int(header.key_count))
-    return bool(
-        int(header.length) != nbytes or length != nbytes or int(header.status) > _LAST_STATUS
-    )
 
 
 @kernel
@@ -130,7 +69,7 @@ def _check_results(queue: Any, job: Any, start: int, body: int, count: int) -> i
 @kernel
 def _absorb(queue: Any, job: Any, span: int, data: int) -> int:
     """Check and copy the results of an executed command, and return a ``Failure``."""
-    header = _response_at(data, 0)
+    header = response_at(data, 0)
     bounds = words_at(job.spans + 16 * span, 2)
     start = int(bounds[0])
     count = int(bounds[1]) - start
@@ -161,9 +100,9 @@ def _absorb(queue: Any, job: Any, span: int, data: int) -> int:
 @kernel
 def response_failure(queue: Any, data: int, length: int) -> int:
     """Check that ``data`` answers a command in flight, and return a ``Failure``."""
-    if _malformed(data, length):
+    if is_malformed_response(data, length):
         return _MALFORMED
-    header = _response_at(data, 0)
+    header = response_at(data, 0)
     if (
         header.session != queue.session
         or header.boot_low != queue.boot_low
@@ -183,7 +122,7 @@ def response_failure(queue: Any, data: int, length: int) -> int:
 @kernel
 def absorb_response(queue: Any, data: int) -> int:
     """Record a checked response in its job, and return a ``Failure``."""
-    header = _response_at(data, 0)
+    header = response_at(data, 0)
     credit = credit_at(queue.credits, int(header.command_id) & _CREDIT_MASK)
     job = job_at(credit.job, 0)
     if int(header.status) == 0:
@@ -196,4 +135,4 @@ def absorb_response(queue: Any, data: int) -> int:
 @kernel
 def credit_answered(data: int) -> int:
     """The credit that the response at ``data`` names."""
-    return int(_response_at(data, 0).command_id) & _CREDIT_MASK
+    return int(response_at(data, 0).command_id) & _CREDIT_MASK

@@ -15,7 +15,8 @@ from dpu_agent.data._capsule_kernels import KEY_WORDS, RESULT
 from dpu_agent.data.remote.wants import FIRST_WANT_ID, WANT_BYTES, WANT_HEADER_BYTES, WANT_MAGIC
 from dpu_agent.data.state import RESPONSE_BYTES
 from kvlane import capsule
-from kvlane.capsule import HEADER_BYTES, CommandFlags, KeyStatus, Opcode
+from kvlane.capsule import HEADER_BYTES, CommandFlags, CommandStatus, KeyStatus, Opcode
+from kvlane.kernels._header_kernels import is_malformed_response, response_at, write_header
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native._clock_kernels import SCRATCH_WORDS, monotonic_ns
 from kvlane.kernels.native.atomics import load_acquire
@@ -27,7 +28,7 @@ from kvlane.kernels.native.rawmem import (
     stack_words,
     words_at,
 )
-from kvlane.limits import CAPSULE_VERSION, KEY_BYTES, MAX_CAPSULE_BYTES
+from kvlane.limits import KEY_BYTES, MAX_CAPSULE_BYTES
 from kvlane.transport.verbs import _call_kernels as verbs
 from kvlane.transport.verbs.calls import FAULT, PostResult, VerbCalls
 from kvlane.transport.verbs.enums import SendFlags, WcOpcode, WcStatus, WrOpcode
@@ -76,11 +77,10 @@ PEER = np.dtype(
 _sender_at, _peer_at, _wc_at = record_accessor(SENDER), record_accessor(PEER), record_accessor(WC)
 _send_at, _receive_at = record_accessor(SEND_WR), record_accessor(RECV_WR)
 _descriptor_at, _results_at = record_accessor(capsule.DESCRIPTOR), array_accessor(RESULT)
-_DESCRIPTOR_BYTES, _WC_BYTES = capsule.DESCRIPTOR.itemsize, WC.itemsize
-_RESULT_BYTES = RESULT.itemsize
+_RESULT_BYTES, _WC_BYTES = RESULT.itemsize, WC.itemsize
 _OK, _POSTED, _LOW = int(KeyStatus.OK), int(PostResult.POSTED), 0xFFFFFFFF
-_STORE = int(Opcode.STORE) << 40 | int(CommandFlags.CHECKSUM) << 48
-_EXIST = int(Opcode.EXIST) << 40
+_STORE = int(Opcode.STORE), int(CommandFlags.CHECKSUM), 0
+_EXIST = int(Opcode.EXIST), 0, 0
 _SIGNALED = int(SendFlags.SIGNALED)
 
 
@@ -115,12 +115,9 @@ def post_command(sending: Sending, index: int, row: int, keys: Any, slots: Any) 
     sender, store = _sender_at(sending.sender, 0), sending.store
     peer, request = _peer_at(sender.peers, index), _send_at(sender.send, 0)
     buffer, keys_bytes = peer.buffers + row * MAX_CAPSULE_BYTES, len(keys) * KEY_BYTES
-    nbytes = HEADER_BYTES + keys_bytes + len(slots) * _DESCRIPTOR_BYTES
     command_id = row if row < SEARCH_FETCHES else FIRST_WANT_ID + row - SEARCH_FETCHES
-    header = words_at(buffer, HEADER_BYTES // 8)
-    header[0] = capsule.COMMAND_MAGIC | CAPSULE_VERSION << 32 | (_STORE if len(slots) else _EXIST)
-    header[1], header[2] = command_id | len(keys) << 48, peer.session
-    header[3] = nbytes | len(slots) << 32
+    kind = _STORE if len(slots) else _EXIST
+    nbytes = write_header(buffer, kind, command_id, peer.session, len(keys), len(slots))
     copy(buffer + HEADER_BYTES, keys.ctypes.data, keys_bytes)
     for i in range(len(slots)):
         descriptor, block = _descriptor_at(buffer + HEADER_BYTES + keys_bytes, i), slots[i]
@@ -214,10 +211,11 @@ def _take_want(sending: Sending, index: int, message: int, nbytes: int, now: int
 
 @kernel
 def _take_response(sending: Sending, index: int, message: int, nbytes: int) -> bool:
-    sender, header = _sender_at(sending.sender, 0), words_at(message, 2)
-    peer, row = _peer_at(sender.peers, index), (header[1] & _LOW) - FIRST_WANT_ID
-    is_good = header[0] & _LOW == capsule.RESPONSE_MAGIC and header[0] >> 48 == 0
-    if not is_good or not 0 <= row < WANTS or peer.wanted_at[row] == 0:
+    sender, header = _sender_at(sending.sender, 0), response_at(message, 0)
+    if is_malformed_response(message, nbytes) or header.status != CommandStatus.OK.value:
+        return False
+    peer, row = _peer_at(sender.peers, index), int(header.command_id) - FIRST_WANT_ID
+    if not 0 <= row < WANTS or peer.wanted_at[row] == 0:
         return False
     if nbytes < HEADER_BYTES + peer.pin_counts[row] * _RESULT_BYTES:
         return False

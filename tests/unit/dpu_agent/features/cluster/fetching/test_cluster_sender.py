@@ -5,18 +5,28 @@ from __future__ import annotations
 import gc
 import struct
 import weakref
+from collections.abc import Callable
 
 import numpy as np
 import pytest
 
-from dpu_agent.cluster.limits import WANT_KEYS, WANTS
+from dpu_agent.cluster.limits import NEVER, WANT_KEYS, WANTS
 from dpu_agent.config import StoreConfig
 from dpu_agent.core.open_tiers import open_blocks
-from dpu_agent.data.remote.wants import WANT_MAGIC
+from dpu_agent.data.remote.wants import FIRST_WANT_ID, WANT_MAGIC
 from dpu_agent.features.cluster.fetching.sender import Sender
+from kvlane.capsule import (
+    HEADER_BYTES,
+    RESPONSE_HEADER,
+    CommandStatus,
+    KeyStatus,
+    Opcode,
+    emit_command,
+    emit_response,
+)
 from kvlane.transport.verbs.enums import WcStatus, WrOpcode
 from kvlane.transport.verbs.protocols import MemoryRegion
-from kvlane.transport.verbs.records import WC, new_records
+from kvlane.transport.verbs.records import RECV_WR, WC, new_records
 from tests.support.rdma.udp_ends import UdpEnd, udp_ends
 from tests.support.waiting import wait_until
 
@@ -97,3 +107,52 @@ def test_a_faulty_want_ends_its_session(messages: list[bytes], is_faulty: bool) 
 
         wait_until(is_over)
         assert closed == ([1] if is_faulty else [])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "damaged",
+    [None, "magic", "version", "opcode", "status", "command_id", "key_count", "length"],
+)
+def test_a_want_gets_an_exact_command_and_takes_only_a_sound_response(damaged: str | None) -> None:
+    """The keys of a restricted want wait where the command's header is written later."""
+    keys = np.full((2, 32), 0xEE, np.uint8)
+    with udp_ends(protected=False) as (peer, holder):
+        sender, peer, closed = sender_of(holder), UdpEnd(peer.device, False, timer=14), []
+        sender.watch_closings(closed.append)
+        sender.restrict_wants(lambda wanted: np.ones(len(wanted), np.bool_))
+        queues = sender.new_queues()
+        peer.qp.connect(queues.qp.endpoint)
+        queues.qp.connect(peer.qp.endpoint)
+        sender.open(1, queues, 7)
+        receive, done = new_records(RECV_WR, 1), new_records(WC, 1)
+        receive.local_addr, receive.lkey = peer.region.addr + 4096, peer.region.lkey
+        receive.length = 4096
+        peer.qp.post_recv(receive)
+
+        def drive_until(is_over: Callable[[], object]) -> None:
+            def step() -> bool:
+                peer.device.progress()
+                sender.run(0, 1_000_000, -1)
+                return bool(is_over())
+
+            wait_until(step)
+
+        message = want(0, len(keys), 0) + keys.tobytes()
+        peer.memory[: len(message)] = np.frombuffer(message, np.uint8)
+        peer.post(holder, len(message), opcode=WrOpcode.SEND, send_flags=0)
+        drive_until(lambda: peer.cq.poll(done))
+        names = {"opcode": Opcode.EXIST, "command_id": FIRST_WANT_ID, "session": 7}
+        expected = np.zeros(4096, np.uint8)
+        assert done[0].byte_len == emit_command(expected, keys=keys[:1], **names)
+        assert peer.memory[4096:8192].tobytes() == expected.tobytes()
+
+        statuses = np.array([KeyStatus.NOT_FOUND], np.uint8)
+        nbytes = emit_response(
+            peer.memory, status=CommandStatus.OK, boot_id=bytes(16), results=statuses, **names
+        )
+        if damaged:
+            peer.memory[:HEADER_BYTES].view(RESPONSE_HEADER)[damaged] ^= 8
+        peer.post(holder, nbytes, opcode=WrOpcode.SEND)
+        drive_until(lambda: not sender.has_wants_before(NEVER))
+        assert closed == ([1] if damaged else [])
