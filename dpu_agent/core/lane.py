@@ -61,8 +61,10 @@ class Lane:
         on_failure: Callable[[int, str], None],
         on_death: Callable[[BaseException], None],
         tier: LaneTier | None = None,
+        starts_on_demand: bool = False,
     ) -> None:
-        """Both callbacks come from the lane's thread; see ``CapsuleServer`` and ``DataWorker``."""
+        """Both callbacks come from the lane's thread; see ``CapsuleServer`` and ``DataWorker``.
+        With ``starts_on_demand``, that thread starts at the first ``connect``."""
         self.device = blocks.pool.device
         self.transport = transport_of_device(self.device)
         self._probed: list[MemoryRegion] = []
@@ -88,7 +90,8 @@ class Lane:
         self._fairness: Fairness | None = None
         if tier is not None:
             tier.attach(self.server, self.worker)
-        self.worker.start()
+        if not starts_on_demand:
+            self.worker.start()
 
     async def run(self, function: Callable[[], T]) -> T:
         """Run a function in the lane's thread, and return its result."""
@@ -98,6 +101,7 @@ class Lane:
         self, remote: QpEndpoint, queue_depth: int, *, protects: bool, carries_wants: bool = False
     ) -> SessionQueues:
         """Connect a session's queues beside the lane; ``open`` or their ``close`` must follow."""
+        self.worker.start()
         connect = partial(
             self.server.connect, remote, queue_depth, protects=protects, carries_wants=carries_wants
         )

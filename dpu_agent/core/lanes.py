@@ -31,6 +31,7 @@ from dpu_agent.tiers.lower_tiers import LowerTiers
 from kvlane.transport.verbs.backends import transport_of_device
 from kvlane.transport.verbs.health import WatchedDevice
 from kvlane.transport.verbs.protocols import Device
+from kvlane.transport.verbs.transports import UDP
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,7 +59,8 @@ class Lanes:
     """Starts and stops the lanes together with the lower tiers, which serve them."""
 
     def __init__(self, ports: Sequence[Blocks], parts: LaneParts, spin_us: int) -> None:
-        """Start one lane for each of ``ports``. A failure leaves nothing running."""
+        """Make one lane for each of ``ports``, which runs from its first session on. A failure
+        leaves nothing running."""
         self._parts = parts
         self.each: list[Lane] = []
         if parts.lower is not None:
@@ -68,7 +70,9 @@ class Lanes:
             for blocks in ports:
                 # A new session takes the emptiest lane of a port, so none exceeds its share.
                 most = math.ceil(parts.limits.max_sessions / rivals[_place_of(blocks)])
-                self._start(blocks, spin_us, most)
+                # Only its lane drives an emulated NIC, which must answer its network and switch.
+                on_demand = transport_of_device(blocks.pool.device) != UDP
+                self._start(blocks, spin_us, most, on_demand=on_demand)
         except BaseException:
             for lane in self.each:
                 lane.stop()
@@ -76,7 +80,7 @@ class Lanes:
                 parts.lower.close()
             raise
 
-    def _start(self, blocks: Blocks, spin_us: int, most_sessions: int) -> Lane:
+    def _start(self, blocks: Blocks, spin_us: int, most_sessions: int, *, on_demand: bool) -> Lane:
         parts = self._parts
         lane = Lane(
             blocks,
@@ -86,6 +90,7 @@ class Lanes:
             on_failure=parts.on_failure,
             on_death=parts.on_death,
             tier=parts.lower.new_lane() if parts.lower else None,
+            starts_on_demand=on_demand,
         )
         self.each.append(lane)
         lane.add_offload(parts.offload)
@@ -98,7 +103,8 @@ class Lanes:
     def add(self, device: Device, blocks: Blocks) -> Lane:
         """Start a further lane, which does not spin and may take all sessions."""
         pool = PayloadPool(device, blocks.pool.arena)
-        return self._start(replace(blocks, pool=pool), 0, self._parts.limits.max_sessions)
+        most = self._parts.limits.max_sessions
+        return self._start(replace(blocks, pool=pool), 0, most, on_demand=False)
 
     async def stop(self, *, writes_out: Callable[[], bool]) -> None:
         """Stop the lanes, write memory to the SSDs if ``writes_out()``, and close the tiers."""

@@ -1,7 +1,7 @@
 """The thread that owns a lane's device, completion queue and sessions.
 
 These need no lock, because no other thread touches them. Other threads pass functions to ``call``,
-which run between two turns of the server's loop.
+which run between two turns of the server's loop, or at once while the thread has not started.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from concurrent.futures import Future
 from contextlib import suppress
 from typing import Any, Protocol, TypeVar
 
-from kvlane.errors import TransferError
+from kvlane.errors import CapacityError, TransferError
 
 _TURN_NS = 100_000_000
 """The longest turn of the server's loop; a call ends the turn early."""
@@ -57,15 +57,25 @@ class DataWorker:
         self.spin_ns = spin_ns
         self._on_death = on_death
         self._inbox: deque[tuple[Future[Any], Callable[[], Any]]] = deque()
-        self._gate = threading.Lock()
+        self._gate = threading.RLock()
         self._open = True
         self.wake_fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
-        # A daemon, so that a main thread that dies is not kept waiting for it.
-        self._thread = threading.Thread(target=self._run, name="kvlane-data", daemon=True)
+        self._thread: threading.Thread | None = None
 
     def start(self) -> None:
-        """Start the thread."""
-        self._thread.start()
+        """Start the thread unless it has started or stopped, or raise ``CapacityError``."""
+        with self._gate:
+            if self._thread is not None or not self._open:
+                return
+            # A daemon, so that a main thread that dies is not kept waiting for it.
+            thread = threading.Thread(target=self._run, name="kvlane-data", daemon=True)
+            try:
+                thread.start()
+            except RuntimeError as error:
+                raise CapacityError(
+                    "Linux refuses the agent a thread; raise its limit of tasks or memory"
+                ) from error
+            self._thread = thread
 
     def call(self, function: Callable[[], T]) -> Future[T]:
         """Run ``function`` in the worker; the future brings its result or its exception."""
@@ -74,7 +84,10 @@ class DataWorker:
             if not self._open:
                 raise WorkerDeadError("the agent's data worker has ended; start the agent again")
             self._inbox.append((future, function))
-            self._interrupt()
+            if self._thread is None:
+                self._run_calls()
+            else:
+                self._interrupt()
         return future
 
     def stop(self) -> None:
@@ -82,7 +95,8 @@ class DataWorker:
         with self._gate:
             self._open = False
             self._interrupt()
-        self._thread.join()
+        if self._thread is not None:
+            self._thread.join()
         os.close(self.wake_fd)
 
     def _run(self) -> None:

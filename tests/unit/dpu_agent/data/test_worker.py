@@ -76,6 +76,23 @@ def test_an_exception_of_a_call_is_its_callers_and_the_worker_lives(worker: Data
     assert worker.call(lambda: 5).result(LIMIT_S) == 5
 
 
+def test_calls_before_the_start_run_at_once_and_a_stop_needs_no_start(poller: Poller) -> None:
+    worker = DataWorker(poller, spin_ns=0, on_death=lambda error: None)
+    assert worker.call(threading.get_ident).result(0) == threading.get_ident()
+    worker.stop()
+    worker.start()
+    with pytest.raises(WorkerDeadError):
+        worker.call(lambda: None)
+    assert not poller.threads
+
+
+def test_a_second_start_adds_no_thread(worker: DataWorker, poller: Poller) -> None:
+    before = set(threading.enumerate())
+    worker.start()
+    assert set(threading.enumerate()) <= before
+    assert {worker.call(threading.get_ident).result(LIMIT_S)} == poller.threads
+
+
 def test_a_cancelled_call_does_not_run(worker: DataWorker) -> None:
     ran: list[int] = []
     unblock = blocker(worker)
