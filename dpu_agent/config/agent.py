@@ -42,6 +42,7 @@ from kvlane.transport.verbs.transports import (
     TCP,
     TRANSPORTS,
     binding_option,
+    named_transports,
     require_known,
     require_unbound,
     transport_of,
@@ -97,8 +98,8 @@ class DeviceConfig:
     options: Mapping[str, object] = setting({}, "Options of the backend, which checks them itself.")
     transports: tuple[str, ...] = setting(
         (),
-        "Transports of blocks, in the order in which hosts try them. Empty means shm,tcp,udp, or "
-        "shm,rdma,tcp with an RDMA device.",
+        "Transports of blocks, in the order in which hosts try them. Empty means shm,tcp; "
+        "shm,rdma,tcp with an RDMA device; and shm,tcp,udp if the emulated NIC has options.",
         rule="rdma alone forbids a step down to TCP. With TLS, shm needs shared_directory.",
     )
     shared_directory: str = setting(
@@ -387,7 +388,7 @@ class AgentConfig:
             return tuple(dict.fromkeys(device.transports))
         if binding_option(device.verbs, device.options) or self._is_on_gpu():
             return (own,)
-        served = {own, TCP}
+        served = {TCP, *named_transports(device.verbs, device.options)}
         if device.shared_directory or not self.security.tls_directory:
             served.add(SHM)
         return tuple(name for name in TRANSPORTS if name in served)

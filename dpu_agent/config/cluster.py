@@ -62,8 +62,8 @@ class ClusterConfig:
     zone: str = setting("", "A rack or site. Copies go to other zones, and reads to the same.")
     device_options: Mapping[str, object] = setting(
         {},
-        "Options of the NIC between agents. Empty: device.options on hardware; on the emulator "
-        "the udp link with two free ports of the advertised host.",
+        "Options of the NIC between agents. Empty: device.options on hardware; if the agent "
+        "serves udp, that link with two free ports of the advertised host.",
         rule="A link, faults or a switch here rule out all other transports between nodes.",
     )
     max_peer_sessions: int = setting(

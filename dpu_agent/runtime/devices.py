@@ -10,7 +10,7 @@ from pathlib import Path
 
 from dpu_agent.config import AgentConfig
 from kvlane.base.settings.config import parse_endpoint
-from kvlane.transport.verbs.transports import SHM, TCP, UDP, transport_of
+from kvlane.transport.verbs.transports import SHM, TCP, UDP, device_for
 
 _LOOPBACK = "127.0.0.1"
 _SIOCGIFADDR = 0x8915
@@ -20,18 +20,22 @@ _MASK_COLUMN = 7
 
 
 def devices_of(config: AgentConfig) -> list[tuple[str, Mapping[str, object]]]:
-    """Return the backend and the options of each transport. That of ``device.verbs`` is first,
-    because it allocates the memory of the blocks."""
-    device = config.device
-    own = transport_of(device.verbs, device.options)
-    devices: dict[str, tuple[str, dict[str, object]]] = {own: (device.verbs, dict(device.options))}
-    devices.setdefault(SHM, ("emulator", {"link": "pcie"}))
-    devices.setdefault(TCP, (TCP, {}))
-    if device.shared_directory:
-        devices[SHM][1]["directory"] = device.shared_directory
-    if device.verbs == "emulator" and device.options.get("link", UDP) == UDP:
-        devices[UDP][1].setdefault("listen", f"{data_address(config.control.listen)}:0")
-    return [each for name, each in devices.items() if name in config.transports()]
+    """Return the backend and the options of each transport.
+
+    The first device allocates the memory of the blocks. So a NIC is first, and ``shm`` is last: it
+    would fill that memory at once, though no host maps it.
+    """
+    names = sorted(config.transports(), key=lambda name: (name == SHM, name == TCP))
+    return [_device_of(config, name) for name in names]
+
+
+def _device_of(config: AgentConfig, name: str) -> tuple[str, Mapping[str, object]]:
+    verbs, options = device_for(name, config.device.verbs, config.device.options)
+    if name == SHM and config.device.shared_directory:
+        options["directory"] = config.device.shared_directory
+    if verbs == "emulator" and options.get("link", UDP) == UDP:
+        options.setdefault("listen", f"{data_address(config.control.listen)}:0")
+    return verbs, options
 
 
 def data_address(listen: str) -> str:

@@ -171,7 +171,7 @@ def compile_ahead(config: AgentConfig) -> bool:
     """Compile the kernels of this configuration; return False if the warm-up commands failed.
     Raises the same errors as ``run_agent``."""
     compile_sets([*_kernel_sets(config, colder=True, events=True), OFFLOAD, CODEC], _log.info)
-    device = open_device(config.device.verbs, config.device.options)
+    device = open_device(*devices_of(config)[0])
     try:
         return _rehearse([device], config, colder=True, events=True)
     finally:

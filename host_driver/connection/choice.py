@@ -17,8 +17,10 @@ from kvlane.transport.verbs.transports import (
     ROCE,
     SHM,
     TCP,
+    UDP,
     TransportOffer,
     binding_option,
+    device_for,
     memory_domain,
     transport_of,
 )
@@ -68,26 +70,22 @@ def reason_for_first(config: DriverConfig, offers: Sequence[TransportOffer]) -> 
 
 def device_config(config: DriverConfig, offer: TransportOffer, address: str) -> DriverConfig:
     """Return the settings for one transport; an error says why it cannot work here."""
-    folder = {"directory": os.path.dirname(offer.socket)} if offer.socket else {}
-    # Unless the link is revocable, an agent that is stopped in mid-copy writes after a deadline.
-    shared = {"link": "pcie", "revocable": True, **folder}
-    if offer.name == transport_of(config.verbs, config.device_options):
-        if offer.name == SHM:
-            return replace(config, device_options={**shared, **config.device_options})
-        if offer.name == RDMA and config.near:
-            return replace(config, device_options={"near": config.near, **config.device_options})
-        return toward(address, config)
-    config = replace(config, transports="")
-    if offer.name == TCP:
-        return replace(config, verbs=TCP, device_options={}, data_path="")
-    if offer.name == RDMA:
-        traffic_class = config.device_options.get("traffic_class", 0)
-        options = {"near": config.near or "cpu", "traffic_class": traffic_class}
-        return replace(config, verbs="ibverbs", device_options=options)
+    is_own = offer.name == transport_of(config.verbs, config.device_options)
+    verbs, options = device_for(offer.name, config.verbs, config.device_options)
     if offer.name == SHM:
-        _require_shared(offer)
-        return replace(config, verbs="emulator", device_options=shared)
-    return toward(address, replace(config, verbs="emulator", device_options={}))
+        if not is_own:
+            _require_shared(offer)
+        # Otherwise an agent that is stopped in mid-copy writes after a deadline.
+        options.setdefault("revocable", True)
+        if offer.socket:
+            options.setdefault("directory", os.path.dirname(offer.socket))
+    if offer.name == RDMA and (config.near or not is_own):
+        options.setdefault("near", config.near or "cpu")
+    data_path = "" if offer.name == TCP and not is_own else config.data_path
+    config = replace(
+        config, verbs=verbs, device_options=options, transports="", data_path=data_path
+    )
+    return toward(address, config) if offer.name == UDP else config
 
 
 def _require_shared(offer: TransportOffer) -> None:

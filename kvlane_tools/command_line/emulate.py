@@ -75,8 +75,9 @@ def config_of(flags: Mapping[str, Any]) -> AgentConfig:
 
 
 def _preferring_udp(config: AgentConfig) -> AgentConfig:
-    if config.device.transports or not {UDP, TCP} <= set(config.transports()):
+    device = config.device
+    if device.transports or device.verbs != "emulator" or TCP not in config.transports():
         return config
-    config = replace(config, device=replace(config.device, transports=(UDP, TCP)))
+    config = replace(config, device=replace(device, transports=(UDP, TCP)))
     config.validate()
     return config

@@ -217,7 +217,7 @@ def _addresses(config: AgentConfig) -> Iterator[Check]:
     for name, listen in listens.items():
         if listen:
             yield "address", partial(_require_tcp_port, name, listen, taken)
-    if (nic := _emulated_nic(config)) and nic.link == UDP:
+    if (nic := _emulated_nic(config)) and nic.link == UDP and UDP in config.transports():
         ports = 1 if nic.pcap or nic.trace else lanes_of(config)
         yield "address", partial(_require_udp_ports, nic.listen, ports, config.cluster.listen)
 

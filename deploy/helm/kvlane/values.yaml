@@ -8,7 +8,7 @@ imagePullSecrets: []
 # The agent's file; `kvlane config show` lists the settings. The chart sets the addresses.
 config:
   device:
-    # emulator needs no device, and also serves TCP and shared memory.
+    # emulator needs no device: the agent serves TCP and shared memory.
     # pyverbs needs an RDMA device among serviceDaemonSet.resources, and IPC_LOCK below.
     verbs: emulator
   store:

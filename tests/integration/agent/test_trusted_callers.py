@@ -113,6 +113,7 @@ def serving(lab, folder, has_tls):
         "cluster.key_file": str(folder / "keys"),
         "store.capacity_bytes": "32MiB",
         "data.workers": 1,
+        "device.transports": ["shm", "tcp", "udp"],
         "security.trusted_users": [NAMED_USER],
     }
     if has_tls:

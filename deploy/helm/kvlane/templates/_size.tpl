@@ -111,7 +111,11 @@ dpu_agent/core/agent_memory.py, what hosts can add by steps and conversations, a
 {{- $sessions := get $s "sessions.max_sessions" | int | default 64 }}
 {{- $commands := add (get $s "sessions.max_queue_depth" | int | default 64) $f.creditSlack }}
 {{- $queue := mul $sessions (add $commands $f.sendQueueDepth) $f.completionBytes }}
-{{- $usual := list "tcp" (ternary "rdma" "udp" (has (get $s "device.verbs") (list "ibverbs" "pyverbs"))) }}
+{{- $usual := list "tcp" }}
+{{- if has (get $s "device.verbs") (list "ibverbs" "pyverbs") }}{{ $usual = append $usual "rdma" }}
+{{- else }}
+{{- range $name, $value := $s }}{{ if and $value (hasPrefix "device.options" $name) }}{{ $usual = append $usual "udp" }}{{ end }}{{ end }}
+{{- end }}
 {{- if or (get $s "device.shared_directory") (not (get $s "security.tls_directory")) }}{{ $usual = append $usual "shm" }}{{ end }}
 {{- range get $s "device.transports" | default $usual | join "," | nospace | splitList "," | uniq }}
 {{- $members := ternary $f.memberLanes 0 $isMember }}

@@ -23,9 +23,12 @@ from kvlane.transport.verbs.protocols import Device
 from kvlane.transport.verbs.transports import (
     SHM,
     TCP,
+    TRANSPORT_TABLE,
     UDP,
     binding_option,
+    device_for,
     memory_domain,
+    named_transports,
     transport_of,
 )
 
@@ -57,7 +60,10 @@ def member_transports(config: AgentConfig) -> tuple[str, ...]:
     if binding_option(verbs, config.device.options):
         return UDP, TCP
     may_share = memory_domain() and not config.security.tls_directory
-    if names := tuple(name for name in config.transports() if name != SHM or may_share):
+    served = config.transports()
+    if not config.device.transports:
+        served += tuple(named_transports(verbs, config.cluster.device_options) - set(served))
+    if names := tuple(name for name in served if name != SHM or may_share):
         return names
     raise ConfigError(
         "device.transports has only shm, which nodes cannot use with TLS or without /proc; add tcp"
@@ -66,18 +72,15 @@ def member_transports(config: AgentConfig) -> tuple[str, ...]:
 
 def backend_of(config: AgentConfig, transport: str) -> tuple[str, dict[str, object]]:
     """Return the backend and the options of a member's devices of one transport."""
-    verbs = config.device.verbs
-    options = dict(config.cluster.device_options)
-    if not options and verbs != "emulator":
-        options = dict(config.device.options)
-    traffic_class = options.get("traffic_class", config.device.options.get("traffic_class", 0))
-    if transport != transport_of(verbs, options):
-        verbs = TCP if transport == TCP else "emulator"
+    device, given = config.device, config.cluster.device_options
+    if not given and device.verbs != "emulator":
+        given = device.options
+    inherited = TRANSPORT_TABLE[transport].inherited_from(device.options)
+    verbs, options = device_for(transport, device.verbs, {**inherited, **given})
+    if transport == SHM != transport_of(device.verbs, given):
         # The holder then copies its slots itself, so a frozen fetcher never reads a reused one.
-        options = {"revocable": True} if transport == SHM else {}
-    if transport == SHM:
-        return verbs, {**options, "link": "pcie"}
-    return verbs, {**options, "traffic_class": traffic_class}
+        options["revocable"] = True
+    return verbs, options
 
 
 def open_resources(config: AgentConfig, undo: ExitStack) -> Resources:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from importlib import import_module
-from typing import Any, Literal, Protocol, cast
+from typing import Any, Protocol, cast
 
 from kvlane.base.settings.config import setting
 from kvlane.errors import ConfigError
@@ -12,7 +12,7 @@ from kvlane.transport.verbs.endpoint import PortAddress
 from kvlane.transport.verbs.health import WatchedDevice
 from kvlane.transport.verbs.listening import Listener
 from kvlane.transport.verbs.protocols import Device
-from kvlane.transport.verbs.transports import RDMA, SHM, TCP, UDP
+from kvlane.transport.verbs.transports import RDMA, TRANSPORT_TABLE, UDP, Protection
 
 BACKENDS: dict[str, str] = {
     "emulator": "emulator.backend",
@@ -23,8 +23,6 @@ BACKENDS: dict[str, str] = {
 """The module that implements each backend."""
 HARDWARE_BACKENDS = ("ibverbs", "pyverbs")
 """The backends for RDMA devices. They differ only in the library that sets a device up."""
-
-Protection = Literal["psp", "tls", "local", "none"]
 
 
 class Backend(Protocol):
@@ -106,8 +104,10 @@ def protection_of(device: object) -> Protection:
 
 def transport_of_device(device: object) -> str:
     """Return the name of an open device's transport."""
-    of_packets = RDMA if isinstance(device, WatchedDevice) else UDP
-    return {"local": SHM, "tls": TCP}.get(protection_of(device), of_packets)
+    for name, row in TRANSPORT_TABLE.items():
+        if row.protection == protection_of(device) != "none":
+            return name
+    return RDMA if isinstance(device, WatchedDevice) else UDP
 
 
 def _find(backend: str) -> Backend:

@@ -1,11 +1,14 @@
-"""The transports of blocks. The control plane names them, so this module imports no numpy."""
+"""The table of transports, which agent, nodes and driver share.
+
+The control plane names transports, so this module imports no numpy.
+"""
 
 from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from kvlane.errors import ConfigError
 from kvlane.transport.verbs.endpoint import PortAddress
@@ -14,8 +17,6 @@ SHM = "shm"
 RDMA = "rdma"
 TCP = "tcp"
 UDP = "udp"
-TRANSPORTS = (SHM, RDMA, TCP, UDP)
-"""In the order of preference. ``udp`` is the emulated NIC's RoCEv2, also on the raw link."""
 ROCE = (RDMA, UDP)
 """These two send the same packets, so one end may use either."""
 
@@ -24,6 +25,34 @@ TCP_GID_PREFIX = bytes.fromhex("fd6b766c616e6501")
 """Unique local prefixes (RFC 4193), by which an endpoint shows its transport."""
 
 _BINDING_OPTIONS = ("link", "faults", "pcap", "trace", "switch", "congestion_bps")
+
+Protection = Literal["psp", "tls", "local", "none"]
+
+
+class Transport(NamedTuple):
+    """The device of a transport, for an end whose settings describe another one."""
+
+    backend: str
+    fixed_options: Mapping[str, object]
+    inherited_options: tuple[str, ...]
+    """The options that it takes over from the device of the settings."""
+    protection: Protection
+    gid_prefix: bytes = b""
+
+    def inherited_from(self, options: Mapping[str, object]) -> dict[str, object]:
+        """Return those of another device's options that apply to this transport."""
+        return {name: options[name] for name in self.inherited_options if name in options}
+
+
+TRANSPORT_TABLE: Mapping[str, Transport] = {
+    SHM: Transport("emulator", {"link": "pcie"}, (), "local", SHM_GID_PREFIX),
+    RDMA: Transport("ibverbs", {}, ("traffic_class",), "none"),
+    # TCP inherits no traffic class, which keeps it out of the switches' lossless queue.
+    TCP: Transport("tcp", {}, (), "tls", TCP_GID_PREFIX),
+    UDP: Transport("emulator", {}, ("traffic_class",), "psp"),
+}
+"""In the order of preference. ``udp`` is the emulated NIC's RoCEv2, also on the raw link."""
+TRANSPORTS = tuple(TRANSPORT_TABLE)
 
 
 class TransportOffer(NamedTuple):
@@ -54,11 +83,28 @@ def transport_of(verbs: str, options: Mapping[str, object]) -> str:
     return RDMA if verbs in ("ibverbs", "pyverbs") else UDP
 
 
+def device_for(
+    name: str, verbs: str, options: Mapping[str, object]
+) -> tuple[str, dict[str, object]]:
+    """Return the backend and the options of a transport, given the device of an end's settings."""
+    if name == transport_of(verbs, options):
+        return verbs, dict(options)
+    row = TRANSPORT_TABLE[name]
+    return row.backend, {**row.fixed_options, **row.inherited_from(options)}
+
+
+def named_transports(verbs: str, options: Mapping[str, object]) -> set[str]:
+    """Return the transport that a device's settings ask for. The default backend without options
+    asks for none, so that no emulated NIC is opened."""
+    return {transport_of(verbs, options)} if options or verbs != "emulator" else set()
+
+
 def transports_for(gid: bytes) -> tuple[str, ...]:
     """Return the transports that can connect with an endpoint."""
-    if gid.startswith(SHM_GID_PREFIX):
-        return (SHM,)
-    return (TCP,) if gid.startswith(TCP_GID_PREFIX) else ROCE
+    for name, row in TRANSPORT_TABLE.items():
+        if row.gid_prefix and gid.startswith(row.gid_prefix):
+            return (name,)
+    return ROCE
 
 
 def binding_option(verbs: str, options: Mapping[str, object]) -> str:

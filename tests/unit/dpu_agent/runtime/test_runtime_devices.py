@@ -3,9 +3,13 @@
 import pytest
 
 from dpu_agent.config import AgentConfig
+from dpu_agent.features.cluster.fetching.opening import backend_of, member_transports
 from dpu_agent.runtime.devices import devices_of
+from host_driver import DriverConfig
+from host_driver.connection.choice import device_config
 from kvlane.base.settings.config import load_mapping
 from kvlane.errors import ConfigError
+from kvlane.transport.verbs.transports import TransportOffer, memory_domain, transport_of
 from kvlane_tools.command_line.overrides import add_settings
 
 TLS = "security.tls_directory=/tls"
@@ -20,13 +24,14 @@ def config_of(settings):
 @pytest.mark.parametrize(
     ("settings", "transports"),
     [
-        ("", "shm tcp udp"),
+        ("", "shm tcp"),
+        ("device.transports=udp,tcp", "udp tcp"),
         ("device.options.listen=127.0.0.1:9", "shm tcp udp"),
         ("device.verbs=ibverbs", "shm rdma tcp"),
         ("device.verbs=ibverbs device.transports=rdma", "rdma"),
         ("device.transports=tcp,shm", "tcp shm"),
-        (TLS, "tcp udp"),
-        (f"{TLS} device.shared_directory=/run/kvlane", "shm tcp udp"),
+        (TLS, "tcp"),
+        (f"{TLS} device.shared_directory=/run/kvlane", "shm tcp"),
         (GPU, "rdma"),
         ("device.options.link=pcie", "shm"),
         *((f"device.options.{each}", "udp") for each in ("link=udp", "faults=x", "pcap=x")),
@@ -65,4 +70,43 @@ def test_an_impossible_transport_is_refused(settings, error):
     ],
 )
 def test_the_data_address_follows_the_control_address(settings, address):
-    assert devices_of(config_of(settings))[0][1]["listen"] == address
+    assert devices_of(config_of(f"device.transports=udp {settings}"))[0][1]["listen"] == address
+
+
+@pytest.mark.parametrize(
+    ("settings", "first"),
+    [
+        ("", "tcp"),
+        ("device.verbs=ibverbs", "rdma"),
+        ("device.verbs=ibverbs device.transports=shm,tcp", "tcp"),
+        ("device.transports=shm,tcp,udp", "udp"),
+        ("device.transports=shm", "shm"),
+    ],
+)
+def test_shm_allocates_the_store_only_if_it_is_alone(settings, first):
+    assert transport_of(*devices_of(config_of(settings))[0]) == first
+
+
+@pytest.mark.parametrize(("name", "traffic_class"), [("shm", 0), ("rdma", 104), ("tcp", 0)])
+def test_agent_node_and_host_agree_on_the_traffic_class(name, traffic_class):
+    config = config_of("device.verbs=ibverbs device.options.traffic_class=104")
+    host = DriverConfig(verbs="ibverbs", device_options={"traffic_class": 104})
+    offer = TransportOffer(name, memory_domain=memory_domain())
+    of_agent = {transport_of(*each): each[1] for each in devices_of(config)}[name]
+    of_node = backend_of(config, name)[1]
+    of_host = device_config(host, offer, "127.0.0.1:1").device_options
+    classes = {each.get("traffic_class", 0) for each in (of_agent, of_node, of_host)}
+    assert classes == {traffic_class}
+
+
+@pytest.mark.parametrize(
+    ("settings", "has_udp"),
+    [
+        ("", False),
+        ("cluster.device_options.listen=127.0.0.1:9", True),
+        ("cluster.device_options.listen=127.0.0.1:9 device.transports=tcp", False),
+        ("device.transports=tcp,udp", True),
+    ],
+)
+def test_a_node_has_an_emulated_nic_only_if_a_setting_asks_for_it(settings, has_udp):
+    assert ("udp" in member_transports(config_of(settings))) == has_udp

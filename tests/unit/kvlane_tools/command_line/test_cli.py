@@ -154,11 +154,10 @@ def test_config_show_prints_a_documented_file_that_loads_again(tmp_path: Path) -
     assert again.stdout == path.read_text()
 
 
-def test_the_shown_defaults_keep_all_transports_and_the_following_address() -> None:
-    shown = kvlane("config", "show").stdout.replace("127.0.0.1:50057", "127.0.0.7:50057")
-    config = load_text(AgentConfig, shown, "shown")
+def test_the_shown_defaults_keep_the_transports_and_open_no_emulated_nic() -> None:
+    config = load_text(AgentConfig, kvlane("config", "show").stdout, "shown")
     assert config.transports() == AgentConfig().transports()
-    assert devices_of(config)[0][1]["listen"] == "127.0.0.7:0"
+    assert devices_of(config) == [("tcp", {}), ("emulator", {"link": "pcie"})]
 
 
 def test_the_agent_takes_the_sizes_that_kvlane_size_prints() -> None:
