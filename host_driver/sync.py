@@ -115,7 +115,7 @@ class SyncDpu(Client, OffloadCalls[OffloadResult]):
     def rouse(self) -> None:
         """Wake a sleeping agent, because a call will follow soon."""
         if (session := self._switch.session) is not None:
-            session.rouse_agent()
+            session.poller.rouse_agent()
 
     def offload(self, steps: Steps, sources: Blocks, into: Blocks | None = None) -> OffloadResult:
         """Run ``steps`` over ``sources[i]`` into ``into[i]``; see ``Dpu.offload``."""
@@ -211,7 +211,7 @@ class SyncDpu(Client, OffloadCalls[OffloadResult]):
             raise TransferError("an exception in result() has cancelled this call; begin it again")
         try:
             if not operation.ended:
-                session.finish(operation)
+                session.poller.finish(operation)
             return operation.outcome()
         except self._switch.losses as error:
             self._switch.give_up(session, error)

@@ -350,8 +350,7 @@ class PcieDevice:
     def counters(self) -> dict[str, int]:
         """Return the counters, named like the emulated NIC's where possible."""
         with self.lock:
-            # Nothing counts viewed_bytes, but it is a released name.
-            return self.state.counters() | self._channels.counters() | {"viewed_bytes": 0}
+            return self.state.counters() | self._channels.counters()
 
     def _attend(self) -> int:
         """Handle control messages, dead peers and freed memory. Kernels call this.

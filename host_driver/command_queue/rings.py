@@ -45,12 +45,6 @@ class CapsuleRing:
         buffer: NDArray[np.uint8] = self._buffers[index]
         return buffer
 
-    def post_send(self, queue_pair: QueuePair, slots: Sequence[int], lengths: list[int]) -> None:
-        """Send the first ``lengths[i]`` bytes of buffer ``slots[i]``, which is the ``wr_id``."""
-        requests = self.sends[np.asarray(slots, np.int64)]
-        requests["length"] = lengths
-        queue_pair.post_send(requests)
-
     def post_recv(self, queue_pair: QueuePair, indices: Sequence[int]) -> None:
         """Receive into these buffers; the index is the ``wr_id``."""
         queue_pair.post_recv(self.receives[np.asarray(indices, np.int64)])

@@ -240,14 +240,6 @@ class Session:
         """Drive an operation without buffers for a few milliseconds; the poller does the rest."""
         self.poller.attempt(operation)
 
-    def finish(self, operation: Operation[Any]) -> None:
-        """Drive an attempted or posted operation to its end."""
-        self.poller.finish(operation)
-
-    def rouse_agent(self) -> None:
-        """Wake a sleeping agent, because operations will follow soon."""
-        self.poller.rouse_agent()
-
     # State
 
     def trace_to(self, spans: CallSpans | None) -> None:

@@ -51,7 +51,7 @@ class FallbackDpu(FallbackClient, Dpu):
     """An asyncio connection that goes on without its agent."""
 
     async def free(self, memory: Any) -> None:  # type: ignore[override]
-        """Deregister memory. Unlike ``Dpu.free``, this is a coroutine, as it was released."""
+        """Deregister memory. Unlike ``Dpu.free``, this is a coroutine."""
         await super().free(memory)
 
 

@@ -70,11 +70,6 @@ class Outbox:
         return self._backlog_since if self._has_news else None
 
     @property
-    def unacknowledged(self) -> bytes:
-        """The records that the home may lack."""
-        return b"".join([*(batch.changes.records for batch in self._flying), self.backlog])
-
-    @property
     def unacknowledged_removals(self) -> bytes:
         """The records that remove entries which the home may still list."""
         return b"".join(records for _, records in self._removals)

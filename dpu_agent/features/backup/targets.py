@@ -19,7 +19,6 @@ from dpu_agent.base.durable_files import sync_directory
 from dpu_agent.base.environment import THIS_MACHINE, Environment
 from dpu_agent.config import BackupConfig
 from dpu_agent.features.backup.buckets import BucketTarget
-from dpu_agent.features.backup.buckets import read_s3_keys as read_s3_keys  # released here
 from kvlane.errors import ConfigError, StorageError
 from kvlane.limits import BACKUP_LISTING_PAGE
 

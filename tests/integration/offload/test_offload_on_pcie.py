@@ -61,7 +61,6 @@ def test_blocks_are_decrypted_with_their_checksums(agent: AgentProcess, is_share
         assert not into[:, NBYTES:].any()
         assert result.checksums.tolist() == [zlib.crc32(block) for block in blocks]
         assert result.lengths.tolist() == [NBYTES] * COUNT
-        assert dpu.stats().device_counters["viewed_bytes"] == 0
 
 
 @pytest.mark.hard

@@ -119,7 +119,8 @@ class ScriptedAgent:
         """Send what ``write`` puts into a buffer."""
         row = self._next_row
         self._next_row = (row + 1) % RING
-        self._sent.post_send(self.qp, [row], [write(self._sent[row])])
+        self._sent.sends.length[row] = write(self._sent[row])
+        self.qp.post_send(self._sent.sends[row : row + 1])
         self._fabric.progress()
 
     def garble(self) -> None:

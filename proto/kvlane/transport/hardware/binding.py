@@ -5,7 +5,6 @@ from __future__ import annotations
 import ctypes
 import logging
 import os
-import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -107,12 +106,3 @@ def open_channel(binding: Binding, context: Any) -> tuple[Any, int]:
         channel.close()
         raise
     return channel, found.fd
-
-
-event_files = threading.Lock()
-"""kvlane needs this lock no more; the name is released."""
-
-
-def close_with_events(opened: Any) -> None:
-    """Close a channel or a device; the name is released."""
-    opened.close()

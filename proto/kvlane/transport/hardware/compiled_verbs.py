@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
 import errno
 import math
 import os
@@ -231,34 +230,6 @@ class CompiledVerbs:
         if result == FAULT:
             raise self.take_fault() or VerbsError("the device failed; open it anew")
         return result
-
-    def arm(self, cq: QueueRecord) -> bool:
-        """Arm one completion queue; return True if completions already wait."""
-        with self.lock:
-            if cq.handle not in self._queues or not cq.fields.pointer:
-                raise VerbsError(_TEXTS[DataFault.CQ_CLOSED])
-            try:  # the kernel would take the events of all watched queues
-                self._record.watched_count = 1
-                self._memory["watched"][0] = cq.address
-                return bool(self._checked(self._arm(self.calls.context, 0, 0, 0)))
-            finally:
-                self._watch_open_cqs()
-
-    def take_event(self, cq: QueueRecord) -> bool:
-        """Take and acknowledge a completion queue's event; return False if it has none."""
-        get_event = PROTOTYPE(int(self._record.get_cq_event))
-        acknowledge = PROTOTYPE(int(self._record.ack_cq_events))
-        found = np.zeros(2, np.int64)
-        with self.lock:
-            if cq.handle not in self._queues or not cq.fields.pointer:
-                return False
-            code = get_event(int(cq.fields.channel), found.ctypes.data, found[1:].ctypes.data, 0)
-            if ctypes.c_int(code).value:
-                return False
-            acknowledge(int(cq.fields.pointer), 1, 0, 0)
-            cq.fields.is_armed = 0
-            self._waiters.kick()  # they would miss the event
-            return True
 
     def wait(self, timeout_ms: float, wake_fd: int) -> None:
         """Sleep without the lock, so that another thread can post at once meanwhile."""

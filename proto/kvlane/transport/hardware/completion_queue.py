@@ -22,7 +22,8 @@ class HardwareCq:
 
     def __init__(self, core: DeviceCore, verbs: CompiledVerbs, context: Any, depth: int) -> None:
         self._core, self._verbs = core, verbs
-        self._qp_nums: set[int] = set()
+        self.queue_pairs = 0
+        """The number of open queue pairs that complete here."""
         self.depth = depth
         self.cq: Any = None
         self.fd = -1
@@ -61,27 +62,6 @@ class HardwareCq:
                     cq.close()
                 finally:
                     self._channel.close()
-
-    @property
-    def queue_pairs(self) -> int:
-        """The number of open queue pairs that complete here."""
-        return len(self._qp_nums)
-
-    def attach(self, qp_num: int, work: object = None) -> None:  # noqa: ARG002
-        """Register a queue pair. ``work`` is unused, because the kernels retire requests."""
-        self._qp_nums.add(qp_num)
-
-    def detach(self, qp_num: int) -> None:
-        """Unregister a destroyed queue pair, whose completions ``poll`` discards."""
-        self._qp_nums.discard(qp_num)
-
-    def arm(self) -> bool:
-        """Make the next completion signal ``fd``; return True if completions already wait."""
-        return self._verbs.arm(self._record)
-
-    def take_event(self) -> bool:
-        """Take the event that made ``fd`` readable, unless another thread has."""
-        return self._verbs.take_event(self._record)
 
     def poll(self, out: RecordArray) -> int:
         """Move completions into ``out``."""

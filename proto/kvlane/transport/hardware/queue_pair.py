@@ -65,7 +65,7 @@ class HardwareQp:
             mtu_bytes=port.mtu_bytes,
             lid=port.lid,
         )
-        cq.attach(self.endpoint.qp_num)
+        cq.queue_pairs += 1
 
     def _created(self, pd: Any) -> Any:
         """A queue pair of the binding in INIT."""
@@ -171,7 +171,7 @@ class HardwareQp:
             with self._connecting, destroying(self._core.binding, "destroying a queue pair"):
                 self._is_open = False
                 self._qp.close()
-            self._cq.detach(self.endpoint.qp_num)
+            self._cq.queue_pairs -= 1
             self._core.forget(self)
 
 

@@ -7,7 +7,6 @@ Errors are ``kvlane.errors.VerbsError``.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol, runtime_checkable
@@ -143,23 +142,6 @@ class DiallingQueuePair(Protocol):
 
     def dial(self, address: str, timeout_ms: float) -> None:
         """Open the stream to the peer's ``host:port``. This blocks."""
-
-
-RemoteRange = tuple[int, int, int]
-"""The address, remote key and length of some of a peer's memory."""
-View = Callable[
-    [Sequence[RemoteRange], Sequence[RemoteRange]], AbstractContextManager[list[memoryview] | None]
-]
-
-
-@runtime_checkable
-class ViewingQueuePair(Protocol):
-    """A queue pair that lends its peer's memory. No device has one; the name is released."""
-
-    def view(
-        self, sources: Sequence[RemoteRange], targets: Sequence[RemoteRange]
-    ) -> AbstractContextManager[list[memoryview] | None]:
-        """Lend ranges to read, then ranges to write; give None if any needs a READ or WRITE."""
 
 
 class Device(Protocol):

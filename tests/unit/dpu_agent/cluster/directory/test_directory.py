@@ -9,7 +9,6 @@ import pytest
 
 from dpu_agent.cluster.directory._table_kernels import REMOVAL
 from dpu_agent.cluster.directory.search import Search
-from dpu_agent.cluster.directory.stream import Outbox
 from dpu_agent.cluster.limits import BUCKET_SHIFT, MAX_ASKED_HOLDERS, MS, SECOND
 from dpu_agent.cluster.membership.roster import DEAD
 from dpu_agent.cluster.placement.homes import KeyPlacement, fingerprints_of
@@ -300,27 +299,3 @@ def test_a_delete_is_repeated_for_a_member_that_lacks_its_keys(knows_partitions)
     journal.keys_of = lambda number: forgotten.pop() if forgotten else keys_of(number)
     assert answered(world, asker, Search.delete, KEYS).prefix == len(KEYS)
     assert (holder.blocks, bool(forgotten)) == ({}, not knows_partitions)
-
-
-def test_retrieve_or_want_fetches_all_blocks_itself():
-    world, (holder, asker) = cluster(2)
-    hold(world, holder, KEYS[:8])
-
-    def way(search):
-        yield from search.retrieve_or_want()
-        assert not search.want_from
-
-    assert answered(world, asker, way, KEYS[:9]).statuses == [KeyStatus.OK] * 8 + [
-        KeyStatus.NOT_FOUND
-    ]
-    assert not asker.node.around().has_route(holder.node.roster.me.boot, 0)
-
-
-def test_an_outbox_lists_its_sent_and_its_waiting_records():
-    _, (holder, home) = cluster(2)
-    outbox = Outbox(home.node.roster.me, 1, holder.node.mail)
-    outbox.add(b"first.", 0, are_removals=False)
-    outbox.flush(SECOND)
-    assert not outbox.backlog
-    outbox.add(b"second", SECOND, are_removals=True)
-    assert outbox.unacknowledged == b"first.second"
