@@ -52,10 +52,6 @@ class Surroundings:
     may_ask_all: Callable[[int], bool]
     """Says whether a lookup may send each member a question at this time, and counts them."""
 
-    def has_route(self, _boot: int, _owner: int) -> bool:
-        """Return False, because a search leaves no key to a want. The name is released."""
-        return False
-
     def requests(
         self, groups: Groups, size: int, packet_of: Callable[[list[int]], Packet]
     ) -> Iterator[MemberRequest]:

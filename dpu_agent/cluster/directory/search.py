@@ -72,8 +72,6 @@ class Search:
         self.views: dict[int, str] = {}
         """After ``spread`` of a drop: a member's address for each digest of present members."""
         self._removed = np.full_like(self.statuses, _NOT_FOUND)
-        self.want_from = 0
-        """Stays 0, because ``retrieve_or_want`` leaves no key to a want."""
         self.unmoved = 0
         """The number of found blocks that this member had, or was writing, when they were sent."""
         self.without_room: set[int] = set()
@@ -99,10 +97,6 @@ class Search:
         yield from self._follow_hints(fetch=True)
         yield from self.lookup.at_homes(self._missing())  # they know the other holders
         yield from self._follow_hints(fetch=True)
-
-    def retrieve_or_want(self) -> Rounds:
-        """Do as ``retrieve``. The name is released; wants now use ``name_holders``."""
-        return self.retrieve()
 
     def seek(self) -> Rounds:
         """Retrieve a chain, although the directory may lag.

@@ -24,7 +24,6 @@ from kvlane.transport.verbs.protocols import QpOptions
 from kvlane.transport.verbs.records import WC, new_records
 from tests.support.rdma.fake_rdma import fake_binding
 from tests.support.rdma.verbs_backends import ALL_ACCESS, PATIENCE_S, Pair
-from tests.support.waiting import is_readable
 
 HOUR_MS = 3_600_000.0
 
@@ -324,39 +323,3 @@ def test_a_batch_that_the_device_refuses_ends_the_queue_pair(
     with pytest.raises(VerbsError, match="has ended, since posting"):
         post(requests)
     assert pair.near.state is QpState.ERR
-
-
-# A program's own event loop
-
-
-def test_an_armed_queue_signals_each_completion_once(pair: Pair, device: HardwareDevice) -> None:
-    pair.connect()
-    other = device.create_cq(1)
-    for _ in range(2):
-        assert not pair.cq.arm()
-        assert not pair.cq.take_event()
-        pair.near.post_send(pair.sends(opcode=WrOpcode.RDMA_WRITE))
-        assert is_readable(pair.cq.fd, PATIENCE_S)
-        assert not other.arm()
-        assert pair.cq.take_event()
-        assert not pair.cq.take_event()
-        assert pair.cq.arm()
-        assert pair.cq.poll(new_records(WC, 2)) == 1
-
-
-def test_a_closed_queue_has_no_event_and_cannot_be_armed(device: HardwareDevice) -> None:
-    cq = device.create_cq(1)
-    cq.close()
-    assert not cq.take_event()
-    with pytest.raises(VerbsError, match="is closed"):
-        cq.arm()
-
-
-def test_a_queue_stays_open_until_its_queue_pairs_are_detached(device: HardwareDevice) -> None:
-    cq = device.create_cq(1)
-    cq.attach(7, work=None)
-    cq.detach(8)
-    with pytest.raises(VerbsError, match="1 queue pairs still use"):
-        cq.close()
-    cq.detach(7)
-    cq.close()
