@@ -9,16 +9,15 @@ import sys
 from contextlib import suppress
 from importlib import import_module
 
+from host_driver.integrations.releases import SGLANG_SCHEDULER
 from kvlane.errors import ConfigError
-
-SCHEDULER = "sglang.srt.managers.scheduler"
 
 
 def register() -> None:
     """Hook the start of a scheduler, which has its resolved arguments and then loads the model."""
-    if SCHEDULER in sys.modules:
+    if SGLANG_SCHEDULER in sys.modules:
         hooks = import_module("sglang.srt.plugins.hook_registry")
-        target = f"{SCHEDULER}.Scheduler.__init__"
+        target = f"{SGLANG_SCHEDULER}.Scheduler.__init__"
         hooks.HookRegistry.register(target, _note_files, hooks.HookType.BEFORE)
 
 

@@ -14,8 +14,8 @@ from random import SystemRandom
 from typing import Any
 
 from host_driver.integrations.agent_link import AgentLink
+from host_driver.integrations.callers import nearest_caller
 from host_driver.integrations.sglang.weights import server_id
-from host_driver.integrations.vllm.callers import nearest_caller
 from host_driver.nodes import Nodes
 from kvlane.errors import AgentUnreachableError, CapacityError, StorageError
 

@@ -23,10 +23,9 @@ from host_driver.integrations.downloads import (
     snapshot_in,
 )
 from host_driver.integrations.folder_name import BY_FILES, FolderName, note_before_load
-from host_driver.integrations.releases import SGLANG
+from host_driver.integrations.releases import SGLANG, SGLANG_SCHEDULER
 from host_driver.integrations.sglang.arguments import argument, download_of, keyed_paths
 from host_driver.integrations.sglang.checksums import RankChecksums, group_store
-from host_driver.integrations.sglang_plugin import SCHEDULER
 from kvlane.errors import ConfigError
 
 with SGLANG.fitting():
@@ -187,7 +186,7 @@ def folder_name() -> FolderName:
 def _folder_name_at(
     model: str | None, revision: str | None, others: tuple[str, ...], reloads: int
 ) -> FolderName:
-    is_first_load = not reloads and SCHEDULER in sys.modules  # the server has started this process
+    is_first_load = not reloads and SGLANG_SCHEDULER in sys.modules
     began_ns = _process_began_ns() if is_first_load else time.time_ns()
     return FolderName(
         _local_folders(model, revision, others), began_ns, _downloads(model, revision, others)

@@ -9,8 +9,8 @@ from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from host_driver.integrations.answer_rule import AnswerRule
 from host_driver.integrations.downloads import model_folder
+from host_driver.integrations.vllm.answer_rule import AnswerRule
 from host_driver.integrations.vllm.groups import CacheGroups
 from host_driver.integrations.vllm.request_params import UNLIMITED
 from kvlane.limits import MAX_TEMPLATE_BYTES, MAX_WATCHED_ANSWERS

@@ -12,7 +12,7 @@ from typing import Any
 from weakref import WeakSet, ref
 
 from host_driver.integrations.agent_link import AgentLink
-from host_driver.integrations.vllm.callers import nearest_caller
+from host_driver.integrations.callers import nearest_caller
 
 _logger = logging.getLogger(__name__)
 

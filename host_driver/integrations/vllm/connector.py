@@ -23,17 +23,17 @@ from vllm.v1.core.kv_cache_utils import resolve_none_hash_seed
 from vllm.v1.metrics.cache_hit_source import CacheHitSource
 
 from host_driver.integrations.agent_link import AgentLink
-from host_driver.integrations.answer_rule import AnswerRule
 from host_driver.integrations.by_salt import by_salt, suffix_of_request
+from host_driver.integrations.callers import is_scheduler_paused, model_getter
 from host_driver.integrations.engine_pipeline import engine_root
 from host_driver.integrations.folder_name import FolderName
 from host_driver.integrations.naming import of_tenant
 from host_driver.integrations.releases import VLLM
 from host_driver.integrations.vllm.announcer import Announcer
+from host_driver.integrations.vllm.answer_rule import AnswerRule
 from host_driver.integrations.vllm.answers import Answers, may_reason
 from host_driver.integrations.vllm.block_layout import layout_of, require_codable
 from host_driver.integrations.vllm.cacheable import cacheable_under
-from host_driver.integrations.vllm.callers import is_scheduler_paused, model_getter
 from host_driver.integrations.vllm.clears import Clears
 from host_driver.integrations.vllm.control_calls import (
     follow_adapters,

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from functools import wraps
 from typing import Any
 
-from host_driver.integrations.vllm.callers import nearest_caller
+from host_driver.integrations.callers import nearest_caller
 
 _FREQUENT_CALLS = ("flush_aux_output", "release_late_interaction_query_cache")
 """Calls to the workers that vLLM makes while it serves. They change no weights."""

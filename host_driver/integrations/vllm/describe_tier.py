@@ -10,11 +10,11 @@ from typing import Any
 import vllm
 from vllm import platforms
 
+from host_driver.integrations.callers import callers_config
 from host_driver.integrations.downloads import CONFIG_FILE
 from host_driver.integrations.engine_pipeline import quantiser_of
 from host_driver.integrations.given_settings import EngineSettings
 from host_driver.integrations.naming import named_by_content, scales_digest
-from host_driver.integrations.vllm.callers import callers_config
 from host_driver.integrations.vllm.keyed_settings import Defaults, changed_fields, changed_variables
 from host_driver.integrations.vllm.layer_forms import require_causal, specs_by_layer
 from host_driver.integrations.vllm.model_identity import (

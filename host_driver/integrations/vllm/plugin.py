@@ -10,7 +10,7 @@ from functools import wraps
 from importlib import import_module
 from typing import Any
 
-from host_driver.integrations.vllm.callers import nearest_caller
+from host_driver.integrations.callers import nearest_caller
 
 _CONNECTOR = "KvlaneConnector"
 _TIER = "KvlaneTier"
@@ -53,7 +53,7 @@ def _note_files(engine: Any, *, is_front_end: bool = False) -> None:
             named = settings.get("weights_version", "")
             identity.note_folders(engine, named, is_front_end=is_front_end)
         if engine.lora_config and _LMCACHE in str(engine.kv_transfer_config):
-            import_module("host_driver.integrations.lmcache.lora").keep_adapters_apart()
+            import_module("host_driver.integrations.vllm.lmcache_lora").keep_adapters_apart()
 
 
 def _own_settings(transfer: dict[str, Any]) -> list[dict[str, Any]]:

@@ -11,7 +11,7 @@ from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
 from vllm.distributed.kv_transfer.kv_connector.v1 import multi_connector
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorHandshakeMetadata
 
-from host_driver.integrations.vllm.callers import among_callers
+from host_driver.integrations.callers import among_callers
 from host_driver.integrations.vllm.plan import Rank
 
 

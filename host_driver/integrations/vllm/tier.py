@@ -13,11 +13,11 @@ from vllm.v1.kv_offload.base import LookupResult, Medium, OffloadingEvent
 from vllm.v1.kv_offload.tiering import base
 
 from host_driver.integrations.agent_link import AgentLink
+from host_driver.integrations.callers import callers_config
 from host_driver.integrations.engine_pipeline import engine_root
 from host_driver.integrations.given_settings import EngineSettings
 from host_driver.integrations.naming import of_tenant
 from host_driver.integrations.releases import VLLM
-from host_driver.integrations.vllm.callers import callers_config
 from host_driver.integrations.vllm.clears import TierClears
 from host_driver.integrations.vllm.describe_tier import describe_tier
 from host_driver.integrations.vllm.float_layouts import row_layouts

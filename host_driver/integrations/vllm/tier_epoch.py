@@ -5,8 +5,8 @@ It calls the workers through the engine's executor, and waits for their checksum
 
 from __future__ import annotations
 
+from host_driver.integrations.callers import nearest_caller
 from host_driver.integrations.folder_name import FolderName
-from host_driver.integrations.vllm.callers import nearest_caller
 from host_driver.integrations.vllm.control_calls import follow_weights, has_no_used_blocks
 from host_driver.integrations.vllm.epoch import Epoch, private_epoch
 from host_driver.integrations.vllm.plan import WeightsReport

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import logging
 
+from host_driver.integrations.callers import among_callers, callers_config
 from host_driver.integrations.vllm.cacheable import cacheable_under
-from host_driver.integrations.vllm.callers import among_callers, callers_config
 
 _logger = logging.getLogger(__name__)
 

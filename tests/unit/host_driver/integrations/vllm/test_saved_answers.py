@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from host_driver.integrations.answer_rule import AnswerRule
+from host_driver.integrations.vllm.answer_rule import AnswerRule
 from host_driver.integrations.vllm.answers import Answers, may_reason
 from host_driver.integrations.vllm.settings import ConnectorSettings
 from kvlane.errors import ConfigError

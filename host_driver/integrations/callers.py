@@ -1,4 +1,4 @@
-"""Finds objects of vLLM in the functions that call kvlane, for facts that it does not pass on."""
+"""Finds an engine's objects in the functions that call kvlane, for facts that it withholds."""
 
 from __future__ import annotations
 
