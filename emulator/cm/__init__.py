@@ -2,5 +2,6 @@
 
 ``states`` has the state table and ``manager`` applies it, without I/O. ``service`` runs a manager
 on queue pair 1 of a NIC, and ``rendezvous`` finds the NIC behind an IP address and port. The
-consumer is the code that calls the manager and receives its events.
+consumer is the code that calls the manager and receives its events, such as ``endpoint``, the
+state behind a CM ID of either drop-in.
 """

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from enum import IntFlag
 from typing import TypeAlias
 
 from emulator.wire.cm import Rep, Req, SidrRep, SidrReq
@@ -96,3 +97,24 @@ CmEvent: TypeAlias = (
     | ServiceRequest
     | ServiceResponse
 )
+
+
+class rdma_cm_event_type(IntFlag):  # noqa: N801 -- the name in librdmacm
+    """The kinds of event that programs see."""
+
+    RDMA_CM_EVENT_ADDR_RESOLVED = 0
+    RDMA_CM_EVENT_ADDR_ERROR = 1
+    RDMA_CM_EVENT_ROUTE_RESOLVED = 2
+    RDMA_CM_EVENT_ROUTE_ERROR = 3
+    RDMA_CM_EVENT_CONNECT_REQUEST = 4
+    RDMA_CM_EVENT_CONNECT_RESPONSE = 5
+    RDMA_CM_EVENT_CONNECT_ERROR = 6
+    RDMA_CM_EVENT_UNREACHABLE = 7
+    RDMA_CM_EVENT_REJECTED = 8
+    RDMA_CM_EVENT_ESTABLISHED = 9
+    RDMA_CM_EVENT_DISCONNECTED = 10
+    RDMA_CM_EVENT_DEVICE_REMOVAL = 11
+    RDMA_CM_EVENT_MULTICAST_JOIN = 12
+    RDMA_CM_EVENT_MULTICAST_ERROR = 13
+    RDMA_CM_EVENT_ADDR_CHANGE = 14
+    RDMA_CM_EVENT_TIMEWAIT_EXIT = 15

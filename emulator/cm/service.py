@@ -22,7 +22,7 @@ from emulator.cm.events import CmEvent, ConnectRequest, ServiceRequest
 from emulator.cm.gsi import GsiQueuePair
 from emulator.cm.manager import CmOptions, ConnectionManager
 from emulator.cm.rendezvous import address_book
-from emulator.pyverbs.fabric import Closable, EventQueue, Port, finalize
+from emulator.devices.fabric import Closable, EventQueue, Port, finalize
 
 Sink = Callable[[CmEvent], None]
 

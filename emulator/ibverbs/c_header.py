@@ -5,13 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Any
 
+from emulator.devices.attributes import CLOCK_KHZ, OPCODES, DeviceAttributes
+from emulator.devices.config import MAX_DEVICES
 from emulator.ibverbs import granting, layout, qp_words
 from emulator.injection.injector import NO_QP
 from emulator.injection.plan import Verb
 from emulator.nic import infiniband
-from emulator.pyverbs._device_attributes import DeviceAttr, DeviceAttrEx
-from emulator.pyverbs._posting import OPCODES
-from emulator.pyverbs.config import MAX_DEVICES
 from emulator.roce import state
 from kvlane.transport.verbs.enums import QpType, WrOpcode
 
@@ -62,8 +61,8 @@ def _macros() -> dict[str, object]:
         "MAX_QPS": layout.LIMITS.max_qps,
         "MAX_CQS": layout.LIMITS.max_cqs,
         "MAX_SRQS": layout.LIMITS.max_srqs,
-        "CLOCK_KHZ": DeviceAttrEx.hca_core_clock,
-        "FIRMWARE": f'"{DeviceAttr.fw_version}"',
+        "CLOCK_KHZ": CLOCK_KHZ,
+        "FIRMWARE": f'"{DeviceAttributes.fw_version}"',
         **{verb.name: int(verb) for verb in (Verb.POST_SEND, Verb.POST_RECV, Verb.POLL_CQ)},
         "NO_QP": f"({NO_QP})",
         "EACH_DEVICE_FIELD(DO)": _each(list(granting.device_attributes())),

@@ -8,14 +8,14 @@ import logging
 import secrets
 import time
 from contextlib import nullcontext, suppress
+from dataclasses import replace
 
 from emulator.cm import events
+from emulator.cm.addresses import SocketAddress, device_of, source_towards
+from emulator.cm.endpoint import Endpoint, News, Pending
 from emulator.cm.rendezvous import EPHEMERAL_PORTS, Claim
-from emulator.pyverbs._cm_addresses import SocketAddress, addresses_of, device_of, source_towards
-from emulator.pyverbs._cm_endpoint import Endpoint
-from emulator.pyverbs._cm_news import News, Pending
-from emulator.pyverbs.fabric import EventQueue
-from emulator.pyverbs.qp import QPAttr
+from emulator.devices.fabric import EventQueue
+from emulator.roce.attributes import QpAttributes
 from emulator.wire.errors import WireError
 from emulator.wire.ip_cm import IpCmHeader
 from kvlane.errors import VerbsError
@@ -41,7 +41,7 @@ class ProgramEndpoint(Endpoint):
         if self.local is not None:
             raise VerbsError("the ID has an address already; create another ID")
         if device_of(local.ip, self.devices) is None:
-            usable = addresses_of(self.devices[0])[0]
+            usable = self.devices[0].addresses()[0]
             raise OSError(errno.ENODEV, f"no device has the address {local.ip}; use {usable}")
         self.bind(local, "")
         if self.reuses_address and local.port:
@@ -66,7 +66,7 @@ class ProgramEndpoint(Endpoint):
                 "resolve_addr is refused: no device reaches %s from %s; use the address %s",
                 remote.ip,
                 ip or "any address",
-                addresses_of(self.devices[0])[0] if self.devices else "of a device",
+                self.devices[0].addresses()[0] if self.devices else "of a device",
             )
             return
         port = port or EPHEMERAL_PORTS[next(_source_ports) % len(EPHEMERAL_PORTS)]
@@ -90,12 +90,11 @@ class ProgramEndpoint(Endpoint):
         while self.remote is not None and not self.peer_gid() and time.monotonic() < end_s:
             time.sleep(_LISTENER_POLL_S)
 
-    def attributes(self, state: int) -> tuple[QPAttr, int]:
+    def attributes(self, state: int) -> tuple[QpAttributes, int]:
         """Return the attributes and mask that move a queue pair to ``state``."""
         attr, mask = super().attributes(state)
-        path = attr.ah_attr
-        path.traffic_class = self.traffic_class
-        attr.ah_attr = path
+        if any(attr.ah.dgid):
+            attr.ah = replace(attr.ah, traffic_class=self.traffic_class)
         return attr, mask
 
     def move_to(self, queue: EventQueue[Pending]) -> None:
@@ -146,7 +145,7 @@ class ProgramEndpoint(Endpoint):
         with self.service.manager() as manager:
             manager.detach(event.comm_id)
         device = self.devices[self.port.device.index]
-        self.local = self.local._replace(ip=addresses_of(device)[0])
+        self.local = self.local._replace(ip=device.addresses()[0])
         with suppress(WireError):
             header = IpCmHeader.parse(event.req.private_data)
             self.remote = SocketAddress(header.source, header.source_port)

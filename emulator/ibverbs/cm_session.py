@@ -7,21 +7,20 @@ import os
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
-from emulator.ibverbs import cm_words
+from emulator.cm.endpoint import CmError, News, Pending
+from emulator.cm.events import rdma_cm_event_type
+from emulator.cm.terms import MAX_ACK_TIMEOUT_CODE
+from emulator.devices.fabric import EventQueue, RdmaDevice
+from emulator.ibverbs import cm_words, qp_words
 from emulator.ibverbs.cm_endpoint import ProgramEndpoint
 from emulator.ibverbs.port import ProgramPort
 from emulator.ibverbs.requests import Reply
-from emulator.pyverbs._cm_news import News, Pending
-from emulator.pyverbs._cm_terms import MAX_ACK_TIMEOUT_CODE
-from emulator.pyverbs.fabric import EventQueue, RdmaDevice
-from emulator.pyverbs.librdmacm_enums import RDMA_OPTION_ID_ACK_TIMEOUT, rdma_cm_event_type
-from emulator.pyverbs.pyverbs_error import PyverbsRDMAError
 from emulator.wire.errors import WireError
 from emulator.wire.ip_cm import IpAddress, PortSpace
 from kvlane.errors import ConfigError, VerbsError
 
 _E = rdma_cm_event_type
-_OPTION_TOS, _OPTION_REUSEADDR, _OPTION_AFONLY = range(3)
+_OPTION_TOS, _OPTION_REUSEADDR, _OPTION_AFONLY, _OPTION_ACK_TIMEOUT = range(4)
 _NOT_OURS = "is destroyed or belongs to the parent process; create a new one"
 
 
@@ -71,8 +70,10 @@ class CmSession:
             raise OSError(errno.EBADF, f"the ID {_NOT_OURS}")
         try:
             yield self._ids[handle]
-        except PyverbsRDMAError as error:
-            raise OSError(error.error_code, str(error.__cause__ or error)) from error
+        except CmError as error:
+            failed, code = error.args
+            reason = error.__cause__ or f"{failed}. Errno: {code}, {os.strerror(code)}"
+            raise OSError(code, str(reason)) from error
         except (WireError, ConfigError) as error:
             raise OSError(errno.EINVAL, str(error)) from error
 
@@ -138,7 +139,7 @@ class CmSession:
                 endpoint.reuses_address = bool(value)
             elif name == _OPTION_AFONLY:
                 endpoint.is_ipv6_only = bool(value)
-            elif name == RDMA_OPTION_ID_ACK_TIMEOUT:
+            elif name == _OPTION_ACK_TIMEOUT:
                 if value > MAX_ACK_TIMEOUT_CODE:
                     raise VerbsError(f"the ACK timeout is {value}; use 0 to {MAX_ACK_TIMEOUT_CODE}")
                 endpoint.ack_timeout_code = value
@@ -147,7 +148,7 @@ class CmSession:
         """Return the mask and the attributes that move a queue pair to a state."""
         with self._id(handle) as endpoint:
             attr, mask = endpoint.attributes(state)
-            return Reply([mask, *cm_words.attribute_words(endpoint.port, attr)])
+            return Reply([mask, *qp_words.words_of(attr)])
 
     # Addresses
 

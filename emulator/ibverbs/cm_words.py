@@ -4,20 +4,17 @@ from __future__ import annotations
 
 import array
 from collections.abc import Sequence
-from dataclasses import replace
 from ipaddress import ip_address
 
 from emulator.cm import events
+from emulator.cm.addresses import SocketAddress
+from emulator.cm.endpoint import News
+from emulator.cm.terms import Offer
 from emulator.ibverbs import qp_words
 from emulator.ibverbs.cm_endpoint import ProgramEndpoint
 from emulator.link.gid import GID_BYTES, source_index
 from emulator.nic.infiniband import lid_of, port_gid
-from emulator.pyverbs._cm_addresses import SocketAddress
-from emulator.pyverbs._cm_news import ConnParam, News
-from emulator.pyverbs.addr import AHAttr
-from emulator.pyverbs.fabric import Port
-from emulator.pyverbs.qp import QPAttr
-from emulator.roce.attributes import AddressHandle, QpAttributes
+from emulator.roce.attributes import QpAttributes
 from emulator.wire.cm import Req
 
 _ADDRESS_WORDS = 4
@@ -46,11 +43,11 @@ def ends_of(words: Sequence[int]) -> tuple[SocketAddress | None, SocketAddress |
     return _address_of(*words[:_ADDRESS_WORDS]), _address_of(*words[_ADDRESS_WORDS:])
 
 
-def parameters_of(words: Sequence[int]) -> ConnParam:
+def parameters_of(words: Sequence[int]) -> Offer:
     """Read a ``kv_parameters``."""
-    param = ConnParam(*words[: _NUMBERS + 1])
-    param.set_private_data(_bytes_of(words[_NUMBERS + 1 :], _DATA_BYTES))
-    return param
+    data = _bytes_of(words[_NUMBERS + 1 :], words[_NUMBERS])
+    responder, initiator, flow_control, retries, rnr_retries, srq, qpn = words[:_NUMBERS]
+    return Offer(responder, initiator, flow_control, retries, rnr_retries, srq, qpn, data)
 
 
 def _address_words(address: SocketAddress | None) -> list[int]:
@@ -88,25 +85,10 @@ def _peer_numbers(event: events.CmEvent | News, news: News) -> list[int]:
     ]
 
 
-def _shown_path(path: AHAttr, port: Port) -> AddressHandle:
-    """Return a path with the index of its source in the table that programs see."""
-    if port.lid:
-        return AddressHandle(dlid=path.dlid, has_grh=False)
-    return replace(path.address_handle(port), sgid_index=path.route.sgid_index)
-
-
 def peer_words(event: events.CmEvent | News, news: News) -> list[int]:
     """Return an event's ``kv_parameters``, and the Q_Key and path of a datagram service."""
     data, qkey, attributes = news.private_data, 0, QpAttributes()
     if news.peer is not None:
-        qkey, attributes.ah = news.peer.qkey, _shown_path(news.peer.path, news.endpoint.port)
+        qkey, attributes.ah = news.peer.qkey, news.peer.path
     path = qp_words.words_of(attributes)[-qp_words.PATH_WORDS :]
     return [*_peer_numbers(event, news), len(data), *_padded(data, _DATA_BYTES), qkey, *path]
-
-
-def attribute_words(port: Port, attr: QPAttr) -> list[int]:
-    """Return the words of a queue pair's attributes."""
-    attributes = QpAttributes(**{name: getattr(attr, name) for name in qp_words.QP_FIELDS})
-    if attr.ah_attr.is_global or attr.ah_attr.dlid:
-        attributes.ah = _shown_path(attr.ah_attr, port)
-    return qp_words.words_of(attributes)

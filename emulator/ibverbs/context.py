@@ -13,6 +13,7 @@ from typing import Any
 
 import numpy as np
 
+from emulator.devices.fabric import EventQueue
 from emulator.findings.ledger import Findings, Reason
 from emulator.findings.queues import full_receive_queue, full_send_queue
 from emulator.ibverbs import granting, layout, qp_words
@@ -22,7 +23,6 @@ from emulator.ibverbs.requests import Reply
 from emulator.injection.injector import NO_QP
 from emulator.injection.plan import Verb
 from emulator.link.gid import gid_halves
-from emulator.pyverbs.fabric import EventQueue
 from emulator.roce.attributes import AddressHandle, QpCaps, QpMask
 from emulator.roce.completion_queues import first_free
 from emulator.roce.engine import AsyncEvent, RoceEngine

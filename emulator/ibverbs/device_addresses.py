@@ -13,11 +13,11 @@ from dataclasses import dataclass
 from ipaddress import IPv6Address, ip_address
 from typing import NamedTuple
 
+from emulator.devices.config import FabricConfig
 from emulator.ibverbs.ipv4_gids import ipv4_gid_of
 from emulator.link.gid import gid_ip, ip_gid
 from emulator.link.netlink import AddressFlag, IpAddress, Netlink
 from emulator.nic.gid_table import GidRow
-from emulator.pyverbs.config import FabricConfig
 from kvlane.limits import MAX_DEVICE_ADDRESSES
 
 _UP = 0x1

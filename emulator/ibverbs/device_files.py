@@ -11,18 +11,18 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
+from emulator.devices.attributes import DeviceAttributes
 from emulator.ibverbs import rdma_command
 from emulator.ibverbs.port import ProgramPort
 from emulator.nic.infiniband import SM_LID
-from emulator.pyverbs._device_attributes import DeviceAttr
 from kvlane.errors import StorageError
 from kvlane.kernels.jit import folder
 
 _PREFIX = "running-devices-"
 _OF_A_DEVICE = {
     "node_type": "1: CA",
-    "fw_ver": DeviceAttr.fw_version,
-    "hw_rev": str(DeviceAttr.hw_ver),
+    "fw_ver": DeviceAttributes.fw_version,
+    "hw_rev": str(DeviceAttributes.hw_ver),
     "hca_type": "kvlane",
     "board_id": "kvlane",
     "device/numa_node": "0",

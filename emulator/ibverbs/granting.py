@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from emulator.devices.attributes import DeviceAttributes
 from emulator.ibverbs.layout import LIMITS
 from emulator.nic.profiles import SOFT_ROCE, DeviceProfile
-from emulator.pyverbs._device_attributes import DeviceAttr
 from emulator.roce.attributes import FIELD_OF_BIT, QpAttributes, QpCaps, QpMask
 from emulator.roce.state import MAX_INLINE_BYTES, MAX_RD_ATOMIC
 from kvlane.errors import VerbsError
@@ -19,7 +19,7 @@ from kvlane.transport.verbs.enums import Mtu
 _SGE_BYTES = 16
 _MAX_RETRIES = 7
 _MAX_ASKED_RD_ATOMIC = 128
-_AS_IN_THE_DROP_IN = (
+_SAME_FOR_ALL_PROFILES = (
     *("max_mr_size", "page_size_cap", "hw_ver", "device_cap_flags", "max_pd", "max_ah"),
     *("max_pkeys", "local_ca_ack_delay", "phys_port_cnt"),
 )
@@ -40,7 +40,7 @@ def device_attributes(profile: DeviceProfile = SOFT_ROCE) -> dict[str, int]:
     """Return the fields of ``ibv_device_attr`` that are numbers."""
     max_qp = LIMITS.max_qps - 2
     return {
-        **{name: getattr(DeviceAttr, name) for name in _AS_IN_THE_DROP_IN},
+        **{name: getattr(DeviceAttributes, name) for name in _SAME_FOR_ALL_PROFILES},
         **dict.fromkeys(("max_qp_wr", "max_srq_wr"), profile.max_wr),
         **dict.fromkeys(("max_sge", "max_sge_rd", "max_srq_sge"), profile.max_sge),
         **dict.fromkeys(("max_qp_rd_atom", "max_qp_init_rd_atom"), profile.max_rd_atomic),

@@ -15,6 +15,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from emulator.devices.config import ADDRESSING
+from emulator.devices.fabric import Port, RdmaDevice
 from emulator.ibverbs import _bridge_kernels as kernels
 from emulator.ibverbs import _payload_kernels as payload
 from emulator.ibverbs import layout, state
@@ -26,8 +28,6 @@ from emulator.link.gid import gid_halves, gid_ip
 from emulator.nic.gid_table import GidTable
 from emulator.nic.infiniband import port_gid
 from emulator.nic.links import UDP
-from emulator.pyverbs.config import ADDRESSING
-from emulator.pyverbs.fabric import Port, RdmaDevice
 from emulator.roce.attributes import AddressHandle
 from emulator.roce.engine import RoceEngine
 from kvlane.base.system.descriptors import memfd_create

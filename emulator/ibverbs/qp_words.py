@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import fields
 
+from emulator.devices.fabric import PORT_NUM
 from emulator.ibverbs.port import ProgramPort
 from emulator.link.gid import gid_halves, gid_of_halves
-from emulator.pyverbs.fabric import PORT_NUM
 from emulator.roce.attributes import AddressHandle, QpAttributes, QpMask
 from kvlane.errors import VerbsError
 from kvlane.transport.verbs.enums import QpState

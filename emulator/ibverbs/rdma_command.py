@@ -5,10 +5,10 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 
+from emulator.devices.attributes import DeviceAttributes
+from emulator.devices.fabric import PORT_NUM
 from emulator.ibverbs.port import ProgramPort
 from emulator.nic.infiniband import SM_LID
-from emulator.pyverbs._device_attributes import DeviceAttr
-from emulator.pyverbs.fabric import PORT_NUM
 
 SCRIPT = r"""#!/bin/sh
 form=text
@@ -53,7 +53,7 @@ def _link(port: ProgramPort) -> tuple[str, dict[str, object]]:
 
 def _dev(port: ProgramPort) -> tuple[str, dict[str, object]]:
     guid = port.device.guid.to_bytes(8, "big").hex(":", 2)
-    facts: dict[str, object] = {"node_type": "ca", "fw": DeviceAttr.fw_version}
+    facts: dict[str, object] = {"node_type": "ca", "fw": DeviceAttributes.fw_version}
     facts |= {"node_guid": guid, "sys_image_guid": guid}
     words = " ".join(f"{name} {value}" for name, value in facts.items())
     return f"{port.device.index}: {port.device.name}: {words} ", facts

@@ -13,6 +13,8 @@ from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
 
+from emulator.devices.config import IPV4, FabricConfig
+from emulator.devices.fabric import RdmaDevice
 from emulator.findings.ledger import Findings
 from emulator.findings.watch import FailureWatch
 from emulator.ibverbs import libraries
@@ -31,8 +33,6 @@ from emulator.ibverbs.requests import (
 )
 from emulator.injection.plan import VERBS, Verb
 from emulator.nic.links import UDP
-from emulator.pyverbs.config import IPV4, FabricConfig
-from emulator.pyverbs.fabric import RdmaDevice
 from kvlane.base.text.plain_text import plain_text
 from kvlane.kernels.jit.ahead import compile_sets
 from kvlane.kernels.warm_ups import IBVERBS, device_sets

@@ -11,9 +11,9 @@ from types import ModuleType
 
 import click
 
+from emulator.devices.config import FabricConfig
+from emulator.devices.fabric_options import fabric_config, fabric_options
 from emulator.nic.links import RAW, LinkPlace, open_link
-from emulator.pyverbs.config import FabricConfig
-from emulator.pyverbs.fabric_options import fabric_config, fabric_options
 from emulator.pyverbs.loader import installed
 from kvlane.errors import ConfigError
 from kvlane.kernels.jit import JIT_ENABLED

@@ -1,27 +1,18 @@
-"""IP addresses for connection management, and the devices that own them."""
+"""Port spaces and addresses as programs give them."""
 
 from __future__ import annotations
 
 import errno
 import socket
-from collections.abc import Sequence
 from ipaddress import ip_address
-from typing import NamedTuple
 
-from emulator.pyverbs import fabric
+from emulator.cm.addresses import SocketAddress
 from emulator.pyverbs._structure import PlainObject
 from emulator.pyverbs.librdmacm_enums import RAI_PASSIVE, rdma_port_space
 from emulator.pyverbs.pyverbs_error import PyverbsRDMAError
-from emulator.wire.ip_cm import IpAddress, PortSpace
+from emulator.wire.ip_cm import PortSpace
 
 _SPACES = {rdma_port_space.RDMA_PS_TCP: PortSpace.TCP, rdma_port_space.RDMA_PS_UDP: PortSpace.UDP}
-
-
-class SocketAddress(NamedTuple):
-    """An IP address and a port number of a port space."""
-
-    ip: IpAddress
-    port: int
 
 
 def port_space(number: int) -> PortSpace:
@@ -32,36 +23,6 @@ def port_space(number: int) -> PortSpace:
         raise PyverbsRDMAError(
             f"Failed to create CM ID of port space 0x{number:x}", errno.EPROTONOSUPPORT
         ) from None
-
-
-def addresses_of(device: fabric.RdmaDevice) -> tuple[IpAddress, ...]:
-    """Return a device's IP addresses. On the raw link, this opens the device to read them."""
-    return device.addresses()
-
-
-def device_of(
-    ip: IpAddress | None, devices: Sequence[fabric.RdmaDevice] = ()
-) -> fabric.RdmaDevice | None:
-    """Return the first device with this address; None and the wildcard match any device.
-
-    Without ``devices``, those of this process are searched.
-    """
-    for device in devices or fabric.devices():
-        if ip is None or ip.is_unspecified or device.has_address(ip):
-            return device
-    return None
-
-
-def source_towards(ip: IpAddress, devices: Sequence[fabric.RdmaDevice] = ()) -> IpAddress | None:
-    """Return the local address from which to reach ``ip``, or None if no device has one."""
-    device = device_of(ip, devices) or device_of(None, devices)
-    if device is None:
-        return None
-    if ip in addresses_of(device):
-        return ip
-    same_kind = [own for own in addresses_of(device) if own.version == ip.version]
-    alike = [own for own in same_kind if own.is_link_local == ip.is_link_local]
-    return next(iter([*alike, *same_kind]), None)
 
 
 class AddrInfo(PlainObject):

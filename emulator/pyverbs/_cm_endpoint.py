@@ -1,95 +1,30 @@
-"""The state behind a CM ID: one end of a connection, or a listener.
-
-A thread of the device queues connection management events. The program's thread handles each event
-when it fetches it; only then does the queue pair change state and the peer get a reply.
-"""
+"""The state behind a ``CMID``, with the queue pair that the ID has created."""
 
 from __future__ import annotations
 
 import errno
-from collections.abc import Sequence
-from ipaddress import IPv4Address, IPv6Address
 
-from emulator.cm import events
-from emulator.cm.rendezvous import Claim, claim_any
-from emulator.cm.service import CmService, service_of
-from emulator.pyverbs import _cm_terms
-from emulator.pyverbs._cm_addresses import SocketAddress, device_of, source_towards
-from emulator.pyverbs._cm_news import ConnParam, DatagramPeer, News, Pending, resources
-from emulator.pyverbs._structure import read_only
+from emulator.cm.addresses import SocketAddress, device_of, source_towards
+from emulator.cm.endpoint import ESTABLISH_FAILED, Endpoint, News
+from emulator.cm.events import ConnectResponse, rdma_cm_event_type
+from emulator.cm.terms import Offer, Terms, connected_attributes
+from emulator.pyverbs._cm_news import ConnParam
+from emulator.pyverbs._queue_pair import qp_attr_of
 from emulator.pyverbs.base import verbs_errors
-from emulator.pyverbs.fabric import EventQueue, Port, RdmaDevice
-from emulator.pyverbs.librdmacm_enums import rdma_cm_event_type
 from emulator.pyverbs.pyverbs_error import PyverbsRDMAError
 from emulator.pyverbs.qp import ECE, QP, QPAttr
 from emulator.roce.attributes import QpMask
-from emulator.wire.cm import RejectReason, Rep, Req, SidrStatus
-from emulator.wire.ip_cm import IpAddress, IpCmHeader, PortSpace, service_id
-from kvlane.errors import VerbsError
 from kvlane.transport.verbs.enums import QpState
 
 _E = rdma_cm_event_type
-_PSN_BITS = 24
-_PORT_BITS = 16
-_DEFAULT_BACKLOG = 1024
 
 
-class Endpoint:
-    """Addresses, device, communication and queue pair of one CM ID."""
+class QpEndpoint(Endpoint):
+    """An endpoint that moves its queue pair, and raises the errors of pyverbs."""
 
-    port: Port = read_only("service.port", "The port of the bound device.")
-    _most_reads: int = read_only("port.config.profile.max_rd_atomic", "The device's limit.")
-    is_ipv6_only = False
-
-    def __init__(
-        self,
-        space: PortSpace,
-        shared: EventQueue[Pending] | None = None,
-        devices: Sequence[RdmaDevice] = (),
-    ) -> None:
-        """``shared`` is the queue of an event channel; an ID without one has its own."""
-        self.space = space
-        self.devices = devices
-        """The devices to choose from; if empty, those of this process."""
-        self.is_synchronous = shared is None
-        self.events: EventQueue[Pending] = EventQueue() if shared is None else shared
-        self.local: SocketAddress | None = None
-        self.remote: SocketAddress | None = None
-        self.qp: QP | None = None
-        self.ack_timeout_code: int | None = None
-        self.ece = ECE()
-        """Enhanced connection establishment options to send to the peer."""
-        self.over = False
-        """Whether the program has fetched the DISCONNECTED event."""
-        self._service: CmService | None = None
-        self._terms: _cm_terms.Terms | None = None
-        self._comm_id: int | None = None
-        self._listener: int | None = None
-        self._claim: Claim | None = None
-        self._children: dict[int, Endpoint] = {}
-        """Requests that the program has not fetched yet."""
-
-    # Device and addresses
-
-    @property
-    def service(self) -> CmService:
-        """Connection management of the device."""
-        if self._service is None:
-            raise PyverbsRDMAError("the ID is bound to no device yet", errno.EINVAL)
-        return self._service
-
-    @property
-    def is_bound(self) -> bool:
-        """Whether the endpoint is bound to a device."""
-        return self._service is not None
-
-    def bind(self, local: SocketAddress, failed: str) -> None:
-        """Bind to the device that owns ``local``; ``failed`` is the error message."""
-        device = device_of(local.ip, self.devices)
-        if device is None:
-            raise PyverbsRDMAError(failed, errno.ENODEV)
-        self.local = local
-        self._service = service_of(device.open())
+    error = PyverbsRDMAError
+    qp: QP | None = None
+    """None if the program manages its own."""
 
     def resolve(self, local: SocketAddress | None, remote: SocketAddress) -> News:
         """Choose the device and remember the peer's address; ``connect`` looks up its GID."""
@@ -101,213 +36,37 @@ class Endpoint:
             self.bind(SocketAddress(ip, 0 if local is None else local.port), "")
         return News(_E.RDMA_CM_EVENT_ADDR_RESOLVED, self)
 
-    @property
-    def is_datagram(self) -> bool:
-        """Whether the endpoint uses a datagram queue pair."""
-        return self.space == PortSpace.UDP
-
-    # Passive side
-
-    def listen(self, backlog: int) -> None:
-        """Listen for connection requests on the bound address."""
-        failed = "Listen Failed"
-        if self.local is None or self._listener is not None:
+    def offer(self, param: ConnParam | None, failed: str) -> Offer:
+        """Return the program's parameters, with the facts of the ID's queue pair."""
+        if param is None and self.qp is None:
             raise PyverbsRDMAError(failed, errno.EINVAL)
-        try:
-            # The lock holds back the request of a client that sees the claim at once.
-            with verbs_errors(failed), self.service.manager() as manager:
-                self._claim_address(self.local, self.port.gids[0])
-                self._listener = manager.listen(
-                    self._service_id(self.local),
-                    backlog or _DEFAULT_BACKLOG,
-                    self._served_ips(self.local.ip),
-                )
-                self.service.listeners[self._listener] = self._on_request
-        except PyverbsRDMAError as error:
-            self._release()
-            if isinstance(error.__cause__, VerbsError):
-                raise PyverbsRDMAError(failed, errno.EADDRINUSE) from error.__cause__
-            raise
-
-    def _served_ips(self, ip: IpAddress) -> list[IpAddress]:
-        """``::`` serves IPv4 too, as on Linux."""
-        return [IPv4Address(0), ip] if ip == IPv6Address(0) and not self.is_ipv6_only else [ip]
-
-    def _claim_address(self, local: SocketAddress, gid: bytes) -> None:
-        """Replace the claim. With an empty ``gid``, the address is taken but leads nowhere."""
-        self._release()
-        book = self.service.addresses
-        if local.port:
-            self._claim = book.claim(self.space, local.ip, local.port, gid)
-            return
-        start = self.service.rng.getrandbits(_PORT_BITS)
-        port, self._claim = claim_any(book, self.space, local.ip, gid, start)
-        self.local = local._replace(port=port)
-
-    def _on_request(self, event: events.CmEvent) -> None:
-        """Queue a new request. Runs on the device's thread."""
-        child = type(self)(self.space, None if self.is_synchronous else self.events, self.devices)
-        child._service, child._comm_id = self._service, event.comm_id
-        child.local = self.local
-        child.service.consumers[event.comm_id] = child._on_event
-        self._children[event.comm_id] = child
-        self.events.put((self, event))
-
-    def accept(self, param: ConnParam | None) -> None:
-        """Make the queue pair ready, and accept the request."""
-        failed = "Failed to Accept Connection"
-        comm_id, service = self._require_comm_id(failed), self.service
-        data = b"" if param is None else param.private_data
-        qpn = self._qpn(param, failed)
-        if self.is_datagram:
-            with verbs_errors(failed), service.manager() as manager:
-                manager.answer_service(comm_id, qpn, _cm_terms.UDP_QKEY, data, service.now())
-            return
-        terms, asked = self._require_terms(failed), param or ConnParam.largest()
-        self._require_path_mtu(comm_id, terms, failed)
-        terms.responder_resources = resources(asked.responder_resources, terms.responder_resources)
-        terms.initiator_depth = min(
-            terms.initiator_depth, resources(asked.initiator_depth, terms.initiator_depth)
-        )
-        self._apply_option(terms)
-        self._move_queue_pair(terms)
-        rep = Rep(
-            local_comm_id=0,
-            remote_comm_id=0,
-            local_qpn=qpn,
-            starting_psn=terms.starting_psn,
-            responder_resources=terms.responder_resources,
-            initiator_depth=terms.initiator_depth,
-            rnr_retry_count=asked.rnr_retry_count,
-            flow_control=int(bool(asked.flow_control)),
-            srq=self._srq(asked),
-            local_ca_guid=self.port.device.guid,
-            vendor_id=self.ece.vendor_id,
-            private_data=data,
-        )
-        with verbs_errors(failed), service.manager() as manager:
-            manager.accept(comm_id, rep, service.now(), self.ece.options)
-
-    def _require_path_mtu(self, comm_id: int, terms: _cm_terms.Terms, failed: str) -> None:
-        """Reject the request if its path MTU does not fit the port (IBTA 1.7 section 12.6.7.2)."""
-        fault = _cm_terms.path_mtu_fault(terms.path_mtu, self.port.mtu)
-        if not fault:
-            return
-        with verbs_errors(failed), self.service.manager() as manager:
-            reason = RejectReason.INVALID_PATH_MTU
-            manager.reject(comm_id, b"", self.service.now(), reason)
-        raise PyverbsRDMAError(f"{failed}: {fault}", errno.EINVAL)
-
-    # Active side
-
-    def connect(self, param: ConnParam | None) -> None:
-        """Send a connection request; an event reports the result."""
-        failed = "Failed to Connect"
-        if self.remote is None or self._comm_id is not None:
-            raise PyverbsRDMAError(failed, errno.EINVAL)
-        qpn = self._qpn(param, failed)
-        gid = self.service.addresses.resolve(self.space, self.remote.ip, self.remote.port)
-        if gid is None:
-            reason = RejectReason.INVALID_SERVICE_ID
-            self.events.put((self, News(_E.RDMA_CM_EVENT_REJECTED, self, status=reason)))
-            return
-        with verbs_errors(failed):
-            if self.is_datagram:
-                self._ask_for_service(gid, param)
-            else:
-                self._request(gid, param, qpn)
-
-    def _ask_for_service(self, gid: bytes, param: ConnParam | None) -> None:
-        data = self._addresses() + (b"" if param is None else param.private_data)
-        wanted = self._service_id(self.remote)
-        with self.service.manager() as manager:
-            comm_id = manager.resolve_service(gid, wanted, data, self.service.now())
-            self._begin(comm_id, _cm_terms.Terms(gid, 0))
-
-    def _request(self, gid: bytes, param: ConnParam | None, qpn: int) -> None:
         asked = param or ConnParam.largest()
-        terms = _cm_terms.Terms(gid, self.service.rng.getrandbits(_PSN_BITS))
-        terms.path_mtu = int(self.port.mtu)
-        terms.responder_resources = resources(asked.responder_resources, self._most_reads)
-        terms.initiator_depth = resources(asked.initiator_depth, self._most_reads)
-        terms.retry_count = asked.retry_count
-        self._apply_option(terms)
-        req = Req(
-            local_comm_id=0,
-            service_id=self._service_id(self.remote),
-            local_qpn=qpn,
-            starting_psn=terms.starting_psn,
-            primary=_cm_terms.path_record(self.port, gid, terms.ack_timeout_code),
-            local_ca_guid=self.port.device.guid,
-            vendor_id=self.ece.vendor_id,
-            responder_resources=terms.responder_resources,
-            initiator_depth=terms.initiator_depth,
-            flow_control=int(bool(asked.flow_control)),
-            retry_count=terms.retry_count,
-            rnr_retry_count=asked.rnr_retry_count,
-            path_mtu=terms.path_mtu,
-            srq=self._srq(asked),
-            private_data=self._addresses() + asked.private_data,
+        return Offer(
+            asked.responder_resources,
+            asked.initiator_depth,
+            asked.flow_control,
+            asked.retry_count,
+            asked.rnr_retry_count,
+            asked.srq if self.qp is None else self.qp.srq is not None,
+            asked.qpn if self.qp is None else self.qp.qp_num,
+            asked.private_data,
         )
-        with self.service.manager() as manager:
-            self._begin(manager.connect(req, self.service.now(), self.ece.options), terms)
-
-    def _begin(self, comm_id: int, terms: _cm_terms.Terms) -> None:
-        self._comm_id, self._terms = comm_id, terms
-        self.service.consumers[comm_id] = self._on_event
-
-    def _addresses(self) -> bytes:
-        assert self.local is not None
-        assert self.remote is not None
-        return IpCmHeader(self.local.ip, self.remote.ip, self.local.port).emit()
-
-    def _service_id(self, address: SocketAddress | None) -> int:
-        assert address is not None
-        return service_id(self.space, address.port)
 
     def establish(self) -> None:
         """Tell the peer that the program's own queue pair is ready."""
-        failed = "Failed to Complete an active connection request"
         if self.qp is not None:
-            raise PyverbsRDMAError(failed, errno.EINVAL)
-        comm_id = self._require_comm_id(failed)
-        with verbs_errors(failed), self.service.manager() as manager:
-            manager.establish(comm_id, self.service.now())
-
-    # Both sides
-
-    def reject(self, private_data: bytes) -> None:
-        """Reject the request."""
-        failed = "Failed to Reject Connection"
-        comm_id = self._require_comm_id(failed)
-        with verbs_errors(failed), self.service.manager() as manager:
-            manager.reject(comm_id, private_data, self.service.now())
-
-    def disconnect(self) -> None:
-        """End the connection; the queue pair goes to ERR and is flushed."""
-        failed = "Failed to Disconnect"
-        comm_id = self._require_comm_id(failed)
-        self._fail_queue_pair()
-        with verbs_errors(failed), self.service.manager() as manager:
-            manager.disconnect(comm_id, self.service.now())
+            raise PyverbsRDMAError(ESTABLISH_FAILED, errno.EINVAL)
+        super().establish()
 
     def remote_ece(self) -> ECE:
         """Return the peer's enhanced connection establishment options."""
         terms = self._require_terms("Failed to get remote ECE")
         return ECE(terms.vendor_id, terms.options)
 
-    def attributes(self, state: int) -> tuple[QPAttr, int]:
-        """Return the attributes and mask that move a queue pair to ``state``."""
-        failed = "Failed to get QP attributes"
-        if state == QpState.INIT:
-            return _cm_terms.initial_attributes(self.space)
-        if state not in (QpState.RTR, QpState.RTS):
-            raise PyverbsRDMAError(failed, errno.EINVAL)
-        if self.is_datagram:
-            return _cm_terms.datagram_attributes(QpState(state))
-        terms = self._require_terms(failed)
-        self._apply_option(terms)
-        return _cm_terms.connected_attributes(self.port, terms, QpState(state))
+    def qp_attr(self, state: int) -> tuple[QPAttr, int]:
+        """Return ``attributes`` in the class of pyverbs."""
+        attributes, mask = self.attributes(state)
+        return qp_attr_of(attributes), mask
 
     def adopt(self, qp: QP) -> None:
         """Take over a new queue pair, and move it to INIT, or to RTS for datagrams."""
@@ -315,133 +74,29 @@ class Endpoint:
         if self.is_datagram:
             states += [QpState.RTR, QpState.RTS]
         for state in states:
-            qp.modify(*self.attributes(state))
+            qp.modify(*self.qp_attr(state))
         self.qp = qp
 
-    def close(self) -> None:
-        """Abandon the connection in any state, or stop listening."""
-        self._release()
-        service = self._service
-        # A child that has been forked must leave its parent's communications alone.
-        if service is not None and service.port.is_open:
-            with service.manager() as manager:
-                if self._comm_id is not None:
-                    service.consumers.pop(self._comm_id, None)
-                    manager.abandon(self._comm_id, service.now())
-                if self._listener is not None:
-                    del service.listeners[self._listener]
-                    manager.unlisten(self._listener, service.now())
-        self._comm_id = self._listener = None
-        unseen, self._children = self._children, {}
-        for child in unseen.values():
-            child.close()
-        if self.is_synchronous:
-            self.events.close()
-
-    def _release(self) -> None:
-        claim, self._claim = self._claim, None
-        if claim is not None:
-            claim.release()
-
-    # Events
-
-    def _on_event(self, event: events.CmEvent) -> None:
-        """Queue an event. Runs on the device's thread."""
-        self.events.put((self, event))
-
-    def news(self, event: events.CmEvent | News) -> News:
-        """Handle a queued event on the program's thread, and return the program's view of it."""
-        if isinstance(event, News):
-            return event
-        if isinstance(event, events.ConnectRequest | events.ServiceRequest):
-            return self._children.pop(event.comm_id)._requested(event)
-        if isinstance(event, events.ConnectResponse):
-            return self._answered(event)
-        if isinstance(event, events.ServiceResponse):
-            return self._served(event)
-        if isinstance(event, events.Established):
-            return News(_E.RDMA_CM_EVENT_ESTABLISHED, self)
-        if isinstance(event, events.TimewaitExit):
-            return News(_E.RDMA_CM_EVENT_TIMEWAIT_EXIT, self)
-        return self._ended(event)
-
-    def _requested(self, event: events.ConnectRequest | events.ServiceRequest) -> News:
-        """Initialise this new endpoint from the peer's request."""
-        if isinstance(event, events.ConnectRequest):
-            psn = self.service.rng.getrandbits(_PSN_BITS)
-            self._terms = _cm_terms.Terms.of_request(event.gid, event.req, event.options, psn)
-            self._terms.responder_resources = min(self._terms.responder_resources, self._most_reads)
-            self._terms.initiator_depth = min(self._terms.initiator_depth, self._most_reads)
-        data = event.req.private_data[IpCmHeader.NBYTES :]
-        return News(_E.RDMA_CM_EVENT_CONNECT_REQUEST, self, data)
-
-    def _answered(self, event: events.ConnectResponse) -> News:
-        terms = self._require_terms("Failed to Connect")
-        terms.take_reply(event.rep, event.options)
-        data = event.rep.private_data
+    def _answered(self, event: ConnectResponse) -> News:
+        news = super()._answered(event)
         if self.qp is None:
-            return News(_E.RDMA_CM_EVENT_CONNECT_RESPONSE, self, data)
+            return news
         try:
-            self._move_queue_pair(terms)
+            self._move_queue_pair(self._require_terms("Failed to Connect"))
             with verbs_errors("Failed to Connect"), self.service.manager() as manager:
                 manager.establish(event.comm_id, self.service.now())
         except PyverbsRDMAError as error:
             with self.service.manager() as manager:
                 manager.abandon(event.comm_id, self.service.now())
             return News(_E.RDMA_CM_EVENT_CONNECT_ERROR, self, status=-error.error_code)
-        return News(_E.RDMA_CM_EVENT_ESTABLISHED, self, data)
+        return News(_E.RDMA_CM_EVENT_ESTABLISHED, self, news.private_data)
 
-    def _served(self, event: events.ServiceResponse) -> News:
-        rep = event.rep
-        if rep.status != SidrStatus.VALID:
-            return News(_E.RDMA_CM_EVENT_UNREACHABLE, self, rep.private_data, status=rep.status)
-        gid = self._require_terms("Failed to Connect").gid
-        peer = DatagramPeer(rep.qpn, rep.qkey, _cm_terms.path_to(self.port, gid))
-        return News(_E.RDMA_CM_EVENT_ESTABLISHED, self, rep.private_data, peer=peer)
-
-    def _ended(self, event: events.Rejected | events.Unreachable | events.Disconnected) -> News:
-        if isinstance(event, events.Disconnected):
-            self.over = True
-            return News(_E.RDMA_CM_EVENT_DISCONNECTED, self)
-        self._fail_queue_pair()
-        if isinstance(event, events.Unreachable):
-            return News(_E.RDMA_CM_EVENT_UNREACHABLE, self, status=-errno.ETIMEDOUT)
-        return News(_E.RDMA_CM_EVENT_REJECTED, self, event.private_data, status=event.reason)
-
-    # Queue pair
-
-    def _move_queue_pair(self, terms: _cm_terms.Terms) -> None:
-        """Move the queue pair to RTS, unless the program manages its own."""
+    def _move_queue_pair(self, terms: Terms) -> None:
         if self.qp is not None:
             for state in (QpState.RTR, QpState.RTS):
-                self.qp.modify(*_cm_terms.connected_attributes(self.port, terms, state))
+                attributes, mask = connected_attributes(self.port, terms, state)
+                self.qp.modify(qp_attr_of(attributes), mask)
 
     def _fail_queue_pair(self) -> None:
-        if self.qp is not None and self.space == PortSpace.TCP:
-            attr, _ = _cm_terms.initial_attributes(self.space)
-            attr.qp_state = QpState.ERR
-            self.qp.modify(attr, QpMask.STATE)
-
-    def _apply_option(self, terms: _cm_terms.Terms) -> None:
-        if self.ack_timeout_code is not None:
-            terms.ack_timeout_code = self.ack_timeout_code
-
-    def _qpn(self, param: ConnParam | None, failed: str) -> int:
-        if self.qp is not None:
-            return self.qp.qp_num
-        if param is None:
-            raise PyverbsRDMAError(failed, errno.EINVAL)
-        return param.qpn
-
-    def _srq(self, param: ConnParam) -> int:
-        return int(self.qp.srq is not None if self.qp is not None else bool(param.srq))
-
-    def _require_terms(self, failed: str) -> _cm_terms.Terms:
-        if self._terms is None:
-            raise PyverbsRDMAError(failed, errno.EINVAL)
-        return self._terms
-
-    def _require_comm_id(self, failed: str) -> int:
-        if self._comm_id is None:
-            raise PyverbsRDMAError(failed, errno.EINVAL)
-        return self._comm_id
+        if self.qp is not None and not self.is_datagram:
+            self.qp.modify(QPAttr(qp_state=QpState.ERR), QpMask.STATE)

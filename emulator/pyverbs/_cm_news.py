@@ -3,46 +3,17 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, ClassVar, TypeAlias
+from typing import ClassVar
 
-from emulator.cm.events import CmEvent
+from emulator.cm.endpoint import News, Pending
+from emulator.cm.terms import MAX_RESOURCES
+from emulator.devices.fabric import EventQueue
 from emulator.pyverbs._cm_addresses import AddrInfo
 from emulator.pyverbs._structure import PlainObject, read_only, text_lines, u8, u32
 from emulator.pyverbs.addr import AHAttr
 from emulator.pyverbs.base import PyverbsCM, next_event
-from emulator.pyverbs.fabric import EventQueue
 from emulator.pyverbs.librdmacm_enums import rdma_cm_event_type
 from emulator.pyverbs.pyverbs_error import PyverbsUserError
-from emulator.roce.state import MAX_RD_ATOMIC
-
-if TYPE_CHECKING:
-    from emulator.pyverbs._cm_endpoint import Endpoint
-
-
-@dataclass(frozen=True, slots=True)
-class DatagramPeer:
-    """The queue pair of a datagram service."""
-
-    qpn: int
-    qkey: int
-    path: AHAttr
-
-
-@dataclass(frozen=True, slots=True)
-class News:
-    """An event as programs see it."""
-
-    event_type: rdma_cm_event_type
-    endpoint: Endpoint
-    """The endpoint of the event; for a connection request, the new endpoint."""
-    private_data: bytes = b""
-    status: int = 0
-    """0, a negative errno, or the peer's reason."""
-    peer: DatagramPeer | None = None
-
-
-Pending: TypeAlias = "tuple[Endpoint, CmEvent | News]"
-"""A queued event with its endpoint."""
 
 
 class CMEventChannel(PyverbsCM):
@@ -104,8 +75,6 @@ class CMEvent(PlainObject):
         self.ack_cm_event()
 
 
-MAX_RESOURCES = 0xFF
-"""Selects the device's maximum (RDMA_MAX_RESP_RES, RDMA_MAX_INIT_DEPTH)."""
 _MOST_RETRIES = 7
 
 
@@ -179,11 +148,6 @@ class ConnParam(PlainObject):
         )
 
 
-def resources(wanted: int, offered: int = MAX_RD_ATOMIC) -> int:
-    """Return the limit on concurrent READs and atomics, resolving ``MAX_RESOURCES``."""
-    return min(offered, MAX_RD_ATOMIC) if wanted == MAX_RESOURCES else wanted
-
-
 class UDParam(PlainObject):
     """The peer's datagram queue pair, taken from the ESTABLISHED event."""
 
@@ -191,7 +155,7 @@ class UDParam(PlainObject):
         peer = cm_event.news.peer
         self.qp_num = 0 if peer is None else peer.qpn
         self.qkey = 0 if peer is None else peer.qkey
-        self.ah_attr = AHAttr() if peer is None else peer.path
+        self.ah_attr = AHAttr() if peer is None else AHAttr.of_address_handle(peer.path)
 
 
 @dataclass(eq=False, repr=False)

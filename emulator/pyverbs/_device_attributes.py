@@ -4,15 +4,13 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 
+from emulator.devices.attributes import CLOCK_KHZ, DeviceAttributes
+from emulator.devices.fabric import Port, RdmaDevice
 from emulator.nic.infiniband import SM_LID
-from emulator.nic.profiles import SOFT_ROCE
 from emulator.pyverbs import _device_names as names
 from emulator.pyverbs import libibverbs_enums as e
 from emulator.pyverbs._structure import text_lines
-from emulator.pyverbs.fabric import Port, RdmaDevice
 from emulator.pyverbs.utils import be64toh, gid_str
-from emulator.roce.engine import EngineLimits
-from emulator.roce.state import MAX_RD_ATOMIC, MAX_SGE
 from kvlane.transport.verbs.enums import Mtu
 
 GID_TABLE_LENGTH = 16
@@ -21,33 +19,11 @@ MAX_DM_BYTES = 256 * 1024
 """Total memory of one device, as on ConnectX."""
 MAX_MESSAGE_BYTES = 1 << 31
 
-_MAX_WORK_REQUESTS = 16384
-_MAX_CQE = (1 << 16) - 1
-_ADDRESS_SPACE_BYTES = 1 << 47
-_ALL_PAGE_SIZES = 0xFFFFF000
-"""4 KiB and every greater power of two: memory is one flat address space."""
-_MANY = 1 << 16
-"""The reported limit for objects that use no device resources."""
-_ACK_DELAY_CODE = 15
-"""4.096 us x 2^15: 134 ms, in which a busy host surely schedules the NIC's thread."""
-_CLOCK_KHZ = 1_000_000
 _POLLING = 2
 _LINK_UP = 5
 _WIDTH_4X = 2
 _SPEED_25_GBPS = 32
 
-_LIMITS = EngineLimits()
-_Caps = e.ibv_device_cap_flags
-_CAPS = (
-    _Caps.IBV_DEVICE_BAD_PKEY_CNTR
-    | _Caps.IBV_DEVICE_BAD_QKEY_CNTR
-    | _Caps.IBV_DEVICE_SYS_IMAGE_GUID
-    | _Caps.IBV_DEVICE_RC_RNR_NAK_GEN
-    | _Caps.IBV_DEVICE_SRQ_RESIZE
-    | _Caps.IBV_DEVICE_MEM_WINDOW
-    | _Caps.IBV_DEVICE_MEM_MGT_EXTENSIONS
-    | _Caps.IBV_DEVICE_MEM_WINDOW_TYPE_2B
-)
 _DEVICE_FLUSH_GLOBAL = 1 << 38
 _DEVICE_ATOMIC_WRITE = 1 << 40
 """Bits of ``ib_uverbs_device_cap_flags`` in Linux's ``ib_user_verbs.h``, unnamed in libibverbs. The
@@ -55,48 +31,8 @@ device lacks 1 << 39, FLUSH for persistence."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class DeviceAttr:
-    """Limits and capabilities of a device; 0 marks an unsupported feature."""
-
-    node_guid: int
-    sys_image_guid: int
-    fw_version: str = "1.0"
-    max_mr_size: int = _ADDRESS_SPACE_BYTES
-    page_size_cap: int = _ALL_PAGE_SIZES
-    vendor_id: int = SOFT_ROCE.vendor_id
-    vendor_part_id: int = SOFT_ROCE.vendor_part_id
-    hw_ver: int = 1
-    max_qp: int = _LIMITS.max_qps - 2
-    max_qp_wr: int = _MAX_WORK_REQUESTS
-    device_cap_flags: int = int(_CAPS)
-    max_sge: int = MAX_SGE
-    max_sge_rd: int = MAX_SGE
-    max_cq: int = _LIMITS.max_cqs
-    max_cqe: int = _MAX_CQE
-    max_mr: int = _LIMITS.max_mrs - 1
-    max_pd: int = _MANY
-    max_qp_rd_atom: int = MAX_RD_ATOMIC
-    max_ee_rd_atom: int = 0
-    max_res_rd_atom: int = MAX_RD_ATOMIC * (_LIMITS.max_qps - 2)
-    max_qp_init_rd_atom: int = MAX_RD_ATOMIC
-    max_ee_init_rd_atom: int = 0
-    atomic_caps: int = int(e.ibv_atomic_cap.IBV_ATOMIC_HCA)
-    max_ee: int = 0
-    max_rdd: int = 0
-    max_mw: int = _LIMITS.max_mrs - 1
-    max_raw_ipv6_qps: int = 0
-    max_raw_ethy_qp: int = 0
-    max_mcast_grp: int = 0
-    max_mcast_qp_attach: int = 0
-    max_ah: int = _MANY
-    max_fmr: int = 0
-    max_map_per_fmr: int = 0
-    max_srq: int = _LIMITS.max_srqs
-    max_srq_wr: int = _MAX_WORK_REQUESTS
-    max_srq_sge: int = MAX_SGE
-    max_pkeys: int = 1
-    local_ca_ack_delay: int = _ACK_DELAY_CODE
-    phys_port_cnt: int = 1
+class DeviceAttr(DeviceAttributes):
+    """Limits and capabilities of a device."""
 
     @classmethod
     def of(cls, device: RdmaDevice) -> DeviceAttr:
@@ -212,9 +148,11 @@ class DeviceAttrEx:
     comp_mask: int = 0
     odp_caps: ODPCaps = field(default_factory=ODPCaps)
     completion_timestamp_mask: int = (1 << 64) - 1
-    hca_core_clock: int = _CLOCK_KHZ
+    hca_core_clock: int = CLOCK_KHZ
     """Clock rate in kHz; timestamps are nanoseconds."""
-    device_cap_flags_ex: int = int(_CAPS) | _DEVICE_FLUSH_GLOBAL | _DEVICE_ATOMIC_WRITE
+    device_cap_flags_ex: int = (
+        DeviceAttr.device_cap_flags | _DEVICE_FLUSH_GLOBAL | _DEVICE_ATOMIC_WRITE
+    )
     tso_caps: TSOCaps = field(default_factory=TSOCaps)
     pci_atomic_caps: PCIAtomicCaps = field(default_factory=PCIAtomicCaps)
     rss_caps: RSSCaps = field(default_factory=RSSCaps)

@@ -7,10 +7,11 @@ import socket
 from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from emulator.devices.attributes import OPCODES
+from emulator.devices.fabric import Port
 from emulator.injection.injector import InjectedError
 from emulator.link.gid import gid_halves
 from emulator.pyverbs._structure import signed64
-from emulator.pyverbs.fabric import Port
 from emulator.pyverbs.libibverbs_enums import ibv_qp_create_send_ops_flags
 from emulator.pyverbs.pyverbs_error import PyverbsRDMAError
 from emulator.pyverbs.wr import Element, RecvWR, SendWR
@@ -26,14 +27,6 @@ if TYPE_CHECKING:
 Request = TypeVar("Request", SendWR, RecvWR)
 
 _O = WrOpcode
-_SENDS = frozenset({_O.SEND, _O.SEND_WITH_IMM})
-OPCODES: dict[int, frozenset[WrOpcode]] = {
-    QpType.RC: frozenset(WrOpcode),
-    QpType.UC: _SENDS | {_O.RDMA_WRITE, _O.RDMA_WRITE_WITH_IMM, _O.BIND_MW, _O.LOCAL_INV},
-    QpType.UD: _SENDS,
-}
-"""Operations allowed for each queue pair type (IBTA 1.7 section 11.4.1.1, table 103)."""
-
 _WITH_IMMEDIATE = (_O.RDMA_WRITE_WITH_IMM, _O.SEND_WITH_IMM)
 _INLINE_OPCODES = (*_WITH_IMMEDIATE, _O.RDMA_WRITE, _O.SEND)
 

@@ -6,6 +6,7 @@ import errno
 from dataclasses import asdict, dataclass
 from typing import ClassVar
 
+from emulator.devices.attributes import OPCODES
 from emulator.injection.plan import Verb
 from emulator.pyverbs import _c_interface, _posting
 from emulator.pyverbs import libibverbs_enums as e
@@ -207,14 +208,12 @@ class QP(DeviceQueue):
             attributes, caps = engine.qps.query(index)
             draining = engine.qps.is_draining(index)
         cap = QPCap(**asdict(caps))
-        attr = QPAttr(qp_state=attributes.qp_state, cur_qp_state=attributes.qp_state)
-        for name in _PLAIN_ATTRIBUTES:
-            setattr(attr, name, getattr(attributes, name))
+        attr = qp_attr_of(attributes)
+        attr.cur_qp_state = attributes.qp_state
         attr.cap = cap
         attr.sq_draining = int(draining)
-        if attributes.ah != AddressHandle():
-            on_the_wire = AHAttr.of_address_handle(attributes.ah)
-            attr.ah_attr = self._given_path if self.port.lid else on_the_wire
+        if self.port.lid and attributes.ah != AddressHandle():
+            attr.ah_attr = self._given_path
         init_attr = QPInitAttr(
             self._kind_of_qp, None, self.scq, self.rcq, self.srq, cap, self._sq_sig_all
         )
@@ -301,6 +300,16 @@ class QP(DeviceQueue):
         )
 
 
+def qp_attr_of(attributes: QpAttributes) -> QPAttr:
+    """Convert attributes of the transport engine."""
+    attr = QPAttr(qp_state=attributes.qp_state)
+    for name in _PLAIN_ATTRIBUTES:
+        setattr(attr, name, getattr(attributes, name))
+    if attributes.ah != AddressHandle():
+        attr.ah_attr = AHAttr.of_address_handle(attributes.ah)
+    return attr
+
+
 def _pd_of(attr: QPInitAttr | QPInitAttrEx) -> PD:
     """Check extended creation attributes, and return their PD."""
     if not isinstance(attr, QPInitAttrEx):
@@ -312,7 +321,7 @@ def _pd_of(attr: QPInitAttr | QPInitAttrEx) -> PD:
     if mask & _INIT_MASKS.IBV_QP_INIT_ATTR_CREATE_FLAGS and attr.create_flags:
         not_supported(f"creation flags ({attr.flags_to_str(attr.create_flags)})")
     if mask & _INIT_MASKS.IBV_QP_INIT_ATTR_SEND_OPS_FLAGS:
-        legal = sum(_posting.operation_bit(opcode) for opcode in _posting.OPCODES[attr.qp_type])
+        legal = sum(_posting.operation_bit(opcode) for opcode in OPCODES[attr.qp_type])
         if attr.send_ops_flags & ~legal:
             not_supported(f"send operations 0x{attr.send_ops_flags & ~legal:x}")
     if attr.pd is None or not mask & _INIT_MASKS.IBV_QP_INIT_ATTR_PD:

@@ -8,12 +8,12 @@ import time
 from copy import copy
 from typing import TYPE_CHECKING, Any, ClassVar
 
+from emulator.devices.fabric import PORT_NUM, Port
 from emulator.injection.plan import Verb
 from emulator.nic.infiniband import lid_of
 from emulator.nic.networks import NEIGHBOUR_TIMEOUT_MS, NoNeighbourError
 from emulator.pyverbs._structure import text_lines, u8, u16, u32
 from emulator.pyverbs.base import PyverbsCM, PyverbsObject
-from emulator.pyverbs.fabric import PORT_NUM, Port
 from emulator.pyverbs.libibverbs_enums import ibv_wc_flags
 from emulator.pyverbs.pyverbs_error import PyverbsRDMAError, PyverbsUserError
 from emulator.pyverbs.utils import gid_bytes, gid_text
@@ -192,6 +192,8 @@ class AHAttr(PyverbsObject):
     @classmethod
     def of_address_handle(cls, path: AddressHandle) -> AHAttr:
         """Convert a path of the transport engine."""
+        if not path.has_grh:
+            return cls(dlid=path.dlid, port_num=path.port_num)
         return cls(
             is_global=1,
             port_num=path.port_num,

@@ -5,15 +5,12 @@ from __future__ import annotations
 import errno
 import logging
 import weakref
-from collections.abc import Iterator
-from contextlib import contextmanager
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any, ClassVar, NoReturn
 
-from emulator.injection.injector import InjectedError
-from emulator.pyverbs import fabric
+from emulator.devices import fabric
+from emulator.devices.errors import errors_as
 from emulator.pyverbs.pyverbs_error import PyverbsRDMAError, PyverbsUserError
-from kvlane.errors import CapacityError, ConfigError, QueueFullError, VerbsError
 
 _KEY_TAG_MASK = 0xFF
 _NO_INDEX = -1
@@ -34,17 +31,8 @@ def not_supported(what: str) -> NoReturn:
     raise PyverbsRDMAError(f"{what}: the emulated device does not support it", errno.EOPNOTSUPP)
 
 
-@contextmanager
-def verbs_errors(msg: str) -> Iterator[None]:
-    """Convert errors of the transport engine to ``PyverbsRDMAError`` with ``msg`` and an errno."""
-    try:
-        yield
-    except InjectedError as error:
-        raise PyverbsRDMAError(msg, error.errno or errno.EIO) from error
-    except (QueueFullError, CapacityError) as error:
-        raise PyverbsRDMAError(msg, errno.ENOMEM) from error
-    except (VerbsError, ConfigError) as error:
-        raise PyverbsRDMAError(msg, errno.EINVAL) from error
+verbs_errors = partial(errors_as, PyverbsRDMAError)
+"""Converts errors of the transport engine to ``PyverbsRDMAError`` with a message and an errno."""
 
 
 def next_event(queue: fabric.EventQueue[fabric.T], failed: str) -> fabric.T:

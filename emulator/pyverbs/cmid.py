@@ -11,26 +11,20 @@ addr show IFNAME`` need replacements of these tools that know the emulated devic
 from __future__ import annotations
 
 import errno
-from typing import ClassVar
+from typing import ClassVar, cast
 
+from emulator.cm.endpoint import News
+from emulator.cm.terms import MAX_ACK_TIMEOUT_CODE, UDP_QKEY
+from emulator.devices.fabric import Port
 from emulator.pyverbs._cm_addresses import AddrInfo
 from emulator.pyverbs._cm_addresses import port_space as space_of
-from emulator.pyverbs._cm_endpoint import Endpoint
-from emulator.pyverbs._cm_news import (
-    CMEvent,
-    CMEventChannel,
-    ConnParam,
-    JoinMCAttrEx,
-    News,
-    UDParam,
-)
-from emulator.pyverbs._cm_terms import MAX_ACK_TIMEOUT_CODE, UDP_QKEY
+from emulator.pyverbs._cm_endpoint import QpEndpoint
+from emulator.pyverbs._cm_news import CMEvent, CMEventChannel, ConnParam, JoinMCAttrEx, UDParam
 from emulator.pyverbs._structure import read_only
 from emulator.pyverbs.addr import AH
 from emulator.pyverbs.base import Dependents, Parent, next_event, not_supported
 from emulator.pyverbs.cq import CQ, WC, CompChannel
 from emulator.pyverbs.device import Context
-from emulator.pyverbs.fabric import Port
 from emulator.pyverbs.librdmacm_enums import (
     RDMA_OPTION_ID,
     RDMA_OPTION_ID_ACK_TIMEOUT,
@@ -81,20 +75,20 @@ class CMID(Parent):
         self.ctx: Context | None = None
         self.pd: PD | None = pd
         self.event_channel: CMEventChannel | None = None
-        self.endpoint: Endpoint | None = None
+        self.endpoint: QpEndpoint | None = None
         self._dependents = Dependents("mr", "cq", "comp_channel")
         self._init_attr = qp_init_attr
         self._queues: dict[str, tuple[CQ, CompChannel]] = {}
         if isinstance(creator, AddrInfo):
-            self.endpoint = Endpoint(space_of(creator.port_space))
+            self.endpoint = QpEndpoint(space_of(creator.port_space))
             self._create_synchronous(creator)
         elif isinstance(creator, CMEventChannel):
             self.event_channel = creator
-            self.endpoint = Endpoint(space_of(port_space), creator.require_open())
+            self.endpoint = QpEndpoint(space_of(port_space), creator.require_open())
         elif isinstance(creator, CMEvent):
             if listen_id is None:
                 raise PyverbsUserError("listen ID not provided")
-            self.endpoint = creator.news.endpoint
+            self.endpoint = cast(QpEndpoint, creator.news.endpoint)
             self.event_channel = listen_id.event_channel
             self.ctx, self.pd = listen_id.ctx, listen_id.pd
         elif creator is not None:
@@ -113,7 +107,7 @@ class CMID(Parent):
             self.create_qp(self._init_attr)
 
     @property
-    def _id(self) -> Endpoint:
+    def _id(self) -> QpEndpoint:
         if self.endpoint is None:
             raise PyverbsUserError("the CM ID is closed")
         return self.endpoint
@@ -182,7 +176,7 @@ class CMID(Parent):
         if news.event_type != _E.RDMA_CM_EVENT_CONNECT_REQUEST:
             raise PyverbsRDMAError(failed, errno.EINVAL)
         child = CMID(pd=self.pd)
-        child.endpoint = news.endpoint
+        child.endpoint = cast(QpEndpoint, news.endpoint)
         child._open_device()
         self.ctx, self.pd = child.ctx, child.pd
         if self._init_attr is not None:
@@ -191,14 +185,16 @@ class CMID(Parent):
 
     def connect(self, param: ConnParam | None = None) -> None:
         """Ask the destination for a connection, or for its datagram queue pair."""
-        self._id.connect(param)
-        self._complete("Failed to Connect")
+        failed = "Failed to Connect"
+        self._id.connect(self._id.offer(param, failed))
+        self._complete(failed)
 
     def accept(self, param: ConnParam | None = None) -> None:
         """Accept a request."""
-        self._id.accept(param)
+        failed = "Failed to Accept Connection"
+        self._id.accept(self._id.offer(param, failed))
         if not self._id.is_datagram:
-            self._complete("Failed to Accept Connection")
+            self._complete(failed)
 
     def reject(self, private_data: bytes | None = None) -> None:
         """Reject a request."""
@@ -238,7 +234,7 @@ class CMID(Parent):
 
     def set_local_ece(self, ece: ECE) -> None:
         """Set the enhanced connection establishment options to send to the peer."""
-        self._id.ece = ECE(ece.vendor_id, ece.options)
+        self._id.vendor_id, self._id.options = ece.vendor_id, ece.options
 
     def get_remote_ece(self) -> ECE:
         """Return the peer's enhanced connection establishment options."""
@@ -290,7 +286,7 @@ class CMID(Parent):
 
     def init_qp_attr(self, qp_state: int) -> tuple[QPAttr, int]:
         """Return the attributes and mask that move the program's own queue pair to a state."""
-        return self._id.attributes(qp_state)
+        return self._id.qp_attr(qp_state)
 
     def _queue_pair(self, failed: str) -> QP:
         qp = self._id.qp

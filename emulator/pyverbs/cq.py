@@ -9,6 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar
 
+from emulator.devices.fabric import EventQueue
 from emulator.injection.injector import InjectedError
 from emulator.injection.plan import Verb
 from emulator.pyverbs import _c_interface
@@ -23,7 +24,6 @@ from emulator.pyverbs.base import (
     not_supported,
     verbs_errors,
 )
-from emulator.pyverbs.fabric import EventQueue
 from emulator.pyverbs.pyverbs_error import PyverbsRDMAError, PyverbsUserError
 from emulator.roce.state import ARM_NEXT, ARM_SOLICITED
 from kvlane.transport.verbs.enums import WcFlags, WcOpcode, WcStatus

@@ -10,9 +10,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
+from emulator.devices import fabric
+from emulator.devices.fabric import PORT_NUM, EventQueue, Port
 from emulator.injection.injector import NO_QP
 from emulator.injection.plan import Verb
-from emulator.pyverbs import _c_interface, fabric
+from emulator.pyverbs import _c_interface
 from emulator.pyverbs import libibverbs_enums as e
 from emulator.pyverbs._c_interface import c_function as c_function
 from emulator.pyverbs._device_attributes import *  # noqa: F403 -- pyverbs has these here
@@ -43,7 +45,6 @@ from emulator.pyverbs.base import (
     not_supported,
     verbs_errors,
 )
-from emulator.pyverbs.fabric import PORT_NUM, EventQueue, Port
 from emulator.pyverbs.mem_alloc import Buffer
 from emulator.pyverbs.pyverbs_error import PyverbsRDMAError, PyverbsUserError
 from emulator.roce import engine

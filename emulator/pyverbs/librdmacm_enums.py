@@ -7,33 +7,14 @@ from __future__ import annotations
 from enum import IntFlag
 from typing import TYPE_CHECKING
 
+from emulator.cm.events import rdma_cm_event_type as rdma_cm_event_type
+
 RAI_PASSIVE = 1
 RAI_NUMERICHOST = 2
 RAI_NOROUTE = 4
 RAI_FAMILY = 8
 RDMA_OPTION_ID = 0
 RDMA_OPTION_ID_ACK_TIMEOUT = 3
-
-
-class rdma_cm_event_type(IntFlag):
-    """Events of connection management."""
-
-    RDMA_CM_EVENT_ADDR_RESOLVED = 0
-    RDMA_CM_EVENT_ADDR_ERROR = 1
-    RDMA_CM_EVENT_ROUTE_RESOLVED = 2
-    RDMA_CM_EVENT_ROUTE_ERROR = 3
-    RDMA_CM_EVENT_CONNECT_REQUEST = 4
-    RDMA_CM_EVENT_CONNECT_RESPONSE = 5
-    RDMA_CM_EVENT_CONNECT_ERROR = 6
-    RDMA_CM_EVENT_UNREACHABLE = 7
-    RDMA_CM_EVENT_REJECTED = 8
-    RDMA_CM_EVENT_ESTABLISHED = 9
-    RDMA_CM_EVENT_DISCONNECTED = 10
-    RDMA_CM_EVENT_DEVICE_REMOVAL = 11
-    RDMA_CM_EVENT_MULTICAST_JOIN = 12
-    RDMA_CM_EVENT_MULTICAST_ERROR = 13
-    RDMA_CM_EVENT_ADDR_CHANGE = 14
-    RDMA_CM_EVENT_TIMEWAIT_EXIT = 15
 
 
 class rdma_port_space(IntFlag):

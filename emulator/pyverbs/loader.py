@@ -15,8 +15,8 @@ from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 
-from emulator.pyverbs import fabric
-from emulator.pyverbs.config import FabricConfig
+from emulator.devices import fabric
+from emulator.devices.config import FabricConfig
 from kvlane.base.settings.config import load_mapping
 
 _FOREIGN = "pyverbs"

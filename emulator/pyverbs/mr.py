@@ -7,8 +7,8 @@ import errno
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
+from emulator.devices import fabric
 from emulator.injection.plan import Verb
-from emulator.pyverbs import fabric
 from emulator.pyverbs._structure import PlainObject, read_only, text_lines, u32, u64
 from emulator.pyverbs.base import PyverbsCM, not_supported, verbs_errors
 from emulator.pyverbs.libibverbs_enums import (

@@ -16,9 +16,9 @@ from typing import TextIO
 
 import click
 
+from emulator.devices.fabric_options import fabric_config, fabric_options
 from emulator.ibverbs import libraries
 from emulator.ibverbs.server import DeviceServer
-from emulator.pyverbs.fabric_options import fabric_config, fabric_options
 from kvlane.base.text.plain_text import plain_text
 from kvlane.errors import ConfigError
 

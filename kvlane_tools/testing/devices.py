@@ -11,13 +11,13 @@ from ipaddress import IPv6Address
 from pathlib import Path
 from typing import Any
 
+from emulator.devices.config import FabricConfig
 from emulator.ibverbs.port import ProgramPort
 from emulator.ibverbs.server import DeviceServer
 from emulator.injection.plan import Plan, parse_plan
 from emulator.link.faults import FaultLink, FaultPlan
 from emulator.link.frames import Link
 from emulator.link.pcap import PcapLink, bounded_target
-from emulator.pyverbs.config import FabricConfig
 from host_driver.emulated import compile_ahead
 from kvlane.base.settings.config import load_mapping
 from kvlane.kernels.jit.folder import child_environment

@@ -18,8 +18,8 @@ import pytest
 import host_driver
 from dpu_agent.cache.policy.registry import POLICIES, make_policy
 from dpu_agent.cache.store import BlockStore
+from emulator.devices.config import FabricConfig
 from emulator.ibverbs.server import DeviceServer
-from emulator.pyverbs.config import FabricConfig
 from host_driver import Step
 from kvlane.codecs.steps import CALIBRATED
 from kvlane.kernels.jit import shipped

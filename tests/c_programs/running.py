@@ -15,9 +15,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from emulator.cm.rendezvous import has_cm_listener
+from emulator.devices.config import FabricConfig
 from emulator.ibverbs.server import DeviceServer
 from emulator.nic.profiles import LENIENT
-from emulator.pyverbs.config import FabricConfig
 from kvlane_tools.bench.peers.child import PEERS_FOLDER, PEERS_PYTHON
 from kvlane_tools.bench.peers.processes import dying_with_us
 from kvlane_tools.ports import reserved_port

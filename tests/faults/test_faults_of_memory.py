@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 import host_driver
-from emulator.pyverbs.config import FabricConfig
+from emulator.devices.config import FabricConfig
 from emulator.pyverbs.loader import installed
 from host_driver.control import ControlClient
 from host_driver.emulated import EmulatedAgent

@@ -9,10 +9,10 @@ from __future__ import annotations
 import json
 import sys
 
+from emulator.devices import fabric
 from emulator.link.frames import Burst
 from emulator.link.raw import RawLink
 from emulator.nic.softnic import SoftNic
-from emulator.pyverbs import fabric
 from tests.interop import endpoint
 
 _send = RawLink.send

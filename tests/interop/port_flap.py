@@ -62,7 +62,7 @@ def watch(name, set_cable):
 
 def main():
     if sys.argv[1:] != ["veth"]:
-        device = importlib.import_module("emulator.pyverbs.fabric").devices()[0]
+        device = importlib.import_module("emulator.devices.fabric").devices()[0]
         return watch(device.name, lambda step: device.inject(f"port_{step}"))
     shell(SET_UP)
     try:

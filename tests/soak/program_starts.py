@@ -17,8 +17,8 @@ from pathlib import Path
 
 import click
 
+from emulator.devices.config import FabricConfig
 from emulator.ibverbs.server import DeviceServer
-from emulator.pyverbs.config import FabricConfig
 from tests.support.rdma.verbs_checks import build_checks
 
 _WARM_UP_STARTS = 200

@@ -21,12 +21,12 @@ from subprocess import DEVNULL
 
 import numpy as np
 
+from emulator.devices.config import FabricConfig
 from emulator.ibverbs.server import DeviceServer
 from emulator.link.addressing import VirtualAddressing
 from emulator.link.udp import UdpLink
 from emulator.nic.assembly import NicParts, assemble_nic
 from emulator.nic.softnic import SoftNic
-from emulator.pyverbs.config import FabricConfig
 from emulator.roce.state import MAX_RD_ATOMIC
 from kvlane.base.system.processors import keep_apart
 from kvlane.errors import KvlaneError

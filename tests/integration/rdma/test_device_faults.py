@@ -7,8 +7,8 @@ import time
 
 import pytest
 
+from emulator.devices.config import FabricConfig
 from emulator.ibverbs.server import DeviceServer
-from emulator.pyverbs.config import FabricConfig
 from kvlane.errors import ConfigError
 from tests.support.programs import environment
 from tests.support.rdma.verbs_checks import build_program

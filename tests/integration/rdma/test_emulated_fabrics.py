@@ -6,8 +6,8 @@ import sys
 
 import pytest
 
+from emulator.devices.config import FabricConfig
 from emulator.ibverbs.server import DeviceServer
-from emulator.pyverbs.config import FabricConfig
 from tests.support.programs import environment
 from tests.support.rdma.verbs_checks import build_program
 from tests.support.waiting import wait_until

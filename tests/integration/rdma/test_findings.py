@@ -9,8 +9,8 @@ import sys
 
 import pytest
 
+from emulator.devices.config import FabricConfig
 from emulator.ibverbs.server import DeviceServer
-from emulator.pyverbs.config import FabricConfig
 from tests.support.programs import environment
 from tests.support.rdma.verbs_checks import SOURCE, require_headers
 from tests.support.repository import ROOT

@@ -14,11 +14,11 @@ from pathlib import Path
 
 import pytest
 
+from emulator.devices.config import FabricConfig
 from emulator.ibverbs import libraries
 from emulator.ibverbs.context import can_reach
 from emulator.ibverbs.device_files import device_files
 from emulator.ibverbs.server import DeviceServer
-from emulator.pyverbs.config import FabricConfig
 from kvlane.errors import ConfigError
 from tests.support.rdma.verbs_checks import CHECKS, build_checks
 from tests.support.waiting import wait_until

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
+from emulator.devices.config import FabricConfig
 from emulator.ibverbs.libraries import SOURCES
 from emulator.ibverbs.server import DeviceServer
-from emulator.pyverbs.config import FabricConfig
 from tests.support.programs import environment
 from tests.support.rdma.verbs_checks import SOURCE, require_headers
 

@@ -9,11 +9,11 @@ from ipaddress import ip_address
 
 import pytest
 
+from emulator.devices.config import FabricConfig
 from emulator.ibverbs.device_addresses import Address, DeviceAddresses
 from emulator.ibverbs.server import DeviceServer
 from emulator.link.addressing import VirtualAddressing
 from emulator.link.gid import gid_ip, gid_of_halves
-from emulator.pyverbs.config import FabricConfig
 from kvlane.limits import MAX_DEVICE_ADDRESSES
 from tests.support.programs import environment
 from tests.support.rdma.verbs_checks import require_headers

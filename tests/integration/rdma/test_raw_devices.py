@@ -13,10 +13,11 @@ import numpy as np
 import pytest
 
 from emulator.backend import EmulatedDevice, open_device
-from emulator.pyverbs import devices, fabric
+from emulator.devices import fabric
+from emulator.devices.config import FabricConfig
+from emulator.pyverbs import devices
 from emulator.pyverbs import libibverbs_enums as e
 from emulator.pyverbs.addr import AH, AHAttr, GlobalRoute
-from emulator.pyverbs.config import FabricConfig
 from emulator.pyverbs.pyverbs_error import PyverbsRDMAError
 from emulator.pyverbs.qp import QPAttr
 from kvlane.errors import ConfigError, VerbsError

@@ -9,8 +9,8 @@ import sys
 
 import pytest
 
+from emulator.devices.config import FabricConfig
 from emulator.ibverbs.server import DeviceServer
-from emulator.pyverbs.config import FabricConfig
 from tests.support.programs import environment
 from tests.support.rdma.verbs_checks import CHECKS, build_checks, build_program
 from tests.support.repository import ROOT

@@ -18,7 +18,7 @@ import pytest_asyncio
 
 import host_driver
 from dpu_agent.config import StoreConfig
-from emulator.pyverbs.config import FabricConfig
+from emulator.devices.config import FabricConfig
 from emulator.pyverbs.loader import installed
 from host_driver import Dpu, DriverConfig, KeyStatus, Namespace
 from host_driver.control import ControlClient

@@ -11,8 +11,8 @@ from contextlib import contextmanager, suppress
 
 import pytest
 
+from emulator.devices.config import FabricConfig
 from emulator.ibverbs.server import DeviceServer
-from emulator.pyverbs.config import FabricConfig
 from kvlane.base.settings.config import parse_endpoint
 from kvlane.transport.verbs.backends import HARDWARE_BACKENDS
 from kvlane_tools.nvme_host import NvmeHost

@@ -8,7 +8,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from dpu_agent.config import StoreConfig
-from emulator.pyverbs.config import FabricConfig
+from emulator.devices.config import FabricConfig
 from emulator.pyverbs.loader import installed
 from kvlane_tools.command_line.main import main
 from tests.support.rdma.pyverbs_agent import agent_here

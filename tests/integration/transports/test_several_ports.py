@@ -16,7 +16,7 @@ import pytest
 
 import host_driver
 from dpu_agent.config import StoreConfig
-from emulator.pyverbs.config import FabricConfig
+from emulator.devices.config import FabricConfig
 from emulator.pyverbs.device import Context
 from emulator.pyverbs.loader import installed
 from emulator.pyverbs.pyverbs_error import PyverbsRDMAError

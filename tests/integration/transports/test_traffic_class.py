@@ -12,7 +12,7 @@ import pytest
 from dpu_agent.config import AgentConfig
 from dpu_agent.features.cluster.fetching.opening import open_resources
 from dpu_agent.security.cluster_key_file import add_key
-from emulator.pyverbs.config import FabricConfig
+from emulator.devices.config import FabricConfig
 from emulator.pyverbs.loader import installed
 from kvlane.base.settings.config import load_mapping
 from kvlane.errors import ConfigError

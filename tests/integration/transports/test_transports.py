@@ -9,7 +9,7 @@ import pytest
 from click.testing import CliRunner
 
 import host_driver
-from emulator.pyverbs.config import FabricConfig
+from emulator.devices.config import FabricConfig
 from emulator.pyverbs.loader import installed
 from host_driver import DriverConfig, Namespace
 from host_driver.connection import choice

@@ -10,8 +10,8 @@ from typing import Any, TypeVar
 from emulator.cm.events import CmEvent
 from emulator.cm.manager import CmOptions
 from emulator.cm.service import CmService
-from emulator.pyverbs import fabric
-from emulator.pyverbs.config import FabricConfig
+from emulator.devices import fabric
+from emulator.devices.config import FabricConfig
 
 PATIENCE_S = 30.0
 """How long a test waits for what must come; it is never reached unless something is broken."""

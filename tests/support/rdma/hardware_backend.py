@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from emulator.devices.config import FabricConfig
 from emulator.ibverbs.server import DeviceServer
-from emulator.pyverbs.config import FabricConfig
 from tests.support.rdma.verbs_checks import require_headers
 from tests.support.repository import SOURCE_ROOTS
 from tests.support.requirements import lacking

@@ -16,7 +16,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from emulator.pyverbs.config import FabricConfig
+from emulator.devices.config import FabricConfig
 from emulator.pyverbs.loader import installed
 from kvlane.transport.verbs.backends import open_device
 from kvlane.transport.verbs.enums import AccessFlags, SendFlags, WrOpcode

@@ -3,8 +3,6 @@
 
 #include "ids.h"
 
-enum { DEFAULT_PKEY = 0xffff };
-
 static int put_address(struct kv_address *to, const struct sockaddr *from)
 {
     const struct sockaddr_in *v4 = (const void *)from;
@@ -22,33 +20,6 @@ static int put_address(struct kv_address *to, const struct sockaddr *from)
     to->ip_version = from->sa_family == AF_INET ? 4 : 6;
     to->port = ntohs(v4->sin_port); /* both families keep the port at one offset */
     return 0;
-}
-
-static void get_address(struct sockaddr_storage *to, const struct kv_address *from)
-{
-    struct sockaddr_in *v4 = (void *)to;
-    struct sockaddr_in6 *v6 = (void *)to;
-
-    if (!from->ip_version)
-        return;
-    to->ss_family = from->ip_version == 4 ? AF_INET : AF_INET6;
-    v4->sin_port = htons(from->port);
-    if (from->ip_version == 4)
-        memcpy(&v4->sin_addr, from->ip, sizeof v4->sin_addr);
-    else
-        memcpy(&v6->sin6_addr, from->ip, sizeof v6->sin6_addr);
-}
-
-int kv_take_route(struct rdma_cm_id *id, const struct kv_route *route)
-{
-    struct rdma_ib_addr gids = {route->local_gid, route->remote_gid, DEFAULT_PKEY};
-
-    get_address(&id->route.addr.src_storage, &route->local);
-    get_address(&id->route.addr.dst_storage, &route->remote);
-    id->route.addr.addr.ibaddr = gids;
-    kv_id_of(id)->path = (struct ibv_sa_path_rec){
-        .dgid = gids.dgid, .sgid = gids.sgid, .pkey = gids.pkey, .mtu = route->mtu};
-    return id->verbs || route->device < 0 ? 0 : kv_use_device(id, route->device);
 }
 
 static int ask_for_route(struct rdma_cm_id *id, const char *name, struct sockaddr *local,

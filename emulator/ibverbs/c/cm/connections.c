@@ -1,4 +1,4 @@
-/* The calls that make and end a connection. */
+/* The calls that make and end a connection, and its options. */
 #include "ids.h"
 
 enum { MAX_RETRIES = 7 };
@@ -15,17 +15,14 @@ static int offer(struct rdma_cm_id *id, const char *name, const struct rdma_conn
     if (!given && !id->qp && id->ps != RDMA_PS_UDP)
         return REFUSE(name, EINVAL, "the ID has no queue pair; create one, or pass its number");
     given = given ?: &largest;
-    struct {
-        int64_t id;
-        struct kv_parameters parameters;
-    } request = {(intptr_t)id,
-                 {.responder_resources = given->responder_resources,
-                  .initiator_depth = given->initiator_depth,
-                  .flow_control = given->flow_control,
-                  .retry_count = retries(given->retry_count),
-                  .rnr_retry_count = retries(given->rnr_retry_count),
-                  .srq = id->qp ? id->qp->srq != NULL : given->srq,
-                  .qp_num = id->qp ? id->qp->qp_num : given->qp_num}};
+    struct kv_offer request = {(intptr_t)id,
+                               {.responder_resources = given->responder_resources,
+                                .initiator_depth = given->initiator_depth,
+                                .flow_control = given->flow_control,
+                                .retry_count = retries(given->retry_count),
+                                .rnr_retry_count = retries(given->rnr_retry_count),
+                                .srq = id->qp ? id->qp->srq != NULL : given->srq,
+                                .qp_num = id->qp ? id->qp->qp_num : given->qp_num}};
     struct kv_private_data *data = &request.parameters.data;
 
     if (given->private_data)
@@ -70,4 +67,16 @@ int rdma_disconnect(struct rdma_cm_id *id)
     if (id->ps == RDMA_PS_UDP)
         return INVALID("an ID of RDMA_PS_UDP has no connection; destroy it instead");
     return kv_minus_one(kv_fail_qp(id) ?: COMPLETED(id, ASK(id, NULL, "disconnect")));
+}
+
+int rdma_set_option(struct rdma_cm_id *id, int level, int name, void *value, size_t length)
+{
+    bool is_flag = name == RDMA_OPTION_ID_REUSEADDR || name == RDMA_OPTION_ID_AFONLY;
+
+    if (level != RDMA_OPTION_ID || name < 0 || name > RDMA_OPTION_ID_ACK_TIMEOUT)
+        return kv_minus_one(LACKS(__func__, "options but TOS, REUSEADDR, AFONLY and ACK_TIMEOUT"));
+    if (!value || length != (is_flag ? sizeof(int) : sizeof(uint8_t)))
+        return INVALID("the value has %zu bytes; pass %s", length, is_flag ? "an int" : "one byte");
+    int number = is_flag ? *(int *)value : *(uint8_t *)value;
+    return kv_minus_one(ASK(id, NULL, "set_option", name, number));
 }

@@ -1,4 +1,4 @@
-/* Event channels and their events. */
+/* Event channels, and the IDs and events on them. An event may create an ID. */
 #include <fcntl.h>
 #include <poll.h>
 #include <unistd.h>
@@ -84,6 +84,82 @@ void rdma_destroy_event_channel(struct rdma_event_channel *channel)
     free(channel);
 }
 
+static void drop_event(struct rdma_cm_id *id)
+{
+    if (id->event)
+        rdma_ack_cm_event(id->event);
+    id->event = NULL;
+}
+
+int kv_complete(struct rdma_cm_id *id)
+{
+    drop_event(id);
+    if (rdma_get_cm_event(id->channel, &id->event))
+        return errno;
+    return id->event->status > 0 ? ECONNREFUSED : -id->event->status;
+}
+
+/* Give the ID a channel by the request `name`. NULL stands for a new channel of its own. */
+static int attach(struct rdma_cm_id *id, struct rdma_event_channel *shared, const char *name)
+{
+    struct rdma_event_channel *channel = shared ?: rdma_create_event_channel();
+
+    if (!channel)
+        return errno;
+    int error = ASK(id, NULL, name, (intptr_t)channel, id->ps);
+    if (error) {
+        if (!shared)
+            rdma_destroy_event_channel(channel);
+        return error;
+    }
+    if (kv_id_of(id)->is_synchronous) {
+        drop_event(id);
+        rdma_destroy_event_channel(id->channel);
+    }
+    id->channel = channel;
+    kv_id_of(id)->is_synchronous = !shared;
+    return 0;
+}
+
+int rdma_create_id(struct rdma_event_channel *channel, struct rdma_cm_id **result, void *context,
+                   enum rdma_port_space space)
+{
+    struct rdma_cm_id *id = calloc(1, sizeof(struct kv_id));
+
+    if (!id)
+        return -1;
+    id->context = context;
+    id->ps = space;
+    id->qp_type = space == RDMA_PS_UDP ? IBV_QPT_UD : IBV_QPT_RC;
+    int error = attach(id, channel, "create_id");
+    if (error)
+        free(id);
+    else
+        *result = id;
+    return kv_minus_one(error);
+}
+
+int rdma_migrate_id(struct rdma_cm_id *id, struct rdma_event_channel *channel)
+{
+    if (kv_id_of(id)->is_synchronous && (!channel || channel == id->channel))
+        return INVALID("the ID is synchronous already; name another channel");
+    return kv_minus_one(attach(id, channel, "migrate_id"));
+}
+
+int rdma_destroy_id(struct rdma_cm_id *id)
+{
+    int error = ASK(id, NULL, "destroy_id");
+
+    if (error)
+        return kv_minus_one(error);
+    drop_event(id);
+    kv_await_acknowledgements(kv_id_of(id));
+    if (kv_id_of(id)->is_synchronous)
+        rdma_destroy_event_channel(id->channel);
+    free(id);
+    return 0;
+}
+
 static struct kv_id *owner_of(struct kv_event *event) { return (void *)(intptr_t)event->news.id; }
 
 static int check_channel(const struct wait *wait)
@@ -163,8 +239,9 @@ static void establish(struct rdma_cm_event *event)
     event->event = error ? RDMA_CM_EVENT_CONNECT_ERROR : RDMA_CM_EVENT_ESTABLISHED;
     event->status = -error;
     if (error) {
+        struct kv_offer rejection = {.id = (intptr_t)event->id};
         kv_fail_qp(event->id);
-        rdma_reject(event->id, NULL, 0);
+        ASK_STRUCT(NULL, "reject", rejection);
     }
 }
 

@@ -10,7 +10,7 @@
 
 #pragma GCC visibility push(hidden)
 
-/* The next four structs travel as words; cm_words.py is their other end. */
+/* The next five structs travel as words; cm_words.py is their other end. */
 struct kv_address {
     int64_t ip_version; /* 0 for no address */
     int64_t port;
@@ -33,6 +33,11 @@ struct kv_parameters {
     int64_t responder_resources, initiator_depth, flow_control;
     int64_t retry_count, rnr_retry_count, srq, qp_num;
     struct kv_private_data data;
+};
+
+struct kv_offer {
+    int64_t id;
+    struct kv_parameters parameters;
 };
 
 struct kv_id {
@@ -64,7 +69,6 @@ void kv_read_path(struct ibv_ah_attr *path, const int64_t *words);
 
 /* These functions return an errno or 0. */
 int kv_open_session(void);
-int kv_use_device(struct rdma_cm_id *id, int index);
 int kv_take_route(struct rdma_cm_id *id, const struct kv_route *route);
 int kv_complete(struct rdma_cm_id *id);
 /* Make a request; a synchronous ID then waits for its event. Any other ID must not be touched after

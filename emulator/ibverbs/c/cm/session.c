@@ -1,5 +1,8 @@
-/* The state of a process: its socket, and one context and protection domain for each device. */
+/* The state of a process: its socket, and one context and protection domain for each device,
+ * which an ID gets with its route. */
 #include "ids.h"
+
+enum { DEFAULT_PKEY = 0xffff };
 
 struct kv_channel kv_session = {.fd = -1};
 
@@ -94,7 +97,7 @@ static struct ibv_pd *domain_of(int index)
     return pd;
 }
 
-int kv_use_device(struct rdma_cm_id *id, int index)
+static int use_device(struct rdma_cm_id *id, int index)
 {
     struct ibv_pd *pd = domain_of(index);
 
@@ -104,6 +107,33 @@ int kv_use_device(struct rdma_cm_id *id, int index)
     id->pd = pd;
     id->port_num = 1;
     return 0;
+}
+
+static void get_address(struct sockaddr_storage *to, const struct kv_address *from)
+{
+    struct sockaddr_in *v4 = (void *)to;
+    struct sockaddr_in6 *v6 = (void *)to;
+
+    if (!from->ip_version)
+        return;
+    to->ss_family = from->ip_version == 4 ? AF_INET : AF_INET6;
+    v4->sin_port = htons(from->port);
+    if (from->ip_version == 4)
+        memcpy(&v4->sin_addr, from->ip, sizeof v4->sin_addr);
+    else
+        memcpy(&v6->sin6_addr, from->ip, sizeof v6->sin6_addr);
+}
+
+int kv_take_route(struct rdma_cm_id *id, const struct kv_route *route)
+{
+    struct rdma_ib_addr gids = {route->local_gid, route->remote_gid, DEFAULT_PKEY};
+
+    get_address(&id->route.addr.src_storage, &route->local);
+    get_address(&id->route.addr.dst_storage, &route->remote);
+    id->route.addr.addr.ibaddr = gids;
+    kv_id_of(id)->path = (struct ibv_sa_path_rec){
+        .dgid = gids.dgid, .sgid = gids.sgid, .pkey = gids.pkey, .mtu = route->mtu};
+    return id->verbs || route->device < 0 ? 0 : use_device(id, route->device);
 }
 
 struct ibv_context **rdma_get_devices(int *count)

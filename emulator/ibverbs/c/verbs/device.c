@@ -60,17 +60,6 @@ void ibv_free_device_list(struct ibv_device **list) { free(list); }
 const char *ibv_get_device_name(struct ibv_device *device) { return device->name; }
 int ibv_get_device_index(struct ibv_device *device) { return ((struct kv_device *)device)->index; }
 
-__be64 ibv_get_device_guid(struct ibv_device *device)
-{
-    return htobe64(((struct kv_device *)device)->guid);
-}
-
-void *kv_map(int fd, size_t nbytes)
-{
-    void *memory = mmap(NULL, nbytes, PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0);
-    return memory == MAP_FAILED ? NULL : memory;
-}
-
 static void fill_public(struct kv_context *context, struct ibv_device *device, int event_fd)
 {
     struct verbs_context *verbs = &context->verbs;

@@ -141,6 +141,12 @@ static inline int kv_admit(struct kv_context *context, int verb, int64_t qp, int
                         : KV_ASK(&context->channel, NULL, "reach_call", verb, number, qp, ahead);
 }
 
+static inline void *kv_map(int fd, size_t nbytes)
+{
+    void *memory = mmap(NULL, nbytes, PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0);
+    return memory == MAP_FAILED ? NULL : memory;
+}
+
 /* Free an object that could not be created, and return NULL. */
 static inline void *kv_discard(void *object, int error)
 {
@@ -199,8 +205,6 @@ void kv_add_qps(struct verbs_context *verbs);
 void kv_add_posting(struct verbs_context *verbs);
 void kv_add_absent(struct verbs_context *verbs);
 
-/* device.c */
-void *kv_map(int fd, size_t nbytes);
 /* bounce.c */
 int kv_start_bouncing(struct kv_context *context, int fd);
 void kv_stop_bouncing(struct kv_context *context);

@@ -22,6 +22,11 @@ static int check_port(uint32_t port)
     return port == PORT ? 0 : REFUSE("a query", EINVAL, "there is no port %u; use port 1", port);
 }
 
+__be64 ibv_get_device_guid(struct ibv_device *device)
+{
+    return htobe64(((struct kv_device *)device)->guid);
+}
+
 int ibv_query_device(struct ibv_context *context, struct ibv_device_attr *out)
 {
     *out = kv_context_of(context)->attributes;

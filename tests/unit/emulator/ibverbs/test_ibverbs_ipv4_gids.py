@@ -6,11 +6,11 @@ from ipaddress import IPv4Address
 
 import pytest
 
+from emulator.devices.config import FabricConfig
 from emulator.ibverbs.ipv4_gids import ipv4_gid_of, virtual_gid_of
 from emulator.ibverbs.server import DeviceServer
 from emulator.link.addressing import VirtualAddressing
 from emulator.link.gid import gid_ip, gid_of_halves, ipv4_gid
-from emulator.pyverbs.config import FabricConfig
 from emulator.roce.attributes import AddressHandle
 from tests.support.rdma.verbs_checks import require_headers
 

@@ -11,7 +11,8 @@ import pytest
 import emulator.pyverbs.device
 import emulator.pyverbs.mr
 import emulator.pyverbs.pd
-from emulator.pyverbs import devices, fabric
+from emulator.devices import fabric
+from emulator.pyverbs import devices
 from emulator.pyverbs.loader import import_hook
 from kvlane.errors import ConfigError
 

@@ -42,7 +42,7 @@ def load_kernel():
         holding.set()
         forked.wait()
 """
-DRIVER, EMULATOR = "host_driver.connection.session", "emulator.pyverbs.fabric"
+DRIVER, EMULATOR = "host_driver.connection.session", "emulator.devices.fabric"
 
 
 @pytest.mark.slow

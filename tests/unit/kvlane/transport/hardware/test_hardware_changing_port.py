@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from emulator.pyverbs.config import FabricConfig
+from emulator.devices.config import FabricConfig
 from emulator.pyverbs.loader import installed
 from kvlane.errors import VerbsError
 from kvlane.transport.hardware.abi import GidType, PortState

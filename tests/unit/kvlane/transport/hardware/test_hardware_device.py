@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from emulator.pyverbs.config import FabricConfig
+from emulator.devices.config import FabricConfig
 from emulator.pyverbs.loader import installed
 from emulator.pyverbs.pyverbs_error import PyverbsRDMAError
 from kvlane.errors import VerbsError

@@ -6,7 +6,7 @@ import os
 
 import pytest
 
-from emulator.pyverbs.config import FabricConfig
+from emulator.devices.config import FabricConfig
 from emulator.pyverbs.loader import installed
 from kvlane.errors import ConfigError
 from kvlane.transport.hardware import sysfs

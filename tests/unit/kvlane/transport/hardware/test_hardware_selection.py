@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from emulator.pyverbs.config import FabricConfig
+from emulator.devices.config import FabricConfig
 from emulator.pyverbs.loader import installed
 from kvlane.errors import ConfigError, VerbsError
 from kvlane.transport.hardware import sysfs

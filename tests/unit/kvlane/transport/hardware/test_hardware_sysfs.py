@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from emulator.pyverbs.config import FabricConfig
+from emulator.devices.config import FabricConfig
 from emulator.pyverbs.loader import installed
 from kvlane.transport.hardware import sysfs
 from kvlane.transport.hardware.backend import open_device

@@ -21,6 +21,7 @@ from dataclasses import replace
 from ipaddress import ip_address
 from typing import Any, Generic, Protocol, TypeVar
 
+from emulator.devices.config import ADDRESSING, FabricConfig
 from emulator.injection.injector import Injector
 from emulator.injection.plan import parse_plan
 from emulator.link.faults import FaultPlan
@@ -33,7 +34,6 @@ from emulator.nic.links import RAW, LinkPlace, open_link
 from emulator.nic.networks import NetworkMember, NoNeighbourError
 from emulator.nic.profiles import LENIENT
 from emulator.nic.softnic import SoftNic
-from emulator.pyverbs.config import ADDRESSING, FabricConfig
 from emulator.roce.attributes import AddressHandle
 from emulator.roce.engine import DEFAULT_PKEY, AsyncEvent, EngineLimits, RoceEngine
 from emulator.wire.ip_cm import IpAddress

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from emulator.devices.fabric import Port
 from emulator.link.gid import source_index
 from emulator.nic.infiniband import lid_of
-from emulator.pyverbs._qp_attributes import QPAttr
-from emulator.pyverbs.addr import GID, AHAttr, GlobalRoute
-from emulator.pyverbs.fabric import PORT_NUM, Port
-from emulator.roce.attributes import REQUIRED, QpMask
+from emulator.roce.attributes import REQUIRED, AddressHandle, QpAttributes, QpMask
+from emulator.roce.state import MAX_RD_ATOMIC
 from emulator.wire.cm import PathRecord, Rep, Req
 from emulator.wire.ip_cm import PortSpace
 from kvlane.transport.verbs.enums import AccessFlags, Mtu, QpState, QpType
@@ -19,6 +18,8 @@ UDP_QKEY = 0x01234567
 DEFAULT_ACK_TIMEOUT_CODE = 14
 """67 ms, unless the program sets the option."""
 MAX_ACK_TIMEOUT_CODE = 31
+MAX_RESOURCES = 0xFF
+"""Selects the device's maximum (RDMA_MAX_RESP_RES, RDMA_MAX_INIT_DEPTH)."""
 MIN_RNR_TIMER_CODE = 0
 """655 ms, as Linux has it: with the usual 5 RNR retries a receiver may be 3 s late."""
 _PERMISSIVE_LID = 0xFFFF
@@ -28,13 +29,31 @@ _RATE_100_GBPS = 16
 _BEFORE = {QpState.INIT: QpState.RESET, QpState.RTR: QpState.INIT, QpState.RTS: QpState.RTR}
 
 
-def path_to(port: Port, gid: bytes) -> AHAttr:
-    """Return the address attributes of the path from ``port`` to ``gid``."""
+@dataclass(frozen=True, slots=True)
+class Offer:
+    """What a program proposes when it connects or accepts (``rdma_conn_param``)."""
+
+    responder_resources: int
+    initiator_depth: int
+    flow_control: int
+    retry_count: int
+    rnr_retry_count: int
+    srq: int
+    qpn: int
+    private_data: bytes
+
+
+def resources(wanted: int, offered: int = MAX_RD_ATOMIC) -> int:
+    """Return the limit on concurrent READs and atomics, resolving ``MAX_RESOURCES``."""
+    return min(offered, MAX_RD_ATOMIC) if wanted == MAX_RESOURCES else wanted
+
+
+def path_to(port: Port, gid: bytes) -> AddressHandle:
+    """Return the path from ``port`` to ``gid``, with its source's index in the GID table."""
     if port.lid:
-        return AHAttr(dlid=lid_of(gid), port_num=PORT_NUM)
+        return AddressHandle(dlid=lid_of(gid), has_grh=False)
     index = port.gid_table.index_of(source_index(port.gids, gid))
-    route = GlobalRoute(GID.from_bytes(gid), sgid_index=index, hop_limit=_HOP_LIMIT)
-    return AHAttr(is_global=1, port_num=PORT_NUM, gr=route)
+    return AddressHandle(gid, sgid_index=index, hop_limit=_HOP_LIMIT)
 
 
 def path_record(port: Port, gid: bytes, ack_timeout_code: int) -> PathRecord:
@@ -114,21 +133,19 @@ def path_mtu_fault(path_mtu: int, port_mtu: Mtu) -> str:
     )
 
 
-def initial_attributes(space: PortSpace) -> tuple[QPAttr, int]:
+def initial_attributes(space: PortSpace) -> tuple[QpAttributes, int]:
     """Return the attributes and mask that move a queue pair to INIT."""
     kind = QpType.UD if space == PortSpace.UDP else QpType.RC
-    attr = QPAttr(qp_state=QpState.INIT, port_num=PORT_NUM)
-    attr.qkey = UDP_QKEY
+    attr = QpAttributes(QpState.INIT, Mtu.MTU_1024, UDP_QKEY)
     attr.qp_access_flags = (
         AccessFlags.REMOTE_WRITE | AccessFlags.REMOTE_READ | AccessFlags.REMOTE_ATOMIC
     )
     return attr, _mask(kind, QpState.INIT)
 
 
-def connected_attributes(port: Port, terms: Terms, state: QpState) -> tuple[QPAttr, int]:
+def connected_attributes(port: Port, terms: Terms, state: QpState) -> tuple[QpAttributes, int]:
     """Return the attributes and mask that move a connected queue pair to RTR or RTS."""
-    attr = QPAttr(qp_state=state, port_num=PORT_NUM, path_mtu=terms.path_mtu)
-    attr.ah_attr = path_to(port, terms.gid)
+    attr = QpAttributes(state, terms.path_mtu, ah=path_to(port, terms.gid))
     attr.dest_qp_num = terms.remote_qpn
     attr.rq_psn, attr.sq_psn = terms.starting_psn, terms.remote_psn
     attr.max_dest_rd_atomic = terms.responder_resources
@@ -139,9 +156,9 @@ def connected_attributes(port: Port, terms: Terms, state: QpState) -> tuple[QPAt
     return attr, _mask(QpType.RC, state)
 
 
-def datagram_attributes(state: QpState) -> tuple[QPAttr, int]:
+def datagram_attributes(state: QpState) -> tuple[QpAttributes, int]:
     """Return the attributes and mask that move a datagram queue pair to RTR or RTS."""
-    return QPAttr(qp_state=state, port_num=PORT_NUM), _mask(QpType.UD, state)
+    return QpAttributes(state, Mtu.MTU_1024), _mask(QpType.UD, state)
 
 
 def _mask(kind: QpType, state: QpState) -> int:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from emulator.pyverbs.config import FabricConfig
+from emulator.devices.config import FabricConfig
 from kvlane.base.settings.config import load_file, load_mapping
 from kvlane.errors import ConfigError
 

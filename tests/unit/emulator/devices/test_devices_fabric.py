@@ -13,11 +13,12 @@ from pathlib import Path
 
 import pytest
 
+from emulator.devices import fabric
+from emulator.devices.fabric import EventQueue, Port, RdmaDevice
 from emulator.link.faults import FaultLink
-from emulator.pyverbs import devices, fabric
+from emulator.pyverbs import devices
 from emulator.pyverbs.base import PyverbsCM
 from emulator.pyverbs.device import Context
-from emulator.pyverbs.fabric import EventQueue, Port, RdmaDevice
 from emulator.roce.engine import AsyncEvent
 from kvlane.errors import ConfigError
 from kvlane.limits import ROCE_V2_UDP_PORT

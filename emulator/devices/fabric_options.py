@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 
 import click
 
-from emulator.pyverbs.config import FabricConfig
+from emulator.devices.config import FabricConfig
 from kvlane.base.settings.config import load_file, load_mapping
 
 F = TypeVar("F", bound=Callable[..., Any])

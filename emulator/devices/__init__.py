@@ -1,0 +1,1 @@
+"""The emulated devices that programs see, through either drop-in: ``ibverbs`` or ``pyverbs``."""
