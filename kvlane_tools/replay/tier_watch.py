@@ -26,11 +26,12 @@ _GROUPS = {
     ("kvlane_lookup_misses_total", "match"): {"looked_up": "tier"},
     ("kvlane_host_bytes_total", ""): {"host_bytes": "direction"},
     ("kvlane_tier_moved_bytes_total", ""): {"moved_bytes": "direction"},
-    ("kvlane_prefetch_started_blocks_total", ""): {"prefetched": "tier"},
+    ("kvlane_prefetched_blocks_total", ""): {"prefetched": "tier"},
     ("kvlane_prefetch_blocks_total", ""): {"prefetch": "outcome"},
     ("kvlane_prefetch_bytes_total", ""): {"prefetch_bytes": "outcome"},
     ("kvlane_evicted_blocks_total", ""): {"evicted": "tier"},
-    ("kvlane_lost_blocks_total", ""): {"lost": "tier"},
+    ("kvlane_dropped_blocks_total", ""): {"lost": "tier"},
+    ("kvlane_damaged_blocks_total", ""): {"lost": "tier"},
 }
 """For each metric and operation: the groups that its samples add to, and the label to sum by."""
 _FIRST_INTERVAL_S = 0.1

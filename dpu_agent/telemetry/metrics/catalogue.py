@@ -29,20 +29,6 @@ class Metric:
     meaning: str
 
 
-_RENAMED = {
-    "kvlane_tier_stored_blocks_total": "kvlane_tier_published_blocks_total",
-    "kvlane_tier_already_stored_blocks_total": "kvlane_tier_duplicate_blocks_total",
-    "kvlane_no_room_blocks_total": "kvlane_promotions_refused_total",
-    "kvlane_prefetched_blocks_total": "kvlane_prefetch_started_blocks_total",
-    "kvlane_prefetched_bytes_total": "kvlane_prefetch_started_bytes_total",
-}
-FORMER_NAMES: dict[str, tuple[str, ...]] = {
-    "kvlane_dropped_blocks_total": ("kvlane_lost_blocks_total", "dropped"),
-    "kvlane_damaged_blocks_total": ("kvlane_lost_blocks_total", "damaged"),
-    **{name: (former,) for name, former in _RENAMED.items()},
-}
-"""The former name, and its extra labels, under which a metric is served too."""
-
 _MEANINGS = {
     "Commands": {
         "kvlane_commands_total operation": "commands executed",
@@ -165,10 +151,6 @@ _MEANINGS = {
         "kvlane_draining": "1 while the agent refuses new sessions, else 0",
         "kvlane_condition condition": "1 while the agent has this condition, else 0",
     },
-    "Former names": {
-        "kvlane_lost_blocks_total tier cause": "the `dropped` and `damaged` blocks, by `cause`",
-        **{f"{former} tier": f"same as `{name}`" for name, former in _RENAMED.items()},
-    },
 }
 """Heading -> a metric's name and labels -> its help text."""
 _DISTRIBUTIONS = {
@@ -195,5 +177,4 @@ def sections_with(features: Iterable[FigureGroup]) -> dict[str, list[Metric]]:
             labels = (figure.label,) if figure.label else ()
             metric = Metric(group.metric_of(figure), kind, labels, figure.meaning)
             sections.setdefault(group.heading, []).append(metric)
-    sections["Former names"] = sections.pop("Former names")
     return sections

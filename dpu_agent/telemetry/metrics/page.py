@@ -14,7 +14,7 @@ from prometheus_client.core import (
 )
 
 from dpu_agent.base.counters import FigureGroup, Values
-from dpu_agent.telemetry.metrics.catalogue import FORMER_NAMES, MetricKind, sections_with
+from dpu_agent.telemetry.metrics.catalogue import MetricKind, sections_with
 
 _FAMILIES = {
     MetricKind.COUNTER: CounterMetricFamily,
@@ -36,11 +36,8 @@ class Page:
         }
 
     def add(self, name: str, value: float, *labels: str) -> None:
-        """Add a value of a counter or gauge, under its former name too if it has one."""
+        """Add a value of a counter or gauge."""
         self._family(name, labels).add_metric(labels, value)
-        if name in FORMER_NAMES:
-            former, *extra = FORMER_NAMES[name]
-            self.add(former, value, *labels, *extra)
 
     def add_group(self, group: FigureGroup, values: Values) -> None:
         """Add the declared ones of a source's values."""

@@ -183,7 +183,7 @@ def test_memory_below_hbm_is_a_tier_of_its_own() -> None:
     assert page.value(moved, tier="nvme", direction="promoted") == 0
     assert page.value("kvlane_tier_blocks", tier="memory") == 4
     assert page.value("kvlane_evicted_blocks_total", tier="memory", cause="demotion") == 5
-    assert page.value("kvlane_lost_blocks_total", tier="memory", cause="dropped") == 2
+    assert page.value("kvlane_dropped_blocks_total", tier="memory") == 2
     assert page.value("kvlane_prefetch_blocks_total", tier="memory", outcome="wasted") == 3
     assert page.label_values("kvlane_tier_blocks", "tier") == {"hbm", "memory", "nvme"}
 
@@ -255,20 +255,18 @@ def test_counts_beyond_what_a_float_holds_are_no_error() -> None:
 
 
 @pytest.mark.parametrize(
-    ("counter", "name", "former", "labels"),
+    ("counter", "name"),
     [
-        ("dropped", "dropped_blocks", "lost_blocks", {"cause": "dropped"}),
-        ("damaged", "damaged_blocks", "lost_blocks", {"cause": "damaged"}),
-        ("no_room", "no_room_blocks", "promotions_refused", {}),
-        ("prefetched", "prefetched_blocks", "prefetch_started_blocks", {}),
-        ("prefetched_bytes", "prefetched_bytes", "prefetch_started_bytes", {}),
-        ("stored", "tier_stored_blocks", "tier_published_blocks", {}),
-        ("already_stored", "tier_already_stored_blocks", "tier_duplicate_blocks", {}),
+        ("dropped", "dropped_blocks"),
+        ("damaged", "damaged_blocks"),
+        ("no_room", "no_room_blocks"),
+        ("prefetched", "prefetched_blocks"),
+        ("prefetched_bytes", "prefetched_bytes"),
+        ("stored", "tier_stored_blocks"),
+        ("already_stored", "tier_already_stored_blocks"),
     ],
 )
-def test_a_renamed_metric_keeps_its_former_name(
-    counter: str, name: str, former: str, labels: dict[str, str]
-) -> None:
+def test_a_metric_of_a_tier_is_named_after_its_counter(counter: str, name: str) -> None:
     assert BUSY.nvme is not None
     below = BUSY.nvme.below
     if counter in TIER_FIGURES:
@@ -277,4 +275,3 @@ def test_a_renamed_metric_keeps_its_former_name(
         below = replace(below, store=replace(below.store, stats=StoreStats(**{counter: 77})))
     page = page_for(replace(BUSY, nvme=replace(BUSY.nvme, below=below)))
     assert page.value(f"kvlane_{name}_total", tier="nvme") == 77
-    assert page.value(f"kvlane_{former}_total", tier="nvme", **labels) == 77
