@@ -6,12 +6,13 @@ import json
 import logging
 import zlib
 from collections.abc import Callable, Container, Mapping, Sequence
-from dataclasses import dataclass, fields
+from dataclasses import asdict, dataclass, fields
 from functools import wraps
 from typing import Any, ClassVar
 
 from dpu_agent.cluster.limits import MAX_COPIES
 from kvlane.base.settings.config import BYTES, setting
+from kvlane.base.text.byte_sizes import format_bytes
 from kvlane.errors import ConfigError
 
 _log = logging.getLogger(__name__)
@@ -128,6 +129,13 @@ class SharedSettings:
         """``ConfigError`` for shares beyond the whole."""
         if (whole := round(sum(quota.share for quota in self.quotas.values()), 9)) > 1:
             raise ConfigError(f"quotas: the shares are {whole:g} together; lower them to 1 at most")
+
+    def as_written(self) -> dict[str, Any]:
+        """Return all settings as a file has them."""
+        values = {each.name: getattr(self, each.name) for each in fields(self)}
+        values["handover_bytes_per_s"] = format_bytes(self.handover_bytes_per_s)
+        values["quotas"] = {name: asdict(quota) for name, quota in self.quotas.items()}
+        return values
 
     def sums(self) -> list[int]:
         """A CRC-32 of each setting, for other members to compare. So add settings at the end."""

@@ -10,7 +10,6 @@ import json
 from collections.abc import Awaitable, Callable
 
 import grpc
-import yaml
 
 from dpu_agent.cluster.directory.search import Search
 from dpu_agent.cluster.placement.homes import fingerprints_of, rows_of
@@ -18,7 +17,6 @@ from dpu_agent.control.service import AgentService, Context, errors_as_status
 from dpu_agent.core.local_blocks import OK
 from dpu_agent.features.cluster.member import ClusterMember
 from dpu_agent.features.cluster.replication.handover import HandedOver
-from kvlane.base.settings.config import render
 from kvlane.cluster.v1 import cluster_pb2 as messages
 from kvlane.cluster.v1 import cluster_pb2_grpc
 from kvlane.errors import KvlaneError
@@ -49,15 +47,12 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
     async def GetCluster(
         self, request: messages.GetClusterRequest, context: Context
     ) -> messages.GetClusterResponse:
-        """Members, figures and settings, which appear under their former names too."""
-        settings = yaml.safe_load(render(self._node.settings))
-        for former, name in self._node.settings.RENAMED.items():
-            settings[former] = settings[name]
+        """Members, figures and settings."""
         return messages.GetClusterResponse(
             address=self._node.mail.address,
             members=[each.member for _, each in sorted(self._node.roster.members.items())],
             figures=await self._member.figures(),
-            settings=json.dumps(settings),
+            settings=json.dumps(self._node.settings.as_written()),
             name=self._node.mail.cluster,
             advice=self._member.advisor.advice.reason,
         )

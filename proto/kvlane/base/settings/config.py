@@ -12,7 +12,7 @@ import difflib
 import math
 import re
 import textwrap
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Container, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -246,7 +246,9 @@ def load_mapping(cls: type[T], mapping: Mapping[str, object], where: str = "agen
 def render(instance: object, details: Mapping[str, object] | None = None) -> str:
     """Return the settings as documented YAML that loads back to an equal instance.
 
-    ``details`` maps the dotted path of a mapping field to a dataclass to show in its place.
+    A default is a comment, so that a saved file follows the defaults of later releases.
+    ``details`` maps the dotted path of a mapping field to a dataclass to show in its place. The
+    keys of that mapping are no comments, because naming one may have an effect by itself.
     """
     return "\n".join(_render_lines(instance, "", "", details or {})) + "\n"
 
@@ -406,14 +408,17 @@ def _kind(cls: type) -> str:
 
 
 def _render_lines(
-    instance: Any, indent: str, path: str, details: Mapping[str, object]
+    instance: Any, indent: str, path: str, details: Mapping[str, object], named: Container[str] = ()
 ) -> Iterator[str]:
+    defaults = type(instance)()
     for field in dataclasses.fields(instance):
-        value: Any = details.get(path + field.name, getattr(instance, field.name))
+        own = getattr(instance, field.name)
+        value: Any = details.get(path + field.name, own)
         if dataclasses.is_dataclass(value):
             yield from _comment(value.__doc__ or "", indent)
             yield f"{indent}{field.name}:"
-            yield from _render_lines(value, indent + "  ", f"{path}{field.name}.", details)
+            keys = own if isinstance(own, Mapping) else ()
+            yield from _render_lines(value, indent + "  ", f"{path}{field.name}.", details, keys)
             continue
         about = Setting.of(field)
         yield from _comment(about.doc, indent)
@@ -421,15 +426,17 @@ def _render_lines(
         if _holds_sections(value):
             yield f"{indent}{field.name}:"
             for name, section in value.items():
-                yield f"{indent}  {_yaml_text(name)}:"
+                yield f"{indent}  {_yaml_text(name)}:" + " {}" * (section == type(section)())
                 yield from _render_lines(section, indent + "    ", f"{path}{name}.", details)
             continue
         if field.default is not dataclasses.MISSING:
             yield from _comment(about.facts(field.default), indent)
+        is_default = value == getattr(defaults, field.name) and field.name not in named
+        head = indent + "#" * is_default
         value = dict(value) if isinstance(value, Mapping) else value
         shown = format_bytes(value) if about.unit == BYTES else value
         dumped = yaml.safe_dump({field.name: shown}, sort_keys=False, width=math.inf)
-        yield from (indent + line if line else line for line in dumped.rstrip("\n").split("\n"))
+        yield from (head + line if line else line for line in dumped.rstrip("\n").split("\n"))
 
 
 def _holds_sections(value: object) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import re
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -28,7 +29,7 @@ def test_defaults() -> None:
 
 def test_defaults_written_out_satisfy_every_check(tmp_path: Path) -> None:
     path = tmp_path / "agent.yaml"
-    path.write_text(render(AgentConfig()))
+    path.write_text(re.sub(r"(?m)^( *)#(?=\w)", r"\1", render(AgentConfig())))
     assert load_file(AgentConfig, path) == AgentConfig()
 
 
@@ -37,10 +38,11 @@ def test_every_setting_is_documented() -> None:
     for section in dataclasses.fields(config):
         values = getattr(config, section.name)
         if section.name == "tenants":
-            values = TenantConfig(share=1.0)
+            values = TenantConfig()
         lines = render(values).splitlines()
         for field in dataclasses.fields(values):
-            above = next(i for i, line in enumerate(lines) if line.startswith(f"{field.name}:"))
+            head = f"#{field.name}:", f"{field.name}:"
+            above = next(i for i, line in enumerate(lines) if line.startswith(head))
             assert lines[above - 1].startswith("# "), field.name
 
 
