@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from emulator.pyverbs._cm_terms import Terms, connected_attributes
+from emulator.cm.terms import Terms, connected_attributes
 from emulator.wire.aeth import RNR_TIMER_NS
 from emulator.wire.cm import PathRecord, Rep, Req
 from emulator.wire.icrc import icrc
