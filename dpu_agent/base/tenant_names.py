@@ -6,7 +6,7 @@ Engines put ``TENANT/`` before their namespace's name.
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Collection, Container, Iterable
 
 from kvlane.customers import BY_SALT, may_be_in, named_customer
 
@@ -29,12 +29,12 @@ class UnmatchedEntries:
     """Finds the entries of the settings that have covered no session, as a misspelt one does."""
 
     def __init__(self) -> None:
-        self._entries: Mapping[str, Iterable[str]] = {}
+        self._entries: Collection[str] = ()
         self._matched: set[str] = set()
         self._latest = ""
 
-    def watch(self, entries: Mapping[str, Iterable[str]], namespaces: Iterable[str]) -> None:
-        """Take the names in each section of the settings, and the namespaces that are open."""
+    def watch(self, entries: Collection[str], namespaces: Iterable[str]) -> None:
+        """Take the names under ``tenants``, and the namespaces that are open."""
         self._entries = entries
         for namespace in namespaces:
             self.note(namespace)
@@ -42,23 +42,18 @@ class UnmatchedEntries:
     def note(self, namespace: str) -> None:
         """Note that a session has opened a namespace."""
         self._latest = namespace
-        for names in self._entries.values():
-            self._matched.update(set(names).intersection(names_of(namespace)))
-            if namespace.endswith(BY_SALT):
-                self._matched.update(n for n in names if may_be_in(named_customer(n), namespace))
+        names = self._entries
+        self._matched.update(set(names).intersection(names_of(namespace)))
+        if namespace.endswith(BY_SALT):
+            self._matched.update(n for n in names if may_be_in(named_customer(n), namespace))
 
     def causes(self) -> dict[str, str]:
         """Return the condition. Before the first session no entry is suspect."""
-        unmatched = [
-            f"{name!r} under {section}"
-            for section, names in self._entries.items()
-            for name in names
-            if name not in self._matched
-        ]
+        unmatched = [repr(name) for name in self._entries if name not in self._matched]
         if not (unmatched and self._latest):
             return {}
         more = f" and {len(unmatched) - _MOST_SHOWN} more" * (len(unmatched) > _MOST_SHOWN)
         return {
             "tenant_unmatched": f"no session has matched {', '.join(unmatched[:_MOST_SHOWN])}"
-            f"{more} (the latest namespace is {self._latest!r})"
+            f"{more} under tenants (the latest namespace is {self._latest!r})"
         }

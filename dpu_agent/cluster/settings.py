@@ -5,16 +5,17 @@ from __future__ import annotations
 import json
 import logging
 import zlib
-from collections.abc import Callable, Container, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, fields
-from functools import wraps
-from typing import Any, ClassVar
+from typing import Any
 
 from dpu_agent.cluster.limits import MAX_COPIES
-from kvlane.base.settings.config import BYTES, setting
+from kvlane.base.settings.config import BYTES, load_mapping, parse_mapping, setting
 from kvlane.base.text.byte_sizes import format_bytes
 from kvlane.errors import ConfigError
 
+_STORED_NAMES = {"replicas": "directory_replicas"}
+"""Names in the documents that etcd and the nodes have stored for earlier releases."""
 _log = logging.getLogger(__name__)
 
 
@@ -29,12 +30,10 @@ class Quota:
 class SharedSettings:
     """Settings of the whole cluster. With cluster.etcd, those that its document names win."""
 
-    RENAMED: ClassVar[Mapping[str, str]] = {"replicas": "directory_replicas"}
-
     directory_replicas: int = setting(
         2,
         "Nodes that keep each directory entry.",
-        rule="It protects no block; copies does. Its former name, replicas, works too.",
+        rule="It protects no block; copies does.",
         minimum=1,
         maximum=8,
     )
@@ -110,21 +109,6 @@ class SharedSettings:
         maximum=86_400,
     )
 
-    @property
-    def replicas(self) -> int:
-        """The former name of ``directory_replicas``."""
-        return self.directory_replicas
-
-    @staticmethod
-    def warn_of_names(names: Container[str], prefix: str) -> None:
-        """Log a warning if ``replicas`` may have been mistaken for ``copies``."""
-        if "replicas" in names and "copies" not in names:
-            _log.warning(
-                "%sreplicas counts directory entries and protects no block; set copies to "
-                "replicate blocks, or rename it to directory_replicas",
-                prefix,
-            )
-
     def validate(self) -> None:
         """``ConfigError`` for shares beyond the whole."""
         if (whole := round(sum(quota.share for quota in self.quotas.values()), 9)) > 1:
@@ -144,20 +128,18 @@ class SharedSettings:
         return [zlib.crc32(json.dumps(value).encode()) for value in values.values()]
 
 
-def _accepting_replicas(init: Callable[..., None]) -> Callable[..., None]:
-    """The former keyword wins, because ``dataclasses.replace`` passes today's beside it."""
-
-    @wraps(init)
-    def accepting(self: SharedSettings, *values: Any, **named: Any) -> None:
-        self.warn_of_names(named, "SharedSettings: ")
-        if "replicas" in named:
-            named["directory_replicas"] = named.pop("replicas")
-        init(self, *values, **named)
-
-    return accepting
-
-
-SharedSettings.__init__ = _accepting_replicas(SharedSettings.__init__)  # type: ignore[method-assign]
+def named_settings(document: str, where: str) -> dict[str, Any]:
+    """Check a document of etcd, and return only the settings that it names."""
+    written = parse_mapping(document, where)
+    named = {_STORED_NAMES.get(name, name): value for name, value in written.items()}
+    loaded = load_mapping(SharedSettings, named, where)
+    if "replicas" in written and "copies" not in written:
+        _log.warning(
+            "%s: replicas counts directory entries and protects no block; set copies to "
+            "replicate blocks, or rename it to directory_replicas",
+            where,
+        )
+    return {name: getattr(loaded, name) for name in named}
 
 
 def differing_names(ours: Sequence[int], theirs: Sequence[int]) -> list[str]:

@@ -319,12 +319,6 @@ class EventsConfig:
         rule="With the key, a subscriber can read and delete the block.",
         choices=HASH_FORMS,
     )
-    batches: str = setting(
-        "arrays",
-        "How a batch is sent: as the array of vLLM and SGLang, or as the map of kvlane 0.1.0.",
-        rule="With maps, answers to a replay have no topic. kvlane's reader takes both.",
-        choices=("arrays", "maps"),
-    )
 
     def endpoints(self) -> dict[str, str]:
         """Return the endpoints that are set, by the name of their setting."""
@@ -410,29 +404,21 @@ class AgentConfig:
         return self.hbm.capacity_bytes > 0 and self.hbm.memory == "cuda"
 
     def tenant_table(self) -> Tenants:
-        """Join all sections that name tenants, or raise ``ConfigError``."""
+        """Return the table of tenants, or raise ``ConfigError``."""
         from dpu_agent.tenants.table import Tenants  # it loads numba, which only an agent needs
 
-        return Tenants(self.tenants, self.fairness, self.offload)
+        return Tenants(self.tenants, self.offload)
 
     def max_ages_s(self) -> dict[str, int]:
         """Return the ``max_age_s`` of each tenant that has one."""
         return {name: entry.max_age_s for name, entry in self.tenants.items() if entry.max_age_s}
-
-    def tenant_entries(self) -> dict[str, list[str]]:
-        """Return the names in each section that takes tenants."""
-        return {
-            "offload.pipelines": list(self.offload.pipelines),
-            "tenants": list(self.tenants),
-            "fairness.tenants": list(self.fairness.tenants),
-        }
 
     def validate(self) -> None:
         """Raise ``ConfigError`` if sections contradict each other."""
         if self.hbm.capacity_bytes > 0:
             self.store.require_one_block("hbm.capacity_bytes", self.hbm.capacity_bytes)
         self._check_transports()
-        TenantSections(self.tenants, self.fairness, self.offload)  # it checks the entries
+        TenantSections(self.tenants, self.offload)  # it checks the entries
         self._check_nvmeof()
         for directory in filter(None, self.nvme.directories.split(":")):
             if self.backup.target and PurePath(self.backup.target).is_relative_to(directory):

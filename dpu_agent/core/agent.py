@@ -317,7 +317,7 @@ class Agent:
         """Show the settings' tenants, and name those that no session has matched."""
         self._tenant_table = config.tenant_table()
         namespaces = (namespace.name for namespace, _ in self._table.namespaces())
-        self._unmatched.watch(config.tenant_entries(), namespaces)
+        self._unmatched.watch(config.tenants, namespaces)
 
     async def reconfigure(self, config: AgentConfig) -> None:
         """Apply the reloaded settings of sessions, lanes, fairness and the write-out."""
@@ -330,7 +330,7 @@ class Agent:
         if self._lower is not None and self._lower.nvme is not None:
             self._lower.nvme.write_out_ms = config.nvme.write_out_ms
         if self._fairness is not None:
-            self._fairness.change(self._tenant_table.fairness)
+            self._fairness.change(config.fairness, self._tenant_table.quotas)
         await self.apply_policy()
 
     async def close_session(self, session_id: int, reason: str) -> None:

@@ -231,10 +231,8 @@ def _sessions_bytes(config: AgentConfig, command_bytes: int) -> int:
 
 
 def _plans_offload(config: AgentConfig) -> bool:
-    offload = config.tenant_table().offload
-    return any(
-        (offload.pipeline, offload.pipelines, offload.key_directory, offload.tables_directory)
-    )
+    offload, pipelines = config.offload, config.tenant_table().pipelines
+    return any((offload.pipeline, pipelines, offload.key_directory, offload.tables_directory))
 
 
 def _offload_bytes(config: AgentConfig, lanes: int) -> int:

@@ -30,9 +30,10 @@ class Offload:
         config: OffloadConfig,
         nvme_directories: str = "",
         cold_steps: Mapping[str, str] | None = None,
+        tenant_steps: Mapping[str, str] | None = None,
     ) -> None:
         self.accelerators = Accelerators(config.profile, model_rates=config.model_rates)
-        self._pipelines = pipelines = Pipelines(config, nvme_directories, cold_steps)
+        self._pipelines = pipelines = Pipelines(config, nvme_directories, cold_steps, tenant_steps)
         self.tables, self.recoded = pipelines.tables, pipelines.recoded
         self.cold_steps, self.on_use = pipelines.cold_steps, pipelines.on_use
         self.counts: Counter[str] = Counter()

@@ -270,8 +270,10 @@ class Pipelines:
         config: OffloadConfig,
         nvme_directories: str = "",
         cold_steps: Mapping[str, str] | None = None,
+        tenant_steps: Mapping[str, str] | None = None,
     ) -> None:
-        """``cold_steps`` has the step to which each tenant's cold blocks change."""
+        """``tenant_steps`` has each tenant's pipeline, ``cold_steps`` its step for cold blocks."""
+        self._tenant_steps = tenant_steps or {}
         self._config, self.needed_keys = config, NeededKeys(nvme_directories)
         self.tables, self.cold_steps = TablesDirectory(config.tables_directory), cold_steps or {}
         self.on_use: dict[str, Callable[[bytes], None]] = {}
@@ -300,7 +302,8 @@ class Pipelines:
         """Merge the agent's steps with those that a host asks for, or raise ``ConfigError``."""
         tenant, config = namespace.name, self._config
         # All entries count, so that one for a namespace cannot end its tenant's encryption.
-        chosen = _merged(*map(config.entry, names_of(tenant)), config.pipeline, asked)
+        entries = (self._tenant_steps.get(name, "") for name in names_of(tenant))
+        chosen = _merged(*entries, config.pipeline, asked)
         dtype, group = _elements(namespace) if QUANTISE in chosen else (Recipe().dtype, 0)
         cipher = self._ciphers.of(tenant) if self._ciphers else None
         cold, calibration = next((e for e in names_of(tenant) if e in self.cold_steps), ""), None

@@ -126,7 +126,7 @@ def _start_core(opened: OpenedParts, environment: Environment, undo: AsyncExitSt
     config, tiers = opened.reloader.config, opened.tiers
     sources = opened.tenants.sources
     sources.sort_out(tiers.ports[0].stores[-1])
-    fairness = Fairness(opened.tenants.fairness, sources.tallies, sources.customers)
+    fairness = Fairness(config.fairness, opened.tenants.quotas, sources.tallies, sources.customers)
     after_stop = undo.enter_context(ExitStack())
     agent = Agent(
         tiers.ports,

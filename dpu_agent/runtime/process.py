@@ -127,7 +127,8 @@ def _run(
     tenants = config.tenant_table()
     if stored := IsolationRecord(readable_directories(config.nvme).split(":")).found:
         tenants.sources.remember(stored.subtenants)
-    offload = Offload(tenants.offload, readable_directories(config.nvme), tenants.cold_steps)
+    directories = readable_directories(config.nvme)
+    offload = Offload(config.offload, directories, tenants.cold_steps, tenants.pipelines)
     has_tiers = bool(config.hbm.capacity_bytes or config.nvme.directories)
     has_events = bool(config.events.endpoint)
     compile_sets(_kernel_sets(config, colder=has_tiers, events=has_events), _log.info)

@@ -45,7 +45,7 @@ def _without_quotas(config: AgentConfig) -> tuple[AgentConfig, Mapping[str, Tena
     """Take the quotas, which reload, out of the entries of ``tenants``; return all quotas too."""
     entries = {n: replace(e, **asdict(TenantQuota())) for n, e in config.tenants.items()}
     entries = {name: entry for name, entry in entries.items() if entry != TenantConfig()}
-    return replace(config, tenants=entries), config.tenant_table().fairness.tenants
+    return replace(config, tenants=entries), config.tenant_table().quotas
 
 
 def require_reloadable(old: AgentConfig, new: AgentConfig) -> None:
@@ -56,14 +56,9 @@ def require_reloadable(old: AgentConfig, new: AgentConfig) -> None:
     # Blocks carry their tenant's place in this list.
     if list(old.tenant_table().shares) != list(new.tenant_table().shares):
         fixed.append("the list of tenants with a share")
-
-    def path_of(name: str) -> str:
-        is_former = name in old.fairness.tenants or name in new.fairness.tenants
-        return "fairness." * is_former + f"tenants.{name}"
-
     # The start counts the blocks of the tenants that have a limit of stored bytes.
     limited, still = ({n for n in q if q[n].stored_bytes} for q in (old_quotas, new_quotas))
-    fixed += [f"{path_of(name)}.stored_bytes from or to 0" for name in sorted(limited ^ still)]
+    fixed += [f"tenants.{name}.stored_bytes from or to 0" for name in sorted(limited ^ still)]
     limits = (each.tenant_table().customer_limits for each in (old, new))
     for kind, was, now in zip(("stored", "share"), *limits, strict=True):
         switched = sorted(was.keys() ^ now.keys())
@@ -71,7 +66,7 @@ def require_reloadable(old: AgentConfig, new: AgentConfig) -> None:
     # An entry that takes namespaces out of such a limit, or gives them back, needs a restart too.
     for name in sorted(old_quotas.keys() ^ new_quotas.keys()):
         if limited.intersection(names_of(name)[1:]):
-            fixed.append(path_of(name))
+            fixed.append(f"tenants.{name}")
     if fixed:
         raise ConfigError(f"a running agent cannot change {', '.join(fixed)}; restart it")
 

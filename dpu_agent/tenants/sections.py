@@ -1,22 +1,21 @@
-"""The sections that name tenants, joined and checked. Reading settings thus needs no kernel."""
+"""The section ``tenants``, checked and sorted by use. Reading settings thus needs no kernel."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from dataclasses import fields, replace
-from typing import TypeVar
+from dataclasses import fields
 
-from dpu_agent.data.fairness.config import FairnessConfig
+from dpu_agent.base.tenant_names import names_of
 from dpu_agent.offload.config import OffloadConfig
 from dpu_agent.tenants.config import TenantConfig
 from dpu_agent.tenants.traffic import OTHER
+from kvlane.codecs.steps import KINDS, parse_pipeline
 from kvlane.customers import labelled_customer
 from kvlane.errors import ConfigError
 from kvlane.limits import MAX_TENANT_ENTRIES, MAX_TENANT_SHARES
 from kvlane.namespace import Namespace
 
-T = TypeVar("T")
 _ROUNDING = 1e-9
 """Tolerance for the sum of shares, which are floats."""
 _LIKE_A_LABEL = re.compile(r"(^|/)@[0-9a-fA-F]{12,}\Z")
@@ -27,17 +26,14 @@ class TenantSections:
     """The shares, quotas and pipelines of all tenants."""
 
     def __init__(
-        self,
-        entries: Mapping[str, TenantConfig],
-        fairness: FairnessConfig | None = None,
-        offload: OffloadConfig | None = None,
+        self, entries: Mapping[str, TenantConfig], offload: OffloadConfig | None = None
     ) -> None:
-        """Raise ``ConfigError`` if the entries contradict each other or the other sections."""
+        """Raise ``ConfigError`` if the entries contradict each other or the section ``offload``."""
         self._config = {name: entry for name, entry in entries.items() if entry.share}
         _check(entries, self._config)
-        fairness, offload = fairness or FairnessConfig(), offload or OffloadConfig()
-        quotas = {name: quota for name, entry in entries.items() if (quota := entry.quota)}
-        steps = {name: entry.pipeline for name, entry in entries.items() if entry.pipeline}
+        self._offload = offload = offload or OffloadConfig()
+        self.quotas = {name: quota for name, entry in entries.items() if (quota := entry.quota)}
+        self.pipelines = {name: entry.pipeline for name, entry in entries.items() if entry.pipeline}
         usual = {n: e.customer_stored_bytes for n, e in entries.items() if e.customer_stored_bytes}
         shared = {n: e.customer_share_bytes for n, e in entries.items() if e.customer_share_bytes}
         self.customer_limits = usual, shared
@@ -52,14 +48,8 @@ class TenantSections:
                     f"tenants.{name}.cold_step cannot tell its blocks from its tenant's others; "
                     f"give the entry a share, or set the step for the whole tenant"
                 )
-        self.fairness = replace(
-            fairness, tenants=_joined(quotas, fairness.tenants, "fairness.tenants")
-        )
-        self.offload = replace(
-            offload, pipelines=_joined(steps, offload.pipelines, "offload.pipelines")
-        )
         try:
-            self.offload.validate()
+            offload.validate(self.pipelines.values())
         except ConfigError as error:
             raise ConfigError(f"tenants: in the section offload, {error}") from None
 
@@ -68,11 +58,12 @@ class TenantSections:
         """The entries that have a share, in the order of their numbers."""
         return self._config
 
-
-def _joined(own: Mapping[str, T], former: Mapping[str, T], section: str) -> dict[str, T]:
-    if twice := sorted(own.keys() & former.keys()):
-        raise ConfigError(f"tenants.{twice[0]} and {section} set the same; keep it under tenants")
-    return {**former, **own}
+    def steps_of(self, name: str) -> str:
+        """Return the steps that the settings give a tenant or a namespace, in their order."""
+        chosen = dict(parse_pipeline(self._offload.pipeline))
+        for entry in reversed(names_of(name)):
+            chosen |= parse_pipeline(self.pipelines.get(entry, ""))
+        return ",".join(chosen[kind] for kind in KINDS if kind in chosen)
 
 
 def _check_customer(name: str, entry: TenantConfig) -> None:

@@ -1,7 +1,6 @@
 """The one table of tenants, from which shares, quotas, pipelines and the status take their rows.
 
-``tenants`` has all settings of a tenant. ``fairness.tenants`` and ``offload.pipelines`` may still
-give the quotas and the pipeline, and ``cluster.shared.quotas`` overrides shares.
+``tenants`` has all settings of a tenant, but ``cluster.shared.quotas`` overrides shares.
 """
 
 from __future__ import annotations
@@ -13,7 +12,7 @@ from dpu_agent.base.interface import TenantStats
 from dpu_agent.cache.policy.base import EvictionPolicy
 from dpu_agent.cache.policy.tenant_shares import Owner, TenantShares, entitled_slots
 from dpu_agent.cache.store import BlockStore
-from dpu_agent.data.fairness.config import FairnessConfig, TenantQuota
+from dpu_agent.data.fairness.config import TenantQuota
 from dpu_agent.data.fairness.shares import Fairness
 from dpu_agent.offload.config import OffloadConfig
 from dpu_agent.tenants.config import TenantConfig
@@ -41,20 +40,17 @@ class Tenants(TenantSections):
     """Tenants with a share are numbered from 1. All others have the number 0 together."""
 
     def __init__(
-        self,
-        entries: Mapping[str, TenantConfig],
-        fairness: FairnessConfig | None = None,
-        offload: OffloadConfig | None = None,
+        self, entries: Mapping[str, TenantConfig], offload: OffloadConfig | None = None
     ) -> None:
-        """Raise ``ConfigError`` if the entries contradict each other or the other sections."""
-        super().__init__(entries, fairness, offload)
-        self.sources = Sources(list(self._config), self.fairness.tenants, *self.customer_limits)
+        """Raise ``ConfigError`` if the entries contradict each other or the section ``offload``."""
+        super().__init__(entries, offload)
+        self.sources = Sources(list(self._config), self.quotas, *self.customer_limits)
 
     def stats(self, stores: Sequence[BlockStore], fairness: Fairness | None) -> list[TenantStats]:
         """Describe each tenant that the settings name. ``stores`` has the agent's tiers."""
         rows = []
         figures = [{each.name: each for each in store.shares()} for store in stores]
-        for name in {**self._config, **self.fairness.tenants, **self.offload.pipelines}:
+        for name in {**self._config, **self.quotas, **self.pipelines}:
             own = [tier[name] for tier in figures if name in self._config]
             rows.append(
                 TenantStats(
@@ -64,8 +60,8 @@ class Tenants(TenantSections):
                     used_bytes=[each.used_bytes for each in own],
                     share_bytes=[each.share_bytes for each in own],
                     stored_bytes=fairness.stored_bytes(name) if fairness else 0,
-                    most_stored_bytes=self.fairness.tenants.get(name, TenantQuota()).stored_bytes,
-                    pipeline=self.offload.steps_of(name),
+                    most_stored_bytes=self.quotas.get(name, TenantQuota()).stored_bytes,
+                    pipeline=self.steps_of(name),
                 )
             )
         return rows

@@ -50,5 +50,4 @@ def put_setting(mapping: dict[str, Any], path: str, value: object) -> None:
         inner = mapping.get(section)
         mapping[section] = dict(inner) if isinstance(inner, dict) else {}  # YAML may share it
         mapping = mapping[section]
-    mapping.pop(name, None)  # it must come last, to win over a former name of the setting
     mapping[name] = value

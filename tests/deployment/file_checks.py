@@ -78,7 +78,7 @@ SIZES: dict[str, dict[str, Any]] = {
             "compression": "zstd",
             "drive_writes_per_day": 1.5,
         },
-        "cluster": {"listen": "127.0.0.1:1", "key_file": "/k", "shared": {"replicas": 3}},
+        "cluster": {"listen": "127.0.0.1:1", "key_file": "/k", "shared": {"directory_replicas": 3}},
     },
 }
 SIZED = VALUES | {name: {"config": config} for name, config in SIZES.items()}

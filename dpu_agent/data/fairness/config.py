@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass
 
 from kvlane.base.settings.config import BYTES, setting
@@ -70,11 +69,3 @@ class FairnessConfig:
         minimum=0,
         maximum=3_600_000,
     )
-    tenants: Mapping[str, TenantQuota] = setting(
-        {}, "Another place for the weights and quotas of tenants.NAME, by the same names."
-    )
-
-    def validate(self) -> None:
-        """Raise ``ConfigError`` for an empty name, which the agent's own sessions have."""
-        if "" in self.tenants:
-            raise ConfigError("a tenant has an empty name; use the name of its namespace")

@@ -42,7 +42,7 @@ class LaneTerms:
         """Set the terms for the commands that arrive from now on."""
         record, tenant = (
             self._connections[index],
-            tenant_of(terms.tenant, self.fairness.config.tenants),
+            tenant_of(terms.tenant, self.fairness.tenants),
         )
         record["denied"] = sum(1 << bit for bit, op in enumerate(Opcode) if not terms.allows(op))
         isolation = self.fairness.key_rules.isolation_of(terms)

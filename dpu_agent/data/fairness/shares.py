@@ -30,19 +30,20 @@ class Fairness:
     def __init__(
         self,
         config: FairnessConfig,
+        tenants: Mapping[str, TenantQuota] | None = None,
         tallies: Tallies | None = None,
         customers: CustomerTerms | None = None,
     ) -> None:
         """``tallies`` has the tenants with a limit of stored bytes."""
-        self.config = config
+        self.config, self.tenants = config, tenants or {}
         self.key_rules = KeyRules()
         self.customers = customers or CustomerTerms()
         self._lock = threading.Lock()
         self._tallies = Tallies() if tallies is None else tallies
         self._gates: list[Any] = []
         self._quotas: dict[str, Any] = {}
-        self.change(config)
-        for name, limits in config.tenants.items():
+        self.change(config, self.tenants)
+        for name, limits in self.tenants.items():
             if limits.stored_bytes:
                 assert self._tallies.address_of(name), "a limit needs a tally"
                 self._quotas[name]["tally"] = self._tallies.address_of(name)
@@ -51,20 +52,20 @@ class Fairness:
         """Set the rules for the sessions that open from now on."""
         self.key_rules = rules
 
-    def change(self, config: FairnessConfig) -> None:
+    def change(self, config: FairnessConfig, tenants: Mapping[str, TenantQuota]) -> None:
         """Take settings in which the same tenants have a limit of stored bytes.
 
         A QUOTA stays when its limits go, because commands in flight hold its address.
         """
         quotas = dict(self._quotas)
-        for name, limits in config.tenants.items():
+        for name, limits in tenants.items():
             if name not in quotas and limits != TenantQuota(weight=limits.weight):
                 self._gates.append(np.zeros(GATE_WORDS, np.int64))
                 quotas[name] = np.zeros(1, QUOTA)
                 quotas[name]["gate"] = self._gates[-1].ctypes.data
-        self._quotas, self.config = quotas, config
-        if config.tenants:
-            self.customers.set_limits(config.tenants)
+        self._quotas, self.config, self.tenants = quotas, config, tenants
+        if tenants:
+            self.customers.set_limits(tenants)
         for name, quota in quotas.items():
             self._set_limits(quota, self.limits_of(name))
 
@@ -85,7 +86,7 @@ class Fairness:
 
     def limits_of(self, tenant: str) -> TenantQuota:
         """Return a tenant's settings."""
-        return self.config.tenants.get(tenant, _UNLIMITED)
+        return self.tenants.get(tenant, _UNLIMITED)
 
     def stored_bytes(self, tenant: str) -> int:
         """Return the room of a tenant's blocks; 0 unless it has a limit of stored bytes."""
@@ -115,7 +116,7 @@ class Fairness:
         if self.config.turns != "auto":
             return self.config.turns == "always"
         classes = {terms.service_class for terms in sessions.values()}
-        return bool(self.config.tenants) or len(classes) > 1
+        return bool(self.tenants) or len(classes) > 1
 
     def turns_of(self, sessions: Mapping[int, SessionTerms]) -> NDArray[np.void] | None:
         """Build the tree for a lane's sessions by index; return None if they take no turns."""

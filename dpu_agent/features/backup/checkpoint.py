@@ -41,12 +41,9 @@ _HOST_CHARS = 128
 
 def tenant_settings(config: AgentConfig) -> dict[str, str]:
     """Return each tenant's settings as one entry of ``tenants`` in JSON."""
-    table, usual, found = config.tenant_table(), asdict(TenantConfig()), {}
-    for name in {*config.tenants, *table.fairness.tenants, *table.offload.pipelines}:
-        fields = asdict(config.tenants.get(name, TenantConfig()))
-        fields |= asdict(table.fairness.tenants[name]) if name in table.fairness.tenants else {}
-        fields["pipeline"] = table.offload.pipelines.get(name, "")
-        found[name] = json.dumps({k: v for k, v in fields.items() if v != usual[k]})
+    usual, found = asdict(TenantConfig()), {}
+    for name, entry in config.tenants.items():
+        found[name] = json.dumps({k: v for k, v in asdict(entry).items() if v != usual[k]})
     return found
 
 

@@ -28,7 +28,7 @@ def rules_of(contents: BackupContents) -> KeyRules:
         entries = {name: set(json.loads(text)) for name, text in contents.tenants.items()}
     except (ValueError, TypeError):
         raise StorageFormatError("the backup's tenants are malformed; restore another") from None
-    # Only an entry of ``fairness.tenants`` can be empty.
+    # An empty entry is a quota that earlier releases had in ``fairness.tenants``.
     with_quota = [name for name, given in entries.items() if given & _QUOTAS or not given]
     return KeyRules.among(with_quota, [name for name in entries if "stored_bytes" in entries[name]])
 

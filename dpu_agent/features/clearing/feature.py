@@ -102,7 +102,7 @@ class Clearing(Feature):
     def _known_names(self) -> set[str]:
         """Return the tenants and namespaces of settings, sessions, keys and conversations."""
         parts, config = self.parts, self.parts.config()
-        names = {*config.tenants, *config.fairness.tenants, *config.offload.pipelines}
+        names = set(config.tenants)
         names.update(config.nvmeof.served(), parts.offload.needed_keys.ids)
         names.update(parts.sources.subtenants)
         if (directory := parts.offload.key_directory) is not None:

@@ -53,7 +53,7 @@ class KeyAgreement(Peers):
         """The digests of those that would hide blocks here."""
         self._lasting = ""
         self._has_news = asyncio.Event()
-        likely = KeyRules.of_quotas(parts.fairness.config.tenants)
+        likely = KeyRules.of_quotas(parts.fairness.tenants)
         self._assumed = likely if self._isolation.is_new else KeyRules()
         """The rules of members of release 0.3.0 and before, which tell none."""
         edge.serve("key_rules", self._on_question)

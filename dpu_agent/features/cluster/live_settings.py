@@ -26,7 +26,7 @@ from typing import Any
 from dpu_agent.cache.store import BlockStore
 from dpu_agent.cluster.limits import MAX_COPIES
 from dpu_agent.cluster.membership.roster import DEAD, Rumor
-from dpu_agent.cluster.settings import SharedSettings
+from dpu_agent.cluster.settings import named_settings
 from dpu_agent.config.cluster import ClusterConfig
 from dpu_agent.features.cluster.journal.known_members import EtcdSettings, KnownMembers
 from dpu_agent.features.cluster.transport.edge import Edge
@@ -34,7 +34,6 @@ from dpu_agent.features.cluster.transport.etcd import Etcd
 from dpu_agent.features.cluster.transport.troubles import ETCD_FAILED, SETTINGS_STALE
 from dpu_agent.security.cluster_key_file import read_keys
 from dpu_agent.tenants.table import Tenants
-from kvlane.base.settings.config import named_values
 from kvlane.errors import ConfigError, KvlaneError
 
 _LOOK_EVERY_S = 1.0
@@ -60,7 +59,7 @@ class LiveSettings:
         self._document = ""
         self._named: dict[str, Any] = {}
         """The settings of that document."""
-        self._parse = lru_cache(1)(partial(named_values, SharedSettings, where=config.etcd_key))
+        self._parse = lru_cache(1)(partial(named_settings, where=config.etcd_key))
         """Parses a document once, so that a refused one does not warn at every poll."""
         self._known = known
         saved = known.etcd if config.etcd else EtcdSettings()

@@ -31,7 +31,7 @@ class Holds:
         self._nbytes: Counter[tuple[str, ...]] = Counter()
         """Each account is named by those entries of the settings that cover its namespaces."""
         self._changes: list[tuple[tuple[str, ...], Sized, int]] | None = None
-        self._named = {*config.tenants, *config.fairness.tenants}
+        self._named = set(config.tenants)
         self._room: PersistentRoom | None = None
         self.reconfigure(config)
 
@@ -49,7 +49,7 @@ class Holds:
 
     def reconfigure(self, config: AgentConfig) -> None:
         """Take new limits. Holds beyond them stay until they end."""
-        quotas = config.tenant_table().fairness.tenants
+        quotas = config.tenant_table().quotas
         own = {name: entry.held_bytes for name, entry in config.tenants.items()}
         stored = {name: quota.stored_bytes for name, quota in quotas.items()}
         self._limits = {"held_bytes": own, "stored_bytes": stored}

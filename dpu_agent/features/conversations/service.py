@@ -191,7 +191,7 @@ class ConversationService(conversations_pb2_grpc.ConversationServiceServicer):
                 f"a block has {nbytes} bytes, and the limit is {agent.max_block_bytes}; raise the "
                 f"agent's store.block_bytes, or lower block_tokens"
             )
-        tenant = tenant_of(caller.namespace, fairness.config.tenants)
+        tenant = tenant_of(caller.namespace, fairness.tenants)
         if 0 < fairness.limits_of(tenant).stored_bytes <= fairness.stored_bytes(tenant):
             raise errors.OverQuotaError(f"tenant {tenant!r} is at its stored_bytes; delete blocks")
         if agent.purge is not None:

@@ -130,7 +130,7 @@ class Isolation(Feature):
         if found is not None:
             return self._blocks.confirmed(found.rules, keeps_unused=False)
         has_blocks = any(store.stats().blocks for store in self.parts.blocks.stores)
-        likely = KeyRules.of_quotas(self.parts.fairness.config.tenants)
+        likely = KeyRules.of_quotas(self.parts.fairness.tenants)
         return self._blocks.confirmed(likely, keeps_unused=is_member and has_blocks)
 
     def _give_up(self, hidden: Choice, stored: str, remedy: str) -> None:

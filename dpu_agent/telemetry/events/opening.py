@@ -43,7 +43,6 @@ def open_events(
         most_batches=config.buffer_steps,
         wall_clock=time.time,
         hashes=config.hashes,
-        as_maps=config.batches == "maps",
     )
     return EventPublisher(config, teller, trust)
 

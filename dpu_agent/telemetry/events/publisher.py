@@ -38,7 +38,6 @@ class EventPublisher:
         """Raise ``ConfigError`` if an endpoint cannot be bound."""
         self._teller = teller
         self._topic = config.topic.encode()
-        self._replays_have_topic = config.batches != "maps"
         self._interval_s = config.interval_ms / 1000
         self._context = zmq.Context()
         self._ended, self._has_begun = threading.Event(), False
@@ -112,7 +111,6 @@ class EventPublisher:
             _log.debug("a replay request with frames of %s bytes", [len(part) for part in request])
             return
         address, delimiter, wanted = request
-        first = 0 if self._replays_have_topic else 1
         for number, batch in self._teller.since(int.from_bytes(wanted, "big")):
-            requests.send_multipart([address, delimiter, *self._message(number, batch)[first:]])
-        requests.send_multipart([address, delimiter, *[b"", END_OF_REPLAY, b""][first:]])
+            requests.send_multipart([address, delimiter, *self._message(number, batch)])
+        requests.send_multipart([address, delimiter, b"", END_OF_REPLAY, b""])

@@ -29,13 +29,12 @@ class EventTeller:
         most_batches: int,
         wall_clock: Callable[[], float],
         hashes: str = "bytes",
-        as_maps: bool = False,
     ) -> None:
         """``wall_clock()`` is in seconds since 1970, ``hashes`` one of ``HASH_FORMS``."""
         self._blocks, self._sources, self._medium = blocks, sources, medium
         self._form = HASH_FORMS[hashes]
         self._bytes_a_key = len(self._form.mark) + self._form.key_bytes
-        self._wall_clock, self._as_maps = wall_clock, as_maps
+        self._wall_clock = wall_clock
         self._log = EventLog(int(wall_clock() * 1_000_000), most_batches)
         self._is_first = True
 
@@ -67,10 +66,10 @@ class EventTeller:
 
     def _snapshot(self) -> bytes:
         events = [cleared_event(), *self._events_of(self._blocks.everything())]
-        return encode_batch(self._wall_clock(), events, as_map=self._as_maps)
+        return encode_batch(self._wall_clock(), events)
 
     def _number(self, events: list[dict[str, Any]]) -> Numbered:
-        batch = encode_batch(self._wall_clock(), events, as_map=self._as_maps)
+        batch = encode_batch(self._wall_clock(), events)
         return self._log.append(batch, self._bytes_a_key * len(self._blocks) + _SLACK_BYTES), batch
 
     def _events_of(self, changes: Changes) -> list[dict[str, Any]]:

@@ -221,7 +221,8 @@ class SimulatedAgent:
         config, environment, sources = self._config, self._environment, Sources()
         tiers = self._open_tiers(sources)
         blocks = LocalBlocks(tiers, sources, environment.now_ns)
-        offload = Offload(config.offload, config.nvme.directories)
+        steps = config.tenant_table().pipelines
+        offload = Offload(config.offload, config.nvme.directories, tenant_steps=steps)
         keys = offload.key_directory
         destroyed_ids = keys.destroyed_ids if keys is not None else frozenset
         self.keeper = Keeper(config, blocks, environment, destroyed_ids=destroyed_ids)

@@ -125,10 +125,11 @@ def config_of(rng: Random, folder: Path, seeds: Sequence[str]) -> AgentConfig:
     offload = {
         "master_key_file": str(folder / "master.key"),
         "key_directory": str(folder / "keys"),
-        "pipelines": {SECRET: "aes-256-gcm"},
     }
     nvmeof = {"listen": "tcp://127.0.0.1:4420", "namespaces": {"kv": {"hosts": "any"}}}
-    config = load_mapping(AgentConfig, {"cluster": cluster, "offload": offload, "nvmeof": nvmeof})
+    tenants = {SECRET: {"pipeline": "aes-256-gcm"}}
+    sections = {"cluster": cluster, "offload": offload, "nvmeof": nvmeof, "tenants": tenants}
+    config = load_mapping(AgentConfig, sections)
     KeyDirectory(config.offload).prepare(may_create_master=True)
     return config
 

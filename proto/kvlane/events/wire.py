@@ -120,12 +120,9 @@ def cleared_event() -> dict[str, Any]:
     return {"type": "AllBlocksCleared"}
 
 
-def encode_batch(
-    time_s: float, events: Sequence[Mapping[str, Any]], *, as_map: bool = False
-) -> bytes:
-    """Encode events as one batch: an array, or with ``as_map`` a map of the same fields."""
-    fields = [time_s, events, 0]
-    return msgspec.msgpack.encode(dict(zip(_BATCH, fields, strict=True)) if as_map else fields)
+def encode_batch(time_s: float, events: Sequence[Mapping[str, Any]]) -> bytes:
+    """Encode events as one batch."""
+    return msgspec.msgpack.encode([time_s, events, 0])
 
 
 def _packed(keys: KeyArray, form: HashForm) -> msgspec.Raw:

@@ -87,14 +87,15 @@ def test_a_reload_changes_all_settings_or_none(agent: FileAgent) -> None:
     agent.path.write_text("")
     agent.process.send_signal(signal.SIGHUP)
     assert "is empty now" in next(line for line in agent.process.stderr if "runtime.reload" in line)
-    slow = {"tenants": {"a": {"gb_per_s": 1e-6}}, "max_wait_ms": 0}
-    assert "changed: tenants.a.share, fairness" in agent.reload(share=0.5, fairness=slow)
+    impatient = {"max_wait_ms": 0}
+    logged = agent.reload(tenants={"a": {"share": 0.5, "gb_per_s": 1e-6}}, fairness=impatient)
+    assert "changed: tenants.a.share, tenants.a.gb_per_s, fairness.max_wait_ms" in logged
     assert agent.share_blocks() == 32
     assert "reload_refused" not in agent.dpu.stats().conditions
     store(agent.dpu, keys_of(1, 8))
     with pytest.raises(OverQuotaError):
         store(agent.dpu, keys_of(2, 1))
-    agent.reload(fairness=slow | {"tenants": {"a": {"gb_per_s": 100}}})
+    agent.reload(tenants={"a": {"share": 0.25, "gb_per_s": 100}}, fairness=impatient)
     assert all(retrieved(agent.dpu, keys_of(1, 8)))
 
 
@@ -122,7 +123,7 @@ def test_a_reload_changes_the_limits_of_customers(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_sigterm_lets_a_waiting_command_finish(agent: FileAgent) -> None:
-    agent.reload(fairness={"tenants": {"a": {"gb_per_s": 1e-5}}, "max_wait_ms": 60_000})
+    agent.reload(tenants={"a": {"share": 0.25, "gb_per_s": 1e-5}}, fairness={"max_wait_ms": 60_000})
     store(agent.dpu, keys_of(1, 1))
     with ThreadPoolExecutor(1) as thread:
         waiting = thread.submit(store, agent.dpu, keys_of(2, 1))

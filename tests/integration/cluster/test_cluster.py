@@ -32,7 +32,7 @@ from tests.support.waiting import wait_until
 
 KINDS = {
     "mirrored": (),
-    "placed": (shared(mirror_members=0, replicas=1), "--set=cluster.max_peer_sessions=1"),
+    "placed": (shared(mirror_members=0, directory_replicas=1), "--set=cluster.max_peer_sessions=1"),
 }
 
 

@@ -133,7 +133,7 @@ def test_a_shared_address_and_unequal_settings_are_named() -> None:
             for host in (BEHIND, IN_FRONT)
         )
         usual = add(cluster, "")
-        odd = add(cluster, usual.address, shared(replicas=1), "--block-bytes=4096")
+        odd = add(cluster, usual.address, shared(directory_replicas=1), "--block-bytes=4096")
         assert ClusterClient(other.control).join([f"{BEHIND}:{port}"]) == []
         for twin in one, other:
             wait_for_cause(twin, "cluster_address_shared", f"also advertises 127.0.1.1:{port}")

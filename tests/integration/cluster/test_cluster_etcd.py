@@ -32,7 +32,7 @@ PASSWORD = "c0rrect hörse"
 
 
 def put(channel: grpc.Channel, replicas: int) -> None:
-    document = json.dumps(PATIENT | {"replicas": replicas}).encode()
+    document = json.dumps(PATIENT | {"replicas": replicas}).encode()  # as 0.2.0 named it
     rpc.KVStub(channel).Put(rpc.PutRequest(key=KEY, value=document), **PATIENCE)
 
 
@@ -43,7 +43,7 @@ def test_a_rebuilt_etcd_is_followed_at_the_same_revision(tmp_path: Path, address
 
         def settings() -> tuple[int, int]:
             shown = command(cluster.agents[0], "status", "--json")
-            return shown["settings_revision"], shown["settings"]["replicas"]
+            return shown["settings_revision"], shown["settings"]["directory_replicas"]
 
         with etcd(tmp_path / "old", f"http://{address}") as channel:
             put(channel, replicas=3)
@@ -79,7 +79,7 @@ def test_etcd_with_tls_and_a_password_is_followed_and_the_password_stays_secret(
             wait_for_cause(agent, "etcd_failed", "invalid user ID or password")
             secret.write_text(f"{PASSWORD}\r\n", "utf-8-sig")
             wait_until(lambda: not conditions_of(agent))
-            assert command(agent, "status", "--json")["settings"]["replicas"] == 3
+            assert command(agent, "status", "--json")["settings"]["directory_replicas"] == 3
 
             settings |= {"listen": "127.0.0.1:0", "key_file": str(cluster.key_file)}
             (path := tmp_path / "agent.yaml").write_text(json.dumps({"cluster": settings}))

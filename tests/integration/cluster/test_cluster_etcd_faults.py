@@ -47,7 +47,7 @@ def setting(agent, name):
 @pytest.mark.slow
 @pytest.mark.parametrize(("in_files", "first_document"), [(2, "{}"), (1, "{copies: 2}")])
 def test_only_a_document_that_names_copies_lowers_them(tmp_path, address, in_files, first_document):
-    options = shared(copies=in_files, replicas=3), f"--set=cluster.etcd={address}", LOCAL
+    options = shared(copies=in_files, directory_replicas=3), f"--set=cluster.etcd={address}", LOCAL
     with serving(tmp_path / "etcd", address) as channel, cluster_of(0, *options) as cluster:
         writer, keeper = cluster.add_together([files_in(tmp_path / name) for name in "ab"])
         cluster.settle()
@@ -59,7 +59,7 @@ def test_only_a_document_that_names_copies_lowers_them(tmp_path, address, in_fil
         cluster.add()
         cluster.settle()
         for agent in cluster.agents:
-            assert (setting(agent, "copies"), setting(agent, "replicas")) == (2, 3)
+            assert (setting(agent, "copies"), setting(agent, "directory_replicas")) == (2, 3)
         put(channel, cluster, "{copies: 1}")
         wait_until(lambda: figure(keeper, "copies") == 0)
 
@@ -71,7 +71,7 @@ def test_members_that_start_without_etcd_keep_its_settings_and_their_copies(tmp_
         with serving(tmp_path / "etcd", address) as channel:
             writer, _ = cluster.add_together(folders)
             cluster.settle()
-            put(channel, cluster, "{copies: 2, replicas: 3}")
+            put(channel, cluster, "{copies: 2, directory_replicas: 3}")
             with host(writer) as dpu:
                 say(dpu.conversation("a"), 0, 21)
         for agent in cluster.agents:
@@ -81,7 +81,7 @@ def test_members_that_start_without_etcd_keep_its_settings_and_their_copies(tmp_
         newcomer = cluster.add()
         await_repair(cluster)
         for agent in restarted:
-            assert (setting(agent, "copies"), setting(agent, "replicas")) == (2, 3)
+            assert (setting(agent, "copies"), setting(agent, "directory_replicas")) == (2, 3)
         assert setting(newcomer, "copies") == 2
         assert sum(figure(agent, "copies") for agent in restarted) == 1
 

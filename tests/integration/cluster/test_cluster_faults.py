@@ -148,7 +148,7 @@ def test_settings_follow_etcd_and_outlast_it(
         all_have(etcd_up=1, settings_revision=0, key_epoch=1, directory_replicas=2)
         epoch = add_key(cluster.key_file)
         all_have(keys=2)
-        changed = {"key_epoch": epoch, "replicas": 1, "mirror_members": 0}
+        changed = {"key_epoch": epoch, "directory_replicas": 1, "mirror_members": 0}
         revision = put(port, PATIENT | changed | {"quotas": {"a": {"share": 0.25}}})
         all_have(settings_revision=revision, key_epoch=2, directory_replicas=1)
         page = scrape(first.metrics)

@@ -31,7 +31,7 @@ from tests.support.cluster.clusters import (
 from tests.support.driver.driver_calls import frozen
 from tests.support.waiting import wait_until
 
-PLACED = {"mirror_members": 0, "replicas": 1}
+PLACED = {"mirror_members": 0, "directory_replicas": 1}
 OPTIONS = f"--capacity={2048 * BLOCK_BYTES}", "--set=cluster.network=local"
 CHAIN = keys_of(3, 40)
 WHERE, LISTS, ANSWER = 1, 2, 3

@@ -44,7 +44,7 @@ runpy.run_module("emulator", run_name="__main__")
 """A prefix's program: it runs the agent with a short ``IDLE_S``."""
 
 
-PLACED = {"mirror_members": 0, "replicas": 1}
+PLACED = {"mirror_members": 0, "directory_replicas": 1}
 KINDS = {
     "udp": (),
     "pcie": ("--set=cluster.device_options={link: pcie}",),
@@ -296,7 +296,7 @@ def test_a_session_that_ends_gives_its_wants_back() -> None:
 
 @pytest.mark.slow
 def test_frames_of_a_tenant_with_quotas_come_by_wants_into_three_tiers(tmp_path: Path) -> None:
-    quotas = "--set=fairness.tenants={a: {stored_bytes: 1GiB, gb_per_s: 1, in_flight: 1}}"
+    quotas = "--set=tenants.a={stored_bytes: 1GiB, gb_per_s: 1, in_flight: 1}"
     (folder := tmp_path / "files").mkdir()
     files = (f"--nvme={folder}", "--nvme-capacity=64MiB", "--nvme-segment=8MiB")
     tiers = (f"--set=hbm.capacity_bytes={16 * BLOCK_BYTES}", *files)

@@ -27,7 +27,7 @@ def errors_in(caplog: pytest.LogCaptureFixture) -> list[str]:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("option", "cause"),
-    [("--set=offload.pipelines={chat: int8}", "int8"), ("--link=pcie", "pcie")],
+    [("--set=tenants.chat={pipeline: int8}", "int8"), ("--link=pcie", "pcie")],
 )
 def test_an_agent_that_cannot_be_used_is_named_once_and_used_when_mended(
     address: str, option: str, cause: str, caplog: pytest.LogCaptureFixture

@@ -24,8 +24,8 @@ def test_an_engine_encrypts_and_a_misspelt_entry_is_named(tmp_path: Path) -> Non
         *KeyPlace(tmp_path).agent_options,
         *("--capacity=400KiB", "--block-bytes=4KiB", f"--nvme={folder}"),
         *("--nvme-capacity=16MiB", "--nvme-segment=2MiB"),
-        f"--set=offload.pipelines={{team-a: {AES}, teem-b: {AES}}}",
-        "--set=tenants.team-a={share: 0.5}",
+        f"--set=tenants.teem-b={{pipeline: {AES}}}",
+        f"--set=tenants.team-a={{share: 0.5, pipeline: {AES}}}",
     )
     with (
         AgentProcess(*options) as agent,
@@ -34,5 +34,5 @@ def test_an_engine_encrypts_and_a_misspelt_entry_is_named(tmp_path: Path) -> Non
         assert dpu.store(keys_of(1, 2), [SECRET] * 2, persistent=True).ok.all()
         wait_until(lambda: "tenant_unmatched" in dpu.stats().conditions)
         cause = dpu.stats().conditions["tenant_unmatched"]
-    assert cause.startswith("no session has matched 'teem-b' under offload.pipelines (")
+    assert cause.startswith("no session has matched 'teem-b' under tenants (")
     assert not any(SECRET[:24] in path.read_bytes() for path in folder.iterdir())

@@ -21,8 +21,9 @@ def test_an_unknown_profile_lists_the_profiles(name: str) -> None:
 
 
 def steps_of(entry: str) -> str:
-    config = load_text(AgentConfig, f"offload: {{pipelines: {{chat: {entry}}}}}", "agent.yaml")
-    return Pipelines(config.offload).for_session(Namespace(name="chat", kv_dtype="half"), "").text
+    config = load_text(AgentConfig, f"tenants: {{chat: {{pipeline: {entry}}}}}", "agent.yaml")
+    pipelines = Pipelines(config.offload, tenant_steps=config.tenant_table().pipelines)
+    return pipelines.for_session(Namespace(name="chat", kv_dtype="half"), "").text
 
 
 @pytest.mark.parametrize("entry", ["[int8, zstd]", "'int8,zstd'", "[zstd int8]"])
@@ -30,9 +31,18 @@ def test_a_tenants_steps_may_be_a_list(entry: str) -> None:
     assert steps_of(entry) == "int8,zstd"
 
 
-@pytest.mark.parametrize("entry", ["{int8: zstd}", "[[zstd]]", "7", "", "[zip]"])
-def test_a_wrong_entry_is_named_with_the_steps(entry: str) -> None:
-    with pytest.raises(ConfigError, match=r"offload\.pipelines\.chat: .*zstd"):
+@pytest.mark.parametrize(
+    ("entry", "remedy"),
+    [
+        ("{int8: zstd}", "text"),
+        ("[[zstd]]", "text"),
+        ("7", "text"),
+        ("", "text"),
+        ("[zip]", "zstd"),
+    ],
+)
+def test_a_wrong_entry_is_named_with_a_remedy(entry: str, remedy: str) -> None:
+    with pytest.raises(ConfigError, match=rf"tenants\.chat\.pipeline: .*{remedy}"):
         steps_of(entry)
 
 

@@ -82,7 +82,7 @@ def place(tmp_path_factory: pytest.TempPathFactory) -> KeyPlace:
 
 @pytest.fixture(scope="module")
 def agent(place: KeyPlace) -> Iterator[AgentProcess]:
-    options = (*place.agent_options, ENCRYPTING, "--set=offload.pipelines={lossy: int8}")
+    options = (*place.agent_options, ENCRYPTING, "--set=tenants.lossy={pipeline: int8}")
     with three_tiers(place.master.with_name("nvme"), *options) as running:
         yield running
         assert "Traceback" not in running.end()[2]

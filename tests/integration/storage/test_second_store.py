@@ -70,7 +70,7 @@ def test_a_block_that_is_stored_after_its_key_was_destroyed_survives_a_kill(
     tmp_path: Path, place: str
 ) -> None:
     keys = KeyPlace(tmp_path)
-    options = (*keys.agent_options, f"--set=offload.pipelines={{a: {AES}, b: {AES}}}")
+    options = (*keys.agent_options, *(f"--set=tenants.{name}={{pipeline: {AES}}}" for name in "ab"))
     with agent_in(tmp_path, *options) as agent, host(agent, "a") as dpu, host(agent, "b") as other:
         assert dpu.store(KEYS, OLD, persistent=True).ok.all()
         assert other.store(others := keys_of(2, COUNT), OLD, persistent=True).ok.all()
@@ -111,7 +111,7 @@ def test_a_copy_whose_read_has_failed_is_neither_a_rival_nor_persistent(
 @pytest.mark.slow
 def test_a_members_frames_of_a_destroyed_key_hide_no_new_block(tmp_path: Path) -> None:
     keys = KeyPlace(tmp_path)
-    options = (*keys.agent_options, f"--set=offload.pipelines={{a: {AES}}}")
+    options = (*keys.agent_options, f"--set=tenants.a={{pipeline: {AES}}}")
     with cluster_of(1, *options) as cluster:
         near = [cluster.add("--set=cluster.zone=near") for _ in range(2)]  # these ask each other
         writer, stale, reader = (host(each, "a") for each in (cluster.agents[0], *near))

@@ -20,9 +20,7 @@ LLAMA = Namespace(name="llama", block_tokens=16)
 class Rig:
     """A store of 8 blocks; its clock goes on by a millisecond a look."""
 
-    def __init__(
-        self, most_batches: int = 100, hashes: str = "bytes", *, as_maps: bool = False
-    ) -> None:
+    def __init__(self, most_batches: int = 100, hashes: str = "bytes") -> None:
         self.store = BlockStore(capacity_blocks=8, block_bytes=128, policy=LruPolicy(8), seed=1)
         self.store.note_sources()
         self.sources = Sources()
@@ -34,7 +32,6 @@ class Rig:
             most_batches=most_batches,
             wall_clock=self.clock,
             hashes=hashes,
-            as_maps=as_maps,
         )
 
     def clock(self) -> float:

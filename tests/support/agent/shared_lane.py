@@ -16,14 +16,14 @@ from tests.support.agent.capsule_host import CapsuleHost, ServerRig, key_array
 class Limited(Fairness):
     """Quotas with the sources that their tallies count."""
 
-    def __init__(self, config: FairnessConfig) -> None:
-        self.sources = Sources(quotas=config.tenants)
-        super().__init__(config, self.sources.tallies)
+    def __init__(self, config: FairnessConfig, tenants: dict[str, TenantQuota]) -> None:
+        self.sources = Sources(quotas=tenants)
+        super().__init__(config, tenants, self.sources.tallies)
 
 
 def limited(max_wait_ms: int = 2000, **limits: Any) -> Fairness:
     """Shares in which the tenant "a" has these limits."""
-    return Limited(FairnessConfig(max_wait_ms=max_wait_ms, tenants={"a": TenantQuota(**limits)}))
+    return Limited(FairnessConfig(max_wait_ms=max_wait_ms), {"a": TenantQuota(**limits)})
 
 
 def send(host: CapsuleHost, opcode: Opcode, *numbers: int) -> None:

@@ -83,6 +83,7 @@ HOSTS = (
 )
 TRANSPORTS = ("tcp", "udp", "shm")
 """Hosts take them in turn, and a member prefers another one after each start."""
+TENANTS = {"team-a": {"pipeline": AES}, "coded": CODED_TENANT, "values": {"pipeline": AES}}
 LIMITED = ("plain", "packed", "team-a", HOSTS[2].namespace, "team-b", "coded", "values")
 """Each start gives some of these a limit of stored bytes, which no story reaches."""
 CODED = Host("coded", f"fast,{AES}")
@@ -162,12 +163,10 @@ class Story(ChatSteps, CodedSteps, FloodSteps, NvmeSteps, RaceSteps):
         self._cluster = QuickCluster(
             f"--block-bytes={SLOT_BYTES}",
             f"--capacity={SLOTS * SLOT_BYTES}",
-            f"--set=offload.pipelines={{team-a: {AES}}}",
             "--set=cluster.network=local",
             f"--set=conversations.versions={VERSIONS}",
             *self._keys.agent_options,
             tables_in(folder / "tables", tables_of()),
-            CODED_TENANT,
             *NVME_OPTIONS,
             parent_folder=folder,
         )
@@ -514,8 +513,8 @@ class Story(ChatSteps, CodedSteps, FloodSteps, NvmeSteps, RaceSteps):
         for setting in ("target", "restore_from"):
             yield f"--set=backup.{setting}={member.folder / 'target'}"
         limited = [name for name in LIMITED if self._quota_rng.random() < 0.5]
-        quotas = {name: {"stored_bytes": 1 << 40} for name in limited}
-        yield f"--set=fairness.tenants={json.dumps(quotas)}"
+        quotas = {name: TENANTS.get(name, {}) | {"stored_bytes": 1 << 40} for name in limited}
+        yield from (f"--set=tenants.{n}={json.dumps(e)}" for n, e in (TENANTS | quotas).items())
         yield f"--set=nvme.parity={0 if member.has_hbm else 2}"
         if member.has_hbm:
             yield f"--set=hbm.capacity_bytes={SLOTS * SLOT_BYTES}"

@@ -14,7 +14,7 @@ from tests.support.offload.codec_tables import as_bytes, error_of, states
 from tests.support.waiting import wait_until
 
 CODED_CALLS = ("store_coded", "store_coded", "delete_coded", "read_coded")
-CODED_TENANT = "--set=tenants.coded={cold_step: strong, cold_after_s: 1, cold_cores: 0.05}"
+CODED_TENANT = {"cold_step": "strong", "cold_after_s": 1, "cold_cores": 0.05}
 _TOKENS, _KEYS, _MOST_ERROR = 2, 12, 0.3
 LAYOUT = codec_tables.layout_of(tokens=_TOKENS)
 

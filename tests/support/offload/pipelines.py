@@ -42,7 +42,8 @@ class KeyPlace:
 
     def start(self, asked: str = AES, tenant: str = "a", **settings: Any) -> Pipeline:
         """A session's pipeline, as a newly started agent makes it."""
-        pipelines = Pipelines(OffloadConfig(**(self.settings | settings)))
+        steps = settings.pop("tenant_steps", None)
+        pipelines = Pipelines(OffloadConfig(**(self.settings | settings)), tenant_steps=steps)
         return pipelines.for_session(Namespace(name=tenant, kv_dtype="float16"), asked)
 
 

@@ -85,7 +85,7 @@ dpu_agent/core/agent_memory.py, what hosts can add by steps and conversations, a
 {{- range $name, $value := $s }}
 {{- if and (hasPrefix "tenants." $name) (kindIs "map" $value) }}{{ $tenants = append $tenants $value }}{{ end }}
 {{- end }}
-{{- $replicas := get $s "cluster.shared.directory_replicas" | default (get $s "cluster.shared.replicas") | default 2 }}
+{{- $replicas := get $s "cluster.shared.directory_replicas" | default 2 }}
 {{- range $tier := $tiers }}
 {{- $capacity := get $b (print $tier ".capacity_bytes") }}
 {{- $policy := get $s (print $tier ".policy") | default "lru" }}

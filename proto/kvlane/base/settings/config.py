@@ -20,6 +20,7 @@ from typing import Any, TypeVar, cast, get_args, get_origin, get_type_hints
 
 import yaml
 
+from kvlane.base.settings.removed import REMOVED_SETTINGS
 from kvlane.base.text.byte_sizes import format_bytes, parse_bytes
 from kvlane.base.text.listed_values import joined
 from kvlane.base.text.saved_files import UnreadableFileError, read_text
@@ -201,28 +202,16 @@ def read_mapping(path: str | Path, option: str = "--config") -> dict[str, Any]:
         raise ConfigError(
             f"{path}: cannot be read ({error.strerror}); it must be a file that this user may read"
         ) from error
-    return _mapping_of(text, str(path))
+    return parse_mapping(text, str(path))
 
 
 def load_text(cls: type[T], text: str, where: str) -> T:
     """Load ``cls`` from a YAML document; ``where`` names the document in errors."""
-    return load_mapping(cls, _mapping_of(text, where), where)
+    return load_mapping(cls, parse_mapping(text, where), where)
 
 
-def named_values(cls: type[Any], text: str, where: str) -> dict[str, Any]:
-    """Check a document as ``load_text`` does, and return only the settings that it names."""
-    mapping = _mapping_of(text, where)
-    loaded = load_mapping(cls, mapping, where)
-    return {name: getattr(loaded, name) for name in _with_todays_names(cls, mapping)}
-
-
-def _with_todays_names(cls: type[Any], mapping: Mapping[str, object]) -> dict[str, object]:
-    """The later of a setting's two names wins, so that ``--set`` overrides a file."""
-    renamed = getattr(cls, "RENAMED", {})
-    return {renamed.get(name, name): value for name, value in mapping.items()}
-
-
-def _mapping_of(text: str, where: str) -> dict[str, Any]:
+def parse_mapping(text: str, where: str) -> dict[str, Any]:
+    """Parse a YAML document, without checking its settings."""
     document = parse_yaml(text, where)
     if document is not None and not isinstance(document, Mapping):
         raise ConfigError(f"{where}: must be a mapping of settings, not {_kind(type(document))}")
@@ -234,8 +223,7 @@ def load_mapping(cls: type[T], mapping: Mapping[str, object], where: str = "agen
 
     Absent keys keep their defaults. ``ConfigError`` names ``where`` and the dotted path of the
     wrong key. A dataclass may check combinations of fields in a method ``validate``, which raises a
-    ``ConfigError`` whose text starts with a field's name. Its ``RENAMED`` maps former names to
-    today's, and its ``warn_of_names(names, prefix)`` sees the names as they were written.
+    ``ConfigError`` whose text starts with a field's name.
     """
     try:
         return _build(cls, mapping, where, "")
@@ -257,7 +245,11 @@ def _build(cls: type[T], mapping: Mapping[str, object], where: str, path: str) -
     known = {field.name: field for field in dataclasses.fields(cast(Any, cls))}
     hints = get_type_hints(cls)
     values: dict[str, object] = {}
-    for name, value in _with_todays_names(cls, mapping).items():
+    for name, value in mapping.items():
+        if removed := REMOVED_SETTINGS.get(f"{path}{name}"):
+            if value not in removed.defaults:
+                raise ConfigError(f"{where}: {path}{name} is a removed setting; {removed.remedy}")
+            continue
         if name not in known:
             raise _UnknownKeyError(str(name), list(known), path)
         values[name] = _convert(value, known[name], hints[name], where, path)
@@ -267,8 +259,6 @@ def _build(cls: type[T], mapping: Mapping[str, object], where: str, path: str) -
             validate()
         except ConfigError as error:
             raise ConfigError(f"{where}: {path}{error}") from error
-    if warn_of_names := getattr(cls, "warn_of_names", None):
-        warn_of_names(mapping.keys(), f"{where}: {path}")
     return instance
 
 
@@ -296,7 +286,6 @@ def _unknown_key(root: Any, name: str, known: list[str], path: str) -> str:
 
 def _dotted_names(section: Any, path: str) -> Iterator[str]:
     hints = get_type_hints(section)
-    yield from (path + former for former in getattr(section, "RENAMED", ()))
     for field in dataclasses.fields(section):
         yield path + field.name
         if dataclasses.is_dataclass(hints[field.name]):

@@ -83,7 +83,7 @@ def test_short_memory_refuses_sessions() -> None:
         ("", "tenants: {a.share: {share: 1}}", "list of tenants"),
         ("tenants: {a: &s {share: 0.1}, b: *s}", "tenants: {b: &s {share: 0.1}, a: *s}", "list of"),
         ("tenants: {a: {share: 1}}", "tenants: {a: {share: 1, policy: arc}}", "tenants.a.policy"),
-        ("fairness: {tenants: {a: {stored_bytes: 1}}}", "", "a.stored_bytes"),
+        ("tenants: {a: {stored_bytes: 1}}", "", "a.stored_bytes"),
     ],
 )
 def test_a_change_that_needs_a_restart_is_named(old: str, new: str, named: str) -> None:

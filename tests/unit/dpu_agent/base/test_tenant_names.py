@@ -51,13 +51,13 @@ def test_a_namespace_belongs_to_the_longest_entry(namespace: str, tenant: str) -
 def test_an_entry_for_a_namespace_adds_to_its_tenants_pipeline(tmp_path: Path) -> None:
     place, entries = KeyPlace(tmp_path), {"a": f"lz4,{AES}", engine("a"): "zstd"}
     names = engine("a"), engine("a", 1), engine("ab")
-    texts = [place.start("", name, pipelines=entries).text for name in names]
+    texts = [place.start("", name, tenant_steps=entries).text for name in names]
     assert texts == [f"zstd,{AES}", f"lz4,{AES}", ""]
 
 
 def test_a_name_that_yaml_reads_as_a_number_is_refused() -> None:
-    with pytest.raises(ConfigError, match=r"pipelines\.7 is no text; put it in quotes"):
-        load_text(AgentConfig, "offload: {pipelines: {7: zstd}}", "agent.yaml")
+    with pytest.raises(ConfigError, match=r"tenants\.7 is a whole number; put it in quotes"):
+        load_text(AgentConfig, "tenants: {7: {pipeline: zstd}}", "agent.yaml")
 
 
 def test_keys_commands_cover_a_tenants_namespaces(tmp_path: Path) -> None:
@@ -117,14 +117,14 @@ def test_isolated_keys_stay_as_they_are_under_a_weight() -> None:
     rig = SharedLane(limited())
     host = rig.host(engine("b"), isolates_keys=True)
     rig.call(host, Opcode.STORE, 1)
-    rig.fairness.change(config("{b: {weight: 2}}").fairness)
+    rig.fairness.change(rig.fairness.config, config("{b: {weight: 2}}").tenant_table().quotas)
     rig.server.set_terms(host.session, SessionTerms(engine("b"), isolates_keys=True))
     assert rig.call(host, Opcode.MATCH, 1).result == 1
     assert rig.call(rig.host(engine("b", 1), isolates_keys=True), Opcode.MATCH, 1).result == 0
 
 
 def config(quotas: str) -> AgentConfig:
-    return load_text(AgentConfig, f"fairness: {{tenants: {quotas}}}", "agent.yaml")
+    return load_text(AgentConfig, f"tenants: {quotas}", "agent.yaml")
 
 
 def test_a_reload_takes_no_namespace_out_of_a_limit_of_bytes() -> None:
@@ -132,7 +132,7 @@ def test_a_reload_takes_no_namespace_out_of_a_limit_of_bytes() -> None:
     require_reloadable(old, config("{a: {stored_bytes: 2GiB}, ab/x: {weight: 2}}"))
     new = config("{a: {stored_bytes: 1GiB}, a/x: {weight: 2}}")
     for pair in (old, new), (new, old):
-        with pytest.raises(ConfigError, match=r"fairness\.tenants\.a/x; restart"):
+        with pytest.raises(ConfigError, match=r"change tenants\.a/x; restart"):
             require_reloadable(*pair)
 
 
@@ -148,9 +148,9 @@ def test_a_policy_grants_a_tenant_or_whole_names() -> None:
 
 def test_an_entry_is_named_until_a_session_matches_it() -> None:
     entries = UnmatchedEntries()
-    entries.watch({"tenants": ["a", "b"]}, [])
+    entries.watch(["a", "b"], [])
     assert entries.causes() == {}
     entries.note(engine("a"))
     assert "matched 'b' under tenants (" in entries.causes()["tenant_unmatched"]
-    entries.watch({"tenants": ["a", "b"], "fairness.tenants": ["c"]}, [engine("b"), engine("c")])
+    entries.watch(["a", "b", "c"], [engine("b"), engine("c")])
     assert entries.causes() == {}

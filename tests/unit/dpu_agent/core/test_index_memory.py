@@ -52,7 +52,8 @@ def test_a_long_limit_for_blocks_does_not_raise_the_least_room():
 
 def test_a_member_counts_an_entry_for_each_replica_and_fits_a_dpu_with_blocks_of_2_mib():
     def member(replicas):
-        cluster = {"listen": "127.0.0.1:0", "key_file": "keys", "shared": {"replicas": replicas}}
+        shared = {"directory_replicas": replicas}
+        cluster = {"listen": "127.0.0.1:0", "key_file": "keys", "shared": shared}
         return large(cluster=cluster, mean_block_bytes="2MiB")
 
     alone = large(mean_block_bytes="2MiB")

@@ -128,7 +128,8 @@ def test_frames_and_key_files_have_the_documented_format(place: KeyPlace) -> Non
     ],
 )
 def test_steps_merge(place: KeyPlace, everyone: str, tenant: str, asked: str, text: str) -> None:
-    assert place.start(asked, pipeline=everyone, pipelines={"a": tenant, "b": "int4"}).text == text
+    steps = {"a": tenant, "b": "int4"}
+    assert place.start(asked, pipeline=everyone, tenant_steps=steps).text == text
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,6 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
 
-import msgspec
 import pytest
 import zmq
 
@@ -108,31 +107,6 @@ def test_a_reader_knows_when_the_publisher_has_stopped(config: EventsConfig) -> 
         follow(reader, lambda before=reader.blocks.wanted: reader.blocks.wanted > before)
         publisher.close()
         follow(reader, lambda: len(reader.blocks) == 0)
-
-
-@pytest.mark.slow
-def test_maps_serve_a_subscriber_of_the_first_release(config: EventsConfig) -> None:
-    """Its manual had batches as maps, and answers to a replay as number and batch."""
-    rig, fields = Rig(as_maps=True), ["ts", "events", "data_parallel_rank"]
-    rig.put(0, 2)
-    publisher = EventPublisher(replace(config, batches="maps"), rig.teller)
-    try:
-        with EventReader(config.endpoint, config.replay_endpoint) as reader:
-            follow(reader, lambda: reader.blocks.match(NAMES) == 2)
-        with zmq.Context() as context:
-            with context.socket(zmq.SUB) as news:
-                news.subscribe("")
-                news.connect(config.endpoint)
-                _, _, batch = news.recv_multipart()
-                assert list(msgspec.msgpack.decode(batch)) == fields
-            with context.socket(zmq.DEALER) as replay:
-                replay.connect(config.replay_endpoint)
-                replay.send_multipart([b"", bytes(8)])
-                _, _, snapshot = replay.recv_multipart()
-                assert list(msgspec.msgpack.decode(snapshot)) == fields
-                assert replay.recv_multipart() == [b"", END_OF_REPLAY, b""]
-    finally:
-        publisher.close()
 
 
 @pytest.mark.slow

@@ -1,10 +1,11 @@
-"""One entry under ``tenants`` means the same as the former sections."""
+"""One entry under ``tenants`` has all settings of a tenant."""
 
 from __future__ import annotations
 
 import pytest
 
 from dpu_agent.config import AgentConfig
+from dpu_agent.data.fairness.config import TenantQuota
 from dpu_agent.runtime.reload import require_reloadable
 from kvlane.base.settings.config import load_text
 from kvlane.errors import ConfigError
@@ -15,24 +16,17 @@ def config(text: str) -> AgentConfig:
     return load_text(AgentConfig, text, "agent.yaml")
 
 
-def test_one_entry_gives_what_three_sections_gave():
+def test_one_entry_gives_share_pipeline_and_quota():
     one = config("tenants: {a: {share: 0.5, pipeline: zstd, weight: 2, stored_bytes: 1GiB}}")
-    three = config(
-        "tenants: {a: {share: 0.5}}\n"
-        "offload: {pipelines: {a: zstd}}\n"
-        "fairness: {tenants: {a: {weight: 2, stored_bytes: 1GiB}}}"
-    )
-    new, former = one.tenant_table(), three.tenant_table()
-    assert new.fairness == former.fairness == three.fairness
-    assert new.offload.steps_of("a/vllm") == former.offload.steps_of("a/vllm") == "zstd"
-    assert new.shares["a"].share == former.shares["a"].share
+    table = one.tenant_table()
+    assert table.quotas == {"a": TenantQuota(weight=2, stored_bytes=1 << 30)}
+    assert table.steps_of("a/vllm") == "zstd"
+    assert table.shares["a"].share == 0.5
 
 
 @pytest.mark.parametrize(
     ("text", "cause"),
     [
-        ("tenants: {a: {weight: 2}}\nfairness: {tenants: {a: {weight: 3}}}", "fairness.tenants"),
-        ("tenants: {a: {pipeline: zstd}}\noffload: {pipelines: {a: lz4}}", "offload.pipelines"),
         ("tenants: {a: {pipeline: aes-256-gcm}}", "key_directory"),
         ("tenants: {a: {pipeline: zip}}", "zip"),
         ("tenants: {a: {weight: 2, policy: lru}}", "share"),
@@ -65,7 +59,6 @@ def test_the_number_of_entries_is_limited():
     [
         "tenants: {a: {share: 0.3, gb_per_s: 2}}",
         "tenants: {a: {share: 0.5}, b: {weight: 2}}",
-        "tenants: {a: {share: 0.5}}\nfairness: {tenants: {a: {weight: 2}}}",
     ],
 )
 def test_shares_and_quotas_reload(new):

@@ -22,7 +22,7 @@ from tests.support.driver.driver_calls import start_agent
 
 @pytest.fixture(scope="module")
 def target() -> Iterator[str]:
-    settings = ("offload.pipeline=crc32c", "offload.pipelines={lossy: int8}")
+    settings = ("offload.pipeline=crc32c", "tenants.lossy={pipeline: int8}")
     with closing(start_agent(EmulatedOptions(capacity=8 << 20, settings=settings))) as agent:
         yield agent.control
 

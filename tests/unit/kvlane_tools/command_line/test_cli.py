@@ -147,11 +147,16 @@ def test_config_show_prints_a_documented_file_that_loads_again(tmp_path: Path) -
     shown = kvlane("config", "show")
     assert shown.exit_code == 0
     assert "# " in shown.stdout
-    assert "  block_bytes: 0" in shown.stdout
+    assert "  #block_bytes: 0" in shown.stdout
     path = tmp_path / "agent.yaml"
-    path.write_text(shown.stdout.replace("  block_bytes: 0", "  block_bytes: 64KiB"))
+    path.write_text(shown.stdout.replace("  #block_bytes: 0", "  block_bytes: 64KiB"))
     again = kvlane("config", "show", "--config", str(path))
     assert again.stdout == path.read_text()
+
+
+def test_the_shown_defaults_set_no_value() -> None:
+    lines = kvlane("config", "show").stdout.splitlines()
+    assert all(line.endswith(":") for line in lines if not line.lstrip().startswith("#"))
 
 
 def test_the_shown_defaults_keep_the_transports_and_open_no_emulated_nic() -> None:
@@ -180,7 +185,7 @@ def test_config_show_documents_the_settings_of_the_nic(tmp_path: Path) -> None:
     at = lines.index("  options:")
     shown = lines[at + 1 : lines.index("store:")]
     assert "    listen: 127.0.0.1:4791" in shown
-    assert "    mtu_bytes: 0" in shown
+    assert "    #mtu_bytes: 0" in shown
     assert any(line.startswith("    # Largest path MTU") for line in shown)
 
 

@@ -14,8 +14,8 @@ from kvlane_tools.command_line.main import main
 @pytest.mark.parametrize(
     ("text", "advice"),
     [
-        ("cluster: {replicas: 3}", "is cluster.shared.replicas"),
-        ("cluster: {replica: 3}", "is cluster.shared.replicas"),
+        ("cluster: {copies: 3}", "is cluster.shared.copies"),
+        ("cluster: {copie: 3}", "is cluster.shared.copies"),
         ("cluster: {shared: {seeds: []}}", "is cluster.seeds"),
         ("cluster: {seed: []}", "is cluster.seeds"),
         ("store: {directories: []}", "is nvme.directories"),
