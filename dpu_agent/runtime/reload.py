@@ -24,7 +24,8 @@ RELOADABLE = (
     "nvme.write_out_ms",
     "sessions.watch_grace_ms",
     "tenants.*.share",
-    "tenants.*.customer_*_bytes",
+    "tenants.*.customer_share_bytes",
+    "tenants.*.customer_stored_bytes",
     *(pattern for feature in FEATURES for pattern in feature.RELOADABLE),
 )
 _log = logging.getLogger(__name__)
