@@ -119,13 +119,13 @@ class ControlClient:
         self._closed = False
 
     def get_capabilities(self) -> AgentCapabilities:
-        """Return the agent's limits; raise ``VersionMismatchError`` for another major version."""
+        """Return the agent's limits; raise ``VersionMismatchError`` if it is incompatible."""
         request = control_pb2.GetCapabilitiesRequest(client_version=convert.version_message())
         answer: control_pb2.GetCapabilitiesResponse = self._call_in_handshake(
             self._stub.GetCapabilities, request
         )
         version = convert.version_from_message(answer.version)
-        convert.require_same_major(version, f"the agent at {self.target}")
+        convert.require_compatible(version, f"the agent at {self.target}")
         offered = tuple(
             OfferedStep(*(getattr(message, each.name) for each in fields(OfferedStep)))
             for message in answer.offload

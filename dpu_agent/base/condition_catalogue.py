@@ -267,6 +267,11 @@ CONDITIONS: Mapping[str, Condition] = {
         meanwhile="the two refuse each other, as in a partition",
         remedy="check the time service on both nodes",
     ),
+    "cluster_release_refused": Condition(
+        begins="another node has a release before 0.3.0",
+        meanwhile="the two share no blocks and no replicas",
+        remedy="upgrade all nodes to 0.3.0 first, or stop all before you start this release",
+    ),
     "cluster_settings_differ": Condition(
         begins="a node's `cluster.shared` differs for 4 s",
         meanwhile="some blocks may be misses",

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from dpu_agent.base.interface import RemoteRegion
 from kvlane.control.choices import SERVICE_CLASSES
-from kvlane.control.convert import require_same_major, version_from_message
+from kvlane.control.convert import require_compatible, version_from_message
 from kvlane.control.v1 import control_pb2
 from kvlane.errors import ProtocolError
 from kvlane.limits import MAX_REASON_CHARS, MAX_REGIONS_PER_SESSION
@@ -19,9 +19,9 @@ _ADDRESS_SPACE = 1 << 64
 def require_compatible_client(
     request: control_pb2.GetCapabilitiesRequest | control_pb2.OpenSessionRequest,
 ) -> None:
-    """Raise ``VersionMismatchError`` if the client names another major version."""
+    """Raise ``VersionMismatchError`` if the client names an incompatible version."""
     if request.HasField("client_version"):
-        require_same_major(version_from_message(request.client_version), "the client")
+        require_compatible(version_from_message(request.client_version), "the client")
 
 
 def require_complete(request: control_pb2.OpenSessionRequest) -> None:

@@ -25,12 +25,11 @@ from dpu_agent.control.stats_message import stats_message
 from dpu_agent.security.guard import Guard
 from kvlane import limits
 from kvlane.codecs.cache_layout import CacheLayout
-from kvlane.codecs.steps import QUANTISE, parse_pipeline
 from kvlane.control import convert
 from kvlane.control.status import status_of
 from kvlane.control.v1 import control_pb2, control_pb2_grpc
 from kvlane.customers import CUSTOMERS
-from kvlane.errors import DrainingError, KvlaneError, VersionMismatchError
+from kvlane.errors import DrainingError, KvlaneError
 
 Context = aio.ServicerContext[Any, Any]
 
@@ -132,12 +131,6 @@ class AgentService(control_pb2_grpc.AgentServiceServicer):
                 _applicant_of(request),
                 _layout_of(request),
             )
-            if request.client_version.minor < 1 and QUANTISE in parse_pipeline(opened.pipeline):
-                await self._core.close_session(opened.session_id, "the driver is too old")
-                raise VersionMismatchError(
-                    "this tenant's pipeline is lossy, and this driver would store rounded blocks "
-                    "under the keys of exact ones; upgrade kvlane on the host"
-                )
         return control_pb2.OpenSessionResponse(
             name=convert.session_name(opened.session_id),
             session_id=opened.session_id,

@@ -57,8 +57,6 @@ class _Story:
             directory_replicas=rng.randint(1, 3),
             mirror_members=rng.choice((0, 0, 5, 16)),
         )
-        self._is_upgrade = seed % 4 == 3
-        """The two seeds are of an earlier release until they restart."""
         self._world = World(rng.getrandbits(64), settings=settings)
         self._rng, self._network = self._world.rng, self._world.network
         self._hosts = Hosts(self._world)
@@ -83,14 +81,13 @@ class _Story:
         self.verdict.calls, self.verdict.remote_hits = self._hosts.calls, self._hosts.remote_hits
 
     def _start(self, number: int) -> str:
-        rng, former = self._rng, self._world.machines.get(address_of(number))
+        rng = self._rng
         machine = self._world.start(
             number,
             drift=rng.uniform(-0.05, 0.05),
             version=PROTOCOL_VERSION + rng.randrange(2),
             capacity_blocks=rng.choice((50, 100, 400)),
             zone=rng.choice("ab"),
-            knows_partitions=not self._is_upgrade or former is not None or number > 1,
         )
         return f"{machine.address} starts"
 

@@ -59,7 +59,7 @@ class ProtocolError(KvlaneError):
 
 
 class VersionMismatchError(ProtocolError):
-    """The peer speaks an incompatible major version."""
+    """The peer has another major version, or a release before 0.3.0."""
 
 
 class NamespaceMismatchError(KvlaneError):

@@ -181,6 +181,8 @@ CONTROL_MAJOR = 1
 CONTROL_MINOR = 7
 CONTROL_PATCH = 0
 """Version of the control API and the capsules (semantic versioning)."""
+OLDEST_PEER_RELEASE, OLDEST_CONTROL_MINOR = "0.3.0", 7
+"""Hosts, agents and nodes of earlier releases are refused."""
 
 assert 64 + MAX_KEYS_PER_CAPSULE * (KEY_BYTES + 24) <= MAX_CAPSULE_BYTES
 assert DEFAULT_QUEUE_DEPTH <= MAX_QUEUE_DEPTH

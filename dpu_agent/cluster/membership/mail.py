@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from google.protobuf.message import DecodeError
 
 from dpu_agent.cluster.membership.key_ring import KeyRing
+from dpu_agent.cluster.membership.releases import require_supported
 from dpu_agent.cluster.stamps import StampClock
 from kvlane.cluster.v1.gossip_pb2 import Packet
 from kvlane.errors import ProtocolError
@@ -68,6 +69,7 @@ class Mail:
                 f"the sender is in cluster {packet.cluster!r}, and this agent in {self.cluster!r}; "
                 f"check cluster.name and cluster.seeds"
             )
+        require_supported(packet)
         if packet.HasField("wall_s"):
             self.clock.check(packet.sender, packet.wall_s)
             self.clock.hear(packet.stamp)

@@ -116,7 +116,7 @@ def _farewell_to(rumor: Rumor, incarnation: int) -> Rumor:
 
 
 @functools.lru_cache(maxsize=8192)
-def _read(raw: bytes) -> Rumor | None:
+def read_rumor(raw: bytes) -> Rumor | None:
     """Parse a rumor, which comes a dozen times; None when it states nothing that is known here."""
     try:
         member = Member.FromString(raw)
@@ -178,7 +178,7 @@ class Roster:
     def hear(self, rumors: Iterable[bytes], now: int) -> None:
         """Take in gossip."""
         for raw in rumors:
-            rumor = _read(raw)
+            rumor = read_rumor(raw)
             if rumor is not None and rumor is not self.members.get(rumor.address):
                 self.apply(rumor, now)
 
@@ -187,7 +187,7 @@ class Roster:
 
         A death in it becomes a suspicion: the other member may have been cut off from the dead one.
         """
-        for rumor in filter(None, map(_read, rumors)):
+        for rumor in filter(None, map(read_rumor, rumors)):
             if rumor.state == DEAD and rumor.boot in self.by_boot:
                 self.apply(rumor.but(state=SUSPECT), now)
             elif rumor is not self.members.get(rumor.address):

@@ -61,6 +61,7 @@ from dpu_agent.features.conversations.order import Order
 from dpu_agent.security.guard import Guard
 from dpu_agent.tenants.sources import Sources
 from dpu_agent.tiers.ssd.nvme import NvmeTier, readable_directories
+from kvlane.base.system.release import installed_release
 from kvlane.capsule import KeyArray
 from kvlane.cluster.v1.gossip_pb2 import Deletion, Journal, Member, Packet
 from kvlane.errors import CapacityError, ConfigError
@@ -257,6 +258,7 @@ class ClusterMember:
             events_replay=self._reachable(events.replay_endpoint),
             started_ms=self._environment.wall_ms(),
             files_id=self._files_id,
+            # Nodes of 0.3.0 would take a member without these flags for an older one.
             keeps_conversations=True,
             learns_deletions=True,
             orders_writes=True,
@@ -265,6 +267,7 @@ class ClusterMember:
         if me.ByteSize() > MAX_MEMBER_BYTES:
             raise ConfigError("the endpoints of events are too long for gossip; shorten them")
         me.machine = zlib.crc32(os.fsencode(self._environment.host_name())) or 1
+        me.release = installed_release()
         random = self._environment.random
         ring = KeyRing(outside.secrets, random)
         rng = Random(random.getrandbits(128))

@@ -11,7 +11,14 @@ from typing import Any
 
 from kvlane.control.v1 import control_pb2
 from kvlane.errors import ProtocolError, VersionMismatchError
-from kvlane.limits import CONTROL_MAJOR, CONTROL_MINOR, CONTROL_PATCH, MAX_PORT_ADDRESSES
+from kvlane.limits import (
+    CONTROL_MAJOR,
+    CONTROL_MINOR,
+    CONTROL_PATCH,
+    MAX_PORT_ADDRESSES,
+    OLDEST_CONTROL_MINOR,
+    OLDEST_PEER_RELEASE,
+)
 from kvlane.limits import GID_BYTES as GID_BYTES
 from kvlane.namespace import Namespace
 from kvlane.transport.verbs.endpoint import PortAddress, QpEndpoint
@@ -39,13 +46,19 @@ def version_from_message(message: control_pb2.Version) -> Version:
     return (message.major, message.minor, message.patch)
 
 
-def require_same_major(peer: Version, who: str) -> None:
-    """Raise ``VersionMismatchError`` if the peer, named ``who``, has another major version."""
+def require_compatible(peer: Version, who: str) -> None:
+    """Raise ``VersionMismatchError`` unless this side works with the peer, named ``who``."""
+    theirs, ours = (".".join(map(str, version)) for version in (peer, CONTROL_VERSION))
+    versions = f"{who} speaks control version {theirs}, this side speaks {ours}"
     if peer[0] != CONTROL_MAJOR:
-        theirs, ours = (".".join(map(str, version)) for version in (peer, CONTROL_VERSION))
         raise VersionMismatchError(
-            f"{who} speaks control version {theirs}, this side speaks {ours}: another major "
-            f"version is incompatible. Install the same major version of kvlane on both sides."
+            f"{versions}: another major version is incompatible. Install the same major version "
+            f"of kvlane on both sides."
+        )
+    if peer[1] < OLDEST_CONTROL_MINOR:
+        raise VersionMismatchError(
+            f"{versions}: its release is too old. Upgrade it to kvlane {OLDEST_PEER_RELEASE} or "
+            f"later."
         )
 
 

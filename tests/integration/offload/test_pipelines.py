@@ -106,14 +106,13 @@ def test_rotation_keeps_and_destroy_ends_every_tier(agent: AgentProcess, place: 
         assert statuses(dpu, *many) == statuses(other, *kept) == OK
 
 
-def test_a_lossy_pipeline_refuses_an_older_driver(
+def test_a_driver_of_an_earlier_release_is_refused(
     agent: AgentProcess, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    older = convert.version_message((1, 0, 0))
+    older = convert.version_message((1, 4, 0))
     monkeypatch.setattr(convert, "version_message", lambda: older)
-    host(agent, "older", kv_dtype="bfloat16").close()
-    with pytest.raises(VersionMismatchError, match="lossy"):
-        host(agent, "older", "int8", kv_dtype="bfloat16")
+    with pytest.raises(VersionMismatchError, match=r"Upgrade it to kvlane 0\.3\.0"):
+        host(agent, "older")
 
 
 def test_another_tenant_neither_reads_nor_deletes_a_block(agent: AgentProcess) -> None:

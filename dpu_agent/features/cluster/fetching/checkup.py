@@ -28,10 +28,12 @@ from dpu_agent.features.cluster.transport.troubles import (
     MOST_SUBJECTS,
     PORT_BLOCKED,
     REFUSED,
+    RELEASE_REFUSED,
     SETTINGS_DIFFER,
     UNREACHABLE,
 )
 from kvlane.cluster.v1.gossip_pb2 import Packet
+from kvlane.errors import VersionMismatchError
 from kvlane.transport.verbs.transports import ROCE, transports_for
 
 _ROUND_S = 2.0
@@ -43,7 +45,7 @@ _OVERRULED_TIMES = 3
 """A former start of this agent may overrule it once or twice; only a running twin goes on."""
 _RUMOR_LASTS_S = 90.0
 """Longer than the pause between two exchanges, which alone may bring news of a twin."""
-_OF_AN_ADDRESS = (UNREACHABLE, REFUSED, ADDRESS_SHARED, PORT_BLOCKED)
+_OF_AN_ADDRESS = (UNREACHABLE, REFUSED, ADDRESS_SHARED, PORT_BLOCKED, RELEASE_REFUSED)
 
 Finding = tuple[str, str]
 """A condition and its cause."""
@@ -149,6 +151,8 @@ class Checkup:
 
     def _without_stream(self, address: str, error: Exception, has_gossip: bool) -> Finding | None:
         reason = reason_of(error)
+        if isinstance(error, VersionMismatchError):
+            return RELEASE_REFUSED, reason
         if is_refusal(error):
             hint = "its TLS differs" if has_gossip else "its keys, its name or its TLS differ"
             return REFUSED, f"the node at {address} takes no connection, so {hint} ({reason})"

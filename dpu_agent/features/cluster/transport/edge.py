@@ -35,12 +35,19 @@ from dpu_agent.features.cluster.transport.troubles import (
     ADDRESS_SHARED,
     CLOCK_REFUSED,
     REFUSED,
+    RELEASE_REFUSED,
     Troubles,
 )
 from kvlane.base.settings.config import parse_endpoint
 from kvlane.capsule import KeyArray
 from kvlane.cluster.v1.gossip_pb2 import Packet
-from kvlane.errors import ConfigError, PermissionDeniedError, ProtocolError, cause_in
+from kvlane.errors import (
+    ConfigError,
+    PermissionDeniedError,
+    ProtocolError,
+    VersionMismatchError,
+    cause_in,
+)
 
 TCP_TIMEOUT_S = 10.0
 _BURST_DATAGRAMS = 64
@@ -55,6 +62,10 @@ _CALLER_LASTS_S = 15.0
 """The trouble with an agent that calls this one ends when it has not called for so long."""
 _REPEATABLE = ("offer", "remove")
 """The packets that may come by ``ask_again``."""
+_MISMATCHES: dict[type, str] = {
+    ClockSkewError: CLOCK_REFUSED,
+    VersionMismatchError: RELEASE_REFUSED,
+}
 _log = logging.getLogger(__name__)
 _parsed = functools.lru_cache(maxsize=4096)(parse_endpoint)
 
@@ -310,7 +321,7 @@ class Edge:
             if isinstance(error, ConnectionRefusedError):
                 self.node.note_refusal(called, self.now_ns())
                 self.flush()
-            if not self.node.roster.peers:
+            if not (self._note_mismatch(error) or self.node.roster.peers):
                 self.warn(
                     "no node answers at %s (%s); check cluster.seeds and cluster.key_file, "
                     "the cluster's name, and that all nodes or none have TLS",
@@ -398,15 +409,15 @@ class Edge:
         self.warn("a message from %s is refused: %s", sender, error)
         self._note_stranger(sender, error)
 
-    def _note_skew(self, error: BaseException) -> bool:
-        """Record an error that is due to a member's clock, and return whether it is one."""
-        if is_skew := isinstance(error, ClockSkewError):
-            self.troubles.note(CLOCK_REFUSED, "", cause_in(error), _CALLER_LASTS_S)
-        return is_skew
+    def _note_mismatch(self, error: BaseException) -> bool:
+        """Record an error that is due to a member's clock or release; return whether it is one."""
+        if name := _MISMATCHES.get(type(error)):
+            self.troubles.note(name, "", cause_in(error), _CALLER_LASTS_S)
+        return bool(name)
 
     def _note_stranger(self, sender: Any, error: Exception) -> None:
         """A member that is alone and refuses its callers may be the one with the wrong files."""
-        if not self._note_skew(error) and sender and not self.node.roster.peers:
+        if not self._note_mismatch(error) and sender and not self.node.roster.peers:
             cause = f"this node is alone, and refuses {sender[0]} ({reason_of(error)})"
             self.troubles.note(REFUSED, "", cause, _CALLER_LASTS_S)
 

@@ -14,6 +14,7 @@ UNREACHABLE, REFUSED = "cluster_unreachable", "cluster_refused"
 ADDRESS_SHARED, PORT_BLOCKED = "cluster_address_shared", "cluster_port_blocked"
 SETTINGS_DIFFER, SETTINGS_STALE = "cluster_settings_differ", "cluster_settings_stale"
 ETCD_FAILED, CLOCK_REFUSED, KEYS_MISSING = "etcd_failed", "cluster_clock_refused", "keys_missing"
+RELEASE_REFUSED = "cluster_release_refused"
 GRACE_S = {
     UNREACHABLE: 10.0,
     REFUSED: 4.0,
@@ -24,6 +25,7 @@ GRACE_S = {
     ETCD_FAILED: 8.0,
     CLOCK_REFUSED: 2.0,
     KEYS_MISSING: 0.0,
+    RELEASE_REFUSED: 0.0,
 }
 """A failure counts once it is seen again after so long. Starts and changes take less."""
 MOST_SUBJECTS = 64
@@ -76,7 +78,8 @@ class Troubles:
         """The cause of each present condition."""
         found = {}
         for name in GRACE_S:
-            if causes := [each.cause for each in self._present(name).values() if each.cause]:
+            failures = self._present(name).values()
+            if causes := list(dict.fromkeys(each.cause for each in failures if each.cause)):
                 more = len(causes) - _NAMED_CAUSES
                 found[name] = "; ".join(causes[:_NAMED_CAUSES] + [f"{more} more"] * (more > 0))
         return found

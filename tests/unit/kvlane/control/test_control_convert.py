@@ -78,14 +78,21 @@ def test_version_survives_and_names_all_its_parts() -> None:
     assert convert.version_from_message(convert.version_message()) == convert.CONTROL_VERSION
 
 
-def test_other_minor_version_is_compatible() -> None:
-    convert.require_same_major((CONTROL_MAJOR, 99, 99), "the peer")
+@pytest.mark.parametrize("minor", [7, 99])
+def test_the_minor_versions_since_release_0_3_are_compatible(minor: int) -> None:
+    convert.require_compatible((CONTROL_MAJOR, minor, 0), "the peer")
+
+
+@pytest.mark.parametrize("minor", [0, 1, 4, 6])
+def test_an_earlier_release_is_refused_with_the_upgrade_step(minor: int) -> None:
+    with pytest.raises(VersionMismatchError, match=rf"1\.{minor}\.9.*Upgrade it to kvlane 0\.3\.0"):
+        convert.require_compatible((CONTROL_MAJOR, minor, 9), "the peer")
 
 
 @pytest.mark.parametrize("major", [CONTROL_MAJOR - 1, CONTROL_MAJOR + 1])
 def test_other_major_version_is_refused_with_both_versions(major: int) -> None:
     with pytest.raises(VersionMismatchError) as caught:
-        convert.require_same_major((major, 7, 8), "the peer")
+        convert.require_compatible((major, 7, 8), "the peer")
     assert f"the peer speaks control version {major}.7.8" in str(caught.value)
     assert ".".join(map(str, convert.CONTROL_VERSION)) in str(caught.value)
 
