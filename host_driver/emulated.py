@@ -30,7 +30,7 @@ from kvlane.kernels.jit.progress import Patience
 from kvlane.kernels.warm_ups import agent_sets, device_sets
 
 SCHEME = "emulated:"
-PROGRAM = module_arguments("emulator")
+PROGRAM = (*module_arguments("kvlane_tools.command_line.main"), "emulate")
 """Interpreter arguments that run the agent."""
 
 STOP_TIMEOUT_S = 5.0
@@ -254,7 +254,7 @@ class LaunchedAgent:
         said = f"; its last output:\n{tail}" if tail else ""
         refused = self.process.returncode == _EXIT_CANNOT_START
         kind = RefusedSettingsError if refused else AgentUnreachableError
-        return kind(f"the emulated agent (`{sys.executable} -m emulator`) {what}{said}")
+        return kind(f"the emulated agent (`kvlane emulate`) {what}{said}")
 
 
 class EmulatedAgent(LaunchedAgent):

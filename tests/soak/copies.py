@@ -39,13 +39,14 @@ from tests.support.conversations import chats
 
 AGENTS, BLOCK_BYTES, CONVERSATIONS = 6, 4096, 24
 IGNORES_ETCD = """
-import runpy, sys
+import sys
 from dpu_agent.features.cluster.conversations import heads
 async def get(*_): return heads.Head()
 async def replace(*_): return True
 heads.Heads.get, heads.Heads.replace = get, replace
 del sys.argv[: [each.startswith("--listen") for each in sys.argv].index(True) - 1]
-runpy.run_module("emulator", run_name="__main__")
+from kvlane_tools.command_line.emulate import emulate
+emulate()
 """
 
 

@@ -8,7 +8,7 @@ import sys
 from collections.abc import Mapping
 from contextlib import closing
 
-from host_driver.emulated import LaunchedAgent
+from host_driver.emulated import PROGRAM, LaunchedAgent
 from kvlane.errors import AgentUnreachableError
 from tests.support.forks import fork_agent
 from tests.support.repository import SOURCE_ROOTS
@@ -18,12 +18,12 @@ LIMIT_S = 300
 
 
 def spawn(
-    *arguments: str, module: str = "emulator", environment: Mapping[str, str] | None = None
+    *arguments: str, module: str = "", environment: Mapping[str, str] | None = None
 ) -> subprocess.Popen[str]:
-    """Start ``python -m module`` with pipes for all three streams."""
+    """Start ``python -m module``, or else ``kvlane emulate``, with pipes for all three streams."""
     path = os.pathsep.join(str(root) for root in SOURCE_ROOTS)
     return subprocess.Popen(
-        [sys.executable, "-m", module, *arguments],
+        [sys.executable, *(("-m", module) if module else PROGRAM), *arguments],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
@@ -35,7 +35,7 @@ def spawn(
 class AgentProcess:
     """An agent on free ports; entering waits until it says that it is ready.
 
-    With an ``environment`` it is ``python -m emulator`` as ``spawn`` starts it, and else a fork.
+    With an ``environment`` it is ``kvlane emulate`` as ``spawn`` starts it, and else a fork.
     """
 
     def __init__(self, *arguments: str, environment: Mapping[str, str] | None = None) -> None:

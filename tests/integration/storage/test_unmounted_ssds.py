@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from host_driver.emulated import PROGRAM
 from tests.support.backup.backups import found, running, store
 from tests.support.requirements import lacking
 
@@ -29,7 +30,7 @@ def lose_and_find_the_mount(folder: Path, below: str) -> None:
         (point / below).mkdir(exist_ok=True)
 
     def require_refusal():
-        agent = sys.executable, "-m", "emulator", "--listen=127.0.0.1:0", *options
+        agent = sys.executable, *PROGRAM, "--listen=127.0.0.1:0", *options
         ended = subprocess.run(agent, capture_output=True, text=True, timeout=120)
         assert (ended.returncode, f"{point} is not mounted" in ended.stderr) == (2, True), ended
 

@@ -1,15 +1,15 @@
-"""``python -m emulator``, which logs the thread of each slow verb, and whose connecting can hang.
+"""``kvlane emulate``, which logs the thread of each slow verb, and whose connecting can hang.
 
 Connecting hangs while the file ``hold`` is in the folder ``VERBS_FOLDER``, and creates ``held``.
 """
 
 import os
-import runpy
 import sys
 import threading
 from pathlib import Path
 
 from emulator.backend import EmulatedDevice, EmulatedQp, EmulatedRegion
+from kvlane_tools.command_line.emulate import emulate
 from tests.support.waiting import wait_until
 
 
@@ -36,4 +36,4 @@ if __name__ == "__main__":
         (EmulatedRegion, "close"),
     ]:
         _watch(kind, name, Path(os.environ["VERBS_FOLDER"]))
-    runpy.run_module("emulator", run_name="__main__")
+    emulate()
