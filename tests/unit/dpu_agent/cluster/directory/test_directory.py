@@ -11,7 +11,6 @@ from dpu_agent.cluster.directory._table_kernels import REMOVAL
 from dpu_agent.cluster.directory.search import Search
 from dpu_agent.cluster.limits import BUCKET_SHIFT, MAX_ASKED_HOLDERS, MS, SECOND
 from dpu_agent.cluster.membership.roster import DEAD
-from dpu_agent.cluster.placement.homes import KeyPlacement, fingerprints_of
 from dpu_agent.cluster.settings import SharedSettings
 from kvlane.capsule import KeyStatus, Opcode
 from kvlane_tools.world import scale
@@ -173,24 +172,6 @@ def test_a_start_of_all_members_at_once_hides_no_block_and_bounds_the_questions(
     assert asker.node.mail.counts["unsure_lookups_total"] > 100
 
 
-@pytest.mark.usefixtures("slow_moves")
-@pytest.mark.slow
-def test_the_end_of_an_upgrade_hides_no_block():
-    world, (holder, asker, *_) = cluster(LARGE)
-    earlier = joined(world, LARGE, knows_partitions=False)
-    world.network.run(world.timing.spread_ns)
-    hold(world, holder)
-    fingerprints = fingerprints_of(key_rows(KEYS))
-    by_keys = KeyPlacement(list(holder.node.roster.by_boot.values()), 2).homes(fingerprints)
-    assert (holder.node.around().placement.homes(fingerprints) == by_keys).all()
-
-    earlier.node.membership.leave(earlier.now)
-    earlier.flush()
-    assert watch(world, [asker, joined(world, LARGE)], 20) == 0
-    assert holder.node.around().placement.has_partitions
-    assert_settles(world)
-
-
 def test_a_holder_that_has_missed_a_return_is_asked_for_a_run():
     world, (home, holder, _) = cluster(3)
     dead = holder.node.roster.me.but(state=DEAD)
@@ -290,12 +271,11 @@ def test_an_exist_asks_each_home_once():
     assert (asked.round_trips, asked.questions) == (1, len(asked.members))
 
 
-@pytest.mark.parametrize("knows_partitions", [False, True])
-def test_a_delete_is_repeated_for_a_member_that_lacks_its_keys(knows_partitions):
-    world, (asker, holder, _) = cluster(3, knows_partitions=knows_partitions)
+def test_a_delete_is_repeated_for_a_member_that_lacks_its_keys():
+    world, (asker, holder, _) = cluster(3)
     hold(world, holder)
     journal, forgotten = holder.node.journal, [None]
     keys_of = journal.keys_of
     journal.keys_of = lambda number: forgotten.pop() if forgotten else keys_of(number)
     assert answered(world, asker, Search.delete, KEYS).prefix == len(KEYS)
-    assert (holder.blocks, bool(forgotten)) == ({}, not knows_partitions)
+    assert (holder.blocks, forgotten) == ({}, [])
