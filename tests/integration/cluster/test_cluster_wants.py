@@ -35,11 +35,12 @@ LARGE_BYTES = 1 << 20
 _SEEDS = itertools.count(10_000)
 IDLE_S = 0.4
 SOON_IDLE = f"""
-import runpy, sys
+import sys
 from dpu_agent.features.cluster.fetching import fetcher
 fetcher.IDLE_S = {IDLE_S}
 del sys.argv[: [each.startswith("--listen") for each in sys.argv].index(True) - 1]
-runpy.run_module("emulator", run_name="__main__")
+from kvlane_tools.command_line.emulate import emulate
+emulate()
 """
 """A prefix's program: it runs the agent with a short ``IDLE_S``."""
 
