@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 from dataclasses import asdict
 from typing import NamedTuple
 
@@ -103,7 +102,7 @@ def size(  # noqa: PLR0913 - one for each option
         prompt_tokens,
     )
     try:
-        layers = layers_of(read_config(model, os.environ))
+        layers = layers_of(read_config(model))
     except ConfigError as error:
         raise ConfigError(f"{model}: {error}") from error
     cache = size_of(layers, setup)

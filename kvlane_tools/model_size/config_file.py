@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Callable, Mapping
-from functools import partial
+from contextlib import suppress
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 from kvlane.base.text.saved_files import STANDARD_INPUT, UnreadableFileError, read_text
@@ -20,44 +20,39 @@ _QUANTISATION = "hf_quant_config.json"
 """Older checkpoints of ModelOpt have this file in place of the field ``quantization_config``."""
 
 
-def read_config(model: str, variables: Mapping[str, str]) -> dict[str, Any]:
-    """Return a model's fields, or raise ``ConfigError``. ``variables`` are the environment's."""
-    path: Path | None = Path(model)
-    if path != STANDARD_INPUT and not os.path.lexists(model) and hub.is_name(model):
-        path = hub.cached_config(model, variables)
-    if path is not None and os.path.isdir(path):
-        path /= _CONFIG
+def read_config(model: str) -> dict[str, Any]:
+    """Return a model's fields, or raise ``ConfigError``."""
+    path = Path(model)
+    if path == STANDARD_INPUT or os.path.lexists(model) or not hub.is_name(model):
+        return _saved_config(path / _CONFIG if os.path.isdir(path) else path)
+    if cached := hub.cached_config(model):
+        return _saved_config(cached)
+    with TemporaryDirectory() as folder:
+        hub.download(model, _CONFIG, Path(folder), MAX_CONFIG_BYTES)
+        with suppress(hub.AbsentFileError):
+            hub.download(model, _QUANTISATION, Path(folder), MAX_CONFIG_BYTES)
+        return _saved_config(Path(folder, _CONFIG))
 
-    def content_of(file: str) -> str | bytes:
-        if path is None:
-            return hub.fetch_file(model, file, variables, MAX_CONFIG_BYTES + 1)
-        return read_text(path if file == _CONFIG else path.with_name(file), MAX_CONFIG_BYTES)
 
-    remedy = "give a model's name, its folder or its config.json"
-    config = _parsed(partial(content_of, _CONFIG), remedy)
-    if config.get("quantization_config") is not None or not _may_have_quantisation(path):
+def _saved_config(path: Path) -> dict[str, Any]:
+    config = _parsed(path, "give a model's name, its folder or its config.json")
+    if config.get("quantization_config") is not None or not _has_quantisation_file(path):
         return config
     try:
-        quantisation = _parsed(partial(content_of, _QUANTISATION), "download it again")
-    except hub.AbsentFileError:
-        return config
+        quantisation = _parsed(path.with_name(_QUANTISATION), "download it again")
     except ConfigError as error:
         raise ConfigError(f"{_QUANTISATION}: {error}") from error
     return config | {"quantization_config": quantisation}
 
 
-def _may_have_quantisation(path: Path | None) -> bool:
+def _has_quantisation_file(path: Path) -> bool:
     """A file of another name is no part of a checkpoint, so its neighbours say nothing of it."""
-    return path is None or (path.name == _CONFIG and os.path.lexists(path.with_name(_QUANTISATION)))
+    return path.name == _CONFIG and os.path.lexists(path.with_name(_QUANTISATION))
 
 
-def _parsed(read: Callable[[], str | bytes], remedy: str) -> dict[str, Any]:
+def _parsed(path: Path, remedy: str) -> dict[str, Any]:
     try:
-        if len(content := read()) > MAX_CONFIG_BYTES:
-            raise ConfigError(f"longer than {MAX_CONFIG_BYTES >> 20} MiB; {remedy}")
-        fields = json.loads(content)
-    except ConfigError:
-        raise
+        fields = json.loads(read_text(path, MAX_CONFIG_BYTES))
     except OSError as error:
         raise ConfigError(
             f"cannot read {error.filename or 'it'}: {error.strerror}; {remedy}"
