@@ -79,8 +79,6 @@ def _read(path: Path, skipped: int, chars: int) -> str:
         raise ConfigError(f"{path}: {error}") from None
     except OSError as error:
         raise ConfigError(f"{path} cannot be read ({error.strerror}); check it") from None
-    except UnicodeError:
-        passage = "\0"
     if "\0" in passage:
         raise ConfigError(f"{path} is no text in UTF-8; convert it, or leave it out")
     return passage

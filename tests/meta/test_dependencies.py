@@ -13,12 +13,15 @@ from tests.support import tidy
 from tests.support.repository import PACKAGES, ROOT, module_name, package_files
 
 DISTRIBUTIONS = {
+    "backports": "backports-zstd",
+    "compression": "backports-zstd",  # its name in the standard library of Python 3.14
     "opentelemetry": "opentelemetry-sdk",
     "google": "protobuf",
     "google_crc32c": "google-crc32c",
     "grpc": "grpcio",
     "grpc_health": "grpcio-health-checking",
     "grpc_reflection": "grpcio-reflection",
+    "huggingface_hub": "huggingface-hub",
     "llvmlite": "numba",  # numba's own half; always of the version that numba wants
     "prometheus_client": "prometheus-client",
     "typing_extensions": "grpcio",  # it comes with that, and only type checkers import it

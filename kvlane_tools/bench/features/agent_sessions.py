@@ -51,7 +51,7 @@ class AgentTurn(NamedTuple):
 def session_lines(path: Path) -> Iterator[str]:
     """Yield the lines of a trace that has one session on each."""
     try:
-        with open_text(path, errors="replace") as text:
+        with open_text(path) as text:
             lines = RecordLines(text)
             for line in lines:
                 lines.end_record()

@@ -138,7 +138,7 @@ class TraceReader:
     def _requests(self) -> Iterator[Request]:
         """Yield the requests in the file's order."""
         try:
-            with open_text(self._path, errors="surrogateescape") as lines:
+            with open_text(self._path) as lines:
                 for line, record in read_rows(lines, self.name):
                     try:
                         yield from self._read(record)

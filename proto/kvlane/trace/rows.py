@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from itertools import chain
 from typing import IO, Any
 
-from kvlane.base.text.saved_files import RecordLines
+from kvlane.base.text.saved_files import NOT_UTF_8, RecordLines
 from kvlane.errors import TraceFormatError
 from kvlane.limits import MAX_RECORD_CHARS
 from kvlane.trace.shapes import BLOCKS, canonical_names, foreign_format
@@ -20,7 +20,8 @@ Row = tuple[int, dict[str, Any]]
 """The number of the line on which a record begins, and its fields."""
 
 _SPACE = re.compile(r"[\s,\ufeff]*")
-_MARKUP = frozenset('{}[]"')
+_MARKUP = frozenset('{}"')
+_JSON_START = re.compile(r'\{|\[[\s\d,\[\]]*(?:[{"]|$)')
 _LOG_LINE = re.compile(r'(?:[^{\["]|\[\w)[^{"]*\{\s*"')
 _MOST_TITLE_LINES = 20
 _DELIMITERS = ("\t", ";", "|", ",")
@@ -45,12 +46,14 @@ def _rows(lines: RecordLines, name: str) -> Iterator[Row]:
         text = line.strip("\ufeff \t\r\n")
         if not text:
             continue
+        if "\0" in text:  # UTF-16 without a byte order mark, or an archive
+            raise TraceFormatError(f"{name}:{number}: {NOT_UTF_8}")
         if _LOG_LINE.match(text) and not _foreign_table(titles):
             raise TraceFormatError(
                 f"{name}:{number}: not JSON but a log with JSON in its lines; cut that out: "
                 f"grep -o '{{.*}}' FILE | kvlane ... -"
             )
-        if text.startswith(("{", "[")):
+        if _JSON_START.match(text):
             # A title line with JSON markup may be a broken record, which must not be skipped.
             if _MARKUP & set("".join(titles)):
                 break
@@ -140,9 +143,8 @@ def _decoded(text: str, at: int, line: int, name: str) -> tuple[dict[str, Any], 
 
 def _as_columns(line: str) -> Iterator[tuple[str, list[str]]]:
     """Yield each delimiter with the columns into which it splits the line."""
-    if "\0" not in line:  # Python 3.10's csv rejects NUL
-        for delimiter in _DELIMITERS:
-            yield delimiter, next(csv.reader([line], delimiter=delimiter))
+    for delimiter in _DELIMITERS:
+        yield delimiter, next(csv.reader([line], delimiter=delimiter))
 
 
 def _foreign_table(lines: list[str]) -> str:

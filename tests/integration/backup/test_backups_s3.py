@@ -65,7 +65,7 @@ def test_a_silent_server_does_not_delay_a_stop(tmp_path):
         assert found(agent, range(5)) == list(range(5))
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 @pytest.mark.parametrize(
     "text",
     [

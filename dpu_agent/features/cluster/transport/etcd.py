@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import json
 from collections.abc import AsyncGenerator, Mapping
 from dataclasses import dataclass, field
 from importlib.util import find_spec
@@ -20,7 +19,7 @@ from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from dpu_agent.config.cluster import ClusterConfig
-from kvlane.base.text.saved_files import UnreadableFileError, read_bytes
+from kvlane.base.text.saved_files import UnreadableFileError, read_text
 from kvlane.errors import AgentUnreachableError, ConfigError
 from kvlane.limits import MAX_PEM_FILE_BYTES
 
@@ -228,13 +227,10 @@ def _read_tls(directory: Path) -> grpc.ChannelCredentials:
 
 def _text_of(path: Path, where: str) -> str:
     try:
-        saved = read_bytes(path, MAX_PEM_FILE_BYTES)
-        return saved.decode(json.detect_encoding(saved)).replace("\r\n", "\n").replace("\r", "\n")
+        return read_text(path, MAX_PEM_FILE_BYTES)
     except OSError as error:
         raise ConfigError(
             f"{where} cannot be read ({error.strerror}); give the agent a file that it may read"
         ) from None
     except UnreadableFileError as error:
         raise ConfigError(f"{where}: {error}") from None
-    except UnicodeError:
-        raise ConfigError(f"{where} is no text; save it as UTF-8") from None

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import Iterable, Iterator
 from datetime import datetime
@@ -21,8 +20,8 @@ _BLOCK = re.compile(r"([A-Z ]+)-----([^-]*)-----END \1-----")
 
 
 def _blocks(saved: bytes, kind: str) -> Iterator[bytes]:
-    """Yield a kind's PEM blocks, whatever the encoding, the indentation and the text around."""
-    text = saved.decode(json.detect_encoding(saved[:4]), "replace")
+    """Yield a kind's PEM blocks, whatever the indentation and the text around."""
+    text = saved.decode(errors="replace")
     for part in text.split("-----BEGIN ")[1:]:
         if found := _BLOCK.match(part):
             label, body = found[1], "".join(found[2].split())
@@ -42,8 +41,8 @@ def certificates_in(saved: bytes, where: Path) -> list[x509.Certificate]:
         found = []
     if not found:
         raise ConfigError(
-            f"{where} is cut off or has no PEM certificate; copy it anew, or convert it with "
-            f"`openssl x509`"
+            f"{where} is cut off or has no PEM certificate in UTF-8; copy it anew, or convert "
+            f"it with `openssl x509`"
         )
     return found
 
@@ -55,7 +54,9 @@ def key_in(saved: bytes, where: Path) -> PrivateKey:
     except (ValueError, TypeError, UnsupportedAlgorithm):
         key = None
     if not isinstance(key, PrivateKey):
-        raise ConfigError(f"{where} has no usable key; give an ECDSA or RSA key as unencrypted PEM")
+        raise ConfigError(
+            f"{where} has no usable key; give an ECDSA or RSA key as unencrypted PEM in UTF-8"
+        )
     return key
 
 

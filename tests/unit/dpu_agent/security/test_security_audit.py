@@ -280,7 +280,8 @@ def test_rotated_files_form_one_chain() -> None:
     write_run()
     first, second, third, *_ = sorted(Path().glob("audit.log.*"))
     Path("head").write_text(first.read_text())
-    third.write_bytes(gzip.compress(third.read_bytes()))
+    Path(f"{third}.gz").write_bytes(gzip.compress(third.read_bytes()))
+    third.unlink()
     assert warnings() == []
     second.unlink()
     assert found() == [("removed", 2)]

@@ -1,6 +1,5 @@
 """LMCache's log of lookups reads as a trace, however people have saved it."""
 
-import gzip
 import json
 
 import pytest
@@ -41,10 +40,8 @@ def test_times_lengths_and_prefixes_are_read_and_models_kept_apart(tmp_path):
         TEXT.replace("\n", "\r\n").encode(),
         ("\n" + TEXT.replace("\n", "\n\n \n")).encode(),
         TEXT.rstrip().encode("utf-8-sig"),
-        gzip.compress(TEXT.replace("\n", "\r\n\r\n").encode(), mtime=0),
-        b"".join(gzip.compress(f"{each}\n".encode(), mtime=0) for each in LINES),
     ],
-    ids=["CRLF", "empty lines", "BOM", "gzip", "joined gzip files"],
+    ids=["CRLF", "empty lines", "BOM"],
 )
 def test_the_way_of_saving_changes_nothing(tmp_path, content):
     assert read(tmp_path, content) == read(tmp_path, TEXT.encode())

@@ -103,7 +103,7 @@ def test_what_is_no_object_is_refused(tmp_path: Path, line: str, says: str) -> N
 def test_bytes_that_are_no_text_are_refused(tmp_path: Path) -> None:
     trace = tmp_path / "t.jsonl"
     trace.write_bytes(b'{"timestamp": \xff\xfe}\n')
-    with pytest.raises(TraceFormatError, match=r"t\.jsonl:1: not JSON"):
+    with pytest.raises(TraceFormatError, match=r"t\.jsonl: not UTF-8"):
         list(read_trace(trace))
 
 

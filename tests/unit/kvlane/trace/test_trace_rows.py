@@ -84,9 +84,9 @@ def test_each_way_gives_the_same_requests(tmp_path: Path, way: str) -> None:
     assert list(read_trace(path)) == REQUESTS
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-be"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 def test_encodings_line_ends_and_packing_make_no_difference(tmp_path: Path, encoding: str) -> None:
-    path = tmp_path / "trace"
+    path = tmp_path / "trace.gz"
     path.write_bytes(gzip.compress(lines(RECORDS).replace("\n", "\r\n").encode(encoding)))
     assert list(read_trace(path)) == REQUESTS
 
@@ -155,11 +155,29 @@ def test_a_table_may_have_prompts_beside_its_blocks(tmp_path: Path) -> None:
     assert list(read_trace(path)) == REQUESTS
 
 
-@pytest.mark.parametrize("title", ['"Trace, March",,,', "Trace [draft]", "Prompt"])
-def test_a_title_row_may_have_any_text(tmp_path: Path, title: str) -> None:
-    path = tmp_path / "trace.csv"
-    path.write_text(f"{title}\n{table(RECORDS)}")
+@pytest.mark.parametrize(
+    "title", ["Trace [draft]", "[export] February", "[export]", "[2026-02-01],,,", "Prompt"]
+)
+@pytest.mark.parametrize("form", [table, lines])
+def test_a_title_may_have_any_text(tmp_path: Path, title: str, form: Callable[..., str]) -> None:
+    path = tmp_path / "trace"
+    path.write_text(f"{title}\n{form(RECORDS)}")
     assert list(read_trace(path)) == REQUESTS
+
+
+def test_a_title_row_may_be_quoted(tmp_path: Path) -> None:
+    path = tmp_path / "trace.csv"
+    path.write_text(f'"Trace, March",,,\n{table(RECORDS)}')
+    assert list(read_trace(path)) == REQUESTS
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-16-be", "utf-32", "cp1252"])
+@pytest.mark.parametrize("form", [table, lines])
+def test_another_encoding_is_named(tmp_path: Path, encoding: str, form: Callable[..., str]) -> None:
+    path = tmp_path / "trace"
+    path.write_text(("Requêtes\n" if encoding == "cp1252" else "") + form(RECORDS), encoding)
+    with pytest.raises(TraceFormatError, match="not UTF-8; save it"):
+        list(read_trace(path))
 
 
 @pytest.mark.parametrize(
@@ -175,7 +193,6 @@ def test_a_title_row_may_have_any_text(tmp_path: Path, title: str) -> None:
         ('INFO {"hash_ids": [1]}\n{"hash_ids": [2]}\n', "a log.*grep -o"),
         ('3, "hash_ids": [1]}\n{"hash_ids": [2]}\n', ":1: not JSON"),
         pytest.param("x" * 200_000, "not JSON, nor a table", id="long line"),
-        ("BZh91AY&SY damaged on the way here", "damaged or cut off"),
     ],
 )
 def test_a_file_that_would_be_misread_is_refused(tmp_path: Path, text: str, cause: str) -> None:

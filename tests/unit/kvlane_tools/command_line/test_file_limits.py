@@ -1,10 +1,7 @@
-"""Every reader of a user's file refuses one that is too long, endless or packed too tightly."""
+"""Every reader of a user's file refuses one that is too long or endless."""
 
 from __future__ import annotations
 
-import bz2
-import gzip
-import lzma
 import os
 import tracemalloc
 from collections.abc import Callable
@@ -23,7 +20,7 @@ from dpu_agent.security.cluster_key_file import read_keys
 from dpu_agent.security.policy import read_policy_file
 from kvlane import limits
 from kvlane.base.settings.config import load_file
-from kvlane.base.text.saved_files import UnreadableFileError, read_bytes, read_text
+from kvlane.base.text.saved_files import UnreadableFileError, read_text
 from kvlane.errors import KvlaneError
 from kvlane.trace import read_trace
 from kvlane_tools.bench.features.agent_sessions import read_sessions
@@ -45,7 +42,7 @@ WHOLE: dict[str, Reader] = {
     "nvmeof keys": lambda path: read_chap_keys(NvmeofConfig(keys_file=str(path))),
     "audit key": read_public_key,
     "scenario": lambda path: scenario_text(str(path)),
-    "model": lambda path: read_config(str(path), {}),
+    "model": lambda path: read_config(str(path)),
     "codec figures": lambda path: compression(str(path)),
     "paced steps": lambda path: measured_model(path, 1),
 }
@@ -55,7 +52,6 @@ STREAMED: dict[str, Reader] = {
     "traced sessions": read_traced_sessions,
     "audit log": lambda path: verify_log([path], Ed25519PrivateKey.generate().public_key()),
 }
-PACKERS = [gzip.compress, bz2.compress, lzma.compress, zstandard.compress]
 RECORD = '{"timestamp": 0, "input_length": 9, "output_length": 8, "hash_ids": [0]}\n'
 
 
@@ -66,14 +62,11 @@ def short_records(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", WHOLE)
-def test_a_whole_file_must_end(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "WRITER_WAIT_S", 0)
-    huge, pipe = tmp_path / "huge", tmp_path / "pipe"
-    huge.touch()
+def test_a_whole_file_must_end(name: str, tmp_path: Path) -> None:
+    (huge := tmp_path / "huge").touch()
     os.truncate(huge, 1 << 40)
-    os.mkfifo(pipe)
-    for path, cause in (huge, "longer than"), (ZEROS, "longer than"), (pipe, "nobody writes"):
-        with pytest.raises(KvlaneError, match=cause):
+    for path in huge, ZEROS:
+        with pytest.raises(KvlaneError, match="longer than"):
             WHOLE[name](path)
 
 
@@ -103,38 +96,23 @@ def test_the_limit_of_a_trace_is_that_of_a_record(text: str, tmp_path: Path) -> 
         list(read_trace(path))
 
 
-@pytest.mark.parametrize("pack", [bytes, *PACKERS])
-def test_the_limit_holds_to_the_byte(pack: Callable[[bytes], bytes], tmp_path: Path) -> None:
-    (path := tmp_path / "file").write_bytes(pack(b"a" * 5000))
+def test_the_limit_holds_to_the_byte(tmp_path: Path) -> None:
+    (path := tmp_path / "file").write_bytes(b"a" * 5000)
     assert read_text(path, 5000) == "a" * 5000
     with pytest.raises(UnreadableFileError, match="longer than"):
         read_text(path, 4999)
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("short_records")
 def test_a_tightly_packed_file_is_not_unpacked_whole(tmp_path: Path) -> None:
-    with zstandard.open(path := tmp_path / "file", "wb") as file:
+    with zstandard.open(path := tmp_path / "file.zst", "wb") as file:
         for _ in range(512):
             file.write(b"a" * (1 << 20))
     tracemalloc.start()
     try:
-        with pytest.raises(UnreadableFileError, match="longer than 1MiB"):
-            read_text(path, 1 << 20)
+        with pytest.raises(KvlaneError, match="a record is longer"):
+            list(read_trace(path))
         assert tracemalloc.get_traced_memory()[1] < 64 << 20
     finally:
         tracemalloc.stop()
-
-
-def test_a_silent_writer_is_awaited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "WRITER_WAIT_S", 0)
-    theirs, ours = os.pipe()
-    set_blocking = os.set_blocking
-
-    def write_only_now(descriptor: int, blocks: bool) -> None:
-        set_blocking(descriptor, blocks)
-        os.write(ours, b"late")
-        os.close(ours)
-
-    monkeypatch.setattr(os, "set_blocking", write_only_now)
-    assert read_bytes(Path(f"/dev/fd/{theirs}"), 4) == b"late"
-    os.close(theirs)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gzip
 import json
 from itertools import product
 from pathlib import Path
@@ -148,10 +147,9 @@ def test_a_number_with_groups_of_zeros_is_refused_with_its_plain_form(
     assert f"write {capacities.replace(',', '')}" in result.output
 
 
-def test_a_trace_may_come_by_standard_input_and_packed() -> None:
+def test_a_trace_may_come_by_standard_input() -> None:
     options = ["--policies", "lru", "--capacities", "1000", "--json"]
-    packed = gzip.compress(TRACE.encode("utf-16"))
-    result = CliRunner().invoke(main, ["plan", "-", *options], input=packed)
+    result = CliRunner().invoke(main, ["plan", "-", *options], input=TRACE)
     assert result.exit_code == 0, result.output
     assert json.loads(result.stdout)[0]["hit_rate"] == 0.6
 

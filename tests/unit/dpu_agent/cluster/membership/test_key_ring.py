@@ -47,7 +47,7 @@ def test_versions_two_apart_are_refused_by_name() -> None:
         KeyRing(OLD, Random(0), 1).open(KeyRing(OLD, Random(0), 3).seal(b""))
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 def test_a_key_is_added_to_a_file_however_it_was_saved(encoding: str, tmp_path: Path) -> None:
     (path := tmp_path / "keys").write_bytes(f"# ours\r\n\r\n {LINE} ".encode(encoding))
     assert add_key(path) == 3

@@ -1,4 +1,4 @@
-"""Compressed and encoded text files are read; binary files get a clear error."""
+"""Text is read as UTF-8, a suffix chooses the decompressor, and all else gets a clear error."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ import io
 import lzma
 import os
 import sys
-import tarfile
 import threading
 from collections.abc import Callable
 from pathlib import Path
@@ -20,90 +19,92 @@ from kvlane.base.text.saved_files import UnreadableFileError, open_text, read_te
 
 TEXT = "first: ä\nsecond: 中文\n" * 300
 PACKERS: dict[str, Callable[[bytes], bytes]] = {
-    "plain": bytes,
-    "gzip": gzip.compress,
-    "gzip in parts": lambda data: gzip.compress(data[:99]) + gzip.compress(data[99:]),
-    "zstd": zstandard.compress,
-    "zstd in parts": lambda data: zstandard.compress(data[:99]) + zstandard.compress(data[99:]),
-    "bzip2": bz2.compress,
-    "xz": lzma.compress,
+    ".gz": gzip.compress,
+    ".GZ": gzip.compress,
+    ".zst": zstandard.compress,
+    ".bz2": bz2.compress,
+    ".xz": lzma.compress,
 }
 
 
-@pytest.mark.parametrize("packer", PACKERS)
-def test_a_packed_file_has_the_text_that_was_packed(tmp_path: Path, packer: str) -> None:
-    path = tmp_path / "named.anything"
-    path.write_bytes(PACKERS[packer](TEXT.encode()))
-    assert read_text(path) == TEXT
+def streamed(path: Path) -> str:
+    with open_text(path) as text:
+        return text.read()
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-32-be"])
+both_readers = pytest.mark.parametrize("read", [read_text, streamed])
+
+
+@pytest.mark.parametrize("suffix", PACKERS)
+def test_a_compressed_file_may_have_several_parts(tmp_path: Path, suffix: str) -> None:
+    pack, data = PACKERS[suffix], TEXT.encode()
+    (path := tmp_path / f"file{suffix}").write_bytes(pack(data[:99]) + pack(data[99:]))
+    assert streamed(path) == TEXT
+
+
+@pytest.mark.parametrize("suffix", PACKERS)
+def test_a_compressed_file_that_is_cut_anywhere_is_an_error(tmp_path: Path, suffix: str) -> None:
+    path, packed = tmp_path / f"file{suffix}", PACKERS[suffix](TEXT.encode())
+    for nbytes in range(1, len(packed)):
+        path.write_bytes(packed[:nbytes])
+        with pytest.raises(UnreadableFileError, match="damaged or cut off"):
+            streamed(path)
+
+
+@pytest.mark.parametrize("suffix", PACKERS)
+def test_a_wrong_suffix_is_named(tmp_path: Path, suffix: str) -> None:
+    (path := tmp_path / f"file{suffix}").write_text(TEXT)
+    with pytest.raises(UnreadableFileError, match=f"is no {suffix} file"):
+        streamed(path)
+    (path := tmp_path / "file").write_bytes(PACKERS[suffix](TEXT.encode()))
+    with pytest.raises(UnreadableFileError, match="name must end in"):
+        streamed(path)
+
+
+@pytest.mark.parametrize("suffix", PACKERS)
+def test_a_missing_file_is_not_called_damaged(tmp_path: Path, suffix: str) -> None:
+    with pytest.raises(FileNotFoundError):
+        streamed(tmp_path / f"file{suffix}")
+
+
+@both_readers
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 @pytest.mark.parametrize("line_end", ["\n", "\r\n", "\r"])
-def test_encodings_and_line_ends_make_no_difference(
-    tmp_path: Path, encoding: str, line_end: str
+def test_byte_order_marks_and_line_ends_make_no_difference(
+    tmp_path: Path, read: Callable[[Path], str], encoding: str, line_end: str
 ) -> None:
-    path = tmp_path / "file"
-    path.write_bytes(TEXT.replace("\n", line_end).encode(encoding))
-    assert read_text(path) == TEXT
-
-
-def test_a_pipe_is_read_once_and_in_small_pieces(tmp_path: Path) -> None:
-    path = tmp_path / "pipe"
-    os.mkfifo(path)
-    packed = gzip.compress(TEXT.encode())
-
-    def write() -> None:
-        with path.open("wb", buffering=0) as pipe:
-            for at in range(len(packed)):
-                pipe.write(packed[at : at + 1])
-
-    writer = threading.Thread(target=write)
-    writer.start()
-    assert read_text(path) == TEXT
-    writer.join()
-
-
-def test_a_dash_is_standard_input(monkeypatch: pytest.MonkeyPatch) -> None:
-    given = io.TextIOWrapper(io.BytesIO(gzip.compress(TEXT.encode())))
-    monkeypatch.setattr(sys, "stdin", given)
-    assert read_text(Path("-")) == TEXT
-
-
-@pytest.mark.parametrize("packer", ["gzip", "zstd", "bzip2", "xz"])
-def test_a_packed_file_that_is_cut_off_is_named_so(tmp_path: Path, packer: str) -> None:
-    path = tmp_path / "file"
-    path.write_bytes(PACKERS[packer](os.urandom(9000).hex().encode())[:5000])
-    with pytest.raises(UnreadableFileError, match="damaged or cut off"):
-        read_text(path)
+    (path := tmp_path / "file").write_bytes(TEXT.replace("\n", line_end).encode(encoding))
+    assert read(path) == TEXT
 
 
 @pytest.mark.parametrize(
-    ("head", "says"),
-    [
-        (b"PK\x03\x04....", "ZIP archive or a workbook"),
-        (b"PAR1....", "Parquet file; save it as JSON lines"),
-        (gzip.compress(b"PAR1....", mtime=0), "Parquet file"),
-    ],
+    ("text", "encoding", "byte"),
+    [("a: Müller", "latin-1", 4), ("a: 1", "utf-16", 0), ("a: 1", "utf-16-le", 1)],
 )
-def test_what_is_no_text_is_named(tmp_path: Path, head: bytes, says: str) -> None:
-    path = tmp_path / "file"
-    path.write_bytes(head)
-    with pytest.raises(UnreadableFileError, match=says):
+def test_another_encoding_is_named(tmp_path: Path, text: str, encoding: str, byte: int) -> None:
+    (path := tmp_path / "file").write_text(text, encoding)
+    with pytest.raises(UnreadableFileError, match=f"not UTF-8 at byte {byte}; save it as UTF-8"):
         read_text(path)
 
 
-def test_an_archive_is_named(tmp_path: Path) -> None:
-    (tmp_path / "trace.jsonl").write_text(TEXT)
-    with tarfile.open(tmp_path / "trace.tar.gz", "w:gz") as archive:
-        archive.add(tmp_path / "trace.jsonl")
-    with pytest.raises(UnreadableFileError, match="tar archive"):
-        read_text(tmp_path / "trace.tar.gz")
+@both_readers
+def test_a_pipe_may_bring_small_pieces(tmp_path: Path, read: Callable[[Path], str]) -> None:
+    os.mkfifo(path := tmp_path / "pipe")
+
+    def write() -> None:
+        with path.open("wb", buffering=0) as pipe:
+            for byte in TEXT.encode("utf-8-sig"):
+                pipe.write(bytes([byte]))
+
+    writer = threading.Thread(target=write)
+    writer.start()
+    assert read(path) == TEXT
+    writer.join()
 
 
-def test_bytes_of_other_encodings_are_refused_or_kept(tmp_path: Path) -> None:
-    path = tmp_path / "file"
-    path.write_bytes("model: Müller".encode("latin-1"))
-    with pytest.raises(UnreadableFileError, match="not UTF-8 at byte 8"):
-        read_text(path)
-    with open_text(path, errors="surrogateescape") as text:
-        assert text.read() == "model: M\udcfcller"
+@both_readers
+def test_a_dash_is_standard_input(
+    monkeypatch: pytest.MonkeyPatch, read: Callable[[Path], str]
+) -> None:
+    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(TEXT.encode())))
+    assert read(Path("-")) == TEXT

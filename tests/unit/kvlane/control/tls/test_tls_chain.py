@@ -21,7 +21,7 @@ BEGIN = "-----BEGIN"
 SAVED: dict[str, Callable[[str], bytes]] = {
     "byte order mark": lambda text: text.encode("utf-8-sig"),
     "a mark in each joined file": lambda text: text.replace(BEGIN, "\ufeff" + BEGIN).encode(),
-    "PowerShell": lambda text: text.replace("\n", "\r\n").encode("utf-16"),
+    "CRLF": lambda text: text.replace("\n", "\r\n").encode(),
     "indented": lambda text: textwrap.indent(text, "    ").encode(),
     "one line": lambda text: text.replace("\n", " ").encode(),
     "no last newline": lambda text: text.replace("-\n" + BEGIN, "-" + BEGIN).strip().encode(),
@@ -53,6 +53,7 @@ def test_a_damaged_file_is_named(tmp_path: Path, name: str) -> None:
     locked = serialization.BestAvailableEncryption(b"secret")
     for content in (
         b"",
+        whole.decode().encode("utf-16"),
         whole[:-40],
         whole[:-5],
         whole + ROOT.pem[:99],
