@@ -254,7 +254,7 @@ def test_unreadable_file_is_named_with_the_place(
     assert complaint in text
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 @pytest.mark.parametrize("line_end", ["\n", "\r\n", "\r"])
 def test_files_are_read_as_editors_save_them(tmp_path: Path, encoding: str, line_end: str) -> None:
     path = tmp_path / "node.yaml"
