@@ -41,14 +41,6 @@ def service_id(space: PortSpace, port: int) -> int:
     return space << _PORT_BITS | port
 
 
-def port_of_service(service: int) -> tuple[PortSpace, int]:
-    """Split a service id into port space and port; raise ``WireError`` for a non-IP service."""
-    try:
-        return PortSpace(service >> _PORT_BITS), service & (1 << _PORT_BITS) - 1
-    except ValueError:
-        raise WireError(f"service id {service:#x} does not belong to an IP service") from None
-
-
 @dataclass(frozen=True, slots=True)
 class IpCmHeader:
     """Addresses at the head of private data; both are of one IP version."""

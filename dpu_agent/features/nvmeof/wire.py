@@ -172,7 +172,6 @@ IC_FIELDS = struct.Struct("<HBBI112x")
 """Format version, alignment of data, digests, and the most R2Ts or the longest data of a PDU."""
 DATA_FIELDS = struct.Struct("<HHII4x")
 """Command id, transfer tag, offset and length, of data PDUs and R2Ts."""
-TERMINATION_FIELDS = struct.Struct("<HI10x")
 HEADER_DIGEST, DATA_DIGEST, LAST_PDU = 1, 2, 4
 DIGEST_BYTES = 4
 

@@ -288,4 +288,4 @@ def connected(subsystem, digests=0, keep_alive_ms=0):
 def fatal_error(pdus):
     """The status and information of the last PDU, which is a termination."""
     assert pdus[-1][0] == Pdu.TERMINATION
-    return wire.TERMINATION_FIELDS.unpack(pdus[-1][1])
+    return struct.unpack("<HI10x", pdus[-1][1])

@@ -33,7 +33,7 @@ from emulator.wire.cm import (
 )
 from emulator.wire.deth import Deth
 from emulator.wire.errors import WireError
-from emulator.wire.ip_cm import IpCmHeader, PortSpace, port_of_service, service_id
+from emulator.wire.ip_cm import IpCmHeader, PortSpace, service_id
 from emulator.wire.layout import Bits, Nested, Octets, Range, Scattered
 from emulator.wire.mad import GSI_QKEY, GSI_QPN, MadHeader
 from emulator.wire.opcode import Opcode
@@ -299,16 +299,11 @@ def test_both_addresses_are_of_one_version() -> None:
 
 @given(st.sampled_from(PortSpace), st.integers(0, 0xFFFF))
 def test_service_ids(space: PortSpace, port: int) -> None:
-    assert port_of_service(service_id(space, port)) == (space, port)
+    assert divmod(service_id(space, port), 1 << 16) == (space, port)
 
 
 def test_service_id_of_a_tcp_port() -> None:
     assert service_id(PortSpace.TCP, 7471) == 0x0000000001061D2F
-
-
-def test_service_ids_that_are_none_of_ip() -> None:
-    with pytest.raises(WireError, match="does not belong to an IP service"):
-        port_of_service(0x1000_0000_0000_0001)
 
 
 # tshark, as an independent reader
