@@ -43,5 +43,5 @@ def test_a_file_that_config_show_wrote_with_all_defaults_loads():
     usual = AgentConfig()
     assert config.events.hashes == "bytes"  # the default of that release
     assert replace(config, device=usual.device, events=usual.events) == usual
-    assert config.transports() == usual.transports()
+    assert config.transports() == ("shm", "tcp", "udp")  # as in that release
     assert load_text(AgentConfig, render(config), "shown") == config
