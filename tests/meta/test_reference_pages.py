@@ -1,4 +1,4 @@
-"""The generated pages of docs/reference are fresh, and the listed public names can be imported."""
+"""The generated pages of docs/reference are fresh, and each public name exists and is shown."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import host_driver
-from tests.support.documents import section
+from tests.support.documents import code, section
 from tests.support.repository import ROOT, run_python
 
 FOLDER = ROOT / "docs/reference"
@@ -22,6 +22,12 @@ def listed(title: str) -> dict[str, list[str]]:
     rows = re.findall(r"^\| `([\w.]+)` \|(.*?)\|", section(API, title), re.M)
     assert rows
     return {first: re.findall(r"`(\w+)`", names) for first, names in rows}
+
+
+def unshown(names: list[str], pages: list[str]) -> list[str]:
+    """The names that no page has in its code. Prose may use the same word for something else."""
+    words = {word for page in pages for word in re.findall(r"\w+", code(page))}
+    return [name for name in names if name not in words]
 
 
 @pytest.mark.slow
@@ -47,6 +53,19 @@ def test_entry_points_of_engines_exist(module: str, names: list[str]) -> None:
     assert spec is not None
     source = Path(str(spec.origin)).read_text()
     assert [name for name in names if not re.search(rf'class {name}\b|"{name}"', source)] == []
+
+
+@pytest.mark.parametrize("title", ["Names", "Entry points of engines"])
+def test_each_public_name_is_on_a_user_page(title: str) -> None:
+    pages = {ROOT / "README.md", *FOLDER.parent.glob("*.md"), *FOLDER.glob("*.md")}
+    texts = [page.read_text() for page in pages - {FOLDER / "api.md"}]
+    names = [name for row in listed(title).values() for name in row]
+    assert unshown(names, texts) == [], "document them, or take them out of scripts/write-reference"
+
+
+def test_a_name_in_prose_or_within_another_is_not_shown() -> None:
+    page = "A Command calls `connect_sync`.\n\n```python\nStep()\n```\n"
+    assert unshown(["Command", "connect", "connect_sync", "Step"], [page]) == ["Command", "connect"]
 
 
 def test_the_driver_exports_exactly_its_listed_names() -> None:
