@@ -45,7 +45,12 @@ from dpu_agent.cluster.membership.stops import WitnessedStops
 from dpu_agent.cluster.membership.timing import TIMINGS, Timing
 from dpu_agent.cluster.membership.watches import Watches
 from dpu_agent.cluster.placement.copies import CopyPlan, RepairSchedule, keeps_copies
-from dpu_agent.cluster.placement.homes import FormerHomes, KeyPlacement, fingerprints_of, rows_of
+from dpu_agent.cluster.placement.homes import (
+    FormerHomes,
+    PartitionPlacement,
+    fingerprints_of,
+    rows_of,
+)
 from dpu_agent.cluster.settings import SharedSettings
 from dpu_agent.cluster.stamps import StampClock, Versions
 from kvlane.base.seams import Rng
@@ -258,7 +263,7 @@ class Node:
         those that have stopped, and will ask for it before they serve again.
         """
         away = self.roster.absent()
-        if not all(each.has_stopped and each.member.learns_deletions for each in away):
+        if not all(each.has_surely_stopped for each in away):
             return False
         is_noted = reduce(xor, {each.identity for each in away}, 0) == noted
         return is_noted and not self.awaits_seed
@@ -308,9 +313,8 @@ class Node:
     def confirms_deletions(self) -> bool:
         """Return whether a DELETE from here can be confirmed, as far as this member knows."""
         away, present = self.new_deletion().away, self.roster.by_boot.values()
-        may_note = all(each.member.learns_deletions for each in present)
         keepers = [each for each in present if each.member.files_id and not each.member.withholds]
-        may_note &= len(keepers) >= self.settings.copies
+        may_note = len(keepers) >= self.settings.copies
         return self.reaches_all(reduce(xor, away, 0) * may_note)
 
     def new_deletion(self) -> Deletion:
@@ -319,7 +323,7 @@ class Node:
         away = sorted({each.identity for each in absent})
         deletion = Deletion(id=self._rng.getrandbits(64), clock_ms=self.journal.clock_ms, away=away)
         deletion.stamp = self.clock.new_stamp()
-        if all(each.has_stopped and each.member.learns_deletions for each in absent):
+        if all(each.has_surely_stopped for each in absent):
             # It will be confirmed, although members that those have admitted may still run.
             deletion.is_binding = any(each not in self.stops for each in absent)
         return deletion
@@ -450,10 +454,7 @@ class Node:
                 sum(each.member.capacity_blocks for each in present) <= MAX_MIRRORED_BLOCKS
             )
             replicas = self.settings.directory_replicas
-            has_partitions = all(each.member.knows_partitions for each in present)
-            placement = KeyPlacement(
-                homes, len(homes) if is_small else replicas, has_partitions=has_partitions
-            )
+            placement = PartitionPlacement(homes, len(homes) if is_small else replicas)
             is_mirror = placement.replicas == len(homes) and self.roster.me in homes
             if not (is_mirror and self._was_mirror):  # a mirror that stays one gains no key
                 self._unsure_until = self._changed_at + self._spread_ns
@@ -462,7 +463,7 @@ class Node:
                 self.roster,
                 self.directory,
                 placement,
-                FormerHomes(present, replicas, has_partitions=has_partitions),
+                FormerHomes(present, replicas),
                 is_mirror,
                 self._unsure_until,
                 self._distance,

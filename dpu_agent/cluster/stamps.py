@@ -39,9 +39,11 @@ class ClockSkewError(ProtocolError):
     """A packet's sender has a wall clock that is far from the receiver's."""
 
 
-def versions_in(raw: bytes, count: int) -> Versions | None:
-    """Return the versions that a packet has for so many keys; None from an earlier release."""
-    return np.frombuffer(raw, VERSION) if count and len(raw) == count * VERSION.itemsize else None
+def versions_in(raw: bytes, count: int) -> Versions:
+    """Return the versions that a packet has for so many keys, or raise ``ProtocolError``."""
+    if len(raw) != count * VERSION.itemsize:
+        raise ProtocolError(f"{len(raw)} bytes are not {count} versions; check the sender")
+    return np.frombuffer(raw, VERSION)
 
 
 def are_equal(ours: Versions, theirs: Versions, are_values: NDArray[np.bool_]) -> NDArray[np.bool_]:

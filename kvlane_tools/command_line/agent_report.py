@@ -53,13 +53,11 @@ class LookupCounts:
 
     @classmethod
     def of(cls, traffic: Mapping[str, Value]) -> LookupCounts:
-        """Read a ``NamespaceTraffic``. An older agent sends no ``keys_lacked``."""
+        """Read a ``NamespaceTraffic``. An agent of 0.3.0 sends no ``keys_lacked``."""
         looked_up, found, requested, retrieved, lacked = (
             number(traffic, f"keys_{name}")
             for name in ("looked_up", "found", "requested", "retrieved", "lacked")
         )
-        if number(traffic, "retrieved_bytes") and not requested:  # it counts no key of RETRIEVE
-            return cls(looked_up, found)
         return cls(lacked or lacked_keys(looked_up, found, requested), retrieved)
 
     def since(self, earlier: LookupCounts) -> LookupCounts:
@@ -151,10 +149,7 @@ class AgentReport:
     @property
     def lookups(self) -> LookupCounts:
         """The key counts of all hosts."""
-        if (counts := LookupCounts.of(self.traffic)).lacked or self.members:
-            return counts
-        hits = number(self.store, "hits")  # an older agent counts RETRIEVE only there
-        return LookupCounts(hits + number(self.store, "misses"), hits)
+        return LookupCounts.of(self.traffic)
 
     @property
     def trouble(self) -> dict[str, int]:

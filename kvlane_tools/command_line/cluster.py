@@ -41,14 +41,6 @@ _STATUS = {
     "trouble": "{unanswered_total:,} requests unanswered, {refused_messages_total:,} messages "
     "refused, awareness {awareness}",
 }
-_NEWER_FIGURES = (
-    "wants_total",
-    "copied_blocks_total",
-    "repaired_blocks_total",
-    "lacking_copies",
-    "noted_deletions",
-)
-"""Older agents lack these."""
 _COLUMNS = ("address", "state", "control", "zone", "capacity_blocks")
 _INNER_FIELDS = ("accuser", "shared_sums", "forgotten_files")
 
@@ -78,11 +70,11 @@ def status(target: str, tls_directory: str, as_json: bool) -> None:
     """Show nodes, directory, replicas and the recommended size as one agent sees them."""
     view = ClusterClient(target, tls_directory=tls_directory).view()
     figures = {name: int(v) if v.is_integer() else v for name, v in sorted(view.figures.items())}
-    figures = dict(sorted((dict.fromkeys(_NEWER_FIGURES, 0) | figures).items()))
     settings, source = json.loads(view.settings), "the agent's file"
     if revision := figures["settings_revision"]:
         source = f"etcd, revision {revision}{'' if figures['etcd_up'] else ' (unreachable now)'}"
     with closing(ControlClient(target, tls_directory=tls_directory)) as client:
+        client.get_capabilities()  # refuses an agent that may lack figures
         stats = client.stats()
     conditions = dict(sorted(stats.conditions.items()))
     drains = any(each.draining for each in view.members if each.address == view.address)

@@ -175,7 +175,7 @@ def _transports(report: AgentReport) -> Iterator[tuple[str, str]]:
         yield "transports", ", ".join(served)
     for use in report.transports[:_MOST_CHOICES]:
         noun = "session" if use["sessions"] == 1 else "sessions"
-        reason = use["reason"] or "the host has an earlier release"
+        reason = use["reason"] or "the host gives no reason"
         yield f"over {use['name']}", f"{use['sessions']} {noun} ({reason})"
     if (more := len(report.transports) - _MOST_CHOICES) > 0:
         yield "", f"{more:,} more reasons; --json lists them"
@@ -186,8 +186,6 @@ def _tenant(tenant: Mapping[str, Any], counters: Mapping[str, Value]) -> str:
     tiers = ["hbm" if "memory" in lower else "memory", *lower]
     sizes = zip(tiers, tenant["used_bytes"], tenant["share_bytes"], strict=False)
     held = [f"{bytes_text(used)} of its {bytes_text(share)} in {at}" for at, used, share in sizes]
-    counts = zip(tiers, tenant["blocks"], tenant["share_blocks"], strict=False)  # earlier agents
-    held = held or [f"{blocks:,} of its {share:,} blocks in {at}" for at, blocks, share in counts]
     limit = tenant["most_stored_bytes"]
     parts = (
         ", ".join(held),

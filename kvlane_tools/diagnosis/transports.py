@@ -35,9 +35,6 @@ def check_transports(
     partition = {name: value for name, value in (options or {}).items() if name in _OF_INFINIBAND}
     with closing(ControlClient(target, tls_directory=tls_directory)) as control:
         agent = control.get_capabilities()
-        if not agent.transports:
-            found = "the agent has an earlier release, which takes no probe"
-            return [Finding(WARNING, "transport", found, "upgrade it, or try `kvlane replay`")]
         data_path = "" if PSP in agent.features else PLAIN
         config = DriverConfig(
             tls_directory=tls_directory, data_path=data_path, staging_bytes=PROBE_BYTES

@@ -13,7 +13,7 @@ import numpy as np
 from dpu_agent.cluster.limits import FINGERPRINT_BITS, MS, SECOND
 from dpu_agent.cluster.membership.roster import DEAD, Rumor, rumor_of
 from dpu_agent.cluster.membership.timing import TIMINGS
-from dpu_agent.cluster.placement.homes import KeyPlacement, fingerprints_of, rows_of
+from dpu_agent.cluster.placement.homes import PartitionPlacement, fingerprints_of, rows_of
 from kvlane.capsule import Opcode
 from kvlane.cluster.v1.gossip_pb2 import Member
 from kvlane.limits import KEY_BYTES
@@ -95,10 +95,10 @@ def false_deaths(seed: int, nodes: int, seconds: int, *, lifeguard: bool) -> int
 
 def balance(seed: int, nodes: int, keys: int, replicas: int) -> Figures:
     """The evenness of the placement, and the entries that one more member moves."""
-    members = [rumor_of(Member(address=address_of(n), capacity_blocks=1)) for n in range(nodes + 1)]
+    members = [rumor_of(Member(address=address_of(n), capacity_bytes=1)) for n in range(nodes + 1)]
     fingerprints = fingerprints_of(rows_of(np.random.default_rng(seed).bytes(keys * KEY_BYTES)))
-    before = KeyPlacement(members[:-1], replicas, has_partitions=True).homes(fingerprints)
-    after = KeyPlacement(members, replicas, has_partitions=True).homes(fingerprints)
+    before = PartitionPlacement(members[:-1], replicas).homes(fingerprints)
+    after = PartitionPlacement(members, replicas).homes(fingerprints)
     loads = np.bincount(before.ravel(), minlength=nodes)
     moved = ~(after[:, :, None] == before[:, None, :]).any(axis=2)
     return {

@@ -70,6 +70,7 @@ class World:
             started_ms=_EPOCH_MS + self.network.now // MS,
             **_FACTS | facts,
         )
+        me.capacity_bytes = me.capacity_blocks * me.block_bytes
         ring, seeds = (
             KeyRing(self.secrets, rng, version),
             list(map(address_of, range(SEED_MACHINES))),

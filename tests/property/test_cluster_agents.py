@@ -240,7 +240,7 @@ def test_a_seed_is_the_same_story_in_another_process(monkeypatch):
     assert str(run_seed(1)) in replayed.stdout
 
 
-delete_older, statuses = LocalBlocks.delete_older, Intake._statuses
+delete_older = LocalBlocks.delete_older
 settle, spread = parcels.settle, ConversationCopies.spread
 begin_store, missed = ClusterValues.begin_store, DeletionJournal.missed
 
@@ -251,6 +251,10 @@ async def do_nothing(*_):
 
 async def believe_any_side(*_):
     return lambda _record: True
+
+
+def believe_any_block(self, keys, *_):
+    return np.where(self._own.is_readable(keys), KeyStatus.OK, KeyStatus.NO_SPACE).astype(np.uint8)
 
 
 def delete_whatever_is_there(self, keys, _floors):
@@ -307,11 +311,7 @@ PLANTED = {
     "other bytes count as a copy": Planted(
         "other bytes count as a copy",
         3,
-        {
-            (Intake, "_statuses"): lambda self, keys, _, is_value: statuses(
-                self, keys, None, is_value
-            )
-        },
+        {(Intake, "_statuses"): believe_any_block},
     ),
     "an equal checksum counts as an equal value": Planted(
         "members do not converge",

@@ -66,9 +66,13 @@ def test_a_store_with_too_few_replicas_is_not_acknowledged(is_planted, new_clust
 
 
 PLANTED = {
-    "deletions.DeletionJournal.missed": (lambda *_: [], "a confirmed deletion is undone", 11),
-    "copies.CopyPlan.is_enough": (lambda *_: True, "a copy is missing", 11),
-    "copies.RepairSchedule.due_at": (1 << 62, "a copy is missing", 11),
+    "deletions.journal.DeletionJournal.missed": (
+        lambda *_: [],
+        "a confirmed deletion is undone",
+        11,
+    ),
+    "placement.copies.CopyPlan.is_enough": (lambda *_: True, "a copy is missing", 11),
+    "placement.copies.RepairSchedule.due_at": (1 << 62, "a copy is missing", 11),
 }
 """For each part: its fault, the complaint, and a seed that has found it before."""
 
@@ -76,7 +80,7 @@ PLANTED = {
 @pytest.mark.parametrize("name", PLANTED)
 def test_a_planted_fault_is_found_and_its_command_replays_it(name, monkeypatch):
     fault, complaint, likely_seed = PLANTED[name]
-    monkeypatch.setattr(f"kvlane.cluster.{name}", fault)
+    monkeypatch.setattr(f"dpu_agent.cluster.{name}", fault)
     verdicts = map(run_seed, sorted(range(200), key=likely_seed.__ne__))
     told = str(next(each for each in verdicts if complaint in "".join(each.faults)))
     replayed = CliRunner().invoke(main, told.rpartition("kvlane_tools.world ")[2])

@@ -1,6 +1,4 @@
-"""The rules for members of an earlier release harm no other member."""
-
-import asyncio
+"""A fenced member harms no other, and the journal of an earlier release fences none too soon."""
 
 import pytest
 
@@ -8,7 +6,6 @@ from dpu_agent.cluster.deletions.journal import DeletionJournal
 from dpu_agent.cluster.membership.roster import Roster, rumor_of
 from dpu_agent.cluster.membership.timing import TIMINGS
 from dpu_agent.cluster.stamps import StampClock
-from dpu_agent.features.values.earlier_releases import EarlierMembers
 from kvlane.cluster.v1.gossip_pb2 import Journal, Member
 from tests.support.cluster.operated_cluster import (
     ADDRESSES,
@@ -19,34 +16,9 @@ from tests.support.cluster.operated_cluster import (
 )
 
 
-@pytest.fixture
-def cluster(new_cluster, monkeypatch):
-    monkeypatch.setattr(EarlierMembers, "running", lambda _: [rumor_of(Member(boot=1))])
-    return new_cluster(ADDRESSES, 2)
-
-
 @pytest.mark.slow
-def test_a_stalled_store_turns_no_later_one_back(cluster):
-    stalled, writer, _ = cluster.start(3)
-    loop, values = stalled.agent.loop, stalled.agent.member._values.earlier
-    outrank_copies = values.outrank_copies
-
-    async def after_pause(*arguments):
-        loop.pause()
-        await asyncio.sleep(0.001)
-        return await outrank_copies(*arguments)
-
-    values.outrank_copies = after_pause
-    loop.create_task(stalled.agent.nvme.store(b"key", b"earlier", 0))
-    cluster.wait()
-    store_value(writer, b"later")
-    loop.resume()
-    cluster.wait()
-    assert set(map(retrieve_value, cluster.machines)) == {b"later"}
-
-
-@pytest.mark.slow
-def test_a_fenced_member_stops_no_store(cluster):
+def test_a_fenced_member_stops_no_store(new_cluster):
+    cluster = new_cluster(ADDRESSES, 2)
     first, second, fenced = cluster.start(3)
     part(cluster, fenced)
     forget(first, fenced)

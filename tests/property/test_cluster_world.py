@@ -46,24 +46,28 @@ def believe_every_fetch(request: Any, answers: Any = search._answers) -> Any:
     ("part", "bug", "complaint"),
     [
         (
-            "roster.Roster.judge",
+            "membership.roster.Roster.judge",
             lambda self, now: setattr(self, "verdict_at", 1 << 62),
             "membership",
         ),
-        ("directory.Directory._retire", nothing, "are stale"),
-        ("stream.Outbox._repeat", nothing, "directory has not converged"),
-        ("requests.Requests.due_at", 1 << 62, "beyond its deadline"),
-        ("search._answers", believe_every_fetch, "wrong bytes"),
-        ("lookup.Lookup._look_up_here", nothing, "longest prefix"),
-        ("publisher.Publisher.may_be_listed", lambda _, keys: keys < 0, "after its DELETE"),
-        ("stream.Outbox.mark_complete", nothing, "still awaits entries"),
-        ("roster.Roster.away", lambda _: [], "a confirmed DELETE has left a copy"),
+        ("directory.home.Directory._retire", nothing, "are stale"),
+        ("directory.stream.Outbox._repeat", nothing, "directory has not converged"),
+        ("membership.requests.Requests.due_at", 1 << 62, "beyond its deadline"),
+        ("directory.search._answers", believe_every_fetch, "wrong bytes"),
+        ("directory.lookup.Lookup._look_up_here", nothing, "longest prefix"),
+        (
+            "directory.publisher.Publisher.may_be_listed",
+            lambda _, keys: keys < 0,
+            "after its DELETE",
+        ),
+        ("directory.stream.Outbox.mark_complete", nothing, "still awaits entries"),
+        ("membership.roster.Roster.away", lambda _: [], "a confirmed DELETE has left a copy"),
     ],
 )
 def test_a_planted_bug_is_found_and_its_command_replays_it(
     part: str, bug: object, complaint: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(f"kvlane.cluster.{part}", bug)
+    monkeypatch.setattr(f"dpu_agent.cluster.{part}", bug)
     seeds = sorted(range(200), key=LIKELY_SEEDS.get(complaint, 0).__ne__)
     told = next(text for text in map(str, map(run_seed, seeds)) if complaint in text)
     replayed = CliRunner().invoke(main, told.rpartition("kvlane_tools.world ")[2])

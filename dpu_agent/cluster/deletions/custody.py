@@ -98,8 +98,7 @@ class Custody:
 
     def unheard(self, roster: Roster, *, is_restored: bool) -> set[int]:
         """Return the files whose journals the member still needs, unless one vouches for it."""
-        present = (each.member for each in roster.by_boot.values())
-        seen = {each.files_id for each in present if not each.learns_deletions} | {self._identity}
+        seen = {self._identity}
         needed = set(self.awaited)
         if is_restored:  # any member may have deletions for it
             needed |= _files_of(roster.members[each] for each in [*roster.peers, *roster.away()])
@@ -117,7 +116,7 @@ class Custody:
             return True
         # No journal has its custody. If none is current, all members may have been restored.
         peers = (roster.members[address] for address in roster.peers)
-        without_files = (e for e in peers if e.member.learns_deletions and not e.member.files_id)
+        without_files = (e for e in peers if not e.member.files_id)
         have_all = self._have_answered >= {each.boot for each in without_files}
         return have_all and not (awaits_seed or self.unheard(roster, is_restored=True))
 

@@ -80,7 +80,7 @@ class Inquiries:
         due = [present[boot] for boot in self._due if boot in present]
         self._due = {}
         self._assert_invariants(now)
-        return [e for e in due if e.member.learns_deletions and e is not self._roster.me]
+        return [each for each in due if each is not self._roster.me]
 
 
 def _run_of(member: Rumor) -> tuple[int, bool, bool]:

@@ -159,7 +159,7 @@ class Directory:
         has_come = old is None or old.boot != member.boot or old.state >= DEAD
         if old is not None and (has_come or member.state >= DEAD):
             self._note_partial(old.boot, is_partial=False)
-        if has_come and member.state < DEAD and member.member.knows_partitions:
+        if has_come and member.state < DEAD:
             self._note_partial(member.boot, is_partial=True)
             self._upkeep_at = min(self._upkeep_at, now + _UPKEEP_NS)
 
@@ -237,7 +237,7 @@ class Directory:
                 self._retire(stream, now)
             stream = _HolderStream(holder.boot, batch.run, self._new_number(holder))
             self._streams[holder.address] = stream
-            self._note_partial(holder.boot, is_partial=holder.member.knows_partitions)
+            self._note_partial(holder.boot, is_partial=True)
         if batch.run == stream.run:
             position = Position(has_gap=batch.sequence > stream.sequence)
             if stream.number and batch.sequence == stream.sequence:

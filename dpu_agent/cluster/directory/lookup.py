@@ -19,7 +19,7 @@ from dpu_agent.cluster.limits import KEYS_PER_QUESTION, MAX_ASKED_HOLDERS, RECOR
 from dpu_agent.cluster.membership.requests import MemberRequest, Rounds
 from dpu_agent.cluster.membership.roster import Roster
 from dpu_agent.cluster.placement.copies import CopyPlan
-from dpu_agent.cluster.placement.homes import FormerHomes, KeyPlacement, fingerprints_of, pack
+from dpu_agent.cluster.placement.homes import FormerHomes, PartitionPlacement, fingerprints_of, pack
 from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.cluster.v1.gossip_pb2 import Deletion, Packet
 
@@ -36,7 +36,7 @@ class Surroundings:
 
     roster: Roster
     directory: Directory
-    placement: KeyPlacement
+    placement: PartitionPlacement
     former_homes: FormerHomes
     is_mirror: bool
     """True when this node is a home of every key."""
@@ -121,10 +121,8 @@ class Lookup:
 
     def _at_holders(self, targets: dict[int, int]) -> Rounds:
         groups: Groups = defaultdict(list)
-        present = self._around.roster.by_boot
         for position, boot in targets.items():
-            if present[boot].member.knows_partitions:
-                groups[boot].append(position)
+            groups[boot].append(position)
         yield from self._ask_holders(
             groups, RECORDS_PER_BATCH, lambda part: Packet(lists=pack(self._fingerprints[part]))
         )

@@ -35,7 +35,7 @@ from dpu_agent.cluster.limits import (
 )
 from dpu_agent.cluster.membership.mail import Mail
 from dpu_agent.cluster.membership.roster import DEAD, Roster, Rumor
-from dpu_agent.cluster.placement.homes import KeyPlacement, Words, pack, unpack
+from dpu_agent.cluster.placement.homes import PartitionPlacement, Words, pack, unpack
 from kvlane.base.seams import Rng
 from kvlane.capsule import KeyStatus
 from kvlane.cluster.v1.gossip_pb2 import Changes, Packet
@@ -71,7 +71,7 @@ class Publisher:
         self,
         roster: Roster,
         mail: Mail,
-        placement: Callable[[], KeyPlacement],
+        placement: Callable[[], PartitionPlacement],
         rng: Rng,
         spread_ns: int,
     ) -> None:
@@ -281,7 +281,7 @@ class Publisher:
     @property
     def _may_compare(self) -> bool:
         is_resting = self._phase is _Phase.RESTING and not self._is_stale
-        return is_resting and self._layout.placement.has_partitions
+        return is_resting and self._layout is not NO_HOMES
 
     def _compare_next(self, now: int) -> None:
         """Send the next home its digests, unless changes wait that they would count already."""

@@ -20,7 +20,7 @@ from numpy.typing import NDArray
 from dpu_agent.cluster.directory.lookup import QUESTIONS_AT_ONCE, Groups, Lookup, Surroundings
 from dpu_agent.cluster.limits import FETCH_BYTES, KEYS_PER_QUESTION
 from dpu_agent.cluster.membership.requests import MemberRequest, Rounds
-from dpu_agent.cluster.stamps import VERSION, Versions, versions_in
+from dpu_agent.cluster.stamps import VERSION, Versions
 from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.cluster.v1.gossip_pb2 import Deletion, Lease, Packet
 from kvlane.limits import MAX_KEYS_PER_CAPSULE
@@ -84,19 +84,19 @@ class Search:
     def match(self) -> Rounds:
         """Find the longest prefix of a chain. Later keys may stay NOT_FOUND although they exist."""
         yield from self.lookup.along_chain(self._missing(), ends_at_miss=True)
-        yield from self._follow_hints(fetch=False)
+        self._believe_hints()
 
     def exist(self) -> Rounds:
-        """Find every key in the directory. Only holders of earlier releases are asked too."""
+        """Find every key in the directory."""
         yield from self.lookup.at_homes(self._missing())
-        yield from self._follow_hints(fetch=False)
+        self._believe_hints()
 
     def retrieve(self) -> Rounds:
         """Have every block stored into this member by its nearest holder."""
         yield from self.lookup.along_chain(self._missing(), ends_at_miss=False)
-        yield from self._follow_hints(fetch=True)
+        yield from self._follow_hints()
         yield from self.lookup.at_homes(self._missing())  # they know the other holders
-        yield from self._follow_hints(fetch=True)
+        yield from self._follow_hints()
 
     def seek(self) -> Rounds:
         """Retrieve a chain, although the directory may lag.
@@ -121,7 +121,7 @@ class Search:
                 return
             for position in missing:
                 self.lookup.hints.setdefault(position, []).extend(holders)
-            yield from self._follow_hints(fetch=True)
+            yield from self._follow_hints()
 
     def name_holders(self) -> Rounds:
         """Put each key's nearest holder into ``holders``, without asking it."""
@@ -153,17 +153,16 @@ class Search:
         everything = list(range(len(self._keys)))
         self.statuses[:], final = _ABORTED, np.full_like(self.statuses, _NOT_FOUND)
         plan, me = self._around.copies, self._around.roster.me.boot
-        # A member of an earlier release would vouch for a block in its memory.
-        able = [b for b, each in plan.members.items() if each.member.learns_deletions and b != me]
+        others = [boot for boot in plan.members if boot != me]
         yield from self.lookup.at_all_homes(everything)
         hinted = self._hinted()
-        groups = {boot: hinted[boot] for boot in able}
+        groups = {boot: hinted[boot] for boot in others}
         questions = self._requests(groups, asks_kept=True, asks_versions=True)
         yield from self._ask_who_holds(questions, self.holders, final)
         if self._around.is_mirror:  # the directory may lag, and asking all is cheap here
             found = enumerate(self.keepers())
             lacking = {at for at, keepers in found if not plan.is_enough({me, *keepers})}
-            groups = {boot: sorted(lacking.difference(hinted[boot])) for boot in able}
+            groups = {boot: sorted(lacking.difference(hinted[boot])) for boot in others}
             questions = self._requests(groups, asks_kept=True, asks_versions=True)
             # The silence of a member that is no known holder must not stop the repair.
             yield from self._ask_who_holds(questions, self.holders, final.copy())
@@ -232,11 +231,11 @@ class Search:
         else:
             self.missed[request.peer.boot] = answer.lease.missed
 
-    def spread(self, deletion: Deletion, former_keys: bytes) -> Rounds:
+    def spread(self, deletion: Deletion, keys: bytes = b"") -> Rounds:
         """Have all present members apply and note a deletion. ``unheard`` has those that have not.
 
-        A member of an earlier release deletes ``former_keys``, whatever their age. One that the
-        deletion names as away learns it from a journal, together with all earlier ones.
+        A deletion without keys of its own has ``keys``. A member that it names as away learns it
+        from a journal, together with all earlier ones.
         """
         by_boot, named = self._around.roster.by_boot, set(deletion.away)
         present = [each for each in by_boot.values() if each.identity not in named]
@@ -246,7 +245,7 @@ class Search:
             peers = present[first : first + QUESTIONS_AT_ONCE]
             positions = list(range(len(self._keys)))
             requests = [
-                MemberRequest(each, Packet(remove=former_keys, deletion=deletion), positions, 0)
+                MemberRequest(each, Packet(remove=keys, deletion=deletion), positions, 0)
                 for each in peers
             ]
             yield requests
@@ -297,8 +296,8 @@ class Search:
         self, boot: int, left: list[int], deletion: Deletion, facts: dict[str, Any]
     ) -> Iterator[MemberRequest]:
         """Ask a member for a deletion's keys, which it has just got, without sending them again."""
-        peer, count = self._around.roster.by_boot.get(boot), len(self._keys)
-        has_keys = peer is not None and peer.member.knows_partitions and boot not in self.unheard
+        count = len(self._keys)
+        has_keys = boot in self._around.roster.by_boot and boot not in self.unheard
         if has_keys and len(left) > KEYS_PER_QUESTION and count <= MAX_KEYS_PER_CAPSULE:
             packet = Packet(holds=b"", asked_deletion=deletion.id, **facts)
             return self._around.requests({boot: list(range(count))}, count, lambda _: packet)
@@ -328,20 +327,22 @@ class Search:
 
     def _note_versions(self, request: MemberRequest) -> None:
         raw = b"" if request.answer is None else request.answer.versions
-        if (told := versions_in(raw, len(request.positions))) is not None:
+        if raw and len(raw) == len(request.positions) * VERSION.itemsize:
             if (boot := request.peer.boot) not in self.versions:
                 self.versions[boot] = np.zeros(len(self._keys), VERSION)
-            self.versions[boot][request.positions] = told
+            self.versions[boot][request.positions] = np.frombuffer(raw, VERSION)
 
     def _missing(self) -> list[int]:
         return [position for position, status in enumerate(self._statuses) if status != _OK]
 
-    def _follow_hints(self, *, fetch: bool) -> Rounds:
-        known = self._around.roster.by_boot
+    def _believe_hints(self) -> None:
+        """No holder is asked, since each withdraws its entries before a DELETE ends."""
+        for positions in self._nearest_holders(self._missing()).values():
+            self.statuses[positions] = _OK
+
+    def _follow_hints(self) -> Rounds:
         while groups := self._nearest_holders(self._missing()):
-            for boot in [b for b in groups if not fetch and known[b].member.learns_deletions]:
-                self.statuses[groups.pop(boot)] = _OK
-            yield from self._ask(groups, fetch=fetch)
+            yield from self._fetch_from(groups)
 
     def _nearest_holders(self, positions: Iterable[int]) -> Groups:
         groups: Groups = defaultdict(list)
@@ -360,9 +361,9 @@ class Search:
                 groups[best].append(position)
         return groups
 
-    def _ask(self, groups: Groups, *, fetch: bool) -> Rounds:
+    def _fetch_from(self, groups: Groups) -> Rounds:
         self._tried.update((boot, each) for boot in groups for each in groups[boot])
-        requests = list(self._fetches(groups) if fetch else self._requests(groups))
+        requests = list(self._fetches(groups))
         yield requests
         for request in requests:
             self.unmoved += 0 if request.answer is None else request.answer.unmoved

@@ -13,7 +13,7 @@ import numpy as np
 
 from dpu_agent.cluster.directory.table import END, EntryTable
 from dpu_agent.cluster.limits import PARTITION_SHIFT
-from dpu_agent.cluster.placement.homes import KeyPlacement, Words
+from dpu_agent.cluster.placement.homes import PartitionPlacement, Words
 
 HELD = 1
 """The number of a holder's own keys in its table."""
@@ -28,7 +28,7 @@ _DRAWS_PER_STEP = 1 << 19
 class Layout:
     """A placement, with the run that leads to each of its members."""
 
-    placement: KeyPlacement
+    placement: PartitionPlacement
     runs: Words
 
     def runs_of(self, fingerprints: Words) -> Words:
@@ -46,7 +46,7 @@ class Layout:
         return [run for run in other.runs.tolist() if run not in kept]
 
 
-NO_HOMES = Layout(KeyPlacement([], 0), np.zeros(0, np.int64))
+NO_HOMES = Layout(PartitionPlacement([], 0), np.zeros(0, np.int64))
 
 
 class Sweep:
@@ -78,17 +78,13 @@ class Sweep:
             self._read_shards()
         keys = self._unswept[:_KEYS_PER_STEP]
         # Sorted keys of one partition are neighbours, and take one draw together.
-        units = np.flatnonzero(np.diff(keys >> self._shift()))
+        units = np.flatnonzero(np.diff(keys >> PARTITION_SHIFT))
         if len(units) >= self._placed_at_once:
             keys = keys[: units[self._placed_at_once - 1] + 1]
         self._unswept = self._unswept[len(keys) :]
         self._assert_invariants(keys)
         keys = keys[self._held.find(keys, np.zeros(HELD + 1, np.int64), 1)[:, 0] != 0]
         return keys, self._layout.runs_beyond(self._other, keys)
-
-    def _shift(self) -> int:
-        both = self._layout.placement, self._other.placement
-        return PARTITION_SHIFT * all(each.has_partitions or not each.members for each in both)
 
     def _read_shards(self) -> None:
         """Take the keys of the next shard that has a partition concerned."""
@@ -99,7 +95,7 @@ class Sweep:
             self._start = end = min(self._held.shard_end(start), self._end)
             first, last = start >> PARTITION_SHIFT, (end - 1) >> PARTITION_SHIFT
             concerned = None
-            if self._shift() and last - first < min(self._placed_at_once, _FEW_PARTITIONS):
+            if last - first < min(self._placed_at_once, _FEW_PARTITIONS):
                 draws_left -= last + 1 - first
                 partitions = np.arange(first, last + 1) << PARTITION_SHIFT
                 concerned = (

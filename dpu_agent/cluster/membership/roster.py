@@ -57,8 +57,13 @@ class Rumor:
 
     @property
     def has_stopped(self) -> bool:
-        """True for a member that is known not to run."""
+        """True for a member that is known not to run, or known only from the list on disk."""
         return self.state == LEFT or (self.state == DEAD and self.member.has_stopped)
+
+    @property
+    def has_surely_stopped(self) -> bool:
+        """True if gossip has told of the stop. A member from the list on disk has no flags."""
+        return self.has_stopped and self.member.learns_deletions
 
     @property
     def has_left_empty(self) -> bool:
@@ -79,8 +84,7 @@ class Rumor:
     @property
     def silent_machine(self) -> int:
         """The machine of a member that is away and may still serve; or else 0."""
-        is_stop_told = self.has_stopped and self.member.learns_deletions  # not by the list on disk
-        may_serve = self.is_away and not (is_stop_told or self.member.withholds)
+        may_serve = self.is_away and not (self.has_surely_stopped or self.member.withholds)
         return self.member.machine if may_serve else 0
 
     def may_serve_beside(self, other: Rumor) -> bool:

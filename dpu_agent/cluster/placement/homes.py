@@ -58,36 +58,40 @@ def _seed_of(address: str) -> int:
 class KeyPlacement:
     """Keys over members, by capacity. A member that restarts at its address keeps its keys."""
 
-    def __init__(
-        self, members: Sequence[Rumor], replicas: int, *, has_partitions: bool = False
-    ) -> None:
-        """Without partitions each key is placed by itself, as earlier releases place entries."""
+    def __init__(self, members: Sequence[Rumor], replicas: int) -> None:
         self.members = sorted(members, key=lambda member: member.address)
-        self.replicas, self.has_partitions = min(replicas, len(members)), has_partitions
+        self.replicas = min(replicas, len(members))
         self.boots = np.array([each.boot for each in self.members], np.uint64)
         self.seeds = np.array([_seed_of(each.address) for each in self.members], np.int64)
-        weights = [each.member.capacity_bytes for each in self.members]
-        if not all(weights):  # a member of an earlier release places by blocks, so all must
-            weights = [max(each.member.capacity_blocks, 1) for each in self.members]
-        self.lightness = 1 / np.array(weights)
+        self.lightness = 1 / np.array([each.member.capacity_bytes for each in self.members])
 
     def homes(self, fingerprints: Words) -> Words:
         """Positions in ``members``: one row of ``replicas`` for each fingerprint, best first."""
-        if not (self.has_partitions and self.replicas):
-            return self._draw(fingerprints)
+        homes = np.empty((len(fingerprints), self.replicas), np.int64)
+        if homes.size:
+            choose_homes(fingerprints, self.seeds, self.lightness, homes)
+        return homes
+
+
+class PartitionPlacement(KeyPlacement):
+    """The directory's placement, in which all keys of a partition have the same homes."""
+
+    def homes(self, fingerprints: Words) -> Words:
+        """Positions in ``members``: the homes of each fingerprint's partition."""
+        if not self.replicas:
+            return super().homes(fingerprints)
         partitions = fingerprints >> PARTITION_SHIFT
         if len(new := np.sort(partitions[self._table[partitions, 0] == 0])):
             new = new[np.diff(new, prepend=-1) != 0]  # np.unique takes ten times as long
-            self._table[new] = self._draw(new) + 1
+            self._table[new] = super().homes(new) + 1
         homes: Words = self._table[partitions].astype(np.int64) - 1
         return homes
 
-    def covers(self, other: KeyPlacement) -> bool:
+    def covers(self, other: PartitionPlacement) -> bool:
         """Return whether a member of both placements has here all the keys that it has there."""
         if self.replicas == len(self.members):
             return True
-        is_alike = self.has_partitions == other.has_partitions and self.replicas >= other.replicas
-        return is_alike and self._rivals() <= other._rivals()
+        return self.replicas >= other.replicas and self._rivals() <= other._rivals()
 
     @functools.cached_property
     def _table(self) -> NDArray[np.uint16]:
@@ -97,12 +101,6 @@ class KeyPlacement:
     def _rivals(self) -> set[tuple[int, float]]:
         return set(zip(self.seeds.tolist(), self.lightness.tolist(), strict=True))
 
-    def _draw(self, numbers: Words) -> Words:
-        homes = np.empty((len(numbers), self.replicas), np.int64)
-        if homes.size:
-            choose_homes(numbers, self.seeds, self.lightness, homes)
-        return homes
-
 
 class FormerHomes:
     """The members that may have been a key's homes before others came or began to drain.
@@ -111,12 +109,12 @@ class FormerHomes:
     So a newcomer finds it too, without knowing the cluster's past.
     """
 
-    def __init__(self, present: Sequence[Rumor], replicas: int, *, has_partitions: bool) -> None:
-        self._present, self._replicas, self._has_partitions = present, replicas, has_partitions
+    def __init__(self, present: Sequence[Rumor], replicas: int) -> None:
+        self._present, self._replicas = present, replicas
 
     def of(self, fingerprints: Words) -> list[list[int]]:
         """Return the boot numbers for each fingerprint."""
-        ranking, other = self._placements
+        ranking = self._ranking
         ranked = ranking.homes(fingerprints)
         started = np.array([each.member.started_ms for each in ranking.members])[ranked]
         drains = np.array([each.member.draining for each in ranking.members])[ranked]
@@ -125,14 +123,9 @@ class FormerHomes:
         # The next ones are taken too, because members hear of starts in different orders.
         first = 2 * self._replicas
         is_chosen[:, first:] = started[:, first:] < oldest[:, first - 1 : -1]
-        others = other.boots[other.homes(fingerprints)].tolist()
-        rows = zip(ranking.boots[ranked], is_chosen, others, strict=True)
-        return [[*boots[chosen].tolist(), *rest] for boots, chosen, rest in rows]
+        rows = zip(ranking.boots[ranked], is_chosen, strict=True)
+        return [boots[chosen].tolist() for boots, chosen in rows]
 
     @functools.cached_property
-    def _placements(self) -> tuple[KeyPlacement, KeyPlacement]:
-        """The second has the homes from before an upgrade began or ended."""
-        return (
-            KeyPlacement(self._present, _RANKED, has_partitions=self._has_partitions),
-            KeyPlacement(self._present, self._replicas, has_partitions=not self._has_partitions),
-        )
+    def _ranking(self) -> PartitionPlacement:
+        return PartitionPlacement(self._present, _RANKED)

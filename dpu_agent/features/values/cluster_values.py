@@ -32,7 +32,6 @@ from dpu_agent.features.cluster.conversations.heads import prefix_of
 from dpu_agent.features.cluster.replication.intake import surveyed_stamps
 from dpu_agent.features.cluster.replication.value_protocol import MemberParts
 from dpu_agent.features.values.claims import Claims, claim_among_members
-from dpu_agent.features.values.earlier_releases import EarlierMembers
 from dpu_agent.features.values.keys import KeyMap
 from dpu_agent.features.values.lane_floors import ValueOrder
 from dpu_agent.features.values.least_copies import LeastCopies
@@ -94,7 +93,6 @@ class ClusterValues:
         self._order = ValueOrder(self._journal, (each.tenant for each in self._served))
         self.order_address = self._order.address
         self.ties = TiedValues(parts, member, served=self._served, values=self)
-        self.earlier = EarlierMembers(self.own, member, values=self)
         self.survey = MemberSurvey(edge=edge, own=self.own, intake=self.intake)
         if self._served:
             edge.call_before_flush(self._lease.look)
@@ -219,7 +217,7 @@ class ClusterValues:
         await self.edge.learn_members()
         survey = await self.edge.search(Search.survey, places)
         floors = self._journal.floors.of(places)
-        stamps = self.stamps_in(survey, places, floors)
+        stamps = self.stamps_in(survey, places)
         admitted = np.where(stamps >= floors, stamps, ABSENT).max(axis=0)
         stamp = int(admitted.max())
         place = int(admitted.argmax())
@@ -227,10 +225,10 @@ class ClusterValues:
         has_older = bool(((stamps > 0) & (stamps < stamp)).any())
         return _Newest(None if stamp == ABSENT else place, stamp, has_older, unheard, survey)
 
-    def stamps_in(self, survey: Search, keys: KeyArray, floors: Stamps) -> Stamps:
+    def stamps_in(self, survey: Search, keys: KeyArray) -> Stamps:
         """Return one row of stamps for this member, and one for each holder."""
         ours = np.where(self.own.is_readable(keys), self.own.versions(keys)["stamp"], ABSENT)
-        return np.array([ours, *(surveyed_stamps(survey, boot, floors) for boot in survey.holders)])
+        return np.array([ours, *(surveyed_stamps(survey, boot) for boot in survey.holders)])
 
     async def _bring(self, key: ValueKey, newest: _Newest) -> bool:
         """Return whether the newest value is here now."""
@@ -247,9 +245,7 @@ class ClusterValues:
         if stamp < newest.stamp or not self.own.is_readable(block)[0]:
             return False
         is_finished = self._is_finished(stamp, self._journal.floors.of(block)[0])
-        members = self._node.roster.by_boot.values()
-        # A Store of an earlier release ends the older value by itself, and may be doing so now.
-        if (newest.has_older or not is_finished) and all(e.member.orders_writes for e in members):
+        if newest.has_older or not is_finished:
             if stamp == OLDEST:  # another member may have restored a different one
                 await self.ties.choose(key, newest.place, stamp)
             else:
@@ -272,12 +268,11 @@ class ClusterValues:
         """
         own = self.own
         failed = 0
-        present = self._node.roster.by_boot.values()
-        if not (self._served and all(each.member.orders_writes for each in present)):
+        if not self._served:
             return 0
         for piece in pieces(own.stores[-1:]):
             keys = piece.keys[self.marks.are_places(piece.keys)]
-            # Equal values of an earlier release have another stamp on each member.
+            # Equal values in the files of release 0.1.0 have another stamp on each member.
             keys = keys[own.keeps(keys) & (own.versions(keys)["stamp"] != self._journal.base_stamp)]
             for key_map in self._served if len(keys) else ():
                 _, rows = key_map.marks.places_among(keys)
@@ -292,7 +287,7 @@ class ClusterValues:
         keys = rows.reshape(-1, KEY_BYTES)
         survey = await self.edge.search(Search.survey_holders, keys)
         has_failed = (survey.statuses == KeyStatus.ABORTED).reshape(len(rows), -1).any(axis=1)
-        stamps = self.stamps_in(survey, keys, np.zeros(len(keys), np.int64))
+        stamps = self.stamps_in(survey, keys)
         by_key = stamps.reshape(len(stamps), len(rows), -1)
         is_older = (by_key > 0) & (by_key < by_key.max(axis=(0, 2), keepdims=True))
         for row in np.flatnonzero(is_older.any(axis=(0, 2))):
@@ -331,9 +326,6 @@ class ClusterValues:
             if not is_claimed:
                 raise self.refusal(f"nodes that do not answer may store it too; {_START_OR_FORGET}")
             place = len(key.places) - 1 if is_empty else int(newest.place == 0)
-            self.earlier.require_answers(newest.survey)
-            if not is_empty:
-                await self.earlier.clear_place(key, place, newest.survey)
             store = _Store(self, key, place, until)
             await store.begin(claim)
             return store
@@ -350,8 +342,7 @@ class ClusterValues:
         deletion.has_successor = True
         deletion.is_binding = True
         deletion.store_id = 0 if is_read else deletion.id
-        former_keys = np.delete(key.places, place, axis=0).tobytes()
-        spread = await self._deletions.spread(deletion, former_keys)
+        spread = await self._deletions.spread(deletion)
         if (bound := await self._deletions.bind(deletion, spread)) is None:
             return False
         if bound.leased_ns and not is_read:
@@ -391,7 +382,6 @@ class _Store:
         self._block = key.places[place:][:1]
         self._clock = values.edge.node.clock
         self._stamp = 0
-        self._is_upgrading = bool(values.earlier.running())
 
     def _assert_invariants(self, floor: int) -> None:
         assert self._stamp > floor + RESTORED_SPAN_NS
@@ -421,8 +411,6 @@ class _Store:
                 lasts = await self._values.finish(self._key, self.place, self._stamp)
                 if not lasts and self._key.is_persistent:
                     self._values.require_room(refused)
-                if lasts and (self._is_upgrading or self._values.earlier.running()):
-                    lasts = await self._values.earlier.outrank_copies(self._key, self.place)
                 if not (lasts and await self._values.ties.settle(self._key)):
                     raise self._values.refusal("too few nodes have synced it; see `kvlane status`")
                 self._require_claim()

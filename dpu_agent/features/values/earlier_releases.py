@@ -1,119 +1,29 @@
-"""The rules that only the members and the backups of earlier releases need.
+"""Recognises overwritten NVMe values in the backups of earlier releases.
 
-Their members give values no stamps. Their backups record no namespaces, so only the form of the
-keys is left: the places of a key share three words and differ in the last, and AES and BLAKE2 make
-all of that look random.
+These record no namespaces, so only the form of the keys is left: the places of a key share three
+words and differ in the last, and AES and BLAKE2 make all of that look random.
 """
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterable, Sequence
-from typing import Protocol
 
 import numpy as np
 from numpy.typing import NDArray
 
 from dpu_agent.base.key_set import KeySet
 from dpu_agent.cache.cursor import pieces
-from dpu_agent.cache.stamps import Stamps
 from dpu_agent.cache.store import BlockStore
 from dpu_agent.cluster.deletions.value_marks import PLACE_COUNT
-from dpu_agent.cluster.directory.search import Search
-from dpu_agent.cluster.membership.roster import Rumor
-from dpu_agent.cluster.stamps import ABSENT
-from dpu_agent.core.local_blocks import LocalBlocks
-from dpu_agent.features.cluster.replication.value_protocol import MemberParts
-from dpu_agent.features.cluster.transport.edge import TCP_TIMEOUT_S
-from dpu_agent.features.cluster.transport.sockets import PEER_ERRORS
-from dpu_agent.features.values.shared import ValueKey
 from dpu_agent.segments.requests import Advance
 from dpu_agent.tiers.lower_tier import Mask, key_rows
 from kvlane.capsule import KeyArray
-from kvlane.cluster.v1.gossip_pb2 import Packet
 from kvlane.limits import KEY_BYTES
 
 _WORD_BYTES, _SHARED_BYTES = 8, 24
 _SHARED = np.dtype(f"S{_SHARED_BYTES}")
 _IS_SHARED = np.arange(KEY_BYTES) < _SHARED_BYTES
 _MOST_ZEROS_IN_WORD, _HIGHEST_ASCII = 4, 0x7F
-_MOST_SURVEYS = 8
-
-
-class _Values(Protocol):
-    def stamps_in(self, survey: Search, keys: KeyArray, floors: Stamps) -> Stamps: ...
-
-    async def finish(self, key: ValueKey, place: int, stamp: int) -> bool: ...
-
-    def refusal(self, cause: str) -> Exception: ...
-
-
-class EarlierMembers:
-    """The additions to a Store beside members of an earlier release."""
-
-    def __init__(self, own: LocalBlocks, member: MemberParts, *, values: _Values) -> None:
-        self._own = own
-        self._edge = member.edge
-        self._node = member.edge.node
-        self._floors = member.edge.node.journal.floors
-        self._intake = member.intake
-        self._deletions = member.deletions
-        self._values = values
-
-    def running(self) -> list[Rumor]:
-        """Return those that may be running."""
-        members = self._node.roster.members.values()
-        return [each for each in members if not (each.member.orders_writes or each.has_stopped)]
-
-    def require_answers(self, survey: Search) -> None:
-        """Refuse a Store beside a silent one, whose older value would later pass for a new one."""
-        for each in self.running() if survey.unheard else ():
-            if each.boot in survey.unheard:
-                raise self._values.refusal(
-                    f"{each.address} runs an earlier release and does not answer; start it, or see "
-                    f"`kvlane cluster forget`"
-                )
-
-    async def clear_place(self, key: ValueKey, place: int, survey: Search) -> None:
-        """Remove their older block from a Store's place, where it would count as a replica."""
-        for boot, held in survey.holders.items():
-            peer = self._node.roster.by_boot.get(boot)
-            if peer is not None and place in held and not peer.member.orders_writes:
-                removal = Packet(remove=key.places[place].tobytes(), receiver=boot)
-                try:
-                    await asyncio.wait_for(self._edge.ask(peer.address, removal), TCP_TIMEOUT_S)
-                except PEER_ERRORS:
-                    cause = f"{peer.address} does not answer; store again"
-                    raise self._values.refusal(cause) from None
-
-    async def outrank_copies(self, key: ValueKey, place: int) -> bool:
-        """Finish a Store again with new stamps, until no member has a block in another place.
-
-        A copy of their older value is stamped as it arrives, which may be during the Store.
-        """
-        block = key.places[place:][:1]
-        others = np.delete(key.places, place, axis=0)
-        present = self._node.roster.by_boot
-        for _ in range(_MOST_SURVEYS):
-            survey = await self._edge.search(Search.survey, others)
-            self.require_answers(survey)
-            if any(not present[boot].member.withholds for boot in survey.unheard & present.keys()):
-                break
-            highest = self._values.stamps_in(survey, others, self._floors.of(others)).max()
-            if highest == ABSENT:
-                return True
-            # The block may also be that of a later Store, whose deletion this member has missed.
-            for boot in survey.versions.keys() & survey.holders.keys():
-                if boot not in present or not await self._deletions.learn_from(present[boot]):
-                    return False
-            async with self._intake.turns.on(block):
-                ours = self._own.versions(block)["stamp"]
-                if not self._floors.admit(block, ours)[0]:  # a newer change has ended it
-                    return True
-                self._own.stamp(block, stamp := int(max(highest, ours[0])) + 1)
-            if not await self._values.finish(key, place, stamp):
-                break
-        return False
 
 
 def find_overwritten(

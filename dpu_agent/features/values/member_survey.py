@@ -95,8 +95,7 @@ class MemberSurvey(ValueSurvey):
 
     def _highest(self, search: Search, keys: KeyArray, is_here: Mask | bool) -> Stamps:
         """Return each block's highest stamp among this member and the holders of a search."""
-        floors = self._floors.of(keys)
         stamps = np.where(is_here, self._own.versions(keys)["stamp"], ABSENT)
         for boot in search.holders:
-            stamps = np.maximum(stamps, surveyed_stamps(search, boot, floors))
+            stamps = np.maximum(stamps, surveyed_stamps(search, boot))
         return stamps

@@ -93,7 +93,7 @@ async def calling(
 def others(edge: Edge, *, withholding: bool = False) -> list[Rumor]:
     """Return the other members that answer for conversations, or also those that withhold."""
     roster = edge.node.roster
-    members = [e for at in roster.peers if (e := roster.members[at]).member.keeps_conversations]
+    members = [roster.members[address] for address in roster.peers]
     return [each for each in members if withholding or not each.member.withholds]
 
 

@@ -171,7 +171,7 @@ class ConversationCopies:
                     return False
                 node.repairs.ask(self._edge.now_ns())
                 return True
-            call = ConversationCall(discard=conversation, originals=[record])
+            call = ConversationCall(discard=b"", originals=[record])
             await ask_each(self._edge, surplus, call, self._edge.call_timeout_s)
         return True
 
@@ -257,7 +257,6 @@ class ConversationCopies:
         keeper, me = self._keeper, self._node.roster.me.member
         if me.draining or await keeper.run(keeper.collection.would_displace, parcel.record):
             return False
-        self.note_arrival(parcel.record)
         if not await keeper.run(parcels.takes_copy, self._ledger, parcel):
             if not parcel.HasField("shared_blocks"):  # the copy here has commits of its own
                 self._node.repairs.ask(self._edge.now_ns())
@@ -273,11 +272,6 @@ class ConversationCopies:
         """Return whether the member that has sent a copy serves. Any thread may call."""
         present = list(self._node.roster.by_boot.values())
         return copy.sender in {0, *(each.identity for each in present if not each.member.withholds)}
-
-    def note_arrival(self, record: ConversationRecord) -> None:
-        """Stamp a record that comes from an earlier release."""
-        if not record.born and self._ledger.order is not None:
-            self._ledger.order.note_birth(record)
 
     @contextlib.asynccontextmanager
     async def blocks_of(
@@ -308,13 +302,12 @@ class ConversationCopies:
             await keeper.run(self._ledger.drafts.end, draft)
 
     async def _fetch(
-        self, keys: KeyArray, offered: Versions | None, holder: Rumor, draft: Draft, is_cache: bool
+        self, keys: KeyArray, offered: Versions, holder: Rumor, draft: Draft, is_cache: bool
     ) -> None:
         """The blocks that are here already come first, so that one call stamps them all."""
         blocks, owner = self._keeper.blocks, self._sources.owner_of_name(draft.namespace)
         is_here = blocks.is_in_files(keys)
-        if offered is not None:
-            is_here &= blocks.versions(keys)["checksum"] == offered["checksum"]
+        is_here &= blocks.versions(keys)["checksum"] == offered["checksum"]
         rest, size = np.flatnonzero(~is_here), blocks.piece_blocks
         pieces = [rest[first : first + size] for first in range(0, len(rest), size)]
         for piece in filter(len, [np.flatnonzero(is_here), *pieces]):
@@ -322,9 +315,8 @@ class ConversationCopies:
             for pause_s in FETCH_PAUSES_S:
                 await asyncio.sleep(pause_s)
                 with contextlib.suppress(*PEER_ERRORS):
-                    versions = None if offered is None else offered[left]
                     statuses = await self._intake.take(
-                        holder, owner, keys[left], versions, patience=patience
+                        holder, owner, keys[left], offered[left], patience=patience
                     )
                     if not len(left := left[np.isin(statuses, _NOT_COME)]):
                         break
@@ -348,10 +340,6 @@ class ConversationCopies:
             unlisted = filterfalse(self._ledger.tree.has, key_names(keys))
             keys = key_rows(await self._keeper.run(lambda: list(unlisted)))
         return not len(keys) or bool((await self._intake.are_usable(keys)).all())
-
-    async def discard(self, conversations: bytes) -> None:
-        """Remove the copies of conversations, whose ids follow each other."""
-        await self._remove([parcels.copy_id(each) for each in _ids_in(conversations)])
 
     async def discard_superseded(self, originals: Sequence[ConversationRecord]) -> None:
         """Remove the copies of these records. A repair decides on those that have more."""
@@ -505,7 +493,7 @@ class ConversationCopies:
         head = await self.head_of(ours.facts.id)
         is_head = [has_seen(each, head) for each in (ours, theirs)]
         has_own_commits = not continues(theirs, ours)
-        discard = ConversationCall(discard=b"", originals=[ours])  # earlier releases ignore it
+        discard = ConversationCall(discard=b"", originals=[ours])
         # The winner may lack copies or held blocks, and its member removes ours once it has them.
         stays = self.are_wanted and self._keeper.blocks.has_files and not theirs.copy_of
         stays &= not has_ended(theirs, ours)

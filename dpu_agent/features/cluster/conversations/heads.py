@@ -76,18 +76,13 @@ class Heads:
         prefix = f"{self._config.etcd_key}/heads/" if is_shared else prefix_of(self._config)
         return f"{prefix}{conversation.hex()}".encode()
 
-    def _has_earlier_release(self) -> bool:
-        return not all(each.member.orders_writes for each in self._roster.by_boot.values())
-
     async def get(self, conversation: bytes) -> Head:
         """Read a head, linearizably. In a named cluster, an earlier release may have written it."""
         head = await self._read(conversation, is_shared=False)
         if head.revision or not self._config.name:
             return head
         shared = await self._read(conversation, is_shared=True)
-        return (
-            shared if shared.member in self._roster.members or self._has_earlier_release() else head
-        )
+        return shared if shared.member in self._roster.members else head
 
     async def _read(self, conversation: bytes, *, is_shared: bool) -> Head:
         with self._explained():
@@ -100,7 +95,7 @@ class Heads:
         value = None if new is None else b"%s %s" % (new.stamp, new.member.encode())
         key = self._key(conversation, is_shared=former.is_shared)
         with self._explained():
-            if value is None or not former.is_shared or self._has_earlier_release():
+            if value is None or not former.is_shared:
                 return await self._etcd.replace(key, former.revision, value)
             return await self._etcd.move(key, former.revision, self._key(conversation), value)
 

@@ -275,10 +275,8 @@ class ConversationMembers(Members):
                 await self.copies.take_holds(call.holds)
             case "promote":
                 await self.copies.promote(call.id, is_restored=call.promote)
-            case "discard" if call.originals:
-                await self.copies.discard_superseded(call.originals)
             case "discard":
-                await self.copies.discard(call.discard)
+                await self.copies.discard_superseded(call.originals)
             case "compare":
                 answer.records.extend(await self._compared(call, boot))
             case "judge":
@@ -364,7 +362,6 @@ class ConversationMembers(Members):
         async with calling(self._edge, holder, call, LONG_CALL_S) as (answer, channel):
             if not answer.has:
                 return False
-            self.copies.note_arrival(answer.parcel.record)
             if await self.copies.has_newer_copy(answer.parcel.record):
                 await self.copies.promote(conversation, is_restored=False)
                 self.uncompared.update(self._roster.peers)
@@ -503,9 +500,7 @@ class ConversationMembers(Members):
 
     async def drop_everywhere(self, record: ConversationRecord) -> list[str]:
         """End a locked conversation on all members; return the silent ones that may commit."""
-        silent = await self.agreement.drop(record)
-        await self._tell_earlier_releases(ConversationCall(discard=record.facts.id))
-        return silent
+        return await self.agreement.drop(record)
 
     async def release(self, keys: Sequence[bytes], removed: Sequence[ConversationRecord]) -> None:
         """Tell others of collected blocks, and them and etcd of removed conversations."""
@@ -513,22 +508,9 @@ class ConversationMembers(Members):
             if not await self.replace_copy(displaced):
                 self.copies.on_untold_loss()
         removed = [record for record in removed if not record.copy_of]
-        if copied := [record for record in removed if record.keepers]:
-            ids = b"".join(record.facts.id for record in copied)
-            await self._tell_earlier_releases(ConversationCall(discard=ids, originals=copied))
         if keys:
             await self._ask_all(ConversationCall(release=b"".join(keys)), self._edge.call_timeout_s)
         await self.agreement.note_removed(removed)
-
-    async def _tell_earlier_releases(self, call: ConversationCall) -> None:
-        """They apply a noted deletion only if they were away for it."""
-        members = [e for e in others(self._edge, withholding=True) if not e.member.orders_writes]
-        _, silent = await ask_each(self._edge, members, call, TCP_TIMEOUT_S)
-        if silent and not call.originals:
-            raise ConversationUnavailableError(
-                f"{silent[0]} may have a copy of the conversation, and does not answer; start or "
-                f"forget it, and call again"
-            )
 
     # Second sides
 
@@ -567,7 +549,7 @@ class ConversationMembers(Members):
 
     async def _learn_drops_from(self, member: Rumor) -> None:
         """Without them, a dropped side would become a fork."""
-        if member.member.learns_deletions and not await self._deletions.learn_from(member):
+        if not await self._deletions.learn_from(member):
             raise ConversationUnavailableError(
                 f"{member.address} has not told its deletions; call again"
             )

@@ -195,7 +195,7 @@ class Fetcher:
         self, session: _FetchSession, channel: Channel, holder: Rumor, owner: int
     ) -> None:
         theirs = (await ask_for_session(channel, session.transport, holder.boot)).attach
-        require_served(session.transport, theirs)
+        require_served(theirs)
         lane = self._lanes[session.transport]
         remote = endpoint_from_message(theirs.endpoint)
         regions = regions_from_messages([theirs.region])

@@ -106,8 +106,6 @@ class Holder:
         if asked.transport == SHM and asked.memory_domain != memory_domain():
             return "the holder has another machine, network namespace or user"
         names: tuple[str, ...] = ROCE if asked.transport in ROCE else (asked.transport,)
-        if not asked.transport:  # an earlier release has one device: a NIC, or the pcie link
-            names = (SHM,) if list(self._ports) == [SHM] else ROCE
         refusal = f"the holder serves only {' and '.join(self._ports)}"
         return next((self._ports[name] for name in names if name in self._ports), refusal)
 

@@ -33,12 +33,10 @@ async def ask_for_session(channel: Channel, transport: str, boot: int) -> Packet
     return await channel.receive()
 
 
-def require_served(transport: str, theirs: Attach) -> None:
-    """Raise ``TransferError`` unless a holder has opened its side on this transport."""
+def require_served(theirs: Attach) -> None:
+    """Raise ``TransferError`` unless a holder has opened its side on the named transport."""
     if theirs.refusal:
         raise TransferError(f"{theirs.refusal}; give the nodes a common transport")
-    if transport not in transports_for(theirs.endpoint.gid):
-        raise TransferError("the holder has an earlier release; upgrade it")
 
 
 async def finish_opening(

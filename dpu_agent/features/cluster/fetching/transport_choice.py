@@ -140,7 +140,7 @@ class TransportChoice:
             if answer.sender == self._edge.node.mail.address:
                 raise TransferError("the holder has this node's address; give it another")
             survey.boot = answer.boot
-            require_served(transport, answer.attach)
+            require_served(answer.attach)
             await self._checks[transport].read(channel, answer.attach, survey.address)
         survey.passed.append(transport)
         survey.decided.set()

@@ -123,8 +123,7 @@ class Deletions:
         await self._edge.call_peers(self._tell_of_drain)
 
     async def _tell_of_drain(self, peer: Rumor) -> None:
-        may_await = self._file is not None and peer.member.learns_deletions
-        if await self._edge.exchange(peer.address) and may_await:
+        if await self._edge.exchange(peer.address) and self._file is not None:
             await self.learn_from(peer)  # a member saves its journal before it answers
 
     # New deletions
@@ -138,9 +137,9 @@ class Deletions:
             self._edge.warn("a DELETE is not confirmed: %s", cause)
         return search.statuses
 
-    async def spread(self, deletion: Deletion, former_keys: bytes = b"") -> Search:
+    async def spread(self, deletion: Deletion) -> Search:
         """Do as ``Search.spread``. The members that miss it are told as soon as they answer."""
-        way = partial(Search.spread, deletion=deletion, former_keys=former_keys)
+        way = partial(Search.spread, deletion=deletion)
         self._note_behind(search := await self._edge.search(way, rows_of(b"")))
         return search
 
@@ -150,8 +149,7 @@ class Deletions:
         They may stay silent for longer than the journals reach, and must then withhold.
         """
         silent = self._node.roster.of_boots(spread.unheard)
-        silent = [each for each in silent if not self._is_covered_stop(each, deletion)]
-        missed_by = {each.identity for each in silent if each.is_away or each.member.orders_writes}
+        missed_by = {each.identity for each in silent if not self._is_covered_stop(each, deletion)}
         if not missed_by.issubset(deletion.away if deletion.is_binding else ()):
             binding = copy(deletion)
             binding.id, binding.is_binding = self._edge.random.getrandbits(64), True
@@ -160,13 +158,14 @@ class Deletions:
         if not missed_by:
             return spread
         keepers = self._node.around().copies.members.values()
-        able = sum(each.member.orders_writes and each.identity not in missed_by for each in keepers)
+        able = sum(each.identity not in missed_by for each in keepers)
         return spread if spread.journals >= min(able, self._node.settings.copies) else None
 
     def _is_covered_stop(self, member: Rumor, deletion: Deletion) -> bool:
         """A stopped member finds out at its start whether the journals reach back far enough.
 
-        The members that it has admitted find that out only if the deletion binds it.
+        The members that it has admitted find that out only if the deletion binds it. The flag
+        is missing for a member from the list on disk, and for files whose member has others now.
         """
         if not (member.has_stopped and member.member.orders_writes):
             return False
@@ -200,7 +199,7 @@ class Deletions:
         return answer
 
     def _stamped(self, deletion: Deletion) -> Deletion:
-        """One of an earlier release may be late, so it ends only the blocks that are here now."""
+        """One from a journal of release 0.1.0 has no stamp, and ends the blocks that are here."""
         if deletion.stamp:
             return deletion
         stamp = self._node.clock.new_stamp()
@@ -214,9 +213,7 @@ class Deletions:
         running = {each.boot for each in roster.members.values() if not each.has_stopped}
         for boot, is_told in list(self._behind.items()):
             peer = roster.by_boot.get(boot)
-            if boot not in running or (
-                peer is not None and not peer.member.orders_writes
-            ):  # it asks by itself after its restart
+            if boot not in running:  # it asks by itself after its restart
                 del self._behind[boot]
             elif peer is roster.me:  # its files have refused a deletion
                 del self._behind[boot]

@@ -69,7 +69,7 @@ class Intake:
         holder: Rumor | None,
         owner: int,
         keys: KeyArray,
-        offered: Versions | None,
+        offered: Versions,
         most_fetched: int | None = None,
         *,
         has_values: bool = False,
@@ -78,7 +78,6 @@ class Intake:
         """Give the tiers a holder's blocks with their stamps, in the place of older ones.
 
         Each is then OK, ``SUPERSEDED``, NOT_FOUND at the holder, or NO_SPACE if it has not come.
-        ``offered`` is None from an earlier release, whose blocks are stamped as they arrive.
         ``has_values`` tells of NVMe values that this agent may not recognise yet.
         With ``patience``, a key that has a writer here is fetched after it, or else is ABORTED.
         """
@@ -100,7 +99,7 @@ class Intake:
         holder: Rumor | None,
         owner: int,
         keys: KeyArray,
-        offered: Versions | None,
+        offered: Versions,
         most_fetched: int | None,
         is_value: Mask,
     ) -> tuple[Statuses, bool]:
@@ -108,7 +107,7 @@ class Intake:
         own, purge, has_rival = self._own, self._parts.agent.purge, False
         async with self.turns.on(keys):
             ours = own.versions(keys)
-            differs = offered is None or ours["checksum"] != offered["checksum"]
+            differs = ours["checksum"] != offered["checksum"]
             doubtful = keys[(ours["stamp"] != ABSENT) & differs]
             if purge is not None and len(doubtful) and not await purge(doubtful):
                 return np.full(len(keys), _ABORTED, np.uint8), False
@@ -135,16 +134,13 @@ class Intake:
         return statuses, bool(answer.unmoved)
 
     def _stamp(
-        self, keys: KeyArray, offered: Versions | None, fetched: Positions, is_unsure: Mask
+        self, keys: KeyArray, offered: Versions, fetched: Positions, is_unsure: Mask
     ) -> None:
         """Give blocks the offered stamps, and remove the fetched ones that get none.
 
         The checksum decides, but an NVMe value ``is_unsure`` unless it has just come.
         """
         own = self._own
-        if offered is None:
-            own.stamp(keys, self._node.clock.new_stamp())
-            return
         is_admitted = self._node.journal.floors.admit(keys, offered["stamp"]) & ~is_unsure
         own.adopt(keys[is_admitted], offered[is_admitted])
         # The holder's block may have changed since the offer, and must not replace a file's.
@@ -152,11 +148,9 @@ class Intake:
         is_wrong = (came["stamp"] == 0) & (came["checksum"] != offered["checksum"][fetched])
         own.store.delete(keys[fetched[is_wrong | ~is_admitted[fetched]]])
 
-    def _statuses(self, keys: KeyArray, offered: Versions | None, is_value: Mask) -> Statuses:
+    def _statuses(self, keys: KeyArray, offered: Versions, is_value: Mask) -> Statuses:
         """Compare the blocks here with the offered ones. NO_SPACE marks those to fetch."""
         is_readable = self._own.is_readable(keys)
-        if offered is None:
-            return np.where(is_readable, OK, _NO_SPACE).astype(np.uint8)
         ours, statuses = self._own.versions(keys), np.full(len(keys), _NO_SPACE, np.uint8)
         statuses[is_readable & (ours["stamp"] > offered["stamp"])] = SUPERSEDED
         statuses[is_readable & are_equal(ours, offered, is_value)] = OK
@@ -210,21 +204,21 @@ class Intake:
         Return which blocks some member has.
         """
         by_boot, floors = self._node.roster.by_boot, self._node.journal.floors
-        stamps = {boot: surveyed_stamps(survey, boot, floors.of(keys)) for boot in survey.holders}
+        stamps = {boot: surveyed_stamps(survey, boot) for boot in survey.holders}
         newest = np.max([np.full(len(keys), ABSENT), *stamps.values()], axis=0)
         is_known = floors.admit(keys, newest)
         is_left = is_known & (True if only is None else np.arange(len(keys)) == only)
         for boot in sorted(stamps):
             if len(rows := np.flatnonzero(is_left & (stamps[boot] == newest))):
-                offered = survey.versions[boot][rows] if boot in survey.versions else None
+                offered = survey.versions[boot][rows]
                 with suppress(*PEER_ERRORS), self._own.sparing(keys[rows]):
                     statuses = await self.take(by_boot.get(boot), owner, keys[rows], offered)
                     is_left[rows] = (statuses != OK) & (statuses != SUPERSEDED)
         return is_known
 
 
-def surveyed_stamps(survey: Search, boot: int, floors: Stamps) -> Stamps:
-    """Return a holder's stamps. An earlier release has deleted what is older than its blocks."""
-    stamps, held = np.full(len(floors), ABSENT), survey.holders[boot]
-    stamps[held] = survey.versions[boot]["stamp"][held] if boot in survey.versions else floors[held]
+def surveyed_stamps(survey: Search, boot: int) -> Stamps:
+    """Return a holder's stamps, with ``ABSENT`` for the blocks that it lacks."""
+    stamps, held = np.full(len(survey.statuses), ABSENT), survey.holders[boot]
+    stamps[held] = survey.versions[boot]["stamp"][held]
     return stamps

@@ -174,7 +174,7 @@ class Offers:
             owner = self._sources.owner_of(namespace_from_message(offer.namespace))
         offered = versions_in(offer.versions, len(keys))
         most = None if offer.may_evict else self._own.spare_blocks
-        if offered is not None and not offer.persistent:  # cache replaces no persistent block
+        if not offer.persistent:  # cache replaces no persistent block
             offered = np.where(self._own.keeps(keys), self._own.versions(keys), offered)
         patience = WriterPatience(self._own.store) if offer.persistent else None
         with self._own.sparing(keys if offer.persistent else keys[:0]):

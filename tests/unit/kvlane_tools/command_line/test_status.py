@@ -50,7 +50,7 @@ def stats(**changed: Any) -> control_pb2.GetStatsResponse:
             capacity_blocks=1024, block_bytes=2048, blocks=512, bytes=1 << 20, hits=12345, evicted=7
         ),
         "namespaces": [
-            attached(llama, 2, keys_looked_up=1346, keys_found=152, retrieved_bytes=3 << 30),
+            attached(llama, 2, keys_lacked=1346, keys_retrieved=152, retrieved_bytes=3 << 30),
             attached(Namespace(name="late")),
         ],
         "commands": {"MATCH": 10},
@@ -120,7 +120,7 @@ def test_the_hit_rate_is_of_all_namespaces_where_the_agent_tells_it() -> None:
     ],
     ids=["only found", "half loaded", "only RETRIEVE", "both kinds of hosts"],
 )
-def test_an_older_agent_has_the_rate_of_its_retrieved_blocks(counts, rate) -> None:
+def test_an_agent_of_release_0_3_has_the_rate_of_its_retrieved_blocks(counts, rate) -> None:
     names = "keys_looked_up", "keys_found", "keys_requested", "keys_retrieved"
     traffic = control_pb2.NamespaceTraffic(**dict(zip(names, counts, strict=True)))
     assert report(traffic=traffic).lookups.hit_rate == rate
@@ -131,8 +131,8 @@ def test_draining_is_a_state() -> None:
 
 
 def test_hosts_that_only_retrieve_have_a_hit_rate() -> None:
-    store = control_pb2.StoreStats(capacity_blocks=4, hits=3, misses=1)
-    assert report(store=store, namespaces=[]).lookups.hit_rate == 0.75
+    traffic = control_pb2.NamespaceTraffic(keys_requested=4, keys_retrieved=3)
+    assert report(traffic=traffic).lookups.hit_rate == 0.75
 
 
 def test_lower_tiers_tell_their_room() -> None:
@@ -197,7 +197,7 @@ def test_json_has_numbers_as_numbers() -> None:
     assert said["commands"] == {"MATCH": 10}
     assert said["namespaces"][0]["kv_dtype"] == "bfloat16"
     assert said["namespaces"][0]["sessions"] == 2
-    assert said["namespaces"][0]["keys_found"] == 152
+    assert said["namespaces"][0]["keys_retrieved"] == 152
     assert said["namespaces"][0]["stored_bytes"] == 0
     assert "keys_found" not in said["namespaces"][1]  # counted together with that of others
     assert said["hit_rate"] == 152 / 1346

@@ -89,7 +89,7 @@ class LookupService:
             arrays = {"holder_boots": boots, "holder_zones": zones, "doubtful": doubtful}
             self._publish(around, tables, arrays, numbers)
             self._facts = facts
-        is_sure = around.placement.has_partitions and now >= around.unsure_until
+        is_sure = now >= around.unsure_until
         self._board.record["takes_queries"] = is_sure and node.roster.me.member.answers_lookups
 
     def _publish(

@@ -78,7 +78,7 @@ def test_one_fingerprint_may_have_more_holders_than_a_shard_has_room(monkeypatch
 
 
 def members_of(weights: list[int]) -> list[Rumor]:
-    return [rumor_of(Member(address=f"{n:02}:1", capacity_blocks=w)) for n, w in enumerate(weights)]
+    return [rumor_of(Member(address=f"{n:02}:1", capacity_bytes=w)) for n, w in enumerate(weights)]
 
 
 @given(st.lists(st.integers(1, 1000), max_size=20), st.integers(0, REMOVAL - 1), st.integers(1, 4))

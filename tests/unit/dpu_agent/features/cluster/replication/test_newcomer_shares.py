@@ -16,7 +16,7 @@ from kvlane_tools.world.fault_mix import chain_of
 from kvlane_tools.world.machine import key_rows
 from kvlane_tools.world.network import Network
 
-NEWCOMER = rumor_of(Member(address="10.0.0.1:7946", boot=1, capacity_blocks=1))
+NEWCOMER = rumor_of(Member(address="10.0.0.1:7946", boot=1, capacity_bytes=1))
 
 
 class Handover:
