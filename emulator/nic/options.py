@@ -12,7 +12,7 @@ from emulator.roce.congestion.settings import DCQCN_DOC, parse_dcqcn
 from kvlane.base.settings.agent_settings import SharedNicOptions
 from kvlane.base.settings.config import parse_endpoint, setting
 from kvlane.errors import ConfigError
-from kvlane.transport.verbs.backends import traffic_class_setting
+from kvlane.transport.verbs.transports import traffic_class_setting
 
 _PACKET_OPTIONS = (
     "interface",

@@ -8,8 +8,8 @@ from dataclasses import dataclass, replace
 from kvlane.base.settings.config import setting
 from kvlane.errors import ConfigError
 from kvlane.limits import MAX_NAMED_PORTS
-from kvlane.transport.verbs.backends import traffic_class_setting
 from kvlane.transport.verbs.enums import Mtu
+from kvlane.transport.verbs.transports import traffic_class_setting
 
 AUTO_GID_INDEX = -1
 AUTO_MTU = 0

@@ -21,10 +21,10 @@ from kvlane.transport.tcp import _verb_kernels as kernels
 from kvlane.transport.tcp.core import DeviceCore
 from kvlane.transport.tcp.queue_pair import TcpQp
 from kvlane.transport.tcp.records import COUNTERS, MAX_MESSAGE_BYTES
-from kvlane.transport.verbs.backends import traffic_class_setting
 from kvlane.transport.verbs.enums import AccessFlags
 from kvlane.transport.verbs.protocols import CompletionQueue, QpOptions, require_registrable
 from kvlane.transport.verbs.records import RecordArray
+from kvlane.transport.verbs.transports import traffic_class_setting
 
 _KEY_GENERATIONS = (1 << 32) // MAX_TCP_REGIONS - 1
 

@@ -6,7 +6,6 @@ from collections.abc import Mapping, Sequence
 from importlib import import_module
 from typing import Any, Protocol, cast
 
-from kvlane.base.settings.config import setting
 from kvlane.errors import ConfigError
 from kvlane.transport.verbs.endpoint import PortAddress
 from kvlane.transport.verbs.health import WatchedDevice
@@ -40,18 +39,6 @@ class Backend(Protocol):
 
     def open_listener(self, options: Mapping[str, object], host: str, port: int) -> Listener:
         """Open a device and listen at an IP address; port 0 takes a free one."""
-
-
-def traffic_class_setting() -> Any:
-    """Declare the option ``traffic_class``, which every backend has."""
-    return setting(
-        0,
-        "IP traffic class (TOS byte) of this end's packets: the DSCP times 4, such as 104 for DSCP "
-        "26. The NIC decides the two lowest bits (ECN).",
-        rule="Give hosts and agents the class that the switches keep lossless.",
-        minimum=0,
-        maximum=255,
-    )
 
 
 def open_device(backend: str, options: Mapping[str, object]) -> Device:

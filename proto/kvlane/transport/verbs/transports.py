@@ -8,8 +8,9 @@ from __future__ import annotations
 import os
 from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
 
+from kvlane.base.settings.config import setting
 from kvlane.errors import ConfigError
 from kvlane.transport.verbs.endpoint import PortAddress
 
@@ -132,3 +133,15 @@ def memory_domain() -> str:
         return f"{boot}/{os.stat('/proc/thread-self/ns/net').st_ino}/{os.geteuid()}"
     except OSError:
         return ""
+
+
+def traffic_class_setting() -> Any:
+    """Declare the option ``traffic_class``, which every backend has."""
+    return setting(
+        0,
+        "IP traffic class (TOS byte) of this end's packets: the DSCP times 4, such as 104 for DSCP "
+        "26. The NIC decides the two lowest bits (ECN).",
+        rule="Give hosts and agents the class that the switches keep lossless.",
+        minimum=0,
+        maximum=255,
+    )
