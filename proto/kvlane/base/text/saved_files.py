@@ -49,7 +49,7 @@ def open_text(path: Path, *, errors: str = "strict") -> Iterator[IO[str]]:
             yield text
     except UnicodeDecodeError as error:
         raise UnreadableFileError(NOT_UTF_8) from error
-    except (EOFError, *damage) as error:
+    except damage as error:
         if getattr(error, "errno", None):
             raise
         raise UnreadableFileError(
@@ -62,17 +62,17 @@ def _decompressor(suffix: str) -> tuple[Callable[..., Any], tuple[type[Exception
     """Return the function that opens such a file, and its errors for damaged content."""
     match suffix:
         case ".gz":
-            return gzip.open, (gzip.BadGzipFile, zlib.error)
+            return gzip.open, (EOFError, gzip.BadGzipFile, zlib.error)
         case ".bz2":
-            return bz2.open, (OSError,)
+            return bz2.open, (EOFError, OSError)
         case ".xz":
-            return lzma.open, (lzma.LZMAError,)
+            return lzma.open, (EOFError, lzma.LZMAError)
         case ".zst":  # zstandard's reader takes a cut file for a whole one
             if sys.version_info >= (3, 14):
                 from compression import zstd
             else:
                 from backports import zstd
-            return zstd.open, (zstd.ZstdError,)
+            return zstd.open, (EOFError, zstd.ZstdError)
     return open, ()
 
 

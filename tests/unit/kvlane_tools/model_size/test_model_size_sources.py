@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from huggingface_hub import constants
+from huggingface_hub import constants, file_download
 
 from kvlane_tools.model_size.config_file import MAX_CONFIG_BYTES
 from tests.support.engines.model_configs import LLAMA_8B, run_size
@@ -67,7 +67,8 @@ def serving() -> Iterator[Any]:
 def use_endpoint(monkeypatch: pytest.MonkeyPatch, url: str) -> None:
     """The client reads its variables when it is imported, so the tests set its constants."""
     template = constants.HUGGINGFACE_CO_URL_TEMPLATE.replace(constants.ENDPOINT, url)
-    monkeypatch.setattr(constants, "HUGGINGFACE_CO_URL_TEMPLATE", template)
+    for module in constants, file_download:  # old releases have a copy in the second
+        monkeypatch.setattr(module, "HUGGINGFACE_CO_URL_TEMPLATE", template, raising=False)
     monkeypatch.setattr(constants, "ENDPOINT", url)
 
 
