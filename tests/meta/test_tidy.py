@@ -128,7 +128,7 @@ def test_control_ordinary_places(text: str) -> None:
     "code",
     [
         "from kvlane.kernels.jit import kernel\n@kernel\ndef f(): pass",
-        "from kvlane import jit\n@jit.kernel\ndef f(): pass",
+        "from kvlane.kernels import jit\n@jit.kernel\ndef f(): pass",
         "import kvlane.kernels.jit\nf = kvlane.kernels.jit.kernel(g)",
         "from numba import njit",
         "import numba as nb",

@@ -49,12 +49,13 @@ BANS = (
         r"|dpu_agent/telemetry/events/opening"
         r"|host_driver/nodes"  # a clear's generation is its date
         # An engine's start is compared with the times of its model's files.
-        r"|host_driver/integrations/(file_digests|folder_name|sglang_weights|vllm/model_identity)"
+        r"|host_driver/integrations/(file_digests|folder_name|sglang/weights|vllm/model_identity)"
         r"|tests/engines/vllm/(stored_bytes|test_keyed_settings)"
         r"|tests/unit/host_driver/integrations/test_(folder_name|hub_weights)"
-        r"|proto/kvlane/(base/(report/run|tracing)|control/tls/__init__)"
+        r"|proto/kvlane/(base/tracing|control/tls/__init__)"
         r"|kvlane_tools/codec/calibration"
-        r"|dpu_agent/(security/audit|base/(conditions|environment)|control/opi/services))\.py$",
+        r"|dpu_agent/(security/audit|base/(conditions|environment|report/run)"
+        r"|control/opi/services))\.py$",
     ),
     Ban("print", "click.echo in kvlane_tools/command_line, logging elsewhere", _EDGE),
     Ban(
