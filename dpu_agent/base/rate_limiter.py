@@ -12,7 +12,7 @@ class RateLimiter:
     """A token bucket. It may go into debt, so that work larger than the bucket passes too.
 
     A caller that can rest uses ``charge``. One that cannot asks ``is_open``, and then calls
-    ``take``. One thread may call. Replays have the same bucket in ``_pacing_kernels.py``.
+    ``take``. One thread may call.
     """
 
     def __init__(self, now_s: float, burst_s: float = 0.0) -> None:

@@ -1,6 +1,7 @@
-"""Simulated prefetching, with the agent's turn predictor, token bucket and rules.
+"""Simulated prefetching, with the agent's turn predictor, queue of guesses and rules.
 
-Only the queue of guesses and the remembered prompts are modelled here. Reads take no time.
+Only the remembered prompts are modelled here. A guess's key is its block's number, and reads take
+no time.
 """
 
 from __future__ import annotations
@@ -10,6 +11,8 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from dpu_agent.cache._index_kernels import KEY_WORDS
+from dpu_agent.data.tiering._guess_queue_kernels import add_guesses, charge, queue_at, take_guess
 from dpu_agent.tiers.movers import _rule_kernels as rules
 from dpu_agent.tiers.movers._next_turn_kernels import (
     NEVER,
@@ -18,16 +21,13 @@ from dpu_agent.tiers.movers._next_turn_kernels import (
     note_request,
     take_due,
 )
-from dpu_agent.tiers.movers._pacing_kernels import is_open, opens_in_ns, take
 from kvlane.kernels.jit import kernel
-from kvlane.kernels.native.rawmem import words_at
+from kvlane.kernels.native.rawmem import stack_words, words_at
 from kvlane_tools.planning._hierarchy_kernels import highest_tier, prefetch_block, should_promote
-from kvlane_tools.planning._tier_state_kernels import NONE, block_at, hierarchy_at, totals_at
+from kvlane_tools.planning._tier_state_kernels import NONE, hierarchy_at, totals_at
 from kvlane_tools.planning.accesses import Accesses
 
-_positions, _is_stale = kernel(rules.prefetch_positions), kernel(rules.is_stale)
-_may_prefetch = kernel(rules.may_prefetch)
-WAITING = np.dtype([("block", "i8"), ("since_ns", "i8")])
+_positions, _may_prefetch = kernel(rules.prefetch_positions), kernel(rules.may_prefetch)
 
 BOOK = np.dtype(
     [
@@ -36,14 +36,13 @@ BOOK = np.dtype(
         ("most_kept_keys", "i8"),
         ("kept_keys", "i8"),
         ("oldest_kept", "i8"),
-        ("first_waiting", "i8"),
-        ("waiting", "i8"),
+        ("queue", "i8"),
         ("clock_ns", "i8"),
         ("opens_ns", "i8"),
     ]
 )
-"""``kept_keys`` and ``oldest_kept`` describe the remembered prompts, ``first_waiting`` and
-``waiting`` the queue. ``opens_ns`` is when the rate allows the next prefetch, or ``NEVER``."""
+"""``kept_keys`` and ``oldest_kept`` describe the remembered prompts, and ``queue`` is the
+address of the guesses. ``opens_ns`` is when the rate allows the next prefetch, or ``NEVER``."""
 
 
 class PrefetchState(NamedTuple):
@@ -52,9 +51,6 @@ class PrefetchState(NamedTuple):
     known: Conversations
     prompts: NDArray[np.int64]
     """The number of each conversation's last request, or ``NONE``."""
-    waiting: NDArray[np.void]
-    """Dtype WAITING: the queue of guesses, as a ring."""
-    bucket: NDArray[np.void]
     book: NDArray[np.void]
     """Shape (1,), dtype BOOK."""
 
@@ -100,23 +96,15 @@ def hear(state: int, guesses: PrefetchState, accesses: Accesses, request: int) -
 @kernel
 def _guess(state: int, guesses: PrefetchState, chain: NDArray[np.int64], now: int) -> None:
     """Queue the blocks of a chain that are worth prefetching."""
-    hierarchy, book, ring = hierarchy_at(state, 0), guesses.book[0], len(guesses.waiting)
     in_upper, in_lower = np.empty(len(chain), np.bool_), np.empty(len(chain), np.bool_)
     for position in range(len(chain)):
         tier = highest_tier(state, chain[position])
         in_upper[position], in_lower[position] = tier == 0, tier > 0
-    for position in _positions(in_upper, in_lower):
-        block = chain[position]
-        if book["waiting"] == ring:
-            totals_at(hierarchy.totals, 0).prefetch_skipped += 1
-            continue
-        record = block_at(hierarchy.blocks, block)
-        if record.awaits != 0:
-            continue
-        entry = guesses.waiting[(book["first_waiting"] + book["waiting"]) % ring]
-        entry["block"], entry["since_ns"] = block, now
-        book["waiting"] += 1
-        record.awaits = 1
+    positions = _positions(in_upper, in_lower)
+    keys = np.zeros((len(positions), KEY_WORDS), np.int64)
+    for row in range(len(positions)):
+        keys[row, 0] = chain[positions[row]]
+    add_guesses(guesses.book[0]["queue"], keys, now, False)
 
 
 @kernel
@@ -128,38 +116,21 @@ def _may_follow(state: int, guesses: PrefetchState) -> bool:
 
 
 @kernel
-def _follow_oldest(state: int, guesses: PrefetchState, now: int) -> None:
-    """Prefetch the oldest guess, or skip it."""
-    hierarchy, book = hierarchy_at(state, 0), guesses.book[0]
-    entry = guesses.waiting[book["first_waiting"]]
-    block, waited_ns = entry["block"], now - entry["since_ns"]
-    book["first_waiting"] = (book["first_waiting"] + 1) % len(guesses.waiting)
-    book["waiting"] -= 1
-    block_at(hierarchy.blocks, block).awaits = 0
-    if _is_stale(waited_ns):
-        totals_at(hierarchy.totals, 0).prefetch_skipped += 1
-        return
-    found = highest_tier(state, block)
-    if not should_promote(found == 0, found > 0):
-        # The block was promoted or dropped while it waited.
-        return
-    if prefetch_block(state, block, found, now):
-        take(guesses.bucket, book["block_bytes"])
-    else:
-        totals_at(hierarchy.totals, 0).prefetch_skipped += 1
-
-
-@kernel
 def follow(state: int, guesses: PrefetchState) -> None:
     """Prefetch as many queued guesses as the rules and the rate allow now."""
-    book = guesses.book[0]
-    now = book["clock_ns"]
-    book["opens_ns"] = NEVER
-    while book["waiting"] > 0 and _may_follow(state, guesses):
-        if not is_open(guesses.bucket, now):
-            book["opens_ns"] = now + opens_in_ns(guesses.bucket)
-            return
-        _follow_oldest(state, guesses, now)
+    book, key = guesses.book[0], stack_words(KEY_WORDS)
+    queue, now = queue_at(book["queue"], 0), book["clock_ns"]
+    while _may_follow(state, guesses) and take_guess(book["queue"], key, now):
+        found = highest_tier(state, key[0])
+        if not should_promote(found == 0, found > 0):
+            continue  # the block was promoted or dropped while it waited
+        if prefetch_block(state, key[0], found, now):
+            charge(book["queue"], book["block_bytes"])
+        else:
+            queue.skipped += 1
+    waits_for_rate = queue.head < queue.tail and _may_follow(state, guesses)
+    book["opens_ns"] = now + queue.opens_in_ns if waits_for_rate else NEVER
+    totals_at(hierarchy_at(state, 0).totals, 0).prefetch_skipped = queue.skipped
 
 
 @kernel

@@ -75,8 +75,7 @@ BLOCK = np.dtype(
         ("asked_in", "i4"),  # number of that request
         ("copies", "i1"),  # number of tiers that have the block
         ("is_read", "i1"),  # was a prefix hit since it was stored
-        ("is_guess", "i1"),  # prefetched and not hit yet
-        ("awaits", "i1"),  # in the prefetch queue
+        ("is_guess", "i2"),  # prefetched and not hit yet
         ("slots", "i4", (MAX_TIERS,)),  # slot in each tier, or NONE
     ]
 )

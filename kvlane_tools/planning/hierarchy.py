@@ -11,16 +11,17 @@ from numpy.typing import NDArray
 from dpu_agent.base.rate_limiter import UNLIMITED
 from dpu_agent.base.tier_sizes import NVME
 from dpu_agent.cache._slot_kernels import new_slot_table
+from dpu_agent.cache.index import new_index
 from dpu_agent.cache.policy.base import EvictionPolicy
 from dpu_agent.cache.policy.registry import make_policy
+from dpu_agent.data.tiering._guess_queue_kernels import GuessQueue
 from dpu_agent.tiers.movers._next_turn_kernels import NEVER, new_conversations
-from dpu_agent.tiers.movers._pacing_kernels import new_bucket
-from dpu_agent.tiers.movers._rule_kernels import MOST_WAITING, most_open
+from dpu_agent.tiers.movers._rule_kernels import most_open
 from dpu_agent.tiers.movers.eviction import reserve_blocks
 from dpu_agent.tiers.movers.prefetch import MAX_CONVERSATIONS, MAX_KEPT_KEYS, PrefetchMode
 from dpu_agent.tiers.ssd._budget_kernels import DAY_S, LEAST_KEYS, BudgetState
 from kvlane_tools.planning._log_kernels import VirtualLog
-from kvlane_tools.planning._prefetch_kernels import BOOK, WAITING, PrefetchState
+from kvlane_tools.planning._prefetch_kernels import BOOK, PrefetchState
 from kvlane_tools.planning._tier_state_kernels import (
     BLOCK,
     COUNTS,
@@ -52,7 +53,9 @@ class VirtualPrefetch:
 NO_PREFETCH = VirtualPrefetch()
 
 
-def new_guesses(prefetch: VirtualPrefetch, top_blocks: int) -> PrefetchState | None:
+def new_guesses(
+    prefetch: VirtualPrefetch, queue: GuessQueue, top_blocks: int
+) -> PrefetchState | None:
     """Return empty prefetch state for a top tier of this size; None unless mode is next_turn."""
     if prefetch.mode is not PrefetchMode.NEXT_TURN:
         return None
@@ -60,12 +63,11 @@ def new_guesses(prefetch: VirtualPrefetch, top_blocks: int) -> PrefetchState | N
     book["block_bytes"] = prefetch.block_bytes
     book["most_open"] = most_open(top_blocks)
     book["most_kept_keys"] = prefetch.kept_keys
+    book["queue"] = queue.address
     book["opens_ns"] = NEVER
     return PrefetchState(
         known=new_conversations(prefetch.conversations),
         prompts=np.full(prefetch.conversations, NONE, np.int64),
-        waiting=np.zeros(MOST_WAITING, WAITING),
-        bucket=new_bucket(prefetch.bytes_per_s),
         book=book,
     )
 
@@ -237,7 +239,8 @@ def run_hierarchy(
     rows = len(accesses.request_ends) if detailed else 1
     served = np.zeros((rows, len(tiers)), np.int32)
     over = Windows(window_ns, counts, totals, detailed)
-    guesses = new_guesses(prefetch, tiers[0].capacity_blocks)
+    queue = GuessQueue(prefetch.bytes_per_s, new_index(1, seed=0).secrets)
+    guesses = new_guesses(prefetch, queue, tiers[0].capacity_blocks)
     if not walk(tables.address, accesses, over, guesses, served):
         names = ", ".join(tier.policy for tier in tiers)
         raise AssertionError(f"a policy of {names} found nothing to evict")

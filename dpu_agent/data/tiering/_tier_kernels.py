@@ -28,7 +28,8 @@ from dpu_agent.data.command_states import IS_WAITING, CommandState
 from dpu_agent.data.counting import NOWHERE, Depth, TenantWord
 from dpu_agent.data.fairness._customer_kernels import owner_of_key
 from dpu_agent.data.state import Notices, Serving, command_at, server_at
-from dpu_agent.data.tiering._prefetch_kernels import lanes_prefetch, queue_guesses
+from dpu_agent.data.tiering._guess_queue_kernels import add_guesses
+from dpu_agent.data.tiering._prefetch_kernels import lanes_prefetch
 from dpu_agent.data.tiering.ssd_state import reader_at, ssd_tier_at, waiter_at
 from kvlane.capsule import HEADER_BYTES, KeyStatus, Opcode
 from kvlane.kernels.jit import kernel
@@ -209,13 +210,14 @@ def _guess_cold(server: Any, keys: Any, depths: Any, now: int) -> bool:
     if server.reader == 0:
         return False
     reader = reader_at(server.reader, 0)
-    if not lanes_prefetch(ssd_tier_at(reader.tier, 0)):
+    tier = ssd_tier_at(reader.tier, 0)
+    if not lanes_prefetch(tier):
         return False
     cold, count = np.empty_like(keys), 0
     for i in range(len(depths)):
         copy_elements(cold[count], keys[i])
         count += depths[i] == _COLD
-    queue_guesses(reader.tier, cold[:count], now)
+    add_guesses(tier.guesses, cold[:count], now, True)
     reader.guess_at = 0
     return True
 

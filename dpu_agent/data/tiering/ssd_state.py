@@ -17,7 +17,6 @@ PIECE_BLOCKS, PIECE_BYTES, PIECE_PART = 128, 8 << 20, 8
 Meanwhile it sends the piece before."""
 OPEN_BYTES = 32 << 20
 """No piece begins while a lane reads so much, or a quarter of the top tier."""
-GUESSES = 4096
 STALL_NS = 1_000_000_000
 """After so long without a completion, commands go to the tier thread, whose reads queue by SSD."""
 WAITS, READS, GOES_ON, NEEDS_TIER_THREAD = range(4)
@@ -30,18 +29,9 @@ SSD_TIER = int_record(
     "share_stride",
     "stamps",  # address of the tier's STAMPS
     "top_stamps",
-    "prefetches",  # 1 = lanes prefetch what a MATCH finds here
-    "gate",  # address of the lock that guards the rest
-    "guesses",  # ring of GUESS: blocks that wait to be prefetched
-    "guess_head",
-    "guess_tail",
-    "guess_life_ns",
-    "guess_bytes_per_s",  # 0 = no limit
-    "guesses_paid_at",  # time at which the rate has paid for all guesses so far
-    "guesses_skipped",
+    "guesses",  # address of the QUEUE of guesses; 0 = the lanes prefetch nothing
 )
 """The part that all lanes share."""
-GUESS = int_record("at", "key_0", "key_1", "key_2", "key_3")
 
 READER = int_record(
     "attend",  # address of ``_waiter_kernels.ATTEND``
@@ -111,7 +101,6 @@ WAITER = int_record("connection", "serial", "row", "number", "since")
 """A RETRIEVE whose next piece has not begun."""
 
 ssd_tier_at = record_accessor(SSD_TIER)
-guess_at = record_accessor(GUESS)
 reader_at = record_accessor(READER)
 reading_at = record_accessor(READING)
 waiter_at = record_accessor(WAITER)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict, replace
+from dataclasses import asdict
 
 from dpu_agent.cache.store import BlockStore, Guesses
 from dpu_agent.data.arena import SEEN, Arena
@@ -31,7 +31,7 @@ class MemoryBelow:
     @property
     def moves(self) -> TierFigures:
         """A copy of the mover's counters. Thread-safe."""
-        return replace(self.mover.figures)
+        return self.mover.moves
 
     @property
     def guesses(self) -> Guesses:

@@ -10,9 +10,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 EVICT, DEMOTE, STAY, DROP = range(4)
-MOST_WAITING = 4096
-"""The capacity of the prefetch queue."""
-LATEST_NS = 5_000_000_000
 _MOST_READING = 16
 
 
@@ -56,8 +53,3 @@ def may_prefetch(unused: int, limit: int, reading: int, spare_room: int, host_wa
     """Decide whether to start a prefetch, with ``unused`` finished and ``reading`` pending ones."""
     is_idle = spare_room > 0 and not host_waits
     return is_idle and reading < _MOST_READING and unused + reading < limit
-
-
-def is_stale(waited_ns: int) -> bool:
-    """Decide whether a guess has been queued for too long to be useful."""
-    return waited_ns > LATEST_NS

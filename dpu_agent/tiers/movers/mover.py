@@ -6,13 +6,15 @@ No method blocks. ``TierThread`` calls ``step`` after a completion, a new comman
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 
 from dpu_agent.base.rate_limiter import UNLIMITED, RateLimiter
 from dpu_agent.cache.store import BlockStore
+from dpu_agent.data.tiering._guess_queue_kernels import GuessQueue
 from dpu_agent.data.tiering.room_queue import RoomQueue
 from dpu_agent.segments.requests import Completion
+from dpu_agent.tiers.figures import TierFigures
 from dpu_agent.tiers.lower_tier import Held, LowerTier, Mask, soonest
 from dpu_agent.tiers.movers.demotion import Demotions
 from dpu_agent.tiers.movers.eviction import TierPair
@@ -66,10 +68,14 @@ class TierMover:
         self._lane_reads = 0
         self.hurry_for(lambda: False)
         self._write_down = has_spare and WriteDown(pair, self._demotions, limit, has_spare)
-        rate = RateLimiter.full(pace.prefetch_bytes_per_s)
-        self._prefetches = Prefetches(
-            upper, lower, self._promotions, pace.prefetch, rate, self.figures
-        )
+        queue = GuessQueue(pace.prefetch_bytes_per_s, upper.arrays.by_key.secrets)
+        self._prefetches = Prefetches(upper, lower, self._promotions, pace.prefetch, queue)
+        self.guess_queue = queue
+
+    @property
+    def moves(self) -> TierFigures:
+        """A copy of the counters, with the skipped guesses. Thread-safe."""
+        return replace(self.figures, prefetch_skipped=self.guess_queue.count("skipped"))
 
     @property
     def has_waiting(self) -> bool:
@@ -121,9 +127,7 @@ class TierMover:
 
     def delete(self, keys: KeyArray, told: Told, now: int) -> Mask:
         """Delete blocks from both tiers; see ``Mover.delete``."""
-        names = key_names(keys)
-        self._promotions.forget(names)
-        self._prefetches.forget(names)
+        self._promotions.forget(key_names(keys))
         removed = self.lower.remove(keys, now)
         # Until now a lane could promote the blocks, so the upper tier comes second.
         removed |= self.upper.delete(keys) == KeyStatus.OK

@@ -7,14 +7,19 @@ them.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from enum import Enum
 
 import numpy as np
 
-from dpu_agent.base.rate_limiter import RateLimiter
+from dpu_agent.cache.index import key_words
 from dpu_agent.cache.store import BlockStore
-from dpu_agent.tiers.figures import TierFigures
+from dpu_agent.data.tiering._guess_queue_kernels import (
+    LIFE_NS,
+    GuessQueue,
+    add_guesses,
+    charge,
+    take_guess,
+)
 from dpu_agent.tiers.lower_tier import LowerTier, present
 from dpu_agent.tiers.movers import _rule_kernels as rules
 from dpu_agent.tiers.movers._next_turn_kernels import (
@@ -28,6 +33,7 @@ from dpu_agent.tiers.movers.eviction import kept_bytes
 from dpu_agent.tiers.movers.promotion import Promotions
 from dpu_agent.tiers.ssd.lane_reads import LaneReads
 from kvlane.capsule import KeyArray
+from kvlane.limits import KEY_BYTES
 
 MAX_CONVERSATIONS = 4096
 MAX_KEPT_KEYS = 1 << 20
@@ -97,21 +103,17 @@ class Prefetches:
         lower: LowerTier,
         promotions: Promotions,
         mode: PrefetchMode,
-        budget: RateLimiter,
-        figures: TierFigures,
+        queue: GuessQueue,
     ) -> None:
         self._upper = upper
         self._lower = lower
         self._promotions = promotions
         self._is_on = mode is not PrefetchMode.NONE
         self._turns = NextTurns() if mode is PrefetchMode.NEXT_TURN else None
-        self._budget = budget
-        self._figures = figures
-        self._waiting: dict[bytes, int] = {}
-        """The time (ns) at which each key was queued, oldest first."""
+        self._queue = queue
         self._kept_free = kept_bytes(upper)
         self.lanes: LaneReads | None = None
-        """If they prefetch, they queue a MATCH's blocks themselves, and get the other guesses."""
+        """If they prefetch, they queue a MATCH's blocks themselves, and take all guesses."""
 
     def notice(self, chain: KeyArray, now: int) -> None:
         """Record a MATCH's chain and queue its blocks that only the lower tier has."""
@@ -119,52 +121,40 @@ class Prefetches:
             return
         if self._turns is not None:
             self._turns.asked(chain, now)
-        if not (self.lanes and self.lanes.prefetch):
+        if self._takes_guesses():
             self._guess(chain, now)
+
+    def _takes_guesses(self) -> bool:
+        return not (self.lanes and self.lanes.prefetch)
 
     def _guess(self, chain: KeyArray, now: int) -> None:
         in_upper, in_lower = present(self._upper, chain), present(self._lower.store, chain)
         rows = rules.prefetch_positions(in_upper, in_lower)
-        if self.lanes and self.lanes.prefetch:
-            self.lanes.guess(chain[rows], now)
-            return
-        for row in rows.tolist():
-            if len(self._waiting) == rules.MOST_WAITING:
-                self._figures.prefetch_skipped += 1
-            else:
-                self._waiting.setdefault(chain[row].tobytes(), now)
-
-    def forget(self, names: Iterable[bytes]) -> None:
-        """Remove deleted keys from the queue."""
-        for name in self._waiting.keys() & names:
-            del self._waiting[name]
+        add_guesses(self._queue.address, key_words(chain[rows]), now, False)
 
     def step(self, now: int) -> None:
         """Queue the conversations that are due, and start the prefetches that are allowed."""
         while self._turns is not None and (chain := self._turns.take_due(now)) is not None:
             self._guess(chain, now)
-        while self._waiting and self._may_follow(now):
-            key = next(iter(self._waiting))
-            since = self._waiting.pop(key)
-            if rules.is_stale(now - since):
-                self._figures.prefetch_skipped += 1
-                continue
-            self._budget.take(self._promotions.guess(key, now))
+        if self._queue.is_empty or not self._takes_guesses():
+            return
+        address, key = self._queue.address, np.empty(KEY_BYTES // 8, np.int64)
+        while self._may_follow() and take_guess(address, key, now):
+            charge(address, self._promotions.guess(key.tobytes(), now))
 
-    def _may_follow(self, now: int) -> bool:
+    def _may_follow(self) -> bool:
         unused, reading = self._upper.guessed_blocks, self._promotions.guesses_under_way
         spare_bytes = self._upper.free_bytes - self._kept_free
         most_open = rules.most_open(self._upper.usual_blocks)
         host_waits = self._promotions.has_wishes or self._upper.has_waiting
-        allowed = rules.may_prefetch(unused, most_open, reading, spare_bytes, host_waits)
-        return allowed and self._budget.is_open(now)
+        return rules.may_prefetch(unused, most_open, reading, spare_bytes, host_waits)
 
     def next_step_in_ns(self, now: int) -> int | None:
         """Return the delay until ``step`` has timed work, or None."""
         waits = []
-        if self._waiting:
+        if not self._queue.is_empty and self._takes_guesses():
             # Completions wake the thread; a refilled budget or an expired guess does not.
-            waits.append(max(self._budget.opens_in_ns(), rules.LATEST_NS // 50))
+            waits.append(max(self._queue.count("opens_in_ns"), LIFE_NS // 50))
         if self._turns is not None and self._turns.is_any_due:
             waits.append(max(self._turns.next_due_ns - now, 0))
         return min(waits, default=None)

@@ -10,19 +10,15 @@ from functools import partial
 
 import numpy as np
 
-from dpu_agent.base._ticket_kernels import GATE_WORDS
-from dpu_agent.cache.index import key_words
 from dpu_agent.cache.store import BlockStore
-from dpu_agent.data.tiering._prefetch_kernels import queue_guesses
+from dpu_agent.data.tiering._guess_queue_kernels import GuessQueue
 from dpu_agent.data.tiering.ssd_reader import SsdReader
-from dpu_agent.data.tiering.ssd_state import GUESS, GUESSES, QUEUE_DEPTH, SSD_TIER
+from dpu_agent.data.tiering.ssd_state import QUEUE_DEPTH, SSD_TIER
 from dpu_agent.segments.layout import PAGE_BYTES
 from dpu_agent.segments.reads.segment_map import SegmentMap
 from dpu_agent.tiers.figures import TierFigures
-from dpu_agent.tiers.movers._rule_kernels import LATEST_NS
 from dpu_agent.tiers.ssd.cold_tier import ColdTier
 from dpu_agent.tiers.ssd.device_queues import DeviceQueues
-from kvlane.capsule import KeyArray
 
 _COUNTED = "promoted", "promoted_bytes", "prefetched", "prefetched_bytes"
 _log = logging.getLogger(__name__)
@@ -36,10 +32,10 @@ class LaneReads:
         top: BlockStore,
         tier: ColdTier,
         segments: SegmentMap,
-        prefetch_bytes_per_s: int | None,
+        guesses: GuessQueue | None,
         devices: Sequence[DeviceQueues],
     ) -> None:
-        """Without a ``prefetch_bytes_per_s``, the lanes prefetch nothing."""
+        """Without ``guesses``, the lanes prefetch nothing."""
         self._segments = segments
         self._readers: list[SsdReader] = []
         self._devices = devices
@@ -50,20 +46,14 @@ class LaneReads:
         self._told_errors = 0
         if top.shape.unit_bytes % PAGE_BYTES:
             self._refuse(f"store.block_bytes is no multiple of {PAGE_BYTES}; make it one")
-        self._arrays = {
-            "locations": tier.locations,
-            "gate": np.zeros(GATE_WORDS, np.int64),
-            "guesses": np.zeros(GUESSES, GUESS),
-        }
+        self._kept = tier.locations, guesses
         self._record = record = np.zeros(1, SSD_TIER)
-        for field, array in self._arrays.items():
-            record[field] = array.ctypes.data
+        record["locations"] = tier.locations.ctypes.data
         record["map"] = segments.address
         record["stamps"], record["top_stamps"] = tier.store.stamps.address, top.stamps.address
         if (shares := tier.store.share_column) is not None:
             record["shares"], record["share_stride"] = shares.ctypes.data, shares.strides[0]
-        record["prefetches"] = prefetch_bytes_per_s is not None
-        record["guess_bytes_per_s"], record["guess_life_ns"] = prefetch_bytes_per_s or 0, LATEST_NS
+        record["guesses"] = guesses.address if guesses else 0
 
     def new_reader(self, commands: int, wake_fd: int) -> SsdReader | None:
         """Return a lane's reader, or None if the lane has to ask the tier thread."""
@@ -100,11 +90,7 @@ class LaneReads:
     @property
     def prefetch(self) -> bool:
         """Whether the lanes prefetch, so that the tier thread does not."""
-        return bool(self._record["prefetches"][0] and self._readers) and self._segments.is_open
-
-    def guess(self, keys: KeyArray, now: int) -> None:
-        """Queue blocks for the lanes to prefetch."""
-        queue_guesses(self._record.ctypes.data, key_words(keys), now)
+        return bool(self._record["guesses"][0] and self._readers) and self._segments.is_open
 
     def count(self, name: str) -> int:
         """Return the sum of one of the lanes' counters."""
@@ -113,8 +99,7 @@ class LaneReads:
     def added_to(self, figures: TierFigures) -> TierFigures:
         """Return a mover's counters with those of the lanes."""
         sums = {name: getattr(figures, name) + self.count(name) for name in _COUNTED}
-        skipped = figures.prefetch_skipped + int(self._record["guesses_skipped"][0])
-        return replace(figures, prefetch_skipped=skipped, **sums)
+        return replace(figures, **sums)
 
     def take_read_failure(self) -> str:
         """Describe the requests that have failed since the last call, if any have."""

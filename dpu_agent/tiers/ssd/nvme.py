@@ -140,9 +140,8 @@ class NvmeTier:
                 self._budget_bytes_per_day, self.store, lambda: log.written_bytes, clock()
             )
         self.mover = TierMover(above, self._tier, address, pace, self._may_write_down, self.budget)
-        self._prefetch_bytes_per_s: int | None = config.prefetch_bytes_per_s
-        if is_compressed or self.mode is PrefetchMode.NONE:
-            self._prefetch_bytes_per_s = None
+        lanes_prefetch = not is_compressed and self.mode is not PrefetchMode.NONE
+        self._lane_guesses = self.mover.guess_queue if lanes_prefetch else None
         self.lane_reads: LaneReads | None = None
         self._refusals_told = 0
 
@@ -175,9 +174,7 @@ class NvmeTier:
         segments = self.log.open_map()
         config = self.log.config
         devices = queues_below(self.directories, config.read_depth + config.write_depth)
-        self.lane_reads = LaneReads(
-            self._above, self._tier, segments, self._prefetch_bytes_per_s, devices
-        )
+        self.lane_reads = LaneReads(self._above, self._tier, segments, self._lane_guesses, devices)
         self.mover.share_reads_with(self.lane_reads)
 
     def _may_write_down(self) -> bool:
@@ -263,7 +260,7 @@ class NvmeTier:
     @property
     def moves(self) -> TierFigures:
         """A copy of the counters of the mover and the lanes. Thread-safe."""
-        figures = replace(self.mover.figures)
+        figures = self.mover.moves
         return self.lane_reads.added_to(figures) if self.lane_reads else figures
 
     @property

@@ -10,9 +10,9 @@ from typing import Any, cast
 
 import numpy as np
 
-from dpu_agent.base.rate_limiter import RateLimiter
+from dpu_agent.cache.index import new_index
 from dpu_agent.cache.shape import StoreShape
-from dpu_agent.tiers.figures import TierFigures
+from dpu_agent.data.tiering._guess_queue_kernels import GuessQueue
 from dpu_agent.tiers.movers._rule_kernels import most_open
 from dpu_agent.tiers.movers.prefetch import NextTurns, Prefetches
 from kvlane.capsule import KeyArray, KeyStatus
@@ -34,16 +34,14 @@ class AgentGuesses:
         self._blocks = {row.tobytes(): block for block, row in enumerate(self._rows)}
         self._block_bytes, self._capacity = prefetch.block_bytes, tiers.tiers[0].capacity
         self._refused = 0
-        self._figures = TierFigures()
-        self._budget = RateLimiter.full(prefetch.bytes_per_s)
+        self._queue = GuessQueue(prefetch.bytes_per_s, new_index(1, seed=1).secrets)
         hot = _Hot(self, tiers.tiers[0].capacity)
         self._guesses = Prefetches(
             cast(Any, hot),
             cast(Any, _Cold(self)),
             cast(Any, _Promotions(self)),
             prefetch.mode,
-            self._budget,
-            self._figures,
+            self._queue,
         )
         self._turns = NextTurns(prefetch.conversations, prefetch.kept_keys)
         self._guesses._turns = self._turns
@@ -52,7 +50,7 @@ class AgentGuesses:
     @property
     def skipped(self) -> int:
         """Guesses that were not followed."""
-        return self._figures.prefetch_skipped + self._refused
+        return self._queue.count("skipped") + self._refused
 
     @property
     def open(self) -> int:
@@ -67,9 +65,9 @@ class AgentGuesses:
         self._now = max(self._now, until_ns)
 
     def _opens_ns(self) -> int:
-        closed_ns = self._budget.opens_in_ns()
+        closed_ns = self._queue.count("opens_in_ns")
         has_room = self.open < most_open(self._capacity)
-        waits = self._guesses._waiting and has_room and closed_ns > 0
+        waits = not self._queue.is_empty and has_room and closed_ns > 0
         return self._now + closed_ns if waits else 1 << 62
 
     def hear(self, chain: Sequence[int]) -> None:

@@ -24,7 +24,6 @@ CHANGES = {
     "prefetch_positions": lambda in_upper, _: np.flatnonzero(~in_upper)[:1],
     "most_open": lambda _: 1,
     "may_prefetch": lambda *_: False,
-    "is_stale": lambda _: True,
 }
 
 

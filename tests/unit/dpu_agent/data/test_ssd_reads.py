@@ -78,6 +78,23 @@ def test_a_match_prefetches_and_its_retrieve_reads_nothing_again(lane):
     assert lane.tiers.noticed == []
 
 
+def test_the_tier_thread_takes_the_guesses_of_lanes_that_have_lost_their_files(tmp_path):
+    with ReadingLane(tmp_path, 4, parity=2) as lane:
+        lane.put_on_ssd(SOME)
+        lane.top.let_wait(1)  # no guess is followed while a STORE waits
+        lane.host.send(Opcode.MATCH, key_array(*SOME))
+        assert lane.response().result == len(SOME)
+        lane.files.log.stripes.directories.lose({0: OSError(5, "Input/output error")})
+        lane.files.health()
+        lane.top.let_wait(0)
+        lane.later_ns = 10_000_000
+        lane.turn()
+        assert not lane.files.mover.guess_queue.is_empty
+        lane.move(lambda: lane.files.moves.prefetched + lane.files.moves.prefetch_skipped == 4)
+        assert (lane.files.moves.prefetched, lane.reader.count("prefetched")) == (4, 0)
+        lane.require_no_leak()
+
+
 @pytest.mark.slow
 def test_prefetch_keeps_to_its_rate_and_to_an_eighth_of_memory(tmp_path):
     numbers = list(range(12))

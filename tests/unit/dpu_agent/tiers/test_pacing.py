@@ -7,7 +7,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dpu_agent.base.rate_limiter import UNLIMITED, RateLimiter
-from dpu_agent.tiers.movers import _pacing_kernels as kernels
 from kvlane.errors import ConfigError
 
 NS_PER_S = 1_000_000_000
@@ -50,19 +49,3 @@ def test_without_a_limit_it_is_always_open() -> None:
 def test_a_rate_below_zero_is_none() -> None:
     with pytest.raises(ConfigError, match="no limit"):
         RateLimiter.full(-1)
-
-
-@given(
-    rate=st.integers(0, 1 << 34),
-    steps=st.lists(st.tuples(st.integers(0, NS_PER_S), st.integers(1, 1 << 34)), max_size=50),
-)
-def test_the_bucket_of_replays_is_the_agents(rate: int, steps: list[tuple[int, int]]) -> None:
-    limiter, bucket, now = RateLimiter.full(rate), kernels.new_bucket(rate), 0
-    for pause_ns, nbytes in steps:
-        now += pause_ns
-        is_open = limiter.is_open(now)
-        assert is_open == kernels.is_open(bucket, now)
-        if is_open:
-            limiter.take(nbytes)
-            kernels.take(bucket, nbytes)
-        assert limiter.opens_in_ns() == kernels.opens_in_ns(bucket)

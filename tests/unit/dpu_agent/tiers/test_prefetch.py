@@ -133,7 +133,7 @@ def test_a_guess_that_comes_too_late_is_given_up() -> None:
     rig.now += 10 * S
     rig.step()
     assert not rig.places(2)[0]
-    assert rig.mover.figures.prefetch_skipped == 1
+    assert rig.mover.moves.prefetch_skipped == 1
 
 
 def test_the_budget_is_kept_and_what_waits_for_it_is_called_again() -> None:
@@ -160,6 +160,14 @@ def test_deleted_blocks_do_not_come_back_on_a_guess() -> None:
     assert rig.places(1) == (False, False)
     assert rig.places(2)[0]
     assert rig.cold.stats().pinned == 0
+
+
+def test_a_block_that_is_deleted_while_its_guess_waits_stays_deleted() -> None:
+    rig = rig_with_cold(1, 2)
+    rig.mover.notice(key_array(1, 2), rig.now)
+    rig.mover.delete(key_array(1), lambda _: None, rig.now)
+    rig.step()
+    assert (rig.places(1), rig.places(2)) == ((False, False), (True, True))
 
 
 def test_the_next_turn_brings_back_what_has_left_meanwhile() -> None:
