@@ -1,6 +1,7 @@
 """``make upgrade-soak``: replace three members in turn, while hosts store persistent blocks.
 
 After each step, NVMe values and conversations are changed through every member, and read at all.
+Before that, a host and a node of a release that is too old must get the refusal.
 """
 
 from __future__ import annotations
@@ -19,21 +20,33 @@ from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
 import numpy as np
+import pytest
+from click.testing import CliRunner
 
 import host_driver
+from dpu_agent.cluster.membership.releases import UPGRADE_STEP
+from kvlane.errors import VersionMismatchError
 from kvlane_tools.cluster.local import LocalCluster
+from kvlane_tools.command_line.main import main
 from kvlane_tools.nvme_host import NvmeHost
 from kvlane_tools.ports import reserved_port
 from kvlane_tools.replay.payload import fill, verify
-from tests.support.cluster.clusters import keys_of
+from tests.support.cluster.clusters import keys_of, wait_for_cause
 from tests.support.conversations import chats
 from tests.support.repository import ROOT
 
 MEMBERS, BLOCK_BYTES, LOAD_S = 3, 4096, 3
 _RACED_KEYS = 50
 _SHOWN_LINES = 40
-_DIRECTORY_LAG_S = 1
-"""A cluster under load never settles, and earlier builds find NVMe values by the directory."""
+_OLD, _REFUSED = "150e022", "e389c27"
+"""The releases 0.3.0 and 0.2.0."""
+_HOST = """
+import sys, host_driver
+with host_driver.connect_sync(sys.argv[1]) as dpu:
+    keys, block = [bytes(range(32))], bytearray(4)
+    assert dpu.store(keys, [b"data"]).ok.all()
+    assert dpu.retrieve(keys, [block]).ok.all() and block == b"data"
+"""
 SIZES = (
     f"--block-bytes={2 * BLOCK_BYTES}",
     "--capacity=2MiB",
@@ -77,7 +90,6 @@ class Changes:
         cluster.wait_for(
             lambda rows: all(e["alive_members"] == MEMBERS and not e["withholding"] for e in rows)
         )
-        time.sleep(_DIRECTORY_LAG_S)
         self._check(cluster)
         for agent in cluster.running():
             own, number = f"name {next(self._numbers)}", next(self._numbers)
@@ -91,7 +103,6 @@ class Changes:
                     device.delete(names[1].encode())
                     dpu.conversation(names[1]).drop()
                     self._values[names[1]], self._said[names[1]] = None, []
-            time.sleep(_DIRECTORY_LAG_S)
             self._check(cluster)
 
     def overwrite_beside_readers(self, cluster: LocalCluster) -> None:
@@ -102,13 +113,11 @@ class Changes:
             keys = [b"raced %d" % next(self._numbers) for _ in range(_RACED_KEYS)]
             for key in keys:
                 devices[0].store(key, b"old")
-            time.sleep(_DIRECTORY_LAG_S)
             for key in keys:
                 reads = [threads.submit(each.retrieve, key) for each in devices[:-1]]
                 devices[-1].store(key, b"new")
                 wait(reads)
                 self._values[key.decode()] = b"new"
-        time.sleep(_DIRECTORY_LAG_S)
         self._check(cluster)
 
     def _check(self, cluster: LocalCluster) -> None:
@@ -121,15 +130,18 @@ class Changes:
                     assert chats.heard(dpu.conversation(name)) == said, name
 
 
-def extract(revision: str, work: Path) -> None:
-    """Write a revision's sources, without a race of b13381e that aborts its agents under load.
-
-    NumPy overruns its result if another thread changes the mask by which it indexes.
-    """
+def extract(revision: str, work: Path) -> list[str]:
+    """Write a revision's sources, and return the prefix of a command that runs them."""
+    tree = tempfile.mkdtemp(dir=work)
     sources = subprocess.check_output(["git", "archive", revision], cwd=ROOT)
-    subprocess.run(["tar", "-x"], input=sources, cwd=work, check=True)
-    tier, mask = work / "dpu_agent/tiers/cold_tier.py", "lengths[self._promised[: len(lengths)]"
-    tier.write_text(tier.read_text().replace(mask, f"{mask}.copy()"))
+    subprocess.run(["tar", "-x"], input=sources, cwd=tree, check=True)
+    return ["env", f"--chdir={tree}", f"PYTHONPATH={tree}{os.pathsep}{tree}/proto"]
+
+
+def run_host(prefix: list[str], target: str) -> subprocess.CompletedProcess[str]:
+    """Store and retrieve a block with another revision's driver."""
+    command = [*prefix, sys.executable, "-c", _HOST, target]
+    return subprocess.run(command, capture_output=True, text=True, check=False)
 
 
 @contextmanager
@@ -137,17 +149,32 @@ def logs_on_failure(cluster: LocalCluster) -> Iterator[None]:
     try:
         yield
     except Exception:
-        for number, agent in enumerate(cluster.agents):
-            build = "old" if number < MEMBERS else "new"
+        for agent in cluster.agents:
+            build = "old" if agent.process.args[0] == "env" else "new"
             print(f"The {build} agent at {agent.control}, exit status {agent.process.poll()}:")
             print(*agent.log.read_text().splitlines()[-_SHOWN_LINES:], sep="\n")
         raise
 
 
-def run(old: str, copies: int, mirror_members: int, work: Path) -> int:
+def check_refusals(as_refused: list[str]) -> None:
+    """A release that is too old gets no session and no block, and the upgrade step is shown."""
+    as_refused = [*as_refused, "NUMBA_DISABLE_JIT=1"]  # it moves no block, so it need not compile
+    step = "Upgrade it to kvlane 0.3.0 or later"
+    with closing(LocalCluster()) as cluster, logs_on_failure(cluster):
+        new, old = cluster.add(), cluster.add(prefix=as_refused)
+        error = run_host(as_refused, new.control).stderr
+        assert "VersionMismatchError" in error, error
+        assert step in error, error
+        with pytest.raises(VersionMismatchError, match=step):
+            host_driver.connect_sync(old.control)
+        wait_for_cause(new, "cluster_release_refused", old.address)
+        shown = CliRunner().invoke(main, ["status", new.control]).output
+        assert UPGRADE_STEP in " ".join(shown.split()), shown
+    print("A host, an agent and a node that are too old are refused, with the upgrade step")
+
+
+def run(as_old: list[str], copies: int, mirror_members: int, work: Path) -> int:
     shared = f"--set=cluster.shared={{copies: {copies}, mirror_members: {mirror_members}}}"
-    extract(old, work)
-    as_old = ["env", f"--chdir={work}", f"PYTHONPATH={work}{os.pathsep}{work / 'proto'}"]
     folders = [f"--nvme={tempfile.mkdtemp(dir=work)}" for _ in range(MEMBERS)]
     with (
         reserved_port(MEMBERS) as port,
@@ -178,6 +205,8 @@ def run(old: str, copies: int, mirror_members: int, work: Path) -> int:
         kept, refused = zip(*(each.result() for each in loads), strict=True)
         cluster.settle()
         lost = count_lost(targets[0], keys := np.concatenate(kept))
+        old_host = run_host(as_old, targets[0])
+        assert old_host.returncode == 0, old_host.stderr
     print(
         f"{len(keys):,} blocks acknowledged, {lost} lost or wrong; {sum(refused)} not acknowledged"
     )
@@ -186,9 +215,12 @@ def run(old: str, copies: int, mirror_members: int, work: Path) -> int:
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(prog="python -m tests.soak.upgrade", description=__doc__)
-    parser.add_argument("--old", default="HEAD", help="the revision that the agents run at first")
+    parser.add_argument("--old", default=_OLD, help="the revision that the agents run at first")
+    parser.add_argument("--refused", default=_REFUSED, help="a revision that is too old")
     parser.add_argument("--copies", type=int, default=2)
     parser.add_argument("--mirror-members", type=int, default=16, help="0: lookups ask homes")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="kvlane-upgrade-") as name:
-        sys.exit(run(options.old, options.copies, options.mirror_members, Path(name)))
+        work = Path(name)
+        check_refusals(extract(options.refused, work))
+        sys.exit(run(extract(options.old, work), options.copies, options.mirror_members, work))
