@@ -68,7 +68,7 @@ class AgentCapabilities:
     """16 bytes, new at every start of the agent."""
     offload: OffloadCapabilities = field(default_factory=OffloadCapabilities)
     transports: tuple[TransportOffer, ...] = ()
-    """The preferred one first; none from an earlier release."""
+    """The preferred one comes first."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,7 +87,7 @@ class ControlSession:
     pipeline: str = ""
     """The steps that the session's blocks pass."""
     probe_regions: Sequence[control_pb2.MemoryRegion] = ()
-    """A region to write and one to read, for a test of the path; none from an earlier release."""
+    """A region to write and one to read, for a test of the path."""
     generation: int = 0
 
 
