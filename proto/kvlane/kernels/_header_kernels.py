@@ -55,17 +55,20 @@ def write_header(
 
     ``kind`` is (opcode, command flags, part offset).
     """
+    opcode, flags, part_offset = kind
     length = HEADER_BYTES + key_count * KEY_BYTES + descriptor_count * _DESCRIPTOR_BYTES
     words_at(out, _HEADER_WORDS)[:] = 0
     header = _command_at(out, 0)
     header.magic = COMMAND_MAGIC
     header.version = CAPSULE_VERSION
-    header.opcode, header.flags, header.part_offset = kind
+    header.opcode = opcode
+    header.flags = flags
     header.command_id = command_id
     header.key_count = key_count
     header.session = session
     header.length = length
     header.descriptor_count = descriptor_count
+    header.part_offset = part_offset
     return length
 
 
