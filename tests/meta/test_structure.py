@@ -18,6 +18,11 @@ UNSHARED = (
     *("kvlane.cluster", "kvlane.opi"),  # these paths are names on the wire
     "kvlane.kernels.jit",  # the compiler has programs of its own
 )
+PYVERBS_ANNOTATIONS = {
+    "emulator.pyverbs.addr": "emulator.pyverbs.pd",  # an AH takes a PD
+    "emulator.pyverbs.wr": "emulator.pyverbs.mr",  # a SendWR binds an MW
+}
+"""Imports for annotations, which close circles because pyverbs' own classes do."""
 
 
 def our_sources() -> dict[str, str]:
@@ -35,7 +40,7 @@ def named_modules(module: str, source: str) -> Iterator[str]:
             assert not node.level, f"{module} has a relative import; make it absolute"
             yield from (f"{node.module}.{alias.name}" for alias in node.names)
         elif is_dynamic and isinstance(node, ast.Constant) and "." in str(node.value):
-            yield str(node.value)
+            yield from {str(node.value)}.difference(path_to(module))  # its packages are loaded
 
 
 def path_to(name: str) -> list[str]:
@@ -55,7 +60,8 @@ def imports(sources: Mapping[str, str]) -> dict[str, set[str]]:
 
 def circle(sources: Mapping[str, str]) -> list[str]:
     """One circle of imports, or none."""
-    graph = TopologicalSorter(imports(sources))
+    needs = imports(sources).items()
+    graph = TopologicalSorter({name: of - {PYVERBS_ANNOTATIONS.get(name)} for name, of in needs})
     try:
         graph.prepare()
     except CycleError as error:
@@ -77,9 +83,7 @@ def unshared(sources: Mapping[str, str]) -> set[str]:
 
 @pytest.mark.slow
 def test_imports_form_no_circle() -> None:
-    """The drop-in is left out, because its circles are those of pyverbs."""
-    ours = {name: text for name, text in our_sources().items() if "emulator.pyverbs" not in name}
-    assert circle(ours) == []
+    assert circle(our_sources()) == []
 
 
 @pytest.mark.parametrize(
