@@ -9,11 +9,11 @@ from contextlib import suppress
 import numpy as np
 
 from emulator.cm.manager import OutgoingMad
-from emulator.link.gid import gid_halves, source_index
 from emulator.nic.softnic import SoftNic
 from emulator.roce._datagram_kernels import GRH_BYTES
 from emulator.roce.attributes import REQUIRED, QpAttributes, QpCaps, QpMask
 from emulator.roce.state import ARM_NEXT, RQE, WQE
+from emulator.wire.gid import gid_halves, source_index
 from emulator.wire.mad import GSI_QKEY, GSI_QPN, MAD_BYTES
 from kvlane.errors import QueueFullError
 from kvlane.limits import ROCE_V2_UDP_PORT

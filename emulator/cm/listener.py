@@ -18,9 +18,9 @@ from emulator.cm.gsi import GsiQueuePair
 from emulator.cm.manager import ConnectionManager
 from emulator.cm.rendezvous import EPHEMERAL_PORTS, address_book, claim_any
 from emulator.link.addressing import VirtualAddressing
-from emulator.link.gid import gid_halves, gid_ip
 from emulator.nic.softnic import SoftNic
 from emulator.wire import cm
+from emulator.wire.gid import gid_halves, gid_ip
 from emulator.wire.ip_cm import HEADER_BYTES, IpCmHeader, PortSpace, service_id
 from kvlane.base.system.peers import Peer, peer_at_udp
 from kvlane.errors import ConfigError, VerbsError

@@ -22,7 +22,7 @@ from ipaddress import IPv4Address, ip_address
 from pathlib import Path
 from typing import Protocol
 
-from emulator.link.gid import GID_BYTES, ipv4_gid
+from emulator.wire.gid import GID_BYTES, ipv4_gid
 from emulator.wire.ip_cm import IpAddress, PortSpace
 from kvlane.errors import CapacityError, ConfigError, VerbsError
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from emulator.devices.fabric import Port
-from emulator.link.gid import source_index
 from emulator.nic.infiniband import lid_of
 from emulator.roce.attributes import REQUIRED, AddressHandle, QpAttributes, QpMask
 from emulator.roce.state import MAX_RD_ATOMIC
 from emulator.wire.cm import PathRecord, Rep, Req
+from emulator.wire.gid import source_index
 from emulator.wire.ip_cm import PortSpace
 from kvlane.transport.verbs.enums import AccessFlags, Mtu, QpState, QpType
 

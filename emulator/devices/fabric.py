@@ -25,8 +25,6 @@ from emulator.devices.config import ADDRESSING, FabricConfig
 from emulator.injection.injector import Injector
 from emulator.injection.plan import parse_plan
 from emulator.link.faults import FaultPlan
-from emulator.link.frames import Link
-from emulator.link.gid import gid_ip
 from emulator.nic import infiniband
 from emulator.nic.assembly import NicParts, assemble_nic
 from emulator.nic.gid_table import GidRow, GidTable
@@ -36,6 +34,8 @@ from emulator.nic.profiles import LENIENT
 from emulator.nic.softnic import SoftNic
 from emulator.roce.attributes import AddressHandle
 from emulator.roce.engine import DEFAULT_PKEY, AsyncEvent, EngineLimits, RoceEngine
+from emulator.wire.frames import Link
+from emulator.wire.gid import gid_ip
 from emulator.wire.ip_cm import IpAddress
 from kvlane.base.system.descriptors import memfd_create
 from kvlane.errors import ConfigError, VerbsError

@@ -26,12 +26,12 @@ from emulator.fabric.state import (
     packet_at,
     port_at,
 )
-from emulator.link.frames import DSCP_SHIFT, DSCPS, frame_at
 from emulator.roce import _queue_kernels as queues
 from emulator.roce._pacing_kernels import wire_bytes
 from emulator.roce._receive_kernels import receive_burst
 from emulator.roce._transmit_kernels import next_deadline, transmit_burst
 from emulator.roce.state import MAX_FRAME_BYTES, nic_at
+from emulator.wire.frames import DSCP_SHIFT, DSCPS, frame_at
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.rawmem import array_accessor, words_at
 from kvlane.transport.verbs.enums import SendFlags, WrOpcode

@@ -14,8 +14,8 @@ from emulator.fabric.state import (
     packet_at,
     port_at,
 )
-from emulator.link.frames import PRIORITIES, frame_at
 from emulator.wire._byte_kernels import get_be, put_be
+from emulator.wire.frames import PRIORITIES, frame_at
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.rawmem import bytes_at, words_at
 

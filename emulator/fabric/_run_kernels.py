@@ -25,7 +25,7 @@ from emulator.fabric.state import (
     port_at,
 )
 from emulator.link.cable import MAX_BODY_BYTES
-from emulator.link.frames import frame_at
+from emulator.wire.frames import frame_at
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.rawmem import copy, words_at
 

@@ -19,7 +19,7 @@ from emulator.fabric._wire_kernels import (
     slot_of,
 )
 from emulator.fabric.state import NEVER, NO_PORT, ONE, packet_at, port_at, switch_at
-from emulator.link.frames import PRIORITIES, frame_at
+from emulator.wire.frames import PRIORITIES, frame_at
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.rawmem import words_at
 

@@ -16,7 +16,7 @@ from emulator.fabric.state import (
     port_at,
     queue_at,
 )
-from emulator.link.frames import PRIORITIES
+from emulator.wire.frames import PRIORITIES
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.rawmem import words_at
 

@@ -16,7 +16,7 @@ from emulator.fabric import state
 from emulator.fabric.settings import SwitchSettings
 from emulator.fabric.state import NEVER, NO_PORT, ONE, PS_PER_NS, PS_PER_US, SLOT_BYTES, TIMERS
 from emulator.link.cable import NIC_COUNTERS
-from emulator.link.frames import PRIORITIES, dscp_bits
+from emulator.wire.frames import PRIORITIES, dscp_bits
 from kvlane.base.seams import Rng
 from kvlane.errors import ConfigError
 from kvlane.transport.verbs.records import new_records

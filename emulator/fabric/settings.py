@@ -9,7 +9,7 @@ from dataclasses import dataclass, fields
 from typing import Any
 
 from emulator.fabric.state import PAUSE_WIRE_BYTES
-from emulator.link.frames import DSCPS, PRIORITIES, USUAL_PRIORITIES
+from emulator.wire.frames import DSCPS, PRIORITIES, USUAL_PRIORITIES
 from kvlane.base.settings.config import BYTES, setting
 from kvlane.errors import ConfigError
 from kvlane.limits import MAX_SWITCH_BUFFER_BYTES

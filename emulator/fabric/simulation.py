@@ -25,12 +25,12 @@ from emulator.fabric.state import (
     SLOT_BYTES,
 )
 from emulator.link import pcap
-from emulator.link.frames import FRAME, IPV4_MAPPED_LOW
-from emulator.link.gid import gid_of_halves
 from emulator.roce.attributes import REQUIRED, AddressHandle, QpAttributes, QpCaps, QpMask
 from emulator.roce.congestion.settings import DcqcnSettings, parse_dcqcn
 from emulator.roce.engine import EngineLimits, RoceEngine
 from emulator.roce.queue_pairs import MAX_READ_WINDOW_BYTES, MAX_WINDOW_BYTES
+from emulator.wire.frames import FRAME, IPV4_MAPPED_LOW
+from emulator.wire.gid import gid_of_halves
 from emulator.wire.ip import emit_packet
 from kvlane.base.seams import Rng
 from kvlane.base.settings.config import BYTES, setting

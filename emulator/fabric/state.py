@@ -7,7 +7,7 @@ host. Packet 0 stands for none.
 from __future__ import annotations
 
 from emulator.link.cable import MAX_BODY_BYTES
-from emulator.link.frames import FRAME, PRIORITIES
+from emulator.wire.frames import FRAME, PRIORITIES
 from kvlane.kernels.native.rawmem import int_record, record_accessor
 
 NEVER = 1 << 62

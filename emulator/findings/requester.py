@@ -6,9 +6,9 @@ from typing import Any
 
 from emulator.findings.keys import MemoryUse, element_fault, key_fault
 from emulator.findings.ledger import Reason
-from emulator.link.gid import gid_ip, gid_of_halves
 from emulator.roce.engine import RoceEngine
 from emulator.roce.state import MAX_MESSAGE_BYTES
+from emulator.wire.gid import gid_ip, gid_of_halves
 from kvlane.transport.verbs.enums import AccessFlags, QpState, QpType, WcStatus, WrOpcode
 
 _NAMES = {

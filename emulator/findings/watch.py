@@ -9,10 +9,10 @@ from typing import Any
 from emulator.findings import requester, responder
 from emulator.findings.ledger import Findings, Reason
 from emulator.injection.injector import Injector
-from emulator.link.gid import gid_of_halves
 from emulator.roce.engine import RoceEngine
 from emulator.roce.state import Failure
 from emulator.wire.aeth import NakCode
+from emulator.wire.gid import gid_of_halves
 from kvlane.kernels.native.calls import Callbacks
 from kvlane.transport.verbs.enums import WcStatus
 

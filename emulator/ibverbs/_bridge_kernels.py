@@ -14,10 +14,10 @@ from emulator.ibverbs import layout
 from emulator.ibverbs._payload_kernels import finish_writes
 from emulator.ibverbs.layout import RECV_QUEUES, SHARED_QUEUES, SUBMISSIONS, offset_of
 from emulator.ibverbs.state import bridge_at, context_at, shared_cq_at, work_queue_at
-from emulator.link.frames import burst_at
 from emulator.roce._mark_kernels import next_marked, unmark
 from emulator.roce._queue_kernels import post_receives, post_srq_receives, post_work
 from emulator.roce.state import ARM_SOLICITED, RQE, WQE, cq_at, nic_at, qp_at, srq_at, wqe_at
+from emulator.wire.frames import burst_at
 from kvlane.kernels.jit import external, kernel
 from kvlane.kernels.jit.target import TARGET
 from kvlane.kernels.native._clock_kernels import monotonic_ns

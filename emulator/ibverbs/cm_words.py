@@ -12,10 +12,10 @@ from emulator.cm.endpoint import News
 from emulator.cm.terms import Offer
 from emulator.ibverbs import qp_words
 from emulator.ibverbs.cm_endpoint import ProgramEndpoint
-from emulator.link.gid import GID_BYTES, source_index
 from emulator.nic.infiniband import lid_of, port_gid
 from emulator.roce.attributes import QpAttributes
 from emulator.wire.cm import Req
+from emulator.wire.gid import GID_BYTES, source_index
 
 _ADDRESS_WORDS = 4
 _IP_BYTES = {4: 4, 6: 16}

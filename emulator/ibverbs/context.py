@@ -22,11 +22,11 @@ from emulator.ibverbs.port import ProgramPort, shared_memory
 from emulator.ibverbs.requests import Reply
 from emulator.injection.injector import NO_QP
 from emulator.injection.plan import Verb
-from emulator.link.gid import gid_halves
 from emulator.roce.attributes import AddressHandle, QpCaps, QpMask
 from emulator.roce.completion_queues import first_free
 from emulator.roce.engine import AsyncEvent, RoceEngine
 from emulator.roce.state import ARM_SOLICITED, CQE, OWNER_SHIFT
+from emulator.wire.gid import gid_halves
 from kvlane.errors import VerbsError
 from kvlane.transport.verbs.enums import EventType, MwType, QpState, QpType
 

@@ -15,9 +15,9 @@ from typing import NamedTuple
 
 from emulator.devices.config import FabricConfig
 from emulator.ibverbs.ipv4_gids import ipv4_gid_of
-from emulator.link.gid import gid_ip, ip_gid
 from emulator.link.netlink import AddressFlag, IpAddress, Netlink
 from emulator.nic.gid_table import GidRow
+from emulator.wire.gid import gid_ip, ip_gid
 from kvlane.limits import MAX_DEVICE_ADDRESSES
 
 _UP = 0x1

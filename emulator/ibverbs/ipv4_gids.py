@@ -10,7 +10,7 @@ from __future__ import annotations
 from ipaddress import IPv4Address
 
 from emulator.link.addressing import VirtualAddressing
-from emulator.link.gid import gid_halves, gid_ip, gid_of_halves, ipv4_gid
+from emulator.wire.gid import gid_halves, gid_ip, gid_of_halves, ipv4_gid
 from kvlane.limits import ROCE_V2_UDP_PORT
 
 _LOOPBACK = int(IPv4Address("127.0.0.0"))

@@ -23,13 +23,13 @@ from emulator.ibverbs import layout, state
 from emulator.ibverbs.device_addresses import Address, DeviceAddresses
 from emulator.ibverbs.ipv4_gids import virtual_gid_of
 from emulator.link.calls import LinkCalls, calls_of
-from emulator.link.frames import Burst, Link
-from emulator.link.gid import gid_halves, gid_ip
 from emulator.nic.gid_table import GidTable
 from emulator.nic.infiniband import port_gid
 from emulator.nic.links import UDP
 from emulator.roce.attributes import AddressHandle
 from emulator.roce.engine import RoceEngine
+from emulator.wire.frames import Burst, Link
+from emulator.wire.gid import gid_halves, gid_ip
 from kvlane.base.system.descriptors import memfd_create
 from kvlane.base.system.processors import keep_apart
 from kvlane.kernels.native.calls import Callbacks

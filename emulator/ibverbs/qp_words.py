@@ -7,8 +7,8 @@ from dataclasses import fields
 
 from emulator.devices.fabric import PORT_NUM
 from emulator.ibverbs.port import ProgramPort
-from emulator.link.gid import gid_halves, gid_of_halves
 from emulator.roce.attributes import AddressHandle, QpAttributes, QpMask
+from emulator.wire.gid import gid_halves, gid_of_halves
 from kvlane.errors import VerbsError
 from kvlane.transport.verbs.enums import QpState
 

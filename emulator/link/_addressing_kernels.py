@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from emulator.link._ethernet_kernels import is_ipv4_gid
-from emulator.link.frames import IPV4_MAPPED_LOW
+from emulator.wire.frames import IPV4_MAPPED_LOW
 from kvlane.kernels.jit import kernel
 from kvlane.limits import ROCE_V2_UDP_PORT
 

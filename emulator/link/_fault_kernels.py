@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from emulator.link.frames import burst_at
+from emulator.wire.frames import burst_at
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.calls import call, exported
 from kvlane.kernels.native.rawmem import record_accessor

@@ -6,8 +6,8 @@ from typing import Any
 
 import numpy as np
 
-from emulator.link.frames import FRAME, burst_at, frame_at
 from emulator.wire._byte_kernels import get_be, get_be64, put_be
+from emulator.wire.frames import FRAME, burst_at, frame_at
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.calls import call, call_five, exported
 from kvlane.kernels.native.rawmem import copy, record_accessor

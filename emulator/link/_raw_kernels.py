@@ -9,7 +9,7 @@ import numpy as np
 from emulator.link import _ethernet_kernels as ethernet
 from emulator.link._peer_kernels import DOUBT_NS, find_peer, hear_peer, peer_at
 from emulator.link._socket_kernels import TRUNCATED, message_at, vector_at
-from emulator.link.frames import frame_at
+from emulator.wire.frames import frame_at
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.rawmem import record_accessor
 

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 
 from emulator.link import _socket_kernels as sockets
-from emulator.link.frames import frame_at
+from emulator.wire.frames import frame_at
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.rawmem import record_accessor
 

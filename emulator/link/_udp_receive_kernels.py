@@ -9,7 +9,7 @@ import numpy as np
 from emulator.link import _socket_kernels as sockets
 from emulator.link import _udp_kernels as udp
 from emulator.link._addressing_kernels import endpoint_of
-from emulator.link.frames import FRAME, burst_at, frame_at
+from emulator.wire.frames import FRAME, burst_at, frame_at
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.calls import exported
 

@@ -8,7 +8,7 @@ from typing import Any
 from emulator.link import _socket_kernels as sockets
 from emulator.link import _udp_kernels as udp
 from emulator.link._addressing_kernels import NO_SOCKET, socket_of
-from emulator.link.frames import burst_at, frame_at
+from emulator.wire.frames import burst_at, frame_at
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.calls import call, exported
 

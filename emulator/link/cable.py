@@ -9,7 +9,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Sequence
 
-from emulator.link.frames import DSCPS, FRAME, PRIORITIES, USUAL_PRIORITIES
+from emulator.wire.frames import DSCPS, FRAME, PRIORITIES, USUAL_PRIORITIES
 
 HELLO, STATE, REFUSAL = (-int.from_bytes(b"kvl1" + name, "big") for name in (b"hi", b"st", b"no"))
 HEAD = struct.Struct(f"<{FRAME.itemsize // 8}q")

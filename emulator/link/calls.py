@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from typing import NamedTuple, Protocol
 
-from emulator.link.frames import Burst, Link
+from emulator.wire.frames import Burst, Link
 from kvlane.kernels.native.calls import Callbacks
 
 

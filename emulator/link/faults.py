@@ -19,7 +19,7 @@ import numpy as np
 
 from emulator.link import _fault_kernels as kernels
 from emulator.link.calls import CompiledLink, GatedLink, LinkCalls, calls_of, method_calls
-from emulator.link.frames import FRAME, Burst, Datagram, Link, LinkWrapper, datagrams_of, fill
+from emulator.wire.frames import FRAME, Burst, Datagram, Link, LinkWrapper, datagrams_of, fill
 from kvlane.base.seams import Rng
 from kvlane.errors import ConfigError
 from kvlane.kernels.native.calls import Callbacks

@@ -14,8 +14,8 @@ from enum import Enum
 from typing import Any
 
 from emulator.link._peer_kernels import ASK_AGAIN_NS, DOUBT_NS, PEER, find_peer, learn_peer
-from emulator.link.gid import gid_ip, gid_of_halves
 from emulator.link.netlink import IpAddress, Neighbour, Netlink
+from emulator.wire.gid import gid_ip, gid_of_halves
 from kvlane.transport.verbs.records import new_records
 
 MAX_PEERS = 1024

@@ -15,7 +15,7 @@ from enum import IntEnum, IntFlag
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import NamedTuple
 
-from emulator.link.gid import ip_gid
+from emulator.wire.gid import ip_gid
 from kvlane.errors import ConfigError
 
 IpAddress = IPv4Address | IPv6Address

@@ -12,9 +12,9 @@ from ipaddress import IPv6Address
 from itertools import islice
 from pathlib import Path
 
-from emulator.link.frames import Burst, Datagram, Link, LinkWrapper, datagrams_of
 from emulator.trace.record_file import FileTarget, RecordFile
 from emulator.wire.errors import WireError
+from emulator.wire.frames import Burst, Datagram, Link, LinkWrapper, datagrams_of
 from emulator.wire.icrc import icrc
 from emulator.wire.ip import emit_headers, emit_packet
 from emulator.wire.packet import ICRC_BYTES, MIN_PACKET_BYTES, emit_icrc

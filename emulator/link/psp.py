@@ -14,10 +14,10 @@ import numpy as np
 from emulator.link import _psp_kernels as kernels
 from emulator.link._psp_kernels import ASSOCIATION, LABEL_MASK, OVERHEAD_BYTES, PSP_COUNTERS
 from emulator.link.calls import LinkCalls, calls_of
-from emulator.link.frames import Burst, Link
 from emulator.link.mtu import HEADER_BYTES, interface_mtu_bytes, largest_mtu
 from emulator.link.psp_cipher import PacketKey, fastest_key_maker
 from emulator.link.psp_keys import MasterKeys, PspGrant
+from emulator.wire.frames import Burst, Link
 from kvlane.base.seams import Clock
 from kvlane.kernels.native.calls import Callbacks
 from kvlane.transport.verbs.records import new_records

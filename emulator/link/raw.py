@@ -19,12 +19,12 @@ from emulator.link import _raw_kernels as raw
 from emulator.link._ethernet_kernels import ETHERNET_BYTES
 from emulator.link._peer_kernels import learn_peer
 from emulator.link._socket_kernels import LINK_IS_FULL, MESSAGE
-from emulator.link.frames import Burst, Datagram, fill
-from emulator.link.gid import gid_halves
 from emulator.link.neighbours import ASK_INTERVAL_NS, Answer, Halves, Neighbours
 from emulator.link.netlink import Interface, Netlink, find_interface
 from emulator.link.packet_socket import FrameOutbox, Inbox, PacketSocket, PortClaim, error_text
 from emulator.link.socket_buffer import DEFAULT_BUFFER_BYTES
+from emulator.wire.frames import Burst, Datagram, fill
+from emulator.wire.gid import gid_halves
 from kvlane.base.seams import Clock
 from kvlane.limits import ROCE_V2_UDP_PORT
 from kvlane.transport.verbs.records import new_records

@@ -16,8 +16,8 @@ import numpy as np
 
 from emulator.link import cable
 from emulator.link.cable import CREDIT_FRAMES, HEAD, MAX_BODY_BYTES, NIC_COUNTERS
-from emulator.link.frames import DSCP_SHIFT, PRIORITIES, Burst, Link, LinkWrapper
-from emulator.link.gid import gid_halves
+from emulator.wire.frames import DSCP_SHIFT, PRIORITIES, Burst, Link, LinkWrapper
+from emulator.wire.gid import gid_halves
 from kvlane.base.settings.config import parse_endpoint
 from kvlane.errors import ConfigError
 

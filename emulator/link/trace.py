@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from itertools import islice
 
-from emulator.link.frames import Burst, Datagram, Link, LinkWrapper, datagrams_of
 from emulator.trace.events import Direction
 from emulator.trace.packets import packet_event
 from emulator.trace.sinks import Sink
+from emulator.wire.frames import Burst, Datagram, Link, LinkWrapper, datagrams_of
 from kvlane.base.seams import Clock
 
 

@@ -25,9 +25,9 @@ from emulator.link._udp_send_kernels import SEND, send_burst
 from emulator.link.addressing import Address, Addressing, MappedAddressing, address_of
 from emulator.link.batching import AUTO, choose_batching
 from emulator.link.calls import CompiledLink, LinkCalls
-from emulator.link.frames import Burst
-from emulator.link.gid import gid_of_halves
 from emulator.link.socket_buffer import DEFAULT_BUFFER_BYTES, TRUESIZE_FACTOR, enlarge_buffers
+from emulator.wire.frames import Burst
+from emulator.wire.gid import gid_of_halves
 from kvlane.errors import ConfigError
 from kvlane.kernels.native.calls import Callbacks
 from kvlane.limits import ROCE_V2_UDP_PORT

@@ -10,12 +10,12 @@ from typing import Any
 import numpy as np
 
 from emulator.driving.faults import Fault
-from emulator.link.frames import FRAME, burst_at
 from emulator.roce import _queue_kernels as queues
 from emulator.roce._completion_kernels import forget_events
 from emulator.roce._receive_kernels import receive_burst
 from emulator.roce._transmit_kernels import next_deadline, transmit_burst
 from emulator.roce.state import CQ_INDEX_MASK, cq_at, nic_at, qp_at
+from emulator.wire.frames import FRAME, burst_at
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native._clock_kernels import monotonic_ns
 from kvlane.kernels.native._eventfd_kernels import ring, silence

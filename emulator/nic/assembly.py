@@ -7,7 +7,6 @@ import time
 from dataclasses import dataclass, field
 
 from emulator.link.faults import FaultLink, FaultPlan
-from emulator.link.frames import Link
 from emulator.link.pcap import PcapLink
 from emulator.link.switched import SwitchedLink
 from emulator.link.trace import TraceLink
@@ -16,6 +15,7 @@ from emulator.roce.congestion.settings import parse_dcqcn
 from emulator.roce.engine import EngineLimits, RoceEngine
 from emulator.trace.sinks import JsonLines
 from emulator.trace.tracer import Tracer
+from emulator.wire.frames import Link
 from kvlane.base.seams import Clock
 from kvlane.errors import ConfigError
 from kvlane.transport.verbs.enums import Mtu

@@ -6,12 +6,12 @@ from typing import NamedTuple
 
 from emulator.link.addressing import Addressing
 from emulator.link.batching import AUTO
-from emulator.link.frames import Link
-from emulator.link.gid import gid_ip
 from emulator.link.mtu import IPV6_HEADER_BYTES, interface_mtu_bytes, largest_mtu
 from emulator.link.raw import RawLink
 from emulator.link.switched import SwitchedLink
 from emulator.link.udp import UdpLink
+from emulator.wire.frames import Link
+from emulator.wire.gid import gid_ip
 from kvlane.errors import ConfigError
 from kvlane.transport.verbs.enums import Mtu
 

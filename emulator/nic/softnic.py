@@ -17,10 +17,10 @@ import numpy as np
 from emulator.driving.device_lock import guard
 from emulator.driving.faults import fault_error, verb_calls
 from emulator.link.calls import CompiledLink, LinkCalls, LinkCover, calls_of
-from emulator.link.frames import Burst, Link
 from emulator.nic import _entry_kernels as kernels
 from emulator.nic._entry_kernels import SCRATCH_WORDS, SOFT_NIC
 from emulator.roce.engine import AsyncEvent, RoceEngine
+from emulator.wire.frames import Burst, Link
 from kvlane.base.seams import Clock
 from kvlane.kernels.native._sleep_kernels import add_to_word
 from kvlane.kernels.native.calls import Callbacks

@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from emulator.devices.attributes import OPCODES
 from emulator.devices.fabric import Port
 from emulator.injection.injector import InjectedError
-from emulator.link.gid import gid_halves
 from emulator.pyverbs._structure import signed64
 from emulator.pyverbs.libibverbs_enums import ibv_qp_create_send_ops_flags
 from emulator.pyverbs.pyverbs_error import PyverbsRDMAError
 from emulator.pyverbs.wr import Element, RecvWR, SendWR
 from emulator.roce.engine import RoceEngine
 from emulator.roce.state import RQE, WQE
+from emulator.wire.gid import gid_halves
 from kvlane.errors import QueueFullError, VerbsError
 from kvlane.transport.verbs.enums import MwType, QpType, SendFlags, WrOpcode
 from kvlane.transport.verbs.records import RecordArray, new_records

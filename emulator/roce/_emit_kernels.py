@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from emulator.link.frames import frame_at
 from emulator.roce.state import MAX_FRAME_BYTES, counters_at
 from emulator.wire._byte_kernels import put_be
 from emulator.wire._icrc_kernels import icrc_from_sum
+from emulator.wire.frames import frame_at
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native._crc_shift_kernels import appended
 from kvlane.kernels.native.rawmem import bytes_at, crc32

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from emulator.link.frames import DSCP_SHIFT
 from emulator.roce.congestion import _dcqcn_kernels as dcqcn
 from emulator.roce.congestion.state import CongestionAlgorithm
+from emulator.wire.frames import DSCP_SHIFT
 from kvlane.kernels.jit import kernel
 
 _BURST_NS = 10_000

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-from emulator.link.frames import frame_at
 from emulator.roce import _emit_kernels as emit
 from emulator.roce._completer_kernels import on_acknowledge, on_atomic_response, on_read_response
 from emulator.roce._completion_kernels import end_users_of_failed_cqs, push_event
@@ -16,6 +15,7 @@ from emulator.roce.state import counters_at, qp_at
 from emulator.wire._byte_kernels import get_be
 from emulator.wire._icrc_kernels import frame_icrc
 from emulator.wire.aeth import SyndromeClass
+from emulator.wire.frames import frame_at
 from emulator.wire.opcode import Opcode, Transport
 from kvlane.kernels.jit import kernel, shared_kernel
 from kvlane.kernels.native.rawmem import bytes_at

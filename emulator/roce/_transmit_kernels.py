@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-from emulator.link.frames import frame_at
 from emulator.roce import _emit_kernels as emit
 from emulator.roce._answer_kernels import NAK_ACCESS
 from emulator.roce._completion_kernels import (
@@ -31,6 +30,7 @@ from emulator.roce.state import (
 )
 from emulator.wire._byte_kernels import put_be
 from emulator.wire.aeth import UNLIMITED_CREDITS
+from emulator.wire.frames import frame_at
 from emulator.wire.opcode import Opcode
 from kvlane.kernels.jit import kernel, shared_kernel
 from kvlane.kernels.native.rawmem import bytes_at

@@ -6,9 +6,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import IntFlag
 
-from emulator.link.gid import GID_BYTES
 from emulator.roce.state import MAX_RD_ATOMIC
 from emulator.roce.transitions import require_transition
+from emulator.wire.gid import GID_BYTES
 from kvlane.errors import VerbsError
 from kvlane.limits import ROCE_V2_UDP_PORT
 from kvlane.transport.verbs.enums import Mtu, QpState, QpType

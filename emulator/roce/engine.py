@@ -12,7 +12,6 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from emulator.link.frames import FRAME, USUAL_PRIORITIES, Burst, dscp_bits
 from emulator.roce._completion_kernels import take_event
 from emulator.roce._queue_kernels import take_ready_cq
 from emulator.roce._receive_kernels import receive_burst
@@ -25,6 +24,7 @@ from emulator.roce.regions import RegionTable
 from emulator.roce.state import COUNTER_NAMES, COUNTERS, EVENT, MAX_EVENTS, NIC
 from emulator.wire import bth
 from emulator.wire._icrc_kernels import ICRC_WORK
+from emulator.wire.frames import FRAME, USUAL_PRIORITIES, Burst, dscp_bits
 from kvlane.base.seams import Rng
 from kvlane.transport.verbs.enums import EventType, Mtu
 from kvlane.transport.verbs.records import new_records

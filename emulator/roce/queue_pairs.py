@@ -8,8 +8,6 @@ from typing import Any, Protocol
 
 import numpy as np
 
-from emulator.link.frames import Burst
-from emulator.link.gid import gid_halves
 from emulator.roce import _queue_kernels as queues
 from emulator.roce._completion_kernels import end_users_of_failed_cqs, enter_error, stop_answering
 from emulator.roce._emit_kernels import entropy_port
@@ -40,6 +38,8 @@ from emulator.roce.state import (
     WQE,
 )
 from emulator.wire.bth import DEFAULT_PKEY
+from emulator.wire.frames import Burst
+from emulator.wire.gid import gid_halves
 from kvlane.base.seams import Rng
 from kvlane.errors import CapacityError, QueueFullError, VerbsError
 from kvlane.transport.verbs.enums import Mtu, QpState, QpType, WcStatus

@@ -11,7 +11,6 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from emulator.link.frames import Burst
 from emulator.roce._psn_kernels import psn_diff
 from emulator.roce.engine import RoceEngine
 from emulator.roce.state import ANSWER_NAK, ANSWER_NONE
@@ -32,6 +31,7 @@ from emulator.trace.sinks import Sink
 from emulator.wire.aeth import RNR_TIMER_NS, Aeth, SyndromeClass
 from emulator.wire.bth import Bth
 from emulator.wire.errors import WireError
+from emulator.wire.frames import Burst
 from emulator.wire.opcode import OPERATION_MASK, Opcode, Transport
 from kvlane.base.seams import Clock
 from kvlane.transport.verbs.enums import QpState, QpType

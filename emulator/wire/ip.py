@@ -11,8 +11,8 @@ from typing import Any
 
 import numpy as np
 
-from emulator.link.gid import gid_of_halves, is_ipv4
 from emulator.wire.errors import WireError
+from emulator.wire.gid import gid_of_halves, is_ipv4
 from emulator.wire.icrc import IPV4_HEADER_BYTES
 
 UDP_HEADER_BYTES = 8

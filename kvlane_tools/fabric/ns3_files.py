@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from emulator.fabric.network import Cable
 from emulator.fabric.state import PS_PER_S
-from emulator.link.frames import PRIORITIES
+from emulator.wire.frames import PRIORITIES
 from kvlane import limits
 from kvlane.base.text.saved_files import UnreadableFileError, cause_of, read_text
 from kvlane.errors import ConfigError

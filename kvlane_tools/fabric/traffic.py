@@ -15,7 +15,7 @@ import numpy as np
 from emulator.fabric.network import FabricNetwork
 from emulator.fabric.settings import SwitchSettings
 from emulator.fabric.state import FLOW, PS_PER_MS, PS_PER_NS, PS_PER_S, PS_PER_US
-from emulator.link.frames import DSCPS
+from emulator.wire.frames import DSCPS
 from kvlane.base.settings.config import BYTES, setting
 from kvlane.errors import ConfigError
 from kvlane.limits import MAX_FABRIC_BYTES, MAX_FLOW_BYTES, MAX_FLOWS

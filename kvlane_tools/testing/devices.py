@@ -16,8 +16,8 @@ from emulator.ibverbs.port import ProgramPort
 from emulator.ibverbs.server import DeviceServer
 from emulator.injection.plan import Plan, parse_plan
 from emulator.link.faults import FaultLink, FaultPlan
-from emulator.link.frames import Link
 from emulator.link.pcap import PcapLink, bounded_target
+from emulator.wire.frames import Link
 from host_driver.emulated import compile_ahead
 from kvlane.base.settings.config import load_mapping
 from kvlane.kernels.jit.folder import child_environment

@@ -10,9 +10,9 @@ import json
 import sys
 
 from emulator.devices import fabric
-from emulator.link.frames import Burst
 from emulator.link.raw import RawLink
 from emulator.nic.softnic import SoftNic
+from emulator.wire.frames import Burst
 from tests.interop import endpoint
 
 _send = RawLink.send

@@ -29,7 +29,7 @@ def test_every_contract_is_kept() -> None:
     ("module", "line", "shown"),
     [
         ("host_driver/breach.py", "import dpu_agent.base.interface", "host_driver.breach"),
-        ("dpu_agent/breach.py", "import emulator.link.frames", "dpu_agent.breach"),
+        ("dpu_agent/breach.py", "import emulator.wire.frames", "dpu_agent.breach"),
         ("emulator/breach.py", "import host_driver", "emulator.breach"),
         ("dpu_agent/tiers/breach.py", "import dpu_agent.core.agent", "dpu_agent.tiers.breach"),
         ("proto/kvlane/breach.py", "import host_driver", "kvlane.breach"),

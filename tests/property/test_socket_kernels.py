@@ -23,7 +23,7 @@ from emulator.link._socket_kernels import (
 )
 from emulator.link._udp_kernels import CONTROLS_AT, NAME_AT, PART, PART_BYTES
 from emulator.link.addressing import address_of
-from emulator.link.gid import gid_halves
+from emulator.wire.gid import gid_halves
 
 _SOCKETS = st.tuples(st.integers(0, 0xFFFFFFFF), st.integers(1, 0xFFFF))
 _HALVES = st.integers(-(1 << 63), (1 << 63) - 1)

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from emulator.link._udp_kernels import GROUP, MAX_PAYLOAD_BYTES, cut_group
-from emulator.link.frames import Burst
+from emulator.wire.frames import Burst
 from kvlane.transport.verbs.records import new_records
 
 _LENGTHS = st.sampled_from([16, 20, 1040, 4116, 60000])

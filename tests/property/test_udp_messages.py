@@ -12,8 +12,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from emulator.link.batching import BATCHING, MESSAGES
-from emulator.link.frames import Burst
 from emulator.link.udp import UdpLink
+from emulator.wire.frames import Burst
 from tests.support.roce.link_bursts import burst_to, wait_readable
 
 _LONGEST = 4132

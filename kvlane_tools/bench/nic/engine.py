@@ -12,10 +12,10 @@ import time
 
 import numpy as np
 
-from emulator.link.frames import Burst
 from emulator.roce.attributes import REQUIRED, AddressHandle, QpAttributes, QpCaps, QpMask
 from emulator.roce.engine import RoceEngine
 from emulator.roce.state import MAX_RD_ATOMIC
+from emulator.wire.frames import Burst
 from kvlane.transport.verbs.enums import AccessFlags, Mtu, QpState, QpType, SendFlags, WrOpcode
 from kvlane.transport.verbs.records import SEND_WR, WC, RecordArray, new_records
 from kvlane_tools.bench.report import Report, summarise

@@ -13,7 +13,7 @@ from emulator.devices.config import FabricConfig
 from emulator.ibverbs.device_addresses import Address, DeviceAddresses
 from emulator.ibverbs.server import DeviceServer
 from emulator.link.addressing import VirtualAddressing
-from emulator.link.gid import gid_ip, gid_of_halves
+from emulator.wire.gid import gid_ip, gid_of_halves
 from kvlane.limits import MAX_DEVICE_ADDRESSES
 from tests.support.programs import environment
 from tests.support.rdma.verbs_checks import require_headers

@@ -14,10 +14,10 @@ import numpy as np
 import pytest
 
 from emulator.link._peer_kernels import DOUBT_NS
-from emulator.link.frames import FRAME, Burst
-from emulator.link.gid import gid_halves, gid_ip, ip_gid
 from emulator.link.netlink import Netlink
 from emulator.link.raw import MAX_WAIT_NS, RawLink
+from emulator.wire.frames import FRAME, Burst
+from emulator.wire.gid import gid_halves, gid_ip, ip_gid
 from emulator.wire.ip import emit_packet
 from kvlane.errors import ConfigError
 from tests.support.networks.network_namespaces import Host, cable

@@ -8,8 +8,8 @@ from typing import Any
 import numpy as np
 from hypothesis import strategies as st
 
-from emulator.link.frames import FRAME
-from emulator.link.gid import gid_halves
+from emulator.wire.frames import FRAME
+from emulator.wire.gid import gid_halves
 
 
 def new_frame(src: str, dst: str, **fields: int) -> Any:

@@ -6,9 +6,9 @@ from typing import Any
 
 import numpy as np
 
-from emulator.link.frames import FRAME
-from emulator.link.gid import gid_halves, is_ipv4
 from emulator.wire.errors import WireError, require_bytes
+from emulator.wire.frames import FRAME
+from emulator.wire.gid import gid_halves, is_ipv4
 from emulator.wire.icrc import IPV4_HEADER_BYTES, IPV6_HEADER_BYTES
 from emulator.wire.ip import PROTOCOL_UDP, UDP_HEADER_BYTES, internet_checksum
 

@@ -9,8 +9,8 @@ from typing import Any
 
 import numpy as np
 
-from emulator.link.frames import FRAME, Burst, Link
-from emulator.link.gid import gid_halves
+from emulator.wire.frames import FRAME, Burst, Link
+from emulator.wire.gid import gid_halves
 
 PATIENCE_MS = 10_000
 """How long a test waits for what must come; only a failing test waits so long."""

@@ -8,8 +8,8 @@ import os
 from collections import deque
 from ipaddress import IPv4Address
 
-from emulator.link.frames import Burst, Datagram, datagrams_of, fill
-from emulator.link.gid import ipv4_gid
+from emulator.wire.frames import Burst, Datagram, datagrams_of, fill
+from emulator.wire.gid import ipv4_gid
 from kvlane.limits import ROCE_V2_UDP_PORT
 
 DEFAULT_CAPACITY_FRAMES = 4096

@@ -9,7 +9,6 @@ from typing import Any
 
 import numpy as np
 
-from emulator.link.frames import Burst
 from emulator.roce.attributes import (
     REQUIRED,
     AddressHandle,
@@ -18,6 +17,7 @@ from emulator.roce.attributes import (
     QpMask,
 )
 from emulator.roce.engine import RoceEngine
+from emulator.wire.frames import Burst
 from emulator.wire.icrc import icrc
 from emulator.wire.ip import emit_headers
 from kvlane.transport.verbs.enums import AccessFlags, Mtu, QpState, QpType, SendFlags, WrOpcode

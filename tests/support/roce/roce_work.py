@@ -7,8 +7,8 @@ from typing import Any
 
 import numpy as np
 
-from emulator.link.gid import gid_halves
 from emulator.roce.state import RQE, WQE
+from emulator.wire.gid import gid_halves
 from kvlane.transport.verbs.enums import SendFlags, WcStatus, WrOpcode
 from kvlane.transport.verbs.records import new_records
 from tests.support.roce.roce_pair import QKEY, Port, Region

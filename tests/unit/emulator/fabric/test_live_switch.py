@@ -7,11 +7,11 @@ import pytest
 
 from emulator.fabric.live_switch import LiveSwitch, LiveSwitchSettings
 from emulator.link import cable
-from emulator.link.frames import Burst
-from emulator.link.gid import gid_halves
 from emulator.link.switched import SwitchedLink
 from emulator.link.udp import UdpLink
 from emulator.nic.options import NicOptions
+from emulator.wire.frames import Burst
+from emulator.wire.gid import gid_halves
 from kvlane.base.settings.config import load_mapping, parse_endpoint
 from kvlane.errors import ConfigError
 from tests.support.waiting import wait_until

@@ -10,8 +10,8 @@ from emulator.devices.config import FabricConfig
 from emulator.ibverbs.ipv4_gids import ipv4_gid_of, virtual_gid_of
 from emulator.ibverbs.server import DeviceServer
 from emulator.link.addressing import VirtualAddressing
-from emulator.link.gid import gid_ip, gid_of_halves, ipv4_gid
 from emulator.roce.attributes import AddressHandle
+from emulator.wire.gid import gid_ip, gid_of_halves, ipv4_gid
 from tests.support.rdma.verbs_checks import require_headers
 
 

@@ -14,8 +14,8 @@ import pytest
 from emulator.link.batching import AUTO, MESSAGES
 from emulator.link.calls import calls_of, method_calls
 from emulator.link.faults import FAULTS, HOLD_NS, FaultLink, FaultPlan
-from emulator.link.frames import Burst, Link
 from emulator.link.udp import UdpLink
+from emulator.wire.frames import Burst, Link
 from kvlane.kernels.native.calls import PROTOTYPE, Callbacks
 from tests.support.roce.link_bursts import burst_to, receive_frames, receive_once, wait_readable
 from tests.support.roce.memory_link import memory_link_pair

@@ -16,7 +16,7 @@ from emulator.link.faults import (
     FaultLink,
     FaultPlan,
 )
-from emulator.link.frames import Burst
+from emulator.wire.frames import Burst
 from kvlane.errors import ConfigError
 from tests.support.roce.link_bursts import burst_to, receive_once
 from tests.support.roce.memory_link import MemoryLink, memory_link_pair

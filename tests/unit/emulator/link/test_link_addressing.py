@@ -10,10 +10,10 @@ from ipaddress import IPv6Address, IPv6Network
 import pytest
 
 from emulator.link.addressing import MappedAddressing, VirtualAddressing
-from emulator.link.frames import Burst
-from emulator.link.gid import gid_halves, gid_of_halves
 from emulator.link.udp import UdpLink
 from emulator.roce.engine import RoceEngine
+from emulator.wire.frames import Burst
+from emulator.wire.gid import gid_halves, gid_of_halves
 from kvlane.limits import ROCE_V2_UDP_PORT
 from tests.support.roce.link_bursts import burst_to, receive_once, wait_readable
 

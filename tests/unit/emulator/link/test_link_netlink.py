@@ -11,8 +11,8 @@ from socket import if_nametoindex
 
 import pytest
 
-from emulator.link.gid import gid_ip, ip_gid, source_index
 from emulator.link.netlink import AddressFlag, Netlink, find_interface
+from emulator.wire.gid import gid_ip, ip_gid, source_index
 from kvlane.errors import ConfigError
 
 LOOPBACK = ip_address("127.0.0.1")

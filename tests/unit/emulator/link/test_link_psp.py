@@ -15,8 +15,8 @@ from cryptography.hazmat.primitives.kdf import kbkdf
 from scapy.contrib.psp import PSP
 
 from emulator.link import psp, psp_cipher
-from emulator.link.frames import Burst
 from emulator.link.psp_keys import MASTER_BIT, ROTATION_NS, MasterKeys, PspGrant, derive_key
+from emulator.wire.frames import Burst
 from kvlane.errors import VerbsError
 from kvlane.kernels.native.calls import PROTOTYPE, Callbacks
 from kvlane.transport.verbs.backends import protection_of

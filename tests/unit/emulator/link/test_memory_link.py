@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from emulator.link.frames import Burst
+from emulator.wire.frames import Burst
 from tests.support.roce.link_bursts import burst_to, descriptor_to, receive_frames, receive_once
 from tests.support.roce.memory_link import MemoryLink, memory_link_pair
 from tests.support.waiting import is_readable

@@ -14,9 +14,9 @@ import pytest
 from scapy.layers.inet import IP, UDP
 from scapy.utils import RawPcapNgReader
 
-from emulator.link.frames import FRAME, Burst, Datagram
 from emulator.link.pcap import PacketDirection, PcapLink, shown_packet
 from emulator.wire.bth import Bth
+from emulator.wire.frames import FRAME, Burst, Datagram
 from emulator.wire.icrc import icrc
 from emulator.wire.ip import emit_headers
 from emulator.wire.opcode import Opcode

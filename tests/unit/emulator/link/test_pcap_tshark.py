@@ -16,11 +16,11 @@ from scapy.layers.inet import IP, UDP
 from scapy.layers.inet6 import IPv6
 from scapy.packet import Raw, raw
 
-from emulator.link.frames import Burst, Datagram
 from emulator.link.pcap import PcapLink, shown_packet
 from emulator.wire.aeth import Aeth, SyndromeClass
 from emulator.wire.atomic_eth import AtomicAckEth, AtomicEth
 from emulator.wire.deth import Deth
+from emulator.wire.frames import Burst, Datagram
 from emulator.wire.imm import Ieth, ImmDt
 from emulator.wire.opcode import Opcode
 from emulator.wire.packet import ICRC_BYTES, RocePacket

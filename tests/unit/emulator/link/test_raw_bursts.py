@@ -20,9 +20,9 @@ from emulator.link._raw_kernels import (
     build_burst,
     read_burst,
 )
-from emulator.link.frames import Burst
-from emulator.link.gid import gid_halves, ip_gid
 from emulator.link.packet_socket import FrameOutbox, Inbox
+from emulator.wire.frames import Burst
+from emulator.wire.gid import gid_halves, ip_gid
 from emulator.wire.ip import emit_packet
 from kvlane.kernels.native.rawmem import bytes_at
 from kvlane.transport.verbs.records import new_records

@@ -20,7 +20,7 @@ from emulator.link._ethernet_kernels import (
     source_mac,
     take_headers,
 )
-from emulator.link.frames import FRAME
+from emulator.wire.frames import FRAME
 from emulator.wire.ip import emit_headers, emit_packet
 from kvlane.limits import ROCE_V2_UDP_PORT
 from tests.support.roce.frame_strategies import frames, new_frame

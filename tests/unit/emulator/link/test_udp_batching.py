@@ -13,9 +13,9 @@ import pytest
 
 from emulator.link._udp_receive_kernels import ENTRY_BYTES
 from emulator.link.batching import AUTO, BATCHING, MESSAGES, SEGMENTS, choose_batching
-from emulator.link.frames import IPV4_MAPPED_LOW, Burst
 from emulator.link.mtu import HEADER_BYTES
 from emulator.link.udp import MAX_PAYLOAD_BYTES, UdpLink
+from emulator.wire.frames import IPV4_MAPPED_LOW, Burst
 from kvlane.errors import ConfigError
 from kvlane.transport.verbs.enums import Mtu
 from tests.support.roce.link_bursts import (

@@ -14,9 +14,9 @@ import numpy as np
 import pytest
 
 from emulator.link.batching import MESSAGES, SEGMENTS
-from emulator.link.frames import IPV4_MAPPED_LOW, Burst
-from emulator.link.gid import gid_halves
 from emulator.link.udp import MAX_PAYLOAD_BYTES, UdpLink
+from emulator.wire.frames import IPV4_MAPPED_LOW, Burst
+from emulator.wire.gid import gid_halves
 from kvlane.errors import ConfigError
 from tests.support.networks.network_namespaces import cable
 from tests.support.requirements import lacking

@@ -15,9 +15,9 @@ from scapy.utils import RawPcapNgReader
 
 from emulator.backend import EmulatedDevice, open_device
 from emulator.link.faults import FaultPlan
-from emulator.link.frames import Burst
 from emulator.nic.assembly import NicParts, assemble_nic
 from emulator.wire.bth import Bth
+from emulator.wire.frames import Burst
 from emulator.wire.icrc import icrc
 from emulator.wire.ip import emit_headers
 from emulator.wire.opcode import Opcode

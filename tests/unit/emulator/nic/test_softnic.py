@@ -15,11 +15,11 @@ import numpy as np
 import pytest
 
 from emulator.link.faults import FaultLink, FaultPlan
-from emulator.link.frames import Burst, Link, LinkWrapper
 from emulator.link.udp import UdpLink
 from emulator.nic.softnic import SoftNic
 from emulator.roce.attributes import REQUIRED, AddressHandle, QpAttributes, QpCaps, QpMask
 from emulator.roce.engine import RoceEngine
+from emulator.wire.frames import Burst, Link, LinkWrapper
 from kvlane.transport.verbs.calls import FAULT
 from kvlane.transport.verbs.enums import (
     AccessFlags,

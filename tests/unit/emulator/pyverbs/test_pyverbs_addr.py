@@ -9,8 +9,6 @@ from collections.abc import Iterator
 import numpy as np
 import pytest
 
-from emulator.link.frames import FRAME
-from emulator.link.gid import gid_halves
 from emulator.nic.gid_table import GidRow
 from emulator.pyverbs import devices
 from emulator.pyverbs._posting import send_record
@@ -23,6 +21,8 @@ from emulator.pyverbs.pyverbs_error import PyverbsRDMAError, PyverbsUserError
 from emulator.pyverbs.wr import SGE, SendWR
 from emulator.roce._datagram_kernels import put_network_header
 from emulator.roce.attributes import AddressHandle
+from emulator.wire.frames import FRAME
+from emulator.wire.gid import gid_halves
 
 TEXT = "fd6b:766c:616e:0000:9c41:0000:7f00:0001"
 OTHER = "fe80:0000:0000:0000:0000:0000:0000:0002"

@@ -5,9 +5,9 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from emulator.link.frames import Burst
 from emulator.wire.aeth import Aeth
 from emulator.wire.atomic_eth import AtomicAckEth
+from emulator.wire.frames import Burst
 from emulator.wire.opcode import Opcode
 from kvlane.transport.verbs.enums import AccessFlags, QpState, WcOpcode, WcStatus, WrOpcode
 from kvlane.transport.verbs.protocols import QpOptions

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from emulator.link.gid import gid_halves, gid_of_halves
 from emulator.roce.attributes import REQUIRED, AddressHandle, QpAttributes, QpMask
+from emulator.wire.gid import gid_halves, gid_of_halves
 from emulator.wire.icrc import icrc
 from emulator.wire.ip import emit_headers
 from emulator.wire.packet import ICRC_BYTES, emit_icrc

@@ -8,8 +8,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from emulator.link.frames import Burst
 from emulator.wire.aeth import Aeth
+from emulator.wire.frames import Burst
 from emulator.wire.imm import ImmDt
 from emulator.wire.opcode import Opcode
 from emulator.wire.packet import RocePacket

@@ -4,8 +4,8 @@ from collections import Counter
 
 import pytest
 
-from emulator.link.frames import Burst
 from emulator.roce._transmit_kernels import NEVER
+from emulator.wire.frames import Burst
 from emulator.wire.opcode import Opcode
 from kvlane.transport.verbs.enums import QpType, WcStatus, WrOpcode
 from tests.support.roce.roce_pair import Pair

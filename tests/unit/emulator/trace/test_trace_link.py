@@ -9,11 +9,11 @@ from collections.abc import Iterator
 
 import pytest
 
-from emulator.link.frames import Burst
 from emulator.link.trace import TraceLink
 from emulator.trace.events import Direction, Packet, StateChange
 from emulator.trace.packets import packet_event
 from emulator.trace.sinks import JsonLines
+from emulator.wire.frames import Burst
 from emulator.wire.opcode import Opcode
 from kvlane.transport.verbs.enums import QpState
 from tests.support.roce.memory_link import MemoryLink, memory_link_pair

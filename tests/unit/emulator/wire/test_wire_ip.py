@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 from hypothesis import given
 
-from emulator.link.gid import gid_halves
 from emulator.wire import ip
 from emulator.wire.errors import WireError
+from emulator.wire.gid import gid_halves
 from tests.support.roce.frame_strategies import frames, new_frame
 from tests.support.roce.ip_packets import parse_packet
 

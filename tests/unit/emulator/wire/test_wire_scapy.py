@@ -13,9 +13,9 @@ from scapy.layers.inet import IP, UDP
 from scapy.layers.inet6 import IPv6
 from scapy.packet import Raw
 
-from emulator.link.gid import gid_of_halves
 from emulator.wire.aeth import Aeth
 from emulator.wire.bth import Bth
+from emulator.wire.gid import gid_of_halves
 from emulator.wire.icrc import icrc
 from emulator.wire.ip import emit_headers, emit_packet
 from emulator.wire.opcode import Opcode

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from ipaddress import IPv4Address, IPv6Address
 
-from emulator.link.frames import IPV4_MAPPED_LOW
+from emulator.wire.frames import IPV4_MAPPED_LOW
 
 GID_BYTES = 16
 
