@@ -44,12 +44,12 @@ def candidates(config: DriverConfig, offers: Sequence[TransportOffer]) -> list[T
         return [by_name.get(own, TransportOffer(own))]
     if config.device_options:  # a mistake must show even if another device is chosen
         load_mapping(options_type(config.verbs), config.device_options, "device.options")
-    if not offers or by_name.keys() & ROCE:
+    if by_name.keys() & ROCE:
         by_name.setdefault(own, TransportOffer(own))
     wanted = config.transport_names() or ((RDMA, TCP) if own == RDMA else tuple(by_name))
     if found := [by_name[name] for name in wanted if name in by_name]:
         return found
-    served = ", ".join(offer.name for offer in offers) or "only the NIC of an earlier release"
+    served = ", ".join(offer.name for offer in offers) or "none that it knows"
     setting = "shared_directory" if SHM in wanted and config.tls_directory else "transports"
     raise ConfigError(
         f"this host takes {', '.join(wanted)}, and the agent serves {served}; change the host's "
