@@ -310,12 +310,12 @@ PLANTED = {
     ),
     "other bytes count as a copy": Planted(
         "other bytes count as a copy",
-        3,
+        5,
         {(Intake, "_statuses"): believe_any_block},
     ),
     "an equal checksum counts as an equal value": Planted(
         "members do not converge",
-        10,
+        3,
         {(NvmeValues, "are_values"): lambda _self, keys: np.zeros(len(keys), np.bool_)},
     ),
     "one silent member stops NVMe Stores": Planted(
@@ -335,7 +335,7 @@ PLANTED = {
         "a commit has too few copies", 7, {(parcels, "settle"): remove_the_losing_side}
     ),
     "a fork discards its copies too early": Planted(
-        "a commit has too few copies", 27, {(ConversationCopies, "spread"): spread_no_new_fork}
+        "a commit has too few copies", 10, {(ConversationCopies, "spread"): spread_no_new_fork}
     ),
     "a damaged block ignores its copy": Planted(
         "a copy is missing without a condition",
