@@ -264,7 +264,7 @@ def _start(serving: Serving, command: Any) -> int:
     if server.defers and command.opcode not in (Opcode.STORE.value, Opcode.OFFLOAD.value):
         if command.opcode == Opcode.DELETE.value:
             return Input.NEEDS_CLUSTER.value
-        is_answered = _board_answers(server, command.opcode)
+        is_answered = _board_answers(server)
         if is_answered and command.opcode != Opcode.RETRIEVE.value:
             return Input.LOOKUP.value
         depths = tiers.depths_of(serving, capsules.keys_of(command), Depth.HOT.value)
@@ -274,13 +274,11 @@ def _start(serving: Serving, command: Any) -> int:
 
 
 @kernel
-def _board_answers(server: Any, opcode: int) -> bool:
-    """Return whether this lane can look the keys of such a command up in the directory."""
+def _board_answers(server: Any) -> bool:
+    """Return whether this lane can look keys up in the directory."""
     if server.board == 0:
         return False
-    board = board_at(server.board, 0)
-    is_believed = opcode == Opcode.RETRIEVE.value or board.answers_lookups != 0
-    return bool(board.directory_words != 0 and is_believed)
+    return bool(board_at(server.board, 0).directory_words != 0)
 
 
 @kernel

@@ -52,7 +52,7 @@ class SimulatedLane:
 
         if opcode is Opcode.DELETE:
             go_on(None)
-        elif len(holders) and (opcode is Opcode.RETRIEVE or board.record["answers_lookups"]):
+        elif len(holders):
             go_on(holders)
         else:
             self.queries.begin(opcode, keys, go_on)

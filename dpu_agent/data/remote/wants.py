@@ -43,7 +43,6 @@ BOARD = int_record(
     "directory",  # address of the rows of the directory's EntryTable
     "directory_words",  # 0 = this member does not have the whole directory
     "secret",
-    "answers_lookups",  # 1 = MATCH and EXIST believe the directory
     "costs",  # address of a word for each holder's number, as for EntryTable.find
     "boots",  # address of each holder's boot number
     "routes",  # address of one ROUTE for each connection of the fetching lane

@@ -62,8 +62,6 @@ class Routes:
         if has_all := node.has_whole_directory(now):
             boots, costs = node.directory.costs(node.roster.me, around.distance)
             board.boots[: len(boots)], board.costs[: len(costs)] = boots.view(np.int64), costs
-            present = node.roster.by_boot.values()
-            board.record["answers_lookups"] = all(each.member.learns_deletions for each in present)
         board.record["stall_ns"] = node.answer_timeout_ns
         board.record["patience_ns"] = node.settings.call_timeout_ms * MS // 2
         table = node.directory.table
