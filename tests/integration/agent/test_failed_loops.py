@@ -5,9 +5,9 @@ import re
 from contextlib import closing
 
 import pytest
-from kvlane.key_file import add_key
 
 from dpu_agent.security.audit_keys import make_key_pair
+from dpu_agent.security.cluster_key_file import add_key
 from host_driver.cluster import ClusterClient
 from host_driver.control import ControlClient
 from tests.support.agent_process import AgentProcess

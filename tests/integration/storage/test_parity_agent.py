@@ -4,8 +4,8 @@ import shutil
 from pathlib import Path
 
 import pytest
-from kvlane.key_file import add_key
 
+from dpu_agent.security.cluster_key_file import add_key
 from host_driver import KeyStatus, errors
 from tests.support.backup.backups import delete, disks, found, run, running, store
 from tests.support.conversations.chats import heard, host, say, stats

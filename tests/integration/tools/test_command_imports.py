@@ -56,8 +56,11 @@ def test_the_help_imports_no_large_library(tmp_path):
     assert not imported_by("--help", tmp_path) & {*COMPILER, "grpc", "numpy", "rich", "yaml"}
 
 
-def test_the_status_imports_neither_numpy_nor_the_agent(agent, tmp_path):
-    assert not imported_by(f"status {agent.control}", tmp_path) & {"numpy", "dpu_agent"}
+def test_the_status_imports_neither_numpy_nor_the_agents_upper_floors(agent, tmp_path):
+    modules = imported_by(f"status {agent.control}", tmp_path)
+    rooms = {name.split(".")[1] for name in modules if name.startswith("dpu_agent.")}
+    assert "numpy" not in modules
+    assert rooms <= {"base", "cluster"}
 
 
 @pytest.mark.slow
