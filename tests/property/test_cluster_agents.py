@@ -332,7 +332,7 @@ PLANTED = {
         {(DeletionJournal, "missed"): learn_only_after_an_absence},
     ),
     "a side that loses takes a copy away": Planted(
-        "a commit has too few copies", 7, {(parcels, "settle"): remove_the_losing_side}
+        "a commit has too few copies", 18, {(parcels, "settle"): remove_the_losing_side}
     ),
     "a fork discards its copies too early": Planted(
         "a commit has too few copies", 10, {(ConversationCopies, "spread"): spread_no_new_fork}

@@ -52,4 +52,4 @@ def test_help_says_where_keys_come_from_and_names_every_setting() -> None:
     settings = pydoc.plain(pydoc.render_doc(DriverConfig))
     assert all(f"``{field.name}``: " in settings for field in dataclasses.fields(DriverConfig))
     options = pydoc.plain(pydoc.render_doc(EmulatedOptions))
-    assert all(f"# {field.name}: " in options for field in dataclasses.fields(EmulatedOptions))
+    assert all(f"#{field.name}: " in options for field in dataclasses.fields(EmulatedOptions))
