@@ -97,9 +97,9 @@ RECIPES = {
         (
             f"{_SERVE} udp",
             f"{_KVLANE} replay --requests=5",
-            _tests("kvlane/kernels/native/test_key_batches"),
+            _tests("host_driver/integrations/test_key_batches"),
         ),
-        ("host_driver", "kvlane_tools.replay", "host_driver.integrations._digest_kernels"),
+        ("host_driver", "kvlane_tools.replay"),
     ),
     **{f"policy-{name}": Recipe((f"tests.warm.programs policy {name}",)) for name in POLICIES},
     warm_ups.TENANTS: Recipe(
