@@ -148,7 +148,7 @@ def overview(report: AgentReport) -> Iterator[tuple[str, str]]:
     named = f"kvlane {release}, " if release else ""
     yield "agent", f"{named}control API {report.agent['version']}"
     yield from _transports(report)
-    yield "NIC", str(report.agent["device"])
+    yield "device", str(report.agent["device"])
 
 
 def _hit_curve(

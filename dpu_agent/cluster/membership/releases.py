@@ -21,9 +21,8 @@ def require_supported(packet: Packet) -> None:
     for rumor in filter(None, map(read_rumor, packet.rumors)):
         if rumor.state < DEAD and not rumor.member.knows_partitions:  # the flag that came last
             raise _refusal(rumor.address)
-    if packet.HasField("attach") and _lacks_transports(
-        packet.attach
-    ):  # 0.2.0 gossips as 0.3.0 does
+    # A node of 0.2.0 gossips as one of 0.3.0 does.
+    if packet.HasField("attach") and _lacks_transports(packet.attach):
         raise _refusal(packet.sender)
 
 

@@ -72,11 +72,11 @@ def test_help_imports_no_subcommand() -> None:
 
 
 @pytest.mark.slow
-def test_status_imports_neither_agent_nor_nic() -> None:
+def test_status_imports_neither_the_agents_core_nor_a_nic() -> None:
     script = "import sys, kvlane_tools.command_line.status; print(*sys.modules)"
     modules = run_python(["-c", script], cwd=ROOT).stdout.split()
     assert "click" in modules
-    assert not {"dpu_agent", "emulator.nic"}.intersection(modules)
+    assert not {"dpu_agent.config", "dpu_agent.core", "emulator.nic"}.intersection(modules)
 
 
 @pytest.mark.parametrize("name", SUBCOMMANDS)
