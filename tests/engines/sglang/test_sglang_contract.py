@@ -195,7 +195,7 @@ def test_settings_that_cannot_be_used_are_named(
 def test_a_release_that_asks_for_more_is_refused_by_name(agent: EmulatedAgent) -> None:
     refused = rf"SGLang {re.escape(version('sglang'))} .*{NEW_METHOD}.*1\.0\.1"
     with (
-        one_more_method(HiCacheStorage, "host_driver.integrations.sglang"),
+        one_more_method(HiCacheStorage, "host_driver.integrations.sglang.backend"),
         pytest.raises(ConfigError, match=refused),
     ):
         attach(agent.control, host_pool())
