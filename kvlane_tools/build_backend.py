@@ -22,7 +22,7 @@ SWITCH = "KVLANE_BUILD_KERNELS"
 CHOICES = ("common", "all", "none")
 _FILES = ("pyproject.toml", "README.md", "LICENSE")
 _FOLDERS = ("proto", "dpu_agent", "host_driver", "emulator", "kvlane_tools")
-_COMPILED = Path("proto", "kvlane", "jit", "compiled")
+_COMPILED = Path("proto/kvlane/kernels/jit/compiled")
 _COMPILE = """
 import pathlib, platform, sys
 from kvlane.kernels.jit import catalogue, shipping
