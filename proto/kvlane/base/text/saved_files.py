@@ -11,7 +11,7 @@ import zlib
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, Any, cast
 
 from kvlane import limits
 from kvlane.base.text.byte_sizes import format_bytes
@@ -24,6 +24,12 @@ NOT_UTF_8 = (
     "A compressed file's name must end in .gz, .zst, .xz or .bz2"
 )
 
+_FASTEST_LEVELS = {
+    ".gz": {"compresslevel": 1},
+    ".bz2": {"compresslevel": 1},
+    ".xz": {"preset": 0},
+    ".zst": {"level": 1},
+}
 _PIPES = (Path("/dev/fd"), Path("/proc/self/fd"))
 
 
@@ -81,6 +87,15 @@ def title_of(path: Path) -> str:
     if path == STANDARD_INPUT:
         return "standard input"
     return "a pipe" if path.parent in _PIPES else path.name
+
+
+def create_file(path: Path) -> IO[bytes]:
+    """Create a file whose suffix chooses a compressor, so that ``open_text`` reads it."""
+    suffix = path.suffix.lower()
+    if suffix not in _FASTEST_LEVELS:
+        return path.open("xb")
+    open_packed, _ = _decompressor(suffix)  # these functions write too
+    return cast(IO[bytes], open_packed(path, "xb", **_FASTEST_LEVELS[suffix]))
 
 
 def read_text(path: Path, most_bytes: int = limits.MAX_SETTINGS_FILE_BYTES) -> str:
