@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gzip
 import math
 import os
 import shlex
@@ -14,7 +13,7 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import IO, cast
+from typing import IO
 
 import click
 
@@ -22,6 +21,7 @@ from dpu_agent.base.report.units import bytes_text
 from host_driver.control import ControlClient
 from kvlane.base.text.byte_sizes import parse_bytes
 from kvlane.base.text.plain_text import plain_text
+from kvlane.base.text.saved_files import create_file
 from kvlane.control.v1.traffic_pb2 import RecordRequest, RecordResponse
 from kvlane.errors import ConfigError
 from kvlane.limits import MAX_RECORDING_S
@@ -111,10 +111,10 @@ def record(
 ) -> None:
     """Write the lookups of the agent at TARGET into TRACE, for `kvlane plan` and `kvlane replay`.
 
-    TRACE is a new file, compressed if its name ends in .gz, or - for standard output. It has times
-    and random ids, and no tokens, keys or names. Ctrl-C or a closed terminal ends the recording
-    early and keeps the trace. This needs the permission administer. The exit code is 1 if no lookup
-    came.
+    TRACE is a new file, compressed if its name ends in .gz, .zst, .xz or .bz2, or - for standard
+    output. It has times and random ids, and no tokens, keys or names. Ctrl-C or a closed terminal
+    ends the recording early and keeps the trace. This needs the permission administer. The exit
+    code is 1 if no lookup came.
     """
     if tenant == "" or not duration_s > 0:
         raise click.UsageError("--tenant is empty, or --duration-s is no number; correct it")
@@ -150,8 +150,8 @@ def _created(path: Path) -> Iterator[IO[bytes]]:
         if path == _STANDARD_OUTPUT:
             yield sys.stdout.buffer
             return
-        with gzip.open(path, "xb", 1) if path.suffix == ".gz" else path.open("xb") as file:
-            yield cast(IO[bytes], file)
+        with create_file(path) as file:
+            yield file
     except OSError as error:
         raise ConfigError(
             f"{path}: cannot be written ({error.strerror}); name a file in a writable folder "

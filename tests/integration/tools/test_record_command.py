@@ -47,6 +47,18 @@ def test_a_recorded_replay_gives_the_same_hits_again(tmp_path):
 
 
 @pytest.mark.slow
+def test_plan_reads_a_recording_under_every_suffix(tmp_path):
+    keys, suffixes = random_keys(50), (".jsonl", ".gz", ".GZ", ".zst", ".xz", ".bz2")
+    with small_agent() as agent, host(agent) as dpu:
+        for suffix in suffixes:
+            trace = tmp_path / f"trace{suffix}"
+            with recording(agent, trace) as messages:
+                dpu.match(keys)
+            assert kvlane(*messages[-1].split()[2:], "--policies=lru").exit_code == 0
+            assert trace.read_bytes().startswith(b"{") == (suffix == ".jsonl")
+
+
+@pytest.mark.slow
 def test_prompts_beyond_one_command_are_recorded_whole(tmp_path):
     source, trace = tmp_path / "source.jsonl", tmp_path / "trace.jsonl.gz"
     lengths = 1500, 1024, 2600, 10, 3100, 1025, 2600
