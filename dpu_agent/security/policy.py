@@ -95,6 +95,8 @@ def _matches(name: str, patterns: Sequence[str]) -> bool:
 def read_policy_file(path: str) -> bytes:
     """Return the file's bytes, or raise ``ConfigError``."""
     try:
+        if Path(path).is_fifo():  # the agent reads it again and again, to follow its changes
+            raise UnreadableFileError("it is a pipe, and must be a file")
         return read_bytes(Path(path), MAX_SETTINGS_FILE_BYTES)
     except (OSError, UnreadableFileError) as error:
         raise ConfigError(

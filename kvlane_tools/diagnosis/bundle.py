@@ -19,6 +19,7 @@ from itertools import islice
 from pathlib import Path
 
 from kvlane.base.text.byte_sizes import format_bytes
+from kvlane.base.text.saved_files import UnreadableFileError, open_binary
 from kvlane.errors import ConfigError, KvlaneError
 from kvlane.kernels.jit.origin import host_name, origin
 from kvlane.limits import LOG_TAIL_BYTES, MAX_PIPED_LOG_BYTES
@@ -53,7 +54,11 @@ def versions() -> str:
 
 def end_of_log(path: Path) -> str:
     """Return the last whole lines of a log."""
-    with path.open("rb") as log:
+    try:
+        log = open_binary(path)
+    except UnreadableFileError as error:
+        raise ConfigError(f"{path}: {error}") from None
+    with log:
         if log.seekable():
             log.seek(max(0, path.stat().st_size - 2 * LOG_TAIL_BYTES))
         pieces = iter(partial(log.read, LOG_TAIL_BYTES), b"")

@@ -208,3 +208,5 @@ LOG_TAIL_BYTES = 2 << 20
 """The end of a log, which a support bundle takes."""
 MAX_PIPED_LOG_BYTES = 1 << 30
 """A log whose end can only be reached by reading all of it."""
+WRITER_WAIT_S = 10
+"""Time for which a named pipe may lack a writer."""

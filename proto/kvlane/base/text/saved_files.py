@@ -6,6 +6,8 @@ import bz2
 import gzip
 import io
 import lzma
+import os
+import select
 import sys
 import zlib
 from collections.abc import Callable, Iterator
@@ -34,12 +36,25 @@ _PIPES = (Path("/dev/fd"), Path("/proc/self/fd"))
 
 
 class UnreadableFileError(ValueError):
-    """A file is no text, or is too long. The message names the cause and the remedy."""
+    """A file is no text, is too long or has no writer. The message names cause and remedy."""
 
 
 def cause_of(error: Exception) -> str:
     """Return why a file cannot be read, for a message that has its own remedy."""
     return getattr(error, "strerror", None) or cause_in(error)
+
+
+def open_binary(path: Path) -> IO[bytes]:
+    """Open a file for reading. A named pipe that gets no writer raises ``UnreadableFileError``."""
+    file = open(path, "rb", opener=lambda name, flags: os.open(name, flags | os.O_NONBLOCK))  # noqa: SIM115
+    os.set_blocking(file.fileno(), True)
+    poll = select.poll()
+    poll.register(file, select.POLLIN)
+    # peek waits for a slow writer, and returns at once if there is none.
+    if not poll.poll(1000 * limits.WRITER_WAIT_S) and not file.peek(1):
+        file.close()
+        raise UnreadableFileError("it is a pipe that nobody writes to; name a file")
+    return file
 
 
 @contextmanager
@@ -48,10 +63,10 @@ def open_text(path: Path, *, errors: str = "strict") -> Iterator[IO[str]]:
 
     ``UnreadableFileError`` leaves the block if the file is damaged, cut off or not UTF-8.
     """
-    open_binary, damage = _decompressor(path.suffix.lower())
+    unpack, damage = _decompressor(path.suffix.lower())
     try:
-        binary = sys.stdin.buffer if path == STANDARD_INPUT else open_binary(path, "rb")
-        with io.TextIOWrapper(binary, "utf-8-sig", errors) as text:
+        binary = sys.stdin.buffer if path == STANDARD_INPUT else open_binary(path)
+        with binary, io.TextIOWrapper(unpack(binary), "utf-8-sig", errors) as text:
             yield text
     except UnicodeDecodeError as error:
         raise UnreadableFileError(NOT_UTF_8) from error
@@ -65,7 +80,7 @@ def open_text(path: Path, *, errors: str = "strict") -> Iterator[IO[str]]:
 
 
 def _decompressor(suffix: str) -> tuple[Callable[..., Any], tuple[type[Exception], ...]]:
-    """Return the function that opens such a file, and its errors for damaged content."""
+    """Return the function that unpacks such a file, and its errors for damaged content."""
     match suffix:
         case ".gz":
             return gzip.open, (EOFError, gzip.BadGzipFile, zlib.error)
@@ -79,7 +94,7 @@ def _decompressor(suffix: str) -> tuple[Callable[..., Any], tuple[type[Exception
             else:
                 from backports import zstd
             return zstd.open, (EOFError, zstd.ZstdError)
-    return open, ()
+    return lambda file: file, ()
 
 
 def title_of(path: Path) -> str:
@@ -115,7 +130,7 @@ def read_text(path: Path, most_bytes: int = limits.MAX_SETTINGS_FILE_BYTES) -> s
 
 def read_bytes(path: Path, most_bytes: int) -> bytes:
     """Read a whole file as it is; a longer one raises ``UnreadableFileError``."""
-    with path.open("rb") as file:
+    with open_binary(path) as file:
         return _read_all(file, most_bytes)
 
 

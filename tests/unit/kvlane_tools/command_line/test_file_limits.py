@@ -1,4 +1,4 @@
-"""Every reader of a user's file refuses one that is too long or endless."""
+"""Every reader of a user's file refuses one that is too long, endless or without a writer."""
 
 from __future__ import annotations
 
@@ -75,6 +75,22 @@ def test_a_whole_file_must_end(name: str, tmp_path: Path) -> None:
 def test_a_streamed_record_must_end(name: str) -> None:
     with pytest.raises(KvlaneError, match="a record is longer than 1,000"):
         STREAMED[name](ZEROS)
+
+
+@pytest.mark.parametrize("name", [*WHOLE, *STREAMED, "log"])
+def test_a_pipe_without_a_writer_is_refused(
+    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "WRITER_WAIT_S", 0)
+    os.mkfifo(path := tmp_path / "file")
+    with pytest.raises(KvlaneError, match="it is a pipe"):
+        {**WHOLE, **STREAMED, "log": end_of_log}[name](path)
+
+
+def test_a_policy_is_no_pipe_even_with_a_writer(tmp_path: Path) -> None:
+    os.mkfifo(path := tmp_path / "file")
+    with path.open("r+b", buffering=0), pytest.raises(KvlaneError, match="must be a file"):
+        read_policy_file(str(path))
 
 
 def test_a_log_must_end() -> None:

@@ -7,15 +7,19 @@ import gzip
 import io
 import lzma
 import os
+import select
 import sys
 import threading
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 
 import pytest
 import zstandard
 
+from kvlane import limits
 from kvlane.base.text.saved_files import UnreadableFileError, open_text, read_text
+from tests.support.waiting import wait_until
 
 TEXT = "first: ä\nsecond: 中文\n" * 300
 PACKERS: dict[str, Callable[[bytes], bytes]] = {
@@ -100,6 +104,21 @@ def test_a_pipe_may_bring_small_pieces(tmp_path: Path, read: Callable[[Path], st
     writer.start()
     assert read(path) == TEXT
     writer.join()
+
+
+@both_readers
+def test_a_pipe_waits_for_a_writer_that_is_silent_beyond_the_limit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, read: Callable[[Path], str]
+) -> None:
+    monkeypatch.setattr(limits, "WRITER_WAIT_S", 0)
+    os.mkfifo(path := tmp_path / "pipe")
+    with ThreadPoolExecutor(1) as pool:
+        with path.open("r+b", buffering=0) as pipe:
+            reading = pool.submit(read, path)
+            assert not wait([reading], timeout=0.05).done
+            pipe.write(b"late")
+            wait_until(lambda: not select.select([pipe], [], [], 0)[0])
+        assert reading.result() == "late"
 
 
 @both_readers
