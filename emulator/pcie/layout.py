@@ -57,14 +57,13 @@ CHANNEL_HEAD = 128
 """Written by the receiver: bytes ever taken out of the ring."""
 CHANNEL_VERDICT = 136
 """Written by the receiver: the ``WcStatus`` that the sender's oldest request ends with; 0: open."""
-# The word at 144 stays 0: with a 1 there, a released agent would work in this end's memory.
 CHANNEL_RING = PAGE_BYTES
 RING_BYTES = 256 << 10
 CHANNEL_LANDING = CHANNEL_RING + RING_BYTES
 """Written by the sender: the bytes that the receiver requested with ``FragmentKind.GET``."""
 LANDING_BYTES = 256 << 10
 LANDING_SLOTS = 8
-"""GETs under way to a revocable peer. Others may be too old for slots, and get one at a time."""
+"""GETs under way to a revocable peer. Any other gets one at a time, for the whole area."""
 CHANNEL_BYTES = CHANNEL_LANDING + LANDING_BYTES
 
 RING_HEADER_BYTES = 32

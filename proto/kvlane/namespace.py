@@ -16,8 +16,6 @@ from kvlane.limits import MAX_NAMESPACE_FIELD_CHARS
 
 HASH_ALGORITHM = "blake2b-256"
 HASH_VERSION = 1
-_MAX_PEER_FIELD_CHARS = 4096
-"""The longest path that Linux opens."""
 BY_HEAD = "/by head"
 """Ends the layout of a namespace in which each KV head has blocks of its own."""
 
@@ -60,9 +58,6 @@ class Namespace:
     hash_version: int = HASH_VERSION
 
     def __post_init__(self) -> None:
-        self._require_usable(MAX_NAMESPACE_FIELD_CHARS)
-
-    def _require_usable(self, max_chars: int) -> None:
         """Raise ``ConfigError`` for the first invalid field."""
         for field in fields(self):
             value = getattr(self, field.name)
@@ -72,11 +67,11 @@ class Namespace:
                 raise ConfigError(
                     f"namespace {field.name} must be {wanted.__name__}, not {value!r}"
                 )
-            if isinstance(value, str) and len(value) > max_chars:
+            if isinstance(value, str) and len(value) > MAX_NAMESPACE_FIELD_CHARS:
                 raise ConfigError(
                     f"namespace {field.name} has {len(value):,} characters, and at most "
-                    f"{max_chars:,} are allowed; use a shorter text that is as unique, such as a "
-                    f"hash of this one"
+                    f"{MAX_NAMESPACE_FIELD_CHARS:,} are allowed; use a shorter text that is as "
+                    f"unique, such as a hash of this one"
                 )
             if isinstance(value, str) and any("\ud800" <= char <= "\udfff" for char in value):
                 raise ConfigError(f"namespace {field.name} is not valid Unicode: {value!r}")
@@ -102,18 +97,6 @@ class Namespace:
             if name not in known:
                 raise ConfigError(f"unknown namespace field {name!r}")
         return cls(**values)  # type: ignore[arg-type]
-
-    @classmethod
-    def from_peer(cls, values: Mapping[str, object]) -> Namespace:
-        """Build the namespace that a host sent, with a value for every field.
-
-        Hosts of release 0.1.0 do not limit texts, so the agent accepts texts as long as a path.
-        """
-        namespace = cls.__new__(cls)
-        for field in fields(cls):
-            object.__setattr__(namespace, field.name, values[field.name])
-        namespace._require_usable(_MAX_PEER_FIELD_CHARS)
-        return namespace
 
     def require_same(self, offered: Namespace) -> None:
         """Raise ``NamespaceMismatchError`` for the first field in which ``offered`` differs."""

@@ -104,7 +104,7 @@ class ValueIndex:
 
 
 def _replaces(one: Deletion, other: Deletion) -> bool:
-    """A member of an earlier release applies only the deletions that name it as away."""
+    """Return whether ``one`` makes ``other`` needless. Fencing needs each name in ``away``."""
     if other.is_binding and other.away and not one.is_binding:
         return False
     if one.stamp == other.stamp and other.store_id not in (0, one.store_id):

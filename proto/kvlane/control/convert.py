@@ -116,9 +116,7 @@ def namespace_from_message(message: control_pb2.Namespace) -> Namespace:
     A missing field counts as zero or empty, because a guessed dtype or layout could hide a
     mismatch.
     """
-    return Namespace.from_peer(
-        {field.name: getattr(message, field.name) for field in fields(Namespace)}
-    )
+    return Namespace(**{field.name: getattr(message, field.name) for field in fields(Namespace)})
 
 
 def session_name(session_id: int) -> str:

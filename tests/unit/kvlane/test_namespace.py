@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from kvlane.control.convert import namespace_from_message, namespace_message
 from kvlane.errors import ConfigError, NamespaceMismatchError
 from kvlane.limits import MAX_NAMESPACE_FIELD_CHARS
 from kvlane.namespace import HASH_ALGORITHM, HASH_VERSION, Namespace
@@ -128,13 +129,9 @@ def test_a_text_has_a_limit_that_the_error_names(field: str) -> None:
         Namespace(**{field: longest + "x"})  # type: ignore[arg-type]
 
 
-def test_a_host_of_an_earlier_release_may_send_any_path() -> None:
-    values = dataclasses.asdict(Namespace(model="m"))
-    path = "/" + "x" * 4095
-    received = Namespace.from_peer(values | {"model": path})
-    assert received.model == path
-    assert Namespace.from_peer(values) == Namespace(model="m")
-    with pytest.raises(ConfigError, match="model has 4,097 characters"):
-        Namespace.from_peer(values | {"model": path + "x"})
-    with pytest.raises(ConfigError, match="printable name"):
-        Namespace.from_peer(values | {"name": ""})
+def test_a_peers_namespace_has_the_same_limit() -> None:
+    message = namespace_message(Namespace(model="x" * MAX_NAMESPACE_FIELD_CHARS))
+    assert namespace_from_message(message).model == message.model
+    message.model += "x"
+    with pytest.raises(ConfigError, match="model has 513 characters"):
+        namespace_from_message(message)
