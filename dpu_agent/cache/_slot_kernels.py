@@ -103,12 +103,6 @@ def pins(table: SlotTable) -> NDArray[np.uint32]:
     return held
 
 
-def is_guessed(table: SlotTable) -> NDArray[np.bool_]:
-    """Return, for every slot, whether its block was prefetched and is still unread."""
-    guessed: NDArray[np.bool_] = (table["hold"] & np.uint32(_GUESSED)) != 0
-    return guessed
-
-
 def are_spared(table: SlotTable) -> NDArray[np.bool_]:
     """Return, for every slot, whether its block is about to become persistent."""
     spared: NDArray[np.bool_] = (table["hold"] & np.uint32(_SPARED)) != 0

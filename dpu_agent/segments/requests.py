@@ -129,8 +129,3 @@ class Usage:
         """Share of the used bytes that are dead."""
         used = self.live_bytes + self.dead_bytes
         return self.dead_bytes / used if used else 0.0
-
-    @property
-    def write_amplification(self) -> float:
-        """Bytes written to the files for each byte that callers appended."""
-        return self.written_bytes / self.user_bytes if self.user_bytes else 1.0

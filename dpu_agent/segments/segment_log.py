@@ -8,12 +8,9 @@ import resource
 import secrets
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any
-
-import numpy as np
 
 from dpu_agent.segments.config import SegmentLogConfig
-from dpu_agent.segments.entry_list import DESCRIBING, HELD_ENTRY, Life
+from dpu_agent.segments.entry_list import DESCRIBING, Life
 from dpu_agent.segments.io_queue import IoQueue, Workers
 from dpu_agent.segments.layout import MAX_ENTRIES_PER_BATCH, EntryFlags
 from dpu_agent.segments.locations import NOWHERE, incarnation_of
@@ -135,11 +132,6 @@ class SegmentLog:
         """Return all live records, including the recovered ones."""
         kept = (each for part in self.listed() for each in _kept_in(part))
         return iter({each.key: each for each in kept}.values())
-
-    def live_entries(self, tell: TellUnlisted = lambda _: None) -> Any:
-        """Return the entries of ``listed`` as one array of ``HELD_ENTRY``."""
-        parts = [each.entries for each in self.listed(tell)]
-        return np.concatenate([np.zeros(0, HELD_ENTRY), *parts])
 
     def fetch(self, records: Sequence[Record]) -> Sequence[ItemStatus]:
         """Read records by key, and wait. One with another checksum or length is NOT_FOUND."""

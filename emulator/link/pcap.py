@@ -129,12 +129,7 @@ class PcapLink(LinkWrapper):
         self._file = RecordFile(target)
         address = IPv6Address(link.gid)
         name = f"{address.ipv4_mapped or address} port {link.udp_port}"
-        self._file.append(section_header(_APPLICATION) + interface_description(name), 0)
-
-    @property
-    def lost_packets(self) -> int:
-        """The number of packets not captured because of a write error."""
-        return self._file.lost_records
+        self._file.append(section_header(_APPLICATION) + interface_description(name))
 
     def move_onto(self, link: Link) -> None:
         """Go on capturing above another link on the same socket."""
@@ -165,7 +160,7 @@ class PcapLink(LinkWrapper):
                 packet, comment = shown_packet(datagram)
                 blocks.append(enhanced_packet(packet, at_ns, direction, comment))
         if blocks:
-            self._file.append(b"".join(blocks), len(blocks))
+            self._file.append(b"".join(blocks))
             self.packets_left -= len(blocks)
             if not self.packets_left:
                 self.on_full()

@@ -123,10 +123,6 @@ class RegionTable:
             raise VerbsError(f"0x{key:x} is not the key of a memory window")
         self.table[index].key = 0
 
-    def current_key(self, key: int) -> int:
-        """Return a window's current key, given any earlier key."""
-        return int(self.table[self._index(key)].key)
-
     def _entry(self, key: int) -> Any:
         index = self._index(key)
         if not 0 < index < len(self.table) or self.table[index].key != key:

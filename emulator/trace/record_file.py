@@ -17,7 +17,7 @@ class RecordFile:
     """Appends whole records without buffering, so a killed process leaves a readable file.
 
     The first error, such as a full disk, stops the recording with one warning. A partly written
-    record is cut off, and later records are only counted.
+    record is cut off, and later records are dropped.
     """
 
     def __init__(self, target: FileTarget) -> None:
@@ -29,14 +29,11 @@ class RecordFile:
             self._file = target
         self._nbytes = 0
         self._recording = True
-        self.lost_records = 0
-        """Records that came after the recording had ended."""
 
-    def append(self, data: bytes, records: int = 1) -> bool:
-        """Write ``data``, which holds that many records; False when they are lost."""
+    def append(self, data: bytes) -> None:
+        """Write ``data``, which holds whole records."""
         if not self._recording:
-            self.lost_records += records
-            return False
+            return
         try:
             left = memoryview(data)
             while left:
@@ -44,14 +41,12 @@ class RecordFile:
             self._file.flush()
         except (OSError, ValueError) as error:  # ValueError: the owner has closed it
             self._recording = False
-            self.lost_records += records
             if self._owned:
                 with suppress(OSError):
                     self._file.truncate(self._nbytes)
             _log.warning("recording to %s stopped: %s", getattr(self._file, "name", "file"), error)
-            return False
+            return
         self._nbytes += len(data)
-        return True
 
     def close(self) -> None:
         """Stop recording; later records are lost without a warning."""

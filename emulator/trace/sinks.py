@@ -25,11 +25,6 @@ class JsonLines:
     def __init__(self, target: FileTarget) -> None:
         self._file = RecordFile(target)
 
-    @property
-    def lost_events(self) -> int:
-        """Number of events that could not be written."""
-        return self._file.lost_records
-
     def __call__(self, event: Event) -> None:
         """Write an event."""
         self._file.append(json.dumps(event.as_record(), separators=(",", ":")).encode() + b"\n")

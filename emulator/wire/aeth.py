@@ -6,7 +6,6 @@ from dataclasses import dataclass
 from enum import IntEnum
 from typing import Annotated, ClassVar
 
-from emulator.wire.errors import require_bits
 from emulator.wire.layout import Structure, span
 
 SYNDROME = slice(0, 1)
@@ -62,21 +61,6 @@ class Aeth(Structure):
     msn: Annotated[int, span(MSN)]
     """Messages that the responder has completed, modulo 2**24."""
 
-    @classmethod
-    def ack(cls, msn: int, credit_count: int = UNLIMITED_CREDITS) -> Aeth:
-        """A positive acknowledgment."""
-        return cls(_syndrome(SyndromeClass.ACK, credit_count), msn)
-
-    @classmethod
-    def rnr_nak(cls, msn: int, timer_code: int) -> Aeth:
-        """Receiver not ready: retry after ``RNR_TIMER_NS[timer_code]``."""
-        return cls(_syndrome(SyndromeClass.RNR_NAK, timer_code), msn)
-
-    @classmethod
-    def nak(cls, msn: int, code: NakCode) -> Aeth:
-        """A negative acknowledgment."""
-        return cls(_syndrome(SyndromeClass.NAK, code), msn)
-
     @property
     def syndrome_class(self) -> SyndromeClass:
         """The kind of answer; the reserved bit 7 is ignored."""
@@ -86,8 +70,3 @@ class Aeth(Structure):
     def syndrome_value(self) -> int:
         """Credit count, RNR timer code or ``NakCode``, by the class."""
         return self.syndrome & 0x1F
-
-
-def _syndrome(kind: SyndromeClass, value: int) -> int:
-    require_bits(value, SYNDROME_VALUE_BITS, f"AETH {kind.name} value")
-    return kind << SYNDROME_VALUE_BITS | value

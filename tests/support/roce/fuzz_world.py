@@ -19,7 +19,7 @@ from emulator.wire.packet import RocePacket
 from kvlane.transport.verbs.enums import AccessFlags, MwType, QpState, QpType, WrOpcode
 from kvlane.transport.verbs.protocols import QpOptions
 from tests.support.roce.frame_strategies import new_frame
-from tests.support.roce.roce_pair import ALL_ACCESS, QKEY, Frame, Pair, reseal
+from tests.support.roce.roce_pair import ALL_ACCESS, QKEY, Frame, Pair, current_key, reseal
 from tests.support.roce.roce_work import part, post, post_receive, receive, to_port, towards, work
 
 OUTCOMES = (
@@ -93,7 +93,7 @@ class FuzzWorld:
         )
         post(self.port, bind)
         self.port.transmit(0)
-        return self.engine.regions.current_key(window)
+        return current_key(self.engine, window)
 
     def _further_qps(self) -> list[int]:
         """One of each kind, one on the shared queue, one in each state."""

@@ -9,7 +9,7 @@ from emulator.wire.aeth import NakCode
 from emulator.wire.feth import Feth, Placement, Selectivity
 from kvlane.transport.verbs.enums import AccessFlags, MwType, QpType, SendFlags, WrOpcode
 from kvlane.transport.verbs.protocols import QpOptions
-from tests.support.roce.roce_pair import ALL_ACCESS, Frame, Pair
+from tests.support.roce.roce_pair import ALL_ACCESS, Frame, Pair, current_key
 from tests.support.roce.roce_work import (
     part,
     pattern,
@@ -134,7 +134,7 @@ def _invalidations(gid: GidMaker, frames: list[Frame]) -> None:
         post(pair.b, bind)
         pair.run()
         post_receive(pair.b, receive([part(remote)]))
-        key = pair.b.engine.regions.current_key(window)
+        key = current_key(pair.b.engine, window)
         post(pair.a, work(WrOpcode.SEND_WITH_INV, [part(local, 0, length)], imm=key))
         pair.run()
 

@@ -315,3 +315,8 @@ class LossyChannel:
             if self._rng.random() < duplicate:
                 out.append(frame)
         return out + held
+
+
+def current_key(engine: RoceEngine, key: int) -> int:
+    """Return a memory window's current key, given any earlier one."""
+    return int(engine.regions.table[key >> 8 & engine.regions.index_mask].key)

@@ -9,7 +9,7 @@ from numpy.typing import NDArray
 
 from dpu_agent.cache._extent_kernels import NO_ROW, Extents, class_of, hole_after
 from dpu_agent.cache._index_kernels import find_all
-from dpu_agent.cache._slot_kernels import SlotState, is_guessed, pins, states
+from dpu_agent.cache._slot_kernels import _GUESSED, SlotState, pins, states
 from dpu_agent.cache.policy.tenant_shares import TenantShares
 from dpu_agent.cache.store import BlockStore
 
@@ -127,7 +127,7 @@ def _check_ledger(store: BlockStore) -> None:
     }
     for name, count in counted.items():
         _require(getattr(stats, name) == count, f"stats().{name} is {count}")
-    guessed = is_guessed(table)
+    guessed = (table["hold"] & _GUESSED) != 0
     _require(not guessed[~published].any(), "only a published block is marked as prefetched")
     guesses = store.guesses()
     _require(guesses.open == np.count_nonzero(guessed), "guesses().open counts the marked blocks")

@@ -160,7 +160,7 @@ def test_write_amplification_of_compaction_is_bounded(tmp_path: Path) -> None:
         index = {n: moves.get(at, at) for n, at in index.items()}
     usage = log.usage()
     assert usage.compacted_bytes <= usage.user_bytes
-    assert usage.write_amplification < 2.3
+    assert usage.written_bytes < 2.3 * usage.user_bytes
     log.close()
 
 

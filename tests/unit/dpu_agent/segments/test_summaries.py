@@ -177,7 +177,7 @@ def test_a_record_without_summary_and_header_is_a_loss_but_is_still_served(tmp_p
         flip(path, FIRST_BATCH + 130)
         assert contents(log, BLOCK_BYTES).keys() == WANTED.keys() - {0}
         assert (told, log.losses) == ([True], 1)
-        log.live_entries((unlisted := []).append)
+        list(log.listed((unlisted := []).append))
         assert unlisted == [1]
         compact_all(log)
         assert fetch(log, first.location, BLOCK_BYTES)[0].name == "OK"

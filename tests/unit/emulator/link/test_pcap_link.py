@@ -164,7 +164,6 @@ def test_a_full_disk_ends_the_capture_and_nothing_else(
         for psn in range(3):
             assert link.send(burst_of(sealed(psn=psn), sealed())) == 2
     assert ends[1].receive(Burst(8, 4096), 0) == 6
-    assert link.lost_packets == 6
     assert [record.levelname for record in caplog.records] == ["WARNING"]
     assert "No space left" in caplog.text
 
@@ -174,9 +173,9 @@ import resource
 from emulator.trace.record_file import RecordFile
 resource.setrlimit(resource.RLIMIT_FSIZE, (1000, 1000))
 file = RecordFile("limited")
-results = [file.append(bytes([n]) * 300) for n in range(5)]
-assert results == [True, True, True, False, False], results
-assert file.lost_records == 2, file.lost_records
+for n in range(5):
+    file.append(bytes([n]) * 300)
+file.append(b"would fit")
 """
 
 
@@ -201,13 +200,13 @@ def test_short_writes_are_continued(ends: tuple[MemoryLink, MemoryLink], tmp_pat
 
 
 def test_a_file_that_its_owner_closes_ends_the_capture(
-    ends: tuple[MemoryLink, MemoryLink],
+    ends: tuple[MemoryLink, MemoryLink], caplog: pytest.LogCaptureFixture
 ) -> None:
     file = io.BytesIO()
     link = PcapLink(ends[0], file, Clock())
     file.close()
     assert link.send(burst_of(sealed())) == 1
-    assert link.lost_packets == 1
+    assert "recording to file stopped" in caplog.text
 
 
 def test_the_wrapped_link_is_all_that_it_was(

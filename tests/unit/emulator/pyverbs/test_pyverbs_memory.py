@@ -29,6 +29,7 @@ from emulator.pyverbs.pyverbs_error import PyverbsRDMAError, PyverbsUserError
 from emulator.pyverbs.wr import SGE
 from emulator.pyverbs.xrcd import XRCD, XRCDInitAttr
 from kvlane.errors import VerbsError
+from tests.support.roce.roce_pair import current_key
 
 LOCAL = ibv_access_flags.IBV_ACCESS_LOCAL_WRITE
 REMOTE = LOCAL | ibv_access_flags.IBV_ACCESS_REMOTE_WRITE
@@ -295,7 +296,7 @@ def test_a_window_is_freed_whatever_its_key_is_by_then(pd: PD) -> None:
     window.rkey = inc_rkey(window.rkey)
     window.close()
     with pd.ctx.port.nic.engine() as engine:
-        assert engine.regions.current_key(window.rkey) == 0
+        assert current_key(engine, window.rkey) == 0
 
 
 def test_there_are_two_types_of_window(pd: PD) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from emulator.wire.aeth import Aeth
+from emulator.wire.aeth import UNLIMITED_CREDITS, Aeth
 from emulator.wire.atomic_eth import AtomicAckEth
 from emulator.wire.frames import Burst
 from emulator.wire.opcode import Opcode
@@ -248,7 +248,9 @@ def test_an_answer_of_the_wrong_kind_ends_the_connection() -> None:
     local, remote = script.port.region(8), script.pair.a.region(8)
     post(script.port, work(ADD, [part(local)], **towards(remote)))
     assert script.requests() == ["FETCH_ADD 0"]
-    script.respond(Opcode.RC_RDMA_READ_RESPONSE_ONLY, 0, Aeth.ack(1), payload=bytes(8))
+    script.respond(
+        Opcode.RC_RDMA_READ_RESPONSE_ONLY, 0, Aeth(UNLIMITED_CREDITS, 1), payload=bytes(8)
+    )
     assert statuses(script.port.poll()) == [WcStatus.BAD_RESP_ERR]
 
 
@@ -259,9 +261,11 @@ def test_an_answer_counts_once() -> None:
         post(script.port, work(ADD, [part(local, 8 * i, 8)], **towards(remote), wr_id=i))
     assert script.requests() == ["FETCH_ADD 0", "FETCH_ADD 1"]
     for value in (7, 8):
-        script.respond(Opcode.RC_ATOMIC_ACKNOWLEDGE, 0, Aeth.ack(1), AtomicAckEth(value))
+        script.respond(
+            Opcode.RC_ATOMIC_ACKNOWLEDGE, 0, Aeth(UNLIMITED_CREDITS, 1), AtomicAckEth(value)
+        )
     assert wr_ids(script.port.poll()) == [0]
     assert word(local) == 7
-    script.respond(Opcode.RC_ATOMIC_ACKNOWLEDGE, 1, Aeth.ack(2), AtomicAckEth(9))
+    script.respond(Opcode.RC_ATOMIC_ACKNOWLEDGE, 1, Aeth(UNLIMITED_CREDITS, 2), AtomicAckEth(9))
     assert wr_ids(script.port.poll()) == [1]
     assert word(local, 8) == 9

@@ -6,7 +6,7 @@ import pytest
 
 from emulator.roce.attributes import QpAttributes, QpMask
 from emulator.roce.engine import AsyncEvent
-from emulator.wire.aeth import Aeth
+from emulator.wire.aeth import UNLIMITED_CREDITS, Aeth
 from emulator.wire.atomic_eth import AtomicAckEth
 from emulator.wire.opcode import Opcode
 from kvlane.transport.verbs.enums import EventType, QpState, SendFlags, WcStatus, WrOpcode
@@ -18,7 +18,9 @@ FENCED = SendFlags.SIGNALED | SendFlags.FENCE
 
 
 def answer_read(script: Script, psn: int, nbytes: int = 8) -> None:
-    script.respond(Opcode.RC_RDMA_READ_RESPONSE_ONLY, psn, Aeth.ack(1), payload=bytes(nbytes))
+    script.respond(
+        Opcode.RC_RDMA_READ_RESPONSE_ONLY, psn, Aeth(UNLIMITED_CREDITS, 1), payload=bytes(nbytes)
+    )
 
 
 def test_without_a_fence_a_send_overtakes_no_read_but_does_not_wait() -> None:
@@ -53,7 +55,7 @@ def test_a_fenced_request_waits_for_reads_and_atomics(opcode: WrOpcode, name: st
     assert script.requests() == ["RDMA_READ_REQUEST 0", "FETCH_ADD 1"]
     answer_read(script, 0)
     assert script.requests() == []
-    script.respond(Opcode.RC_ATOMIC_ACKNOWLEDGE, 1, Aeth.ack(2), AtomicAckEth(5))
+    script.respond(Opcode.RC_ATOMIC_ACKNOWLEDGE, 1, Aeth(UNLIMITED_CREDITS, 2), AtomicAckEth(5))
     assert script.requests() == [f"{name} 2"]
 
 

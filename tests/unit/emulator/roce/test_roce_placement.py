@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from emulator.wire.aeth import Aeth
+from emulator.wire.aeth import UNLIMITED_CREDITS, Aeth
 from emulator.wire.atomic_eth import AtomicAckEth
 from emulator.wire.feth import Feth, Placement, Selectivity
 from emulator.wire.opcode import Opcode
@@ -22,7 +22,7 @@ from kvlane.transport.verbs.enums import (
     WrOpcode,
 )
 from kvlane.transport.verbs.protocols import QpOptions
-from tests.support.roce.roce_pair import ALL_ACCESS, Pair, Region
+from tests.support.roce.roce_pair import ALL_ACCESS, Pair, Region, current_key
 from tests.support.roce.roce_placement import (
     FLUSHABLE,
     GLOBAL,
@@ -343,7 +343,7 @@ def test_a_window_opens_for_a_flush_what_its_bind_names(opens: bool) -> None:
     access = AccessFlags.REMOTE_WRITE | (AccessFlags.FLUSH_GLOBAL if opens else 0)
     post(pair.b, bind(window, region, access))
     pair.run()
-    region.key = pair.b.engine.regions.current_key(window)
+    region.key = current_key(pair.b.engine, window)
     post(pair.a, flush(region, length=32))
     pair.run()
     wanted = WcStatus.SUCCESS if opens else WcStatus.REM_ACCESS_ERR
@@ -444,7 +444,7 @@ def test_a_plain_acknowledgement_is_not_enough(which: int) -> None:
     script.acknowledge(0)
     assert script.port.poll() == []
     assert script.requests() == [["ATOMIC_WRITE 0", "FLUSH 0"][which]]
-    script.respond(Opcode.RC_RDMA_READ_RESPONSE_ONLY, 0, Aeth.ack(1))
+    script.respond(Opcode.RC_RDMA_READ_RESPONSE_ONLY, 0, Aeth(UNLIMITED_CREDITS, 1))
     assert statuses(script.port.poll()) == [WcStatus.SUCCESS]
 
 
@@ -454,9 +454,11 @@ def test_an_answer_of_the_wrong_kind_ends_the_connection(which: int, kind: str) 
     script = Script()
     posted(script, which)
     if kind == "value":
-        script.respond(Opcode.RC_ATOMIC_ACKNOWLEDGE, 0, Aeth.ack(1), AtomicAckEth(1))
+        script.respond(Opcode.RC_ATOMIC_ACKNOWLEDGE, 0, Aeth(UNLIMITED_CREDITS, 1), AtomicAckEth(1))
     else:
-        script.respond(Opcode.RC_RDMA_READ_RESPONSE_ONLY, 0, Aeth.ack(1), payload=bytes(8))
+        script.respond(
+            Opcode.RC_RDMA_READ_RESPONSE_ONLY, 0, Aeth(UNLIMITED_CREDITS, 1), payload=bytes(8)
+        )
     assert statuses(script.port.poll()) == [WcStatus.BAD_RESP_ERR]
 
 
@@ -465,7 +467,7 @@ def test_data_is_no_answer_to_an_atomic() -> None:
     local, remote = script.port.region(8), script.pair.a.region(8)
     post(script.port, work(WrOpcode.ATOMIC_FETCH_AND_ADD, [part(local)], **towards(remote)))
     assert script.requests() == ["FETCH_ADD 0"]
-    script.respond(Opcode.RC_RDMA_READ_RESPONSE_ONLY, 0, Aeth.ack(1))
+    script.respond(Opcode.RC_RDMA_READ_RESPONSE_ONLY, 0, Aeth(UNLIMITED_CREDITS, 1))
     assert statuses(script.port.poll()) == [WcStatus.BAD_RESP_ERR]
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from emulator.wire.aeth import Aeth
+from emulator.wire.aeth import UNLIMITED_CREDITS, Aeth
 from emulator.wire.imm import Ieth
 from emulator.wire.opcode import Opcode
 from kvlane.transport.verbs.enums import (
@@ -17,7 +17,7 @@ from kvlane.transport.verbs.enums import (
     WcStatus,
     WrOpcode,
 )
-from tests.support.roce.roce_pair import Pair, Port, Region
+from tests.support.roce.roce_pair import Pair, Port, Region, current_key
 from tests.support.roce.roce_script import NAK_ACCESS, Script, reth
 from tests.support.roce.roce_work import (
     part,
@@ -88,7 +88,7 @@ def bound(kind: MwType, **how: object) -> tuple[Pair, Region, int, int]:
     pair.run()
     (wc,) = pair.b.poll()
     assert (wc.status, wc.opcode) == (WcStatus.SUCCESS, WcOpcode.BIND_MW)
-    assert pair.b.engine.regions.current_key(window) == key
+    assert current_key(pair.b.engine, window) == key
     return pair, region, window, key
 
 
@@ -343,7 +343,9 @@ def test_a_fenced_invalidation_waits_for_the_reads_before_it() -> None:
     assert script.requests() == ["RDMA_READ_REQUEST 0"]
     access = script.port.engine.regions.table[window >> 8]
     assert access.length == 256, "still open while the READ is under way"
-    script.respond(Opcode.RC_RDMA_READ_RESPONSE_ONLY, 0, Aeth.ack(1), payload=bytes(8))
+    script.respond(
+        Opcode.RC_RDMA_READ_RESPONSE_ONLY, 0, Aeth(UNLIMITED_CREDITS, 1), payload=bytes(8)
+    )
     script.packets()
     assert wr_ids(script.port.poll()) == [1, 2]
     assert access.length == 0

@@ -137,7 +137,6 @@ def test_json_lines_hold_the_same() -> None:
             "cause": "REMOTE_ACCESS_ERROR",
         }
     ] * 2
-    assert sink.lost_events == 1
 
 
 def test_every_packet_can_be_written_as_json(frames: list[Frame]) -> None:

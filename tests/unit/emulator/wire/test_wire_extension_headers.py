@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from emulator.wire.aeth import RNR_TIMER_NS, Aeth, NakCode, SyndromeClass
+from emulator.wire.aeth import RNR_TIMER_NS, UNLIMITED_CREDITS, Aeth, NakCode, SyndromeClass
 from emulator.wire.atomic_eth import AtomicAckEth, AtomicEth
 from emulator.wire.deth import Deth
 from emulator.wire.errors import WireError
@@ -76,32 +76,27 @@ def test_reth_longer_than_a_message_may_be_is_refused() -> None:
 
 
 @pytest.mark.parametrize(
-    ("aeth", "syndrome", "kind"),
+    ("value", "syndrome", "kind"),
     [
-        (Aeth.ack(5), 0x1F, SyndromeClass.ACK),
-        (Aeth.ack(5, credit_count=3), 0x03, SyndromeClass.ACK),
-        (Aeth.rnr_nak(5, timer_code=25), 0x39, SyndromeClass.RNR_NAK),
-        (Aeth.nak(5, NakCode.PSN_SEQUENCE_ERROR), 0x60, SyndromeClass.NAK),
-        (Aeth.nak(5, NakCode.INVALID_REQUEST), 0x61, SyndromeClass.NAK),
-        (Aeth.nak(5, NakCode.REMOTE_ACCESS_ERROR), 0x62, SyndromeClass.NAK),
-        (Aeth.nak(5, NakCode.REMOTE_OPERATIONAL_ERROR), 0x63, SyndromeClass.NAK),
-        (Aeth.nak(5, NakCode.INVALID_RD_REQUEST), 0x64, SyndromeClass.NAK),
+        (UNLIMITED_CREDITS, 0x1F, SyndromeClass.ACK),
+        (3, 0x03, SyndromeClass.ACK),
+        (25, 0x39, SyndromeClass.RNR_NAK),
+        (NakCode.PSN_SEQUENCE_ERROR, 0x60, SyndromeClass.NAK),
+        (NakCode.INVALID_REQUEST, 0x61, SyndromeClass.NAK),
+        (NakCode.REMOTE_ACCESS_ERROR, 0x62, SyndromeClass.NAK),
+        (NakCode.REMOTE_OPERATIONAL_ERROR, 0x63, SyndromeClass.NAK),
+        (NakCode.INVALID_RD_REQUEST, 0x64, SyndromeClass.NAK),
     ],
 )
-def test_syndromes(aeth: Aeth, syndrome: int, kind: SyndromeClass) -> None:
-    assert aeth.syndrome == syndrome
+def test_syndromes(value: int, syndrome: int, kind: SyndromeClass) -> None:
+    aeth = Aeth.parse(bytes([syndrome, 0, 0, 5]))
     assert aeth.syndrome_class is kind
-    assert aeth.syndrome_value == syndrome & 0x1F
+    assert aeth.syndrome_value == value
     assert aeth.msn == 5
 
 
 def test_reserved_syndromes_have_a_class_of_their_own() -> None:
     assert Aeth(0x40, 0).syndrome_class is SyndromeClass.RESERVED
-
-
-def test_a_syndrome_value_of_six_bits_does_not_spill_into_the_class() -> None:
-    with pytest.raises(WireError, match="RNR_NAK"):
-        Aeth.rnr_nak(0, timer_code=32)
 
 
 def test_rnr_timers() -> None:

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from emulator.wire.aeth import Aeth
+from emulator.wire.aeth import UNLIMITED_CREDITS, Aeth
 from emulator.wire.bth import Bth
 from emulator.wire.errors import WireError
 from emulator.wire.imm import ImmDt
@@ -78,13 +78,17 @@ def test_cut_by_a_word_the_pad_count_still_rules() -> None:
 
 
 def test_forged_pad_does_not_make_a_negative_payload() -> None:
-    ack = RocePacket(Bth(Opcode.RC_ACKNOWLEDGE, dest_qp=1, psn=2), (Aeth.ack(1),)).emit()
+    ack = RocePacket(
+        Bth(Opcode.RC_ACKNOWLEDGE, dest_qp=1, psn=2), (Aeth(UNLIMITED_CREDITS, 1),)
+    ).emit()
     with pytest.raises(WireError, match="headers and pad"):
         RocePacket.parse(with_pad_count(ack, 3) + ICRC)
 
 
 def test_ack_with_payload() -> None:
-    ack = RocePacket(Bth(Opcode.RC_ACKNOWLEDGE, dest_qp=1, psn=2), (Aeth.ack(1),)).emit()
+    ack = RocePacket(
+        Bth(Opcode.RC_ACKNOWLEDGE, dest_qp=1, psn=2), (Aeth(UNLIMITED_CREDITS, 1),)
+    ).emit()
     with pytest.raises(WireError, match="no payload"):
         RocePacket.parse(ack + bytes(4) + ICRC)
 
@@ -105,7 +109,7 @@ def test_missing_and_surplus_headers() -> None:
     with pytest.raises(WireError, match="takes the headers Aeth, not none"):
         RocePacket(bth)
     with pytest.raises(WireError, match="not Aeth \\+ ImmDt"):
-        RocePacket(bth, (Aeth.ack(1), ImmDt(1)))
+        RocePacket(bth, (Aeth(UNLIMITED_CREDITS, 1), ImmDt(1)))
 
 
 def test_pad_count_must_fit_the_payload() -> None:
