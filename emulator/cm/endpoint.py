@@ -78,7 +78,7 @@ class Endpoint:
     """Addresses, device and communication of one CM ID."""
 
     error: ClassVar[type[Exception]] = CmError
-    """What a failed call raises, with a message and an errno."""
+    """The exception class of failed calls, which takes a message and an errno."""
     is_ipv6_only = False
 
     def __init__(

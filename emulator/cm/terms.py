@@ -31,7 +31,7 @@ _BEFORE = {QpState.INIT: QpState.RESET, QpState.RTR: QpState.INIT, QpState.RTS: 
 
 @dataclass(frozen=True, slots=True)
 class Offer:
-    """What a program proposes when it connects or accepts (``rdma_conn_param``)."""
+    """The parameters with which a program connects or accepts (``rdma_conn_param``)."""
 
     responder_resources: int
     initiator_depth: int

@@ -37,21 +37,21 @@ def plain_crc32(seed: int, data: bytes) -> int:
 class TestCrc32:
     @pytest.mark.parametrize("seed", [0, 1, 0xDEADBEEF, 0x80000000, 0xFFFFFFFF])
     @pytest.mark.parametrize("length", [*range(18), 63, 64, 65, 1031])
-    def test_is_that_of_zlib(self, length: int, seed: int) -> None:
+    def test_the_checksum_equals_zlibs(self, length: int, seed: int) -> None:
         for start in (0, 1, 3, 8):
             expected = zlib.crc32(DATA[start : start + length].tobytes(), seed)
             assert crc32(seed, DATA.ctypes.data + start, length) == expected
 
-    def test_is_that_of_its_definition(self) -> None:
+    def test_the_checksum_follows_its_definition(self) -> None:
         assert crc32(5, DATA.ctypes.data, 333) == plain_crc32(5, DATA[:333].tobytes())
 
-    def test_continues_from_the_checksum_of_what_went_before(self) -> None:
+    def test_a_checksum_continues_from_that_of_the_earlier_bytes(self) -> None:
         whole = crc32(0, DATA.ctypes.data, len(DATA))
         for cut in (0, 1, 7, 2048, len(DATA)):
             first = crc32(0, DATA.ctypes.data, cut)
             assert crc32(first, DATA.ctypes.data + cut, len(DATA) - cut) == whole
 
-    def test_is_the_check_value_of_the_algorithm(self) -> None:
+    def test_the_checksum_of_the_digits_is_the_algorithms_check_value(self) -> None:
         digits = np.frombuffer(b"123456789", np.uint8)
         assert crc32(0, digits.ctypes.data, 9) == 0xCBF43926
 
