@@ -56,11 +56,22 @@ def test_the_help_imports_no_large_library(tmp_path):
     assert not imported_by("--help", tmp_path) & {*COMPILER, "grpc", "numpy", "rich", "yaml"}
 
 
-def test_the_status_imports_neither_numpy_nor_the_agents_upper_floors(agent, tmp_path):
+def test_the_status_imports_no_numpy_no_emulator_and_only_listed_modules_of_the_agent(
+    agent, tmp_path
+):
     modules = imported_by(f"status {agent.control}", tmp_path)
-    rooms = {name.split(".")[1] for name in modules if name.startswith("dpu_agent.")}
-    assert "numpy" not in modules
-    assert rooms <= {"base", "cluster"}
+    assert not modules & {"numpy", "emulator"}
+    assert {name for name in modules if name.startswith("dpu_agent.")} == {
+        "dpu_agent.base",
+        "dpu_agent.base.hit_rate",
+        "dpu_agent.base.report",
+        "dpu_agent.base.report.hit_curve",
+        "dpu_agent.base.report.units",
+        "dpu_agent.base.tier_sizes",
+        "dpu_agent.cluster",
+        "dpu_agent.cluster.membership",
+        "dpu_agent.cluster.membership.forgetting",
+    }
 
 
 @pytest.mark.slow

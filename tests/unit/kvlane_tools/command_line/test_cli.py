@@ -71,14 +71,6 @@ def test_help_imports_no_subcommand() -> None:
     assert run.stdout.strip() == "[]", run.stderr
 
 
-@pytest.mark.slow
-def test_status_imports_neither_the_agents_core_nor_a_nic() -> None:
-    script = "import sys, kvlane_tools.command_line.status; print(*sys.modules)"
-    modules = run_python(["-c", script], cwd=ROOT).stdout.split()
-    assert "click" in modules
-    assert not {"dpu_agent.config", "dpu_agent.core", "emulator.nic"}.intersection(modules)
-
-
 @pytest.mark.parametrize("name", SUBCOMMANDS)
 def test_every_subcommand_can_be_imported_and_explains_itself(name: str) -> None:
     result = kvlane(name, "--help")
