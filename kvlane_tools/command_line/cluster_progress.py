@@ -17,7 +17,7 @@ _LOOK_EVERY_S = 1.0
 
 
 def drain_text(figures: Mapping[str, float]) -> str:
-    """Describe the running or the last drain; empty without one, and for older agents."""
+    """Describe the running or the last drain; empty without one."""
     if figures.get("drain_running"):
         return f"running; {_remaining_text(figures, 'drain')}"
     if figures.get("drain_finished"):

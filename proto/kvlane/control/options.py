@@ -15,7 +15,7 @@ MIN_PING_INTERVAL_MS = 5_000
 """The server drops a client that pings more often."""
 FIRST_RECONNECT_BACKOFF_MS = 100
 MAX_ANSWER_BYTES = 64 << 20
-"""The largest answer that a client takes: older agents list namespaces without a limit."""
+"""The largest answer that a client takes."""
 MAX_RECONNECT_BACKOFF_MS = 1_000
 """gRPC's own maximum of two minutes would hide an agent that was started again."""
 

@@ -205,7 +205,7 @@ async def test_client_refuses_an_agent_of_another_major_version() -> None:
 
 
 class TalkativeAgent(control_pb2_grpc.AgentServiceServicer):
-    """An agent of release 0.1.0 lists every namespace, however long the message becomes."""
+    """An agent whose answer is longer than gRPC's default limit."""
 
     async def GetStats(  # noqa: N802
         self, request: control_pb2.GetStatsRequest, context: object
@@ -214,7 +214,7 @@ class TalkativeAgent(control_pb2_grpc.AgentServiceServicer):
         return control_pb2.GetStatsResponse(namespaces=[entry] * 50)
 
 
-async def test_client_takes_long_statistics_of_an_earlier_release() -> None:
+async def test_client_takes_a_long_answer() -> None:
     server = aio.server(options=SERVER_OPTIONS)
     add_AgentServiceServicer_to_server(TalkativeAgent(), server)  # type: ignore[no-untyped-call]
     port = server.add_insecure_port("127.0.0.1:0")
@@ -351,19 +351,3 @@ async def test_closed_client_says_so(client: ControlClient) -> None:
         client.get_capabilities()
     with pytest.raises(SessionError, match="closed"):
         client.watch("sessions/1", NewsLog())
-
-
-async def test_a_host_of_an_earlier_release_attaches_with_a_longer_text(
-    core: FakeCore, stub: control_pb2_grpc.AgentServiceStub
-) -> None:
-    namespace = convert.namespace_message(NAMESPACE)
-    namespace.model = "/models/" + "m" * 2000
-    request = control_pb2.OpenSessionRequest(
-        client_version=convert.version_message(),
-        client_name="test",
-        namespace=namespace,
-        endpoint=convert.endpoint_message(ENDPOINT),
-        queue_depth=1,
-    )
-    await stub.OpenSession(request)
-    assert core.namespaces["chat"].model == namespace.model

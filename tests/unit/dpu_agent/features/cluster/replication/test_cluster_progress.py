@@ -17,7 +17,7 @@ def test_the_time_left_forgets_blocks_that_needed_no_transfer():
     assert (progress.remaining_blocks, progress.remaining_s) == (0, 0)
 
 
-def test_the_status_names_the_time_left_and_nothing_for_an_older_agent():
+def test_the_status_names_the_time_left_and_nothing_without_work():
     figures = {"repair_remaining_blocks": 64e6, "repair_remaining_seconds": 476_837.2}
     assert repair_text(figures) == "running; 64,000,000 blocks to go, about 5 d 12 h"
     assert repair_text({"repairing": 1, "repair_remaining_blocks": 0}) == "running"
