@@ -36,6 +36,7 @@ from kvlane.transport.verbs.backends import transport_of_device
 from kvlane.transport.verbs.enums import AccessFlags
 from kvlane.transport.verbs.health import WatchedDevice
 from kvlane.transport.verbs.protocols import Device, MemoryRegion, QpEndpoint
+from kvlane.transport.verbs.transports import UDP
 
 _log = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -61,10 +62,9 @@ class Lane:
         on_failure: Callable[[int, str], None],
         on_death: Callable[[BaseException], None],
         tier: LaneTier | None = None,
-        starts_on_demand: bool = False,
     ) -> None:
         """Both callbacks come from the lane's thread; see ``CapsuleServer`` and ``DataWorker``.
-        With ``starts_on_demand``, that thread starts at the first ``connect``."""
+        That thread starts at the first ``connect``, unless its device is an emulated NIC."""
         self.device = blocks.pool.device
         self.transport = transport_of_device(self.device)
         self._probed: list[MemoryRegion] = []
@@ -90,7 +90,8 @@ class Lane:
         self._fairness: Fairness | None = None
         if tier is not None:
             tier.attach(self.server, self.worker)
-        if not starts_on_demand:
+        # Only its lane drives an emulated NIC, which must answer its network and switch.
+        if self.transport == UDP:
             self.worker.start()
 
     async def run(self, function: Callable[[], T]) -> T:

@@ -31,7 +31,6 @@ from dpu_agent.tiers.lower_tiers import LowerTiers
 from kvlane.transport.verbs.backends import transport_of_device
 from kvlane.transport.verbs.health import WatchedDevice
 from kvlane.transport.verbs.protocols import Device
-from kvlane.transport.verbs.transports import UDP
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,9 +69,7 @@ class Lanes:
             for blocks in ports:
                 # A new session takes the emptiest lane of a port, so none exceeds its share.
                 most = math.ceil(parts.limits.max_sessions / rivals[_place_of(blocks)])
-                # Only its lane drives an emulated NIC, which must answer its network and switch.
-                on_demand = transport_of_device(blocks.pool.device) != UDP
-                self._start(blocks, spin_us, most, on_demand=on_demand)
+                self._start(blocks, spin_us, most)
         except BaseException:
             for lane in self.each:
                 lane.stop()
@@ -80,7 +77,7 @@ class Lanes:
                 parts.lower.close()
             raise
 
-    def _start(self, blocks: Blocks, spin_us: int, most_sessions: int, *, on_demand: bool) -> Lane:
+    def _start(self, blocks: Blocks, spin_us: int, most_sessions: int) -> Lane:
         parts = self._parts
         lane = Lane(
             blocks,
@@ -90,7 +87,6 @@ class Lanes:
             on_failure=parts.on_failure,
             on_death=parts.on_death,
             tier=parts.lower.new_lane() if parts.lower else None,
-            starts_on_demand=on_demand,
         )
         self.each.append(lane)
         lane.add_offload(parts.offload)
@@ -103,8 +99,9 @@ class Lanes:
     def add(self, device: Device, blocks: Blocks) -> Lane:
         """Start a further lane, which does not spin and may take all sessions."""
         pool = PayloadPool(device, blocks.pool.arena)
-        most = self._parts.limits.max_sessions
-        return self._start(replace(blocks, pool=pool), 0, most, on_demand=False)
+        lane = self._start(replace(blocks, pool=pool), 0, self._parts.limits.max_sessions)
+        lane.worker.start()  # it accepts its own connections
+        return lane
 
     async def stop(self, *, writes_out: Callable[[], bool]) -> None:
         """Stop the lanes, write memory to the SSDs if ``writes_out()``, and close the tiers."""

@@ -108,7 +108,7 @@ def test_one_retrieve_wants_blocks_over_several_transports() -> None:
     ("option", "transport"),
     [
         ("--workers=1", "udp"),
-        ("--link=pcie", "udp"),
+        ("--link=pcie", "tcp"),
         ("--set=cluster.device_options={link: pcie}", "shm"),
         ("--set=cluster.listen='[::1]:0'", "tcp"),
     ],

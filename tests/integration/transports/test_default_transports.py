@@ -11,6 +11,7 @@ import pytest
 import host_driver
 from dpu_agent.config import AgentConfig
 from dpu_agent.runtime.process import run_agent
+from dpu_agent.security.cluster_key_file import add_key
 from kvlane.base.settings.config import load_mapping
 from kvlane.errors import ConfigError
 from tests.support.driver.driver_calls import chain, payload
@@ -23,7 +24,7 @@ SETTINGS = {
 }
 
 
-def beside_an_agent(check):
+def beside_an_agent(check, **settings):
     """Run an agent in this thread, and ``check(address)`` in another."""
 
     def check_and_stop(address):
@@ -35,7 +36,7 @@ def beside_an_agent(check):
     with ThreadPoolExecutor(1) as pool:
         checks = []
         code = run_agent(
-            load_mapping(AgentConfig, SETTINGS),
+            load_mapping(AgentConfig, SETTINGS | settings),
             announce=lambda ready: checks.append(pool.submit(check_and_stop, ready.control)),
         )
         checks[0].result()
@@ -56,8 +57,11 @@ def resident_bytes():
 
 
 @pytest.mark.slow
-def test_a_lane_runs_only_from_its_first_session_on():
+@pytest.mark.parametrize("is_node", [False, True])
+def test_a_lane_runs_only_from_its_first_session_on(is_node, tmp_path):
     before = lane_threads()
+    add_key(keys_file := tmp_path / "keys")
+    cluster = {"listen": "127.0.0.1:0", "key_file": str(keys_file)} if is_node else {}
 
     def check(address):
         assert not lane_threads() - before
@@ -71,7 +75,7 @@ def test_a_lane_runs_only_from_its_first_session_on():
                 reader.retrieve(keys, found)
                 assert (found == blocks).all()
 
-    beside_an_agent(check)
+    beside_an_agent(check, cluster=cluster)
     assert not lane_threads() - before
 
 

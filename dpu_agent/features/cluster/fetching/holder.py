@@ -142,6 +142,7 @@ class Holder:
     async def _attach(self, session: _Session) -> None:
         """Make and connect the session's queues beside the sender, and then hand them over."""
         number, _, sender, worker = session
+        worker.start()
         queues = await sender.set_up.run(sender.new_queues, PeerQueues.close)
         try:
             theirs = await self._exchange(session, queues)

@@ -58,7 +58,8 @@ def member_transports(config: AgentConfig) -> tuple[str, ...]:
     if binding_option(verbs, config.cluster.device_options):
         return (transport_of(verbs, config.cluster.device_options),)
     if binding_option(verbs, config.device.options):
-        return UDP, TCP
+        is_nic = config.cluster.device_options or transport_of(verbs, config.device.options) == UDP
+        return (UDP, TCP) if is_nic else (TCP,)
     may_share = memory_domain() and not config.security.tls_directory
     served = config.transports()
     if not config.device.transports:

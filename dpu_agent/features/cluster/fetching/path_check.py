@@ -63,6 +63,7 @@ class PathCheck:
         A failure raises a ``KvlaneError``. The caller sets the time limit.
         """
         lane = self._lane
+        lane.worker.start()
         device = lane.device
         remote = endpoint_from_message(theirs.endpoint)
         options = replace(self._options, peer_gid=remote.gid)

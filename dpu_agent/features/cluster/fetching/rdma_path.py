@@ -30,6 +30,7 @@ from dpu_agent.features.cluster.fetching.sender import Sender
 from dpu_agent.features.cluster.fetching.transport_choice import TransportChoice
 from dpu_agent.features.cluster.transport.edge import Edge
 from dpu_agent.security.upkeep import follow_rejections
+from kvlane.transport.verbs.transports import UDP
 
 _log = logging.getLogger(__name__)
 
@@ -48,8 +49,8 @@ class RdmaPath:
         for transport, devices in self._devices.items():
             self._add_transport(parts, transport, devices)
         holder = Holder(edge, parts.blocks, self._ports)
-        for port in self._ports.values():
-            port.worker.start()
+        if UDP in self._ports:  # as with lanes, the others start with their first session
+            self._ports[UDP].worker.start()
         board = WantBoard(most * len(self._lanes))
         self._boards = [LaneBoard(board, most * index) for index in range(len(self._lanes))]
         self._routes = Routes(edge.node, board, blocks.store.shape.capacity_bytes)

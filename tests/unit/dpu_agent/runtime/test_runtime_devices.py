@@ -106,6 +106,9 @@ def test_agent_node_and_host_agree_on_the_traffic_class(name, traffic_class):
         ("cluster.device_options.listen=127.0.0.1:9", True),
         ("cluster.device_options.listen=127.0.0.1:9 device.transports=tcp", False),
         ("device.transports=tcp,udp", True),
+        ("device.options.link=pcie", False),
+        ("device.options.link=pcie cluster.device_options.listen=127.0.0.1:9", True),
+        ("device.options.link=udp", True),
     ],
 )
 def test_a_node_has_an_emulated_nic_only_if_a_setting_asks_for_it(settings, has_udp):
