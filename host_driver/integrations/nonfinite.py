@@ -45,6 +45,7 @@ _TYPES = {
     "bfloat16": FloatType(2, 0x7F80, 0x7F80),
     "float8_e4m3fn": FloatType(1, 0x7F, 0x7F),
     "float8_e5m2": FloatType(1, 0x7C, 0x7C),
+    "float8_e8m0fnu": FloatType(1, 0xFF, 0xFF),
     "float8_e4m3fnuz": FloatType(1, 0xFF, 0x80),
     "float8_e5m2fnuz": FloatType(1, 0xFF, 0x80),
 }
@@ -100,27 +101,6 @@ def page_of(kind: FloatType | None, nbytes: int) -> Page:
     return Page(nbytes, (Span(kind, 0, nbytes),) if kind and nbytes else ())
 
 
-def latent_page(
-    token_bytes: int, nbytes: int, *, is_fnuz: bool | None, is_by_token: bool = False
-) -> Page:
-    """Describe FlashMLA's FP8 formats by the bytes of a token. An unknown one has no spans.
-
-    ``is_by_token`` says that the bytes are a mere run of tokens, and no page of the kernel.
-    """
-    fp8 = _TYPES["float8_e4m3fn"] if is_fnuz is False else None
-    scales, rotary = _TYPES["float32"], _TYPES["bfloat16"]
-    # DeepSeek-V4 and V4.1 keep their one-byte scales behind all tokens.
-    stride, parts = {
-        656: (656, ((fp8, 0, 512), (scales, 512, 16), (rotary, 528, 128))),
-        584: (576, ((fp8, 0, 448), (rotary, 448, 128))),
-        528: (512, ((fp8, 0, 512),)),
-    }.get(token_bytes, (0, ()))
-    if is_by_token and stride != token_bytes:
-        return Page(nbytes)
-    tokens = nbytes // token_bytes
-    return Page(nbytes, tuple(Span(kind, at, n, tokens, stride) for kind, at, n in parts if kind))
-
-
 class FloatLayout:
     """The places of a block's floating values."""
 
@@ -156,6 +136,28 @@ class FloatLayout:
     def _table(self) -> NDArray[np.int64]:
         rows = [(*_words_of(span.type), *span[1:]) for span in self.spans]
         return np.array(rows, np.uint64).view(np.int64)
+
+
+class AmbiguousLayout(FloatLayout):
+    """A block in host memory whose parts each have one of several formats, and do not tell which.
+
+    A part passes if it is finite in any of them. A wrong format takes some of the other bytes for
+    NaN, and a token of NaN fills so many bytes that each format finds it.
+    """
+
+    def __init__(self, parts: Iterable[Sequence[Sequence[Page]]]) -> None:
+        """Each of the ``parts`` lists its formats, and each format its pages."""
+        super().__init__()
+        self._parts = list[list[FloatLayout]]()
+        for formats in parts:
+            self._parts.append([FloatLayout([Page(self.nbytes), *pages]) for pages in formats])
+            self.nbytes = self._parts[-1][0].nbytes
+
+    def count_finite(self, blocks: Blocks) -> int:
+        """Count the blocks before the first one with a part that is finite in no format."""
+        for formats in self._parts:
+            blocks = blocks[: max(layout.count_finite(blocks) for layout in formats)]
+        return len(blocks)
 
 
 def _count_finite_blocks(layouts: Sequence[FloatLayout], blocks: Blocks) -> int:

@@ -11,17 +11,19 @@ import torch
 
 from host_driver.integrations.nonfinite import (
     PLAIN_FP8_MULTIPLE,
+    AmbiguousLayout,
     FloatLayout,
     FloatTest,
     Page,
     float_type,
     fp8_type,
-    latent_page,
     page_of,
 )
+from host_driver.integrations.packed_records import INDEXER_BYTES, NVFP4_SETTING, record_page
 from kvlane.errors import ConfigError
 
 _MOST_LAYOUTS = 256
+_PAGE_TOKENS = (1, 2, 4, 8, 16, 32, 64, 128, 256)
 
 
 def float_test_of(objects: Sequence[Any], kv_dtype: str) -> FloatTest:
@@ -46,19 +48,34 @@ def _layout_of(
 ) -> FloatLayout:
     """Describe an object's tensors, unless a serialiser has left other bytes in their place."""
     pairs = zip(shapes, dtypes, strict=False)
-    layout = FloatLayout(_page_of(shape, dtype, kv_dtype) for shape, dtype in pairs)
+    layout = AmbiguousLayout(_formats_of(shape, dtype, kv_dtype) for shape, dtype in pairs)
     return layout if layout.nbytes == nbytes else FloatLayout()
 
 
-def _page_of(shape: Any, dtype: Any, kv_dtype: str) -> Page:
+def _formats_of(shape: Any, dtype: Any, kv_dtype: str) -> list[list[Page]]:
     nbytes, is_fnuz = math.prod(shape) * dtype.itemsize, None if torch.version.hip else False
     if dtype != torch.uint8 or len(shape) <= 1:  # a serialiser's bytes have one axis
-        return page_of(float_type(dtype), nbytes)
-    if shape[-1] % PLAIN_FP8_MULTIPLE:
-        return latent_page(shape[-1], nbytes, is_fnuz=is_fnuz, is_by_token=True)
+        return [[page_of(float_type(dtype), nbytes)]]
+    if shape[-1] % PLAIN_FP8_MULTIPLE or kv_dtype == NVFP4_SETTING:
+        return _record_formats(shape, is_fnuz=is_fnuz)
     if not kv_dtype:
         raise ConfigError(
             "an object holds raw bytes, which cannot be tested for NaN without their type; "
             'name it as "kv_dtype" in adapter_params, for example "fp8_e4m3"'
         )
-    return page_of(fp8_type(kv_dtype, is_fnuz=is_fnuz), nbytes)
+    return [[page_of(fp8_type(kv_dtype, is_fnuz=is_fnuz), nbytes)]]
+
+
+def _record_formats(shape: Any, *, is_fnuz: bool | None) -> list[list[Page]]:
+    """LMCache copies the engine's pages as they are, and does not tell their size."""
+    token_bytes, tokens = shape[-1], math.prod(shape[:-1])
+    by_token = record_page(token_bytes, tokens * token_bytes, is_fnuz=is_fnuz, is_by_token=True)
+    # It repacks the FP8 indexer by token, and some records have no tail.
+    is_certain = by_token == record_page(token_bytes, by_token.nbytes, is_fnuz=is_fnuz)
+    if is_certain or token_bytes == INDEXER_BYTES:
+        return [[by_token]]
+    return [
+        [record_page(token_bytes, n * token_bytes, is_fnuz=is_fnuz)] * (tokens // n)
+        for n in _PAGE_TOKENS
+        if not shape[-2] % n
+    ]

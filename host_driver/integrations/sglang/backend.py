@@ -269,7 +269,7 @@ class KvlaneHiCache(HiCacheStorage):
         # A draft model's raw bytes may have another type than the one that the server names.
         is_named = name in (PoolName.KV, PoolName.SWA)
         kv_dtype = namespace.kv_dtype.partition(" ")[2] if is_named else ""
-        return _Pool(pages, namespace, pages.floats(kv_dtype))
+        return _Pool(pages, namespace, pages.floats(str(name), kv_dtype))
 
     def _announced(self, outcome: T, extra_info: Any) -> T:
         """Offer the pages that SGLang has described for a transfer, and return its outcome."""

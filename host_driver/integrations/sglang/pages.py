@@ -15,13 +15,15 @@ from numpy.typing import NDArray
 
 from host_driver.integrations.nonfinite import (
     PLAIN_FP8_MULTIPLE,
+    AmbiguousLayout,
     FloatLayout,
     float_type,
     fp8_type,
-    latent_page,
     page_of,
 )
+from host_driver.integrations.packed_records import record_page
 from host_driver.integrations.releases import SGLANG
+from host_driver.integrations.sglang.raw_floats import possible_rows
 from kvlane.errors import ConfigError
 
 Part = NDArray[np.uint8]
@@ -29,8 +31,6 @@ Part = NDArray[np.uint8]
 
 _IN_PLACE = ("page_first", "page_first_direct", "page_head")
 _SCATTERED = "layer_first"
-_V4_TOKEN_BYTES, _V4_ALIGNMENT_BYTES = 584, 576
-_V4_COMPRESSIONS = (1, 4, 128)
 
 
 class PoolPages:
@@ -64,28 +64,30 @@ class PoolPages:
             raise ValueError(f"a page has {sum(self.part_bytes)} bytes, not {len(octets)}")
         return np.split(octets, np.cumsum(self.part_bytes)[:-1])
 
-    def floats(self, kv_dtype: str) -> list[FloatLayout]:
+    def floats(self, name: str, kv_dtype: str) -> list[FloatLayout]:
         """Describe each part's values. ``kv_dtype`` names the type of raw keys and values."""
         pool, is_fnuz = self._pool, None if torch.version.hip else False
         fp8 = fp8_type(kv_dtype, is_fnuz=is_fnuz) if pool.dtype == torch.uint8 else None
         token_bytes = getattr(pool, "kv_cache_dim", 0)
-        if tokens := _tokens_of_v4_row(pool):
-            row = latent_page(_V4_TOKEN_BYTES, tokens * _V4_TOKEN_BYTES, is_fnuz=is_fnuz)
-            row = row._replace(nbytes=pool.item_bytes)
-            by_bytes = {n: FloatLayout([row] * (n // row.nbytes)) for n in set(self.part_bytes)}
+        if rows := possible_rows(pool, name, is_fnuz=is_fnuz):
+            row_bytes = sum(page.nbytes for page in rows[0])
+            by_bytes = {
+                nbytes: AmbiguousLayout([[row * (nbytes // row_bytes) for row in rows]])
+                for nbytes in set(self.part_bytes)
+            }
             return [by_bytes[nbytes] for nbytes in self.part_bytes]
         layouts = {}
         for dtype, nbytes in (parts := list(zip(self._types(), self.part_bytes, strict=True))):
             if fp8 and token_bytes % PLAIN_FP8_MULTIPLE:
-                page = latent_page(token_bytes, nbytes, is_fnuz=is_fnuz, is_by_token=True)
+                page = record_page(token_bytes, nbytes, is_fnuz=is_fnuz, is_by_token=True)
             else:
-                is_plain = dtype is not None and (token_bytes or hasattr(pool, "head_num"))
+                is_plain = token_bytes or hasattr(pool, "head_num")
                 page = page_of(float_type(dtype) or (fp8 if is_plain else None), nbytes)
             layouts[dtype, nbytes] = FloatLayout([page])
         return [layouts[part] for part in parts]
 
     def _types(self) -> list[Any]:
-        """The element type of each part; None for MXFP8's scales, whose 1.0 looks like NaN."""
+        """The element type of each part. MXFP8's scales are exponents."""
         raise NotImplementedError
 
     def _parts(self, indices: Any) -> list[Part]:
@@ -116,7 +118,7 @@ class PagesInPlace(PoolPages):
     def _types(self) -> list[Any]:
         scales = [getattr(self._pool, f"{each}_scale_host", None) for each in "kv"]
         types = [
-            None if any(tensor is each for each in scales) else tensor.dtype
+            torch.float8_e8m0fnu if any(tensor is each for each in scales) else tensor.dtype
             for tensor in _tensors(self._pool)
         ]
         typed = list(zip(self.memory, types, strict=True))
@@ -138,20 +140,21 @@ class CopiedPages(PoolPages):
 
     def __init__(self, pool: Any) -> None:
         super().__init__(pool)
-        self.part_bytes = (pool.get_dummy_flat_data_page().nbytes,)
+        page = pool.get_dummy_flat_data_page()
+        self.part_bytes, self._dtype = (page.nbytes,), page.dtype
 
     def accept(self, indices: Any, parts: Sequence[Part], arrived: NDArray[np.bool_]) -> None:
         """Copy pages that have arrived into the pool."""
         for index, part, is_there in zip(self._firsts(indices), parts, arrived, strict=True):
             if is_there:
-                page = torch.from_numpy(part).view(self._pool.dtype)
+                page = torch.from_numpy(part).view(self._dtype)
                 self._pool.set_from_flat_data_page(index, page)
 
     def _parts(self, indices: Any) -> list[Part]:
         return [octets_of(self._pool.get_data_page(index)) for index in self._firsts(indices)]
 
     def _types(self) -> list[Any]:
-        return [self._pool.get_dummy_flat_data_page().dtype]
+        return [self._dtype]
 
     def _firsts(self, indices: Any) -> list[int]:
         firsts: list[int] = indices[:: self._page_indices].tolist()
@@ -170,7 +173,7 @@ class EmptyPages(PoolPages):
         """Return the byte that stands for a page."""
         return [np.zeros(1, np.uint8)]
 
-    def floats(self, kv_dtype: str) -> list[FloatLayout]:  # noqa: ARG002
+    def floats(self, name: str, kv_dtype: str) -> list[FloatLayout]:  # noqa: ARG002
         """Return a layout without values."""
         return [FloatLayout()]
 
@@ -203,17 +206,6 @@ def _require_scales(pool: Any) -> None:
         raise ConfigError(
             f"the pages of a {type(pool).__name__} lack their scales; use another --kv-cache-dtype"
         )
-
-
-def _tokens_of_v4_row(pool: Any) -> int:
-    """Count the tokens in one layer's page of DeepSeek-V4's keys; 0 for any other format."""
-    if getattr(pool, "page_aligned_only", True):
-        return 0
-    for tokens in (pool.page_size // each for each in _V4_COMPRESSIONS):
-        nbytes = tokens * _V4_TOKEN_BYTES
-        if pool.item_bytes == nbytes + -nbytes % _V4_ALIGNMENT_BYTES:
-            return int(tokens)
-    return 0
 
 
 def _flat(numbers: Sequence[Any]) -> list[int]:

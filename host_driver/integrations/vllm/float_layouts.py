@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Mapping
 from typing import Any
 
@@ -16,12 +17,14 @@ from host_driver.integrations.nonfinite import (
     Span,
     float_type,
     fp8_type,
-    latent_page,
     page_of,
 )
+from host_driver.integrations.packed_records import NVFP4_SETTING, V41_BYTES, record_page
+from host_driver.integrations.releases import VLLM
 from host_driver.integrations.vllm.layer_forms import specs_by_layer
 
 _SCALE_BYTES = 4
+_V41_BY_TOKEN_SINCE = (0, 35)
 _UNSCALED_MODES = ("NONE", "FP8_PER_TENSOR")
 """In vLLM's other modes of quantisation, scales lie between the values."""
 
@@ -97,17 +100,20 @@ def _page_of(engine: Any, spec: Any, nbytes: int, layer: Any) -> Page:
         parts = (fp8, 0, at), (float_type(torch.float32), at, _SCALE_BYTES)
         runs = nbytes // half_bytes
         return Page(nbytes, tuple(Span(t, at, n, runs, half_bytes) for t, at, n in parts if t))
+    setting = getattr(layer, "kv_cache_dtype", None) or engine.cache_config.cache_dtype
+    is_nvfp4 = setting == NVFP4_SETTING and (mode != "NONE" or cell_bytes in V41_BYTES)
+    if is_latent and spec.dtype == torch.uint8 and (cell_bytes % PLAIN_FP8_MULTIPLE or is_nvfp4):
+        release = tuple(map(int, re.findall(r"\d+", VLLM.version)))
+        is_by_token = cell_bytes in V41_BYTES and release >= _V41_BY_TOKEN_SINCE
+        return record_page(cell_bytes, nbytes, is_fnuz=is_fnuz, is_by_token=is_by_token)
     if mode not in _UNSCALED_MODES:
         return Page(nbytes)
     if spec.dtype != torch.uint8:
         return page_of(float_type(spec.dtype), nbytes)
-    if is_latent and cell_bytes % PLAIN_FP8_MULTIPLE:
-        return latent_page(cell_bytes, nbytes, is_fnuz=is_fnuz)
     # Indexers and packed records keep raw bytes too, whatever the cache's type.
     is_packed = is_latent and (mode == "NONE" or spec.state_content_bytes is not None)
     if is_packed or cell_bytes % PLAIN_FP8_MULTIPLE:
         return Page(nbytes)
-    setting = getattr(layer, "kv_cache_dtype", None) or engine.cache_config.cache_dtype
     return page_of(fp8_type(setting, is_fnuz=is_fnuz), nbytes)
 
 

@@ -36,6 +36,39 @@ def test_a_store_ends_before_the_object_with_nan(new_adapter, tensors, kv_dtype,
     assert adapter.plugin.report_status()["nonfinite"] == 4 - stored
 
 
+@pytest.mark.parametrize(
+    ("token_bytes", "value_bytes", "page_tokens", "kv_dtype"),
+    [
+        (584, 576, 64, ""),
+        (584, 576, 2, ""),
+        (528, 512, 32, ""),
+        (528, 512, 1, ""),
+        (288, 256, 64, "nvfp4_ds_mla"),
+        (132, 128, 1, ""),
+        (68, 64, 64, ""),
+    ],
+)
+def test_deepseeks_records_are_tested_whatever_the_engines_page_size(
+    new_adapter, token_bytes, value_bytes, page_tokens, kv_dtype
+):
+    adapter, noise = new_adapter(kv_dtype=kv_dtype), torch.Generator().manual_seed(0)
+    wait_until(lambda: adapter.plugin.report_status()["is_healthy"])
+    keys = object_keys(3, model_name=f"{token_bytes} {page_tokens}")
+    objects, is_fp4 = adapter.objects(3, nbytes=64 * token_bytes), token_bytes in (288, 68)
+    for each in objects:
+        each.metadata.shapes = [torch.Size((1, 1, 64, token_bytes))]
+        each.metadata.dtypes = [torch.uint8]
+        pages = each.raw_data.view(-1, page_tokens * token_bytes)
+        values = pages[:, : page_tokens * value_bytes].unflatten(1, (page_tokens, -1))
+        pages.fill_(0x7F if token_bytes in (584, 528, 68) else 0x38)  # finite scales
+        values.random_(0, 256 if is_fp4 else 0x7F, generator=noise)
+        values[..., 448:576:2] |= 0x7F if token_bytes == 584 else 0  # low bytes of bfloat16
+    (pages[-1, -4:] if is_fp4 else values[-1, -1, :128]).fill_(0xFF)
+    assert not adapter.store(keys, objects).is_successful()
+    assert adapter.look_up(keys) == [0, 1]
+    assert adapter.plugin.report_status()["nonfinite"] == 1
+
+
 def test_raw_keys_and_values_are_not_stored_without_their_type(adapter, caplog):
     keys, objects = object_keys(1), adapter.objects(1)
     objects[0].metadata.shapes = [torch.Size((2, HALF))]

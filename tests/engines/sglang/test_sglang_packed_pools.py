@@ -12,7 +12,7 @@ import torch
 from tests.engines.sglang.host_pools import LAYERS, PAGE, PAGES, host_pool  # first: a stand-in
 
 # isort: split
-from sglang.srt.mem_cache import device_pool_info
+from sglang.srt.mem_cache import memory_pool_host
 from sglang.srt.mem_cache.hicache_storage import PoolName, PoolTransfer
 from sglang.srt.mem_cache.memory_pool_host import (
     DeepSeekV4PagedHostPool,
@@ -31,6 +31,7 @@ SETTINGS = {"kv_dtype": "fp8_e4m3", "deadline_ms": 60_000}
 FIRST, LATER = torch.arange(2 * PAGE), torch.arange(3 * PAGE, 5 * PAGE)
 """The slots of two pages."""
 SCALE_BYTES = 8
+ROW_BYTES = (PAGE + 1) * 576
 
 
 @pytest.fixture(scope="module")
@@ -41,14 +42,14 @@ def agent() -> Iterator[EmulatedAgent]:
 
 
 def deepseek_pools(layout: str) -> dict[str, Any]:
-    rows = [torch.zeros(PAGES, 96, dtype=torch.uint8) for _ in range(LAYERS)]
+    rows = [torch.zeros(PAGES, ROW_BYTES, dtype=torch.uint8) for _ in range(LAYERS)]
     told = {"layout": layout, "pin_memory": False}
     with host_memory_budget_scope(1 << 30):
         pools = {
-            PoolName.DEEPSEEK_V4_C4: DeepSeekV4PagedHostPool("c4", rows, 96, PAGES, PAGE, **told),
-            PoolName.SWA: DeepSeekV4PagedHostPool("swa", rows, 96, PAGES, PAGE, **told),
+            name: DeepSeekV4PagedHostPool(name, rows, ROW_BYTES, PAGES, PAGE, **told)
+            for name in (PoolName.DEEPSEEK_V4_C4, PoolName.SWA)
         }
-        if state := getattr(device_pool_info, "DSV4StateBufferInfo", None):  # from SGLang 1.0.1 on
+        if state := getattr(memory_pool_host, "DSV4StateBufferInfo", None):  # from SGLang 1.0.1 on
             states = [state(pages=each, ring_size=4, dtype=torch.float32) for each in rows]
             pool = DeepSeekV4StateHostPool("state", states, PAGES, PAGE, **told)
             pools[PoolName.DEEPSEEK_V4_C4_STATE] = pool
@@ -68,7 +69,7 @@ def test_deepseek_v4s_pages_come_back_to_another_rank(agent: EmulatedAgent, layo
     ours, theirs, hashes = deepseek_pools(layout), deepseek_pools(layout), page_hashes(3, layout)
     for pool in ours.values():
         for tensor in pool.get_hybrid_pool_buffer():
-            tensor.random_(1, 256)
+            tensor.random_(1, 0x7F)
     wanted = [PoolTransfer(name) for name in ours]
     with (
         closing(deepseek_storage(agent, layout, ours, 0)) as writer,
@@ -85,25 +86,6 @@ def test_deepseek_v4s_pages_come_back_to_another_rank(agent: EmulatedAgent, layo
     for name in ours:
         for stored, loaded in zip(FIRST[::PAGE], LATER[::PAGE], strict=True):
             assert torch.equal(theirs[name].get_data_page(loaded), ours[name].get_data_page(stored))
-
-
-@pytest.mark.parametrize("layout", ["page_first", "page_first_direct", "layer_first"])
-@pytest.mark.parametrize("tokens", [PAGE, PAGE // 4])
-def test_deepseek_v4s_keys_are_tested_for_nan_but_not_their_scales_and_padding(
-    agent: EmulatedAgent, layout: str, tokens: int
-) -> None:
-    nbytes, name = (tokens + 1) * 576, PoolName.DEEPSEEK_V4_C4
-    rows = [torch.zeros(PAGES, nbytes, dtype=torch.uint8) for _ in range(LAYERS)]
-    with host_memory_budget_scope(1 << 30):
-        pool = DeepSeekV4PagedHostPool("c4", rows, nbytes, PAGES, PAGE, layout, pin_memory=False)
-    page = torch.zeros(LAYERS, nbytes, dtype=torch.uint8)
-    page[:, tokens * 576 :] = 0xFF
-    pool.set_from_flat_data_page(0, page.flatten())
-    page[-1, tokens * 576 - 2 :] = 0xFF
-    pool.set_from_flat_data_page(PAGE, page.flatten())
-    with closing(deepseek_storage(agent, layout, {name: pool}, 0)) as storage:
-        transfer = PoolTransfer(name, FIRST, keys=page_hashes(2, "nan"))
-        assert storage.batch_set_v2([transfer]) == {name: [True, False]}
 
 
 def with_scales(pool: Any) -> Any:
@@ -137,6 +119,8 @@ def test_mxfp8_pages_come_back_with_their_scales_if_sglang_offers_them(
     ):
         assert writer.batch_set_v1(hashes, FIRST) == [True, True]
         assert reader.batch_get_v1(hashes, LATER) == [True, True]
+        ours.v_scale_host[3, -1, -1] = 0xFF
+        assert writer.batch_set_v1(page_hashes(2, "nan scale"), LATER) == [False, False]
     assert torch.equal(theirs.kv_buffer[:, LATER], ours.kv_buffer[:, FIRST])
     assert torch.equal(theirs.k_scale_host[3:5], ours.k_scale_host[:2])
     assert torch.equal(theirs.v_scale_host[3:5], ours.v_scale_host[:2])

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 import torch
 
-from host_driver.integrations.nonfinite import latent_page
+from host_driver.integrations.packed_records import record_page
 from host_driver.integrations.vllm import layer_loads, paged_cache
 from host_driver.integrations.vllm.paged_cache import PagedCache
 from host_driver.integrations.vllm.plan import BlockRun, StepPlan
@@ -286,12 +286,13 @@ def test_the_device_tests_only_the_values_of_a_packed_page():
     places = torch.arange(700) * 5 % (2 * 584)
     octets.view(3, 700, -1)[torch.arange(700) % 3, torch.arange(700), places] = 0xFF
     layers = {str(n): on_device(each, DEVICE) for n, each in enumerate(octets)}
-    pages = {name: [latent_page(584, 2 * 584, is_fnuz=False)] for name in layers}
+    pages = {name: [record_page(584, 2 * 584, is_fnuz=False)] for name in layers}
     cache = PagedCache(layers, 700, 1, pages)
     rows, marks = cache.new_staging(octets.numel()), np.zeros(700, np.bool_)
     cache.gather(range(700), rows, marks)()
-    # One such byte is NaN in FP8, but not in bfloat16.
-    assert marks.tolist() == ((places < 2 * 576) & (places % 576 < 448)).tolist()
+    # One such byte is NaN in FP8 and in a scale, but not in bfloat16 or in padding.
+    expected = torch.where(places < 2 * 576, places % 576 < 448, places % 8 < 7)
+    assert marks.tolist() == expected.tolist()
 
 
 # Controls: without any one of the waits, the checks above fail.

@@ -26,6 +26,9 @@ MODELS = {
     "latent fp8 and raw indexer": lambda: [_latent(64, 576, **FP8), _latent(64, 256)],
     "scaled fp8": lambda: [_full(**SCALED, kv_quant_mode=KVQuantMode.FP8_PER_TOKEN_HEAD)],
     "scaled int8": lambda: [_full(**SCALED, kv_quant_mode=KVQuantMode.INT8_PER_TOKEN_HEAD)],
+    "fp4 indexer": lambda: [_latent(64, 68)],
+    "latent nvfp4": lambda: [_latent(64, 352, kv_quant_mode=KVQuantMode.NVFP4_DS_MLA)],
+    "V4.1 nvfp4": lambda: [_latent(64, 288, kv_quant_mode=KVQuantMode.NVFP4_DS_MLA)],
     "nvfp4": lambda: [_full(dtype=torch.uint8, kv_quant_mode=KVQuantMode.NVFP4)],
 }
 
@@ -63,7 +66,10 @@ def noticed_places(cache, tensor, places):
         ("fp8", "fp8_e5m2", [0], [[0]] * 3),
         ("fp8", "turboquant_k8v4", [0], [[]] * 3),
         ("latent", "fp8_ds_mla", [0, 512, 652], [[0, 512, 652]] * 3),
-        ("DeepSeek-V3.2", "fp8", [128], [[], [128]] * 3),
+        ("DeepSeek-V3.2", "fp8", [0, 128], [[0, 128], [0, 128]] * 3),
+        ("fp4 indexer", "fp8", [64], [[64]]),
+        ("latent nvfp4", "nvfp4_ds_mla", [0, 256, 348], [[256, 348]]),
+        ("V4.1 nvfp4", "nvfp4_ds_mla", [284], [[284]]),
         ("latent fp8 and raw indexer", "fp8", [0], [[0], []]),
         ("scaled fp8", "fp8_per_token_head", [0, 32, 36, 68], [[0, 32, 36, 68]]),
         ("scaled int8", "int8_per_token_head", [0, 32, 36, 68], [[32, 68]]),

@@ -18,9 +18,9 @@ from host_driver.integrations.nonfinite import (
     NonfiniteRequests,
     Page,
     float_type,
-    latent_page,
     page_of,
 )
+from host_driver.integrations.packed_records import record_page
 from host_driver.integrations.vllm.block_saves import Saver
 from host_driver.integrations.vllm.figures import Figures
 from host_driver.integrations.vllm.plan import BlockRun
@@ -61,9 +61,10 @@ def test_each_byte_of_fp8_has_the_verdict_of_its_format(name, expected):
     assert found == expected
 
 
-def test_padding_and_scales_may_hold_anything():
-    layout = FloatLayout([Page(8), *[latent_page(528, 1056, is_fnuz=False)] * 2, Page(8)])
+def test_padding_may_hold_anything():
+    layout = FloatLayout([Page(8), *[record_page(528, 1056, is_fnuz=False)] * 2, Page(8)])
     blocks = np.full((1, layout.nbytes), 0xFF, np.uint8)
+    blocks[0, 8:-8] = 0x7F  # which is 1.0 in a scale
     blocks[0, 8:1032] = blocks[0, 1064:2088] = 0
     assert layout.count_finite(blocks) == 1
     blocks[0, 2087] = 0xFF
