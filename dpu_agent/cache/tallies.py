@@ -25,15 +25,18 @@ class CustomerRooms:
         rooms: NDArray[np.int64] = self._words[_places_of(customers)].min(axis=0)
         return rooms
 
-    def add(self, customers: NDArray[np.int64], rooms: NDArray[np.int64]) -> NDArray[np.int64]:
-        """Count blocks, and return the room that each one's customer had before it."""
+    def before(self, customers: NDArray[np.int64], rooms: NDArray[np.int64]) -> NDArray[np.int64]:
+        """Return the room that each new block's customer has with the blocks before it."""
         order = np.argsort(customers, kind="stable")
         sums = np.cumsum(rooms[order]) - rooms[order]
         before = self.of(customers)
         before[order] += sums - sums[np.searchsorted(customers[order], customers[order])]
+        return before
+
+    def add(self, customers: NDArray[np.int64], rooms: NDArray[np.int64]) -> None:
+        """Count blocks."""
         for places in _places_of(customers):
             np.add.at(self._words, places, rooms)
-        return before
 
 
 def _places_of(customers: NDArray[np.int64]) -> NDArray[np.int64]:

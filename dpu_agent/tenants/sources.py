@@ -131,8 +131,7 @@ class Sources:
             above = np.array([*map(tenant_id, names_of(self._names[mark]))], np.uint64)
             ids[(marks == np.uint64(mark)) & np.isin(ids, above)] = mark
         distinct, places = np.unique(ids, return_inverse=True)
-        owners = np.array([*map(self.owner_of_id, distinct.tolist())], np.int64)[places]
-        return self.customers.with_shares(keys, owners)
+        return np.array([*map(self.owner_of_id, distinct.tolist())], np.int64)[places]
 
     def sort_out(self, store: BlockStore) -> None:
         """Apply ``owners_of_saved`` to a store that was just loaded, and has no tallies yet."""

@@ -44,7 +44,7 @@ class CustomerTerms:
         rooms: CustomerRooms | None = None,
     ) -> None:
         """``usual_bytes`` and ``share_bytes`` have the tenants' limits for each customer."""
-        self._rooms, self._loaded = rooms, CustomerRooms() if share_bytes else None
+        self._rooms = rooms if share_bytes else None
         self._share_bytes = np.zeros(SHARE_MASK + 1, np.int64)
         self._share_numbers = shares or {}
         self.set_usual_limits(usual_bytes or {}, share_bytes or {})
@@ -80,21 +80,24 @@ class CustomerTerms:
         return next(filter(None, map(self._usual_bytes.get, names_of(namespace))), 0)
 
     def with_shares(
-        self, keys: KeyArray, owners: NDArray[np.int64], lengths: NDArray[np.int64] | None = None
+        self,
+        keys: KeyArray,
+        owners: NDArray[np.int64],
+        rooms: NDArray[np.int64],
+        loaded: CustomerRooms | None = None,
     ) -> NDArray[np.int64]:
         """Return the owners of new blocks, with the shares that ``owner_of_key`` would choose.
 
-        The start passes the ``lengths`` of the blocks that it loads, since nothing counts them yet.
+        The start counts its blocks in ``loaded``, since the stores do not count them yet.
         """
         if not self._shares or not (customers := customers_of(keys)).any():
             return owners
-        if self._rooms and self._loaded:
-            if lengths is None:
-                rooms = self._rooms.of(customers)
-            else:
-                rooms = self._loaded.add(customers, lengths)
+        if self._rooms:
+            before = (loaded or self._rooms).before(customers, rooms)
+            if loaded:
+                loaded.add(customers, rooms)
             most = self._share_bytes[owners & SHARE_MASK]
-            is_beyond = (customers != NO_CUSTOMER) & (most != 0) & (rooms >= most)
+            is_beyond = (customers != NO_CUSTOMER) & (most != 0) & (before >= most)
             owners = np.where(is_beyond, owners & ~SHARE_MASK, owners)
         for customer, share in self._shares.items():
             owners = np.where(customers == customer, owners & ~SHARE_MASK | share, owners)

@@ -88,6 +88,8 @@ async def _put(
             blocks.demote(keys[rows])
 
     owners = parts.sources.owners_of_saved(keys, entries["tenant"])
+    rooms = blocks.stores[-1].shape.rooms_of(np.array([*map(len, contents)], np.int64))
+    owners = parts.sources.customers.with_shares(keys, owners, rooms)
     with blocks.sparing(keys):
         await blocks.put(
             NewBlocks(keys, contents, entries["checksum"], owners, are_wanted, move_on)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from itertools import chain
 from typing import Any, NamedTuple
 
@@ -11,10 +11,12 @@ from numpy.typing import NDArray
 
 from dpu_agent.cache._demotion_kernels import peek
 from dpu_agent.cache._slot_kernels import pins
+from dpu_agent.cache._source_kernels import SHARE_MASK
 from dpu_agent.cache.index import key_words
 from dpu_agent.cache.policy._protection_kernels import CACHE_CLASS, UNSURE_CLASS
 from dpu_agent.cache.policy.base import ANYBODY, SlotArray
 from dpu_agent.cache.store import BlockStore
+from dpu_agent.cache.tallies import CustomerRooms
 from dpu_agent.segments.layout import EntryFlags
 from dpu_agent.segments.record_batch import RecordBatch
 from dpu_agent.segments.requests import Completion, ItemStatus, Read
@@ -26,7 +28,7 @@ from dpu_agent.tiers.lower_tier import (
     reserve_for,
     soonest,
 )
-from dpu_agent.tiers.ssd.found_blocks import FoundBlocks, Worth
+from dpu_agent.tiers.ssd.found_blocks import FoundBlocks, Rows, Worth
 from dpu_agent.tiers.ssd.medium import DurableNotes, Medium, RecentMoves, Space, Told, newest_of
 from dpu_agent.tiers.ssd.persistent_room import PersistentRoom
 from dpu_agent.tiers.ssd.retention import EvictionRule, Incoming, Retention
@@ -56,7 +58,7 @@ class TenantIds(NamedTuple):
 
     id_of: Callable[[int], int] = lambda _owner: 0
     owner_of: Callable[[int], int] = lambda _id: ANYBODY
-    with_shares: Callable[..., NDArray[np.int64]] = lambda _keys, owners, _lengths: owners
+    with_shares: Callable[..., NDArray[np.int64]] = lambda _keys, owners, *_: owners
     """``CustomerTerms.with_shares``."""
 
 
@@ -106,15 +108,16 @@ class ColdTier(LowerTier):
         If persistent or held ones must, ``allow_loss`` gets their number and the lengths of all
         such blocks. It may raise, and no block is deleted before it returns.
         """
-        rows, owners = found.oldest_first, found.owners(self.tenants.owner_of)
+        rows = found.oldest_first
         worths = None if found.fit(self.store.shape) else found.worths(held_keys())
         if worths is not None:
-            shares = self.store.owner_figures()
-            rows = rows[found.chosen_for(self.store.shape, worths, shares, owners)[rows]]
+            figures, shares = self.store.owner_figures(), np.zeros(len(rows), np.uint8)
+            for some, _, _, owners in self._with_owners(found, rows) if figures else ():
+                shares[some] = owners & SHARE_MASK
+            rows = rows[found.chosen_for(self.store.shape, worths, figures, shares)[rows]]
         is_unfit = np.ones(len(found.blocks), np.bool_)
-        for first in range(0, len(rows), _LOADED_AT_ONCE):
-            blocks = found.blocks.take(some := rows[first : first + _LOADED_AT_ONCE])
-            is_unfit[some] = ~self._load_some(blocks, owners[blocks["tenant"]], now)
+        for some, blocks, keys, owners in self._with_owners(found, rows):
+            is_unfit[some] = ~self._load_some(blocks, keys, owners, now)
         if not is_unfit.any():
             return 0
         worths = found.worths(held_keys()) if worths is None else worths
@@ -126,12 +129,21 @@ class ColdTier(LowerTier):
             self._forget(unfit[first : first + _LOADED_AT_ONCE].tolist())
         return len(unfit)
 
-    def _load_some(self, blocks: Any, owners: NDArray[np.int64], now: int) -> Mask:
+    def _with_owners(
+        self, found: FoundBlocks, rows: Rows
+    ) -> Iterator[tuple[Rows, Any, KeyArray, NDArray[np.int64]]]:
+        """Yield the rows in pieces, with their blocks, keys and owners."""
+        of_tenants, loaded = found.owners(self.tenants.owner_of), CustomerRooms()
+        for first in range(0, len(rows), _LOADED_AT_ONCE):
+            blocks = found.blocks.take(some := rows[first : first + _LOADED_AT_ONCE])
+            keys = blocks["key"].copy().view(np.uint8).reshape(-1, KEY_BYTES)
+            rooms = self.store.shape.rooms_of(blocks["length"].astype(np.int64))
+            owners = self.tenants.with_shares(keys, of_tenants[blocks["tenant"]], rooms, loaded)
+            yield some, blocks, keys, owners
+
+    def _load_some(self, blocks: Any, keys: KeyArray, owners: NDArray[np.int64], now: int) -> Mask:
         """Index blocks for which there is room, and return those that the policy has taken."""
-        keys = blocks["key"].copy().view(np.uint8).reshape(-1, KEY_BYTES)
-        lengths = blocks["length"].astype(np.int64)
-        owners = self.tenants.with_shares(keys, owners, lengths)
-        slots, _ = reserve_for(self.store, keys, lengths, owners)
+        slots, _ = reserve_for(self.store, keys, blocks["length"].astype(np.int64), owners)
         has_slot: Mask = slots >= 0
         slots, blocks = slots[has_slot], blocks.compress(has_slot)
         self.slots.classes[slots[blocks["flags"] & _UNSURE != 0]] = UNSURE_CLASS

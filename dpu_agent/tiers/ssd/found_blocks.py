@@ -9,7 +9,6 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from dpu_agent.cache._source_kernels import SHARE_MASK
 from dpu_agent.cache.policy.tenant_shares import OwnerFigures
 from dpu_agent.cache.shape import StoreShape
 from dpu_agent.segments.layout import EntryFlags
@@ -99,15 +98,18 @@ class FoundBlocks:
         shape: StoreShape,
         worths: NDArray[np.uint8],
         figures: Sequence[OwnerFigures] = (),
-        owners: NDArray[np.int64] | None = None,
+        shares: NDArray[np.uint8] | None = None,
     ) -> NDArray[np.bool_]:
-        """Return which blocks get room: by worth, then by shares in proportion, then the newest."""
+        """Return which blocks get room: by worth, then by shares in proportion, then the newest.
+
+        ``shares`` has each block's row in ``figures``.
+        """
         newest_first = self.oldest_first[::-1]
         rows = newest_first[worths[newest_first].argsort(kind="stable")]
         rows = rows[self.blocks["length"][rows] <= shape.block_bytes]
         rooms = shape.rooms_of(self.blocks["length"][rows])
-        if figures and owners is not None:
-            shares, claims = (owners & SHARE_MASK)[self.blocks["tenant"][rows]], np.zeros(len(rows))
+        if figures and shares is not None:
+            shares, claims = shares[rows], np.zeros(len(rows))
             for share, each in enumerate(figures):
                 claims[shares == share] = rooms[shares == share].cumsum() / max(1, each.entitled)
             order = np.lexsort((claims, worths[rows]))

@@ -1,16 +1,27 @@
 """A customer of a namespace by salt has a share, a quota, a clear and data keys of its own."""
 
 import json
-from hashlib import sha256
 
 import numpy as np
 import pytest
 
 from dpu_agent.tenants.config import TenantConfig
 from dpu_agent.tenants.sections import TenantSections
-from host_driver.integrations.key_batches import keys_by_root
-from kvlane.customers import BY_SALT, customer_id, customer_label, customer_name, customer_suffix
+from kvlane.customers import BY_SALT, customer_id, customer_label, customer_name
 from kvlane.errors import ConfigError, OverQuotaError, PermissionDeniedError
+from tests.support.agent.customers import (
+    BUSY,
+    NAMESPACE,
+    QUIET,
+    QUIET_NAME,
+    QUIET_SHARE,
+    count_found,
+    flood,
+    keys_of,
+    quiet_keys,
+    share_blocks,
+    store,
+)
 from tests.support.agent.replays import kvlane
 from tests.support.agent.secured_agent import SecuredAgent
 from tests.support.agent_process import AgentProcess
@@ -18,41 +29,6 @@ from tests.support.backup.backups import disks, run, running, target_in
 from tests.support.cluster import clusters
 from tests.support.conversations.chats import host, say, stats
 from tests.support.offload.pipelines import AES, KeyPlace
-
-NAMESPACE, BLOCK_BYTES = f"shop/model{BY_SALT}", 8192
-QUIET, BUSY = "quiet/secret", "busy-secret"
-QUIET_NAME = customer_name("shop", customer_id("shop", QUIET))
-QUIET_SHARE = f"--set=tenants.{QUIET_NAME}={{share: 0.4}}"
-
-
-def keys_of(salt, count=16, first=0, tenant="shop"):
-    hashes = (sha256(b"%d" % number).digest() for number in range(first, first + count))
-    return keys_by_root([bytes(32)], [each + customer_suffix(tenant, salt) for each in hashes])[0]
-
-
-def blocks_of(keys):
-    return np.tile(keys, BLOCK_BYTES // keys.shape[1])
-
-
-def store(dpu, keys, **options):
-    return dpu.store(keys, blocks_of(keys), **options).ok.all()
-
-
-def count_found(dpu, keys):
-    blocks = np.zeros((len(keys), BLOCK_BYTES), np.uint8)
-    ok = dpu.retrieve(keys, blocks).ok
-    assert (blocks == blocks_of(keys))[ok].all()
-    return ok.sum()
-
-
-def flood(dpu, nbytes):
-    for first in range(0, nbytes // BLOCK_BYTES, 16):
-        dpu.match(keys := keys_of(BUSY, first=first))
-        store(dpu, keys)
-
-
-def share_blocks(agent):
-    return [list(each.blocks) for each in stats(agent).tenants]
 
 
 def test_a_customer_keeps_its_share_beside_a_busy_one():
@@ -63,10 +39,6 @@ def test_a_customer_keeps_its_share_beside_a_busy_one():
         flood(dpu, 8 << 20)
         assert count_found(dpu, keys_of(QUIET)) == 16
         assert "tenant_unmatched" not in kvlane("status", agent.control, "--json").stdout
-
-
-def quiet_keys(customers):
-    return np.concatenate([keys_of(f"salt-{number}", 1) for number in range(customers)])
 
 
 @pytest.mark.slow
