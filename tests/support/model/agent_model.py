@@ -15,7 +15,7 @@ A ``Story`` plays seeded steps through the public API, and checks these claims:
 
 ``chat_model`` adds the claims of conversations, ``coded_model`` those of lossy blocks,
 ``nvme_model`` those of NVMe values, and ``flood_model`` those of a full tier.
-``race_model`` adds those of two writers.
+``race_model`` adds those of two writers, and ``customer_model`` those of customers.
 A new step is a method of ``Story``, with its name in ``CALLS`` or ``UPHEAVALS``.
 """
 
@@ -42,11 +42,13 @@ from host_driver import DriverConfig, KeyStatus, Namespace, SyncDpu
 from host_driver.cluster import ClusterClient
 from kvlane.capsule import HEARTBEAT_KEY
 from kvlane_tools.cluster.local import LocalAgent
+from tests.support.agent.customers import NAMESPACE
 from tests.support.backup.backups import run
 from tests.support.cluster.clusters import await_repair, shared
 from tests.support.forks import QuickCluster
 from tests.support.model.chat_model import CHAT_CALLS, SECRET_TOKENS, VERSIONS, ChatSteps
 from tests.support.model.coded_model import CODED_CALLS, CODED_TENANT, LAYOUT, CodedSteps
+from tests.support.model.customer_model import SHOP_TENANT, CustomerSteps
 from tests.support.model.flood_model import SECRET, TIER_BYTES, FloodSteps
 from tests.support.model.nvme_model import NVME_CALLS, NVME_OPTIONS, NvmeSteps
 from tests.support.model.race_model import RACE_CALLS, RaceSteps
@@ -60,7 +62,7 @@ CALLS += ("delete", "read_together")
 RARE_CALLS = ("undo_deletion",)
 UPHEAVALS = ("kill", "stop", "cut_power", "join", "drain", "rotate_keys", "destroy_keys")
 UPHEAVALS += ("lose_directories", "lose_files", "lose_machine", "leave", "damage_files")
-UPHEAVALS += ("fill_with_persistent",)
+UPHEAVALS += ("fill_with_persistent", "serve_customers")
 CALLS_BETWEEN, DIRECTORIES = 40, 4
 _READS = 3
 """A read may miss a block that is being moved, or that another member sends too late."""
@@ -145,7 +147,7 @@ class Entry:
     """A drain has promised that some member keeps it."""
 
 
-class Story(ChatSteps, CodedSteps, FloodSteps, NvmeSteps, RaceSteps):
+class Story(ChatSteps, CodedSteps, CustomerSteps, FloodSteps, NvmeSteps, RaceSteps):
     """One seed's steps. A broken claim raises ``AssertionError``."""
 
     def __init__(self, seed: int, folder: Path) -> None:
@@ -155,6 +157,7 @@ class Story(ChatSteps, CodedSteps, FloodSteps, NvmeSteps, RaceSteps):
         self._entries: defaultdict[tuple[Host, int], Entry] = defaultdict(Entry)
         self._chats, self._coded, self._values, self._nvme_rng = {}, {}, {}, Random(seed)
         self._floods = []
+        self._has_shares = self._has_customers = False
         self._quota_rng = Random(seed)
         self._members: list[Member] = []
         self._runs = itertools.count()
@@ -388,7 +391,7 @@ class Story(ChatSteps, CodedSteps, FloodSteps, NvmeSteps, RaceSteps):
         wait_until(
             lambda: all(len(json.loads(n.read_text())["members"]) == len(notes) - 1 for n in notes)
         )
-        if self._floods:  # the heirs may have had to make room
+        if self._floods or self._has_customers:  # the heirs may have had to make room
             self._drop_cut_chats()
         self.cut_power()
 
@@ -492,6 +495,9 @@ class Story(ChatSteps, CodedSteps, FloodSteps, NvmeSteps, RaceSteps):
     def _coded_dpu(self) -> SyncDpu:
         return self._rng.choice(self._members).dpu(CODED)
 
+    def _shop_dpu(self, member: Member) -> SyncDpu:
+        return member.dpu(Host(NAMESPACE))
+
     def _running(self) -> list[Member]:
         return [member for member in self._members if member.agent is not None]
 
@@ -515,6 +521,8 @@ class Story(ChatSteps, CodedSteps, FloodSteps, NvmeSteps, RaceSteps):
         limited = [name for name in LIMITED if self._quota_rng.random() < 0.5]
         quotas = {name: TENANTS.get(name, {}) | {"stored_bytes": 1 << 40} for name in limited}
         yield from (f"--set=tenants.{n}={json.dumps(e)}" for n, e in (TENANTS | quotas).items())
+        if self._has_shares:
+            yield f"--set=tenants.shop={json.dumps(SHOP_TENANT)}"
         yield f"--set=nvme.parity={0 if member.has_hbm else 2}"
         if member.has_hbm:
             yield f"--set=hbm.capacity_bytes={SLOTS * SLOT_BYTES}"
@@ -541,6 +549,7 @@ class Story(ChatSteps, CodedSteps, FloodSteps, NvmeSteps, RaceSteps):
         self._check_coded()
         self._check_nvme()
         self._check_floods()
+        self._check_customers()
         self._check_quotas()
 
 
