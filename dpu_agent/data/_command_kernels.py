@@ -410,7 +410,7 @@ def _pass_keys_on(server: Any, connection: Any, command: Any, now: int) -> None:
     else:
         is_sampled = mark != Mark.TENTATIVE.value
     if is_sampled:
-        sample_command(server.sample, command, now)
+        sample_command(server.sample, connection.owner, command, now)
     if server.recording == 0 or _KINDS[command.opcode] != Input.LOOKUP.value:
         return
     keys = capsules.keys_of(command)

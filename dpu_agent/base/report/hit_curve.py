@@ -9,6 +9,7 @@ UNBOUNDED = "unbounded"
 MISS_CAUSES = {
     "never_seen": "never seen",
     "evicted": "evicted",
+    "deleted": "deleted",
     "not_admitted": "not admitted",
     "not_loaded": "not loaded",
 }

@@ -8,6 +8,8 @@ import numpy as np
 
 from dpu_agent.data import _capsule_kernels as capsules
 from dpu_agent.data.sampling.rings import (
+    CUSTOMER_BITS,
+    CUSTOMER_MASK,
     EVENT_BITS,
     EVENT_WORDS,
     HEAD_AT,
@@ -80,7 +82,7 @@ def _event_of(command: Any, row: int) -> int:
 
 
 @kernel
-def sample_command(address: int, command: Any, now: int) -> None:
+def sample_command(address: int, owner: int, command: Any, now: int) -> None:
     """Write an event for each sampled key of an answered command."""
     if command.opcode == Opcode.OFFLOAD.value or command.part_offset > 0:
         return
@@ -98,6 +100,8 @@ def sample_command(address: int, command: Any, now: int) -> None:
             words[tail & mask] = now
             words[(tail + 1) & mask] = _fingerprint_of(keys, row)
             words[(tail + 2) & mask] = event
+            customer = (keys[row, 1] ^ keys[row, 3]) & CUSTOMER_MASK  # see ``kvlane.customers``
+            words[(tail + 3) & mask] = np.int64(owner) << CUSTOMER_BITS | customer
             tail += EVENT_WORDS
     if command.opcode == Opcode.RETRIEVE.value:
         ring.requested += len(keys)

@@ -32,8 +32,11 @@ class Event(IntEnum):
 
 
 EVENT_BITS = 3
-EVENT_WORDS = 3
-"""An entry of a sample: time, fingerprint, and the block's length above the ``Event``."""
+EVENT_WORDS = 4
+"""An entry of a sample: time, fingerprint, the block's length above the ``Event``, and a label."""
+CUSTOMER_BITS = 32
+CUSTOMER_MASK = (1 << CUSTOMER_BITS) - 1
+"""A label has the session's owner above these bits of the key's customer. 0 stands for none."""
 
 CHAIN_HINT, LACK = 0, 3
 """They stand for a chain hint and a check with ``Mark.LACK`` where a recording has an opcode."""

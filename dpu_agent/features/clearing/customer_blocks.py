@@ -9,7 +9,8 @@ import numpy as np
 from dpu_agent.base.tenant_names import names_of
 from dpu_agent.cache.cursor import Piece, pieces
 from dpu_agent.core.feature import AgentParts
-from dpu_agent.features.clearing.tenant_blocks import TenantBlocks
+from dpu_agent.data.sampling.rings import CUSTOMER_MASK
+from dpu_agent.features.clearing.tenant_blocks import Owners, TenantBlocks
 from dpu_agent.segments.requests import Advance
 from dpu_agent.tenants.sources import Sources
 from dpu_agent.tiers.lower_tier import Mask
@@ -42,6 +43,11 @@ class CustomerBlocks(TenantBlocks):
     def are_own(self, piece: Piece) -> Mask:
         """Return which blocks are the customer's."""
         is_own: Mask = customers_of(piece.keys) == self.customer
+        return is_own
+
+    def has_sampled(self, _owners: Owners, customers: Owners, /) -> Mask:
+        """Return which keys of the hit curve's sample are the customer's."""
+        is_own: Mask = customers == self.customer & CUSTOMER_MASK
         return is_own
 
     def are_doubtful(self, piece: Piece) -> Mask:

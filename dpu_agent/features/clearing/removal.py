@@ -49,6 +49,7 @@ class Removal:
         self._traffic = parts.feature(Traffic)
         self._figures = Counter[str]()
         self._is_durable = True
+        self._kept_sample = [np.zeros(0, np.int64)]
 
     def spares(self, keys: KeyArray) -> Mask:
         """Return which blocks are here, and would outlast the walk. Any thread may call."""
@@ -73,6 +74,8 @@ class Removal:
             advance(0, 0)
             self._remove(piece)
         self._bury_evicted(advance)
+        spared = np.concatenate(self._kept_sample)
+        self._parts.on_loop(self._traffic.forget_all(self._whose.has_sampled, spared))
         verb = "erased" if self._erases else "cleared"
         figures = {f"{verb}_{unit}": self._figures[unit] for unit in ("blocks", "bytes")}
         outcome = TaskOutcome(figures=figures | ({} if self._erases else {"kept_blocks": kept}))
@@ -109,6 +112,7 @@ class Removal:
         is_gone = self._blocks.exist(piece.keys) == NOT_FOUND
         gone = piece.only(is_gone)
         self._traffic.forget(gone.keys)
+        self._kept_sample.append(self._traffic.sample_of(piece.keys[~is_gone]))
         self._figures.update(blocks=len(gone.keys), bytes=int(gone.lengths.sum()))
         return piece.only(~is_gone)
 

@@ -55,13 +55,19 @@ class TenantBlocks:
 
     def are_own(self, piece: Piece) -> Mask:
         """Return which blocks are surely the tenant's."""
+        return self._has_owners(piece.owners)
 
+    def has_sampled(self, owners: Owners, _customers: Owners, /) -> Mask:
+        """Return which keys of the hit curve's sample are the tenant's."""
+        return self._has_owners(owners)
+
+    def _has_owners(self, owners: Owners) -> Mask:
         def is_own(owner: int) -> bool:
             if (namespace := self._sources.namespace_of(source_of(owner))) is not None:
                 return self.covers(namespace.name)
             return not self.tenant or np.uint64(self._sources.id_of(owner)) in self.own_ids
 
-        return _for_each(piece.owners, is_own)
+        return _for_each(owners, is_own)
 
     def are_doubtful(self, piece: Piece) -> Mask:
         """Return which blocks may be the tenant's or another's."""

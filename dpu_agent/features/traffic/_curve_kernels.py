@@ -11,15 +11,17 @@ from typing import Any
 from dpu_agent.data.sampling.rings import EVENT_BITS, RANK_BITS, Event
 from kvlane.kernels.jit import kernel
 
-FINGERPRINT, ROOM = range(2)
-"""The columns of the log. A room is 0 in a gap, and negative for a block that was not admitted."""
+LOG_COLUMNS = 3
+FINGERPRINT, ROOM, LABEL = range(LOG_COLUMNS)
+"""The columns of the log. A room is 0 in a gap, and negative for a block that was not admitted.
+The index names a gap only for a deleted block."""
 CACHE_COLUMNS = 4
 CAPACITY, USED, KEYS, OLDEST = range(CACHE_COLUMNS)
 """The columns of a cache."""
 FACTORS = (0.5, 1, 2, 8)
 """The capacity of each cache, as a multiple of the agent's."""
 REUSES = len(FACTORS)
-NEVER_SEEN, EVICTED, NOT_ADMITTED, LOOKUPS = range(REUSES + 1, REUSES + 5)
+NEVER_SEEN, EVICTED, DELETED, NOT_ADMITTED, LOOKUPS = range(REUSES + 1, REUSES + 6)
 """The counts of lookups: the hits of each cache, all lookups of keys in the log, the agent's misses
 by cause, and all."""
 COUNTS = LOOKUPS + 1
@@ -44,8 +46,10 @@ def _count(counts: Any, caches: Any, log: Any, row: int, is_miss: bool) -> None:
         counts[REUSES] += 1
         for cache in range(len(caches)):
             counts[cache] += row >= caches[cache, OLDEST]
-    if is_miss:
-        counts[NEVER_SEEN if room == 0 else EVICTED if room > 0 else NOT_ADMITTED] += 1
+    if is_miss and room == 0:
+        counts[NEVER_SEEN if row == 0 else DELETED] += 1
+    elif is_miss:
+        counts[EVICTED if room > 0 else NOT_ADMITTED] += 1
 
 
 @kernel
@@ -96,6 +100,7 @@ def follow(
         if event != Event.DELETED.value:
             sign = -1 if event == Event.NOT_ADMITTED.value else 1
             _append(caches, log, end, events[at, 1], sign * room)
+            log[end, LABEL] = events[at, 3] or log[index[place], LABEL]
             index[place] = end
             end += 1
     return end

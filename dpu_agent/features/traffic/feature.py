@@ -16,7 +16,7 @@ from dpu_agent.core.feature import AgentParts, Feature
 from dpu_agent.data.counting import Words
 from dpu_agent.data.sampling.key_ring import fingerprints_of
 from dpu_agent.data.sampling.rings import EVENT_WORDS, RANKS, Event
-from dpu_agent.features.traffic.hit_curve import HitCurve, Prediction, events_of
+from dpu_agent.features.traffic.hit_curve import Choice, HitCurve, Prediction, events_of
 from dpu_agent.features.traffic.recording import TrafficService
 from kvlane.capsule import KeyArray
 from kvlane.limits import KEY_BYTES
@@ -43,8 +43,8 @@ class Traffic(Feature):
         ),
         Gauge(
             "miss_cause_ratio",
-            "part of the lacked blocks that was `never_seen`, `evicted`, `not_admitted`, "
-            "or stored but `not_loaded`",
+            "part of the lacked blocks that was `never_seen`, `evicted`, `deleted`, "
+            "`not_admitted`, or stored but `not_loaded`",
             label="cause",
         ),
     )
@@ -72,14 +72,23 @@ class Traffic(Feature):
         return {"hit curve": self._keep_sampling, "hit curve capacity": self._keep_measuring}
 
     def forget(self, keys: KeyArray) -> None:
-        """Count these blocks as never seen, since no capacity would have kept them."""
+        """Count these blocks as deleted, since no capacity would have kept them."""
         self._note(keys, Event.DELETED)
+
+    async def forget_all(self, choice: Choice, spared: Words) -> None:
+        """Do the same for all chosen blocks, also evicted ones, but not for the ``spared``."""
+        self._take_samples()
+        self._curve.delete(choice, spared)
+
+    def sample_of(self, keys: KeyArray) -> Words:
+        """Return the fingerprints of the sampled keys. Any thread may call."""
+        found = fingerprints_of(keys)
+        sampled: Words = found[found % RANKS < self._curve.threshold]
+        return sampled
 
     def _note(self, keys: KeyArray, event: Event) -> None:
         """Any thread may call."""
-        found = fingerprints_of(keys)
-        sampled = found[found % RANKS < self._curve.threshold]
-        self._noted.append(events_of(sampled, event, self.parts.environment.now_ns()))
+        self._noted.append(events_of(self.sample_of(keys), event, self.parts.environment.now_ns()))
 
     async def _keep_sampling(self) -> None:
         while True:

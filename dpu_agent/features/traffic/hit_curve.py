@@ -12,14 +12,23 @@ Invariants:
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import NamedTuple
 
 import numpy as np
+from numpy.typing import NDArray
 
 from dpu_agent.base.report.hit_curve import UNBOUNDED
 from dpu_agent.cache.shape import StoreShape
 from dpu_agent.data.counting import Words
-from dpu_agent.data.sampling.rings import EVENT_BITS, EVENT_WORDS, RANKS, Event
+from dpu_agent.data.sampling.rings import (
+    CUSTOMER_BITS,
+    CUSTOMER_MASK,
+    EVENT_BITS,
+    EVENT_WORDS,
+    RANKS,
+    Event,
+)
 from dpu_agent.features.traffic import _curve_kernels as kernels
 from dpu_agent.features.traffic._curve_kernels import FACTORS, REUSES
 from kvlane.limits import LEAST_SAMPLED_LOOKUPS, MAX_SAMPLED_KEYS
@@ -34,8 +43,12 @@ _OWN = FACTORS.index(1)
 _CAUSES = {
     "never_seen": kernels.NEVER_SEEN,
     "evicted": kernels.EVICTED,
+    "deleted": kernels.DELETED,
     "not_admitted": kernels.NOT_ADMITTED,
 }
+
+Choice = Callable[[Words, Words], NDArray[np.bool_]]
+"""Chooses keys by their owners and by the ``CUSTOMER_BITS`` of their customers."""
 
 
 class Prediction(NamedTuple):
@@ -62,12 +75,15 @@ class Prediction(NamedTuple):
         return Prediction(rates, self.misses | {"not_loaded": not_loaded})
 
 
-def events_of(fingerprints: Words, event: Event | Words, now: int) -> Words:
+def events_of(
+    fingerprints: Words, event: Event | Words, now: int, labels: Words | int = 0
+) -> Words:
     """Return an entry of the sample for each key."""
     events = np.empty((len(fingerprints), EVENT_WORDS), np.int64)
     events[:, 0] = now
     events[:, 1] = fingerprints
     events[:, 2] = event
+    events[:, 3] = labels
     return events
 
 
@@ -78,7 +94,7 @@ class HitCurve:
         """``shape`` is that of the tier whose capacity counts."""
         self._shape = shape
         self.threshold = RANKS
-        self._log = np.zeros((_LOG_ROWS, 2), np.int64)
+        self._log = np.zeros((_LOG_ROWS, kernels.LOG_COLUMNS), np.int64)
         self._index = np.zeros(2 * _LOG_ROWS, np.int32)
         self._end = 1
         self._caches = np.zeros((len(FACTORS), kernels.CACHE_COLUMNS), np.int64)
@@ -114,6 +130,12 @@ class HitCurve:
         self._sampled += counts
         self._weighted += counts * weight
 
+    def delete(self, choice: Choice, spared: Words) -> None:
+        """Count some keys as deleted, also evicted ones, except the ``spared`` fingerprints."""
+        fingerprints, rooms, labels = self._log[: self._end].T
+        is_chosen = choice(labels >> CUSTOMER_BITS, labels & CUSTOMER_MASK) & (rooms != 0)
+        self._apply(events_of(np.setdiff1d(fingerprints[is_chosen], spared), Event.DELETED, 0), 0)
+
     def thin_out(self, threshold: int) -> None:
         """Keep the keys below a rank, and close the log's gaps.
 
@@ -121,18 +143,18 @@ class HitCurve:
         Then the oldest are forgotten, which lie beyond 32 times that capacity.
         """
         may_halve = self._caches[_OWN, kernels.KEYS] > MAX_SAMPLED_KEYS // 32
-        rows = self._log[: self._end]
-        rows = rows[rows[:, kernels.ROOM] != 0]
+        rows = self._log[np.sort(self._index[self._index != 0])]
         ranks = rows[:, kernels.FINGERPRINT] % RANKS
         self.threshold = min(threshold, self.threshold)
         if may_halve and np.count_nonzero(ranks < self.threshold) > MAX_SAMPLED_KEYS:
             self.threshold = max(self.threshold // 2, _LEAST_THRESHOLD)
-        fingerprints, rooms = rows[ranks < self.threshold][-MAX_SAMPLED_KEYS:].T
+        fingerprints, rooms, labels = rows[ranks < self.threshold][-MAX_SAMPLED_KEYS:].T
         kinds = np.where(rooms > 0, Event.STORED, Event.NOT_ADMITTED)
         self._index[:] = 0
         self._caches[:] = 0
         self._end = 1
-        self._apply(events_of(fingerprints, abs(rooms) << EVENT_BITS | kinds, 0), 0)
+        # A deleted key gets a row without room, since the usual room is 0.
+        self._apply(events_of(fingerprints, abs(rooms) << EVENT_BITS | kinds, 0, labels), 0)
         self._assert_invariants()
 
     def predict(self, hit_rate: float, covered_keys: int, *, of_retrieves: bool) -> Prediction:

@@ -26,6 +26,7 @@ _MEMBER_STATES = ("alive", "suspect", "dead", "left")
 _REMEDIES_OF_MISSES = {
     "never_seen": "The prompt is new. No capacity helps.",
     "evicted": "The block was stored before. More capacity or another policy helps.",
+    "deleted": "A host or a clear has removed the block. No capacity helps.",
     "not_admitted": "The policy, the SSD write budget or a lack of room has refused the block.",
     "not_loaded": "The block was stored, but the engine computed it. A faster link may help.",
 }

@@ -1,9 +1,13 @@
 """A real agent predicts its hit rate at other capacities, and names the causes of its misses."""
 
+from contextlib import ExitStack
+
 import numpy as np
 import pytest
 
-from host_driver import KeyStatus
+from host_driver import KeyStatus, connect_sync
+from kvlane.customers import BY_SALT, HALF_BITS, HALF_MASK, KEY_MAGIC, customer_id, customer_label
+from kvlane.namespace import Namespace
 from tests.support.agent.metrics_page import scrape
 from tests.support.agent.replays import BLOCK_BYTES, kvlane, replay, status_of
 from tests.support.agent.secured_agent import SecuredAgent
@@ -64,14 +68,49 @@ def misses_after(agent, change):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_cleared", [False, True], ids=["deleted", "cleared"])
-def test_removed_blocks_count_as_never_seen(is_cleared):
+def test_removed_blocks_count_as_deleted(is_cleared):
     with running() as agent:
 
         def remove(dpu, keys):
             kvlane("clear", agent.control, "--yes") if is_cleared else dpu.delete(keys)
 
         misses = misses_after(agent, remove)
-    assert misses == {"never_seen": 1, "evicted": 0, "not_admitted": 0, "not_loaded": 0}
+    assert causes_in(misses) == {"deleted": 1}
+
+
+def causes_in(misses):
+    return {cause: part for cause, part in misses.items() if part}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("scope", "deleted"),
+    [
+        ("", 4),
+        ("--tenant=team", 3),
+        ("--namespace=team/a", 1),
+        (f"--tenant=team/{customer_label(customer_id('team', 'ann'))}", 1),
+    ],
+)
+def test_evicted_blocks_count_as_deleted_in_the_scope_of_a_clear_alone(scope, deleted):
+    names = "team/a", "team/b", f"team/c{BY_SALT}", "other"
+    keys = random_keys(4 * 512).reshape(4, 512, -1).copy()
+    words = keys[2].view(np.int64)
+    words[:, 1] = (words[:, 0] & HALF_MASK ^ KEY_MAGIC) << HALF_BITS
+    words[:, 3] = words[:, 1] ^ customer_id("team", "ann")
+    with running(memory="1MiB") as agent, ExitStack() as stack:
+        hosts = [connect_sync(agent.control, namespace=Namespace(name=each)) for each in names]
+        for dpu in hosts:
+            stack.enter_context(dpu)
+        for dpu, own in (*zip(hosts, keys, strict=True), (hosts[3], random_keys(4096)[-512:])):
+            for first in range(0, len(own), 64):
+                dpu.store(own[first : first + 64], np.ones((64, BLOCK_BYTES), np.uint8))
+                status_of(agent)
+        kvlane("clear", agent.control, "--yes", *scope.split())
+        for dpu, own in zip(hosts, keys, strict=True):
+            assert not dpu.exist(own).any()
+        misses = status_of(agent)["hit_curve"]["misses"]
+    assert causes_in(misses) == causes_in({"deleted": deleted / 4, "evicted": 1 - deleted / 4})
 
 
 @pytest.mark.slow

@@ -7,7 +7,7 @@ import pytest
 
 from dpu_agent.cache.shape import StoreShape
 from dpu_agent.data.sampling.key_ring import fingerprints_of
-from dpu_agent.data.sampling.rings import EVENT_BITS, RANKS, Event
+from dpu_agent.data.sampling.rings import CUSTOMER_BITS, EVENT_BITS, RANKS, Event
 from dpu_agent.features.traffic import hit_curve
 from dpu_agent.features.traffic.hit_curve import HitCurve, events_of
 from tests.support.blocks import random_keys
@@ -55,7 +55,8 @@ def test_a_full_sample_gives_the_exact_rates_for_blocks_of_mixed_sizes():
     never_seen = len(set(numbers)) / len(numbers)
     assert rates == pytest.approx(exact | {"unbounded": 1 - never_seen})
     assert misses == pytest.approx(
-        {"never_seen": never_seen, "evicted": 1 - never_seen - exact["1"], "not_admitted": 0}
+        {"never_seen": never_seen, "evicted": 1 - never_seen - exact["1"]}
+        | {"deleted": 0, "not_admitted": 0}
     )
 
 
@@ -88,6 +89,18 @@ def test_the_sample_of_a_large_cache_stays_small():
     assert 2000 < len(names) * curve.threshold / RANKS < 4200
 
 
+def test_a_clear_deletes_the_chosen_keys_that_it_does_not_spare():
+    names = fingerprints_of(random_keys(1000))
+    curve = new_curve()
+    labels = (1 + np.arange(1000) % 2) << CUSTOMER_BITS
+    curve.follow(events_of(names, Event.STORED, 0, labels), 1 << 20, BLOCK_BYTES)
+    curve.thin_out(RANKS)
+    curve.delete(lambda owners, _customers: owners == 1, names[:200])
+    curve.follow(events_of(names, Event.LOOKUP_MISS, 1), 1 << 20, BLOCK_BYTES)
+    misses = curve.predict(0, 1000, of_retrieves=False).misses
+    assert (misses["deleted"], misses["evicted"]) == (0.4, 0.6)
+
+
 def test_few_lookups_give_no_prediction():
     assert predicted(new_curve(), skewed(999, 99), 10, np.ones(99, int)) == ({}, {})
 
@@ -97,7 +110,7 @@ def test_few_lookups_give_no_prediction():
     [
         (Event.STORED, "evicted"),
         (Event.NOT_ADMITTED, "not_admitted"),
-        (Event.DELETED, "never_seen"),
+        (Event.DELETED, "deleted"),
     ],
 )
 def test_a_keys_last_event_is_the_cause_of_its_miss(event, cause):
@@ -110,4 +123,4 @@ def test_a_keys_last_event_is_the_cause_of_its_miss(event, cause):
     assert curve.predict(0, 1000, of_retrieves=False) == ({}, {})
     rates, misses = curve.predict(0, 1000, of_retrieves=True)
     assert misses[cause] == 1
-    assert (rates["8"], rates["unbounded"]) == (cause == "evicted", cause != "never_seen")
+    assert (rates["8"], rates["unbounded"]) == (cause == "evicted", cause != "deleted")
