@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, fields
@@ -89,6 +90,11 @@ class ControlSession:
     probe_regions: Sequence[control_pb2.MemoryRegion] = ()
     """A region to write and one to read, for a test of the path."""
     generation: int = 0
+    start_generation: int = 0
+    """The generation for an engine that may have missed a clear before ``history_from_s``."""
+    history_from_s: float = 0.0
+    asked_s: float = 0.0
+    """The time of the request. Both times are on this host's monotonic clock."""
 
 
 class ControlClient:
@@ -191,6 +197,7 @@ class ControlClient:
                 layout.rotation,
                 layout.numbers,
             )
+        asked_s = time.monotonic()
         answer: control_pb2.OpenSessionResponse = self._call_in_handshake(
             self._stub.OpenSession, request
         )
@@ -202,6 +209,9 @@ class ControlClient:
             pipeline=answer.pipeline,
             probe_regions=tuple(answer.probe_regions),
             generation=answer.generation,
+            start_generation=answer.start_generation,
+            history_from_s=time.monotonic() - answer.history_ms / 1000,
+            asked_s=asked_s,
             boot_id=answer.boot_id,
         )
 

@@ -50,6 +50,16 @@ class Applicant:
     """The Unix time of its request. An engine's session belongs to that period of ``max_age_s``."""
 
 
+class History(NamedTuple):
+    """The time whose clears an agent knows. Zeros stand for all time."""
+
+    start_generation: int = 0
+    length_ms: int = 0
+
+
+_WHOLE_HISTORY = History()
+
+
 @dataclass(frozen=True, slots=True)
 class OpenedSession:
     """The agent's side of a new session."""
@@ -60,6 +70,7 @@ class OpenedSession:
     pipeline: str = ""
     probe_regions: Sequence[RemoteRegion] = ()
     generation: int = 0
+    history: History = _WHOLE_HISTORY
 
 
 class TransportUse(NamedTuple):

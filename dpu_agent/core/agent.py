@@ -209,9 +209,8 @@ class Agent:
             lanes = self._session_lanes.candidates(applicant, endpoint)
             session_id = self._table.attach(client_name, namespace).session_id
         self.guard.sessions[session_id] = applicant
-        tenant = self._tenants.row_of(namespace.name)
+        tenant, owner = self._tenants.row_of(namespace.name), self._owner_of(namespace)
         self._tenants.note_tokens(namespace)
-        owner = self._owner_of(namespace)
 
         def adopt(lane: Lane, queues: SessionQueues | None = None) -> QpEndpoint:
             assert lane.offload is not None
@@ -235,9 +234,8 @@ class Agent:
                 queues.close()
                 raise
             local = await lane.open(session_id, queues, partial(adopt, lane, queues))
-            return OpenedSession(
-                session_id, local, depth, steps.text, probed, terms.generation(generation)
-            )
+            told = terms.generation(generation), self.generations.history()
+            return OpenedSession(session_id, local, depth, steps.text, probed, *told)
 
         try:
             opened = await self._session_lanes.open_in_first(
@@ -286,11 +284,6 @@ class Agent:
     def has_session(self, session_id: int) -> bool:
         """Return whether a session is open. Any thread may ask."""
         return session_id in self._table
-
-    def count_watched(self, only: Callable[[Applicant], bool]) -> int:
-        """Count some of the sessions whose hosts have completed the handshake."""
-        watched = (each for each in self._table.ids() if self._table.get(each).watchers)
-        return sum(only(self.guard.sessions[each]) for each in watched)
 
     def session_of(self, session_id: int) -> tuple[str, int, Pipeline]:
         """Return a session's namespace, owner and pipeline, or raise ``SessionNotFoundError``."""
@@ -366,7 +359,7 @@ class Agent:
 
     async def watch_session(self, session_id: int) -> AsyncGenerator[tuple[SessionNews, str], None]:
         """Yield a session's state changes; see ``AgentCore.watch_session``."""
-        session = self._table.get(session_id)
+        session, who = self._table.get(session_id), self.guard.sessions.get(session_id)
         news: asyncio.Queue[tuple[SessionNews, str]] = asyncio.Queue()
         session.watchers.append(lambda state, reason: news.put_nowait((state, reason)))
         if self._table.draining:
@@ -374,10 +367,11 @@ class Agent:
         self._end_grace(session_id)
         state = SessionNews.OPEN
         try:
-            yield state, ""
-            while state is not SessionNews.CLOSED:
-                state, reason = await news.get()
-                yield state, reason
+            with self.generations.followers.watching(session.client_name, who):
+                yield state, ""
+                while state is not SessionNews.CLOSED:
+                    state, reason = await news.get()
+                    yield state, reason
         finally:
             if state is not SessionNews.CLOSED:
                 await self._spawn(self._close_if_open(session_id, "its watcher went away"))

@@ -15,9 +15,10 @@ from pathlib import Path
 from typing import Any
 
 from dpu_agent.base.environment import THIS_MACHINE
-from dpu_agent.base.interface import Applicant
+from dpu_agent.base.interface import Applicant, History
 from dpu_agent.base.mirrored_file import FileFormat, MirroredFile
 from dpu_agent.base.tenant_names import names_of
+from dpu_agent.core.followers import Followers
 from kvlane.errors import DrainingError, StorageFormatError
 from kvlane.limits import MAX_CLEARED_NAMES
 
@@ -40,6 +41,8 @@ class Generations:
     def __init__(self, neighbours: Iterable[Path] = ()) -> None:
         """The file gets a mirror beside each of the ``neighbours``."""
         self.file = MirroredFile(_FORMAT, [str(each.parent) for each in neighbours], _parse)
+        self._began_ms, self._began_s = THIS_MACHINE.wall_ms(), THIS_MACHINE.now_s()
+        self.followers = Followers(THIS_MACHINE.now_s)
         self._closed = Counter[str]()
         self._by_name: dict[str, int] = {}
         try:
@@ -50,13 +53,28 @@ class Generations:
         if self._by_name:
             self.file.write({"generations": self._by_name})
 
+    @property
+    def outlast_restarts(self) -> bool:
+        """Whether the agent has files."""
+        return bool(self.file.paths)
+
+    def history(self) -> History:
+        """Return how far back the agent knows its clears."""
+        if self.outlast_restarts:
+            return History()
+        return History(self._began_ms, int((THIS_MACHINE.now_s() - self._began_s) * 1000))
+
+    def is_closed(self, namespace: str) -> bool:
+        """Return whether a clear keeps the engines of a namespace out."""
+        return is_covered(namespace, self._closed)
+
     async def admit(self, who: Applicant) -> int:
         """Return an engine's generation, or raise ``DrainingError`` if its clear goes on."""
         if not who.follows_clears:
             return 0
         namespace = who.namespace
         for _ in range(_MOST_LOOKS):
-            if not is_covered(namespace, self._closed):
+            if not self.is_closed(namespace):
                 return max(self._by_name.get(name, 0) for name in (_ALL, *names_of(namespace)))
             await asyncio.sleep(_LOOK_EVERY_S)
         raise DrainingError(f"namespace {namespace!r} is being cleared; connect again later")
@@ -76,7 +94,7 @@ class Generations:
         by_name = self._by_name | dict.fromkeys(names, generation)
         is_for_all = _ALL in names or len(by_name) > MAX_CLEARED_NAMES
         self._by_name = {_ALL: generation} if is_for_all else by_name
-        return self.file.write({"generations": self._by_name}) or not self.file.paths
+        return self.file.write({"generations": self._by_name}) or not self.outlast_restarts
 
 
 def _highest(by_name: dict[str, int]) -> int:

@@ -314,6 +314,12 @@ class AgentLink:
         if session.generation not in (0, self._told_generation):
             self._told_generation = session.generation
             self.generation = max(session.generation, self.generation + 1)
+        if session.may_hide_clear:
+            self.generation = max(session.start_generation, self.generation + 1)
+            _logger.warning(
+                "kvlane: the agent has no files, and has started while this engine was away; "
+                "it may have forgotten a clear, so this counts as one"
+            )
         adopted_keys(HEARTBEAT_KEY, _UNCOUNTED)  # loads the kernel outside the engine's threads
         self.figures.connects += 1
         # Engines configure only their own loggers, so the driver's line would be lost.

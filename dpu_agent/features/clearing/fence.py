@@ -10,9 +10,11 @@ from dpu_agent.base.interface import Applicant
 from dpu_agent.core.agent import Agent
 from dpu_agent.core.feature import AgentParts
 from dpu_agent.core.generations import is_covered
+from kvlane.limits import CLEAR_WAIT_S
 
 _LOOK_EVERY_S = 0.02
-_MOST_LOOKS = 100
+_WAIT_WITH_FILES_S = 2.0
+"""An agent with files can tell an engine at any later time."""
 
 
 @contextmanager
@@ -32,11 +34,14 @@ async def _kept_out(agent: Agent, names: Collection[str]) -> AsyncIterator[None]
         return who.follows_clears and is_covered(who.namespace, names)
 
     with agent.generations.closed(names):
-        ended = agent.count_watched(is_affected)
         await agent.close_sessions("its blocks are being cleared", is_affected)
         yield
     # The caller's next request should meet engines that know of the clear.
-    for _ in range(_MOST_LOOKS):
-        if agent.is_draining() or agent.count_watched(is_affected) >= ended:
-            return
+    # Those that a pause still keeps out are awaited at its end.
+    generations, now_s = agent.generations, asyncio.get_running_loop().time
+    is_any_away = generations.followers.awaited(
+        lambda who: is_affected(who) and not generations.is_closed(who.namespace)
+    )
+    until_s = now_s() + (_WAIT_WITH_FILES_S if generations.outlast_restarts else CLEAR_WAIT_S)
+    while is_any_away() and now_s() < until_s and not agent.is_draining():
         await asyncio.sleep(_LOOK_EVERY_S)

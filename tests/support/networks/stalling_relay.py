@@ -13,8 +13,8 @@ class StallingRelay:
     """Passes bytes on to an agent. Hosts connect to ``control`` with the transport ``tcp``."""
 
     def __init__(self, target: str) -> None:
-        host, _, port = target.rpartition(":")
-        self._target = host, int(port)
+        self.target: str | None = target
+        """The agent of new connections. None ends them at once."""
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.control = f"127.0.0.1:{self._listener.getsockname()[1]}"
         self._sockets: list[socket.socket] = []
@@ -58,7 +58,11 @@ class StallingRelay:
         with suppress(OSError):
             while True:
                 self._sockets.append(near := self._listener.accept()[0])
-                self._sockets.append(far := socket.create_connection(self._target))
+                if (target := self.target) is None:
+                    near.close()
+                    continue
+                host, _, port = target.rpartition(":")
+                self._sockets.append(far := socket.create_connection((host, int(port))))
                 for source, sink in ((near, far), (far, near)):
                     sink.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                     arguments = source, sink, source is near
