@@ -20,7 +20,7 @@ from numpy.typing import NDArray
 
 from host_driver.integrations.engine_pipeline import element_type, engine_root, quantiser_of
 from host_driver.integrations.lmcache.bookkeeping import Holding, Holdings, Locks
-from host_driver.integrations.lmcache.clears import NewPrompts
+from host_driver.integrations.lmcache.clears import MemoryClears, NewPrompts
 from host_driver.integrations.lmcache.l1_memory import L1Memory, MemoryObject
 from host_driver.integrations.lmcache.lookups import Lookups
 from host_driver.integrations.lmcache.object_floats import float_test_of
@@ -61,6 +61,7 @@ class KvlaneL2Adapter(L2AdapterInterface):
         self._stored_since_asked = 0
         self._store = ObjectStore(settings)
         self._prompts = NewPrompts(self._store.generation)
+        self._memory_clears = MemoryClears(self._store.generation)
         self._memory = L1Memory(l1_memory_desc, self._store.register)
         self._numbers = itertools.count()
         self._stores: Results[L2StoreResult] = Results()

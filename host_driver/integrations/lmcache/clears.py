@@ -1,7 +1,7 @@
-"""Tells which objects cannot stem from before a clear.
+"""Empties LMCache's memory after a clear, and tells which objects cannot stem from before it.
 
-The adapter can empty neither LMCache's memory nor the engines' caches. But a prompt whose first
-chunk it had never seen builds on nothing in them.
+The adapter cannot empty the engines' caches. But a prompt whose first chunk it had never seen
+builds on nothing in them.
 """
 
 from __future__ import annotations
@@ -9,12 +9,51 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Callable, Sequence
+from functools import wraps
+from typing import Any
 
+from host_driver.integrations.callers import nearest_caller
 from host_driver.integrations.lmcache.object_keys import ObjectKey
 
 _MOST_HASHES = 1 << 18
 
 _logger = logging.getLogger(__name__)
+
+
+class MemoryClears:
+    """Empties LMCache's memory before its next lookup. Create this while it makes the adapter."""
+
+    def __init__(self, told: Callable[[], int]) -> None:
+        """``told`` gives the links' generation."""
+        self._told, self._generation = told, told()
+        self._lock = threading.Lock()
+        self._locked: list[ObjectKey] = []
+        """Objects from before the clear that requests were still reading."""
+        self._manager = manager = nearest_caller("StorageManager", "lmcache")
+        if manager is None:
+            return
+        look_up = manager.submit_prefetch_task
+
+        @wraps(look_up)
+        def follow_and_look_up(*args: Any, **kwargs: Any) -> Any:
+            self._follow()
+            return look_up(*args, **kwargs)
+
+        manager.submit_prefetch_task = follow_and_look_up
+
+    def _follow(self) -> None:
+        with self._lock:
+            if (told := self._told()) > self._generation:
+                self._generation = told
+                self._manager.clear()
+                self._locked = [key for objects in self._objects() for key in list(objects)]
+            elif self._locked:
+                self._manager.delete_l1_keys(self._locked)
+                left = self._objects()
+                self._locked = [key for key in self._locked if any(key in each for each in left)]
+
+    def _objects(self) -> list[dict[ObjectKey, Any]]:
+        return [memory._objects for memory in self._manager._l1_managers_by_id.values()]
 
 
 class _Recent:

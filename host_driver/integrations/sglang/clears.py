@@ -15,6 +15,7 @@ from typing import Any
 
 from host_driver.integrations.agent_link import AgentLink
 from host_driver.integrations.callers import nearest_caller
+from host_driver.integrations.sglang.retraction import can_retract, retract_and_flush
 from host_driver.integrations.sglang.weights import server_id
 from host_driver.nodes import Nodes
 from kvlane.errors import AgentUnreachableError, CapacityError, StorageError
@@ -23,6 +24,7 @@ _LONGEST_WAIT_S = 60.0
 _RETRY_S = 0.5
 _LOOK_EVERY_S = 0.01
 _RETURN_S = 2.0
+_RETRACT_AGAIN_S = 60.0
 
 _logger = logging.getLogger(__name__)
 
@@ -56,12 +58,13 @@ class Flushes:
         self._told = told
         self._generation = self._warned_of = told()
         self._is_closed = self._is_refused = False
+        self._next_retraction_s = 0.0
         self._tree = nearest_caller("BasePrefixCache", "sglang")
         if self._tree is not None:
             self._follow_resets(self._tree)
             scheduler = nearest_caller("Scheduler", "sglang")
             if hasattr(scheduler, "_poll_timeout_aborts"):
-                self._flush_when_idle(scheduler)
+                self._flush_after_clears(scheduler)
             if hasattr(scheduler, "send_control_output"):
                 self._report_refusals(scheduler)
 
@@ -74,7 +77,7 @@ class Flushes:
             self._warned_of = told
             _logger.warning(
                 "kvlane: the agent's pages were cleared, so this server stores none until it has "
-                "flushed its cache; send it no requests until it has been idle once"
+                "flushed its cache; if no flush follows, send it no requests until it is idle"
             )
         return self._generation
 
@@ -109,7 +112,7 @@ class Flushes:
 
         tree.reset = reset
 
-    def _flush_when_idle(self, scheduler: Any) -> None:
+    def _flush_after_clears(self, scheduler: Any) -> None:
         """All ranks must flush in one pass, so the first one sends a mark among its aborts."""
         poll, process = scheduler._poll_timeout_aborts, scheduler.process_input_requests
         abort = import_module("sglang.srt.managers.io_struct").AbortReq
@@ -117,7 +120,7 @@ class Flushes:
 
         def poll_and_mark() -> list[Any]:
             aborts, told = list(poll()), self._told()
-            if told > self._generation and not self._is_closed and scheduler.is_fully_idle():
+            if told > self._generation and not self._is_closed and self._may_flush(scheduler):
                 aborts.append(abort(rid=f"{mark}{told}"))
             return aborts
 
@@ -125,9 +128,22 @@ class Flushes:
             for each in () if self._is_closed else requests:
                 rid = str(each.rid) if type(each) is abort else ""
                 # Another rank's link may not have heard of the clear yet.
-                if rid.startswith(mark) and scheduler.flush_cache():
+                if rid.startswith(mark) and self._flush(scheduler):
                     self._generation = max(self._generation, int(rid.removeprefix(mark)))
             return process(requests)
 
         scheduler._poll_timeout_aborts = poll_and_mark
         scheduler.process_input_requests = flush_and_process
+
+    def _may_flush(self, scheduler: Any) -> bool:
+        return bool(scheduler.is_fully_idle()) or (
+            time.monotonic() >= self._next_retraction_s and can_retract(scheduler)
+        )
+
+    def _flush(self, scheduler: Any) -> bool:
+        if scheduler.is_fully_idle() or not can_retract(scheduler):
+            return bool(scheduler.flush_cache())
+        _logger.warning("kvlane: the agent's pages were cleared, so requests are computed anew")
+        if not (is_flushed := retract_and_flush(scheduler)):
+            self._next_retraction_s = time.monotonic() + _RETRACT_AGAIN_S
+        return is_flushed

@@ -34,22 +34,27 @@ def object_keys(count: int, first: int = 0, **changed: Any) -> list[ObjectKey]:
     return [ObjectKey(chunk_hash=number.to_bytes(32, "big"), **told) for number in numbers]
 
 
+def adapter_config(target: str, **params: object) -> Any:
+    """The plug-in's entry in LMCache's configuration."""
+    return PluginL2AdapterConfig.from_dict(
+        {
+            "module_path": "host_driver.integrations.lmcache",
+            "class_name": "KvlaneL2Adapter",
+            "adapter_params": {
+                "target": target,
+                "driver": {"device_options": {"link": "pcie"}},
+                **params,
+            },
+        }
+    )
+
+
 class Adapter:
     """One adapter and its arena; a call submits a task and waits for its end."""
 
     def __init__(self, target: str, pinned_bytes: int | None = None, **params: object) -> None:
         self.arena = torch.zeros(OBJECTS * OBJECT_BYTES, dtype=torch.uint8)
-        config = PluginL2AdapterConfig.from_dict(
-            {
-                "module_path": "host_driver.integrations.lmcache",
-                "class_name": "KvlaneL2Adapter",
-                "adapter_params": {
-                    "target": target,
-                    "driver": {"device_options": {"link": "pcie"}},
-                    **params,
-                },
-            }
-        )
+        config = adapter_config(target, **params)
         described = L1MemoryDesc(self.arena.data_ptr(), self.arena.numel(), 1, pinned_bytes)
         self.plugin: Any = create_l2_adapter(config, l1_memory_desc=described)
 

@@ -1,128 +1,123 @@
-"""A clear removes SGLang's pages, and a server stores none until it has flushed its own."""
+"""A clear removes SGLang's pages, and a server flushes its own before it stores again."""
 
 from __future__ import annotations
 
-import sys
-from contextlib import closing
-from importlib.util import find_spec
-from pathlib import Path
-from types import SimpleNamespace
+import time
+from contextlib import ExitStack, closing
 
 import pytest
 
 from host_driver import AdminClient
+from host_driver.integrations.sglang import retraction
 from kvlane.errors import PermissionDeniedError
-from tests.engines.sglang.host_pools import PAGE, host_pool
-from tests.engines.sglang.storages import attach, page_hashes
+from tests.engines.sglang.schedulers import PARALLEL, PATIENT, AbortReq, Mode, Scheduler, install
+from tests.engines.sglang.storages import page_hashes
 from tests.support.agent.secured_agent import SecuredAgent
 from tests.support.agent_process import AgentProcess
 from tests.support.waiting import wait_until
 
-PATIENT = {"deadline_ms": 60_000}
 OLD, NEW = page_hashes(1, "old"), page_hashes(1, "new")
 
 
-class BasePrefixCache:
-    """Stands in for the radix tree, which needs a GPU."""
-
-    __module__ = "sglang.stand_in"
-    resets = 0
-
-    def reset(self):
-        self.resets += 1
-
-    def clear_storage_backend(self):
-        try:
-            self.storage.clear()
-        except PermissionDeniedError:
-            return False
-        return True
-
-
-class ClearHiCacheReqOutput:
-    success = True
-
-
-class Scheduler:
-    """Stands in for one rank's scheduler."""
-
-    __module__ = "sglang.stand_in"
-    is_idle = False
-
-    def __init__(self, target, extra=PATIENT):
-        self.tree = tree = BasePrefixCache()
-        self.storage = tree.storage = attach(target, pool := host_pool(), extra)
-        self.slots = pool.alloc(PAGE)
-        del tree
-
-    def _poll_timeout_aborts(self):
-        return []
-
-    def process_input_requests(self, requests):
-        pass
-
-    def send_control_output(self, output, request):
-        self.answer = output
-
-    def clears(self):
-        self.tree.clear_storage_backend()
-        self.send_control_output(ClearHiCacheReqOutput(), None)
-        return self.answer.success
-
-    def is_fully_idle(self):
-        return self.is_idle
-
-    def flush_cache(self):
-        self.tree.reset()
-        return True
-
-    def stores(self, hashes):
-        return all(self.storage.batch_set_v1(hashes, self.slots))
-
-
-def test_sglangs_scheduler_has_the_methods_of_the_stand_in():
-    source = Path(find_spec("sglang").origin).with_name("srt") / "managers/scheduler.py"
-    names = "_poll_timeout_aborts", "process_input_requests", "is_fully_idle", "flush_cache"
-    names += ("send_control_output",)
-    assert all(f"    def {name}(" in source.read_text() for name in names)
-
-
 @pytest.fixture(autouse=True)
-def messages(monkeypatch):
-    """The real module needs torchvision."""
-    module = SimpleNamespace(AbortReq=SimpleNamespace)
-    monkeypatch.setitem(sys.modules, "sglang.srt.managers.io_struct", module)
-    return module
+def _modules(monkeypatch):
+    install(monkeypatch)
 
 
-def test_all_ranks_flush_once_the_server_is_idle_and_then_share_again(messages):
-    with AgentProcess() as agent:
-        first, second = ranks = [Scheduler(agent.control) for _ in range(2)]
+@pytest.fixture(scope="module")
+def agent():
+    with AgentProcess() as process:
+        yield process
 
-        def one_pass():
-            sent = [messages.AbortReq(rid="kvlane 1 2"), *first._poll_timeout_aborts()]
-            for rank in ranks:
-                rank.process_input_requests(sent)
 
-        with closing(first.storage), closing(second.storage):
-            assert first.stores(OLD)
-            AdminClient(agent.control).clear()
-            links = [rank.storage._link for rank in ranks]
-            wait_until(lambda: all(link.generation and link.is_up for link in links))
-            one_pass()
-            assert not any(rank.stores(OLD) or rank.tree.resets for rank in ranks)
-            first.is_idle = True
-            one_pass()
-            one_pass()
-            assert [rank.tree.resets for rank in ranks] == [1, 1]
-            assert second.stores(NEW)
-            assert [first.storage.batch_exists(each) for each in (OLD, NEW)] == [0, 1]
+@pytest.fixture
+def ranks(agent):
+    """Two busy ranks that have heard of a clear."""
+    with ExitStack() as stack:
+        made = [Scheduler(agent.control) for _ in range(2)]
+        for rank in made:
+            stack.enter_context(closing(rank.storage))
+            rank.run("first", "second")
+        assert made[0].stores(OLD)
+        links = {rank.storage._link: rank.storage._link.generation for rank in made}
+        AdminClient(agent.control).clear()
+        wait_until(lambda: all(link.generation > old and link.is_up for link, old in links.items()))
+        yield made
 
-            assert first.clears()
-            assert not first.stores(NEW)
-            first.flush_cache()
-            assert first.stores(OLD)
-            assert first.storage.batch_exists(NEW) == 0
+
+def one_pass(ranks):
+    """Run a pass of the ranks' loops, and return how often each tree has been reset."""
+    sent = [AbortReq(rid="kvlane 1 2"), *ranks[0]._poll_timeout_aborts()]
+    for rank in ranks:
+        rank.process_input_requests(sent)
+    return [rank.tree_cache.resets for rank in ranks]
+
+
+def test_sglangs_scheduler_has_the_methods_that_the_stand_in_replaces():
+    names = "_poll_timeout_aborts", "process_input_requests", "send_control_output"
+    assert all(hasattr(Scheduler.__base__, name) for name in (*names, "_prefetch_kvcache"))
+
+
+def test_busy_ranks_flush_in_one_pass_and_then_share_again(ranks):
+    first, second = ranks
+    for rank in ranks:
+        rank.wait("third")
+        rank.max_queued_requests, rank.tree_cache.polls_to_back_up = 1, 3
+    assert not any(rank.stores(OLD) for rank in ranks)
+    assert one_pass(ranks) == one_pass(ranks) == [1, 1]
+    for rank in ranks:
+        assert {each.rid for each in rank.waiting_queue} == {"first", "second", "third"}
+        assert set(rank.tree_cache.ongoing_prefetch) == {"first", "second", "third"}
+        assert (rank.running_batch.reqs, rank.max_queued_requests) == ([], 1)
+        assert not retraction._is_paused(rank)
+    assert second.stores(NEW)
+    assert [first.storage.batch_exists(each) for each in (OLD, NEW)] == [0, 1]
+
+    assert first.clears()
+    assert not first.stores(NEW)
+    assert one_pass(ranks) == [2, 2]
+    assert first.stores(OLD)
+    assert first.storage.batch_exists(NEW) == 0
+
+
+OBSTACLES = {
+    "prefill server": lambda rank: (rank, "disaggregation_mode", Mode.PREFILL),
+    "decode server": lambda rank: (rank, "disaggregation_mode", Mode.DECODE),
+    "pipeline": lambda _: (PARALLEL, "pp_size", 2),
+    "grammar": lambda rank: (rank.grammar_manager, "grammar_queue", ["request"]),
+    "beams": lambda rank: (rank.running_batch.reqs[0], "beam_group", object()),
+    "embeddings": lambda rank: (rank.running_batch.reqs[0], "input_embeds", [[0.0]]),
+}
+
+
+@pytest.mark.parametrize("obstacle", OBSTACLES)
+def test_requests_that_a_pause_would_harm_run_on_and_store_nothing(ranks, obstacle):
+    with pytest.MonkeyPatch.context() as patch:
+        for rank in ranks:
+            patch.setattr(*OBSTACLES[obstacle](rank))
+        assert one_pass(ranks) == [0, 0]
+        assert all(len(rank.running_batch.reqs) == 2 and not rank.stores(OLD) for rank in ranks)
+    assert one_pass(ranks) == [1, 1]
+
+
+def test_a_paused_server_stays_paused_and_flushes_once_it_is_idle(ranks):
+    for rank in ranks:
+        rank.pause_generation(AbortReq(mode="in_place"))
+    assert one_pass(ranks) == [0, 0]
+    for rank in ranks:
+        rank.running_batch.reqs.clear()
+    assert one_pass(ranks) == [1, 1]
+    assert all(retraction._is_paused(rank) and rank.stores(NEW) for rank in ranks)
+
+
+def test_a_server_whose_transfers_hang_serves_on_and_tries_again_later(ranks, monkeypatch):
+    monkeypatch.setattr(retraction, "_MOST_POLLS", 2)
+    for rank in ranks:
+        rank.tree_cache.polls_to_back_up = 3
+    assert one_pass(ranks) == one_pass(ranks) == [0, 0]
+    assert not any(retraction._is_paused(rank) or rank.stores(OLD) for rank in ranks)
+    ranks[0].storage._flushes._next_retraction_s = time.monotonic()
+    assert one_pass(ranks) == [1, 1]
 
 
 def test_a_clear_without_the_permission_reports_failure_and_keeps_the_pages(tmp_path):
