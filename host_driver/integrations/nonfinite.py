@@ -59,14 +59,14 @@ def float_type(dtype: object) -> FloatType | None:
     return _TYPES.get(str(dtype).removeprefix("torch."))
 
 
-def fp8_type(setting: str, *, is_fnuz: bool | None) -> FloatType | None:
+def fp8_type(setting: str, *, is_fnuz: bool) -> FloatType | None:
     """Return the type of raw bytes under an engine's ``--kv-cache-dtype``, if that is plain FP8.
 
-    ``is_fnuz`` tells whether the device has AMD's variant. None says that it may.
+    ``is_fnuz`` tells whether the device has AMD's variant.
     """
     if setting.startswith("float8"):
         return float_type(setting)
-    if setting not in _FP8_SETTINGS or is_fnuz is None:
+    if setting not in _FP8_SETTINGS:
         return None
     return _TYPES["float8_e4m3fnuz" if is_fnuz else _FP8_SETTINGS[setting]]
 

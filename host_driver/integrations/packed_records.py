@@ -37,9 +37,7 @@ _RECORDS = {
 }
 
 
-def record_page(
-    token_bytes: int, nbytes: int, *, is_fnuz: bool | None, is_by_token: bool = False
-) -> Page:
+def record_page(token_bytes: int, nbytes: int, *, is_fnuz: bool, is_by_token: bool = False) -> Page:
     """Describe a page by the bytes of its records. An unknown record gives no spans.
 
     ``is_by_token`` says that each token's scales follow its own values.
@@ -56,6 +54,6 @@ def record_page(
         for fields, start, stride in regions
         for name, at, field_bytes in fields
         # On a device with AMD's variant of FP8, kernels differ in which one they write.
-        if (kind := float_type(name)) and (name != _FP8 or is_fnuz is False)
+        if (kind := float_type(name)) and (name != _FP8 or not is_fnuz)
     )
     return Page(nbytes, tuple(spans))

@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 
+from host_driver.integrations.amd_fp8 import has_fnuz
 from host_driver.integrations.nonfinite import (
     PLAIN_FP8_MULTIPLE,
     AmbiguousLayout,
@@ -53,7 +54,7 @@ def _layout_of(
 
 
 def _formats_of(shape: Any, dtype: Any, kv_dtype: str) -> list[list[Page]]:
-    nbytes, is_fnuz = math.prod(shape) * dtype.itemsize, None if torch.version.hip else False
+    nbytes, is_fnuz = math.prod(shape) * dtype.itemsize, has_fnuz()
     if dtype != torch.uint8 or len(shape) <= 1:  # a serialiser's bytes have one axis
         return [[page_of(float_type(dtype), nbytes)]]
     if shape[-1] % PLAIN_FP8_MULTIPLE or kv_dtype == NVFP4_SETTING:
@@ -66,7 +67,7 @@ def _formats_of(shape: Any, dtype: Any, kv_dtype: str) -> list[list[Page]]:
     return [[page_of(fp8_type(kv_dtype, is_fnuz=is_fnuz), nbytes)]]
 
 
-def _record_formats(shape: Any, *, is_fnuz: bool | None) -> list[list[Page]]:
+def _record_formats(shape: Any, *, is_fnuz: bool) -> list[list[Page]]:
     """LMCache copies the engine's pages as they are, and does not tell their size."""
     token_bytes, tokens = shape[-1], math.prod(shape[:-1])
     by_token = record_page(token_bytes, tokens * token_bytes, is_fnuz=is_fnuz, is_by_token=True)

@@ -13,6 +13,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from host_driver.integrations.amd_fp8 import has_fnuz
 from host_driver.integrations.nonfinite import (
     PLAIN_FP8_MULTIPLE,
     AmbiguousLayout,
@@ -23,7 +24,8 @@ from host_driver.integrations.nonfinite import (
 )
 from host_driver.integrations.packed_records import record_page
 from host_driver.integrations.releases import SGLANG
-from host_driver.integrations.sglang.raw_floats import possible_rows
+from host_driver.integrations.sglang.arguments import argument
+from host_driver.integrations.sglang.raw_floats import envelope_page, possible_rows
 from kvlane.errors import ConfigError
 
 Part = NDArray[np.uint8]
@@ -66,7 +68,12 @@ class PoolPages:
 
     def floats(self, name: str, kv_dtype: str) -> list[FloatLayout]:
         """Describe each part's values. ``kv_dtype`` names the type of raw keys and values."""
-        pool, is_fnuz = self._pool, None if torch.version.hip else False
+        pool, is_fnuz = self._pool, has_fnuz()
+        if getattr(pool, "stores_page_envelope", False):
+            return [FloatLayout([envelope_page(pool)])]
+        if name.startswith("draft"):
+            own = argument("speculative_draft_kv_cache_dtype")
+            kv_dtype = str(own or argument("kv_cache_dtype"))
         fp8 = fp8_type(kv_dtype, is_fnuz=is_fnuz) if pool.dtype == torch.uint8 else None
         token_bytes = getattr(pool, "kv_cache_dim", 0)
         if rows := possible_rows(pool, name, is_fnuz=is_fnuz):
@@ -187,6 +194,8 @@ def pages_of(pool: Any) -> PoolPages:
         return EmptyPages(pool)
     if getattr(pool, "get_page_buffer_meta", None) is None or pool.size_per_token == 0:
         raise ConfigError(f"kvlane does not know pages of a {type(pool).__name__}")
+    if getattr(pool, "stores_page_envelope", False):  # a page has no address until it is allocated
+        return CopiedPages(pool)
     if pool.layout in _IN_PLACE:
         pages = PagesInPlace(pool)
         _require_scales(pool)

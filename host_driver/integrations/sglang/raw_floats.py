@@ -1,4 +1,4 @@
-"""Finds the floating values in SGLang's pools of raw rows: indexers, and all of DeepSeek-V4's."""
+"""Finds the floating values in SGLang's pools of raw rows: indexers, DeepSeek-V4's, unified."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ _CARRIED_TOKENS = 4
 """The last rows of a ring, which the next page reads. The others may be unwritten."""
 
 
-def possible_rows(pool: Any, name: str, *, is_fnuz: bool | None) -> list[Row] | None:
+def possible_rows(pool: Any, name: str, *, is_fnuz: bool) -> list[Row] | None:
     """List the formats that a pool's rows may have; None if it is no pool of raw rows.
 
     Rows of an unknown format raise ``ConfigError``.
@@ -65,7 +65,23 @@ def possible_rows(pool: Any, name: str, *, is_fnuz: bool | None) -> list[Row] | 
     )
 
 
-def _index_rows(name: str, tokens: int, nbytes: int, *, is_fnuz: bool | None) -> list[Row]:
+def envelope_page(pool: Any) -> Page:
+    """Describe a page of unified memory. A token has all its layers, and then other bytes."""
+    device = pool.device_pool
+    if (kind := float_type(device.dtype)) is None:
+        raise ConfigError(
+            f"kvlane cannot test unified memory of {device.dtype} for NaN; use another "
+            f"--kv-cache-dtype"
+        )
+    first = device.get_page_envelope_buffer().data_ptr()
+    spans = (
+        Span(kind, each.data_ptr() - first, each[0].nbytes, pool.page_size, pool.size_per_token)
+        for each in (*device.k_buffer, *device.v_buffer)
+    )
+    return Page(pool.item_bytes, tuple(spans))
+
+
+def _index_rows(name: str, tokens: int, nbytes: int, *, is_fnuz: bool) -> list[Row]:
     if name.endswith("scale"):
         return [[page_of(_EXPONENTS, nbytes)]] if nbytes == tokens * _FP4_SCALE_BYTES else []
     if nbytes == tokens * _FP4_KEY_BYTES:  # FP4 has no NaN, and its scales have their own pool
@@ -87,7 +103,7 @@ def _index_page_tokens(name: str) -> int:
     return int(DSV41_INDEX_PAGE_SIZE)
 
 
-def _key_rows(name: str, tokens: int, nbytes: int, *, is_fnuz: bool | None) -> list[Row]:
+def _key_rows(name: str, tokens: int, nbytes: int, *, is_fnuz: bool) -> list[Row]:
     widths = [_ROTARY_VALUES] if name.endswith("rope") else _PLAIN_VALUES
     if any(nbytes == tokens * values * torch.bfloat16.itemsize for values in widths):
         return [[page_of(float_type(torch.bfloat16), nbytes)]]

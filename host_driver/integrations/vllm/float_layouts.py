@@ -1,10 +1,10 @@
-"""Finds the floating values in the connector's blocks and in the tier's rows."""
+"""Finds the floating values in the layers of vLLM's blocks."""
 
 from __future__ import annotations
 
 import math
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import torch
@@ -12,7 +12,6 @@ from vllm import platforms
 
 from host_driver.integrations.nonfinite import (
     PLAIN_FP8_MULTIPLE,
-    FloatLayout,
     Page,
     Span,
     float_type,
@@ -22,8 +21,13 @@ from host_driver.integrations.nonfinite import (
 from host_driver.integrations.packed_records import NVFP4_SETTING, V41_BYTES, record_page
 from host_driver.integrations.releases import VLLM
 from host_driver.integrations.vllm.layer_forms import specs_by_layer
+from kvlane.errors import ConfigError
 
 _SCALE_BYTES = 4
+_NVFP4_GROUP_BYTES = 9
+"""Sixteen values and their scale."""
+_EVEN_SLOT_VALUES = 16
+"""TurboQuant does not pad the slot of a head with a multiple of so many values."""
 _V41_BY_TOKEN_SINCE = (0, 35)
 _UNSCALED_MODES = ("NONE", "FP8_PER_TENSOR")
 """In vLLM's other modes of quantisation, scales lie between the values."""
@@ -38,55 +42,30 @@ def layer_pages(
         for name, spec in specs_by_layer(group).items():
             tensor = tensors[name]
             piece_bytes = math.prod(tensor.shape[1:]) * tensor.element_size() // heads
-            page = _page_of(engine, spec, piece_bytes, layers.get(name))
+            page = layer_page(engine, spec, piece_bytes, layers.get(name))
+            if heads > 1 and getattr(getattr(spec, "kv_quant_mode", None), "name", "") == "NVFP4":
+                raise ConfigError(
+                    "split_heads would part NVFP4's values from their scales; turn it off"
+                )
             # vLLM may split a block into pieces for its kernels.
             pages[name] = [page] * (len(tensor) // cache.num_blocks)
+    specs = [spec for group in cache.kv_cache_groups for spec in specs_by_layer(group).values()]
+    require_testable(specs, (own[0] for own in pages.values()))
     return pages
 
 
-def row_layouts(engine: Any, cache: Any, offloading: Any) -> dict[int, FloatLayout]:
-    """Describe a row of vLLM's CPU cache for each group whose places in it are known."""
-    groups = {each.group_id: cache.kv_cache_groups[each.group_id] for each in offloading.groups}
-    specs = {at: list(specs_by_layer(group).values()) for at, group in groups.items()}
-    sizes = {spec.page_size_bytes for own in specs.values() for spec in own}
-    rank_bytes, blocks = offloading.worker_kv_bytes_per_block, offloading.cache.blocks_per_chunk
-    # A scheduler may see one layer in the place of all, which then do not add up.
-    if len(sizes) != 1 or max(sizes) * max(map(len, specs.values())) > rank_bytes:
-        return {}
-    (page_bytes,) = sizes
-    ranks = 1 if offloading.replicated_layout else offloading.parallel.world_size
-    pages = {
-        at: [
-            _page_of(engine, spec, _value_bytes(spec), None)._replace(nbytes=page_bytes)
-            for spec in own
-        ]
-        for at, own in specs.items()
-    }
-    first, *others = {page for own in pages.values() for page in own}
-    if not others and (len(groups) == 1 or _is_one_type(first)):
-        # The order of such pages does not matter, and an unused one is empty or has their type.
-        whole = FloatLayout([first] * (ranks * blocks * (rank_bytes // page_bytes)))
-        return dict.fromkeys(groups, whole)
-    is_by_layer = "L" in str(offloading.kv_cache_layout)[:2]
-    is_direct = blocks == 1 == offloading.parallel.pp_size and not offloading.canonical_layout
-    if not (is_by_layer and is_direct):
-        return {}
-    return {
-        at: FloatLayout([*own, Page(rank_bytes - len(own) * page_bytes)] * ranks)
-        for at, own in pages.items()
-    }
+def require_testable(specs: Iterable[Any], pages: Iterable[Page]) -> None:
+    """Refuse a quantised cache in which no layer has values of a known type."""
+    modes = {spec.kv_quant_mode.name for spec in specs if hasattr(spec, "kv_quant_mode")}
+    if (scaled := modes.difference(_UNSCALED_MODES)) and not any(page.spans for page in pages):
+        raise ConfigError(
+            f"kvlane cannot test a cache of {min(scaled).lower()} for NaN on this device; use "
+            f"another --kv-cache-dtype"
+        )
 
 
-def _is_one_type(page: Page) -> bool:
-    return [span.run_bytes for span in page.spans] == [page.nbytes]
-
-
-def _value_bytes(spec: Any) -> int:
-    """Count the bytes of a layer's block without its padding."""
-    return int(spec.state_content_size_bytes * spec.num_heads * spec.num_states)
-
-
-def _page_of(engine: Any, spec: Any, nbytes: int, layer: Any) -> Page:
+def layer_page(engine: Any, spec: Any, nbytes: int, layer: Any = None) -> Page:
+    """Describe the bytes that a layer's kernel sees as one block."""
     if hasattr(spec, "shapes"):
         return _state_page(spec, nbytes, has_drafts=engine.speculative_config is not None)
     if not hasattr(spec, "kv_quant_mode"):
@@ -106,6 +85,16 @@ def _page_of(engine: Any, spec: Any, nbytes: int, layer: Any) -> Page:
         release = tuple(map(int, re.findall(r"\d+", VLLM.version)))
         is_by_token = cell_bytes in V41_BYTES and release >= _V41_BY_TOKEN_SINCE
         return record_page(cell_bytes, nbytes, is_fnuz=is_fnuz, is_by_token=is_by_token)
+    if mode == "NVFP4" and (scale := float_type("float8_e4m3fn")):
+        # Keys and values each have the scales of all their heads behind them.
+        half_bytes = nbytes // 2
+        scale_bytes = half_bytes // _NVFP4_GROUP_BYTES
+        return Page(nbytes, (Span(scale, half_bytes - scale_bytes, scale_bytes, 2, half_bytes),))
+    is_by_slot = mode.startswith("TURBOQUANT") and not platforms.current_platform.is_rocm()
+    if is_by_slot and not spec.head_size % _EVEN_SLOT_VALUES and (scale := float_type("float16")):
+        # A slot ends with the scale and the zero point of its values.
+        at, slots = cell_bytes - _SCALE_BYTES, nbytes // cell_bytes
+        return Page(nbytes, (Span(scale, at, _SCALE_BYTES, slots, cell_bytes),))
     if mode not in _UNSCALED_MODES:
         return Page(nbytes)
     if spec.dtype != torch.uint8:

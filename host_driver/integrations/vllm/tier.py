@@ -20,8 +20,8 @@ from host_driver.integrations.naming import of_tenant
 from host_driver.integrations.releases import VLLM
 from host_driver.integrations.vllm.clears import TierClears
 from host_driver.integrations.vllm.describe_tier import describe_tier
-from host_driver.integrations.vllm.float_layouts import row_layouts
 from host_driver.integrations.vllm.model_identity import folder_name_of
+from host_driver.integrations.vllm.row_floats import row_layouts
 from host_driver.integrations.vllm.tier_epoch import TierEpoch
 from host_driver.integrations.vllm.tier_jobs import TierJob, TierJobs
 from host_driver.integrations.vllm.tier_requests import TierRequests
@@ -66,6 +66,7 @@ class KvlaneTier(base.SecondaryTierManager):
         settings, events = TierSettings.from_mapping(given), offloading_spec.kv_events_config
         namespace = describe_tier(offloading_spec, self.block_size_bytes, settings)
         engine = callers_config("VllmConfig")
+        floats = row_layouts(engine, callers_config("KVCacheConfig"), offloading_spec.config)
         self._requests = TierRequests()
         self._epoch = TierEpoch(folder_name_of(engine, settings.weights_version))
         salt, driver = settings.salt.encode(), settings.driver
@@ -84,7 +85,7 @@ class KvlaneTier(base.SecondaryTierManager):
             engine_root(namespace, salt, driver.pipeline),
             np.asarray(rows).view(np.uint8),
             announces=events.enable_kv_cache_events,
-            floats=row_layouts(engine, callers_config("KVCacheConfig"), offloading_spec.config),
+            floats=floats,
         )
 
     def on_new_request(self, req_context: Any) -> Any:

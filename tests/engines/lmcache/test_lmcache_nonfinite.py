@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import pytest
 import torch
+from lmcache.v1.distributed.l2_adapters import create_l2_adapter
+from lmcache.v1.distributed.l2_adapters.plugin_l2_adapter import PluginL2AdapterConfig
 
+from kvlane.errors import ConfigError
 from tests.engines.lmcache.adapters import OBJECT_BYTES, object_keys
 from tests.support.waiting import wait_until
 
@@ -75,3 +78,12 @@ def test_raw_keys_and_values_are_not_stored_without_their_type(adapter, caplog):
     assert not adapter.store(keys, objects).is_successful()
     assert adapter.look_up(keys) == []
     assert '"kv_dtype"' in caplog.text
+
+
+def test_a_serialiser_is_refused_at_the_start(agent):
+    params = {"target": agent.control, "weights_version": "1"}
+    told = {"module_path": "host_driver.integrations.lmcache", "class_name": "KvlaneL2Adapter"}
+    config = PluginL2AdapterConfig.from_dict({**told, "adapter_params": params})
+    config.serde_config = config._parse_serde_config({"serde": {"type": "fp8"}})
+    with pytest.raises(ConfigError, match='remove "serde"'):
+        create_l2_adapter(config)

@@ -13,6 +13,7 @@ from vllm.v1.kv_cache_interface import KVQuantMode
 
 from host_driver.integrations.vllm.float_layouts import layer_pages
 from host_driver.integrations.vllm.paged_cache import PagedCache
+from kvlane.errors import ConfigError
 from tests.engines.vllm import planned_caches
 from tests.engines.vllm.engines import BLOCK_TOKENS
 from tests.engines.vllm.planned_caches import BLOCKS, _full, _latent, allocated
@@ -29,7 +30,9 @@ MODELS = {
     "fp4 indexer": lambda: [_latent(64, 68)],
     "latent nvfp4": lambda: [_latent(64, 352, kv_quant_mode=KVQuantMode.NVFP4_DS_MLA)],
     "V4.1 nvfp4": lambda: [_latent(64, 288, kv_quant_mode=KVQuantMode.NVFP4_DS_MLA)],
-    "nvfp4": lambda: [_full(dtype=torch.uint8, kv_quant_mode=KVQuantMode.NVFP4)],
+    "nvfp4": lambda: [_full(**SCALED, kv_quant_mode=KVQuantMode.NVFP4)],
+    "turboquant": lambda: [_full(**SCALED, kv_quant_mode=KVQuantMode.TURBOQUANT_K8V4)],
+    "ultraquant": lambda: [_full(**SCALED, kv_quant_mode=KVQuantMode.ULTRAQUANT_4BIT)],
 }
 
 
@@ -73,7 +76,8 @@ def noticed_places(cache, tensor, places):
         ("latent fp8 and raw indexer", "fp8", [0], [[0], []]),
         ("scaled fp8", "fp8_per_token_head", [0, 32, 36, 68], [[0, 32, 36, 68]]),
         ("scaled int8", "int8_per_token_head", [0, 32, 36, 68], [[32, 68]]),
-        ("nvfp4", "nvfp4", [0], [[]]),
+        ("nvfp4", "nvfp4", [0, 68], [[0, 68]]),
+        ("turboquant", "turboquant_k8v4", [0, 64, 68], [[68]]),
         ("recurrent", "auto", [0, 124], [[0, 124]] * 4),
     ],
 )
@@ -95,6 +99,20 @@ def test_split_heads_and_kernel_blocks_are_tested_to_their_end(heads, pieces):
     with allocated("fp8", "LBHNC", pieces=pieces) as planned:
         ((cache, tensors),) = caches_of(planned, "fp8", heads)
         assert noticed_places(cache, tensors[-1], [60]) == [60]
+
+
+def test_v41s_scales_follow_each_token_from_vllm_035_on(monkeypatch):
+    monkeypatch.setattr(planned_caches, "MODELS", MODELS)
+    with allocated("V4.1 nvfp4", "BLHNC") as planned:
+        ((cache, (tensor,)),) = caches_of(planned, "nvfp4_ds_mla")
+        tensor[1, 0, 0, 256:] = 0xFF  # in earlier releases, FP4 values of the second token
+        assert is_dropped(cache) == planned_caches.HAS_MANAGERS
+
+
+def test_a_cache_without_values_of_a_known_type_is_refused(monkeypatch):
+    monkeypatch.setattr(planned_caches, "MODELS", MODELS)
+    with allocated("ultraquant", "BLHNC") as planned, pytest.raises(ConfigError, match="dtype"):
+        list(caches_of(planned, "ultraquant_4bit"))
 
 
 def test_with_drafts_the_spare_columns_of_a_convolution_may_hold_anything():
