@@ -8,6 +8,7 @@ from host_driver.integrations.by_salt import by_salt, require_tenant
 from host_driver.integrations.callers import nearest_caller
 from host_driver.integrations.given_settings import EngineSettings
 from host_driver.integrations.naming import named_by_content
+from host_driver.integrations.packed_records import NVFP4_SETTING
 from kvlane.errors import ConfigError
 from kvlane.namespace import Namespace
 
@@ -43,6 +44,11 @@ class AdapterSettings(EngineSettings):
             raise ConfigError(
                 'the bytes of a serialiser cannot be tested for NaN; remove "serde" from the '
                 'adapter, and quantise or encrypt with "pipeline"'
+            )
+        if self.kv_dtype != NVFP4_SETTING and any(n in self.kv_dtype for n in ("fp4", "quant")):
+            raise ConfigError(
+                f"LMCache's objects of {self.kv_dtype} cannot be tested for NaN; use another "
+                f"--kv-cache-dtype, or kvlane's connector for vLLM"
             )
         if self.max_capacity_gb < 0:
             raise ConfigError(f"max_capacity_gb must be 0 or more, not {self.max_capacity_gb}")

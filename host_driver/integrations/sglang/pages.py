@@ -91,6 +91,10 @@ class PoolPages:
                 is_plain = token_bytes or hasattr(pool, "head_num")
                 page = page_of(float_type(dtype) or (fp8 if is_plain else None), nbytes)
             layouts[dtype, nbytes] = FloatLayout([page])
+        if "fp4" in kv_dtype and not any(layout.spans for layout in layouts.values()):
+            raise ConfigError(
+                f"kvlane cannot test heads of {kv_dtype} for NaN; use another --kv-cache-dtype"
+            )
         return [layouts[part] for part in parts]
 
     def _types(self) -> list[Any]:

@@ -21,7 +21,6 @@ HALF = OBJECT_BYTES // 2
         ([((HALF,), torch.uint8), ((HALF // 4,), torch.float32)], "", 2),
         ([((HALF // 2,), torch.float16), ((HALF,), torch.int8)], "", 4),
         ([((2, HALF), torch.uint8)], "fp8_e4m3", 2),
-        ([((2, HALF), torch.uint8)], "nvfp4", 4),
         ([((OBJECT_BYTES - 1312,), torch.int8), ((2, 656), torch.uint8)], "", 2),  # FlashMLA's
         ([((OBJECT_BYTES,), torch.uint8)], "fp8_e4m3", 4),  # a serialiser's
     ],
@@ -78,6 +77,12 @@ def test_raw_keys_and_values_are_not_stored_without_their_type(adapter, caplog):
     assert not adapter.store(keys, objects).is_successful()
     assert adapter.look_up(keys) == []
     assert '"kv_dtype"' in caplog.text
+
+
+@pytest.mark.parametrize("kv_dtype", ["nvfp4", "turboquant_k8v4"])
+def test_packed_heads_are_refused_at_the_start(new_adapter, kv_dtype):
+    with pytest.raises(ConfigError, match="cannot be tested for NaN"):
+        new_adapter(kv_dtype=kv_dtype)
 
 
 def test_a_serialiser_is_refused_at_the_start(agent):

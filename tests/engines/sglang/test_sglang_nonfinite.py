@@ -45,7 +45,7 @@ def test_a_latent_page_with_nan_is_not_stored(agent):
 
 @pytest.mark.parametrize(
     ("kv_dtype", "byte", "pages"),
-    [("fp8_e4m3", 0x7F, 2), ("fp8_e4m3", 0x7E, 4), ("fp8_e5m2", 0xFC, 2), ("fp4_e2m1", 0xFF, 4)],
+    [("fp8_e4m3", 0x7F, 2), ("fp8_e4m3", 0x7E, 4), ("fp8_e5m2", 0xFC, 2)],
 )
 def test_raw_bytes_are_tested_as_the_type_that_the_server_names(agent, kv_dtype, byte, pages):
     pool = host_pool(dtype=torch.uint8)

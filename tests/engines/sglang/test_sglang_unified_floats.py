@@ -16,6 +16,7 @@ from sglang.srt.mem_cache.pool_host.base import host_memory_budget_scope
 from sglang.srt.mem_cache.pool_host.unified import UnifiedPageEnvelopeHostPool
 
 from host_driver.integrations.sglang import pages
+from kvlane.errors import ConfigError
 
 
 def is_finite(pool, name, kv_dtype, page):
@@ -74,3 +75,8 @@ def test_fp8_on_rocm_has_the_variant_of_the_device(monkeypatch, chip, nan, numbe
     monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: device)
     assert is_finite(pool, PoolName.KV, "fp8_e4m3", page.fill_(number))
     assert not is_finite(pool, PoolName.KV, "fp8_e4m3", page.fill_(nan))
+
+
+def test_fp4_heads_are_refused():
+    with pytest.raises(ConfigError, match="--kv-cache-dtype"):
+        pages.pages_of(host_pool(dtype=torch.uint8)).floats("kv", "nvfp4")
