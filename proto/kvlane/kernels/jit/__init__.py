@@ -17,6 +17,8 @@ import numba
 from numba import types
 
 from kvlane.kernels.jit import shipped
+from kvlane.kernels.jit.checks import CHECKS as CHECKS
+from kvlane.kernels.jit.checks import check as check
 from kvlane.kernels.jit.dispatch import Kernel, SharedKernel
 from kvlane.kernels.jit.folder import CACHE_DIR as CACHE_DIR
 from kvlane.kernels.jit.forking import guard_compiler

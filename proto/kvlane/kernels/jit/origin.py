@@ -23,7 +23,7 @@ import numpy as np
 
 _PACKAGES = ("kvlane", "dpu_agent", "host_driver", "emulator", "kvlane_tools")
 _COMPILER_MODULES = (
-    *("dispatch", "fingerprint", "linking", "machine_code"),
+    *("checks", "dispatch", "fingerprint", "linking", "machine_code"),
     *("memoization", "passes", "references", "target"),
 )
 _NUMBA_SETTINGS = ("OPT", "BOUNDSCHECK", "DEBUGINFO_DEFAULT", "LOOP_VECTORIZE", "SLP_VECTORIZE")
@@ -100,7 +100,12 @@ def host_features() -> set[str]:
 
 def is_ours(function: object) -> bool:
     """True for a function of kvlane's own packages."""
-    return str(function.__module__).partition(".")[0] in _PACKAGES
+    return is_our_module(str(function.__module__))
+
+
+def is_our_module(name: str) -> bool:
+    """True for a module of kvlane's own packages."""
+    return name.partition(".")[0] in _PACKAGES
 
 
 def digest_of(*parts: object) -> str:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import ctypes
 import threading
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from numba import types
 from numba.core import cgutils
@@ -16,17 +16,18 @@ from numba.extending import intrinsic
 
 from kvlane.kernels.jit import JIT_ENABLED
 from kvlane.kernels.jit.target import TARGET
+from kvlane.kernels.native.records import Address
 
 _WORD_BYTES = 8
 _AARCH64_YIELD = 1
 
-if JIT_ENABLED:
+if not TYPE_CHECKING and JIT_ENABLED:
 
     def _word_pointer(context: Any, builder: Any, address: Any) -> Any:
         word = context.get_value_type(types.int64)
         return builder.inttoptr(address, word.as_pointer())
 
-    @intrinsic  # type: ignore[untyped-decorator]
+    @intrinsic
     def load_acquire(_typing_context: Any, _address: Any) -> Any:
         """Load a word; later reads cannot move before this load."""
 
@@ -36,7 +37,7 @@ if JIT_ENABLED:
 
         return types.int64(types.int64), codegen
 
-    @intrinsic  # type: ignore[untyped-decorator]
+    @intrinsic
     def store_release(_typing_context: Any, _address: Any, _value: Any) -> Any:
         """Store a word; a thread that sees it also sees all earlier writes."""
 
@@ -47,7 +48,7 @@ if JIT_ENABLED:
 
         return types.none(types.int64, types.int64), codegen
 
-    @intrinsic  # type: ignore[untyped-decorator]
+    @intrinsic
     def fetch_add(_typing_context: Any, _address: Any, _value: Any) -> Any:
         """Add to a word atomically; return the old value."""
 
@@ -57,7 +58,7 @@ if JIT_ENABLED:
 
         return types.int64(types.int64, types.int64), codegen
 
-    @intrinsic  # type: ignore[untyped-decorator]
+    @intrinsic
     def full_fence(_typing_context: Any) -> Any:
         """Keep later loads from moving before earlier stores."""
 
@@ -67,7 +68,7 @@ if JIT_ENABLED:
 
         return types.none(), codegen
 
-    @intrinsic  # type: ignore[untyped-decorator]
+    @intrinsic
     def spin_hint(_typing_context: Any) -> Any:
         """Tell the processor that this is a spin loop."""
 
@@ -86,7 +87,7 @@ if JIT_ENABLED:
 
         return types.none(), codegen
 
-    @intrinsic  # type: ignore[untyped-decorator]
+    @intrinsic
     def prefetch(_typing_context: Any, _address: Any) -> Any:
         """Fetch the line at any address into L2, which allows more pending fetches than L1."""
 
@@ -108,18 +109,18 @@ if JIT_ENABLED:
 else:
     _one_at_a_time = threading.Lock()
 
-    def _word(address: int) -> ctypes.c_int64:
+    def _word(address: Address[Any]) -> ctypes.c_int64:
         return ctypes.c_int64.from_address(int(address))
 
-    def load_acquire(address: int) -> int:
+    def load_acquire(address: Address[Any]) -> int:
         """Load a word."""
         return _word(address).value
 
-    def store_release(address: int, value: int) -> None:
+    def store_release(address: Address[Any], value: int) -> None:
         """Store a word."""
         _word(address).value = int(value)
 
-    def fetch_add(address: int, value: int) -> int:
+    def fetch_add(address: Address[Any], value: int) -> int:
         """Add to a word under a lock; return the old value."""
         # Between reading and writing the interpreter may let another thread run.
         with _one_at_a_time:
@@ -134,5 +135,5 @@ else:
     def spin_hint() -> None:
         """Do nothing in plain Python."""
 
-    def prefetch(address: int) -> None:
+    def prefetch(address: Address[Any]) -> None:
         """Do nothing in plain Python."""

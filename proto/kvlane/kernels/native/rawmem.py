@@ -7,8 +7,9 @@ which kernels turn an address into bytes; the caller has checked the range.
 from __future__ import annotations
 
 import ctypes
+import inspect
 from collections.abc import Callable
-from typing import Any
+from typing import Any, TypeVar
 
 import numpy as np
 from llvmlite import ir
@@ -16,10 +17,14 @@ from numba import types
 from numba.core import cgutils
 from numba.extending import intrinsic
 from numba.np.arrayobj import get_itemsize, make_array, populate_array
+from numpy.typing import NDArray
 
 from kvlane.errors import ConfigError
 from kvlane.kernels.jit import JIT_ENABLED, external, kernel
+from kvlane.kernels.native.records import Address, Records, dtype_of
 from kvlane.kernels.native.symbols import address_in
+
+T = TypeVar("T")
 
 _LINE_BYTES = 64
 _memmove = external("memmove", types.int64(types.int64, types.int64, types.int64))
@@ -99,14 +104,14 @@ else:
 
 
 @kernel
-def copy(destination: int, source: int, length: int) -> None:
+def copy(destination: Address[Any], source: Address[Any], length: int) -> None:
     """Copy ``length`` bytes between two addresses; the ranges may overlap."""
     if length > 0:
         _memmove(destination, source, length)
 
 
 @kernel
-def copy_elements(target: Any, source: Any) -> None:
+def copy_elements(target: NDArray[Any], source: NDArray[Any]) -> None:
     """``target[:] = source`` for arrays of one length; numba takes 4 s to compile that form."""
     for i in range(len(target)):
         target[i] = source[i]
@@ -130,7 +135,7 @@ def _stream_line(_typing_context: Any, _destination: Any, _source: Any) -> Any:
 if JIT_ENABLED:
 
     @kernel
-    def copy_past_cache(destination: int, source: int, length: int) -> None:
+    def copy_past_cache(destination: Address[Any], source: Address[Any], length: int) -> None:
         """Copy between disjoint ranges without reading or caching the destination.
 
         Other threads are sure to see the bytes only after ``atomics.full_fence``.
@@ -144,7 +149,7 @@ if JIT_ENABLED:
 
 else:
 
-    def copy_past_cache(destination: int, source: int, length: int) -> None:
+    def copy_past_cache(destination: Address[Any], source: Address[Any], length: int) -> None:
         """Copy normally in plain Python."""
         copy(destination, source, length)
 
@@ -163,7 +168,7 @@ def _release(_typing_context: Any) -> Any:
 if JIT_ENABLED:
 
     @kernel
-    def bytes_at(address: int, length: int) -> Any:
+    def bytes_at(address: Address[Any], length: int) -> Any:
         """The bytes at an address as a ``uint8`` array that owns nothing."""
         return _array(address, length, np.uint8)
 
@@ -174,7 +179,7 @@ if JIT_ENABLED:
 
 else:
 
-    def bytes_at(address: int, length: int) -> Any:
+    def bytes_at(address: Address[Any], length: int) -> Any:
         """The bytes at an address as a ``uint8`` array that owns nothing."""
         if length <= 0:
             return np.empty(0, np.uint8)
@@ -230,7 +235,28 @@ def array_accessor(dtype: np.dtype[Any]) -> Callable[[int, int], Any]:
     return array_at_plain
 
 
-words_at = array_accessor(np.dtype(np.int64))
+def accessor(
+    record: type[T], layout: np.dtype[Any] | None = None
+) -> Callable[[Address[T], int], T]:
+    """Make a kernel ``(table's address, index) -> record`` for a class.
+
+    A format of the wire, a file or C has its own ``layout``; the class names the fields in use.
+    """
+    return record_accessor(_layout_of(record, layout))
+
+
+def table_accessor(
+    record: type[T], layout: np.dtype[Any] | None = None
+) -> Callable[[Address[T], int], Records[T]]:
+    """Make a kernel ``(address, count) -> array of records`` for a class."""
+    return array_accessor(_layout_of(record, layout))
+
+
+def _layout_of(record: type, layout: np.dtype[Any] | None) -> np.dtype[Any]:
+    return dtype_of(record) if layout is None else layout[list(inspect.get_annotations(record))]
+
+
+words_at: Callable[[Address[int], int], Any] = array_accessor(np.dtype(np.int64))
 """64-bit words at an address."""
 
 
@@ -243,7 +269,7 @@ _libdeflate_crc32 = external(
 
 
 @kernel
-def crc32(seed: int, address: int, length: int) -> int:
+def crc32(seed: int, address: Address[Any], length: int) -> int:
     """CRC-32 (zlib's) of ``length`` bytes at ``address``, continued from ``seed``."""
     result: int = np.int64(_libdeflate_crc32(np.uint32(seed), address, np.uint64(length)))
     return result
