@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native._scheduling_kernels import yield_core
 from kvlane.kernels.native.atomics import fetch_add, load_acquire, spin_hint, store_release
+from kvlane.kernels.native.records import Address
 
 GATE_WORDS = 16
 """Size of a lock: the next ticket and, in its own cache line, the ticket being served."""
@@ -14,7 +17,7 @@ _SPINS = 256
 
 
 @kernel
-def enter(gate: int) -> None:
+def enter(gate: Address[int]) -> None:
     """Acquire the lock. ``gate`` is the address of ``GATE_WORDS`` words, initially zero."""
     ticket = fetch_add(gate, 1)
     spins = 0
@@ -27,6 +30,6 @@ def enter(gate: int) -> None:
 
 
 @kernel
-def leave(gate: int) -> None:
+def leave(gate: Address[Any]) -> None:
     """Release the lock."""
     store_release(gate + _PASSING_AT, load_acquire(gate + _PASSING_AT) + 1)

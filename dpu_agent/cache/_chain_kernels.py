@@ -12,11 +12,12 @@ from numpy.typing import NDArray
 
 from dpu_agent.cache import _slot_kernels as slot_table
 from dpu_agent.cache._index_kernels import KeyWords, find_identity, identity_of
-from dpu_agent.cache._note_kernels import ABSENT, prefetch_note, set_value, value_of
+from dpu_agent.cache._note_kernels import ABSENT, Table, prefetch_note, set_value, value_of
 from dpu_agent.cache._room_kernels import StoreArrays, ask_policy
 from dpu_agent.cache.policy.base import FOLLOWS, NOT_INTERESTED
 from kvlane.capsule import MAX_HINTED_KEYS
 from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.records import Address
 from kvlane.limits import MAX_KEYS_PER_CAPSULE
 
 ARRIVED, UNCOUNTED, COUNTED = range(3)
@@ -51,7 +52,7 @@ def note(arrays: StoreArrays, keys: KeyWords, row: int) -> None:
 
 
 @kernel
-def await_block(notes: int, name: int, parent: int, state: int) -> bool:
+def await_block(notes: Address[Table], name: int, parent: int, state: int) -> bool:
     """Note an absent key, and return whether it is new. An awaited one keeps its predecessor."""
     found = value_of(notes, name)
     is_new = found == ABSENT or found & _STATE_MASK == ARRIVED

@@ -12,6 +12,7 @@ from typing import Any
 from kvlane.customers import HALF_BITS, HALF_MASK, KEY_MAGIC, NO_CUSTOMER
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.atomics import fetch_add, load_acquire
+from kvlane.kernels.native.records import Address
 
 SKETCH_ROWS, ROW_WORDS = 3, 1 << 18
 ROW_SHIFT_BITS = 15
@@ -28,19 +29,19 @@ def customer_in(key: Any) -> int:
 
 
 @kernel
-def _address(sketch: int, customer: int, row: int) -> int:
+def _address(sketch: Address[Any], customer: int, row: int) -> Address[int]:
     column = customer >> row * ROW_SHIFT_BITS & ROW_WORDS - 1
     return sketch + (row * ROW_WORDS + column) * _WORD_BYTES
 
 
 @kernel
-def count_room(sketch: int, customer: int, nbytes: int) -> None:
+def count_room(sketch: Address[Any], customer: int, nbytes: int) -> None:
     for row in range(SKETCH_ROWS):
         fetch_add(_address(sketch, customer, row), nbytes)
 
 
 @kernel
-def room_of(sketch: int, customer: int) -> int:
+def room_of(sketch: Address[Any], customer: int) -> int:
     """Return the bytes that a customer's blocks take in all tiers."""
     least = load_acquire(_address(sketch, customer, 0))
     for row in range(1, SKETCH_ROWS):

@@ -31,6 +31,7 @@ from dpu_agent.cache.policy._protection_kernels import (
 from dpu_agent.cache.policy.base import NOBODY, SlotArray
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.rawmem import bytes_at, words_at
+from kvlane.kernels.native.records import Address
 
 _AT_ONCE = 256
 """The most blocks for one hold of the store's lock."""
@@ -62,7 +63,12 @@ def _evict(arrays: StoreArrays, slot: int) -> None:
 
 @kernel
 def take_victims(
-    arrays: StoreArrays, address: int, most: int, enough_bytes: int, evictable: int, is_late: bool
+    arrays: StoreArrays,
+    address: Address[Any],
+    most: int,
+    enough_bytes: int,
+    evictable: int,
+    is_late: bool,
 ) -> tuple[SlotArray, int, int]:
     """Evict the policy's victims; if ``is_late``, only unprotect those that are not persistent.
 
@@ -100,7 +106,7 @@ def take_victims(
 @kernel
 def evict_listed(
     arrays: StoreArrays,
-    address: int,
+    address: Address[Any],
     slots: SlotArray,
     are_forced: NDArray[np.bool_],
     evictable: int,
@@ -133,7 +139,9 @@ def evict_listed(
 
 
 @kernel
-def relocate(arrays: StoreArrays, address: int, slots: SlotArray, moves: NDArray[np.int64]) -> None:
+def relocate(
+    arrays: StoreArrays, address: Address[Any], slots: SlotArray, moves: NDArray[np.int64]
+) -> None:
     """Follow rows of old and new location in their order. A slot of -1 is skipped."""
     protection = protection_at(address, 0)
     locations = words_at(protection.locations, protection.slots)
@@ -152,7 +160,7 @@ def relocate(arrays: StoreArrays, address: int, slots: SlotArray, moves: NDArray
 
 
 @kernel
-def slots_in(address: int, used_slots: int, segment: int, most: int) -> SlotArray:
+def slots_in(address: Address[Any], used_slots: int, segment: int, most: int) -> SlotArray:
     """Return the slots whose blocks lie in a segment. It takes no lock, so check them again."""
     protection = protection_at(address, 0)
     found = np.empty(most, np.int64)
@@ -165,7 +173,7 @@ def slots_in(address: int, used_slots: int, segment: int, most: int) -> SlotArra
 
 
 @kernel
-def next_unprotected(address: int, used_slots: int, first: int, most: int) -> SlotArray:
+def next_unprotected(address: Address[Any], used_slots: int, first: int, most: int) -> SlotArray:
     """Return some unprotected slots, from ``first`` on in a circle. It takes no lock."""
     protection = protection_at(address, 0)
     found = np.empty(most, np.int64)

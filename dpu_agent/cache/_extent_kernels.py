@@ -14,9 +14,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dpu_agent.base._ticket_kernels import GATE_WORDS
-from dpu_agent.cache.records import KernelState, record_type
+from dpu_agent.cache.records import KernelState
 from kvlane.kernels.jit import kernel
-from kvlane.kernels.native.rawmem import record_accessor, words_at
+from kvlane.kernels.native.rawmem import accessor, words_at
+from kvlane.kernels.native.records import Address, Function, dtype_of, field
 
 NO_ROW = -1
 _STEPS, _LEVELS = 16, 52
@@ -24,13 +25,42 @@ CLASSES = _STEPS * _LEVELS
 _LOOKED_AT = 8
 """Holes that a search examines in the block's own class, where some are too small."""
 
-EXTENT = record_type(i8="start", u4="room resting", i4="before after previous next")
-"""``before`` and ``after`` are neighbours in memory, ``previous`` and ``next`` in a class.
-``resting`` counts the pins that let the block move."""
-_STATE = record_type(i8="moving rows first spare last heads steps levels memory copier gate")
-"""``first`` and ``last`` are empty extents at both ends. ``steps`` and ``levels`` are bitmaps of
-the classes with holes. ``moving``, ``spare`` and ``gate`` serve ``_gathering_kernels``."""
-state_at, extent_at = record_accessor(_STATE), record_accessor(EXTENT)
+
+class Extent:
+    """``before`` and ``after`` are neighbours in memory, ``previous`` and ``next`` in a class.
+    ``resting`` counts the pins that let the block move."""
+
+    start: int
+    room: int = field("u4")
+    resting: int = field("u4")
+    before: int = field("i4")
+    after: int = field("i4")
+    previous: int = field("i4")
+    next: int = field("i4")
+
+
+EXTENT = dtype_of(Extent)
+
+
+class State:
+    """``first`` and ``last`` are empty extents at both ends. ``steps`` and ``levels`` are bitmaps of
+    the classes with holes. ``moving``, ``spare`` and ``gate`` serve ``_gathering_kernels``."""
+
+    moving: int
+    rows: Address[Extent]
+    first: int
+    spare: int
+    last: int
+    heads: Address[int]
+    steps: Address[int]
+    levels: int
+    memory: Address[bytes]
+    copier: Address[Function]
+    gate: Address[int]
+
+
+_STATE = dtype_of(State)
+state_at, extent_at = accessor(State), accessor(Extent)
 assert _STATE.names is not None
 assert _STATE.names[0] == "moving", "it is read by the state's address"
 
@@ -71,29 +101,29 @@ def class_of(nbytes: int) -> int:
 
 
 @kernel
-def start_of(extents: int, row: int) -> int:
+def start_of(extents: Address[State], row: int) -> int:
     return int(extent_at(state_at(extents, 0).rows, row).start)
 
 
 @kernel
-def bytes_of(extents: int, row: int) -> int:
+def bytes_of(extents: Address[State], row: int) -> int:
     return int(np.int64(extent_at(state_at(extents, 0).rows, row).room))
 
 
 @kernel
-def row_after(extents: int, row: int) -> int:
+def row_after(extents: Address[State], row: int) -> int:
     return int(np.int64(extent_at(state_at(extents, 0).rows, row).after))
 
 
 @kernel
-def hole_after(extents: int, row: int) -> int:
+def hole_after(extents: Address[State], row: int) -> int:
     """Return the free bytes between an extent and the next."""
     end = start_of(extents, row) + bytes_of(extents, row)
     return int(start_of(extents, row_after(extents, row)) - end)
 
 
 @kernel
-def _list(extents: int, row: int) -> None:
+def _list(extents: Address[State], row: int) -> None:
     """Put a row into the class of its hole, if it has one."""
     hole, state = hole_after(extents, row), state_at(extents, 0)
     if hole == 0:
@@ -112,7 +142,7 @@ def _list(extents: int, row: int) -> None:
 
 
 @kernel
-def _unlist(extents: int, row: int) -> None:
+def _unlist(extents: Address[State], row: int) -> None:
     """Take a row out of its class, before its hole changes."""
     hole, state = hole_after(extents, row), state_at(extents, 0)
     if hole == 0:
@@ -133,7 +163,7 @@ def _unlist(extents: int, row: int) -> None:
 
 
 @kernel
-def find_hole(extents: int, nbytes: int) -> int:
+def find_hole(extents: Address[State], nbytes: int) -> int:
     """Return a row with one of the smallest holes that hold ``nbytes``, or ``NO_ROW``."""
     state, which = state_at(extents, 0), class_of(nbytes)
     heads, steps = words_at(state.heads, CLASSES), words_at(state.steps, _LEVELS)
@@ -156,7 +186,7 @@ def find_hole(extents: int, nbytes: int) -> int:
 
 
 @kernel
-def largest_holes(extents: int, rows: NDArray[np.int64]) -> int:
+def largest_holes(extents: Address[State], rows: NDArray[np.int64]) -> int:
     """Fill ``rows`` with holes of the highest classes, the highest first; return their number."""
     state, count = state_at(extents, 0), 0
     heads = words_at(state.heads, CLASSES)
@@ -172,7 +202,7 @@ def largest_holes(extents: int, rows: NDArray[np.int64]) -> int:
 
 
 @kernel
-def place(extents: int, row: int, before: int, nbytes: int) -> None:
+def place(extents: Address[State], row: int, before: int, nbytes: int) -> None:
     """Give a row the first ``nbytes`` of the hole behind ``before``."""
     rows, after = state_at(extents, 0).rows, row_after(extents, before)
     _unlist(extents, before)
@@ -184,7 +214,7 @@ def place(extents: int, row: int, before: int, nbytes: int) -> None:
 
 
 @kernel
-def release(extents: int, row: int) -> int:
+def release(extents: Address[State], row: int) -> int:
     """Free a row's extent, and return the row that names the hole."""
     rows, after = state_at(extents, 0).rows, row_after(extents, row)
     before = int(np.int64(extent_at(rows, row).before))
@@ -196,7 +226,7 @@ def release(extents: int, row: int) -> int:
 
 
 @kernel
-def prefer(extents: int, row: int) -> None:
+def prefer(extents: Address[State], row: int) -> None:
     """Make a hole the first of its class, so that ``find_hole`` cannot miss it."""
     _unlist(extents, row)
     _list(extents, row)

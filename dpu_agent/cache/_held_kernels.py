@@ -13,26 +13,48 @@ import numpy as np
 from dpu_agent.base._ticket_kernels import enter, leave
 from dpu_agent.cache._index_kernels import KEY_WORDS, SECRETS, KeyWords, identity_of
 from dpu_agent.cache._slot_kernels import SLOT
-from dpu_agent.cache.records import record_type
 from kvlane.kernels.jit import kernel
-from kvlane.kernels.native.rawmem import record_accessor, words_at
+from kvlane.kernels.native.rawmem import accessor, record_accessor, words_at
+from kvlane.kernels.native.records import Address, dtype_of, field
 from kvlane.limits import KEY_BYTES
 
-TABLE = record_type(i8="entries mask used releases secrets keys gate")
-"""``releases`` counts the ends of protection. The last three are addresses within the store."""
-ENTRY = record_type(i4="hashed holds room account")
-"""A block of up to ``room`` bytes is protected. With a room of 0, the key is only never refused."""
-table_at = record_accessor(TABLE)
-_entry_at, _slot_at = record_accessor(ENTRY), record_accessor(SLOT)
+
+class Table:
+    """``releases`` counts the ends of protection. The last three are addresses within the store."""
+
+    entries: Address[Entry]
+    mask: int
+    used: int
+    releases: int
+    secrets: Address[int]
+    keys: Address[Any]
+    gate: Address[int]
+
+
+TABLE = dtype_of(Table)
+
+
+class Entry:
+    """A block of up to ``room`` bytes is protected. With a room of 0, the key is only never refused."""
+
+    hashed: int = field("i4")
+    holds: int = field("i4")
+    room: int = field("i4")
+    account: int = field("i4")
+
+
+ENTRY = dtype_of(Entry)
+table_at = accessor(Table)
+_entry_at, _slot_at = accessor(Entry), record_accessor(SLOT)
 
 
 @kernel
-def _count_at(table: Any, at: int) -> int:
+def _count_at(table: Table, at: int) -> int:
     return int(_entry_at(table.entries, at).holds)
 
 
 @kernel
-def protects(table: Any, identity: int, length: int) -> bool:
+def protects(table: Table, identity: int, length: int) -> bool:
     """Return whether a key has an entry with room for ``length`` bytes."""
     hashed = identity >> 31
     at = hashed & table.mask
@@ -45,26 +67,26 @@ def protects(table: Any, identity: int, length: int) -> bool:
 
 
 @kernel
-def _identity_at(table: Any, key_address: int) -> int:
+def _identity_at(table: Table, key_address: Address[int]) -> int:
     key = words_at(key_address, KEY_WORDS).reshape(1, KEY_WORDS)
     return int(identity_of(words_at(table.secrets, SECRETS), key, 0))
 
 
 @kernel
-def identity_in(table: Any, slot: int) -> int:
+def identity_in(table: Table, slot: int) -> int:
     """Return the fingerprint of a slot's key."""
     return _identity_at(table, int(table.keys) + KEY_BYTES * slot)
 
 
 @kernel
-def is_held(table: Any, slot_table: int, slot: int) -> bool:
+def is_held(table: Table, slot_table: Address[Any], slot: int) -> bool:
     """Return whether a slot's block is protected."""
     length = int(_slot_at(slot_table, slot).length)
     return bool(table.used != 0 and protects(table, identity_in(table, slot), length))
 
 
 @kernel
-def are_protected(address: int, keys: KeyWords, lengths: Any) -> Any:
+def are_protected(address: Address[Table], keys: KeyWords, lengths: Any) -> Any:
     """Return ``protects`` for each key, under the store's lock."""
     table, found = table_at(address, 0), np.zeros(len(keys), np.bool_)
     enter(table.gate)
@@ -76,7 +98,7 @@ def are_protected(address: int, keys: KeyWords, lengths: Any) -> Any:
 
 
 @kernel
-def _place_of(table: Any, hashed: int, room: int, account: int) -> int:
+def _place_of(table: Table, hashed: int, room: int, account: int) -> int:
     """Return the position of an entry, or the free one at which it belongs."""
     at = hashed & int(table.mask)
     while _count_at(table, at) != 0:
@@ -88,7 +110,7 @@ def _place_of(table: Any, hashed: int, room: int, account: int) -> int:
 
 
 @kernel
-def _put(table: Any, entry: Any) -> None:
+def _put(table: Table, entry: Entry) -> None:
     at = _place_of(table, int(entry.hashed), int(entry.room), int(entry.account))
     new = _entry_at(table.entries, at)
     holds, entry.holds = entry.holds, 0
@@ -96,7 +118,7 @@ def _put(table: Any, entry: Any) -> None:
 
 
 @kernel
-def _close_gap(table: Any, gap: int) -> None:
+def _close_gap(table: Table, gap: int) -> None:
     """Move the entries behind a freed one up, so that every search still reaches them."""
     at = (gap + 1) & table.mask
     while _count_at(table, at) != 0:
@@ -107,7 +129,7 @@ def _close_gap(table: Any, gap: int) -> None:
 
 
 @kernel
-def change(address: int, keys: KeyWords, rooms: Any, account: int, sign: int) -> int:
+def change(address: Address[Table], keys: KeyWords, rooms: Any, account: int, sign: int) -> int:
     """Count keys up or down. Return the room of the entries that have come or gone."""
     table, nbytes = table_at(address, 0), 0
     enter(table.gate)
@@ -128,7 +150,7 @@ def change(address: int, keys: KeyWords, rooms: Any, account: int, sign: int) ->
 
 
 @kernel
-def move_to(address: int, entries: int, count: int) -> None:
+def move_to(address: Address[Table], entries: Address[Entry], count: int) -> None:
     """Move all entries into zeroed memory for ``count`` of them, which is a power of two."""
     table = table_at(address, 0)
     enter(table.gate)

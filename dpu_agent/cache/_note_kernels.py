@@ -7,12 +7,15 @@ and a new key costs one miss of the processor's cache.
 
 from __future__ import annotations
 
+from typing import Any
+
 import numpy as np
 
-from dpu_agent.cache.records import KernelState, record_type
+from dpu_agent.cache.records import KernelState
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.atomics import prefetch
-from kvlane.kernels.native.rawmem import record_accessor, words_at
+from kvlane.kernels.native.rawmem import accessor, words_at
+from kvlane.kernels.native.records import Address, dtype_of
 
 MAX_NOTES = 131_072
 """Enough for the longest ordered prompt on eight ranks."""
@@ -21,10 +24,26 @@ _NOTES_PER_SLOT = 4
 _BUCKETS_PER_ROW = 2
 _WORD_BYTES = 8
 
-_TABLE = record_type(i8="rows row_count buckets newest")
-_ROW = record_type(i8="name value older")
-_table_at = record_accessor(_TABLE)
-_row_at = record_accessor(_ROW)
+
+class Table:
+    rows: Address[Row]
+    row_count: int
+    buckets: Address[Any]
+    newest: int
+
+
+_TABLE = dtype_of(Table)
+
+
+class Row:
+    name: int
+    value: int
+    older: int
+
+
+_ROW = dtype_of(Row)
+_table_at = accessor(Table)
+_row_at = accessor(Row)
 
 
 def new_notes(slots: int) -> KernelState:
@@ -38,20 +57,20 @@ def new_notes(slots: int) -> KernelState:
 
 
 @kernel
-def _bucket_address(notes: int, name: int) -> int:
+def _bucket_address(notes: Address[Table], name: int) -> Address[int]:
     table = _table_at(notes, 0)
     bucket = (name >> 31) & (_BUCKETS_PER_ROW * table.row_count - 1)
     return int(table.buckets + _WORD_BYTES * bucket)
 
 
 @kernel
-def prefetch_note(notes: int, name: int) -> None:
+def prefetch_note(notes: Address[Table], name: int) -> None:
     """Start to fetch a name's bucket. This alone needs no lock."""
     prefetch(_bucket_address(notes, name))
 
 
 @kernel
-def _number_of(notes: int, name: int) -> int:
+def _number_of(notes: Address[Table], name: int) -> int:
     """Return the number of a name's newest note, or 0."""
     table = _table_at(notes, 0)
     number = words_at(_bucket_address(notes, name), 1)[0]
@@ -64,7 +83,7 @@ def _number_of(notes: int, name: int) -> int:
 
 
 @kernel
-def value_of(notes: int, name: int) -> int:
+def value_of(notes: Address[Table], name: int) -> int:
     """Return a name's value, or ``ABSENT``."""
     table = _table_at(notes, 0)
     number = _number_of(notes, name)
@@ -72,7 +91,7 @@ def value_of(notes: int, name: int) -> int:
 
 
 @kernel
-def set_value(notes: int, name: int, value: int) -> None:
+def set_value(notes: Address[Table], name: int, value: int) -> None:
     """Give a name a value, which lasts until half of the ring is written."""
     table = _table_at(notes, 0)
     number = _number_of(notes, name)

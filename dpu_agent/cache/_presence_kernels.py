@@ -16,21 +16,42 @@ from dpu_agent.cache._demotion_kernels import Victims, describe
 from dpu_agent.cache._index_kernels import KEY_WORDS, IndexArrays, KeyWords, find, insert, remove
 from dpu_agent.cache._room_kernels import StoreArrays
 from dpu_agent.cache._slot_kernels import SlotState, SlotTable, state_of
-from dpu_agent.cache.records import record_type
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.rawmem import copy_elements
+from kvlane.kernels.native.records import dtype_of, field
 
 SLOTS_AT_ONCE = 256
 """Slots read under the lock at once. This takes less time than a command with as many keys."""
 _PUBLISHED = int(SlotState.PUBLISHED)
 NO_ROW = -1
 
-ROW = record_type(i4="next", u2="source", u1="holders is_told is_touched", align=True)
-"""One key: the next row in its list, its namespace, the number of stores that have it, whether it
-was reported as stored, and whether ``settle`` must check it."""
 
-HEADS = record_type(i8="free free_rows touched touched_rows")
-"""First rows of the lists of free and of touched rows, and their lengths."""
+class Row:
+    """One key: the next row in its list, its namespace, the number of stores that have it, whether it
+    was reported as stored, and whether ``settle`` must check it."""
+
+    ALIGNED = True
+
+    next: int = field("i4")
+    source: int = field("u2")
+    holders: int = field("u1")
+    is_told: int = field("u1")
+    is_touched: int = field("u1")
+
+
+ROW = dtype_of(Row)
+
+
+class Heads:
+    """First rows of the lists of free and of touched rows, and their lengths."""
+
+    free: int
+    free_rows: int
+    touched: int
+    touched_rows: int
+
+
+HEADS = dtype_of(Heads)
 
 
 class SlotSnapshot(NamedTuple):

@@ -19,17 +19,19 @@ from dpu_agent.cache._index_kernels import KeyWords, find, find_all
 from dpu_agent.cache._room_kernels import StoreArrays, drop_pin
 from dpu_agent.cache._slot_kernels import SlotState
 from dpu_agent.cache._use_kernels import renew_copies
-from dpu_agent.cache.stamps import STAMP_ROW, STAMPS
+from dpu_agent.cache.stamps import StampRow, StampsRecord
 from dpu_agent.cluster.stamps import ABSENT
+from dpu_agent.data.tiering.ssd_state import Reading
 from kvlane.kernels.jit import kernel
-from kvlane.kernels.native.rawmem import bytes_at, record_accessor, stack_words
+from kvlane.kernels.native.rawmem import accessor, bytes_at, stack_words
+from kvlane.kernels.native.records import Address
 
 NO_ROOM, NOT_NEEDED = -1, -2
 """Results of ``reserve_copy`` other than a slot."""
 _PUBLISHED, _WRITING = int(SlotState.PUBLISHED), int(SlotState.WRITING)
 _EVICTED_AT_ONCE = 64
-_stamps_at = record_accessor(STAMPS)
-_stamp_row_at = record_accessor(STAMP_ROW)
+_stamps_at = accessor(StampsRecord)
+_stamp_row_at = accessor(StampRow)
 
 
 @kernel
@@ -44,14 +46,14 @@ def states_of(arrays: StoreArrays, keys: KeyWords) -> Any:
 
 
 @kernel
-def _is_unchanged(lower: StoreArrays, copy: Any) -> bool:
+def _is_unchanged(lower: StoreArrays, copy: Reading) -> bool:
     is_same = np.int64(lower.table[copy.source]["generation"]) == copy.source_generation
     return bool(is_same and slot_table.state_of(lower.table, copy.source) == _PUBLISHED)
 
 
 @kernel
 def reserve_copy(
-    upper: StoreArrays, lower: StoreArrays, keys: KeyWords, row: int, copy: Any
+    upper: StoreArrays, lower: StoreArrays, keys: KeyWords, row: int, copy: Reading
 ) -> int:
     """Reserve and pin free room for one lower block. The caller holds the upper store's lock."""
     if find(upper.by_key, keys, row) >= 0:
@@ -78,7 +80,7 @@ def count_uses(arrays: StoreArrays, keys: KeyWords, now: int) -> None:
 
 
 @kernel
-def stamp_of(arrays: StoreArrays, stamps: int, key: KeyWords) -> int:
+def stamp_of(arrays: StoreArrays, stamps: Address[StampsRecord], key: KeyWords) -> int:
     """Return the stamp of one key's block, or ``ABSENT``."""
     enter(arrays.gate)
     slot, stamp = batches.find_published(arrays, key)[0], np.int64(ABSENT)
@@ -90,7 +92,12 @@ def stamp_of(arrays: StoreArrays, stamps: int, key: KeyWords) -> int:
 
 
 @kernel
-def copy_stamp(upper: StoreArrays, upper_stamps: int, lower_stamps: int, copy: Any) -> None:
+def copy_stamp(
+    upper: StoreArrays,
+    upper_stamps: Address[StampsRecord],
+    lower_stamps: Address[StampsRecord],
+    copy: Reading,
+) -> None:
     """Give a reserved slot the stamp of its lower block."""
     below, above = _stamps_at(lower_stamps, 0), _stamps_at(upper_stamps, 0)
     if below.highest == 0:
@@ -104,7 +111,9 @@ def copy_stamp(upper: StoreArrays, upper_stamps: int, lower_stamps: int, copy: A
 
 
 @kernel
-def end_copy(upper: StoreArrays, lower: StoreArrays, copy: Any, is_sound: bool, now: int) -> bool:
+def end_copy(
+    upper: StoreArrays, lower: StoreArrays, copy: Reading, is_sound: bool, now: int
+) -> bool:
     """Publish a copy if it is sound and its block is unchanged, or else cancel it. Return whether
     it was published. The pin stays."""
     slots, checksums = stack_words(1), stack_words(1)
@@ -123,7 +132,7 @@ def end_copy(upper: StoreArrays, lower: StoreArrays, copy: Any, is_sound: bool, 
 
 
 @kernel
-def _have_copies(lower: StoreArrays, unreadable: int, keys: KeyWords) -> Any:
+def _have_copies(lower: StoreArrays, unreadable: Address[bytes], keys: KeyWords) -> Any:
     have = np.zeros(len(keys), np.bool_)
     enter(lower.gate)
     slots = batches.find_published(lower, keys)
@@ -134,7 +143,9 @@ def _have_copies(lower: StoreArrays, unreadable: int, keys: KeyWords) -> Any:
 
 
 @kernel
-def evict_copied(upper: StoreArrays, lower: StoreArrays, unreadable: int, free_bytes: int) -> None:
+def evict_copied(
+    upper: StoreArrays, lower: StoreArrays, unreadable: Address[bytes], free_bytes: int
+) -> None:
     """Evict the policy's victims that have a readable lower copy, until ``free_bytes`` are free.
 
     It ends at a batch with other victims, which a demotion has to write first.

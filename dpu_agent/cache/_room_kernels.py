@@ -22,6 +22,7 @@ from dpu_agent.cache._tally_kernels import tally
 from dpu_agent.cache.policy import base
 from kvlane.kernels.jit import by_reference, kernel
 from kvlane.kernels.native.calls import call
+from kvlane.kernels.native.records import Address, Function
 
 _WRITING = int(slot_table.SlotState.WRITING)
 _PUBLISHED = int(slot_table.SlotState.PUBLISHED)
@@ -51,7 +52,7 @@ class StoreArrays(NamedTuple):
     """The length of the longest block."""
     may_refuse: bool
     """Whether the policy may refuse a new block. False if a lower tier could take the block."""
-    gate: int
+    gate: Address[int]
     """Address of the lock of ``_ticket_kernels`` that ``_shared_store_kernels`` take."""
     sources: NDArray[np.uint16]
     """The namespace of each slot's block. Empty unless ``BlockStore.note_sources`` was called."""
@@ -61,7 +62,7 @@ class StoreArrays(NamedTuple):
 
 @kernel
 def ask_policy(
-    arrays: StoreArrays, function: int, first: int, second: int = 0, third: int = 0
+    arrays: StoreArrays, function: Address[Function], first: int, second: int = 0, third: int = 0
 ) -> int:
     """Call a policy function and return its answer, which is negative after a fault. A policy that
     has failed may have lost track of its slots, so it is never called again."""

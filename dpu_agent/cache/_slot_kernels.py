@@ -25,9 +25,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dpu_agent.cache.policy.base import SlotArray
-from dpu_agent.cache.records import record_type
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.rawmem import array_accessor, record_accessor
+from kvlane.kernels.native.records import Address, dtype_of
 
 
 class SlotState(IntEnum):
@@ -63,22 +63,59 @@ ONE_PIN = 1 << _PIN_SHIFT
 _slot_at = record_accessor(SLOT)
 _ring_at = array_accessor(np.dtype(np.int32))
 
-LEDGER = record_type(
-    i8="free_head fresh free free_bytes kept_bytes asked_bytes waiting capacity_bytes unit_bytes "
-    "least_bytes crowded moved_bytes blocks bytes pinned writing hits misses stored "
-    "already_stored displaced demoted deleted aborted refused policy_faults next_evicted "
-    "guessed guessed_bytes useful useful_bytes wasted wasted_bytes tallies "
-    "changed changed_slots notes",
-    align=True,
-)
-"""The store's counters, most as in ``StoreStats``. Slots from ``fresh`` on were never used.
-``asked_bytes`` is the room of the largest block that has to wait. ``crowded`` counts the blocks for
-which pins left no hole. ``next_evicted`` is the eviction cursor after a policy fault. An evicted
-block was ``displaced`` by a new block, or ``demoted`` ahead of need. A prefetched block is
-``guessed`` until it is read (``useful``) or removed unread (``wasted``).
-``tallies`` is the address of the table of ``_tally_kernels``. ``changed`` counts the blocks that
-were published or withdrawn, and the ring at ``changed_slots`` has the slots of the last ones.
-``notes`` is the address of the table of ``_note_kernels``."""
+
+class LedgerRecord:
+    """The store's counters, most as in ``StoreStats``. Slots from ``fresh`` on were never used.
+    ``asked_bytes`` is the room of the largest block that has to wait. ``crowded`` counts the blocks for
+    which pins left no hole. ``next_evicted`` is the eviction cursor after a policy fault. An evicted
+    block was ``displaced`` by a new block, or ``demoted`` ahead of need. A prefetched block is
+    ``guessed`` until it is read (``useful``) or removed unread (``wasted``).
+    ``tallies`` is the address of the table of ``_tally_kernels``. ``changed`` counts the blocks that
+    were published or withdrawn, and the ring at ``changed_slots`` has the slots of the last ones.
+    ``notes`` is the address of the table of ``_note_kernels``."""
+
+    ALIGNED = True
+
+    free_head: int
+    fresh: int
+    free: int
+    free_bytes: int
+    kept_bytes: int
+    asked_bytes: int
+    waiting: int
+    capacity_bytes: int
+    unit_bytes: int
+    least_bytes: int
+    crowded: int
+    moved_bytes: int
+    blocks: int
+    bytes: int
+    pinned: int
+    writing: int
+    hits: int
+    misses: int
+    stored: int
+    already_stored: int
+    displaced: int
+    demoted: int
+    deleted: int
+    aborted: int
+    refused: int
+    policy_faults: int
+    next_evicted: int
+    guessed: int
+    guessed_bytes: int
+    useful: int
+    useful_bytes: int
+    wasted: int
+    wasted_bytes: int
+    tallies: int
+    changed: int
+    changed_slots: int
+    notes: int
+
+
+LEDGER = dtype_of(LedgerRecord)
 RING_SLOTS = 1 << 16
 
 SlotTable = NDArray[np.void]
@@ -146,7 +183,7 @@ def pins_of(table: SlotTable, slot: int) -> int:
 
 
 @kernel
-def is_pinned_at(slot_table: int, slot: int) -> bool:
+def is_pinned_at(slot_table: Address[Any], slot: int) -> bool:
     """Return whether a slot is pinned, given the address of the slot table."""
     return bool(np.int64(_slot_at(slot_table, slot).hold) >> _PIN_SHIFT != 0)
 

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.atomics import fetch_add
+from kvlane.kernels.native.records import Address
 
 
 @kernel
-def add_waiting(address: int, stores: int) -> None:
+def add_waiting(address: Address[int], stores: int) -> None:
     """Change the count at ``BlockStore.waiting_address``."""
     fetch_add(address, stores)

@@ -6,24 +6,50 @@ just stored has the stamp 0, and an agent that works alone gives no memory to an
 
 from __future__ import annotations
 
+from typing import Any
+
 import numpy as np
 from numpy.typing import NDArray
 
 from dpu_agent.cache._slot_kernels import SlotTable
 from dpu_agent.cache.policy.base import SlotArray
-from kvlane.kernels.native.rawmem import int_record
+from kvlane.kernels.native.records import Address, dtype_of, field
 
 Stamps = NDArray[np.int64]
-STAMP_ROW = np.dtype([("stamp", "i8"), ("generation", "u4"), ("is_unsynced", "u4")])
-"""A row counts only for the generation of its slot that it names."""
-STAMPS = int_record("highest", "rows")
-ORDER = int_record(
-    "floors",  # FLOOR_COUNT stamps, by the first word of a key; none is below its key's floor
-    "complete_at",  # the time from which a value that the directory lacks does not exist
-    "leased_until",  # the time until which the journal lacks no acknowledged Store
-    *("base_stamp", "forgotten_stamp"),  # as the journal's
-)
-"""The part of a member's journal with which lanes compare the stamps of NVMe values."""
+
+
+class StampRow:
+    """A row counts only for the generation of its slot that it names."""
+
+    stamp: int
+    generation: int = field("u4")
+    is_unsynced: int = field("u4")
+
+
+STAMP_ROW = dtype_of(StampRow)
+
+
+class StampsRecord:
+    highest: int
+    rows: Address[StampRow]
+
+
+STAMPS = dtype_of(StampsRecord)
+
+
+class Order:
+    """The part of a member's journal with which lanes compare the stamps of NVMe values."""
+
+    floors: Address[
+        Any
+    ]  # FLOOR_COUNT stamps, by the first word of a key; none is below its key's floor
+    complete_at: int  # the time from which a value that the directory lacks does not exist
+    leased_until: int  # the time until which the journal lacks no acknowledged Store
+    base_stamp: int  # as the journal's
+    forgotten_stamp: int
+
+
+ORDER = dtype_of(Order)
 FLOOR_COUNT = 1 << 20
 
 

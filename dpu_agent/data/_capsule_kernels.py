@@ -10,14 +10,31 @@ from typing import Any
 
 import numpy as np
 
+from dpu_agent.data.state import Command, Connection
 from kvlane import capsule
 from kvlane.capsule import HEADER_BYTES, CommandStatus, KeyStatus, Mark, Opcode
 from kvlane.kernels.jit import kernel
-from kvlane.kernels.native.rawmem import array_accessor, bytes_at, copy, record_accessor, words_at
+from kvlane.kernels.native.rawmem import (
+    bytes_at,
+    copy,
+    record_accessor,
+    table_accessor,
+    words_at,
+)
+from kvlane.kernels.native.records import Address, Records, dtype_of, field
 from kvlane.limits import CAPSULE_VERSION, KEY_BYTES, MAX_CAPSULE_BYTES, MAX_KEYS_PER_CAPSULE
 
-RESULT = np.dtype([("status", "u4"), ("length", "u4"), ("checksum", "u4"), ("generation", "u4")])
-"""KEY_RESULT with its three reserved zero bytes as the upper part of the status."""
+
+class Result:
+    """KEY_RESULT with its three reserved zero bytes as the upper part of the status."""
+
+    status: int = field("u4")
+    length: int = field("u4")
+    checksum: int = field("u4")
+    generation: int = field("u4")
+
+
+RESULT = dtype_of(Result)
 RESULT_BYTES = RESULT.itemsize
 KEY_WORDS = KEY_BYTES // 8
 WHOLE = -1
@@ -27,7 +44,7 @@ _HEADER_WORDS = HEADER_BYTES // 8
 _DESCRIPTOR_BYTES = capsule.DESCRIPTOR.itemsize
 _OPCODES = tuple(map(int, Opcode))
 _PART = int(capsule.CommandFlags.PART)
-_results_at = array_accessor(RESULT)
+_results_at = table_accessor(Result)
 _descriptor_at = record_accessor(capsule.DESCRIPTOR)
 
 
@@ -46,32 +63,32 @@ assert capsule.KEY_RESULT.itemsize == RESULT_BYTES
 
 
 @kernel
-def keys_of(command: Any) -> Any:
+def keys_of(command: Command) -> Any:
     """Return the keys as the store takes them, with shape (n, 4)."""
     count = command.key_count
     return words_at(command.capsule + HEADER_BYTES, count * KEY_WORDS).reshape((count, KEY_WORDS))
 
 
 @kernel
-def descriptor_of(command: Any, position: int) -> Any:
+def descriptor_of(command: Command, position: int) -> Any:
     """Return the descriptor of one key of a STORE or RETRIEVE."""
     return _descriptor_at(command.capsule + HEADER_BYTES + command.key_count * KEY_BYTES, position)
 
 
 @kernel
-def results_of(command: Any) -> Any:
+def results_of(command: Command) -> Records[Result]:
     """Return the RESULT records in the response of a STORE or RETRIEVE."""
     return _results_at(command.response + HEADER_BYTES, command.key_count)
 
 
 @kernel
-def statuses_of(command: Any) -> Any:
+def statuses_of(command: Command) -> Any:
     """Return the status bytes in the response of an EXIST or DELETE."""
     return bytes_at(command.response + HEADER_BYTES, command.key_count)
 
 
 @kernel
-def slots_of(command: Any) -> Any:
+def slots_of(command: Command) -> Any:
     """Return the reserved or pinned slot of each key, or -1."""
     return words_at(command.slots, command.key_count)
 
@@ -83,7 +100,7 @@ def moves_payload(opcode: int) -> bool:
 
 
 @kernel
-def read_command(connection: Any, command: Any) -> int:
+def read_command(connection: Connection, command: Command) -> int:
     """Copy the capsule's header into the record; return OK or the first reason to refuse it."""
     if command.capsule_bytes < HEADER_BYTES:
         command.opcode = command.command_id = command.key_count = 0
@@ -119,7 +136,7 @@ def read_command(connection: Any, command: Any) -> int:
 
 
 @kernel
-def mark_of(command: Any) -> int:
+def mark_of(command: Command) -> int:
     """Return the ``Mark`` of a MATCH or a check, and 0 for other commands."""
     if command.opcode != Opcode.MATCH.value and command.is_check == 0:
         return 0
@@ -127,25 +144,25 @@ def mark_of(command: Any) -> int:
 
 
 @kernel
-def is_counted_match(command: Any) -> bool:
+def is_counted_match(command: Command) -> bool:
     """Return whether the keys of a MATCH count as lacked."""
     return mark_of(command) not in (Mark.TENTATIVE.value, Mark.REFRESH.value)
 
 
 @kernel
-def is_chain_hint(command: Any) -> bool:
+def is_chain_hint(command: Command) -> bool:
     """Return whether the command is a check with the mark of a chain hint."""
     return bool(command.is_check != 0 and mark_of(command) == capsule.CHAIN_HINT)
 
 
 @kernel
-def patience_ns_of(command: Any) -> int:
+def patience_ns_of(command: Command) -> int:
     """Return the time for which a STORE may wait for room or a writer, or 0 if it names none."""
     return int(words_at(command.capsule, _HEADER_WORDS)[4] & 0xFFFFFFFF) * 1_000_000
 
 
 @kernel
-def count_succeeded(command: Any) -> int:
+def count_succeeded(command: Command) -> int:
     """Count the keys of a STORE or RETRIEVE that are OK or EXISTS."""
     results, count = results_of(command), 0
     for i in range(len(results)):
@@ -155,7 +172,7 @@ def count_succeeded(command: Any) -> int:
 
 
 @kernel
-def _finish_results(command: Any) -> tuple[int, int, int]:
+def _finish_results(command: Command) -> tuple[int, int, int]:
     """Pad the results; return their count, their bytes and the header's ``result``."""
     count = command.key_count
     if command.status != CommandStatus.OK.value:
@@ -173,7 +190,7 @@ def _finish_results(command: Any) -> tuple[int, int, int]:
 
 
 @kernel
-def write_response(command: Any, session: int, boot_id: int) -> None:
+def write_response(command: Command, session: int, boot_id: Address[bytes]) -> None:
     """Write the header in front of the results. ``boot_id`` is the address of 16 bytes."""
     count, nbytes, result = _finish_results(command)
     command.response_bytes = HEADER_BYTES + nbytes
@@ -188,7 +205,7 @@ def write_response(command: Any, session: int, boot_id: int) -> None:
 
 
 @kernel
-def stored_length(connection: Any, command: Any, position: int, most_bytes: int) -> int:
+def stored_length(connection: Connection, command: Command, position: int, most_bytes: int) -> int:
     """Return the bytes to reserve for a key of a STORE. The offload server trims a frame later."""
     length = int(np.int64(descriptor_of(command, position).length))
     if not connection.has_pipeline or length == 0:

@@ -33,7 +33,7 @@ from dpu_agent.data.remote._query_kernels import begin_query
 from dpu_agent.data.remote.wants import board_at
 from dpu_agent.data.sampling._ring_kernels import record_lookup, sample_command
 from dpu_agent.data.sampling.rings import CHAIN_HINT, LACK
-from dpu_agent.data.state import CHECKED_STAMP_AT, Serving, server_at
+from dpu_agent.data.state import CHECKED_STAMP_AT, Command, Connection, Server, Serving, server_at
 from dpu_agent.data.tiering import _tier_kernels as tiers
 from dpu_agent.data.tiering._store_ticket_kernels import await_room
 from kvlane.capsule import (
@@ -47,6 +47,7 @@ from kvlane.capsule import (
 )
 from kvlane.kernels.jit import kernel, shared_kernel
 from kvlane.kernels.native.rawmem import bytes_at, copy_elements, words_at
+from kvlane.kernels.native.records import Address
 
 _OK, _NOT_FOUND = int(KeyStatus.OK), int(KeyStatus.NOT_FOUND)
 _PERSISTENT = int(CommandFlags.PERSISTENT)
@@ -63,7 +64,12 @@ _BITS[list(Opcode)] = 1 << np.arange(len(Opcode))
 
 @shared_kernel
 def advance(
-    serving: Serving, connection: Any, command: Any, event: int, reported: int, now: int
+    serving: Serving,
+    connection: Connection,
+    command: Command,
+    event: int,
+    reported: Address[bytes],
+    now: int,
 ) -> None:
     """Apply an input to a command, and then each input that the actions return."""
     was_in_flight = IS_IN_FLIGHT[command.state]
@@ -81,7 +87,12 @@ def advance(
 
 @kernel
 def _act(  # noqa: PLR0915 - one branch for each action
-    serving: Serving, connection: Any, command: Any, action: int, reported: int, now: int
+    serving: Serving,
+    connection: Connection,
+    command: Command,
+    action: int,
+    reported: Address[bytes],
+    now: int,
 ) -> int:
     """Run one action; return the next input or ``NOTHING``."""
     server, event = server_at(serving.server, 0), NOTHING
@@ -152,7 +163,12 @@ def _act(  # noqa: PLR0915 - one branch for each action
 
 @kernel
 def _pin(
-    serving: Serving, connection: Any, command: Any, action: int, reported: int, now: int
+    serving: Serving,
+    connection: Connection,
+    command: Command,
+    action: int,
+    reported: Address[bytes],
+    now: int,
 ) -> int:
     """Run one of the actions by which a RETRIEVE finds its blocks."""
     event = NOTHING
@@ -177,7 +193,7 @@ def _pin(
 
 
 @kernel
-def _move(serving: Serving, connection: Any, command: Any) -> int:
+def _move(serving: Serving, connection: Connection, command: Command) -> int:
     server, is_job = server_at(serving.server, 0), command.opcode == Opcode.OFFLOAD.value
     if not is_job and not seek_key(command, 0):
         return Input.MOVED.value
@@ -199,7 +215,7 @@ def _outcome(needs_tiers: bool) -> int:
 
 
 @kernel
-def _is_check(command: Any) -> bool:
+def _is_check(command: Command) -> bool:
     if command.opcode != Opcode.EXIST.value:
         return False
     key, differences = capsules.keys_of(command)[0], 0
@@ -209,7 +225,7 @@ def _is_check(command: Any) -> bool:
 
 
 @kernel
-def _check(serving: Serving, connection: Any, command: Any) -> int:
+def _check(serving: Serving, connection: Connection, command: Command) -> int:
     server = server_at(serving.server, 0)
     command.number, command.waited_for = connection.begun, Depth.HOT.value
     connection.begun += 1
@@ -255,7 +271,7 @@ def _check(serving: Serving, connection: Any, command: Any) -> int:
 
 
 @kernel
-def _start(serving: Serving, command: Any) -> int:
+def _start(serving: Serving, command: Command) -> int:
     server = server_at(serving.server, 0)
     words_at(server.executed, 256)[command.opcode] += 1
     may_purge = server.purges != 0 and command.opcode == Opcode.STORE.value
@@ -274,7 +290,7 @@ def _start(serving: Serving, command: Any) -> int:
 
 
 @kernel
-def _board_answers(server: Any) -> bool:
+def _board_answers(server: Server) -> bool:
     """Return whether this lane can look keys up in the directory."""
     if server.board == 0:
         return False
@@ -282,7 +298,7 @@ def _board_answers(server: Any) -> bool:
 
 
 @kernel
-def _ask_cluster(serving: Serving, connection: Any, command: Any) -> None:
+def _ask_cluster(serving: Serving, connection: Connection, command: Command) -> None:
     server, keys = server_at(serving.server, 0), capsules.keys_of(command)
     is_first = command.state == CommandState.AWAITING_CLUSTER.value
     if server.board != 0 and is_first and command.opcode != Opcode.DELETE.value:
@@ -293,7 +309,7 @@ def _ask_cluster(serving: Serving, connection: Any, command: Any) -> None:
 
 
 @kernel
-def _persist(serving: Serving, command: Any, now: int) -> int:
+def _persist(serving: Serving, command: Command, now: int) -> int:
     server = server_at(serving.server, 0)
     if command.command_flags & _PERSISTENT == 0:
         return Input.COMPLETE.value
@@ -307,13 +323,13 @@ def _persist(serving: Serving, command: Any, now: int) -> int:
 
 
 @kernel
-def _mark_volatile(serving: Serving, command: Any) -> None:
+def _mark_volatile(serving: Serving, command: Command) -> None:
     if command.command_flags & _PERSISTENT:
         transfers.mark_volatile(serving, command)
 
 
 @kernel
-def _elsewhere(server: Any, keys: Any, first: int, reported: int) -> Any:
+def _elsewhere(server: Server, keys: Any, first: int, reported: Address[bytes]) -> Any:
     """Return each key's status on other members, from a search or from the directory."""
     statuses = np.full(len(keys), _NOT_FOUND, np.uint8)
     if reported != 0:
@@ -326,7 +342,7 @@ def _elsewhere(server: Any, keys: Any, first: int, reported: int) -> Any:
 
 
 @kernel
-def _merge(command: Any, reported: int) -> None:
+def _merge(command: Command, reported: Address[bytes]) -> None:
     """Merge reported statuses into the response: ABORTED overrules OK, and OK NOT_FOUND."""
     if reported != 0:
         statuses, theirs = capsules.statuses_of(command), bytes_at(reported, command.key_count)
@@ -336,7 +352,9 @@ def _merge(command: Any, reported: int) -> None:
 
 
 @kernel
-def _match(serving: Serving, connection: Any, command: Any, reported: int, now: int) -> None:
+def _match(
+    serving: Serving, connection: Connection, command: Command, reported: Address[bytes], now: int
+) -> None:
     server, keys = server_at(serving.server, 0), capsules.keys_of(command)
     is_counted = capsules.is_counted_match(command)
     end = here = np.int64(tiers.match(serving, connection, keys, now, is_counted))
@@ -356,7 +374,9 @@ def _match(serving: Serving, connection: Any, command: Any, reported: int, now: 
 
 
 @kernel
-def _exist(serving: Serving, connection: Any, command: Any, reported: int) -> None:
+def _exist(
+    serving: Serving, connection: Connection, command: Command, reported: Address[bytes]
+) -> None:
     server, keys = server_at(serving.server, 0), capsules.keys_of(command)
     depths, statuses = (
         tiers.depths_of(serving, keys, Depth.HOT.value),
@@ -383,7 +403,7 @@ def _exist(serving: Serving, connection: Any, command: Any, reported: int) -> No
 
 
 @kernel
-def _delete(serving: Serving, command: Any, reported: int) -> bool:
+def _delete(serving: Serving, command: Command, reported: Address[bytes]) -> bool:
     """Delete from the top tier; return whether there are lower tiers to wait for.
 
     Lower tiers get even the keys that they lack: a copy may be on its way to them, and a block that
@@ -402,7 +422,7 @@ def _delete(serving: Serving, command: Any, reported: int) -> bool:
 
 
 @kernel
-def _pass_keys_on(server: Any, connection: Any, command: Any, now: int) -> None:
+def _pass_keys_on(server: Server, connection: Connection, command: Command, now: int) -> None:
     """Give a command's keys to the hit curve, and a lookup's to a recording."""
     mark = capsules.mark_of(command)
     if command.is_check:
@@ -424,7 +444,7 @@ def _pass_keys_on(server: Any, connection: Any, command: Any, now: int) -> None:
 
 
 @kernel
-def _respond(server: Any, connection: Any, command: Any, now: int) -> None:
+def _respond(server: Server, connection: Connection, command: Command, now: int) -> None:
     if command.quota != 0:
         terms.settle_quota(command, now)
     if server.reports != 0 and not command.is_heartbeat:

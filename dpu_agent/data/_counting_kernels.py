@@ -12,6 +12,7 @@ import numpy as np
 
 from dpu_agent.data import counting
 from dpu_agent.data.counting import ANSWER_WORDS, LATENCY_ROWS, LATENCY_WORDS, OPERATIONS, Depth
+from dpu_agent.data.state import Command, Connection, Server
 from kvlane.capsule import CommandStatus
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.rawmem import words_at
@@ -23,7 +24,7 @@ _WORD_BYTES = 8
 
 
 @kernel
-def count_for_tenant(connection: Any, word: int, amount: int) -> None:
+def count_for_tenant(connection: Connection, word: int, amount: int) -> None:
     """Add to a counter of the session's tenant; see ``TenantWord``."""
     words_at(connection.tenant, counting.TENANT_WORDS)[word] += amount
 
@@ -35,7 +36,7 @@ def class_of(latency_ns: int) -> int:
 
 
 @kernel
-def note_answer(server: Any, index: int, command: Any) -> None:
+def note_answer(server: Server, index: int, command: Command) -> None:
     """Note a posted response for ``count_answers``, but not for a refusal or a heartbeat."""
     if command.status != CommandStatus.OK.value or command.is_heartbeat:
         return
@@ -59,7 +60,7 @@ def count_latency(row: Any, latest: Any, latency_ns: int) -> None:
 
 
 @kernel
-def count_answers(server: Any, now: int) -> None:
+def count_answers(server: Server, now: int) -> None:
     """Count the latencies of the responses that this turn of the loop has posted."""
     for i in range(server.answer_count):
         entry = words_at(server.answers + i * ANSWER_WORDS * _WORD_BYTES, ANSWER_WORDS)

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Any
-
-from dpu_agent.data.state import MARKS, mark_at
+from dpu_agent.data.state import MARKS, Command, Connection, Server, mark_at
 from kvlane.capsule import TRACE_AT, CommandStatus
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.rawmem import words_at
 
 
 @kernel
-def read_trace(command: Any) -> None:
+def read_trace(command: Command) -> None:
     """Copy the trace's ids out of a valid capsule."""
     ids = words_at(command.capsule + TRACE_AT, 3)
     command.trace_high, command.trace_low = ids[0], ids[1]
@@ -19,7 +17,7 @@ def read_trace(command: Any) -> None:
 
 
 @kernel
-def mark_state(server: Any, connection: Any, command: Any, now: int) -> None:
+def mark_state(server: Server, connection: Connection, command: Command, now: int) -> None:
     """Note a command's state. A full table loses the mark, and never delays the command."""
     if server.mark_count < MARKS:
         mark = mark_at(server.marks, server.mark_count)

@@ -8,6 +8,7 @@ import numpy as np
 
 from dpu_agent.cache import _shared_store_kernels as store_kernels
 from dpu_agent.cache._demotion_kernels import hold
+from dpu_agent.cache._room_kernels import StoreArrays
 from dpu_agent.cache._store_kernels import NO_SPACE
 from dpu_agent.cache._use_kernels import pin_chain
 from dpu_agent.data._capsule_kernels import WHOLE, descriptor_of, results_of, slots_of
@@ -25,31 +26,32 @@ from dpu_agent.data._transfer_kernels import (
 from dpu_agent.data.arena import SEEN
 from dpu_agent.data.cipher.frame_mark import MAGIC_HIGH, MAGIC_LOW, MARK_BYTES
 from dpu_agent.data.counting import NOWHERE, Depth, TenantWord, Words
-from dpu_agent.data.state import Serving, Trouble, server_at
+from dpu_agent.data.state import Command, Connection, Server, Serving, Trouble, server_at
 from dpu_agent.data.tiering import _tier_kernels as tiers
 from kvlane.capsule import KeyStatus, Opcode
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.calls import call
 from kvlane.kernels.native.rawmem import bytes_at, words_at
+from kvlane.kernels.native.records import Address
 
 _OK, _NOT_FOUND = int(KeyStatus.OK), int(KeyStatus.NOT_FOUND)
 
 
 @kernel
-def _is_use(command: Any) -> bool:
+def _is_use(command: Command) -> bool:
     """Only a block's first part counts as a use, or blocks of many parts would seem popular."""
     return bool(command.part_offset <= 0)
 
 
 @kernel
-def count_keys(connection: Any, command: Any, depth: int, count: int) -> None:
+def count_keys(connection: Connection, command: Command, depth: int, count: int) -> None:
     """Count the keys that a RETRIEVE has found in a tier, or ``NOWHERE``."""
     if _is_use(command):
         count_for_tenant(connection, TenantWord.RETRIEVE_KEYS.value + depth, count)
 
 
 @kernel
-def _is_frame(server: Any, store: Any, slot: int, key: Any) -> bool:
+def _is_frame(server: Server, store: StoreArrays, slot: int, key: Any) -> bool:
     """Return whether a pinned block has passed a pipeline; see ``frame_mark``."""
     address, length = block_in(server, store, slot)
     if not server.offloads or length < MARK_BYTES:
@@ -63,7 +65,7 @@ def _is_frame(server: Any, store: Any, slot: int, key: Any) -> bool:
 
 
 @kernel
-def _pin(serving: Serving, command: Any, positions: Words, now: int) -> int:
+def _pin(serving: Serving, command: Command, positions: Words, now: int) -> int:
     """Pin the blocks that the store has, mark the rest NOT_FOUND, and return the number found."""
     keys, results, held = keys_at(command, positions), results_of(command), slots_of(command)
     store, command.has_frames = serving.store, 0
@@ -98,7 +100,9 @@ def _pin(serving: Serving, command: Any, positions: Words, now: int) -> int:
 
 
 @kernel
-def pin(serving: Serving, connection: Any, command: Any, reported: int, now: int) -> bool:
+def pin(
+    serving: Serving, connection: Connection, command: Command, reported: Address[bytes], now: int
+) -> bool:
     """Pin the blocks of a new RETRIEVE; return whether others must be promoted first."""
     inside = check_regions(connection, command)
     if reported != 0:
@@ -109,7 +113,9 @@ def pin(serving: Serving, connection: Any, command: Any, reported: int, now: int
 
 
 @kernel
-def pin_searched(serving: Serving, connection: Any, command: Any, reported: int, now: int) -> bool:
+def pin_searched(
+    serving: Serving, connection: Connection, command: Command, reported: Address[bytes], now: int
+) -> bool:
     """Pin the blocks that a want or an earlier piece has left to a search; return as ``pin``."""
     wanted = positions_with(command, tiers.WANTED, tiers.WANTED)
     mark(command, wanted, _OK)
@@ -119,7 +125,7 @@ def pin_searched(serving: Serving, connection: Any, command: Any, reported: int,
 
 
 @kernel
-def _with_room(connection: Any, command: Any, positions: Words, searched: Any) -> Words:
+def _with_room(connection: Connection, command: Command, positions: Words, searched: Any) -> Words:
     """Mark the keys that a search has put off, given up or found no room for; return the others."""
     results, count = results_of(command), 0
     for i in range(len(positions)):
@@ -136,7 +142,7 @@ def _with_room(connection: Any, command: Any, positions: Words, searched: Any) -
 
 
 @kernel
-def next_piece(command: Any, now: int) -> bool:
+def next_piece(command: Command, now: int) -> bool:
     """Await the keys that a search has put off; return whether there are any."""
     rest = positions_with(command, tiers.PUT_OFF, tiers.PUT_OFF)
     if len(rest) > 0:
@@ -146,7 +152,7 @@ def next_piece(command: Any, now: int) -> bool:
 
 
 @kernel
-def _end_unread(serving: Serving, connection: Any, command: Any, position: int) -> None:
+def _end_unread(serving: Serving, connection: Connection, command: Command, position: int) -> None:
     """A lower tier could not read a block. A member searches for a copy, as for a later piece."""
     if server_at(serving.server, 0).defers:
         results_of(command)[position]["status"] = tiers.PUT_OFF
@@ -156,7 +162,9 @@ def _end_unread(serving: Serving, connection: Any, command: Any, position: int) 
 
 
 @kernel
-def take_refusals(serving: Serving, connection: Any, command: Any, reported: int) -> None:
+def take_refusals(
+    serving: Serving, connection: Connection, command: Command, reported: Address[bytes]
+) -> None:
     """End each awaited key for which the lower tiers report another status than OK."""
     if reported == 0:
         return
@@ -172,7 +180,9 @@ def take_refusals(serving: Serving, connection: Any, command: Any, reported: int
 
 
 @kernel
-def pin_arrived(serving: Serving, connection: Any, command: Any, now: int) -> tuple[int, int]:
+def pin_arrived(
+    serving: Serving, connection: Connection, command: Command, now: int
+) -> tuple[int, int]:
     """Pin the WANTED blocks that the store has; return their number, and that of the others."""
     wanted, count = positions_with(command, tiers.WANTED, tiers.WANTED), 0
     results = results_of(command)
@@ -191,7 +201,9 @@ def pin_arrived(serving: Serving, connection: Any, command: Any, now: int) -> tu
 
 
 @kernel
-def _pin_or_await(serving: Serving, connection: Any, command: Any, inside: Words, now: int) -> bool:
+def _pin_or_await(
+    serving: Serving, connection: Connection, command: Command, inside: Words, now: int
+) -> bool:
     found, lower, results = _pin(serving, command, inside, now), 0, results_of(command)
     if found < len(inside) and tiers.has_lower_blocks(serving):
         missing = positions_with(command, _NOT_FOUND, _NOT_FOUND)
@@ -208,7 +220,7 @@ def _pin_or_await(serving: Serving, connection: Any, command: Any, inside: Words
 
 
 @kernel
-def pin_promoted(serving: Serving, connection: Any, command: Any, now: int) -> bool:
+def pin_promoted(serving: Serving, connection: Connection, command: Command, now: int) -> bool:
     """Pin the awaited blocks that have come; return whether a lower tier still has others."""
     results = results_of(command)
     awaited = positions_with(command, tiers.AWAITED_WARM, tiers.AWAITED_COLD)
@@ -232,7 +244,7 @@ def pin_promoted(serving: Serving, connection: Any, command: Any, now: int) -> b
 
 
 @kernel
-def unpin(store: Any, connection: Any, command: Any) -> None:
+def unpin(store: StoreArrays, connection: Connection, command: Command) -> None:
     """Unpin the blocks that were sent. A block whose slot was reused meanwhile is ABORTED."""
     results, held = results_of(command), slots_of(command)
     slots, generations = np.empty(len(held), np.int64), np.empty(len(held), np.int64)

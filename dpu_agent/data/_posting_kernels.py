@@ -11,7 +11,6 @@ an index while completions of the old one are still queued; the serial tells the
 from __future__ import annotations
 
 from enum import IntEnum
-from typing import Any
 
 import numpy as np
 
@@ -24,15 +23,16 @@ from dpu_agent.data.remote.wants import WANT_BYTES, route_at, want_at
 from dpu_agent.data.state import CHUNK_REQUESTS, Serving, Trouble, command_at, server_at
 from kvlane.capsule import HEADER_BYTES, Opcode
 from kvlane.kernels.jit import kernel
-from kvlane.kernels.native.rawmem import record_accessor, words_at
+from kvlane.kernels.native.rawmem import accessor, words_at
+from kvlane.kernels.native.records import Address
 from kvlane.limits import CREDIT_SLACK, MAX_CAPSULE_BYTES, MAX_QUEUE_DEPTH, MAX_SESSIONS
 from kvlane.transport.verbs import _call_kernels as verbs
 from kvlane.transport.verbs.calls import PostResult
 from kvlane.transport.verbs.enums import SendFlags, WrOpcode
-from kvlane.transport.verbs.records import RECV_WR, SEND_WR
+from kvlane.transport.verbs.records import RecvWr, SendWr
 
-_send_wr_at = record_accessor(SEND_WR)
-_recv_wr_at = record_accessor(RECV_WR)
+_send_wr_at = accessor(SendWr)
+_recv_wr_at = accessor(RecvWr)
 _FIRST_CHECKSUM_AT = HEADER_BYTES + capsules.offsets(capsules.RESULT, "checksum")[0]
 _SIGNALED = int(SendFlags.SIGNALED)
 _POSTED = int(PostResult.POSTED)
@@ -84,7 +84,7 @@ def unpack_work_id(work_id: int) -> tuple[int, int, int, int]:
 
 
 @kernel
-def enqueue(connection: Any, command: Any) -> None:
+def enqueue(connection: state.Connection, command: state.Command) -> None:
     """Queue a command whose READs or WRITEs are ready to be posted."""
     ring = words_at(connection.outgoing, connection.row_count)
     ring[connection.outgoing_tail % connection.row_count] = command.row
@@ -92,7 +92,7 @@ def enqueue(connection: Any, command: Any) -> None:
 
 
 @kernel
-def enqueue_response(connection: Any, command: Any) -> None:
+def enqueue_response(connection: state.Connection, command: state.Command) -> None:
     """Queue a response. It overtakes other commands' payload that is not posted yet."""
     ring = words_at(connection.answered, connection.row_count)
     ring[connection.answered_tail % connection.row_count] = command.row
@@ -100,7 +100,7 @@ def enqueue_response(connection: Any, command: Any) -> None:
 
 
 @kernel
-def has_queued_work(connection: Any) -> bool:
+def has_queued_work(connection: state.Connection) -> bool:
     """Return whether a transfer, a response or a want waits to be posted."""
     transfers = connection.outgoing_tail - connection.outgoing_head
     responses = connection.answered_tail - connection.answered_head
@@ -108,13 +108,13 @@ def has_queued_work(connection: Any) -> bool:
 
 
 @kernel
-def _first_outgoing(connection: Any) -> Any:
+def _first_outgoing(connection: state.Connection) -> state.Command:
     ring = words_at(connection.outgoing, connection.row_count)
     return command_at(connection.commands, ring[connection.outgoing_head % connection.row_count])
 
 
 @kernel
-def post_receives(serving: Serving, index: int, connection: Any) -> None:
+def post_receives(serving: Serving, index: int, connection: state.Connection) -> None:
     """Post the returned receive buffers again."""
     count = connection.returned_count
     if count == 0:
@@ -134,7 +134,9 @@ def post_receives(serving: Serving, index: int, connection: Any) -> None:
 
 
 @kernel
-def note_posted(connection: Any, requests: int, payload: int, row: int) -> Any:
+def note_posted(
+    connection: state.Connection, requests: int, payload: int, row: int
+) -> state.Posted:
     entry = state.posted_at(connection.posted, connection.posted_tail % state.SEND_QUEUE_DEPTH)
     entry.requests, entry.payload, entry.row = requests, payload, row
     connection.posted_bytes += payload
@@ -144,7 +146,7 @@ def note_posted(connection: Any, requests: int, payload: int, row: int) -> Any:
 
 
 @kernel
-def seek_key(command: Any, position: int) -> bool:
+def seek_key(command: state.Command, position: int) -> bool:
     """Point a command at the next key with a slot, from ``position`` on; False if none is left."""
     slots = capsules.slots_of(command)
     while position < len(slots) and slots[position] < 0:
@@ -154,7 +156,7 @@ def seek_key(command: Any, position: int) -> bool:
 
 
 @kernel
-def joins_blocks(serving: Serving, command: Any) -> bool:
+def joins_blocks(serving: Serving, command: state.Command) -> bool:
     """Return whether neighbouring blocks share a request; the NIC then cannot sum each of them."""
     is_small = (
         np.int64(capsules.descriptor_of(command, np.int64(0)).length) < serving.calls.sums_reads
@@ -163,7 +165,7 @@ def joins_blocks(serving: Serving, command: Any) -> bool:
 
 
 @kernel
-def _continues(requests: int, index: int) -> bool:
+def _continues(requests: Address[SendWr], index: int) -> bool:
     """Return whether a request begins, in both memories, where the one before it ends."""
     before, request = _send_wr_at(requests, index - 1), _send_wr_at(requests, index)
     return bool(
@@ -174,7 +176,9 @@ def _continues(requests: int, index: int) -> bool:
 
 
 @kernel
-def _form_chunk(serving: Serving, connection: Any, command: Any, limit: int) -> int:
+def _form_chunk(
+    serving: Serving, connection: state.Connection, command: state.Command, limit: int
+) -> int:
     """Write the READs or WRITEs of a command's next chunk; return their count."""
     server, slots = server_at(serving.server, 0), capsules.slots_of(command)
     wr_id = pack_work_id(WorkKind.TRANSFER.value, connection.serial, connection.index, command.row)
@@ -215,7 +219,7 @@ def _form_chunk(serving: Serving, connection: Any, command: Any, limit: int) -> 
 
 
 @kernel
-def _form_responses(server: Any, connection: Any) -> int:
+def _form_responses(server: state.Server, connection: state.Connection) -> int:
     """Write the SENDs of consecutive responses, for one call of the NIC; return their count."""
     count, most, index = 0, min(connection.room, CHUNK_REQUESTS), connection.index
     ring = words_at(connection.answered, connection.row_count)
@@ -235,14 +239,14 @@ def _form_responses(server: Any, connection: Any) -> int:
 
 
 @kernel
-def post(serving: Serving, connection: Any, count: int) -> None:
+def post(serving: Serving, connection: state.Connection, count: int) -> None:
     server = server_at(serving.server, 0)
     if verbs.post_send(serving.calls, connection.qp, server.requests, count) != _POSTED:
         connection.trouble, server.attention = Trouble.REFUSED.value, 1
 
 
 @kernel
-def _post_want(serving: Serving, connection: Any) -> None:
+def _post_want(serving: Serving, connection: state.Connection) -> None:
     """Post the oldest due want of a connection's route, or note that none is left."""
     server, route = server_at(serving.server, 0), route_at(connection.route, 0)
     row = take_due(server, route)
@@ -260,12 +264,12 @@ def _post_want(serving: Serving, connection: Any) -> None:
 
 
 @kernel
-def _takes_requests(connection: Any) -> bool:
+def _takes_requests(connection: state.Connection) -> bool:
     return bool(connection.room > 0 and connection.trouble == Trouble.NONE.value)
 
 
 @kernel
-def can_post_chunk(connection: Any) -> bool:
+def can_post_chunk(connection: state.Connection) -> bool:
     """Return whether payload is queued, and the send queue has room for it."""
     is_queued = connection.outgoing_head < connection.outgoing_tail
     has_room = connection.posted_bytes < state.POSTED_BYTES
@@ -273,7 +277,7 @@ def can_post_chunk(connection: Any) -> bool:
 
 
 @kernel
-def post_chunk(serving: Serving, connection: Any, limit: int) -> int:
+def post_chunk(serving: Serving, connection: state.Connection, limit: int) -> int:
     """Post up to ``limit`` bytes of the first queued transfer; return how many."""
     before = connection.posted_bytes
     post(serving, connection, _form_chunk(serving, connection, _first_outgoing(connection), limit))
@@ -281,7 +285,7 @@ def post_chunk(serving: Serving, connection: Any, limit: int) -> int:
 
 
 @kernel
-def post_outgoing(serving: Serving, connection: Any) -> None:
+def post_outgoing(serving: Serving, connection: state.Connection) -> None:
     """Post the queued responses and wants, then the transfers unless they have to take turns."""
     server = server_at(serving.server, 0)
     while connection.answered_head < connection.answered_tail and _takes_requests(connection):

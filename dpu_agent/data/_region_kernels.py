@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
 
 from dpu_agent.data._capsule_kernels import descriptor_of, moves_payload, results_of, slots_of
 from dpu_agent.data.command_states import IS_RUNNING
 from dpu_agent.data.counting import Words
-from dpu_agent.data.state import command_at
+from dpu_agent.data.state import Command, Connection, command_at
 from dpu_agent.data.tiering._tier_kernels import is_awaited
 from kvlane.capsule import Opcode
 from kvlane.kernels.jit import kernel
@@ -17,7 +15,7 @@ from kvlane.kernels.native.rawmem import words_at
 
 
 @kernel
-def is_inside(connection: Any, addr: int, length: int, rkey: int) -> bool:
+def is_inside(connection: Connection, addr: int, length: int, rkey: int) -> bool:
     """Return whether a range lies in the session's region of that rkey.
 
     Addresses are compared without sign, and no sum of address and length is formed, so none
@@ -41,7 +39,7 @@ def is_inside(connection: Any, addr: int, length: int, rkey: int) -> bool:
 
 
 @kernel
-def _uses(command: Any, rkeys: Words) -> bool:
+def _uses(command: Command, rkeys: Words) -> bool:
     slots, results = slots_of(command), results_of(command)
     for i in range(len(slots)):
         if (
@@ -56,7 +54,7 @@ def _uses(command: Any, rkeys: Words) -> bool:
 
 
 @kernel
-def transfers_by(connection: Any, rkeys: Words) -> Words:
+def transfers_by(connection: Connection, rkeys: Words) -> Words:
     """Return the numbers of the commands that move, or will move, blocks with these rkeys.
 
     This rare call is a kernel because Python would compile each accessor at its first use, while

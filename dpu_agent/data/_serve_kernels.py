@@ -46,14 +46,14 @@ from kvlane.kernels.native._eventfd_kernels import silence
 from kvlane.kernels.native._scheduling_kernels import wait_a_turn
 from kvlane.kernels.native.atomics import load_acquire
 from kvlane.kernels.native.calls import call
-from kvlane.kernels.native.rawmem import keep, record_accessor, words_at
+from kvlane.kernels.native.rawmem import accessor, keep, words_at
 from kvlane.limits import MAX_CAPSULE_BYTES
 from kvlane.transport.verbs import _call_kernels as verbs
 from kvlane.transport.verbs.calls import FAULT
 from kvlane.transport.verbs.enums import WcStatus
-from kvlane.transport.verbs.records import WC
+from kvlane.transport.verbs.records import Wc
 
-_wc_at = record_accessor(WC)
+_wc_at = accessor(Wc)
 _NO_TROUBLE, _BROKEN = int(Trouble.NONE), int(Trouble.BROKEN)
 _FLUSHED = int(WcStatus.WR_FLUSH_ERR)
 _INTERRUPT = offsets(state.SERVER, "interrupt")[0]
@@ -92,7 +92,7 @@ def resume(serving: Serving, which: ResumedCommand, event: int, statuses: Any, n
 
 
 @kernel
-def _execute_arrived(serving: Serving, connection: Any, now: int) -> None:
+def _execute_arrived(serving: Serving, connection: state.Connection, now: int) -> None:
     """Start the commands that have arrived, as long as there are free rows."""
     while (
         connection.arrived_head < connection.arrived_tail
@@ -111,7 +111,7 @@ def _execute_arrived(serving: Serving, connection: Any, now: int) -> None:
 
 
 @kernel
-def _take_posted(serving: Serving, connection: Any, kind: int, now: int) -> None:
+def _take_posted(serving: Serving, connection: state.Connection, kind: int, now: int) -> None:
     """Handle the completion of a response, a want, or some READs or WRITEs."""
     entry = state.posted_at(connection.posted, connection.posted_head % state.SEND_QUEUE_DEPTH)
     connection.posted_head += 1
@@ -137,7 +137,7 @@ def _take_posted(serving: Serving, connection: Any, kind: int, now: int) -> None
 
 
 @kernel
-def _take_completion(serving: Serving, completion: Any, now: int) -> None:
+def _take_completion(serving: Serving, completion: Wc, now: int) -> None:
     kind, serial, index, buffer = unpack_work_id(completion.wr_id)
     if index >= serving.connection_count:
         return
@@ -185,7 +185,7 @@ def _post_touched(serving: Serving) -> None:
 
 
 @kernel
-def _admit_first(serving: Serving, connection: Any, now: int) -> bool:
+def _admit_first(serving: Serving, connection: state.Connection, now: int) -> bool:
     """Start or refuse a session's oldest held command; return False if it has to wait on."""
     ring = words_at(connection.held, connection.row_count)
     command = command_at(connection.commands, ring[connection.held_head % len(ring)])
@@ -287,7 +287,9 @@ def _take_room_turns(serving: Serving, now: int) -> int:
 
 
 @kernel
-def _take_query(serving: Serving, connection: Any, command: Any, now: int) -> None:
+def _take_query(
+    serving: Serving, connection: state.Connection, command: state.Command, now: int
+) -> None:
     """Execute a command whose query is answered, or have the cluster searched."""
     server, address = server_at(serving.server, 0), command.query
     query, event = query_at(address, 0), CommandInput.CLUSTER_DONE.value
@@ -386,7 +388,7 @@ def _is_room_wanted(serving: Serving) -> bool:
 
 
 @kernel
-def _has_unstarted(server: Any) -> bool:
+def _has_unstarted(server: state.Server) -> bool:
     """Return whether a command waits for reads or cipher tasks that the next turn would start."""
     if server.reader != 0 and reader_at(server.reader, 0).has_news:
         return True

@@ -12,6 +12,7 @@ import numpy as np
 
 from dpu_agent.cache import _shared_store_kernels as store_kernels
 from dpu_agent.cache._demotion_kernels import peek, spare_blocks
+from dpu_agent.cache._room_kernels import StoreArrays
 from dpu_agent.cache._store_kernels import AT_ONCE, HAS_WAITED, NO_SPACE, UNHURRIED, slot_offset
 from dpu_agent.cache._use_kernels import expect_chain
 from dpu_agent.data import _capsule_kernels as capsules
@@ -32,20 +33,31 @@ from dpu_agent.data.remote._want_kernels import (
     give_up_wants,
     note_blocks,
 )
-from dpu_agent.data.state import STAGING_BYTES, Serving, Trouble, command_at, server_at
+from dpu_agent.data.state import (
+    STAGING_BYTES,
+    Command,
+    Connection,
+    Posted,
+    Server,
+    Serving,
+    Trouble,
+    command_at,
+    server_at,
+)
 from dpu_agent.data.tiering import _room_queue_kernels as room_queue
 from dpu_agent.data.tiering import _tier_kernels as tiers
 from kvlane.capsule import CommandFlags, KeyStatus, Opcode
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.calls import call
 from kvlane.kernels.native.rawmem import bytes_at, crc32
+from kvlane.kernels.native.records import Address
 
 _CHECKSUM, _PERSISTENT = int(CommandFlags.CHECKSUM), int(CommandFlags.PERSISTENT)
 _OK, _NOT_FOUND = int(KeyStatus.OK), int(KeyStatus.NOT_FOUND)
 
 
 @kernel
-def check_regions(connection: Any, command: Any) -> Words:
+def check_regions(connection: Connection, command: Command) -> Words:
     """Reset results and slots; return the positions of the keys whose range is registered."""
     results = results_of(command)
     slots_of(command)[:] = -1
@@ -65,7 +77,7 @@ def check_regions(connection: Any, command: Any) -> Words:
 
 
 @kernel
-def positions_with(command: Any, lowest: int, highest: int) -> Words:
+def positions_with(command: Command, lowest: int, highest: int) -> Words:
     """Return the positions of the keys whose status lies in a closed range."""
     results = results_of(command)
     positions = np.empty(len(results), np.int64)
@@ -78,7 +90,7 @@ def positions_with(command: Any, lowest: int, highest: int) -> Words:
 
 
 @kernel
-def keys_at(command: Any, positions: Words) -> Any:
+def keys_at(command: Command, positions: Words) -> Any:
     keys = keys_of(command)
     if len(positions) == len(keys):
         return keys
@@ -97,7 +109,7 @@ def one(value: int) -> Words:
 
 
 @kernel
-def fail(connection: Any, trouble: int, slot: int) -> None:
+def fail(connection: Connection, trouble: int, slot: int) -> None:
     connection.trouble, connection.failed_slot = trouble, slot
 
 
@@ -112,7 +124,9 @@ def watch_room(serving: Serving) -> None:
 
 
 @kernel
-def _reserve(store: Any, connection: Any, command: Any, positions: Words, urgency: int) -> bool:
+def _reserve(
+    store: StoreArrays, connection: Connection, command: Command, positions: Words, urgency: int
+) -> bool:
     keys, first, waits = keys_at(command, positions), 0, False
     while first < len(keys):
         end = end_of_run(connection, keys, first)
@@ -124,7 +138,12 @@ def _reserve(store: Any, connection: Any, command: Any, positions: Words, urgenc
 
 @kernel
 def _reserve_run(
-    store: Any, connection: Any, command: Any, positions: Words, keys: Any, urgency: int
+    store: StoreArrays,
+    connection: Connection,
+    command: Command,
+    positions: Words,
+    keys: Any,
+    urgency: int,
 ) -> bool:
     """Reserve slots for keys that have one owner."""
     results, held = results_of(command), slots_of(command)
@@ -153,7 +172,7 @@ def _reserve_run(
 
 
 @kernel
-def _new_positions(command: Any) -> Words:
+def _new_positions(command: Command) -> Words:
     """Return the positions of a STORE's keys that have a slot or wait for one."""
     results = results_of(command)
     positions = np.empty(len(results), np.int64)
@@ -165,7 +184,9 @@ def _new_positions(command: Any) -> Words:
 
 
 @kernel
-def reserve_keys(serving: Serving, connection: Any, command: Any, positions: Words) -> bool:
+def reserve_keys(
+    serving: Serving, connection: Connection, command: Command, positions: Words
+) -> bool:
     """Reserve slots for some keys of a STORE; return whether some must wait for one."""
     urgency = UNHURRIED if server_at(serving.server, 0).has_tiers else AT_ONCE
     waits = _reserve(serving.store, connection, command, positions, urgency)
@@ -174,7 +195,7 @@ def reserve_keys(serving: Serving, connection: Any, command: Any, positions: Wor
 
 
 @kernel
-def reserve(serving: Serving, connection: Any, command: Any) -> bool:
+def reserve(serving: Serving, connection: Connection, command: Command) -> bool:
     """Do the same for all keys of a new STORE."""
     waits = reserve_keys(serving, connection, command, check_regions(connection, command))
     if not answers_want(connection, command):
@@ -183,7 +204,7 @@ def reserve(serving: Serving, connection: Any, command: Any) -> bool:
 
 
 @kernel
-def reserve_freed(serving: Serving, connection: Any, command: Any) -> bool:
+def reserve_freed(serving: Serving, connection: Connection, command: Command) -> bool:
     """Use a STORE's turn in the room queue; return whether some keys must wait again."""
     awaited = positions_with(command, tiers.AWAITS_SLOT, tiers.AWAITS_SLOT)
     waits = _reserve(serving.store, connection, command, awaited, HAS_WAITED)
@@ -193,33 +214,33 @@ def reserve_freed(serving: Serving, connection: Any, command: Any) -> bool:
 
 
 @kernel
-def reserve_last(serving: Serving, connection: Any, command: Any) -> None:
+def reserve_last(serving: Serving, connection: Connection, command: Command) -> None:
     """Use a STORE's last turn, and refuse the keys that find no room."""
     reserve_freed(serving, connection, command)
     mark(command, positions_with(command, tiers.AWAITS_SLOT, tiers.AWAITS_SLOT), NO_SPACE)
 
 
 @kernel
-def mark(command: Any, positions: Words, status: int) -> None:
+def mark(command: Command, positions: Words, status: int) -> None:
     results = results_of(command)
     for position in positions:
         results[position]["status"] = status
 
 
 @kernel
-def mark_all(connection: Any, command: Any, status: int) -> None:
+def mark_all(connection: Connection, command: Command, status: int) -> None:
     """Give each key of a new command this status, unless its range is not registered."""
     mark(command, check_regions(connection, command), status)
 
 
 @kernel
-def block_in(server: Any, store: Any, slot: int) -> tuple[int, int]:
+def block_in(server: Server, store: StoreArrays, slot: int) -> tuple[int, int]:
     """Return the address and the length of the block in a slot."""
     return int(server.pool_addr + slot_offset(store, slot)), int(store.table[slot]["length"])
 
 
 @kernel
-def _sum(server: Any, before: int, address: int, nbytes: int) -> int:
+def _sum(server: Server, before: int, address: Address[bytes], nbytes: int) -> int:
     """Continue a CRC-32 over pool memory; return -1 if the memory cannot be read."""
     if server.pool_copier == SEEN:
         return int(crc32(before, address, nbytes))
@@ -233,7 +254,7 @@ def _sum(server: Any, before: int, address: int, nbytes: int) -> int:
 
 
 @kernel
-def sum_arrived(server: Any, store: Any, connection: Any, posted: Any) -> None:
+def sum_arrived(server: Server, store: StoreArrays, connection: Connection, posted: Posted) -> None:
     """Continue the checksums of a STORE over the chunk that has just arrived."""
     command = command_at(connection.commands, posted.row)
     results, held, start = results_of(command), slots_of(command), posted.first_offset
@@ -250,7 +271,7 @@ def sum_arrived(server: Any, store: Any, connection: Any, posted: Any) -> None:
 
 
 @kernel
-def _mark_rivals(store: Any, command: Any, arrived: Words, copies: Any) -> None:
+def _mark_rivals(store: StoreArrays, command: Command, arrived: Words, copies: Any) -> None:
     """Mark the blocks that differ from their ``copies`` as EXISTS: a key's first writer wins."""
     results, held = results_of(command), slots_of(command)
     for i in range(len(arrived)):
@@ -261,7 +282,9 @@ def _mark_rivals(store: Any, command: Any, arrived: Words, copies: Any) -> None:
 
 
 @kernel
-def _check_arrived(serving: Serving, connection: Any, command: Any, end_key: int) -> Words:
+def _check_arrived(
+    serving: Serving, connection: Connection, command: Command, end_key: int
+) -> Words:
     """Judge the blocks that have arrived before ``end_key``, and return their positions."""
     results, held = results_of(command), slots_of(command)
     compares = (command.command_flags & _CHECKSUM) != 0 and not connection.has_pipeline
@@ -282,7 +305,9 @@ def _check_arrived(serving: Serving, connection: Any, command: Any, end_key: int
 
 
 @kernel
-def publish(serving: Serving, connection: Any, command: Any, end_key: int, now: int) -> None:
+def publish(
+    serving: Serving, connection: Connection, command: Command, end_key: int, now: int
+) -> None:
     """Publish the blocks before ``end_key``. Abort those that are damaged or not encoded, and
     those whose key has other bytes in a lower tier."""
     store, results, held = serving.store, results_of(command), slots_of(command)[:end_key]
@@ -318,7 +343,7 @@ def publish(serving: Serving, connection: Any, command: Any, end_key: int, now: 
 
 
 @kernel
-def mark_volatile(serving: Serving, command: Any) -> None:
+def mark_volatile(serving: Serving, command: Command) -> None:
     """Mark the stored keys without a readable, persistent copy in the files as NOT_PERSISTENT."""
     results, copies = results_of(command), tiers.persistent_copies(serving, keys_of(command))
     for i in range(len(results)):
@@ -327,7 +352,7 @@ def mark_volatile(serving: Serving, command: Any) -> None:
 
 
 @kernel
-def mark_uncopied(command: Any, reported: int) -> None:
+def mark_uncopied(command: Command, reported: Address[bytes]) -> None:
     """Mark the stored keys that too few members have synced as NOT_PERSISTENT, and those whose
     block another member's has replaced as EXISTS."""
     results, stored = results_of(command), 0
@@ -343,7 +368,7 @@ def mark_uncopied(command: Any, reported: int) -> None:
 
 
 @kernel
-def give_up_transfers(serving: Serving, connection: Any) -> None:
+def give_up_transfers(serving: Serving, connection: Connection) -> None:
     """Release the tasks, quotas, wants and slots of a session whose queue pair is closed."""
     server = server_at(serving.server, 0)
     if server.ciphers != 0:

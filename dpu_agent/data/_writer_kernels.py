@@ -6,8 +6,6 @@ The keys that it waits for have the status ``AWAITS_SLOT``.
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
 
 from dpu_agent.cache import _shared_store_kernels as store_kernels
@@ -16,7 +14,7 @@ from dpu_agent.data import _transfer_kernels as transfers
 from dpu_agent.data._capsule_kernels import descriptor_of, keys_of, patience_ns_of, results_of
 from dpu_agent.data._region_kernels import is_inside
 from dpu_agent.data.counting import Words
-from dpu_agent.data.state import Serving
+from dpu_agent.data.state import Command, Connection, Server, Serving
 from dpu_agent.data.tiering._tier_kernels import AWAITS_SLOT, copies_in_files
 from dpu_agent.data.tiering.room_state import PATIENCE_NS
 from kvlane.capsule import KeyStatus
@@ -26,7 +24,7 @@ _EXISTS = int(KeyStatus.EXISTS)
 
 
 @kernel
-def _without_block(serving: Serving, command: Any, positions: Words) -> Words:
+def _without_block(serving: Serving, command: Command, positions: Words) -> Words:
     """Return those of the positions whose keys have no readable block in any tier."""
     keys, count = transfers.keys_at(command, positions), 0
     hot, warm = peek(serving.store, keys), peek(serving.warm, keys)
@@ -38,7 +36,7 @@ def _without_block(serving: Serving, command: Any, positions: Words) -> Words:
 
 
 @kernel
-def mark_contested(serving: Serving, command: Any, now: int) -> bool:
+def mark_contested(serving: Serving, command: Command, now: int) -> bool:
     """Mark the keys that were EXISTS and have no block; return whether the STORE must wait.
 
     Once its patience is over, they are ABORTED.
@@ -58,14 +56,14 @@ def mark_contested(serving: Serving, command: Any, now: int) -> bool:
 
 
 @kernel
-def await_writer(server: Any, connection: Any, now: int) -> None:
+def await_writer(server: Server, connection: Connection, now: int) -> None:
     """Have the loop look at a session's contested STOREs. Another lane sends no completion."""
     connection.has_contested = 1
     server.writers_due_at = server.writers_due_at or now
 
 
 @kernel
-def is_wait_over(serving: Serving, command: Any, now: int) -> bool:
+def is_wait_over(serving: Serving, command: Command, now: int) -> bool:
     """Return whether the writer of the first contested key has ended, or the STORE's patience."""
     key = keys_of(command)[command.contested_key : command.contested_key + 1]
     is_written = store_kernels.being_written(serving.store, key)[0]
@@ -73,7 +71,7 @@ def is_wait_over(serving: Serving, command: Any, now: int) -> bool:
 
 
 @kernel
-def take_over(serving: Serving, connection: Any, command: Any, now: int) -> bool:
+def take_over(serving: Serving, connection: Connection, command: Command, now: int) -> bool:
     """Reserve the contested keys that still have no block; return whether some lack room."""
     contested = transfers.positions_with(command, AWAITS_SLOT, AWAITS_SLOT)
     spare_blocks(serving.store, transfers.keys_at(command, contested))

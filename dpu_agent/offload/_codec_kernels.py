@@ -5,15 +5,15 @@ A length below 0 is a failure, which is also how zstd and LZ4 report theirs.
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
 from numba import types
 
 from dpu_agent.data.cipher._recipe_kernels import LZ4, SHA256, ZSTD, digest_bytes
+from dpu_agent.offload.thread_state import Thread
 from kvlane.kernels.jit import external, kernel
 from kvlane.kernels.native.calls import call, call_five, call_seven
 from kvlane.kernels.native.rawmem import bytes_at, stack_bytes, stack_words
+from kvlane.kernels.native.records import Address
 
 FAILED = -1
 _LZ4_VERSION = 100
@@ -34,7 +34,7 @@ def compressed_bound(nbytes: int) -> int:
 
 
 @kernel
-def compress(thread: Any, algorithm: int, level: int, source: int, nbytes: int, out: int) -> int:
+def compress(thread: Thread, algorithm: int, level: int, source: int, nbytes: int, out: int) -> int:
     """Write one frame to ``out``, which has ``compressed_bound`` bytes; return its length."""
     room = compressed_bound(nbytes)
     if algorithm == ZSTD:
@@ -55,7 +55,7 @@ def compress(thread: Any, algorithm: int, level: int, source: int, nbytes: int, 
 
 
 @kernel
-def _decompress_lz4(thread: Any, source: int, nbytes: int, out: int, room: int) -> int:
+def _decompress_lz4(thread: Thread, source: int, nbytes: int, out: int, room: int) -> int:
     words = stack_words(3)  # the context, the bytes taken and the bytes given
     at = np.int64(words.ctypes.data)
     if call(thread.lz4_new_decompressor, at, _LZ4_VERSION, 0, 0) != 0:
@@ -71,7 +71,7 @@ def _decompress_lz4(thread: Any, source: int, nbytes: int, out: int, room: int) 
 
 
 @kernel
-def _decompress_gzip(thread: Any, source: int, nbytes: int, out: int, room: int) -> int:
+def _decompress_gzip(thread: Thread, source: int, nbytes: int, out: int, room: int) -> int:
     words = stack_words(2)  # the bytes taken and the bytes given
     at, context = np.int64(words.ctypes.data), thread.gzip_decompressor
     written = 0
@@ -85,7 +85,9 @@ def _decompress_gzip(thread: Any, source: int, nbytes: int, out: int, room: int)
 
 
 @kernel
-def decompress(thread: Any, algorithm: int, source: int, nbytes: int, out: int, room: int) -> int:
+def decompress(
+    thread: Thread, algorithm: int, source: int, nbytes: int, out: int, room: int
+) -> int:
     """Decompress one or more whole frames, and return their length."""
     if nbytes == 0:
         return FAILED
@@ -98,7 +100,9 @@ def decompress(thread: Any, algorithm: int, source: int, nbytes: int, out: int, 
 
 
 @kernel
-def write_digest(thread: Any, algorithm: int, source: int, nbytes: int, out: int) -> bool:
+def write_digest(
+    thread: Thread, algorithm: int, source: int, nbytes: int, out: Address[bytes]
+) -> bool:
     """Write a checksum; return whether the library has succeeded."""
     if algorithm == SHA256:
         return bool(call(thread.sha256, source, nbytes, out, 0) != 0)
@@ -109,7 +113,7 @@ def write_digest(thread: Any, algorithm: int, source: int, nbytes: int, out: int
 
 
 @kernel
-def has_digest(thread: Any, algorithm: int, source: int, nbytes: int) -> bool:
+def has_digest(thread: Thread, algorithm: int, source: int, nbytes: int) -> bool:
     """Return whether ``nbytes`` are followed by their checksum."""
     digest = stack_bytes(32)
     at = np.int64(digest.ctypes.data)

@@ -2,30 +2,29 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from dpu_agent.data.cipher import _recipe_kernels as recipes
 from dpu_agent.data.cipher._recipe_kernels import BODY_AT, NONCE_AT, ORIGIN_AT
-from dpu_agent.data.cipher.cipher_state import MISMATCH, task_block_at
+from dpu_agent.data.cipher.cipher_state import MISMATCH, Task, TaskBlock, task_block_at
 from dpu_agent.offload import _codec_kernels as codecs
 from dpu_agent.offload import _gcm_kernels as gcm
 from dpu_agent.offload._keyring_kernels import find_key, is_key_of, take_nonces
-from dpu_agent.offload.thread_state import ORIGIN_BYTES, SECRET_BYTES, key_at
+from dpu_agent.offload.thread_state import ORIGIN_BYTES, SECRET_BYTES, Thread, key_at
 from kvlane.codecs.steps import NONCE_BYTES
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.rawmem import bytes_at, copy, crc32
+from kvlane.kernels.native.records import Address, Function
 from kvlane.limits import KEY_BYTES
 
 _LEVEL = 1
 
 
 @kernel
-def _use_key(thread: Any, init: int) -> bool:
+def _use_key(thread: Thread, init: Address[Function]) -> bool:
     return gcm.set_key(thread, init, thread.key, key_at(thread.key, 0).secret_bytes)
 
 
 @kernel
-def _crypt(thread: Any, block: Any, target: int, source: int) -> bool:
+def _crypt(thread: Thread, block: TaskBlock, target: int, source: int) -> bool:
     """Give GCM the nonce, the frame's header, the block's key and the body."""
     return bool(
         gcm.begin(thread, block.frame + NONCE_AT)
@@ -36,7 +35,7 @@ def _crypt(thread: Any, block: Any, target: int, source: int) -> bool:
 
 
 @kernel
-def _is_unchanged(thread: Any, block: Any) -> bool:
+def _is_unchanged(thread: Thread, block: TaskBlock) -> bool:
     """Compare a frame's checksum. Without one, and without a tag, that of its slot counts."""
     checksum = recipes.checksum_of(block.recipe)
     nbytes = block.body_bytes + recipes.added_bytes(block.recipe) - recipes.digest_bytes(checksum)
@@ -48,7 +47,7 @@ def _is_unchanged(thread: Any, block: Any) -> bool:
 
 
 @kernel
-def _decrypt(thread: Any, task: Any, block: Any, target: int) -> bool:
+def _decrypt(thread: Thread, task: Task, block: TaskBlock, target: int) -> bool:
     has_key = is_key_of(thread.key, block) or (
         find_key(thread, task, block) and _use_key(thread, thread.decrypt_init)
     )
@@ -58,7 +57,7 @@ def _decrypt(thread: Any, task: Any, block: Any, target: int) -> bool:
 
 
 @kernel
-def _open_frame(thread: Any, task: Any, block: Any) -> bool:
+def _open_frame(thread: Thread, task: Task, block: TaskBlock) -> bool:
     if not _is_unchanged(thread, block):
         return False
     compression, body = recipes.compression_of(block.recipe), block.frame + ORIGIN_AT
@@ -76,7 +75,7 @@ def _open_frame(thread: Any, task: Any, block: Any) -> bool:
 
 
 @kernel
-def open_frames(thread: Any, task: Any) -> bool:
+def open_frames(thread: Thread, task: Task) -> bool:
     """Decode a task's frames into its workspace; return whether all are sound and authentic."""
     for i in range(task.block_count):
         block = task_block_at(task.blocks, i)
@@ -87,7 +86,7 @@ def open_frames(thread: Any, task: Any) -> bool:
 
 
 @kernel
-def _has_arrived_whole(task: Any, block: Any) -> bool:
+def _has_arrived_whole(task: Task, block: TaskBlock) -> bool:
     """Compare the host's checksum if that is still due, and note a mismatch."""
     if task.compares and crc32(0, block.plain, block.length) != block.checksum:
         block.checksum = MISMATCH
@@ -95,7 +94,7 @@ def _has_arrived_whole(task: Any, block: Any) -> bool:
 
 
 @kernel
-def shrink_blocks(thread: Any, task: Any) -> bool:
+def shrink_blocks(thread: Thread, task: Task) -> bool:
     """Replace each block in the workspace by its compressed form, unless that is no shorter."""
     for i in range(task.block_count):
         block = task_block_at(task.blocks, i)
@@ -115,7 +114,7 @@ def shrink_blocks(thread: Any, task: Any) -> bool:
 
 
 @kernel
-def _encrypt(thread: Any, block: Any, nonce: int) -> bool:
+def _encrypt(thread: Thread, block: TaskBlock, nonce: int) -> bool:
     copy(block.frame + ORIGIN_AT, thread.key + SECRET_BYTES, ORIGIN_BYTES)
     digits = bytes_at(block.frame + NONCE_AT, NONCE_BYTES)
     for at in range(NONCE_BYTES - 1, -1, -1):
@@ -126,7 +125,7 @@ def _encrypt(thread: Any, block: Any, nonce: int) -> bool:
 
 
 @kernel
-def _seal_frame(thread: Any, block: Any, nonce: int) -> bool:
+def _seal_frame(thread: Thread, block: TaskBlock, nonce: int) -> bool:
     recipes.write_header(block)
     if not recipes.cipher_of(block.recipe):
         copy(block.frame + ORIGIN_AT, block.plain, block.body_bytes)
@@ -143,7 +142,7 @@ def _seal_frame(thread: Any, block: Any, nonce: int) -> bool:
 
 
 @kernel
-def seal_frames(thread: Any, task: Any) -> bool:
+def seal_frames(thread: Thread, task: Task) -> bool:
     """Make frames in a task's slots from the bodies in its workspace."""
     cipher = recipes.cipher_of(task_block_at(task.blocks, 0).recipe)
     if cipher and not (take_nonces(thread, task, cipher) and _use_key(thread, thread.encrypt_init)):

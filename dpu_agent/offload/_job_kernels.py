@@ -11,20 +11,30 @@ import numpy as np
 
 from dpu_agent.data.cipher import _recipe_kernels as recipes
 from dpu_agent.data.cipher._job_task_kernels import in_lines, number_of, packed_bytes
-from dpu_agent.data.cipher.cipher_state import STEP_BYTES, WORKSPACE_BYTES, step_at, task_block_at
+from dpu_agent.data.cipher.cipher_state import (
+    STEP_BYTES,
+    WORKSPACE_BYTES,
+    Ciphers,
+    Task,
+    TaskBlock,
+    step_at,
+    task_block_at,
+)
 from dpu_agent.offload import _codec_kernels as codecs
 from dpu_agent.offload import _gcm_kernels as gcm
 from dpu_agent.offload._codec_kernels import FAILED
+from dpu_agent.offload.thread_state import Thread
 from kvlane.codecs.steps import DIGEST_ONLY, NONCE_BYTES, TAG_BYTES, UNDO
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.calls import call
 from kvlane.kernels.native.rawmem import bytes_at, copy
+from kvlane.kernels.native.records import Address
 
 _ADDED_BYTES = NONCE_BYTES + TAG_BYTES
 
 
 @kernel
-def _begin_message(thread: Any, at: int, nonce: int) -> bool:
+def _begin_message(thread: Thread, at: Address[Any], nonce: int) -> bool:
     """Give GCM a nonce, and the key and the aad of the step at an address."""
     step = step_at(at, 0)
     if thread.keyed_step != at:
@@ -38,7 +48,7 @@ def _begin_message(thread: Any, at: int, nonce: int) -> bool:
 
 
 @kernel
-def _write_nonce(thread: Any, at: int, index: int, out: int) -> bool:
+def _write_nonce(thread: Thread, at: Address[bytes], index: int, out: Address[bytes]) -> bool:
     """Write the step's nonce plus ``index``, or a random one."""
     step = step_at(at, 0)
     if step.nonce_bytes == 0:
@@ -53,7 +63,13 @@ def _write_nonce(thread: Any, at: int, index: int, out: int) -> bool:
 
 @kernel
 def _encrypt(
-    thread: Any, at: int, index: int, source: int, nbytes: int, out: int, room: int
+    thread: Thread,
+    at: Address[bytes],
+    index: int,
+    source: int,
+    nbytes: int,
+    out: Address[bytes],
+    room: int,
 ) -> int:
     is_sealed = (
         nbytes + _ADDED_BYTES <= room
@@ -66,7 +82,9 @@ def _encrypt(
 
 
 @kernel
-def _decrypt(thread: Any, at: int, source: int, nbytes: int, out: int, room: int) -> int:
+def _decrypt(
+    thread: Thread, at: Address[Any], source: int, nbytes: int, out: int, room: int
+) -> int:
     length = nbytes - _ADDED_BYTES
     is_authentic = (
         0 <= length <= room
@@ -78,7 +96,9 @@ def _decrypt(thread: Any, at: int, source: int, nbytes: int, out: int, room: int
 
 
 @kernel
-def _sum(thread: Any, step: Any, source: int, nbytes: int, out: int, room: int) -> int:
+def _sum(
+    thread: Thread, step: Any, source: Address[bytes], nbytes: int, out: Address[bytes], room: int
+) -> int:
     algorithm = number_of(step)
     digest_bytes = recipes.digest_bytes(algorithm)
     if step.way == UNDO:
@@ -103,7 +123,13 @@ def _compresses(step: Any) -> bool:
 
 @kernel
 def _run_step(
-    thread: Any, at: int, index: int, source: int, nbytes: int, out: int, room: int
+    thread: Thread,
+    at: Address[bytes],
+    index: int,
+    source: Address[bytes],
+    nbytes: int,
+    out: Address[bytes],
+    room: int,
 ) -> int:
     """Run the step at an address. Compression may use ``compressed_bound``, whatever the room."""
     step = step_at(at, 0)
@@ -121,7 +147,7 @@ def _run_step(
 
 
 @kernel
-def _place_beside(task: Any, source: int, nbytes: int) -> tuple[int, int]:
+def _place_beside(task: Task, source: int, nbytes: int) -> tuple[int, int]:
     """Return the address and the size of a part of ``task.between`` without a step's source."""
     start = task.between
     end = task.workspace + WORKSPACE_BYTES
@@ -133,7 +159,7 @@ def _place_beside(task: Any, source: int, nbytes: int) -> tuple[int, int]:
 
 
 @kernel
-def _run_steps(thread: Any, task: Any, block: Any, limit_bytes: int) -> int:
+def _run_steps(thread: Thread, task: Task, block: TaskBlock, limit_bytes: int) -> int:
     """Run all steps over one buffer. The results between them take turns in two places."""
     count, at = np.int64(bytes_at(task.steps, 1)[0]), task.steps + 1
     source, nbytes = block.plain, block.length
@@ -158,7 +184,7 @@ def _run_steps(thread: Any, task: Any, block: Any, limit_bytes: int) -> int:
 
 
 @kernel
-def run_job(thread: Any, ciphers: Any, task: Any) -> bool:
+def run_job(thread: Thread, ciphers: Ciphers, task: Task) -> bool:
     """Run the steps over each of a task's buffers; return False if the session has ended."""
     for i in range(task.block_count):
         if task.is_cancelled:

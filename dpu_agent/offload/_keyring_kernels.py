@@ -8,19 +8,22 @@ from numba import types
 
 from dpu_agent.base._ticket_kernels import enter, leave
 from dpu_agent.data.cipher import _recipe_kernels as recipes
-from dpu_agent.data.cipher.cipher_state import task_block_at
+from dpu_agent.data.cipher.cipher_state import Task, TaskBlock, task_block_at
 from dpu_agent.offload._codec_kernels import are_equal
 from dpu_agent.offload.thread_state import (
     ORIGIN_BYTES,
     SCRATCH_BYTES,
     SECRET_BYTES,
     WORKING_KEY,
+    Keyring,
+    Thread,
     key_at,
     keyring_at,
 )
 from kvlane.codecs.steps import TAG_BYTES
 from kvlane.kernels.jit import external, kernel
 from kvlane.kernels.native.rawmem import bytes_at, copy, words_at
+from kvlane.kernels.native.records import Address
 
 _KEY_BYTES = WORKING_KEY.itemsize
 _AT_FDCWD, _STATX_BASIC_STATS = -100, 0x7FF
@@ -29,7 +32,9 @@ _syscall = external("syscall", types.int64(*[types.int64] * 6))
 
 
 @kernel
-def write_keyring(gate: int, target: int, source: int, nbytes: int) -> None:
+def write_keyring(
+    gate: Address[int], target: Address[bytes], source: Address[bytes], nbytes: int
+) -> None:
     """Change a part of a keyring under its lock."""
     enter(gate)
     copy(target, source, nbytes)
@@ -37,14 +42,14 @@ def write_keyring(gate: int, target: int, source: int, nbytes: int) -> None:
 
 
 @kernel
-def look_at_file(thread: Any) -> bool:
+def look_at_file(thread: Thread) -> bool:
     """Note the state of the key file at the thread's path, which may block; False without one."""
     found = _syscall(thread.statx, _AT_FDCWD, thread.path, 0, _STATX_BASIC_STATS, thread.scratch)
     return bool(found == 0)
 
 
 @kernel
-def _is_current(thread: Any, keyring: Any) -> bool:
+def _is_current(thread: Thread, keyring: Keyring) -> bool:
     """Return whether the key file is the one that the keyring stems from. Needs its lock."""
     found = words_at(thread.scratch, SCRATCH_BYTES // 8)
     modified_ns = found[_MODIFIED_S] * 1_000_000_000 + (found[_MODIFIED_NS] & 0xFFFFFFFF)
@@ -53,7 +58,7 @@ def _is_current(thread: Any, keyring: Any) -> bool:
 
 
 @kernel
-def is_key_of(key: int, block: Any) -> bool:
+def is_key_of(key: Address[Any], block: TaskBlock) -> bool:
     """Return whether the WORKING_KEY at an address has the cipher and the origin of a frame."""
     if key_at(key, 0).secret_bytes != recipes.secret_bytes(recipes.cipher_of(block.recipe)):
         return False
@@ -61,7 +66,7 @@ def is_key_of(key: int, block: Any) -> bool:
 
 
 @kernel
-def find_key(thread: Any, task: Any, block: Any) -> bool:
+def find_key(thread: Thread, task: Task, block: TaskBlock) -> bool:
     """Copy a frame's working key to the thread."""
     keyring, is_found = keyring_at(task.keyring, 0), False
     enter(keyring.gate)
@@ -76,7 +81,7 @@ def find_key(thread: Any, task: Any, block: Any) -> bool:
 
 
 @kernel
-def take_nonces(thread: Any, task: Any, cipher: int) -> bool:
+def take_nonces(thread: Thread, task: Task, cipher: int) -> bool:
     """Copy the sealing key to the thread, and leave it the next nonce for each block."""
     keyring = keyring_at(task.keyring, 0)
     enter(keyring.gate)
@@ -93,5 +98,5 @@ def take_nonces(thread: Any, task: Any, cipher: int) -> bool:
 
 
 @kernel
-def erase_key(thread: Any) -> None:
+def erase_key(thread: Thread) -> None:
     bytes_at(thread.key, _KEY_BYTES)[:] = 0

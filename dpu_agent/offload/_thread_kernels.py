@@ -2,25 +2,31 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from dpu_agent.base._ticket_kernels import enter, leave
 from dpu_agent.data.cipher._task_queue_kernels import state_address
-from dpu_agent.data.cipher.cipher_state import TaskKind, TaskState, ciphers_at, task_at
+from dpu_agent.data.cipher.cipher_state import (
+    Ciphers,
+    Task,
+    TaskKind,
+    TaskState,
+    ciphers_at,
+    task_at,
+)
 from dpu_agent.offload._frame_kernels import open_frames, seal_frames, shrink_blocks
 from dpu_agent.offload._gcm_kernels import forget_key
 from dpu_agent.offload._job_kernels import run_job
 from dpu_agent.offload._keyring_kernels import erase_key, look_at_file
-from dpu_agent.offload.thread_state import PATH_BYTES, keyring_at, thread_at
+from dpu_agent.offload.thread_state import PATH_BYTES, Thread, keyring_at, thread_at
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native._clock_kernels import monotonic_ns
 from kvlane.kernels.native._eventfd_kernels import ring, silence
 from kvlane.kernels.native.atomics import load_acquire, store_release
 from kvlane.kernels.native.rawmem import copy, words_at
+from kvlane.kernels.native.records import Address
 
 
 @kernel
-def _take(thread: Any, ciphers: Any) -> int:
+def _take(thread: Thread, ciphers: Ciphers) -> int:
     """Take the oldest queued task with the name of its key file; -1 if there is none."""
     index = -1
     enter(ciphers.gate)
@@ -36,7 +42,7 @@ def _take(thread: Any, ciphers: Any) -> int:
 
 
 @kernel
-def _claim(ciphers: Any, task: Any) -> bool:
+def _claim(ciphers: Ciphers, task: Task) -> bool:
     """Keep the session's memory until the task is done; return False if the session has ended."""
     enter(ciphers.gate)
     is_wanted = task.is_cancelled == 0
@@ -47,7 +53,7 @@ def _claim(ciphers: Any, task: Any) -> bool:
 
 
 @kernel
-def _run(thread: Any, ciphers: Any, task: Any) -> bool:
+def _run(thread: Thread, ciphers: Ciphers, task: Task) -> bool:
     """Run a task. The end of a session waits for a claim, so whatever is slow has none."""
     if task.is_cancelled:
         return False
@@ -63,7 +69,7 @@ def _run(thread: Any, ciphers: Any, task: Any) -> bool:
 
 
 @kernel
-def run_tasks(address: int) -> None:
+def run_tasks(address: Address[Thread]) -> None:
     """Run a lane's tasks as the THREAD at this address, until it is told to stop."""
     thread = thread_at(address, 0)
     ciphers = ciphers_at(thread.ciphers, 0)

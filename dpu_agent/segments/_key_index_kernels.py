@@ -9,30 +9,42 @@ from numpy.typing import NDArray
 
 from dpu_agent.segments.locations import NOWHERE
 from kvlane.kernels.jit import kernel
-from kvlane.kernels.native.rawmem import int_record, record_accessor
+from kvlane.kernels.native.rawmem import accessor, record_accessor
+from kvlane.kernels.native.records import Address, dtype_of, field
 
-FINGERPRINT = np.dtype([("low", "<u4"), ("middle", "<u4"), ("high", "<u4")])
+
+class Fingerprint:
+    low: int = field("<u4")
+    middle: int = field("<u4")
+    high: int = field("<u4")
+
+
+FINGERPRINT = dtype_of(Fingerprint)
 INDEX_ROW = np.dtype([*FINGERPRINT.descr, ("location", "<i8")])
 """An unused row has the location ``NOWHERE``."""
-SHARD = int_record(
-    "rows",  # address of its INDEX_ROW records
-    "row_count",
-    "room",  # the keys that it still takes; some rows always stay unused
-)
+
+
+class Shard:
+    rows: Address[Any]  # its INDEX_ROW records
+    row_count: int
+    room: int  # the keys that it still takes; some rows always stay unused
+
+
+SHARD = dtype_of(Shard)
 WORD_BITS = 32
 
-_fingerprint_at = record_accessor(FINGERPRINT)
+_fingerprint_at = accessor(Fingerprint)
 _row_at = record_accessor(INDEX_ROW)
-_shard_at = record_accessor(SHARD)
+_shard_at = accessor(Shard)
 
 
 @kernel
-def _shard_of(shards: int, shard_bits: int, fingerprint: Any) -> Any:
+def _shard_of(shards: Address[Shard], shard_bits: int, fingerprint: Fingerprint) -> Shard:
     return _shard_at(shards, np.int64(fingerprint.high) >> (WORD_BITS - shard_bits))
 
 
 @kernel
-def _row_of(shard: Any, fingerprint: Any) -> Any:
+def _row_of(shard: Shard, fingerprint: Fingerprint) -> Any:
     """Return the fingerprint's row, or the unused one that it would get."""
     number = np.int64(fingerprint.middle) * shard.row_count >> WORD_BITS
     while True:
@@ -45,7 +57,10 @@ def _row_of(shard: Any, fingerprint: Any) -> Any:
 
 @kernel
 def find_locations(
-    shards: int, shard_bits: int, fingerprints: int, found: NDArray[np.int64]
+    shards: Address[Shard],
+    shard_bits: int,
+    fingerprints: Address[Fingerprint],
+    found: NDArray[np.int64],
 ) -> None:
     """Write the location of each fingerprint to ``found``."""
     for i in range(len(found)):
@@ -55,7 +70,11 @@ def find_locations(
 
 @kernel
 def swap_locations(
-    shards: int, shard_bits: int, fingerprints: int, locations: NDArray[np.int64], first: int
+    shards: Address[Shard],
+    shard_bits: int,
+    fingerprints: Address[Fingerprint],
+    locations: NDArray[np.int64],
+    first: int,
 ) -> int:
     """Exchange ``locations`` from ``first`` on with those that the fingerprints have.
 

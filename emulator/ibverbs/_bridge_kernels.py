@@ -13,10 +13,28 @@ from numba import types
 from emulator.ibverbs import layout
 from emulator.ibverbs._payload_kernels import finish_writes
 from emulator.ibverbs.layout import RECV_QUEUES, SHARED_QUEUES, SUBMISSIONS, offset_of
-from emulator.ibverbs.state import bridge_at, context_at, shared_cq_at, work_queue_at
+from emulator.ibverbs.state import (
+    Bridge,
+    SharedCq,
+    bridge_at,
+    context_at,
+    shared_cq_at,
+    work_queue_at,
+)
 from emulator.roce._mark_kernels import next_marked, unmark
 from emulator.roce._queue_kernels import post_receives, post_srq_receives, post_work
-from emulator.roce.state import ARM_SOLICITED, RQE, WQE, cq_at, nic_at, qp_at, srq_at, wqe_at
+from emulator.roce.state import (
+    ARM_SOLICITED,
+    RQE,
+    WQE,
+    Cq,
+    Nic,
+    cq_at,
+    nic_at,
+    qp_at,
+    srq_at,
+    wqe_at,
+)
 from emulator.wire.frames import burst_at
 from kvlane.kernels.jit import external, kernel
 from kvlane.kernels.jit.target import TARGET
@@ -26,6 +44,7 @@ from kvlane.kernels.native._scheduling_kernels import yield_core
 from kvlane.kernels.native.atomics import fetch_add, full_fence, load_acquire, store_release
 from kvlane.kernels.native.calls import call, exported
 from kvlane.kernels.native.rawmem import array_accessor, stack_words
+from kvlane.kernels.native.records import Address
 from kvlane.transport.verbs.enums import SendFlags
 
 _NAPS, _NEWS, _POLLERS, _RETIRED = (
@@ -55,7 +74,7 @@ _receives_at = array_accessor(RQE)
 
 
 @kernel
-def _post(bridge: Any, nic: Any, owner: int, submission: int) -> None:
+def _post(bridge: Bridge, nic: Nic, owner: int, submission: Address[int]) -> None:
     """Post one request. The library has checked the queue's state and room."""
     number = load_acquire(submission)
     if not 0 <= number < layout.WORK_QUEUES or work_queue_at(bridge.queues, number).owner != owner:
@@ -75,7 +94,7 @@ def _post(bridge: Any, nic: Any, owner: int, submission: int) -> None:
 
 
 @kernel
-def _has_submissions(bridge: Any) -> bool:
+def _has_submissions(bridge: Bridge) -> bool:
     """Note how far each program has filled its ring."""
     found = False
     for owner in range(bridge.context_high):
@@ -87,7 +106,7 @@ def _has_submissions(bridge: Any) -> bool:
 
 
 @kernel
-def take_requests(address: int) -> None:
+def take_requests(address: Address[Bridge]) -> None:
     """Free the polled completions, and post the submitted requests.
 
     The rings' tails are read first: a program that polls and then posts must find room.
@@ -110,13 +129,13 @@ def take_requests(address: int) -> None:
 
 
 @kernel
-def _retire(bridge: Any, number: int, waiting: int) -> None:
+def _retire(bridge: Bridge, number: int, waiting: int) -> None:
     queue = work_queue_at(bridge.queues, number)
     store_release(bridge.page + _RETIRED + 8 * number, queue.taken - waiting)
 
 
 @kernel
-def _notify(nic: Any, cq: Any, shared: Any) -> None:
+def _notify(nic: Nic, cq: Cq, shared: SharedCq) -> None:
     """Send a completion event if the program asked for it (IBTA 1.7 section 11.4.2.2).
 
     The transport engine's queue is always armed for solicited completions, to tell them apart.
@@ -135,7 +154,7 @@ def _notify(nic: Any, cq: Any, shared: Any) -> None:
 
 
 @kernel
-def _publish_cq(nic: Any, cq: Any, shared: Any) -> bool:
+def _publish_cq(nic: Nic, cq: Cq, shared: SharedCq) -> bool:
     """Show a queue's new completions; return True if it has any."""
     if cq.overflowed != 0:
         store_release(shared.page + _OVERRUN, 1)
@@ -149,7 +168,7 @@ def _publish_cq(nic: Any, cq: Any, shared: Any) -> bool:
 
 
 @kernel
-def publish_results(address: int) -> None:
+def publish_results(address: Address[Bridge]) -> None:
     """Show payload, then the room in work queues, then completions, and wake pollers."""
     bridge = bridge_at(address, 0)
     nic = nic_at(bridge.engine, 0)
@@ -179,14 +198,14 @@ def publish_results(address: int) -> None:
             _syscall(_SYS_FUTEX, bridge.page + _NEWS, _FUTEX_WAKE, _ALL_WAITERS)
 
 
-def _receive(address: int, burst: int, now: int, _third: int) -> int:
+def _receive(address: Address[Bridge], burst: int, now: int, _third: int) -> int:
     bridge = bridge_at(address, 0)
     count = call(bridge.link_receive, bridge.link_context, burst, now, 0)
     take_requests(address)
     return int(count)
 
 
-def _send(address: int, burst: int, _second: int, _third: int) -> int:
+def _send(address: Address[Bridge], burst: Address[Any], _second: int, _third: int) -> int:
     """Send a burst. After a failed copy it is lost, since it may carry or confirm wrong bytes."""
     bridge = bridge_at(address, 0)
     finish_writes(bridge)
@@ -196,7 +215,7 @@ def _send(address: int, burst: int, _second: int, _third: int) -> int:
 
 
 @kernel
-def _nap(bridge: Any, scratch: int) -> None:
+def _nap(bridge: Bridge, scratch: int) -> None:
     """Sleep until there is work. A program that sees odd ``naps`` rings the doorbell."""
     fetch_add(bridge.page + _NAPS, 1)
     full_fence()
@@ -207,7 +226,7 @@ def _nap(bridge: Any, scratch: int) -> None:
 
 
 @kernel
-def serve(address: int) -> None:
+def serve(address: Address[Bridge]) -> None:
     """Drive the NIC until Python has something to do, or another thread wants the lock."""
     bridge = bridge_at(address, 0)
     nic = nic_at(bridge.engine, 0)

@@ -7,7 +7,6 @@ message ahead, the atomics of a burst share one read, and the writes of a burst 
 from __future__ import annotations
 
 import errno
-from typing import Any
 
 import numpy as np
 from numba import types
@@ -17,6 +16,8 @@ from emulator.ibverbs.state import (
     MAX_VECTORS,
     SMALL_BYTES,
     WINDOW_BYTES,
+    Bridge,
+    Context,
     bridge_at,
     context_at,
     vector_at,
@@ -26,6 +27,7 @@ from kvlane.kernels.jit import external, kernel
 from kvlane.kernels.jit.target import TARGET
 from kvlane.kernels.native.calls import exported
 from kvlane.kernels.native.rawmem import copy, publish, record_accessor, stack_words
+from kvlane.kernels.native.records import Address
 
 _ADDRESS_MASK = (1 << OWNER_SHIFT) - 1
 _BOUNCE_AT = offset_of(CONTEXT_PAGE, "bounce")
@@ -53,7 +55,7 @@ def send_words(fd: int, words: int, nbytes: int) -> bool:
 
 
 @kernel
-def _copy_by_file(bridge: Any, context: Any, done_bytes: int, writes: bool) -> bool:
+def _copy_by_file(bridge: Bridge, context: Context, done_bytes: int, writes: bool) -> bool:
     """Copy the rest through /proc/PID/mem, which ignores the pages' protection as a card does."""
     range_index = 0
     offset = 0
@@ -79,7 +81,7 @@ def _copy_by_file(bridge: Any, context: Any, done_bytes: int, writes: bool) -> b
 
 
 @kernel
-def _copy_directly(bridge: Any, context: Any, nbytes: int, writes: bool) -> int:
+def _copy_directly(bridge: Bridge, context: Context, nbytes: int, writes: bool) -> int:
     pid, vectors, count = context.pid, bridge.vectors, bridge.vector_count
     if writes:
         done = _process_vm_writev(pid, vectors, count, bridge.ranges, bridge.range_count, 0)
@@ -107,7 +109,7 @@ def _order_copy(fd: int, address: int, nbytes: int, writes: bool) -> int:
 
 
 @kernel
-def _bounce(bridge: Any, context: Any, address: int, nbytes: int, writes: bool) -> int:
+def _bounce(bridge: Bridge, context: Context, address: int, nbytes: int, writes: bool) -> int:
     shared = context.page + _BOUNCE_AT
     if not writes:
         error = _order_copy(context.bounce_fd, address, nbytes, writes)
@@ -121,7 +123,7 @@ def _bounce(bridge: Any, context: Any, address: int, nbytes: int, writes: bool) 
 
 
 @kernel
-def _move(bridge: Any, writes: bool) -> None:
+def _move(bridge: Bridge, writes: bool) -> None:
     """Copy between the vectors and the ranges. A failure stops the bridge."""
     context = context_at(bridge.contexts, bridge.pending_end >> OWNER_SHIFT)
     address, nbytes = vector_at(bridge.ranges, 0).start, bridge.pending_bytes
@@ -138,7 +140,9 @@ def _move(bridge: Any, writes: bool) -> None:
 
 
 @kernel
-def _add_piece(bridge: Any, local: int, foreign: int, nbytes: int, extends: bool) -> None:
+def _add_piece(
+    bridge: Bridge, local: Address[bytes], foreign: int, nbytes: int, extends: bool
+) -> None:
     """Add a vector, and either extend the last range or begin a new one."""
     vector = vector_at(bridge.vectors, bridge.vector_count)
     vector.start, vector.length = local, nbytes
@@ -154,25 +158,25 @@ def _add_piece(bridge: Any, local: int, foreign: int, nbytes: int, extends: bool
 
 
 @kernel
-def _bounces(bridge: Any, foreign: int) -> bool:
+def _bounces(bridge: Bridge, foreign: int) -> bool:
     return bool(context_at(bridge.contexts, foreign >> OWNER_SHIFT).bounce_fd >= 0)
 
 
 @kernel
-def finish_writes(bridge: Any) -> None:
+def finish_writes(bridge: Bridge) -> None:
     """Carry out the pending writes. This must precede their acknowledgements and completions."""
     if bridge.vector_count != 0:
         _move(bridge, True)
 
 
 @kernel
-def _fetch(bridge: Any, local: int, foreign: int, nbytes: int) -> None:
+def _fetch(bridge: Bridge, local: Address[bytes], foreign: int, nbytes: int) -> None:
     finish_writes(bridge)
     _add_piece(bridge, local, foreign, nbytes, False)
     _move(bridge, False)
 
 
-def _write(address: int, target: int, source: int, nbytes: int) -> int:
+def _write(address: Address[Bridge], target: int, source: Address[bytes], nbytes: int) -> int:
     bridge = bridge_at(address, 0)
     # A small write may be a flag. Its own range makes it land after the earlier bytes.
     extends = target == bridge.pending_end and nbytes > SMALL_BYTES
@@ -195,7 +199,7 @@ def _write(address: int, target: int, source: int, nbytes: int) -> int:
     return 0
 
 
-def _read(address: int, source: int, nbytes: int, left: int) -> int:
+def _read(address: Address[Bridge], source: int, nbytes: int, left: int) -> int:
     bridge = bridge_at(address, 0)
     offset = source % WINDOW_BYTES
     if left == FOR_ATOMIC and offset + nbytes <= WINDOW_BYTES and not _bounces(bridge, source):

@@ -10,7 +10,7 @@ import numpy as np
 from emulator.injection.plan import Verb
 from emulator.roce.engine import EngineLimits
 from emulator.roce.state import MAX_INLINE_BYTES, RQE, WQE
-from kvlane.kernels.native.rawmem import int_record
+from kvlane.kernels.native.records import dtype_of
 
 LIMITS = EngineLimits(max_qps=1 << 17, max_cqs=1 << 12, max_srqs=1 << 10, max_mrs=1 << 17)
 """Untouched entries take no memory, and no loop visits them."""
@@ -52,17 +52,29 @@ CONTEXT_PAGE = np.dtype(
 )
 """One page for a context. All its work requests pass one ring, in the order of posting."""
 
-CQ_PAGE = int_record(
-    "head",  # this and the next two words are written by the program
-    "arms",  # requests for a notification so far
-    "solicited_arms",
-    "tail",
-    "overrun",
-)
-"""The start of a completion queue's memory. The transport engine's own ring follows it."""
 
-BOUNCE = int_record("address", "nbytes", "writes")
-"""An order to copy between ``bounce`` and the program's memory. The answer is an errno word."""
+class CqPage:
+    """The start of a completion queue's memory. The transport engine's own ring follows it."""
+
+    head: int  # this and the next two words are written by the program
+    arms: int  # requests for a notification so far
+    solicited_arms: int
+    tail: int
+    overrun: int
+
+
+CQ_PAGE = dtype_of(CqPage)
+
+
+class Bounce:
+    """An order to copy between ``bounce`` and the program's memory. The answer is an errno word."""
+
+    address: int
+    nbytes: int
+    writes: int
+
+
+BOUNCE = dtype_of(Bounce)
 
 
 def offset_of(record: np.dtype[np.void], field: str) -> int:

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
-from kvlane.kernels.native.rawmem import int_record, record_accessor
+from typing import Any
+
+from emulator.roce.state import Nic
+from kvlane.kernels.native.rawmem import accessor
+from kvlane.kernels.native.records import Address, Function, dtype_of
 
 MAX_CONTEXTS = 1024
 MAX_VECTORS = 256
@@ -11,56 +15,89 @@ SMALL_BYTES = 64
 WINDOW_BYTES = 4096
 """The aligned range that an atomic reads for itself and its neighbours; no page is smaller."""
 
-BRIDGE = int_record(
-    "nic",  # this and the next three fields come from VerbCalls
-    "nic_progress",
-    "nic_sleep",
-    "wanted",
-    "engine",
-    "link_context",  # this and the next two fields come from LinkCalls
-    "link_send",
-    "link_receive",
-    "page",  # address of the DEVICE_PAGE
-    "doorbell_fd",
-    "contexts",  # address of the CONTEXT table; entry 0 stays empty
-    "context_high",
-    "cqs",  # address of the SHARED_CQ table
-    "cq_high",
-    "queues",  # address of the WORK_QUEUE table
-    "srq_high",
-    "has_fault",  # 1 from a failed copy until Python has given that context up
-    "stage",  # address of STAGE_BYTES that were read ahead
-    "staged_from",  # foreign address of the first unused byte there
-    "staged_at",
-    "staged_bytes",
-    "vectors",  # address of the VECTOR table: the local pieces of the pending writes
-    "vector_count",
-    "ranges",  # address of a second VECTOR table: their places in the program, in order
-    "range_count",
-    "pending_end",  # foreign address that follows the last of those places
-    "pending_bytes",
-    "smalls",  # address of SMALL_BYTES for each vector
-    "window",  # address of WINDOW_BYTES
-    "window_from",  # foreign address of those bytes, or 0
-)
-CONTEXT = int_record(
-    "page",  # address of the CONTEXT_PAGE; 0 marks a free entry
-    "head",
-    "tail",
-    "pid",
-    "memory_fd",  # /proc/PID/mem, or -1
-    "bounce_fd",  # -1 if the server copies by itself
-    "error",  # errno of the first failed copy
-    "error_address",
-)
-SHARED_CQ = int_record("page", "channel_fd", "published", "arms", "solicited_arms")
-"""The last two fields are the requests that a notification has answered."""
-WORK_QUEUE = int_record("owner", "taken")
-VECTOR = int_record("start", "length")
-"""A ``struct iovec``."""
 
-bridge_at = record_accessor(BRIDGE)
-context_at = record_accessor(CONTEXT)
-shared_cq_at = record_accessor(SHARED_CQ)
-work_queue_at = record_accessor(WORK_QUEUE)
-vector_at = record_accessor(VECTOR)
+class Bridge:
+    nic: int  # this and the next three fields come from VerbCalls
+    nic_progress: Address[Function]
+    nic_sleep: Address[Function]
+    wanted: Address[int]
+    engine: Address[Nic]
+    link_context: int  # this and the next two fields come from LinkCalls
+    link_send: Address[Function]
+    link_receive: Address[Function]
+    page: Address[Any]  # the DEVICE_PAGE
+    doorbell_fd: int
+    contexts: Address[Context]  # the CONTEXT table; entry 0 stays empty
+    context_high: int
+    cqs: Address[SharedCq]
+    cq_high: int
+    queues: Address[WorkQueue]
+    srq_high: int
+    has_fault: int  # 1 from a failed copy until Python has given that context up
+    stage: Address[bytes]  # STAGE_BYTES that were read ahead
+    staged_from: Address[Any]  # foreign address of the first unused byte there
+    staged_at: int
+    staged_bytes: int
+    vectors: Address[Vector]  # the VECTOR table: the local pieces of the pending writes
+    vector_count: int
+    ranges: Address[Vector]  # a second VECTOR table: their places in the program, in order
+    range_count: int
+    pending_end: int  # foreign address that follows the last of those places
+    pending_bytes: int
+    smalls: Address[bytes]  # SMALL_BYTES for each vector
+    window: Address[bytes]  # WINDOW_BYTES
+    window_from: Address[Any]  # foreign address of those bytes, or 0
+
+
+BRIDGE = dtype_of(Bridge)
+
+
+class Context:
+    page: Address[bytes]  # the CONTEXT_PAGE; 0 marks a free entry
+    head: int
+    tail: int
+    pid: int
+    memory_fd: int  # /proc/PID/mem, or -1
+    bounce_fd: int  # -1 if the server copies by itself
+    error: int  # errno of the first failed copy
+    error_address: int
+
+
+CONTEXT = dtype_of(Context)
+
+
+class SharedCq:
+    """The last two fields are the requests that a notification has answered."""
+
+    page: Address[Any]
+    channel_fd: int
+    published: int
+    arms: int
+    solicited_arms: int
+
+
+SHARED_CQ = dtype_of(SharedCq)
+
+
+class WorkQueue:
+    owner: int
+    taken: int
+
+
+WORK_QUEUE = dtype_of(WorkQueue)
+
+
+class Vector:
+    """A ``struct iovec``."""
+
+    start: Address[bytes]
+    length: int
+
+
+VECTOR = dtype_of(Vector)
+
+bridge_at = accessor(Bridge)
+context_at = accessor(Context)
+shared_cq_at = accessor(SharedCq)
+work_queue_at = accessor(WorkQueue)
+vector_at = accessor(Vector)

@@ -9,6 +9,7 @@ from emulator.wire.icrc import IPV4_HEADER_BYTES, IPV6_HEADER_BYTES
 from emulator.wire.ip import HOP_LIMIT, PROTOCOL_UDP, UDP_HEADER_BYTES
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.rawmem import bytes_at
+from kvlane.kernels.native.records import Address
 from kvlane.limits import ROCE_V2_UDP_PORT
 
 ETHERNET_BYTES = 14
@@ -31,7 +32,7 @@ def is_ipv4_gid(hi: int, lo: int) -> bool:
 
 
 @kernel
-def _ones_complement(address: int, nbytes: int) -> int:
+def _ones_complement(address: Address[bytes], nbytes: int) -> int:
     """The checksum of RFC 1071 over an even number of bytes."""
     data = bytes_at(address, nbytes)
     total = 0
@@ -43,7 +44,7 @@ def _ones_complement(address: int, nbytes: int) -> int:
 
 
 @kernel
-def _put_ipv4(at: int, frame: Any, udp_length: int) -> None:
+def _put_ipv4(at: Address[bytes], frame: Any, udp_length: int) -> None:
     put_be(at, 0x4500 | (frame.tos & 0xFF), 2)
     put_be(at + 2, IPV4_HEADER_BYTES + udp_length, 2)
     put_be(at + 4, frame.ip_id, 2)
@@ -67,7 +68,7 @@ def _put_ipv6(at: int, frame: Any, udp_length: int) -> None:
 
 
 @kernel
-def put_headers(frame: Any, address: int, source_mac: int, destination_mac: int) -> int:
+def put_headers(frame: Any, address: Address[bytes], source_mac: int, destination_mac: int) -> int:
     """Write Ethernet, IP and UDP headers of a frame; return how many bytes they are.
 
     There is room for ``MAX_HEADER_BYTES`` at ``address``; MACs are 48-bit numbers. The UDP
@@ -93,7 +94,7 @@ def put_headers(frame: Any, address: int, source_mac: int, destination_mac: int)
 
 
 @kernel
-def _take_ipv4(frame: Any, at: int, nbytes: int) -> int:
+def _take_ipv4(frame: Any, at: Address[bytes], nbytes: int) -> int:
     """Parse the ``nbytes`` at ``at`` as IPv4; return the payload length, or -1 if invalid."""
     if nbytes < IPV4_HEADER_BYTES + UDP_HEADER_BYTES or get_be(at, 1) != 0x45:
         return -1
@@ -140,7 +141,7 @@ def _take_ipv6(frame: Any, at: int, nbytes: int) -> int:
 
 
 @kernel
-def take_headers(frame: Any, address: int, nbytes: int) -> int:
+def take_headers(frame: Any, address: Address[bytes], nbytes: int) -> int:
     """Parse an Ethernet frame into a descriptor, except ``offset``; return the BTH's offset.
 
     Anything but a complete datagram to port 4791 returns ``NOT_ROCE`` and leaves the descriptor

@@ -4,48 +4,50 @@ from __future__ import annotations
 
 from typing import Any
 
-import numpy as np
-
 from emulator.wire.frames import burst_at
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.calls import call, exported
-from kvlane.kernels.native.rawmem import record_accessor
+from kvlane.kernels.native.rawmem import accessor
+from kvlane.kernels.native.records import Address, Function, dtype_of
 
-PATH = np.dtype(
-    [
-        ("entered_frames", "i8"),  # frames so far, which is also the number of the next
-        ("clear_until", "i8"),  # number of the first frame that may not pass untouched
-        ("has_new_plan", "i8"),  # the only field that a thread without the NIC's lock writes
-    ]
-)
-"""One direction of the link."""
 
-GATE = np.dtype(
-    [
-        ("outward", "i8"),  # address of a PATH
-        ("inward", "i8"),
-        ("now_ns", "i8"),  # time of the latest receive
-        ("release_ns", "i8"),  # when the first waiting frame of either direction is due
-        ("link_context", "i8"),  # this and the next two fields come from the link below
-        ("link_send", "i8"),
-        ("link_receive", "i8"),
-        ("send", "i8"),  # this and the next two fields are callbacks with a burst
-        ("receive", "i8"),
-        ("admit", "i8"),  # applies the faults to a burst that is already received
-    ]
-)
+class Path:
+    """One direction of the link."""
 
-_path_at = record_accessor(PATH)
-_gate_at = record_accessor(GATE)
+    entered_frames: int  # frames so far, which is also the number of the next
+    clear_until: int  # number of the first frame that may not pass untouched
+    has_new_plan: int  # the only field that a thread without the NIC's lock writes
+
+
+PATH = dtype_of(Path)
+
+
+class Gate:
+    outward: Address[Path]
+    inward: Address[Path]
+    now_ns: int  # time of the latest receive
+    release_ns: int  # when the first waiting frame of either direction is due
+    link_context: int  # this and the next two fields come from the link below
+    link_send: Address[Function]
+    link_receive: Address[Function]
+    send: Address[Function]  # this and the next two fields are callbacks with a burst
+    receive: Address[Function]
+    admit: Address[Function]  # applies the faults to a burst that is already received
+
+
+GATE = dtype_of(Gate)
+
+_path_at = accessor(Path)
+_gate_at = accessor(Gate)
 
 
 @kernel
-def _is_clear(path: Any, frames: int) -> bool:
+def _is_clear(path: Path, frames: int) -> bool:
     """Whether the next ``frames`` frames may pass untouched."""
     return bool(path.has_new_plan == 0 and path.entered_frames + frames <= path.clear_until)
 
 
-def _send(context: int, burst: int, _second: int, _third: int) -> int:
+def _send(context: Address[Gate], burst: Address[Any], _second: int, _third: int) -> int:
     gate = _gate_at(context, 0)
     path = _path_at(gate.outward, 0)
     if not _is_clear(path, burst_at(burst, 0).count):
@@ -56,7 +58,7 @@ def _send(context: int, burst: int, _second: int, _third: int) -> int:
     return int(accepted)
 
 
-def _receive(context: int, burst: int, now: int, _third: int) -> int:
+def _receive(context: Address[Gate], burst: int, now: int, _third: int) -> int:
     gate = _gate_at(context, 0)
     gate.now_ns = max(gate.now_ns, now)
     if gate.release_ns <= gate.now_ns:

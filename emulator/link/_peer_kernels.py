@@ -8,20 +8,20 @@ from __future__ import annotations
 
 from typing import Any
 
-import numpy as np
-
 from kvlane.kernels.jit import kernel
-from kvlane.kernels.native.rawmem import record_accessor
+from kvlane.kernels.native.rawmem import accessor
+from kvlane.kernels.native.records import dtype_of
 
-PEER = np.dtype(
-    [
-        ("hi", "i8"),
-        ("lo", "i8"),
-        ("mac", "i8"),  # 0 in a free row
-        ("confirmed_at", "i8"),  # when the MAC was last known to be right, ns
-        ("asked_at", "i8"),  # when Linux was last asked for the MAC
-    ]
-)
+
+class Peer:
+    hi: int
+    lo: int
+    mac: int  # 0 in a free row
+    confirmed_at: int  # when the MAC was last known to be right, ns
+    asked_at: int  # when Linux was last asked for the MAC
+
+
+PEER = dtype_of(Peer)
 
 DOUBT_NS = 30_000_000_000
 """A MAC that has gone unconfirmed for this long is looked up again."""
@@ -34,7 +34,7 @@ _MULTIPLIER = 0x5851F42D
 """Upper half of Knuth's MMIX multiplier: odd, and 31 bits wide so products stay positive."""
 _WORD = 0xFFFFFFFF
 
-peer_at = record_accessor(PEER)
+peer_at = accessor(Peer)
 
 
 @kernel

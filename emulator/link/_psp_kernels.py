@@ -10,7 +10,8 @@ from emulator.wire._byte_kernels import get_be, get_be64, put_be
 from emulator.wire.frames import FRAME, burst_at, frame_at
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.calls import call, call_five, exported
-from kvlane.kernels.native.rawmem import copy, record_accessor
+from kvlane.kernels.native.rawmem import accessor, copy, record_accessor
+from kvlane.kernels.native.records import Address, Function, dtype_of
 
 FIRST_WORD = 0x11_01_02_01
 """Next header UDP; no cookie; two words in clear; version 0 (AES-128-GCM) and the fixed bit."""
@@ -25,20 +26,22 @@ _BTH_BYTES, _QPN_AT = 12, 5
 _FRAME_BYTES = FRAME.itemsize
 _GET_TAG, _SET_TAG = 0x10, 0x11  # EVP_CTRL_AEAD_* of openssl/evp.h
 
-ASSOCIATION = np.dtype(
-    [
-        ("qpn", "i8"),  # the protected queue pair, or 0
-        ("rx_spi", "i8"),
-        ("rx_function", "i8"),  # this and the next field come from a PacketKey
-        ("rx_handle", "i8"),
-        ("rx_iv", "i8"),  # the highest IV of an authentic packet
-        ("remote_qpn", "i8"),
-        ("tx_spi", "i8"),  # 0 until the queue pair is connected
-        ("tx_function", "i8"),
-        ("tx_handle", "i8"),
-    ]
-)
-"""Both directions of a queue pair. Its index is in the low bits of QP number, SPI and label."""
+
+class Association:
+    """Both directions of a queue pair. Its index is in the low bits of QP number, SPI and label."""
+
+    qpn: int  # the protected queue pair, or 0
+    rx_spi: int
+    rx_function: Address[Function]  # this and the next field come from a PacketKey
+    rx_handle: int
+    rx_iv: int  # the highest IV of an authentic packet
+    remote_qpn: int
+    tx_spi: int  # 0 until the queue pair is connected
+    tx_function: Address[Function]
+    tx_handle: int
+
+
+ASSOCIATION = dtype_of(Association)
 
 PSP_COUNTERS = ("malformed", "unknown_spi", "replayed", "bad_icv", "wrong_qp", "plain", "unsent")
 PSP_PORT = np.dtype(
@@ -59,13 +62,13 @@ GCRYPT_KEY = np.dtype([(name, "i8") for name in ("context", "nonce", "clear", "c
 """A keyed handle of libgcrypt, and its functions for each part of a packet."""
 
 _gcrypt_key_at = record_accessor(GCRYPT_KEY)
-_association_at = record_accessor(ASSOCIATION)
+_association_at = accessor(Association)
 _psp_port_at = record_accessor(PSP_PORT)
 _evp_key_at = record_accessor(EVP_KEY)
 
 
 @kernel
-def _evp(function: int, key: Any, first: int, second: int, third: int) -> int:
+def _evp(function: Address[Function], key: Any, first: int, second: int, third: int) -> int:
     """Call an OpenSSL function. It returns a C int, so the upper bits are undefined."""
     return int(call(function, key.context, first, second, third) & 0xFFFFFFFF)
 
@@ -80,7 +83,7 @@ def _crypt(key: Any, packet: int, source: int, nbytes: int) -> bool:
     )
 
 
-def _evp_seal(handle: int, packet: int, source: int, nbytes: int) -> int:
+def _evp_seal(handle: Address[Any], packet: int, source: int, nbytes: int) -> int:
     key = _evp_key_at(handle, 0)
     icv = packet + CLEAR_BYTES + nbytes
     if not _crypt(key, packet, source, nbytes) or _evp(key.cipher, key, icv, 0, 0) != 0:
@@ -88,7 +91,7 @@ def _evp_seal(handle: int, packet: int, source: int, nbytes: int) -> int:
     return _evp(key.control, key, _GET_TAG, ICV_BYTES, icv)
 
 
-def _evp_open(handle: int, packet: int, source: int, nbytes: int) -> int:
+def _evp_open(handle: Address[Any], packet: int, source: int, nbytes: int) -> int:
     key = _evp_key_at(handle, 0)
     icv = source + nbytes
     authentic = (
@@ -99,7 +102,7 @@ def _evp_open(handle: int, packet: int, source: int, nbytes: int) -> int:
     return 1 if authentic else 0
 
 
-def _gcrypt(handle: int, packet: int, source: int, nbytes: int) -> int:
+def _gcrypt(handle: Address[Any], packet: int, source: int, nbytes: int) -> int:
     """Seal or open, as the key's functions do. Each returns a C unsigned that is 0 on success."""
     key, inner = _gcrypt_key_at(handle, 0), packet + CLEAR_BYTES
     error = call(key.nonce, key.context, packet + SPI_AT, INNER_UDP_AT - SPI_AT, 0)
@@ -110,7 +113,7 @@ def _gcrypt(handle: int, packet: int, source: int, nbytes: int) -> int:
 
 
 @kernel
-def _seal(port: Any, frame: Any, source: int, packet: int) -> int:
+def _seal(port: Any, frame: Any, source: Address[bytes], packet: Address[bytes]) -> int:
     """Write a frame's packet; return its length, or 0 if its queue pair has lost its key."""
     if frame.flow_label == 0:
         copy(packet, source, frame.length)
@@ -152,7 +155,7 @@ def _fill_wire(port: Any, burst: Any, first: int) -> int:
     return int(wire.count)
 
 
-def _send(context: int, burst_address: int, _second: int, _third: int) -> int:
+def _send(context: Address[Any], burst_address: Address[Any], _second: int, _third: int) -> int:
     """Send a burst. A frame that the link refuses is sealed again later, with a new IV."""
     port, burst = _psp_port_at(context, 0), burst_at(burst_address, 0)
     done = 0
@@ -211,7 +214,7 @@ def _admits(port: Any, frame: Any, packet: int) -> bool:
     return True
 
 
-def _receive(context: int, burst_address: int, now: int, _third: int) -> int:
+def _receive(context: Address[Any], burst_address: Address[Any], now: int, _third: int) -> int:
     port, burst = _psp_port_at(context, 0), burst_at(burst_address, 0)
     count = call(port.link_receive, port.link_context, burst_address, now, 0)
     if count <= 0:

@@ -7,39 +7,49 @@ from typing import Any
 import numpy as np
 
 from emulator.link import _ethernet_kernels as ethernet
-from emulator.link._peer_kernels import DOUBT_NS, find_peer, hear_peer, peer_at
-from emulator.link._socket_kernels import TRUNCATED, message_at, vector_at
+from emulator.link._peer_kernels import DOUBT_NS, Peer, find_peer, hear_peer, peer_at
+from emulator.link._socket_kernels import TRUNCATED, Message, Vector, message_at, vector_at
 from emulator.wire.frames import frame_at
 from kvlane.kernels.jit import kernel
-from kvlane.kernels.native.rawmem import record_accessor
+from kvlane.kernels.native.rawmem import accessor, record_accessor
+from kvlane.kernels.native.records import Address, dtype_of
 
 HEADER_ROOM_BYTES = 64
 VECTORS_PER_MESSAGE = 2
 """One vector for the headers, and one for the frame in the burst's arena."""
 
-PORT = np.dtype(
-    [
-        ("mac", "i8"),
-        ("gids", "i8"),  # address of GID records
-        ("gid_count", "i8"),
-        ("peers", "i8"),  # address of PEER records
-        ("peer_rows", "i8"),  # a power of two
-        ("peer_count", "i8"),
-        ("next_victim", "i8"),  # row where the search for a peer to remove begins
-        ("next_hop", "i8"),  # peer row of the current frame
-        ("doubtful_peer", "i8"),  # row of a peer whose MAC needs a new lookup, or -1
-        ("headers", "i8"),  # sending: a header buffer, a message and two vectors per frame
-        ("vectors", "i8"),
-        ("messages", "i8"),
-        ("wire", "i8"),  # address of i8: each message's frame index in the burst
-        ("wire_count", "i8"),
-        ("fates", "i8"),  # address of i8: FATE_* of every frame
-        ("inbox", "i8"),  # receiving: messages
-        ("lost", "i8"),  # count of received frames that did not fit
-    ]
-)
-"""State of one raw link."""
-GID = np.dtype([("hi", "i8"), ("lo", "i8")])
+
+class Port:
+    """State of one raw link."""
+
+    mac: int
+    gids: Address[Gid]
+    gid_count: int
+    peers: Address[Peer]
+    peer_rows: int  # a power of two
+    peer_count: int
+    next_victim: int  # row where the search for a peer to remove begins
+    next_hop: int  # peer row of the current frame
+    doubtful_peer: int  # row of a peer whose MAC needs a new lookup, or -1
+    headers: Address[bytes]  # sending: a header buffer, a message and two vectors per frame
+    vectors: Address[Vector]
+    messages: int
+    wire: Address[Any]  # i8: each message's frame index in the burst
+    wire_count: int
+    fates: Address[Any]  # i8: FATE_* of every frame
+    inbox: Address[Message]  # receiving: messages
+    lost: int  # count of received frames that did not fit
+
+
+PORT = dtype_of(Port)
+
+
+class Gid:
+    hi: int
+    lo: int
+
+
+GID = dtype_of(Gid)
 
 FATE_WIRE = 0
 FATE_LOOP = 1
@@ -50,12 +60,12 @@ FATE_LOST = 3
 """The frame is too long, or its source and destination differ in IP version."""
 
 _MAX_FRAME_BYTES = 0xFFFF - 28
-_gid_at = record_accessor(GID)
+_gid_at = accessor(Gid)
 _number_at = record_accessor(np.dtype([("value", "i8")]))
 
 
 @kernel
-def _is_own(port: Any, hi: int, lo: int) -> bool:
+def _is_own(port: Port, hi: int, lo: int) -> bool:
     for i in range(port.gid_count):
         gid = _gid_at(port.gids, i)
         if gid.hi == hi and gid.lo == lo:
@@ -64,7 +74,7 @@ def _is_own(port: Any, hi: int, lo: int) -> bool:
 
 
 @kernel
-def _fate(port: Any, frame: Any, now: int) -> int:
+def _fate(port: Port, frame: Any, now: int) -> int:
     """Return a frame's ``FATE_*``; for ``FATE_WIRE``, also set ``next_hop``."""
     same_version = ethernet.is_ipv4_gid(frame.src_hi, frame.src_lo) == ethernet.is_ipv4_gid(
         frame.dst_hi, frame.dst_lo
@@ -83,7 +93,7 @@ def _fate(port: Any, frame: Any, now: int) -> int:
 
 
 @kernel
-def _put_message(port: Any, frame: Any, arena: int) -> None:
+def _put_message(port: Port, frame: Any, arena: int) -> None:
     """Append a message made of new headers and the frame."""
     k = port.wire_count
     header = port.headers + k * HEADER_ROOM_BYTES
@@ -98,7 +108,9 @@ def _put_message(port: Any, frame: Any, arena: int) -> None:
 
 
 @kernel
-def build_burst(port: Any, frames: int, arena: int, count: int, loop_room: int, now: int) -> int:
+def build_burst(
+    port: Port, frames: Address[Any], arena: int, count: int, loop_room: int, now: int
+) -> int:
     """Classify frames and build their messages; return the number of frames handled. Stop before a
     loopback frame that exceeds ``loop_room``."""
     port.wire_count = 0
@@ -119,7 +131,7 @@ def build_burst(port: Any, frames: int, arena: int, count: int, loop_room: int, 
 
 
 @kernel
-def aim_inbox(port: Any, arena: int, entries: int, entry_bytes: int) -> None:
+def aim_inbox(port: Port, arena: int, entries: int, entry_bytes: int) -> None:
     """Point the receive messages at equal buffers in an arena."""
     for i in range(entries):
         vector = vector_at(message_at(port.inbox, i).vectors, 0)
@@ -129,7 +141,12 @@ def aim_inbox(port: Any, arena: int, entries: int, entry_bytes: int) -> None:
 
 @kernel
 def read_burst(
-    port: Any, frames: int, arena: int, received: int, entry_bytes: int, now: int
+    port: Port,
+    frames: Address[Any],
+    arena: Address[bytes],
+    received: int,
+    entry_bytes: int,
+    now: int,
 ) -> int:
     """Write descriptors for the received RoCEv2 packets to this port; return their count."""
     count = 0

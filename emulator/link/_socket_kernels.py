@@ -9,29 +9,49 @@ import numpy as np
 from numba import types
 
 from kvlane.kernels.jit import external, kernel
-from kvlane.kernels.native.rawmem import bytes_at, record_accessor
+from kvlane.kernels.native.rawmem import accessor, bytes_at, record_accessor
+from kvlane.kernels.native.records import Address, dtype_of, field
 
-VECTOR = np.dtype([("base", "i8"), ("nbytes", "i8")])
-"""``struct iovec``."""
-MESSAGE = np.dtype(
-    [
-        ("name", "i8"),
-        ("name_bytes", "i8"),
-        ("vectors", "i8"),
-        ("vector_count", "i8"),
-        ("control", "i8"),
-        ("control_bytes", "i8"),
-        ("result_flags", "i4"),
-        ("padding", "i4"),
-        ("received", "u4"),
-        ("more_padding", "u4"),
-    ]
-)
-"""``struct mmsghdr``, which begins with a ``struct msghdr``."""
-CONTROL = np.dtype(
-    [("nbytes", "i8"), ("level", "i4"), ("kind", "i4"), ("value", "i4"), ("padding", "i4")]
-)
-"""``struct cmsghdr`` with one value of at most four bytes."""
+
+class Vector:
+    """``struct iovec``."""
+
+    base: int
+    nbytes: int
+
+
+VECTOR = dtype_of(Vector)
+
+
+class Message:
+    """``struct mmsghdr``, which begins with a ``struct msghdr``."""
+
+    name: int
+    name_bytes: int
+    vectors: Address[Vector]
+    vector_count: int
+    control: int
+    control_bytes: int
+    result_flags: int = field("i4")
+    padding: int = field("i4")
+    received: int = field("u4")
+    more_padding: int = field("u4")
+
+
+MESSAGE = dtype_of(Message)
+
+
+class Control:
+    """``struct cmsghdr`` with one value of at most four bytes."""
+
+    nbytes: int
+    level: int = field("i4")
+    kind: int = field("i4")
+    value: int = field("i4")
+    padding: int = field("i4")
+
+
+CONTROL = dtype_of(Control)
 MESSAGE_BYTES = MESSAGE.itemsize
 CONTROL_BYTES = CONTROL.itemsize
 CONTROL_HEADER_BYTES = 16
@@ -45,9 +65,9 @@ _AF_INET = int(socket.AF_INET)
 _PORT_AT = 2
 _PORT_AND_ADDRESS_BYTES = 6
 
-message_at = record_accessor(MESSAGE)
-vector_at = record_accessor(VECTOR)
-control_at = record_accessor(CONTROL)
+message_at = accessor(Message)
+vector_at = accessor(Vector)
+control_at = accessor(Control)
 _int_at = record_accessor(np.dtype([("value", "i4")]))
 _short_at = record_accessor(np.dtype([("value", "u2")]))
 
@@ -90,7 +110,7 @@ def receive_messages(fd: int, messages: int, count: int) -> int:
 
 
 @kernel
-def put_name(name: int, number: int) -> None:
+def put_name(name: Address[bytes], number: int) -> None:
     """Write a socket (as in ``_addressing_kernels``) as ``struct sockaddr_in``."""
     _short_at(name, 0).value = _AF_INET
     data = bytes_at(name + _PORT_AT, _PORT_AND_ADDRESS_BYTES)
@@ -101,7 +121,7 @@ def put_name(name: int, number: int) -> None:
 
 
 @kernel
-def take_name(name: int) -> int:
+def take_name(name: Address[bytes]) -> int:
     """The socket that a ``struct sockaddr_in`` names."""
     data = bytes_at(name + _PORT_AT, _PORT_AND_ADDRESS_BYTES)
     number = 0
@@ -111,7 +131,9 @@ def take_name(name: int) -> int:
 
 
 @kernel
-def put_control_int(controls: int, index: int, level: int, kind: int, value: int) -> None:
+def put_control_int(
+    controls: Address[Control], index: int, level: int, kind: int, value: int
+) -> None:
     """Write a control message with an ``int``."""
     control = control_at(controls, index)
     control.nbytes = CONTROL_HEADER_BYTES + 4
@@ -121,7 +143,9 @@ def put_control_int(controls: int, index: int, level: int, kind: int, value: int
 
 
 @kernel
-def put_control_short(controls: int, index: int, level: int, kind: int, value: int) -> None:
+def put_control_short(
+    controls: Address[Control], index: int, level: int, kind: int, value: int
+) -> None:
     """Write a control message with an unsigned 16-bit number."""
     put_control_int(controls, index, level, kind, 0)
     control_at(controls, index).nbytes = CONTROL_HEADER_BYTES + 2
@@ -129,7 +153,7 @@ def put_control_short(controls: int, index: int, level: int, kind: int, value: i
 
 
 @kernel
-def control_byte(controls: int, index: int) -> int:
+def control_byte(controls: Address[bytes], index: int) -> int:
     """Return the value of a one-byte control message."""
     data = bytes_at(controls + index * CONTROL_BYTES + CONTROL_HEADER_BYTES, 1)
     value: int = np.int64(data[0])

@@ -5,12 +5,11 @@ from __future__ import annotations
 import socket
 from typing import Any
 
-import numpy as np
-
 from emulator.link import _socket_kernels as sockets
 from emulator.wire.frames import frame_at
 from kvlane.kernels.jit import kernel
-from kvlane.kernels.native.rawmem import record_accessor
+from kvlane.kernels.native.rawmem import accessor
+from kvlane.kernels.native.records import Address, Function, dtype_of, field
 
 MAX_PAYLOAD_BYTES = 65507
 """UDP payload of the largest IPv4 packet; also the most that one call may carry."""
@@ -22,69 +21,81 @@ IPPROTO_UDP = int(socket.IPPROTO_UDP)
 IPPROTO_IP = int(socket.IPPROTO_IP)
 IP_TOS = int(socket.IP_TOS)
 
-UDP_PORT = np.dtype(
-    [
-        ("fd", "i8"),
-        ("rule", "i8"),  # MAPPED or VIRTUAL
-        ("gid_hi", "i8"),  # this end's GID
-        ("gid_lo", "i8"),
-        ("udp_port", "i8"),  # this end's port as frames state it
-        ("coalescing", "i8"),  # whether one read may bring several frames
-        ("segmentation", "i8"),  # whether one call may send several frames
-        ("segmentation_proven", "i8"),  # 1 once a segmented send has succeeded
-        ("unsegmented_port", "i8"),  # peers on this UDP port get no segments; 0 for none
-        ("lost_sending", "i8"),
-        ("lost_receiving", "i8"),
-        ("too_long_bytes", "i8"),  # length of the first frame that exceeded the MTU, or 0
-        ("too_long_for", "i8"),  # that frame's destination socket
-        ("tell_of_length", "i8"),  # address of the callback that logs that frame
-        ("refusing_peer", "i8"),  # the last socket for which Linux refused segments
-        ("tell_of_refusal", "i8"),  # address of the callback (errno, peer) for the first refusal
-        ("group", "i8"),  # address of a GROUP
-        ("outward", "i8"),  # address of MAX_MESSAGES of MESSAGE
-        ("outward_parts", "i8"),  # address of one PART per message
-        ("inward", "i8"),
-        ("inward_parts", "i8"),
-        ("inbox_arena", "i8"),  # arena that the inward messages point at, or 0
-        ("inbox_entries", "i8"),
-        ("inbox_entry_bytes", "i8"),
-    ]
-)
+
+class UdpPort:
+    fd: int
+    rule: int  # MAPPED or VIRTUAL
+    gid_hi: int  # this end's GID
+    gid_lo: int
+    udp_port: int  # this end's port as frames state it
+    coalescing: int  # whether one read may bring several frames
+    segmentation: int  # whether one call may send several frames
+    segmentation_proven: int  # 1 once a segmented send has succeeded
+    unsegmented_port: int  # peers on this UDP port get no segments; 0 for none
+    lost_sending: int
+    lost_receiving: int
+    too_long_bytes: int  # length of the first frame that exceeded the MTU, or 0
+    too_long_for: int  # that frame's destination socket
+    tell_of_length: Address[Function]  # the callback that logs that frame
+    refusing_peer: int  # the last socket for which Linux refused segments
+    tell_of_refusal: Address[Function]  # the callback (errno, peer) for the first refusal
+    group: Address[Group]
+    outward: Address[sockets.Message]  # MAX_MESSAGES of MESSAGE
+    outward_parts: Address[sockets.Vector]  # one PART per message
+    inward: Address[sockets.Message]
+    inward_parts: Address[sockets.Vector]
+    inbox_arena: int  # arena that the inward messages point at, or 0
+    inbox_entries: int
+    inbox_entry_bytes: int
+
+
+UDP_PORT = dtype_of(UdpPort)
 
 MAX_CONTROLS = 2
 """Segment size and type of service; each takes one CONTROL."""
-PART = np.dtype(
-    [
-        ("vector", sockets.VECTOR),
-        ("name", "u1", (sockets.NAME_BYTES,)),
-        ("controls", sockets.CONTROL, (MAX_CONTROLS,)),
-    ]
-)
-"""The vector, address and control data that a MESSAGE points to."""
+
+
+class Part:
+    """The vector, address and control data that a MESSAGE points to."""
+
+    vector: Any = field(sockets.VECTOR)
+    name: Any = field(("u1", (sockets.NAME_BYTES,)))
+    controls: Any = field((sockets.CONTROL, (MAX_CONTROLS,)))
+
+
+PART = dtype_of(Part)
 PART_BYTES = PART.itemsize
 NAME_AT = sockets.VECTOR.itemsize
 CONTROLS_AT = NAME_AT + sockets.NAME_BYTES
 MAX_MESSAGES = 64
 """Frames per ``sendmmsg`` or ``recvmmsg``; a NIC's burst holds about as many of full size."""
 
-GROUP = np.dtype(
-    [
-        ("first", "i8"),
-        ("end", "i8"),  # the frame after the last
-        ("start", "i8"),  # bytes of the arena
-        ("stop", "i8"),
-        ("segment_bytes", "i8"),  # all frames but the last, which may be shorter
-        ("tos", "i8"),
-    ]
-)
-"""Frames of a burst that are contiguous and go to one peer by one call."""
 
-udp_port_at = record_accessor(UDP_PORT)
-group_at = record_accessor(GROUP)
+class Group:
+    """Frames of a burst that are contiguous and go to one peer by one call."""
+
+    first: int
+    end: int  # the frame after the last
+    start: int  # bytes of the arena
+    stop: int
+    segment_bytes: int  # all frames but the last, which may be shorter
+    tos: int
+
+
+GROUP = dtype_of(Group)
+
+udp_port_at = accessor(UdpPort)
+group_at = accessor(Group)
 
 
 @kernel
-def aim(message_address: int, part: int, base: int, nbytes: int, controls: int) -> Any:
+def aim(
+    message_address: Address[sockets.Message],
+    part: Address[sockets.Vector],
+    base: int,
+    nbytes: int,
+    controls: int,
+) -> sockets.Message:
     """Point a MESSAGE at its PART and at the bytes at ``base``; return the message."""
     vector = sockets.vector_at(part, 0)
     vector.base = base
@@ -101,7 +112,7 @@ def aim(message_address: int, part: int, base: int, nbytes: int, controls: int) 
 
 
 @kernel
-def _follows(frames: int, index: int) -> bool:
+def _follows(frames: Address[Any], index: int) -> bool:
     """Whether a frame directly follows the previous one, with the same peer and TOS."""
     frame = frame_at(frames, index)
     before = frame_at(frames, index - 1)
@@ -115,7 +126,9 @@ def _follows(frames: int, index: int) -> bool:
 
 
 @kernel
-def cut_group(frames: int, first: int, count: int, max_segments: int, group: Any) -> None:
+def cut_group(
+    frames: Address[Any], first: int, count: int, max_segments: int, group: Group
+) -> None:
     """Put the longest sendable run from ``first`` in ``group``; only its last may be shorter."""
     opening = frame_at(frames, first)
     segment = opening.length

@@ -12,6 +12,7 @@ from emulator.link._addressing_kernels import endpoint_of
 from emulator.wire.frames import FRAME, burst_at, frame_at
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.calls import exported
+from kvlane.kernels.native.records import Address
 
 _DONT_FRAGMENT = 0x4000
 
@@ -26,7 +27,9 @@ MAX_RECEIVE_SEGMENTS = 128
 
 
 @kernel
-def segment_bytes_and_tos(controls: int, control_bytes: int) -> tuple[int, int]:
+def segment_bytes_and_tos(
+    controls: Address[sockets.Control], control_bytes: int
+) -> tuple[int, int]:
     """Return a read's segment length (0 for a single datagram) and its type of service."""
     segment_bytes = 0
     tos = 0
@@ -41,9 +44,9 @@ def segment_bytes_and_tos(controls: int, control_bytes: int) -> tuple[int, int]:
 
 @kernel
 def describe(
-    port: Any,
-    name: int,
-    frames: int,
+    port: udp.UdpPort,
+    name: Address[bytes],
+    frames: Address[Any],
     free: int,
     start: int,
     nbytes: int,
@@ -75,7 +78,7 @@ def describe(
 
 
 @kernel
-def _aim_inbox(port: Any, arena: int, entries: int, entry_bytes: int) -> None:
+def _aim_inbox(port: udp.UdpPort, arena: int, entries: int, entry_bytes: int) -> None:
     """Point the messages at equal buffers in an arena, unless the last call already did."""
     if (port.inbox_arena, port.inbox_entries, port.inbox_entry_bytes) == (
         arena,
@@ -93,7 +96,7 @@ def _aim_inbox(port: Any, arena: int, entries: int, entry_bytes: int) -> None:
 
 
 @kernel
-def _take_message(port: Any, index: int, frames: int, entry_bytes: int) -> int:
+def _take_message(port: udp.UdpPort, index: int, frames: Address[Any], entry_bytes: int) -> int:
     """Describe a message's frame and reset the message; return 1, or 0 if it holds no frame."""
     message = sockets.message_at(port.inward, index)
     part = port.inward_parts + index * udp.PART_BYTES
@@ -112,7 +115,7 @@ def _take_message(port: Any, index: int, frames: int, entry_bytes: int) -> int:
 
 
 @kernel
-def receive_frames(port: Any, burst: Any) -> int:
+def receive_frames(port: udp.UdpPort, burst: Any) -> int:
     """Fill a burst with one ``recvmmsg``, so junk cannot stall the caller; return the count."""
     entry_bytes = min(ENTRY_BYTES, burst.arena_bytes)
     if entry_bytes == 0:
@@ -136,7 +139,7 @@ def _has_room(free_frames: int, free_bytes: int, is_first: bool) -> bool:
 
 
 @kernel
-def _receive_coalesced(port: Any, burst: Any) -> int:
+def _receive_coalesced(port: udp.UdpPort, burst: Any) -> int:
     """Read until the socket is empty or the burst is nearly full; return the frame count.
 
     The number of reads is bounded, so junk cannot stall the caller, which holds the NIC's lock.
@@ -169,7 +172,7 @@ def _receive_coalesced(port: Any, burst: Any) -> int:
 
 
 @kernel
-def receive_burst(address: int, burst_address: int) -> int:
+def receive_burst(address: Address[udp.UdpPort], burst_address: Address[Any]) -> int:
     """Fill a burst from the UDP_PORT at ``address``; return the frame count."""
     port = udp.udp_port_at(address, 0)
     burst = burst_at(burst_address, 0)
@@ -180,7 +183,7 @@ def receive_burst(address: int, burst_address: int) -> int:
     return int(burst.count)
 
 
-def _receive(port: int, burst: int, _now: int, _third: int) -> int:
+def _receive(port: Address[udp.UdpPort], burst: Address[Any], _now: int, _third: int) -> int:
     return receive_burst(port, burst)
 
 

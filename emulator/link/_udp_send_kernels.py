@@ -11,6 +11,7 @@ from emulator.link._addressing_kernels import NO_SOCKET, socket_of
 from emulator.wire.frames import burst_at, frame_at
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.calls import call, exported
+from kvlane.kernels.native.records import Address
 
 _SEGMENTS_REFUSED = (errno.EINVAL, errno.EIO, errno.ENOPROTOOPT, errno.EOPNOTSUPP)
 MAX_SEND_SEGMENTS = 64
@@ -18,7 +19,7 @@ MAX_SEND_SEGMENTS = 64
 
 
 @kernel
-def lose(port: Any, frames: int, code: int, nbytes: int, peer: int) -> None:
+def lose(port: udp.UdpPort, frames: int, code: int, nbytes: int, peer: int) -> None:
     """Count unsendable frames as lost, and log the first that is too long."""
     port.lost_sending += frames
     if code == errno.EMSGSIZE and port.too_long_bytes == 0:
@@ -28,7 +29,7 @@ def lose(port: Any, frames: int, code: int, nbytes: int, peer: int) -> None:
 
 
 @kernel
-def _put_frame(port: Any, index: int, peer: int, frame: Any, arena: int) -> None:
+def _put_frame(port: udp.UdpPort, index: int, peer: int, frame: Any, arena: int) -> None:
     """Make message ``index`` of the outbox carry a frame. The socket's own type of service is 0."""
     part = port.outward_parts + index * udp.PART_BYTES
     sockets.put_name(part + udp.NAME_AT, peer)
@@ -46,7 +47,7 @@ def _put_frame(port: Any, index: int, peer: int, frame: Any, arena: int) -> None
 
 
 @kernel
-def _fill_outbox(port: Any, burst: Any, first: int, end: int) -> int:
+def _fill_outbox(port: udp.UdpPort, burst: Any, first: int, end: int) -> int:
     """Put frames from ``first`` on into the outbox until one has no peer; return the count."""
     count = min(end - first, udp.MAX_MESSAGES)
     for index in range(count):
@@ -59,7 +60,7 @@ def _fill_outbox(port: Any, burst: Any, first: int, end: int) -> int:
 
 
 @kernel
-def _send_outbox(port: Any, burst: Any, first: int, count: int) -> int:
+def _send_outbox(port: udp.UdpPort, burst: Any, first: int, count: int) -> int:
     """Send the outbox, which begins with frame ``first``; return how many are sent or lost."""
     done = 0
     while done < count:
@@ -78,7 +79,7 @@ def _send_outbox(port: Any, burst: Any, first: int, count: int) -> int:
 
 
 @kernel
-def send_frames(port: Any, burst_address: int, first: int, end: int) -> int:
+def send_frames(port: udp.UdpPort, burst_address: Address[Any], first: int, end: int) -> int:
     """Send frames ``first`` to ``end`` - 1 by ``sendmmsg``; return the next index to send."""
     burst = burst_at(burst_address, 0)
     while first < end:
@@ -95,7 +96,7 @@ def send_frames(port: Any, burst_address: int, first: int, end: int) -> int:
 
 
 @kernel
-def _send_bytes(port: Any, base: int, nbytes: int, segment_bytes: int, tos: int) -> int:
+def _send_bytes(port: udp.UdpPort, base: int, nbytes: int, segment_bytes: int, tos: int) -> int:
     """Send to the first PART's peer, unsegmented if ``segment_bytes`` is 0; return the errno."""
     controls = port.outward_parts + udp.CONTROLS_AT
     used = 0
@@ -110,7 +111,7 @@ def _send_bytes(port: Any, base: int, nbytes: int, segment_bytes: int, tos: int)
 
 
 @kernel
-def _learn_from_refusal(port: Any, code: int, peer: int) -> None:
+def _learn_from_refusal(port: udp.UdpPort, code: int, peer: int) -> None:
     """Stop segmenting for this peer, or for all peers if segmenting has never worked."""
     first_of_all = port.refusing_peer == 0
     port.refusing_peer = peer
@@ -121,7 +122,9 @@ def _learn_from_refusal(port: Any, code: int, peer: int) -> None:
 
 
 @kernel
-def _send_refused(port: Any, burst_address: int, group: Any, peer: int, code: int) -> int:
+def _send_refused(
+    port: udp.UdpPort, burst_address: Address[Any], group: udp.Group, peer: int, code: int
+) -> int:
     """Resend a group that Linux refused to segment; return how many frames are sent or lost. Frames
     above the path's MTU fail both ways, so a loss says nothing about segmenting."""
     lost_before = port.lost_sending
@@ -132,7 +135,9 @@ def _send_refused(port: Any, burst_address: int, group: Any, peer: int, code: in
 
 
 @kernel
-def _send_group(port: Any, burst_address: int, arena: int, group: Any, peer: int) -> int:
+def _send_group(
+    port: udp.UdpPort, burst_address: Address[Any], arena: int, group: udp.Group, peer: int
+) -> int:
     """Send a group, in one call if possible; return how many frames are sent or lost."""
     frames = group.end - group.first
     if frames > 1 and (peer == port.refusing_peer or peer & 0xFFFF == port.unsegmented_port):
@@ -154,7 +159,7 @@ def _send_group(port: Any, burst_address: int, arena: int, group: Any, peer: int
 
 
 @kernel
-def send_burst(address: int, burst_address: int) -> int:
+def send_burst(address: Address[udp.UdpPort], burst_address: Address[Any]) -> int:
     """Send a burst in order until the socket is full; return how many frames are sent or lost."""
     port = udp.udp_port_at(address, 0)
     burst = burst_at(burst_address, 0)
@@ -177,7 +182,7 @@ def send_burst(address: int, burst_address: int) -> int:
     return int(count)
 
 
-def _send(port: int, burst: int, _second: int, _third: int) -> int:
+def _send(port: Address[udp.UdpPort], burst: Address[Any], _second: int, _third: int) -> int:
     return send_burst(port, burst)
 
 

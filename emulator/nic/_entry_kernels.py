@@ -7,14 +7,12 @@ from __future__ import annotations
 
 from typing import Any
 
-import numpy as np
-
 from emulator.driving.faults import Fault
 from emulator.roce import _queue_kernels as queues
 from emulator.roce._completion_kernels import forget_events
 from emulator.roce._receive_kernels import receive_burst
 from emulator.roce._transmit_kernels import next_deadline, transmit_burst
-from emulator.roce.state import CQ_INDEX_MASK, cq_at, nic_at, qp_at
+from emulator.roce.state import CQ_INDEX_MASK, Nic, cq_at, nic_at, qp_at
 from emulator.wire.frames import FRAME, burst_at
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native._clock_kernels import monotonic_ns
@@ -22,38 +20,47 @@ from kvlane.kernels.native._eventfd_kernels import ring, silence
 from kvlane.kernels.native._sleep_kernels import poll_descriptors, watch
 from kvlane.kernels.native.atomics import full_fence, load_acquire
 from kvlane.kernels.native.calls import call, exported
-from kvlane.kernels.native.rawmem import array_accessor, copy, record_accessor, stack_words
+from kvlane.kernels.native.rawmem import (
+    accessor,
+    copy,
+    stack_words,
+    table_accessor,
+)
+from kvlane.kernels.native.records import Address, Function, dtype_of
 from kvlane.transport.verbs.calls import FAULT, PostResult
-from kvlane.transport.verbs.records import RECV_WR, SEND_WR, WC
+from kvlane.transport.verbs.records import RecvWr, SendWr, Wc
 
 SCRATCH_WORDS = 8
-SOFT_NIC = np.dtype(
-    [
-        ("engine", "i8"),  # address of the engine's NIC
-        ("tx", "i8"),  # address of the BURST that waits to be sent
-        ("rx", "i8"),
-        ("link_context", "i8"),  # this and the next three fields come from LinkCalls
-        ("link_send", "i8"),
-        ("link_receive", "i8"),
-        ("link_next_release", "i8"),
-        ("take_observed", "i8"),  # callback (0, now) that receives while the engine is observed
-        ("fill_observed", "i8"),
-        ("link_fd", "i8"),  # readable when frames have arrived
-        ("kick_fd", "i8"),  # eventfd that wakes sleeping threads
-        ("wanted", "i8"),  # address of the count of threads that wait for the lock
-        ("scratch", "i8"),  # address of SCRATCH_WORDS words
-        ("sleepers", "i8"),
-        ("sleep_until", "i8"),  # earliest wake-up time of the current sleepers
-        ("has_more", "i8"),  # 1: sending paused for receiving; UC and UD have no timer to resume it
-        ("closed", "i8"),
-        ("is_down", "i8"),  # 1: the port has no carrier, so all frames are lost
-        ("keeps_events", "i8"),  # 1: the caller of the compiled verbs has an event listener
-        ("fault", "i8"),  # Fault of the last call of a verb by address
-    ]
-)
-"""State of a software NIC, with the addresses of its transport engine, link and bursts."""
 
-soft_nic_at = record_accessor(SOFT_NIC)
+
+class SoftNic:
+    """State of a software NIC, with the addresses of its transport engine, link and bursts."""
+
+    engine: Address[Nic]  # the engine's NIC
+    tx: Address[Any]  # the BURST that waits to be sent
+    rx: Address[Any]
+    link_context: int  # this and the next three fields come from LinkCalls
+    link_send: Address[Function]
+    link_receive: Address[Function]
+    link_next_release: Address[Function]
+    take_observed: Address[Function]  # callback (0, now) that receives while the engine is observed
+    fill_observed: Address[Function]
+    link_fd: int  # readable when frames have arrived
+    kick_fd: int  # eventfd that wakes sleeping threads
+    wanted: Address[int]  # the count of threads that wait for the lock
+    scratch: Address[int]  # SCRATCH_WORDS words
+    sleepers: int
+    sleep_until: int  # earliest wake-up time of the current sleepers
+    has_more: int  # 1: sending paused for receiving; UC and UD have no timer to resume it
+    closed: int
+    is_down: int  # 1: the port has no carrier, so all frames are lost
+    keeps_events: int  # 1: the caller of the compiled verbs has an event listener
+    fault: int  # Fault of the last call of a verb by address
+
+
+SOFT_NIC = dtype_of(SoftNic)
+
+soft_nic_at = accessor(SoftNic)
 
 _TRANSMIT_ROUNDS = 4
 """Bursts sent before received frames, acknowledgements above all, get their turn."""
@@ -63,13 +70,13 @@ _FRAME_BYTES = FRAME.itemsize
 _CLOCK_AT = 16
 """Offset of the clock's words in the scratch memory, after the eventfd's."""
 
-_completions_at = array_accessor(WC)
-_sends_at = array_accessor(SEND_WR)
-_receives_at = array_accessor(RECV_WR)
+_completions_at = table_accessor(Wc)
+_sends_at = table_accessor(SendWr)
+_receives_at = table_accessor(RecvWr)
 
 
 @kernel
-def _checked(soft: Any, answer: int) -> int:
+def _checked(soft: SoftNic, answer: int) -> int:
     """Return a callback's result; if the callback failed, record the fault and return 0."""
     if answer >= 0:
         return answer
@@ -78,7 +85,7 @@ def _checked(soft: Any, answer: int) -> int:
 
 
 @kernel
-def _take(soft: Any, nic: Any, now: int) -> None:
+def _take(soft: SoftNic, nic: Nic, now: int) -> None:
     """Pass the received burst to the transport engine."""
     if nic.observed != 0:
         _checked(soft, call(soft.take_observed, 0, now, 0, 0))
@@ -88,7 +95,7 @@ def _take(soft: Any, nic: Any, now: int) -> None:
 
 
 @kernel
-def _fill(soft: Any, nic: Any, now: int) -> int:
+def _fill(soft: SoftNic, nic: Nic, now: int) -> int:
     """Have the transport engine fill the empty send burst; return the frame count."""
     if nic.observed != 0:
         return _checked(soft, call(soft.fill_observed, 0, now, 0, 0))
@@ -98,7 +105,7 @@ def _fill(soft: Any, nic: Any, now: int) -> int:
 
 
 @kernel
-def _send(soft: Any) -> bool:
+def _send(soft: SoftNic) -> bool:
     """Send the burst and keep the refused frames; return True if the link accepted all."""
     tx = burst_at(soft.tx, 0)
     if soft.is_down != 0:
@@ -113,7 +120,7 @@ def _send(soft: Any) -> bool:
 
 
 @kernel
-def transmit(soft: Any, now: int) -> int:
+def transmit(soft: SoftNic, now: int) -> int:
     """Send up to ``_TRANSMIT_ROUNDS`` bursts; return 1 if there was anything to send."""
     nic = nic_at(soft.engine, 0)
     tx = burst_at(soft.tx, 0)
@@ -130,7 +137,7 @@ def transmit(soft: Any, now: int) -> int:
 
 
 @kernel
-def turn(context: int, now: int) -> int:
+def turn(context: Address[SoftNic], now: int) -> int:
     """Receive one burst and send pending frames; return 1 if there was any work."""
     soft = soft_nic_at(context, 0)
     if soft.closed != 0:
@@ -148,7 +155,7 @@ def turn(context: int, now: int) -> int:
 
 
 @kernel
-def next_event(soft: Any, now: int) -> int:
+def next_event(soft: SoftNic, now: int) -> int:
     """Return when the next timer or delayed frame is due, in ns."""
     deadline = next_deadline(nic_at(soft.engine, 0))
     if soft.link_next_release == 0:
@@ -158,12 +165,12 @@ def next_event(soft: Any, now: int) -> int:
 
 
 @kernel
-def _is_something_left(soft: Any) -> bool:
+def _is_something_left(soft: SoftNic) -> bool:
     return bool(burst_at(soft.tx, 0).count != 0 or soft.has_more != 0)
 
 
 @kernel
-def wake_sleepers(soft: Any, completions_before: int, now: int) -> None:
+def wake_sleepers(soft: SoftNic, completions_before: int, now: int) -> None:
     """Wake sleeping threads if there are new completions, unsent frames or an earlier timer."""
     if soft.sleepers == 0:
         return
@@ -176,7 +183,7 @@ def wake_sleepers(soft: Any, completions_before: int, now: int) -> None:
 
 
 @kernel
-def prepare_sleep(context: int, now: int, timeout_ns: int) -> int:
+def prepare_sleep(context: Address[SoftNic], now: int, timeout_ns: int) -> int:
     """Return the time to sleep in ns. Unless 0, the caller is a sleeper until ``end_sleep``."""
     soft = soft_nic_at(context, 0)
     if soft.closed != 0:
@@ -191,7 +198,7 @@ def prepare_sleep(context: int, now: int, timeout_ns: int) -> int:
 
 
 @kernel
-def doze(context: int, limit_ns: int, wake_fd: int) -> None:
+def doze(context: Address[SoftNic], limit_ns: int, wake_fd: int) -> None:
     """Poll until something is readable or time is up."""
     soft = soft_nic_at(context, 0)
     descriptors = stack_words(_POLLED)
@@ -202,7 +209,7 @@ def doze(context: int, limit_ns: int, wake_fd: int) -> None:
 
 
 @kernel
-def end_sleep(context: int) -> None:
+def end_sleep(context: Address[SoftNic]) -> None:
     """Unregister a sleeper. The last one resets the wake-up eventfd, unless the NIC is closed."""
     soft = soft_nic_at(context, 0)
     soft.sleepers -= 1
@@ -210,7 +217,7 @@ def end_sleep(context: int) -> None:
         silence(soft.kick_fd, soft.scratch)
 
 
-def _progress(context: int, now: int, _second: int, _third: int) -> int:
+def _progress(context: Address[SoftNic], now: int, _second: int, _third: int) -> int:
     soft = soft_nic_at(context, 0)
     worked = turn(context, now)
     if soft.keeps_events == 0:
@@ -218,7 +225,7 @@ def _progress(context: int, now: int, _second: int, _third: int) -> int:
     return FAULT if soft.fault != 0 else worked
 
 
-def _poll_cq(context: int, handle: int, out: int, count: int) -> int:
+def _poll_cq(context: Address[SoftNic], handle: int, out: Address[Wc], count: int) -> int:
     soft = soft_nic_at(context, 0)
     nic = nic_at(soft.engine, 0)
     index = handle & CQ_INDEX_MASK
@@ -233,7 +240,7 @@ def _poll_cq(context: int, handle: int, out: int, count: int) -> int:
 
 
 @kernel
-def _qp_index(context: int, handle: int) -> int:
+def _qp_index(context: Address[SoftNic], handle: int) -> int:
     """Index of the queue pair that has this number, or -1."""
     nic = nic_at(soft_nic_at(context, 0).engine, 0)
     index = handle & (nic.qp_capacity - 1)
@@ -242,7 +249,7 @@ def _qp_index(context: int, handle: int) -> int:
 
 
 @kernel
-def _posted(context: int, result: int) -> int:
+def _posted(context: Address[SoftNic], result: int) -> int:
     """Translate the transport engine's result to a ``PostResult`` or ``FAULT``."""
     if result == queues.POSTED:
         return PostResult.POSTED.value
@@ -252,7 +259,9 @@ def _posted(context: int, result: int) -> int:
     return FAULT
 
 
-def _post_send(context: int, handle: int, requests: int, count: int) -> int:
+def _post_send(
+    context: Address[SoftNic], handle: int, requests: Address[SendWr], count: int
+) -> int:
     """Post sends; their first packets leave before this returns."""
     soft = soft_nic_at(context, 0)
     index = _qp_index(context, handle)
@@ -267,7 +276,9 @@ def _post_send(context: int, handle: int, requests: int, count: int) -> int:
     return result
 
 
-def _post_recv(context: int, handle: int, requests: int, count: int) -> int:
+def _post_recv(
+    context: Address[SoftNic], handle: int, requests: Address[RecvWr], count: int
+) -> int:
     index = _qp_index(context, handle)
     if index < 0:
         soft_nic_at(context, 0).fault = Fault.QP_CLOSED.value
@@ -276,7 +287,7 @@ def _post_recv(context: int, handle: int, requests: int, count: int) -> int:
     return _posted(context, queues.post_recv(nic, index, _receives_at(requests, count)))
 
 
-def _sleep(context: int, timeout_ns: int, wake_fd: int, _third: int) -> int:
+def _sleep(context: Address[SoftNic], timeout_ns: int, wake_fd: int, _third: int) -> int:
     """Sleep with the lock held. New work, or a thread that wants the lock, ends the sleep."""
     soft = soft_nic_at(context, 0)
     now = monotonic_ns(soft.scratch + _CLOCK_AT)
@@ -290,7 +301,7 @@ def _sleep(context: int, timeout_ns: int, wake_fd: int, _third: int) -> int:
 
 
 @kernel
-def finish_use(context: int, completions_before: int, now: int) -> None:
+def finish_use(context: Address[SoftNic], completions_before: int, now: int) -> None:
     """Send the posted requests, and wake sleeping threads if needed."""
     soft = soft_nic_at(context, 0)
     if soft.closed == 0:

@@ -42,7 +42,7 @@ def is_inside(addr: int, length: int, start: int, room: int) -> bool:
 
 
 @kernel
-def opens(context: Any, key: int, addr: int, length: int, access: int) -> bool:
+def opens(context: layout.Context, key: int, addr: int, length: int, access: int) -> bool:
     """Whether a local key grants ``access`` to a range of this process's memory."""
     region = layout.region_at(context.board + layout.BOARD_REGIONS, key & layout.REGION_INDEX_MASK)
     if key <= 0 or region.key != key or region.access & access != access:
@@ -51,7 +51,9 @@ def opens(context: Any, key: int, addr: int, length: int, access: int) -> bool:
 
 
 @kernel
-def move(context: Any, qp: Any, peer: Any, entry: Any, at: tuple[int, int, bool]) -> int:
+def move(
+    context: layout.Context, qp: layout.Qp, peer: layout.Peer, entry: Any, at: tuple[int, int, bool]
+) -> int:
     """Copy one chunk of an RDMA request; return a ``WcStatus``, ``UNREACHABLE`` or ``LATER``.
 
     ``at`` is (offset, length, is a write). The owner revokes a key and then waits for active
@@ -71,7 +73,7 @@ def move(context: Any, qp: Any, peer: Any, entry: Any, at: tuple[int, int, bool]
 
 
 @kernel
-def _place(peer: Any, wanted: tuple[int, int, int], writes: bool) -> tuple[bool, int, int]:
+def _place(peer: layout.Peer, wanted: tuple[int, int, int], writes: bool) -> tuple[bool, int, int]:
     """Check a range (address, rkey, length) of a peer; return the verdict, the ID of its mapping,
     and its address here or 0. Each word is read once, because the peer may change it."""
     addr, rkey, length = wanted
@@ -89,7 +91,7 @@ def _place(peer: Any, wanted: tuple[int, int, int], writes: bool) -> tuple[bool,
 
 
 @kernel
-def reads_unshared(peer: Any, entry: Any) -> bool:
+def reads_unshared(peer: layout.Peer, entry: Any) -> bool:
     """Whether a request is a permitted READ of bytes that the peer does not share."""
     if entry.opcode != WrOpcode.RDMA_READ.value or entry.length == 0:
         return False
@@ -97,7 +99,7 @@ def reads_unshared(peer: Any, entry: Any) -> bool:
 
 
 @kernel
-def is_unshared(peer: Any, entry: Any) -> bool:
+def is_unshared(peer: layout.Peer, entry: Any) -> bool:
     """Whether a READ or WRITE is permitted, and names bytes that the peer does not share."""
     writes = entry.opcode != WrOpcode.RDMA_READ.value
     permitted, map_id, _ = _place(peer, (entry.remote_addr, entry.rkey, entry.length), writes)
@@ -105,7 +107,9 @@ def is_unshared(peer: Any, entry: Any) -> bool:
 
 
 @kernel
-def _move_by_key(context: Any, qp: Any, peer: Any, entry: Any, at: tuple[int, int, bool]) -> int:
+def _move_by_key(
+    context: layout.Context, qp: layout.Qp, peer: layout.Peer, entry: Any, at: tuple[int, int, bool]
+) -> int:
     """Check the rkey and copy."""
     permitted, map_id, first = _place(peer, (entry.remote_addr, entry.rkey, entry.length), at[2])
     if not permitted:
@@ -130,7 +134,7 @@ def _move_by_key(context: Any, qp: Any, peer: Any, entry: Any, at: tuple[int, in
 
 
 @kernel
-def mapped_at(peer: Any, map_id: int, start: int, offset: int, nbytes: int) -> int:
+def mapped_at(peer: layout.Peer, map_id: int, start: int, offset: int, nbytes: int) -> int:
     """Return the local address of ``start + offset`` in a peer's memory, or 0 if not mapped. The
     peer's values are checked against this process's own record of the mapping."""
     if map_id < 0 or map_id >= layout.MAP_CAPACITY:
@@ -145,7 +149,7 @@ def mapped_at(peer: Any, map_id: int, start: int, offset: int, nbytes: int) -> i
 
 
 @kernel
-def _may_be_mapped_soon(context: Any, qp: Any, map_id: int) -> bool:
+def _may_be_mapped_soon(context: layout.Context, qp: layout.Qp, map_id: int) -> bool:
     """Whether to wait for a MAP message that may be unread. A retry returns False."""
     if map_id < 0 or map_id >= layout.MAP_CAPACITY or qp.awaited_map == map_id + 1:
         return False
@@ -155,7 +159,7 @@ def _may_be_mapped_soon(context: Any, qp: Any, map_id: int) -> bool:
 
 
 @kernel
-def _is_all_put(qp: Any) -> bool:
+def _is_all_put(qp: layout.Qp) -> bool:
     """Whether the peer has executed all PUTs, which a direct copy must not overtake."""
     if qp.put_end == 0:
         return True

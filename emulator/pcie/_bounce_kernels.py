@@ -34,7 +34,7 @@ FAULTED = -2
 
 
 @kernel
-def put_chunk(context: Any, qp: Any, peer: Any, entry: Any) -> int:
+def put_chunk(context: layout.Context, qp: layout.Qp, peer: layout.Peer, entry: Any) -> int:
     """Send the next bytes of a WRITE; return their count, ``STALLED`` or ``FAULTED``."""
     nbytes = min(layout.FRAGMENT_BYTES, entry.length - qp.sq_offset)
     if not ring.has_space(qp.outbound, qp.tx_tail, nbytes):
@@ -60,12 +60,12 @@ def put_chunk(context: Any, qp: Any, peer: Any, entry: Any) -> int:
 
 
 @kernel
-def _slot_count(peer: Any) -> int:
+def _slot_count(peer: layout.Peer) -> int:
     return layout.LANDING_SLOTS if peer.is_revocable else 1
 
 
 @kernel
-def ask_or_collect(context: Any, qp: Any, peer: Any, entry: Any) -> int:
+def ask_or_collect(context: layout.Context, qp: layout.Qp, peer: layout.Peer, entry: Any) -> int:
     """Send a GET or collect an answer; return the bytes collected, ``STALLED`` or ``FAULTED``."""
     if qp.get_end == 0:
         qp.ask_next = qp.sq_next
@@ -94,7 +94,7 @@ def ask_or_collect(context: Any, qp: Any, peer: Any, entry: Any) -> int:
 
 
 @kernel
-def _ask(context: Any, qp: Any, peer: Any) -> bool:
+def _ask(context: layout.Context, qp: layout.Qp, peer: layout.Peer) -> bool:
     """Send the next GET of a series of READs, if a slot is free; return whether one was sent."""
     slots = _slot_count(peer)
     if qp.gets_asked - qp.gets_collected == slots or qp.ask_next == qp.sq_tail:
@@ -124,7 +124,7 @@ def _ask(context: Any, qp: Any, peer: Any) -> bool:
 
 
 @kernel
-def serve(context: Any, qp: Any, kind: int, ready: int) -> int:
+def serve(context: layout.Context, qp: layout.Qp, kind: int, ready: int) -> int:
     """Execute the PUT or GET at the ring's head; return the bytes moved.
 
     Each of the peer's words is read once. An invalid request or access fails the queue pair.
@@ -156,7 +156,7 @@ def serve(context: Any, qp: Any, kind: int, ready: int) -> int:
 
 
 @kernel
-def _store(context: Any, qp: Any, place: tuple[int, int, int]) -> int:
+def _store(context: layout.Context, qp: layout.Qp, place: tuple[int, int, int]) -> int:
     """Copy a PUT's bytes to (address, length, key); return the ``WcStatus``."""
     addr, nbytes, key = place
     if not opens(context, key, addr, nbytes, AccessFlags.REMOTE_WRITE.value):
@@ -172,7 +172,7 @@ def _store(context: Any, qp: Any, place: tuple[int, int, int]) -> int:
 
 
 @kernel
-def _fetch(context: Any, qp: Any, place: tuple[int, int, int], offset: int) -> int:
+def _fetch(context: layout.Context, qp: layout.Qp, place: tuple[int, int, int], offset: int) -> int:
     """Copy the bytes at (address, length, key) to the landing area; return the ``WcStatus``."""
     addr, nbytes, key = place
     if not opens(context, key, addr, nbytes, AccessFlags.REMOTE_READ.value):

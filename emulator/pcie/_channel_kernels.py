@@ -25,7 +25,8 @@ from kvlane.kernels.native.atomics import (
     store_release,
 )
 from kvlane.kernels.native.calls import call
-from kvlane.kernels.native.rawmem import copy, crc32, record_accessor, stack_words
+from kvlane.kernels.native.rawmem import accessor, copy, crc32, record_accessor, stack_words
+from kvlane.kernels.native.records import Address, Function, dtype_of, field
 from kvlane.limits import MAX_CHANNELS
 
 LARGE_BYTES = 128 << 10
@@ -45,42 +46,46 @@ _COUNT_SHIFT = 32
 _NEXT_MASK = (1 << _COUNT_SHIFT) - 1
 
 _LINE_WORDS = 8
-CHANNELS = np.dtype(
-    [
-        ("ticket", "i8"),  # piece count << 32 | next index
-        ("_far_from_ticket", "i8", _LINE_WORDS - 1),
-        ("done", "i8"),  # pieces that are copied
-        ("_far_from_done", "i8", _LINE_WORDS - 1),
-        ("destination", "i8"),
-        ("source", "i8"),
-        ("length", "i8"),
-        ("piece", "i8"),  # bytes per piece; the last may be shorter
-        ("summed", "i8"),  # 1: each piece is summed
-        ("_far_from_job", "i8", _LINE_WORDS - 5),
-        ("sums", "i8", MAX_PIECES),  # the CRC-32 of each piece
-        ("count", "i8"),  # channels, including the calling thread
-        ("started", "i8"),  # 1: starting the helpers has been attempted
-        ("start", "i8"),  # address of the callback that starts the helpers
-        ("helpers", "i8"),  # number of running helpers
-        ("table", "i8"),  # address of one HELPER per helper
-        ("closing", "i8"),  # 1: the helpers must exit
-        ("reluctance", "i8"),  # back-off: the value of ``alone`` after the next wake-up
-        ("alone", "i8"),  # jobs left before helpers are woken again
-        ("jobs", "i8"),
-        ("wakes", "i8"),
-    ]
-)
-HELPER = np.dtype(
-    [
-        ("asleep", "i8"),  # 1: the helper needs a wake-up
-        ("event_fd", "i8"),
-        ("patience_ns", "i8"),  # time to spin before sleeping
-        ("pieces", "i8"),  # pieces copied so far
-        ("sleeps", "i8"),
-        ("scratch", "i8", SCRATCH_WORDS),
-        ("_end", "i8", 2 * _LINE_WORDS - 5 - SCRATCH_WORDS),
-    ]
-)
+
+
+class Channels:
+    ticket: int  # piece count << 32 | next index
+    _far_from_ticket: Any = field(("i8", _LINE_WORDS - 1))
+    done: int  # pieces that are copied
+    _far_from_done: Any = field(("i8", _LINE_WORDS - 1))
+    destination: int
+    source: int
+    length: int
+    piece: int  # bytes per piece; the last may be shorter
+    summed: int  # 1: each piece is summed
+    _far_from_job: Any = field(("i8", _LINE_WORDS - 5))
+    sums: Any = field(("i8", MAX_PIECES))  # the CRC-32 of each piece
+    count: int  # channels, including the calling thread
+    started: int  # 1: starting the helpers has been attempted
+    start: Address[Function]  # the callback that starts the helpers
+    helpers: int  # number of running helpers
+    table: Address[Helper]  # one HELPER per helper
+    closing: int  # 1: the helpers must exit
+    reluctance: int  # back-off: the value of ``alone`` after the next wake-up
+    alone: int  # jobs left before helpers are woken again
+    jobs: int
+    wakes: int
+
+
+CHANNELS = dtype_of(Channels)
+
+
+class Helper:
+    asleep: int  # 1: the helper needs a wake-up
+    event_fd: int
+    patience_ns: int  # time to spin before sleeping
+    pieces: int  # pieces copied so far
+    sleeps: int
+    scratch: Any = field(("i8", SCRATCH_WORDS))
+    _end: Any = field(("i8", 2 * _LINE_WORDS - 5 - SCRATCH_WORDS))
+
+
+HELPER = dtype_of(Helper)
 
 
 _sum_at = record_accessor(np.dtype([("crc", "u4")]))
@@ -109,12 +114,18 @@ MAX_PATIENCE_NS = 60_000
 _LOOKS_PER_CLOCK = 32
 _LOOKS_BEFORE_YIELD = 4096
 
-channels_at = record_accessor(CHANNELS)
-helper_at = record_accessor(HELPER)
+channels_at = accessor(Channels)
+helper_at = accessor(Helper)
 
 
 @kernel
-def copy_shared(channels: int, destination: int, source: int, length: int, word: int) -> None:
+def copy_shared(
+    channels: Address[Channels],
+    destination: Address[bytes],
+    source: Address[bytes],
+    length: int,
+    word: Address[Any],
+) -> None:
     """Copy a range, on all channels if large. Continue the CRC-32 at ``word``, unless it is 0."""
     record = channels_at(channels, 0)
     overlap = abs(destination - source) < length
@@ -138,7 +149,9 @@ def copy_shared(channels: int, destination: int, source: int, length: int, word:
 
 
 @kernel
-def _copy_alone(destination: int, source: int, length: int, word: int) -> None:
+def _copy_alone(
+    destination: Address[bytes], source: Address[bytes], length: int, word: Address[Any]
+) -> None:
     if word == 0 or abs(destination - source) < length:
         copy(destination, source, length)
         sum_over(word, destination, length)
@@ -147,7 +160,7 @@ def _copy_alone(destination: int, source: int, length: int, word: int) -> None:
 
 
 @kernel
-def _continued(channels: int, crc: int, pieces: int) -> int:
+def _continued(channels: Address[Channels], crc: int, pieces: int) -> int:
     """Append the pieces' checksums to ``crc``."""
     record, value = channels_at(channels, 0), np.int64(crc)
     for index in range(pieces):
@@ -157,7 +170,9 @@ def _continued(channels: int, crc: int, pieces: int) -> int:
 
 
 @kernel
-def publish(channels: int, destination: int, source: int, length: int, summed: bool) -> int:
+def publish(
+    channels: Address[Channels], destination: int, source: int, length: int, summed: bool
+) -> int:
     """Offer a job to the helpers; return its piece count. The previous job must be done."""
     record = channels_at(channels, 0)
     share = -(-length // (record.count * PIECES_PER_CHANNEL)) + _PIECE_ALIGNMENT - 1
@@ -175,7 +190,7 @@ def publish(channels: int, destination: int, source: int, length: int, summed: b
 
 
 @kernel
-def wake(channels: int, most: int) -> None:
+def wake(channels: Address[Channels], most: int) -> None:
     """Wake up to ``most`` sleeping helpers.
 
     A wake-up costs as much as copying a few pages, so this backs off until a helper gets a piece.
@@ -200,14 +215,14 @@ def wake(channels: int, most: int) -> None:
 
 
 @kernel
-def has_pieces(channels: int) -> bool:
+def has_pieces(channels: Address[Channels]) -> bool:
     """Whether there was a piece to claim a moment ago."""
     ticket = load_acquire(channels + _TICKET)
     return bool(ticket & _NEXT_MASK < ticket >> _COUNT_SHIFT)
 
 
 @kernel
-def claim(channels: int) -> int:
+def claim(channels: Address[Channels]) -> int:
     """Claim a piece of the current job; return its index, or ``NONE``."""
     if not has_pieces(channels):  # checking first keeps late claims from overflowing the index
         return NONE
@@ -217,7 +232,7 @@ def claim(channels: int) -> int:
 
 
 @kernel
-def copy_claimed(channels: int, index: int) -> None:
+def copy_claimed(channels: Address[Channels], index: int) -> None:
     piece = load_acquire(channels + _PIECE)
     offset = index * piece
     nbytes = min(piece, load_acquire(channels + _LENGTH) - offset)
@@ -231,7 +246,7 @@ def copy_claimed(channels: int, index: int) -> None:
 
 
 @kernel
-def copy_piece(channels: int) -> bool:
+def copy_piece(channels: Address[Channels]) -> bool:
     """Claim a piece and copy it; False when none is left."""
     index = claim(channels)
     if index == NONE:
@@ -241,12 +256,12 @@ def copy_piece(channels: int) -> bool:
 
 
 @kernel
-def is_done(channels: int, pieces: int) -> bool:
+def is_done(channels: Address[Channels], pieces: int) -> bool:
     return bool(load_acquire(channels + _DONE) == pieces)
 
 
 @kernel
-def _await_done(channels: int, pieces: int) -> None:
+def _await_done(channels: Address[Channels], pieces: int) -> None:
     """Spin until the helpers have finished their claimed pieces."""
     looks = 0
     while not is_done(channels, pieces):
@@ -257,7 +272,7 @@ def _await_done(channels: int, pieces: int) -> None:
 
 
 @kernel
-def serve(channels: int, index: int) -> None:
+def serve(channels: Address[Channels], index: int) -> None:
     """Run a helper's loop until the channels are closed."""
     table = channels_at(channels, 0).table
     helper, address = helper_at(table, index), table + index * _HELPER_BYTES
@@ -272,7 +287,7 @@ def serve(channels: int, index: int) -> None:
 
 
 @kernel
-def _look_around(channels: int, helper: Any, scratch: int) -> bool:
+def _look_around(channels: Address[Channels], helper: Helper, scratch: Address[int]) -> bool:
     """Spin for up to ``patience_ns``; return whether a job arrived."""
     limit = monotonic_ns(scratch) + helper.patience_ns
     while monotonic_ns(scratch) < limit:
@@ -287,7 +302,7 @@ def _look_around(channels: int, helper: Any, scratch: int) -> bool:
 
 
 @kernel
-def _sleep(channels: int, helper: Any, address: int) -> None:
+def _sleep(channels: Address[Channels], helper: Helper, address: Address[Any]) -> None:
     """Sleep until woken. The waker clears ``asleep`` first; a spare wake-up is harmless."""
     store_release(address + _ASLEEP, 1)
     full_fence()
@@ -298,7 +313,7 @@ def _sleep(channels: int, helper: Any, address: int) -> None:
 
 
 @kernel
-def sum_over(word: int, address: int, nbytes: int) -> None:
+def sum_over(word: Address[Any], address: Address[bytes], nbytes: int) -> None:
     """Continue the CRC-32 at ``word`` (``sum_addr`` of a READ) over bytes, unless ``word`` is 0."""
     if word != 0:
         _sum_at(word, 0).crc = crc32(int(_sum_at(word, 0).crc), address, nbytes)

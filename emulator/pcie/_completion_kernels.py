@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from emulator.pcie import layout
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.atomics import load_acquire, store_release
 from kvlane.kernels.native.rawmem import copy
+from kvlane.kernels.native.records import Address
 from kvlane.transport.verbs.enums import QpState, SendFlags, WcOpcode, WcStatus, WrOpcode
-from kvlane.transport.verbs.records import WC
+from kvlane.transport.verbs.records import WC, Wc
 
 GONE = int(WcStatus.RETRY_EXC_ERR)  # the status for a lost peer
 _BELIEVABLE = (
@@ -21,14 +20,14 @@ _WC_BYTES = int(WC.itemsize)
 
 
 @kernel
-def has_room(context: Any, qp: Any) -> bool:
+def has_room(context: layout.Context, qp: layout.Qp) -> bool:
     """Whether the queue pair's completion queue has room for one more entry."""
     cq = layout.cq_at(context.cqs, qp.cq)
     return bool(cq.tail - cq.head < cq.depth)
 
 
 @kernel
-def push(context: Any, qp: Any, wr_id: int, status: int, opcode: int) -> Any:
+def push(context: layout.Context, qp: layout.Qp, wr_id: int, status: int, opcode: int) -> Wc:
     """Append a completion and return its record. The caller has checked for room."""
     cq = layout.cq_at(context.cqs, qp.cq)
     wc = layout.wc_at(cq.ring, cq.tail % cq.depth)
@@ -45,7 +44,7 @@ def push(context: Any, qp: Any, wr_id: int, status: int, opcode: int) -> Any:
 
 
 @kernel
-def poll(cq: Any, out: int, count: int) -> int:
+def poll(cq: layout.Cq, out: Address[bytes], count: int) -> int:
     """Move up to ``count`` completions to ``out``; return the number moved."""
     moved = min(cq.tail - cq.head, count)
     for index in range(moved):
@@ -55,7 +54,7 @@ def poll(cq: Any, out: int, count: int) -> int:
 
 
 @kernel
-def forget(context: Any, index: int, number: int) -> None:
+def forget(context: layout.Context, index: int, number: int) -> None:
     """Take the completions of a queue pair out of a completion queue."""
     cq = layout.cq_at(context.cqs, index)
     kept = cq.head
@@ -68,7 +67,7 @@ def forget(context: Any, index: int, number: int) -> None:
 
 
 @kernel
-def any_unpolled(context: Any) -> bool:
+def any_unpolled(context: layout.Context) -> bool:
     for index in range(context.cq_count):
         cq = layout.cq_at(context.cqs, index)
         if cq.tail != cq.head:
@@ -86,7 +85,7 @@ def _wc_opcode(opcode: int) -> int:
 
 
 @kernel
-def end_oldest(context: Any, qp: Any, status: int) -> None:
+def end_oldest(context: layout.Context, qp: layout.Qp, status: int) -> None:
     """Complete the oldest request. The caller has checked that it exists and has room."""
     entry = layout.send_entry_at(qp.sq, qp.sq_done % qp.sq_depth)
     qp.sq_done += 1
@@ -96,14 +95,14 @@ def end_oldest(context: Any, qp: Any, status: int) -> None:
 
 
 @kernel
-def fail_oldest(context: Any, qp: Any, status: int) -> None:
+def fail_oldest(context: layout.Context, qp: layout.Qp, status: int) -> None:
     """Fail the oldest request and the queue pair."""
     end_oldest(context, qp, status)
     enter_error(qp, GONE)
 
 
 @kernel
-def enter_error(qp: Any, verdict: int) -> None:
+def enter_error(qp: layout.Qp, verdict: int) -> None:
     """Fail the queue pair and tell the peer, whose oldest request ends with ``verdict``."""
     if qp.state == QpState.ERR.value:
         return
@@ -122,7 +121,7 @@ def believable(verdict: int) -> int:
 
 
 @kernel
-def flush(context: Any, qp: Any) -> int:
+def flush(context: layout.Context, qp: layout.Qp) -> int:
     """Flush posted requests while the completion queue has room; return their count."""
     flushed = 0
     while qp.sq_done < qp.sq_tail and has_room(context, qp):

@@ -14,23 +14,33 @@ from emulator.pcie import _receive_kernels as receives
 from emulator.pcie import _send_kernels as sends
 from emulator.pcie import _sleep_kernels as sleeping
 from emulator.pcie._sleep_kernels import kick
-from emulator.pcie.layout import PROGRESS_BYTES, QUEUE_INDEX_MASK, News, context_at, cq_at, qp_at
+from emulator.pcie.layout import (
+    PROGRESS_BYTES,
+    QUEUE_INDEX_MASK,
+    Context,
+    News,
+    context_at,
+    cq_at,
+    qp_at,
+)
 from kvlane.kernels.jit import JIT_ENABLED, kernel
 from kvlane.kernels.native._sleep_kernels import add_to_word, load_word, store_word
 from kvlane.kernels.native.calls import exported
+from kvlane.kernels.native.records import Address
 from kvlane.transport.verbs.calls import FAULT, PostResult
 from kvlane.transport.verbs.enums import QpState
+from kvlane.transport.verbs.records import SendWr
 
 
 @kernel
-def progress(context: int, _now: int, forbids_python: int, _third: int) -> int:
+def progress(context: Address[Context], _now: int, forbids_python: int, _third: int) -> int:
     device = context_at(context, 0)
     device.forbids_python = forbids_python
     return turns.progress(device)
 
 
 @kernel
-def poll_cq(context: int, handle: int, out: int, count: int) -> int:
+def poll_cq(context: Address[Context], handle: int, out: Address[bytes], count: int) -> int:
     device = context_at(context, 0)
     cq = cq_at(device.cqs, handle & QUEUE_INDEX_MASK)
     if handle <= 0 or cq.handle != handle:
@@ -44,7 +54,7 @@ def poll_cq(context: int, handle: int, out: int, count: int) -> int:
 
 
 @kernel
-def post_send(context: int, handle: int, requests: int, count: int) -> int:
+def post_send(context: Address[Context], handle: int, requests: Address[SendWr], count: int) -> int:
     """Post sends and execute one quantum, until ``PROGRESS_BYTES`` have moved since ``progress``.
     That limit lets the caller see arrived bytes while they are still cached."""
     device = context_at(context, 0)
@@ -67,7 +77,7 @@ def post_send(context: int, handle: int, requests: int, count: int) -> int:
 
 
 @kernel
-def post_recv(context: int, handle: int, requests: int, count: int) -> int:
+def post_recv(context: Address[Context], handle: int, requests: Address[bytes], count: int) -> int:
     device = context_at(context, 0)
     qp = qp_at(device.qps, handle & QUEUE_INDEX_MASK)
     if handle <= 0 or qp.number != handle:
@@ -81,22 +91,22 @@ def post_recv(context: int, handle: int, requests: int, count: int) -> int:
 
 
 @kernel
-def doze(context: int, timeout_ns: int, wake_fd: int) -> int:
+def doze(context: Address[Context], timeout_ns: int, wake_fd: int) -> int:
     return sleeping.doze(context_at(context, 0), timeout_ns, wake_fd)
 
 
 @kernel
-def end_sleep(context: int, readable: int) -> None:
+def end_sleep(context: Address[Context], readable: int) -> None:
     sleeping.end_sleep(context_at(context, 0), readable)
 
 
 @kernel
-def forget(context: int, cq: int, number: int) -> None:
+def forget(context: Address[Context], cq: int, number: int) -> None:
     completions.forget(context_at(context, 0), cq, number)
 
 
 @kernel
-def give_up_peer(context: int, index: int) -> None:
+def give_up_peer(context: Address[Context], index: int) -> None:
     """Fail a queue pair whose peer is lost: fail its oldest request and flush the rest."""
     device = context_at(context, 0)
     qp = qp_at(device.qps, index)
@@ -110,7 +120,7 @@ def give_up_peer(context: int, index: int) -> None:
 
 
 @kernel
-def notify(context: int, index: int) -> None:
+def notify(context: Address[Context], index: int) -> None:
     """Wake the peer of a queue pair if it sleeps."""
     device = context_at(context, 0)
     qp = qp_at(device.qps, index)
@@ -119,34 +129,38 @@ def notify(context: int, index: int) -> None:
 
 
 @kernel
-def kick_sleepers(context: int) -> None:
+def kick_sleepers(context: Address[Context]) -> None:
     kick(context_at(context, 0))
 
 
 @kernel
-def prepare_sleep(context: int) -> bool:
+def prepare_sleep(context: Address[Context]) -> bool:
     device = context_at(context, 0)
     device.forbids_python = 0
     return turns.prepare_sleep(device, False)
 
 
-def _progress_entry(context: int, now: int, second: int, third: int) -> int:
+def _progress_entry(context: Address[Context], now: int, second: int, third: int) -> int:
     return progress(context, now, second, third)
 
 
-def _poll_cq_entry(context: int, handle: int, out: int, count: int) -> int:
+def _poll_cq_entry(context: Address[Context], handle: int, out: Address[bytes], count: int) -> int:
     return poll_cq(context, handle, out, count)
 
 
-def _post_send_entry(context: int, handle: int, requests: int, count: int) -> int:
+def _post_send_entry(
+    context: Address[Context], handle: int, requests: Address[SendWr], count: int
+) -> int:
     return post_send(context, handle, requests, count)
 
 
-def _post_recv_entry(context: int, handle: int, requests: int, count: int) -> int:
+def _post_recv_entry(
+    context: Address[Context], handle: int, requests: Address[bytes], count: int
+) -> int:
     return post_recv(context, handle, requests, count)
 
 
-def _sleep_entry(context: int, timeout_ns: int, wake_fd: int, patient: int) -> int:
+def _sleep_entry(context: Address[Context], timeout_ns: int, wake_fd: int, patient: int) -> int:
     """Sleep with the device locked. A thread that wants the lock ends the sleep."""
     if turns.prepare_sleep(context_at(context, 0), patient != 0):
         end_sleep(context, doze(context, timeout_ns, wake_fd))

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import errno
-from typing import Any
 
 import numpy as np
 from numba import types
 
 from emulator.pcie._completion_kernels import GONE
+from emulator.pcie.layout import Context, Peer
 from kvlane.kernels.jit import external, kernel
 from kvlane.kernels.native.atomics import store_release
 from kvlane.kernels.native.rawmem import copy, record_accessor
+from kvlane.kernels.native.records import Address
 from kvlane.transport.verbs.enums import WcStatus
 
 UNREACHABLE = -1
@@ -32,7 +33,7 @@ _int_at = record_accessor(np.dtype([("value", "i4")]))
 
 
 @kernel
-def move(context: Any, peer: Any, remote: int, local: int, at: tuple[int, int, bool]) -> int:
+def move(context: Context, peer: Peer, remote: int, local: int, at: tuple[int, int, bool]) -> int:
     """Copy as ``_access_kernels.move`` does; check first that the PID's process still lives."""
     if _is_dead(context, peer.pidfd):
         return GONE
@@ -51,7 +52,7 @@ def move(context: Any, peer: Any, remote: int, local: int, at: tuple[int, int, b
 
 
 @kernel
-def _describe(context: Any, local: int, remote: int, nbytes: int) -> int:
+def _describe(context: Context, local: int, remote: int, nbytes: int) -> int:
     """Write the local and the remote ``struct iovec``; return their address."""
     vectors: int = context.scratch
     store_release(vectors, local)
@@ -62,7 +63,7 @@ def _describe(context: Any, local: int, remote: int, nbytes: int) -> int:
 
 
 @kernel
-def _status_of(context: Any, peer: Any, error: int, local: tuple[int, int, bool]) -> int:
+def _status_of(context: Context, peer: Peer, error: int, local: tuple[int, int, bool]) -> int:
     """Translate an errno to a status. ``local`` is (address, length, is the source)."""
     if error == errno.ESRCH:
         return GONE
@@ -86,14 +87,16 @@ def _is_there(addr: int, nbytes: int, advice: int) -> bool:
 
 
 @kernel
-def _is_dead(context: Any, pidfd: int) -> bool:
+def _is_dead(context: Context, pidfd: int) -> bool:
     descriptor = context.scratch + 40
     store_release(descriptor, (pidfd & 0xFFFFFFFF) | (_POLLIN << 32))
     return bool(_poll(descriptor, np.uint64(1), np.int32(0)) > 0)
 
 
 @kernel
-def fetch_own(context: Any, source: int, target: int, nbytes: int) -> bool:
+def fetch_own(
+    context: Context, source: Address[bytes], target: Address[bytes], nbytes: int
+) -> bool:
     """Copy from this process's registered memory; return False if it is inaccessible."""
     if nbytes == 0 or not context.reaches_itself:
         copy(target, source, nbytes)
@@ -103,7 +106,9 @@ def fetch_own(context: Any, source: int, target: int, nbytes: int) -> bool:
 
 
 @kernel
-def store_own(context: Any, source: int, target: int, nbytes: int) -> bool:
+def store_own(
+    context: Context, source: Address[bytes], target: Address[bytes], nbytes: int
+) -> bool:
     """Copy to this process's registered memory; return False if it is inaccessible."""
     if nbytes == 0 or not context.reaches_itself:
         copy(target, source, nbytes)

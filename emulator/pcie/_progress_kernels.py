@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from emulator.pcie import _completion_kernels as completions
 from emulator.pcie import _sleep_kernels as sleeping
 from emulator.pcie import layout
@@ -20,7 +18,7 @@ _SEND_WITH_IMM = int(WrOpcode.SEND_WITH_IMM)
 
 
 @kernel
-def _flush(context: Any, qp: Any) -> int:
+def _flush(context: layout.Context, qp: layout.Qp) -> int:
     """Flush a failed queue pair's requests, and notify the peer."""
     moved = completions.flush(context, qp)
     if qp.attached:
@@ -29,7 +27,7 @@ def _flush(context: Any, qp: Any) -> int:
 
 
 @shared_kernel
-def send_turn(context: Any, qp: Any) -> int:
+def send_turn(context: layout.Context, qp: layout.Qp) -> int:
     """Execute posted sends for one quantum, and complete the finished ones."""
     if qp.state == QpState.ERR.value:
         return _flush(context, qp)
@@ -44,7 +42,7 @@ def send_turn(context: Any, qp: Any) -> int:
 
 
 @kernel
-def _turn(context: Any, qp: Any) -> int:
+def _turn(context: layout.Context, qp: layout.Qp) -> int:
     if qp.state == QpState.ERR.value:
         return _flush(context, qp)
     if not qp.attached:
@@ -66,7 +64,7 @@ def _turn(context: Any, qp: Any) -> int:
 
 
 @shared_kernel
-def progress(context: Any) -> int:
+def progress(context: layout.Context) -> int:
     """Serve queue pairs for up to ``PROGRESS_BYTES``; return 1 if there was work. Return ``FAULT``
     while an exception from ``_attend`` awaits ``take_fault``."""
     worked = _attend(context)
@@ -91,7 +89,7 @@ def progress(context: Any) -> int:
 
 
 @kernel
-def _attend(context: Any) -> int:
+def _attend(context: layout.Context) -> int:
     """Call Python to handle control messages and dead peers when due; return 1 if it had work."""
     context.ticks += 1
     eager = context.attend_due or context.unattached
@@ -112,7 +110,7 @@ def _attend(context: Any) -> int:
 
 
 @kernel
-def _is_taking_awaited(context: Any) -> bool:
+def _is_taking_awaited(context: layout.Context) -> bool:
     """Whether a request is stalled, or a READ or WRITE must wait for a peer to empty its ring."""
     for index in range(context.live_count):
         qp = layout.qp_at(context.qps, load_acquire(context.live + 8 * index))
@@ -128,7 +126,7 @@ def _is_taking_awaited(context: Any) -> bool:
 
 
 @kernel
-def prepare_sleep(context: Any, patient: bool) -> bool:
+def prepare_sleep(context: layout.Context, patient: bool) -> bool:
     """Announce a sleep and return True, unless there is work. ``patient``: see ``VerbCalls``."""
     if context.closed or completions.any_unpolled(context):
         return False

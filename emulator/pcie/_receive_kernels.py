@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from emulator.pcie import _ring_kernels as ring
 from emulator.pcie import layout
 from emulator.pcie._access_kernels import opens
@@ -11,6 +9,7 @@ from emulator.pcie._bounce_kernels import serve
 from emulator.pcie._completion_kernels import enter_error, has_room, push
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.rawmem import copy
+from kvlane.kernels.native.records import Address
 from kvlane.transport.verbs.enums import AccessFlags, QpState, WcFlags, WcOpcode, WcStatus, WrOpcode
 from kvlane.transport.verbs.records import RECV_WR
 
@@ -28,7 +27,7 @@ _NOTHING = -1
 
 
 @kernel
-def enqueue(qp: Any, requests: int, count: int) -> None:
+def enqueue(qp: layout.Qp, requests: Address[bytes], count: int) -> None:
     """Append receives. The caller has checked for room."""
     for index in range(count):
         at = qp.rq + ((qp.rq_tail + index) % qp.rq_depth) * _WR_BYTES
@@ -37,7 +36,7 @@ def enqueue(qp: Any, requests: int, count: int) -> None:
 
 
 @kernel
-def receive(context: Any, qp: Any) -> int:
+def receive(context: layout.Context, qp: layout.Qp) -> int:
     """Receive for one quantum; return the work done, measured in bytes."""
     moved = 0
     while moved < layout.QUANTUM_BYTES and qp.state != QpState.ERR.value:
@@ -49,7 +48,7 @@ def receive(context: Any, qp: Any) -> int:
 
 
 @kernel
-def _take_fragment(context: Any, qp: Any) -> int:
+def _take_fragment(context: layout.Context, qp: layout.Qp) -> int:
     """Receive one fragment; return its length, or ``_NOTHING``."""
     ready = ring.available(qp.inbound, qp.rx_head)
     if ready == 0:
@@ -85,7 +84,7 @@ def _take_fragment(context: Any, qp: Any) -> int:
 
 
 @kernel
-def _fits_message(qp: Any, kind: int, nbytes: int) -> bool:
+def _fits_message(qp: layout.Qp, kind: int, nbytes: int) -> bool:
     """Begin or continue a message; return False if the fragment is invalid at this point."""
     if qp.rx_total == layout.NO_MESSAGE:
         total = ring.header_word(qp.inbound, qp.rx_head, _TOTAL)
@@ -103,7 +102,7 @@ def _fits_message(qp: Any, kind: int, nbytes: int) -> bool:
 
 
 @kernel
-def _refuse(context: Any, qp: Any, status: int, verdict: int) -> int:
+def _refuse(context: layout.Context, qp: layout.Qp, status: int, verdict: int) -> int:
     """Fail the oldest receive and both queue pairs. The message stays in the ring."""
     push(
         context,
@@ -118,7 +117,7 @@ def _refuse(context: Any, qp: Any, status: int, verdict: int) -> int:
 
 
 @kernel
-def _complete(context: Any, qp: Any, wr_id: int) -> None:
+def _complete(context: layout.Context, qp: layout.Qp, wr_id: int) -> None:
     by_write = qp.rx_kind == _WRITE_WITH_IMM
     wc = push(context, qp, wr_id, _SUCCESS, _RECV_WITH_IMM if by_write else WcOpcode.RECV.value)
     wc.byte_len = qp.rx_total

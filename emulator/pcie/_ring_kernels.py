@@ -6,10 +6,13 @@ its head in private memory, and publishes a copy; the other side's copy is check
 
 from __future__ import annotations
 
+from typing import Any
+
 from emulator.pcie import layout
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.atomics import load_acquire, store_release
 from kvlane.kernels.native.rawmem import copy
+from kvlane.kernels.native.records import Address
 
 _MASK = layout.RING_BYTES - 1
 BROKEN = -1
@@ -23,14 +26,14 @@ def footprint(nbytes: int) -> int:
 
 
 @kernel
-def has_space(channel: int, tail: int, nbytes: int) -> bool:
+def has_space(channel: Address[Any], tail: int, nbytes: int) -> bool:
     """Whether a fragment fits at ``tail``. An invalid head counts as a full ring."""
     used = tail - load_acquire(channel + layout.CHANNEL_HEAD)
     return bool(0 <= used <= layout.RING_BYTES - footprint(nbytes))
 
 
 @kernel
-def taken(channel: int, known: int, tail: int) -> int:
+def taken(channel: Address[Any], known: int, tail: int) -> int:
     """Return the receiver's head, or ``BROKEN`` if it is outside ``known`` to ``tail``."""
     head = load_acquire(channel + layout.CHANNEL_HEAD)
     return int(head) if known <= head <= tail else BROKEN
@@ -44,7 +47,13 @@ def content(channel: int, head: int, nbytes: int) -> tuple[int, int]:
 
 
 @kernel
-def put(channel: int, tail: int, header: tuple[int, int, int], source: int, nbytes: int) -> int:
+def put(
+    channel: Address[bytes],
+    tail: int,
+    header: tuple[int, int, int],
+    source: Address[bytes],
+    nbytes: int,
+) -> int:
     """Append and publish a fragment that fits; return the new tail."""
     target, first = begin(channel, tail, header, nbytes)
     copy(target, source, first)
@@ -53,7 +62,9 @@ def put(channel: int, tail: int, header: tuple[int, int, int], source: int, nbyt
 
 
 @kernel
-def begin(channel: int, tail: int, header: tuple[int, int, int], nbytes: int) -> tuple[int, int]:
+def begin(
+    channel: Address[Any], tail: int, header: tuple[int, int, int], nbytes: int
+) -> tuple[int, int]:
     """Write a fragment's ``header`` (kind, message length, immediate); return its ``content``."""
     at = channel + layout.CHANNEL_RING + (tail & _MASK)
     store_release(at, header[0])
@@ -64,7 +75,7 @@ def begin(channel: int, tail: int, header: tuple[int, int, int], nbytes: int) ->
 
 
 @kernel
-def publish(channel: int, tail: int, nbytes: int) -> int:
+def publish(channel: Address[Any], tail: int, nbytes: int) -> int:
     """Make the begun fragment visible to the receiver; return the new tail."""
     end = tail + footprint(nbytes)
     store_release(channel + layout.CHANNEL_TAIL, end)
@@ -72,7 +83,7 @@ def publish(channel: int, tail: int, nbytes: int) -> int:
 
 
 @kernel
-def available(channel: int, head: int) -> int:
+def available(channel: Address[Any], head: int) -> int:
     """Return the number of unread bytes, or ``BROKEN`` if the sender's tail is invalid."""
     count = load_acquire(channel + layout.CHANNEL_TAIL) - head
     if 0 <= count <= layout.RING_BYTES and count % layout.RING_HEADER_BYTES == 0:
@@ -81,13 +92,13 @@ def available(channel: int, head: int) -> int:
 
 
 @kernel
-def header_word(channel: int, head: int, index: int) -> int:
+def header_word(channel: Address[Any], head: int, index: int) -> int:
     """A word of the fragment's header: kind, message length, fragment length, immediate data."""
     return int(load_acquire(channel + layout.CHANNEL_RING + (head & _MASK) + 8 * index))
 
 
 @kernel
-def take(channel: int, head: int, target: int, nbytes: int) -> int:
+def take(channel: Address[bytes], head: int, target: Address[bytes], nbytes: int) -> int:
     """Copy out and free a fragment whose length was checked; return the new head."""
     source, first = content(channel, head, nbytes)
     copy(target, source, first)
@@ -96,7 +107,7 @@ def take(channel: int, head: int, target: int, nbytes: int) -> int:
 
 
 @kernel
-def skip(channel: int, head: int, nbytes: int) -> int:
+def skip(channel: Address[Any], head: int, nbytes: int) -> int:
     """Free a fragment; return the new head."""
     end = head + footprint(nbytes)
     store_release(channel + layout.CHANNEL_HEAD, end)

@@ -13,8 +13,9 @@ from emulator.pcie._completion_kernels import GONE, believable, end_oldest, fail
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.atomics import load_acquire
 from kvlane.kernels.native.rawmem import copy
+from kvlane.kernels.native.records import Address
 from kvlane.transport.verbs.enums import AccessFlags, SendFlags, WcStatus, WrOpcode
-from kvlane.transport.verbs.records import SEND_WR
+from kvlane.transport.verbs.records import SEND_WR, SendWr
 
 _WR_BYTES = int(SEND_WR.itemsize)
 _ENTRY_BYTES = int(layout.SEND_ENTRY.itemsize)
@@ -26,7 +27,7 @@ _READ = int(WrOpcode.RDMA_READ)
 
 
 @kernel
-def refusal(requests: int, count: int) -> int:
+def refusal(requests: Address[SendWr], count: int) -> int:
     """Return the ``Fault`` that forbids posting these requests, or 0."""
     for index in range(count):
         wr = layout.send_wr_at(requests, index)
@@ -40,7 +41,7 @@ def refusal(requests: int, count: int) -> int:
 
 
 @kernel
-def enqueue(qp: Any, requests: int, count: int) -> None:
+def enqueue(qp: layout.Qp, requests: Address[bytes], count: int) -> None:
     """Append requests. The caller has checked for room."""
     for index in range(count):
         entry = layout.send_entry_at(qp.sq, (qp.sq_tail + index) % qp.sq_depth)
@@ -52,7 +53,7 @@ def enqueue(qp: Any, requests: int, count: int) -> None:
 
 
 @kernel
-def execute(context: Any, qp: Any) -> int:
+def execute(context: layout.Context, qp: layout.Qp) -> int:
     """Execute requests for one quantum; return the work done, measured in bytes."""
     moved = 0
     while qp.sq_next < qp.sq_tail and not qp.halted and moved < layout.QUANTUM_BYTES:
@@ -65,7 +66,7 @@ def execute(context: Any, qp: Any) -> int:
 
 
 @kernel
-def _step(context: Any, qp: Any, entry: Any) -> int:
+def _step(context: layout.Context, qp: layout.Qp, entry: Any) -> int:
     """Execute one chunk or fragment of a request; return its length, or ``STALLED``."""
     # Check the key for each chunk, because the region may have been closed meanwhile.
     if qp.sq_offset < entry.length:
@@ -83,7 +84,7 @@ def _step(context: Any, qp: Any, entry: Any) -> int:
 
 
 @kernel
-def _halt(qp: Any, entry: Any, status: int) -> int:
+def _halt(qp: layout.Qp, entry: Any, status: int) -> int:
     """Mark the request as failed and stop the queue. Earlier requests complete first."""
     entry.status = status
     qp.halted = 1
@@ -92,13 +93,13 @@ def _halt(qp: Any, entry: Any, status: int) -> int:
 
 
 @kernel
-def _advance(qp: Any) -> None:
+def _advance(qp: layout.Qp) -> None:
     qp.sq_next += 1
     qp.sq_offset = 0
 
 
 @kernel
-def _move_chunk(context: Any, qp: Any, entry: Any) -> int:
+def _move_chunk(context: layout.Context, qp: layout.Qp, entry: Any) -> int:
     nbytes = min(layout.CHUNK_BYTES, entry.length - qp.sq_offset)
     writes = entry.opcode != _READ
     peer = layout.peer_at(context.peers, qp.peer)
@@ -131,7 +132,7 @@ def _move_chunk(context: Any, qp: Any, entry: Any) -> int:
 
 
 @kernel
-def _bounce_chunk(context: Any, qp: Any, peer: Any, entry: Any) -> int:
+def _bounce_chunk(context: layout.Context, qp: layout.Qp, peer: layout.Peer, entry: Any) -> int:
     """Let the owner of the memory copy: see ``_bounce_kernels``."""
     # Shared memory is bounced only until its MAP message comes, which needs no warning.
     if peer.is_bounced == 0 and not peer.is_revocable and is_unshared(peer, entry):
@@ -143,7 +144,7 @@ def _bounce_chunk(context: Any, qp: Any, peer: Any, entry: Any) -> int:
 
 
 @kernel
-def _announce_write(context: Any, qp: Any, entry: Any) -> int:
+def _announce_write(context: layout.Context, qp: layout.Qp, entry: Any) -> int:
     """Send the immediate data of a finished WRITE, which consumes one of the peer's receives."""
     if not ring.has_space(qp.outbound, qp.tx_tail, 0):
         return STALLED
@@ -153,7 +154,7 @@ def _announce_write(context: Any, qp: Any, entry: Any) -> int:
 
 
 @kernel
-def _send_fragment(context: Any, qp: Any, entry: Any) -> int:
+def _send_fragment(context: layout.Context, qp: layout.Qp, entry: Any) -> int:
     nbytes = min(layout.FRAGMENT_BYTES, entry.length - qp.sq_offset)
     if not ring.has_space(qp.outbound, qp.tx_tail, nbytes):
         return STALLED
@@ -169,7 +170,7 @@ def _send_fragment(context: Any, qp: Any, entry: Any) -> int:
 
 
 @kernel
-def _sent(context: Any, qp: Any, entry: Any) -> int:
+def _sent(context: layout.Context, qp: layout.Qp, entry: Any) -> int:
     """Finish sending a message. It completes when the peer has taken it from the ring."""
     entry.ring_end = qp.tx_tail
     qp.news |= layout.News.MESSAGE.value
@@ -179,7 +180,7 @@ def _sent(context: Any, qp: Any, entry: Any) -> int:
 
 
 @kernel
-def retire(context: Any, qp: Any) -> int:
+def retire(context: layout.Context, qp: layout.Qp) -> int:
     """Complete finished requests in order; return their count."""
     if qp.sq_done == qp.sq_tail:
         return 0

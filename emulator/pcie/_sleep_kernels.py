@@ -8,12 +8,19 @@ fill the sender's buffer.
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
 from numba import types
 
-from emulator.pcie.layout import BOARD_SLEEPING, SLEEPING_BITS, News, Sleeping, peer_at
+from emulator.pcie.layout import (
+    BOARD_SLEEPING,
+    SLEEPING_BITS,
+    Context,
+    News,
+    Peer,
+    Qp,
+    Sleeping,
+    peer_at,
+)
 from kvlane.kernels.jit import external, kernel
 from kvlane.kernels.native._clock_kernels import SCRATCH_WORDS, monotonic_ns
 from kvlane.kernels.native._eventfd_kernels import ring, silence
@@ -45,7 +52,7 @@ _epoll_wait = external(
 
 
 @kernel
-def notify(context: Any, qp: Any) -> None:
+def notify(context: Context, qp: Qp) -> None:
     """Wake a sleeping peer if the queue pair has news that the peer waits for."""
     news = qp.news
     if news == 0:
@@ -61,7 +68,7 @@ def notify(context: Any, qp: Any) -> None:
 
 
 @kernel
-def _ring_for(context: Any, peer: Any, sleep_number: int) -> bool:
+def _ring_for(context: Context, peer: Peer, sleep_number: int) -> bool:
     """Ring the peer's bell once per sleep; return False if sending failed."""
     if peer.rung_for == sleep_number:
         return True
@@ -81,14 +88,14 @@ def _ring_for(context: Any, peer: Any, sleep_number: int) -> bool:
 
 
 @kernel
-def kick(context: Any) -> None:
+def kick(context: Context) -> None:
     """Wake this process's threads that sleep on the device."""
     if context.sleepers != 0:
         ring(context.kick_fd, context.scratch + 64)
 
 
 @kernel
-def begin_sleep(context: Any, patient: bool) -> None:
+def begin_sleep(context: Context, patient: bool) -> None:
     """Announce a sleeper on the board. The caller must check for work afterwards."""
     alone = context.sleepers == 0
     wish = Sleeping.FOR_MESSAGES.value if patient and alone else _FOR_ANYTHING
@@ -102,7 +109,7 @@ def begin_sleep(context: Any, patient: bool) -> None:
 
 
 @kernel
-def end_sleep(context: Any, readable: int) -> None:
+def end_sleep(context: Context, readable: int) -> None:
     """Unregister a sleeper. The last one drains ``readable``; leftovers cause a spare wake-up."""
     context.sleepers -= 1
     if readable & _ATTEND or context.backlog_due_ns != 0 or context.remarks:
@@ -121,7 +128,7 @@ def end_sleep(context: Any, readable: int) -> None:
 
 
 @kernel
-def doze(context: Any, timeout_ns: int, wake_fd: int) -> int:
+def doze(context: Context, timeout_ns: int, wake_fd: int) -> int:
     """Wait for input or a timeout; return a mask of readable descriptors. Needs no lock."""
     descriptors = stack_words(_POLLED)
     watch(descriptors, 0, context.attend_fd)
@@ -137,13 +144,13 @@ def doze(context: Any, timeout_ns: int, wake_fd: int) -> int:
 
 
 @kernel
-def is_backlog_due(context: Any) -> bool:
+def is_backlog_due(context: Context) -> bool:
     """Whether it is time to retry control messages that found a peer's socket full."""
     due_ns = context.backlog_due_ns
     return bool(due_ns != 0 and monotonic_ns(context.scratch + _CLOCK_SCRATCH) >= due_ns)
 
 
 @kernel
-def is_attention_due(context: Any) -> bool:
+def is_attention_due(context: Context) -> bool:
     """Whether a control message has arrived or a peer has died."""
     return bool(_epoll_wait(np.int32(context.attend_fd), context.scratch + 128, 1, 0) > 0)

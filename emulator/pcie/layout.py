@@ -6,11 +6,14 @@ All fields are 64-bit integers. A word that a peer can write is read once and th
 from __future__ import annotations
 
 from enum import IntEnum, IntFlag
+from typing import Any
 
 import numpy as np
 
-from kvlane.kernels.native.rawmem import record_accessor
-from kvlane.transport.verbs.records import RECV_WR, SEND_WR, WC
+from emulator.pcie._channel_kernels import Channels
+from kvlane.kernels.native.rawmem import accessor, record_accessor
+from kvlane.kernels.native.records import Address, Function, dtype_of, field
+from kvlane.transport.verbs.records import SEND_WR, RecvWr, SendWr, Wc
 
 PAGE_BYTES = 4096
 CACHE_LINE_BYTES = 64
@@ -29,17 +32,18 @@ NO_MAP = -1
 HIDDEN_BOARD = 0
 """The board address in a revocable device's CONNECT. The probe at it fails, so peers bounce."""
 
-REGION = np.dtype(
-    [
-        ("key", "i8"),  # 0 if unused; written last and cleared first
-        ("addr", "i8"),  # in the owner's process
-        ("length", "i8"),
-        ("access", "i8"),  # AccessFlags
-        ("map_id", "i8"),  # shared memory that it lies in, or NO_MAP
-        ("map_offset", "i8"),
-        ("_spare", "i8", 2),
-    ]
-)
+
+class Region:
+    key: int  # 0 if unused; written last and cleared first
+    addr: int  # in the owner's process
+    length: int
+    access: int  # AccessFlags
+    map_id: int  # shared memory that it lies in, or NO_MAP
+    map_offset: int
+    _spare: Any = field(("i8", 2))
+
+
+REGION = dtype_of(Region)
 REGION_MAP_ID = 32
 """Offset of ``map_id``."""
 BOARD_BYTES = BOARD_REGIONS + REGION_CAPACITY * REGION.itemsize
@@ -127,134 +131,145 @@ MAX_WAITING_MESSAGES = MAP_CAPACITY + QUEUE_CAPACITY
 MESSAGES_PER_TURN = 256
 """Control messages handled per call of ``attend``."""
 
-CONTEXT = np.dtype(
-    [
-        ("live_count", "i8"),
-        ("live", "i8"),  # address of the indices of open queue pairs
-        ("cursor", "i8"),  # position in ``live`` of the next queue pair to serve
-        ("qps", "i8"),
-        ("cqs", "i8"),
-        ("cq_count", "i8"),  # entries of cqs that were ever used
-        ("peers", "i8"),
-        ("board", "i8"),
-        ("pid", "i8"),
-        ("reaches_itself", "i8"),  # 1: process_vm_readv and writev are permitted on this process
-        ("channels", "i8"),  # address of the DMA channels' record
-        ("closed", "i8"),
-        ("ticks", "i8"),  # calls of progress
-        ("posted_bytes", "i8"),  # carried out by posts since the last progress
-        ("attend", "i8"),  # function that handles control messages and deaths
-        ("attend_due", "i8"),
-        ("forbids_python", "i8"),  # the argument of the last ``progress``
-        ("attend_fd", "i8"),  # epoll of the control socket and of peers' pidfds
-        ("unattached", "i8"),  # connected queue pairs that wait for their peer
-        ("backlog_due_ns", "i8"),  # when to retry queued control messages; 0 if none
-        ("has_fault", "i8"),  # 1: an exception from ``attend`` awaits ``take_fault``
-        ("remarks", "i8"),  # 1: a warning about bouncing must be logged
-        ("bell_fd", "i8"),
-        ("kick_fd", "i8"),  # eventfd that wakes sleepers of this process
-        ("sleepers", "i8"),
-        ("wanted", "i8"),  # address of the count of threads that wait for the lock
-        ("scratch", "i8"),  # address of SCRATCH_WORDS words
-        ("fault", "i8"),  # Fault
-        ("tx_bytes", "i8"),
-        ("rx_bytes", "i8"),
-        ("tx_messages", "i8"),
-        ("rx_messages", "i8"),
-        ("rdma_writes", "i8"),
-        ("rdma_reads", "i8"),
-        ("bounced_bytes", "i8"),  # part of tx_bytes and rx_bytes, counted by the requester
-        ("bells_rung", "i8"),
-        ("sleeps", "i8"),
-        ("sleep_number", "i8"),  # serial number of the current or last sleep
-        ("offers_refused", "i8"),  # CONNECTs that this device refused
-        ("connects_refused", "i8"),  # this device's CONNECTs that a peer refused
-        ("messages_dropped", "i8"),  # invalid messages, and those that lost their descriptors
-    ]
-)
+
+class Context:
+    live_count: int
+    live: Address[Any]  # the indices of open queue pairs
+    cursor: int  # position in ``live`` of the next queue pair to serve
+    qps: Address[Qp]
+    cqs: Address[Cq]
+    cq_count: int  # entries of cqs that were ever used
+    peers: Address[Peer]
+    board: Address[Any]
+    pid: int
+    reaches_itself: int  # 1: process_vm_readv and writev are permitted on this process
+    channels: Address[Channels]  # the DMA channels' record
+    closed: int
+    ticks: int  # calls of progress
+    posted_bytes: int  # carried out by posts since the last progress
+    attend: Address[Function]  # function that handles control messages and deaths
+    attend_due: int
+    forbids_python: int  # the argument of the last ``progress``
+    attend_fd: int  # epoll of the control socket and of peers' pidfds
+    unattached: int  # connected queue pairs that wait for their peer
+    backlog_due_ns: int  # when to retry queued control messages; 0 if none
+    has_fault: int  # 1: an exception from ``attend`` awaits ``take_fault``
+    remarks: int  # 1: a warning about bouncing must be logged
+    bell_fd: int
+    kick_fd: int  # eventfd that wakes sleepers of this process
+    sleepers: int
+    wanted: Address[int]  # the count of threads that wait for the lock
+    scratch: Address[int]  # SCRATCH_WORDS words
+    fault: int  # Fault
+    tx_bytes: int
+    rx_bytes: int
+    tx_messages: int
+    rx_messages: int
+    rdma_writes: int
+    rdma_reads: int
+    bounced_bytes: int  # part of tx_bytes and rx_bytes, counted by the requester
+    bells_rung: int
+    sleeps: int
+    sleep_number: int  # serial number of the current or last sleep
+    offers_refused: int  # CONNECTs that this device refused
+    connects_refused: int  # this device's CONNECTs that a peer refused
+    messages_dropped: int  # invalid messages, and those that lost their descriptors
+
+
+CONTEXT = dtype_of(Context)
 _CONTEXT_FIELDS = tuple(CONTEXT.names or ())
 COUNTERS = _CONTEXT_FIELDS[_CONTEXT_FIELDS.index("tx_bytes") :]
 SCRATCH_WORDS = 32
 
-QP = np.dtype(
-    [
-        ("state", "i8"),  # QpState
-        ("attached", "i8"),
-        ("inbound", "i8"),  # address of the own channel
-        ("outbound", "i8"),  # address of the peer's
-        ("rx_head", "i8"),
-        ("rq_head", "i8"),
-        ("rq_tail", "i8"),
-        ("sq_done", "i8"),  # requests before this have ended
-        ("sq_next", "i8"),  # the next to carry out
-        ("sq_tail", "i8"),  # the next to post
-        ("number", "i8"),
-        ("cq", "i8"),
-        ("peer", "i8"),
-        ("remote_number", "i8"),
-        ("tx_head", "i8"),  # last validated head of the peer's ring
-        ("tx_tail", "i8"),
-        ("put_end", "i8"),  # the peer's head when it has carried out every PUT; 0: it has
-        ("get_end", "i8"),  # the peer's head when it has carried out the oldest GET; 0: none
-        ("gets_asked", "i8"),
-        ("gets_collected", "i8"),
-        ("ask_next", "i8"),  # the request that the next GET belongs to
-        ("ask_offset", "i8"),  # bytes of that request that have been asked for
-        ("awaited_map", "i8"),  # 1 + ID of the last mapping that a request waited for
-        ("active", "i8"),
-        ("news", "i8"),  # News
-        ("halted", "i8"),  # 1: a request has failed; none after it is carried out
-        ("sq_offset", "i8"),  # bytes of request sq_next that are done
-        ("sq", "i8"),
-        ("sq_depth", "i8"),
-        ("rq", "i8"),
-        ("rq_depth", "i8"),
-        ("rx_offset", "i8"),  # bytes of the message under way that have come
-        ("rx_total", "i8"),  # its length; NO_MESSAGE between messages
-        ("rx_kind", "i8"),
-        ("rx_imm", "i8"),
-    ]
-)
+
+class Qp:
+    state: int  # QpState
+    attached: int
+    inbound: Address[bytes]  # the own channel
+    outbound: Address[bytes]  # the peer's
+    rx_head: int
+    rq_head: int
+    rq_tail: int
+    sq_done: int  # requests before this have ended
+    sq_next: int  # the next to carry out
+    sq_tail: int  # the next to post
+    number: int
+    cq: int
+    peer: int
+    remote_number: int
+    tx_head: int  # last validated head of the peer's ring
+    tx_tail: int
+    put_end: int  # the peer's head when it has carried out every PUT; 0: it has
+    get_end: int  # the peer's head when it has carried out the oldest GET; 0: none
+    gets_asked: int
+    gets_collected: int
+    ask_next: int  # the request that the next GET belongs to
+    ask_offset: int  # bytes of that request that have been asked for
+    awaited_map: int  # 1 + ID of the last mapping that a request waited for
+    active: int
+    news: int  # News
+    halted: int  # 1: a request has failed; none after it is carried out
+    sq_offset: int  # bytes of request sq_next that are done
+    sq: Address[bytes]
+    sq_depth: int
+    rq: Address[RecvWr]
+    rq_depth: int
+    rx_offset: int  # bytes of the message under way that have come
+    rx_total: int  # its length; NO_MESSAGE between messages
+    rx_kind: int
+    rx_imm: int
+
+
+QP = dtype_of(Qp)
 NO_MESSAGE = -1
 
-CQ = np.dtype(
-    [
-        ("handle", "i8"),  # 0: closed
-        ("ring", "i8"),
-        ("depth", "i8"),
-        ("head", "i8"),
-        ("tail", "i8"),
-    ]
-)
 
-PEER = np.dtype(
-    [
-        ("board", "i8"),  # 0 if unused
-        ("pid", "i8"),
-        ("maps", "i8"),  # address of MAP_CAPACITY records of MAP
-        ("pidfd", "i8"),
-        ("why_not_reached", "i8"),  # errno of process_vm_readv; 0: its memory is reached
-        ("is_revocable", "i8"),  # 1: the peer wants its memory bounced
-        ("is_bounced", "i8"),  # 1: the warning is due; 2: it was logged
-        ("bell_address", "i8"),  # address of its bell's sockaddr_un
-        ("bell_address_bytes", "i8"),
-        ("rung_for", "i8"),  # number of the peer's last sleep for which its bell was rung
-    ]
-)
+class Cq:
+    handle: int  # 0: closed
+    ring: Address[Wc]
+    depth: int
+    head: int
+    tail: int
 
-MAP = np.dtype([("address", "i8"), ("length", "i8")])
-"""Memory of a peer as this process has mapped it."""
+
+CQ = dtype_of(Cq)
+
+
+class Peer:
+    board: Address[Any]  # 0 if unused
+    pid: int
+    maps: Address[Map]  # MAP_CAPACITY records of MAP
+    pidfd: int
+    why_not_reached: int  # errno of process_vm_readv; 0: its memory is reached
+    is_revocable: int  # 1: the peer wants its memory bounced
+    is_bounced: int  # 1: the warning is due; 2: it was logged
+    bell_address: Address[Any]  # its bell's sockaddr_un
+    bell_address_bytes: int
+    rung_for: int  # number of the peer's last sleep for which its bell was rung
+
+
+PEER = dtype_of(Peer)
+
+
+class Map:
+    """Memory of a peer as this process has mapped it."""
+
+    address: int
+    length: int
+
+
+MAP = dtype_of(Map)
 
 SEND_ENTRY = np.dtype([*SEND_WR.descr, ("ring_end", "i8"), ("status", "i8")])
 """A posted request. It is done when the peer's head reaches ``ring_end``; 0 for at once."""
 
-context_at = record_accessor(CONTEXT)
-qp_at = record_accessor(QP)
-cq_at = record_accessor(CQ)
-peer_at = record_accessor(PEER)
-map_at = record_accessor(MAP)
-region_at = record_accessor(REGION)
+context_at = accessor(Context)
+qp_at = accessor(Qp)
+cq_at = accessor(Cq)
+peer_at = accessor(Peer)
+map_at = accessor(Map)
+region_at = accessor(Region)
 send_entry_at = record_accessor(SEND_ENTRY)
-send_wr_at = record_accessor(SEND_WR)
-recv_at = record_accessor(RECV_WR)
-wc_at = record_accessor(WC)
+send_wr_at = accessor(SendWr)
+recv_at = accessor(RecvWr)
+wc_at = accessor(Wc)

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from emulator.roce import state
 from emulator.roce._completion_kernels import enter_error, push_event, tell_failure
 from emulator.roce._psn_kernels import packets_of, psn_add, psn_diff
@@ -22,7 +20,7 @@ NAK_OPERATION = _NAK_CLASS | int(NakCode.REMOTE_OPERATIONAL_ERROR)
 
 
 @kernel
-def owe_ack(qp: Any, psn: int) -> None:
+def owe_ack(qp: state.Qp, psn: int) -> None:
     """Schedule an ACK. It replaces a pending ACK, which it covers."""
     if qp.kind == QpType.RC.value and qp.answer != state.ANSWER_NAK:
         qp.answer = state.ANSWER_ACK
@@ -31,7 +29,7 @@ def owe_ack(qp: Any, psn: int) -> None:
 
 
 @kernel
-def owe_nak(qp: Any, psn: int, syndrome: int) -> None:
+def owe_nak(qp: state.Qp, psn: int, syndrome: int) -> None:
     """Schedule a NAK; later packets get no answer until the expected PSN arrives."""
     qp.answer = state.ANSWER_NAK
     qp.answer_psn = psn
@@ -40,7 +38,7 @@ def owe_nak(qp: Any, psn: int, syndrome: int) -> None:
 
 
 @kernel
-def refuse(nic: Any, qp: Any, psn: int, syndrome: int) -> None:
+def refuse(nic: state.Nic, qp: state.Qp, psn: int, syndrome: int) -> None:
     """Refuse a faulty request (IBTA 1.7 section 9.9.3). RC sends a NAK and enters ERR (class C); UC
     silently drops the rest of the message (class D)."""
     tell_failure(nic, state.Failure.REQUEST.value, qp, syndrome - _NAK_CLASS)
@@ -59,14 +57,14 @@ def refuse(nic: Any, qp: Any, psn: int, syndrome: int) -> None:
 
 
 @kernel
-def answered_by_response(qp: Any) -> None:
+def answered_by_response(qp: state.Qp) -> None:
     """Cancel the pending ACK, because a queued response acknowledges all earlier requests."""
     if qp.answer == state.ANSWER_ACK:
         qp.answer = state.ANSWER_NONE
 
 
 @kernel
-def may_queue(qp: Any, repeated: bool) -> bool:
+def may_queue(qp: state.Qp, repeated: bool) -> bool:
     """Return whether the job ring has room for one more new or repeated request."""
     if repeated:
         repeated_jobs = qp.job_tail - qp.job_head - qp.new_jobs
@@ -75,7 +73,7 @@ def may_queue(qp: Any, repeated: bool) -> bool:
 
 
 @kernel
-def _new_job(qp: Any, psn: int, repeated: bool) -> Any:
+def _new_job(qp: state.Qp, psn: int, repeated: bool) -> state.Job:
     """Insert a job in PSN order, the order in which the requester needs the responses. The caller
     has checked ``may_queue``."""
     index = qp.job_tail
@@ -96,7 +94,7 @@ def _new_job(qp: Any, psn: int, repeated: bool) -> Any:
 
 
 @kernel
-def queue_read(qp: Any, psn: int, addr: int, rkey: int, length: int, repeated: bool) -> bool:
+def queue_read(qp: state.Qp, psn: int, addr: int, rkey: int, length: int, repeated: bool) -> bool:
     """Queue a READ's response, replacing a job with overlapping PSNs; False without room."""
     packets = packets_of(length, qp.mtu)
     index = qp.job_head
@@ -122,7 +120,7 @@ def queue_read(qp: Any, psn: int, addr: int, rkey: int, length: int, repeated: b
 
 
 @kernel
-def queue_answer(qp: Any, psn: int, kind: int, value: int, repeated: bool) -> None:
+def queue_answer(qp: state.Qp, psn: int, kind: int, value: int, repeated: bool) -> None:
     """Queue a one-packet response, unless the ring is full or already holds it.
 
     With two copies queued, the first would let the requester send a new request while the second

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
 
 from emulator.roce._completion_kernels import complete_send, fail_send
@@ -17,7 +15,7 @@ from emulator.roce._requester_kernels import (
     spend_retry,
     wants_response,
 )
-from emulator.roce.state import counters_at, wqe_at
+from emulator.roce.state import Nic, Qp, counters_at, wqe_at
 from emulator.wire._byte_kernels import get_be64
 from emulator.wire._icrc_kernels import continued_sum
 from emulator.wire.aeth import RNR_TIMER_NS, NakCode, SyndromeClass
@@ -39,7 +37,7 @@ _sums_at = array_accessor(np.dtype(np.uint32))
 
 
 @kernel
-def _skip_to_head(nic: Any, qp: Any) -> None:
+def _skip_to_head(nic: Nic, qp: Qp) -> None:
     """Skip the retransmission of packets that have been acknowledged in the meantime."""
     if qp.sq_next < qp.sq_head:
         qp.sq_next = qp.sq_head
@@ -54,7 +52,7 @@ def _skip_to_head(nic: Any, qp: Any) -> None:
 
 
 @kernel
-def ack_through(nic: Any, qp: Any, psn: int, now: int) -> bool:
+def ack_through(nic: Nic, qp: Qp, psn: int, now: int) -> bool:
     """Complete all requests up to ``psn`` (IBTA 1.7 section 9.7.5.1.1); return False at a READ or
     atomic, which only its own response can complete."""
     before = qp.una_psn
@@ -90,7 +88,7 @@ def ack_through(nic: Any, qp: Any, psn: int, now: int) -> bool:
 
 
 @kernel
-def _implied_nak(nic: Any, qp: Any) -> None:
+def _implied_nak(nic: Nic, qp: Qp) -> None:
     """Retransmit because a response is missing, but only once until there is progress."""
     if qp.went_back != 0:
         return
@@ -101,7 +99,7 @@ def _implied_nak(nic: Any, qp: Any) -> None:
 
 
 @kernel
-def _on_rnr_nak(nic: Any, qp: Any, timer_code: int, now: int) -> None:
+def _on_rnr_nak(nic: Nic, qp: Qp, timer_code: int, now: int) -> None:
     """Handle an RNR NAK: wait for the time that the peer names, then retransmit."""
     counters_at(nic.counters, 0).rnr_nak_retry_err += 1
     qp.met_rnr = 1
@@ -119,7 +117,7 @@ def _on_rnr_nak(nic: Any, qp: Any, timer_code: int, now: int) -> None:
 
 
 @kernel
-def _on_nak(nic: Any, qp: Any, code: int) -> None:
+def _on_nak(nic: Nic, qp: Qp, code: int) -> None:
     """Handle a NAK: retransmit after a sequence error, otherwise fail the oldest request."""
     counters = counters_at(nic.counters, 0)
     if code == NakCode.PSN_SEQUENCE_ERROR.value:
@@ -139,7 +137,7 @@ def _on_nak(nic: Any, qp: Any, code: int) -> None:
 
 
 @kernel
-def _refuses_head(qp: Any, psn: int) -> bool:
+def _refuses_head(qp: Qp, psn: int) -> bool:
     """Return whether ``psn`` belongs to the oldest request; a READ spans several PSNs."""
     if qp.sq_head >= qp.sq_tail:
         return False
@@ -150,7 +148,7 @@ def _refuses_head(qp: Any, psn: int) -> bool:
 
 
 @kernel
-def on_acknowledge(nic: Any, qp: Any, psn: int, syndrome: int, now: int) -> None:
+def on_acknowledge(nic: Nic, qp: Qp, psn: int, syndrome: int, now: int) -> None:
     """Handle an ACK, RNR NAK or NAK (IBTA 1.7 section 9.7.5.2)."""
     # Compare with high_psn, not next_psn: the peer can only acknowledge packets that were sent.
     if psn_diff(psn, qp.una_psn) < 0 or psn_diff(psn, qp.high_psn) >= 0:
@@ -175,7 +173,7 @@ def on_acknowledge(nic: Any, qp: Any, psn: int, syndrome: int, now: int) -> None
 
 
 @kernel
-def _next_response_is(nic: Any, qp: Any, psn: int, now: int) -> bool:
+def _next_response_is(nic: Nic, qp: Qp, psn: int, now: int) -> bool:
     """Return whether the oldest request waits for response ``psn``; retransmit after a gap."""
     if psn_diff(psn, qp.una_psn) < 0 or psn_diff(psn, qp.high_psn) >= 0:
         return False
@@ -193,7 +191,7 @@ def _next_response_is(nic: Any, qp: Any, psn: int, now: int) -> bool:
 
 
 @kernel
-def _finish_response(nic: Any, qp: Any, last_psn: int, psn: int, now: int) -> None:
+def _finish_response(nic: Nic, qp: Qp, last_psn: int, psn: int, now: int) -> None:
     """Count one response packet; the last one completes the request."""
     qp.una_psn = psn_add(psn, 1)
     if qp.read_packets > 0 and qp.sq_next > qp.sq_head:
@@ -207,7 +205,7 @@ def _finish_response(nic: Any, qp: Any, last_psn: int, psn: int, now: int) -> No
 
 
 @kernel
-def on_read_response(nic: Any, qp: Any, psn: int, frame: tuple[int, int, int], now: int) -> None:
+def on_read_response(nic: Nic, qp: Qp, psn: int, frame: tuple[int, int, int], now: int) -> None:
     """Handle a READ response packet, which also answers an ATOMIC WRITE or a FLUSH.
 
     ``frame`` is (address of the BTH, header bytes, payload bytes).
@@ -237,7 +235,7 @@ def on_read_response(nic: Any, qp: Any, psn: int, frame: tuple[int, int, int], n
 
 
 @kernel
-def on_atomic_response(nic: Any, qp: Any, psn: int, original: int, now: int) -> None:
+def on_atomic_response(nic: Nic, qp: Qp, psn: int, original: int, now: int) -> None:
     """Handle an atomic's response; ``original`` is the address of the old value, big-endian."""
     if not _next_response_is(nic, qp, psn, now):
         return

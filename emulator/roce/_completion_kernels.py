@@ -6,6 +6,7 @@ from typing import Any
 
 from emulator.roce import state
 from emulator.roce._mark_kernels import mark
+from emulator.roce.state import Cq, Event, Nic, Qp
 from kvlane.kernels.jit import kernel, shared_kernel
 from kvlane.kernels.native.calls import call
 from kvlane.transport.verbs.enums import (
@@ -20,14 +21,14 @@ from kvlane.transport.verbs.enums import (
 
 
 @kernel
-def tell_failure(nic: Any, failure: int, qp: Any, code: int) -> None:
+def tell_failure(nic: Nic, failure: int, qp: Qp, code: int) -> None:
     """Let a listener look at a failure while its operands are still in place."""
     if nic.on_failure != 0:
         call(nic.on_failure, failure, qp.qpn, code, 0)
 
 
 @kernel
-def push_cqe(nic: Any, cq_index: int, qp: Any, wr_id: int, status: int, opcode: int) -> Any:
+def push_cqe(nic: Nic, cq_index: int, qp: Qp, wr_id: int, status: int, opcode: int) -> Any:
     """Append a completion and return its record, so that the caller can fill in the rest.
 
     A full queue loses the completion and stays in error (IBTA 1.7 section 11.6.3.1, CQ overrun).
@@ -66,7 +67,7 @@ def push_cqe(nic: Any, cq_index: int, qp: Any, wr_id: int, status: int, opcode: 
 
 
 @kernel
-def wake_cq(nic: Any, cq: Any) -> None:
+def wake_cq(nic: Nic, cq: Cq) -> None:
     """Disarm the queue and mark it ready, so that its completion channel is notified once."""
     cq.armed = state.ARM_NONE
     if cq.ready == 0:
@@ -75,7 +76,7 @@ def wake_cq(nic: Any, cq: Any) -> None:
 
 
 @kernel
-def wake_solicited(nic: Any, cq_index: int) -> None:
+def wake_solicited(nic: Nic, cq_index: int) -> None:
     """Wake a queue that is armed for solicited completions (IBTA 1.7 section 9.2.3)."""
     cq = state.cq_at(nic.cqs, cq_index)
     if cq.armed == state.ARM_SOLICITED:
@@ -105,7 +106,7 @@ def wc_opcode_of(wr_opcode: int) -> int:
 
 
 @kernel
-def complete_send(nic: Any, qp: Any, status: int) -> None:
+def complete_send(nic: Nic, qp: Qp, status: int) -> None:
     """Complete the oldest send work request; an error is reported even if it is unsignaled."""
     wqe = state.wqe_at(qp.sq, qp.sq_head % qp.sq_size)
     if (
@@ -127,7 +128,7 @@ def complete_send(nic: Any, qp: Any, status: int) -> None:
 
 
 @kernel
-def complete_recv(nic: Any, qp: Any, status: int, opcode: int, byte_len: int) -> Any:
+def complete_recv(nic: Nic, qp: Qp, status: int, opcode: int, byte_len: int) -> Any:
     """Complete the receive in the inbox and return its completion."""
     rqe = state.rqe_at(qp.inbox, 0)
     qp.inbox_full = 0
@@ -139,14 +140,14 @@ def complete_recv(nic: Any, qp: Any, status: int, opcode: int, byte_len: int) ->
 
 
 @kernel
-def _flush_sends(nic: Any, qp: Any) -> None:
+def _flush_sends(nic: Nic, qp: Qp) -> None:
     while qp.sq_head < qp.sq_tail:
         complete_send(nic, qp, WcStatus.WR_FLUSH_ERR.value)
     qp.sq_next = qp.sq_head
 
 
 @kernel
-def _stop_sending(nic: Any, qp: Any) -> None:
+def _stop_sending(nic: Nic, qp: Qp) -> None:
     """Move a UC or UD queue pair to SQE, where it only receives. After a modify to RTS it continues
     with the PSN after the last one sent (IBTA 1.7 section 10.3.1.6)."""
     qp.state = QpState.SQE.value
@@ -155,7 +156,7 @@ def _stop_sending(nic: Any, qp: Any) -> None:
 
 
 @kernel
-def enter_error(nic: Any, qp: Any) -> None:
+def enter_error(nic: Nic, qp: Qp) -> None:
     """Move the queue pair to ERR and flush both queues in order (IBTA 1.7 section 10.3.1.7).
 
     READs that came before a refused request are still answered: the NAK acknowledges them. An SRQ
@@ -177,7 +178,7 @@ def enter_error(nic: Any, qp: Any) -> None:
 
 
 @kernel
-def stop_answering(qp: Any) -> None:
+def stop_answering(qp: Qp) -> None:
     """Discard all pending responses and the pending ACK or NAK."""
     qp.job_head = qp.job_tail
     qp.new_jobs = 0
@@ -185,7 +186,7 @@ def stop_answering(qp: Any) -> None:
 
 
 @kernel
-def fail_send(nic: Any, qp: Any, status: int) -> None:
+def fail_send(nic: Nic, qp: Qp, status: int) -> None:
     """Fail the oldest send work request with ``status``, and move to ERR (RC) or SQE."""
     stop_answering(qp)
     if qp.sq_head < qp.sq_tail:
@@ -198,7 +199,7 @@ def fail_send(nic: Any, qp: Any, status: int) -> None:
 
 
 @kernel
-def push_event(nic: Any, event: int, subject: int) -> None:
+def push_event(nic: Nic, event: int, subject: int) -> None:
     """Queue an asynchronous event, or count it as lost (IBTA 1.7 section 11.6.3)."""
     if nic.event_tail - nic.event_head >= state.MAX_EVENTS:
         state.counters_at(nic.counters, 0).events_lost += 1
@@ -210,7 +211,7 @@ def push_event(nic: Any, event: int, subject: int) -> None:
 
 
 @kernel
-def take_event(nic: Any, out: Any) -> bool:
+def take_event(nic: Nic, out: Event) -> bool:
     """Move the oldest event into the record ``out``; False without one."""
     if nic.event_head == nic.event_tail:
         return False
@@ -222,13 +223,13 @@ def take_event(nic: Any, out: Any) -> bool:
 
 
 @kernel
-def forget_events(nic: Any) -> None:
+def forget_events(nic: Nic) -> None:
     """Discard all queued events."""
     nic.event_head = nic.event_tail
 
 
 @shared_kernel
-def end_users_of_failed_cqs(nic: Any) -> None:
+def end_users_of_failed_cqs(nic: Nic) -> None:
     """Move every queue pair that uses an overrun completion queue to ERR.
 
     Each gets a QP_FATAL event, since its flushed requests cannot be reported (IBTA 1.7 section

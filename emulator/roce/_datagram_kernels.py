@@ -13,11 +13,12 @@ from emulator.roce._completion_kernels import (
 from emulator.roce._emit_kernels import DETH_BYTES, IMM_BYTES
 from emulator.roce._memory_kernels import scatter, sges_allowed
 from emulator.roce._message_kernels import receive_domain, take_receive
-from emulator.roce.state import Failure, counters_at, rqe_at
+from emulator.roce.state import Failure, Nic, Qp, counters_at, rqe_at
 from emulator.wire._byte_kernels import get_be, put_be
 from emulator.wire.opcode import Opcode
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.rawmem import bytes_at
+from kvlane.kernels.native.records import Address
 from kvlane.transport.verbs.enums import AccessFlags, WcFlags, WcOpcode, WcStatus
 
 GRH_BYTES = 40
@@ -32,7 +33,7 @@ _HOP_LIMIT = 64
 
 
 @kernel
-def put_network_header(frame: Any, address: int) -> None:
+def put_network_header(frame: Any, address: Address[bytes]) -> None:
     """Write a frame's IP header into 40 bytes, as Linux's ``rdma_network_hdr`` lays it out: an IPv4
     header fills the last 20, and its checksum stays 0."""
     out = bytes_at(address, GRH_BYTES)
@@ -58,7 +59,7 @@ def put_network_header(frame: Any, address: int) -> None:
 
 @kernel
 def on_datagram(
-    nic: Any, qp: Any, frame: Any, opcode: int, deth: int, length: int, solicited: bool
+    nic: Nic, qp: Qp, frame: Any, opcode: int, deth: Address[bytes], length: int, solicited: bool
 ) -> None:
     """Deliver a UD packet, or drop it silently; ``deth`` is the address of its DETH."""
     counters = counters_at(nic.counters, 0)

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from typing import Any
 
-from emulator.roce.state import MAX_FRAME_BYTES, counters_at
+from emulator.roce.state import MAX_FRAME_BYTES, Nic, Qp, counters_at
 from emulator.wire._byte_kernels import put_be
 from emulator.wire._icrc_kernels import icrc_from_sum
 from emulator.wire.frames import frame_at
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native._crc_shift_kernels import appended
 from kvlane.kernels.native.rawmem import bytes_at, crc32
+from kvlane.kernels.native.records import Address
 
 BTH_BYTES = 12
 RETH_BYTES = 16
@@ -37,14 +38,14 @@ _ECT0 = 2
 
 
 @kernel
-def has_room(nic: Any) -> bool:
+def has_room(nic: Nic) -> bool:
     """True when one more frame of any size fits the burst."""
     fits = nic.tx_bytes + MAX_FRAME_BYTES <= nic.tx_max_bytes
     return bool(fits and nic.tx_count < nic.tx_max_frames)
 
 
 @kernel
-def begin_frame(nic: Any, qp: Any, opcode: int, psn: int, ack_request: bool) -> int:
+def begin_frame(nic: Nic, qp: Qp, opcode: int, psn: int, ack_request: bool) -> Address[bytes]:
     """Write a BTH to the peer at the end of the burst; return its address (IBTA 1.7, 9.2)."""
     address = nic.tx_arena + nic.tx_bytes
     nic.tx_payload_sum = 0
@@ -93,7 +94,7 @@ def entropy_port(flow_label: int, local_qpn: int, remote_qpn: int) -> int:
 
 
 @kernel
-def redirect_frame(nic: Any, qp: Any, address: int, wqe: Any) -> None:
+def redirect_frame(nic: Nic, qp: Qp, address: int, wqe: Any) -> None:
     """Address the current frame to the destination of a UD work request."""
     put_be(address + 5, wqe.ud_qpn, 3)
     frame = frame_at(nic.tx_frames, nic.tx_count)
@@ -110,7 +111,7 @@ def redirect_frame(nic: Any, qp: Any, address: int, wqe: Any) -> None:
 
 
 @kernel
-def set_solicited(address: int) -> None:
+def set_solicited(address: Address[bytes]) -> None:
     """Set the BTH's solicited event bit (IBTA 1.7 section 9.2.3)."""
     bth = bytes_at(address, 2)
     bth[1] = bth[1] | SOLICITED
@@ -131,7 +132,7 @@ def put_reth(address: int, remote_addr: int, rkey: int, length: int) -> None:
 
 
 @kernel
-def finish_frame(nic: Any, address: int, header_bytes: int, payload_bytes: int) -> None:
+def finish_frame(nic: Nic, address: Address[bytes], header_bytes: int, payload_bytes: int) -> None:
     """Append pad and ICRC to the current frame, whose payload came by ``copy_out``; commit it."""
     pad = -payload_bytes & 3
     if pad != 0:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Any
-
+from emulator.roce.state import Nic, Qp
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.rawmem import bytes_at, int_record, record_accessor
+from kvlane.kernels.native.records import Address
 
 MARKS_IN_A_WORD = 8
 
@@ -13,19 +13,19 @@ _word_at = record_accessor(int_record("marks"))
 
 
 @kernel
-def mark(nic: Any, marks: int, qp: Any) -> None:
+def mark(nic: Nic, marks: Address[bytes], qp: Qp) -> None:
     """Mark a queue pair in the array at the address ``marks``."""
     bytes_at(marks + (qp.qpn & (nic.qp_capacity - 1)), 1)[0] = 1
 
 
 @kernel
-def unmark(marks: int, index: int) -> None:
+def unmark(marks: Address[bytes], index: int) -> None:
     """Remove the mark of the queue pair at ``index``."""
     bytes_at(marks + index, 1)[0] = 0
 
 
 @kernel
-def next_marked(marks: int, index: int, end: int) -> int:
+def next_marked(marks: Address[bytes], index: int, end: int) -> int:
     """Return the first marked index from ``index`` on, or ``end``."""
     while index < end:
         if _word_at(marks, index // MARKS_IN_A_WORD).marks == 0:

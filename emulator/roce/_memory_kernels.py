@@ -12,6 +12,9 @@ from emulator.roce.state import (
     MR_WINDOW_1,
     MR_WINDOW_2,
     OWNER_SHIFT,
+    Mr,
+    Nic,
+    Qp,
     mr_at,
 )
 from emulator.wire._byte_kernels import signed
@@ -20,6 +23,7 @@ from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.atomics import prefetch
 from kvlane.kernels.native.calls import call
 from kvlane.kernels.native.rawmem import copy, copy_past_cache, record_accessor
+from kvlane.kernels.native.records import Address
 from kvlane.transport.verbs.enums import AccessFlags, SendFlags
 
 _WRITE_AHEAD_BYTES = 1024
@@ -35,7 +39,7 @@ _REMOTE = int(
 
 
 @kernel
-def readable(nic: Any, source: int, nbytes: int, left: int) -> int:
+def readable(nic: Nic, source: Address[Any], nbytes: int, left: int) -> Address[Any]:
     """Return where this process can read ``nbytes`` of a message that has ``left`` more."""
     if source >> OWNER_SHIFT == 0:
         return source
@@ -43,13 +47,15 @@ def readable(nic: Any, source: int, nbytes: int, left: int) -> int:
 
 
 @kernel
-def copy_out(nic: Any, destination: int, source: int, nbytes: int) -> None:
+def copy_out(nic: Nic, destination: int, source: int, nbytes: int) -> None:
     """Append payload to the current frame, and sum it in the same pass."""
     nic.tx_payload_sum = copy_and_sum(nic.tx_payload_sum, destination, source, nbytes, False)
 
 
 @kernel
-def copy_in(nic: Any, destination: int, source: int, nbytes: int, left: int) -> None:
+def copy_in(
+    nic: Nic, destination: Address[bytes], source: Address[bytes], nbytes: int, left: int
+) -> None:
     """Copy a packet's payload into memory, and prefetch from the ``left`` bytes that follow."""
     if destination >> OWNER_SHIFT != 0:
         call(nic.foreign_write, nic.foreign, destination, source, nbytes)
@@ -65,7 +71,7 @@ def _fetch(address: int, nbytes: int) -> None:
 
 
 @kernel
-def host_address(nic: Any, qp: Any, key: int, addr: int, length: int, access: int) -> int:
+def host_address(nic: Nic, qp: Qp, key: int, addr: int, length: int, access: int) -> Address[bytes]:
     """Translate a remote range to an address in this process; return 0 if access is denied."""
     index = opened_by(nic, qp, key, access)
     if index == 0 or length < 0:
@@ -74,7 +80,7 @@ def host_address(nic: Any, qp: Any, key: int, addr: int, length: int, access: in
 
 
 @kernel
-def opened_by(nic: Any, qp: Any, key: int, access: int) -> int:
+def opened_by(nic: Nic, qp: Qp, key: int, access: int) -> int:
     """Return the index of the region or window of ``key``, or 0 if access is denied. The protection
     domain must match, and for a type 2 window the QP (IBTA 1.7 section 10.6.6.3)."""
     index = (key >> 8) & nic.key_index_mask
@@ -89,7 +95,7 @@ def opened_by(nic: Any, qp: Any, key: int, access: int) -> int:
 
 
 @kernel
-def _place(mr: Any, addr: int, length: int) -> int:
+def _place(mr: Mr, addr: int, length: int) -> Address[bytes]:
     """Return the address of a range in this process, or 0 if ``mr`` does not have it all."""
     # Compare offsets, not ends: an address near 2^63 must not wrap around into the region.
     offset = addr - mr.addr
@@ -101,7 +107,9 @@ def _place(mr: Any, addr: int, length: int) -> int:
 
 
 @kernel
-def local_address(nic: Any, pd: int, key: int, addr: int, length: int, access: int) -> int:
+def local_address(
+    nic: Nic, pd: int, key: int, addr: int, length: int, access: int
+) -> Address[bytes]:
     """Translate a range by its lkey; return 0 if access is denied. Windows have no lkey."""
     index = (key >> 8) & nic.key_index_mask
     if index <= 0 or index >= nic.mr_capacity or length < 0:
@@ -113,7 +121,7 @@ def local_address(nic: Any, pd: int, key: int, addr: int, length: int, access: i
 
 
 @kernel
-def sges_allowed(nic: Any, pd: int, entry: Any, access: int) -> bool:
+def sges_allowed(nic: Nic, pd: int, entry: Any, access: int) -> bool:
     """True when every SGE of a WQE or RQE is inside a region of ``pd`` that permits ``access``."""
     for i in range(entry.num_sge):
         addr, length = entry.sge_addr[i], entry.sge_length[i]
@@ -123,7 +131,7 @@ def sges_allowed(nic: Any, pd: int, entry: Any, access: int) -> bool:
 
 
 @kernel
-def gather(nic: Any, qp: Any, wqe: Any, offset: int, length: int, destination: int) -> bool:
+def gather(nic: Nic, qp: Qp, wqe: Any, offset: int, length: int, destination: int) -> bool:
     """Copy message bytes [offset, offset + length) out of a WQE; return False on an invalid key.
     Every packet checks the keys, since a region may be deregistered in mid-message."""
     if (wqe.send_flags & SendFlags.INLINE.value) != 0:
@@ -151,7 +159,7 @@ def gather(nic: Any, qp: Any, wqe: Any, offset: int, length: int, destination: i
 
 @kernel
 def scatter(
-    nic: Any, pd: int, entry: Any, part: tuple[int, int], source: int, streams: bool
+    nic: Nic, pd: int, entry: Any, part: tuple[int, int], source: Address[bytes], streams: bool
 ) -> bool:
     """Copy ``part`` (message offset, length) from ``source`` into an SGE list.
 
@@ -182,19 +190,19 @@ def scatter(
 
 
 @kernel
-def load_word(address: int) -> int:
+def load_word(address: Address[Any]) -> int:
     """Load 8 bytes in host order."""
     return int(_word_at(address, 0).value)
 
 
 @kernel
-def store_word(address: int, value: int) -> None:
+def store_word(address: Address[Any], value: int) -> None:
     """Store 8 bytes in host order."""
     _word_at(address, 0).value = value
 
 
 @kernel
-def store_host_word(nic: Any, target: int, value: int) -> None:
+def store_host_word(nic: Nic, target: Address[Any], value: int) -> None:
     """Store 8 bytes in registered memory."""
     if target >> OWNER_SHIFT == 0:
         store_word(target, value)
@@ -212,7 +220,7 @@ def add_wrapping(a: int, b: int) -> int:
 
 
 @kernel
-def window_of(nic: Any, key: int) -> int:
+def window_of(nic: Nic, key: int) -> int:
     """Index of the window with this key, or 0."""
     index = (key >> 8) & nic.key_index_mask
     if index <= 0 or index >= nic.mr_capacity:
@@ -224,7 +232,7 @@ def window_of(nic: Any, key: int) -> int:
 
 
 @kernel
-def _region_permits(nic: Any, qp: Any, wqe: Any) -> bool:
+def _region_permits(nic: Nic, qp: Qp, wqe: Any) -> bool:
     """Return whether the region allows the range and access that a bind asks for."""
     needed = AccessFlags.MW_BIND.value | (wqe.mw_access & _FLUSH)
     if (wqe.mw_access & (AccessFlags.REMOTE_WRITE.value | AccessFlags.REMOTE_ATOMIC.value)) != 0:
@@ -233,7 +241,7 @@ def _region_permits(nic: Any, qp: Any, wqe: Any) -> bool:
 
 
 @kernel
-def bind_window(nic: Any, qp: Any, wqe: Any) -> bool:
+def bind_window(nic: Nic, qp: Qp, wqe: Any) -> bool:
     """Bind a window, or close it if the length is 0; return False if that is not allowed."""
     index = window_of(nic, wqe.mw_key)
     if index == 0:
@@ -262,7 +270,7 @@ def bind_window(nic: Any, qp: Any, wqe: Any) -> bool:
 
 
 @kernel
-def invalidate_window(nic: Any, qp: Any, key: int) -> bool:
+def invalidate_window(nic: Nic, qp: Qp, key: int) -> bool:
     """Close a type 2 window; return False if ``key`` names none that this QP may close."""
     index = window_of(nic, key)
     if index == 0:

@@ -27,6 +27,8 @@ from emulator.roce.state import (
     INBOUND_SKIP,
     INBOUND_WRITE,
     MAX_MESSAGE_BYTES,
+    Nic,
+    Qp,
     counters_at,
     rqe_at,
     srq_at,
@@ -35,6 +37,7 @@ from emulator.wire._byte_kernels import get_be, get_be64
 from emulator.wire.opcode import Opcode
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.rawmem import publish
+from kvlane.kernels.native.records import Address
 from kvlane.transport.verbs.enums import AccessFlags, EventType, QpType, WcFlags, WcOpcode, WcStatus
 
 _SEND_FIRST = int(Opcode.RC_SEND_FIRST)
@@ -79,7 +82,7 @@ def is_first(operation: int) -> bool:
 
 
 @kernel
-def _in_sequence(qp: Any, operation: int) -> bool:
+def _in_sequence(qp: Qp, operation: int) -> bool:
     """May this packet follow the one before it (IBTA 1.7 section 9.7.4.1.2)?"""
     if is_first(operation):
         return bool(qp.inbound == INBOUND_NONE)
@@ -87,7 +90,7 @@ def _in_sequence(qp: Any, operation: int) -> bool:
 
 
 @kernel
-def _length_fits(qp: Any, role: int, length: int) -> bool:
+def _length_fits(qp: Qp, role: int, length: int) -> bool:
     """Check the payload length against the packet's position (IBTA 1.7 C9-92 to C9-94)."""
     if role in (_SEND_FIRST, _SEND_MIDDLE):
         return bool(length == qp.mtu)
@@ -97,7 +100,7 @@ def _length_fits(qp: Any, role: int, length: int) -> bool:
 
 
 @kernel
-def _not_ready(nic: Any, qp: Any, psn: int) -> None:
+def _not_ready(nic: Nic, qp: Qp, psn: int) -> None:
     """Handle a missing receive: RC sends an RNR NAK, and UC drops the message."""
     counters = counters_at(nic.counters, 0)
     if qp.kind != QpType.RC.value:
@@ -109,7 +112,7 @@ def _not_ready(nic: Any, qp: Any, psn: int) -> None:
 
 
 @kernel
-def _receive_fault(nic: Any, qp: Any, psn: int, status: int, syndrome: int) -> None:
+def _receive_fault(nic: Nic, qp: Qp, psn: int, status: int, syndrome: int) -> None:
     """Refuse a message that its receive cannot hold. UC drops an overlong message and keeps the
     receive; an unwritable receive is a local fault and moves UC to ERR too."""
     if qp.kind == QpType.RC.value or status == WcStatus.LOC_PROT_ERR.value:
@@ -120,7 +123,9 @@ def _receive_fault(nic: Any, qp: Any, psn: int, status: int, syndrome: int) -> N
 
 
 @kernel
-def _take_send(nic: Any, qp: Any, psn: int, first: bool, payload: int, length: int) -> bool:
+def _take_send(
+    nic: Nic, qp: Qp, psn: int, first: bool, payload: Address[bytes], length: int
+) -> bool:
     """Scatter one packet of a SEND into its receive; False when it was refused."""
     pd = receive_domain(nic, qp)
     if first:
@@ -144,7 +149,7 @@ def _take_send(nic: Any, qp: Any, psn: int, first: bool, payload: int, length: i
 
 
 @kernel
-def _start_write(nic: Any, qp: Any, psn: int, reth: int) -> bool:
+def _start_write(nic: Nic, qp: Qp, psn: int, reth: int) -> bool:
     """Check a WRITE's RETH and save its destination; False when it was refused."""
     qp.write_addr = get_be64(reth)
     qp.write_rkey = get_be(reth + 8, 4)
@@ -161,7 +166,9 @@ def _start_write(nic: Any, qp: Any, psn: int, reth: int) -> bool:
 
 
 @kernel
-def _take_write(nic: Any, qp: Any, psn: int, last: bool, payload: int, length: int) -> bool:
+def _take_write(
+    nic: Nic, qp: Qp, psn: int, last: bool, payload: Address[bytes], length: int
+) -> bool:
     """Copy one packet of a WRITE to its place; False when it was refused."""
     if length > qp.write_left or (last and length != qp.write_left):
         refuse(nic, qp, psn, NAK_INVALID)
@@ -180,7 +187,7 @@ def _take_write(nic: Any, qp: Any, psn: int, last: bool, payload: int, length: i
 
 
 @kernel
-def _finish_message(nic: Any, qp: Any, operation: int, extra: int, solicited: bool) -> None:
+def _finish_message(nic: Nic, qp: Qp, operation: int, extra: int, solicited: bool) -> None:
     """After the last packet: complete the receive that the message has taken, if any."""
     with_imm = _role(operation) in (_SEND_LAST_IMM, _SEND_ONLY_IMM)
     if message_kind(operation) == INBOUND_SEND:
@@ -202,7 +209,7 @@ def _finish_message(nic: Any, qp: Any, operation: int, extra: int, solicited: bo
 
 
 @kernel
-def _prepare_write(nic: Any, qp: Any, psn: int, operation: int, reth: int) -> bool:
+def _prepare_write(nic: Nic, qp: Qp, psn: int, operation: int, reth: int) -> bool:
     """Check a WRITE in the order of IBTA 1.7 section 9.7.4.1: the queue pair's permission, a
     receive for immediate data, then the RETH. Return False when it was refused."""
     starts = is_first(operation)
@@ -221,7 +228,13 @@ def _prepare_write(nic: Any, qp: Any, psn: int, operation: int, reth: int) -> bo
 
 @kernel
 def take_data(
-    nic: Any, qp: Any, operation: int, psn: int, extension: int, length: int, solicited: bool
+    nic: Nic,
+    qp: Qp,
+    operation: int,
+    psn: int,
+    extension: Address[bytes],
+    length: int,
+    solicited: bool,
 ) -> bool:
     """Execute one in-order packet of a SEND or WRITE; False when it was refused. ``extension`` is
     the address after the BTH, and ``length`` counts the payload."""
@@ -269,13 +282,13 @@ def copy_request(target: Any, source: Any) -> None:
 
 
 @kernel
-def receive_domain(nic: Any, qp: Any) -> int:
+def receive_domain(nic: Nic, qp: Qp) -> int:
     """Return the protection domain for receives; an SRQ has its own (IBTA 1.7 section 10.2.9)."""
     return int(qp.pd if qp.srq < 0 else srq_at(nic.srqs, qp.srq).pd)
 
 
 @kernel
-def take_receive(nic: Any, qp: Any) -> bool:
+def take_receive(nic: Nic, qp: Qp) -> bool:
     """Move the next receive into the queue pair's inbox; False when none is posted. A message
     claims its receive at its start, since queue pairs that share an SRQ receive concurrently."""
     if qp.inbox_full != 0:

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from emulator.roce.congestion import _dcqcn_kernels as dcqcn
 from emulator.roce.congestion.state import CongestionAlgorithm
+from emulator.roce.state import Nic, Qp
 from emulator.wire.frames import DSCP_SHIFT
 from kvlane.kernels.jit import kernel
 
@@ -23,13 +22,13 @@ def wire_bytes(nbytes: int, gid_hi: int) -> int:
 
 
 @kernel
-def is_paused(nic: Any, traffic_class: int) -> bool:
+def is_paused(nic: Nic, traffic_class: int) -> bool:
     """Return whether the port holds back the priority of this traffic class."""
     return bool(nic.paused >> (traffic_class >> DSCP_SHIFT) & 1)
 
 
 @kernel
-def start_pacing(qp: Any, algorithm: int, line_rate: int) -> None:
+def start_pacing(qp: Qp, algorithm: int, line_rate: int) -> None:
     """Start congestion control on a new path, at ``line_rate`` bit/s."""
     qp.cc_kind = algorithm
     qp.pace_time = 0
@@ -38,7 +37,7 @@ def start_pacing(qp: Any, algorithm: int, line_rate: int) -> None:
 
 
 @kernel
-def slow_down(qp: Any, now: int) -> bool:
+def slow_down(qp: Qp, now: int) -> bool:
     """Pass a congestion notification to the algorithm; return False if there is no algorithm."""
     if qp.cc_kind == CongestionAlgorithm.DCQCN.value:
         dcqcn.on_notification(dcqcn.dcqcn_at(qp.cc, 0), now)
@@ -47,7 +46,7 @@ def slow_down(qp: Any, now: int) -> bool:
 
 
 @kernel
-def spend_pace(qp: Any, nbytes: int, now: int) -> None:
+def spend_pace(qp: Qp, nbytes: int, now: int) -> None:
     """Delay the next packet by the time that ``nbytes`` take at the allowed rate."""
     if qp.cc_kind != CongestionAlgorithm.NONE.value:
         qp.pace_from, qp.pace_bytes = (
@@ -59,7 +58,7 @@ def spend_pace(qp: Any, nbytes: int, now: int) -> None:
 
 
 @kernel
-def is_early(qp: Any, now: int) -> bool:
+def is_early(qp: Qp, now: int) -> bool:
     """Return whether pacing holds the next packet back. A rate that has risen shortens the wait."""
     if now >= qp.pace_time:
         return False

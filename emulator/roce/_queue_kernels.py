@@ -10,7 +10,9 @@ from emulator.roce._mark_kernels import mark
 from emulator.roce._message_kernels import copy_request
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.rawmem import copy
+from kvlane.kernels.native.records import Records
 from kvlane.transport.verbs.enums import QpState, SendFlags, WcOpcode, WcStatus
+from kvlane.transport.verbs.records import RecvWr, SendWr, Wc
 
 _CQE_BYTES = state.CQE.itemsize
 _WQE_BYTES = state.WQE.itemsize
@@ -24,7 +26,7 @@ OVERRUN = -1
 
 
 @kernel
-def _room_to_send(qp: Any, wanted: int) -> int:
+def _room_to_send(qp: state.Qp, wanted: int) -> int:
     if qp.state not in (QpState.RTS.value, QpState.SQD.value, QpState.SQE.value, QpState.ERR.value):
         return WRONG_STATE
     if wanted > qp.sq_size - (qp.sq_tail - qp.sq_head):
@@ -33,7 +35,7 @@ def _room_to_send(qp: Any, wanted: int) -> int:
 
 
 @kernel
-def _flush_posted_sends(nic: Any, qp: Any, requests: Any) -> None:
+def _flush_posted_sends(nic: state.Nic, qp: state.Qp, requests: Any) -> None:
     """Flush requests that are posted to a send queue in error (IBTA 1.7 section 10.3.1.7)."""
     for i in range(len(requests)):
         opcode = wc_opcode_of(requests[i].opcode)
@@ -44,7 +46,7 @@ def _flush_posted_sends(nic: Any, qp: Any, requests: Any) -> None:
 
 
 @kernel
-def _flush_posted_receives(nic: Any, qp: Any, requests: Any) -> None:
+def _flush_posted_receives(nic: state.Nic, qp: state.Qp, requests: Any) -> None:
     """Flush requests that are posted to a receive queue in error (IBTA 1.7 section 10.3.1.7)."""
     for i in range(len(requests)):
         push_cqe(
@@ -54,7 +56,7 @@ def _flush_posted_receives(nic: Any, qp: Any, requests: Any) -> None:
 
 
 @kernel
-def post_send(nic: Any, index: int, requests: Any) -> int:
+def post_send(nic: state.Nic, index: int, requests: Records[SendWr]) -> int:
     """Append SEND_WR records, all or none; return ``POSTED``, ``WRONG_STATE`` or ``QUEUE_FULL``."""
     qp = state.qp_at(nic.qps, index)
     result = _room_to_send(qp, len(requests))
@@ -85,7 +87,7 @@ def post_send(nic: Any, index: int, requests: Any) -> int:
 
 
 @kernel
-def post_recv(nic: Any, index: int, requests: Any) -> int:
+def post_recv(nic: state.Nic, index: int, requests: Records[RecvWr]) -> int:
     """Append RECV_WR records, all or none; return the same codes as ``post_send``."""
     qp = state.qp_at(nic.qps, index)
     if qp.state == QpState.RESET.value:
@@ -122,7 +124,7 @@ def _sges_add_up(entry: Any) -> bool:
 
 
 @kernel
-def post_work(nic: Any, index: int, works: Any) -> int:
+def post_work(nic: state.Nic, index: int, works: Any) -> int:
     """Append WQE records, all or none; return ``POSTED`` or an error code. Inline data is copied
     here without a key, so the caller may reuse its memory on return (IBTA 1.7 section 11.4.1.1)."""
     qp = state.qp_at(nic.qps, index)
@@ -158,7 +160,7 @@ def post_work(nic: Any, index: int, works: Any) -> int:
 
 
 @kernel
-def post_receives(nic: Any, index: int, entries: Any) -> int:
+def post_receives(nic: state.Nic, index: int, entries: Any) -> int:
     """Append RQE records to a queue pair, all or none; in ERR they are flushed at once."""
     qp = state.qp_at(nic.qps, index)
     if qp.state == QpState.RESET.value:
@@ -178,7 +180,7 @@ def post_receives(nic: Any, index: int, entries: Any) -> int:
 
 
 @kernel
-def post_srq_receives(nic: Any, index: int, entries: Any) -> int:
+def post_srq_receives(nic: state.Nic, index: int, entries: Any) -> int:
     """Append RQE records to a shared receive queue, all or none."""
     srq = state.srq_at(nic.srqs, index)
     if len(entries) > srq.depth - (srq.tail - srq.head):
@@ -193,7 +195,7 @@ def post_srq_receives(nic: Any, index: int, entries: Any) -> int:
 
 
 @kernel
-def _copy_wc(target: Any, source: Any) -> None:
+def _copy_wc(target: Wc, source: Any) -> None:
     target.wr_id = source.wr_id
     target.status = source.status
     target.opcode = source.opcode
@@ -205,7 +207,7 @@ def _copy_wc(target: Any, source: Any) -> None:
 
 
 @kernel
-def poll_cq(nic: Any, index: int, out: Any) -> int:
+def poll_cq(nic: state.Nic, index: int, out: Records[Wc]) -> int:
     """Move completions into ``out``, oldest first; return how many, or ``OVERRUN``."""
     cq = state.cq_at(nic.cqs, index)
     if cq.overflowed != 0:
@@ -219,7 +221,7 @@ def poll_cq(nic: Any, index: int, out: Any) -> int:
 
 
 @kernel
-def arm_cq(nic: Any, index: int, mode: int) -> None:
+def arm_cq(nic: state.Nic, index: int, mode: int) -> None:
     """Request a notification for the next completion; queued completions do not count.
     ``ARM_SOLICITED`` does not replace a pending ``ARM_NEXT`` (IBTA 1.7 section 11.4.2.2)."""
     cq = state.cq_at(nic.cqs, index)
@@ -228,7 +230,7 @@ def arm_cq(nic: Any, index: int, mode: int) -> None:
 
 
 @kernel
-def take_ready_cq(nic: Any, cq_capacity: int) -> int:
+def take_ready_cq(nic: state.Nic, cq_capacity: int) -> int:
     """Return the index of a ready completion queue and clear its mark; -1 if none is ready."""
     if nic.cq_events == 0:
         return -1
@@ -243,7 +245,7 @@ def take_ready_cq(nic: Any, cq_capacity: int) -> int:
 
 
 @kernel
-def purge_cq(nic: Any, index: int, qpn: int) -> None:
+def purge_cq(nic: state.Nic, index: int, qpn: int) -> None:
     """Forget the completions of a destroyed or reset queue pair (IBTA 1.7 11.2.4.1)."""
     cq = state.cq_at(nic.cqs, index)
     kept = cq.head

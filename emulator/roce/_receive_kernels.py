@@ -11,7 +11,7 @@ from emulator.roce._datagram_kernels import on_datagram
 from emulator.roce._mark_kernels import mark
 from emulator.roce._pacing_kernels import slow_down
 from emulator.roce._responder_kernels import on_rc_request, on_uc_request
-from emulator.roce.state import counters_at, qp_at
+from emulator.roce.state import Nic, Qp, counters_at, qp_at
 from emulator.wire._byte_kernels import get_be
 from emulator.wire._icrc_kernels import frame_icrc
 from emulator.wire.aeth import SyndromeClass
@@ -19,6 +19,7 @@ from emulator.wire.frames import frame_at
 from emulator.wire.opcode import Opcode, Transport
 from kvlane.kernels.jit import kernel, shared_kernel
 from kvlane.kernels.native.rawmem import bytes_at
+from kvlane.kernels.native.records import Address
 from kvlane.transport.verbs.enums import EventType, QpState, QpType
 
 _WRITE_FIRST = int(Opcode.RC_RDMA_WRITE_FIRST)
@@ -71,7 +72,7 @@ def _rc_extension_bytes(operation: int) -> int:
 
 
 @kernel
-def _extension_bytes(qp: Any, opcode: int) -> int:
+def _extension_bytes(qp: Qp, opcode: int) -> int:
     """Count the extension header bytes; -1 if this QP type does not support the opcode."""
     transport = opcode & _TRANSPORT
     operation = opcode & _OPERATION
@@ -89,7 +90,7 @@ def _extension_bytes(qp: Any, opcode: int) -> int:
 
 
 @kernel
-def _icrc_matches(nic: Any, frame: Any, address: int) -> bool:
+def _icrc_matches(nic: Nic, frame: Any, address: Address[bytes]) -> bool:
     length = frame.length - emit.ICRC_BYTES
     sent = bytes_at(address + length, emit.ICRC_BYTES)
     value = 0
@@ -99,7 +100,7 @@ def _icrc_matches(nic: Any, frame: Any, address: int) -> bool:
 
 
 @kernel
-def _find_qp(nic: Any, frame: Any, qpn: int) -> int:
+def _find_qp(nic: Nic, frame: Any, qpn: int) -> int:
     """Mark the QP that matches the frame's QP number and addresses; return its index, or -1."""
     index = qpn & (nic.qp_capacity - 1)
     qp = qp_at(nic.qps, index)
@@ -115,7 +116,9 @@ def _find_qp(nic: Any, frame: Any, qpn: int) -> int:
 
 
 @kernel
-def _on_connected_request(nic: Any, qp: Any, opcode: int, address: int, length: int) -> None:
+def _on_connected_request(
+    nic: Nic, qp: Qp, opcode: int, address: Address[bytes], length: int
+) -> None:
     """Pass an RC or UC request to the responder."""
     if qp.state == QpState.RTR.value and qp.established == 0:
         qp.established = 1
@@ -132,7 +135,7 @@ def _on_connected_request(nic: Any, qp: Any, opcode: int, address: int, length: 
 
 
 @kernel
-def _on_response(nic: Any, qp: Any, opcode: int, address: int, length: int, now: int) -> None:
+def _on_response(nic: Nic, qp: Qp, opcode: int, address: int, length: int, now: int) -> None:
     psn = get_be(address + 9, 3)
     behind_bth = address + emit.BTH_BYTES
     if opcode == _ACKNOWLEDGE:
@@ -145,7 +148,7 @@ def _on_response(nic: Any, qp: Any, opcode: int, address: int, length: int, now:
 
 
 @kernel
-def _has_no_payload(qp: Any, opcode: int) -> bool:
+def _has_no_payload(qp: Qp, opcode: int) -> bool:
     if qp.kind != QpType.RC.value:
         return False
     return opcode in (_READ_REQUEST, _FLUSH) or _ACKNOWLEDGE <= opcode <= _FETCH_ADD
@@ -158,13 +161,13 @@ def _is_reserved(aeth: int) -> bool:
 
 
 @kernel
-def _sends(qp: Any) -> bool:
+def _sends(qp: Qp) -> bool:
     """Is the queue pair in a state in which it has a requester?"""
     return qp.state in (QpState.RTS.value, QpState.SQD.value, QpState.SQE.value)
 
 
 @kernel
-def _dispatch(nic: Any, qp: Any, frame: Any, address: int, now: int) -> None:
+def _dispatch(nic: Nic, qp: Qp, frame: Any, address: Address[bytes], now: int) -> None:
     """Check lengths and state, then call the completer, the responder or the UD receiver."""
     counters = counters_at(nic.counters, 0)
     bth = bytes_at(address, emit.BTH_BYTES)
@@ -202,7 +205,7 @@ def _dispatch(nic: Any, qp: Any, frame: Any, address: int, now: int) -> None:
 
 
 @kernel
-def _on_cnp(nic: Any, qp: Any, frame: Any, now: int) -> None:
+def _on_cnp(nic: Nic, qp: Qp, frame: Any, now: int) -> None:
     """Handle a congestion notification, which lowers the QP's rate and uses no PSN."""
     counters = counters_at(nic.counters, 0)
     if frame.length != emit.BTH_BYTES + _CNP_PAYLOAD_BYTES + emit.ICRC_BYTES:
@@ -222,7 +225,7 @@ def _same_partition(theirs: int, ours: int) -> bool:
 
 
 @kernel
-def _receive_frame(nic: Any, frame: Any, address: int, now: int) -> None:
+def _receive_frame(nic: Nic, frame: Any, address: Address[bytes], now: int) -> None:
     counters = counters_at(nic.counters, 0)
     if frame.length < emit.BTH_BYTES + emit.ICRC_BYTES:
         counters.rx_runt += 1
@@ -244,7 +247,9 @@ def _receive_frame(nic: Any, frame: Any, address: int, now: int) -> None:
 
 
 @shared_kernel
-def receive_burst(nic: Any, frames: int, arena: int, count: int, now: int) -> None:
+def receive_burst(
+    nic: Nic, frames: Address[Any], arena: Address[bytes], count: int, now: int
+) -> None:
     """Process ``count`` frames, with descriptors at address ``frames`` and bytes at ``arena``."""
     nic.now = now
     counters = counters_at(nic.counters, 0)

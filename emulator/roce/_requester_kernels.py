@@ -15,7 +15,7 @@ from emulator.roce._memory_kernels import (
 )
 from emulator.roce._pacing_kernels import is_early, is_paused, spend_pace
 from emulator.roce._psn_kernels import packets_of, psn_add, psn_diff, psn_span
-from emulator.roce.state import MAX_MESSAGE_BYTES, counters_at, wqe_at
+from emulator.roce.state import MAX_MESSAGE_BYTES, Nic, Qp, counters_at, wqe_at
 from emulator.wire._byte_kernels import put_be
 from emulator.wire.opcode import Opcode, Transport
 from kvlane.kernels.jit import kernel
@@ -66,7 +66,7 @@ def is_local(opcode: int) -> bool:
 
 
 @kernel
-def arm_ack_timer(qp: Any, now: int) -> None:
+def arm_ack_timer(qp: Qp, now: int) -> None:
     """Restart the ACK timer, or stop it if no ACK has been requested: a message that is still being
     sent is not late (IBTA 1.7 section 9.9.2.1.1)."""
     qp.ack_deadline = 0
@@ -77,7 +77,7 @@ def arm_ack_timer(qp: Any, now: int) -> None:
 
 
 @kernel
-def note_progress(qp: Any, now: int) -> None:
+def note_progress(qp: Qp, now: int) -> None:
     """Reset the retry counts and the ACK timer after an acknowledgement."""
     qp.retries_left = qp.retry_count
     qp.rnr_retries_left = qp.rnr_retry_count
@@ -87,7 +87,7 @@ def note_progress(qp: Any, now: int) -> None:
 
 
 @kernel
-def complete_local(nic: Any, qp: Any) -> None:
+def complete_local(nic: Nic, qp: Qp) -> None:
     """Complete finished local requests at the head of the send queue."""
     while qp.sq_head < qp.sq_next:
         wqe = wqe_at(qp.sq, qp.sq_head % qp.sq_size)
@@ -97,7 +97,7 @@ def complete_local(nic: Any, qp: Any) -> None:
 
 
 @kernel
-def go_back(qp: Any, psn: int) -> None:
+def go_back(qp: Qp, psn: int) -> None:
     """Rewind the send queue, so that transmission resumes at ``psn``."""
     outstanding = 0
     read_packets = 0
@@ -127,7 +127,7 @@ def go_back(qp: Any, psn: int) -> None:
 
 
 @kernel
-def spend_retry(nic: Any, qp: Any) -> bool:
+def spend_retry(nic: Nic, qp: Qp) -> bool:
     """Use up one retry; False when there was none left and the queue pair has failed."""
     if qp.retries_left <= 0:
         fail_send(nic, qp, WcStatus.RETRY_EXC_ERR.value)
@@ -137,7 +137,7 @@ def spend_retry(nic: Any, qp: Any) -> bool:
 
 
 @kernel
-def check_ack_timer(nic: Any, qp: Any, now: int) -> None:
+def check_ack_timer(nic: Nic, qp: Qp, now: int) -> None:
     """Go back to the oldest unacknowledged packet if the ACK timer has expired."""
     if qp.ack_deadline == 0 or now < qp.ack_deadline:
         return
@@ -147,7 +147,7 @@ def check_ack_timer(nic: Any, qp: Any, now: int) -> None:
 
 
 @kernel
-def _supports(qp: Any, opcode: int) -> bool:
+def _supports(qp: Qp, opcode: int) -> bool:
     """Return whether the queue pair supports the opcode (IBTA 1.7 section 9.8, table 38)."""
     if wants_response(opcode):
         return bool(qp.kind == QpType.RC.value and qp.max_rd_atomic > 0)
@@ -157,7 +157,7 @@ def _supports(qp: Any, opcode: int) -> bool:
 
 
 @kernel
-def _length_fits(qp: Any, wqe: Any) -> bool:
+def _length_fits(qp: Qp, wqe: Any) -> bool:
     if wqe.opcode in (_CMP_SWAP, _FETCH_ADD):
         return bool(wqe.length >= WORD_BYTES)
     if wqe.opcode == _ATOMIC_WRITE:
@@ -169,7 +169,7 @@ def _length_fits(qp: Any, wqe: Any) -> bool:
 
 
 @kernel
-def _local_fault(qp: Any, wqe: Any, allowed: bool) -> int:
+def _local_fault(qp: Qp, wqe: Any, allowed: bool) -> int:
     """Check a work request; return the WC status of its fault, or SUCCESS."""
     if not allowed:
         return WcStatus.LOC_PROT_ERR.value
@@ -179,7 +179,7 @@ def _local_fault(qp: Any, wqe: Any, allowed: bool) -> int:
 
 
 @kernel
-def _assign(nic: Any, qp: Any, wqe: Any) -> bool:
+def _assign(nic: Nic, qp: Qp, wqe: Any) -> bool:
     """Check a WQE and assign its PSNs; return False if it is faulty. Completions are in order, so a
     faulty WQE fails only when it has become the oldest."""
     # As on cards and in soft-RoCE, the keys of a response's target are checked when it arrives.
@@ -204,13 +204,13 @@ def _assign(nic: Any, qp: Any, wqe: Any) -> bool:
 
 
 @kernel
-def _is_cut(qp: Any, wqe: Any) -> bool:
+def _is_cut(qp: Qp, wqe: Any) -> bool:
     """Whether a request is a READ that is asked for in parts, each after the last has arrived."""
     return bool(wqe.opcode == _READ and 0 < qp.read_part * qp.mtu < wqe.length)
 
 
 @kernel
-def _may_transmit(qp: Any, wqe: Any) -> bool:
+def _may_transmit(qp: Qp, wqe: Any) -> bool:
     """Check fence, window, READ limits and PSN space. A READ larger than its window goes alone."""
     if (wqe.send_flags & SendFlags.FENCE.value) != 0 and qp.rd_outstanding > 0 and wqe.sent == 0:
         return False
@@ -228,7 +228,7 @@ def _may_transmit(qp: Any, wqe: Any) -> bool:
 
 
 @kernel
-def _run_local(nic: Any, qp: Any, wqe: Any) -> bool:
+def _run_local(nic: Nic, qp: Qp, wqe: Any) -> bool:
     """Bind or invalidate a window; return False on a fault."""
     if wqe.done == 0:
         if wqe.opcode == _BIND_MW:
@@ -246,7 +246,7 @@ def _run_local(nic: Any, qp: Any, wqe: Any) -> bool:
 
 
 @kernel
-def _emit_read_request(nic: Any, qp: Any, wqe: Any) -> None:
+def _emit_read_request(nic: Nic, qp: Qp, wqe: Any) -> None:
     """Request the part of a READ that has not arrived yet."""
     address = emit.begin_frame(nic, qp, Opcode.RC_RDMA_READ_REQUEST.value, qp.tx_psn, True)
     missing = wqe.length - wqe.received
@@ -265,7 +265,7 @@ def _emit_read_request(nic: Any, qp: Any, wqe: Any) -> None:
 
 
 @kernel
-def _emit_atomic(nic: Any, qp: Any, wqe: Any) -> None:
+def _emit_atomic(nic: Nic, qp: Qp, wqe: Any) -> None:
     """Send an atomic request (IBTA 1.7 section 9.3.4: VA, rkey, swap or add, compare)."""
     compares = wqe.opcode == _CMP_SWAP
     opcode = Opcode.RC_COMPARE_SWAP.value if compares else Opcode.RC_FETCH_ADD.value
@@ -280,7 +280,7 @@ def _emit_atomic(nic: Any, qp: Any, wqe: Any) -> None:
 
 
 @kernel
-def _await_response(qp: Any, packets: int) -> None:
+def _await_response(qp: Qp, packets: int) -> None:
     """Advance past a request whose response takes ``packets`` packets."""
     qp.read_packets += packets
     qp.tx_psn = psn_add(qp.tx_psn, packets)
@@ -290,7 +290,7 @@ def _await_response(qp: Any, packets: int) -> None:
 
 
 @kernel
-def _emit_atomic_write(nic: Any, qp: Any, wqe: Any) -> bool:
+def _emit_atomic_write(nic: Nic, qp: Qp, wqe: Any) -> bool:
     """Send an ATOMIC WRITE (IBTA 1.7 annex A19); return False if its lkey is no longer valid."""
     address = emit.begin_frame(nic, qp, Opcode.RC_ATOMIC_WRITE.value, qp.tx_psn, True)
     emit.put_reth(address + emit.BTH_BYTES, wqe.remote_addr, wqe.rkey, WORD_BYTES)
@@ -303,7 +303,7 @@ def _emit_atomic_write(nic: Any, qp: Any, wqe: Any) -> bool:
 
 
 @kernel
-def _emit_flush(nic: Any, qp: Any, wqe: Any) -> None:
+def _emit_flush(nic: Nic, qp: Qp, wqe: Any) -> None:
     """Send a FLUSH: FETH, then RETH (IBTA 1.7 annex A19)."""
     address = emit.begin_frame(nic, qp, Opcode.RC_FLUSH.value, qp.tx_psn, True)
     put_be(address + emit.BTH_BYTES, wqe.feth, emit.FETH_BYTES)
@@ -314,7 +314,7 @@ def _emit_flush(nic: Any, qp: Any, wqe: Any) -> None:
 
 
 @kernel
-def _data_opcode(qp: Any, wqe: Any, first: bool, last: bool) -> int:
+def _data_opcode(qp: Qp, wqe: Any, first: bool, last: bool) -> int:
     """The opcode of one packet of a SEND or WRITE."""
     with_imm = wqe.opcode in (_SEND_IMM, _WRITE_IMM)
     if first and last:
@@ -337,7 +337,7 @@ def _data_opcode(qp: Any, wqe: Any, first: bool, last: bool) -> int:
 
 
 @kernel
-def _emit_data(nic: Any, qp: Any, wqe: Any) -> bool:
+def _emit_data(nic: Nic, qp: Qp, wqe: Any) -> bool:
     """Send the next packet of a SEND or WRITE; return False if its lkey is no longer valid."""
     offset = wqe.sent * qp.mtu
     payload = min(qp.mtu, wqe.length - offset)
@@ -371,7 +371,7 @@ def _emit_data(nic: Any, qp: Any, wqe: Any) -> bool:
 
 
 @kernel
-def _emit_datagram(nic: Any, qp: Any, wqe: Any) -> bool:
+def _emit_datagram(nic: Nic, qp: Qp, wqe: Any) -> bool:
     """Send a UD message, which is one packet; return False if its lkey is no longer valid."""
     with_imm = wqe.opcode == _SEND_IMM
     opcode = Opcode.UD_SEND_ONLY_WITH_IMMEDIATE.value if with_imm else Opcode.UD_SEND_ONLY.value
@@ -397,7 +397,7 @@ def _emit_datagram(nic: Any, qp: Any, wqe: Any) -> bool:
 
 
 @kernel
-def _emit(nic: Any, qp: Any, wqe: Any) -> bool:
+def _emit(nic: Nic, qp: Qp, wqe: Any) -> bool:
     """Send the next packet of a work request; return False if its memory was deregistered."""
     if wqe.opcode == _READ:
         _emit_read_request(nic, qp, wqe)
@@ -428,7 +428,7 @@ def _emit(nic: Any, qp: Any, wqe: Any) -> bool:
 
 
 @kernel
-def is_draining(qp: Any) -> bool:
+def is_draining(qp: Qp) -> bool:
     """Return whether a queue pair in SQD has started work left (IBTA 1.7 section 10.3.1.5). The
     PSNs cannot tell: nothing is in flight after ``go_back`` or during an RNR wait."""
     if qp.state != QpState.SQD.value or qp.sq_head >= qp.sq_tail:
@@ -437,7 +437,7 @@ def is_draining(qp: Any) -> bool:
 
 
 @kernel
-def _report_drained(nic: Any, qp: Any) -> None:
+def _report_drained(nic: Nic, qp: Qp) -> None:
     """Report SQ_DRAINED once no started work is left (IBTA 1.7 section 10.3.1.5)."""
     if qp.state != QpState.SQD.value or qp.drain_notify == 0 or is_draining(qp):
         return
@@ -446,7 +446,7 @@ def _report_drained(nic: Any, qp: Any) -> None:
 
 
 @kernel
-def transmit_requests(nic: Any, qp: Any, now: int, quota: int) -> int:
+def transmit_requests(nic: Nic, qp: Qp, now: int, quota: int) -> int:
     """Fill the burst with up to ``quota`` request packets; return how many."""
     if qp.rnr_deadline != 0:
         if now < qp.rnr_deadline:

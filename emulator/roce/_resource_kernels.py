@@ -36,6 +36,8 @@ from emulator.roce.state import (
     JOB_VALUE,
     MAX_MESSAGE_BYTES,
     MAX_RD_ATOMIC,
+    Nic,
+    Qp,
     atomic_result_at,
 )
 from emulator.wire._byte_kernels import get_be, get_be64
@@ -43,6 +45,7 @@ from emulator.wire.feth import LEVEL_SHIFT, PLACEMENT_MASK, Placement, Selectivi
 from emulator.wire.opcode import Opcode
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.rawmem import publish
+from kvlane.kernels.native.records import Address
 from kvlane.transport.verbs.enums import AccessFlags
 
 _PLACEMENTS = int(Placement.GLOBAL | Placement.PERSISTENT)
@@ -50,7 +53,7 @@ _LEVEL_MASK = 3
 
 
 @kernel
-def _refuse_repeated(qp: Any, psn: int, syndrome: int) -> None:
+def _refuse_repeated(qp: Qp, psn: int, syndrome: int) -> None:
     """NAK a repeated READ whose region is gone, but keep the connection: the network may have
     duplicated the request, and a requester that has its data ignores the NAK."""
     if qp.answer == ANSWER_NONE and qp.job_head == qp.job_tail:
@@ -60,7 +63,7 @@ def _refuse_repeated(qp: Any, psn: int, syndrome: int) -> None:
 
 
 @kernel
-def fault_before_length(qp: Any, access: int) -> int:
+def fault_before_length(qp: Qp, access: int) -> int:
     """Check opcode sequence, the QP's permission and responder resources, which come before length
     and key (IBTA 1.7 section 9.7.4.1). Return a NAK syndrome or 0."""
     if qp.inbound != INBOUND_NONE:
@@ -71,7 +74,7 @@ def fault_before_length(qp: Any, access: int) -> int:
 
 
 @kernel
-def _read_fault(nic: Any, qp: Any, addr: int, rkey: int, length: int, duplicate: bool) -> int:
+def _read_fault(nic: Nic, qp: Qp, addr: int, rkey: int, length: int, duplicate: bool) -> int:
     """Check a READ; return a NAK syndrome or 0. An empty READ needs no permission (C9-88)."""
     needed = AccessFlags.REMOTE_READ.value if length > 0 else 0
     if not duplicate:
@@ -88,7 +91,7 @@ def _read_fault(nic: Any, qp: Any, addr: int, rkey: int, length: int, duplicate:
 
 
 @kernel
-def take_read(nic: Any, qp: Any, psn: int, reth: int, duplicate: bool) -> int:
+def take_read(nic: Nic, qp: Qp, psn: int, reth: int, duplicate: bool) -> int:
     """Accept a READ request; return the number of its PSNs, or 0 when it was refused. A duplicate
     is checked again, because its region may be gone."""
     addr = get_be64(reth)
@@ -112,7 +115,9 @@ def take_read(nic: Any, qp: Any, psn: int, reth: int, duplicate: bool) -> int:
 
 
 @kernel
-def _word_target(nic: Any, qp: Any, psn: int, header: int, access: int, length_fits: bool) -> int:
+def _word_target(
+    nic: Nic, qp: Qp, psn: int, header: int, access: int, length_fits: bool
+) -> Address[Any]:
     """Return the address of the word that an AtomicETH or RETH names, or refuse and return 0."""
     addr = get_be64(header)
     fault = fault_before_length(qp, access)
@@ -128,7 +133,7 @@ def _word_target(nic: Any, qp: Any, psn: int, header: int, access: int, length_f
 
 
 @kernel
-def take_atomic(nic: Any, qp: Any, operation: int, psn: int, header: int) -> bool:
+def take_atomic(nic: Nic, qp: Qp, operation: int, psn: int, header: int) -> bool:
     """Execute an atomic, exactly once; False when it was refused (IBTA 1.7 section 9.4.5)."""
     target = _word_target(nic, qp, psn, header, AccessFlags.REMOTE_ATOMIC.value, True)
     if target == 0:
@@ -140,7 +145,7 @@ def take_atomic(nic: Any, qp: Any, operation: int, psn: int, header: int) -> boo
 
 
 @kernel
-def keep_and_answer(qp: Any, operation: int, psn: int, kind: int, value: int) -> None:
+def keep_and_answer(qp: Qp, operation: int, psn: int, kind: int, value: int) -> None:
     """Queue a request's response, and save its result for duplicates in place of the oldest."""
     result = atomic_result_at(qp.atomics, qp.atomic_tail % MAX_RD_ATOMIC)
     result.operation, result.psn, result.value = operation, psn, value
@@ -151,7 +156,7 @@ def keep_and_answer(qp: Any, operation: int, psn: int, kind: int, value: int) ->
 
 
 @kernel
-def answer_again(qp: Any, operation: int, psn: int) -> None:
+def answer_again(qp: Qp, operation: int, psn: int) -> None:
     """Answer a duplicate from its saved result, or drop it if there is none; never re-execute."""
     for age in range(1, min(qp.atomic_tail, MAX_RD_ATOMIC) + 1):
         result = atomic_result_at(qp.atomics, (qp.atomic_tail - age) % MAX_RD_ATOMIC)
@@ -162,7 +167,9 @@ def answer_again(qp: Any, operation: int, psn: int) -> None:
 
 
 @kernel
-def execute_atomic(nic: Any, target: int, compares: bool, swap_or_add: int, compare: int) -> int:
+def execute_atomic(
+    nic: Nic, target: Address[Any], compares: bool, swap_or_add: int, compare: int
+) -> int:
     """Compare-and-swap or fetch-and-add the word at ``target``; return its old value. Requests run
     one at a time, so this is atomic within this NIC, as ``IBV_ATOMIC_HCA`` promises."""
     original = load_word(readable(nic, target, WORD_BYTES, FOR_ATOMIC))
@@ -176,7 +183,7 @@ def execute_atomic(nic: Any, target: int, compares: bool, swap_or_add: int, comp
 
 
 @kernel
-def take_atomic_write(nic: Any, qp: Any, psn: int, reth: int, length: int) -> bool:
+def take_atomic_write(nic: Nic, qp: Qp, psn: int, reth: Address[Any], length: int) -> bool:
     """Execute an ATOMIC WRITE (IBTA 1.7 annex A19); False when it was refused. The translated
     address must be aligned too, since a store across cache lines is not atomic."""
     length_fits = get_be(reth + 12, 4) == WORD_BYTES and length == WORD_BYTES
@@ -193,7 +200,7 @@ def take_atomic_write(nic: Any, qp: Any, psn: int, reth: int, length: int) -> bo
 
 
 @kernel
-def _flush_fault(nic: Any, qp: Any, feth_word: int, reth: int) -> int:
+def _flush_fault(nic: Nic, qp: Qp, feth_word: int, reth: int) -> int:
     """Check a FLUSH; return a NAK syndrome or 0."""
     placement = feth_word & PLACEMENT_MASK
     level = (feth_word >> LEVEL_SHIFT) & _LEVEL_MASK
@@ -214,7 +221,7 @@ def _flush_fault(nic: Any, qp: Any, feth_word: int, reth: int) -> int:
 
 
 @kernel
-def take_flush(nic: Any, qp: Any, psn: int, feth: int) -> bool:
+def take_flush(nic: Nic, qp: Qp, psn: int, feth: int) -> bool:
     """Execute a FLUSH (IBTA 1.7 annex A19); False when it was refused.
 
     Requests execute in order and write straight to memory, so earlier data is already visible. A

@@ -21,14 +21,17 @@ from emulator.roce.state import (
     INBOUND_SEND,
     INBOUND_SKIP,
     INBOUND_WRITE,
+    Nic,
+    Qp,
     counters_at,
 )
 from emulator.wire.opcode import Opcode
 from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.records import Address
 
 
 @kernel
-def _on_duplicate(nic: Any, qp: Any, operation: int, psn: int, extension: int) -> None:
+def _on_duplicate(nic: Nic, qp: Qp, operation: int, psn: int, extension: int) -> None:
     """Answer a request that was executed before (IBTA 1.7 section 9.7.5.1.4, table 51)."""
     counters_at(nic.counters, 0).duplicate_request += 1
     if operation == Opcode.RC_RDMA_READ_REQUEST.value:
@@ -41,7 +44,7 @@ def _on_duplicate(nic: Any, qp: Any, operation: int, psn: int, extension: int) -
 
 
 @kernel
-def _order_holds(nic: Any, qp: Any, operation: int, psn: int, extension: int) -> bool:
+def _order_holds(nic: Nic, qp: Qp, operation: int, psn: int, extension: int) -> bool:
     """Return whether this is the expected RC packet; handle a duplicate or a gap otherwise."""
     ahead = psn_diff(psn, qp.expected_psn)
     if ahead < 0:
@@ -58,7 +61,7 @@ def _order_holds(nic: Any, qp: Any, operation: int, psn: int, extension: int) ->
 
 
 @kernel
-def _gap_closes(qp: Any) -> bool:
+def _gap_closes(qp: Qp) -> bool:
     """Cancel an unsent NAK now that the expected packet is here. Return True if that was a sequence
     NAK: the requester then does not know that its later packets were dropped."""
     if qp.nak_sent == 0:
@@ -71,7 +74,9 @@ def _gap_closes(qp: Any) -> bool:
 
 
 @kernel
-def _take_resource(nic: Any, qp: Any, operation: int, psn: int, extension: int, length: int) -> int:
+def _take_resource(
+    nic: Nic, qp: Qp, operation: int, psn: int, extension: Address[Any], length: int
+) -> int:
     """Execute a request that needs a response; return its PSN count, or 0 when it was refused."""
     counters = counters_at(nic.counters, 0)
     taken = False
@@ -95,7 +100,7 @@ def _take_resource(nic: Any, qp: Any, operation: int, psn: int, extension: int, 
 
 @kernel
 def _execute(
-    nic: Any, qp: Any, operation: int, psn: int, extension: int, length: int, bits: int
+    nic: Nic, qp: Qp, operation: int, psn: int, extension: Address[bytes], length: int, bits: int
 ) -> bool:
     """Execute the expected request packet; False when it was refused."""
     packets = 1
@@ -118,7 +123,7 @@ def _execute(
 
 @kernel
 def on_rc_request(
-    nic: Any, qp: Any, operation: int, psn: int, extension: int, length: int, bits: int
+    nic: Nic, qp: Qp, operation: int, psn: int, extension: Address[bytes], length: int, bits: int
 ) -> None:
     """Handle an RC request packet. In ``bits``, 1 is the BTH's AckReq and 2 its solicited bit."""
     if not _order_holds(nic, qp, operation, psn, extension):
@@ -131,7 +136,7 @@ def on_rc_request(
 
 @kernel
 def on_uc_request(
-    nic: Any, qp: Any, operation: int, psn: int, extension: int, length: int, bits: int
+    nic: Nic, qp: Qp, operation: int, psn: int, extension: Address[bytes], length: int, bits: int
 ) -> None:
     """Handle a UC packet; a gap loses only the message it falls into (IBTA 1.7 section 9.8.2)."""
     gap = psn != qp.expected_psn

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from emulator.roce import _emit_kernels as emit
 from emulator.roce._answer_kernels import NAK_ACCESS
 from emulator.roce._completion_kernels import (
@@ -24,6 +22,9 @@ from emulator.roce.state import (
     JOB_VALUE,
     MAX_READ_JOBS,
     Failure,
+    Job,
+    Nic,
+    Qp,
     counters_at,
     job_at,
     qp_at,
@@ -55,7 +56,7 @@ _BECN = 0x40
 
 
 @kernel
-def _is_idle(qp: Any) -> bool:
+def _is_idle(qp: Qp) -> bool:
     """Whether a queue pair can get work only by a post, a frame or a modify, which all mark it."""
     has_requests = qp.sq_head < qp.sq_tail or qp.state == QpState.SQD.value
     has_answers = qp.job_head < qp.job_tail or qp.answer != ANSWER_NONE or qp.cnp_due != 0
@@ -64,7 +65,7 @@ def _is_idle(qp: Any) -> bool:
 
 
 @kernel
-def _take_turn(nic: Any, index: int, now: int) -> None:
+def _take_turn(nic: Nic, index: int, now: int) -> None:
     qp = qp_at(nic.qps, index)
     if qp.in_use != 0:
         qp.pace_wait = 0
@@ -81,7 +82,7 @@ def _take_turn(nic: Any, index: int, now: int) -> None:
 
 
 @shared_kernel
-def transmit_burst(nic: Any, now: int) -> int:
+def transmit_burst(nic: Nic, now: int) -> int:
     """Fill the empty burst of ``nic``; return the number of frames in it.
 
     The next burst begins behind the first queue pair that has sent, so all get equal turns.
@@ -102,7 +103,7 @@ def transmit_burst(nic: Any, now: int) -> int:
 
 
 @kernel
-def next_deadline(nic: Any) -> int:
+def next_deadline(nic: Nic) -> int:
     """Return the earliest deadline in ns: ``NEVER`` without one, 0 if an answer is due now."""
     earliest = NEVER
     index = next_marked(nic.busy_qps, 0, nic.qp_high)
@@ -128,14 +129,14 @@ def next_deadline(nic: Any) -> int:
 
 
 @kernel
-def _emit_aeth(nic: Any, qp: Any, opcode: int, psn: int, syndrome: int) -> None:
+def _emit_aeth(nic: Nic, qp: Qp, opcode: int, psn: int, syndrome: int) -> None:
     address = emit.begin_frame(nic, qp, opcode, psn, False)
     emit.put_aeth(address + emit.BTH_BYTES, syndrome, qp.msn)
     emit.finish_frame(nic, address, emit.BTH_BYTES + emit.AETH_BYTES, 0)
 
 
 @kernel
-def _end_job(qp: Any, job: Any) -> None:
+def _end_job(qp: Qp, job: Job) -> None:
     """Take the oldest request off the ring."""
     if job.repeated == 0:
         qp.new_jobs -= 1
@@ -150,7 +151,7 @@ def _response_opcode(first: bool, last: bool) -> int:
 
 
 @kernel
-def _stop_response(nic: Any, qp: Any, job: Any) -> None:
+def _stop_response(nic: Nic, qp: Qp, job: Job) -> None:
     """Abort a READ response whose region was deregistered.
 
     A NAK may interrupt a response (IBTA 1.7 section 9.7.5.2.4) and ends the connection. A repeated
@@ -168,7 +169,7 @@ def _stop_response(nic: Any, qp: Any, job: Any) -> None:
 
 
 @kernel
-def _emit_read_response(nic: Any, qp: Any, job: Any) -> None:
+def _emit_read_response(nic: Nic, qp: Qp, job: Job) -> None:
     """Send the next packet of a READ response."""
     payload = min(qp.mtu, job.left)
     last = job.psn == job.last_psn
@@ -195,7 +196,7 @@ def _emit_read_response(nic: Any, qp: Any, job: Any) -> None:
 
 
 @kernel
-def _emit_atomic_response(nic: Any, qp: Any, job: Any) -> None:
+def _emit_atomic_response(nic: Nic, qp: Qp, job: Job) -> None:
     address = emit.begin_frame(nic, qp, _ATOMIC_ACKNOWLEDGE, job.psn, False)
     emit.put_aeth(address + emit.BTH_BYTES, UNLIMITED_CREDITS, qp.msn)
     put_be(address + emit.BTH_BYTES + emit.AETH_BYTES, job.value, emit.ATOMIC_ACK_BYTES)
@@ -204,7 +205,7 @@ def _emit_atomic_response(nic: Any, qp: Any, job: Any) -> None:
 
 
 @kernel
-def _emit_cnp(nic: Any, qp: Any, now: int) -> None:
+def _emit_cnp(nic: Nic, qp: Qp, now: int) -> None:
     """Tell the sender that its packets met congestion (IBTA 1.7 annex A17.9.3)."""
     address = emit.begin_frame(nic, qp, _CNP, 0, False)
     bth = bytes_at(address, emit.BTH_BYTES)
@@ -220,7 +221,7 @@ def _emit_cnp(nic: Any, qp: Any, now: int) -> None:
 
 
 @kernel
-def _transmit_answers(nic: Any, qp: Any, now: int, quota: int) -> int:
+def _transmit_answers(nic: Nic, qp: Qp, now: int, quota: int) -> int:
     """Send up to ``quota`` response packets, then the pending ACK or NAK; return the count. The ACK
     must come last, because it would acknowledge the READs before it."""
     emitted = 0

@@ -9,11 +9,14 @@ integers wrap and warn, numba's widen). PSNs are kept modulo 2^24. Ring position
 from __future__ import annotations
 
 from enum import IntEnum
+from typing import Any
 
 import numpy as np
 
+from emulator.roce.congestion._dcqcn_kernels import Dcqcn
 from emulator.roce.counters import PORT_COUNTERS
-from kvlane.kernels.native.rawmem import int_record, record_accessor
+from kvlane.kernels.native.rawmem import accessor, int_record, record_accessor
+from kvlane.kernels.native.records import Address, Function, dtype_of
 from kvlane.transport.verbs.records import WC
 
 FOR_ATOMIC = -1
@@ -53,150 +56,161 @@ class Failure(IntEnum):
     """A completion, with the index of its queue."""
 
 
-NIC = int_record(
-    "now",  # time of the last receive or transmit call, ns
-    "qps",  # address of the QP table
-    "qp_capacity",  # a power of two
-    "qp_high",  # all QPs in use lie below this index
-    "busy_qps",  # address of the marks of the QPs that may have something to send, or a timer
-    "moved_qps",  # the same for QPs whose queues have shrunk; only a reader of these clears them
-    "cqs",
-    "srqs",
-    "mrs",
-    "mr_capacity",
-    "key_index_mask",
-    "events",  # ring of asynchronous events
-    "event_head",
-    "event_tail",
-    "completions",  # total pushed so far
-    "cq_errors",  # completions lost since the queue pairs of failed queues were ended
-    "cq_events",  # completion queues that have become ready since they were armed
-    "counters",
-    "source_port",  # UDP source port of every frame; 0 = derived from the flow
-    "pkey",
-    "port_mtu",  # payload of the longest packet, bytes
-    "ecn",  # 1 = mark frames as ECN capable, and answer congestion marks
-    "cnp_interval_ns",  # no two CNPs of a QP closer than this
-    "cnp_tos",
-    "paused",  # a bit for each DSCP with which nothing may be sent
-    "scratch",  # 256 bytes
-    "icrc",  # address of an ICRC_WORK
-    "tx_frames",  # the burst being filled: descriptors, arena, limits, fill
-    "tx_arena",
-    "tx_max_frames",
-    "tx_max_bytes",
-    "tx_payload_sum",  # CRC-32 of the payload in the current frame
-    "tx_count",
-    "tx_bytes",
-    "next_qp",  # index at which the round robin continues
-    "observed",  # 1 while an observer is set
-    "on_failure",  # (Failure, QP number, code), called before the QP changes; 0 = none
-    "rx_frame",  # address and bytes of the frame that is being processed
-    "rx_frame_bytes",
-    "foreign",  # context of the next two functions, which reach the memory of other processes
-    "foreign_read",  # (context, address, bytes, bytes that follow) -> address of a local copy
-    "foreign_write",  # (context, address, local source, bytes)
-)
+class Nic:
+    now: int  # time of the last receive or transmit call, ns
+    qps: Address[Qp]
+    qp_capacity: int  # a power of two
+    qp_high: int  # all QPs in use lie below this index
+    busy_qps: Address[bytes]  # the marks of the QPs that may have something to send, or a timer
+    moved_qps: Address[
+        bytes
+    ]  # the same for QPs whose queues have shrunk; only a reader of these clears them
+    cqs: Address[Cq]
+    srqs: Address[Srq]
+    mrs: Address[Mr]
+    mr_capacity: int
+    key_index_mask: int
+    events: Address[Event]  # ring of asynchronous events
+    event_head: int
+    event_tail: int
+    completions: int  # total pushed so far
+    cq_errors: int  # completions lost since the queue pairs of failed queues were ended
+    cq_events: int  # completion queues that have become ready since they were armed
+    counters: Address[Any]
+    source_port: int  # UDP source port of every frame; 0 = derived from the flow
+    pkey: int
+    port_mtu: int  # payload of the longest packet, bytes
+    ecn: int  # 1 = mark frames as ECN capable, and answer congestion marks
+    cnp_interval_ns: int  # no two CNPs of a QP closer than this
+    cnp_tos: int
+    paused: int  # a bit for each DSCP with which nothing may be sent
+    scratch: Address[bytes]  # 256 bytes
+    icrc: Address[Any]  # an ICRC_WORK
+    tx_frames: Address[Any]  # the burst being filled: descriptors, arena, limits, fill
+    tx_arena: Address[bytes]
+    tx_max_frames: int
+    tx_max_bytes: int
+    tx_payload_sum: int  # CRC-32 of the payload in the current frame
+    tx_count: int
+    tx_bytes: int
+    next_qp: int  # index at which the round robin continues
+    observed: int  # 1 while an observer is set
+    on_failure: Address[
+        Function
+    ]  # (Failure, QP number, code), called before the QP changes; 0 = none
+    rx_frame: Address[bytes]  # and bytes of the frame that is being processed
+    rx_frame_bytes: int
+    foreign: int  # context of the next two functions, which reach the memory of other processes
+    foreign_read: Address[
+        Function
+    ]  # (context, address, bytes, bytes that follow) -> address of a local copy
+    foreign_write: Address[Function]  # (context, address, local source, bytes)
+
+
+NIC = dtype_of(Nic)
 
 COUNTER_NAMES = tuple(counter.name for group in PORT_COUNTERS.values() for counter in group)
 COUNTERS = int_record(*COUNTER_NAMES)
 
-QP = int_record(
+
+class Qp:
     # identity and path
-    "qpn",
-    "in_use",
-    "kind",  # QpType
-    "state",  # QpState
-    "pd",
-    "send_cq",
-    "recv_cq",
-    "srq",  # index, or -1
-    "sq_sig_all",
-    "access",  # AccessFlags that the peer is granted
-    "qkey",
-    "local_hi",  # the queue pair's own GID
-    "local_lo",
-    "remote_qpn",
-    "remote_hi",
-    "remote_lo",
-    "remote_port",
-    "source_port",
-    "traffic_class",
-    "flow_label",
-    "pkey",
-    "mtu",  # bytes
+    qpn: int
+    in_use: int
+    kind: int  # QpType
+    state: int  # QpState
+    pd: int
+    send_cq: int
+    recv_cq: int
+    srq: int  # index, or -1
+    sq_sig_all: int
+    access: int  # AccessFlags that the peer is granted
+    qkey: int
+    local_hi: int  # the queue pair's own GID
+    local_lo: int
+    remote_qpn: int
+    remote_hi: int
+    remote_lo: int
+    remote_port: int
+    source_port: int
+    traffic_class: int
+    flow_label: int
+    pkey: int
+    mtu: int  # bytes
     # send queue
-    "sq",  # address of the WQE ring
-    "sq_size",
-    "inline_data",  # address of MAX_INLINE_BYTES for each WQE
-    "sq_head",  # oldest incomplete
-    "sq_next",  # being transmitted
-    "sq_tail",  # next to post
-    "sq_reported",  # the position after the last send that got a completion
-    "injected_status",  # nonzero = the WcStatus with which the send at the next field fails
-    "injected_at",
-    "drain_notify",  # nonzero = report SQ_DRAINED
+    sq: Address[bytes]  # the WQE ring
+    sq_size: int
+    inline_data: Address[bytes]  # MAX_INLINE_BYTES for each WQE
+    sq_head: int  # oldest incomplete
+    sq_next: int  # being transmitted
+    sq_tail: int  # next to post
+    sq_reported: int  # the position after the last send that got a completion
+    injected_status: int  # nonzero = the WcStatus with which the send at the next field fails
+    injected_at: int
+    drain_notify: int  # nonzero = report SQ_DRAINED
     # requester
-    "next_psn",  # first PSN not yet given to a WQE
-    "tx_psn",  # next to transmit
-    "high_psn",  # first PSN never transmitted; earlier ones are retransmissions
-    "una_psn",  # oldest unacknowledged
-    "asked_psn",  # PSN after the last packet that requested an ACK
-    "window",  # packets that may be unacknowledged before one more is sent
-    "read_part",  # most packets that one READ request asks for; 0 for no limit
-    "read_window",  # limit of read_packets
-    "max_rd_atomic",
-    "rd_outstanding",
-    "read_packets",  # response packets of READs that are still to come
-    "ack_timeout_ns",  # 0 = wait for ever
-    "longest_timeout_ns",  # limit of the back-off
-    "ack_deadline",  # 0 = not armed
-    "retry_count",
-    "retries_left",
-    "rnr_retry_count",
-    "rnr_retries_left",
-    "rnr_deadline",  # 0 = not waiting
-    "met_rnr",  # the oldest unacknowledged packet has got an RNR NAK
-    "went_back",  # an implied NAK has been acted on and nothing has arrived since
+    next_psn: int  # first PSN not yet given to a WQE
+    tx_psn: int  # next to transmit
+    high_psn: int  # first PSN never transmitted; earlier ones are retransmissions
+    una_psn: int  # oldest unacknowledged
+    asked_psn: int  # PSN after the last packet that requested an ACK
+    window: int  # packets that may be unacknowledged before one more is sent
+    read_part: int  # most packets that one READ request asks for; 0 for no limit
+    read_window: int  # limit of read_packets
+    max_rd_atomic: int
+    rd_outstanding: int
+    read_packets: int  # response packets of READs that are still to come
+    ack_timeout_ns: int  # 0 = wait for ever
+    longest_timeout_ns: int  # limit of the back-off
+    ack_deadline: int  # 0 = not armed
+    retry_count: int
+    retries_left: int
+    rnr_retry_count: int
+    rnr_retries_left: int
+    rnr_deadline: int  # 0 = not waiting
+    met_rnr: int  # the oldest unacknowledged packet has got an RNR NAK
+    went_back: int  # an implied NAK has been acted on and nothing has arrived since
     # receive queue
-    "rq",
-    "rq_size",
-    "rq_head",
-    "rq_tail",
-    "inbox",  # address of the receive that is being filled, one RQE
-    "inbox_full",  # 1 while it holds one
+    rq: Address[Any]
+    rq_size: int
+    rq_head: int
+    rq_tail: int
+    inbox: Address[Any]  # the receive that is being filled, one RQE
+    inbox_full: int  # 1 while it holds one
     # responder
-    "expected_psn",
-    "msn",
-    "inbound",  # INBOUND_*: which message is half received
-    "recv_offset",  # bytes of the half-received SEND
-    "write_addr",  # next address of the half-received WRITE
-    "write_rkey",
-    "write_left",
-    "ahead_psn",  # the furthest packet that came too early and was dropped
-    "nak_sent",  # silent until the expected PSN arrives
-    "answer",  # ANSWER_*: the pending ACK or NAK
-    "answer_psn",
-    "answer_syndrome",
-    "jobs",  # address of the ring of requests being answered by responses
-    "job_head",
-    "job_tail",
-    "new_jobs",  # jobs that are not for duplicates
-    "atomics",  # address of the ring of results kept for repeated requests
-    "atomic_tail",
-    "max_dest_rd_atomic",
-    "min_rnr_timer",
-    "established",  # 1 once COMM_EST has been reported
+    expected_psn: int
+    msn: int
+    inbound: int  # INBOUND_*: which message is half received
+    recv_offset: int  # bytes of the half-received SEND
+    write_addr: Address[Any]  # next address of the half-received WRITE
+    write_rkey: int
+    write_left: int
+    ahead_psn: int  # the furthest packet that came too early and was dropped
+    nak_sent: int  # silent until the expected PSN arrives
+    answer: int  # ANSWER_*: the pending ACK or NAK
+    answer_psn: int
+    answer_syndrome: int
+    jobs: Address[Job]  # the ring of requests being answered by responses
+    job_head: int
+    job_tail: int
+    new_jobs: int  # jobs that are not for duplicates
+    atomics: Address[AtomicResult]  # the ring of results kept for repeated requests
+    atomic_tail: int
+    max_dest_rd_atomic: int
+    min_rnr_timer: int
+    established: int  # 1 once COMM_EST has been reported
     # congestion
-    "cnp_due",  # 1 when a CNP is owed to the peer
-    "cnp_time",  # when the last one was sent
-    "cc",  # address of the state of its congestion control, 0 = none
-    "cc_kind",
-    "pace_time",  # earliest time for the next data packet; 0 without congestion control
-    "pace_from",  # when the last packet began, and its bytes on the wire
-    "pace_bytes",
-    "pace_wait",  # while a packet is held back, when to look again; else 0
-)
+    cnp_due: int  # 1 when a CNP is owed to the peer
+    cnp_time: int  # when the last one was sent
+    cc: Address[Dcqcn]  # the state of its congestion control, 0 = none
+    cc_kind: int
+    pace_time: int  # earliest time for the next data packet; 0 without congestion control
+    pace_from: int  # when the last packet began, and its bytes on the wire
+    pace_bytes: int
+    pace_wait: int  # while a packet is held back, when to look again; else 0
+
+
+QP = dtype_of(Qp)
 
 INBOUND_NONE = 0
 INBOUND_SEND = 1
@@ -209,42 +223,46 @@ ANSWER_ACK = 1
 ANSWER_NAK = 2
 
 _SGES = [(name, "i8", (MAX_SGE,)) for name in ("sge_addr", "sge_length", "sge_lkey")]
-_WQE_HEAD = int_record(
-    "wr_id",
-    "opcode",  # WrOpcode
-    "send_flags",
-    "imm",  # immediate data, or the rkey to invalidate
-    "length",
-    "remote_addr",
-    "rkey",
-    "compare_add",
-    "swap",
-    "feth",  # FLUSH: the FETH as a number
-    "flush_length",
-    "sum_addr",  # READ: address of a CRC-32 to continue over the data; 0 = none
-    "ud_hi",  # UD: destination GID
-    "ud_lo",
-    "ud_local_hi",  # UD: source GID; 0 = the queue pair's
-    "ud_local_lo",
-    "ud_port",
-    "ud_qpn",
-    "ud_qkey",
-    "ud_traffic_class",
-    "ud_flow_label",
-    "mw_key",  # BIND_MW: the window's key, then its new key, region, range, access
-    "mw_new_key",
-    "mw_lkey",
-    "mw_addr",
-    "mw_length",
-    "mw_access",
-    "assigned",  # 1 once it has PSNs
-    "first_psn",
-    "last_psn",
-    "sent",  # index of the next packet to transmit
-    "received",  # bytes of a READ's response
-    "done",  # 1 when a local operation has been carried out
-    "num_sge",
-)
+
+
+class WqeHead:
+    wr_id: int
+    opcode: int  # WrOpcode
+    send_flags: int
+    imm: int  # immediate data, or the rkey to invalidate
+    length: int
+    remote_addr: int
+    rkey: int
+    compare_add: int
+    swap: int
+    feth: int  # FLUSH: the FETH as a number
+    flush_length: int
+    sum_addr: Address[Any]  # READ: address of a CRC-32 to continue over the data; 0 = none
+    ud_hi: int  # UD: destination GID
+    ud_lo: int
+    ud_local_hi: int  # UD: source GID; 0 = the queue pair's
+    ud_local_lo: int
+    ud_port: int
+    ud_qpn: int
+    ud_qkey: int
+    ud_traffic_class: int
+    ud_flow_label: int
+    mw_key: int  # BIND_MW: the window's key, then its new key, region, range, access
+    mw_new_key: int
+    mw_lkey: int
+    mw_addr: int
+    mw_length: int
+    mw_access: int
+    assigned: int  # 1 once it has PSNs
+    first_psn: int
+    last_psn: int
+    sent: int  # index of the next packet to transmit
+    received: int  # bytes of a READ's response
+    done: int  # 1 when a local operation has been carried out
+    num_sge: int
+
+
+_WQE_HEAD = dtype_of(WqeHead)
 WQE = np.dtype([*_WQE_HEAD.descr, *_SGES])
 """A send work request. The transport engine owns the fields from ``assigned`` to ``done``."""
 WQE_POSTED_BYTES = 8 * [field[0] for field in WQE.descr].index("assigned")
@@ -259,62 +277,77 @@ reports: its own, and the unsignaled ones before it."""
 
 CQ_INDEX_BITS = 16
 CQ_INDEX_MASK = (1 << CQ_INDEX_BITS) - 1
-CQ = int_record(
-    "number",  # serial number << CQ_INDEX_BITS | index
-    "ring",
-    "depth",
-    "head",  # next to poll
-    "tail",  # next to fill
-    "overflowed",  # 1 = permanently in error: completions are neither queued nor polled
-    "armed",  # ARM_*
-    "ready",  # 1 while a notification waits to be fetched
-)
+
+
+class Cq:
+    number: int  # serial number << CQ_INDEX_BITS | index
+    ring: Address[bytes]
+    depth: int
+    head: int  # next to poll
+    tail: int  # next to fill
+    overflowed: int  # 1 = permanently in error: completions are neither queued nor polled
+    armed: int  # ARM_*
+    ready: int  # 1 while a notification waits to be fetched
+
+
+CQ = dtype_of(Cq)
 
 ARM_NONE = 0
 ARM_NEXT = 1
 ARM_SOLICITED = 2
 
-SRQ = int_record(
-    "in_use",
-    "pd",
-    "ring",
-    "depth",
-    "head",
-    "tail",
-    "limit",  # report once when fewer receives are left; 0 = off
-)
 
-MR = int_record(
-    "key",
-    "addr",  # start address as peers and work requests give it
-    "length",
-    "host_addr",  # start address in this process, or in another: see OWNER_SHIFT
-    "access",
-    "pd",
-    "kind",  # MR_*
-    "qpn",  # the QP that a type 2 window is bound to
-    "region",  # key of the region that a window is bound to, 0 = to none
-    "unmapped_from",  # offsets of a part that was unmapped after the registration; 0 and 0 = none
-    "unmapped_to",
-)
-"""``key`` 0 marks a free entry; from the top it has secret or zero bits, index and 8-bit tag."""
+class Srq:
+    in_use: int
+    pd: int
+    ring: Address[Any]
+    depth: int
+    head: int
+    tail: int
+    limit: int  # report once when fewer receives are left; 0 = off
+
+
+SRQ = dtype_of(Srq)
+
+
+class Mr:
+    """``key`` 0 marks a free entry; from the top it has secret or zero bits, index and 8-bit tag."""
+
+    key: int
+    addr: int  # start address as peers and work requests give it
+    length: int
+    host_addr: Address[bytes]  # start address in this process, or in another: see OWNER_SHIFT
+    access: int
+    pd: int
+    kind: int  # MR_*
+    qpn: int  # the QP that a type 2 window is bound to
+    region: int  # key of the region that a window is bound to, 0 = to none
+    unmapped_from: int  # offsets of a part that was unmapped after the registration; 0 and 0 = none
+    unmapped_to: int
+
+
+MR = dtype_of(Mr)
 
 MR_REGION = 0
 MR_WINDOW_1 = 1
 MR_WINDOW_2 = 2
 
-JOB = int_record(
-    "psn",  # of the next response packet
-    "last_psn",
-    "addr",
-    "left",
-    "rkey",
-    "repeated",  # 1 when the request had been executed before
-    "started",  # 0 while the next packet is the first of this response
-    "kind",  # JOB_*
-    "value",  # an atomic's original value
-)
-"""A request being answered by a response."""
+
+class Job:
+    """A request being answered by a response."""
+
+    psn: int  # of the next response packet
+    last_psn: int
+    addr: int
+    left: int
+    rkey: int
+    repeated: int  # 1 when the request had been executed before
+    started: int  # 0 while the next packet is the first of this response
+    kind: int  # JOB_*
+    value: int  # an atomic's original value
+
+
+JOB = dtype_of(Job)
 
 JOB_BYTES = JOB.itemsize
 
@@ -324,21 +357,37 @@ JOB_VALUE = 1
 JOB_EMPTY = 2
 """ATOMIC WRITE and FLUSH: one packet of a READ response, without data."""
 
-ATOMIC_RESULT = int_record("operation", "psn", "value", "valid")
-"""The saved result of an atomic, ATOMIC WRITE or FLUSH, for duplicates (IBTA 1.7 section 9.4.5)."""
 
-EVENT = int_record("event", "subject")
-"""An asynchronous event, with the number of its QP or the index of its CQ or SRQ."""
+class AtomicResult:
+    """The saved result of an atomic, ATOMIC WRITE or FLUSH, for duplicates (IBTA 1.7 section 9.4.5)."""
 
-nic_at = record_accessor(NIC)
-qp_at = record_accessor(QP)
+    operation: int
+    psn: int
+    value: int
+    valid: int
+
+
+ATOMIC_RESULT = dtype_of(AtomicResult)
+
+
+class Event:
+    """An asynchronous event, with the number of its QP or the index of its CQ or SRQ."""
+
+    event: int
+    subject: int
+
+
+EVENT = dtype_of(Event)
+
+nic_at = accessor(Nic)
+qp_at = accessor(Qp)
 wqe_at = record_accessor(WQE)
 rqe_at = record_accessor(RQE)
-cq_at = record_accessor(CQ)
+cq_at = accessor(Cq)
 cqe_at = record_accessor(CQE)
-srq_at = record_accessor(SRQ)
-mr_at = record_accessor(MR)
-job_at = record_accessor(JOB)
-atomic_result_at = record_accessor(ATOMIC_RESULT)
-event_at = record_accessor(EVENT)
+srq_at = accessor(Srq)
+mr_at = accessor(Mr)
+job_at = accessor(Job)
+atomic_result_at = accessor(AtomicResult)
+event_at = accessor(Event)
 counters_at = record_accessor(COUNTERS)

@@ -7,20 +7,21 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from host_driver.command_queue.records import JOB
+from host_driver.command_queue.records import JOB, Job
 from kvlane.capsule import DESCRIPTOR, HEADER_BYTES, TRACE_AT, TRACE_BYTES
 from kvlane.kernels._header_kernels import write_header
 from kvlane.kernels.jit import kernel
-from kvlane.kernels.native.rawmem import array_accessor, copy, record_accessor, words_at
+from kvlane.kernels.native.rawmem import accessor, array_accessor, copy, record_accessor, words_at
+from kvlane.kernels.native.records import Address
 from kvlane.limits import KEY_BYTES
 
 _descriptor_at = record_accessor(DESCRIPTOR)
 _sums_at = array_accessor(np.dtype(np.uint32))
-_job_at = record_accessor(JOB)
+_job_at = accessor(Job)
 
 
 @kernel
-def _write_descriptors(out: int, job: Any, start: int, count: int) -> None:
+def _write_descriptors(out: Address[Any], job: Job, start: int, count: int) -> None:
     addrs = words_at(job.addrs + 8 * start, count)
     rkeys = words_at(job.rkeys + 8 * start, count)
     lengths = words_at(job.lengths + 8 * start, count)
@@ -42,7 +43,9 @@ def _write_descriptors(out: int, job: Any, start: int, count: int) -> None:
 
 
 @kernel
-def write_command(out: int, job_address: int, span: int, command_id: int, session: int) -> int:
+def write_command(
+    out: Address[int], job_address: Address[Job], span: int, command_id: int, session: int
+) -> int:
     """Write a span's capsule at ``out``, and return its length."""
     job = _job_at(job_address, 0)
     bounds = words_at(job.spans + 16 * span, 2)
@@ -64,7 +67,7 @@ JOB_WORDS = int(JOB.itemsize) // 8
 
 
 @kernel
-def _address_or_0(array: Any) -> int:
+def _address_or_0(array: Any) -> Address[int]:
     return int(array.ctypes.data) if len(array) else 0
 
 
@@ -72,11 +75,11 @@ def _address_or_0(array: Any) -> int:
 def describe_job(
     words: NDArray[np.int64],
     kind: tuple[int, int, int],
-    keys: int,
-    results: int,
+    keys: Address[bytes],
+    results: Address[int],
     spans: NDArray[np.int64],
     moves: tuple[Any, ...],
-) -> int:
+) -> Address[Job]:
     """Fill ``words`` as a JOB record, and return its address.
 
     ``kind`` is (opcode, command flags, part offset); ``moves`` has the fields of ``jobs.Moves``.

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
 
 from host_driver.command_queue._command_kernels import write_command
@@ -15,17 +13,18 @@ from host_driver.command_queue._response_kernels import (
     queue_at,
     response_failure,
 )
-from host_driver.command_queue.records import CREDIT_BITS, FREE_CREDIT, Failure, Left
+from host_driver.command_queue.records import CREDIT_BITS, FREE_CREDIT, Failure, Job, Left, Queue
 from kvlane.kernels.jit import kernel, shared_kernel
 from kvlane.kernels.native._clock_kernels import monotonic_ns
 from kvlane.kernels.native._scheduling_kernels import wait_a_turn
 from kvlane.kernels.native.atomics import load_acquire
-from kvlane.kernels.native.rawmem import copy, record_accessor, words_at
+from kvlane.kernels.native.rawmem import accessor, copy, words_at
+from kvlane.kernels.native.records import Address
 from kvlane.limits import MAX_CAPSULE_BYTES
 from kvlane.transport.verbs import _call_kernels as verbs
 from kvlane.transport.verbs.calls import FAULT, NEEDS_PYTHON, PostResult, VerbCalls
 from kvlane.transport.verbs.enums import WcOpcode, WcStatus
-from kvlane.transport.verbs.records import RECV_WR, SEND_WR, WC
+from kvlane.transport.verbs.records import RECV_WR, SEND_WR, SendWr, Wc
 
 _NONE, _COMPLETION = int(Failure.NONE), int(Failure.COMPLETION)
 _NIC, _POST = int(Failure.NIC), int(Failure.POST)
@@ -41,12 +40,12 @@ _FREE = int(FREE_CREDIT)
 _CALL_WORDS = len(VerbCalls._fields)
 assert _CALL_WORDS == 8
 
-_completion_at = record_accessor(WC)
-_send_at = record_accessor(SEND_WR)
+_completion_at = accessor(Wc)
+_send_at = accessor(SendWr)
 
 
 @kernel
-def enqueue(queue_address: int, job_address: int) -> None:
+def enqueue(queue_address: Address[Queue], job_address: Address[Job]) -> None:
     """Append a job to the waiting list; a second call does nothing."""
     job = job_at(job_address, 0)
     if job.linked != 0:
@@ -61,7 +60,7 @@ def enqueue(queue_address: int, job_address: int) -> None:
 
 
 @kernel
-def withdraw(queue_address: int, job_address: int) -> None:
+def withdraw(queue_address: Address[Queue], job_address: int) -> None:
     """Remove a job from the waiting list, if it is there."""
     queue = queue_at(queue_address, 0)
     before = 0
@@ -82,14 +81,14 @@ def withdraw(queue_address: int, job_address: int) -> None:
 
 
 @kernel
-def forget_finished(queue_address: int) -> None:
+def forget_finished(queue_address: Address[Queue]) -> None:
     """Remove the first job of the finished list."""
     queue = queue_at(queue_address, 0)
     queue.finished_head = job_at(queue.finished_head, 0).next_job
 
 
 @kernel
-def _finish(queue: Any, job_address: int) -> None:
+def _finish(queue: Queue, job_address: Address[Job]) -> None:
     """Append a job to the finished list."""
     job_at(job_address, 0).next_job = 0
     if queue.finished_head == 0:
@@ -100,7 +99,7 @@ def _finish(queue: Any, job_address: int) -> None:
 
 
 @kernel
-def _retire(queue: Any, index: int) -> None:
+def _retire(queue: Queue, index: int) -> None:
     """Free a credit whose response has come and whose SEND has completed."""
     credit = credit_at(queue.credits, index)
     if credit.job == 0 and credit.sent != 0:
@@ -112,7 +111,7 @@ def _retire(queue: Any, index: int) -> None:
 
 
 @kernel
-def _take_sent(queue: Any, index: int) -> None:
+def _take_sent(queue: Queue, index: int) -> None:
     """Note a completed SEND; ignore one that names a free credit."""
     credit = credit_at(queue.credits, index)
     if credit.command_id != _FREE:
@@ -121,7 +120,7 @@ def _take_sent(queue: Any, index: int) -> None:
 
 
 @kernel
-def _take_response(queue: Any, buffer: int, length: int) -> int:
+def _take_response(queue: Queue, buffer: int, length: int) -> int:
     """Process the response in a receive buffer, and return a ``Failure``."""
     data = queue.receive_memory + buffer * MAX_CAPSULE_BYTES
     queue.fault_buffer = buffer
@@ -143,7 +142,7 @@ def _take_response(queue: Any, buffer: int, length: int) -> int:
 
 
 @kernel
-def _take_completions(queue_address: int, calls: VerbCalls) -> int:
+def _take_completions(queue_address: Address[Queue], calls: VerbCalls) -> int:
     """Poll once, and return the number of completions. An error sets ``queue.failure``."""
     queue = queue_at(queue_address, 0)
     count = verbs.poll_cq(calls, queue.cq, queue.completions, queue.depth + queue.receive_depth)
@@ -180,7 +179,7 @@ def _take_completions(queue_address: int, calls: VerbCalls) -> int:
 
 
 @kernel
-def _send_next(queue: Any, position: int) -> int:
+def _send_next(queue: Queue, position: int) -> int:
     """Write the next waiting command, put its SEND at ``position``, and return its length."""
     address = int(queue.waiting_head)
     job = job_at(address, 0)
@@ -207,7 +206,7 @@ def _send_next(queue: Any, position: int) -> int:
 
 
 @kernel
-def _send_burst(queue: Any, calls: VerbCalls) -> int:
+def _send_burst(queue: Queue, calls: VerbCalls) -> int:
     """Send one burst, so that the agent starts while more are written; return its size."""
     count, nbytes = 0, 0
     while queue.waiting_head != 0 and queue.free_count > 0 and nbytes < _BURST_BYTES:
@@ -219,7 +218,7 @@ def _send_burst(queue: Any, calls: VerbCalls) -> int:
 
 
 @kernel
-def _send_waiting(queue_address: int, calls: VerbCalls) -> int:
+def _send_waiting(queue_address: Address[Queue], calls: VerbCalls) -> int:
     """Send while there are commands and credits, and return the number sent."""
     queue = queue_at(queue_address, 0)
     count = burst = _send_burst(queue, calls)
@@ -230,14 +229,14 @@ def _send_waiting(queue_address: int, calls: VerbCalls) -> int:
 
 
 @kernel
-def _calls_of(queue: Any) -> VerbCalls:
+def _calls_of(queue: Queue) -> VerbCalls:
     """Read the device's verbs from the record; passing them from Python would be slow."""
     words = words_at(queue.verbs, _CALL_WORDS)
     return VerbCalls(words[0], words[1], words[2], words[3], words[4], words[5], words[6], words[7])
 
 
 @kernel
-def send_one(queue_address: int) -> None:
+def send_one(queue_address: Address[Queue]) -> None:
     """Send the next waiting command, for which a credit must be free."""
     queue = queue_at(queue_address, 0)
     _send_next(queue, np.int64(0))
@@ -246,13 +245,13 @@ def send_one(queue_address: int) -> None:
 
 
 @kernel
-def pump(queue_address: int) -> int:
+def pump(queue_address: Address[Queue]) -> int:
     """Take completions and send waiting commands; return the sum of both counts."""
     return int(_pump(queue_address, _calls_of(queue_at(queue_address, 0))))
 
 
 @shared_kernel
-def _pump(queue_address: int, calls: VerbCalls) -> int:
+def _pump(queue_address: Address[Queue], calls: VerbCalls) -> int:
     worked = _take_completions(queue_address, calls)
     if queue_at(queue_address, 0).failure == _NONE:
         worked += _send_waiting(queue_address, calls)
@@ -261,7 +260,7 @@ def _pump(queue_address: int, calls: VerbCalls) -> int:
 
 @kernel
 def run_until(
-    queue_address: int,
+    queue_address: Address[Queue],
     spin_ns: int,
     limit_ns: int,
     may_sleep: bool,

@@ -4,11 +4,18 @@ from __future__ import annotations
 
 from typing import Any
 
-from host_driver.command_queue.records import CREDIT, CREDIT_BITS, JOB, QUEUE, Failure
+from host_driver.command_queue.records import (
+    CREDIT_BITS,
+    Credit,
+    Failure,
+    Job,
+    Queue,
+)
 from kvlane.capsule import HEADER_BYTES, KEY_RESULT, KeyStatus, Opcode
 from kvlane.kernels._header_kernels import is_malformed_response, response_at
 from kvlane.kernels.jit import kernel
-from kvlane.kernels.native.rawmem import bytes_at, copy, record_accessor, words_at
+from kvlane.kernels.native.rawmem import accessor, bytes_at, copy, record_accessor, words_at
+from kvlane.kernels.native.records import Address
 
 _RESULT = KEY_RESULT[["status", "length", "checksum"]]
 
@@ -23,14 +30,14 @@ _NOT_IN_FLIGHT, _OTHER_OPCODE = int(Failure.NOT_IN_FLIGHT), int(Failure.OTHER_OP
 _WRONG_COUNT, _OVERMATCHED = int(Failure.WRONG_COUNT), int(Failure.OVERMATCHED)
 _UNKNOWN_KEY_STATUS, _TOO_LONG = int(Failure.UNKNOWN_KEY_STATUS), int(Failure.TOO_LONG)
 
-job_at = record_accessor(JOB)
-credit_at = record_accessor(CREDIT)
-queue_at = record_accessor(QUEUE)
+job_at = accessor(Job)
+credit_at = accessor(Credit)
+queue_at = accessor(Queue)
 result_at = record_accessor(_RESULT)
 
 
 @kernel
-def _credit_of(queue: Any, command_id: int) -> int:
+def _credit_of(queue: Queue, command_id: int) -> int:
     """The credit of a command that is in flight, or -1."""
     index = command_id & _CREDIT_MASK
     if index >= queue.depth:
@@ -42,7 +49,7 @@ def _credit_of(queue: Any, command_id: int) -> int:
 
 
 @kernel
-def _check_statuses(queue: Any, body: int, count: int) -> int:
+def _check_statuses(queue: Queue, body: Address[bytes], count: int) -> int:
     statuses = bytes_at(body, count)
     for i in range(count):
         if statuses[i] > _LAST_KEY_STATUS:
@@ -52,7 +59,7 @@ def _check_statuses(queue: Any, body: int, count: int) -> int:
 
 
 @kernel
-def _check_results(queue: Any, job: Any, start: int, body: int, count: int) -> int:
+def _check_results(queue: Queue, job: Job, start: int, body: Address[Any], count: int) -> int:
     lengths = words_at(job.lengths + 8 * start, count)
     for i in range(count):
         result = result_at(body, i)
@@ -67,7 +74,7 @@ def _check_results(queue: Any, job: Any, start: int, body: int, count: int) -> i
 
 
 @kernel
-def _absorb(queue: Any, job: Any, span: int, data: int) -> int:
+def _absorb(queue: Queue, job: Job, span: int, data: Address[Any]) -> int:
     """Check and copy the results of an executed command, and return a ``Failure``."""
     header = response_at(data, 0)
     bounds = words_at(job.spans + 16 * span, 2)
@@ -98,7 +105,7 @@ def _absorb(queue: Any, job: Any, span: int, data: int) -> int:
 
 
 @kernel
-def response_failure(queue: Any, data: int, length: int) -> int:
+def response_failure(queue: Queue, data: Address[Any], length: int) -> int:
     """Check that ``data`` answers a command in flight, and return a ``Failure``."""
     if is_malformed_response(data, length):
         return _MALFORMED
@@ -120,7 +127,7 @@ def response_failure(queue: Any, data: int, length: int) -> int:
 
 
 @kernel
-def absorb_response(queue: Any, data: int) -> int:
+def absorb_response(queue: Queue, data: Address[Any]) -> int:
     """Record a checked response in its job, and return a ``Failure``."""
     header = response_at(data, 0)
     credit = credit_at(queue.credits, int(header.command_id) & _CREDIT_MASK)
@@ -133,6 +140,6 @@ def absorb_response(queue: Any, data: int) -> int:
 
 
 @kernel
-def credit_answered(data: int) -> int:
+def credit_answered(data: Address[Any]) -> int:
     """The credit that the response at ``data`` names."""
     return int(response_at(data, 0).command_id) & _CREDIT_MASK

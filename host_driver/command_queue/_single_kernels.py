@@ -8,11 +8,12 @@ import numpy as np
 
 from host_driver.command_queue._queue_kernels import enqueue, forget_finished, run_until, send_one
 from host_driver.command_queue._response_kernels import job_at, queue_at, result_at
-from host_driver.command_queue.records import MOST_PIECES, SINGLE, Left
+from host_driver.command_queue.records import MOST_PIECES, SINGLE, Job, Left
 from host_driver.regions._placement_kernels import NOWHERE, Words, region_of
 from kvlane.capsule import KeyStatus, Opcode
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.rawmem import bytes_at, copy, record_accessor, words_at
+from kvlane.kernels.native.records import Address
 from kvlane.limits import MAX_BLOCK_BYTES
 
 _single_at = record_accessor(SINGLE)
@@ -30,7 +31,7 @@ def _fits(single: Any, opcode: int, length: int) -> bool:
 
 
 @kernel
-def _place(single: Any, job: Any, count: int, regions: Words, staging_bytes: int) -> bool:
+def _place(single: Any, job: Job, count: int, regions: Words, staging_bytes: int) -> bool:
     """Give each block an address and a remote key, in its region or in staging."""
     buffers, lengths = words_at(single.buffers, count), words_at(job.lengths, count)
     addrs, rkeys = words_at(job.addrs, count), words_at(job.rkeys, count)
@@ -51,7 +52,7 @@ def _place(single: Any, job: Any, count: int, regions: Words, staging_bytes: int
 
 
 @kernel
-def _cut(single: Any, job: Any, most: int) -> None:
+def _cut(single: Any, job: Job, most: int) -> None:
     """Cut a STORE into commands with about equally many staged bytes."""
     count = single.key_count
     pieces = min(single.staged_bytes // single.piece_bytes, most, MOST_PIECES)
@@ -66,7 +67,7 @@ def _cut(single: Any, job: Any, most: int) -> None:
 
 
 @kernel
-def _fill(single: Any, job: Any, span: int) -> None:
+def _fill(single: Any, job: Job, span: int) -> None:
     """Copy the blocks of one command of a STORE to staging."""
     count, bounds = single.key_count, words_at(job.spans + 16 * span, 2)
     buffers, addrs = words_at(single.buffers, count), words_at(job.addrs, count)
@@ -76,7 +77,7 @@ def _fill(single: Any, job: Any, span: int) -> None:
 
 
 @kernel
-def _place_pairs(single: Any, job: Any, count: int, regions: Words) -> bool:
+def _place_pairs(single: Any, job: Job, count: int, regions: Words) -> bool:
     """Give the sources and targets of an OFFLOAD their remote keys; none may need staging."""
     addrs, lengths = words_at(single.buffers, count), words_at(job.lengths, count)
     job.addrs, rkeys = single.buffers, words_at(job.rkeys, count)
@@ -95,7 +96,7 @@ def _place_pairs(single: Any, job: Any, count: int, regions: Words) -> bool:
 
 @kernel
 def prepare(
-    address: int, opcode: int, count: int, rows: Any, regions: Words, may_stage: bool
+    address: Address[Job], opcode: int, count: int, rows: Any, regions: Words, may_stage: bool
 ) -> bool:
     """Fill a SINGLE record whose keys are in place; False if the call needs the general path.
 
@@ -123,7 +124,7 @@ def prepare(
 
 
 @kernel
-def deliver(address: int) -> None:
+def deliver(address: Address[Job]) -> None:
     """Copy the retrieved blocks that lie in staging to the caller's buffers."""
     single, job = _single_at(address, 0), job_at(address, 0)
     if single.staged_bytes == 0 or job.opcode != Opcode.RETRIEVE.value:
@@ -137,7 +138,7 @@ def deliver(address: int) -> None:
 
 
 @kernel
-def call_directly(address: int, opcode: int, count: int, rows: Any, regions: Words) -> int:
+def call_directly(address: Address[Job], opcode: int, count: int, rows: Any, regions: Words) -> int:
     """Prepare, send and await one call, and return a ``Left``.
 
     Any result but DONE and DECLINED leaves the job in the queue, with ``queue.direct`` set.

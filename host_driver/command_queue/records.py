@@ -7,31 +7,38 @@ waiting list until all its commands are sent, the finished list once all are ans
 from __future__ import annotations
 
 from enum import IntEnum
+from typing import Any
 
 from kvlane.kernels.native.rawmem import int_record
+from kvlane.kernels.native.records import Address, dtype_of
 from kvlane.limits import MAX_QUEUE_DEPTH
+from kvlane.transport.verbs.records import Wc
 
-JOB = int_record(
-    "opcode",
-    "command_flags",  # not "flags", which numpy arrays have already
-    "part_offset",  # the start of each part of a RETRIEVE with PART; a STORE's patience
-    "keys",  # address of the keys
-    "addrs",  # address of the blocks' addresses; 0 for opcodes that move no blocks
-    "rkeys",  # address of the blocks' remote keys
-    "lengths",  # address of the blocks' lengths
-    "checksums",  # address of 32-bit checksums, or 0
-    "tokens",  # address of the blocks' 32-bit positions plus 1, or 0
-    "results",  # address of JobKeys.results
-    "spans",  # address of JobKeys.spans
-    "span_count",
-    "next_span",  # first span that is not sent
-    "open_spans",  # number of unanswered spans
-    "refusal",  # the first CommandStatus that is not OK
-    "trace_ids",  # address of the header's TRACE_BYTES, or 0
-    "linked",  # 1 once it has been given to a queue
-    "next_job",  # address of the next job in the same list
-)
-"""A batch of commands. Results of unanswered commands stay untouched."""
+
+class Job:
+    """A batch of commands. Results of unanswered commands stay untouched."""
+
+    opcode: int
+    command_flags: int  # not "flags", which numpy arrays have already
+    part_offset: int  # the start of each part of a RETRIEVE with PART; a STORE's patience
+    keys: Address[bytes]  # the keys
+    addrs: Address[int]  # the blocks' addresses; 0 for opcodes that move no blocks
+    rkeys: Address[int]  # the blocks' remote keys
+    lengths: Address[int]  # the blocks' lengths
+    checksums: Address[int]  # 32-bit checksums, or 0
+    tokens: Address[int]  # the blocks' 32-bit positions plus 1, or 0
+    results: Address[int]  # JobKeys.results
+    spans: Address[int]  # JobKeys.spans
+    span_count: int
+    next_span: int  # first span that is not sent
+    open_spans: int  # number of unanswered spans
+    refusal: int  # the first CommandStatus that is not OK
+    trace_ids: Address[bytes]  # the header's TRACE_BYTES, or 0
+    linked: int  # 1 once it has been given to a queue
+    next_job: Address[Job]  # the next job in the same list
+
+
+JOB = dtype_of(Job)
 
 SINGLE = int_record(
     *(JOB.names or ()),
@@ -61,50 +68,58 @@ SINGLE = int_record(
 MOST_PIECES = 8
 """The commands of a direct STORE, which overlap its copies with its transfers."""
 
-CREDIT = int_record(
-    "command_id",  # or FREE_CREDIT
-    "job",  # address; 0 once the response has come, and in a free credit
-    "span",
-    "sent",  # 1 once the SEND has completed
-)
-"""A credit, with its send buffer."""
 
-QUEUE = int_record(
-    "cq",
-    "qp",
-    "session",
-    "boot_low",
-    "boot_high",
-    "depth",
-    "receive_depth",
-    "send_memory",  # addresses from here on
-    "receive_memory",
-    "sends",  # a prepared SEND_WR for each credit
-    "receives",  # RECV_WR, one a buffer
-    "outgoing",  # SEND_WR to post at once
-    "incoming",  # RECV_WR to post at once
-    "completions",
-    "credits",
-    "free",  # words: the free credits, a stack
-    "interrupt",  # a word that other threads set to 1 to end run_until
-    "clock",  # words for the clock
-    "verbs",  # words of the device's ``VerbCalls``
-    "free_count",
-    "sequence",  # number of the last command
-    "in_flight",
-    "waiting_head",
-    "waiting_tail",
-    "finished_head",
-    "finished_tail",
-    "direct",  # 1 while the job of a direct call has no operation
-    "closed",
-    "failure",
-    "fault_buffer",  # the receive buffer with the response that ``failure`` is about
-    "fault_length",  # its length
-    "fault_came",  # the invalid status or length
-    "fault_wanted",  # the expected value
-)
-"""The state of one connection's queue."""
+class Credit:
+    """A credit, with its send buffer."""
+
+    command_id: int  # or FREE_CREDIT
+    job: Address[Job]  # ; 0 once the response has come, and in a free credit
+    span: int
+    sent: int  # 1 once the SEND has completed
+
+
+CREDIT = dtype_of(Credit)
+
+
+class Queue:
+    """The state of one connection's queue."""
+
+    cq: int
+    qp: int
+    session: int
+    boot_low: int
+    boot_high: int
+    depth: int
+    receive_depth: int
+    send_memory: Address[Any]  # from here on
+    receive_memory: Address[Any]
+    sends: Address[bytes]  # a prepared SEND_WR for each credit
+    receives: Address[bytes]  # RECV_WR, one a buffer
+    outgoing: Address[Any]  # SEND_WR to post at once
+    incoming: Address[bytes]  # RECV_WR to post at once
+    completions: Address[Wc]
+    credits: Address[Credit]
+    free: Address[int]  # words: the free credits, a stack
+    interrupt: Address[int]  # a word that other threads set to 1 to end run_until
+    clock: Address[int]  # words for the clock
+    verbs: Address[int]  # words of the device's ``VerbCalls``
+    free_count: int
+    sequence: int  # number of the last command
+    in_flight: int
+    waiting_head: Address[Job]
+    waiting_tail: Address[Job]
+    finished_head: Address[Job]
+    finished_tail: Address[Job]
+    direct: int  # 1 while the job of a direct call has no operation
+    closed: int
+    failure: int
+    fault_buffer: int  # the receive buffer with the response that ``failure`` is about
+    fault_length: int  # its length
+    fault_came: int  # the invalid status or length
+    fault_wanted: int  # the expected value
+
+
+QUEUE = dtype_of(Queue)
 
 FREE_CREDIT = -1
 """The command id of a free credit."""

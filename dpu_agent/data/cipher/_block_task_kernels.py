@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
 
 from dpu_agent.cache import _shared_store_kernels as store_kernels
@@ -18,24 +16,28 @@ from dpu_agent.data.cipher.cipher_state import (
     MISMATCH,
     TASK_BLOCKS,
     TASK_BYTES,
+    Ciphers,
+    Task,
+    TaskBlock,
     TaskKind,
     task_block_at,
 )
-from dpu_agent.data.state import Serving, server_at
+from dpu_agent.data.state import Command, Connection, Serving, server_at
 from kvlane.capsule import HEADER_BYTES, CommandFlags, KeyStatus, Opcode
 from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.records import Address
 from kvlane.limits import KEY_BYTES
 
 _CHECKSUM = int(CommandFlags.CHECKSUM)
 
 
 @kernel
-def _key_address(command: Any, position: int) -> int:
+def _key_address(command: Command, position: int) -> Address[int]:
     return int(command.capsule + HEADER_BYTES + position * KEY_BYTES)
 
 
 @kernel
-def _longest_bytes(ciphers: Any, recipe: int) -> int:
+def _longest_bytes(ciphers: Ciphers, recipe: int) -> int:
     if recipes.compression_of(recipe):
         return int(min(ciphers.longest_bytes, LONGEST_COMPRESSED_BYTES))
     return int(ciphers.longest_bytes)
@@ -43,7 +45,12 @@ def _longest_bytes(ciphers: Any, recipe: int) -> int:
 
 @kernel
 def _can_open(
-    ciphers: Any, connection: Any, command: Any, at: int, frame: int, nbytes: int
+    ciphers: Ciphers,
+    connection: Connection,
+    command: Command,
+    at: int,
+    frame: Address[int],
+    nbytes: int,
 ) -> bool:
     """Return whether the threads know a block's steps, and its sizes and the host's buffer suit."""
     recipe = recipes.read_recipe(frame, nbytes, _key_address(command, at))
@@ -61,7 +68,9 @@ def _can_open(
 
 
 @kernel
-def suits_threads(serving: Serving, ciphers: Any, connection: Any, command: Any) -> bool:
+def suits_threads(
+    serving: Serving, ciphers: Ciphers, connection: Connection, command: Command
+) -> bool:
     """Return whether the threads can encode or decode all blocks of a command."""
     server, slots = server_at(serving.server, 0), capsules.slots_of(command)
     is_store = command.opcode == Opcode.STORE.value
@@ -83,7 +92,7 @@ def suits_threads(serving: Serving, ciphers: Any, connection: Any, command: Any)
 
 
 @kernel
-def _describe_frame(serving: Serving, command: Any, block: Any) -> None:
+def _describe_frame(serving: Serving, command: Command, block: TaskBlock) -> None:
     slot = capsules.slots_of(command)[block.position]
     block.frame, nbytes = block_in(server_at(serving.server, 0), serving.store, slot)
     block.recipe = recipes.read_recipe(block.frame, nbytes, block.key)
@@ -97,7 +106,7 @@ def _describe_frame(serving: Serving, command: Any, block: Any) -> None:
 
 
 @kernel
-def fill(serving: Serving, connection: Any, command: Any, task: Any) -> None:
+def fill(serving: Serving, connection: Connection, command: Command, task: Task) -> None:
     """Give a task the command's next blocks."""
     is_store, used = command.opcode == Opcode.STORE.value, 0
     task.task_kind = TaskKind.SHRINK.value if is_store else TaskKind.OPEN.value
@@ -123,7 +132,7 @@ def fill(serving: Serving, connection: Any, command: Any, task: Any) -> None:
 
 
 @kernel
-def place_frames(serving: Serving, connection: Any, command: Any, task: Any) -> bool:
+def place_frames(serving: Serving, connection: Connection, command: Command, task: Task) -> bool:
     """Trim a STORE's slots to their frames, which may move them; False if one does not fit."""
     task.task_kind = TaskKind.SEAL.value
     task.keyring = connection.keyring if recipes.cipher_of(connection.recipe) else 0
@@ -140,7 +149,7 @@ def place_frames(serving: Serving, connection: Any, command: Any, task: Any) -> 
 
 
 @kernel
-def write_results(command: Any, task: Any) -> None:
+def write_results(command: Command, task: Task) -> None:
     for i in range(task.block_count):
         block = task_block_at(task.blocks, i)
         result = capsules.results_of(command)[block.position]
@@ -153,7 +162,7 @@ def write_results(command: Any, task: Any) -> None:
 
 
 @kernel
-def count_blocks(serving: Serving, ciphers: Any, command: Any) -> None:
+def count_blocks(serving: Serving, ciphers: Ciphers, command: Command) -> None:
     """Count the blocks of a command whose tasks have all succeeded."""
     slots, results = capsules.slots_of(command), capsules.results_of(command)
     for i in range(len(slots)):
@@ -168,7 +177,7 @@ def count_blocks(serving: Serving, ciphers: Any, command: Any) -> None:
 
 
 @kernel
-def restore_checksums(serving: Serving, command: Any) -> None:
+def restore_checksums(serving: Serving, command: Command) -> None:
     """Give a RETRIEVE's results the frames' checksums again, which the offload server compares."""
     slots, results = capsules.slots_of(command), capsules.results_of(command)
     for i in range(len(slots)):

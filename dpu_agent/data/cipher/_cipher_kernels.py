@@ -7,8 +7,6 @@ server does a STORE or RETRIEVE again, or the rest of a job. It alone decides wh
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
 
 from dpu_agent.data import _capsule_kernels as capsules
@@ -22,6 +20,8 @@ from dpu_agent.data.cipher._task_queue_kernels import queue_task, state_address
 from dpu_agent.data.cipher.cipher_state import (
     WORKSPACE_BYTES,
     CipherCall,
+    Ciphers,
+    Task,
     TaskKind,
     TaskState,
     ciphers_at,
@@ -30,21 +30,30 @@ from dpu_agent.data.cipher.cipher_state import (
 )
 from dpu_agent.data.cipher.pool_state import NO_UNIT
 from dpu_agent.data.fairness._quota_kernels import charge_cipher, quota_at
-from dpu_agent.data.state import Serving, Trouble, command_at, connection_at, server_at
+from dpu_agent.data.state import (
+    Command,
+    Connection,
+    Server,
+    Serving,
+    Trouble,
+    command_at,
+    connection_at,
+    server_at,
+)
 from kvlane.capsule import Opcode
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.atomics import load_acquire
 from kvlane.kernels.native.calls import exported
-from kvlane.kernels.native.rawmem import bytes_at, record_accessor, words_at
+from kvlane.kernels.native.rawmem import accessor, bytes_at, words_at
 from kvlane.transport.verbs.enums import SendFlags, WrOpcode
-from kvlane.transport.verbs.records import SEND_WR
+from kvlane.transport.verbs.records import SendWr
 
 _SIGNALED = int(SendFlags.SIGNALED)
-_send_wr_at = record_accessor(SEND_WR)
+_send_wr_at = accessor(SendWr)
 
 
 @kernel
-def _take(serving: Serving, connection: Any, command: Any) -> bool:
+def _take(serving: Serving, connection: Connection, command: Command) -> bool:
     """Queue a command for the cipher threads; return False if they cannot run it."""
     ciphers = ciphers_at(server_at(serving.server, 0).ciphers, 0)
     if command.opcode == Opcode.OFFLOAD.value:
@@ -61,7 +70,7 @@ def _take(serving: Serving, connection: Any, command: Any) -> bool:
 
 
 @kernel
-def _next_connection(serving: Serving, ciphers: Any) -> int:
+def _next_connection(serving: Serving, ciphers: Ciphers) -> int:
     """Return the session whose turn it is, or -1. A tenant lets another go first."""
     chosen = -1
     for step in range(1, serving.connection_count + 1):
@@ -76,7 +85,7 @@ def _next_connection(serving: Serving, ciphers: Any) -> int:
 
 
 @kernel
-def _begin(serving: Serving, ciphers: Any, index: int) -> bool:
+def _begin(serving: Serving, ciphers: Ciphers, index: int) -> bool:
     """Fill a free task from the session whose turn it is; False without one or a workspace."""
     chosen = _next_connection(serving, ciphers)
     if chosen < 0:
@@ -112,7 +121,7 @@ def _begin(serving: Serving, ciphers: Any, index: int) -> bool:
 
 
 @kernel
-def _write_requests(server: Any, connection: Any, index: int, fetches: bool) -> int:
+def _write_requests(server: Server, connection: Connection, index: int, fetches: bool) -> int:
     """Write a task's READs or WRITEs, and return their number. A job's buffers may be empty."""
     ciphers, count = ciphers_at(server.ciphers, 0), 0
     task = task_at(ciphers.tasks, index)
@@ -134,7 +143,7 @@ def _write_requests(server: Any, connection: Any, index: int, fetches: bool) -> 
 
 
 @kernel
-def _post_transfers(serving: Serving, ciphers: Any, index: int) -> bool:
+def _post_transfers(serving: Serving, ciphers: Ciphers, index: int) -> bool:
     """Post a task's READs or WRITEs; return False if they have to wait for room."""
     server, task = server_at(serving.server, 0), task_at(ciphers.tasks, index)
     connection = connection_at(serving.connections, task.connection)
@@ -153,7 +162,7 @@ def _post_transfers(serving: Serving, ciphers: Any, index: int) -> bool:
 
 
 @kernel
-def _conclude(serving: Serving, ciphers: Any, command: Any) -> bool:
+def _conclude(serving: Serving, ciphers: Ciphers, command: Command) -> bool:
     """Return whether a command is complete after its last task. If not, leave it fit for Python."""
     if command.opcode == Opcode.OFFLOAD.value:
         return jobs.is_complete(command)
@@ -165,7 +174,7 @@ def _conclude(serving: Serving, ciphers: Any, command: Any) -> bool:
 
 
 @kernel
-def _end(serving: Serving, ciphers: Any, task: Any) -> None:
+def _end(serving: Serving, ciphers: Ciphers, task: Task) -> None:
     """Free a task. Its command's last one leads to the input MOVED, or to the offload server."""
     bytes_at(task.steps, task.steps_bytes)[:] = 0  # they have the host's keys
     task.state, task.steps_bytes = TaskState.FREE.value, 0
@@ -194,7 +203,7 @@ def _end(serving: Serving, ciphers: Any, task: Any) -> None:
 
 
 @kernel
-def _begin_sealing(serving: Serving, ciphers: Any, index: int) -> None:
+def _begin_sealing(serving: Serving, ciphers: Ciphers, index: int) -> None:
     """Go on with a STORE's task whose bodies are in its workspace."""
     task = task_at(ciphers.tasks, index)
     connection = connection_at(serving.connections, task.connection)

@@ -18,11 +18,14 @@ from dpu_agent.data.cipher.cipher_state import (
     STEP_BYTES,
     TASK_BLOCKS,
     TASK_BYTES,
+    Ciphers,
+    Task,
     TaskKind,
     step_at,
     task_block_at,
 )
 from dpu_agent.data.cipher.offloaded import DONE_PAIR
+from dpu_agent.data.state import Command
 from kvlane.capsule import HEADER_BYTES, KeyStatus
 from kvlane.codecs.steps import DIGEST_ONLY, DTYPES, HIGHEST_LEVEL, MOST_SHARING, NONCE_BYTES, UNDO
 from kvlane.kernels.jit import kernel
@@ -48,7 +51,7 @@ def packed_bytes(step: Any) -> int:
 
 
 @kernel
-def _can_run(ciphers: Any, step: Any) -> bool:
+def _can_run(ciphers: Ciphers, step: Any) -> bool:
     """Return whether the threads offer a step, and ``Step`` would accept it."""
     number, way = number_of(step), np.int64(step.way)
     if number >= len(_HIGHEST_LEVELS) or way > DIGEST_ONLY:
@@ -66,7 +69,7 @@ def _can_run(ciphers: Any, step: Any) -> bool:
 
 
 @kernel
-def steps_bytes(ciphers: Any, command: Any) -> int:
+def steps_bytes(ciphers: Ciphers, command: Command) -> int:
     """Return the length of a job's packed steps; 0 unless the threads can run them all."""
     start, room = command.capsule + HEADER_BYTES, command.key_count * KEY_BYTES
     count, end = np.int64(bytes_at(start, 1)[0]), 1
@@ -78,7 +81,7 @@ def steps_bytes(ciphers: Any, command: Any) -> int:
 
 
 @kernel
-def _sizes(ciphers: Any, command: Any, position: int) -> tuple[int, int]:
+def _sizes(ciphers: Ciphers, command: Command, position: int) -> tuple[int, int]:
     """Return the length of a pair's source, and the room for its output."""
     length = np.int64(capsules.descriptor_of(command, position - 1).length)
     room = np.int64(capsules.descriptor_of(command, position).length)
@@ -91,7 +94,7 @@ def in_lines(nbytes: int) -> int:
 
 
 @kernel
-def seek_pair(ciphers: Any, command: Any, first: int) -> bool:
+def seek_pair(ciphers: Ciphers, command: Command, first: int) -> bool:
     """Point a job at the next target that suits the threads; return False if none is left."""
     results = capsules.results_of(command)
     for position in range(first, command.key_count, 2):
@@ -105,7 +108,7 @@ def seek_pair(ciphers: Any, command: Any, first: int) -> bool:
 
 
 @kernel
-def fill(ciphers: Any, command: Any, task: Any) -> None:
+def fill(ciphers: Ciphers, command: Command, task: Task) -> None:
     """Give a task the job's steps and its next pairs."""
     task.task_kind, task.steps_bytes, used = TaskKind.JOB.value, steps_bytes(ciphers, command), 0
     copy(task.steps, command.capsule + HEADER_BYTES, task.steps_bytes)
@@ -123,7 +126,7 @@ def fill(ciphers: Any, command: Any, task: Any) -> None:
 
 
 @kernel
-def write_results(ciphers: Any, command: Any, task: Any) -> None:
+def write_results(ciphers: Ciphers, command: Command, task: Task) -> None:
     for i in range(task.block_count):
         block = task_block_at(task.blocks, i)
         if block.output_bytes >= 0:
@@ -138,7 +141,7 @@ def _is_zero(descriptor: Any) -> bool:
 
 
 @kernel
-def is_complete(command: Any) -> bool:
+def is_complete(command: Command) -> bool:
     """Return whether each pair is done, or only pads the capsule."""
     for position in range(1, command.key_count, 2):
         source = capsules.descriptor_of(command, position - 1)

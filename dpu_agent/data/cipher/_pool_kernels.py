@@ -6,22 +6,21 @@ A borrower that has units must leave the reserve free, so a frozen host cannot t
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
 
 from dpu_agent.base._ticket_kernels import enter, leave
-from dpu_agent.data.cipher.pool_state import BORROWER, NO_UNIT, borrower_at, pool_at
+from dpu_agent.data.cipher.pool_state import BORROWER, NO_UNIT, Borrower, Pool, borrower_at, pool_at
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native._eventfd_kernels import ring
 from kvlane.kernels.native.atomics import load_acquire, store_release
 from kvlane.kernels.native.rawmem import stack_words, words_at
+from kvlane.kernels.native.records import Address
 
 assert (BORROWER.names or ())[0] == "granted"
 
 
 @kernel
-def _lowest_run(pool: Any, units: int) -> int:
+def _lowest_run(pool: Pool, units: int) -> int:
     """Return the first of so many free units in a row, or ``NO_UNIT``."""
     taken = words_at(pool.taken, pool.unit_count)
     length = 0
@@ -33,7 +32,7 @@ def _lowest_run(pool: Any, units: int) -> int:
 
 
 @kernel
-def _mark(pool: Any, borrower: Any, first: int, units: int, is_taken: int) -> None:
+def _mark(pool: Pool, borrower: Borrower, first: int, units: int, is_taken: int) -> None:
     taken = words_at(pool.taken, pool.unit_count)
     for unit in range(first, first + units):
         taken[unit] = is_taken
@@ -43,7 +42,7 @@ def _mark(pool: Any, borrower: Any, first: int, units: int, is_taken: int) -> No
 
 
 @kernel
-def _replace_waiting(pool: Any, former: int, address: int) -> None:
+def _replace_waiting(pool: Pool, former: int, address: Address[Borrower]) -> None:
     """Let the link that leads to ``former`` lead to ``address``; 0 is the end of the queue."""
     if pool.first_waiting == former:
         pool.first_waiting = address
@@ -55,7 +54,7 @@ def _replace_waiting(pool: Any, former: int, address: int) -> None:
 
 
 @kernel
-def _grant(pool: Any, awake: int) -> None:
+def _grant(pool: Pool, awake: int) -> None:
     """Serve the queue, and wake all who get units but the borrower at ``awake``."""
     scratch = stack_words(1)
     address = pool.first_waiting
@@ -75,7 +74,7 @@ def _grant(pool: Any, awake: int) -> None:
 
 
 @kernel
-def _change_request(pool: Any, address: int, units: int) -> None:
+def _change_request(pool: Pool, address: Address[Borrower], units: int) -> None:
     borrower = borrower_at(address, 0)
     if borrower.granted != NO_UNIT:
         _mark(pool, borrower, borrower.granted, borrower.wanted_units, 0)
@@ -90,7 +89,7 @@ def _change_request(pool: Any, address: int, units: int) -> None:
 
 
 @kernel
-def borrow(address: int, units: int) -> int:
+def borrow(address: Address[Borrower], units: int) -> int:
     """Return the first of so many units in a row for the BORROWER at an address.
 
     After ``NO_UNIT`` the request waits, and the same call succeeds once the borrower is woken.
@@ -112,7 +111,7 @@ def borrow(address: int, units: int) -> int:
 
 
 @kernel
-def give_back(address: int, first: int, units: int) -> None:
+def give_back(address: Address[Borrower], first: int, units: int) -> None:
     """Free borrowed units, which neither a thread nor the NIC uses any more."""
     borrower = borrower_at(address, 0)
     pool = pool_at(borrower.pool, 0)

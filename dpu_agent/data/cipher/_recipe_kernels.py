@@ -6,12 +6,12 @@ compression, the cipher and the checksum.
 
 from __future__ import annotations
 
-from typing import Any
-
+from dpu_agent.data.cipher.cipher_state import TaskBlock
 from dpu_agent.data.cipher.frame_mark import MAGIC_HIGH, MAGIC_LOW
 from kvlane.codecs.steps import ALGORITHMS, TAG_BYTES
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.rawmem import words_at
+from kvlane.kernels.native.records import Address
 
 NUMBERS = {name: number for number, name in enumerate(("", *ALGORITHMS))}
 AES_128, AES_256 = NUMBERS["aes-128-gcm"], NUMBERS["aes-256-gcm"]
@@ -63,12 +63,12 @@ def added_bytes(recipe: int) -> int:
 
 
 @kernel
-def plain_length(frame: int) -> int:
+def plain_length(frame: Address[int]) -> int:
     return int(words_at(frame, 3)[2] & 0xFFFFFFFF)
 
 
 @kernel
-def read_recipe(frame: int, nbytes: int, key: int) -> int:
+def read_recipe(frame: Address[int], nbytes: int, key: Address[int]) -> int:
     """Return a block's recipe; ``NO_RECIPE`` unless it is a lossless frame of the key there."""
     if nbytes < ORIGIN_AT:
         return NO_RECIPE
@@ -86,7 +86,7 @@ def read_recipe(frame: int, nbytes: int, key: int) -> int:
 
 
 @kernel
-def write_header(block: Any) -> None:
+def write_header(block: TaskBlock) -> None:
     """Write the bytes of a TASK_BLOCK's frame before ``ORIGIN_AT``."""
     head, mark = words_at(block.frame, 4), words_at(block.key, 2)
     head[0], head[1] = mark[0] ^ MAGIC_LOW, mark[1] ^ MAGIC_HIGH

@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from dpu_agent.base._ticket_kernels import enter, leave
 from dpu_agent.data._borrow_kernels import address_of
-from dpu_agent.data.cipher.cipher_state import TASK, TaskState, ciphers_at, task_at
-from dpu_agent.data.state import Serving, server_at
+from dpu_agent.data.cipher.cipher_state import TASK, Ciphers, TaskState, ciphers_at, task_at
+from dpu_agent.data.state import Server, Serving, server_at
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native._eventfd_kernels import ring
 from kvlane.kernels.native._scheduling_kernels import yield_core
 from kvlane.kernels.native.atomics import load_acquire
 from kvlane.kernels.native.calls import call
 from kvlane.kernels.native.rawmem import words_at
+from kvlane.kernels.native.records import Address
 
 _TASK_BYTES = TASK.itemsize
 _ON_THE_NIC = (TaskState.TO_FETCH.value, TaskState.FETCHING.value, TaskState.SENDING.value)
@@ -28,12 +27,12 @@ def call_ciphers(serving: Serving, request: int, index: int, row: int) -> int:
 
 
 @kernel
-def state_address(ciphers: Any, index: int) -> int:
+def state_address(ciphers: Ciphers, index: int) -> Address[int]:
     return int(ciphers.tasks + index * _TASK_BYTES)
 
 
 @kernel
-def queue_task(server: Any, ciphers: Any, index: int) -> None:
+def queue_task(server: Server, ciphers: Ciphers, index: int) -> None:
     """Give a task to the threads."""
     enter(ciphers.gate)
     task_at(ciphers.tasks, index).state = TaskState.QUEUED.value
@@ -44,7 +43,7 @@ def queue_task(server: Any, ciphers: Any, index: int) -> None:
 
 
 @kernel
-def cancel_tasks(ciphers: Any, connection: int) -> None:
+def cancel_tasks(ciphers: Ciphers, connection: int) -> None:
     """End the tasks of a session whose queue pair is closed. Its slots are then unused."""
     for index in range(ciphers.task_count):
         task = task_at(ciphers.tasks, index)

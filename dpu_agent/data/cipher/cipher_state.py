@@ -6,8 +6,11 @@ from enum import IntEnum, auto
 
 import numpy as np
 
+from dpu_agent.data.cipher.pool_state import Borrower
+from dpu_agent.offload.thread_state import Keyring
 from kvlane.codecs.steps import KEY_BYTES, NONCE_BYTES
-from kvlane.kernels.native.rawmem import int_record, record_accessor
+from kvlane.kernels.native.rawmem import accessor, record_accessor
+from kvlane.kernels.native.records import Address, Function, dtype_of
 from kvlane.limits import MAX_AAD_BYTES, MAX_STEPS
 
 TASK_BLOCKS, TASK_BYTES = 16, 1 << 20
@@ -51,67 +54,79 @@ class CipherCall(IntEnum):
     ATTEND = auto()
 
 
-CIPHERS = int_record(
-    "call",  # address of ``_cipher_kernels.CALL``
-    "gate",  # address of the lock that guards the queue, and the tasks that threads own
-    "queue",  # ring of tasks
-    "queue_head",
-    "queue_tail",
-    "work_fd",  # an eventfd that counts the queue
-    "wake_fd",  # of the lane
-    "tasks",  # address of the TASK table
-    "task_count",
-    "busy_tasks",
-    "borrower",  # address of the tasks' BORROWER, whose units are workspaces
-    "lacks_workspace",  # 1 = its request waits
-    "workspaces",  # address of the first one
-    "lkey",  # of the workspaces
-    "longest_bytes",  # of a block
-    "algorithms",  # one bit for each number of an algorithm that the threads have
-    "offered",  # for jobs: bit 2n for the algorithm with the number n, and the next for its undoing
-    "buffer_bytes",  # the limit of a job's buffers and of the results between its steps
-    "has_waiting",  # 1 = some connection may have commands in its ring
-    "last_index",  # the connection and the tenant that had the last task
-    "last_tenant",
-    "decoded_blocks",
-    "encoded_blocks",
-    "plain_bytes",
-    "encoded_bytes",
-    "buffers",
-)
-"""One lane's tasks."""
+class Ciphers:
+    """One lane's tasks."""
 
-TASK = int_record(
-    "state",  # TaskState
-    "task_kind",  # TaskKind
-    "workspace",  # address of WORKSPACE_BYTES, which the task has unless it is FREE
-    "between",  # address of the part that its blocks leave
-    "blocks",  # address of TASK_BLOCKS TASK_BLOCK
-    "block_count",
-    "steps",  # address of STEPS_BYTES with a copy of a job's steps
-    "steps_bytes",  # in use
-    "connection",
-    "row",
-    "keyring",  # as the connection's; 0 = this work needs no stored key
-    "compares",  # 1 = the host has sent checksums that are not compared yet
-    "is_cancelled",
-    "has_failed",  # 1 = the offload server must do the command again, and finds the cause
-    "spent_ns",
-)
-"""Some blocks of one command, which pass through one workspace."""
+    call: Address[Function]  # ``_cipher_kernels.CALL``
+    gate: Address[int]  # the lock that guards the queue, and the tasks that threads own
+    queue: Address[int]  # ring of tasks
+    queue_head: int
+    queue_tail: int
+    work_fd: int  # an eventfd that counts the queue
+    wake_fd: int  # of the lane
+    tasks: Address[Task]
+    task_count: int
+    busy_tasks: int
+    borrower: Address[Borrower]  # the tasks' BORROWER, whose units are workspaces
+    lacks_workspace: int  # 1 = its request waits
+    workspaces: Address[bytes]  # the first one
+    lkey: int  # of the workspaces
+    longest_bytes: int  # of a block
+    algorithms: int  # one bit for each number of an algorithm that the threads have
+    offered: (
+        int  # for jobs: bit 2n for the algorithm with the number n, and the next for its undoing
+    )
+    buffer_bytes: int  # the limit of a job's buffers and of the results between its steps
+    has_waiting: int  # 1 = some connection may have commands in its ring
+    last_index: int  # the connection and the tenant that had the last task
+    last_tenant: Address[int]
+    decoded_blocks: int
+    encoded_blocks: int
+    plain_bytes: int
+    encoded_bytes: int
+    buffers: int
 
-TASK_BLOCK = int_record(
-    "position",  # in the command; for a job that of the target, which follows its source
-    "key",  # address
-    "frame",  # address in the block's slot
-    "recipe",  # of that frame
-    "body_bytes",  # in that frame
-    "plain",  # address in the workspace
-    "length",  # of the plain block, or of a job's source
-    "output",  # address of the bytes that go to the host
-    "output_bytes",  # for a job first the room there; below 0 = its steps have failed
-    "checksum",  # of the thread's input; then of its output, or MISMATCH
-)
+
+CIPHERS = dtype_of(Ciphers)
+
+
+class Task:
+    """Some blocks of one command, which pass through one workspace."""
+
+    state: int  # TaskState
+    task_kind: int  # TaskKind
+    workspace: Address[bytes]  # WORKSPACE_BYTES, which the task has unless it is FREE
+    between: Address[bytes]  # the part that its blocks leave
+    blocks: Address[TaskBlock]  # TASK_BLOCKS TASK_BLOCK
+    block_count: int
+    steps: Address[bytes]  # STEPS_BYTES with a copy of a job's steps
+    steps_bytes: int  # in use
+    connection: int
+    row: int
+    keyring: Address[Keyring]  # as the connection's; 0 = this work needs no stored key
+    compares: int  # 1 = the host has sent checksums that are not compared yet
+    is_cancelled: int
+    has_failed: int  # 1 = the offload server must do the command again, and finds the cause
+    spent_ns: int
+
+
+TASK = dtype_of(Task)
+
+
+class TaskBlock:
+    position: int  # in the command; for a job that of the target, which follows its source
+    key: Address[int]
+    frame: Address[int]  # in the block's slot
+    recipe: int  # of that frame
+    body_bytes: int  # in that frame
+    plain: Address[bytes]  # in the workspace
+    length: int  # of the plain block, or of a job's source
+    output: Address[bytes]  # the bytes that go to the host
+    output_bytes: int  # for a job first the room there; below 0 = its steps have failed
+    checksum: int  # of the thread's input; then of its output, or MISMATCH
+
+
+TASK_BLOCK = dtype_of(TaskBlock)
 MISMATCH = -1
 
 STEP = np.dtype(
@@ -126,7 +141,7 @@ STEP = np.dtype(
 STEP_BYTES = STEP.itemsize
 STEPS_BYTES = 1 + MAX_STEPS * (STEP_BYTES + max(KEY_BYTES.values()) + NONCE_BYTES + MAX_AAD_BYTES)
 
-ciphers_at = record_accessor(CIPHERS)
-task_at = record_accessor(TASK)
-task_block_at = record_accessor(TASK_BLOCK)
+ciphers_at = accessor(Ciphers)
+task_at = accessor(Task)
+task_block_at = accessor(TaskBlock)
 step_at = record_accessor(STEP)

@@ -7,11 +7,13 @@ from typing import Any
 import numpy as np
 
 from dpu_agent.cache._customer_kernels import customer_in, room_of
+from dpu_agent.cache._room_kernels import StoreArrays
 from dpu_agent.cache._slot_kernels import room_for
 from dpu_agent.cache._source_kernels import SHARE_MASK
 from dpu_agent.data import _capsule_kernels as capsules
 from dpu_agent.data.fairness._isolation_kernels import isolate
-from dpu_agent.data.fairness.customers import ANY_TENANT, entry_at, table_at
+from dpu_agent.data.fairness.customers import ANY_TENANT, Table, entry_at, table_at
+from dpu_agent.data.state import Command, Connection
 from kvlane.customers import HALF_BITS, HALF_MASK, KEY_MAGIC, NO_CUSTOMER, SALT_BITS
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.rawmem import words_at
@@ -31,7 +33,7 @@ def rewrite(keys: Any, digest_low: int, digest_high: int, has_customers: int) ->
 
 
 @kernel
-def _row_of(table: Any, customer: int) -> int:
+def _row_of(table: Table, customer: int) -> int:
     low, high = 0, np.int64(table.entry_count)
     while low < high:
         middle = (low + high) // 2
@@ -43,7 +45,7 @@ def _row_of(table: Any, customer: int) -> int:
 
 
 @kernel
-def owner_of_key(connection: Any, key: Any) -> int:
+def owner_of_key(connection: Connection, key: Any) -> int:
     """Return the session's owner, with the share that a new block of the key's customer gets."""
     owner, customer = np.int64(connection.owner), customer_in(key)
     if connection.customers == 0 or customer == NO_CUSTOMER:
@@ -59,7 +61,7 @@ def owner_of_key(connection: Any, key: Any) -> int:
 
 
 @kernel
-def end_of_run(connection: Any, keys: Any, first: int) -> int:
+def end_of_run(connection: Connection, keys: Any, first: int) -> int:
     """Return the end of the keys from ``first`` on that have the same owner."""
     if connection.customers != 0:
         owner = owner_of_key(connection, keys[first])
@@ -70,7 +72,7 @@ def end_of_run(connection: Any, keys: Any, first: int) -> int:
 
 
 @kernel
-def has_foreign_customer(connection: Any, keys: Any) -> bool:
+def has_foreign_customer(connection: Connection, keys: Any) -> bool:
     """Return whether a policy binds the session, and a key has a customer of another tenant."""
     for i in range(len(keys) if connection.tenant_bits != ANY_TENANT else 0):
         customer = customer_in(keys[i])
@@ -80,13 +82,15 @@ def has_foreign_customer(connection: Any, keys: Any) -> bool:
 
 
 @kernel
-def has_quotas(connection: Any) -> bool:
+def has_quotas(connection: Connection) -> bool:
     """Return whether any customer of the agent has a limit of stored bytes."""
     return bool(connection.customers != 0 and table_at(connection.customers, 0).sketch != 0)
 
 
 @kernel
-def exceeds_quota(store: Any, connection: Any, command: Any, is_new: Any) -> bool:
+def exceeds_quota(
+    store: StoreArrays, connection: Connection, command: Command, is_new: Any
+) -> bool:
     """Return whether the new blocks of a STORE would take any customer above its limit."""
     table, keys = table_at(connection.customers, 0), capsules.keys_of(command)
     is_counted = np.zeros(len(keys), np.bool_)

@@ -8,9 +8,11 @@ from __future__ import annotations
 
 from typing import Any
 
+from dpu_agent.data.state import Connection
 from kvlane.capsule import Opcode
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native._clock_kernels import wall_s
+from kvlane.kernels.native.records import Address
 
 TAG_MASK = 0xFF
 """A key shows these bits of its period in the XOR of its second and third half word."""
@@ -31,7 +33,7 @@ def bind_to_period(keys: Any, max_age_s: int, period: int) -> None:
 
 
 @kernel
-def bind_to_present(keys: Any, connection: Any, opcode: int, clock: int) -> None:
+def bind_to_present(keys: Any, connection: Connection, opcode: int, clock: Address[int]) -> None:
     """Bind a command's keys. ``clock`` is the address of the clock's scratch words."""
     is_bound = opcode == Opcode.STORE.value and connection.store_period != 0
     period = connection.store_period if is_bound else wall_s(clock) // connection.max_age_s

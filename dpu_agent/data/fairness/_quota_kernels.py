@@ -9,20 +9,38 @@ from __future__ import annotations
 from typing import Any
 
 from dpu_agent.base._ticket_kernels import enter, leave
-from dpu_agent.cache.records import record_type
 from kvlane.kernels.jit import kernel
-from kvlane.kernels.native.rawmem import record_accessor
+from kvlane.kernels.native.rawmem import accessor
+from kvlane.kernels.native.records import Address, dtype_of
 
-QUOTA = record_type(
-    i8="gate max_wait_ns tally most_stored in_flight most_in_flight bytes_paid_at offload_paid_at "
-    "offload_ns cipher_ns billed_ns claim_arrival claim_ends_at waited refused",
-    f8="ns_per_byte ns_per_offload_ns",
-)
-"""``gate`` and ``tally`` are addresses. Offload threads raise ``offload_ns``, and lanes
-``cipher_ns``. Of their sum, ``billed_ns`` are in ``offload_paid_at``. The oldest waiting command
-claims the next start, so that no session or lane starves. A claim lapses unless it is renewed,
-because its session may end."""
-quota_at = record_accessor(QUOTA)
+
+class Quota:
+    """``gate`` and ``tally`` are addresses. Offload threads raise ``offload_ns``, and lanes
+    ``cipher_ns``. Of their sum, ``billed_ns`` are in ``offload_paid_at``. The oldest waiting command
+    claims the next start, so that no session or lane starves. A claim lapses unless it is renewed,
+    because its session may end."""
+
+    gate: Address[int]
+    max_wait_ns: int
+    tally: Address[int]
+    most_stored: int
+    in_flight: int
+    most_in_flight: int
+    bytes_paid_at: int
+    offload_paid_at: int
+    offload_ns: int
+    cipher_ns: int
+    billed_ns: int
+    claim_arrival: int
+    claim_ends_at: int
+    waited: int
+    refused: int
+    ns_per_byte: float
+    ns_per_offload_ns: float
+
+
+QUOTA = dtype_of(Quota)
+quota_at = accessor(Quota)
 
 START, WAIT, REFUSE = range(3)
 BURST_NS = 10_000_000
@@ -31,7 +49,7 @@ _CLAIM_NS = 5_000_000
 
 
 @kernel
-def _bill_offload(quota: Any, now: int) -> None:
+def _bill_offload(quota: Quota, now: int) -> None:
     unbilled = quota.offload_ns + quota.cipher_ns - quota.billed_ns
     if unbilled > 0:
         quota.billed_ns += unbilled
@@ -40,7 +58,7 @@ def _bill_offload(quota: Any, now: int) -> None:
 
 
 @kernel
-def _judge(quota: Any, arrived_at: int, offloads: bool, now: int) -> int:
+def _judge(quota: Quota, arrived_at: int, offloads: bool, now: int) -> int:
     deadline = arrived_at + quota.max_wait_ns
     if offloads and quota.offload_paid_at > now:
         return REFUSE if quota.offload_paid_at > deadline else WAIT
@@ -58,7 +76,7 @@ def _judge(quota: Any, arrived_at: int, offloads: bool, now: int) -> int:
 
 
 @kernel
-def ask(quota: Any, command: Any, offloads: bool, has_room: bool, now: int) -> int:
+def ask(quota: Quota, command: Any, offloads: bool, has_room: bool, now: int) -> int:
     """Return START, WAIT or REFUSE. START charges ``asked_bytes``, and ``settle`` must follow."""
     enter(quota.gate)
     _bill_offload(quota, now)
@@ -74,7 +92,7 @@ def ask(quota: Any, command: Any, offloads: bool, has_room: bool, now: int) -> i
 
 
 @kernel
-def charge_cipher(quota: Any, spent_ns: int) -> None:
+def charge_cipher(quota: Quota, spent_ns: int) -> None:
     """Count the time that a cipher thread has worked for the tenant."""
     enter(quota.gate)
     quota.cipher_ns += spent_ns
@@ -82,7 +100,7 @@ def charge_cipher(quota: Any, spent_ns: int) -> None:
 
 
 @kernel
-def settle(quota: Any, unmoved_bytes: int, now: int) -> None:
+def settle(quota: Quota, unmoved_bytes: int, now: int) -> None:
     """End a command that was started, and refund the bytes that it did not move."""
     enter(quota.gate)
     _bill_offload(quota, now)

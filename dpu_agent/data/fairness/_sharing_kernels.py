@@ -6,11 +6,9 @@ time, and chooses each chunk by deficit round robin. A tenant that is active alo
 
 from __future__ import annotations
 
-from typing import Any
-
 from dpu_agent.data import state
 from dpu_agent.data._posting_kernels import can_post_chunk, post_chunk
-from dpu_agent.data.fairness._turn_kernels import next_turn, turn_at
+from dpu_agent.data.fairness._turn_kernels import Turn, next_turn, turn_at
 from dpu_agent.data.state import Serving, connection_at, server_at
 from kvlane.kernels.jit import kernel
 
@@ -25,14 +23,14 @@ STALLED_NS = 5_000_000
 
 
 @kernel
-def _load_of(connection: Any) -> int:
+def _load_of(connection: state.Connection) -> int:
     """Return the part of the window that a session's posted payload takes."""
     requests = state.SEND_QUEUE_DEPTH - connection.room if connection.posted_bytes else 0
     return int(max(connection.posted_bytes, requests * _REQUEST_BYTES))
 
 
 @kernel
-def _survey_tenant(serving: Serving, tenant: Any, now: int) -> tuple[bool, int]:
+def _survey_tenant(serving: Serving, tenant: Turn, now: int) -> tuple[bool, int]:
     """Mark the ready sessions; return whether the tenant is active, and its bytes in the window."""
     server = server_at(serving.server, 0)
     is_active, posted, tenant.is_ready = False, 0, 0
@@ -52,7 +50,7 @@ def _survey_tenant(serving: Serving, tenant: Any, now: int) -> tuple[bool, int]:
 
 
 @kernel
-def _pauses(server: Any, rank: int, now: int) -> bool:
+def _pauses(server: state.Server, rank: int, now: int) -> bool:
     """Whether a lower class leaves the lane free for the real-time command that is likely to come.
 
     A caller that waits for each answer has nothing queued when its turn comes, so weights alone

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
 
 from dpu_agent.cache._slot_kernels import room_for
@@ -11,9 +9,9 @@ from dpu_agent.data import _capsule_kernels as capsules
 from dpu_agent.data._region_kernels import is_inside
 from dpu_agent.data.counting import NOWHERE, Depth
 from dpu_agent.data.fairness import _customer_kernels as customers
-from dpu_agent.data.fairness._quota_kernels import START, ask, quota_at, settle
+from dpu_agent.data.fairness._quota_kernels import START, Quota, ask, quota_at, settle
 from dpu_agent.data.fairness.customers import table_at
-from dpu_agent.data.state import REPORT_BATCH, Serving, report_at
+from dpu_agent.data.state import REPORT_BATCH, Command, Connection, Server, Serving, report_at
 from dpu_agent.data.tiering._tier_kernels import depths_of
 from kvlane.capsule import CommandStatus, KeyStatus, Opcode
 from kvlane.kernels.jit import kernel
@@ -32,7 +30,7 @@ _UNMOVED = (
 
 
 @kernel
-def hold_back(server: Any, connection: Any, command: Any) -> None:
+def hold_back(server: Server, connection: Connection, command: Command) -> None:
     """Queue a command for its tenant's quotas."""
     command.asked_bytes = 0
     for i in range(command.key_count):
@@ -47,7 +45,7 @@ def hold_back(server: Any, connection: Any, command: Any) -> None:
 
 
 @kernel
-def _has_room(serving: Serving, connection: Any, quota: Any, command: Any) -> bool:
+def _has_room(serving: Serving, connection: Connection, quota: Quota, command: Command) -> bool:
     if quota.most_stored == 0 or command.opcode != Opcode.STORE.value:
         return True
     store, rooms = serving.store, np.zeros(command.key_count, np.int64)
@@ -65,7 +63,7 @@ def _has_room(serving: Serving, connection: Any, quota: Any, command: Any) -> bo
 
 
 @kernel
-def judge_customers(serving: Serving, connection: Any, command: Any) -> int:
+def judge_customers(serving: Serving, connection: Connection, command: Command) -> int:
     """Return OK, or the status that refuses a STORE because of a customer in its keys."""
     keys = capsules.keys_of(command)
     if customers.has_foreign_customer(connection, keys):
@@ -79,7 +77,7 @@ def judge_customers(serving: Serving, connection: Any, command: Any) -> int:
 
 
 @kernel
-def ask_quota(serving: Serving, connection: Any, command: Any, now: int) -> int:
+def ask_quota(serving: Serving, connection: Connection, command: Command, now: int) -> int:
     """Return START, WAIT or REFUSE for a command that is held back."""
     if connection.quota == 0:  # the terms have changed
         return START
@@ -92,7 +90,7 @@ def ask_quota(serving: Serving, connection: Any, command: Any, now: int) -> int:
 
 
 @kernel
-def settle_quota(command: Any, now: int) -> None:
+def settle_quota(command: Command, now: int) -> None:
     """Give back what an executed command took from its quota and did not use."""
     results, moved = capsules.results_of(command), 0
     for i in range(command.key_count):
@@ -107,7 +105,7 @@ def settle_quota(command: Any, now: int) -> None:
 
 
 @kernel
-def _outcome_of(command: Any) -> int:
+def _outcome_of(command: Command) -> int:
     if command.status == CommandStatus.OK.value and capsules.moves_payload(command.opcode):
         results = capsules.results_of(command)
         for i in range(len(results)):
@@ -117,7 +115,7 @@ def _outcome_of(command: Any) -> int:
 
 
 @kernel
-def note_report(server: Any, connection: Any, command: Any) -> None:
+def note_report(server: Server, connection: Connection, command: Command) -> None:
     """Note a refused or sampled command. Samples wait for a batch, or for the loop's return."""
     outcome = _outcome_of(command)
     is_refused = outcome != CommandStatus.OK.value

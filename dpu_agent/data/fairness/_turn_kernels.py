@@ -7,21 +7,33 @@ from __future__ import annotations
 
 from typing import Any
 
-from dpu_agent.cache.records import record_type
 from kvlane.kernels.jit import kernel
-from kvlane.kernels.native.rawmem import record_accessor
+from kvlane.kernels.native.rawmem import accessor
+from kvlane.kernels.native.records import Address, dtype_of
 
-TURN = record_type(
-    i8="first children cursor quantum deficit is_ready chunk_bytes posted_at session"
-)
-"""A node. Node 0 is the lane, and a node's ``children`` are consecutive from ``first``.
-``chunk_bytes`` is a class's largest chunk and ``posted_at`` the time of its last one. ``session``
-is a leaf's index among the connections."""
-turn_at = record_accessor(TURN)
+
+class Turn:
+    """A node. Node 0 is the lane, and a node's ``children`` are consecutive from ``first``.
+    ``chunk_bytes`` is a class's largest chunk and ``posted_at`` the time of its last one. ``session``
+    is a leaf's index among the connections."""
+
+    first: int
+    children: int
+    cursor: int
+    quantum: int
+    deficit: int
+    is_ready: int
+    chunk_bytes: int
+    posted_at: int
+    session: int
+
+
+TURN = dtype_of(Turn)
+turn_at = accessor(Turn)
 
 
 @kernel
-def _next_child(turns: int, node: Any) -> Any:
+def _next_child(turns: Address[Turn], node: Turn) -> Turn:
     child = turn_at(turns, node.first + node.cursor)
     while not (child.is_ready and child.deficit > 0):
         node.cursor = (node.cursor + 1) % node.children
@@ -31,7 +43,7 @@ def _next_child(turns: int, node: Any) -> Any:
 
 
 @kernel
-def next_turn(turns: int) -> tuple[Any, Any, Any]:
+def next_turn(turns: Address[Turn]) -> tuple[Any, Any, Any]:
     """Return the class, tenant and session whose turn it is. Some class must be ready."""
     service = _next_child(turns, turn_at(turns, 0))
     tenant = _next_child(turns, service)

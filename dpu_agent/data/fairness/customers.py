@@ -9,6 +9,7 @@ that of ``ANYBODY``, so a busy one cannot fill the share in which the quiet ones
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -19,17 +20,38 @@ from dpu_agent.cache.tallies import CustomerRooms
 from dpu_agent.data.fairness.config import TenantQuota
 from kvlane.capsule import KeyArray
 from kvlane.customers import NO_CUSTOMER, customers_of, named_customer
-from kvlane.kernels.native.rawmem import int_record, record_accessor
+from kvlane.kernels.native.rawmem import accessor
+from kvlane.kernels.native.records import Address, dtype_of
 
 ANY_TENANT = -1
 """The ``tenant_bits`` of a session that no policy binds."""
-TABLE = int_record("entries", "entry_count", "sketch", "share_bytes", "refused")
-"""The addresses of the sorted ENTRY rows, of the sketch of rooms (or 0), of each share's
-``customer_share_bytes``, and of the count of refused commands."""
-ENTRY = int_record("customer", "share", "most")
-"""The number of a customer's share, and its limit of stored bytes; 0 is none."""
-table_at = record_accessor(TABLE)
-entry_at = record_accessor(ENTRY)
+
+
+class Table:
+    """The addresses of the sorted ENTRY rows, of the sketch of rooms (or 0), of each share's
+    ``customer_share_bytes``, and of the count of refused commands."""
+
+    entries: Address[Entry]
+    entry_count: int
+    sketch: Address[Any]
+    share_bytes: Address[int]
+    refused: Address[int]
+
+
+TABLE = dtype_of(Table)
+
+
+class Entry:
+    """The number of a customer's share, and its limit of stored bytes; 0 is none."""
+
+    customer: int
+    share: int
+    most: int
+
+
+ENTRY = dtype_of(Entry)
+table_at = accessor(Table)
+entry_at = accessor(Entry)
 
 
 class CustomerTerms:

@@ -5,8 +5,6 @@ While a key is WANTED, the ``generation`` of its result is its route, or 0 once 
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
 
 from dpu_agent.data import _pin_kernels as pins
@@ -16,7 +14,7 @@ from dpu_agent.data.command_states import CommandInput as Input
 from dpu_agent.data.counting import NOWHERE, Depth
 from dpu_agent.data.remote import _want_kernels as wants
 from dpu_agent.data.remote.wants import board_at
-from dpu_agent.data.state import Serving, server_at
+from dpu_agent.data.state import Command, Connection, Server, Serving, server_at
 from dpu_agent.data.tiering import _tier_kernels as tiers
 from kvlane.capsule import KeyStatus
 from kvlane.kernels.jit import kernel
@@ -24,7 +22,7 @@ from kvlane.kernels.native.rawmem import words_at
 
 
 @kernel
-def want_missing(serving: Serving, connection: Any, command: Any, now: int) -> None:
+def want_missing(serving: Serving, connection: Connection, command: Command, now: int) -> None:
     """Make the first round of wants. A key that no tier and no holder has is NOT_FOUND."""
     server, keys, results = server_at(serving.server, 0), keys_of(command), results_of(command)
     if server.named_holders != 0:
@@ -48,7 +46,7 @@ def want_missing(serving: Serving, connection: Any, command: Any, now: int) -> N
 
 
 @kernel
-def _next_round(server: Any, connection: Any, command: Any, now: int) -> None:
+def _next_round(server: Server, connection: Connection, command: Command, now: int) -> None:
     results, least = results_of(command), board_at(server.board, 0).block_bytes
     routes, lengths = np.zeros(len(results), np.int64), np.empty(len(results), np.int64)
     for i in range(len(results)):
@@ -67,7 +65,7 @@ def _next_round(server: Any, connection: Any, command: Any, now: int) -> None:
 
 
 @kernel
-def pin_arrived(serving: Serving, connection: Any, command: Any, now: int) -> int:
+def pin_arrived(serving: Serving, connection: Connection, command: Command, now: int) -> int:
     """Pin the blocks that have come, go on to the next round, and return the command's input."""
     server, results = server_at(serving.server, 0), results_of(command)
     # The wants are looked at before the store, so that no block can come unseen.

@@ -11,12 +11,13 @@ from dpu_agent.cluster.directory._chain_kernels import CHAIN, HERE, PREFIX, UNKN
 from dpu_agent.cluster.placement._placement_kernels import fingerprint_of
 from dpu_agent.data.counting import NOWHERE
 from dpu_agent.data.remote._want_kernels import ring_bell
-from dpu_agent.data.remote.queries import QUERIES, QUERY, Column, QueryStage, query_at
-from dpu_agent.data.remote.wants import board_at
+from dpu_agent.data.remote.queries import QUERIES, QUERY, Column, Query, QueryStage, query_at
+from dpu_agent.data.remote.wants import Board, board_at
 from kvlane.capsule import Opcode
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.atomics import load_acquire, store_release
 from kvlane.kernels.native.rawmem import words_at
+from kvlane.kernels.native.records import Address
 from kvlane.limits import MAX_KEYS_PER_CAPSULE
 
 QUERY_BYTES = QUERY.itemsize
@@ -28,25 +29,25 @@ _NO_MEMBER = 1
 
 
 @kernel
-def column_address(query: Any, column: int) -> int:
+def column_address(query: Query, column: int) -> Address[int]:
     """Return the address of one of a query's arrays."""
     return int(query.columns + column * _COLUMN_BYTES)
 
 
 @kernel
-def column_of(query: Any, column: int) -> Any:
+def column_of(query: Query, column: int) -> Any:
     """Return one of a query's arrays."""
     return words_at(column_address(query, column), query.key_count)
 
 
 @kernel
-def is_running(address: int) -> bool:
+def is_running(address: Address[Query]) -> bool:
     """Return whether a query belongs to the lookup thread."""
     return load_acquire(address) in (_DUE, _RUNNING)
 
 
 @kernel
-def _claim(board: Any, bell: int) -> int:
+def _claim(board: Board, bell: int) -> Address[Query]:
     found = 0
     enter(board.gate)
     for row in range(QUERIES):
@@ -60,7 +61,9 @@ def _claim(board: Any, bell: int) -> int:
 
 
 @kernel
-def begin_query(board_addr: int, bell: int, opcode: int, keys: Any, depths: Any) -> int:
+def begin_query(
+    board_addr: Address[Board], bell: int, opcode: int, keys: Any, depths: Any
+) -> Address[Query]:
     """Ask for the keys that are in no tier; return the query's address, or 0 if there is none."""
     board = board_at(board_addr, 0)
     address = _claim(board, bell) if board.takes_queries != 0 else 0
@@ -82,13 +85,13 @@ def begin_query(board_addr: int, bell: int, opcode: int, keys: Any, depths: Any)
 
 
 @kernel
-def leave_query(address: int) -> None:
+def leave_query(address: Address[Query]) -> None:
     """End the wait for a query. It is free again once the lookup thread has ended it too."""
     store_release(address + _BELL_AT, 0)
 
 
 @kernel
-def end_query(address: int, stage: int) -> None:
+def end_query(address: Address[Query], stage: int) -> None:
     """Give a query back to its lane. Bells live as long as the board."""
     store_release(address, stage)
     ring_bell(load_acquire(address + _BELL_AT))

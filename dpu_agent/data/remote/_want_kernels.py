@@ -18,16 +18,22 @@ from dpu_agent.data.remote.wants import (
     WANT_BYTES,
     WANT_HEADER_BYTES,
     WANT_MAGIC,
+    Bell,
+    Board,
+    Route,
+    Want,
     WantStage,
     bell_at,
     board_at,
     route_at,
     want_at,
 )
+from dpu_agent.data.state import Command, Connection, Server
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native._eventfd_kernels import ring
 from kvlane.kernels.native.atomics import full_fence, load_acquire, store_release
 from kvlane.kernels.native.rawmem import copy, stack_words, words_at
+from kvlane.kernels.native.records import Address
 from kvlane.limits import KEY_BYTES
 
 NO_ROW = -1
@@ -38,7 +44,7 @@ _ROUTE_BYTES, _WANT_RECORD_BYTES = ROUTE.itemsize, WANT.itemsize
 
 
 @kernel
-def ring_bell(bell: int) -> None:
+def ring_bell(bell: Address[Bell]) -> None:
     """Wake the thread of a bell, unless the address is 0."""
     if bell != 0:
         scratch = stack_words(1)
@@ -47,7 +53,7 @@ def ring_bell(bell: int) -> None:
 
 
 @kernel
-def has_rung(bell: int) -> bool:
+def has_rung(bell: Address[Bell]) -> bool:
     """Return whether a lane's bell has rung since the last call."""
     if load_acquire(bell) == 0:
         return False
@@ -57,7 +63,7 @@ def has_rung(bell: int) -> bool:
 
 
 @kernel
-def use_directory(board: int, words: int, count: int, secret: int) -> None:
+def use_directory(board: Address[Board], words: Address[int], count: int, secret: int) -> None:
     """Point the board at another table. No lane reads the former one afterwards."""
     record = board_at(board, 0)
     enter(record.gate)
@@ -66,7 +72,9 @@ def use_directory(board: int, words: int, count: int, secret: int) -> None:
 
 
 @kernel
-def open_route(server: Any, connection: Any, boot: int, messages: int, lkey: int) -> None:
+def open_route(
+    server: Server, connection: Connection, boot: int, messages: Address[bytes], lkey: int
+) -> None:
     """Let wants pass a connection of the fetching lane."""
     board = board_at(server.board, 0)
     connection.route = board.routes + connection.index * _ROUTE_BYTES
@@ -78,7 +86,7 @@ def open_route(server: Any, connection: Any, boot: int, messages: int, lkey: int
 
 
 @kernel
-def close_route(server: Any, connection: Any) -> None:
+def close_route(server: Server, connection: Connection) -> None:
     """End the route of a connection whose queue pair is closed, and all its wants."""
     gate, route = board_at(server.board, 0).gate, route_at(connection.route, 0)
     enter(gate)
@@ -90,7 +98,7 @@ def close_route(server: Any, connection: Any) -> None:
 
 
 @kernel
-def _ring_all(route: Any) -> None:
+def _ring_all(route: Route) -> None:
     """Wake the lanes that wait for a route. Bells live as long as the board, so no lock is held."""
     last = 0
     for row in range(WANTS):
@@ -100,7 +108,7 @@ def _ring_all(route: Any) -> None:
 
 
 @kernel
-def nearest_holders(board_addr: int, keys: Any) -> Any:
+def nearest_holders(board_addr: Address[Board], keys: Any) -> Any:
     """Return the boot number of each key's nearest holder, or 0; none without the whole directory.
 
     The member's loop changes the table meanwhile, which can only make this hint wrong.
@@ -122,7 +130,7 @@ def nearest_holders(board_addr: int, keys: Any) -> Any:
 
 
 @kernel
-def count_lookups(board_addr: int, hits: int, misses: int) -> None:
+def count_lookups(board_addr: Address[Board], hits: int, misses: int) -> None:
     """Count the keys that a lane has looked up in the directory."""
     board = board_at(board_addr, 0)
     enter(board.gate)
@@ -132,7 +140,7 @@ def count_lookups(board_addr: int, hits: int, misses: int) -> None:
 
 
 @kernel
-def routes_to(board_addr: int, owner: int, holders: Any) -> Any:
+def routes_to(board_addr: Address[Board], owner: int, holders: Any) -> Any:
     """Return the route to each holder, counted from 1, or 0. It may close at any time."""
     board, routes = board_at(board_addr, 0), np.zeros(len(holders), np.int64)
     for i in range(len(holders)):
@@ -148,7 +156,7 @@ def routes_to(board_addr: int, owner: int, holders: Any) -> Any:
 
 
 @kernel
-def _want_on(route_addr: int, first: int) -> int:
+def _want_on(route_addr: Address[Route], first: Address[Want]) -> Address[Want]:
     """Return the want of a list that passes this route, or else a free one of the route, or 0."""
     while first != 0:
         if want_at(first, 0).route == route_addr:
@@ -162,7 +170,7 @@ def _want_on(route_addr: int, first: int) -> int:
 
 
 @kernel
-def _add_key(address: int, key: Any, nbytes: int) -> bool:
+def _add_key(address: Address[Want], key: Any, nbytes: int) -> bool:
     """Add a key to a want; return False if the want is full."""
     want = want_at(address, 0)
     route, count = route_at(want.route, 0), (want.message_bytes - WANT_HEADER_BYTES) // KEY_BYTES
@@ -178,7 +186,7 @@ def _add_key(address: int, key: Any, nbytes: int) -> bool:
 
 
 @kernel
-def _ring_fetching_lanes(first: int) -> None:
+def _ring_fetching_lanes(first: Address[Want]) -> None:
     """Wake the lane of each want in a list; every transport has its own."""
     last = 0
     while first != 0:
@@ -191,8 +199,14 @@ def _ring_fetching_lanes(first: int) -> None:
 
 @kernel
 def make_wants(
-    board_addr: int, bell: int, owner: int, keys: Any, lengths: Any, routes: Any, now: int
-) -> int:
+    board_addr: Address[Board],
+    bell: Address[Bell],
+    owner: int,
+    keys: Any,
+    lengths: Any,
+    routes: Any,
+    now: int,
+) -> Address[Want]:
     """Ask for one round of blocks, and clear their ``routes``; return the list of wants, or 0."""
     board = board_at(board_addr, 0)
     first = np.int64(0)
@@ -221,7 +235,7 @@ def make_wants(
 
 
 @kernel
-def progress_of(board_addr: int, first: int, since: int, now: int) -> int:
+def progress_of(board_addr: Address[Board], first: Address[Want], since: int, now: int) -> int:
     """Return whether a list of wants may bring more blocks, has ended, or takes too long.
 
     An older want of the same route counts too, because it may be writing the same blocks.
@@ -244,7 +258,7 @@ def progress_of(board_addr: int, first: int, since: int, now: int) -> int:
 
 
 @kernel
-def leave_wants(board_addr: int, first: int) -> None:
+def leave_wants(board_addr: Address[Board], first: Address[Want]) -> None:
     """End the wait for a list. A want is free again once the fetching lane has ended it too."""
     gate = board_at(board_addr, 0).gate
     enter(gate)
@@ -255,7 +269,7 @@ def leave_wants(board_addr: int, first: int) -> None:
 
 
 @kernel
-def give_up_wants(server: Any, command: Any) -> None:
+def give_up_wants(server: Server, command: Command) -> None:
     """End a command's wait for its wants."""
     leave_wants(server.board, command.want)
     command.want = 0
@@ -263,7 +277,7 @@ def give_up_wants(server: Any, command: Any) -> None:
 
 
 @kernel
-def take_due(server: Any, route: Any) -> int:
+def take_due(server: Server, route: Route) -> int:
     """Mark the oldest due want of a route as sent; return its row, or ``NO_ROW``."""
     gate, oldest = board_at(server.board, 0).gate, NO_ROW
     enter(gate)
@@ -279,13 +293,15 @@ def take_due(server: Any, route: Any) -> int:
 
 
 @kernel
-def answers_want(connection: Any, command: Any) -> bool:
+def answers_want(connection: Connection, command: Command) -> bool:
     """Return whether a holder has sent this command for a want."""
     return bool(connection.route != 0 and 0 <= command.command_id - FIRST_WANT_ID < WANTS)
 
 
 @kernel
-def note_blocks(server: Any, connection: Any, command: Any, count: int, now: int) -> None:
+def note_blocks(
+    server: Server, connection: Connection, command: Command, count: int, now: int
+) -> None:
     """Count the blocks that a want's STORE has just published, and wake the lane that waits."""
     board, route = board_at(server.board, 0), route_at(connection.route, 0)
     enter(board.gate)
@@ -298,7 +314,7 @@ def note_blocks(server: Any, connection: Any, command: Any, count: int, now: int
 
 
 @kernel
-def end_want(server: Any, connection: Any, command: Any) -> None:
+def end_want(server: Server, connection: Connection, command: Command) -> None:
     """End the want whose STORE or EXIST is being answered."""
     gate, route = board_at(server.board, 0).gate, route_at(connection.route, 0)
     want = want_at(route.wants, command.command_id - FIRST_WANT_ID)

@@ -6,8 +6,10 @@ The thread gives a query up when a home is silent or unsure. The cluster is then
 from __future__ import annotations
 
 from enum import IntEnum
+from typing import Any
 
-from kvlane.kernels.native.rawmem import int_record, record_accessor
+from kvlane.kernels.native.rawmem import accessor
+from kvlane.kernels.native.records import Address, dtype_of
 
 QUERIES = 128
 """The queries of all lanes at one time. The cluster is searched for any further command."""
@@ -33,17 +35,19 @@ class Column(IntEnum):
     QUESTIONS = 4  # the number of the question that awaits its answer, or 0
 
 
-QUERY = int_record(
-    "stage",  # first, so that the record's address is that of this word
-    "bell",  # address of the BELL of the lane whose command waits; 0 = no command waits
-    "columns",  # address of MAX_KEYS_PER_CAPSULE words for each Column
-    "key_count",
-    "kind",  # as in dpu_agent.cluster.directory._chain_kernels
-    "turn",
-    "asks_homes",  # 1 = this round asks homes, 0 = it asks holders
-    "unsent_keys",
-    "open_questions",
-    "hops",
-    "deadline",
-)
-query_at = record_accessor(QUERY)
+class Query:
+    stage: int  # first, so that the record's address is that of this word
+    bell: Address[Any]  # the BELL of the lane whose command waits; 0 = no command waits
+    columns: Address[Any]  # MAX_KEYS_PER_CAPSULE words for each Column
+    key_count: int
+    kind: int  # as in dpu_agent.cluster.directory._chain_kernels
+    turn: int
+    asks_homes: int  # 1 = this round asks homes, 0 = it asks holders
+    unsent_keys: int
+    open_questions: int
+    hops: int
+    deadline: int
+
+
+QUERY = dtype_of(Query)
+query_at = accessor(Query)

@@ -17,7 +17,8 @@ import numpy as np
 from dpu_agent.base._ticket_kernels import GATE_WORDS
 from dpu_agent.cluster.limits import HOLDER_BITS, WANT_KEYS, WANTS
 from dpu_agent.data.remote.queries import QUERIES, QUERY, Column
-from kvlane.kernels.native.rawmem import int_record, record_accessor
+from kvlane.kernels.native.rawmem import accessor
+from kvlane.kernels.native.records import Address, dtype_of
 from kvlane.limits import KEY_BYTES, MAX_KEYS_PER_CAPSULE
 from kvlane.transport.verbs.records import new_records
 
@@ -38,52 +39,69 @@ class WantStage(IntEnum):
     SENT = 2
 
 
-BOARD = int_record(
-    "gate",  # address of the lock that guards this record, all routes and all wants
-    "directory",  # address of the rows of the directory's EntryTable
-    "directory_words",  # 0 = this member does not have the whole directory
-    "secret",
-    "costs",  # address of a word for each holder's number, as for EntryTable.find
-    "boots",  # address of each holder's boot number
-    "routes",  # address of one ROUTE for each connection of the fetching lane
-    "route_count",
-    "round_bytes",  # one round of a command's wants asks for no more than this
-    "block_bytes",  # the length assumed for a block of which only a part is read
-    "stall_ns",  # a want is given up when its route brings nothing for so long
-    "patience_ns",  # a want is also given up when its command has waited so long
-    "queries",  # address of QUERIES records
-    "takes_queries",  # 1 = the lookup thread runs, and may believe the homes
-    "query_bell",  # address of that thread's BELL
-    "sent_wants",
-    "fetched_blocks",
-    "hits",  # keys that lanes have found in the directory for MATCH and EXIST
-    "misses",
-)
-ROUTE = int_record(
-    "boot",  # the holder's boot number; 0 = the route is closed
-    "owner",
-    "bell",  # address of the fetching lane's BELL
-    "wants",  # address of WANTS records
-    "messages",  # address of WANT_BYTES for each want
-    "lkey",
-    "moved_at",  # time at which the last block came
-)
-WANT = int_record(
-    "route",  # address
-    "stage",
-    "bell",  # address of the BELL of the lane whose command waits; 0 = no command waits
-    "number",  # counts the wants of the board
-    "made_at",
-    "message_bytes",
-    "block_bytes",  # the bytes that its blocks may have together
-    "next",  # address of the same command's next want, or 0
-)
-BELL = int_record("rung", "fd")
+class Board:
+    gate: Address[int]  # the lock that guards this record, all routes and all wants
+    directory: Address[int]  # the rows of the directory's EntryTable
+    directory_words: int  # 0 = this member does not have the whole directory
+    secret: int
+    costs: Address[int]  # a word for each holder's number, as for EntryTable.find
+    boots: Address[int]  # each holder's boot number
+    routes: Address[Route]  # one ROUTE for each connection of the fetching lane
+    route_count: int
+    round_bytes: int  # one round of a command's wants asks for no more than this
+    block_bytes: int  # the length assumed for a block of which only a part is read
+    stall_ns: int  # a want is given up when its route brings nothing for so long
+    patience_ns: int  # a want is also given up when its command has waited so long
+    queries: Address[Any]  # QUERIES records
+    takes_queries: int  # 1 = the lookup thread runs, and may believe the homes
+    query_bell: Address[Bell]  # that thread's BELL
+    sent_wants: int
+    fetched_blocks: int
+    hits: int  # keys that lanes have found in the directory for MATCH and EXIST
+    misses: int
 
-board_at = record_accessor(BOARD)
-route_at = record_accessor(ROUTE)
-want_at = record_accessor(WANT)
-bell_at = record_accessor(BELL)
+
+BOARD = dtype_of(Board)
+
+
+class Route:
+    boot: int  # the holder's boot number; 0 = the route is closed
+    owner: int
+    bell: Address[Bell]  # the fetching lane's BELL
+    wants: Address[Want]  # WANTS records
+    messages: Address[bytes]  # WANT_BYTES for each want
+    lkey: int
+    moved_at: int  # time at which the last block came
+
+
+ROUTE = dtype_of(Route)
+
+
+class Want:
+    route: Address[Route]
+    stage: int
+    bell: Address[Bell]  # the BELL of the lane whose command waits; 0 = no command waits
+    number: int  # counts the wants of the board
+    made_at: int
+    message_bytes: int
+    block_bytes: int  # the bytes that its blocks may have together
+    next: Address[Want]  # the same command's next want, or 0
+
+
+WANT = dtype_of(Want)
+
+
+class Bell:
+    rung: int
+    fd: int
+
+
+BELL = dtype_of(Bell)
+
+board_at = accessor(Board)
+route_at = accessor(Route)
+want_at = accessor(Want)
+bell_at = accessor(Bell)
 
 
 class WantBoard:

@@ -17,12 +17,15 @@ from dpu_agent.data.sampling.rings import (
     RANK_BITS,
     RANKS,
     Event,
+    Ring,
     ring_at,
 )
+from dpu_agent.data.state import Command, Connection
 from kvlane.capsule import KeyStatus, Opcode
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.atomics import load_acquire, store_release
 from kvlane.kernels.native.rawmem import words_at
+from kvlane.kernels.native.records import Address
 
 _OK, _NOT_FOUND = int(KeyStatus.OK), int(KeyStatus.NOT_FOUND)
 _STORED = (_OK, int(KeyStatus.EXISTS), int(KeyStatus.NOT_PERSISTENT))
@@ -61,7 +64,7 @@ def fingerprints_of(keys: Any) -> Any:
 
 
 @kernel
-def _event_of(command: Any, row: int) -> int:
+def _event_of(command: Command, row: int) -> int:
     """Return the last word of a key's entry in the sample, or ``_NO_EVENT``."""
     if command.opcode == Opcode.MATCH.value:
         if not capsules.is_counted_match(command):
@@ -82,7 +85,7 @@ def _event_of(command: Any, row: int) -> int:
 
 
 @kernel
-def sample_command(address: int, owner: int, command: Any, now: int) -> None:
+def sample_command(address: Address[Ring], owner: int, command: Command, now: int) -> None:
     """Write an event for each sampled key of an answered command."""
     if command.opcode == Opcode.OFFLOAD.value or command.part_offset > 0:
         return
@@ -111,7 +114,9 @@ def sample_command(address: int, owner: int, command: Any, now: int) -> None:
 
 
 @kernel
-def record_lookup(address: int, connection: Any, opcode: int, keys: Any, now: int) -> None:
+def record_lookup(
+    address: Address[Ring], connection: Connection, opcode: int, keys: Any, now: int
+) -> None:
     """Write a lookup with all its keys."""
     ring = ring_at(address, 0)
     tail, mask = ring.tail, ring.mask
@@ -131,7 +136,7 @@ def record_lookup(address: int, connection: Any, opcode: int, keys: Any, now: in
 
 
 @kernel
-def take_words(address: int) -> Any:
+def take_words(address: Address[Ring]) -> Any:
     """Remove and return all words of a ring. One thread at a time may call."""
     ring, tail = ring_at(address, 0), load_acquire(address)
     words, head, mask = words_at(ring.words, ring.mask + 1), ring.head, ring.mask

@@ -12,7 +12,8 @@ from __future__ import annotations
 
 from enum import IntEnum
 
-from kvlane.kernels.native.rawmem import int_record, record_accessor
+from kvlane.kernels.native.rawmem import accessor
+from kvlane.kernels.native.records import Address, dtype_of
 
 RANK_BITS = 32
 RANKS = 1 << RANK_BITS
@@ -44,19 +45,22 @@ LOOKUP_WORDS = 5
 """The head of a recorded lookup: the complement of its key count, which is the ring's only negative
 word, then time, session, owner and opcode. The fingerprints follow."""
 
-RING = int_record(
-    "tail",
-    "words",  # address
-    "mask",  # the number of words, less 1
-    "threshold",  # of a sample
-    "looked_up",  # keys of the counted lookups that a sample covers
-    "requested",  # the same for RETRIEVE
-    "lost",  # commands that have found the ring full
-    "padding",  # to the end of the lane's cache line
-    "head",
-)
+
+class Ring:
+    tail: int
+    words: Address[int]
+    mask: int  # the number of words, less 1
+    threshold: int  # of a sample
+    looked_up: int  # keys of the counted lookups that a sample covers
+    requested: int  # the same for RETRIEVE
+    lost: int  # commands that have found the ring full
+    padding: int  # to the end of the lane's cache line
+    head: int
+
+
+RING = dtype_of(Ring)
 HEAD_AT = 64
-ring_at = record_accessor(RING)
+ring_at = accessor(Ring)
 
 assert RING.names is not None
 assert (RING.names.index("tail"), RING.names.index("head") * 8) == (0, HEAD_AT)

@@ -6,8 +6,6 @@ file's pages, so each page goes straight to its place in the slot.
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
 from numba import types
 
@@ -18,32 +16,34 @@ from dpu_agent.data.tiering.ssd_state import (
     REQUEST_PAGES,
     STALL_NS,
     SUBMITTED_AT_ONCE,
+    Reader,
+    Reading,
     reading_at,
     ssd_tier_at,
 )
 from dpu_agent.segments.layout import FIRST_BATCH, PAGE_BYTES
-from dpu_agent.segments.reads._map_kernels import map_at, row_of, segment_at
-from dpu_agent.segments.reads.aio import IO_EVENT, IOCB, IOVEC
+from dpu_agent.segments.reads._map_kernels import Map, MappedSegment, map_at, row_of, segment_at
+from dpu_agent.segments.reads.aio import IOVEC, Iocb, IoEvent, Iovec
 from kvlane.kernels.jit import external, kernel
 from kvlane.kernels.native.atomics import fetch_add, full_fence
-from kvlane.kernels.native.rawmem import record_accessor, words_at
+from kvlane.kernels.native.rawmem import accessor, words_at
 
 _syscall = external("syscall", types.int64(*[types.int64] * 6))
-_iocb_at = record_accessor(IOCB)
-_event_at = record_accessor(IO_EVENT)
-_iovec_at = record_accessor(IOVEC)
+_iocb_at = accessor(Iocb)
+_event_at = accessor(IoEvent)
+_iovec_at = accessor(Iovec)
 _FIRST_PAGE = FIRST_BATCH // PAGE_BYTES
 _VECTOR_BYTES = REQUEST_PAGES * IOVEC.itemsize
 _WORD_BYTES = 8
 
 
 @kernel
-def _pages_of(reading: Any) -> int:
+def _pages_of(reading: Reading) -> int:
     return int(-(-reading.length // PAGE_BYTES))
 
 
 @kernel
-def _end_request(reader: Any, index: int, has_failed: bool) -> None:
+def _end_request(reader: Reader, index: int, has_failed: bool) -> None:
     reading = reading_at(reader.readings, index)
     reading.has_failed |= has_failed
     reading.in_flight -= 1
@@ -53,7 +53,7 @@ def _end_request(reader: Any, index: int, has_failed: bool) -> None:
 
 
 @kernel
-def _form_request(reader: Any, segment: Any, index: int, position: int) -> bool:
+def _form_request(reader: Reader, segment: MappedSegment, index: int, position: int) -> bool:
     """Write a reading's next request; return False if its file is closed."""
     reading, columns = reading_at(reader.readings, index), segment.columns
     first, span = reading.next_page, REQUEST_PAGES * columns
@@ -79,7 +79,7 @@ def _form_request(reader: Any, segment: Any, index: int, position: int) -> bool:
 
 
 @kernel
-def _form_requests(reader: Any, segments: Any) -> int:
+def _form_requests(reader: Reader, segments: Map) -> int:
     """Write the next requests of the queued readings, and return their count."""
     count, most = 0, min(SUBMITTED_AT_ONCE, reader.depth - reader.in_flight)
     while count < most and reader.queued_head < reader.queued_tail:
@@ -95,13 +95,13 @@ def _form_requests(reader: Any, segments: Any) -> int:
 
 
 @kernel
-def is_stalled(reader: Any, now: int) -> bool:
+def is_stalled(reader: Reader, now: int) -> bool:
     """Return whether none of the requests in flight has ended for a long time."""
     return bool(reader.in_flight > 0 and now - reader.heard_at > STALL_NS)
 
 
 @kernel
-def submit(reader: Any, now: int) -> bool:
+def submit(reader: Reader, now: int) -> bool:
     """Give Linux the next requests; return whether any reading has got on."""
     if reader.queued_head == reader.queued_tail:
         return False
@@ -135,7 +135,7 @@ def submit(reader: Any, now: int) -> bool:
 
 
 @kernel
-def reap(reader: Any, now: int) -> bool:
+def reap(reader: Reader, now: int) -> bool:
     """Take the completions that Linux has; return whether there were any."""
     if reader.in_flight == 0:
         return False

@@ -13,7 +13,13 @@ from numpy.typing import NDArray
 from dpu_agent.base._ticket_kernels import GATE_WORDS, enter, leave
 from dpu_agent.cache._index_kernels import KEY_WORDS, SECRETS, KeyWords, hash_key
 from kvlane.kernels.jit import kernel
-from kvlane.kernels.native.rawmem import copy_elements, int_record, record_accessor, words_at
+from kvlane.kernels.native.rawmem import (
+    accessor,
+    copy_elements,
+    record_accessor,
+    words_at,
+)
+from kvlane.kernels.native.records import Address, dtype_of
 
 GUESSES = 4096
 LIFE_NS = 5_000_000_000
@@ -21,15 +27,22 @@ LIFE_NS = 5_000_000_000
 _NS_PER_S = 1_000_000_000
 _ALL_BYTES = 1 << 62
 
-GUESS = int_record("at", "previous")
-"""``previous`` is the number of the guess before it in its hash bucket."""
+
+class Guess:
+    """``previous`` is the number of the guess before it in its hash bucket."""
+
+    at: int
+    previous: int
+
+
+GUESS = dtype_of(Guess)
 QUEUE = np.dtype(
     [(address, "i8") for address in ("gate", "guesses", "keys", "buckets", "secrets")]
     + [(name, "i8") for name in ("head", "tail", "skipped", "filled_at", "opens_in_ns")]
     + [(name, "f8") for name in ("bytes_per_s", "earned_bytes")]
 )
 """Guesses are numbered from 1, and lie in a ring. The rate is a token bucket of one second."""
-queue_at, _guess_at = record_accessor(QUEUE), record_accessor(GUESS)
+queue_at, _guess_at = record_accessor(QUEUE), accessor(Guess)
 
 
 class GuessQueue:
@@ -86,7 +99,7 @@ def _link_if_new(queue: Any, keys: KeyWords, row: int) -> bool:
 
 
 @kernel
-def add_guesses(address: int, keys: KeyWords, now: int, may_repeat: bool) -> None:
+def add_guesses(address: Address[Any], keys: KeyWords, now: int, may_repeat: bool) -> None:
     """Queue blocks; a full queue skips them. ``may_repeat`` spares the search for each key."""
     queue = queue_at(address, 0)
     enter(queue.gate)
@@ -126,7 +139,7 @@ def refill(queue: Any, now: int) -> int:
 
 
 @kernel
-def take_guess(address: int, key: Any, now: int) -> bool:
+def take_guess(address: Address[Any], key: Any, now: int) -> bool:
     """Move the oldest fresh guess into ``key``; return False without one, or in debt."""
     queue = queue_at(address, 0)
     enter(queue.gate)
@@ -139,7 +152,7 @@ def take_guess(address: int, key: Any, now: int) -> bool:
 
 
 @kernel
-def charge(address: int, nbytes: int) -> None:
+def charge(address: Address[Any], nbytes: int) -> None:
     """Charge the bytes of a taken guess to the rate."""
     queue = queue_at(address, 0)
     enter(queue.gate)

@@ -18,6 +18,8 @@ from dpu_agent.data.tiering.ssd_state import (
     PIECE_BYTES,
     READINGS,
     WAITER,
+    Reader,
+    SsdTier,
     ssd_tier_at,
     waiter_at,
 )
@@ -32,13 +34,13 @@ _LOOK_AGAIN_NS = 1_000_000
 
 
 @kernel
-def lanes_prefetch(tier: Any) -> bool:
+def lanes_prefetch(tier: SsdTier) -> bool:
     """Return whether guesses go to the lanes, and not to the tier thread."""
     return bool(tier.guesses != 0 and map_at(tier.map, 0).is_open != 0)
 
 
 @kernel
-def _allowed_bytes(serving: Serving, reader: Any, queue: Any, now: int) -> int:
+def _allowed_bytes(serving: Serving, reader: Reader, queue: Any, now: int) -> int:
     """Return how much the lane may begin to prefetch. One block may exceed that."""
     book = serving.store.ledger[0]
     open_readings = READINGS - reader.free_count - reader.ended_count
@@ -65,7 +67,7 @@ def _oldest(queue: Any, now: int) -> Any:
 
 
 @kernel
-def _begin(serving: Serving, reader: Any, queue: Any, keys: KeyWords, now: int) -> int:
+def _begin(serving: Serving, reader: Reader, queue: Any, keys: KeyWords, now: int) -> int:
     """Start the guesses that are allowed; return how many of the first keys are settled."""
     states, settled = states_of(serving.store, keys), 0
     while settled < len(keys) and states[settled] != 0:  # a RETRIEVE has been quicker
@@ -87,7 +89,7 @@ def _begin(serving: Serving, reader: Any, queue: Any, keys: KeyWords, now: int) 
 
 
 @kernel
-def prefetch(serving: Serving, reader: Any, now: int) -> bool:
+def prefetch(serving: Serving, reader: Reader, now: int) -> bool:
     """Take guesses from the queue; return whether that has settled any."""
     tier = ssd_tier_at(reader.tier, 0)
     if not lanes_prefetch(tier):

@@ -16,10 +16,13 @@ from dpu_agent.cache._index_kernels import KeyWords
 from dpu_agent.cache._room_kernels import drop_pin
 from dpu_agent.cache._source_kernels import SHARE_BITS
 from dpu_agent.cache._store_kernels import find_published, slot_offset
-from dpu_agent.data.state import Serving, command_at, connection_at, server_at
+from dpu_agent.data.state import Command, Serving, command_at, connection_at, server_at
 from dpu_agent.data.tiering.ssd_state import (
     READINGS,
     SUMMED_AT_ONCE_BYTES,
+    Reader,
+    Reading,
+    Waiter,
     reader_at,
     reading_at,
     ssd_tier_at,
@@ -42,7 +45,7 @@ def is_waiting(serving: Serving, which: Any) -> bool:
 
 
 @kernel
-def command_of(serving: Serving, which: Any) -> Any:
+def command_of(serving: Serving, which: Any) -> Command:
     return command_at(connection_at(serving.connections, which.connection).commands, which.row)
 
 
@@ -54,14 +57,14 @@ def resume_command(serving: Serving, which: Any) -> None:
 
 
 @kernel
-def _unused(reader: Any, position: int) -> Any:
+def _unused(reader: Reader, position: int) -> Reading:
     """Return one of the unused readings, counted from the top of their stack."""
     index = words_at(reader.free, READINGS)[reader.free_count - 1 - position]
     return reading_at(reader.readings, index)
 
 
 @kernel
-def _describe(serving: Serving, reader: Any, keys: KeyWords, outcomes: Any) -> None:
+def _describe(serving: Serving, reader: Reader, keys: KeyWords, outcomes: Any) -> None:
     """Fill one unused reading for each key from the SSD tier's index."""
     tier, cold = ssd_tier_at(reader.tier, 0), serving.cold
     unreadable = server_at(serving.server, 0).unreadable
@@ -83,7 +86,7 @@ def _describe(serving: Serving, reader: Any, keys: KeyWords, outcomes: Any) -> N
 
 
 @kernel
-def _locate(reader: Any, outcomes: Any) -> None:
+def _locate(reader: Reader, outcomes: Any) -> None:
     """Find the first page of each described block."""
     segments = maps.map_at(ssd_tier_at(reader.tier, 0).map, 0)
     enter(segments.gate)
@@ -101,7 +104,9 @@ def _locate(reader: Any, outcomes: Any) -> None:
 
 
 @kernel
-def _reserve(serving: Serving, reader: Any, keys: KeyWords, outcomes: Any, most_bytes: int) -> None:
+def _reserve(
+    serving: Serving, reader: Reader, keys: KeyWords, outcomes: Any, most_bytes: int
+) -> None:
     """Reserve slots in order, until ``most_bytes`` are reached or the room is used up."""
     enter(serving.store.gate)
     for i in range(len(keys)):
@@ -119,7 +124,7 @@ def _reserve(serving: Serving, reader: Any, keys: KeyWords, outcomes: Any, most_
 
 
 @kernel
-def _queue(serving: Serving, reader: Any, index: int, waiter: Any, now: int) -> None:
+def _queue(serving: Serving, reader: Reader, index: int, waiter: Waiter, now: int) -> None:
     reading, server = reading_at(reader.readings, index), server_at(serving.server, 0)
     reading.begun_at, reading.in_flight = max(now, 1), 1
     reading.address = server.pool_addr + slot_offset(serving.store, reading.slot)
@@ -141,7 +146,7 @@ def keep_room(serving: Serving) -> None:
 
 
 @kernel
-def begin(serving: Serving, keys: KeyWords, waiter: Any, most_bytes: int, now: int) -> Any:
+def begin(serving: Serving, keys: KeyWords, waiter: Waiter, most_bytes: int, now: int) -> Any:
     """Start to read blocks into free room, and return each key's outcome.
 
     There must be an unused reading for each key. A waiter without a connection prefetches.
@@ -166,7 +171,7 @@ def begin(serving: Serving, keys: KeyWords, waiter: Any, most_bytes: int, now: i
 
 
 @kernel
-def _end(serving: Serving, reader: Any, reading: Any, now: int) -> None:
+def _end(serving: Serving, reader: Reader, reading: Reading, now: int) -> None:
     tier, unreadable = ssd_tier_at(reader.tier, 0), server_at(serving.server, 0).unreadable
     is_sound = not reading.has_failed and reading.crc == reading.checksum
     is_sound = is_sound and maps.is_mapped(tier.map, reading.location)
@@ -191,7 +196,7 @@ def _end(serving: Serving, reader: Any, reading: Any, now: int) -> None:
 
 
 @kernel
-def check_arrived(serving: Serving, reader: Any, now: int) -> bool:
+def check_arrived(serving: Serving, reader: Reader, now: int) -> bool:
     """Sum some of the bytes that have arrived, and end readings; return whether any had arrived."""
     left = SUMMED_AT_ONCE_BYTES
     has_any = reader.arrived_head < reader.arrived_tail
@@ -212,7 +217,7 @@ def check_arrived(serving: Serving, reader: Any, now: int) -> bool:
 
 
 @kernel
-def release_ended(serving: Serving, reader: Any) -> None:
+def release_ended(serving: Serving, reader: Reader) -> None:
     """Unpin the ended readings, except those whose command waits for more."""
     if reader.ended_count == 0:
         return

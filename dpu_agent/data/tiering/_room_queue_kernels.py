@@ -13,18 +13,19 @@ Invariants, which ``is_sound`` checks:
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
 
 from dpu_agent.base._ticket_kernels import enter, leave
-from dpu_agent.cache._slot_kernels import LEDGER
+from dpu_agent.cache._slot_kernels import LedgerRecord
 from dpu_agent.cache.store import CROWDED_FACTOR
 from dpu_agent.data.tiering.room_state import (
     ABSENT_NS,
     ALL_CONNECTIONS,
     LONGEST_WAIT_NS,
     PATIENCE_NS,
+    RoomClient,
+    RoomQueue,
+    Ticket,
     client_at,
     queue_at,
     ticket_at,
@@ -32,18 +33,19 @@ from dpu_agent.data.tiering.room_state import (
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native._eventfd_kernels import ring
 from kvlane.kernels.native.atomics import fetch_add
-from kvlane.kernels.native.rawmem import record_accessor, stack_words
+from kvlane.kernels.native.rawmem import accessor, stack_words
+from kvlane.kernels.native.records import Address
 
-_ledger_at = record_accessor(LEDGER)
+_ledger_at = accessor(LedgerRecord)
 
 
 @kernel
-def queue_of(client_address: int) -> Any:
+def queue_of(client_address: Address[RoomClient]) -> RoomQueue:
     return queue_at(client_at(client_address, 0).queue, 0)
 
 
 @kernel
-def wake_tier_thread(queue: Any) -> None:
+def wake_tier_thread(queue: RoomQueue) -> None:
     """Wake the tier thread. No shortage and no ticket does so again before its turn."""
     queue.short_below_bytes = 0
     queue.will_wake = 1
@@ -54,7 +56,7 @@ def wake_tier_thread(queue: Any) -> None:
 
 
 @kernel
-def _link(queue: Any, older: int, younger: int) -> None:
+def _link(queue: RoomQueue, older: Address[Ticket], younger: Address[Ticket]) -> None:
     if older == 0:
         queue.oldest = younger
     else:
@@ -66,7 +68,7 @@ def _link(queue: Any, older: int, younger: int) -> None:
 
 
 @kernel
-def _count(queue: Any, ticket: Any, change: int) -> None:
+def _count(queue: RoomQueue, ticket: Ticket, change: int) -> None:
     client_at(ticket.client, 0).tickets += change
     queue.tickets += change
     queue.awaited_bytes += change * ticket.all_bytes
@@ -76,30 +78,30 @@ def _count(queue: Any, ticket: Any, change: int) -> None:
 
 
 @kernel
-def _least_bytes(ticket: Any) -> int:
+def _least_bytes(ticket: Ticket) -> int:
     """Return the free room without which a ticket cannot go on."""
     return int(ticket.first_bytes * (CROWDED_FACTOR if ticket.lacks_hole else 1))
 
 
 @kernel
-def _is_absent(ticket: Any, now: int) -> bool:
+def _is_absent(ticket: Ticket, now: int) -> bool:
     return bool(now - client_at(ticket.client, 0).polled_at >= ABSENT_NS)
 
 
 @kernel
-def _patience_ns(ticket: Any) -> int:
+def _patience_ns(ticket: Ticket) -> int:
     return int(ticket.patience_ns if 0 < ticket.patience_ns < PATIENCE_NS else PATIENCE_NS)
 
 
 @kernel
-def is_overdue(address: int, now: int) -> bool:
+def is_overdue(address: Address[Ticket], now: int) -> bool:
     """Return whether a ticket's turn is its last one, after which its blocks are NO_SPACE."""
     ticket = ticket_at(address, 0)
     return bool(now - ticket.since >= _patience_ns(ticket))
 
 
 @kernel
-def join(client_address: int, address: int, now: int) -> None:
+def join(client_address: Address[RoomClient], address: Address[Ticket], now: int) -> None:
     """Queue a filled ticket behind all that have not arrived later."""
     client = client_at(client_address, 0)
     queue = queue_at(client.queue, 0)
@@ -124,14 +126,14 @@ def join(client_address: int, address: int, now: int) -> None:
 
 
 @kernel
-def _unlink(queue: Any, ticket: Any) -> None:
+def _unlink(queue: RoomQueue, ticket: Ticket) -> None:
     _link(queue, ticket.older, ticket.younger)
     _count(queue, ticket, -1)
     ticket.client = 0
 
 
 @kernel
-def withdraw(address: int) -> None:
+def withdraw(address: Address[Ticket]) -> None:
     """Take a ticket out. A lane wakes the tier thread if its turn is next, as it polls seldom."""
     ticket = ticket_at(address, 0)
     client = client_at(ticket.client, 0)
@@ -146,7 +148,7 @@ def withdraw(address: int) -> None:
 
 
 @kernel
-def withdraw_all(client_address: int, connection: int) -> None:
+def withdraw_all(client_address: Address[RoomClient], connection: int) -> None:
     """Take out a lane's tickets of one connection, or of ``ALL_CONNECTIONS``."""
     queue = queue_of(client_address)
     enter(queue.gate)
@@ -160,7 +162,7 @@ def withdraw_all(client_address: int, connection: int) -> None:
 
 
 @kernel
-def _has_turn(ticket: Any, book: Any, ahead_bytes: int, is_behind_store: bool) -> bool:
+def _has_turn(ticket: Ticket, book: LedgerRecord, ahead_bytes: int, is_behind_store: bool) -> bool:
     """Return whether a ticket may reserve, while older ones wait for ``ahead_bytes``."""
     free_bytes = book["free_bytes"] if book["free"] > 0 else 0
     open_bytes = max(free_bytes - book["kept_bytes"], 0)
@@ -173,7 +175,7 @@ def _has_turn(ticket: Any, book: Any, ahead_bytes: int, is_behind_store: bool) -
 
 
 @kernel
-def _overdue_turns(client_address: int, now: int) -> int:
+def _overdue_turns(client_address: Address[RoomClient], now: int) -> Address[Ticket]:
     """Link a client's overdue tickets, return the first or 0, and note when the next is due."""
     client = client_at(client_address, 0)
     queue = queue_at(client.queue, 0)
@@ -194,7 +196,7 @@ def _overdue_turns(client_address: int, now: int) -> int:
 
 
 @kernel
-def poll(client_address: int, now: int) -> int:
+def poll(client_address: Address[RoomClient], now: int) -> Address[Ticket]:
     """Return the first of a client's tickets that have their turn, or 0; ``next_turn`` links them.
 
     The oldest ticket takes as much as is free. A younger one goes on only with room that no older
@@ -238,7 +240,7 @@ def poll(client_address: int, now: int) -> int:
 
 
 @kernel
-def late_bytes(client_address: int, now: int) -> int:
+def late_bytes(client_address: Address[RoomClient], now: int) -> int:
     """Return the room for which blocks are dropped, if the lower tier takes none."""
     queue = queue_of(client_address)
     client_at(client_address, 0).polled_at = now
@@ -257,7 +259,7 @@ def late_bytes(client_address: int, now: int) -> int:
 
 
 @kernel
-def is_sound(client_address: int) -> bool:
+def is_sound(client_address: Address[RoomClient]) -> bool:
     """Return whether the invariants hold."""
     queue = queue_of(client_address)
     older = tickets = promotions = nbytes = 0

@@ -5,21 +5,20 @@ So a STORE whose host is slow to send the blocks that have room holds up no othe
 
 from __future__ import annotations
 
-from typing import Any
-
 from dpu_agent.cache._shared_store_kernels import gather
 from dpu_agent.cache._slot_kernels import room_for
 from dpu_agent.data._capsule_kernels import patience_ns_of, results_of, stored_length
 from dpu_agent.data.command_states import NOTHING, CommandInput
-from dpu_agent.data.state import Serving, server_at
+from dpu_agent.data.state import Command, Connection, Server, Serving, server_at
 from dpu_agent.data.tiering import _room_queue_kernels as room_queue
 from dpu_agent.data.tiering._tier_kernels import AWAITS_SLOT
-from dpu_agent.data.tiering.room_state import LOOK_AGAIN_NS, client_at, ticket_at
+from dpu_agent.data.tiering.room_state import LOOK_AGAIN_NS, Ticket, client_at, ticket_at
 from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.records import Address
 
 
 @kernel
-def await_room(serving: Serving, connection: Any, command: Any, now: int) -> None:
+def await_room(serving: Serving, connection: Connection, command: Command, now: int) -> None:
     """Queue a STORE. One that has got too little room returns to its former place."""
     ticket = ticket_at(command.ticket, 0)
     ticket.connection = connection.index
@@ -39,13 +38,13 @@ def await_room(serving: Serving, connection: Any, command: Any, now: int) -> Non
 
 
 @kernel
-def has_tickets(server: Any) -> bool:
+def has_tickets(server: Server) -> bool:
     """Return whether STOREs of this lane wait for room."""
     return bool(server.room_client != 0 and client_at(server.room_client, 0).tickets > 0)
 
 
 @kernel
-def input_at_turn(serving: Serving, address: int, now: int) -> int:
+def input_at_turn(serving: Serving, address: Address[Ticket], now: int) -> int:
     """Return the input for a STORE that has its turn, or ``NOTHING`` if it finds no hole."""
     if room_queue.is_overdue(address, now):
         return CommandInput.TIERS_FAILED.value

@@ -12,6 +12,7 @@ import numpy as np
 from dpu_agent.cache import _shared_store_kernels as store_kernels
 from dpu_agent.cache._demotion_kernels import peek
 from dpu_agent.cache._promotion_kernels import stamp_of
+from dpu_agent.cache._room_kernels import StoreArrays
 from dpu_agent.cache._slot_kernels import LEDGER
 from dpu_agent.cache._use_kernels import match_chain, order_chain, use_copies
 from dpu_agent.cache.policy._protection_kernels import PERSISTENT_CLASS
@@ -27,7 +28,15 @@ from dpu_agent.data._counting_kernels import count_for_tenant
 from dpu_agent.data.command_states import IS_WAITING, CommandState
 from dpu_agent.data.counting import NOWHERE, Depth, TenantWord
 from dpu_agent.data.fairness._customer_kernels import owner_of_key
-from dpu_agent.data.state import Notices, Serving, command_at, server_at
+from dpu_agent.data.state import (
+    Command,
+    Connection,
+    Notices,
+    Server,
+    Serving,
+    command_at,
+    server_at,
+)
 from dpu_agent.data.tiering._guess_queue_kernels import add_guesses
 from dpu_agent.data.tiering._prefetch_kernels import lanes_prefetch
 from dpu_agent.data.tiering.ssd_state import reader_at, ssd_tier_at, waiter_at
@@ -35,6 +44,7 @@ from kvlane.capsule import HEADER_BYTES, KeyStatus, Opcode
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.atomics import load_acquire
 from kvlane.kernels.native.rawmem import bytes_at, copy, copy_elements, words_at
+from kvlane.kernels.native.records import Address
 from kvlane.limits import KEY_BYTES, MAX_BLOCK_BYTES
 
 WANTED, AWAITS_SLOT, AWAITED_WARM, AWAITED_COLD = 0xFC, 0xFD, 0xFE, 0xFF
@@ -59,7 +69,7 @@ _STORED_KEYS_WAIT = (CommandState.AWAITING_PERSISTENCE.value, CommandState.AWAIT
 
 
 @kernel
-def _has_blocks(arrays: Any) -> bool:
+def _has_blocks(arrays: StoreArrays) -> bool:
     """Read a tier's count without its lock. The acquire keeps the reads of lower tiers later."""
     return bool(load_acquire(np.int64(arrays.ledger.ctypes.data) + _BLOCKS_AT) != 0)
 
@@ -71,7 +81,7 @@ def has_lower_blocks(serving: Serving) -> bool:
 
 
 @kernel
-def _search_tier(arrays: Any, keys: Any, depths: Any, depth: int) -> None:
+def _search_tier(arrays: StoreArrays, keys: Any, depths: Any, depth: int) -> None:
     """Look in one more tier for the keys that were not found yet."""
     if not _has_blocks(arrays):
         return
@@ -147,7 +157,7 @@ def found_prefix(depths: Any) -> int:
 
 
 @kernel
-def count_depths(connection: Any, first_word: int, depths: Any, is_counted: bool) -> int:
+def count_depths(connection: Connection, first_word: int, depths: Any, is_counted: bool) -> int:
     """Count the keys of each tier for the session's tenant; return how many are in lower tiers."""
     hot = warm = cold = 0
     for i in range(len(depths)):
@@ -181,7 +191,7 @@ def follow_hint(serving: Serving, keys: Any) -> None:
 
 
 @kernel
-def match(serving: Serving, connection: Any, keys: Any, now: int, is_counted: bool) -> int:
+def match(serving: Serving, connection: Connection, keys: Any, now: int, is_counted: bool) -> int:
     """Return the length of the longest prefix of ``keys`` that the tiers have, and count a use
     of the chain in each tier."""
     server, word, lower = server_at(serving.server, 0), TenantWord.MATCH_KEYS.value, 0
@@ -205,7 +215,7 @@ def match(serving: Serving, connection: Any, keys: Any, now: int, is_counted: bo
 
 
 @kernel
-def _guess_cold(server: Any, keys: Any, depths: Any, now: int) -> bool:
+def _guess_cold(server: Server, keys: Any, depths: Any, now: int) -> bool:
     """Queue the blocks on SSD for the lanes to prefetch; return False if they do not."""
     if server.reader == 0:
         return False
@@ -223,7 +233,7 @@ def _guess_cold(server: Any, keys: Any, depths: Any, now: int) -> bool:
 
 
 @kernel
-def _note_chain(server: Any, keys: Any, is_urgent: bool) -> None:
+def _note_chain(server: Server, keys: Any, is_urgent: bool) -> None:
     """Queue a chain for prefetching. A full ring skips it, because a late prefetch is useless."""
     count = len(keys)
     if server.noticed_keys_tail - server.noticed_keys_head + count > NOTICED_KEYS:
@@ -246,7 +256,7 @@ def _note_chain(server: Any, keys: Any, is_urgent: bool) -> None:
 
 
 @kernel
-def take_chain(server_addr: int, into: Any) -> int:
+def take_chain(server_addr: Address[Server], into: Any) -> int:
     """Copy the oldest queued chain; return its number of keys, or 0 if the ring is empty."""
     server = server_at(server_addr, 0)
     if server.noticed_head == server.noticed_tail:
@@ -271,7 +281,7 @@ def is_awaited(status: int) -> bool:
 
 
 @kernel
-def awaited_depth(server: Any, command: Any) -> int:
+def awaited_depth(server: Server, command: Command) -> int:
     """Return the lowest tier that a command waits for."""
     if command.opcode != Opcode.RETRIEVE.value:
         return int(server.lowest)
@@ -283,7 +293,7 @@ def awaited_depth(server: Any, command: Any) -> int:
 
 
 @kernel
-def join_waiters(server: Any, connection: Any, command: Any, now: int) -> bool:
+def join_waiters(server: Server, connection: Connection, command: Command, now: int) -> bool:
     """Queue a RETRIEVE for the lane's own reads; False for any other wait."""
     if server.reader == 0 or command.opcode != Opcode.RETRIEVE.value:
         return False
@@ -301,7 +311,7 @@ def join_waiters(server: Any, connection: Any, command: Any, now: int) -> bool:
 
 
 @kernel
-def hand_over(server: Any, connection: Any, command: Any) -> None:
+def hand_over(server: Server, connection: Connection, command: Command) -> None:
     """Queue a waiting command for ``CapsuleServer._hand_over``."""
     entry = words_at(server.awaiting + 16 * (server.awaiting_tail % server.awaiting_size), 2)
     entry[0], entry[1] = connection.index, command.row
@@ -310,7 +320,7 @@ def hand_over(server: Any, connection: Any, command: Any) -> None:
 
 
 @kernel
-def _waits_for(command: Any, position: int) -> bool:
+def _waits_for(command: Command, position: int) -> bool:
     if command.state in _ALL_KEYS_WAIT:
         return True
     status = results_of(command)[position]["status"]
@@ -321,7 +331,7 @@ def _waits_for(command: Any, position: int) -> bool:
 
 @kernel
 def copy_awaited(
-    connection: Any, row: int, into: Any, lengths: Any, checksums: Any
+    connection: Connection, row: int, into: Any, lengths: Any, checksums: Any
 ) -> tuple[int, int, int, int, int]:
     """Copy a command's awaited keys, the lengths of their blocks or buffers, and the checksums of
     the blocks that it has written. Return their count, and its state, opcode, number and arrival.

@@ -27,6 +27,8 @@ from dpu_agent.data.tiering.ssd_state import (
     STALL_NS,
     WAITER,
     WAITS,
+    Reader,
+    Waiter,
     reader_at,
     waiter_at,
 )
@@ -60,13 +62,13 @@ def _first_absent(positions: Any, states: Any) -> Any:
 
 
 @kernel
-def _is_busy(serving: Serving, reader: Any) -> bool:
+def _is_busy(serving: Serving, reader: Reader) -> bool:
     most_bytes = min(OPEN_BYTES, serving.store.ledger[0]["capacity_bytes"] // 4)
     return bool(reader.free_count < PIECE_BLOCKS or reader.open_bytes > most_bytes)
 
 
 @kernel
-def _begin_piece(serving: Serving, reader: Any, waiter: Any, now: int) -> int:
+def _begin_piece(serving: Serving, reader: Reader, waiter: Waiter, now: int) -> int:
     """Start the reads of a command's next piece, or decide what else it does."""
     queue = queue_of(server_at(serving.server, 0).room_client)
     if queue.promotions > 0 or aio.is_stalled(reader, now):
@@ -96,7 +98,7 @@ def _begin_piece(serving: Serving, reader: Any, waiter: Any, now: int) -> int:
 
 
 @kernel
-def _serve_waiters(serving: Serving, reader: Any, now: int) -> bool:
+def _serve_waiters(serving: Serving, reader: Reader, now: int) -> bool:
     """Serve the commands that can go on; return whether any command has left the list."""
     server, count, kept = server_at(serving.server, 0), reader.waiter_count, 0
     for i in range(count):

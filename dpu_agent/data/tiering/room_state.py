@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from kvlane.kernels.native.rawmem import int_record, record_accessor
+from dpu_agent.cache._slot_kernels import LedgerRecord
+from kvlane.kernels.native.rawmem import accessor
+from kvlane.kernels.native.records import Address, dtype_of
 from kvlane.limits import MAX_PATIENCE_MS
 
 LONGEST_WAIT_NS = 2_000_000_000
@@ -16,47 +18,58 @@ LOOK_AGAIN_NS = 5_000_000
 """The tier thread's polling interval; room can become free without waking it."""
 ALL_CONNECTIONS = -1
 
-ROOM_QUEUE = int_record(
-    "ledger",  # address of the LEDGER of the store whose room is given out
-    "waiting",  # address of that ledger's count of waiters
-    "gate",  # address of the lock that guards the tickets and the next five fields
-    "oldest",  # address of a TICKET, or 0
-    "youngest",
-    "tickets",
-    "promotions",  # tickets of promotions that lack room
-    "awaited_bytes",
-    "short_below_bytes",  # a lane that sees less free room wakes the tier thread
-    "will_wake",  # 1 = a write's end or a lane wakes it anyway, so a new ticket need not
-    "wake_fd",  # its eventfd, or -1
-    "wakes",  # by lanes; two at the same time may count as one
-)
 
-ROOM_CLIENT = int_record(
-    "queue",  # address of the ROOM_QUEUE
-    "is_lane",
-    "tickets",
-    "polled_at",
-    "poll_at",  # time of a lane's next poll; 0 = at once
-    "due_at",  # none of its tickets is overdue before this time
-)
-"""A thread that has tickets: a lane, or the tier thread. Only that thread writes the record."""
+class RoomQueue:
+    ledger: Address[LedgerRecord]  # the LEDGER of the store whose room is given out
+    waiting: Address[int]  # that ledger's count of waiters
+    gate: Address[int]  # the lock that guards the tickets and the next five fields
+    oldest: Address[Ticket]  # a TICKET, or 0
+    youngest: Address[Ticket]
+    tickets: int
+    promotions: int  # tickets of promotions that lack room
+    awaited_bytes: int
+    short_below_bytes: int  # a lane that sees less free room wakes the tier thread
+    will_wake: int  # 1 = a write's end or a lane wakes it anyway, so a new ticket need not
+    wake_fd: int  # its eventfd, or -1
+    wakes: int  # by lanes; two at the same time may count as one
 
-TICKET = int_record(
-    "client",  # address of the ROOM_CLIENT; 0 = the ticket is not queued
-    "older",  # addresses of its neighbours, or 0
-    "younger",
-    "next_turn",  # address of the next ticket in the result of ``poll``, or 0
-    "since",
-    "patience_ns",  # the longest wait; 0 = PATIENCE_NS
-    "first_bytes",  # room of the next block; 0 = a promotion waits for a writer of its key
-    "all_bytes",  # room of all blocks that have none yet
-    "is_promotion",
-    "lacks_hole",  # 1 = enough bytes were free at its last turn, but pins lay between them
-    "connection",  # this and the row name a lane's STORE
-    "row",
-)
-"""A place in the queue. Its client owns the memory, and keeps it until the ticket has left."""
 
-queue_at = record_accessor(ROOM_QUEUE)
-client_at = record_accessor(ROOM_CLIENT)
-ticket_at = record_accessor(TICKET)
+ROOM_QUEUE = dtype_of(RoomQueue)
+
+
+class RoomClient:
+    """A thread that has tickets: a lane, or the tier thread. Only that thread writes the record."""
+
+    queue: Address[RoomQueue]
+    is_lane: int
+    tickets: int
+    polled_at: int
+    poll_at: int  # time of a lane's next poll; 0 = at once
+    due_at: int  # none of its tickets is overdue before this time
+
+
+ROOM_CLIENT = dtype_of(RoomClient)
+
+
+class Ticket:
+    """A place in the queue. Its client owns the memory, and keeps it until the ticket has left."""
+
+    client: Address[RoomClient]  # the ROOM_CLIENT; 0 = the ticket is not queued
+    older: Address[Ticket]  # its neighbours, or 0
+    younger: Address[Ticket]
+    next_turn: Address[Ticket]  # the next ticket in the result of ``poll``, or 0
+    since: int
+    patience_ns: int  # the longest wait; 0 = PATIENCE_NS
+    first_bytes: int  # room of the next block; 0 = a promotion waits for a writer of its key
+    all_bytes: int  # room of all blocks that have none yet
+    is_promotion: int
+    lacks_hole: int  # 1 = enough bytes were free at its last turn, but pins lay between them
+    connection: int  # this and the row name a lane's STORE
+    row: int
+
+
+TICKET = dtype_of(Ticket)
+
+queue_at = accessor(RoomQueue)
+client_at = accessor(RoomClient)
+ticket_at = accessor(Ticket)

@@ -2,7 +2,13 @@
 
 from __future__ import annotations
 
-from kvlane.kernels.native.rawmem import int_record, record_accessor
+from typing import Any
+
+from dpu_agent.cache.stamps import StampsRecord
+from dpu_agent.segments.reads._map_kernels import Map
+from dpu_agent.segments.reads.aio import Iocb, IoEvent
+from kvlane.kernels.native.rawmem import accessor
+from kvlane.kernels.native.records import Address, Function, dtype_of
 
 REQUEST_PAGES = 32
 """The pages of one request. Linux refuses RWF_NOWAIT for a request that it must split."""
@@ -22,85 +28,110 @@ STALL_NS = 1_000_000_000
 WAITS, READS, GOES_ON, NEEDS_TIER_THREAD = range(4)
 """The next steps of a waiting command."""
 
-SSD_TIER = int_record(
-    "map",  # address of the MAP of the segments
-    "locations",  # address of a location for each slot of the tier
-    "shares",  # address of the first slot's share, as one byte; 0 = there are none
-    "share_stride",
-    "stamps",  # address of the tier's STAMPS
-    "top_stamps",
-    "guesses",  # address of the QUEUE of guesses; 0 = the lanes prefetch nothing
-)
-"""The part that all lanes share."""
 
-READER = int_record(
-    "attend",  # address of ``_waiter_kernels.ATTEND``
-    "tier",  # address of the SSD_TIER
-    "context",  # handle of the AIO context
-    "io_submit",  # numbers of two system calls
-    "io_getevents",
-    "requests",  # address of SUBMITTED_AT_ONCE IOCB
-    "request_addresses",
-    "vectors",  # address of REQUEST_PAGES IOVEC for each of them
-    "events",  # address of QUEUE_DEPTH IO_EVENT
-    "no_wait",  # address of a timespec of zero
-    "in_flight",  # requests
-    "depth",  # limit of those, from 1 to QUEUE_DEPTH; Python may change it at any time
-    "heard_at",  # last time at which a request completed, or none was in flight
-    "readings",  # address of the READING table
-    "free",  # stack of unused readings
-    "free_count",
-    "queued",  # ring of readings that have requests to submit
-    "queued_head",
-    "queued_tail",
-    "arrived",  # ring of readings whose requests have all ended
-    "arrived_head",
-    "arrived_tail",
-    "ended",  # list of readings that keep their pin until their command goes on
-    "ended_count",
-    "open_bytes",  # of the readings that have not ended
-    "open_guesses",
-    "waiters",  # list of WAITER, the oldest first
-    "waiter_count",
-    "waiter_size",
-    "has_news",  # 1 = a command has begun to wait, or a reading has ended
-    "look_at",  # time at which waiters are looked at without news; 0 = never
-    "guess_at",  # the same for the guesses
-    "slowest_ns",  # of the readings since Python last looked
-    "promoted",
-    "promoted_bytes",
-    "prefetched",
-    "prefetched_bytes",
-    "failed",  # readings that were left to the tier thread to repeat
-    "io_errors",  # requests that Linux has refused, or not filled
-)
-"""One lane's part."""
+class SsdTier:
+    """The part that all lanes share."""
 
-READING = int_record(
-    "begun_at",  # 0 = it is unused, or has ended
-    "source",  # slot of the block in the SSD tier
-    "source_generation",
-    "owner",
-    "length",
-    "checksum",
-    "location",
-    "page",  # first page of the record in its segment
-    "slot",  # reserved and pinned in the top tier
-    "address",
-    "next_page",  # first page of the next request, counted from the block's start
-    "in_flight",  # requests, and 1 more while it is queued
-    "has_failed",
-    "summed_bytes",
-    "crc",
-    "is_guess",
-    *("connection", "serial", "row", "number"),  # its command, unless it is a guess
-)
-"""A block on its way from SSD into the top tier."""
+    map: Address[Map]  # the MAP of the segments
+    locations: Address[int]  # a location for each slot of the tier
+    shares: Address[bytes]  # the first slot's share, as one byte; 0 = there are none
+    share_stride: int
+    stamps: Address[StampsRecord]  # the tier's STAMPS
+    top_stamps: Address[StampsRecord]
+    guesses: Address[Any]  # the QUEUE of guesses; 0 = the lanes prefetch nothing
 
-WAITER = int_record("connection", "serial", "row", "number", "since")
-"""A RETRIEVE whose next piece has not begun."""
 
-ssd_tier_at = record_accessor(SSD_TIER)
-reader_at = record_accessor(READER)
-reading_at = record_accessor(READING)
-waiter_at = record_accessor(WAITER)
+SSD_TIER = dtype_of(SsdTier)
+
+
+class Reader:
+    """One lane's part."""
+
+    attend: Address[Function]  # ``_waiter_kernels.ATTEND``
+    tier: Address[SsdTier]
+    context: int  # handle of the AIO context
+    io_submit: int  # numbers of two system calls
+    io_getevents: int
+    requests: Address[Iocb]  # SUBMITTED_AT_ONCE IOCB
+    request_addresses: int
+    vectors: Address[Any]  # REQUEST_PAGES IOVEC for each of them
+    events: Address[IoEvent]  # QUEUE_DEPTH IO_EVENT
+    no_wait: Address[Any]  # a timespec of zero
+    in_flight: int  # requests
+    depth: int  # limit of those, from 1 to QUEUE_DEPTH; Python may change it at any time
+    heard_at: int  # last time at which a request completed, or none was in flight
+    readings: Address[Reading]
+    free: Address[int]  # stack of unused readings
+    free_count: int
+    queued: Address[int]  # ring of readings that have requests to submit
+    queued_head: int
+    queued_tail: int
+    arrived: Address[int]  # ring of readings whose requests have all ended
+    arrived_head: int
+    arrived_tail: int
+    ended: Address[int]  # list of readings that keep their pin until their command goes on
+    ended_count: int
+    open_bytes: int  # of the readings that have not ended
+    open_guesses: int
+    waiters: Address[Waiter]  # list of WAITER, the oldest first
+    waiter_count: int
+    waiter_size: int
+    has_news: int  # 1 = a command has begun to wait, or a reading has ended
+    look_at: int  # time at which waiters are looked at without news; 0 = never
+    guess_at: int  # the same for the guesses
+    slowest_ns: int  # of the readings since Python last looked
+    promoted: int
+    promoted_bytes: int
+    prefetched: int
+    prefetched_bytes: int
+    failed: int  # readings that were left to the tier thread to repeat
+    io_errors: int  # requests that Linux has refused, or not filled
+
+
+READER = dtype_of(Reader)
+
+
+class Reading:
+    """A block on its way from SSD into the top tier."""
+
+    begun_at: int  # 0 = it is unused, or has ended
+    source: int  # slot of the block in the SSD tier
+    source_generation: int
+    owner: int
+    length: int
+    checksum: int
+    location: int
+    page: int  # first page of the record in its segment
+    slot: int  # reserved and pinned in the top tier
+    address: Address[bytes]
+    next_page: int  # first page of the next request, counted from the block's start
+    in_flight: int  # requests, and 1 more while it is queued
+    has_failed: int
+    summed_bytes: int
+    crc: int
+    is_guess: int
+    connection: int  # its command, unless it is a guess
+    serial: int
+    row: int
+    number: int
+
+
+READING = dtype_of(Reading)
+
+
+class Waiter:
+    """A RETRIEVE whose next piece has not begun."""
+
+    connection: int
+    serial: int
+    row: int
+    number: int
+    since: int
+
+
+WAITER = dtype_of(Waiter)
+
+ssd_tier_at = accessor(SsdTier)
+reader_at = accessor(Reader)
+reading_at = accessor(Reading)
+waiter_at = accessor(Waiter)

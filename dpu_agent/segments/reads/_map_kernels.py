@@ -10,36 +10,46 @@ from dpu_agent.base._ticket_kernels import enter, leave
 from dpu_agent.segments.entry_list import HELD_ENTRY, PLACE, Life
 from dpu_agent.segments.locations import MAX_ORDINAL, ORDINAL_BITS
 from kvlane.kernels.jit import kernel
-from kvlane.kernels.native.rawmem import array_accessor, int_record, record_accessor
+from kvlane.kernels.native.rawmem import accessor, array_accessor, record_accessor
+from kvlane.kernels.native.records import Address, dtype_of
 
-MAP = int_record(
-    "submitters",  # lanes that have taken descriptors, and not yet given them to Linux
-    "gate",  # address of the lock that guards the rest, and all memory that the rows name
-    "rows",  # address of the MAPPED_SEGMENT records, in the order of their incarnations
-    "row_count",
-    "is_open",  # 0 = no segment is found
-)
-MAPPED_SEGMENT = int_record(
-    "incarnation",
-    "entries",  # address of the rows of its EntryList
-    "entry_count",
-    "ordinals",  # address of each row's ordinal; 0 = the list is whole
-    "descriptors",  # address of a file descriptor for each data column, or of -1
-    "columns",  # 1 without parity
-)
+
+class Map:
+    submitters: int  # lanes that have taken descriptors, and not yet given them to Linux
+    gate: Address[int]  # the lock that guards the rest, and all memory that the rows name
+    rows: Address[MappedSegment]  # the MAPPED_SEGMENT records, in the order of their incarnations
+    row_count: int
+    is_open: int  # 0 = no segment is found
+
+
+MAP = dtype_of(Map)
+
+
+class MappedSegment:
+    incarnation: int
+    entries: Address[Any]  # the rows of its EntryList
+    entry_count: int
+    ordinals: Address[Any]  # each row's ordinal; 0 = the list is whole
+    descriptors: Address[int]  # a file descriptor for each data column, or of -1
+    columns: int  # 1 without parity
+
+
+MAPPED_SEGMENT = dtype_of(MappedSegment)
 NO_PAGE = -1
 _READ_FIELDS = ["page", "length", "checksum", "life"]
 _READABLE = (int(Life.LIVE), int(Life.MOVED))
 
-map_at = record_accessor(MAP)
-segment_at = record_accessor(MAPPED_SEGMENT)
+map_at = accessor(Map)
+segment_at = accessor(MappedSegment)
 _entry_at = record_accessor(HELD_ENTRY[_READ_FIELDS])
 _place_at = record_accessor(PLACE[_READ_FIELDS])
 _ordinals_at = array_accessor(np.dtype(np.int32))
 
 
 @kernel
-def set_map(address: int, rows: int, row_count: int, is_open: int) -> None:
+def set_map(
+    address: Address[Map], rows: Address[MappedSegment], row_count: int, is_open: int
+) -> None:
     """Replace the rows. No lane looks at the former ones after this."""
     segments = map_at(address, 0)
     enter(segments.gate)
@@ -48,7 +58,7 @@ def set_map(address: int, rows: int, row_count: int, is_open: int) -> None:
 
 
 @kernel
-def row_of(segments: Any, location: int) -> int:
+def row_of(segments: Map, location: int) -> int:
     """Return the row of a location's segment, or -1. The caller holds the lock."""
     incarnation, low, high = location >> ORDINAL_BITS, 0, segments.row_count
     while low < high:
@@ -69,7 +79,7 @@ def _page_if_equal(entry: Any, length: int, checksum: int) -> int:
 
 
 @kernel
-def page_of(segment: Any, location: int, length: int, checksum: int) -> int:
+def page_of(segment: MappedSegment, location: int, length: int, checksum: int) -> int:
     """Return the first page of a live record with this length and checksum, or ``NO_PAGE``.
 
     A compressed block's record has another length. The caller holds the lock.
@@ -92,7 +102,7 @@ def page_of(segment: Any, location: int, length: int, checksum: int) -> int:
 
 
 @kernel
-def is_mapped(address: int, location: int) -> bool:
+def is_mapped(address: Address[Map], location: int) -> bool:
     """Return whether a location's segment is still in use, so that nothing has overwritten it."""
     segments = map_at(address, 0)
     enter(segments.gate)

@@ -13,26 +13,43 @@ import numpy as np
 
 from dpu_agent.segments.direct_file import aligned_buffer
 from dpu_agent.segments.layout import PAGE_BYTES
-from kvlane.kernels.native.rawmem import int_record
+from kvlane.kernels.native.records import Address, dtype_of, field
 
-IOCB = np.dtype(
-    [
-        ("aio_data", "i8"),
-        ("aio_key", "u4"),
-        ("aio_rw_flags", "u4"),
-        ("aio_lio_opcode", "u2"),
-        ("aio_reqprio", "i2"),
-        ("aio_fildes", "i4"),
-        ("aio_buf", "i8"),
-        ("aio_nbytes", "i8"),
-        ("aio_offset", "i8"),
-        ("aio_reserved2", "i8"),
-        ("aio_flags", "u4"),
-        ("aio_resfd", "i4"),
-    ]
-)
-IO_EVENT = int_record("aio_data", "obj", "res", "res2")
-IOVEC = int_record("iov_base", "iov_len")
+
+class Iocb:
+    aio_data: int
+    aio_key: int = field("u4")
+    aio_rw_flags: int = field("u4")
+    aio_lio_opcode: int = field("u2")
+    aio_reqprio: int = field("i2")
+    aio_fildes: int = field("i4")
+    aio_buf: Address[Iovec]
+    aio_nbytes: int
+    aio_offset: int
+    aio_reserved2: int
+    aio_flags: int = field("u4")
+    aio_resfd: int = field("i4")
+
+
+IOCB = dtype_of(Iocb)
+
+
+class IoEvent:
+    aio_data: int
+    obj: int
+    res: int
+    res2: int
+
+
+IO_EVENT = dtype_of(IoEvent)
+
+
+class Iovec:
+    iov_base: int
+    iov_len: int
+
+
+IOVEC = dtype_of(Iovec)
 _IOCB_CMD_PREADV, _IOCB_FLAG_RESFD, _RWF_NOWAIT = 7, 1, 8
 _BEYOND_ANY_FILE = 1 << 50
 

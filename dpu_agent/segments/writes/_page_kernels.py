@@ -8,6 +8,7 @@ from numpy.typing import NDArray
 from dpu_agent.segments.layout import PAGE_BYTES
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.rawmem import bytes_at, copy
+from kvlane.kernels.native.records import Address
 
 Spans = NDArray[np.int64]
 """Shape (n, 2): the address and the length of runs of whole, aligned pages."""
@@ -26,7 +27,7 @@ def _add_span(spans: Spans, count: int, address: int, nbytes: int) -> int:
 
 @kernel
 def gather_pages(
-    addresses: NDArray[np.int64], lengths: NDArray[np.int64], spare: int, spans: Spans
+    addresses: NDArray[np.int64], lengths: NDArray[np.int64], spare: Address[bytes], spans: Spans
 ) -> int:
     """Describe payloads in up to two ``spans`` each, and return the number of spans.
 
@@ -45,7 +46,9 @@ def gather_pages(
 
 
 @kernel
-def deal_pages(spans: Spans, skipped_pages: int, stage: int, columns: int, stripes: int) -> None:
+def deal_pages(
+    spans: Spans, skipped_pages: int, stage: Address[bytes], columns: int, stripes: int
+) -> None:
     """Fill the data columns at ``stage`` with the pages after the skipped ones, and then zeros."""
     page, end = 0, columns * stripes
     for i in range(len(spans)):

@@ -7,9 +7,12 @@ from typing import Any
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.calls import call, exported
 from kvlane.kernels.native.rawmem import copy
+from kvlane.kernels.native.records import Address, Function
 
 
-def _copy_within_host(destination: int, source: int, nbytes: int, _unused: int) -> int:
+def _copy_within_host(
+    destination: Address[bytes], source: Address[bytes], nbytes: int, _unused: int
+) -> int:
     copy(destination, source, nbytes)
     return 0
 
@@ -19,7 +22,7 @@ WITHIN_HOST = exported(_copy_within_host)
 
 
 @kernel
-def copy_blocks(copier: int, moves: Any) -> int:
+def copy_blocks(copier: Address[Function], moves: Any) -> int:
     """Copy each row (destination, source, bytes) until one fails; return the number copied."""
     for i in range(len(moves)):
         if call(copier, moves[i, 0], moves[i, 1], moves[i, 2], 0) < 0:

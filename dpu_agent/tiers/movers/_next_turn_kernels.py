@@ -16,6 +16,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.records import dtype_of
 
 NO_ROW = -1
 NEVER = (1 << 63) - 1
@@ -33,20 +34,29 @@ _OWN_WEIGHT = 0.5
 _COMMON_WEIGHT = 1.0 / 64.0
 _NO_KEY = 0
 
-CONVERSATION = np.dtype(
-    [
-        ("last_key", "i8"),
-        ("key_before", "i8"),
-        ("asked_ns", "i8"),
-        ("due_ns", "i8"),
-        ("lapses_ns", "i8"),
-        ("think_ns", "f8"),
-        ("turn", "i8"),
-    ]
-)
-"""``think_ns`` is 0 while unknown; ``due_ns`` and ``lapses_ns`` become ``NEVER`` once handled."""
 
-COMMON = np.dtype([("requests", "i8"), ("think_ns", "f8"), ("next_due_ns", "i8")])
+class Conversation:
+    """``think_ns`` is 0 while unknown; ``due_ns`` and ``lapses_ns`` become ``NEVER`` once handled."""
+
+    last_key: int
+    key_before: int
+    asked_ns: int
+    due_ns: int
+    lapses_ns: int
+    think_ns: float
+    turn: int
+
+
+CONVERSATION = dtype_of(Conversation)
+
+
+class Common:
+    requests: int
+    think_ns: float
+    next_due_ns: int
+
+
+COMMON = dtype_of(Common)
 
 
 class Conversations(NamedTuple):

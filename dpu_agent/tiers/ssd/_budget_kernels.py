@@ -12,9 +12,10 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from dpu_agent.cache.records import KernelState, record_type
+from dpu_agent.cache.records import KernelState
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.rawmem import record_accessor
+from kvlane.kernels.native.records import dtype_of, field
 
 DAY_S = 86_400
 LEAST_KEYS = 1 << 16
@@ -31,11 +32,42 @@ _RANKED_EVERY, _HALVED_AT, _PRIOR_BLOCKS = 256, 1 << 20, 32.0
 _LEAST_BAND_S, _BAND_PART = 180.0, 0.04
 """The credit between writing no cache and writing all. It grows with the time, up to a day's."""
 
-ENTRY = record_type(u2="tag", u1="kind facts")
-"""The history of one key. A new key takes the entry of another."""
-_KIND = record_type(f8="left returned before share")
-"""``before`` is the share of the leaving blocks whose kinds rank higher."""
-_STATE = record_type(i8="entries count kinds judged filled_ns", f8="bytes_per_s credit_s age_s")
+
+class Entry:
+    """The history of one key. A new key takes the entry of another."""
+
+    tag: int = field("u2")
+    kind: int = field("u1")
+    facts: int = field("u1")
+
+
+ENTRY = dtype_of(Entry)
+
+
+class Kind:
+    """``before`` is the share of the leaving blocks whose kinds rank higher."""
+
+    left: float
+    returned: float
+    before: float
+    share: float
+
+
+_KIND = dtype_of(Kind)
+
+
+class State:
+    entries: int
+    count: int
+    kinds: int
+    judged: int
+    filled_ns: int
+    bytes_per_s: float
+    credit_s: float
+    age_s: float
+
+
+_STATE = dtype_of(State)
 _state_at, _entry_at, _kind_at = map(record_accessor, (_STATE, ENTRY, _KIND))
 
 

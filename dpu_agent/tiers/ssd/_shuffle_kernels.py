@@ -10,10 +10,13 @@ from functools import partial
 
 from kvlane.kernels.jit import JIT_ENABLED, kernel
 from kvlane.kernels.native.rawmem import bytes_at, copy
+from kvlane.kernels.native.records import Address
 
 
 @kernel
-def shuffle(target: int, source: int, nbytes: int, element_bytes: int) -> None:
+def shuffle(
+    target: Address[bytes], source: Address[bytes], nbytes: int, element_bytes: int
+) -> None:
     """Shuffle elements of 2 or 4 bytes; any other ``element_bytes`` makes a plain copy."""
     rows = nbytes // element_bytes
     if element_bytes == 2:
@@ -27,7 +30,9 @@ def shuffle(target: int, source: int, nbytes: int, element_bytes: int) -> None:
 
 
 @kernel
-def unshuffle(target: int, source: int, nbytes: int, element_bytes: int) -> None:
+def unshuffle(
+    target: Address[bytes], source: Address[bytes], nbytes: int, element_bytes: int
+) -> None:
     """Undo ``shuffle``."""
     rows = nbytes // element_bytes
     if element_bytes == 2:

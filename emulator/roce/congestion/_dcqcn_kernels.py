@@ -8,42 +8,55 @@ not depend on when the kernels are called.
 
 from __future__ import annotations
 
-from typing import Any
-
 from kvlane.kernels.jit import kernel
-from kvlane.kernels.native.rawmem import int_record, record_accessor
+from kvlane.kernels.native.rawmem import accessor
+from kvlane.kernels.native.records import dtype_of
 
 ALPHA_ONE = 1 << 20
 """With the ten bits of its parameters, rounding would keep a small alpha from ever rising."""
 _UNIT, _UNIT_BITS = 1024, 10
 _US, _MBPS, _BYTE_UNIT = 1_000, 1_000_000, 64
 
-DCQCN = int_record(
-    "rate",  # allowed now, bit/s
-    "target",  # rate that recovery approaches, bit/s
-    "line_rate",  # highest rate, bit/s
-    "alpha",  # congestion estimate, of ALPHA_ONE
-    "limited",  # 0 until the first notification: the line rate holds
-    "cut_due",  # a notification has come that has not yet cut the rate
-    "alpha_time",  # next decay of alpha
-    "decrease_time",  # earliest time of the next cut
-    "increase_time",  # next increase by time
-    "bytes_left",  # until the next increase by bytes
-    "time_stage",  # increases by time since the last cut
-    "byte_stage",  # increases by bytes since the last cut
-    # the parameters, as ``DcqcnSettings`` describes them
-    *("initial_alpha_value", "dce_tcp_g", "dce_tcp_rtt", "rate_reduce_monitor_period"),
-    *("rpg_gd", "rpg_min_dec_fac", "rpg_min_rate", "clamp_tgt_rate"),
-    *("clamp_tgt_rate_after_time_inc", "rpg_time_reset", "rpg_byte_reset", "rpg_threshold"),
-    *("rpg_ai_rate", "rpg_hai_rate"),
-)
-"""State of one queue pair."""
 
-dcqcn_at = record_accessor(DCQCN)
+class Dcqcn:
+    """State of one queue pair."""
+
+    rate: int  # allowed now, bit/s
+    target: int  # rate that recovery approaches, bit/s
+    line_rate: int  # highest rate, bit/s
+    alpha: int  # congestion estimate, of ALPHA_ONE
+    limited: int  # 0 until the first notification: the line rate holds
+    cut_due: int  # a notification has come that has not yet cut the rate
+    alpha_time: int  # next decay of alpha
+    decrease_time: int  # earliest time of the next cut
+    increase_time: int  # next increase by time
+    bytes_left: int  # until the next increase by bytes
+    time_stage: int  # increases by time since the last cut
+    byte_stage: int  # increases by bytes since the last cut
+    # the parameters, as ``DcqcnSettings`` describes them
+    initial_alpha_value: int
+    dce_tcp_g: int
+    dce_tcp_rtt: int
+    rate_reduce_monitor_period: int
+    rpg_gd: int
+    rpg_min_dec_fac: int
+    rpg_min_rate: int
+    clamp_tgt_rate: int
+    clamp_tgt_rate_after_time_inc: int
+    rpg_time_reset: int
+    rpg_byte_reset: int
+    rpg_threshold: int
+    rpg_ai_rate: int
+    rpg_hai_rate: int
+
+
+DCQCN = dtype_of(Dcqcn)
+
+dcqcn_at = accessor(Dcqcn)
 
 
 @kernel
-def start(cc: Any, line_rate: int) -> None:
+def start(cc: Dcqcn, line_rate: int) -> None:
     """Start at the line rate, without a limit."""
     cc.line_rate = cc.rate = cc.target = line_rate
     cc.limited = 0
@@ -51,7 +64,7 @@ def start(cc: Any, line_rate: int) -> None:
 
 
 @kernel
-def _restart_increase(cc: Any, now: int) -> None:
+def _restart_increase(cc: Dcqcn, now: int) -> None:
     cc.time_stage = 0
     cc.byte_stage = 0
     cc.increase_time = now + cc.rpg_time_reset * _US
@@ -59,7 +72,7 @@ def _restart_increase(cc: Any, now: int) -> None:
 
 
 @kernel
-def _begin_limit(cc: Any, now: int) -> None:
+def _begin_limit(cc: Dcqcn, now: int) -> None:
     """Start limiting a flow that ran at the line rate."""
     cc.limited = 1
     cc.rate = cc.line_rate
@@ -70,7 +83,7 @@ def _begin_limit(cc: Any, now: int) -> None:
 
 
 @kernel
-def _cut(cc: Any, now: int) -> None:
+def _cut(cc: Dcqcn, now: int) -> None:
     """Multiply the rate by 1 - alpha/2 and restart recovery."""
     if cc.clamp_tgt_rate != 0 or (cc.clamp_tgt_rate_after_time_inc != 0 and cc.time_stage > 0):
         cc.target = cc.rate
@@ -83,7 +96,7 @@ def _cut(cc: Any, now: int) -> None:
 
 
 @kernel
-def _increase(cc: Any) -> None:
+def _increase(cc: Dcqcn) -> None:
     """One stage of recovery: fast while both counts are low, hyper when both are high."""
     low = min(cc.time_stage, cc.byte_stage)
     if low > cc.rpg_threshold:
@@ -98,7 +111,7 @@ def _increase(cc: Any) -> None:
 
 
 @kernel
-def advance(cc: Any, now: int) -> None:
+def advance(cc: Dcqcn, now: int) -> None:
     """Apply all timers that are due by ``now``, in time order."""
     while cc.limited != 0:
         due = cc.increase_time
@@ -120,7 +133,7 @@ def advance(cc: Any, now: int) -> None:
 
 
 @kernel
-def on_notification(cc: Any, now: int) -> None:
+def on_notification(cc: Dcqcn, now: int) -> None:
     """Handle a CNP: raise alpha, and cut the rate now or when the monitoring period ends."""
     advance(cc, now)
     if cc.limited == 0:
@@ -134,7 +147,7 @@ def on_notification(cc: Any, now: int) -> None:
 
 
 @kernel
-def allowed_rate(cc: Any, nbytes: int, now: int) -> int:
+def allowed_rate(cc: Dcqcn, nbytes: int, now: int) -> int:
     """The rate in bit/s for a packet of ``nbytes`` that leaves now; its bytes are counted."""
     advance(cc, now)
     if cc.limited != 0:

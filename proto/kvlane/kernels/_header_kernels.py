@@ -19,6 +19,7 @@ from kvlane.capsule import (
 )
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.rawmem import record_accessor, words_at
+from kvlane.kernels.native.records import Address
 from kvlane.limits import CAPSULE_VERSION, KEY_BYTES, MAX_CAPSULE_BYTES
 
 _HEADER_WORDS = HEADER_BYTES // 8
@@ -44,7 +45,7 @@ response_at = record_accessor(_signed(RESPONSE_HEADER))
 
 @kernel
 def write_header(
-    out: int,
+    out: Address[int],
     kind: tuple[int, int, int],
     command_id: int,
     session: int,
@@ -83,7 +84,7 @@ def _results_nbytes(opcode: int, count: int) -> int:
 
 
 @kernel
-def is_malformed_response(data: int, length: int) -> bool:
+def is_malformed_response(data: Address[Any], length: int) -> bool:
     """Return True unless the bytes are a whole response of our version."""
     if length < HEADER_BYTES or length > MAX_CAPSULE_BYTES:
         return True

@@ -4,14 +4,12 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-import numpy as np
-
 from dpu_agent.cache import _shared_store_kernels as store_kernels
 from dpu_agent.cache._demotion_kernels import describe, unpin_held
 from dpu_agent.cache._room_kernels import StoreArrays
 from dpu_agent.cache._store_kernels import slot_offset
 from dpu_agent.cluster.limits import SEARCH_FETCHES, WANT_KEYS, WANTS
-from dpu_agent.data._capsule_kernels import KEY_WORDS, RESULT
+from dpu_agent.data._capsule_kernels import KEY_WORDS, RESULT, Result
 from dpu_agent.data.remote.wants import FIRST_WANT_ID, WANT_BYTES, WANT_HEADER_BYTES, WANT_MAGIC
 from dpu_agent.data.state import RESPONSE_BYTES
 from kvlane import capsule
@@ -21,18 +19,20 @@ from kvlane.kernels.jit import kernel
 from kvlane.kernels.native._clock_kernels import SCRATCH_WORDS, monotonic_ns
 from kvlane.kernels.native.atomics import load_acquire
 from kvlane.kernels.native.rawmem import (
-    array_accessor,
+    accessor,
     copy,
     copy_elements,
     record_accessor,
     stack_words,
+    table_accessor,
     words_at,
 )
+from kvlane.kernels.native.records import Address, dtype_of, field
 from kvlane.limits import KEY_BYTES, MAX_CAPSULE_BYTES
 from kvlane.transport.verbs import _call_kernels as verbs
 from kvlane.transport.verbs.calls import FAULT, PostResult, VerbCalls
 from kvlane.transport.verbs.enums import SendFlags, WcOpcode, WcStatus, WrOpcode
-from kvlane.transport.verbs.records import RECV_WR, SEND_WR, WC
+from kvlane.transport.verbs.records import WC, RecvWr, SendWr, Wc
 
 POLL_BATCH = 64
 CAPSULES = SEARCH_FETCHES + WANTS
@@ -45,38 +45,43 @@ ROW_BITS, INDEX_BITS = 8, 12
 """A ``wr_id`` has the session's number, then its index among the PEER records, then the row."""
 assert WANT_BYTES <= RESPONSE_BYTES
 
-SENDER = np.dtype(
-    [
-        ("interrupt", "i8"),  # 1 = another thread wants the loop to return
-        ("cq", "i8"),
-        ("completions", "i8"),  # address of POLL_BATCH WC
-        ("send", "i8"),  # address of one SEND_WR
-        ("receive", "i8"),  # address of one RECV_WR
-        ("peers", "i8"),  # address of the PEER records
-        ("sent_blocks", "i8"),
-        ("has_tiers", "i8"),
-        ("is_restricted", "i8"),  # 1 = Python chooses the blocks of every want
-        ("has_cold_wants", "i8"),  # 1 = some want has cold_keys
-    ]
-)
-PEER = np.dtype(
-    [
-        ("number", "i8"),  # 0 = the record is free
-        ("qp", "i8"),
-        ("session", "i8"),
-        ("buffers", "i8"),  # address of SESSION_BYTES
-        ("lkey", "i8"),
-        ("slots_addr", "i8"),
-        ("slots_rkey", "i8"),
-        ("pins", "i8"),  # address of WANT_KEYS slot numbers for each want
-        ("pin_counts", "i8", WANTS),
-        ("wanted_at", "i8", WANTS),  # 0 = the row has no want
-        ("cold_keys", "i8", WANTS),  # keys that lie in the row's capsule until Python promotes them
-    ]
-)
-_sender_at, _peer_at, _wc_at = record_accessor(SENDER), record_accessor(PEER), record_accessor(WC)
-_send_at, _receive_at = record_accessor(SEND_WR), record_accessor(RECV_WR)
-_descriptor_at, _results_at = record_accessor(capsule.DESCRIPTOR), array_accessor(RESULT)
+
+class Sender:
+    interrupt: int  # 1 = another thread wants the loop to return
+    cq: int
+    completions: Address[Wc]  # POLL_BATCH WC
+    send: Address[SendWr]  # one SEND_WR
+    receive: Address[RecvWr]  # one RECV_WR
+    peers: Address[Peer]
+    sent_blocks: int
+    has_tiers: int
+    is_restricted: int  # 1 = Python chooses the blocks of every want
+    has_cold_wants: int  # 1 = some want has cold_keys
+
+
+SENDER = dtype_of(Sender)
+
+
+class Peer:
+    number: int  # 0 = the record is free
+    qp: int
+    session: int
+    buffers: Address[bytes]  # SESSION_BYTES
+    lkey: int
+    slots_addr: Address[bytes]
+    slots_rkey: int
+    pins: Address[Any]  # WANT_KEYS slot numbers for each want
+    pin_counts: Any = field(("i8", WANTS))
+    wanted_at: Any = field(("i8", WANTS))  # 0 = the row has no want
+    cold_keys: Any = field(
+        ("i8", WANTS)
+    )  # keys that lie in the row's capsule until Python promotes them
+
+
+PEER = dtype_of(Peer)
+_sender_at, _peer_at, _wc_at = accessor(Sender), accessor(Peer), accessor(Wc)
+_send_at, _receive_at = accessor(SendWr), accessor(RecvWr)
+_descriptor_at, _results_at = record_accessor(capsule.DESCRIPTOR), table_accessor(Result)
 _RESULT_BYTES, _WC_BYTES = RESULT.itemsize, WC.itemsize
 _OK, _POSTED, _LOW = int(KeyStatus.OK), int(PostResult.POSTED), 0xFFFFFFFF
 _STORE = int(Opcode.STORE), int(CommandFlags.CHECKSUM), 0
@@ -89,12 +94,12 @@ class Sending(NamedTuple):
 
     store: StoreArrays
     calls: VerbCalls
-    sender: int
+    sender: Address[Sender]
     """Address of the SENDER record."""
 
 
 @kernel
-def _work_id(peer: Any, index: int, row: int) -> int:
+def _work_id(peer: Peer, index: int, row: int) -> int:
     return int((peer.number << INDEX_BITS | index) << ROW_BITS | row)
 
 
@@ -131,18 +136,18 @@ def post_command(sending: Sending, index: int, row: int, keys: Any, slots: Any) 
 
 
 @kernel
-def _pins_of(peer: Any, row: int) -> Any:
+def _pins_of(peer: Peer, row: int) -> Any:
     return words_at(peer.pins + 8 * row * WANT_KEYS, peer.pin_counts[row])
 
 
 @kernel
-def _unpin(store: Any, slots: Any) -> None:
+def _unpin(store: StoreArrays, slots: Any) -> None:
     pinned = slots[slots >= 0]
     unpin_held(store, pinned, describe(store, pinned).generations, False)
 
 
 @kernel
-def _drop_want(store: Any, peer: Any, row: int) -> None:
+def _drop_want(store: StoreArrays, peer: Peer, row: int) -> None:
     _unpin(store, _pins_of(peer, row))
     peer.pin_counts[row] = peer.wanted_at[row] = peer.cold_keys[row] = 0
 
@@ -157,7 +162,7 @@ def assign(sending: Sending, index: int, number: int) -> None:
 
 
 @kernel
-def _count_present(store: Any, keys: Any) -> int:
+def _count_present(store: StoreArrays, keys: Any) -> int:
     """Move the keys that the store has to the front, and count them."""
     statuses, count = store_kernels.exist(store, keys), 0
     for i in range(len(keys)):
@@ -183,7 +188,7 @@ def answer_want(sending: Sending, index: int, row: int, keys: Any, now: int) -> 
 
 
 @kernel
-def _lacks_any(store: Any, keys: Any) -> bool:
+def _lacks_any(store: StoreArrays, keys: Any) -> bool:
     statuses = store_kernels.exist(store, keys)
     for i in range(len(keys)):  # noqa: SIM110 - numba compiles no generator
         if statuses[i] != _OK:
@@ -192,7 +197,7 @@ def _lacks_any(store: Any, keys: Any) -> bool:
 
 
 @kernel
-def _take_want(sending: Sending, index: int, message: int, nbytes: int, now: int) -> bool:
+def _take_want(sending: Sending, index: int, message: Address[int], nbytes: int, now: int) -> bool:
     sender = _sender_at(sending.sender, 0)
     peer, header = _peer_at(sender.peers, index), words_at(message, 1)[0]
     row, count = header >> 32 & 0xFFFF, header >> 48
@@ -210,7 +215,7 @@ def _take_want(sending: Sending, index: int, message: int, nbytes: int, now: int
 
 
 @kernel
-def _take_response(sending: Sending, index: int, message: int, nbytes: int) -> bool:
+def _take_response(sending: Sending, index: int, message: Address[int], nbytes: int) -> bool:
     sender, header = _sender_at(sending.sender, 0), response_at(message, 0)
     if is_malformed_response(message, nbytes) or header.status != CommandStatus.OK.value:
         return False
@@ -227,7 +232,7 @@ def _take_response(sending: Sending, index: int, message: int, nbytes: int) -> b
 
 
 @kernel
-def _take(sending: Sending, completion: Any, now: int) -> bool:
+def _take(sending: Sending, completion: Wc, now: int) -> bool:
     """Handle a completion; return False for a failure and for the response of a search's STORE."""
     index, row = completion.wr_id >> ROW_BITS & (1 << INDEX_BITS) - 1, completion.wr_id & 0xFF
     peer = _peer_at(_sender_at(sending.sender, 0).peers, index)

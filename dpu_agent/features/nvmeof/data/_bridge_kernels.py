@@ -21,7 +21,11 @@ from dpu_agent.features.nvmeof.data._command_kernels import (
 from dpu_agent.features.nvmeof.data.records import (
     GREETING,
     SIZE_COUNT,
+    Bridge,
     Cause,
+    Command,
+    Queue,
+    Session,
     State,
     Wanted,
     bridge_at,
@@ -40,16 +44,17 @@ from kvlane.kernels.native._sleep_kernels import poll_descriptors, watch
 from kvlane.kernels.native.atomics import full_fence, load_acquire, store_release
 from kvlane.kernels.native.calls import call, exported
 from kvlane.kernels.native.rawmem import (
+    accessor,
     array_accessor,
     copy,
     keep,
-    record_accessor,
     stack_words,
     words_at,
 )
+from kvlane.kernels.native.records import Address
 from kvlane.transport.verbs.calls import FAULT
 from kvlane.transport.verbs.enums import SendFlags, WcStatus, WrOpcode
-from kvlane.transport.verbs.records import RECV_WR, SEND_WR, WC
+from kvlane.transport.verbs.records import RECV_WR, SendWr, Wc
 
 ARENA_KEY = 1
 """The lkey of memory that needs the arena's copier."""
@@ -67,7 +72,7 @@ _RETRY_NS = 1_000_000
 """Waiting commands are looked at this often, because another lane may not have seen them wait."""
 _SIGNALED = int(SendFlags.SIGNALED)
 _RECEIVE_BYTES = RECV_WR.itemsize
-_completion_at, _request_at = record_accessor(WC), record_accessor(SEND_WR)
+_completion_at, _request_at = accessor(Wc), accessor(SendWr)
 _dwords_at = array_accessor(np.dtype(np.int32))
 _epoll_wait = external(
     "epoll_wait", types.int32(types.int32, types.int64, types.int32, types.int32)
@@ -93,7 +98,7 @@ def _take_events(bridge: Any, target: Any) -> None:
 
 
 @kernel
-def _obey(bridge: Any, queue: Any) -> None:
+def _obey(bridge: Any, queue: Queue) -> None:
     """Do what Python has asked of a queue."""
     wanted, queue.wanted = queue.wanted, Wanted.NOTHING.value
     if wanted == Wanted.DROP.value:
@@ -107,7 +112,7 @@ def _obey(bridge: Any, queue: Any) -> None:
 
 
 @kernel
-def _advance_all(bridge: Any, ends: int) -> bool:
+def _advance_all(bridge: Any, ends: Address[int]) -> bool:
     words, has_moved = words_at(ends, 1), False
     address, words[0] = words[0], 0
     while address != 0:
@@ -217,7 +222,7 @@ def _post_recv(_address: int, handle: int, requests: int, count: int) -> int:
 
 
 @kernel
-def _take_response(bridge: Any, session: Any, response: int) -> None:
+def _take_response(bridge: Any, session: Any, response: Address[int]) -> None:
     header = words_at(response, CHECKED_STAMP_AT // 8 + 1)
     awaited = words_at(session.awaited + 8 * (header[1] & 0xFFFFFFFF), 1)
     command = command_at(awaited[0], 0)
@@ -255,7 +260,7 @@ VERBS = tuple(map(exported, (_progress, _poll_cq, _post_send, _post_recv, _sleep
 
 
 @kernel
-def end_session(handle: int) -> None:
+def end_session(handle: Address[Session]) -> None:
     """Let the commands of a session end without an answer."""
     session = session_at(handle, 0)
     session.is_open = 0
@@ -268,7 +273,7 @@ def end_session(handle: int) -> None:
 
 
 @kernel
-def add_queue(address: int) -> None:
+def add_queue(address: Address[Queue]) -> None:
     """Have a queue's bridge serve it."""
     bridge = bridge_at(queue_at(address, 0).bridge, 0)
     enter(bridge.gate)
@@ -278,7 +283,7 @@ def add_queue(address: int) -> None:
 
 
 @kernel
-def remove_queue(address: int) -> None:
+def remove_queue(address: Address[Queue]) -> None:
     """Forget a queue that is dropped and idle."""
     bridge = bridge_at(queue_at(address, 0).bridge, 0)
     enter(bridge.gate)
@@ -291,7 +296,7 @@ def remove_queue(address: int) -> None:
 
 
 @kernel
-def want(address: int, wanted: int) -> None:
+def want(address: Address[Queue], wanted: int) -> None:
     """Ask a queue's lane for a probe, or to close or drop it."""
     queue = queue_at(address, 0)
     enter(bridge_at(queue.bridge, 0).gate)
@@ -301,7 +306,7 @@ def want(address: int, wanted: int) -> None:
 
 
 @kernel
-def take_passed(address: int) -> tuple[int, bool]:
+def take_passed(address: Address[Bridge]) -> tuple[int, bool]:
     """Return the first of the commands that wait for Python, which follow each other, or 0; and
     whether a queue has gone on in its closing."""
     bridge = bridge_at(address, 0)
@@ -313,7 +318,7 @@ def take_passed(address: int) -> tuple[int, bool]:
 
 
 @kernel
-def resume(address: int, state: int) -> None:
+def resume(address: Address[Command], state: int) -> None:
     """Give a command back to its lane."""
     command = command_at(address, 0)
     bridge = bridge_at(queue_at(command.queue, 0).bridge, 0)
@@ -325,7 +330,7 @@ def resume(address: int, state: int) -> None:
 
 
 @kernel
-def admit(address: int, nsid: int) -> None:
+def admit(address: Address[Command], nsid: int) -> None:
     """Have the lane run a command, and give its session to the later ones of its namespace."""
     command = command_at(address, 0)
     store_release(queue_at(command.queue, 0).sessions + 8 * nsid, command.session)
@@ -333,7 +338,7 @@ def admit(address: int, nsid: int) -> None:
 
 
 @kernel
-def take_spare_buffers(address: int) -> int:
+def take_spare_buffers(address: Address[Bridge]) -> Address[int]:
     """Return the first buffer that lay idle since the last call, or 0. Each names the next."""
     bridge, first = bridge_at(address, 0), 0
     enter(bridge.gate)

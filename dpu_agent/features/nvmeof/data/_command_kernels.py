@@ -17,8 +17,12 @@ from dpu_agent.features.nvmeof.data._queue_kernels import entry_of
 from dpu_agent.features.nvmeof.data.records import (
     COMMAND,
     TURN_COUNT,
+    Command,
     Phase,
+    Queue,
+    Session,
     State,
+    Target,
     controller_at,
     queue_at,
     session_at,
@@ -33,15 +37,15 @@ from dpu_agent.features.nvmeof.limits import (
 from dpu_agent.features.nvmeof.wire import Kv, Status
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.atomics import fetch_add, load_acquire, store_release
-from kvlane.kernels.native.rawmem import record_accessor, words_at
-from kvlane.transport.verbs.records import RECV_WR
+from kvlane.kernels.native.rawmem import accessor, words_at
+from kvlane.transport.verbs.records import RecvWr
 
 _LOW_HALF = 0xFFFFFFFF
 _BOTH_CONDITIONS = wire.ONLY_IF_PRESENT | wire.ONLY_IF_ABSENT
 (_ZERO_AT,) = offsets(COMMAND, "zero")
 _SERVED_AT = 8
 COMPLETION_WORDS = 3
-receive_at = record_accessor(RECV_WR)
+receive_at = accessor(RecvWr)
 
 
 @kernel
@@ -54,14 +58,14 @@ def complete(bridge: Any, work_id: int, nbytes: int, status: int) -> None:
 
 
 @kernel
-def next_receive(session: Any) -> Any:
+def next_receive(session: Session) -> RecvWr:
     """Take a buffer for a capsule from a session that has one."""
     session.receive_head += 1
     return receive_at(session.receives, (session.receive_head - 1) % session.receive_room)
 
 
 @kernel
-def _payload_bytes(command: Any) -> int:
+def _payload_bytes(command: Command) -> int:
     """Return the length of a Store's value or of a Retrieve's buffer, and else 0."""
     opcode, nbytes = entry_of(command)[0] & 0xFF, entry_of(command)[5] & _LOW_HALF
     if opcode == Kv.RETRIEVE.value:
@@ -70,7 +74,7 @@ def _payload_bytes(command: Any) -> int:
 
 
 @kernel
-def _has_span(queue: Any, command: Any, nbytes: int) -> bool:
+def _has_span(queue: Queue, command: Command, nbytes: int) -> bool:
     """Return whether the SGL descriptor describes so many bytes (TCP 3.3.2, RDMA 3.4)."""
     entry = entry_of(command)
     kind, length = entry[4] >> 56 & 0xFF, entry[4] & _LOW_HALF
@@ -82,7 +86,7 @@ def _has_span(queue: Any, command: Any, nbytes: int) -> bool:
 
 
 @kernel
-def _is_common(target: Any, queue: Any, command: Any) -> bool:
+def _is_common(target: Target, queue: Queue, command: Command) -> bool:
     entry, nbytes = entry_of(command), _payload_bytes(command)
     opcode, options = entry[0] & 0xFF, entry[5] >> 32
     if command.is_damaged or entry[0] >> 8 & wire.FUSED_AND_POINTER_BITS != wire.USES_SGL:
@@ -99,7 +103,7 @@ def _is_common(target: Any, queue: Any, command: Any) -> bool:
 
 
 @kernel
-def _admit(bridge: Any, queue: Any, command: Any) -> bool:
+def _admit(bridge: Any, queue: Queue, command: Command) -> bool:
     """Give a common command its session, if Python has opened that already."""
     nsid = entry_of(command)[0] >> 32 & _LOW_HALF
     if not queue.is_ready or nsid > MAX_NAMESPACES:
@@ -113,12 +117,12 @@ def _admit(bridge: Any, queue: Any, command: Any) -> bool:
 
 
 @kernel
-def _is_inline(command: Any) -> bool:
+def _is_inline(command: Command) -> bool:
     return bool(entry_of(command)[4] >> 56 & 0xFF == wire.IN_CAPSULE)
 
 
 @kernel
-def _find_buffer(bridge: Any, queue: Any, command: Any) -> None:
+def _find_buffer(bridge: Any, queue: Queue, command: Command) -> None:
     """Give a command the memory for its value, unless its controller has too much already."""
     nbytes = command.payload_bytes = _payload_bytes(command)
     if entry_of(command)[0] & 0xFF != Kv.RETRIEVE.value and (nbytes == 0 or _is_inline(command)):
@@ -141,7 +145,7 @@ def _find_buffer(bridge: Any, queue: Any, command: Any) -> None:
 
 
 @kernel
-def _prepare(bridge: Any, queue: Any, command: Any) -> None:
+def _prepare(bridge: Any, queue: Queue, command: Command) -> None:
     """Bring a command up to its ticket. A Store's whole value comes first, so that a host that
     stalls holds no key and no room of the store."""
     if command.state <= State.BUFFERED.value and queue.phase != Phase.OPEN.value:
@@ -165,7 +169,7 @@ def _prepare(bridge: Any, queue: Any, command: Any) -> None:
 
 
 @kernel
-def _end_turn(target: Any, command: Any, session: Any) -> None:
+def _end_turn(target: Target, command: Command, session: Session) -> None:
     store_release(command.turn + _SERVED_AT, command.ticket + 1)
     if load_acquire(command.turn) != command.ticket + 1:
         for bridge in words_at(target.bridges, target.lane_count):
@@ -183,12 +187,12 @@ def _end_turn(target: Any, command: Any, session: Any) -> None:
 
 
 @kernel
-def _refusals_of(target: Any) -> int:
+def _refusals_of(target: Target) -> int:
     return int(words_at(target.refusals, 1)[0]) if target.refusals else 0
 
 
 @kernel
-def _run_in_turn(bridge: Any, command: Any) -> None:
+def _run_in_turn(bridge: Any, command: Command) -> None:
     """Take a command's next step, once the earlier commands of its key have ended."""
     target, session = target_at(bridge.target, 0), session_at(command.session, 0)
     if load_acquire(command.turn + _SERVED_AT) != command.ticket:
@@ -224,7 +228,7 @@ def _run_in_turn(bridge: Any, command: Any) -> None:
 
 
 @kernel
-def advance(bridge: Any, command: Any) -> bool:
+def advance(bridge: Any, command: Command) -> bool:
     """Take a command as far as it can go, and put it where it waits; return whether it moved."""
     queue, before = queue_at(command.queue, 0), command.state
     if not command.is_pythons:

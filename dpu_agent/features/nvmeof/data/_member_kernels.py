@@ -6,19 +6,18 @@ other members is a step for ``member_steps``, whose answer comes as a capsule's 
 
 from __future__ import annotations
 
-from typing import Any
-
-from dpu_agent.cache.stamps import FLOOR_COUNT
+from dpu_agent.cache.stamps import FLOOR_COUNT, Order
 from dpu_agent.cluster.stamps import OLDEST
 from dpu_agent.features.nvmeof.data import _value_kernels as values
 from dpu_agent.features.nvmeof.data._queue_kernels import entry_of
 from dpu_agent.features.nvmeof.data._value_kernels import Step, ask, end, keys_with
-from dpu_agent.features.nvmeof.data.records import KEYS_AT, order_at
+from dpu_agent.features.nvmeof.data.records import KEYS_AT, Command, order_at
 from dpu_agent.features.nvmeof.wire import ONLY_IF_PRESENT, Kv, Status
 from kvlane.capsule import CommandStatus, KeyStatus
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.atomics import load_acquire
 from kvlane.kernels.native.rawmem import words_at
+from kvlane.kernels.native.records import Address
 from kvlane.limits import KEY_BYTES
 
 _TRIES = 4
@@ -26,7 +25,7 @@ _OK = int(KeyStatus.OK)
 
 
 @kernel
-def begin(command: Any) -> None:
+def begin(command: Command) -> None:
     """Choose the first step."""
     command.tries = 1
     if entry_of(command)[0] & 0xFF == Kv.STORE.value:
@@ -36,7 +35,7 @@ def begin(command: Any) -> None:
 
 
 @kernel
-def go_on(command: Any, order: int, now: int) -> None:
+def go_on(command: Command, order: Address[Order], now: int) -> None:
     """Choose the next step after an answer, or end with a status."""
     step, status = command.step, command.reply & 0xFF
     is_read = step in (Step.READ.value, Step.READ_PART.value)
@@ -68,14 +67,14 @@ def go_on(command: Any, order: int, now: int) -> None:
 
 
 @kernel
-def finish_store(command: Any, status: int) -> None:
+def finish_store(command: Command, status: int) -> None:
     """Have the member end a Store that it has begun."""
     command.status = status
     ask(command, Step.END.value, 0)
 
 
 @kernel
-def _is_settled(command: Any, order: Any, now: int) -> bool:
+def _is_settled(command: Command, order: Order, now: int) -> bool:
     """Return True only where ``SharedValues.is_settled`` does, which knows the exact floor."""
     if now >= order.leased_until:
         return False
@@ -90,7 +89,7 @@ def _is_settled(command: Any, order: Any, now: int) -> bool:
 
 
 @kernel
-def _after_begin(command: Any) -> None:
+def _after_begin(command: Command) -> None:
     command.new = command.reply
     if command.new:
         ask(command, Step.WRITE.value, command.new)
@@ -101,7 +100,7 @@ def _after_begin(command: Any) -> None:
 
 
 @kernel
-def _status_of_write(command: Any) -> int:
+def _status_of_write(command: Command) -> int:
     status = command.reply & 0xFF
     if command.capsule_status == CommandStatus.OVER_QUOTA.value:
         return Status.CAPACITY_EXCEEDED.value
@@ -113,7 +112,7 @@ def _status_of_write(command: Any) -> int:
 
 
 @kernel
-def _try_again(command: Any, step: int) -> None:
+def _try_again(command: Command, step: int) -> None:
     command.tries += 1
     if command.tries > _TRIES:
         end(command, Status.INTERNAL_ERROR.value)

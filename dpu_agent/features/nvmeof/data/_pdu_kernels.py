@@ -15,7 +15,9 @@ from dpu_agent.features.nvmeof.data.records import (
     HEAD_AT,
     TAIL_AT,
     Cause,
+    Command,
     Phase,
+    Queue,
     State,
     command_at,
     target_at,
@@ -25,6 +27,7 @@ from dpu_agent.features.nvmeof.wire import DATA_DIGEST, DIGEST_BYTES, HEADER_DIG
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.calls import call
 from kvlane.kernels.native.rawmem import bytes_at, copy, words_at
+from kvlane.kernels.native.records import Address
 
 _LOW_HALF = 0xFFFFFFFF
 _COMMON_BYTES = wire.PDU_HEADER.size
@@ -50,7 +53,7 @@ def _digest(bridge: Any, address: int, nbytes: int) -> int:
 
 
 @kernel
-def _dword(address: int) -> int:
+def _dword(address: Address[bytes]) -> int:
     """Read 32 bits at any alignment."""
     value = 0
     for at in range(4):
@@ -62,7 +65,9 @@ def _dword(address: int) -> int:
 
 
 @kernel
-def _write_header(bridge: Any, queue: Any, address: int, kind: int, data_bytes: int) -> int:
+def _write_header(
+    bridge: Any, queue: Queue, address: Address[int], kind: int, data_bytes: int
+) -> int:
     """Complete a short header whose fields are written; return its length up to the data."""
     flags, offset, words = queue.digests & HEADER_DIGEST, 0, words_at(address, 4)
     end = total = _SHORT_BYTES + DIGEST_BYTES * flags
@@ -78,7 +83,7 @@ def _write_header(bridge: Any, queue: Any, address: int, kind: int, data_bytes: 
 
 
 @kernel
-def _frame(bridge: Any, queue: Any, command: Any) -> None:
+def _frame(bridge: Any, queue: Queue, command: Command) -> None:
     """Write an R2T; or the header of all data, its digest and the response."""
     head, tail, nbytes = command.address + HEAD_AT, command.address + TAIL_AT, command.payload_bytes
     is_asking, words = command.state == State.ASKING.value, words_at(head, 3)
@@ -101,12 +106,12 @@ def _frame(bridge: Any, queue: Any, command: Any) -> None:
 
 
 @kernel
-def _data_bytes(command: Any) -> int:
+def _data_bytes(command: Command) -> int:
     return int(command.payload_bytes if command.state == State.ANSWERING.value else 0)
 
 
 @kernel
-def gather(bridge: Any, queue: Any, parts: Any) -> tuple[int, int]:
+def gather(bridge: Any, queue: Queue, parts: Any) -> tuple[int, int]:
     """Describe the unsent bytes as ``struct iovec``; return their number and length."""
     address, count, total = queue.outgoing, 0, 0
     while address != 0 and count + 3 <= MOST_PARTS:
@@ -129,7 +134,7 @@ def gather(bridge: Any, queue: Any, parts: Any) -> tuple[int, int]:
 
 
 @kernel
-def note_sent(queue: Any, nbytes: int) -> None:
+def note_sent(queue: Queue, nbytes: int) -> None:
     """Note that so many of the gathered bytes have left."""
     while nbytes > 0:
         command = command_at(queue.outgoing, 0)
@@ -149,13 +154,13 @@ def note_sent(queue: Any, nbytes: int) -> None:
 
 
 @kernel
-def _send_own(queue: Any, row: Any, nbytes: int) -> None:
+def _send_own(queue: Queue, row: Command, nbytes: int) -> None:
     row.state, row.head_bytes = State.ANSWERING.value, nbytes
     queues.push(queue.address + queues.OUTGOING, row)
 
 
 @kernel
-def _terminate(queue: Any, error: int, header_bytes: int) -> None:
+def _terminate(queue: Queue, error: int, header_bytes: int) -> None:
     """End the connection with a C2HTermReq, which repeats the wrong header (TCP 3.5)."""
     row, total = queues.row_of(queue, FAREWELL), _SHORT_BYTES + header_bytes
     words = words_at(row.address + HEAD_AT, 3)
@@ -171,7 +176,7 @@ def _terminate(queue: Any, error: int, header_bytes: int) -> None:
 
 
 @kernel
-def _check_common(queue: Any, common: int) -> int:
+def _check_common(queue: Queue, common: int) -> int:
     kind = common & 0xFF
     if _HEADER_BYTES[kind] == 0:
         return _INVALID | _TYPE_AT << 16
@@ -193,7 +198,7 @@ def _stated_bytes(common: int, header_end: int) -> int:
 
 
 @kernel
-def _check_lengths(queue: Any, common: int, header_end: int) -> int:
+def _check_lengths(queue: Queue, common: int, header_end: int) -> int:
     offset, total = common >> 24 & 0xFF, common >> 32 & _LOW_HALF
     if total == header_end:
         return 0
@@ -207,7 +212,7 @@ def _check_lengths(queue: Any, common: int, header_end: int) -> int:
 
 
 @kernel
-def _check_fields(queue: Any, kind: int, nbytes: int) -> int:
+def _check_fields(queue: Queue, kind: int, nbytes: int) -> int:
     fields, stated = words_at(queue.header, 3)[1], words_at(queue.header, 3)[2] & _LOW_HALF
     if kind == Pdu.IC_REQUEST.value:
         if fields & 0xFFFF:
@@ -230,7 +235,7 @@ def _check_fields(queue: Any, kind: int, nbytes: int) -> int:
 
 
 @kernel
-def _initialise(queue: Any) -> None:
+def _initialise(queue: Queue) -> None:
     """Answer an ICReq with the digests that it asks for (TCP 3.6.2.2)."""
     fields, row = words_at(queue.header, 2)[1], queues.row_of(queue, GREETING)
     queue.digests = fields >> 24 & (HEADER_DIGEST | DATA_DIGEST)
@@ -242,7 +247,7 @@ def _initialise(queue: Any) -> None:
 
 
 @kernel
-def _take_checked(bridge: Any, queue: Any, pdu: int, arrived: int, nbytes: int) -> int:
+def _take_checked(bridge: Any, queue: Queue, pdu: Address[bytes], arrived: int, nbytes: int) -> int:
     """Take a PDU with a sound header; of a data PDU, only the part before its data."""
     common = words_at(queue.header, 1)[0]
     kind, offset, total = common & 0xFF, common >> 24 & 0xFF, common >> 32 & _LOW_HALF
@@ -265,7 +270,7 @@ def _take_checked(bridge: Any, queue: Any, pdu: int, arrived: int, nbytes: int) 
 
 
 @kernel
-def _take_pdu(bridge: Any, queue: Any, pdu: int, arrived: int) -> int:
+def _take_pdu(bridge: Any, queue: Queue, pdu: Address[bytes], arrived: int) -> int:
     """Check the next PDU as far as it has arrived; return the bytes that are used up."""
     if arrived < _COMMON_BYTES:
         return 0
@@ -295,7 +300,7 @@ def _take_pdu(bridge: Any, queue: Any, pdu: int, arrived: int) -> int:
 
 
 @kernel
-def _take_data(bridge: Any, queue: Any, start: int, arrived: int) -> int:
+def _take_data(bridge: Any, queue: Queue, start: Address[bytes], arrived: int) -> int:
     """Go on with a data PDU; return the bytes that are used up."""
     command = command_at(queue.receiving, 0)
     used = min(arrived, queue.piece_end - command.moved_bytes)
@@ -315,7 +320,7 @@ def _take_data(bridge: Any, queue: Any, start: int, arrived: int) -> int:
 
 
 @kernel
-def parse(bridge: Any, queue: Any) -> None:
+def parse(bridge: Any, queue: Queue) -> None:
     """Take in the inbox, and keep only the start of an incomplete PDU."""
     at, end, used = queue.inbox, queue.inbox + queue.filled, 1
     while used > 0:

@@ -29,6 +29,7 @@ from kvlane.kernels.jit import kernel
 from kvlane.kernels.native._eventfd_kernels import ring
 from kvlane.kernels.native.atomics import fetch_add, full_fence, load_acquire, store_release
 from kvlane.kernels.native.rawmem import copy, keep, stack_words, words_at
+from kvlane.kernels.native.records import Address
 
 RESPONDED, WAITING, READY, PASSED = offsets(BRIDGE, "responded waiting ready passed")
 FREE, OUTGOING, POSTED, _PHASE = offsets(QUEUE, "free outgoing posted phase")
@@ -40,7 +41,7 @@ _MAY_PASS = tuple(sorted(map(int, MAY_PASS)))
 
 
 @kernel
-def push(ends: int, command: Any) -> None:
+def push(ends: Address[int], command: records.Command) -> None:
     """Append a command to the list at ``ends``."""
     words = words_at(ends, 2)
     command.next = 0
@@ -52,7 +53,7 @@ def push(ends: int, command: Any) -> None:
 
 
 @kernel
-def pop(ends: int) -> Any:
+def pop(ends: Address[int]) -> records.Command:
     """Remove and return the first command of a list that has one."""
     words = words_at(ends, 2)
     command = command_at(words[0], 0)
@@ -61,7 +62,7 @@ def pop(ends: int) -> Any:
 
 
 @kernel
-def rouse(bridge: int) -> None:
+def rouse(bridge: Address[records.Bridge]) -> None:
     """Make a lane take another turn. Its sleep sets ``is_asleep`` and then reads ``has_news``."""
     store_release(bridge + HAS_NEWS, 1)
     full_fence()
@@ -72,33 +73,33 @@ def rouse(bridge: int) -> None:
 
 
 @kernel
-def want_python(target: int) -> None:
+def want_python(target: Address[records.Target]) -> None:
     """Have the first lane call Python."""
     store_release(target + IS_PYTHON_WANTED, 1)
     rouse(target_at(target, 0).first)
 
 
 @kernel
-def pass_to_python(bridge: Any, command: Any) -> None:
+def pass_to_python(bridge: records.Bridge, command: records.Command) -> None:
     """Give a command to Python, until that resumes it."""
     push(bridge.address + PASSED, command)
     want_python(bridge.target)
 
 
 @kernel
-def entry_of(command: Any) -> Any:
+def entry_of(command: records.Command) -> Any:
     """Return the submission queue entry as eight words."""
     return words_at(command.address + ENTRY_AT, ENTRY_BYTES // 8)
 
 
 @kernel
-def row_of(queue: Any, index: int) -> Any:
+def row_of(queue: records.Queue, index: int) -> records.Command:
     """Return one of a queue's rows."""
     return command_at(queue.commands + index * COMMAND_BYTES, 0)
 
 
 @kernel
-def is_full(queue: Any) -> bool:
+def is_full(queue: records.Queue) -> bool:
     """Whether the host has overrun the queue. An answer counts until it is known to be sent.
 
     Over RDMA that takes an acknowledgement, which may be lost although the host has the answer.
@@ -108,7 +109,7 @@ def is_full(queue: Any) -> bool:
 
 
 @kernel
-def arrive(queue: Any, entry: int) -> Any:
+def arrive(queue: records.Queue, entry: Address[bytes]) -> records.Command:
     """Begin a command of a queue that is not full."""
     command = pop(queue.address + FREE)
     copy(command.address + ENTRY_AT, entry, ENTRY_BYTES)
@@ -122,7 +123,7 @@ def arrive(queue: Any, entry: int) -> Any:
 
 
 @kernel
-def hand_on(queue: Any, command: Any, state: int) -> None:
+def hand_on(queue: records.Queue, command: records.Command, state: int) -> None:
     """Give a command that the transport is done with to the one who runs it."""
     command.state = state
     if command.index >= COMMAND_COUNT:
@@ -134,7 +135,7 @@ def hand_on(queue: Any, command: Any, state: int) -> None:
 
 
 @kernel
-def send_later(bridge: Any, queue: Any, command: Any) -> None:
+def send_later(bridge: Any, queue: records.Queue, command: records.Command) -> None:
     """Queue a command's answer, or its request for data."""
     command.head_bytes = command.moved_bytes = 0
     if queue.phase != Phase.OPEN.value:
@@ -152,7 +153,7 @@ def send_later(bridge: Any, queue: Any, command: Any) -> None:
 
 
 @kernel
-def write_completion(queue: Any, command: Any, address: int) -> None:
+def write_completion(queue: records.Queue, command: records.Command, address: Address[int]) -> None:
     """Write a command's completion queue entry (Base 3.3.3.2)."""
     words, command_id = words_at(address, 2), entry_of(command)[0] >> 16 & 0xFFFF
     words[0] = command.result
@@ -161,7 +162,7 @@ def write_completion(queue: Any, command: Any, address: int) -> None:
 
 
 @kernel
-def stock_of(bridge: Any, queue: Any, buffer_bytes: int) -> Any:
+def stock_of(bridge: Any, queue: records.Queue, buffer_bytes: int) -> records.Stock:
     """Return the idle buffers of a size. Those for RDMA are registered."""
     index = 0
     while IN_CAPSULE_BYTES << index < buffer_bytes:
@@ -170,7 +171,7 @@ def stock_of(bridge: Any, queue: Any, buffer_bytes: int) -> Any:
 
 
 @kernel
-def take_buffer(stock: Any) -> int:
+def take_buffer(stock: records.Stock) -> Address[int]:
     """Remove the buffer that was used last from a stock that has one."""
     buffer = stock.first
     stock.first = words_at(buffer, 1)[0]
@@ -180,7 +181,7 @@ def take_buffer(stock: Any) -> int:
 
 
 @kernel
-def release(bridge: Any, queue: Any, command: Any) -> None:
+def release(bridge: Any, queue: records.Queue, command: records.Command) -> None:
     """Free a command's row and its buffer."""
     if command.buffer != 0:
         stock, words = stock_of(bridge, queue, command.buffer_bytes), words_at(command.buffer, 2)
@@ -197,7 +198,7 @@ def release(bridge: Any, queue: Any, command: Any) -> None:
 
 
 @kernel
-def _tell_closing(queue: Any) -> None:
+def _tell_closing(queue: records.Queue) -> None:
     if queue.phase != Phase.OPEN.value:
         bridge = bridge_at(queue.bridge, 0)
         queue.phase = Phase.CLOSED.value if queue.open else Phase.IDLE.value
@@ -206,13 +207,13 @@ def _tell_closing(queue: Any) -> None:
 
 
 @kernel
-def _cut_off(queue: Any, ends: int) -> None:
+def _cut_off(queue: records.Queue, ends: Address[int]) -> None:
     while words_at(ends, 1)[0] != 0:
         hand_on(queue, pop(ends), State.CUT_OFF.value)
 
 
 @kernel
-def close(queue: Any, cause: int, detail: int) -> None:
+def close(queue: records.Queue, cause: int, detail: int) -> None:
     """Take no more commands. Answers are forgotten, unless a termination follows them."""
     if queue.phase != Phase.OPEN.value:
         return
@@ -228,7 +229,7 @@ def close(queue: Any, cause: int, detail: int) -> None:
 
 
 @kernel
-def drop(queue: Any, cause: int) -> None:
+def drop(queue: records.Queue, cause: int) -> None:
     """Close a queue whose transport uses no buffer any more."""
     close(queue, cause, 0)
     _cut_off(queue, queue.address + OUTGOING)

@@ -14,7 +14,9 @@ from dpu_agent.features.nvmeof.data.records import (
     SLOT_BITS,
     WORK_BYTES,
     Cause,
+    Command,
     Phase,
+    Queue,
     State,
     bridge_at,
     queue_at,
@@ -36,7 +38,7 @@ _completion_at, _send_at, _receive_at = map(record_accessor, (WC, SEND_WR, RECV_
 
 
 @kernel
-def _take_command(target: Any, queue: Any, work_id: int) -> None:
+def _take_command(target: Any, queue: Queue, work_id: int) -> None:
     """Begin a command, and give its receive buffer back before an answer lets the host send."""
     entry = queue.inbox + (work_id & SEND_SLOT) * queues.ENTRY_BYTES
     queues.arrive(queue, entry)
@@ -48,7 +50,7 @@ def _take_command(target: Any, queue: Any, work_id: int) -> None:
 
 
 @kernel
-def _take_completion(target: Any, queue: Any, completion: Any) -> None:
+def _take_completion(target: Any, queue: Queue, completion: Any) -> None:
     if completion.status != 0:
         queues.close(queue, Cause.WORK_REQUEST.value, completion.status)
     elif completion.wr_id & SEND_SLOT == SEND_SLOT:
@@ -90,7 +92,7 @@ def poll(target: Any, now: int) -> int:
 
 
 @kernel
-def _describe(queue: Any, command: Any, request: Any, opcode: int) -> None:
+def _describe(queue: Queue, command: Command, request: Any, opcode: int) -> None:
     """Fill a READ or WRITE of the payload, or the SEND of the completion."""
     entry = queues.entry_of(command)
     request.wr_id, request.opcode, request.send_flags = queue.work_id, opcode, _SIGNALED
@@ -105,7 +107,7 @@ def _describe(queue: Any, command: Any, request: Any, opcode: int) -> None:
 
 
 @kernel
-def _post(target: Any, queue: Any, now: int) -> None:
+def _post(target: Any, queue: Queue, now: int) -> None:
     requests, count = target.work + _REQUESTS_AT, 0
     if queue.posted == 0:
         queue.moved_at = now

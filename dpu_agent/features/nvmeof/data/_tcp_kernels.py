@@ -13,7 +13,7 @@ from numba import types
 
 from dpu_agent.features.nvmeof.data import _pdu_kernels as pdus
 from dpu_agent.features.nvmeof.data import _queue_kernels as queues
-from dpu_agent.features.nvmeof.data.records import INBOX_BYTES, Cause, Phase, command_at
+from dpu_agent.features.nvmeof.data.records import INBOX_BYTES, Cause, Phase, Queue, command_at
 from kvlane.kernels.jit import external, kernel
 from kvlane.kernels.native.rawmem import words_at
 
@@ -29,7 +29,7 @@ _shutdown = external("shutdown", types.int32(types.int32, types.int32))
 
 
 @kernel
-def send(bridge: Any, queue: Any) -> bool:
+def send(bridge: Any, queue: Queue) -> bool:
     """Send what the socket takes in one call; return whether there was anything."""
     has_work = queue.outgoing != 0 and not queue.is_blocked
     if has_work:
@@ -51,7 +51,7 @@ def send(bridge: Any, queue: Any) -> bool:
 
 
 @kernel
-def _read(bridge: Any, queue: Any) -> None:
+def _read(bridge: Any, queue: Queue) -> None:
     """Receive once. The rest of a data PDU goes straight to its buffer."""
     space, room, is_direct = queue.inbox + queue.filled, INBOX_BYTES - queue.filled, False
     if queue.receiving and queue.filled == 0:
@@ -77,7 +77,7 @@ def _read(bridge: Any, queue: Any) -> None:
 
 
 @kernel
-def receive(bridge: Any, queue: Any) -> bool:
+def receive(bridge: Any, queue: Queue) -> bool:
     """Take in what has arrived, up to a limit; return whether there was anything."""
     reads = 0
     while queue.is_readable and not queue.is_dropped and reads < _READS_A_TURN:

@@ -18,6 +18,8 @@ from dpu_agent.features.nvmeof.data.records import (
     KEYS_AT,
     LENGTH_BYTES,
     MARKS_AT,
+    Command,
+    Session,
     controller_at,
     queue_at,
 )
@@ -35,6 +37,7 @@ from kvlane.capsule import (
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.calls import call
 from kvlane.kernels.native.rawmem import bytes_at, copy, words_at
+from kvlane.kernels.native.records import Address, Function
 from kvlane.limits import CAPSULE_VERSION, KEY_BYTES
 
 
@@ -92,7 +95,7 @@ RETRIEVE_STATUS[KeyStatus.BAD_DATA] = Status.UNRECOVERED_ERROR
 
 
 @kernel
-def derive_keys(command: Any, table: int, aes: int) -> int:
+def derive_keys(command: Command, table: Address[Any], aes: Address[Function]) -> int:
     """Compute the keys of the command's blocks as ``KeyMap`` does; return a hash of them."""
     entry, address = entry_of(command), command.address + KEYS_AT
     length, keys = entry[5] >> 32 & 0xFF, words_at(address, 4 * _KEY_COUNT)
@@ -112,19 +115,19 @@ def derive_keys(command: Any, table: int, aes: int) -> int:
 
 
 @kernel
-def ask(command: Any, step: int, keys: int) -> None:
+def ask(command: Command, step: int, keys: int) -> None:
     """Make a step with these keys the next one."""
     command.step, command.asked = step, keys
 
 
 @kernel
-def end(command: Any, status: int) -> None:
+def end(command: Command, status: int) -> None:
     """End the command."""
     command.step, command.status = Step.DONE.value, status
 
 
 @kernel
-def keys_with(command: Any, status: int) -> int:
+def keys_with(command: Command, status: int) -> int:
     """Return the keys of the last EXIST or DELETE that have a status."""
     found, statuses = 0, command.reply
     for bit in range(_KEY_COUNT):
@@ -135,7 +138,7 @@ def keys_with(command: Any, status: int) -> int:
 
 
 @kernel
-def begin(command: Any) -> None:
+def begin(command: Command) -> None:
     """Choose the first capsule."""
     if entry_of(command)[0] & 0xFF == Kv.DELETE.value:
         ask(command, Step.DELETE.value, PLACES)
@@ -144,7 +147,7 @@ def begin(command: Any) -> None:
 
 
 @kernel
-def go_on(command: Any, has_files: int) -> None:
+def go_on(command: Command, has_files: int) -> None:
     """Choose the next capsule after a response, or end with a status."""
     step, status = command.step, command.reply & 0xFF
     is_deletion = OPCODES[step] == Opcode.DELETE.value
@@ -174,7 +177,7 @@ def go_on(command: Any, has_files: int) -> None:
 
 
 @kernel
-def blame_lack_of_room(command: Any) -> None:
+def blame_lack_of_room(command: Command) -> None:
     """Correct the status of a failed Store, during which the SSDs have lacked room.
 
     NOT_PERSISTENT alone does not tell full SSDs from failed ones.
@@ -185,14 +188,14 @@ def blame_lack_of_room(command: Any) -> None:
 
 
 @kernel
-def _is_forgiven(command: Any) -> bool:
+def _is_forgiven(command: Command) -> bool:
     controller = controller_at(queue_at(command.queue, 0).controller, 0)
     nsid = entry_of(command)[0] >> 32 & 0xFFFFFFFF
     return bool(command.step == Step.DELETE.value and bytes_at(controller.forgiving + nsid, 1)[0])
 
 
 @kernel
-def _after_find(command: Any, has_files: int) -> None:
+def _after_find(command: Command, has_files: int) -> None:
     hidden = 0
     if command.step == Step.FIND.value:
         taken = keys_with(command, _OK) & PLACES
@@ -207,14 +210,14 @@ def _after_find(command: Any, has_files: int) -> None:
 
 
 @kernel
-def look_at_value(command: Any) -> None:
+def look_at_value(command: Command) -> None:
     """Read the value in ``old`` for a Retrieve, or count it for an Exist."""
     is_read = entry_of(command)[0] & 0xFF == Kv.RETRIEVE.value
     ask(command, Step.READ.value if is_read else Step.COUNT.value, command.old or _NOWHERE)
 
 
 @kernel
-def _begin_store(command: Any, has_files: int) -> None:
+def _begin_store(command: Command, has_files: int) -> None:
     """Check the conditions (KV 3.2.5), and choose a free place."""
     options = entry_of(command)[5] >> 32
     command.new = _SECOND if command.old == FIRST else FIRST
@@ -231,7 +234,7 @@ def _begin_store(command: Any, has_files: int) -> None:
 
 
 @kernel
-def _after_write(command: Any, status: int) -> None:
+def _after_write(command: Command, status: int) -> None:
     is_same = command.new == command.old
     if status == KeyStatus.NOT_PERSISTENT.value and not is_same:
         ask(command, Step.UNDO.value, command.new)
@@ -244,7 +247,7 @@ def _after_write(command: Any, status: int) -> None:
 
 
 @kernel
-def write_capsule(command: Any, session: Any, capsule: int) -> int:
+def write_capsule(command: Command, session: Session, capsule: Address[int]) -> int:
     """Write the capsule of the command's step; return its length."""
     opcode, end, count = OPCODES[command.step], capsule + HEADER_BYTES, 0
     for bit in range(_KEY_COUNT):

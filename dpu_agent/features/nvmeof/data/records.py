@@ -11,101 +11,219 @@ from typing import Any
 
 import numpy as np
 
-from dpu_agent.cache.stamps import ORDER
+from dpu_agent.cache.stamps import Order
 from dpu_agent.features.nvmeof.limits import IN_CAPSULE_BYTES, MAX_QUEUE_ENTRIES, MAX_VALUE_BYTES
-from kvlane.kernels.native.rawmem import int_record, record_accessor
+from kvlane.kernels.native.rawmem import accessor
+from kvlane.kernels.native.records import Address, Function, dtype_of
+from kvlane.transport.verbs.records import RecvWr
 
-TARGET = int_record(
-    "is_python_wanted",
-    "first",  # the BRIDGE whose lane runs all Python of the target, and drives the RDMA port
-    "step",  # Python's function (now), which is due at python_at
-    "python_at",
-    "control_fd",  # readable when a host calls
-    *("event_words", "event_fd_at"),  # the layout of struct epoll_event, in 32-bit words
-    *("bridges", "lane_count"),  # the BRIDGE of each lane
-    *("value_bytes", "has_files", "takes_delete"),
-    "refusals",  # the count of persistent blocks that have found no room; 0 without SSDs
-    *("aes", "crc32c"),  # see ``libraries``
-    *("nic", "nic_progress", "nic_poll_cq", "nic_post_send", "nic_post_recv", "nic_sleep"),
-    "nic_idle",  # like ``nic_sleep``, for a port that has been quiet for a while
-    "cq",  # 0 without an RDMA port
-    "links",  # the QUEUE of each RDMA connection, or 0
-    "link_count",
-    *("posted_at", "worked_at"),
-    "work",  # WORK_BYTES for requests and completions
-)
-BRIDGE = int_record(
+
+class Target:
+    is_python_wanted: int
+    first: Address[
+        Bridge
+    ]  # the BRIDGE whose lane runs all Python of the target, and drives the RDMA port
+    step: int  # Python's function (now), which is due at python_at
+    python_at: int
+    control_fd: int  # readable when a host calls
+    event_words: int  # the layout of struct epoll_event, in 32-bit words
+    event_fd_at: int
+    bridges: Address[int]  # the BRIDGE of each lane
+    lane_count: int
+    value_bytes: int
+    has_files: int
+    takes_delete: int
+    refusals: Address[int]  # the count of persistent blocks that have found no room; 0 without SSDs
+    aes: Address[Function]  # see ``libraries``
+    crc32c: Address[Function]
+    nic: int
+    nic_progress: int
+    nic_poll_cq: int
+    nic_post_send: int
+    nic_post_recv: int
+    nic_sleep: int
+    nic_idle: int  # like ``nic_sleep``, for a port that has been quiet for a while
+    cq: int  # 0 without an RDMA port
+    links: int  # the QUEUE of each RDMA connection, or 0
+    link_count: int
+    posted_at: int
+    worked_at: int
+    work: int  # WORK_BYTES for requests and completions
+
+
+TARGET = dtype_of(Target)
+
+
+class Bridge:
     # The lane's thread alone uses these.
-    *("responded", "responded_last"),  # list of the commands whose capsule has its response
-    *("waiting", "waiting_last"),  # list of those that wait for a buffer, a turn or a credit
-    *("completions", "completion_head", "completion_tail", "completion_room"),
+    responded: int  # list of the commands whose capsule has its response
+    responded_last: int
+    waiting: int  # list of those that wait for a buffer, a turn or a credit
+    waiting_last: int
+    completions: int
+    completion_head: int
+    completion_tail: int
+    completion_room: int
     # These need no lock.
-    *("has_news", "is_asleep"),
-    *("address", "target", "gate", "epoll_fd", "bell", "copier"),
+    has_news: int
+    is_asleep: int
+    address: Address[Bridge]
+    target: Address[Target]
+    gate: Address[int]
+    epoll_fd: int
+    bell: int
+    copier: int
     # The lock at ``gate`` guards the rest, and the bridge's queues and commands.
-    *("ready", "ready_last"),
-    *("passed", "passed_last"),  # list of the commands that Python must look at
-    "has_closings",  # whether it must look at the queues' phases
-    *("queues", "queue_count"),
-    "stocks",  # STOCK records, for each size over TCP and over RDMA
-    "scratch",  # SCRATCH_BYTES
-    *("now", "polled_at"),
-    "failed_commands",
-)
-STOCK = int_record("first", "idle", "least")
-"""Idle buffers of one size. Each begins with the address of the next and its own lkey. ``least`` is
-the lowest count since Python has last taken buffers back."""
-CONTROLLER = int_record("buffer_bytes", "is_enabled", "heard_at", "forgiving")
-"""``forgiving`` has a byte for each namespace id, set if the Delete of a missing key succeeds."""
-SESSION = int_record(
-    *("bridge", "id", "is_open", "is_persistent"),
-    "order",  # the member's ORDER; 0 = the agent works alone
-    "places",  # the namespace's table; see ``keys.KeyMap.table``
-    "turns",  # the namespace's tickets; see ``values.Values.tickets``
-    *("credits", "credit_count"),  # a stack of free command ids
-    "awaited",  # the COMMAND of each id, or 0
-    *("receives", "receive_head", "receive_tail", "receive_room"),  # a ring of RECV_WR
-)
-QUEUE = int_record(
-    *("free", "free_last"),
-    *("outgoing", "outgoing_last"),  # list of the commands that have something to send
-    *("posted", "posted_last"),  # list of those with the NIC
-    *("address", "bridge", "commands", "is_rdma"),
-    *("controller", "number", "entries"),
-    "is_ready",  # whether the lane may run commands without Python
-    "sessions",  # the SESSION of each namespace id, or 0
-    *("taken", "open", "moved_at"),
-    *("phase", "cause", "detail"),
-    "wanted",  # a ``Wanted``, which Python sets
-    "is_dropped",  # whether the transport is gone
+    ready: int
+    ready_last: int
+    passed: int  # list of the commands that Python must look at
+    passed_last: int
+    has_closings: int  # whether it must look at the queues' phases
+    queues: Address[int]
+    queue_count: int
+    stocks: Address[Stock]  # STOCK records, for each size over TCP and over RDMA
+    scratch: int  # SCRATCH_BYTES
+    now: int
+    polled_at: int
+    failed_commands: int
+
+
+BRIDGE = dtype_of(Bridge)
+
+
+class Stock:
+    """Idle buffers of one size. Each begins with the address of the next and its own lkey. ``least`` is
+    the lowest count since Python has last taken buffers back."""
+
+    first: Address[int]
+    idle: int
+    least: int
+
+
+STOCK = dtype_of(Stock)
+
+
+class Controller:
+    """``forgiving`` has a byte for each namespace id, set if the Delete of a missing key succeeds."""
+
+    buffer_bytes: int
+    is_enabled: int
+    heard_at: int
+    forgiving: Address[bytes]
+
+
+CONTROLLER = dtype_of(Controller)
+
+
+class Session:
+    bridge: Address[Any]
+    id: int
+    is_open: int
+    is_persistent: int
+    order: Address[Order]  # the member's ORDER; 0 = the agent works alone
+    places: Address[Any]  # the namespace's table; see ``keys.KeyMap.table``
+    turns: Address[Any]  # the namespace's tickets; see ``values.Values.tickets``
+    credits: Address[Any]  # a stack of free command ids
+    credit_count: int
+    awaited: Address[int]  # the COMMAND of each id, or 0
+    receives: Address[RecvWr]  # a ring of RECV_WR
+    receive_head: int
+    receive_tail: int
+    receive_room: int
+
+
+SESSION = dtype_of(Session)
+
+
+class Queue:
+    free: Address[Command]
+    free_last: int
+    outgoing: Address[Command]  # list of the commands that have something to send
+    outgoing_last: int
+    posted: int  # list of those with the NIC
+    posted_last: int
+    address: Address[Any]
+    bridge: Address[Bridge]
+    commands: Address[Any]
+    is_rdma: int
+    controller: Address[Controller]
+    number: int
+    entries: int
+    is_ready: int  # whether the lane may run commands without Python
+    sessions: Address[Any]  # the SESSION of each namespace id, or 0
+    taken: int
+    open: int
+    moved_at: int
+    phase: int
+    cause: int
+    detail: int
+    wanted: int  # a ``Wanted``, which Python sets
+    is_dropped: int  # whether the transport is gone
     # TCP
-    *("fd", "digests", "alignment"),
-    *("is_readable", "is_blocked", "has_hung_up", "is_shut"),
-    *("inbox", "filled"),
-    "header",  # an aligned copy of the header being read
-    "asked",  # the number of R2Ts whose data has not arrived
-    *("receiving", "piece_at", "piece_end"),  # the COMMAND and the range of a data PDU
+    fd: int
+    digests: int
+    alignment: int
+    is_readable: int
+    is_blocked: int
+    has_hung_up: int
+    is_shut: int
+    inbox: Address[bytes]
+    filled: int
+    header: Address[int]  # an aligned copy of the header being read
+    asked: int  # the number of R2Ts whose data has not arrived
+    receiving: Address[Command]  # the COMMAND and the range of a data PDU
+    piece_at: int
+    piece_end: int
     # RDMA
-    *("qp", "work_id", "lkey", "posted_count", "is_due"),
-)
-COMMAND = int_record(
-    *("next", "address", "queue", "index", "state"),
-    "is_pythons",  # whether Python runs it
-    *("inline", "inline_bytes", "is_damaged"),
-    *("payload", "payload_bytes", "lkey"),
-    "moved_bytes",  # of the payload that have arrived, or of the PDUs that have left
-    "buffer_bytes",  # that it has of its controller's allowance
-    "buffer",  # from the stock, or 0
-    *("status", "result"),
-    *("head_bytes", "tail_at", "tail_bytes"),  # of its PDUs
-    *("session", "turn", "ticket", "credit"),
-    *("step", "asked", "old", "new"),  # see ``_value_kernels``
-    *("capsule_status", "reply"),  # of the last response; ``reply`` is the start of its results
-    "stamp",  # of the first block here among the keys of a member's FIND
-    *("tries", "is_storing"),  # see ``_member_kernels``; a Store that has begun must be ended
-    "refusals",  # the count at the target's ``refusals`` when it began
-    "zero",
-)
+    qp: int
+    work_id: int
+    lkey: int
+    posted_count: int
+    is_due: int
+
+
+QUEUE = dtype_of(Queue)
+
+
+class Command:
+    next: Address[Command]
+    address: Address[Command]
+    queue: Address[Queue]
+    index: int
+    state: int
+    is_pythons: int  # whether Python runs it
+    inline: Address[bytes]
+    inline_bytes: int
+    is_damaged: int
+    payload: Address[bytes]
+    payload_bytes: int
+    lkey: int
+    moved_bytes: int  # of the payload that have arrived, or of the PDUs that have left
+    buffer_bytes: int  # that it has of its controller's allowance
+    buffer: Address[int]  # from the stock, or 0
+    status: int
+    result: int
+    head_bytes: int  # of its PDUs
+    tail_at: int
+    tail_bytes: int
+    session: Address[Session]
+    turn: Address[int]
+    ticket: int
+    credit: int
+    step: int  # see ``_value_kernels``
+    asked: int
+    old: int
+    new: int
+    capsule_status: int  # of the last response; ``reply`` is the start of its results
+    reply: int
+    stamp: int  # of the first block here among the keys of a member's FIND
+    tries: int  # see ``_member_kernels``; a Store that has begun must be ended
+    is_storing: int
+    refusals: int  # the count at the target's ``refusals`` when it began
+    zero: int
+
+
+COMMAND = dtype_of(Command)
 ENTRY_AT, KEYS_AT, HEAD_AT, TAIL_AT, COMMAND_BYTES = 320, 384, 544, 704, 768
 """Behind a COMMAND lie its 64 bytes, five keys of blocks, and what it sends around its payload."""
 assert COMMAND.itemsize <= ENTRY_AT
@@ -207,6 +325,11 @@ class OwnedRecord:
         return self.keep(np.zeros(count, np.int64))
 
 
-target_at, bridge_at, stock_at = map(record_accessor, (TARGET, BRIDGE, STOCK))
-controller_at, session_at = map(record_accessor, (CONTROLLER, SESSION))
-queue_at, command_at, order_at = map(record_accessor, (QUEUE, COMMAND, ORDER))
+target_at = accessor(Target)
+bridge_at = accessor(Bridge)
+stock_at = accessor(Stock)
+controller_at = accessor(Controller)
+session_at = accessor(Session)
+queue_at = accessor(Queue)
+command_at = accessor(Command)
+order_at = accessor(Order)

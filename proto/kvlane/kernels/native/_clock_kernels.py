@@ -8,6 +8,7 @@ from numba import types
 
 from kvlane.kernels.jit import external, kernel
 from kvlane.kernels.native.rawmem import words_at
+from kvlane.kernels.native.records import Address
 
 _clock_gettime = external("clock_gettime", types.int32(types.int32, types.int64))
 _MONOTONIC, _REALTIME = int(time.CLOCK_MONOTONIC), int(time.CLOCK_REALTIME)
@@ -16,7 +17,7 @@ SCRATCH_WORDS = 2
 
 
 @kernel
-def monotonic_ns(scratch: int) -> int:
+def monotonic_ns(scratch: Address[int]) -> int:
     """Return ``time.monotonic_ns()``. ``scratch`` is the address of ``SCRATCH_WORDS`` words."""
     _clock_gettime(_MONOTONIC, scratch)
     spec = words_at(scratch, SCRATCH_WORDS)
@@ -24,7 +25,7 @@ def monotonic_ns(scratch: int) -> int:
 
 
 @kernel
-def wall_s(scratch: int) -> int:
+def wall_s(scratch: Address[int]) -> int:
     """Return ``int(time.time())``, with the same ``scratch``."""
     _clock_gettime(_REALTIME, scratch)
     return int(words_at(scratch, SCRATCH_WORDS)[0])

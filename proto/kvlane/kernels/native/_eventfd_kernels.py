@@ -7,6 +7,7 @@ from numba import types
 
 from kvlane.kernels.jit import external, kernel
 from kvlane.kernels.native.atomics import store_release
+from kvlane.kernels.native.records import Address
 
 EVENT_BYTES = 8
 """Size of an eventfd's counter."""
@@ -16,7 +17,7 @@ _write = external("write", types.int64(types.int32, types.int64, types.int64))
 
 
 @kernel
-def ring(event_fd: int, scratch: int) -> None:
+def ring(event_fd: int, scratch: Address[int]) -> None:
     """Make an eventfd readable; ``scratch`` is the address of a word."""
     store_release(scratch, 1)
     _write(np.int32(event_fd), scratch, EVENT_BYTES)

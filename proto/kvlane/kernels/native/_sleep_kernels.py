@@ -10,6 +10,7 @@ from numba import types
 from kvlane.kernels.jit import external, kernel
 from kvlane.kernels.native.atomics import fetch_add, full_fence, load_acquire, store_release
 from kvlane.kernels.native.rawmem import stack_words
+from kvlane.kernels.native.records import Address
 
 _POLLIN = 1
 _FAILURES = 0x38
@@ -48,20 +49,20 @@ def has_failed(descriptors: Any, index: int) -> bool:
 
 
 @kernel
-def load_word(address: int) -> int:
+def load_word(address: Address[int]) -> int:
     """Read a word that other threads or processes write."""
     return int(load_acquire(address))
 
 
 @kernel
-def store_word(address: int, value: int) -> None:
+def store_word(address: Address[int], value: int) -> None:
     """Write a word, followed by a full memory fence."""
     store_release(address, value)
     full_fence()
 
 
 @kernel
-def add_to_word(address: int, value: int) -> None:
+def add_to_word(address: Address[int], value: int) -> None:
     """Add to a word atomically, followed by a full memory fence."""
     fetch_add(address, value)
     full_fence()

@@ -17,6 +17,7 @@ from kvlane.kernels.native._sleep_kernels import has_failed, poll_descriptors, w
 from kvlane.kernels.native.atomics import full_fence, load_acquire
 from kvlane.kernels.native.calls import call, exported
 from kvlane.kernels.native.rawmem import keep, record_accessor, stack_words, words_at
+from kvlane.kernels.native.records import Address, Function
 from kvlane.limits import MAX_DEVICE_QUEUES, MAX_PORT_REGIONS
 from kvlane.transport.hardware.records import (
     COMPLETION_BYTES,
@@ -25,6 +26,8 @@ from kvlane.transport.hardware.records import (
     REQUEST_BYTES,
     SENDS,
     DataFault,
+    Device,
+    Queue,
     device_at,
     queue_at,
     region_at,
@@ -55,7 +58,7 @@ _c_wc_at = record_accessor(record_type(IbvWc))
 
 
 @kernel
-def _call_c(function: int, first: int, second: int, third: int) -> int:
+def _call_c(function: Address[Function], first: int, second: int, third: int) -> int:
     """Call a function that returns a C ``int``, and leaves the register's upper half open."""
     return int(((call(function, first, second, third, 0) & _LOW) ^ _SIGN) - _SIGN)
 
@@ -67,14 +70,14 @@ def _swapped(word: int) -> int:
 
 
 @kernel
-def _fail(device: Any, fault: int, value: int, handle: int) -> int:
+def _fail(device: Device, fault: int, value: int, handle: int) -> int:
     if device.fault == 0:
         device.fault, device.fault_value, device.fault_handle = fault, value, handle
     return FAULT
 
 
 @kernel
-def _record_of(device: Any, handle: int, is_cq: bool) -> int:
+def _record_of(device: Device, handle: int, is_cq: bool) -> Address[Queue]:
     """Return the address of an open queue's record, or 0."""
     address = int(words_at(device.queues, MAX_DEVICE_QUEUES)[handle & (MAX_DEVICE_QUEUES - 1)])
     if address == 0:
@@ -87,7 +90,7 @@ def _record_of(device: Any, handle: int, is_cq: bool) -> int:
 
 
 @kernel
-def _admit(device: Any, handle: int, direction: int, count: int) -> int:
+def _admit(device: Device, handle: int, direction: int, count: int) -> int:
     """Return ``_POSTED`` if a queue pair can take ``count`` requests, or else the post's result."""
     address = _record_of(device, handle, False)
     if address == 0:
@@ -102,7 +105,7 @@ def _admit(device: Any, handle: int, direction: int, count: int) -> int:
 
 
 @kernel
-def _ticket(qp: Any, direction: int, index: int, wr_id: int) -> int:
+def _ticket(qp: Queue, direction: int, index: int, wr_id: int) -> int:
     """Keep the ``wr_id`` of a batch's request, and return its ticket."""
     work = ring_at(qp.rings, direction)
     serial = work.posted + index
@@ -111,7 +114,7 @@ def _ticket(qp: Any, direction: int, index: int, wr_id: int) -> int:
 
 
 @kernel
-def _device_key(device: Any, lkey: int, addr: int) -> int:
+def _device_key(device: Device, lkey: int, addr: int) -> int:
     """Return the device's key for an address in a region. The device refuses 0 and wrong ones."""
     if lkey >> 32 == 0:
         return lkey
@@ -125,7 +128,9 @@ def _device_key(device: Any, lkey: int, addr: int) -> int:
 
 
 @kernel
-def _link(at: int, is_last: bool, local_addr: int, length: int, lkey: int) -> None:
+def _link(
+    at: Address[Any], is_last: bool, local_addr: Address[bytes], length: int, lkey: int
+) -> None:
     """Give the C request at ``at`` its successor and its one element."""
     request = _c_receive_at(at, 0)  # a send request begins with the same members
     request.next = 0 if is_last else at + REQUEST_BYTES
@@ -135,7 +140,7 @@ def _link(at: int, is_last: bool, local_addr: int, length: int, lkey: int) -> No
 
 
 @kernel
-def _hand_over(device: Any, qp: Any, direction: int, count: int) -> int:
+def _hand_over(device: Device, qp: Queue, direction: int, count: int) -> int:
     """Post the prepared requests. A refusal ends the queue pair, which may have taken a part."""
     if count == 0:
         return _POSTED
@@ -151,7 +156,7 @@ def _hand_over(device: Any, qp: Any, direction: int, count: int) -> int:
 
 
 @kernel
-def _check_send(device: Any, send: Any, handle: int) -> int:
+def _check_send(device: Device, send: Any, handle: int) -> int:
     if send.opcode < 0 or send.opcode > _LAST_OPCODE:
         return _fail(device, DataFault.BAD_OPCODE.value, send.opcode, handle)
     if send.length < 0 or send.length > device.max_message_bytes:
@@ -163,7 +168,7 @@ def _check_send(device: Any, send: Any, handle: int) -> int:
     return _POSTED
 
 
-def _post_send(context: int, handle: int, requests: int, count: int) -> int:
+def _post_send(context: Address[Device], handle: int, requests: int, count: int) -> int:
     device = device_at(context, 0)
     result = _admit(device, handle, SENDS, count)
     if result != _POSTED:
@@ -184,7 +189,7 @@ def _post_send(context: int, handle: int, requests: int, count: int) -> int:
     return _hand_over(device, qp, SENDS, count)
 
 
-def _post_recv(context: int, handle: int, requests: int, count: int) -> int:
+def _post_recv(context: Address[Device], handle: int, requests: int, count: int) -> int:
     device = device_at(context, 0)
     result = _admit(device, handle, RECEIVES, count)
     if result != _POSTED:
@@ -205,7 +210,7 @@ def _post_recv(context: int, handle: int, requests: int, count: int) -> int:
 
 
 @kernel
-def _deliver(device: Any, theirs: Any, ours: Any) -> int:
+def _deliver(device: Device, theirs: Any, ours: Any) -> int:
     """Retire a request and the unsignaled ones before it, and fill ``ours``. Return 1, or 0 for
     the completion of a closed queue pair."""
     ticket = theirs.wr_id
@@ -224,7 +229,7 @@ def _deliver(device: Any, theirs: Any, ours: Any) -> int:
     return 1
 
 
-def _poll_cq(context: int, handle: int, out: int, capacity: int) -> int:
+def _poll_cq(context: Address[Device], handle: int, out: int, capacity: int) -> int:
     device = device_at(context, 0)
     address = _record_of(device, handle, True)
     if address == 0:
@@ -255,7 +260,7 @@ def _poll_cq(context: int, handle: int, out: int, capacity: int) -> int:
 
 
 @kernel
-def _take_event(device: Any, cq: Any) -> None:
+def _take_event(device: Device, cq: Queue) -> None:
     """Take a queue's event if it has one. Threads in ``Device.wait`` would then miss it."""
     found = stack_words(2)
     at = found.ctypes.data
@@ -268,7 +273,7 @@ def _take_event(device: Any, cq: Any) -> None:
 
 
 @kernel
-def _arm_all(device: Any) -> int:
+def _arm_all(device: Device) -> int:
     """Make the next completion of each queue signal its channel. Return 1 if a completion waits
     already, else 0, or ``FAULT``.
 
@@ -293,11 +298,11 @@ def _arm_all(device: Any) -> int:
     return waiting
 
 
-def _arm(context: int, _second: int, _third: int, _fourth: int) -> int:
+def _arm(context: Address[Device], _second: int, _third: int, _fourth: int) -> int:
     return _arm_all(device_at(context, 0))
 
 
-def _sleep(context: int, timeout_ns: int, wake_fd: int, _patient: int) -> int:
+def _sleep(context: Address[Device], timeout_ns: int, wake_fd: int, _patient: int) -> int:
     device = device_at(context, 0)
     waiting = 1 if device.is_closed != 0 else _arm_all(device)
     if waiting != 0:

@@ -4,84 +4,100 @@ from __future__ import annotations
 
 from ctypes import sizeof
 from enum import IntEnum
+from typing import Any
 
-from kvlane.kernels.native.rawmem import int_record, record_accessor
+from kvlane.kernels.native.rawmem import accessor
+from kvlane.kernels.native.records import Address, Function, dtype_of
 from kvlane.transport.verbs.structs import IbvSendWr, IbvSge, IbvWc
 
-DEVICE = int_record(
+
+class Device:
     # functions of the provider and of libibverbs
-    "poll_cq",
-    "req_notify_cq",
-    "post_send",
-    "post_recv",
-    "get_cq_event",
-    "ack_cq_events",
+    poll_cq: Address[Function]
+    req_notify_cq: Address[Function]
+    post_send: Address[Function]
+    post_recv: Address[Function]
+    get_cq_event: Address[Function]
+    ack_cq_events: Address[Function]
     # queues
-    "queues",  # address of MAX_DEVICE_QUEUES addresses of QUEUE records; 0 = free
-    "watched",  # address of the addresses of the open completion queues' records
-    "watched_count",
-    "descriptors",  # address of watched_count + 2 ``struct pollfd``
-    "requests",  # address of REQUEST_BYTES for each entry of the deepest queue
-    "completions",  # address of POLL_BATCH ``struct ibv_wc``
-    "regions",  # address of the port's MAX_PORT_REGIONS REGION records
-    "max_message_bytes",
-    "is_closed",
+    queues: Address[int]  # MAX_DEVICE_QUEUES addresses of QUEUE records; 0 = free
+    watched: Address[int]  # the addresses of the open completion queues' records
+    watched_count: int
+    descriptors: Address[int]  # watched_count + 2 ``struct pollfd``
+    requests: Address[Any]  # REQUEST_BYTES for each entry of the deepest queue
+    completions: Address[Any]  # POLL_BATCH ``struct ibv_wc``
+    regions: Address[Region]  # the port's MAX_PORT_REGIONS REGION records
+    max_message_bytes: int
+    is_closed: int
     # threads
-    "wanted",  # address of the number of threads that wait for the lock
-    "sleepers",  # 1 while the lock's holder sleeps
-    "kick_fd",  # wakes that holder
-    "waiters",  # address of the number of threads in ``Device.wait``, which hold no lock
-    "waiters_fd",  # wakes those
+    wanted: Address[int]  # the number of threads that wait for the lock
+    sleepers: int  # 1 while the lock's holder sleeps
+    kick_fd: int  # wakes that holder
+    waiters: Address[int]  # the number of threads in ``Device.wait``, which hold no lock
+    waiters_fd: int  # wakes those
     # the first fault that has not been taken
-    "fault",
-    "fault_value",  # an errno, or the refused field
-    "fault_handle",
-)
+    fault: int
+    fault_value: int  # an errno, or the refused field
+    fault_handle: int
 
-QUEUE = int_record(
-    "handle",
-    "pointer",  # to the ``ibv_cq`` or ``ibv_qp``; 0 while the port is not open
+
+DEVICE = dtype_of(Device)
+
+
+class Queue:
+    handle: int
+    pointer: int  # to the ``ibv_cq`` or ``ibv_qp``; 0 while the port is not open
     # completion queues
-    "is_lost",  # 1 = its queue pairs have ended with the device, which the next poll reports
-    "channel",  # 0 in a queue pair's record
-    "fd",
-    "is_armed",
-    "peeked",  # address of one ``struct ibv_wc``, which was taken before a sleep
-    "has_peeked",
+    is_lost: int  # 1 = its queue pairs have ended with the device, which the next poll reports
+    channel: int  # 0 in a queue pair's record
+    fd: int
+    is_armed: int
+    peeked: Address[Any]  # one ``struct ibv_wc``, which was taken before a sleep
+    has_peeked: int
     # queue pairs
-    "rings",  # address of the RING of sends and the RING of receives
-    "is_connected",
-    "refusal",  # the errno with which the device has refused a batch; 0 if none
-)
+    rings: Address[Ring]  # the RING of sends and the RING of receives
+    is_connected: int
+    refusal: int  # the errno with which the device has refused a batch; 0 if none
 
-RING = int_record(
-    "depth",
-    "mask",  # one less than the number of wr_ids, which is a power of two
-    "posted",
-    "retired",
-    "wr_ids",  # address of the callers' wr_ids
-)
-"""The outstanding requests of one direction. Hardware rounds depths up and reports an overflow in
-the middle of a batch, so they are counted here."""
 
-REGION = int_record(
-    "lkey",  # as requests have it: a generation above 32 bits, and the row below; 0 = free
-    "addr",
-    "piece_bytes",  # the distance between the starts of two pieces
-    "last_piece",
-    "keys",  # address of the device's lkey of each piece
-)
-"""Registered memory. Its own lkey stays when the device's keys change with a reset."""
+QUEUE = dtype_of(Queue)
+
+
+class Ring:
+    """The outstanding requests of one direction. Hardware rounds depths up and reports an overflow in
+    the middle of a batch, so they are counted here."""
+
+    depth: int
+    mask: int  # one less than the number of wr_ids, which is a power of two
+    posted: int
+    retired: int
+    wr_ids: Address[int]  # the callers' wr_ids
+
+
+RING = dtype_of(Ring)
+
+
+class Region:
+    """Registered memory. Its own lkey stays when the device's keys change with a reset."""
+
+    lkey: int  # as requests have it: a generation above 32 bits, and the row below; 0 = free
+    addr: int
+    piece_bytes: int  # the distance between the starts of two pieces
+    last_piece: int
+    keys: Address[int]  # the device's lkey of each piece
+
+
+REGION = dtype_of(Region)
 
 SENDS, RECEIVES = 0, 1
 REQUEST_BYTES = sizeof(IbvSendWr) + sizeof(IbvSge)
 COMPLETION_BYTES = sizeof(IbvWc)
 POLL_BATCH = 256
 
-device_at = record_accessor(DEVICE)
-queue_at = record_accessor(QUEUE)
-region_at = record_accessor(REGION)
-ring_at = record_accessor(RING)
+device_at = accessor(Device)
+queue_at = accessor(Queue)
+region_at = accessor(Region)
+ring_at = accessor(Ring)
 
 
 class DataFault(IntEnum):

@@ -16,6 +16,8 @@ from kvlane.transport.tcp.records import (
     MAX_MESSAGE_BYTES,
     SUMMED_BYTES,
     FrameKind,
+    Header,
+    QueuePair,
     completion_at,
     header_at,
     range_at,
@@ -32,7 +34,7 @@ _sums_at = array_accessor(np.dtype(np.uint32))
 
 
 @kernel
-def has_header(qp: Any) -> bool:
+def has_header(qp: QueuePair) -> bool:
     """Whether the next frame's header is complete, and the last frame has ended."""
     return bool(qp.left_bytes == 0 and qp.filled_bytes == HEADER_BYTES)
 
@@ -43,19 +45,19 @@ def _takes_receive(kind: int) -> bool:
 
 
 @kernel
-def _refuse_frame(device: Any, qp: Any) -> None:
+def _refuse_frame(device: Any, qp: QueuePair) -> None:
     device.tcp_frame_errors += 1
     fail(qp, WcStatus.BAD_RESP_ERR.value, WcStatus.REM_INV_REQ_ERR.value)
 
 
 @kernel
-def _refuse_sum(device: Any, qp: Any) -> None:
+def _refuse_sum(device: Any, qp: QueuePair) -> None:
     device.tcp_checksum_errors += 1
     fail(qp, WcStatus.BAD_RESP_ERR.value, WcStatus.BAD_RESP_ERR.value)
 
 
 @kernel
-def _complete_acked(device: Any, qp: Any) -> None:
+def _complete_acked(device: Any, qp: QueuePair) -> None:
     """Complete the acknowledged requests up to the first READ, which needs its response."""
     while qp.done < qp.acked:
         if send_at(qp.sends, qp.done % qp.send_depth).opcode == FrameKind.READ.value:
@@ -65,7 +67,7 @@ def _complete_acked(device: Any, qp: Any) -> None:
 
 
 @kernel
-def _begin_access(device: Any, qp: Any, header: Any) -> None:
+def _begin_access(device: Any, qp: QueuePair, header: Header) -> None:
     is_read = header.kind == FrameKind.READ.value
     access = _REMOTE_READ if is_read else _REMOTE_WRITE
     if not allows(device, header.key, header.address, header.length, access):
@@ -87,7 +89,7 @@ def _begin_access(device: Any, qp: Any, header: Any) -> None:
 
 
 @kernel
-def _begin_send(device: Any, qp: Any, header: Any) -> None:
+def _begin_send(device: Any, qp: QueuePair, header: Header) -> None:
     receive = receive_at(qp.receives, qp.receives_done % qp.receive_depth)
     if header.length > receive.length - qp.message_bytes:
         fail(qp, WcStatus.LOC_LEN_ERR.value, WcStatus.REM_INV_REQ_ERR.value)
@@ -98,7 +100,7 @@ def _begin_send(device: Any, qp: Any, header: Any) -> None:
 
 
 @kernel
-def _begin_response(device: Any, qp: Any, header: Any) -> None:
+def _begin_response(device: Any, qp: QueuePair, header: Header) -> None:
     read = send_at(qp.sends, qp.done % qp.send_depth)
     if qp.done == qp.acked or header.length != read.length - qp.read_bytes:
         _refuse_frame(device, qp)
@@ -110,7 +112,7 @@ def _begin_response(device: Any, qp: Any, header: Any) -> None:
 
 
 @kernel
-def _end_response(device: Any, qp: Any, nbytes: int) -> None:
+def _end_response(device: Any, qp: QueuePair, nbytes: int) -> None:
     read = send_at(qp.sends, qp.done % qp.send_depth)
     if read.sum_addr != 0:
         sums = _sums_at(read.sum_addr, 1)
@@ -124,7 +126,7 @@ def _end_response(device: Any, qp: Any, nbytes: int) -> None:
 
 
 @kernel
-def _end_request(qp: Any, header: Any) -> None:
+def _end_request(qp: QueuePair, header: Header) -> None:
     if _takes_receive(header.kind):
         arrival = completion_at(qp.arrivals, qp.receives_done % qp.receive_depth)
         is_write = header.kind == FrameKind.WRITE_WITH_IMM.value
@@ -140,7 +142,7 @@ def _end_request(qp: Any, header: Any) -> None:
 
 
 @kernel
-def _end_frame(device: Any, qp: Any) -> None:
+def _end_frame(device: Any, qp: QueuePair) -> None:
     header = header_at(qp.header, 0)
     nbytes = min(header.length, MAX_TCP_FRAME_BYTES)
     if qp.tls == 0 and qp.payload_sum != header.payload_sum:
@@ -155,7 +157,7 @@ def _end_frame(device: Any, qp: Any) -> None:
 
 
 @kernel
-def _is_well_formed(qp: Any, header: Any) -> bool:
+def _is_well_formed(qp: QueuePair, header: Header) -> bool:
     if not qp.acked <= header.received <= qp.framed:
         return False
     if header.kind == FrameKind.NAK.value:
@@ -172,7 +174,7 @@ def _is_well_formed(qp: Any, header: Any) -> bool:
 
 
 @kernel
-def begin_frame(device: Any, qp: Any) -> bool:
+def begin_frame(device: Any, qp: QueuePair) -> bool:
     """Act on a complete header. Return False if its message must wait for a receive."""
     header = header_at(qp.next_header, 0)
     if crc32(0, qp.next_header, SUMMED_BYTES) != header.header_sum:
@@ -204,7 +206,7 @@ def begin_frame(device: Any, qp: Any) -> bool:
 
 
 @kernel
-def note_received(device: Any, qp: Any, nbytes: int) -> None:
+def note_received(device: Any, qp: QueuePair, nbytes: int) -> None:
     """Take bytes that have come to ``target``, and after the payload's end to ``next_header``."""
     device.tcp_rx_bytes += nbytes
     payload_bytes = min(nbytes, qp.left_bytes)

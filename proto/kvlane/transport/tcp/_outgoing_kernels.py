@@ -6,12 +6,15 @@ from typing import Any
 
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.rawmem import crc32, words_at
+from kvlane.kernels.native.records import Address
 from kvlane.limits import MAX_TCP_FRAME_BYTES, MAX_TCP_READS, MAX_TCP_REGIONS
 from kvlane.transport.tcp.records import (
     BATCH_PARTS,
     HEADER_BYTES,
     SUMMED_BYTES,
     FrameKind,
+    Header,
+    QueuePair,
     header_at,
     part_at,
     range_at,
@@ -41,7 +44,7 @@ def allows(device: Any, key: int, address: int, length: int, access: int) -> boo
 
 
 @kernel
-def _add_part(qp: Any, address: int, length: int, key: int) -> None:
+def _add_part(qp: QueuePair, address: int, length: int, key: int) -> None:
     part = part_at(qp.parts, qp.part_count)
     part.address = address
     part.length = length
@@ -50,7 +53,7 @@ def _add_part(qp: Any, address: int, length: int, key: int) -> None:
 
 
 @kernel
-def _new_header(qp: Any, kind: int) -> Any:
+def _new_header(qp: QueuePair, kind: int) -> Header:
     words = words_at(qp.headers + qp.part_count * HEADER_BYTES, _HEADER_WORDS)
     for index in range(_HEADER_WORDS):
         words[index] = 0
@@ -62,7 +65,7 @@ def _new_header(qp: Any, kind: int) -> Any:
 
 
 @kernel
-def _add_frame(qp: Any, source: int, nbytes: int, key: int) -> None:
+def _add_frame(qp: QueuePair, source: Address[bytes], nbytes: int, key: int) -> None:
     """Add the new header and its payload to the batch. TLS has its own check of payload."""
     address = qp.headers + qp.part_count * HEADER_BYTES
     header = header_at(address, 0)
@@ -76,7 +79,7 @@ def _add_frame(qp: Any, source: int, nbytes: int, key: int) -> None:
 
 
 @kernel
-def _clear_batch(qp: Any) -> None:
+def _clear_batch(qp: QueuePair) -> None:
     qp.part_count = 0
     qp.next_part = 0
     qp.batch_bytes = 0
@@ -85,7 +88,7 @@ def _clear_batch(qp: Any) -> None:
 
 
 @kernel
-def fail(qp: Any, status: int, peer_status: int) -> None:
+def fail(qp: QueuePair, status: int, peer_status: int) -> None:
     """End a queue pair's use of memory. A NAK tells the peer, unless a frame is half sent."""
     if qp.state == QpState.ERR.value:
         return
@@ -99,7 +102,7 @@ def fail(qp: Any, status: int, peer_status: int) -> None:
 
 
 @kernel
-def _frame_response(device: Any, qp: Any) -> None:
+def _frame_response(device: Any, qp: QueuePair) -> None:
     read = range_at(qp.reads, qp.reads_head % MAX_TCP_READS)
     if not allows(device, read.key, read.address, read.length, read.access):
         fail(qp, WcStatus.LOC_ACCESS_ERR.value, WcStatus.REM_ACCESS_ERR.value)
@@ -114,7 +117,7 @@ def _frame_response(device: Any, qp: Any) -> None:
 
 
 @kernel
-def _may_frame_request(qp: Any) -> bool:
+def _may_frame_request(qp: QueuePair) -> bool:
     if qp.framed == qp.posted:
         return False
     request = send_at(qp.sends, qp.framed % qp.send_depth)
@@ -124,7 +127,7 @@ def _may_frame_request(qp: Any) -> bool:
 
 
 @kernel
-def _frame_request(device: Any, qp: Any) -> None:
+def _frame_request(device: Any, qp: QueuePair) -> None:
     request = send_at(qp.sends, qp.framed % qp.send_depth)
     if not allows(device, request.lkey, request.local_addr, request.length, 0):
         fail(qp, WcStatus.LOC_PROT_ERR.value, 0)
@@ -146,7 +149,7 @@ def _frame_request(device: Any, qp: Any) -> None:
 
 
 @kernel
-def form_batch(device: Any, qp: Any) -> None:
+def form_batch(device: Any, qp: QueuePair) -> None:
     """Fill an empty batch. Requests go first, so that a host's commands overtake its blocks."""
     while (
         qp.state == QpState.RTS.value
@@ -166,7 +169,7 @@ def form_batch(device: Any, qp: Any) -> None:
 
 
 @kernel
-def check_batch(device: Any, qp: Any) -> None:
+def check_batch(device: Any, qp: QueuePair) -> None:
     """Fail a queue pair if a region was closed while its bytes waited for the socket."""
     keys = words_at(qp.part_keys, BATCH_PARTS)
     for index in range(qp.next_part, qp.part_count):
@@ -176,7 +179,7 @@ def check_batch(device: Any, qp: Any) -> None:
 
 
 @kernel
-def note_sent(device: Any, qp: Any, nbytes: int) -> None:
+def note_sent(device: Any, qp: QueuePair, nbytes: int) -> None:
     """Remove the bytes that the connection has taken from the batch."""
     device.tcp_tx_bytes += nbytes
     if qp.batch_bytes > 0:

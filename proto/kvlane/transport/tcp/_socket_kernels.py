@@ -12,6 +12,7 @@ from numba import types
 from kvlane.kernels.jit import external, kernel, shared_kernel
 from kvlane.kernels.native.calls import call
 from kvlane.kernels.native.rawmem import bytes_at, words_at
+from kvlane.kernels.native.records import Address, Function
 from kvlane.limits import MAX_TCP_FRAME_BYTES
 from kvlane.transport.tcp._incoming_kernels import begin_frame, has_header, note_received
 from kvlane.transport.tcp._outgoing_kernels import (
@@ -21,7 +22,7 @@ from kvlane.transport.tcp._outgoing_kernels import (
     is_registered,
     note_sent,
 )
-from kvlane.transport.tcp.records import HEADER_BYTES, Phase, part_at
+from kvlane.transport.tcp.records import HEADER_BYTES, Part, Phase, QueuePair, part_at
 from kvlane.transport.verbs.enums import QpState, WcStatus
 
 _MESSAGE_WORDS = 7
@@ -45,14 +46,14 @@ _errno_address = external("__errno_location", types.int64())
 
 
 @kernel
-def _end_connection(qp: Any) -> None:
+def _end_connection(qp: QueuePair) -> None:
     """Stop using the socket. A close with unread bytes would reset it, and lose a NAK."""
     qp.phase = Phase.ENDED.value
     _shutdown(np.int32(qp.fd), np.int32(_SHUT_WR))
 
 
 @kernel
-def _transfer(device: Any, qp: Any, parts: int, count: int, sends: bool) -> int:
+def _transfer(device: Any, qp: QueuePair, parts: Address[Part], count: int, sends: bool) -> int:
     """Send or receive once; return the number of bytes."""
     message = words_at(device.scratch, _MESSAGE_WORDS)
     for index in range(_MESSAGE_WORDS):
@@ -78,13 +79,15 @@ def _transfer(device: Any, qp: Any, parts: int, count: int, sends: bool) -> int:
 
 
 @kernel
-def _call_c(function: int, first: int, second: int, third: int) -> int:
+def _call_c(function: Address[Function], first: int, second: int, third: int) -> int:
     """Call a function that returns a C ``int``."""
     return int(((call(function, first, second, third, 0) & 0xFFFFFFFF) ^ _SIGN) - _SIGN)
 
 
 @kernel
-def _call_tls(device: Any, qp: Any, function: int, address: int, length: int) -> int:
+def _call_tls(
+    device: Any, qp: QueuePair, function: Address[Function], address: int, length: int
+) -> int:
     """Call a function of a TLS connection; return 0 if it must wait or has failed."""
     result = _call_c(function, qp.tls, address, length)
     if result > 0:
@@ -99,7 +102,7 @@ def _call_tls(device: Any, qp: Any, function: int, address: int, length: int) ->
 
 
 @kernel
-def _move_ciphertext(device: Any, qp: Any, sends: bool) -> bool:
+def _move_ciphertext(device: Any, qp: QueuePair, sends: bool) -> bool:
     """Move bytes once between OpenSSL's buffer and the socket; return whether there were any."""
     part = device.scratch + _PARTS_AT
     length = _call_c(device.BIO_nread0 if sends else device.BIO_nwrite0, qp.ciphertext, part, 0)
@@ -113,7 +116,7 @@ def _move_ciphertext(device: Any, qp: Any, sends: bool) -> bool:
 
 
 @kernel
-def shake_hands(device: Any, qp: Any) -> bool:
+def shake_hands(device: Any, qp: QueuePair) -> bool:
     """Take the next step of the TLS handshake; return whether there was one."""
     worked = qp.is_readable != 0 and _move_ciphertext(device, qp, False)
     if _call_tls(device, qp, device.SSL_do_handshake, 0, 0) and qp.phase != Phase.ENDED.value:
@@ -123,7 +126,7 @@ def shake_hands(device: Any, qp: Any) -> bool:
 
 
 @kernel
-def _send_encrypted(device: Any, qp: Any) -> bool:
+def _send_encrypted(device: Any, qp: QueuePair) -> bool:
     while qp.part_count > 0:
         part = part_at(qp.parts, qp.next_part)
         nbytes = _call_tls(device, qp, device.SSL_write, part.address, part.length)
@@ -141,7 +144,7 @@ def _send_encrypted(device: Any, qp: Any) -> bool:
 
 
 @kernel
-def _receive_encrypted(device: Any, qp: Any) -> int:
+def _receive_encrypted(device: Any, qp: QueuePair) -> int:
     address = qp.target if qp.left_bytes else qp.next_header + qp.filled_bytes
     length = qp.left_bytes or HEADER_BYTES - qp.filled_bytes
     nbytes = _call_tls(device, qp, device.SSL_read, address, length)
@@ -154,7 +157,7 @@ def _receive_encrypted(device: Any, qp: Any) -> int:
 
 
 @kernel
-def _receive_plain(device: Any, qp: Any) -> int:
+def _receive_plain(device: Any, qp: QueuePair) -> int:
     """Receive the rest of the payload straight into its region, and the next header."""
     parts = words_at(device.scratch + _PARTS_AT, 4)
     parts[0] = qp.target if qp.left_bytes else 0
@@ -165,7 +168,7 @@ def _receive_plain(device: Any, qp: Any) -> int:
 
 
 @shared_kernel
-def send(device: Any, qp: Any) -> bool:
+def send(device: Any, qp: QueuePair) -> bool:
     """Send up to one batch; return whether any byte has left."""
     if qp.phase != Phase.OPEN.value:
         return False
@@ -189,7 +192,7 @@ def send(device: Any, qp: Any) -> bool:
 
 
 @kernel
-def receive(device: Any, qp: Any) -> bool:
+def receive(device: Any, qp: QueuePair) -> bool:
     """Take in about one frame's worth of bytes; return whether there was anything to do."""
     steps = 0
     budget_bytes = MAX_TCP_FRAME_BYTES

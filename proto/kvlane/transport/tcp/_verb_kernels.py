@@ -16,6 +16,7 @@ from kvlane.kernels.native._sleep_kernels import poll_descriptors, watch
 from kvlane.kernels.native.atomics import full_fence, load_acquire
 from kvlane.kernels.native.calls import exported
 from kvlane.kernels.native.rawmem import copy, words_at
+from kvlane.kernels.native.records import Address
 from kvlane.limits import MAX_TCP_QUEUE_PAIRS
 from kvlane.transport.tcp._incoming_kernels import has_header
 from kvlane.transport.tcp._outgoing_kernels import fail
@@ -24,6 +25,7 @@ from kvlane.transport.tcp.records import (
     MAX_MESSAGE_BYTES,
     Fault,
     Phase,
+    QueuePair,
     completion_at,
     device_at,
     qp_at,
@@ -32,7 +34,7 @@ from kvlane.transport.tcp.records import (
 )
 from kvlane.transport.verbs.calls import FAULT, PostResult
 from kvlane.transport.verbs.enums import QpState, SendFlags, WcOpcode, WcStatus, WrOpcode
-from kvlane.transport.verbs.records import RECV_WR, SEND_WR, WC
+from kvlane.transport.verbs.records import RECV_WR, SEND_WR, WC, RecvWr, SendWr, Wc
 
 OWN_DESCRIPTORS = 2
 """A list of descriptors begins with an eventfd of the device, and that of the sleeper."""
@@ -57,7 +59,7 @@ def _refuse(device: Any, fault: int) -> int:
 
 
 @kernel
-def _address_of(device: Any, handle: int) -> int:
+def _address_of(device: Any, handle: int) -> Address[QueuePair]:
     """Return the address of an open queue pair's record, or 0."""
     address = int(words_at(device.qps, MAX_TCP_QUEUE_PAIRS)[handle & _ROW_MASK])
     return address if address != 0 and qp_at(address, 0).handle == handle else 0
@@ -73,7 +75,7 @@ def _wake_waiters(device: Any) -> None:
 # Posting
 
 
-def _post_send(context: int, handle: int, requests: int, count: int) -> int:
+def _post_send(context: Address[Any], handle: int, requests: Address[SendWr], count: int) -> int:
     device = device_at(context, 0)
     if _address_of(device, handle) == 0:
         return _refuse(device, Fault.QP_CLOSED.value)
@@ -100,7 +102,7 @@ def _post_send(context: int, handle: int, requests: int, count: int) -> int:
     return PostResult.POSTED.value
 
 
-def _post_recv(context: int, handle: int, requests: int, count: int) -> int:
+def _post_recv(context: Address[Any], handle: int, requests: Address[RecvWr], count: int) -> int:
     device = device_at(context, 0)
     if _address_of(device, handle) == 0:
         return _refuse(device, Fault.QP_CLOSED.value)
@@ -121,18 +123,18 @@ def _post_recv(context: int, handle: int, requests: int, count: int) -> int:
 
 
 @kernel
-def _ended_sends(qp: Any) -> int:
+def _ended_sends(qp: QueuePair) -> int:
     """A peer's early ACK must not free memory that the socket has yet to read."""
     return int(qp.posted if qp.state == QpState.ERR.value else min(qp.done, qp.sent))
 
 
 @kernel
-def _ended_receives(qp: Any) -> int:
+def _ended_receives(qp: QueuePair) -> int:
     return int(qp.receives_posted if qp.state == QpState.ERR.value else qp.receives_done)
 
 
 @kernel
-def _status_of(qp: Any, number: int, done: int) -> int:
+def _status_of(qp: QueuePair, number: int, done: int) -> int:
     """The first request of each queue that is not done gets the cause of the failure."""
     if number < done:
         return WcStatus.SUCCESS.value
@@ -147,7 +149,7 @@ def _completed_opcode(opcode: int) -> int:
 
 
 @kernel
-def _take_completions(qp: Any, out: int, capacity: int) -> int:
+def _take_completions(qp: QueuePair, out: Address[Wc], capacity: int) -> int:
     count = 0
     while count < capacity and qp.retired < _ended_sends(qp):
         request = send_at(qp.sends, qp.retired % qp.send_depth)
@@ -174,7 +176,7 @@ def _take_completions(qp: Any, out: int, capacity: int) -> int:
     return count
 
 
-def _poll_cq(context: int, handle: int, out: int, capacity: int) -> int:
+def _poll_cq(context: Address[Any], handle: int, out: Address[Any], capacity: int) -> int:
     device = device_at(context, 0)
     if words_at(device.cqs, MAX_TCP_QUEUE_PAIRS)[handle & _ROW_MASK] != handle:
         return _refuse(device, Fault.CQ_CLOSED.value)
@@ -195,7 +197,7 @@ def _poll_cq(context: int, handle: int, out: int, capacity: int) -> int:
 
 
 @kernel
-def _awaits_only_acks(qp: Any) -> bool:
+def _awaits_only_acks(qp: QueuePair) -> bool:
     """Whether all open requests are SENDs that have left. Their ACK may ride on a late command."""
     for number in range(qp.done, qp.posted):
         opcode = send_at(qp.sends, number % qp.send_depth).opcode
@@ -205,7 +207,7 @@ def _awaits_only_acks(qp: Any) -> bool:
 
 
 @kernel
-def _watch_time(device: Any, qp: Any) -> None:
+def _watch_time(device: Any, qp: QueuePair) -> None:
     """Give a peer up. As with RDMA, a queue pair without requests does not notice its loss."""
     qp.owes_ack |= device.now - qp.framed_at > KEEPALIVE_NS
     if qp.state != QpState.RTS.value or _ended_sends(qp) == qp.posted:
@@ -221,7 +223,7 @@ def _watch_time(device: Any, qp: Any) -> None:
 
 
 @kernel
-def _list_sockets(device: Any, address: int) -> Any:
+def _list_sockets(device: Any, address: Address[int]) -> Any:
     """Write a ``struct pollfd`` for each row of queue pairs, after the two of the caller."""
     addresses = words_at(device.qps, device.qp_rows)
     descriptors = words_at(address + 8 * OWN_DESCRIPTORS, device.qp_rows)
@@ -262,7 +264,7 @@ def _take_turns(device: Any) -> int:
     return int(worked)
 
 
-def _progress(context: int, _now: int, _third: int, _fourth: int) -> int:
+def _progress(context: Address[Any], _now: int, _third: int, _fourth: int) -> int:
     return _take_turns(device_at(context, 0))
 
 
@@ -270,7 +272,7 @@ def _progress(context: int, _now: int, _third: int, _fourth: int) -> int:
 
 
 @kernel
-def _prepare(device: Any, address: int, own_fd: int, wake_fd: int) -> int:
+def _prepare(device: Any, address: Address[int], own_fd: int, wake_fd: int) -> int:
     """List the descriptors for a sleep; return their number, or 0 if there is work."""
     if device.is_closed or _take_turns(device):
         return 0
@@ -286,13 +288,13 @@ def _prepare(device: Any, address: int, own_fd: int, wake_fd: int) -> int:
 
 
 @kernel
-def _poll(address: int, count: int, timeout_ns: int) -> int:
+def _poll(address: Address[int], count: int, timeout_ns: int) -> int:
     if count > OWN_DESCRIPTORS:
         timeout_ns = min(timeout_ns, _LONGEST_SLEEP_NS)
     return poll_descriptors(words_at(address, count), timeout_ns)
 
 
-def _sleep(context: int, timeout_ns: int, wake_fd: int, _patient: int) -> int:
+def _sleep(context: Address[Any], timeout_ns: int, wake_fd: int, _patient: int) -> int:
     device = device_at(context, 0)
     count = _prepare(device, device.descriptors, device.kick_fd, wake_fd)
     if count == 0:
@@ -305,12 +307,14 @@ def _sleep(context: int, timeout_ns: int, wake_fd: int, _patient: int) -> int:
     return 0
 
 
-def _prepare_wait(context: int, descriptors: int, wake_fd: int, _fourth: int) -> int:
+def _prepare_wait(
+    context: Address[Any], descriptors: Address[int], wake_fd: int, _fourth: int
+) -> int:
     device = device_at(context, 0)
     return _prepare(device, descriptors, device.waiters_fd, wake_fd)
 
 
-def _wait(_context: int, descriptors: int, count: int, timeout_ns: int) -> int:
+def _wait(_context: int, descriptors: Address[int], count: int, timeout_ns: int) -> int:
     """Sleep without holding the device."""
     return _poll(descriptors, count, timeout_ns)
 

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from enum import IntEnum
 
-from kvlane.kernels.native.rawmem import int_record, record_accessor
-from kvlane.transport.verbs.records import RECV_WR, SEND_WR, WC
+from kvlane.kernels.native.rawmem import accessor, int_record, record_accessor
+from kvlane.kernels.native.records import Address, dtype_of
+from kvlane.transport.verbs.records import RecvWr, SendWr, Wc
 
 MAX_MESSAGE_BYTES = 1 << 31
 BATCH_PARTS = 128
@@ -43,24 +44,43 @@ class Fault(IntEnum):
     BAD_REQUEST = 4
 
 
-HEADER = int_record(
-    "kind",
-    "wants_ack",
-    "length",  # the message's bytes from this frame on
-    "address",
-    "key",
-    "immediate",  # of a NAK: the WcStatus
-    "received",  # the number of requests that the sender has taken in
-    "payload_sum",
-    "header_sum",
-)
+class Header:
+    kind: int
+    wants_ack: int
+    length: int  # the message's bytes from this frame on
+    address: Address[bytes]
+    key: int
+    immediate: int  # of a NAK: the WcStatus
+    received: int  # the number of requests that the sender has taken in
+    payload_sum: int
+    header_sum: int
+
+
+HEADER = dtype_of(Header)
 HEADER_BYTES = HEADER.itemsize
 SUMMED_BYTES = HEADER_BYTES - 8
 
-RANGE = int_record("address", "length", "key", "access")
-"""A region, or the rest of a peer's READ."""
-PART = int_record("address", "length")
-"""A ``struct iovec``."""
+
+class Range:
+    """A region, or the rest of a peer's READ."""
+
+    address: Address[bytes]
+    length: int
+    key: int
+    access: int
+
+
+RANGE = dtype_of(Range)
+
+
+class Part:
+    """A ``struct iovec``."""
+
+    address: Address[Header]
+    length: int
+
+
+PART = dtype_of(Part)
 
 COUNTERS = (
     "tcp_rx_bytes",
@@ -103,73 +123,77 @@ DEVICE = int_record(
     *TLS_FUNCTIONS,
     *COUNTERS,
 )
-QUEUE_PAIR = int_record(
-    "handle",
-    "cq",
-    "state",
-    "status",  # the WcStatus that has ended it
-    "patience_ns",
-    "moved_at",
-    "framed_at",
+
+
+class QueuePair:
+    handle: int
+    cq: int
+    state: int
+    status: int  # the WcStatus that has ended it
+    patience_ns: int
+    moved_at: int
+    framed_at: int
     # The connection
-    "phase",
-    "fd",
-    "is_readable",
-    "is_writable",
-    "tls",  # OpenSSL's SSL, or 0
-    "ciphertext",  # its BIO towards the socket
-    "keyed_bytes",
+    phase: int
+    fd: int
+    is_readable: int
+    is_writable: int
+    tls: int  # OpenSSL's SSL, or 0
+    ciphertext: int  # its BIO towards the socket
+    keyed_bytes: int
     # The send queue: retired <= done <= acked <= framed <= posted, and sent <= framed
-    "sends",
-    "send_depth",
-    "posted",
-    "framed",
-    "framed_bytes",
-    "sent",
-    "acked",
-    "done",
-    "retired",
-    "awaited_reads",
-    "read_bytes",
+    sends: Address[SendWr]
+    send_depth: int
+    posted: int
+    framed: int
+    framed_bytes: int
+    sent: int
+    acked: int
+    done: int
+    retired: int
+    awaited_reads: int
+    read_bytes: int
     # The receive queue, and the completion of each entry
-    "receives",
-    "arrivals",
-    "receive_depth",
-    "receives_posted",
-    "receives_done",
-    "receives_retired",
+    receives: Address[RecvWr]
+    arrivals: Address[Wc]
+    receive_depth: int
+    receives_posted: int
+    receives_done: int
+    receives_retired: int
     # The peer's requests
-    "received",
-    "message_bytes",
-    "message_kind",
-    "owes_ack",
-    "reads",
-    "reads_head",
-    "reads_tail",
+    received: int
+    message_bytes: int
+    message_kind: int
+    owes_ack: int
+    reads: Address[Range]
+    reads_head: int
+    reads_tail: int
     # The outgoing batch
-    "headers",
-    "parts",
-    "part_keys",
-    "part_count",
-    "next_part",
-    "batch_bytes",
-    "has_begun",
+    headers: Address[Header]
+    parts: Address[Part]
+    part_keys: Address[int]
+    part_count: int
+    next_part: int
+    batch_bytes: int
+    has_begun: int
     # The incoming frame
-    "next_header",
-    "filled_bytes",
-    "header",
-    "target",
-    "target_key",
-    "left_bytes",
-    "payload_sum",
-    "is_summed",
-)
+    next_header: Address[Header]
+    filled_bytes: int
+    header: Address[Header]
+    target: Address[bytes]
+    target_key: int
+    left_bytes: int
+    payload_sum: int
+    is_summed: int
+
+
+QUEUE_PAIR = dtype_of(QueuePair)
 
 device_at = record_accessor(DEVICE)
-qp_at = record_accessor(QUEUE_PAIR)
-header_at = record_accessor(HEADER)
-range_at = record_accessor(RANGE)
-part_at = record_accessor(PART)
-send_at = record_accessor(SEND_WR)
-receive_at = record_accessor(RECV_WR)
-completion_at = record_accessor(WC)
+qp_at = accessor(QueuePair)
+header_at = accessor(Header)
+range_at = accessor(Range)
+part_at = accessor(Part)
+send_at = accessor(SendWr)
+receive_at = accessor(RecvWr)
+completion_at = accessor(Wc)

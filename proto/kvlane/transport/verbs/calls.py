@@ -8,6 +8,8 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import NamedTuple
 
+from kvlane.kernels.native.records import Address, Function
+
 FAULT = -1
 """The result of a failed function. ``Device.take_fault`` returns the error."""
 NEEDS_PYTHON = -2
@@ -26,18 +28,18 @@ class VerbCalls(NamedTuple):
 
     context: int
     """First argument of every function."""
-    wanted: int
+    wanted: Address[int]
     """Address of a word that is nonzero while another thread waits; release the device soon."""
-    progress: int
+    progress: Address[Function]
     """(context, now in ns, forbids Python): do pending work; return 1 if there was any, else 0.
     The ban also holds for a ``sleep`` that follows."""
-    poll_cq: int
+    poll_cq: Address[Function]
     """(context, queue handle, address of ``WC``, capacity): return the completion count."""
-    post_send: int
+    post_send: Address[Function]
     """(context, queue pair handle, address of ``SEND_WR``, count): return a ``PostResult``."""
-    post_recv: int
+    post_recv: Address[Function]
     """The same with ``RECV_WR``."""
-    sleep: int
+    sleep: Address[Function]
     """(context, timeout in ns, wake-up descriptor or -1, patient): sleep until there may be work.
     If patient is 1, completions of SENDs need not end the sleep."""
     sums_reads: int

@@ -11,38 +11,53 @@ from typing import Any
 
 import numpy as np
 
-SEND_WR = np.dtype(
-    [
-        ("wr_id", "i8"),
-        ("opcode", "i8"),  # WrOpcode
-        ("send_flags", "i8"),  # SendFlags; not "flags", which numpy arrays have already
-        ("imm", "i8"),  # immediate data as a host integer
-        ("local_addr", "i8"),
-        ("length", "i8"),  # bytes
-        ("lkey", "i8"),
-        ("remote_addr", "i8"),
-        ("rkey", "i8"),
-        ("sum_addr", "i8"),  # address of a CRC-32 that a READ continues over its bytes, or 0
-    ]
-)
-"""A send work request with one scatter/gather element. ``sum_addr`` needs ``sums_reads``."""
+from kvlane.kernels.native.records import Address, dtype_of
 
-RECV_WR = np.dtype([("wr_id", "i8"), ("local_addr", "i8"), ("length", "i8"), ("lkey", "i8")])
-"""One receive work request with one scatter/gather element."""
 
-WC = np.dtype(
-    [
-        ("wr_id", "i8"),
-        ("status", "i8"),  # WcStatus
-        ("opcode", "i8"),  # WcOpcode; meaningless unless status is SUCCESS
-        ("byte_len", "i8"),  # bytes received, or transferred by a READ
-        ("qp_num", "i8"),
-        ("src_qp", "i8"),
-        ("imm", "i8"),
-        ("wc_flags", "i8"),
-    ]
-)
-"""One work completion."""
+class SendWr:
+    """A send work request with one scatter/gather element. ``sum_addr`` needs ``sums_reads``."""
+
+    wr_id: int
+    opcode: int  # WrOpcode
+    send_flags: int  # SendFlags; not "flags", which numpy arrays have already
+    imm: int  # immediate data as a host integer
+    local_addr: Address[bytes]
+    length: int  # bytes
+    lkey: int
+    remote_addr: Address[bytes]
+    rkey: int
+    sum_addr: Address[Any]  # a CRC-32 that a READ continues over its bytes, or 0
+
+
+SEND_WR = dtype_of(SendWr)
+
+
+class RecvWr:
+    """One receive work request with one scatter/gather element."""
+
+    wr_id: int
+    local_addr: Address[int]
+    length: int
+    lkey: int
+
+
+RECV_WR = dtype_of(RecvWr)
+
+
+class Wc:
+    """One work completion."""
+
+    wr_id: int
+    status: int  # WcStatus
+    opcode: int  # WcOpcode; meaningless unless status is SUCCESS
+    byte_len: int  # bytes received, or transferred by a READ
+    qp_num: int
+    src_qp: int
+    imm: int
+    wc_flags: int
+
+
+WC = dtype_of(Wc)
 
 RecordArray = Any
 """A ``numpy.recarray`` of one of the dtypes above (numpy cannot express that as a type)."""

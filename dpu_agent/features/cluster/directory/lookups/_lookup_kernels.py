@@ -12,7 +12,7 @@ from dpu_agent.cluster.directory._table_kernels import fill_costs, find
 from dpu_agent.cluster.limits import PARTITION_SHIFT
 from dpu_agent.cluster.placement._placement_kernels import choose_homes
 from dpu_agent.data.remote._query_kernels import QUERY_BYTES, column_address, column_of, end_query
-from dpu_agent.data.remote.queries import QUERIES, Column, QueryStage, query_at
+from dpu_agent.data.remote.queries import QUERIES, Column, Query, QueryStage, query_at
 from dpu_agent.data.remote.wants import HOLDER_NUMBERS, board_at
 from dpu_agent.features.cluster.directory.lookups.records import (
     HEAD_WORDS,
@@ -24,6 +24,7 @@ from dpu_agent.features.cluster.directory.lookups.records import (
     REMARK,
     SENDER,
     Kind,
+    View,
     service_at,
     view_at,
 )
@@ -31,6 +32,7 @@ from kvlane.capsule import KeyStatus
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.atomics import load_acquire
 from kvlane.kernels.native.rawmem import array_accessor, bytes_at, words_at
+from kvlane.kernels.native.records import Address
 
 NO_MEMBER = -1
 _floats_at = array_accessor(np.dtype(np.float64))
@@ -41,7 +43,7 @@ _FINGERPRINTS, _STATES, _HOLDERS, _TARGETS, _QUESTIONS = map(int, Column)
 
 
 @kernel
-def use_view(service_addr: int, view: int) -> None:
+def use_view(service_addr: Address[Any], view: Address[View]) -> None:
     """Point the service at another view. The thread does not read the former one afterwards."""
     service = service_at(service_addr, 0)
     enter(service.gate)
@@ -50,7 +52,7 @@ def use_view(service_addr: int, view: int) -> None:
 
 
 @kernel
-def _member_of(view: Any, boot: int) -> int:
+def _member_of(view: View, boot: int) -> int:
     """Return the place of a member that can be asked, or ``NO_MEMBER``."""
     members, place, count = words_at(view.members, view.member_count), 0, int(view.member_count)
     while count > 1:
@@ -95,7 +97,7 @@ def _answer(service: Any, message: Any) -> None:
 
 
 @kernel
-def _choose_homes(service: Any, query: Any) -> bool:
+def _choose_homes(service: Any, query: Query) -> bool:
     """Give each chosen key a home as its target; return False if none of its homes can be asked."""
     view, states = view_at(service.view_address, 0), column_of(query, _STATES)
     fingerprints, targets = column_of(query, _FINGERPRINTS), column_of(query, _TARGETS)
@@ -117,7 +119,7 @@ def _choose_homes(service: Any, query: Any) -> bool:
 
 
 @kernel
-def _note_result(service: Any, query: Any) -> None:
+def _note_result(service: Any, query: Query) -> None:
     states = column_of(query, _STATES)
     statuses, found, lacking = bytes_at(column_address(query, _TARGETS), len(states)), 0, 0
     for i in range(len(states)):
@@ -134,7 +136,7 @@ def _note_result(service: Any, query: Any) -> None:
 
 
 @kernel
-def _begin_round(service: Any, query: Any, now: int) -> int:
+def _begin_round(service: Any, query: Query, now: int) -> int:
     """Choose the targets of the next round; return the query's stage."""
     view, states = view_at(service.view_address, 0), column_of(query, _STATES)
     query.deadline, query.asks_homes = now + view.patience_ns, 1 - query.asks_homes
@@ -158,7 +160,7 @@ def _begin_round(service: Any, query: Any, now: int) -> int:
 
 
 @kernel
-def _write_question(service: Any, row: int, query: Any, message: Any) -> int:
+def _write_question(service: Any, row: int, query: Query, message: Any) -> int:
     """Write the question to the next target, and return its length."""
     fingerprints, targets = column_of(query, _FINGERPRINTS), column_of(query, _TARGETS)
     questions, words, target = column_of(query, _QUESTIONS), HEAD_WORDS, np.int64(0)
@@ -203,7 +205,7 @@ def _take_answer(service: Any, message: Any) -> None:
 
 
 @kernel
-def take_message(service_addr: int, address: int, words: int) -> bool:
+def take_message(service_addr: Address[Any], address: Address[int], words: int) -> bool:
     """Take in another member's message; return True if it is now an answer to send back."""
     service, message = service_at(service_addr, 0), words_at(address, words)
     if words <= HEAD_WORDS or message[RECEIVER] != service.me:
@@ -218,7 +220,7 @@ def take_message(service_addr: int, address: int, words: int) -> bool:
 
 
 @kernel
-def _start(query: Any) -> None:
+def _start(query: Query) -> None:
     query.stage = _RUNNING
     query.turn = query.asks_homes = query.unsent_keys = query.open_questions = query.hops = 0
     targets, questions = column_of(query, _TARGETS), column_of(query, _QUESTIONS)
@@ -227,7 +229,7 @@ def _start(query: Any) -> None:
 
 
 @kernel
-def next_question(service_addr: int, address: int, now: int) -> int:
+def next_question(service_addr: Address[Any], address: Address[int], now: int) -> int:
     """Go on with the queries until one has a question. Write it at ``address``, and return the
     place of its member; or ``NO_MEMBER`` when all queries wait."""
     service, message = service_at(service_addr, 0), words_at(address, MESSAGE_WORDS)

@@ -19,35 +19,42 @@ from dpu_agent.features.cluster.directory.lookups.records import (
     ADDRESS_WORDS,
     KEY_WORDS,
     LOOKUP_MARK,
+    View,
     service_at,
     view_at,
 )
 from dpu_agent.offload import _gcm_kernels as gcm
-from dpu_agent.offload.thread_state import thread_at
+from dpu_agent.offload.thread_state import Thread, thread_at
 from kvlane.kernels.jit import external, kernel
 from kvlane.kernels.native._clock_kernels import SCRATCH_WORDS, monotonic_ns
 from kvlane.kernels.native._eventfd_kernels import silence
 from kvlane.kernels.native._sleep_kernels import poll_descriptors, watch
 from kvlane.kernels.native.atomics import load_acquire
 from kvlane.kernels.native.rawmem import (
+    accessor,
     bytes_at,
     copy,
-    int_record,
-    record_accessor,
     stack_words,
     words_at,
 )
+from kvlane.kernels.native.records import Address, Function, dtype_of
 
-PORT = int_record(
-    "is_stopping",  # first, so that the record's address is that of this word
-    "service",
-    "socket",
-    "wake_fd",
-    *("sealer", "opener"),  # addresses of THREAD records, with the cipher's contexts
-    *("plain", "sealed"),  # addresses of MAX_DATAGRAM_BYTES
-    *("nonce_low", "nonce_high"),
-)
-_port_at = record_accessor(PORT)
+
+class Port:
+    is_stopping: int  # first, so that the record's address is that of this word
+    service: Address[Any]
+    socket: int
+    wake_fd: int
+    sealer: Address[Thread]  # THREAD records, with the cipher's contexts
+    opener: Address[Thread]
+    plain: Address[int]  # MAX_DATAGRAM_BYTES
+    sealed: Address[bytes]
+    nonce_low: int
+    nonce_high: int
+
+
+PORT = dtype_of(Port)
+_port_at = accessor(Port)
 _ARGUMENTS = types.int32, types.int64, types.int64, types.int32, types.int64
 _sendto = external("sendto", types.int64(*_ARGUMENTS, types.int32))
 _recvfrom = external("recvfrom", types.int64(*_ARGUMENTS, types.int64))
@@ -59,7 +66,7 @@ _CHECK_OPEN_NS, _REST_NS = 5_000_000, 3_600_000_000_000
 
 
 @kernel
-def _begin(view: Any, cipher: Any, init: int, epoch: int, sealed: int) -> bool:
+def _begin(view: View, cipher: Thread, init: Address[Function], epoch: int, sealed: int) -> bool:
     """Begin a message with the key of an epoch, and authenticate its head."""
     wanted = view.keys_serial << 32 | epoch
     keys = words_at(view.keys, KEY_WORDS * view.key_count)
@@ -73,7 +80,7 @@ def _begin(view: Any, cipher: Any, init: int, epoch: int, sealed: int) -> bool:
 
 
 @kernel
-def _send(port: Any, words: int, address: int) -> None:
+def _send(port: Port, words: int, address: int) -> None:
     """The asker's patience covers a datagram that is not sent."""
     service, sealer = service_at(port.service, 0), thread_at(port.sealer, 0)
     head = stack_words(3)
@@ -91,7 +98,7 @@ def _send(port: Any, words: int, address: int) -> None:
 
 
 @kernel
-def _open(port: Any, sealed_bytes: int) -> int:
+def _open(port: Port, sealed_bytes: int) -> int:
     """Return the words of the message in a datagram, or 0 if no member has sent it."""
     view, opener = view_at(service_at(port.service, 0).view_address, 0), thread_at(port.opener, 0)
     nbytes, text = sealed_bytes - SEAL_BYTES, port.sealed + _TEXT_AT
@@ -106,7 +113,7 @@ def _open(port: Any, sealed_bytes: int) -> int:
 
 
 @kernel
-def _receive(port: Any) -> bool:
+def _receive(port: Port) -> bool:
     """Take in one datagram; return False if there is none."""
     service = service_at(port.service, 0)
     sender = stack_words(ADDRESS_WORDS)
@@ -126,7 +133,7 @@ def _receive(port: Any) -> bool:
 
 
 @kernel
-def _ask(port: Any, now: int) -> bool:
+def _ask(port: Port, now: int) -> bool:
     """Send one question; return False if there is none."""
     service = service_at(port.service, 0)
     enter(service.gate)
@@ -139,7 +146,7 @@ def _ask(port: Any, now: int) -> bool:
 
 
 @kernel
-def run(port_addr: int) -> None:
+def run(port_addr: Address[Port]) -> None:
     """Ask and answer until the thread is to stop."""
     port = _port_at(port_addr, 0)
     scratch = stack_words(SCRATCH_WORDS)

@@ -9,10 +9,12 @@ of a question is the asker's zone, and that of an answer is 1 if the home still 
 from __future__ import annotations
 
 from enum import IntEnum
+from typing import Any
 
 from dpu_agent.cluster.limits import MAX_DATAGRAM_BYTES
 from dpu_agent.cluster.membership.key_ring import SEAL_BYTES
-from kvlane.kernels.native.rawmem import int_record, record_accessor
+from kvlane.kernels.native.rawmem import accessor, int_record, record_accessor
+from kvlane.kernels.native.records import Address, dtype_of
 
 KIND, SENDER, RECEIVER, NUMBER, REMARK, HEAD_WORDS = range(6)
 KIND_BITS = 8
@@ -50,16 +52,36 @@ SERVICE = int_record(
     "has_open",  # 1 = some query awaits an answer
     *COUNTS,
 )
-VIEW = int_record(
-    *("directory", "directory_words", "directory_secret"),  # the rows of an EntryTable
-    *("held", "held_words", "held_secret"),
-    *("holder_boots", "holder_zones", "holder_count"),  # by a holder's number in the directory
-    "lacks_entries",
-    *("members", "addresses", "member_count"),  # sorted boot numbers of those that answer lookups
-    *("doubtful", "doubtful_count"),  # boot numbers of those that are suspected or shunned
-    *("home_boots", "seeds", "lightness", "home_count", "replicas"),  # the placement
-    "patience_ns",
-    *("keys", "key_count", "epoch", "keys_serial"),
-)
+
+
+class View:
+    directory: Address[int]  # the rows of an EntryTable
+    directory_words: int
+    directory_secret: int
+    held: Address[int]
+    held_words: int
+    held_secret: int
+    holder_boots: Address[int]  # by a holder's number in the directory
+    holder_zones: Address[int]
+    holder_count: int
+    lacks_entries: int
+    members: Address[int]  # sorted boot numbers of those that answer lookups
+    addresses: int
+    member_count: int
+    doubtful: Address[int]  # boot numbers of those that are suspected or shunned
+    doubtful_count: int
+    home_boots: Address[int]  # the placement
+    seeds: Address[int]
+    lightness: Address[Any]
+    home_count: int
+    replicas: int
+    patience_ns: int
+    keys: Address[int]
+    key_count: int
+    epoch: int
+    keys_serial: int
+
+
+VIEW = dtype_of(View)
 service_at = record_accessor(SERVICE)
-view_at = record_accessor(VIEW)
+view_at = accessor(View)
