@@ -31,7 +31,10 @@ INTERPRETED_QUICK := tests/integration/driver/test_kv_commands.py tests/unit/kvl
 	tests/property/test_policy_models.py tests/property/test_roce_lossy.py \
 	tests/property/test_hierarchy_model.py
 
-.PHONY: help setup demo demo-cluster cluster-soak copies-soak test test-quick test-slow test-long test-nojit test-nojit-quick warm-check install-check entries wheel arm64 conda litmus deploy-check faults lost-agent upgrade-soak systemd store-soak model-soak offload-soak conformance conformance-soak c-programs c-programs-soak engines interop interop-upstream roce-soak fuzz-soak crash-soak lint format proto bench bench-peers clean
+CHECKED ?= -m 'not slow and not long' tests/integration tests/property tests/fuzz tests/unit/emulator \
+	tests/unit/dpu_agent tests/unit/host_driver tests/unit/kvlane/transport
+
+.PHONY: help setup demo demo-cluster cluster-soak copies-soak test test-quick test-slow test-checked test-long test-nojit test-nojit-quick warm-check install-check entries wheel arm64 conda litmus deploy-check faults lost-agent upgrade-soak systemd store-soak model-soak offload-soak conformance conformance-soak c-programs c-programs-soak engines interop interop-upstream roce-soak fuzz-soak crash-soak lint format proto bench bench-peers clean
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  make %-17s %s\n", $$1, $$2 }' Makefile
@@ -64,6 +67,10 @@ test-quick: setup ## Run the quick cases without lint; ARGS=...
 
 test-slow: setup ## Run the cases with the marker slow; ARGS=--rotate-for-s=n for a part
 	$(PYTEST) -m 'slow and not long' $(ARGS)
+
+# pytest's capture of descriptors would swallow the message of a failed check.
+test-checked: setup ## Run the quick cases of the data path and the model test with checks; CHECKED=files
+	NUMBA_BOUNDSCHECK=1 $(PYTEST) --capture=sys $(CHECKED) $(ARGS)
 
 test-nojit: setup ## Run most tests with kernels as plain Python; INTERPRETED=tests for all
 	NUMBA_DISABLE_JIT=1 $(BIN)/pytest -n auto $(INTERPRETED)

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
-
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import CHECKS, check, kernel
 from kvlane.kernels.native._scheduling_kernels import yield_core
 from kvlane.kernels.native.atomics import fetch_add, load_acquire, spin_hint, store_release
 from kvlane.kernels.native.records import Address
@@ -16,9 +14,13 @@ _SPINS = 256
 """Spins between two yields; the lock's holder may be waiting for a processor."""
 
 
+class Gate:
+    """A lock of ``GATE_WORDS`` words, initially zero. Only atomic operations reach them."""
+
+
 @kernel
-def enter(gate: Address[int]) -> None:
-    """Acquire the lock. ``gate`` is the address of ``GATE_WORDS`` words, initially zero."""
+def enter(gate: Address[Gate]) -> None:
+    """Acquire the lock."""
     ticket = fetch_add(gate, 1)
     spins = 0
     while load_acquire(gate + _PASSING_AT) != ticket:
@@ -30,6 +32,8 @@ def enter(gate: Address[int]) -> None:
 
 
 @kernel
-def leave(gate: Address[Any]) -> None:
+def leave(gate: Address[Gate]) -> None:
     """Release the lock."""
+    if CHECKS:
+        check(load_acquire(gate) > load_acquire(gate + _PASSING_AT))  # the lock is taken
     store_release(gate + _PASSING_AT, load_acquire(gate + _PASSING_AT) + 1)

@@ -6,8 +6,6 @@ finds every receive that was posted before it was sent. All kernels need the NIC
 
 from __future__ import annotations
 
-from typing import Any
-
 from numba import types
 
 from emulator.ibverbs import layout
@@ -35,7 +33,7 @@ from emulator.roce.state import (
     srq_at,
     wqe_at,
 )
-from emulator.wire.frames import burst_at
+from emulator.wire.frames import BurstRecord, burst_at
 from kvlane.kernels.jit import external, kernel
 from kvlane.kernels.jit.target import TARGET
 from kvlane.kernels.native._clock_kernels import monotonic_ns
@@ -198,14 +196,14 @@ def publish_results(address: Address[Bridge]) -> None:
             _syscall(_SYS_FUTEX, bridge.page + _NEWS, _FUTEX_WAKE, _ALL_WAITERS)
 
 
-def _receive(address: Address[Bridge], burst: int, now: int, _third: int) -> int:
+def _receive(address: Address[Bridge], burst: Address[BurstRecord], now: int, _third: int) -> int:
     bridge = bridge_at(address, 0)
     count = call(bridge.link_receive, bridge.link_context, burst, now, 0)
     take_requests(address)
     return int(count)
 
 
-def _send(address: Address[Bridge], burst: Address[Any], _second: int, _third: int) -> int:
+def _send(address: Address[Bridge], burst: Address[BurstRecord], _second: int, _third: int) -> int:
     """Send a burst. After a failed copy it is lost, since it may carry or confirm wrong bytes."""
     bridge = bridge_at(address, 0)
     finish_writes(bridge)
@@ -215,7 +213,7 @@ def _send(address: Address[Bridge], burst: Address[Any], _second: int, _third: i
 
 
 @kernel
-def _nap(bridge: Bridge, scratch: int) -> None:
+def _nap(bridge: Bridge, scratch: Address[int]) -> None:
     """Sleep until there is work. A program that sees odd ``naps`` rings the doorbell."""
     fetch_add(bridge.page + _NAPS, 1)
     full_fence()

@@ -26,7 +26,7 @@ from emulator.roce.state import FOR_ATOMIC, OWNER_SHIFT
 from kvlane.kernels.jit import external, kernel
 from kvlane.kernels.jit.target import TARGET
 from kvlane.kernels.native.calls import exported
-from kvlane.kernels.native.rawmem import copy, publish, record_accessor, stack_words
+from kvlane.kernels.native.rawmem import array_accessor, copy, publish, stack_words
 from kvlane.kernels.native.records import Address
 
 _ADDRESS_MASK = (1 << OWNER_SHIFT) - 1
@@ -45,11 +45,11 @@ _pwrite = external("pwrite", types.int64(*(types.int64,) * 4))
 _send = external("send", types.int64(*(types.int64,) * 4))
 _recv = external("recv", types.int64(*(types.int64,) * 4))
 _errno_location = external("__errno_location", types.int64())
-_int_at = record_accessor(np.dtype([("value", "i4")]))
+_ints_at = array_accessor(np.dtype(np.int32))
 
 
 @kernel
-def send_words(fd: int, words: int, nbytes: int) -> bool:
+def send_words(fd: int, words: Address[int], nbytes: int) -> bool:
     """Send one message on a socket; return False if its peer has gone."""
     return bool(_send(fd, words, nbytes, _MSG_NOSIGNAL) == nbytes)
 
@@ -89,7 +89,7 @@ def _copy_directly(bridge: Bridge, context: Context, nbytes: int, writes: bool) 
         done = _process_vm_readv(pid, vectors, count, bridge.ranges, bridge.range_count, 0)
     if done == nbytes:
         return 0
-    error = int(_int_at(_errno_location(), 0).value) if done < 0 else errno.EFAULT
+    error = int(_ints_at(Address(_errno_location()), 1)[0]) if done < 0 else errno.EFAULT
     return 0 if _copy_by_file(bridge, context, max(done, 0), writes) else error
 
 
@@ -104,7 +104,7 @@ def _order_copy(fd: int, address: int, nbytes: int, writes: bool) -> int:
         received = _recv(fd, order.ctypes.data, 8, 0)
         if received == 8:
             return int(order[0])
-        if received >= 0 or _int_at(_errno_location(), 0).value != errno.EINTR:
+        if received >= 0 or _ints_at(Address(_errno_location()), 1)[0] != errno.EINTR:
             return errno.ESRCH
 
 

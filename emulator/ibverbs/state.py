@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
-
+from emulator.ibverbs.layout import CqPage
 from emulator.roce.state import Nic
 from kvlane.kernels.native.rawmem import accessor
 from kvlane.kernels.native.records import Address, Function, dtype_of
@@ -17,6 +16,8 @@ WINDOW_BYTES = 4096
 
 
 class Bridge:
+    """State of the bridge between programs and one NIC."""
+
     nic: int  # this and the next three fields come from VerbCalls
     nic_progress: Address[Function]
     nic_sleep: Address[Function]
@@ -25,9 +26,9 @@ class Bridge:
     link_context: int  # this and the next two fields come from LinkCalls
     link_send: Address[Function]
     link_receive: Address[Function]
-    page: Address[Any]  # the DEVICE_PAGE
+    page: Address[bytes]  # the DEVICE_PAGE
     doorbell_fd: int
-    contexts: Address[Context]  # the CONTEXT table; entry 0 stays empty
+    contexts: Address[Context]  # entry 0 stays empty
     context_high: int
     cqs: Address[SharedCq]
     cq_high: int
@@ -35,24 +36,26 @@ class Bridge:
     srq_high: int
     has_fault: int  # 1 from a failed copy until Python has given that context up
     stage: Address[bytes]  # STAGE_BYTES that were read ahead
-    staged_from: Address[Any]  # foreign address of the first unused byte there
-    staged_at: int
+    staged_from: int  # foreign address of the first unused byte there
+    staged_at: Address[bytes]
     staged_bytes: int
-    vectors: Address[Vector]  # the VECTOR table: the local pieces of the pending writes
+    vectors: Address[Vector]  # the local pieces of the pending writes
     vector_count: int
-    ranges: Address[Vector]  # a second VECTOR table: their places in the program, in order
+    ranges: Address[Vector]  # their places in the program, in order
     range_count: int
     pending_end: int  # foreign address that follows the last of those places
     pending_bytes: int
     smalls: Address[bytes]  # SMALL_BYTES for each vector
     window: Address[bytes]  # WINDOW_BYTES
-    window_from: Address[Any]  # foreign address of those bytes, or 0
+    window_from: int  # foreign address of those bytes, or 0
 
 
 BRIDGE = dtype_of(Bridge)
 
 
 class Context:
+    """A program's open device."""
+
     page: Address[bytes]  # the CONTEXT_PAGE; 0 marks a free entry
     head: int
     tail: int
@@ -69,7 +72,7 @@ CONTEXT = dtype_of(Context)
 class SharedCq:
     """The last two fields are the requests that a notification has answered."""
 
-    page: Address[Any]
+    page: Address[CqPage]
     channel_fd: int
     published: int
     arms: int
@@ -80,6 +83,8 @@ SHARED_CQ = dtype_of(SharedCq)
 
 
 class WorkQueue:
+    """A send, receive or shared receive queue."""
+
     owner: int
     taken: int
 

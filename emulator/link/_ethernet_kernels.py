@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from emulator.wire._byte_kernels import get_be, get_be64, put_be
+from emulator.wire.frames import Frame
 from emulator.wire.icrc import IPV4_HEADER_BYTES, IPV6_HEADER_BYTES
 from emulator.wire.ip import HOP_LIMIT, PROTOCOL_UDP, UDP_HEADER_BYTES
 from kvlane.kernels.jit import kernel
@@ -44,7 +43,7 @@ def _ones_complement(address: Address[bytes], nbytes: int) -> int:
 
 
 @kernel
-def _put_ipv4(at: Address[bytes], frame: Any, udp_length: int) -> None:
+def _put_ipv4(at: Address[bytes], frame: Frame, udp_length: int) -> None:
     put_be(at, 0x4500 | (frame.tos & 0xFF), 2)
     put_be(at + 2, IPV4_HEADER_BYTES + udp_length, 2)
     put_be(at + 4, frame.ip_id, 2)
@@ -57,7 +56,7 @@ def _put_ipv4(at: Address[bytes], frame: Any, udp_length: int) -> None:
 
 
 @kernel
-def _put_ipv6(at: int, frame: Any, udp_length: int) -> None:
+def _put_ipv6(at: Address[bytes], frame: Frame, udp_length: int) -> None:
     put_be(at, (6 << 28) | ((frame.tos & 0xFF) << 20) | (frame.flow_label & 0xFFFFF), 4)
     put_be(at + 4, udp_length, 2)
     put_be(at + 6, (PROTOCOL_UDP << 8) | HOP_LIMIT, 2)
@@ -68,7 +67,9 @@ def _put_ipv6(at: int, frame: Any, udp_length: int) -> None:
 
 
 @kernel
-def put_headers(frame: Any, address: Address[bytes], source_mac: int, destination_mac: int) -> int:
+def put_headers(
+    frame: Frame, address: Address[bytes], source_mac: int, destination_mac: int
+) -> int:
     """Write Ethernet, IP and UDP headers of a frame; return how many bytes they are.
 
     There is room for ``MAX_HEADER_BYTES`` at ``address``; MACs are 48-bit numbers. The UDP
@@ -94,7 +95,7 @@ def put_headers(frame: Any, address: Address[bytes], source_mac: int, destinatio
 
 
 @kernel
-def _take_ipv4(frame: Any, at: Address[bytes], nbytes: int) -> int:
+def _take_ipv4(frame: Frame, at: Address[bytes], nbytes: int) -> int:
     """Parse the ``nbytes`` at ``at`` as IPv4; return the payload length, or -1 if invalid."""
     if nbytes < IPV4_HEADER_BYTES + UDP_HEADER_BYTES or get_be(at, 1) != 0x45:
         return -1
@@ -119,7 +120,7 @@ def _take_ipv4(frame: Any, at: Address[bytes], nbytes: int) -> int:
 
 
 @kernel
-def _take_ipv6(frame: Any, at: int, nbytes: int) -> int:
+def _take_ipv6(frame: Frame, at: Address[bytes], nbytes: int) -> int:
     """Parse the ``nbytes`` at ``at`` as IPv6; return the payload length, or -1 if invalid."""
     if nbytes < IPV6_HEADER_BYTES + UDP_HEADER_BYTES or get_be(at, 1) >> 4 != 6:
         return -1
@@ -141,7 +142,7 @@ def _take_ipv6(frame: Any, at: int, nbytes: int) -> int:
 
 
 @kernel
-def take_headers(frame: Any, address: Address[bytes], nbytes: int) -> int:
+def take_headers(frame: Frame, address: Address[bytes], nbytes: int) -> int:
     """Parse an Ethernet frame into a descriptor, except ``offset``; return the BTH's offset.
 
     Anything but a complete datagram to port 4791 returns ``NOT_ROCE`` and leaves the descriptor
@@ -172,5 +173,5 @@ def take_headers(frame: Any, address: Address[bytes], nbytes: int) -> int:
 
 
 @kernel
-def source_mac(address: int) -> int:
+def source_mac(address: Address[bytes]) -> int:
     return get_be(address + MAC_BYTES, MAC_BYTES)

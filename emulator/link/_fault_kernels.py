@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
-
-from emulator.wire.frames import burst_at
+from emulator.wire.frames import BurstRecord, burst_at
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.calls import call, exported
 from kvlane.kernels.native.rawmem import accessor
@@ -23,6 +21,8 @@ PATH = dtype_of(Path)
 
 
 class Gate:
+    """State of one ``FaultLink``."""
+
     outward: Address[Path]
     inward: Address[Path]
     now_ns: int  # time of the latest receive
@@ -47,7 +47,7 @@ def _is_clear(path: Path, frames: int) -> bool:
     return bool(path.has_new_plan == 0 and path.entered_frames + frames <= path.clear_until)
 
 
-def _send(context: Address[Gate], burst: Address[Any], _second: int, _third: int) -> int:
+def _send(context: Address[Gate], burst: Address[BurstRecord], _second: int, _third: int) -> int:
     gate = _gate_at(context, 0)
     path = _path_at(gate.outward, 0)
     if not _is_clear(path, burst_at(burst, 0).count):
@@ -58,7 +58,7 @@ def _send(context: Address[Gate], burst: Address[Any], _second: int, _third: int
     return int(accepted)
 
 
-def _receive(context: Address[Gate], burst: int, now: int, _third: int) -> int:
+def _receive(context: Address[Gate], burst: Address[BurstRecord], now: int, _third: int) -> int:
     gate = _gate_at(context, 0)
     gate.now_ns = max(gate.now_ns, now)
     if gate.release_ns <= gate.now_ns:

@@ -6,19 +6,28 @@ size is a power of two, and it is at most half full to keep searches short.
 
 from __future__ import annotations
 
-from typing import Any
-
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.rawmem import accessor
-from kvlane.kernels.native.records import dtype_of
+from kvlane.kernels.native.records import Address, dtype_of
 
 
 class Peer:
+    """A row of the table."""
+
     hi: int
     lo: int
     mac: int  # 0 in a free row
     confirmed_at: int  # when the MAC was last known to be right, ns
     asked_at: int  # when Linux was last asked for the MAC
+
+
+class PeerTable:
+    """The fields of a link that its table of peers uses."""
+
+    peers: Address[Peer]
+    peer_rows: int  # a power of two
+    peer_count: int
+    next_victim: int  # row where the search for a peer to remove begins
 
 
 PEER = dtype_of(Peer)
@@ -44,7 +53,7 @@ def is_host_mac(mac: int) -> bool:
 
 
 @kernel
-def _home(port: Any, hi: int, lo: int) -> int:
+def _home(port: PeerTable, hi: int, lo: int) -> int:
     """Return the row where the search for a GID begins."""
     mixed = ((hi & _WORD) * _MULTIPLIER) & _WORD
     mixed = ((mixed ^ (mixed >> 15) ^ ((hi >> 32) & _WORD)) * _MULTIPLIER) & _WORD
@@ -54,7 +63,7 @@ def _home(port: Any, hi: int, lo: int) -> int:
 
 
 @kernel
-def _row(port: Any, hi: int, lo: int) -> int:
+def _row(port: PeerTable, hi: int, lo: int) -> int:
     """Return the row of a GID, or the free row where it belongs."""
     at = _home(port, hi, lo)
     while True:
@@ -65,14 +74,14 @@ def _row(port: Any, hi: int, lo: int) -> int:
 
 
 @kernel
-def find_peer(port: Any, hi: int, lo: int) -> int:
+def find_peer(port: PeerTable, hi: int, lo: int) -> int:
     """Return the row of a peer, or -1."""
     at = _row(port, hi, lo)
     return at if peer_at(port.peers, at).mac != 0 else -1
 
 
 @kernel
-def _forget_one(port: Any) -> None:
+def _forget_one(port: PeerTable) -> None:
     """Remove one peer, round robin, and shift later entries back so searches still find them."""
     mask = port.peer_rows - 1
     hole = port.next_victim
@@ -95,7 +104,7 @@ def _forget_one(port: Any) -> None:
 
 
 @kernel
-def learn_peer(port: Any, hi: int, lo: int, mac: int, now: int) -> int:
+def learn_peer(port: PeerTable, hi: int, lo: int, mac: int, now: int) -> int:
     """Record a MAC; return its row, or -1 if invalid. Other peers may be moved or removed."""
     if not is_host_mac(mac):
         return -1
@@ -114,7 +123,7 @@ def learn_peer(port: Any, hi: int, lo: int, mac: int, now: int) -> int:
 
 
 @kernel
-def hear_peer(port: Any, hi: int, lo: int, mac: int, now: int) -> None:
+def hear_peer(port: PeerTable, hi: int, lo: int, mac: int, now: int) -> None:
     """Check a received frame's MAC against the table. Frames can be forged, so none is learnt.
 
     A different MAC may mean a moved peer or another router, and triggers a new lookup in Linux.

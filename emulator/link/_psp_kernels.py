@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Any
-
-import numpy as np
-
 from emulator.wire._byte_kernels import get_be, get_be64, put_be
-from emulator.wire.frames import FRAME, burst_at, frame_at
+from emulator.wire.frames import FRAME, BurstRecord, Frame, burst_at, frame_at
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.calls import call, call_five, exported
-from kvlane.kernels.native.rawmem import accessor, copy, record_accessor
+from kvlane.kernels.native.rawmem import accessor, copy
 from kvlane.kernels.native.records import Address, Function, dtype_of
 
 FIRST_WORD = 0x11_01_02_01
@@ -44,37 +40,62 @@ class Association:
 ASSOCIATION = dtype_of(Association)
 
 PSP_COUNTERS = ("malformed", "unknown_spi", "replayed", "bad_icv", "wrong_qp", "plain", "unsent")
-PSP_PORT = np.dtype(
-    [
-        ("associations", "i8"),
-        ("index_mask", "i8"),
-        ("iv", "i8"),  # the last IV sent; all keys share it, since a peer may name one key twice
-        ("wire", "i8"),  # address of the BURST for sealed frames
-        ("link_context", "i8"),  # this and the next two fields come from the link below
-        ("link_send", "i8"),
-        ("link_receive", "i8"),
-        *((name, "i8") for name in PSP_COUNTERS),
-    ]
-)
-EVP_KEY = np.dtype([(name, "i8") for name in ("context", "init", "cipher", "control")])
-"""A keyed ``EVP_CIPHER_CTX``, and the addresses of the OpenSSL functions that work on it."""
-GCRYPT_KEY = np.dtype([(name, "i8") for name in ("context", "nonce", "clear", "cipher", "tag")])
-"""A keyed handle of libgcrypt, and its functions for each part of a packet."""
 
-_gcrypt_key_at = record_accessor(GCRYPT_KEY)
+
+class PspPort:
+    """State of one ``PspLink``. Its last fields are the ``PSP_COUNTERS``."""
+
+    associations: Address[Association]
+    index_mask: int
+    iv: int  # the last IV sent; all keys share it, since a peer may name one key twice
+    wire: Address[BurstRecord]  # for sealed frames
+    link_context: int  # this and the next two fields come from the link below
+    link_send: Address[Function]
+    link_receive: Address[Function]
+    malformed: int
+    unknown_spi: int
+    replayed: int
+    bad_icv: int
+    wrong_qp: int
+    plain: int
+    unsent: int
+
+
+class EvpKey:
+    """A keyed ``EVP_CIPHER_CTX``, and the OpenSSL functions that work on it."""
+
+    context: int
+    init: Address[Function]
+    cipher: Address[Function]
+    control: Address[Function]
+
+
+class GcryptKey:
+    """A keyed handle of libgcrypt, and its functions for each part of a packet."""
+
+    context: int
+    nonce: Address[Function]
+    clear: Address[Function]
+    cipher: Address[Function]
+    tag: Address[Function]
+
+
+PSP_PORT, EVP_KEY, GCRYPT_KEY = dtype_of(PspPort), dtype_of(EvpKey), dtype_of(GcryptKey)
+
+_gcrypt_key_at = accessor(GcryptKey)
 _association_at = accessor(Association)
-_psp_port_at = record_accessor(PSP_PORT)
-_evp_key_at = record_accessor(EVP_KEY)
+_psp_port_at = accessor(PspPort)
+_evp_key_at = accessor(EvpKey)
 
 
 @kernel
-def _evp(function: Address[Function], key: Any, first: int, second: int, third: int) -> int:
+def _evp(function: Address[Function], key: EvpKey, first: int, second: int, third: int) -> int:
     """Call an OpenSSL function. It returns a C int, so the upper bits are undefined."""
     return int(call(function, key.context, first, second, third) & 0xFFFFFFFF)
 
 
 @kernel
-def _crypt(key: Any, packet: int, source: int, nbytes: int) -> bool:
+def _crypt(key: EvpKey, packet: Address[bytes], source: Address[bytes], nbytes: int) -> bool:
     """Give GCM the nonce (SPI and IV), the clear bytes and the frame."""
     return bool(
         _evp(key.init, key, 0, 0, packet + SPI_AT) == 1
@@ -83,7 +104,9 @@ def _crypt(key: Any, packet: int, source: int, nbytes: int) -> bool:
     )
 
 
-def _evp_seal(handle: Address[Any], packet: int, source: int, nbytes: int) -> int:
+def _evp_seal(
+    handle: Address[EvpKey], packet: Address[bytes], source: Address[bytes], nbytes: int
+) -> int:
     key = _evp_key_at(handle, 0)
     icv = packet + CLEAR_BYTES + nbytes
     if not _crypt(key, packet, source, nbytes) or _evp(key.cipher, key, icv, 0, 0) != 0:
@@ -91,7 +114,9 @@ def _evp_seal(handle: Address[Any], packet: int, source: int, nbytes: int) -> in
     return _evp(key.control, key, _GET_TAG, ICV_BYTES, icv)
 
 
-def _evp_open(handle: Address[Any], packet: int, source: int, nbytes: int) -> int:
+def _evp_open(
+    handle: Address[EvpKey], packet: Address[bytes], source: Address[bytes], nbytes: int
+) -> int:
     key = _evp_key_at(handle, 0)
     icv = source + nbytes
     authentic = (
@@ -102,7 +127,9 @@ def _evp_open(handle: Address[Any], packet: int, source: int, nbytes: int) -> in
     return 1 if authentic else 0
 
 
-def _gcrypt(handle: Address[Any], packet: int, source: int, nbytes: int) -> int:
+def _gcrypt(
+    handle: Address[GcryptKey], packet: Address[bytes], source: Address[bytes], nbytes: int
+) -> int:
     """Seal or open, as the key's functions do. Each returns a C unsigned that is 0 on success."""
     key, inner = _gcrypt_key_at(handle, 0), packet + CLEAR_BYTES
     error = call(key.nonce, key.context, packet + SPI_AT, INNER_UDP_AT - SPI_AT, 0)
@@ -113,7 +140,7 @@ def _gcrypt(handle: Address[Any], packet: int, source: int, nbytes: int) -> int:
 
 
 @kernel
-def _seal(port: Any, frame: Any, source: Address[bytes], packet: Address[bytes]) -> int:
+def _seal(port: PspPort, frame: Frame, source: Address[bytes], packet: Address[bytes]) -> int:
     """Write a frame's packet; return its length, or 0 if its queue pair has lost its key."""
     if frame.flow_label == 0:
         copy(packet, source, frame.length)
@@ -136,7 +163,7 @@ def _seal(port: Any, frame: Any, source: Address[bytes], packet: Address[bytes])
 
 
 @kernel
-def _fill_wire(port: Any, burst: Any, first: int) -> int:
+def _fill_wire(port: PspPort, burst: BurstRecord, first: int) -> int:
     """Seal frames from ``first`` on until one fails; return the count. The packets are contiguous,
     as UDP_SEGMENT needs them."""
     wire = burst_at(port.wire, 0)
@@ -155,7 +182,9 @@ def _fill_wire(port: Any, burst: Any, first: int) -> int:
     return int(wire.count)
 
 
-def _send(context: Address[Any], burst_address: Address[Any], _second: int, _third: int) -> int:
+def _send(
+    context: Address[PspPort], burst_address: Address[BurstRecord], _second: int, _third: int
+) -> int:
     """Send a burst. A frame that the link refuses is sealed again later, with a new IV."""
     port, burst = _psp_port_at(context, 0), burst_at(burst_address, 0)
     done = 0
@@ -175,7 +204,7 @@ def _send(context: Address[Any], burst_address: Address[Any], _second: int, _thi
 
 
 @kernel
-def _open(port: Any, frame: Any, packet: int) -> bool:
+def _open(port: PspPort, frame: Frame, packet: Address[bytes]) -> bool:
     """Decrypt a packet in place and point the frame at its content, or count why not."""
     inner, nbytes = packet + CLEAR_BYTES, frame.length - OVERHEAD_BYTES
     if nbytes < _BTH_BYTES or get_be(packet, 4) != FIRST_WORD:
@@ -200,7 +229,7 @@ def _open(port: Any, frame: Any, packet: int) -> bool:
 
 
 @kernel
-def _admits(port: Any, frame: Any, packet: int) -> bool:
+def _admits(port: PspPort, frame: Frame, packet: Address[bytes]) -> bool:
     """Whether the transport engine may see a received frame."""
     if frame.length < _BTH_BYTES:
         port.malformed += 1
@@ -214,7 +243,9 @@ def _admits(port: Any, frame: Any, packet: int) -> bool:
     return True
 
 
-def _receive(context: Address[Any], burst_address: Address[Any], now: int, _third: int) -> int:
+def _receive(
+    context: Address[PspPort], burst_address: Address[BurstRecord], now: int, _third: int
+) -> int:
     port, burst = _psp_port_at(context, 0), burst_at(burst_address, 0)
     count = call(port.link_receive, port.link_context, burst_address, now, 0)
     if count <= 0:

@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Any
-
-import numpy as np
-
 from emulator.link import _ethernet_kernels as ethernet
-from emulator.link._peer_kernels import DOUBT_NS, Peer, find_peer, hear_peer, peer_at
+from emulator.link._peer_kernels import DOUBT_NS, PeerTable, find_peer, hear_peer, peer_at
 from emulator.link._socket_kernels import TRUNCATED, Message, Vector, message_at, vector_at
-from emulator.wire.frames import frame_at
+from emulator.wire.frames import Frame, frame_at
 from kvlane.kernels.jit import kernel
-from kvlane.kernels.native.rawmem import accessor, record_accessor
+from kvlane.kernels.native.rawmem import accessor, words_at
 from kvlane.kernels.native.records import Address, dtype_of
 
 HEADER_ROOM_BYTES = 64
@@ -19,24 +15,20 @@ VECTORS_PER_MESSAGE = 2
 """One vector for the headers, and one for the frame in the burst's arena."""
 
 
-class Port:
+class Port(PeerTable):
     """State of one raw link."""
 
     mac: int
     gids: Address[Gid]
     gid_count: int
-    peers: Address[Peer]
-    peer_rows: int  # a power of two
-    peer_count: int
-    next_victim: int  # row where the search for a peer to remove begins
     next_hop: int  # peer row of the current frame
     doubtful_peer: int  # row of a peer whose MAC needs a new lookup, or -1
     headers: Address[bytes]  # sending: a header buffer, a message and two vectors per frame
     vectors: Address[Vector]
-    messages: int
-    wire: Address[Any]  # i8: each message's frame index in the burst
+    messages: Address[Message]
+    wire: Address[int]  # each message's frame index in the burst
     wire_count: int
-    fates: Address[Any]  # i8: FATE_* of every frame
+    fates: Address[int]  # FATE_* of every frame
     inbox: Address[Message]  # receiving: messages
     lost: int  # count of received frames that did not fit
 
@@ -45,6 +37,8 @@ PORT = dtype_of(Port)
 
 
 class Gid:
+    """One of the link's own GIDs."""
+
     hi: int
     lo: int
 
@@ -61,7 +55,6 @@ FATE_LOST = 3
 
 _MAX_FRAME_BYTES = 0xFFFF - 28
 _gid_at = accessor(Gid)
-_number_at = record_accessor(np.dtype([("value", "i8")]))
 
 
 @kernel
@@ -74,7 +67,7 @@ def _is_own(port: Port, hi: int, lo: int) -> bool:
 
 
 @kernel
-def _fate(port: Port, frame: Any, now: int) -> int:
+def _fate(port: Port, frame: Frame, now: int) -> int:
     """Return a frame's ``FATE_*``; for ``FATE_WIRE``, also set ``next_hop``."""
     same_version = ethernet.is_ipv4_gid(frame.src_hi, frame.src_lo) == ethernet.is_ipv4_gid(
         frame.dst_hi, frame.dst_lo
@@ -93,7 +86,7 @@ def _fate(port: Port, frame: Any, now: int) -> int:
 
 
 @kernel
-def _put_message(port: Port, frame: Any, arena: int) -> None:
+def _put_message(port: Port, frame: Frame, arena: Address[bytes]) -> None:
     """Append a message made of new headers and the frame."""
     k = port.wire_count
     header = port.headers + k * HEADER_ROOM_BYTES
@@ -109,7 +102,7 @@ def _put_message(port: Port, frame: Any, arena: int) -> None:
 
 @kernel
 def build_burst(
-    port: Port, frames: Address[Any], arena: int, count: int, loop_room: int, now: int
+    port: Port, frames: Address[Frame], arena: Address[bytes], count: int, loop_room: int, now: int
 ) -> int:
     """Classify frames and build their messages; return the number of frames handled. Stop before a
     loopback frame that exceeds ``loop_room``."""
@@ -123,15 +116,15 @@ def build_burst(
             if looped == loop_room:
                 return i
             looped += 1
-        _number_at(port.fates, i).value = fate
+        words_at(port.fates, count)[i] = fate
         if fate == FATE_WIRE:
-            _number_at(port.wire, port.wire_count).value = i
+            words_at(port.wire, count)[port.wire_count] = i
             _put_message(port, frame, arena)
     return count
 
 
 @kernel
-def aim_inbox(port: Port, arena: int, entries: int, entry_bytes: int) -> None:
+def aim_inbox(port: Port, arena: Address[bytes], entries: int, entry_bytes: int) -> None:
     """Point the receive messages at equal buffers in an arena."""
     for i in range(entries):
         vector = vector_at(message_at(port.inbox, i).vectors, 0)
@@ -142,7 +135,7 @@ def aim_inbox(port: Port, arena: int, entries: int, entry_bytes: int) -> None:
 @kernel
 def read_burst(
     port: Port,
-    frames: Address[Any],
+    frames: Address[Frame],
     arena: Address[bytes],
     received: int,
     entry_bytes: int,

@@ -9,14 +9,14 @@ import numpy as np
 from numba import types
 
 from kvlane.kernels.jit import external, kernel
-from kvlane.kernels.native.rawmem import accessor, bytes_at, record_accessor
+from kvlane.kernels.native.rawmem import accessor, array_accessor, bytes_at
 from kvlane.kernels.native.records import Address, dtype_of, field
 
 
 class Vector:
     """``struct iovec``."""
 
-    base: int
+    base: Address[bytes]
     nbytes: int
 
 
@@ -26,11 +26,11 @@ VECTOR = dtype_of(Vector)
 class Message:
     """``struct mmsghdr``, which begins with a ``struct msghdr``."""
 
-    name: int
+    name: Address[bytes]
     name_bytes: int
     vectors: Address[Vector]
     vector_count: int
-    control: int
+    control: Address[Control]
     control_bytes: int
     result_flags: int = field("i4")
     padding: int = field("i4")
@@ -68,8 +68,8 @@ _PORT_AND_ADDRESS_BYTES = 6
 message_at = accessor(Message)
 vector_at = accessor(Vector)
 control_at = accessor(Control)
-_int_at = record_accessor(np.dtype([("value", "i4")]))
-_short_at = record_accessor(np.dtype([("value", "u2")]))
+_ints_at = array_accessor(np.dtype(np.int32))
+_shorts_at = array_accessor(np.dtype(np.uint16))
 
 _sendmsg = external("sendmsg", types.int64(types.int32, types.int64, types.int32))
 _recvmsg = external("recvmsg", types.int64(types.int32, types.int64, types.int32))
@@ -81,30 +81,30 @@ _errno_location = external("__errno_location", types.int64())
 
 
 @kernel
-def send_message(fd: int, message: int) -> int:
+def send_message(fd: int, message: Address[Message]) -> int:
     """Send a MESSAGE; return 0 or the errno."""
     if _sendmsg(int(fd), int(message), 0) >= 0:
         return 0
-    return int(_int_at(_errno_location(), 0).value)
+    return int(_ints_at(Address(_errno_location()), 1)[0])
 
 
 @kernel
-def receive_message(fd: int, message: int) -> int:
+def receive_message(fd: int, message: Address[Message]) -> int:
     """Receive into a MESSAGE; return the datagram's full length even if TRUNCATED, or -1."""
     return int(_recvmsg(int(fd), int(message), TRUNCATED))
 
 
 @kernel
-def send_messages(fd: int, messages: int, count: int) -> int:
+def send_messages(fd: int, messages: Address[Message], count: int) -> int:
     """Send MESSAGEs until one fails; return the count sent, or -errno if the first fails."""
     sent = int(_sendmmsg(int(fd), int(messages), int(count), 0))
     if sent > 0:
         return sent
-    return -int(_int_at(_errno_location(), 0).value)
+    return -int(_ints_at(Address(_errno_location()), 1)[0])
 
 
 @kernel
-def receive_messages(fd: int, messages: int, count: int) -> int:
+def receive_messages(fd: int, messages: Address[Message], count: int) -> int:
     """Receive into MESSAGEs; return the count, or -1. ``received`` gets each full length."""
     return int(_recvmmsg(int(fd), int(messages), int(count), TRUNCATED, 0))
 
@@ -112,7 +112,7 @@ def receive_messages(fd: int, messages: int, count: int) -> int:
 @kernel
 def put_name(name: Address[bytes], number: int) -> None:
     """Write a socket (as in ``_addressing_kernels``) as ``struct sockaddr_in``."""
-    _short_at(name, 0).value = _AF_INET
+    _shorts_at(name, 1)[0] = _AF_INET
     data = bytes_at(name + _PORT_AT, _PORT_AND_ADDRESS_BYTES)
     data[0] = number >> 8 & 0xFF
     data[1] = number & 0xFF
@@ -149,11 +149,11 @@ def put_control_short(
     """Write a control message with an unsigned 16-bit number."""
     put_control_int(controls, index, level, kind, 0)
     control_at(controls, index).nbytes = CONTROL_HEADER_BYTES + 2
-    _short_at(controls + index * CONTROL_BYTES + CONTROL_HEADER_BYTES, 0).value = value
+    _shorts_at(controls + index * CONTROL_BYTES + CONTROL_HEADER_BYTES, 1)[0] = value
 
 
 @kernel
-def control_byte(controls: Address[bytes], index: int) -> int:
+def control_byte(controls: Address[Control], index: int) -> int:
     """Return the value of a one-byte control message."""
     data = bytes_at(controls + index * CONTROL_BYTES + CONTROL_HEADER_BYTES, 1)
     value: int = np.int64(data[0])

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import socket
-from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
 
 from emulator.link import _socket_kernels as sockets
-from emulator.wire.frames import frame_at
+from emulator.wire.frames import Frame, frame_at
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.rawmem import accessor
-from kvlane.kernels.native.records import Address, Function, dtype_of, field
+from kvlane.kernels.native.records import Address, Function, Records, dtype_of, field
 
 MAX_PAYLOAD_BYTES = 65507
 """UDP payload of the largest IPv4 packet; also the most that one call may carry."""
@@ -23,6 +25,8 @@ IP_TOS = int(socket.IP_TOS)
 
 
 class UdpPort:
+    """State of one UDP link."""
+
     fd: int
     rule: int  # MAPPED or VIRTUAL
     gid_hi: int  # this end's GID
@@ -40,11 +44,11 @@ class UdpPort:
     refusing_peer: int  # the last socket for which Linux refused segments
     tell_of_refusal: Address[Function]  # the callback (errno, peer) for the first refusal
     group: Address[Group]
-    outward: Address[sockets.Message]  # MAX_MESSAGES of MESSAGE
-    outward_parts: Address[sockets.Vector]  # one PART per message
+    outward: Address[sockets.Message]  # MAX_MESSAGES of them
+    outward_parts: Address[Part]  # one per message
     inward: Address[sockets.Message]
-    inward_parts: Address[sockets.Vector]
-    inbox_arena: int  # arena that the inward messages point at, or 0
+    inward_parts: Address[Part]
+    inbox_arena: Address[bytes]  # arena that the inward messages point at, or 0
     inbox_entries: int
     inbox_entry_bytes: int
 
@@ -58,9 +62,9 @@ MAX_CONTROLS = 2
 class Part:
     """The vector, address and control data that a MESSAGE points to."""
 
-    vector: Any = field(sockets.VECTOR)
-    name: Any = field(("u1", (sockets.NAME_BYTES,)))
-    controls: Any = field((sockets.CONTROL, (MAX_CONTROLS,)))
+    vector: sockets.Vector = field(sockets.VECTOR)
+    name: NDArray[np.uint8] = field(("u1", (sockets.NAME_BYTES,)))
+    controls: Records[sockets.Control] = field((sockets.CONTROL, (MAX_CONTROLS,)))
 
 
 PART = dtype_of(Part)
@@ -91,19 +95,19 @@ group_at = accessor(Group)
 @kernel
 def aim(
     message_address: Address[sockets.Message],
-    part: Address[sockets.Vector],
-    base: int,
+    part: Address[Part],
+    base: Address[bytes],
     nbytes: int,
     controls: int,
 ) -> sockets.Message:
     """Point a MESSAGE at its PART and at the bytes at ``base``; return the message."""
-    vector = sockets.vector_at(part, 0)
+    vector = sockets.vector_at(Address(part), 0)
     vector.base = base
     vector.nbytes = nbytes
     message = sockets.message_at(message_address, 0)
     message.name = part + NAME_AT
     message.name_bytes = sockets.NAME_BYTES
-    message.vectors = part
+    message.vectors = Address(part)
     message.vector_count = 1
     message.control = part + CONTROLS_AT
     message.control_bytes = controls * sockets.CONTROL_BYTES
@@ -112,7 +116,7 @@ def aim(
 
 
 @kernel
-def _follows(frames: Address[Any], index: int) -> bool:
+def _follows(frames: Address[Frame], index: int) -> bool:
     """Whether a frame directly follows the previous one, with the same peer and TOS."""
     frame = frame_at(frames, index)
     before = frame_at(frames, index - 1)
@@ -127,7 +131,7 @@ def _follows(frames: Address[Any], index: int) -> bool:
 
 @kernel
 def cut_group(
-    frames: Address[Any], first: int, count: int, max_segments: int, group: Group
+    frames: Address[Frame], first: int, count: int, max_segments: int, group: Group
 ) -> None:
     """Put the longest sendable run from ``first`` in ``group``; only its last may be shorter."""
     opening = frame_at(frames, first)

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
 
 from emulator.link import _socket_kernels as sockets
 from emulator.link import _udp_kernels as udp
 from emulator.link._addressing_kernels import endpoint_of
-from emulator.wire.frames import FRAME, burst_at, frame_at
+from emulator.wire.frames import FRAME, BurstRecord, Frame, burst_at, frame_at
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.calls import exported
 from kvlane.kernels.native.records import Address
@@ -46,7 +44,7 @@ def segment_bytes_and_tos(
 def describe(
     port: udp.UdpPort,
     name: Address[bytes],
-    frames: Address[Any],
+    frames: Address[Frame],
     free: int,
     start: int,
     nbytes: int,
@@ -78,7 +76,7 @@ def describe(
 
 
 @kernel
-def _aim_inbox(port: udp.UdpPort, arena: int, entries: int, entry_bytes: int) -> None:
+def _aim_inbox(port: udp.UdpPort, arena: Address[bytes], entries: int, entry_bytes: int) -> None:
     """Point the messages at equal buffers in an arena, unless the last call already did."""
     if (port.inbox_arena, port.inbox_entries, port.inbox_entry_bytes) == (
         arena,
@@ -96,7 +94,7 @@ def _aim_inbox(port: udp.UdpPort, arena: int, entries: int, entry_bytes: int) ->
 
 
 @kernel
-def _take_message(port: udp.UdpPort, index: int, frames: Address[Any], entry_bytes: int) -> int:
+def _take_message(port: udp.UdpPort, index: int, frames: Address[Frame], entry_bytes: int) -> int:
     """Describe a message's frame and reset the message; return 1, or 0 if it holds no frame."""
     message = sockets.message_at(port.inward, index)
     part = port.inward_parts + index * udp.PART_BYTES
@@ -115,7 +113,7 @@ def _take_message(port: udp.UdpPort, index: int, frames: Address[Any], entry_byt
 
 
 @kernel
-def receive_frames(port: udp.UdpPort, burst: Any) -> int:
+def receive_frames(port: udp.UdpPort, burst: BurstRecord) -> int:
     """Fill a burst with one ``recvmmsg``, so junk cannot stall the caller; return the count."""
     entry_bytes = min(ENTRY_BYTES, burst.arena_bytes)
     if entry_bytes == 0:
@@ -139,7 +137,7 @@ def _has_room(free_frames: int, free_bytes: int, is_first: bool) -> bool:
 
 
 @kernel
-def _receive_coalesced(port: udp.UdpPort, burst: Any) -> int:
+def _receive_coalesced(port: udp.UdpPort, burst: BurstRecord) -> int:
     """Read until the socket is empty or the burst is nearly full; return the frame count.
 
     The number of reads is bounded, so junk cannot stall the caller, which holds the NIC's lock.
@@ -172,7 +170,7 @@ def _receive_coalesced(port: udp.UdpPort, burst: Any) -> int:
 
 
 @kernel
-def receive_burst(address: Address[udp.UdpPort], burst_address: Address[Any]) -> int:
+def receive_burst(address: Address[udp.UdpPort], burst_address: Address[BurstRecord]) -> int:
     """Fill a burst from the UDP_PORT at ``address``; return the frame count."""
     port = udp.udp_port_at(address, 0)
     burst = burst_at(burst_address, 0)
@@ -183,7 +181,9 @@ def receive_burst(address: Address[udp.UdpPort], burst_address: Address[Any]) ->
     return int(burst.count)
 
 
-def _receive(port: Address[udp.UdpPort], burst: Address[Any], _now: int, _third: int) -> int:
+def _receive(
+    port: Address[udp.UdpPort], burst: Address[BurstRecord], _now: int, _third: int
+) -> int:
     return receive_burst(port, burst)
 
 

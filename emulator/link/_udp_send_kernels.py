@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import errno
-from typing import Any
 
 from emulator.link import _socket_kernels as sockets
 from emulator.link import _udp_kernels as udp
 from emulator.link._addressing_kernels import NO_SOCKET, socket_of
-from emulator.wire.frames import burst_at, frame_at
+from emulator.wire.frames import BurstRecord, Frame, burst_at, frame_at
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.calls import call, exported
 from kvlane.kernels.native.records import Address
@@ -29,7 +28,9 @@ def lose(port: udp.UdpPort, frames: int, code: int, nbytes: int, peer: int) -> N
 
 
 @kernel
-def _put_frame(port: udp.UdpPort, index: int, peer: int, frame: Any, arena: int) -> None:
+def _put_frame(
+    port: udp.UdpPort, index: int, peer: int, frame: Frame, arena: Address[bytes]
+) -> None:
     """Make message ``index`` of the outbox carry a frame. The socket's own type of service is 0."""
     part = port.outward_parts + index * udp.PART_BYTES
     sockets.put_name(part + udp.NAME_AT, peer)
@@ -47,7 +48,7 @@ def _put_frame(port: udp.UdpPort, index: int, peer: int, frame: Any, arena: int)
 
 
 @kernel
-def _fill_outbox(port: udp.UdpPort, burst: Any, first: int, end: int) -> int:
+def _fill_outbox(port: udp.UdpPort, burst: BurstRecord, first: int, end: int) -> int:
     """Put frames from ``first`` on into the outbox until one has no peer; return the count."""
     count = min(end - first, udp.MAX_MESSAGES)
     for index in range(count):
@@ -60,7 +61,7 @@ def _fill_outbox(port: udp.UdpPort, burst: Any, first: int, end: int) -> int:
 
 
 @kernel
-def _send_outbox(port: udp.UdpPort, burst: Any, first: int, count: int) -> int:
+def _send_outbox(port: udp.UdpPort, burst: BurstRecord, first: int, count: int) -> int:
     """Send the outbox, which begins with frame ``first``; return how many are sent or lost."""
     done = 0
     while done < count:
@@ -79,7 +80,9 @@ def _send_outbox(port: udp.UdpPort, burst: Any, first: int, count: int) -> int:
 
 
 @kernel
-def send_frames(port: udp.UdpPort, burst_address: Address[Any], first: int, end: int) -> int:
+def send_frames(
+    port: udp.UdpPort, burst_address: Address[BurstRecord], first: int, end: int
+) -> int:
     """Send frames ``first`` to ``end`` - 1 by ``sendmmsg``; return the next index to send."""
     burst = burst_at(burst_address, 0)
     while first < end:
@@ -96,7 +99,9 @@ def send_frames(port: udp.UdpPort, burst_address: Address[Any], first: int, end:
 
 
 @kernel
-def _send_bytes(port: udp.UdpPort, base: int, nbytes: int, segment_bytes: int, tos: int) -> int:
+def _send_bytes(
+    port: udp.UdpPort, base: Address[bytes], nbytes: int, segment_bytes: int, tos: int
+) -> int:
     """Send to the first PART's peer, unsegmented if ``segment_bytes`` is 0; return the errno."""
     controls = port.outward_parts + udp.CONTROLS_AT
     used = 0
@@ -123,7 +128,7 @@ def _learn_from_refusal(port: udp.UdpPort, code: int, peer: int) -> None:
 
 @kernel
 def _send_refused(
-    port: udp.UdpPort, burst_address: Address[Any], group: udp.Group, peer: int, code: int
+    port: udp.UdpPort, burst_address: Address[BurstRecord], group: udp.Group, peer: int, code: int
 ) -> int:
     """Resend a group that Linux refused to segment; return how many frames are sent or lost. Frames
     above the path's MTU fail both ways, so a loss says nothing about segmenting."""
@@ -136,7 +141,11 @@ def _send_refused(
 
 @kernel
 def _send_group(
-    port: udp.UdpPort, burst_address: Address[Any], arena: int, group: udp.Group, peer: int
+    port: udp.UdpPort,
+    burst_address: Address[BurstRecord],
+    arena: Address[bytes],
+    group: udp.Group,
+    peer: int,
 ) -> int:
     """Send a group, in one call if possible; return how many frames are sent or lost."""
     frames = group.end - group.first
@@ -159,7 +168,7 @@ def _send_group(
 
 
 @kernel
-def send_burst(address: Address[udp.UdpPort], burst_address: Address[Any]) -> int:
+def send_burst(address: Address[udp.UdpPort], burst_address: Address[BurstRecord]) -> int:
     """Send a burst in order until the socket is full; return how many frames are sent or lost."""
     port = udp.udp_port_at(address, 0)
     burst = burst_at(burst_address, 0)
@@ -182,7 +191,9 @@ def send_burst(address: Address[udp.UdpPort], burst_address: Address[Any]) -> in
     return int(count)
 
 
-def _send(port: Address[udp.UdpPort], burst: Address[Any], _second: int, _third: int) -> int:
+def _send(
+    port: Address[udp.UdpPort], burst: Address[BurstRecord], _second: int, _third: int
+) -> int:
     return send_burst(port, burst)
 
 

@@ -5,15 +5,13 @@ All but ``doze`` need the NIC's lock.
 
 from __future__ import annotations
 
-from typing import Any
-
 from emulator.driving.faults import Fault
 from emulator.roce import _queue_kernels as queues
 from emulator.roce._completion_kernels import forget_events
 from emulator.roce._receive_kernels import receive_burst
 from emulator.roce._transmit_kernels import next_deadline, transmit_burst
 from emulator.roce.state import CQ_INDEX_MASK, Nic, cq_at, nic_at, qp_at
-from emulator.wire.frames import FRAME, burst_at
+from emulator.wire.frames import FRAME, BurstRecord, burst_at
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native._clock_kernels import monotonic_ns
 from kvlane.kernels.native._eventfd_kernels import ring, silence
@@ -36,9 +34,9 @@ SCRATCH_WORDS = 8
 class SoftNic:
     """State of a software NIC, with the addresses of its transport engine, link and bursts."""
 
-    engine: Address[Nic]  # the engine's NIC
-    tx: Address[Any]  # the BURST that waits to be sent
-    rx: Address[Any]
+    engine: Address[Nic]
+    tx: Address[BurstRecord]  # the burst that waits to be sent
+    rx: Address[BurstRecord]
     link_context: int  # this and the next three fields come from LinkCalls
     link_send: Address[Function]
     link_receive: Address[Function]

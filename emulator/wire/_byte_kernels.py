@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.rawmem import bytes_at
+from kvlane.kernels.native.records import Address
 
 
 @kernel
-def put_be(address: int, value: int, nbytes: int) -> None:
+def put_be(address: Address[Any], value: int, nbytes: int) -> None:
     """Store the low ``nbytes`` bytes of ``value``, at most 8."""
     out = bytes_at(address, nbytes)
     for i in range(nbytes):
@@ -15,7 +18,7 @@ def put_be(address: int, value: int, nbytes: int) -> None:
 
 
 @kernel
-def get_be(address: int, nbytes: int) -> int:
+def get_be(address: Address[Any], nbytes: int) -> int:
     """Load an unsigned number of at most 7 bytes."""
     data = bytes_at(address, nbytes)
     value = 0
@@ -33,6 +36,6 @@ def signed(high: int, low: int) -> int:
 
 
 @kernel
-def get_be64(address: int) -> int:
+def get_be64(address: Address[Any]) -> int:
     """Load 8 bytes as a signed number, as all 64-bit fields are kept."""
     return signed(get_be(address, 4), get_be(address + 4, 4))

@@ -13,25 +13,28 @@ from typing import Any, NamedTuple, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from kvlane.kernels.native.rawmem import record_accessor
+from kvlane.kernels.native.rawmem import accessor
+from kvlane.kernels.native.records import Address, dtype_of
 
-FRAME = np.dtype(
-    [
-        ("offset", "i8"),  # position of the BTH in the burst's arena
-        ("length", "i8"),  # BTH to ICRC, bytes
-        ("src_hi", "i8"),  # source GID, its upper 8 bytes as a big-endian number
-        ("src_lo", "i8"),
-        ("dst_hi", "i8"),  # destination GID
-        ("dst_lo", "i8"),
-        ("src_port", "i8"),  # UDP
-        ("dst_port", "i8"),
-        ("tos", "i8"),  # IPv4 TOS or IPv6 traffic class, with the ECN bits
-        ("ip_id", "i8"),  # IPv4 identification
-        ("ip_frag", "i8"),  # IPv4 flags and fragment offset, 16 bits; 0x4000 is DF
-        ("flow_label", "i8"),  # IPv6, 20 bits
-    ]
-)
-"""One datagram. GID halves are the 64-bit patterns read as signed integers."""
+
+class Frame:
+    """One datagram. GID halves are the 64-bit patterns read as signed integers."""
+
+    offset: int  # position of the BTH in the burst's arena
+    length: int  # BTH to ICRC, bytes
+    src_hi: int  # source GID, its upper 8 bytes as a big-endian number
+    src_lo: int
+    dst_hi: int  # destination GID
+    dst_lo: int
+    src_port: int  # UDP
+    dst_port: int
+    tos: int  # IPv4 TOS or IPv6 traffic class, with the ECN bits
+    ip_id: int  # IPv4 identification
+    ip_frag: int  # IPv4 flags and fragment offset, 16 bits; 0x4000 is DF
+    flow_label: int  # IPv6, 20 bits
+
+
+FRAME = dtype_of(Frame)
 
 PRIORITIES, PRIORITY_SHIFT = 8, 5
 """A frame's priority is the top three bits of ``tos``: its DSCP divided by 8, as mlx5 maps it."""
@@ -50,19 +53,20 @@ IPV4_MAPPED_LOW = 0xFFFF << 32
 """Upper part of ``dst_lo`` when the GID is an IPv4 address (``::ffff:a.b.c.d``), ``dst_hi`` 0."""
 
 
-BURST = np.dtype(
-    [
-        ("frames", "i8"),  # address of the descriptors
-        ("max_frames", "i8"),
-        ("arena", "i8"),
-        ("arena_bytes", "i8"),
-        ("count", "i8"),  # valid descriptors
-    ]
-)
-"""A burst as kernels see it."""
+class BurstRecord:
+    """A burst as kernels see it."""
 
-burst_at = record_accessor(BURST)
-frame_at = record_accessor(FRAME)
+    frames: Address[Frame]
+    max_frames: int
+    arena: Address[bytes]
+    arena_bytes: int
+    count: int  # valid descriptors
+
+
+BURST = dtype_of(BurstRecord)
+
+burst_at = accessor(BurstRecord)
+frame_at = accessor(Frame)
 
 
 class Burst:
@@ -76,13 +80,12 @@ class Burst:
         self.rows: NDArray[np.void] = self._descriptors.view(f"V{FRAME.itemsize}")
         """The descriptors without their fields, which numpy would copy one by one."""
         self.arena: NDArray[np.uint8] = np.zeros(arena_bytes, np.uint8)
-        self.frames_addr = int(self.frames.ctypes.data)
-        self.arena_addr = int(self.arena.ctypes.data)
+        self.frames_addr: Address[Frame] = Address(self.frames.ctypes.data)
+        self.arena_addr: Address[bytes] = Address(self.arena.ctypes.data)
         self._record = np.zeros(1, BURST)
         self._record[0] = (self.frames_addr, max_frames, self.arena_addr, arena_bytes, 0)
         self._count = self._record["count"]
-        self.address = int(self._record.ctypes.data)
-        """Address of this burst's ``BURST`` record."""
+        self.address: Address[BurstRecord] = Address(self._record.ctypes.data)
 
     @property
     def count(self) -> int:

@@ -18,7 +18,7 @@ from kvlane.capsule import (
     Opcode,
 )
 from kvlane.kernels.jit import kernel
-from kvlane.kernels.native.rawmem import record_accessor, words_at
+from kvlane.kernels.native.rawmem import accessor, words_at
 from kvlane.kernels.native.records import Address
 from kvlane.limits import CAPSULE_VERSION, KEY_BYTES, MAX_CAPSULE_BYTES
 
@@ -39,13 +39,55 @@ def _signed(header: Any) -> np.dtype[Any]:
     )
 
 
-_command_at = record_accessor(_signed(COMMAND_HEADER))
-response_at = record_accessor(_signed(RESPONSE_HEADER))
+class CommandHeader:
+    """The fields of ``COMMAND_HEADER`` that kernels write."""
+
+    magic: int
+    version: int
+    opcode: int
+    flags: int
+    command_id: int
+    key_count: int
+    session: int
+    length: int
+    descriptor_count: int
+    part_offset: int
+
+
+class ResponseHeader:
+    """The fields of ``RESPONSE_HEADER``."""
+
+    magic: int
+    version: int
+    opcode: int
+    status: int
+    command_id: int
+    key_count: int
+    session: int
+    length: int
+    result: int
+    boot_low: int
+    boot_high: int
+
+
+class Descriptor:
+    """The fields of ``DESCRIPTOR``."""
+
+    addr: int  # in the host's memory
+    rkey: int
+    length: int
+    checksum: int
+    reserved: int
+
+
+_command_at = accessor(CommandHeader, _signed(COMMAND_HEADER))
+response_at = accessor(ResponseHeader, _signed(RESPONSE_HEADER))
+descriptor_at = accessor(Descriptor, DESCRIPTOR)
 
 
 @kernel
 def write_header(
-    out: Address[int],
+    out: Address[CommandHeader],
     kind: tuple[int, int, int],
     command_id: int,
     session: int,
@@ -58,7 +100,7 @@ def write_header(
     """
     opcode, flags, part_offset = kind
     length = HEADER_BYTES + key_count * KEY_BYTES + descriptor_count * _DESCRIPTOR_BYTES
-    words_at(out, _HEADER_WORDS)[:] = 0
+    words_at(Address(out), _HEADER_WORDS)[:] = 0
     header = _command_at(out, 0)
     header.magic = COMMAND_MAGIC
     header.version = CAPSULE_VERSION
@@ -84,7 +126,7 @@ def _results_nbytes(opcode: int, count: int) -> int:
 
 
 @kernel
-def is_malformed_response(data: Address[Any], length: int) -> bool:
+def is_malformed_response(data: Address[ResponseHeader], length: int) -> bool:
     """Return True unless the bytes are a whole response of our version."""
     if length < HEADER_BYTES or length > MAX_CAPSULE_BYTES:
         return True

@@ -24,6 +24,6 @@ def ring(event_fd: int, scratch: Address[int]) -> None:
 
 
 @kernel
-def silence(event_fd: int, scratch: int) -> None:
+def silence(event_fd: int, scratch: Address[int]) -> None:
     """Read an eventfd, which resets it."""
     _read(np.int32(event_fd), scratch, EVENT_BYTES)

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
 from numba import types
+from numpy.typing import NDArray
 
 from kvlane.kernels.jit import external, kernel
 from kvlane.kernels.native.atomics import fetch_add, full_fence, load_acquire, store_release
@@ -23,13 +22,13 @@ _ppoll = external("ppoll", types.int32(types.int64, types.uint64, types.int64, t
 
 
 @kernel
-def watch(descriptors: Any, index: int, fd: int) -> None:
+def watch(descriptors: NDArray[np.int64], index: int, fd: int) -> None:
     """Fill entry ``index`` as a ``struct pollfd``. Linux ignores a negative descriptor."""
     descriptors[index] = (fd & 0xFFFFFFFF) | (_POLLIN << 32)
 
 
 @kernel
-def poll_descriptors(descriptors: Any, limit_ns: int) -> int:
+def poll_descriptors(descriptors: NDArray[np.int64], limit_ns: int) -> int:
     """Wait up to ``limit_ns`` for input; return a bit mask of the readable entries."""
     limit = stack_words(2)
     limit[0] = limit_ns // _NS_PER_S
@@ -43,7 +42,7 @@ def poll_descriptors(descriptors: Any, limit_ns: int) -> int:
 
 
 @kernel
-def has_failed(descriptors: Any, index: int) -> bool:
+def has_failed(descriptors: NDArray[np.int64], index: int) -> bool:
     """Return whether the last poll found an error or a hang-up on an entry's descriptor."""
     return bool((descriptors[index] >> _REVENTS_SHIFT) & _FAILURES)
 

@@ -215,7 +215,7 @@ def record_accessor(dtype: np.dtype[Any]) -> Callable[[int, int], Any]:
     return record_at_plain
 
 
-def array_accessor(dtype: np.dtype[Any]) -> Callable[[int, int], Any]:
+def array_accessor(dtype: np.dtype[Any]) -> Callable[[Address[Any], int], Any]:
     """A kernel ``(address, count) -> array`` over memory that holds ``count`` of ``dtype``."""
     size = dtype.itemsize
     if JIT_ENABLED:

@@ -5,7 +5,9 @@ from __future__ import annotations
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.atomics import load_acquire
 from kvlane.kernels.native.calls import call
+from kvlane.kernels.native.records import Address
 from kvlane.transport.verbs.calls import VerbCalls
+from kvlane.transport.verbs.records import RecvWr, SendWr, Wc
 
 
 @kernel
@@ -26,17 +28,17 @@ def progress_compiled(calls: VerbCalls, now: int, forbids_python: int) -> int:
 
 
 @kernel
-def poll_cq(calls: VerbCalls, cq: int, completions: int, count: int) -> int:
+def poll_cq(calls: VerbCalls, cq: int, completions: Address[Wc], count: int) -> int:
     return int(call(calls.poll_cq, calls.context, cq, completions, count))
 
 
 @kernel
-def post_send(calls: VerbCalls, qp: int, requests: int, count: int) -> int:
+def post_send(calls: VerbCalls, qp: int, requests: Address[SendWr], count: int) -> int:
     return int(call(calls.post_send, calls.context, qp, requests, count))
 
 
 @kernel
-def post_recv(calls: VerbCalls, qp: int, requests: int, count: int) -> int:
+def post_recv(calls: VerbCalls, qp: int, requests: Address[RecvWr], count: int) -> int:
     return int(call(calls.post_recv, calls.context, qp, requests, count))
 
 

@@ -24,9 +24,9 @@ class SendWr:
     local_addr: Address[bytes]
     length: int  # bytes
     lkey: int
-    remote_addr: Address[bytes]
+    remote_addr: int  # in the peer's memory
     rkey: int
-    sum_addr: Address[Any]  # a CRC-32 that a READ continues over its bytes, or 0
+    sum_addr: Address[np.uint32]  # a CRC-32 that a READ continues over its bytes, or 0
 
 
 SEND_WR = dtype_of(SendWr)
@@ -36,7 +36,7 @@ class RecvWr:
     """One receive work request with one scatter/gather element."""
 
     wr_id: int
-    local_addr: Address[int]
+    local_addr: Address[bytes]
     length: int
     lkey: int
 
