@@ -6,6 +6,7 @@ from enum import IntEnum
 from types import ModuleType
 
 from kvlane.errors import VerbsError
+from kvlane.kernels.native.records import Address
 from kvlane.transport.verbs.calls import VerbCalls
 
 
@@ -41,7 +42,9 @@ def fault_error(number: int) -> VerbsError:
     return VerbsError(FAULT_TEXTS[Fault(number)])
 
 
-def verb_calls(kernels: ModuleType, context: int, wanted: int, sums_reads: int = 1) -> VerbCalls:
+def verb_calls(
+    kernels: ModuleType, context: int, wanted: Address[int], sums_reads: int = 1
+) -> VerbCalls:
     """Build a device's table from its module of entry kernels."""
     verbs = (kernels.PROGRESS, kernels.POLL_CQ, kernels.POST_SEND, kernels.POST_RECV, kernels.SLEEP)
     progress, poll_cq, post_send, post_recv, sleep = (verb.address for verb in verbs)

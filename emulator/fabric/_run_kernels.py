@@ -28,6 +28,7 @@ from emulator.link.cable import MAX_BODY_BYTES
 from emulator.wire.frames import frame_at
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.rawmem import copy, words_at
+from kvlane.kernels.native.records import Address
 
 _MOST_OFFERED = 1024
 """A NIC that keeps to its credits stays below so many waiting frames."""
@@ -159,7 +160,7 @@ def _host_of(net: Any, frame: Any) -> int:
 
 
 @kernel
-def offer(address: int, index: int, data: int, nbytes: int) -> int:
+def offer(address: int, index: int, data: Address[bytes], nbytes: int) -> int:
     """Queue the whole frames among some bytes of a NIC's cable at its port.
 
     Return how many bytes they have, or -1 if these are no frames.
@@ -190,7 +191,7 @@ def offer(address: int, index: int, data: int, nbytes: int) -> int:
 
 
 @kernel
-def collect(address: int, index: int, out: int, room_bytes: int) -> int:
+def collect(address: int, index: int, out: Address[bytes], room_bytes: int) -> int:
     """Move frames from a receive buffer to the bytes of its NIC's cable; return their length."""
     net, at = network_at(address, 0), 0
     while port_at(net.ports, index).inbox_head != 0 and at + SLOT_BYTES <= room_bytes:

@@ -19,6 +19,7 @@ from emulator.fabric.state import (
 from emulator.wire.frames import PRIORITIES
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.rawmem import words_at
+from kvlane.kernels.native.records import Address
 
 _MASK = (1 << 31) - 1
 _TURNS_OF_A_BYTE = 1024
@@ -87,9 +88,9 @@ def free_packet(net: Any, number: int) -> None:
 
 
 @kernel
-def slot_of(net: Any, number: int) -> int:
+def slot_of(net: Any, number: int) -> Address[Any]:
     """Return the address of a packet's frame."""
-    return int(net.slots + number * SLOT_BYTES)
+    return Address(net.slots + number * SLOT_BYTES)
 
 
 @kernel

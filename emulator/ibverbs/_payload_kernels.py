@@ -151,7 +151,7 @@ def _add_piece(
         vector_at(bridge.ranges, bridge.range_count - 1).length += nbytes
     else:
         place = vector_at(bridge.ranges, bridge.range_count)
-        place.start, place.length = foreign & _ADDRESS_MASK, nbytes
+        place.start, place.length = Address(foreign & _ADDRESS_MASK), nbytes
         bridge.range_count += 1
     bridge.pending_end = foreign + nbytes
     bridge.pending_bytes += nbytes

@@ -5,8 +5,9 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from typing import NamedTuple, Protocol
 
-from emulator.wire.frames import Burst, Link
+from emulator.wire.frames import Burst, BurstRecord, Link
 from kvlane.kernels.native.calls import Callbacks
+from kvlane.kernels.native.records import Address
 
 
 class LinkCalls(NamedTuple):
@@ -62,10 +63,10 @@ def method_calls(link: Link, bursts: tuple[Burst, ...], callbacks: Callbacks) ->
     """Return a table that calls the link's methods. Its functions ignore the context."""
     by_address = {burst.address: burst for burst in bursts}
 
-    def send(_context: int, burst: int, _second: int, _third: int) -> int:
+    def send(_context: int, burst: Address[BurstRecord], _second: int, _third: int) -> int:
         return link.send(by_address[burst])
 
-    def receive(_context: int, burst: int, now: int, _third: int) -> int:
+    def receive(_context: int, burst: Address[BurstRecord], now: int, _third: int) -> int:
         return link.receive(by_address[burst], now)
 
     def next_release(_context: int, now: int, _second: int, _third: int) -> int:

@@ -19,10 +19,20 @@ import numpy as np
 
 from emulator.link import _fault_kernels as kernels
 from emulator.link.calls import CompiledLink, GatedLink, LinkCalls, calls_of, method_calls
-from emulator.wire.frames import FRAME, Burst, Datagram, Link, LinkWrapper, datagrams_of, fill
+from emulator.wire.frames import (
+    FRAME,
+    Burst,
+    BurstRecord,
+    Datagram,
+    Link,
+    LinkWrapper,
+    datagrams_of,
+    fill,
+)
 from kvlane.base.seams import Rng
 from kvlane.errors import ConfigError
 from kvlane.kernels.native.calls import Callbacks
+from kvlane.kernels.native.records import Address
 
 MAX_SPOILT_BYTES = 16
 MAX_TRAILING_BYTES = 16
@@ -321,7 +331,7 @@ class FaultLink(LinkWrapper, GatedLink):
         """Return a table that passes bursts without a fault straight to the link below."""
         by_address = {burst.address: burst for burst in bursts}
 
-        def admit(_context: int, burst: int, _second: int, _third: int) -> int:
+        def admit(_context: int, burst: Address[BurstRecord], _second: int, _third: int) -> int:
             return self._admit(by_address[burst])
 
         below = calls_of(self._link, bursts, callbacks)

@@ -21,6 +21,7 @@ from emulator.link import _psp_kernels as kernels
 from emulator.link._psp_kernels import CLEAR_BYTES, ICV_BYTES, INNER_UDP_AT, SPI_AT
 from kvlane.errors import VerbsError
 from kvlane.kernels.native.calls import PROTOTYPE, Callbacks
+from kvlane.kernels.native.records import Address, Function
 from kvlane.kernels.native.symbols import LIBCRYPTO, library_of
 from kvlane.transport.verbs.records import RecordArray, new_records
 
@@ -31,7 +32,7 @@ _GCRY_AES128, _GCRY_MODE_GCM = 7, 9
 class PacketKey(Protocol):
     """A key that either seals or opens. Its addresses are valid while it lives."""
 
-    function: int
+    function: Address[Function]
     """(handle, packet, source, frame bytes) -> 1 on success. The output follows the packet's clear
     bytes, and the ICV follows the encrypted bytes."""
     handle: int

@@ -26,6 +26,7 @@ from emulator.link.socket_buffer import DEFAULT_BUFFER_BYTES
 from emulator.wire.frames import Burst, Datagram, fill
 from emulator.wire.gid import gid_halves
 from kvlane.base.seams import Clock
+from kvlane.kernels.native.records import NULL
 from kvlane.limits import ROCE_V2_UDP_PORT
 from kvlane.transport.verbs.records import new_records
 
@@ -96,9 +97,9 @@ class RawLink:
 
     def _compile(self) -> None:
         """Compile the kernels now, because a peer could time out if the first frame did it."""
-        raw.build_burst(self._port, 0, 0, 0, 0, 0)
-        raw.aim_inbox(self._port, 0, 0, 0)
-        raw.read_burst(self._port, 0, 0, 0, 0, 0)
+        raw.build_burst(self._port, NULL, NULL, 0, 0, 0)
+        raw.aim_inbox(self._port, NULL, 0, 0)
+        raw.read_burst(self._port, NULL, NULL, 0, 0, 0)
         learn_peer(self._port, *gid_halves(self.gid), 0, 0)  # 0 is no MAC: none is learnt
 
     def next_release(self, now: int) -> int | None:

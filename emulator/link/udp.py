@@ -19,7 +19,14 @@ from ipaddress import AddressValueError, IPv4Address
 from typing import Any
 
 from emulator.link._socket_kernels import MESSAGE
-from emulator.link._udp_kernels import GROUP, MAX_MESSAGES, MAX_PAYLOAD_BYTES, PART, UDP_PORT
+from emulator.link._udp_kernels import (
+    GROUP,
+    MAX_MESSAGES,
+    MAX_PAYLOAD_BYTES,
+    PART,
+    UDP_PORT,
+    UdpPort,
+)
 from emulator.link._udp_receive_kernels import RECEIVE, receive_burst
 from emulator.link._udp_send_kernels import SEND, send_burst
 from emulator.link.addressing import Address, Addressing, MappedAddressing, address_of
@@ -30,6 +37,7 @@ from emulator.wire.frames import Burst
 from emulator.wire.gid import gid_of_halves
 from kvlane.errors import ConfigError
 from kvlane.kernels.native.calls import Callbacks
+from kvlane.kernels.native.records import Address
 from kvlane.limits import ROCE_V2_UDP_PORT
 from kvlane.transport.verbs.records import new_records
 
@@ -75,7 +83,7 @@ class UdpLink(CompiledLink):
         self.receive_window_bytes = granted // TRUESIZE_FACTOR
         self._ports = new_records(UDP_PORT, 1)
         self._port = self._ports[0]
-        self._port_addr = int(self._ports.ctypes.data)
+        self._port_addr: Address[UdpPort] = Address(self._ports.ctypes.data)
         self._port.fd = self._socket.fileno()
         self._port.rule = rule.rule
         self._port.gid_hi, self._port.gid_lo, self._port.udp_port = hi, lo, self.udp_port

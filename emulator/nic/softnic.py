@@ -24,6 +24,7 @@ from emulator.wire.frames import Burst, Link
 from kvlane.base.seams import Clock
 from kvlane.kernels.native._sleep_kernels import add_to_word
 from kvlane.kernels.native.calls import Callbacks
+from kvlane.kernels.native.records import Address
 from kvlane.transport.verbs.calls import VerbCalls
 from kvlane.transport.verbs.device_lock import waking_lock
 from kvlane.transport.verbs.records import RecordArray, new_records
@@ -67,7 +68,7 @@ class SoftNic:
         self._callbacks = Callbacks()
         self._records = new_records(SOFT_NIC, 1)
         self._record = self._records[0]
-        self._address = int(self._records.ctypes.data)
+        self._address: Address[kernels.SoftNic] = Address(self._records.ctypes.data)
         self._fill_in()
         self.lock = waking_lock(self._record)
         self._compile()
@@ -76,7 +77,7 @@ class SoftNic:
     def _compile(self) -> None:
         """Compile now: a fork during compilation would leave the child's compiler locked."""
         record = self._record
-        add_to_word(int(self._wanted.ctypes.data), 0)
+        add_to_word(Address(self._wanted.ctypes.data), 0)
         record.closed = record.sleepers = 1
         kernels.turn(self._address, 0)
         kernels.finish_use(self._address, 0, 0)

@@ -10,10 +10,12 @@ from typing import Any
 
 import numpy as np
 
+from emulator.wire.frames import Frame
 from emulator.wire.icrc import IPV4_HEADER_BYTES, PSEUDO_LRH
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native._crc_shift_kernels import moved_on
 from kvlane.kernels.native.rawmem import crc32, record_accessor
+from kvlane.kernels.native.records import Address
 
 ENTRIES = 64
 """Size of the cache of header terms (see ``frame_icrc``); a power of two."""
@@ -122,7 +124,7 @@ def _network_order(value: int) -> Any:
 
 
 @kernel
-def _put_ipv4(frame: Any, bth: Any, udp_length: int, headers: int) -> int:
+def _put_ipv4(frame: Frame, bth: Any, udp_length: int, headers: Address[bytes]) -> int:
     out = _ipv4_at(headers, 0)
     total = np.int64(udp_length + IPV4_HEADER_BYTES)
     out.version_to_fragment = _network_order(
@@ -140,7 +142,7 @@ def _put_ipv4(frame: Any, bth: Any, udp_length: int, headers: int) -> int:
 
 
 @kernel
-def _put_ipv6(frame: Any, bth: Any, udp_length: int, headers: int) -> int:
+def _put_ipv6(frame: Frame, bth: Any, udp_length: int, headers: Address[bytes]) -> int:
     out = _ipv6_at(headers, 0)
     length = np.int64(udp_length)
     out.version_to_hop_limit = _network_order(_IPV6_WORD_0 | length << 16)
@@ -157,7 +159,9 @@ def _put_ipv6(frame: Any, bth: Any, udp_length: int, headers: int) -> int:
 
 
 @kernel
-def _whole_icrc(frame: Any, bth_address: int, length: int, headers: int) -> int:
+def _whole_icrc(
+    frame: Frame, bth_address: Address[bytes], length: int, headers: Address[bytes]
+) -> int:
     """Compute the ICRC by its definition: the masked headers, then the rest of the packet."""
     bth = _bth_at(bth_address, 0)
     udp_length = length + _ICRC_BYTES + _UDP_BYTES
@@ -170,7 +174,7 @@ def _whole_icrc(frame: Any, bth_address: int, length: int, headers: int) -> int:
 
 
 @kernel
-def _is_for(entry: Any, frame: Any, ports: int, ip_words: int, congestion: int) -> bool:
+def _is_for(entry: Any, frame: Frame, ports: int, ip_words: int, congestion: int) -> bool:
     """Return whether a cache entry matches the frame; the caller compares the length."""
     return bool(
         entry.src_lo == frame.src_lo
@@ -184,7 +188,7 @@ def _is_for(entry: Any, frame: Any, ports: int, ip_words: int, congestion: int) 
 
 
 @kernel
-def frame_icrc(frame: Any, bth_address: int, length: int, work: int) -> int:
+def frame_icrc(frame: Frame, bth_address: Address[bytes], length: int, work: int) -> int:
     """Return the ICRC of a frame, 0 to 2**32 - 1; it is stored little-endian.
 
     ``frame`` is a ``FRAME`` record; its ``offset`` and ``length`` are not read. ``length`` counts
@@ -194,7 +198,9 @@ def frame_icrc(frame: Any, bth_address: int, length: int, work: int) -> int:
 
 
 @kernel
-def icrc_from_sum(frame: Any, bth_address: int, length: int, work: int, plain: int) -> int:
+def icrc_from_sum(
+    frame: Frame, bth_address: Address[bytes], length: int, work: int, plain: int
+) -> int:
     """Return ``frame_icrc``, given the CRC-32 of the unmasked bytes or ``UNKNOWN``.
 
     A CRC is linear, so the ICRC is the CRC of the unmasked bytes XOR a header term that is equal
@@ -225,7 +231,9 @@ def icrc_from_sum(frame: Any, bth_address: int, length: int, work: int, plain: i
 
 
 @kernel
-def continued_sum(crc: int, bth_address: int, header_bytes: int, length: int, work: int) -> int:
+def continued_sum(
+    crc: int, bth_address: Address[bytes], header_bytes: int, length: int, work: int
+) -> int:
     """Continue CRC-32 ``crc`` over the ``length`` payload bytes of the last ``frame_icrc`` frame.
     Where possible, derive it from that frame's CRC instead of reading the payload again."""
     plain = _work_at(work, 0).plain

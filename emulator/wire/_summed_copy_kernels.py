@@ -20,6 +20,7 @@ from kvlane.kernels.jit.origin import host_features
 from kvlane.kernels.jit.target import TARGET
 from kvlane.kernels.native.atomics import prefetch
 from kvlane.kernels.native.rawmem import copy, copy_past_cache, crc32, stack_bytes, words_at
+from kvlane.kernels.native.records import Address
 
 _FOLD_BYTES = 128
 _STRIDE_BYTES = 16 << 10
@@ -100,7 +101,9 @@ _folding: Any = intrinsic(_symbol_address) if JIT_ENABLED else lambda: FOLDING.c
 
 
 @kernel
-def _by_turns(crc: int, destination: int, source: int, length: int, past_cache: bool) -> int:
+def _by_turns(
+    crc: int, destination: Address[bytes], source: Address[bytes], length: int, past_cache: bool
+) -> int:
     buffer = stack_bytes(_STRIDE_BYTES)
     for done in range(0, length, _STRIDE_BYTES):
         nbytes = min(_STRIDE_BYTES, length - done)
@@ -115,7 +118,9 @@ def _by_turns(crc: int, destination: int, source: int, length: int, past_cache: 
 
 
 @kernel
-def copy_and_sum(crc: int, destination: int, source: int, length: int, past_cache: bool) -> int:
+def copy_and_sum(
+    crc: int, destination: Address[bytes], source: Address[bytes], length: int, past_cache: bool
+) -> int:
     """Copy between ranges that do not overlap, and return ``crc`` continued over the bytes.
 
     With ``past_cache``, other threads see the bytes only after ``full_fence``.

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import numpy as np
 from numpy.typing import NDArray
 
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.rawmem import bytes_at, words_at
+from kvlane.kernels.native.records import Address
 
 Words = NDArray[np.int64]
 
@@ -31,7 +34,7 @@ def count_finite(addresses: Words, spans: Words) -> int:
 
 
 @kernel
-def _is_finite(address: int, span: Words) -> bool:
+def _is_finite(address: Address[Any], span: Words) -> bool:
     mask, pattern, low = np.uint64(span[MASK]), np.uint64(span[PATTERN]), np.uint64(span[LOW_BITS])
     words = words_at(address, span[RUN_BYTES] // _WORD_BYTES)
     rest = bytes_at(address + len(words) * _WORD_BYTES, span[RUN_BYTES] % _WORD_BYTES)

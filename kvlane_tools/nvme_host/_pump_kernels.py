@@ -6,15 +6,17 @@ from kvlane.kernels.jit import kernel
 from kvlane.kernels.native._clock_kernels import monotonic_ns
 from kvlane.kernels.native._scheduling_kernels import wait_a_turn
 from kvlane.kernels.native.rawmem import keep, stack_words
+from kvlane.kernels.native.records import Address
 from kvlane.transport.verbs import _call_kernels as verbs
 from kvlane.transport.verbs.calls import FAULT, VerbCalls
+from kvlane.transport.verbs.records import Wc
 
 IDLE = -2
 _TURN_NS = 300_000
 
 
 @kernel
-def pump(calls: VerbCalls, cq: int, completions: int, most: int, spin_ns: int) -> int:
+def pump(calls: VerbCalls, cq: int, completions: Address[Wc], most: int, spin_ns: int) -> int:
     """Drive the device for one turn at most; return the number of completions as soon as there are
     some, ``IDLE`` after ``spin_ns`` without work, or ``FAULT``."""
     clock = stack_words(2)

@@ -5,11 +5,14 @@ Kernels take the address of one HIERARCHY record; passing a dozen arrays would d
 
 from __future__ import annotations
 
+from typing import Any
+
 import numpy as np
 from numpy.typing import NDArray
 
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.rawmem import array_accessor, record_accessor
+from kvlane.kernels.native.records import Address
 
 MAX_TIERS = 4
 NONE = -1
@@ -105,7 +108,7 @@ _BLOCK_BYTES = BLOCK.itemsize
 
 
 @kernel
-def slots_of(blocks: int, block: int) -> NDArray[np.int32]:
+def slots_of(blocks: Address[Any], block: int) -> NDArray[np.int32]:
     """Return a block's slot in each tier."""
     slots: NDArray[np.int32] = small_at(blocks + block * _BLOCK_BYTES + _SLOTS_OFFSET, MAX_TIERS)
     return slots

@@ -9,6 +9,7 @@ from numpy.typing import NDArray
 
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.rawmem import copy
+from kvlane.kernels.native.records import Address
 from kvlane_tools.planning._hierarchy_kernels import learn_chain, serve
 from kvlane_tools.planning._prefetch_kernels import PrefetchState, advance, follow, hear
 from kvlane_tools.planning._tier_state_kernels import (
@@ -78,8 +79,12 @@ def _close(state: int, windows: Windows, window: int) -> None:
         totals = totals_at(hierarchy.totals, 0)
         totals.present, totals.orphaned = count_orphans(state)
     row_bytes = hierarchy.tier_count * _COUNTS_BYTES
-    copy(int(windows.counts.ctypes.data) + window * row_bytes, hierarchy.counts, row_bytes)
-    copy(int(windows.totals.ctypes.data) + window * _TOTALS_BYTES, hierarchy.totals, _TOTALS_BYTES)
+    copy(Address(windows.counts.ctypes.data) + window * row_bytes, hierarchy.counts, row_bytes)
+    copy(
+        Address(windows.totals.ctypes.data) + window * _TOTALS_BYTES,
+        hierarchy.totals,
+        _TOTALS_BYTES,
+    )
 
 
 @kernel

@@ -20,6 +20,7 @@ from kvlane.kernels.native._clock_kernels import monotonic_ns
 from kvlane.kernels.native._sleep_kernels import poll_descriptors
 from kvlane.kernels.native.atomics import load_acquire
 from kvlane.kernels.native.rawmem import record_accessor
+from kvlane.kernels.native.records import Address
 
 SEGMENT_BYTES = 4116
 """A WRITE MIDDLE of 4 KiB: BTH, payload, ICRC."""
@@ -60,7 +61,9 @@ blast_end_at = record_accessor(BLAST_END)
 
 
 @kernel
-def _prepare(message_address: int, vector_address: int, base: int, nbytes: int) -> Any:
+def _prepare(
+    message_address: Address[Any], vector_address: Address[Any], base: Address[bytes], nbytes: int
+) -> Any:
     """Fill in a message with one vector, for a connected socket."""
     vector = vector_at(vector_address, 0)
     vector.base = base
@@ -72,7 +75,7 @@ def _prepare(message_address: int, vector_address: int, base: int, nbytes: int) 
 
 
 @kernel
-def _take_credit(address: int, end: Any) -> bool:
+def _take_credit(address: Address[Any], end: Any) -> bool:
     """Read one credit, if there is any."""
     credit = address + _CREDIT_AT
     _prepare(address + _CREDIT_MESSAGE_AT, address + _CREDIT_VECTOR_AT, credit, CREDIT_BYTES)
@@ -83,7 +86,7 @@ def _take_credit(address: int, end: Any) -> bool:
 
 
 @kernel
-def _give_credit(address: int, end: Any) -> None:
+def _give_credit(address: Address[Any], end: Any) -> None:
     """Tell the sender how many bytes of this turn have arrived."""
     end.credit = end.moved
     credit = address + _CREDIT_AT
@@ -92,7 +95,7 @@ def _give_credit(address: int, end: Any) -> None:
 
 
 @kernel
-def _send_call(address: int, end: Any, limit: int) -> bool:
+def _send_call(address: Address[Any], end: Any, limit: int) -> bool:
     """Send up to ``limit`` bytes in one call; return False if the socket is full."""
     nbytes = min(limit, CALL_BYTES, end.memory_bytes - end.position)
     _prepare(address + _MESSAGE_AT, address + _VECTOR_AT, end.memory + end.position, nbytes)
@@ -106,7 +109,9 @@ def _send_call(address: int, end: Any, limit: int) -> bool:
 
 
 @kernel
-def send_blast(address: int, descriptors: Any, total: int, window: int, limit_ns: int) -> int:
+def send_blast(
+    address: Address[Any], descriptors: Any, total: int, window: int, limit_ns: int
+) -> int:
     """Send ``total`` bytes and wait for their confirmation; return DONE or TIMED_OUT.
 
     An idle end sleeps at once. Spinning first was no faster when each end had its own core, and up
@@ -134,7 +139,7 @@ def send_blast(address: int, descriptors: Any, total: int, window: int, limit_ns
 
 
 @kernel
-def _receive_call(address: int, end: Any) -> int:
+def _receive_call(address: Address[Any], end: Any) -> int:
     """Read once; return the byte count, TOO_LONG, or -1 if the socket is empty."""
     if end.position + LONGEST_READ_BYTES > end.memory_bytes:
         end.position = 0
@@ -152,7 +157,7 @@ def _receive_call(address: int, end: Any) -> int:
 
 @kernel
 def receive_blast(
-    address: int, descriptors: Any, total: int, credit_every: int, limit_ns: int
+    address: Address[Any], descriptors: Any, total: int, credit_every: int, limit_ns: int
 ) -> int:
     """Receive ``total`` bytes; return DONE, TIMED_OUT, or TOO_LONG for a foreign datagram."""
     end = blast_end_at(address, 0)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import numpy as np
 
 from kvlane.kernels.jit import kernel
@@ -9,6 +11,7 @@ from kvlane.kernels.native._clock_kernels import SCRATCH_WORDS, monotonic_ns
 from kvlane.kernels.native.atomics import store_release
 from kvlane.kernels.native.calls import call, exported
 from kvlane.kernels.native.rawmem import record_accessor
+from kvlane.kernels.native.records import Address
 from kvlane.transport.verbs.calls import PostResult
 from kvlane.transport.verbs.records import SEND_WR, WC
 
@@ -52,7 +55,7 @@ _completion_at = record_accessor(WC)
 
 
 @kernel
-def _note(log: int, kind: int, opcode: int, begin_ns: int, end_ns: int) -> None:
+def _note(log: Address[Any], kind: int, opcode: int, begin_ns: int, end_ns: int) -> None:
     head = _log_at(log, 0)
     if head.count >= head.capacity:
         return
@@ -64,12 +67,12 @@ def _note(log: int, kind: int, opcode: int, begin_ns: int, end_ns: int) -> None:
     store_release(log, head.count + 1)
 
 
-def _progress(context: int, now: int, _second: int, _third: int) -> int:
+def _progress(context: Address[Any], now: int, _second: int, _third: int) -> int:
     stamped = _stamped_at(context, 0)
     return int(call(stamped.progress, stamped.context, now, 0, 0))
 
 
-def _poll_cq(context: int, handle: int, out: int, count: int) -> int:
+def _poll_cq(context: Address[Any], handle: int, out: int, count: int) -> int:
     stamped = _stamped_at(context, 0)
     begin_ns = monotonic_ns(context + _CLOCK_AT)
     came = int(call(stamped.poll_cq, stamped.context, handle, out, count))
@@ -81,7 +84,7 @@ def _poll_cq(context: int, handle: int, out: int, count: int) -> int:
     return came
 
 
-def _post_send(context: int, handle: int, requests: int, count: int) -> int:
+def _post_send(context: Address[Any], handle: int, requests: int, count: int) -> int:
     stamped = _stamped_at(context, 0)
     begin_ns = monotonic_ns(context + _CLOCK_AT)
     result = int(call(stamped.post_send, stamped.context, handle, requests, count))
@@ -93,12 +96,12 @@ def _post_send(context: int, handle: int, requests: int, count: int) -> int:
     return result
 
 
-def _post_recv(context: int, handle: int, requests: int, count: int) -> int:
+def _post_recv(context: Address[Any], handle: int, requests: int, count: int) -> int:
     stamped = _stamped_at(context, 0)
     return int(call(stamped.post_recv, stamped.context, handle, requests, count))
 
 
-def _sleep(context: int, timeout_ns: int, wake_fd: int, patient: int) -> int:
+def _sleep(context: Address[Any], timeout_ns: int, wake_fd: int, patient: int) -> int:
     stamped = _stamped_at(context, 0)
     return int(call(stamped.sleep, stamped.context, timeout_ns, wake_fd, patient))
 

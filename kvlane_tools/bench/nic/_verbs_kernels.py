@@ -7,13 +7,20 @@ from typing import Any
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native._clock_kernels import monotonic_ns
 from kvlane.kernels.native.rawmem import stack_words
+from kvlane.kernels.native.records import Address
 from kvlane.transport.verbs import _call_kernels as verbs
 from kvlane.transport.verbs.calls import VerbCalls
 
 
 @kernel
 def keep_busy(
-    calls: VerbCalls, qp: int, cq: int, requests: int, completions: Any, sends: bool, until_ns: int
+    calls: VerbCalls,
+    qp: int,
+    cq: int,
+    requests: Address[Any],
+    completions: Any,
+    sends: bool,
+    until_ns: int,
 ) -> int:
     """Post a request for each completion until time is up; return the successful completions."""
     clock = stack_words(2)

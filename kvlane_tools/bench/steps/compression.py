@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 from dpu_agent.tiers.ssd.block_codec import BlockCodec
 from kvlane.errors import KvlaneError
 from kvlane.kernels.native.rawmem import copy, crc32
+from kvlane.kernels.native.records import Address
 from kvlane_tools.bench.report import Report, summarise
 from kvlane_tools.bench.rounds import Measure, Progress, alternate, cpu_seconds_per_gb
 from kvlane_tools.bench.steps.kv_blocks import kv_block
@@ -116,8 +117,8 @@ def _core_gbps(work: Callable[[], int]) -> float:
     return 1 / cpu_seconds_per_gb(work)
 
 
-def _address(block: _Block) -> int:
-    return int(block.ctypes.data)
+def _address(block: _Block) -> Address[bytes]:
+    return Address(block.ctypes.data)
 
 
 def run(rounds: int, progress: Progress, turn_blocks: int = TURN_BLOCKS) -> Report:

@@ -21,6 +21,7 @@ from dpu_agent.segments.requests import Completion, ItemStatus, Read, Record
 from dpu_agent.segments.segment_log import SegmentLog
 from kvlane.errors import KvlaneError
 from kvlane.kernels.native.rawmem import crc32
+from kvlane.kernels.native.records import Address
 from kvlane.limits import KEY_BYTES
 from kvlane_tools.bench.peers.fio import FIO, Fio
 from kvlane_tools.bench.peers.interface import PeerUnavailableError
@@ -58,7 +59,7 @@ class LogTurns:
         self._memory = memory
         base = int(memory.ctypes.data)
         self._rows = [base + row * MIB for row in range(DEPTH)]
-        self._checksums = [crc32(0, row, MIB) for row in self._rows]
+        self._checksums = [crc32(0, Address(row), MIB) for row in self._rows]
         self._next_key = 0
         self.locations: list[int] = []
 
@@ -94,7 +95,7 @@ class LogTurns:
             return rate_gbps(lambda: self._turn(start, lambda _: None))
         finally:
             # The reads overwrote the rows, so the next appends need new checksums.
-            self._checksums = [crc32(0, row, MIB) for row in self._rows]
+            self._checksums = [crc32(0, Address(row), MIB) for row in self._rows]
 
     def _turn(self, start: Callable[[int, int], int], keep: Callable[[int], None]) -> int:
         """Transfer all blocks with ``DEPTH`` in flight; return the byte count."""

@@ -34,6 +34,7 @@ from dpu_agent.tiers.ssd.cold_tier import ColdTier
 from dpu_agent.tiers.ssd.found_blocks import found_in
 from kvlane.errors import KvlaneError
 from kvlane.kernels.native.rawmem import crc32
+from kvlane.kernels.native.records import Address
 from kvlane.limits import KEY_BYTES
 from kvlane_tools.bench.report import Goal, Report, summarise
 from kvlane_tools.bench.rounds import Progress, alternate, per_second
@@ -135,7 +136,7 @@ def _fill(log: SegmentLog, blocks: int) -> None:
     memory = np.frombuffer(aligned_buffer(_BATCH * BLOCK_BYTES), np.uint8)
     memory[:] = random_bytes(len(memory))
     addresses = [int(memory.ctypes.data) + row * BLOCK_BYTES for row in range(_BATCH)]
-    sums = [crc32(0, address, BLOCK_BYTES) for address in addresses]
+    sums = [crc32(0, Address(address), BLOCK_BYTES) for address in addresses]
     for first in range(0, blocks, _BATCH):
         records = [
             Record(key.to_bytes(KEY_BYTES, "little"), address, BLOCK_BYTES, checksum)

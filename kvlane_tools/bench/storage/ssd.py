@@ -18,6 +18,7 @@ import numpy as np
 import host_driver
 from kvlane.errors import KvlaneError
 from kvlane.kernels.native.rawmem import crc32
+from kvlane.kernels.native.records import Address
 from kvlane_tools.bench import workload
 from kvlane_tools.bench.data_path.idle import cpu_seconds
 from kvlane_tools.bench.features.flooder import MAX_CALLERS, Flooder
@@ -105,7 +106,7 @@ def _retrieves(scene: _Scene, label: str, rounds: int, progress: Progress) -> Re
 
     def checksums() -> int:
         for _ in batches:
-            crc32(0, host.rows.ctypes.data, host.rows.nbytes)
+            crc32(0, Address(host.rows.ctypes.data), host.rows.nbytes)
         return size.stored_bytes
 
     sides: dict[str, Measure] = {

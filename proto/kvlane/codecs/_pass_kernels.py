@@ -27,6 +27,7 @@ from kvlane.codecs.number_formats import (
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.jit.target import TARGET
 from kvlane.kernels.native.rawmem import array_accessor, copy, stack_bytes
+from kvlane.kernels.native.records import Address
 
 _NUMBERS = {work: number for number, work in enumerate(PASSES)}
 _FIRST_ENCODE, _FIRST_DECODE = map([work.action for work in PASSES].index, (ENCODE, DECODE))
@@ -58,7 +59,9 @@ def _emit_peaks(emit: VectorEmitter, work: TensorPass, args: Any, row: Any) -> N
         raise_peaks(chain(row, mul=2, add=peaks), emit.least(builder.load(least)))
 
 
-def _emit_vector(emit: VectorEmitter, work: TensorPass, given: Any, scales: Any, to: Any) -> None:
+def _emit_vector(
+    emit: VectorEmitter, work: TensorPass, given: Any, scales: Address[Any], to: Any
+) -> None:
     """Emit the code that encodes or decodes one vector, and stores it."""
     element, code, encodes = ELEMENTS[work.dtype], CODES[work.algorithm], work.action == ENCODE
     convert = emit.encode if encodes else emit.decode
@@ -124,13 +127,27 @@ def _whole_vectors(
 
 
 @kernel
-def _rows(number: int, rows: int, elements: int, codes: int, scales: int, vectors: int) -> None:
+def _rows(
+    number: int,
+    rows: int,
+    elements: Address[Any],
+    codes: Address[Any],
+    scales: Address[Any],
+    vectors: int,
+) -> None:
     """Hold the only copy of the loops."""
     _whole_vectors(number, rows, elements, codes, scales, vectors)
 
 
 @kernel
-def _tail(number: int, elements: int, codes: int, scales: int, count: int, bits: int) -> None:
+def _tail(
+    number: int,
+    elements: Address[Any],
+    codes: Address[Any],
+    scales: Address[Any],
+    count: int,
+    bits: int,
+) -> None:
     """Run a pass over less than a vector, through a copy that is padded with zeros."""
     padded = stack_bytes(_VECTOR_BYTES)
     for at in range(_VECTOR_BYTES):
@@ -151,9 +168,9 @@ def _tail(number: int, elements: int, codes: int, scales: int, count: int, bits:
 @kernel
 def walk(
     number: int,
-    elements: int,
-    codes: int,
-    scales: int,
+    elements: Address[Any],
+    codes: Address[Any],
+    scales: Address[Any],
     count: int,
     width: int,
     bits: int,
@@ -178,10 +195,10 @@ def walk(
 @kernel
 def walk_groups(
     passes: tuple[int, int, int, int],
-    elements: int,
-    codes: int,
-    peaks: int,
-    table: int,
+    elements: Address[Any],
+    codes: Address[Any],
+    peaks: Address[Any],
+    table: Address[Any],
     count: int,
     width: int,
 ) -> None:
