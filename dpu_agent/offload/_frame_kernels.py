@@ -5,10 +5,11 @@ from __future__ import annotations
 from dpu_agent.data.cipher import _recipe_kernels as recipes
 from dpu_agent.data.cipher._recipe_kernels import BODY_AT, NONCE_AT, ORIGIN_AT
 from dpu_agent.data.cipher.cipher_state import MISMATCH, Task, TaskBlock, task_block_at
+from dpu_agent.data.cipher.key_state import ORIGIN_BYTES, SECRET_BYTES, key_at
 from dpu_agent.offload import _codec_kernels as codecs
 from dpu_agent.offload import _gcm_kernels as gcm
 from dpu_agent.offload._keyring_kernels import find_key, is_key_of, take_nonces
-from dpu_agent.offload.thread_state import ORIGIN_BYTES, SECRET_BYTES, Thread, key_at
+from dpu_agent.offload.thread_state import Thread
 from kvlane.codecs.steps import NONCE_BYTES
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.rawmem import bytes_at, copy, crc32

@@ -9,17 +9,9 @@ from numba import types
 from dpu_agent.base._ticket_kernels import enter, leave
 from dpu_agent.data.cipher import _recipe_kernels as recipes
 from dpu_agent.data.cipher.cipher_state import Task, TaskBlock, task_block_at
+from dpu_agent.data.cipher.key_state import ORIGIN_BYTES, SECRET_BYTES, WORKING_KEY, Keyring, key_at
 from dpu_agent.offload._codec_kernels import are_equal
-from dpu_agent.offload.thread_state import (
-    ORIGIN_BYTES,
-    SCRATCH_BYTES,
-    SECRET_BYTES,
-    WORKING_KEY,
-    Keyring,
-    Thread,
-    key_at,
-    keyring_at,
-)
+from dpu_agent.offload.thread_state import SCRATCH_BYTES, Thread, keyring_at
 from kvlane.codecs.steps import TAG_BYTES
 from kvlane.kernels.jit import external, kernel
 from kvlane.kernels.native.rawmem import bytes_at, copy, words_at

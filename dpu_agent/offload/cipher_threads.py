@@ -21,6 +21,7 @@ from dpu_agent.data.cipher.cipher_state import (
     TASK_BLOCK,
     TASK_BLOCKS,
 )
+from dpu_agent.data.cipher.key_state import WORKING_KEY
 from dpu_agent.data.cipher.offloaded import SPARE_WORKSPACES
 from dpu_agent.offload import frames, thread_state
 from dpu_agent.offload._thread_kernels import run_tasks
@@ -113,7 +114,7 @@ class CipherThreads:
         state["ciphers"] = self.address
         state["path"] = self._keep(np.zeros(thread_state.PATH_BYTES, np.uint8))
         state["scratch"] = self._keep(np.zeros(thread_state.SCRATCH_BYTES, np.uint8))
-        state["key"] = self._keep(np.zeros(1, thread_state.WORKING_KEY))
+        state["key"] = self._keep(np.zeros(1, WORKING_KEY))
         for field, value in libraries.fields_of_thread(resources).items():
             state[field] = value
         return int(state.ctypes.data)

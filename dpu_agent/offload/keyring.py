@@ -7,8 +7,9 @@ from typing import Any
 import numpy as np
 
 from dpu_agent.base._ticket_kernels import GATE_WORDS
+from dpu_agent.data.cipher.key_state import KEYRING, WORKING_KEY
 from dpu_agent.offload._keyring_kernels import write_keyring
-from dpu_agent.offload.thread_state import KEYRING, PATH_BYTES, WORKING_KEY
+from dpu_agent.offload.thread_state import PATH_BYTES
 from kvlane.codecs.steps import KEY_BYTES
 
 CIPHERS = tuple(KEY_BYTES)

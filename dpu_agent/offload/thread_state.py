@@ -4,36 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
-import numpy as np
-
-from kvlane.kernels.native.rawmem import accessor, record_accessor
+from dpu_agent.data.cipher.key_state import Keyring
+from kvlane.kernels.native.rawmem import accessor
 from kvlane.kernels.native.records import Address, Function, dtype_of
 
 PATH_BYTES, SCRATCH_BYTES = 4096, 256
-SECRET_BYTES = ORIGIN_BYTES = 32
-"""A frame's *origin* is its data key's id and its salt, which name a working key."""
-
-
-class Keyring:
-    gate: Address[int]  # the lock that guards the rest
-    path: Address[bytes]  # PATH_BYTES with the name of the tenant's key file
-    inode: int  # of that file, when the keys were read
-    modified_ns: int
-    file_bytes: int
-    keys: Address[Any]  # the WORKING_KEY table, which begins with one sealing key for each cipher
-    key_count: int
-
-
-KEYRING = dtype_of(Keyring)
-WORKING_KEY = np.dtype(
-    [
-        ("secret", "u1", SECRET_BYTES),
-        ("origin", "u1", ORIGIN_BYTES),
-        ("secret_bytes", "i8"),  # 0 = there is no key
-        ("nonces", "i8"),  # the last one that a sealing key has used
-        ("left_bytes", "i8"),  # that it may still seal
-    ]
-)
 
 
 class Thread:
@@ -77,5 +52,4 @@ class Thread:
 THREAD = dtype_of(Thread)
 
 keyring_at = accessor(Keyring)
-key_at = record_accessor(WORKING_KEY[["secret_bytes", "nonces", "left_bytes"]])
 thread_at = accessor(Thread)

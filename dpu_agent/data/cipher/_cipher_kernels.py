@@ -29,7 +29,8 @@ from dpu_agent.data.cipher.cipher_state import (
     task_block_at,
 )
 from dpu_agent.data.cipher.pool_state import NO_UNIT
-from dpu_agent.data.fairness._quota_kernels import charge_cipher, quota_at
+from dpu_agent.data.fairness._quota_kernels import charge_cipher
+from dpu_agent.data.fairness.share_state import quota_at
 from dpu_agent.data.state import (
     Command,
     Connection,

@@ -6,8 +6,8 @@ from enum import IntEnum, auto
 
 import numpy as np
 
+from dpu_agent.data.cipher.key_state import Keyring
 from dpu_agent.data.cipher.pool_state import Borrower
-from dpu_agent.offload.thread_state import Keyring
 from kvlane.codecs.steps import KEY_BYTES, NONCE_BYTES
 from kvlane.kernels.native.rawmem import accessor, record_accessor
 from kvlane.kernels.native.records import Address, Function, dtype_of

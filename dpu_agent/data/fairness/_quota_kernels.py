@@ -9,37 +9,10 @@ from __future__ import annotations
 from typing import Any
 
 from dpu_agent.base._ticket_kernels import enter, leave
+from dpu_agent.data.fairness.share_state import Quota
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.rawmem import accessor
-from kvlane.kernels.native.records import Address, dtype_of
 
-
-class Quota:
-    """``gate`` and ``tally`` are addresses. Offload threads raise ``offload_ns``, and lanes
-    ``cipher_ns``. Of their sum, ``billed_ns`` are in ``offload_paid_at``. The oldest waiting command
-    claims the next start, so that no session or lane starves. A claim lapses unless it is renewed,
-    because its session may end."""
-
-    gate: Address[int]
-    max_wait_ns: int
-    tally: Address[int]
-    most_stored: int
-    in_flight: int
-    most_in_flight: int
-    bytes_paid_at: int
-    offload_paid_at: int
-    offload_ns: int
-    cipher_ns: int
-    billed_ns: int
-    claim_arrival: int
-    claim_ends_at: int
-    waited: int
-    refused: int
-    ns_per_byte: float
-    ns_per_offload_ns: float
-
-
-QUOTA = dtype_of(Quota)
 quota_at = accessor(Quota)
 
 START, WAIT, REFUSE = range(3)

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from dpu_agent.data import state
 from dpu_agent.data._posting_kernels import can_post_chunk, post_chunk
-from dpu_agent.data.fairness._turn_kernels import Turn, next_turn, turn_at
+from dpu_agent.data.fairness._turn_kernels import next_turn
+from dpu_agent.data.fairness.share_state import Turn, turn_at
 from dpu_agent.data.state import Serving, connection_at, server_at
 from kvlane.kernels.jit import kernel
 

@@ -9,8 +9,9 @@ from dpu_agent.data import _capsule_kernels as capsules
 from dpu_agent.data._region_kernels import is_inside
 from dpu_agent.data.counting import NOWHERE, Depth
 from dpu_agent.data.fairness import _customer_kernels as customers
-from dpu_agent.data.fairness._quota_kernels import START, Quota, ask, quota_at, settle
+from dpu_agent.data.fairness._quota_kernels import START, ask, settle
 from dpu_agent.data.fairness.customers import table_at
+from dpu_agent.data.fairness.share_state import Quota, quota_at
 from dpu_agent.data.state import REPORT_BATCH, Command, Connection, Server, Serving, report_at
 from dpu_agent.data.tiering._tier_kernels import depths_of
 from kvlane.capsule import CommandStatus, KeyStatus, Opcode

@@ -7,29 +7,9 @@ from __future__ import annotations
 
 from typing import Any
 
+from dpu_agent.data.fairness.share_state import Turn, turn_at
 from kvlane.kernels.jit import kernel
-from kvlane.kernels.native.rawmem import accessor
-from kvlane.kernels.native.records import Address, dtype_of
-
-
-class Turn:
-    """A node. Node 0 is the lane, and a node's ``children`` are consecutive from ``first``.
-    ``chunk_bytes`` is a class's largest chunk and ``posted_at`` the time of its last one. ``session``
-    is a leaf's index among the connections."""
-
-    first: int
-    children: int
-    cursor: int
-    quantum: int
-    deficit: int
-    is_ready: int
-    chunk_bytes: int
-    posted_at: int
-    session: int
-
-
-TURN = dtype_of(Turn)
-turn_at = accessor(Turn)
+from kvlane.kernels.native.records import Address
 
 
 @kernel

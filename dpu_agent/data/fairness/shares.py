@@ -12,11 +12,10 @@ from numpy.typing import NDArray
 from dpu_agent.base._ticket_kernels import GATE_WORDS
 from dpu_agent.cache.tallies import Tallies
 from dpu_agent.data.blocks import Blocks
-from dpu_agent.data.fairness._quota_kernels import QUOTA
-from dpu_agent.data.fairness._turn_kernels import TURN
 from dpu_agent.data.fairness.config import FairnessConfig, TenantQuota
 from dpu_agent.data.fairness.customers import CustomerTerms
 from dpu_agent.data.fairness.key_rules import KeyRules
+from dpu_agent.data.fairness.share_state import QUOTA, TURN
 from dpu_agent.data.fairness.terms import SERVICE_CLASSES, SessionTerms
 from dpu_agent.data.state import CHUNK_BYTES
 
