@@ -27,6 +27,7 @@ from emulator.roce._pacing_kernels import IPV6_FRAMING_BYTES
 from kvlane.base.settings.config import declaration as declared
 from kvlane.base.settings.config import load_mapping, parse_endpoint, setting
 from kvlane.errors import ConfigError
+from kvlane.kernels.native.records import Address
 from kvlane.limits import MAX_LIVE_SWITCH_PORTS
 
 _FRAME_BYTES = MAX_BODY_BYTES + IPV6_FRAMING_BYTES
@@ -117,7 +118,7 @@ class LiveSwitch:
         """Compile now, because a NIC would time out meanwhile."""
         self._network.run(0)
         for kernel in (kernels.offer, kernels.collect):
-            kernel(self._network.address, 0, int(self._moved.ctypes.data), 0)
+            kernel(self._network.address, 0, Address(self._moved.ctypes.data), 0)
 
     def totals(self) -> dict[str, int]:
         """Return the attached NICs, and the drops, XOFFs, marks and storms of all ports."""
@@ -186,7 +187,9 @@ class LiveSwitch:
         taken = 0
         if data and nic.port >= 0:
             held = np.frombuffer(bytes(nic.unread), np.uint8)
-            taken = kernels.offer(self._network.address, nic.port, held.ctypes.data, len(held))
+            taken = kernels.offer(
+                self._network.address, nic.port, Address(held.ctypes.data), len(held)
+            )
         elif data and len(nic.unread) >= HEAD.size:
             taken = HEAD.size if self._greet(nic) else -1
         if not data or taken < 0:
@@ -230,7 +233,7 @@ class LiveSwitch:
     def _collect(self, port: int) -> memoryview:
         address = int(self._moved.ctypes.data)
         return self._moved.data[
-            : kernels.collect(self._network.address, port, address, _MOVED_BYTES)
+            : kernels.collect(self._network.address, port, Address(address), _MOVED_BYTES)
         ]
 
     def _write_all(self) -> None:

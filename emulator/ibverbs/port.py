@@ -32,8 +32,8 @@ from emulator.wire.frames import Burst, Link
 from emulator.wire.gid import gid_halves, gid_ip
 from kvlane.base.system.descriptors import memfd_create
 from kvlane.base.system.processors import keep_apart
+from kvlane.kernels.native import records
 from kvlane.kernels.native.calls import Callbacks
-from kvlane.kernels.native.records import Address
 from kvlane.transport.verbs.enums import QpState
 from kvlane.transport.verbs.records import RecordArray, new_records
 
@@ -84,7 +84,7 @@ class Bridge:
         self._smalls = np.zeros((state.MAX_VECTORS, state.SMALL_BYTES), np.uint8)
         self._window = np.zeros(state.WINDOW_BYTES, np.uint8)
         self._records = new_records(state.BRIDGE, 1)
-        self.address: Address[state.Bridge] = Address(self._records.ctypes.data)
+        self.address: records.Address[state.Bridge] = records.Address(self._records.ctypes.data)
         self.record = record = self._records[0]
         record.contexts, record.cqs = self.contexts.ctypes.data, self.cqs.ctypes.data
         record.queues, record.page = self.queues.ctypes.data, self._page.ctypes.data

@@ -36,8 +36,8 @@ from emulator.link.socket_buffer import DEFAULT_BUFFER_BYTES, TRUESIZE_FACTOR, e
 from emulator.wire.frames import Burst
 from emulator.wire.gid import gid_of_halves
 from kvlane.errors import ConfigError
+from kvlane.kernels.native import records
 from kvlane.kernels.native.calls import Callbacks
-from kvlane.kernels.native.records import Address
 from kvlane.limits import ROCE_V2_UDP_PORT
 from kvlane.transport.verbs.records import new_records
 
@@ -83,7 +83,7 @@ class UdpLink(CompiledLink):
         self.receive_window_bytes = granted // TRUESIZE_FACTOR
         self._ports = new_records(UDP_PORT, 1)
         self._port = self._ports[0]
-        self._port_addr: Address[UdpPort] = Address(self._ports.ctypes.data)
+        self._port_addr: records.Address[UdpPort] = records.Address(self._ports.ctypes.data)
         self._port.fd = self._socket.fileno()
         self._port.rule = rule.rule
         self._port.gid_hi, self._port.gid_lo, self._port.udp_port = hi, lo, self.udp_port

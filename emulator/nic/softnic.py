@@ -143,7 +143,7 @@ class SoftNic:
     @property
     def calls(self) -> VerbCalls:
         """The compiled verbs. Their handles are queue pair and completion queue numbers."""
-        return verb_calls(kernels, self._address, int(self._record.wanted), _LEAST_SUMMED_BYTES)
+        return verb_calls(kernels, self._address, Address(self._record.wanted), _LEAST_SUMMED_BYTES)
 
     def take_fault(self) -> BaseException | None:
         """Return and clear the error of a failed function in ``calls``."""

@@ -188,7 +188,7 @@ def _is_for(entry: Any, frame: Frame, ports: int, ip_words: int, congestion: int
 
 
 @kernel
-def frame_icrc(frame: Frame, bth_address: Address[bytes], length: int, work: int) -> int:
+def frame_icrc(frame: Frame, bth_address: Address[bytes], length: int, work: Address[Any]) -> int:
     """Return the ICRC of a frame, 0 to 2**32 - 1; it is stored little-endian.
 
     ``frame`` is a ``FRAME`` record; its ``offset`` and ``length`` are not read. ``length`` counts
@@ -199,7 +199,7 @@ def frame_icrc(frame: Frame, bth_address: Address[bytes], length: int, work: int
 
 @kernel
 def icrc_from_sum(
-    frame: Frame, bth_address: Address[bytes], length: int, work: int, plain: int
+    frame: Frame, bth_address: Address[bytes], length: int, work: Address[Any], plain: int
 ) -> int:
     """Return ``frame_icrc``, given the CRC-32 of the unmasked bytes or ``UNKNOWN``.
 
@@ -232,7 +232,7 @@ def icrc_from_sum(
 
 @kernel
 def continued_sum(
-    crc: int, bth_address: Address[bytes], header_bytes: int, length: int, work: int
+    crc: int, bth_address: Address[bytes], header_bytes: int, length: int, work: Address[Any]
 ) -> int:
     """Continue CRC-32 ``crc`` over the ``length`` payload bytes of the last ``frame_icrc`` frame.
     Where possible, derive it from that frame's CRC instead of reading the payload again."""

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import struct
 from itertools import starmap
+from typing import Any
 
 import numpy as np
 
 from kvlane.errors import VerbsError
 from kvlane.kernels.native.calls import PROTOTYPE
+from kvlane.kernels.native.records import Address
 from kvlane.transport.verbs.calls import FAULT
 from kvlane.transport.verbs.protocols import CompletionQueue, Device, QueuePair
 from kvlane.transport.verbs.records import RECV_WR, SEND_WR, WC
@@ -30,7 +32,7 @@ class Pump:
         self._post_send = PROTOTYPE(self._calls.post_send)
         self._post_recv = PROTOTYPE(self._calls.post_recv)
         self._rows = np.zeros(_BATCH, WC)
-        self._address = int(self._rows.ctypes.data)
+        self._address: Address[Any] = Address(self._rows.ctypes.data)
         self.turn(0)  # loads the kernel
 
     def turn(self, spin_ns: int) -> list[Row] | None:

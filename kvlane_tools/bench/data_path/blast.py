@@ -22,6 +22,7 @@ from emulator.link._udp_kernels import IPPROTO_UDP, UDP_GRO, UDP_SEGMENT
 from emulator.link.socket_buffer import DEFAULT_BUFFER_BYTES, enlarge_buffers
 from kvlane.errors import KvlaneError
 from kvlane.kernels.native._sleep_kernels import watch
+from kvlane.kernels.native.records import Address
 from kvlane.transport.verbs.records import new_records
 from kvlane_tools.bench.data_path import _blast_kernels as kernels
 from kvlane_tools.bench.data_path._blast_kernels import BLAST_END, DONE, SEGMENT_BYTES, TIMED_OUT
@@ -46,7 +47,7 @@ class _BlastEnd:
         enlarge_buffers(self.socket, DEFAULT_BUFFER_BYTES)
         self._memory = random_bytes(max(memory_bytes, kernels.LONGEST_READ_BYTES))
         self._record = new_records(BLAST_END, 1)
-        self._address = int(self._record.ctypes.data)
+        self._address: Address[Any] = Address(self._record.ctypes.data)
         self._record.fd = self.socket.fileno()
         self._record.memory = self._memory.ctypes.data
         self._record.memory_bytes = self._memory.nbytes

@@ -59,9 +59,7 @@ def _emit_peaks(emit: VectorEmitter, work: TensorPass, args: Any, row: Any) -> N
         raise_peaks(chain(row, mul=2, add=peaks), emit.least(builder.load(least)))
 
 
-def _emit_vector(
-    emit: VectorEmitter, work: TensorPass, given: Any, scales: Address[Any], to: Any
-) -> None:
+def _emit_vector(emit: VectorEmitter, work: TensorPass, given: Any, scales: Any, to: Any) -> None:
     """Emit the code that encodes or decodes one vector, and stores it."""
     element, code, encodes = ELEMENTS[work.dtype], CODES[work.algorithm], work.action == ENCODE
     convert = emit.encode if encodes else emit.decode
@@ -127,27 +125,13 @@ def _whole_vectors(
 
 
 @kernel
-def _rows(
-    number: int,
-    rows: int,
-    elements: Address[Any],
-    codes: Address[Any],
-    scales: Address[Any],
-    vectors: int,
-) -> None:
+def _rows(number: int, rows: int, elements: int, codes: int, scales: int, vectors: int) -> None:
     """Hold the only copy of the loops."""
     _whole_vectors(number, rows, elements, codes, scales, vectors)
 
 
 @kernel
-def _tail(
-    number: int,
-    elements: Address[Any],
-    codes: Address[Any],
-    scales: Address[Any],
-    count: int,
-    bits: int,
-) -> None:
+def _tail(number: int, elements: int, codes: int, scales: int, count: int, bits: int) -> None:
     """Run a pass over less than a vector, through a copy that is padded with zeros."""
     padded = stack_bytes(_VECTOR_BYTES)
     for at in range(_VECTOR_BYTES):
@@ -155,22 +139,22 @@ def _tail(
     address: Any = np.int64(padded.ctypes.data)
     code_bytes = (count * bits + 7) // 8
     if number >= _FIRST_DECODE:
-        copy(address, codes, code_bytes)
+        copy(address, Address(codes), code_bytes)
     else:
-        copy(address, elements, 2 * count)
+        copy(address, Address(elements), 2 * count)
     _rows(number, 1, address, address, scales, 1)
     if number >= _FIRST_DECODE:
-        copy(elements, address, 2 * count)
+        copy(Address(elements), address, 2 * count)
     elif number >= _FIRST_ENCODE:
-        copy(codes, address, code_bytes)
+        copy(Address(codes), address, code_bytes)
 
 
 @kernel
 def walk(
     number: int,
-    elements: Address[Any],
-    codes: Address[Any],
-    scales: Address[Any],
+    elements: int,
+    codes: int,
+    scales: int,
     count: int,
     width: int,
     bits: int,
@@ -195,10 +179,10 @@ def walk(
 @kernel
 def walk_groups(
     passes: tuple[int, int, int, int],
-    elements: Address[Any],
-    codes: Address[Any],
-    peaks: Address[Any],
-    table: Address[Any],
+    elements: int,
+    codes: int,
+    peaks: int,
+    table: int,
     count: int,
     width: int,
 ) -> None:
@@ -212,15 +196,15 @@ def walk_groups(
     rows = min(max(_ELEMENTS_AT_ONCE // width, 1), _GROUPS_AT_ONCE)
     while count > 0:
         part = min(rows * width, count)
-        found = _halves_at(peaks, (part + width - 1) // width)
+        found = _halves_at(Address(peaks), (part + width - 1) // width)
         for row in range(len(found)):
             found[row] = 0
         walk(find, elements, codes, peaks, part, width, bits, np.int64(2))
         for row in range(len(found)):
             if scale_bytes == 2:
-                _halves_at(scales_at, rows)[row] = _halves_at(table, 1 << 15)[found[row]]
+                _halves_at(scales_at, rows)[row] = _halves_at(Address(table), 1 << 15)[found[row]]
             else:
-                _singles_at(scales_at, rows)[row] = _singles_at(table, 1 << 15)[found[row]]
+                _singles_at(scales_at, rows)[row] = _singles_at(Address(table), 1 << 15)[found[row]]
         walk(encode, elements, codes, scales_at, part, width, bits, scale_bytes)
         count, elements, peaks = count - part, elements + 2 * part, peaks + 2 * rows
         codes += rows * ((width * bits + 7) // 8)
