@@ -25,7 +25,8 @@ from dpu_agent.data.cipher.cipher_state import ciphers_at
 from dpu_agent.data.command_states import IS_MOVING
 from dpu_agent.data.counting import TenantWord, Words
 from dpu_agent.data.fairness._customer_kernels import end_of_run, owner_of_key
-from dpu_agent.data.fairness._quota_kernels import quota_at, settle
+from dpu_agent.data.fairness._quota_kernels import settle
+from dpu_agent.data.fairness.share_state import quota_at
 from dpu_agent.data.remote._query_kernels import leave_query
 from dpu_agent.data.remote._want_kernels import (
     answers_want,

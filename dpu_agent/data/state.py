@@ -11,15 +11,14 @@ from typing import Any, NamedTuple
 
 from dpu_agent.cache._room_kernels import StoreArrays
 from dpu_agent.data.cipher.cipher_state import Ciphers
-from dpu_agent.data.fairness._quota_kernels import Quota
-from dpu_agent.data.fairness._turn_kernels import Turn
+from dpu_agent.data.cipher.key_state import Keyring
 from dpu_agent.data.fairness.customers import Table
+from dpu_agent.data.fairness.share_state import Quota, Turn
 from dpu_agent.data.remote.queries import Query
 from dpu_agent.data.remote.wants import Bell, Board, Route, Want
 from dpu_agent.data.sampling.rings import Ring
 from dpu_agent.data.tiering.room_state import RoomClient, Ticket
 from dpu_agent.data.tiering.ssd_state import Reader
-from dpu_agent.offload.thread_state import Keyring
 from kvlane.capsule import HEADER_BYTES, KEY_RESULT
 from kvlane.kernels.jit import by_reference
 from kvlane.kernels.native.rawmem import accessor
