@@ -6,6 +6,7 @@ The loop calls its optional parts by address, so an agent without them does not 
 from __future__ import annotations
 
 import ctypes
+from collections.abc import Callable
 from typing import Any
 
 import numba
@@ -20,6 +21,7 @@ from dpu_agent.cache.policy.base import PolicyCalls
 from dpu_agent.data.state import Serving
 from kvlane.kernels.jit import JIT_ENABLED
 from kvlane.kernels.jit.references import as_passed
+from kvlane.kernels.native.records import NULL, Address
 from kvlane.transport.verbs.calls import VerbCalls
 
 
@@ -28,7 +30,7 @@ def _serving_type() -> Any:
     tables = new_index(1, 0), new_slot_table(1), new_ledger(1, 1, 1, 1)
     store = StoreArrays(*tables, policy, 0, False, 0, np.empty(0, np.uint16))
     calls = VerbCalls._make([0] * len(VerbCalls._fields))
-    return as_passed(numba.typeof(Serving(store, store, store, calls, 0, 0, 0)))
+    return as_passed(numba.typeof(Serving(store, store, store, calls, NULL, NULL, 0)))
 
 
 def _address_of(_typing_context: Any, kind: Any) -> Any:
@@ -47,9 +49,11 @@ def _serving_at(_typing_context: Any, _address: Any) -> Any:
     return kind(types.int64), codegen
 
 
-address_of: Any = intrinsic(_address_of) if JIT_ENABLED else id
+address_of: Callable[[Serving], Address[Serving]] = (
+    intrinsic(_address_of) if JIT_ENABLED else lambda serving: Address(id(serving))
+)
 """Return an address for a ``Serving``, which is valid until the calling kernel returns."""
-serving_at: Any = (
+serving_at: Callable[[Address[Serving]], Serving] = (
     intrinsic(_serving_at)
     if JIT_ENABLED
     else lambda address: ctypes.cast(address, ctypes.py_object).value

@@ -9,18 +9,15 @@ from __future__ import annotations
 from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 
+from dpu_agent.data.counting import Words
 from dpu_agent.data.state import Command, Connection
 from kvlane import capsule
 from kvlane.capsule import HEADER_BYTES, CommandStatus, KeyStatus, Mark, Opcode
+from kvlane.kernels._header_kernels import Descriptor, descriptor_at
 from kvlane.kernels.jit import kernel
-from kvlane.kernels.native.rawmem import (
-    bytes_at,
-    copy,
-    record_accessor,
-    table_accessor,
-    words_at,
-)
+from kvlane.kernels.native.rawmem import bytes_at, copy, table_accessor, words_at
 from kvlane.kernels.native.records import Address, Records, dtype_of, field
 from kvlane.limits import CAPSULE_VERSION, KEY_BYTES, MAX_CAPSULE_BYTES, MAX_KEYS_PER_CAPSULE
 
@@ -45,7 +42,6 @@ _DESCRIPTOR_BYTES = capsule.DESCRIPTOR.itemsize
 _OPCODES = tuple(map(int, Opcode))
 _PART = int(capsule.CommandFlags.PART)
 _results_at = table_accessor(Result)
-_descriptor_at = record_accessor(capsule.DESCRIPTOR)
 
 
 def offsets(dtype: Any, names: str) -> list[int]:
@@ -63,34 +59,37 @@ assert capsule.KEY_RESULT.itemsize == RESULT_BYTES
 
 
 @kernel
-def keys_of(command: Command) -> Any:
+def keys_of(command: Command) -> Words:
     """Return the keys as the store takes them, with shape (n, 4)."""
     count = command.key_count
-    return words_at(command.capsule + HEADER_BYTES, count * KEY_WORDS).reshape((count, KEY_WORDS))
+    words: Words = words_at(command.capsule + HEADER_BYTES, count * KEY_WORDS)
+    return words.reshape((count, KEY_WORDS))
 
 
 @kernel
-def descriptor_of(command: Command, position: int) -> Any:
+def descriptor_of(command: Command, position: int) -> Descriptor:
     """Return the descriptor of one key of a STORE or RETRIEVE."""
-    return _descriptor_at(command.capsule + HEADER_BYTES + command.key_count * KEY_BYTES, position)
+    return descriptor_at(command.capsule + HEADER_BYTES + command.key_count * KEY_BYTES, position)
 
 
 @kernel
 def results_of(command: Command) -> Records[Result]:
-    """Return the RESULT records in the response of a STORE or RETRIEVE."""
+    """Return the results in the response of a STORE or RETRIEVE."""
     return _results_at(command.response + HEADER_BYTES, command.key_count)
 
 
 @kernel
-def statuses_of(command: Command) -> Any:
+def statuses_of(command: Command) -> NDArray[np.uint8]:
     """Return the status bytes in the response of an EXIST or DELETE."""
-    return bytes_at(command.response + HEADER_BYTES, command.key_count)
+    statuses: NDArray[np.uint8] = bytes_at(command.response + HEADER_BYTES, command.key_count)
+    return statuses
 
 
 @kernel
-def slots_of(command: Command) -> Any:
+def slots_of(command: Command) -> Words:
     """Return the reserved or pinned slot of each key, or -1."""
-    return words_at(command.slots, command.key_count)
+    slots: Words = words_at(command.slots, command.key_count)
+    return slots
 
 
 @kernel
@@ -105,7 +104,7 @@ def read_command(connection: Connection, command: Command) -> int:
     if command.capsule_bytes < HEADER_BYTES:
         command.opcode = command.command_id = command.key_count = 0
         return CommandStatus.BAD_LENGTH.value
-    words = words_at(command.capsule, _HEADER_WORDS)
+    words = words_at(Address(command.capsule), _HEADER_WORDS)
     first, second, session, fourth = int(words[0]), int(words[1]), int(words[2]), int(words[3])
     command.opcode = opcode = (first >> 40) & 0xFF
     command.command_flags = flags = (first >> 48) & 0xFFFF
@@ -140,7 +139,7 @@ def mark_of(command: Command) -> int:
     """Return the ``Mark`` of a MATCH or a check, and 0 for other commands."""
     if command.opcode != Opcode.MATCH.value and command.is_check == 0:
         return 0
-    return int(words_at(command.capsule, _HEADER_WORDS)[4] & 0xFFFFFFFF)
+    return int(words_at(Address(command.capsule), _HEADER_WORDS)[4] & 0xFFFFFFFF)
 
 
 @kernel
@@ -158,7 +157,7 @@ def is_chain_hint(command: Command) -> bool:
 @kernel
 def patience_ns_of(command: Command) -> int:
     """Return the time for which a STORE may wait for room or a writer, or 0 if it names none."""
-    return int(words_at(command.capsule, _HEADER_WORDS)[4] & 0xFFFFFFFF) * 1_000_000
+    return int(words_at(Address(command.capsule), _HEADER_WORDS)[4] & 0xFFFFFFFF) * 1_000_000
 
 
 @kernel
@@ -166,7 +165,7 @@ def count_succeeded(command: Command) -> int:
     """Count the keys of a STORE or RETRIEVE that are OK or EXISTS."""
     results, count = results_of(command), 0
     for i in range(len(results)):
-        if results[i]["status"] in SUCCEEDED:
+        if results[i].status in SUCCEEDED:
             count += 1
     return count
 
@@ -191,10 +190,10 @@ def _finish_results(command: Command) -> tuple[int, int, int]:
 
 @kernel
 def write_response(command: Command, session: int, boot_id: Address[bytes]) -> None:
-    """Write the header in front of the results. ``boot_id`` is the address of 16 bytes."""
+    """Write the header in front of the results. ``boot_id`` has 16 bytes."""
     count, nbytes, result = _finish_results(command)
     command.response_bytes = HEADER_BYTES + nbytes
-    words = words_at(command.response, _HEADER_WORDS)
+    words = words_at(Address(command.response), _HEADER_WORDS)
     words[0] = capsule.RESPONSE_MAGIC | CAPSULE_VERSION << 32
     words[0] |= command.opcode << 40 | command.status << 48
     words[1] = command.command_id | count << 32

@@ -1,16 +1,15 @@
 """Run the state table of ``command_states``. Only ``advance`` changes a command's state.
 
-``reported`` is the address of one ``KeyStatus`` per key, as the cluster or the lower tiers report
-them at the end of a wait. It is 0 when there is no report.
+``reported`` has one ``KeyStatus`` per key, as the cluster or the lower tiers report them at the end
+of a wait. It is NULL when there is no report.
 """
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
 
 from dpu_agent.cache import _shared_store_kernels as store_kernels
+from dpu_agent.cache._store_kernels import Statuses
 from dpu_agent.data import _capsule_kernels as capsules
 from dpu_agent.data import _pin_kernels as pins
 from dpu_agent.data import _transfer_kernels as transfers
@@ -23,7 +22,7 @@ from dpu_agent.data.cipher.cipher_state import CipherCall
 from dpu_agent.data.command_states import IS_IN_FLIGHT, MAX_ACTIONS, NOTHING, TABLE, CommandState
 from dpu_agent.data.command_states import CommandAction as Action
 from dpu_agent.data.command_states import CommandInput as Input
-from dpu_agent.data.counting import NOWHERE, Depth, TenantWord
+from dpu_agent.data.counting import NOWHERE, Depth, TenantWord, Words
 from dpu_agent.data.fairness import _customer_kernels as customers
 from dpu_agent.data.fairness import _terms_kernels as terms
 from dpu_agent.data.fairness._period_kernels import bind_to_present
@@ -329,7 +328,7 @@ def _mark_volatile(serving: Serving, command: Command) -> None:
 
 
 @kernel
-def _elsewhere(server: Server, keys: Any, first: int, reported: Address[bytes]) -> Any:
+def _elsewhere(server: Server, keys: Words, first: int, reported: Address[bytes]) -> Statuses:
     """Return each key's status on other members, from a search or from the directory."""
     statuses = np.full(len(keys), _NOT_FOUND, np.uint8)
     if reported != 0:

@@ -6,8 +6,6 @@ its response.
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
 
 from dpu_agent.data import counting
@@ -49,7 +47,7 @@ def note_answer(server: Server, index: int, command: Command) -> None:
 
 
 @kernel
-def count_latency(row: Any, latest: Any, latency_ns: int) -> None:
+def count_latency(row: counting.Words, latest: counting.Words, latency_ns: int) -> None:
     """Count one command in its row. ``latest`` holds the previous command's latency."""
     row[class_of(latency_ns)] += 1
     row[counting.SUM_NS] += latency_ns

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
 
 from dpu_agent.cache import _shared_store_kernels as store_kernels
 from dpu_agent.cache._demotion_kernels import hold
 from dpu_agent.cache._room_kernels import StoreArrays
-from dpu_agent.cache._store_kernels import NO_SPACE
+from dpu_agent.cache._store_kernels import NO_SPACE, Statuses
 from dpu_agent.cache._use_kernels import pin_chain
 from dpu_agent.data._capsule_kernels import WHOLE, descriptor_of, results_of, slots_of
 from dpu_agent.data._counting_kernels import count_for_tenant
@@ -51,7 +49,7 @@ def count_keys(connection: Connection, command: Command, depth: int, count: int)
 
 
 @kernel
-def _is_frame(server: Server, store: StoreArrays, slot: int, key: Any) -> bool:
+def _is_frame(server: Server, store: StoreArrays, slot: int, key: Words) -> bool:
     """Return whether a pinned block has passed a pipeline; see ``frame_mark``."""
     address, length = block_in(server, store, slot)
     if not server.offloads or length < MARK_BYTES:
@@ -60,7 +58,7 @@ def _is_frame(server: Server, store: StoreArrays, slot: int, key: Any) -> bool:
         if call(server.pool_copier, server.staging, address, MARK_BYTES, 0) < 0:
             return True  # the offload server reads again, and reports the failure
         address = server.staging
-    mark = words_at(address, 2)
+    mark = words_at(Address(address), 2)
     return bool(mark[0] == key[0] ^ MAGIC_LOW and mark[1] == key[1] ^ MAGIC_HIGH)
 
 
@@ -79,7 +77,7 @@ def _pin(serving: Serving, command: Command, positions: Words, now: int) -> int:
     for i in range(len(positions)):
         result, slot = results[positions[i]], slots[i]
         if slot < 0:
-            result["status"] = _NOT_FOUND
+            result.status = _NOT_FOUND
             continue
         found += 1
         stored, generation = np.int64(table[slot]["length"]), np.int64(table[slot]["generation"])
@@ -88,13 +86,13 @@ def _pin(serving: Serving, command: Command, positions: Words, now: int) -> int:
         if _is_frame(server_at(serving.server, 0), store, slot, keys[i]):
             command.has_frames = 1
         elif not fits:
-            result["status"] = KeyStatus.BAD_LENGTH.value
-            result["length"] = stored
+            result.status = KeyStatus.BAD_LENGTH.value
+            result.length = stored
             store_kernels.unpin(store, one(slot), one(generation))
             continue
-        result["length"] = stored if part == WHOLE else buffer
-        result["checksum"] = table[slot]["checksum"]
-        result["generation"] = generation
+        result.length = stored if part == WHOLE else buffer
+        result.checksum = table[slot]["checksum"]
+        result.generation = generation
         held[positions[i]] = slot
     return found
 
@@ -125,15 +123,17 @@ def pin_searched(
 
 
 @kernel
-def _with_room(connection: Connection, command: Command, positions: Words, searched: Any) -> Words:
+def _with_room(
+    connection: Connection, command: Command, positions: Words, searched: Statuses
+) -> Words:
     """Mark the keys that a search has put off, given up or found no room for; return the others."""
     results, count = results_of(command), 0
     for i in range(len(positions)):
         if searched[i] in (tiers.PUT_OFF, NO_SPACE):
-            results[positions[i]]["status"] = searched[i]
+            results[positions[i]].status = searched[i]
             count_keys(connection, command, NOWHERE, int(searched[i] == NO_SPACE))
         elif searched[i] == tiers.GIVEN_UP:
-            results[positions[i]]["status"] = _NOT_FOUND
+            results[positions[i]].status = _NOT_FOUND
             count_keys(connection, command, NOWHERE, 1)
         else:
             positions[count] = positions[i]
@@ -155,9 +155,9 @@ def next_piece(command: Command, now: int) -> bool:
 def _end_unread(serving: Serving, connection: Connection, command: Command, position: int) -> None:
     """A lower tier could not read a block. A member searches for a copy, as for a later piece."""
     if server_at(serving.server, 0).defers:
-        results_of(command)[position]["status"] = tiers.PUT_OFF
+        results_of(command)[position].status = tiers.PUT_OFF
     else:
-        results_of(command)[position]["status"] = _NOT_FOUND
+        results_of(command)[position].status = _NOT_FOUND
         count_keys(connection, command, NOWHERE, 1)
 
 
@@ -174,7 +174,7 @@ def take_refusals(
         if refusals[i] == _NOT_FOUND and command.opcode == Opcode.RETRIEVE.value:
             _end_unread(serving, connection, command, awaited[i])
         elif refusals[i] != _OK:
-            results[awaited[i]]["status"] = refusals[i]
+            results[awaited[i]].status = refusals[i]
             if command.opcode == Opcode.RETRIEVE.value:
                 count_keys(connection, command, NOWHERE, 1)
 
@@ -189,13 +189,13 @@ def pin_arrived(
     statuses = store_kernels.exist(serving.store, keys_at(command, wanted))
     for i in range(len(wanted)):
         if statuses[i] == _OK:
-            wanted[count], results[wanted[i]]["generation"] = wanted[i], 0
+            wanted[count], results[wanted[i]].generation = wanted[i], 0
             count += 1
     mark(command, wanted[:count], _OK)
     found = _pin(serving, command, wanted[:count], now)
     for position in wanted[:count]:
-        if results[position]["status"] == _NOT_FOUND:  # evicted in between
-            results[position]["status"] = tiers.WANTED
+        if results[position].status == _NOT_FOUND:  # evicted in between
+            results[position].status = tiers.WANTED
     count_keys(connection, command, Depth.HOT.value, found)
     return found, len(wanted) - found
 
@@ -211,7 +211,7 @@ def _pin_or_await(
         for i in range(len(missing)):
             if depths[i] != NOWHERE:
                 warm = depths[i] == Depth.WARM.value
-                results[missing[i]]["status"] = tiers.AWAITED_WARM if warm else tiers.AWAITED_COLD
+                results[missing[i]].status = tiers.AWAITED_WARM if warm else tiers.AWAITED_COLD
                 lower += 1
     count_keys(connection, command, Depth.HOT.value, found)
     count_keys(connection, command, NOWHERE, len(inside) - found - lower)
@@ -228,15 +228,15 @@ def pin_promoted(serving: Serving, connection: Connection, command: Command, now
     sources, come, count = np.empty(len(awaited), np.uint8), np.empty(len(awaited), np.int64), 0
     for i in range(len(awaited)):
         if depths[i] == Depth.HOT.value:
-            come[count], sources[count] = awaited[i], results[awaited[i]]["status"]
+            come[count], sources[count] = awaited[i], results[awaited[i]].status
             count += 1
         elif depths[i] == NOWHERE:
             _end_unread(serving, connection, command, awaited[i])
     mark(command, come[:count], _OK)
     _pin(serving, command, come[:count], now)
     for i in range(count):
-        if results[come[i]]["status"] == _NOT_FOUND:  # evicted in between
-            results[come[i]]["status"] = sources[i]
+        if results[come[i]].status == _NOT_FOUND:  # evicted in between
+            results[come[i]].status = sources[i]
         else:
             is_cold = sources[i] == tiers.AWAITED_COLD
             count_keys(connection, command, Depth.COLD.value if is_cold else Depth.WARM.value, 1)
@@ -253,7 +253,7 @@ def unpin(store: StoreArrays, connection: Connection, command: Command) -> None:
     for i in range(len(held)):
         if held[i] >= 0:
             slots[count] = held[i]
-            generations[count] = np.int64(results[i]["generation"])
+            generations[count] = np.int64(results[i].generation)
             positions[count] = i
             count += 1
     held[:] = -1
@@ -263,8 +263,8 @@ def unpin(store: StoreArrays, connection: Connection, command: Command) -> None:
     nbytes = 0
     for i in range(count):
         result = results[positions[i]]
-        nbytes += np.int64(result["length"])
+        nbytes += np.int64(result.length)
         if not unchanged[i]:
-            result["status"] = KeyStatus.ABORTED.value
-            result["length"] = result["checksum"] = result["generation"] = 0
+            result.status = KeyStatus.ABORTED.value
+            result.length = result.checksum = result.generation = 0
     count_for_tenant(connection, TenantWord.RETRIEVED_BYTES.value, nbytes)

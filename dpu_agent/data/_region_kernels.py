@@ -42,11 +42,7 @@ def is_inside(connection: Connection, addr: int, length: int, rkey: int) -> bool
 def _uses(command: Command, rkeys: Words) -> bool:
     slots, results = slots_of(command), results_of(command)
     for i in range(len(slots)):
-        if (
-            command.opcode == Opcode.OFFLOAD.value
-            or slots[i] >= 0
-            or is_awaited(results[i]["status"])
-        ):
+        if command.opcode == Opcode.OFFLOAD.value or slots[i] >= 0 or is_awaited(results[i].status):
             for rkey in rkeys:
                 if np.int64(descriptor_of(command, i).rkey) == rkey:
                     return True

@@ -5,10 +5,11 @@ Every command that arrives gets exactly one response, unless its session ends fi
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 
+from dpu_agent.cache._store_kernels import Statuses
 from dpu_agent.data import state
 from dpu_agent.data._borrow_kernels import address_of
 from dpu_agent.data._capsule_kernels import offsets
@@ -47,6 +48,7 @@ from kvlane.kernels.native._scheduling_kernels import wait_a_turn
 from kvlane.kernels.native.atomics import load_acquire
 from kvlane.kernels.native.calls import call
 from kvlane.kernels.native.rawmem import accessor, keep, words_at
+from kvlane.kernels.native.records import NULL, Address
 from kvlane.limits import MAX_CAPSULE_BYTES
 from kvlane.transport.verbs import _call_kernels as verbs
 from kvlane.transport.verbs.calls import FAULT
@@ -75,7 +77,9 @@ class ResumedCommand(NamedTuple):
 
 
 @kernel
-def resume(serving: Serving, which: ResumedCommand, event: int, statuses: Any, now: int) -> None:
+def resume(
+    serving: Serving, which: ResumedCommand, event: int, statuses: Statuses, now: int
+) -> None:
     """End a command's wait, unless the command is gone. ``statuses`` has one per key, or none."""
     connection = connection_at(serving.connections, which.connection)
     if connection.in_use == 0 or connection.serial != which.serial:
@@ -84,7 +88,7 @@ def resume(serving: Serving, which: ResumedCommand, event: int, statuses: Any, n
     if command.number != which.number:
         return
     reported = np.int64(statuses.ctypes.data) if len(statuses) >= command.key_count else 0
-    advance(serving, connection, command, event, int(reported), now)
+    advance(serving, connection, command, event, Address(reported), now)
     keep(statuses)
     connection.touched = 1
     _post_due(serving, now)
@@ -107,7 +111,7 @@ def _execute_arrived(serving: Serving, connection: state.Connection, now: int) -
         command.buffer, command.arrived_at = entry.buffer, entry.at
         command.capsule = connection.capsules + entry.buffer * MAX_CAPSULE_BYTES
         command.capsule_bytes = entry.length
-        advance(serving, connection, command, CommandInput.ARRIVED.value, 0, now)
+        advance(serving, connection, command, CommandInput.ARRIVED.value, NULL, now)
 
 
 @kernel
@@ -133,7 +137,7 @@ def _take_posted(serving: Serving, connection: state.Connection, kind: int, now:
                 publish(serving, connection, command, entry.end_key, now)
             return
         event = CommandInput.MOVED.value
-    advance(serving, connection, command, event, 0, now)
+    advance(serving, connection, command, event, NULL, now)
 
 
 @kernel
@@ -195,7 +199,7 @@ def _admit_first(serving: Serving, connection: state.Connection, now: int) -> bo
     connection.held_head += 1
     connection.touched, command.admitted_at = 1, now
     event = CommandInput.ADMITTED.value if verdict == START else CommandInput.OVER_QUOTA.value
-    advance(serving, connection, command, event, 0, now)
+    advance(serving, connection, command, event, NULL, now)
     return True
 
 
@@ -226,7 +230,7 @@ def _attend_contested(serving: Serving, now: int) -> None:
         for row in range(connection.row_count if connection.trouble == _NO_TROUBLE else 0):
             command = command_at(connection.commands, row)
             if command.state == waiting and is_wait_over(serving, command, now):
-                advance(serving, connection, command, CommandInput.WRITER_ENDED.value, 0, now)
+                advance(serving, connection, command, CommandInput.WRITER_ENDED.value, NULL, now)
                 connection.touched = 1
             if command.state == waiting:
                 connection.has_contested, server.writers_due_at = 1, now + _CHECK_WRITERS_NS
@@ -256,10 +260,10 @@ def _take_moved(serving: Serving, now: int) -> None:
                 command = command_at(connection.commands, row)
                 if command.has_moved:
                     command.has_moved = 0
-                    advance(serving, connection, command, CommandInput.MOVED.value, 0, now)
+                    advance(serving, connection, command, CommandInput.MOVED.value, NULL, now)
                 if command.has_read:
                     command.has_read = 0
-                    advance(serving, connection, command, CommandInput.TIERS_DONE.value, 0, now)
+                    advance(serving, connection, command, CommandInput.TIERS_DONE.value, NULL, now)
 
 
 @kernel
@@ -279,7 +283,7 @@ def _take_room_turns(serving: Serving, now: int) -> int:
         ticket = ticket_at(address, 0)
         address = ticket.next_turn
         connection = connection_at(serving.connections, ticket.connection)
-        advance(serving, connection, command_at(connection.commands, ticket.row), event, 0, now)
+        advance(serving, connection, command_at(connection.commands, ticket.row), event, NULL, now)
         connection.touched = 1
         client.poll_at = 0  # the next STORE may be the oldest now
         count += 1
@@ -300,7 +304,7 @@ def _take_query(
         if command.opcode == Opcode.RETRIEVE.value:
             server.named_holders = column_address(query, Column.HOLDERS.value)
             event = CommandInput.HOLDER_FOUND.value
-        reported = 0 if server.named_holders else column_address(query, Column.TARGETS.value)
+        reported = NULL if server.named_holders else column_address(query, Column.TARGETS.value)
         advance(serving, connection, command, event, reported, now)
     leave_query(address)
 
@@ -324,7 +328,7 @@ def _attend_wants(serving: Serving, now: int) -> bool:
             if command.query != 0 and not is_running(command.query):
                 _take_query(serving, connection, command, now)
             elif command.want != 0:
-                advance(serving, connection, command, CommandInput.WANT_NEWS.value, 0, now)
+                advance(serving, connection, command, CommandInput.WANT_NEWS.value, NULL, now)
                 connection.touched = 1
     return True
 

@@ -6,8 +6,6 @@ Regions are checked first, so a key with an unregistered range is always BAD_REG
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
 
 from dpu_agent.cache import _shared_store_kernels as store_kernels
@@ -67,13 +65,13 @@ def check_regions(connection: Connection, command: Command) -> Words:
     for i in range(len(results)):
         record, result = descriptor_of(command, i), results[i]
         addr, length = np.int64(record.addr), np.int64(record.length)
-        result["length"] = result["checksum"] = result["generation"] = 0
+        result.length = result.checksum = result.generation = 0
         if is_inside(connection, addr, length, np.int64(record.rkey)):
-            result["status"] = _OK
+            result.status = _OK
             inside[count] = i
             count += 1
         else:
-            result["status"] = KeyStatus.BAD_REGION.value
+            result.status = KeyStatus.BAD_REGION.value
     return inside[:count]
 
 
@@ -84,14 +82,14 @@ def positions_with(command: Command, lowest: int, highest: int) -> Words:
     positions = np.empty(len(results), np.int64)
     count = 0
     for i in range(len(results)):
-        if lowest <= results[i]["status"] <= highest:
+        if lowest <= results[i].status <= highest:
             positions[count] = i
             count += 1
     return positions[:count]
 
 
 @kernel
-def keys_at(command: Command, positions: Words) -> Any:
+def keys_at(command: Command, positions: Words) -> Words:
     keys = keys_of(command)
     if len(positions) == len(keys):
         return keys
@@ -143,7 +141,7 @@ def _reserve_run(
     connection: Connection,
     command: Command,
     positions: Words,
-    keys: Any,
+    keys: Words,
     urgency: int,
 ) -> bool:
     """Reserve slots for keys that have one owner."""
@@ -160,12 +158,12 @@ def _reserve_run(
         spare_blocks(store, keys)
     waits = False
     for i in range(len(positions)):
-        results[positions[i]]["status"] = statuses[i]
+        results[positions[i]].status = statuses[i]
         held[positions[i]] = slots[i]
         if statuses[i] == KeyStatus.BAD_LENGTH.value:
-            results[positions[i]]["length"] = store.block_bytes
+            results[positions[i]].length = store.block_bytes
         if slots[i] < 0 and urgency < AT_ONCE and statuses[i] == NO_SPACE:
-            results[positions[i]]["status"] = tiers.AWAITS_SLOT
+            results[positions[i]].status = tiers.AWAITS_SLOT
             waits = True
     if unfit >= 0:
         fail(connection, Trouble.UNFIT_VICTIM.value, unfit)
@@ -180,7 +178,7 @@ def _new_positions(command: Command) -> Words:
     count = 0
     for i in range(len(results)):
         positions[count] = i
-        count += results[i]["status"] in (_OK, tiers.AWAITS_SLOT)
+        count += results[i].status in (_OK, tiers.AWAITS_SLOT)
     return positions[:count]
 
 
@@ -225,7 +223,7 @@ def reserve_last(serving: Serving, connection: Connection, command: Command) -> 
 def mark(command: Command, positions: Words, status: int) -> None:
     results = results_of(command)
     for position in positions:
-        results[position]["status"] = status
+        results[position].status = status
 
 
 @kernel
@@ -235,9 +233,9 @@ def mark_all(connection: Connection, command: Command, status: int) -> None:
 
 
 @kernel
-def block_in(server: Server, store: StoreArrays, slot: int) -> tuple[int, int]:
+def block_in(server: Server, store: StoreArrays, slot: int) -> tuple[Address[bytes], int]:
     """Return the address and the length of the block in a slot."""
-    return int(server.pool_addr + slot_offset(store, slot)), int(store.table[slot]["length"])
+    return Address(server.pool_addr + slot_offset(store, slot)), int(store.table[slot]["length"])
 
 
 @kernel
@@ -263,23 +261,23 @@ def sum_arrived(server: Server, store: StoreArrays, connection: Connection, post
         if held[i] >= 0:
             address, length = block_in(server, store, held[i])
             end = posted.end_offset if i == posted.end_key else length
-            total = _sum(server, np.int64(results[i]["checksum"]), address + start, end - start)
+            total = _sum(server, np.int64(results[i].checksum), address + start, end - start)
             if total < 0:
                 fail(connection, Trouble.UNREADABLE.value, held[i])
                 return
-            results[i]["checksum"] = total
+            results[i].checksum = total
         start = 0
 
 
 @kernel
-def _mark_rivals(store: StoreArrays, command: Command, arrived: Words, copies: Any) -> None:
+def _mark_rivals(store: StoreArrays, command: Command, arrived: Words, copies: Words) -> None:
     """Mark the blocks that differ from their ``copies`` as EXISTS: a key's first writer wins."""
     results, held = results_of(command), slots_of(command)
     for i in range(len(arrived)):
         result, length = results[arrived[i]], np.int64(store.table[held[arrived[i]]]["length"])
-        differs = copies[i, 1] != length or copies[i, 2] != np.int64(result["checksum"])
-        if copies[i, 0] >= 0 and differs and result["status"] == _OK:
-            result["status"] = KeyStatus.EXISTS.value
+        differs = copies[i, 1] != length or copies[i, 2] != np.int64(result.checksum)
+        if copies[i, 0] >= 0 and differs and result.status == _OK:
+            result.status = KeyStatus.EXISTS.value
 
 
 @kernel
@@ -294,8 +292,8 @@ def _check_arrived(
         if held[i] >= 0:
             arrived[count] = i
             count += 1
-            if compares and results[i]["checksum"] != descriptor_of(command, i).checksum:
-                results[i]["status"] = KeyStatus.CHECKSUM_MISMATCH.value
+            if compares and results[i].checksum != descriptor_of(command, i).checksum:
+                results[i].status = KeyStatus.CHECKSUM_MISMATCH.value
     arrived = arrived[:count]
     # While these keys hold reserved slots, no other copy of them can start to move down.
     if count > 0 and tiers.has_lower_blocks(serving):
@@ -318,19 +316,19 @@ def publish(
     right_count, wrong_count, nbytes = 0, 0, 0
     for i in arrived:
         result = results[i]
-        if result["status"] != _OK:
-            result["checksum"] = 0
-            if result["status"] != KeyStatus.BAD_LENGTH.value:  # whose length is the limit
-                result["length"] = 0
+        if result.status != _OK:
+            result.checksum = 0
+            if result.status != KeyStatus.BAD_LENGTH.value:  # whose length is the limit
+                result.length = 0
             wrong[wrong_count] = held[i]
             wrong_count += 1
         else:
-            result["length"] = store.table[held[i]]["length"]
-            result["generation"] = store.table[held[i]]["generation"]
+            result.length = store.table[held[i]]["length"]
+            result.generation = store.table[held[i]]["generation"]
             right[right_count] = held[i]
-            sums[right_count] = np.int64(result["checksum"])
+            sums[right_count] = np.int64(result.checksum)
             right_count += 1
-            nbytes += np.int64(result["length"])
+            nbytes += np.int64(result.length)
     held[:] = -1
     count_for_tenant(connection, TenantWord.STORED_BYTES.value, nbytes)
     misused = store_kernels.abort(store, wrong[:wrong_count])
@@ -348,8 +346,8 @@ def mark_volatile(serving: Serving, command: Command) -> None:
     """Mark the stored keys without a readable, persistent copy in the files as NOT_PERSISTENT."""
     results, copies = results_of(command), tiers.persistent_copies(serving, keys_of(command))
     for i in range(len(results)):
-        if results[i]["status"] in capsules.SUCCEEDED and copies[i, 0] < 0:
-            results[i]["status"] = KeyStatus.NOT_PERSISTENT.value
+        if results[i].status in capsules.SUCCEEDED and copies[i, 0] < 0:
+            results[i].status = KeyStatus.NOT_PERSISTENT.value
 
 
 @kernel
@@ -358,13 +356,13 @@ def mark_uncopied(command: Command, reported: Address[bytes]) -> None:
     block another member's has replaced as EXISTS."""
     results, stored = results_of(command), 0
     for i in range(len(results)):
-        if results[i]["status"] in capsules.SUCCEEDED:
+        if results[i].status in capsules.SUCCEEDED:
             status = _NOT_FOUND if reported == 0 else bytes_at(reported, len(results))[stored]
             if status == KeyStatus.EXISTS.value:
-                results[i]["status"] = status
-                results[i]["length"] = results[i]["checksum"] = results[i]["generation"] = 0
+                results[i].status = status
+                results[i].length = results[i].checksum = results[i].generation = 0
             elif status != _OK:
-                results[i]["status"] = KeyStatus.NOT_PERSISTENT.value
+                results[i].status = KeyStatus.NOT_PERSISTENT.value
             stored += 1
 
 
@@ -393,7 +391,7 @@ def give_up_transfers(serving: Serving, connection: Connection) -> None:
             if command.opcode == Opcode.STORE.value:
                 store_kernels.abort(serving.store, one(held[i]))
             else:
-                generation = np.int64(results[i]["generation"])
+                generation = np.int64(results[i].generation)
                 store_kernels.unpin(serving.store, one(held[i]), one(generation))
             held[i] = -1
     if connection.route != 0:

@@ -85,6 +85,6 @@ def take_over(serving: Serving, connection: Connection, command: Command, now: i
             absent[count] = position
             count += 1
         else:
-            results_of(command)[position]["status"] = KeyStatus.BAD_REGION.value
+            results_of(command)[position].status = KeyStatus.BAD_REGION.value
     command.admitted_at = now
     return transfers.reserve_keys(serving, connection, command, absent[:count])

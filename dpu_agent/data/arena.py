@@ -8,8 +8,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from kvlane.base.system.anonymous_pages import anonymous_memory
+from kvlane.kernels.native.records import NULL, Address, Function
 
-SEEN = 0
+SEEN: Address[Function] = NULL
 """The ``Arena.copier`` of memory that the processor can address directly."""
 
 
@@ -19,16 +20,16 @@ class Arena:
 
     buffer: NDArray[np.uint8]
     """Gives the address and size. Never read its bytes unless ``copier`` is ``SEEN``."""
-    copier: int = SEEN
-    """Address of a ``kvlane.kernels.native.calls`` function (destination, source, bytes, 0) that
-    copies to and from device memory. A negative result means failure."""
+    copier: Address[Function] = SEEN
+    """A function (destination, source, bytes, 0) that copies to and from device memory. A
+    negative result means failure."""
     owner: object = None
     """An object that must stay alive as long as the buffer."""
 
     @property
-    def address(self) -> int:
+    def address(self) -> Address[bytes]:
         """The address of the first byte."""
-        return int(self.buffer.ctypes.data)
+        return Address(self.buffer.ctypes.data)
 
 
 def plain_arena(nbytes: int) -> Arena:

@@ -22,6 +22,7 @@ from dpu_agent.data.state import RESPONSE_BYTES, SEND_QUEUE_DEPTH, Serving
 from dpu_agent.data.tiering.room_state import TICKET
 from kvlane.capsule import DESCRIPTOR, HEADER_BYTES, KEY_RESULT
 from kvlane.errors import VerbsError
+from kvlane.kernels.native.records import Address
 from kvlane.limits import CREDIT_SLACK, KEY_BYTES, MAX_KEYS_PER_CAPSULE
 from kvlane.transport.verbs.enums import SendFlags
 from kvlane.transport.verbs.records import new_records
@@ -111,7 +112,7 @@ class Connection:
         messages = self._queues.wants
         assert messages is not None
         signed_boot = int(np.uint64(boot).view(np.int64))
-        open_route(server, self._record, signed_boot, messages.addr, messages.lkey)
+        open_route(server, self._record, signed_boot, Address(messages.addr), messages.lkey)
 
     def take_offloaded(self, server: Any, tenant: str) -> Iterator[OffloadedCommand]:
         """Yield the commands that wait for the offload server, oldest first."""

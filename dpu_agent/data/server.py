@@ -50,6 +50,7 @@ from kvlane.errors import (
     VerbsError,
 )
 from kvlane.kernels.native._clock_kernels import SCRATCH_WORDS
+from kvlane.kernels.native.records import Address
 from kvlane.limits import (
     CREDIT_SLACK,
     KEY_BYTES,
@@ -136,8 +137,8 @@ class CapsuleServer:
             warm=tiers[1].arrays,
             cold=tiers[2].arrays,
             calls=device.calls,
-            server=int(self._server.ctypes.data),
-            connections=int(self._connections.ctypes.data),
+            server=Address(self._server.ctypes.data),
+            connections=Address(self._connections.ctypes.data),
             connection_count=max_sessions,
         )
 

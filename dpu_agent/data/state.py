@@ -7,7 +7,7 @@ only count up, and are taken modulo the ring's size when used.
 from __future__ import annotations
 
 from enum import IntEnum
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from dpu_agent.cache._room_kernels import StoreArrays
 from dpu_agent.data.cipher.cipher_state import Ciphers
@@ -75,31 +75,31 @@ not sent, so only a device in this process sees it."""
 
 
 class Server:
+    """One lane: its queues, its counters, and the parts that its loop calls."""
+
     cq: int
-    completions: Address[Wc]  # POLL_BATCH WC
-    requests: Address[SendWr]  # CHUNK_REQUESTS SEND_WR
-    receives: Address[RecvWr]  # RECV_WR, as many as a connection can have
+    completions: Address[Wc]  # POLL_BATCH of them
+    requests: Address[SendWr]  # CHUNK_REQUESTS of them
+    receives: Address[RecvWr]  # as many as a connection can have
     pool_addr: Address[bytes]
     pool_lkey: int
     pool_copier: Address[Function]  # as Arena.copier
-    staging: Address[int]  # STAGING_BYTES, where the pool is memory that the processor cannot see
+    staging: Address[bytes]  # STAGING_BYTES, where the processor cannot see the pool's memory
     boot_id: Address[bytes]
     executed: Address[int]  # a count for each opcode
-    latencies: Address[Any]  # LATENCY_ROWS rows of LATENCY_WORDS words
-    latest: Address[Any]  # LATENCY_ROWS words a connection: latency of its last command
-    answers: Address[Any]  # ANSWER_WORDS a response: those posted in this turn of the loop
+    latencies: Address[int]  # LATENCY_ROWS rows of LATENCY_WORDS words
+    latest: Address[int]  # LATENCY_ROWS words a connection: latency of its last command
+    answers: Address[int]  # ANSWER_WORDS a response: those posted in this turn of the loop
     answer_count: int
     clock: Address[int]  # scratch of the clock
-    awaiting: Address[
-        Any
-    ]  # ring of (connection, row): waiting commands that Python has not seen yet
+    awaiting: Address[int]  # ring of (connection, row): waiting commands that Python has not seen
     awaiting_size: int
     awaiting_head: int
     awaiting_tail: int
     has_tiers: int  # 1 = there are lower tiers
     lowest: int  # Depth of the lowest tier
     low_water: int  # the free bytes that the lane's reads from SSD restore by evicting
-    room_client: Address[RoomClient]  # the lane's ROOM_CLIENT; 0 = there are no lower tiers
+    room_client: Address[RoomClient]  # NULL = there are no lower tiers
     notices: int  # Notices
     noticed: Address[int]  # ring of the lengths of the MATCH chains that Python has not seen yet
     noticed_head: int
@@ -109,35 +109,33 @@ class Server:
     noticed_keys_tail: int
     defers: int  # 1 = commands that need other members of a cluster wait for Python
     purges: int  # 1 = a STORE of a known key first waits for a purge of undecryptable frames
-    unreadable: Address[bytes]  # Blocks.unreadable, or 0
-    classes: Address[bytes]  # Blocks.classes, or 0
+    unreadable: Address[bytes]  # Blocks.unreadable, or NULL
+    classes: Address[bytes]  # Blocks.classes, or NULL
     stamps: Address[int]  # the address of each tier's STAMPS, by Depth
-    reader: Address[Reader]  # the READER; 0 = the tier thread reads all blocks from SSD
-    board: Address[Board]  # the want BOARD; 0 = the agent works alone
-    bell: Address[Bell]  # this lane's BELL on the board
+    reader: Address[Reader]  # NULL = the tier thread reads all blocks from SSD
+    board: Address[Board]  # NULL = the agent works alone
+    bell: Address[Bell]  # this lane's, on the board
     wanting: int  # number of commands that have a want
     wants_checked_at: int
-    named_holders: Address[
-        int
-    ]  # with the input HOLDER_FOUND: address of a boot number for each key, or of 0
+    named_holders: Address[int]  # with the input HOLDER_FOUND: a boot number or 0 for each key
     busy_ns: int  # time in which the lane has worked, in this loop or in Python
     left_at: int  # time at which the loop last returned to Python
     offloads: int  # 1 = the lane has an offload server
-    ciphers: Address[Ciphers]  # the lane's CIPHERS; 0 = it has no cipher threads yet
+    ciphers: Address[Ciphers]  # NULL = the lane has no cipher threads yet
     has_moved: int  # 1 = some connection has has_moved set
     transferred: int  # one bit for each offload workspace whose requests have completed
-    turns: Address[Turn]  # the tree of TURN; 0 = the lane is not shared
+    turns: Address[Turn]  # a tree; NULL = the lane is not shared
     yielding_gap_ns: int  # as FairnessConfig.yielding_gap_us
     yielding_bytes: int  # as FairnessConfig.yielding_bytes
     has_held: int  # 1 = some command may be waiting for a quota
     writers_due_at: int  # time of the next look at STOREs that wait for a writer; 0 = there is none
     retry_at: int  # time at which work that was held back is looked at again; 0 = there is none
-    reports: Address[Report]  # the REPORT records that Python has not seen yet; 0 = none are wanted
+    reports: Address[Report]  # those that Python has not seen yet; NULL = none are wanted
     report_count: int
-    marks: Address[Mark]  # the MARK records that Python has not seen yet; 0 = tracing is off
+    marks: Address[Mark]  # those that Python has not seen yet; NULL = tracing is off
     mark_count: int
-    sample: Address[Ring]  # the RING of the hit curve's sample
-    recording: Address[Ring]  # the RING of a recording, or 0
+    sample: Address[Ring]  # the hit curve's sample
+    recording: Address[Ring]  # or NULL
     attention: int  # 1 = the loop has left work for Python
     interrupt: int  # 1 = another thread wants the loop to return
 
@@ -146,6 +144,8 @@ SERVER = dtype_of(Server)
 
 
 class Connection:
+    """One session on a lane."""
+
     in_use: int
     index: int  # position of this record in the table
     serial: int
@@ -153,11 +153,11 @@ class Connection:
     qp: int
     queue_depth: int
     row_count: int  # number of command rows, and of receive buffers
-    capsules: Address[Any]  # the receive buffers
+    capsules: Address[bytes]  # the receive buffers
     receive_lkey: int
     response_lkey: int
     commands: Address[Command]
-    arrived: Address[Arrival]  # ring of ARRIVAL: capsules that wait for a free row
+    arrived: Address[Arrival]  # ring of capsules that wait for a free row
     arrived_head: int
     arrived_tail: int
     free: Address[int]  # stack of free command rows
@@ -172,7 +172,7 @@ class Connection:
     answered_tail: int
     posted_bytes: int  # payload in the send queue
     room: int  # free entries in the send queue
-    posted: Address[Posted]  # ring of POSTED
+    posted: Address[Posted]  # ring of SEND_QUEUE_DEPTH
     posted_head: int
     posted_tail: int
     in_flight: int  # number of commands that move blocks or wait
@@ -188,12 +188,12 @@ class Connection:
     frame_bytes: int  # a frame has at most so many bytes,
     frame_bytes_per_mib: int  # and so many more for each MiB of its block
     wants_offload: int  # 1 = some command has wants_offload set
-    keyring: Address[Keyring]  # the tenant's KEYRING; 0 = the offload server decrypts all frames
+    keyring: Address[Keyring]  # the tenant's; NULL = the offload server decrypts all frames
     recipe: int  # the pipeline as cipher threads take it; 0 = the offload server encodes all blocks
     ciphering: Address[int]  # ring of command rows that have blocks for the cipher threads
     ciphering_head: int
     ciphering_tail: int
-    route: Address[Route]  # the ROUTE whose wants this connection carries, or 0
+    route: Address[Route]  # whose wants this connection carries, or NULL
     has_due_wants: int  # 1 = the route may have wants to send
     trouble: int  # Trouble
     failed_status: int
@@ -201,7 +201,7 @@ class Connection:
     touched: int  # 1 = there may be something to post
     tenant: Address[int]  # TENANT_WORDS words, which sessions of one tenant share
     owner: int  # owner of the blocks that the session stores; 0 for tenants without a share
-    customers: Address[Table]  # the customers' TABLE, or 0
+    customers: Address[Table]  # or NULL
     has_customers: int  # 1 = the session's namespace is by salt
     customer_bytes: int  # limit of stored bytes of its customers without an entry, or 0
     tenant_bits: int  # that its customers' ids must have, or ANY_TENANT
@@ -212,7 +212,7 @@ class Connection:
     max_age_s: int  # these two as in SessionTerms
     store_period: int
     audit_every: int  # as SessionTerms.audit_every
-    quota: Address[Quota]  # the tenant's QUOTA, or 0
+    quota: Address[Quota]  # the tenant's, or NULL
     held: Address[int]  # ring of command rows that wait for the quota
     held_head: int
     held_tail: int
@@ -224,15 +224,17 @@ CONNECTION = dtype_of(Connection)
 
 
 class Command:
+    """One row of a connection's command table."""
+
     row: int  # position of this record in the table
-    response: Address[int]  # the row's response buffer
+    response: Address[bytes]  # the row's response buffer
     slots: Address[int]  # one word per key: its reserved or pinned slot, or -1
-    ticket: Address[Ticket]  # the row's TICKET for the room queue
+    ticket: Address[Ticket]  # the row's, for the room queue
     state: int  # CommandState
     number: int  # counts the commands of the session
     arrived_at: int
     buffer: int  # index of the receive buffer, which the command keeps until it responds
-    capsule: Address[int]  # that buffer
+    capsule: Address[bytes]  # that buffer
     capsule_bytes: int
     status: int  # CommandStatus
     opcode: int
@@ -247,8 +249,8 @@ class Command:
     wants_offload: int  # 1 = the offload server is to move the bytes, and has not been told
     open_tasks: int  # cipher tasks, and 1 more while the command is in the ring for them
     task_has_failed: int
-    want: Address[Want]  # the first WANT that fetches this RETRIEVE's missing blocks, or 0
-    query: Address[Query]  # the QUERY that looks this command's keys up at other members, or 0
+    want: Address[Want]  # the first one that fetches this RETRIEVE's missing blocks, or NULL
+    query: Address[Query]  # looks this command's keys up at other members; or NULL
     open_readings: int  # blocks that the lane is reading from SSD for this RETRIEVE
     has_read: int  # 1 = they have ended, and the input TIERS_DONE is due
     needs_tier_thread: int  # 1 = such a read has failed
@@ -259,7 +261,7 @@ class Command:
     matched: int  # length of the prefix that a MATCH found
     waited_for: int  # Depth of the tier under which the latency is counted
     response_bytes: int
-    quota: Address[Quota]  # the QUOTA in which the command is in flight, or 0
+    quota: Address[Quota]  # in which the command is in flight, or NULL
     admitted_at: int  # end of its last wait for a quota, writer, piece or round; may be stale
     asked_bytes: int  # payload that the quota is charged at the start
     trace_high: int  # this and the next two words are the header's TRACE_BYTES
@@ -271,6 +273,8 @@ COMMAND = dtype_of(Command)
 
 
 class Report:
+    """A refused or sampled command."""
+
     session: int
     opcode: int
     key_count: int
@@ -300,6 +304,8 @@ MARK = dtype_of(Mark)
 
 
 class Arrival:
+    """A received capsule that has no command row yet."""
+
     buffer: int
     length: int
     at: int
@@ -343,7 +349,5 @@ class Serving(NamedTuple):
     """nvme, or an empty store."""
     calls: VerbCalls
     server: Address[Server]
-    """Address of the SERVER record."""
     connections: Address[Connection]
-    """Address of the CONNECTION table."""
     connection_count: int
