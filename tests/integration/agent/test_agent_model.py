@@ -16,7 +16,9 @@ _TIME_LIMIT_S = 600
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("third", [pytest.param(0, marks=pytest.mark.hard), 1, 2])
+@pytest.mark.parametrize(
+    "third", [pytest.param(0, marks=[pytest.mark.hard, pytest.mark.checked]), 1, 2]
+)
 def test_agents_agree_with_a_dictionary_of_what_they_acknowledged(
     tmp_path: Path, third: int
 ) -> None:
