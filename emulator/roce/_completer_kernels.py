@@ -22,6 +22,7 @@ from emulator.wire.aeth import RNR_TIMER_NS, NakCode, SyndromeClass
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.atomics import full_fence
 from kvlane.kernels.native.rawmem import array_accessor
+from kvlane.kernels.native.records import Address
 from kvlane.transport.verbs.enums import QpState, WcStatus, WrOpcode
 
 _READ = int(WrOpcode.RDMA_READ)
@@ -205,10 +206,12 @@ def _finish_response(nic: Nic, qp: Qp, last_psn: int, psn: int, now: int) -> Non
 
 
 @kernel
-def on_read_response(nic: Nic, qp: Qp, psn: int, frame: tuple[int, int, int], now: int) -> None:
+def on_read_response(
+    nic: Nic, qp: Qp, psn: int, frame: tuple[Address[bytes], int, int], now: int
+) -> None:
     """Handle a READ response packet, which also answers an ATOMIC WRITE or a FLUSH.
 
-    ``frame`` is (address of the BTH, header bytes, payload bytes).
+    ``frame`` is (BTH, header bytes, payload bytes).
     """
     address, header_bytes, length = frame
     if not _next_response_is(nic, qp, psn, now):
@@ -235,8 +238,8 @@ def on_read_response(nic: Nic, qp: Qp, psn: int, frame: tuple[int, int, int], no
 
 
 @kernel
-def on_atomic_response(nic: Nic, qp: Qp, psn: int, original: int, now: int) -> None:
-    """Handle an atomic's response; ``original`` is the address of the old value, big-endian."""
+def on_atomic_response(nic: Nic, qp: Qp, psn: int, original: Address[bytes], now: int) -> None:
+    """Handle an atomic's response; ``original`` is the old value, big-endian."""
     if not _next_response_is(nic, qp, psn, now):
         return
     wqe = wqe_at(qp.sq, qp.sq_head % qp.sq_size)

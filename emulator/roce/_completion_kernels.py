@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from emulator.roce import state
 from emulator.roce._mark_kernels import mark
-from emulator.roce.state import Cq, Event, Nic, Qp
+from emulator.roce.state import Cq, Cqe, Event, Nic, Qp
 from kvlane.kernels.jit import kernel, shared_kernel
 from kvlane.kernels.native.calls import call
 from kvlane.transport.verbs.enums import (
@@ -28,7 +26,7 @@ def tell_failure(nic: Nic, failure: int, qp: Qp, code: int) -> None:
 
 
 @kernel
-def push_cqe(nic: Nic, cq_index: int, qp: Qp, wr_id: int, status: int, opcode: int) -> Any:
+def push_cqe(nic: Nic, cq_index: int, qp: Qp, wr_id: int, status: int, opcode: int) -> Cqe:
     """Append a completion and return its record, so that the caller can fill in the rest.
 
     A full queue loses the completion and stays in error (IBTA 1.7 section 11.6.3.1, CQ overrun).
@@ -128,7 +126,7 @@ def complete_send(nic: Nic, qp: Qp, status: int) -> None:
 
 
 @kernel
-def complete_recv(nic: Nic, qp: Qp, status: int, opcode: int, byte_len: int) -> Any:
+def complete_recv(nic: Nic, qp: Qp, status: int, opcode: int, byte_len: int) -> Cqe:
     """Complete the receive in the inbox and return its completion."""
     rqe = state.rqe_at(qp.inbox, 0)
     qp.inbox_full = 0

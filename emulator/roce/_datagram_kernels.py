@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from emulator.roce._completion_kernels import (
     complete_recv,
     enter_error,
@@ -15,6 +13,7 @@ from emulator.roce._memory_kernels import scatter, sges_allowed
 from emulator.roce._message_kernels import receive_domain, take_receive
 from emulator.roce.state import Failure, Nic, Qp, counters_at, rqe_at
 from emulator.wire._byte_kernels import get_be, put_be
+from emulator.wire.frames import Frame
 from emulator.wire.opcode import Opcode
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.rawmem import bytes_at
@@ -33,7 +32,7 @@ _HOP_LIMIT = 64
 
 
 @kernel
-def put_network_header(frame: Any, address: Address[bytes]) -> None:
+def put_network_header(frame: Frame, address: Address[bytes]) -> None:
     """Write a frame's IP header into 40 bytes, as Linux's ``rdma_network_hdr`` lays it out: an IPv4
     header fills the last 20, and its checksum stays 0."""
     out = bytes_at(address, GRH_BYTES)
@@ -59,9 +58,9 @@ def put_network_header(frame: Any, address: Address[bytes]) -> None:
 
 @kernel
 def on_datagram(
-    nic: Nic, qp: Qp, frame: Any, opcode: int, deth: Address[bytes], length: int, solicited: bool
+    nic: Nic, qp: Qp, frame: Frame, opcode: int, deth: Address[bytes], length: int, solicited: bool
 ) -> None:
-    """Deliver a UD packet, or drop it silently; ``deth`` is the address of its DETH."""
+    """Deliver a UD packet, or drop it silently."""
     counters = counters_at(nic.counters, 0)
     if get_be(deth, 4) != qp.qkey:
         counters.rx_bad_qkey += 1

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
-
-from emulator.roce.state import MAX_FRAME_BYTES, Nic, Qp, counters_at
+from emulator.roce.state import MAX_FRAME_BYTES, Nic, Qp, Wqe, counters_at
 from emulator.wire._byte_kernels import put_be
 from emulator.wire._icrc_kernels import icrc_from_sum
 from emulator.wire.frames import frame_at
@@ -74,7 +72,7 @@ def begin_frame(nic: Nic, qp: Qp, opcode: int, psn: int, ack_request: bool) -> A
     frame.ip_id = 0
     frame.ip_frag = _DONT_FRAGMENT
     frame.flow_label = qp.flow_label
-    return int(address)
+    return Address(address)
 
 
 @kernel
@@ -94,7 +92,7 @@ def entropy_port(flow_label: int, local_qpn: int, remote_qpn: int) -> int:
 
 
 @kernel
-def redirect_frame(nic: Nic, qp: Qp, address: int, wqe: Any) -> None:
+def redirect_frame(nic: Nic, qp: Qp, address: Address[bytes], wqe: Wqe) -> None:
     """Address the current frame to the destination of a UD work request."""
     put_be(address + 5, wqe.ud_qpn, 3)
     frame = frame_at(nic.tx_frames, nic.tx_count)
@@ -118,13 +116,13 @@ def set_solicited(address: Address[bytes]) -> None:
 
 
 @kernel
-def put_aeth(address: int, syndrome: int, msn: int) -> None:
+def put_aeth(address: Address[bytes], syndrome: int, msn: int) -> None:
     """Write an AETH (IBTA 1.7 section 9.3.5)."""
     put_be(address, (syndrome << 24) | (msn & 0xFFFFFF), AETH_BYTES)
 
 
 @kernel
-def put_reth(address: int, remote_addr: int, rkey: int, length: int) -> None:
+def put_reth(address: Address[bytes], remote_addr: int, rkey: int, length: int) -> None:
     """Write a RETH (IBTA 1.7 section 9.3.3)."""
     put_be(address, remote_addr, 8)
     put_be(address + 8, rkey, 4)

@@ -4,17 +4,15 @@ from __future__ import annotations
 
 from emulator.roce.state import Nic, Qp
 from kvlane.kernels.jit import kernel
-from kvlane.kernels.native.rawmem import bytes_at, int_record, record_accessor
+from kvlane.kernels.native.rawmem import bytes_at, words_at
 from kvlane.kernels.native.records import Address
 
 MARKS_IN_A_WORD = 8
 
-_word_at = record_accessor(int_record("marks"))
-
 
 @kernel
 def mark(nic: Nic, marks: Address[bytes], qp: Qp) -> None:
-    """Mark a queue pair in the array at the address ``marks``."""
+    """Mark a queue pair in an array of marks."""
     bytes_at(marks + (qp.qpn & (nic.qp_capacity - 1)), 1)[0] = 1
 
 
@@ -28,7 +26,7 @@ def unmark(marks: Address[bytes], index: int) -> None:
 def next_marked(marks: Address[bytes], index: int, end: int) -> int:
     """Return the first marked index from ``index`` on, or ``end``."""
     while index < end:
-        if _word_at(marks, index // MARKS_IN_A_WORD).marks == 0:
+        if words_at(marks + index // MARKS_IN_A_WORD * MARKS_IN_A_WORD, 1)[0] == 0:
             index += MARKS_IN_A_WORD - index % MARKS_IN_A_WORD
         elif bytes_at(marks + index, 1)[0] == 0:
             index += 1

@@ -2,10 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
-import numpy as np
-
 from emulator.roce.state import (
     MAX_INLINE_BYTES,
     MR_REGION,
@@ -15,6 +11,8 @@ from emulator.roce.state import (
     Mr,
     Nic,
     Qp,
+    Rqe,
+    Wqe,
     mr_at,
 )
 from emulator.wire._byte_kernels import signed
@@ -22,14 +20,13 @@ from emulator.wire._summed_copy_kernels import copy_and_sum
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.atomics import prefetch
 from kvlane.kernels.native.calls import call
-from kvlane.kernels.native.rawmem import copy, copy_past_cache, record_accessor
-from kvlane.kernels.native.records import Address
+from kvlane.kernels.native.rawmem import accessor, copy, copy_past_cache
+from kvlane.kernels.native.records import NULL, Address
 from kvlane.transport.verbs.enums import AccessFlags, SendFlags
 
 _WRITE_AHEAD_BYTES = 1024
 """Little, because a destination is often cached already, and prefetching then only costs."""
 _CACHE_LINE_BYTES = 64
-_word_at = record_accessor(np.dtype([("value", "<i8")]))
 WORD_BYTES = 8
 _LOW = 0xFFFFFFFF
 _FLUSH = int(AccessFlags.FLUSH_GLOBAL | AccessFlags.FLUSH_PERSISTENT)
@@ -38,16 +35,25 @@ _REMOTE = int(
 )
 
 
+class _Word:
+    """Eight bytes in host order, at any alignment."""
+
+    value: int
+
+
+_word_at = accessor(_Word)
+
+
 @kernel
-def readable(nic: Nic, source: Address[Any], nbytes: int, left: int) -> Address[Any]:
+def readable(nic: Nic, source: Address[bytes], nbytes: int, left: int) -> Address[bytes]:
     """Return where this process can read ``nbytes`` of a message that has ``left`` more."""
     if source >> OWNER_SHIFT == 0:
         return source
-    return int(call(nic.foreign_read, nic.foreign, source, nbytes, left))
+    return Address(call(nic.foreign_read, nic.foreign, source, nbytes, left))
 
 
 @kernel
-def copy_out(nic: Nic, destination: int, source: int, nbytes: int) -> None:
+def copy_out(nic: Nic, destination: Address[bytes], source: Address[bytes], nbytes: int) -> None:
     """Append payload to the current frame, and sum it in the same pass."""
     nic.tx_payload_sum = copy_and_sum(nic.tx_payload_sum, destination, source, nbytes, False)
 
@@ -65,17 +71,17 @@ def copy_in(
 
 
 @kernel
-def _fetch(address: int, nbytes: int) -> None:
+def _fetch(address: Address[bytes], nbytes: int) -> None:
     for offset in range(0, nbytes, _CACHE_LINE_BYTES):
         prefetch(address + offset)
 
 
 @kernel
 def host_address(nic: Nic, qp: Qp, key: int, addr: int, length: int, access: int) -> Address[bytes]:
-    """Translate a remote range to an address in this process; return 0 if access is denied."""
+    """Translate a remote range to an address in this process; return NULL if access is denied."""
     index = opened_by(nic, qp, key, access)
     if index == 0 or length < 0:
-        return 0
+        return NULL
     return _place(mr_at(nic.mrs, index), addr, length)
 
 
@@ -96,32 +102,32 @@ def opened_by(nic: Nic, qp: Qp, key: int, access: int) -> int:
 
 @kernel
 def _place(mr: Mr, addr: int, length: int) -> Address[bytes]:
-    """Return the address of a range in this process, or 0 if ``mr`` does not have it all."""
+    """Return the address of a range in this process, or NULL if ``mr`` does not have it all."""
     # Compare offsets, not ends: an address near 2^63 must not wrap around into the region.
     offset = addr - mr.addr
     if offset < 0 or offset > mr.length or length > mr.length - offset:
-        return 0
+        return NULL
     if offset < mr.unmapped_to and offset + length > mr.unmapped_from:
-        return 0
-    return int(mr.host_addr + offset)
+        return NULL
+    return Address(mr.host_addr + offset)
 
 
 @kernel
 def local_address(
     nic: Nic, pd: int, key: int, addr: int, length: int, access: int
 ) -> Address[bytes]:
-    """Translate a range by its lkey; return 0 if access is denied. Windows have no lkey."""
+    """Translate a range by its lkey; return NULL if access is denied. Windows have no lkey."""
     index = (key >> 8) & nic.key_index_mask
     if index <= 0 or index >= nic.mr_capacity or length < 0:
-        return 0
+        return NULL
     mr = mr_at(nic.mrs, index)
     if mr.key != key or mr.kind != MR_REGION or mr.pd != pd or (mr.access & access) != access:
-        return 0
+        return NULL
     return _place(mr, addr, length)
 
 
 @kernel
-def sges_allowed(nic: Nic, pd: int, entry: Any, access: int) -> bool:
+def sges_allowed(nic: Nic, pd: int, entry: Wqe | Rqe, access: int) -> bool:
     """True when every SGE of a WQE or RQE is inside a region of ``pd`` that permits ``access``."""
     for i in range(entry.num_sge):
         addr, length = entry.sge_addr[i], entry.sge_length[i]
@@ -131,7 +137,9 @@ def sges_allowed(nic: Nic, pd: int, entry: Any, access: int) -> bool:
 
 
 @kernel
-def gather(nic: Nic, qp: Qp, wqe: Any, offset: int, length: int, destination: int) -> bool:
+def gather(
+    nic: Nic, qp: Qp, wqe: Wqe, offset: int, length: int, destination: Address[bytes]
+) -> bool:
     """Copy message bytes [offset, offset + length) out of a WQE; return False on an invalid key.
     Every packet checks the keys, since a region may be deregistered in mid-message."""
     if (wqe.send_flags & SendFlags.INLINE.value) != 0:
@@ -159,7 +167,12 @@ def gather(nic: Nic, qp: Qp, wqe: Any, offset: int, length: int, destination: in
 
 @kernel
 def scatter(
-    nic: Nic, pd: int, entry: Any, part: tuple[int, int], source: Address[bytes], streams: bool
+    nic: Nic,
+    pd: int,
+    entry: Wqe | Rqe,
+    part: tuple[int, int],
+    source: Address[bytes],
+    streams: bool,
 ) -> bool:
     """Copy ``part`` (message offset, length) from ``source`` into an SGE list.
 
@@ -190,19 +203,19 @@ def scatter(
 
 
 @kernel
-def load_word(address: Address[Any]) -> int:
+def load_word(address: Address[bytes]) -> int:
     """Load 8 bytes in host order."""
-    return int(_word_at(address, 0).value)
+    return int(_word_at(Address(address), 0).value)
 
 
 @kernel
-def store_word(address: Address[Any], value: int) -> None:
+def store_word(address: Address[bytes], value: int) -> None:
     """Store 8 bytes in host order."""
-    _word_at(address, 0).value = value
+    _word_at(Address(address), 0).value = value
 
 
 @kernel
-def store_host_word(nic: Nic, target: Address[Any], value: int) -> None:
+def store_host_word(nic: Nic, target: Address[bytes], value: int) -> None:
     """Store 8 bytes in registered memory."""
     if target >> OWNER_SHIFT == 0:
         store_word(target, value)
@@ -232,7 +245,7 @@ def window_of(nic: Nic, key: int) -> int:
 
 
 @kernel
-def _region_permits(nic: Nic, qp: Qp, wqe: Any) -> bool:
+def _region_permits(nic: Nic, qp: Qp, wqe: Wqe) -> bool:
     """Return whether the region allows the range and access that a bind asks for."""
     needed = AccessFlags.MW_BIND.value | (wqe.mw_access & _FLUSH)
     if (wqe.mw_access & (AccessFlags.REMOTE_WRITE.value | AccessFlags.REMOTE_ATOMIC.value)) != 0:
@@ -241,7 +254,7 @@ def _region_permits(nic: Nic, qp: Qp, wqe: Any) -> bool:
 
 
 @kernel
-def bind_window(nic: Nic, qp: Qp, wqe: Any) -> bool:
+def bind_window(nic: Nic, qp: Qp, wqe: Wqe) -> bool:
     """Bind a window, or close it if the length is 0; return False if that is not allowed."""
     index = window_of(nic, wqe.mw_key)
     if index == 0:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from emulator.roce._answer_kernels import (
     NAK_ACCESS,
     NAK_INVALID,
@@ -29,6 +27,8 @@ from emulator.roce.state import (
     MAX_MESSAGE_BYTES,
     Nic,
     Qp,
+    Rqe,
+    Wqe,
     counters_at,
     rqe_at,
     srq_at,
@@ -149,7 +149,7 @@ def _take_send(
 
 
 @kernel
-def _start_write(nic: Nic, qp: Qp, psn: int, reth: int) -> bool:
+def _start_write(nic: Nic, qp: Qp, psn: int, reth: Address[bytes]) -> bool:
     """Check a WRITE's RETH and save its destination; False when it was refused."""
     qp.write_addr = get_be64(reth)
     qp.write_rkey = get_be(reth + 8, 4)
@@ -187,7 +187,9 @@ def _take_write(
 
 
 @kernel
-def _finish_message(nic: Nic, qp: Qp, operation: int, extra: int, solicited: bool) -> None:
+def _finish_message(
+    nic: Nic, qp: Qp, operation: int, extra: Address[bytes], solicited: bool
+) -> None:
     """After the last packet: complete the receive that the message has taken, if any."""
     with_imm = _role(operation) in (_SEND_LAST_IMM, _SEND_ONLY_IMM)
     if message_kind(operation) == INBOUND_SEND:
@@ -209,7 +211,7 @@ def _finish_message(nic: Nic, qp: Qp, operation: int, extra: int, solicited: boo
 
 
 @kernel
-def _prepare_write(nic: Nic, qp: Qp, psn: int, operation: int, reth: int) -> bool:
+def _prepare_write(nic: Nic, qp: Qp, psn: int, operation: int, reth: Address[bytes]) -> bool:
     """Check a WRITE in the order of IBTA 1.7 section 9.7.4.1: the queue pair's permission, a
     receive for immediate data, then the RETH. Return False when it was refused."""
     starts = is_first(operation)
@@ -236,8 +238,8 @@ def take_data(
     length: int,
     solicited: bool,
 ) -> bool:
-    """Execute one in-order packet of a SEND or WRITE; False when it was refused. ``extension`` is
-    the address after the BTH, and ``length`` counts the payload."""
+    """Execute one in-order packet of a SEND or WRITE; False when it was refused. ``extension``
+    follows the BTH, and ``length`` counts the payload."""
     role = _role(operation)
     kind = message_kind(operation)
     if not _in_sequence(qp, operation) or not _length_fits(qp, role, length):
@@ -270,7 +272,7 @@ def take_data(
 
 
 @kernel
-def copy_request(target: Any, source: Any) -> None:
+def copy_request(target: Wqe | Rqe, source: Wqe | Rqe) -> None:
     """Copy the id, the length and the used SGEs of an RQE or WQE."""
     target.wr_id = source.wr_id
     target.length = source.length

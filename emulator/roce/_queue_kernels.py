@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from emulator.roce import state
 from emulator.roce._completion_kernels import end_users_of_failed_cqs, push_cqe, wc_opcode_of
 from emulator.roce._mark_kernels import mark
 from emulator.roce._message_kernels import copy_request
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.rawmem import copy
-from kvlane.kernels.native.records import Records
+from kvlane.kernels.native.records import Address, Records
 from kvlane.transport.verbs.enums import QpState, SendFlags, WcOpcode, WcStatus
 from kvlane.transport.verbs.records import RecvWr, SendWr, Wc
 
@@ -35,7 +33,9 @@ def _room_to_send(qp: state.Qp, wanted: int) -> int:
 
 
 @kernel
-def _flush_posted_sends(nic: state.Nic, qp: state.Qp, requests: Any) -> None:
+def _flush_posted_sends(
+    nic: state.Nic, qp: state.Qp, requests: Records[SendWr | state.Wqe]
+) -> None:
     """Flush requests that are posted to a send queue in error (IBTA 1.7 section 10.3.1.7)."""
     for i in range(len(requests)):
         opcode = wc_opcode_of(requests[i].opcode)
@@ -46,7 +46,9 @@ def _flush_posted_sends(nic: state.Nic, qp: state.Qp, requests: Any) -> None:
 
 
 @kernel
-def _flush_posted_receives(nic: state.Nic, qp: state.Qp, requests: Any) -> None:
+def _flush_posted_receives(
+    nic: state.Nic, qp: state.Qp, requests: Records[RecvWr | state.Rqe]
+) -> None:
     """Flush requests that are posted to a receive queue in error (IBTA 1.7 section 10.3.1.7)."""
     for i in range(len(requests)):
         push_cqe(
@@ -111,7 +113,7 @@ def post_recv(nic: state.Nic, index: int, requests: Records[RecvWr]) -> int:
 
 
 @kernel
-def _sges_add_up(entry: Any) -> bool:
+def _sges_add_up(entry: state.Wqe | state.Rqe) -> bool:
     """Return whether the SGEs fit their arrays and add up to ``entry.length``."""
     if not 0 <= entry.num_sge <= state.MAX_SGE:
         return False
@@ -124,7 +126,7 @@ def _sges_add_up(entry: Any) -> bool:
 
 
 @kernel
-def post_work(nic: state.Nic, index: int, works: Any) -> int:
+def post_work(nic: state.Nic, index: int, works: Records[state.Wqe]) -> int:
     """Append WQE records, all or none; return ``POSTED`` or an error code. Inline data is copied
     here without a key, so the caller may reuse its memory on return (IBTA 1.7 section 11.4.1.1)."""
     qp = state.qp_at(nic.qps, index)
@@ -132,9 +134,8 @@ def post_work(nic: state.Nic, index: int, works: Any) -> int:
     if result != POSTED:
         return result
     for i in range(len(works)):
-        if (works[i].send_flags & SendFlags.INLINE.value) != 0 and works[
-            i
-        ].length > state.MAX_INLINE_BYTES:
+        is_inline = (works[i].send_flags & SendFlags.INLINE.value) != 0
+        if is_inline and works[i].length > state.MAX_INLINE_BYTES:
             return TOO_LONG
         if not _sges_add_up(works[i]):
             return UNSOUND
@@ -145,7 +146,7 @@ def post_work(nic: state.Nic, index: int, works: Any) -> int:
         work = works[i]
         entry = qp.sq_tail % qp.sq_size
         wqe = state.wqe_at(qp.sq, entry)
-        source = int(works.ctypes.data) + i * works.strides[0]
+        source: Address[state.Wqe] = Address(works.ctypes.data) + i * works.strides[0]
         copy(qp.sq + entry * _WQE_BYTES, source, state.WQE_POSTED_BYTES)
         copy_request(wqe, work)
         wqe.assigned = 0
@@ -160,7 +161,7 @@ def post_work(nic: state.Nic, index: int, works: Any) -> int:
 
 
 @kernel
-def post_receives(nic: state.Nic, index: int, entries: Any) -> int:
+def post_receives(nic: state.Nic, index: int, entries: Records[state.Rqe]) -> int:
     """Append RQE records to a queue pair, all or none; in ERR they are flushed at once."""
     qp = state.qp_at(nic.qps, index)
     if qp.state == QpState.RESET.value:
@@ -180,7 +181,7 @@ def post_receives(nic: state.Nic, index: int, entries: Any) -> int:
 
 
 @kernel
-def post_srq_receives(nic: state.Nic, index: int, entries: Any) -> int:
+def post_srq_receives(nic: state.Nic, index: int, entries: Records[state.Rqe]) -> int:
     """Append RQE records to a shared receive queue, all or none."""
     srq = state.srq_at(nic.srqs, index)
     if len(entries) > srq.depth - (srq.tail - srq.head):
@@ -195,7 +196,7 @@ def post_srq_receives(nic: state.Nic, index: int, entries: Any) -> int:
 
 
 @kernel
-def _copy_wc(target: Wc, source: Any) -> None:
+def _copy_wc(target: Wc, source: state.Cqe) -> None:
     target.wr_id = source.wr_id
     target.status = source.status
     target.opcode = source.opcode

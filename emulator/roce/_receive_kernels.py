@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from emulator.roce import _emit_kernels as emit
 from emulator.roce._completer_kernels import on_acknowledge, on_atomic_response, on_read_response
 from emulator.roce._completion_kernels import end_users_of_failed_cqs, push_event
@@ -15,7 +13,7 @@ from emulator.roce.state import Nic, Qp, counters_at, qp_at
 from emulator.wire._byte_kernels import get_be
 from emulator.wire._icrc_kernels import frame_icrc
 from emulator.wire.aeth import SyndromeClass
-from emulator.wire.frames import frame_at
+from emulator.wire.frames import Frame, frame_at
 from emulator.wire.opcode import Opcode, Transport
 from kvlane.kernels.jit import kernel, shared_kernel
 from kvlane.kernels.native.rawmem import bytes_at
@@ -90,7 +88,7 @@ def _extension_bytes(qp: Qp, opcode: int) -> int:
 
 
 @kernel
-def _icrc_matches(nic: Nic, frame: Any, address: Address[bytes]) -> bool:
+def _icrc_matches(nic: Nic, frame: Frame, address: Address[bytes]) -> bool:
     length = frame.length - emit.ICRC_BYTES
     sent = bytes_at(address + length, emit.ICRC_BYTES)
     value = 0
@@ -100,7 +98,7 @@ def _icrc_matches(nic: Nic, frame: Any, address: Address[bytes]) -> bool:
 
 
 @kernel
-def _find_qp(nic: Nic, frame: Any, qpn: int) -> int:
+def _find_qp(nic: Nic, frame: Frame, qpn: int) -> int:
     """Mark the QP that matches the frame's QP number and addresses; return its index, or -1."""
     index = qpn & (nic.qp_capacity - 1)
     qp = qp_at(nic.qps, index)
@@ -135,7 +133,9 @@ def _on_connected_request(
 
 
 @kernel
-def _on_response(nic: Nic, qp: Qp, opcode: int, address: int, length: int, now: int) -> None:
+def _on_response(
+    nic: Nic, qp: Qp, opcode: int, address: Address[bytes], length: int, now: int
+) -> None:
     psn = get_be(address + 9, 3)
     behind_bth = address + emit.BTH_BYTES
     if opcode == _ACKNOWLEDGE:
@@ -155,7 +155,7 @@ def _has_no_payload(qp: Qp, opcode: int) -> bool:
 
 
 @kernel
-def _is_reserved(aeth: int) -> bool:
+def _is_reserved(aeth: Address[bytes]) -> bool:
     """Return whether the AETH's syndrome class is reserved (IBTA 1.7 section 9.7.5)."""
     return bool((get_be(aeth, 1) >> 5) & 3 == SyndromeClass.RESERVED.value)
 
@@ -167,7 +167,7 @@ def _sends(qp: Qp) -> bool:
 
 
 @kernel
-def _dispatch(nic: Nic, qp: Qp, frame: Any, address: Address[bytes], now: int) -> None:
+def _dispatch(nic: Nic, qp: Qp, frame: Frame, address: Address[bytes], now: int) -> None:
     """Check lengths and state, then call the completer, the responder or the UD receiver."""
     counters = counters_at(nic.counters, 0)
     bth = bytes_at(address, emit.BTH_BYTES)
@@ -205,7 +205,7 @@ def _dispatch(nic: Nic, qp: Qp, frame: Any, address: Address[bytes], now: int) -
 
 
 @kernel
-def _on_cnp(nic: Nic, qp: Qp, frame: Any, now: int) -> None:
+def _on_cnp(nic: Nic, qp: Qp, frame: Frame, now: int) -> None:
     """Handle a congestion notification, which lowers the QP's rate and uses no PSN."""
     counters = counters_at(nic.counters, 0)
     if frame.length != emit.BTH_BYTES + _CNP_PAYLOAD_BYTES + emit.ICRC_BYTES:
@@ -225,7 +225,7 @@ def _same_partition(theirs: int, ours: int) -> bool:
 
 
 @kernel
-def _receive_frame(nic: Nic, frame: Any, address: Address[bytes], now: int) -> None:
+def _receive_frame(nic: Nic, frame: Frame, address: Address[bytes], now: int) -> None:
     counters = counters_at(nic.counters, 0)
     if frame.length < emit.BTH_BYTES + emit.ICRC_BYTES:
         counters.rx_runt += 1
@@ -248,9 +248,9 @@ def _receive_frame(nic: Nic, frame: Any, address: Address[bytes], now: int) -> N
 
 @shared_kernel
 def receive_burst(
-    nic: Nic, frames: Address[Any], arena: Address[bytes], count: int, now: int
+    nic: Nic, frames: Address[Frame], arena: Address[bytes], count: int, now: int
 ) -> None:
-    """Process ``count`` frames, with descriptors at address ``frames`` and bytes at ``arena``."""
+    """Process ``count`` frames, whose bytes are in ``arena``."""
     nic.now = now
     counters = counters_at(nic.counters, 0)
     for i in range(count):

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from emulator.roce import _emit_kernels as emit
 from emulator.roce._completion_kernels import complete_send, fail_send, push_event
 from emulator.roce._memory_kernels import (
@@ -15,7 +13,7 @@ from emulator.roce._memory_kernels import (
 )
 from emulator.roce._pacing_kernels import is_early, is_paused, spend_pace
 from emulator.roce._psn_kernels import packets_of, psn_add, psn_diff, psn_span
-from emulator.roce.state import MAX_MESSAGE_BYTES, Nic, Qp, counters_at, wqe_at
+from emulator.roce.state import MAX_MESSAGE_BYTES, Nic, Qp, Wqe, counters_at, wqe_at
 from emulator.wire._byte_kernels import put_be
 from emulator.wire.opcode import Opcode, Transport
 from kvlane.kernels.jit import kernel
@@ -157,7 +155,7 @@ def _supports(qp: Qp, opcode: int) -> bool:
 
 
 @kernel
-def _length_fits(qp: Qp, wqe: Any) -> bool:
+def _length_fits(qp: Qp, wqe: Wqe) -> bool:
     if wqe.opcode in (_CMP_SWAP, _FETCH_ADD):
         return bool(wqe.length >= WORD_BYTES)
     if wqe.opcode == _ATOMIC_WRITE:
@@ -169,7 +167,7 @@ def _length_fits(qp: Qp, wqe: Any) -> bool:
 
 
 @kernel
-def _local_fault(qp: Qp, wqe: Any, allowed: bool) -> int:
+def _local_fault(qp: Qp, wqe: Wqe, allowed: bool) -> int:
     """Check a work request; return the WC status of its fault, or SUCCESS."""
     if not allowed:
         return WcStatus.LOC_PROT_ERR.value
@@ -179,7 +177,7 @@ def _local_fault(qp: Qp, wqe: Any, allowed: bool) -> int:
 
 
 @kernel
-def _assign(nic: Nic, qp: Qp, wqe: Any) -> bool:
+def _assign(nic: Nic, qp: Qp, wqe: Wqe) -> bool:
     """Check a WQE and assign its PSNs; return False if it is faulty. Completions are in order, so a
     faulty WQE fails only when it has become the oldest."""
     # As on cards and in soft-RoCE, the keys of a response's target are checked when it arrives.
@@ -204,13 +202,13 @@ def _assign(nic: Nic, qp: Qp, wqe: Any) -> bool:
 
 
 @kernel
-def _is_cut(qp: Qp, wqe: Any) -> bool:
+def _is_cut(qp: Qp, wqe: Wqe) -> bool:
     """Whether a request is a READ that is asked for in parts, each after the last has arrived."""
     return bool(wqe.opcode == _READ and 0 < qp.read_part * qp.mtu < wqe.length)
 
 
 @kernel
-def _may_transmit(qp: Qp, wqe: Any) -> bool:
+def _may_transmit(qp: Qp, wqe: Wqe) -> bool:
     """Check fence, window, READ limits and PSN space. A READ larger than its window goes alone."""
     if (wqe.send_flags & SendFlags.FENCE.value) != 0 and qp.rd_outstanding > 0 and wqe.sent == 0:
         return False
@@ -228,7 +226,7 @@ def _may_transmit(qp: Qp, wqe: Any) -> bool:
 
 
 @kernel
-def _run_local(nic: Nic, qp: Qp, wqe: Any) -> bool:
+def _run_local(nic: Nic, qp: Qp, wqe: Wqe) -> bool:
     """Bind or invalidate a window; return False on a fault."""
     if wqe.done == 0:
         if wqe.opcode == _BIND_MW:
@@ -246,7 +244,7 @@ def _run_local(nic: Nic, qp: Qp, wqe: Any) -> bool:
 
 
 @kernel
-def _emit_read_request(nic: Nic, qp: Qp, wqe: Any) -> None:
+def _emit_read_request(nic: Nic, qp: Qp, wqe: Wqe) -> None:
     """Request the part of a READ that has not arrived yet."""
     address = emit.begin_frame(nic, qp, Opcode.RC_RDMA_READ_REQUEST.value, qp.tx_psn, True)
     missing = wqe.length - wqe.received
@@ -265,7 +263,7 @@ def _emit_read_request(nic: Nic, qp: Qp, wqe: Any) -> None:
 
 
 @kernel
-def _emit_atomic(nic: Nic, qp: Qp, wqe: Any) -> None:
+def _emit_atomic(nic: Nic, qp: Qp, wqe: Wqe) -> None:
     """Send an atomic request (IBTA 1.7 section 9.3.4: VA, rkey, swap or add, compare)."""
     compares = wqe.opcode == _CMP_SWAP
     opcode = Opcode.RC_COMPARE_SWAP.value if compares else Opcode.RC_FETCH_ADD.value
@@ -290,7 +288,7 @@ def _await_response(qp: Qp, packets: int) -> None:
 
 
 @kernel
-def _emit_atomic_write(nic: Nic, qp: Qp, wqe: Any) -> bool:
+def _emit_atomic_write(nic: Nic, qp: Qp, wqe: Wqe) -> bool:
     """Send an ATOMIC WRITE (IBTA 1.7 annex A19); return False if its lkey is no longer valid."""
     address = emit.begin_frame(nic, qp, Opcode.RC_ATOMIC_WRITE.value, qp.tx_psn, True)
     emit.put_reth(address + emit.BTH_BYTES, wqe.remote_addr, wqe.rkey, WORD_BYTES)
@@ -303,7 +301,7 @@ def _emit_atomic_write(nic: Nic, qp: Qp, wqe: Any) -> bool:
 
 
 @kernel
-def _emit_flush(nic: Nic, qp: Qp, wqe: Any) -> None:
+def _emit_flush(nic: Nic, qp: Qp, wqe: Wqe) -> None:
     """Send a FLUSH: FETH, then RETH (IBTA 1.7 annex A19)."""
     address = emit.begin_frame(nic, qp, Opcode.RC_FLUSH.value, qp.tx_psn, True)
     put_be(address + emit.BTH_BYTES, wqe.feth, emit.FETH_BYTES)
@@ -314,7 +312,7 @@ def _emit_flush(nic: Nic, qp: Qp, wqe: Any) -> None:
 
 
 @kernel
-def _data_opcode(qp: Qp, wqe: Any, first: bool, last: bool) -> int:
+def _data_opcode(qp: Qp, wqe: Wqe, first: bool, last: bool) -> int:
     """The opcode of one packet of a SEND or WRITE."""
     with_imm = wqe.opcode in (_SEND_IMM, _WRITE_IMM)
     if first and last:
@@ -337,7 +335,7 @@ def _data_opcode(qp: Qp, wqe: Any, first: bool, last: bool) -> int:
 
 
 @kernel
-def _emit_data(nic: Nic, qp: Qp, wqe: Any) -> bool:
+def _emit_data(nic: Nic, qp: Qp, wqe: Wqe) -> bool:
     """Send the next packet of a SEND or WRITE; return False if its lkey is no longer valid."""
     offset = wqe.sent * qp.mtu
     payload = min(qp.mtu, wqe.length - offset)
@@ -371,7 +369,7 @@ def _emit_data(nic: Nic, qp: Qp, wqe: Any) -> bool:
 
 
 @kernel
-def _emit_datagram(nic: Nic, qp: Qp, wqe: Any) -> bool:
+def _emit_datagram(nic: Nic, qp: Qp, wqe: Wqe) -> bool:
     """Send a UD message, which is one packet; return False if its lkey is no longer valid."""
     with_imm = wqe.opcode == _SEND_IMM
     opcode = Opcode.UD_SEND_ONLY_WITH_IMMEDIATE.value if with_imm else Opcode.UD_SEND_ONLY.value
@@ -397,7 +395,7 @@ def _emit_datagram(nic: Nic, qp: Qp, wqe: Any) -> bool:
 
 
 @kernel
-def _emit(nic: Nic, qp: Qp, wqe: Any) -> bool:
+def _emit(nic: Nic, qp: Qp, wqe: Wqe) -> bool:
     """Send the next packet of a work request; return False if its memory was deregistered."""
     if wqe.opcode == _READ:
         _emit_read_request(nic, qp, wqe)

@@ -5,8 +5,6 @@ Each of these requests holds a responder resource (an entry of the job ring) unt
 
 from __future__ import annotations
 
-from typing import Any
-
 from emulator.roce._answer_kernels import (
     NAK_ACCESS,
     NAK_INVALID,
@@ -45,7 +43,7 @@ from emulator.wire.feth import LEVEL_SHIFT, PLACEMENT_MASK, Placement, Selectivi
 from emulator.wire.opcode import Opcode
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.rawmem import publish
-from kvlane.kernels.native.records import Address
+from kvlane.kernels.native.records import NULL, Address
 from kvlane.transport.verbs.enums import AccessFlags
 
 _PLACEMENTS = int(Placement.GLOBAL | Placement.PERSISTENT)
@@ -91,7 +89,7 @@ def _read_fault(nic: Nic, qp: Qp, addr: int, rkey: int, length: int, duplicate: 
 
 
 @kernel
-def take_read(nic: Nic, qp: Qp, psn: int, reth: int, duplicate: bool) -> int:
+def take_read(nic: Nic, qp: Qp, psn: int, reth: Address[bytes], duplicate: bool) -> int:
     """Accept a READ request; return the number of its PSNs, or 0 when it was refused. A duplicate
     is checked again, because its region may be gone."""
     addr = get_be64(reth)
@@ -116,16 +114,16 @@ def take_read(nic: Nic, qp: Qp, psn: int, reth: int, duplicate: bool) -> int:
 
 @kernel
 def _word_target(
-    nic: Nic, qp: Qp, psn: int, header: int, access: int, length_fits: bool
-) -> Address[Any]:
-    """Return the address of the word that an AtomicETH or RETH names, or refuse and return 0."""
+    nic: Nic, qp: Qp, psn: int, header: Address[bytes], access: int, length_fits: bool
+) -> Address[bytes]:
+    """Return the address of the word that an AtomicETH or RETH names, or refuse and return NULL."""
     addr = get_be64(header)
     fault = fault_before_length(qp, access)
     if fault == 0 and (not length_fits or addr % WORD_BYTES != 0):
         fault = NAK_INVALID
     if fault != 0:
         refuse(nic, qp, psn, fault)
-        return 0
+        return NULL
     target = host_address(nic, qp, get_be(header + 8, 4), addr, WORD_BYTES, access)
     if target == 0:
         refuse(nic, qp, psn, NAK_ACCESS)
@@ -133,7 +131,7 @@ def _word_target(
 
 
 @kernel
-def take_atomic(nic: Nic, qp: Qp, operation: int, psn: int, header: int) -> bool:
+def take_atomic(nic: Nic, qp: Qp, operation: int, psn: int, header: Address[bytes]) -> bool:
     """Execute an atomic, exactly once; False when it was refused (IBTA 1.7 section 9.4.5)."""
     target = _word_target(nic, qp, psn, header, AccessFlags.REMOTE_ATOMIC.value, True)
     if target == 0:
@@ -168,7 +166,7 @@ def answer_again(qp: Qp, operation: int, psn: int) -> None:
 
 @kernel
 def execute_atomic(
-    nic: Nic, target: Address[Any], compares: bool, swap_or_add: int, compare: int
+    nic: Nic, target: Address[bytes], compares: bool, swap_or_add: int, compare: int
 ) -> int:
     """Compare-and-swap or fetch-and-add the word at ``target``; return its old value. Requests run
     one at a time, so this is atomic within this NIC, as ``IBV_ATOMIC_HCA`` promises."""
@@ -183,7 +181,7 @@ def execute_atomic(
 
 
 @kernel
-def take_atomic_write(nic: Nic, qp: Qp, psn: int, reth: Address[Any], length: int) -> bool:
+def take_atomic_write(nic: Nic, qp: Qp, psn: int, reth: Address[bytes], length: int) -> bool:
     """Execute an ATOMIC WRITE (IBTA 1.7 annex A19); False when it was refused. The translated
     address must be aligned too, since a store across cache lines is not atomic."""
     length_fits = get_be(reth + 12, 4) == WORD_BYTES and length == WORD_BYTES
@@ -200,7 +198,7 @@ def take_atomic_write(nic: Nic, qp: Qp, psn: int, reth: Address[Any], length: in
 
 
 @kernel
-def _flush_fault(nic: Nic, qp: Qp, feth_word: int, reth: int) -> int:
+def _flush_fault(nic: Nic, qp: Qp, feth_word: int, reth: Address[bytes]) -> int:
     """Check a FLUSH; return a NAK syndrome or 0."""
     placement = feth_word & PLACEMENT_MASK
     level = (feth_word >> LEVEL_SHIFT) & _LEVEL_MASK
@@ -221,7 +219,7 @@ def _flush_fault(nic: Nic, qp: Qp, feth_word: int, reth: int) -> int:
 
 
 @kernel
-def take_flush(nic: Nic, qp: Qp, psn: int, feth: int) -> bool:
+def take_flush(nic: Nic, qp: Qp, psn: int, feth: Address[bytes]) -> bool:
     """Execute a FLUSH (IBTA 1.7 annex A19); False when it was refused.
 
     Requests execute in order and write straight to memory, so earlier data is already visible. A

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from emulator.roce._answer_kernels import NAK_INVALID, NAK_PSN, owe_ack, owe_nak, refuse
 from emulator.roce._message_kernels import carries_data, is_first, message_kind, take_data
 from emulator.roce._psn_kernels import psn_add, psn_diff
@@ -31,7 +29,7 @@ from kvlane.kernels.native.records import Address
 
 
 @kernel
-def _on_duplicate(nic: Nic, qp: Qp, operation: int, psn: int, extension: int) -> None:
+def _on_duplicate(nic: Nic, qp: Qp, operation: int, psn: int, extension: Address[bytes]) -> None:
     """Answer a request that was executed before (IBTA 1.7 section 9.7.5.1.4, table 51)."""
     counters_at(nic.counters, 0).duplicate_request += 1
     if operation == Opcode.RC_RDMA_READ_REQUEST.value:
@@ -44,7 +42,7 @@ def _on_duplicate(nic: Nic, qp: Qp, operation: int, psn: int, extension: int) ->
 
 
 @kernel
-def _order_holds(nic: Nic, qp: Qp, operation: int, psn: int, extension: int) -> bool:
+def _order_holds(nic: Nic, qp: Qp, operation: int, psn: int, extension: Address[bytes]) -> bool:
     """Return whether this is the expected RC packet; handle a duplicate or a gap otherwise."""
     ahead = psn_diff(psn, qp.expected_psn)
     if ahead < 0:
@@ -75,7 +73,7 @@ def _gap_closes(qp: Qp) -> bool:
 
 @kernel
 def _take_resource(
-    nic: Nic, qp: Qp, operation: int, psn: int, extension: Address[Any], length: int
+    nic: Nic, qp: Qp, operation: int, psn: int, extension: Address[bytes], length: int
 ) -> int:
     """Execute a request that needs a response; return its PSN count, or 0 when it was refused."""
     counters = counters_at(nic.counters, 0)

@@ -35,6 +35,7 @@ from emulator.wire.frames import frame_at
 from emulator.wire.opcode import Opcode
 from kvlane.kernels.jit import kernel, shared_kernel
 from kvlane.kernels.native.rawmem import bytes_at
+from kvlane.kernels.native.records import NULL, Address
 from kvlane.transport.verbs.enums import AccessFlags, EventType, QpState
 
 _QUOTA = 60
@@ -173,7 +174,7 @@ def _emit_read_response(nic: Nic, qp: Qp, job: Job) -> None:
     """Send the next packet of a READ response."""
     payload = min(qp.mtu, job.left)
     last = job.psn == job.last_psn
-    source = 0
+    source: Address[bytes] = NULL
     if payload > 0:
         source = host_address(nic, qp, job.rkey, job.addr, payload, AccessFlags.REMOTE_READ.value)
         if source == 0:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import ctypes
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import Any
 
 import numpy as np
 
@@ -21,11 +22,12 @@ from emulator.roce.congestion.settings import DcqcnSettings
 from emulator.roce.congestion.state import CongestionAlgorithm
 from emulator.roce.queue_pairs import EngineObserver, QpTable
 from emulator.roce.regions import RegionTable
-from emulator.roce.state import COUNTER_NAMES, COUNTERS, EVENT, MAX_EVENTS, NIC
+from emulator.roce.state import COUNTER_NAMES, COUNTERS, EVENT, MAX_EVENTS, NIC, Nic
 from emulator.wire import bth
 from emulator.wire._icrc_kernels import ICRC_WORK
 from emulator.wire.frames import FRAME, USUAL_PRIORITIES, Burst, dscp_bits
 from kvlane.base.seams import Rng
+from kvlane.kernels.native.records import Address, Function
 from kvlane.transport.verbs.enums import EventType, Mtu
 from kvlane.transport.verbs.records import new_records
 
@@ -77,8 +79,8 @@ class RoceEngine:
         self.priority_of: Sequence[int] = USUAL_PRIORITIES
         """The priority of each DSCP."""
         self._nic = new_records(NIC, 1)
-        self.address = int(self._nic.ctypes.data)
-        """Address of the ``NIC`` record, for kernels that drive the transport engine."""
+        self.address: Address[Nic] = Address(self._nic.ctypes.data)
+        """The record for kernels that drive the transport engine."""
         self._state = self._nic[0]
         self.regions = RegionTable(limits.max_mrs, rng)
         self.cqs = CqTable(limits.max_cqs, self._state)
@@ -124,12 +126,14 @@ class RoceEngine:
         """Send nothing in the priorities whose bits are set, until the next call."""
         self._state["paused"] = priorities and dscp_bits(priorities, self.priority_of)
 
-    def reach_others(self, context: int, read: int, write: int) -> None:
+    def reach_others(
+        self, context: Address[Any], read: Address[Function], write: Address[Function]
+    ) -> None:
         """Set the functions that copy from and to regions of other processes."""
         nic = self._state
         nic.foreign, nic.foreign_read, nic.foreign_write = context, read, write
 
-    def tell_failures(self, address: int) -> None:
+    def tell_failures(self, address: Address[Function]) -> None:
         """Set the function that ``NIC.on_failure`` describes."""
         self._state.on_failure = address
 

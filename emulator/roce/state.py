@@ -12,12 +12,14 @@ from enum import IntEnum
 from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 
 from emulator.roce.congestion._dcqcn_kernels import Dcqcn
 from emulator.roce.counters import PORT_COUNTERS
-from kvlane.kernels.native.rawmem import accessor, int_record, record_accessor
-from kvlane.kernels.native.records import Address, Function, dtype_of
-from kvlane.transport.verbs.records import WC
+from emulator.wire.frames import Frame
+from kvlane.kernels.native.rawmem import accessor
+from kvlane.kernels.native.records import Address, Function, dtype_of, field
+from kvlane.transport.verbs.records import Wc
 
 FOR_ATOMIC = -1
 """Stands for the bytes that follow in a ``foreign_read`` of an atomic's word."""
@@ -57,14 +59,14 @@ class Failure(IntEnum):
 
 
 class Nic:
+    """The tables and settings of one port, and the burst that it is filling."""
+
     now: int  # time of the last receive or transmit call, ns
     qps: Address[Qp]
     qp_capacity: int  # a power of two
     qp_high: int  # all QPs in use lie below this index
     busy_qps: Address[bytes]  # the marks of the QPs that may have something to send, or a timer
-    moved_qps: Address[
-        bytes
-    ]  # the same for QPs whose queues have shrunk; only a reader of these clears them
+    moved_qps: Address[bytes]  # the marks of QPs whose queues have shrunk; their reader clears them
     cqs: Address[Cq]
     srqs: Address[Srq]
     mrs: Address[Mr]
@@ -76,7 +78,7 @@ class Nic:
     completions: int  # total pushed so far
     cq_errors: int  # completions lost since the queue pairs of failed queues were ended
     cq_events: int  # completion queues that have become ready since they were armed
-    counters: Address[Any]
+    counters: Address[Counters]
     source_port: int  # UDP source port of every frame; 0 = derived from the flow
     pkey: int
     port_mtu: int  # payload of the longest packet, bytes
@@ -86,7 +88,7 @@ class Nic:
     paused: int  # a bit for each DSCP with which nothing may be sent
     scratch: Address[bytes]  # 256 bytes
     icrc: Address[Any]  # an ICRC_WORK
-    tx_frames: Address[Any]  # the burst being filled: descriptors, arena, limits, fill
+    tx_frames: Address[Frame]  # the burst being filled: descriptors, arena, limits, fill
     tx_arena: Address[bytes]
     tx_max_frames: int
     tx_max_bytes: int
@@ -95,25 +97,70 @@ class Nic:
     tx_bytes: int
     next_qp: int  # index at which the round robin continues
     observed: int  # 1 while an observer is set
-    on_failure: Address[
-        Function
-    ]  # (Failure, QP number, code), called before the QP changes; 0 = none
-    rx_frame: Address[bytes]  # and bytes of the frame that is being processed
+    on_failure: Address[Function]  # (Failure, QP number, code) before the QP changes, or NULL
+    rx_frame: Address[bytes]  # the frame that is being processed
     rx_frame_bytes: int
-    foreign: int  # context of the next two functions, which reach the memory of other processes
-    foreign_read: Address[
-        Function
-    ]  # (context, address, bytes, bytes that follow) -> address of a local copy
+    foreign: Address[Any]  # context of the next two functions, which reach other processes' memory
+    foreign_read: Address[Function]  # (context, address, bytes, bytes that follow) -> local copy
     foreign_write: Address[Function]  # (context, address, local source, bytes)
 
 
 NIC = dtype_of(Nic)
 
+
+class Counters:
+    """The counters that kernels raise. ``PORT_COUNTERS`` describes them, and gives their order."""
+
+    rx_frames: int
+    tx_frames: int
+    rx_bytes: int
+    tx_bytes: int
+    rx_accepted: int
+    rx_runt: int
+    rx_icrc_encapsulated: int
+    rx_bad_header: int
+    rx_unknown_qp: int
+    rx_bad_pkey: int
+    rx_bad_qkey: int
+    rx_wrong_state: int
+    rx_no_receive: int
+    rx_too_long: int
+    rx_uc_gap: int
+    rx_write_requests: int
+    rx_read_requests: int
+    rx_atomic_requests: int
+    rx_atomic_write_requests: int
+    rx_flush_requests: int
+    out_of_sequence: int
+    duplicate_request: int
+    rnr_nak_sent: int
+    resp_local_length_error: int
+    resp_remote_access_errors: int
+    resp_invalid_request: int
+    resp_cqe_error: int
+    packet_seq_err: int
+    implied_nak_seq_err: int
+    local_ack_timeout_err: int
+    rnr_nak_retry_err: int
+    retransmitted_packets: int
+    req_remote_access_errors: int
+    req_remote_invalid_request: int
+    req_cqe_error: int
+    cq_overflow: int
+    np_ecn_marked_roce_packets: int
+    np_cnp_sent: int
+    rp_cnp_handled: int
+    rp_cnp_ignored: int
+    events_lost: int
+
+
 COUNTER_NAMES = tuple(counter.name for group in PORT_COUNTERS.values() for counter in group)
-COUNTERS = int_record(*COUNTER_NAMES)
+COUNTERS = np.dtype([(name, "i8") for name in COUNTER_NAMES])
 
 
 class Qp:
+    """A queue pair."""
+
     # identity and path
     qpn: int
     in_use: int
@@ -138,7 +185,7 @@ class Qp:
     pkey: int
     mtu: int  # bytes
     # send queue
-    sq: Address[bytes]  # the WQE ring
+    sq: Address[Wqe]
     sq_size: int
     inline_data: Address[bytes]  # MAX_INLINE_BYTES for each WQE
     sq_head: int  # oldest incomplete
@@ -171,18 +218,18 @@ class Qp:
     met_rnr: int  # the oldest unacknowledged packet has got an RNR NAK
     went_back: int  # an implied NAK has been acted on and nothing has arrived since
     # receive queue
-    rq: Address[Any]
+    rq: Address[Rqe]
     rq_size: int
     rq_head: int
     rq_tail: int
-    inbox: Address[Any]  # the receive that is being filled, one RQE
+    inbox: Address[Rqe]  # the receive that is being filled
     inbox_full: int  # 1 while it holds one
     # responder
     expected_psn: int
     msn: int
     inbound: int  # INBOUND_*: which message is half received
     recv_offset: int  # bytes of the half-received SEND
-    write_addr: Address[Any]  # next address of the half-received WRITE
+    write_addr: int  # next address of the half-received WRITE, as the peer gives it
     write_rkey: int
     write_left: int
     ahead_psn: int  # the furthest packet that came too early and was dropped
@@ -202,7 +249,7 @@ class Qp:
     # congestion
     cnp_due: int  # 1 when a CNP is owed to the peer
     cnp_time: int  # when the last one was sent
-    cc: Address[Dcqcn]  # the state of its congestion control, 0 = none
+    cc: Address[Dcqcn]  # the state of its congestion control
     cc_kind: int
     pace_time: int  # earliest time for the next data packet; 0 without congestion control
     pace_from: int  # when the last packet began, and its bytes on the wire
@@ -222,10 +269,12 @@ ANSWER_NONE = 0
 ANSWER_ACK = 1
 ANSWER_NAK = 2
 
-_SGES = [(name, "i8", (MAX_SGE,)) for name in ("sge_addr", "sge_length", "sge_lkey")]
+_FOR_EACH_SGE = ("i8", (MAX_SGE,))
 
 
-class WqeHead:
+class Wqe:
+    """A send work request. The transport engine owns the fields from ``assigned`` to ``done``."""
+
     wr_id: int
     opcode: int  # WrOpcode
     send_flags: int
@@ -237,7 +286,7 @@ class WqeHead:
     swap: int
     feth: int  # FLUSH: the FETH as a number
     flush_length: int
-    sum_addr: Address[Any]  # READ: address of a CRC-32 to continue over the data; 0 = none
+    sum_addr: Address[np.uint32]  # READ: a CRC-32 to continue over the data, or NULL
     ud_hi: int  # UD: destination GID
     ud_lo: int
     ud_local_hi: int  # UD: source GID; 0 = the queue pair's
@@ -260,28 +309,48 @@ class WqeHead:
     received: int  # bytes of a READ's response
     done: int  # 1 when a local operation has been carried out
     num_sge: int
+    sge_addr: NDArray[np.int64] = field(_FOR_EACH_SGE)
+    sge_length: NDArray[np.int64] = field(_FOR_EACH_SGE)
+    sge_lkey: NDArray[np.int64] = field(_FOR_EACH_SGE)
 
 
-_WQE_HEAD = dtype_of(WqeHead)
-WQE = np.dtype([*_WQE_HEAD.descr, *_SGES])
-"""A send work request. The transport engine owns the fields from ``assigned`` to ``done``."""
-WQE_POSTED_BYTES = 8 * [field[0] for field in WQE.descr].index("assigned")
+WQE = dtype_of(Wqe)
+WQE_POSTED_BYTES = 8 * list(WQE.names or ()).index("assigned")
 """The caller fills in this many bytes at the start of a WQE, and its SGEs."""
 
-RQE = np.dtype([*int_record("wr_id", "length", "num_sge").descr, *_SGES])
-"""A receive work request; ``length`` is the sum of its elements."""
 
-CQE = np.dtype([*WC.descr, ("time", "i8"), ("sends", "i8")])
-"""A completion with its time, in ns on the clock of ``NIC.now``, and the number of sends that it
-reports: its own, and the unsignaled ones before it."""
+class Rqe:
+    """A receive work request."""
+
+    wr_id: int
+    length: int  # the sum of its elements
+    num_sge: int
+    sge_addr: NDArray[np.int64] = field(_FOR_EACH_SGE)
+    sge_length: NDArray[np.int64] = field(_FOR_EACH_SGE)
+    sge_lkey: NDArray[np.int64] = field(_FOR_EACH_SGE)
+
+
+RQE = dtype_of(Rqe)
+
+
+class Cqe(Wc):
+    """A completion in its queue."""
+
+    time: int  # ns, on the clock of ``Nic.now``
+    sends: int  # the sends that it reports: its own, and the unsignaled ones before it
+
+
+CQE = dtype_of(Cqe)
 
 CQ_INDEX_BITS = 16
 CQ_INDEX_MASK = (1 << CQ_INDEX_BITS) - 1
 
 
 class Cq:
+    """A completion queue."""
+
     number: int  # serial number << CQ_INDEX_BITS | index
-    ring: Address[bytes]
+    ring: Address[Cqe]  # with a spare entry behind it
     depth: int
     head: int  # next to poll
     tail: int  # next to fill
@@ -298,9 +367,11 @@ ARM_SOLICITED = 2
 
 
 class Srq:
+    """A shared receive queue."""
+
     in_use: int
     pd: int
-    ring: Address[Any]
+    ring: Address[Rqe]
     depth: int
     head: int
     tail: int
@@ -311,9 +382,9 @@ SRQ = dtype_of(Srq)
 
 
 class Mr:
-    """``key`` 0 marks a free entry; from the top it has secret or zero bits, index and 8-bit tag."""
+    """A memory region or window."""
 
-    key: int
+    key: int  # 0 = a free entry; else, from the top, secret or zero bits, index and 8-bit tag
     addr: int  # start address as peers and work requests give it
     length: int
     host_addr: Address[bytes]  # start address in this process, or in another: see OWNER_SHIFT
@@ -359,7 +430,7 @@ JOB_EMPTY = 2
 
 
 class AtomicResult:
-    """The saved result of an atomic, ATOMIC WRITE or FLUSH, for duplicates (IBTA 1.7 section 9.4.5)."""
+    """The result of an atomic, ATOMIC WRITE or FLUSH, for duplicates (IBTA 1.7 section 9.4.5)."""
 
     operation: int
     psn: int
@@ -381,13 +452,13 @@ EVENT = dtype_of(Event)
 
 nic_at = accessor(Nic)
 qp_at = accessor(Qp)
-wqe_at = record_accessor(WQE)
-rqe_at = record_accessor(RQE)
+wqe_at = accessor(Wqe)
+rqe_at = accessor(Rqe)
 cq_at = accessor(Cq)
-cqe_at = record_accessor(CQE)
+cqe_at = accessor(Cqe)
 srq_at = accessor(Srq)
 mr_at = accessor(Mr)
 job_at = accessor(Job)
 atomic_result_at = accessor(AtomicResult)
 event_at = accessor(Event)
-counters_at = record_accessor(COUNTERS)
+counters_at = accessor(Counters, COUNTERS)
