@@ -60,6 +60,10 @@ class Records(Protocol[T_co]):
     def __array__(self) -> NDArray[Any]: ...
 
     @property
+    def strides(self) -> tuple[int, ...]:
+        """As numpy's: the bytes from one record to the next."""
+
+    @property
     def ctypes(self) -> Any:
         """As numpy's; its ``data`` is the array's address."""
 
