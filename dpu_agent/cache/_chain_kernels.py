@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 from dpu_agent.cache import _slot_kernels as slot_table
 from dpu_agent.cache._index_kernels import KeyWords, find_identity, identity_of
-from dpu_agent.cache._note_kernels import ABSENT, Table, prefetch_note, set_value, value_of
+from dpu_agent.cache._note_kernels import ABSENT, Notes, prefetch_note, set_value, value_of
 from dpu_agent.cache._room_kernels import StoreArrays, ask_policy
 from dpu_agent.cache.policy.base import FOLLOWS, NOT_INTERESTED
 from kvlane.capsule import MAX_HINTED_KEYS
@@ -40,7 +40,7 @@ def prefetched_names(arrays: StoreArrays, keys: KeyWords) -> NDArray[np.int64]:
     names = np.empty(len(keys), np.int64)
     for row in range(len(keys)):
         names[row] = name_of(arrays, keys, row)
-        prefetch_note(arrays.ledger[0]["notes"], names[row])
+        prefetch_note(arrays.ledger[0].notes, names[row])
     return names
 
 
@@ -48,11 +48,11 @@ def prefetched_names(arrays: StoreArrays, keys: KeyWords) -> NDArray[np.int64]:
 def note(arrays: StoreArrays, keys: KeyWords, row: int) -> None:
     """Note that a request has asked for an absent key, after the one in the row before."""
     parent = name_of(arrays, keys, max(row - 1, 0))
-    set_value(arrays.ledger[0]["notes"], name_of(arrays, keys, row), parent | COUNTED)
+    set_value(arrays.ledger[0].notes, name_of(arrays, keys, row), parent | COUNTED)
 
 
 @kernel
-def await_block(notes: Address[Table], name: int, parent: int, state: int) -> bool:
+def await_block(notes: Address[Notes], name: int, parent: int, state: int) -> bool:
     """Note an absent key, and return whether it is new. An awaited one keeps its predecessor."""
     found = value_of(notes, name)
     is_new = found == ABSENT or found & _STATE_MASK == ARRIVED
@@ -64,7 +64,7 @@ def await_block(notes: Address[Table], name: int, parent: int, state: int) -> bo
 def _nearest_predecessor(arrays: StoreArrays, name: int, most_steps: int) -> int:
     """Return the slot of the nearest published block before a noted one, or -1."""
     for _ in range(most_steps):  # a host's chains may form a cycle
-        found = value_of(arrays.ledger[0]["notes"], name)
+        found = value_of(arrays.ledger[0].notes, name)
         if found == ABSENT or found & ~_STATE_MASK == name:
             break
         name = found & ~_STATE_MASK
@@ -80,7 +80,7 @@ def place(arrays: StoreArrays, slot: int, identity: int, is_first: bool) -> None
 
     Only the first block of a batch searches a whole prompt, which bounds the time under the lock.
     """
-    notes = arrays.ledger[0]["notes"]
+    notes = arrays.ledger[0].notes
     name = identity & ~_STATE_MASK
     found = value_of(notes, name)
     if found == ABSENT or found & _STATE_MASK == ARRIVED:

@@ -7,7 +7,8 @@ them also counts another customer.
 
 from __future__ import annotations
 
-from typing import Any
+import numpy as np
+from numpy.typing import NDArray
 
 from kvlane.customers import HALF_BITS, HALF_MASK, KEY_MAGIC, NO_CUSTOMER
 from kvlane.kernels.jit import kernel
@@ -21,7 +22,7 @@ _WORD_BYTES = 8
 
 
 @kernel
-def customer_in(key: Any) -> int:
+def customer_in(key: NDArray[np.int64]) -> int:
     """Return the customer of a key's four words, or ``NO_CUSTOMER``."""
     if (key[1] >> HALF_BITS ^ key[0]) & HALF_MASK != KEY_MAGIC:
         return NO_CUSTOMER
@@ -29,19 +30,19 @@ def customer_in(key: Any) -> int:
 
 
 @kernel
-def _address(sketch: Address[Any], customer: int, row: int) -> Address[int]:
+def _address(sketch: Address[int], customer: int, row: int) -> Address[int]:
     column = customer >> row * ROW_SHIFT_BITS & ROW_WORDS - 1
     return sketch + (row * ROW_WORDS + column) * _WORD_BYTES
 
 
 @kernel
-def count_room(sketch: Address[Any], customer: int, nbytes: int) -> None:
+def count_room(sketch: Address[int], customer: int, nbytes: int) -> None:
     for row in range(SKETCH_ROWS):
         fetch_add(_address(sketch, customer, row), nbytes)
 
 
 @kernel
-def room_of(sketch: Address[Any], customer: int) -> int:
+def room_of(sketch: Address[int], customer: int) -> int:
     """Return the bytes that a customer's blocks take in all tiers."""
     least = load_acquire(_address(sketch, customer, 0))
     for row in range(1, SKETCH_ROWS):

@@ -73,9 +73,9 @@ def describe(arrays: StoreArrays, slots: SlotArray) -> Victims:
     for i in range(len(slots)):
         row = arrays.table[slots[i]]
         copy_elements(keys[i], arrays.by_key.keys[slots[i]])
-        generations[i] = np.int64(row["generation"])
-        lengths[i] = np.int64(row["length"])
-        checksums[i] = np.int64(row["checksum"])
+        generations[i] = np.int64(row.generation)
+        lengths[i] = np.int64(row.length)
+        checksums[i] = np.int64(row.checksum)
     return Victims(slots, keys, generations, lengths, checksums)
 
 
@@ -88,8 +88,8 @@ def peek(arrays: StoreArrays, keys: KeyWords) -> NDArray[np.int64]:
     for i in range(len(slots)):
         if slots[i] >= 0:
             found[i, 0] = slots[i]
-            found[i, 1] = np.int64(arrays.table[slots[i]]["length"])
-            found[i, 2] = np.int64(arrays.table[slots[i]]["checksum"])
+            found[i, 1] = np.int64(arrays.table[slots[i]].length)
+            found[i, 2] = np.int64(arrays.table[slots[i]].checksum)
     leave(arrays.gate)
     return found
 
@@ -131,13 +131,13 @@ def unpin_held(
 @kernel
 def _unpin(arrays: StoreArrays, slot: int, generation: int, evict: bool) -> int:
     table = arrays.table
-    if np.int64(table[slot]["generation"]) != generation or pins_of(table, slot) == 0:
+    if np.int64(table[slot].generation) != generation or pins_of(table, slot) == 0:
         return 0
     drop_pin(arrays, slot)
     state = state_of(table, slot)
     if state == _PUBLISHED and evict and pins_of(table, slot) == 0:
         withdraw(arrays, slot, 1)
-        arrays.ledger[0]["demoted"] += 1
+        arrays.ledger[0].demoted += 1
         return 1
     if state == _PUBLISHED:
         tell_move(arrays, slot, STAYING)
@@ -161,7 +161,7 @@ def evict_unspared(arrays: StoreArrays, slots: SlotArray) -> NDArray[np.bool_]:
     has_gone = np.zeros(len(slots), np.bool_)
     for i in range(len(slots)):
         if not is_spared(arrays.table, slots[i]) and pins_of(arrays.table, slots[i]) == 1:
-            _unpin(arrays, slots[i], np.int64(arrays.table[slots[i]]["generation"]), True)
+            _unpin(arrays, slots[i], np.int64(arrays.table[slots[i]].generation), True)
             has_gone[i] = True
     leave(arrays.gate)
     return has_gone
@@ -175,7 +175,7 @@ def are_there(
     enter(arrays.gate)
     found = np.zeros(len(slots), np.bool_)
     for i in range(len(slots)):
-        same = np.int64(arrays.table[slots[i]]["generation"]) == generations[i]
+        same = np.int64(arrays.table[slots[i]].generation) == generations[i]
         found[i] = same and state_of(arrays.table, slots[i]) == _PUBLISHED
     leave(arrays.gate)
     return found

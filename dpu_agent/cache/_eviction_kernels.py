@@ -1,11 +1,9 @@
 """Eviction from the SSD tier's index, in two steps: unprotect a block, and later remove it.
 
-``address`` is that of the store's ``Protection``. ``evictable`` has a bit for each retention class.
+``evictable`` has a bit for each retention class.
 """
 
 from __future__ import annotations
-
-from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -24,6 +22,7 @@ from dpu_agent.cache._slot_kernels import SlotState, pins_of, state_of
 from dpu_agent.cache.policy._persistent_last_kernels import UNPROTECTED, unprotect
 from dpu_agent.cache.policy._protection_kernels import (
     PERSISTENT_CLASS,
+    ProtectionState,
     count_unprotected,
     protection_at,
     segment_of,
@@ -31,7 +30,7 @@ from dpu_agent.cache.policy._protection_kernels import (
 from dpu_agent.cache.policy.base import NOBODY, SlotArray
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.rawmem import bytes_at, words_at
-from kvlane.kernels.native.records import Address
+from kvlane.kernels.native.records import NULL, Address
 
 _AT_ONCE = 256
 """The most blocks for one hold of the store's lock."""
@@ -39,12 +38,12 @@ _PUBLISHED = int(SlotState.PUBLISHED)
 
 
 @kernel
-def _is_unprotected(protection: Any, slot: int) -> bool:
+def _is_unprotected(protection: ProtectionState, slot: int) -> bool:
     return bool(bytes_at(protection.places + slot, 1)[0] == UNPROTECTED)
 
 
 @kernel
-def _class_of(protection: Any, slot: int) -> int:
+def _class_of(protection: ProtectionState, slot: int) -> int:
     return int(np.int64(bytes_at(protection.classes + slot, 1)[0]))
 
 
@@ -58,13 +57,13 @@ def _let_others_in(arrays: StoreArrays, turn: int) -> None:
 @kernel
 def _evict(arrays: StoreArrays, slot: int) -> None:
     withdraw(arrays, slot, 1)
-    arrays.ledger[0]["demoted"] += 1
+    arrays.ledger[0].demoted += 1
 
 
 @kernel
 def take_victims(
     arrays: StoreArrays,
-    address: Address[Any],
+    address: Address[ProtectionState],
     most: int,
     enough_bytes: int,
     evictable: int,
@@ -92,9 +91,9 @@ def take_victims(
             spared = slot
             break
         taken_bytes += room_in(arrays, slot)
-        has_policy = protection.chooser != 0 and book["policy_faults"] == 0
+        has_policy = protection.chooser != NULL and book.policy_faults == 0
         if is_late and has_policy and _class_of(protection, slot) != PERSISTENT_CLASS:
-            book["policy_faults"] += unprotect(protection.chooser, slot) < 0
+            book.policy_faults += unprotect(protection.chooser, slot) < 0
         else:
             _evict(arrays, slot)
             evicted[count] = slot
@@ -106,7 +105,7 @@ def take_victims(
 @kernel
 def evict_listed(
     arrays: StoreArrays,
-    address: Address[Any],
+    address: Address[ProtectionState],
     slots: SlotArray,
     are_forced: NDArray[np.bool_],
     evictable: int,
@@ -140,7 +139,10 @@ def evict_listed(
 
 @kernel
 def relocate(
-    arrays: StoreArrays, address: Address[Any], slots: SlotArray, moves: NDArray[np.int64]
+    arrays: StoreArrays,
+    address: Address[ProtectionState],
+    slots: SlotArray,
+    moves: NDArray[np.int64],
 ) -> None:
     """Follow rows of old and new location in their order. A slot of -1 is skipped."""
     protection = protection_at(address, 0)
@@ -150,7 +152,7 @@ def relocate(
         slot = slots[i]
         if slot < 0 or locations[slot] != moves[i, 0]:
             continue
-        is_counted = _is_unprotected(protection, slot) and arrays.ledger[0]["policy_faults"] == 0
+        is_counted = _is_unprotected(protection, slot) and arrays.ledger[0].policy_faults == 0
         if is_counted:
             count_unprotected(protection, slot, -1)
         locations[slot] = moves[i, 1]
@@ -160,7 +162,9 @@ def relocate(
 
 
 @kernel
-def slots_in(address: Address[Any], used_slots: int, segment: int, most: int) -> SlotArray:
+def slots_in(
+    address: Address[ProtectionState], used_slots: int, segment: int, most: int
+) -> SlotArray:
     """Return the slots whose blocks lie in a segment. It takes no lock, so check them again."""
     protection = protection_at(address, 0)
     found = np.empty(most, np.int64)
@@ -173,7 +177,9 @@ def slots_in(address: Address[Any], used_slots: int, segment: int, most: int) ->
 
 
 @kernel
-def next_unprotected(address: Address[Any], used_slots: int, first: int, most: int) -> SlotArray:
+def next_unprotected(
+    address: Address[ProtectionState], used_slots: int, first: int, most: int
+) -> SlotArray:
     """Return some unprotected slots, from ``first`` on in a circle. It takes no lock."""
     protection = protection_at(address, 0)
     found = np.empty(most, np.int64)

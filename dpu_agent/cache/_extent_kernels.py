@@ -13,7 +13,7 @@ import math
 import numpy as np
 from numpy.typing import NDArray
 
-from dpu_agent.base._ticket_kernels import GATE_WORDS
+from dpu_agent.base._ticket_kernels import GATE_WORDS, Gate
 from dpu_agent.cache.records import KernelState
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.rawmem import accessor, words_at
@@ -27,12 +27,14 @@ _LOOKED_AT = 8
 
 
 class Extent:
-    """``before`` and ``after`` are neighbours in memory, ``previous`` and ``next`` in a class.
-    ``resting`` counts the pins that let the block move."""
+    """The place of one slot's block.
+
+    ``before`` and ``after`` are neighbours in memory, ``previous`` and ``next`` in a class.
+    """
 
     start: int
     room: int = field("u4")
-    resting: int = field("u4")
+    resting: int = field("u4")  # the pins that let the block move
     before: int = field("i4")
     after: int = field("i4")
     previous: int = field("i4")
@@ -42,9 +44,12 @@ class Extent:
 EXTENT = dtype_of(Extent)
 
 
-class State:
-    """``first`` and ``last`` are empty extents at both ends. ``steps`` and ``levels`` are bitmaps of
-    the classes with holes. ``moving``, ``spare`` and ``gate`` serve ``_gathering_kernels``."""
+class Allocator:
+    """The state of ``Extents``.
+
+    ``first`` and ``last`` are empty extents at both ends. ``steps`` and ``levels`` are bitmaps of
+    the classes with holes. ``moving``, ``spare`` and ``gate`` serve ``_gathering_kernels``.
+    """
 
     moving: int
     rows: Address[Extent]
@@ -56,17 +61,19 @@ class State:
     levels: int
     memory: Address[bytes]
     copier: Address[Function]
-    gate: Address[int]
+    gate: Address[Gate]
 
 
-_STATE = dtype_of(State)
-state_at, extent_at = accessor(State), accessor(Extent)
+_STATE = dtype_of(Allocator)
+state_at, extent_at = accessor(Allocator), accessor(Extent)
 assert _STATE.names is not None
 assert _STATE.names[0] == "moving", "it is read by the state's address"
 
 
 class Extents(KernelState):
     """The allocator of ``capacity_bytes`` at ``address``, or of no memory if that is 0."""
+
+    address: Address[Allocator]
 
     def __init__(
         self,
@@ -101,29 +108,29 @@ def class_of(nbytes: int) -> int:
 
 
 @kernel
-def start_of(extents: Address[State], row: int) -> int:
+def start_of(extents: Address[Allocator], row: int) -> int:
     return int(extent_at(state_at(extents, 0).rows, row).start)
 
 
 @kernel
-def bytes_of(extents: Address[State], row: int) -> int:
+def bytes_of(extents: Address[Allocator], row: int) -> int:
     return int(np.int64(extent_at(state_at(extents, 0).rows, row).room))
 
 
 @kernel
-def row_after(extents: Address[State], row: int) -> int:
+def row_after(extents: Address[Allocator], row: int) -> int:
     return int(np.int64(extent_at(state_at(extents, 0).rows, row).after))
 
 
 @kernel
-def hole_after(extents: Address[State], row: int) -> int:
+def hole_after(extents: Address[Allocator], row: int) -> int:
     """Return the free bytes between an extent and the next."""
     end = start_of(extents, row) + bytes_of(extents, row)
     return int(start_of(extents, row_after(extents, row)) - end)
 
 
 @kernel
-def _list(extents: Address[State], row: int) -> None:
+def _list(extents: Address[Allocator], row: int) -> None:
     """Put a row into the class of its hole, if it has one."""
     hole, state = hole_after(extents, row), state_at(extents, 0)
     if hole == 0:
@@ -142,7 +149,7 @@ def _list(extents: Address[State], row: int) -> None:
 
 
 @kernel
-def _unlist(extents: Address[State], row: int) -> None:
+def _unlist(extents: Address[Allocator], row: int) -> None:
     """Take a row out of its class, before its hole changes."""
     hole, state = hole_after(extents, row), state_at(extents, 0)
     if hole == 0:
@@ -163,7 +170,7 @@ def _unlist(extents: Address[State], row: int) -> None:
 
 
 @kernel
-def find_hole(extents: Address[State], nbytes: int) -> int:
+def find_hole(extents: Address[Allocator], nbytes: int) -> int:
     """Return a row with one of the smallest holes that hold ``nbytes``, or ``NO_ROW``."""
     state, which = state_at(extents, 0), class_of(nbytes)
     heads, steps = words_at(state.heads, CLASSES), words_at(state.steps, _LEVELS)
@@ -186,7 +193,7 @@ def find_hole(extents: Address[State], nbytes: int) -> int:
 
 
 @kernel
-def largest_holes(extents: Address[State], rows: NDArray[np.int64]) -> int:
+def largest_holes(extents: Address[Allocator], rows: NDArray[np.int64]) -> int:
     """Fill ``rows`` with holes of the highest classes, the highest first; return their number."""
     state, count = state_at(extents, 0), 0
     heads = words_at(state.heads, CLASSES)
@@ -202,7 +209,7 @@ def largest_holes(extents: Address[State], rows: NDArray[np.int64]) -> int:
 
 
 @kernel
-def place(extents: Address[State], row: int, before: int, nbytes: int) -> None:
+def place(extents: Address[Allocator], row: int, before: int, nbytes: int) -> None:
     """Give a row the first ``nbytes`` of the hole behind ``before``."""
     rows, after = state_at(extents, 0).rows, row_after(extents, before)
     _unlist(extents, before)
@@ -214,7 +221,7 @@ def place(extents: Address[State], row: int, before: int, nbytes: int) -> None:
 
 
 @kernel
-def release(extents: Address[State], row: int) -> int:
+def release(extents: Address[Allocator], row: int) -> int:
     """Free a row's extent, and return the row that names the hole."""
     rows, after = state_at(extents, 0).rows, row_after(extents, row)
     before = int(np.int64(extent_at(rows, row).before))
@@ -226,7 +233,7 @@ def release(extents: Address[State], row: int) -> int:
 
 
 @kernel
-def prefer(extents: Address[State], row: int) -> None:
+def prefer(extents: Address[Allocator], row: int) -> None:
     """Make a hole the first of its class, so that ``find_hole`` cannot miss it."""
     _unlist(extents, row)
     _list(extents, row)

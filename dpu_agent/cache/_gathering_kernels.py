@@ -12,7 +12,7 @@ import numpy as np
 
 from dpu_agent.cache._extent_kernels import (
     NO_ROW,
-    State,
+    Allocator,
     bytes_of,
     extent_at,
     find_hole,
@@ -31,7 +31,7 @@ from kvlane.kernels.native._scheduling_kernels import yield_core
 from kvlane.kernels.native.atomics import load_acquire, store_release
 from kvlane.kernels.native.calls import call
 from kvlane.kernels.native.rawmem import copy
-from kvlane.kernels.native.records import Address
+from kvlane.kernels.native.records import NULL, Address
 
 _WRITING = int(SlotState.WRITING)
 _CANDIDATES = 32
@@ -40,16 +40,16 @@ _UNLIMITED = 1 << 62
 
 
 @kernel
-def rest(extents: Address[State], slots: SlotArray, change: int) -> None:
+def rest(extents: Address[Allocator], slots: SlotArray, change: int) -> None:
     """Make a pin of each slot resting (1), or an ordinary one again (-1). Skip negative slots."""
-    for i in range(len(slots) if extents != 0 else 0):
+    for i in range(len(slots) if extents != NULL else 0):
         if slots[i] >= 0:
             record = extent_at(state_at(extents, 0).rows, slots[i])
             record.resting = np.int64(record.resting) + change
 
 
 @kernel
-def is_movable(extents: Address[State], table: SlotTable, row: int) -> bool:
+def is_movable(extents: Address[Allocator], table: SlotTable, row: int) -> bool:
     """Return whether a row is the slot of a block whose pins all rest, or a reserved slot that
     rests because its batch has not ended."""
     if row >= len(table):
@@ -59,7 +59,7 @@ def is_movable(extents: Address[State], table: SlotTable, row: int) -> bool:
 
 
 @kernel
-def has_stretch(extents: Address[State], table: SlotTable, nbytes: int) -> bool:
+def has_stretch(extents: Address[Allocator], table: SlotTable, nbytes: int) -> bool:
     """Return whether ``nbytes`` lie anywhere between two blocks that cannot move."""
     state = state_at(extents, 0)
     row, begin = int(state.first), 0
@@ -74,7 +74,7 @@ def has_stretch(extents: Address[State], table: SlotTable, nbytes: int) -> bool:
 
 @kernel
 def _price(
-    extents: Address[State],
+    extents: Address[Allocator],
     table: SlotTable,
     row: int,
     sizes: tuple[int, int, int],
@@ -100,7 +100,7 @@ def _price(
 
 @kernel
 def choose_hole(
-    extents: Address[State], table: SlotTable, nbytes: int, free_bytes: int, hopes: bool
+    extents: Address[Allocator], table: SlotTable, nbytes: int, free_bytes: int, hopes: bool
 ) -> int:
     """Return the row whose hole grows to ``nbytes`` with few copies, or ``NO_ROW``. A choice
     without ``hopes`` counts on sliding alone, which succeeds unless a pin gets in its way."""
@@ -121,7 +121,7 @@ def choose_hole(
 
 
 @kernel
-def hold_hole(extents: Address[State], row: int) -> int:
+def hold_hole(extents: Address[Allocator], row: int) -> int:
     """Give the hole behind ``row`` to the spare row, and return the row behind it."""
     spare = int(state_at(extents, 0).spare)
     place(extents, spare, row, hole_after(extents, row))
@@ -129,13 +129,13 @@ def hold_hole(extents: Address[State], row: int) -> int:
 
 
 @kernel
-def free_hole(extents: Address[State]) -> int:
+def free_hole(extents: Address[Allocator]) -> int:
     """End ``hold_hole``, and return the row that names the hole."""
     return int(release(extents, int(state_at(extents, 0).spare)))
 
 
 @kernel
-def begin_move(extents: Address[State], slot: int) -> int:
+def begin_move(extents: Address[Allocator], slot: int) -> int:
     """Give the spare row's neighbour its new place, hold its old one, and return the old start."""
     source, nbytes = start_of(extents, slot), bytes_of(extents, slot)
     other = find_hole(extents, nbytes)
@@ -150,12 +150,12 @@ def begin_move(extents: Address[State], slot: int) -> int:
 
 
 @kernel
-def end_move(extents: Address[State], slot: int, source: int, length: int) -> bool:
+def end_move(extents: Address[Allocator], slot: int, source: int, length: int) -> bool:
     """Copy the block without the lock; return False if the device has failed to."""
     state, target, done = state_at(extents, 0), start_of(extents, slot), 0
-    if state.copier == 0 and state.memory != 0 and target != source:
+    if state.copier == NULL and state.memory != NULL and target != source:
         copy(state.memory + target, state.memory + source, length)
-    while state.copier != 0 and target != source and 0 <= done < length:
+    while state.copier != NULL and target != source and 0 <= done < length:
         # A device's copy must not overlap its source.
         part, at = min(length - done, abs(source - target)), state.memory + done
         done = done + part if call(state.copier, at + target, at + source, part, 0) >= 0 else -1
@@ -164,7 +164,7 @@ def end_move(extents: Address[State], slot: int, source: int, length: int) -> bo
 
 
 @kernel
-def await_move(extents: Address[State], slot: int) -> None:
+def await_move(extents: Address[Allocator], slot: int) -> None:
     """Wait while a block that was pinned during its move has not arrived."""
     while load_acquire(extents) == slot:
         yield_core()

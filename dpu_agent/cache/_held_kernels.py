@@ -6,55 +6,50 @@ bits of its key's fingerprint. Two keys that share them protect each other, whic
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
+from numpy.typing import NDArray
 
-from dpu_agent.base._ticket_kernels import enter, leave
+from dpu_agent.base._ticket_kernels import Gate, enter, leave
 from dpu_agent.cache._index_kernels import KEY_WORDS, SECRETS, KeyWords, identity_of
-from dpu_agent.cache._slot_kernels import SLOT
+from dpu_agent.cache._slot_kernels import Slot, slot_at
 from kvlane.kernels.jit import kernel
-from kvlane.kernels.native.rawmem import accessor, record_accessor, words_at
+from kvlane.kernels.native.rawmem import accessor, words_at
 from kvlane.kernels.native.records import Address, dtype_of, field
 from kvlane.limits import KEY_BYTES
 
 
-class Table:
-    """``releases`` counts the ends of protection. The last three are addresses within the store."""
+class Entry:
+    """The holds of one key by one account."""
+
+    hashed: int = field("i4")
+    holds: int = field("i4")
+    room: int = field("i4")  # the longest block that is protected; 0 = only never refused
+    account: int = field("i4")
+
+
+class HeldTable:
+    """The entries of the held keys. The last three fields point into the store."""
 
     entries: Address[Entry]
     mask: int
     used: int
-    releases: int
+    releases: int  # counts the ends of protection
     secrets: Address[int]
-    keys: Address[Any]
-    gate: Address[int]
+    keys: Address[int]
+    gate: Address[Gate]
 
 
-TABLE = dtype_of(Table)
-
-
-class Entry:
-    """A block of up to ``room`` bytes is protected. With a room of 0, the key is only never refused."""
-
-    hashed: int = field("i4")
-    holds: int = field("i4")
-    room: int = field("i4")
-    account: int = field("i4")
-
-
-ENTRY = dtype_of(Entry)
-table_at = accessor(Table)
-_entry_at, _slot_at = accessor(Entry), record_accessor(SLOT)
+TABLE, ENTRY = dtype_of(HeldTable), dtype_of(Entry)
+table_at, _entry_at = accessor(HeldTable), accessor(Entry)
 
 
 @kernel
-def _count_at(table: Table, at: int) -> int:
+def _count_at(table: HeldTable, at: int) -> int:
     return int(_entry_at(table.entries, at).holds)
 
 
 @kernel
-def protects(table: Table, identity: int, length: int) -> bool:
+def protects(table: HeldTable, identity: int, length: int) -> bool:
     """Return whether a key has an entry with room for ``length`` bytes."""
     hashed = identity >> 31
     at = hashed & table.mask
@@ -67,38 +62,40 @@ def protects(table: Table, identity: int, length: int) -> bool:
 
 
 @kernel
-def _identity_at(table: Table, key_address: Address[int]) -> int:
+def _identity_at(table: HeldTable, key_address: Address[int]) -> int:
     key = words_at(key_address, KEY_WORDS).reshape(1, KEY_WORDS)
     return int(identity_of(words_at(table.secrets, SECRETS), key, 0))
 
 
 @kernel
-def identity_in(table: Table, slot: int) -> int:
+def identity_in(table: HeldTable, slot: int) -> int:
     """Return the fingerprint of a slot's key."""
-    return _identity_at(table, int(table.keys) + KEY_BYTES * slot)
+    return _identity_at(table, Address(table.keys) + KEY_BYTES * slot)
 
 
 @kernel
-def is_held(table: Table, slot_table: Address[Any], slot: int) -> bool:
+def is_held(table: HeldTable, slot_table: Address[Slot], slot: int) -> bool:
     """Return whether a slot's block is protected."""
-    length = int(_slot_at(slot_table, slot).length)
+    length = int(slot_at(slot_table, slot).length)
     return bool(table.used != 0 and protects(table, identity_in(table, slot), length))
 
 
 @kernel
-def are_protected(address: Address[Table], keys: KeyWords, lengths: Any) -> Any:
+def are_protected(
+    address: Address[HeldTable], keys: KeyWords, lengths: NDArray[np.int64]
+) -> NDArray[np.bool_]:
     """Return ``protects`` for each key, under the store's lock."""
     table, found = table_at(address, 0), np.zeros(len(keys), np.bool_)
     enter(table.gate)
     for i in range(len(keys)):
-        identity = _identity_at(table, int(keys.ctypes.data) + KEY_BYTES * i)
+        identity = _identity_at(table, Address(keys.ctypes.data) + KEY_BYTES * i)
         found[i] = protects(table, identity, lengths[i])
     leave(table.gate)
     return found
 
 
 @kernel
-def _place_of(table: Table, hashed: int, room: int, account: int) -> int:
+def _place_of(table: HeldTable, hashed: int, room: int, account: int) -> int:
     """Return the position of an entry, or the free one at which it belongs."""
     at = hashed & int(table.mask)
     while _count_at(table, at) != 0:
@@ -110,7 +107,7 @@ def _place_of(table: Table, hashed: int, room: int, account: int) -> int:
 
 
 @kernel
-def _put(table: Table, entry: Entry) -> None:
+def _put(table: HeldTable, entry: Entry) -> None:
     at = _place_of(table, int(entry.hashed), int(entry.room), int(entry.account))
     new = _entry_at(table.entries, at)
     holds, entry.holds = entry.holds, 0
@@ -118,7 +115,7 @@ def _put(table: Table, entry: Entry) -> None:
 
 
 @kernel
-def _close_gap(table: Table, gap: int) -> None:
+def _close_gap(table: HeldTable, gap: int) -> None:
     """Move the entries behind a freed one up, so that every search still reaches them."""
     at = (gap + 1) & table.mask
     while _count_at(table, at) != 0:
@@ -129,12 +126,17 @@ def _close_gap(table: Table, gap: int) -> None:
 
 
 @kernel
-def change(address: Address[Table], keys: KeyWords, rooms: Any, account: int, sign: int) -> int:
+def change(
+    address: Address[HeldTable], keys: KeyWords, rooms: NDArray[np.int64], account: int, sign: int
+) -> int:
     """Count keys up or down. Return the room of the entries that have come or gone."""
     table, nbytes = table_at(address, 0), 0
     enter(table.gate)
     for i in range(len(keys)):
-        hashed, room = _identity_at(table, int(keys.ctypes.data) + KEY_BYTES * i) >> 31, rooms[i]
+        hashed, room = (
+            _identity_at(table, Address(keys.ctypes.data) + KEY_BYTES * i) >> 31,
+            rooms[i],
+        )
         at = _place_of(table, hashed, room, account)
         entry = _entry_at(table.entries, at)
         entry.hashed, entry.room, entry.account = hashed, room, account
@@ -150,7 +152,7 @@ def change(address: Address[Table], keys: KeyWords, rooms: Any, account: int, si
 
 
 @kernel
-def move_to(address: Address[Table], entries: Address[Entry], count: int) -> None:
+def move_to(address: Address[HeldTable], entries: Address[Entry], count: int) -> None:
     """Move all entries into zeroed memory for ``count`` of them, which is a power of two."""
     table = table_at(address, 0)
     enter(table.gate)

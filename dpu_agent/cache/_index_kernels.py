@@ -15,7 +15,7 @@ No product exceeds 62 bits, so that the same arithmetic runs interpreted.
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -23,6 +23,7 @@ from numpy.typing import NDArray
 from kvlane.kernels.jit import by_reference, kernel
 from kvlane.kernels.native.atomics import prefetch
 from kvlane.kernels.native.rawmem import array_accessor
+from kvlane.kernels.native.records import Address
 from kvlane.limits import KEY_BYTES
 
 PRIME = (1 << 31) - 1
@@ -61,7 +62,7 @@ def _folded(value: int) -> int:
 
 
 @kernel
-def _sum_of(secrets: NDArray[np.int64], pieces: Any, first: int) -> int:
+def _sum_of(secrets: NDArray[np.int64], pieces: NDArray[np.uint16], first: int) -> int:
     """Sum the 16 words of the key at position ``first``, each times its secret factor."""
     total = np.int64(0)
     for term in range(_SUM_TERMS):
@@ -82,7 +83,7 @@ def _through_polynomial(secrets: NDArray[np.int64], total: int) -> int:
 @kernel
 def hash_key(secrets: NDArray[np.int64], keys: KeyWords, row: int) -> int:
     """The hash of ``keys[row]``, 0 to 2^31 - 2."""
-    pieces = _pieces_at(int(keys.ctypes.data) + KEY_BYTES * row, _SUM_TERMS)
+    pieces = _pieces_at(Address(keys.ctypes.data) + KEY_BYTES * row, _SUM_TERMS)
     return int(_through_polynomial(secrets, _sum_of(secrets, pieces, 0)))
 
 
@@ -93,7 +94,7 @@ def identity_of(secrets: NDArray[np.int64], keys: KeyWords, row: int) -> int:
     The sum is not reduced, so it adds to what the hash tells. Two random keys collide with a
     probability of about 2^-48, and any two that hosts choose with about 2^-31 at most.
     """
-    pieces = _pieces_at(int(keys.ctypes.data) + KEY_BYTES * row, _SUM_TERMS)
+    pieces = _pieces_at(Address(keys.ctypes.data) + KEY_BYTES * row, _SUM_TERMS)
     total = _sum_of(secrets, pieces, 0)
     return int(_through_polynomial(secrets, total) << 31 | total & PRIME)
 
@@ -101,7 +102,7 @@ def identity_of(secrets: NDArray[np.int64], keys: KeyWords, row: int) -> int:
 @kernel
 def hash_all(secrets: NDArray[np.int64], keys: KeyWords) -> NDArray[np.int64]:
     """Hash all keys. There are two loops so that the compiler can vectorise them."""
-    pieces = _pieces_at(int(keys.ctypes.data), _SUM_TERMS * len(keys))
+    pieces = _pieces_at(Address(keys.ctypes.data), _SUM_TERMS * len(keys))
     hashes = np.empty(len(keys), np.int64)
     for row in range(len(keys)):
         hashes[row] = _sum_of(secrets, pieces, _SUM_TERMS * row)
@@ -178,7 +179,7 @@ def find_all(index: IndexArrays, keys: KeyWords) -> NDArray[np.int64]:
     Prefetching overlaps the misses of many keys.
     """
     hashes = hash_all(index.secrets, keys)
-    entries = int(index.entries.ctypes.data)
+    entries: Address[np.uint32] = Address(index.entries.ctypes.data)
     for row in range(len(keys)):
         prefetch(entries + _ENTRY_BYTES * home_of(hashes[row], len(index.entries)))
     for row in range(len(keys)):
@@ -194,7 +195,7 @@ def _prefetch_key(index: IndexArrays, hashed: int) -> None:
     entry = np.int64(index.entries[home_of(hashed, len(index.entries))])
     if entry != 0 and entry >> index.slot_bits == _tag_of(hashed, index.slot_bits):
         slot = (entry & ((1 << index.slot_bits) - 1)) - 1
-        prefetch(int(index.keys.ctypes.data) + KEY_BYTES * slot)
+        prefetch(Address(index.keys.ctypes.data) + KEY_BYTES * slot)
 
 
 @kernel

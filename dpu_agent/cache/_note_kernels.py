@@ -7,8 +7,6 @@ and a new key costs one miss of the processor's cache.
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
 
 from dpu_agent.cache.records import KernelState
@@ -25,25 +23,25 @@ _BUCKETS_PER_ROW = 2
 _WORD_BYTES = 8
 
 
-class Table:
-    rows: Address[Row]
+class Note:
+    """One row of the ring."""
+
+    name: int
+    value: int
+    older: int  # the number of the note before it in its bucket, or 0
+
+
+class Notes:
+    """The ring and its buckets."""
+
+    rows: Address[Note]
     row_count: int
-    buckets: Address[Any]
+    buckets: Address[int]
     newest: int
 
 
-_TABLE = dtype_of(Table)
-
-
-class Row:
-    name: int
-    value: int
-    older: int
-
-
-_ROW = dtype_of(Row)
-_table_at = accessor(Table)
-_row_at = accessor(Row)
+_TABLE, _ROW = dtype_of(Notes), dtype_of(Note)
+_table_at, _row_at = accessor(Notes), accessor(Note)
 
 
 def new_notes(slots: int) -> KernelState:
@@ -57,20 +55,20 @@ def new_notes(slots: int) -> KernelState:
 
 
 @kernel
-def _bucket_address(notes: Address[Table], name: int) -> Address[int]:
+def _bucket_address(notes: Address[Notes], name: int) -> Address[int]:
     table = _table_at(notes, 0)
     bucket = (name >> 31) & (_BUCKETS_PER_ROW * table.row_count - 1)
-    return int(table.buckets + _WORD_BYTES * bucket)
+    return Address(table.buckets + _WORD_BYTES * bucket)
 
 
 @kernel
-def prefetch_note(notes: Address[Table], name: int) -> None:
+def prefetch_note(notes: Address[Notes], name: int) -> None:
     """Start to fetch a name's bucket. This alone needs no lock."""
     prefetch(_bucket_address(notes, name))
 
 
 @kernel
-def _number_of(notes: Address[Table], name: int) -> int:
+def _number_of(notes: Address[Notes], name: int) -> int:
     """Return the number of a name's newest note, or 0."""
     table = _table_at(notes, 0)
     number = words_at(_bucket_address(notes, name), 1)[0]
@@ -83,7 +81,7 @@ def _number_of(notes: Address[Table], name: int) -> int:
 
 
 @kernel
-def value_of(notes: Address[Table], name: int) -> int:
+def value_of(notes: Address[Notes], name: int) -> int:
     """Return a name's value, or ``ABSENT``."""
     table = _table_at(notes, 0)
     number = _number_of(notes, name)
@@ -91,7 +89,7 @@ def value_of(notes: Address[Table], name: int) -> int:
 
 
 @kernel
-def set_value(notes: Address[Table], name: int, value: int) -> None:
+def set_value(notes: Address[Notes], name: int, value: int) -> None:
     """Give a name a value, which lasts until half of the ring is written."""
     table = _table_at(notes, 0)
     number = _number_of(notes, name)

@@ -18,7 +18,7 @@ from dpu_agent.cache._room_kernels import StoreArrays
 from dpu_agent.cache._slot_kernels import SlotState, SlotTable, state_of
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.rawmem import copy_elements
-from kvlane.kernels.native.records import dtype_of, field
+from kvlane.kernels.native.records import Records, dtype_of, field
 
 SLOTS_AT_ONCE = 256
 """Slots read under the lock at once. This takes less time than a command with as many keys."""
@@ -27,16 +27,15 @@ NO_ROW = -1
 
 
 class Row:
-    """One key: the next row in its list, its namespace, the number of stores that have it, whether it
-    was reported as stored, and whether ``settle`` must check it."""
+    """One key."""
 
     ALIGNED = True
 
-    next: int = field("i4")
-    source: int = field("u2")
-    holders: int = field("u1")
-    is_told: int = field("u1")
-    is_touched: int = field("u1")
+    next: int = field("i4")  # the next row in its list
+    source: int = field("u2")  # its namespace
+    holders: int = field("u1")  # the stores that have it
+    is_told: int = field("u1")  # it was reported as stored
+    is_touched: int = field("u1")  # ``settle`` must check it
 
 
 ROW = dtype_of(Row)
@@ -67,8 +66,8 @@ class Presence(NamedTuple):
     """The keys of all stores; a row of the index for each."""
 
     by_key: IndexArrays
-    rows: NDArray[np.void]
-    heads: NDArray[np.void]
+    rows: Records[Row]
+    heads: Records[Heads]
 
 
 class Changes(NamedTuple):
@@ -89,7 +88,7 @@ class _Found(NamedTuple):
 @kernel
 def _block_in(table: SlotTable, slot: int) -> int:
     """The generation of the block that is published in a slot, or 0."""
-    return int(np.int64(table[slot]["generation"])) if state_of(table, slot) == _PUBLISHED else 0
+    return int(np.int64(table[slot].generation)) if state_of(table, slot) == _PUBLISHED else 0
 
 
 @kernel
@@ -131,11 +130,11 @@ def read_published(
 @kernel
 def _touch(presence: Presence, row: int) -> None:
     record, heads = presence.rows[row], presence.heads[0]
-    if record["is_touched"] == 0:
-        record["is_touched"] = 1
-        record["next"] = heads["touched"]
-        heads["touched"] = row
-        heads["touched_rows"] += 1
+    if record.is_touched == 0:
+        record.is_touched = 1
+        record.next = heads.touched
+        heads.touched = row
+        heads.touched_rows += 1
 
 
 @kernel
@@ -144,11 +143,11 @@ def _row_for(presence: Presence, found: _Found, i: int) -> int:
     row = find(presence.by_key, found.keys, i)
     if row < 0:
         heads = presence.heads[0]
-        row = int(heads["free"])
-        heads["free"] = presence.rows[row]["next"]
-        heads["free_rows"] -= 1
+        row = int(heads.free)
+        heads.free = presence.rows[row].next
+        heads.free_rows -= 1
         insert(presence.by_key, found.keys, i, row)
-        presence.rows[row]["source"] = found.sources[i]
+        presence.rows[row].source = found.sources[i]
     return row
 
 
@@ -162,12 +161,12 @@ def look(
         at = changed[i]
         if np.int64(seen.generations[at]) != 0:
             row = int(seen.rows[at])
-            presence.rows[row]["holders"] -= 1
+            presence.rows[row].holders -= 1
             _touch(presence, row)
         seen.generations[at] = found.generations[i]
         if found.generations[i] != 0:
             row = _row_for(presence, found, i)
-            presence.rows[row]["holders"] += 1
+            presence.rows[row].holders += 1
             _touch(presence, row)
             seen.rows[at] = row
 
@@ -176,31 +175,31 @@ def look(
 def settle(presence: Presence) -> Changes:
     """Return the changes since the last call, and free the rows of the removed keys."""
     heads = presence.heads[0]
-    most = int(heads["touched_rows"])
+    most = int(heads.touched_rows)
     stored, removed = np.empty((most, KEY_WORDS), np.int64), np.empty((most, KEY_WORDS), np.int64)
     sources = np.empty(most, np.int64)
     come, gone = 0, 0
-    row = int(heads["touched"])
+    row = int(heads.touched)
     while row != NO_ROW:
         record = presence.rows[row]
-        following = int(record["next"])
-        record["is_touched"] = 0
-        if record["holders"] > 0:
-            if record["is_told"] == 0:
+        following = int(record.next)
+        record.is_touched = 0
+        if record.holders > 0:
+            if record.is_told == 0:
                 copy_elements(stored[come], presence.by_key.keys[row])
-                sources[come] = np.int64(record["source"])
-                record["is_told"] = 1
+                sources[come] = np.int64(record.source)
+                record.is_told = 1
                 come += 1
         else:
-            if record["is_told"] != 0:
+            if record.is_told != 0:
                 copy_elements(removed[gone], presence.by_key.keys[row])
-                record["is_told"] = 0
+                record.is_told = 0
                 gone += 1
             remove(presence.by_key, row)
-            record["next"] = heads["free"]
-            heads["free"] = row
-            heads["free_rows"] += 1
+            record.next = heads.free
+            heads.free = row
+            heads.free_rows += 1
         row = following
-    heads["touched"] = NO_ROW
-    heads["touched_rows"] = 0
+    heads.touched = NO_ROW
+    heads.touched_rows = 0
     return Changes(stored[:come], sources[:come], removed[:gone])

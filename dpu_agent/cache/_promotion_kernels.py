@@ -7,9 +7,8 @@ needs neither a pin nor its own store's lock for that.
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
+from numpy.typing import NDArray
 
 from dpu_agent.base._ticket_kernels import enter, leave
 from dpu_agent.cache import _slot_kernels as slot_table
@@ -35,7 +34,7 @@ _stamp_row_at = accessor(StampRow)
 
 
 @kernel
-def states_of(arrays: StoreArrays, keys: KeyWords) -> Any:
+def states_of(arrays: StoreArrays, keys: KeyWords) -> NDArray[np.int64]:
     """Return the ``SlotState`` of each key's slot; FREE for a key without one."""
     enter(arrays.gate)
     states = find_all(arrays.by_key, keys)
@@ -47,7 +46,7 @@ def states_of(arrays: StoreArrays, keys: KeyWords) -> Any:
 
 @kernel
 def _is_unchanged(lower: StoreArrays, copy: Reading) -> bool:
-    is_same = np.int64(lower.table[copy.source]["generation"]) == copy.source_generation
+    is_same = np.int64(lower.table[copy.source].generation) == copy.source_generation
     return bool(is_same and slot_table.state_of(lower.table, copy.source) == _PUBLISHED)
 
 
@@ -86,7 +85,7 @@ def stamp_of(arrays: StoreArrays, stamps: Address[StampsRecord], key: KeyWords) 
     slot, stamp = batches.find_published(arrays, key)[0], np.int64(ABSENT)
     if slot >= 0:
         row = _stamp_row_at(_stamps_at(stamps, 0).rows, slot)
-        stamp = row.stamp if row.generation == arrays.table[slot]["generation"] else 0
+        stamp = row.stamp if row.generation == arrays.table[slot].generation else 0
     leave(arrays.gate)
     return int(stamp)
 
@@ -105,7 +104,7 @@ def copy_stamp(
     source, target = _stamp_row_at(below.rows, copy.source), _stamp_row_at(above.rows, copy.slot)
     if np.int64(source.generation) == copy.source_generation:
         target.stamp, target.is_unsynced = source.stamp, 0
-        target.generation = upper.table[copy.slot]["generation"]
+        target.generation = upper.table[copy.slot].generation
         if source.stamp > above.highest:
             above.highest = source.stamp
 
@@ -132,7 +131,9 @@ def end_copy(
 
 
 @kernel
-def _have_copies(lower: StoreArrays, unreadable: Address[bytes], keys: KeyWords) -> Any:
+def _have_copies(
+    lower: StoreArrays, unreadable: Address[bytes], keys: KeyWords
+) -> NDArray[np.bool_]:
     have = np.zeros(len(keys), np.bool_)
     enter(lower.gate)
     slots = batches.find_published(lower, keys)
@@ -151,8 +152,8 @@ def evict_copied(
     It ends at a batch with other victims, which a demotion has to write first.
     """
     book = upper.ledger[0]
-    while book["free_bytes"] < free_bytes:
-        victims = choose_victims(upper, _EVICTED_AT_ONCE, free_bytes - book["free_bytes"])
+    while book.free_bytes < free_bytes:
+        victims = choose_victims(upper, _EVICTED_AT_ONCE, free_bytes - book.free_bytes)
         have, evicted = _have_copies(lower, unreadable, victims.keys), 0
         renew_copies(lower, victims.keys)
         first = 0

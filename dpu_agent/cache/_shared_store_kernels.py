@@ -14,7 +14,6 @@ from dpu_agent.cache import _room_kernels as rooms
 from dpu_agent.cache import _store_kernels as batches
 from dpu_agent.cache._index_kernels import KeyWords
 from dpu_agent.cache._room_kernels import StoreArrays
-from dpu_agent.cache._slot_kernels import Ledger
 from dpu_agent.cache._store_kernels import Statuses
 from dpu_agent.cache.policy.base import NOT_INTERESTED, SlotArray
 from kvlane.kernels.jit import kernel, shared_kernel
@@ -128,7 +127,7 @@ def delete(arrays: StoreArrays, keys: KeyWords) -> Statuses:
 
 
 @kernel
-def copy_ledger(arrays: StoreArrays, ledger: Ledger) -> None:
+def copy_ledger(arrays: StoreArrays, ledger: NDArray[np.void]) -> None:
     """Copy a consistent state of the store's ledger into ``ledger``."""
     enter(arrays.gate)
     ledger[0] = arrays.ledger[0]

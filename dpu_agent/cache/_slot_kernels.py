@@ -19,15 +19,15 @@ cache is keyed by the text of kernel modules only.
 from __future__ import annotations
 
 from enum import IntEnum
-from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
+from dpu_agent.cache._note_kernels import Notes
 from dpu_agent.cache.policy.base import SlotArray
 from kvlane.kernels.jit import kernel
-from kvlane.kernels.native.rawmem import array_accessor, record_accessor
-from kvlane.kernels.native.records import Address, dtype_of
+from kvlane.kernels.native.rawmem import accessor, array_accessor
+from kvlane.kernels.native.records import Address, Records, dtype_of, field
 
 
 class SlotState(IntEnum):
@@ -41,18 +41,24 @@ class SlotState(IntEnum):
     """Deleted while pinned. The key has left the index, and the last unpin frees the slot."""
 
 
-SLOT = np.dtype(
-    {
-        "names": ["generation", "checksum", "next_free", "length", "hold"],
-        "formats": ["u4", "u4", "i4", "u4", "u4"],
-        "offsets": [0, 4, 4, 8, 12],
-        "itemsize": 16,
-        "aligned": True,
-    }
-)
-"""``next_free`` overlays ``checksum``, which a FREE slot does not need. In ``hold``, bits 0 and 1
-are the state, bit 2 marks a prefetched block that is still unread, bit 3 one that no write budget
-may skip, bit 4 one whose next read is counted as a use already, and the rest counts pins."""
+class Slot:
+    """One row of the slot table.
+
+    In ``hold``, bits 0 and 1 are the state, bit 2 marks a prefetched block that is still unread,
+    bit 3 one that no write budget may skip, bit 4 one whose next read is counted as a use already,
+    and the rest counts pins.
+    """
+
+    ALIGNED = True
+
+    generation: int = field("u4")
+    checksum: int = field("u4")
+    next_free: int = field("i4", 4)  # overlays ``checksum``, which a FREE slot does not need
+    length: int = field("u4")
+    hold: int = field("u4")
+
+
+SLOT = dtype_of(Slot)
 
 _STATE_MASK = 0b011
 _GUESSED = 0b100
@@ -60,33 +66,30 @@ _SPARED = 0b1000
 _MATCHED = 0b10000
 _PIN_SHIFT = 5
 ONE_PIN = 1 << _PIN_SHIFT
-_slot_at = record_accessor(SLOT)
+slot_at = accessor(Slot)
 _ring_at = array_accessor(np.dtype(np.int32))
 
 
-class LedgerRecord:
-    """The store's counters, most as in ``StoreStats``. Slots from ``fresh`` on were never used.
-    ``asked_bytes`` is the room of the largest block that has to wait. ``crowded`` counts the blocks for
-    which pins left no hole. ``next_evicted`` is the eviction cursor after a policy fault. An evicted
-    block was ``displaced`` by a new block, or ``demoted`` ahead of need. A prefetched block is
-    ``guessed`` until it is read (``useful``) or removed unread (``wasted``).
-    ``tallies`` is the address of the table of ``_tally_kernels``. ``changed`` counts the blocks that
-    were published or withdrawn, and the ring at ``changed_slots`` has the slots of the last ones.
-    ``notes`` is the address of the table of ``_note_kernels``."""
+class Ledger:
+    """The store's counters, most as in ``StoreStats``.
+
+    An evicted block was ``displaced`` by a new block, or ``demoted`` ahead of need. A prefetched
+    block is ``guessed`` until it is read (``useful``) or removed unread (``wasted``).
+    """
 
     ALIGNED = True
 
     free_head: int
-    fresh: int
+    fresh: int  # the slots from here on were never used
     free: int
     free_bytes: int
     kept_bytes: int
-    asked_bytes: int
+    asked_bytes: int  # the room of the largest block that has to wait
     waiting: int
     capacity_bytes: int
     unit_bytes: int
     least_bytes: int
-    crowded: int
+    crowded: int  # blocks for which pins left no hole
     moved_bytes: int
     blocks: int
     bytes: int
@@ -102,56 +105,56 @@ class LedgerRecord:
     aborted: int
     refused: int
     policy_faults: int
-    next_evicted: int
+    next_evicted: int  # the eviction cursor after a policy fault
     guessed: int
     guessed_bytes: int
     useful: int
     useful_bytes: int
     wasted: int
     wasted_bytes: int
-    tallies: int
-    changed: int
-    changed_slots: int
-    notes: int
+    tallies: Address[int]  # the table of ``_tally_kernels``, or NULL
+    changed: int  # blocks that were published or withdrawn
+    changed_slots: Address[np.int32]  # a ring with the slots of the last ones
+    notes: Address[Notes]
 
 
-LEDGER = dtype_of(LedgerRecord)
+LEDGER = dtype_of(Ledger)
+LedgerRecord = Ledger
 RING_SLOTS = 1 << 16
 
-SlotTable = NDArray[np.void]
-"""Shape (capacity,), dtype SLOT."""
-Ledger = NDArray[np.void]
-"""Shape (1,), dtype LEDGER."""
+SlotTable = Records[Slot]
 
 _FREE = int(SlotState.FREE)
 _MAX_GENERATION = 0xFFFFFFFF
 END_OF_LIST = -1
 
 
-def states(table: SlotTable) -> NDArray[np.uint32]:
+def states(table: NDArray[np.void]) -> NDArray[np.uint32]:
     """``SlotState`` of every slot."""
     held: NDArray[np.uint32] = table["hold"] & np.uint32(_STATE_MASK)
     return held
 
 
-def pins(table: SlotTable) -> NDArray[np.uint32]:
+def pins(table: NDArray[np.void]) -> NDArray[np.uint32]:
     """The pin count of every slot."""
     held: NDArray[np.uint32] = table["hold"] >> np.uint32(_PIN_SHIFT)
     return held
 
 
-def are_spared(table: SlotTable) -> NDArray[np.bool_]:
+def are_spared(table: NDArray[np.void]) -> NDArray[np.bool_]:
     """Return, for every slot, whether its block is about to become persistent."""
     spared: NDArray[np.bool_] = (table["hold"] & np.uint32(_SPARED)) != 0
     return spared
 
 
-def new_slot_table(capacity: int) -> SlotTable:
+def new_slot_table(capacity: int) -> NDArray[np.void]:
     """All slots FREE. The pages of slots that are never used take no memory."""
     return np.zeros(capacity, SLOT)
 
 
-def new_ledger(slots: int, capacity_bytes: int, unit_bytes: int, least_bytes: int) -> Ledger:
+def new_ledger(
+    slots: int, capacity_bytes: int, unit_bytes: int, least_bytes: int
+) -> NDArray[np.void]:
     """The ledger of an empty store."""
     ledger = np.zeros(1, LEDGER)
     ledger["free_head"], ledger["free"] = END_OF_LIST, slots
@@ -161,136 +164,136 @@ def new_ledger(slots: int, capacity_bytes: int, unit_bytes: int, least_bytes: in
 
 
 @kernel
-def room_for(book: Any, length: int) -> int:
-    """Return the room that a block of this length takes. ``book`` is the store's ledger."""
-    return int(max(length + -length % book["unit_bytes"], book["least_bytes"]))
+def room_for(book: Ledger, length: int) -> int:
+    """Return the room that a block of this length takes."""
+    return int(max(length + -length % book.unit_bytes, book.least_bytes))
 
 
 @kernel
 def state_of(table: SlotTable, slot: int) -> int:
-    return int(np.int64(table[slot]["hold"]) & _STATE_MASK)
+    return int(np.int64(table[slot].hold) & _STATE_MASK)
 
 
 @kernel
 def set_state(table: SlotTable, slot: int, state: int) -> None:
     row = table[slot]
-    row["hold"] = (np.int64(row["hold"]) & ~_STATE_MASK) | state
+    row.hold = (np.int64(row.hold) & ~_STATE_MASK) | state
 
 
 @kernel
 def pins_of(table: SlotTable, slot: int) -> int:
-    return int(np.int64(table[slot]["hold"]) >> _PIN_SHIFT)
+    return int(np.int64(table[slot].hold) >> _PIN_SHIFT)
 
 
 @kernel
-def is_pinned_at(slot_table: Address[Any], slot: int) -> bool:
+def is_pinned_at(slot_table: Address[Slot], slot: int) -> bool:
     """Return whether a slot is pinned, given the address of the slot table."""
-    return bool(np.int64(_slot_at(slot_table, slot).hold) >> _PIN_SHIFT != 0)
+    return bool(np.int64(slot_at(slot_table, slot).hold) >> _PIN_SHIFT != 0)
 
 
 @kernel
-def take_free(table: SlotTable, ledger: Ledger) -> int:
+def take_free(table: SlotTable, ledger: Records[Ledger]) -> int:
     """Take the slot that was freed last, or else a fresh one. The caller sets its state."""
     book = ledger[0]
-    slot: int = book["free_head"]
+    slot: int = book.free_head
     if slot == END_OF_LIST:
-        slot = book["fresh"]
-        book["fresh"] += 1
+        slot = book.fresh
+        book.fresh += 1
     else:
-        book["free_head"] = table[slot]["next_free"]
-    book["free"] -= 1
+        book.free_head = table[slot].next_free
+    book.free -= 1
     return slot
 
 
 @kernel
-def give_free(table: SlotTable, ledger: Ledger, slot: int) -> None:
+def give_free(table: SlotTable, ledger: Records[Ledger], slot: int) -> None:
     """Make ``slot`` FREE and push it onto the free list."""
     book = ledger[0]
     set_state(table, slot, _FREE)
     row = table[slot]
-    row["hold"] = np.int64(row["hold"]) & ~(_SPARED | _MATCHED)
-    row["next_free"] = book["free_head"]
-    book["free_head"] = slot
-    book["free"] += 1
+    row.hold = np.int64(row.hold) & ~(_SPARED | _MATCHED)
+    row.next_free = book.free_head
+    book.free_head = slot
+    book.free += 1
 
 
 @kernel
 def bump_generation(table: SlotTable, slot: int) -> None:
     """The next generation; 0 is skipped, so that it always means "never"."""
-    generation = np.int64(table[slot]["generation"])
-    table[slot]["generation"] = 1 if generation == _MAX_GENERATION else generation + 1
+    generation = np.int64(table[slot].generation)
+    table[slot].generation = 1 if generation == _MAX_GENERATION else generation + 1
 
 
 @kernel
 def mark_spared(table: SlotTable, slot: int) -> None:
     row = table[slot]
-    row["hold"] = np.int64(row["hold"]) | _SPARED
+    row.hold = np.int64(row.hold) | _SPARED
 
 
 @kernel
 def is_spared(table: SlotTable, slot: int) -> bool:
-    return bool(np.int64(table[slot]["hold"]) & _SPARED != 0)
+    return bool(np.int64(table[slot].hold) & _SPARED != 0)
 
 
 @kernel
 def set_matched(table: SlotTable, slot: int, is_matched: bool) -> bool:
     """Set or clear the mark of a counted use, and return whether the slot had it."""
     row = table[slot]
-    hold = np.int64(row["hold"])
-    row["hold"] = hold | _MATCHED if is_matched else hold & ~_MATCHED
+    hold = np.int64(row.hold)
+    row.hold = hold | _MATCHED if is_matched else hold & ~_MATCHED
     return bool(hold & _MATCHED != 0)
 
 
 @kernel
-def note_change(ledger: Ledger, slot: int) -> None:
+def note_change(ledger: Records[Ledger], slot: int) -> None:
     """Put a slot that has gained or lost its block into the ring."""
     book = ledger[0]
-    _ring_at(book["changed_slots"], RING_SLOTS)[book["changed"] % RING_SLOTS] = slot
-    book["changed"] += 1
+    _ring_at(book.changed_slots, RING_SLOTS)[book.changed % RING_SLOTS] = slot
+    book.changed += 1
 
 
 @kernel
-def mark_guessed(table: SlotTable, ledger: Ledger, slot: int) -> None:
+def mark_guessed(table: SlotTable, ledger: Records[Ledger], slot: int) -> None:
     """Mark the block of a PUBLISHED slot as prefetched."""
     row, book = table[slot], ledger[0]
-    row["hold"] = np.int64(row["hold"]) | _GUESSED
-    book["guessed"] += 1
-    book["guessed_bytes"] += np.int64(row["length"])
+    row.hold = np.int64(row.hold) | _GUESSED
+    book.guessed += 1
+    book.guessed_bytes += np.int64(row.length)
 
 
 @kernel
-def judge_guess(table: SlotTable, ledger: Ledger, slot: int, useful: bool) -> None:
+def judge_guess(table: SlotTable, ledger: Records[Ledger], slot: int, useful: bool) -> None:
     """If the block is marked as prefetched, clear the mark and count it as useful or wasted."""
     row = table[slot]
-    if np.int64(row["hold"]) & _GUESSED == 0:
+    if np.int64(row.hold) & _GUESSED == 0:
         return
-    book, length = ledger[0], np.int64(row["length"])
-    row["hold"] = np.int64(row["hold"]) & ~_GUESSED
-    book["guessed"] -= 1
-    book["guessed_bytes"] -= length
+    book, length = ledger[0], np.int64(row.length)
+    row.hold = np.int64(row.hold) & ~_GUESSED
+    book.guessed -= 1
+    book.guessed_bytes -= length
     if useful:
-        book["useful"] += 1
-        book["useful_bytes"] += length
+        book.useful += 1
+        book.useful_bytes += length
     else:
-        book["wasted"] += 1
-        book["wasted_bytes"] += length
+        book.wasted += 1
+        book.wasted_bytes += length
 
 
 @kernel
-def add_pin(table: SlotTable, ledger: Ledger, slot: int) -> None:
+def add_pin(table: SlotTable, ledger: Records[Ledger], slot: int) -> None:
     row = table[slot]
-    row["hold"] = np.int64(row["hold"]) + ONE_PIN
+    row.hold = np.int64(row.hold) + ONE_PIN
     if pins_of(table, slot) == 1:
-        ledger[0]["pinned"] += 1
+        ledger[0].pinned += 1
 
 
 @kernel
-def drop_pin(table: SlotTable, ledger: Ledger, slot: int) -> None:
+def drop_pin(table: SlotTable, ledger: Records[Ledger], slot: int) -> None:
     """Remove one pin from a slot, which must be pinned."""
     row = table[slot]
-    row["hold"] = np.int64(row["hold"]) - ONE_PIN
+    row.hold = np.int64(row.hold) - ONE_PIN
     if pins_of(table, slot) == 0:
-        ledger[0]["pinned"] -= 1
+        ledger[0].pinned -= 1
 
 
 @kernel

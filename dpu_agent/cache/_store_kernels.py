@@ -5,8 +5,6 @@ They keep index, slot table, ledger and eviction policy consistent.
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
 from numpy.typing import NDArray
 
@@ -23,14 +21,15 @@ from dpu_agent.cache._index_kernels import (
     insert,
     remove,
 )
-from dpu_agent.cache._room_kernels import StoreArrays, ask_policy, serve, tell_move
+from dpu_agent.cache._room_kernels import StoreArrays, ask_policy, serve, tally, tell_move
+from dpu_agent.cache._slot_kernels import Ledger
 from dpu_agent.cache._source_kernels import source_of
-from dpu_agent.cache._tally_kernels import tally
 from dpu_agent.cache.policy import base
 from kvlane.capsule import KeyStatus
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.atomics import prefetch
 from kvlane.kernels.native.rawmem import keep
+from kvlane.kernels.native.records import NULL, Address
 
 Statuses = NDArray[np.uint8]
 """Shape (n,): a ``KeyStatus`` a key."""
@@ -53,7 +52,7 @@ assert (NO_SPACE, _BAD_LENGTH) == (KeyStatus.NO_SPACE, KeyStatus.BAD_LENGTH)
 def find_published(arrays: StoreArrays, keys: KeyWords) -> base.SlotArray:
     """The slot of each key that is published, else -1."""
     slots = find_all(arrays.by_key, keys)
-    table = int(arrays.table.ctypes.data)
+    table: Address[slot_table.Slot] = Address(arrays.table.ctypes.data)
     for i in range(len(slots)):
         if slots[i] >= 0:
             prefetch(table + _SLOT_BYTES * slots[i])
@@ -66,7 +65,7 @@ def find_published(arrays: StoreArrays, keys: KeyWords) -> base.SlotArray:
 @kernel
 def slot_offset(arrays: StoreArrays, slot: int) -> int:
     """Return the byte offset of a pinned or reserved slot in the payload memory."""
-    if arrays.extents == 0:
+    if arrays.extents == NULL:
         return slot * arrays.block_bytes
     await_move(arrays.extents, slot)
     return int(start_of(arrays.extents, slot))
@@ -108,7 +107,7 @@ def announce(arrays: StoreArrays, keys: KeyWords, now: int, owner: int) -> int:
     identities = np.empty(len(keys), np.int64)
     for i in range(len(keys)):
         identities[i] = identity_of(arrays.by_key.secrets, keys, i)
-    ask_policy(arrays, arrays.policy.asked, int(identities.ctypes.data), len(keys), now)
+    ask_policy(arrays, arrays.policy.asked, Address(identities.ctypes.data), len(keys), now)
     keep(identities)
     return len(keys)
 
@@ -128,9 +127,9 @@ def match(arrays: StoreArrays, keys: KeyWords, now: int, owner: int) -> int:
 def pin_found(arrays: StoreArrays, slot: int, now: int) -> bool:
     """Pin a slot for a read, or count a miss for -1. Return whether that was a new use."""
     if slot < 0:
-        arrays.ledger[0]["misses"] += 1
+        arrays.ledger[0].misses += 1
         return False
-    arrays.ledger[0]["hits"] += 1
+    arrays.ledger[0].hits += 1
     slot_table.add_pin(arrays.table, arrays.ledger, slot)
     slot_table.judge_guess(arrays.table, arrays.ledger, slot, True)
     if slot_table.set_matched(arrays.table, slot, False):
@@ -159,7 +158,7 @@ def unpin(
     for i in range(len(slots)):
         slot = slots[i]
         known = 0 <= slot < len(table)
-        if known and np.int64(table[slot]["generation"]) != generations[i]:
+        if known and np.int64(table[slot].generation) != generations[i]:
             continue
         if not known or slot_table.pins_of(table, slot) == 0:
             for j in range(i):
@@ -190,7 +189,7 @@ def _begin_writing(arrays: StoreArrays, keys: KeyWords, row: int, length: int, o
     slot_table.bump_generation(arrays.table, slot)
     slot_table.set_state(arrays.table, slot, _WRITING)
     tell_move(arrays, slot, base.BEGUN)
-    arrays.ledger[0]["writing"] += 1
+    arrays.ledger[0].writing += 1
     return int(slot)
 
 
@@ -198,7 +197,7 @@ def _begin_writing(arrays: StoreArrays, keys: KeyWords, row: int, length: int, o
 def trim(arrays: StoreArrays, slot: int, length: int) -> bool:
     """Shorten a reserved slot that has no bytes yet; False if it is shorter or not reserved."""
     row = arrays.table[slot]
-    if slot_table.state_of(arrays.table, slot) != _WRITING or not 0 < length <= row["length"]:
+    if slot_table.state_of(arrays.table, slot) != _WRITING or not 0 < length <= row.length:
         return False
     _resize(arrays, slot, length, base.TRIMMED)
     return True
@@ -212,11 +211,11 @@ def shorten(arrays: StoreArrays, slot: int, former: int, length: int, checksum: 
     is_alone = slot_table.pins_of(arrays.table, slot) == 1
     if slot_table.state_of(arrays.table, slot) != slot_table.SlotState.PUBLISHED.value:
         return False
-    if not is_alone or np.int64(row["checksum"]) != former or not 0 < length <= row["length"]:
+    if not is_alone or np.int64(row.checksum) != former or not 0 < length <= row.length:
         return False
     slot_table.judge_guess(arrays.table, arrays.ledger, slot, False)
-    book["bytes"] += length - np.int64(row["length"])
-    row["checksum"] = checksum
+    book.bytes += length - np.int64(row.length)
+    row.checksum = checksum
     _resize(arrays, slot, length, base.SHORTENED)
     return True
 
@@ -251,12 +250,12 @@ def _pin_existing(
 
 
 @kernel
-def _is_to_wait(book: Any, room: int, urgency: int) -> bool:
+def _is_to_wait(book: Ledger, room: int, urgency: int) -> bool:
     """Return whether the caller must leave the free room to other callers."""
     if urgency >= ANY_FREE:
         return bool(urgency == ANY_FREE and not rooms.is_free(book, room))
-    is_behind = urgency == UNHURRIED and book["waiting"] > 0
-    return bool(is_behind or not rooms.is_free(book, room + book["kept_bytes"]))
+    is_behind = urgency == UNHURRIED and book.waiting > 0
+    return bool(is_behind or not rooms.is_free(book, room + book.kept_bytes))
 
 
 @kernel
@@ -282,7 +281,7 @@ def _admit(arrays: StoreArrays, keys: KeyWords, row: int, room: int) -> bool:
     """Tell the policy of a new block, and return whether the block is to be stored."""
     rooms.tell_plan(arrays, room)
     identity = identity_of(arrays.by_key.secrets, keys, row)
-    units = room // arrays.ledger[0]["unit_bytes"]
+    units = room // arrays.ledger[0].unit_bytes
     answer = ask_policy(arrays, arrays.policy.missed, identity, units)
     return bool(answer != base.NOT_WORTH_A_SLOT or not arrays.may_refuse)
 
@@ -303,18 +302,18 @@ def reserve(
     statuses = np.full(len(keys), NO_SPACE, np.uint8)
     existing = _pin_existing(arrays, keys, lengths)
     # No pin need end during the batch, so a slow search in vain is not repeated.
-    unfit, vain_room = -1, book["capacity_bytes"] + 1
+    unfit, vain_room = -1, book.capacity_bytes + 1
     for i in range(len(keys)):
         room = slot_table.room_for(book, lengths[i])
         if not _fits(arrays, lengths[i]):
             statuses[i] = _BAD_LENGTH
         elif existing[i] >= 0 or _is_taken(arrays, keys, i, urgency):
             statuses[i] = _EXISTS
-            book["already_stored"] += 1
+            book.already_stored += 1
         elif _is_to_wait(book, room, urgency):
-            book["asked_bytes"] = max(book["asked_bytes"], room)  # the policy is told at the retry
+            book.asked_bytes = max(book.asked_bytes, room)  # the policy is told at the retry
         elif room >= vain_room or not _admit(arrays, keys, i, room):
-            book["refused"] += room < vain_room or urgency == AT_ONCE
+            book.refused += room < vain_room or urgency == AT_ONCE
         else:
             outcome = rooms.make_room(arrays, room, owner, urgency == AT_ONCE)
             if outcome <= rooms.UNFIT:
@@ -322,10 +321,10 @@ def reserve(
                 break
             if outcome == rooms.NO_ROOM:
                 vain_room = room
-                book["refused"] += urgency == AT_ONCE
+                book.refused += urgency == AT_ONCE
             elif outcome == rooms.HAS_ROOM_AFTER_PAUSE and find(arrays.by_key, keys, i) >= 0:
                 statuses[i] = _EXISTS
-                book["already_stored"] += 1
+                book.already_stored += 1
             else:
                 slots[i], statuses[i] = _begin_writing(arrays, keys, i, lengths[i], owner), _OK
                 rest(arrays.extents, slots[i : i + 1], 1)
@@ -370,16 +369,16 @@ def publish(
     policy = arrays.policy
     for i in range(len(slots)):
         record = arrays.table[slots[i]]
-        record["checksum"] = checksums[i]
+        record.checksum = checksums[i]
         identity = identity_of(arrays.by_key.secrets, arrays.by_key.keys, slots[i])
         ask_policy(arrays, policy.inserted, slots[i], identity, now)
         slot_table.set_state(arrays.table, slots[i], _PUBLISHED)
         place(arrays, slots[i], identity, i == 0)
         slot_table.note_change(arrays.ledger, slots[i])
-        book["bytes"] += np.int64(record["length"])
-    book["blocks"] += len(slots)
-    book["stored"] += len(slots)
-    book["writing"] -= len(slots)
+        book.bytes += np.int64(record.length)
+    book.blocks += len(slots)
+    book.stored += len(slots)
+    book.writing -= len(slots)
     return -1
 
 
@@ -395,8 +394,8 @@ def abort(arrays: StoreArrays, slots: base.SlotArray) -> int:
         tell_move(arrays, slots[i], base.GIVEN_UP)
         rooms.free_slot(arrays, slots[i])
     book = arrays.ledger[0]
-    book["writing"] -= len(slots)
-    book["aborted"] += len(slots)
+    book.writing -= len(slots)
+    book.aborted += len(slots)
     return -1
 
 
@@ -408,8 +407,8 @@ def cancel(arrays: StoreArrays, slot: int) -> None:
     remove(arrays.by_key, slot)
     tell_move(arrays, slot, base.GIVEN_UP)
     slot_table.set_state(arrays.table, slot, _CONDEMNED)
-    book["writing"] -= 1
-    book["aborted"] += 1
+    book.writing -= 1
+    book.aborted += 1
 
 
 @kernel
@@ -428,5 +427,5 @@ def delete(arrays: StoreArrays, keys: KeyWords) -> Statuses:
             continue
         statuses[i] = _OK
         rooms.withdraw(arrays, slot, 0)
-        arrays.ledger[0]["deleted"] += 1
+        arrays.ledger[0].deleted += 1
     return statuses

@@ -63,7 +63,7 @@ def pin_chain(arrays: StoreArrays, keys: KeyWords, now: int) -> tuple[SlotArray,
         if slots[i] < 0:
             name = name_of(arrays, keys, i)
             parent = name_of(arrays, keys, max(i - 1, 0))
-            is_new_use |= await_block(arrays.ledger[0]["notes"], name, parent, COUNTED)
+            is_new_use |= await_block(arrays.ledger[0].notes, name, parent, COUNTED)
         if is_new_use:
             first -= 1
             uncounted[first] = i
@@ -74,7 +74,7 @@ def pin_chain(arrays: StoreArrays, keys: KeyWords, now: int) -> tuple[SlotArray,
 @kernel
 def expect_chain(arrays: StoreArrays, keys: KeyWords) -> None:
     """Note a STORE's new keys as a chain, except those whose predecessor a request has named."""
-    notes = arrays.ledger[0]["notes"]
+    notes = arrays.ledger[0].notes
     names = prefetched_names(arrays, keys)
     enter(arrays.gate)
     for i in range(len(names)):

@@ -84,7 +84,7 @@ class ChangedSlots:
         self._taken = self._count()
 
     def _count(self) -> int:
-        return int(self._store.arrays.ledger[0]["changed"])
+        return int(self._store.ledger[0]["changed"])
 
     @property
     def has_any(self) -> bool:

@@ -19,19 +19,19 @@ class EvictionAges:
         spread = np.linspace(0, last, _SAMPLED_SLOTS), np.geomspace(1, last, _SAMPLED_SLOTS)
         slots = np.unique(np.concatenate(spread).astype(np.int64))
         self._slots = slots[slots < store.capacity_blocks]
-        self._rows, self._looked_at_s = store.arrays.table[self._slots], now_s
+        self._rows, self._looked_at_s = store.table[self._slots], now_s
         self._stored_at_s = np.full(len(self._slots), now_s, np.float64)
         self._removed = self._removals()
         self.totals = 0, 0.0
         """The number of sampled evictions, and the sum of their ages in seconds."""
 
     def _removals(self) -> tuple[int, int]:
-        book = self._store.arrays.ledger[0]
+        book = self._store.ledger[0]
         return int(book["displaced"] + book["demoted"]), int(book["deleted"])
 
     def look(self, now_s: float) -> None:
         """Count the blocks that have left the sampled slots, unless most were deleted."""
-        rows, removed = self._store.arrays.table[self._slots], self._removals()
+        rows, removed = self._store.table[self._slots], self._removals()
         arrivals = (rows["generation"] - self._rows["generation"]).astype(np.int64)
         had, has = (states(each) != SlotState.FREE for each in (self._rows, rows))
         departures = had + arrivals - has

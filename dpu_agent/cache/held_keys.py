@@ -10,12 +10,15 @@ from dpu_agent.cache._room_kernels import StoreArrays
 from dpu_agent.cache.index import key_words
 from dpu_agent.cache.records import KernelState
 from kvlane.capsule import KeyArray
+from kvlane.kernels.native.records import Address
 
 _LEAST_ENTRIES, _AT_ONCE = 64, 1024
 
 
 class HeldKeys(KernelState):
     """Counts holds by key, room and account. One thread may change them, and any may ask."""
+
+    address: Address[kernels.HeldTable]
 
     def __init__(self) -> None:
         self._entries = np.zeros(_LEAST_ENTRIES, kernels.ENTRY)
@@ -60,5 +63,5 @@ class HeldKeys(KernelState):
         size = max(1 << (2 * count).bit_length(), _LEAST_ENTRIES)
         if not size <= len(self._entries) <= 4 * size:
             entries = np.zeros(size, kernels.ENTRY)
-            kernels.move_to(self.address, int(entries.ctypes.data), size)
+            kernels.move_to(self.address, Address(entries.ctypes.data), size)
             self._entries = entries

@@ -37,6 +37,7 @@ class PresentBlocks:
         self._presence = _new_presence(
             sum(store.capacity_blocks for store in stores) + SLOTS_AT_ONCE, seed
         )
+        self._rows, self._heads = np.asarray(self._presence.rows), np.asarray(self._presence.heads)
 
     @property
     def has_changed(self) -> bool:
@@ -55,23 +56,23 @@ class PresentBlocks:
                 for first in range(0, len(some), SLOTS_AT_ONCE):
                     few = some[first : first + SLOTS_AT_ONCE]
                     kernels.look(store.arrays, seen, self._presence, few)
-                    if self._presence.heads[0]["free_rows"] < SLOTS_AT_ONCE:
+                    if self._heads[0]["free_rows"] < SLOTS_AT_ONCE:
                         yield kernels.settle(self._presence)
         self._needs_all = False
-        if self._presence.heads[0]["touched_rows"]:
+        if self._heads[0]["touched_rows"]:
             yield kernels.settle(self._presence)
 
     def everything(self) -> Changes:
         """Return, as newly stored, all keys that ``changes`` has reported and not removed."""
-        told = np.flatnonzero(self._presence.rows["is_told"])
+        told = np.flatnonzero(self._rows["is_told"])
         return Changes(
             self._presence.by_key.keys[told],
-            self._presence.rows["source"][told].astype(np.int64),
+            self._rows["source"][told].astype(np.int64),
             self._presence.by_key.keys[:0],
         )
 
     def __len__(self) -> int:
-        return len(self._presence.rows) - int(self._presence.heads[0]["free_rows"])
+        return len(self._rows) - int(self._heads[0]["free_rows"])
 
 
 def _differing(store: BlockStore, seen: SlotSnapshot) -> Iterator[SlotArray]:

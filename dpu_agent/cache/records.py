@@ -6,6 +6,8 @@ from typing import Any
 
 import numpy as np
 
+from kvlane.kernels.native.records import Address
+
 
 def record_type(*, align: bool = False, **names: str) -> np.dtype[np.void]:
     """Build a dtype from field names grouped by type: ``record_type(i8="key time", u1="flag")``."""
@@ -19,7 +21,7 @@ class KernelState:
         """Set fields by name; the rest are 0. An array or ``KernelState`` becomes its address."""
         self._parts = parts
         self._state = np.zeros(1, dtype)
-        self.address = int(self._state.ctypes.data)
+        self.address: Address[Any] = Address(self._state.ctypes.data)
         for name, part in parts.items():
             value = part.ctypes.data if isinstance(part, np.ndarray) else part
             self._state[name] = value.address if isinstance(value, KernelState) else value

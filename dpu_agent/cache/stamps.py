@@ -6,12 +6,9 @@ just stored has the stamp 0, and an agent that works alone gives no memory to an
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
 from numpy.typing import NDArray
 
-from dpu_agent.cache._slot_kernels import SlotTable
 from dpu_agent.cache.policy.base import SlotArray
 from kvlane.kernels.native.records import Address, dtype_of, field
 
@@ -30,6 +27,8 @@ STAMP_ROW = dtype_of(StampRow)
 
 
 class StampsRecord:
+    """The stamps of one store."""
+
     highest: int
     rows: Address[StampRow]
 
@@ -40,9 +39,7 @@ STAMPS = dtype_of(StampsRecord)
 class Order:
     """The part of a member's journal with which lanes compare the stamps of NVMe values."""
 
-    floors: Address[
-        Any
-    ]  # FLOOR_COUNT stamps, by the first word of a key; none is below its key's floor
+    floors: Address[int]  # FLOOR_COUNT stamps by a key's first word; none is below its key's floor
     complete_at: int  # the time from which a value that the directory lacks does not exist
     leased_until: int  # the time until which the journal lacks no acknowledged Store
     base_stamp: int  # as the journal's
@@ -56,11 +53,11 @@ FLOOR_COUNT = 1 << 20
 class SlotStamps:
     """A thread may change the stamps of slots that it has pinned or reserved."""
 
-    def __init__(self, table: SlotTable) -> None:
+    def __init__(self, table: NDArray[np.void]) -> None:
         self._generations = table["generation"]
         self._rows = np.zeros(len(table), STAMP_ROW)
         self._record = np.array([(0, self._rows.ctypes.data)], STAMPS)
-        self.address = int(self._record.ctypes.data)
+        self.address: Address[StampsRecord] = Address(self._record.ctypes.data)
 
     @property
     def highest(self) -> int:

@@ -47,6 +47,7 @@ from dpu_agent.cache.stamps import SlotStamps
 from dpu_agent.cache.tallies import Tallies
 from kvlane.capsule import KeyArray
 from kvlane.errors import ConfigError
+from kvlane.kernels.native.records import NULL, Address
 from kvlane.limits import MAX_BLOCK_BYTES, MIN_BLOCK_BYTES
 
 CROWDED_FACTOR = 3
@@ -121,25 +122,29 @@ class BlockStore:
         self._untold_fault = [True]
         self._tallies: Tallies | None = None
         self._gate = np.zeros(GATE_WORDS, np.int64)
+        by_key = new_index(capacity_blocks, seed)
+        self.table = new_slot_table(capacity_blocks)
+        """``arrays.table`` for Python, which reads columns by name. ``ledger`` is alike."""
+        self.ledger = new_ledger(
+            capacity_blocks, shape.capacity_bytes, shape.unit_bytes, shape.least_bytes
+        )
         self.arrays = StoreArrays(
-            by_key=new_index(capacity_blocks, seed),
-            table=new_slot_table(capacity_blocks),
-            ledger=new_ledger(
-                capacity_blocks, shape.capacity_bytes, shape.unit_bytes, shape.least_bytes
-            ),
+            by_key=by_key,
+            table=self.table,
+            ledger=self.ledger,
             policy=policy.calls,
             block_bytes=block_bytes,
             may_refuse=may_refuse,
-            gate=int(self._gate.ctypes.data),
+            gate=Address(self._gate.ctypes.data),
             sources=np.empty(0, np.uint16),
-            extents=extents.address if extents else 0,
+            extents=extents.address if extents else NULL,
         )
         self.changed_slots = np.zeros(RING_SLOTS, np.int32)
-        self.arrays.ledger["changed_slots"] = self.changed_slots.ctypes.data
+        self.ledger["changed_slots"] = self.changed_slots.ctypes.data
         self._notes = new_notes(capacity_blocks)
-        self.arrays.ledger["notes"] = self._notes.address
-        self.stamps = SlotStamps(self.arrays.table)
-        self.waiting_address = int(self.arrays.ledger["waiting"].ctypes.data)
+        self.ledger["notes"] = self._notes.address
+        self.stamps = SlotStamps(self.table)
+        self.waiting_address: Address[int] = Address(self.ledger["waiting"].ctypes.data)
         """The count of waiters, to which the room queue adds its tickets."""
         self._queued_hosts = 0
 
@@ -189,7 +194,7 @@ class BlockStore:
 
     def tally_into(self, tallies: Tallies) -> None:
         """Count the room of the present and future blocks of some tenants."""
-        begin_tallies(self.arrays, tallies.by_source.ctypes.data)
+        begin_tallies(self.arrays, Address(tallies.by_source.ctypes.data))
         self._tallies = tallies  # the ledger's address keeps nothing alive
 
     def are_tallied(self, slots: SlotArray) -> NDArray[np.bool_]:
@@ -249,17 +254,17 @@ class BlockStore:
 
     def generations(self, slots: SlotArray) -> NDArray[np.uint32]:
         """Generations of pinned or reserved slots."""
-        generations: NDArray[np.uint32] = self.arrays.table["generation"][slots]
+        generations: NDArray[np.uint32] = self.table["generation"][slots]
         return generations
 
     def lengths(self, slots: SlotArray) -> NDArray[np.int64]:
         """Payload bytes of pinned or reserved slots."""
-        lengths: NDArray[np.uint32] = self.arrays.table["length"][slots]
+        lengths: NDArray[np.uint32] = self.table["length"][slots]
         return lengths.astype(np.int64)
 
     def checksums(self, slots: SlotArray) -> NDArray[np.uint32]:
         """CRC-32 of the payload of pinned slots."""
-        checksums: NDArray[np.uint32] = self.arrays.table["checksum"][slots]
+        checksums: NDArray[np.uint32] = self.table["checksum"][slots]
         return checksums
 
     def owners(self, slots: SlotArray) -> NDArray[np.int64]:
@@ -356,18 +361,18 @@ class BlockStore:
     @property
     def free_bytes(self) -> int:
         """The free room; 0 without a free slot."""
-        book = self.arrays.ledger[0]
+        book = self.ledger[0]
         return int(book["free_bytes"]) if book["free"] else 0
 
     @property
     def open_bytes(self) -> int:
         """The free room beyond that which ``keep_bytes_free`` holds back."""
-        return self.free_bytes - int(self.arrays.ledger[0]["kept_bytes"])
+        return self.free_bytes - int(self.ledger[0]["kept_bytes"])
 
     @property
     def usual_bytes(self) -> int:
         """The mean room of the present blocks, or the nominal one."""
-        slots, free_bytes = self.arrays.ledger[["free", "free_bytes"]].item()
+        slots, free_bytes = self.ledger[["free", "free_bytes"]].item()
         if slots == self.capacity_blocks:
             return self.shape.nominal_bytes
         used_bytes = self.shape.capacity_bytes - int(free_bytes)
@@ -386,7 +391,7 @@ class BlockStore:
     @property
     def free_slots(self) -> int:
         """The number of free slots."""
-        return int(self.arrays.ledger[0]["free"])
+        return int(self.ledger[0]["free"])
 
     @property
     def open_blocks(self) -> int:
@@ -396,7 +401,7 @@ class BlockStore:
     def keep_bytes_free(self, nbytes: int) -> None:
         """Hold back room from STOREs that can wait, but leave the longest block its own."""
         most_bytes = self.shape.capacity_bytes - int(self.shape.room_of(self.block_bytes))
-        self.arrays.ledger[0]["kept_bytes"] = min(nbytes, most_bytes)
+        self.ledger[0]["kept_bytes"] = min(nbytes, most_bytes)
 
     def keep_free(self, blocks: int) -> None:
         """Call ``keep_bytes_free`` for so many usual blocks."""
@@ -414,28 +419,28 @@ class BlockStore:
     @property
     def asked_bytes(self) -> int:
         """The largest room that a caller waits for. Demotion resets it; callers ask again."""
-        return int(self.arrays.ledger[0]["asked_bytes"])
+        return int(self.ledger[0]["asked_bytes"])
 
     @asked_bytes.setter
     def asked_bytes(self, nbytes: int) -> None:
-        self.arrays.ledger[0]["asked_bytes"] = nbytes
+        self.ledger[0]["asked_bytes"] = nbytes
 
     @property
     def crowded_blocks(self) -> int:
         """The number of blocks that found enough free bytes, but no hole between the pins."""
-        return int(self.arrays.ledger[0]["crowded"])
+        return int(self.ledger[0]["crowded"])
 
     @property
     def used_table(self) -> NDArray[np.void]:
         """The part of the slot table that has ever been used."""
-        return self.arrays.table[: self.arrays.ledger[0]["fresh"]]
+        return self.table[: self.ledger[0]["fresh"]]
 
     def freed_last(self, most: int) -> SlotArray:
         """Return up to ``most`` free slots, the latest first. No other thread may reserve."""
-        slots, slot = list[int](), int(self.arrays.ledger[0]["free_head"])
+        slots, slot = list[int](), int(self.ledger[0]["free_head"])
         while slot != END_OF_LIST and len(slots) < most:
             slots.append(slot)
-            slot = int(self.arrays.table["next_free"][slot])
+            slot = int(self.table["next_free"][slot])
         return np.array(slots, np.int64)
 
     def let_wait(self, hosts: int) -> None:
@@ -450,30 +455,30 @@ class BlockStore:
     @property
     def has_waiting(self) -> bool:
         """Whether a host waits for room."""
-        return bool(self.arrays.ledger[0]["waiting"])
+        return bool(self.ledger[0]["waiting"])
 
     # Removal and reporting
 
     @property
     def evictable_blocks(self) -> int:
         """The number of blocks without a pin."""
-        book = self.arrays.ledger[0]
+        book = self.ledger[0]
         return max(0, int(book["blocks"] - book["pinned"]))
 
     @property
     def guessed_blocks(self) -> int:
         """The number of prefetched blocks that are still unread."""
-        return int(self.arrays.ledger[0]["guessed"])
+        return int(self.ledger[0]["guessed"])
 
     @property
     def displaced_blocks(self) -> int:
         """The number of blocks that ``reserve`` has evicted for a new block."""
-        return int(self.arrays.ledger[0]["displaced"])
+        return int(self.ledger[0]["displaced"])
 
     @property
     def demoted_blocks(self) -> int:
         """The number of blocks that were evicted ahead of need, for a lower tier to take."""
-        return int(self.arrays.ledger[0]["demoted"])
+        return int(self.ledger[0]["demoted"])
 
     def delete(self, keys: KeyArray) -> Statuses:
         """Delete blocks; reads in progress still finish. Return OK for each published key, and
@@ -493,12 +498,12 @@ class BlockStore:
     def are_spared(self, keys: KeyArray) -> NDArray[np.bool_]:
         """Return which blocks ``spare`` or a persistent STORE has marked."""
         slots = self.peek(keys)[:, 0]
-        found: NDArray[np.bool_] = (slots >= 0) & are_spared(self.arrays.table[slots])
+        found: NDArray[np.bool_] = (slots >= 0) & are_spared(self.table[slots])
         return found
 
     def take_policy_fault(self) -> BaseException | None:
         """Return the policy's exception to the first caller after a fault, otherwise None."""
-        if not self.arrays.ledger[0]["policy_faults"]:
+        if not self.ledger[0]["policy_faults"]:
             return None
         try:
             self._untold_fault.pop()
@@ -532,7 +537,7 @@ class BlockStore:
 
     def _book(self) -> dict[str, int]:
         """Return a consistent copy of the ledger."""
-        books = np.empty_like(self.arrays.ledger)
+        books = np.empty_like(self.ledger)
         kernels.copy_ledger(self.arrays, books)
         return dict(zip(books.dtype.names or (), books[0].tolist(), strict=True))
 

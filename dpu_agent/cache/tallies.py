@@ -8,9 +8,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dpu_agent.cache._customer_kernels import ROW_SHIFT_BITS, ROW_WORDS, SKETCH_ROWS
-from dpu_agent.cache._tally_kernels import SKETCH_AT
+from dpu_agent.cache._room_kernels import SKETCH_AT
 from kvlane.capsule import KeyArray
 from kvlane.customers import customers_of, named_customer
+from kvlane.kernels.native.records import NULL, Address
 
 
 class CustomerRooms:
@@ -18,7 +19,7 @@ class CustomerRooms:
 
     def __init__(self) -> None:
         self._words = np.zeros(SKETCH_ROWS * ROW_WORDS, np.int64)
-        self.address = int(self._words.ctypes.data)
+        self.address: Address[int] = Address(self._words.ctypes.data)
 
     def of(self, customers: NDArray[np.int64]) -> NDArray[np.int64]:
         """Return each customer's room."""
@@ -53,7 +54,7 @@ class Tallies:
         self._customers = np.array([*map(named_customer, self._words)], np.int64)
         self.by_source = np.zeros(SKETCH_AT + 1, np.int64)
         self.rooms = CustomerRooms() if self._words else None
-        self.by_source[SKETCH_AT] = self.rooms.address if self.rooms else 0
+        self.by_source[SKETCH_AT] = self.rooms.address if self.rooms else NULL
 
     def __len__(self) -> int:
         return len(self._words)
@@ -62,9 +63,9 @@ class Tallies:
         """Count a source for a tenant. Call this before the source has a block."""
         self.by_source[source] = self.address_of(tenant)
 
-    def address_of(self, tenant: str) -> int:
-        """Return the address of a tenant's word, or 0 if it has none."""
-        return int(self._words[tenant].ctypes.data) if tenant in self._words else 0
+    def address_of(self, tenant: str) -> Address[int]:
+        """Return the address of a tenant's word, or NULL if it has none."""
+        return Address(self._words[tenant].ctypes.data) if tenant in self._words else NULL
 
     def are_limited(self, keys: KeyArray) -> NDArray[np.bool_]:
         """Return which blocks belong to a customer that has one of the names."""

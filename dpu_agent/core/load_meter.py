@@ -60,7 +60,7 @@ class LoadMeter:
 
     def _read(self) -> _Totals:
         busy_s = sum(lane.server.busy_ns for lane in self._lanes) / 1e9
-        stored = int(self._lowest.arrays.ledger[0]["stored"])
+        stored = int(self._lowest.ledger[0]["stored"])
         return _Totals(time.monotonic(), busy_s, stored, *self._ages[-1].totals)
 
     def evicted_ages(self) -> list[tuple[int, float]]:

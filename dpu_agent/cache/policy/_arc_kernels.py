@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import numpy as np
 
+from dpu_agent.cache._slot_kernels import Slot
 from dpu_agent.cache.policy import _ghost_kernels as ghosts
 from dpu_agent.cache.policy._list_kernels import append, move_before, oldest_unpinned, unlink
 from dpu_agent.cache.policy.base import FOLLOWS, LEAVING, NO_VICTIM, STAYING
 from dpu_agent.cache.records import record_type
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.rawmem import record_accessor
+from kvlane.kernels.native.records import Address
 
 ONCE, OFTEN = 0, 1
 LISTS = 2
@@ -146,7 +148,7 @@ def missed(context: int, key: int, _second: int, _third: int) -> int:
 
 
 @kernel
-def _replaced(context: int, slot_table: int) -> int:
+def _replaced(context: int, slot_table: Address[Slot]) -> int:
     """Return the oldest unpinned slot of the list above its target, else of the other list."""
     state = _state_at(context, 0)
     is_at_target = state.once == state.target and state.missed_in == ghosts.SECOND
@@ -158,7 +160,7 @@ def _replaced(context: int, slot_table: int) -> int:
     return slot
 
 
-def victim(context: int, slot_table: int, _second: int, _third: int) -> int:
+def victim(context: int, slot_table: Address[Slot], _second: int, _third: int) -> int:
     state = _state_at(context, 0)
     if state.missed_in == ghosts.ABSENT:
         first = ghosts.count_in(state.ghosts, ghosts.FIRST)

@@ -10,12 +10,13 @@ from __future__ import annotations
 
 import numpy as np
 
-from dpu_agent.cache._slot_kernels import is_pinned_at
+from dpu_agent.cache._slot_kernels import Slot, is_pinned_at
 from dpu_agent.cache.policy._list_kernels import append, oldest, unlink
 from dpu_agent.cache.policy.base import NO_VICTIM
 from dpu_agent.cache.records import record_type
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.rawmem import record_accessor
+from kvlane.kernels.native.records import Address
 
 STATE = record_type(i8="links slots head capacity blocks writes max_reads")
 """``blocks`` is the length of the list, and ``writes`` counts all insertions."""
@@ -62,7 +63,7 @@ def _price(context: int, written_at: int) -> int:
     return price
 
 
-def victim(context: int, slot_table: int, _second: int, _third: int) -> int:
+def victim(context: int, slot_table: Address[Slot], _second: int, _third: int) -> int:
     state = _state_at(context, 0)
     # After max_reads rounds all counters are used up, so one more round finds any unpinned slot.
     for _ in range((state.max_reads + 1) * state.blocks):

@@ -9,11 +9,12 @@ from __future__ import annotations
 import numpy as np
 from numpy.typing import NDArray
 
-from dpu_agent.cache._slot_kernels import is_pinned_at
+from dpu_agent.cache._slot_kernels import Slot, is_pinned_at
 from dpu_agent.cache.policy.base import NO_VICTIM
 from dpu_agent.cache.records import KernelState, record_type
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.rawmem import record_accessor
+from kvlane.kernels.native.records import Address
 
 _HEAP = record_type(i8="entries places filled")
 _ENTRY = record_type(i8="major minor slot")
@@ -154,7 +155,7 @@ def _beside(place: int) -> int:
 
 
 @kernel
-def least_unpinned(heap: int, slot_table: int) -> int:
+def least_unpinned(heap: int, slot_table: Address[Slot]) -> int:
     """The slot of least rank without a pin, or ``NO_VICTIM``."""
     state = _heap_at(heap, 0)
     least = np.int64(NO_VICTIM)

@@ -9,10 +9,12 @@ from __future__ import annotations
 
 import math
 
+from dpu_agent.cache._slot_kernels import Slot
 from dpu_agent.cache.policy._heap_kernels import change, discard, least_unpinned, major_of, push
 from dpu_agent.cache.records import record_type
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.rawmem import record_accessor
+from kvlane.kernels.native.records import Address
 
 STATE = record_type(i8="heap clock half_life_ns")
 _state_at = record_accessor(STATE)
@@ -54,5 +56,5 @@ def removed(context: int, slot: int, _evicted: int, _unused: int) -> int:
     return 0
 
 
-def victim(context: int, slot_table: int, _second: int, _third: int) -> int:
+def victim(context: int, slot_table: Address[Slot], _second: int, _third: int) -> int:
     return least_unpinned(_state_at(context, 0).heap, slot_table)

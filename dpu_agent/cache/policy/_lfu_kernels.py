@@ -7,11 +7,13 @@ from __future__ import annotations
 
 import numpy as np
 
+from dpu_agent.cache._slot_kernels import Slot
 from dpu_agent.cache.policy._heap_kernels import change, discard, least_unpinned, push
 from dpu_agent.cache.policy._list_kernels import append, move_before, oldest_unpinned, unlink
 from dpu_agent.cache.policy.base import FOLLOWS, NO_VICTIM
 from dpu_agent.cache.records import record_type
 from kvlane.kernels.native.rawmem import record_accessor, words_at
+from kvlane.kernels.native.records import Address
 
 STATE = record_type(i8="links heap slots head clock")
 """``slots`` is the address of a use counter for each slot. ``clock`` counts all reads."""
@@ -48,7 +50,7 @@ def removed(context: int, slot: int, _evicted: int, _unused: int) -> int:
     return 0
 
 
-def victim(context: int, slot_table: int, _second: int, _third: int) -> int:
+def victim(context: int, slot_table: Address[Slot], _second: int, _third: int) -> int:
     state = _state_at(context, 0)
     slot = oldest_unpinned(state.links, state.head, slot_table)
     if slot == NO_VICTIM:

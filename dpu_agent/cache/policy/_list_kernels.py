@@ -10,11 +10,12 @@ from __future__ import annotations
 import numpy as np
 from numpy.typing import NDArray
 
-from dpu_agent.cache._slot_kernels import is_pinned_at
+from dpu_agent.cache._slot_kernels import Slot, is_pinned_at
 from dpu_agent.cache.policy.base import NO_VICTIM
 from dpu_agent.cache.records import record_type
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.rawmem import record_accessor
+from kvlane.kernels.native.records import Address
 
 LINK = record_type(i4="older newer")
 Links = NDArray[np.void]
@@ -98,13 +99,13 @@ def newer_than(links: int, node: int) -> int:
 
 
 @kernel
-def oldest_unpinned(links: int, head: int, slot_table: int) -> int:
+def oldest_unpinned(links: int, head: int, slot_table: Address[Slot]) -> int:
     """The oldest listed slot without a pin, or ``NO_VICTIM``."""
     return int(unpinned_after(links, head, head, slot_table))
 
 
 @kernel
-def unpinned_after(links: int, head: int, node: int, slot_table: int) -> int:
+def unpinned_after(links: int, head: int, node: int, slot_table: Address[Slot]) -> int:
     """The oldest slot without a pin that is newer than a node, or ``NO_VICTIM``."""
     slot = newer_than(links, node)
     while slot != head:

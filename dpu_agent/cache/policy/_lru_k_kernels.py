@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import numpy as np
 
+from dpu_agent.cache._slot_kernels import Slot
 from dpu_agent.cache.policy._ghost_kernels import (
     ABSENT,
     claim,
@@ -23,6 +24,7 @@ from dpu_agent.cache.policy.base import FOLLOWS, NO_VICTIM
 from dpu_agent.cache.records import record_type
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.rawmem import record_accessor, words_at
+from kvlane.kernels.native.records import Address
 
 STATE = record_type(i8="links heap slots times ghosts ghost_times head k clock retained")
 """``times`` and ``ghost_times`` are addresses of K words for each slot, and for each ghost: when
@@ -51,7 +53,7 @@ def _note(context: int, slot: int) -> int:
 
 
 @kernel
-def _copy_times(target: int, source: int, k: int) -> None:
+def _copy_times(target: Address[int], source: Address[int], k: int) -> None:
     theirs, ours = words_at(target, k), words_at(source, k)
     for i in range(k):
         theirs[i] = ours[i]
@@ -123,7 +125,7 @@ def missed(context: int, key: int, _second: int, _third: int) -> int:
     return 0
 
 
-def victim(context: int, slot_table: int, _second: int, _third: int) -> int:
+def victim(context: int, slot_table: Address[Slot], _second: int, _third: int) -> int:
     state = _state_at(context, 0)
     slot = oldest_unpinned(state.links, state.head, slot_table)
     if slot == NO_VICTIM:

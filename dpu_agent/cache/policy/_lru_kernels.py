@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from dpu_agent.cache._slot_kernels import Slot
 from dpu_agent.cache.policy._list_kernels import append, move_before, unlink, unpinned_after
 from dpu_agent.cache.policy.base import FOLLOWS, RENEWED
 from dpu_agent.cache.records import record_type
 from kvlane.kernels.native.rawmem import record_accessor
+from kvlane.kernels.native.records import Address
 
 STATE = record_type(i8="links head")
 """Address of the links, and the list's row."""
@@ -30,7 +32,7 @@ def removed(context: int, slot: int, _evicted: int, _unused: int) -> int:
     return 0
 
 
-def victim(context: int, slot_table: int, _units: int, after: int) -> int:
+def victim(context: int, slot_table: Address[Slot], _units: int, after: int) -> int:
     state = _state_at(context, 0)
     return unpinned_after(state.links, state.head, after - 1 if after else state.head, slot_table)
 

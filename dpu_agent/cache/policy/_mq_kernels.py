@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import numpy as np
 
+from dpu_agent.cache._slot_kernels import Slot
 from dpu_agent.cache.policy._ghost_kernels import claim, keep_ghosts, remember_bounded, take
 from dpu_agent.cache.policy._list_kernels import (
     append,
@@ -20,6 +21,7 @@ from dpu_agent.cache.policy.base import FOLLOWS, NO_VICTIM
 from dpu_agent.cache.records import record_type
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.rawmem import record_accessor
+from kvlane.kernels.native.records import Address
 
 QUEUES = 8
 GHOSTS_PER_BLOCK = 4
@@ -95,7 +97,7 @@ def missed(context: int, key: int, _second: int, _third: int) -> int:
     return 0
 
 
-def victim(context: int, slot_table: int, _second: int, _third: int) -> int:
+def victim(context: int, slot_table: Address[Slot], _second: int, _third: int) -> int:
     state = _state_at(context, 0)
     for queue in range(QUEUES):
         slot = oldest_unpinned(state.links, state.head + queue, slot_table)

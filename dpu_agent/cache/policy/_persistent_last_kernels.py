@@ -12,50 +12,71 @@ from typing import Any
 
 import numpy as np
 
-from dpu_agent.cache._held_kernels import identity_in, is_held, protects, table_at
+from dpu_agent.cache._held_kernels import HeldTable, identity_in, is_held, protects, table_at
+from dpu_agent.cache._slot_kernels import Slot
 from dpu_agent.cache.policy._list_kernels import append, oldest, oldest_unpinned, unlink
 from dpu_agent.cache.policy._protection_kernels import (
     PERSISTENT_CLASS,
+    ProtectionState,
     count_unprotected,
     protection_at,
 )
 from dpu_agent.cache.policy.base import (
     FOLLOWS,
-    FORWARDED_CALLS,
     LEAVING,
     NO_VICTIM,
     NOT_INTERESTED,
     NOT_WORTH_A_SLOT,
     STAYING,
 )
-from dpu_agent.cache.records import record_type
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.calls import call
-from kvlane.kernels.native.rawmem import bytes_at, record_accessor
+from kvlane.kernels.native.rawmem import accessor, bytes_at
+from kvlane.kernels.native.records import Address, Function, dtype_of
 
-STATE = record_type(
-    i8=" ".join(FORWARDED_CALLS) + " links slots protection classes places held parked unseen seen"
-)
-"""The policy's ``PolicyCalls``, the lists, a class and a place for each slot, and the held keys.
-``unseen`` of the ``parked`` blocks in HELD are to be checked since release number ``seen``."""
+
+class State:
+    """The ``FORWARDED_CALLS`` of the policy inside, and the blocks that are kept out of it."""
+
+    context: Address[Any]
+    inserted: Address[Function]
+    touched: Address[Function]
+    removed: Address[Function]
+    missed: Address[Function]
+    victim: Address[Function]
+    asked: Address[Function]
+    moving: Address[Function]
+    planned: Address[Function]
+    links: Address[Any]  # of ``_list_kernels``
+    slots: int
+    protection: Address[ProtectionState]
+    classes: Address[bytes]
+    places: Address[bytes]
+    held: Address[HeldTable]
+    parked: int  # the blocks in HELD
+    unseen: int  # those of them that are to be checked since release number ``seen``
+    seen: int
+
+
+STATE = dtype_of(State)
 IN_POLICY, OVERDUE, PERSISTENT, HELD, UNPROTECTED = range(5)
 """The places of a block. The list of a place has its head at ``slots`` plus the place."""
 _CHECKED_FOR_ONE = 8
-_state_at = record_accessor(STATE)
+_state_at = accessor(State)
 
 
 @kernel
-def _byte(address: int, slot: int) -> int:
+def _byte(address: Address[bytes], slot: int) -> int:
     return int(bytes_at(address + slot, 1)[0])
 
 
 @kernel
-def _is_persistent(state: Any, slot: int) -> bool:
+def _is_persistent(state: State, slot: int) -> bool:
     return bool(_byte(state.classes, slot) == PERSISTENT_CLASS)
 
 
 @kernel
-def _count_unprotected(state: Any, slot: int, sign: int) -> None:
+def _count_unprotected(state: State, slot: int, sign: int) -> None:
     protection = protection_at(state.protection, 0)
     count_unprotected(protection, slot, sign)
     if protection.shares_moving != NOT_INTERESTED:
@@ -64,7 +85,7 @@ def _count_unprotected(state: Any, slot: int, sign: int) -> None:
 
 
 @kernel
-def _move(state: Any, slot: int, place: int) -> None:
+def _move(state: State, slot: int, place: int) -> None:
     former = _byte(state.places, slot)
     if former == UNPROTECTED:
         _count_unprotected(state, slot, -1)
@@ -79,7 +100,7 @@ def _move(state: Any, slot: int, place: int) -> None:
 
 
 @kernel
-def _find_overdue(state: Any, slot_table: int, most: int) -> None:
+def _find_overdue(state: State, slot_table: Address[Slot], most: int) -> None:
     """Check some of the blocks in HELD, if a hold has ended since their last check."""
     held = table_at(state.held, 0)
     if state.seen != held.releases:
@@ -92,7 +113,7 @@ def _find_overdue(state: Any, slot_table: int, most: int) -> None:
 
 
 @kernel
-def unprotect(context: int, slot: int) -> int:
+def unprotect(context: Address[State], slot: int) -> int:
     """Take a victim out of the policy, as if it were evicted; return the policy's answer."""
     state = _state_at(context, 0)
     was_in_policy = _byte(state.places, slot) == IN_POLICY
@@ -100,7 +121,7 @@ def unprotect(context: int, slot: int) -> int:
     return int(call(state.removed, state.context, slot, 1, 0)) if was_in_policy else 0
 
 
-def inserted(context: int, slot: int, key: int, now: int) -> int:
+def inserted(context: Address[State], slot: int, key: int, now: int) -> int:
     state = _state_at(context, 0)
     if not _is_persistent(state, slot):
         return int(call(state.inserted, state.context, slot, key, now))
@@ -108,7 +129,7 @@ def inserted(context: int, slot: int, key: int, now: int) -> int:
     return 0
 
 
-def touched(context: int, slot: int, now: int, _third: int) -> int:
+def touched(context: Address[State], slot: int, now: int, _third: int) -> int:
     state = _state_at(context, 0)
     if _byte(state.places, slot) == IN_POLICY:
         return int(call(state.touched, state.context, slot, now, 0))
@@ -121,7 +142,7 @@ def touched(context: int, slot: int, now: int, _third: int) -> int:
     return answer if answer < 0 else int(call(state.inserted, state.context, slot, key, now))
 
 
-def removed(context: int, slot: int, evicted: int, _third: int) -> int:
+def removed(context: Address[State], slot: int, evicted: int, _third: int) -> int:
     state = _state_at(context, 0)
     if _byte(state.places, slot) == IN_POLICY:
         return int(call(state.removed, state.context, slot, evicted, 0))
@@ -129,13 +150,13 @@ def removed(context: int, slot: int, evicted: int, _third: int) -> int:
     return 0
 
 
-def missed(context: int, key: int, units: int, _third: int) -> int:
+def missed(context: Address[State], key: int, units: int, _third: int) -> int:
     state = _state_at(context, 0)
     answer = int(call(state.missed, state.context, key, units, 0))
     return 0 if answer == NOT_WORTH_A_SLOT and protects(table_at(state.held, 0), key, 0) else answer
 
 
-def victim(context: int, slot_table: int, units: int, _third: int) -> int:
+def victim(context: Address[State], slot_table: Address[Slot], units: int, _third: int) -> int:
     state = _state_at(context, 0)
     protection_at(state.protection, 0).chooser = context
     _find_overdue(state, slot_table, _CHECKED_FOR_ONE)
@@ -162,17 +183,17 @@ def victim(context: int, slot_table: int, units: int, _third: int) -> int:
         _move(state, slot, place)
 
 
-def asked(context: int, keys: int, count: int, now: int) -> int:
+def asked(context: Address[State], keys: Address[int], count: int, now: int) -> int:
     state = _state_at(context, 0)
     return int(call(state.asked, state.context, keys, count, now))
 
 
-def planned(context: int, blocks: int, units: int, _third: int) -> int:
+def planned(context: Address[State], blocks: int, units: int, _third: int) -> int:
     state = _state_at(context, 0)
     return int(call(state.planned, state.context, blocks, units, 0))
 
 
-def moving(context: int, slot: int, what: int, third: int) -> int:
+def moving(context: Address[State], slot: int, what: int, third: int) -> int:
     state = _state_at(context, 0)
     if state.moving == NOT_INTERESTED or _byte(state.places, slot) != IN_POLICY:
         return 0

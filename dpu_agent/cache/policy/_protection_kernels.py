@@ -10,35 +10,58 @@ from typing import Any
 
 import numpy as np
 
-from dpu_agent.cache._slot_kernels import SLOT
-from dpu_agent.cache.records import record_type
+from dpu_agent.cache._held_kernels import HeldTable
+from dpu_agent.cache._slot_kernels import Slot, slot_at
 from kvlane.kernels.jit import kernel
-from kvlane.kernels.native.rawmem import record_accessor, words_at
+from kvlane.kernels.native.rawmem import accessor, words_at
+from kvlane.kernels.native.records import Address, Function, dtype_of
 
-PROTECTION = record_type(
-    i8="slots classes places held slot_table locations segment_shift rows row_count "
-    "unprotected_bytes chooser shares_context shares_moving"
-)
-"""``chooser`` is the ``PersistentLast`` that was last asked for a victim. The last two fields call
-``TenantShares``, for which an unprotected block is one that is leaving."""
-ROW = record_type(i8="segment unprotected_bytes")
+
+class SegmentRow:
+    """The sum of one segment."""
+
+    segment: int
+    unprotected_bytes: int
+
+
+class ProtectionState:
+    """The state of ``Protection``.
+
+    The last two fields call ``TenantShares``, for which an unprotected block is leaving.
+    """
+
+    slots: int
+    classes: Address[bytes]
+    places: Address[bytes]
+    held: Address[HeldTable]
+    slot_table: Address[Slot]
+    locations: Address[int]
+    segment_shift: int
+    rows: Address[SegmentRow]
+    row_count: int
+    unprotected_bytes: int
+    chooser: Address[Any]  # the ``PersistentLast`` that was last asked for a victim
+    shares_context: Address[Any]
+    shares_moving: Address[Function]
+
+
+PROTECTION, ROW = dtype_of(ProtectionState), dtype_of(SegmentRow)
 
 CACHE_CLASS, PERSISTENT_CLASS, UNSURE_CLASS = range(3)
 """A slot's retention class. An unsure block stems from files of version 1."""
 
-protection_at = record_accessor(PROTECTION)
-_row_at = record_accessor(ROW)
-_slot_at = record_accessor(SLOT)
+protection_at = accessor(ProtectionState)
+_row_at = accessor(SegmentRow)
 
 
 @kernel
-def segment_of(protection: Any, slot: int) -> int:
+def segment_of(protection: ProtectionState, slot: int) -> int:
     """Return the incarnation of the segment that has a slot's block."""
     return int(words_at(protection.locations, protection.slots)[slot] >> protection.segment_shift)
 
 
 @kernel
-def _position_of(protection: Any, segment: int) -> int:
+def _position_of(protection: ProtectionState, segment: int) -> int:
     low = 0
     high = protection.row_count
     while low < high:
@@ -51,13 +74,13 @@ def _position_of(protection: Any, segment: int) -> int:
 
 
 @kernel
-def _copy_row(rows: int, target: int, source: int) -> None:
+def _copy_row(rows: Address[SegmentRow], target: int, source: int) -> None:
     _row_at(rows, target).segment = _row_at(rows, source).segment
     _row_at(rows, target).unprotected_bytes = _row_at(rows, source).unprotected_bytes
 
 
 @kernel
-def count_unprotected(protection: Any, slot: int, sign: int) -> None:
+def count_unprotected(protection: ProtectionState, slot: int, sign: int) -> None:
     """Add a block to the sum of its segment, or with ``sign`` -1 subtract it."""
     segment = segment_of(protection, slot)
     position = _position_of(protection, segment)
@@ -68,7 +91,7 @@ def count_unprotected(protection: Any, slot: int, sign: int) -> None:
         protection.row_count += 1
         row.segment = segment
         row.unprotected_bytes = 0
-    nbytes = sign * np.int64(_slot_at(protection.slot_table, slot).length)
+    nbytes = sign * np.int64(slot_at(protection.slot_table, slot).length)
     row.unprotected_bytes += nbytes
     protection.unprotected_bytes += nbytes
     if row.unprotected_bytes == 0:

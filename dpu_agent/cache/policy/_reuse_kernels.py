@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from dpu_agent.cache._slot_kernels import is_pinned_at
+from dpu_agent.cache._slot_kernels import Slot, is_pinned_at
 from dpu_agent.cache.policy import _reuse_block_kernels as tables
 from dpu_agent.cache.policy._list_kernels import newer_than, oldest
 from dpu_agent.cache.policy._reuse_layout_kernels import (
@@ -29,6 +29,7 @@ from dpu_agent.cache.policy._reuse_request_kernels import ask
 from dpu_agent.cache.policy.base import LEAVING, NO_VICTIM, NOT_WORTH_A_SLOT, STAYING
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.rawmem import words_at
+from kvlane.kernels.native.records import Address
 
 
 @kernel
@@ -134,7 +135,7 @@ def _block_above(context: int, block: int) -> int:
     return int(above)
 
 
-def asked(context: int, keys: int, count: int, now_ns: int) -> int:
+def asked(context: int, keys: Address[int], count: int, now_ns: int) -> int:
     ask(context, keys, count, now_ns)
     return 0
 
@@ -246,7 +247,7 @@ def missed(context: int, key: int, _second: int, _third: int) -> int:
 
 
 @kernel
-def _any_unpinned(context: int, slot_table: int) -> int:
+def _any_unpinned(context: int, slot_table: Address[Slot]) -> int:
     """Return the next unpinned slot, round-robin. Used when all candidates are pinned."""
     state = state_at(context, 0)
     blocks = small_at(state.block_in, state.slots)
@@ -259,7 +260,7 @@ def _any_unpinned(context: int, slot_table: int) -> int:
     return NO_VICTIM
 
 
-def victim(context: int, slot_table: int, _second: int, _third: int) -> int:
+def victim(context: int, slot_table: Address[Slot], _second: int, _third: int) -> int:
     state = state_at(context, 0)
     rank = next_rank(context, 0)
     while rank != NONE:

@@ -11,7 +11,6 @@ row is a candidate while its top block has no resident child, so a chain is evic
 from __future__ import annotations
 
 import math
-from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -274,7 +273,9 @@ def consider(context: int, row: int) -> None:
 
 
 @kernel
-def _sort_by(words: Any, shift: int, source: Any, target: Any) -> None:
+def _sort_by(
+    words: NDArray[np.int64], shift: int, source: NDArray[np.int32], target: NDArray[np.int32]
+) -> None:
     """Do one stable pass of a radix sort."""
     places = np.zeros(_DIGITS + 1, np.int64)
     for i in range(len(source)):
@@ -288,7 +289,7 @@ def _sort_by(words: Any, shift: int, source: Any, target: Any) -> None:
 
 
 @kernel
-def _sort(indices: Any, order: Any) -> None:
+def _sort(indices: NDArray[np.float64], order: NDArray[np.int32]) -> None:
     """Sort the lists by their indices' leading bits. Non-negative doubles sort like integers."""
     words = indices.view(np.int64)
     between = np.empty(LISTS, np.int32)

@@ -31,6 +31,7 @@ from dpu_agent.cache.policy._reuse_model_kernels import fit, risk_of
 from dpu_agent.cache.policy._reuse_rank_kernels import find_indices, level_of, rank_lists
 from kvlane.kernels.jit import kernel, shared_kernel
 from kvlane.kernels.native.rawmem import words_at
+from kvlane.kernels.native.records import Address
 
 _TICK_MS = 1.0
 """The least advance of the clock for each request, so that traces without times have ages."""
@@ -62,7 +63,7 @@ def _advance(context: int, now_ns: int) -> None:
 
 
 @kernel
-def _recognise(context: int, keys: int, count: int) -> Chain:
+def _recognise(context: int, keys: Address[int], count: int) -> Chain:
     """Find or create the record of each key. The chain ends before the first repeated key."""
     state = state_at(context, 0)
     wanted = words_at(keys, min(count, MAX_CHAIN))
@@ -212,7 +213,7 @@ def _anchor(context: int, chain: Chain, row: int) -> None:
 
 
 @shared_kernel
-def ask(context: int, keys: int, count: int, now_ns: int) -> None:
+def ask(context: int, keys: Address[int], count: int, now_ns: int) -> None:
     """Process a request's chain, before any of its blocks is read or stored."""
     _advance(context, now_ns)
     chain = _recognise(context, keys, count)

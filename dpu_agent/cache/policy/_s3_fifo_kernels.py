@@ -9,13 +9,14 @@ from __future__ import annotations
 
 import numpy as np
 
-from dpu_agent.cache._slot_kernels import is_pinned_at
+from dpu_agent.cache._slot_kernels import Slot, is_pinned_at
 from dpu_agent.cache.policy._ghost_kernels import ABSENT, claim, keep_ghosts, remember_bounded, take
 from dpu_agent.cache.policy._list_kernels import append, oldest, oldest_unpinned, unlink
 from dpu_agent.cache.policy.base import LEAVING, NO_VICTIM, STAYING
 from dpu_agent.cache.records import record_type
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.rawmem import record_accessor
+from kvlane.kernels.native.records import Address
 
 SMALL, MAIN = 0, 1
 QUEUES = 2
@@ -89,7 +90,7 @@ def missed(context: int, key: int, _second: int, _third: int) -> int:
 
 
 @kernel
-def _from_small(context: int, slot_table: int) -> int:
+def _from_small(context: int, slot_table: Address[Slot]) -> int:
     """Return SMALL's oldest unpinned slot with under two reads. Slots with more move to MAIN."""
     state = _state_at(context, 0)
     for _ in range(state.small):
@@ -105,7 +106,7 @@ def _from_small(context: int, slot_table: int) -> int:
 
 
 @kernel
-def _from_main(context: int, slot_table: int) -> int:
+def _from_main(context: int, slot_table: Address[Slot]) -> int:
     """Rotate MAIN, lowering the read counts, and return the first unpinned slot at 0."""
     state = _state_at(context, 0)
     for _ in range((_MAX_READS + 1) * state.main):
@@ -122,7 +123,7 @@ def _from_main(context: int, slot_table: int) -> int:
     return NO_VICTIM
 
 
-def victim(context: int, slot_table: int, _second: int, _third: int) -> int:
+def victim(context: int, slot_table: Address[Slot], _second: int, _third: int) -> int:
     state = _state_at(context, 0)
     state.was_full = 1
     slot = NO_VICTIM

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import numpy as np
 
-from dpu_agent.cache._slot_kernels import is_pinned_at
+from dpu_agent.cache._slot_kernels import Slot, is_pinned_at
 from dpu_agent.cache.policy._list_kernels import append, newer_than, oldest, unlink
 from dpu_agent.cache.policy.base import NO_VICTIM
 from dpu_agent.cache.records import record_type
 from kvlane.kernels.native.rawmem import array_accessor, record_accessor
+from kvlane.kernels.native.records import Address
 
 SLOT = np.dtype(np.uint8)  # 1 if visited
 STATE = record_type(i8="links slots head blocks hand")
@@ -40,7 +41,7 @@ def removed(context: int, slot: int, _evicted: int, _unused: int) -> int:
     return 0
 
 
-def victim(context: int, slot_table: int, _second: int, _third: int) -> int:
+def victim(context: int, slot_table: Address[Slot], _second: int, _third: int) -> int:
     state = _state_at(context, 0)
     visited = _visited_at(state.slots, state.head)
     slot = np.int64(state.hand)

@@ -12,11 +12,13 @@ import math
 
 import numpy as np
 
+from dpu_agent.cache._slot_kernels import Slot
 from dpu_agent.cache.policy import base
 from dpu_agent.cache.records import record_type
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.calls import call
 from kvlane.kernels.native.rawmem import record_accessor
+from kvlane.kernels.native.records import Address
 from kvlane.limits import MAX_TENANT_SHARES
 
 MAX_OWNERS = MAX_TENANT_SHARES + 1
@@ -192,7 +194,7 @@ def _next_to_give(context: int, tried: int) -> int:
     return furthest
 
 
-def victim(context: int, slot_table: int, units: int, _third: int) -> int:
+def victim(context: int, slot_table: Address[Slot], units: int, _third: int) -> int:
     state = shares_at(context, 0)
     state.wanted = max(units, 1)
     is_for_one_beyond = _is_for_one_beyond(context)
@@ -209,7 +211,7 @@ def victim(context: int, slot_table: int, units: int, _third: int) -> int:
         tried |= 1 << row
 
 
-def asked(context: int, keys: int, count: int, now: int) -> int:
+def asked(context: int, keys: Address[int], count: int, now: int) -> int:
     owner = owner_at(shares_at(context, 0).owners, _served(context))
     if owner.asked == base.NOT_INTERESTED:
         return 0

@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import numpy as np
 
+from dpu_agent.cache._slot_kernels import Slot
 from dpu_agent.cache.policy._ghost_kernels import ABSENT, claim, keep_ghosts, remember_bounded, take
 from dpu_agent.cache.policy._list_kernels import append, move_before, oldest_unpinned, unlink
 from dpu_agent.cache.policy.base import FOLLOWS, LEAVING, NO_VICTIM, STAYING
 from dpu_agent.cache.records import record_type
 from kvlane.kernels.native.rawmem import record_accessor
+from kvlane.kernels.native.records import Address
 
 IN, MAIN = 0, 1
 QUEUES = 2
@@ -61,7 +63,7 @@ def missed(context: int, key: int, _second: int, _third: int) -> int:
     return 0
 
 
-def victim(context: int, slot_table: int, _second: int, _third: int) -> int:
+def victim(context: int, slot_table: Address[Slot], _second: int, _third: int) -> int:
     """Evict from IN while it is above its size, else from MAIN; if all is pinned, try the other."""
     state = _state_at(context, 0)
     preferred = IN if state.in_blocks > state.in_capacity else MAIN

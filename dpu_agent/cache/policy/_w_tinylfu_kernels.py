@@ -10,12 +10,14 @@ from __future__ import annotations
 
 import numpy as np
 
+from dpu_agent.cache._slot_kernels import Slot
 from dpu_agent.cache.policy._frequency_sketch_kernels import add, estimate, set_sample
 from dpu_agent.cache.policy._list_kernels import append, oldest, oldest_unpinned, unlink
 from dpu_agent.cache.policy.base import LEAVING, NO_VICTIM, STAYING
 from dpu_agent.cache.records import record_type
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.rawmem import record_accessor
+from kvlane.kernels.native.records import Address
 
 WINDOW, TRIAL, KEPT = 0, 1, 2
 SEGMENTS = 3
@@ -91,7 +93,7 @@ def missed(context: int, key: int, _second: int, _third: int) -> int:
 
 
 @kernel
-def _main_victim(context: int, slot_table: int) -> int:
+def _main_victim(context: int, slot_table: Address[Slot]) -> int:
     state = _state_at(context, 0)
     slot = oldest_unpinned(state.links, state.head + TRIAL, slot_table)
     if slot == NO_VICTIM:
@@ -105,7 +107,7 @@ def _seen(context: int, slot: int) -> int:
     return estimate(state.sketch, np.int64(_slot_at(state.slots, slot).key))
 
 
-def victim(context: int, slot_table: int, _second: int, _third: int) -> int:
+def victim(context: int, slot_table: Address[Slot], _second: int, _third: int) -> int:
     state = _state_at(context, 0)
     incumbent = _main_victim(context, slot_table)
     if incumbent != NO_VICTIM and state.window - state.leaving < state.window_capacity:

@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 from dpu_agent.cache.policy import _nothing_kernels
 from dpu_agent.cache.records import KernelState
 from kvlane.kernels.native.calls import exported
+from kvlane.kernels.native.records import NULL, Address, Function
 
 SlotArray = NDArray[np.int64]
 """Slot numbers."""
@@ -23,7 +24,7 @@ NO_VICTIM = -2
 NOT_WORTH_A_SLOT = 1
 """The result of ``PolicyCalls.missed`` that refuses a block."""
 
-NOT_INTERESTED = 0
+NOT_INTERESTED: Address[Function] = NULL
 """The address of an optional function that a policy lacks: ``asked`` and those after it."""
 
 ANYBODY = 0
@@ -55,28 +56,28 @@ class PolicyCalls(NamedTuple):
     ``kvlane.kernels.native.calls.Callbacks``; the policy is not called again.
     """
 
-    context: int
+    context: Address[Any]
     """First argument of every function."""
-    inserted: int
+    inserted: Address[Function]
     """(context, slot, key, now ns): a block was published in this slot."""
-    touched: int
+    touched: Address[Function]
     """(context, slot, now ns): the block was matched or read, here or in a higher tier."""
-    removed: int
+    removed: Address[Function]
     """(context, slot, 1 if evicted or 0 if deleted): the block has left its slot."""
-    missed: int
+    missed: Address[Function]
     """(context, key, units): a new block is about to come. ``NOT_WORTH_A_SLOT`` refuses it."""
-    victim: int
+    victim: Address[Function]
     """(context, address of the slot table, wanted units, after): return the best unpinned slot
     (see ``is_pinned_at``), or ``NO_VICTIM``. The slot stays in the policy until ``removed``.
     ``after`` is 0, or 1 + the previous victim if only that has been pinned since."""
-    asked: int = NOT_INTERESTED
+    asked: Address[Function] = NOT_INTERESTED
     """(context, address of keys, count, now ns): a request has this chain. Any ``touched`` and
     ``missed`` calls for its blocks follow."""
-    serving: int = NOT_INTERESTED
+    serving: Address[Function] = NOT_INTERESTED
     """(context, owner): later requests, misses, reservations and evictions are for this owner."""
-    moving: int = NOT_INTERESTED
+    moving: Address[Function] = NOT_INTERESTED
     """(context, slot, what, units): one of the events from ``BEGUN`` to ``RENEWED``."""
-    planned: int = NOT_INTERESTED
+    planned: Address[Function] = NOT_INTERESTED
     """(context, blocks, units), before ``missed``: the store holds about so many blocks of the
     present sizes. A store with equal slots never calls it."""
 

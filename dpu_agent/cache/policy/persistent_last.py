@@ -10,14 +10,17 @@ from numpy.typing import NDArray
 from dpu_agent.cache.held_keys import HeldKeys
 from dpu_agent.cache.policy import _persistent_last_kernels as kernels
 from dpu_agent.cache.policy._list_kernels import listed, new_links
-from dpu_agent.cache.policy._protection_kernels import PROTECTION, ROW
+from dpu_agent.cache.policy._protection_kernels import PROTECTION, ROW, ProtectionState
 from dpu_agent.cache.policy.base import FORWARDED_CALLS, CompiledPolicy, EvictionPolicy, SlotArray
 from dpu_agent.cache.policy.tenant_shares import TenantShares
 from dpu_agent.cache.records import KernelState
+from kvlane.kernels.native.records import Address
 
 
 class Protection(KernelState):
     """The retention class of each slot, and the unprotected bytes. All shares use one."""
+
+    address: Address[ProtectionState]
 
     def __init__(self, classes: NDArray[np.uint8], held: HeldKeys) -> None:
         self.classes = classes
