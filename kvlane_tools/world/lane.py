@@ -13,9 +13,17 @@ from dpu_agent.cluster.limits import MS, WANTS
 from dpu_agent.cluster.node import WAYS
 from dpu_agent.cluster.placement.homes import rows_of
 from dpu_agent.data.remote import _want_kernels as kernels
-from dpu_agent.data.remote.wants import WANT, WANT_BYTES, WANT_HEADER_BYTES, WantBoard, WantStage
+from dpu_agent.data.remote.wants import (
+    WANT,
+    WANT_BYTES,
+    WANT_HEADER_BYTES,
+    Want,
+    WantBoard,
+    WantStage,
+)
 from dpu_agent.features.cluster.directory.routes import Routes
 from kvlane.capsule import KeyArray, KeyStatus, Opcode
+from kvlane.kernels.native.records import Address
 from kvlane_tools.world.agent_view import SimulatedAgent
 from kvlane_tools.world.queries import SimulatedQueries
 
@@ -96,11 +104,11 @@ class SimulatedLane:
             else:
                 search()
 
-        def look_again(first: int) -> None:
+        def look_again(first: Address[Want]) -> None:
             if look(first):
                 machine.after(_LOOK_EVERY_NS, look_again, first)
 
-        def look(first: int) -> bool:
+        def look(first: Address[Want]) -> bool:
             if first not in waiting:
                 return False
             came[machine.exist(keys) == KeyStatus.OK] = True
@@ -127,7 +135,7 @@ class SimulatedLane:
         waiting: set[int] = set()
         next_round()
 
-    def _send(self, first: int, on_news: Callable[[], object], waiting: set[int]) -> None:
+    def _send(self, first: Address[Want], on_news: Callable[[], object], waiting: set[int]) -> None:
         """Do the fetching lane's work for a list of wants."""
         board, address = self._board, first
         waiting.add(first)
@@ -146,4 +154,4 @@ class SimulatedLane:
 
             self._node.mail.counts["wants_total"] += 1
             self._machine.fetch(int(route["boot"]) % (1 << 64), keys, end)
-            address = int(want["next"])
+            address = Address(want["next"])

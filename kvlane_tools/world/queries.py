@@ -11,11 +11,13 @@ from dpu_agent.cluster.limits import MS
 from dpu_agent.cluster.placement.homes import Words
 from dpu_agent.data.counting import NOWHERE
 from dpu_agent.data.remote._query_kernels import QUERY_BYTES, begin_query, leave_query
-from dpu_agent.data.remote.queries import Column, QueryStage
+from dpu_agent.data.remote.queries import Column, Query, QueryStage
+from dpu_agent.data.remote.wants import Bell
 from dpu_agent.features.cluster.directory.lookups import _lookup_kernels as kernels
 from dpu_agent.features.cluster.directory.lookups.records import MESSAGE_WORDS
 from dpu_agent.features.cluster.directory.routes import Routes
 from kvlane.capsule import KeyArray, Opcode
+from kvlane.kernels.native.records import Address
 from kvlane_tools.world.agent_view import SimulatedAgent
 
 _CHECK_OPEN_NS = 5 * MS
@@ -26,10 +28,10 @@ Done = Callable[[Words | None], None]
 class SimulatedQueries:
     """Asks and answers."""
 
-    def __init__(self, machine: SimulatedAgent, routes: Routes, bell: int) -> None:
+    def __init__(self, machine: SimulatedAgent, routes: Routes, bell: Address[Bell]) -> None:
         self._machine, self._routes, self._bell = machine, routes, bell
         self._board, self._service = routes.board, routes.lookups
-        self._waiting: dict[int, Done] = {}
+        self._waiting: dict[Address[Query], Done] = {}
         self._will_check = False
         self.questions = 0
 
@@ -68,7 +70,7 @@ class SimulatedQueries:
         self._will_check = False
         self._ask()
 
-    def _end_if_over(self, address: int) -> None:
+    def _end_if_over(self, address: Address[Query]) -> None:
         row = (address - self._board.queries.ctypes.data) // QUERY_BYTES
         stage, count = self._board.queries[["stage", "key_count"]][row].tolist()
         if stage != QueryStage.RUNNING and address in self._waiting:

@@ -19,6 +19,7 @@ from dpu_agent.data.tiering import _tier_kernels as tiers
 from kvlane.capsule import KeyStatus
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.rawmem import words_at
+from kvlane.kernels.native.records import NULL
 
 
 @kernel
@@ -27,17 +28,17 @@ def want_missing(serving: Serving, connection: Connection, command: Command, now
     server, keys, results = server_at(serving.server, 0), keys_of(command), results_of(command)
     if server.named_holders != 0:
         holders = words_at(server.named_holders, len(keys)).copy()
-        server.named_holders = 0  # a quota may admit another command in the same call
+        server.named_holders = NULL  # a quota may admit another command in the same call
     else:
         holders = wants.nearest_holders(server.board, keys)
     depths = tiers.depths_of(serving, keys, Depth.HOT.value)
     routes = wants.routes_to(server.board, connection.owner, holders)
     misses = np.int64(0)
     for i in range(len(holders)):
-        if results[i]["status"] == tiers.WANTED and depths[i] == NOWHERE:
-            results[i]["generation"] = routes[i]
+        if results[i].status == tiers.WANTED and depths[i] == NOWHERE:
+            results[i].generation = routes[i]
             if holders[i] == 0:
-                results[i]["status"] = KeyStatus.NOT_FOUND.value
+                results[i].status = KeyStatus.NOT_FOUND.value
                 pins.count_keys(connection, command, NOWHERE, 1)
                 misses += 1
     if misses > 0:
@@ -53,15 +54,15 @@ def _next_round(server: Server, connection: Connection, command: Command, now: i
         lengths[i] = descriptor_of(command, i).length
         if command.part_offset != WHOLE:
             lengths[i] = max(lengths[i] + command.part_offset, least)
-        if results[i]["status"] == tiers.WANTED:
-            routes[i] = results[i]["generation"]
+        if results[i].status == tiers.WANTED:
+            routes[i] = results[i].generation
     command.want = wants.make_wants(
         server.board, server.bell, connection.owner, keys_of(command), lengths, routes, now
     )
     server.wanting += command.want != 0
     for i in range(len(results)):
-        if results[i]["status"] == tiers.WANTED:
-            results[i]["generation"] = routes[i] if command.want != 0 else 0
+        if results[i].status == tiers.WANTED:
+            results[i].generation = routes[i] if command.want != 0 else 0
 
 
 @kernel
@@ -83,7 +84,7 @@ def pin_arrived(serving: Serving, connection: Connection, command: Command, now:
         return Input.PARTLY_PINNED.value if found > 0 else Input.WANTED.value
     left = positions_with(command, tiers.WANTED, tiers.WANTED)
     for position in left:
-        results[position]["generation"] = 0
+        results[position].generation = 0
     depths = tiers.depths_of(serving, keys_at(command, left), Depth.HOT.value)
     is_here = tiers.found_prefix(depths) == len(left)
     return Input.ALL_HERE.value if is_here else Input.NEEDS_CLUSTER.value

@@ -2,22 +2,22 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
+from numpy.typing import NDArray
 
 from dpu_agent.base._ticket_kernels import enter, leave
+from dpu_agent.cache._index_kernels import KeyWords
 from dpu_agent.cluster.directory._chain_kernels import CHAIN, HERE, PREFIX, UNKNOWN, UNRELATED
 from dpu_agent.cluster.placement._placement_kernels import fingerprint_of
-from dpu_agent.data.counting import NOWHERE
+from dpu_agent.data.counting import NOWHERE, Words
 from dpu_agent.data.remote._want_kernels import ring_bell
 from dpu_agent.data.remote.queries import QUERIES, QUERY, Column, Query, QueryStage, query_at
-from dpu_agent.data.remote.wants import Board, board_at
+from dpu_agent.data.remote.wants import Bell, Board, board_at
 from kvlane.capsule import Opcode
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.atomics import load_acquire, store_release
 from kvlane.kernels.native.rawmem import words_at
-from kvlane.kernels.native.records import Address
+from kvlane.kernels.native.records import NULL, Address
 from kvlane.limits import MAX_KEYS_PER_CAPSULE
 
 QUERY_BYTES = QUERY.itemsize
@@ -31,13 +31,14 @@ _NO_MEMBER = 1
 @kernel
 def column_address(query: Query, column: int) -> Address[int]:
     """Return the address of one of a query's arrays."""
-    return int(query.columns + column * _COLUMN_BYTES)
+    return Address(query.columns + column * _COLUMN_BYTES)
 
 
 @kernel
-def column_of(query: Query, column: int) -> Any:
+def column_of(query: Query, column: int) -> Words:
     """Return one of a query's arrays."""
-    return words_at(column_address(query, column), query.key_count)
+    words: Words = words_at(column_address(query, column), query.key_count)
+    return words
 
 
 @kernel
@@ -47,14 +48,14 @@ def is_running(address: Address[Query]) -> bool:
 
 
 @kernel
-def _claim(board: Board, bell: int) -> Address[Query]:
-    found = 0
+def _claim(board: Board, bell: Address[Bell]) -> Address[Query]:
+    found = NULL
     enter(board.gate)
     for row in range(QUERIES):
         address = board.queries + row * QUERY_BYTES
         if load_acquire(address + _BELL_AT) == 0 and not is_running(address):
             store_release(address + _BELL_AT, bell)
-            found = int(address)
+            found = Address(address)
             break
     leave(board.gate)
     return found
@@ -62,13 +63,17 @@ def _claim(board: Board, bell: int) -> Address[Query]:
 
 @kernel
 def begin_query(
-    board_addr: Address[Board], bell: int, opcode: int, keys: Any, depths: Any
+    board_addr: Address[Board],
+    bell: Address[Bell],
+    opcode: int,
+    keys: KeyWords,
+    depths: NDArray[np.uint8],
 ) -> Address[Query]:
-    """Ask for the keys that are in no tier; return the query's address, or 0 if there is none."""
+    """Ask for the keys that are in no tier; return the query's address, or NULL for none."""
     board = board_at(board_addr, 0)
-    address = _claim(board, bell) if board.takes_queries != 0 else 0
+    address = _claim(board, bell) if board.takes_queries != 0 else NULL
     if address == 0:
-        return 0
+        return NULL
     query = query_at(address, 0)
     query.key_count, query.kind = len(keys), UNRELATED
     if opcode != Opcode.EXIST.value:
@@ -94,4 +99,4 @@ def leave_query(address: Address[Query]) -> None:
 def end_query(address: Address[Query], stage: int) -> None:
     """Give a query back to its lane. Bells live as long as the board."""
     store_release(address, stage)
-    ring_bell(load_acquire(address + _BELL_AT))
+    ring_bell(Address(load_acquire(address + _BELL_AT)))

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
 
 from dpu_agent.base._ticket_kernels import enter, leave
+from dpu_agent.cache._index_kernels import KeyWords
 from dpu_agent.cluster.directory._table_kernels import find
 from dpu_agent.cluster.limits import FETCH_BYTES, WANT_KEYS, WANTS
 from dpu_agent.cluster.placement._placement_kernels import fingerprint_of
+from dpu_agent.data.counting import Words
 from dpu_agent.data.remote.wants import (
     FIRST_WANT_ID,
     HOLDER_NUMBERS,
@@ -33,7 +33,7 @@ from kvlane.kernels.jit import kernel
 from kvlane.kernels.native._eventfd_kernels import ring
 from kvlane.kernels.native.atomics import full_fence, load_acquire, store_release
 from kvlane.kernels.native.rawmem import copy, stack_words, words_at
-from kvlane.kernels.native.records import Address
+from kvlane.kernels.native.records import NULL, Address
 from kvlane.limits import KEY_BYTES
 
 NO_ROW = -1
@@ -90,7 +90,7 @@ def close_route(server: Server, connection: Connection) -> None:
     """End the route of a connection whose queue pair is closed, and all its wants."""
     gate, route = board_at(server.board, 0).gate, route_at(connection.route, 0)
     enter(gate)
-    route.boot = connection.route = 0
+    route.boot, connection.route = 0, NULL
     for row in range(WANTS):
         want_at(route.wants, row).stage = _IDLE
     leave(gate)
@@ -100,7 +100,7 @@ def close_route(server: Server, connection: Connection) -> None:
 @kernel
 def _ring_all(route: Route) -> None:
     """Wake the lanes that wait for a route. Bells live as long as the board, so no lock is held."""
-    last = 0
+    last = NULL
     for row in range(WANTS):
         bell = want_at(route.wants, row).bell
         if bell not in (0, last):
@@ -108,7 +108,7 @@ def _ring_all(route: Route) -> None:
 
 
 @kernel
-def nearest_holders(board_addr: Address[Board], keys: Any) -> Any:
+def nearest_holders(board_addr: Address[Board], keys: KeyWords) -> Words:
     """Return the boot number of each key's nearest holder, or 0; none without the whole directory.
 
     The member's loop changes the table meanwhile, which can only make this hint wrong.
@@ -140,7 +140,7 @@ def count_lookups(board_addr: Address[Board], hits: int, misses: int) -> None:
 
 
 @kernel
-def routes_to(board_addr: Address[Board], owner: int, holders: Any) -> Any:
+def routes_to(board_addr: Address[Board], owner: int, holders: Words) -> Words:
     """Return the route to each holder, counted from 1, or 0. It may close at any time."""
     board, routes = board_at(board_addr, 0), np.zeros(len(holders), np.int64)
     for i in range(len(holders)):
@@ -165,12 +165,12 @@ def _want_on(route_addr: Address[Route], first: Address[Want]) -> Address[Want]:
     wants = route_at(route_addr, 0).wants
     for row in range(WANTS):
         if want_at(wants, row).stage == _IDLE and want_at(wants, row).bell == 0:
-            return int(wants + row * _WANT_RECORD_BYTES)
-    return 0
+            return Address(wants + row * _WANT_RECORD_BYTES)
+    return NULL
 
 
 @kernel
-def _add_key(address: Address[Want], key: Any, nbytes: int) -> bool:
+def _add_key(address: Address[Want], key: KeyWords, nbytes: int) -> bool:
     """Add a key to a want; return False if the want is full."""
     want = want_at(address, 0)
     route, count = route_at(want.route, 0), (want.message_bytes - WANT_HEADER_BYTES) // KEY_BYTES
@@ -188,7 +188,7 @@ def _add_key(address: Address[Want], key: Any, nbytes: int) -> bool:
 @kernel
 def _ring_fetching_lanes(first: Address[Want]) -> None:
     """Wake the lane of each want in a list; every transport has its own."""
-    last = 0
+    last = NULL
     while first != 0:
         want = want_at(first, 0)
         bell = route_at(want.route, 0).bell
@@ -202,14 +202,14 @@ def make_wants(
     board_addr: Address[Board],
     bell: Address[Bell],
     owner: int,
-    keys: Any,
-    lengths: Any,
-    routes: Any,
+    keys: KeyWords,
+    lengths: Words,
+    routes: Words,
     now: int,
 ) -> Address[Want]:
     """Ask for one round of blocks, and clear their ``routes``; return the list of wants, or 0."""
     board = board_at(board_addr, 0)
-    first = np.int64(0)
+    first: Address[Want] = Address(np.int64(0))
     left = board.round_bytes
     enter(board.gate)
     for i in range(len(keys)):
@@ -217,7 +217,7 @@ def make_wants(
             continue
         route_addr = board.routes + (routes[i] - 1) * _ROUTE_BYTES
         route = route_at(route_addr, 0)
-        address = _want_on(route_addr, first) if route.boot != 0 and route.owner == owner else 0
+        address = _want_on(route_addr, first) if route.boot != 0 and route.owner == owner else NULL
         if address == 0:
             continue
         want = want_at(address, 0)
@@ -225,13 +225,13 @@ def make_wants(
             board.sent_wants += 1
             want.stage, want.bell, want.number, want.made_at = _DUE, bell, board.sent_wants, now
             want.message_bytes, want.block_bytes, want.next = WANT_HEADER_BYTES, 0, first
-            first = np.int64(address)
+            first = Address(np.int64(address))
         if _add_key(address, keys[i], lengths[i]):
             routes[i] = 0
             left -= lengths[i]
     leave(board.gate)
     _ring_fetching_lanes(first)
-    return int(first)
+    return Address(first)
 
 
 @kernel
@@ -263,7 +263,7 @@ def leave_wants(board_addr: Address[Board], first: Address[Want]) -> None:
     gate = board_at(board_addr, 0).gate
     enter(gate)
     while first != 0:
-        want_at(first, 0).bell = 0
+        want_at(first, 0).bell = NULL
         first = want_at(first, 0).next
     leave(gate)
 
@@ -272,7 +272,7 @@ def leave_wants(board_addr: Address[Board], first: Address[Want]) -> None:
 def give_up_wants(server: Server, command: Command) -> None:
     """End a command's wait for its wants."""
     leave_wants(server.board, command.want)
-    command.want = 0
+    command.want = NULL
     server.wanting -= 1
 
 

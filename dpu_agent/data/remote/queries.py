@@ -36,9 +36,11 @@ class Column(IntEnum):
 
 
 class Query:
+    """One command's lookup. The fields after ``kind`` are the lookup thread's."""
+
     stage: int  # first, so that the record's address is that of this word
-    bell: Address[Any]  # the BELL of the lane whose command waits; 0 = no command waits
-    columns: Address[Any]  # MAX_KEYS_PER_CAPSULE words for each Column
+    bell: Address[Any]  # the Bell of the lane whose command waits; NULL = no command waits
+    columns: Address[int]  # MAX_KEYS_PER_CAPSULE words for each Column
     key_count: int
     kind: int  # as in dpu_agent.cluster.directory._chain_kernels
     turn: int

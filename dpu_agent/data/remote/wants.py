@@ -14,9 +14,9 @@ from typing import Any
 
 import numpy as np
 
-from dpu_agent.base._ticket_kernels import GATE_WORDS
+from dpu_agent.base._ticket_kernels import GATE_WORDS, Gate
 from dpu_agent.cluster.limits import HOLDER_BITS, WANT_KEYS, WANTS
-from dpu_agent.data.remote.queries import QUERIES, QUERY, Column
+from dpu_agent.data.remote.queries import QUERIES, QUERY, Column, Query
 from kvlane.kernels.native.rawmem import accessor
 from kvlane.kernels.native.records import Address, dtype_of
 from kvlane.limits import KEY_BYTES, MAX_KEYS_PER_CAPSULE
@@ -40,62 +40,64 @@ class WantStage(IntEnum):
 
 
 class Board:
-    gate: Address[int]  # the lock that guards this record, all routes and all wants
+    """The state that a member's lanes share with each other and with its lookup thread."""
+
+    gate: Address[Gate]  # guards this record, all routes and all wants
     directory: Address[int]  # the rows of the directory's EntryTable
     directory_words: int  # 0 = this member does not have the whole directory
     secret: int
     costs: Address[int]  # a word for each holder's number, as for EntryTable.find
     boots: Address[int]  # each holder's boot number
-    routes: Address[Route]  # one ROUTE for each connection of the fetching lane
+    routes: Address[Route]  # one for each connection of the fetching lane
     route_count: int
     round_bytes: int  # one round of a command's wants asks for no more than this
     block_bytes: int  # the length assumed for a block of which only a part is read
     stall_ns: int  # a want is given up when its route brings nothing for so long
     patience_ns: int  # a want is also given up when its command has waited so long
-    queries: Address[Any]  # QUERIES records
+    queries: Address[Query]  # QUERIES records
     takes_queries: int  # 1 = the lookup thread runs, and may believe the homes
-    query_bell: Address[Bell]  # that thread's BELL
+    query_bell: Address[Bell]  # that thread's
     sent_wants: int
     fetched_blocks: int
     hits: int  # keys that lanes have found in the directory for MATCH and EXIST
     misses: int
 
 
-BOARD = dtype_of(Board)
-
-
 class Route:
+    """A connection of the fetching lane, over which wants reach one holder."""
+
     boot: int  # the holder's boot number; 0 = the route is closed
     owner: int
-    bell: Address[Bell]  # the fetching lane's BELL
+    bell: Address[Bell]  # the fetching lane's
     wants: Address[Want]  # WANTS records
     messages: Address[bytes]  # WANT_BYTES for each want
     lkey: int
     moved_at: int  # time at which the last block came
 
 
-ROUTE = dtype_of(Route)
-
-
 class Want:
+    """A request to one holder for some blocks of one command."""
+
     route: Address[Route]
     stage: int
-    bell: Address[Bell]  # the BELL of the lane whose command waits; 0 = no command waits
+    bell: Address[Bell]  # that of the lane whose command waits; NULL = no command waits
     number: int  # counts the wants of the board
     made_at: int
     message_bytes: int
     block_bytes: int  # the bytes that its blocks may have together
-    next: Address[Want]  # the same command's next want, or 0
-
-
-WANT = dtype_of(Want)
+    next: Address[Want]  # the same command's next want, or NULL
 
 
 class Bell:
+    """The flag and the eventfd by which other threads wake a lane or the lookup thread."""
+
     rung: int
     fd: int
 
 
+BOARD = dtype_of(Board)
+ROUTE = dtype_of(Route)
+WANT = dtype_of(Want)
 BELL = dtype_of(Bell)
 
 board_at = accessor(Board)
@@ -110,7 +112,7 @@ class WantBoard:
     def __init__(self, route_count: int) -> None:
         self._records = new_records(BOARD, 1)
         self.record: Any = self._records[0]
-        self.address = int(self._records.ctypes.data)
+        self.address: Address[Board] = Address(self._records.ctypes.data)
         self.costs = np.zeros(HOLDER_NUMBERS, np.int64)
         self.boots = np.zeros(HOLDER_NUMBERS, np.int64)
         self.directory: Any = None
@@ -138,11 +140,11 @@ class WantBoard:
         """Hold a reference to the directory's view, because the record has only its address."""
         self.directory = view
 
-    def add_bell(self, wake_fd: int) -> int:
-        """Return the address of a new BELL for the lane that sleeps on ``wake_fd``, or on -1."""
+    def add_bell(self, wake_fd: int) -> Address[Bell]:
+        """Return a new bell for the lane that sleeps on ``wake_fd``, or on -1."""
         if (fd := wake_fd) >= 0:  # others may still ring after this lane has closed its descriptor
             fd = os.dup(wake_fd)
             weakref.finalize(self, os.close, fd).atexit = False
         self._bells.append(bell := new_records(BELL, 1))
         bell["fd"] = fd
-        return int(bell.ctypes.data)
+        return Address(bell.ctypes.data)

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
 
+from dpu_agent.cache._index_kernels import KeyWords
 from dpu_agent.data import _capsule_kernels as capsules
+from dpu_agent.data.counting import Words
 from dpu_agent.data.sampling.rings import (
     CUSTOMER_BITS,
     CUSTOMER_MASK,
@@ -38,14 +38,14 @@ _FOLDED_BITS = 29
 
 
 @kernel
-def _rank_of(keys: Any, row: int) -> int:
+def _rank_of(keys: KeyWords, row: int) -> int:
     """This runs for every key, so it reads only two words."""
     word = keys[row, 0] ^ keys[row, 3] >> 1
     return int(((word ^ word >> 31) & (RANKS - 1)) * _GOLDEN & (RANKS - 1))
 
 
 @kernel
-def _fingerprint_of(keys: Any, row: int) -> int:
+def _fingerprint_of(keys: KeyWords, row: int) -> int:
     total = np.int64(0)
     for column in range(capsules.KEY_WORDS):
         word = keys[row, column]
@@ -55,7 +55,7 @@ def _fingerprint_of(keys: Any, row: int) -> int:
 
 
 @kernel
-def fingerprints_of(keys: Any) -> Any:
+def fingerprints_of(keys: KeyWords) -> Words:
     """Return the fingerprint of each key."""
     found = np.empty(len(keys), np.int64)
     for row in range(len(keys)):
@@ -76,11 +76,11 @@ def _event_of(command: Command, row: int) -> int:
     if command.opcode == Opcode.DELETE.value:
         return Event.DELETED.value
     result = capsules.results_of(command)[row]
-    status = np.int64(result["status"])
+    status = np.int64(result.status)
     if command.opcode == Opcode.RETRIEVE.value:
         return Event.RETRIEVE_MISS.value if status == _NOT_FOUND else Event.RETRIEVE_HIT.value
     if status in _STORED:
-        return int(np.int64(result["length"]) << EVENT_BITS | Event.STORED.value)
+        return int(np.int64(result.length) << EVENT_BITS | Event.STORED.value)
     return Event.NOT_ADMITTED.value if status in _REFUSED else _NO_EVENT
 
 
@@ -115,7 +115,7 @@ def sample_command(address: Address[Ring], owner: int, command: Command, now: in
 
 @kernel
 def record_lookup(
-    address: Address[Ring], connection: Connection, opcode: int, keys: Any, now: int
+    address: Address[Ring], connection: Connection, opcode: int, keys: KeyWords, now: int
 ) -> None:
     """Write a lookup with all its keys."""
     ring = ring_at(address, 0)
@@ -136,7 +136,7 @@ def record_lookup(
 
 
 @kernel
-def take_words(address: Address[Ring]) -> Any:
+def take_words(address: Address[Ring]) -> Words:
     """Remove and return all words of a ring. One thread at a time may call."""
     ring, tail = ring_at(address, 0), load_acquire(address)
     words, head, mask = words_at(ring.words, ring.mask + 1), ring.head, ring.mask

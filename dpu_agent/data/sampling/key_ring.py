@@ -7,8 +7,9 @@ import numpy as np
 from dpu_agent.cache.index import key_words
 from dpu_agent.data.counting import Words
 from dpu_agent.data.sampling import _ring_kernels as kernels
-from dpu_agent.data.sampling.rings import RANKS, RING
+from dpu_agent.data.sampling.rings import RANKS, RING, Ring
 from kvlane.capsule import KeyArray
+from kvlane.kernels.native.records import Address
 
 
 def fingerprints_of(keys: KeyArray) -> Words:
@@ -27,7 +28,7 @@ class KeyRing:
         self._record["words"] = self._words.ctypes.data
         self._record["mask"] = len(self._words) - 1
         self._record["threshold"] = RANKS
-        self.address = int(self._record.ctypes.data)
+        self.address: Address[Ring] = Address(self._record.ctypes.data)
 
     @property
     def fill(self) -> float:

@@ -47,6 +47,8 @@ word, then time, session, owner and opcode. The fingerprints follow."""
 
 
 class Ring:
+    """A ring's positions and counters. Positions count words, and only go up."""
+
     tail: int
     words: Address[int]
     mask: int  # the number of words, less 1
