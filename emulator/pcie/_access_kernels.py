@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from emulator.pcie import _foreign_kernels as foreign
 from emulator.pcie import _ring_kernels as ring
 from emulator.pcie import layout
@@ -11,6 +9,7 @@ from emulator.pcie._channel_kernels import copy_shared, sum_over
 from emulator.pcie._completion_kernels import believable
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.atomics import full_fence, load_acquire, store_release
+from kvlane.kernels.native.records import NULL, Address
 from kvlane.transport.verbs.enums import AccessFlags, WcStatus, WrOpcode
 
 _REGION_BYTES = int(layout.REGION.itemsize)
@@ -52,7 +51,11 @@ def opens(context: layout.Context, key: int, addr: int, length: int, access: int
 
 @kernel
 def move(
-    context: layout.Context, qp: layout.Qp, peer: layout.Peer, entry: Any, at: tuple[int, int, bool]
+    context: layout.Context,
+    qp: layout.Qp,
+    peer: layout.Peer,
+    entry: layout.SendEntry,
+    at: tuple[int, int, bool],
 ) -> int:
     """Copy one chunk of an RDMA request; return a ``WcStatus``, ``UNREACHABLE`` or ``LATER``.
 
@@ -73,9 +76,11 @@ def move(
 
 
 @kernel
-def _place(peer: layout.Peer, wanted: tuple[int, int, int], writes: bool) -> tuple[bool, int, int]:
+def _place(
+    peer: layout.Peer, wanted: tuple[int, int, int], writes: bool
+) -> tuple[bool, int, Address[bytes]]:
     """Check a range (address, rkey, length) of a peer; return the verdict, the ID of its mapping,
-    and its address here or 0. Each word is read once, because the peer may change it."""
+    and its address here or NULL. Each word is read once, because the peer may change it."""
     addr, rkey, length = wanted
     region = peer.board + layout.BOARD_REGIONS + (rkey & layout.REGION_INDEX_MASK) * _REGION_BYTES
     key = load_acquire(region)
@@ -83,15 +88,15 @@ def _place(peer: layout.Peer, wanted: tuple[int, int, int], writes: bool) -> tup
     needed = AccessFlags.REMOTE_WRITE.value if writes else AccessFlags.REMOTE_READ.value
     permitted = rkey > 0 and key == rkey and load_acquire(region + _ACCESS) & needed != 0
     if not permitted or not is_inside(addr, length, start, load_acquire(region + _LENGTH)):
-        return False, 0, 0
+        return False, 0, NULL
     map_id, map_offset = load_acquire(region + _MAP_ID), load_acquire(region + _MAP_OFFSET)
     if load_acquire(region) != rkey:  # a revocable owner reuses an entry without waiting
-        return False, 0, 0
+        return False, 0, NULL
     return True, int(map_id), mapped_at(peer, map_id, map_offset, addr - start, length)
 
 
 @kernel
-def reads_unshared(peer: layout.Peer, entry: Any) -> bool:
+def reads_unshared(peer: layout.Peer, entry: layout.SendEntry) -> bool:
     """Whether a request is a permitted READ of bytes that the peer does not share."""
     if entry.opcode != WrOpcode.RDMA_READ.value or entry.length == 0:
         return False
@@ -99,7 +104,7 @@ def reads_unshared(peer: layout.Peer, entry: Any) -> bool:
 
 
 @kernel
-def is_unshared(peer: layout.Peer, entry: Any) -> bool:
+def is_unshared(peer: layout.Peer, entry: layout.SendEntry) -> bool:
     """Whether a READ or WRITE is permitted, and names bytes that the peer does not share."""
     writes = entry.opcode != WrOpcode.RDMA_READ.value
     permitted, map_id, _ = _place(peer, (entry.remote_addr, entry.rkey, entry.length), writes)
@@ -108,13 +113,17 @@ def is_unshared(peer: layout.Peer, entry: Any) -> bool:
 
 @kernel
 def _move_by_key(
-    context: layout.Context, qp: layout.Qp, peer: layout.Peer, entry: Any, at: tuple[int, int, bool]
+    context: layout.Context,
+    qp: layout.Qp,
+    peer: layout.Peer,
+    entry: layout.SendEntry,
+    at: tuple[int, int, bool],
 ) -> int:
     """Check the rkey and copy."""
     permitted, map_id, first = _place(peer, (entry.remote_addr, entry.rkey, entry.length), at[2])
     if not permitted:
         return WcStatus.REM_ACCESS_ERR.value
-    local, mapped = entry.local_addr + at[0], first + at[0] if first != 0 else 0
+    local, mapped = entry.local_addr + at[0], first + at[0] if first != 0 else NULL
     if mapped == 0 and _may_be_mapped_soon(context, qp, map_id):
         return LATER
     if mapped == 0 and peer.why_not_reached != 0:
@@ -127,24 +136,26 @@ def _move_by_key(
             sum_over(entry.sum_addr, local, at[1])
         return int(status)
     if at[2]:
-        copy_shared(context.channels, mapped, local, at[1], 0)
+        copy_shared(context.channels, mapped, local, at[1], NULL)
     else:
         copy_shared(context.channels, local, mapped, at[1], entry.sum_addr)
     return WcStatus.SUCCESS.value
 
 
 @kernel
-def mapped_at(peer: layout.Peer, map_id: int, start: int, offset: int, nbytes: int) -> int:
-    """Return the local address of ``start + offset`` in a peer's memory, or 0 if not mapped. The
+def mapped_at(
+    peer: layout.Peer, map_id: int, start: int, offset: int, nbytes: int
+) -> Address[bytes]:
+    """Return the local address of ``start + offset`` in a peer's memory, or NULL if not mapped. The
     peer's values are checked against this process's own record of the mapping."""
     if map_id < 0 or map_id >= layout.MAP_CAPACITY:
-        return 0
+        return NULL
     mapping = layout.map_at(peer.maps, map_id)
     if mapping.address == 0 or start < 0 or start > mapping.length:
-        return 0
+        return NULL
     if not is_inside(offset, nbytes, 0, mapping.length - start):
-        return 0
-    address: int = mapping.address + start + offset
+        return NULL
+    address: Address[bytes] = mapping.address + start + offset
     return address
 
 

@@ -9,8 +9,6 @@ With a revocable owner this is the usual path, so both ends copy at once and wit
 
 from __future__ import annotations
 
-from typing import Any
-
 from emulator.pcie import _ring_kernels as ring
 from emulator.pcie import layout
 from emulator.pcie._access_kernels import is_inside, opens, reads_unshared
@@ -20,6 +18,7 @@ from emulator.pcie._foreign_kernels import fetch_own, store_own
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.atomics import store_release
 from kvlane.kernels.native.rawmem import copy, publish
+from kvlane.kernels.native.records import Address
 from kvlane.transport.verbs.enums import AccessFlags, WcStatus
 
 _ADDRESS, _NBYTES, _KEY = 1, 2, 3
@@ -34,7 +33,9 @@ FAULTED = -2
 
 
 @kernel
-def put_chunk(context: layout.Context, qp: layout.Qp, peer: layout.Peer, entry: Any) -> int:
+def put_chunk(
+    context: layout.Context, qp: layout.Qp, peer: layout.Peer, entry: layout.SendEntry
+) -> int:
     """Send the next bytes of a WRITE; return their count, ``STALLED`` or ``FAULTED``."""
     nbytes = min(layout.FRAGMENT_BYTES, entry.length - qp.sq_offset)
     if not ring.has_space(qp.outbound, qp.tx_tail, nbytes):
@@ -65,7 +66,9 @@ def _slot_count(peer: layout.Peer) -> int:
 
 
 @kernel
-def ask_or_collect(context: layout.Context, qp: layout.Qp, peer: layout.Peer, entry: Any) -> int:
+def ask_or_collect(
+    context: layout.Context, qp: layout.Qp, peer: layout.Peer, entry: layout.SendEntry
+) -> int:
     """Send a GET or collect an answer; return the bytes collected, ``STALLED`` or ``FAULTED``."""
     if qp.get_end == 0:
         qp.ask_next = qp.sq_next
@@ -161,11 +164,12 @@ def _store(context: layout.Context, qp: layout.Qp, place: tuple[int, int, int]) 
     addr, nbytes, key = place
     if not opens(context, key, addr, nbytes, AccessFlags.REMOTE_WRITE.value):
         return WcStatus.REM_ACCESS_ERR.value
+    target: Address[bytes] = Address(addr)
     source, first = ring.content(qp.inbound, qp.rx_head, nbytes)
     publish()  # a program may poll these bytes as the flag of earlier WRITEs
-    if not store_own(context, source, addr, first):
+    if not store_own(context, source, target, first):
         return WcStatus.REM_ACCESS_ERR.value
-    if not store_own(context, qp.inbound + layout.CHANNEL_RING, addr + first, nbytes - first):
+    if not store_own(context, qp.inbound + layout.CHANNEL_RING, target + first, nbytes - first):
         return WcStatus.REM_ACCESS_ERR.value
     context.rx_bytes += nbytes
     return 0
@@ -177,7 +181,7 @@ def _fetch(context: layout.Context, qp: layout.Qp, place: tuple[int, int, int], 
     addr, nbytes, key = place
     if not opens(context, key, addr, nbytes, AccessFlags.REMOTE_READ.value):
         return WcStatus.REM_ACCESS_ERR.value
-    if not fetch_own(context, addr, qp.outbound + layout.CHANNEL_LANDING + offset, nbytes):
+    if not fetch_own(context, Address(addr), qp.outbound + layout.CHANNEL_LANDING + offset, nbytes):
         return WcStatus.REM_ACCESS_ERR.value
     context.tx_bytes += nbytes
     return 0

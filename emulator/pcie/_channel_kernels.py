@@ -10,6 +10,7 @@ from __future__ import annotations
 from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 
 from emulator.wire import _summed_copy_kernels as summed_copy
 from kvlane.kernels.jit import kernel
@@ -25,7 +26,7 @@ from kvlane.kernels.native.atomics import (
     store_release,
 )
 from kvlane.kernels.native.calls import call
-from kvlane.kernels.native.rawmem import accessor, copy, crc32, record_accessor, stack_words
+from kvlane.kernels.native.rawmem import accessor, array_accessor, copy, crc32, stack_words
 from kvlane.kernels.native.records import Address, Function, dtype_of, field
 from kvlane.limits import MAX_CHANNELS
 
@@ -49,22 +50,24 @@ _LINE_WORDS = 8
 
 
 class Channels:
+    """The current job of a device's DMA channels, and the state of their helpers."""
+
     ticket: int  # piece count << 32 | next index
-    _far_from_ticket: Any = field(("i8", _LINE_WORDS - 1))
+    _far_from_ticket: NDArray[np.int64] = field(("i8", _LINE_WORDS - 1))
     done: int  # pieces that are copied
-    _far_from_done: Any = field(("i8", _LINE_WORDS - 1))
-    destination: int
-    source: int
+    _far_from_done: NDArray[np.int64] = field(("i8", _LINE_WORDS - 1))
+    destination: Address[bytes]
+    source: Address[bytes]
     length: int
     piece: int  # bytes per piece; the last may be shorter
     summed: int  # 1: each piece is summed
-    _far_from_job: Any = field(("i8", _LINE_WORDS - 5))
-    sums: Any = field(("i8", MAX_PIECES))  # the CRC-32 of each piece
+    _far_from_job: NDArray[np.int64] = field(("i8", _LINE_WORDS - 5))
+    sums: NDArray[np.int64] = field(("i8", MAX_PIECES))  # the CRC-32 of each piece
     count: int  # channels, including the calling thread
     started: int  # 1: starting the helpers has been attempted
     start: Address[Function]  # the callback that starts the helpers
     helpers: int  # number of running helpers
-    table: Address[Helper]  # one HELPER per helper
+    table: Address[Helper]  # one per helper
     closing: int  # 1: the helpers must exit
     reluctance: int  # back-off: the value of ``alone`` after the next wake-up
     alone: int  # jobs left before helpers are woken again
@@ -76,19 +79,21 @@ CHANNELS = dtype_of(Channels)
 
 
 class Helper:
+    """The state of one helper thread, in cache lines of its own."""
+
     asleep: int  # 1: the helper needs a wake-up
     event_fd: int
     patience_ns: int  # time to spin before sleeping
     pieces: int  # pieces copied so far
     sleeps: int
-    scratch: Any = field(("i8", SCRATCH_WORDS))
-    _end: Any = field(("i8", 2 * _LINE_WORDS - 5 - SCRATCH_WORDS))
+    scratch: NDArray[np.int64] = field(("i8", SCRATCH_WORDS))
+    _end: NDArray[np.int64] = field(("i8", 2 * _LINE_WORDS - 5 - SCRATCH_WORDS))
 
 
 HELPER = dtype_of(Helper)
 
 
-_sum_at = record_accessor(np.dtype([("crc", "u4")]))
+_sums_at = array_accessor(np.dtype(np.uint32))
 
 
 def _offset(record: np.dtype[Any], name: str) -> int:
@@ -124,7 +129,7 @@ def copy_shared(
     destination: Address[bytes],
     source: Address[bytes],
     length: int,
-    word: Address[Any],
+    word: Address[np.uint32],
 ) -> None:
     """Copy a range, on all channels if large. Continue the CRC-32 at ``word``, unless it is 0."""
     record = channels_at(channels, 0)
@@ -145,18 +150,18 @@ def copy_shared(
     if own < pieces:
         record.reluctance = record.alone = 0
     if word != 0:
-        _sum_at(word, 0).crc = _continued(channels, int(_sum_at(word, 0).crc), pieces)
+        _sums_at(word, 1)[0] = _continued(channels, int(_sums_at(word, 1)[0]), pieces)
 
 
 @kernel
 def _copy_alone(
-    destination: Address[bytes], source: Address[bytes], length: int, word: Address[Any]
+    destination: Address[bytes], source: Address[bytes], length: int, word: Address[np.uint32]
 ) -> None:
     if word == 0 or abs(destination - source) < length:
         copy(destination, source, length)
         sum_over(word, destination, length)
     else:
-        _sum_at(word, 0).crc = copy_and_sum(int(_sum_at(word, 0).crc), destination, source, length)
+        _sums_at(word, 1)[0] = copy_and_sum(int(_sums_at(word, 1)[0]), destination, source, length)
 
 
 @kernel
@@ -171,7 +176,11 @@ def _continued(channels: Address[Channels], crc: int, pieces: int) -> int:
 
 @kernel
 def publish(
-    channels: Address[Channels], destination: int, source: int, length: int, summed: bool
+    channels: Address[Channels],
+    destination: Address[bytes],
+    source: Address[bytes],
+    length: int,
+    summed: bool,
 ) -> int:
     """Offer a job to the helpers; return its piece count. The previous job must be done."""
     record = channels_at(channels, 0)
@@ -236,8 +245,8 @@ def copy_claimed(channels: Address[Channels], index: int) -> None:
     piece = load_acquire(channels + _PIECE)
     offset = index * piece
     nbytes = min(piece, load_acquire(channels + _LENGTH) - offset)
-    source = load_acquire(channels + _SOURCE) + offset
-    destination = load_acquire(channels + _DESTINATION) + offset
+    source: Address[bytes] = Address(load_acquire(channels + _SOURCE) + offset)
+    destination: Address[bytes] = Address(load_acquire(channels + _DESTINATION) + offset)
     if load_acquire(channels + _SUMMED) != 0:
         store_release(channels + _SUMS + 8 * index, copy_and_sum(0, destination, source, nbytes))
     else:
@@ -302,7 +311,7 @@ def _look_around(channels: Address[Channels], helper: Helper, scratch: Address[i
 
 
 @kernel
-def _sleep(channels: Address[Channels], helper: Helper, address: Address[Any]) -> None:
+def _sleep(channels: Address[Channels], helper: Helper, address: Address[Helper]) -> None:
     """Sleep until woken. The waker clears ``asleep`` first; a spare wake-up is harmless."""
     store_release(address + _ASLEEP, 1)
     full_fence()
@@ -313,14 +322,14 @@ def _sleep(channels: Address[Channels], helper: Helper, address: Address[Any]) -
 
 
 @kernel
-def sum_over(word: Address[Any], address: Address[bytes], nbytes: int) -> None:
+def sum_over(word: Address[np.uint32], address: Address[bytes], nbytes: int) -> None:
     """Continue the CRC-32 at ``word`` (``sum_addr`` of a READ) over bytes, unless ``word`` is 0."""
     if word != 0:
-        _sum_at(word, 0).crc = crc32(int(_sum_at(word, 0).crc), address, nbytes)
+        _sums_at(word, 1)[0] = crc32(int(_sums_at(word, 1)[0]), address, nbytes)
 
 
 @kernel
-def copy_and_sum(crc: int, destination: int, source: int, length: int) -> int:
+def copy_and_sum(crc: int, destination: Address[bytes], source: Address[bytes], length: int) -> int:
     """Copy past the cache, since a stored block is not read soon; return ``crc`` continued."""
     value = summed_copy.copy_and_sum(crc, destination, source, length, True)
     full_fence()

@@ -44,7 +44,7 @@ def push(context: layout.Context, qp: layout.Qp, wr_id: int, status: int, opcode
 
 
 @kernel
-def poll(cq: layout.Cq, out: Address[bytes], count: int) -> int:
+def poll(cq: layout.Cq, out: Address[Wc], count: int) -> int:
     """Move up to ``count`` completions to ``out``; return the number moved."""
     moved = min(cq.tail - cq.head, count)
     for index in range(moved):

@@ -29,7 +29,7 @@ from kvlane.kernels.native.calls import exported
 from kvlane.kernels.native.records import Address
 from kvlane.transport.verbs.calls import FAULT, PostResult
 from kvlane.transport.verbs.enums import QpState
-from kvlane.transport.verbs.records import SendWr
+from kvlane.transport.verbs.records import RecvWr, SendWr, Wc
 
 
 @kernel
@@ -40,7 +40,7 @@ def progress(context: Address[Context], _now: int, forbids_python: int, _third: 
 
 
 @kernel
-def poll_cq(context: Address[Context], handle: int, out: Address[bytes], count: int) -> int:
+def poll_cq(context: Address[Context], handle: int, out: Address[Wc], count: int) -> int:
     device = context_at(context, 0)
     cq = cq_at(device.cqs, handle & QUEUE_INDEX_MASK)
     if handle <= 0 or cq.handle != handle:
@@ -77,7 +77,7 @@ def post_send(context: Address[Context], handle: int, requests: Address[SendWr],
 
 
 @kernel
-def post_recv(context: Address[Context], handle: int, requests: Address[bytes], count: int) -> int:
+def post_recv(context: Address[Context], handle: int, requests: Address[RecvWr], count: int) -> int:
     device = context_at(context, 0)
     qp = qp_at(device.qps, handle & QUEUE_INDEX_MASK)
     if handle <= 0 or qp.number != handle:
@@ -144,7 +144,7 @@ def _progress_entry(context: Address[Context], now: int, second: int, third: int
     return progress(context, now, second, third)
 
 
-def _poll_cq_entry(context: Address[Context], handle: int, out: Address[bytes], count: int) -> int:
+def _poll_cq_entry(context: Address[Context], handle: int, out: Address[Wc], count: int) -> int:
     return poll_cq(context, handle, out, count)
 
 
@@ -155,7 +155,7 @@ def _post_send_entry(
 
 
 def _post_recv_entry(
-    context: Address[Context], handle: int, requests: Address[bytes], count: int
+    context: Address[Context], handle: int, requests: Address[RecvWr], count: int
 ) -> int:
     return post_recv(context, handle, requests, count)
 

@@ -11,7 +11,7 @@ from emulator.pcie._completion_kernels import GONE
 from emulator.pcie.layout import Context, Peer
 from kvlane.kernels.jit import external, kernel
 from kvlane.kernels.native.atomics import store_release
-from kvlane.kernels.native.rawmem import copy, record_accessor
+from kvlane.kernels.native.rawmem import array_accessor, copy
 from kvlane.kernels.native.records import Address
 from kvlane.transport.verbs.enums import WcStatus
 
@@ -29,11 +29,13 @@ _madvise = external("madvise", types.int32(types.int64, types.int64, types.int32
 _getpagesize = external("getpagesize", types.int32())
 _poll = external("poll", types.int32(types.int64, types.uint64, types.int32))
 _errno_location = external("__errno_location", types.int64())
-_int_at = record_accessor(np.dtype([("value", "i4")]))
+_ints_at = array_accessor(np.dtype(np.int32))
 
 
 @kernel
-def move(context: Context, peer: Peer, remote: int, local: int, at: tuple[int, int, bool]) -> int:
+def move(
+    context: Context, peer: Peer, remote: int, local: Address[bytes], at: tuple[int, int, bool]
+) -> int:
     """Copy as ``_access_kernels.move`` does; check first that the PID's process still lives."""
     if _is_dead(context, peer.pidfd):
         return GONE
@@ -45,16 +47,16 @@ def move(context: Context, peer: Peer, remote: int, local: int, at: tuple[int, i
         else:
             count = _process_vm_readv(peer.pid, vectors, 1, vectors + 16, 1, 0)
         if count <= 0:
-            error = int(_int_at(_errno_location(), 0).value) if count < 0 else errno.EFAULT
+            error = int(_ints_at(Address(_errno_location()), 1)[0]) if count < 0 else errno.EFAULT
             return _status_of(context, peer, error, (local, at[1], at[2]))
         done += count
     return WcStatus.SUCCESS.value
 
 
 @kernel
-def _describe(context: Context, local: int, remote: int, nbytes: int) -> int:
+def _describe(context: Context, local: Address[bytes], remote: int, nbytes: int) -> Address[int]:
     """Write the local and the remote ``struct iovec``; return their address."""
-    vectors: int = context.scratch
+    vectors = context.scratch
     store_release(vectors, local)
     store_release(vectors + 8, nbytes)
     store_release(vectors + 16, remote)
@@ -63,7 +65,9 @@ def _describe(context: Context, local: int, remote: int, nbytes: int) -> int:
 
 
 @kernel
-def _status_of(context: Context, peer: Peer, error: int, local: tuple[int, int, bool]) -> int:
+def _status_of(
+    context: Context, peer: Peer, error: int, local: tuple[Address[bytes], int, bool]
+) -> int:
     """Translate an errno to a status. ``local`` is (address, length, is the source)."""
     if error == errno.ESRCH:
         return GONE
@@ -80,7 +84,7 @@ def _status_of(context: Context, peer: Peer, error: int, local: tuple[int, int, 
 
 
 @kernel
-def _is_there(addr: int, nbytes: int, advice: int) -> bool:
+def _is_there(addr: Address[bytes], nbytes: int, advice: int) -> bool:
     """Whether memory can be read, or written, without a fault."""
     first = addr & -int(_getpagesize())
     return bool(_madvise(first, addr + nbytes - first, np.int32(advice)) == 0)

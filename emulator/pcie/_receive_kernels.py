@@ -11,7 +11,7 @@ from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.rawmem import copy
 from kvlane.kernels.native.records import Address
 from kvlane.transport.verbs.enums import AccessFlags, QpState, WcFlags, WcOpcode, WcStatus, WrOpcode
-from kvlane.transport.verbs.records import RECV_WR
+from kvlane.transport.verbs.records import RECV_WR, RecvWr
 
 _WR_BYTES = int(RECV_WR.itemsize)
 _SEND = int(WrOpcode.SEND)
@@ -27,7 +27,7 @@ _NOTHING = -1
 
 
 @kernel
-def enqueue(qp: layout.Qp, requests: Address[bytes], count: int) -> None:
+def enqueue(qp: layout.Qp, requests: Address[RecvWr], count: int) -> None:
     """Append receives. The caller has checked for room."""
     for index in range(count):
         at = qp.rq + ((qp.rq_tail + index) % qp.rq_depth) * _WR_BYTES

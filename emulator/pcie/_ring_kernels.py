@@ -6,8 +6,6 @@ its head in private memory, and publishes a copy; the other side's copy is check
 
 from __future__ import annotations
 
-from typing import Any
-
 from emulator.pcie import layout
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.atomics import load_acquire, store_release
@@ -26,21 +24,21 @@ def footprint(nbytes: int) -> int:
 
 
 @kernel
-def has_space(channel: Address[Any], tail: int, nbytes: int) -> bool:
+def has_space(channel: Address[bytes], tail: int, nbytes: int) -> bool:
     """Whether a fragment fits at ``tail``. An invalid head counts as a full ring."""
     used = tail - load_acquire(channel + layout.CHANNEL_HEAD)
     return bool(0 <= used <= layout.RING_BYTES - footprint(nbytes))
 
 
 @kernel
-def taken(channel: Address[Any], known: int, tail: int) -> int:
+def taken(channel: Address[bytes], known: int, tail: int) -> int:
     """Return the receiver's head, or ``BROKEN`` if it is outside ``known`` to ``tail``."""
     head = load_acquire(channel + layout.CHANNEL_HEAD)
     return int(head) if known <= head <= tail else BROKEN
 
 
 @kernel
-def content(channel: int, head: int, nbytes: int) -> tuple[int, int]:
+def content(channel: Address[bytes], head: int, nbytes: int) -> tuple[Address[bytes], int]:
     """Return the address of a fragment's bytes, and their count before the ring wraps."""
     start = (head + layout.RING_HEADER_BYTES) & _MASK
     return channel + layout.CHANNEL_RING + start, min(nbytes, layout.RING_BYTES - start)
@@ -63,8 +61,8 @@ def put(
 
 @kernel
 def begin(
-    channel: Address[Any], tail: int, header: tuple[int, int, int], nbytes: int
-) -> tuple[int, int]:
+    channel: Address[bytes], tail: int, header: tuple[int, int, int], nbytes: int
+) -> tuple[Address[bytes], int]:
     """Write a fragment's ``header`` (kind, message length, immediate); return its ``content``."""
     at = channel + layout.CHANNEL_RING + (tail & _MASK)
     store_release(at, header[0])
@@ -75,7 +73,7 @@ def begin(
 
 
 @kernel
-def publish(channel: Address[Any], tail: int, nbytes: int) -> int:
+def publish(channel: Address[bytes], tail: int, nbytes: int) -> int:
     """Make the begun fragment visible to the receiver; return the new tail."""
     end = tail + footprint(nbytes)
     store_release(channel + layout.CHANNEL_TAIL, end)
@@ -83,7 +81,7 @@ def publish(channel: Address[Any], tail: int, nbytes: int) -> int:
 
 
 @kernel
-def available(channel: Address[Any], head: int) -> int:
+def available(channel: Address[bytes], head: int) -> int:
     """Return the number of unread bytes, or ``BROKEN`` if the sender's tail is invalid."""
     count = load_acquire(channel + layout.CHANNEL_TAIL) - head
     if 0 <= count <= layout.RING_BYTES and count % layout.RING_HEADER_BYTES == 0:
@@ -92,7 +90,7 @@ def available(channel: Address[Any], head: int) -> int:
 
 
 @kernel
-def header_word(channel: Address[Any], head: int, index: int) -> int:
+def header_word(channel: Address[bytes], head: int, index: int) -> int:
     """A word of the fragment's header: kind, message length, fragment length, immediate data."""
     return int(load_acquire(channel + layout.CHANNEL_RING + (head & _MASK) + 8 * index))
 
@@ -107,7 +105,7 @@ def take(channel: Address[bytes], head: int, target: Address[bytes], nbytes: int
 
 
 @kernel
-def skip(channel: Address[Any], head: int, nbytes: int) -> int:
+def skip(channel: Address[bytes], head: int, nbytes: int) -> int:
     """Free a fragment; return the new head."""
     end = head + footprint(nbytes)
     store_release(channel + layout.CHANNEL_HEAD, end)

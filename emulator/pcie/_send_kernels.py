@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from emulator.driving.faults import Fault
 from emulator.pcie import _ring_kernels as ring
 from emulator.pcie import layout
@@ -13,7 +11,7 @@ from emulator.pcie._completion_kernels import GONE, believable, end_oldest, fail
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.atomics import load_acquire
 from kvlane.kernels.native.rawmem import copy
-from kvlane.kernels.native.records import Address
+from kvlane.kernels.native.records import NULL, Address
 from kvlane.transport.verbs.enums import AccessFlags, SendFlags, WcStatus, WrOpcode
 from kvlane.transport.verbs.records import SEND_WR, SendWr
 
@@ -41,7 +39,7 @@ def refusal(requests: Address[SendWr], count: int) -> int:
 
 
 @kernel
-def enqueue(qp: layout.Qp, requests: Address[bytes], count: int) -> None:
+def enqueue(qp: layout.Qp, requests: Address[SendWr], count: int) -> None:
     """Append requests. The caller has checked for room."""
     for index in range(count):
         entry = layout.send_entry_at(qp.sq, (qp.sq_tail + index) % qp.sq_depth)
@@ -66,7 +64,7 @@ def execute(context: layout.Context, qp: layout.Qp) -> int:
 
 
 @kernel
-def _step(context: layout.Context, qp: layout.Qp, entry: Any) -> int:
+def _step(context: layout.Context, qp: layout.Qp, entry: layout.SendEntry) -> int:
     """Execute one chunk or fragment of a request; return its length, or ``STALLED``."""
     # Check the key for each chunk, because the region may have been closed meanwhile.
     if qp.sq_offset < entry.length:
@@ -84,7 +82,7 @@ def _step(context: layout.Context, qp: layout.Qp, entry: Any) -> int:
 
 
 @kernel
-def _halt(qp: layout.Qp, entry: Any, status: int) -> int:
+def _halt(qp: layout.Qp, entry: layout.SendEntry, status: int) -> int:
     """Mark the request as failed and stop the queue. Earlier requests complete first."""
     entry.status = status
     qp.halted = 1
@@ -99,7 +97,7 @@ def _advance(qp: layout.Qp) -> None:
 
 
 @kernel
-def _move_chunk(context: layout.Context, qp: layout.Qp, entry: Any) -> int:
+def _move_chunk(context: layout.Context, qp: layout.Qp, entry: layout.SendEntry) -> int:
     nbytes = min(layout.CHUNK_BYTES, entry.length - qp.sq_offset)
     writes = entry.opcode != _READ
     peer = layout.peer_at(context.peers, qp.peer)
@@ -132,7 +130,9 @@ def _move_chunk(context: layout.Context, qp: layout.Qp, entry: Any) -> int:
 
 
 @kernel
-def _bounce_chunk(context: layout.Context, qp: layout.Qp, peer: layout.Peer, entry: Any) -> int:
+def _bounce_chunk(
+    context: layout.Context, qp: layout.Qp, peer: layout.Peer, entry: layout.SendEntry
+) -> int:
     """Let the owner of the memory copy: see ``_bounce_kernels``."""
     # Shared memory is bounced only until its MAP message comes, which needs no warning.
     if peer.is_bounced == 0 and not peer.is_revocable and is_unshared(peer, entry):
@@ -144,17 +144,17 @@ def _bounce_chunk(context: layout.Context, qp: layout.Qp, peer: layout.Peer, ent
 
 
 @kernel
-def _announce_write(context: layout.Context, qp: layout.Qp, entry: Any) -> int:
+def _announce_write(context: layout.Context, qp: layout.Qp, entry: layout.SendEntry) -> int:
     """Send the immediate data of a finished WRITE, which consumes one of the peer's receives."""
     if not ring.has_space(qp.outbound, qp.tx_tail, 0):
         return STALLED
     header = (entry.opcode, entry.length, entry.imm)
-    qp.tx_tail = ring.put(qp.outbound, qp.tx_tail, header, 0, 0)
+    qp.tx_tail = ring.put(qp.outbound, qp.tx_tail, header, NULL, 0)
     return _sent(context, qp, entry)
 
 
 @kernel
-def _send_fragment(context: layout.Context, qp: layout.Qp, entry: Any) -> int:
+def _send_fragment(context: layout.Context, qp: layout.Qp, entry: layout.SendEntry) -> int:
     nbytes = min(layout.FRAGMENT_BYTES, entry.length - qp.sq_offset)
     if not ring.has_space(qp.outbound, qp.tx_tail, nbytes):
         return STALLED
@@ -170,7 +170,7 @@ def _send_fragment(context: layout.Context, qp: layout.Qp, entry: Any) -> int:
 
 
 @kernel
-def _sent(context: layout.Context, qp: layout.Qp, entry: Any) -> int:
+def _sent(context: layout.Context, qp: layout.Qp, entry: layout.SendEntry) -> int:
     """Finish sending a message. It completes when the peer has taken it from the ring."""
     entry.ring_end = qp.tx_tail
     qp.news |= layout.News.MESSAGE.value

@@ -15,6 +15,7 @@ from emulator.pcie._channel_kernels import CHANNELS, HELPER, MAX_PATIENCE_NS
 from kvlane.base.system.processors import usable_processors
 from kvlane.kernels.jit import JIT_ENABLED
 from kvlane.kernels.native.calls import Callbacks
+from kvlane.kernels.native.records import Address
 from kvlane.limits import MAX_CHANNELS
 from kvlane.transport.verbs.records import RecordArray, new_records
 
@@ -53,7 +54,7 @@ class Channels:
         self._helpers.patience_ns[:] = MAX_PATIENCE_NS
         self._threads: list[threading.Thread] = []
         self._callbacks = Callbacks()
-        self.address = int(self._records.ctypes.data)
+        self.address: Address[kernels.Channels] = Address(self._records.ctypes.data)
         # A reference to self would be a cycle and would delay finalisation.
         start = partial(_start, self._records, self._helpers, self._threads)
         self._record.start = self._callbacks.add(start)
@@ -119,7 +120,7 @@ def _serve(records: RecordArray, _helpers: RecordArray, index: int, processors: 
     # Linux often runs a woken thread on the waker's processor, which is busy with the same job.
     with suppress(OSError):
         os.sched_setaffinity(0, processors)
-    kernels.serve(int(records.ctypes.data), index)
+    kernels.serve(Address(records.ctypes.data), index)
 
 
 def _end(records: RecordArray, helpers: RecordArray, threads: list[threading.Thread]) -> None:

@@ -24,6 +24,7 @@ from emulator.pcie.regions import NOWHERE, REMOTE, Allocations, Board
 from emulator.pcie.state import State, index_of
 from kvlane.errors import CapacityError, QueueFullError, VerbsError
 from kvlane.kernels.native.calls import PROTOTYPE
+from kvlane.kernels.native.records import Address
 from kvlane.limits import ROCE_V2_UDP_PORT
 from kvlane.transport.verbs.calls import FAULT, PostResult
 from kvlane.transport.verbs.device_lock import waking_lock
@@ -184,7 +185,7 @@ class PcieDevice:
         self._released = False
         self.gid = self._connections.gid
         self.name = f"emulated PCIe of this host, GID {self.gid.hex()}"
-        self.calls = verb_calls(kernels, self.state.address, int(self._context.wanted))
+        self.calls = verb_calls(kernels, self.state.address, Address(self._context.wanted))
         guard(self)
 
     @property

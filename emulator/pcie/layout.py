@@ -6,14 +6,14 @@ All fields are 64-bit integers. A word that a peer can write is read once and th
 from __future__ import annotations
 
 from enum import IntEnum, IntFlag
-from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 
 from emulator.pcie._channel_kernels import Channels
-from kvlane.kernels.native.rawmem import accessor, record_accessor
+from kvlane.kernels.native.rawmem import accessor
 from kvlane.kernels.native.records import Address, Function, dtype_of, field
-from kvlane.transport.verbs.records import SEND_WR, RecvWr, SendWr, Wc
+from kvlane.transport.verbs.records import RecvWr, SendWr, Wc
 
 PAGE_BYTES = 4096
 CACHE_LINE_BYTES = 64
@@ -34,13 +34,15 @@ HIDDEN_BOARD = 0
 
 
 class Region:
+    """A registered range of memory, as its owner's board shows it."""
+
     key: int  # 0 if unused; written last and cleared first
     addr: int  # in the owner's process
     length: int
     access: int  # AccessFlags
     map_id: int  # shared memory that it lies in, or NO_MAP
     map_offset: int
-    _spare: Any = field(("i8", 2))
+    _spare: NDArray[np.int64] = field(("i8", 2))
 
 
 REGION = dtype_of(Region)
@@ -133,21 +135,23 @@ MESSAGES_PER_TURN = 256
 
 
 class Context:
+    """The state of one device. Its counters begin at ``tx_bytes``."""
+
     live_count: int
-    live: Address[Any]  # the indices of open queue pairs
+    live: Address[int]  # the indices of open queue pairs
     cursor: int  # position in ``live`` of the next queue pair to serve
     qps: Address[Qp]
     cqs: Address[Cq]
     cq_count: int  # entries of cqs that were ever used
     peers: Address[Peer]
-    board: Address[Any]
+    board: Address[bytes]
     pid: int
     reaches_itself: int  # 1: process_vm_readv and writev are permitted on this process
-    channels: Address[Channels]  # the DMA channels' record
+    channels: Address[Channels]
     closed: int
     ticks: int  # calls of progress
     posted_bytes: int  # carried out by posts since the last progress
-    attend: Address[Function]  # function that handles control messages and deaths
+    attend: Address[Function]  # handles control messages and deaths
     attend_due: int
     forbids_python: int  # the argument of the last ``progress``
     attend_fd: int  # epoll of the control socket and of peers' pidfds
@@ -183,6 +187,8 @@ SCRATCH_WORDS = 32
 
 
 class Qp:
+    """A queue pair. Positions in its queues and rings only count up."""
+
     state: int  # QpState
     attached: int
     inbound: Address[bytes]  # the own channel
@@ -210,7 +216,7 @@ class Qp:
     news: int  # News
     halted: int  # 1: a request has failed; none after it is carried out
     sq_offset: int  # bytes of request sq_next that are done
-    sq: Address[bytes]
+    sq: Address[SendEntry]
     sq_depth: int
     rq: Address[RecvWr]
     rq_depth: int
@@ -225,6 +231,8 @@ NO_MESSAGE = -1
 
 
 class Cq:
+    """A completion queue."""
+
     handle: int  # 0: closed
     ring: Address[Wc]
     depth: int
@@ -236,14 +244,16 @@ CQ = dtype_of(Cq)
 
 
 class Peer:
-    board: Address[Any]  # 0 if unused
+    """Another device, with which queue pairs are connected."""
+
+    board: Address[bytes]  # NULL if unused
     pid: int
-    maps: Address[Map]  # MAP_CAPACITY records of MAP
+    maps: Address[Map]  # MAP_CAPACITY records
     pidfd: int
     why_not_reached: int  # errno of process_vm_readv; 0: its memory is reached
     is_revocable: int  # 1: the peer wants its memory bounced
     is_bounced: int  # 1: the warning is due; 2: it was logged
-    bell_address: Address[Any]  # its bell's sockaddr_un
+    bell_address: Address[bytes]  # its bell's sockaddr_un
     bell_address_bytes: int
     rung_for: int  # number of the peer's last sleep for which its bell was rung
 
@@ -254,14 +264,21 @@ PEER = dtype_of(Peer)
 class Map:
     """Memory of a peer as this process has mapped it."""
 
-    address: int
+    address: Address[bytes]  # NULL if it is not mapped
     length: int
 
 
 MAP = dtype_of(Map)
 
-SEND_ENTRY = np.dtype([*SEND_WR.descr, ("ring_end", "i8"), ("status", "i8")])
-"""A posted request. It is done when the peer's head reaches ``ring_end``; 0 for at once."""
+
+class SendEntry(SendWr):
+    """A posted request."""
+
+    ring_end: int  # it is done when the peer's head reaches this; 0 for at once
+    status: int  # WcStatus
+
+
+SEND_ENTRY = dtype_of(SendEntry)
 
 context_at = accessor(Context)
 qp_at = accessor(Qp)
@@ -269,7 +286,7 @@ cq_at = accessor(Cq)
 peer_at = accessor(Peer)
 map_at = accessor(Map)
 region_at = accessor(Region)
-send_entry_at = record_accessor(SEND_ENTRY)
+send_entry_at = accessor(SendEntry)
 send_wr_at = accessor(SendWr)
 recv_at = accessor(RecvWr)
 wc_at = accessor(Wc)

@@ -21,6 +21,7 @@ from numpy.typing import NDArray
 from kvlane.base.system import descriptors
 from kvlane.errors import CapacityError, ProtocolError, VerbsError
 from kvlane.kernels.native._sleep_kernels import add_to_word
+from kvlane.kernels.native.records import Address
 
 _STATUS_BLOCK_BYTES = 512
 """The unit of ``st_blocks`` in stat(2)."""
@@ -97,7 +98,7 @@ class Mapping:
         """Give a private mapping its own copy of each page, and lose no other thread's write."""
         if _libc.madvise(self.address, self.nbytes, _MADV_POPULATE_WRITE) != 0:  # before Linux 5.14
             for page in range(self.address, self.address + self.nbytes, mmap.PAGESIZE):
-                add_to_word(page, 0)
+                add_to_word(Address(page), 0)
 
     def close(self) -> None:
         """Unmap."""
@@ -118,11 +119,11 @@ def _whole(nbytes: int, page_bytes: int) -> int:
     return -(-nbytes // page_bytes) * page_bytes
 
 
-def _mmap(wish: int, nbytes: int, protection: int, flags: int, fd: int) -> int:
+def _mmap(wish: int, nbytes: int, protection: int, flags: int, fd: int) -> Address[bytes]:
     address = _libc.mmap(wish or None, nbytes, protection, flags, fd, 0)
     if address == _FAILED:
         raise OSError(ctypes.get_errno(), f"cannot map {nbytes} bytes")
-    return int(address)
+    return Address(address)
 
 
 def _free_huge_pages(nbytes: int) -> int:

@@ -18,6 +18,7 @@ from emulator.pcie import layout
 from emulator.pcie.mapping import SharedFile, shared_memory
 from kvlane.errors import CapacityError
 from kvlane.kernels.native._sleep_kernels import store_word
+from kvlane.kernels.native.records import Address
 from kvlane.transport.verbs.enums import AccessFlags
 
 REMOTE = AccessFlags.REMOTE_READ | AccessFlags.REMOTE_WRITE
@@ -208,7 +209,7 @@ class Board:
         """Free a revoked key's entry, once no peer copies with the key."""
         self._free.append(key & layout.REGION_INDEX_MASK)
 
-    def _key_address(self, index: int) -> int:
+    def _key_address(self, index: int) -> Address[int]:
         return self.address + layout.BOARD_REGIONS + index * layout.REGION.itemsize
 
     def close(self) -> None:

@@ -6,6 +6,7 @@ import numpy as np
 
 from emulator.pcie import layout
 from kvlane.errors import CapacityError
+from kvlane.kernels.native.records import Address
 from kvlane.transport.verbs.enums import QpState
 from kvlane.transport.verbs.protocols import QpOptions
 from kvlane.transport.verbs.records import RECV_WR, WC, RecordArray, new_records
@@ -47,7 +48,7 @@ class State:
     def __init__(self) -> None:
         self._context = new_records(layout.CONTEXT, 1)
         self.context = self._context[0]
-        self.address = int(self._context.ctypes.data)
+        self.address: Address[layout.Context] = Address(self._context.ctypes.data)
         self.qps = new_records(layout.QP, layout.QUEUE_CAPACITY)
         self.cqs = new_records(layout.CQ, layout.QUEUE_CAPACITY)
         self.wanted = np.zeros(1, np.int64)
@@ -82,7 +83,7 @@ class State:
         cq.head = cq.tail = 0
         self._cq_handles.give_back(handle)
 
-    def add_qp(self, cq: int, options: QpOptions, inbound: int) -> int:
+    def add_qp(self, cq: int, options: QpOptions, inbound: Address[bytes]) -> int:
         """Create a queue pair in INIT with its channel at ``inbound``; return its number."""
         number = self._qp_handles.take("queue pairs")
         index = index_of(number)

@@ -48,14 +48,15 @@ class SimulatedQueries:
     def take(self, message: Words) -> bool:
         """Take in a message; return True if it is now an answer to send back."""
         self._routes.follow(self._machine.now)
-        if kernels.take_message(self._service.address, int(message.ctypes.data), len(message)):
+        if kernels.take_message(self._service.address, Address(message.ctypes.data), len(message)):
             return True
         self._ask()
         return False
 
     def _ask(self) -> None:
         service, message = self._service, np.zeros(MESSAGE_WORDS, np.int64)
-        asked = service.address, int(message.ctypes.data), self._machine.now
+        out: Address[int] = Address(message.ctypes.data)
+        asked = service.address, out, self._machine.now
         while (member := kernels.next_question(*asked)) != kernels.NO_MEMBER:
             self.questions += 1
             question = message[: service.record["message_words"]].copy()

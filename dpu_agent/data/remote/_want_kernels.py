@@ -179,7 +179,7 @@ def _add_key(address: Address[Want], key: KeyWords, nbytes: int) -> bool:
     row = (address - route.wants) // _WANT_RECORD_BYTES
     message = route.messages + row * WANT_BYTES
     words_at(message, 1)[0] = WANT_MAGIC | row << 32 | (count + 1) << 48
-    copy(message + want.message_bytes, key.ctypes.data, KEY_BYTES)
+    copy(message + want.message_bytes, Address(key.ctypes.data), KEY_BYTES)
     want.message_bytes += KEY_BYTES
     want.block_bytes += nbytes
     return True
