@@ -23,7 +23,7 @@ _memcmp = external("memcmp", types.int32(types.int64, types.int64, types.int64))
 
 
 @kernel
-def are_equal(first: int, second: int, nbytes: int) -> bool:
+def are_equal(first: Address[bytes], second: Address[bytes], nbytes: int) -> bool:
     return bool(_memcmp(first, second, nbytes) == 0)
 
 
@@ -34,7 +34,14 @@ def compressed_bound(nbytes: int) -> int:
 
 
 @kernel
-def compress(thread: Thread, algorithm: int, level: int, source: int, nbytes: int, out: int) -> int:
+def compress(
+    thread: Thread,
+    algorithm: int,
+    level: int,
+    source: Address[bytes],
+    nbytes: int,
+    out: Address[bytes],
+) -> int:
     """Write one frame to ``out``, which has ``compressed_bound`` bytes; return its length."""
     room = compressed_bound(nbytes)
     if algorithm == ZSTD:
@@ -55,7 +62,9 @@ def compress(thread: Thread, algorithm: int, level: int, source: int, nbytes: in
 
 
 @kernel
-def _decompress_lz4(thread: Thread, source: int, nbytes: int, out: int, room: int) -> int:
+def _decompress_lz4(
+    thread: Thread, source: Address[bytes], nbytes: int, out: Address[bytes], room: int
+) -> int:
     words = stack_words(3)  # the context, the bytes taken and the bytes given
     at = np.int64(words.ctypes.data)
     if call(thread.lz4_new_decompressor, at, _LZ4_VERSION, 0, 0) != 0:
@@ -71,7 +80,9 @@ def _decompress_lz4(thread: Thread, source: int, nbytes: int, out: int, room: in
 
 
 @kernel
-def _decompress_gzip(thread: Thread, source: int, nbytes: int, out: int, room: int) -> int:
+def _decompress_gzip(
+    thread: Thread, source: Address[bytes], nbytes: int, out: Address[bytes], room: int
+) -> int:
     words = stack_words(2)  # the bytes taken and the bytes given
     at, context = np.int64(words.ctypes.data), thread.gzip_decompressor
     written = 0
@@ -86,7 +97,12 @@ def _decompress_gzip(thread: Thread, source: int, nbytes: int, out: int, room: i
 
 @kernel
 def decompress(
-    thread: Thread, algorithm: int, source: int, nbytes: int, out: int, room: int
+    thread: Thread,
+    algorithm: int,
+    source: Address[bytes],
+    nbytes: int,
+    out: Address[bytes],
+    room: int,
 ) -> int:
     """Decompress one or more whole frames, and return their length."""
     if nbytes == 0:
@@ -101,7 +117,7 @@ def decompress(
 
 @kernel
 def write_digest(
-    thread: Thread, algorithm: int, source: int, nbytes: int, out: Address[bytes]
+    thread: Thread, algorithm: int, source: Address[bytes], nbytes: int, out: Address[bytes]
 ) -> bool:
     """Write a checksum; return whether the library has succeeded."""
     if algorithm == SHA256:
@@ -113,9 +129,9 @@ def write_digest(
 
 
 @kernel
-def has_digest(thread: Thread, algorithm: int, source: int, nbytes: int) -> bool:
+def has_digest(thread: Thread, algorithm: int, source: Address[bytes], nbytes: int) -> bool:
     """Return whether ``nbytes`` are followed by their checksum."""
     digest = stack_bytes(32)
-    at = np.int64(digest.ctypes.data)
-    is_summed = write_digest(thread, algorithm, source, nbytes, int(at))
-    return bool(is_summed and are_equal(int(at), source + nbytes, digest_bytes(algorithm)))
+    at: Address[bytes] = Address(np.int64(digest.ctypes.data))
+    is_summed = write_digest(thread, algorithm, source, nbytes, at)
+    return bool(is_summed and are_equal(at, source + nbytes, digest_bytes(algorithm)))

@@ -13,7 +13,7 @@ from dpu_agent.offload.thread_state import Thread
 from kvlane.codecs.steps import NONCE_BYTES
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.rawmem import bytes_at, copy, crc32
-from kvlane.kernels.native.records import Address, Function
+from kvlane.kernels.native.records import NULL, Address, Function
 from kvlane.limits import KEY_BYTES
 
 _LEVEL = 1
@@ -21,16 +21,19 @@ _LEVEL = 1
 
 @kernel
 def _use_key(thread: Thread, init: Address[Function]) -> bool:
-    return gcm.set_key(thread, init, thread.key, key_at(thread.key, 0).secret_bytes)
+    secret: Address[bytes] = Address(thread.key)  # the first field
+    return gcm.set_key(thread, init, secret, key_at(thread.key, 0).secret_bytes)
 
 
 @kernel
-def _crypt(thread: Thread, block: TaskBlock, target: int, source: int) -> bool:
+def _crypt(
+    thread: Thread, block: TaskBlock, target: Address[bytes], source: Address[bytes]
+) -> bool:
     """Give GCM the nonce, the frame's header, the block's key and the body."""
     return bool(
         gcm.begin(thread, block.frame + NONCE_AT)
-        and gcm.feed(thread, 0, block.frame, BODY_AT)
-        and gcm.feed(thread, 0, block.key, KEY_BYTES)
+        and gcm.feed(thread, NULL, block.frame, BODY_AT)
+        and gcm.feed(thread, NULL, block.key, KEY_BYTES)
         and gcm.feed(thread, target, source, block.body_bytes)
     )
 
@@ -48,7 +51,7 @@ def _is_unchanged(thread: Thread, block: TaskBlock) -> bool:
 
 
 @kernel
-def _decrypt(thread: Thread, task: Task, block: TaskBlock, target: int) -> bool:
+def _decrypt(thread: Thread, task: Task, block: TaskBlock, target: Address[bytes]) -> bool:
     has_key = is_key_of(thread.key, block) or (
         find_key(thread, task, block) and _use_key(thread, thread.decrypt_init)
     )

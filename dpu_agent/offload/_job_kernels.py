@@ -5,8 +5,6 @@ A step returns the length of its output, or a number below 0 if it has failed.
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
 
 from dpu_agent.data.cipher import _recipe_kernels as recipes
@@ -15,6 +13,7 @@ from dpu_agent.data.cipher.cipher_state import (
     STEP_BYTES,
     WORKSPACE_BYTES,
     Ciphers,
+    PackedStep,
     Task,
     TaskBlock,
     step_at,
@@ -28,13 +27,13 @@ from kvlane.codecs.steps import DIGEST_ONLY, NONCE_BYTES, TAG_BYTES, UNDO
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.calls import call
 from kvlane.kernels.native.rawmem import bytes_at, copy
-from kvlane.kernels.native.records import Address
+from kvlane.kernels.native.records import NULL, Address
 
 _ADDED_BYTES = NONCE_BYTES + TAG_BYTES
 
 
 @kernel
-def _begin_message(thread: Thread, at: Address[Any], nonce: int) -> bool:
+def _begin_message(thread: Thread, at: Address[PackedStep], nonce: Address[bytes]) -> bool:
     """Give GCM a nonce, and the key and the aad of the step at an address."""
     step = step_at(at, 0)
     if thread.keyed_step != at:
@@ -44,11 +43,11 @@ def _begin_message(thread: Thread, at: Address[Any], nonce: int) -> bool:
     aad_bytes = int(np.int64(step.aad_bytes))
     aad = at + packed_bytes(step) - aad_bytes
     is_begun = thread.keyed_step == at and gcm.begin(thread, nonce)
-    return bool(is_begun and gcm.feed(thread, 0, aad, aad_bytes))
+    return bool(is_begun and gcm.feed(thread, NULL, aad, aad_bytes))
 
 
 @kernel
-def _write_nonce(thread: Thread, at: Address[bytes], index: int, out: Address[bytes]) -> bool:
+def _write_nonce(thread: Thread, at: Address[PackedStep], index: int, out: Address[bytes]) -> bool:
     """Write the step's nonce plus ``index``, or a random one."""
     step = step_at(at, 0)
     if step.nonce_bytes == 0:
@@ -64,9 +63,9 @@ def _write_nonce(thread: Thread, at: Address[bytes], index: int, out: Address[by
 @kernel
 def _encrypt(
     thread: Thread,
-    at: Address[bytes],
+    at: Address[PackedStep],
     index: int,
-    source: int,
+    source: Address[bytes],
     nbytes: int,
     out: Address[bytes],
     room: int,
@@ -83,7 +82,12 @@ def _encrypt(
 
 @kernel
 def _decrypt(
-    thread: Thread, at: Address[Any], source: int, nbytes: int, out: int, room: int
+    thread: Thread,
+    at: Address[PackedStep],
+    source: Address[bytes],
+    nbytes: int,
+    out: Address[bytes],
+    room: int,
 ) -> int:
     length = nbytes - _ADDED_BYTES
     is_authentic = (
@@ -97,7 +101,12 @@ def _decrypt(
 
 @kernel
 def _sum(
-    thread: Thread, step: Any, source: Address[bytes], nbytes: int, out: Address[bytes], room: int
+    thread: Thread,
+    step: PackedStep,
+    source: Address[bytes],
+    nbytes: int,
+    out: Address[bytes],
+    room: int,
 ) -> int:
     algorithm = number_of(step)
     digest_bytes = recipes.digest_bytes(algorithm)
@@ -115,7 +124,7 @@ def _sum(
 
 
 @kernel
-def _compresses(step: Any) -> bool:
+def _compresses(step: PackedStep) -> bool:
     return bool(
         step.way != UNDO and number_of(step) in (recipes.ZSTD, recipes.LZ4, recipes.DEFLATE)
     )
@@ -124,7 +133,7 @@ def _compresses(step: Any) -> bool:
 @kernel
 def _run_step(
     thread: Thread,
-    at: Address[bytes],
+    at: Address[PackedStep],
     index: int,
     source: Address[bytes],
     nbytes: int,
@@ -147,7 +156,7 @@ def _run_step(
 
 
 @kernel
-def _place_beside(task: Task, source: int, nbytes: int) -> tuple[int, int]:
+def _place_beside(task: Task, source: Address[bytes], nbytes: int) -> tuple[Address[bytes], int]:
     """Return the address and the size of a part of ``task.between`` without a step's source."""
     start = task.between
     end = task.workspace + WORKSPACE_BYTES
@@ -155,7 +164,7 @@ def _place_beside(task: Task, source: int, nbytes: int) -> tuple[int, int]:
         start += in_lines(max(nbytes, (end - start) // 2))
     elif source > start:
         end = source
-    return int(start), int(end - start)
+    return Address(start), int(end - start)
 
 
 @kernel

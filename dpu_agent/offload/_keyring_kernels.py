@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from numba import types
 
-from dpu_agent.base._ticket_kernels import enter, leave
+from dpu_agent.base._ticket_kernels import Gate, enter, leave
 from dpu_agent.data.cipher import _recipe_kernels as recipes
 from dpu_agent.data.cipher.cipher_state import Task, TaskBlock, task_block_at
-from dpu_agent.data.cipher.key_state import ORIGIN_BYTES, SECRET_BYTES, WORKING_KEY, Keyring, key_at
+from dpu_agent.data.cipher.key_state import (
+    ORIGIN_BYTES,
+    SECRET_BYTES,
+    WORKING_KEY,
+    Keyring,
+    WorkingKey,
+    key_at,
+    keyring_at,
+)
 from dpu_agent.offload._codec_kernels import are_equal
-from dpu_agent.offload.thread_state import SCRATCH_BYTES, Thread, keyring_at
+from dpu_agent.offload.thread_state import SCRATCH_BYTES, Thread
 from kvlane.codecs.steps import TAG_BYTES
 from kvlane.kernels.jit import external, kernel
 from kvlane.kernels.native.rawmem import bytes_at, copy, words_at
@@ -25,7 +31,7 @@ _syscall = external("syscall", types.int64(*[types.int64] * 6))
 
 @kernel
 def write_keyring(
-    gate: Address[int], target: Address[bytes], source: Address[bytes], nbytes: int
+    gate: Address[Gate], target: Address[bytes], source: Address[bytes], nbytes: int
 ) -> None:
     """Change a part of a keyring under its lock."""
     enter(gate)
@@ -50,8 +56,8 @@ def _is_current(thread: Thread, keyring: Keyring) -> bool:
 
 
 @kernel
-def is_key_of(key: Address[Any], block: TaskBlock) -> bool:
-    """Return whether the WORKING_KEY at an address has the cipher and the origin of a frame."""
+def is_key_of(key: Address[WorkingKey], block: TaskBlock) -> bool:
+    """Return whether a key has the cipher and the origin of a frame."""
     if key_at(key, 0).secret_bytes != recipes.secret_bytes(recipes.cipher_of(block.recipe)):
         return False
     return are_equal(key + SECRET_BYTES, block.frame + recipes.ORIGIN_AT, ORIGIN_BYTES)

@@ -12,17 +12,18 @@ from dpu_agent.data.cipher.cipher_state import (
     ciphers_at,
     task_at,
 )
+from dpu_agent.data.cipher.key_state import keyring_at
 from dpu_agent.offload._frame_kernels import open_frames, seal_frames, shrink_blocks
 from dpu_agent.offload._gcm_kernels import forget_key
 from dpu_agent.offload._job_kernels import run_job
 from dpu_agent.offload._keyring_kernels import erase_key, look_at_file
-from dpu_agent.offload.thread_state import PATH_BYTES, Thread, keyring_at, thread_at
+from dpu_agent.offload.thread_state import PATH_BYTES, Thread, thread_at
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native._clock_kernels import monotonic_ns
 from kvlane.kernels.native._eventfd_kernels import ring, silence
 from kvlane.kernels.native.atomics import load_acquire, store_release
 from kvlane.kernels.native.rawmem import copy, words_at
-from kvlane.kernels.native.records import Address
+from kvlane.kernels.native.records import NULL, Address
 
 
 @kernel
@@ -35,7 +36,7 @@ def _take(thread: Thread, ciphers: Ciphers) -> int:
         ciphers.queue_head += 1
         task = task_at(ciphers.tasks, index)
         task.state = TaskState.TAKEN.value
-        if task.keyring != 0 and not task.is_cancelled:
+        if task.keyring != NULL and not task.is_cancelled:
             copy(thread.path, keyring_at(task.keyring, 0).path, PATH_BYTES)
     leave(ciphers.gate)
     return int(index)
@@ -61,7 +62,7 @@ def _run(thread: Thread, ciphers: Ciphers, task: Task) -> bool:
         return run_job(thread, ciphers, task)
     if task.task_kind == TaskKind.SHRINK.value:
         return shrink_blocks(thread, task)
-    if (task.keyring != 0 and not look_at_file(thread)) or not _claim(ciphers, task):
+    if (task.keyring != NULL and not look_at_file(thread)) or not _claim(ciphers, task):
         return False
     if task.task_kind == TaskKind.SEAL.value:
         return seal_frames(thread, task)
@@ -70,7 +71,7 @@ def _run(thread: Thread, ciphers: Ciphers, task: Task) -> bool:
 
 @kernel
 def run_tasks(address: Address[Thread]) -> None:
-    """Run a lane's tasks as the THREAD at this address, until it is told to stop."""
+    """Run a lane's tasks as the thread at this address, until it is told to stop."""
     thread = thread_at(address, 0)
     ciphers = ciphers_at(thread.ciphers, 0)
     while load_acquire(address) == 0:

@@ -11,6 +11,7 @@ from dpu_agent.data.cipher.key_state import KEYRING, WORKING_KEY
 from dpu_agent.offload._keyring_kernels import write_keyring
 from dpu_agent.offload.thread_state import PATH_BYTES
 from kvlane.codecs.steps import KEY_BYTES
+from kvlane.kernels.native.records import Address
 
 CIPHERS = tuple(KEY_BYTES)
 _OPENING_KEYS = 1024
@@ -66,7 +67,9 @@ class Keyring:
         self._write(self._record, changed)
 
     def _write(self, target: Any, rows: Any) -> None:
-        write_keyring(self._gate.ctypes.data, target.ctypes.data, rows.ctypes.data, rows.nbytes)
+        write_keyring(
+            Address(self._gate.ctypes.data), target.ctypes.data, rows.ctypes.data, rows.nbytes
+        )
 
 
 def _key_of(origin: bytes, secret: bytes, left_bytes: int) -> Any:

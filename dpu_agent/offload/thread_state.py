@@ -1,10 +1,9 @@
-"""The records of a cipher thread, and of the keys that it reads."""
+"""The record of a cipher thread."""
 
 from __future__ import annotations
 
-from typing import Any
-
-from dpu_agent.data.cipher.key_state import Keyring
+from dpu_agent.data.cipher.cipher_state import Ciphers
+from dpu_agent.data.cipher.key_state import WorkingKey
 from kvlane.kernels.native.rawmem import accessor
 from kvlane.kernels.native.records import Address, Function, dtype_of
 
@@ -12,15 +11,15 @@ PATH_BYTES, SCRATCH_BYTES = 4096, 256
 
 
 class Thread:
+    """A cipher thread's memory, and its functions and contexts of the libraries."""
+
     is_stopping: int
-    ciphers: Address[Any]  # the lane's CIPHERS
+    ciphers: Address[Ciphers]  # the lane's
     path: Address[bytes]  # PATH_BYTES
     scratch: Address[int]  # SCRATCH_BYTES
-    key: Address[bytes]  # a copy of the WORKING_KEY in use
-    init: Address[
-        Function
-    ]  # encrypt_init or decrypt_init, whichever gave the context its key; 0 = it has none
-    keyed_step: Address[Any]  # the job's STEP whose key the context has, or 0
+    key: Address[WorkingKey]  # a copy of the one in use
+    init: Address[Function]  # encrypt_init or decrypt_init, whichever set the key; NULL = none has
+    keyed_step: int  # names the context's key, as the address of a job's step does; or 0
     statx: int  # number of the system call
     # The functions and objects of ``libraries``; 0 = the library is missing.
     context: int
@@ -51,5 +50,4 @@ class Thread:
 
 THREAD = dtype_of(Thread)
 
-keyring_at = accessor(Keyring)
 thread_at = accessor(Thread)

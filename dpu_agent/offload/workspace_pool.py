@@ -11,6 +11,7 @@ import threading
 import numpy as np
 
 from dpu_agent.base._ticket_kernels import GATE_WORDS
+from dpu_agent.data.cipher import pool_state
 from dpu_agent.data.cipher._pool_kernels import borrow, give_back
 from dpu_agent.data.cipher.cipher_state import WORKSPACE_BYTES
 from dpu_agent.data.cipher.offloaded import SPARE_WORKSPACES
@@ -18,6 +19,7 @@ from dpu_agent.data.cipher.pool_state import BORROWER, NO_UNIT, POOL
 from dpu_agent.offload.config import OffloadConfig
 from dpu_agent.offload.profile import Accelerators
 from kvlane.base.system.anonymous_pages import anonymous_memory
+from kvlane.kernels.native.records import Address
 from kvlane.limits import MAX_PIPELINE_SHRINK, NOMINAL_BLOCK_BYTES
 
 MOST_WORKSPACES = 32
@@ -79,7 +81,7 @@ class Pool:
         record["taken"] = self._taken.ctypes.data
         record["unit_count"] = record["free_units"] = unit_count
         record["reserved_units"] = reserved_units
-        self.address = int(record.ctypes.data)
+        self.address: Address[pool_state.Pool] = Address(record.ctypes.data)
 
     @property
     def free_units(self) -> int:
@@ -97,7 +99,7 @@ class Borrower:
         record["granted"] = NO_UNIT
         record["pool"] = pool.address
         record["wake_fd"] = wake_fd
-        self.address = int(record.ctypes.data)
+        self.address: Address[pool_state.Borrower] = Address(record.ctypes.data)
         # These change nothing, but load the kernels, which a lane must not wait for.
         self.withdraw()
         give_back(self.address, 0, 0)

@@ -25,7 +25,7 @@ from dpu_agent.data.cipher.cipher_state import (
 from dpu_agent.data.state import Command, Connection, Serving, server_at
 from kvlane.capsule import HEADER_BYTES, CommandFlags, KeyStatus, Opcode
 from kvlane.kernels.jit import kernel
-from kvlane.kernels.native.records import Address
+from kvlane.kernels.native.records import NULL, Address
 from kvlane.limits import KEY_BYTES
 
 _CHECKSUM = int(CommandFlags.CHECKSUM)
@@ -33,7 +33,7 @@ _CHECKSUM = int(CommandFlags.CHECKSUM)
 
 @kernel
 def _key_address(command: Command, position: int) -> Address[int]:
-    return int(command.capsule + HEADER_BYTES + position * KEY_BYTES)
+    return Address(command.capsule + HEADER_BYTES + position * KEY_BYTES)
 
 
 @kernel
@@ -49,14 +49,14 @@ def _can_open(
     connection: Connection,
     command: Command,
     at: int,
-    frame: Address[int],
+    frame: Address[bytes],
     nbytes: int,
 ) -> bool:
     """Return whether the threads know a block's steps, and its sizes and the host's buffer suit."""
     recipe = recipes.read_recipe(frame, nbytes, _key_address(command, at))
     if recipe == recipes.NO_RECIPE or not recipes.is_among(recipe, ciphers.algorithms):
         return False
-    if recipes.cipher_of(recipe) and connection.keyring == 0:
+    if recipes.cipher_of(recipe) and connection.keyring == NULL:
         return False
     plain, body = recipes.plain_length(frame), nbytes - recipes.added_bytes(recipe)
     if not 0 < body <= plain <= _longest_bytes(ciphers, recipe):
@@ -98,7 +98,7 @@ def _describe_frame(serving: Serving, command: Command, block: TaskBlock) -> Non
     block.recipe = recipes.read_recipe(block.frame, nbytes, block.key)
     block.length = recipes.plain_length(block.frame)
     block.body_bytes = nbytes - recipes.added_bytes(block.recipe)
-    block.checksum = np.int64(serving.store.table[slot]["checksum"])
+    block.checksum = np.int64(serving.store.table[slot].checksum)
     block.output, block.output_bytes = block.plain, block.length
     if command.part_offset != capsules.WHOLE:
         block.output += command.part_offset
@@ -135,7 +135,7 @@ def fill(serving: Serving, connection: Connection, command: Command, task: Task)
 def place_frames(serving: Serving, connection: Connection, command: Command, task: Task) -> bool:
     """Trim a STORE's slots to their frames, which may move them; False if one does not fit."""
     task.task_kind = TaskKind.SEAL.value
-    task.keyring = connection.keyring if recipes.cipher_of(connection.recipe) else 0
+    task.keyring = connection.keyring if recipes.cipher_of(connection.recipe) else NULL
     for i in range(task.block_count):
         block = task_block_at(task.blocks, i)
         if block.checksum == MISMATCH:
@@ -154,11 +154,11 @@ def write_results(command: Command, task: Task) -> None:
         block = task_block_at(task.blocks, i)
         result = capsules.results_of(command)[block.position]
         if block.checksum == MISMATCH:
-            result["status"] = KeyStatus.CHECKSUM_MISMATCH.value
+            result.status = KeyStatus.CHECKSUM_MISMATCH.value
             continue
-        result["checksum"] = block.checksum
+        result.checksum = block.checksum
         if task.task_kind == TaskKind.OPEN.value:
-            result["length"] = block.output_bytes
+            result.length = block.output_bytes
 
 
 @kernel
@@ -166,12 +166,12 @@ def count_blocks(serving: Serving, ciphers: Ciphers, command: Command) -> None:
     """Count the blocks of a command whose tasks have all succeeded."""
     slots, results = capsules.slots_of(command), capsules.results_of(command)
     for i in range(len(slots)):
-        if slots[i] < 0 or results[i]["status"] != KeyStatus.OK.value:
+        if slots[i] < 0 or results[i].status != KeyStatus.OK.value:
             continue
         if command.opcode == Opcode.STORE.value:
             ciphers.encoded_blocks += 1
             ciphers.plain_bytes += np.int64(capsules.descriptor_of(command, i).length)
-            ciphers.encoded_bytes += np.int64(serving.store.table[slots[i]]["length"])
+            ciphers.encoded_bytes += np.int64(serving.store.table[slots[i]].length)
         else:
             ciphers.decoded_blocks += 1
 
@@ -182,4 +182,4 @@ def restore_checksums(serving: Serving, command: Command) -> None:
     slots, results = capsules.slots_of(command), capsules.results_of(command)
     for i in range(len(slots)):
         if slots[i] >= 0:
-            results[i]["checksum"] = serving.store.table[slots[i]]["checksum"]
+            results[i].checksum = serving.store.table[slots[i]].checksum

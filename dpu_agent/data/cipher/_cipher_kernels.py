@@ -46,6 +46,7 @@ from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.atomics import load_acquire
 from kvlane.kernels.native.calls import exported
 from kvlane.kernels.native.rawmem import accessor, bytes_at, words_at
+from kvlane.kernels.native.records import NULL, Address
 from kvlane.transport.verbs.enums import SendFlags, WrOpcode
 from kvlane.transport.verbs.records import SendWr
 
@@ -103,7 +104,8 @@ def _begin(serving: Serving, ciphers: Ciphers, index: int) -> bool:
     ring = words_at(connection.ciphering, connection.row_count)
     command = command_at(connection.commands, ring[connection.ciphering_head % len(ring)])
     task.connection, task.row = chosen, command.row
-    task.block_count = task.is_cancelled = task.spent_ns = task.keyring = 0
+    task.block_count = task.is_cancelled = task.spent_ns = 0
+    task.keyring = NULL
     task.has_failed = command.task_has_failed
     ciphers.busy_tasks += 1
     if command.opcode == Opcode.OFFLOAD.value:
@@ -138,7 +140,7 @@ def _write_requests(server: Server, connection: Connection, index: int, fetches:
         request.opcode = WrOpcode.RDMA_READ.value if fetches else WrOpcode.RDMA_WRITE.value
         request.local_addr, request.length = block.plain if fetches else block.output, nbytes
         request.remote_addr, request.rkey = np.int64(descriptor.addr), np.int64(descriptor.rkey)
-        request.lkey, request.send_flags, request.imm, request.sum_addr = ciphers.lkey, 0, 0, 0
+        request.lkey, request.send_flags, request.imm, request.sum_addr = ciphers.lkey, 0, 0, NULL
         count += 1
     return count
 
@@ -186,7 +188,7 @@ def _end(serving: Serving, ciphers: Ciphers, task: Task) -> None:
     server = server_at(serving.server, 0)
     connection = connection_at(serving.connections, task.connection)
     command = command_at(connection.commands, task.row)
-    if command.quota != 0:
+    if command.quota != NULL:
         charge_cipher(quota_at(command.quota, 0), task.spent_ns)
     if task.has_failed:
         command.task_has_failed = 1
@@ -250,7 +252,7 @@ def _attend(serving: Serving) -> bool:
     return bool(has_worked)
 
 
-def _call(serving_address: int, request: int, index: int, row: int) -> int:
+def _call(serving_address: Address[Serving], request: int, index: int, row: int) -> int:
     """Run a ``CipherCall`` for a connection's command, or for a task; return 1 for True."""
     serving = serving_at(serving_address)
     if request == CipherCall.TAKE.value:

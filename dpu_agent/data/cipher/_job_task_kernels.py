@@ -6,8 +6,6 @@ threads have not written.
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
 
 from dpu_agent.data import _capsule_kernels as capsules
@@ -19,6 +17,7 @@ from dpu_agent.data.cipher.cipher_state import (
     TASK_BLOCKS,
     TASK_BYTES,
     Ciphers,
+    PackedStep,
     Task,
     TaskKind,
     step_at,
@@ -28,6 +27,7 @@ from dpu_agent.data.cipher.offloaded import DONE_PAIR
 from dpu_agent.data.state import Command
 from kvlane.capsule import HEADER_BYTES, KeyStatus
 from kvlane.codecs.steps import DIGEST_ONLY, DTYPES, HIGHEST_LEVEL, MOST_SHARING, NONCE_BYTES, UNDO
+from kvlane.kernels._header_kernels import Descriptor
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.rawmem import bytes_at, copy
 from kvlane.limits import KEY_BYTES, MAX_AAD_BYTES, MAX_STEPS
@@ -38,20 +38,20 @@ _OK = int(KeyStatus.OK)
 
 
 @kernel
-def number_of(step: Any) -> int:
-    """Return the number that frames give to a STEP's algorithm."""
+def number_of(step: PackedStep) -> int:
+    """Return the number that frames give to a step's algorithm."""
     return int(np.int64(step.algorithm) + 1)
 
 
 @kernel
-def packed_bytes(step: Any) -> int:
-    """Return the distance from a STEP to the next."""
+def packed_bytes(step: PackedStep) -> int:
+    """Return the distance from a step to the next."""
     tails = np.int64(step.key_bytes) + np.int64(step.nonce_bytes) + np.int64(step.aad_bytes)
     return int(STEP_BYTES + tails)
 
 
 @kernel
-def _can_run(ciphers: Ciphers, step: Any) -> bool:
+def _can_run(ciphers: Ciphers, step: PackedStep) -> bool:
     """Return whether the threads offer a step, and ``Step`` would accept it."""
     number, way = number_of(step), np.int64(step.way)
     if number >= len(_HIGHEST_LEVELS) or way > DIGEST_ONLY:
@@ -100,7 +100,7 @@ def seek_pair(ciphers: Ciphers, command: Command, first: int) -> bool:
     for position in range(first, command.key_count, 2):
         length, room = _sizes(ciphers, command, position)
         fits = length <= ciphers.buffer_bytes and in_lines(length) + room <= LONGEST_BYTES
-        if fits and results[position - 1]["status"] == _OK and results[position]["status"] == _OK:
+        if fits and results[position - 1].status == _OK and results[position].status == _OK:
             command.next_key = position
             return True
     command.next_key = command.key_count
@@ -130,13 +130,13 @@ def write_results(ciphers: Ciphers, command: Command, task: Task) -> None:
     for i in range(task.block_count):
         block = task_block_at(task.blocks, i)
         if block.output_bytes >= 0:
-            capsules.results_of(command)[block.position]["length"] = block.output_bytes
+            capsules.results_of(command)[block.position].length = block.output_bytes
             capsules.slots_of(command)[block.position] = DONE_PAIR
             ciphers.buffers += 1
 
 
 @kernel
-def _is_zero(descriptor: Any) -> bool:
+def _is_zero(descriptor: Descriptor) -> bool:
     return bool(descriptor.addr == 0 and descriptor.rkey == 0 and descriptor.length == 0)
 
 

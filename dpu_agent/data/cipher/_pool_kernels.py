@@ -14,7 +14,7 @@ from kvlane.kernels.jit import kernel
 from kvlane.kernels.native._eventfd_kernels import ring
 from kvlane.kernels.native.atomics import load_acquire, store_release
 from kvlane.kernels.native.rawmem import stack_words, words_at
-from kvlane.kernels.native.records import Address
+from kvlane.kernels.native.records import NULL, Address
 
 assert (BORROWER.names or ())[0] == "granted"
 
@@ -42,8 +42,8 @@ def _mark(pool: Pool, borrower: Borrower, first: int, units: int, is_taken: int)
 
 
 @kernel
-def _replace_waiting(pool: Pool, former: int, address: Address[Borrower]) -> None:
-    """Let the link that leads to ``former`` lead to ``address``; 0 is the end of the queue."""
+def _replace_waiting(pool: Pool, former: Address[Borrower], address: Address[Borrower]) -> None:
+    """Let the link that leads to ``former`` lead to ``address``; NULL is the end of the queue."""
     if pool.first_waiting == former:
         pool.first_waiting = address
         return
@@ -54,11 +54,11 @@ def _replace_waiting(pool: Pool, former: int, address: Address[Borrower]) -> Non
 
 
 @kernel
-def _grant(pool: Pool, awake: int) -> None:
+def _grant(pool: Pool, awake: Address[Borrower]) -> None:
     """Serve the queue, and wake all who get units but the borrower at ``awake``."""
     scratch = stack_words(1)
     address = pool.first_waiting
-    while address != 0:
+    while address != NULL:
         borrower = borrower_at(address, 0)
         units = borrower.wanted_units
         if borrower.held_units == 0 or pool.free_units - units >= pool.reserved_units:
@@ -69,7 +69,7 @@ def _grant(pool: Pool, awake: int) -> None:
             _replace_waiting(pool, address, borrower.next_waiting)
             store_release(address, first)
             if address != awake:
-                ring(borrower.wake_fd, np.int64(scratch.ctypes.data))
+                ring(borrower.wake_fd, Address(np.int64(scratch.ctypes.data)))
         address = borrower.next_waiting
 
 
@@ -82,15 +82,15 @@ def _change_request(pool: Pool, address: Address[Borrower], units: int) -> None:
         _replace_waiting(pool, address, borrower.next_waiting)
     borrower.granted = NO_UNIT
     borrower.wanted_units = units
-    borrower.next_waiting = 0
+    borrower.next_waiting = NULL
     if units > 0:
-        _replace_waiting(pool, 0, address)
+        _replace_waiting(pool, NULL, address)
     _grant(pool, address)
 
 
 @kernel
 def borrow(address: Address[Borrower], units: int) -> int:
-    """Return the first of so many units in a row for the BORROWER at an address.
+    """Return the first of so many units in a row for a borrower.
 
     After ``NO_UNIT`` the request waits, and the same call succeeds once the borrower is woken.
     A call for 0 units withdraws the request.
@@ -117,5 +117,5 @@ def give_back(address: Address[Borrower], first: int, units: int) -> None:
     pool = pool_at(borrower.pool, 0)
     enter(pool.gate)
     _mark(pool, borrower, first, units, 0)
-    _grant(pool, 0)
+    _grant(pool, NULL)
     leave(pool.gate)

@@ -6,6 +6,8 @@ compression, the cipher and the checksum.
 
 from __future__ import annotations
 
+from typing import Any
+
 from dpu_agent.data.cipher.cipher_state import TaskBlock
 from dpu_agent.data.cipher.frame_mark import MAGIC_HIGH, MAGIC_LOW
 from kvlane.codecs.steps import ALGORITHMS, TAG_BYTES
@@ -63,12 +65,12 @@ def added_bytes(recipe: int) -> int:
 
 
 @kernel
-def plain_length(frame: Address[int]) -> int:
+def plain_length(frame: Address[Any]) -> int:
     return int(words_at(frame, 3)[2] & 0xFFFFFFFF)
 
 
 @kernel
-def read_recipe(frame: Address[int], nbytes: int, key: Address[int]) -> int:
+def read_recipe(frame: Address[Any], nbytes: int, key: Address[int]) -> int:
     """Return a block's recipe; ``NO_RECIPE`` unless it is a lossless frame of the key there."""
     if nbytes < ORIGIN_AT:
         return NO_RECIPE
@@ -87,7 +89,7 @@ def read_recipe(frame: Address[int], nbytes: int, key: Address[int]) -> int:
 
 @kernel
 def write_header(block: TaskBlock) -> None:
-    """Write the bytes of a TASK_BLOCK's frame before ``ORIGIN_AT``."""
+    """Write the bytes of a block's frame before ``ORIGIN_AT``."""
     head, mark = words_at(block.frame, 4), words_at(block.key, 2)
     head[0], head[1] = mark[0] ^ MAGIC_LOW, mark[1] ^ MAGIC_HIGH
     head[2] = block.length | VERSION << 32 | (block.recipe & 0xFFFF) << 48

@@ -28,7 +28,7 @@ def call_ciphers(serving: Serving, request: int, index: int, row: int) -> int:
 
 @kernel
 def state_address(ciphers: Ciphers, index: int) -> Address[int]:
-    return int(ciphers.tasks + index * _TASK_BYTES)
+    return Address(ciphers.tasks + index * _TASK_BYTES)
 
 
 @kernel

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from enum import IntEnum, auto
+from typing import Any
 
 import numpy as np
 
+from dpu_agent.base._ticket_kernels import Gate
 from dpu_agent.data.cipher.key_state import Keyring
 from dpu_agent.data.cipher.pool_state import Borrower
 from kvlane.codecs.steps import KEY_BYTES, NONCE_BYTES
-from kvlane.kernels.native.rawmem import accessor, record_accessor
+from kvlane.kernels.native.rawmem import accessor
 from kvlane.kernels.native.records import Address, Function, dtype_of
 from kvlane.limits import MAX_AAD_BYTES, MAX_STEPS
 
@@ -58,7 +60,7 @@ class Ciphers:
     """One lane's tasks."""
 
     call: Address[Function]  # ``_cipher_kernels.CALL``
-    gate: Address[int]  # the lock that guards the queue, and the tasks that threads own
+    gate: Address[Gate]  # guards the queue, and the tasks that threads own
     queue: Address[int]  # ring of tasks
     queue_head: int
     queue_tail: int
@@ -67,15 +69,13 @@ class Ciphers:
     tasks: Address[Task]
     task_count: int
     busy_tasks: int
-    borrower: Address[Borrower]  # the tasks' BORROWER, whose units are workspaces
+    borrower: Address[Borrower]  # its units are workspaces
     lacks_workspace: int  # 1 = its request waits
     workspaces: Address[bytes]  # the first one
     lkey: int  # of the workspaces
     longest_bytes: int  # of a block
     algorithms: int  # one bit for each number of an algorithm that the threads have
-    offered: (
-        int  # for jobs: bit 2n for the algorithm with the number n, and the next for its undoing
-    )
+    offered: int  # for jobs: bit 2n for the algorithm number n, and the next for its undoing
     buffer_bytes: int  # the limit of a job's buffers and of the results between its steps
     has_waiting: int  # 1 = some connection may have commands in its ring
     last_index: int  # the connection and the tenant that had the last task
@@ -87,9 +87,6 @@ class Ciphers:
     buffers: int
 
 
-CIPHERS = dtype_of(Ciphers)
-
-
 class Task:
     """Some blocks of one command, which pass through one workspace."""
 
@@ -97,26 +94,25 @@ class Task:
     task_kind: int  # TaskKind
     workspace: Address[bytes]  # WORKSPACE_BYTES, which the task has unless it is FREE
     between: Address[bytes]  # the part that its blocks leave
-    blocks: Address[TaskBlock]  # TASK_BLOCKS TASK_BLOCK
+    blocks: Address[TaskBlock]  # TASK_BLOCKS of them
     block_count: int
     steps: Address[bytes]  # STEPS_BYTES with a copy of a job's steps
     steps_bytes: int  # in use
     connection: int
     row: int
-    keyring: Address[Keyring]  # as the connection's; 0 = this work needs no stored key
+    keyring: Address[Keyring]  # as the connection's; NULL = this work needs no stored key
     compares: int  # 1 = the host has sent checksums that are not compared yet
     is_cancelled: int
     has_failed: int  # 1 = the offload server must do the command again, and finds the cause
     spent_ns: int
 
 
-TASK = dtype_of(Task)
-
-
 class TaskBlock:
+    """One block of a task, or one pair of a job."""
+
     position: int  # in the command; for a job that of the target, which follows its source
     key: Address[int]
-    frame: Address[int]  # in the block's slot
+    frame: Address[Any]  # in the block's slot; a header of words, and then bytes
     recipe: int  # of that frame
     body_bytes: int  # in that frame
     plain: Address[bytes]  # in the workspace
@@ -126,6 +122,22 @@ class TaskBlock:
     checksum: int  # of the thread's input; then of its output, or MISMATCH
 
 
+class PackedStep:
+    """The fields of ``STEP``."""
+
+    algorithm: int
+    way: int
+    level: int
+    element_type: int
+    group: int
+    channels: int
+    key_bytes: int
+    nonce_bytes: int
+    aad_bytes: int
+
+
+CIPHERS = dtype_of(Ciphers)
+TASK = dtype_of(Task)
 TASK_BLOCK = dtype_of(TaskBlock)
 MISMATCH = -1
 
@@ -144,4 +156,4 @@ STEPS_BYTES = 1 + MAX_STEPS * (STEP_BYTES + max(KEY_BYTES.values()) + NONCE_BYTE
 ciphers_at = accessor(Ciphers)
 task_at = accessor(Task)
 task_block_at = accessor(TaskBlock)
-step_at = record_accessor(STEP)
+step_at = accessor(PackedStep, STEP)

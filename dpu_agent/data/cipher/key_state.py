@@ -38,4 +38,5 @@ class WorkingKey:
 KEYRING = dtype_of(Keyring)
 WORKING_KEY = dtype_of(WorkingKey)
 
+keyring_at = accessor(Keyring)
 key_at = accessor(WorkingKey)

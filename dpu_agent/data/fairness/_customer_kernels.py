@@ -2,27 +2,28 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
+from numpy.typing import NDArray
 
 from dpu_agent.cache._customer_kernels import customer_in, room_of
 from dpu_agent.cache._room_kernels import StoreArrays
 from dpu_agent.cache._slot_kernels import room_for
 from dpu_agent.cache._source_kernels import SHARE_MASK
 from dpu_agent.data import _capsule_kernels as capsules
+from dpu_agent.data.counting import Words
 from dpu_agent.data.fairness._isolation_kernels import isolate
 from dpu_agent.data.fairness.customers import ANY_TENANT, Table, entry_at, table_at
 from dpu_agent.data.state import Command, Connection
 from kvlane.customers import HALF_BITS, HALF_MASK, KEY_MAGIC, NO_CUSTOMER, SALT_BITS
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.rawmem import words_at
+from kvlane.kernels.native.records import NULL
 
 _NO_ROW = -1
 
 
 @kernel
-def rewrite(keys: Any, digest_low: int, digest_high: int, has_customers: int) -> None:
+def rewrite(keys: Words, digest_low: int, digest_high: int, has_customers: int) -> None:
     """Do as ``isolate``. With ``has_customers``, a key that has a customer keeps it."""
     for i in range(len(keys)):
         customer = customer_in(keys[i]) if has_customers else NO_CUSTOMER
@@ -45,10 +46,10 @@ def _row_of(table: Table, customer: int) -> int:
 
 
 @kernel
-def owner_of_key(connection: Connection, key: Any) -> int:
+def owner_of_key(connection: Connection, key: Words) -> int:
     """Return the session's owner, with the share that a new block of the key's customer gets."""
     owner, customer = np.int64(connection.owner), customer_in(key)
-    if connection.customers == 0 or customer == NO_CUSTOMER:
+    if connection.customers == NULL or customer == NO_CUSTOMER:
         return int(owner)
     table = table_at(connection.customers, 0)
     row = _row_of(table, customer)
@@ -61,9 +62,9 @@ def owner_of_key(connection: Connection, key: Any) -> int:
 
 
 @kernel
-def end_of_run(connection: Connection, keys: Any, first: int) -> int:
+def end_of_run(connection: Connection, keys: Words, first: int) -> int:
     """Return the end of the keys from ``first`` on that have the same owner."""
-    if connection.customers != 0:
+    if connection.customers != NULL:
         owner = owner_of_key(connection, keys[first])
         for i in range(first + 1, len(keys)):
             if owner_of_key(connection, keys[i]) != owner:
@@ -72,7 +73,7 @@ def end_of_run(connection: Connection, keys: Any, first: int) -> int:
 
 
 @kernel
-def has_foreign_customer(connection: Connection, keys: Any) -> bool:
+def has_foreign_customer(connection: Connection, keys: Words) -> bool:
     """Return whether a policy binds the session, and a key has a customer of another tenant."""
     for i in range(len(keys) if connection.tenant_bits != ANY_TENANT else 0):
         customer = customer_in(keys[i])
@@ -84,12 +85,12 @@ def has_foreign_customer(connection: Connection, keys: Any) -> bool:
 @kernel
 def has_quotas(connection: Connection) -> bool:
     """Return whether any customer of the agent has a limit of stored bytes."""
-    return bool(connection.customers != 0 and table_at(connection.customers, 0).sketch != 0)
+    return bool(connection.customers != NULL and table_at(connection.customers, 0).sketch != NULL)
 
 
 @kernel
 def exceeds_quota(
-    store: StoreArrays, connection: Connection, command: Command, is_new: Any
+    store: StoreArrays, connection: Connection, command: Command, is_new: NDArray[np.bool_]
 ) -> bool:
     """Return whether the new blocks of a STORE would take any customer above its limit."""
     table, keys = table_at(connection.customers, 0), capsules.keys_of(command)

@@ -7,9 +7,8 @@ meet, and nothing has to be secret. All bytes vary, because marks and events use
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
+from numpy.typing import NDArray
 
 from kvlane.kernels.jit import kernel
 from kvlane.limits import KEY_BYTES
@@ -20,18 +19,20 @@ _WIDE, _SECOND_HALF, _LENGTH = np.uint64(0xEE), np.uint64(0xDD), np.uint64(KEY_B
 
 
 @kernel
-def _add(a: Any, b: Any) -> Any:
+def _add(a: np.uint64, b: np.uint64) -> np.uint64:
     """Add modulo 2^64 without an overflow, of which numpy warns in interpreted runs."""
     return ((a & ~_TOP) + (b & ~_TOP)) ^ ((a ^ b) & _TOP)
 
 
 @kernel
-def _rotate(word: Any, bits: Any) -> Any:
+def _rotate(word: np.uint64, bits: np.uint64) -> np.uint64:
     return word << bits | word >> (np.uint64(64) - bits)
 
 
 @kernel
-def _two_rounds(a: Any, b: Any, c: Any, d: Any) -> tuple[Any, Any, Any, Any]:
+def _two_rounds(
+    a: np.uint64, b: np.uint64, c: np.uint64, d: np.uint64
+) -> tuple[np.uint64, np.uint64, np.uint64, np.uint64]:
     for _ in range(2):
         a, c = _add(a, b), _add(c, d)
         b, d = _rotate(b, np.uint64(13)) ^ a, _rotate(d, np.uint64(16)) ^ c
@@ -42,7 +43,7 @@ def _two_rounds(a: Any, b: Any, c: Any, d: Any) -> tuple[Any, Any, Any, Any]:
 
 
 @kernel
-def isolate(keys: Any, digest_low: int, digest_high: int) -> None:
+def isolate(keys: NDArray[np.int64], digest_low: int, digest_high: int) -> None:
     """Rewrite keys, which are signed words of shape (n, 4), in place."""
     low, high = np.uint64(np.int64(digest_low)), np.uint64(np.int64(digest_high))
     for key in keys:

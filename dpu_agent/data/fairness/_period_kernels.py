@@ -6,8 +6,7 @@ backups obey the limit without keeping a time for any block.
 
 from __future__ import annotations
 
-from typing import Any
-
+from dpu_agent.data.counting import Words
 from dpu_agent.data.state import Connection
 from kvlane.capsule import Opcode
 from kvlane.kernels.jit import kernel
@@ -20,7 +19,7 @@ _FACTOR, _PRIME = 0x1E3779B1, (1 << 31) - 1
 
 
 @kernel
-def bind_to_period(keys: Any, max_age_s: int, period: int) -> None:
+def bind_to_period(keys: Words, max_age_s: int, period: int) -> None:
     """Rewrite isolated keys in place. The marks of their tenant and their customer stay."""
     half = (period + 1) * max_age_s * _FACTOR % _PRIME  # another for each end, for 68 years
     mask = half << 32 | half
@@ -33,8 +32,8 @@ def bind_to_period(keys: Any, max_age_s: int, period: int) -> None:
 
 
 @kernel
-def bind_to_present(keys: Any, connection: Connection, opcode: int, clock: Address[int]) -> None:
-    """Bind a command's keys. ``clock`` is the address of the clock's scratch words."""
+def bind_to_present(keys: Words, connection: Connection, opcode: int, clock: Address[int]) -> None:
+    """Bind a command's keys. ``clock`` has the clock's scratch words."""
     is_bound = opcode == Opcode.STORE.value and connection.store_period != 0
     period = connection.store_period if is_bound else wall_s(clock) // connection.max_age_s
     bind_to_period(keys, connection.max_age_s, period)

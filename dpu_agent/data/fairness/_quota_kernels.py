@@ -6,14 +6,10 @@ come, however large it is; the commands after it wait for its cost.
 
 from __future__ import annotations
 
-from typing import Any
-
 from dpu_agent.base._ticket_kernels import enter, leave
 from dpu_agent.data.fairness.share_state import Quota
+from dpu_agent.data.state import Command
 from kvlane.kernels.jit import kernel
-from kvlane.kernels.native.rawmem import accessor
-
-quota_at = accessor(Quota)
 
 START, WAIT, REFUSE = range(3)
 BURST_NS = 10_000_000
@@ -49,7 +45,7 @@ def _judge(quota: Quota, arrived_at: int, offloads: bool, now: int) -> int:
 
 
 @kernel
-def ask(quota: Quota, command: Any, offloads: bool, has_room: bool, now: int) -> int:
+def ask(quota: Quota, command: Command, offloads: bool, has_room: bool, now: int) -> int:
     """Return START, WAIT or REFUSE. START charges ``asked_bytes``, and ``settle`` must follow."""
     enter(quota.gate)
     _bill_offload(quota, now)

@@ -18,6 +18,7 @@ from kvlane.capsule import CommandStatus, KeyStatus, Opcode
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.atomics import fetch_add, load_acquire
 from kvlane.kernels.native.rawmem import words_at
+from kvlane.kernels.native.records import NULL
 
 BAD_REGION = -1
 """The outcome of a command that was executed, but named memory outside its regions."""
@@ -80,7 +81,7 @@ def judge_customers(serving: Serving, connection: Connection, command: Command) 
 @kernel
 def ask_quota(serving: Serving, connection: Connection, command: Command, now: int) -> int:
     """Return START, WAIT or REFUSE for a command that is held back."""
-    if connection.quota == 0:  # the terms have changed
+    if connection.quota == NULL:  # the terms have changed
         return START
     quota = quota_at(connection.quota, 0)
     offloads = command.opcode == Opcode.OFFLOAD.value or connection.has_pipeline != 0
@@ -95,14 +96,14 @@ def settle_quota(command: Command, now: int) -> None:
     """Give back what an executed command took from its quota and did not use."""
     results, moved = capsules.results_of(command), 0
     for i in range(command.key_count):
-        if results[i]["status"] in _UNMOVED:
+        if results[i].status in _UNMOVED:
             continue
         if command.opcode == Opcode.RETRIEVE.value:
-            moved += np.int64(results[i]["length"])
+            moved += np.int64(results[i].length)
         else:
             moved += np.int64(capsules.descriptor_of(command, i).length)
     settle(quota_at(command.quota, 0), command.asked_bytes - moved, now)
-    command.quota = 0
+    command.quota = NULL
 
 
 @kernel
@@ -110,7 +111,7 @@ def _outcome_of(command: Command) -> int:
     if command.status == CommandStatus.OK.value and capsules.moves_payload(command.opcode):
         results = capsules.results_of(command)
         for i in range(len(results)):
-            if results[i]["status"] == KeyStatus.BAD_REGION.value:
+            if results[i].status == KeyStatus.BAD_REGION.value:
                 return BAD_REGION
     return int(command.status)
 

@@ -5,8 +5,6 @@ A chunk is charged after it is formed, so a deficit may be negative; later round
 
 from __future__ import annotations
 
-from typing import Any
-
 from dpu_agent.data.fairness.share_state import Turn, turn_at
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.records import Address
@@ -23,7 +21,7 @@ def _next_child(turns: Address[Turn], node: Turn) -> Turn:
 
 
 @kernel
-def next_turn(turns: Address[Turn]) -> tuple[Any, Any, Any]:
+def next_turn(turns: Address[Turn]) -> tuple[Turn, Turn, Turn]:
     """Return the class, tenant and session whose turn it is. Some class must be ready."""
     service = _next_child(turns, turn_at(turns, 0))
     tenant = _next_child(turns, service)

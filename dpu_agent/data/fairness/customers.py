@@ -9,7 +9,6 @@ that of ``ANYBODY``, so a busy one cannot fill the share in which the quiet ones
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -21,24 +20,20 @@ from dpu_agent.data.fairness.config import TenantQuota
 from kvlane.capsule import KeyArray
 from kvlane.customers import NO_CUSTOMER, customers_of, named_customer
 from kvlane.kernels.native.rawmem import accessor
-from kvlane.kernels.native.records import Address, dtype_of
+from kvlane.kernels.native.records import NULL, Address, dtype_of
 
 ANY_TENANT = -1
 """The ``tenant_bits`` of a session that no policy binds."""
 
 
 class Table:
-    """The addresses of the sorted ENTRY rows, of the sketch of rooms (or 0), of each share's
-    ``customer_share_bytes``, and of the count of refused commands."""
+    """The customers' terms, which all lanes share."""
 
-    entries: Address[Entry]
+    entries: Address[Entry]  # sorted by customer
     entry_count: int
-    sketch: Address[Any]
-    share_bytes: Address[int]
-    refused: Address[int]
-
-
-TABLE = dtype_of(Table)
+    sketch: Address[int]  # of the customers' rooms, or NULL
+    share_bytes: Address[int]  # each share's ``customer_share_bytes``
+    refused: Address[int]  # the count of refused commands
 
 
 class Entry:
@@ -49,6 +44,7 @@ class Entry:
     most: int
 
 
+TABLE = dtype_of(Table)
 ENTRY = dtype_of(Entry)
 table_at = accessor(Table)
 entry_at = accessor(Entry)
@@ -81,8 +77,9 @@ class CustomerTerms:
         sketch = rooms.address if rooms else 0
         row = self._entries.ctypes.data, len(self._entries), sketch, self._share_bytes.ctypes.data
         self._table = np.array([(*row, self.refused.ctypes.data)], TABLE)
-        self.address = int(self._table.ctypes.data) if self._customers or sketch else 0
-        """The address of the TABLE; 0 if no customer can have a share or a quota."""
+        is_used = self._customers or sketch
+        self.address: Address[Table] = Address(self._table.ctypes.data) if is_used else NULL
+        """NULL if no customer can have a share or a quota."""
 
     def set_limits(self, quotas: Mapping[str, TenantQuota]) -> None:
         """Take the entries' limits of stored bytes."""

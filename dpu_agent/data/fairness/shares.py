@@ -15,9 +15,10 @@ from dpu_agent.data.blocks import Blocks
 from dpu_agent.data.fairness.config import FairnessConfig, TenantQuota
 from dpu_agent.data.fairness.customers import CustomerTerms
 from dpu_agent.data.fairness.key_rules import KeyRules
-from dpu_agent.data.fairness.share_state import QUOTA, TURN
+from dpu_agent.data.fairness.share_state import QUOTA, TURN, Quota
 from dpu_agent.data.fairness.terms import SERVICE_CLASSES, SessionTerms
 from dpu_agent.data.state import CHUNK_BYTES
+from kvlane.kernels.native.records import NULL, Address
 
 _CLASS_QUANTA = (CHUNK_BYTES, CHUNK_BYTES // 4, CHUNK_BYTES // 16)
 _UNLIMITED = TenantQuota()
@@ -91,9 +92,9 @@ class Fairness:
         """Return the room of a tenant's blocks; 0 unless it has a limit of stored bytes."""
         return self._tallies.nbytes(tenant)
 
-    def quota_of(self, tenant: str) -> int:
-        """Return the address of a tenant's QUOTA, or 0 if it has no limit."""
-        return int(self._quotas[tenant].ctypes.data) if tenant in self._quotas else 0
+    def quota_of(self, tenant: str) -> Address[Quota]:
+        """Return a tenant's quota, or NULL if it has no limit."""
+        return Address(self._quotas[tenant].ctypes.data) if tenant in self._quotas else NULL
 
     def charge_offload(self, tenant: str, spent_ns: int) -> None:
         """Count the time that an offload thread has worked for a tenant."""
