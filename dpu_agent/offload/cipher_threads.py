@@ -20,6 +20,7 @@ from dpu_agent.data.cipher.cipher_state import (
     TASK,
     TASK_BLOCK,
     TASK_BLOCKS,
+    Ciphers,
 )
 from dpu_agent.data.cipher.key_state import WORKING_KEY
 from dpu_agent.data.cipher.offloaded import SPARE_WORKSPACES
@@ -30,6 +31,7 @@ from dpu_agent.offload.work import Means
 from dpu_agent.offload.workspace_pool import Borrower
 from kvlane.kernels import warm_ups
 from kvlane.kernels.jit.ahead import compile_sets, is_compiled
+from kvlane.kernels.native.records import Address
 
 _COUNTED = "decoded_blocks", "encoded_blocks", "plain_bytes", "encoded_bytes", "buffers"
 
@@ -66,7 +68,7 @@ class CipherThreads:
         libraries, count = Libraries(), threads + SPARE_WORKSPACES
         self._arrays: list[Any] = []
         self._record = record = np.zeros(1, CIPHERS)
-        self.address = int(record.ctypes.data)
+        self.address: Address[Ciphers] = Address(record.ctypes.data)
         self._states = np.zeros(threads, thread_state.THREAD)
         with ExitStack() as resources:
             states = [self._equip(libraries, at, resources) for at in range(threads)]
@@ -96,9 +98,9 @@ class CipherThreads:
         for thread in self._threads:
             thread.start()
 
-    def _keep(self, array: Any) -> int:
+    def _keep(self, array: Any) -> Address[Any]:
         self._arrays.append(array)
-        return int(array.ctypes.data)
+        return Address(array.ctypes.data)
 
     def _set_limits(self, means: Means, algorithms: list[str]) -> None:
         record, profile = self._record, means.accelerators
@@ -108,7 +110,9 @@ class CipherThreads:
         ways = [(name, undo) for name, undo in profile.bytes_per_s if name in algorithms]
         record["offered"] = sum(1 << 2 * recipes.NUMBERS[name] + undo for name, undo in ways)
 
-    def _equip(self, libraries: Libraries, number: int, resources: ExitStack) -> int:
+    def _equip(
+        self, libraries: Libraries, number: int, resources: ExitStack
+    ) -> Address[thread_state.Thread]:
         """Fill one thread's record, and return its address."""
         state = self._states[number : number + 1]
         state["ciphers"] = self.address
@@ -117,7 +121,7 @@ class CipherThreads:
         state["key"] = self._keep(np.zeros(1, WORKING_KEY))
         for field, value in libraries.fields_of_thread(resources).items():
             state[field] = value
-        return int(state.ctypes.data)
+        return Address(state.ctypes.data)
 
     def counts(self) -> dict[str, int]:
         """Return the counters of the finished tasks. Any thread may call."""

@@ -7,6 +7,7 @@ from typing import Any
 import numpy as np
 
 from dpu_agent.base._ticket_kernels import GATE_WORDS
+from dpu_agent.data.cipher import key_state
 from dpu_agent.data.cipher.key_state import KEYRING, WORKING_KEY
 from dpu_agent.offload._keyring_kernels import write_keyring
 from dpu_agent.offload.thread_state import PATH_BYTES
@@ -29,7 +30,7 @@ class Keyring:
         self._record = np.zeros(1, KEYRING)
         self._record["gate"], self._record["path"] = self._gate.ctypes.data, self._path.ctypes.data
         self._record["keys"], self._record["key_count"] = self._keys.ctypes.data, len(CIPHERS)
-        self.address = int(self._record.ctypes.data)
+        self.address: Address[key_state.Keyring] = Address(self._record.ctypes.data)
         self._rows: dict[tuple[bytes, int], int] = {}
         """The row of each opening key by its origin and its length, the oldest first."""
 

@@ -27,6 +27,7 @@ from dpu_agent.offload.pipelines import Pipeline
 from dpu_agent.offload.work import WORK_OF, Means, Work
 from kvlane.base.system.processors import keep_apart
 from kvlane.errors import KvlaneError
+from kvlane.kernels.native.records import NULL
 from kvlane.transport.verbs.enums import WrOpcode
 from kvlane.transport.verbs.protocols import Device
 from kvlane.transport.verbs.records import SEND_WR
@@ -139,7 +140,7 @@ class OffloadServer:
             return
         if self._ciphers is not None and self._suits_ciphers(work):
             cipher = work.pipeline.cipher
-            keyring = cipher.keyring.address if cipher else 0
+            keyring = cipher.keyring.address if cipher else NULL
             work.command.use_ciphers(self._ciphers.address, keyring, word_of(work.pipeline.recipe))
         for batch in batches:
             if batch.is_long in self._pools.opened:

@@ -23,7 +23,7 @@ class SlotBytes:
 
     def __init__(self, store: BlockStore, arena: Arena, lower: LaneTier | None = None) -> None:
         self._store, self._arena, self._lower = store, arena, lower
-        self._lengths = store.arrays.table["length"]
+        self._lengths = np.asarray(store.arrays.table)["length"]
         self._copy = None if self._arena.copier == SEEN else PROTOTYPE(self._arena.copier)
         self.on_deleted: Callable[[KeyArray], None] = lambda _keys: None
 
@@ -34,7 +34,8 @@ class SlotBytes:
 
     def is_published(self, slot: int) -> bool:
         """Return False for a pinned block that was deleted, whose key may have a new block."""
-        return bool(states(self._store.arrays.table[slot : slot + 1])[0] == SlotState.PUBLISHED)
+        table = np.asarray(self._store.arrays.table)
+        return bool(states(table[slot : slot + 1])[0] == SlotState.PUBLISHED)
 
     def length(self, slot: int) -> int:
         """Return the size of a slot's block."""

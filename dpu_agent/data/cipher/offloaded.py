@@ -9,7 +9,10 @@ from typing import Any, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
+from dpu_agent.data.cipher.cipher_state import Ciphers
+from dpu_agent.data.cipher.key_state import Keyring
 from kvlane.capsule import KeyArray
+from kvlane.kernels.native.records import Address
 from kvlane.limits import MAX_OFFLOAD_THREADS
 
 SPARE_WORKSPACES = 2
@@ -38,7 +41,7 @@ class OffloadedCommand:
     finish: Callable[[], None]
     """Gives the command the input MOVED."""
     tenant: str = ""
-    use_ciphers: Callable[[int, int, int], None] = lambda _ciphers, _keyring, _recipe: None
+    use_ciphers: Callable[[Address[Ciphers], Address[Keyring], int], None] = lambda *_: None
     """Gives the session's later commands to cipher threads; the arguments are those fields."""
 
 

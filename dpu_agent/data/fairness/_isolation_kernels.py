@@ -21,12 +21,14 @@ _WIDE, _SECOND_HALF, _LENGTH = np.uint64(0xEE), np.uint64(0xDD), np.uint64(KEY_B
 @kernel
 def _add(a: np.uint64, b: np.uint64) -> np.uint64:
     """Add modulo 2^64 without an overflow, of which numpy warns in interpreted runs."""
-    return ((a & ~_TOP) + (b & ~_TOP)) ^ ((a ^ b) & _TOP)
+    total: np.uint64 = ((a & ~_TOP) + (b & ~_TOP)) ^ ((a ^ b) & _TOP)
+    return total
 
 
 @kernel
 def _rotate(word: np.uint64, bits: np.uint64) -> np.uint64:
-    return word << bits | word >> (np.uint64(64) - bits)
+    rotated: np.uint64 = word << bits | word >> (np.uint64(64) - bits)
+    return rotated
 
 
 @kernel
