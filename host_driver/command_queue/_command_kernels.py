@@ -8,43 +8,43 @@ import numpy as np
 from numpy.typing import NDArray
 
 from host_driver.command_queue.records import JOB, Job
-from kvlane.capsule import DESCRIPTOR, HEADER_BYTES, TRACE_AT, TRACE_BYTES
-from kvlane.kernels._header_kernels import write_header
+from kvlane.capsule import HEADER_BYTES, TRACE_AT, TRACE_BYTES
+from kvlane.kernels._header_kernels import CommandHeader, Descriptor, descriptor_at, write_header
 from kvlane.kernels.jit import kernel
-from kvlane.kernels.native.rawmem import accessor, array_accessor, copy, record_accessor, words_at
-from kvlane.kernels.native.records import Address
+from kvlane.kernels.native.rawmem import accessor, array_accessor, copy, words_at
+from kvlane.kernels.native.records import NULL, Address
 from kvlane.limits import KEY_BYTES
 
-_descriptor_at = record_accessor(DESCRIPTOR)
+_Words = NDArray[np.int64]
 _sums_at = array_accessor(np.dtype(np.uint32))
 _job_at = accessor(Job)
 
 
 @kernel
-def _write_descriptors(out: Address[Any], job: Job, start: int, count: int) -> None:
+def _write_descriptors(out: Address[Descriptor], job: Job, start: int, count: int) -> None:
     addrs = words_at(job.addrs + 8 * start, count)
     rkeys = words_at(job.rkeys + 8 * start, count)
     lengths = words_at(job.lengths + 8 * start, count)
     for i in range(count):
-        descriptor = _descriptor_at(out, i)
+        descriptor = descriptor_at(out, i)
         descriptor.addr = addrs[i]
         descriptor.rkey = rkeys[i]
         descriptor.length = lengths[i]
         descriptor.checksum = 0
         descriptor.reserved = 0
-    if job.checksums != 0:
+    if job.checksums != NULL:
         sums = _sums_at(job.checksums + 4 * start, count)
         for i in range(count):
-            _descriptor_at(out, i).checksum = sums[i]
-    if job.tokens != 0:
+            descriptor_at(out, i).checksum = sums[i]
+    if job.tokens != NULL:
         tokens = _sums_at(job.tokens + 4 * start, count)
         for i in range(count):
-            _descriptor_at(out, i).reserved = tokens[i]
+            descriptor_at(out, i).reserved = tokens[i]
 
 
 @kernel
 def write_command(
-    out: Address[int], job_address: Address[Job], span: int, command_id: int, session: int
+    out: Address[CommandHeader], job_address: Address[Job], span: int, command_id: int, session: int
 ) -> int:
     """Write a span's capsule at ``out``, and return its length."""
     job = _job_at(job_address, 0)
@@ -52,12 +52,12 @@ def write_command(
     start = int(bounds[0])
     count = int(bounds[1]) - start
     described = 0
-    if job.addrs != 0:
+    if job.addrs != NULL:
         described = count
         _write_descriptors(out + HEADER_BYTES + count * KEY_BYTES, job, start, count)
     kind = job.opcode, job.command_flags, job.part_offset
     length = write_header(out, kind, command_id, session, count, described)
-    if job.trace_ids != 0:
+    if job.trace_ids != NULL:
         copy(out + TRACE_AT, job.trace_ids, TRACE_BYTES)
     copy(out + HEADER_BYTES, job.keys + start * KEY_BYTES, count * KEY_BYTES)
     return length
@@ -67,8 +67,8 @@ JOB_WORDS = int(JOB.itemsize) // 8
 
 
 @kernel
-def _address_or_0(array: Any) -> Address[int]:
-    return int(array.ctypes.data) if len(array) else 0
+def _address_or_0(array: NDArray[np.int64 | np.uint32]) -> Address[Any]:
+    return Address(array.ctypes.data) if len(array) else NULL
 
 
 @kernel
@@ -76,22 +76,22 @@ def describe_job(
     words: NDArray[np.int64],
     kind: tuple[int, int, int],
     keys: Address[bytes],
-    results: Address[int],
+    results: Address[Any],
     spans: NDArray[np.int64],
-    moves: tuple[Any, ...],
+    moves: tuple[_Words, _Words, _Words, NDArray[np.uint32], NDArray[np.uint32]],
 ) -> Address[Job]:
     """Fill ``words`` as a JOB record, and return its address.
 
     ``kind`` is (opcode, command flags, part offset); ``moves`` has the fields of ``jobs.Moves``.
     """
     words[:] = 0
-    address = int(words.ctypes.data)
+    address: Address[Job] = Address(words.ctypes.data)
     job = _job_at(address, 0)
     job.opcode, job.command_flags, job.part_offset = kind
     job.keys, job.results = keys, results
     job.addrs, job.rkeys = _address_or_0(moves[0]), _address_or_0(moves[1])
     job.lengths, job.checksums = _address_or_0(moves[2]), _address_or_0(moves[3])
     job.tokens = _address_or_0(moves[4])
-    job.spans = spans.ctypes.data
+    job.spans = Address(spans.ctypes.data)
     job.span_count = job.open_spans = len(spans)
     return address

@@ -19,7 +19,7 @@ from kvlane.kernels.native._clock_kernels import monotonic_ns
 from kvlane.kernels.native._scheduling_kernels import wait_a_turn
 from kvlane.kernels.native.atomics import load_acquire
 from kvlane.kernels.native.rawmem import accessor, copy, words_at
-from kvlane.kernels.native.records import Address
+from kvlane.kernels.native.records import NULL, Address
 from kvlane.limits import MAX_CAPSULE_BYTES
 from kvlane.transport.verbs import _call_kernels as verbs
 from kvlane.transport.verbs.calls import FAULT, NEEDS_PYTHON, PostResult, VerbCalls
@@ -52,7 +52,7 @@ def enqueue(queue_address: Address[Queue], job_address: Address[Job]) -> None:
         return
     job.linked = 1
     queue = queue_at(queue_address, 0)
-    if queue.waiting_head == 0:
+    if queue.waiting_head == NULL:
         queue.waiting_head = job_address
     else:
         job_at(queue.waiting_tail, 0).next_job = job_address
@@ -60,24 +60,24 @@ def enqueue(queue_address: Address[Queue], job_address: Address[Job]) -> None:
 
 
 @kernel
-def withdraw(queue_address: Address[Queue], job_address: int) -> None:
+def withdraw(queue_address: Address[Queue], job_address: Address[Job]) -> None:
     """Remove a job from the waiting list, if it is there."""
     queue = queue_at(queue_address, 0)
-    before = 0
-    here = int(queue.waiting_head)
-    while here != 0 and here != job_address:
+    before: Address[Job] = NULL
+    here = queue.waiting_head
+    while here != NULL and here != job_address:
         before = here
-        here = int(job_at(here, 0).next_job)
-    if here == 0:
+        here = job_at(here, 0).next_job
+    if here == NULL:
         return
     after = job_at(here, 0).next_job
-    if before == 0:
+    if before == NULL:
         queue.waiting_head = after
     else:
         job_at(before, 0).next_job = after
     if queue.waiting_tail == here:
         queue.waiting_tail = before
-    job_at(here, 0).next_job = 0
+    job_at(here, 0).next_job = NULL
 
 
 @kernel
@@ -90,8 +90,8 @@ def forget_finished(queue_address: Address[Queue]) -> None:
 @kernel
 def _finish(queue: Queue, job_address: Address[Job]) -> None:
     """Append a job to the finished list."""
-    job_at(job_address, 0).next_job = 0
-    if queue.finished_head == 0:
+    job_at(job_address, 0).next_job = NULL
+    if queue.finished_head == NULL:
         queue.finished_head = job_address
     else:
         job_at(queue.finished_tail, 0).next_job = job_address
@@ -102,7 +102,7 @@ def _finish(queue: Queue, job_address: Address[Job]) -> None:
 def _retire(queue: Queue, index: int) -> None:
     """Free a credit whose response has come and whose SEND has completed."""
     credit = credit_at(queue.credits, index)
-    if credit.job == 0 and credit.sent != 0:
+    if credit.job == NULL and credit.sent != 0:
         words_at(queue.free, queue.depth)[queue.free_count] = index
         queue.free_count += 1
         queue.in_flight -= 1
@@ -131,8 +131,8 @@ def _take_response(queue: Queue, buffer: int, length: int) -> int:
         return failure
     index = credit_answered(data)
     credit = credit_at(queue.credits, index)
-    address = int(credit.job)
-    credit.job = 0
+    address = credit.job
+    credit.job = NULL
     job = job_at(address, 0)
     job.open_spans -= 1
     if job.open_spans == 0:
@@ -181,7 +181,7 @@ def _take_completions(queue_address: Address[Queue], calls: VerbCalls) -> int:
 @kernel
 def _send_next(queue: Queue, position: int) -> int:
     """Write the next waiting command, put its SEND at ``position``, and return its length."""
-    address = int(queue.waiting_head)
+    address = queue.waiting_head
     job = job_at(address, 0)
     queue.free_count -= 1
     index = int(words_at(queue.free, queue.depth)[queue.free_count])
@@ -201,7 +201,7 @@ def _send_next(queue: Queue, position: int) -> int:
     job.next_span += 1
     if job.next_span == job.span_count:
         queue.waiting_head = job.next_job
-        job.next_job = 0
+        job.next_job = NULL
     return int(length)
 
 
@@ -209,7 +209,7 @@ def _send_next(queue: Queue, position: int) -> int:
 def _send_burst(queue: Queue, calls: VerbCalls) -> int:
     """Send one burst, so that the agent starts while more are written; return its size."""
     count, nbytes = 0, 0
-    while queue.waiting_head != 0 and queue.free_count > 0 and nbytes < _BURST_BYTES:
+    while queue.waiting_head != NULL and queue.free_count > 0 and nbytes < _BURST_BYTES:
         nbytes += _send_next(queue, count)
         count += 1
     if count and verbs.post_send(calls, queue.qp, queue.outgoing, count) != _POSTED:
@@ -285,7 +285,7 @@ def run_until(
         worked += _pump(queue_address, calls)
         if queue.failure != _NONE:
             return _FAILED
-        if queue.finished_head != 0:
+        if queue.finished_head != NULL:
             return _DONE
         now = monotonic_ns(queue.clock)
         if load_acquire(queue.interrupt) != 0 or verbs.is_wanted(calls) or now >= leave_at:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from host_driver.command_queue.records import (
     CREDIT_BITS,
     Credit,
@@ -12,12 +10,10 @@ from host_driver.command_queue.records import (
     Queue,
 )
 from kvlane.capsule import HEADER_BYTES, KEY_RESULT, KeyStatus, Opcode
-from kvlane.kernels._header_kernels import is_malformed_response, response_at
+from kvlane.kernels._header_kernels import ResponseHeader, is_malformed_response, response_at
 from kvlane.kernels.jit import kernel
-from kvlane.kernels.native.rawmem import accessor, bytes_at, copy, record_accessor, words_at
-from kvlane.kernels.native.records import Address
-
-_RESULT = KEY_RESULT[["status", "length", "checksum"]]
+from kvlane.kernels.native.rawmem import accessor, bytes_at, copy, words_at
+from kvlane.kernels.native.records import NULL, Address
 
 _RESULT_BYTES = int(KEY_RESULT.itemsize)
 _STORE, _MATCH = int(Opcode.STORE), int(Opcode.MATCH)
@@ -30,10 +26,19 @@ _NOT_IN_FLIGHT, _OTHER_OPCODE = int(Failure.NOT_IN_FLIGHT), int(Failure.OTHER_OP
 _WRONG_COUNT, _OVERMATCHED = int(Failure.WRONG_COUNT), int(Failure.OVERMATCHED)
 _UNKNOWN_KEY_STATUS, _TOO_LONG = int(Failure.UNKNOWN_KEY_STATUS), int(Failure.TOO_LONG)
 
+
+class KeyResult:
+    """The fields of ``KEY_RESULT`` that the driver's kernels use."""
+
+    status: int
+    length: int
+    checksum: int
+
+
 job_at = accessor(Job)
 credit_at = accessor(Credit)
 queue_at = accessor(Queue)
-result_at = record_accessor(_RESULT)
+result_at = accessor(KeyResult, KEY_RESULT)
 
 
 @kernel
@@ -43,7 +48,7 @@ def _credit_of(queue: Queue, command_id: int) -> int:
     if index >= queue.depth:
         return -1
     credit = credit_at(queue.credits, index)
-    if credit.job == 0 or credit.command_id != command_id:
+    if credit.job == NULL or credit.command_id != command_id:
         return -1
     return int(index)
 
@@ -59,7 +64,7 @@ def _check_statuses(queue: Queue, body: Address[bytes], count: int) -> int:
 
 
 @kernel
-def _check_results(queue: Queue, job: Job, start: int, body: Address[Any], count: int) -> int:
+def _check_results(queue: Queue, job: Job, start: int, body: Address[KeyResult], count: int) -> int:
     lengths = words_at(job.lengths + 8 * start, count)
     for i in range(count):
         result = result_at(body, i)
@@ -74,7 +79,7 @@ def _check_results(queue: Queue, job: Job, start: int, body: Address[Any], count
 
 
 @kernel
-def _absorb(queue: Queue, job: Job, span: int, data: Address[Any]) -> int:
+def _absorb(queue: Queue, job: Job, span: int, data: Address[ResponseHeader]) -> int:
     """Check and copy the results of an executed command, and return a ``Failure``."""
     header = response_at(data, 0)
     bounds = words_at(job.spans + 16 * span, 2)
@@ -93,7 +98,7 @@ def _absorb(queue: Queue, job: Job, span: int, data: Address[Any]) -> int:
     if int(header.key_count) != count:
         queue.fault_wanted = count
         return _WRONG_COUNT
-    if job.addrs == 0:
+    if job.addrs == NULL:
         failure = _check_statuses(queue, body, count)
         if failure == _NONE:
             copy(job.results + start, body, count)
@@ -105,7 +110,7 @@ def _absorb(queue: Queue, job: Job, span: int, data: Address[Any]) -> int:
 
 
 @kernel
-def response_failure(queue: Queue, data: Address[Any], length: int) -> int:
+def response_failure(queue: Queue, data: Address[ResponseHeader], length: int) -> int:
     """Check that ``data`` answers a command in flight, and return a ``Failure``."""
     if is_malformed_response(data, length):
         return _MALFORMED
@@ -127,7 +132,7 @@ def response_failure(queue: Queue, data: Address[Any], length: int) -> int:
 
 
 @kernel
-def absorb_response(queue: Queue, data: Address[Any]) -> int:
+def absorb_response(queue: Queue, data: Address[ResponseHeader]) -> int:
     """Record a checked response in its job, and return a ``Failure``."""
     header = response_at(data, 0)
     credit = credit_at(queue.credits, int(header.command_id) & _CREDIT_MASK)
@@ -140,6 +145,6 @@ def absorb_response(queue: Queue, data: Address[Any]) -> int:
 
 
 @kernel
-def credit_answered(data: Address[Any]) -> int:
+def credit_answered(data: Address[ResponseHeader]) -> int:
     """The credit that the response at ``data`` names."""
     return int(response_at(data, 0).command_id) & _CREDIT_MASK

@@ -2,28 +2,27 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
+from numpy.typing import NDArray
 
 from host_driver.command_queue._queue_kernels import enqueue, forget_finished, run_until, send_one
 from host_driver.command_queue._response_kernels import job_at, queue_at, result_at
-from host_driver.command_queue.records import MOST_PIECES, SINGLE, Job, Left
+from host_driver.command_queue.records import MOST_PIECES, Job, Left, Single
 from host_driver.regions._placement_kernels import NOWHERE, Words, region_of
 from kvlane.capsule import KeyStatus, Opcode
 from kvlane.kernels.jit import kernel
-from kvlane.kernels.native.rawmem import bytes_at, copy, record_accessor, words_at
-from kvlane.kernels.native.records import Address
+from kvlane.kernels.native.rawmem import accessor, bytes_at, copy, words_at
+from kvlane.kernels.native.records import NULL, Address
 from kvlane.limits import MAX_BLOCK_BYTES
 
-_single_at = record_accessor(SINGLE)
+_single_at = accessor(Single)
 _LINE_MASK = 63
 _SLOW_BYTES = 1 << 20
 """An OFFLOAD of so many bytes outlasts any spinning, which would only cost the host its time."""
 
 
 @kernel
-def _fits(single: Any, opcode: int, length: int) -> bool:
+def _fits(single: Single, opcode: int, length: int) -> bool:
     """True for a buffer length that the namespace allows."""
     if opcode == Opcode.STORE.value and single.block_bytes != 0:
         return bool(length == single.block_bytes)
@@ -31,7 +30,7 @@ def _fits(single: Any, opcode: int, length: int) -> bool:
 
 
 @kernel
-def _place(single: Any, job: Job, count: int, regions: Words, staging_bytes: int) -> bool:
+def _place(single: Single, job: Job, count: int, regions: Words, staging_bytes: int) -> bool:
     """Give each block an address and a remote key, in its region or in staging."""
     buffers, lengths = words_at(single.buffers, count), words_at(job.lengths, count)
     addrs, rkeys = words_at(job.addrs, count), words_at(job.rkeys, count)
@@ -52,7 +51,7 @@ def _place(single: Any, job: Job, count: int, regions: Words, staging_bytes: int
 
 
 @kernel
-def _cut(single: Any, job: Job, most: int) -> None:
+def _cut(single: Single, job: Job, most: int) -> None:
     """Cut a STORE into commands with about equally many staged bytes."""
     count = single.key_count
     pieces = min(single.staged_bytes // single.piece_bytes, most, MOST_PIECES)
@@ -67,7 +66,7 @@ def _cut(single: Any, job: Job, most: int) -> None:
 
 
 @kernel
-def _fill(single: Any, job: Job, span: int) -> None:
+def _fill(single: Single, job: Job, span: int) -> None:
     """Copy the blocks of one command of a STORE to staging."""
     count, bounds = single.key_count, words_at(job.spans + 16 * span, 2)
     buffers, addrs = words_at(single.buffers, count), words_at(job.addrs, count)
@@ -77,7 +76,7 @@ def _fill(single: Any, job: Job, span: int) -> None:
 
 
 @kernel
-def _place_pairs(single: Any, job: Job, count: int, regions: Words) -> bool:
+def _place_pairs(single: Single, job: Job, count: int, regions: Words) -> bool:
     """Give the sources and targets of an OFFLOAD their remote keys; none may need staging."""
     addrs, lengths = words_at(single.buffers, count), words_at(job.lengths, count)
     job.addrs, rkeys = single.buffers, words_at(job.rkeys, count)
@@ -96,16 +95,22 @@ def _place_pairs(single: Any, job: Job, count: int, regions: Words) -> bool:
 
 @kernel
 def prepare(
-    address: Address[Job], opcode: int, count: int, rows: Any, regions: Words, may_stage: bool
+    address: Address[Single],
+    opcode: int,
+    count: int,
+    rows: NDArray[np.uint8],
+    regions: Words,
+    may_stage: bool,
 ) -> bool:
     """Fill a SINGLE record whose keys are in place; False if the call needs the general path.
 
     ``rows`` are the blocks, or empty if Python has listed them. ``regions`` is
     ``Registrations.snapshot``. Only ``call_directly`` may stage, since it makes the copies.
     """
-    single, job = _single_at(address, 0), job_at(address, 0)
+    single, job = _single_at(address, 0), job_at(Address(address), 0)
     job.opcode, single.key_count = opcode, count
-    job.next_span = job.refusal = job.linked = job.next_job = job.addrs = single.staged_bytes = 0
+    job.next_span = job.refusal = job.linked = single.staged_bytes = 0
+    job.next_job = job.addrs = NULL
     job.span_count = job.open_spans = 1
     words_at(job.spans, 2)[1] = count
     if opcode == Opcode.MATCH.value:
@@ -124,9 +129,9 @@ def prepare(
 
 
 @kernel
-def deliver(address: Address[Job]) -> None:
+def deliver(address: Address[Single]) -> None:
     """Copy the retrieved blocks that lie in staging to the caller's buffers."""
-    single, job = _single_at(address, 0), job_at(address, 0)
+    single, job = _single_at(address, 0), job_at(Address(address), 0)
     if single.staged_bytes == 0 or job.opcode != Opcode.RETRIEVE.value:
         return
     count = single.key_count
@@ -138,12 +143,14 @@ def deliver(address: Address[Job]) -> None:
 
 
 @kernel
-def call_directly(address: Address[Job], opcode: int, count: int, rows: Any, regions: Words) -> int:
+def call_directly(
+    address: Address[Single], opcode: int, count: int, rows: NDArray[np.uint8], regions: Words
+) -> int:
     """Prepare, send and await one call, and return a ``Left``.
 
     Any result but DONE and DECLINED leaves the job in the queue, with ``queue.direct`` set.
     """
-    single, job = _single_at(address, 0), job_at(address, 0)
+    single, job = _single_at(address, 0), job_at(Address(address), 0)
     queue = queue_at(single.queue, 0)
     # With no other job, all of staging is free.
     is_busy = queue.in_flight | queue.waiting_head | queue.finished_head | queue.closed
@@ -154,7 +161,7 @@ def call_directly(address: Address[Job], opcode: int, count: int, rows: Any, reg
             _cut(single, job, queue.free_count)
         _fill(single, job, np.int64(0))
     queue.direct = 1
-    enqueue(single.queue, address)
+    enqueue(single.queue, Address(address))
     for span in range(1, job.span_count):  # the agent reads one piece while the next is copied
         send_one(single.queue)
         _fill(single, job, span)

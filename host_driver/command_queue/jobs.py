@@ -12,6 +12,7 @@ from host_driver.command_queue._command_kernels import JOB_WORDS, describe_job
 from host_driver.command_queue.records import JOB
 from host_driver.regions._placement_kernels import address_of
 from kvlane.capsule import CommandFlags, KeyArray, Opcode
+from kvlane.kernels.native.records import Address
 from kvlane.limits import MAX_KEYS_PER_CAPSULE
 
 _FIELDS = JOB.names or ()
@@ -48,7 +49,7 @@ class JobKeys(NamedTuple):
     """A KEY_RESULT or a status byte for each key; for MATCH, a word for each span."""
 
     @property
-    def results_address(self) -> int:
+    def results_address(self) -> Address[Any]:
         """The address of ``results``."""
         results = self.results
         return address_of(results if results.dtype.fields is None else results.view(np.uint8))

@@ -20,13 +20,22 @@ from host_driver.command_queue._single_kernels import call_directly
 from host_driver.command_queue.faults import AgentIdentity, QueueFault, error_of
 from host_driver.command_queue.interrupts import INTERRUPTED, deferring
 from host_driver.command_queue.jobs import Job
-from host_driver.command_queue.records import CREDIT, FREE_CREDIT, QUEUE, Failure, Left
+from host_driver.command_queue.records import (
+    CREDIT,
+    FREE_CREDIT,
+    QUEUE,
+    Failure,
+    Left,
+    Queue,
+    Single,
+)
 from host_driver.command_queue.rings import CapsuleRing
 from host_driver.command_queue.single_job import SingleJob, SingleOperation
 from host_driver.operations.base import Operation, same_error
 from kvlane.errors import DeadlineError, KvlaneError, TransferError, VerbsError
 from kvlane.kernels.jit import JIT_ENABLED
 from kvlane.kernels.native._clock_kernels import SCRATCH_WORDS
+from kvlane.kernels.native.records import Address
 from kvlane.transport.verbs.device_lock import DeviceLock
 from kvlane.transport.verbs.enums import QpState
 from kvlane.transport.verbs.health import WatchedDevice
@@ -97,7 +106,7 @@ class CommandQueue:
         self._queue = self._record[0]
         self._words = memoryview(self._record.view(np.int64))
         """The same record: reading its fields by name is slow."""
-        self.address = int(self._record.ctypes.data)
+        self.address: Address[Queue] = Address(self._record.ctypes.data)
         self._fill(completion_queue, depth)
         receive_ring.post_recv(queue_pair, range(len(receive_ring)))
 
@@ -154,11 +163,11 @@ class CommandQueue:
         if self._words[_DIRECT]:
             return Left.DECLINED
         self._direct, lock = job, self._direct_lock
-        arguments = job.address, opcode, count, rows, regions
+        arguments = job.single_address, opcode, count, rows, regions
         left = None if lock is None else lock.call_if_free(call_directly, arguments)
         return deferring(self._call_holding, arguments) if left is None else left
 
-    def _call_holding(self, arguments: tuple[int, int, int, Any, Any]) -> int:
+    def _call_holding(self, arguments: tuple[Address[Single], int, int, Any, Any]) -> int:
         with self._device.hold():
             return call_directly(*arguments)
 

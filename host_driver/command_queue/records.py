@@ -9,10 +9,11 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import Any
 
-from kvlane.kernels.native.rawmem import int_record
+import numpy as np
+
 from kvlane.kernels.native.records import Address, dtype_of
 from kvlane.limits import MAX_QUEUE_DEPTH
-from kvlane.transport.verbs.records import Wc
+from kvlane.transport.verbs.records import RecvWr, SendWr, Wc
 
 
 class Job:
@@ -21,49 +22,54 @@ class Job:
     opcode: int
     command_flags: int  # not "flags", which numpy arrays have already
     part_offset: int  # the start of each part of a RETRIEVE with PART; a STORE's patience
-    keys: Address[bytes]  # the keys
-    addrs: Address[int]  # the blocks' addresses; 0 for opcodes that move no blocks
+    keys: Address[bytes]
+    addrs: Address[int]  # the blocks' addresses; NULL for opcodes that move no blocks
     rkeys: Address[int]  # the blocks' remote keys
     lengths: Address[int]  # the blocks' lengths
-    checksums: Address[int]  # 32-bit checksums, or 0
-    tokens: Address[int]  # the blocks' 32-bit positions plus 1, or 0
-    results: Address[int]  # JobKeys.results
+    checksums: Address[np.uint32]  # or NULL
+    tokens: Address[np.uint32]  # the blocks' positions plus 1, or NULL
+    results: Address[Any]  # JobKeys.results
     spans: Address[int]  # JobKeys.spans
     span_count: int
     next_span: int  # first span that is not sent
     open_spans: int  # number of unanswered spans
     refusal: int  # the first CommandStatus that is not OK
-    trace_ids: Address[bytes]  # the header's TRACE_BYTES, or 0
+    trace_ids: Address[bytes]  # the header's TRACE_BYTES, or NULL
     linked: int  # 1 once it has been given to a queue
     next_job: Address[Job]  # the next job in the same list
 
 
 JOB = dtype_of(Job)
 
-SINGLE = int_record(
-    *(JOB.names or ()),
-    "key_count",
-    "buffers",  # address of the addresses of the caller's buffers
-    "named_addrs",  # the value of ``addrs`` for a job that moves blocks
-    "staged_bytes",  # used from the start of staging
-    "staging",
-    "staging_rkey",
-    "staging_bytes",
-    "piece_bytes",  # the least staged bytes of a piece of a STORE; 0 = a STORE stays whole
-    "block_bytes",  # the namespace's, or 0
-    "first_source",  # for an OFFLOAD over two arrays: this and the next five describe their rows
-    "source_step",
-    "source_bytes",  # 0 = Python has listed the buffers
-    "first_target",
-    "target_step",
-    "target_bytes",
-    "long_stay_ns",  # replaces stay_ns for a large OFFLOAD
-    "queue",  # this and the next three are the arguments of run_until
-    "spin_ns",
-    "stay_ns",
-    "wake_fd",
-)
-"""A reusable JOB with the keys of one capsule, and all that a direct call needs."""
+
+class Single(Job):
+    """A reusable job with the keys of one capsule, and all that a direct call needs."""
+
+    key_count: int
+    buffers: Address[int]  # the addresses of the caller's buffers
+    named_addrs: Address[int]  # the value of ``addrs`` for a job that moves blocks
+    staged_bytes: int  # used from the start of staging
+    staging: Address[bytes]
+    staging_rkey: int
+    staging_bytes: int
+    piece_bytes: int  # the least staged bytes of a piece of a STORE; 0 = a STORE stays whole
+    block_bytes: int  # the namespace's, or 0
+    # The rows of an OFFLOAD over two arrays
+    first_source: Address[bytes]
+    source_step: int
+    source_bytes: int  # 0 = Python has listed the buffers
+    first_target: Address[bytes]
+    target_step: int
+    target_bytes: int
+    long_stay_ns: int  # replaces stay_ns for a large OFFLOAD
+    # The arguments of run_until
+    queue: Address[Queue]
+    spin_ns: int
+    stay_ns: int
+    wake_fd: int
+
+
+SINGLE = dtype_of(Single)
 
 MOST_PIECES = 8
 """The commands of a direct STORE, which overlap its copies with its transfers."""
@@ -73,7 +79,7 @@ class Credit:
     """A credit, with its send buffer."""
 
     command_id: int  # or FREE_CREDIT
-    job: Address[Job]  # ; 0 once the response has come, and in a free credit
+    job: Address[Job]  # NULL once the response has come, and in a free credit
     span: int
     sent: int  # 1 once the SEND has completed
 
@@ -91,15 +97,15 @@ class Queue:
     boot_high: int
     depth: int
     receive_depth: int
-    send_memory: Address[Any]  # from here on
-    receive_memory: Address[Any]
-    sends: Address[bytes]  # a prepared SEND_WR for each credit
-    receives: Address[bytes]  # RECV_WR, one a buffer
-    outgoing: Address[Any]  # SEND_WR to post at once
-    incoming: Address[bytes]  # RECV_WR to post at once
+    send_memory: Address[bytes]  # a capsule for each credit
+    receive_memory: Address[bytes]
+    sends: Address[SendWr]  # a prepared one for each credit
+    receives: Address[RecvWr]  # one for each buffer
+    outgoing: Address[SendWr]  # to post at once
+    incoming: Address[RecvWr]  # to post at once
     completions: Address[Wc]
     credits: Address[Credit]
-    free: Address[int]  # words: the free credits, a stack
+    free: Address[int]  # the free credits, a stack
     interrupt: Address[int]  # a word that other threads set to 1 to end run_until
     clock: Address[int]  # words for the clock
     verbs: Address[int]  # words of the device's ``VerbCalls``

@@ -10,13 +10,14 @@ import numpy as np
 
 from host_driver.command_queue._single_kernels import deliver
 from host_driver.command_queue.jobs import Job
-from host_driver.command_queue.records import MOST_PIECES, SINGLE
+from host_driver.command_queue.records import MOST_PIECES, SINGLE, Single
 from host_driver.operations.base import Operation, TimedKeys
 from host_driver.operations.buffers import BlockList
 from host_driver.regions._placement_kernels import address_of
 from host_driver.regions.staging import Staging
 from host_driver.results import RetrieveResult, StoreResult
 from kvlane.capsule import KEY_RESULT, KeyStatus, Opcode
+from kvlane.kernels.native.records import Address
 from kvlane.limits import KEY_BYTES, MAX_KEYS_PER_CAPSULE
 
 # Plain integers, because Python and numba both take longer over an enum.
@@ -35,7 +36,8 @@ class SingleJob(Job):
         """``constants`` has the record's fields that are the same for a whole session."""
         self._record = np.zeros(len(_AT), np.int64)
         self.words = self._record.data
-        self.address = int(self._record.ctypes.data)
+        self.address = Address(self._record.ctypes.data)
+        self.single_address: Address[Single] = Address(self.address)
         self.staging = staging
         self.keys = np.empty((MAX_KEYS_PER_CAPSULE, KEY_BYTES), np.uint8)
         self.key_bytes = self.keys.reshape(-1).data
@@ -132,7 +134,7 @@ class SingleOperation(Operation[Any]):
 
     def _settle(self, job: Job) -> None:
         if job.staged_addr is not None:
-            deliver(job.address)
+            deliver(self.job.single_address)
 
     def _release(self, job: Job) -> None:
         self.job.set_patience(0)

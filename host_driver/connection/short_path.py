@@ -96,7 +96,7 @@ class ShortPath:
             return True
         if left != _DECLINED:
             return deferring(poller.finish_direct, job, left)
-        if poller.has_room() and prepare(job.address, opcode, count, rows, regions, False):
+        if poller.has_room() and prepare(job.single_address, opcode, count, rows, regions, False):
             poller.run(operation := SingleOperation(job))
             return operation
         return False
@@ -125,10 +125,12 @@ class ShortPath:
         self, opcode: int, keys: Keys, blocks: Blocks = NO_BLOCKS
     ) -> SingleOperation | None:
         """Prepare a call for the poller's thread; ``result_of`` follows its end."""
-        job, rows = self._load(opcode, keys, blocks) if self._poller.has_room() else (None, None)
+        job, rows = (
+            self._load(opcode, keys, blocks) if self._poller.has_room() else (None, NO_BLOCKS)
+        )
         if job is None:
             return None
-        if prepare(job.address, opcode, len(keys), rows, self._memory.snapshot, False):
+        if prepare(job.single_address, opcode, len(keys), rows, self._memory.snapshot, False):
             return SingleOperation(job)
         self._decline(job)
         return None

@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.rawmem import record_accessor
+from kvlane.kernels.native.records import Address
 from kvlane.limits import MAX_BLOCK_BYTES
 
 Words = NDArray[np.int64]
@@ -93,6 +94,6 @@ def list_arrays(ids: Words, lengths: Words, least_bytes: int, flags: int) -> int
 
 
 @kernel
-def address_of(array: Any) -> int:
+def address_of(array: NDArray[Any]) -> Address[Any]:
     """Return the first element's address, ten times faster than numpy. Keep the array alive."""
-    return int(array.ctypes.data)
+    return Address(array.ctypes.data)

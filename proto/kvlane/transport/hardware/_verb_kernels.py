@@ -7,7 +7,6 @@ handle, the direction and a serial number. A failed completion reveals none of t
 from __future__ import annotations
 
 from ctypes import sizeof
-from typing import Any
 
 import numpy as np
 
@@ -16,8 +15,8 @@ from kvlane.kernels.native._eventfd_kernels import ring, silence
 from kvlane.kernels.native._sleep_kernels import has_failed, poll_descriptors, watch
 from kvlane.kernels.native.atomics import full_fence, load_acquire
 from kvlane.kernels.native.calls import call, exported
-from kvlane.kernels.native.rawmem import keep, record_accessor, stack_words, words_at
-from kvlane.kernels.native.records import Address, Function
+from kvlane.kernels.native.rawmem import accessor, keep, stack_words, words_at
+from kvlane.kernels.native.records import NULL, Address, Function
 from kvlane.limits import MAX_DEVICE_QUEUES, MAX_PORT_REGIONS
 from kvlane.transport.hardware.records import (
     COMPLETION_BYTES,
@@ -25,6 +24,10 @@ from kvlane.transport.hardware.records import (
     RECEIVES,
     REQUEST_BYTES,
     SENDS,
+    CCompletion,
+    CElement,
+    CRequest,
+    CSend,
     DataFault,
     Device,
     Queue,
@@ -35,8 +38,8 @@ from kvlane.transport.hardware.records import (
 )
 from kvlane.transport.verbs.calls import FAULT, PostResult
 from kvlane.transport.verbs.enums import SendFlags, WcFlags, WrOpcode
-from kvlane.transport.verbs.records import RECV_WR, SEND_WR, WC
-from kvlane.transport.verbs.structs import IbvRecvWr, IbvSendWr, IbvSge, IbvWc, record_type
+from kvlane.transport.verbs.records import RecvWr, SendWr, Wc
+from kvlane.transport.verbs.structs import IbvRecvWr, IbvSendWr, IbvSge, IbvWc, layout_of
 
 _LOW = 0xFFFFFFFF
 _SIGN = 0x80000000
@@ -50,11 +53,11 @@ _LAST_OPCODE = int(WrOpcode.RDMA_READ)
 _INLINE, _WITH_IMM = int(SendFlags.INLINE), int(WcFlags.WITH_IMM)
 _POSTED, _QUEUE_FULL = int(PostResult.POSTED), int(PostResult.QUEUE_FULL)
 
-_send_at, _receive_at, _wc_at = map(record_accessor, (SEND_WR, RECV_WR, WC))
-_c_send_at = record_accessor(record_type(IbvSendWr))
-_c_receive_at = record_accessor(record_type(IbvRecvWr))
-_c_element_at = record_accessor(record_type(IbvSge))
-_c_wc_at = record_accessor(record_type(IbvWc))
+_send_at, _receive_at, _wc_at = accessor(SendWr), accessor(RecvWr), accessor(Wc)
+_c_send_at = accessor(CSend, layout_of(IbvSendWr))
+_c_receive_at = accessor(CRequest, layout_of(IbvRecvWr))
+_c_element_at = accessor(CElement, layout_of(IbvSge))
+_c_wc_at = accessor(CCompletion, layout_of(IbvWc))
 
 
 @kernel
@@ -78,12 +81,13 @@ def _fail(device: Device, fault: int, value: int, handle: int) -> int:
 
 @kernel
 def _record_of(device: Device, handle: int, is_cq: bool) -> Address[Queue]:
-    """Return the address of an open queue's record, or 0."""
-    address = int(words_at(device.queues, MAX_DEVICE_QUEUES)[handle & (MAX_DEVICE_QUEUES - 1)])
-    if address == 0:
-        return 0
+    """Return the address of an open queue's record, or NULL."""
+    addresses = words_at(device.queues, MAX_DEVICE_QUEUES)
+    address: Address[Queue] = Address(addresses[handle & (MAX_DEVICE_QUEUES - 1)])
+    if address == NULL:
+        return NULL
     queue = queue_at(address, 0)
-    return address if queue.handle == handle and (queue.channel != 0) == is_cq else 0
+    return address if queue.handle == handle and (queue.channel != NULL) == is_cq else NULL
 
 
 # Posting
@@ -93,7 +97,7 @@ def _record_of(device: Device, handle: int, is_cq: bool) -> Address[Queue]:
 def _admit(device: Device, handle: int, direction: int, count: int) -> int:
     """Return ``_POSTED`` if a queue pair can take ``count`` requests, or else the post's result."""
     address = _record_of(device, handle, False)
-    if address == 0:
+    if address == NULL:
         return _fail(device, DataFault.QP_CLOSED.value, 0, handle)
     qp = queue_at(address, 0)
     if qp.refusal != 0:
@@ -114,7 +118,7 @@ def _ticket(qp: Queue, direction: int, index: int, wr_id: int) -> int:
 
 
 @kernel
-def _device_key(device: Device, lkey: int, addr: int) -> int:
+def _device_key(device: Device, lkey: int, addr: Address[bytes]) -> int:
     """Return the device's key for an address in a region. The device refuses 0 and wrong ones."""
     if lkey >> 32 == 0:
         return lkey
@@ -129,11 +133,11 @@ def _device_key(device: Device, lkey: int, addr: int) -> int:
 
 @kernel
 def _link(
-    at: Address[Any], is_last: bool, local_addr: Address[bytes], length: int, lkey: int
+    at: Address[CRequest], is_last: bool, local_addr: Address[bytes], length: int, lkey: int
 ) -> None:
     """Give the C request at ``at`` its successor and its one element."""
     request = _c_receive_at(at, 0)  # a send request begins with the same members
-    request.next = 0 if is_last else at + REQUEST_BYTES
+    request.next = NULL if is_last else at + REQUEST_BYTES
     request.sg_list, request.num_sge = at + _ELEMENT_AT, 1
     element = _c_element_at(at + _ELEMENT_AT, 0)
     element.addr, element.length, element.lkey = local_addr, length, lkey & _LOW
@@ -156,19 +160,19 @@ def _hand_over(device: Device, qp: Queue, direction: int, count: int) -> int:
 
 
 @kernel
-def _check_send(device: Device, send: Any, handle: int) -> int:
+def _check_send(device: Device, send: SendWr, handle: int) -> int:
     if send.opcode < 0 or send.opcode > _LAST_OPCODE:
         return _fail(device, DataFault.BAD_OPCODE.value, send.opcode, handle)
     if send.length < 0 or send.length > device.max_message_bytes:
         return _fail(device, DataFault.BAD_LENGTH.value, send.length, handle)
     if send.send_flags & _INLINE:
         return _fail(device, DataFault.INLINE.value, 0, handle)
-    if send.sum_addr != 0:
+    if send.sum_addr != NULL:
         return _fail(device, DataFault.SUMS.value, 0, handle)
     return _POSTED
 
 
-def _post_send(context: Address[Device], handle: int, requests: int, count: int) -> int:
+def _post_send(context: Address[Device], handle: int, requests: Address[SendWr], count: int) -> int:
     device = device_at(context, 0)
     result = _admit(device, handle, SENDS, count)
     if result != _POSTED:
@@ -189,7 +193,7 @@ def _post_send(context: Address[Device], handle: int, requests: int, count: int)
     return _hand_over(device, qp, SENDS, count)
 
 
-def _post_recv(context: Address[Device], handle: int, requests: int, count: int) -> int:
+def _post_recv(context: Address[Device], handle: int, requests: Address[RecvWr], count: int) -> int:
     device = device_at(context, 0)
     result = _admit(device, handle, RECEIVES, count)
     if result != _POSTED:
@@ -210,12 +214,12 @@ def _post_recv(context: Address[Device], handle: int, requests: int, count: int)
 
 
 @kernel
-def _deliver(device: Device, theirs: Any, ours: Any) -> int:
+def _deliver(device: Device, theirs: CCompletion, ours: Wc) -> int:
     """Retire a request and the unsignaled ones before it, and fill ``ours``. Return 1, or 0 for
     the completion of a closed queue pair."""
     ticket = theirs.wr_id
     address = _record_of(device, ticket >> _HANDLE_SHIFT, False)
-    if address == 0:
+    if address == NULL:
         return 0
     work = ring_at(queue_at(address, 0).rings, ticket >> _SERIAL_BITS & 1)
     serial = work.retired + ((ticket - work.retired) & _SERIAL_MASK)
@@ -229,16 +233,16 @@ def _deliver(device: Device, theirs: Any, ours: Any) -> int:
     return 1
 
 
-def _poll_cq(context: Address[Device], handle: int, out: int, capacity: int) -> int:
+def _poll_cq(context: Address[Device], handle: int, out: Address[Wc], capacity: int) -> int:
     device = device_at(context, 0)
     address = _record_of(device, handle, True)
-    if address == 0:
+    if address == NULL:
         return _fail(device, DataFault.CQ_CLOSED.value, 0, handle)
     cq, count = queue_at(address, 0), 0
     if cq.is_lost != 0:
         cq.is_lost = 0
         return _fail(device, DataFault.LOST.value, 0, handle)
-    if cq.pointer == 0:
+    if cq.pointer == NULL:
         return 0
     if cq.has_peeked != 0 and capacity > 0:
         cq.has_peeked = 0
@@ -326,7 +330,7 @@ def _sleep(context: Address[Device], timeout_ns: int, wake_fd: int, _patient: in
     return 0
 
 
-def _progress(_context: int, _now: int, _third: int, _fourth: int) -> int:
+def _progress(_context: Address[Device], _now: int, _third: int, _fourth: int) -> int:
     return 0
 
 

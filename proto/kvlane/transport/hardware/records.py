@@ -8,10 +8,53 @@ from typing import Any
 
 from kvlane.kernels.native.rawmem import accessor
 from kvlane.kernels.native.records import Address, Function, dtype_of
-from kvlane.transport.verbs.structs import IbvSendWr, IbvSge, IbvWc
+from kvlane.transport.verbs.structs import IbvCompChannel, IbvSendWr, IbvSge, IbvWc
+
+
+class CElement:
+    """The fields of ``IbvSge``."""
+
+    addr: Address[bytes]
+    length: int
+    lkey: int
+
+
+class CRequest:
+    """The fields of ``IbvRecvWr``, with which ``IbvSendWr`` begins too."""
+
+    wr_id: int
+    next: Address[CRequest]
+    sg_list: Address[CElement]
+    num_sge: int
+
+
+class CSend:
+    """The fields of ``IbvSendWr`` that a send fills by itself."""
+
+    wr_id: int
+    opcode: int
+    send_flags: int
+    imm_data: int
+    remote_addr: int  # in the peer's memory
+    rkey: int
+
+
+class CCompletion:
+    """The fields of ``IbvWc`` that kernels read."""
+
+    wr_id: int
+    status: int
+    opcode: int
+    byte_len: int
+    imm_data: int
+    qp_num: int
+    src_qp: int
+    wc_flags: int
 
 
 class Device:
+    """The state that a device's queues share."""
+
     # functions of the provider and of libibverbs
     poll_cq: Address[Function]
     req_notify_cq: Address[Function]
@@ -20,13 +63,13 @@ class Device:
     get_cq_event: Address[Function]
     ack_cq_events: Address[Function]
     # queues
-    queues: Address[int]  # MAX_DEVICE_QUEUES addresses of QUEUE records; 0 = free
+    queues: Address[int]  # MAX_DEVICE_QUEUES addresses of a ``Queue``; NULL = free
     watched: Address[int]  # the addresses of the open completion queues' records
     watched_count: int
     descriptors: Address[int]  # watched_count + 2 ``struct pollfd``
     requests: Address[Any]  # REQUEST_BYTES for each entry of the deepest queue
-    completions: Address[Any]  # POLL_BATCH ``struct ibv_wc``
-    regions: Address[Region]  # the port's MAX_PORT_REGIONS REGION records
+    completions: Address[CCompletion]  # POLL_BATCH of them
+    regions: Address[Region]  # the port's MAX_PORT_REGIONS
     max_message_bytes: int
     is_closed: int
     # threads
@@ -45,17 +88,19 @@ DEVICE = dtype_of(Device)
 
 
 class Queue:
+    """A completion queue or a queue pair."""
+
     handle: int
-    pointer: int  # to the ``ibv_cq`` or ``ibv_qp``; 0 while the port is not open
+    pointer: Address[Any]  # to the ``ibv_cq`` or ``ibv_qp``; NULL while the port is not open
     # completion queues
     is_lost: int  # 1 = its queue pairs have ended with the device, which the next poll reports
-    channel: int  # 0 in a queue pair's record
+    channel: Address[IbvCompChannel]  # NULL in a queue pair's record
     fd: int
     is_armed: int
-    peeked: Address[Any]  # one ``struct ibv_wc``, which was taken before a sleep
+    peeked: Address[CCompletion]  # one that was taken before a sleep
     has_peeked: int
     # queue pairs
-    rings: Address[Ring]  # the RING of sends and the RING of receives
+    rings: Address[Ring]  # that of sends, and that of receives
     is_connected: int
     refusal: int  # the errno with which the device has refused a batch; 0 if none
 
@@ -64,8 +109,8 @@ QUEUE = dtype_of(Queue)
 
 
 class Ring:
-    """The outstanding requests of one direction. Hardware rounds depths up and reports an overflow in
-    the middle of a batch, so they are counted here."""
+    """The outstanding requests of one direction. Hardware rounds depths up and reports an overflow
+    in the middle of a batch, so they are counted here."""
 
     depth: int
     mask: int  # one less than the number of wr_ids, which is a power of two
@@ -81,7 +126,7 @@ class Region:
     """Registered memory. Its own lkey stays when the device's keys change with a reset."""
 
     lkey: int  # as requests have it: a generation above 32 bits, and the row below; 0 = free
-    addr: int
+    addr: Address[bytes]
     piece_bytes: int  # the distance between the starts of two pieces
     last_piece: int
     keys: Address[int]  # the device's lkey of each piece

@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
 
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native._crc_shift_kernels import appended
 from kvlane.kernels.native.rawmem import array_accessor, copy, crc32
+from kvlane.kernels.native.records import NULL, Address
 from kvlane.limits import MAX_TCP_FRAME_BYTES, MAX_TCP_READS
 from kvlane.transport.tcp._outgoing_kernels import allows, fail
 from kvlane.transport.tcp.records import (
     HEADER_BYTES,
     MAX_MESSAGE_BYTES,
     SUMMED_BYTES,
+    Device,
     FrameKind,
     Header,
     QueuePair,
@@ -45,19 +45,19 @@ def _takes_receive(kind: int) -> bool:
 
 
 @kernel
-def _refuse_frame(device: Any, qp: QueuePair) -> None:
+def _refuse_frame(device: Device, qp: QueuePair) -> None:
     device.tcp_frame_errors += 1
     fail(qp, WcStatus.BAD_RESP_ERR.value, WcStatus.REM_INV_REQ_ERR.value)
 
 
 @kernel
-def _refuse_sum(device: Any, qp: QueuePair) -> None:
+def _refuse_sum(device: Device, qp: QueuePair) -> None:
     device.tcp_checksum_errors += 1
     fail(qp, WcStatus.BAD_RESP_ERR.value, WcStatus.BAD_RESP_ERR.value)
 
 
 @kernel
-def _complete_acked(device: Any, qp: QueuePair) -> None:
+def _complete_acked(device: Device, qp: QueuePair) -> None:
     """Complete the acknowledged requests up to the first READ, which needs its response."""
     while qp.done < qp.acked:
         if send_at(qp.sends, qp.done % qp.send_depth).opcode == FrameKind.READ.value:
@@ -67,20 +67,20 @@ def _complete_acked(device: Any, qp: QueuePair) -> None:
 
 
 @kernel
-def _begin_access(device: Any, qp: QueuePair, header: Header) -> None:
+def _begin_access(device: Device, qp: QueuePair, header: Header) -> None:
     is_read = header.kind == FrameKind.READ.value
     access = _REMOTE_READ if is_read else _REMOTE_WRITE
     if not allows(device, header.key, header.address, header.length, access):
         device.tcp_remote_access_errors += 1
         fail(qp, WcStatus.LOC_ACCESS_ERR.value, WcStatus.REM_ACCESS_ERR.value)
     elif not is_read:
-        qp.target = header.address
+        qp.target = Address(header.address)
         qp.target_key = header.key
     elif qp.reads_tail - qp.reads_head == MAX_TCP_READS:
         _refuse_frame(device, qp)
     else:
         read = range_at(qp.reads, qp.reads_tail % MAX_TCP_READS)
-        read.address = header.address
+        read.address = Address(header.address)
         read.length = header.length
         read.key = header.key
         read.access = access
@@ -89,7 +89,7 @@ def _begin_access(device: Any, qp: QueuePair, header: Header) -> None:
 
 
 @kernel
-def _begin_send(device: Any, qp: QueuePair, header: Header) -> None:
+def _begin_send(device: Device, qp: QueuePair, header: Header) -> None:
     receive = receive_at(qp.receives, qp.receives_done % qp.receive_depth)
     if header.length > receive.length - qp.message_bytes:
         fail(qp, WcStatus.LOC_LEN_ERR.value, WcStatus.REM_INV_REQ_ERR.value)
@@ -100,7 +100,7 @@ def _begin_send(device: Any, qp: QueuePair, header: Header) -> None:
 
 
 @kernel
-def _begin_response(device: Any, qp: QueuePair, header: Header) -> None:
+def _begin_response(device: Device, qp: QueuePair, header: Header) -> None:
     read = send_at(qp.sends, qp.done % qp.send_depth)
     if qp.done == qp.acked or header.length != read.length - qp.read_bytes:
         _refuse_frame(device, qp)
@@ -108,13 +108,13 @@ def _begin_response(device: Any, qp: QueuePair, header: Header) -> None:
         fail(qp, WcStatus.LOC_PROT_ERR.value, 0)
     qp.target = read.local_addr + qp.read_bytes
     qp.target_key = read.lkey
-    qp.is_summed |= read.sum_addr != 0
+    qp.is_summed |= read.sum_addr != NULL
 
 
 @kernel
-def _end_response(device: Any, qp: QueuePair, nbytes: int) -> None:
+def _end_response(device: Device, qp: QueuePair, nbytes: int) -> None:
     read = send_at(qp.sends, qp.done % qp.send_depth)
-    if read.sum_addr != 0:
+    if read.sum_addr != NULL:
         sums = _sums_at(read.sum_addr, 1)
         sums[0] = appended(int(sums[0]), qp.payload_sum, nbytes)
     qp.read_bytes += nbytes
@@ -142,10 +142,10 @@ def _end_request(qp: QueuePair, header: Header) -> None:
 
 
 @kernel
-def _end_frame(device: Any, qp: QueuePair) -> None:
+def _end_frame(device: Device, qp: QueuePair) -> None:
     header = header_at(qp.header, 0)
     nbytes = min(header.length, MAX_TCP_FRAME_BYTES)
-    if qp.tls == 0 and qp.payload_sum != header.payload_sum:
+    if qp.tls == NULL and qp.payload_sum != header.payload_sum:
         _refuse_sum(device, qp)
     elif header.kind == FrameKind.READ_RESPONSE.value:
         _end_response(device, qp, nbytes)
@@ -174,7 +174,7 @@ def _is_well_formed(qp: QueuePair, header: Header) -> bool:
 
 
 @kernel
-def begin_frame(device: Any, qp: QueuePair) -> bool:
+def begin_frame(device: Device, qp: QueuePair) -> bool:
     """Act on a complete header. Return False if its message must wait for a receive."""
     header = header_at(qp.next_header, 0)
     if crc32(0, qp.next_header, SUMMED_BYTES) != header.header_sum:
@@ -191,7 +191,7 @@ def begin_frame(device: Any, qp: QueuePair) -> bool:
     qp.filled_bytes = 0
     qp.left_bytes = min(header.length, MAX_TCP_FRAME_BYTES)
     qp.payload_sum = 0
-    qp.is_summed = qp.tls == 0
+    qp.is_summed = qp.tls == NULL
     if header.kind == FrameKind.NAK.value:
         fail(qp, header.immediate, 0)
     elif header.kind == FrameKind.READ_RESPONSE.value:
@@ -206,7 +206,7 @@ def begin_frame(device: Any, qp: QueuePair) -> bool:
 
 
 @kernel
-def note_received(device: Any, qp: QueuePair, nbytes: int) -> None:
+def note_received(device: Device, qp: QueuePair, nbytes: int) -> None:
     """Take bytes that have come to ``target``, and after the payload's end to ``next_header``."""
     device.tcp_rx_bytes += nbytes
     payload_bytes = min(nbytes, qp.left_bytes)

@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.rawmem import crc32, words_at
-from kvlane.kernels.native.records import Address
+from kvlane.kernels.native.records import NULL, Address
 from kvlane.limits import MAX_TCP_FRAME_BYTES, MAX_TCP_READS, MAX_TCP_REGIONS
 from kvlane.transport.tcp.records import (
     BATCH_PARTS,
     HEADER_BYTES,
     SUMMED_BYTES,
+    Device,
     FrameKind,
     Header,
     QueuePair,
@@ -28,12 +27,12 @@ _FENCE = int(SendFlags.FENCE)
 
 
 @kernel
-def is_registered(device: Any, key: int) -> bool:
+def is_registered(device: Device, key: int) -> bool:
     return bool(key != 0 and range_at(device.regions, key & (MAX_TCP_REGIONS - 1)).key == key)
 
 
 @kernel
-def allows(device: Any, key: int, address: int, length: int, access: int) -> bool:
+def allows(device: Device, key: int, address: int, length: int, access: int) -> bool:
     """Whether a range lies in a region with this access. An empty one needs no region."""
     if length == 0:
         return True
@@ -44,7 +43,7 @@ def allows(device: Any, key: int, address: int, length: int, access: int) -> boo
 
 
 @kernel
-def _add_part(qp: QueuePair, address: int, length: int, key: int) -> None:
+def _add_part(qp: QueuePair, address: Address[bytes], length: int, key: int) -> None:
     part = part_at(qp.parts, qp.part_count)
     part.address = address
     part.length = length
@@ -69,7 +68,7 @@ def _add_frame(qp: QueuePair, source: Address[bytes], nbytes: int, key: int) -> 
     """Add the new header and its payload to the batch. TLS has its own check of payload."""
     address = qp.headers + qp.part_count * HEADER_BYTES
     header = header_at(address, 0)
-    if nbytes > 0 and qp.tls == 0:
+    if nbytes > 0 and qp.tls == NULL:
         header.payload_sum = crc32(0, source, nbytes)
     header.header_sum = crc32(0, address, SUMMED_BYTES)
     _add_part(qp, address, HEADER_BYTES, 0)
@@ -98,11 +97,11 @@ def fail(qp: QueuePair, status: int, peer_status: int) -> None:
     _clear_batch(qp)
     if may_tell:
         _new_header(qp, FrameKind.NAK.value).immediate = peer_status
-        _add_frame(qp, 0, 0, 0)
+        _add_frame(qp, NULL, 0, 0)
 
 
 @kernel
-def _frame_response(device: Any, qp: QueuePair) -> None:
+def _frame_response(device: Device, qp: QueuePair) -> None:
     read = range_at(qp.reads, qp.reads_head % MAX_TCP_READS)
     if not allows(device, read.key, read.address, read.length, read.access):
         fail(qp, WcStatus.LOC_ACCESS_ERR.value, WcStatus.REM_ACCESS_ERR.value)
@@ -127,7 +126,7 @@ def _may_frame_request(qp: QueuePair) -> bool:
 
 
 @kernel
-def _frame_request(device: Any, qp: QueuePair) -> None:
+def _frame_request(device: Device, qp: QueuePair) -> None:
     request = send_at(qp.sends, qp.framed % qp.send_depth)
     if not allows(device, request.lkey, request.local_addr, request.length, 0):
         fail(qp, WcStatus.LOC_PROT_ERR.value, 0)
@@ -149,7 +148,7 @@ def _frame_request(device: Any, qp: QueuePair) -> None:
 
 
 @kernel
-def form_batch(device: Any, qp: QueuePair) -> None:
+def form_batch(device: Device, qp: QueuePair) -> None:
     """Fill an empty batch. Requests go first, so that a host's commands overtake its blocks."""
     while (
         qp.state == QpState.RTS.value
@@ -162,14 +161,14 @@ def form_batch(device: Any, qp: QueuePair) -> None:
             _frame_response(device, qp)
         elif qp.owes_ack:
             _new_header(qp, FrameKind.ACK.value)
-            _add_frame(qp, 0, 0, 0)
+            _add_frame(qp, NULL, 0, 0)
         else:
             return
         qp.framed_at = device.now
 
 
 @kernel
-def check_batch(device: Any, qp: QueuePair) -> None:
+def check_batch(device: Device, qp: QueuePair) -> None:
     """Fail a queue pair if a region was closed while its bytes waited for the socket."""
     keys = words_at(qp.part_keys, BATCH_PARTS)
     for index in range(qp.next_part, qp.part_count):
@@ -179,7 +178,7 @@ def check_batch(device: Any, qp: QueuePair) -> None:
 
 
 @kernel
-def note_sent(device: Any, qp: QueuePair, nbytes: int) -> None:
+def note_sent(device: Device, qp: QueuePair, nbytes: int) -> None:
     """Remove the bytes that the connection has taken from the batch."""
     device.tcp_tx_bytes += nbytes
     if qp.batch_bytes > 0:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import socket
-from typing import Any
 
 import numpy as np
 from numba import types
@@ -12,7 +11,7 @@ from numba import types
 from kvlane.kernels.jit import external, kernel, shared_kernel
 from kvlane.kernels.native.calls import call
 from kvlane.kernels.native.rawmem import bytes_at, words_at
-from kvlane.kernels.native.records import Address, Function
+from kvlane.kernels.native.records import NULL, Address, Function
 from kvlane.limits import MAX_TCP_FRAME_BYTES
 from kvlane.transport.tcp._incoming_kernels import begin_frame, has_header, note_received
 from kvlane.transport.tcp._outgoing_kernels import (
@@ -22,7 +21,7 @@ from kvlane.transport.tcp._outgoing_kernels import (
     is_registered,
     note_sent,
 )
-from kvlane.transport.tcp.records import HEADER_BYTES, Part, Phase, QueuePair, part_at
+from kvlane.transport.tcp.records import HEADER_BYTES, Device, Part, Phase, QueuePair, part_at
 from kvlane.transport.verbs.enums import QpState, WcStatus
 
 _MESSAGE_WORDS = 7
@@ -53,7 +52,7 @@ def _end_connection(qp: QueuePair) -> None:
 
 
 @kernel
-def _transfer(device: Any, qp: QueuePair, parts: Address[Part], count: int, sends: bool) -> int:
+def _transfer(device: Device, qp: QueuePair, parts: Address[Part], count: int, sends: bool) -> int:
     """Send or receive once; return the number of bytes."""
     message = words_at(device.scratch, _MESSAGE_WORDS)
     for index in range(_MESSAGE_WORDS):
@@ -63,7 +62,7 @@ def _transfer(device: Any, qp: QueuePair, parts: Address[Part], count: int, send
     wanted = 0
     for index in range(count):
         wanted += part_at(parts, index).length
-    error = bytes_at(_errno_address(), 1)
+    error = bytes_at(Address(_errno_address()), 1)
     if sends:
         nbytes = _sendmsg(np.int32(qp.fd), device.scratch, np.int32(_FLAGS))
         qp.is_writable = nbytes == wanted
@@ -86,7 +85,7 @@ def _call_c(function: Address[Function], first: int, second: int, third: int) ->
 
 @kernel
 def _call_tls(
-    device: Any, qp: QueuePair, function: Address[Function], address: int, length: int
+    device: Device, qp: QueuePair, function: Address[Function], address: Address[bytes], length: int
 ) -> int:
     """Call a function of a TLS connection; return 0 if it must wait or has failed."""
     result = _call_c(function, qp.tls, address, length)
@@ -102,7 +101,7 @@ def _call_tls(
 
 
 @kernel
-def _move_ciphertext(device: Any, qp: QueuePair, sends: bool) -> bool:
+def _move_ciphertext(device: Device, qp: QueuePair, sends: bool) -> bool:
     """Move bytes once between OpenSSL's buffer and the socket; return whether there were any."""
     part = device.scratch + _PARTS_AT
     length = _call_c(device.BIO_nread0 if sends else device.BIO_nwrite0, qp.ciphertext, part, 0)
@@ -116,17 +115,17 @@ def _move_ciphertext(device: Any, qp: QueuePair, sends: bool) -> bool:
 
 
 @kernel
-def shake_hands(device: Any, qp: QueuePair) -> bool:
+def shake_hands(device: Device, qp: QueuePair) -> bool:
     """Take the next step of the TLS handshake; return whether there was one."""
     worked = qp.is_readable != 0 and _move_ciphertext(device, qp, False)
-    if _call_tls(device, qp, device.SSL_do_handshake, 0, 0) and qp.phase != Phase.ENDED.value:
+    if _call_tls(device, qp, device.SSL_do_handshake, NULL, 0) and qp.phase != Phase.ENDED.value:
         qp.phase = Phase.OPEN.value
         qp.is_readable = 1
     return _move_ciphertext(device, qp, True) or worked
 
 
 @kernel
-def _send_encrypted(device: Any, qp: QueuePair) -> bool:
+def _send_encrypted(device: Device, qp: QueuePair) -> bool:
     while qp.part_count > 0:
         part = part_at(qp.parts, qp.next_part)
         nbytes = _call_tls(device, qp, device.SSL_write, part.address, part.length)
@@ -136,7 +135,7 @@ def _send_encrypted(device: Any, qp: QueuePair) -> bool:
         qp.keyed_bytes += nbytes
         if qp.keyed_bytes >= _BYTES_A_KEY:
             qp.keyed_bytes = 0
-            _call_tls(device, qp, device.SSL_key_update, 0, 0)
+            _call_tls(device, qp, device.SSL_key_update, NULL, 0)
     worked = False
     while qp.is_writable and _move_ciphertext(device, qp, True):
         worked = True
@@ -144,7 +143,7 @@ def _send_encrypted(device: Any, qp: QueuePair) -> bool:
 
 
 @kernel
-def _receive_encrypted(device: Any, qp: QueuePair) -> int:
+def _receive_encrypted(device: Device, qp: QueuePair) -> int:
     address = qp.target if qp.left_bytes else qp.next_header + qp.filled_bytes
     length = qp.left_bytes or HEADER_BYTES - qp.filled_bytes
     nbytes = _call_tls(device, qp, device.SSL_read, address, length)
@@ -157,10 +156,10 @@ def _receive_encrypted(device: Any, qp: QueuePair) -> int:
 
 
 @kernel
-def _receive_plain(device: Any, qp: QueuePair) -> int:
+def _receive_plain(device: Device, qp: QueuePair) -> int:
     """Receive the rest of the payload straight into its region, and the next header."""
     parts = words_at(device.scratch + _PARTS_AT, 4)
-    parts[0] = qp.target if qp.left_bytes else 0
+    parts[0] = qp.target if qp.left_bytes else NULL
     parts[1] = qp.left_bytes
     parts[2] = qp.next_header + qp.filled_bytes
     parts[3] = HEADER_BYTES - qp.filled_bytes
@@ -168,7 +167,7 @@ def _receive_plain(device: Any, qp: QueuePair) -> int:
 
 
 @shared_kernel
-def send(device: Any, qp: QueuePair) -> bool:
+def send(device: Device, qp: QueuePair) -> bool:
     """Send up to one batch; return whether any byte has left."""
     if qp.phase != Phase.OPEN.value:
         return False
@@ -178,7 +177,7 @@ def send(device: Any, qp: QueuePair) -> bool:
         if qp.part_count == 0:
             form_batch(device, qp)
         qp.has_begun = qp.part_count > 0
-        if qp.tls != 0:
+        if qp.tls != NULL:
             worked = _send_encrypted(device, qp)
         elif qp.part_count > 0:
             first = qp.parts + 16 * qp.next_part
@@ -192,7 +191,7 @@ def send(device: Any, qp: QueuePair) -> bool:
 
 
 @kernel
-def receive(device: Any, qp: QueuePair) -> bool:
+def receive(device: Device, qp: QueuePair) -> bool:
     """Take in about one frame's worth of bytes; return whether there was anything to do."""
     steps = 0
     budget_bytes = MAX_TCP_FRAME_BYTES

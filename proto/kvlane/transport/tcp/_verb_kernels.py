@@ -7,7 +7,9 @@ none overflows, and those of a closed queue pair are gone.
 from __future__ import annotations
 
 import select
-from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
 
 from kvlane.kernels.jit import kernel, shared_kernel
 from kvlane.kernels.native._clock_kernels import monotonic_ns
@@ -16,13 +18,14 @@ from kvlane.kernels.native._sleep_kernels import poll_descriptors, watch
 from kvlane.kernels.native.atomics import full_fence, load_acquire
 from kvlane.kernels.native.calls import exported
 from kvlane.kernels.native.rawmem import copy, words_at
-from kvlane.kernels.native.records import Address
+from kvlane.kernels.native.records import NULL, Address
 from kvlane.limits import MAX_TCP_QUEUE_PAIRS
 from kvlane.transport.tcp._incoming_kernels import has_header
 from kvlane.transport.tcp._outgoing_kernels import fail
 from kvlane.transport.tcp._socket_kernels import receive, send, shake_hands
 from kvlane.transport.tcp.records import (
     MAX_MESSAGE_BYTES,
+    Device,
     Fault,
     Phase,
     QueuePair,
@@ -53,20 +56,21 @@ _COMPLETION_BYTES = WC.itemsize
 
 
 @kernel
-def _refuse(device: Any, fault: int) -> int:
+def _refuse(device: Device, fault: int) -> int:
     device.fault = fault
     return FAULT
 
 
 @kernel
-def _address_of(device: Any, handle: int) -> Address[QueuePair]:
-    """Return the address of an open queue pair's record, or 0."""
-    address = int(words_at(device.qps, MAX_TCP_QUEUE_PAIRS)[handle & _ROW_MASK])
-    return address if address != 0 and qp_at(address, 0).handle == handle else 0
+def _address_of(device: Device, handle: int) -> Address[QueuePair]:
+    """Return the address of an open queue pair's record, or NULL."""
+    addresses = words_at(device.qps, MAX_TCP_QUEUE_PAIRS)
+    address: Address[QueuePair] = Address(addresses[handle & _ROW_MASK])
+    return address if address != NULL and qp_at(address, 0).handle == handle else NULL
 
 
 @kernel
-def _wake_waiters(device: Any) -> None:
+def _wake_waiters(device: Device) -> None:
     if device.waiters != 0 and device.has_rung == 0:
         device.has_rung = 1
         ring(device.waiters_fd, device.scratch)
@@ -75,9 +79,9 @@ def _wake_waiters(device: Any) -> None:
 # Posting
 
 
-def _post_send(context: Address[Any], handle: int, requests: Address[SendWr], count: int) -> int:
+def _post_send(context: Address[Device], handle: int, requests: Address[SendWr], count: int) -> int:
     device = device_at(context, 0)
-    if _address_of(device, handle) == 0:
+    if _address_of(device, handle) == NULL:
         return _refuse(device, Fault.QP_CLOSED.value)
     qp = qp_at(_address_of(device, handle), 0)
     if qp.state == QpState.INIT.value:
@@ -102,9 +106,9 @@ def _post_send(context: Address[Any], handle: int, requests: Address[SendWr], co
     return PostResult.POSTED.value
 
 
-def _post_recv(context: Address[Any], handle: int, requests: Address[RecvWr], count: int) -> int:
+def _post_recv(context: Address[Device], handle: int, requests: Address[RecvWr], count: int) -> int:
     device = device_at(context, 0)
-    if _address_of(device, handle) == 0:
+    if _address_of(device, handle) == NULL:
         return _refuse(device, Fault.QP_CLOSED.value)
     qp = qp_at(_address_of(device, handle), 0)
     if count > qp.receive_depth - (qp.receives_posted - qp.receives_retired):
@@ -176,7 +180,7 @@ def _take_completions(qp: QueuePair, out: Address[Wc], capacity: int) -> int:
     return count
 
 
-def _poll_cq(context: Address[Any], handle: int, out: Address[Any], capacity: int) -> int:
+def _poll_cq(context: Address[Device], handle: int, out: Address[Wc], capacity: int) -> int:
     device = device_at(context, 0)
     if words_at(device.cqs, MAX_TCP_QUEUE_PAIRS)[handle & _ROW_MASK] != handle:
         return _refuse(device, Fault.CQ_CLOSED.value)
@@ -185,7 +189,7 @@ def _poll_cq(context: Address[Any], handle: int, out: Address[Any], capacity: in
     for _ in range(device.qp_rows):
         device.polled_row = (device.polled_row + 1) % device.qp_rows
         address = addresses[device.polled_row]
-        if address != 0 and qp_at(address, 0).cq == handle:
+        if address != NULL and qp_at(address, 0).cq == handle:
             free = out + count * _COMPLETION_BYTES
             count += _take_completions(qp_at(address, 0), free, capacity - count)
         if count == capacity:
@@ -207,7 +211,7 @@ def _awaits_only_acks(qp: QueuePair) -> bool:
 
 
 @kernel
-def _watch_time(device: Any, qp: QueuePair) -> None:
+def _watch_time(device: Device, qp: QueuePair) -> None:
     """Give a peer up. As with RDMA, a queue pair without requests does not notice its loss."""
     qp.owes_ack |= device.now - qp.framed_at > KEEPALIVE_NS
     if qp.state != QpState.RTS.value or _ended_sends(qp) == qp.posted:
@@ -223,13 +227,13 @@ def _watch_time(device: Any, qp: QueuePair) -> None:
 
 
 @kernel
-def _list_sockets(device: Any, address: Address[int]) -> Any:
+def _list_sockets(device: Device, address: Address[int]) -> NDArray[np.int64]:
     """Write a ``struct pollfd`` for each row of queue pairs, after the two of the caller."""
     addresses = words_at(device.qps, device.qp_rows)
-    descriptors = words_at(address + 8 * OWN_DESCRIPTORS, device.qp_rows)
+    descriptors: NDArray[np.int64] = words_at(address + 8 * OWN_DESCRIPTORS, device.qp_rows)
     for row in range(device.qp_rows):
         watch(descriptors, row, -1)
-        if addresses[row] != 0:
+        if addresses[row] != NULL:
             qp = qp_at(addresses[row], 0)
             events = (0 if has_header(qp) else _POLLIN) | (0 if qp.is_writable else _POLLOUT)
             if events != 0 and Phase.AWAITED.value < qp.phase < Phase.ENDED.value:
@@ -238,7 +242,7 @@ def _list_sockets(device: Any, address: Address[int]) -> Any:
 
 
 @shared_kernel
-def _take_turns(device: Any) -> int:
+def _take_turns(device: Device) -> int:
     """Give each queue pair a turn; return 1 if any had work.
 
     Sending comes first. So an ACK waits for one turn, in which a response can take it along.
@@ -249,7 +253,7 @@ def _take_turns(device: Any) -> int:
     poll_descriptors(descriptors, 0)
     worked = False
     for row in range(device.qp_rows):
-        if addresses[row] != 0:
+        if addresses[row] != NULL:
             qp = qp_at(addresses[row], 0)
             events = descriptors[row] >> 48
             qp.is_readable |= events & ~_POLLOUT != 0
@@ -264,7 +268,7 @@ def _take_turns(device: Any) -> int:
     return int(worked)
 
 
-def _progress(context: Address[Any], _now: int, _third: int, _fourth: int) -> int:
+def _progress(context: Address[Device], _now: int, _third: int, _fourth: int) -> int:
     return _take_turns(device_at(context, 0))
 
 
@@ -272,12 +276,12 @@ def _progress(context: Address[Any], _now: int, _third: int, _fourth: int) -> in
 
 
 @kernel
-def _prepare(device: Any, address: Address[int], own_fd: int, wake_fd: int) -> int:
+def _prepare(device: Device, address: Address[int], own_fd: int, wake_fd: int) -> int:
     """List the descriptors for a sleep; return their number, or 0 if there is work."""
     if device.is_closed or _take_turns(device):
         return 0
     for record in words_at(device.qps, device.qp_rows):
-        if record != 0:
+        if record != NULL:
             qp = qp_at(record, 0)
             if qp.retired < _ended_sends(qp) or qp.receives_retired < _ended_receives(qp):
                 return 0
@@ -294,7 +298,7 @@ def _poll(address: Address[int], count: int, timeout_ns: int) -> int:
     return poll_descriptors(words_at(address, count), timeout_ns)
 
 
-def _sleep(context: Address[Any], timeout_ns: int, wake_fd: int, _patient: int) -> int:
+def _sleep(context: Address[Device], timeout_ns: int, wake_fd: int, _patient: int) -> int:
     device = device_at(context, 0)
     count = _prepare(device, device.descriptors, device.kick_fd, wake_fd)
     if count == 0:
@@ -308,13 +312,13 @@ def _sleep(context: Address[Any], timeout_ns: int, wake_fd: int, _patient: int) 
 
 
 def _prepare_wait(
-    context: Address[Any], descriptors: Address[int], wake_fd: int, _fourth: int
+    context: Address[Device], descriptors: Address[int], wake_fd: int, _fourth: int
 ) -> int:
     device = device_at(context, 0)
     return _prepare(device, descriptors, device.waiters_fd, wake_fd)
 
 
-def _wait(_context: int, descriptors: Address[int], count: int, timeout_ns: int) -> int:
+def _wait(_context: Address[Device], descriptors: Address[int], count: int, timeout_ns: int) -> int:
     """Sleep without holding the device."""
     return _poll(descriptors, count, timeout_ns)
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from enum import IntEnum
 
-from kvlane.kernels.native.rawmem import accessor, int_record, record_accessor
-from kvlane.kernels.native.records import Address, dtype_of
+from kvlane.kernels.native.rawmem import accessor
+from kvlane.kernels.native.records import Address, Function, dtype_of
 from kvlane.transport.verbs.records import RecvWr, SendWr, Wc
 
 MAX_MESSAGE_BYTES = 1 << 31
@@ -45,10 +45,12 @@ class Fault(IntEnum):
 
 
 class Header:
+    """The start of each frame."""
+
     kind: int
     wants_ack: int
     length: int  # the message's bytes from this frame on
-    address: Address[bytes]
+    address: int  # in the responder's memory
     key: int
     immediate: int  # of a NAK: the WcStatus
     received: int  # the number of requests that the sender has taken in
@@ -76,56 +78,69 @@ RANGE = dtype_of(Range)
 class Part:
     """A ``struct iovec``."""
 
-    address: Address[Header]
+    address: Address[bytes]
     length: int
 
 
 PART = dtype_of(Part)
 
-COUNTERS = (
-    "tcp_rx_bytes",
-    "tcp_tx_bytes",
-    "tcp_checksum_errors",
-    "tcp_frame_errors",
-    "tcp_remote_access_errors",
-    "tcp_tls_errors",
-    "tcp_timeouts",
-)
-TLS_FUNCTIONS = (
-    "SSL_do_handshake",
-    "SSL_read",
-    "SSL_write",
-    "SSL_get_error",
-    "SSL_key_update",
-    "ERR_clear_error",
-    "BIO_nread0",
-    "BIO_nread",
-    "BIO_nwrite0",
-    "BIO_nwrite",
-)
-DEVICE = int_record(
-    "wanted",
-    "sleepers",
-    "kick_fd",
-    "waiters",  # the threads in ``Device.wait``
-    "waiters_fd",
-    "has_rung",
-    "is_closed",
-    "fault",
-    "now",
-    "scratch",
-    "regions",
-    "cqs",  # the handle of each open completion queue, by its low bits
-    "qps",  # the address of each open queue pair, by its handle's low bits
-    "qp_rows",  # the length of that table's used part
-    "polled_row",
-    "descriptors",
-    *TLS_FUNCTIONS,
-    *COUNTERS,
-)
+
+class Ssl:
+    """OpenSSL's ``SSL``, which only its functions reach."""
+
+
+class Bio:
+    """OpenSSL's ``BIO``, which only its functions reach."""
+
+
+class Device:
+    """The state that a device's queue pairs share."""
+
+    wanted: Address[int]
+    sleepers: int
+    kick_fd: int
+    waiters: int  # the threads in ``Device.wait``
+    waiters_fd: int
+    has_rung: int
+    is_closed: int
+    fault: int
+    now: int
+    scratch: Address[int]
+    regions: Address[Range]
+    cqs: Address[int]  # the handle of each open completion queue, by its low bits
+    qps: Address[int]  # the address of each open queue pair, by its handle's low bits
+    qp_rows: int  # the length of that table's used part
+    polled_row: int
+    descriptors: Address[int]
+    # OpenSSL's functions
+    SSL_do_handshake: Address[Function]
+    SSL_read: Address[Function]
+    SSL_write: Address[Function]
+    SSL_get_error: Address[Function]
+    SSL_key_update: Address[Function]
+    ERR_clear_error: Address[Function]
+    BIO_nread0: Address[Function]
+    BIO_nread: Address[Function]
+    BIO_nwrite0: Address[Function]
+    BIO_nwrite: Address[Function]
+    # Counters
+    tcp_rx_bytes: int
+    tcp_tx_bytes: int
+    tcp_checksum_errors: int
+    tcp_frame_errors: int
+    tcp_remote_access_errors: int
+    tcp_tls_errors: int
+    tcp_timeouts: int
+
+
+DEVICE = dtype_of(Device)
+TLS_FUNCTIONS = tuple(name for name in DEVICE.names or () if name[0].isupper())
+COUNTERS = tuple(name for name in DEVICE.names or () if name.startswith("tcp_"))
 
 
 class QueuePair:
+    """One connection, with its queues and the frames that are under way."""
+
     handle: int
     cq: int
     state: int
@@ -138,8 +153,8 @@ class QueuePair:
     fd: int
     is_readable: int
     is_writable: int
-    tls: int  # OpenSSL's SSL, or 0
-    ciphertext: int  # its BIO towards the socket
+    tls: Address[Ssl]  # or NULL
+    ciphertext: Address[Bio]  # towards the socket
     keyed_bytes: int
     # The send queue: retired <= done <= acked <= framed <= posted, and sent <= framed
     sends: Address[SendWr]
@@ -189,7 +204,7 @@ class QueuePair:
 
 QUEUE_PAIR = dtype_of(QueuePair)
 
-device_at = record_accessor(DEVICE)
+device_at = accessor(Device)
 qp_at = accessor(QueuePair)
 header_at = accessor(Header)
 range_at = accessor(Range)

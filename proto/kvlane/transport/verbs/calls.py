@@ -6,7 +6,7 @@ Every backend fills ``VerbCalls`` with kernels.
 from __future__ import annotations
 
 from enum import IntEnum
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from kvlane.kernels.native.records import Address, Function
 
@@ -26,10 +26,10 @@ class PostResult(IntEnum):
 class VerbCalls(NamedTuple):
     """Function addresses (``native.calls``); unused arguments are 0. Use ``Device.hold``."""
 
-    context: int
+    context: Address[Any]
     """First argument of every function."""
     wanted: Address[int]
-    """Address of a word that is nonzero while another thread waits; release the device soon."""
+    """A word that is nonzero while another thread waits; release the device soon."""
     progress: Address[Function]
     """(context, now in ns, forbids Python): do pending work; return 1 if there was any, else 0.
     The ban also holds for a ``sleep`` that follows."""

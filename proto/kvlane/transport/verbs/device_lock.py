@@ -9,6 +9,7 @@ from contextlib import suppress
 from typing import Any, TypeVar
 
 from kvlane.kernels.native._sleep_kernels import add_to_word
+from kvlane.kernels.native.records import Address
 
 T = TypeVar("T")
 
@@ -21,7 +22,7 @@ class DeviceLock:
     ``RLock``, because finalisers and signal handlers may re-enter at any step.
     """
 
-    def __init__(self, wanted: int, wake_holder: Callable[[], None]) -> None:
+    def __init__(self, wanted: Address[int], wake_holder: Callable[[], None]) -> None:
         self._wanted = wanted
         self._wake_holder = wake_holder
         self._turnstile = threading.RLock()
@@ -105,4 +106,4 @@ def waking_lock(record: Any) -> DeviceLock:
             with suppress(OSError):
                 os.eventfd_write(int(record.kick_fd), 1)
 
-    return DeviceLock(int(record.wanted), wake_holder)
+    return DeviceLock(Address(record.wanted), wake_holder)

@@ -267,8 +267,8 @@ class IbvQpAttr(Structure):
     )
 
 
-def record_type(struct: type[Structure]) -> np.dtype[np.void]:
-    """Return the record type through which kernels see a struct of integers."""
+def layout_of(struct: type[Structure]) -> np.dtype[np.void]:
+    """Return the dtype through which kernels see a struct of integers."""
     fields = {field[0]: field[1] for field in struct._fields_ if not field[0].startswith("_")}
     return np.dtype(
         {
