@@ -31,6 +31,7 @@ from dpu_agent.tiers.ssd.cold_tier import ColdTier
 from dpu_agent.tiers.ssd.retention import EvictionRule
 from kvlane.base.seams import Clock
 from kvlane.capsule import KeyArray, Opcode
+from kvlane.kernels.native.records import Address
 
 _COLD_BLOCKS = 8
 
@@ -172,7 +173,7 @@ def _try_room_queue(store: BlockStore) -> None:
 def _try_copies() -> None:
     """Load the kernels for compression and for copies between dram and hbm."""
     memory = (ctypes.c_char * 2)()
-    address = ctypes.addressof(memory)
+    address: Address[bytes] = Address(ctypes.addressof(memory))
     shuffle(address + 1, address, 1, 1)
     unshuffle(address, address + 1, 1, 1)
     copy_blocks(WITHIN_HOST.address, np.array([[address, address + 1, 1]], np.int64))

@@ -2,39 +2,44 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
 from numpy.typing import NDArray
 
 from dpu_agent.segments.locations import NOWHERE
 from kvlane.kernels.jit import kernel
-from kvlane.kernels.native.rawmem import accessor, record_accessor
+from kvlane.kernels.native.rawmem import accessor
 from kvlane.kernels.native.records import Address, dtype_of, field
 
 
 class Fingerprint:
+    """The 96 bits that stand for a key."""
+
     low: int = field("<u4")
     middle: int = field("<u4")
     high: int = field("<u4")
 
 
-FINGERPRINT = dtype_of(Fingerprint)
-INDEX_ROW = np.dtype([*FINGERPRINT.descr, ("location", "<i8")])
-"""An unused row has the location ``NOWHERE``."""
+class IndexRow(Fingerprint):
+    """A row of a shard. An unused one has the location ``NOWHERE``."""
+
+    location: int
 
 
 class Shard:
-    rows: Address[Any]  # its INDEX_ROW records
+    """One hash table."""
+
+    rows: Address[IndexRow]
     row_count: int
     room: int  # the keys that it still takes; some rows always stay unused
 
 
+FINGERPRINT = dtype_of(Fingerprint)
+INDEX_ROW = dtype_of(IndexRow)
 SHARD = dtype_of(Shard)
 WORD_BITS = 32
 
 _fingerprint_at = accessor(Fingerprint)
-_row_at = record_accessor(INDEX_ROW)
+_row_at = accessor(IndexRow)
 _shard_at = accessor(Shard)
 
 
@@ -44,7 +49,7 @@ def _shard_of(shards: Address[Shard], shard_bits: int, fingerprint: Fingerprint)
 
 
 @kernel
-def _row_of(shard: Shard, fingerprint: Fingerprint) -> Any:
+def _row_of(shard: Shard, fingerprint: Fingerprint) -> IndexRow:
     """Return the fingerprint's row, or the unused one that it would get."""
     number = np.int64(fingerprint.middle) * shard.row_count >> WORD_BITS
     while True:

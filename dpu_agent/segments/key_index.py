@@ -18,10 +18,12 @@ from dpu_agent.segments._key_index_kernels import (
     INDEX_ROW,
     SHARD,
     WORD_BITS,
+    Shard,
     find_locations,
     swap_locations,
 )
 from dpu_agent.segments.locations import NOWHERE, incarnation_of
+from kvlane.kernels.native.records import Address
 
 SECRET_BYTES = _HALF_BYTES = 16
 _NEW_LOAD, _FULL_LOAD = 0.8, 0.92
@@ -59,7 +61,7 @@ class KeyIndex:
         self._shards["rows"] = first_rows.strides[0] * np.arange(len(first_rows))
         self._shards["rows"] += first_rows.ctypes.data
         self._shards["row_count"], self._shards["room"] = least_rows, int(least_rows * _FULL_LOAD)
-        self._address = int(self._shards.ctypes.data)
+        self._address: Address[Shard] = Address(self._shards.ctypes.data)
 
     def get(self, keys: Any) -> NDArray[np.int64]:
         """Return the location that each of an array of keys was given last, or ``NOWHERE``."""

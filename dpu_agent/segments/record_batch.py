@@ -13,6 +13,7 @@ from dpu_agent.segments.entry_list import DESCRIBING
 from dpu_agent.segments.layout import ENTRY, EntryKind
 from dpu_agent.segments.requests import Record
 from kvlane.capsule import KeyArray
+from kvlane.kernels.native.records import Address
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -64,7 +65,8 @@ class RecordBatch(Sequence[Record]):
         if isinstance(which, slice):
             return RecordBatch(self.entries[which], self.addresses[which])
         entry = self.entries[which]
-        return Record(entry["key"].tobytes(), self.addresses.item(which), *entry[DESCRIBING].item())
+        address: Address[bytes] = Address(self.addresses.item(which))
+        return Record(entry["key"].tobytes(), address, *entry[DESCRIBING].item())
 
     def __iter__(self) -> Iterator[Record]:
         fields = (self.entries[name].tolist() for name in DESCRIBING)

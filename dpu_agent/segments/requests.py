@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 
 from dpu_agent.segments.layout import TAG_BYTES
 from kvlane.errors import ConfigError
+from kvlane.kernels.native.records import Address
 from kvlane.limits import KEY_BYTES
 
 Advance = Callable[[int, int], None]
@@ -38,7 +39,7 @@ class Record:
     """A block to append. The caller must not change its memory until the ticket completes."""
 
     key: bytes
-    address: int
+    address: Address[bytes]
     length: int
     checksum: int
     """CRC-32 of the bytes (``kvlane.kernels.native.rawmem.crc32``)."""
@@ -67,7 +68,7 @@ class Read:
     """A location, and the memory that its bytes go to."""
 
     location: int
-    address: int
+    address: Address[bytes]
     capacity: int
 
 

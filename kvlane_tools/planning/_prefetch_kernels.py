@@ -86,7 +86,7 @@ def hear(state: int, guesses: PrefetchState, accesses: Accesses, request: int) -
     guesses.prompts[row] = request
     book["kept_keys"] += len(chain)
     # Rows form a ring in request order, so the oldest prompts are adjacent.
-    rows, heard = len(guesses.prompts), guesses.known.common[0]["requests"]
+    rows, heard = len(guesses.prompts), guesses.known.common[0].requests
     book["oldest_kept"] = max(book["oldest_kept"], heard - rows)
     while book["kept_keys"] > book["most_kept_keys"]:
         _forget(guesses, accesses, book["oldest_kept"] % rows)
@@ -138,7 +138,7 @@ def advance(state: int, guesses: PrefetchState, accesses: Accesses, until_ns: in
     """Advance the clock, handling each due event at its own time."""
     known, book = guesses.known, guesses.book[0]
     while True:
-        soonest = min(known.common[0]["next_due_ns"], book["opens_ns"])
+        soonest = min(known.common[0].next_due_ns, book["opens_ns"])
         if soonest > until_ns:
             break
         book["clock_ns"] = max(book["clock_ns"], soonest)

@@ -5,20 +5,13 @@ A kernel that takes the queue's address locks it. The caller of one that takes i
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
 from numpy.typing import NDArray
 
-from dpu_agent.base._ticket_kernels import GATE_WORDS, enter, leave
+from dpu_agent.base._ticket_kernels import GATE_WORDS, Gate, enter, leave
 from dpu_agent.cache._index_kernels import KEY_WORDS, SECRETS, KeyWords, hash_key
 from kvlane.kernels.jit import kernel
-from kvlane.kernels.native.rawmem import (
-    accessor,
-    copy_elements,
-    record_accessor,
-    words_at,
-)
+from kvlane.kernels.native.rawmem import accessor, copy_elements, words_at
 from kvlane.kernels.native.records import Address, dtype_of
 
 GUESSES = 4096
@@ -35,14 +28,25 @@ class Guess:
     previous: int
 
 
-GUESS = dtype_of(Guess)
-QUEUE = np.dtype(
-    [(address, "i8") for address in ("gate", "guesses", "keys", "buckets", "secrets")]
-    + [(name, "i8") for name in ("head", "tail", "skipped", "filled_at", "opens_in_ns")]
-    + [(name, "f8") for name in ("bytes_per_s", "earned_bytes")]
-)
-"""Guesses are numbered from 1, and lie in a ring. The rate is a token bucket of one second."""
-queue_at, _guess_at = record_accessor(QUEUE), accessor(Guess)
+class Queue:
+    """Guesses are numbered from 1, and lie in a ring. The rate is a token bucket of one second."""
+
+    gate: Address[Gate]
+    guesses: Address[Guess]
+    keys: Address[int]  # KEY_WORDS for each guess
+    buckets: Address[int]  # the number of the last guess of each hash
+    secrets: Address[int]
+    head: int
+    tail: int
+    skipped: int
+    filled_at: int
+    opens_in_ns: int
+    bytes_per_s: float
+    earned_bytes: float
+
+
+GUESS, QUEUE = dtype_of(Guess), dtype_of(Queue)
+queue_at, _guess_at = accessor(Queue), accessor(Guess)
 
 
 class GuessQueue:
@@ -62,7 +66,7 @@ class GuessQueue:
             self._record[field] = array.ctypes.data
         self._record["head"] = self._record["tail"] = 1
         self._record["bytes_per_s"] = self._record["earned_bytes"] = bytes_per_s
-        self.address = int(self._record.ctypes.data)
+        self.address: Address[Queue] = Address(self._record.ctypes.data)
 
     def count(self, name: str) -> int:
         """Return one of the integers of ``QUEUE``."""
@@ -75,13 +79,14 @@ class GuessQueue:
 
 
 @kernel
-def key_of(queue: Any, number: int) -> Any:
+def key_of(queue: Queue, number: int) -> NDArray[np.int64]:
     """Return the words of a guess's key."""
-    return words_at(queue.keys + number % GUESSES * KEY_WORDS * 8, KEY_WORDS)
+    key: NDArray[np.int64] = words_at(queue.keys + number % GUESSES * KEY_WORDS * 8, KEY_WORDS)
+    return key
 
 
 @kernel
-def _link_if_new(queue: Any, keys: KeyWords, row: int) -> bool:
+def _link_if_new(queue: Queue, keys: KeyWords, row: int) -> bool:
     """Put the next guess into its key's hash bucket; return False if that key waits there."""
     buckets = words_at(queue.buckets, GUESSES)
     bucket = hash_key(words_at(queue.secrets, SECRETS), keys, row) % GUESSES
@@ -99,7 +104,7 @@ def _link_if_new(queue: Any, keys: KeyWords, row: int) -> bool:
 
 
 @kernel
-def add_guesses(address: Address[Any], keys: KeyWords, now: int, may_repeat: bool) -> None:
+def add_guesses(address: Address[Queue], keys: KeyWords, now: int, may_repeat: bool) -> None:
     """Queue blocks; a full queue skips them. ``may_repeat`` spares the search for each key."""
     queue = queue_at(address, 0)
     enter(queue.gate)
@@ -115,7 +120,7 @@ def add_guesses(address: Address[Any], keys: KeyWords, now: int, may_repeat: boo
 
 
 @kernel
-def skip_stale(queue: Any, now: int) -> int:
+def skip_stale(queue: Queue, now: int) -> int:
     """Drop the guesses that have waited too long; return how many are left."""
     while queue.head < queue.tail:
         if now - _guess_at(queue.guesses, queue.head % GUESSES).at <= LIFE_NS:
@@ -126,7 +131,7 @@ def skip_stale(queue: Any, now: int) -> int:
 
 
 @kernel
-def refill(queue: Any, now: int) -> int:
+def refill(queue: Queue, now: int) -> int:
     """Return the bytes that the rate allows now, and set ``opens_in_ns``."""
     rate = queue.bytes_per_s
     if rate == 0:
@@ -139,7 +144,7 @@ def refill(queue: Any, now: int) -> int:
 
 
 @kernel
-def take_guess(address: Address[Any], key: Any, now: int) -> bool:
+def take_guess(address: Address[Queue], key: NDArray[np.int64], now: int) -> bool:
     """Move the oldest fresh guess into ``key``; return False without one, or in debt."""
     queue = queue_at(address, 0)
     enter(queue.gate)
@@ -152,7 +157,7 @@ def take_guess(address: Address[Any], key: Any, now: int) -> bool:
 
 
 @kernel
-def charge(address: Address[Any], nbytes: int) -> None:
+def charge(address: Address[Queue], nbytes: int) -> None:
     """Charge the bytes of a taken guess to the rate."""
     queue = queue_at(address, 0)
     enter(queue.gate)

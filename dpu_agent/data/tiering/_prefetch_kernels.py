@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
 
 from dpu_agent.base._ticket_kernels import enter, leave
@@ -12,7 +10,7 @@ from dpu_agent.cache._promotion_kernels import states_of
 from dpu_agent.data._capsule_kernels import KEY_WORDS
 from dpu_agent.data.state import Serving
 from dpu_agent.data.tiering import _reading_kernels as readings
-from dpu_agent.data.tiering._guess_queue_kernels import key_of, queue_at, refill, skip_stale
+from dpu_agent.data.tiering._guess_queue_kernels import Queue, key_of, queue_at, refill, skip_stale
 from dpu_agent.data.tiering.ssd_state import (
     PIECE_BLOCKS,
     PIECE_BYTES,
@@ -26,6 +24,7 @@ from dpu_agent.data.tiering.ssd_state import (
 from dpu_agent.segments.reads._map_kernels import map_at
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.rawmem import copy_elements, stack_words
+from kvlane.kernels.native.records import NULL, Address
 
 _WAITER_WORDS = WAITER.itemsize // 8
 _UNUSED_PART = 8
@@ -36,21 +35,21 @@ _LOOK_AGAIN_NS = 1_000_000
 @kernel
 def lanes_prefetch(tier: SsdTier) -> bool:
     """Return whether guesses go to the lanes, and not to the tier thread."""
-    return bool(tier.guesses != 0 and map_at(tier.map, 0).is_open != 0)
+    return bool(tier.guesses != NULL and map_at(tier.map, 0).is_open != 0)
 
 
 @kernel
-def _allowed_bytes(serving: Serving, reader: Reader, queue: Any, now: int) -> int:
+def _allowed_bytes(serving: Serving, reader: Reader, queue: Queue, now: int) -> int:
     """Return how much the lane may begin to prefetch. One block may exceed that."""
     book = serving.store.ledger[0]
     open_readings = READINGS - reader.free_count - reader.ended_count
     is_asked = reader.waiter_count > 0 or open_readings > reader.open_guesses
-    if is_asked or book["waiting"] > 0:
+    if is_asked or book.waiting > 0:
         return 0
-    unused_bytes = book["guessed_bytes"] + reader.open_bytes
+    unused_bytes = book.guessed_bytes + reader.open_bytes
     allowed = min(
-        book["capacity_bytes"] // _UNUSED_PART - unused_bytes,
-        book["free_bytes"] - book["kept_bytes"],
+        book.capacity_bytes // _UNUSED_PART - unused_bytes,
+        book.free_bytes - book.kept_bytes,
         PIECE_BYTES - reader.open_bytes,
         refill(queue, now),
     )
@@ -58,7 +57,7 @@ def _allowed_bytes(serving: Serving, reader: Reader, queue: Any, now: int) -> in
 
 
 @kernel
-def _oldest(queue: Any, now: int) -> Any:
+def _oldest(queue: Queue, now: int) -> KeyWords:
     """Drop the stale guesses, and return the keys of the next ones."""
     keys = np.empty((min(skip_stale(queue, now), PIECE_BLOCKS), KEY_WORDS), np.int64)
     for i in range(len(keys)):
@@ -67,7 +66,7 @@ def _oldest(queue: Any, now: int) -> Any:
 
 
 @kernel
-def _begin(serving: Serving, reader: Reader, queue: Any, keys: KeyWords, now: int) -> int:
+def _begin(serving: Serving, reader: Reader, queue: Queue, keys: KeyWords, now: int) -> int:
     """Start the guesses that are allowed; return how many of the first keys are settled."""
     states, settled = states_of(serving.store, keys), 0
     while settled < len(keys) and states[settled] != 0:  # a RETRIEVE has been quicker
@@ -76,7 +75,7 @@ def _begin(serving: Serving, reader: Reader, queue: Any, keys: KeyWords, now: in
     if settled == len(keys) or allowed_bytes <= 0:
         return settled
     words = stack_words(_WAITER_WORDS)
-    nobody = waiter_at(np.int64(words.ctypes.data), 0)
+    nobody = waiter_at(Address(np.int64(words.ctypes.data)), 0)
     nobody.connection = nobody.serial = nobody.row = nobody.number = -1
     before_bytes = reader.open_bytes
     for outcome in readings.begin(serving, keys[settled:], nobody, allowed_bytes, now):

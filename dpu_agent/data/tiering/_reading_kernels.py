@@ -6,9 +6,8 @@ reads the block again, and decompresses, repairs or forgets it.
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
+from numpy.typing import NDArray
 
 from dpu_agent.base._ticket_kernels import enter, leave
 from dpu_agent.cache import _promotion_kernels as promotions
@@ -30,13 +29,15 @@ from dpu_agent.data.tiering.ssd_state import (
 from dpu_agent.segments.reads import _map_kernels as maps
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.rawmem import bytes_at, copy_elements, crc32, words_at
+from kvlane.kernels.native.records import NULL
 
 BEGUN, GONE, UNREADABLE, NO_ROOM, NOT_NEEDED, LEFT = range(6)
 """What ``begin`` has done with a key. LEFT means that it was beyond the limit."""
+Outcomes = NDArray[np.int64]
 
 
 @kernel
-def is_waiting(serving: Serving, which: Any) -> bool:
+def is_waiting(serving: Serving, which: Waiter | Reading) -> bool:
     """Return whether the command that a waiter or reading names still exists."""
     connection = connection_at(serving.connections, which.connection)
     if connection.in_use == 0 or connection.serial != which.serial:
@@ -45,12 +46,12 @@ def is_waiting(serving: Serving, which: Any) -> bool:
 
 
 @kernel
-def command_of(serving: Serving, which: Any) -> Command:
+def command_of(serving: Serving, which: Waiter | Reading) -> Command:
     return command_at(connection_at(serving.connections, which.connection).commands, which.row)
 
 
 @kernel
-def resume_command(serving: Serving, which: Any) -> None:
+def resume_command(serving: Serving, which: Waiter | Reading) -> None:
     """Have the loop give a waiter's or a reading's command the input TIERS_DONE, in this turn."""
     connection, server = connection_at(serving.connections, which.connection), serving.server
     command_of(serving, which).has_read = connection.has_moved = server_at(server, 0).has_moved = 1
@@ -64,7 +65,7 @@ def _unused(reader: Reader, position: int) -> Reading:
 
 
 @kernel
-def _describe(serving: Serving, reader: Reader, keys: KeyWords, outcomes: Any) -> None:
+def _describe(serving: Serving, reader: Reader, keys: KeyWords, outcomes: Outcomes) -> None:
     """Fill one unused reading for each key from the SSD tier's index."""
     tier, cold = ssd_tier_at(reader.tier, 0), serving.cold
     unreadable = server_at(serving.server, 0).unreadable
@@ -76,17 +77,17 @@ def _describe(serving: Serving, reader: Reader, keys: KeyWords, outcomes: Any) -
             outcomes[i] = GONE if slot < 0 else UNREADABLE
             continue
         row = cold.table[slot]
-        reading.source, reading.source_generation = slot, np.int64(row["generation"])
-        reading.length, reading.checksum = np.int64(row["length"]), np.int64(row["checksum"])
+        reading.source, reading.source_generation = slot, np.int64(row.generation)
+        reading.length, reading.checksum = np.int64(row.length), np.int64(row.checksum)
         reading.location = words_at(tier.locations, len(cold.table))[slot]
         reading.owner = np.int64(cold.sources[slot]) << SHARE_BITS
-        if tier.shares != 0:
+        if tier.shares != NULL:
             reading.owner |= np.int64(bytes_at(tier.shares + slot * tier.share_stride, 1)[0])
     leave(cold.gate)
 
 
 @kernel
-def _locate(reader: Reader, outcomes: Any) -> None:
+def _locate(reader: Reader, outcomes: Outcomes) -> None:
     """Find the first page of each described block."""
     segments = maps.map_at(ssd_tier_at(reader.tier, 0).map, 0)
     enter(segments.gate)
@@ -105,7 +106,7 @@ def _locate(reader: Reader, outcomes: Any) -> None:
 
 @kernel
 def _reserve(
-    serving: Serving, reader: Reader, keys: KeyWords, outcomes: Any, most_bytes: int
+    serving: Serving, reader: Reader, keys: KeyWords, outcomes: Outcomes, most_bytes: int
 ) -> None:
     """Reserve slots in order, until ``most_bytes`` are reached or the room is used up."""
     enter(serving.store.gate)
@@ -146,7 +147,7 @@ def keep_room(serving: Serving) -> None:
 
 
 @kernel
-def begin(serving: Serving, keys: KeyWords, waiter: Waiter, most_bytes: int, now: int) -> Any:
+def begin(serving: Serving, keys: KeyWords, waiter: Waiter, most_bytes: int, now: int) -> Outcomes:
     """Start to read blocks into free room, and return each key's outcome.
 
     There must be an unused reading for each key. A waiter without a connection prefetches.

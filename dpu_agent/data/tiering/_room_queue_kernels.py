@@ -34,7 +34,7 @@ from kvlane.kernels.jit import kernel
 from kvlane.kernels.native._eventfd_kernels import ring
 from kvlane.kernels.native.atomics import fetch_add
 from kvlane.kernels.native.rawmem import accessor, stack_words
-from kvlane.kernels.native.records import Address
+from kvlane.kernels.native.records import NULL, Address
 
 _ledger_at = accessor(LedgerRecord)
 
@@ -52,16 +52,16 @@ def wake_tier_thread(queue: RoomQueue) -> None:
     queue.wakes += 1
     if queue.wake_fd >= 0:
         scratch = stack_words(1)
-        ring(queue.wake_fd, np.int64(scratch.ctypes.data))
+        ring(queue.wake_fd, Address(np.int64(scratch.ctypes.data)))
 
 
 @kernel
 def _link(queue: RoomQueue, older: Address[Ticket], younger: Address[Ticket]) -> None:
-    if older == 0:
+    if older == NULL:
         queue.oldest = younger
     else:
         ticket_at(older, 0).younger = younger
-    if younger == 0:
+    if younger == NULL:
         queue.youngest = older
     else:
         ticket_at(younger, 0).older = older
@@ -113,11 +113,11 @@ def join(client_address: Address[RoomClient], address: Address[Ticket], now: int
     client.due_at = min(client.due_at, ticket.since + _patience_ns(ticket))
     enter(queue.gate)
     older = queue.youngest
-    if older != 0 and ticket.since < ticket_at(queue.oldest, 0).since:
-        older = 0  # a STORE that comes back for more need not walk the list
-    while older != 0 and ticket_at(older, 0).since > ticket.since:
+    if older != NULL and ticket.since < ticket_at(queue.oldest, 0).since:
+        older = NULL  # a STORE that comes back for more need not walk the list
+    while older != NULL and ticket_at(older, 0).since > ticket.since:
         older = ticket_at(older, 0).older
-    _link(queue, address, queue.oldest if older == 0 else ticket_at(older, 0).younger)
+    _link(queue, address, queue.oldest if older == NULL else ticket_at(older, 0).younger)
     _link(queue, older, address)
     _count(queue, ticket, 1)
     leave(queue.gate)
@@ -129,7 +129,7 @@ def join(client_address: Address[RoomClient], address: Address[Ticket], now: int
 def _unlink(queue: RoomQueue, ticket: Ticket) -> None:
     _link(queue, ticket.older, ticket.younger)
     _count(queue, ticket, -1)
-    ticket.client = 0
+    ticket.client = NULL
 
 
 @kernel
@@ -140,7 +140,7 @@ def withdraw(address: Address[Ticket]) -> None:
     queue = queue_at(client.queue, 0)
     enter(queue.gate)
     _unlink(queue, ticket)
-    wakes = client.is_lane != 0 and ticket.older == 0 and ticket.younger != 0
+    wakes = client.is_lane != 0 and ticket.older == NULL and ticket.younger != NULL
     wakes = wakes and client_at(ticket_at(ticket.younger, 0).client, 0).is_lane == 0
     leave(queue.gate)
     if wakes:
@@ -153,7 +153,7 @@ def withdraw_all(client_address: Address[RoomClient], connection: int) -> None:
     queue = queue_of(client_address)
     enter(queue.gate)
     address = queue.oldest
-    while address != 0:
+    while address != NULL:
         ticket = ticket_at(address, 0)
         address = ticket.younger
         if ticket.client == client_address and connection in (ALL_CONNECTIONS, ticket.connection):
@@ -164,8 +164,8 @@ def withdraw_all(client_address: Address[RoomClient], connection: int) -> None:
 @kernel
 def _has_turn(ticket: Ticket, book: LedgerRecord, ahead_bytes: int, is_behind_store: bool) -> bool:
     """Return whether a ticket may reserve, while older ones wait for ``ahead_bytes``."""
-    free_bytes = book["free_bytes"] if book["free"] > 0 else 0
-    open_bytes = max(free_bytes - book["kept_bytes"], 0)
+    free_bytes = book.free_bytes if book.free > 0 else 0
+    open_bytes = max(free_bytes - book.kept_bytes, 0)
     if ticket.is_promotion:  # it may evict blocks that have a copy, and take the kept room
         left_bytes = free_bytes - min(ahead_bytes, open_bytes)
         return bool(not is_behind_store or left_bytes >= ticket.first_bytes)
@@ -176,14 +176,14 @@ def _has_turn(ticket: Ticket, book: LedgerRecord, ahead_bytes: int, is_behind_st
 
 @kernel
 def _overdue_turns(client_address: Address[RoomClient], now: int) -> Address[Ticket]:
-    """Link a client's overdue tickets, return the first or 0, and note when the next is due."""
+    """Link a client's overdue tickets, return the first or NULL, and note when the next is due."""
     client = client_at(client_address, 0)
     queue = queue_at(client.queue, 0)
     client.due_at = now + PATIENCE_NS
-    first = 0
+    first = NULL
     enter(queue.gate)
     address = queue.youngest
-    while address != 0:
+    while address != NULL:
         ticket = ticket_at(address, 0)
         if ticket.client == client_address:
             client.due_at = min(client.due_at, ticket.since + _patience_ns(ticket))
@@ -192,12 +192,12 @@ def _overdue_turns(client_address: Address[RoomClient], now: int) -> Address[Tic
                 first = address
         address = ticket.older
     leave(queue.gate)
-    return int(first)
+    return Address(first)
 
 
 @kernel
 def poll(client_address: Address[RoomClient], now: int) -> Address[Ticket]:
-    """Return the first of a client's tickets that have their turn, or 0; ``next_turn`` links them.
+    """Return the first of a client's tickets with a turn, or NULL; ``next_turn`` links them.
 
     The oldest ticket takes as much as is free. A younger one goes on only with room that no older
     one needs. A lane's overdue tickets come first, because older ones may have more patience.
@@ -208,24 +208,25 @@ def poll(client_address: Address[RoomClient], now: int) -> Address[Ticket]:
     client.polled_at = now
     if client.is_lane and now >= client.due_at:
         overdue = _overdue_turns(client_address, now)
-        if overdue != 0:
+        if overdue != NULL:
             return overdue
-    first = last = ahead_bytes = 0
+    first = last = NULL
+    ahead_bytes = 0
     is_behind_store = False
     enter(queue.gate)
     following = queue.oldest
-    while following != 0:
+    while following != NULL:
         address = following
         ticket = ticket_at(address, 0)
         following = ticket.younger
         if _is_absent(ticket, now):
             continue
         if ahead_bytes == 0:
-            book["asked_bytes"] = max(book["asked_bytes"], _least_bytes(ticket))
+            book.asked_bytes = max(book.asked_bytes, _least_bytes(ticket))
         has_turn = is_overdue(address, now) or _has_turn(ticket, book, ahead_bytes, is_behind_store)
         if has_turn and ticket.client == client_address:
-            ticket.next_turn = 0
-            if last == 0:
+            ticket.next_turn = NULL
+            if last == NULL:
                 first = address
             else:
                 ticket_at(last, 0).next_turn = address
@@ -233,10 +234,10 @@ def poll(client_address: Address[RoomClient], now: int) -> Address[Ticket]:
         elif not has_turn and client.is_lane:
             break  # only promotions can have a turn behind it
         # New blocks would bring new pins, so a ticket without a hole claims all room.
-        ahead_bytes += book["capacity_bytes"] if ticket.lacks_hole else ticket.all_bytes
+        ahead_bytes += book.capacity_bytes if ticket.lacks_hole else ticket.all_bytes
         is_behind_store |= ticket.is_promotion == 0
     leave(queue.gate)
-    return int(first)
+    return Address(first)
 
 
 @kernel
@@ -247,7 +248,7 @@ def late_bytes(client_address: Address[RoomClient], now: int) -> int:
     nbytes = 0
     enter(queue.gate)
     address = queue.oldest
-    while address != 0:
+    while address != NULL:
         ticket = ticket_at(address, 0)
         # An impatient STORE must be late before it leaves, or a failed tier would refuse them all.
         is_late = now - ticket.since >= min(LONGEST_WAIT_NS, _patience_ns(ticket) // 2)
@@ -262,14 +263,15 @@ def late_bytes(client_address: Address[RoomClient], now: int) -> int:
 def is_sound(client_address: Address[RoomClient]) -> bool:
     """Return whether the invariants hold."""
     queue = queue_of(client_address)
-    older = tickets = promotions = nbytes = 0
+    older = NULL
+    tickets = promotions = nbytes = 0
     holds = True
     enter(queue.gate)
     address = queue.oldest
-    while address != 0 and holds:
+    while address != NULL and holds:
         ticket = ticket_at(address, 0)
-        holds &= ticket.client != 0 and ticket.older == older
-        holds &= older == 0 or ticket_at(older, 0).since <= ticket.since
+        holds &= ticket.client != NULL and ticket.older == older
+        holds &= older == NULL or ticket_at(older, 0).since <= ticket.since
         holds &= 1 - ticket.is_promotion <= ticket.first_bytes <= ticket.all_bytes
         tickets += 1
         promotions += ticket.is_promotion if ticket.first_bytes > 0 else 0
@@ -278,6 +280,6 @@ def is_sound(client_address: Address[RoomClient]) -> bool:
         address = ticket.younger
     holds &= queue.youngest == older and queue.awaited_bytes == nbytes
     holds &= queue.tickets == tickets and queue.promotions == promotions
-    holds &= _ledger_at(queue.ledger, 0)["waiting"] >= tickets
+    holds &= _ledger_at(queue.ledger, 0).waiting >= tickets
     leave(queue.gate)
     return bool(holds)

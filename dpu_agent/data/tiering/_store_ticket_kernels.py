@@ -14,7 +14,7 @@ from dpu_agent.data.tiering import _room_queue_kernels as room_queue
 from dpu_agent.data.tiering._tier_kernels import AWAITS_SLOT
 from dpu_agent.data.tiering.room_state import LOOK_AGAIN_NS, Ticket, client_at, ticket_at
 from kvlane.kernels.jit import kernel
-from kvlane.kernels.native.records import Address
+from kvlane.kernels.native.records import NULL, Address
 
 
 @kernel
@@ -29,7 +29,7 @@ def await_room(serving: Serving, connection: Connection, command: Command, now: 
     ticket.first_bytes = ticket.all_bytes = 0
     results = results_of(command)
     for i in range(len(results)):
-        if results[i]["status"] == AWAITS_SLOT:
+        if results[i].status == AWAITS_SLOT:
             length = stored_length(connection, command, i, serving.store.block_bytes)
             ticket.all_bytes += room_for(serving.store.ledger[0], length)
             if ticket.first_bytes == 0:
@@ -40,7 +40,7 @@ def await_room(serving: Serving, connection: Connection, command: Command, now: 
 @kernel
 def has_tickets(server: Server) -> bool:
     """Return whether STOREs of this lane wait for room."""
-    return bool(server.room_client != 0 and client_at(server.room_client, 0).tickets > 0)
+    return bool(server.room_client != NULL and client_at(server.room_client, 0).tickets > 0)
 
 
 @kernel
@@ -51,7 +51,7 @@ def input_at_turn(serving: Serving, address: Address[Ticket], now: int) -> int:
     ticket = ticket_at(address, 0)
     if gather(serving.store, ticket.first_bytes):
         return CommandInput.TIERS_DONE.value
-    if serving.store.ledger[0]["free_bytes"] >= ticket.first_bytes:
+    if serving.store.ledger[0].free_bytes >= ticket.first_bytes:
         ticket.lacks_hole = 1
         client_at(ticket.client, 0).poll_at = now + LOOK_AGAIN_NS  # a search in vain is slow
     return NOTHING

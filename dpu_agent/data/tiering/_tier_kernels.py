@@ -5,12 +5,12 @@ Lookups go from the top tier down, because a demotion copies a block before it f
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
+from numpy.typing import NDArray
 
 from dpu_agent.cache import _shared_store_kernels as store_kernels
 from dpu_agent.cache._demotion_kernels import peek
+from dpu_agent.cache._index_kernels import KeyWords
 from dpu_agent.cache._promotion_kernels import stamp_of
 from dpu_agent.cache._room_kernels import StoreArrays
 from dpu_agent.cache._slot_kernels import LEDGER
@@ -40,11 +40,11 @@ from dpu_agent.data.state import (
 from dpu_agent.data.tiering._guess_queue_kernels import add_guesses
 from dpu_agent.data.tiering._prefetch_kernels import lanes_prefetch
 from dpu_agent.data.tiering.ssd_state import reader_at, ssd_tier_at, waiter_at
-from kvlane.capsule import HEADER_BYTES, KeyStatus, Opcode
+from kvlane.capsule import HEADER_BYTES, KeyArray, KeyStatus, Opcode
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.atomics import load_acquire
 from kvlane.kernels.native.rawmem import bytes_at, copy, copy_elements, words_at
-from kvlane.kernels.native.records import Address
+from kvlane.kernels.native.records import NULL, Address
 from kvlane.limits import KEY_BYTES, MAX_BLOCK_BYTES
 
 WANTED, AWAITS_SLOT, AWAITED_WARM, AWAITED_COLD = 0xFC, 0xFD, 0xFE, 0xFF
@@ -56,6 +56,8 @@ GIVEN_UP = 0xFA
 assert max(KeyStatus) < GIVEN_UP < PUT_OFF < WANTED
 UNWRITTEN = -1
 """The checksum of a key for which a command has written no block."""
+Depths = NDArray[np.uint8]
+"""Each key's ``Depth``, or ``NOWHERE``."""
 NOTICED_KEYS = 8192
 NOTICED_CHAINS = 256
 (_BLOCKS_AT,) = offsets(LEDGER, "blocks")
@@ -71,7 +73,7 @@ _STORED_KEYS_WAIT = (CommandState.AWAITING_PERSISTENCE.value, CommandState.AWAIT
 @kernel
 def _has_blocks(arrays: StoreArrays) -> bool:
     """Read a tier's count without its lock. The acquire keeps the reads of lower tiers later."""
-    return bool(load_acquire(np.int64(arrays.ledger.ctypes.data) + _BLOCKS_AT) != 0)
+    return bool(load_acquire(Address(np.int64(arrays.ledger.ctypes.data)) + _BLOCKS_AT) != 0)
 
 
 @kernel
@@ -81,7 +83,7 @@ def has_lower_blocks(serving: Serving) -> bool:
 
 
 @kernel
-def _search_tier(arrays: StoreArrays, keys: Any, depths: Any, depth: int) -> None:
+def _search_tier(arrays: StoreArrays, keys: KeyWords, depths: Depths, depth: int) -> None:
     """Look in one more tier for the keys that were not found yet."""
     if not _has_blocks(arrays):
         return
@@ -92,7 +94,7 @@ def _search_tier(arrays: StoreArrays, keys: Any, depths: Any, depth: int) -> Non
 
 
 @kernel
-def depths_of(serving: Serving, keys: Any, first: int) -> Any:
+def depths_of(serving: Serving, keys: KeyWords, first: int) -> Depths:
     """Return each key's tier or ``NOWHERE``, searching down from the tier ``first``."""
     depths = np.full(len(keys), NOWHERE, np.uint8)
     if first == _HOT:
@@ -103,27 +105,31 @@ def depths_of(serving: Serving, keys: Any, first: int) -> Any:
 
 
 @kernel
-def copies_in_files(serving: Serving, keys: Any) -> Any:
+def copies_in_files(serving: Serving, keys: KeyWords) -> NDArray[np.int64]:
     """Return the rows of ``peek`` for the files. A copy whose last read failed counts as none."""
     copies, unreadable = peek(serving.cold, keys), server_at(serving.server, 0).unreadable
     for i in range(len(keys)):
-        if copies[i, 0] >= 0 and unreadable != 0 and bytes_at(unreadable + copies[i, 0], 1)[0] != 0:
+        if (
+            copies[i, 0] >= 0
+            and unreadable != NULL
+            and bytes_at(unreadable + copies[i, 0], 1)[0] != 0
+        ):
             copies[i, 0] = -1
     return copies
 
 
 @kernel
-def persistent_copies(serving: Serving, keys: Any) -> Any:
+def persistent_copies(serving: Serving, keys: KeyWords) -> NDArray[np.int64]:
     """Return the rows of ``copies_in_files``. A copy that is only cache counts as none."""
     copies, classes = copies_in_files(serving, keys), server_at(serving.server, 0).classes
-    for i in range(len(keys) if classes != 0 else 0):
+    for i in range(len(keys) if classes != NULL else 0):
         if copies[i, 0] >= 0 and bytes_at(classes + copies[i, 0], 1)[0] != PERSISTENT_CLASS:
             copies[i, 0] = -1
     return copies
 
 
 @kernel
-def first_stamp(serving: Serving, keys: Any) -> int:
+def first_stamp(serving: Serving, keys: KeyWords) -> int:
     """Return the stamp of the first of these keys that has a block, as its highest copy has it."""
     stamps = words_at(server_at(serving.server, 0).stamps, _COLD + 1)
     for i in range(len(keys)):
@@ -138,7 +144,7 @@ def first_stamp(serving: Serving, keys: Any) -> int:
 
 
 @kernel
-def has_any(serving: Serving, keys: Any) -> bool:
+def has_any(serving: Serving, keys: KeyWords) -> bool:
     """Return whether some tier has a block of one of these keys."""
     depths = depths_of(serving, keys, _HOT)
     for i in range(len(keys)):  # noqa: SIM110 - numba compiles no generator
@@ -148,7 +154,7 @@ def has_any(serving: Serving, keys: Any) -> bool:
 
 
 @kernel
-def found_prefix(depths: Any) -> int:
+def found_prefix(depths: Depths) -> int:
     """Count the keys before the first one that no tier has."""
     end = 0
     while end < len(depths) and depths[end] != NOWHERE:
@@ -157,7 +163,7 @@ def found_prefix(depths: Any) -> int:
 
 
 @kernel
-def count_depths(connection: Connection, first_word: int, depths: Any, is_counted: bool) -> int:
+def count_depths(connection: Connection, first_word: int, depths: Depths, is_counted: bool) -> int:
     """Count the keys of each tier for the session's tenant; return how many are in lower tiers."""
     hot = warm = cold = 0
     for i in range(len(depths)):
@@ -172,7 +178,7 @@ def count_depths(connection: Connection, first_word: int, depths: Any, is_counte
 
 
 @kernel
-def use_below(serving: Serving, keys: Any, now: int) -> None:
+def use_below(serving: Serving, keys: KeyWords, now: int) -> None:
     """Count a use of a chain in the lower tiers."""
     if _has_blocks(serving.warm):
         use_copies(serving.warm, keys, now)
@@ -181,7 +187,7 @@ def use_below(serving: Serving, keys: Any, now: int) -> None:
 
 
 @kernel
-def follow_hint(serving: Serving, keys: Any) -> None:
+def follow_hint(serving: Serving, keys: KeyWords) -> None:
     """Give a chain hint to each tier."""
     order_chain(serving.store, keys, True)
     if _has_blocks(serving.warm):
@@ -191,7 +197,9 @@ def follow_hint(serving: Serving, keys: Any) -> None:
 
 
 @kernel
-def match(serving: Serving, connection: Connection, keys: Any, now: int, is_counted: bool) -> int:
+def match(
+    serving: Serving, connection: Connection, keys: KeyWords, now: int, is_counted: bool
+) -> int:
     """Return the length of the longest prefix of ``keys`` that the tiers have, and count a use
     of the chain in each tier."""
     server, word, lower = server_at(serving.server, 0), TenantWord.MATCH_KEYS.value, 0
@@ -215,9 +223,9 @@ def match(serving: Serving, connection: Connection, keys: Any, now: int, is_coun
 
 
 @kernel
-def _guess_cold(server: Server, keys: Any, depths: Any, now: int) -> bool:
+def _guess_cold(server: Server, keys: KeyWords, depths: Depths, now: int) -> bool:
     """Queue the blocks on SSD for the lanes to prefetch; return False if they do not."""
-    if server.reader == 0:
+    if server.reader == NULL:
         return False
     reader = reader_at(server.reader, 0)
     tier = ssd_tier_at(reader.tier, 0)
@@ -233,7 +241,7 @@ def _guess_cold(server: Server, keys: Any, depths: Any, now: int) -> bool:
 
 
 @kernel
-def _note_chain(server: Server, keys: Any, is_urgent: bool) -> None:
+def _note_chain(server: Server, keys: KeyWords, is_urgent: bool) -> None:
     """Queue a chain for prefetching. A full ring skips it, because a late prefetch is useless."""
     count = len(keys)
     if server.noticed_keys_tail - server.noticed_keys_head + count > NOTICED_KEYS:
@@ -243,7 +251,7 @@ def _note_chain(server: Server, keys: Any, is_urgent: bool) -> None:
         return
     place = server.noticed_keys_tail % NOTICED_KEYS
     first = min(count, NOTICED_KEYS - place)
-    source = int(keys.ctypes.data)
+    source: Address[bytes] = Address(keys.ctypes.data)
     copy(server.noticed_keys + place * KEY_BYTES, source, first * KEY_BYTES)
     if first < count:
         copy(server.noticed_keys, source + first * KEY_BYTES, (count - first) * KEY_BYTES)
@@ -256,7 +264,7 @@ def _note_chain(server: Server, keys: Any, is_urgent: bool) -> None:
 
 
 @kernel
-def take_chain(server_addr: Address[Server], into: Any) -> int:
+def take_chain(server_addr: Address[Server], into: KeyArray) -> int:
     """Copy the oldest queued chain; return its number of keys, or 0 if the ring is empty."""
     server = server_at(server_addr, 0)
     if server.noticed_head == server.noticed_tail:
@@ -265,7 +273,7 @@ def take_chain(server_addr: Address[Server], into: Any) -> int:
     count = int(chains[server.noticed_head % NOTICED_CHAINS])
     place = server.noticed_keys_head % NOTICED_KEYS
     first = min(count, NOTICED_KEYS - place)
-    target = int(into.ctypes.data)
+    target: Address[bytes] = Address(into.ctypes.data)
     copy(target, server.noticed_keys + place * KEY_BYTES, first * KEY_BYTES)
     if first < count:
         copy(target + first * KEY_BYTES, server.noticed_keys, (count - first) * KEY_BYTES)
@@ -287,7 +295,7 @@ def awaited_depth(server: Server, command: Command) -> int:
         return int(server.lowest)
     results = results_of(command)
     for i in range(len(results)):
-        if results[i]["status"] == AWAITED_COLD:
+        if results[i].status == AWAITED_COLD:
             return _COLD
     return _WARM
 
@@ -295,7 +303,7 @@ def awaited_depth(server: Server, command: Command) -> int:
 @kernel
 def join_waiters(server: Server, connection: Connection, command: Command, now: int) -> bool:
     """Queue a RETRIEVE for the lane's own reads; False for any other wait."""
-    if server.reader == 0 or command.opcode != Opcode.RETRIEVE.value:
+    if server.reader == NULL or command.opcode != Opcode.RETRIEVE.value:
         return False
     reader = reader_at(server.reader, 0)
     if command.needs_tier_thread or reader.waiter_count == reader.waiter_size:
@@ -323,7 +331,7 @@ def hand_over(server: Server, connection: Connection, command: Command) -> None:
 def _waits_for(command: Command, position: int) -> bool:
     if command.state in _ALL_KEYS_WAIT:
         return True
-    status = results_of(command)[position]["status"]
+    status = results_of(command)[position].status
     if command.state in _STORED_KEYS_WAIT:
         return status in SUCCEEDED
     return is_awaited(status)
@@ -331,7 +339,11 @@ def _waits_for(command: Command, position: int) -> bool:
 
 @kernel
 def copy_awaited(
-    connection: Connection, row: int, into: Any, lengths: Any, checksums: Any
+    connection: Connection,
+    row: int,
+    into: KeyArray,
+    lengths: NDArray[np.int64],
+    checksums: NDArray[np.int64],
 ) -> tuple[int, int, int, int, int]:
     """Copy a command's awaited keys, the lengths of their blocks or buffers, and the checksums of
     the blocks that it has written. Return their count, and its state, opcode, number and arrival.
@@ -342,11 +354,11 @@ def copy_awaited(
     for i in range(command.key_count):
         if _waits_for(command, i):
             key = command.capsule + HEADER_BYTES + i * KEY_BYTES
-            copy(into.ctypes.data + count * KEY_BYTES, key, KEY_BYTES)
+            copy(Address(into.ctypes.data) + count * KEY_BYTES, key, KEY_BYTES)
             lengths[count], checksums[count] = 0, UNWRITTEN
             if command.opcode == Opcode.STORE.value:
-                if results_of(command)[i]["status"] == KeyStatus.OK.value:
-                    checksums[count] = results_of(command)[i]["checksum"]
+                if results_of(command)[i].status == KeyStatus.OK.value:
+                    checksums[count] = results_of(command)[i].checksum
                 lengths[count] = stored_length(connection, command, i, MAX_BLOCK_BYTES)
             elif command.opcode == Opcode.RETRIEVE.value:
                 lengths[count] = descriptor_of(command, i).length

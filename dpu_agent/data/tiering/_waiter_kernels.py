@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
+from numpy.typing import NDArray
 
 from dpu_agent.cache._promotion_kernels import states_of
 from dpu_agent.cache._slot_kernels import SlotState
@@ -35,6 +34,7 @@ from dpu_agent.data.tiering.ssd_state import (
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.calls import exported
 from kvlane.kernels.native.rawmem import copy
+from kvlane.kernels.native.records import Address
 
 _LOOK_AGAIN_NS = 100_000
 """A block that another thread is writing sends this lane no completion."""
@@ -43,7 +43,7 @@ _WAITER_BYTES = WAITER.itemsize
 
 
 @kernel
-def _has_any(values: Any, wanted: int) -> bool:
+def _has_any(values: NDArray[np.int64], wanted: int) -> bool:
     for value in values:  # noqa: SIM110 - numba compiles no generator
         if value == wanted:
             return True
@@ -51,7 +51,7 @@ def _has_any(values: Any, wanted: int) -> bool:
 
 
 @kernel
-def _first_absent(positions: Any, states: Any) -> Any:
+def _first_absent(positions: NDArray[np.int64], states: NDArray[np.int64]) -> NDArray[np.int64]:
     """Return the positions of one piece of keys that have no slot in the top tier."""
     absent, count = np.empty(min(len(positions), PIECE_BLOCKS), np.int64), 0
     for i in range(len(positions)):
@@ -63,7 +63,7 @@ def _first_absent(positions: Any, states: Any) -> Any:
 
 @kernel
 def _is_busy(serving: Serving, reader: Reader) -> bool:
-    most_bytes = min(OPEN_BYTES, serving.store.ledger[0]["capacity_bytes"] // 4)
+    most_bytes = min(OPEN_BYTES, serving.store.ledger[0].capacity_bytes // 4)
     return bool(reader.free_count < PIECE_BLOCKS or reader.open_bytes > most_bytes)
 
 
@@ -80,7 +80,7 @@ def _begin_piece(serving: Serving, reader: Reader, waiter: Waiter, now: int) -> 
     states = states_of(serving.store, keys_at(command, awaited))
     readings.keep_room(serving)
     keys, unused = keys_at(command, _first_absent(awaited, states)), reader.free_count
-    most_bytes = min(PIECE_BYTES, serving.store.ledger[0]["capacity_bytes"] // PIECE_PART)
+    most_bytes = min(PIECE_BYTES, serving.store.ledger[0].capacity_bytes // PIECE_PART)
     outcomes = readings.begin(serving, keys, waiter, most_bytes, now)
     if reader.free_count < unused:
         command.open_readings = unused - reader.free_count
@@ -119,7 +119,7 @@ def _serve_waiters(serving: Serving, reader: Reader, now: int) -> bool:
     return bool(kept < count)
 
 
-def _attend(serving_address: int, now: int, _third: int, _fourth: int) -> int:
+def _attend(serving_address: Address[Serving], now: int, _third: int, _fourth: int) -> int:
     """Do one turn's share of the reads from SSD; return 1 if anything has happened."""
     serving = serving_at(serving_address)
     reader, has_worked = reader_at(server_at(serving.server, 0).reader, 0), False

@@ -12,20 +12,23 @@ from numpy.typing import NDArray
 from dpu_agent.base._ticket_kernels import GATE_WORDS
 from dpu_agent.cache.store import BlockStore
 from dpu_agent.data.tiering import _room_queue_kernels as kernels
+from dpu_agent.data.tiering import room_state
 from dpu_agent.data.tiering.room_state import (
     ALL_CONNECTIONS,
     LOOK_AGAIN_NS,
     ROOM_CLIENT,
     ROOM_QUEUE,
     TICKET,
+    Ticket,
 )
+from kvlane.kernels.native.records import Address
 
 _STALL_CHECK_NS = 100_000_000
 """Lanes rely on the end of a write to wake the tier thread, but a stalled write has none."""
 
 
 class Need(NamedTuple):
-    """The room that a waiter lacks; see ``TICKET``."""
+    """The room that a waiter lacks; see ``Ticket``."""
 
     first_bytes: int
     all_bytes: int
@@ -51,7 +54,7 @@ class RoomClient:
         self._record = np.zeros(1, ROOM_CLIENT)
         self._record["queue"] = queue.ctypes.data
         self._record["is_lane"] = is_lane
-        self.address = int(self._record.ctypes.data)
+        self.address: Address[room_state.RoomClient] = Address(self._record.ctypes.data)
 
     def withdraw(self, connection: int = ALL_CONNECTIONS) -> None:
         """Take a lane's tickets out, before their memory is freed."""
@@ -72,7 +75,7 @@ class RoomQueue:
         self._shared["gate"] = self._gate.ctypes.data
         self._shared["wake_fd"] = -1
         self._client = RoomClient(self._records, is_lane=False)
-        self._waiters: dict[int, _Waiter] = {}
+        self._waiters: dict[Address[Ticket], _Waiter] = {}
         """The tier thread's own waiters, by the address of their ticket."""
 
     def new_lane(self) -> RoomClient:
@@ -106,8 +109,9 @@ class RoomQueue:
 
     def _join(self, waiter: _Waiter, now: int) -> None:
         waiter.ticket[list(Need._fields)] = tuple(waiter.need)
-        self._waiters[waiter.ticket.ctypes.data] = waiter
-        kernels.join(self._client.address, waiter.ticket.ctypes.data, now)
+        address: Address[Ticket] = Address(waiter.ticket.ctypes.data)
+        self._waiters[address] = waiter
+        kernels.join(self._client.address, address, now)
 
     def late_bytes(self, now: int) -> int:
         """Return the room of the waiters for which blocks may be dropped by now."""
@@ -133,10 +137,10 @@ class RoomQueue:
                 need = self._give_turn(address, now)
                 has_ended |= need is None
                 is_blocked |= need is not None and need.first_bytes > 0
-            address = int(waiter.ticket["next_turn"][0])
+            address = Address(waiter.ticket["next_turn"][0])
         return has_ended
 
-    def _give_turn(self, address: int, now: int) -> Need | None:
+    def _give_turn(self, address: Address[Ticket], now: int) -> Need | None:
         waiter = self._waiters[address]
         is_last = waiter.is_cancelled() or kernels.is_overdue(address, now)
         need = waiter.take_turn(now, is_last)

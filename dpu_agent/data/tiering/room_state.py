@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dpu_agent.base._ticket_kernels import Gate
 from dpu_agent.cache._slot_kernels import LedgerRecord
 from kvlane.kernels.native.rawmem import accessor
 from kvlane.kernels.native.records import Address, dtype_of
@@ -20,10 +21,12 @@ ALL_CONNECTIONS = -1
 
 
 class RoomQueue:
-    ledger: Address[LedgerRecord]  # the LEDGER of the store whose room is given out
+    """The tickets that wait for one store's room."""
+
+    ledger: Address[LedgerRecord]  # of the store whose room is given out
     waiting: Address[int]  # that ledger's count of waiters
-    gate: Address[int]  # the lock that guards the tickets and the next five fields
-    oldest: Address[Ticket]  # a TICKET, or 0
+    gate: Address[Gate]  # guards the tickets and the next five fields
+    oldest: Address[Ticket]  # or NULL
     youngest: Address[Ticket]
     tickets: int
     promotions: int  # tickets of promotions that lack room
@@ -32,9 +35,6 @@ class RoomQueue:
     will_wake: int  # 1 = a write's end or a lane wakes it anyway, so a new ticket need not
     wake_fd: int  # its eventfd, or -1
     wakes: int  # by lanes; two at the same time may count as one
-
-
-ROOM_QUEUE = dtype_of(RoomQueue)
 
 
 class RoomClient:
@@ -48,16 +48,13 @@ class RoomClient:
     due_at: int  # none of its tickets is overdue before this time
 
 
-ROOM_CLIENT = dtype_of(RoomClient)
-
-
 class Ticket:
     """A place in the queue. Its client owns the memory, and keeps it until the ticket has left."""
 
-    client: Address[RoomClient]  # the ROOM_CLIENT; 0 = the ticket is not queued
-    older: Address[Ticket]  # its neighbours, or 0
+    client: Address[RoomClient]  # NULL = the ticket is not queued
+    older: Address[Ticket]  # its neighbours, or NULL
     younger: Address[Ticket]
-    next_turn: Address[Ticket]  # the next ticket in the result of ``poll``, or 0
+    next_turn: Address[Ticket]  # the next ticket in the result of ``poll``, or NULL
     since: int
     patience_ns: int  # the longest wait; 0 = PATIENCE_NS
     first_bytes: int  # room of the next block; 0 = a promotion waits for a writer of its key
@@ -68,6 +65,8 @@ class Ticket:
     row: int
 
 
+ROOM_QUEUE = dtype_of(RoomQueue)
+ROOM_CLIENT = dtype_of(RoomClient)
 TICKET = dtype_of(Ticket)
 
 queue_at = accessor(RoomQueue)

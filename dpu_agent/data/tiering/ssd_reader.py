@@ -9,14 +9,15 @@ import numpy as np
 
 from dpu_agent.data.tiering import ssd_state
 from dpu_agent.data.tiering._waiter_kernels import ATTEND
-from dpu_agent.data.tiering.ssd_state import READINGS, SUBMITTED_AT_ONCE
+from dpu_agent.data.tiering.ssd_state import READINGS, SUBMITTED_AT_ONCE, Reader, SsdTier
 from dpu_agent.segments.reads.aio import IO_EVENT, IOCB, IOVEC, AioContext
+from kvlane.kernels.native.records import Address
 
 
 class SsdReader:
     """The lane's thread works on it. Any thread may read the figures."""
 
-    def __init__(self, tier_address: int, commands: int, wake_fd: int) -> None:
+    def __init__(self, tier_address: Address[SsdTier], commands: int, wake_fd: int) -> None:
         """``commands`` may wait at a time. Raise ``OSError`` without an AIO context."""
         self._context = context = AioContext(ssd_state.QUEUE_DEPTH, wake_fd)
         requests = np.full(SUBMITTED_AT_ONCE, context.blank, IOCB)
@@ -42,7 +43,7 @@ class SsdReader:
         record["io_getevents"] = context.calls.io_getevents
         record["free_count"], record["waiter_size"] = READINGS, commands
         record["depth"] = ssd_state.QUEUE_DEPTH
-        self.address = int(record.ctypes.data)
+        self.address: Address[Reader] = Address(record.ctypes.data)
         self.on_close: Callable[[], None] = lambda: None
 
     def limit(self, requests: int) -> None:

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from dpu_agent.cache.stamps import StampsRecord
+from dpu_agent.data.tiering._guess_queue_kernels import Queue
 from dpu_agent.segments.reads._map_kernels import Map
-from dpu_agent.segments.reads.aio import Iocb, IoEvent
+from dpu_agent.segments.reads.aio import Iocb, IoEvent, Iovec
 from kvlane.kernels.native.rawmem import accessor
 from kvlane.kernels.native.records import Address, Function, dtype_of
 
@@ -32,16 +31,13 @@ WAITS, READS, GOES_ON, NEEDS_TIER_THREAD = range(4)
 class SsdTier:
     """The part that all lanes share."""
 
-    map: Address[Map]  # the MAP of the segments
+    map: Address[Map]
     locations: Address[int]  # a location for each slot of the tier
-    shares: Address[bytes]  # the first slot's share, as one byte; 0 = there are none
+    shares: Address[bytes]  # the first slot's share, as one byte; NULL = there are none
     share_stride: int
-    stamps: Address[StampsRecord]  # the tier's STAMPS
+    stamps: Address[StampsRecord]
     top_stamps: Address[StampsRecord]
-    guesses: Address[Any]  # the QUEUE of guesses; 0 = the lanes prefetch nothing
-
-
-SSD_TIER = dtype_of(SsdTier)
+    guesses: Address[Queue]  # NULL = the lanes prefetch nothing
 
 
 class Reader:
@@ -52,11 +48,11 @@ class Reader:
     context: int  # handle of the AIO context
     io_submit: int  # numbers of two system calls
     io_getevents: int
-    requests: Address[Iocb]  # SUBMITTED_AT_ONCE IOCB
-    request_addresses: int
-    vectors: Address[Any]  # REQUEST_PAGES IOVEC for each of them
-    events: Address[IoEvent]  # QUEUE_DEPTH IO_EVENT
-    no_wait: Address[Any]  # a timespec of zero
+    requests: Address[Iocb]  # SUBMITTED_AT_ONCE of them
+    request_addresses: Address[int]
+    vectors: Address[Iovec]  # REQUEST_PAGES for each request
+    events: Address[IoEvent]  # QUEUE_DEPTH of them
+    no_wait: Address[int]  # a timespec of zero
     in_flight: int  # requests
     depth: int  # limit of those, from 1 to QUEUE_DEPTH; Python may change it at any time
     heard_at: int  # last time at which a request completed, or none was in flight
@@ -73,7 +69,7 @@ class Reader:
     ended_count: int
     open_bytes: int  # of the readings that have not ended
     open_guesses: int
-    waiters: Address[Waiter]  # list of WAITER, the oldest first
+    waiters: Address[Waiter]  # the oldest first
     waiter_count: int
     waiter_size: int
     has_news: int  # 1 = a command has begun to wait, or a reading has ended
@@ -86,9 +82,6 @@ class Reader:
     prefetched_bytes: int
     failed: int  # readings that were left to the tier thread to repeat
     io_errors: int  # requests that Linux has refused, or not filled
-
-
-READER = dtype_of(Reader)
 
 
 class Reading:
@@ -116,9 +109,6 @@ class Reading:
     number: int
 
 
-READING = dtype_of(Reading)
-
-
 class Waiter:
     """A RETRIEVE whose next piece has not begun."""
 
@@ -129,6 +119,9 @@ class Waiter:
     since: int
 
 
+SSD_TIER = dtype_of(SsdTier)
+READER = dtype_of(Reader)
+READING = dtype_of(Reading)
 WAITER = dtype_of(Waiter)
 
 ssd_tier_at = accessor(SsdTier)

@@ -24,6 +24,7 @@ from dpu_agent.segments.requests import Advance
 from dpu_agent.tiers.lower_tier import Mask, fitting_count
 from dpu_agent.tiers.ssd.block_codec import BlockCodec
 from kvlane.errors import StorageError
+from kvlane.kernels.native.records import Address
 from kvlane.limits import PACK_BYTES
 
 Fill = Callable[[Entries, Bytes], Mask]
@@ -87,7 +88,7 @@ def decoded_blocks(entries: Entries, pack: Bytes) -> Iterator[Bytes | None]:
             continue
         codec = codec or BlockCodec(1, 1, int(entries["length"].max()))
         (block := np.empty(length, np.uint8))[:stored] = pack[offset : offset + stored]
-        yield block if codec.decode(block.ctypes.data, stored, length) else None
+        yield block if codec.decode(Address(block.ctypes.data), stored, length) else None
 
 
 def by_pack(entries: Entries) -> Iterator[tuple[str, int, Entries]]:

@@ -31,6 +31,7 @@ from dpu_agent.segments.parity.stripe_set import StripeSet
 from dpu_agent.segments.state import FULL_DISK
 from dpu_agent.segments.writes._page_kernels import deal_pages
 from kvlane.base.system.anonymous_pages import anonymous_memory
+from kvlane.kernels.native.records import Address
 
 _STAGED_BYTES = 8 << 20
 """Transfers pass a buffer of this size, in which each file's pages are adjacent."""
@@ -163,7 +164,7 @@ class StripedFile:
             stripes = -(-int(spans[:, 1].sum()) // (data * PAGE_BYTES))
             for done in range(0, stripes, at_once):
                 with self._stripes.staged(count := min(at_once, stripes - done)) as stage:
-                    deal_pages(spans, done * data, stage.ctypes.data, data, count)
+                    deal_pages(spans, done * data, Address(stage.ctypes.data), data, count)
                     self._code.encode(stage)
                     self._put(stage, first + done, range(self._code.width))
 

@@ -2,47 +2,55 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
 
-from dpu_agent.base._ticket_kernels import enter, leave
+from dpu_agent.base._ticket_kernels import Gate, enter, leave
 from dpu_agent.segments.entry_list import HELD_ENTRY, PLACE, Life
 from dpu_agent.segments.locations import MAX_ORDINAL, ORDINAL_BITS
 from kvlane.kernels.jit import kernel
-from kvlane.kernels.native.rawmem import accessor, array_accessor, record_accessor
-from kvlane.kernels.native.records import Address, dtype_of
+from kvlane.kernels.native.rawmem import accessor, array_accessor
+from kvlane.kernels.native.records import NULL, Address, dtype_of
+
+
+class Entry:
+    """The fields that a lane reads of a ``HELD_ENTRY`` or a ``PLACE``."""
+
+    page: int
+    length: int
+    checksum: int
+    life: int
+
+
+class MappedSegment:
+    """A segment in use."""
+
+    incarnation: int
+    entries: Address[Entry]  # the rows of its EntryList
+    entry_count: int
+    ordinals: Address[np.int32]  # each row's ordinal; NULL = the list is whole
+    descriptors: Address[int]  # a file descriptor for each data column, or -1
+    columns: int  # 1 without parity
 
 
 class Map:
+    """The segments that lanes may read."""
+
     submitters: int  # lanes that have taken descriptors, and not yet given them to Linux
-    gate: Address[int]  # the lock that guards the rest, and all memory that the rows name
-    rows: Address[MappedSegment]  # the MAPPED_SEGMENT records, in the order of their incarnations
+    gate: Address[Gate]  # guards the rest, and all memory that the rows name
+    rows: Address[MappedSegment]  # in the order of their incarnations
     row_count: int
     is_open: int  # 0 = no segment is found
 
 
 MAP = dtype_of(Map)
-
-
-class MappedSegment:
-    incarnation: int
-    entries: Address[Any]  # the rows of its EntryList
-    entry_count: int
-    ordinals: Address[Any]  # each row's ordinal; 0 = the list is whole
-    descriptors: Address[int]  # a file descriptor for each data column, or of -1
-    columns: int  # 1 without parity
-
-
 MAPPED_SEGMENT = dtype_of(MappedSegment)
 NO_PAGE = -1
-_READ_FIELDS = ["page", "length", "checksum", "life"]
 _READABLE = (int(Life.LIVE), int(Life.MOVED))
 
 map_at = accessor(Map)
 segment_at = accessor(MappedSegment)
-_entry_at = record_accessor(HELD_ENTRY[_READ_FIELDS])
-_place_at = record_accessor(PLACE[_READ_FIELDS])
+_entry_at = accessor(Entry, HELD_ENTRY)
+_place_at = accessor(Entry, PLACE)
 _ordinals_at = array_accessor(np.dtype(np.int32))
 
 
@@ -73,7 +81,7 @@ def row_of(segments: Map, location: int) -> int:
 
 
 @kernel
-def _page_if_equal(entry: Any, length: int, checksum: int) -> int:
+def _page_if_equal(entry: Entry, length: int, checksum: int) -> int:
     is_equal = np.int64(entry.length) == length and np.int64(entry.checksum) == checksum
     return int(np.int64(entry.page)) if is_equal and np.int64(entry.life) in _READABLE else NO_PAGE
 
@@ -85,7 +93,7 @@ def page_of(segment: MappedSegment, location: int, length: int, checksum: int) -
     A compressed block's record has another length. The caller holds the lock.
     """
     ordinal, count = location & MAX_ORDINAL, segment.entry_count
-    if segment.ordinals == 0:
+    if segment.ordinals == NULL:
         if ordinal >= count:
             return NO_PAGE
         return _page_if_equal(_entry_at(segment.entries, ordinal), length, checksum)

@@ -17,6 +17,8 @@ from kvlane.kernels.native.records import Address, dtype_of, field
 
 
 class Iocb:
+    """A request, ``struct iocb``."""
+
     aio_data: int
     aio_key: int = field("u4")
     aio_rw_flags: int = field("u4")
@@ -31,24 +33,24 @@ class Iocb:
     aio_resfd: int = field("i4")
 
 
-IOCB = dtype_of(Iocb)
-
-
 class IoEvent:
+    """A completion, ``struct io_event``."""
+
     aio_data: int
-    obj: int
+    obj: Address[Iocb]
     res: int
     res2: int
 
 
-IO_EVENT = dtype_of(IoEvent)
-
-
 class Iovec:
-    iov_base: int
+    """One buffer of a request, ``struct iovec``."""
+
+    iov_base: Address[bytes]
     iov_len: int
 
 
+IOCB = dtype_of(Iocb)
+IO_EVENT = dtype_of(IoEvent)
 IOVEC = dtype_of(Iovec)
 _IOCB_CMD_PREADV, _IOCB_FLAG_RESFD, _RWF_NOWAIT = 7, 1, 8
 _BEYOND_ANY_FILE = 1 << 50

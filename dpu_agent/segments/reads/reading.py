@@ -18,6 +18,7 @@ from dpu_agent.segments.segment_table import Segment
 from dpu_agent.segments.state import LogState
 from dpu_agent.segments.tickets import Ticket
 from kvlane.kernels.native.rawmem import copy, crc32
+from kvlane.kernels.native.records import Address
 
 JOB_BYTES = 1 << 20
 """The most bytes that adjacent records share a read for. Beyond it parallel reads are faster."""
@@ -30,7 +31,7 @@ class _WantedRecord:
     index: int
     segment: Segment
     offset: int
-    address: int
+    address: Address[bytes]
     length: int
     checksum: int
 
@@ -121,7 +122,7 @@ def _repair(record: _WantedRecord) -> bool:
 class _Target:
     """The buffers of one read: the caller's aligned pages, and a bounce buffer for the rest."""
 
-    def __init__(self, address: int, length: int) -> None:
+    def __init__(self, address: Address[bytes], length: int) -> None:
         self._address, self._length = address, length
         self._whole = 0 if address % PAGE_BYTES else length - length % PAGE_BYTES
         self.pieces: list[memoryview] = []
@@ -135,7 +136,7 @@ class _Target:
     def settle(self) -> None:
         """Copy the bounce buffer to the caller's memory after the read."""
         if self._bounce is not None:
-            source = int(np.frombuffer(self._bounce, np.uint8).ctypes.data)
+            source: Address[bytes] = Address(np.frombuffer(self._bounce, np.uint8).ctypes.data)
             copy(self._address + self._whole, source, self._length - self._whole)
 
 

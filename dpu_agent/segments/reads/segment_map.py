@@ -18,9 +18,10 @@ import numpy as np
 from dpu_agent.base._ticket_kernels import GATE_WORDS
 from dpu_agent.segments.direct_file import DescriptorFile
 from dpu_agent.segments.parity.striped_file import StripedFile
-from dpu_agent.segments.reads._map_kernels import MAP, MAPPED_SEGMENT, set_map
+from dpu_agent.segments.reads._map_kernels import MAP, MAPPED_SEGMENT, Map, set_map
 from dpu_agent.segments.reads.aio import refusal_of
 from dpu_agent.segments.segment_table import Segment
+from kvlane.kernels.native.records import NULL, Address
 
 _SUBMIT_PAUSE_S = 0.0002
 _ROW_WORDS = MAPPED_SEGMENT.itemsize // 8
@@ -35,7 +36,7 @@ class SegmentMap:
         self._lock = threading.Lock()
         self._gate, self._record = np.zeros(GATE_WORDS, np.int64), np.zeros(1, MAP)
         self._record["gate"] = self._gate.ctypes.data
-        self.address = int(self._record.ctypes.data)
+        self.address: Address[Map] = Address(self._record.ctypes.data)
         self.refusal = ""
         """The reason why no lane may read these files, if there is one."""
         self._is_paused = False
@@ -73,7 +74,7 @@ class SegmentMap:
     def await_submits(self) -> None:
         """Wait until no lane has a descriptor in hand. A closed one could name another file."""
         with self._lock:
-            set_map(self.address, self._rows.ctypes.data, len(self._rows), 0)
+            set_map(self.address, Address(self._rows.ctypes.data), len(self._rows), 0)
             while self._record["submitters"][0] != 0:
                 time.sleep(_SUBMIT_PAUSE_S)
             self._publish(self._rows)
@@ -87,7 +88,7 @@ class SegmentMap:
         self._publish(np.concatenate((rows[:first], own, rows[end:])))
 
     def _publish(self, rows: np.ndarray) -> None:
-        set_map(self.address, rows.ctypes.data, len(rows), int(self.is_open))
+        set_map(self.address, Address(rows.ctypes.data), len(rows), int(self.is_open))
         self._rows = rows
 
     def _describe(self, segment: Segment) -> tuple[int, ...]:
@@ -103,7 +104,7 @@ class SegmentMap:
             segment.incarnation,
             entries.ctypes.data,
             len(entries),
-            0 if ordinals is None else ordinals.ctypes.data,
+            NULL if ordinals is None else ordinals.ctypes.data,
             descriptors.ctypes.data,
             len(descriptors),
         )

@@ -15,7 +15,7 @@ Spans = NDArray[np.int64]
 
 
 @kernel
-def _add_span(spans: Spans, count: int, address: int, nbytes: int) -> int:
+def _add_span(spans: Spans, count: int, address: Address[bytes], nbytes: int) -> int:
     if nbytes == 0:
         return count
     if count > 0 and spans[count - 1, 0] + spans[count - 1, 1] == address:

@@ -16,6 +16,7 @@ from dpu_agent.segments.summaries import reserved_bytes
 from dpu_agent.segments.writes._page_kernels import gather_pages
 from dpu_agent.segments.writes.pending import Pending
 from dpu_agent.segments.writes.shadows import Shadows
+from kvlane.kernels.native.records import Address
 
 BATCH_BYTES = 32 << 20
 """The payload limit of a batch with several records. Each batch costs Python the same."""
@@ -107,5 +108,5 @@ class BatchPlan:
         own.data[: len(header)] = header
         spans, address = np.empty((1 + 2 * len(lengths), 2), np.int64), own.ctypes.data
         spans[0] = address, len(header)
-        count = gather_pages(addresses, lengths, address + len(header), spans[1:])
+        count = gather_pages(addresses, lengths, Address(address) + len(header), spans[1:])
         return PageSpans(spans[: 1 + count], own)

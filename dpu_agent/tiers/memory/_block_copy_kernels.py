@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Any
+import numpy as np
+from numpy.typing import NDArray
 
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.calls import call, exported
@@ -22,7 +23,7 @@ WITHIN_HOST = exported(_copy_within_host)
 
 
 @kernel
-def copy_blocks(copier: Address[Function], moves: Any) -> int:
+def copy_blocks(copier: Address[Function], moves: NDArray[np.int64]) -> int:
     """Copy each row (destination, source, bytes) until one fails; return the number copied."""
     for i in range(len(moves)):
         if call(copier, moves[i, 0], moves[i, 1], moves[i, 2], 0) < 0:

@@ -15,6 +15,7 @@ import numpy as np
 from dpu_agent.data.arena import Arena
 from kvlane.errors import ConfigError
 from kvlane.kernels.native.calls import Callbacks
+from kvlane.kernels.native.records import Address
 
 _COPY_ANYWHERE = 4
 """cudaMemcpyDefault: CUDA infers the direction from the addresses."""
@@ -32,7 +33,7 @@ def gpu_arena(nbytes: int, device: int) -> Arena:
             f"device or a smaller hbm.capacity_bytes"
         ) from error
 
-    def copy(destination: int, source: int, length: int, _unused: int) -> int:
+    def copy(destination: Address[bytes], source: Address[bytes], length: int, _unused: int) -> int:
         with cupy.cuda.Device(device):
             cupy.cuda.runtime.memcpy(destination, source, length, _COPY_ANYWHERE)
         return 0

@@ -20,6 +20,7 @@ from dpu_agent.tiers.lower_tier import LowerTier, Mask, WrittenBlocks, fitting_c
 from dpu_agent.tiers.memory._block_copy_kernels import copy_blocks
 from dpu_agent.tiers.movers.mover import TierMover
 from kvlane.capsule import KeyArray
+from kvlane.kernels.native.records import Address, Function
 
 _DEPTH = 1
 """One copy thread keeps the order and leaves memory bandwidth for other work."""
@@ -28,8 +29,8 @@ _DEPTH = 1
 class BlockCopies:
     """Copies blocks in the background. A source must not change until its ticket completes."""
 
-    def __init__(self, copier: int, queue: JobQueue | None = None) -> None:
-        """``copier`` is the address of a copy function, such as ``WITHIN_HOST``."""
+    def __init__(self, copier: Address[Function], queue: JobQueue | None = None) -> None:
+        """``copier`` is a copy function, such as ``WITHIN_HOST``."""
         self._copier = copier
         self._queue = queue or IoQueue("kvlane-copies", _DEPTH)
         self._tickets = 0

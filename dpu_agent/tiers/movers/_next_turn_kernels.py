@@ -10,13 +10,13 @@ prediction.
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from kvlane.kernels.jit import kernel
-from kvlane.kernels.native.records import dtype_of
+from kvlane.kernels.native.records import Records, dtype_of
 
 NO_ROW = -1
 NEVER = (1 << 63) - 1
@@ -36,41 +36,41 @@ _NO_KEY = 0
 
 
 class Conversation:
-    """``think_ns`` is 0 while unknown; ``due_ns`` and ``lapses_ns`` become ``NEVER`` once handled."""
+    """A conversation's last request, and the prediction of its next one."""
 
     last_key: int
     key_before: int
     asked_ns: int
-    due_ns: int
+    due_ns: int  # this and the next become NEVER once handled
     lapses_ns: int
-    think_ns: float
+    think_ns: float  # 0 while unknown
     turn: int
 
 
-CONVERSATION = dtype_of(Conversation)
-
-
 class Common:
+    """The figures of all conversations together."""
+
     requests: int
     think_ns: float
     next_due_ns: int
 
 
+CONVERSATION = dtype_of(Conversation)
 COMMON = dtype_of(Common)
 
 
 class Conversations(NamedTuple):
     """The predictor's state."""
 
-    rows: NDArray[np.void]
-    """Shape (n,), dtype CONVERSATION: a ring indexed by request number."""
+    rows: Records[Conversation]
+    """A ring indexed by request number."""
     buckets: NDArray[np.int32]
     returned: NDArray[np.int64]
     """Shape (MAX_TURN + 1,): how often a turn was followed by another."""
     lapsed: NDArray[np.int64]
     """Same shape: how often a turn was the last one."""
-    common: NDArray[np.void]
-    """Shape (1,), dtype COMMON."""
+    common: Records[Common]
+    """Shape (1,)."""
 
 
 def new_conversations(count: int) -> Conversations:
@@ -90,14 +90,14 @@ def _bucket_of(known: Conversations, key: int) -> int:
 
 
 @kernel
-def _find(known: Conversations, chain: Any) -> int:
+def _find(known: Conversations, chain: NDArray[np.int64]) -> int:
     """Return the row of the conversation that a chain continues, or ``NO_ROW``."""
     for i in range(len(chain) - 1, -1, -1):
         row = np.int64(known.buckets[_bucket_of(known, chain[i])])
         if row == NO_ROW:
             continue
         record = known.rows[row]
-        if record["last_key"] == chain[i] or record["key_before"] == chain[i]:
+        if record.last_key == chain[i] or record.key_before == chain[i]:
             return int(row)
     return NO_ROW
 
@@ -105,17 +105,17 @@ def _find(known: Conversations, chain: Any) -> int:
 @kernel
 def _forget(known: Conversations, row: int) -> None:
     record = known.rows[row]
-    record["last_key"] = record["key_before"] = _NO_KEY
-    record["due_ns"] = record["lapses_ns"] = NEVER
+    record.last_key = record.key_before = _NO_KEY
+    record.due_ns = record.lapses_ns = NEVER
 
 
 @kernel
 def _lapse(known: Conversations, row: int) -> None:
     """Count a conversation as ended."""
     record = known.rows[row]
-    if record["lapses_ns"] != NEVER:
-        record["lapses_ns"] = NEVER
-        known.lapsed[record["turn"]] += 1
+    if record.lapses_ns != NEVER:
+        record.lapses_ns = NEVER
+        known.lapsed[record.turn] += 1
 
 
 @kernel
@@ -129,58 +129,58 @@ def chance_of_more(known: Conversations, turn: int) -> float:
 def _learn_gap(known: Conversations, row: int, gap_ns: float) -> float:
     """Record the pause before a new turn; return the conversation's updated think time."""
     record, common = known.rows[row], known.common[0]
-    known.returned[record["turn"]] += 1
-    if record["lapses_ns"] == NEVER:
+    known.returned[record.turn] += 1
+    if record.lapses_ns == NEVER:
         # The conversation was counted as ended too early.
-        known.lapsed[record["turn"]] = max(known.lapsed[record["turn"]] - 1, 0)
-    if common["think_ns"] == 0.0:
-        common["think_ns"] = gap_ns
+        known.lapsed[record.turn] = max(known.lapsed[record.turn] - 1, 0)
+    if common.think_ns == 0.0:
+        common.think_ns = gap_ns
     else:
-        common["think_ns"] += _COMMON_WEIGHT * (gap_ns - common["think_ns"])
-    if record["think_ns"] == 0.0:
+        common.think_ns += _COMMON_WEIGHT * (gap_ns - common.think_ns)
+    if record.think_ns == 0.0:
         return gap_ns
-    return float(record["think_ns"] + _OWN_WEIGHT * (gap_ns - record["think_ns"]))
+    return float(record.think_ns + _OWN_WEIGHT * (gap_ns - record.think_ns))
 
 
 @kernel
 def _expect(known: Conversations, row: int, now: int) -> None:
     """Set the conversation's expiry, and its prefetch time if another turn is likely."""
     record, common = known.rows[row], known.common[0]
-    if common["think_ns"] == 0.0:
+    if common.think_ns == 0.0:
         return
-    think = record["think_ns"] if record["think_ns"] > 0.0 else common["think_ns"]
-    record["lapses_ns"] = now + np.int64(LAPSE * max(think, common["think_ns"]))
-    if record["think_ns"] > 0.0 and chance_of_more(known, record["turn"]) >= LEAST_CHANCE:
-        record["due_ns"] = now + np.int64(LEAD * think)
-        common["next_due_ns"] = min(common["next_due_ns"], record["due_ns"])
+    think = record.think_ns if record.think_ns > 0.0 else common.think_ns
+    record.lapses_ns = now + np.int64(LAPSE * max(think, common.think_ns))
+    if record.think_ns > 0.0 and chance_of_more(known, record.turn) >= LEAST_CHANCE:
+        record.due_ns = now + np.int64(LEAD * think)
+        common.next_due_ns = min(common.next_due_ns, record.due_ns)
 
 
 @kernel
-def note_request(known: Conversations, chain: Any, now: int) -> tuple[int, int]:
+def note_request(known: Conversations, chain: NDArray[np.int64], now: int) -> tuple[int, int]:
     """Record a prompt; return its row, and its conversation's previous row or ``NO_ROW``. ``chain``
     has one int64 of each key and must not be empty."""
     before = _find(known, chain)
     turn, think = 1, 0.0
     if before != NO_ROW:
         record = known.rows[before]
-        turn, think = record["turn"], record["think_ns"]
-        gap = now - record["asked_ns"]
+        turn, think = record.turn, record.think_ns
+        gap = now - record.asked_ns
         if gap >= SAME_TURN_NS:
             think = _learn_gap(known, before, float(gap))
             turn = min(turn + 1, MAX_TURN)
         _forget(known, before)
     common = known.common[0]
-    row = common["requests"] % len(known.rows)
-    common["requests"] += 1
-    if known.rows[row]["last_key"] != _NO_KEY:
+    row = common.requests % len(known.rows)
+    common.requests += 1
+    if known.rows[row].last_key != _NO_KEY:
         _lapse(known, row)
     _forget(known, row)
     record = known.rows[row]
-    record["last_key"] = chain[len(chain) - 1]
-    record["key_before"] = chain[max(len(chain) - 2, 0)]
-    record["asked_ns"], record["turn"], record["think_ns"] = now, turn, think
-    known.buckets[_bucket_of(known, record["last_key"])] = row
-    known.buckets[_bucket_of(known, record["key_before"])] = row
+    record.last_key = chain[len(chain) - 1]
+    record.key_before = chain[max(len(chain) - 2, 0)]
+    record.asked_ns, record.turn, record.think_ns = now, turn, think
+    known.buckets[_bucket_of(known, record.last_key)] = row
+    known.buckets[_bucket_of(known, record.key_before)] = row
     _expect(known, row, now)
     return int(row), before
 
@@ -189,16 +189,16 @@ def note_request(known: Conversations, chain: Any, now: int) -> tuple[int, int]:
 def take_due(known: Conversations, now: int) -> int:
     """Return the row of a conversation that is due for prefetching (once), or ``NO_ROW``."""
     common = known.common[0]
-    if common["next_due_ns"] > now:
+    if common.next_due_ns > now:
         return NO_ROW
     found, soonest = NO_ROW, NEVER
     for row in range(len(known.rows)):
         record = known.rows[row]
-        if record["lapses_ns"] <= now:
+        if record.lapses_ns <= now:
             _lapse(known, row)
-        if found == NO_ROW and record["due_ns"] <= now:
+        if found == NO_ROW and record.due_ns <= now:
             found = row
-            record["due_ns"] = NEVER
-        soonest = min(soonest, record["due_ns"])
-    common["next_due_ns"] = soonest
+            record.due_ns = NEVER
+        soonest = min(soonest, record.due_ns)
+    common.next_due_ns = soonest
     return found

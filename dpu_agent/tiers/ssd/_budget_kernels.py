@@ -7,15 +7,13 @@ the ranking that is written. Within a kind the heads of chains go first, as a pr
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
 from numpy.typing import NDArray
 
 from dpu_agent.cache.records import KernelState
 from kvlane.kernels.jit import kernel
-from kvlane.kernels.native.rawmem import record_accessor
-from kvlane.kernels.native.records import dtype_of, field
+from kvlane.kernels.native.rawmem import accessor
+from kvlane.kernels.native.records import Address, dtype_of, field
 
 DAY_S = 86_400
 LEAST_KEYS = 1 << 16
@@ -41,9 +39,6 @@ class Entry:
     facts: int = field("u1")
 
 
-ENTRY = dtype_of(Entry)
-
-
 class Kind:
     """``before`` is the share of the leaving blocks whose kinds rank higher."""
 
@@ -53,13 +48,12 @@ class Kind:
     share: float
 
 
-_KIND = dtype_of(Kind)
+class Budget:
+    """The histories of keys, the counts of kinds, and the credit."""
 
-
-class State:
-    entries: int
+    entries: Address[Entry]
     count: int
-    kinds: int
+    kinds: Address[Kind]
     judged: int
     filled_ns: int
     bytes_per_s: float
@@ -67,8 +61,8 @@ class State:
     age_s: float
 
 
-_STATE = dtype_of(State)
-_state_at, _entry_at, _kind_at = map(record_accessor, (_STATE, ENTRY, _KIND))
+ENTRY, _KIND, _STATE = dtype_of(Entry), dtype_of(Kind), dtype_of(Budget)
+_state_at, _entry_at, _kind_at = accessor(Budget), accessor(Entry), accessor(Kind)
 
 
 class BudgetState(KernelState):
@@ -89,7 +83,7 @@ class BudgetState(KernelState):
 
 
 @kernel
-def _entry_of(state: Any, key: int) -> Any:
+def _entry_of(state: Budget, key: int) -> Entry:
     return _entry_at(state.entries, (key >> 21) % state.count)
 
 
@@ -99,7 +93,7 @@ def _tag_of(key: int) -> int:
 
 
 @kernel
-def _note_use(state: Any, key: int, request: int, facts: int) -> None:
+def _note_use(state: Budget, key: int, request: int, facts: int) -> None:
     """Give a key the kind of a ``request``. A known one keeps the turn of its ``facts``."""
     entry, requests, own = _entry_of(state, key), 0, facts
     if entry.tag == _tag_of(key):
@@ -111,7 +105,7 @@ def _note_use(state: Any, key: int, request: int, facts: int) -> None:
 
 
 @kernel
-def note_chain(budget: int, keys: NDArray[np.int64]) -> None:
+def note_chain(budget: Address[Budget], keys: NDArray[np.int64]) -> None:
     """Note a request's chain, by fingerprints of 62 bits."""
     state, known, turn = _state_at(budget, 0), 0, 0
     for place in range(len(keys) if state.count > 1 else 0):
@@ -131,7 +125,7 @@ def note_chain(budget: int, keys: NDArray[np.int64]) -> None:
 
 
 @kernel
-def _rank_kinds(state: Any) -> None:
+def _rank_kinds(state: Budget) -> None:
     """Order the kinds by their returns. A rare kind leans towards the mean of all."""
     left = returned = 0.0
     for number in range(_KINDS):
@@ -156,7 +150,7 @@ def _rank_kinds(state: Any) -> None:
 
 
 @kernel
-def written_share(budget: int, now_ns: int) -> float:
+def written_share(budget: Address[Budget], now_ns: int) -> float:
     """Add the credit up to now, and return the share of the cache that may be written."""
     state = _state_at(budget, 0)
     passed_s = max(now_ns - state.filled_ns, 0) / _NS_PER_S
@@ -168,14 +162,14 @@ def written_share(budget: int, now_ns: int) -> float:
 
 
 @kernel
-def charge(budget: int, nbytes: int) -> None:
+def charge(budget: Address[Budget], nbytes: int) -> None:
     """Take written bytes from the credit. A debt ends at the budget of a day."""
     state = _state_at(budget, 0)
     state.credit_s = max(state.credit_s - nbytes / state.bytes_per_s, -DAY_S)
 
 
 @kernel
-def rank_of(budget: int, key: int) -> float:
+def rank_of(budget: Address[Budget], key: int) -> float:
     """Note that a block leaves memory, and return the share of such blocks that rank higher."""
     state = _state_at(budget, 0)
     entry, chance = _entry_of(state, key), (key >> 16) % _PLACES
@@ -193,7 +187,7 @@ def rank_of(budget: int, key: int) -> float:
 
 
 @kernel
-def ranks_of(budget: int, keys: NDArray[np.int64]) -> NDArray[np.float64]:
+def ranks_of(budget: Address[Budget], keys: NDArray[np.int64]) -> NDArray[np.float64]:
     """Return ``rank_of`` each key."""
     ranks = np.empty(len(keys), np.float64)
     for row in range(len(keys)):

@@ -49,21 +49,21 @@ if JIT_ENABLED:
     # Each size has a loop of its own, which becomes vector instructions.
 
     @kernel
-    def _part_two(target: int, source: int, rows: int) -> None:
+    def _part_two(target: Address[bytes], source: Address[bytes], rows: int) -> None:
         taken, put = bytes_at(source, 2 * rows), bytes_at(target, 2 * rows)
         for i in range(rows):
             put[i] = taken[2 * i]
             put[rows + i] = taken[2 * i + 1]
 
     @kernel
-    def _join_two(target: int, source: int, rows: int) -> None:
+    def _join_two(target: Address[bytes], source: Address[bytes], rows: int) -> None:
         taken, put = bytes_at(source, 2 * rows), bytes_at(target, 2 * rows)
         for i in range(rows):
             put[2 * i] = taken[i]
             put[2 * i + 1] = taken[rows + i]
 
     @kernel
-    def _part_four(target: int, source: int, rows: int) -> None:
+    def _part_four(target: Address[bytes], source: Address[bytes], rows: int) -> None:
         taken, put = bytes_at(source, 4 * rows), bytes_at(target, 4 * rows)
         for i in range(rows):
             put[i] = taken[4 * i]
@@ -72,7 +72,7 @@ if JIT_ENABLED:
             put[3 * rows + i] = taken[4 * i + 3]
 
     @kernel
-    def _join_four(target: int, source: int, rows: int) -> None:
+    def _join_four(target: Address[bytes], source: Address[bytes], rows: int) -> None:
         taken, put = bytes_at(source, 4 * rows), bytes_at(target, 4 * rows)
         for i in range(rows):
             put[4 * i] = taken[i]
@@ -83,11 +83,15 @@ if JIT_ENABLED:
 else:
     # An interpreted loop over bytes would take a second per block.
 
-    def _part(target: int, source: int, rows: int, element_bytes: int) -> None:
+    def _part(
+        target: Address[bytes], source: Address[bytes], rows: int, element_bytes: int
+    ) -> None:
         taken = bytes_at(source, element_bytes * rows).reshape(rows, element_bytes)
         bytes_at(target, element_bytes * rows).reshape(element_bytes, rows)[:] = taken.T
 
-    def _join(target: int, source: int, rows: int, element_bytes: int) -> None:
+    def _join(
+        target: Address[bytes], source: Address[bytes], rows: int, element_bytes: int
+    ) -> None:
         taken = bytes_at(source, element_bytes * rows).reshape(element_bytes, rows)
         bytes_at(target, element_bytes * rows).reshape(rows, element_bytes)[:] = taken.T
 

@@ -11,6 +11,7 @@ from dpu_agent.tiers.ssd._shuffle_kernels import shuffle, unshuffle
 from dpu_agent.tiers.ssd.encoded_block import HEADER_BYTES, BlockHeader
 from kvlane.errors import StorageFormatError
 from kvlane.kernels.native.rawmem import crc32
+from kvlane.kernels.native.records import Address
 
 _LEAST_SAVED = 16
 """Compression must save at least 1/16 of the block, and at least one page."""
@@ -39,9 +40,11 @@ class BlockCodec:
         window_bytes = 1 << max(block_bytes - 1, 1 << 10).bit_length()
         self._decompressor = zstandard.ZstdDecompressor(max_window_size=window_bytes)
         self._scratch = np.empty(max(block_bytes, _PIECES * _PIECE_BYTES), np.uint8)
-        self._scratch_address = int(self._scratch.ctypes.data)
+        self._scratch_address: Address[bytes] = Address(self._scratch.ctypes.data)
 
-    def encode(self, address: int, length: int, checksum: int, target: memoryview) -> int:
+    def encode(
+        self, address: Address[bytes], length: int, checksum: int, target: memoryview
+    ) -> int:
         """Compress a block into ``target``, which must have room for the raw block. Return the
         compressed size, or 0 if compression saves too little."""
         if length <= PAGE_BYTES or not self._looks_compressible(address, length):
@@ -55,7 +58,7 @@ class BlockCodec:
         target[HEADER_BYTES:stored] = frame
         return stored
 
-    def _looks_compressible(self, address: int, length: int) -> bool:
+    def _looks_compressible(self, address: Address[bytes], length: int) -> bool:
         sample = _PIECES * _PIECE_BYTES
         if length < 2 * sample:
             return True
@@ -67,7 +70,7 @@ class BlockCodec:
         frame = self._compressor.compress(self._scratch[:sample].data)
         return len(frame) < sample - sample // _LEAST_SAVED_OF_SAMPLE
 
-    def decode(self, address: int, stored: int, length: int) -> bool:
+    def decode(self, address: Address[bytes], stored: int, length: int) -> bool:
         """Decompress ``stored`` bytes in place into a block of ``length`` bytes. Return False,
         leaving garbage, if they are invalid. Never writes beyond ``length``."""
         if stored <= HEADER_BYTES:

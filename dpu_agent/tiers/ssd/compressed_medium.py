@@ -33,6 +33,7 @@ from dpu_agent.tiers.ssd.block_codec import BlockCodec
 from dpu_agent.tiers.ssd.encoded_block import HEADER_BYTES, ZSTD
 from dpu_agent.tiers.ssd.medium import PollableMedium
 from kvlane.kernels.native.rawmem import crc32
+from kvlane.kernels.native.records import Address
 
 _JOB_BYTES = 1 << 20
 """Small blocks are grouped into jobs of up to this size."""
@@ -82,7 +83,7 @@ def parts_of(lengths: Sequence[int]) -> Iterator[tuple[int, int, int]]:
 def encoded(codec: BlockCodec, job: CompressionJob) -> list[Record]:
     """Compress a job into its buffer and return the records to append."""
     assert job.buffer is not None
-    base = int(np.frombuffer(job.buffer, np.uint8).ctypes.data)
+    base: Address[bytes] = Address(np.frombuffer(job.buffer, np.uint8).ctypes.data)
     records: list[Record] = []
     at = 0
     for record in job.records:

@@ -19,6 +19,7 @@ from dpu_agent.segments.reads.segment_map import SegmentMap
 from dpu_agent.tiers.figures import TierFigures
 from dpu_agent.tiers.ssd.cold_tier import ColdTier
 from dpu_agent.tiers.ssd.device_queues import DeviceQueues
+from kvlane.kernels.native.records import NULL, Address
 
 _COUNTED = "promoted", "promoted_bytes", "prefetched", "prefetched_bytes"
 _log = logging.getLogger(__name__)
@@ -53,14 +54,14 @@ class LaneReads:
         record["stamps"], record["top_stamps"] = tier.store.stamps.address, top.stamps.address
         if (shares := tier.store.share_column) is not None:
             record["shares"], record["share_stride"] = shares.ctypes.data, shares.strides[0]
-        record["guesses"] = guesses.address if guesses else 0
+        record["guesses"] = guesses.address if guesses else NULL
 
     def new_reader(self, commands: int, wake_fd: int) -> SsdReader | None:
         """Return a lane's reader, or None if the lane has to ask the tier thread."""
         if self._refusal:
             return None
         try:
-            reader = SsdReader(self._record.ctypes.data, commands, wake_fd)
+            reader = SsdReader(Address(self._record.ctypes.data), commands, wake_fd)
         except OSError as error:
             self._refuse(f"Linux grants no AIO ({error.strerror}); raise sysctl fs.aio-max-nr")
             return None
