@@ -57,9 +57,9 @@ class LogTurns:
         memory = np.frombuffer(aligned_buffer(DEPTH * MIB), np.uint8)
         memory[:] = random_bytes(len(memory))
         self._memory = memory
-        base = int(memory.ctypes.data)
+        base: Address[bytes] = Address(memory.ctypes.data)
         self._rows = [base + row * MIB for row in range(DEPTH)]
-        self._checksums = [crc32(0, Address(row), MIB) for row in self._rows]
+        self._checksums = [crc32(0, row, MIB) for row in self._rows]
         self._next_key = 0
         self.locations: list[int] = []
 
@@ -95,7 +95,7 @@ class LogTurns:
             return rate_gbps(lambda: self._turn(start, lambda _: None))
         finally:
             # The reads overwrote the rows, so the next appends need new checksums.
-            self._checksums = [crc32(0, Address(row), MIB) for row in self._rows]
+            self._checksums = [crc32(0, row, MIB) for row in self._rows]
 
     def _turn(self, start: Callable[[int, int], int], keep: Callable[[int], None]) -> int:
         """Transfer all blocks with ``DEPTH`` in flight; return the byte count."""

@@ -135,8 +135,8 @@ def _read(file: SegmentFile, ask: Ask) -> bytes:
 def _fill(log: SegmentLog, blocks: int) -> None:
     memory = np.frombuffer(aligned_buffer(_BATCH * BLOCK_BYTES), np.uint8)
     memory[:] = random_bytes(len(memory))
-    addresses = [int(memory.ctypes.data) + row * BLOCK_BYTES for row in range(_BATCH)]
-    sums = [crc32(0, Address(address), BLOCK_BYTES) for address in addresses]
+    addresses = [Address(memory.ctypes.data) + row * BLOCK_BYTES for row in range(_BATCH)]
+    sums = [crc32(0, address, BLOCK_BYTES) for address in addresses]
     for first in range(0, blocks, _BATCH):
         records = [
             Record(key.to_bytes(KEY_BYTES, "little"), address, BLOCK_BYTES, checksum)
