@@ -24,6 +24,7 @@ from dpu_agent.features.nvmeof.tasks import Promise
 from dpu_agent.features.nvmeof.wire import NvmeStatusError, Status
 from kvlane.base.system.peers import Peer
 from kvlane.errors import KvlaneError
+from kvlane.kernels.native.records import Address
 
 ROWS_BYTES = records.ROW_COUNT * records.COMMAND_BYTES
 _TICK_NS = 250_000_000
@@ -76,7 +77,7 @@ class Links:
             address = kernels.take_spare_buffers(bridge.address)
             while address:
                 buffer = self._lent.pop(address)
-                address = ctypes.c_int64.from_address(address).value
+                address = Address(ctypes.c_int64.from_address(address).value)
                 self.subsystem.buffers.give_back(buffer)
 
 

@@ -15,9 +15,10 @@ from typing import Any, cast
 
 import numpy as np
 
-from dpu_agent.cache.stamps import FLOOR_COUNT, ORDER
+from dpu_agent.cache.stamps import FLOOR_COUNT, ORDER, Order
 from dpu_agent.cluster.deletions.journal import DeletionJournal
 from dpu_agent.cluster.limits import NEVER
+from kvlane.kernels.native.records import Address
 
 _Record: Any = np.ctypeslib.as_ctypes_type(cast(Any, ORDER))
 _WORDS = struct.Struct("<q8xq8x")
@@ -33,7 +34,7 @@ class ValueOrder:
         self._key_counts = Counter[int]()
         """The number of keys with a floor in each row."""
         self._record = _Record(floors=self._floors.ctypes.data, complete_at=NEVER)
-        self.address = ctypes.addressof(self._record)
+        self.address: Address[Order] = Address(ctypes.addressof(self._record))
         if self._tenants:
             journal.floors.watch(self._note_floor)
 

@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple, Protocol
 
+from dpu_agent.cache.stamps import Order
 from kvlane.capsule import KeyArray
+from kvlane.kernels.native.records import Address
 
 
 class ValueKey(NamedTuple):
@@ -29,8 +31,8 @@ class ValueStore(Protocol):
 class SharedValues(Protocol):
     """The NVMe values of a cluster. A call that cannot be sure raises a ``KvlaneError``."""
 
-    order_address: int
-    """The address of the record from which lanes tell for most keys that they are settled."""
+    order_address: Address[Order]
+    """The record from which lanes tell for most keys that they are settled."""
 
     def is_settled(self, key: ValueKey, hinted: Sequence[int]) -> bool:
         """Return whether the places that an EXIST has found need no survey."""

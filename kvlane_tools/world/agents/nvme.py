@@ -27,6 +27,7 @@ from dpu_agent.features.nvmeof.wire import COMMAND, Kv, NvmeCommand, NvmeStatusE
 from dpu_agent.features.values.feature import NvmeValues
 from dpu_agent.tiers.lower_tier import key_rows
 from kvlane.capsule import KeyStatus, Opcode
+from kvlane.kernels.native.records import Address
 from kvlane.limits import KEY_BYTES
 from kvlane_tools.nvme_host.host import kv_command
 from kvlane_tools.world.agents.lanes import BLOCK_BYTES, Session, SimulatedLane
@@ -89,7 +90,7 @@ class SimulatedTarget:
         command, member = _Command(entry, value, self._queue.address), self._values.member
         assert member is not None
         row, now_ns = command.row, self._parts.environment.now_ns
-        derive_keys(command.record, self._values.key_table.ctypes.data, aes_address())
+        derive_keys(command.record, Address(self._values.key_table.ctypes.data), aes_address())
         async with self._turns[key]:
             kernels.begin(command.record)
             while row.step != Step.DONE:

@@ -8,8 +8,9 @@ from dpu_agent.cluster.directory.table import TableView
 from dpu_agent.cluster.limits import MS
 from dpu_agent.cluster.node import Node
 from dpu_agent.data.remote._want_kernels import use_directory
-from dpu_agent.data.remote.wants import BOARD, ROUTE, WantBoard
+from dpu_agent.data.remote.wants import BOARD, ROUTE, Bell, WantBoard
 from dpu_agent.features.cluster.directory.lookups.service import LookupService
+from kvlane.kernels.native.records import Address
 from kvlane.transport.verbs.records import new_records
 
 _REFRESH_NS = 100 * MS
@@ -22,12 +23,12 @@ class LaneBoard(WantBoard):
     def __init__(self, whole: WantBoard, first_route: int) -> None:
         self._whole = whole
         self._records = new_records(BOARD, 1)
-        self.address = int(self._records.ctypes.data)
+        self.address = Address(self._records.ctypes.data)
         self.record = self._records[0]
         self.record["gate"] = whole.record["gate"]
         self.record["routes"] = whole.record["routes"] + first_route * ROUTE.itemsize
 
-    def add_bell(self, wake_fd: int) -> int:
+    def add_bell(self, wake_fd: int) -> Address[Bell]:
         """Return a bell that lives as long as the whole board."""
         return self._whole.add_bell(wake_fd)
 
@@ -68,6 +69,6 @@ class Routes:
         self._views = self._views or (table.view(), node.publisher.held.view())
         self.lookups.follow(self._views, now)
         if (view := self._views[0] if has_all else None) is not board.directory:
-            place = (0, 0) if view is None else (int(view.rows.ctypes.data), len(view.rows))
-            use_directory(board.address, *place, table.secret)
+            rows, words = (0, 0) if view is None else (view.rows.ctypes.data, len(view.rows))
+            use_directory(board.address, Address(rows), words, table.secret)
             board.keep_directory(view)

@@ -2,19 +2,29 @@
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
 
 from dpu_agent.cache import _shared_store_kernels as store_kernels
 from dpu_agent.cache._demotion_kernels import describe, unpin_held
+from dpu_agent.cache._index_kernels import KeyWords
 from dpu_agent.cache._room_kernels import StoreArrays
 from dpu_agent.cache._store_kernels import slot_offset
+from dpu_agent.cache.policy.base import SlotArray
 from dpu_agent.cluster.limits import SEARCH_FETCHES, WANT_KEYS, WANTS
 from dpu_agent.data._capsule_kernels import KEY_WORDS, RESULT, Result
 from dpu_agent.data.remote.wants import FIRST_WANT_ID, WANT_BYTES, WANT_HEADER_BYTES, WANT_MAGIC
 from dpu_agent.data.state import RESPONSE_BYTES
-from kvlane import capsule
 from kvlane.capsule import HEADER_BYTES, CommandFlags, CommandStatus, KeyStatus, Opcode
-from kvlane.kernels._header_kernels import is_malformed_response, response_at, write_header
+from kvlane.kernels._header_kernels import (
+    ResponseHeader,
+    descriptor_at,
+    is_malformed_response,
+    response_at,
+    write_header,
+)
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native._clock_kernels import SCRATCH_WORDS, monotonic_ns
 from kvlane.kernels.native.atomics import load_acquire
@@ -22,7 +32,6 @@ from kvlane.kernels.native.rawmem import (
     accessor,
     copy,
     copy_elements,
-    record_accessor,
     stack_words,
     table_accessor,
     words_at,
@@ -47,11 +56,13 @@ assert WANT_BYTES <= RESPONSE_BYTES
 
 
 class Sender:
+    """The state of the sender's loop."""
+
     interrupt: int  # 1 = another thread wants the loop to return
     cq: int
-    completions: Address[Wc]  # POLL_BATCH WC
-    send: Address[SendWr]  # one SEND_WR
-    receive: Address[RecvWr]  # one RECV_WR
+    completions: Address[Wc]  # POLL_BATCH of them
+    send: Address[SendWr]
+    receive: Address[RecvWr]
     peers: Address[Peer]
     sent_blocks: int
     has_tiers: int
@@ -59,29 +70,28 @@ class Sender:
     has_cold_wants: int  # 1 = some want has cold_keys
 
 
-SENDER = dtype_of(Sender)
-
-
 class Peer:
+    """A session with an agent that reads blocks from here."""
+
     number: int  # 0 = the record is free
     qp: int
     session: int
     buffers: Address[bytes]  # SESSION_BYTES
     lkey: int
-    slots_addr: Address[bytes]
+    slots_addr: int  # as the other agent names the slots
     slots_rkey: int
-    pins: Address[Any]  # WANT_KEYS slot numbers for each want
-    pin_counts: Any = field(("i8", WANTS))
-    wanted_at: Any = field(("i8", WANTS))  # 0 = the row has no want
-    cold_keys: Any = field(
-        ("i8", WANTS)
-    )  # keys that lie in the row's capsule until Python promotes them
+    pins: Address[int]  # WANT_KEYS slot numbers for each want
+    pin_counts: NDArray[np.int64] = field(("i8", WANTS))
+    wanted_at: NDArray[np.int64] = field(("i8", WANTS))  # 0 = the row has no want
+    # The keys that lie in the row's capsule until Python promotes them.
+    cold_keys: NDArray[np.int64] = field(("i8", WANTS))
 
 
+SENDER = dtype_of(Sender)
 PEER = dtype_of(Peer)
 _sender_at, _peer_at, _wc_at = accessor(Sender), accessor(Peer), accessor(Wc)
 _send_at, _receive_at = accessor(SendWr), accessor(RecvWr)
-_descriptor_at, _results_at = record_accessor(capsule.DESCRIPTOR), table_accessor(Result)
+_results_at = table_accessor(Result)
 _RESULT_BYTES, _WC_BYTES = RESULT.itemsize, WC.itemsize
 _OK, _POSTED, _LOW = int(KeyStatus.OK), int(PostResult.POSTED), 0xFFFFFFFF
 _STORE = int(Opcode.STORE), int(CommandFlags.CHECKSUM), 0
@@ -95,7 +105,6 @@ class Sending(NamedTuple):
     store: StoreArrays
     calls: VerbCalls
     sender: Address[Sender]
-    """Address of the SENDER record."""
 
 
 @kernel
@@ -115,7 +124,7 @@ def post_receive(sending: Sending, index: int, row: int) -> bool:
 
 
 @kernel
-def post_command(sending: Sending, index: int, row: int, keys: Any, slots: Any) -> bool:
+def post_command(sending: Sending, index: int, row: int, keys: KeyWords, slots: SlotArray) -> bool:
     """Post a STORE of pinned slots, or an EXIST if there are none; False if the NIC refuses it."""
     sender, store = _sender_at(sending.sender, 0), sending.store
     peer, request = _peer_at(sender.peers, index), _send_at(sender.send, 0)
@@ -123,12 +132,12 @@ def post_command(sending: Sending, index: int, row: int, keys: Any, slots: Any) 
     command_id = row if row < SEARCH_FETCHES else FIRST_WANT_ID + row - SEARCH_FETCHES
     kind = _STORE if len(slots) else _EXIST
     nbytes = write_header(buffer, kind, command_id, peer.session, len(keys), len(slots))
-    copy(buffer + HEADER_BYTES, keys.ctypes.data, keys_bytes)
+    copy(buffer + HEADER_BYTES, Address(keys.ctypes.data), keys_bytes)
     for i in range(len(slots)):
-        descriptor, block = _descriptor_at(buffer + HEADER_BYTES + keys_bytes, i), slots[i]
+        descriptor, block = descriptor_at(buffer + HEADER_BYTES + keys_bytes, i), slots[i]
         descriptor.addr = peer.slots_addr + slot_offset(store, block)
-        descriptor.rkey, descriptor.length = peer.slots_rkey, store.table[block]["length"]
-        descriptor.checksum, descriptor.reserved = store.table[block]["checksum"], 0
+        descriptor.rkey, descriptor.length = peer.slots_rkey, store.table[block].length
+        descriptor.checksum, descriptor.reserved = store.table[block].checksum, 0
     request.wr_id, request.lkey = _work_id(peer, index, row), peer.lkey
     request.opcode, request.send_flags = WrOpcode.SEND.value, _SIGNALED
     request.local_addr, request.length = buffer, nbytes
@@ -136,12 +145,13 @@ def post_command(sending: Sending, index: int, row: int, keys: Any, slots: Any) 
 
 
 @kernel
-def _pins_of(peer: Peer, row: int) -> Any:
-    return words_at(peer.pins + 8 * row * WANT_KEYS, peer.pin_counts[row])
+def _pins_of(peer: Peer, row: int) -> SlotArray:
+    slots: SlotArray = words_at(peer.pins + 8 * row * WANT_KEYS, peer.pin_counts[row])
+    return slots
 
 
 @kernel
-def _unpin(store: StoreArrays, slots: Any) -> None:
+def _unpin(store: StoreArrays, slots: SlotArray) -> None:
     pinned = slots[slots >= 0]
     unpin_held(store, pinned, describe(store, pinned).generations, False)
 
@@ -162,7 +172,7 @@ def assign(sending: Sending, index: int, number: int) -> None:
 
 
 @kernel
-def _count_present(store: StoreArrays, keys: Any) -> int:
+def _count_present(store: StoreArrays, keys: KeyWords) -> int:
     """Move the keys that the store has to the front, and count them."""
     statuses, count = store_kernels.exist(store, keys), 0
     for i in range(len(keys)):
@@ -173,7 +183,7 @@ def _count_present(store: StoreArrays, keys: Any) -> int:
 
 
 @kernel
-def answer_want(sending: Sending, index: int, row: int, keys: Any, now: int) -> bool:
+def answer_want(sending: Sending, index: int, row: int, keys: KeyWords, now: int) -> bool:
     """Send the wanted blocks that the top tier has; False if the NIC refuses. ``keys`` change."""
     peer, count = _peer_at(_sender_at(sending.sender, 0).peers, index), 0
     slots = store_kernels.pin(sending.store, keys[: _count_present(sending.store, keys)], now)
@@ -188,7 +198,7 @@ def answer_want(sending: Sending, index: int, row: int, keys: Any, now: int) -> 
 
 
 @kernel
-def _lacks_any(store: StoreArrays, keys: Any) -> bool:
+def _lacks_any(store: StoreArrays, keys: KeyWords) -> bool:
     statuses = store_kernels.exist(store, keys)
     for i in range(len(keys)):  # noqa: SIM110 - numba compiles no generator
         if statuses[i] != _OK:
@@ -215,7 +225,9 @@ def _take_want(sending: Sending, index: int, message: Address[int], nbytes: int,
 
 
 @kernel
-def _take_response(sending: Sending, index: int, message: Address[int], nbytes: int) -> bool:
+def _take_response(
+    sending: Sending, index: int, message: Address[ResponseHeader], nbytes: int
+) -> bool:
     sender, header = _sender_at(sending.sender, 0), response_at(message, 0)
     if is_malformed_response(message, nbytes) or header.status != CommandStatus.OK.value:
         return False
@@ -226,7 +238,7 @@ def _take_response(sending: Sending, index: int, message: Address[int], nbytes: 
         return False
     results = _results_at(message + HEADER_BYTES, peer.pin_counts[row])
     for i in range(len(results)):
-        sender.sent_blocks += results[i]["status"] == _OK
+        sender.sent_blocks += results[i].status == _OK
     _drop_want(sending.store, peer, row)
     return True
 
@@ -256,7 +268,7 @@ def serve(sending: Sending, limit_ns: int, wake_fd: int) -> int:
     """
     sender, calls = _sender_at(sending.sender, 0), sending.calls
     clock = stack_words(SCRATCH_WORDS)
-    start = now = monotonic_ns(int(clock.ctypes.data))
+    start = now = monotonic_ns(Address(clock.ctypes.data))
     while now - start < limit_ns:
         worked, left = verbs.progress(calls, now), 0
         count = verbs.poll_cq(calls, sender.cq, sender.completions, POLL_BATCH)
@@ -273,5 +285,5 @@ def serve(sending: Sending, limit_ns: int, wake_fd: int) -> int:
         is_idle = worked == 0 and count == 0
         if is_idle and verbs.sleep(calls, limit_ns - (now - start), wake_fd, True) == FAULT:
             return FAULT
-        now = monotonic_ns(int(clock.ctypes.data))
+        now = monotonic_ns(Address(clock.ctypes.data))
     return 0

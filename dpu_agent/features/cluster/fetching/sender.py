@@ -32,6 +32,7 @@ from dpu_agent.features.cluster.fetching._sender_kernels import (
 )
 from kvlane.capsule import CommandStatus, KeyArray, parse_response
 from kvlane.errors import CapacityError, KvlaneError, VerbsError
+from kvlane.kernels.native.records import Address
 from kvlane.limits import KEY_BYTES, PROBE_BYTES
 from kvlane.transport.verbs.backends import protection_of
 from kvlane.transport.verbs.calls import FAULT
@@ -109,7 +110,7 @@ class Sender:
         record["send"], record["receive"] = self._send.ctypes.data, self._receive.ctypes.data
         record["peers"] = self._peers.ctypes.data
         self._store = blocks.store  # its arrays have only the addresses of its lock and policy
-        self._sending = Sending(self._store.arrays, device.calls, int(record.ctypes.data))
+        self._sending = Sending(self._store.arrays, device.calls, Address(record.ctypes.data))
         self._sessions: dict[int, _Session] = {}
         self.set_up = SetUpThreads()
         self.probe = device.register(device.alloc(PROBE_BYTES), AccessFlags.REMOTE_READ)

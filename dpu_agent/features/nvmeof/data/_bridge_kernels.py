@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import select
-from typing import Any
 
 import numpy as np
 from numba import types
@@ -27,6 +26,7 @@ from dpu_agent.features.nvmeof.data.records import (
     Queue,
     Session,
     State,
+    Target,
     Wanted,
     bridge_at,
     command_at,
@@ -51,10 +51,10 @@ from kvlane.kernels.native.rawmem import (
     stack_words,
     words_at,
 )
-from kvlane.kernels.native.records import Address
+from kvlane.kernels.native.records import NULL, Address, Function
 from kvlane.transport.verbs.calls import FAULT
 from kvlane.transport.verbs.enums import SendFlags, WcStatus, WrOpcode
-from kvlane.transport.verbs.records import RECV_WR, SendWr, Wc
+from kvlane.transport.verbs.records import RECV_WR, RecvWr, SendWr, Wc
 
 ARENA_KEY = 1
 """The lkey of memory that needs the arena's copier."""
@@ -80,7 +80,7 @@ _epoll_wait = external(
 
 
 @kernel
-def _take_events(bridge: Any, target: Any) -> None:
+def _take_events(bridge: Bridge, target: Target) -> None:
     most, at_once = np.int32(_MOST_EVENTS), np.int32(0)
     for i in range(_epoll_wait(np.int32(bridge.epoll_fd), bridge.scratch, most, at_once)):
         event = _dwords_at(bridge.scratch + 4 * i * target.event_words, target.event_words)
@@ -98,24 +98,24 @@ def _take_events(bridge: Any, target: Any) -> None:
 
 
 @kernel
-def _obey(bridge: Any, queue: Queue) -> None:
+def _obey(bridge: Bridge, queue: Queue) -> None:
     """Do what Python has asked of a queue."""
     wanted, queue.wanted = queue.wanted, Wanted.NOTHING.value
     if wanted == Wanted.DROP.value:
         queues.drop(queue, Cause.IN_ORDER.value)
     elif wanted == Wanted.CLOSE.value:
         queues.close(queue, Cause.IN_ORDER.value, 0)
-    elif queue.posted == 0 and queue.outgoing == 0:
+    elif queue.posted == NULL and queue.outgoing == NULL:
         probe = queues.row_of(queue, GREETING)
-        probe.payload, probe.lkey = probe.address, queue.lkey
+        probe.payload, probe.lkey = Address(probe.address), queue.lkey
         queues.send_later(bridge, queue, probe)
 
 
 @kernel
-def _advance_all(bridge: Any, ends: Address[int]) -> bool:
+def _advance_all(bridge: Bridge, ends: Address[int]) -> bool:
     words, has_moved = words_at(ends, 1), False
     address, words[0] = words[0], 0
-    while address != 0:
+    while address != NULL:
         command = command_at(address, 0)
         address = command.next
         has_moved |= advance(bridge, command)
@@ -123,10 +123,10 @@ def _advance_all(bridge: Any, ends: Address[int]) -> bool:
 
 
 @kernel
-def _turn(bridge: Any, target: Any) -> bool:
+def _turn(bridge: Bridge, target: Target) -> bool:
     """Receive, advance and send; return whether there was work."""
     has_worked, addresses = False, words_at(bridge.queues, bridge.queue_count)
-    if bridge.responded == 0 or bridge.now - bridge.polled_at >= _POLL_NS:
+    if bridge.responded == NULL or bridge.now - bridge.polled_at >= _POLL_NS:
         bridge.polled_at = bridge.now
         _take_events(bridge, target)
     for address in addresses:
@@ -140,10 +140,10 @@ def _turn(bridge: Any, target: Any) -> bool:
         queue = queue_at(address, 0)
         if not (queue.is_rdma or queue.is_dropped):
             has_worked |= tcp.send(bridge, queue)
-    return bool(has_worked or bridge.ready != 0)
+    return bool(has_worked or bridge.ready != NULL)
 
 
-def _progress(address: int, now: int, _second: int, _third: int) -> int:
+def _progress(address: Address[Bridge], now: int, _second: int, _third: int) -> int:
     bridge = bridge_at(address, 0)
     target, worked = target_at(bridge.target, 0), 0
     if bridge.completion_head < bridge.completion_tail:
@@ -169,17 +169,17 @@ def _progress(address: int, now: int, _second: int, _third: int) -> int:
     return 1 if worked or has_worked else 0
 
 
-def _sleep(address: int, timeout_ns: int, _wake_fd: int, _patient: int) -> int:
+def _sleep(address: Address[Bridge], timeout_ns: int, _wake_fd: int, _patient: int) -> int:
     """Sleep on the bridge's epoll, which has the lane's wake-up descriptor too."""
     bridge, words = bridge_at(address, 0), stack_words(2)
     target, now, result = target_at(bridge.target, 0), monotonic_ns(words.ctypes.data), 0
     drives_nic = address == target.first and target.cq != 0
-    if bridge.completion_head < bridge.completion_tail or bridge.responded != 0:
+    if bridge.completion_head < bridge.completion_tail or bridge.responded != NULL:
         return 0
     if drives_nic and now - target.posted_at < _SPIN_NS:
         wait_a_turn(now - target.posted_at)
         return 0
-    if bridge.waiting != 0 and target.lane_count > 1:
+    if bridge.waiting != NULL and target.lane_count > 1:
         timeout_ns = min(timeout_ns, _RETRY_NS)
     store_release(address + queues.IS_ASLEEP, 1)
     full_fence()
@@ -198,7 +198,7 @@ def _sleep(address: int, timeout_ns: int, _wake_fd: int, _patient: int) -> int:
     return int(result)
 
 
-def _poll_cq(address: int, _handle: int, out: int, most: int) -> int:
+def _poll_cq(address: Address[Bridge], _handle: int, out: Address[Wc], most: int) -> int:
     bridge = bridge_at(address, 0)
     count = min(most, bridge.completion_tail - bridge.completion_head)
     for i in range(count):
@@ -212,7 +212,9 @@ def _poll_cq(address: int, _handle: int, out: int, most: int) -> int:
     return int(count)
 
 
-def _post_recv(_address: int, handle: int, requests: int, count: int) -> int:
+def _post_recv(
+    _address: Address[Bridge], handle: Address[Session], requests: Address[RecvWr], count: int
+) -> int:
     session = session_at(handle, 0)
     for i in range(count):
         place = session.receives + session.receive_tail % session.receive_room * _RECEIVE_BYTES
@@ -222,8 +224,8 @@ def _post_recv(_address: int, handle: int, requests: int, count: int) -> int:
 
 
 @kernel
-def _take_response(bridge: Any, session: Any, response: Address[int]) -> None:
-    header = words_at(response, CHECKED_STAMP_AT // 8 + 1)
+def _take_response(bridge: Bridge, session: Session, response: Address[bytes]) -> None:
+    header = words_at(Address(response), CHECKED_STAMP_AT // 8 + 1)
     awaited = words_at(session.awaited + 8 * (header[1] & 0xFFFFFFFF), 1)
     command = command_at(awaited[0], 0)
     awaited[0] = 0
@@ -232,17 +234,20 @@ def _take_response(bridge: Any, session: Any, response: Address[int]) -> None:
     queues.push(bridge.address + queues.RESPONDED, command)
 
 
-def _post_send(address: int, handle: int, requests: int, count: int) -> int:
+def _post_send(
+    address: Address[Bridge], handle: Address[Session], requests: Address[SendWr], count: int
+) -> int:
     """A SEND is a response. A READ or WRITE is a copy between a block and a buffer."""
     bridge, session = bridge_at(address, 0), session_at(handle, 0)
     for i in range(count):
         request = _request_at(requests, i)
-        into, source = request.remote_addr, request.local_addr
+        into: Address[bytes] = Address(request.remote_addr)  # the peer is this process
+        source = request.local_addr
         if request.opcode == WrOpcode.RDMA_READ.value:
             into, source = source, into
         if request.opcode == WrOpcode.SEND.value:
             _take_response(bridge, session, source)
-        elif bridge.copier == 0 or request.lkey != ARENA_KEY:
+        elif bridge.copier == NULL or request.lkey != ARENA_KEY:
             copy(into, source, request.length)
         elif call(bridge.copier, into, source, request.length, 0) < 0:
             complete(bridge, request.wr_id, 0, WcStatus.LOC_PROT_ERR.value)
@@ -252,7 +257,8 @@ def _post_send(address: int, handle: int, requests: int, count: int) -> int:
     return 0
 
 
-VERBS = tuple(map(exported, (_progress, _poll_cq, _post_send, _post_recv, _sleep)))
+_FUNCTIONS: tuple[Function, ...] = _progress, _poll_cq, _post_send, _post_recv, _sleep
+VERBS = tuple(map(exported, _FUNCTIONS))
 """In the order of ``VerbCalls``."""
 
 
@@ -306,15 +312,15 @@ def want(address: Address[Queue], wanted: int) -> None:
 
 
 @kernel
-def take_passed(address: Address[Bridge]) -> tuple[int, bool]:
-    """Return the first of the commands that wait for Python, which follow each other, or 0; and
-    whether a queue has gone on in its closing."""
+def take_passed(address: Address[Bridge]) -> tuple[Address[Command], bool]:
+    """Return the first of the commands that wait for Python, which follow each other, or NULL;
+    and whether a queue has gone on in its closing."""
     bridge = bridge_at(address, 0)
     enter(bridge.gate)
     first, has_closings = bridge.passed, bridge.has_closings != 0
-    bridge.passed = bridge.has_closings = 0
+    bridge.passed, bridge.has_closings = NULL, 0
     leave(bridge.gate)
-    return int(first), bool(has_closings)
+    return Address(first), bool(has_closings)
 
 
 @kernel
@@ -339,8 +345,8 @@ def admit(address: Address[Command], nsid: int) -> None:
 
 @kernel
 def take_spare_buffers(address: Address[Bridge]) -> Address[int]:
-    """Return the first buffer that lay idle since the last call, or 0. Each names the next."""
-    bridge, first = bridge_at(address, 0), 0
+    """Return the first buffer that lay idle since the last call, or NULL. Each names the next."""
+    bridge, first = bridge_at(address, 0), NULL
     enter(bridge.gate)
     for index in range(2 * SIZE_COUNT):
         stock = stock_at(bridge.stocks, index)
@@ -350,4 +356,4 @@ def take_spare_buffers(address: Address[Bridge]) -> Address[int]:
             first = buffer
         stock.least = stock.idle
     leave(bridge.gate)
-    return int(first)
+    return Address(first)

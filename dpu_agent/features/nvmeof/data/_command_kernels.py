@@ -5,8 +5,6 @@ A lane runs valid Stores, Retrieves, Exists and Deletes. Python gets all other c
 
 from __future__ import annotations
 
-from typing import Any
-
 from dpu_agent.config.nvmeof import MAX_NAMESPACES
 from dpu_agent.data._capsule_kernels import offsets
 from dpu_agent.features.nvmeof import wire
@@ -17,6 +15,7 @@ from dpu_agent.features.nvmeof.data._queue_kernels import entry_of
 from dpu_agent.features.nvmeof.data.records import (
     COMMAND,
     TURN_COUNT,
+    Bridge,
     Command,
     Phase,
     Queue,
@@ -38,6 +37,7 @@ from dpu_agent.features.nvmeof.wire import Kv, Status
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.atomics import fetch_add, load_acquire, store_release
 from kvlane.kernels.native.rawmem import accessor, words_at
+from kvlane.kernels.native.records import NULL, Address
 from kvlane.transport.verbs.records import RecvWr
 
 _LOW_HALF = 0xFFFFFFFF
@@ -49,7 +49,7 @@ receive_at = accessor(RecvWr)
 
 
 @kernel
-def complete(bridge: Any, work_id: int, nbytes: int, status: int) -> None:
+def complete(bridge: Bridge, work_id: int, nbytes: int, status: int) -> None:
     """Queue a completion for the lane, which has made the ring large enough."""
     position = bridge.completion_tail % bridge.completion_room
     words = words_at(bridge.completions + position * 8 * COMPLETION_WORDS, COMPLETION_WORDS)
@@ -103,13 +103,13 @@ def _is_common(target: Target, queue: Queue, command: Command) -> bool:
 
 
 @kernel
-def _admit(bridge: Any, queue: Queue, command: Command) -> bool:
+def _admit(bridge: Bridge, queue: Queue, command: Command) -> bool:
     """Give a common command its session, if Python has opened that already."""
     nsid = entry_of(command)[0] >> 32 & _LOW_HALF
     if not queue.is_ready or nsid > MAX_NAMESPACES:
         return False
-    command.session = load_acquire(queue.sessions + 8 * nsid)
-    if command.session == 0 or not _is_common(target_at(bridge.target, 0), queue, command):
+    command.session = Address(load_acquire(queue.sessions + 8 * nsid))
+    if command.session == NULL or not _is_common(target_at(bridge.target, 0), queue, command):
         return False
     controller = controller_at(queue.controller, 0)
     controller.heard_at = bridge.now
@@ -122,7 +122,7 @@ def _is_inline(command: Command) -> bool:
 
 
 @kernel
-def _find_buffer(bridge: Any, queue: Queue, command: Command) -> None:
+def _find_buffer(bridge: Bridge, queue: Queue, command: Command) -> None:
     """Give a command the memory for its value, unless its controller has too much already."""
     nbytes = command.payload_bytes = _payload_bytes(command)
     if entry_of(command)[0] & 0xFF != Kv.RETRIEVE.value and (nbytes == 0 or _is_inline(command)):
@@ -145,7 +145,7 @@ def _find_buffer(bridge: Any, queue: Queue, command: Command) -> None:
 
 
 @kernel
-def _prepare(bridge: Any, queue: Queue, command: Command) -> None:
+def _prepare(bridge: Bridge, queue: Queue, command: Command) -> None:
     """Bring a command up to its ticket. A Store's whole value comes first, so that a host that
     stalls holds no key and no room of the store."""
     if command.state <= State.BUFFERED.value and queue.phase != Phase.OPEN.value:
@@ -156,7 +156,7 @@ def _prepare(bridge: Any, queue: Queue, command: Command) -> None:
         _find_buffer(bridge, queue, command)
     if command.state == State.BUFFERED.value:
         is_store = entry_of(command)[0] & 0xFF == Kv.STORE.value
-        command.payload = command.buffer
+        command.payload = Address(command.buffer)
         command.state = State.ASKING.value if is_store else State.FETCHED.value
     if command.state == State.FETCHED.value and command.is_damaged:  # TCP 3.5
         command.status, command.payload_bytes = Status.TRANSIENT_TRANSPORT_ERROR.value, 0
@@ -192,7 +192,7 @@ def _refusals_of(target: Target) -> int:
 
 
 @kernel
-def _run_in_turn(bridge: Any, command: Command) -> None:
+def _run_in_turn(bridge: Bridge, command: Command) -> None:
     """Take a command's next step, once the earlier commands of its key have ended."""
     target, session = target_at(bridge.target, 0), session_at(command.session, 0)
     if load_acquire(command.turn + _SERVED_AT) != command.ticket:
@@ -228,7 +228,7 @@ def _run_in_turn(bridge: Any, command: Command) -> None:
 
 
 @kernel
-def advance(bridge: Any, command: Command) -> bool:
+def advance(bridge: Bridge, command: Command) -> bool:
     """Take a command as far as it can go, and put it where it waits; return whether it moved."""
     queue, before = queue_at(command.queue, 0), command.state
     if not command.is_pythons:

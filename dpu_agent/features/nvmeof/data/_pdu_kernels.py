@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
+from numpy.typing import NDArray
 
 from dpu_agent.features.nvmeof import wire
 from dpu_agent.features.nvmeof.data import _queue_kernels as queues
@@ -14,6 +13,7 @@ from dpu_agent.features.nvmeof.data.records import (
     GREETING,
     HEAD_AT,
     TAIL_AT,
+    Bridge,
     Cause,
     Command,
     Phase,
@@ -27,7 +27,7 @@ from dpu_agent.features.nvmeof.wire import DATA_DIGEST, DIGEST_BYTES, HEADER_DIG
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.calls import call
 from kvlane.kernels.native.rawmem import bytes_at, copy, words_at
-from kvlane.kernels.native.records import Address
+from kvlane.kernels.native.records import NULL, Address
 
 _LOW_HALF = 0xFFFFFFFF
 _COMMON_BYTES = wire.PDU_HEADER.size
@@ -48,7 +48,7 @@ MOST_PARTS = 192
 
 
 @kernel
-def _digest(bridge: Any, address: int, nbytes: int) -> int:
+def _digest(bridge: Bridge, address: Address[bytes], nbytes: int) -> int:
     return int(call(target_at(bridge.target, 0).crc32c, 0, address, nbytes, 0) & _LOW_HALF)
 
 
@@ -66,7 +66,7 @@ def _dword(address: Address[bytes]) -> int:
 
 @kernel
 def _write_header(
-    bridge: Any, queue: Queue, address: Address[int], kind: int, data_bytes: int
+    bridge: Bridge, queue: Queue, address: Address[int], kind: int, data_bytes: int
 ) -> int:
     """Complete a short header whose fields are written; return its length up to the data."""
     flags, offset, words = queue.digests & HEADER_DIGEST, 0, words_at(address, 4)
@@ -78,12 +78,12 @@ def _write_header(
             bytes_at(address, offset)[at] = 0
     words[0] = kind | flags << 8 | _SHORT_BYTES << 16 | offset << 24 | total << 32
     if flags & HEADER_DIGEST:
-        words[3] = _digest(bridge, address, _SHORT_BYTES)
+        words[3] = _digest(bridge, Address(address), _SHORT_BYTES)
     return int(max(end, offset))
 
 
 @kernel
-def _frame(bridge: Any, queue: Queue, command: Command) -> None:
+def _frame(bridge: Bridge, queue: Queue, command: Command) -> None:
     """Write an R2T; or the header of all data, its digest and the response."""
     head, tail, nbytes = command.address + HEAD_AT, command.address + TAIL_AT, command.payload_bytes
     is_asking, words = command.state == State.ASKING.value, words_at(head, 3)
@@ -111,10 +111,10 @@ def _data_bytes(command: Command) -> int:
 
 
 @kernel
-def gather(bridge: Any, queue: Queue, parts: Any) -> tuple[int, int]:
+def gather(bridge: Bridge, queue: Queue, parts: NDArray[np.int64]) -> tuple[int, int]:
     """Describe the unsent bytes as ``struct iovec``; return their number and length."""
     address, count, total = queue.outgoing, 0, 0
-    while address != 0 and count + 3 <= MOST_PARTS:
+    while address != NULL and count + 3 <= MOST_PARTS:
         command = command_at(address, 0)
         if command.head_bytes == 0:
             _frame(bridge, queue, command)
@@ -247,7 +247,9 @@ def _initialise(queue: Queue) -> None:
 
 
 @kernel
-def _take_checked(bridge: Any, queue: Queue, pdu: Address[bytes], arrived: int, nbytes: int) -> int:
+def _take_checked(
+    bridge: Bridge, queue: Queue, pdu: Address[bytes], arrived: int, nbytes: int
+) -> int:
     """Take a PDU with a sound header; of a data PDU, only the part before its data."""
     common = words_at(queue.header, 1)[0]
     kind, offset, total = common & 0xFF, common >> 24 & 0xFF, common >> 32 & _LOW_HALF
@@ -270,7 +272,7 @@ def _take_checked(bridge: Any, queue: Queue, pdu: Address[bytes], arrived: int, 
 
 
 @kernel
-def _take_pdu(bridge: Any, queue: Queue, pdu: Address[bytes], arrived: int) -> int:
+def _take_pdu(bridge: Bridge, queue: Queue, pdu: Address[bytes], arrived: int) -> int:
     """Check the next PDU as far as it has arrived; return the bytes that are used up."""
     if arrived < _COMMON_BYTES:
         return 0
@@ -300,7 +302,7 @@ def _take_pdu(bridge: Any, queue: Queue, pdu: Address[bytes], arrived: int) -> i
 
 
 @kernel
-def _take_data(bridge: Any, queue: Queue, start: Address[bytes], arrived: int) -> int:
+def _take_data(bridge: Bridge, queue: Queue, start: Address[bytes], arrived: int) -> int:
     """Go on with a data PDU; return the bytes that are used up."""
     command = command_at(queue.receiving, 0)
     used = min(arrived, queue.piece_end - command.moved_bytes)
@@ -312,7 +314,7 @@ def _take_data(bridge: Any, queue: Queue, start: Address[bytes], arrived: int) -
     if digest_bytes:
         piece, nbytes = command.payload + queue.piece_at, queue.piece_end - queue.piece_at
         command.is_damaged |= _dword(start + used) != _digest(bridge, piece, nbytes)
-    queue.receiving = 0
+    queue.receiving = NULL
     if command.moved_bytes == command.payload_bytes:
         queue.asked -= 1
         queues.hand_on(queue, command, State.FETCHED.value)
@@ -320,7 +322,7 @@ def _take_data(bridge: Any, queue: Queue, start: Address[bytes], arrived: int) -
 
 
 @kernel
-def parse(bridge: Any, queue: Queue) -> None:
+def parse(bridge: Bridge, queue: Queue) -> None:
     """Take in the inbox, and keep only the start of an incomplete PDU."""
     at, end, used = queue.inbox, queue.inbox + queue.filled, 1
     while used > 0:

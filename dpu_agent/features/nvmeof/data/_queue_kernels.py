@@ -5,7 +5,8 @@ All but ``rouse``, ``want_python`` and the lists' own functions need the lock of
 
 from __future__ import annotations
 
-from typing import Any
+import numpy as np
+from numpy.typing import NDArray
 
 from dpu_agent.data._capsule_kernels import offsets
 from dpu_agent.features.nvmeof.data import records
@@ -15,9 +16,14 @@ from dpu_agent.features.nvmeof.data.records import (
     COMMAND_COUNT,
     ENTRY_AT,
     QUEUE,
+    Bridge,
     Cause,
+    Command,
     Phase,
+    Queue,
     State,
+    Stock,
+    Target,
     bridge_at,
     command_at,
     stock_at,
@@ -29,7 +35,7 @@ from kvlane.kernels.jit import kernel
 from kvlane.kernels.native._eventfd_kernels import ring
 from kvlane.kernels.native.atomics import fetch_add, full_fence, load_acquire, store_release
 from kvlane.kernels.native.rawmem import copy, keep, stack_words, words_at
-from kvlane.kernels.native.records import Address
+from kvlane.kernels.native.records import NULL, Address
 
 RESPONDED, WAITING, READY, PASSED = offsets(BRIDGE, "responded waiting ready passed")
 FREE, OUTGOING, POSTED, _PHASE = offsets(QUEUE, "free outgoing posted phase")
@@ -41,10 +47,10 @@ _MAY_PASS = tuple(sorted(map(int, MAY_PASS)))
 
 
 @kernel
-def push(ends: Address[int], command: records.Command) -> None:
+def push(ends: Address[int], command: Command) -> None:
     """Append a command to the list at ``ends``."""
     words = words_at(ends, 2)
-    command.next = 0
+    command.next = NULL
     if words[0] == 0:
         words[0] = command.address
     else:
@@ -53,7 +59,7 @@ def push(ends: Address[int], command: records.Command) -> None:
 
 
 @kernel
-def pop(ends: Address[int]) -> records.Command:
+def pop(ends: Address[int]) -> Command:
     """Remove and return the first command of a list that has one."""
     words = words_at(ends, 2)
     command = command_at(words[0], 0)
@@ -62,7 +68,7 @@ def pop(ends: Address[int]) -> records.Command:
 
 
 @kernel
-def rouse(bridge: Address[records.Bridge]) -> None:
+def rouse(bridge: Address[Bridge]) -> None:
     """Make a lane take another turn. Its sleep sets ``is_asleep`` and then reads ``has_news``."""
     store_release(bridge + HAS_NEWS, 1)
     full_fence()
@@ -73,33 +79,34 @@ def rouse(bridge: Address[records.Bridge]) -> None:
 
 
 @kernel
-def want_python(target: Address[records.Target]) -> None:
+def want_python(target: Address[Target]) -> None:
     """Have the first lane call Python."""
     store_release(target + IS_PYTHON_WANTED, 1)
     rouse(target_at(target, 0).first)
 
 
 @kernel
-def pass_to_python(bridge: records.Bridge, command: records.Command) -> None:
+def pass_to_python(bridge: Bridge, command: Command) -> None:
     """Give a command to Python, until that resumes it."""
     push(bridge.address + PASSED, command)
     want_python(bridge.target)
 
 
 @kernel
-def entry_of(command: records.Command) -> Any:
+def entry_of(command: Command) -> NDArray[np.int64]:
     """Return the submission queue entry as eight words."""
-    return words_at(command.address + ENTRY_AT, ENTRY_BYTES // 8)
+    entry: NDArray[np.int64] = words_at(command.address + ENTRY_AT, ENTRY_BYTES // 8)
+    return entry
 
 
 @kernel
-def row_of(queue: records.Queue, index: int) -> records.Command:
+def row_of(queue: Queue, index: int) -> Command:
     """Return one of a queue's rows."""
     return command_at(queue.commands + index * COMMAND_BYTES, 0)
 
 
 @kernel
-def is_full(queue: records.Queue) -> bool:
+def is_full(queue: Queue) -> bool:
     """Whether the host has overrun the queue. An answer counts until it is known to be sent.
 
     Over RDMA that takes an acknowledgement, which may be lost although the host has the answer.
@@ -109,7 +116,7 @@ def is_full(queue: records.Queue) -> bool:
 
 
 @kernel
-def arrive(queue: records.Queue, entry: Address[bytes]) -> records.Command:
+def arrive(queue: Queue, entry: Address[bytes]) -> Command:
     """Begin a command of a queue that is not full."""
     command = pop(queue.address + FREE)
     copy(command.address + ENTRY_AT, entry, ENTRY_BYTES)
@@ -123,7 +130,7 @@ def arrive(queue: records.Queue, entry: Address[bytes]) -> records.Command:
 
 
 @kernel
-def hand_on(queue: records.Queue, command: records.Command, state: int) -> None:
+def hand_on(queue: Queue, command: Command, state: int) -> None:
     """Give a command that the transport is done with to the one who runs it."""
     command.state = state
     if command.index >= COMMAND_COUNT:
@@ -135,7 +142,7 @@ def hand_on(queue: records.Queue, command: records.Command, state: int) -> None:
 
 
 @kernel
-def send_later(bridge: Any, queue: records.Queue, command: records.Command) -> None:
+def send_later(bridge: Bridge, queue: Queue, command: Command) -> None:
     """Queue a command's answer, or its request for data."""
     command.head_bytes = command.moved_bytes = 0
     if queue.phase != Phase.OPEN.value:
@@ -153,7 +160,7 @@ def send_later(bridge: Any, queue: records.Queue, command: records.Command) -> N
 
 
 @kernel
-def write_completion(queue: records.Queue, command: records.Command, address: Address[int]) -> None:
+def write_completion(queue: Queue, command: Command, address: Address[int]) -> None:
     """Write a command's completion queue entry (Base 3.3.3.2)."""
     words, command_id = words_at(address, 2), entry_of(command)[0] >> 16 & 0xFFFF
     words[0] = command.result
@@ -162,7 +169,7 @@ def write_completion(queue: records.Queue, command: records.Command, address: Ad
 
 
 @kernel
-def stock_of(bridge: Any, queue: records.Queue, buffer_bytes: int) -> records.Stock:
+def stock_of(bridge: Bridge, queue: Queue, buffer_bytes: int) -> Stock:
     """Return the idle buffers of a size. Those for RDMA are registered."""
     index = 0
     while IN_CAPSULE_BYTES << index < buffer_bytes:
@@ -171,19 +178,19 @@ def stock_of(bridge: Any, queue: records.Queue, buffer_bytes: int) -> records.St
 
 
 @kernel
-def take_buffer(stock: records.Stock) -> Address[int]:
+def take_buffer(stock: Stock) -> Address[int]:
     """Remove the buffer that was used last from a stock that has one."""
     buffer = stock.first
     stock.first = words_at(buffer, 1)[0]
     stock.idle -= 1
     stock.least = min(stock.least, stock.idle)
-    return int(buffer)
+    return Address(buffer)
 
 
 @kernel
-def release(bridge: Any, queue: records.Queue, command: records.Command) -> None:
+def release(bridge: Bridge, queue: Queue, command: Command) -> None:
     """Free a command's row and its buffer."""
-    if command.buffer != 0:
+    if command.buffer != NULL:
         stock, words = stock_of(bridge, queue, command.buffer_bytes), words_at(command.buffer, 2)
         words[0], words[1] = stock.first, command.lkey
         stock.first = command.buffer
@@ -191,14 +198,14 @@ def release(bridge: Any, queue: records.Queue, command: records.Command) -> None
     if command.buffer_bytes != 0:
         fetch_add(queue.controller + BUFFER_BYTES, -command.buffer_bytes)
     command.state = State.FREE.value
-    command.buffer = command.buffer_bytes = 0
+    command.buffer, command.buffer_bytes = NULL, 0
     command.next, queue.free = queue.free, command.address  # its memory is still in the cache
     queue.open -= 1
     _tell_closing(queue)
 
 
 @kernel
-def _tell_closing(queue: records.Queue) -> None:
+def _tell_closing(queue: Queue) -> None:
     if queue.phase != Phase.OPEN.value:
         bridge = bridge_at(queue.bridge, 0)
         queue.phase = Phase.CLOSED.value if queue.open else Phase.IDLE.value
@@ -207,19 +214,19 @@ def _tell_closing(queue: records.Queue) -> None:
 
 
 @kernel
-def _cut_off(queue: records.Queue, ends: Address[int]) -> None:
+def _cut_off(queue: Queue, ends: Address[int]) -> None:
     while words_at(ends, 1)[0] != 0:
         hand_on(queue, pop(ends), State.CUT_OFF.value)
 
 
 @kernel
-def close(queue: records.Queue, cause: int, detail: int) -> None:
+def close(queue: Queue, cause: int, detail: int) -> None:
     """Take no more commands. Answers are forgotten, unless a termination follows them."""
     if queue.phase != Phase.OPEN.value:
         return
     queue.cause, queue.detail = cause, detail
     store_release(queue.address + _PHASE, Phase.CLOSED.value)
-    queue.receiving = queue.filled = 0
+    queue.receiving, queue.filled = NULL, 0
     if cause != Cause.FATAL_PDU.value:
         _cut_off(queue, queue.address + OUTGOING)
     for index in range(COMMAND_COUNT):
@@ -229,7 +236,7 @@ def close(queue: records.Queue, cause: int, detail: int) -> None:
 
 
 @kernel
-def drop(queue: records.Queue, cause: int) -> None:
+def drop(queue: Queue, cause: int) -> None:
     """Close a queue whose transport uses no buffer any more."""
     close(queue, cause, 0)
     _cut_off(queue, queue.address + OUTGOING)

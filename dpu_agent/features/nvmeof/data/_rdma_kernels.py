@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from dpu_agent.base._ticket_kernels import enter, leave
 from dpu_agent.features.nvmeof.data import _queue_kernels as queues
 from dpu_agent.features.nvmeof.data.records import (
@@ -18,27 +16,29 @@ from dpu_agent.features.nvmeof.data.records import (
     Phase,
     Queue,
     State,
+    Target,
     bridge_at,
     queue_at,
 )
 from dpu_agent.features.nvmeof.wire import COMPLETION
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.calls import call
-from kvlane.kernels.native.rawmem import record_accessor, words_at
+from kvlane.kernels.native.rawmem import accessor, words_at
+from kvlane.kernels.native.records import NULL
 from kvlane.transport.verbs.calls import FAULT
 from kvlane.transport.verbs.enums import SendFlags, WrOpcode
-from kvlane.transport.verbs.records import RECV_WR, SEND_WR, WC
+from kvlane.transport.verbs.records import SEND_WR, WC, RecvWr, SendWr, Wc
 
 _BATCH = 64
 _REQUESTS_AT = _BATCH * WC.itemsize
 assert _REQUESTS_AT + 2 * POSTED * SEND_WR.itemsize <= WORK_BYTES
 _COMPLETION_BYTES = COMPLETION.size
 _SIGNALED = int(SendFlags.SIGNALED)
-_completion_at, _send_at, _receive_at = map(record_accessor, (WC, SEND_WR, RECV_WR))
+_completion_at, _send_at, _receive_at = accessor(Wc), accessor(SendWr), accessor(RecvWr)
 
 
 @kernel
-def _take_command(target: Any, queue: Queue, work_id: int) -> None:
+def _take_command(target: Target, queue: Queue, work_id: int) -> None:
     """Begin a command, and give its receive buffer back before an answer lets the host send."""
     entry = queue.inbox + (work_id & SEND_SLOT) * queues.ENTRY_BYTES
     queues.arrive(queue, entry)
@@ -50,7 +50,7 @@ def _take_command(target: Any, queue: Queue, work_id: int) -> None:
 
 
 @kernel
-def _take_completion(target: Any, queue: Queue, completion: Any) -> None:
+def _take_completion(target: Target, queue: Queue, completion: Wc) -> None:
     if completion.status != 0:
         queues.close(queue, Cause.WORK_REQUEST.value, completion.status)
     elif completion.wr_id & SEND_SLOT == SEND_SLOT:
@@ -58,7 +58,7 @@ def _take_completion(target: Any, queue: Queue, completion: Any) -> None:
         is_fetch = command.state == State.ASKING.value
         queues.hand_on(queue, command, State.FETCHED.value if is_fetch else State.ANSWERED.value)
         queue.posted_count -= 1
-        queue.is_due = queue.outgoing != 0
+        queue.is_due = queue.outgoing != NULL
     elif completion.byte_len != queues.ENTRY_BYTES or queues.is_full(queue):
         queues.close(queue, Cause.OVERRUN.value, 0)
     else:
@@ -66,7 +66,7 @@ def _take_completion(target: Any, queue: Queue, completion: Any) -> None:
 
 
 @kernel
-def poll(target: Any, now: int) -> int:
+def poll(target: Target, now: int) -> int:
     """Drive the NIC and take in its completions; return whether there was work, or ``FAULT``."""
     worked = call(target.nic_progress, target.nic, now, 0, 0)
     count = call(target.nic_poll_cq, target.nic, target.cq, target.work, _BATCH)
@@ -92,11 +92,11 @@ def poll(target: Any, now: int) -> int:
 
 
 @kernel
-def _describe(queue: Queue, command: Command, request: Any, opcode: int) -> None:
+def _describe(queue: Queue, command: Command, request: SendWr, opcode: int) -> None:
     """Fill a READ or WRITE of the payload, or the SEND of the completion."""
     entry = queues.entry_of(command)
     request.wr_id, request.opcode, request.send_flags = queue.work_id, opcode, _SIGNALED
-    request.imm = request.sum_addr = 0
+    request.imm, request.sum_addr = 0, NULL
     request.local_addr, request.length = command.payload, command.payload_bytes
     request.lkey = command.lkey
     request.remote_addr, request.rkey = entry[3], entry[4] >> 24 & 0xFFFFFFFF
@@ -107,11 +107,11 @@ def _describe(queue: Queue, command: Command, request: Any, opcode: int) -> None
 
 
 @kernel
-def _post(target: Any, queue: Queue, now: int) -> None:
+def _post(target: Target, queue: Queue, now: int) -> None:
     requests, count = target.work + _REQUESTS_AT, 0
-    if queue.posted == 0:
+    if queue.posted == NULL:
         queue.moved_at = now
-    while queue.outgoing != 0 and queue.posted_count < POSTED:
+    while queue.outgoing != NULL and queue.posted_count < POSTED:
         command = queues.pop(queue.address + queues.OUTGOING)
         queues.push(queue.address + queues.POSTED, command)
         queue.posted_count += 1
@@ -132,7 +132,7 @@ def _post(target: Any, queue: Queue, now: int) -> None:
 
 
 @kernel
-def post_due(target: Any, now: int) -> bool:
+def post_due(target: Target, now: int) -> bool:
     """Post the requests of all queues; return whether there were any."""
     has_posted = False
     for address in words_at(target.links, target.link_count):

@@ -6,16 +6,22 @@ an error also brings an event.
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
 from numba import types
 
 from dpu_agent.features.nvmeof.data import _pdu_kernels as pdus
 from dpu_agent.features.nvmeof.data import _queue_kernels as queues
-from dpu_agent.features.nvmeof.data.records import INBOX_BYTES, Cause, Phase, Queue, command_at
+from dpu_agent.features.nvmeof.data.records import (
+    INBOX_BYTES,
+    Bridge,
+    Cause,
+    Phase,
+    Queue,
+    command_at,
+)
 from kvlane.kernels.jit import external, kernel
 from kvlane.kernels.native.rawmem import words_at
+from kvlane.kernels.native.records import NULL
 
 _READS_A_TURN = 4
 _SHORT_READ_BYTES = 4096
@@ -29,9 +35,9 @@ _shutdown = external("shutdown", types.int32(types.int32, types.int32))
 
 
 @kernel
-def send(bridge: Any, queue: Queue) -> bool:
+def send(bridge: Bridge, queue: Queue) -> bool:
     """Send what the socket takes in one call; return whether there was anything."""
-    has_work = queue.outgoing != 0 and not queue.is_blocked
+    has_work = queue.outgoing != NULL and not queue.is_blocked
     if has_work:
         message, parts = words_at(bridge.scratch, _MESSAGE_WORDS), bridge.scratch + 64
         count, total = pdus.gather(bridge, queue, words_at(parts, 2 * pdus.MOST_PARTS))
@@ -44,14 +50,14 @@ def send(bridge: Any, queue: Queue) -> bool:
             queue.moved_at = bridge.now
             pdus.note_sent(queue, nbytes)
     # A close with unread bytes would reset the connection, and lose the termination.
-    if queue.phase != Phase.OPEN.value and queue.outgoing == 0 and not queue.is_shut:
+    if queue.phase != Phase.OPEN.value and queue.outgoing == NULL and not queue.is_shut:
         queue.is_shut = 1
         _shutdown(np.int32(queue.fd), np.int32(_SHUT_WR))
     return bool(has_work)
 
 
 @kernel
-def _read(bridge: Any, queue: Queue) -> None:
+def _read(bridge: Bridge, queue: Queue) -> None:
     """Receive once. The rest of a data PDU goes straight to its buffer."""
     space, room, is_direct = queue.inbox + queue.filled, INBOX_BYTES - queue.filled, False
     if queue.receiving and queue.filled == 0:
@@ -77,7 +83,7 @@ def _read(bridge: Any, queue: Queue) -> None:
 
 
 @kernel
-def receive(bridge: Any, queue: Queue) -> bool:
+def receive(bridge: Bridge, queue: Queue) -> bool:
     """Take in what has arrived, up to a limit; return whether there was anything."""
     reads = 0
     while queue.is_readable and not queue.is_dropped and reads < _READS_A_TURN:

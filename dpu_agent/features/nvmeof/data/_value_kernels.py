@@ -9,7 +9,6 @@ A command has five keys of blocks. ``asked``, ``old`` and ``new`` are sets of th
 from __future__ import annotations
 
 from enum import IntEnum, auto
-from typing import Any
 
 import numpy as np
 
@@ -95,7 +94,7 @@ RETRIEVE_STATUS[KeyStatus.BAD_DATA] = Status.UNRECOVERED_ERROR
 
 
 @kernel
-def derive_keys(command: Command, table: Address[Any], aes: Address[Function]) -> int:
+def derive_keys(command: Command, table: Address[int], aes: Address[Function]) -> int:
     """Compute the keys of the command's blocks as ``KeyMap`` does; return a hash of them."""
     entry, address = entry_of(command), command.address + KEYS_AT
     length, keys = entry[5] >> 32 & 0xFF, words_at(address, 4 * _KEY_COUNT)
@@ -247,7 +246,7 @@ def _after_write(command: Command, status: int) -> None:
 
 
 @kernel
-def write_capsule(command: Command, session: Session, capsule: Address[int]) -> int:
+def write_capsule(command: Command, session: Session, capsule: Address[bytes]) -> int:
     """Write the capsule of the command's step; return its length."""
     opcode, end, count = OPCODES[command.step], capsule + HEADER_BYTES, 0
     for bit in range(_KEY_COUNT):
@@ -264,7 +263,7 @@ def write_capsule(command: Command, session: Session, capsule: Address[int]) -> 
     flags = _PART if command.step == Step.READ_PART.value else 0
     if command.step == Step.WRITE.value and session.is_persistent:
         flags = _PERSISTENT
-    header = words_at(capsule, HEADER_BYTES // 8)
+    header = words_at(Address(capsule), HEADER_BYTES // 8)
     header[0] = COMMAND_MAGIC | CAPSULE_VERSION << 32 | opcode << 40 | flags << 48
     header[1] = command.credit | count << 48
     header[2] = session.id

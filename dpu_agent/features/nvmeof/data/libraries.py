@@ -8,12 +8,12 @@ from __future__ import annotations
 import ctypes
 import functools
 import logging
-from collections.abc import Callable
 
 import google_crc32c
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
 from kvlane.kernels.native.calls import PROTOTYPE, Callbacks
+from kvlane.kernels.native.records import Address, Function
 from kvlane.kernels.native.symbols import LIBCRYPTO, address_in
 
 _AES_BYTES = 16
@@ -21,9 +21,9 @@ _stand_ins = Callbacks()
 _log = logging.getLogger(__name__)
 
 
-def _address(module: str, name: str, stand_in: Callable[[int, int, int, int], int]) -> int:
+def _address(module: str, name: str, stand_in: Function) -> Address[Function]:
     if address := address_in(module, name):
-        return address
+        return Address(address)
     _log.warning("%s has no %s, so NVMe is slow; `kvlane doctor` names the remedy", module, name)
     return _stand_ins.add(stand_in)
 
@@ -40,7 +40,7 @@ def _extend(seed: int, address: int, nbytes: int, _unused: int) -> int:
 
 
 @functools.cache
-def aes_address() -> int:
+def aes_address() -> Address[Function]:
     """Return the function (source, target, schedule), which encrypts one block."""
     return _address(LIBCRYPTO, "AES_encrypt", _encrypt)
 
@@ -54,6 +54,6 @@ def write_schedule(key: bytes, schedule: int) -> None:
 
 
 @functools.cache
-def crc32c_address() -> int:
+def crc32c_address() -> Address[Function]:
     """Return the function (seed, address, length), whose low 32 bits are the CRC-32C."""
     return _address("google_crc32c._crc32c", "crc32c_extend", _extend)

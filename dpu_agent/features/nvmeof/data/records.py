@@ -1,4 +1,4 @@
-"""The records that the target's kernels share with Python. Fields that name a record are addresses.
+"""The records that the target's kernels share with Python.
 
 A *list* is two words, its first and its last command. A command is on one list at most.
 """
@@ -11,56 +11,56 @@ from typing import Any
 
 import numpy as np
 
+from dpu_agent.base._ticket_kernels import Gate
 from dpu_agent.cache.stamps import Order
 from dpu_agent.features.nvmeof.limits import IN_CAPSULE_BYTES, MAX_QUEUE_ENTRIES, MAX_VALUE_BYTES
 from kvlane.kernels.native.rawmem import accessor
 from kvlane.kernels.native.records import Address, Function, dtype_of
-from kvlane.transport.verbs.records import RecvWr
+from kvlane.transport.verbs.records import RecvWr, Wc
 
 
 class Target:
+    """The state that the bridges of all lanes share."""
+
     is_python_wanted: int
-    first: Address[
-        Bridge
-    ]  # the BRIDGE whose lane runs all Python of the target, and drives the RDMA port
-    step: int  # Python's function (now), which is due at python_at
+    first: Address[Bridge]  # its lane runs all Python of the target, and drives the RDMA port
+    step: Address[Function]  # Python's function (now), which is due at python_at
     python_at: int
     control_fd: int  # readable when a host calls
     event_words: int  # the layout of struct epoll_event, in 32-bit words
     event_fd_at: int
-    bridges: Address[int]  # the BRIDGE of each lane
+    bridges: Address[int]  # the address of each lane's Bridge
     lane_count: int
     value_bytes: int
     has_files: int
     takes_delete: int
-    refusals: Address[int]  # the count of persistent blocks that have found no room; 0 without SSDs
+    refusals: Address[int]  # counts persistent blocks that have found no room; NULL without SSDs
     aes: Address[Function]  # see ``libraries``
     crc32c: Address[Function]
     nic: int
-    nic_progress: int
-    nic_poll_cq: int
-    nic_post_send: int
-    nic_post_recv: int
-    nic_sleep: int
-    nic_idle: int  # like ``nic_sleep``, for a port that has been quiet for a while
+    nic_progress: Address[Function]
+    nic_poll_cq: Address[Function]
+    nic_post_send: Address[Function]
+    nic_post_recv: Address[Function]
+    nic_sleep: Address[Function]
+    nic_idle: Address[Function]  # like ``nic_sleep``, for a port that has been quiet for a while
     cq: int  # 0 without an RDMA port
-    links: int  # the QUEUE of each RDMA connection, or 0
+    links: Address[int]  # the address of each RDMA connection's Queue, or 0
     link_count: int
     posted_at: int
     worked_at: int
-    work: int  # WORK_BYTES for requests and completions
-
-
-TARGET = dtype_of(Target)
+    work: Address[Wc]  # WORK_BYTES for completions, and for requests behind them
 
 
 class Bridge:
+    """One lane's part of the target."""
+
     # The lane's thread alone uses these.
-    responded: int  # list of the commands whose capsule has its response
-    responded_last: int
-    waiting: int  # list of those that wait for a buffer, a turn or a credit
-    waiting_last: int
-    completions: int
+    responded: Address[Command]  # list of the commands whose capsule has its response
+    responded_last: Address[Command]
+    waiting: Address[Command]  # list of those that wait for a buffer, a turn or a credit
+    waiting_last: Address[Command]
+    completions: Address[int]  # a ring, with COMPLETION_WORDS for each
     completion_head: int
     completion_tail: int
     completion_room: int
@@ -69,88 +69,79 @@ class Bridge:
     is_asleep: int
     address: Address[Bridge]
     target: Address[Target]
-    gate: Address[int]
+    gate: Address[Gate]
     epoll_fd: int
     bell: int
-    copier: int
+    copier: Address[Function]  # the arena's, or NULL
     # The lock at ``gate`` guards the rest, and the bridge's queues and commands.
-    ready: int
-    ready_last: int
-    passed: int  # list of the commands that Python must look at
-    passed_last: int
+    ready: Address[Command]
+    ready_last: Address[Command]
+    passed: Address[Command]  # list of the commands that Python must look at
+    passed_last: Address[Command]
     has_closings: int  # whether it must look at the queues' phases
-    queues: Address[int]
+    queues: Address[int]  # the address of each Queue
     queue_count: int
-    stocks: Address[Stock]  # STOCK records, for each size over TCP and over RDMA
-    scratch: int  # SCRATCH_BYTES
+    stocks: Address[Stock]  # for each size, one over TCP and one over RDMA
+    scratch: Address[int]  # SCRATCH_BYTES
     now: int
     polled_at: int
     failed_commands: int
 
 
-BRIDGE = dtype_of(Bridge)
-
-
 class Stock:
-    """Idle buffers of one size. Each begins with the address of the next and its own lkey. ``least`` is
-    the lowest count since Python has last taken buffers back."""
+    """Idle buffers of one size. Each begins with the address of the next and its own lkey."""
 
     first: Address[int]
     idle: int
-    least: int
-
-
-STOCK = dtype_of(Stock)
+    least: int  # the lowest count since Python has last taken buffers back
 
 
 class Controller:
-    """``forgiving`` has a byte for each namespace id, set if the Delete of a missing key succeeds."""
+    """The part of a controller that the lanes of its queues use."""
 
     buffer_bytes: int
     is_enabled: int
     heard_at: int
-    forgiving: Address[bytes]
-
-
-CONTROLLER = dtype_of(Controller)
+    forgiving: Address[bytes]  # by namespace id; set if the Delete of a missing key succeeds
 
 
 class Session:
-    bridge: Address[Any]
+    """A controller's session with the agent, for one namespace and in one lane."""
+
+    bridge: Address[Bridge]
     id: int
     is_open: int
     is_persistent: int
-    order: Address[Order]  # the member's ORDER; 0 = the agent works alone
-    places: Address[Any]  # the namespace's table; see ``keys.KeyMap.table``
-    turns: Address[Any]  # the namespace's tickets; see ``values.Values.tickets``
-    credits: Address[Any]  # a stack of free command ids
+    order: Address[Order]  # the member's; NULL = the agent works alone
+    places: Address[int]  # the namespace's table; see ``values.Values.key_table``
+    turns: Address[int]  # the namespace's tickets; see ``values.Values.tickets``
+    credits: Address[int]  # a stack of free command ids
     credit_count: int
-    awaited: Address[int]  # the COMMAND of each id, or 0
-    receives: Address[RecvWr]  # a ring of RECV_WR
+    awaited: Address[int]  # the address of each id's Command, or 0
+    receives: Address[RecvWr]  # a ring
     receive_head: int
     receive_tail: int
     receive_room: int
 
 
-SESSION = dtype_of(Session)
-
-
 class Queue:
+    """A host's submission and completion queue, with their connection."""
+
     free: Address[Command]
-    free_last: int
+    free_last: Address[Command]
     outgoing: Address[Command]  # list of the commands that have something to send
-    outgoing_last: int
-    posted: int  # list of those with the NIC
-    posted_last: int
-    address: Address[Any]
+    outgoing_last: Address[Command]
+    posted: Address[Command]  # list of those with the NIC
+    posted_last: Address[Command]
+    address: Address[Queue]
     bridge: Address[Bridge]
-    commands: Address[Any]
+    commands: Address[Command]  # ROW_COUNT rows, which lie COMMAND_BYTES apart
     is_rdma: int
     controller: Address[Controller]
     number: int
     entries: int
     is_ready: int  # whether the lane may run commands without Python
-    sessions: Address[Any]  # the SESSION of each namespace id, or 0
+    sessions: Address[int]  # the address of each namespace id's Session, or 0
     taken: int
     open: int
     moved_at: int
@@ -171,7 +162,7 @@ class Queue:
     filled: int
     header: Address[int]  # an aligned copy of the header being read
     asked: int  # the number of R2Ts whose data has not arrived
-    receiving: Address[Command]  # the COMMAND and the range of a data PDU
+    receiving: Address[Command]  # the command and the range of a data PDU
     piece_at: int
     piece_end: int
     # RDMA
@@ -182,10 +173,9 @@ class Queue:
     is_due: int
 
 
-QUEUE = dtype_of(Queue)
-
-
 class Command:
+    """An NVMe command, at the start of one of its queue's rows."""
+
     next: Address[Command]
     address: Address[Command]
     queue: Address[Queue]
@@ -200,11 +190,11 @@ class Command:
     lkey: int
     moved_bytes: int  # of the payload that have arrived, or of the PDUs that have left
     buffer_bytes: int  # that it has of its controller's allowance
-    buffer: Address[int]  # from the stock, or 0
+    buffer: Address[int]  # from the stock, or NULL
     status: int
     result: int
     head_bytes: int  # of its PDUs
-    tail_at: int
+    tail_at: Address[bytes]
     tail_bytes: int
     session: Address[Session]
     turn: Address[int]
@@ -223,7 +213,14 @@ class Command:
     zero: int
 
 
+TARGET = dtype_of(Target)
+BRIDGE = dtype_of(Bridge)
+STOCK = dtype_of(Stock)
+CONTROLLER = dtype_of(Controller)
+SESSION = dtype_of(Session)
+QUEUE = dtype_of(Queue)
 COMMAND = dtype_of(Command)
+
 ENTRY_AT, KEYS_AT, HEAD_AT, TAIL_AT, COMMAND_BYTES = 320, 384, 544, 704, 768
 """Behind a COMMAND lie its 64 bytes, five keys of blocks, and what it sends around its payload."""
 assert COMMAND.itemsize <= ENTRY_AT
@@ -312,15 +309,15 @@ class OwnedRecord:
 
     def __init__(self, record: np.dtype[Any]) -> None:
         self._arrays: list[Any] = []
-        self.address = self.keep(np.zeros(1, record))
+        self.address: Address[Any] = self.keep(np.zeros(1, record))
         self.fields = structure_of(record).from_address(self.address)
 
-    def keep(self, array: Any) -> int:
+    def keep(self, array: Any) -> Address[Any]:
         """Keep an array alive, and return its address."""
         self._arrays.append(array)
-        return int(array.ctypes.data)
+        return Address(array.ctypes.data)
 
-    def words(self, count: int) -> int:
+    def words(self, count: int) -> Address[int]:
         """Return the address of new zeroed words."""
         return self.keep(np.zeros(count, np.int64))
 

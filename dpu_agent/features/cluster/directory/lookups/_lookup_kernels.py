@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
 
 from dpu_agent.base._ticket_kernels import enter, leave
 from dpu_agent.cluster.directory import _chain_kernels as chains
-from dpu_agent.cluster.directory._table_kernels import fill_costs, find
+from dpu_agent.cluster.directory._table_kernels import Words, fill_costs, find
 from dpu_agent.cluster.limits import PARTITION_SHIFT
 from dpu_agent.cluster.placement._placement_kernels import choose_homes
 from dpu_agent.data.remote._query_kernels import QUERY_BYTES, column_address, column_of, end_query
@@ -24,6 +22,7 @@ from dpu_agent.features.cluster.directory.lookups.records import (
     REMARK,
     SENDER,
     Kind,
+    Service,
     View,
     service_at,
     view_at,
@@ -43,7 +42,7 @@ _FINGERPRINTS, _STATES, _HOLDERS, _TARGETS, _QUESTIONS = map(int, Column)
 
 
 @kernel
-def use_view(service_addr: Address[Any], view: Address[View]) -> None:
+def use_view(service_addr: Address[Service], view: Address[View]) -> None:
     """Point the service at another view. The thread does not read the former one afterwards."""
     service = service_at(service_addr, 0)
     enter(service.gate)
@@ -71,7 +70,7 @@ def _member_of(view: View, boot: int) -> int:
 
 
 @kernel
-def _answer(service: Any, message: Any) -> None:
+def _answer(service: Service, message: Words) -> None:
     """Turn a question into its answer."""
     view, asked = view_at(service.view_address, 0), message[HEAD_WORDS:]
     found = np.zeros((len(asked), 1), np.int64)
@@ -97,7 +96,7 @@ def _answer(service: Any, message: Any) -> None:
 
 
 @kernel
-def _choose_homes(service: Any, query: Query) -> bool:
+def _choose_homes(service: Service, query: Query) -> bool:
     """Give each chosen key a home as its target; return False if none of its homes can be asked."""
     view, states = view_at(service.view_address, 0), column_of(query, _STATES)
     fingerprints, targets = column_of(query, _FINGERPRINTS), column_of(query, _TARGETS)
@@ -119,7 +118,7 @@ def _choose_homes(service: Any, query: Query) -> bool:
 
 
 @kernel
-def _note_result(service: Any, query: Query) -> None:
+def _note_result(service: Service, query: Query) -> None:
     states = column_of(query, _STATES)
     statuses, found, lacking = bytes_at(column_address(query, _TARGETS), len(states)), 0, 0
     for i in range(len(states)):
@@ -136,7 +135,7 @@ def _note_result(service: Any, query: Query) -> None:
 
 
 @kernel
-def _begin_round(service: Any, query: Query, now: int) -> int:
+def _begin_round(service: Service, query: Query, now: int) -> int:
     """Choose the targets of the next round; return the query's stage."""
     view, states = view_at(service.view_address, 0), column_of(query, _STATES)
     query.deadline, query.asks_homes = now + view.patience_ns, 1 - query.asks_homes
@@ -160,7 +159,7 @@ def _begin_round(service: Any, query: Query, now: int) -> int:
 
 
 @kernel
-def _write_question(service: Any, row: int, query: Query, message: Any) -> int:
+def _write_question(service: Service, row: int, query: Query, message: Words) -> int:
     """Write the question to the next target, and return its length."""
     fingerprints, targets = column_of(query, _FINGERPRINTS), column_of(query, _TARGETS)
     questions, words, target = column_of(query, _QUESTIONS), HEAD_WORDS, np.int64(0)
@@ -179,7 +178,7 @@ def _write_question(service: Any, row: int, query: Query, message: Any) -> int:
 
 
 @kernel
-def _take_answer(service: Any, message: Any) -> None:
+def _take_answer(service: Service, message: Words) -> None:
     """An answer that comes late or twice matches no key."""
     row = message[KIND] >> KIND_BITS
     address = board_at(service.board, 0).queries + row * QUERY_BYTES
@@ -205,7 +204,7 @@ def _take_answer(service: Any, message: Any) -> None:
 
 
 @kernel
-def take_message(service_addr: Address[Any], address: Address[int], words: int) -> bool:
+def take_message(service_addr: Address[Service], address: Address[int], words: int) -> bool:
     """Take in another member's message; return True if it is now an answer to send back."""
     service, message = service_at(service_addr, 0), words_at(address, words)
     if words <= HEAD_WORDS or message[RECEIVER] != service.me:
@@ -229,7 +228,7 @@ def _start(query: Query) -> None:
 
 
 @kernel
-def next_question(service_addr: Address[Any], address: Address[int], now: int) -> int:
+def next_question(service_addr: Address[Service], address: Address[int], now: int) -> int:
     """Go on with the queries until one has a question. Write it at ``address``, and return the
     place of its member; or ``NO_MEMBER`` when all queries wait."""
     service, message = service_at(service_addr, 0), words_at(address, MESSAGE_WORDS)

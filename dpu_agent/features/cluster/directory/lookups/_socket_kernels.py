@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
 from numba import types
 
@@ -19,6 +17,7 @@ from dpu_agent.features.cluster.directory.lookups.records import (
     ADDRESS_WORDS,
     KEY_WORDS,
     LOOKUP_MARK,
+    Service,
     View,
     service_at,
     view_at,
@@ -37,15 +36,17 @@ from kvlane.kernels.native.rawmem import (
     stack_words,
     words_at,
 )
-from kvlane.kernels.native.records import Address, Function, dtype_of
+from kvlane.kernels.native.records import NULL, Address, Function, dtype_of
 
 
 class Port:
+    """The lookup thread's socket, ciphers and buffers."""
+
     is_stopping: int  # first, so that the record's address is that of this word
-    service: Address[Any]
+    service: Address[Service]
     socket: int
     wake_fd: int
-    sealer: Address[Thread]  # THREAD records, with the cipher's contexts
+    sealer: Address[Thread]  # these two have the cipher's contexts
     opener: Address[Thread]
     plain: Address[int]  # MAX_DATAGRAM_BYTES
     sealed: Address[bytes]
@@ -66,21 +67,23 @@ _CHECK_OPEN_NS, _REST_NS = 5_000_000, 3_600_000_000_000
 
 
 @kernel
-def _begin(view: View, cipher: Thread, init: Address[Function], epoch: int, sealed: int) -> bool:
+def _begin(
+    view: View, cipher: Thread, init: Address[Function], epoch: int, sealed: Address[bytes]
+) -> bool:
     """Begin a message with the key of an epoch, and authenticate its head."""
     wanted = view.keys_serial << 32 | epoch
     keys = words_at(view.keys, KEY_WORDS * view.key_count)
     for row in range(0, len(keys) if cipher.keyed_step != wanted else 0, KEY_WORDS):
         if keys[row] == epoch:
             is_set = gcm.set_key(cipher, init, view.keys + 8 * (row + 1), SECRET_BYTES)
-            cipher.keyed_step = wanted if is_set else 0
+            cipher.keyed_step = Address(wanted) if is_set else NULL  # only ever compared
     if cipher.keyed_step != wanted:
         return False
-    return gcm.begin(cipher, sealed + _NONCE_AT) and gcm.feed(cipher, 0, sealed, _NONCE_AT)
+    return gcm.begin(cipher, sealed + _NONCE_AT) and gcm.feed(cipher, NULL, sealed, _NONCE_AT)
 
 
 @kernel
-def _send(port: Port, words: int, address: int) -> None:
+def _send(port: Port, words: int, address: Address[bytes]) -> None:
     """The asker's patience covers a datagram that is not sent."""
     service, sealer = service_at(port.service, 0), thread_at(port.sealer, 0)
     head = stack_words(3)

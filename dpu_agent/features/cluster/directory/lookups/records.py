@@ -9,11 +9,12 @@ of a question is the asker's zone, and that of an answer is 1 if the home still 
 from __future__ import annotations
 
 from enum import IntEnum
-from typing import Any
 
+from dpu_agent.base._ticket_kernels import Gate
 from dpu_agent.cluster.limits import MAX_DATAGRAM_BYTES
 from dpu_agent.cluster.membership.key_ring import SEAL_BYTES
-from kvlane.kernels.native.rawmem import accessor, int_record, record_accessor
+from dpu_agent.data.remote.wants import Board
+from kvlane.kernels.native.rawmem import accessor
 from kvlane.kernels.native.records import Address, dtype_of
 
 KIND, SENDER, RECEIVER, NUMBER, REMARK, HEAD_WORDS = range(6)
@@ -36,25 +37,30 @@ class Kind(IntEnum):
     ANSWER = 3
 
 
-COUNTS = (
-    *("searches_total", "remote_lookups_total", "hops_total", "hits_total", "misses_total"),
-    *("sent_bytes_total", "refused_messages_total"),
-)
-SERVICE = int_record(
-    "gate",  # address of the lock that the thread holds while it reads the view
-    "view_address",
-    "board",
-    "me",  # this member's boot number
-    "zone",
-    "costs",  # address of a word for each holder's number; those beyond the view's are -1
-    "questions",  # counts them
-    "message_words",  # the length of the message that was written last
-    "has_open",  # 1 = some query awaits an answer
-    *COUNTS,
-)
+class Service:
+    """The state of the lookups of one member."""
+
+    gate: Address[Gate]  # the thread holds it while it reads the view
+    view_address: Address[View]
+    board: Address[Board]
+    me: int  # this member's boot number
+    zone: int
+    costs: Address[int]  # a word for each holder's number; those beyond the view's are -1
+    questions: int  # counts them
+    message_words: int  # the length of the message that was written last
+    has_open: int  # 1 = some query awaits an answer
+    searches_total: int
+    remote_lookups_total: int
+    hops_total: int
+    hits_total: int
+    misses_total: int
+    sent_bytes_total: int
+    refused_messages_total: int
 
 
 class View:
+    """The directory, the members and the keys, as lookups see them."""
+
     directory: Address[int]  # the rows of an EntryTable
     directory_words: int
     directory_secret: int
@@ -66,13 +72,13 @@ class View:
     holder_count: int
     lacks_entries: int
     members: Address[int]  # sorted boot numbers of those that answer lookups
-    addresses: int
+    addresses: Address[bytes]  # ADDRESS_WORDS for each of them
     member_count: int
     doubtful: Address[int]  # boot numbers of those that are suspected or shunned
     doubtful_count: int
     home_boots: Address[int]  # the placement
     seeds: Address[int]
-    lightness: Address[Any]
+    lightness: Address[float]
     home_count: int
     replicas: int
     patience_ns: int
@@ -82,6 +88,8 @@ class View:
     keys_serial: int
 
 
+SERVICE = dtype_of(Service)
 VIEW = dtype_of(View)
-service_at = record_accessor(SERVICE)
+COUNTS = tuple(name for name in SERVICE.names or () if name.endswith("_total"))
+service_at = accessor(Service)
 view_at = accessor(View)

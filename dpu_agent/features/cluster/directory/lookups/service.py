@@ -22,9 +22,11 @@ from dpu_agent.features.cluster.directory.lookups.records import (
     COUNTS,
     SERVICE,
     VIEW,
+    Service,
 )
 from kvlane.base.settings.config import parse_endpoint
 from kvlane.errors import ConfigError
+from kvlane.kernels.native.records import Address
 from kvlane.transport.verbs.records import new_records
 
 _PATIENCE_PART = 3
@@ -52,7 +54,7 @@ class LookupService:
         self._node, self._board = node, board
         self._records = new_records(SERVICE, 1)
         self.record: Any = self._records[0]
-        self.address = int(self._records.ctypes.data)
+        self.address: Address[Service] = Address(self._records.ctypes.data)
         self._gate, self._costs = np.zeros(GATE_WORDS, np.int64), np.full(HOLDER_NUMBERS, -1)
         self.record["gate"], self.record["costs"] = self._gate.ctypes.data, self._costs.ctypes.data
         self.record["board"] = board.address
@@ -125,7 +127,7 @@ class LookupService:
         }
         for name, number in (numbers | sizes).items():
             view[name] = number
-        use_view(self.address, int(view.ctypes.data))
+        use_view(self.address, Address(view.ctypes.data))
         self._view, self._arrays, self._tables = view, arrays, tables
         self._around, self._secrets = around, secrets
 

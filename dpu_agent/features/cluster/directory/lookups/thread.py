@@ -19,6 +19,7 @@ from dpu_agent.offload.libraries import aes_fields
 from dpu_agent.offload.thread_state import THREAD
 from kvlane.base.seams import Rng
 from kvlane.kernels.native._sleep_kernels import store_word
+from kvlane.kernels.native.records import Address
 
 _SO_ATTACH_REUSEPORT_CBPF = 51
 _BY_HIGHEST_BIT = (0x30, 0), (0x74, 7), (0x16, 0)
@@ -64,13 +65,13 @@ class LookupThread:
             self._ciphers["path"] = port["plain"]
             port["nonce_low"], port["nonce_high"] = random.getrandbits(62), random.getrandbits(32)
             board.record["query_bell"] = board.add_bell(self._wake_fd)
-            self.thread = LoopThread("lookups", lambda: run(int(port.ctypes.data)))
+            self.thread = LoopThread("lookups", lambda: run(Address(port.ctypes.data)))
             self._undo = undo.pop_all()
 
     def stop(self) -> None:
         """Give all queries up, and close the socket. This blocks for a moment."""
         self._board.record["takes_queries"] = 0
-        store_word(int(self._port.ctypes.data), 1)
+        store_word(Address(self._port.ctypes.data), 1)
         os.eventfd_write(self._wake_fd, 1)
         self.thread.join()
         self._undo.close()
