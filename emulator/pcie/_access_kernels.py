@@ -7,7 +7,7 @@ from emulator.pcie import _ring_kernels as ring
 from emulator.pcie import layout
 from emulator.pcie._channel_kernels import copy_shared, sum_over
 from emulator.pcie._completion_kernels import believable
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native.atomics import full_fence, load_acquire, store_release
 from kvlane.kernels.native.records import NULL, Address
 from kvlane.transport.verbs.enums import AccessFlags, WcStatus, WrOpcode
@@ -62,6 +62,9 @@ def move(
     ``at`` is (offset, length, is a write). The owner revokes a key and then waits for active
     copies, so the copy is marked active before the key is read (Dekker's protocol).
     """
+    check(0 < at[1] <= layout.CHUNK_BYTES and 0 <= at[0] <= entry.length - at[1])
+    check(at[2] == (entry.opcode != WrOpcode.RDMA_READ.value))
+    check(qp.active % 2 == 0)  # the last copy was marked as ended
     qp.active += 1
     store_release(qp.outbound + layout.CHANNEL_ACTIVE, qp.active)
     full_fence()
@@ -81,6 +84,7 @@ def _place(
 ) -> tuple[bool, int, Address[bytes]]:
     """Check a range (address, rkey, length) of a peer; return the verdict, the ID of its mapping,
     and its address here or NULL. Each word is read once, because the peer may change it."""
+    check(peer.board != 0)
     addr, rkey, length = wanted
     region = peer.board + layout.BOARD_REGIONS + (rkey & layout.REGION_INDEX_MASK) * _REGION_BYTES
     key = load_acquire(region)
@@ -120,6 +124,7 @@ def _move_by_key(
     at: tuple[int, int, bool],
 ) -> int:
     """Check the rkey and copy."""
+    check(qp.active % 2 == 1)  # the owner of the key waits for this copy
     permitted, map_id, first = _place(peer, (entry.remote_addr, entry.rkey, entry.length), at[2])
     if not permitted:
         return WcStatus.REM_ACCESS_ERR.value
@@ -172,6 +177,7 @@ def _may_be_mapped_soon(context: layout.Context, qp: layout.Qp, map_id: int) -> 
 @kernel
 def _is_all_put(qp: layout.Qp) -> bool:
     """Whether the peer has executed all PUTs, which a direct copy must not overtake."""
+    check(0 <= qp.put_end <= qp.tx_tail)
     if qp.put_end == 0:
         return True
     if ring.taken(qp.outbound, qp.tx_head, qp.tx_tail) < qp.put_end:

@@ -15,11 +15,11 @@ from emulator.pcie._access_kernels import is_inside, opens, reads_unshared
 from emulator.pcie._channel_kernels import copy_shared, sum_over
 from emulator.pcie._completion_kernels import enter_error
 from emulator.pcie._foreign_kernels import fetch_own, store_own
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native.atomics import store_release
 from kvlane.kernels.native.rawmem import copy, publish
 from kvlane.kernels.native.records import Address
-from kvlane.transport.verbs.enums import AccessFlags, WcStatus
+from kvlane.transport.verbs.enums import AccessFlags, WcStatus, WrOpcode
 
 _ADDRESS, _NBYTES, _KEY = 1, 2, 3
 _WISH_BYTES = 8
@@ -37,6 +37,8 @@ def put_chunk(
     context: layout.Context, qp: layout.Qp, peer: layout.Peer, entry: layout.SendEntry
 ) -> int:
     """Send the next bytes of a WRITE; return their count, ``STALLED`` or ``FAULTED``."""
+    check(qp.get_end == 0)  # no other fragment lies between two GETs
+    check(qp.sq_offset < entry.length)
     nbytes = min(layout.FRAGMENT_BYTES, entry.length - qp.sq_offset)
     if not ring.has_space(qp.outbound, qp.tx_tail, nbytes):
         return STALLED
@@ -70,6 +72,9 @@ def ask_or_collect(
     context: layout.Context, qp: layout.Qp, peer: layout.Peer, entry: layout.SendEntry
 ) -> int:
     """Send a GET or collect an answer; return the bytes collected, ``STALLED`` or ``FAULTED``."""
+    check(0 <= qp.gets_asked - qp.gets_collected <= _slot_count(peer))
+    check((qp.get_end == 0) == (qp.gets_asked == qp.gets_collected))
+    check(qp.get_end <= qp.tx_tail)
     if qp.get_end == 0:
         qp.ask_next = qp.sq_next
         qp.ask_offset = qp.sq_offset
@@ -79,6 +84,8 @@ def ask_or_collect(
         return STALLED
     slot_bytes = layout.LANDING_BYTES // _slot_count(peer)
     nbytes = min(slot_bytes, entry.length - qp.sq_offset)
+    # These bytes were asked for.
+    check(qp.ask_next > qp.sq_next or qp.ask_offset >= qp.sq_offset + nbytes)
     slot = qp.gets_collected % _slot_count(peer)
     source = qp.inbound + layout.CHANNEL_LANDING + slot * slot_bytes
     target = entry.local_addr + qp.sq_offset
@@ -99,6 +106,7 @@ def ask_or_collect(
 @kernel
 def _ask(context: layout.Context, qp: layout.Qp, peer: layout.Peer) -> bool:
     """Send the next GET of a series of READs, if a slot is free; return whether one was sent."""
+    check(qp.sq_next <= qp.ask_next <= qp.sq_tail)
     slots = _slot_count(peer)
     if qp.gets_asked - qp.gets_collected == slots or qp.ask_next == qp.sq_tail:
         return False
@@ -110,6 +118,7 @@ def _ask(context: layout.Context, qp: layout.Qp, peer: layout.Peer) -> bool:
         return False
     slot_bytes = layout.LANDING_BYTES // slots
     nbytes = min(slot_bytes, entry.length - qp.ask_offset)
+    check(entry.opcode == WrOpcode.RDMA_READ.value and nbytes > 0)
     wish = context.scratch + _WISH_SCRATCH
     store_release(wish, nbytes)
     store_release(wish + _WISH_BYTES, qp.gets_asked % slots * slot_bytes)
@@ -132,6 +141,7 @@ def serve(context: layout.Context, qp: layout.Qp, kind: int, ready: int) -> int:
 
     Each of the peer's words is read once. An invalid request or access fails the queue pair.
     """
+    check(qp.rx_total == layout.NO_MESSAGE)
     addr = ring.header_word(qp.inbound, qp.rx_head, _ADDRESS)
     nbytes = ring.header_word(qp.inbound, qp.rx_head, _NBYTES)
     key = ring.header_word(qp.inbound, qp.rx_head, _KEY)
@@ -179,6 +189,7 @@ def _store(context: layout.Context, qp: layout.Qp, place: tuple[int, int, int]) 
 def _fetch(context: layout.Context, qp: layout.Qp, place: tuple[int, int, int], offset: int) -> int:
     """Copy the bytes at (address, length, key) to the landing area; return the ``WcStatus``."""
     addr, nbytes, key = place
+    check(nbytes >= 0 and 0 <= offset <= layout.LANDING_BYTES - nbytes)  # ``serve`` validates both
     if not opens(context, key, addr, nbytes, AccessFlags.REMOTE_READ.value):
         return WcStatus.REM_ACCESS_ERR.value
     if not fetch_own(context, Address(addr), qp.outbound + layout.CHANNEL_LANDING + offset, nbytes):

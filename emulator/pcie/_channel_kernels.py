@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from emulator.wire import _summed_copy_kernels as summed_copy
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import CHECKS, check, kernel
 from kvlane.kernels.native._clock_kernels import SCRATCH_WORDS, monotonic_ns
 from kvlane.kernels.native._crc_shift_kernels import appended
 from kvlane.kernels.native._eventfd_kernels import ring, silence
@@ -132,6 +132,7 @@ def copy_shared(
     word: Address[np.uint32],
 ) -> None:
     """Copy a range, on all channels if large. Continue the CRC-32 at ``word``, unless it is 0."""
+    check(length >= 0)
     record = channels_at(channels, 0)
     overlap = abs(destination - source) < length
     if length < LARGE_BYTES or record.count < 2 or overlap:
@@ -168,6 +169,8 @@ def _copy_alone(
 def _continued(channels: Address[Channels], crc: int, pieces: int) -> int:
     """Append the pieces' checksums to ``crc``."""
     record, value = channels_at(channels, 0), np.int64(crc)
+    check(record.summed != 0)
+    check((pieces - 1) * record.piece < record.length <= pieces * record.piece)
     for index in range(pieces):
         nbytes = min(record.piece, record.length - index * record.piece)
         value = np.int64(appended(value, load_acquire(channels + _SUMS + 8 * index), nbytes))
@@ -187,6 +190,9 @@ def publish(
     share = -(-length // (record.count * PIECES_PER_CHANNEL)) + _PIECE_ALIGNMENT - 1
     piece = max(share // _PIECE_ALIGNMENT * _PIECE_ALIGNMENT, MIN_PIECE_BYTES)
     pieces = (length + piece - 1) // piece
+    check(0 < pieces <= MAX_PIECES)
+    if CHECKS:  # the previous job is done
+        check(load_acquire(channels + _DONE) == load_acquire(channels + _TICKET) >> _COUNT_SHIFT)
     store_release(channels + _DESTINATION, destination)
     store_release(channels + _SOURCE, source)
     store_release(channels + _LENGTH, length)
@@ -245,6 +251,7 @@ def copy_claimed(channels: Address[Channels], index: int) -> None:
     piece = load_acquire(channels + _PIECE)
     offset = index * piece
     nbytes = min(piece, load_acquire(channels + _LENGTH) - offset)
+    check(0 <= index < MAX_PIECES and nbytes > 0)
     source: Address[bytes] = Address(load_acquire(channels + _SOURCE) + offset)
     destination: Address[bytes] = Address(load_acquire(channels + _DESTINATION) + offset)
     if load_acquire(channels + _SUMMED) != 0:
@@ -266,6 +273,8 @@ def copy_piece(channels: Address[Channels]) -> bool:
 
 @kernel
 def is_done(channels: Address[Channels], pieces: int) -> bool:
+    if CHECKS:
+        check(load_acquire(channels + _DONE) <= pieces)  # no piece is copied twice
     return bool(load_acquire(channels + _DONE) == pieces)
 
 
@@ -283,6 +292,7 @@ def _await_done(channels: Address[Channels], pieces: int) -> None:
 @kernel
 def serve(channels: Address[Channels], index: int) -> None:
     """Run a helper's loop until the channels are closed."""
+    check(0 <= index < MAX_CHANNELS - 1)
     table = channels_at(channels, 0).table
     helper, address = helper_at(table, index), table + index * _HELPER_BYTES
     while load_acquire(channels + _CLOSING) == 0:
@@ -331,6 +341,7 @@ def sum_over(word: Address[np.uint32], address: Address[bytes], nbytes: int) -> 
 @kernel
 def copy_and_sum(crc: int, destination: Address[bytes], source: Address[bytes], length: int) -> int:
     """Copy past the cache, since a stored block is not read soon; return ``crc`` continued."""
+    check(abs(destination - source) >= length)  # the ranges do not overlap
     value = summed_copy.copy_and_sum(crc, destination, source, length, True)
     full_fence()
     return int(value)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from emulator.pcie import layout
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native.atomics import load_acquire, store_release
 from kvlane.kernels.native.rawmem import copy
 from kvlane.kernels.native.records import Address
@@ -23,6 +23,7 @@ _WC_BYTES = int(WC.itemsize)
 def has_room(context: layout.Context, qp: layout.Qp) -> bool:
     """Whether the queue pair's completion queue has room for one more entry."""
     cq = layout.cq_at(context.cqs, qp.cq)
+    check(qp.cq < context.cq_count and 0 <= cq.tail - cq.head <= cq.depth)
     return bool(cq.tail - cq.head < cq.depth)
 
 
@@ -30,6 +31,7 @@ def has_room(context: layout.Context, qp: layout.Qp) -> bool:
 def push(context: layout.Context, qp: layout.Qp, wr_id: int, status: int, opcode: int) -> Wc:
     """Append a completion and return its record. The caller has checked for room."""
     cq = layout.cq_at(context.cqs, qp.cq)
+    check(0 <= cq.tail - cq.head < cq.depth)
     wc = layout.wc_at(cq.ring, cq.tail % cq.depth)
     cq.tail += 1
     wc.wr_id = wr_id
@@ -46,6 +48,7 @@ def push(context: layout.Context, qp: layout.Qp, wr_id: int, status: int, opcode
 @kernel
 def poll(cq: layout.Cq, out: Address[Wc], count: int) -> int:
     """Move up to ``count`` completions to ``out``; return the number moved."""
+    check(0 <= cq.tail - cq.head <= cq.depth)
     moved = min(cq.tail - cq.head, count)
     for index in range(moved):
         copy(out + index * _WC_BYTES, cq.ring + (cq.head % cq.depth) * _WC_BYTES, _WC_BYTES)
@@ -56,6 +59,7 @@ def poll(cq: layout.Cq, out: Address[Wc], count: int) -> int:
 @kernel
 def forget(context: layout.Context, index: int, number: int) -> None:
     """Take the completions of a queue pair out of a completion queue."""
+    check(0 <= index < context.cq_count and number != 0)
     cq = layout.cq_at(context.cqs, index)
     kept = cq.head
     for position in range(cq.head, cq.tail):
@@ -87,6 +91,8 @@ def _wc_opcode(opcode: int) -> int:
 @kernel
 def end_oldest(context: layout.Context, qp: layout.Qp, status: int) -> None:
     """Complete the oldest request. The caller has checked that it exists and has room."""
+    check(qp.sq_done < qp.sq_tail)
+    check(qp.sq_done < qp.sq_next or status != WcStatus.SUCCESS.value)  # it was carried out
     entry = layout.send_entry_at(qp.sq, qp.sq_done % qp.sq_depth)
     qp.sq_done += 1
     if status != WcStatus.SUCCESS.value or entry.send_flags & SendFlags.SIGNALED.value:
@@ -97,6 +103,7 @@ def end_oldest(context: layout.Context, qp: layout.Qp, status: int) -> None:
 @kernel
 def fail_oldest(context: layout.Context, qp: layout.Qp, status: int) -> None:
     """Fail the oldest request and the queue pair."""
+    check(status != WcStatus.SUCCESS.value and qp.state != QpState.ERR.value)
     end_oldest(context, qp, status)
     enter_error(qp, GONE)
 
@@ -104,6 +111,7 @@ def fail_oldest(context: layout.Context, qp: layout.Qp, status: int) -> None:
 @kernel
 def enter_error(qp: layout.Qp, verdict: int) -> None:
     """Fail the queue pair and tell the peer, whose oldest request ends with ``verdict``."""
+    check(verdict != WcStatus.SUCCESS.value)
     if qp.state == QpState.ERR.value:
         return
     qp.state = QpState.ERR.value
@@ -123,6 +131,7 @@ def believable(verdict: int) -> int:
 @kernel
 def flush(context: layout.Context, qp: layout.Qp) -> int:
     """Flush posted requests while the completion queue has room; return their count."""
+    check(qp.state == QpState.ERR.value)
     flushed = 0
     while qp.sq_done < qp.sq_tail and has_room(context, qp):
         end_oldest(context, qp, WcStatus.WR_FLUSH_ERR.value)
@@ -133,4 +142,5 @@ def flush(context: layout.Context, qp: layout.Qp) -> int:
         push(context, qp, entry.wr_id, WcStatus.WR_FLUSH_ERR.value, WcOpcode.RECV.value)
         qp.rq_head += 1
         flushed += 1
+    check(qp.sq_done <= qp.sq_next <= qp.sq_tail and qp.rq_head <= qp.rq_tail)
     return flushed

@@ -23,7 +23,7 @@ from emulator.pcie.layout import (
     cq_at,
     qp_at,
 )
-from kvlane.kernels.jit import JIT_ENABLED, kernel
+from kvlane.kernels.jit import JIT_ENABLED, check, kernel
 from kvlane.kernels.native._sleep_kernels import add_to_word, load_word, store_word
 from kvlane.kernels.native.calls import exported
 from kvlane.kernels.native.records import Address
@@ -109,7 +109,9 @@ def forget(context: Address[Context], cq: int, number: int) -> None:
 def give_up_peer(context: Address[Context], index: int) -> None:
     """Fail a queue pair whose peer is lost: fail its oldest request and flush the rest."""
     device = context_at(context, 0)
+    check(0 <= index <= QUEUE_INDEX_MASK)
     qp = qp_at(device.qps, index)
+    check(qp.number != 0)  # it is open
     if qp.state == QpState.ERR.value:
         return
     if qp.sq_done < qp.sq_tail and completions.has_room(device, qp):
@@ -123,7 +125,9 @@ def give_up_peer(context: Address[Context], index: int) -> None:
 def notify(context: Address[Context], index: int) -> None:
     """Wake the peer of a queue pair if it sleeps."""
     device = context_at(context, 0)
+    check(0 <= index <= QUEUE_INDEX_MASK)
     qp = qp_at(device.qps, index)
+    check(qp.number != 0)  # it is open
     qp.news |= News.MESSAGE.value
     sleeping.notify(device, qp)
 

@@ -9,7 +9,7 @@ from numba import types
 
 from emulator.pcie._completion_kernels import GONE
 from emulator.pcie.layout import Context, Peer
-from kvlane.kernels.jit import external, kernel
+from kvlane.kernels.jit import check, external, kernel
 from kvlane.kernels.native.atomics import store_release
 from kvlane.kernels.native.rawmem import array_accessor, copy
 from kvlane.kernels.native.records import Address
@@ -50,12 +50,14 @@ def move(
             error = int(_ints_at(Address(_errno_location()), 1)[0]) if count < 0 else errno.EFAULT
             return _status_of(context, peer, error, (local, at[1], at[2]))
         done += count
+    check(done == at[1])
     return WcStatus.SUCCESS.value
 
 
 @kernel
 def _describe(context: Context, local: Address[bytes], remote: int, nbytes: int) -> Address[int]:
     """Write the local and the remote ``struct iovec``; return their address."""
+    check(nbytes > 0)
     vectors = context.scratch
     store_release(vectors, local)
     store_release(vectors + 8, nbytes)

@@ -7,7 +7,7 @@ from emulator.pcie import _sleep_kernels as sleeping
 from emulator.pcie import layout
 from emulator.pcie._receive_kernels import receive
 from emulator.pcie._send_kernels import execute, retire
-from kvlane.kernels.jit import kernel, shared_kernel
+from kvlane.kernels.jit import check, kernel, shared_kernel
 from kvlane.kernels.native.atomics import load_acquire
 from kvlane.kernels.native.calls import call
 from kvlane.transport.verbs.calls import FAULT, NEEDS_PYTHON
@@ -33,6 +33,7 @@ def send_turn(context: layout.Context, qp: layout.Qp) -> int:
         return _flush(context, qp)
     if not qp.attached:
         return 0
+    check(qp.state == QpState.RTS.value and qp.outbound != 0)
     moved = execute(context, qp)
     moved += retire(context, qp)
     if qp.state == QpState.ERR.value:
@@ -43,6 +44,7 @@ def send_turn(context: layout.Context, qp: layout.Qp) -> int:
 
 @kernel
 def _turn(context: layout.Context, qp: layout.Qp) -> int:
+    check(qp.number != 0)  # ``live`` lists only open queue pairs
     if qp.state == QpState.ERR.value:
         return _flush(context, qp)
     if not qp.attached:
@@ -74,6 +76,7 @@ def progress(context: layout.Context) -> int:
         return NEEDS_PYTHON
     context.posted_bytes = 0
     moved, count = 0, context.live_count
+    check(0 <= count <= layout.QUEUE_CAPACITY and context.cursor >= 0)
     for _ in range(count):
         if context.cursor >= count:
             context.cursor = 0

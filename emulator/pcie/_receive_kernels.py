@@ -7,7 +7,7 @@ from emulator.pcie import layout
 from emulator.pcie._access_kernels import opens
 from emulator.pcie._bounce_kernels import serve
 from emulator.pcie._completion_kernels import enter_error, has_room, push
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native.rawmem import copy
 from kvlane.kernels.native.records import Address
 from kvlane.transport.verbs.enums import AccessFlags, QpState, WcFlags, WcOpcode, WcStatus, WrOpcode
@@ -33,6 +33,7 @@ def enqueue(qp: layout.Qp, requests: Address[RecvWr], count: int) -> None:
         at = qp.rq + ((qp.rq_tail + index) % qp.rq_depth) * _WR_BYTES
         copy(at, requests + index * _WR_BYTES, _WR_BYTES)
     qp.rq_tail += count
+    check(qp.rq_tail - qp.rq_head <= qp.rq_depth)
 
 
 @kernel
@@ -50,6 +51,9 @@ def receive(context: layout.Context, qp: layout.Qp) -> int:
 @kernel
 def _take_fragment(context: layout.Context, qp: layout.Qp) -> int:
     """Receive one fragment; return its length, or ``_NOTHING``."""
+    check(0 <= qp.rq_tail - qp.rq_head <= qp.rq_depth)
+    if qp.rx_total != layout.NO_MESSAGE:  # a message under way keeps its receive
+        check(0 < qp.rx_offset < qp.rx_total and qp.rq_head < qp.rq_tail)
     ready = ring.available(qp.inbound, qp.rx_head)
     if ready == 0:
         return _NOTHING
@@ -73,6 +77,7 @@ def _take_fragment(context: layout.Context, qp: layout.Qp) -> int:
             return _refuse(context, qp, WcStatus.LOC_LEN_ERR.value, WcStatus.REM_INV_REQ_ERR.value)
         if not opens(context, entry.lkey, entry.local_addr, qp.rx_total, _LOCAL_WRITE):
             return _refuse(context, qp, WcStatus.LOC_PROT_ERR.value, WcStatus.REM_OP_ERR.value)
+    check(nbytes == 0 or qp.rx_offset + nbytes <= entry.length)
     target = entry.local_addr + qp.rx_offset
     qp.rx_head = ring.take(qp.inbound, qp.rx_head, target, nbytes)
     qp.rx_offset += nbytes
@@ -104,6 +109,7 @@ def _fits_message(qp: layout.Qp, kind: int, nbytes: int) -> bool:
 @kernel
 def _refuse(context: layout.Context, qp: layout.Qp, status: int, verdict: int) -> int:
     """Fail the oldest receive and both queue pairs. The message stays in the ring."""
+    check(qp.rq_head < qp.rq_tail and status != _SUCCESS)
     push(
         context,
         qp,
@@ -118,6 +124,7 @@ def _refuse(context: layout.Context, qp: layout.Qp, status: int, verdict: int) -
 
 @kernel
 def _complete(context: layout.Context, qp: layout.Qp, wr_id: int) -> None:
+    check(qp.rq_head < qp.rq_tail and qp.rx_total != layout.NO_MESSAGE)
     by_write = qp.rx_kind == _WRITE_WITH_IMM
     wc = push(context, qp, wr_id, _SUCCESS, _RECV_WITH_IMM if by_write else WcOpcode.RECV.value)
     wc.byte_len = qp.rx_total

@@ -7,7 +7,7 @@ its head in private memory, and publishes a copy; the other side's copy is check
 from __future__ import annotations
 
 from emulator.pcie import layout
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native.atomics import load_acquire, store_release
 from kvlane.kernels.native.rawmem import copy
 from kvlane.kernels.native.records import Address
@@ -33,6 +33,7 @@ def has_space(channel: Address[bytes], tail: int, nbytes: int) -> bool:
 @kernel
 def taken(channel: Address[bytes], known: int, tail: int) -> int:
     """Return the receiver's head, or ``BROKEN`` if it is outside ``known`` to ``tail``."""
+    check(known <= tail)
     head = load_acquire(channel + layout.CHANNEL_HEAD)
     return int(head) if known <= head <= tail else BROKEN
 
@@ -40,6 +41,7 @@ def taken(channel: Address[bytes], known: int, tail: int) -> int:
 @kernel
 def content(channel: Address[bytes], head: int, nbytes: int) -> tuple[Address[bytes], int]:
     """Return the address of a fragment's bytes, and their count before the ring wraps."""
+    check(head % layout.RING_HEADER_BYTES == 0 and 0 <= nbytes <= layout.FRAGMENT_BYTES)
     start = (head + layout.RING_HEADER_BYTES) & _MASK
     return channel + layout.CHANNEL_RING + start, min(nbytes, layout.RING_BYTES - start)
 
@@ -75,6 +77,7 @@ def begin(
 @kernel
 def publish(channel: Address[bytes], tail: int, nbytes: int) -> int:
     """Make the begun fragment visible to the receiver; return the new tail."""
+    check(tail % layout.RING_HEADER_BYTES == 0 and 0 <= nbytes <= layout.FRAGMENT_BYTES)
     end = tail + footprint(nbytes)
     store_release(channel + layout.CHANNEL_TAIL, end)
     return end
@@ -92,6 +95,7 @@ def available(channel: Address[bytes], head: int) -> int:
 @kernel
 def header_word(channel: Address[bytes], head: int, index: int) -> int:
     """A word of the fragment's header: kind, message length, fragment length, immediate data."""
+    check(head % layout.RING_HEADER_BYTES == 0 and 0 <= 8 * index < layout.RING_HEADER_BYTES)
     return int(load_acquire(channel + layout.CHANNEL_RING + (head & _MASK) + 8 * index))
 
 
@@ -107,6 +111,7 @@ def take(channel: Address[bytes], head: int, target: Address[bytes], nbytes: int
 @kernel
 def skip(channel: Address[bytes], head: int, nbytes: int) -> int:
     """Free a fragment; return the new head."""
+    check(0 <= nbytes <= layout.FRAGMENT_BYTES)  # the caller has validated the peer's word
     end = head + footprint(nbytes)
     store_release(channel + layout.CHANNEL_HEAD, end)
     return end

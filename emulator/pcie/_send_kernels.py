@@ -8,7 +8,7 @@ from emulator.pcie import layout
 from emulator.pcie._access_kernels import LATER, UNREACHABLE, is_unshared, move, opens
 from emulator.pcie._bounce_kernels import FAULTED, STALLED, ask_or_collect, put_chunk
 from emulator.pcie._completion_kernels import GONE, believable, end_oldest, fail_oldest, has_room
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native.atomics import load_acquire
 from kvlane.kernels.native.rawmem import copy
 from kvlane.kernels.native.records import NULL, Address
@@ -48,11 +48,15 @@ def enqueue(qp: layout.Qp, requests: Address[SendWr], count: int) -> None:
         at = qp.sq + ((qp.sq_tail + index) % qp.sq_depth) * _ENTRY_BYTES
         copy(at, requests + index * _WR_BYTES, _WR_BYTES)
     qp.sq_tail += count
+    check(qp.sq_tail - qp.sq_done <= qp.sq_depth)
 
 
 @kernel
 def execute(context: layout.Context, qp: layout.Qp) -> int:
     """Execute requests for one quantum; return the work done, measured in bytes."""
+    check(qp.sq_done <= qp.sq_next <= qp.sq_tail <= qp.sq_done + qp.sq_depth)
+    # An idle queue has no part of a request left over.
+    check(qp.sq_next < qp.sq_tail or qp.halted != 0 or qp.sq_offset == qp.get_end == 0)
     moved = 0
     while qp.sq_next < qp.sq_tail and not qp.halted and moved < layout.QUANTUM_BYTES:
         entry = layout.send_entry_at(qp.sq, qp.sq_next % qp.sq_depth)
@@ -66,6 +70,8 @@ def execute(context: layout.Context, qp: layout.Qp) -> int:
 @kernel
 def _step(context: layout.Context, qp: layout.Qp, entry: layout.SendEntry) -> int:
     """Execute one chunk or fragment of a request; return its length, or ``STALLED``."""
+    check(0 <= qp.sq_offset <= entry.length and entry.status == WcStatus.SUCCESS.value)
+    check(qp.get_end == 0 or entry.opcode == _READ)  # nothing overtakes a GET
     # Check the key for each chunk, because the region may have been closed meanwhile.
     if qp.sq_offset < entry.length:
         access = AccessFlags.LOCAL_WRITE.value if entry.opcode == _READ else 0
@@ -84,6 +90,7 @@ def _step(context: layout.Context, qp: layout.Qp, entry: layout.SendEntry) -> in
 @kernel
 def _halt(qp: layout.Qp, entry: layout.SendEntry, status: int) -> int:
     """Mark the request as failed and stop the queue. Earlier requests complete first."""
+    check(status > WcStatus.SUCCESS.value and qp.halted == 0)
     entry.status = status
     qp.halted = 1
     _advance(qp)
@@ -92,6 +99,7 @@ def _halt(qp: layout.Qp, entry: layout.SendEntry, status: int) -> int:
 
 @kernel
 def _advance(qp: layout.Qp) -> None:
+    check(qp.sq_next < qp.sq_tail)
     qp.sq_next += 1
     qp.sq_offset = 0
 
@@ -100,6 +108,7 @@ def _advance(qp: layout.Qp) -> None:
 def _move_chunk(context: layout.Context, qp: layout.Qp, entry: layout.SendEntry) -> int:
     nbytes = min(layout.CHUNK_BYTES, entry.length - qp.sq_offset)
     writes = entry.opcode != _READ
+    check(0 <= qp.peer < layout.PEER_CAPACITY)
     peer = layout.peer_at(context.peers, qp.peer)
     status = UNREACHABLE
     if qp.get_end == 0:
@@ -115,6 +124,7 @@ def _move_chunk(context: layout.Context, qp: layout.Qp, entry: layout.SendEntry)
     elif status != WcStatus.SUCCESS.value:
         return _halt(qp, entry, status)
     qp.sq_offset += nbytes
+    check(qp.sq_offset <= entry.length)
     if writes:
         context.tx_bytes += nbytes
     else:
@@ -172,6 +182,7 @@ def _send_fragment(context: layout.Context, qp: layout.Qp, entry: layout.SendEnt
 @kernel
 def _sent(context: layout.Context, qp: layout.Qp, entry: layout.SendEntry) -> int:
     """Finish sending a message. It completes when the peer has taken it from the ring."""
+    check(qp.sq_offset == entry.length and qp.tx_head < qp.tx_tail)
     entry.ring_end = qp.tx_tail
     qp.news |= layout.News.MESSAGE.value
     context.tx_messages += 1
@@ -193,6 +204,8 @@ def retire(context: layout.Context, qp: layout.Qp) -> int:
         qp.tx_head = head
     while qp.sq_done < qp.sq_next and has_room(context, qp):
         entry = layout.send_entry_at(qp.sq, qp.sq_done % qp.sq_depth)
+        check(entry.ring_end <= qp.tx_tail)
+        check(entry.status == WcStatus.SUCCESS.value or qp.halted != 0)
         if entry.status != WcStatus.SUCCESS.value:
             fail_oldest(context, qp, entry.status)
             return ended + 1

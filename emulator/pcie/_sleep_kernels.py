@@ -13,6 +13,7 @@ from numba import types
 
 from emulator.pcie.layout import (
     BOARD_SLEEPING,
+    PEER_CAPACITY,
     SLEEPING_BITS,
     Context,
     News,
@@ -21,7 +22,7 @@ from emulator.pcie.layout import (
     Sleeping,
     peer_at,
 )
-from kvlane.kernels.jit import external, kernel
+from kvlane.kernels.jit import check, external, kernel
 from kvlane.kernels.native._clock_kernels import SCRATCH_WORDS, monotonic_ns
 from kvlane.kernels.native._eventfd_kernels import ring, silence
 from kvlane.kernels.native._sleep_kernels import poll_descriptors, watch
@@ -58,7 +59,9 @@ def notify(context: Context, qp: Qp) -> None:
     if news == 0:
         return
     qp.news = 0
+    check(qp.attached != 0 and 0 <= qp.peer < PEER_CAPACITY)
     peer = peer_at(context.peers, qp.peer)
+    check(peer.board != 0)  # a peer is kept while a queue pair uses it
     full_fence()
     word = load_acquire(peer.board + BOARD_SLEEPING)
     sleeping = word & _STATE_MASK
@@ -97,6 +100,7 @@ def kick(context: Context) -> None:
 @kernel
 def begin_sleep(context: Context, patient: bool) -> None:
     """Announce a sleeper on the board. The caller must check for work afterwards."""
+    check(context.sleepers >= 0)
     alone = context.sleepers == 0
     wish = Sleeping.FOR_MESSAGES.value if patient and alone else _FOR_ANYTHING
     if alone:
@@ -111,6 +115,7 @@ def begin_sleep(context: Context, patient: bool) -> None:
 @kernel
 def end_sleep(context: Context, readable: int) -> None:
     """Unregister a sleeper. The last one drains ``readable``; leftovers cause a spare wake-up."""
+    check(context.sleepers > 0)
     context.sleepers -= 1
     if readable & _ATTEND or context.backlog_due_ns != 0 or context.remarks:
         context.attend_due = 1

@@ -17,7 +17,7 @@ from dpu_agent.data.remote.wants import board_at
 from dpu_agent.data.state import Command, Connection, Server, Serving, server_at
 from dpu_agent.data.tiering import _tier_kernels as tiers
 from kvlane.capsule import KeyStatus
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native.rawmem import words_at
 from kvlane.kernels.native.records import NULL
 
@@ -31,6 +31,7 @@ def want_missing(serving: Serving, connection: Connection, command: Command, now
         server.named_holders = NULL  # a quota may admit another command in the same call
     else:
         holders = wants.nearest_holders(server.board, keys)
+    check(len(holders) == 0 or len(holders) == len(keys))
     depths = tiers.depths_of(serving, keys, Depth.HOT.value)
     routes = wants.routes_to(server.board, connection.owner, holders)
     misses = np.int64(0)
@@ -48,6 +49,7 @@ def want_missing(serving: Serving, connection: Connection, command: Command, now
 
 @kernel
 def _next_round(server: Server, connection: Connection, command: Command, now: int) -> None:
+    check(command.want == 0)  # the last round's wants are given up
     results, least = results_of(command), board_at(server.board, 0).block_bytes
     routes, lengths = np.zeros(len(results), np.int64), np.empty(len(results), np.int64)
     for i in range(len(results)):
@@ -69,6 +71,7 @@ def _next_round(server: Server, connection: Connection, command: Command, now: i
 def pin_arrived(serving: Serving, connection: Connection, command: Command, now: int) -> int:
     """Pin the blocks that have come, go on to the next round, and return the command's input."""
     server, results = server_at(serving.server, 0), results_of(command)
+    check(command.want == 0 or server.wanting > 0)
     # The wants are looked at before the store, so that no block can come unseen.
     since = max(command.arrived_at, command.admitted_at)
     progress = wants.progress_of(server.board, command.want, since, now)
@@ -83,6 +86,7 @@ def pin_arrived(serving: Serving, connection: Connection, command: Command, now:
     if found > 0 or command.want != 0:
         return Input.PARTLY_PINNED.value if found > 0 else Input.WANTED.value
     left = positions_with(command, tiers.WANTED, tiers.WANTED)
+    check(len(left) == missing)
     for position in left:
         results[position].generation = 0
     depths = tiers.depths_of(serving, keys_at(command, left), Depth.HOT.value)

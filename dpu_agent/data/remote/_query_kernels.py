@@ -14,7 +14,7 @@ from dpu_agent.data.remote._want_kernels import ring_bell
 from dpu_agent.data.remote.queries import QUERIES, QUERY, Column, Query, QueryStage, query_at
 from dpu_agent.data.remote.wants import Bell, Board, board_at
 from kvlane.capsule import Opcode
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import CHECKS, check, kernel
 from kvlane.kernels.native.atomics import load_acquire, store_release
 from kvlane.kernels.native.rawmem import words_at
 from kvlane.kernels.native.records import NULL, Address
@@ -23,6 +23,7 @@ from kvlane.limits import MAX_KEYS_PER_CAPSULE
 QUERY_BYTES = QUERY.itemsize
 _BELL_AT = 8 * (QUERY.names or ()).index("bell")
 _COLUMN_BYTES = 8 * MAX_KEYS_PER_CAPSULE
+_COLUMNS = len(Column)
 _DUE, _RUNNING = int(QueryStage.DUE), int(QueryStage.RUNNING)
 _NO_MEMBER = 1
 """The holder of a block that is here. If it is evicted meanwhile, the cluster is searched."""
@@ -31,6 +32,8 @@ _NO_MEMBER = 1
 @kernel
 def column_address(query: Query, column: int) -> Address[int]:
     """Return the address of one of a query's arrays."""
+    check(0 <= column < _COLUMNS)
+    check(0 <= query.key_count <= MAX_KEYS_PER_CAPSULE)
     return Address(query.columns + column * _COLUMN_BYTES)
 
 
@@ -49,6 +52,7 @@ def is_running(address: Address[Query]) -> bool:
 
 @kernel
 def _claim(board: Board, bell: Address[Bell]) -> Address[Query]:
+    check(bell != 0)  # the bell marks a query as taken
     found = NULL
     enter(board.gate)
     for row in range(QUERIES):
@@ -70,6 +74,7 @@ def begin_query(
     depths: NDArray[np.uint8],
 ) -> Address[Query]:
     """Ask for the keys that are in no tier; return the query's address, or NULL for none."""
+    check(len(keys) == len(depths) <= MAX_KEYS_PER_CAPSULE)
     board = board_at(board_addr, 0)
     address = _claim(board, bell) if board.takes_queries != 0 else NULL
     if address == 0:
@@ -92,11 +97,16 @@ def begin_query(
 @kernel
 def leave_query(address: Address[Query]) -> None:
     """End the wait for a query. It is free again once the lookup thread has ended it too."""
+    if CHECKS:
+        check(load_acquire(address + _BELL_AT) != 0)  # no query is left twice
     store_release(address + _BELL_AT, 0)
 
 
 @kernel
 def end_query(address: Address[Query], stage: int) -> None:
     """Give a query back to its lane. Bells live as long as the board."""
+    check(stage == QueryStage.ANSWERED.value or stage == QueryStage.GIVEN_UP.value)
+    if CHECKS:
+        check(load_acquire(address) == _RUNNING)
     store_release(address, stage)
     ring_bell(Address(load_acquire(address + _BELL_AT)))

@@ -29,7 +29,7 @@ from dpu_agent.data.remote.wants import (
     want_at,
 )
 from dpu_agent.data.state import Command, Connection, Server
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import CHECKS, check, kernel
 from kvlane.kernels.native._eventfd_kernels import ring
 from kvlane.kernels.native.atomics import full_fence, load_acquire, store_release
 from kvlane.kernels.native.rawmem import copy, stack_words, words_at
@@ -65,6 +65,7 @@ def has_rung(bell: Address[Bell]) -> bool:
 @kernel
 def use_directory(board: Address[Board], words: Address[int], count: int, secret: int) -> None:
     """Point the board at another table. No lane reads the former one afterwards."""
+    check(count == 0 or words != 0)
     record = board_at(board, 0)
     enter(record.gate)
     record.directory, record.directory_words, record.secret = words, count, secret
@@ -76,10 +77,15 @@ def open_route(
     server: Server, connection: Connection, boot: int, messages: Address[bytes], lkey: int
 ) -> None:
     """Let wants pass a connection of the fetching lane."""
+    check(connection.route == 0 and messages != 0)
     board = board_at(server.board, 0)
     connection.route = board.routes + connection.index * _ROUTE_BYTES
     route = route_at(connection.route, 0)
     enter(board.gate)
+    check(route.boot == 0)  # the last connection at this index has closed its route
+    if CHECKS:
+        for row in range(WANTS):
+            check(want_at(route.wants, row).stage == _IDLE)
     route.boot, route.owner, route.bell = boot, connection.owner, server.bell
     route.messages, route.lkey = messages, lkey
     leave(board.gate)
@@ -88,8 +94,10 @@ def open_route(
 @kernel
 def close_route(server: Server, connection: Connection) -> None:
     """End the route of a connection whose queue pair is closed, and all its wants."""
+    check(connection.route == board_at(server.board, 0).routes + connection.index * _ROUTE_BYTES)
     gate, route = board_at(server.board, 0).gate, route_at(connection.route, 0)
     enter(gate)
+    check(route.bell == server.bell)  # only the fetching lane closes its routes
     route.boot, connection.route = 0, NULL
     for row in range(WANTS):
         want_at(route.wants, row).stage = _IDLE
@@ -177,10 +185,13 @@ def _add_key(address: Address[Want], key: KeyWords, nbytes: int) -> bool:
     if count == WANT_KEYS or (count > 0 and want.block_bytes + nbytes > FETCH_BYTES):
         return False
     row = (address - route.wants) // _WANT_RECORD_BYTES
+    check(0 <= row < WANTS)
+    check(want.stage == _DUE and want.bell != 0)  # a message that is sent never changes
     message = route.messages + row * WANT_BYTES
     words_at(message, 1)[0] = WANT_MAGIC | row << 32 | (count + 1) << 48
     copy(message + want.message_bytes, Address(key.ctypes.data), KEY_BYTES)
     want.message_bytes += KEY_BYTES
+    check(WANT_HEADER_BYTES < want.message_bytes <= WANT_BYTES)
     want.block_bytes += nbytes
     return True
 
@@ -208,6 +219,8 @@ def make_wants(
     now: int,
 ) -> Address[Want]:
     """Ask for one round of blocks, and clear their ``routes``; return the list of wants, or 0."""
+    check(len(keys) == len(lengths) == len(routes))
+    check(bell != 0)  # the bell marks a want as taken
     board = board_at(board_addr, 0)
     first: Address[Want] = Address(np.int64(0))
     left = board.round_bytes
@@ -215,12 +228,15 @@ def make_wants(
     for i in range(len(keys)):
         if routes[i] == 0 or (first != 0 and lengths[i] > left):
             continue
+        check(0 < routes[i] <= board.route_count)
         route_addr = board.routes + (routes[i] - 1) * _ROUTE_BYTES
         route = route_at(route_addr, 0)
         address = _want_on(route_addr, first) if route.boot != 0 and route.owner == owner else NULL
         if address == 0:
             continue
         want = want_at(address, 0)
+        check(want.route == route_addr)
+        check(want.stage == _IDLE if want.bell == 0 else want.bell == bell)
         if want.bell == 0:
             board.sent_wants += 1
             want.stage, want.bell, want.number, want.made_at = _DUE, bell, board.sent_wants, now
@@ -244,6 +260,7 @@ def progress_of(board_addr: Address[Board], first: Address[Want], since: int, no
     enter(board.gate)
     while first != 0:
         want = want_at(first, 0)
+        check(want.bell != 0 and 0 < want.number <= board.sent_wants)
         route, is_running = route_at(want.route, 0), False
         for row in range(WANTS):
             other = want_at(route.wants, row)
@@ -263,6 +280,7 @@ def leave_wants(board_addr: Address[Board], first: Address[Want]) -> None:
     gate = board_at(board_addr, 0).gate
     enter(gate)
     while first != 0:
+        check(want_at(first, 0).bell != 0)  # no want is left twice, and no list is a circle
         want_at(first, 0).bell = NULL
         first = want_at(first, 0).next
     leave(gate)
@@ -271,6 +289,8 @@ def leave_wants(board_addr: Address[Board], first: Address[Want]) -> None:
 @kernel
 def give_up_wants(server: Server, command: Command) -> None:
     """End a command's wait for its wants."""
+    check(command.want != 0 and server.wanting > 0)
+    check(want_at(command.want, 0).bell == server.bell)
     leave_wants(server.board, command.want)
     command.want = NULL
     server.wanting -= 1
@@ -279,6 +299,7 @@ def give_up_wants(server: Server, command: Command) -> None:
 @kernel
 def take_due(server: Server, route: Route) -> int:
     """Mark the oldest due want of a route as sent; return its row, or ``NO_ROW``."""
+    check(route.bell == server.bell)  # only the fetching lane sends
     gate, oldest = board_at(server.board, 0).gate, NO_ROW
     enter(gate)
     for row in range(WANTS):
@@ -287,6 +308,7 @@ def take_due(server: Server, route: Route) -> int:
         if want.stage == _DUE and is_oldest:
             oldest = row
     if oldest != NO_ROW:
+        check(WANT_HEADER_BYTES < want_at(route.wants, oldest).message_bytes <= WANT_BYTES)
         want_at(route.wants, oldest).stage = _SENT
     leave(gate)
     return oldest
@@ -303,6 +325,7 @@ def note_blocks(
     server: Server, connection: Connection, command: Command, count: int, now: int
 ) -> None:
     """Count the blocks that a want's STORE has just published, and wake the lane that waits."""
+    check(answers_want(connection, command) and 0 <= count <= command.key_count)
     board, route = board_at(server.board, 0), route_at(connection.route, 0)
     enter(board.gate)
     board.fetched_blocks += count
@@ -316,6 +339,7 @@ def note_blocks(
 @kernel
 def end_want(server: Server, connection: Connection, command: Command) -> None:
     """End the want whose STORE or EXIST is being answered."""
+    check(answers_want(connection, command))
     gate, route = board_at(server.board, 0).gate, route_at(connection.route, 0)
     want = want_at(route.wants, command.command_id - FIRST_WANT_ID)
     enter(gate)

@@ -22,7 +22,7 @@ from dpu_agent.data.sampling.rings import (
 )
 from dpu_agent.data.state import Command, Connection
 from kvlane.capsule import KeyStatus, Opcode
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import CHECKS, check, kernel
 from kvlane.kernels.native.atomics import load_acquire, store_release
 from kvlane.kernels.native.rawmem import words_at
 from kvlane.kernels.native.records import Address
@@ -91,6 +91,7 @@ def sample_command(address: Address[Ring], owner: int, command: Command, now: in
         return
     ring, keys = ring_at(address, 0), capsules.keys_of(command)
     tail, mask, threshold = ring.tail, ring.mask, ring.threshold
+    check(mask & (mask + 1) == 0 and tail % EVENT_WORDS == 0)
     first = int(command.is_check != 0)
     for row in range(first, len(keys)):
         if _rank_of(keys, row) >= threshold:
@@ -110,6 +111,8 @@ def sample_command(address: Address[Ring], owner: int, command: Command, now: in
         ring.requested += len(keys)
     elif command.opcode in (Opcode.MATCH.value, Opcode.EXIST.value):
         ring.looked_up += (len(keys) - first) * capsules.is_counted_match(command)
+    if CHECKS:
+        check(0 <= tail - load_acquire(address + HEAD_AT) <= mask)  # no unread word is overwritten
     store_release(address, tail)
 
 
@@ -120,6 +123,7 @@ def record_lookup(
     """Write a lookup with all its keys."""
     ring = ring_at(address, 0)
     tail, mask = ring.tail, ring.mask
+    check(mask & (mask + 1) == 0)
     if tail + LOOKUP_WORDS + len(keys) - load_acquire(address + HEAD_AT) > mask:
         ring.lost += 1
         return
@@ -132,6 +136,8 @@ def record_lookup(
     tail += LOOKUP_WORDS
     for row in range(len(keys)):
         words[(tail + row) & mask] = _fingerprint_of(keys, row)
+    if CHECKS:
+        check(0 <= tail + len(keys) - load_acquire(address + HEAD_AT) <= mask)
     store_release(address, tail + len(keys))
 
 
@@ -140,6 +146,7 @@ def take_words(address: Address[Ring]) -> Words:
     """Remove and return all words of a ring. One thread at a time may call."""
     ring, tail = ring_at(address, 0), load_acquire(address)
     words, head, mask = words_at(ring.words, ring.mask + 1), ring.head, ring.mask
+    check(0 <= tail - head <= mask)
     taken = np.empty(tail - head, np.int64)
     for at in range(len(taken)):
         taken[at] = words[(head + at) & mask]
