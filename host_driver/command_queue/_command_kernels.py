@@ -10,10 +10,10 @@ from numpy.typing import NDArray
 from host_driver.command_queue.records import JOB, Job
 from kvlane.capsule import HEADER_BYTES, TRACE_AT, TRACE_BYTES
 from kvlane.kernels._header_kernels import CommandHeader, Descriptor, descriptor_at, write_header
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native.rawmem import accessor, array_accessor, copy, words_at
 from kvlane.kernels.native.records import NULL, Address
-from kvlane.limits import KEY_BYTES
+from kvlane.limits import KEY_BYTES, MAX_CAPSULE_BYTES, MAX_KEYS_PER_CAPSULE
 
 _Words = NDArray[np.int64]
 _sums_at = array_accessor(np.dtype(np.uint32))
@@ -22,6 +22,7 @@ _job_at = accessor(Job)
 
 @kernel
 def _write_descriptors(out: Address[Descriptor], job: Job, start: int, count: int) -> None:
+    check(job.rkeys != NULL and job.lengths != NULL)
     addrs = words_at(job.addrs + 8 * start, count)
     rkeys = words_at(job.rkeys + 8 * start, count)
     lengths = words_at(job.lengths + 8 * start, count)
@@ -48,15 +49,18 @@ def write_command(
 ) -> int:
     """Write a span's capsule at ``out``, and return its length."""
     job = _job_at(job_address, 0)
+    check(0 <= span < job.span_count)
     bounds = words_at(job.spans + 16 * span, 2)
     start = int(bounds[0])
     count = int(bounds[1]) - start
+    check(start >= 0 and 0 <= count <= MAX_KEYS_PER_CAPSULE)
     described = 0
     if job.addrs != NULL:
         described = count
         _write_descriptors(out + HEADER_BYTES + count * KEY_BYTES, job, start, count)
     kind = job.opcode, job.command_flags, job.part_offset
     length = write_header(out, kind, command_id, session, count, described)
+    check(length <= MAX_CAPSULE_BYTES)
     if job.trace_ids != NULL:
         copy(out + TRACE_AT, job.trace_ids, TRACE_BYTES)
     copy(out + HEADER_BYTES, job.keys + start * KEY_BYTES, count * KEY_BYTES)
@@ -84,6 +88,10 @@ def describe_job(
 
     ``kind`` is (opcode, command flags, part offset); ``moves`` has the fields of ``jobs.Moves``.
     """
+    check(len(words) >= JOB_WORDS)
+    check(len(moves[0]) == len(moves[1]) == len(moves[2]))
+    check(len(moves[3]) == 0 or len(moves[3]) == len(moves[0]))
+    check(len(moves[4]) == 0 or len(moves[4]) == len(moves[0]))
     words[:] = 0
     address: Address[Job] = Address(words.ctypes.data)
     job = _job_at(address, 0)

@@ -14,7 +14,7 @@ from host_driver.command_queue._response_kernels import (
     response_failure,
 )
 from host_driver.command_queue.records import CREDIT_BITS, FREE_CREDIT, Failure, Job, Left, Queue
-from kvlane.kernels.jit import kernel, shared_kernel
+from kvlane.kernels.jit import check, kernel, shared_kernel
 from kvlane.kernels.native._clock_kernels import monotonic_ns
 from kvlane.kernels.native._scheduling_kernels import wait_a_turn
 from kvlane.kernels.native.atomics import load_acquire
@@ -50,11 +50,14 @@ def enqueue(queue_address: Address[Queue], job_address: Address[Job]) -> None:
     job = job_at(job_address, 0)
     if job.linked != 0:
         return
+    check(job.next_job == NULL and job.next_span == 0)
+    check(job.open_spans == job.span_count > 0)
     job.linked = 1
     queue = queue_at(queue_address, 0)
     if queue.waiting_head == NULL:
         queue.waiting_head = job_address
     else:
+        check(job_at(queue.waiting_tail, 0).next_job == NULL)
         job_at(queue.waiting_tail, 0).next_job = job_address
     queue.waiting_tail = job_address
 
@@ -71,6 +74,7 @@ def withdraw(queue_address: Address[Queue], job_address: Address[Job]) -> None:
     if here == NULL:
         return
     after = job_at(here, 0).next_job
+    check((after == NULL) == (queue.waiting_tail == here))
     if before == NULL:
         queue.waiting_head = after
     else:
@@ -84,16 +88,21 @@ def withdraw(queue_address: Address[Queue], job_address: Address[Job]) -> None:
 def forget_finished(queue_address: Address[Queue]) -> None:
     """Remove the first job of the finished list."""
     queue = queue_at(queue_address, 0)
+    check(queue.finished_head != NULL)
+    check(job_at(queue.finished_head, 0).open_spans == 0)
     queue.finished_head = job_at(queue.finished_head, 0).next_job
 
 
 @kernel
 def _finish(queue: Queue, job_address: Address[Job]) -> None:
     """Append a job to the finished list."""
+    check(job_address != queue.waiting_head and job_at(job_address, 0).next_job == NULL)
     job_at(job_address, 0).next_job = NULL
     if queue.finished_head == NULL:
         queue.finished_head = job_address
     else:
+        check(queue.finished_tail != job_address)
+        check(job_at(queue.finished_tail, 0).next_job == NULL)
         job_at(queue.finished_tail, 0).next_job = job_address
     queue.finished_tail = job_address
 
@@ -101,8 +110,11 @@ def _finish(queue: Queue, job_address: Address[Job]) -> None:
 @kernel
 def _retire(queue: Queue, index: int) -> None:
     """Free a credit whose response has come and whose SEND has completed."""
+    check(0 <= index < queue.depth)
     credit = credit_at(queue.credits, index)
+    check(credit.command_id != _FREE)  # no credit is freed twice
     if credit.job == NULL and credit.sent != 0:
+        check(queue.in_flight > 0 and queue.free_count + queue.in_flight == queue.depth)
         words_at(queue.free, queue.depth)[queue.free_count] = index
         queue.free_count += 1
         queue.in_flight -= 1
@@ -113,6 +125,7 @@ def _retire(queue: Queue, index: int) -> None:
 @kernel
 def _take_sent(queue: Queue, index: int) -> None:
     """Note a completed SEND; ignore one that names a free credit."""
+    check(0 <= index < queue.depth)
     credit = credit_at(queue.credits, index)
     if credit.command_id != _FREE:
         credit.sent = 1
@@ -122,6 +135,7 @@ def _take_sent(queue: Queue, index: int) -> None:
 @kernel
 def _take_response(queue: Queue, buffer: int, length: int) -> int:
     """Process the response in a receive buffer, and return a ``Failure``."""
+    check(0 <= buffer < queue.receive_depth)
     data = queue.receive_memory + buffer * MAX_CAPSULE_BYTES
     queue.fault_buffer = buffer
     failure = response_failure(queue, data, length)
@@ -134,6 +148,7 @@ def _take_response(queue: Queue, buffer: int, length: int) -> int:
     address = credit.job
     credit.job = NULL
     job = job_at(address, 0)
+    check(job.open_spans > job.span_count - job.next_span)  # the unsent spans stay open
     job.open_spans -= 1
     if job.open_spans == 0:
         _finish(queue, address)
@@ -181,13 +196,17 @@ def _take_completions(queue_address: Address[Queue], calls: VerbCalls) -> int:
 @kernel
 def _send_next(queue: Queue, position: int) -> int:
     """Write the next waiting command, put its SEND at ``position``, and return its length."""
+    check(queue.closed == 0 and queue.waiting_head != NULL and 0 <= position < queue.depth)
+    check(queue.free_count > 0 and queue.free_count + queue.in_flight == queue.depth)
     address = queue.waiting_head
     job = job_at(address, 0)
     queue.free_count -= 1
     index = int(words_at(queue.free, queue.depth)[queue.free_count])
+    check(0 <= index < queue.depth)
     queue.sequence += 1
     command_id = (queue.sequence << CREDIT_BITS | index) & _ID_MASK
     credit = credit_at(queue.credits, index)
+    check(credit.command_id == _FREE and credit.job == NULL)
     credit.command_id = command_id
     credit.job = address
     credit.span = job.next_span
@@ -200,6 +219,7 @@ def _send_next(queue: Queue, position: int) -> int:
     queue.in_flight += 1
     job.next_span += 1
     if job.next_span == job.span_count:
+        check((job.next_job == NULL) == (queue.waiting_tail == address))
         queue.waiting_head = job.next_job
         job.next_job = NULL
     return int(length)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from host_driver.command_queue.records import (
     CREDIT_BITS,
+    FREE_CREDIT,
     Credit,
     Failure,
     Job,
@@ -11,7 +12,7 @@ from host_driver.command_queue.records import (
 )
 from kvlane.capsule import HEADER_BYTES, KEY_RESULT, KeyStatus, Opcode
 from kvlane.kernels._header_kernels import ResponseHeader, is_malformed_response, response_at
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native.rawmem import accessor, bytes_at, copy, words_at
 from kvlane.kernels.native.records import NULL, Address
 
@@ -48,6 +49,7 @@ def _credit_of(queue: Queue, command_id: int) -> int:
     if index >= queue.depth:
         return -1
     credit = credit_at(queue.credits, index)
+    check(credit.job == NULL or credit.command_id != FREE_CREDIT)
     if credit.job == NULL or credit.command_id != command_id:
         return -1
     return int(index)
@@ -81,6 +83,7 @@ def _check_results(queue: Queue, job: Job, start: int, body: Address[KeyResult],
 @kernel
 def _absorb(queue: Queue, job: Job, span: int, data: Address[ResponseHeader]) -> int:
     """Check and copy the results of an executed command, and return a ``Failure``."""
+    check(0 <= span < job.next_span <= job.span_count)
     header = response_at(data, 0)
     bounds = words_at(job.spans + 16 * span, 2)
     start = int(bounds[0])
@@ -136,6 +139,7 @@ def absorb_response(queue: Queue, data: Address[ResponseHeader]) -> int:
     """Record a checked response in its job, and return a ``Failure``."""
     header = response_at(data, 0)
     credit = credit_at(queue.credits, int(header.command_id) & _CREDIT_MASK)
+    check(credit.job != NULL)
     job = job_at(credit.job, 0)
     if int(header.status) == 0:
         return _absorb(queue, job, credit.span, data)

@@ -10,10 +10,10 @@ from host_driver.command_queue._response_kernels import job_at, queue_at, result
 from host_driver.command_queue.records import MOST_PIECES, Job, Left, Single
 from host_driver.regions._placement_kernels import NOWHERE, Words, region_of
 from kvlane.capsule import KeyStatus, Opcode
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import CHECKS, check, kernel
 from kvlane.kernels.native.rawmem import accessor, bytes_at, copy, words_at
 from kvlane.kernels.native.records import NULL, Address
-from kvlane.limits import MAX_BLOCK_BYTES
+from kvlane.limits import MAX_BLOCK_BYTES, MAX_KEYS_PER_CAPSULE
 
 _single_at = accessor(Single)
 _LINE_MASK = 63
@@ -27,6 +27,12 @@ def _fits(single: Single, opcode: int, length: int) -> bool:
     if opcode == Opcode.STORE.value and single.block_bytes != 0:
         return bool(length == single.block_bytes)
     return bool(max(single.block_bytes, 1) <= length <= MAX_BLOCK_BYTES)
+
+
+@kernel
+def _is_staged(single: Single, addr: Address[bytes], length: int) -> bool:
+    """Whether a block lies in the part of staging that the job uses."""
+    return bool(0 <= addr - single.staging <= single.staged_bytes - length)
 
 
 @kernel
@@ -62,16 +68,20 @@ def _cut(single: Single, job: Job, most: int) -> None:
         if addrs[i] != buffers[i] and staged_before * pieces >= made * single.staged_bytes:
             spans[2 * made - 1], spans[2 * made], spans[2 * made + 1] = i, i, count
             made += 1
+    check(made <= min(most, MOST_PIECES))  # each piece needs a credit at once
     job.span_count = job.open_spans = made
 
 
 @kernel
 def _fill(single: Single, job: Job, span: int) -> None:
     """Copy the blocks of one command of a STORE to staging."""
+    check(0 <= span < job.span_count and single.staged_bytes <= single.staging_bytes)
     count, bounds = single.key_count, words_at(job.spans + 16 * span, 2)
     buffers, addrs = words_at(single.buffers, count), words_at(job.addrs, count)
     for i in range(bounds[0], bounds[1]):
         if addrs[i] != buffers[i]:
+            if CHECKS:
+                check(_is_staged(single, addrs[i], words_at(job.lengths, count)[i]))
             copy(addrs[i], buffers[i], words_at(job.lengths, count)[i])
 
 
@@ -108,6 +118,8 @@ def prepare(
     ``Registrations.snapshot``. Only ``call_directly`` may stage, since it makes the copies.
     """
     single, job = _single_at(address, 0), job_at(Address(address), 0)
+    check(job.linked == 0 or job.open_spans == 0)  # no command of its last call is in flight
+    check(0 < count <= MAX_KEYS_PER_CAPSULE and (len(rows) == 0 or len(rows) == count))
     job.opcode, single.key_count = opcode, count
     job.next_span = job.refusal = job.linked = single.staged_bytes = 0
     job.next_job = job.addrs = NULL
@@ -139,6 +151,9 @@ def deliver(address: Address[Single]) -> None:
     for i in range(count):
         result = result_at(job.results, i)
         if addrs[i] != buffers[i] and result.status == KeyStatus.OK.value:
+            if CHECKS:
+                length = words_at(job.lengths, count)[i]
+                check(result.length <= length and _is_staged(single, addrs[i], length))
             copy(buffers[i], addrs[i], result.length)
 
 
@@ -156,6 +171,7 @@ def call_directly(
     is_busy = queue.in_flight | queue.waiting_head | queue.finished_head | queue.closed
     if is_busy != 0 or not prepare(address, opcode, count, rows, regions, True):
         return Left.DECLINED.value
+    check(queue.direct == 0 and queue.free_count == queue.depth)  # an idle queue has all credits
     if opcode == Opcode.STORE.value and single.staged_bytes != 0:
         if single.piece_bytes != 0:
             _cut(single, job, queue.free_count)
@@ -171,6 +187,7 @@ def call_directly(
     left = run_until(single.queue, spin_ns, stay_ns, True, single.wake_fd)
     if left != Left.DONE.value:
         return left
+    check(queue.finished_head == address and queue.waiting_head == NULL)
     if job.refusal != 0:
         return Left.ASKED.value
     forget_finished(single.queue)

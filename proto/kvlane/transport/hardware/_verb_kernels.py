@@ -10,7 +10,7 @@ from ctypes import sizeof
 
 import numpy as np
 
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import CHECKS, check, kernel
 from kvlane.kernels.native._eventfd_kernels import ring, silence
 from kvlane.kernels.native._sleep_kernels import has_failed, poll_descriptors, watch
 from kvlane.kernels.native.atomics import full_fence, load_acquire
@@ -87,6 +87,7 @@ def _record_of(device: Device, handle: int, is_cq: bool) -> Address[Queue]:
     if address == NULL:
         return NULL
     queue = queue_at(address, 0)
+    check((queue.handle ^ handle) & (MAX_DEVICE_QUEUES - 1) == 0)  # it is in its own slot
     return address if queue.handle == handle and (queue.channel != NULL) == is_cq else NULL
 
 
@@ -105,6 +106,7 @@ def _admit(device: Device, handle: int, direction: int, count: int) -> int:
     if direction == SENDS and qp.is_connected == 0:  # providers do not check this
         return _fail(device, DataFault.NOT_CONNECTED.value, 0, handle)
     work = ring_at(qp.rings, direction)
+    check(0 <= work.posted - work.retired <= work.depth)
     return _QUEUE_FULL if count > work.depth - (work.posted - work.retired) else _POSTED
 
 
@@ -113,6 +115,8 @@ def _ticket(qp: Queue, direction: int, index: int, wr_id: int) -> int:
     """Keep the ``wr_id`` of a batch's request, and return its ticket."""
     work = ring_at(qp.rings, direction)
     serial = work.posted + index
+    check(serial - work.retired < work.depth <= work.mask + 1)  # no outstanding wr_id is lost
+    check(work.mask <= _SERIAL_MASK and qp.handle >> (63 - _HANDLE_SHIFT) == 0)  # the ticket fits
     words_at(work.wr_ids, work.mask + 1)[serial & work.mask] = wr_id
     return int(qp.handle << _HANDLE_SHIFT | direction << _SERIAL_BITS | serial & _SERIAL_MASK)
 
@@ -148,6 +152,8 @@ def _hand_over(device: Device, qp: Queue, direction: int, count: int) -> int:
     """Post the prepared requests. A refusal ends the queue pair, which may have taken a part."""
     if count == 0:
         return _POSTED
+    check(qp.pointer != NULL and qp.channel == NULL and qp.refusal == 0)
+    check(direction == RECEIVES or (direction == SENDS and qp.is_connected != 0))
     ring_at(qp.rings, direction).posted += count
     refused = stack_words(1)
     function = device.post_send if direction == SENDS else device.post_recv
@@ -225,6 +231,7 @@ def _deliver(device: Device, theirs: CCompletion, ours: Wc) -> int:
     serial = work.retired + ((ticket - work.retired) & _SERIAL_MASK)
     if serial < work.posted:  # else it was retired before, and is only flushed now
         work.retired = serial + 1
+    check(0 <= work.posted - work.retired <= work.depth)
     ours.wr_id = words_at(work.wr_ids, work.mask + 1)[serial & work.mask]
     ours.status, ours.opcode, ours.byte_len = theirs.status, theirs.opcode, theirs.byte_len
     ours.qp_num, ours.src_qp, ours.wc_flags = theirs.qp_num, theirs.src_qp, theirs.wc_flags
@@ -254,6 +261,7 @@ def _poll_cq(context: Address[Device], handle: int, out: Address[Wc], capacity: 
             return _fail(device, DataFault.POLL_FAILED.value, polled, handle)
         for index in range(polled):
             theirs = _c_wc_at(device.completions + index * COMPLETION_BYTES, 0)
+            check(count < capacity)
             count += _deliver(device, theirs, _wc_at(out, count))
         if polled < asked:
             break
@@ -286,6 +294,9 @@ def _arm_all(device: Device) -> int:
     waiting = 0
     for index in range(device.watched_count):
         cq = queue_at(words_at(device.watched, device.watched_count)[index], 0)
+        check(cq.pointer != NULL and cq.peeked != NULL)  # a suspended queue is not watched
+        if CHECKS:
+            check(_record_of(device, cq.handle, True) != NULL)  # nor is a closed one
         if cq.is_armed != 0:
             _take_event(device, cq)
         if cq.is_armed == 0:

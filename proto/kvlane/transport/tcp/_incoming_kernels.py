@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native._crc_shift_kernels import appended
 from kvlane.kernels.native.rawmem import array_accessor, copy, crc32
 from kvlane.kernels.native.records import NULL, Address
@@ -59,6 +59,7 @@ def _refuse_sum(device: Device, qp: QueuePair) -> None:
 @kernel
 def _complete_acked(device: Device, qp: QueuePair) -> None:
     """Complete the acknowledged requests up to the first READ, which needs its response."""
+    check(qp.done <= qp.acked <= qp.framed)
     while qp.done < qp.acked:
         if send_at(qp.sends, qp.done % qp.send_depth).opcode == FrameKind.READ.value:
             return
@@ -79,6 +80,7 @@ def _begin_access(device: Device, qp: QueuePair, header: Header) -> None:
     elif qp.reads_tail - qp.reads_head == MAX_TCP_READS:
         _refuse_frame(device, qp)
     else:
+        check(0 <= qp.reads_tail - qp.reads_head < MAX_TCP_READS)
         read = range_at(qp.reads, qp.reads_tail % MAX_TCP_READS)
         read.address = Address(header.address)
         read.length = header.length
@@ -90,6 +92,7 @@ def _begin_access(device: Device, qp: QueuePair, header: Header) -> None:
 
 @kernel
 def _begin_send(device: Device, qp: QueuePair, header: Header) -> None:
+    check(qp.receives_retired <= qp.receives_done < qp.receives_posted)
     receive = receive_at(qp.receives, qp.receives_done % qp.receive_depth)
     if header.length > receive.length - qp.message_bytes:
         fail(qp, WcStatus.LOC_LEN_ERR.value, WcStatus.REM_INV_REQ_ERR.value)
@@ -114,6 +117,8 @@ def _begin_response(device: Device, qp: QueuePair, header: Header) -> None:
 @kernel
 def _end_response(device: Device, qp: QueuePair, nbytes: int) -> None:
     read = send_at(qp.sends, qp.done % qp.send_depth)
+    check(qp.done < qp.acked and read.opcode == FrameKind.READ.value)
+    check(qp.awaited_reads > 0 and qp.read_bytes + nbytes <= read.length)
     if read.sum_addr != NULL:
         sums = _sums_at(read.sum_addr, 1)
         sums[0] = appended(int(sums[0]), qp.payload_sum, nbytes)
@@ -128,6 +133,7 @@ def _end_response(device: Device, qp: QueuePair, nbytes: int) -> None:
 @kernel
 def _end_request(qp: QueuePair, header: Header) -> None:
     if _takes_receive(header.kind):
+        check(qp.receives_retired <= qp.receives_done < qp.receives_posted)
         arrival = completion_at(qp.arrivals, qp.receives_done % qp.receive_depth)
         is_write = header.kind == FrameKind.WRITE_WITH_IMM.value
         has_immediate = header.kind != FrameKind.SEND.value
@@ -143,6 +149,7 @@ def _end_request(qp: QueuePair, header: Header) -> None:
 
 @kernel
 def _end_frame(device: Device, qp: QueuePair) -> None:
+    check(qp.state == QpState.RTS.value and qp.left_bytes == 0)
     header = header_at(qp.header, 0)
     nbytes = min(header.length, MAX_TCP_FRAME_BYTES)
     if qp.tls == NULL and qp.payload_sum != header.payload_sum:
@@ -176,6 +183,7 @@ def _is_well_formed(qp: QueuePair, header: Header) -> bool:
 @kernel
 def begin_frame(device: Device, qp: QueuePair) -> bool:
     """Act on a complete header. Return False if its message must wait for a receive."""
+    check(qp.left_bytes == 0 and qp.filled_bytes == HEADER_BYTES)
     header = header_at(qp.next_header, 0)
     if crc32(0, qp.next_header, SUMMED_BYTES) != header.header_sum:
         _refuse_sum(device, qp)
@@ -208,6 +216,7 @@ def begin_frame(device: Device, qp: QueuePair) -> bool:
 @kernel
 def note_received(device: Device, qp: QueuePair, nbytes: int) -> None:
     """Take bytes that have come to ``target``, and after the payload's end to ``next_header``."""
+    check(0 <= nbytes <= qp.left_bytes + HEADER_BYTES - qp.filled_bytes)
     device.tcp_rx_bytes += nbytes
     payload_bytes = min(nbytes, qp.left_bytes)
     qp.filled_bytes += nbytes - payload_bytes

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native.rawmem import crc32, words_at
 from kvlane.kernels.native.records import NULL, Address
 from kvlane.limits import MAX_TCP_FRAME_BYTES, MAX_TCP_READS, MAX_TCP_REGIONS
@@ -44,6 +44,8 @@ def allows(device: Device, key: int, address: int, length: int, access: int) -> 
 
 @kernel
 def _add_part(qp: QueuePair, address: Address[bytes], length: int, key: int) -> None:
+    check(qp.part_count < BATCH_PARTS)
+    check(address != NULL and length > 0)  # ``note_sent`` would not pass an empty last part
     part = part_at(qp.parts, qp.part_count)
     part.address = address
     part.length = length
@@ -53,6 +55,8 @@ def _add_part(qp: QueuePair, address: Address[bytes], length: int, key: int) -> 
 
 @kernel
 def _new_header(qp: QueuePair, kind: int) -> Header:
+    check(0 <= qp.part_count < BATCH_PARTS)
+    check(qp.has_begun == 0)  # a batch does not grow once the connection has seen it
     words = words_at(qp.headers + qp.part_count * HEADER_BYTES, _HEADER_WORDS)
     for index in range(_HEADER_WORDS):
         words[index] = 0
@@ -68,6 +72,8 @@ def _add_frame(qp: QueuePair, source: Address[bytes], nbytes: int, key: int) -> 
     """Add the new header and its payload to the batch. TLS has its own check of payload."""
     address = qp.headers + qp.part_count * HEADER_BYTES
     header = header_at(address, 0)
+    check(header.header_sum == 0)  # the header is new
+    check(0 <= nbytes <= min(header.length, MAX_TCP_FRAME_BYTES))
     if nbytes > 0 and qp.tls == NULL:
         header.payload_sum = crc32(0, source, nbytes)
     header.header_sum = crc32(0, address, SUMMED_BYTES)
@@ -89,6 +95,7 @@ def _clear_batch(qp: QueuePair) -> None:
 @kernel
 def fail(qp: QueuePair, status: int, peer_status: int) -> None:
     """End a queue pair's use of memory. A NAK tells the peer, unless a frame is half sent."""
+    check(status != WcStatus.SUCCESS.value)
     if qp.state == QpState.ERR.value:
         return
     qp.state = QpState.ERR.value
@@ -103,6 +110,7 @@ def fail(qp: QueuePair, status: int, peer_status: int) -> None:
 @kernel
 def _frame_response(device: Device, qp: QueuePair) -> None:
     read = range_at(qp.reads, qp.reads_head % MAX_TCP_READS)
+    check(read.length >= 0 and read.access != 0)
     if not allows(device, read.key, read.address, read.length, read.access):
         fail(qp, WcStatus.LOC_ACCESS_ERR.value, WcStatus.REM_ACCESS_ERR.value)
         return
@@ -128,6 +136,8 @@ def _may_frame_request(qp: QueuePair) -> bool:
 @kernel
 def _frame_request(device: Device, qp: QueuePair) -> None:
     request = send_at(qp.sends, qp.framed % qp.send_depth)
+    check(qp.retired <= qp.framed < qp.posted)
+    check(qp.framed_bytes == 0 or 0 < qp.framed_bytes < request.length)
     if not allows(device, request.lkey, request.local_addr, request.length, 0):
         fail(qp, WcStatus.LOC_PROT_ERR.value, 0)
         return
@@ -142,6 +152,7 @@ def _frame_request(device: Device, qp: QueuePair) -> None:
     _add_frame(qp, request.local_addr + qp.framed_bytes, nbytes, request.lkey)
     qp.framed_bytes += nbytes
     qp.awaited_reads += is_read
+    check(qp.awaited_reads <= MAX_TCP_READS)  # the peer has room for no more
     if is_read or qp.framed_bytes == request.length:
         qp.framed += 1
         qp.framed_bytes = 0
@@ -150,6 +161,7 @@ def _frame_request(device: Device, qp: QueuePair) -> None:
 @kernel
 def form_batch(device: Device, qp: QueuePair) -> None:
     """Fill an empty batch. Requests go first, so that a host's commands overtake its blocks."""
+    check(qp.part_count == 0 and qp.next_part == 0 and qp.batch_bytes == 0)
     while (
         qp.state == QpState.RTS.value
         and qp.part_count + 2 <= BATCH_PARTS
@@ -170,6 +182,7 @@ def form_batch(device: Device, qp: QueuePair) -> None:
 @kernel
 def check_batch(device: Device, qp: QueuePair) -> None:
     """Fail a queue pair if a region was closed while its bytes waited for the socket."""
+    check(0 <= qp.next_part <= qp.part_count <= BATCH_PARTS)
     keys = words_at(qp.part_keys, BATCH_PARTS)
     for index in range(qp.next_part, qp.part_count):
         if keys[index] != 0 and not is_registered(device, keys[index]):
@@ -184,6 +197,7 @@ def note_sent(device: Device, qp: QueuePair, nbytes: int) -> None:
     if qp.batch_bytes > 0:
         qp.moved_at = device.now
     while nbytes > 0:
+        check(qp.next_part < qp.part_count)  # no more has left than the batch had
         part = part_at(qp.parts, qp.next_part)
         taken = min(nbytes, part.length)
         part.address += taken

@@ -8,20 +8,29 @@ import socket
 import numpy as np
 from numba import types
 
-from kvlane.kernels.jit import external, kernel, shared_kernel
+from kvlane.kernels.jit import CHECKS, check, external, kernel, shared_kernel
 from kvlane.kernels.native.calls import call
 from kvlane.kernels.native.rawmem import bytes_at, words_at
 from kvlane.kernels.native.records import NULL, Address, Function
 from kvlane.limits import MAX_TCP_FRAME_BYTES
 from kvlane.transport.tcp._incoming_kernels import begin_frame, has_header, note_received
 from kvlane.transport.tcp._outgoing_kernels import (
+    allows,
     check_batch,
     fail,
     form_batch,
     is_registered,
     note_sent,
 )
-from kvlane.transport.tcp.records import HEADER_BYTES, Device, Part, Phase, QueuePair, part_at
+from kvlane.transport.tcp.records import (
+    BATCH_PARTS,
+    HEADER_BYTES,
+    Device,
+    Part,
+    Phase,
+    QueuePair,
+    part_at,
+)
 from kvlane.transport.verbs.enums import QpState, WcStatus
 
 _MESSAGE_WORDS = 7
@@ -54,6 +63,8 @@ def _end_connection(qp: QueuePair) -> None:
 @kernel
 def _transfer(device: Device, qp: QueuePair, parts: Address[Part], count: int, sends: bool) -> int:
     """Send or receive once; return the number of bytes."""
+    check(Phase.AWAITED.value < qp.phase < Phase.ENDED.value)  # ``fd`` is the connection
+    check(0 < count <= BATCH_PARTS)
     message = words_at(device.scratch, _MESSAGE_WORDS)
     for index in range(_MESSAGE_WORDS):
         message[index] = 0
@@ -62,6 +73,7 @@ def _transfer(device: Device, qp: QueuePair, parts: Address[Part], count: int, s
     wanted = 0
     for index in range(count):
         wanted += part_at(parts, index).length
+    check(wanted > 0)  # a result of 0 means the connection's end
     error = bytes_at(Address(_errno_address()), 1)
     if sends:
         nbytes = _sendmsg(np.int32(qp.fd), device.scratch, np.int32(_FLAGS))
@@ -88,6 +100,7 @@ def _call_tls(
     device: Device, qp: QueuePair, function: Address[Function], address: Address[bytes], length: int
 ) -> int:
     """Call a function of a TLS connection; return 0 if it must wait or has failed."""
+    check(qp.tls != NULL and function != NULL)
     result = _call_c(function, qp.tls, address, length)
     if result > 0:
         return result
@@ -128,6 +141,7 @@ def shake_hands(device: Device, qp: QueuePair) -> bool:
 def _send_encrypted(device: Device, qp: QueuePair) -> bool:
     while qp.part_count > 0:
         part = part_at(qp.parts, qp.next_part)
+        check(qp.next_part < qp.part_count and part.length > 0)
         nbytes = _call_tls(device, qp, device.SSL_write, part.address, part.length)
         if nbytes == 0:
             break
@@ -204,6 +218,9 @@ def receive(device: Device, qp: QueuePair) -> bool:
         elif qp.left_bytes > 0 and not is_registered(device, qp.target_key):
             fail(qp, WcStatus.LOC_ACCESS_ERR.value, WcStatus.REM_ACCESS_ERR.value)
         else:
+            check(qp.left_bytes == 0 or qp.filled_bytes == 0)  # the next header follows the payload
+            if CHECKS:
+                check(allows(device, qp.target_key, qp.target, qp.left_bytes, 0))
             nbytes = _receive_encrypted(device, qp) if qp.tls else _receive_plain(device, qp)
             note_received(device, qp, nbytes)
             budget_bytes -= nbytes

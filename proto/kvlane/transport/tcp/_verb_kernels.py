@@ -11,7 +11,7 @@ import select
 import numpy as np
 from numpy.typing import NDArray
 
-from kvlane.kernels.jit import kernel, shared_kernel
+from kvlane.kernels.jit import CHECKS, check, kernel, shared_kernel
 from kvlane.kernels.native._clock_kernels import monotonic_ns
 from kvlane.kernels.native._eventfd_kernels import ring, silence
 from kvlane.kernels.native._sleep_kernels import poll_descriptors, watch
@@ -19,7 +19,7 @@ from kvlane.kernels.native.atomics import full_fence, load_acquire
 from kvlane.kernels.native.calls import exported
 from kvlane.kernels.native.rawmem import copy, words_at
 from kvlane.kernels.native.records import NULL, Address
-from kvlane.limits import MAX_TCP_QUEUE_PAIRS
+from kvlane.limits import MAX_TCP_QUEUE_PAIRS, MAX_TCP_READS
 from kvlane.transport.tcp._incoming_kernels import has_header
 from kvlane.transport.tcp._outgoing_kernels import fail
 from kvlane.transport.tcp._socket_kernels import receive, send, shake_hands
@@ -76,6 +76,21 @@ def _wake_waiters(device: Device) -> None:
         ring(device.waiters_fd, device.scratch)
 
 
+@kernel
+def _check_queues(qp: QueuePair) -> None:
+    """Check the order of a queue pair's counts. Only a failed one retires what is not done."""
+    check(0 <= qp.done <= qp.acked <= qp.framed <= qp.posted and qp.sent <= qp.framed)
+    check(0 <= qp.posted - qp.retired <= qp.send_depth)
+    check(qp.receives_done <= qp.receives_posted)
+    check(0 <= qp.receives_posted - qp.receives_retired <= qp.receive_depth)
+    check(0 <= qp.reads_tail - qp.reads_head <= MAX_TCP_READS)
+    check(0 <= qp.awaited_reads <= qp.framed - qp.done)
+    if qp.state != QpState.ERR.value:
+        check(qp.retired <= min(qp.done, qp.sent) and qp.receives_retired <= qp.receives_done)
+        check(qp.awaited_reads > 0 or qp.read_bytes == 0)
+        check(qp.framed < qp.posted or qp.framed_bytes == 0)
+
+
 # Posting
 
 
@@ -101,6 +116,8 @@ def _post_send(context: Address[Device], handle: int, requests: Address[SendWr],
     if qp.done == qp.posted:
         qp.moved_at = device.now
     qp.posted += count
+    if CHECKS:
+        _check_queues(qp)
     send(device, qp)
     _wake_waiters(device)
     return PostResult.POSTED.value
@@ -119,6 +136,8 @@ def _post_recv(context: Address[Device], handle: int, requests: Address[RecvWr],
         row = (qp.receives_posted + index) % qp.receive_depth
         copy(qp.receives + row * _RECEIVE_BYTES, requests + index * _RECEIVE_BYTES, _RECEIVE_BYTES)
     qp.receives_posted += count
+    if CHECKS:
+        _check_queues(qp)
     _wake_waiters(device)
     return PostResult.POSTED.value
 
@@ -177,6 +196,8 @@ def _take_completions(qp: QueuePair, out: Address[Wc], capacity: int) -> int:
         completion.qp_num = qp.handle
         count += 1
         qp.receives_retired += 1
+    if CHECKS:
+        _check_queues(qp)
     return count
 
 
@@ -192,6 +213,7 @@ def _poll_cq(context: Address[Device], handle: int, out: Address[Wc], capacity: 
         if address != NULL and qp_at(address, 0).cq == handle:
             free = out + count * _COMPLETION_BYTES
             count += _take_completions(qp_at(address, 0), free, capacity - count)
+        check(count <= capacity)
         if count == capacity:
             break
     return count
@@ -229,12 +251,14 @@ def _watch_time(device: Device, qp: QueuePair) -> None:
 @kernel
 def _list_sockets(device: Device, address: Address[int]) -> NDArray[np.int64]:
     """Write a ``struct pollfd`` for each row of queue pairs, after the two of the caller."""
+    check(0 <= device.qp_rows <= MAX_TCP_QUEUE_PAIRS)
     addresses = words_at(device.qps, device.qp_rows)
     descriptors: NDArray[np.int64] = words_at(address + 8 * OWN_DESCRIPTORS, device.qp_rows)
     for row in range(device.qp_rows):
         watch(descriptors, row, -1)
         if addresses[row] != NULL:
             qp = qp_at(addresses[row], 0)
+            check(qp.handle & _ROW_MASK == row and qp.state != QpState.RESET.value)
             events = (0 if has_header(qp) else _POLLIN) | (0 if qp.is_writable else _POLLOUT)
             if events != 0 and Phase.AWAITED.value < qp.phase < Phase.ENDED.value:
                 descriptors[row] = qp.fd | events << 32
@@ -263,6 +287,8 @@ def _take_turns(device: Device) -> int:
             worked |= send(device, qp)
             worked |= receive(device, qp)
             _watch_time(device, qp)
+            if CHECKS:
+                _check_queues(qp)
     if worked:
         _wake_waiters(device)
     return int(worked)
@@ -293,6 +319,7 @@ def _prepare(device: Device, address: Address[int], own_fd: int, wake_fd: int) -
 
 @kernel
 def _poll(address: Address[int], count: int, timeout_ns: int) -> int:
+    check(OWN_DESCRIPTORS <= count <= OWN_DESCRIPTORS + MAX_TCP_QUEUE_PAIRS)
     if count > OWN_DESCRIPTORS:
         timeout_ns = min(timeout_ns, _LONGEST_SLEEP_NS)
     return poll_descriptors(words_at(address, count), timeout_ns)
