@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from enum import IntEnum
 from types import ModuleType
+from typing import Any
 
 from kvlane.errors import VerbsError
 from kvlane.kernels.native.records import Address
@@ -43,7 +44,7 @@ def fault_error(number: int) -> VerbsError:
 
 
 def verb_calls(
-    kernels: ModuleType, context: int, wanted: Address[int], sums_reads: int = 1
+    kernels: ModuleType, context: Address[Any], wanted: Address[int], sums_reads: int = 1
 ) -> VerbCalls:
     """Build a device's table from its module of entry kernels."""
     verbs = (kernels.PROGRESS, kernels.POLL_CQ, kernels.POST_SEND, kernels.POST_RECV, kernels.SLEEP)

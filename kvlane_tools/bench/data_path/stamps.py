@@ -18,6 +18,7 @@ from emulator import backend
 from emulator.nic.options import NicOptions
 from host_driver.emulated import LaunchedAgent, spawn_program
 from kvlane.base.system.interpreter import module_arguments
+from kvlane.kernels.native.records import Address
 from kvlane.transport.verbs.backends import BACKENDS
 from kvlane.transport.verbs.calls import VerbCalls
 from kvlane.transport.verbs.enums import WcOpcode, WrOpcode
@@ -88,7 +89,7 @@ class StampedDevice:
             record[name] = getattr(behind, name)
         record.log = log.address
         self.calls = VerbCalls(
-            context=int(self._record.ctypes.data),
+            context=Address(self._record.ctypes.data),
             wanted=behind.wanted,
             progress=kernels.PROGRESS.address,
             poll_cq=kernels.POLL_CQ.address,
