@@ -12,11 +12,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dpu_agent.data.counting import Words
-from dpu_agent.data.state import Command, Connection
+from dpu_agent.data.state import RESPONSE_BYTES, Command, Connection
 from kvlane import capsule
 from kvlane.capsule import HEADER_BYTES, CommandStatus, KeyStatus, Mark, Opcode
 from kvlane.kernels._header_kernels import Descriptor, descriptor_at
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import CHECKS, check, kernel
 from kvlane.kernels.native.rawmem import bytes_at, copy, table_accessor, words_at
 from kvlane.kernels.native.records import Address, Records, dtype_of, field
 from kvlane.limits import CAPSULE_VERSION, KEY_BYTES, MAX_CAPSULE_BYTES, MAX_KEYS_PER_CAPSULE
@@ -40,6 +40,7 @@ SUCCEEDED = (KeyStatus.OK.value, KeyStatus.EXISTS.value)
 _HEADER_WORDS = HEADER_BYTES // 8
 _DESCRIPTOR_BYTES = capsule.DESCRIPTOR.itemsize
 _OPCODES = tuple(map(int, Opcode))
+_LAST_STATUS = int(max(KeyStatus))
 _PART = int(capsule.CommandFlags.PART)
 _results_at = table_accessor(Result)
 
@@ -62,6 +63,7 @@ assert capsule.KEY_RESULT.itemsize == RESULT_BYTES
 def keys_of(command: Command) -> Words:
     """Return the keys as the store takes them, with shape (n, 4)."""
     count = command.key_count
+    check(count > 0 and HEADER_BYTES + count * KEY_BYTES <= command.capsule_bytes)
     words: Words = words_at(command.capsule + HEADER_BYTES, count * KEY_WORDS)
     return words.reshape((count, KEY_WORDS))
 
@@ -69,18 +71,21 @@ def keys_of(command: Command) -> Words:
 @kernel
 def descriptor_of(command: Command, position: int) -> Descriptor:
     """Return the descriptor of one key of a STORE or RETRIEVE."""
+    check(moves_payload(command.opcode) and 0 <= position < command.key_count)
     return descriptor_at(command.capsule + HEADER_BYTES + command.key_count * KEY_BYTES, position)
 
 
 @kernel
 def results_of(command: Command) -> Records[Result]:
     """Return the results in the response of a STORE or RETRIEVE."""
+    check(moves_payload(command.opcode) and command.key_count <= MAX_KEYS_PER_CAPSULE)
     return _results_at(command.response + HEADER_BYTES, command.key_count)
 
 
 @kernel
 def statuses_of(command: Command) -> NDArray[np.uint8]:
     """Return the status bytes in the response of an EXIST or DELETE."""
+    check(not moves_payload(command.opcode) and command.key_count <= MAX_KEYS_PER_CAPSULE)
     statuses: NDArray[np.uint8] = bytes_at(command.response + HEADER_BYTES, command.key_count)
     return statuses
 
@@ -88,8 +93,19 @@ def statuses_of(command: Command) -> NDArray[np.uint8]:
 @kernel
 def slots_of(command: Command) -> Words:
     """Return the reserved or pinned slot of each key, or -1."""
+    check(moves_payload(command.opcode) and command.key_count <= MAX_KEYS_PER_CAPSULE)
     slots: Words = words_at(command.slots, command.key_count)
     return slots
+
+
+@kernel
+def holds_slots(command: Command) -> bool:
+    """Return whether a command that has checked its regions has a reserved or pinned slot."""
+    if command.opcode in (Opcode.STORE.value, Opcode.RETRIEVE.value):
+        for slot in slots_of(command):
+            if slot >= 0:
+                return True
+    return False
 
 
 @kernel
@@ -177,8 +193,12 @@ def _finish_results(command: Command) -> tuple[int, int, int]:
     if command.status != CommandStatus.OK.value:
         return 0, 0, 0
     if command.opcode == Opcode.MATCH.value:
+        check(0 <= command.matched <= count)
         return 0, 0, command.matched
     if moves_payload(command.opcode):
+        if CHECKS:
+            for result in results_of(command):
+                check(result.status <= _LAST_STATUS)  # no internal status is sent
         return count, count * RESULT_BYTES, count_succeeded(command)
     padded, found = bytes_at(command.response + HEADER_BYTES, (count + 3) & ~3), 0
     for i in range(count):
@@ -193,6 +213,7 @@ def write_response(command: Command, session: int, boot_id: Address[bytes]) -> N
     """Write the header in front of the results. ``boot_id`` has 16 bytes."""
     count, nbytes, result = _finish_results(command)
     command.response_bytes = HEADER_BYTES + nbytes
+    check(command.response_bytes <= RESPONSE_BYTES)
     words = words_at(Address(command.response), _HEADER_WORDS)
     words[0] = capsule.RESPONSE_MAGIC | CAPSULE_VERSION << 32
     words[0] |= command.opcode << 40 | command.status << 48

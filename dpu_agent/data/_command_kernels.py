@@ -19,7 +19,15 @@ from dpu_agent.data._mark_kernels import mark_state, read_trace
 from dpu_agent.data._posting_kernels import enqueue, enqueue_response, seek_key
 from dpu_agent.data.cipher._task_queue_kernels import call_ciphers
 from dpu_agent.data.cipher.cipher_state import CipherCall
-from dpu_agent.data.command_states import IS_IN_FLIGHT, MAX_ACTIONS, NOTHING, TABLE, CommandState
+from dpu_agent.data.command_states import (
+    IS_IN_FLIGHT,
+    IS_MOVING,
+    IS_RUNNING,
+    MAX_ACTIONS,
+    NOTHING,
+    TABLE,
+    CommandState,
+)
 from dpu_agent.data.command_states import CommandAction as Action
 from dpu_agent.data.command_states import CommandInput as Input
 from dpu_agent.data.counting import NOWHERE, Depth, TenantWord, Words
@@ -35,6 +43,7 @@ from dpu_agent.data.sampling.rings import CHAIN_HINT, LACK
 from dpu_agent.data.state import CHECKED_STAMP_AT, Command, Connection, Server, Serving, server_at
 from dpu_agent.data.tiering import _tier_kernels as tiers
 from dpu_agent.data.tiering._store_ticket_kernels import await_room
+from dpu_agent.data.tiering.room_state import ticket_at
 from kvlane.capsule import (
     HEADER_BYTES,
     HEARTBEAT_KEY,
@@ -44,7 +53,7 @@ from kvlane.capsule import (
     Mark,
     Opcode,
 )
-from kvlane.kernels.jit import kernel, shared_kernel
+from kvlane.kernels.jit import CHECKS, check, kernel, shared_kernel
 from kvlane.kernels.native.rawmem import bytes_at, copy_elements, words_at
 from kvlane.kernels.native.records import Address
 
@@ -78,7 +87,16 @@ def advance(
         for step in range(1, 1 + MAX_ACTIONS):
             if rule[step] == NOTHING:
                 break
+            check(event == NOTHING)  # only a rule's last action returns an input
             event = _act(serving, connection, command, rule[step], reported, now)
+        if CHECKS and event != NOTHING:  # the state must not ignore an action's result
+            check(
+                TABLE[command.state, event, 0] != command.state
+                or TABLE[command.state, event, 1] != NOTHING
+            )
+    if CHECKS and IS_RUNNING[command.state] and not IS_MOVING[command.state]:
+        is_unexecuted = command.state == CommandState.AWAITING_PURGE.value
+        check(is_unexecuted or not capsules.holds_slots(command))  # a wait keeps no room
     connection.in_flight += IS_IN_FLIGHT[command.state] - was_in_flight
     if command.parent_span != 0:
         mark_state(server_at(serving.server, 0), connection, command, now)
@@ -155,6 +173,9 @@ def _act(  # noqa: PLR0915 - one branch for each action
     elif action == Action.RELEASE.value:
         words_at(connection.free, connection.row_count)[connection.free_count] = command.row
         connection.free_count += 1
+        if CHECKS:
+            check(_holds_nothing(command))
+            check(connection.free_count < connection.row_count or _is_idle(connection))
     else:
         event = _pin(serving, connection, command, action, reported, now)
     return event
@@ -194,6 +215,7 @@ def _pin(
 @kernel
 def _move(serving: Serving, connection: Connection, command: Command) -> int:
     server, is_job = server_at(serving.server, 0), command.opcode == Opcode.OFFLOAD.value
+    check(IS_MOVING[command.state] != 0 and command.open_tasks == 0)
     if not is_job and not seek_key(command, 0):
         return Input.MOVED.value
     is_store = command.opcode == Opcode.STORE.value
@@ -206,6 +228,26 @@ def _move(serving: Serving, connection: Connection, command: Command) -> int:
     ):
         command.wants_offload = connection.wants_offload = server.attention = 1
     return NOTHING
+
+
+@kernel
+def _holds_nothing(command: Command) -> bool:
+    """Return whether a command has no quota, want, query or ticket, and no work is open for it."""
+    has_shares = command.quota | command.want | command.query | ticket_at(command.ticket, 0).client
+    has_work = command.open_tasks | command.open_readings | command.wants_offload
+    return bool(has_shares | has_work | command.has_moved | command.has_read == 0)
+
+
+@kernel
+def _is_idle(connection: Connection) -> bool:
+    """Return whether no command of a connection is in flight, or in one of its rings."""
+    return bool(
+        connection.in_flight == 0
+        and connection.outgoing_head == connection.outgoing_tail
+        and connection.answered_head == connection.answered_tail
+        and connection.ciphering_head == connection.ciphering_tail
+        and connection.held_head == connection.held_tail
+    )
 
 
 @kernel
@@ -226,6 +268,9 @@ def _is_check(command: Command) -> bool:
 @kernel
 def _check(serving: Serving, connection: Connection, command: Command) -> int:
     server = server_at(serving.server, 0)
+    if CHECKS:
+        check(_holds_nothing(command))
+    check(0 <= connection.in_flight <= connection.queue_depth)
     command.number, command.waited_for = connection.begun, Depth.HOT.value
     connection.begun += 1
     command.needs_tier_thread = command.contested_until = 0
@@ -272,6 +317,7 @@ def _check(serving: Serving, connection: Connection, command: Command) -> int:
 @kernel
 def _start(serving: Serving, command: Command) -> int:
     server = server_at(serving.server, 0)
+    check(command.status == CommandStatus.OK.value)
     words_at(server.executed, 256)[command.opcode] += 1
     may_purge = server.purges != 0 and command.opcode == Opcode.STORE.value
     if may_purge and tiers.has_any(serving, capsules.keys_of(command)):
@@ -299,6 +345,7 @@ def _board_answers(server: Server) -> bool:
 @kernel
 def _ask_cluster(serving: Serving, connection: Connection, command: Command) -> None:
     server, keys = server_at(serving.server, 0), capsules.keys_of(command)
+    check(command.query == 0 and command.want == 0)
     is_first = command.state == CommandState.AWAITING_CLUSTER.value
     if server.board != 0 and is_first and command.opcode != Opcode.DELETE.value:
         depths = tiers.depths_of(serving, keys, Depth.HOT.value)
@@ -366,6 +413,7 @@ def _match(
             end += 1
         if reported == 0 and server.board != 0:
             wants.count_lookups(server.board, only_elsewhere, len(keys) - end)
+    check(0 <= here <= end <= len(keys))
     command.matched = end
     if is_counted:
         count_for_tenant(connection, TenantWord.MATCH_ELSEWHERE.value, end - here)
@@ -452,9 +500,17 @@ def _respond(server: Server, connection: Connection, command: Command, now: int)
         _pass_keys_on(server, connection, command, now)
     if wants.answers_want(connection, command):
         wants.end_want(server, connection, command)
+    if CHECKS:
+        check(_holds_nothing(command))
+        check(command.status != CommandStatus.OK.value or not capsules.holds_slots(command))
     capsules.write_response(command, connection.session, server.boot_id)
     enqueue_response(connection, command)
     words_at(connection.returned, connection.row_count)[connection.returned_count] = command.buffer
     connection.returned_count += 1
+    # A buffer is returned, or waits for a row, but not both.
+    check(
+        connection.returned_count + connection.arrived_tail - connection.arrived_head
+        <= connection.row_count
+    )
     if connection.is_deregistering and capsules.moves_payload(command.opcode):
         server.attention = 1

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dpu_agent.data.state import MARKS, Command, Connection, Server, mark_at
 from kvlane.capsule import TRACE_AT, CommandStatus
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native.rawmem import words_at
 
 
@@ -19,6 +19,7 @@ def read_trace(command: Command) -> None:
 @kernel
 def mark_state(server: Server, connection: Connection, command: Command, now: int) -> None:
     """Note a command's state. A full table loses the mark, and never delays the command."""
+    check(server.marks != 0)  # only a lane that traces reads a parent span
     if server.mark_count < MARKS:
         mark = mark_at(server.marks, server.mark_count)
         mark.session, mark.number = connection.session, command.number

@@ -27,7 +27,7 @@ from dpu_agent.data.counting import NOWHERE, Depth, TenantWord, Words
 from dpu_agent.data.state import Command, Connection, Server, Serving, Trouble, server_at
 from dpu_agent.data.tiering import _tier_kernels as tiers
 from kvlane.capsule import KeyStatus, Opcode
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native.calls import call
 from kvlane.kernels.native.rawmem import bytes_at, words_at
 from kvlane.kernels.native.records import Address
@@ -45,6 +45,7 @@ def _is_use(command: Command) -> bool:
 def count_keys(connection: Connection, command: Command, depth: int, count: int) -> None:
     """Count the keys that a RETRIEVE has found in a tier, or ``NOWHERE``."""
     if _is_use(command):
+        check(0 <= depth <= NOWHERE)
         count_for_tenant(connection, TenantWord.RETRIEVE_KEYS.value + depth, count)
 
 
@@ -66,6 +67,7 @@ def _is_frame(server: Server, store: StoreArrays, slot: int, key: Words) -> bool
 def _pin(serving: Serving, command: Command, positions: Words, now: int) -> int:
     """Pin the blocks that the store has, mark the rest NOT_FOUND, and return the number found."""
     keys, results, held = keys_at(command, positions), results_of(command), slots_of(command)
+    check(command.opcode == Opcode.RETRIEVE.value)
     store, command.has_frames = serving.store, 0
     if _is_use(command):
         slots, uncounted = pin_chain(store, keys, now)
@@ -76,11 +78,12 @@ def _pin(serving: Serving, command: Command, positions: Words, now: int) -> int:
     table, part, found = store.table, command.part_offset, 0
     for i in range(len(positions)):
         result, slot = results[positions[i]], slots[i]
+        check(held[positions[i]] < 0 and result.status == _OK)  # no key is pinned twice
         if slot < 0:
             result.status = _NOT_FOUND
             continue
         found += 1
-        stored, generation = np.int64(table[slot]["length"]), np.int64(table[slot]["generation"])
+        stored, generation = np.int64(table[slot].length), np.int64(table[slot].generation)
         buffer = np.int64(descriptor_of(command, positions[i]).length)
         fits = stored <= buffer if part == WHOLE else 0 < buffer <= stored - part
         if _is_frame(server_at(serving.server, 0), store, slot, keys[i]):
@@ -91,7 +94,7 @@ def _pin(serving: Serving, command: Command, positions: Words, now: int) -> int:
             store_kernels.unpin(store, one(slot), one(generation))
             continue
         result.length = stored if part == WHOLE else buffer
-        result.checksum = table[slot]["checksum"]
+        result.checksum = table[slot].checksum
         result.generation = generation
         held[positions[i]] = slot
     return found
@@ -247,6 +250,7 @@ def pin_promoted(serving: Serving, connection: Connection, command: Command, now
 def unpin(store: StoreArrays, connection: Connection, command: Command) -> None:
     """Unpin the blocks that were sent. A block whose slot was reused meanwhile is ABORTED."""
     results, held = results_of(command), slots_of(command)
+    check(command.opcode == Opcode.RETRIEVE.value)
     slots, generations = np.empty(len(held), np.int64), np.empty(len(held), np.int64)
     positions = np.empty(len(held), np.int64)
     count = 0

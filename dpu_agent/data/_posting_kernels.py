@@ -14,17 +14,19 @@ from enum import IntEnum
 
 import numpy as np
 
+from dpu_agent.cache._slot_kernels import SlotState, pins_of, state_of
 from dpu_agent.data import _capsule_kernels as capsules
 from dpu_agent.data import state
 from dpu_agent.data._counting_kernels import note_answer
 from dpu_agent.data._transfer_kernels import block_in
+from dpu_agent.data.command_states import IS_MOVING, CommandState
 from dpu_agent.data.remote._want_kernels import NO_ROW, take_due
 from dpu_agent.data.remote.wants import WANT_BYTES, route_at, want_at
 from dpu_agent.data.state import CHUNK_REQUESTS, Serving, Trouble, command_at, server_at
 from kvlane.capsule import HEADER_BYTES, Opcode
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import CHECKS, check, kernel
 from kvlane.kernels.native.rawmem import accessor, words_at
-from kvlane.kernels.native.records import Address
+from kvlane.kernels.native.records import NULL, Address
 from kvlane.limits import CREDIT_SLACK, MAX_CAPSULE_BYTES, MAX_QUEUE_DEPTH, MAX_SESSIONS
 from kvlane.transport.verbs import _call_kernels as verbs
 from kvlane.transport.verbs.calls import PostResult
@@ -61,6 +63,7 @@ class WorkKind(IntEnum):
 @kernel
 def pack_work_id(kind: int, serial: int, connection: int, row: int) -> int:
     """Build a ``wr_id``."""
+    check(0 <= connection <= _CONNECTION_MASK and 0 <= row <= _ROW_MASK)
     session = (serial & SERIAL_MASK) << _SERIAL_SHIFT | connection << _CONNECTION_SHIFT
     return kind << _KIND_SHIFT | session | row
 
@@ -87,6 +90,8 @@ def unpack_work_id(work_id: int) -> tuple[int, int, int, int]:
 def enqueue(connection: state.Connection, command: state.Command) -> None:
     """Queue a command whose READs or WRITEs are ready to be posted."""
     ring = words_at(connection.outgoing, connection.row_count)
+    check(0 <= connection.outgoing_tail - connection.outgoing_head < connection.row_count)
+    check(command.next_key < command.key_count and command.next_offset == 0)
     ring[connection.outgoing_tail % connection.row_count] = command.row
     connection.outgoing_tail += 1
 
@@ -95,6 +100,8 @@ def enqueue(connection: state.Connection, command: state.Command) -> None:
 def enqueue_response(connection: state.Connection, command: state.Command) -> None:
     """Queue a response. It overtakes other commands' payload that is not posted yet."""
     ring = words_at(connection.answered, connection.row_count)
+    check(0 <= connection.answered_tail - connection.answered_head < connection.row_count)
+    check(command.state == CommandState.RESPONDING.value)
     ring[connection.answered_tail % connection.row_count] = command.row
     connection.answered_tail += 1
 
@@ -110,6 +117,7 @@ def has_queued_work(connection: state.Connection) -> bool:
 @kernel
 def _first_outgoing(connection: state.Connection) -> state.Command:
     ring = words_at(connection.outgoing, connection.row_count)
+    check(connection.outgoing_head < connection.outgoing_tail)
     return command_at(connection.commands, ring[connection.outgoing_head % connection.row_count])
 
 
@@ -120,9 +128,11 @@ def post_receives(serving: Serving, index: int, connection: state.Connection) ->
     if count == 0:
         return
     server = server_at(serving.server, 0)
+    check(0 < count <= connection.row_count and index == connection.index)
     returned = words_at(connection.returned, count)
     for i in range(count):
         buffer = int(returned[i])
+        check(0 <= buffer < connection.row_count)
         request = _recv_wr_at(server.receives, i)
         request.wr_id = pack_work_id(WorkKind.RECEIVE.value, connection.serial, index, buffer)
         request.local_addr = connection.capsules + buffer * MAX_CAPSULE_BYTES
@@ -137,6 +147,8 @@ def post_receives(serving: Serving, index: int, connection: state.Connection) ->
 def note_posted(
     connection: state.Connection, requests: int, payload: int, row: int
 ) -> state.Posted:
+    check(0 < requests <= connection.room and payload >= 0)
+    check(0 <= connection.posted_tail - connection.posted_head < state.SEND_QUEUE_DEPTH)
     entry = state.posted_at(connection.posted, connection.posted_tail % state.SEND_QUEUE_DEPTH)
     entry.requests, entry.payload, entry.row = requests, payload, row
     connection.posted_bytes += payload
@@ -176,11 +188,25 @@ def _continues(requests: Address[SendWr], index: int) -> bool:
 
 
 @kernel
+def _check_block(serving: Serving, command: state.Command, length: int) -> None:
+    """Check that a command holds its next block, and that the bytes to move fit on both sides."""
+    table, slot = serving.store.table, capsules.slots_of(command)[command.next_key]
+    buffer = np.int64(capsules.descriptor_of(command, command.next_key).length)
+    if command.opcode == Opcode.STORE.value:
+        check(state_of(table, slot) == SlotState.WRITING.value and length == buffer)
+    else:
+        check(pins_of(table, slot) > 0)
+        is_whole = command.part_offset == capsules.WHOLE
+        check(length <= buffer if is_whole else command.part_offset + buffer <= length)
+
+
+@kernel
 def _form_chunk(
     serving: Serving, connection: state.Connection, command: state.Command, limit: int
 ) -> int:
     """Write the READs or WRITEs of a command's next chunk; return their count."""
     server, slots = server_at(serving.server, 0), capsules.slots_of(command)
+    check(IS_MOVING[command.state] != 0)
     wr_id = pack_work_id(WorkKind.TRANSFER.value, connection.serial, connection.index, command.row)
     first_key, first_offset = command.next_key, command.next_offset
     is_store = command.opcode == Opcode.STORE.value
@@ -191,13 +217,17 @@ def _form_chunk(
         key, offset = command.next_key, command.next_offset
         descriptor = capsules.descriptor_of(command, key)
         address, length = block_in(server, serving.store, slots[key])
+        if CHECKS:
+            _check_block(serving, command, length)
         if command.part_offset != capsules.WHOLE:
             address, length = address + command.part_offset, int(descriptor.length)
         request = _send_wr_at(server.requests, count)
         request.wr_id = wr_id
         request.opcode = WrOpcode.RDMA_READ.value if is_store else WrOpcode.RDMA_WRITE.value
-        request.send_flags = request.imm = request.sum_addr = 0
+        request.send_flags = request.imm = 0
+        request.sum_addr = NULL
         request.local_addr, request.lkey = address + offset, server.pool_lkey
+        check(0 <= offset <= length)
         request.length = nbytes = min(left, length - offset)
         request.remote_addr = np.int64(descriptor.addr) + offset
         request.rkey = np.int64(descriptor.rkey)
@@ -211,6 +241,7 @@ def _form_chunk(
             count += 1
         if command.next_offset == length and not seek_key(command, key + 1):
             connection.outgoing_head += 1
+    check(0 < count <= CHUNK_REQUESTS)
     _send_wr_at(server.requests, count - 1).send_flags = _SIGNALED
     entry = note_posted(connection, count, allowed - left, command.row)
     entry.first_key, entry.first_offset = first_key, first_offset
@@ -225,12 +256,14 @@ def _form_responses(server: state.Server, connection: state.Connection) -> int:
     ring = words_at(connection.answered, connection.row_count)
     while count < most and connection.answered_head < connection.answered_tail:
         command = command_at(connection.commands, ring[connection.answered_head % len(ring)])
+        check(command.state == CommandState.RESPONDING.value)
         request = _send_wr_at(server.requests, count)
         request.wr_id = pack_work_id(WorkKind.RESPONSE.value, connection.serial, index, command.row)
         request.opcode, request.send_flags = WrOpcode.SEND.value, _SIGNALED
         request.local_addr, request.lkey = command.response, connection.response_lkey
         request.length = command.response_bytes
-        request.imm = request.remote_addr = request.rkey = request.sum_addr = 0
+        request.imm = request.remote_addr = request.rkey = 0
+        request.sum_addr = NULL
         note_posted(connection, 1, 0, command.row)
         note_answer(server, index, command)
         connection.answered_head += 1
@@ -241,6 +274,7 @@ def _form_responses(server: state.Server, connection: state.Connection) -> int:
 @kernel
 def post(serving: Serving, connection: state.Connection, count: int) -> None:
     server = server_at(serving.server, 0)
+    check(0 < count <= CHUNK_REQUESTS)
     if verbs.post_send(serving.calls, connection.qp, server.requests, count) != _POSTED:
         connection.trouble, server.attention = Trouble.REFUSED.value, 1
 
@@ -254,11 +288,13 @@ def _post_want(serving: Serving, connection: state.Connection) -> None:
         connection.has_due_wants = 0
         return
     request = _send_wr_at(server.requests, 0)
+    check(0 < want_at(route.wants, row).message_bytes <= WANT_BYTES)
     request.wr_id = pack_work_id(WorkKind.WANT.value, connection.serial, connection.index, row)
     request.opcode, request.send_flags = WrOpcode.SEND.value, _SIGNALED
     request.local_addr, request.lkey = route.messages + row * WANT_BYTES, route.lkey
     request.length = want_at(route.wants, row).message_bytes
-    request.imm = request.remote_addr = request.rkey = request.sum_addr = 0
+    request.imm = request.remote_addr = request.rkey = 0
+    request.sum_addr = NULL
     note_posted(connection, 1, 0, 0)
     post(serving, connection, 1)
 

@@ -10,8 +10,9 @@ from dpu_agent.data.counting import Words
 from dpu_agent.data.state import Command, Connection, command_at
 from dpu_agent.data.tiering._tier_kernels import is_awaited
 from kvlane.capsule import Opcode
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native.rawmem import words_at
+from kvlane.limits import MAX_REGIONS_PER_SESSION
 
 
 @kernel
@@ -22,6 +23,7 @@ def is_inside(connection: Connection, addr: int, length: int, rkey: int) -> bool
     can wrap around.
     """
     count = connection.region_count
+    check(0 <= count <= MAX_REGIONS_PER_SESSION)
     rkeys = words_at(connection.region_rkeys, count)
     low, high = 0, count
     while low < high:

@@ -27,7 +27,7 @@ from dpu_agent.data._transfer_kernels import publish, sum_arrived
 from dpu_agent.data._writer_kernels import is_wait_over
 from dpu_agent.data.cipher._task_queue_kernels import call_ciphers
 from dpu_agent.data.cipher.cipher_state import CipherCall, ciphers_at
-from dpu_agent.data.command_states import NOTHING, CommandInput, CommandState
+from dpu_agent.data.command_states import IS_MOVING, IS_WAITING, NOTHING, CommandInput, CommandState
 from dpu_agent.data.fairness._quota_kernels import START, WAIT
 from dpu_agent.data.fairness._sharing_kernels import ACTIVE_NS, post_in_turns
 from dpu_agent.data.fairness._terms_kernels import ask_quota
@@ -41,7 +41,7 @@ from dpu_agent.data.tiering._tier_kernels import hand_over
 from dpu_agent.data.tiering.room_state import LANE_POLL_NS, client_at, ticket_at
 from dpu_agent.data.tiering.ssd_state import reader_at
 from kvlane.capsule import Opcode
-from kvlane.kernels.jit import kernel, shared_kernel
+from kvlane.kernels.jit import check, kernel, shared_kernel
 from kvlane.kernels.native._clock_kernels import monotonic_ns
 from kvlane.kernels.native._eventfd_kernels import silence
 from kvlane.kernels.native._scheduling_kernels import wait_a_turn
@@ -81,9 +81,11 @@ def resume(
     serving: Serving, which: ResumedCommand, event: int, statuses: Statuses, now: int
 ) -> None:
     """End a command's wait, unless the command is gone. ``statuses`` has one per key, or none."""
+    check(0 <= which.connection < serving.connection_count)
     connection = connection_at(serving.connections, which.connection)
     if connection.in_use == 0 or connection.serial != which.serial:
         return
+    check(0 <= which.row < connection.row_count)
     command = command_at(connection.commands, which.row)
     if command.number != which.number:
         return
@@ -107,7 +109,9 @@ def _execute_arrived(serving: Serving, connection: state.Connection, now: int) -
         connection.arrived_head += 1
         connection.free_count -= 1
         row = words_at(connection.free, connection.row_count)[connection.free_count]
+        check(0 <= row < connection.row_count and 0 <= entry.buffer < connection.row_count)
         command = command_at(connection.commands, row)
+        check(command.state == CommandState.FREE.value and command.row == row)
         command.buffer, command.arrived_at = entry.buffer, entry.at
         command.capsule = connection.capsules + entry.buffer * MAX_CAPSULE_BYTES
         command.capsule_bytes = entry.length
@@ -117,16 +121,25 @@ def _execute_arrived(serving: Serving, connection: state.Connection, now: int) -
 @kernel
 def _take_posted(serving: Serving, connection: state.Connection, kind: int, now: int) -> None:
     """Handle the completion of a response, a want, or some READs or WRITEs."""
+    check(connection.posted_head < connection.posted_tail)
     entry = state.posted_at(connection.posted, connection.posted_head % state.SEND_QUEUE_DEPTH)
     connection.posted_head += 1
     connection.moved_at = now
     connection.room += entry.requests
     connection.posted_bytes -= entry.payload
+    check(connection.room <= state.SEND_QUEUE_DEPTH and connection.posted_bytes >= 0)
+    is_drained = connection.posted_head == connection.posted_tail
+    check(is_drained == (connection.room == state.SEND_QUEUE_DEPTH))
+    check(not is_drained or connection.posted_bytes == 0)
     if kind == WorkKind.TASK.value:
         call_ciphers(serving, CipherCall.END_TRANSFERS.value, entry.row, 0)
     if kind in (WorkKind.WANT.value, WorkKind.TASK.value):
         return
+    check(0 <= entry.row < connection.row_count)
     command, event = command_at(connection.commands, entry.row), CommandInput.DELIVERED.value
+    # Sends complete in the order of their posting.
+    check((kind == WorkKind.RESPONSE.value) == (command.state == CommandState.RESPONDING.value))
+    check((kind == WorkKind.TRANSFER.value) == (IS_MOVING[command.state] != 0))
     if kind == WorkKind.TRANSFER.value:
         if command.opcode == Opcode.STORE.value and joins_blocks(serving, command):
             sum_arrived(server_at(serving.server, 0), serving.store, connection, entry)
@@ -158,6 +171,8 @@ def _take_completion(serving: Serving, completion: Wc, now: int) -> None:
         return
     connection.touched, connection.active_until = 1, now + ACTIVE_NS
     if kind == WorkKind.RECEIVE.value:
+        check(connection.arrived_tail - connection.arrived_head < connection.row_count)
+        check(buffer < connection.row_count)
         entry = state.arrival_at(connection.arrived, connection.arrived_tail % connection.row_count)
         entry.buffer, entry.length, entry.at = buffer, completion.byte_len, now
         connection.arrived_tail += 1
@@ -193,6 +208,7 @@ def _admit_first(serving: Serving, connection: state.Connection, now: int) -> bo
     """Start or refuse a session's oldest held command; return False if it has to wait on."""
     ring = words_at(connection.held, connection.row_count)
     command = command_at(connection.commands, ring[connection.held_head % len(ring)])
+    check(command.state == CommandState.AWAITING_QUOTA.value and command.quota == 0)
     verdict = ask_quota(serving, connection, command, now)
     if verdict == WAIT:
         return False
@@ -259,9 +275,11 @@ def _take_moved(serving: Serving, now: int) -> None:
             for row in range(connection.row_count):
                 command = command_at(connection.commands, row)
                 if command.has_moved:
+                    check(IS_MOVING[command.state] != 0 and command.open_tasks == 0)
                     command.has_moved = 0
                     advance(serving, connection, command, CommandInput.MOVED.value, NULL, now)
                 if command.has_read:
+                    check(IS_WAITING[command.state] != 0 and command.open_readings == 0)
                     command.has_read = 0
                     advance(serving, connection, command, CommandInput.TIERS_DONE.value, NULL, now)
 
@@ -282,7 +300,12 @@ def _take_room_turns(serving: Serving, now: int) -> int:
             break
         ticket = ticket_at(address, 0)
         address = ticket.next_turn
+        check(0 <= ticket.connection < serving.connection_count)
         connection = connection_at(serving.connections, ticket.connection)
+        check(connection.in_use != 0 and 0 <= ticket.row < connection.row_count)
+        check(
+            command_at(connection.commands, ticket.row).state == CommandState.AWAITING_SLOTS.value
+        )
         advance(serving, connection, command_at(connection.commands, ticket.row), event, NULL, now)
         connection.touched = 1
         client.poll_at = 0  # the next STORE may be the oldest now
@@ -297,7 +320,8 @@ def _take_query(
     """Execute a command whose query is answered, or have the cluster searched."""
     server, address = server_at(serving.server, 0), command.query
     query, event = query_at(address, 0), CommandInput.CLUSTER_DONE.value
-    command.query, connection.touched = 0, 1
+    check(command.state == CommandState.AWAITING_CLUSTER.value and server.named_holders == 0)
+    command.query, connection.touched = NULL, 1
     if query.stage == QueryStage.GIVEN_UP.value:
         hand_over(server, connection, command)
     else:
@@ -305,7 +329,8 @@ def _take_query(
             server.named_holders = column_address(query, Column.HOLDERS.value)
             event = CommandInput.HOLDER_FOUND.value
         reported = NULL if server.named_holders else column_address(query, Column.TARGETS.value)
-        advance(serving, connection, command, event, reported, now)
+        advance(serving, connection, command, event, Address(reported), now)
+    check(server.named_holders == 0)  # nothing points into the query that is left
     leave_query(address)
 
 
@@ -328,6 +353,7 @@ def _attend_wants(serving: Serving, now: int) -> bool:
             if command.query != 0 and not is_running(command.query):
                 _take_query(serving, connection, command, now)
             elif command.want != 0:
+                check(server.wanting > 0)
                 advance(serving, connection, command, CommandInput.WANT_NEWS.value, NULL, now)
                 connection.touched = 1
     return True
@@ -338,6 +364,7 @@ def serve(serving: Serving, now: int) -> int:
     """Handle the pending completions, wants and reads; return their count, or ``FAULT``."""
     server = server_at(serving.server, 0)
     count = verbs.poll_cq(serving.calls, server.cq, server.completions, state.POLL_BATCH)
+    check(count <= state.POLL_BATCH)
     for i in range(count):
         _take_completion(serving, _wc_at(server.completions, i), now)
     if server.board != 0 and count != FAULT and _attend_wants(serving, now):

@@ -46,10 +46,10 @@ from dpu_agent.data.state import (
 from dpu_agent.data.tiering import _room_queue_kernels as room_queue
 from dpu_agent.data.tiering import _tier_kernels as tiers
 from kvlane.capsule import CommandFlags, KeyStatus, Opcode
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import CHECKS, check, kernel
 from kvlane.kernels.native.calls import call
 from kvlane.kernels.native.rawmem import bytes_at, crc32
-from kvlane.kernels.native.records import Address
+from kvlane.kernels.native.records import NULL, Address
 
 _CHECKSUM, _PERSISTENT = int(CommandFlags.CHECKSUM), int(CommandFlags.PERSISTENT)
 _OK, _NOT_FOUND = int(KeyStatus.OK), int(KeyStatus.NOT_FOUND)
@@ -92,6 +92,9 @@ def positions_with(command: Command, lowest: int, highest: int) -> Words:
 def keys_at(command: Command, positions: Words) -> Words:
     keys = keys_of(command)
     if len(positions) == len(keys):
+        if CHECKS:
+            for i in range(len(positions)):
+                check(positions[i] == i)  # positions ascend
         return keys
     picked = np.empty((len(positions), capsules.KEY_WORDS), np.int64)
     for i in range(len(positions)):
@@ -118,7 +121,7 @@ def watch_room(serving: Serving) -> None:
     client = server_at(serving.server, 0).room_client
     if client != 0:
         queue = room_queue.queue_of(client)
-        if serving.store.ledger[0]["free_bytes"] < queue.short_below_bytes:
+        if serving.store.ledger[0].free_bytes < queue.short_below_bytes:
             room_queue.wake_tier_thread(queue)
 
 
@@ -129,6 +132,7 @@ def _reserve(
     keys, first, waits = keys_at(command, positions), 0, False
     while first < len(keys):
         end = end_of_run(connection, keys, first)
+        check(first < end <= len(keys))
         places = positions[first:end]
         waits |= _reserve_run(store, connection, command, places, keys[first:end], urgency)
         first = end
@@ -146,6 +150,7 @@ def _reserve_run(
 ) -> bool:
     """Reserve slots for keys that have one owner."""
     results, held = results_of(command), slots_of(command)
+    check(command.opcode == Opcode.STORE.value and len(positions) == len(keys))
     owner, lengths = owner_of_key(connection, keys[0]), np.empty(len(positions), np.int64)
     for i in range(len(positions)):
         lengths[i] = capsules.stored_length(connection, command, positions[i], store.block_bytes)
@@ -158,6 +163,8 @@ def _reserve_run(
         spare_blocks(store, keys)
     waits = False
     for i in range(len(positions)):
+        check(held[positions[i]] < 0)  # no key reserves twice
+        check((slots[i] >= 0) == (statuses[i] == _OK))
         results[positions[i]].status = statuses[i]
         held[positions[i]] = slots[i]
         if statuses[i] == KeyStatus.BAD_LENGTH.value:
@@ -235,7 +242,8 @@ def mark_all(connection: Connection, command: Command, status: int) -> None:
 @kernel
 def block_in(server: Server, store: StoreArrays, slot: int) -> tuple[Address[bytes], int]:
     """Return the address and the length of the block in a slot."""
-    return Address(server.pool_addr + slot_offset(store, slot)), int(store.table[slot]["length"])
+    check(slot >= 0)
+    return Address(server.pool_addr + slot_offset(store, slot)), int(store.table[slot].length)
 
 
 @kernel
@@ -255,12 +263,14 @@ def _sum(server: Server, before: int, address: Address[bytes], nbytes: int) -> i
 @kernel
 def sum_arrived(server: Server, store: StoreArrays, connection: Connection, posted: Posted) -> None:
     """Continue the checksums of a STORE over the chunk that has just arrived."""
+    check(0 <= posted.row < connection.row_count and 0 <= posted.first_key <= posted.end_key)
     command = command_at(connection.commands, posted.row)
     results, held, start = results_of(command), slots_of(command), posted.first_offset
     for i in range(posted.first_key, min(posted.end_key + 1, command.key_count)):
         if held[i] >= 0:
             address, length = block_in(server, store, held[i])
             end = posted.end_offset if i == posted.end_key else length
+            check(0 <= start <= end <= length)
             total = _sum(server, np.int64(results[i].checksum), address + start, end - start)
             if total < 0:
                 fail(connection, Trouble.UNREADABLE.value, held[i])
@@ -274,7 +284,7 @@ def _mark_rivals(store: StoreArrays, command: Command, arrived: Words, copies: W
     """Mark the blocks that differ from their ``copies`` as EXISTS: a key's first writer wins."""
     results, held = results_of(command), slots_of(command)
     for i in range(len(arrived)):
-        result, length = results[arrived[i]], np.int64(store.table[held[arrived[i]]]["length"])
+        result, length = results[arrived[i]], np.int64(store.table[held[arrived[i]]].length)
         differs = copies[i, 1] != length or copies[i, 2] != np.int64(result.checksum)
         if copies[i, 0] >= 0 and differs and result.status == _OK:
             result.status = KeyStatus.EXISTS.value
@@ -309,6 +319,7 @@ def publish(
 ) -> None:
     """Publish the blocks before ``end_key``. Abort those that are damaged or not encoded, and
     those whose key has other bytes in a lower tier."""
+    check(command.opcode == Opcode.STORE.value and 0 <= end_key <= command.key_count)
     store, results, held = serving.store, results_of(command), slots_of(command)[:end_key]
     arrived = _check_arrived(serving, connection, command, end_key)
     right, sums = np.empty(len(arrived), np.int64), np.empty(len(arrived), np.int64)
@@ -323,8 +334,8 @@ def publish(
             wrong[wrong_count] = held[i]
             wrong_count += 1
         else:
-            result.length = store.table[held[i]]["length"]
-            result.generation = store.table[held[i]]["generation"]
+            result.length = store.table[held[i]].length
+            result.generation = store.table[held[i]].generation
             right[right_count] = held[i]
             sums[right_count] = np.int64(result.checksum)
             right_count += 1
@@ -378,10 +389,10 @@ def give_up_transfers(serving: Serving, connection: Connection) -> None:
             give_up_wants(server, command)
         if command.query != 0:
             leave_query(command.query)
-            command.query = 0
+            command.query = NULL
         if command.quota != 0:
             settle(quota_at(command.quota, 0), np.int64(0), command.arrived_at)
-            command.quota = 0
+            command.quota = NULL
         if not IS_MOVING[command.state]:
             continue
         results, held = results_of(command), slots_of(command)

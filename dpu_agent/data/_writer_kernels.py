@@ -18,7 +18,7 @@ from dpu_agent.data.state import Command, Connection, Server, Serving
 from dpu_agent.data.tiering._tier_kernels import AWAITS_SLOT, copies_in_files
 from dpu_agent.data.tiering.room_state import PATIENCE_NS
 from kvlane.capsule import KeyStatus
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import CHECKS, check, kernel
 
 _EXISTS = int(KeyStatus.EXISTS)
 
@@ -65,6 +65,8 @@ def await_writer(server: Server, connection: Connection, now: int) -> None:
 @kernel
 def is_wait_over(serving: Serving, command: Command, now: int) -> bool:
     """Return whether the writer of the first contested key has ended, or the STORE's patience."""
+    if CHECKS:
+        check(results_of(command)[command.contested_key].status == AWAITS_SLOT)
     key = keys_of(command)[command.contested_key : command.contested_key + 1]
     is_written = store_kernels.being_written(serving.store, key)[0]
     return bool(now >= command.contested_until or not is_written)
@@ -74,6 +76,7 @@ def is_wait_over(serving: Serving, command: Command, now: int) -> bool:
 def take_over(serving: Serving, connection: Connection, command: Command, now: int) -> bool:
     """Reserve the contested keys that still have no block; return whether some lack room."""
     contested = transfers.positions_with(command, AWAITS_SLOT, AWAITS_SLOT)
+    check(len(contested) > 0)
     spare_blocks(serving.store, transfers.keys_at(command, contested))
     transfers.mark(command, contested, _EXISTS)
     absent, count = _without_block(serving, command, contested), 0
