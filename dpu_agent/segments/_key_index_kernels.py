@@ -6,7 +6,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dpu_agent.segments.locations import NOWHERE
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native.rawmem import accessor
 from kvlane.kernels.native.records import Address, dtype_of, field
 
@@ -45,14 +45,17 @@ _shard_at = accessor(Shard)
 
 @kernel
 def _shard_of(shards: Address[Shard], shard_bits: int, fingerprint: Fingerprint) -> Shard:
+    check(0 <= shard_bits <= WORD_BITS)
     return _shard_at(shards, np.int64(fingerprint.high) >> (WORD_BITS - shard_bits))
 
 
 @kernel
 def _row_of(shard: Shard, fingerprint: Fingerprint) -> IndexRow:
     """Return the fingerprint's row, or the unused one that it would get."""
+    check(0 <= shard.room < shard.row_count)  # an unused row ends each search
     number = np.int64(fingerprint.middle) * shard.row_count >> WORD_BITS
     while True:
+        check(0 <= number < shard.row_count)
         row = _row_at(shard.rows, number)
         is_alike = row.low == fingerprint.low and row.middle == fingerprint.middle
         if row.location == NOWHERE or (is_alike and row.high == fingerprint.high):
@@ -85,6 +88,7 @@ def swap_locations(
 
     Return the position of the first fingerprint whose shard is full, or the number of all.
     """
+    check(0 <= first <= len(locations))
     for i in range(first, len(locations)):
         fingerprint = _fingerprint_at(fingerprints, i)
         shard = _shard_of(shards, shard_bits, fingerprint)
@@ -94,6 +98,7 @@ def swap_locations(
                 return i
             shard.room -= 1
             row.low, row.middle, row.high = fingerprint.low, fingerprint.middle, fingerprint.high
+        check(locations[i] != NOWHERE)  # an unused row would hide the rows behind it
         former = row.location
         row.location = locations[i]
         locations[i] = former

@@ -24,7 +24,7 @@ from dpu_agent.data.tiering.ssd_state import (
 from dpu_agent.segments.layout import FIRST_BATCH, PAGE_BYTES
 from dpu_agent.segments.reads._map_kernels import Map, MappedSegment, map_at, row_of, segment_at
 from dpu_agent.segments.reads.aio import IOVEC, Iocb, IoEvent, Iovec
-from kvlane.kernels.jit import external, kernel
+from kvlane.kernels.jit import check, external, kernel
 from kvlane.kernels.native.atomics import fetch_add, full_fence
 from kvlane.kernels.native.rawmem import accessor, words_at
 
@@ -44,10 +44,13 @@ def _pages_of(reading: Reading) -> int:
 
 @kernel
 def _end_request(reader: Reader, index: int, has_failed: bool) -> None:
+    check(0 <= index < READINGS)
     reading = reading_at(reader.readings, index)
+    check(reading.begun_at != 0 and reading.in_flight > 0)  # no request ends twice
     reading.has_failed |= has_failed
     reading.in_flight -= 1
     if reading.in_flight == 0:
+        check(reader.arrived_tail - reader.arrived_head < READINGS)
         words_at(reader.arrived, READINGS)[reader.arrived_tail % READINGS] = index
         reader.arrived_tail += 1
 
@@ -55,6 +58,7 @@ def _end_request(reader: Reader, index: int, has_failed: bool) -> None:
 @kernel
 def _form_request(reader: Reader, segment: MappedSegment, index: int, position: int) -> bool:
     """Write a reading's next request; return False if its file is closed."""
+    check(0 <= position < SUBMITTED_AT_ONCE)
     reading, columns = reading_at(reader.readings, index), segment.columns
     first, span = reading.next_page, REQUEST_PAGES * columns
     stripe, column = divmod(reading.page - _FIRST_PAGE + first, columns)
@@ -63,12 +67,15 @@ def _form_request(reader: Reader, segment: MappedSegment, index: int, position: 
         return False
     span_end = first - first % span + span
     pages = -(-(min(span_end, _pages_of(reading)) - first) // columns)
+    check(0 < pages <= REQUEST_PAGES)
     vectors = reader.vectors + position * _VECTOR_BYTES
     count = 1 if columns == 1 else pages
     for i in range(count):
         vector = _iovec_at(vectors, i)
         vector.iov_base = reading.address + (first + i * columns) * PAGE_BYTES
         vector.iov_len = pages // count * PAGE_BYTES
+        # Linux writes only into the pages of the block.
+        check(vector.iov_base + vector.iov_len - reading.address <= _pages_of(reading) * PAGE_BYTES)
     request = _iocb_at(reader.requests, position)
     request.aio_data = pages * READINGS + index
     request.aio_fildes, request.aio_offset = descriptor, FIRST_BATCH + stripe * PAGE_BYTES
@@ -85,6 +92,7 @@ def _form_requests(reader: Reader, segments: Map) -> int:
     while count < most and reader.queued_head < reader.queued_tail:
         index = words_at(reader.queued, READINGS)[reader.queued_head % READINGS]
         reading = reading_at(reader.readings, index)
+        check(reading.begun_at != 0 and reading.in_flight > 0)  # its place in the ring counts
         row = -1 if reading.has_failed else row_of(segments, reading.location)
         is_formed = row >= 0 and _form_request(reader, segment_at(segments.rows, row), index, count)
         count += is_formed
@@ -129,6 +137,8 @@ def submit(reader: Reader, now: int) -> bool:
             _end_request(reader, _iocb_at(reader.requests, first).aio_data % READINGS, True)
         reader.in_flight += max(taken, 0)
         first += max(taken, 1)
+    check(reader.in_flight <= QUEUE_DEPTH)
+    check(segments.submitters > 0)  # this lane still counts
     full_fence()
     fetch_add(address, -1)
     return True
@@ -143,8 +153,10 @@ def reap(reader: Reader, now: int) -> bool:
         reader.io_getevents, reader.context, 0, QUEUE_DEPTH, reader.events, reader.no_wait
     )
     for i in range(count):
+        check(reader.in_flight > 0)  # each completion has its request
         event = _event_at(reader.events, i)
         pages, index = divmod(np.int64(event.aio_data), READINGS)
+        check(0 < pages <= REQUEST_PAGES)
         has_failed = event.res != pages * PAGE_BYTES
         _end_request(reader, index, has_failed)
         reader.io_errors += has_failed

@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 
 from dpu_agent.base._ticket_kernels import GATE_WORDS, Gate, enter, leave
 from dpu_agent.cache._index_kernels import KEY_WORDS, SECRETS, KeyWords, hash_key
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native.rawmem import accessor, copy_elements, words_at
 from kvlane.kernels.native.records import Address, dtype_of
 
@@ -81,6 +81,7 @@ class GuessQueue:
 @kernel
 def key_of(queue: Queue, number: int) -> NDArray[np.int64]:
     """Return the words of a guess's key."""
+    check(0 < queue.head <= number <= queue.tail)
     key: NDArray[np.int64] = words_at(queue.keys + number % GUESSES * KEY_WORDS * 8, KEY_WORDS)
     return key
 
@@ -92,6 +93,8 @@ def _link_if_new(queue: Queue, keys: KeyWords, row: int) -> bool:
     bucket = hash_key(words_at(queue.secrets, SECRETS), keys, row) % GUESSES
     number = buckets[bucket]
     while number >= queue.head:
+        # A bucket leads to ever older guesses, so the search ends.
+        check(_guess_at(queue.guesses, number % GUESSES).previous < number < queue.tail)
         key, differences = key_of(queue, number), 0
         for word in range(KEY_WORDS):
             differences |= key[word] ^ keys[row, word]
@@ -106,9 +109,11 @@ def _link_if_new(queue: Queue, keys: KeyWords, row: int) -> bool:
 @kernel
 def add_guesses(address: Address[Queue], keys: KeyWords, now: int, may_repeat: bool) -> None:
     """Queue blocks; a full queue skips them. ``may_repeat`` spares the search for each key."""
+    check(keys.shape[1] == KEY_WORDS)
     queue = queue_at(address, 0)
     enter(queue.gate)
     for row in range(len(keys)):
+        check(0 <= queue.tail - queue.head <= GUESSES)
         if queue.tail - queue.head == GUESSES:
             queue.skipped += len(keys) - row
             break
@@ -122,6 +127,7 @@ def add_guesses(address: Address[Queue], keys: KeyWords, now: int, may_repeat: b
 @kernel
 def skip_stale(queue: Queue, now: int) -> int:
     """Drop the guesses that have waited too long; return how many are left."""
+    check(0 <= queue.tail - queue.head <= GUESSES)
     while queue.head < queue.tail:
         if now - _guess_at(queue.guesses, queue.head % GUESSES).at <= LIFE_NS:
             break
@@ -146,6 +152,7 @@ def refill(queue: Queue, now: int) -> int:
 @kernel
 def take_guess(address: Address[Queue], key: NDArray[np.int64], now: int) -> bool:
     """Move the oldest fresh guess into ``key``; return False without one, or in debt."""
+    check(len(key) == KEY_WORDS)
     queue = queue_at(address, 0)
     enter(queue.gate)
     is_taken = queue.head < queue.tail and refill(queue, now) > 0 and skip_stale(queue, now) > 0
@@ -159,6 +166,7 @@ def take_guess(address: Address[Queue], key: NDArray[np.int64], now: int) -> boo
 @kernel
 def charge(address: Address[Queue], nbytes: int) -> None:
     """Charge the bytes of a taken guess to the rate."""
+    check(nbytes >= 0)
     queue = queue_at(address, 0)
     enter(queue.gate)
     queue.earned_bytes -= nbytes

@@ -22,7 +22,7 @@ from dpu_agent.data.tiering.ssd_state import (
     waiter_at,
 )
 from dpu_agent.segments.reads._map_kernels import map_at
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native.rawmem import copy_elements, stack_words
 from kvlane.kernels.native.records import NULL, Address
 
@@ -43,6 +43,7 @@ def _allowed_bytes(serving: Serving, reader: Reader, queue: Queue, now: int) -> 
     """Return how much the lane may begin to prefetch. One block may exceed that."""
     book = serving.store.ledger[0]
     open_readings = READINGS - reader.free_count - reader.ended_count
+    check(0 <= reader.open_guesses <= open_readings)
     is_asked = reader.waiter_count > 0 or open_readings > reader.open_guesses
     if is_asked or book.waiting > 0:
         return 0
@@ -99,6 +100,7 @@ def prefetch(serving: Serving, reader: Reader, now: int) -> bool:
     enter(queue.gate)
     settled = _begin(serving, reader, queue, _oldest(queue, now), now)
     queue.head += settled
+    check(queue.head <= queue.tail)
     leave(queue.gate)
     reader.guess_at = now + _LOOK_AGAIN_NS * (settled == 0)
     if settled > 0:

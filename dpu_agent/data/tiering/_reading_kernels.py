@@ -26,8 +26,9 @@ from dpu_agent.data.tiering.ssd_state import (
     reading_at,
     ssd_tier_at,
 )
+from dpu_agent.segments.layout import PAGE_BYTES
 from dpu_agent.segments.reads import _map_kernels as maps
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native.rawmem import bytes_at, copy_elements, crc32, words_at
 from kvlane.kernels.native.records import NULL
 
@@ -39,9 +40,11 @@ Outcomes = NDArray[np.int64]
 @kernel
 def is_waiting(serving: Serving, which: Waiter | Reading) -> bool:
     """Return whether the command that a waiter or reading names still exists."""
+    check(0 <= which.connection < serving.connection_count)  # a guess names no command
     connection = connection_at(serving.connections, which.connection)
     if connection.in_use == 0 or connection.serial != which.serial:
         return False
+    check(0 <= which.row < connection.row_count)
     return bool(command_at(connection.commands, which.row).number == which.number)
 
 
@@ -53,6 +56,8 @@ def command_of(serving: Serving, which: Waiter | Reading) -> Command:
 @kernel
 def resume_command(serving: Serving, which: Waiter | Reading) -> None:
     """Have the loop give a waiter's or a reading's command the input TIERS_DONE, in this turn."""
+    check(command_of(serving, which).open_readings == 0)
+    check(command_of(serving, which).has_read == 0)  # a wait ends once
     connection, server = connection_at(serving.connections, which.connection), serving.server
     command_of(serving, which).has_read = connection.has_moved = server_at(server, 0).has_moved = 1
 
@@ -60,7 +65,9 @@ def resume_command(serving: Serving, which: Waiter | Reading) -> None:
 @kernel
 def _unused(reader: Reader, position: int) -> Reading:
     """Return one of the unused readings, counted from the top of their stack."""
+    check(0 <= position < reader.free_count)
     index = words_at(reader.free, READINGS)[reader.free_count - 1 - position]
+    check(reading_at(reader.readings, index).begun_at == 0)
     return reading_at(reader.readings, index)
 
 
@@ -127,6 +134,9 @@ def _reserve(
 @kernel
 def _queue(serving: Serving, reader: Reader, index: int, waiter: Waiter, now: int) -> None:
     reading, server = reading_at(reader.readings, index), server_at(serving.server, 0)
+    check(reading.begun_at == 0 and reading.in_flight == 0)  # no reading is taken twice
+    check(0 <= reading.slot < len(serving.store.table) and reading.length > 0)
+    check(reader.queued_tail - reader.queued_head < READINGS)
     reading.begun_at, reading.in_flight = max(now, 1), 1
     reading.address = server.pool_addr + slot_offset(serving.store, reading.slot)
     reading.next_page = reading.has_failed = reading.summed_bytes = reading.crc = 0
@@ -153,6 +163,7 @@ def begin(serving: Serving, keys: KeyWords, waiter: Waiter, most_bytes: int, now
     There must be an unused reading for each key. A waiter without a connection prefetches.
     """
     reader = reader_at(server_at(serving.server, 0).reader, 0)
+    check(len(keys) <= reader.free_count)
     outcomes = np.full(len(keys), LEFT, np.int64)
     _describe(serving, reader, keys, outcomes)
     _locate(reader, outcomes)
@@ -173,6 +184,7 @@ def begin(serving: Serving, keys: KeyWords, waiter: Waiter, most_bytes: int, now
 
 @kernel
 def _end(serving: Serving, reader: Reader, reading: Reading, now: int) -> None:
+    check(reading.begun_at != 0 and reading.in_flight == 0)  # Linux writes no more into the slot
     tier, unreadable = ssd_tier_at(reader.tier, 0), server_at(serving.server, 0).unreadable
     is_sound = not reading.has_failed and reading.crc == reading.checksum
     is_sound = is_sound and maps.is_mapped(tier.map, reading.location)
@@ -186,10 +198,12 @@ def _end(serving: Serving, reader: Reader, reading: Reading, now: int) -> None:
     reader.failed += not is_sound
     reader.open_bytes -= reading.length
     reader.open_guesses -= reading.is_guess
+    check(reader.open_bytes >= 0 and reader.open_guesses >= 0)
     reader.slowest_ns = max(reader.slowest_ns, now - reading.begun_at)
     reading.begun_at, reader.has_news = 0, 1
     if not reading.is_guess and is_waiting(serving, reading):
         command = command_of(serving, reading)
+        check(command.open_readings > 0)
         command.open_readings -= 1
         command.needs_tier_thread |= not is_sound
         if command.open_readings == 0:
@@ -205,6 +219,8 @@ def check_arrived(serving: Serving, reader: Reader, now: int) -> bool:
         index = words_at(reader.arrived, READINGS)[reader.arrived_head % READINGS]
         reading = reading_at(reader.readings, index)
         if not reading.has_failed:
+            check(reading.in_flight == 0 and reading.next_page * PAGE_BYTES >= reading.length)
+            check(0 <= reading.summed_bytes < reading.length)
             nbytes = min(left, reading.length - reading.summed_bytes)
             reading.crc = crc32(reading.crc, reading.address + reading.summed_bytes, nbytes)
             reading.summed_bytes += nbytes
@@ -212,6 +228,7 @@ def check_arrived(serving: Serving, reader: Reader, now: int) -> bool:
         if reading.has_failed or reading.summed_bytes == reading.length:
             reader.arrived_head += 1
             _end(serving, reader, reading, now)
+            check(reader.free_count + reader.ended_count < READINGS)
             words_at(reader.ended, READINGS)[reader.ended_count] = index
             reader.ended_count += 1
     return bool(has_any)
@@ -226,6 +243,7 @@ def release_ended(serving: Serving, reader: Reader) -> None:
     enter(serving.store.gate)
     for index in ended:
         reading = reading_at(reader.readings, index)
+        check(reading.begun_at == 0 and reading.in_flight == 0)
         has_command = not reading.is_guess and is_waiting(serving, reading)
         if has_command and command_of(serving, reading).open_readings > 0:
             ended[kept] = index
@@ -236,3 +254,4 @@ def release_ended(serving: Serving, reader: Reader) -> None:
             reader.free_count += 1
     leave(serving.store.gate)
     reader.ended_count = kept
+    check(reader.free_count + reader.ended_count <= READINGS)  # none is released twice

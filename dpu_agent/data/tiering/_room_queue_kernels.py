@@ -30,9 +30,9 @@ from dpu_agent.data.tiering.room_state import (
     queue_at,
     ticket_at,
 )
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import CHECKS, check, kernel
 from kvlane.kernels.native._eventfd_kernels import ring
-from kvlane.kernels.native.atomics import fetch_add
+from kvlane.kernels.native.atomics import fetch_add, load_acquire
 from kvlane.kernels.native.rawmem import accessor, stack_words
 from kvlane.kernels.native.records import NULL, Address
 
@@ -75,6 +75,12 @@ def _count(queue: RoomQueue, ticket: Ticket, change: int) -> None:
     if ticket.is_promotion and ticket.first_bytes > 0:
         queue.promotions += change
     fetch_add(queue.waiting, change)
+    check(0 <= client_at(ticket.client, 0).tickets <= queue.tickets)
+    check(0 <= queue.promotions <= queue.tickets and queue.awaited_bytes >= 0)
+    check((queue.tickets == 0) == (queue.oldest == NULL) == (queue.youngest == NULL))
+    check(queue.tickets > 0 or queue.awaited_bytes == 0)
+    if CHECKS:
+        check(load_acquire(queue.waiting) >= queue.tickets)
 
 
 @kernel
@@ -106,6 +112,8 @@ def join(client_address: Address[RoomClient], address: Address[Ticket], now: int
     client = client_at(client_address, 0)
     queue = queue_at(client.queue, 0)
     ticket = ticket_at(address, 0)
+    check(ticket.client == NULL)  # no ticket is queued twice
+    check(1 - ticket.is_promotion <= ticket.first_bytes <= ticket.all_bytes)
     ticket.client = client_address
     ticket.lacks_hole = 0
     client.polled_at = now
@@ -127,6 +135,12 @@ def join(client_address: Address[RoomClient], address: Address[Ticket], now: int
 
 @kernel
 def _unlink(queue: RoomQueue, ticket: Ticket) -> None:
+    # Both neighbours name this ticket.
+    older, younger = ticket.older, ticket.younger
+    check(
+        (queue.oldest if older == NULL else ticket_at(older, 0).younger)
+        == (queue.youngest if younger == NULL else ticket_at(younger, 0).older)
+    )
     _link(queue, ticket.older, ticket.younger)
     _count(queue, ticket, -1)
     ticket.client = NULL
@@ -136,6 +150,7 @@ def _unlink(queue: RoomQueue, ticket: Ticket) -> None:
 def withdraw(address: Address[Ticket]) -> None:
     """Take a ticket out. A lane wakes the tier thread if its turn is next, as it polls seldom."""
     ticket = ticket_at(address, 0)
+    check(ticket.client != NULL)  # no ticket leaves twice
     client = client_at(ticket.client, 0)
     queue = queue_at(client.queue, 0)
     enter(queue.gate)
@@ -158,6 +173,7 @@ def withdraw_all(client_address: Address[RoomClient], connection: int) -> None:
         address = ticket.younger
         if ticket.client == client_address and connection in (ALL_CONNECTIONS, ticket.connection):
             _unlink(queue, ticket)
+    check(connection != ALL_CONNECTIONS or client_at(client_address, 0).tickets == 0)
     leave(queue.gate)
 
 
@@ -219,6 +235,9 @@ def poll(client_address: Address[RoomClient], now: int) -> Address[Ticket]:
         address = following
         ticket = ticket_at(address, 0)
         following = ticket.younger
+        check(ticket.client != NULL)
+        check(following == NULL or ticket_at(following, 0).older == address)
+        check(following == NULL or ticket_at(following, 0).since >= ticket.since)
         if _is_absent(ticket, now):
             continue
         if ahead_bytes == 0:

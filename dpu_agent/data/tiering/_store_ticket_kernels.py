@@ -8,12 +8,12 @@ from __future__ import annotations
 from dpu_agent.cache._shared_store_kernels import gather
 from dpu_agent.cache._slot_kernels import room_for
 from dpu_agent.data._capsule_kernels import patience_ns_of, results_of, stored_length
-from dpu_agent.data.command_states import NOTHING, CommandInput
+from dpu_agent.data.command_states import NOTHING, CommandInput, CommandState
 from dpu_agent.data.state import Command, Connection, Server, Serving, server_at
 from dpu_agent.data.tiering import _room_queue_kernels as room_queue
 from dpu_agent.data.tiering._tier_kernels import AWAITS_SLOT
 from dpu_agent.data.tiering.room_state import LOOK_AGAIN_NS, Ticket, client_at, ticket_at
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native.records import NULL, Address
 
 
@@ -21,6 +21,8 @@ from kvlane.kernels.native.records import NULL, Address
 def await_room(serving: Serving, connection: Connection, command: Command, now: int) -> None:
     """Queue a STORE. One that has got too little room returns to its former place."""
     ticket = ticket_at(command.ticket, 0)
+    check(command.state == CommandState.AWAITING_SLOTS.value)
+    check(ticket.client == NULL)  # the queue has counted the bytes of a queued ticket
     ticket.connection = connection.index
     ticket.row = command.row
     # A late STORE drops other tenants' blocks, so a wait for its own quota must not make it late.
@@ -46,6 +48,7 @@ def has_tickets(server: Server) -> bool:
 @kernel
 def input_at_turn(serving: Serving, address: Address[Ticket], now: int) -> int:
     """Return the input for a STORE that has its turn, or ``NOTHING`` if it finds no hole."""
+    check(ticket_at(address, 0).client == server_at(serving.server, 0).room_client)
     if room_queue.is_overdue(address, now):
         return CommandInput.TIERS_FAILED.value
     ticket = ticket_at(address, 0)

@@ -41,7 +41,7 @@ from dpu_agent.data.tiering._guess_queue_kernels import add_guesses
 from dpu_agent.data.tiering._prefetch_kernels import lanes_prefetch
 from dpu_agent.data.tiering.ssd_state import reader_at, ssd_tier_at, waiter_at
 from kvlane.capsule import HEADER_BYTES, KeyArray, KeyStatus, Opcode
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native.atomics import load_acquire
 from kvlane.kernels.native.rawmem import bytes_at, copy, copy_elements, words_at
 from kvlane.kernels.native.records import NULL, Address
@@ -85,6 +85,7 @@ def has_lower_blocks(serving: Serving) -> bool:
 @kernel
 def _search_tier(arrays: StoreArrays, keys: KeyWords, depths: Depths, depth: int) -> None:
     """Look in one more tier for the keys that were not found yet."""
+    check(len(depths) == len(keys))
     if not _has_blocks(arrays):
         return
     statuses = store_kernels.exist(arrays, keys)
@@ -96,6 +97,7 @@ def _search_tier(arrays: StoreArrays, keys: KeyWords, depths: Depths, depth: int
 @kernel
 def depths_of(serving: Serving, keys: KeyWords, first: int) -> Depths:
     """Return each key's tier or ``NOWHERE``, searching down from the tier ``first``."""
+    check(first in (_HOT, _WARM))
     depths = np.full(len(keys), NOWHERE, np.uint8)
     if first == _HOT:
         _search_tier(serving.store, keys, depths, _HOT)
@@ -247,6 +249,7 @@ def _note_chain(server: Server, keys: KeyWords, is_urgent: bool) -> None:
     if server.noticed_keys_tail - server.noticed_keys_head + count > NOTICED_KEYS:
         return
     waiting = server.noticed_tail - server.noticed_head
+    check(count > 0 and 0 <= waiting <= NOTICED_CHAINS)  # a count of 0 would mean an empty ring
     if waiting == NOTICED_CHAINS:
         return
     place = server.noticed_keys_tail % NOTICED_KEYS
@@ -268,9 +271,11 @@ def take_chain(server_addr: Address[Server], into: KeyArray) -> int:
     """Copy the oldest queued chain; return its number of keys, or 0 if the ring is empty."""
     server = server_at(server_addr, 0)
     if server.noticed_head == server.noticed_tail:
+        check(server.noticed_keys_head == server.noticed_keys_tail)
         return 0
     chains = words_at(server.noticed, NOTICED_CHAINS)
     count = int(chains[server.noticed_head % NOTICED_CHAINS])
+    check(0 < count <= min(len(into), server.noticed_keys_tail - server.noticed_keys_head))
     place = server.noticed_keys_head % NOTICED_KEYS
     first = min(count, NOTICED_KEYS - place)
     target: Address[bytes] = Address(into.ctypes.data)
@@ -306,6 +311,8 @@ def join_waiters(server: Server, connection: Connection, command: Command, now: 
     if server.reader == NULL or command.opcode != Opcode.RETRIEVE.value:
         return False
     reader = reader_at(server.reader, 0)
+    check(command.open_readings == 0 and command.has_read == 0)  # its last wait has ended
+    check(0 <= reader.waiter_count <= reader.waiter_size)
     if command.needs_tier_thread or reader.waiter_count == reader.waiter_size:
         command.needs_tier_thread = 0
         return False
@@ -321,6 +328,8 @@ def join_waiters(server: Server, connection: Connection, command: Command, now: 
 @kernel
 def hand_over(server: Server, connection: Connection, command: Command) -> None:
     """Queue a waiting command for ``CapsuleServer._hand_over``."""
+    check(IS_WAITING[command.state] != 0 and command.open_readings == 0)
+    check(0 <= server.awaiting_tail - server.awaiting_head < server.awaiting_size)
     entry = words_at(server.awaiting + 16 * (server.awaiting_tail % server.awaiting_size), 2)
     entry[0], entry[1] = connection.index, command.row
     server.awaiting_tail += 1
@@ -348,11 +357,13 @@ def copy_awaited(
     """Copy a command's awaited keys, the lengths of their blocks or buffers, and the checksums of
     the blocks that it has written. Return their count, and its state, opcode, number and arrival.
     """
+    check(connection.in_use == 0 or 0 <= row < connection.row_count)
     if connection.in_use == 0 or not IS_WAITING[command_at(connection.commands, row).state]:
         return 0, 0, 0, 0, 0
     command, count = command_at(connection.commands, row), 0
     for i in range(command.key_count):
         if _waits_for(command, i):
+            check(count < len(into))
             key = command.capsule + HEADER_BYTES + i * KEY_BYTES
             copy(Address(into.ctypes.data) + count * KEY_BYTES, key, KEY_BYTES)
             lengths[count], checksums[count] = 0, UNWRITTEN

@@ -9,6 +9,7 @@ from dpu_agent.cache._promotion_kernels import states_of
 from dpu_agent.cache._slot_kernels import SlotState
 from dpu_agent.data._borrow_kernels import serving_at
 from dpu_agent.data._transfer_kernels import keys_at, positions_with, watch_room
+from dpu_agent.data.command_states import CommandState
 from dpu_agent.data.state import Serving, connection_at, server_at
 from dpu_agent.data.tiering import _aio_kernels as aio
 from dpu_agent.data.tiering import _reading_kernels as readings
@@ -22,6 +23,7 @@ from dpu_agent.data.tiering.ssd_state import (
     PIECE_BLOCKS,
     PIECE_BYTES,
     PIECE_PART,
+    READINGS,
     READS,
     STALL_NS,
     WAITER,
@@ -31,7 +33,7 @@ from dpu_agent.data.tiering.ssd_state import (
     reader_at,
     waiter_at,
 )
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import CHECKS, check, kernel
 from kvlane.kernels.native.calls import exported
 from kvlane.kernels.native.rawmem import copy
 from kvlane.kernels.native.records import Address
@@ -40,6 +42,7 @@ _LOOK_AGAIN_NS = 100_000
 """A block that another thread is writing sends this lane no completion."""
 _FREE, _PUBLISHED = int(SlotState.FREE), int(SlotState.PUBLISHED)
 _WAITER_BYTES = WAITER.itemsize
+_AWAITING_SSD = (CommandState.WRITING_AND_WAITING.value, CommandState.AWAITING_PROMOTION.value)
 
 
 @kernel
@@ -76,6 +79,8 @@ def _begin_piece(serving: Serving, reader: Reader, waiter: Waiter, now: int) -> 
     if _is_busy(serving, reader):
         return WAITS
     command = readings.command_of(serving, waiter)
+    check(command.state in _AWAITING_SSD)
+    check(command.open_readings == 0)  # a command reads one piece at a time
     awaited = positions_with(command, tiers.AWAITED_COLD, tiers.AWAITED_COLD)
     states = states_of(serving.store, keys_at(command, awaited))
     readings.keep_room(serving)
@@ -101,6 +106,7 @@ def _begin_piece(serving: Serving, reader: Reader, waiter: Waiter, now: int) -> 
 def _serve_waiters(serving: Serving, reader: Reader, now: int) -> bool:
     """Serve the commands that can go on; return whether any command has left the list."""
     server, count, kept = server_at(serving.server, 0), reader.waiter_count, 0
+    check(0 <= count <= reader.waiter_size)
     for i in range(count):
         waiter = waiter_at(reader.waiters, i)
         if not readings.is_waiting(serving, waiter):
@@ -119,6 +125,18 @@ def _serve_waiters(serving: Serving, reader: Reader, now: int) -> bool:
     return bool(kept < count)
 
 
+@kernel
+def _check_reader(reader: Reader) -> None:
+    """Check that the counts agree, so that an idle reader holds nothing."""
+    open_readings = READINGS - reader.free_count - reader.ended_count
+    check(0 <= reader.open_guesses <= open_readings)
+    check((open_readings == 0) == (reader.open_bytes == 0))
+    queued = reader.queued_tail - reader.queued_head
+    arrived = reader.arrived_tail - reader.arrived_head
+    check(queued >= 0 and arrived >= 0 and queued + arrived <= open_readings)
+    check(open_readings <= queued + arrived + reader.in_flight)  # no reading is forgotten
+
+
 def _attend(serving_address: Address[Serving], now: int, _third: int, _fourth: int) -> int:
     """Do one turn's share of the reads from SSD; return 1 if anything has happened."""
     serving = serving_at(serving_address)
@@ -133,6 +151,8 @@ def _attend(serving_address: Address[Serving], now: int, _third: int, _fourth: i
     has_worked |= readings.check_arrived(serving, reader, now)
     has_worked |= not aio.is_stalled(reader, now) and prefetch(serving, reader, now)
     has_worked |= aio.submit(reader, now)
+    if CHECKS:
+        _check_reader(reader)
     return 1 if has_worked else 0
 
 

@@ -7,7 +7,7 @@ import numpy as np
 from dpu_agent.base._ticket_kernels import Gate, enter, leave
 from dpu_agent.segments.entry_list import HELD_ENTRY, PLACE, Life
 from dpu_agent.segments.locations import MAX_ORDINAL, ORDINAL_BITS
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import CHECKS, check, kernel
 from kvlane.kernels.native.rawmem import accessor, array_accessor
 from kvlane.kernels.native.records import NULL, Address, dtype_of
 
@@ -59,6 +59,11 @@ def set_map(
     address: Address[Map], rows: Address[MappedSegment], row_count: int, is_open: int
 ) -> None:
     """Replace the rows. No lane looks at the former ones after this."""
+    if CHECKS:
+        for row in range(row_count):
+            segment = segment_at(rows, row)
+            check(segment.columns > 0 and segment.descriptors != NULL)
+            check(row == 0 or segment_at(rows, row - 1).incarnation <= segment.incarnation)
     segments = map_at(address, 0)
     enter(segments.gate)
     segments.rows, segments.row_count, segments.is_open = rows, row_count, is_open
@@ -92,6 +97,7 @@ def page_of(segment: MappedSegment, location: int, length: int, checksum: int) -
 
     A compressed block's record has another length. The caller holds the lock.
     """
+    check(location >> ORDINAL_BITS == segment.incarnation)
     ordinal, count = location & MAX_ORDINAL, segment.entry_count
     if segment.ordinals == NULL:
         if ordinal >= count:

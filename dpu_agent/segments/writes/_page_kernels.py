@@ -6,7 +6,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dpu_agent.segments.layout import PAGE_BYTES
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native.rawmem import bytes_at, copy
 from kvlane.kernels.native.records import Address
 
@@ -18,6 +18,7 @@ Spans = NDArray[np.int64]
 def _add_span(spans: Spans, count: int, address: Address[bytes], nbytes: int) -> int:
     if nbytes == 0:
         return count
+    check(nbytes > 0 and nbytes % PAGE_BYTES == 0 and address % PAGE_BYTES == 0)
     if count > 0 and spans[count - 1, 0] + spans[count - 1, 1] == address:
         spans[count - 1, 1] += nbytes
         return count
@@ -33,6 +34,7 @@ def gather_pages(
 
     Bytes that are no whole, aligned page are copied to the zeroed pages at ``spare``.
     """
+    check(len(lengths) == len(addresses) and len(spans) >= 2 * len(addresses))
     count = 0
     for i in range(len(addresses)):
         whole = 0 if addresses[i] % PAGE_BYTES else lengths[i] - lengths[i] % PAGE_BYTES
@@ -52,8 +54,10 @@ def deal_pages(
     """Fill the data columns at ``stage`` with the pages after the skipped ones, and then zeros."""
     page, end = 0, columns * stripes
     for i in range(len(spans)):
+        check(spans[i, 1] % PAGE_BYTES == 0)
         pages = spans[i, 1] // PAGE_BYTES
         for own in range(skipped_pages, min(pages, skipped_pages + end - page)):
+            check(page < end)
             target = stage + (page % columns * stripes + page // columns) * PAGE_BYTES
             copy(target, spans[i, 0] + own * PAGE_BYTES, PAGE_BYTES)
             page += 1

@@ -5,10 +5,10 @@ from __future__ import annotations
 import numpy as np
 from numpy.typing import NDArray
 
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native.calls import call, exported
 from kvlane.kernels.native.rawmem import copy
-from kvlane.kernels.native.records import Address, Function
+from kvlane.kernels.native.records import NULL, Address, Function
 
 
 def _copy_within_host(
@@ -25,6 +25,7 @@ WITHIN_HOST = exported(_copy_within_host)
 @kernel
 def copy_blocks(copier: Address[Function], moves: NDArray[np.int64]) -> int:
     """Copy each row (destination, source, bytes) until one fails; return the number copied."""
+    check(copier != NULL and moves.shape[1] == 3)
     for i in range(len(moves)):
         if call(copier, moves[i, 0], moves[i, 1], moves[i, 2], 0) < 0:
             return i

@@ -15,7 +15,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native.records import Records, dtype_of
 
 NO_ROW = -1
@@ -115,6 +115,7 @@ def _lapse(known: Conversations, row: int) -> None:
     record = known.rows[row]
     if record.lapses_ns != NEVER:
         record.lapses_ns = NEVER
+        check(1 <= record.turn <= MAX_TURN)
         known.lapsed[record.turn] += 1
 
 
@@ -129,6 +130,7 @@ def chance_of_more(known: Conversations, turn: int) -> float:
 def _learn_gap(known: Conversations, row: int, gap_ns: float) -> float:
     """Record the pause before a new turn; return the conversation's updated think time."""
     record, common = known.rows[row], known.common[0]
+    check(1 <= record.turn <= MAX_TURN and gap_ns >= SAME_TURN_NS)
     known.returned[record.turn] += 1
     if record.lapses_ns == NEVER:
         # The conversation was counted as ended too early.
@@ -159,6 +161,7 @@ def _expect(known: Conversations, row: int, now: int) -> None:
 def note_request(known: Conversations, chain: NDArray[np.int64], now: int) -> tuple[int, int]:
     """Record a prompt; return its row, and its conversation's previous row or ``NO_ROW``. ``chain``
     has one int64 of each key and must not be empty."""
+    check(len(chain) > 0)
     before = _find(known, chain)
     turn, think = 1, 0.0
     if before != NO_ROW:
@@ -194,6 +197,7 @@ def take_due(known: Conversations, now: int) -> int:
     found, soonest = NO_ROW, NEVER
     for row in range(len(known.rows)):
         record = known.rows[row]
+        check(record.due_ns >= common.next_due_ns)  # no due conversation is slept through
         if record.lapses_ns <= now:
             _lapse(known, row)
         if found == NO_ROW and record.due_ns <= now:

@@ -11,7 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dpu_agent.cache.records import KernelState
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native.rawmem import accessor
 from kvlane.kernels.native.records import Address, dtype_of, field
 
@@ -101,6 +101,7 @@ def _note_use(state: Budget, key: int, request: int, facts: int) -> None:
         _kind_at(state.kinds, np.int64(entry.kind)).returned += (former & _HAS_LEFT) != 0
         requests = min(int(entry.kind) % _TURN_UNIT + 1, _MOST_COUNTED)
         own = facts % _PLACES + int(former) % _HAS_LEFT // _TURN_PLACE * _TURN_PLACE
+    check(0 <= request + requests < _KINDS and 0 <= own < _HAS_LEFT)  # no part spills into another
     entry.tag, entry.kind, entry.facts = _tag_of(key), request + requests, own
 
 
@@ -131,6 +132,7 @@ def _rank_kinds(state: Budget) -> None:
     for number in range(_KINDS):
         left += _kind_at(state.kinds, number).left
         returned += _kind_at(state.kinds, number).returned
+    check(left > 0)
     rates = np.empty(_KINDS, np.float64)
     for number in range(_KINDS):
         kind = _kind_at(state.kinds, number)
@@ -165,6 +167,7 @@ def written_share(budget: Address[Budget], now_ns: int) -> float:
 def charge(budget: Address[Budget], nbytes: int) -> None:
     """Take written bytes from the credit. A debt ends at the budget of a day."""
     state = _state_at(budget, 0)
+    check(state.bytes_per_s > 0 and -DAY_S <= state.credit_s <= DAY_S)
     state.credit_s = max(state.credit_s - nbytes / state.bytes_per_s, -DAY_S)
 
 

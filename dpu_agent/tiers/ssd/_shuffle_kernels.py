@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from kvlane.kernels.jit import JIT_ENABLED, kernel
+from kvlane.kernels.jit import JIT_ENABLED, check, kernel
 from kvlane.kernels.native.rawmem import bytes_at, copy
 from kvlane.kernels.native.records import Address
 
@@ -18,6 +18,7 @@ def shuffle(
     target: Address[bytes], source: Address[bytes], nbytes: int, element_bytes: int
 ) -> None:
     """Shuffle elements of 2 or 4 bytes; any other ``element_bytes`` makes a plain copy."""
+    check(target + nbytes <= source or source + nbytes <= target)
     rows = nbytes // element_bytes
     if element_bytes == 2:
         _part_two(target, source, rows)
@@ -34,6 +35,7 @@ def unshuffle(
     target: Address[bytes], source: Address[bytes], nbytes: int, element_bytes: int
 ) -> None:
     """Undo ``shuffle``."""
+    check(target + nbytes <= source or source + nbytes <= target)
     rows = nbytes // element_bytes
     if element_bytes == 2:
         _join_two(target, source, rows)
