@@ -81,7 +81,7 @@ class NextTurns:
     @property
     def next_due_ns(self) -> int:
         """The time at which to call ``take_due`` again."""
-        return int(self._known.common[0].next_due_ns)
+        return int(np.asarray(self._known.common)["next_due_ns"][0])
 
 
 class PrefetchMode(Enum):
