@@ -8,9 +8,9 @@ from __future__ import annotations
 import numpy as np
 from numba import types
 
-from dpu_agent.data.cipher._recipe_kernels import LZ4, SHA256, ZSTD, digest_bytes
+from dpu_agent.data.cipher._recipe_kernels import CRC32C, DEFLATE, LZ4, SHA256, ZSTD, digest_bytes
 from dpu_agent.offload.thread_state import Thread
-from kvlane.kernels.jit import external, kernel
+from kvlane.kernels.jit import check, external, kernel
 from kvlane.kernels.native.calls import call, call_five, call_seven
 from kvlane.kernels.native.rawmem import bytes_at, stack_bytes, stack_words
 from kvlane.kernels.native.records import Address
@@ -53,6 +53,7 @@ def compress(
         preferences[_CONTENT_SIZE], preferences[_LEVEL] = nbytes, level
         address = np.int64(preferences.ctypes.data)
         return int(call_five(thread.lz4_compress, out, room, source, nbytes, address))
+    check(algorithm == DEFLATE)
     context = call(thread.gzip_new_compressor, level, 0, 0, 0)  # each has one level
     if context == 0:
         return FAILED
@@ -105,6 +106,7 @@ def decompress(
     room: int,
 ) -> int:
     """Decompress one or more whole frames, and return their length."""
+    check(nbytes >= 0 and room >= 0)  # the libraries take them as unsigned
     if nbytes == 0:
         return FAILED
     if algorithm == ZSTD:
@@ -112,6 +114,7 @@ def decompress(
         return int(call_five(thread.zstd_decompress, context, out, room, source, nbytes))
     if algorithm == LZ4:
         return _decompress_lz4(thread, source, nbytes, out, room)
+    check(algorithm == DEFLATE)
     return _decompress_gzip(thread, source, nbytes, out, room)
 
 
@@ -122,6 +125,7 @@ def write_digest(
     """Write a checksum; return whether the library has succeeded."""
     if algorithm == SHA256:
         return bool(call(thread.sha256, source, nbytes, out, 0) != 0)
+    check(algorithm == CRC32C)
     value, digest = call(thread.crc32c, 0, source, nbytes, 0), bytes_at(out, 4)
     for at in range(4):
         digest[at] = value >> 8 * at & 0xFF

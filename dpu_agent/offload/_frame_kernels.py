@@ -4,14 +4,21 @@ from __future__ import annotations
 
 from dpu_agent.data.cipher import _recipe_kernels as recipes
 from dpu_agent.data.cipher._recipe_kernels import BODY_AT, NONCE_AT, ORIGIN_AT
-from dpu_agent.data.cipher.cipher_state import MISMATCH, Task, TaskBlock, task_block_at
+from dpu_agent.data.cipher.cipher_state import (
+    MISMATCH,
+    WORKSPACE_BYTES,
+    Task,
+    TaskBlock,
+    TaskState,
+    task_block_at,
+)
 from dpu_agent.data.cipher.key_state import ORIGIN_BYTES, SECRET_BYTES, key_at
 from dpu_agent.offload import _codec_kernels as codecs
 from dpu_agent.offload import _gcm_kernels as gcm
 from dpu_agent.offload._keyring_kernels import find_key, is_key_of, take_nonces
 from dpu_agent.offload.thread_state import Thread
 from kvlane.codecs.steps import NONCE_BYTES
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native.rawmem import bytes_at, copy, crc32
 from kvlane.kernels.native.records import NULL, Address, Function
 from kvlane.limits import KEY_BYTES
@@ -67,6 +74,7 @@ def _open_frame(thread: Thread, task: Task, block: TaskBlock) -> bool:
     compression, body = recipes.compression_of(block.recipe), block.frame + ORIGIN_AT
     if recipes.cipher_of(block.recipe):
         body = task.between if compression else block.plain
+        check(body - task.workspace + block.body_bytes <= WORKSPACE_BYTES)
         if not _decrypt(thread, task, block, body):
             return False
     if compression:
@@ -81,6 +89,7 @@ def _open_frame(thread: Thread, task: Task, block: TaskBlock) -> bool:
 @kernel
 def open_frames(thread: Thread, task: Task) -> bool:
     """Decode a task's frames into its workspace; return whether all are sound and authentic."""
+    check(task.state == TaskState.RUNNING.value)  # else the slots may be in other use
     for i in range(task.block_count):
         block = task_block_at(task.blocks, i)
         if not _open_frame(thread, task, block):
@@ -105,6 +114,7 @@ def shrink_blocks(thread: Thread, task: Task) -> bool:
         if not _has_arrived_whole(task, block):
             continue
         compression, out = recipes.compression_of(block.recipe), task.between
+        check(out + codecs.compressed_bound(block.length) - task.workspace <= WORKSPACE_BYTES)
         length = codecs.compress(thread, compression, _LEVEL, block.plain, block.length, out)
         if length < 0:
             return False
@@ -119,6 +129,7 @@ def shrink_blocks(thread: Thread, task: Task) -> bool:
 
 @kernel
 def _encrypt(thread: Thread, block: TaskBlock, nonce: int) -> bool:
+    check(nonce > key_at(thread.key, 0).nonces)  # the earlier ones are used
     copy(block.frame + ORIGIN_AT, thread.key + SECRET_BYTES, ORIGIN_BYTES)
     digits = bytes_at(block.frame + NONCE_AT, NONCE_BYTES)
     for at in range(NONCE_BYTES - 1, -1, -1):
@@ -148,12 +159,14 @@ def _seal_frame(thread: Thread, block: TaskBlock, nonce: int) -> bool:
 @kernel
 def seal_frames(thread: Thread, task: Task) -> bool:
     """Make frames in a task's slots from the bodies in its workspace."""
+    check(task.state == TaskState.RUNNING.value)  # else the slots may be in other use
     cipher = recipes.cipher_of(task_block_at(task.blocks, 0).recipe)
     if cipher and not (take_nonces(thread, task, cipher) and _use_key(thread, thread.encrypt_init)):
         return False
     first_nonce = key_at(thread.key, 0).nonces + 1
     for i in range(task.block_count):
         block = task_block_at(task.blocks, i)
+        check(recipes.cipher_of(block.recipe) == cipher)
         if _has_arrived_whole(task, block) and not _seal_frame(thread, block, first_nonce + i):
             return False
     return True

@@ -24,7 +24,7 @@ from dpu_agent.offload import _gcm_kernels as gcm
 from dpu_agent.offload._codec_kernels import FAILED
 from dpu_agent.offload.thread_state import Thread
 from kvlane.codecs.steps import DIGEST_ONLY, NONCE_BYTES, TAG_BYTES, UNDO
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native.calls import call
 from kvlane.kernels.native.rawmem import bytes_at, copy
 from kvlane.kernels.native.records import NULL, Address
@@ -164,6 +164,8 @@ def _place_beside(task: Task, source: Address[bytes], nbytes: int) -> tuple[Addr
         start += in_lines(max(nbytes, (end - start) // 2))
     elif source > start:
         end = source
+    check(task.between <= start <= end)
+    check(source + nbytes <= start or end <= source)
     return Address(start), int(end - start)
 
 
@@ -184,7 +186,9 @@ def _run_steps(thread: Thread, task: Task, block: TaskBlock, limit_bytes: int) -
         nbytes = _run_step(thread, at, block.position // 2, source, nbytes, out, room)
         if nbytes < 0:
             return FAILED
+        check(nbytes <= room)
         source, at = out, at + packed_bytes(step)
+    check(at - task.steps == task.steps_bytes)
     if nbytes > block.output_bytes:
         return FAILED
     if source != block.output:

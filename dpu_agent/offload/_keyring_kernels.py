@@ -6,7 +6,7 @@ from numba import types
 
 from dpu_agent.base._ticket_kernels import Gate, enter, leave
 from dpu_agent.data.cipher import _recipe_kernels as recipes
-from dpu_agent.data.cipher.cipher_state import Task, TaskBlock, task_block_at
+from dpu_agent.data.cipher.cipher_state import Task, TaskBlock, TaskState, task_block_at
 from dpu_agent.data.cipher.key_state import (
     ORIGIN_BYTES,
     SECRET_BYTES,
@@ -19,9 +19,9 @@ from dpu_agent.data.cipher.key_state import (
 from dpu_agent.offload._codec_kernels import are_equal
 from dpu_agent.offload.thread_state import SCRATCH_BYTES, Thread
 from kvlane.codecs.steps import TAG_BYTES
-from kvlane.kernels.jit import external, kernel
+from kvlane.kernels.jit import check, external, kernel
 from kvlane.kernels.native.rawmem import bytes_at, copy, words_at
-from kvlane.kernels.native.records import Address
+from kvlane.kernels.native.records import NULL, Address
 
 _KEY_BYTES = WORKING_KEY.itemsize
 _AT_FDCWD, _STATX_BASIC_STATS = -100, 0x7FF
@@ -66,6 +66,7 @@ def is_key_of(key: Address[WorkingKey], block: TaskBlock) -> bool:
 @kernel
 def find_key(thread: Thread, task: Task, block: TaskBlock) -> bool:
     """Copy a frame's working key to the thread."""
+    check(task.keyring != NULL and task.state == TaskState.RUNNING.value)
     keyring, is_found = keyring_at(task.keyring, 0), False
     enter(keyring.gate)
     for row in range(keyring.key_count if _is_current(thread, keyring) else 0):
@@ -81,12 +82,15 @@ def find_key(thread: Thread, task: Task, block: TaskBlock) -> bool:
 @kernel
 def take_nonces(thread: Thread, task: Task, cipher: int) -> bool:
     """Copy the sealing key to the thread, and leave it the next nonce for each block."""
+    check(task.keyring != NULL and task.state == TaskState.RUNNING.value)
     keyring = keyring_at(task.keyring, 0)
     enter(keyring.gate)
+    check(cipher in (recipes.AES_128, recipes.AES_256))
     address = keyring.keys + (cipher - recipes.AES_128) * _KEY_BYTES
     key = key_at(address, 0)
     is_usable = _is_current(thread, keyring) and key.secret_bytes != 0 and key.left_bytes > 0
     if is_usable:
+        check(key.secret_bytes == recipes.secret_bytes(cipher) and key.nonces >= 0)
         copy(thread.key, address, _KEY_BYTES)
         key.nonces += task.block_count
         for i in range(task.block_count):

@@ -12,13 +12,13 @@ from dpu_agent.data.cipher.cipher_state import (
     ciphers_at,
     task_at,
 )
-from dpu_agent.data.cipher.key_state import keyring_at
+from dpu_agent.data.cipher.key_state import key_at, keyring_at
 from dpu_agent.offload._frame_kernels import open_frames, seal_frames, shrink_blocks
 from dpu_agent.offload._gcm_kernels import forget_key
 from dpu_agent.offload._job_kernels import run_job
 from dpu_agent.offload._keyring_kernels import erase_key, look_at_file
 from dpu_agent.offload.thread_state import PATH_BYTES, Thread, thread_at
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native._clock_kernels import monotonic_ns
 from kvlane.kernels.native._eventfd_kernels import ring, silence
 from kvlane.kernels.native.atomics import load_acquire, store_release
@@ -31,10 +31,13 @@ def _take(thread: Thread, ciphers: Ciphers) -> int:
     """Take the oldest queued task with the name of its key file; -1 if there is none."""
     index = -1
     enter(ciphers.gate)
+    check(0 <= ciphers.queue_tail - ciphers.queue_head <= ciphers.task_count)
     if ciphers.queue_head < ciphers.queue_tail:
         index = words_at(ciphers.queue, ciphers.task_count)[ciphers.queue_head % ciphers.task_count]
         ciphers.queue_head += 1
+        check(0 <= index < ciphers.task_count)
         task = task_at(ciphers.tasks, index)
+        check(task.state == TaskState.QUEUED.value)
         task.state = TaskState.TAKEN.value
         if task.keyring != NULL and not task.is_cancelled:
             copy(thread.path, keyring_at(task.keyring, 0).path, PATH_BYTES)
@@ -46,6 +49,7 @@ def _take(thread: Thread, ciphers: Ciphers) -> int:
 def _claim(ciphers: Ciphers, task: Task) -> bool:
     """Keep the session's memory until the task is done; return False if the session has ended."""
     enter(ciphers.gate)
+    check(task.state == TaskState.TAKEN.value)
     is_wanted = task.is_cancelled == 0
     if is_wanted:
         task.state = TaskState.RUNNING.value
@@ -56,6 +60,8 @@ def _claim(ciphers: Ciphers, task: Task) -> bool:
 @kernel
 def _run(thread: Thread, ciphers: Ciphers, task: Task) -> bool:
     """Run a task. The end of a session waits for a claim, so whatever is slow has none."""
+    check(thread.init == NULL and thread.keyed_step == 0)  # no key of the last task is left
+    check(key_at(thread.key, 0).secret_bytes == 0)
     if task.is_cancelled:
         return False
     if task.task_kind == TaskKind.JOB.value:
@@ -84,5 +90,6 @@ def run_tasks(address: Address[Thread]) -> None:
         forget_key(thread)  # the thread keeps no key that may be destroyed
         erase_key(thread)
         task.spent_ns += monotonic_ns(thread.scratch) - begun_at
+        check(task.state in (TaskState.TAKEN.value, TaskState.RUNNING.value))
         store_release(state_address(ciphers, index), TaskState.DONE.value)
         ring(ciphers.wake_fd, thread.scratch)

@@ -16,6 +16,7 @@ from dpu_agent.data.cipher.cipher_state import (
     MISMATCH,
     TASK_BLOCKS,
     TASK_BYTES,
+    WORKSPACE_BYTES,
     Ciphers,
     Task,
     TaskBlock,
@@ -24,7 +25,7 @@ from dpu_agent.data.cipher.cipher_state import (
 )
 from dpu_agent.data.state import Command, Connection, Serving, server_at
 from kvlane.capsule import HEADER_BYTES, CommandFlags, KeyStatus, Opcode
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import CHECKS, check, kernel
 from kvlane.kernels.native.records import NULL, Address
 from kvlane.limits import KEY_BYTES
 
@@ -33,6 +34,7 @@ _CHECKSUM = int(CommandFlags.CHECKSUM)
 
 @kernel
 def _key_address(command: Command, position: int) -> Address[int]:
+    check(0 <= position < command.key_count)
     return Address(command.capsule + HEADER_BYTES + position * KEY_BYTES)
 
 
@@ -94,20 +96,24 @@ def suits_threads(
 @kernel
 def _describe_frame(serving: Serving, command: Command, block: TaskBlock) -> None:
     slot = capsules.slots_of(command)[block.position]
+    check(slot >= 0)
     block.frame, nbytes = block_in(server_at(serving.server, 0), serving.store, slot)
     block.recipe = recipes.read_recipe(block.frame, nbytes, block.key)
     block.length = recipes.plain_length(block.frame)
     block.body_bytes = nbytes - recipes.added_bytes(block.recipe)
+    check(0 < block.body_bytes <= block.length)  # as ``_can_open`` has found
     block.checksum = np.int64(serving.store.table[slot].checksum)
     block.output, block.output_bytes = block.plain, block.length
     if command.part_offset != capsules.WHOLE:
         block.output += command.part_offset
         block.output_bytes = np.int64(capsules.descriptor_of(command, block.position).length)
+        check(command.part_offset + block.output_bytes <= block.length)
 
 
 @kernel
 def fill(serving: Serving, connection: Connection, command: Command, task: Task) -> None:
     """Give a task the command's next blocks."""
+    check(task.block_count == 0)
     is_store, used = command.opcode == Opcode.STORE.value, 0
     task.task_kind = TaskKind.SHRINK.value if is_store else TaskKind.OPEN.value
     task.compares = is_store and command.command_flags & _CHECKSUM != 0
@@ -127,6 +133,7 @@ def fill(serving: Serving, connection: Connection, command: Command, task: Task)
             task.keyring = connection.keyring
         task.block_count += 1
         used += block.length + -block.length % LINE_BYTES
+        check(block.length > 0 and used <= WORKSPACE_BYTES)
         task.between = task.workspace + used
         seek_key(command, block.position + 1)
 
@@ -141,19 +148,24 @@ def place_frames(serving: Serving, connection: Connection, command: Command, tas
         if block.checksum == MISMATCH:
             continue
         slot = capsules.slots_of(command)[block.position]
+        check(slot >= 0 and 0 < block.body_bytes <= block.length)
         nbytes = block.body_bytes + recipes.added_bytes(block.recipe)
         if not store_kernels.trim(serving.store, slot, nbytes):
             return False
         block.frame = block_in(server_at(serving.server, 0), serving.store, slot)[0]
+        if CHECKS:
+            check(serving.store.table[slot].length == nbytes)
     return True
 
 
 @kernel
 def write_results(command: Command, task: Task) -> None:
+    check(task.task_kind in (TaskKind.OPEN.value, TaskKind.SEAL.value) and not task.has_failed)
     for i in range(task.block_count):
         block = task_block_at(task.blocks, i)
         result = capsules.results_of(command)[block.position]
         if block.checksum == MISMATCH:
+            check(task.task_kind == TaskKind.SEAL.value)
             result.status = KeyStatus.CHECKSUM_MISMATCH.value
             continue
         result.checksum = block.checksum

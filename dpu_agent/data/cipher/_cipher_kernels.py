@@ -28,7 +28,7 @@ from dpu_agent.data.cipher.cipher_state import (
     task_at,
     task_block_at,
 )
-from dpu_agent.data.cipher.pool_state import NO_UNIT
+from dpu_agent.data.cipher.pool_state import NO_UNIT, borrower_at
 from dpu_agent.data.fairness._quota_kernels import charge_cipher
 from dpu_agent.data.fairness.share_state import quota_at
 from dpu_agent.data.state import (
@@ -42,7 +42,7 @@ from dpu_agent.data.state import (
     server_at,
 )
 from kvlane.capsule import Opcode
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import CHECKS, check, kernel
 from kvlane.kernels.native.atomics import load_acquire
 from kvlane.kernels.native.calls import exported
 from kvlane.kernels.native.rawmem import accessor, bytes_at, words_at
@@ -58,6 +58,7 @@ _send_wr_at = accessor(SendWr)
 def _take(serving: Serving, connection: Connection, command: Command) -> bool:
     """Queue a command for the cipher threads; return False if they cannot run it."""
     ciphers = ciphers_at(server_at(serving.server, 0).ciphers, 0)
+    check(command.open_tasks == 0 and not command.wants_offload)
     if command.opcode == Opcode.OFFLOAD.value:
         suits = jobs.steps_bytes(ciphers, command) > 0 and jobs.seek_pair(ciphers, command, 1)
     else:
@@ -67,6 +68,7 @@ def _take(serving: Serving, connection: Connection, command: Command) -> bool:
     ring = words_at(connection.ciphering, connection.row_count)
     ring[connection.ciphering_tail % len(ring)] = command.row
     connection.ciphering_tail += 1
+    check(connection.ciphering_tail - connection.ciphering_head <= connection.row_count)
     command.open_tasks, command.task_has_failed, ciphers.has_waiting = 1, 0, 1
     return True
 
@@ -78,6 +80,7 @@ def _next_connection(serving: Serving, ciphers: Ciphers) -> int:
     for step in range(1, serving.connection_count + 1):
         index = (ciphers.last_index + step) % serving.connection_count
         connection = connection_at(serving.connections, index)
+        check(connection.ciphering_head <= connection.ciphering_tail)
         is_sound = connection.in_use != 0 and connection.trouble == Trouble.NONE.value
         if is_sound and connection.ciphering_head < connection.ciphering_tail:
             if connection.tenant != ciphers.last_tenant:
@@ -92,6 +95,7 @@ def _begin(serving: Serving, ciphers: Ciphers, index: int) -> bool:
     chosen = _next_connection(serving, ciphers)
     if chosen < 0:
         borrow(ciphers.borrower, 0)  # a session may have ended while it waited
+        check(borrower_at(ciphers.borrower, 0).held_units == ciphers.busy_tasks)
         ciphers.has_waiting = ciphers.lacks_workspace = 0
         return False
     unit = borrow(ciphers.borrower, 1)
@@ -99,15 +103,18 @@ def _begin(serving: Serving, ciphers: Ciphers, index: int) -> bool:
     if unit == NO_UNIT:
         return False
     connection, task = connection_at(serving.connections, chosen), task_at(ciphers.tasks, index)
+    check(task.state == TaskState.FREE.value and task.steps_bytes == 0)
     task.workspace = ciphers.workspaces + unit * WORKSPACE_BYTES
     ciphers.last_index, ciphers.last_tenant = chosen, connection.tenant
     ring = words_at(connection.ciphering, connection.row_count)
     command = command_at(connection.commands, ring[connection.ciphering_head % len(ring)])
+    check(command.open_tasks > 0 and command.next_key < command.key_count)
     task.connection, task.row = chosen, command.row
     task.block_count = task.is_cancelled = task.spent_ns = 0
     task.keyring = NULL
     task.has_failed = command.task_has_failed
     ciphers.busy_tasks += 1
+    check(borrower_at(ciphers.borrower, 0).held_units == ciphers.busy_tasks)  # one workspace each
     if command.opcode == Opcode.OFFLOAD.value:
         jobs.fill(ciphers, command, task)
     elif not task.has_failed:
@@ -129,6 +136,7 @@ def _write_requests(server: Server, connection: Connection, index: int, fetches:
     ciphers, count = ciphers_at(server.ciphers, 0), 0
     task = task_at(ciphers.tasks, index)
     command = command_at(connection.commands, task.row)
+    check(task.row < connection.row_count and command.open_tasks > 0)
     before = 1 if fetches and task.task_kind == TaskKind.JOB.value else 0
     for i in range(task.block_count):
         block, request = task_block_at(task.blocks, i), _send_wr_at(server.requests, count)
@@ -139,6 +147,8 @@ def _write_requests(server: Server, connection: Connection, index: int, fetches:
         request.wr_id = pack_work_id(WorkKind.TASK.value, connection.serial, task.connection, index)
         request.opcode = WrOpcode.RDMA_READ.value if fetches else WrOpcode.RDMA_WRITE.value
         request.local_addr, request.length = block.plain if fetches else block.output, nbytes
+        check(0 <= request.local_addr - task.workspace <= WORKSPACE_BYTES - nbytes)
+        check(nbytes <= np.int64(descriptor.length))
         request.remote_addr, request.rkey = np.int64(descriptor.addr), np.int64(descriptor.rkey)
         request.lkey, request.send_flags, request.imm, request.sum_addr = ciphers.lkey, 0, 0, NULL
         count += 1
@@ -150,9 +160,12 @@ def _post_transfers(serving: Serving, ciphers: Ciphers, index: int) -> bool:
     """Post a task's READs or WRITEs; return False if they have to wait for room."""
     server, task = server_at(serving.server, 0), task_at(ciphers.tasks, index)
     connection = connection_at(serving.connections, task.connection)
+    check(connection.in_use != 0 and not task.is_cancelled and not task.has_failed)
     if connection.room < task.block_count or connection.trouble != Trouble.NONE.value:
         return False
     fetches = task.state == TaskState.TO_FETCH.value
+    # Only decoded blocks and the outputs of a job go to the host.
+    check(fetches or task.task_kind in (TaskKind.OPEN.value, TaskKind.JOB.value))
     count = _write_requests(server, connection, index, fetches)
     task.state = TaskState.FETCHING.value if fetches else TaskState.SENDING.value
     if count == 0:
@@ -167,6 +180,8 @@ def _post_transfers(serving: Serving, ciphers: Ciphers, index: int) -> bool:
 @kernel
 def _conclude(serving: Serving, ciphers: Ciphers, command: Command) -> bool:
     """Return whether a command is complete after its last task. If not, leave it fit for Python."""
+    check(command.task_has_failed != 0 or command.next_key == command.key_count)
+    check(not command.has_moved and not command.wants_offload)
     if command.opcode == Opcode.OFFLOAD.value:
         return jobs.is_complete(command)
     if not command.task_has_failed:
@@ -179,6 +194,8 @@ def _conclude(serving: Serving, ciphers: Ciphers, command: Command) -> bool:
 @kernel
 def _end(serving: Serving, ciphers: Ciphers, task: Task) -> None:
     """Free a task. Its command's last one leads to the input MOVED, or to the offload server."""
+    check(task.state in (TaskState.FETCHING.value, TaskState.DONE.value, TaskState.SENDING.value))
+    check(ciphers.busy_tasks > 0 and (task.workspace - ciphers.workspaces) % WORKSPACE_BYTES == 0)
     bytes_at(task.steps, task.steps_bytes)[:] = 0  # they have the host's keys
     task.state, task.steps_bytes = TaskState.FREE.value, 0
     ciphers.busy_tasks -= 1
@@ -188,6 +205,7 @@ def _end(serving: Serving, ciphers: Ciphers, task: Task) -> None:
     server = server_at(serving.server, 0)
     connection = connection_at(serving.connections, task.connection)
     command = command_at(connection.commands, task.row)
+    check(connection.in_use != 0 and command.open_tasks > 0)
     if command.quota != NULL:
         charge_cipher(quota_at(command.quota, 0), task.spent_ns)
     if task.has_failed:
@@ -210,6 +228,7 @@ def _begin_sealing(serving: Serving, ciphers: Ciphers, index: int) -> None:
     """Go on with a STORE's task whose bodies are in its workspace."""
     task = task_at(ciphers.tasks, index)
     connection = connection_at(serving.connections, task.connection)
+    check(task.task_kind == TaskKind.SHRINK.value and not task.is_cancelled)
     if blocks.place_frames(serving, connection, command_at(connection.commands, task.row), task):
         queue_task(server_at(serving.server, 0), ciphers, index)
     else:
@@ -222,7 +241,9 @@ def _end_transfers(serving: Serving, index: int) -> None:
     """Go on with a task whose READs or WRITEs have completed."""
     server = server_at(serving.server, 0)
     ciphers = ciphers_at(server.ciphers, 0)
+    check(0 <= index < ciphers.task_count)
     task = task_at(ciphers.tasks, index)
+    check(task.state in (TaskState.FETCHING.value, TaskState.SENDING.value))
     first = task_block_at(task.blocks, 0)
     if task.state == TaskState.SENDING.value:
         _end(serving, ciphers, task)
@@ -230,6 +251,15 @@ def _end_transfers(serving: Serving, index: int) -> None:
         queue_task(server, ciphers, index)
     else:
         _begin_sealing(serving, ciphers, index)
+
+
+@kernel
+def _count_busy(ciphers: Ciphers) -> int:
+    """Count the tasks that are not FREE. Only the lane enters and leaves that state."""
+    count = 0
+    for index in range(ciphers.task_count):
+        count += load_acquire(state_address(ciphers, index)) != TaskState.FREE.value
+    return count
 
 
 @kernel
@@ -249,6 +279,8 @@ def _attend(serving: Serving) -> bool:
             has_worked |= _post_transfers(serving, ciphers, index)
         elif state == TaskState.FREE.value and ciphers.has_waiting:
             has_worked |= _begin(serving, ciphers, index)
+    if CHECKS:
+        check(_count_busy(ciphers) == ciphers.busy_tasks)
     return bool(has_worked)
 
 

@@ -14,8 +14,10 @@ from dpu_agent.data.cipher.cipher_state import (
     LINE_BYTES,
     LONGEST_BYTES,
     STEP_BYTES,
+    STEPS_BYTES,
     TASK_BLOCKS,
     TASK_BYTES,
+    WORKSPACE_BYTES,
     Ciphers,
     PackedStep,
     Task,
@@ -28,7 +30,7 @@ from dpu_agent.data.state import Command
 from kvlane.capsule import HEADER_BYTES, KeyStatus
 from kvlane.codecs.steps import DIGEST_ONLY, DTYPES, HIGHEST_LEVEL, MOST_SHARING, NONCE_BYTES, UNDO
 from kvlane.kernels._header_kernels import Descriptor
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import CHECKS, check, kernel
 from kvlane.kernels.native.rawmem import bytes_at, copy
 from kvlane.limits import KEY_BYTES, MAX_AAD_BYTES, MAX_STEPS
 
@@ -83,6 +85,7 @@ def steps_bytes(ciphers: Ciphers, command: Command) -> int:
 @kernel
 def _sizes(ciphers: Ciphers, command: Command, position: int) -> tuple[int, int]:
     """Return the length of a pair's source, and the room for its output."""
+    check(position & 1 == 1 and 0 < position < command.key_count)  # that of a target
     length = np.int64(capsules.descriptor_of(command, position - 1).length)
     room = np.int64(capsules.descriptor_of(command, position).length)
     return int(length), int(min(room, ciphers.buffer_bytes))
@@ -111,6 +114,7 @@ def seek_pair(ciphers: Ciphers, command: Command, first: int) -> bool:
 def fill(ciphers: Ciphers, command: Command, task: Task) -> None:
     """Give a task the job's steps and its next pairs."""
     task.task_kind, task.steps_bytes, used = TaskKind.JOB.value, steps_bytes(ciphers, command), 0
+    check(task.block_count == 0 and 0 < task.steps_bytes <= STEPS_BYTES)
     copy(task.steps, command.capsule + HEADER_BYTES, task.steps_bytes)
     while command.next_key < command.key_count and task.block_count < TASK_BLOCKS:
         length, room = _sizes(ciphers, command, command.next_key)
@@ -121,6 +125,7 @@ def fill(ciphers: Ciphers, command: Command, task: Task) -> None:
         block.output, block.output_bytes = block.plain + in_lines(length), room
         task.block_count += 1
         used += in_lines(length) + in_lines(room)
+        check(used <= WORKSPACE_BYTES)
         task.between = task.workspace + used
         seek_pair(ciphers, command, block.position + 2)
 
@@ -130,6 +135,8 @@ def write_results(ciphers: Ciphers, command: Command, task: Task) -> None:
     for i in range(task.block_count):
         block = task_block_at(task.blocks, i)
         if block.output_bytes >= 0:
+            if CHECKS:
+                check(capsules.slots_of(command)[block.position] != DONE_PAIR)  # none runs twice
             capsules.results_of(command)[block.position].length = block.output_bytes
             capsules.slots_of(command)[block.position] = DONE_PAIR
             ciphers.buffers += 1

@@ -10,7 +10,7 @@ import numpy as np
 
 from dpu_agent.base._ticket_kernels import enter, leave
 from dpu_agent.data.cipher.pool_state import BORROWER, NO_UNIT, Borrower, Pool, borrower_at, pool_at
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import CHECKS, check, kernel
 from kvlane.kernels.native._eventfd_kernels import ring
 from kvlane.kernels.native.atomics import load_acquire, store_release
 from kvlane.kernels.native.rawmem import stack_words, words_at
@@ -22,6 +22,7 @@ assert (BORROWER.names or ())[0] == "granted"
 @kernel
 def _lowest_run(pool: Pool, units: int) -> int:
     """Return the first of so many free units in a row, or ``NO_UNIT``."""
+    check(0 < units <= pool.unit_count)  # a longer request would wait for ever
     taken = words_at(pool.taken, pool.unit_count)
     length = 0
     for unit in range(pool.unit_count):
@@ -33,12 +34,17 @@ def _lowest_run(pool: Pool, units: int) -> int:
 
 @kernel
 def _mark(pool: Pool, borrower: Borrower, first: int, units: int, is_taken: int) -> None:
+    check(0 <= first <= first + units <= pool.unit_count)
     taken = words_at(pool.taken, pool.unit_count)
     for unit in range(first, first + units):
+        check(taken[unit] != is_taken)  # no unit is lent twice, or returned twice
         taken[unit] = is_taken
     change = units if is_taken else -units
     pool.free_units -= change
     borrower.held_units += change
+    check(0 <= borrower.held_units <= pool.unit_count - pool.free_units)
+    if CHECKS:
+        check(taken.sum() + pool.free_units == pool.unit_count)
 
 
 @kernel
@@ -47,8 +53,10 @@ def _replace_waiting(pool: Pool, former: Address[Borrower], address: Address[Bor
     if pool.first_waiting == former:
         pool.first_waiting = address
         return
+    check(pool.first_waiting != NULL)
     before = borrower_at(pool.first_waiting, 0)
     while before.next_waiting != former:
+        check(before.next_waiting != NULL)  # ``former`` is in the queue
         before = borrower_at(before.next_waiting, 0)
     before.next_waiting = address
 
@@ -61,6 +69,8 @@ def _grant(pool: Pool, awake: Address[Borrower]) -> None:
     while address != NULL:
         borrower = borrower_at(address, 0)
         units = borrower.wanted_units
+        check(units > 0 and borrower.granted == NO_UNIT)  # a served borrower has left the queue
+        check(borrower.next_waiting != address)
         if borrower.held_units == 0 or pool.free_units - units >= pool.reserved_units:
             first = _lowest_run(pool, units)
             if first == NO_UNIT:
@@ -104,6 +114,7 @@ def borrow(address: Address[Borrower], units: int) -> int:
         _change_request(pool, address, units)
     first = borrower.granted
     if first != NO_UNIT:
+        check(0 < units <= borrower.held_units)
         borrower.granted = NO_UNIT
         borrower.wanted_units = 0
     leave(pool.gate)

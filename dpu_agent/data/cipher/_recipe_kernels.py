@@ -11,7 +11,7 @@ from typing import Any
 from dpu_agent.data.cipher.cipher_state import TaskBlock
 from dpu_agent.data.cipher.frame_mark import MAGIC_HIGH, MAGIC_LOW
 from kvlane.codecs.steps import ALGORITHMS, TAG_BYTES
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native.rawmem import words_at
 from kvlane.kernels.native.records import Address
 
@@ -60,6 +60,7 @@ def digest_bytes(checksum: int) -> int:
 @kernel
 def added_bytes(recipe: int) -> int:
     """Return a frame's size without the body."""
+    check(recipe != NO_RECIPE)
     around_body = BODY_AT + TAG_BYTES if cipher_of(recipe) else ORIGIN_AT
     return around_body + digest_bytes(checksum_of(recipe))
 
@@ -90,6 +91,7 @@ def read_recipe(frame: Address[Any], nbytes: int, key: Address[int]) -> int:
 @kernel
 def write_header(block: TaskBlock) -> None:
     """Write the bytes of a block's frame before ``ORIGIN_AT``."""
+    check(0 < block.length <= 0xFFFFFFFF)  # more would change the version
     head, mark = words_at(block.frame, 4), words_at(block.key, 2)
     head[0], head[1] = mark[0] ^ MAGIC_LOW, mark[1] ^ MAGIC_HIGH
     head[2] = block.length | VERSION << 32 | (block.recipe & 0xFFFF) << 48

@@ -15,7 +15,7 @@ from dpu_agent.data.fairness._isolation_kernels import isolate
 from dpu_agent.data.fairness.customers import ANY_TENANT, Table, entry_at, table_at
 from dpu_agent.data.state import Command, Connection
 from kvlane.customers import HALF_BITS, HALF_MASK, KEY_MAGIC, NO_CUSTOMER, SALT_BITS
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import CHECKS, check, kernel
 from kvlane.kernels.native.rawmem import words_at
 from kvlane.kernels.native.records import NULL
 
@@ -31,6 +31,8 @@ def rewrite(keys: Words, digest_low: int, digest_high: int, has_customers: int) 
         if customer != NO_CUSTOMER:
             keys[i, 1] = keys[i, 1] & HALF_MASK | (keys[i, 0] ^ KEY_MAGIC) << HALF_BITS
             keys[i, 3] = keys[i, 1] ^ customer
+            if CHECKS:
+                check(customer_in(keys[i]) == customer)
 
 
 @kernel
@@ -39,6 +41,7 @@ def _row_of(table: Table, customer: int) -> int:
     while low < high:
         middle = (low + high) // 2
         found = entry_at(table.entries, middle).customer
+        check(middle == 0 or entry_at(table.entries, middle - 1).customer < found)
         if found == customer:
             return int(middle)
         low, high = (middle + 1, high) if found < customer else (low, middle)
@@ -54,8 +57,10 @@ def owner_of_key(connection: Connection, key: Words) -> int:
     table = table_at(connection.customers, 0)
     row = _row_of(table, customer)
     share = 0 if row == _NO_ROW else entry_at(table.entries, row).share
+    check(0 <= share <= SHARE_MASK)
     if share == 0:
         most = words_at(table.share_bytes, SHARE_MASK + 1)[owner & SHARE_MASK]
+        check(most == 0 or table.sketch != NULL)
         if most == 0 or room_of(table.sketch, customer) < most:
             return int(owner)
     return int(owner & ~SHARE_MASK | share)
@@ -94,6 +99,7 @@ def exceeds_quota(
 ) -> bool:
     """Return whether the new blocks of a STORE would take any customer above its limit."""
     table, keys = table_at(connection.customers, 0), capsules.keys_of(command)
+    check(table.sketch != NULL and len(is_new) == len(keys))
     is_counted = np.zeros(len(keys), np.bool_)
     for first in range(len(keys)):
         customer = NO_CUSTOMER if is_counted[first] else customer_in(keys[first])

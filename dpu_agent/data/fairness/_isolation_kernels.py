@@ -10,7 +10,7 @@ from __future__ import annotations
 import numpy as np
 from numpy.typing import NDArray
 
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import check, kernel
 from kvlane.limits import KEY_BYTES
 
 _START = tuple(np.frombuffer(b"somepseudorandomlygeneratedbytes", ">u8").astype(np.uint64))
@@ -47,6 +47,7 @@ def _two_rounds(
 @kernel
 def isolate(keys: NDArray[np.int64], digest_low: int, digest_high: int) -> None:
     """Rewrite keys, which are signed words of shape (n, 4), in place."""
+    check(8 * keys.shape[1] == KEY_BYTES)
     low, high = np.uint64(np.int64(digest_low)), np.uint64(np.int64(digest_high))
     for key in keys:
         a, b, c, d = _START[0] ^ low, _START[1] ^ high ^ _WIDE, _START[2] ^ low, _START[3] ^ high

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dpu_agent.data.counting import Words
 from dpu_agent.data.state import Connection
 from kvlane.capsule import Opcode
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native._clock_kernels import wall_s
 from kvlane.kernels.native.records import Address
 
@@ -21,6 +21,7 @@ _FACTOR, _PRIME = 0x1E3779B1, (1 << 31) - 1
 @kernel
 def bind_to_period(keys: Words, max_age_s: int, period: int) -> None:
     """Rewrite isolated keys in place. The marks of their tenant and their customer stay."""
+    check(max_age_s > 0)
     half = (period + 1) * max_age_s * _FACTOR % _PRIME  # another for each end, for 68 years
     mask = half << 32 | half
     for key in keys:
@@ -29,6 +30,7 @@ def bind_to_period(keys: Words, max_age_s: int, period: int) -> None:
         key[1] ^= tagged
         key[2] ^= mask
         key[3] ^= tagged
+        check((key[0] >> 32 ^ key[1]) & TAG_MASK == period & TAG_MASK)
 
 
 @kernel

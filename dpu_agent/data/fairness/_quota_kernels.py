@@ -9,7 +9,8 @@ from __future__ import annotations
 from dpu_agent.base._ticket_kernels import enter, leave
 from dpu_agent.data.fairness.share_state import Quota
 from dpu_agent.data.state import Command
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import check, kernel
+from kvlane.kernels.native.records import NULL
 
 START, WAIT, REFUSE = range(3)
 BURST_NS = 10_000_000
@@ -47,8 +48,10 @@ def _judge(quota: Quota, arrived_at: int, offloads: bool, now: int) -> int:
 @kernel
 def ask(quota: Quota, command: Command, offloads: bool, has_room: bool, now: int) -> int:
     """Return START, WAIT or REFUSE. START charges ``asked_bytes``, and ``settle`` must follow."""
+    check(command.quota == NULL and command.asked_bytes >= 0)  # no command is charged twice
     enter(quota.gate)
     _bill_offload(quota, now)
+    check(quota.in_flight >= 0)
     verdict = _judge(quota, command.arrived_at, offloads, now) if has_room else REFUSE
     if verdict == START:
         quota.in_flight += 1
@@ -63,6 +66,7 @@ def ask(quota: Quota, command: Command, offloads: bool, has_room: bool, now: int
 @kernel
 def charge_cipher(quota: Quota, spent_ns: int) -> None:
     """Count the time that a cipher thread has worked for the tenant."""
+    check(spent_ns >= 0)
     enter(quota.gate)
     quota.cipher_ns += spent_ns
     leave(quota.gate)
@@ -73,6 +77,7 @@ def settle(quota: Quota, unmoved_bytes: int, now: int) -> None:
     """End a command that was started, and refund the bytes that it did not move."""
     enter(quota.gate)
     _bill_offload(quota, now)
+    check(quota.in_flight > 0)
     quota.in_flight -= 1
     quota.bytes_paid_at -= int(unmoved_bytes * quota.ns_per_byte)
     leave(quota.gate)

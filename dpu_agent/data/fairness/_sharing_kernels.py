@@ -11,7 +11,7 @@ from dpu_agent.data._posting_kernels import can_post_chunk, post_chunk
 from dpu_agent.data.fairness._turn_kernels import next_turn
 from dpu_agent.data.fairness.share_state import Turn, turn_at
 from dpu_agent.data.state import Serving, connection_at, server_at
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import check, kernel
 
 WINDOW_BYTES = 1 << 20
 """Posted payload of all sessions at which a contended lane pauses."""
@@ -26,6 +26,7 @@ STALLED_NS = 5_000_000
 @kernel
 def _load_of(connection: state.Connection) -> int:
     """Return the part of the window that a session's posted payload takes."""
+    check(0 <= connection.room <= state.SEND_QUEUE_DEPTH and connection.posted_bytes >= 0)
     requests = state.SEND_QUEUE_DEPTH - connection.room if connection.posted_bytes else 0
     return int(max(connection.posted_bytes, requests * _REQUEST_BYTES))
 
@@ -37,6 +38,7 @@ def _survey_tenant(serving: Serving, tenant: Turn, now: int) -> tuple[bool, int]
     is_active, posted, tenant.is_ready = False, 0, 0
     for node in range(tenant.first, tenant.first + tenant.children):
         leaf = turn_at(server.turns, node)
+        check(leaf.children == 0 and 0 <= leaf.session < serving.connection_count)
         connection = connection_at(serving.connections, leaf.session)
         if connection.posted_bytes == 0:
             connection.moved_at = now
@@ -99,6 +101,8 @@ def post_in_turns(serving: Serving, now: int) -> bool:
         service, tenant, leaf = next_turn(server.turns)
         limit = state.LONG_CHUNK_BYTES if is_alone else service.chunk_bytes
         connection = connection_at(serving.connections, leaf.session)
+        check(connection.in_use != 0 and limit > 0)
+        check(connection.outgoing_head < connection.outgoing_tail)  # as the survey has found
         room = connection.room
         nbytes = post_chunk(serving, connection, limit)
         nbytes = max(nbytes, (room - connection.room) * _REQUEST_BYTES)

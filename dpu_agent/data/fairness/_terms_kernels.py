@@ -15,7 +15,7 @@ from dpu_agent.data.fairness.share_state import Quota, quota_at
 from dpu_agent.data.state import REPORT_BATCH, Command, Connection, Server, Serving, report_at
 from dpu_agent.data.tiering._tier_kernels import depths_of
 from kvlane.capsule import CommandStatus, KeyStatus, Opcode
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native.atomics import fetch_add, load_acquire
 from kvlane.kernels.native.rawmem import words_at
 from kvlane.kernels.native.records import NULL
@@ -34,6 +34,7 @@ _UNMOVED = (
 @kernel
 def hold_back(server: Server, connection: Connection, command: Command) -> None:
     """Queue a command for its tenant's quotas."""
+    check(command.quota == NULL)  # the row's last command was settled
     command.asked_bytes = 0
     for i in range(command.key_count):
         buffer = capsules.descriptor_of(command, i)
@@ -43,6 +44,7 @@ def hold_back(server: Server, connection: Connection, command: Command) -> None:
     ring = words_at(connection.held, connection.row_count)
     ring[connection.held_tail % connection.row_count] = command.row
     connection.held_tail += 1
+    check(connection.held_tail - connection.held_head <= connection.row_count)
     server.has_held = 1
 
 
@@ -50,6 +52,7 @@ def hold_back(server: Server, connection: Connection, command: Command) -> None:
 def _has_room(serving: Serving, connection: Connection, quota: Quota, command: Command) -> bool:
     if quota.most_stored == 0 or command.opcode != Opcode.STORE.value:
         return True
+    check(quota.tally != NULL)
     store, rooms = serving.store, np.zeros(command.key_count, np.int64)
     left = max(0, quota.most_stored - load_acquire(quota.tally))
     for i in range(command.key_count):
@@ -94,6 +97,7 @@ def ask_quota(serving: Serving, connection: Connection, command: Command, now: i
 @kernel
 def settle_quota(command: Command, now: int) -> None:
     """Give back what an executed command took from its quota and did not use."""
+    check(command.quota != NULL)
     results, moved = capsules.results_of(command), 0
     for i in range(command.key_count):
         if results[i].status in _UNMOVED:
@@ -122,6 +126,7 @@ def note_report(server: Server, connection: Connection, command: Command) -> Non
     outcome = _outcome_of(command)
     is_refused = outcome != CommandStatus.OK.value
     if is_refused or (connection.audit_every and command.number % connection.audit_every == 0):
+        check(server.report_count < server.awaiting_size + REPORT_BATCH)  # the length of reports
         report = report_at(server.reports, server.report_count)
         report.session, report.opcode = connection.session, command.opcode
         report.key_count, report.outcome = command.key_count, outcome
