@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from emulator.roce import state
 from emulator.roce._completion_kernels import enter_error, push_event, tell_failure
-from emulator.roce._psn_kernels import packets_of, psn_add, psn_diff
+from emulator.roce._psn_kernels import PSN_MASK, packets_of, psn_add, psn_diff
 from emulator.wire.aeth import UNLIMITED_CREDITS, NakCode
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native.rawmem import copy
 from kvlane.transport.verbs.enums import EventType, QpType
 
@@ -31,6 +31,8 @@ def owe_ack(qp: state.Qp, psn: int) -> None:
 @kernel
 def owe_nak(qp: state.Qp, psn: int, syndrome: int) -> None:
     """Schedule a NAK; later packets get no answer until the expected PSN arrives."""
+    check(qp.kind == QpType.RC.value)
+    check(0 <= psn <= PSN_MASK and RNR_CLASS <= syndrome <= NAK_OPERATION)
     qp.answer = state.ANSWER_NAK
     qp.answer_psn = psn
     qp.answer_syndrome = syndrome
@@ -41,6 +43,7 @@ def owe_nak(qp: state.Qp, psn: int, syndrome: int) -> None:
 def refuse(nic: state.Nic, qp: state.Qp, psn: int, syndrome: int) -> None:
     """Refuse a faulty request (IBTA 1.7 section 9.9.3). RC sends a NAK and enters ERR (class C); UC
     silently drops the rest of the message (class D)."""
+    check(NAK_INVALID <= syndrome <= NAK_OPERATION)
     tell_failure(nic, state.Failure.REQUEST.value, qp, syndrome - _NAK_CLASS)
     counters = state.counters_at(nic.counters, 0)
     if syndrome == NAK_ACCESS:
@@ -76,6 +79,7 @@ def may_queue(qp: state.Qp, repeated: bool) -> bool:
 def _new_job(qp: state.Qp, psn: int, repeated: bool) -> state.Job:
     """Insert a job in PSN order, the order in which the requester needs the responses. The caller
     has checked ``may_queue``."""
+    check(may_queue(qp, repeated))
     index = qp.job_tail
     while repeated and index > qp.job_head:
         if psn_diff(state.job_at(qp.jobs, (index - 1) % state.MAX_READ_JOBS).psn, psn) <= 0:
@@ -84,6 +88,7 @@ def _new_job(qp: state.Qp, psn: int, repeated: bool) -> state.Job:
         copy(target, qp.jobs + (index - 1) % state.MAX_READ_JOBS * state.JOB_BYTES, state.JOB_BYTES)
         index -= 1
     qp.job_tail += 1
+    check(qp.job_tail - qp.job_head <= state.MAX_READ_JOBS)
     if not repeated:
         qp.new_jobs += 1
     job = state.job_at(qp.jobs, index % state.MAX_READ_JOBS)
@@ -96,6 +101,7 @@ def _new_job(qp: state.Qp, psn: int, repeated: bool) -> state.Job:
 @kernel
 def queue_read(qp: state.Qp, psn: int, addr: int, rkey: int, length: int, repeated: bool) -> bool:
     """Queue a READ's response, replacing a job with overlapping PSNs; False without room."""
+    check(0 <= length <= state.MAX_MESSAGE_BYTES)
     packets = packets_of(length, qp.mtu)
     index = qp.job_head
     while index < qp.job_tail:
@@ -126,6 +132,7 @@ def queue_answer(qp: state.Qp, psn: int, kind: int, value: int, repeated: bool) 
     With two copies queued, the first would let the requester send a new request while the second
     still occupies that request's entry.
     """
+    check(kind == state.JOB_VALUE or kind == state.JOB_EMPTY)
     for index in range(qp.job_head, qp.job_tail):
         job = state.job_at(qp.jobs, index % state.MAX_READ_JOBS)
         if job.kind != state.JOB_READ and job.psn == psn:

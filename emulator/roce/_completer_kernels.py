@@ -19,7 +19,7 @@ from emulator.roce.state import Nic, Qp, counters_at, wqe_at
 from emulator.wire._byte_kernels import get_be64
 from emulator.wire._icrc_kernels import continued_sum
 from emulator.wire.aeth import RNR_TIMER_NS, NakCode, SyndromeClass
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native.atomics import full_fence
 from kvlane.kernels.native.rawmem import array_accessor
 from kvlane.kernels.native.records import Address
@@ -61,6 +61,7 @@ def ack_through(nic: Nic, qp: Qp, psn: int, now: int) -> bool:
     # Count from the oldest unacknowledged PSN: a message may span half of all PSNs, so two messages
     # cannot be compared by their first PSNs.
     covered = psn_span(psn, qp.una_psn) + 1
+    check(covered <= psn_span(qp.high_psn, qp.una_psn))  # only sent packets are acknowledged
     while qp.sq_head < qp.sq_tail:
         wqe = wqe_at(qp.sq, qp.sq_head % qp.sq_size)
         if wqe.assigned == 0:
@@ -194,6 +195,7 @@ def _next_response_is(nic: Nic, qp: Qp, psn: int, now: int) -> bool:
 @kernel
 def _finish_response(nic: Nic, qp: Qp, last_psn: int, psn: int, now: int) -> None:
     """Count one response packet; the last one completes the request."""
+    check(psn == qp.una_psn)
     qp.una_psn = psn_add(psn, 1)
     if qp.read_packets > 0 and qp.sq_next > qp.sq_head:
         qp.read_packets -= 1
@@ -217,6 +219,7 @@ def on_read_response(
     if not _next_response_is(nic, qp, psn, now):
         return
     wqe = wqe_at(qp.sq, qp.sq_head % qp.sq_size)
+    check(psn_span(psn, wqe.first_psn) * qp.mtu == wqe.received)
     expected = min(qp.mtu, wqe.length - wqe.received) if wqe.opcode == _READ else 0
     if wqe.opcode in (_CMP_SWAP, _FETCH_ADD) or length != expected:
         fail_send(nic, qp, WcStatus.BAD_RESP_ERR.value)
@@ -246,6 +249,7 @@ def on_atomic_response(nic: Nic, qp: Qp, psn: int, original: Address[bytes], now
     if wqe.opcode not in (_CMP_SWAP, _FETCH_ADD):
         fail_send(nic, qp, WcStatus.BAD_RESP_ERR.value)
         return
+    check(wqe.first_psn == psn == wqe.last_psn)
     word = nic.scratch
     store_word(word, get_be64(original))
     if not scatter(nic, qp.pd, wqe, (0, WORD_BYTES), word, False):

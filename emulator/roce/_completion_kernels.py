@@ -5,7 +5,7 @@ from __future__ import annotations
 from emulator.roce import state
 from emulator.roce._mark_kernels import mark
 from emulator.roce.state import Cq, Cqe, Event, Nic, Qp
-from kvlane.kernels.jit import kernel, shared_kernel
+from kvlane.kernels.jit import check, kernel, shared_kernel
 from kvlane.kernels.native.calls import call
 from kvlane.transport.verbs.enums import (
     EventType,
@@ -33,6 +33,8 @@ def push_cqe(nic: Nic, cq_index: int, qp: Qp, wr_id: int, status: int, opcode: i
     ``end_users_of_failed_cqs`` fails its queue pairs later, when they have finished their step.
     """
     cq = state.cq_at(nic.cqs, cq_index)
+    check(qp.in_use != 0)
+    check(cq.depth > 0 and cq.number & state.CQ_INDEX_MASK == cq_index)  # the queue still exists
     nic.completions += 1
     mark(nic, nic.moved_qps, qp)
     index = cq.tail % cq.depth
@@ -67,6 +69,8 @@ def push_cqe(nic: Nic, cq_index: int, qp: Qp, wr_id: int, status: int, opcode: i
 @kernel
 def wake_cq(nic: Nic, cq: Cq) -> None:
     """Disarm the queue and mark it ready, so that its completion channel is notified once."""
+    check(cq.armed != state.ARM_NONE)
+    check(nic.cq_events >= cq.ready)
     cq.armed = state.ARM_NONE
     if cq.ready == 0:
         cq.ready = 1
@@ -106,7 +110,11 @@ def wc_opcode_of(wr_opcode: int) -> int:
 @kernel
 def complete_send(nic: Nic, qp: Qp, status: int) -> None:
     """Complete the oldest send work request; an error is reported even if it is unsignaled."""
+    check(qp.sq_reported <= qp.sq_head < qp.sq_tail)
     wqe = state.wqe_at(qp.sq, qp.sq_head % qp.sq_size)
+    if status == WcStatus.SUCCESS.value:
+        check(wqe.assigned != 0)
+        check(wqe.opcode != WrOpcode.RDMA_READ.value or wqe.received == wqe.length)
     if (
         status != WcStatus.SUCCESS.value
         or qp.sq_sig_all != 0
@@ -128,7 +136,9 @@ def complete_send(nic: Nic, qp: Qp, status: int) -> None:
 @kernel
 def complete_recv(nic: Nic, qp: Qp, status: int, opcode: int, byte_len: int) -> Cqe:
     """Complete the receive in the inbox and return its completion."""
+    check(qp.inbox_full != 0)  # no receive completes twice
     rqe = state.rqe_at(qp.inbox, 0)
+    check(opcode != WcOpcode.RECV.value or byte_len == 0 or byte_len <= rqe.length)
     qp.inbox_full = 0
     cqe = push_cqe(nic, qp.recv_cq, qp, rqe.wr_id, status, opcode)
     cqe.byte_len = byte_len
@@ -186,6 +196,7 @@ def stop_answering(qp: Qp) -> None:
 @kernel
 def fail_send(nic: Nic, qp: Qp, status: int) -> None:
     """Fail the oldest send work request with ``status``, and move to ERR (RC) or SQE."""
+    check(status != WcStatus.SUCCESS.value)
     stop_answering(qp)
     if qp.sq_head < qp.sq_tail:
         tell_failure(nic, state.Failure.SEND.value, qp, status)
@@ -199,6 +210,7 @@ def fail_send(nic: Nic, qp: Qp, status: int) -> None:
 @kernel
 def push_event(nic: Nic, event: int, subject: int) -> None:
     """Queue an asynchronous event, or count it as lost (IBTA 1.7 section 11.6.3)."""
+    check(0 <= nic.event_tail - nic.event_head <= state.MAX_EVENTS)
     if nic.event_tail - nic.event_head >= state.MAX_EVENTS:
         state.counters_at(nic.counters, 0).events_lost += 1
         return
@@ -211,6 +223,7 @@ def push_event(nic: Nic, event: int, subject: int) -> None:
 @kernel
 def take_event(nic: Nic, out: Event) -> bool:
     """Move the oldest event into the record ``out``; False without one."""
+    check(0 <= nic.event_tail - nic.event_head <= state.MAX_EVENTS)
     if nic.event_head == nic.event_tail:
         return False
     entry = state.event_at(nic.events, nic.event_head % state.MAX_EVENTS)

@@ -15,7 +15,7 @@ from emulator.roce.state import Failure, Nic, Qp, counters_at, rqe_at
 from emulator.wire._byte_kernels import get_be, put_be
 from emulator.wire.frames import Frame
 from emulator.wire.opcode import Opcode
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native.rawmem import bytes_at
 from kvlane.kernels.native.records import Address
 from kvlane.transport.verbs.enums import AccessFlags, WcFlags, WcOpcode, WcStatus
@@ -61,6 +61,7 @@ def on_datagram(
     nic: Nic, qp: Qp, frame: Frame, opcode: int, deth: Address[bytes], length: int, solicited: bool
 ) -> None:
     """Deliver a UD packet, or drop it silently."""
+    check(length >= 0)
     counters = counters_at(nic.counters, 0)
     if get_be(deth, 4) != qp.qkey:
         counters.rx_bad_qkey += 1

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from emulator.roce._psn_kernels import PSN_MASK
 from emulator.roce.state import MAX_FRAME_BYTES, Nic, Qp, Wqe, counters_at
 from emulator.wire._byte_kernels import put_be
 from emulator.wire._icrc_kernels import icrc_from_sum
 from emulator.wire.frames import frame_at
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native._crc_shift_kernels import appended
 from kvlane.kernels.native.rawmem import bytes_at, crc32
 from kvlane.kernels.native.records import Address
@@ -45,6 +46,8 @@ def has_room(nic: Nic) -> bool:
 @kernel
 def begin_frame(nic: Nic, qp: Qp, opcode: int, psn: int, ack_request: bool) -> Address[bytes]:
     """Write a BTH to the peer at the end of the burst; return its address (IBTA 1.7, 9.2)."""
+    check(has_room(nic))
+    check(0 <= opcode <= 0xFF and 0 <= psn <= PSN_MASK)
     address = nic.tx_arena + nic.tx_bytes
     nic.tx_payload_sum = 0
     bth = bytes_at(address, BTH_BYTES)
@@ -94,6 +97,7 @@ def entropy_port(flow_label: int, local_qpn: int, remote_qpn: int) -> int:
 @kernel
 def redirect_frame(nic: Nic, qp: Qp, address: Address[bytes], wqe: Wqe) -> None:
     """Address the current frame to the destination of a UD work request."""
+    check(address == nic.tx_arena + nic.tx_bytes)
     put_be(address + 5, wqe.ud_qpn, 3)
     frame = frame_at(nic.tx_frames, nic.tx_count)
     if wqe.ud_local_hi != 0 or wqe.ud_local_lo != 0:
@@ -118,6 +122,7 @@ def set_solicited(address: Address[bytes]) -> None:
 @kernel
 def put_aeth(address: Address[bytes], syndrome: int, msn: int) -> None:
     """Write an AETH (IBTA 1.7 section 9.3.5)."""
+    check(0 <= syndrome <= 0xFF)
     put_be(address, (syndrome << 24) | (msn & 0xFFFFFF), AETH_BYTES)
 
 
@@ -132,6 +137,9 @@ def put_reth(address: Address[bytes], remote_addr: int, rkey: int, length: int) 
 @kernel
 def finish_frame(nic: Nic, address: Address[bytes], header_bytes: int, payload_bytes: int) -> None:
     """Append pad and ICRC to the current frame, whose payload came by ``copy_out``; commit it."""
+    check(address == nic.tx_arena + nic.tx_bytes)  # the frame that was begun last
+    check(header_bytes >= BTH_BYTES and header_bytes & 3 == 0)
+    check(0 <= payload_bytes <= nic.port_mtu)
     pad = -payload_bytes & 3
     if pad != 0:
         put_be(address + header_bytes + payload_bytes, 0, pad)
@@ -141,6 +149,7 @@ def finish_frame(nic: Nic, address: Address[bytes], header_bytes: int, payload_b
     length = header_bytes + payload_bytes + pad
     frame = frame_at(nic.tx_frames, nic.tx_count)
     frame.length = length + ICRC_BYTES
+    check(frame.offset == nic.tx_bytes and frame.length <= MAX_FRAME_BYTES)
     plain = appended(crc32(0, address, header_bytes), nic.tx_payload_sum, payload_bytes + pad)
     # Little-endian, unlike every other field (IBTA 1.7 section 7.8.2).
     icrc = icrc_from_sum(frame, address, length, nic.icrc, plain)
@@ -149,6 +158,7 @@ def finish_frame(nic: Nic, address: Address[bytes], header_bytes: int, payload_b
         out[i] = (icrc >> (8 * i)) & 0xFF
     nic.tx_count += 1
     nic.tx_bytes += length + ICRC_BYTES
+    check(nic.tx_count <= nic.tx_max_frames and nic.tx_bytes <= nic.tx_max_bytes)
     counters = counters_at(nic.counters, 0)
     counters.tx_frames += 1
     counters.tx_bytes += length + ICRC_BYTES

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from emulator.roce.state import Nic, Qp
-from kvlane.kernels.jit import kernel
+from emulator.roce.state import Nic, Qp, qp_at
+from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native.rawmem import bytes_at, words_at
 from kvlane.kernels.native.records import Address
 
@@ -13,6 +13,7 @@ MARKS_IN_A_WORD = 8
 @kernel
 def mark(nic: Nic, marks: Address[bytes], qp: Qp) -> None:
     """Mark a queue pair in an array of marks."""
+    check(qp_at(nic.qps, qp.qpn & (nic.qp_capacity - 1)).qpn == qp.qpn)  # its number has its index
     bytes_at(marks + (qp.qpn & (nic.qp_capacity - 1)), 1)[0] = 1
 
 

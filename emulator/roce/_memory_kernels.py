@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from emulator.roce.state import (
+    MAX_FRAME_BYTES,
     MAX_INLINE_BYTES,
     MR_REGION,
     MR_WINDOW_1,
@@ -17,7 +18,7 @@ from emulator.roce.state import (
 )
 from emulator.wire._byte_kernels import signed
 from emulator.wire._summed_copy_kernels import copy_and_sum
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native.atomics import prefetch
 from kvlane.kernels.native.calls import call
 from kvlane.kernels.native.rawmem import accessor, copy, copy_past_cache
@@ -49,12 +50,15 @@ def readable(nic: Nic, source: Address[bytes], nbytes: int, left: int) -> Addres
     """Return where this process can read ``nbytes`` of a message that has ``left`` more."""
     if source >> OWNER_SHIFT == 0:
         return source
+    check(nic.foreign_read != 0)
     return Address(call(nic.foreign_read, nic.foreign, source, nbytes, left))
 
 
 @kernel
 def copy_out(nic: Nic, destination: Address[bytes], source: Address[bytes], nbytes: int) -> None:
     """Append payload to the current frame, and sum it in the same pass."""
+    check(nbytes >= 0 and nic.tx_bytes < destination - nic.tx_arena)
+    check(destination - nic.tx_arena + nbytes <= nic.tx_bytes + MAX_FRAME_BYTES)
     nic.tx_payload_sum = copy_and_sum(nic.tx_payload_sum, destination, source, nbytes, False)
 
 
@@ -63,7 +67,9 @@ def copy_in(
     nic: Nic, destination: Address[bytes], source: Address[bytes], nbytes: int, left: int
 ) -> None:
     """Copy a packet's payload into memory, and prefetch from the ``left`` bytes that follow."""
+    check(destination != 0 and 0 <= nbytes <= nic.port_mtu and left >= 0)
     if destination >> OWNER_SHIFT != 0:
+        check(nic.foreign_write != 0)
         call(nic.foreign_write, nic.foreign, destination, source, nbytes)
         return
     copy(destination, source, nbytes)
@@ -97,12 +103,15 @@ def opened_by(nic: Nic, qp: Qp, key: int, access: int) -> int:
         return 0
     if mr.kind == MR_WINDOW_2 and mr.qpn != qp.qpn:
         return 0
+    if mr.kind != MR_REGION and mr.length > 0:  # a window closes with its region
+        check(mr_at(nic.mrs, (mr.region >> 8) & nic.key_index_mask).key == mr.region)
     return int(index)
 
 
 @kernel
 def _place(mr: Mr, addr: int, length: int) -> Address[bytes]:
     """Return the address of a range in this process, or NULL if ``mr`` does not have it all."""
+    check(mr.key != 0 and length >= 0)
     # Compare offsets, not ends: an address near 2^63 must not wrap around into the region.
     offset = addr - mr.addr
     if offset < 0 or offset > mr.length or length > mr.length - offset:
@@ -142,6 +151,7 @@ def gather(
 ) -> bool:
     """Copy message bytes [offset, offset + length) out of a WQE; return False on an invalid key.
     Every packet checks the keys, since a region may be deregistered in mid-message."""
+    check(offset >= 0 and 0 <= length <= qp.mtu and offset + length <= wqe.length)
     if (wqe.send_flags & SendFlags.INLINE.value) != 0:
         index = qp.sq_next % qp.sq_size
         copy_out(nic, destination, qp.inline_data + index * MAX_INLINE_BYTES + offset, length)
@@ -180,6 +190,7 @@ def scatter(
     ``streams`` bypasses the cache; other threads then see the data only after a full fence.
     """
     skip, length = part
+    check(skip >= 0 and 0 <= length <= nic.port_mtu and skip + length <= entry.length)
     access = AccessFlags.LOCAL_WRITE.value
     for i in range(entry.num_sge):
         if length <= 0:
@@ -217,6 +228,7 @@ def store_word(address: Address[bytes], value: int) -> None:
 @kernel
 def store_host_word(nic: Nic, target: Address[bytes], value: int) -> None:
     """Store 8 bytes in registered memory."""
+    check(target != 0)
     if target >> OWNER_SHIFT == 0:
         store_word(target, value)
     else:
@@ -273,6 +285,8 @@ def bind_window(nic: Nic, qp: Qp, wqe: Wqe) -> bool:
     window.access = wqe.mw_access & _REMOTE
     if wqe.mw_length > 0:
         mr = mr_at(nic.mrs, (wqe.mw_lkey >> 8) & nic.key_index_mask)
+        check(mr.key == wqe.mw_lkey and mr.kind == MR_REGION)
+        check(0 <= wqe.mw_addr - mr.addr <= mr.length - wqe.mw_length)
         window.host_addr = mr.host_addr + (wqe.mw_addr - mr.addr)
         window.addr = 0 if (wqe.mw_access & AccessFlags.ZERO_BASED.value) != 0 else wqe.mw_addr
         window.region = mr.key

@@ -35,7 +35,7 @@ from emulator.roce.state import (
 )
 from emulator.wire._byte_kernels import get_be, get_be64
 from emulator.wire.opcode import Opcode
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native.rawmem import publish
 from kvlane.kernels.native.records import Address
 from kvlane.transport.verbs.enums import AccessFlags, EventType, QpType, WcFlags, WcOpcode, WcStatus
@@ -136,6 +136,7 @@ def _take_send(
         if not sges_allowed(nic, pd, rqe_at(qp.inbox, 0), AccessFlags.LOCAL_WRITE.value):
             _receive_fault(nic, qp, psn, WcStatus.LOC_PROT_ERR.value, NAK_OPERATION)
             return False
+    check(qp.inbox_full != 0)
     rqe = rqe_at(qp.inbox, 0)
     if qp.recv_offset + length > rqe.length:
         counters_at(nic.counters, 0).resp_local_length_error += 1
@@ -170,6 +171,7 @@ def _take_write(
     nic: Nic, qp: Qp, psn: int, last: bool, payload: Address[bytes], length: int
 ) -> bool:
     """Copy one packet of a WRITE to its place; False when it was refused."""
+    check(0 <= qp.write_left <= qp.recv_offset)  # which holds the length of the whole WRITE
     if length > qp.write_left or (last and length != qp.write_left):
         refuse(nic, qp, psn, NAK_INVALID)
         return False
@@ -240,6 +242,7 @@ def take_data(
 ) -> bool:
     """Execute one in-order packet of a SEND or WRITE; False when it was refused. ``extension``
     follows the BTH, and ``length`` counts the payload."""
+    check(carries_data(operation) and length >= 0)
     role = _role(operation)
     kind = message_kind(operation)
     if not _in_sequence(qp, operation) or not _length_fits(qp, role, length):
@@ -298,10 +301,12 @@ def take_receive(nic: Nic, qp: Qp) -> bool:
     if qp.srq < 0:
         if qp.rq_head == qp.rq_tail:
             return False
+        check(0 < qp.rq_tail - qp.rq_head <= qp.rq_size)
         copy_request(rqe_at(qp.inbox, 0), rqe_at(qp.rq, qp.rq_head % qp.rq_size))
         qp.rq_head += 1
     else:
         srq = srq_at(nic.srqs, qp.srq)
+        check(srq.in_use != 0 and 0 <= srq.tail - srq.head <= srq.depth)
         if srq.head == srq.tail:
             return False
         copy_request(rqe_at(qp.inbox, 0), rqe_at(srq.ring, srq.head % srq.depth))

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from emulator.roce.congestion import _dcqcn_kernels as dcqcn
 from emulator.roce.congestion.state import CongestionAlgorithm
-from emulator.roce.state import Nic, Qp
+from emulator.roce.state import MAX_FRAME_BYTES, Nic, Qp
 from emulator.wire.frames import DSCP_SHIFT
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import check, kernel
 
 _BURST_NS = 10_000
 """The most delay that a sender may catch up at once; more would defeat pacing."""
@@ -48,6 +48,7 @@ def slow_down(qp: Qp, now: int) -> bool:
 @kernel
 def spend_pace(qp: Qp, nbytes: int, now: int) -> None:
     """Delay the next packet by the time that ``nbytes`` take at the allowed rate."""
+    check(0 <= nbytes <= MAX_FRAME_BYTES)
     if qp.cc_kind != CongestionAlgorithm.NONE.value:
         qp.pace_from, qp.pace_bytes = (
             max(qp.pace_time, now - _BURST_NS),
@@ -62,6 +63,7 @@ def is_early(qp: Qp, now: int) -> bool:
     """Return whether pacing holds the next packet back. A rate that has risen shortens the wait."""
     if now >= qp.pace_time:
         return False
+    check(qp.cc_kind != CongestionAlgorithm.NONE.value)
     cc = dcqcn.dcqcn_at(qp.cc, 0)
     sooner = qp.pace_from + qp.pace_bytes * _BITS_NS // dcqcn.allowed_rate(cc, 0, now)
     qp.pace_time = min(qp.pace_time, max(sooner, now))

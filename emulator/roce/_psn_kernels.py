@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import check, kernel
 
 PSN_MASK = 0xFFFFFF
 _HALF = 0x800000
@@ -29,6 +29,7 @@ def psn_span(end: int, start: int) -> int:
 @kernel
 def packets_of(length: int, mtu: int) -> int:
     """Count the packets of a message; an empty message takes one (IBTA 1.7 section 9.7.2)."""
+    check(length >= 0 and mtu & (mtu - 1) == 0)
     if length == 0:
         return 1
     return (length + mtu - 1) // mtu

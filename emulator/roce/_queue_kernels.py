@@ -6,7 +6,7 @@ from emulator.roce import state
 from emulator.roce._completion_kernels import end_users_of_failed_cqs, push_cqe, wc_opcode_of
 from emulator.roce._mark_kernels import mark
 from emulator.roce._message_kernels import copy_request
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native.rawmem import copy
 from kvlane.kernels.native.records import Address, Records
 from kvlane.transport.verbs.enums import QpState, SendFlags, WcOpcode, WcStatus
@@ -25,6 +25,7 @@ OVERRUN = -1
 
 @kernel
 def _room_to_send(qp: state.Qp, wanted: int) -> int:
+    check(0 <= qp.sq_tail - qp.sq_head <= qp.sq_size)
     if qp.state not in (QpState.RTS.value, QpState.SQD.value, QpState.SQE.value, QpState.ERR.value):
         return WRONG_STATE
     if wanted > qp.sq_size - (qp.sq_tail - qp.sq_head):
@@ -37,6 +38,7 @@ def _flush_posted_sends(
     nic: state.Nic, qp: state.Qp, requests: Records[SendWr | state.Wqe]
 ) -> None:
     """Flush requests that are posted to a send queue in error (IBTA 1.7 section 10.3.1.7)."""
+    check(qp.sq_head == qp.sq_tail)  # else these completions would overtake older ones
     for i in range(len(requests)):
         opcode = wc_opcode_of(requests[i].opcode)
         cqe = push_cqe(nic, qp.send_cq, qp, requests[i].wr_id, WcStatus.WR_FLUSH_ERR.value, opcode)
@@ -50,6 +52,7 @@ def _flush_posted_receives(
     nic: state.Nic, qp: state.Qp, requests: Records[RecvWr | state.Rqe]
 ) -> None:
     """Flush requests that are posted to a receive queue in error (IBTA 1.7 section 10.3.1.7)."""
+    check(qp.rq_head == qp.rq_tail and qp.inbox_full == 0)
     for i in range(len(requests)):
         push_cqe(
             nic, qp.recv_cq, qp, requests[i].wr_id, WcStatus.WR_FLUSH_ERR.value, WcOpcode.RECV.value
@@ -60,6 +63,7 @@ def _flush_posted_receives(
 @kernel
 def post_send(nic: state.Nic, index: int, requests: Records[SendWr]) -> int:
     """Append SEND_WR records, all or none; return ``POSTED``, ``WRONG_STATE`` or ``QUEUE_FULL``."""
+    check(0 <= index < nic.qp_capacity)
     qp = state.qp_at(nic.qps, index)
     result = _room_to_send(qp, len(requests))
     if result != POSTED:
@@ -84,6 +88,7 @@ def post_send(nic: state.Nic, index: int, requests: Records[SendWr]) -> int:
         wqe.sge_length[0] = request.length
         wqe.sge_lkey[0] = request.lkey
         qp.sq_tail += 1
+    check(qp.sq_tail - qp.sq_head <= qp.sq_size)
     mark(nic, nic.busy_qps, qp)
     return POSTED
 
@@ -91,6 +96,7 @@ def post_send(nic: state.Nic, index: int, requests: Records[SendWr]) -> int:
 @kernel
 def post_recv(nic: state.Nic, index: int, requests: Records[RecvWr]) -> int:
     """Append RECV_WR records, all or none; return the same codes as ``post_send``."""
+    check(0 <= index < nic.qp_capacity)
     qp = state.qp_at(nic.qps, index)
     if qp.state == QpState.RESET.value:
         return WRONG_STATE
@@ -109,6 +115,7 @@ def post_recv(nic: state.Nic, index: int, requests: Records[RecvWr]) -> int:
         rqe.sge_length[0] = request.length
         rqe.sge_lkey[0] = request.lkey
         qp.rq_tail += 1
+        check(qp.rq_tail - qp.rq_head <= qp.rq_size)
     return POSTED
 
 
@@ -129,6 +136,7 @@ def _sges_add_up(entry: state.Wqe | state.Rqe) -> bool:
 def post_work(nic: state.Nic, index: int, works: Records[state.Wqe]) -> int:
     """Append WQE records, all or none; return ``POSTED`` or an error code. Inline data is copied
     here without a key, so the caller may reuse its memory on return (IBTA 1.7 section 11.4.1.1)."""
+    check(0 <= index < nic.qp_capacity)
     qp = state.qp_at(nic.qps, index)
     result = _room_to_send(qp, len(works))
     if result != POSTED:
@@ -156,6 +164,7 @@ def post_work(nic: state.Nic, index: int, works: Records[state.Wqe]) -> int:
                 copy(target, work.sge_addr[j], work.sge_length[j])
                 target += work.sge_length[j]
         qp.sq_tail += 1
+    check(qp.sq_tail - qp.sq_head <= qp.sq_size)
     mark(nic, nic.busy_qps, qp)
     return POSTED
 
@@ -163,6 +172,7 @@ def post_work(nic: state.Nic, index: int, works: Records[state.Wqe]) -> int:
 @kernel
 def post_receives(nic: state.Nic, index: int, entries: Records[state.Rqe]) -> int:
     """Append RQE records to a queue pair, all or none; in ERR they are flushed at once."""
+    check(0 <= index < nic.qp_capacity)
     qp = state.qp_at(nic.qps, index)
     if qp.state == QpState.RESET.value:
         return WRONG_STATE
@@ -177,6 +187,7 @@ def post_receives(nic: state.Nic, index: int, entries: Records[state.Rqe]) -> in
     for i in range(len(entries)):
         copy_request(state.rqe_at(qp.rq, qp.rq_tail % qp.rq_size), entries[i])
         qp.rq_tail += 1
+        check(qp.rq_tail - qp.rq_head <= qp.rq_size)
     return POSTED
 
 
@@ -192,6 +203,7 @@ def post_srq_receives(nic: state.Nic, index: int, entries: Records[state.Rqe]) -
     for i in range(len(entries)):
         copy_request(state.rqe_at(srq.ring, srq.tail % srq.depth), entries[i])
         srq.tail += 1
+        check(srq.tail - srq.head <= srq.depth)
     return POSTED
 
 
@@ -225,6 +237,7 @@ def poll_cq(nic: state.Nic, index: int, out: Records[Wc]) -> int:
 def arm_cq(nic: state.Nic, index: int, mode: int) -> None:
     """Request a notification for the next completion; queued completions do not count.
     ``ARM_SOLICITED`` does not replace a pending ``ARM_NEXT`` (IBTA 1.7 section 11.4.2.2)."""
+    check(state.ARM_NONE <= mode <= state.ARM_SOLICITED)
     cq = state.cq_at(nic.cqs, index)
     if cq.armed != state.ARM_NEXT:
         cq.armed = mode
@@ -240,7 +253,9 @@ def take_ready_cq(nic: state.Nic, cq_capacity: int) -> int:
         if cq.ready != 0:
             cq.ready = 0
             nic.cq_events -= 1
+            check(nic.cq_events >= 0)
             return index
+    check(nic.cq_events == 0)  # it counts the ready queues
     nic.cq_events = 0
     return -1
 

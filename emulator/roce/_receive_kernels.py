@@ -6,6 +6,7 @@ from emulator.roce import _emit_kernels as emit
 from emulator.roce._completer_kernels import on_acknowledge, on_atomic_response, on_read_response
 from emulator.roce._completion_kernels import end_users_of_failed_cqs, push_event
 from emulator.roce._datagram_kernels import on_datagram
+from emulator.roce._invariant_kernels import check_queue_pair
 from emulator.roce._mark_kernels import mark
 from emulator.roce._pacing_kernels import slow_down
 from emulator.roce._responder_kernels import on_rc_request, on_uc_request
@@ -15,7 +16,7 @@ from emulator.wire._icrc_kernels import frame_icrc
 from emulator.wire.aeth import SyndromeClass
 from emulator.wire.frames import Frame, frame_at
 from emulator.wire.opcode import Opcode, Transport
-from kvlane.kernels.jit import kernel, shared_kernel
+from kvlane.kernels.jit import CHECKS, check, kernel, shared_kernel
 from kvlane.kernels.native.rawmem import bytes_at
 from kvlane.kernels.native.records import Address
 from kvlane.transport.verbs.enums import EventType, QpState, QpType
@@ -89,6 +90,7 @@ def _extension_bytes(qp: Qp, opcode: int) -> int:
 
 @kernel
 def _icrc_matches(nic: Nic, frame: Frame, address: Address[bytes]) -> bool:
+    check(frame.length >= emit.BTH_BYTES + emit.ICRC_BYTES)
     length = frame.length - emit.ICRC_BYTES
     sent = bytes_at(address + length, emit.ICRC_BYTES)
     value = 0
@@ -109,6 +111,7 @@ def _find_qp(nic: Nic, frame: Frame, qpn: int) -> int:
         return -1
     if connected and (frame.dst_hi != qp.local_hi or frame.dst_lo != qp.local_lo):
         return -1
+    check(index < nic.qp_high)
     mark(nic, nic.busy_qps, qp)
     return int(index)
 
@@ -136,6 +139,7 @@ def _on_connected_request(
 def _on_response(
     nic: Nic, qp: Qp, opcode: int, address: Address[bytes], length: int, now: int
 ) -> None:
+    check(qp.kind == QpType.RC.value and length >= 0)
     psn = get_be(address + 9, 3)
     behind_bth = address + emit.BTH_BYTES
     if opcode == _ACKNOWLEDGE:
@@ -244,6 +248,8 @@ def _receive_frame(nic: Nic, frame: Frame, address: Address[bytes], now: int) ->
         _on_cnp(nic, qp, frame, now)
     else:
         _dispatch(nic, qp, frame, address, now)
+    if CHECKS:
+        check_queue_pair(qp)
 
 
 @shared_kernel

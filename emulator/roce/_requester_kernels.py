@@ -13,10 +13,10 @@ from emulator.roce._memory_kernels import (
 )
 from emulator.roce._pacing_kernels import is_early, is_paused, spend_pace
 from emulator.roce._psn_kernels import packets_of, psn_add, psn_diff, psn_span
-from emulator.roce.state import MAX_MESSAGE_BYTES, Nic, Qp, Wqe, counters_at, wqe_at
+from emulator.roce.state import MAX_MESSAGE_BYTES, MAX_RD_ATOMIC, Nic, Qp, Wqe, counters_at, wqe_at
 from emulator.wire._byte_kernels import put_be
 from emulator.wire.opcode import Opcode, Transport
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import check, kernel
 from kvlane.transport.verbs.enums import (
     EventType,
     QpState,
@@ -89,6 +89,7 @@ def complete_local(nic: Nic, qp: Qp) -> None:
     """Complete finished local requests at the head of the send queue."""
     while qp.sq_head < qp.sq_next:
         wqe = wqe_at(qp.sq, qp.sq_head % qp.sq_size)
+        check(wqe.assigned != 0)
         if not is_local(wqe.opcode) or wqe.done == 0:
             return
         complete_send(nic, qp, WcStatus.SUCCESS.value)
@@ -97,6 +98,7 @@ def complete_local(nic: Nic, qp: Qp) -> None:
 @kernel
 def go_back(qp: Qp, psn: int) -> None:
     """Rewind the send queue, so that transmission resumes at ``psn``."""
+    check(psn_span(psn, qp.una_psn) <= psn_span(qp.high_psn, qp.una_psn))
     outstanding = 0
     read_packets = 0
     index = qp.sq_head
@@ -180,6 +182,7 @@ def _local_fault(qp: Qp, wqe: Wqe, allowed: bool) -> int:
 def _assign(nic: Nic, qp: Qp, wqe: Wqe) -> bool:
     """Check a WQE and assign its PSNs; return False if it is faulty. Completions are in order, so a
     faulty WQE fails only when it has become the oldest."""
+    check(wqe.assigned == 0 and qp.next_psn == qp.tx_psn)  # all earlier requests have been sent
     # As on cards and in soft-RoCE, the keys of a response's target are checked when it arrives.
     is_target = wqe.opcode in (_READ, _CMP_SWAP, _FETCH_ADD)
     inline = (wqe.send_flags & SendFlags.INLINE.value) != 0
@@ -246,6 +249,7 @@ def _run_local(nic: Nic, qp: Qp, wqe: Wqe) -> bool:
 @kernel
 def _emit_read_request(nic: Nic, qp: Qp, wqe: Wqe) -> None:
     """Request the part of a READ that has not arrived yet."""
+    check(psn_span(qp.tx_psn, wqe.first_psn) * qp.mtu == wqe.received)
     address = emit.begin_frame(nic, qp, Opcode.RC_RDMA_READ_REQUEST.value, qp.tx_psn, True)
     missing = wqe.length - wqe.received
     asked = missing
@@ -280,6 +284,7 @@ def _emit_atomic(nic: Nic, qp: Qp, wqe: Wqe) -> None:
 @kernel
 def _await_response(qp: Qp, packets: int) -> None:
     """Advance past a request whose response takes ``packets`` packets."""
+    check(0 < packets <= _MAX_PACKETS and qp.rd_outstanding < MAX_RD_ATOMIC)
     qp.read_packets += packets
     qp.tx_psn = psn_add(qp.tx_psn, packets)
     qp.asked_psn = qp.tx_psn
@@ -337,10 +342,12 @@ def _data_opcode(qp: Qp, wqe: Wqe, first: bool, last: bool) -> int:
 @kernel
 def _emit_data(nic: Nic, qp: Qp, wqe: Wqe) -> bool:
     """Send the next packet of a SEND or WRITE; return False if its lkey is no longer valid."""
+    check(psn_span(qp.tx_psn, wqe.first_psn) == wqe.sent)
     offset = wqe.sent * qp.mtu
     payload = min(qp.mtu, wqe.length - offset)
     first = wqe.sent == 0
     last = qp.tx_psn == wqe.last_psn
+    check(last == (offset + payload == wqe.length))
     opcode = _data_opcode(qp, wqe, first, last)
     closes_window = psn_span(qp.tx_psn, qp.una_psn) - qp.read_packets + 1 >= qp.window
     ack_request = qp.kind == QpType.RC.value and (
@@ -397,6 +404,8 @@ def _emit_datagram(nic: Nic, qp: Qp, wqe: Wqe) -> bool:
 @kernel
 def _emit(nic: Nic, qp: Qp, wqe: Wqe) -> bool:
     """Send the next packet of a work request; return False if its memory was deregistered."""
+    check(wqe.assigned != 0 and not is_local(wqe.opcode))
+    check(psn_span(qp.tx_psn, wqe.first_psn) <= psn_span(wqe.last_psn, wqe.first_psn))
     if wqe.opcode == _READ:
         _emit_read_request(nic, qp, wqe)
         return True
@@ -446,6 +455,7 @@ def _report_drained(nic: Nic, qp: Qp) -> None:
 @kernel
 def transmit_requests(nic: Nic, qp: Qp, now: int, quota: int) -> int:
     """Fill the burst with up to ``quota`` request packets; return how many."""
+    check(qp.sq_head <= qp.sq_next <= qp.sq_tail)
     if qp.rnr_deadline != 0:
         if now < qp.rnr_deadline:
             return 0
@@ -477,7 +487,7 @@ def transmit_requests(nic: Nic, qp: Qp, now: int, quota: int) -> int:
         else:
             counters_at(nic.counters, 0).retransmitted_packets += 1
         emitted += 1
-    if emitted > 0 and qp.ack_deadline == 0:
+    if emitted > 0 and qp.ack_deadline == 0 and qp.state != QpState.ERR.value:
         arm_ack_timer(qp, now)
     _report_drained(nic, qp)
     return emitted

@@ -41,7 +41,7 @@ from emulator.roce.state import (
 from emulator.wire._byte_kernels import get_be, get_be64
 from emulator.wire.feth import LEVEL_SHIFT, PLACEMENT_MASK, Placement, Selectivity
 from emulator.wire.opcode import Opcode
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native.rawmem import publish
 from kvlane.kernels.native.records import NULL, Address
 from kvlane.transport.verbs.enums import AccessFlags
@@ -145,6 +145,7 @@ def take_atomic(nic: Nic, qp: Qp, operation: int, psn: int, header: Address[byte
 @kernel
 def keep_and_answer(qp: Qp, operation: int, psn: int, kind: int, value: int) -> None:
     """Queue a request's response, and save its result for duplicates in place of the oldest."""
+    check(may_queue(qp, False))  # else the request was executed, and gets no response
     result = atomic_result_at(qp.atomics, qp.atomic_tail % MAX_RD_ATOMIC)
     result.operation, result.psn, result.value = operation, psn, value
     result.valid = 1
@@ -158,6 +159,7 @@ def answer_again(qp: Qp, operation: int, psn: int) -> None:
     """Answer a duplicate from its saved result, or drop it if there is none; never re-execute."""
     for age in range(1, min(qp.atomic_tail, MAX_RD_ATOMIC) + 1):
         result = atomic_result_at(qp.atomics, (qp.atomic_tail - age) % MAX_RD_ATOMIC)
+        check(result.valid != 0)
         if result.valid != 0 and result.psn == psn and result.operation == operation:
             atomic = operation in (Opcode.RC_COMPARE_SWAP.value, Opcode.RC_FETCH_ADD.value)
             queue_answer(qp, psn, JOB_VALUE if atomic else JOB_EMPTY, result.value, True)
@@ -170,6 +172,7 @@ def execute_atomic(
 ) -> int:
     """Compare-and-swap or fetch-and-add the word at ``target``; return its old value. Requests run
     one at a time, so this is atomic within this NIC, as ``IBV_ATOMIC_HCA`` promises."""
+    check(target != 0)
     original = load_word(readable(nic, target, WORD_BYTES, FOR_ATOMIC))
     publish()  # a program may take this word as the flag of earlier WRITEs
     if compares:

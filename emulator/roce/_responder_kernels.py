@@ -24,13 +24,14 @@ from emulator.roce.state import (
     counters_at,
 )
 from emulator.wire.opcode import Opcode
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native.records import Address
 
 
 @kernel
 def _on_duplicate(nic: Nic, qp: Qp, operation: int, psn: int, extension: Address[bytes]) -> None:
     """Answer a request that was executed before (IBTA 1.7 section 9.7.5.1.4, table 51)."""
+    check(psn != qp.expected_psn)
     counters_at(nic.counters, 0).duplicate_request += 1
     if operation == Opcode.RC_RDMA_READ_REQUEST.value:
         take_read(nic, qp, psn, extension, True)
@@ -101,6 +102,7 @@ def _execute(
     nic: Nic, qp: Qp, operation: int, psn: int, extension: Address[bytes], length: int, bits: int
 ) -> bool:
     """Execute the expected request packet; False when it was refused."""
+    check(psn == qp.expected_psn and qp.nak_sent == 0)
     packets = 1
     if carries_data(operation):
         if message_kind(operation) == INBOUND_WRITE and is_first(operation):

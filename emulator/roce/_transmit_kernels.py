@@ -11,6 +11,7 @@ from emulator.roce._completion_kernels import (
     stop_answering,
     tell_failure,
 )
+from emulator.roce._invariant_kernels import check_queue_pair
 from emulator.roce._mark_kernels import next_marked, unmark
 from emulator.roce._memory_kernels import copy_out, host_address, readable
 from emulator.roce._pacing_kernels import is_early, is_paused, spend_pace
@@ -18,6 +19,7 @@ from emulator.roce._psn_kernels import psn_add
 from emulator.roce._requester_kernels import check_ack_timer, transmit_requests
 from emulator.roce.state import (
     ANSWER_NONE,
+    JOB_EMPTY,
     JOB_READ,
     JOB_VALUE,
     MAX_READ_JOBS,
@@ -33,7 +35,7 @@ from emulator.wire._byte_kernels import put_be
 from emulator.wire.aeth import UNLIMITED_CREDITS
 from emulator.wire.frames import frame_at
 from emulator.wire.opcode import Opcode
-from kvlane.kernels.jit import kernel, shared_kernel
+from kvlane.kernels.jit import CHECKS, check, kernel, shared_kernel
 from kvlane.kernels.native.rawmem import bytes_at
 from kvlane.kernels.native.records import NULL, Address
 from kvlane.transport.verbs.enums import AccessFlags, EventType, QpState
@@ -77,6 +79,8 @@ def _take_turn(nic: Nic, index: int, now: int) -> None:
         if qp.state in (QpState.RTS.value, QpState.SQD.value):
             check_ack_timer(nic, qp, now)
             transmit_requests(nic, qp, now, _QUOTA)
+        if CHECKS:
+            check_queue_pair(qp)
         end_users_of_failed_cqs(nic)
     if _is_idle(qp):
         unmark(nic.busy_qps, index)
@@ -88,6 +92,7 @@ def transmit_burst(nic: Nic, now: int) -> int:
 
     The next burst begins behind the first queue pair that has sent, so all get equal turns.
     """
+    check(0 <= nic.qp_high <= nic.qp_capacity)
     first = nic.next_qp
     nic.now = now
     nic.tx_count = 0
@@ -139,9 +144,11 @@ def _emit_aeth(nic: Nic, qp: Qp, opcode: int, psn: int, syndrome: int) -> None:
 @kernel
 def _end_job(qp: Qp, job: Job) -> None:
     """Take the oldest request off the ring."""
+    check(qp.job_head < qp.job_tail)
     if job.repeated == 0:
         qp.new_jobs -= 1
     qp.job_head += 1
+    check(0 <= qp.new_jobs <= qp.job_tail - qp.job_head)
 
 
 @kernel
@@ -174,6 +181,7 @@ def _emit_read_response(nic: Nic, qp: Qp, job: Job) -> None:
     """Send the next packet of a READ response."""
     payload = min(qp.mtu, job.left)
     last = job.psn == job.last_psn
+    check(job.left >= 0 and last == (job.left == payload))
     source: Address[bytes] = NULL
     if payload > 0:
         source = host_address(nic, qp, job.rkey, job.addr, payload, AccessFlags.REMOTE_READ.value)
@@ -245,6 +253,7 @@ def _transmit_answers(nic: Nic, qp: Qp, now: int, quota: int) -> int:
         elif job.kind == JOB_VALUE:
             _emit_atomic_response(nic, qp, job)
         else:  # ATOMIC WRITE and FLUSH get an empty READ response (IBTA 1.7 annex A19)
+            check(job.kind == JOB_EMPTY)
             _emit_aeth(nic, qp, _RESPONSE_ONLY, job.psn, UNLIMITED_CREDITS)
             _end_job(qp, job)
     if qp.answer != ANSWER_NONE and emit.has_room(nic):

@@ -8,7 +8,7 @@ not depend on when the kernels are called.
 
 from __future__ import annotations
 
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native.rawmem import accessor
 from kvlane.kernels.native.records import dtype_of
 
@@ -85,6 +85,7 @@ def _begin_limit(cc: Dcqcn, now: int) -> None:
 @kernel
 def _cut(cc: Dcqcn, now: int) -> None:
     """Multiply the rate by 1 - alpha/2 and restart recovery."""
+    check(cc.cut_due != 0 and 0 <= cc.alpha <= ALPHA_ONE)
     if cc.clamp_tgt_rate != 0 or (cc.clamp_tgt_rate_after_time_inc != 0 and cc.time_stage > 0):
         cc.target = cc.rate
     least = max(cc.rate * cc.rpg_min_dec_fac // 100, min(cc.rpg_min_rate * _MBPS, cc.line_rate))
@@ -93,11 +94,13 @@ def _cut(cc: Dcqcn, now: int) -> None:
     cc.cut_due = 0
     cc.decrease_time = now + cc.rate_reduce_monitor_period * _US
     _restart_increase(cc, now)
+    check(0 < cc.rate <= cc.target <= cc.line_rate)
 
 
 @kernel
 def _increase(cc: Dcqcn) -> None:
     """One stage of recovery: fast while both counts are low, hyper when both are high."""
+    check(cc.limited != 0 and 0 < cc.rate <= cc.target <= cc.line_rate)
     low = min(cc.time_stage, cc.byte_stage)
     if low > cc.rpg_threshold:
         cc.target += (low - cc.rpg_threshold) * cc.rpg_hai_rate * _MBPS
@@ -156,4 +159,5 @@ def allowed_rate(cc: Dcqcn, nbytes: int, now: int) -> int:
         cc.bytes_left += cc.rpg_byte_reset * _BYTE_UNIT
         cc.byte_stage += 1
         _increase(cc)
+    check(0 < cc.rate <= cc.line_rate)
     return int(cc.rate if cc.limited != 0 else cc.line_rate)

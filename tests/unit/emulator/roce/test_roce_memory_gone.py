@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import pytest
 
+from emulator.roce._transmit_kernels import NEVER
 from kvlane.transport.verbs.enums import WcStatus, WrOpcode
 from tests.support.roce.roce_pair import Pair
 from tests.support.roce.roce_work import (
@@ -132,3 +133,16 @@ def test_bug_16_also_when_what_came_before_is_never_answered(faulty: WrOpcode) -
     pending.pair.run()
     flushed = WcStatus.WR_FLUSH_ERR
     assert pending.done() == [(1, WcStatus.RETRY_EXC_ERR), (2, flushed), (3, flushed)]
+
+
+@pytest.mark.parametrize("faulty", GATHERED)
+def test_a_request_that_fails_behind_its_own_packets_leaves_no_timer(faulty: WrOpcode) -> None:
+    """One of those packets asks for an ACK. Its timer would keep the NIC from ever sleeping."""
+    a = Pair(MTU).a
+    good, bad = a.region(33 * MTU), a.region(8)
+    post(a, work(faulty, [part(good), part(bad)], remote_addr=64, rkey=9))
+    assert len(a.transmit(0)) == 34
+    a.engine.regions.deregister(bad.key)
+    assert len(a.transmit(a.engine.next_deadline())) == 33
+    assert statuses(a.poll()) == [WcStatus.LOC_PROT_ERR]
+    assert a.engine.next_deadline() == NEVER

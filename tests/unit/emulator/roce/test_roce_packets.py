@@ -238,7 +238,7 @@ def test_a_read_of_2_gib_is_filled_to_its_last_byte(mtu: int) -> None:
     packets = GIB_2 // mtu
     script.respond(Opcode.RC_RDMA_READ_RESPONSE_FIRST, 0, Aeth(ACK, 1), payload=b"a" * mtu)
     wqe.received = (packets - 1) * mtu
-    jump(script, una_psn=(script.port.first_psn + packets - 1) & 0xFFFFFF)
+    jump(script, una_psn=(script.port.first_psn + packets - 1) & 0xFFFFFF, read_packets=1)
     script.respond(Opcode.RC_RDMA_READ_RESPONSE_LAST, packets - 1, Aeth(ACK, 1), payload=b"z" * mtu)
     (wc,) = script.port.poll()
     assert (wc.status, wc.byte_len) == (WcStatus.SUCCESS, GIB_2)
