@@ -32,8 +32,14 @@ def enter(gate: Address[Gate]) -> None:
 
 
 @kernel
+def is_locked(gate: Address[Gate]) -> bool:
+    """Return whether any thread holds the lock. It serves checks."""
+    return bool(load_acquire(gate) > load_acquire(gate + _PASSING_AT))
+
+
+@kernel
 def leave(gate: Address[Gate]) -> None:
     """Release the lock."""
     if CHECKS:
-        check(load_acquire(gate) > load_acquire(gate + _PASSING_AT))  # the lock is taken
+        check(is_locked(gate))
     store_release(gate + _PASSING_AT, load_acquire(gate + _PASSING_AT) + 1)

@@ -16,7 +16,7 @@ from dpu_agent.cache._note_kernels import ABSENT, Notes, prefetch_note, set_valu
 from dpu_agent.cache._room_kernels import StoreArrays, ask_policy
 from dpu_agent.cache.policy.base import FOLLOWS, NOT_INTERESTED
 from kvlane.capsule import MAX_HINTED_KEYS
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native.records import Address
 from kvlane.limits import MAX_KEYS_PER_CAPSULE
 
@@ -54,6 +54,7 @@ def note(arrays: StoreArrays, keys: KeyWords, row: int) -> None:
 @kernel
 def await_block(notes: Address[Notes], name: int, parent: int, state: int) -> bool:
     """Note an absent key, and return whether it is new. An awaited one keeps its predecessor."""
+    check(parent & _STATE_MASK == 0 and UNCOUNTED <= state <= COUNTED)
     found = value_of(notes, name)
     is_new = found == ABSENT or found & _STATE_MASK == ARRIVED
     set_value(notes, name, (parent if is_new else found & ~_STATE_MASK) | state)

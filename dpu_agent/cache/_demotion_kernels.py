@@ -31,7 +31,7 @@ from dpu_agent.cache._slot_kernels import (
 )
 from dpu_agent.cache._store_kernels import find_published
 from dpu_agent.cache.policy.base import LEAVING, NOBODY, STAYING, SlotArray
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native.rawmem import copy_elements
 from kvlane.limits import KEY_BYTES
 
@@ -71,6 +71,7 @@ def describe(arrays: StoreArrays, slots: SlotArray) -> Victims:
     lengths = np.empty(len(slots), np.int64)
     checksums = np.empty(len(slots), np.int64)
     for i in range(len(slots)):
+        check(state_of(arrays.table, slots[i]) != SlotState.FREE.value)
         row = arrays.table[slots[i]]
         copy_elements(keys[i], arrays.by_key.keys[slots[i]])
         generations[i] = np.int64(row.generation)
@@ -160,6 +161,7 @@ def evict_unspared(arrays: StoreArrays, slots: SlotArray) -> NDArray[np.bool_]:
     enter(arrays.gate)
     has_gone = np.zeros(len(slots), np.bool_)
     for i in range(len(slots)):
+        check(pins_of(arrays.table, slots[i]) > 0)
         if not is_spared(arrays.table, slots[i]) and pins_of(arrays.table, slots[i]) == 1:
             _unpin(arrays, slots[i], np.int64(arrays.table[slots[i]].generation), True)
             has_gone[i] = True

@@ -28,7 +28,7 @@ from dpu_agent.cache.policy._protection_kernels import (
     segment_of,
 )
 from dpu_agent.cache.policy.base import NOBODY, SlotArray
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native.rawmem import bytes_at, words_at
 from kvlane.kernels.native.records import NULL, Address
 
@@ -39,11 +39,13 @@ _PUBLISHED = int(SlotState.PUBLISHED)
 
 @kernel
 def _is_unprotected(protection: ProtectionState, slot: int) -> bool:
+    check(0 <= slot < protection.slots)
     return bool(bytes_at(protection.places + slot, 1)[0] == UNPROTECTED)
 
 
 @kernel
 def _class_of(protection: ProtectionState, slot: int) -> int:
+    check(0 <= slot < protection.slots)
     return int(np.int64(bytes_at(protection.classes + slot, 1)[0]))
 
 
@@ -56,6 +58,7 @@ def _let_others_in(arrays: StoreArrays, turn: int) -> None:
 
 @kernel
 def _evict(arrays: StoreArrays, slot: int) -> None:
+    check(pins_of(arrays.table, slot) == 0)
     withdraw(arrays, slot, 1)
     arrays.ledger[0].demoted += 1
 

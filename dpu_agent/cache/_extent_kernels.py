@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 
 from dpu_agent.base._ticket_kernels import GATE_WORDS, Gate
 from dpu_agent.cache.records import KernelState
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native.rawmem import accessor, words_at
 from kvlane.kernels.native.records import Address, Function, dtype_of, field
 
@@ -103,22 +103,26 @@ def _highest_bit(word: int) -> int:
 
 @kernel
 def class_of(nbytes: int) -> int:
+    check(nbytes > 0)
     level = _highest_bit(nbytes)
     return int(level * _STEPS + ((nbytes * _STEPS) >> level) - _STEPS)
 
 
 @kernel
 def start_of(extents: Address[Allocator], row: int) -> int:
+    check(0 <= row <= state_at(extents, 0).last)
     return int(extent_at(state_at(extents, 0).rows, row).start)
 
 
 @kernel
 def bytes_of(extents: Address[Allocator], row: int) -> int:
+    check(0 <= row <= state_at(extents, 0).last)
     return int(np.int64(extent_at(state_at(extents, 0).rows, row).room))
 
 
 @kernel
 def row_after(extents: Address[Allocator], row: int) -> int:
+    check(0 <= row < state_at(extents, 0).last)
     return int(np.int64(extent_at(state_at(extents, 0).rows, row).after))
 
 
@@ -126,6 +130,7 @@ def row_after(extents: Address[Allocator], row: int) -> int:
 def hole_after(extents: Address[Allocator], row: int) -> int:
     """Return the free bytes between an extent and the next."""
     end = start_of(extents, row) + bytes_of(extents, row)
+    check(end <= start_of(extents, row_after(extents, row)))  # no two extents overlap
     return int(start_of(extents, row_after(extents, row)) - end)
 
 
@@ -140,6 +145,7 @@ def _list(extents: Address[Allocator], row: int) -> None:
         words_at(state.heads, CLASSES),
         extent_at(state.rows, row),
     )
+    check(heads[which] != row)  # no row is listed twice
     record.previous, record.next = NO_ROW, heads[which]
     if heads[which] != NO_ROW:
         extent_at(state.rows, heads[which]).previous = row
@@ -157,11 +163,14 @@ def _unlist(extents: Address[Allocator], row: int) -> None:
     record = extent_at(state.rows, row)
     previous, following = np.int64(record.previous), np.int64(record.next)
     if following != NO_ROW:
+        check(extent_at(state.rows, following).previous == row)
         extent_at(state.rows, following).previous = previous
     if previous != NO_ROW:
+        check(extent_at(state.rows, previous).next == row)
         extent_at(state.rows, previous).next = following
         return
     which, steps = class_of(hole), words_at(state.steps, _LEVELS)
+    check(words_at(state.heads, CLASSES)[which] == row)  # its hole is as when it was listed
     words_at(state.heads, CLASSES)[which] = following
     if following == NO_ROW:
         steps[which // _STEPS] &= ~(1 << which % _STEPS)
@@ -189,6 +198,7 @@ def find_hole(extents: Address[Allocator], nbytes: int) -> int:
             return NO_ROW
         level = _highest_bit(levels & -levels)
         larger = int(steps[level])
+        check(larger != 0)  # the two bitmaps agree
     return int(heads[level * _STEPS + _highest_bit(larger & -larger)])
 
 
@@ -212,10 +222,14 @@ def largest_holes(extents: Address[Allocator], rows: NDArray[np.int64]) -> int:
 def place(extents: Address[Allocator], row: int, before: int, nbytes: int) -> None:
     """Give a row the first ``nbytes`` of the hole behind ``before``."""
     rows, after = state_at(extents, 0).rows, row_after(extents, before)
+    check(0 <= row < state_at(extents, 0).last and row != before and row != after)
+    check(extent_at(rows, after).before == before)
+    check(0 <= nbytes <= hole_after(extents, before))
     _unlist(extents, before)
     record = extent_at(rows, row)
     record.start = start_of(extents, before) + bytes_of(extents, before)
     record.room, record.before, record.after = nbytes, before, after
+    check(record.room == nbytes)  # the narrow field holds it
     extent_at(rows, before).after = extent_at(rows, after).before = row
     _list(extents, row)
 
@@ -225,6 +239,8 @@ def release(extents: Address[Allocator], row: int) -> int:
     """Free a row's extent, and return the row that names the hole."""
     rows, after = state_at(extents, 0).rows, row_after(extents, row)
     before = int(np.int64(extent_at(rows, row).before))
+    check(row != state_at(extents, 0).first)
+    check(extent_at(rows, before).after == row and extent_at(rows, after).before == row)
     _unlist(extents, before)
     _unlist(extents, row)
     extent_at(rows, before).after, extent_at(rows, after).before = after, before

@@ -26,7 +26,7 @@ from dpu_agent.cache._extent_kernels import (
 )
 from dpu_agent.cache._slot_kernels import SlotState, SlotTable, pins_of, state_of
 from dpu_agent.cache.policy.base import SlotArray
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native._scheduling_kernels import yield_core
 from kvlane.kernels.native.atomics import load_acquire, store_release
 from kvlane.kernels.native.calls import call
@@ -44,8 +44,18 @@ def rest(extents: Address[Allocator], slots: SlotArray, change: int) -> None:
     """Make a pin of each slot resting (1), or an ordinary one again (-1). Skip negative slots."""
     for i in range(len(slots) if extents != NULL else 0):
         if slots[i] >= 0:
+            check(slots[i] < state_at(extents, 0).first)
             record = extent_at(state_at(extents, 0).rows, slots[i])
+            check(np.int64(record.resting) + change >= 0)
             record.resting = np.int64(record.resting) + change
+
+
+@kernel
+def resting_pins(extents: Address[Allocator], slot: int) -> int:
+    """Return the number of a slot's pins that rest; a store without extents has none."""
+    if extents == NULL:
+        return 0
+    return int(np.int64(extent_at(state_at(extents, 0).rows, slot).resting))
 
 
 @kernel
@@ -55,6 +65,7 @@ def is_movable(extents: Address[Allocator], table: SlotTable, row: int) -> bool:
     if row >= len(table):
         return False
     resting = np.int64(extent_at(state_at(extents, 0).rows, row).resting)
+    check(state_of(table, row) == _WRITING or resting <= pins_of(table, row))
     return bool(resting > 0 if state_of(table, row) == _WRITING else resting == pins_of(table, row))
 
 
@@ -137,6 +148,8 @@ def free_hole(extents: Address[Allocator]) -> int:
 @kernel
 def begin_move(extents: Address[Allocator], slot: int) -> int:
     """Give the spare row's neighbour its new place, hold its old one, and return the old start."""
+    check(state_at(extents, 0).moving == NO_ROW)  # one block moves at a time
+    check(row_after(extents, state_at(extents, 0).spare) == slot)
     source, nbytes = start_of(extents, slot), bytes_of(extents, slot)
     other = find_hole(extents, nbytes)
     before = free_hole(extents)
@@ -153,6 +166,7 @@ def begin_move(extents: Address[Allocator], slot: int) -> int:
 def end_move(extents: Address[Allocator], slot: int, source: int, length: int) -> bool:
     """Copy the block without the lock; return False if the device has failed to."""
     state, target, done = state_at(extents, 0), start_of(extents, slot), 0
+    check(state.moving == slot and length <= bytes_of(extents, slot))
     if state.copier == NULL and state.memory != NULL and target != source:
         copy(state.memory + target, state.memory + source, length)
     while state.copier != NULL and target != source and 0 <= done < length:

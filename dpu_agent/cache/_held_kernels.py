@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 from dpu_agent.base._ticket_kernels import Gate, enter, leave
 from dpu_agent.cache._index_kernels import KEY_WORDS, SECRETS, KeyWords, identity_of
 from dpu_agent.cache._slot_kernels import Slot, slot_at
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native.rawmem import accessor, words_at
 from kvlane.kernels.native.records import Address, dtype_of, field
 from kvlane.limits import KEY_BYTES
@@ -45,6 +45,7 @@ table_at, _entry_at = accessor(HeldTable), accessor(Entry)
 
 @kernel
 def _count_at(table: HeldTable, at: int) -> int:
+    check(0 <= at <= table.mask)
     return int(_entry_at(table.entries, at).holds)
 
 
@@ -76,6 +77,7 @@ def identity_in(table: HeldTable, slot: int) -> int:
 @kernel
 def is_held(table: HeldTable, slot_table: Address[Slot], slot: int) -> bool:
     """Return whether a slot's block is protected."""
+    check(slot >= 0)
     length = int(slot_at(slot_table, slot).length)
     return bool(table.used != 0 and protects(table, identity_in(table, slot), length))
 
@@ -110,6 +112,7 @@ def _place_of(table: HeldTable, hashed: int, room: int, account: int) -> int:
 def _put(table: HeldTable, entry: Entry) -> None:
     at = _place_of(table, int(entry.hashed), int(entry.room), int(entry.account))
     new = _entry_at(table.entries, at)
+    check(new.holds == 0)  # no key has two entries
     holds, entry.holds = entry.holds, 0
     new.hashed, new.room, new.account, new.holds = entry.hashed, entry.room, entry.account, holds
 
@@ -130,6 +133,7 @@ def change(
     address: Address[HeldTable], keys: KeyWords, rooms: NDArray[np.int64], account: int, sign: int
 ) -> int:
     """Count keys up or down. Return the room of the entries that have come or gone."""
+    check(abs(sign) == 1)
     table, nbytes = table_at(address, 0), 0
     enter(table.gate)
     for i in range(len(keys)):
@@ -141,8 +145,10 @@ def change(
         entry = _entry_at(table.entries, at)
         entry.hashed, entry.room, entry.account = hashed, room, account
         entry.holds += sign
+        check(entry.holds >= 0)  # no hold ends twice
         if entry.holds == (sign > 0):
             table.used += sign
+            check(0 <= table.used <= table.mask)  # a free entry ends each search
             nbytes += int(room)
         if entry.holds == 0:
             table.releases += np.int64(room > 0)
@@ -156,6 +162,7 @@ def move_to(address: Address[HeldTable], entries: Address[Entry], count: int) ->
     """Move all entries into zeroed memory for ``count`` of them, which is a power of two."""
     table = table_at(address, 0)
     enter(table.gate)
+    check(table.used < count and count & (count - 1) == 0)
     former, former_count = table.entries, table.mask + 1
     table.entries, table.mask = entries, count - 1
     for at in range(former_count):

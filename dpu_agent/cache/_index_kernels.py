@@ -20,7 +20,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from kvlane.kernels.jit import by_reference, kernel
+from kvlane.kernels.jit import CHECKS, by_reference, check, kernel
 from kvlane.kernels.native.atomics import prefetch
 from kvlane.kernels.native.rawmem import array_accessor
 from kvlane.kernels.native.records import Address
@@ -83,6 +83,7 @@ def _through_polynomial(secrets: NDArray[np.int64], total: int) -> int:
 @kernel
 def hash_key(secrets: NDArray[np.int64], keys: KeyWords, row: int) -> int:
     """The hash of ``keys[row]``, 0 to 2^31 - 2."""
+    check(0 <= row < len(keys))
     pieces = _pieces_at(Address(keys.ctypes.data) + KEY_BYTES * row, _SUM_TERMS)
     return int(_through_polynomial(secrets, _sum_of(secrets, pieces, 0)))
 
@@ -94,6 +95,7 @@ def identity_of(secrets: NDArray[np.int64], keys: KeyWords, row: int) -> int:
     The sum is not reduced, so it adds to what the hash tells. Two random keys collide with a
     probability of about 2^-48, and any two that hosts choose with about 2^-31 at most.
     """
+    check(0 <= row < len(keys))
     pieces = _pieces_at(Address(keys.ctypes.data) + KEY_BYTES * row, _SUM_TERMS)
     total = _sum_of(secrets, pieces, 0)
     return int(_through_polynomial(secrets, total) << 31 | total & PRIME)
@@ -141,6 +143,7 @@ def find_hashed(index: IndexArrays, keys: KeyWords, row: int, hashed: int) -> in
         if entry == 0:
             return -1
         slot: int = (entry & slot_mask) - 1
+        check(0 <= slot < len(index.keys))
         if entry >> index.slot_bits == tag and _is_key(index, slot, keys, row):
             return slot
         bucket = bucket + 1 if bucket + 1 < buckets else 0
@@ -201,6 +204,9 @@ def _prefetch_key(index: IndexArrays, hashed: int) -> None:
 @kernel
 def insert(index: IndexArrays, keys: KeyWords, row: int, slot: int) -> None:
     """Map ``keys[row]`` to ``slot``. Neither may be in the index yet."""
+    check(0 <= slot < len(index.keys))
+    if CHECKS:
+        check(find(index, keys, row) < 0)
     buckets = len(index.entries)
     hashed = hash_key(index.secrets, keys, row)
     bucket = home_of(hashed, buckets)
@@ -218,6 +224,7 @@ def remove(index: IndexArrays, slot: int) -> None:
     slot_mask = (1 << index.slot_bits) - 1
     hole = home_of(hash_key(index.secrets, index.keys, slot), buckets)
     while np.int64(index.entries[hole]) & slot_mask != slot + 1:
+        check(index.entries[hole] != 0)  # the slot is in the index
         hole = hole + 1 if hole + 1 < buckets else 0
     bucket = hole
     while True:

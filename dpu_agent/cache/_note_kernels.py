@@ -10,7 +10,7 @@ from __future__ import annotations
 import numpy as np
 
 from dpu_agent.cache.records import KernelState
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native.atomics import prefetch
 from kvlane.kernels.native.rawmem import accessor, words_at
 from kvlane.kernels.native.records import Address, dtype_of
@@ -72,10 +72,12 @@ def _number_of(notes: Address[Notes], name: int) -> int:
     """Return the number of a name's newest note, or 0."""
     table = _table_at(notes, 0)
     number = words_at(_bucket_address(notes, name), 1)[0]
+    check(number <= table.newest)
     while number > max(table.newest - table.row_count, 0):
         row = _row_at(table.rows, number & (table.row_count - 1))
         if row.name == name:
             return int(number)
+        check(row.older < number)
         number = row.older
     return 0
 
@@ -91,6 +93,7 @@ def value_of(notes: Address[Notes], name: int) -> int:
 @kernel
 def set_value(notes: Address[Notes], name: int, value: int) -> None:
     """Give a name a value, which lasts until half of the ring is written."""
+    check(value != ABSENT)
     table = _table_at(notes, 0)
     number = _number_of(notes, name)
     if number > max(table.newest - table.row_count // 2, 0):

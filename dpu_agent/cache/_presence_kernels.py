@@ -16,7 +16,7 @@ from dpu_agent.cache._demotion_kernels import Victims, describe
 from dpu_agent.cache._index_kernels import KEY_WORDS, IndexArrays, KeyWords, find, insert, remove
 from dpu_agent.cache._room_kernels import StoreArrays
 from dpu_agent.cache._slot_kernels import SlotState, SlotTable, state_of
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native.rawmem import copy_elements
 from kvlane.kernels.native.records import Records, dtype_of, field
 
@@ -135,6 +135,7 @@ def _touch(presence: Presence, row: int) -> None:
         record.next = heads.touched
         heads.touched = row
         heads.touched_rows += 1
+        check(heads.touched_rows + heads.free_rows <= len(presence.rows))
 
 
 @kernel
@@ -144,6 +145,8 @@ def _row_for(presence: Presence, found: _Found, i: int) -> int:
     if row < 0:
         heads = presence.heads[0]
         row = int(heads.free)
+        check(row != NO_ROW and heads.free_rows > 0)
+        check(presence.rows[row].holders == 0 and presence.rows[row].is_told == 0)
         heads.free = presence.rows[row].next
         heads.free_rows -= 1
         insert(presence.by_key, found.keys, i, row)
@@ -161,6 +164,7 @@ def look(
         at = changed[i]
         if np.int64(seen.generations[at]) != 0:
             row = int(seen.rows[at])
+            check(presence.rows[row].holders > 0)
             presence.rows[row].holders -= 1
             _touch(presence, row)
         seen.generations[at] = found.generations[i]
@@ -183,6 +187,7 @@ def settle(presence: Presence) -> Changes:
     while row != NO_ROW:
         record = presence.rows[row]
         following = int(record.next)
+        check(record.is_touched == 1)
         record.is_touched = 0
         if record.holders > 0:
             if record.is_told == 0:

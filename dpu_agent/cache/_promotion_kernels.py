@@ -21,7 +21,7 @@ from dpu_agent.cache._use_kernels import renew_copies
 from dpu_agent.cache.stamps import StampRow, StampsRecord
 from dpu_agent.cluster.stamps import ABSENT
 from dpu_agent.data.tiering.ssd_state import Reading
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native.rawmem import accessor, bytes_at, stack_words
 from kvlane.kernels.native.records import Address
 
@@ -98,6 +98,7 @@ def copy_stamp(
     copy: Reading,
 ) -> None:
     """Give a reserved slot the stamp of its lower block."""
+    check(0 <= copy.slot < len(upper.table) and copy.source >= 0)
     below, above = _stamps_at(lower_stamps, 0), _stamps_at(upper_stamps, 0)
     if below.highest == 0:
         return
@@ -118,6 +119,9 @@ def end_copy(
     slots, checksums = stack_words(1), stack_words(1)
     slots[0], checksums[0] = copy.slot, copy.checksum
     enter(upper.gate)
+    check(slot_table.pins_of(upper.table, copy.slot) > 0)
+    check(slot_table.state_of(upper.table, copy.slot) != _PUBLISHED)  # a copy ends once
+    check(upper.table[copy.slot].length == copy.length)
     is_reserved = slot_table.state_of(upper.table, copy.slot) == _WRITING
     is_published = is_reserved and is_sound and _is_unchanged(lower, copy)
     if is_published:

@@ -11,18 +11,18 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from dpu_agent.base._ticket_kernels import Gate, enter, leave
+from dpu_agent.base._ticket_kernels import Gate, enter, is_locked, leave
 from dpu_agent.cache import _extent_kernels as allocator
 from dpu_agent.cache import _gathering_kernels as gathering
 from dpu_agent.cache import _slot_kernels as slot_table
 from dpu_agent.cache._customer_kernels import count_room, customer_in
 from dpu_agent.cache._extent_kernels import NO_ROW, Allocator
-from dpu_agent.cache._index_kernels import IndexArrays, remove
+from dpu_agent.cache._index_kernels import IndexArrays, find, remove
 from dpu_agent.cache._slot_kernels import Ledger, Slot
 from dpu_agent.cache._source_kernels import MAX_SOURCE, share_of
 from dpu_agent.cache.policy import base
 from kvlane.customers import NO_CUSTOMER
-from kvlane.kernels.jit import by_reference, kernel
+from kvlane.kernels.jit import CHECKS, by_reference, check, kernel
 from kvlane.kernels.native.atomics import fetch_add
 from kvlane.kernels.native.calls import call
 from kvlane.kernels.native.rawmem import words_at
@@ -73,6 +73,9 @@ def ask_policy(
 ) -> int:
     """Call a policy function and return its answer, which is negative after a fault. A policy that
     has failed may have lost track of its slots, so it is never called again."""
+    if CHECKS:
+        check(is_locked(arrays.gate))
+    check(function != base.NOT_INTERESTED)
     book = arrays.ledger[0]
     if book.policy_faults != 0:
         return base.NO_VICTIM
@@ -133,9 +136,11 @@ def tally(arrays: StoreArrays, slot: int, nbytes: int) -> None:
 @kernel
 def occupy(arrays: StoreArrays, slot: int, length: int) -> None:
     """Give a slot with a key the room for ``length`` bytes; there must be a hole for it."""
+    check(length > 0)
     arrays.table[slot].length = length
     book, room = arrays.ledger[0], room_in(arrays, slot)
     book.free_bytes -= room
+    check(book.free_bytes >= 0)
     tally(arrays, slot, room)
     if arrays.extents != NULL:
         allocator.place(arrays.extents, slot, allocator.find_hole(arrays.extents, room), room)
@@ -145,7 +150,9 @@ def occupy(arrays: StoreArrays, slot: int, length: int) -> None:
 def vacate(arrays: StoreArrays, slot: int) -> None:
     """Give a slot's room back."""
     arrays.ledger[0].free_bytes += room_in(arrays, slot)
+    check(arrays.ledger[0].free_bytes <= arrays.ledger[0].capacity_bytes)
     if arrays.extents != NULL:
+        check(allocator.bytes_of(arrays.extents, slot) == room_in(arrays, slot))
         allocator.release(arrays.extents, slot)
 
 
@@ -154,6 +161,11 @@ def free_slot(arrays: StoreArrays, slot: int) -> None:
     """Free a slot whose key has left the index, and its room."""
     vacate(arrays, slot)
     slot_table.give_free(arrays.table, arrays.ledger, slot)
+    if CHECKS:
+        book = arrays.ledger[0]
+        check(gathering.resting_pins(arrays.extents, slot) == 0)
+        check(find(arrays.by_key, arrays.by_key.keys, slot) != slot)
+        check((book.free == len(arrays.table)) == (book.free_bytes == book.capacity_bytes))
 
 
 @kernel
@@ -161,6 +173,9 @@ def drop_pin(arrays: StoreArrays, slot: int) -> None:
     """Remove a pin. The last pin of a deleted block frees its slot."""
     table = arrays.table
     slot_table.drop_pin(table, arrays.ledger, slot)
+    if CHECKS:
+        check(is_locked(arrays.gate))
+        check(gathering.resting_pins(arrays.extents, slot) <= slot_table.pins_of(table, slot))
     if slot_table.state_of(table, slot) == _CONDEMNED and slot_table.pins_of(table, slot) == 0:
         free_slot(arrays, slot)
 
@@ -168,6 +183,7 @@ def drop_pin(arrays: StoreArrays, slot: int) -> None:
 @kernel
 def withdraw(arrays: StoreArrays, slot: int, evicted: int) -> None:
     """Remove a PUBLISHED block. Its slot is free at once, or else after its last pin."""
+    check(slot_table.state_of(arrays.table, slot) == _PUBLISHED)
     book = arrays.ledger[0]
     slot_table.judge_guess(arrays.table, arrays.ledger, slot, False)
     ask_policy(arrays, arrays.policy.removed, slot, evicted)
@@ -176,6 +192,7 @@ def withdraw(arrays: StoreArrays, slot: int, evicted: int) -> None:
     slot_table.note_change(arrays.ledger, slot)
     book.blocks -= 1
     book.bytes -= np.int64(arrays.table[slot].length)
+    check(0 <= book.blocks <= book.bytes and (book.blocks > 0 or book.bytes == 0))
     if slot_table.pins_of(arrays.table, slot) > 0:
         slot_table.set_state(arrays.table, slot, _CONDEMNED)
     else:
@@ -261,6 +278,7 @@ def gather(arrays: StoreArrays, room: int) -> bool:
         return bool(has_hole(arrays, room))
     # One thread gathers at a time. It needs the store's lock, so wait without that.
     extents, book = arrays.extents, arrays.ledger[0]
+    check(extents != NULL)  # with equal slots, free room is always a hole
     turn = allocator.state_at(extents, 0).gate
     leave(arrays.gate)
     enter(turn)

@@ -25,7 +25,7 @@ from numpy.typing import NDArray
 
 from dpu_agent.cache._note_kernels import Notes
 from dpu_agent.cache.policy.base import SlotArray
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native.rawmem import accessor, array_accessor
 from kvlane.kernels.native.records import Address, Records, dtype_of, field
 
@@ -124,7 +124,7 @@ RING_SLOTS = 1 << 16
 
 SlotTable = Records[Slot]
 
-_FREE = int(SlotState.FREE)
+_FREE, _PUBLISHED = int(SlotState.FREE), int(SlotState.PUBLISHED)
 _MAX_GENERATION = 0xFFFFFFFF
 END_OF_LIST = -1
 
@@ -171,11 +171,13 @@ def room_for(book: Ledger, length: int) -> int:
 
 @kernel
 def state_of(table: SlotTable, slot: int) -> int:
+    check(slot >= 0)  # numba would count -1 from the end
     return int(np.int64(table[slot].hold) & _STATE_MASK)
 
 
 @kernel
 def set_state(table: SlotTable, slot: int, state: int) -> None:
+    check(0 <= state <= _STATE_MASK)
     row = table[slot]
     row.hold = (np.int64(row.hold) & ~_STATE_MASK) | state
 
@@ -188,6 +190,7 @@ def pins_of(table: SlotTable, slot: int) -> int:
 @kernel
 def is_pinned_at(slot_table: Address[Slot], slot: int) -> bool:
     """Return whether a slot is pinned, given the address of the slot table."""
+    check(slot >= 0)
     return bool(np.int64(slot_at(slot_table, slot).hold) >> _PIN_SHIFT != 0)
 
 
@@ -195,6 +198,7 @@ def is_pinned_at(slot_table: Address[Slot], slot: int) -> bool:
 def take_free(table: SlotTable, ledger: Records[Ledger]) -> int:
     """Take the slot that was freed last, or else a fresh one. The caller sets its state."""
     book = ledger[0]
+    check(book.free > 0)
     slot: int = book.free_head
     if slot == END_OF_LIST:
         slot = book.fresh
@@ -202,6 +206,9 @@ def take_free(table: SlotTable, ledger: Records[Ledger]) -> int:
     else:
         book.free_head = table[slot].next_free
     book.free -= 1
+    check(0 <= slot < book.fresh <= len(table))
+    check(table[slot].hold == 0)  # FREE, without a pin or a mark
+    check((book.free_head == END_OF_LIST) == (book.free == len(table) - book.fresh))
     return slot
 
 
@@ -209,12 +216,15 @@ def take_free(table: SlotTable, ledger: Records[Ledger]) -> int:
 def give_free(table: SlotTable, ledger: Records[Ledger], slot: int) -> None:
     """Make ``slot`` FREE and push it onto the free list."""
     book = ledger[0]
+    check(slot < book.fresh and slot != book.free_head)
     set_state(table, slot, _FREE)
     row = table[slot]
     row.hold = np.int64(row.hold) & ~(_SPARED | _MATCHED)
+    check(row.hold == 0)  # no pin is left, and a prefetched block was judged
     row.next_free = book.free_head
     book.free_head = slot
     book.free += 1
+    check(book.blocks + book.free <= len(table))
 
 
 @kernel
@@ -226,6 +236,7 @@ def bump_generation(table: SlotTable, slot: int) -> None:
 
 @kernel
 def mark_spared(table: SlotTable, slot: int) -> None:
+    check(state_of(table, slot) != _FREE)
     row = table[slot]
     row.hold = np.int64(row.hold) | _SPARED
 
@@ -238,6 +249,7 @@ def is_spared(table: SlotTable, slot: int) -> bool:
 @kernel
 def set_matched(table: SlotTable, slot: int, is_matched: bool) -> bool:
     """Set or clear the mark of a counted use, and return whether the slot had it."""
+    check(state_of(table, slot) == _PUBLISHED)
     row = table[slot]
     hold = np.int64(row.hold)
     row.hold = hold | _MATCHED if is_matched else hold & ~_MATCHED
@@ -256,6 +268,7 @@ def note_change(ledger: Records[Ledger], slot: int) -> None:
 def mark_guessed(table: SlotTable, ledger: Records[Ledger], slot: int) -> None:
     """Mark the block of a PUBLISHED slot as prefetched."""
     row, book = table[slot], ledger[0]
+    check(np.int64(row.hold) & (_STATE_MASK | _GUESSED) == _PUBLISHED)
     row.hold = np.int64(row.hold) | _GUESSED
     book.guessed += 1
     book.guessed_bytes += np.int64(row.length)
@@ -271,6 +284,8 @@ def judge_guess(table: SlotTable, ledger: Records[Ledger], slot: int, useful: bo
     row.hold = np.int64(row.hold) & ~_GUESSED
     book.guessed -= 1
     book.guessed_bytes -= length
+    check(0 <= book.guessed <= book.guessed_bytes)
+    check(book.guessed > 0 or book.guessed_bytes == 0)
     if useful:
         book.useful += 1
         book.useful_bytes += length
@@ -281,19 +296,23 @@ def judge_guess(table: SlotTable, ledger: Records[Ledger], slot: int, useful: bo
 
 @kernel
 def add_pin(table: SlotTable, ledger: Records[Ledger], slot: int) -> None:
+    check(state_of(table, slot) != _FREE)
     row = table[slot]
     row.hold = np.int64(row.hold) + ONE_PIN
     if pins_of(table, slot) == 1:
         ledger[0].pinned += 1
+        check(ledger[0].pinned + ledger[0].free <= len(table))
 
 
 @kernel
 def drop_pin(table: SlotTable, ledger: Records[Ledger], slot: int) -> None:
     """Remove one pin from a slot, which must be pinned."""
+    check(pins_of(table, slot) > 0)
     row = table[slot]
     row.hold = np.int64(row.hold) - ONE_PIN
     if pins_of(table, slot) == 0:
         ledger[0].pinned -= 1
+        check(ledger[0].pinned >= 0)
 
 
 @kernel

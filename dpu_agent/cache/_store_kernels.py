@@ -8,11 +8,12 @@ from __future__ import annotations
 import numpy as np
 from numpy.typing import NDArray
 
+from dpu_agent.base._ticket_kernels import is_locked
 from dpu_agent.cache import _room_kernels as rooms
 from dpu_agent.cache import _slot_kernels as slot_table
 from dpu_agent.cache._chain_kernels import place
 from dpu_agent.cache._extent_kernels import start_of
-from dpu_agent.cache._gathering_kernels import await_move, rest
+from dpu_agent.cache._gathering_kernels import await_move, rest, resting_pins
 from dpu_agent.cache._index_kernels import (
     KeyWords,
     find,
@@ -26,7 +27,7 @@ from dpu_agent.cache._slot_kernels import Ledger
 from dpu_agent.cache._source_kernels import source_of
 from dpu_agent.cache.policy import base
 from kvlane.capsule import KeyStatus
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import CHECKS, check, kernel
 from kvlane.kernels.native.atomics import prefetch
 from kvlane.kernels.native.rawmem import keep
 from kvlane.kernels.native.records import NULL, Address
@@ -51,6 +52,8 @@ assert (NO_SPACE, _BAD_LENGTH) == (KeyStatus.NO_SPACE, KeyStatus.BAD_LENGTH)
 @kernel
 def find_published(arrays: StoreArrays, keys: KeyWords) -> base.SlotArray:
     """The slot of each key that is published, else -1."""
+    if CHECKS:
+        check(is_locked(arrays.gate))
     slots = find_all(arrays.by_key, keys)
     table: Address[slot_table.Slot] = Address(arrays.table.ctypes.data)
     for i in range(len(slots)):
@@ -65,6 +68,7 @@ def find_published(arrays: StoreArrays, keys: KeyWords) -> base.SlotArray:
 @kernel
 def slot_offset(arrays: StoreArrays, slot: int) -> int:
     """Return the byte offset of a pinned or reserved slot in the payload memory."""
+    check(0 <= slot < len(arrays.table))
     if arrays.extents == NULL:
         return slot * arrays.block_bytes
     await_move(arrays.extents, slot)
@@ -167,6 +171,8 @@ def unpin(
             return held, i
         slot_table.drop_pin(table, arrays.ledger, slot)
         held[i] = True
+        if CHECKS:
+            check(resting_pins(arrays.extents, slot) <= slot_table.pins_of(table, slot))
     for i in range(len(slots)):
         slot = slots[i]
         # A slot listed twice is FREE at its second turn, so it is freed once.
@@ -222,6 +228,7 @@ def shorten(arrays: StoreArrays, slot: int, former: int, length: int, checksum: 
 
 @kernel
 def _resize(arrays: StoreArrays, slot: int, length: int, event: int) -> None:
+    check(length <= arrays.table[slot].length)
     tally(arrays, slot, -rooms.room_in(arrays, slot))
     rooms.vacate(arrays, slot)
     rooms.occupy(arrays, slot, length)  # behind the block that was trimmed before, as a rule
@@ -263,6 +270,7 @@ def _is_taken(arrays: StoreArrays, keys: KeyWords, row: int, urgency: int) -> bo
     """Return whether a key has a slot. A host's block goes before a lane's promotion, which fails
     if the lower tier evicts its block."""
     slot = find(arrays.by_key, keys, row)
+    check(slot < 0 or _WRITING <= slot_table.state_of(arrays.table, slot) <= _PUBLISHED)
     if slot >= 0 and urgency != ANY_FREE and _is_promoted(arrays, slot):
         cancel(arrays, slot)
         return False
@@ -296,6 +304,7 @@ def reserve(
     policy chose, which stops the batch. The room that is kept free needs ``ANY_FREE`` or more, and
     ``UNHURRIED`` also yields to waiting hosts. NO_SPACE then means: try again later.
     """
+    check(UNHURRIED <= urgency <= AT_ONCE and len(lengths) == len(keys))
     serve(arrays, owner)
     book = arrays.ledger[0]
     slots = np.full(len(keys), -1, np.int64)
@@ -369,6 +378,8 @@ def publish(
     policy = arrays.policy
     for i in range(len(slots)):
         record = arrays.table[slots[i]]
+        if CHECKS:
+            check(resting_pins(arrays.extents, slots[i]) == 0)  # its reservation has ended
         record.checksum = checksums[i]
         identity = identity_of(arrays.by_key.secrets, arrays.by_key.keys, slots[i])
         ask_policy(arrays, policy.inserted, slots[i], identity, now)
@@ -379,6 +390,9 @@ def publish(
     book.blocks += len(slots)
     book.stored += len(slots)
     book.writing -= len(slots)
+    check(book.writing >= 0 and book.blocks + book.writing + book.free <= len(arrays.table))
+    check(book.bytes + book.free_bytes <= book.capacity_bytes)
+    check(book.pinned + book.free <= len(arrays.table))
     return -1
 
 
@@ -395,6 +409,7 @@ def abort(arrays: StoreArrays, slots: base.SlotArray) -> int:
         rooms.free_slot(arrays, slots[i])
     book = arrays.ledger[0]
     book.writing -= len(slots)
+    check(book.writing >= 0 and book.blocks + book.writing + book.free <= len(arrays.table))
     book.aborted += len(slots)
     return -1
 
@@ -402,12 +417,14 @@ def abort(arrays: StoreArrays, slots: base.SlotArray) -> int:
 @kernel
 def cancel(arrays: StoreArrays, slot: int) -> None:
     """Free the key of a reserved slot that has a pin. Its room is free after the pin."""
+    check(_is_promoted(arrays, slot))
     book = arrays.ledger[0]
     tally(arrays, slot, -rooms.room_in(arrays, slot))
     remove(arrays.by_key, slot)
     tell_move(arrays, slot, base.GIVEN_UP)
     slot_table.set_state(arrays.table, slot, _CONDEMNED)
     book.writing -= 1
+    check(book.writing >= 0)
     book.aborted += 1
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native.atomics import fetch_add
 from kvlane.kernels.native.records import Address
 
@@ -10,4 +10,5 @@ from kvlane.kernels.native.records import Address
 @kernel
 def add_waiting(address: Address[int], stores: int) -> None:
     """Change the count at ``BlockStore.waiting_address``."""
-    fetch_add(address, stores)
+    former = fetch_add(address, stores)
+    check(former + stores >= 0)

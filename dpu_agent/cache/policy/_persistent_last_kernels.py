@@ -29,7 +29,7 @@ from dpu_agent.cache.policy.base import (
     NOT_WORTH_A_SLOT,
     STAYING,
 )
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native.calls import call
 from kvlane.kernels.native.rawmem import accessor, bytes_at
 from kvlane.kernels.native.records import Address, Function, dtype_of
@@ -86,6 +86,7 @@ def _count_unprotected(state: State, slot: int, sign: int) -> None:
 
 @kernel
 def _move(state: State, slot: int, place: int) -> None:
+    check(0 <= slot < state.slots)
     former = _byte(state.places, slot)
     if former == UNPROTECTED:
         _count_unprotected(state, slot, -1)
@@ -97,6 +98,7 @@ def _move(state: State, slot: int, place: int) -> None:
     elif place != IN_POLICY:
         append(state.links, state.slots + place, slot)
     state.parked += int(place == HELD) - int(former == HELD)
+    check(state.parked >= 0)
 
 
 @kernel
@@ -123,6 +125,7 @@ def unprotect(context: Address[State], slot: int) -> int:
 
 def inserted(context: Address[State], slot: int, key: int, now: int) -> int:
     state = _state_at(context, 0)
+    check(_byte(state.places, slot) == IN_POLICY)  # the slot's last block was removed
     if not _is_persistent(state, slot):
         return int(call(state.inserted, state.context, slot, key, now))
     _move(state, slot, PERSISTENT)

@@ -12,7 +12,7 @@ import numpy as np
 
 from dpu_agent.cache._held_kernels import HeldTable
 from dpu_agent.cache._slot_kernels import Slot, slot_at
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native.rawmem import accessor, words_at
 from kvlane.kernels.native.records import Address, Function, dtype_of
 
@@ -57,6 +57,7 @@ _row_at = accessor(SegmentRow)
 @kernel
 def segment_of(protection: ProtectionState, slot: int) -> int:
     """Return the incarnation of the segment that has a slot's block."""
+    check(0 <= slot < protection.slots)
     return int(words_at(protection.locations, protection.slots)[slot] >> protection.segment_shift)
 
 
@@ -86,6 +87,7 @@ def count_unprotected(protection: ProtectionState, slot: int, sign: int) -> None
     position = _position_of(protection, segment)
     row = _row_at(protection.rows, position)
     if position == protection.row_count or row.segment != segment:
+        check(sign > 0 and protection.row_count < protection.slots)
         for later in range(protection.row_count, position, -1):
             _copy_row(protection.rows, later, later - 1)
         protection.row_count += 1
@@ -94,6 +96,7 @@ def count_unprotected(protection: ProtectionState, slot: int, sign: int) -> None
     nbytes = sign * np.int64(slot_at(protection.slot_table, slot).length)
     row.unprotected_bytes += nbytes
     protection.unprotected_bytes += nbytes
+    check(0 <= row.unprotected_bytes <= protection.unprotected_bytes)
     if row.unprotected_bytes == 0:
         protection.row_count -= 1
         for later in range(position, protection.row_count):
