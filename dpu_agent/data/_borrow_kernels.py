@@ -28,7 +28,7 @@ from kvlane.transport.verbs.calls import VerbCalls
 def _serving_type() -> Any:
     policy = PolicyCalls._make([0] * len(PolicyCalls._fields))
     tables = new_index(1, 0), new_slot_table(1), new_ledger(1, 1, 1, 1)
-    store = StoreArrays(*tables, policy, NULL, False, 0, np.empty(0, np.uint16))
+    store = StoreArrays(*tables, policy, NULL, False, NULL, np.empty(0, np.uint16))
     calls = VerbCalls._make([0] * len(VerbCalls._fields))
     return as_passed(numba.typeof(Serving(store, store, store, calls, NULL, NULL, 0)))
 
