@@ -158,7 +158,7 @@ class TierPair:
         if not which.any():
             return 0
         if evict and self.lower.store.extents is not None:  # a tier in memory, which may skip too
-            is_spared = which & are_spared(self.upper.arrays.table[blocks.slots])
+            is_spared = which & are_spared(self.upper.table[blocks.slots])
             spare_blocks(self.lower.store.arrays, blocks.keys[is_spared])
         return unpin_held(self.upper.arrays, blocks.slots[which], blocks.generations[which], evict)
 

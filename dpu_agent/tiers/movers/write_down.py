@@ -61,7 +61,7 @@ class WriteDown:
             self._look_at = now + IDLE_NS
 
     def _find_new(self) -> None:
-        stored = int(self._upper.arrays.ledger[0]["stored"])
+        stored = int(self._upper.ledger[0]["stored"])
         if not len(self._due) and stored != self._stored:
             with self._upper.quiet():  # a batch that is being published ends first
                 self._stored = stored
@@ -77,7 +77,7 @@ class WriteDown:
         """Examine the next blocks and write some."""
         arrays, slots = self._upper.arrays, self._due[:_CANDIDATES]
         with self._upper.quiet():
-            rows, keys = arrays.table[slots], arrays.by_key.keys[slots].view(np.uint8)
+            rows, keys = self._upper.table[slots], arrays.by_key.keys[slots].view(np.uint8)
         is_there = states(rows) == SlotState.PUBLISHED
         # A quota counts each copy, so a needless one would take room from its tenant.
         is_wanted = is_there & ~self._lower.has(keys) & ~self._upper.are_tallied(slots)

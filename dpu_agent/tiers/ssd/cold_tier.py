@@ -532,11 +532,11 @@ class ColdTier(LowerTier):
         positions = positions[[name not in self.unchanged for name in key_names(keys[positions])]]
         slots = self._slots_of(keys[positions])
         if self._lacking_bytes(self.store.lengths(slots)) > 0:  # a pinned slot would free no room
-            positions = positions[pins(self.store.arrays.table[slots]) == 0]
+            positions = positions[pins(self.store.table[slots]) == 0]
         slots = self._slots_of(keys[positions])
         aside = {}
         for position, slot in zip(positions.tolist(), slots.tolist(), strict=True):
-            length, checksum = self.store.arrays.table[slot][["length", "checksum"]].item()
+            length, checksum = self.store.table[slot][["length", "checksum"]].item()
             is_promised = bool(self.slots.are_persistent(np.array([slot]))[0])
             stamp = int(self.store.stamps.of(np.array([slot]))[0])
             aside[position] = _Copy(self.location(slot), length, checksum, is_promised, stamp)

@@ -38,7 +38,7 @@ go there, which evens out directories of different age or speed."""
 
 def file_bytes_per_byte(log: SegmentLog, slots: SsdSlots) -> float:
     """Return the mean effect of padding and compression on a block's length."""
-    indexed_bytes = int(slots.store.arrays.ledger[0]["bytes"])
+    indexed_bytes = int(slots.store.ledger[0]["bytes"])
     live_bytes = log.live_bytes
     return live_bytes / indexed_bytes if indexed_bytes and live_bytes else 1
 

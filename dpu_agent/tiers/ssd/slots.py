@@ -42,7 +42,7 @@ class SsdSlots:
         self.unreadable = np.zeros(store.capacity_blocks, np.bool_)
         """Marks the copies that count as none, until they are read or written again."""
         self.protection = protection_of(store.policy, store.capacity_blocks)
-        self.protection.attach(store.arrays.table, self.locations, ORDINAL_BITS)
+        self.protection.attach(store.table, self.locations, ORDINAL_BITS)
         self.classes = self.protection.classes
         self._persistent_lengths = np.zeros(store.capacity_blocks, np.uint32)
         """A slot may have its next block by the time that an evicted one is cleared."""
