@@ -119,7 +119,6 @@ class Ledger:
 
 
 LEDGER = dtype_of(Ledger)
-LedgerRecord = Ledger
 RING_SLOTS = 1 << 16
 
 SlotTable = Records[Slot]

@@ -16,7 +16,7 @@ from __future__ import annotations
 import numpy as np
 
 from dpu_agent.base._ticket_kernels import enter, leave
-from dpu_agent.cache._slot_kernels import LedgerRecord
+from dpu_agent.cache._slot_kernels import Ledger
 from dpu_agent.cache.store import CROWDED_FACTOR
 from dpu_agent.data.tiering.room_state import (
     ABSENT_NS,
@@ -36,7 +36,7 @@ from kvlane.kernels.native.atomics import fetch_add, load_acquire
 from kvlane.kernels.native.rawmem import accessor, stack_words
 from kvlane.kernels.native.records import NULL, Address
 
-_ledger_at = accessor(LedgerRecord)
+_ledger_at = accessor(Ledger)
 
 
 @kernel
@@ -178,7 +178,7 @@ def withdraw_all(client_address: Address[RoomClient], connection: int) -> None:
 
 
 @kernel
-def _has_turn(ticket: Ticket, book: LedgerRecord, ahead_bytes: int, is_behind_store: bool) -> bool:
+def _has_turn(ticket: Ticket, book: Ledger, ahead_bytes: int, is_behind_store: bool) -> bool:
     """Return whether a ticket may reserve, while older ones wait for ``ahead_bytes``."""
     free_bytes = book.free_bytes if book.free > 0 else 0
     open_bytes = max(free_bytes - book.kept_bytes, 0)

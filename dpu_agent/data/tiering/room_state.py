@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dpu_agent.base._ticket_kernels import Gate
-from dpu_agent.cache._slot_kernels import LedgerRecord
+from dpu_agent.cache._slot_kernels import Ledger
 from kvlane.kernels.native.rawmem import accessor
 from kvlane.kernels.native.records import Address, dtype_of
 from kvlane.limits import MAX_PATIENCE_MS
@@ -23,7 +23,7 @@ ALL_CONNECTIONS = -1
 class RoomQueue:
     """The tickets that wait for one store's room."""
 
-    ledger: Address[LedgerRecord]  # of the store whose room is given out
+    ledger: Address[Ledger]  # of the store whose room is given out
     waiting: Address[int]  # that ledger's count of waiters
     gate: Address[Gate]  # guards the tickets and the next five fields
     oldest: Address[Ticket]  # or NULL
