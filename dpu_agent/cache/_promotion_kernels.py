@@ -7,6 +7,8 @@ needs neither a pin nor its own store's lock for that.
 
 from __future__ import annotations
 
+from typing import Protocol
+
 import numpy as np
 from numpy.typing import NDArray
 
@@ -20,7 +22,6 @@ from dpu_agent.cache._slot_kernels import SlotState
 from dpu_agent.cache._use_kernels import renew_copies
 from dpu_agent.cache.stamps import StampRow, StampsRecord
 from dpu_agent.cluster.stamps import ABSENT
-from dpu_agent.data.tiering.ssd_state import Reading
 from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native.rawmem import accessor, bytes_at, stack_words
 from kvlane.kernels.native.records import Address
@@ -31,6 +32,18 @@ _PUBLISHED, _WRITING = int(SlotState.PUBLISHED), int(SlotState.WRITING)
 _EVICTED_AT_ONCE = 64
 _stamps_at = accessor(StampsRecord)
 _stamp_row_at = accessor(StampRow)
+
+
+class Copy(Protocol):
+    """The fields of a lane's ``Reading`` that the stores need."""
+
+    source: int
+    source_generation: int
+    owner: int
+    length: int
+    checksum: int
+    slot: int
+    is_guess: int
 
 
 @kernel
@@ -45,14 +58,14 @@ def states_of(arrays: StoreArrays, keys: KeyWords) -> NDArray[np.int64]:
 
 
 @kernel
-def _is_unchanged(lower: StoreArrays, copy: Reading) -> bool:
+def _is_unchanged(lower: StoreArrays, copy: Copy) -> bool:
     is_same = np.int64(lower.table[copy.source].generation) == copy.source_generation
     return bool(is_same and slot_table.state_of(lower.table, copy.source) == _PUBLISHED)
 
 
 @kernel
 def reserve_copy(
-    upper: StoreArrays, lower: StoreArrays, keys: KeyWords, row: int, copy: Reading
+    upper: StoreArrays, lower: StoreArrays, keys: KeyWords, row: int, copy: Copy
 ) -> int:
     """Reserve and pin free room for one lower block. The caller holds the upper store's lock."""
     if find(upper.by_key, keys, row) >= 0:
@@ -95,7 +108,7 @@ def copy_stamp(
     upper: StoreArrays,
     upper_stamps: Address[StampsRecord],
     lower_stamps: Address[StampsRecord],
-    copy: Reading,
+    copy: Copy,
 ) -> None:
     """Give a reserved slot the stamp of its lower block."""
     check(0 <= copy.slot < len(upper.table) and copy.source >= 0)
@@ -111,9 +124,7 @@ def copy_stamp(
 
 
 @kernel
-def end_copy(
-    upper: StoreArrays, lower: StoreArrays, copy: Reading, is_sound: bool, now: int
-) -> bool:
+def end_copy(upper: StoreArrays, lower: StoreArrays, copy: Copy, is_sound: bool, now: int) -> bool:
     """Publish a copy if it is sound and its block is unchanged, or else cancel it. Return whether
     it was published. The pin stays."""
     slots, checksums = stack_words(1), stack_words(1)
