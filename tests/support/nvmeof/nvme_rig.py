@@ -137,7 +137,8 @@ class Target(Subsystem):
         for bridge in self.bridges.each:
             pair = bridge.create_qp(bridge, QpOptions(max_recv_wr=CREDITS))
             for memory in np.zeros((CREDITS, _CAPSULE_BYTES), np.uint8):
-                receive = np.array([(len(self._receives), memory.ctypes.data, 0, 0)], RECV_WR)
+                fields = len(self._receives), memory.ctypes.data, len(memory), 0
+                receive = np.array([fields], RECV_WR)
                 self._receives.append((pair, memory, receive))
                 pair.post_recv(receive)
             pair.connect(session.peer)

@@ -11,6 +11,7 @@ from dpu_agent.cache import _shared_store_kernels as store_kernels
 from dpu_agent.cache._demotion_kernels import describe, unpin_held
 from dpu_agent.cache._index_kernels import KeyWords
 from dpu_agent.cache._room_kernels import StoreArrays
+from dpu_agent.cache._slot_kernels import pins_of
 from dpu_agent.cache._store_kernels import slot_offset
 from dpu_agent.cache.policy.base import SlotArray
 from dpu_agent.cluster.limits import SEARCH_FETCHES, WANT_KEYS, WANTS
@@ -25,7 +26,7 @@ from kvlane.kernels._header_kernels import (
     response_at,
     write_header,
 )
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import CHECKS, check, kernel
 from kvlane.kernels.native._clock_kernels import SCRATCH_WORDS, monotonic_ns
 from kvlane.kernels.native.atomics import load_acquire
 from kvlane.kernels.native.rawmem import (
@@ -43,6 +44,7 @@ from kvlane.transport.verbs.calls import FAULT, PostResult, VerbCalls
 from kvlane.transport.verbs.enums import SendFlags, WcOpcode, WcStatus, WrOpcode
 from kvlane.transport.verbs.records import WC, RecvWr, SendWr, Wc
 
+MOST_SESSIONS = 256
 POLL_BATCH = 64
 CAPSULES = SEARCH_FETCHES + WANTS
 """Capsule buffers of a session: first those of searches, then one for each want."""
@@ -52,6 +54,7 @@ RECEIVES_AT = CAPSULES * MAX_CAPSULE_BYTES
 SESSION_BYTES = RECEIVES_AT + RECEIVES * RESPONSE_BYTES
 ROW_BITS, INDEX_BITS = 8, 12
 """A ``wr_id`` has the session's number, then its index among the PEER records, then the row."""
+assert MOST_SESSIONS <= 1 << INDEX_BITS
 assert WANT_BYTES <= RESPONSE_BYTES
 
 
@@ -63,7 +66,7 @@ class Sender:
     completions: Address[Wc]  # POLL_BATCH of them
     send: Address[SendWr]
     receive: Address[RecvWr]
-    peers: Address[Peer]
+    peers: Address[Peer]  # MOST_SESSIONS of them
     sent_blocks: int
     has_tiers: int
     is_restricted: int  # 1 = Python chooses the blocks of every want
@@ -109,6 +112,7 @@ class Sending(NamedTuple):
 
 @kernel
 def _work_id(peer: Peer, index: int, row: int) -> int:
+    check(0 <= index < MOST_SESSIONS and 0 <= row < 1 << ROW_BITS)
     return int((peer.number << INDEX_BITS | index) << ROW_BITS | row)
 
 
@@ -118,6 +122,7 @@ def post_receive(sending: Sending, index: int, row: int) -> bool:
     sender = _sender_at(sending.sender, 0)
     peer, request = _peer_at(sender.peers, index), _receive_at(sender.receive, 0)
     request.wr_id, request.lkey = _work_id(peer, index, row), peer.lkey
+    check(peer.number != 0 and row < RECEIVES)
     request.local_addr = peer.buffers + RECEIVES_AT + row * RESPONSE_BYTES
     request.length = RESPONSE_BYTES
     return verbs.post_recv(sending.calls, peer.qp, sender.receive, 1) == _POSTED
@@ -128,13 +133,17 @@ def post_command(sending: Sending, index: int, row: int, keys: KeyWords, slots: 
     """Post a STORE of pinned slots, or an EXIST if there are none; False if the NIC refuses it."""
     sender, store = _sender_at(sending.sender, 0), sending.store
     peer, request = _peer_at(sender.peers, index), _send_at(sender.send, 0)
+    check(peer.number != 0 and 0 <= row < CAPSULES)
+    check(len(keys) > 0 and len(slots) in (0, len(keys)))
     buffer, keys_bytes = peer.buffers + row * MAX_CAPSULE_BYTES, len(keys) * KEY_BYTES
     command_id = row if row < SEARCH_FETCHES else FIRST_WANT_ID + row - SEARCH_FETCHES
     kind = _STORE if len(slots) else _EXIST
     nbytes = write_header(buffer, kind, command_id, peer.session, len(keys), len(slots))
+    check(nbytes <= MAX_CAPSULE_BYTES)
     copy(buffer + HEADER_BYTES, Address(keys.ctypes.data), keys_bytes)
     for i in range(len(slots)):
         descriptor, block = descriptor_at(buffer + HEADER_BYTES + keys_bytes, i), slots[i]
+        check(block >= 0 and pins_of(store.table, block) > 0)  # so its bytes stay during the READ
         descriptor.addr = peer.slots_addr + slot_offset(store, block)
         descriptor.rkey, descriptor.length = peer.slots_rkey, store.table[block].length
         descriptor.checksum, descriptor.reserved = store.table[block].checksum, 0
@@ -146,6 +155,7 @@ def post_command(sending: Sending, index: int, row: int, keys: KeyWords, slots: 
 
 @kernel
 def _pins_of(peer: Peer, row: int) -> SlotArray:
+    check(0 <= row < WANTS and 0 <= peer.pin_counts[row] <= WANT_KEYS)
     slots: SlotArray = words_at(peer.pins + 8 * row * WANT_KEYS, peer.pin_counts[row])
     return slots
 
@@ -153,6 +163,9 @@ def _pins_of(peer: Peer, row: int) -> SlotArray:
 @kernel
 def _unpin(store: StoreArrays, slots: SlotArray) -> None:
     pinned = slots[slots >= 0]
+    if CHECKS:
+        for slot in pinned:
+            check(pins_of(store.table, slot) > 0)
     unpin_held(store, pinned, describe(store, pinned).generations, False)
 
 
@@ -166,7 +179,9 @@ def _drop_want(store: StoreArrays, peer: Peer, row: int) -> None:
 def assign(sending: Sending, index: int, number: int) -> None:
     """Give a PEER record to a session, or to none for 0. Its former queue pair must be closed."""
     peer = _peer_at(_sender_at(sending.sender, 0).peers, index)
+    check((peer.number == 0) != (number == 0))
     for row in range(WANTS):
+        check(peer.number != 0 or (peer.pin_counts[row] == 0 and peer.wanted_at[row] == 0))
         _drop_want(sending.store, peer, row)
     peer.number = number
 
@@ -186,6 +201,7 @@ def _count_present(store: StoreArrays, keys: KeyWords) -> int:
 def answer_want(sending: Sending, index: int, row: int, keys: KeyWords, now: int) -> bool:
     """Send the wanted blocks that the top tier has; False if the NIC refuses. ``keys`` change."""
     peer, count = _peer_at(_sender_at(sending.sender, 0).peers, index), 0
+    check(0 < len(keys) <= WANT_KEYS)
     slots = store_kernels.pin(sending.store, keys[: _count_present(sending.store, keys)], now)
     for i in range(len(slots)):
         if slots[i] >= 0:
@@ -252,6 +268,7 @@ def _take(sending: Sending, completion: Wc, now: int) -> bool:
         return True  # flushed by a queue pair that is gone
     if completion.status != WcStatus.SUCCESS.value or completion.opcode != WcOpcode.RECV.value:
         return bool(completion.status == WcStatus.SUCCESS.value)
+    check(peer.number != 0 and row < RECEIVES)
     message, nbytes = peer.buffers + RECEIVES_AT + row * RESPONSE_BYTES, int(completion.byte_len)
     if words_at(message, 1)[0] & _LOW == WANT_MAGIC:
         is_taken = _take_want(sending, index, message, nbytes, now)
@@ -274,6 +291,7 @@ def serve(sending: Sending, limit_ns: int, wake_fd: int) -> int:
         count = verbs.poll_cq(calls, sender.cq, sender.completions, POLL_BATCH)
         if worked == FAULT or count == FAULT:
             return FAULT
+        check(0 <= count <= POLL_BATCH)
         for i in range(count):
             if not _take(sending, _wc_at(sender.completions, i), now):
                 first = sender.completions

@@ -18,8 +18,9 @@ from dpu_agent.cluster.placement.homes import rows_of
 from dpu_agent.core.local_blocks import NOT_FOUND, OK, LocalBlocks
 from dpu_agent.core.replicas import MaySend
 from dpu_agent.data.worker import DataWorker, WorkerDeadError
+from dpu_agent.features.cluster.fetching._sender_kernels import MOST_SESSIONS
 from dpu_agent.features.cluster.fetching.fetcher import IDLE_S
-from dpu_agent.features.cluster.fetching.sender import MOST_SESSIONS, PeerQueues, Sender
+from dpu_agent.features.cluster.fetching.sender import PeerQueues, Sender
 from dpu_agent.features.cluster.transport.edge import TCP_TIMEOUT_S, Edge
 from dpu_agent.features.cluster.transport.sockets import Channel
 from kvlane.capsule import KeyArray, KeyStatus

@@ -26,6 +26,7 @@ from dpu_agent.features.cluster.fetching import _sender_kernels as kernels
 from dpu_agent.features.cluster.fetching._sender_kernels import (
     CAPSULES,
     INDEX_BITS,
+    MOST_SESSIONS,
     RECEIVES,
     ROW_BITS,
     Sending,
@@ -47,10 +48,8 @@ from kvlane.transport.verbs.protocols import (
 )
 from kvlane.transport.verbs.records import RECV_WR, SEND_WR, WC, new_records
 
-MOST_SESSIONS = 256
 _SENDS = 4 * CAPSULES
 """A SEND may complete after its response, so more of them than commands are outstanding."""
-assert MOST_SESSIONS <= 1 << INDEX_BITS
 
 Done = Callable[[NDArray[np.uint8] | None], None]
 """Receives a STORE's statuses, or None when its session has ended."""

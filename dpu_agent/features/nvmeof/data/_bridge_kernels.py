@@ -8,6 +8,7 @@ import numpy as np
 from numba import types
 
 from dpu_agent.base._ticket_kernels import enter, leave
+from dpu_agent.config.nvmeof import MAX_NAMESPACES
 from dpu_agent.data.state import CHECKED_STAMP_AT
 from dpu_agent.features.nvmeof.data import _queue_kernels as queues
 from dpu_agent.features.nvmeof.data import _rdma_kernels as rdma
@@ -18,6 +19,7 @@ from dpu_agent.features.nvmeof.data._command_kernels import (
     complete,
 )
 from dpu_agent.features.nvmeof.data.records import (
+    COMMAND_COUNT,
     GREETING,
     SIZE_COUNT,
     Bridge,
@@ -35,8 +37,9 @@ from dpu_agent.features.nvmeof.data.records import (
     stock_at,
     target_at,
 )
+from dpu_agent.features.nvmeof.limits import MAX_CONNECTIONS
 from kvlane.capsule import HEADER_BYTES
-from kvlane.kernels.jit import external, kernel
+from kvlane.kernels.jit import CHECKS, check, external, kernel
 from kvlane.kernels.native._clock_kernels import monotonic_ns
 from kvlane.kernels.native._eventfd_kernels import silence
 from kvlane.kernels.native._scheduling_kernels import wait_a_turn
@@ -70,6 +73,8 @@ _POLL_NS = 200_000
 """While commands are between their capsules, the sockets wait for at most so long."""
 _RETRY_NS = 1_000_000
 """Waiting commands are looked at this often, because another lane may not have seen them wait."""
+_AWAITING_PYTHON = int(State.ARRIVED), int(State.UNBUFFERED), int(State.WITH_MEMBER)
+_MOVED = int(State.FETCHED), int(State.ANSWERED), int(State.CUT_OFF)
 _SIGNALED = int(SendFlags.SIGNALED)
 _RECEIVE_BYTES = RECV_WR.itemsize
 _completion_at, _request_at = accessor(Wc), accessor(SendWr)
@@ -106,6 +111,7 @@ def _obey(bridge: Bridge, queue: Queue) -> None:
     elif wanted == Wanted.CLOSE.value:
         queues.close(queue, Cause.IN_ORDER.value, 0)
     elif queue.posted == NULL and queue.outgoing == NULL:
+        check(wanted == Wanted.PROBE.value and queue.is_rdma != 0)
         probe = queues.row_of(queue, GREETING)
         probe.payload, probe.lkey = Address(probe.address), queue.lkey
         queues.send_later(bridge, queue, probe)
@@ -117,6 +123,7 @@ def _advance_all(bridge: Bridge, ends: Address[int]) -> bool:
     address, words[0] = words[0], 0
     while address != NULL:
         command = command_at(address, 0)
+        check(command.next != address)  # it was pushed once
         address = command.next
         has_moved |= advance(bridge, command)
     return has_moved
@@ -131,6 +138,7 @@ def _turn(bridge: Bridge, target: Target) -> bool:
         _take_events(bridge, target)
     for address in addresses:
         queue = queue_at(address, 0)
+        check(queue.bridge == bridge.address)
         if queue.wanted != Wanted.NOTHING.value:
             _obey(bridge, queue)
         has_worked |= tcp.receive(bridge, queue)
@@ -200,6 +208,7 @@ def _sleep(address: Address[Bridge], timeout_ns: int, _wake_fd: int, _patient: i
 
 def _poll_cq(address: Address[Bridge], _handle: int, out: Address[Wc], most: int) -> int:
     bridge = bridge_at(address, 0)
+    check(0 <= bridge.completion_tail - bridge.completion_head <= bridge.completion_room)
     count = min(most, bridge.completion_tail - bridge.completion_head)
     for i in range(count):
         position = (bridge.completion_head + i) % bridge.completion_room
@@ -217,6 +226,7 @@ def _post_recv(
 ) -> int:
     session = session_at(handle, 0)
     for i in range(count):
+        check(session.receive_tail - session.receive_head < session.receive_room)
         place = session.receives + session.receive_tail % session.receive_room * _RECEIVE_BYTES
         copy(place, requests + i * _RECEIVE_BYTES, _RECEIVE_BYTES)
         session.receive_tail += 1
@@ -226,8 +236,11 @@ def _post_recv(
 @kernel
 def _take_response(bridge: Bridge, session: Session, response: Address[bytes]) -> None:
     header = words_at(Address(response), CHECKED_STAMP_AT // 8 + 1)
+    check(header[1] & 0xFFFFFFFF < session.receive_room)  # the lane answers only our capsules
     awaited = words_at(session.awaited + 8 * (header[1] & 0xFFFFFFFF), 1)
+    check(awaited[0] != 0)
     command = command_at(awaited[0], 0)
+    check(command.state == State.IN_LANE.value and command.credit == header[1] & 0xFFFFFFFF)
     awaited[0] = 0
     command.capsule_status, command.reply = header[0] >> 48 & 0xFFFF, header[HEADER_BYTES // 8]
     command.stamp, command.state = header[CHECKED_STAMP_AT // 8], State.RESPONDED.value
@@ -239,6 +252,7 @@ def _post_send(
 ) -> int:
     """A SEND is a response. A READ or WRITE is a copy between a block and a buffer."""
     bridge, session = bridge_at(address, 0), session_at(handle, 0)
+    check(session.bridge == address)
     for i in range(count):
         request = _request_at(requests, i)
         into: Address[bytes] = Address(request.remote_addr)  # the peer is this process
@@ -269,9 +283,12 @@ VERBS = tuple(map(exported, _FUNCTIONS))
 def end_session(handle: Address[Session]) -> None:
     """Let the commands of a session end without an answer."""
     session = session_at(handle, 0)
+    check(session.is_open != 0)  # a second end would push its commands again
     session.is_open = 0
     for address in words_at(session.awaited, session.receive_room):
         if address != 0:
+            check(command_at(address, 0).state == State.IN_LANE.value)
+            check(command_at(address, 0).session == handle)
             queues.push(session.bridge + queues.RESPONDED, command_at(address, 0))
 
 
@@ -283,9 +300,19 @@ def add_queue(address: Address[Queue]) -> None:
     """Have a queue's bridge serve it."""
     bridge = bridge_at(queue_at(address, 0).bridge, 0)
     enter(bridge.gate)
+    check(bridge.queue_count < MAX_CONNECTIONS)
     bridge.queue_count += 1
     words_at(bridge.queues, bridge.queue_count)[-1] = address
     leave(bridge.gate)
+
+
+@kernel
+def _check_idle(queue: Queue) -> None:
+    check(queue.is_dropped != 0 and queue.open == 0)
+    check(queue.outgoing == NULL and queue.posted == NULL and queue.receiving == NULL)
+    for index in range(COMMAND_COUNT):
+        row = queues.row_of(queue, index)
+        check(row.state == State.FREE.value and row.buffer == NULL and row.buffer_bytes == 0)
 
 
 @kernel
@@ -294,6 +321,9 @@ def remove_queue(address: Address[Queue]) -> None:
     bridge = bridge_at(queue_at(address, 0).bridge, 0)
     enter(bridge.gate)
     addresses = words_at(bridge.queues, bridge.queue_count)
+    check(bridge.queue_count > 0)
+    if CHECKS:
+        _check_idle(queue_at(address, 0))
     for i in range(len(addresses)):
         if addresses[i] == address:
             addresses[i] = addresses[-1]
@@ -329,6 +359,9 @@ def resume(address: Address[Command], state: int) -> None:
     command = command_at(address, 0)
     bridge = bridge_at(queue_at(command.queue, 0).bridge, 0)
     enter(bridge.gate)
+    check(command.state not in (State.FREE.value, State.ENDED.value))
+    is_passed = command.state in _AWAITING_PYTHON or command.state in _MOVED
+    check(is_passed or state == State.ENDED.value)  # a stop ends Python's tasks at any point
     command.state = state
     queues.push(bridge.address + queues.READY, command)
     leave(bridge.gate)
@@ -339,6 +372,8 @@ def resume(address: Address[Command], state: int) -> None:
 def admit(address: Address[Command], nsid: int) -> None:
     """Have the lane run a command, and give its session to the later ones of its namespace."""
     command = command_at(address, 0)
+    check(0 < nsid <= MAX_NAMESPACES and command.state == State.ARRIVED.value)
+    check(session_at(command.session, 0).bridge == queue_at(command.queue, 0).bridge)
     store_release(queue_at(command.queue, 0).sessions + 8 * nsid, command.session)
     resume(address, State.ADMITTED.value)
 

@@ -34,7 +34,7 @@ from dpu_agent.features.nvmeof.limits import (
     MAX_VALUE_BYTES,
 )
 from dpu_agent.features.nvmeof.wire import Kv, Status
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import CHECKS, check, kernel
 from kvlane.kernels.native.atomics import fetch_add, load_acquire, store_release
 from kvlane.kernels.native.rawmem import accessor, words_at
 from kvlane.kernels.native.records import NULL, Address
@@ -44,6 +44,7 @@ _LOW_HALF = 0xFFFFFFFF
 _BOTH_CONDITIONS = wire.ONLY_IF_PRESENT | wire.ONLY_IF_ABSENT
 (_ZERO_AT,) = offsets(COMMAND, "zero")
 _SERVED_AT = 8
+_HELD_ELSEWHERE = int(State.UNBUFFERED), int(State.RECEIVING), int(State.WITH_MEMBER)
 COMPLETION_WORDS = 3
 receive_at = accessor(RecvWr)
 
@@ -51,6 +52,7 @@ receive_at = accessor(RecvWr)
 @kernel
 def complete(bridge: Bridge, work_id: int, nbytes: int, status: int) -> None:
     """Queue a completion for the lane, which has made the ring large enough."""
+    check(bridge.completion_tail - bridge.completion_head < bridge.completion_room)
     position = bridge.completion_tail % bridge.completion_room
     words = words_at(bridge.completions + position * 8 * COMPLETION_WORDS, COMPLETION_WORDS)
     words[0], words[1], words[2] = work_id, nbytes, status
@@ -60,6 +62,7 @@ def complete(bridge: Bridge, work_id: int, nbytes: int, status: int) -> None:
 @kernel
 def next_receive(session: Session) -> RecvWr:
     """Take a buffer for a capsule from a session that has one."""
+    check(0 < session.receive_tail - session.receive_head <= session.receive_room)
     session.receive_head += 1
     return receive_at(session.receives, (session.receive_head - 1) % session.receive_room)
 
@@ -124,10 +127,12 @@ def _is_inline(command: Command) -> bool:
 @kernel
 def _find_buffer(bridge: Bridge, queue: Queue, command: Command) -> None:
     """Give a command the memory for its value, unless its controller has too much already."""
+    check(command.buffer == NULL and command.buffer_bytes == 0)
     nbytes = command.payload_bytes = _payload_bytes(command)
     if entry_of(command)[0] & 0xFF != Kv.RETRIEVE.value and (nbytes == 0 or _is_inline(command)):
         command.payload = command.address + _ZERO_AT
         if nbytes:
+            check(0 <= entry_of(command)[3] <= command.inline_bytes - nbytes)  # as admitted
             command.payload = command.inline + entry_of(command)[3]
         command.state = State.FETCHED.value
         return
@@ -155,6 +160,7 @@ def _prepare(bridge: Bridge, queue: Queue, command: Command) -> None:
     if command.state == State.ADMITTED.value:
         _find_buffer(bridge, queue, command)
     if command.state == State.BUFFERED.value:
+        check(command.buffer != NULL and command.payload_bytes <= command.buffer_bytes)
         is_store = entry_of(command)[0] & 0xFF == Kv.STORE.value
         command.payload = Address(command.buffer)
         command.state = State.ASKING.value if is_store else State.FETCHED.value
@@ -170,6 +176,9 @@ def _prepare(bridge: Bridge, queue: Queue, command: Command) -> None:
 
 @kernel
 def _end_turn(target: Target, command: Command, session: Session) -> None:
+    check(command.is_storing == 0)
+    if CHECKS:
+        check(load_acquire(command.turn + _SERVED_AT) == command.ticket)
     store_release(command.turn + _SERVED_AT, command.ticket + 1)
     if load_acquire(command.turn) != command.ticket + 1:
         for bridge in words_at(target.bridges, target.lane_count):
@@ -178,6 +187,8 @@ def _end_turn(target: Target, command: Command, session: Session) -> None:
     if not session.is_open:
         command.state = State.ENDED.value
         return
+    check(session.credit_count < session.receive_room)
+    check(words_at(session.awaited, session.receive_room)[command.credit] == 0)
     words_at(session.credits + 8 * session.credit_count, 1)[0] = command.credit
     session.credit_count += 1
     if command.status != 0:
@@ -195,6 +206,12 @@ def _refusals_of(target: Target) -> int:
 def _run_in_turn(bridge: Bridge, command: Command) -> None:
     """Take a command's next step, once the earlier commands of its key have ended."""
     target, session = target_at(bridge.target, 0), session_at(command.session, 0)
+    check(session.bridge == bridge.address)
+    check(command.state != State.IN_LANE.value or not session.is_open)
+    if CHECKS:  # a command keeps its turn from its first step to its last
+        ahead = command.ticket - load_acquire(command.turn + _SERVED_AT)
+        check(ahead == 0 or (ahead > 0 and command.state == State.QUEUED.value))
+        check(command.ticket < load_acquire(command.turn))
     if load_acquire(command.turn + _SERVED_AT) != command.ticket:
         return
     if not session.is_open and command.is_storing:
@@ -204,6 +221,7 @@ def _run_in_turn(bridge: Bridge, command: Command) -> None:
     elif command.state == State.QUEUED.value:
         if session.credit_count == 0:
             return
+        check(0 < session.credit_count <= session.receive_room)
         session.credit_count -= 1
         command.credit = words_at(session.credits + 8 * session.credit_count, 1)[0]
         command.refusals = _refusals_of(target)
@@ -221,8 +239,11 @@ def _run_in_turn(bridge: Bridge, command: Command) -> None:
         command.state = State.WITH_MEMBER.value
     elif session.receive_head < session.receive_tail:
         receive = next_receive(session)
+        check(0 <= command.credit < session.receive_room)
+        check(words_at(session.awaited + 8 * command.credit, 1)[0] == 0)  # no other has its id
         words_at(session.awaited + 8 * command.credit, 1)[0] = command.address
         nbytes = values.write_capsule(command, session, receive.local_addr)
+        check(nbytes <= receive.length)
         complete(bridge, receive.wr_id, nbytes, 0)
         command.state = State.IN_LANE.value
 
@@ -231,6 +252,8 @@ def _run_in_turn(bridge: Bridge, command: Command) -> None:
 def advance(bridge: Bridge, command: Command) -> bool:
     """Take a command as far as it can go, and put it where it waits; return whether it moved."""
     queue, before = queue_at(command.queue, 0), command.state
+    check(queue.bridge == bridge.address and queue.open > 0)
+    check(before != State.FREE.value and before not in _HELD_ELSEWHERE)
     if not command.is_pythons:
         _prepare(bridge, queue, command)
     if State.QUEUED.value <= command.state <= State.RESPONDED.value:

@@ -14,7 +14,7 @@ from dpu_agent.features.nvmeof.data._value_kernels import Step, ask, end, keys_w
 from dpu_agent.features.nvmeof.data.records import KEYS_AT, Command, order_at
 from dpu_agent.features.nvmeof.wire import ONLY_IF_PRESENT, Kv, Status
 from kvlane.capsule import CommandStatus, KeyStatus
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native.atomics import load_acquire
 from kvlane.kernels.native.rawmem import words_at
 from kvlane.kernels.native.records import Address
@@ -27,6 +27,7 @@ _OK = int(KeyStatus.OK)
 @kernel
 def begin(command: Command) -> None:
     """Choose the first step."""
+    check(command.is_storing == 0)
     command.tries = 1
     if entry_of(command)[0] & 0xFF == Kv.STORE.value:
         ask(command, Step.BEGIN.value, 0)
@@ -38,6 +39,7 @@ def begin(command: Command) -> None:
 def go_on(command: Command, order: Address[Order], now: int) -> None:
     """Choose the next step after an answer, or end with a status."""
     step, status = command.step, command.reply & 0xFF
+    check(step != Step.DONE.value and 0 < command.tries <= _TRIES)
     is_read = step in (Step.READ.value, Step.READ_PART.value)
     if step == Step.WRITE.value:
         finish_store(command, _status_of_write(command))
@@ -69,6 +71,7 @@ def go_on(command: Command, order: Address[Order], now: int) -> None:
 @kernel
 def finish_store(command: Command, status: int) -> None:
     """Have the member end a Store that it has begun."""
+    check(command.is_storing != 0)
     command.status = status
     ask(command, Step.END.value, 0)
 
@@ -91,6 +94,7 @@ def _is_settled(command: Command, order: Order, now: int) -> bool:
 @kernel
 def _after_begin(command: Command) -> None:
     command.new = command.reply
+    check((command.new != 0) == (command.is_storing != 0))
     if command.new:
         ask(command, Step.WRITE.value, command.new)
     elif entry_of(command)[5] >> 32 & ONLY_IF_PRESENT:

@@ -8,10 +8,12 @@ from numpy.typing import NDArray
 from dpu_agent.features.nvmeof import wire
 from dpu_agent.features.nvmeof.data import _queue_kernels as queues
 from dpu_agent.features.nvmeof.data.records import (
+    COMMAND_BYTES,
     COMMAND_COUNT,
     FAREWELL,
     GREETING,
     HEAD_AT,
+    INBOX_BYTES,
     TAIL_AT,
     Bridge,
     Cause,
@@ -24,7 +26,7 @@ from dpu_agent.features.nvmeof.data.records import (
 )
 from dpu_agent.features.nvmeof.limits import IN_CAPSULE_BYTES, MAX_VALUE_BYTES
 from dpu_agent.features.nvmeof.wire import DATA_DIGEST, DIGEST_BYTES, HEADER_DIGEST, Fatal, Pdu
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native.calls import call
 from kvlane.kernels.native.rawmem import bytes_at, copy, words_at
 from kvlane.kernels.native.records import NULL, Address
@@ -87,6 +89,8 @@ def _frame(bridge: Bridge, queue: Queue, command: Command) -> None:
     """Write an R2T; or the header of all data, its digest and the response."""
     head, tail, nbytes = command.address + HEAD_AT, command.address + TAIL_AT, command.payload_bytes
     is_asking, words = command.state == State.ASKING.value, words_at(head, 3)
+    check(queue.alignment != 0)  # commands follow the ICReq
+    check(is_asking or command.state == State.ANSWERING.value)
     words[1], words[2] = queues.entry_of(command)[0] >> 16 & 0xFFFF, nbytes
     command.tail_at, command.tail_bytes = tail + 8, 0
     if is_asking:
@@ -103,6 +107,8 @@ def _frame(bridge: Bridge, queue: Queue, command: Command) -> None:
             words_at(tail, 1)[0] = _digest(bridge, command.payload, nbytes) << 32
             command.tail_at -= DIGEST_BYTES
             command.tail_bytes += DIGEST_BYTES
+    check(command.head_bytes <= TAIL_AT - HEAD_AT)
+    check(command.tail_at + command.tail_bytes <= command.address + COMMAND_BYTES)
 
 
 @kernel
@@ -137,8 +143,10 @@ def gather(bridge: Bridge, queue: Queue, parts: NDArray[np.int64]) -> tuple[int,
 def note_sent(queue: Queue, nbytes: int) -> None:
     """Note that so many of the gathered bytes have left."""
     while nbytes > 0:
+        check(queue.outgoing != NULL)
         command = command_at(queue.outgoing, 0)
         left = command.head_bytes + _data_bytes(command) + command.tail_bytes - command.moved_bytes
+        check(command.head_bytes > 0 and left > 0)  # it was gathered
         if nbytes < left:
             command.moved_bytes += nbytes
             return
@@ -155,6 +163,8 @@ def note_sent(queue: Queue, nbytes: int) -> None:
 
 @kernel
 def _send_own(queue: Queue, row: Command, nbytes: int) -> None:
+    check(row.index >= COMMAND_COUNT and row.state == State.FREE.value)  # each is sent once
+    check(nbytes <= TAIL_AT - HEAD_AT)
     row.state, row.head_bytes = State.ANSWERING.value, nbytes
     queues.push(queue.address + queues.OUTGOING, row)
 
@@ -259,11 +269,13 @@ def _take_checked(
         command = queues.row_of(queue, words_at(queue.header, 2)[1] >> 16 & 0xFFFF)
         queue.receiving, queue.piece_at = command.address, command.moved_bytes
         queue.piece_end = command.moved_bytes + nbytes
+        check(command.state == State.RECEIVING.value and queue.piece_end <= command.payload_bytes)
         return int(offset)
     if kind == Pdu.IC_REQUEST.value:
         _initialise(queue)
         return int(total)
     command = queues.arrive(queue, pdu + _COMMON_BYTES)
+    check(0 <= nbytes <= IN_CAPSULE_BYTES and (nbytes == 0 or offset + nbytes <= total))
     command.inline_bytes = nbytes
     copy(command.inline, pdu + offset, nbytes)
     if nbytes and queue.digests & DATA_DIGEST:
@@ -305,6 +317,8 @@ def _take_pdu(bridge: Bridge, queue: Queue, pdu: Address[bytes], arrived: int) -
 def _take_data(bridge: Bridge, queue: Queue, start: Address[bytes], arrived: int) -> int:
     """Go on with a data PDU; return the bytes that are used up."""
     command = command_at(queue.receiving, 0)
+    check(command.state == State.RECEIVING.value and queue.asked > 0)
+    check(queue.piece_at <= command.moved_bytes <= queue.piece_end <= command.payload_bytes)
     used = min(arrived, queue.piece_end - command.moved_bytes)
     copy(command.payload + command.moved_bytes, start, used)
     command.moved_bytes += used
@@ -324,6 +338,7 @@ def _take_data(bridge: Bridge, queue: Queue, start: Address[bytes], arrived: int
 @kernel
 def parse(bridge: Bridge, queue: Queue) -> None:
     """Take in the inbox, and keep only the start of an incomplete PDU."""
+    check(0 <= queue.filled <= INBOX_BYTES)
     at, end, used = queue.inbox, queue.inbox + queue.filled, 1
     while used > 0:
         if queue.receiving:
@@ -331,6 +346,7 @@ def parse(bridge: Bridge, queue: Queue) -> None:
         else:
             used = _take_pdu(bridge, queue, at, end - at)
         at += used
+        check(used >= 0 and at <= end)
     if queue.phase == Phase.OPEN.value:
         copy(queue.inbox, at, end - at)
         queue.filled = end - at

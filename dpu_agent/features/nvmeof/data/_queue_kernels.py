@@ -15,7 +15,10 @@ from dpu_agent.features.nvmeof.data.records import (
     COMMAND_BYTES,
     COMMAND_COUNT,
     ENTRY_AT,
+    GREETING,
     QUEUE,
+    ROW_COUNT,
+    SIZE_COUNT,
     Bridge,
     Cause,
     Command,
@@ -31,7 +34,7 @@ from dpu_agent.features.nvmeof.data.records import (
 )
 from dpu_agent.features.nvmeof.limits import IN_CAPSULE_BYTES
 from dpu_agent.features.nvmeof.wire import COMMAND, DO_NOT_RETRY, MAY_PASS
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native._eventfd_kernels import ring
 from kvlane.kernels.native.atomics import fetch_add, full_fence, load_acquire, store_release
 from kvlane.kernels.native.rawmem import copy, keep, stack_words, words_at
@@ -43,6 +46,7 @@ HAS_NEWS, IS_ASLEEP = offsets(BRIDGE, "has_news is_asleep")
 (IS_PYTHON_WANTED,) = offsets(records.TARGET, "is_python_wanted")
 (BUFFER_BYTES,) = offsets(records.CONTROLLER, "buffer_bytes")
 ENTRY_BYTES = COMMAND.size
+_WITH_TRANSPORT = int(State.ASKING), int(State.RECEIVING), int(State.ANSWERING)
 _MAY_PASS = tuple(sorted(map(int, MAY_PASS)))
 
 
@@ -50,6 +54,7 @@ _MAY_PASS = tuple(sorted(map(int, MAY_PASS)))
 def push(ends: Address[int], command: Command) -> None:
     """Append a command to the list at ``ends``."""
     words = words_at(ends, 2)
+    check(command.state != State.FREE.value or command.index == GREETING)
     command.next = NULL
     if words[0] == 0:
         words[0] = command.address
@@ -62,7 +67,9 @@ def push(ends: Address[int], command: Command) -> None:
 def pop(ends: Address[int]) -> Command:
     """Remove and return the first command of a list that has one."""
     words = words_at(ends, 2)
+    check(words[0] != 0)
     command = command_at(words[0], 0)
+    check(command.next != command.address)  # it was pushed once
     words[0] = command.next
     return command
 
@@ -102,6 +109,7 @@ def entry_of(command: Command) -> NDArray[np.int64]:
 @kernel
 def row_of(queue: Queue, index: int) -> Command:
     """Return one of a queue's rows."""
+    check(0 <= index < ROW_COUNT)
     return command_at(queue.commands + index * COMMAND_BYTES, 0)
 
 
@@ -118,7 +126,10 @@ def is_full(queue: Queue) -> bool:
 @kernel
 def arrive(queue: Queue, entry: Address[bytes]) -> Command:
     """Begin a command of a queue that is not full."""
+    check(queue.phase == Phase.OPEN.value and queue.open < COMMAND_COUNT)
     command = pop(queue.address + FREE)
+    check(command.state == State.FREE.value and command.queue == queue.address)
+    check(command.buffer == NULL and command.buffer_bytes == 0)
     copy(command.address + ENTRY_AT, entry, ENTRY_BYTES)
     command.state = State.ARRIVED.value
     command.is_pythons = command.is_storing = command.is_damaged = command.inline_bytes = 0
@@ -132,6 +143,8 @@ def arrive(queue: Queue, entry: Address[bytes]) -> Command:
 @kernel
 def hand_on(queue: Queue, command: Command, state: int) -> None:
     """Give a command that the transport is done with to the one who runs it."""
+    check(command.queue == queue.address)
+    check(command.state in _WITH_TRANSPORT or command.index == GREETING)
     command.state = state
     if command.index >= COMMAND_COUNT:
         return
@@ -144,6 +157,9 @@ def hand_on(queue: Queue, command: Command, state: int) -> None:
 @kernel
 def send_later(bridge: Bridge, queue: Queue, command: Command) -> None:
     """Queue a command's answer, or its request for data."""
+    check(command.queue == queue.address and queue.bridge == bridge.address)
+    check(command.state != State.ASKING.value or command.payload_bytes > 0)
+    check(command.payload_bytes == 0 or command.payload != NULL)
     command.head_bytes = command.moved_bytes = 0
     if queue.phase != Phase.OPEN.value:
         hand_on(queue, command, State.CUT_OFF.value)
@@ -163,6 +179,7 @@ def send_later(bridge: Bridge, queue: Queue, command: Command) -> None:
 def write_completion(queue: Queue, command: Command, address: Address[int]) -> None:
     """Write a command's completion queue entry (Base 3.3.3.2)."""
     words, command_id = words_at(address, 2), entry_of(command)[0] >> 16 & 0xFFFF
+    check(command.state == State.ANSWERING.value and 0 <= command.status < 2 * DO_NOT_RETRY)
     words[0] = command.result
     words[1] = queue.taken % queue.entries | queue.number << 16 | command_id << 32
     words[1] |= command.status << 49
@@ -174,15 +191,18 @@ def stock_of(bridge: Bridge, queue: Queue, buffer_bytes: int) -> Stock:
     index = 0
     while IN_CAPSULE_BYTES << index < buffer_bytes:
         index += 1
+    check(index < SIZE_COUNT and IN_CAPSULE_BYTES << index == buffer_bytes)
     return stock_at(bridge.stocks, 2 * index + queue.is_rdma)
 
 
 @kernel
 def take_buffer(stock: Stock) -> Address[int]:
     """Remove the buffer that was used last from a stock that has one."""
+    check(stock.idle > 0 and stock.least <= stock.idle)
     buffer = stock.first
     stock.first = words_at(buffer, 1)[0]
     stock.idle -= 1
+    check((stock.first == NULL) == (stock.idle == 0))
     stock.least = min(stock.least, stock.idle)
     return Address(buffer)
 
@@ -190,17 +210,23 @@ def take_buffer(stock: Stock) -> Address[int]:
 @kernel
 def release(bridge: Bridge, queue: Queue, command: Command) -> None:
     """Free a command's row and its buffer."""
+    check(command.state != State.FREE.value and command.index < COMMAND_COUNT)
+    check(command.is_storing == 0)  # the member has ended the Store that it began
+    check(queue.open > 0 and queue.receiving != command.address)
     if command.buffer != NULL:
         stock, words = stock_of(bridge, queue, command.buffer_bytes), words_at(command.buffer, 2)
+        check((stock.first == NULL) == (stock.idle == 0) and stock.first != command.buffer)
         words[0], words[1] = stock.first, command.lkey
         stock.first = command.buffer
         stock.idle += 1
     if command.buffer_bytes != 0:
-        fetch_add(queue.controller + BUFFER_BYTES, -command.buffer_bytes)
+        lent_bytes = fetch_add(queue.controller + BUFFER_BYTES, -command.buffer_bytes)
+        check(lent_bytes >= command.buffer_bytes)
     command.state = State.FREE.value
     command.buffer, command.buffer_bytes = NULL, 0
     command.next, queue.free = queue.free, command.address  # its memory is still in the cache
     queue.open -= 1
+    check(queue.open > 0 or queue.asked == 0 or queue.phase != Phase.OPEN.value)
     _tell_closing(queue)
 
 

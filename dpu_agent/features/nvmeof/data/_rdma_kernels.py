@@ -5,6 +5,7 @@ from __future__ import annotations
 from dpu_agent.base._ticket_kernels import enter, leave
 from dpu_agent.features.nvmeof.data import _queue_kernels as queues
 from dpu_agent.features.nvmeof.data.records import (
+    GREETING,
     HEAD_AT,
     LINK_BITS,
     POSTED,
@@ -20,8 +21,9 @@ from dpu_agent.features.nvmeof.data.records import (
     bridge_at,
     queue_at,
 )
+from dpu_agent.features.nvmeof.limits import MAX_QUEUE_ENTRIES
 from dpu_agent.features.nvmeof.wire import COMPLETION
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native.calls import call
 from kvlane.kernels.native.rawmem import accessor, words_at
 from kvlane.kernels.native.records import NULL
@@ -40,6 +42,7 @@ _completion_at, _send_at, _receive_at = accessor(Wc), accessor(SendWr), accessor
 @kernel
 def _take_command(target: Target, queue: Queue, work_id: int) -> None:
     """Begin a command, and give its receive buffer back before an answer lets the host send."""
+    check(work_id & SEND_SLOT < MAX_QUEUE_ENTRIES)
     entry = queue.inbox + (work_id & SEND_SLOT) * queues.ENTRY_BYTES
     queues.arrive(queue, entry)
     receive = _receive_at(target.work + _REQUESTS_AT, 0)
@@ -58,6 +61,7 @@ def _take_completion(target: Target, queue: Queue, completion: Wc) -> None:
         is_fetch = command.state == State.ASKING.value
         queues.hand_on(queue, command, State.FETCHED.value if is_fetch else State.ANSWERED.value)
         queue.posted_count -= 1
+        check(queue.posted_count >= 0 and (queue.posted == NULL) == (queue.posted_count == 0))
         queue.is_due = queue.outgoing != NULL
     elif completion.byte_len != queues.ENTRY_BYTES or queues.is_full(queue):
         queues.close(queue, Cause.OVERRUN.value, 0)
@@ -72,6 +76,7 @@ def poll(target: Target, now: int) -> int:
     count = call(target.nic_poll_cq, target.nic, target.cq, target.work, _BATCH)
     if worked == FAULT or count == FAULT:
         return FAULT
+    check(0 <= count <= _BATCH)
     for i in range(count):
         completion = _completion_at(target.work, i)
         position = completion.wr_id >> SLOT_BITS & (1 << LINK_BITS) - 1
@@ -108,6 +113,8 @@ def _describe(queue: Queue, command: Command, request: SendWr, opcode: int) -> N
 
 @kernel
 def _post(target: Target, queue: Queue, now: int) -> None:
+    check(queue.is_rdma != 0 and queue.posted_count <= POSTED)
+    check(queue.phase == Phase.OPEN.value or queue.outgoing == NULL)
     requests, count = target.work + _REQUESTS_AT, 0
     if queue.posted == NULL:
         queue.moved_at = now
@@ -120,12 +127,14 @@ def _post(target: Target, queue: Queue, now: int) -> None:
             opcode = WrOpcode.RDMA_READ.value
         elif command.state == State.ANSWERING.value:
             opcode = WrOpcode.SEND.value
+        check((opcode == WrOpcode.RDMA_WRITE.value) == (command.index == GREETING))
         if opcode == WrOpcode.SEND.value and command.payload_bytes:
             _describe(queue, command, _send_at(requests, count), WrOpcode.RDMA_WRITE.value)
             _send_at(requests, count).send_flags = 0
             count += 1
         _describe(queue, command, _send_at(requests, count), opcode)
         count += 1
+    check(count <= 2 * POSTED)
     if count and call(target.nic_post_send, target.nic, queue.qp, requests, count):
         queues.close(queue, Cause.POSTING.value, 0)
         queues.rouse(queue.bridge)

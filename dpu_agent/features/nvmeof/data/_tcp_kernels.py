@@ -19,7 +19,7 @@ from dpu_agent.features.nvmeof.data.records import (
     Queue,
     command_at,
 )
-from kvlane.kernels.jit import external, kernel
+from kvlane.kernels.jit import check, external, kernel
 from kvlane.kernels.native.rawmem import words_at
 from kvlane.kernels.native.records import NULL
 
@@ -45,6 +45,7 @@ def send(bridge: Bridge, queue: Queue) -> bool:
             message[at] = 0
         message[2], message[3] = parts, count  # struct msghdr
         nbytes = _sendmsg(np.int32(queue.fd), bridge.scratch, np.int32(_MSG_NOSIGNAL))
+        check(0 < count <= pdus.MOST_PARTS and nbytes <= total)
         queue.is_blocked = nbytes < total
         if nbytes > 0:
             queue.moved_at = bridge.now
@@ -68,6 +69,8 @@ def _read(bridge: Bridge, queue: Queue) -> None:
             room = queue.piece_end - command.moved_bytes
     if queue.asked and not is_direct:
         room = _SHORT_READ_BYTES
+    check(queue.is_rdma == 0 and room > 0)  # a read of 0 bytes would look like the host's close
+    check(is_direct or queue.filled + room <= INBOX_BYTES)
     nbytes = _recv(np.int32(queue.fd), space, room, np.int32(0))
     queue.is_readable = nbytes == room or queue.has_hung_up != 0
     if nbytes == 0 or (nbytes < 0 and queue.has_hung_up):

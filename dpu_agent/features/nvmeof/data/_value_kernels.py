@@ -22,6 +22,7 @@ from dpu_agent.features.nvmeof.data.records import (
     controller_at,
     queue_at,
 )
+from dpu_agent.features.nvmeof.limits import MAX_NVME_KEY_BYTES
 from dpu_agent.features.nvmeof.wire import ONLY_IF_ABSENT, ONLY_IF_PRESENT, Kv, Status
 from kvlane.capsule import (
     COMMAND_MAGIC,
@@ -33,7 +34,7 @@ from kvlane.capsule import (
     KeyStatus,
     Opcode,
 )
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native.calls import call
 from kvlane.kernels.native.rawmem import bytes_at, copy, words_at
 from kvlane.kernels.native.records import Address, Function
@@ -98,6 +99,7 @@ def derive_keys(command: Command, table: Address[int], aes: Address[Function]) -
     """Compute the keys of the command's blocks as ``KeyMap`` does; return a hash of them."""
     entry, address = entry_of(command), command.address + KEYS_AT
     length, keys = entry[5] >> 32 & 0xFF, words_at(address, 4 * _KEY_COUNT)
+    check(0 < length <= MAX_NVME_KEY_BYTES)  # as admitted
     keys[0], keys[1] = entry[1], entry[7]
     for at in range(length, 16):
         bytes_at(address, 16)[at] = 0
@@ -116,6 +118,8 @@ def derive_keys(command: Command, table: Address[int], aes: Address[Function]) -
 @kernel
 def ask(command: Command, step: int, keys: int) -> None:
     """Make a step with these keys the next one."""
+    check(step != Step.DONE.value and 0 <= keys < 1 << _KEY_COUNT)
+    check((keys == 0) == (step >= FIRST_MEMBER_STEP))  # only capsules have keys
     command.step, command.asked = step, keys
 
 
@@ -128,6 +132,7 @@ def end(command: Command, status: int) -> None:
 @kernel
 def keys_with(command: Command, status: int) -> int:
     """Return the keys of the last EXIST or DELETE that have a status."""
+    check(OPCODES[command.step] in (Opcode.EXIST.value, Opcode.DELETE.value))
     found, statuses = 0, command.reply
     for bit in range(_KEY_COUNT):
         if command.asked >> bit & 1:
@@ -149,6 +154,7 @@ def begin(command: Command) -> None:
 def go_on(command: Command, has_files: int) -> None:
     """Choose the next capsule after a response, or end with a status."""
     step, status = command.step, command.reply & 0xFF
+    check(Step.DONE.value < step < FIRST_MEMBER_STEP)
     is_deletion = OPCODES[step] == Opcode.DELETE.value
     if command.capsule_status == CommandStatus.OVER_QUOTA.value and step == Step.WRITE.value:
         end(command, Status.CAPACITY_EXCEEDED.value)
@@ -211,6 +217,7 @@ def _after_find(command: Command, has_files: int) -> None:
 @kernel
 def look_at_value(command: Command) -> None:
     """Read the value in ``old`` for a Retrieve, or count it for an Exist."""
+    check(command.old in (0, FIRST, _SECOND, EMPTY))
     is_read = entry_of(command)[0] & 0xFF == Kv.RETRIEVE.value
     ask(command, Step.READ.value if is_read else Step.COUNT.value, command.old or _NOWHERE)
 
@@ -234,6 +241,8 @@ def _begin_store(command: Command, has_files: int) -> None:
 
 @kernel
 def _after_write(command: Command, status: int) -> None:
+    check(command.new in (FIRST, _SECOND, EMPTY))
+    check(command.new != command.old or command.new == EMPTY)  # no block is overwritten
     is_same = command.new == command.old
     if status == KeyStatus.NOT_PERSISTENT.value and not is_same:
         ask(command, Step.UNDO.value, command.new)
@@ -248,6 +257,7 @@ def _after_write(command: Command, status: int) -> None:
 @kernel
 def write_capsule(command: Command, session: Session, capsule: Address[bytes]) -> int:
     """Write the capsule of the command's step; return its length."""
+    check(Step.DONE.value < command.step < FIRST_MEMBER_STEP)
     opcode, end, count = OPCODES[command.step], capsule + HEADER_BYTES, 0
     for bit in range(_KEY_COUNT):
         if command.asked >> bit & 1:
@@ -255,6 +265,7 @@ def write_capsule(command: Command, session: Session, capsule: Address[bytes]) -
             end += KEY_BYTES
             count += 1
     descriptors = 1 if opcode in (Opcode.STORE.value, Opcode.RETRIEVE.value) else 0
+    check(count > 0 and (descriptors == 0 or count == 1))
     if descriptors:
         descriptor = words_at(end, 3)
         descriptor[0], descriptor[2] = command.payload, 0

@@ -28,7 +28,7 @@ from dpu_agent.features.cluster.directory.lookups.records import (
     view_at,
 )
 from kvlane.capsule import KeyStatus
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native.atomics import load_acquire
 from kvlane.kernels.native.rawmem import array_accessor, bytes_at, words_at
 from kvlane.kernels.native.records import Address
@@ -101,11 +101,13 @@ def _choose_homes(service: Service, query: Query) -> bool:
     view, states = view_at(service.view_address, 0), column_of(query, _STATES)
     fingerprints, targets = column_of(query, _FINGERPRINTS), column_of(query, _TARGETS)
     boots, seeds = words_at(view.home_boots, view.home_count), words_at(view.seeds, view.home_count)
+    check(view.replicas <= view.home_count)
     lightness = _floats_at(view.lightness, view.home_count)
     partition, homes = np.empty(1, np.int64), np.empty((1, view.replicas), np.int64)
     for i in range(len(states)):
         if states[i] != chains.CHOSEN:
             continue
+        check(targets[i] == 0)  # the former round has sent all of its keys
         partition[0] = fingerprints[i] >> PARTITION_SHIFT
         choose_homes(partition, seeds, lightness, homes)
         for place in range(view.replicas):
@@ -173,6 +175,7 @@ def _write_question(service: Service, row: int, query: Query, message: Words) ->
     message[SENDER], message[RECEIVER] = service.me, target
     message[NUMBER], message[REMARK] = service.questions, service.zone
     query.unsent_keys -= words - HEAD_WORDS
+    check(words > HEAD_WORDS)  # each unsent key has a target
     query.open_questions += 1
     return words
 

@@ -15,8 +15,10 @@ from dpu_agent.features.cluster.directory.lookups._lookup_kernels import (
 )
 from dpu_agent.features.cluster.directory.lookups.records import (
     ADDRESS_WORDS,
+    HEAD_WORDS,
     KEY_WORDS,
     LOOKUP_MARK,
+    MESSAGE_WORDS,
     Service,
     View,
     service_at,
@@ -24,7 +26,7 @@ from dpu_agent.features.cluster.directory.lookups.records import (
 )
 from dpu_agent.offload import _gcm_kernels as gcm
 from dpu_agent.offload.thread_state import Thread, thread_at
-from kvlane.kernels.jit import external, kernel
+from kvlane.kernels.jit import check, external, kernel
 from kvlane.kernels.native._clock_kernels import SCRATCH_WORDS, monotonic_ns
 from kvlane.kernels.native._eventfd_kernels import silence
 from kvlane.kernels.native._sleep_kernels import poll_descriptors, watch
@@ -88,6 +90,7 @@ def _send(port: Port, words: int, address: Address[bytes]) -> None:
     service, sealer = service_at(port.service, 0), thread_at(port.sealer, 0)
     head = stack_words(3)
     view, text, nbytes = view_at(service.view_address, 0), port.sealed + _TEXT_AT, 8 * words
+    check(HEAD_WORDS < words <= MESSAGE_WORDS)
     port.nonce_low += 1
     head[0], head[1], head[2] = LOOKUP_MARK | view.epoch << 8, port.nonce_low, port.nonce_high
     copy(port.sealed, head.ctypes.data, _NONCE_AT)
@@ -142,6 +145,7 @@ def _ask(port: Port, now: int) -> bool:
     enter(service.gate)
     member = next_question(port.service, port.plain, now)
     if member != NO_MEMBER:
+        check(0 <= member < view_at(service.view_address, 0).member_count)
         address = view_at(service.view_address, 0).addresses + member * _ADDRESS_BYTES
         _send(port, service.message_words, address)
     leave(service.gate)
