@@ -23,10 +23,10 @@ from emulator.roce._mark_kernels import next_marked, unmark
 from emulator.roce._queue_kernels import post_receives, post_srq_receives, post_work
 from emulator.roce.state import (
     ARM_SOLICITED,
-    RQE,
-    WQE,
     Cq,
     Nic,
+    Rqe,
+    Wqe,
     cq_at,
     nic_at,
     qp_at,
@@ -41,8 +41,8 @@ from kvlane.kernels.native._eventfd_kernels import silence
 from kvlane.kernels.native._scheduling_kernels import yield_core
 from kvlane.kernels.native.atomics import fetch_add, full_fence, load_acquire, store_release
 from kvlane.kernels.native.calls import call, exported
-from kvlane.kernels.native.rawmem import array_accessor, stack_words
-from kvlane.kernels.native.records import Address
+from kvlane.kernels.native.rawmem import stack_words, table_accessor
+from kvlane.kernels.native.records import NULL, Address
 from kvlane.transport.verbs.enums import SendFlags
 
 _NAPS, _NEWS, _POLLERS, _RETIRED = (
@@ -67,8 +67,8 @@ _SYS_FUTEX, _SYS_WRITE = (202, 1) if TARGET.machine == "x86_64" else (98, 64)
 _FUTEX_WAKE, _ALL_WAITERS = 1, 0x7FFF_FFFF
 
 _syscall = external("syscall", types.int64(*(types.int64,) * 4))
-_sends_at = array_accessor(WQE)
-_receives_at = array_accessor(RQE)
+_sends_at = table_accessor(Wqe)
+_receives_at = table_accessor(Rqe)
 
 
 @kernel
@@ -84,7 +84,7 @@ def _post(bridge: Bridge, nic: Nic, owner: int, submission: Address[int]) -> Non
         post_receives(nic, number - RECV_QUEUES, _receives_at(submission + _RECEIVE, 1))
     else:
         work = wqe_at(submission + _SEND, 0)
-        work.sum_addr = 0
+        work.sum_addr = NULL
         if work.send_flags & SendFlags.INLINE.value:
             work.num_sge = 1
             work.sge_addr[0], work.sge_length[0] = submission + _INLINED, work.length

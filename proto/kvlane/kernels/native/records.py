@@ -6,7 +6,6 @@ This module imports no numba, because commands that compile nothing read records
 from __future__ import annotations
 
 import inspect
-import os
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Protocol, TypeVar, overload
 
@@ -45,7 +44,6 @@ Function = Callable[[Any, Any, Any, Any], int]
 
 _WORD_KINDS = {"int": "i8", "Address": "i8", "float": "f8"}
 _OPTIONS = {"BYTES": "itemsize", "ALIGNED": "aligned"}
-_IS_INTERPRETED = os.environ.get("NUMBA_DISABLE_JIT", "0") != "0"
 
 
 class Records(Protocol[T_co]):
@@ -105,5 +103,4 @@ def dtype_of(record: type) -> np.dtype[np.void]:
     formats, offsets = zip(*fields.values(), strict=True)
     layout: Any = {"names": list(fields), "formats": formats, "offsets": offsets}
     layout |= {_OPTIONS[name]: getattr(record, name) for name in _OPTIONS if hasattr(record, name)}
-    # As plain Python, only the elements of type np.record have their fields as attributes.
-    return np.dtype((np.record, layout) if _IS_INTERPRETED else layout)
+    return np.dtype((np.record, layout))  # only such elements have fields as attributes in Python
