@@ -9,13 +9,13 @@ from __future__ import annotations
 import os
 import sys
 import traceback
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numba
 from llvmlite import ir
 from numba import types
 from numba.core import cgutils
-from numba.extending import intrinsic
+from numba.extending import lower_builtin, type_callable
 
 from kvlane.kernels.jit.origin import is_our_module
 
@@ -25,6 +25,13 @@ checked and unchecked code never stand in for each other."""
 
 _STANDARD_ERROR = 2
 _numba_bounds_check = cgutils.do_boundscheck
+
+
+def check(holds: bool) -> None:
+    """Abort a checked run unless an invariant holds. A peer's input is no invariant."""
+    if CHECKS and not holds:
+        traceback.print_stack(sys._getframe(1), file=sys.__stderr__)
+        os.abort()
 
 
 def _emit_abort_if(context: Any, builder: Any, has_failed: Any, cause: str) -> None:
@@ -47,27 +54,14 @@ def _emit_bounds_check(context: Any, builder: Any, index: Any, length: Any, axis
         _numba_bounds_check(context, builder, index, length, axis)
 
 
-if TYPE_CHECKING or numba.config.DISABLE_JIT:
-
-    def check(holds: bool) -> None:
-        """Abort a checked run unless an invariant holds. A peer's input is no invariant."""
-        if not holds:
-            traceback.print_stack(sys._getframe(1), file=sys.__stderr__)
-            os.abort()
-
-else:
-
-    @intrinsic
-    def check(_typing_context: Any, _holds: Any) -> Any:
-        """Abort a checked run unless an invariant holds. A peer's input is no invariant."""
-
-        def codegen(context: Any, builder: Any, _signature: Any, args: Any) -> Any:
-            if CHECKS:
-                number = builder.function.checks = getattr(builder.function, "checks", 0) + 1
-                _emit_abort_if(context, builder, builder.not_(args[0]), f"check {number} failed")
-            return context.get_dummy_value()
-
-        return types.none(types.boolean), codegen
-
+def _emit_check(context: Any, builder: Any, _signature: Any, args: Any) -> Any:
     if CHECKS:
-        cgutils.do_boundscheck = _emit_bounds_check
+        number = builder.function.checks = getattr(builder.function, "checks", 0) + 1
+        _emit_abort_if(context, builder, builder.not_(args[0]), f"check {number} failed")
+    return context.get_dummy_value()
+
+
+type_callable(check)(lambda _context: lambda _holds: types.none(types.boolean))
+lower_builtin(check, types.boolean)(_emit_check)
+if CHECKS:
+    cgutils.do_boundscheck = _emit_bounds_check

@@ -72,6 +72,7 @@ def test_every_pair_follows_its_rule(
     state: State, event: Input, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ran: list[int] = []
+    monkeypatch.setattr(kernels, "CHECKS", False)  # this command has no slots to look at
     monkeypatch.setattr(kernels, "_act", lambda *arguments: ran.append(arguments[3]) or NOTHING)
     command = new_records(COMMAND, 1)[0]
     command.state = state
