@@ -264,6 +264,24 @@ def test_a_command_of_more_keys_than_the_send_queue_holds() -> None:
     assert np.array_equal(host.memory[: count * BLOCK_BYTES], before)
 
 
+@pytest.mark.parametrize("room", [0, 1, 2])
+def test_responses_wait_for_room_in_the_send_queue(room: int) -> None:
+    rig = ServerRig(queue_depth=8)
+    (host,) = rig.hosts
+    rig.ask(host, Opcode.STORE, key_array(1), host.descriptors(0))
+    rig.fabric.hold(WrOpcode.RDMA_WRITE)
+    count = SEND_QUEUE_DEPTH - room
+    host.send(Opcode.RETRIEVE, key_array(*[1] * count), host.descriptors(*[1] * count))
+    rig.run()
+    for number in (2, 3, 4):
+        host.send(Opcode.MATCH, key_array(1), command_id=number)
+    rig.run()
+    rig.fabric.release()
+    rig.run()
+    assert sorted(response.command_id for response in host.responses()) == [1, 2, 3, 4]
+    assert rig.failures == []
+
+
 def test_a_dead_host_ends_its_session_and_no_other() -> None:
     rig = ServerRig(hosts=2)
     dying, living = rig.hosts

@@ -166,3 +166,12 @@ def test_a_queue_pair_that_fails_wakes_its_sleeping_peer() -> None:
     assert not sleeper.is_alive()
     near.close()
     far.close()
+
+
+def test_requests_wait_for_room_in_a_full_completion_queue() -> None:
+    with device_of("pcie") as device:
+        pair = Pair(device, QpOptions(max_send_wr=1024)).connect()
+        pair.near.post_send(pair.sends(1000, WrOpcode.RDMA_WRITE, length=1))
+        while device.progress():
+            pass
+        assert pair.completions(1000).wr_id.tolist() == list(range(1000))

@@ -165,6 +165,17 @@ def test_batches_of_all_sizes_follow_each_other(pair: Pair) -> None:
         assert pair.far_bytes[: count + 1].tolist() == [*range(1, count + 1), 0]
 
 
+def test_an_empty_write_may_lead_a_long_batch(pair: Pair) -> None:
+    """It has a header and no payload, so the batch ends in the middle of TCP's pairs of parts."""
+    steps = np.arange(100)
+    pair.near_bytes[steps] = 1 + steps
+    places = {"local_addr": pair.near_region.addr, "remote_addr": pair.far_region.addr}
+    fields = {name: start + steps for name, start in places.items()}
+    pair.near.post_send(pair.sends(len(steps), WrOpcode.RDMA_WRITE, length=steps > 0, **fields))
+    assert pair.completions(len(steps)).wr_id.tolist() == steps.tolist()
+    assert pair.far_bytes[steps].tolist() == [0, *(1 + steps[1:])]
+
+
 def test_polling_takes_no_more_than_asked_and_loses_none(pair: Pair) -> None:
     pair.near.post_send(pair.sends(10, WrOpcode.RDMA_WRITE))
     assert pair.completions(3).wr_id.tolist() == [0, 1, 2]
