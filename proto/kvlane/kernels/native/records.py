@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 
         Only mypy knows this class. ``Address(number)`` is ``int(number)``, in kernels too, and an
         offset leads to an address of anything. An address in a peer's memory is a plain ``int``.
+        Outside an annotation, as in an alias or a ``cast``, ``"Address[T]"`` needs quotes.
         """
 
         def __add__(self, offset: int) -> Address[Any]: ...
@@ -80,8 +81,10 @@ def field(kind: DTypeLike, offset: int | None = None) -> Any:
 
 
 def _field_of(record: type, name: str, annotation: str) -> _Field:
+    assert isinstance(annotation, str), f"{record.__module__} must import __future__.annotations"
     if isinstance(declared := getattr(record, name, None), _Field):
         return declared
+    assert name not in vars(record), f"{record.__name__}.{name} is a field; it can have no value"
     kind = _WORD_KINDS.get(annotation.partition("[")[0])
     assert kind is not None, f"{record.__name__}.{name} is no word; declare it with field()"
     return _Field(np.dtype(kind), None)
@@ -92,11 +95,19 @@ def dtype_of(record: type) -> np.dtype[np.void]:
 
     No padding comes between them. The class may set ``BYTES``, the size of the whole, and
     ``ALIGNED = True``, which rounds that size up and promises that each field is aligned.
+
+    In plain Python, numpy's attributes hide fields of the same name, such as ``size``, ``flags``,
+    ``data``, ``base`` and ``nbytes``. A kernel may assign such a field, but must not read it.
     """
     fields: dict[str, tuple[np.dtype[Any], int]] = {}
     end = 0
     for part in reversed(record.__mro__):
-        for name, annotation in inspect.get_annotations(part).items():
+        annotations = inspect.get_annotations(part)
+        for name, value in vars(part).items():
+            is_lost = isinstance(value, _Field) and name not in annotations
+            assert not is_lost, f"{part.__name__}.{name} needs an annotation"
+        for name, annotation in annotations.items():
+            assert name not in fields, f"{part.__name__}.{name} repeats a field of its base class"
             kind, offset = _field_of(part, name, annotation)
             start = end if offset is None else offset
             fields[name], end = (kind, start), start + kind.itemsize

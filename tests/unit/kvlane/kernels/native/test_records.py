@@ -87,6 +87,21 @@ def test_a_field_that_is_no_word_must_be_declared():
         dtype_of(Text)
 
 
+@pytest.mark.parametrize(
+    ("members", "message"),
+    [
+        ({"__annotations__": {"units": int}}, "must import __future__.annotations"),
+        ({"__annotations__": {"units": "int"}, "units": 5}, "Pool.units is a field; it can"),
+        ({"__annotations__": {"BYTES": "int"}, "BYTES": 64}, "Pool.BYTES is a field; it can"),
+        ({"units": field("u4")}, "Pool.units needs an annotation"),
+        ({"__annotations__": {"count": "int"}}, "Pool.count repeats a field"),
+    ],
+)
+def test_a_class_whose_layout_would_mislead_is_refused(members, message):
+    with pytest.raises(AssertionError, match=message):
+        dtype_of(type("Pool", (Link,), members))
+
+
 @pytest.mark.slow
 def test_mypy_finds_each_wrong_record_and_address(tmp_path):
     (source := tmp_path / "typed.py").write_text(TYPED)
