@@ -6,6 +6,7 @@ As plain Python, ``record.trace`` is numpy's method even if the record has a fie
 from __future__ import annotations
 
 import ast
+import inspect
 from collections.abc import Iterable
 from importlib import import_module
 
@@ -14,9 +15,18 @@ import numpy as np
 from tests.support.repository import module_name, package_files
 
 
+def field_names(value: object) -> Iterable[str]:
+    """The fields of a dtype, or of a class that may declare a record."""
+    if isinstance(value, np.dtype):
+        return value.names or ()
+    if isinstance(value, type) and not issubclass(value, tuple):
+        return [name for part in value.__mro__ for name in inspect.get_annotations(part)]
+    return ()
+
+
 def hidden_fields(source: str, values: Iterable[object]) -> set[str]:
-    """Return the fields of the dtypes among ``values`` that ``source`` cannot read by a dot."""
-    fields = {name for each in values if isinstance(each, np.dtype) for name in each.names or ()}
+    """Return the fields of the records among ``values`` that ``source`` cannot read by a dot."""
+    fields = {name for each in values for name in field_names(each)}
     nodes = list(ast.walk(ast.parse(source)))
     # An assignment reaches the field in both modes.
     assigned = {target for node in nodes if isinstance(node, ast.Assign) for target in node.targets}
@@ -35,3 +45,5 @@ def test_no_kernel_names_a_field_that_numpy_hides() -> None:
 def test_control_hidden_fields() -> None:
     job = np.dtype([("trace", "i8"), ("flags", "i8"), ("keys_at", "i8")])
     assert hidden_fields("job.flags = job.trace, job['flags'], job.keys_at", [job]) == {"trace"}
+    pool = type("Pool", (), {"__annotations__": {"size": "int"}})
+    assert hidden_fields("pool.size", [pool]) == {"size"}
