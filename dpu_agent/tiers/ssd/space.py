@@ -49,8 +49,8 @@ class LogSpace(Space):
         """The bytes of the index that should be unprotected."""
         self._is_short: bool | None = None
         self._was_squeezed = False
-        self._first_capacity_bytes = log.usage().capacity_bytes
-        self._capacity_bytes = self._first_capacity_bytes
+        self._usage = log.usage()
+        self._first_capacity_bytes = self._usage.capacity_bytes
         self._first_segments = sum(each.room().segments for each in log.compactors)
         retention.follow(Situation.SQUEEZED, lambda: self._was_squeezed)
 
@@ -68,12 +68,15 @@ class LogSpace(Space):
 
     def follow_capacity(self, usage: Usage) -> None:
         """Note how much the disks have room for by now. Thread-safe."""
-        self._capacity_bytes = usage.capacity_bytes
+        self._usage = usage
 
     def most_persistent_bytes(self) -> int:
         """Return the limit for persistent and held blocks, before compression. Thread-safe."""
+        usage = self._usage
+        if len(usage.failed_directories) == len(self.reclaimers):
+            usage = self._log.usage()  # a rebuild may have revived them since
         row_bytes = len(self.reclaimers) * self._config.segment_bytes
-        most_bytes: float = persistent_bytes_of(self._capacity_bytes, row_bytes)
+        most_bytes: float = persistent_bytes_of(usage.capacity_bytes, row_bytes)
         if self._is_compressed:
             most_bytes /= min(file_bytes_per_byte(self._log, self._slots), 1)
         return int(min(most_bytes, LEAST_PROTECTED_SHARE * self._slots.store.shape.capacity_bytes))

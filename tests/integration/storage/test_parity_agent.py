@@ -44,6 +44,7 @@ def test_blocks_and_conversations_outlast_all_disks_in_turn(tmp_path):
             for number in lost:
                 (folder / f"disk-{number}").mkdir()
             assert run(agent, "storage rebuild")["rebuilt_directories"] == 2
+            assert not store(agent, [200 + turn]).any()
             said += say(chat, turn, 30)
             assert run(agent, "storage scrub")["repaired_pages"] == 0
 
