@@ -15,6 +15,7 @@ from emulator.backend import open_device
 from emulator.pcie import mapping
 from emulator.pcie.device import PcieDevice
 from emulator.pcie.layout import CHANNEL_ACTIVE
+from kvlane.kernels.jit import JIT_ENABLED
 from kvlane.transport.verbs.enums import QpState, WcStatus, WrOpcode
 from tests.support.rdma.pcie_ends import End, EndProcess, cannot_be_reached, cannot_reach, joined
 from tests.support.waiting import wait_until
@@ -240,6 +241,7 @@ def test_detached_memory_still_serves_other_peers(revocable: End, peer: EndProce
         well.close()
 
 
+@pytest.mark.skipif(not JIT_ENABLED, reason="plain Python's atomics exclude only each other")
 @pytest.mark.parametrize("can_populate", [True, False])
 def test_detaching_loses_no_write_of_another_thread(monkeypatch, can_populate: bool) -> None:
     if not can_populate:
