@@ -25,6 +25,8 @@ _ACCESSES = {
 }
 """LDAPR is the weaker of Arm's two acquires, and LLVM takes it for a Cortex-A78."""
 _FENCE = re.compile(r"^ *(full_fence|FULL_FENCE|publish)\(\)", re.MULTILINE)
+_CHECK = re.compile(r"^ +check\(.*\n", re.MULTILINE)
+"""A kernel's check is no part of a protocol, because production does not run it."""
 
 
 def _around(place: str) -> tuple[str, str, str]:
@@ -32,9 +34,8 @@ def _around(place: str) -> tuple[str, str, str]:
     if not place:
         return "", "", ""
     file, function, text = place.split(":", 2)
-    body = re.search(
-        rf"^\w[\w ]* {function}\(.*\n((?:[ {{)].*\n|\n)+)", (ROOT / file).read_text(), re.M
-    )
+    source = _CHECK.sub("", (ROOT / file).read_text())
+    body = re.search(rf"^\w[\w ]* {function}\(.*\n((?:[ {{)].*\n|\n)+)", source, re.M)
     assert body, f"{file} has no {function}; update tests/litmus/protocols.py"
     line = re.search(rf"^.*{re.escape(text[1:])}.*$", body[1], re.M)
     assert line, f"{place} is gone; update tests/litmus/protocols.py"
