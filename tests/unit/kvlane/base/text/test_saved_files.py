@@ -7,7 +7,6 @@ import gzip
 import io
 import lzma
 import os
-import select
 import sys
 import threading
 from collections.abc import Callable
@@ -19,7 +18,7 @@ import zstandard
 
 from kvlane import limits
 from kvlane.base.text.saved_files import UnreadableFileError, open_text, read_text
-from tests.support.waiting import wait_until
+from tests.support.waiting import is_readable, wait_until
 
 TEXT = "first: ä\nsecond: 中文\n" * 300
 PACKERS: dict[str, Callable[[bytes], bytes]] = {
@@ -117,7 +116,7 @@ def test_a_pipe_waits_for_a_writer_that_is_silent_beyond_the_limit(
             reading = pool.submit(read, path)
             assert not wait([reading], timeout=0.05).done
             pipe.write(b"late")
-            wait_until(lambda: not select.select([pipe], [], [], 0)[0])
+            wait_until(lambda: not is_readable(pipe))
         assert reading.result() == "late"
 
 
