@@ -33,7 +33,7 @@ from host_driver.integrations.engine_pipeline import (
 from host_driver.integrations.key_batches import adopted_keys
 from host_driver.integrations.nearest_nic import with_nearest_nic
 from host_driver.integrations.sent_transfer import SaveTerms, outcome_of, send_retrieve, send_store
-from host_driver.operations.base import Operation
+from host_driver.operations.base import Operation, same_error
 from host_driver.operations.buffers import Blocks, Keys, Positions, key_array
 from host_driver.results import RetrieveResult, StoreResult
 from host_driver.sync import Begun, SyncDpu
@@ -366,7 +366,7 @@ class AgentLink:
         try:
             operation = send(session, *arguments)
         except KvlaneError as error:
-            return partial(recover, error)
+            return partial(recover, same_error(error))
         return wait
 
     def _attempt(self, operation: Callable[[], T], otherwise: T) -> T:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import logging
 from collections import deque
 from collections.abc import Callable, Iterable
@@ -46,8 +47,12 @@ T = TypeVar("T")
 
 
 def same_error(error: KvlaneError) -> KvlaneError:
-    """A fresh error with the same text: one instance raised in two tasks mixes tracebacks."""
-    return type(error)(*error.args)
+    """Return a copy of an error without its traceback.
+
+    One instance raised in two tasks mixes tracebacks. An error that is both stored and raised
+    forms a cycle through the frames of its traceback, which keeps their buffers alive.
+    """
+    return copy.copy(error)
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,13 +140,16 @@ class Operation(Generic[T]):
     def note(self, error: KvlaneError) -> None:
         """Record the error that the operation will end with; the first one wins."""
         if self.error is None:
-            self.error = error
+            self.error = same_error(error)
 
     def raise_error(self) -> None:
         """Raise the operation's error, if any, with the partial result in ``results``."""
         if self.error is not None:
-            self.error.results = self.result()
-            raise self.error
+            raise self._with_results(same_error(self.error))
+
+    def _with_results(self, error: KvlaneError) -> KvlaneError:
+        error.results = self.result()
+        return error
 
     def outcome(self) -> T:
         """Return the result of an ended operation, or raise its error."""

@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 
 from host_driver.command_queue.interrupts import holding
 from host_driver.config import require_whole
+from host_driver.operations.base import same_error
 from host_driver.operations.buffers import BlockList, view_of
 from host_driver.regions.table import CALLER_REGIONS, REMOTE_ACCESS, HostRegions, Located, Region
 from kvlane.errors import CapacityError, ConfigError, KvlaneError
@@ -105,7 +106,7 @@ class Registrations:
         with self._agent_lock:
             reason = self._ended()
             if reason is not None:
-                raise reason
+                raise same_error(reason)
             new = [region for region in regions if not region.announced]
             if any(region.released for region in new):
                 raise ConfigError("memory was freed before the operation that uses it began")

@@ -129,7 +129,7 @@ class TierJobs:
                 each.close()
         self._link.close()
         self._rows = np.empty((0, 1), np.uint8)
-        # The errors of a lost session refer to rows, through the link and through cycles.
+        # The traceback of an unexpected error may refer to rows, through a cycle.
         del self._link, self._mover, self.nonfinite_drops
         gc.collect()
 

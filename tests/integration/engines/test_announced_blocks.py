@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import itertools
 import mmap
 from contextlib import ExitStack, closing
@@ -79,6 +80,46 @@ def test_rows_move_in_place_and_a_lost_one_is_not_promised_again(link):
             assert found(jobs, "b") == [False] * 3
             agent.process.kill()
             assert moved(jobs, [5, 4, 3], is_load=True) == []
+        del rows  # the mapping closes only if no view is left
+
+
+@pytest.fixture
+def no_collector(monkeypatch):
+    """``gc.collect`` does nothing while another thread collects."""
+    monkeypatch.setattr(gc, "collect", lambda: 0)
+    gc.disable()
+    yield
+    gc.enable()
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("no_collector")
+@pytest.mark.parametrize("link", ["udp", "pcie"])
+@pytest.mark.parametrize("lost_in", ["announcement", "send", "load", "store"])
+def test_a_closed_tier_holds_no_row_after_the_loss_of_its_agent(link, lost_in):
+    with AgentProcess(f"--link={link}") as agent, mmap.mmap(-1, 6 * 8192) as memory:
+        rows = np.frombuffer(memory, np.uint8).reshape(6, -1)
+        with tier(agent.control, rows, device_options={"link": link}) as jobs:
+            session = jobs._link._supervisor.switch.session
+            if lost_in != "announcement":
+                assert moved(jobs, [0, 1, 2], is_load=False) == NAMES
+            post, post_in_stream = session.post, session.poller.post_in_stream
+
+            def kill_and(send, operation):
+                if lost_in in ("load", "store"):
+                    with frozen(agent.process.pid):
+                        send(operation)
+                        agent.process.kill()
+                    return
+                agent.process.kill()
+                agent.process.wait()
+                if lost_in == "send":
+                    wait_until(lambda: session.poller.failure)
+                send(operation)
+
+            session.post = partial(kill_and, post)
+            session.poller.post_in_stream = partial(kill_and, post_in_stream)
+            assert moved(jobs, [3, 4, 5], is_load=lost_in != "store") == []
         del rows  # the mapping closes only if no view is left
 
 
