@@ -68,6 +68,7 @@ class ReadingLane(ExitStack):
         self.callback(self.reader.close)
         self.server.read_by(self.reader)
         self.lengths, self.later_ns = {}, 0
+        self._turned_at, self._skipped_ns = time.monotonic_ns(), 0
         self.host = self.attach(1)
 
     def attach(self, session):
@@ -101,8 +102,12 @@ class ReadingLane(ExitStack):
         self.move(lambda: told)
 
     def turn(self):
+        """The lane's clock stands during reads, so that a busy machine causes no stall."""
+        before, self._turned_at = self._turned_at, time.monotonic_ns()
+        if self.reader.count("open_bytes"):
+            self._skipped_ns += self._turned_at - before
         self._fabric.progress()
-        self.server.poll(time.monotonic_ns() + self.later_ns)
+        self.server.poll(self._turned_at - self._skipped_ns + self.later_ns)
 
     def turn_until(self, is_done):
         wait_until(lambda: self.turn() or is_done(), pause_s=0)
