@@ -54,6 +54,7 @@ RECEIVES_AT = CAPSULES * MAX_CAPSULE_BYTES
 SESSION_BYTES = RECEIVES_AT + RECEIVES * RESPONSE_BYTES
 ROW_BITS, INDEX_BITS = 8, 12
 """A ``wr_id`` has the session's number, then its index among the PEER records, then the row."""
+PROMOTING = -1
 assert MOST_SESSIONS <= 1 << INDEX_BITS
 assert WANT_BYTES <= RESPONSE_BYTES
 
@@ -86,7 +87,7 @@ class Peer:
     pins: Address[int]  # WANT_KEYS slot numbers for each want
     pin_counts: NDArray[np.int64] = field(("i8", WANTS))
     wanted_at: NDArray[np.int64] = field(("i8", WANTS))  # 0 = the row has no want
-    # The keys that lie in the row's capsule until Python promotes them.
+    # The keys that lie in the row's capsule for Python; then PROMOTING until it answers.
     cold_keys: NDArray[np.int64] = field(("i8", WANTS))
 
 
@@ -248,7 +249,7 @@ def _take_response(
     if is_malformed_response(message, nbytes) or header.status != CommandStatus.OK.value:
         return False
     peer, row = _peer_at(sender.peers, index), int(header.command_id) - FIRST_WANT_ID
-    if not 0 <= row < WANTS or peer.wanted_at[row] == 0:
+    if not 0 <= row < WANTS or peer.wanted_at[row] == 0 or peer.cold_keys[row] != 0:
         return False
     if nbytes < HEADER_BYTES + peer.pin_counts[row] * _RESULT_BYTES:
         return False

@@ -230,15 +230,16 @@ class Sender:
 
     def _promote_wanted(self) -> None:
         self._record["has_cold_wants"], counts = 0, self._peers["cold_keys"]
-        for index, row in np.argwhere(counts).tolist():
+        for index, row in np.argwhere(counts > 0).tolist():
             if (session := self._sessions.get(int(self._peers["number"][index]))) is not None:
                 wanted = session.capsules[SEARCH_FETCHES + row, : counts[index, row] * KEY_BYTES]
-                keys, counts[index, row] = wanted.reshape(-1, KEY_BYTES).copy(), 0
+                keys, counts[index, row] = wanted.reshape(-1, KEY_BYTES).copy(), kernels.PROMOTING
                 self._promote(keys, partial(self._answer_want, session, row, keys))
 
     def _answer_want(self, session: _Session, row: int, keys: KeyArray) -> None:
         if session.number not in self._sessions:
             return
+        self._peers["cold_keys"][session.index, row] = 0
         allowed = keys[self._may_send(keys)] if self._may_send else keys.copy()
         with self._device.hold():
             if len(allowed):

@@ -156,3 +156,40 @@ def test_a_want_gets_an_exact_command_and_takes_only_a_sound_response(damaged: s
         peer.post(holder, nbytes, opcode=WrOpcode.SEND)
         drive_until(lambda: not sender.has_wants_before(NEVER))
         assert closed == ([1] if damaged else [])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_promoting", [False, True])
+def test_a_response_before_the_answer_to_its_want_ends_the_session(is_promoting: bool) -> None:
+    """The answer would pin blocks for a want that has ended, and so for ever."""
+    with udp_ends(protected=False) as (peer, holder):
+        sender, peer, closed = sender_of(holder), UdpEnd(peer.device, False, timer=14), []
+        answers: list[Callable[[], None]] = []
+        sender.watch_closings(closed.append)
+        sender.promote_by(lambda _keys, answer: answers.append(answer))
+        queues = sender.new_queues()
+        peer.qp.connect(queues.qp.endpoint)
+        queues.qp.connect(peer.qp.endpoint)
+        sender.open(1, queues, 7)
+
+        def drive() -> None:
+            peer.device.progress()
+            sender.run(0, 1_000_000, -1)
+
+        message = want(0, 1, 1)
+        peer.memory[: len(message)] = np.frombuffer(message, np.uint8)
+        peer.post(holder, len(message), opcode=WrOpcode.SEND)
+        if is_promoting:
+            wait_until(lambda: drive() or answers)
+        names = {"opcode": Opcode.EXIST, "command_id": FIRST_WANT_ID, "session": 7}
+        statuses = np.array([KeyStatus.NOT_FOUND], np.uint8)
+        nbytes = emit_response(
+            peer.memory[4096:],
+            status=CommandStatus.OK,
+            boot_id=bytes(16),
+            results=statuses,
+            **names,
+        )
+        peer.post(holder, nbytes, opcode=WrOpcode.SEND, local_addr=peer.region.addr + 4096)
+        wait_until(lambda: drive() or closed)
+        assert (closed, sender.has_wants_before(NEVER)) == ([1], False)
