@@ -182,16 +182,20 @@ def _write_question(service: Service, row: int, query: Query, message: Words) ->
 
 @kernel
 def _take_answer(service: Service, message: Words) -> None:
-    """An answer that comes late or twice matches no key."""
+    """Take an answer that has a word for each key of its question. A late one matches no key."""
     row = message[KIND] >> KIND_BITS
     address = board_at(service.board, 0).queries + row * QUERY_BYTES
     if not 0 <= row < QUERIES or load_acquire(address) != _RUNNING or message[NUMBER] == 0:
         return
     view, query, word = view_at(service.view_address, 0), query_at(address, 0), HEAD_WORDS
     states, holders = column_of(query, _STATES), column_of(query, _HOLDERS)
-    questions = column_of(query, _QUESTIONS)
+    questions, asked = column_of(query, _QUESTIONS), 0
+    for number in questions:
+        asked += int(number == message[NUMBER])
+    if asked != len(message) - HEAD_WORDS:
+        return
     for i in range(len(questions)):
-        if questions[i] != message[NUMBER] or word == len(message):
+        if questions[i] != message[NUMBER]:
             continue
         questions[i], holders[i] = 0, message[word]
         word += 1
@@ -203,7 +207,8 @@ def _take_answer(service: Service, message: Words) -> None:
         if is_unsure or (holders[i] != 0 and _member_of(view, holders[i]) == NO_MEMBER):
             end_query(address, _GIVEN_UP)
             return
-    query.open_questions -= word > HEAD_WORDS
+    check(query.open_questions > 0)
+    query.open_questions -= 1
 
 
 @kernel
