@@ -209,7 +209,13 @@ def _pin_or_await(
 ) -> bool:
     found, lower, results = _pin(serving, command, inside, now), 0, results_of(command)
     if found < len(inside) and tiers.has_lower_blocks(serving):
-        missing = positions_with(command, _NOT_FOUND, _NOT_FOUND)
+        missing = np.empty(len(inside) - found, np.int64)
+        count = 0
+        for position in inside:  # the command's other misses are final, and counted
+            if results[position].status == _NOT_FOUND:
+                missing[count] = position
+                count += 1
+        check(count == len(missing))
         depths = tiers.depths_of(serving, keys_at(command, missing), Depth.WARM.value)
         for i in range(len(missing)):
             if depths[i] != NOWHERE:

@@ -15,6 +15,7 @@ from dpu_agent.data.counting import (
     TenantWord,
     latency_row,
 )
+from dpu_agent.data.tiering._tier_kernels import GIVEN_UP
 from dpu_agent.tenants.traffic import OTHER, TenantRows, traffic_of
 from kvlane.capsule import CommandFlags, KeyStatus, Opcode
 from tests.support.agent.capsule_host import BLOCK_BYTES, ServerRig, key_array
@@ -85,6 +86,18 @@ def test_a_retrieve_counts_cold_keys_when_they_have_come_or_have_not() -> None:
     waited = latencies[latency_row(Opcode.RETRIEVE, Depth.COLD)]
     assert waited[:LATENCY_CLASSES].sum() == 1
     assert not latencies[latency_row(Opcode.RETRIEVE, Depth.HOT)].any()
+
+
+def test_a_key_that_a_search_has_given_up_stays_a_miss() -> None:
+    (rig, host), deferred = cold_rig(2), []
+    rig.server.defer_to(deferred.append)
+    host.send(Opcode.RETRIEVE, key_array(2, 9), host.descriptors(1, 2))
+    rig.run()
+    rig.server.execute(deferred.pop(), np.array([GIVEN_UP, KeyStatus.NOT_FOUND], np.uint8), 0)
+    rig.run()
+    assert found(rig, Opcode.RETRIEVE) == [0, 0, 2]
+    (response,) = host.responses()
+    assert response.results["status"].tolist() == [KeyStatus.NOT_FOUND] * 2
 
 
 def where(rig: ServerRig, operation: Opcode) -> list[int]:
