@@ -1,6 +1,8 @@
 """Clears SGLang's pages in the agents, and has SGLang flush its own after any clear.
 
-Until it has, its saves have the former generation, and the link sends none.
+Until it has, its saves have the former generation, and the link sends none. New requests get a
+salt meanwhile, which keeps them from the tree's old pages. The salt cannot replace the flush:
+SGLang hashes it into the pages' names, so a salted request shares nothing with other replicas.
 """
 
 from __future__ import annotations
@@ -15,6 +17,7 @@ from typing import Any
 
 from host_driver.integrations.agent_link import AgentLink
 from host_driver.integrations.callers import nearest_caller
+from host_driver.integrations.releases import SGLANG
 from host_driver.integrations.sglang.retraction import can_retract, retract_and_flush
 from host_driver.integrations.sglang.weights import server_id
 from host_driver.nodes import Nodes
@@ -56,30 +59,23 @@ class Flushes:
     def __init__(self, told: Callable[[], int]) -> None:
         """``told`` gives the link's generation."""
         self._told = told
-        self._generation = self._warned_of = told()
+        self._generation = self._marked = told()
+        self._salt = ""
         self._is_closed = self._is_refused = False
         self._next_retraction_s = 0.0
         self._tree = nearest_caller("BasePrefixCache", "sglang")
         if self._tree is not None:
             self._follow_resets(self._tree)
             scheduler = nearest_caller("Scheduler", "sglang")
-            if hasattr(scheduler, "_poll_timeout_aborts"):
-                self._flush_after_clears(scheduler)
-            if hasattr(scheduler, "send_control_output"):
-                self._report_refusals(scheduler)
+            if scheduler is not None:
+                with SGLANG.fitting():
+                    self._flush_after_clears(scheduler)
+                    self._salt_new_requests(scheduler)
+                    self._report_refusals(scheduler)
 
     def generation(self) -> int:
         """Return the number of the last clear from before which the tree has no page."""
-        told = self._told()
-        if self._tree is None:
-            return told
-        if told > max(self._generation, self._warned_of):
-            self._warned_of = told
-            _logger.warning(
-                "kvlane: the agent's pages were cleared, so this server stores none until it has "
-                "flushed its cache; if no flush follows, send it no requests until it is idle"
-            )
-        return self._generation
+        return self._told() if self._tree is None else self._generation
 
     def close(self) -> None:
         """Ask for no more flushes."""
@@ -108,42 +104,63 @@ class Flushes:
         def reset() -> None:
             told = self._told()
             original()
-            self._generation = max(self._generation, told)
+            # This rank's link may not have heard of the marked clear yet.
+            self._generation, self._salt = max(self._marked, told), ""
 
         tree.reset = reset
 
+    def _salt_new_requests(self, scheduler: Any) -> None:
+        """SGLang passes each new request to this method, which may extend its ``extra_key``."""
+        original = scheduler._maybe_namespace_elastic_radix_cache
+
+        def extend_key(request: Any) -> None:
+            original(request)
+            if self._salt:
+                request.extra_key = f"{request.extra_key or ''}|{self._salt}"
+
+        scheduler._maybe_namespace_elastic_radix_cache = extend_key
+
     def _flush_after_clears(self, scheduler: Any) -> None:
-        """All ranks must flush in one pass, so the first one sends a mark among its aborts."""
+        """All ranks and stages must act in one pass, so the first sends marks among its aborts."""
         poll, process = scheduler._poll_timeout_aborts, scheduler.process_input_requests
         abort = import_module("sglang.srt.managers.io_struct").AbortReq
-        mark = f"kvlane {server_id()} "  # no client knows it
+        secret = f"kvlane {server_id()}"  # no client knows it
 
         def poll_and_mark() -> list[Any]:
             aborts, told = list(poll()), self._told()
-            if told > self._generation and not self._is_closed and self._may_flush(scheduler):
-                aborts.append(abort(rid=f"{mark}{told}"))
+            if (told > self._generation or self._salt) and not self._is_closed:
+                if self._may_flush(scheduler):
+                    aborts.append(abort(rid=f"{secret} flush {told}"))
+                elif told > self._marked:
+                    aborts.append(abort(rid=f"{secret} salt {told}"))
             return aborts
 
-        def flush_and_process(requests: list[Any]) -> Any:
+        def obey_and_process(requests: list[Any]) -> Any:
             for each in () if self._is_closed else requests:
-                rid = str(each.rid) if type(each) is abort else ""
-                # Another rank's link may not have heard of the clear yet.
-                if rid.startswith(mark) and self._flush(scheduler):
-                    self._generation = max(self._generation, int(rid.removeprefix(mark)))
+                if type(each) is abort and str(each.rid).startswith(secret):
+                    *_, action, told = each.rid.split()
+                    self._marked, self._salt = int(told), f"{secret} {told}"
+                    if action == "flush":
+                        self._flush(scheduler)
+                    if self._salt:
+                        _logger.warning(
+                            "kvlane: the agent's pages were cleared, so this server shares none "
+                            "until it can flush its cache, at the latest when it is idle"
+                        )
             return process(requests)
 
         scheduler._poll_timeout_aborts = poll_and_mark
-        scheduler.process_input_requests = flush_and_process
+        scheduler.process_input_requests = obey_and_process
 
     def _may_flush(self, scheduler: Any) -> bool:
         return bool(scheduler.is_fully_idle()) or (
             time.monotonic() >= self._next_retraction_s and can_retract(scheduler)
         )
 
-    def _flush(self, scheduler: Any) -> bool:
+    def _flush(self, scheduler: Any) -> None:
         if scheduler.is_fully_idle() or not can_retract(scheduler):
-            return bool(scheduler.flush_cache())
+            scheduler.flush_cache()
+            return
         _logger.warning("kvlane: the agent's pages were cleared, so requests are computed anew")
-        if not (is_flushed := retract_and_flush(scheduler)):
+        if not retract_and_flush(scheduler):
             self._next_retraction_s = time.monotonic() + _RETRACT_AGAIN_S
-        return is_flushed

@@ -54,6 +54,7 @@ vars(_REAL).update(
     DisaggregationMode=Mode,
     get_parallel=lambda: PARALLEL,
     get_schedule=lambda: SimpleNamespace(launches_before_result=False),
+    get_exec=lambda: SimpleNamespace(moe=SimpleNamespace(elastic_ep_backend=None)),
     retract_all=lambda **_: [],
     move=lambda requests, queue: queue.extend(requests),
 )
@@ -184,6 +185,11 @@ class Scheduler(_REAL.Scheduler):
 
     def wait(self, name):
         self._add_request_to_queue(_request(name))
+
+    def key_of_new_request(self, extra_key=None):
+        request = SimpleNamespace(extra_key=extra_key)
+        self._maybe_namespace_elastic_radix_cache(request)
+        return request.extra_key
 
     def clears(self):
         self.tree_cache.clear_storage_backend()

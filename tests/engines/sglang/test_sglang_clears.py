@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from contextlib import ExitStack, closing
+from pathlib import Path
 
 import pytest
 
@@ -39,10 +40,20 @@ def ranks(agent):
             stack.enter_context(closing(rank.storage))
             rank.run("first", "second")
         assert made[0].stores(OLD)
-        links = {rank.storage._link: rank.storage._link.generation for rank in made}
-        AdminClient(agent.control).clear()
-        wait_until(lambda: all(link.generation > old and link.is_up for link, old in links.items()))
+        clear(agent, made)
         yield made
+
+
+def clear(agent, ranks):
+    links = {rank.storage._link: rank.storage._link.generation for rank in ranks}
+    AdminClient(agent.control).clear()
+    wait_until(lambda: all(link.generation > old and link.is_up for link, old in links.items()))
+
+
+def new_key(ranks, extra_key=None):
+    """Return the ``extra_key`` of a new request, which all ranks must agree on."""
+    (key,) = {rank.key_of_new_request(extra_key) for rank in ranks}
+    return key
 
 
 def one_pass(ranks):
@@ -58,6 +69,11 @@ def test_sglangs_scheduler_has_the_methods_that_the_stand_in_replaces():
     assert all(hasattr(Scheduler.__base__, name) for name in (*names, "_prefetch_kvcache"))
 
 
+def test_sglang_lets_requests_to_generate_and_to_embed_be_salted():
+    source = Path(Scheduler.__base__.flush_cache.__code__.co_filename).read_text()
+    assert source.count("self._maybe_namespace_elastic_radix_cache(req)") == 2
+
+
 def test_busy_ranks_flush_in_one_pass_and_then_share_again(ranks):
     first, second = ranks
     for rank in ranks:
@@ -70,6 +86,7 @@ def test_busy_ranks_flush_in_one_pass_and_then_share_again(ranks):
         assert set(rank.tree_cache.ongoing_prefetch) == {"first", "second", "third"}
         assert (rank.running_batch.reqs, rank.max_queued_requests) == ([], 1)
         assert not retraction._is_paused(rank)
+    assert new_key(ranks) is None
     assert second.stores(NEW)
     assert [first.storage.batch_exists(each) for each in (OLD, NEW)] == [0, 1]
 
@@ -84,6 +101,8 @@ OBSTACLES = {
     "prefill server": lambda rank: (rank, "disaggregation_mode", Mode.PREFILL),
     "decode server": lambda rank: (rank, "disaggregation_mode", Mode.DECODE),
     "pipeline": lambda _: (PARALLEL, "pp_size", 2),
+    "pdmux": lambda rank: (rank, "enable_pdmux", True),
+    "diffusion": lambda rank: (rank, "dllm_config", object()),
     "grammar": lambda rank: (rank.grammar_manager, "grammar_queue", ["request"]),
     "beams": lambda rank: (rank.running_batch.reqs[0], "beam_group", object()),
     "embeddings": lambda rank: (rank.running_batch.reqs[0], "input_embeds", [[0.0]]),
@@ -91,13 +110,31 @@ OBSTACLES = {
 
 
 @pytest.mark.parametrize("obstacle", OBSTACLES)
-def test_requests_that_a_pause_would_harm_run_on_and_store_nothing(ranks, obstacle):
+def test_a_server_that_cannot_flush_keeps_new_requests_from_its_old_pages(agent, ranks, obstacle):
     with pytest.MonkeyPatch.context() as patch:
         for rank in ranks:
             patch.setattr(*OBSTACLES[obstacle](rank))
         assert one_pass(ranks) == [0, 0]
         assert all(len(rank.running_batch.reqs) == 2 and not rank.stores(OLD) for rank in ranks)
+        keys = [new_key(ranks), new_key(ranks, "ann")]
+        assert one_pass(ranks) == [0, 0]
+        assert new_key(ranks) == keys[0]
+        clear(agent, ranks)
+        assert one_pass(ranks) == [0, 0]
+        assert len({None, "ann", *keys, new_key(ranks), new_key(ranks, "ann")}) == 6
     assert one_pass(ranks) == [1, 1]
+    assert (new_key(ranks), new_key(ranks, "ann")) == (None, "ann")
+
+
+def test_a_mark_that_arrives_after_a_flush_leaves_no_salt_for_good(ranks, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(PARALLEL, "pp_size", 2)
+        late = ranks[0]._poll_timeout_aborts()
+    for rank in ranks:
+        rank.tree_cache.reset()
+        rank.process_input_requests(late)
+    assert one_pass(ranks) == one_pass(ranks) == [2, 2]
+    assert new_key(ranks) is None
 
 
 def test_a_paused_server_stays_paused_and_flushes_once_it_is_idle(ranks):
@@ -116,6 +153,7 @@ def test_a_server_whose_transfers_hang_serves_on_and_tries_again_later(ranks, mo
         rank.tree_cache.polls_to_back_up = 3
     assert one_pass(ranks) == one_pass(ranks) == [0, 0]
     assert not any(retraction._is_paused(rank) or rank.stores(OLD) for rank in ranks)
+    assert new_key(ranks) is not None
     ranks[0].storage._flushes._next_retraction_s = time.monotonic()
     assert one_pass(ranks) == [1, 1]
 
