@@ -18,7 +18,7 @@ from typing import Any
 from host_driver.integrations.agent_link import AgentLink
 from host_driver.integrations.callers import nearest_caller
 from host_driver.integrations.releases import SGLANG
-from host_driver.integrations.sglang.retraction import can_retract, retract_and_flush
+from host_driver.integrations.sglang.retraction import can_retract, has_stages, retract_and_flush
 from host_driver.integrations.sglang.weights import server_id
 from host_driver.nodes import Nodes
 from kvlane.errors import AgentUnreachableError, CapacityError, StorageError
@@ -142,7 +142,7 @@ class Flushes:
                     self._marked, self._salt = int(told), f"{secret} {told}"
                     if action == "flush":
                         self._flush(scheduler)
-                    if self._salt:
+                    else:
                         _logger.warning(
                             "kvlane: the agent's pages were cleared, so this server shares none "
                             "until it can flush its cache, at the latest when it is idle"
@@ -158,9 +158,20 @@ class Flushes:
         )
 
     def _flush(self, scheduler: Any) -> None:
-        if scheduler.is_fully_idle() or not can_retract(scheduler):
+        if has_stages() and hasattr(scheduler.flush_wrapper, "prepare_pp_probe"):
+            _ask_stages_to_flush(scheduler.flush_wrapper)
+        elif scheduler.is_fully_idle() or not can_retract(scheduler):
             scheduler.flush_cache()
-            return
-        _logger.warning("kvlane: the agent's pages were cleared, so requests are computed anew")
-        if not retract_and_flush(scheduler):
+        elif not retract_and_flush(scheduler):
             self._next_retraction_s = time.monotonic() + _RETRACT_AGAIN_S
+
+
+def _ask_stages_to_flush(flusher: Any) -> None:
+    """From SGLang 1.0.1 on, stages flush after a vote that all are idle. Start one in this pass."""
+
+    def probe_once(vote: Any) -> bool:
+        del flusher.prepare_pp_probe
+        flusher.prepare_pp_probe(vote)
+        return True
+
+    flusher.prepare_pp_probe = probe_once

@@ -5,6 +5,7 @@ All ranks call in the same pass, and decide only by what SGLang keeps equal amon
 
 from __future__ import annotations
 
+import logging
 import time
 from importlib import import_module
 from typing import Any
@@ -13,13 +14,20 @@ _MOST_POLLS = 10_000
 """The wait for transfers is counted, because the ranks' clocks differ and each poll needs all."""
 _POLL_EVERY_S = 0.001
 
+_logger = logging.getLogger(__name__)
+
+
+def has_stages() -> bool:
+    """Whether the server has several pipeline stages."""
+    return bool(import_module("sglang.srt.runtime_context").get_parallel().pp_size > 1)
+
 
 def can_retract(scheduler: Any) -> bool:
     """Whether a pause frees all of the scheduler's pages, and harms no request."""
     if (
         # These have pages or batches in flight that only their own loops bring to an end.
         scheduler.disaggregation_mode.name != "NULL"
-        or import_module("sglang.srt.runtime_context").get_parallel().pp_size > 1
+        or has_stages()
         or getattr(scheduler, "enable_pdmux", False)
         or scheduler.dllm_config is not None
         or scheduler.grammar_manager.has_waiting_grammars()
@@ -37,6 +45,7 @@ def can_retract(scheduler: Any) -> bool:
 
 def retract_and_flush(scheduler: Any) -> bool:
     """Put the running requests back into the queue, and return whether the flush succeeded."""
+    _logger.warning("kvlane: the agent's pages were cleared, so requests are computed anew")
     messages = import_module("sglang.srt.managers.io_struct")
     aborted = import_module("sglang.srt.mem_cache.base_prefix_cache").CacheRequestOutcome.ABORT
     tree = scheduler.tree_cache

@@ -50,6 +50,7 @@ def _imported(file):
 
 
 _REAL = _imported(_MANAGERS / "scheduler.py")
+_Flusher = _imported(_MANAGERS / "scheduler_components/flush_wrapper.py").SchedulerFlushWrapper
 vars(_REAL).update(
     DisaggregationMode=Mode,
     get_parallel=lambda: PARALLEL,
@@ -150,10 +151,13 @@ class Scheduler(_REAL.Scheduler):
 
     def __init__(self, target, extra=PATIENT):
         self.running_batch, self.waiting_queue, self.grammar_manager = _Batch(), [], _Grammars()
-        self.dllm_manager = SimpleNamespace(any_staging_reqs=lambda: False)
+        self.dllm_manager = SimpleNamespace(any_staging_reqs=lambda: False, waiting_queue=())
         self.request_receiver = SimpleNamespace(has_pending=lambda: False)
         files = _MANAGERS.rglob("pause_state.py")
         self.pause_state = next((_imported(file).PauseState() for file in files), None)
+        self.flush_wrapper = _Flusher(
+            flush_cache=self.flush_cache, is_fully_idle=self.is_fully_idle, send_output=None
+        )
         self.tree_cache = tree = BasePrefixCache()
         self.storage = tree.storage = attach(target, pool := host_pool(), extra)
         self.slots = pool.alloc(PAGE)

@@ -137,6 +137,21 @@ def test_a_mark_that_arrives_after_a_flush_leaves_no_salt_for_good(ranks, monkey
     assert new_key(ranks) is None
 
 
+def test_idle_stages_flush_by_sglangs_vote_if_it_has_one(ranks, monkeypatch):
+    monkeypatch.setattr(PARALLEL, "pp_size", 2)
+    for rank in ranks:
+        rank.running_batch.reqs.clear()
+        rank._pp_microbatches_drained = lambda: True
+    flusher = ranks[0].flush_wrapper
+    if not hasattr(flusher, "prepare_pp_probe"):
+        assert one_pass(ranks) == [1, 1]
+        return
+    for _ in range(2):  # a vote that fails is repeated
+        assert one_pass(ranks) == [0, 0]
+        assert [flusher.prepare_pp_probe(None) for _ in range(2)] == [True, False]
+        assert new_key(ranks) is not None
+
+
 def test_a_paused_server_stays_paused_and_flushes_once_it_is_idle(ranks):
     for rank in ranks:
         rank.pause_generation(AbortReq(mode="in_place"))
