@@ -140,6 +140,11 @@ class AgentLink:
         self._connect()
 
     @property
+    def was_cleared(self) -> bool:
+        """Whether an agent has told of a clear. ``generation`` also counts possible ones."""
+        return bool(self._told_generation)
+
+    @property
     def is_up(self) -> bool:
         """Whether calls go to an agent."""
         return self._supervisor.switch.session is not None
