@@ -15,9 +15,9 @@ _KERNEL_BLOCK_TOKENS = (16, 32, 64, 128)
 
 class _Layer(NamedTuple):
     spec: Any
-    """None if the scheduler does not know it."""
+    """The layer's cache spec, or None if the scheduler does not know it."""
     address: int
-    """Of its first block in the device's cache. The layers of several groups may share it."""
+    """The address of the layer's first block on the device. Other groups' layers may share it."""
     stride_bytes: int
 
 
