@@ -20,10 +20,10 @@ from numpy.typing import NDArray
 
 from host_driver.integrations.engine_pipeline import element_type, engine_root, quantiser_of
 from host_driver.integrations.lmcache.bookkeeping import Holding, Holdings, Locks
-from host_driver.integrations.lmcache.clears import MemoryClears, NewPrompts
+from host_driver.integrations.lmcache.clears import MemoryClears
 from host_driver.integrations.lmcache.l1_memory import L1Memory, MemoryObject
 from host_driver.integrations.lmcache.lookups import Lookups
-from host_driver.integrations.lmcache.object_floats import float_test_of
+from host_driver.integrations.lmcache.object_floats import STATE_TYPE, float_test_of
 from host_driver.integrations.lmcache.object_keys import KeyMaker, ObjectKey
 from host_driver.integrations.lmcache.object_store import ObjectStore
 from host_driver.integrations.lmcache.results import Results
@@ -55,13 +55,15 @@ class KvlaneL2Adapter(L2AdapterInterface):
         tenant = settings.tenant if settings.tenant_by_salt else None
         self._maker = KeyMaker(root, settings.kv_dtype, tenant)
         self._kv_dtype = settings.kv_dtype
+        self._typed_models: set[str] = set()
+        """The models for which a lookup has named another type than that of states."""
         self._quantised_type = element_type(namespace) if quantiser_of(pipeline) else ""
         self._locks = Locks(time.monotonic_ns, int(settings.lock_s * 1e9))
         self._holdings = Holdings()
         self._stored_since_asked = 0
         self._store = ObjectStore(settings)
-        self._prompts = NewPrompts(self._store.generation)
-        self._memory_clears = MemoryClears(self._store.generation)
+        with LMCACHE.fitting():
+            self._clears = MemoryClears(self._store.generation, self._store.was_cleared)
         self._memory = L1Memory(l1_memory_desc, self._store.register)
         self._numbers = itertools.count()
         self._stores: Results[L2StoreResult] = Results()
@@ -89,8 +91,9 @@ class KvlaneL2Adapter(L2AdapterInterface):
             packed = self._keys_of_objects(keys, objects)
             sizes = [each.get_size() for each in objects]
             report = partial(self._end_store, number, keys, packed, sizes)
-            blocks, generation = self._memory.blocks_of(objects), self._prompts.generation_of(keys)
-            test = float_test_of(objects, self._kv_dtype)
+            blocks, generation = self._memory.blocks_of(objects), self._clears.generation_of(keys)
+            is_hybrid = self._typed_models.issuperset(key.model_name for key in keys)
+            test = float_test_of(objects, self._kv_dtype, is_hybrid=is_hybrid)
             self._store.move(
                 packed, blocks, report, is_load=False, generation=generation, test=test
             )
@@ -107,8 +110,9 @@ class KvlaneL2Adapter(L2AdapterInterface):
         for group, layout in group_layout_descs.items() if keys else ():
             if layout.dtypes:  # LMCache's benchmark names none
                 self._maker.learn_types(keys[0].model_name, group, layout.dtypes)
+            if any(dtype != STATE_TYPE for dtype in layout.dtypes):
+                self._typed_models.add(keys[0].model_name)
         number = next(self._numbers)
-        self._prompts.note_lookup(keys)
         self._lookups.submit(number, keys)
         return number
 
@@ -176,6 +180,7 @@ class KvlaneL2Adapter(L2AdapterInterface):
             "is_healthy": self._store.is_up,
             "type": "kvlane",
             "locked": len(self._locks),
+            "refused_without_plugin": self._clears.refused_objects,
             **self._store.status(),
         }
 

@@ -1,118 +1,128 @@
-"""Empties LMCache's memory after a clear, and tells which objects cannot stem from before it.
-
-The adapter cannot empty the engines' caches. But a prompt whose first chunk it had never seen
-builds on nothing in them.
-"""
+"""Keeps objects from before a clear out of LMCache's memory, and so out of the agent."""
 
 from __future__ import annotations
 
 import logging
 import threading
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import wraps
+from importlib import import_module
 from typing import Any
+from uuid import uuid4
 
 from host_driver.integrations.callers import nearest_caller
 from host_driver.integrations.lmcache.object_keys import ObjectKey
-
-_MOST_HASHES = 1 << 18
+from host_driver.integrations.lmcache_terms import MARK
 
 _logger = logging.getLogger(__name__)
 
 
 class MemoryClears:
-    """Empties LMCache's memory before its next lookup. Create this while it makes the adapter."""
+    """Empties LMCache's memory, and lets only engines write that have emptied their own cache.
 
-    def __init__(self, told: Callable[[], int]) -> None:
-        """``told`` gives the links' generation."""
-        self._told, self._generation = told, told()
+    Create this while LMCache makes the adapter. Any thread may call.
+    """
+
+    def __init__(self, told: Callable[[], int], was_cleared: Callable[[], bool]) -> None:
+        """``told`` gives the links' generation, ``was_cleared`` whether a clear is on record."""
+        self._told, self._was_cleared, self._generation = told, was_cleared, told()
+        self._name = f"{MARK}:{uuid4().hex}"
         self._lock = threading.Lock()
-        self._locked: list[ObjectKey] = []
-        """Objects from before the clear that requests were still reading."""
-        self._manager = manager = nearest_caller("StorageManager", "lmcache")
-        if manager is None:
-            return
-        look_up = manager.submit_prefetch_task
-
-        @wraps(look_up)
-        def follow_and_look_up(*args: Any, **kwargs: Any) -> Any:
-            self._follow()
-            return look_up(*args, **kwargs)
-
-        manager.submit_prefetch_task = follow_and_look_up
-
-    def _follow(self) -> None:
-        with self._lock:
-            if (told := self._told()) > self._generation:
-                self._generation = told
-                self._manager.clear()
-                self._locked = [key for objects in self._objects() for key in list(objects)]
-            elif self._locked:
-                self._manager.delete_l1_keys(self._locked)
-                left = self._objects()
-                self._locked = [key for key in self._locked if any(key in each for each in left)]
-
-    def _objects(self) -> list[dict[ObjectKey, Any]]:
-        return [memory._objects for memory in self._manager._l1_managers_by_id.values()]
-
-
-class _Recent:
-    """A set that keeps at least the last ``_MOST_HASHES`` additions, and at most twice as many."""
-
-    def __init__(self) -> None:
-        self._newer, self._older = set[bytes](), set[bytes]()
-
-    def __bool__(self) -> bool:
-        return bool(self._newer)
-
-    def __contains__(self, chunk_hash: bytes) -> bool:
-        return chunk_hash in self._newer or chunk_hash in self._older
-
-    def add(self, hashes: Sequence[bytes]) -> None:
-        if len(self._newer) >= _MOST_HASHES:
-            self._newer, self._older = set(), self._newer
-        self._newer.update(hashes)
-
-
-class NewPrompts:
-    """Any thread may call."""
-
-    def __init__(self, told: Callable[[], int]) -> None:
-        """``told`` gives the links' generation."""
-        self._told, self._generation = told, told()
-        self._lock = threading.Lock()
-        self._firsts = _Recent()
-        """The first chunks of all prompts."""
-        self._new: _Recent | None = None
-        """After a clear, the chunks of the prompts that have begun since."""
-
-    def note_lookup(self, keys: Sequence[ObjectKey]) -> None:
-        """Record a prompt. LMCache looks up all of it, also the chunks that it has."""
-        if not keys:
-            return
-        first = keys[0].chunk_hash
-        with self._lock:
-            self._follow()
-            if self._new is not None and (first in self._new or first not in self._firsts):
-                self._new.add([each.chunk_hash for each in keys])
-            self._firsts.add([first])
+        self._old: set[ObjectKey] = set()
+        """Objects from before the clear that requests are still reading or writing."""
+        self._request = threading.local()
+        """Its ``marks`` are those of the request that the thread serves."""
+        self._unmarked_generation: int | None = None
+        """The generation in which an engine without the plugin first wrote."""
+        self.refused_objects = 0
+        """Objects that engines without the plugin were not allowed to write."""
+        self._manager = nearest_caller("StorageManager", "lmcache")
+        if self._manager is not None:
+            self._guard_memory(self._manager)
+        if (server := nearest_caller("MPCacheServerContext", "lmcache")) is not None:
+            self._exchange_marks(server)
 
     def generation_of(self, keys: Sequence[ObjectKey]) -> int:
-        """Return the generation of a store; 0 if an object may be from before the last clear."""
+        """Return the generation of a store; 0 if an object is from before the last clear."""
         with self._lock:
             self._follow()
-            if (new := self._new) is None:
-                self._firsts.add([each.chunk_hash for each in keys[:1]])
-            elif not all(each.chunk_hash in new for each in keys):
-                return 0
-            return self._generation
+            return 0 if self._old and not self._old.isdisjoint(keys) else self._generation
+
+    def _guard_memory(self, manager: Any) -> None:
+        look_up, reserve = manager.submit_prefetch_task, manager.reserve_write
+
+        @wraps(look_up)
+        def look_up_new(spec: Any, *args: Any, **kwargs: Any) -> Any:
+            with self._lock:
+                self._follow()
+                if self._old:
+                    spec = replace(spec, key_groups=list(map(self._hide_old, spec.key_groups)))
+            return look_up(spec, *args, **kwargs)
+
+        @wraps(reserve)
+        def reserve_new(keys: list[ObjectKey], *args: Any, **kwargs: Any) -> Any:
+            with self._lock:
+                self._follow()
+                return reserve(keys, *args, **kwargs) if self._admit(len(keys)) else {}
+
+        manager.submit_prefetch_task, manager.reserve_write = look_up_new, reserve_new
+
+    def _exchange_marks(self, server: Any) -> None:
+        # The server makes this module after its adapters, and binds its methods at once.
+        module = import_module("lmcache.v1.multiprocess.modules.management").ManagementModule
+        list_features, resolve = module.get_experimental, server.resolve_obj_keys
+
+        @wraps(list_features)
+        def list_with_mark(self_: Any) -> list[str]:
+            return [*list_features(self_), self._mark(self._told())]
+
+        @wraps(resolve)
+        def note_and_resolve(key: Any, *args: Any, **kwargs: Any) -> Any:
+            self._request.marks = (key.request_configs or {}).get(MARK)
+            return resolve(key, *args, **kwargs)
+
+        module.get_experimental, server.resolve_obj_keys = list_with_mark, note_and_resolve
+
+    def _mark(self, generation: int) -> str:
+        return f"{self._name}:{generation}"
+
+    def _admit(self, count: int) -> bool:
+        """Decide whether the thread's request may write its ``count`` objects."""
+        if marks := getattr(self._request, "marks", None):
+            return self._mark(self._generation) in marks
+        if self._unmarked_generation is None:
+            self._unmarked_generation = self._generation
+        if self._unmarked_generation == self._generation and not self._was_cleared():
+            return True
+        if not self.refused_objects:
+            _logger.error(
+                "kvlane: an engine without kvlane's plugin may hold objects from before a clear, "
+                "so it stores nothing; install kvlane beside vLLM and restart it, or give SGLang "
+                "kvlane's own backend"
+            )
+        self.refused_objects += count
+        return False
+
+    def _hide_old(self, group: Any) -> Any:
+        """Rename a lookup's old objects, so that they miss."""
+        keys = [replace(k, chunk_hash=uuid4().bytes) if k in self._old else k for k in group.keys]
+        return replace(group, keys=keys)
 
     def _follow(self) -> None:
-        if (told := self._told()) > self._generation:
-            self._generation = told
-            if self._firsts:
-                self._new = _Recent()
-                _logger.warning(
-                    "kvlane: the agent's objects were cleared, so only prompts with a new first "
-                    "chunk are stored; reset the engines' caches, and restart LMCache's server"
-                )
+        is_due = (told := self._told()) > self._generation
+        self._generation = told
+        if is_due and self._manager is not None:
+            self._manager.clear()
+            self._old = self._held(lambda objects: objects)
+        elif old := self._old:
+            self._manager.delete_l1_keys(list(old))
+            self._old = self._held(lambda objects: objects.keys() & old)
+
+    def _held(self, choose: Callable[[Any], Any]) -> set[ObjectKey]:
+        """Collect the chosen keys of the memory's objects, also of those being written."""
+        held = set[ObjectKey]()
+        for memory in self._manager._l1_managers_by_id.values():
+            with memory._lock:
+                held.update(choose(memory._objects), choose(memory._staging))
+        return held

@@ -23,12 +23,18 @@ from host_driver.integrations.nonfinite import (
 from host_driver.integrations.packed_records import INDEXER_BYTES, NVFP4_SETTING, record_page
 from kvlane.errors import ConfigError
 
+STATE_TYPE = torch.int8
+"""LMCache declares recurrent states as this type, which packed heads may have too."""
+
 _MOST_LAYOUTS = 256
 _PAGE_TOKENS = (1, 2, 4, 8, 16, 32, 64, 128, 256)
 
 
-def float_test_of(objects: Sequence[Any], kv_dtype: str) -> FloatTest:
-    """Return the test of a store's objects. ``kv_dtype`` may name the type of raw bytes."""
+def float_test_of(objects: Sequence[Any], kv_dtype: str, *, is_hybrid: bool) -> FloatTest:
+    """Return the test of a store's objects. ``kv_dtype`` may name the type of raw bytes.
+
+    ``is_hybrid`` leaves objects of recurrent states to the test of the model's other objects.
+    """
     return FloatTest(
         [
             _layout_of(
@@ -36,6 +42,7 @@ def float_test_of(objects: Sequence[Any], kv_dtype: str) -> FloatTest:
                 tuple(told.dtypes or [told.dtype or torch.uint8]),
                 each.get_size(),
                 kv_dtype,
+                is_hybrid=is_hybrid,
             )
             for each in objects
             for told in [each.metadata]
@@ -45,11 +52,19 @@ def float_test_of(objects: Sequence[Any], kv_dtype: str) -> FloatTest:
 
 @lru_cache(_MOST_LAYOUTS)
 def _layout_of(
-    shapes: tuple[Any, ...], dtypes: tuple[Any, ...], nbytes: int, kv_dtype: str
+    shapes: tuple[Any, ...], dtypes: tuple[Any, ...], nbytes: int, kv_dtype: str, *, is_hybrid: bool
 ) -> FloatLayout:
     """Describe an object's tensors, unless a serialiser has left other bytes in their place."""
     pairs = zip(shapes, dtypes, strict=False)
-    layout = AmbiguousLayout(_formats_of(shape, dtype, kv_dtype) for shape, dtype in pairs)
+    parts = [_formats_of(shape, dtype, kv_dtype) for shape, dtype in pairs]
+    has_floats = any(page.spans for formats in parts for pages in formats for page in pages)
+    is_states = is_hybrid and set(dtypes) == {STATE_TYPE}
+    if not (has_floats or is_states) and any(len(shape) > 1 for shape in shapes):
+        raise ConfigError(
+            "an object holds packed heads or bytes of an unknown type, which cannot be tested for "
+            'NaN; correct "kv_dtype", or use another --kv-cache-dtype or kvlane\'s connector'
+        )
+    layout = AmbiguousLayout(parts)
     return layout if layout.nbytes == nbytes else FloatLayout()
 
 

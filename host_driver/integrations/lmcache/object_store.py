@@ -68,6 +68,10 @@ class ObjectStore:
         """Return the highest generation of which a link has heard."""
         return max(link.generation for link in self._links)
 
+    def was_cleared(self) -> bool:
+        """Return whether an agent has told of a clear, however long ago that was."""
+        return any(link.was_cleared for link in self._links)
+
     def rouse(self) -> None:
         """Wake the agent ahead of a lookup."""
         self._asking.rouse()

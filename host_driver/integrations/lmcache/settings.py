@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from host_driver.integrations.by_salt import by_salt, require_tenant
 from host_driver.integrations.callers import nearest_caller
 from host_driver.integrations.given_settings import EngineSettings
+from host_driver.integrations.lmcache_terms import require_plain_heads
 from host_driver.integrations.naming import named_by_content
-from host_driver.integrations.packed_records import NVFP4_SETTING
 from kvlane.errors import ConfigError
 from kvlane.namespace import Namespace
 
@@ -45,11 +45,7 @@ class AdapterSettings(EngineSettings):
                 'the bytes of a serialiser cannot be tested for NaN; remove "serde" from the '
                 'adapter, and quantise or encrypt with "pipeline"'
             )
-        if self.kv_dtype != NVFP4_SETTING and any(n in self.kv_dtype for n in ("fp4", "quant")):
-            raise ConfigError(
-                f"LMCache's objects of {self.kv_dtype} cannot be tested for NaN; use another "
-                f"--kv-cache-dtype, or kvlane's connector for vLLM"
-            )
+        require_plain_heads(self.kv_dtype)
         if self.max_capacity_gb < 0:
             raise ConfigError(f"max_capacity_gb must be 0 or more, not {self.max_capacity_gb}")
         if not isinstance(self.weights_version, str) or not self.weights_version.strip():

@@ -1,4 +1,4 @@
-"""The plugin that notes a model's files before vLLM loads them, and names adapters to LMCache.
+"""The plugin that notes a model's files before vLLM loads them, and joins LMCache's connector.
 
 Every vLLM beside kvlane runs it, so it imports little unless the engine uses kvlane.
 """
@@ -52,8 +52,15 @@ def _note_files(engine: Any, *, is_front_end: bool = False) -> None:
             identity = import_module("host_driver.integrations.vllm.model_identity")
             named = settings.get("weights_version", "")
             identity.note_folders(engine, named, is_front_end=is_front_end)
-        if engine.lora_config and _LMCACHE in str(engine.kv_transfer_config):
-            import_module("host_driver.integrations.vllm.lmcache_lora").keep_adapters_apart()
+        if _LMCACHE in str(engine.kv_transfer_config):
+            _join_lmcache(engine)
+
+
+def _join_lmcache(engine: Any) -> None:
+    if engine.lora_config:
+        import_module("host_driver.integrations.vllm.lmcache_lora").keep_adapters_apart()
+    if nearest_caller("EngineCore"):
+        import_module("host_driver.integrations.vllm.lmcache_clears").follow_clears()
 
 
 def _own_settings(transfer: dict[str, Any]) -> list[dict[str, Any]]:

@@ -1,76 +1,135 @@
-"""After a clear, LMCache's memory is emptied, and only prompts from after it are stored."""
+"""After a clear, LMCache's memory serves no old object, and takes only those of current marks."""
 
-from contextlib import closing
+from contextlib import ExitStack, closing
 
+import pytest
 import torch
-from lmcache.v1.distributed import config
+from lmcache.v1.distributed import config, storage_manager
 from lmcache.v1.distributed.api import GroupedObjectKeys, MemoryLayoutDesc, PrefetchTaskSpec
-from lmcache.v1.distributed.storage_manager import StorageManager
+from lmcache.v1.multiprocess.engine_context import MPCacheServerContext
+from lmcache.v1.multiprocess.modules.management import ManagementModule
 
 from host_driver import AdminClient
-from tests.engines.lmcache.adapters import LIMIT_S, OBJECT_BYTES, adapter_config, object_keys
+from host_driver.integrations.lmcache_terms import MARK
+from tests.engines.lmcache.adapters import (
+    AGENT_OPTIONS,
+    LIMIT_S,
+    OBJECT_BYTES,
+    adapter_config,
+    object_keys,
+)
+from tests.support.agent_process import AgentProcess
 from tests.support.waiting import wait_until
 
-
-def clear(agent, plugin):
-    links = {link: link.generation for link in plugin._store._links}
-    AdminClient(agent.control).clear()
-    wait_until(lambda: all(link.generation > old and link.is_up for link, old in links.items()))
+LAYOUT = MemoryLayoutDesc([torch.Size([OBJECT_BYTES // 2])], [torch.bfloat16])
+OLD, BUSY, NEW = object_keys(2), object_keys(2, 10), object_keys(2, 20)
 
 
-def test_only_prompts_with_a_new_first_chunk_are_stored_after_a_clear(agent, new_adapter):
-    adapter = new_adapter()
-    old, running, new = object_keys(2), object_keys(2, 10), object_keys(2, 20)
-    longer = old + object_keys(1, 30)
+class Server:
+    """The parts of LMCache's server that lie behind its protocol."""
 
-    def stores(server, keys):
-        return server.store(keys, server.objects(len(keys))).is_successful()
+    def __init__(self, agent):
+        memory = config.L1MemoryManagerConfig(16 * OBJECT_BYTES, use_lazy=False, shm_name="")
+        adapters = config.L2AdaptersConfig([adapter_config(agent.control, weights_version="1")])
+        settings = config.StorageManagerConfig(
+            config.L1ManagerConfig(memory), config.EvictionConfig("LRU"), adapters
+        )
+        self._agent, self._context = agent, MPCacheServerContext(settings)
+        self.manager, self.close = self._context.storage_manager, self._context.close
+        ((_, self.plugin),) = self.manager.l2_adapters()
+        (self.memory,) = self.manager._l1_managers_by_id.values()
 
-    assert adapter.look_up(old) == adapter.look_up(running) == []
-    assert stores(adapter, old)
-    clear(agent, adapter.plugin)
-    assert adapter.look_up(longer) == adapter.look_up(new) == []
-    assert not any(stores(adapter, keys) for keys in (old, running, longer[2:]))
-    assert stores(adapter, new)
-    restarted = new_adapter()
-    assert restarted.look_up(longer + running + new) == [5, 6]
-    assert stores(restarted, old)
-    assert adapter.look_up(old) == [0, 1]
+    def marks(self):
+        return ManagementModule(self._context).get_experimental()
+
+    def clear(self):
+        links = {link: link.generation for link in self.plugin._store._links}
+        AdminClient(self._agent.control).clear()
+        wait_until(lambda: all(link.generation > old and link.is_up for link, old in links.items()))
+
+    def reserve(self, keys, marks):
+        """Begin a store as LMCache's handlers do, and tell whether it got memory."""
+        told = {"request_id": "1", "start": 0, "end": 0, "worker_id": 0, "world_size": 1}
+        told |= {"token_ids": (), "token_bytes": b"", "model_name": "model", "cache_salt": ""}
+        told |= {"request_configs": marks and {MARK: marks}, "no_worker_id_version": lambda _: 0}
+        self._context.resolve_obj_keys(type("Key", (), told)(), [])
+        reserved = self.manager.reserve_write(keys, LAYOUT)
+        for each in reserved.values():
+            each.tensor.zero_()
+        return bool(reserved)
+
+    def finish(self, keys, counter="stored"):
+        count = self.plugin.report_status()[counter] + len(keys)
+        self.memory.finish_write(keys, tag=storage_manager._L1_WRITE_TAG)
+        wait_until(lambda: self.plugin.report_status()[counter] == count)
+        wait_until(lambda: self.memory.is_key_evictable(keys[-1]))
+
+    def write(self, keys, marks):
+        if is_reserved := self.reserve(keys, marks):
+            self.finish(keys)
+        return is_reserved
+
+    def hits(self, keys):
+        """Look objects up, which locks them."""
+        spec = PrefetchTaskSpec([GroupedObjectKeys(keys, 0, LAYOUT)])
+        task = self.manager.submit_prefetch_task(spec)
+        assert self.manager.wait_prefetch_status(task, LIMIT_S)
+        return self.manager.query_prefetch_status(task).hit_cells[0].popcount()
 
 
-def test_lmcaches_memory_serves_no_object_from_before_a_clear(agent):
-    layout = MemoryLayoutDesc([torch.Size([OBJECT_BYTES // 2])], [torch.bfloat16])
-    memory = config.L1MemoryManagerConfig(16 * OBJECT_BYTES, use_lazy=False, shm_name="")
-    adapters = config.L2AdaptersConfig([adapter_config(agent.control, weights_version="memory")])
-    settings = config.StorageManagerConfig(
-        config.L1ManagerConfig(memory), config.EvictionConfig("LRU"), adapters
-    )
-    old, read, new = object_keys(2), object_keys(2, 10), object_keys(2, 20)
-    with closing(StorageManager(settings)) as manager:
-        ((_, plugin),) = manager.l2_adapters()
-        (l1,) = manager._l1_managers_by_id.values()
+@pytest.fixture
+def new_server(monkeypatch):
+    """Makes servers of an agent that has never been cleared."""
+    monkeypatch.setattr(ManagementModule, "get_experimental", ManagementModule.get_experimental)
+    with AgentProcess(*AGENT_OPTIONS) as agent, ExitStack() as undo:
+        yield lambda: undo.enter_context(closing(Server(agent)))
 
-        def write(keys):
-            stored = plugin.report_status()["stored"]
-            for _, each in l1.reserve_write(keys, [False] * len(keys), layout).values():
-                each.tensor.zero_()
-            l1.finish_write(keys)
-            wait_until(lambda: plugin.report_status()["stored"] == stored + len(keys))
-            wait_until(lambda: l1.is_key_evictable(keys[-1]))
 
-        def hits(keys):
-            task = manager.submit_prefetch_task(
-                PrefetchTaskSpec([GroupedObjectKeys(keys, 0, layout)])
-            )
-            assert manager.wait_prefetch_status(task, LIMIT_S)
-            return manager.query_prefetch_status(task).hit_cells[0].popcount()
+def test_only_requests_with_the_current_mark_store(new_server):
+    server = new_server()
+    for _ in range(2):
+        before = server.marks()
+        assert server.write(OLD, before)
+        server.clear()
+        assert not server.write(OLD, before)
+        assert server.hits(OLD) == 0
+    assert server.write(OLD, server.marks())
+    assert server.hits(OLD) == 2
 
-        write(old)
-        write(read)
-        assert hits(read) == 2
-        clear(agent, plugin)
-        assert hits(old) == hits(new) == 0
-        write(new)
-        assert all(each is not None for _, each in l1.unsafe_read(read).values())
-        l1.finish_read(read)
-        assert (hits(read), hits(new)) == (0, 2)
+
+def test_a_restarted_server_takes_no_mark_of_its_predecessor(new_server):
+    before = new_server().marks()
+    assert not new_server().write(OLD, before)
+
+
+def test_an_engine_without_the_plugin_is_refused_aloud_after_a_clear(new_server, caplog):
+    server = new_server()
+    assert server.write(OLD, None)
+    server.clear()
+    for each in server, new_server():
+        assert not each.write(OLD, None)
+        assert each.plugin.report_status()["refused_without_plugin"] == 2
+        assert each.hits(OLD) == 0
+    assert "install kvlane beside vLLM" in caplog.text
+
+
+def test_an_object_that_is_read_during_a_clear_reaches_no_later_request(new_server):
+    server = new_server()
+    assert server.write(BUSY, server.marks())
+    assert server.hits(BUSY) == 2
+    server.clear()
+    assert server.hits(BUSY) == 0
+    assert all(each is not None for _, each in server.memory.unsafe_read(BUSY).values())
+    assert server.write(NEW, server.marks())
+    server.memory.finish_read(BUSY)
+    assert (server.hits(BUSY), server.hits(NEW)) == (0, 2)
+    assert server.write(BUSY, server.marks())
+
+
+def test_an_object_that_is_written_during_a_clear_is_neither_stored_nor_found(new_server):
+    server = new_server()
+    assert server.reserve(BUSY, server.marks())
+    server.clear()
+    assert server.hits(BUSY) == 0
+    server.finish(BUSY, "not_stored")
+    assert server.hits(BUSY) == 0

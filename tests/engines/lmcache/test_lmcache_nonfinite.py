@@ -79,7 +79,37 @@ def test_raw_keys_and_values_are_not_stored_without_their_type(adapter, caplog):
     assert '"kv_dtype"' in caplog.text
 
 
-@pytest.mark.parametrize("kv_dtype", ["nvfp4", "turboquant_k8v4"])
+@pytest.mark.parametrize(
+    ("token_bytes", "dtype", "kv_dtype"),
+    [
+        (144, torch.uint8, ""),  # NVFP4
+        (196, torch.uint8, ""),  # TurboQuant
+        (264, torch.uint8, "fp8"),
+        (1152, torch.uint8, "auto"),
+        (1056, torch.int8, ""),
+    ],
+)
+def test_packed_heads_are_not_stored_if_no_setting_names_them(
+    new_adapter, caplog, token_bytes, dtype, kv_dtype
+):
+    adapter = new_adapter(kv_dtype=kv_dtype)
+    keys, objects = object_keys(1), adapter.objects(1, nbytes=32 * token_bytes)
+    objects[0].metadata.shapes = [torch.Size((1, 1, 32, token_bytes))]
+    objects[0].metadata.dtypes = [dtype]
+    assert adapter.look_up(keys, dtype) == []
+    assert not adapter.store(keys, objects).is_successful()
+    assert adapter.look_up(keys, dtype) == []
+    assert "packed heads" in caplog.text
+
+
+def test_a_hybrid_models_states_are_stored_in_objects_of_their_own(adapter):
+    keys, objects = object_keys(1, object_group_id=1), adapter.objects(1)
+    objects[0].metadata.shapes, objects[0].metadata.dtypes = [torch.Size((2, HALF))], [torch.int8]
+    assert adapter.look_up(object_keys(1), torch.bfloat16) == []
+    assert adapter.store(keys, objects).is_successful()
+
+
+@pytest.mark.parametrize("kv_dtype", ["nvfp4", "turboquant_k8v4", "int8_per_token_head"])
 def test_packed_heads_are_refused_at_the_start(new_adapter, kv_dtype):
     with pytest.raises(ConfigError, match="cannot be tested for NaN"):
         new_adapter(kv_dtype=kv_dtype)
