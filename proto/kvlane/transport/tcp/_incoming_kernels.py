@@ -9,7 +9,8 @@ from kvlane.kernels.native._crc_shift_kernels import appended
 from kvlane.kernels.native.rawmem import array_accessor, copy, crc32
 from kvlane.kernels.native.records import NULL, Address
 from kvlane.limits import MAX_TCP_FRAME_BYTES, MAX_TCP_READS
-from kvlane.transport.tcp._outgoing_kernels import allows, fail
+from kvlane.transport.tcp._outgoing_kernels import fail
+from kvlane.transport.tcp._region_kernels import allows, resolve
 from kvlane.transport.tcp.records import (
     HEADER_BYTES,
     MAX_MESSAGE_BYTES,
@@ -71,12 +72,13 @@ def _complete_acked(device: Device, qp: QueuePair) -> None:
 def _begin_access(device: Device, qp: QueuePair, header: Header) -> None:
     is_read = header.kind == FrameKind.READ.value
     access = _REMOTE_READ if is_read else _REMOTE_WRITE
-    if not allows(device, header.key, header.address, header.length, access):
+    key, address = resolve(device, header.key, header.address)
+    if not allows(device, key, address, header.length, access):
         device.tcp_remote_access_errors += 1
         fail(qp, WcStatus.LOC_ACCESS_ERR.value, WcStatus.REM_ACCESS_ERR.value)
     elif not is_read:
-        qp.target = Address(header.address)
-        qp.target_key = header.key
+        qp.target = address
+        qp.target_key = key
     elif qp.reads_tail - qp.reads_head == MAX_TCP_READS:
         _refuse_frame(device, qp)
     else:

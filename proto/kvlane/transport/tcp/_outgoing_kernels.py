@@ -5,7 +5,8 @@ from __future__ import annotations
 from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native.rawmem import crc32, words_at
 from kvlane.kernels.native.records import NULL, Address
-from kvlane.limits import MAX_TCP_FRAME_BYTES, MAX_TCP_READS, MAX_TCP_REGIONS
+from kvlane.limits import MAX_TCP_FRAME_BYTES, MAX_TCP_READS
+from kvlane.transport.tcp._region_kernels import allows, is_registered, resolve
 from kvlane.transport.tcp.records import (
     BATCH_PARTS,
     HEADER_BYTES,
@@ -24,22 +25,6 @@ from kvlane.transport.verbs.enums import QpState, SendFlags, WcStatus
 _HEADER_WORDS = HEADER_BYTES // 8
 _SIGNALED = int(SendFlags.SIGNALED)
 _FENCE = int(SendFlags.FENCE)
-
-
-@kernel
-def is_registered(device: Device, key: int) -> bool:
-    return bool(key != 0 and range_at(device.regions, key & (MAX_TCP_REGIONS - 1)).key == key)
-
-
-@kernel
-def allows(device: Device, key: int, address: int, length: int, access: int) -> bool:
-    """Whether a range lies in a region with this access. An empty one needs no region."""
-    if length == 0:
-        return True
-    region = range_at(device.regions, key & (MAX_TCP_REGIONS - 1))
-    if not is_registered(device, key) or region.access & access != access:
-        return False
-    return bool(address >= region.address and address - region.address <= region.length - length)
 
 
 @kernel
@@ -111,12 +96,13 @@ def fail(qp: QueuePair, status: int, peer_status: int) -> None:
 def _frame_response(device: Device, qp: QueuePair) -> None:
     read = range_at(qp.reads, qp.reads_head % MAX_TCP_READS)
     check(read.length >= 0 and read.access != 0)
-    if not allows(device, read.key, read.address, read.length, read.access):
+    key, source = resolve(device, read.key, read.address)
+    if not allows(device, key, source, read.length, read.access):
         fail(qp, WcStatus.LOC_ACCESS_ERR.value, WcStatus.REM_ACCESS_ERR.value)
         return
     nbytes = min(read.length, MAX_TCP_FRAME_BYTES)
     _new_header(qp, FrameKind.READ_RESPONSE.value).length = read.length
-    _add_frame(qp, read.address, nbytes, read.key)
+    _add_frame(qp, source, nbytes, key)
     read.address += nbytes
     read.length -= nbytes
     if read.length == 0:
@@ -138,7 +124,8 @@ def _frame_request(device: Device, qp: QueuePair) -> None:
     request = send_at(qp.sends, qp.framed % qp.send_depth)
     check(qp.retired <= qp.framed < qp.posted)
     check(qp.framed_bytes == 0 or 0 < qp.framed_bytes < request.length)
-    if not allows(device, request.lkey, request.local_addr, request.length, 0):
+    key, source = resolve(device, request.lkey, request.local_addr)
+    if not allows(device, key, source, request.length, 0):
         fail(qp, WcStatus.LOC_PROT_ERR.value, 0)
         return
     header = _new_header(qp, request.opcode)
@@ -149,7 +136,7 @@ def _frame_request(device: Device, qp: QueuePair) -> None:
     header.immediate = request.imm
     is_read = request.opcode == FrameKind.READ.value
     nbytes = 0 if is_read else min(header.length, MAX_TCP_FRAME_BYTES)
-    _add_frame(qp, request.local_addr + qp.framed_bytes, nbytes, request.lkey)
+    _add_frame(qp, source + qp.framed_bytes, nbytes, key)
     qp.framed_bytes += nbytes
     qp.awaited_reads += is_read
     check(qp.awaited_reads <= MAX_TCP_READS)  # the peer has room for no more

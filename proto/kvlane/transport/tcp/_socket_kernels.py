@@ -14,14 +14,8 @@ from kvlane.kernels.native.rawmem import bytes_at, words_at
 from kvlane.kernels.native.records import NULL, Address, Function
 from kvlane.limits import MAX_TCP_FRAME_BYTES
 from kvlane.transport.tcp._incoming_kernels import begin_frame, has_header, note_received
-from kvlane.transport.tcp._outgoing_kernels import (
-    allows,
-    check_batch,
-    fail,
-    form_batch,
-    is_registered,
-    note_sent,
-)
+from kvlane.transport.tcp._outgoing_kernels import check_batch, fail, form_batch, note_sent
+from kvlane.transport.tcp._region_kernels import allows, is_registered
 from kvlane.transport.tcp.records import (
     BATCH_PARTS,
     HEADER_BYTES,

@@ -64,7 +64,7 @@ SUMMED_BYTES = HEADER_BYTES - 8
 
 
 class Range:
-    """A region, or the rest of a peer's READ."""
+    """A region, a mapping of the window, or the rest of a peer's READ."""
 
     address: Address[bytes]
     length: int
@@ -107,6 +107,9 @@ class Device:
     now: int
     scratch: Address[int]
     regions: Address[Range]
+    window_key: int  # or 0
+    mappings: Address[Range]  # the window's
+    mapping_rows: int
     cqs: Address[int]  # the handle of each open completion queue, by its low bits
     qps: Address[int]  # the address of each open queue pair, by its handle's low bits
     qp_rows: int  # the length of that table's used part
