@@ -173,6 +173,12 @@ class TcpQp:
         if result == PostResult.QUEUE_FULL:
             raise QueueFullError(f"the queue has no room for {len(requests)} requests")
 
+    def shift_payload(self, distances: Mapping[int, int]) -> None:
+        """Follow memory that has moved: ``distances`` has the bytes for each key."""
+        self.record["target"] += distances.get(int(self.record["target_key"]), 0)
+        keys = self._arrays["part_keys"].tolist()
+        self._arrays["parts"]["address"] += [distances.get(key, 0) for key in keys]
+
     def rouse_peer(self) -> None:
         """Do nothing: a segment for that would cost more time than it saves."""
 
