@@ -13,6 +13,7 @@ from host_driver.command_queue._response_kernels import (
     queue_at,
     response_failure,
 )
+from host_driver.command_queue._window_kernels import map_blocks, unmap_blocks
 from host_driver.command_queue.records import CREDIT_BITS, FREE_CREDIT, Failure, Job, Left, Queue
 from kvlane.kernels.jit import check, kernel, shared_kernel
 from kvlane.kernels.native._clock_kernels import monotonic_ns
@@ -144,6 +145,7 @@ def _take_response(queue: Queue, buffer: int, length: int) -> int:
     if failure != _NONE:
         return failure
     index = credit_answered(data)
+    unmap_blocks(queue, index)
     credit = credit_at(queue.credits, index)
     address = credit.job
     credit.job = NULL
@@ -213,6 +215,7 @@ def _send_next(queue: Queue, position: int) -> int:
     credit.sent = 0
     out = queue.send_memory + index * MAX_CAPSULE_BYTES
     length = write_command(out, address, job.next_span, command_id, queue.session)
+    map_blocks(queue, index, out)
     request = queue.outgoing + position * _SEND_WR_BYTES
     copy(request, queue.sends + index * _SEND_WR_BYTES, _SEND_WR_BYTES)
     _send_at(request, 0).length = length

@@ -13,7 +13,7 @@ from kvlane.capsule import KeyStatus, Opcode
 from kvlane.kernels.jit import CHECKS, check, kernel
 from kvlane.kernels.native.rawmem import accessor, bytes_at, copy, words_at
 from kvlane.kernels.native.records import NULL, Address
-from kvlane.limits import MAX_BLOCK_BYTES, MAX_KEYS_PER_CAPSULE
+from kvlane.limits import MAX_BLOCK_BYTES, MAX_KEYS_PER_CAPSULE, MAX_MAPPED_BYTES
 
 _single_at = accessor(Single)
 _LINE_MASK = 63
@@ -37,19 +37,23 @@ def _is_staged(single: Single, addr: Address[bytes], length: int) -> bool:
 
 @kernel
 def _place(single: Single, job: Job, count: int, regions: Words, staging_bytes: int) -> bool:
-    """Give each block an address and a remote key, in its region or in staging."""
+    """Give each block an address and a remote key, in its region, the window or staging."""
     buffers, lengths = words_at(single.buffers, count), words_at(job.lengths, count)
     addrs, rkeys = words_at(job.addrs, count), words_at(job.rkeys, count)
+    window_key, mapped_bytes = queue_at(single.queue, 0).window_key, 0
     for i in range(count):
         if not _fits(single, job.opcode, lengths[i]):
             return False
         region = region_of(regions[0], regions[1], buffers[i], lengths[i])
         if region != NOWHERE:
             addrs[i], rkeys[i] = buffers[i], regions[2, region]
+        elif window_key != 0:
+            addrs[i], rkeys[i] = buffers[i], window_key
+            mapped_bytes += lengths[i]
         else:
             addrs[i], rkeys[i] = single.staging + single.staged_bytes, single.staging_rkey
             single.staged_bytes += (lengths[i] + _LINE_MASK) & ~_LINE_MASK
-        if rkeys[i] < 0 or single.staged_bytes > staging_bytes:
+        if rkeys[i] < 0 or single.staged_bytes > staging_bytes or mapped_bytes > MAX_MAPPED_BYTES:
             return False
         result = result_at(job.results, i)
         result.status, result.length, result.checksum = KeyStatus.ABORTED.value, 0, 0

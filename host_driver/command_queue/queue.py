@@ -31,11 +31,13 @@ from host_driver.command_queue.records import (
 )
 from host_driver.command_queue.rings import CapsuleRing
 from host_driver.command_queue.single_job import SingleJob, SingleOperation
+from host_driver.command_queue.spare_memory import move_to_spare
 from host_driver.operations.base import Operation, same_error
 from kvlane.errors import DeadlineError, KvlaneError, TransferError, VerbsError
 from kvlane.kernels.jit import JIT_ENABLED
 from kvlane.kernels.native._clock_kernels import SCRATCH_WORDS
 from kvlane.kernels.native.records import Address
+from kvlane.transport.tcp.window import Window
 from kvlane.transport.verbs.device_lock import DeviceLock
 from kvlane.transport.verbs.enums import QpState
 from kvlane.transport.verbs.health import WatchedDevice
@@ -79,8 +81,10 @@ class CommandQueue:
         receive_ring: CapsuleRing,
         peer: AgentIdentity,
         depth: int,
+        window: Window | None = None,
     ) -> None:
         self._device = device
+        self._window = window
         self._queue_pair = queue_pair
         self._receive_ring = receive_ring
         self._send_ring = send_ring
@@ -191,6 +195,7 @@ class CommandQueue:
             if job.drop_unsent():
                 del self._jobs[job.address]
                 operation.complete(job)
+        self._unmap_buffers(operation)
         self._end_if_done(operation)
         if operation in self._line:
             self._line.remove(operation)
@@ -288,6 +293,14 @@ class CommandQueue:
                 if not operation.exhausted:
                     return
             self._line.popleft()
+
+    def _unmap_buffers(self, operation: Operation[Any]) -> None:
+        """Have the sent commands of a cancelled operation go on without its ordinary buffers."""
+        if self._window is not None and operation.spare_memory is None:
+            jobs = [job.address for job in operation.open_jobs]
+            sent = np.flatnonzero(np.isin(self._memory["credits"].job, jobs))
+            with self._device.hold():
+                operation.spare_memory = move_to_spare(self._window, sent, operation.opcode)
 
     def _forget_jobs(self) -> None:
         """Forget all jobs, in the records first, which must never name freed memory."""
@@ -391,4 +404,6 @@ class CommandQueue:
         queue.session, queue.boot_low, queue.boot_high = np.frombuffer(session, "<i8")
         queue.depth = queue.free_count = depth
         queue.receive_depth = receives
+        if self._window is not None:
+            queue.window_key, queue.mappings = self._window.rkey, self._window.mappings.ctypes.data
         queue.send_memory, queue.receive_memory = self._send_ring.addr, self._receive_ring.addr

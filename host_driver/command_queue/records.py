@@ -13,6 +13,7 @@ import numpy as np
 
 from kvlane.kernels.native.records import Address, dtype_of
 from kvlane.limits import MAX_QUEUE_DEPTH
+from kvlane.transport.tcp.records import Range
 from kvlane.transport.verbs.records import RecvWr, SendWr, Wc
 
 
@@ -109,6 +110,8 @@ class Queue:
     interrupt: Address[int]  # a word that other threads set to 1 to end run_until
     clock: Address[int]  # words for the clock
     verbs: Address[int]  # words of the device's ``VerbCalls``
+    window_key: int  # or 0 on a device without a window
+    mappings: Address[Range]  # the window's
     free_count: int
     sequence: int  # number of the last command
     in_flight: int

@@ -1,4 +1,4 @@
-"""A connection's resources on its NIC: queue pair, capsule buffers and staging."""
+"""A connection's resources on its NIC: queue pair, capsule buffers, staging and window."""
 
 from __future__ import annotations
 
@@ -13,6 +13,8 @@ from host_driver.regions.table import REMOTE_ACCESS, Region
 from kvlane.control.choices import require_protection
 from kvlane.control.v1.control_pb2 import MemoryRegion
 from kvlane.kernels.jit.progress import Patience
+from kvlane.limits import MAX_KEYS_PER_CAPSULE
+from kvlane.transport.tcp.window import Window, WindowDevice
 from kvlane.transport.verbs.backends import open_device, protection_of
 from kvlane.transport.verbs.enums import SendFlags, WrOpcode
 from kvlane.transport.verbs.protocols import (
@@ -42,7 +44,13 @@ class DataPath:
             registered = register_payload(self.device, memory, REMOTE_ACCESS)
             region = Region(registered, memory, announced=True)
             undo.callback(region.memory_region.close)
-            self.staging = Staging(region)
+            self.regions = [registered]
+            """The regions with which a session opens."""
+            self._window: Window | None = None
+            if isinstance(self.device, WindowDevice):
+                self._window = self.device.open_window(depth * MAX_KEYS_PER_CAPSULE)
+                self.regions.append(self._window)
+            self.staging = Staging(region, self._window.rkey if self._window else 0)
             self._send_ring = CapsuleRing(self.device, depth)
             undo.callback(self._send_ring.close)
             self._receive_ring = CapsuleRing(self.device, depth)
@@ -91,6 +99,7 @@ class DataPath:
             self._receive_ring,
             peer,
             depth,
+            self._window,
         )
         return self._queue
 

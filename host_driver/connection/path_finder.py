@@ -219,7 +219,7 @@ class PathFinder:
                 f"{socket.gethostname()}:{os.getpid()}",
                 self._namespace,
                 path.endpoint,
-                [path.staging.region.memory_region],
+                path.regions,
                 config.queue_depth,
                 config.pipeline,
                 config.service_class,

@@ -79,6 +79,8 @@ class Operation(Generic[T]):
     """An operation that the queue submits after this one, and that no caller awaits."""
     is_cancelled = False
     """True once its caller has left: no job begins, and no result is copied out of staging."""
+    spare_memory: NDArray[np.uint8] | None = None
+    """The memory that replaces a cancelled call's buffers in the window."""
 
     def __init__(self, request: TimedKeys) -> None:
         self.keys = request.keys

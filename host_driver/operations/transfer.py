@@ -1,4 +1,4 @@
-"""STORE and RETRIEVE: operations that move blocks, zero copy or through staging."""
+"""STORE and RETRIEVE: operations that move blocks, in place or through staging."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from host_driver.regions.block_kernels import copy_blocks, crc_blocks
 from host_driver.regions.staging import ALIGNMENT_BYTES, Staging
 from host_driver.results import RetrieveResult, StoreResult
 from kvlane.capsule import KEY_RESULT, CommandFlags, KeyStatus, Opcode
-from kvlane.limits import MAX_KEYS_PER_CAPSULE
+from kvlane.limits import MAX_KEYS_PER_CAPSULE, MAX_MAPPED_BYTES
 
 _ABORTED = int(KeyStatus.ABORTED)
 _NO_FLAGS = CommandFlags(0)
@@ -32,7 +32,7 @@ class BlockAccess(NamedTuple):
 
     blocks: BlockList
     rkeys: NDArray[np.int64]
-    """Each block's remote key, or -1 for a block that goes through staging."""
+    """Each block's remote key, or -1 for a block that goes through staging or the window."""
     staging: Staging
 
     @property
@@ -76,9 +76,15 @@ class Transfer(Operation[T]):
         self._results = np.zeros(len(self.keys), KEY_RESULT) if results is None else results
         self._results["status"] = _ABORTED
         self._room_before = np.empty(len(self.keys) + 1, np.int64)
-        """Staging that the keys before key i need, in bytes."""
+        """The bytes of ordinary buffers before key i."""
         room = sum_room(self._rkeys, self._blocks.lengths, ALIGNMENT_BYTES, self._room_before)
-        self.needs_staging = room > 0
+        window_key = self._staging.window_key
+        self.needs_staging = room > 0 and not window_key
+        self._room_bytes = MAX_MAPPED_BYTES if window_key else self._staging.capacity_bytes
+        self._is_cut = self.needs_staging or room > self._room_bytes
+        """Mapped blocks go in pieces too, which bounds the copy and the rest after a cancel."""
+        if room and window_key:
+            self._rkeys = np.where(self._rkeys < 0, window_key, self._rkeys)
         self._next_key = 0
         """Index of the first key that is in no job yet."""
         self._spans_of: dict[Job, slice] = {}
@@ -111,10 +117,12 @@ class Transfer(Operation[T]):
         return self._next_key == len(self.keys)
 
     def next_job(self) -> Job | None:
-        """Return one job for all blocks, or the next piece for which staging has space."""
+        """Return one job for all blocks, or the next piece for which there is room."""
         if self.exhausted:
             return None
-        return self._piece() if self.needs_staging else self._whole()
+        if not self._is_cut:
+            return self._whole()
+        return self._piece() if self.needs_staging or len(self._open) < STAGING_PIECES else None
 
     def _whole(self) -> Job:
         count = len(self.keys)
@@ -130,7 +138,7 @@ class Transfer(Operation[T]):
         """The next command, with its staging; None while there is no room."""
         span = self._next_span()
         before = self._room_before[span.start : span.stop + 1]
-        room = int(before[-1] - before[0])
+        room = int(before[-1] - before[0]) if self.needs_staging else 0
         rkeys = self._rkeys[span].copy()
         addrs = self._blocks.addrs[span].copy()
         lengths = np.ascontiguousarray(self._blocks.lengths[span])
@@ -147,7 +155,8 @@ class Transfer(Operation[T]):
         job = self._opened(Job(self.opcode, batch, moves, self._flags, self._offset_field))
         job.staged_addr = staged_addr
         self._spans_of[job] = span
-        self._addrs_of[job] = addrs
+        if staged_addr is not None:
+            self._addrs_of[job] = addrs
         self._next_key = span.stop
         return job
 
@@ -177,9 +186,9 @@ class Transfer(Operation[T]):
         """Copy the blocks that the agent will read into staging."""
 
     def _next_span(self) -> slice:
-        """Choose the next keys: at most one capsule, and a fair part of staging."""
+        """Choose the next keys: at most one capsule, and a fair part of the room."""
         start = self._next_key
-        end_of_room = self._room_before[start] + self._staging.capacity_bytes // STAGING_PIECES
+        end_of_room = self._room_before[start] + self._room_bytes // STAGING_PIECES
         fits = int(np.searchsorted(self._room_before, end_of_room, side="right")) - 1
         return slice(start, min(max(fits, start + 1), start + MAX_KEYS_PER_CAPSULE, len(self.keys)))
 

@@ -21,8 +21,10 @@ class Staging:
     There are never more pieces than commands in flight, so lists are short.
     """
 
-    def __init__(self, region: Region) -> None:
+    def __init__(self, region: Region, window_key: int = 0) -> None:
         self.region = region
+        self.window_key = window_key
+        """The key of the device's window, or 0. With one, STORE and RETRIEVE need no staging."""
         self.capacity_bytes = region.length // ALIGNMENT_BYTES * ALIGNMENT_BYTES
         self._gaps: list[tuple[int, int]] = [(0, self.capacity_bytes)]
         """(offset, bytes), ordered, never adjacent."""

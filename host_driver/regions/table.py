@@ -18,7 +18,7 @@ REMOTE_ACCESS = AccessFlags.LOCAL_WRITE | AccessFlags.REMOTE_READ | AccessFlags.
 """The access that an agent needs: it reads blocks on a store, and writes them on a retrieve."""
 
 TEMPORARY_REGIONS = 63
-"""Regions reserved for oversized blocks, which are registered for one call."""
+"""Regions reserved for oversized blocks, which are registered for one call; or for a window."""
 
 CALLER_REGIONS = MAX_REGIONS_PER_SESSION - TEMPORARY_REGIONS - 1
 """Regions that a caller may register. Staging takes one more."""

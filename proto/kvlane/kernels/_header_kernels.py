@@ -80,7 +80,7 @@ class Descriptor:
     reserved: int
 
 
-_command_at = accessor(CommandHeader, _signed(COMMAND_HEADER))
+command_header_at = accessor(CommandHeader, _signed(COMMAND_HEADER))
 response_at = accessor(ResponseHeader, _signed(RESPONSE_HEADER))
 descriptor_at = accessor(Descriptor, DESCRIPTOR)
 
@@ -101,7 +101,7 @@ def write_header(
     opcode, flags, part_offset = kind
     length = HEADER_BYTES + key_count * KEY_BYTES + descriptor_count * _DESCRIPTOR_BYTES
     words_at(Address(out), _HEADER_WORDS)[:] = 0
-    header = _command_at(out, 0)
+    header = command_header_at(out, 0)
     header.magic = COMMAND_MAGIC
     header.version = CAPSULE_VERSION
     header.opcode = opcode

@@ -21,6 +21,7 @@ from kvlane.transport.tcp import _verb_kernels as kernels
 from kvlane.transport.tcp.core import DeviceCore
 from kvlane.transport.tcp.queue_pair import TcpQp
 from kvlane.transport.tcp.records import COUNTERS, MAX_MESSAGE_BYTES
+from kvlane.transport.tcp.window import Window
 from kvlane.transport.verbs.enums import AccessFlags
 from kvlane.transport.verbs.protocols import CompletionQueue, QpOptions, require_registrable
 from kvlane.transport.verbs.records import RecordArray
@@ -85,6 +86,7 @@ class TcpDevice:
         self.calls = self._core.calls
         self._buffers: dict[int, NDArray[np.uint8]] = {}
         self._qps: dict[bytes, TcpQp] = {}
+        self._window: Window | None = None
         self._generation = secrets.randbelow(_KEY_GENERATIONS)
         _devices.add(self)
 
@@ -104,6 +106,17 @@ class TcpDevice:
             self._buffers[region.lkey] = buffer
             self._core.regions[row] = (region.addr, region.length, region.lkey, access)
         return region
+
+    def open_window(self, rows: int) -> Window:
+        """Make the device's one window, with room for ``rows`` mappings."""
+        with self._core.lock:
+            assert self._window is None
+            empty = self.register(np.empty(0, np.uint8), AccessFlags(0))
+            self._window = window = Window(empty, rows, self._qps)
+            record = self._core.record
+            record["mappings"], record["mapping_rows"] = window.mappings.ctypes.data, rows
+            record["window_key"] = window.rkey
+        return window
 
     def deregister(self, key: int) -> None:
         """Revoke a key, and then release its memory."""

@@ -25,6 +25,8 @@ _TLS_1_3 = 0x0304
 _SET_MODE = 33
 _SET_MIN_PROTO_VERSION = 123
 _ENABLE_PARTIAL_WRITE = 1
+_ACCEPT_MOVING_WRITE_BUFFER = 2
+"""``Window.move`` may change a payload's address between two attempts to write it."""
 _VERIFY_PEER = 1
 
 _CLIENT_CALLBACK = ctypes.CFUNCTYPE(c_uint, c_void_p, c_void_p, c_void_p, c_uint, c_void_p, c_uint)
@@ -89,7 +91,9 @@ def _context() -> tuple[ctypes.CDLL, int]:
         and library.SSL_CTX_set_ciphersuites(context, _CIPHER_SUITE)
     ):
         raise VerbsError("OpenSSL refuses TLS 1.3 with AES-128-GCM; allow it in openssl.cnf")
-    library.SSL_CTX_ctrl(context, _SET_MODE, _ENABLE_PARTIAL_WRITE, None)
+    library.SSL_CTX_ctrl(
+        context, _SET_MODE, _ENABLE_PARTIAL_WRITE | _ACCEPT_MOVING_WRITE_BUFFER, None
+    )
     library.SSL_CTX_set_num_tickets(context, 0)
     library.SSL_CTX_set_psk_client_callback(context, _ON_CLIENT)
     library.SSL_CTX_set_psk_server_callback(context, _ON_SERVER)

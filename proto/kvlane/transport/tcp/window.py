@@ -1,0 +1,56 @@
+"""A region of virtual addresses, which its owner maps to ordinary memory for one command."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Protocol, runtime_checkable
+
+import numpy as np
+from numpy.typing import NDArray
+
+from kvlane.transport.tcp._region_kernels import ROW_BITS, WINDOW_START
+from kvlane.transport.tcp.records import RANGE
+
+if TYPE_CHECKING:
+    from kvlane.transport.tcp.queue_pair import TcpQp
+    from kvlane.transport.verbs.protocols import MemoryRegion
+
+MOST_ROWS = WINDOW_START >> ROW_BITS
+
+
+class Window:
+    """The region that a peer is told of, and the table of its mappings.
+
+    Whoever changes ``mappings`` holds the device. A row with the length 0 maps nothing.
+    """
+
+    addr = length = WINDOW_START
+
+    def __init__(self, empty: MemoryRegion, rows: int, qps: Mapping[bytes, TcpQp]) -> None:
+        """``empty`` is a region without access, which reserves the key."""
+        assert 0 < rows <= MOST_ROWS
+        self.lkey = self.rkey = empty.rkey
+        self.mappings = np.zeros(rows, RANGE)
+        self._qps = qps
+
+    def close(self) -> None:
+        """Do nothing: a window ends with its device."""
+
+    def move(self, rows: NDArray[np.intp], addresses: NDArray[np.int64]) -> None:
+        """Point mappings, and the frames that are under way in them, at other memory.
+
+        The caller holds the device, and has copied the bytes that the peer may read.
+        """
+        distances = addresses - self.mappings["address"][rows]
+        by_key = dict(zip(self.mappings["key"][rows].tolist(), distances.tolist(), strict=True))
+        self.mappings["address"][rows] = addresses
+        for qp in self._qps.values():
+            qp.shift_payload(by_key)
+
+
+@runtime_checkable
+class WindowDevice(Protocol):
+    """A device that reaches any memory of its process, because that process copies for it."""
+
+    def open_window(self, rows: int) -> Window:
+        """Make the device's one window, with room for ``rows`` mappings."""
