@@ -42,7 +42,7 @@ class SingleJob(Job):
         self.keys = np.empty((MAX_KEYS_PER_CAPSULE, KEY_BYTES), np.uint8)
         self.key_bytes = self.keys.reshape(-1).data
         self.buffers, self.lengths, addrs, rkeys = np.empty((4, MAX_KEYS_PER_CAPSULE), np.int64)
-        self._named_addrs = addrs
+        self._rkeys = rkeys
         results = np.empty(MAX_KEYS_PER_CAPSULE, KEY_RESULT)
         self._columns = results["status"], results["length"], results["checksum"]
         self._statuses, self._matched = results.view(np.uint8), results.view(np.int64).data
@@ -77,9 +77,10 @@ class SingleJob(Job):
         self.buffers[1:end:2], self.lengths[1:end:2] = targets.addrs, targets.lengths
 
     def names_buffers(self, opcode: int, count: int) -> bool:
-        """Whether the prepared command names memory of the caller's, and not only staging."""
+        """Whether the prepared command names registered memory of the caller's."""
         if opcode in (STORE, RETRIEVE):
-            return bool((self._named_addrs[:count] == self.buffers[:count]).any())
+            rkeys, staging = self._rkeys[:count], self.staging
+            return bool(((rkeys != staging.region.rkey) & (rkeys != staging.window_key)).any())
         return opcode == OFFLOAD
 
     def result(self, opcode: int, count: int) -> Any:
