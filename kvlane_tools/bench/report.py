@@ -160,7 +160,7 @@ def summarise(
 
 
 def unrivalled(
-    name: str, unit: str, values: Sequence[float], reference: str, goal: Goal
+    name: str, unit: str, values: Sequence[float], reference: str, goal: Goal | None
 ) -> BenchResult:
     """Return a result whose reference was not measured; its spread is that of the values."""
     result = summarise(name, unit, values, f"{reference} (not measured)", [1.0] * len(values), goal)

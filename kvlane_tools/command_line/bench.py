@@ -10,7 +10,7 @@ import click
 
 from dpu_agent.base.report.page import check_can_write, write_page
 from kvlane.base.settings.config import load_file
-from kvlane.errors import KvlaneError
+from kvlane.errors import ConfigError, KvlaneError
 from kvlane_tools.bench.catalogue import BENCHES, STUDIES
 from kvlane_tools.bench.ceiling.study import Ceilings
 from kvlane_tools.bench.data_path import trace as requests
@@ -20,6 +20,7 @@ from kvlane_tools.bench.full_tier import hits
 from kvlane_tools.bench.gains import study as gains
 from kvlane_tools.bench.gains.claims import GainsInputs
 from kvlane_tools.bench.network import study as network
+from kvlane_tools.bench.network.rows import NetworkRow, row_named
 from kvlane_tools.bench.nic import fabric
 from kvlane_tools.bench.paced import study as paced
 from kvlane_tools.bench.report import FailedBench, Form, Report, show
@@ -69,8 +70,9 @@ _TRACED: dict[str, Callable[..., Report]] = {
     "--row",
     "rows",
     multiple=True,
-    type=click.Choice(list(network.ROWS)),
-    help="A row for network; it can be repeated.  [default: all]",
+    metavar="ROW",
+    help="A row for network, such as delay-100x80KiB or chat-16k; it can be repeated.  "
+    "[default: the calls with a target; with --trace, its rows too]",
 )
 @click.option(
     "--part",
@@ -141,7 +143,7 @@ def bench(  # noqa: PLR0913 - one for each option
         return
     trace = traces[-1] if traces else None
     if name == network.NAME:
-        report = network.run(rounds, _say, trace, rows)
+        report = network.run(rounds, _say, trace, _rows(rows or network.default_rows(trace)))
     elif parts:
         report = ssd.run(rounds, _say, parts=parts)
     else:
@@ -157,6 +159,13 @@ bench.params.extend(bench_hits.OPTIONS)
 def _check_owner(name: str, owner: str, flag: str, value: object) -> None:
     if value and name != owner:
         raise click.UsageError(f"{flag} is for {owner} only")
+
+
+def _rows(names: tuple[str, ...]) -> list[NetworkRow]:
+    try:
+        return [*map(row_named, dict.fromkeys(names))]
+    except ConfigError as error:
+        raise click.BadParameter(str(error), param_hint="--row") from error
 
 
 def _show_gains(

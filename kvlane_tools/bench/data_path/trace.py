@@ -16,10 +16,11 @@ from kvlane.errors import ConfigError, KvlaneError
 from kvlane.limits import DEFAULT_QUEUE_DEPTH
 from kvlane.trace import read_trace
 from kvlane_tools.bench.peers.children.driver_child import DriverRequests
-from kvlane_tools.bench.peers.children.requests_child import serve
+from kvlane_tools.bench.peers.children.workloads import serve
 from kvlane_tools.bench.peers.interface import turn
+from kvlane_tools.bench.peers.redis import VALKEY
 from kvlane_tools.bench.peers.registry import start
-from kvlane_tools.bench.peers.requests import REDIS_PY, MooncakeRequests, RedisRequests
+from kvlane_tools.bench.peers.requests import MooncakeRequests, ValkeyRequests
 from kvlane_tools.bench.report import BenchResult, Better, Goal, Report, summarise, unrivalled
 from kvlane_tools.bench.rounds import Progress, alternate, median_us
 from kvlane_tools.bench.workload import LINKS, PCIE, UDP, bench_keys, driver_config, emulated_target
@@ -30,7 +31,7 @@ NAME = "trace"
 REQUESTS = 600
 BLOCK_BYTES = (16 << 10, 64 << 10)
 MEMBERS = "three-members"
-GOALS = {PCIE: Goal(5.5), UDP: Goal(3), MEMBERS: Goal(1.5)}
+GOALS = {PCIE: Goal(1.5), UDP: Goal(1.5), MEMBERS: Goal(1.2)}
 MOST_BLOCKS = 1 << 15
 """The most different blocks of the requests; five stores hold them at once."""
 _LEAST_BLOCKS = 2048
@@ -103,7 +104,7 @@ def _sides(
     members = cluster.add_together([()] * 3)
     cluster.settle()
     sides[MEMBERS] = ours(UDP, *(member.control for member in members))
-    for kind in (RedisRequests, MooncakeRequests):
+    for kind in (ValkeyRequests, MooncakeRequests):
         if peer := start(kind.name, partial(kind, capacity_bytes), undo, report):
             once = partial(peer.serve, chains, block_bytes=block_bytes)
             sides[kind.name] = turn(peer, partial(lambda call: call(next(salts)), once))
@@ -119,10 +120,10 @@ def _results(
     results = []
     for side, goal in GOALS.items():
         name = f"{NAME}-{side}-{block_bytes >> 10}k"
-        if REDIS_PY not in rates:
-            results.append(unrivalled(name, "requests/s", rates[side], REDIS_PY, goal))
+        if VALKEY not in rates:
+            results.append(unrivalled(name, "requests/s", rates[side], VALKEY, goal))
         for peer in (peer for peer in rates if peer not in GOALS):
-            target = goal if peer == REDIS_PY else None
+            target = goal if peer == VALKEY else None
             results.append(summarise(name, "requests/s", rates[side], peer, rates[peer], target))
             if all(hits[peer]):
                 results.append(summarise(f"{name}-hits", "%", hits[side], peer, hits[peer]))

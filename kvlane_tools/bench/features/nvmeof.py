@@ -95,7 +95,7 @@ def _sides(size: transfer.Size, undo: ExitStack, report: Report) -> dict[str, Me
         sides[f"store {_REDIS}"] = turn(redis, turns.put_gbps)
         sides[f"retrieve {_REDIS}"] = turn(redis, turns.get_gbps)
         if size is SMALL:
-            redis.gets_ahead = size.depth
+            redis.client.gets_ahead = size.depth
             for way, run_turn in ("store", turns.put_gbps), ("retrieve", turns.get):
                 measure = partial(_per_processor_second, redis.pid, size, run_turn)
                 sides[f"{way} {_REDIS}{_CPU}"] = turn(redis, measure)

@@ -15,12 +15,11 @@ from kvlane_tools.bench.peers.processes import dying_with_us
 
 Impairment = Callable[[Lab, ExitStack], None]
 """Changes all links of a lab in both directions; the stack ends what it has started."""
-_ONE_WAY_US = 500
 
 
-def delay(lab: Lab, undo: ExitStack) -> None:
-    """Add 1 ms to each round trip."""
-    command = dying_with_us([str(_built("delay_line")), "line", str(_ONE_WAY_US)])
+def delay(lab: Lab, undo: ExitStack, round_trip_us: int = 1000) -> None:
+    """Add this time to each round trip."""
+    command = dying_with_us([str(_built("delay_line")), "line", str(round_trip_us // 2)])
     with inside(lab.router.path):
         line = undo.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE))
     undo.callback(line.kill)

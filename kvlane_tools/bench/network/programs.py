@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Sequence
 from functools import partial
-from pathlib import Path
 
-from host_driver.config import EMULATED_START_TIMEOUT_MS
-from host_driver.emulated import LaunchedAgent, agent_environment, spawn_program
+from host_driver.emulated import LaunchedAgent, spawn_program
 from kvlane.base.system.interpreter import module_arguments
 from kvlane_tools.bench.network.lab import UNPRIVILEGED, LabMachine, inside
-from kvlane_tools.bench.peers.child import Child
+from kvlane_tools.bench.peers.child import Child, own_child
 
 AGENT_PORT = 50057
 _KVLANE = module_arguments("kvlane_tools.command_line.main")
@@ -29,8 +26,5 @@ def launch_agent(
 
 def launch_host(machine: LabMachine, prefix: Sequence[str] = UNPRIVILEGED) -> Child:
     """Start a ``DriverClient``. It needs a process, since gRPC's threads open its sockets."""
-    environment = {"PYTHONPATH": agent_environment()["PYTHONPATH"]}
     with inside(machine.path):
-        host = Child(_DRIVER, environment, Path(sys.executable), prefix)
-    host.answer_timeout_s = EMULATED_START_TIMEOUT_MS / 1000  # it may compile kernels
-    return host
+        return own_child(_DRIVER, prefix)

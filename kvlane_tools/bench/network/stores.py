@@ -1,35 +1,36 @@
-"""kvlane, Redis, Mooncake and iperf3 in the lab: servers on its servers, a client on its host."""
+"""kvlane and its peers in the lab: servers on its servers, and a client on its host."""
 
 from __future__ import annotations
 
 import json
-import shlex
+import os
+import sys
+from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
-from urllib.parse import urlencode
+from typing import Any
 
 from dpu_agent.security.cluster_key_file import add_key
+from kvlane.base.system.interpreter import module_arguments
 from kvlane.errors import KvlaneError
 from kvlane.transport.verbs.transports import TCP
 from kvlane_tools.bench.network.impairments import confined
 from kvlane_tools.bench.network.lab import Lab, LabMachine, inside
 from kvlane_tools.bench.network.programs import AGENT_PORT, launch_agent, launch_host
-from kvlane_tools.bench.peers.child import Child
+from kvlane_tools.bench.peers import bare_socket, memcached
+from kvlane_tools.bench.peers.child import Child, own_child
 from kvlane_tools.bench.peers.interface import BenchPeer
-from kvlane_tools.bench.peers.mooncake import ENVIRONMENT, MOONCAKE, MooncakeServers
+from kvlane_tools.bench.peers.mooncake import MOONCAKE, MooncakeServers
 from kvlane_tools.bench.peers.processes import PeerProcess, find_program
-from kvlane_tools.bench.peers.requests import REDIS_PY, mooncake_cache, redis_cache_command
+from kvlane_tools.bench.peers.redis import VALKEY
+from kvlane_tools.bench.peers.requests import SOCKET_CLIENT, mooncake_cache, redis_cache_command
 from kvlane_tools.bench.peers.servers import ProcessClocks
 from kvlane_tools.cluster.local import is_settled, wait_for_figures
 
 _CLUSTER_PORT = 50058
-_REDIS_PORT = 6379
-_IPERF_PORT = 5201
-_REQUESTS_CLIENT = "kvlane_tools.bench.peers.children.requests_child"
-_REDIS_CLIENT = "kvlane_tools.bench.peers.children.redis_child"
-_MOONCAKE_CLIENT = "kvlane_tools.bench.peers.children.mooncake_child"
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,32 +44,62 @@ class StoreSetup:
     has_tls: bool = False
     serves_trace: bool = False
 
+    def prefix(self, machine: LabMachine) -> tuple[str, ...]:
+        """Return the prefix of a machine's commands.
 
-class LabPeer(BenchPeer):
-    """A product whose processes run in the lab."""
+        The host and a lone server get half of the processors each. Members share them all.
+        """
+        processors = sorted(os.sched_getaffinity(0))
+        if len(self.lab.servers) == 1 and (half := len(processors) // 2):
+            processors = processors[half:] if machine is self.lab.host else processors[:half]
+        return ("taskset", "--cpu-list", ",".join(map(str, processors)), *confined())
 
-    def processor_s(self) -> float:
-        """Return the processor time of all its processes so far."""
-        return sum(ProcessClocks({str(pid): pid for pid in self.pids()}).read_s().values())
-
-    def _serve(self, machine: LabMachine, command: list[str], port: int) -> None:
-        with inside(machine.path):
-            server = self._own(
-                PeerProcess(Path(command[0]).name, lambda _: [*confined(), *command])
-            )
-            server.connect((machine.ipv4, port)).close()
+    def tls_directory(self, end: str) -> str:
+        """Return the directory of "agent" or "host", or "" without TLS."""
+        return str(self.folder / end) if self.has_tls else ""
 
 
-class LabStore(LabPeer):
+class LabStore(BenchPeer, ABC):
     """A store's servers, and its connected client."""
 
     client: Child
-    evicts = True
-    """Whether the full store takes each new block. If not, its user removes old ones."""
 
-    def _start_client(self, lab: Lab, module: str) -> None:
-        with inside(lab.host.path):
-            self.client = self._own(Child(module, ENVIRONMENT, prefix=confined()))
+    def __init__(self, setup: StoreSetup) -> None:
+        self._setup = setup
+        with self._starting():
+            self._start(setup)
+
+    def processor_s(self) -> float:
+        """Return the processor time of all its processes so far."""
+        return sum(self._clocks.read_s().values())
+
+    def servers_processor_s(self) -> float:
+        """Return the processor time so far without the client's."""
+        (client,) = self.client.pids()
+        readings_s = self._clocks.read_s()
+        return sum(readings_s.values()) - readings_s[str(client)]
+
+    @abstractmethod
+    def _start(self, setup: StoreSetup) -> None:
+        """Start the servers, and connect the client."""
+
+    @cached_property
+    def _clocks(self) -> ProcessClocks:
+        return ProcessClocks({str(pid): pid for pid in self.pids()})
+
+    def _start_pair(self, command: list[str], port: int, connect: str, **settings: Any) -> None:
+        """Start a server on the first machine, and connect a ``SocketClient`` by that method."""
+        setup = self._setup
+        host, server = setup.lab.host, setup.lab.servers[0]
+        with inside(server.path):
+            process = self._own(PeerProcess(self.name, lambda _: [*setup.prefix(server), *command]))
+            process.connect((server.ipv4, port)).close()
+        with inside(host.path):
+            self.client = self._own(own_child(SOCKET_CLIENT, setup.prefix(host)))
+        tls_directory = setup.tls_directory("host")
+        self.client.call(
+            connect, host=server.ipv4, port=port, tls_directory=tls_directory, **settings
+        )
 
 
 class LabKvlane(LabStore):
@@ -76,25 +107,24 @@ class LabKvlane(LabStore):
 
     name = "kvlane"
 
-    def __init__(self, setup: StoreSetup) -> None:
+    def _start(self, setup: StoreSetup) -> None:
         self._lab = setup.lab
         self._targets = [f"{server.ipv4}:{AGENT_PORT}" for server in setup.lab.servers]
         self._agents = []
         add_key(setup.folder / "keys")
-        with self._starting():
-            for server in setup.lab.servers:
-                options = [f"--set={text}" for text in _agent_settings(setup, server)]
-                agent = launch_agent(server, "agent", *options, prefix=confined())
-                self._agents.append(self._undo.enter_context(closing(agent)))
-            self.client = self._own(launch_host(setup.lab.host, confined()))
-            tls_directory = str(setup.folder / "host") if setup.has_tls else ""
-            for agent, target in zip(self._agents, self._targets, strict=True):
-                self._undo.callback(agent.kill)  # a member would first hand its blocks over
-                agent.wait_ready()
-                transport = self.client.call("connect", target=target, tls_directory=tls_directory)
-                if transport != TCP:
-                    raise KvlaneError(f"the host has chosen {transport} instead of {TCP}")
-            self._undo.callback(self.client.close)  # while its agents still answer
+        for server in setup.lab.servers:
+            options = [f"--set={text}" for text in _agent_settings(setup, server)]
+            agent = launch_agent(server, "agent", *options, prefix=setup.prefix(server))
+            self._agents.append(self._undo.enter_context(closing(agent)))
+        self.client = self._own(launch_host(setup.lab.host, setup.prefix(setup.lab.host)))
+        tls_directory = setup.tls_directory("host")
+        for agent, target in zip(self._agents, self._targets, strict=True):
+            self._undo.callback(agent.kill)  # a member would first hand its blocks over
+            agent.wait_ready()
+            transport = self.client.call("connect", target=target, tls_directory=tls_directory)
+            if transport != TCP:
+                raise KvlaneError(f"the host has chosen {transport} instead of {TCP}")
+        self._undo.callback(self.client.close)  # while its agents still answer
 
     def pids(self) -> list[int]:
         """Return the ids of host and agents."""
@@ -135,90 +165,79 @@ def _agent_settings(setup: StoreSetup, server: LabMachine) -> Iterator[str]:
         yield f"cluster.key_file={setup.folder / 'keys'}"
 
 
-class LabRedis(LabStore):
-    """Redis on the first server. Its TLS is mutual, with kvlane's certificates."""
+class LabValkey(LabStore):
+    """Valkey on the first server. Its TLS is mutual, with kvlane's certificates."""
 
-    name = REDIS_PY
+    name = VALKEY
+    _port, _sockets = 6379, 1
 
-    def __init__(self, setup: StoreSetup) -> None:
-        server = setup.lab.servers[0]
-        command = redis_cache_command(setup.capacity_bytes)
-        if not setup.serves_trace:
+    def _start(self, setup: StoreSetup) -> None:
+        command = redis_cache_command(setup.capacity_bytes, "valkey-server")
+        if expires := not setup.serves_trace:
             # The LRU clock counts seconds, so it would also evict blocks of the last call. DEL
             # instead of eviction nearly doubles the time of a SET, by page faults.
             command += ["--maxmemory-policy", "volatile-ttl", "--maxmemory-samples", "16"]
-        command += ["--bind", server.ipv4, "--protected-mode", "no", "--dir", str(setup.folder)]
-        command += ["--tls-port" if setup.has_tls else "--port", str(_REDIS_PORT)]
-        url = f"redis://{server.ipv4}:{_REDIS_PORT}"
-        if setup.has_tls:
-            files = {}
-            for name, option, argument in (
-                ("ca.pem", "--tls-ca-cert-file", "ssl_ca_certs"),
-                ("cert.pem", "--tls-cert-file", "ssl_certfile"),
-                ("key.pem", "--tls-key-file", "ssl_keyfile"),
-            ):
-                command += [option, str(setup.folder / "agent" / name)]
-                files[argument] = setup.folder / "host" / name
-            url = f"rediss://{server.ipv4}:{_REDIS_PORT}?{urlencode(files)}"
-        with self._starting():
-            self._serve(server, command, _REDIS_PORT)
-            if setup.serves_trace:
-                self._start_client(setup.lab, _REQUESTS_CLIENT)
-                self.client.call("connect", product="redis", address=url)
-            else:
-                self._start_client(setup.lab, _REDIS_CLIENT)
-                self.client.call("connect", address=url)
+        command += ["--bind", setup.lab.servers[0].ipv4, "--protected-mode", "no"]
+        command += ["--dir", str(setup.folder)]
+        command += ["--tls-port" if setup.has_tls else "--port", str(self._port)]
+        if folder := setup.tls_directory("agent"):
+            command += ["--tls-ca-cert-file", f"{folder}/ca.pem"]
+            command += ["--tls-cert-file", f"{folder}/cert.pem"]
+            command += ["--tls-key-file", f"{folder}/key.pem"]
+        self._start_pair(
+            command, self._port, "connect_valkey", sockets=self._sockets, expires=expires
+        )
+
+
+class LabValkeyOfFourSockets(LabValkey):
+    """Another Valkey, whose client divides each call among four connections."""
+
+    name = f"{VALKEY} with four sockets"
+    _port, _sockets = 6380, 4
+
+
+class LabMemcached(LabStore):
+    """memcached on the first server. Its TLS is mutual, with kvlane's certificates."""
+
+    name = memcached.MEMCACHED
+    _port = 11211
+
+    def _start(self, setup: StoreSetup) -> None:
+        command = [find_program(self.name, f"install {self.name} (make bench-peers)")]
+        command += ["-l", setup.lab.servers[0].ipv4, "-p", str(self._port)]
+        command += ["-m", str(setup.capacity_bytes >> 20), *memcached.OPTIONS]
+        if folder := setup.tls_directory("agent"):
+            command += ["-Z", "-o", f"ssl_ca_cert={folder}/ca.pem,ssl_verify_mode=2"]
+            command += ["-o", f"ssl_chain_cert={folder}/cert.pem,ssl_key={folder}/key.pem"]
+        self._start_pair(command, self._port, "connect_memcached")
+
+
+class LabSocket(LabStore):
+    """The bare socket, with its ring on the first server."""
+
+    name = bare_socket.BARE_SOCKET
+    _port = 5201
+
+    def _start(self, setup: StoreSetup) -> None:
+        command = [sys.executable, *module_arguments(bare_socket.__name__)]
+        command += [setup.lab.servers[0].ipv4, str(self._port), str(setup.capacity_bytes)]
+        command += [setup.tls_directory("agent")]
+        self._start_pair(command, self._port, "connect_bare", capacity_bytes=setup.capacity_bytes)
 
 
 class LabMooncake(LabStore):
     """Mooncake's master and memory on the first server."""
 
     name = MOONCAKE
-    evicts = False
 
-    def __init__(self, setup: StoreSetup) -> None:
-        server = setup.lab.servers[0]
-        host = setup.lab.host.ipv4
-        with self._starting(), inside(server.path):
+    def _start(self, setup: StoreSetup) -> None:
+        host, server = setup.lab.host, setup.lab.servers[0]
+        with inside(server.path):
             if setup.serves_trace:
-                servers = self._own(mooncake_cache(setup.capacity_bytes, server.ipv4, confined()))
-                self._start_client(setup.lab, _REQUESTS_CLIENT)
-                self.client.call("connect", product="mooncake", address=servers.address, host=host)
-            else:
+                servers = mooncake_cache(setup.capacity_bytes, server.ipv4, setup.prefix(server))
+            else:  # the client removes old blocks, since a full store would refuse new ones
                 room_bytes = 2 * setup.capacity_bytes
-                servers = self._own(
-                    MooncakeServers(room_bytes, host=server.ipv4, prefix=confined())
-                )
-                self._start_client(setup.lab, _MOONCAKE_CLIENT)
-                servers.join(self.client, 0, host)
-
-
-class LabIperf(LabPeer):
-    """iperf3 with one stream from the host to the first server."""
-
-    name = "iperf3"
-
-    def __init__(self, lab: Lab) -> None:
-        program = find_program("iperf3", "install iperf3 (make bench-peers)")
-        self._host = lab.host
-        self._command = [*confined(), program, f"--client={lab.servers[0].ipv4}", "--json"]
-        self._clients_s = 0.0
-        with self._starting():
-            self._serve(lab.servers[0], [program, "--server"], _IPERF_PORT)
-
-    def processor_s(self) -> float:
-        """Return the processor time of the server and of all clients so far."""
-        return super().processor_s() + self._clients_s
-
-    def send(self) -> tuple[int, float]:
-        """Send for a second, which is iperf3's least; return the received bytes and the seconds."""
-        try:
-            outcome = json.loads(self._host.run(shlex.join([*self._command, "--time=1"])))
-        except KvlaneError as error:
-            raise RuntimeError(str(error)) from error
-        if "error" in outcome:
-            raise RuntimeError(outcome["error"])
-        received = outcome["end"]["sum_received"]
-        busy_percent = outcome["end"]["cpu_utilization_percent"]["host_total"]
-        self._clients_s += received["seconds"] * busy_percent / 100
-        return received["bytes"], received["seconds"]
+                servers = MooncakeServers(room_bytes, host=server.ipv4, prefix=setup.prefix(server))
+            self._own(servers)
+        with inside(host.path):
+            self.client = self._own(servers.start_client(host.ipv4, setup.prefix(host)))

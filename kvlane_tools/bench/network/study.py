@@ -1,96 +1,72 @@
-"""``network``: kvlane over TCP between network namespaces, beside Redis, Mooncake and iperf3."""
+"""``network``: kvlane over TCP between network namespaces, beside other stores and a socket."""
 
 from __future__ import annotations
 
 import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, nullcontext
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from itertools import count
 from pathlib import Path
 
+import numpy as np
+
 from kvlane.control.tls import make_certificates
 from kvlane.errors import KvlaneError
 from kvlane_tools.bench.data_path.trace import first_chains, room_blocks
-from kvlane_tools.bench.network import impairments
 from kvlane_tools.bench.network.lab import Lab
+from kvlane_tools.bench.network.rows import CALL_ROWS, TRACE_ROWS, NetworkRow
 from kvlane_tools.bench.network.stores import (
-    LabIperf,
     LabKvlane,
+    LabMemcached,
     LabMooncake,
-    LabPeer,
-    LabRedis,
+    LabSocket,
     LabStore,
+    LabValkey,
+    LabValkeyOfFourSockets,
     StoreSetup,
 )
-from kvlane_tools.bench.network.turns import (
-    CAPACITY_BYTES,
-    UNITS,
-    BlockTurns,
-    Readings,
-    stream_turn,
-    trace_turn,
-)
+from kvlane_tools.bench.network.turns import UNITS, Turn, calls_turn, trace_turn
 from kvlane_tools.bench.peers.interface import turn
 from kvlane_tools.bench.peers.registry import start
 from kvlane_tools.bench.report import BenchResult, FailedBench, Goal, Report, summarise, unrivalled
 from kvlane_tools.bench.rounds import Progress, alternate
+from kvlane_tools.bench.workload import MIB
 
 NAME = "network"
+BEST_STORE = "best store"
+"""The better of Valkey and memcached in each round."""
+_CAPACITY_BYTES = 256 * MIB
+_FILL_BYTES = 352 * MIB
+"""More than the capacity, since Valkey has room for its overhead too."""
 _REQUESTS = 200
 _CLUSTER_REQUESTS = 600
 """A chat trace's first requests share few blocks, so members would hardly fetch from each other."""
-Measured = dict[str, list[Readings]]
+Measured = dict[str, list[Turn]]
 """Each product's turns."""
 
 
-@dataclass(frozen=True, slots=True)
-class NetworkRow:
-    """A link, a workload and its targets."""
-
-    redis_goals: Mapping[str, float]
-    """The least ratio to Redis, by quantity."""
-    other_goals: Mapping[str, float] = field(default_factory=dict)
-    """The least ratio of those quantities to other peers, by peer."""
-    impair: impairments.Impairment | None = None
-    has_tls: bool = False
-    trace_block_bytes: int = 0
-    """The block size of the trace; 0 moves long blocks instead."""
-    members: int = 1
+def default_rows(trace: Path | None) -> tuple[str, ...]:
+    """Return the names of the calls that have a target; with a trace, also of its rows."""
+    return (*CALL_ROWS, *(TRACE_ROWS if trace else ()))
 
 
-ROWS = {
-    "clean": NetworkRow({"retrieve": 2, "store": 1}, {LabMooncake.name: 1, LabIperf.name: 0.7}),
-    "delay": NetworkRow({"retrieve": 1.5, "store": 0.9}, impair=impairments.delay),
-    "loss": NetworkRow({"retrieve": 0.9, "store": 0.9}, impair=impairments.loss),
-    "bottleneck": NetworkRow({"retrieve": 0.9, "store": 0.9}, impair=impairments.bottleneck),
-    "tls": NetworkRow({"retrieve": 1, "store": 1}, has_tls=True),
-    "chat-16k": NetworkRow({"requests": 2.5}, trace_block_bytes=16 << 10),
-    "chat-64k": NetworkRow({"requests": 2.5}, trace_block_bytes=64 << 10),
-    "members-16k": NetworkRow({"requests": 1.5}, trace_block_bytes=16 << 10, members=3),
-    "members-64k": NetworkRow({"requests": 1.5}, trace_block_bytes=64 << 10, members=3),
-}
-
-
-def run(
-    rounds: int, progress: Progress, trace: Path | None = None, rows: Sequence[str] = ()
-) -> Report:
-    """Measure some rows, or all. Each has a new lab, so the others go on after a failure."""
+def run(rounds: int, progress: Progress, trace: Path | None, rows: Sequence[NetworkRow]) -> Report:
+    """Measure the rows. Each has a new lab, so the others go on after a failure."""
     report = Report()
     first_chains(trace, _REQUESTS)  # a bad file fails before the first row
-    for name in dict.fromkeys(rows or ROWS):
-        row = ROWS[name]
-        progress(f"{NAME}-{name}")
+    for row in rows:
+        progress(f"{NAME}-{row.name}")
         with closing(Lab(row.members)) as lab:
             try:
                 with ExitStack() as undo:
                     trial = _Trial(row, lab, undo, report, rounds, progress)
-                    measured = trial.serve(trace) if row.trace_block_bytes else trial.move_blocks()
+                    measured = trial.repeat_calls() if row.blocks else trial.serve(trace)
             except (KvlaneError, RuntimeError) as error:
-                report.failed.append(FailedBench(f"{NAME}-{name}", str(error)))
+                report.failed.append(FailedBench(f"{NAME}-{row.name}", str(error)))
             else:
-                report.results += results_of(name, measured)
+                report.results += results_of(row, measured)
     return report
 
 
@@ -105,26 +81,23 @@ class _Trial:
     rounds: int
     progress: Progress
 
-    def move_blocks(self) -> Measured:
-        ours, peers = self._start_stores(CAPACITY_BYTES)
-        blocks = {store: BlockTurns(store) for store in (ours, *peers)}
-        filled = self._once({store: each.fill for store, each in blocks.items()})
-        sides: dict[LabPeer, Callable[[], Readings]] = {
-            store: each.measure for store, each in blocks.items() if store.name in filled
-        }
-        if iperf := start(LabIperf.name, partial(LabIperf, self.lab), self.undo, self.report):
-            sides[iperf] = partial(stream_turn, iperf)
-        if self.row.impair:
-            self.row.impair(self.lab, self.undo)
-        measured = alternate(self.rounds, _by_name(sides), self.progress, self.report)
-        blocks[ours].verify()
-        return measured
+    def repeat_calls(self) -> Measured:
+        row = self.row
+        ours, peers = self._start_stores(_CAPACITY_BYTES)
+        sizes = {"blocks": row.blocks, "block_bytes": row.block_bytes, "nbytes": _FILL_BYTES}
+        stores = ours, *peers
+        filled = self._once({each: partial(each.client.call, "fill", **sizes) for each in stores})
+        if row.impair:
+            row.impair(self.lab, self.undo)
+        call_bytes = row.blocks * row.block_bytes
+        sides = {each: partial(calls_turn, each, call_bytes) for each in filled}
+        return alternate(self.rounds, _by_name(sides), self.progress, self.report)
 
     def serve(self, trace: Path | None) -> Measured:
         chains = first_chains(trace, _CLUSTER_REQUESTS if self.row.members > 1 else _REQUESTS)
-        block_bytes = self.row.trace_block_bytes
+        block_bytes = self.row.block_bytes
         ours, peers = self._start_stores(room_blocks(chains) * block_bytes)
-        sides: dict[LabPeer, Callable[[], Readings]] = {
+        sides = {
             store: partial(trace_turn, store, chains, block_bytes, count())
             for store in (ours, *peers)
         }
@@ -137,20 +110,22 @@ class _Trial:
         folder = Path(self.undo.enter_context(tempfile.TemporaryDirectory(prefix="kvlane-lab-")))
         if row.has_tls:
             make_certificates(folder, [server.ipv4 for server in self.lab.servers], ["host"])
-        setup = StoreSetup(self.lab, folder, capacity_bytes, row.has_tls, row.trace_block_bytes > 0)
+        setup = StoreSetup(self.lab, folder, capacity_bytes, row.has_tls, not row.blocks)
         ours = self.undo.enter_context(closing(LabKvlane(setup)))
-        kinds: dict[str, Callable[[StoreSetup], LabStore]] = {LabRedis.name: LabRedis}
-        if not row.has_tls and row.members == 1:
-            kinds[LabMooncake.name] = LabMooncake
-        peers = [start(name, partial(kinds[name], setup), self.undo, self.report) for name in kinds]
+        kinds: list[type[LabStore]] = [LabValkey]
+        kinds += [LabMemcached, LabSocket] if row.blocks else []
+        kinds += [LabValkeyOfFourSockets] if row.is_far else []
+        kinds += [LabMooncake] if not row.has_tls and row.members == 1 else []
+        peers = [start(kind.name, partial(kind, setup), self.undo, self.report) for kind in kinds]
         return ours, [peer for peer in peers if peer]
 
-    def _once(self, sides: Mapping[LabPeer, Callable[[], Readings]]) -> list[str]:
-        """Give each side an uncounted turn; return the names of those that have not failed."""
-        return list(alternate(0, _by_name(sides), self.progress, self.report))
+    def _once(self, sides: Mapping[LabStore, Callable[[], Turn]]) -> list[LabStore]:
+        """Give each side an uncounted turn; return those that have not failed."""
+        left = alternate(0, _by_name(sides), self.progress, self.report)
+        return [store for store in sides if store.name in left]
 
 
-def _by_name(sides: Mapping[LabPeer, Callable[[], Readings]]) -> dict[str, Callable[[], Readings]]:
+def _by_name(sides: Mapping[LabStore, Callable[[], Turn]]) -> dict[str, Callable[[], Turn]]:
     """Peers are paused between their turns. kvlane is not, or its sessions would expire."""
     return {
         peer.name: side if isinstance(peer, LabKvlane) else turn(peer, side)
@@ -158,21 +133,30 @@ def _by_name(sides: Mapping[LabPeer, Callable[[], Readings]]) -> dict[str, Calla
     }
 
 
-def results_of(row_name: str, measured: Measured) -> Iterator[BenchResult]:
-    """Compare each quantity of kvlane with each peer's."""
-    row = ROWS[row_name]
-    for quantity in measured[LabKvlane.name][0]:
-        name = f"{NAME}-{row_name}-{quantity}"
-        unit = UNITS[quantity]
-        values = {side: [each[quantity] for each in turns] for side, turns in measured.items()}
-        ours = values.pop(LabKvlane.name)
-        goals = {}
-        if quantity in row.redis_goals:
-            goals = {peer: Goal(ratio) for peer, ratio in row.other_goals.items()}
-            goals[LabRedis.name] = Goal(row.redis_goals[quantity])
-        for peer, theirs in values.items():
-            if all(theirs):
-                yield summarise(name, unit, ours, peer, theirs, goals.get(peer))
-        for peer, goal in goals.items():
-            if peer not in values:
-                yield unrivalled(name, unit, ours, peer, goal)
+def results_of(row: NetworkRow, measured: Measured) -> Iterator[BenchResult]:
+    """Compare each quantity of kvlane with each peer's, and with the best store's."""
+    for quantity in measured[LabKvlane.name][0].values:
+        values = {side: [t.values[quantity] for t in turns] for side, turns in measured.items()}
+        yield from _compared(row, quantity, UNITS[quantity], values)
+    if row.blocks:  # a single turn has too few STOREs for a percentile
+        p99_us = {
+            side: [1e6 * float(np.percentile([s for each in turns for s in each.stores_s], 99))]
+            for side, turns in measured.items()
+        }
+        yield from _compared(row, "store-p99", "us", p99_us)
+
+
+def _compared(
+    row: NetworkRow, quantity: str, unit: str, values: dict[str, list[float]]
+) -> Iterator[BenchResult]:
+    name, ours = f"{NAME}-{row.name}-{quantity}", values.pop(LabKvlane.name)
+    rival = BEST_STORE if row.blocks else LabValkey.name
+    if LabValkey.name in values and LabMemcached.name in values:
+        better = max if unit == "MB/s" else min
+        values = {rival: [*map(better, values[LabValkey.name], values[LabMemcached.name])]} | values
+    goal = Goal(row.goals[quantity]) if quantity in row.goals else None
+    if rival not in values:
+        yield unrivalled(name, unit, ours, rival, goal)
+    for peer, theirs in values.items():
+        if all(theirs):
+            yield summarise(name, unit, ours, peer, theirs, goal if peer == rival else None)

@@ -1,16 +1,12 @@
-"""One turn of each product: long blocks, a trace's requests, or iperf3's stream."""
+"""One turn of a store: equal calls in both directions, or a trace's requests."""
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable, Iterator
-from itertools import count
+from collections.abc import Iterator
+from dataclasses import dataclass, field
 
-from kvlane_tools.bench.network.stores import LabIperf, LabStore
-from kvlane_tools.bench.workload import MIB, bench_keys
+from kvlane_tools.bench.network.stores import LabStore
 
-Readings = dict[str, float]
-"""A turn's value of each quantity."""
 UNITS = {
     "retrieve": "MB/s",
     "store": "MB/s",
@@ -20,84 +16,50 @@ UNITS = {
     "store-cpu": "s/GB",
     "requests-cpu": "s/GB",
 }
-CAPACITY_BYTES = 256 * MIB
-_BLOCK_BYTES = 2 * MIB
-_CALL_BLOCKS = 8
-_CALL_BYTES = _CALL_BLOCKS * _BLOCK_BYTES
-_HELD_CALLS = CAPACITY_BYTES // _CALL_BYTES
-_TURN_S = 0.25
+_TURN_S = 0.1
+_WARM_UP_S = 0.02
+_WARM_UPS = 2
+"""After a pause, TCP begins with a small window. Each warm-up has at least one call."""
 
 
-class BlockTurns:
-    """Calls of eight blocks. Each STORE has new keys, and RETRIEVEs read those of the last one."""
+@dataclass(frozen=True, slots=True)
+class Turn:
+    """A turn's value of each quantity, and the duration of each of its STOREs."""
 
-    def __init__(self, store: LabStore) -> None:
-        self._store = store
-        self._numbers = count(0, _CALL_BLOCKS)
-        self._held: deque[list[str]] = deque(maxlen=_HELD_CALLS)
-
-    def fill(self) -> Readings:
-        """Fill the store, so that no turn pays for fresh memory. Then compare the last blocks."""
-        self._store.client.call("allocate", blocks=_CALL_BLOCKS, block_bytes=_BLOCK_BYTES)
-        for _ in range(_HELD_CALLS + 1):
-            self._put()
-        return self.verify()
-
-    def verify(self) -> Readings:
-        """Raise ``RuntimeError`` unless the last blocks come back unchanged."""
-        if not self._store.client.call("verify", keys=self._held[-1]):
-            raise RuntimeError("a block has come back with wrong bytes")
-        return {}
-
-    def measure(self) -> Readings:
-        """Retrieve for a while, and then store."""
-        return self._repeat("retrieve", self._get) | self._repeat("store", self._put)
-
-    def _repeat(self, quantity: str, call: Callable[[], float]) -> Readings:
-        before_s = self._store.processor_s()
-        spent_s = 0.0
-        moved_bytes = 0
-        while spent_s < _TURN_S:
-            spent_s += call()
-            moved_bytes += _CALL_BYTES
-        return _rates(quantity, moved_bytes, spent_s, self._store.processor_s() - before_s)
-
-    def _put(self) -> float:
-        if len(self._held) == _HELD_CALLS and not self._store.evicts:
-            self._store.client.call("clear", keys=self._held[0])
-        keys = [key.tobytes().hex() for key in bench_keys(next(self._numbers), _CALL_BLOCKS)]
-        self._held.append(keys)
-        return float(self._store.client.call("put", keys=keys))
-
-    def _get(self) -> float:
-        return float(self._store.client.call("get", keys=self._held[-1]))
+    values: dict[str, float]
+    stores_s: list[float] = field(default_factory=list)
 
 
-def stream_turn(iperf: LabIperf) -> Readings:
-    """Measure one direction. It stands for both, since the links are symmetric."""
-    before_s = iperf.processor_s()
-    sample = (*iperf.send(), iperf.processor_s() - before_s)
-    return _rates("retrieve", *sample) | _rates("store", *sample)
+def calls_turn(store: LabStore, call_bytes: int) -> Turn:
+    """Store new blocks for a while, and then retrieve the newest."""
+    values, calls_s = {}, {}
+    for way in ("store", "retrieve"):
+        for _ in range(_WARM_UPS):
+            warm_s, _ = store.client.call("repeat", way=way, least_s=_WARM_UP_S)
+            if len(warm_s) > 1 or sum(warm_s) > 2 * _TURN_S:
+                break
+        before_s = store.servers_processor_s()
+        calls_s[way], client_s = store.client.call("repeat", way=way, least_s=_TURN_S)
+        moved_bytes = len(calls_s[way]) * call_bytes
+        processor_s = client_s + store.servers_processor_s() - before_s
+        values[way] = moved_bytes / 1e6 / sum(calls_s[way])
+        values[f"{way}-cpu"] = processor_s / (moved_bytes / 1e9)
+    return Turn(values, calls_s["store"])
 
 
 def trace_turn(
     store: LabStore, chains: list[list[int]], block_bytes: int, salts: Iterator[int]
-) -> Readings:
+) -> Turn:
     """Serve the requests with new keys. Each of their blocks is either retrieved or stored."""
     blocks = sum(map(len, chains))
     before_s = store.processor_s()
     spent_s, hits = store.client.call(
         "serve", chains=chains, salt=next(salts), block_bytes=block_bytes
     )
-    return {
-        "requests": len(chains) / spent_s,
-        "hits": 100 * hits / blocks,
-        "requests-cpu": (store.processor_s() - before_s) / (blocks * block_bytes / 1e9),
-    }
-
-
-def _rates(quantity: str, moved_bytes: int, spent_s: float, processor_s: float) -> Readings:
-    return {
-        quantity: moved_bytes / 1e6 / spent_s,
-        f"{quantity}-cpu": processor_s / (moved_bytes / 1e9),
-    }
+    return Turn(
+        {
+            "requests": len(chains) / spent_s,
+            "hits": 100 * hits / blocks,
+            "requests-cpu": (store.processor_s() - before_s) / (blocks * block_bytes / 1e9),
+        }
+    )

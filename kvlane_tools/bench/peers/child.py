@@ -6,17 +6,17 @@ import contextlib
 import json
 import selectors
 import subprocess
+import sys
 import tempfile
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from kvlane.kernels.jit import CACHE_DIR
+from host_driver.config import EMULATED_START_TIMEOUT_MS
+from host_driver.emulated import agent_environment
 from kvlane_tools.bench.peers.interface import PeerUnavailableError
-from kvlane_tools.bench.peers.processes import Pausable, dying_with_us
+from kvlane_tools.bench.peers.processes import PEERS_FOLDER, Pausable, dying_with_us
 
-PEERS_FOLDER = CACHE_DIR.parent / "bench-peers"
-"""The environment that ``make bench-peers`` makes."""
 PEERS_PYTHON = PEERS_FOLDER / "bin" / "python"
 _SERVE_MODULE = "kvlane_tools.bench.peers.children.serve"
 _SERVE = Path(__file__).parent / "children" / f"{_SERVE_MODULE.rpartition('.')[2]}.py"
@@ -108,6 +108,14 @@ class Child(Pausable):
         self._wait_or_kill()
         self._process.stdout.close()
         self._log.close()
+
+
+def own_child(module: str, prefix: Sequence[str] = ()) -> Child:
+    """Start a child in our own environment."""
+    environment = {"PYTHONPATH": agent_environment()["PYTHONPATH"]}
+    child = Child(module, environment, Path(sys.executable), prefix)
+    child.answer_timeout_s = EMULATED_START_TIMEOUT_MS / 1000  # it may compile kernels
+    return child
 
 
 def _command(module: str, environment: Mapping[str, str], python: Path) -> Sequence[str]:

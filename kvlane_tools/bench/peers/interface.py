@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -24,6 +24,29 @@ class PeerFailedError(Exception):
     def __init__(self, name: str, why: str) -> None:
         super().__init__(f"{name}: {why}")
         self.name, self.why = name, why
+
+
+class BlockClient(Protocol):
+    """A client that moves blocks between a store and the caller's buffers."""
+
+    def retrieve(self, keys: Keys, into: Sequence[Any]) -> Sequence[Any]:
+        """Return each key's block, which may lie in ``into``, up to the first that is missing."""
+
+    def store(self, keys: Keys, blocks: Sequence[Any]) -> None:
+        """Store the blocks; raise if one is refused."""
+
+
+class RequestClient(BlockClient, Protocol):
+    """A client with the three calls of a request."""
+
+    def match(self, keys: Keys) -> int:
+        """Return the length of the stored prefix."""
+
+
+def retrieve_all(client: BlockClient, keys: Keys, into: Sequence[Any]) -> None:
+    """Fill the buffers, or raise ``RuntimeError``: a miss would distort the result."""
+    if len(client.retrieve(keys, into)) != len(into):
+        raise RuntimeError("a block is missing")
 
 
 class BenchPeer:

@@ -1,11 +1,11 @@
-"""memcached over a Unix socket, using its meta commands.
+"""memcached, and a minimal client that copies no block and pipelines a call.
 
-Timing, copies and checksums are as for Redis (see ``redis``); a put ends with the last HD reply.
+Timing, copies and checksums are as for Redis (see ``redis``).
 
-Puts reuse their keys after ``flush_all``. The server reads each value straight into a fresh item
-and then frees the expired one. So puts cycle through warm slabs that exceed a core's cache, as ours
-cycle through slots. New keys would be slower, because they touch new memory until ``-m`` is
-reached. A put or get is one copy into the socket and one out of it, on two cores at once.
+On a Unix socket, puts reuse their keys after ``flush_all``. The server reads each value straight
+into a fresh item and then frees the expired one. So puts cycle through warm slabs that exceed a
+core's cache, as ours cycle through slots. New keys would be slower, because they touch new memory
+until ``-m`` is reached. A put or get is one copy into the socket and one out of it.
 
 These were no faster: TCP (0.5 to 0.7), a larger send buffer at the server (1.0), and a few gets at
 a time (1.0).
@@ -13,100 +13,63 @@ a time (1.0).
 
 from __future__ import annotations
 
-import time
+from binascii import hexlify
+from collections.abc import Sequence
 from pathlib import Path
-
-import numpy as np
-from numpy.typing import NDArray
+from typing import Any
 
 from kvlane_tools.bench.peers.interface import Keys
-from kvlane_tools.bench.peers.streams import CR_LF, ReplyReader, UnixServer, send_all
+from kvlane_tools.bench.peers.streams import CR_LF, Stream, UnixServer, require_reply
 
 MEMCACHED = "memcached"
-_MAX_ITEM = "8m"
+OPTIONS = ("-I", "16m", "-t", "1", "-R", "1024", "-u", "root")
+"""One worker for the one client, which is served a whole pipeline at a time."""
 _MEMORY_MIB = "4096"
 
 
-class MetaReplies:
-    """Reads replies of meta commands, each of the kind that is expected."""
+class MemcachedClient:
+    """Keys are sent as hex. A miss, or another unexpected reply, raises ``OSError``."""
 
-    def __init__(self, reader: ReplyReader) -> None:
-        self._reader = reader
+    def __init__(self, stream: Stream) -> None:
+        self._stream = stream
 
-    def stored(self, count: int) -> None:
-        """Read ``count`` HD replies."""
-        for _ in range(count):
-            self._require(self._reader.line(), b"HD")
+    def exist(self, keys: Keys) -> list[bool]:
+        """Return whether each key is stored."""
+        self._stream.send([b"mg %b\r\n" % b"\r\nmg ".join(map(hexlify, keys))])
+        return self._stream.flags(len(keys), b"HD\r\n", b"EN\r\n")
 
-    def block(self, row: NDArray[np.uint8]) -> None:
-        """Read one value of exactly the row's length into ``row``."""
-        self._require(self._reader.line(), b"VA %d" % row.nbytes)
-        self._reader.into(row.data)
-        self._reader.expect(b"\r\n")
+    def store(self, keys: Keys, blocks: Sequence[Any]) -> None:
+        """Set each block quietly, so that only a failure is answered."""
+        parts: list[Any] = []
+        for key, block in zip(map(hexlify, keys), blocks, strict=True):
+            parts += b"ms %b %d q\r\n" % (key, len(block)), block, CR_LF
+        self._stream.send([*parts, b"mn\r\n"])
+        self._stream.expect(b"MN\r\n")
 
-    def hits(self, count: int) -> int:
-        """Read ``count`` replies, HD (hit) or EN (miss); return the number of hits."""
-        text = self._reader.words(count, 4)
-        hits = text.count(b"HD\r\n")
-        if hits + text.count(b"EN\r\n") != count:
-            raise ConnectionError(f"the server replied {text[:200]!r}")
-        return hits
-
-    def ok(self) -> None:
-        """Read the OK of a classic command."""
-        self._require(self._reader.line(), b"OK")
-
-    @staticmethod
-    def _require(line: bytes, wanted: bytes) -> None:
-        # No flags were requested, so none follow HD or VA.
-        if line.rstrip() != wanted:
-            raise ConnectionError(f"the server replied {line[:200]!r}")
-
-
-class MemcachedStore(UnixServer):
-    """A server with one worker thread for its one client, on one raw socket."""
-
-    def __init__(self) -> None:
-        super().__init__(MEMCACHED, "memcached", _arguments)
-        self._replies = MetaReplies(self._reader)
-
-    def put(self, keys: Keys, rows: NDArray[np.uint8]) -> float:
-        """Pipeline the sets, using gathered writes instead of copies."""
-        start = time.perf_counter()
-        parts: list[bytes | memoryview] = []
-        for key, row in zip(keys, rows, strict=True):
-            parts += [b"ms %b %d\r\n" % (_text(key), row.nbytes), memoryview(row), CR_LF]
-        send_all(self._socket, parts)
-        self._replies.stored(len(keys))
-        return time.perf_counter() - start
-
-    def get(self, keys: Keys, rows: NDArray[np.uint8]) -> float:
-        """Pipeline the gets, and read each block straight into its row."""
-        start = time.perf_counter()
-        self._socket.sendall(b"".join(b"mg %b v\r\n" % _text(key) for key in keys))
-        for row in rows[: len(keys)]:
-            self._replies.block(row)
-        return time.perf_counter() - start
-
-    def exist(self, keys: Keys) -> tuple[int, float]:
-        """Pipeline gets without values. Building the requests is not timed."""
-        requests = b"".join(b"mg %b\r\n" % _text(key) for key in keys)
-        start = time.perf_counter()
-        self._socket.sendall(requests)
-        hits = self._replies.hits(len(keys))
-        return hits, time.perf_counter() - start
+    def retrieve(self, keys: Keys, into: Sequence[Any]) -> Sequence[Any]:
+        """Get blocks of one length. One system call takes a block, and the next one's header."""
+        names, nbytes = [*map(hexlify, keys)], len(into[0])
+        self._stream.send([b"get %b\r\n" % b" ".join(names)])
+        heads = [b"\r\nVALUE %b 0 %d\r\n" % (name, nbytes) for name in names]
+        self._stream.expect(heads[0][len(CR_LF) :])
+        for buffer, tail in zip(into, [*heads[1:], b"\r\nEND\r\n"], strict=True):
+            self._stream.receive([buffer, found := bytearray(len(tail))])
+            require_reply(found, tail)
+        return into
 
     def clear(self) -> None:
         """Expire everything."""
-        self._socket.sendall(b"flush_all\r\n")
-        self._replies.ok()
+        self._stream.send([b"flush_all\r\n"])
+        self._stream.expect(b"OK\r\n")
 
 
-def _text(key: bytes) -> bytes:
-    """Encode a key as hex, since the protocol forbids spaces and control characters."""
-    return key.hex().encode()
+class MemcachedStore(UnixServer):
+    """A server and its client."""
+
+    def __init__(self) -> None:
+        super().__init__(MEMCACHED, MEMCACHED, _arguments)
+        self.client = MemcachedClient(self._stream)
 
 
 def _arguments(_folder: Path, socket: Path) -> list[str]:
-    arguments = ["-s", str(socket), "-I", _MAX_ITEM, "-m", _MEMORY_MIB, "-t", "1"]
-    return [*arguments, "-u", "root"]
+    return ["-s", str(socket), "-m", _MEMORY_MIB, *OPTIONS]

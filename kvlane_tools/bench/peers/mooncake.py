@@ -13,9 +13,9 @@ from collections.abc import Sequence
 import numpy as np
 from numpy.typing import NDArray
 
-from kvlane_tools.bench.peers.child import PEERS_FOLDER, Child
+from kvlane_tools.bench.peers.child import Child
 from kvlane_tools.bench.peers.interface import BenchPeer, Keys, PeerUnavailableError, Store
-from kvlane_tools.bench.peers.processes import PeerProcess
+from kvlane_tools.bench.peers.processes import PEERS_FOLDER, PeerProcess
 from kvlane_tools.bench.peers.servers import LOOPBACK
 from kvlane_tools.ports import reserved_port
 
@@ -23,7 +23,7 @@ MOONCAKE = "mooncake store over TCP"
 _MODULE = "kvlane_tools.bench.peers.children.mooncake_child"
 ENVIRONMENT = {"GLOG_minloglevel": "2", "MC_LOG_LEVEL": "ERROR"}
 _SEGMENT_BYTES = 2 << 30
-_BUFFER_BYTES = 64 << 20
+_BUFFER_BYTES = 256 << 20
 _LEASE_MS = 5000
 _CLIENT_TTL_S = 3600
 """Longer than any pause, or the master would forget the memory of a paused client."""
@@ -57,17 +57,21 @@ class MooncakeServers(BenchPeer):
             self.address = f"{host}:{port}"
             server = self._own(PeerProcess("mooncake", lambda _: [*prefix, *command]))
             server.connect((host, port)).close()
-            self.join(self._own(Child(_MODULE, ENVIRONMENT, prefix=prefix)), segment_bytes, host)
+            self._own(self._join(segment_bytes, host, prefix))
 
-    def join(self, child: Child, segment_bytes: int, host: str = LOOPBACK) -> None:
-        """Connect a client at ``host``, which gives the store so much memory."""
-        child.call(
-            "connect",
-            master=self.address,
-            segment_bytes=segment_bytes,
-            buffer_bytes=_BUFFER_BYTES,
-            host=host,
-        )
+    def start_client(self, host: str = LOOPBACK, prefix: Sequence[str] = ()) -> Child:
+        """Start a client at ``host`` that uses the store; the caller closes it."""
+        return self._join(0, host, prefix)
+
+    def _join(self, segment_bytes: int, host: str, prefix: Sequence[str]) -> Child:
+        child = Child(_MODULE, ENVIRONMENT, prefix=prefix)
+        sizes = {"segment_bytes": segment_bytes, "buffer_bytes": _BUFFER_BYTES}
+        try:
+            child.call("connect", master=self.address, host=host, **sizes)
+        except BaseException:
+            child.close()
+            raise
+        return child
 
 
 class MooncakeStore(Store):
@@ -78,8 +82,7 @@ class MooncakeStore(Store):
     def __init__(self, block_bytes: int, depth: int) -> None:
         with self._starting():
             servers = self._own(MooncakeServers(_SEGMENT_BYTES))
-            self._user = self._own(Child(_MODULE, ENVIRONMENT))
-            servers.join(self._user, 0)
+            self._user = self._own(servers.start_client())
             self._user.call("allocate", blocks=depth, block_bytes=block_bytes)
         self._keys: list[str] = []
 

@@ -13,8 +13,11 @@ import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from kvlane.kernels.jit import CACHE_DIR
 from kvlane_tools.bench.peers.interface import PeerUnavailableError
 
+PEERS_FOLDER = CACHE_DIR.parent / "bench-peers"
+"""The environment that ``make bench-peers`` makes."""
 _READY_TIMEOUT_S = 20.0
 _STOP_TIMEOUT_S = 5.0
 _LOG_TAIL_CHARS = 500
@@ -22,7 +25,7 @@ _LOG_TAIL_CHARS = 500
 
 def find_program(name: str, needs: str) -> str:
     """Return a program's path, or raise ``PeerUnavailableError`` with the remedy ``needs``."""
-    path = shutil.which(name)
+    path = shutil.which(name, path=PEERS_FOLDER / "bin") or shutil.which(name)
     if path is None:
         raise PeerUnavailableError(f"no {name} on the search path; {needs}")
     return path

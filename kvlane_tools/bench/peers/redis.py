@@ -1,90 +1,118 @@
-"""Redis and Valkey, with a minimal RESP2 client on a Unix socket.
+"""Redis and Valkey, and a minimal RESP2 client that copies no block and pipelines a call.
 
 A put is timed from the first byte sent to the last OK, and a get from the request to the last byte
 received. The client uses as many rows as ours and makes no copies of its own. An untimed FLUSHALL
 precedes the puts and leaves warm memory to the allocator. Neither client nor server computes
 checksums, whereas our agent does for every stored block.
 
-These were no faster: TCP (0.75), a larger send buffer at the server (1.0), and one MGET per batch
-(0.55 to 1, because it copies all values before it sends any).
+On a Unix socket, these were no faster: TCP (0.75), a larger send buffer at the server (1.0), and
+one MGET per batch (0.55 to 1, because it copies all values before it sends any).
 """
 
 from __future__ import annotations
 
-import time
+from collections.abc import Sequence
 from contextlib import nullcontext
 from functools import partial
+from itertools import count
 from pathlib import Path
-
-import numpy as np
-from numpy.typing import NDArray
+from typing import Any
 
 from kvlane_tools.bench.peers.interface import BenchPeer, Keys
 from kvlane_tools.bench.peers.processes import PeerProcess, find_program
-from kvlane_tools.bench.peers.streams import CR_LF, ReplyReader, UnixServer, send_all
+from kvlane_tools.bench.peers.streams import CR_LF, Stream, UnixServer, require_reply
 from kvlane_tools.ports import reserved_port
 
 REDIS = "redis"
 VALKEY = "valkey"
 _OK = b"+OK\r\n"
+_MISS = b"$-1\r\n"
 _GETS_AHEAD = 3
-"""GETs in flight, so that the server writes one block while the client reads another."""
+"""GETs in flight on a Unix socket, so that the server writes a block while the client reads one."""
+_LIFETIMES_MS = count(10**8, 10)
+
+
+class RespClient:
+    """A ``RequestClient``. An unexpected reply raises ``ConnectionError``."""
+
+    def __init__(self, stream: Stream, *, gets_ahead: int = 0, expires: bool = False) -> None:
+        """``expires`` gives each call a later expiry, which orders the policy volatile-ttl."""
+        self._stream, self._expires = stream, expires
+        self.gets_ahead = gets_ahead
+        """The most GETs in flight; 0 sends all at once."""
+
+    def exist(self, keys: Keys) -> list[bool]:
+        """Return whether each key is stored."""
+        self._stream.send([b"".join(_requests(b"EXISTS", keys))])
+        return self._stream.flags(len(keys), b":1\r\n", b":0\r\n")
+
+    def match(self, keys: Keys) -> int:
+        """Return the length of the stored prefix."""
+        return [*self.exist(keys), False].index(False)
+
+    def store(self, keys: Keys, blocks: Sequence[Any]) -> None:
+        """SET each block."""
+        words, tail = 3, CR_LF
+        if self._expires:
+            words, tail = 5, CR_LF + _bulk(b"PX") + _bulk(b"%d" % next(_LIFETIMES_MS))
+        head = b"*%d\r\n$3\r\nSET\r\n$%%d\r\n%%b\r\n$%%d\r\n" % words
+        parts: list[Any] = []
+        for key, block in zip(keys, blocks, strict=True):
+            parts += head % (len(key), key, len(block)), block, tail
+        self._stream.send(parts)
+        self._stream.expect(_OK * len(keys))
+
+    def retrieve(self, keys: Keys, into: Sequence[Any]) -> Sequence[Any]:
+        """GET blocks of one length, at least 10 bytes; return the buffers before the first miss.
+
+        One system call takes a block, and as much of the next reply as a miss has.
+        """
+        requests, ahead = _requests(b"GET", keys), self.gets_ahead or len(keys)
+        self._stream.send([b"".join(requests[:ahead])])
+        head = b"$%d\r\n" % len(into[0])
+        hit, framing = head[: len(_MISS)], head[len(_MISS) :] + CR_LF
+        start = self._stream.read(len(_MISS))
+        rest, end = bytearray(len(head) - len(hit)), bytearray(len(CR_LF))
+        found = last = len(keys)
+        for number, buffer in enumerate(into, 1):
+            if number + ahead <= last:
+                self._stream.send([requests[number + ahead - 1]])
+            following = [start] if number < last else []
+            if start == hit:
+                self._stream.receive([rest, buffer, end, *following])
+                require_reply(rest + end, framing)
+            else:
+                require_reply(start, _MISS)
+                found = min(found, number - 1)
+                self._stream.receive(following)
+        return into[:found]
+
+    def clear(self) -> None:
+        """Delete all keys."""
+        self._stream.send([b"FLUSHALL\r\n"])
+        self._stream.expect(_OK)
+
+
+def _requests(command: bytes, keys: Keys) -> list[bytes]:
+    request = b"*2\r\n" + _bulk(command) + b"$%d\r\n%b\r\n"
+    return [request % (len(key), key) for key in keys]
+
+
+def _bulk(word: bytes) -> bytes:
+    return b"$%d\r\n%b\r\n" % (len(word), word)
 
 
 class RedisStore(UnixServer):
-    """A server without persistence and a client on one raw socket."""
+    """A server without persistence, and its client."""
+
+    client: RespClient
 
     def __init__(
         self, name: str = REDIS, program: str = "redis-server", *, over_tcp: bool = False
     ) -> None:
         with reserved_port() if over_tcp else nullcontext(0) as port:
             super().__init__(name, program, partial(_arguments, port=port), port)
-        self._replies, self.gets_ahead = RespReplies(self._reader), _GETS_AHEAD
-
-    def put(self, keys: Keys, rows: NDArray[np.uint8]) -> float:
-        """Pipeline the SETs, using gathered writes instead of copies."""
-        start = time.perf_counter()
-        parts: list[bytes | memoryview] = []
-        for key, row in zip(keys, rows, strict=True):
-            parts += [request_head(3, b"SET", key) + b"$%d\r\n" % row.nbytes, memoryview(row)]
-            parts.append(CR_LF)
-        send_all(self._socket, parts)
-        self._replies.ok(len(keys))
-        return time.perf_counter() - start
-
-    def get(self, keys: Keys, rows: NDArray[np.uint8]) -> float:
-        """Keep a few GETs in flight, and read each block straight into its row."""
-        start = time.perf_counter()
-        requests = [request(b"GET", key) for key in keys]
-        self._socket.sendall(b"".join(requests[: self.gets_ahead]))
-        for number, row in enumerate(rows[: len(keys)], self.gets_ahead):
-            if number < len(requests):
-                self._socket.sendall(requests[number])
-            self._replies.block(row)
-        return time.perf_counter() - start
-
-    def get_one(self, key: bytes, row: NDArray[np.uint8]) -> None:
-        """GET one block into ``row``."""
-        self._socket.sendall(b"*2\r\n$3\r\nGET\r\n" + bulk(key))
-        self._replies.block(row)
-
-    def exist_one(self, key: bytes) -> int:
-        """Send one EXISTS, and return 1 if the key is stored."""
-        self._socket.sendall(b"*2\r\n$6\r\nEXISTS\r\n" + bulk(key))
-        return int(self._reader.line() == b":1")
-
-    def exist(self, keys: Keys) -> tuple[int, float]:
-        """Pipeline the EXISTS commands. Building the requests is not timed."""
-        requests = b"".join(request(b"EXISTS", key) for key in keys)
-        start = time.perf_counter()
-        self._socket.sendall(requests)
-        there = self._replies.ones(len(keys))
-        return there, time.perf_counter() - start
-
-    def clear(self) -> None:
-        """Delete all keys."""
-        self._socket.sendall(request(b"FLUSHALL"))
-        self._replies.ok()
+        self.client = RespClient(self._stream, gets_ahead=_GETS_AHEAD)
 
 
 def _arguments(folder: Path, socket: Path, port: int) -> list[str]:
@@ -104,51 +132,6 @@ def _arguments(folder: Path, socket: Path, port: int) -> list[str]:
     ]
 
 
-def request_head(words: int, *heads: bytes) -> bytes:
-    """Encode the start of a request that has ``words`` words and begins with ``heads``."""
-    return b"*%d\r\n" % words + b"".join(bulk(head) for head in heads)
-
-
-def bulk(word: bytes) -> bytes:
-    """Encode a bulk string."""
-    return b"$%d\r\n%b\r\n" % (len(word), word)
-
-
-def request(*words: bytes) -> bytes:
-    """Encode a whole request."""
-    return request_head(len(words), *words)
-
-
-class RespReplies:
-    """Reads RESP replies; an unexpected reply raises ``ConnectionError``."""
-
-    def __init__(self, reader: ReplyReader) -> None:
-        self._reader = reader
-
-    def ok(self, count: int = 1) -> None:
-        """Read ``count`` OK replies."""
-        for _ in range(count):
-            self._require(self._reader.line(), b"+OK")
-
-    def ones(self, count: int) -> int:
-        """Read ``count`` integer replies, each 0 or 1; return their sum."""
-        text = self._reader.words(count, 4)
-        ones = text.count(b":1\r\n")
-        if ones + text.count(b":0\r\n") != count:
-            raise ConnectionError(f"the server replied {text[:200]!r}")
-        return ones
-
-    def block(self, row: NDArray[np.uint8]) -> None:
-        """Read one bulk string of exactly the row's length into ``row``."""
-        self._require(self._reader.line(), b"$%d" % row.nbytes)
-        self._reader.into(row.data)
-        self._reader.expect(b"\r\n")
-
-    def _require(self, line: bytes, wanted: bytes) -> None:
-        if line != wanted:
-            raise ConnectionError(f"the server replied {line[:200]!r}")
-
-
 class RedisPort(BenchPeer):
     """A Redis server on a TCP port, without persistence, for third-party clients."""
 
@@ -165,7 +148,5 @@ class RedisPort(BenchPeer):
 
     def clear(self) -> None:
         """Delete all keys."""
-        with self._server.connect(("127.0.0.1", self.port)) as client:
-            client.sendall(b"FLUSHALL\r\n")
-            if client.recv(len(_OK)) != _OK:
-                raise RuntimeError("Redis did not answer FLUSHALL with OK")
+        with self._server.connect(("127.0.0.1", self.port)) as connected:
+            RespClient(Stream(connected)).clear()

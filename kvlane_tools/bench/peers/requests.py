@@ -1,26 +1,26 @@
-"""Redis and Mooncake Store with a bounded memory, serving a trace through their usual clients."""
+"""Valkey and Mooncake Store with a bounded memory, serving a trace."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
-from kvlane_tools.bench.peers.child import Child
+from kvlane_tools.bench.peers.child import Child, own_child
 from kvlane_tools.bench.peers.interface import BenchPeer
-from kvlane_tools.bench.peers.mooncake import ENVIRONMENT, MOONCAKE, MooncakeServers
+from kvlane_tools.bench.peers.mooncake import MOONCAKE, MooncakeServers
 from kvlane_tools.bench.peers.processes import PeerProcess, find_program
+from kvlane_tools.bench.peers.redis import VALKEY
 from kvlane_tools.bench.peers.servers import LOOPBACK
 
-REDIS_PY = "redis through redis-py"
-_MODULE = "kvlane_tools.bench.peers.children.requests_child"
+SOCKET_CLIENT = "kvlane_tools.bench.peers.children.socket_child"
 _REDIS_ROOM = 1.27
 """Redis's memory for a byte of a block: its header takes a power of two to jemalloc's next size."""
 _MOONCAKE_ROOM = 1 / 0.9
 """Mooncake evicts from 95 % of its memory down to 90 %."""
 
 
-def redis_cache_command(capacity_bytes: int) -> list[str]:
-    """Return the command of Redis as an LRU cache; further options must say where it listens."""
-    command = [find_program("redis-server", "install redis-server (make bench-peers)")]
+def redis_cache_command(capacity_bytes: int, program: str = "redis-server") -> list[str]:
+    """Return the command of Redis or Valkey as an LRU cache, without an address."""
+    command = [find_program(program, f"install {program} (make bench-peers)")]
     command += ["--port", "0", "--save", "", "--maxmemory-policy", "allkeys-lru"]
     return [*command, "--maxmemory", str(int(capacity_bytes * _REDIS_ROOM))]
 
@@ -38,29 +38,28 @@ def mooncake_cache(
 class RequestPeer(BenchPeer):
     """A server, and a client in a process of its own."""
 
+    _client: Child
+
     def serve(self, chains: list[list[int]], salt: int, block_bytes: int) -> tuple[float, int]:
-        """Return the seconds and the blocks hit, as ``requests_child.serve`` does."""
+        """Return the seconds and the blocks hit, as ``workloads.serve`` does."""
         spent_s, hits = self._client.call(
             "serve", chains=chains, salt=salt, block_bytes=block_bytes
         )
         return spent_s, hits
 
-    def _connect(self, product: str, address: str) -> None:
-        self._client = self._own(Child(_MODULE, ENVIRONMENT))
-        self._client.call("connect", product=product, address=address)
 
+class ValkeyRequests(RequestPeer):
+    """Valkey as an LRU cache on a Unix socket, which is its fastest."""
 
-class RedisRequests(RequestPeer):
-    """Redis as an LRU cache on a Unix socket, which is its fastest."""
-
-    name = REDIS_PY
+    name = VALKEY
 
     def __init__(self, capacity_bytes: int) -> None:
-        command = [*redis_cache_command(capacity_bytes), "--unixsocket"]
+        command = [*redis_cache_command(capacity_bytes, "valkey-server"), "--unixsocket"]
         with self._starting():
-            server = self._own(PeerProcess("redis", lambda folder: [*command, f"{folder}/socket"]))
+            server = self._own(PeerProcess(VALKEY, lambda folder: [*command, f"{folder}/socket"]))
             server.connect(address := f"{server.folder}/socket").close()
-            self._connect("redis", address)
+            self._client = self._own(own_child(SOCKET_CLIENT))
+            self._client.call("connect_unix", path=address)
 
 
 class MooncakeRequests(RequestPeer):
@@ -71,4 +70,4 @@ class MooncakeRequests(RequestPeer):
     def __init__(self, capacity_bytes: int) -> None:
         with self._starting():
             servers = self._own(mooncake_cache(capacity_bytes))
-            self._connect("mooncake", servers.address)
+            self._client = self._own(servers.start_client())

@@ -1,107 +1,134 @@
-"""Socket client code shared by the text protocols of Redis and memcached."""
+"""A connection that copies no block, for the clients of Redis, memcached and the bare socket."""
 
 from __future__ import annotations
 
 import socket
+import ssl
+import struct
+import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Protocol
+from typing import Any, Protocol
 
-from kvlane_tools.bench.peers.interface import Store
+import numpy as np
+from numpy.typing import NDArray
+
+from kvlane_tools.bench.peers.interface import BlockClient, Keys, Store, retrieve_all
 from kvlane_tools.bench.peers.processes import PeerProcess, find_program
 
-
-class ByteStream(Protocol):
-    """The part of a socket that replies are read from."""
-
-    def recv_into(self, buffer: memoryview, nbytes: int = 0, flags: int = 0, /) -> int:
-        """Read into a buffer."""
-
-
-CR_LF = memoryview(b"\r\n")
-_BUFFER_BYTES = 16 * 1024
-"""The line buffer is small, because payload bytes that land in it are copied twice."""
-_SOCKET_BUFFER_BYTES = 4 << 20
-_SENDMSG_PARTS = 512
-"""Buffers per sendmsg; Linux allows 1,024."""
+CR_LF = b"\r\n"
+_UNIX_BUFFER_BYTES = 4 << 20
+_SENDMSG_PARTS = 1024
+"""The most buffers that Linux takes in one call."""
+_TIMEOUT = struct.pack("2q", 60, 0)
+"""A ``timeval``. Python's own timeout would add a ``poll`` to each call, and undo MSG_WAITALL."""
 
 
-def deepen(sock: socket.socket) -> None:
-    """Enlarge the socket's buffers, so that client and server wait for each other less often."""
-    for option in (socket.SO_SNDBUF, socket.SO_RCVBUF):
-        sock.setsockopt(socket.SOL_SOCKET, option, _SOCKET_BUFFER_BYTES)
+class Stream:
+    """A connected socket. Its parts are any buffers of bytes; failures raise ``OSError``."""
 
+    def __init__(self, connected: socket.socket) -> None:
+        self._socket = connected
+        connected.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, _TIMEOUT)
+        if connected.family == socket.AF_UNIX:
+            for option in (socket.SO_SNDBUF, socket.SO_RCVBUF):
+                connected.setsockopt(socket.SOL_SOCKET, option, _UNIX_BUFFER_BYTES)
+        else:  # Linux tunes the buffers of TCP by itself
+            connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
-def send_all(sock: socket.socket, parts: list[bytes | memoryview]) -> None:
-    """Send all parts in order, without joining them."""
-    pending = [memoryview(part) for part in parts]
-    first = 0
-    while first < len(pending):
-        sent = sock.sendmsg(pending[first : first + _SENDMSG_PARTS])
-        while first < len(pending) and sent >= len(pending[first]):
-            sent -= len(pending[first])
-            first += 1
-        if sent:
-            pending[first] = pending[first][sent:]
+    def send(self, parts: Sequence[Any]) -> None:
+        """Send all parts in order, without joining them."""
+        for first in range(0, len(parts), _SENDMSG_PARTS):
+            rest = parts[first : first + _SENDMSG_PARTS]
+            while rest:
+                rest = _after(rest, self._socket.sendmsg(rest))
 
+    def receive(self, parts: Sequence[Any]) -> None:
+        """Fill all parts, as a rule with one system call."""
+        while parts:
+            count = self._socket.recvmsg_into(parts, 0, socket.MSG_WAITALL)[0]
+            if not count:
+                raise ConnectionError("the peer has closed the connection")
+            parts = _after(parts, count)
 
-class ReplyReader:
-    """Reads lines through a buffer, and the unbuffered part of a payload straight to its target."""
-
-    def __init__(self, stream: ByteStream) -> None:
-        self._stream = stream
-        self._buffer = bytearray(_BUFFER_BYTES)
-        self._view = memoryview(self._buffer)
-        self._start = self._end = 0
-
-    def line(self) -> bytes:
-        """The next line, without its CR LF."""
-        while True:
-            stop = self._buffer.find(b"\r\n", self._start, self._end)
-            if stop >= 0:
-                found = bytes(self._view[self._start : stop])
-                self._start = stop + 2
-                return found
-            self._fill()
-
-    def into(self, target: memoryview) -> None:
-        """Fill ``target`` completely."""
-        held = min(len(target), self._end - self._start)
-        target[:held] = self._view[self._start : self._start + held]
-        self._start += held
-        while held < len(target):
-            count = self._stream.recv_into(target[held:], 0, socket.MSG_WAITALL)
-            if count == 0:
-                raise ConnectionError("the peer closed the connection within a payload")
-            held += count
-
-    def words(self, count: int, width: int) -> bytes:
-        """Read ``count`` replies of ``width`` bytes each in one piece."""
-        got = bytearray(count * width)
-        self.into(memoryview(got))
-        return bytes(got)
+    def read(self, nbytes: int) -> bytearray:
+        """Return the next bytes."""
+        self.receive([found := bytearray(nbytes)])
+        return found
 
     def expect(self, text: bytes) -> None:
         """Read ``text``, or raise ``ConnectionError`` if other bytes arrive."""
-        got = self.words(1, len(text))
-        if got != text:
-            raise ConnectionError(f"the peer said {got!r} instead of {text!r}")
+        require_reply(self.read(len(text)), text)
 
-    def _fill(self) -> None:
-        if self._start:
-            held = self._end - self._start
-            self._view[:held] = bytes(self._view[self._start : self._end])
-            self._start, self._end = 0, held
-        if self._end == len(self._buffer):
-            raise ConnectionError("the peer sent a line without an end")
-        count = self._stream.recv_into(self._view[self._end :])
-        if count == 0:
-            raise ConnectionError("the peer closed the connection within a line")
-        self._end += count
+    def flags(self, count: int, yes: bytes, no: bytes) -> list[bool]:
+        """Read ``count`` replies, each one of two texts of the same length."""
+        text, width = self.read(count * len(yes)), len(yes)
+        if text.count(yes) + text.count(no) != count:
+            raise ConnectionError(f"the server replied {bytes(text[:200])!r}")
+        at = next(at for at in range(width) if yes[at] != no[at])
+        return [*map(yes[at].__eq__, text[at::width])]
+
+
+class TlsStream(Stream):
+    """A stream with TLS, which has no gathered calls. Only short parts pass through a buffer."""
+
+    def __init__(self, connected: ssl.SSLSocket) -> None:
+        super().__init__(connected)
+        self._writer, self._reader = connected.makefile("wb"), connected.makefile("rb")
+
+    def send(self, parts: Sequence[Any]) -> None:
+        """Send all parts in order."""
+        self._writer.writelines(parts)
+        self._writer.flush()
+
+    def receive(self, parts: Sequence[Any]) -> None:
+        """Fill all parts."""
+        for part in parts:
+            if self._reader.readinto(part) != len(part):
+                raise ConnectionError("the peer has closed the connection")
+
+
+def stream_of(connected: socket.socket, tls_directory: str = "", server_name: str = "") -> Stream:
+    """Wrap a socket; a directory turns mutual TLS on. Only a client names the server."""
+    if not tls_directory:
+        return Stream(connected)
+    folder = Path(tls_directory)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT if server_name else ssl.PROTOCOL_TLS_SERVER)
+    context.verify_mode = ssl.CERT_REQUIRED
+    context.load_verify_locations(folder / "ca.pem")
+    context.load_cert_chain(folder / "cert.pem", folder / "key.pem")
+    return TlsStream(
+        context.wrap_socket(connected, not server_name, server_hostname=server_name or None)
+    )
+
+
+def require_reply(found: bytearray, wanted: bytes) -> None:
+    """Raise ``ConnectionError`` unless the server has sent the wanted bytes."""
+    if found != wanted:
+        raise ConnectionError(f"the server replied {bytes(found[:200])!r}, not {wanted[:200]!r}")
+
+
+def _after(parts: Sequence[Any], nbytes: int) -> Sequence[Any]:
+    """Return the parts without their first bytes."""
+    if nbytes == sum(map(len, parts)):
+        return ()
+    first = 0
+    while nbytes >= len(parts[first]):
+        nbytes -= len(parts[first])
+        first += 1
+    return [memoryview(parts[first])[nbytes:], *parts[first + 1 :]]
+
+
+class _StoreClient(BlockClient, Protocol):
+    def exist(self, keys: Keys) -> list[bool]: ...
+
+    def clear(self) -> None: ...
 
 
 class UnixServer(Store):
-    """A server on a Unix socket with one connected client; subclasses add the protocol."""
+    """A server on a Unix socket with one connected client; subclasses add the client."""
+
+    client: _StoreClient
 
     def __init__(
         self,
@@ -117,9 +144,27 @@ class UnixServer(Store):
             server = PeerProcess(name, lambda folder: [path, *arguments(folder, folder / "socket")])
             self.pid = self._own(server).pid
             address = ("127.0.0.1", port) if port else str(server.folder / "socket")
-            self._socket = self._undo.enter_context(server.connect(address))
-        if port:  # Linux tunes the buffers of TCP by itself
-            self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        else:
-            deepen(self._socket)
-        self._reader = ReplyReader(self._socket)
+            self._stream = Stream(self._undo.enter_context(server.connect(address)))
+
+    def put(self, keys: Keys, rows: NDArray[np.uint8]) -> float:
+        """Store a row under each key; return the seconds taken."""
+        start_s = time.perf_counter()
+        self.client.store(keys, [*rows])
+        return time.perf_counter() - start_s
+
+    def get(self, keys: Keys, rows: NDArray[np.uint8]) -> float:
+        """Fetch each key's block into a row; return the seconds taken."""
+        start_s = time.perf_counter()
+        retrieve_all(self.client, keys, [*rows[: len(keys)]])
+        return time.perf_counter() - start_s
+
+    def exist(self, keys: Keys) -> tuple[int, float]:
+        """Look up each key; return the number found and the seconds taken."""
+        start_s = time.perf_counter()
+        found = self.client.exist(keys)
+        spent_s = time.perf_counter() - start_s
+        return sum(found), spent_s
+
+    def clear(self) -> None:
+        """Delete all blocks."""
+        self.client.clear()

@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import Any
 
 from host_driver.emulated import EmulatedAgent, parse_emulated
-from kvlane_tools.bench.peers.child import PEERS_FOLDER
 from kvlane_tools.bench.peers.interface import PeerUnavailableError
 from kvlane_tools.bench.peers.mooncake import ENVIRONMENT as MOONCAKE_QUIET
+from kvlane_tools.bench.peers.processes import PEERS_FOLDER
 from kvlane_tools.bench.peers.servers import LOOPBACK, GroupServer
 from kvlane_tools.bench.workload import UDP
 from kvlane_tools.ports import reserved_port

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from dpu_agent.config.nvmeof import DEFAULT_NQN
 from kvlane.errors import KvlaneError
-from kvlane_tools.bench.peers.child import PEERS_FOLDER
+from kvlane_tools.bench.peers.processes import PEERS_FOLDER
 from kvlane_tools.nvme_host import Kv, NvmeHost, Status
 from tests.interop.cases.kv import agent_at
 from tests.interop.ends import EMULATOR, ROOT, RXE, Ends

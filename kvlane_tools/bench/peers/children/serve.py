@@ -10,6 +10,7 @@ import importlib
 import json
 import os
 import sys
+from pathlib import Path
 from typing import Any
 
 
@@ -17,6 +18,7 @@ def main() -> None:
     """Serve until the input ends."""
     answers = os.fdopen(os.dup(1), "w", buffering=1)
     os.dup2(2, 1)  # keep the output of libraries out of the answers
+    sys.path.append(str(Path(__file__).parents[4]))  # last, so that the peer's own packages win
     try:
         peer = importlib.import_module(sys.argv[1]).PEER()
         answers.write(json.dumps({"result": "ready"}) + "\n")

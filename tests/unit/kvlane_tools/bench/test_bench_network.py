@@ -14,9 +14,9 @@ from click.testing import CliRunner
 
 from kvlane_tools.bench.network import impairments
 from kvlane_tools.bench.network.lab import UNPRIVILEGED, inside
-from kvlane_tools.bench.network.study import results_of
-from kvlane_tools.bench.peers.mooncake import MOONCAKE
-from kvlane_tools.bench.peers.requests import REDIS_PY
+from kvlane_tools.bench.network.rows import row_named
+from kvlane_tools.bench.network.study import BEST_STORE, results_of
+from kvlane_tools.bench.network.turns import Turn
 from kvlane_tools.command_line.bench import bench
 from tests.support.networks.network_layouts import new_lab
 
@@ -30,25 +30,41 @@ print(int(open("/proc/self/status").read().split("CapPrm:")[1].split()[0], 16))
 """
 
 
-def test_results_have_each_peers_target_also_for_a_missing_peer():
+def turns(*rates):
+    return [Turn({"store": rate, "store-cpu": 100 / rate}, [1 / rate]) for rate in rates]
+
+
+def test_the_best_store_is_chosen_in_each_round_and_has_the_target():
     measured = {
-        "kvlane": [{"retrieve": 600, "retrieve-cpu": 1}],
-        REDIS_PY: [{"retrieve": 200, "retrieve-cpu": 2}],
-        "iperf3": [{"retrieve": 1000, "retrieve-cpu": 0.5}],
+        "kvlane": turns(400, 400, 400),
+        "valkey": turns(200, 100, 100),
+        "memcached": turns(100, 200, 100),
+        "bare socket": turns(800, 800, 800),
     }
-    results = results_of("clean", measured)
-    assert [(each.unit, each.reference, each.ratio, each.met) for each in results] == [
-        ("MB/s", REDIS_PY, 3, True),
-        ("MB/s", "iperf3", 0.6, False),
-        ("MB/s", f"{MOONCAKE} (not measured)", None, None),
-        ("s/GB", REDIS_PY, 0.5, None),
-        ("s/GB", "iperf3", 2, None),
+    results = [*results_of(row_named("clean-256x4KiB"), measured)]
+    best = [(each.unit, each.ratio, each.met) for each in results if each.reference == BEST_STORE]
+    assert best == [("MB/s", 2, True), ("s/GB", 0.5, None), ("us", 0.25, None)]
+    assert [each.ratio for each in results if each.unit == "MB/s"] == [2, 4, 4, 0.5]
+
+
+def test_no_target_is_met_while_one_of_the_two_stores_is_missing():
+    results = [*results_of(row_named("clean"), {"kvlane": turns(400), "valkey": turns(100)})]
+    assert [(each.reference, each.target, each.met) for each in results[:2]] == [
+        (f"{BEST_STORE} (not measured)", 0.9, None),
+        ("valkey", None, None),
     ]
 
 
 @pytest.mark.parametrize(
     ("arguments", "complaint"),
-    [("network --row=fast", "is not one of"), ("exist --row=clean", "for network only")],
+    [
+        ("network --row=fast", "is no row"),
+        ("network --row=clean-0x4KiB", "is no row"),
+        ("network --row=tls-1025x4KiB", "too large"),
+        ("network --row=tls-1x9MiB", "too large"),
+        ("network --row=tls-33x2MiB", "too large"),
+        ("exist --row=clean", "for network only"),
+    ],
 )
 def test_a_wrong_row_is_refused(arguments, complaint):
     outcome = CliRunner().invoke(bench, arguments)
@@ -89,7 +105,11 @@ def test_the_delay_line_carries_both_directions():
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("row", "quantity"),
-    [("bottleneck", "store"), pytest.param("members-16k", "requests", marks=pytest.mark.long)],
+    [
+        ("tls-3x100KiB", "store"),
+        ("bottleneck-8x2MiB", "store"),
+        pytest.param("members-16k", "requests", marks=pytest.mark.long),
+    ],
 )
 def test_a_row_is_measured(row, quantity):
     with new_lab():

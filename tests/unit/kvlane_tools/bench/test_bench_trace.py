@@ -7,7 +7,7 @@ import pytest
 from kvlane.errors import ConfigError
 from kvlane.kernels.jit import JIT_ENABLED
 from kvlane_tools.bench.data_path import trace
-from kvlane_tools.bench.peers.children.requests_child import serve
+from kvlane_tools.bench.peers.children.workloads import serve
 
 CHAINS = [[1, 2, 3], [1, 2, 4], [5], [1, 2, 4]]
 
@@ -53,7 +53,7 @@ def test_each_link_and_the_cluster_have_a_row_with_a_target(monkeypatch):
     monkeypatch.setattr(trace, "_CALLS", 3)
     monkeypatch.setattr(trace, "start", lambda *_: None)
     report = trace.run(1, print, requests=12, sizes_bytes=[16 << 10])
-    assert [row.target for row in report.results] == [5.5, 3, 1.5, *[2.5] * 4]
+    assert [row.target for row in report.results] == [1.5, 1.5, 1.2, *[2.5] * 4]
     assert all(row.value > 0 for row in report.results)
 
 
