@@ -169,6 +169,13 @@ MAX_MAPPED_BYTES = 64 << 20
 """The ordinary buffers that one call has in flight on TCP, unless four blocks are longer."""
 MAX_TCP_READS = 256
 """The READs that one end of a data connection may await."""
+MAX_TCP_READ_BYTES = 32 << 20
+"""The payload of those READs, at which an agent posts no more."""
+MAX_TCP_PUSHES = 16
+"""The STOREs of one data connection whose payload the agent keeps ahead of their READs."""
+MAX_TCP_BUFFERS = 128
+TCP_BUFFER_BYTES = 320 << 10
+"""The buffers of one tcp device, for pushes and for short frames that share a system call."""
 MAX_REASON_CHARS = 512
 """The text in which a host tells why it has taken a transport."""
 PROBE_BYTES = 256 << 10
