@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from enum import IntEnum
 
-from kvlane.kernels.native.rawmem import accessor
+import numpy as np
+
+from kvlane.kernels._header_kernels import Descriptor
+from kvlane.kernels.native.rawmem import accessor, array_accessor
 from kvlane.kernels.native.records import Address, Function, dtype_of
 from kvlane.transport.verbs.records import RecvWr, SendWr, Wc
 
@@ -24,6 +27,7 @@ class FrameKind(IntEnum):
     READ_RESPONSE = 5
     ACK = 6
     NAK = 7
+    PUSH = 8
 
 
 class Phase(IntEnum):
@@ -85,6 +89,30 @@ class Part:
 PART = dtype_of(Part)
 
 
+class Push:
+    """The start of a buffer with the pushed payload of one command. Pieces follow."""
+
+    capsule: Address[bytes]  # the receive buffer that holds the command
+    older: Address[Push]  # or NULL
+    next_piece: int  # the offset at which the search for a READ begins
+    end: int
+
+
+PUSH_BYTES = dtype_of(Push).itemsize
+
+
+class Piece:
+    """One PUSH frame. Its payload follows."""
+
+    address: int  # in the host's memory
+    length: int
+    key: int
+    payload_sum: int
+
+
+PIECE_BYTES = dtype_of(Piece).itemsize
+
+
 class Ssl:
     """OpenSSL's ``SSL``, which only its functions reach."""
 
@@ -106,6 +134,8 @@ class Device:
     fault: int
     now: int
     scratch: Address[int]
+    buffers: Address[bytes]
+    borrowers: Address[int]  # for each buffer, the handle of a queue pair or 0
     regions: Address[Range]
     window_key: int  # or 0
     mappings: Address[Range]  # the window's
@@ -159,6 +189,17 @@ class QueuePair:
     tls: Address[Ssl]  # or NULL
     ciphertext: Address[Bio]  # towards the socket
     keyed_bytes: int
+    # The host's end, with an agent that takes pushes
+    pushes: int
+    commands: int  # the SENDs that have begun
+    has_planned: int  # 1 = the next SEND is counted, and its push is under way
+    next_descriptor: Address[Descriptor]
+    left_descriptors: int
+    # The agent's end, with such a host
+    completes_when_sent: int  # 1 = a request counts as acknowledged once it is framed
+    open_push: Address[Push]  # its command has yet to come; or NULL
+    newest_push: Address[Push]  # or NULL
+    push_count: int
     # The send queue: retired <= done <= acked <= framed <= posted, and sent <= framed
     sends: Address[SendWr]
     send_depth: int
@@ -194,15 +235,21 @@ class QueuePair:
     next_part: int
     batch_bytes: int
     has_begun: int
+    outbox: Address[bytes]  # a borrowed buffer with a copy of the first parts, or NULL
+    is_held: int  # 1 = the batch waits one turn for a response
     # The incoming frame
     next_header: Address[Header]
     filled_bytes: int
     header: Address[Header]
     target: Address[bytes]
-    target_key: int
+    target_key: int  # 0 = the target is a buffer of the device
     left_bytes: int
     payload_sum: int
     is_summed: int
+    mean_frame_bytes: int  # the payload of the latest frames that move blocks
+    inbox: Address[bytes]  # a borrowed buffer with the bytes after ``next_header``, or NULL
+    inbox_start: int
+    inbox_end: int
 
 
 QUEUE_PAIR = dtype_of(QueuePair)
@@ -215,3 +262,6 @@ part_at = accessor(Part)
 send_at = accessor(SendWr)
 receive_at = accessor(RecvWr)
 completion_at = accessor(Wc)
+push_at = accessor(Push)
+piece_at = accessor(Piece)
+sums_at = array_accessor(np.dtype(np.uint32))

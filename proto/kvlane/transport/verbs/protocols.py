@@ -54,6 +54,11 @@ class QpOptions:
     """Whether all packets are encrypted; see ``kvlane.transport.verbs.backends.protection_of``."""
     peer_gid: bytes = b""
     """The peer's address, if it is known. A port with several takes one that reaches it."""
+    sends_commands: bool = False
+    """Whether each SEND is a command capsule, which the peer answers with one SEND."""
+    serves_commands: bool = False
+    """Whether this is the agent's end. Over TCP, with a peer that ``sends_commands``, WRITEs and
+    SENDs complete when they are sent, and a READ's ``imm`` may be the address of its capsule."""
 
     def __post_init__(self) -> None:
         for name, (low, high) in _OPTION_RANGES.items():
