@@ -23,8 +23,9 @@ from dpu_agent.data.tiering.room_state import TICKET
 from kvlane.capsule import DESCRIPTOR, HEADER_BYTES, KEY_RESULT
 from kvlane.errors import VerbsError
 from kvlane.kernels.native.records import Address
-from kvlane.limits import CREDIT_SLACK, KEY_BYTES, MAX_KEYS_PER_CAPSULE
+from kvlane.limits import CREDIT_SLACK, KEY_BYTES, MAX_KEYS_PER_CAPSULE, MAX_TCP_READ_BYTES
 from kvlane.transport.verbs.enums import SendFlags
+from kvlane.transport.verbs.protocols import DiallingQueuePair
 from kvlane.transport.verbs.records import new_records
 
 _OFFLOAD_FIELDS = ["number", "row", "buffer", "key_count", "opcode", "command_flags", "part_offset"]
@@ -93,6 +94,8 @@ class Connection:
         record.ciphering = self._keep(np.zeros(count, np.int64))
         record.held = self._keep(np.zeros(count, np.int64))
         record.room = SEND_QUEUE_DEPTH
+        is_tcp = isinstance(self.qp, DiallingQueuePair)
+        record.read_window_bytes = MAX_TCP_READ_BYTES if is_tcp else state.POSTED_BYTES
         record.posted = self._keep(new_records(state.POSTED, SEND_QUEUE_DEPTH))
         record.in_use = 1
 
@@ -123,6 +126,7 @@ class Connection:
         index, serial = int(record["index"]), int(record["serial"])
         for _, row, buffer, count, opcode, flags, part_offset in sorted(waiting):
             body, keys_end = self._capsule_bodies[buffer], count * KEY_BYTES
+            capsule = int(commands["capsule"][row])
             yield OffloadedCommand(
                 self.session_id,
                 opcode,
@@ -132,7 +136,7 @@ class Connection:
                 descriptors=np.frombuffer(body.data, DESCRIPTOR, count, keys_end),
                 results=np.frombuffer(self._response_bodies[row].data, KEY_RESULT, count),
                 slots=self._slots[row, :count],
-                post=partial(self._post_offload, server, offload_work_id(serial, index)),
+                post=partial(self._post_offload, server, offload_work_id(serial, index), capsule),
                 finish=partial(self._note_moved, server, commands[row]),
                 tenant=tenant,
                 use_ciphers=partial(self._use_ciphers, server),
@@ -145,8 +149,11 @@ class Connection:
     def _note_moved(self, server: Any, command: Any) -> None:
         command["has_moved"] = self._record["has_moved"] = server["has_moved"] = 1
 
-    def _post_offload(self, server: Any, work_id: int, requests: Any, workspace: int) -> None:
+    def _post_offload(
+        self, server: Any, work_id: int, capsule: int, requests: Any, workspace: int
+    ) -> None:
         requests["wr_id"] = work_id | workspace
+        requests["imm"] = capsule
         requests["send_flags"][-1] = SendFlags.SIGNALED.value
         try:
             self.qp.post_send(requests.view(np.recarray))

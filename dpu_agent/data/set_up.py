@@ -49,6 +49,7 @@ class SessionQueues:
             max_recv_wr=count,
             protected=protects,
             peer_gid=remote.gid,
+            serves_commands=True,
         )
         self._regions = ExitStack()
         self.qp = device.create_qp(cq, options)  # first, because it tells why a port is unusable

@@ -171,6 +171,7 @@ class Connection:
     answered_head: int
     answered_tail: int
     posted_bytes: int  # payload in the send queue
+    read_window_bytes: int  # replaces POSTED_BYTES for a STORE, unless the lane takes turns
     room: int  # free entries in the send queue
     posted: Address[Posted]  # ring of SEND_QUEUE_DEPTH
     posted_head: int

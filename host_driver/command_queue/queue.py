@@ -8,8 +8,9 @@ the NIC read the buffer again. Kernels do that bookkeeping; this module maps job
 from __future__ import annotations
 
 import contextlib
+import time
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from operator import attrgetter
 from typing import Any
 
@@ -33,6 +34,7 @@ from host_driver.command_queue.rings import CapsuleRing
 from host_driver.command_queue.single_job import SingleJob, SingleOperation
 from host_driver.command_queue.spare_memory import move_to_spare
 from host_driver.operations.base import Operation, same_error
+from kvlane.capsule import descriptors_in
 from kvlane.errors import DeadlineError, KvlaneError, TransferError, VerbsError
 from kvlane.kernels.jit import JIT_ENABLED
 from kvlane.kernels.native._clock_kernels import SCRATCH_WORDS
@@ -58,6 +60,7 @@ _FINISHED, _FAILURE = _FIELDS.index("finished_head"), _FIELDS.index("failure")
 _DIRECT, _CLOSED = _FIELDS.index("direct"), _FIELDS.index("closed")
 _LEFT = tuple(Left)
 _FEW = 8
+_RESPONSE_LOOK_S = 0.001
 _deadline_of = attrgetter("deadline_ns")
 
 
@@ -215,6 +218,17 @@ class CommandQueue:
         with self._device.hold():
             left = kernels.run_until(self.address, spin_ns, limit_ns, may_sleep, wake_fd)
         return _LEFT[left]
+
+    def await_responses(self, rkeys: Sequence[int], timeout_ms: int) -> None:
+        """Wait until the sent commands that name these regions are answered, or the time is over.
+        Any thread may call, while another one drives the queue."""
+        until_s = time.monotonic() + timeout_ms / 1000
+        capsules, now_ids = self._send_ring.buffers, self._memory["credits"].command_id
+        command_ids = now_ids.copy()
+        for index in np.flatnonzero(command_ids != FREE_CREDIT):
+            if np.isin(descriptors_in(capsules[index])["rkey"], rkeys).any():
+                while now_ids[index] == command_ids[index] and time.monotonic() < until_s:
+                    time.sleep(_RESPONSE_LOOK_S)
 
     def rouse_peer(self) -> None:
         """Wake a sleeping agent, because commands will follow."""

@@ -21,7 +21,7 @@ class CapsuleRing:
     def __init__(self, device: Device, depth: int) -> None:
         self._memory: NDArray[np.uint8] = device.alloc(depth * MAX_CAPSULE_BYTES)
         self._region: MemoryRegion = device.register(self._memory, AccessFlags.LOCAL_WRITE)
-        self._buffers = self._memory.reshape(depth, MAX_CAPSULE_BYTES)
+        self.buffers = self._memory.reshape(depth, MAX_CAPSULE_BYTES)
         self.addr = self._region.addr
         indices = np.arange(depth, dtype=np.int64)
         addrs = self._region.addr + indices * MAX_CAPSULE_BYTES
@@ -39,10 +39,10 @@ class CapsuleRing:
         self.receives.lkey = self._region.lkey
 
     def __len__(self) -> int:
-        return len(self._buffers)
+        return len(self.buffers)
 
     def __getitem__(self, index: int) -> NDArray[np.uint8]:
-        buffer: NDArray[np.uint8] = self._buffers[index]
+        buffer: NDArray[np.uint8] = self.buffers[index]
         return buffer
 
     def post_recv(self, queue_pair: QueuePair, indices: Sequence[int]) -> None:
@@ -56,4 +56,4 @@ class CapsuleRing:
 
     def forget_memory(self) -> None:
         """Drop the buffers, so that they are freed at once."""
-        self._memory = self._buffers = _NO_MEMORY
+        self._memory = self.buffers = _NO_MEMORY

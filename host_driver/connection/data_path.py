@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 
 from host_driver.command_queue.faults import AgentIdentity
@@ -32,6 +33,7 @@ class DataPath:
 
     def __init__(self, config: DriverConfig) -> None:
         depth = config.queue_depth
+        self._timeout_ms = config.operation_timeout_ms
         with ExitStack() as undo:
             self.device = open_device(config.verbs, config.device_options)
             undo.callback(self.device.close)
@@ -55,7 +57,12 @@ class DataPath:
             undo.callback(self._send_ring.close)
             self._receive_ring = CapsuleRing(self.device, depth)
             undo.callback(self._receive_ring.close)
-            options = QpOptions(max_send_wr=depth, max_recv_wr=depth, protected=config.wants_psp())
+            options = QpOptions(
+                max_send_wr=depth,
+                max_recv_wr=depth,
+                protected=config.wants_psp(),
+                sends_commands=True,
+            )
             self._queue_pair = self.device.create_qp(self._completion_queue, options)
             self._undo = undo.pop_all()
         self._queue: CommandQueue | None = None
@@ -102,6 +109,13 @@ class DataPath:
             self._window,
         )
         return self._queue
+
+    def withdraw(self, tell_agent: Callable[[Sequence[int]], None], rkeys: Sequence[int]) -> None:
+        """Take regions back from the agent. Over TCP it agrees once it has sent their blocks, which
+        may still be on their way."""
+        tell_agent(rkeys)
+        if self._queue is not None and isinstance(self._queue_pair, DiallingQueuePair):
+            self._queue.await_responses(rkeys, self._timeout_ms)
 
     def close(self) -> None:
         """Release everything. A command queue closes the queue pair itself."""

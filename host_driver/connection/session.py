@@ -95,7 +95,7 @@ class Session:
         self.memory = Registrations(
             path.device,
             partial(control.register_memory, opened.name),
-            partial(control.deregister_memory, opened.name),
+            partial(path.withdraw, partial(control.deregister_memory, opened.name)),
             why_ended,
         )
         self._oversized = OversizedTransfers(self.memory, poller.run, time.monotonic_ns)

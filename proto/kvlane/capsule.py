@@ -325,6 +325,12 @@ def emit_command(  # noqa: PLR0913 - a parameter is a field of the header
     return length
 
 
+def descriptors_in(capsule: NDArray[np.uint8]) -> NDArray[Any]:
+    """Return the descriptors of a command that this process has written, without any check."""
+    count = int(capsule[:HEADER_BYTES].view(COMMAND_HEADER)[0]["descriptor_count"])
+    return np.frombuffer(capsule.data, DESCRIPTOR, count, HEADER_BYTES + count * KEY_BYTES)
+
+
 def parse_command(data: NDArray[np.uint8]) -> Command:
     """Parse a command, or raise ``CapsuleError`` with the status to answer."""
     if len(data) < HEADER_BYTES:

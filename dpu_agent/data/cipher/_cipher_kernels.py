@@ -150,7 +150,8 @@ def _write_requests(server: Server, connection: Connection, index: int, fetches:
         check(0 <= request.local_addr - task.workspace <= WORKSPACE_BYTES - nbytes)
         check(nbytes <= np.int64(descriptor.length))
         request.remote_addr, request.rkey = np.int64(descriptor.addr), np.int64(descriptor.rkey)
-        request.lkey, request.send_flags, request.imm, request.sum_addr = ciphers.lkey, 0, 0, NULL
+        request.lkey, request.send_flags, request.sum_addr = ciphers.lkey, 0, NULL
+        request.imm = command.capsule if fetches else 0
         count += 1
     return count
 

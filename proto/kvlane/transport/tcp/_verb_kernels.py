@@ -22,6 +22,7 @@ from kvlane.kernels.native.records import NULL, Address
 from kvlane.limits import MAX_TCP_QUEUE_PAIRS, MAX_TCP_READS
 from kvlane.transport.tcp._incoming_kernels import has_header
 from kvlane.transport.tcp._outgoing_kernels import fail
+from kvlane.transport.tcp._push_kernels import forget_push
 from kvlane.transport.tcp._socket_kernels import receive, send, shake_hands
 from kvlane.transport.tcp.records import (
     MAX_MESSAGE_BYTES,
@@ -133,6 +134,7 @@ def _post_recv(context: Address[Device], handle: int, requests: Address[RecvWr],
     for index in range(count):
         if not 0 <= receive_at(requests, index).length <= MAX_MESSAGE_BYTES:
             return _refuse(device, Fault.BAD_REQUEST.value)
+        forget_push(device, qp, receive_at(requests, index).local_addr)
         row = (qp.receives_posted + index) % qp.receive_depth
         copy(qp.receives + row * _RECEIVE_BYTES, requests + index * _RECEIVE_BYTES, _RECEIVE_BYTES)
     qp.receives_posted += count

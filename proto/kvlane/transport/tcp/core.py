@@ -14,6 +14,7 @@ from kvlane.kernels.native.calls import PROTOTYPE, Exported
 from kvlane.limits import MAX_TCP_QUEUE_PAIRS, MAX_TCP_REGIONS
 from kvlane.transport.tcp import _verb_kernels as kernels
 from kvlane.transport.tcp._socket_kernels import SCRATCH_WORDS
+from kvlane.transport.tcp.buffers import BufferPool
 from kvlane.transport.tcp.records import DEVICE, MAX_MESSAGE_BYTES, RANGE, Fault
 from kvlane.transport.verbs.calls import FAULT, VerbCalls
 from kvlane.transport.verbs.device_lock import waking_lock
@@ -42,6 +43,7 @@ class DeviceCore:
         }
         records = new_records(DEVICE, 1)
         self.record = records[0]
+        self.buffers = BufferPool(self.record)
         self.regions = np.zeros(MAX_TCP_REGIONS, RANGE)
         self.cqs = np.zeros(MAX_TCP_QUEUE_PAIRS, np.int64)
         self.qps = np.zeros(MAX_TCP_QUEUE_PAIRS, np.int64)
