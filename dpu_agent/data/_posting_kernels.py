@@ -224,7 +224,8 @@ def _form_chunk(
         request = _send_wr_at(server.requests, count)
         request.wr_id = wr_id
         request.opcode = WrOpcode.RDMA_READ.value if is_store else WrOpcode.RDMA_WRITE.value
-        request.send_flags = request.imm = 0
+        request.send_flags = 0
+        request.imm = command.capsule if is_store else 0
         request.sum_addr = NULL
         request.local_addr, request.lkey = address + offset, server.pool_lkey
         check(0 <= offset <= length)
@@ -305,11 +306,17 @@ def _takes_requests(connection: state.Connection) -> bool:
 
 
 @kernel
+def _fits_window(connection: state.Connection, read_window_bytes: int) -> bool:
+    if connection.outgoing_head == connection.outgoing_tail or not _takes_requests(connection):
+        return False
+    is_store = _first_outgoing(connection).opcode == Opcode.STORE.value
+    return bool(connection.posted_bytes < (read_window_bytes if is_store else state.POSTED_BYTES))
+
+
+@kernel
 def can_post_chunk(connection: state.Connection) -> bool:
-    """Return whether payload is queued, and the send queue has room for it."""
-    is_queued = connection.outgoing_head < connection.outgoing_tail
-    has_room = connection.posted_bytes < state.POSTED_BYTES
-    return bool(is_queued and has_room and _takes_requests(connection))
+    """Return whether payload is queued, and the send queue has room for it on a shared lane."""
+    return _fits_window(connection, np.int64(state.POSTED_BYTES))
 
 
 @kernel
@@ -329,5 +336,5 @@ def post_outgoing(serving: Serving, connection: state.Connection) -> None:
     # A want follows the responses, because one of them may free its row at the holder.
     while connection.has_due_wants and _takes_requests(connection):
         _post_want(serving, connection)
-    while server.turns == 0 and can_post_chunk(connection):
+    while server.turns == 0 and _fits_window(connection, connection.read_window_bytes):
         post_chunk(serving, connection, np.int64(state.LONG_CHUNK_BYTES))

@@ -6,9 +6,11 @@ from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import ExitStack, closing, suppress
 from typing import Any
+from unittest.mock import patch
 
 from host_driver import SyncDpu
 from kvlane.errors import KvlaneError
+from kvlane.transport.tcp import queue_pair
 from tests.support.networks.stalling_relay import StallingRelay
 from tests.support.waiting import wait_until
 
@@ -23,7 +25,9 @@ class SlowWriter:
         with ExitStack() as stack:
             self._threads = stack.enter_context(ThreadPoolExecutor(3))
             self._relay = stack.enter_context(closing(StallingRelay(agent.control)))
-            self.dpu = stack.enter_context(connect(self._relay))
+            # A pushed block would stall ahead of its command, which reserves the key.
+            with patch.object(queue_pair, "_SENDS_COMMANDS", 0):
+                self.dpu = stack.enter_context(connect(self._relay))
             self._stack = stack.pop_all()
 
     def __enter__(self) -> SlowWriter:

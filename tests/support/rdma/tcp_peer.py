@@ -22,6 +22,9 @@ from tests.support.rdma.verbs_backends import ALL_ACCESS
 FIELDS = ("kind", "wants_ack", "length", "address", "key", "immediate", "received", "payload_sum")
 HEADER_BYTES = 72
 PEER_KEY = bytes(range(16))
+HOST_AND_AGENT = 3
+"""The bits of both roles in ``psn``."""
+AGENT = QpOptions(serves_commands=True)
 _GUARD = 0xEE
 _EDGES = (-(1 << 63), -1, 0, 1, 7, 8, 1 << 31, (1 << 31) + 1, 1 << 32, (1 << 63) - 1)
 
@@ -39,6 +42,14 @@ def loopback_pair():
         return socket.create_connection(server.getsockname()), server.accept()[0]
 
 
+def lent_buffers(device):
+    return np.count_nonzero(device._core.buffers._borrowers)
+
+
+def exhaust_buffers(device):
+    device._core.buffers._borrowers[:] = -1
+
+
 class ScriptedPeer:
     """The memory has three parts: a private region, an open one, and a read-only one."""
 
@@ -50,10 +61,12 @@ class ScriptedPeer:
         access = (AccessFlags.LOCAL_WRITE, ALL_ACCESS, AccessFlags.REMOTE_READ)
         self.regions = list(map(device.register, self.parts, access))
         self.region = self.regions[1]
+        self.receive_offsets = []
         self.cq = device.create_cq(1)
         self.qp = device.create_qp(self.cq, options or QpOptions())
         own = self.qp.endpoint
-        self.qp.connect(replace(own, gid=TCP_GID_PREFIX + gid, psp=own.psp and PEER_KEY))
+        roles = HOST_AND_AGENT - own.psn if own.psn else 0
+        self.qp.connect(replace(own, gid=TCP_GID_PREFIX + gid, psp=own.psp and PEER_KEY, psn=roles))
         self.stream, attached = socket.socketpair()
         self.stream.setblocking(False)
         if is_attached:
@@ -85,7 +98,11 @@ class ScriptedPeer:
                 data += more
         return data
 
-    def post(self, opcode, length, offset=0):
+    def push(self, payload, address=0, **fields):
+        """A frame that pushes bytes of the peer's memory, whose key is 0."""
+        return frame(payload, kind=FrameKind.PUSH, address=address, **fields)
+
+    def post(self, opcode, length, offset=0, imm=0):
         """Post a request for the open region, or with the opcode None a receive."""
         request = new_records(RECV_WR if opcode is None else SEND_WR, 1)
         request.local_addr = self.region.addr + offset
@@ -93,8 +110,10 @@ class ScriptedPeer:
         request.lkey = self.region.lkey
         if opcode is None:
             self.qp.post_recv(request)
+            self.receive_offsets.append(offset)
         else:
             request.opcode = opcode
+            request.imm = imm
             request.send_flags = SendFlags.SIGNALED
             self.qp.post_send(request)
 
@@ -117,7 +136,9 @@ def _valid_frames(peer, rng, expected):
         length = rng.choice((0, 1, rng.randint(0, len(expected)), len(expected)))
         offset = rng.randint(0, len(expected) - length)
         data = expected[offset : offset + length] = rng.randbytes(length)
-        kind = rng.choice([kind for kind in FrameKind if kind.name not in ("READ", "ACK", "NAK")])
+        kind = rng.choice(
+            [kind for kind in FrameKind if kind.name.startswith(("WRITE", "SEND", "READ_"))]
+        )
         if kind == FrameKind.READ_RESPONSE:
             peer.post(WrOpcode.RDMA_READ, length, offset)
             reads += 1
@@ -125,6 +146,9 @@ def _valid_frames(peer, rng, expected):
             peer.post(None, length, offset)
         fields = {"key": peer.region.rkey, "received": reads, "address": peer.region.addr}
         yield b"", {**fields, "kind": FrameKind.READ, "length": min(length, 64)}
+        for _ in range(rng.randint(0, 3) if peer.qp.record["completes_when_sent"] else 0):
+            pushed = rng.randbytes(rng.choice((0, 1, 100, 100, 4096, MAX_TCP_FRAME_BYTES)))
+            yield pushed, {**fields, "kind": FrameKind.PUSH}
         for at in range(0, max(length, 1), MAX_TCP_FRAME_BYTES):
             place = {"kind": kind, "address": peer.region.addr + offset + at, "length": length - at}
             yield data[at : at + MAX_TCP_FRAME_BYTES], {**fields, **place}
@@ -136,7 +160,8 @@ def fuzz_parser(device, seed):
     Return the kind of damage, and whether the queue pair has survived.
     """
     rng = Random(seed)
-    peer = ScriptedPeer(device, rng.choice((300, 4096, 4096, 2 * MAX_TCP_FRAME_BYTES + 9)))
+    nbytes = rng.choice((300, 4096, 4096, 2 * MAX_TCP_FRAME_BYTES + 9))
+    peer = ScriptedPeer(device, nbytes, rng.choice((None, AGENT)))
     expected = bytearray(len(peer.memory))
     frames = list(_valid_frames(peer, rng, expected))
     damage = rng.choice(("none", "bit", "field", "field"))
@@ -159,5 +184,10 @@ def fuzz_parser(device, seed):
         assert peer.memory.tobytes() == expected
         assert set(peer.statuses()) <= {WcStatus.SUCCESS}
     assert damage != "bit" or not has_survived
+    if has_survived:  # a READ of each pushed command, with whatever its pieces claim
+        for offset in peer.receive_offsets:
+            peer.post(WrOpcode.RDMA_READ, 1, imm=peer.region.addr + offset)
+        assert peer.has_intact_guards()
     peer.close()
+    assert lent_buffers(device) == 0
     return damage, has_survived

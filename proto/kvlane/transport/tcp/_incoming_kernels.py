@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import numpy as np
-
 from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native._crc_shift_kernels import appended
-from kvlane.kernels.native.rawmem import array_accessor, copy, crc32
+from kvlane.kernels.native.rawmem import copy, crc32
 from kvlane.kernels.native.records import NULL, Address
 from kvlane.limits import MAX_TCP_FRAME_BYTES, MAX_TCP_READS
-from kvlane.transport.tcp._outgoing_kernels import fail
+from kvlane.transport.tcp._outgoing_kernels import complete_acked, fail
+from kvlane.transport.tcp._push_kernels import bind_push, place_piece
 from kvlane.transport.tcp._region_kernels import allows, resolve
 from kvlane.transport.tcp.records import (
     HEADER_BYTES,
@@ -24,6 +23,7 @@ from kvlane.transport.tcp.records import (
     range_at,
     receive_at,
     send_at,
+    sums_at,
 )
 from kvlane.transport.verbs.enums import AccessFlags, QpState, WcFlags, WcOpcode, WcStatus
 
@@ -31,7 +31,6 @@ _LOCAL_WRITE = int(AccessFlags.LOCAL_WRITE)
 _REMOTE_WRITE = int(AccessFlags.REMOTE_WRITE)
 _REMOTE_READ = int(AccessFlags.REMOTE_READ)
 _WITH_IMM = int(WcFlags.WITH_IMM)
-_sums_at = array_accessor(np.dtype(np.uint32))
 
 
 @kernel
@@ -55,17 +54,6 @@ def _refuse_frame(device: Device, qp: QueuePair) -> None:
 def _refuse_sum(device: Device, qp: QueuePair) -> None:
     device.tcp_checksum_errors += 1
     fail(qp, WcStatus.BAD_RESP_ERR.value, WcStatus.BAD_RESP_ERR.value)
-
-
-@kernel
-def _complete_acked(device: Device, qp: QueuePair) -> None:
-    """Complete the acknowledged requests up to the first READ, which needs its response."""
-    check(qp.done <= qp.acked <= qp.framed)
-    while qp.done < qp.acked:
-        if send_at(qp.sends, qp.done % qp.send_depth).opcode == FrameKind.READ.value:
-            return
-        qp.done += 1
-        qp.moved_at = device.now
 
 
 @kernel
@@ -122,14 +110,14 @@ def _end_response(device: Device, qp: QueuePair, nbytes: int) -> None:
     check(qp.done < qp.acked and read.opcode == FrameKind.READ.value)
     check(qp.awaited_reads > 0 and qp.read_bytes + nbytes <= read.length)
     if read.sum_addr != NULL:
-        sums = _sums_at(read.sum_addr, 1)
+        sums = sums_at(read.sum_addr, 1)
         sums[0] = appended(int(sums[0]), qp.payload_sum, nbytes)
     qp.read_bytes += nbytes
     if qp.read_bytes == read.length:
         qp.read_bytes = 0
         qp.awaited_reads -= 1
         qp.done += 1
-        _complete_acked(device, qp)
+        complete_acked(device, qp)
 
 
 @kernel
@@ -143,6 +131,7 @@ def _end_request(qp: QueuePair, header: Header) -> None:
         arrival.byte_len = qp.message_bytes
         arrival.wc_flags = _WITH_IMM if has_immediate else 0
         arrival.imm = header.immediate if has_immediate else 0
+        bind_push(qp, receive_at(qp.receives, qp.receives_done % qp.receive_depth).local_addr)
         qp.receives_done += 1
     qp.message_bytes = 0
     qp.received += 1
@@ -167,7 +156,7 @@ def _end_frame(device: Device, qp: QueuePair) -> None:
 
 @kernel
 def _is_well_formed(qp: QueuePair, header: Header) -> bool:
-    if not qp.acked <= header.received <= qp.framed:
+    if not (0 if qp.completes_when_sent else qp.acked) <= header.received <= qp.framed:
         return False
     if header.kind == FrameKind.NAK.value:
         return bool(0 < header.immediate <= WcStatus.REM_OP_ERR.value)
@@ -179,6 +168,8 @@ def _is_well_formed(qp: QueuePair, header: Header) -> bool:
         return True
     if qp.message_bytes > 0:
         return bool(header.kind == qp.message_kind)
+    if header.kind == FrameKind.PUSH.value:
+        return bool(qp.completes_when_sent and header.length <= MAX_TCP_FRAME_BYTES)
     return bool(0 <= header.kind <= FrameKind.READ.value)
 
 
@@ -193,8 +184,8 @@ def begin_frame(device: Device, qp: QueuePair) -> bool:
     if not _is_well_formed(qp, header):
         _refuse_frame(device, qp)
         return True
-    qp.acked = header.received
-    _complete_acked(device, qp)
+    qp.acked = max(qp.acked, header.received)
+    complete_acked(device, qp)
     if _takes_receive(header.kind) and qp.receives_done == qp.receives_posted:
         return False
     copy(qp.header, qp.next_header, HEADER_BYTES)
@@ -208,8 +199,13 @@ def begin_frame(device: Device, qp: QueuePair) -> bool:
         _begin_response(device, qp, header)
     elif FrameKind.SEND.value <= header.kind <= FrameKind.SEND_WITH_IMM.value:
         _begin_send(device, qp, header)
+    elif header.kind == FrameKind.PUSH.value:
+        qp.target = place_piece(device, qp, header)
+        qp.target_key = 0
     elif header.kind != FrameKind.ACK.value:
         _begin_access(device, qp, header)
+    if header.kind != FrameKind.SEND.value and header.kind != FrameKind.ACK.value:
+        qp.mean_frame_bytes = (3 * qp.mean_frame_bytes + qp.left_bytes) // 4
     if qp.state == QpState.RTS.value and qp.left_bytes == 0:
         _end_frame(device, qp)
     return True

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from kvlane.kernels.jit import check, kernel
-from kvlane.kernels.native.rawmem import crc32, words_at
+from kvlane.kernels.native.rawmem import copy, crc32, words_at
 from kvlane.kernels.native.records import NULL, Address
-from kvlane.limits import MAX_TCP_FRAME_BYTES, MAX_TCP_READS
+from kvlane.limits import MAX_TCP_FRAME_BYTES, MAX_TCP_READS, TCP_BUFFER_BYTES
+from kvlane.transport.tcp._buffer_kernels import borrow
+from kvlane.transport.tcp._push_kernels import plan_push, read_pushed, take_range
 from kvlane.transport.tcp._region_kernels import allows, is_registered, resolve
 from kvlane.transport.tcp.records import (
     BATCH_PARTS,
@@ -20,11 +22,18 @@ from kvlane.transport.tcp.records import (
     range_at,
     send_at,
 )
-from kvlane.transport.verbs.enums import QpState, SendFlags, WcStatus
+from kvlane.transport.verbs.enums import AccessFlags, QpState, SendFlags, WcStatus
+from kvlane.transport.verbs.records import SendWr
 
 _HEADER_WORDS = HEADER_BYTES // 8
 _SIGNALED = int(SendFlags.SIGNALED)
 _FENCE = int(SendFlags.FENCE)
+_LOCAL_WRITE = int(AccessFlags.LOCAL_WRITE)
+_REMOTE_READ = int(AccessFlags.REMOTE_READ)
+_BATCH_BYTES = 1 << 20
+"""The payload at which a batch is full. Under TLS it is one frame's, as OpenSSL buffers no more."""
+_HELD_BYTES = 64 << 10
+"""A copy of so many bytes costs less than the system call that it saves."""
 
 
 @kernel
@@ -93,6 +102,18 @@ def fail(qp: QueuePair, status: int, peer_status: int) -> None:
 
 
 @kernel
+def complete_acked(device: Device, qp: QueuePair) -> None:
+    """Complete the acknowledged requests up to the first READ that needs its response."""
+    check(qp.done <= qp.acked <= qp.framed)
+    while qp.done < qp.acked:
+        request = send_at(qp.sends, qp.done % qp.send_depth)
+        if request.opcode == FrameKind.READ.value and request.imm == 0:
+            return
+        qp.done += 1
+        qp.moved_at = device.now
+
+
+@kernel
 def _frame_response(device: Device, qp: QueuePair) -> None:
     read = range_at(qp.reads, qp.reads_head % MAX_TCP_READS)
     check(read.length >= 0 and read.access != 0)
@@ -120,16 +141,35 @@ def _may_frame_request(qp: QueuePair) -> bool:
 
 
 @kernel
-def _frame_request(device: Device, qp: QueuePair) -> None:
-    request = send_at(qp.sends, qp.framed % qp.send_depth)
-    check(qp.retired <= qp.framed < qp.posted)
-    check(qp.framed_bytes == 0 or 0 < qp.framed_bytes < request.length)
-    key, source = resolve(device, request.lkey, request.local_addr)
-    if not allows(device, key, source, request.length, 0):
-        fail(qp, WcStatus.LOC_PROT_ERR.value, 0)
-        return
+def _frame_push(device: Device, qp: QueuePair) -> None:
+    """Frame the next blocks of a STORE. The agent refuses those that it may not read."""
+    remote_key, address, length = take_range(qp)
+    key, source = resolve(device, remote_key, address)
+    if 0 < length <= MAX_TCP_FRAME_BYTES and allows(device, key, source, length, _REMOTE_READ):
+        header = _new_header(qp, FrameKind.PUSH.value)
+        header.length = length
+        header.address = address
+        header.key = remote_key
+        _add_frame(qp, source, length, key)
+
+
+@kernel
+def _end_framing(device: Device, qp: QueuePair) -> None:
+    qp.framed += 1
+    qp.framed_bytes = 0
+    qp.has_planned = 0
+    if qp.completes_when_sent:
+        qp.acked = qp.framed
+        complete_acked(device, qp)
+
+
+@kernel
+def _frame_message(
+    device: Device, qp: QueuePair, request: SendWr, source: Address[bytes], key: int
+) -> None:
     header = _new_header(qp, request.opcode)
-    header.wants_ack = request.send_flags & _SIGNALED != 0
+    needs_no_ack = qp.completes_when_sent or qp.has_planned  # a command's response acknowledges it
+    header.wants_ack = request.send_flags & _SIGNALED != 0 and not needs_no_ack
     header.length = request.length - qp.framed_bytes
     header.address = request.remote_addr + qp.framed_bytes
     header.key = request.rkey
@@ -141,18 +181,41 @@ def _frame_request(device: Device, qp: QueuePair) -> None:
     qp.awaited_reads += is_read
     check(qp.awaited_reads <= MAX_TCP_READS)  # the peer has room for no more
     if is_read or qp.framed_bytes == request.length:
-        qp.framed += 1
-        qp.framed_bytes = 0
+        _end_framing(device, qp)
+
+
+@kernel
+def _frame_request(device: Device, qp: QueuePair) -> None:
+    request = send_at(qp.sends, qp.framed % qp.send_depth)
+    check(qp.retired <= qp.framed < qp.posted)
+    check(qp.framed_bytes == 0 or 0 < qp.framed_bytes < request.length)
+    key, source = resolve(device, request.lkey, request.local_addr)
+    is_read = request.opcode == FrameKind.READ.value
+    if not allows(device, key, source, request.length, _LOCAL_WRITE if is_read else 0):
+        fail(qp, WcStatus.LOC_PROT_ERR.value, 0)
+        return
+    if is_read:  # from here on, ``imm`` tells whether a push has served it
+        request.imm = int(read_pushed(qp, request))
+    elif qp.pushes and request.opcode == FrameKind.SEND.value and not qp.has_planned:
+        plan_push(qp, source, request.length)
+        qp.has_planned = 1
+        qp.commands += 1
+    if is_read and request.imm:
+        _end_framing(device, qp)
+    elif qp.left_descriptors > 0:
+        _frame_push(device, qp)
+    else:
+        _frame_message(device, qp, request, source, key)
 
 
 @kernel
 def form_batch(device: Device, qp: QueuePair) -> None:
-    """Fill an empty batch. Requests go first, so that a host's commands overtake its blocks."""
-    check(qp.part_count == 0 and qp.next_part == 0 and qp.batch_bytes == 0)
+    """Fill the batch. Requests go first, so that a host's commands overtake its blocks."""
+    check(qp.has_begun == 0 and qp.next_part == 0)
     while (
         qp.state == QpState.RTS.value
         and qp.part_count + 2 <= BATCH_PARTS
-        and qp.batch_bytes < MAX_TCP_FRAME_BYTES
+        and qp.batch_bytes < (MAX_TCP_FRAME_BYTES if qp.tls else _BATCH_BYTES)
     ):
         if _may_frame_request(qp):
             _frame_request(device, qp)
@@ -162,8 +225,49 @@ def form_batch(device: Device, qp: QueuePair) -> None:
             _new_header(qp, FrameKind.ACK.value)
             _add_frame(qp, NULL, 0, 0)
         else:
-            return
+            break
         qp.framed_at = device.now
+    if qp.part_count == 0:  # a READ that a push has served has no frame
+        qp.sent = qp.framed
+
+
+@kernel
+def gather_batch(device: Device, qp: QueuePair) -> bool:
+    """Copy the batch into one part; return False if there is no room."""
+    check(qp.has_begun == 0 and qp.next_part == 0)
+    nbytes = 0
+    for index in range(qp.part_count):
+        nbytes += part_at(qp.parts, index).length
+    if nbytes <= TCP_BUFFER_BYTES and qp.outbox == NULL:
+        qp.outbox = borrow(device, qp)
+    if nbytes > TCP_BUFFER_BYTES or qp.outbox == NULL:
+        return False
+    place = qp.outbox
+    for index in range(qp.part_count):
+        part = part_at(qp.parts, index)
+        if part.address != place:  # the first part may be an earlier copy
+            copy(place, part.address, part.length)
+        place += part.length
+    qp.part_count = 0
+    _add_part(qp, qp.outbox, nbytes, 0)
+    return True
+
+
+@kernel
+def hold_batch(device: Device, qp: QueuePair) -> bool:
+    """Return whether the batch waits. Short WRITEs complete as a copy, and wait for one turn, in
+    which the agent posts their response."""
+    was_held = qp.is_held != 0
+    qp.is_held = 0
+    if qp.sent == qp.framed:
+        return was_held and qp.state == QpState.RTS.value
+    last = send_at(qp.sends, (qp.framed - 1) % qp.send_depth)
+    is_short = qp.framed == qp.posted and qp.batch_bytes <= _HELD_BYTES
+    awaits_response = qp.completes_when_sent and last.opcode == FrameKind.WRITE.value
+    if is_short and awaits_response and gather_batch(device, qp):
+        qp.sent = qp.framed
+        qp.is_held = 1
+    return bool(qp.is_held)
 
 
 @kernel

@@ -10,11 +10,19 @@ from numba import types
 
 from kvlane.kernels.jit import CHECKS, check, external, kernel, shared_kernel
 from kvlane.kernels.native.calls import call
-from kvlane.kernels.native.rawmem import bytes_at, words_at
+from kvlane.kernels.native.rawmem import bytes_at, copy, words_at
 from kvlane.kernels.native.records import NULL, Address, Function
-from kvlane.limits import MAX_TCP_FRAME_BYTES
+from kvlane.limits import TCP_BUFFER_BYTES
+from kvlane.transport.tcp._buffer_kernels import borrow, give_back
 from kvlane.transport.tcp._incoming_kernels import begin_frame, has_header, note_received
-from kvlane.transport.tcp._outgoing_kernels import check_batch, fail, form_batch, note_sent
+from kvlane.transport.tcp._outgoing_kernels import (
+    check_batch,
+    fail,
+    form_batch,
+    gather_batch,
+    hold_batch,
+    note_sent,
+)
 from kvlane.transport.tcp._region_kernels import allows, is_registered
 from kvlane.transport.tcp.records import (
     BATCH_PARTS,
@@ -28,10 +36,17 @@ from kvlane.transport.tcp.records import (
 from kvlane.transport.verbs.enums import QpState, WcStatus
 
 _MESSAGE_WORDS = 7
-"""A ``struct msghdr``, with which the scratch begins. Two ``struct iovec`` follow."""
-SCRATCH_WORDS = _MESSAGE_WORDS + 4
+"""A ``struct msghdr``, with which the scratch begins. Three ``struct iovec`` follow."""
+SCRATCH_WORDS = _MESSAGE_WORDS + 6
 _PARTS_AT = 8 * _MESSAGE_WORDS
-_STEPS_A_TURN = 64
+_STEPS_A_TURN = 512
+_BYTES_A_TURN = 1 << 20
+_LONG_FRAME_BYTES = 32 << 10
+"""From this length on, a system call for each frame costs less than a copy."""
+_GLANCE_BYTES = 2 << 10
+"""The bytes that are read ahead among long frames: enough for a short command or response."""
+_RECORD_BYTES = 16 << 10
+"""The payload of a full TLS record."""
 _BYTES_A_KEY = 1 << 36
 """A fifth of what AES-GCM may encrypt with one key (RFC 8446 section 5.5)."""
 _FLAGS = int(socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
@@ -151,9 +166,16 @@ def _send_encrypted(device: Device, qp: QueuePair) -> bool:
 
 
 @kernel
+def _next_place(qp: QueuePair) -> tuple[Address[bytes], int]:
+    """Return the address and length of the rest of the payload, or else of the header."""
+    if qp.left_bytes:
+        return qp.target, qp.left_bytes
+    return Address(qp.next_header + qp.filled_bytes), HEADER_BYTES - qp.filled_bytes
+
+
+@kernel
 def _receive_encrypted(device: Device, qp: QueuePair) -> int:
-    address = qp.target if qp.left_bytes else qp.next_header + qp.filled_bytes
-    length = qp.left_bytes or HEADER_BYTES - qp.filled_bytes
+    address, length = _next_place(qp)
     nbytes = _call_tls(device, qp, device.SSL_read, address, length)
     if nbytes == 0:
         qp.is_readable = _move_ciphertext(device, qp, False)
@@ -165,34 +187,75 @@ def _receive_encrypted(device: Device, qp: QueuePair) -> int:
 
 @kernel
 def _receive_plain(device: Device, qp: QueuePair) -> int:
-    """Receive the rest of the payload straight into its region, and the next header."""
-    parts = words_at(device.scratch + _PARTS_AT, 4)
+    """Receive the rest of the payload straight into its region, and the next header.
+
+    Further bytes go to the inbox. Return the number of the others.
+    """
+    if qp.inbox == NULL:
+        qp.inbox = borrow(device, qp)
+    ahead_bytes = TCP_BUFFER_BYTES if qp.mean_frame_bytes < _LONG_FRAME_BYTES else _GLANCE_BYTES
+    parts = words_at(device.scratch + _PARTS_AT, 6)
     parts[0] = qp.target if qp.left_bytes else NULL
     parts[1] = qp.left_bytes
     parts[2] = qp.next_header + qp.filled_bytes
     parts[3] = HEADER_BYTES - qp.filled_bytes
-    return _transfer(device, qp, device.scratch + _PARTS_AT, 2, False)
+    parts[4] = qp.inbox
+    parts[5] = ahead_bytes if qp.inbox else 0
+    nbytes = _transfer(device, qp, device.scratch + _PARTS_AT, 3, False)
+    qp.inbox_start = 0
+    qp.inbox_end = max(nbytes - (qp.left_bytes + HEADER_BYTES - qp.filled_bytes), 0)
+    return nbytes - qp.inbox_end
+
+
+@kernel
+def _receive_buffered(qp: QueuePair) -> int:
+    address, length = _next_place(qp)
+    nbytes = min(length, qp.inbox_end - qp.inbox_start)
+    copy(address, qp.inbox + qp.inbox_start, nbytes)
+    qp.inbox_start += nbytes
+    return nbytes
+
+
+@kernel
+def _receive_once(device: Device, qp: QueuePair) -> int:
+    check(qp.left_bytes == 0 or qp.filled_bytes == 0)  # the next header follows the payload
+    if CHECKS:
+        check(qp.target_key == 0 or allows(device, qp.target_key, qp.target, qp.left_bytes, 0))
+    if qp.inbox_start < qp.inbox_end:
+        return _receive_buffered(qp)
+    return _receive_encrypted(device, qp) if qp.tls else _receive_plain(device, qp)
+
+
+@kernel
+def _send_batch(device: Device, qp: QueuePair) -> bool:
+    check_batch(device, qp)
+    if not qp.has_begun:
+        form_batch(device, qp)
+        if hold_batch(device, qp):
+            return True
+        if qp.tls and qp.part_count > 1 and qp.batch_bytes <= qp.part_count * _RECORD_BYTES:
+            gather_batch(device, qp)  # each part would begin a record
+        qp.has_begun = qp.part_count > 0
+    if qp.tls:
+        return _send_encrypted(device, qp)
+    if qp.part_count == 0:
+        return False
+    nbytes = _transfer(device, qp, qp.parts + 16 * qp.next_part, qp.part_count - qp.next_part, True)
+    if nbytes > 0:
+        note_sent(device, qp, nbytes)
+    return nbytes > 0
 
 
 @shared_kernel
 def send(device: Device, qp: QueuePair) -> bool:
-    """Send up to one batch; return whether any byte has left."""
+    """Send up to one batch; return whether there was anything to do."""
     if qp.phase != Phase.OPEN.value:
         return False
-    worked = False
-    if qp.is_writable:
-        check_batch(device, qp)
-        if qp.part_count == 0:
-            form_batch(device, qp)
-        qp.has_begun = qp.part_count > 0
-        if qp.tls != NULL:
-            worked = _send_encrypted(device, qp)
-        elif qp.part_count > 0:
-            first = qp.parts + 16 * qp.next_part
-            nbytes = _transfer(device, qp, first, qp.part_count - qp.next_part, True)
-            worked = nbytes > 0
-            if worked:
-                note_sent(device, qp, nbytes)
+    framed = qp.framed
+    worked = (qp.is_writable != 0 and _send_batch(device, qp)) or qp.framed != framed
+    if qp.outbox != NULL and qp.part_count == 0:
+        give_back(device, qp, qp.outbox)
+        qp.outbox = NULL
     if qp.state == QpState.ERR.value:
         _end_connection(qp)
     return worked
@@ -200,23 +263,27 @@ def send(device: Device, qp: QueuePair) -> bool:
 
 @kernel
 def receive(device: Device, qp: QueuePair) -> bool:
-    """Take in about one frame's worth of bytes; return whether there was anything to do."""
+    """Take in one turn's bytes; return whether there was anything to do.
+
+    Bytes stay in the inbox only behind a SEND that waits for its receive.
+    """
     steps = 0
-    budget_bytes = MAX_TCP_FRAME_BYTES
+    budget_bytes = _BYTES_A_TURN
     while qp.phase == Phase.OPEN.value and qp.state == QpState.RTS.value:
+        may_read = qp.is_readable != 0 and budget_bytes > 0 and steps < _STEPS_A_TURN
         if has_header(qp):
             if not begin_frame(device, qp):
                 break
-        elif not qp.is_readable or budget_bytes <= 0 or steps >= _STEPS_A_TURN:
+        elif not may_read and qp.inbox_start == qp.inbox_end:
             break
-        elif qp.left_bytes > 0 and not is_registered(device, qp.target_key):
+        elif qp.left_bytes > 0 and qp.target_key != 0 and not is_registered(device, qp.target_key):
             fail(qp, WcStatus.LOC_ACCESS_ERR.value, WcStatus.REM_ACCESS_ERR.value)
         else:
-            check(qp.left_bytes == 0 or qp.filled_bytes == 0)  # the next header follows the payload
-            if CHECKS:
-                check(allows(device, qp.target_key, qp.target, qp.left_bytes, 0))
-            nbytes = _receive_encrypted(device, qp) if qp.tls else _receive_plain(device, qp)
+            nbytes = _receive_once(device, qp)
             note_received(device, qp, nbytes)
             budget_bytes -= nbytes
         steps += 1
+    if qp.inbox != NULL and qp.inbox_start == qp.inbox_end:
+        give_back(device, qp, qp.inbox)
+        qp.inbox = NULL
     return steps > 0

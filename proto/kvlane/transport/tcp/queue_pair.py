@@ -31,6 +31,11 @@ _PATIENCE = 16
 """TCP backs off after losses, so a peer gets this many times as long as RDMA's retries take."""
 _UNACKNOWLEDGED_MS = 20_000
 """Linux ends a connection whose path has been dead for so long."""
+_SENDS_COMMANDS = 1
+_SERVES_COMMANDS = 2
+"""The bits of an endpoint's ``psn``. Release 0.3.0 sends 0, and ignores them."""
+_UNSENT_BYTES = 1 << 20
+"""The most that an agent leaves to Linux ahead of the link. A response waits behind it."""
 _NO_LINGER = struct.pack("ii", 1, 0)
 """A close discards unsent bytes, so that a transfer which was given up cannot arrive later."""
 
@@ -47,6 +52,10 @@ def _queues(options: QpOptions) -> Mapping[str, Any]:
         "header": np.zeros(1, HEADER),
         "next_header": np.zeros(1, HEADER),
     }
+
+
+def _is_host_and_agent(host: QpEndpoint, agent: QpEndpoint) -> bool:
+    return bool(host.psn & _SENDS_COMMANDS and agent.psn & _SERVES_COMMANDS)
 
 
 class TcpQp:
@@ -71,12 +80,13 @@ class TcpQp:
             for name, address in libssl.function_addresses().items():
                 core.record[name] = address
         self.handle = core.new_handle(core.free_row(core.qps, "queue pairs"))
-        # TCP has no use for a port, a PSN and an MTU, but the control plane requires them.
+        # TCP has no use for a port and an MTU, but the control plane requires them.
         self.endpoint = QpEndpoint(
             gid=TCP_GID_PREFIX + secrets.token_bytes(8),
             udp_port=ROCE_V2_UDP_PORT,
             qp_num=self.handle,
-            psn=0,
+            psn=_SENDS_COMMANDS * options.sends_commands
+            | _SERVES_COMMANDS * options.serves_commands,
             mtu_bytes=Mtu.MTU_4096.nbytes,
             psp=secrets.token_bytes(_KEY_HALF_BYTES) if options.protected else b"",
         )
@@ -118,6 +128,8 @@ class TcpQp:
             if own.psp:
                 self._start_tls(remote)
             self._remote_gid = remote.gid
+            self.record["pushes"] = _is_host_and_agent(own, remote)
+            self.record["completes_when_sent"] = _is_host_and_agent(remote, own)
             self.record["state"] = QpState.RTS
             greeting.awaited[greeting.greeting_of(remote.gid, own.gid)] = self.attach
             sibling = self._siblings.get(remote.gid)
@@ -154,6 +166,8 @@ class TcpQp:
                 stream.setsockopt(socket.IPPROTO_IP, socket.IP_TOS, self._traffic_class)
                 if stream.family == socket.AF_INET6:
                     stream.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_TCLASS, self._traffic_class)
+                if self.record["completes_when_sent"]:
+                    stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _UNSENT_BYTES)
             self.record["fd"] = stream.fileno()
             self.record["is_writable"] = 1
             self.record["phase"] = Phase.HANDSHAKE if self._tls else Phase.OPEN
@@ -188,6 +202,7 @@ class TcpQp:
             if self.state is QpState.RESET:
                 return
             self._core.set_qp(self.handle, 0)
+            self._core.buffers.reclaim(self.handle)
             self.record["state"] = QpState.RESET
             del self._siblings[self.endpoint.gid]
             self._stop_awaiting()
