@@ -165,8 +165,8 @@ MAX_TCP_REGIONS = 1 << 12
 """The limits of one device of the tcp backend; both are powers of two."""
 MAX_TCP_FRAME_BYTES = 256 << 10
 """A frame's payload stays in the processor's cache between its checksum and its copy."""
-MAX_MAPPED_BYTES = 64 << 20
-"""The ordinary buffers that one call has in flight on TCP, unless four blocks are longer."""
+MAX_MAPPED_BYTES = 16 << 20
+"""The ordinary buffers of one command on TCP, unless a single block is longer."""
 MAX_TCP_READS = 256
 """The READs that one end of a data connection may await."""
 MAX_TCP_READ_BYTES = 32 << 20
