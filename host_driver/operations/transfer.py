@@ -22,7 +22,7 @@ _NO_FLAGS = CommandFlags(0)
 _NO_SUMS: NDArray[np.uint32] = NO_MOVES.checksums
 
 STAGING_PIECES = 4
-"""A command takes about this fraction of the staging at most, so that several overlap."""
+"""The commands of a call that overlap. Each takes about this fraction of the staging at most."""
 
 T = TypeVar("T")
 
@@ -80,9 +80,10 @@ class Transfer(Operation[T]):
         room = sum_room(self._rkeys, self._blocks.lengths, ALIGNMENT_BYTES, self._room_before)
         window_key = self._staging.window_key
         self.needs_staging = room > 0 and not window_key
-        self._room_bytes = MAX_MAPPED_BYTES if window_key else self._staging.capacity_bytes
-        self._is_cut = self.needs_staging or room > self._room_bytes
-        """Mapped blocks go in pieces too, which bounds the copy and the rest after a cancel."""
+        share_bytes = self._staging.capacity_bytes // STAGING_PIECES
+        self._piece_bytes = MAX_MAPPED_BYTES if window_key else share_bytes
+        self._is_cut = self.needs_staging or room > self._piece_bytes
+        """Mapped blocks go in pieces too, so that a cancel has little to copy and to drain."""
         if room and window_key:
             self._rkeys = np.where(self._rkeys < 0, window_key, self._rkeys)
         self._next_key = 0
@@ -186,9 +187,9 @@ class Transfer(Operation[T]):
         """Copy the blocks that the agent will read into staging."""
 
     def _next_span(self) -> slice:
-        """Choose the next keys: at most one capsule, and a fair part of the room."""
+        """Choose the next keys: at most one capsule, and one piece of ordinary buffers."""
         start = self._next_key
-        end_of_room = self._room_before[start] + self._room_bytes // STAGING_PIECES
+        end_of_room = self._room_before[start] + self._piece_bytes
         fits = int(np.searchsorted(self._room_before, end_of_room, side="right")) - 1
         return slice(start, min(max(fits, start + 1), start + MAX_KEYS_PER_CAPSULE, len(self.keys)))
 
