@@ -56,7 +56,7 @@ class Dpu(Client, OffloadCalls[Coroutine[Any, Any, OffloadResult]]):
         """Publish ``blocks[i]`` under ``keys[i]``; the first writer of a key wins.
 
         ``blocks`` is a list of buffers (bytes, arrays, CPU tensors), or one array with a row for
-        each block. The agent reads registered memory in place; other blocks are copied once.
+        each block. Blocks are read in place if registered or sent by TCP, and else copied once.
         ``ConfigError`` names an unusable block. ``TransferError`` and ``DeadlineError`` usually end
         the connection; their ``results`` has each key's last known status.
 

@@ -46,7 +46,8 @@ class DriverConfig:
     ``queue_depth``: commands in flight that are asked for; the agent may grant fewer.
 
     ``staging_bytes``: registered memory through which buffers that are not registered are copied.
-    As a rule of thumb, four batches of such blocks; with memory of ``alloc`` it can be small.
+    As a rule of thumb, four batches of such blocks; with memory of ``alloc`` it can be small. Over
+    TCP only offload jobs use it.
 
     ``operation_timeout_ms``: time for one store, retrieve, match, exist, delete or offload job.
 
