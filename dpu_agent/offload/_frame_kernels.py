@@ -16,6 +16,7 @@ from dpu_agent.data.cipher.key_state import ORIGIN_BYTES, SECRET_BYTES, key_at
 from dpu_agent.offload import _codec_kernels as codecs
 from dpu_agent.offload import _gcm_kernels as gcm
 from dpu_agent.offload._keyring_kernels import find_key, is_key_of, take_nonces
+from dpu_agent.offload._quantiser_kernels import quantise, restore
 from dpu_agent.offload.thread_state import Thread
 from kvlane.codecs.steps import NONCE_BYTES
 from kvlane.kernels.jit import check, kernel
@@ -68,19 +69,31 @@ def _decrypt(thread: Thread, task: Task, block: TaskBlock, target: Address[bytes
 
 
 @kernel
+def _has_room(task: Task, nbytes: int) -> bool:
+    """Return whether a result between two steps fits into the workspace."""
+    return bool(task.between + nbytes - task.workspace <= WORKSPACE_BYTES)
+
+
+@kernel
 def _open_frame(thread: Thread, task: Task, block: TaskBlock) -> bool:
     if not _is_unchanged(thread, block):
         return False
     compression, body = recipes.compression_of(block.recipe), block.frame + ORIGIN_AT
+    # No step works in place, so they alternate between two places, and the last fills the block.
+    is_quantised = recipes.quantiser_of(block.recipe) != 0
+    expanded, spare = (task.between, block.plain) if is_quantised else (block.plain, task.between)
+    room = recipes.quantised_bytes(block.recipe, block.length)
+    check(not (compression or is_quantised) or _has_room(task, room))
     if recipes.cipher_of(block.recipe):
-        body = task.between if compression else block.plain
-        check(body - task.workspace + block.body_bytes <= WORKSPACE_BYTES)
+        body = spare if compression else expanded
         if not _decrypt(thread, task, block, body):
             return False
     if compression:
-        room = block.length
-        length = codecs.decompress(thread, compression, body, block.body_bytes, block.plain, room)
-        return bool(length == block.length)
+        if codecs.decompress(thread, compression, body, block.body_bytes, expanded, room) != room:
+            return False
+        body = expanded
+    if is_quantised:
+        return restore(thread, block, body)
     if body != block.plain:
         copy(block.plain, body, block.length)
     return True
@@ -114,11 +127,15 @@ def shrink_blocks(thread: Thread, task: Task) -> bool:
         if not _has_arrived_whole(task, block):
             continue
         compression, out = recipes.compression_of(block.recipe), task.between
-        check(out + codecs.compressed_bound(block.length) - task.workspace <= WORKSPACE_BYTES)
-        length = codecs.compress(thread, compression, _LEVEL, block.plain, block.length, out)
+        check(_has_room(task, codecs.compressed_bound(block.body_bytes)))
+        if recipes.quantiser_of(block.recipe):
+            quantise(thread, block, out)
+            copy(block.plain, out, block.body_bytes)
+            block.is_quantised = 1
+        length = codecs.compress(thread, compression, _LEVEL, block.plain, block.body_bytes, out)
         if length < 0:
             return False
-        if length < block.length:
+        if length < block.body_bytes:
             copy(block.plain, out, length)
             block.body_bytes = length
         else:
@@ -128,23 +145,28 @@ def shrink_blocks(thread: Thread, task: Task) -> bool:
 
 
 @kernel
-def _encrypt(thread: Thread, block: TaskBlock, nonce: int) -> bool:
+def _encrypt(thread: Thread, block: TaskBlock, source: Address[bytes], nonce: int) -> bool:
     check(nonce > key_at(thread.key, 0).nonces)  # the earlier ones are used
     copy(block.frame + ORIGIN_AT, thread.key + SECRET_BYTES, ORIGIN_BYTES)
     digits = bytes_at(block.frame + NONCE_AT, NONCE_BYTES)
     for at in range(NONCE_BYTES - 1, -1, -1):
         digits[at], nonce = nonce & 0xFF, nonce >> 8
     body = block.frame + BODY_AT
-    is_encrypted = _crypt(thread, block, body, block.plain)
+    is_encrypted = _crypt(thread, block, body, source)
     return bool(is_encrypted and gcm.write_tag(thread, body + block.body_bytes))
 
 
 @kernel
-def _seal_frame(thread: Thread, block: TaskBlock, nonce: int) -> bool:
+def _seal_frame(thread: Thread, task: Task, block: TaskBlock, nonce: int) -> bool:
     recipes.write_header(block)
-    if not recipes.cipher_of(block.recipe):
-        copy(block.frame + ORIGIN_AT, block.plain, block.body_bytes)
-    elif not _encrypt(thread, block, nonce):
+    cipher, body = recipes.cipher_of(block.recipe), block.plain
+    if recipes.quantiser_of(block.recipe) and not block.is_quantised:
+        check(_has_room(task, block.body_bytes))
+        body = task.between if cipher else block.frame + ORIGIN_AT
+        quantise(thread, block, body)
+    elif not cipher:
+        copy(block.frame + ORIGIN_AT, body, block.body_bytes)
+    if cipher and not _encrypt(thread, block, body, nonce):
         return False
     checksum = recipes.checksum_of(block.recipe)
     nbytes = block.body_bytes + recipes.added_bytes(block.recipe)
@@ -167,6 +189,8 @@ def seal_frames(thread: Thread, task: Task) -> bool:
     for i in range(task.block_count):
         block = task_block_at(task.blocks, i)
         check(recipes.cipher_of(block.recipe) == cipher)
-        if _has_arrived_whole(task, block) and not _seal_frame(thread, block, first_nonce + i):
+        if _has_arrived_whole(task, block) and not _seal_frame(
+            thread, task, block, first_nonce + i
+        ):
             return False
     return True

@@ -25,11 +25,15 @@ from dpu_agent.data.cipher.cipher_state import (
 from dpu_agent.data.cipher.key_state import WORKING_KEY
 from dpu_agent.data.cipher.offloaded import SPARE_WORKSPACES
 from dpu_agent.offload import frames, thread_state
+from dpu_agent.offload._quantiser_kernels import quantiser_rows
 from dpu_agent.offload._thread_kernels import run_tasks
 from dpu_agent.offload.libraries import Libraries
 from dpu_agent.offload.work import Means
 from dpu_agent.offload.workspace_pool import Borrower
+from kvlane.codecs.number_formats import CODES
+from kvlane.codecs.steps import DTYPES
 from kvlane.kernels import warm_ups
+from kvlane.kernels.jit import JIT_ENABLED
 from kvlane.kernels.jit.ahead import compile_sets, is_compiled
 from kvlane.kernels.native.records import Address
 
@@ -54,10 +58,9 @@ def _begin_compiling() -> None:
 
 
 def word_of(recipe: frames.Recipe) -> int:
-    """Return a recipe as ``_recipe_kernels`` has it; 0 if it has a lossy step."""
-    if recipe.quantise:
-        return 0
-    return int.from_bytes(bytes(recipes.NUMBERS[name] for name in recipe.names[1:]), "little")
+    """Return a recipe as ``_recipe_kernels`` has it. It must have no calibrated step."""
+    numbers = bytes(recipes.NUMBERS[name] for name in (*recipe.names[1:], recipe.quantise))
+    return int.from_bytes(numbers, "little") | DTYPES.index(recipe.dtype) << 32 | recipe.group << 33
 
 
 class CipherThreads:
@@ -106,7 +109,8 @@ class CipherThreads:
         record, profile = self._record, means.accelerators
         record["longest_bytes"] = min(means.max_block_bytes, LONGEST_BYTES)
         record["buffer_bytes"] = profile.max_buffer_bytes
-        record["algorithms"] = sum(1 << recipes.NUMBERS[name] for name in ("", *algorithms))
+        for_blocks = "", *algorithms, *(CODES if JIT_ENABLED else ())  # vectors need the compiler
+        record["algorithms"] = sum(1 << recipes.NUMBERS[name] for name in for_blocks)
         ways = [(name, undo) for name, undo in profile.bytes_per_s if name in algorithms]
         record["offered"] = sum(1 << 2 * recipes.NUMBERS[name] + undo for name, undo in ways)
 
@@ -119,6 +123,7 @@ class CipherThreads:
         state["path"] = self._keep(np.zeros(thread_state.PATH_BYTES, np.uint8))
         state["scratch"] = self._keep(np.zeros(thread_state.SCRATCH_BYTES, np.uint8))
         state["key"] = self._keep(np.zeros(1, WORKING_KEY))
+        state["quantisers"] = quantiser_rows().ctypes.data
         for field, value in libraries.fields_of_thread(resources).items():
             state[field] = value
         return Address(state.ctypes.data)

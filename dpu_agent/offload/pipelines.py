@@ -142,7 +142,7 @@ class Pipeline:
     def suits_threads(self) -> bool:
         """Whether the cipher threads can run the steps, and can have all keys that those need."""
         has_keys = not (self.cipher and self.recipe.encrypt) or self.cipher.suits_threads
-        return has_keys and not self.recipe.quantise
+        return has_keys and not self.recipe.is_calibrated
 
     def equip_threads(self) -> None:
         """Give the cipher threads a sealing key, if they can run this pipeline and need one."""

@@ -12,7 +12,7 @@ from dpu_agent.data.arena import SEEN
 from dpu_agent.data.cipher import _recipe_kernels as recipes
 from dpu_agent.data.cipher.cipher_state import (
     LINE_BYTES,
-    LONGEST_COMPRESSED_BYTES,
+    LONGEST_SHRUNK_BYTES,
     MISMATCH,
     TASK_BLOCKS,
     TASK_BYTES,
@@ -40,8 +40,8 @@ def _key_address(command: Command, position: int) -> Address[int]:
 
 @kernel
 def _longest_bytes(ciphers: Ciphers, recipe: int) -> int:
-    if recipes.compression_of(recipe):
-        return int(min(ciphers.longest_bytes, LONGEST_COMPRESSED_BYTES))
+    if recipes.compression_of(recipe) or recipes.quantiser_of(recipe):
+        return int(min(ciphers.longest_bytes, LONGEST_SHRUNK_BYTES))
     return int(ciphers.longest_bytes)
 
 
@@ -61,9 +61,10 @@ def _can_open(
     if recipes.cipher_of(recipe) and connection.keyring == NULL:
         return False
     plain, body = recipes.plain_length(frame), nbytes - recipes.added_bytes(recipe)
-    if not 0 < body <= plain <= _longest_bytes(ciphers, recipe):
+    quantised = recipes.quantised_bytes(recipe, plain)
+    if not 0 < body <= quantised or plain > _longest_bytes(ciphers, recipe):
         return False
-    if body < plain and not recipes.compression_of(recipe):
+    if body < quantised and not recipes.compression_of(recipe):
         return False
     buffer, part = np.int64(capsules.descriptor_of(command, at).length), command.part_offset
     return bool(plain <= buffer if part == capsules.WHOLE else 0 < buffer <= plain - part)
@@ -84,7 +85,8 @@ def suits_threads(
             continue
         if is_store:
             length = np.int64(capsules.descriptor_of(command, i).length)
-            suits = 0 < length <= _longest_bytes(ciphers, connection.recipe)
+            suits = length <= _longest_bytes(ciphers, connection.recipe)
+            suits = suits and recipes.quantised_bytes(connection.recipe, length) > 0
         else:
             frame, nbytes = block_in(server, serving.store, slots[i])
             suits = _can_open(ciphers, connection, command, i, frame, nbytes)
@@ -123,7 +125,8 @@ def fill(serving: Serving, connection: Connection, command: Command, task: Task)
         block.key = _key_address(command, block.position)
         if is_store:
             descriptor = capsules.descriptor_of(command, block.position)
-            block.length = block.body_bytes = np.int64(descriptor.length)
+            block.length, block.is_quantised = np.int64(descriptor.length), 0
+            block.body_bytes = recipes.quantised_bytes(connection.recipe, block.length)
             block.recipe, block.checksum = connection.recipe, np.int64(descriptor.checksum)
         else:
             _describe_frame(serving, command, block)

@@ -1,4 +1,4 @@
-"""The records by which a lane and its cipher threads run lossless steps without the GIL."""
+"""The records by which a lane and its cipher threads run steps without the GIL."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ WORKSPACE_BYTES = 10 << 20
 """A task's blocks come first. The rest takes the results between two steps."""
 LONGEST_BYTES = 8 << 20
 """Longer blocks and pairs of a job pass the offload server, whose Python they outweigh."""
-LONGEST_COMPRESSED_BYTES = 4 << 20
-"""The same for a block with compression, which needs room for both of its forms."""
+LONGEST_SHRUNK_BYTES = 4 << 20
+"""The same for a block that is quantised or compressed, which needs room for both of its forms."""
 LINE_BYTES = 64
 
 
@@ -116,6 +116,7 @@ class TaskBlock:
     recipe: int  # of that frame
     body_bytes: int  # in that frame
     plain: Address[bytes]  # in the workspace
+    is_quantised: int  # 1 = a STORE's body has replaced the elements there
     length: int  # of the plain block, or of a job's source
     output: Address[bytes]  # the bytes that go to the host
     output_bytes: int  # for a job first the room there; below 0 = its steps have failed

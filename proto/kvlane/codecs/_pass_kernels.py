@@ -22,6 +22,7 @@ from kvlane.codecs.number_formats import (
     FIND_PEAKS,
     LANES,
     PASSES,
+    PEAKS,
     TensorPass,
 )
 from kvlane.kernels.jit import kernel
@@ -186,26 +187,28 @@ def walk_groups(
     count: int,
     width: int,
 ) -> None:
-    """Find the peaks of a few groups and encode them, while they are in the first cache.
+    """Find the peaks of a few groups and encode them while they are in the first cache, or decode.
 
     ``passes`` has the numbers of both passes, a code's bits and a scale's bytes.
     """
-    find, encode, bits, scale_bytes = passes
+    find, convert, bits, scale_bytes = passes
     scales = stack_bytes(_SCALES_BYTES)
     scales_at: Any = np.int64(scales.ctypes.data)
     rows = min(max(_ELEMENTS_AT_ONCE // width, 1), _GROUPS_AT_ONCE)
     while count > 0:
         part = min(rows * width, count)
         found = _halves_at(Address(peaks), (part + width - 1) // width)
+        if convert < _FIRST_DECODE:
+            for row in range(len(found)):
+                found[row] = 0
+            walk(find, elements, codes, peaks, part, width, bits, np.int64(2))
         for row in range(len(found)):
-            found[row] = 0
-        walk(find, elements, codes, peaks, part, width, bits, np.int64(2))
-        for row in range(len(found)):
+            peak = min(np.int64(found[row]), PEAKS - 1)  # a stored one may have any bits
             if scale_bytes == 2:
-                _halves_at(scales_at, rows)[row] = _halves_at(Address(table), 1 << 15)[found[row]]
+                _halves_at(scales_at, rows)[row] = _halves_at(Address(table), PEAKS)[peak]
             else:
-                _singles_at(scales_at, rows)[row] = _singles_at(Address(table), 1 << 15)[found[row]]
-        walk(encode, elements, codes, scales_at, part, width, bits, scale_bytes)
+                _singles_at(scales_at, rows)[row] = _singles_at(Address(table), PEAKS)[peak]
+        walk(convert, elements, codes, scales_at, part, width, bits, scale_bytes)
         count, elements, peaks = count - part, elements + 2 * part, peaks + 2 * rows
         codes += rows * ((width * bits + 7) // 8)
 
@@ -214,7 +217,7 @@ def quantise_groups(
     work: TensorPass, tensor: Bytes, out: Bytes, table: NDArray[Any], width: int, peaks_at: int
 ) -> None:
     """Do what FIND_PEAKS and ENCODE do for groups. ``out`` gets the codes, then the peaks."""
-    passes, table_at = _group_passes(work, table.itemsize), address_of(table)
+    passes, table_at = group_passes(work, table.itemsize), address_of(table)
     codes = address_of(out)
     walk_groups(
         passes, address_of(tensor), codes, codes + peaks_at, table_at, len(tensor) // 2, width
@@ -222,7 +225,8 @@ def quantise_groups(
 
 
 @functools.cache
-def _group_passes(work: TensorPass, scale_bytes: int) -> tuple[int, int, int, int]:
+def group_passes(work: TensorPass, scale_bytes: int) -> tuple[int, int, int, int]:
+    """Return the first argument of ``walk_groups``."""
     find = _NUMBERS[TensorPass(FIND_PEAKS, work.dtype, False)]
     return find, _NUMBERS[work], CODES[work.algorithm].bits, scale_bytes
 

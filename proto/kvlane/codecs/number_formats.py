@@ -29,6 +29,8 @@ CODES = {
 }
 LANES = 32
 """The elements of one vector. An array of peaks or scales has so many spare entries."""
+PEAKS = 1 << 15
+"""The bit patterns of a magnitude. A table of scales has an entry for each."""
 FIND_PEAKS, ENCODE, DECODE = "find peaks", "encode", "decode"
 
 

@@ -27,6 +27,7 @@ from kvlane.codecs.number_formats import (
     ENCODE,
     FIND_PEAKS,
     LANES,
+    PEAKS,
     TensorPass,
 )
 from kvlane.codecs.steps import ALGORITHMS, DTYPES, Step
@@ -35,7 +36,7 @@ from kvlane.errors import CodecError
 _HEADER = struct.Struct("<BBBBIQ")
 """Mark, algorithm, dtype, scaling, the elements of a row, and all elements."""
 HEADER_BYTES = _HEADER.size
-_UNSCALED, _BY_GROUP, _BY_CHANNEL = range(3)
+_UNSCALED, BY_GROUP, _BY_CHANNEL = range(3)
 _LEAST_PEAK = 2.0**-90
 """Smaller peaks count as this one, so that no result depends on a subnormal float32."""
 
@@ -61,7 +62,7 @@ def _shape(algorithm: str, scaling: int, width: int, count: int) -> _TensorShape
 def _scaling(step: Step) -> tuple[int, int]:
     if step.channels:
         return _BY_CHANNEL, step.channels
-    return _BY_GROUP if step.group else _UNSCALED, step.group
+    return BY_GROUP if step.group else _UNSCALED, step.group
 
 
 def bound(step: Step, nbytes: int) -> int:
@@ -82,8 +83,8 @@ def apply(step: Step, source: Bytes, out: Bytes) -> int:
     _HEADER.pack_into(room(out, shape.nbytes).data, 0, *numbers, scaling, width, count)
     codes, by_column = out[HEADER_BYTES : shape.codes_end], scaling == _BY_CHANNEL
     work = TensorPass(ENCODE, step.dtype, by_column, step.algorithm)
-    if scaling == _BY_GROUP and (compiled := _compiled()) is not None:
-        table, body = _scale_table(work)[0], out[HEADER_BYTES : shape.nbytes]
+    if scaling == BY_GROUP and (compiled := _compiled()) is not None:
+        table, body = scale_table(work)[0], out[HEADER_BYTES : shape.nbytes]
         compiled.quantise_groups(work, source, body, table, shape.width, len(codes))
         return shape.nbytes
     peaks = np.zeros(shape.peaks + LANES, np.uint16)
@@ -102,7 +103,7 @@ def undo(step: Step, source: Bytes, out: Bytes) -> int:
     if (
         (mark, number) != (QUANTISED_MARK, ALGORITHMS.index(step.algorithm))
         or dtype >= len(DTYPES)
-        or scaling not in ((_BY_GROUP, _BY_CHANNEL) if width else (_UNSCALED,))
+        or scaling not in ((BY_GROUP, _BY_CHANNEL) if width else (_UNSCALED,))
         or (shape := _shape(step.algorithm, scaling, width, count)).nbytes != len(source)
     ):
         raise CodecError(
@@ -118,7 +119,7 @@ def undo(step: Step, source: Bytes, out: Bytes) -> int:
 
 def _scales(work: TensorPass, peaks: NDArray[np.uint16]) -> NDArray[Any]:
     """Return the scale of each peak, and spare ones. An unscaled tensor uses the first spare."""
-    table, unit = _scale_table(work)
+    table, unit = scale_table(work)
     scales = np.empty(len(peaks) + LANES, table.dtype)
     scales[len(peaks) :] = unit
     table.take(peaks, None, scales[: len(peaks)], "clip")
@@ -126,14 +127,15 @@ def _scales(work: TensorPass, peaks: NDArray[np.uint16]) -> NDArray[Any]:
 
 
 @functools.cache
-def _scale_table(work: TensorPass) -> tuple[NDArray[Any], int]:
-    """Return the scale of every finite peak, and the scale 1, in the form that a pass takes.
+def scale_table(work: TensorPass) -> tuple[NDArray[Any], int]:
+    """Return the scale of every peak, and the scale 1, in the form that a pass takes.
 
     Integers take a float32 factor. FP8 takes an offset: an element's exponent field minus its
     code's, at the place of the element's.
     """
     element, code = ELEMENTS[work.dtype], CODES[work.algorithm]
     peaks = np.maximum(plain_passes.magnitudes(element)[:-1], _LEAST_PEAK)
+    peaks = np.pad(peaks, (0, PEAKS - len(peaks)), "edge")  # only damage makes a peak infinite
     if not code.mantissa_bits:
         factors = code.largest / peaks if work.action == ENCODE else peaks / code.largest
         return factors.astype(np.float32), 1

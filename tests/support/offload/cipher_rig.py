@@ -46,11 +46,11 @@ class CipherRig(ServerRig):
         self.python_commands += 1
         self._take(command)
 
-    def host(self, steps: str = "", tenant: str = "a") -> CapsuleHost:
+    def host(self, steps: str = "", tenant: str = "a", **elements: Any) -> CapsuleHost:
         """A host with an open session."""
         self._sessions = session = self._sessions + 1
         host = CapsuleHost(self.fabric.devices[1])
-        namespace = Namespace(name=tenant, kv_dtype="float16")
+        namespace = Namespace(name=tenant, **{"kv_dtype": "float16", **elements})
         pipeline = self.parts.pipeline_for(namespace, steps, BLOCK_BYTES)
         self.offload.pipelines[session], bound = pipeline, pipeline.frame_bound if steps else None
         remote = (host.qp.endpoint, [host.remote_region])
