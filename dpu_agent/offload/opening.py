@@ -17,6 +17,7 @@ from dpu_agent.tiers.lane_tier import LaneTier
 from kvlane.capsule import KeyArray
 from kvlane.codecs.cache_layout import CacheLayout
 from kvlane.errors import ConfigError
+from kvlane.kernels.native.symbols import libcrypto_release
 from kvlane.namespace import Namespace
 
 _PAGE_BYTES = 4096
@@ -32,6 +33,7 @@ class Offload:
         cold_steps: Mapping[str, str] | None = None,
         tenant_steps: Mapping[str, str] | None = None,
     ) -> None:
+        libcrypto_release()  # a wrong path must stop the start, and no later command
         self.accelerators = Accelerators(config.profile, model_rates=config.model_rates)
         self._pipelines = pipelines = Pipelines(config, nvme_directories, cold_steps, tenant_steps)
         self.tables, self.recoded = pipelines.tables, pipelines.recoded

@@ -30,6 +30,7 @@ from kvlane.base.system.processors import text_of
 from kvlane.errors import ConfigError
 from kvlane.kernels.jit import folder, shipped
 from kvlane.kernels.jit.ahead import is_compiled
+from kvlane.kernels.native.symbols import LIBCRYPTO_VARIABLE, libcrypto_release
 from kvlane.kernels.warm_ups import AGENT
 from kvlane_tools.diagnosis.findings import (
     NOTE,
@@ -53,7 +54,7 @@ def examine(machine: ExaminedMachine) -> list[Finding]:
     from kvlane_tools.diagnosis.start import check_start  # it imports most of the agent
 
     resources = _memory, _huge_pages, _memlock, _open_files
-    checks = *resources, check_rdma, _linux, _folders, _kernel_cache, _steps, check_start
+    checks = *resources, check_rdma, _linux, _folders, _kernel_cache, _steps, _openssl, check_start
     return [finding for check in checks for finding in check(machine)]
 
 
@@ -166,6 +167,20 @@ def _steps(_: ExaminedMachine) -> Iterator[Finding]:
     if slow := slow_algorithms():
         found = f"Python runs {', '.join(slow)}, which is slow"
         yield Finding(WARNING, "steps", found, "; ".join(dict.fromkeys(slow.values())))
+
+
+def _openssl(machine: ExaminedMachine) -> Iterator[Finding]:
+    """Before 3.1, OpenSSL's AES-GCM lacks the code for AVX-512."""
+    release, path = libcrypto_release(), machine.root / "proc/cpuinfo"
+    flags = set(path.read_text().split()) if path.exists() else set()
+    if release and release < (3, 1) and {"vaes", "avx512f"} <= flags:
+        found = (
+            f"release {release[0]}.{release[1]} encrypts at a fraction of this processor's speed"
+        )
+        remedy = (
+            f"install a newer one, and set {LIBCRYPTO_VARIABLE} to the path of its libcrypto.so"
+        )
+        yield Finding(NOTE, "OpenSSL", found, remedy)
 
 
 def _kernel_cache(_: ExaminedMachine) -> Iterator[Finding]:

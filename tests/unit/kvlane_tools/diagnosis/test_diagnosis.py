@@ -18,6 +18,7 @@ from dpu_agent.base.memory_left import memory_left_bytes
 from dpu_agent.config import AgentConfig, DeviceConfig
 from dpu_agent.control.opi.inventory import read_inventory
 from kvlane.base.settings.config import load_mapping
+from kvlane.kernels.native import symbols
 from kvlane_tools.command_line.agent_report import AgentReport
 from kvlane_tools.command_line.main import main
 from kvlane_tools.command_line.top import view
@@ -122,11 +123,25 @@ def test_steps_without_their_library_are_named(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert levels_of("steps", tmp_path) == []
+    monkeypatch.setattr(symbols, "_libcrypto", symbols._libcrypto.__wrapped__)
     monkeypatch.setattr("kvlane.kernels.native.symbols._LINKING_LIBCRYPTO", ())
     monkeypatch.setattr("kvlane.kernels.native.symbols._SYSTEM_LIBCRYPTOS", ())
     found = finding_of("steps", tmp_path)
     assert "aes-256-gcm" in found.found
     assert "libssl3" in found.remedy
+
+
+@pytest.mark.parametrize(
+    ("release", "flags", "levels"),
+    [((3, 0), "vaes avx512f", ["note"]), ((3, 0), "vaes avx2", []), ((3, 5), "vaes avx512f", [])],
+)
+def test_an_openssl_that_is_slow_on_the_processor_is_named(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, release: object, flags: str, levels: list[str]
+) -> None:
+    monkeypatch.setattr("kvlane_tools.diagnosis.checkup.libcrypto_release", lambda: release)
+    (tmp_path / "proc").mkdir()
+    (tmp_path / "proc/cpuinfo").write_text(f"flags\t: aes {flags}\n")
+    assert levels_of("OpenSSL", tmp_path) == levels
 
 
 def levels_of(check: str, root: Path, **settings: object) -> list[str]:
