@@ -18,7 +18,7 @@ from emulator.pcie.channels import AUTO_CHANNELS, Channels
 from emulator.pcie.connections import Connections
 from emulator.pcie.control_socket import ControlSocket
 from emulator.pcie.layout import MAX_MESSAGE_BYTES
-from emulator.pcie.mapping import advise_huge_pages
+from emulator.pcie.mapping import advise_huge_pages, populate
 from emulator.pcie.peers import QpLink, Reach, why_not_reached
 from emulator.pcie.regions import NOWHERE, REMOTE, Allocations, Board
 from emulator.pcie.state import State, index_of
@@ -193,12 +193,16 @@ class PcieDevice:
         """Whether transfers need no help from the memory's owner: none was or will be bounced."""
         return not self._context.bounced_bytes and not self._bounced_keys
 
-    def alloc(self, nbytes: int) -> NDArray[np.uint8]:
+    def alloc(self, nbytes: int, *, is_sparse: bool = False) -> NDArray[np.uint8]:
         """Zeroed pages that peers can map."""
         with self.lock:
             self._require_open()
             self._connections.sweep()
-            return self._allocations.allocate(nbytes)
+            return self._allocations.allocate(nbytes, is_sparse=is_sparse)
+
+    def populate(self, addr: int, nbytes: int) -> bool:
+        """Give pages to a part of a sparse allocation; return False if memory is short."""
+        return populate(addr, nbytes)
 
     def register(self, buffer: NDArray[np.uint8], access: AccessFlags) -> PcieRegion:
         """Register a contiguous array."""

@@ -60,12 +60,8 @@ class Mapping:
             advise_huge_pages(self.address, nbytes)
 
     def populate(self) -> bool:
-        """Fault in all pages so that no transfer waits; return False if memory is short. Linux
-        before 5.14 cannot do this, and pages in on demand."""
-        if self.nbytes > _POPULATE_UP_TO_BYTES:
-            return True
-        failed = _libc.madvise(self.address, self.nbytes, _MADV_POPULATE_WRITE) != 0
-        return not failed or ctypes.get_errno() == errno.EINVAL
+        """Fault in all pages so that no transfer waits; return False if memory is short."""
+        return self.nbytes > _POPULATE_UP_TO_BYTES or populate(self.address, self.nbytes)
 
     def words(self) -> NDArray[np.int64]:
         """Return the mapping as 64-bit integers, valid until ``close``."""
@@ -105,6 +101,13 @@ class Mapping:
         if self.nbytes:
             _libc.munmap(self.address, self.nbytes)
             self.nbytes = 0
+
+
+def populate(address: int, nbytes: int) -> bool:
+    """Fault in a range; return False if memory is short, where an access would raise SIGBUS.
+    Linux before 5.14 cannot do this, and pages in on demand."""
+    failed = _libc.madvise(address, nbytes, _MADV_POPULATE_WRITE) != 0
+    return not failed or ctypes.get_errno() == errno.EINVAL
 
 
 def advise_huge_pages(address: int, nbytes: int) -> None:
@@ -176,16 +179,17 @@ class SharedFile:
             self.fd = -1
 
 
-def shared_memory(nbytes: int, *, may_use_pool: bool = True) -> SharedFile:
+def shared_memory(nbytes: int, *, may_use_pool: bool = True, is_sparse: bool = False) -> SharedFile:
     """Allocate and populate zeroed memory that peers may map, in huge pages if possible.
 
+    With ``is_sparse``, ordinary pages are left for the caller to ``populate``.
     Raise ``VerbsError`` without memory, or ``CapacityError`` without file descriptors.
     """
     try:
         shared = _in_reserved_huge_pages(nbytes) if may_use_pool else None
         if shared is None:
             shared = SharedFile(_NAME, _whole(max(nbytes, 1), mmap.PAGESIZE))
-            if not shared.mapping.populate():
+            if not (is_sparse or shared.mapping.populate()):
                 shared.close()
                 raise OSError(errno.ENOMEM, os.strerror(errno.ENOMEM))
     except OSError as error:

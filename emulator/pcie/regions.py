@@ -53,14 +53,14 @@ class Allocations:
         self._closed = False
         _allocations.add(self)
 
-    def allocate(self, nbytes: int) -> NDArray[np.uint8]:
+    def allocate(self, nbytes: int, *, is_sparse: bool = False) -> NDArray[np.uint8]:
         """Zeroed pages; they are freed after the last array over them is gone."""
         if not self._free_ids:
             raise CapacityError(
                 f"{layout.MAP_CAPACITY} allocations are in use; allocate fewer and larger ones"
             )
         # The pool of huge pages may have no room for the copy that ``detach`` makes.
-        shared = shared_memory(nbytes, may_use_pool=not self.revocable)
+        shared = shared_memory(nbytes, may_use_pool=not self.revocable, is_sparse=is_sparse)
         start = shared.mapping.address
         bisect.insort(self._starts, start)
         self._by_start[start] = Allocation(shared, self._free_ids.popleft())
