@@ -104,7 +104,8 @@ def test_capsules_files_and_jobs_are_the_same_on_both_architectures(tmp_path: Pa
         with served(*files, "--set=nvme.compression=zstd", native=native) as dpu:
             assert_there(dpu, 20 * turn)
             store(dpu, range(20 * turn, 20 * turn + 20))
-            outputs.append([bytes(dpu.offload(step, NUMBERS[:1]).outputs[0]) for step in STEPS])
+            rows = list(NUMBERS[:5, :8192])  # so many short ones go to the agent with any step
+            outputs.append([bytes(dpu.offload(step, rows).outputs[0]) for step in STEPS])
     assert all(outputs[0])
     assert outputs[0] == outputs[1]
 

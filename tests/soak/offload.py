@@ -22,7 +22,8 @@ CASES = (
     ("pcie", "bluefield-3", 0.1),
 )
 """Link, profile and share of the jobs."""
-_STEP = Step("aes-256-gcm", key=bytes(32))
+_STEPS = [Step("aes-256-gcm", key=bytes(32))] * 2
+"""The host would run a lone cipher over unregistered memory itself."""
 _COUNT, _BYTES = 32, 256 << 10
 
 
@@ -54,7 +55,7 @@ class Load:
 
     async def _repeat(self, sources: Blocks, into: Blocks) -> None:
         while True:
-            assert (await self._dpu.offload(_STEP, sources, into)).ok.all()
+            assert (await self._dpu.offload(_STEPS, sources, into)).ok.all()
             self.is_busy.set()
 
     async def warm(self, rng: random.Random) -> None:

@@ -97,7 +97,7 @@ def test_a_call_that_leaves_the_short_path_counts_once(collector: Any) -> None:
     unregistered = np.zeros((2, 1, 64), np.uint8)
     with host_driver.connect_sync("emulated:", config=config) as dpu:
         for _ in range(12):
-            assert dpu.checksum(*unregistered).ok.all()
+            assert dpu.checksum(*unregistered, algorithm="sha256").ok.all()
         for _ in range(4):
             dpu.match(keys_of(0, 1))
         wait_until(lambda: any(each.name == "kvlane.match" for each in spans))

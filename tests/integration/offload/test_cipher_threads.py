@@ -180,7 +180,8 @@ def test_a_job_runs_in_place_and_a_wrong_tag_costs_only_its_buffer():
             opened = dpu.offload(inverse(steps), sealed.outputs, list(map(np.zeros_like, BLOCKS)))
             assert list(map(bytes, opened.outputs)) == list(map(bytes, BLOCKS))
         plain, rows = blocks_of(range(40)), dpu.alloc(40 * ((32 << 10) + 28)).reshape(40, -1)
-        assert dpu.encrypt(plain, rows, key=KEY).ok.all()
+        rows[:, : 32 << 10] = plain
+        assert dpu.encrypt(rows[:, : 32 << 10], rows, key=KEY).ok.all()
         rows[30, 99] ^= 1
         with pytest.raises(host_driver.errors.AuthenticationError) as caught:
             dpu.decrypt(rows, rows, key=KEY)

@@ -239,9 +239,14 @@ async def test_a_modelled_device_under_cancels_and_kills(tmp_path: Path) -> None
 async def test_a_cancelled_call_that_waits_for_staging_is_never_sent() -> None:
     with agent_on("pcie") as agent:
         async with await connect(agent.control, "pcie", staging_bytes=4096) as dpu:
-            into = np.zeros((3, 1, 4), np.uint8)
+            into, digest = (
+                np.zeros((3, 1, 32), np.uint8),
+                host_driver.Step("sha256", digest_only=True),
+            )
             with frozen(agent.process.pid):
-                calls = [asyncio.create_task(dpu.checksum([bytes(3000)], row)) for row in into]
+                calls = [
+                    asyncio.create_task(dpu.offload(digest, [bytes(3000)], row)) for row in into
+                ]
                 await until(lambda: dpu._switch.session.poller.open_operations == len(calls))
                 calls[1].cancel()
                 await asyncio.sleep(0)  # the call learns of it
