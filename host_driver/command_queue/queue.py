@@ -105,6 +105,7 @@ class CommandQueue:
         self._asks_state = not isinstance(device, WatchedDevice)
         """An RDMA device flushes the posted receives anyway, and a query waits for its firmware."""
         self._failure: KvlaneError | None = None
+        self._shortage: KvlaneError | None = None
         self._closed = False
         """The queue pair is closed."""
         self._memory: dict[str, Any] = {}
@@ -249,6 +250,8 @@ class CommandQueue:
         worked = self._take_finished()
         if self._words[_FAILURE]:
             self.fail(self._why_failed())
+        elif self._shortage is not None:
+            self.fail(self._shortage)
         if self._failure is None and now_ns >= self._next_look_ns:
             self._next_look_ns = now_ns + LOOK_INTERVAL_NS
             self._expire(now_ns)
@@ -293,11 +296,19 @@ class CommandQueue:
         if self._line and operation is not self._line[0] and operation.needs_staging:
             self._line.append(operation)
             return
-        while (job := operation.next_job()) is not None:
+        while (job := self._next_job(operation)) is not None:
             self._jobs[job.address] = (operation, job)
             kernels.enqueue(self.address, job.address)
         if operation.needs_staging and not operation.exhausted and operation not in self._line:
             self._line.append(operation)
+
+    def _next_job(self, operation: Operation[Any]) -> Job | None:
+        try:
+            return operation.next_job()
+        except VerbsError as error:  # staging has no memory; ``settle`` fails the connection
+            self._shortage = same_error(error)
+            self.interrupt()
+            return None
 
     def _feed_line(self) -> None:
         while self._line:

@@ -63,6 +63,10 @@ class SingleJob(Job):
         """Limit the prepared STORE's wait for room, until its operation ends."""
         self.words[_AT["part_offset"]] = patience_ms
 
+    def limit_staging(self, nbytes: int) -> None:
+        """Set the most bytes that the job's calls stage."""
+        self.words[_AT["staging_bytes"]] = nbytes
+
     def name_rows(self, sources: Any, targets: Any) -> None:
         """Make the rows of two arrays the buffers of an OFFLOAD."""
         first = address_of(sources[:1]), sources.strides[0], sources.shape[1]

@@ -22,6 +22,7 @@ from kvlane.transport.verbs.protocols import (
     DiallingQueuePair,
     QpEndpoint,
     QpOptions,
+    SparseDevice,
     register_payload,
 )
 from kvlane.transport.verbs.records import SEND_WR, new_records
@@ -42,7 +43,11 @@ class DataPath:
             # Room for every entry of both queues, so that a flush cannot overflow it.
             self._completion_queue = self.device.create_cq(2 * depth)
             undo.callback(self._completion_queue.close)
-            memory = self.device.alloc(config.staging_bytes)
+            if isinstance(self.device, SparseDevice):
+                memory = self.device.alloc(config.staging_bytes, is_sparse=True)
+                populate = self.device.populate
+            else:
+                memory, populate = self.device.alloc(config.staging_bytes), None
             registered = register_payload(self.device, memory, REMOTE_ACCESS)
             region = Region(registered, memory, announced=True)
             undo.callback(region.memory_region.close)
@@ -52,7 +57,9 @@ class DataPath:
             if isinstance(self.device, WindowDevice):
                 self._window = self.device.open_window(depth * MAX_KEYS_PER_CAPSULE)
                 self.regions.append(self._window)
-            self.staging = Staging(region, self._window.rkey if self._window else 0)
+            self.staging = Staging(
+                region, self._window.rkey if self._window else 0, populate=populate
+            )
             self._send_ring = CapsuleRing(self.device, depth)
             undo.callback(self._send_ring.close)
             self._receive_ring = CapsuleRing(self.device, depth)

@@ -60,7 +60,7 @@ class ShortPath:
             "block_bytes": block_bytes,
             "staging": staging.region.addr,
             "staging_rkey": staging.region.rkey,
-            "staging_bytes": min(staging.capacity_bytes, MOST_STAGED_BYTES),
+            "staging_bytes": min(staging.ready_bytes, MOST_STAGED_BYTES),
         }
         self._new_job = partial(SingleJob, staging, constants)
 
@@ -185,6 +185,7 @@ class ShortPath:
 
     def _decline(self, job: SingleJob) -> None:
         """Undo ``_load`` for a call that takes the general path after all."""
+        job.limit_staging(min(job.staging.ready_bytes, MOST_STAGED_BYTES))  # it may have grown
         if self.spans is not None:
             self.spans.take_back()
         job.owners = None

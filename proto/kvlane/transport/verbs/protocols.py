@@ -208,6 +208,17 @@ class PartlyCompiledDevice(Protocol):
         """Whether they do so with the device's present options."""
 
 
+@runtime_checkable
+class SparseDevice(Protocol):
+    """A device whose ``alloc`` takes long, because it populates the memory."""
+
+    def alloc(self, nbytes: int, *, is_sparse: bool = False) -> NDArray[np.uint8]:
+        """With ``is_sparse``, nobody may touch a page before ``populate`` has succeeded for it."""
+
+    def populate(self, addr: int, nbytes: int) -> bool:
+        """Populate a range that begins at a page; return False if memory is short."""
+
+
 def require_registrable(buffer: NDArray[np.uint8], access: AccessFlags) -> None:
     """Raise ``VerbsError`` if no device could register this memory with this access."""
     if not buffer.flags.c_contiguous:

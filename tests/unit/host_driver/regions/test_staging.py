@@ -91,3 +91,13 @@ def test_pieces_never_overlap_and_nothing_is_lost(steps: list[int]) -> None:
     for addr in pieces:
         arena.release(addr)
     assert arena.allocate(2048) == ADDR
+
+
+def test_a_piece_without_memory_waits_for_the_others() -> None:
+    answers = iter([True, False])
+    region = Region(Arena(8 << 20), owner=None)
+    sparse = Staging(region, populate=lambda *_: next(answers))
+    assert sparse.allocate(2 << 20) == region.addr
+    assert sparse.allocate(1) is None
+    sparse.release(region.addr)
+    assert sparse.allocate(1) == region.addr
