@@ -124,8 +124,9 @@ class Dpu(Client, OffloadCalls[Coroutine[Any, Any, OffloadResult]]):
         """Run ``steps`` over ``sources[i]``, and write the output to ``into[i]``.
 
         Buffers and errors are as for ``store``, but a buffer may be empty. Without ``into``, the
-        call allocates the outputs. A thread of the host runs what the agent cannot. A wrong tag
-        raises ``AuthenticationError``; any other failure of a buffer is only a status.
+        call allocates the outputs. A thread of the host runs what the agent cannot, and ciphers
+        that cost less than the copies for the agent. A wrong tag raises ``AuthenticationError``;
+        any other failure of a buffer is only a status.
         """
         if (session := self._switch.session) is None:
             request = OffloadRequest(steps, sources, into)
@@ -133,9 +134,10 @@ class Dpu(Client, OffloadCalls[Coroutine[Any, Any, OffloadResult]]):
             in_thread = asyncio.get_running_loop().run_in_executor
             await await_writer(partial(in_thread, None, run_on_host, request), request)
             return request.conclude()
-        operation = session.offload(steps, sources, into)
-        request = operation.request
-        await self._run(session, session.start, operation)
+        session.require_open()
+        request = session.jobs.request(steps, sources, into)
+        if not request.needs_host:
+            await self._run(session, session.start, session.offload(request))
         if request.needs_host:
             await await_writer(partial(session.jobs.fallback.start, request), request)
         return session.jobs.conclude(request)

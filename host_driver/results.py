@@ -122,7 +122,7 @@ class OffloadResult:
     lengths: NDArray[np.uint32]
     """Bytes of each output; 0 unless it is ``ok``."""
     on_host: NDArray[np.bool_]
-    """True where the host ran the steps, because the agent could not."""
+    """True where the host ran the steps, because the agent could not or that was cheaper."""
     _targets: Any
     _outputs: list[NDArray[np.uint8]] = field(default_factory=list)
 

@@ -130,9 +130,12 @@ class SyncDpu(Client, OffloadCalls[OffloadResult]):
         loaded = call and session.short_path.offload(*call[1])
         if call and loaded and (short := jobs.run_short(loaded, call)):
             return short if isinstance(short, OffloadResult) else jobs.finish(short)
-        operation = session.offload(steps, sources, into, call)
-        session.run(operation)
-        return jobs.finish(operation.request)
+        if (encrypted := jobs.encrypt_rows(steps, sources, into)) is not None:
+            return encrypted
+        request = jobs.request(steps, sources, into, call)
+        if not request.needs_host:
+            session.run(session.offload(request))
+        return jobs.finish(request)
 
     @defers_signals
     def free(self, memory: Any) -> None:

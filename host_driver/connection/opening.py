@@ -42,7 +42,7 @@ from kvlane.errors import (
 from kvlane.kernels.warm_ups import DRIVER
 from kvlane.limits import MAX_CAPSULE_BYTES, MAX_KEYS_PER_CAPSULE
 from kvlane.namespace import Namespace
-from kvlane.transport.verbs.transports import binding_option
+from kvlane.transport.verbs.transports import TCP, binding_option
 
 
 class Opening:
@@ -148,7 +148,7 @@ def _open_one(
             session.agent_metrics = agent.metrics if agent else ""
             session.list_members = control.list_members if "members" in offered.features else None
             session.trace_to(spans)
-            session.jobs.set_offered(offered.offload)
+            session.jobs.set_offered(offered.offload, copies_all=transport.name == TCP)
             return session
         except BaseException:
             close_quietly(control, opened)

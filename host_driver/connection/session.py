@@ -24,9 +24,9 @@ from host_driver.connection.forking import belongs_to_this_process, why_left
 from host_driver.connection.session_watch import SessionState
 from host_driver.connection.short_path import ShortPath
 from host_driver.control import ControlClient, ControlSession
-from host_driver.offload.dispatch import OffloadDispatch, ShortCall
+from host_driver.offload.dispatch import OffloadDispatch
 from host_driver.offload.operation import OffloadOperation
-from host_driver.offload.request import OffloadRequest, Steps
+from host_driver.offload.request import OffloadRequest
 from host_driver.operations.base import (
     DeleteOperation,
     ExistOperation,
@@ -207,12 +207,9 @@ class Session:
         """A DELETE of each key."""
         return DeleteOperation(self._request(keys))
 
-    def offload(
-        self, steps: Steps, sources: Blocks, into: Blocks | None, declined: ShortCall | None = None
-    ) -> OffloadOperation:
+    def offload(self, request: OffloadRequest) -> OffloadOperation:
         """An OFFLOAD of the buffers that the agent can take."""
         self.require_open()
-        request = (declined[-1] if declined else None) or OffloadRequest(steps, sources, into)
         return self.jobs.operation(request, self._deadline_ns())
 
     def start(self, operation: Operation[Any], *, traced: bool = True) -> None:

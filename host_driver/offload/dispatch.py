@@ -23,10 +23,11 @@ from host_driver.offload.request import (
     listed_steps,
 )
 from host_driver.operations.buffers import Blocks
+from host_driver.regions._placement_kernels import address_of
 from host_driver.regions.registrations import Registrations
 from host_driver.regions.staging import Staging
 from host_driver.results import OffloadResult
-from kvlane.codecs.steps import Step, pack_steps
+from kvlane.codecs.steps import KEY_BYTES, NONCE_BYTES, TAG_BYTES, Step, pack_steps
 from kvlane.errors import KvlaneError
 from kvlane.limits import MAX_BLOCK_BYTES
 
@@ -35,6 +36,12 @@ _BYTES = np.dtype(np.uint8)
 _SHORT_BUFFERS = 16
 _SHORT_BYTES = OPEN_COMMANDS * COMMAND_BYTES
 """An interrupted call leaves as many bytes in flight on either path."""
+_CHEAP = frozenset((*KEY_BYTES, "crc32c"))
+"""These algorithms take about as long as a copy. SHA-256 takes several times as long."""
+_PLAIN_PROFILE = "emulator"
+"""Any other profile describes a device that is being tried, and gets all jobs that it offers."""
+_FEW_BUFFERS, _LONG_BUFFER_BYTES = 4, 32 << 10
+"""More buffers with a shorter mean are quicker to copy than to pass through Python one by one."""
 
 ShortCall = tuple[tuple[Step, ...], tuple[bytes, Any, Any], OffloadRequest | None]
 """The steps, the arguments of ``ShortPath.offload``, and the request if the buffers are lists."""
@@ -52,12 +59,70 @@ class OffloadDispatch:
         self._counting = threading.RLock()
         self.set_offered(OffloadCapabilities())
 
-    def set_offered(self, offered: OffloadCapabilities) -> None:
-        """Take the agent's capabilities from the handshake."""
-        self.offered = offered
+    def set_offered(self, offered: OffloadCapabilities, *, copies_all: bool = False) -> None:
+        """Take the agent's capabilities; ``copies_all`` if registered memory is copied too."""
+        self.offered, self._copies_all = offered, copies_all
+        self._cheap = _CHEAP if offered.profile == _PLAIN_PROFILE else frozenset()
         self._limits = {
             (each.algorithm, each.undo): each.max_buffer_bytes for each in offered.operations
         }
+
+    def request(
+        self, steps: Steps, sources: Blocks, into: Blocks | None, declined: ShortCall | None = None
+    ) -> OffloadRequest:
+        """Check a call. It ``needs_host`` at once if moving its bytes costs more than its steps."""
+        request = (declined[-1] if declined else None) or OffloadRequest(steps, sources, into)
+        if self._is_cheap(request.steps):
+            nbytes = sum(request.sources.lengths.tolist())
+            if _has_long_buffers(request.count, nbytes) and self._is_mostly_copied(request, nbytes):
+                request.statuses.fill(UNSUPPORTED)
+        return request
+
+    def _is_cheap(self, steps: tuple[Step, ...]) -> bool:
+        return len(steps) == 1 and steps[0].algorithm in self._cheap
+
+    def _copies_everything(self) -> bool:
+        return self._copies_all or not self._memory.snapshot.size
+
+    def _is_mostly_copied(self, request: OffloadRequest, source_bytes: int) -> bool:
+        """Whether the host would copy more than half as many bytes as the sources have."""
+        if self._copies_everything():
+            return True
+        sides = (
+            [request.sources]
+            if request.steps[0].digest_only
+            else [request.sources, request.targets]
+        )
+        copied = (side.lengths[self._memory.locate(side).rkeys < 0].tolist() for side in sides)
+        return 2 * sum(map(sum, copied)) > source_bytes
+
+    def encrypt_rows(self, step: Steps, sources: Any, into: Any) -> OffloadResult | None:
+        """Run the usual blocking ``encrypt`` that ``request`` would leave to the host, without its
+        checks for each buffer. Return None for any other call."""
+        if type(step) is not Step or not step.key or step.undo or step.nonce:
+            return None
+        if not (self._cheap and _are_rows(sources, into)) or sources.size > COMMAND_BYTES:
+            return None
+        count, nbytes = len(sources), NONCE_BYTES + sources.shape[1] + TAG_BYTES
+        if not _has_long_buffers(count, sources.size) or nbytes > min(
+            into.shape[1], MAX_BLOCK_BYTES
+        ):
+            return None
+        if np.may_share_memory(sources, into) or not self._is_copied(sources, into):
+            return None
+        if not deferring(self.fallback.encrypt_rows, step, sources, into):
+            return None
+        holding(self._counting, self._count, 0, count, 0)
+        statuses, on_host = np.zeros(count, np.uint8), np.ones(count, np.bool_)
+        return OffloadResult(statuses, np.full(count, nbytes, np.uint32), on_host, into)
+
+    def _is_copied(self, *arrays: NDArray[np.uint8]) -> bool:
+        """Whether one of some arrays begins outside registered memory, or all memory is copied."""
+        if self._copies_everything():
+            return True
+        starts, ends, _ = self._memory.snapshot
+        firsts = (address_of(array[:1]) for array in arrays)
+        return not all(((starts <= first) & (first < ends)).any() for first in firsts)
 
     def operation(self, request: OffloadRequest, deadline_ns: int) -> OffloadOperation:
         """Return the agent's part of a call. It is empty if the agent lacks one of the steps."""
@@ -73,6 +138,8 @@ class OffloadDispatch:
     def plan_short(self, steps: Steps, sources: Blocks, into: Blocks | None) -> ShortCall | None:
         """Check a call's arguments; return None unless one command can carry it."""
         steps = listed_steps(steps)
+        if self._is_cheap(steps) and self._copies_everything():
+            return None
         pair: tuple[Any, Any] = sources, into
         if _are_rows(sources, into):
             request, packed, longest = None, pack_steps(steps), sources.shape[1]
@@ -130,6 +197,10 @@ class OffloadDispatch:
         self.counters["offload_agent_buffers"] += on_agent
         self.counters["offload_host_buffers"] += on_host
         self.counters["offload_bad_tags"] += bad_tags
+
+
+def _has_long_buffers(count: int, nbytes: int) -> bool:
+    return count <= _FEW_BUFFERS or nbytes >= count * _LONG_BUFFER_BYTES
 
 
 def _are_rows(sources: Any, into: Any) -> TypeGuard[NDArray[np.uint8]]:

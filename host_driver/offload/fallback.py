@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from importlib import import_module
+from typing import TypeVar
 
 import numpy as np
 
@@ -14,11 +17,14 @@ from host_driver.connection.endings import outlast
 from host_driver.offload.request import UNSUPPORTED, OffloadRequest
 from host_driver.results import bytes_of
 from kvlane.capsule import KeyStatus
-from kvlane.codecs.run import run_steps, warm_up
-from kvlane.codecs.steps import ENCRYPT
+from kvlane.codecs.run import Bytes, run_steps, warm_up
+from kvlane.codecs.steps import ENCRYPT, Step
 from kvlane.errors import AuthenticationError, CodecError, KvlaneError, OutputTooSmallError
 
+T = TypeVar("T")
 _THREADS = 2
+_encryption = functools.cache(functools.partial(import_module, "kvlane.codecs.encryption"))
+"""Its library is imported at the first use."""
 
 
 class HostFallback:
@@ -32,20 +38,36 @@ class HostFallback:
 
     def run(self, request: OffloadRequest) -> None:
         """Process the UNSUPPORTED buffers, until the call is cancelled or the session ends."""
-        lock = threading.RLock()
         warm_up(request.steps)
-        with lock:
+        self._write(self._run_buffers, request)
+
+    def encrypt_rows(self, step: Step, sources: Bytes, into: Bytes) -> bool:
+        """Encrypt all rows of an array in one go; return False if the session has ended."""
+        return self._write(self._encrypt_rows, step, sources, into)
+
+    def _write(self, writer: Callable[..., T], *arguments: object) -> T:
+        """Call a function for which ``close`` waits."""
+        with (lock := threading.RLock()):
             try:
                 self._running.add(lock)
-                for index in np.flatnonzero(request.statuses == UNSUPPORTED).tolist():
-                    run_handlers()
-                    request.error = self._why_ended()
-                    if request.error is not None or request.is_cancelled:
-                        return
-                    request.statuses[index] = _run_buffer(request, index)
-                    request.on_host[index] = True
+                return writer(*arguments)
             finally:
                 self._running.discard(lock)
+
+    def _run_buffers(self, request: OffloadRequest) -> None:
+        for index in np.flatnonzero(request.statuses == UNSUPPORTED).tolist():
+            run_handlers()
+            request.error = self._why_ended()
+            if request.error is not None or request.is_cancelled:
+                return
+            request.statuses[index] = _run_buffer(request, index)
+            request.on_host[index] = True
+
+    def _encrypt_rows(self, step: Step, sources: Bytes, into: Bytes) -> bool:
+        is_open = self._why_ended() is None
+        if is_open:
+            _encryption().encrypt_rows(step, sources, into)
+        return is_open
 
     def start(self, request: OffloadRequest) -> asyncio.Future[None]:
         """Call ``run`` in a thread, so that the event loop goes on."""

@@ -6,7 +6,9 @@ No cipher is cached, so this module keeps no key that its owner has destroyed.
 from __future__ import annotations
 
 import os
+import struct
 
+import numpy as np
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
@@ -15,6 +17,7 @@ from kvlane.codecs.steps import NONCE_BYTES, TAG_BYTES, Step
 from kvlane.errors import AuthenticationError, CodecError
 
 _ADDED_BYTES = NONCE_BYTES + TAG_BYTES
+_NONCE = struct.Struct(f"{NONCE_BYTES}s")
 _MOST_BYTES = (1 << 31) - 1
 """OpenSSL takes a length as a C int."""
 
@@ -30,6 +33,17 @@ def apply(step: Step, source: Bytes, out: Bytes) -> int:
     sealed[:NONCE_BYTES] = nonce = step.nonce or os.urandom(NONCE_BYTES)
     _cipher(step, len(sealed)).encrypt_into(nonce, source.data, step.aad, sealed[NONCE_BYTES:])
     return len(sealed)
+
+
+def encrypt_rows(step: Step, sources: Bytes, out: Bytes) -> None:
+    """Do as ``apply`` with random nonces for each row of two arrays that do not overlap."""
+    assert not step.nonce
+    end = sources.shape[1] + _ADDED_BYTES
+    drawn = os.urandom(len(sources) * NONCE_BYTES)
+    out[:, :NONCE_BYTES] = np.ndarray((len(sources), NONCE_BYTES), np.uint8, drawn)
+    encrypt, aad, sealed = _cipher(step, end).encrypt_into, step.aad, out[:, NONCE_BYTES:end]
+    for row, (nonce,) in enumerate(_NONCE.iter_unpack(drawn)):
+        encrypt(nonce, sources[row], aad, sealed[row])
 
 
 def undo(step: Step, source: Bytes, out: Bytes) -> int:

@@ -87,7 +87,14 @@ async def test_the_host_finishes_what_the_agent_leaves(dpu: Dpu) -> None:
 
 async def test_unregistered_memory_is_staged(dpu: Dpu) -> None:
     sources, targets = (each.copy() for each in await registered(dpu))
-    assert not (await dpu.encrypt(sources, targets, key=KEY)).on_host.any()
+    steps = [Step("aes-256-gcm", key=KEY), Step("crc32c"), Step("crc32c", undo=True)]
+    assert not (await dpu.offload(steps, sources, targets)).on_host.any()
+    require_sealed(sources, targets)
+
+
+async def test_a_thread_encrypts_unregistered_memory(dpu: Dpu) -> None:
+    sources, targets = (each.copy() for each in await registered(dpu))
+    assert (await dpu.encrypt(sources, targets, key=KEY)).on_host.all()
     require_sealed(sources, targets)
 
 
