@@ -1,4 +1,4 @@
-"""A lane's part in commands with lossless steps: it cuts them into tasks for its cipher threads,
+"""A lane's part in commands with steps: it cuts them into tasks for its cipher threads,
 and moves the bytes between the host and the tasks' workspaces.
 
 A host gets a task's bytes only after all their tags are verified. If anything fails, the offload
