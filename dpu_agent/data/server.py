@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 import weakref
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -259,8 +260,23 @@ class CapsuleServer:
 
     def set_terms(self, session_id: int, terms: SessionTerms) -> None:
         """Change all terms but ``protects`` for later commands; an unknown session is ignored."""
-        if session_id in self._by_id:
-            self._terms.apply(self._by_id[session_id].index, terms)
+        for flow in self._flows_of(session_id):
+            self._terms.apply(flow.index, terms)
+
+    def add_to_session(self, flow_id: int, session_id: int) -> None:
+        """Make a connection that ``open`` has just made a further flow of a session."""
+        flow = self._by_id[flow_id]
+        flow.regions.add(self._require_flows(session_id)[0].regions.listed)
+        self._connections["session"][flow.index] = session_id
+        # A trace names a command by its session and number.
+        self._connections["begun"][flow.index] = (flow_id & 0xFFFF) << 40
+
+    def _flows_of(self, session_id: int) -> list[Connection]:
+        indices = np.flatnonzero(self._connections["session"] == session_id).tolist()
+        return [self._by_index[index] for index in indices if index in self._by_index]
+
+    def _require_flows(self, session_id: int) -> list[Connection]:
+        return self._flows_of(session_id) or [self._require(session_id)]
 
     def report_to(self, callback: OnReport) -> None:
         """Pass each refused or sampled command to ``callback``, which must not block."""
@@ -306,13 +322,22 @@ class CapsuleServer:
 
     def register(self, session_id: int, regions: Sequence[RemoteRegion]) -> None:
         """Add regions as ``SessionRegions.add`` does, or raise ``SessionNotFoundError``."""
-        self._require(session_id).regions.add(regions)
+        for flow in self._require_flows(session_id):
+            flow.regions.add(regions)
 
     def deregister(
         self, session_id: int, rkeys: Sequence[int], on_ended: Callable[[], None]
     ) -> None:
         """Remove regions; call ``on_ended`` once no transfer uses them, possibly at once."""
-        self._require(session_id).deregister(rkeys, on_ended)
+        users = self._require_flows(session_id)
+
+        def note_ended(flow: Connection) -> None:
+            users.remove(flow)
+            if not users:
+                on_ended()
+
+        for flow in list(users):
+            flow.deregister(rkeys, partial(note_ended, flow))
 
     def poll(self, now: int) -> bool:
         """Handle the pending completions; return whether there were any."""

@@ -157,6 +157,8 @@ MAX_UNIDENTIFIED_CONNECTIONS = 1024
 
 ROCE_V2_UDP_PORT = 4791
 
+MAX_FLOWS = 4
+"""The TCP connections of one session."""
 MAX_DIALS = 1024
 MAX_HELD_DIALS = 32
 """The connections that a host tries, and holds at once, to find its agent behind a balancer."""

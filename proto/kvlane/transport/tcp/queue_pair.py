@@ -36,6 +36,8 @@ _SERVES_COMMANDS = 2
 """The bits of an endpoint's ``psn``. Release 0.3.0 sends 0, and ignores them."""
 _UNSENT_BYTES = 1 << 20
 """The most that an agent leaves to Linux ahead of the link. A response waits behind it."""
+_LAST_DATA_RECV = struct.Struct("52xI")
+"""The milliseconds since data last came, in ``struct tcp_info``."""
 _NO_LINGER = struct.pack("ii", 1, 0)
 """A close discards unsent bytes, so that a transfer which was given up cannot arrive later."""
 
@@ -172,6 +174,15 @@ class TcpQp:
             self.record["is_writable"] = 1
             self.record["phase"] = Phase.HANDSHAKE if self._tls else Phase.OPEN
             self._core.wake_waiters()
+
+    def is_lost(self, silent_ms: int) -> bool:
+        """Whether the stream has ended, or has brought nothing for ``silent_ms`` (0 = any time)."""
+        if self.state is not QpState.RTS or self.record["phase"] == Phase.ENDED:
+            return True
+        if not silent_ms or self._stream is None:
+            return False
+        facts = self._stream.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _LAST_DATA_RECV.size)
+        return bool(_LAST_DATA_RECV.unpack(facts)[0] > silent_ms)
 
     def post_recv(self, requests: RecordArray) -> None:
         """Post receives."""

@@ -148,6 +148,9 @@ class DiallingQueuePair(Protocol):
     def dial(self, address: str, timeout_ms: float) -> None:
         """Open the stream to the peer's ``host:port``. This blocks."""
 
+    def is_lost(self, silent_ms: int) -> bool:
+        """Whether the stream has ended, or has brought nothing for ``silent_ms`` (0 = any time)."""
+
 
 class Device(Protocol):
     """An opened NIC port with one protection domain."""
