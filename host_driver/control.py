@@ -229,6 +229,15 @@ class ControlClient:
         request = control_pb2.DeregisterMemoryRequest(name=name, rkeys=rkeys)
         self._call(self._stub.DeregisterMemory, request)
 
+    def replace_flow(self, name: str, number: int, own: QpEndpoint | None) -> QpEndpoint | None:
+        """End a session's flow with all its commands. Ask for a new one to ``own``, and return the
+        agent's end if it grants that."""
+        endpoint = None if own is None else convert.endpoint_message(own)
+        request = control_pb2.ReplaceFlowRequest(name=name, number=number, endpoint=endpoint)
+        answer: control_pb2.ReplaceFlowResponse = self._call(self._stub.ReplaceFlow, request)
+        is_granted = answer.HasField("endpoint")
+        return convert.endpoint_from_message(answer.endpoint) if is_granted else None
+
     def report_nonfinite(self, name: str, blocks: int) -> None:
         """Have the agent count blocks that were not stored because of NaN or infinity."""
         request = control_pb2.ReportNonfiniteRequest(name=name, blocks=blocks)

@@ -212,6 +212,12 @@ class AgentCore(Protocol):
     async def deregister_memory(self, session_id: int, rkeys: Sequence[int]) -> None:
         """Remove regions, and wait for the commands that use them."""
 
+    async def replace_flow(
+        self, session_id: int, number: int, host: QpEndpoint | None
+    ) -> QpEndpoint | None:
+        """End a session's flow with its commands. Then connect a new one to ``host``, and return
+        the agent's endpoint; or None if the agent grants none now."""
+
     def watch_session(self, session_id: int) -> AsyncGenerator[tuple[SessionNews, str], None]:
         """Yield a session's states, OPEN to CLOSED. Closing the generator closes the session."""
 

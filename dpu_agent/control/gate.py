@@ -33,6 +33,7 @@ _FOR_OWNERS = {
         "WatchSession",
         "RegisterMemory",
         "DeregisterMemory",
+        "ReplaceFlow",
         "ReportNonfinite",
         "CloseSession",
     )

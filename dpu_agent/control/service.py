@@ -29,7 +29,8 @@ from kvlane.control import convert
 from kvlane.control.status import status_of
 from kvlane.control.v1 import control_pb2, control_pb2_grpc
 from kvlane.customers import CUSTOMERS
-from kvlane.errors import DrainingError, KvlaneError
+from kvlane.errors import DrainingError, KvlaneError, ProtocolError
+from kvlane.transport.verbs.transports import TCP
 
 Context = aio.ServicerContext[Any, Any]
 
@@ -100,6 +101,7 @@ class AgentService(control_pb2_grpc.AgentServiceServicer):
         protections = self._guard.features()
         transports = getattr(self._core, "transports", None)
         offers = transports.offers() if transports else []
+        more += ["flows"] if any(offer.name == TCP for offer in offers) else []
         return control_pb2.GetCapabilitiesResponse(
             transports=[convert.offer_message(each) for each in offers],
             features=(["offload", "pipelines", CUSTOMERS] if offered else []) + more + protections,
@@ -177,6 +179,21 @@ class AgentService(control_pb2_grpc.AgentServiceServicer):
             session_id = convert.parse_session_name(request.name)
             await self._core.deregister_memory(session_id, list(request.rkeys))
         return control_pb2.DeregisterMemoryResponse()
+
+    async def ReplaceFlow(
+        self, request: control_pb2.ReplaceFlowRequest, context: Context
+    ) -> control_pb2.ReplaceFlowResponse:
+        """End a flow of a session, and open another if that is asked for."""
+        async with errors_as_status(context):
+            session_id = convert.parse_session_name(request.name)
+            if request.number >= limits.MAX_FLOWS:
+                raise ProtocolError(f"a flow's number is too high; stay below {limits.MAX_FLOWS}")
+            opens = request.HasField("endpoint")
+            host = convert.endpoint_from_message(request.endpoint) if opens else None
+            own = await self._core.replace_flow(session_id, request.number, host)
+        return control_pb2.ReplaceFlowResponse(
+            endpoint=None if own is None else convert.endpoint_message(own)
+        )
 
     async def ReportNonfinite(
         self, request: control_pb2.ReportNonfiniteRequest, context: Context

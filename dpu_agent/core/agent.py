@@ -38,6 +38,7 @@ from dpu_agent.core.lanes import LaneParts, Lanes
 from dpu_agent.core.load_meter import LoadMeter
 from dpu_agent.core.nic_ports import NicPorts, Readings
 from dpu_agent.core.replicas import Replicas
+from dpu_agent.core.session_flows import SessionFacts, SessionFlows
 from dpu_agent.core.session_lanes import SessionLanes
 from dpu_agent.core.session_transports import SessionTransports
 from dpu_agent.core.sessions import HostSession, SessionTable, refusal_noted
@@ -102,9 +103,8 @@ class Agent:
         Each of ``ports`` gets a lane. The agent starts and closes the ``lower`` tiers.
         ``owner_of(namespace)`` returns the owner of the blocks that a session stores.
         """
-        self._lower = lower
+        self._lower, self._owner_of = lower, owner_of
         self.guard, self._fairness = guard or Guard(), fairness
-        self._owner_of = owner_of
         self._offload = offload or Offload(OffloadConfig())
         self.accelerators = self._offload.accelerators
         self._store, self._stores = ports[0].store, ports[0].stores
@@ -158,6 +158,7 @@ class Agent:
         self.lanes = Lanes(ports, shared, spin_us)
         self.nic_ports = NicPorts(self.lanes.each)
         self._session_lanes = SessionLanes(self.nic_ports, clock)
+        self._flows = SessionFlows(self._session_lanes, self.guard, fairness, limits.max_sessions)
         self.transports = SessionTransports(self.lanes.each, self.nic_ports, self.guard.sessions)
         self.conditions.sources += self.nic_ports.causes, self.transports.causes
         self.load = LoadMeter(self.lanes.each, self._stores, files, self._table.__len__)
@@ -212,11 +213,11 @@ class Agent:
         tenant, owner = self._tenants.row_of(namespace.name), self._owner_of(namespace)
         self._tenants.note_tokens(namespace)
 
+        facts = SessionFacts(applicant, steps, depth, tenant, owner)
+        self._flows.begin(session_id, facts)
+
         def adopt(lane: Lane, queues: SessionQueues | None = None) -> QpEndpoint:
-            assert lane.offload is not None
-            lane.offload.pipelines[session_id] = steps
-            facts = tenant, owner, steps.frame_bound if steps.text else None, terms
-            return lane.server.open(session_id, endpoint, regions, depth, *facts, queues=queues)
+            return facts.serve(lane, session_id, endpoint, regions, terms, queues)
 
         async def open_in(lane: Lane) -> OpenedSession:
             nonlocal terms
@@ -243,6 +244,7 @@ class Agent:
             )
         except BaseException:
             self._table.abandon(session_id)
+            self._flows.end(session_id)
             self.guard.sessions.pop(session_id, None)
             raise
         self._unmatched.note(namespace.name)
@@ -288,9 +290,7 @@ class Agent:
     def session_of(self, session_id: int) -> tuple[str, int, Pipeline]:
         """Return a session's namespace, owner and pipeline, or raise ``SessionNotFoundError``."""
         namespace = self._table.get(session_id).namespace
-        offload = self._session_lanes.of[session_id].offload
-        assert offload is not None
-        return namespace.name, self._owner_of(namespace), offload.pipelines[session_id]
+        return namespace.name, self._owner_of(namespace), self._flows.facts_of(session_id).pipeline
 
     async def apply_policy(self) -> None:
         """Give all sessions the terms of the guard's policy; close those that it grants nothing."""
@@ -303,6 +303,7 @@ class Agent:
             except PermissionDeniedError as error:
                 await self._close_if_open(session_id, str(error))
                 continue
+            self._flows.apply_quota(session_id)
             for each in self._session_lanes.sharing(lane):
                 await each.run(partial(each.server.set_terms, session_id, terms))
 
@@ -331,8 +332,24 @@ class Agent:
         session = self._table.remove(session_id)
         self._end_grace(session_id)
         lane, gid = self._session_lanes.leave(session_id)
+        flows = self._flows.end(session_id)
         # The closing must finish even if the caller is cancelled.
-        await self._spawn(self._finish_closing(session, lane, gid, reason))
+        await self._spawn(self._finish_closing(session, lane, flows, gid, reason))
+
+    async def replace_flow(
+        self, session_id: int, number: int, host: QpEndpoint | None
+    ) -> QpEndpoint | None:
+        """End a flow, and open another; see ``AgentCore.replace_flow``."""
+        self._table.get(session_id)
+        if self._flows.drop_number(session_id, number) is not None:
+            await self.close_session(session_id, "its last connection was lost")
+        elif host is not None and self._flows.may_add(session_id):
+            descriptors.require_for_session()
+            self.conditions.require_memory()
+            return await self._flows.add(session_id, number, self._table.new_id(), host)
+        else:
+            await self._session_lanes.of[session_id].run(lambda: None)  # after the flow's end
+        return None
 
     async def register_memory(self, session_id: int, regions: Sequence[RemoteRegion]) -> None:
         """Add regions; see ``AgentCore.register_memory``."""
@@ -507,11 +524,11 @@ class Agent:
         return asyncio.shield(task)
 
     async def _finish_closing(
-        self, session: HostSession, lane: Lane, gid: bytes, reason: str
+        self, session: HostSession, lane: Lane, flows: list[int], gid: bytes, reason: str
     ) -> None:
         # A session that ends without any command may have had a path that drops all packets.
         if not await self._session_lanes.run_with(
-            lane, lambda each: each.server.close(session.session_id)
+            lane, lambda each: sum(map(each.server.close, flows))
         ):
             self._session_lanes.avoid(lane, gid)
         self.guard.note_end(session.session_id, reason)
@@ -534,13 +551,14 @@ class Agent:
         reason = f"the host did not call WatchSession within {self._limits.watch_grace_ms} ms"
         self._spawn(self._close_if_open(session_id, reason))
 
-    def _report_failure(self, session_id: int, reason: str) -> None:
-        """Report a broken session; called in the lane's worker."""
-        self._loop.call_soon_threadsafe(self._session_failed, session_id, reason)
+    def _report_failure(self, flow_id: int, reason: str) -> None:
+        """Report a broken flow; called in the lane's worker."""
+        self._loop.call_soon_threadsafe(self._flow_failed, flow_id, reason)
 
-    def _session_failed(self, session_id: int, reason: str) -> None:
-        self._end_grace(session_id)
-        if session_id in self._table:
+    def _flow_failed(self, flow_id: int, reason: str) -> None:
+        if (session_id := self._flows.drop(flow_id)) is not None:
+            self._end_grace(session_id)
+            self._flows.end(session_id)
             lane, gid = self._session_lanes.leave(session_id)
             self._session_lanes.avoid(lane, gid)
             if lane in self._session_lanes.nvme:

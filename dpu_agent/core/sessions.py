@@ -97,10 +97,14 @@ class SessionTable:
             self._forget_longest_unused()
         self._namespaces[namespace.name] = namespace
         self._note_use(namespace.name)
-        session = HostSession(self._next_id, client_name, namespace, founder=known is None)
-        self._next_id += 1
+        session = HostSession(self.new_id(), client_name, namespace, founder=known is None)
         self._sessions[session.session_id] = session
         return session
+
+    def new_id(self) -> int:
+        """Return an id for a session or a flow."""
+        self._next_id += 1
+        return self._next_id - 1
 
     def get(self, session_id: int) -> HostSession:
         """Return an open session, or raise ``SessionNotFoundError``."""

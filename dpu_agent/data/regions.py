@@ -30,6 +30,11 @@ class SessionRegions:
             connection[f"region_{column}"] = self._columns[row].ctypes.data
         self._index()
 
+    @property
+    def listed(self) -> list[RemoteRegion]:
+        """All regions."""
+        return list(self._regions.values())
+
     def add(self, regions: Sequence[RemoteRegion]) -> None:
         """Add all regions or none. An exact repetition is accepted, because a host may retry.
 

@@ -42,6 +42,7 @@ NEEDS = {
     DATA: """shm tcp udp
         AgentService/GetCapabilities AgentService/GetStats AgentService/OpenSession
         AgentService/WatchSession AgentService/RegisterMemory AgentService/DeregisterMemory
+        AgentService/ReplaceFlow
         AgentService/ReportNonfinite AgentService/CloseSession ConversationService/ReadConversation
         ConversationService/FetchConversation ConversationService/WriteConversation
         ConversationService/FindConversations ConversationService/ChangeConversation

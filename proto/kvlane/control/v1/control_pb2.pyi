@@ -278,6 +278,22 @@ class DeregisterMemoryResponse(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 
+class ReplaceFlowRequest(_message.Message):
+    __slots__ = ("name", "number", "endpoint")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    NUMBER_FIELD_NUMBER: _ClassVar[int]
+    ENDPOINT_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    number: int
+    endpoint: QpEndpoint
+    def __init__(self, name: _Optional[str] = ..., number: _Optional[int] = ..., endpoint: _Optional[_Union[QpEndpoint, _Mapping]] = ...) -> None: ...
+
+class ReplaceFlowResponse(_message.Message):
+    __slots__ = ("endpoint",)
+    ENDPOINT_FIELD_NUMBER: _ClassVar[int]
+    endpoint: QpEndpoint
+    def __init__(self, endpoint: _Optional[_Union[QpEndpoint, _Mapping]] = ...) -> None: ...
+
 class ReportNonfiniteRequest(_message.Message):
     __slots__ = ("name", "blocks")
     NAME_FIELD_NUMBER: _ClassVar[int]

@@ -60,6 +60,11 @@ class AgentServiceStub(object):
                 request_serializer=kvlane_dot_control_dot_v1_dot_control__pb2.DeregisterMemoryRequest.SerializeToString,
                 response_deserializer=kvlane_dot_control_dot_v1_dot_control__pb2.DeregisterMemoryResponse.FromString,
                 _registered_method=True)
+        self.ReplaceFlow = channel.unary_unary(
+                '/kvlane.control.v1.AgentService/ReplaceFlow',
+                request_serializer=kvlane_dot_control_dot_v1_dot_control__pb2.ReplaceFlowRequest.SerializeToString,
+                response_deserializer=kvlane_dot_control_dot_v1_dot_control__pb2.ReplaceFlowResponse.FromString,
+                _registered_method=True)
         self.ReportNonfinite = channel.unary_unary(
                 '/kvlane.control.v1.AgentService/ReportNonfinite',
                 request_serializer=kvlane_dot_control_dot_v1_dot_control__pb2.ReportNonfiniteRequest.SerializeToString,
@@ -127,6 +132,13 @@ class AgentServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ReplaceFlow(self, request, context):
+        """ReplaceFlow ends one of a session's TCP connections, and may open another; feature "flows".
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ReportNonfinite(self, request, context):
         """ReportNonfinite counts blocks that an engine has not stored because of NaN or infinity.
         """
@@ -189,6 +201,11 @@ def add_AgentServiceServicer_to_server(servicer, server):
                     servicer.DeregisterMemory,
                     request_deserializer=kvlane_dot_control_dot_v1_dot_control__pb2.DeregisterMemoryRequest.FromString,
                     response_serializer=kvlane_dot_control_dot_v1_dot_control__pb2.DeregisterMemoryResponse.SerializeToString,
+            ),
+            'ReplaceFlow': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReplaceFlow,
+                    request_deserializer=kvlane_dot_control_dot_v1_dot_control__pb2.ReplaceFlowRequest.FromString,
+                    response_serializer=kvlane_dot_control_dot_v1_dot_control__pb2.ReplaceFlowResponse.SerializeToString,
             ),
             'ReportNonfinite': grpc.unary_unary_rpc_method_handler(
                     servicer.ReportNonfinite,
@@ -352,6 +369,33 @@ class AgentService(object):
             '/kvlane.control.v1.AgentService/DeregisterMemory',
             kvlane_dot_control_dot_v1_dot_control__pb2.DeregisterMemoryRequest.SerializeToString,
             kvlane_dot_control_dot_v1_dot_control__pb2.DeregisterMemoryResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReplaceFlow(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvlane.control.v1.AgentService/ReplaceFlow',
+            kvlane_dot_control_dot_v1_dot_control__pb2.ReplaceFlowRequest.SerializeToString,
+            kvlane_dot_control_dot_v1_dot_control__pb2.ReplaceFlowResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -1,0 +1,184 @@
+"""Kernels that choose among a session's flows, its TCP connections; see docs/internals/flows.md."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from host_driver.command_queue._response_kernels import credit_at, job_at, result_at
+from host_driver.command_queue.records import MOST_SPREAD_KEYS, Credit, Flow, Job, Queue
+from kvlane.capsule import KeyStatus, Opcode
+from kvlane.kernels.jit import check, kernel
+from kvlane.kernels.native._clock_kernels import monotonic_ns
+from kvlane.kernels.native.rawmem import accessor, bytes_at, words_at
+from kvlane.kernels.native.records import NULL, Address
+from kvlane.limits import KEY_BYTES
+
+PIECE_BYTES = 1 << 20
+"""A command of fewer bytes takes the first flow, and no command is cut into smaller pieces."""
+LONG_BACKLOG_BYTES = 32 << 20
+"""So many bytes in flight or waiting are spread on any link."""
+FAST_BYTES_PER_US = 1400
+"""A flow that is faster than this has none of the usual limits, 5 and 10 Gbit/s."""
+_AHEAD_SPANS = 32
+_SLOW_ANSWERS = 2
+"""One slow answer proves nothing, because the first touch of memory is slow too."""
+_POWERS_OF_8 = 0x1249249249249248
+_HASH_BITS = 29
+
+flow_at = accessor(Flow)
+
+
+@kernel
+def bytes_of(job: Job, start: int, stop: int) -> int:
+    """Return the room of a STORE's or RETRIEVE's blocks, and 0 for other commands."""
+    nbytes = 0
+    if job.opcode == Opcode.STORE.value or job.opcode == Opcode.RETRIEVE.value:
+        lengths = words_at(job.lengths, stop)
+        for index in range(start, stop):
+            nbytes += int(lengths[index])
+    return nbytes
+
+
+@kernel
+def load_of(queue: Queue, qp: int) -> int:
+    """Return the bytes of a flow's large commands that are not answered."""
+    nbytes = 0
+    for index in range(queue.depth):
+        credit = credit_at(queue.credits, index)
+        if credit.job != NULL and credit.qp == qp:
+            nbytes += credit.nbytes
+    return nbytes
+
+
+@kernel
+def least_loaded(queue: Queue) -> int:
+    """Return the queue pair of the first flow with the lowest load."""
+    best, lowest = int(queue.qp), load_of(queue, queue.qp)
+    for row in range(1, queue.flow_count):
+        qp = int(flow_at(queue.flows, row).qp)
+        load = load_of(queue, qp)
+        if load < lowest:
+            best, lowest = qp, load
+    return best
+
+
+@kernel
+def flow_of(queue: Queue, qp: int) -> Flow:
+    """Return the flow of a completion. Only TCP has several, and numbers them by their handles."""
+    for row in range(1, queue.flow_count):
+        if flow_at(queue.flows, row).qp == qp:
+            return flow_at(queue.flows, row)
+    return flow_at(queue.flows, 0)
+
+
+@kernel
+def is_in_flight(queue: Queue, opcode: int, except_qp: int) -> bool:
+    """Whether such a command is unanswered on any flow but one."""
+    for index in range(queue.depth):
+        credit = credit_at(queue.credits, index)
+        if credit.job != NULL and credit.qp != except_qp and job_at(credit.job, 0).opcode == opcode:
+            return True
+    return False
+
+
+@kernel
+def _repeats_key(queue: Queue, keys: Address[bytes], count: int) -> bool:
+    """Whether two keys have the same hash. A false alarm only keeps a call on one flow."""
+    check(0 < count <= MOST_SPREAD_KEYS)
+    octets, hashes = bytes_at(keys, KEY_BYTES * count), words_at(queue.hashes, 2 * count)
+    hashes[:] = -1
+    mask = (1 << _HASH_BITS) - 1
+    for key in range(count):
+        low, high = 0, 0
+        for index in range(KEY_BYTES * key, KEY_BYTES * (key + 1), 2):
+            part = int(octets[index]) << 8 | int(octets[index + 1])
+            low, high = (low * 92_821 + part) & mask, (high * 486_187 + part) & mask
+        hashed = high << _HASH_BITS | low
+        slot = (low * 331_804_471 & mask) * 2 * count >> _HASH_BITS
+        while hashes[slot] >= 0:
+            if hashes[slot] == hashed:
+                return True
+            slot = (slot + 1) % (2 * count)
+        hashes[slot] = hashed
+    return False
+
+
+@kernel
+def _needs_order(queue: Queue, job: Job) -> bool:
+    """Whether a command must not overtake others: the first of two equal keys is stored."""
+    if is_in_flight(queue, np.int64(Opcode.DELETE.value), np.int64(0)):
+        return True
+    if job.opcode != Opcode.STORE.value:
+        return False
+    keys, count = job.call_keys, int(job.call_key_count)
+    if keys == NULL:
+        keys, count = job.keys, int(words_at(job.spans, 2 * job.span_count)[2 * job.span_count - 1])
+    return count > MOST_SPREAD_KEYS or _repeats_key(queue, keys, count)
+
+
+@kernel
+def _backlog_bytes(queue: Queue) -> int:
+    """Return the bytes in flight, and those of the next waiting commands."""
+    nbytes, address, spans_left = 0, queue.waiting_head, _AHEAD_SPANS
+    for row in range(queue.flow_count):
+        nbytes += load_of(queue, flow_at(queue.flows, row).qp)
+    while address != NULL and spans_left > 0:
+        job = job_at(address, 0)
+        bounds, end = words_at(job.spans, 2 * job.span_count), job.next_span + spans_left
+        nbytes += bytes_of(job, bounds[2 * job.next_span], bounds[2 * min(end, job.span_count) - 1])
+        address, spans_left = job.next_job, end - job.span_count
+    return nbytes
+
+
+@kernel
+def _would_gain(queue: Queue) -> bool:
+    """Whether one flow is too slow for the next command. Ever more seldom, one tries it again."""
+    backlog = _backlog_bytes(queue)
+    if backlog >= LONG_BACKLOG_BYTES:
+        return True
+    if backlog < 2 * PIECE_BYTES or queue.slow_answers < _SLOW_ANSWERS:
+        return False
+    queue.spread_commands += 1
+    count = queue.spread_commands
+    return bool(count & (count - 1) != 0 or count & _POWERS_OF_8 == 0)
+
+
+@kernel
+def flows_for(queue: Queue, job: Job) -> int:
+    """Return the number of flows that a large command may take, and ask for more if they help."""
+    if not _would_gain(queue):
+        return 1
+    queue.wants_flows = 1
+    queue.needs_look |= queue.may_open_flows
+    return 1 if queue.flow_count == 1 or _needs_order(queue, job) else int(queue.flow_count)
+
+
+@kernel
+def start_of_last_piece(job: Job, start: int, stop: int, pieces: int) -> int:
+    """Divide keys into at most so many pieces of about equal bytes; return the last one's start."""
+    if pieces == 1:
+        return start
+    lengths, first = words_at(job.lengths, stop), stop - 1
+    missing = bytes_of(job, start, stop) // pieces - int(lengths[first])
+    while first > start and 2 * missing >= lengths[first - 1]:
+        first -= 1
+        missing -= int(lengths[first])
+    return first
+
+
+@kernel
+def note_answer(queue: Queue, credit: Credit) -> None:
+    """Judge a flow's rate by a large command, unless it has moved little."""
+    job, moved = job_at(credit.job, 0), 0
+    lengths = words_at(job.lengths, credit.stop)
+    for index in range(credit.start, credit.stop):
+        result = result_at(job.results, index)
+        if result.status == KeyStatus.OK.value:
+            moved += int(lengths[index]) if job.opcode == Opcode.STORE.value else int(result.length)
+    if moved < PIECE_BYTES:
+        return
+    elapsed_us = (monotonic_ns(queue.clock) - credit.sent_ns) // 1000
+    if credit.ahead_bytes + moved > FAST_BYTES_PER_US * elapsed_us:
+        queue.slow_answers = queue.spread_commands = 0
+    else:
+        queue.slow_answers += 1
