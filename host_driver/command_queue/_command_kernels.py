@@ -1,4 +1,4 @@
-"""Kernels that fill a JOB record, and write one span of a job as a capsule."""
+"""Kernels that fill a JOB record, and write some of a job's keys as a capsule."""
 
 from __future__ import annotations
 
@@ -45,14 +45,15 @@ def _write_descriptors(out: Address[Descriptor], job: Job, start: int, count: in
 
 @kernel
 def write_command(
-    out: Address[CommandHeader], job_address: Address[Job], span: int, command_id: int, session: int
+    out: Address[CommandHeader],
+    job_address: Address[Job],
+    keys: tuple[int, int],
+    command_id: int,
+    session: int,
 ) -> int:
-    """Write a span's capsule at ``out``, and return its length."""
+    """Write the capsule for a job's keys from start to stop at ``out``, and return its length."""
     job = _job_at(job_address, 0)
-    check(0 <= span < job.span_count)
-    bounds = words_at(job.spans + 16 * span, 2)
-    start = int(bounds[0])
-    count = int(bounds[1]) - start
+    start, count = keys[0], keys[1] - keys[0]
     check(start >= 0 and 0 <= count <= MAX_KEYS_PER_CAPSULE)
     described = 0
     if job.addrs != NULL:

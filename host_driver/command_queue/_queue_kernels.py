@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
+from host_driver.command_queue import _flow_kernels as flows
 from host_driver.command_queue._command_kernels import write_command
 from host_driver.command_queue._response_kernels import (
     absorb_response,
@@ -14,7 +15,18 @@ from host_driver.command_queue._response_kernels import (
     response_failure,
 )
 from host_driver.command_queue._window_kernels import map_blocks, unmap_blocks
-from host_driver.command_queue.records import CREDIT_BITS, FREE_CREDIT, Failure, Job, Left, Queue
+from host_driver.command_queue.records import (
+    CREDIT_BITS,
+    FREE_CREDIT,
+    NO_FLOW,
+    Credit,
+    Failure,
+    Flow,
+    Job,
+    Left,
+    Queue,
+)
+from kvlane.capsule import Opcode
 from kvlane.kernels.jit import check, kernel, shared_kernel
 from kvlane.kernels.native._clock_kernels import monotonic_ns
 from kvlane.kernels.native._scheduling_kernels import wait_a_turn
@@ -134,11 +146,11 @@ def _take_sent(queue: Queue, index: int) -> None:
 
 
 @kernel
-def _take_response(queue: Queue, buffer: int, length: int) -> int:
+def _take_response(queue: Queue, flow: Flow, buffer: int, length: int) -> int:
     """Process the response in a receive buffer, and return a ``Failure``."""
     check(0 <= buffer < queue.receive_depth)
-    data = queue.receive_memory + buffer * MAX_CAPSULE_BYTES
-    queue.fault_buffer = buffer
+    data = flow.receive_memory + buffer * MAX_CAPSULE_BYTES
+    queue.fault_buffer, queue.fault_qp = buffer, flow.qp
     failure = response_failure(queue, data, length)
     if failure == _NONE:
         failure = absorb_response(queue, data)
@@ -147,6 +159,8 @@ def _take_response(queue: Queue, buffer: int, length: int) -> int:
     index = credit_answered(data)
     unmap_blocks(queue, index)
     credit = credit_at(queue.credits, index)
+    if credit.nbytes != 0:
+        flows.note_answer(queue, credit)
     address = credit.job
     credit.job = NULL
     job = job_at(address, 0)
@@ -170,6 +184,9 @@ def _take_completions(queue_address: Address[Queue], calls: VerbCalls) -> int:
     for i in range(count):
         completion = _completion_at(queue.completions, i)
         index = int(completion.wr_id)
+        if completion.status != _SUCCESS and queue.flow_count > 1:
+            queue.needs_look = 1
+            continue
         if completion.status != _SUCCESS:
             queue.failure = _COMPLETION
             queue.fault_came = completion.status
@@ -179,15 +196,18 @@ def _take_completions(queue_address: Address[Queue], calls: VerbCalls) -> int:
             queue.failure = _NIC
             return count
         if received_here:
-            length = int(completion.byte_len)
-            failure = _take_response(queue, index, length)
+            length, flow = int(completion.byte_len), flows.flow_of(queue, int(completion.qp_num))
+            failure = _take_response(queue, flow, index, length)
             if failure != _NONE:
                 queue.failure = failure
                 queue.fault_length = length
                 return count
-            source = queue.receives + index * _RECV_WR_BYTES
-            copy(queue.incoming + received * _RECV_WR_BYTES, source, _RECV_WR_BYTES)
-            received += 1
+            source = flow.receives + index * _RECV_WR_BYTES
+            if flow.qp == queue.qp:
+                copy(queue.incoming + received * _RECV_WR_BYTES, source, _RECV_WR_BYTES)
+                received += 1
+            elif verbs.post_recv(calls, flow.qp, source, np.int64(1)) != _POSTED:
+                queue.failure = _NIC
         else:
             _take_sent(queue, index)
     if received and verbs.post_recv(calls, queue.qp, queue.incoming, received) != _POSTED:
@@ -196,12 +216,29 @@ def _take_completions(queue_address: Address[Queue], calls: VerbCalls) -> int:
 
 
 @kernel
-def _send_next(queue: Queue, position: int) -> int:
-    """Write the next waiting command, put its SEND at ``position``, and return its length."""
-    check(queue.closed == 0 and queue.waiting_head != NULL and 0 <= position < queue.depth)
+def _next_keys(queue: Queue) -> tuple[int, int]:
+    """Return the start and stop of the next waiting span."""
+    job = job_at(queue.waiting_head, 0)
+    check(0 <= job.next_span < job.span_count)
+    bounds = words_at(job.spans + 16 * job.next_span, 2)
+    return int(bounds[0]), int(bounds[1])
+
+
+@kernel
+def _put_send(queue: Queue, index: int, position: int) -> None:
+    """Put the SEND of a credit's capsule at ``position``."""
+    check(0 <= position < queue.depth)
+    request = queue.outgoing + position * _SEND_WR_BYTES
+    copy(request, queue.sends + index * _SEND_WR_BYTES, _SEND_WR_BYTES)
+    _send_at(request, 0).length = credit_at(queue.credits, index).capsule_bytes
+
+
+@kernel
+def _write_next(queue: Queue, keys: tuple[int, int], position: int) -> Credit:
+    """Write a command for keys of the next waiting span, and put its SEND at ``position``."""
+    check(queue.closed == 0 and queue.waiting_head != NULL)
     check(queue.free_count > 0 and queue.free_count + queue.in_flight == queue.depth)
     address = queue.waiting_head
-    job = job_at(address, 0)
     queue.free_count -= 1
     index = int(words_at(queue.free, queue.depth)[queue.free_count])
     check(0 <= index < queue.depth)
@@ -211,21 +248,79 @@ def _send_next(queue: Queue, position: int) -> int:
     check(credit.command_id == _FREE and credit.job == NULL)
     credit.command_id = command_id
     credit.job = address
-    credit.span = job.next_span
-    credit.sent = 0
+    credit.span = job_at(address, 0).next_span
+    credit.start, credit.stop = keys
+    credit.qp, credit.sent, credit.nbytes = queue.qp, 0, 0
     out = queue.send_memory + index * MAX_CAPSULE_BYTES
-    length = write_command(out, address, job.next_span, command_id, queue.session)
+    credit.capsule_bytes = write_command(out, address, keys, command_id, queue.session)
     map_blocks(queue, index, out)
-    request = queue.outgoing + position * _SEND_WR_BYTES
-    copy(request, queue.sends + index * _SEND_WR_BYTES, _SEND_WR_BYTES)
-    _send_at(request, 0).length = length
+    _put_send(queue, index, position)
     queue.in_flight += 1
+    return credit
+
+
+@kernel
+def _end_span(queue: Queue) -> None:
+    """Go on to the span after the one whose commands are written."""
+    address = queue.waiting_head
+    job = job_at(address, 0)
     job.next_span += 1
     if job.next_span == job.span_count:
         check((job.next_job == NULL) == (queue.waiting_tail == address))
         queue.waiting_head = job.next_job
         job.next_job = NULL
+
+
+@kernel
+def _send_next(queue: Queue, position: int) -> int:
+    """Write the next waiting span, put its SEND at ``position``, and return its length."""
+    length = _write_next(queue, _next_keys(queue), position).capsule_bytes
+    _end_span(queue)
     return int(length)
+
+
+@kernel
+def _post(queue: Queue, calls: VerbCalls, qp: int, count: int) -> None:
+    if verbs.post_send(calls, qp, queue.outgoing, count) != _POSTED:
+        queue.failure = _POST
+
+
+@kernel
+def _send_large(queue: Queue, calls: VerbCalls) -> int:
+    """Send the next span, in pieces if several flows help; return the number of commands.
+
+    The last piece goes first, as the agent also reports a command's last key first to its policy.
+    """
+    job, (start, stop) = job_at(queue.waiting_head, 0), _next_keys(queue)
+    nbytes, count = flows.bytes_of(job, start, stop), 0
+    flow_count = flows.flows_for(queue, job)
+    pieces = min(flow_count, nbytes // flows.PIECE_BYTES, queue.free_count)
+    while stop > start:
+        first = flows.start_of_last_piece(job, start, stop, pieces - count)
+        qp = flows.least_loaded(queue) if flow_count > 1 else queue.qp
+        credit = _write_next(queue, (first, stop), np.int64(0))
+        credit.qp, credit.sent_ns = qp, monotonic_ns(queue.clock)
+        credit.ahead_bytes = flows.load_of(queue, qp)
+        credit.nbytes = flows.bytes_of(job, first, stop)
+        _post(queue, calls, qp, np.int64(1))
+        stop, count = first, count + 1
+    job.open_spans += count - 1
+    _end_span(queue)
+    return count
+
+
+@kernel
+def _is_next_large(queue: Queue) -> bool:
+    start, stop = _next_keys(queue)
+    return flows.bytes_of(job_at(queue.waiting_head, 0), start, stop) >= flows.PIECE_BYTES
+
+
+@kernel
+def _must_wait(queue: Queue) -> bool:
+    """Whether the next command is a DELETE that could overtake a STORE on another flow."""
+    if job_at(queue.waiting_head, 0).opcode != Opcode.DELETE.value:
+        return False
+    return flows.is_in_flight(queue, np.int64(Opcode.STORE.value), queue.qp)
 
 
 @kernel
@@ -233,17 +328,39 @@ def _send_burst(queue: Queue, calls: VerbCalls) -> int:
     """Send one burst, so that the agent starts while more are written; return its size."""
     count, nbytes = 0, 0
     while queue.waiting_head != NULL and queue.free_count > 0 and nbytes < _BURST_BYTES:
+        if queue.may_spread and _is_next_large(queue):
+            if count == 0:
+                return _send_large(queue, calls)
+            break
+        if queue.may_spread and _must_wait(queue):
+            break
         nbytes += _send_next(queue, count)
         count += 1
-    if count and verbs.post_send(calls, queue.qp, queue.outgoing, count) != _POSTED:
-        queue.failure = _POST
+    if count:
+        _post(queue, calls, queue.qp, count)
     return count
+
+
+@kernel
+def _send_orphans(queue: Queue, calls: VerbCalls) -> None:
+    """Send the capsules of a lost flow again, unless they are answered."""
+    queue.has_orphans = 0
+    for index in range(queue.depth):
+        credit = credit_at(queue.credits, index)
+        if credit.qp == NO_FLOW and credit.job == NULL:
+            _take_sent(queue, index)
+        elif credit.qp == NO_FLOW:
+            credit.qp, credit.sent = flows.least_loaded(queue), 0
+            _put_send(queue, index, np.int64(0))
+            _post(queue, calls, credit.qp, np.int64(1))
 
 
 @kernel
 def _send_waiting(queue_address: Address[Queue], calls: VerbCalls) -> int:
     """Send while there are commands and credits, and return the number sent."""
     queue = queue_at(queue_address, 0)
+    if queue.has_orphans:
+        _send_orphans(queue, calls)
     count = burst = _send_burst(queue, calls)
     while burst != 0 and queue.failure == _NONE:
         burst = _send_burst(queue, calls)
@@ -263,8 +380,7 @@ def send_one(queue_address: Address[Queue]) -> None:
     """Send the next waiting command, for which a credit must be free."""
     queue = queue_at(queue_address, 0)
     _send_next(queue, np.int64(0))
-    if verbs.post_send(_calls_of(queue), queue.qp, queue.outgoing, np.int64(1)) != _POSTED:
-        queue.failure = _POST
+    _post(queue, _calls_of(queue), queue.qp, np.int64(1))
 
 
 @kernel
@@ -311,7 +427,11 @@ def run_until(
         if queue.finished_head != NULL:
             return _DONE
         now = monotonic_ns(queue.clock)
-        if load_acquire(queue.interrupt) != 0 or verbs.is_wanted(calls) or now >= leave_at:
+        if (
+            load_acquire(queue.interrupt) | queue.needs_look != 0
+            or verbs.is_wanted(calls)
+            or now >= leave_at
+        ):
             return _ASKED
         if worked:
             idle_since = now

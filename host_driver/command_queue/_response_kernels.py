@@ -81,13 +81,11 @@ def _check_results(queue: Queue, job: Job, start: int, body: Address[KeyResult],
 
 
 @kernel
-def _absorb(queue: Queue, job: Job, span: int, data: Address[ResponseHeader]) -> int:
+def _absorb(queue: Queue, job: Job, credit: Credit, data: Address[ResponseHeader]) -> int:
     """Check and copy the results of an executed command, and return a ``Failure``."""
-    check(0 <= span < job.next_span <= job.span_count)
+    check(0 <= credit.span < job.next_span <= job.span_count)
     header = response_at(data, 0)
-    bounds = words_at(job.spans + 16 * span, 2)
-    start = int(bounds[0])
-    count = int(bounds[1]) - start
+    start, count = int(credit.start), int(credit.stop - credit.start)
     body = data + HEADER_BYTES
     if job.opcode == _MATCH:
         if int(header.key_count) != 0:
@@ -96,7 +94,7 @@ def _absorb(queue: Queue, job: Job, span: int, data: Address[ResponseHeader]) ->
         queue.fault_wanted = count
         if int(header.result) > count:
             return _OVERMATCHED
-        words_at(job.results + 8 * span, 1)[0] = int(header.result)
+        words_at(job.results + 8 * credit.span, 1)[0] = int(header.result)
         return _NONE
     if int(header.key_count) != count:
         queue.fault_wanted = count
@@ -142,7 +140,7 @@ def absorb_response(queue: Queue, data: Address[ResponseHeader]) -> int:
     check(credit.job != NULL)
     job = job_at(credit.job, 0)
     if int(header.status) == 0:
-        return _absorb(queue, job, credit.span, data)
+        return _absorb(queue, job, credit, data)
     if job.refusal == 0:
         job.refusal = int(header.status)
     return _NONE

@@ -18,7 +18,7 @@ from kvlane.limits import MAX_KEYS_PER_CAPSULE
 _FIELDS = JOB.names or ()
 _SPAN_COUNT, _NEXT_SPAN = _FIELDS.index("span_count"), _FIELDS.index("next_span")
 _OPEN_SPANS, _REFUSAL = _FIELDS.index("open_spans"), _FIELDS.index("refusal")
-_NEXT_JOB = _FIELDS.index("next_job")
+_NEXT_JOB, _CALL_KEYS = _FIELDS.index("next_job"), _FIELDS.index("call_keys")
 _NO_WORDS: NDArray[np.int64] = np.zeros(0, np.int64)
 _NO_SUMS: NDArray[np.uint32] = np.zeros(0, np.uint32)
 
@@ -58,7 +58,7 @@ class JobKeys(NamedTuple):
 class Job:
     """A JOB record with the memory that it names, which must outlive its commands."""
 
-    __slots__ = ("_kept", "_record", "address", "staged_addr")
+    __slots__ = ("_call_keys", "_kept", "_record", "address", "staged_addr")
 
     def __init__(
         self,
@@ -85,6 +85,11 @@ class Job:
     def carry_trace(self, address: int) -> None:
         """Have each command carry the ids at this address, which the operation keeps."""
         self._record[_FIELDS.index("trace_ids")] = address
+
+    def name_call(self, keys: KeyArray) -> None:
+        """Show the kernels all keys of the operation, of which the job may have only some."""
+        self._call_keys = np.ascontiguousarray(keys)
+        self._record[_CALL_KEYS : _CALL_KEYS + 2] = address_of(self._call_keys), len(keys)
 
     @property
     def in_flight(self) -> int:

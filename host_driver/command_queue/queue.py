@@ -19,6 +19,7 @@ import numpy as np
 from host_driver.command_queue import _queue_kernels as kernels
 from host_driver.command_queue._single_kernels import call_directly
 from host_driver.command_queue.faults import AgentIdentity, QueueFault, error_of
+from host_driver.command_queue.flows import Flow, Flows
 from host_driver.command_queue.interrupts import INTERRUPTED, deferring
 from host_driver.command_queue.jobs import Job
 from host_driver.command_queue.records import (
@@ -34,7 +35,8 @@ from host_driver.command_queue.rings import CapsuleRing
 from host_driver.command_queue.single_job import SingleJob, SingleOperation
 from host_driver.command_queue.spare_memory import move_to_spare
 from host_driver.operations.base import Operation, same_error
-from kvlane.capsule import descriptors_in
+from host_driver.operations.transfer import StoreOperation
+from kvlane.capsule import Opcode, descriptors_in
 from kvlane.errors import DeadlineError, KvlaneError, TransferError, VerbsError
 from kvlane.kernels.jit import JIT_ENABLED
 from kvlane.kernels.native._clock_kernels import SCRATCH_WORDS
@@ -58,6 +60,10 @@ _FIELDS = QUEUE.names or ()
 _IN_FLIGHT, _WAITING = _FIELDS.index("in_flight"), _FIELDS.index("waiting_head")
 _FINISHED, _FAILURE = _FIELDS.index("finished_head"), _FIELDS.index("failure")
 _DIRECT, _CLOSED = _FIELDS.index("direct"), _FIELDS.index("closed")
+_NEEDS_LOOK, _FLOW_COUNT = _FIELDS.index("needs_look"), _FIELDS.index("flow_count")
+_MAY_SPREAD = _FIELDS.index("may_spread")
+_REPEATABLE = (Opcode.STORE, Opcode.RETRIEVE, Opcode.MATCH, Opcode.EXIST, Opcode.DELETE)
+"""An OFFLOAD may have overwritten its sources."""
 _LEFT = tuple(Left)
 _FEW = 8
 _RESPONSE_LOOK_S = 0.001
@@ -88,7 +94,6 @@ class CommandQueue:
     ) -> None:
         self._device = device
         self._window = window
-        self._queue_pair = queue_pair
         self._receive_ring = receive_ring
         self._send_ring = send_ring
         self._peer = peer
@@ -116,6 +121,8 @@ class CommandQueue:
         """The same record: reading its fields by name is slow."""
         self.address: Address[Queue] = Address(self._record.ctypes.data)
         self._fill(completion_queue, depth)
+        first = Flow(queue_pair, receive_ring)
+        self.flows = Flows(device, self._queue, self._memory["credits"], first)
         receive_ring.post_recv(queue_pair, range(len(receive_ring)))
 
     @property
@@ -234,7 +241,7 @@ class CommandQueue:
     def rouse_peer(self) -> None:
         """Wake a sleeping agent, because commands will follow."""
         if not self._closed:
-            self._queue_pair.rouse_peer()
+            self.flows.first.rouse_peer()
 
     def interrupt(self) -> None:
         """Make ``run`` return soon. Any thread may call."""
@@ -252,10 +259,10 @@ class CommandQueue:
             self.fail(self._why_failed())
         elif self._shortage is not None:
             self.fail(self._shortage)
-        if self._failure is None and now_ns >= self._next_look_ns:
+        if self._failure is None and (now_ns >= self._next_look_ns or self._words[_NEEDS_LOOK]):
             self._next_look_ns = now_ns + LOOK_INTERVAL_NS
             self._expire(now_ns)
-            if self._asks_state and not worked and self._queue_pair.state is QpState.ERR:
+            if self._failure is None and self._is_broken(asks=self._asks_state and not worked):
                 self.fail(TransferError("the queue pair to the agent broke; connect anew"))
         return worked
 
@@ -271,7 +278,7 @@ class CommandQueue:
         self.adopt_direct()
         if not self._closed:
             with contextlib.suppress(VerbsError):  # it is gone with its device then
-                self._queue_pair.close()
+                self.flows.close()
             self._closed = True
         for operation in list(self.operations):
             operation.give_up(same_error(self._failure))
@@ -298,6 +305,8 @@ class CommandQueue:
             return
         while (job := self._next_job(operation)) is not None:
             self._jobs[job.address] = (operation, job)
+            if self._words[_MAY_SPREAD] and isinstance(operation, StoreOperation):
+                job.name_call(operation.keys)
             kernels.enqueue(self.address, job.address)
         if operation.needs_staging and not operation.exhausted and operation not in self._line:
             self._line.append(operation)
@@ -360,13 +369,20 @@ class CommandQueue:
         if operation.ended:
             self.operations.pop(operation, None)
 
+    def _is_broken(self, *, asks: bool) -> bool:
+        """Look after the flows, and return whether they cannot go on."""
+        if not self.flows.look(lambda job: self._jobs[job][0].opcode in _REPEATABLE):
+            return True
+        return asks and self._words[_FLOW_COUNT] == 1 and self.flows.first.state is QpState.ERR
+
     def _why_failed(self) -> KvlaneError:
         queue = self._queue
+        ring = self.flows.ring_of(int(queue.fault_qp))
         fault = QueueFault(
             Failure(int(queue.failure)),
             int(queue.fault_came),
             int(queue.fault_wanted),
-            self._receive_ring[int(queue.fault_buffer)][: int(queue.fault_length)],
+            ring[int(queue.fault_buffer)][: int(queue.fault_length)],
         )
         if fault.failure in (Failure.NIC, Failure.POST):
             cause = self._device.take_fault()
@@ -420,15 +436,14 @@ class CommandQueue:
             "verbs": np.array(self._device.calls, np.int64),
             "interrupt": self._interrupt,
             "sends": self._send_ring.sends,
-            "receives": self._receive_ring.receives,
         }
         for name, memory in self._memory.items():
             queue[name] = memory.ctypes.data
-        queue.cq, queue.qp = completion_queue.handle, self._queue_pair.handle
+        queue.cq = completion_queue.handle
         session = self._peer.session_id.to_bytes(8, "little") + self._peer.boot_id
         queue.session, queue.boot_low, queue.boot_high = np.frombuffer(session, "<i8")
         queue.depth = queue.free_count = depth
         queue.receive_depth = receives
         if self._window is not None:
             queue.window_key, queue.mappings = self._window.rkey, self._window.mappings.ctypes.data
-        queue.send_memory, queue.receive_memory = self._send_ring.addr, self._receive_ring.addr
+        queue.send_memory = self._send_ring.addr

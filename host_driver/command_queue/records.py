@@ -33,9 +33,11 @@ class Job:
     spans: Address[int]  # JobKeys.spans
     span_count: int
     next_span: int  # first span that is not sent
-    open_spans: int  # number of unanswered spans
+    open_spans: int  # number of unsent spans and unanswered commands
     refusal: int  # the first CommandStatus that is not OK
     trace_ids: Address[bytes]  # the header's TRACE_BYTES, or NULL
+    call_keys: Address[bytes]  # all keys of a STORE that may have several jobs, or NULL
+    call_key_count: int
     linked: int  # 1 once it has been given to a queue
     next_job: Address[Job]  # the next job in the same list
 
@@ -82,26 +84,49 @@ class Credit:
     command_id: int  # or FREE_CREDIT
     job: Address[Job]  # NULL once the response has come, and in a free credit
     span: int
+    start: int  # the command's first key in the job; a span may be cut into several commands
+    stop: int
     sent: int  # 1 once the SEND has completed
+    capsule_bytes: int
+    qp: int  # or NO_FLOW
+    nbytes: int  # the room of a large command's blocks, else 0
+    ahead_bytes: int  # the flow's load before it
+    sent_ns: int
 
 
 CREDIT = dtype_of(Credit)
+
+
+NO_FLOW = -1
+"""Marks a command whose flow has ended at both ends, and that must be sent again."""
+
+
+class Flow:
+    """One of a queue's queue pairs."""
+
+    qp: int
+    receive_memory: Address[bytes]
+    receives: Address[RecvWr]  # one for each buffer
+
+
+FLOW = dtype_of(Flow)
+
+MOST_SPREAD_KEYS = 1 << 16
+"""A STORE of more keys takes one flow, because each command would search them for repetitions."""
 
 
 class Queue:
     """The state of one connection's queue."""
 
     cq: int
-    qp: int
+    qp: int  # of the first flow
     session: int
     boot_low: int
     boot_high: int
     depth: int
     receive_depth: int
     send_memory: Address[bytes]  # a capsule for each credit
-    receive_memory: Address[bytes]
     sends: Address[SendWr]  # a prepared one for each credit
-    receives: Address[RecvWr]  # one for each buffer
     outgoing: Address[SendWr]  # to post at once
     incoming: Address[RecvWr]  # to post at once
     completions: Address[Wc]
@@ -112,6 +137,16 @@ class Queue:
     verbs: Address[int]  # words of the device's ``VerbCalls``
     window_key: int  # or 0 on a device without a window
     mappings: Address[Range]  # the window's
+    flows: Address[Flow]
+    flow_count: int
+    may_spread: int  # 1 if the agent offers further flows
+    may_open_flows: int  # 1 while ``Flows.look`` would open one
+    wants_flows: int
+    needs_look: int  # 1 ends run_until, for ``Flows.look``
+    has_orphans: int  # 1 if a credit has NO_FLOW
+    slow_answers: int  # of large commands, since the last fast one
+    spread_commands: int  # likewise
+    hashes: Address[int]  # two words for each of MOST_SPREAD_KEYS
     free_count: int
     sequence: int  # number of the last command
     in_flight: int
@@ -123,6 +158,7 @@ class Queue:
     closed: int
     failure: int
     fault_buffer: int  # the receive buffer with the response that ``failure`` is about
+    fault_qp: int  # its flow
     fault_length: int  # its length
     fault_came: int  # the invalid status or length
     fault_wanted: int  # the expected value

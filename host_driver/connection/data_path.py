@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
+from functools import partial
 
 from host_driver.command_queue.faults import AgentIdentity
 from host_driver.command_queue.queue import CommandQueue
@@ -70,7 +71,8 @@ class DataPath:
                 protected=config.wants_psp(),
                 sends_commands=True,
             )
-            self._queue_pair = self.device.create_qp(self._completion_queue, options)
+            self.new_queue_pair = partial(self.device.create_qp, self._completion_queue, options)
+            self._queue_pair = self.new_queue_pair()
             self._undo = undo.pop_all()
         self._queue: CommandQueue | None = None
 
