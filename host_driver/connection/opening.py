@@ -10,7 +10,9 @@ from dataclasses import replace
 from functools import partial
 
 from host_driver.command_queue.faults import AgentIdentity
+from host_driver.command_queue.flows import FlowSource
 from host_driver.command_queue.poller import Poller
+from host_driver.command_queue.queue import CommandQueue
 from host_driver.config import DriverConfig
 from host_driver.connection.data_path import DataPath
 from host_driver.connection.path_finder import PathFinder, close_quietly, kernel_sets
@@ -141,7 +143,12 @@ def _open_one(
         undo.callback(path.close)
         try:
             parse_pipeline(opened.pipeline)  # a step that this driver does not know may be lossy
-            poller = _start_poller(path, opened, config)
+            queue = _open_queue(path, opened, config)
+            if transport.name == TCP and "flows" in offered.features:
+                ask = partial(control.replace_flow, opened.name)
+                source = FlowSource(path.new_queue_pair, ask, address, config.control_timeout_ms)
+                queue.flows.open_from(source)
+            poller = Poller(path.device, queue, time.monotonic_ns, config.spin_us)
             session = Session(namespace, config, control, opened, path, poller, undo)
             session.transport = transport
             session.lacks_rdma = finder.lacks_rdma
@@ -208,9 +215,8 @@ def _require_usable(agent: AgentCapabilities, namespace: Namespace, config: Driv
         )
 
 
-def _start_poller(path: DataPath, opened: ControlSession, config: DriverConfig) -> Poller:
+def _open_queue(path: DataPath, opened: ControlSession, config: DriverConfig) -> CommandQueue:
     depth = min(opened.queue_depth, config.queue_depth)
     if depth < 1:
         raise ProtocolError("the agent granted no command in flight")
-    queue = path.open_queue(AgentIdentity(opened.session_id, opened.boot_id), depth)
-    return Poller(path.device, queue, time.monotonic_ns, config.spin_us)
+    return path.open_queue(AgentIdentity(opened.session_id, opened.boot_id), depth)

@@ -273,7 +273,7 @@ def test_an_opening_that_fails_late_says_why_and_closes_the_session(
     def unreachable(*arguments: object) -> None:
         raise AgentUnreachableError("no agent there")
 
-    monkeypatch.setattr(opening, "_start_poller", broken)
+    monkeypatch.setattr(opening, "Poller", broken)
     if not closing_works:
         monkeypatch.setattr(ControlClient, "close_session", unreachable)
     with pytest.raises(type(error), match=str(error)):

@@ -1,0 +1,251 @@
+"""A session over TCP spreads large calls over several flows, and outlives the loss of each."""
+
+import asyncio
+import time
+from contextlib import closing, contextmanager
+from functools import partial
+
+import numpy as np
+import pytest
+
+import host_driver
+from host_driver import DriverConfig, KeyStatus, Namespace
+from host_driver.command_queue import flows
+from host_driver.control import ControlClient
+from kvlane.errors import PermissionDeniedError, ProtocolError, SessionError, TransferError
+from kvlane.limits import MAX_FLOWS
+from tests.support.agent.secured_agent import SecuredAgent
+from tests.support.agent_process import AgentProcess
+from tests.support.networks.flow_relay import FlowRelay
+from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.slow
+
+MIB = 1 << 20
+TCP = "--set=device.transports=[tcp,shm]"
+STORE = "--set=store.capacity_bytes=256MiB", "--set=store.block_bytes=2MiB"
+CONFIG = DriverConfig(transports="tcp", spin_us=0, control_timeout_ms=30_000)
+EVEN = [0.25] * MAX_FLOWS
+BLOCKS = np.random.default_rng(0).integers(0, 1 << 63, (16, MIB // 4)).view(np.uint8)
+_keys = np.random.default_rng(1)
+
+
+@pytest.fixture(scope="module")
+def agent():
+    with AgentProcess(TCP, *STORE) as started:
+        yield started
+
+
+def new_keys(count=16):
+    return _keys.integers(0, 256, (count, 32), np.uint8)
+
+
+def sessions_of(agent):
+    with closing(ControlClient(agent.control)) as client:
+        return client.stats().sessions
+
+
+def require_stored(dpu, keys, into=None):
+    into = np.zeros_like(BLOCKS) if into is None else into
+    assert dpu.retrieve(keys, into).ok.all()
+    assert np.array_equal(into, BLOCKS)
+
+
+def store_anew(dpu):
+    keys = new_keys()
+    assert (dpu.store(keys, BLOCKS).statuses == KeyStatus.OK).all()
+    return keys
+
+
+def spread(relay, dpu):
+    """Make large calls until all flows are in use."""
+    wait_until(lambda: relay.shares(partial(store_anew, dpu)) == EVEN)
+
+
+@contextmanager
+def relayed(agent, config=CONFIG, name="default"):
+    with closing(FlowRelay(agent.control)) as relay:
+        named = Namespace(name=name)
+        with host_driver.connect_sync(relay.control, namespace=named, config=config) as dpu:
+            yield relay, dpu
+
+
+@pytest.fixture
+def session(agent):
+    with relayed(agent) as (relay, dpu):
+        spread(relay, dpu)
+        yield relay, dpu
+
+
+def test_small_calls_open_no_flow(agent):
+    with relayed(agent) as (relay, dpu):
+        for _ in range(20):
+            assert dpu.store(keys := new_keys(16), small := BLOCKS[:, :60_000].copy()).ok.all()
+            assert dpu.retrieve(keys, small).ok.all()
+        assert len(relay.flows) == 1
+
+
+def test_flows_share_a_call_and_count_as_one_session(agent, session):
+    relay, dpu = session
+    keys, registered = store_anew(dpu), dpu.alloc(BLOCKS.nbytes).reshape(BLOCKS.shape)
+    assert relay.shares(partial(require_stored, dpu, keys)) == EVEN
+    assert relay.shares(partial(require_stored, dpu, keys, registered)) == EVEN
+    assert relay.shares(partial(dpu.exist, keys)) == [1, 0, 0, 0]
+    dpu.free(registered)
+    wait_until(lambda: sessions_of(agent) == 1)
+    dpu.close()
+    wait_until(lambda: not relay.open_flows and sessions_of(agent) == 0)
+
+
+def test_medium_calls_in_flight_spread_on_a_slow_link(agent):
+    with relayed(agent) as (relay, dpu):
+        keys, into = new_keys(4), np.zeros_like(BLOCKS[:4])
+        assert dpu.store(keys, BLOCKS[:4]).ok.all()
+
+        def load_slowly():
+            relay.passes.clear()
+            begun = [dpu.begin_retrieve(keys[at : at + 1], into[at : at + 1]) for at in range(4)]
+            time.sleep(0.02)  # the link's delay
+            relay.passes.set()
+            assert all(each.result().ok.all() for each in begun)
+
+        wait_until(lambda: relay.shares(load_slowly) == EVEN)
+        assert np.array_equal(into, BLOCKS[:4])
+
+
+def test_the_first_of_two_equal_keys_is_stored(session):
+    relay, dpu = session
+    keys = new_keys()
+    keys[-1] = keys[0]
+    assert relay.shares(partial(dpu.store, keys, BLOCKS)) == [1, 0, 0, 0]
+    assert dpu.get(keys[0].tobytes()) == BLOCKS[0].tobytes()
+
+
+@pytest.mark.parametrize("tells_agent", [True, False])
+@pytest.mark.parametrize("lost", [(0,), (2,), (0, 1, 3)])
+@pytest.mark.parametrize("call", ["store", "retrieve"])
+def test_a_lost_flow_loses_no_block(session, call, lost, tells_agent):
+    relay, dpu = session
+    keys = store_anew(dpu)
+    for number in lost:
+        flow = relay.flows[number]
+        flow.tells_agent, flow.cut_at = tells_agent, flow.nbytes + 3 * MIB
+    require_stored(dpu, store_anew(dpu) if call == "store" else keys)
+    assert not any(relay.flows[number].is_open for number in lost)
+    assert dpu.store(small := new_keys(1), [b"small"]).ok.all()
+    assert dpu.get(small[0].tobytes()) == b"small"
+
+
+def test_lost_idle_flows_are_opened_again_with_the_sessions_memory(session):
+    relay, dpu = session
+    registered = dpu.alloc(BLOCKS.nbytes).reshape(BLOCKS.shape)
+    require_stored(dpu, store_anew(dpu), registered)
+    for flow in relay.flows[:2]:
+        flow.cut()
+    spread(relay, dpu)
+    registered[:] = 0
+    require_stored(dpu, store_anew(dpu), registered)
+
+
+def test_a_silent_flow_is_given_up(session, monkeypatch):
+    relay, dpu = session
+    relay.refusals = 0
+    monkeypatch.setattr(flows, "SILENT_MS", 1)
+    wait_until(lambda: len(relay.open_flows) == 1)
+    require_stored(dpu, store_anew(dpu))
+
+
+def test_the_loss_of_all_flows_fails_the_call(session):
+    relay, dpu = session
+    for flow in relay.flows:
+        flow.cut_at = flow.nbytes + MIB
+    with pytest.raises(TransferError):
+        dpu.store(new_keys(), BLOCKS)
+
+
+def test_a_flow_that_cannot_be_opened_does_no_harm(agent):
+    with relayed(agent) as (relay, dpu):
+        relay.refusals = 0
+        wait_until(lambda: require_stored(dpu, store_anew(dpu)) or relay.refusals)
+        relay.refusals = None
+        spread(relay, dpu)
+
+
+async def test_a_cancelled_call_touches_no_buffer_after_a_loss(agent):
+    with closing(FlowRelay(agent.control)) as relay:
+        async with await host_driver.connect(relay.control, config=CONFIG) as dpu:
+            keys = new_keys()
+            assert (await dpu.store(keys, BLOCKS)).ok.all()
+            into = np.zeros_like(BLOCKS)
+            while len(relay.flows) < MAX_FLOWS or relay.flows[-1].nbytes < MIB:
+                assert (await dpu.retrieve(keys, into)).ok.all()
+            assert np.array_equal(into, BLOCKS)
+            relay.passes.clear()
+            call = asyncio.create_task(dpu.retrieve(keys, into))
+            poller = dpu._switch.session.poller
+            await asyncio.to_thread(wait_until, lambda: poller._queue.in_flight >= MAX_FLOWS)
+            call.cancel()
+            await asyncio.wait([call])
+            into[:] = 0
+            relay.flows[1].cut()
+            relay.passes.set()
+            await asyncio.to_thread(wait_until, lambda: not poller.is_busy)
+            assert not into.any()
+            assert (await dpu.exist(keys)).all()
+
+
+def test_a_delete_does_not_overtake_an_earlier_store(session):
+    _, dpu = session
+    begun = dpu.begin_store(keys := new_keys(), BLOCKS)
+    assert (dpu.delete(keys) == KeyStatus.OK).all()
+    assert begun.result().ok.all()
+    assert not dpu.exist(keys).any()
+
+
+def test_new_sessions_take_the_room_of_further_flows():
+    limit = f"--set=sessions.max_sessions={MAX_FLOWS}"
+    with AgentProcess(TCP, *STORE, limit) as agent, relayed(agent) as (relay, dpu):
+        spread(relay, dpu)
+        with relayed(agent), relayed(agent), relayed(agent):
+            require_stored(dpu, store_anew(dpu))
+            wait_until(lambda: len(relay.open_flows) == 1)
+            assert sessions_of(agent) == MAX_FLOWS
+
+
+def test_flows_have_their_sessions_tls_and_permissions(tmp_path):
+    with SecuredAgent(tmp_path, "--set=device.transports=[tcp]", *STORE) as agent:
+        config = DriverConfig(transports="tcp", tls_directory=tmp_path / "ann")
+        with relayed(agent, config, "ann") as (relay, dpu):
+            spread(relay, dpu)
+            relay.flows[0].cut_at = relay.flows[0].nbytes + MIB
+            require_stored(dpu, keys := store_anew(dpu))
+            spread(relay, dpu)
+            agent.change_policy(agent.policy.read_text().replace("read, write, delete", "read"))
+            with pytest.raises(PermissionDeniedError):
+                dpu.store(refused := new_keys(), BLOCKS)
+            assert not dpu.exist(refused).any()
+            with agent.connect("bob") as other:
+                assert not other.exist(keys).any()
+
+
+def test_a_tenant_with_a_quota_of_commands_keeps_one_flow():
+    with (
+        AgentProcess(TCP, *STORE, "--set=tenants.limited={in_flight: 1}") as agent,
+        relayed(agent, name="limited") as (relay, dpu),
+    ):
+        for _ in range(4):
+            require_stored(dpu, store_anew(dpu))
+        assert len(relay.flows) == 1
+
+
+@pytest.mark.parametrize(
+    ("transport", "number", "error"), [("tcp", MAX_FLOWS, ProtocolError), ("shm", 1, SessionError)]
+)
+def test_an_impossible_flow_is_refused(agent, transport, number, error):
+    with (
+        host_driver.connect_sync(agent.control, config=DriverConfig(transports=transport)) as dpu,
+        closing(ControlClient(agent.control)) as client,
+    ):
+        with pytest.raises(error, match="flow"):
+            client.replace_flow(dpu._switch.session._opened.name, number, None)
+        assert dpu.match(new_keys(1)) == 0
