@@ -549,6 +549,8 @@ class CapsuleServer:
         return "fault of the agent; its log has the details"
 
     def _fail(self, connection: Connection, reason: str) -> None:
-        _log.warning("sessions/%d ends: %s", connection.session_id, reason)
+        session_id = int(self._connections["session"][connection.index])
+        outcome = "ends" if len(self._flows_of(session_id)) == 1 else "loses a connection"
+        _log.warning("sessions/%d %s: %s", session_id, outcome, reason)
         self.close(connection.session_id)
         self._on_failure(connection.session_id, reason)
