@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from kvlane_tools.bench.peers.interface import Keys
-from kvlane_tools.bench.peers.streams import CR_LF, Stream, UnixServer, require_reply
+from kvlane_tools.bench.peers.streams import CR_LF, Stream, TlsStream, UnixServer, require_reply
 
 MEMCACHED = "memcached"
 OPTIONS = ("-I", "16m", "-t", "1", "-R", "1024", "-u", "root")
@@ -43,6 +43,10 @@ class MemcachedClient:
         parts: list[Any] = []
         for key, block in zip(map(hexlify, keys), blocks, strict=True):
             parts += b"ms %b %d q\r\n" % (key, len(block)), block, CR_LF
+        if isinstance(self._stream, TlsStream):
+            # memcached 1.6.18 overlooks a last command that shares its TLS record with a value.
+            self._stream.send(parts)
+            parts = []
         self._stream.send([*parts, b"mn\r\n"])
         self._stream.expect(b"MN\r\n")
 

@@ -20,8 +20,7 @@ CR_LF = b"\r\n"
 _UNIX_BUFFER_BYTES = 4 << 20
 _SENDMSG_PARTS = 1024
 """The most buffers that Linux takes in one call."""
-_TIMEOUT = struct.pack("2q", 60, 0)
-"""A ``timeval``. Python's own timeout would add a ``poll`` to each call, and undo MSG_WAITALL."""
+_TIMEOUT_S = 60
 
 
 class Stream:
@@ -29,7 +28,10 @@ class Stream:
 
     def __init__(self, connected: socket.socket) -> None:
         self._socket = connected
-        connected.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, _TIMEOUT)
+        # Python's own timeout would add a poll to each call, and undo MSG_WAITALL.
+        connected.setsockopt(
+            socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack("2l", _TIMEOUT_S, 0)
+        )
         if connected.family == socket.AF_UNIX:
             for option in (socket.SO_SNDBUF, socket.SO_RCVBUF):
                 connected.setsockopt(socket.SOL_SOCKET, option, _UNIX_BUFFER_BYTES)
@@ -74,6 +76,7 @@ class TlsStream(Stream):
 
     def __init__(self, connected: ssl.SSLSocket) -> None:
         super().__init__(connected)
+        connected.settimeout(_TIMEOUT_S)  # ssl would retry after the socket's own timeout
         self._writer, self._reader = connected.makefile("wb"), connected.makefile("rb")
 
     def send(self, parts: Sequence[Any]) -> None:
