@@ -7,6 +7,7 @@ from enum import IntEnum
 import numpy as np
 
 from kvlane.kernels._header_kernels import Descriptor
+from kvlane.kernels.native._active_set_kernels import ActiveSet
 from kvlane.kernels.native.rawmem import accessor, array_accessor
 from kvlane.kernels.native.records import Address, Function, dtype_of
 from kvlane.transport.verbs.records import RecvWr, SendWr, Wc
@@ -142,7 +143,11 @@ class Device:
     mapping_rows: int
     cqs: Address[int]  # the handle of each open completion queue, by its low bits
     qps: Address[int]  # the address of each open queue pair, by its handle's low bits
-    qp_rows: int  # the length of that table's used part
+    qp_rows: int  # the length of that table's part that was ever used
+    active: Address[ActiveSet]  # the rows that get turns
+    epoll_fd: int  # watches the sockets of the others
+    is_polled: int  # 1 = a sleep has found ready sockets for the next turn
+    sweep_at: int  # the time of the next look at all queue pairs
     polled_row: int
     descriptors: Address[int]
     # OpenSSL's functions
@@ -186,6 +191,7 @@ class QueuePair:
     fd: int
     is_readable: int
     is_writable: int
+    seen_events: int  # those that it awaited at its last parking or sweep
     tls: Address[Ssl]  # or NULL
     ciphertext: Address[Bio]  # towards the socket
     keyed_bytes: int
