@@ -53,6 +53,8 @@ def poll(cq: layout.Cq, out: Address[Wc], count: int) -> int:
     for index in range(moved):
         copy(out + index * _WC_BYTES, cq.ring + (cq.head % cq.depth) * _WC_BYTES, _WC_BYTES)
         cq.head += 1
+    if moved != 0 and cq.head == cq.tail:
+        cq.head = cq.tail = 0  # the rest of a large ring stays out of memory
     return int(moved)
 
 

@@ -24,6 +24,7 @@ from emulator.pcie.layout import (
     qp_at,
 )
 from kvlane.kernels.jit import JIT_ENABLED, check, kernel
+from kvlane.kernels.native._active_set_kernels import activate
 from kvlane.kernels.native._sleep_kernels import add_to_word, load_word, store_word
 from kvlane.kernels.native.calls import exported
 from kvlane.kernels.native.records import Address
@@ -70,6 +71,7 @@ def post_send(context: Address[Context], handle: int, requests: Address[SendWr],
     if count > qp.sq_depth - (qp.sq_tail - qp.sq_done):
         return PostResult.QUEUE_FULL.value
     sends.enqueue(qp, requests, count)
+    activate(device.active, handle & QUEUE_INDEX_MASK)
     if device.posted_bytes < PROGRESS_BYTES:
         device.posted_bytes += turns.send_turn(device, qp)
     kick(device)
@@ -86,6 +88,7 @@ def post_recv(context: Address[Context], handle: int, requests: Address[RecvWr],
     if count > qp.rq_depth - (qp.rq_tail - qp.rq_head):
         return PostResult.QUEUE_FULL.value
     receives.enqueue(qp, requests, count)
+    activate(device.active, handle & QUEUE_INDEX_MASK)
     kick(device)
     return PostResult.POSTED.value
 
@@ -118,6 +121,7 @@ def give_up_peer(context: Address[Context], index: int) -> None:
         completions.fail_oldest(device, qp, completions.GONE)
     completions.enter_error(qp, completions.GONE)
     completions.flush(device, qp)
+    activate(device.active, index)
     kick(device)
 
 
@@ -130,6 +134,7 @@ def notify(context: Address[Context], index: int) -> None:
     check(qp.number != 0)  # it is open
     qp.news |= News.MESSAGE.value
     sleeping.notify(device, qp)
+    activate(device.active, index)  # a turn rings again if the bell has failed
 
 
 @kernel

@@ -23,6 +23,7 @@ from emulator.pcie.layout import (
     peer_at,
 )
 from kvlane.kernels.jit import check, external, kernel
+from kvlane.kernels.native._active_set_kernels import active_count
 from kvlane.kernels.native._clock_kernels import SCRATCH_WORDS, monotonic_ns
 from kvlane.kernels.native._eventfd_kernels import ring, silence
 from kvlane.kernels.native._sleep_kernels import poll_descriptors, watch
@@ -124,8 +125,8 @@ def end_sleep(context: Context, readable: int) -> None:
     store_release(context.board + BOARD_SLEEPING, Sleeping.AWAKE.value)
     into = context.scratch + 72
     if readable & _BELL:
-        # A single peer rings once for each sleep, so a second call would find nothing.
-        for _ in range(1 if context.live_count == 1 else _DRAIN_LIMIT):
+        # A single active peer rings once for each sleep, so a second call would find nothing.
+        for _ in range(1 if active_count(context.active) <= 1 else _DRAIN_LIMIT):
             if _recv(np.int32(context.bell_fd), into, 8, np.int32(_DONTWAIT)) < 0:
                 break
     if readable & _KICK:

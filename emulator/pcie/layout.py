@@ -11,6 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from emulator.pcie._channel_kernels import Channels
+from kvlane.kernels.native._active_set_kernels import ActiveSet
 from kvlane.kernels.native.rawmem import accessor
 from kvlane.kernels.native.records import Address, Function, dtype_of, field
 from kvlane.transport.verbs.records import RecvWr, SendWr, Wc
@@ -120,11 +121,15 @@ REQUEST_COST_BYTES = 128
 """Fixed cost that each step of a request adds to the quantum."""
 ATTEND_EVERY = 64
 """Calls of ``progress`` between two checks of the control socket."""
+IDLE_TURNS = 256
+"""A queue pair gets no more turns after so many without work."""
+LOOKS_A_TURN, BYTES_A_LOOK = 16, 1024
+"""A turn looks for messages in so many rings, and in one more for so many bytes that have moved."""
 
 QUEUE_CAPACITY = 1 << 12
 QUEUE_INDEX_MASK = QUEUE_CAPACITY - 1
 """A handle is the index of its queue, with its generation above."""
-PEER_CAPACITY = 1 << 10
+PEER_CAPACITY = QUEUE_CAPACITY
 MAP_CAPACITY = 1 << 12
 MAX_OFFERS = 4
 """CONNECT messages kept for a queue pair that has not chosen its peer yet."""
@@ -139,7 +144,9 @@ class Context:
 
     live_count: int
     live: Address[int]  # the indices of open queue pairs
-    cursor: int  # position in ``live`` of the next queue pair to serve
+    look_at: int  # position in ``live`` of the last queue pair whose ring was looked at
+    active: Address[ActiveSet]  # the indices that get turns
+    cursor: int  # position in ``active`` of the last queue pair that was served
     qps: Address[Qp]
     cqs: Address[Cq]
     cq_count: int  # entries of cqs that were ever used

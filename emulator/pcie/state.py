@@ -6,6 +6,7 @@ import numpy as np
 
 from emulator.pcie import layout
 from kvlane.errors import CapacityError
+from kvlane.kernels.native._active_set_kernels import new_active_set
 from kvlane.kernels.native.records import Address
 from kvlane.transport.verbs.enums import QpState
 from kvlane.transport.verbs.protocols import QpOptions
@@ -53,6 +54,7 @@ class State:
         self.cqs = new_records(layout.CQ, layout.QUEUE_CAPACITY)
         self.wanted = np.zeros(1, np.int64)
         self._live = np.zeros(layout.QUEUE_CAPACITY, np.int64)
+        self._active = new_active_set(layout.QUEUE_CAPACITY)
         self._scratch = np.zeros(layout.SCRATCH_WORDS, np.int64)
         self._qp_handles = Handles()
         self._cq_handles = Handles()
@@ -61,6 +63,7 @@ class State:
         self.context.qps = self.qps.ctypes.data
         self.context.cqs = self.cqs.ctypes.data
         self.context.live = self._live.ctypes.data
+        self.context.active = self._active.ctypes.data
         self.context.scratch = self._scratch.ctypes.data
         self.context.wanted = self.wanted.ctypes.data
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import mmap
 import os
-import platform
 import select
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext, suppress
@@ -27,6 +26,7 @@ from dpu_agent.features.nvmeof.data.records import OwnedRecord
 from dpu_agent.features.nvmeof.limits import MAX_CONNECTIONS
 from dpu_agent.features.nvmeof.values import AgentFacts
 from kvlane.errors import VerbsError
+from kvlane.kernels.native._epoll_kernels import EVENT_WORDS, TAG_AT
 from kvlane.kernels.native.calls import PROTOTYPE, Callbacks
 from kvlane.transport.verbs.calls import VerbCalls
 from kvlane.transport.verbs.enums import AccessFlags, QpState
@@ -34,8 +34,6 @@ from kvlane.transport.verbs.protocols import Device, QpEndpoint, QpOptions
 from kvlane.transport.verbs.records import RECV_WR, RecordArray
 
 _OTHER_KEY = kernels.ARENA_KEY + 1
-_EVENT_LAYOUT = (3, 1) if platform.machine() == "x86_64" else (4, 2)
-"""Linux packs ``struct epoll_event`` on x86-64 alone."""
 
 
 class _Region(NamedTuple):
@@ -59,7 +57,7 @@ class Bridges:
         self.on_connect: Callable[[int, BridgeQueuePair], None] = lambda _token, _pair: None
         """Gets each new queue pair, with the ``qp_num`` that its opener has given as the peer's."""
         record = self.record
-        record.event_words, record.event_fd_at = _EVENT_LAYOUT
+        record.event_words, record.event_fd_at = EVENT_WORDS, TAG_AT
         record.lane_count, record.control_fd = count, -1
         record.value_bytes, record.has_files = facts.value_bytes, facts.has_files
         record.refusals = facts.refusals_address

@@ -6,12 +6,16 @@ none overflows, and those of a closed queue pair are gone.
 
 from __future__ import annotations
 
-import select
-
 import numpy as np
-from numpy.typing import NDArray
 
 from kvlane.kernels.jit import CHECKS, check, kernel, shared_kernel
+from kvlane.kernels.native._active_set_kernels import (
+    activate,
+    active_count,
+    active_row,
+    count_idle_turn,
+    deactivate,
+)
 from kvlane.kernels.native._clock_kernels import monotonic_ns
 from kvlane.kernels.native._eventfd_kernels import ring, silence
 from kvlane.kernels.native._sleep_kernels import poll_descriptors, watch
@@ -20,9 +24,19 @@ from kvlane.kernels.native.calls import exported
 from kvlane.kernels.native.rawmem import copy, words_at
 from kvlane.kernels.native.records import NULL, Address
 from kvlane.limits import MAX_TCP_QUEUE_PAIRS, MAX_TCP_READS
-from kvlane.transport.tcp._incoming_kernels import has_header
 from kvlane.transport.tcp._outgoing_kernels import fail
 from kvlane.transport.tcp._push_kernels import forget_push
+from kvlane.transport.tcp._readiness_kernels import (
+    MAX_DESCRIPTORS,
+    OWN_DESCRIPTORS,
+    ROW_MASK,
+    active_at,
+    address_of,
+    awaited_events,
+    list_sockets,
+    note_events,
+    park,
+)
 from kvlane.transport.tcp._socket_kernels import receive, send, shake_hands
 from kvlane.transport.tcp.records import (
     MAX_MESSAGE_BYTES,
@@ -40,17 +54,16 @@ from kvlane.transport.verbs.calls import FAULT, PostResult
 from kvlane.transport.verbs.enums import QpState, SendFlags, WcOpcode, WcStatus, WrOpcode
 from kvlane.transport.verbs.records import RECV_WR, SEND_WR, WC, RecvWr, SendWr, Wc
 
-OWN_DESCRIPTORS = 2
-"""A list of descriptors begins with an eventfd of the device, and that of the sleeper."""
 KEEPALIVE_NS = 10_000_000_000
 """An idle connection carries an ACK this often, so that no proxy or NAT forgets it."""
-_LONGEST_SLEEP_NS = 500_000_000
+_SWEEP_NS = 500_000_000
 """The precision of timeouts."""
-_ROW_MASK = MAX_TCP_QUEUE_PAIRS - 1
+IDLE_TURNS = 32
+"""Polling a socket so often costs about as much as parking it and reviving it."""
+NEVER_PARKED = 4
+"""So many queue pairs stay active without work, which spares a host the calls of epoll."""
 _SIGNALED = int(SendFlags.SIGNALED)
 _INLINE = int(SendFlags.INLINE)
-_POLLIN = select.POLLIN
-_POLLOUT = select.POLLOUT
 _SEND_BYTES = SEND_WR.itemsize
 _RECEIVE_BYTES = RECV_WR.itemsize
 _COMPLETION_BYTES = WC.itemsize
@@ -60,14 +73,6 @@ _COMPLETION_BYTES = WC.itemsize
 def _refuse(device: Device, fault: int) -> int:
     device.fault = fault
     return FAULT
-
-
-@kernel
-def _address_of(device: Device, handle: int) -> Address[QueuePair]:
-    """Return the address of an open queue pair's record, or NULL."""
-    addresses = words_at(device.qps, MAX_TCP_QUEUE_PAIRS)
-    address: Address[QueuePair] = Address(addresses[handle & _ROW_MASK])
-    return address if address != NULL and qp_at(address, 0).handle == handle else NULL
 
 
 @kernel
@@ -97,9 +102,9 @@ def _check_queues(qp: QueuePair) -> None:
 
 def _post_send(context: Address[Device], handle: int, requests: Address[SendWr], count: int) -> int:
     device = device_at(context, 0)
-    if _address_of(device, handle) == NULL:
+    if address_of(device, handle) == NULL:
         return _refuse(device, Fault.QP_CLOSED.value)
-    qp = qp_at(_address_of(device, handle), 0)
+    qp = qp_at(address_of(device, handle), 0)
     if qp.state == QpState.INIT.value:
         return _refuse(device, Fault.NOT_CONNECTED.value)
     if count > qp.send_depth - (qp.posted - qp.retired):
@@ -117,6 +122,7 @@ def _post_send(context: Address[Device], handle: int, requests: Address[SendWr],
     if qp.done == qp.posted:
         qp.moved_at = device.now
     qp.posted += count
+    activate(device.active, handle & ROW_MASK)
     if CHECKS:
         _check_queues(qp)
     send(device, qp)
@@ -126,9 +132,9 @@ def _post_send(context: Address[Device], handle: int, requests: Address[SendWr],
 
 def _post_recv(context: Address[Device], handle: int, requests: Address[RecvWr], count: int) -> int:
     device = device_at(context, 0)
-    if _address_of(device, handle) == NULL:
+    if address_of(device, handle) == NULL:
         return _refuse(device, Fault.QP_CLOSED.value)
-    qp = qp_at(_address_of(device, handle), 0)
+    qp = qp_at(address_of(device, handle), 0)
     if count > qp.receive_depth - (qp.receives_posted - qp.receives_retired):
         return PostResult.QUEUE_FULL.value
     for index in range(count):
@@ -138,6 +144,7 @@ def _post_recv(context: Address[Device], handle: int, requests: Address[RecvWr],
         row = (qp.receives_posted + index) % qp.receive_depth
         copy(qp.receives + row * _RECEIVE_BYTES, requests + index * _RECEIVE_BYTES, _RECEIVE_BYTES)
     qp.receives_posted += count
+    activate(device.active, handle & ROW_MASK)
     if CHECKS:
         _check_queues(qp)
     _wake_waiters(device)
@@ -156,6 +163,11 @@ def _ended_sends(qp: QueuePair) -> int:
 @kernel
 def _ended_receives(qp: QueuePair) -> int:
     return int(qp.receives_posted if qp.state == QpState.ERR.value else qp.receives_done)
+
+
+@kernel
+def _has_completions(qp: QueuePair) -> bool:
+    return bool(qp.retired < _ended_sends(qp) or qp.receives_retired < _ended_receives(qp))
 
 
 @kernel
@@ -205,13 +217,14 @@ def _take_completions(qp: QueuePair, out: Address[Wc], capacity: int) -> int:
 
 def _poll_cq(context: Address[Device], handle: int, out: Address[Wc], capacity: int) -> int:
     device = device_at(context, 0)
-    if words_at(device.cqs, MAX_TCP_QUEUE_PAIRS)[handle & _ROW_MASK] != handle:
+    if words_at(device.cqs, MAX_TCP_QUEUE_PAIRS)[handle & ROW_MASK] != handle:
         return _refuse(device, Fault.CQ_CLOSED.value)
-    addresses = words_at(device.qps, device.qp_rows)
     count = 0
-    for _ in range(device.qp_rows):
-        device.polled_row = (device.polled_row + 1) % device.qp_rows
-        address = addresses[device.polled_row]
+    for _ in range(active_count(device.active)):
+        device.polled_row += 1
+        if device.polled_row >= active_count(device.active):
+            device.polled_row = 0
+        address = active_at(device, device.polled_row)
         if address != NULL and qp_at(address, 0).cq == handle:
             free = out + count * _COMPLETION_BYTES
             count += _take_completions(qp_at(address, 0), free, capacity - count)
@@ -251,53 +264,63 @@ def _watch_time(device: Device, qp: QueuePair) -> None:
 
 
 @kernel
-def _list_sockets(device: Device, address: Address[int]) -> NDArray[np.int64]:
-    """Write a ``struct pollfd`` for each row of queue pairs, after the two of the caller."""
-    check(0 <= device.qp_rows <= MAX_TCP_QUEUE_PAIRS)
-    addresses = words_at(device.qps, device.qp_rows)
-    descriptors: NDArray[np.int64] = words_at(address + 8 * OWN_DESCRIPTORS, device.qp_rows)
-    for row in range(device.qp_rows):
-        watch(descriptors, row, -1)
-        if addresses[row] != NULL:
-            qp = qp_at(addresses[row], 0)
-            check(qp.handle & _ROW_MASK == row and qp.state != QpState.RESET.value)
-            events = (0 if has_header(qp) else _POLLIN) | (0 if qp.is_writable else _POLLOUT)
-            if events != 0 and Phase.AWAITED.value < qp.phase < Phase.ENDED.value:
-                descriptors[row] = qp.fd | events << 32
-    return descriptors
+def _sweep(device: Device) -> None:
+    """Activate the parked queue pairs that a timer or a new socket has given work."""
+    device.sweep_at = device.now + _SWEEP_NS
+    for address in words_at(device.qps, device.qp_rows):
+        if address != NULL:
+            qp = qp_at(address, 0)
+            _watch_time(device, qp)
+            may_ack = qp.owes_ack != 0 and qp.phase == Phase.OPEN.value
+            if may_ack or _has_completions(qp) or qp.seen_events != awaited_events(qp):
+                qp.seen_events = awaited_events(qp)
+                activate(device.active, qp.handle & ROW_MASK)
+
+
+@kernel
+def _take_turn(device: Device, qp: QueuePair) -> bool:
+    """Sending comes first. So an ACK waits for one turn, in which a response can take it along."""
+    check(qp.state != QpState.RESET.value)
+    worked = qp.phase == Phase.HANDSHAKE.value and shake_hands(device, qp)
+    worked |= send(device, qp)
+    worked |= receive(device, qp)
+    _watch_time(device, qp)
+    if CHECKS:
+        _check_queues(qp)
+    return worked
 
 
 @shared_kernel
-def _take_turns(device: Device) -> int:
-    """Give each queue pair a turn; return 1 if any had work.
-
-    Sending comes first. So an ACK waits for one turn, in which a response can take it along.
-    """
+def _take_turns(device: Device, polls: int) -> int:
+    """Give each active queue pair a turn, and park the idle ones; return 1 if any had work."""
     device.now = monotonic_ns(device.scratch)
-    addresses = words_at(device.qps, device.qp_rows)
-    descriptors = _list_sockets(device, device.descriptors)
-    poll_descriptors(descriptors, 0)
-    worked = False
-    for row in range(device.qp_rows):
-        if addresses[row] != NULL:
-            qp = qp_at(addresses[row], 0)
-            events = descriptors[row] >> 48
-            qp.is_readable |= events & ~_POLLOUT != 0
-            qp.is_writable |= events & ~_POLLIN != 0
-            if qp.phase == Phase.HANDSHAKE.value:
-                worked |= shake_hands(device, qp)
-            worked |= send(device, qp)
-            worked |= receive(device, qp)
-            _watch_time(device, qp)
-            if CHECKS:
-                _check_queues(qp)
+    if device.now >= device.sweep_at:
+        _sweep(device)
+    if polls:
+        poll_descriptors(list_sockets(device, device.descriptors), 0)
+        if note_events(device):
+            _wake_waiters(device)  # their lists lack the queue pairs that have left the epoll
+    device.is_polled = 0
+    worked, active = False, device.active
+    for position in range(active_count(active) - 1, -1, -1):
+        row, address = active_row(active, position), active_at(device, position)
+        if address == NULL:
+            deactivate(active, position)
+        elif _take_turn(device, qp_at(address, 0)):
+            activate(active, row)
+            worked = True
+        elif count_idle_turn(active, row) >= IDLE_TURNS and active_count(active) > NEVER_PARKED:
+            qp = qp_at(address, 0)
+            if not _has_completions(qp) and park(device, qp):
+                deactivate(active, position)
     if worked:
         _wake_waiters(device)
     return int(worked)
 
 
 def _progress(context: Address[Device], _now: int, _third: int, _fourth: int) -> int:
-    return _take_turns(device_at(context, 0))
+    device = device_at(context, 0)
+    return _take_turns(device, 1 - device.is_polled)
 
 
 # Sleeping
@@ -305,37 +328,40 @@ def _progress(context: Address[Device], _now: int, _third: int, _fourth: int) ->
 
 @kernel
 def _prepare(device: Device, address: Address[int], own_fd: int, wake_fd: int) -> int:
-    """List the descriptors for a sleep; return their number, or 0 if there is work."""
-    if device.is_closed or _take_turns(device):
+    """List the descriptors for a sleep; return their number, or 0 if completions wait."""
+    if device.is_closed:
         return 0
-    for record in words_at(device.qps, device.qp_rows):
-        if record != NULL:
-            qp = qp_at(record, 0)
-            if qp.retired < _ended_sends(qp) or qp.receives_retired < _ended_receives(qp):
-                return 0
+    for position in range(active_count(device.active)):
+        record = active_at(device, position)
+        if record != NULL and _has_completions(qp_at(record, 0)):
+            return 0
     own = words_at(address, OWN_DESCRIPTORS)
     watch(own, 0, own_fd)
     watch(own, 1, wake_fd)
-    return OWN_DESCRIPTORS + len(_list_sockets(device, address))
+    return OWN_DESCRIPTORS + len(list_sockets(device, address))
 
 
 @kernel
 def _poll(address: Address[int], count: int, timeout_ns: int) -> int:
-    check(OWN_DESCRIPTORS <= count <= OWN_DESCRIPTORS + MAX_TCP_QUEUE_PAIRS)
-    if count > OWN_DESCRIPTORS:
-        timeout_ns = min(timeout_ns, _LONGEST_SLEEP_NS)
-    return poll_descriptors(words_at(address, count), timeout_ns)
+    check(OWN_DESCRIPTORS < count <= MAX_DESCRIPTORS)
+    return poll_descriptors(words_at(address, count), min(timeout_ns, _SWEEP_NS))
 
 
 def _sleep(context: Address[Device], timeout_ns: int, wake_fd: int, _patient: int) -> int:
     device = device_at(context, 0)
+    if _take_turns(device, np.int64(0)):  # the sleep itself polls
+        return 0
     count = _prepare(device, device.descriptors, device.kick_fd, wake_fd)
     if count == 0:
         return 0
     device.sleepers = 1
     full_fence()  # a thread that wants the lock counts itself, and then reads ``sleepers``
-    if load_acquire(device.wanted) == 0 and _poll(device.descriptors, count, timeout_ns) & 1:
-        silence(device.kick_fd, device.scratch)
+    if load_acquire(device.wanted) == 0:
+        if _poll(device.descriptors, count, timeout_ns) & 1:
+            silence(device.kick_fd, device.scratch)
+        device.is_polled = note_events(device)
+        if device.is_polled:
+            _wake_waiters(device)
     device.sleepers = 0
     return 0
 
@@ -344,6 +370,8 @@ def _prepare_wait(
     context: Address[Device], descriptors: Address[int], wake_fd: int, _fourth: int
 ) -> int:
     device = device_at(context, 0)
+    if _take_turns(device, np.int64(1)):
+        return 0
     return _prepare(device, descriptors, device.waiters_fd, wake_fd)
 
 

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import itertools
 import os
+import select
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from kvlane.errors import VerbsError
+from kvlane.kernels.native._active_set_kernels import new_active_set
 from kvlane.kernels.native.calls import PROTOTYPE, Exported
 from kvlane.limits import MAX_TCP_QUEUE_PAIRS, MAX_TCP_REGIONS
 from kvlane.transport.tcp import _verb_kernels as kernels
+from kvlane.transport.tcp._readiness_kernels import MAX_DESCRIPTORS
 from kvlane.transport.tcp._socket_kernels import SCRATCH_WORDS
 from kvlane.transport.tcp.buffers import BufferPool
 from kvlane.transport.tcp.records import DEVICE, MAX_MESSAGE_BYTES, RANGE, Fault
@@ -51,6 +54,7 @@ class DeviceCore:
             "regions": self.regions,
             "cqs": self.cqs,
             "qps": self.qps,
+            "active": new_active_set(MAX_TCP_QUEUE_PAIRS),
             "wanted": np.zeros(1, np.int64),
             "scratch": np.zeros(SCRATCH_WORDS, np.int64),
             "descriptors": _new_descriptors(),
@@ -59,6 +63,8 @@ class DeviceCore:
             self.record[name] = array.ctypes.data
         for name in ("kick_fd", "waiters_fd"):
             self.record[name] = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        self._epoll = select.epoll()
+        self.record["epoll_fd"] = self._epoll.fileno()
         self._handles = itertools.count()
         self.lock = waking_lock(self.record)
         context = [int(records.ctypes.data), int(self.record["wanted"])]
@@ -81,7 +87,7 @@ class DeviceCore:
     def set_qp(self, handle: int, address: int) -> None:
         """Show a queue pair's record to the kernels, or with 0 take it away."""
         self.qps[handle % MAX_TCP_QUEUE_PAIRS] = address
-        self.record["qp_rows"] = self.qps.nonzero()[0].max(initial=-1) + 1
+        self.record["qp_rows"] = max(self.record["qp_rows"], handle % MAX_TCP_QUEUE_PAIRS + 1)
         self.wake_waiters()
 
     def run(self, verb: Exported, first: int = 0, second: int = 0, third: int = 0) -> int:
@@ -114,7 +120,8 @@ class DeviceCore:
                 self._settle()
 
     def wake_waiters(self) -> None:
-        """Have the threads in ``wait`` look at the sockets anew."""
+        """Have the next turn, and the threads in ``wait``, look at all sockets anew."""
+        self.record["sweep_at"] = 0
         if self.record["waiters"]:
             self.record["has_rung"] = 1
             os.eventfd_write(int(self.record["waiters_fd"]), 1)
@@ -133,7 +140,7 @@ class DeviceCore:
             self.record[name] = 0
 
     def _settle(self) -> None:
-        """Reset or close the eventfds once no thread waits on them."""
+        """Reset or close the descriptors once no thread waits on them."""
         record = self.record
         if record["waiters"]:
             return
@@ -143,7 +150,9 @@ class DeviceCore:
         if record["is_closed"]:
             os.close(int(record["waiters_fd"]))
             os.close(int(record["kick_fd"]))
+            self._epoll.close()
+            record["epoll_fd"] = -1
 
 
 def _new_descriptors() -> NDArray[np.int64]:
-    return np.empty(kernels.OWN_DESCRIPTORS + MAX_TCP_QUEUE_PAIRS, np.int64)
+    return np.empty(MAX_DESCRIPTORS, np.int64)
