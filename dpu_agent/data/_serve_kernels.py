@@ -11,6 +11,7 @@ import numpy as np
 
 from dpu_agent.cache._store_kernels import Statuses
 from dpu_agent.data import state
+from dpu_agent.data._active_kernels import active_session, active_sessions
 from dpu_agent.data._borrow_kernels import address_of
 from dpu_agent.data._capsule_kernels import offsets
 from dpu_agent.data._command_kernels import advance
@@ -42,6 +43,7 @@ from dpu_agent.data.tiering.room_state import LANE_POLL_NS, client_at, ticket_at
 from dpu_agent.data.tiering.ssd_state import reader_at
 from kvlane.capsule import Opcode
 from kvlane.kernels.jit import check, kernel, shared_kernel
+from kvlane.kernels.native._active_set_kernels import activate, deactivate
 from kvlane.kernels.native._clock_kernels import monotonic_ns
 from kvlane.kernels.native._eventfd_kernels import silence
 from kvlane.kernels.native._scheduling_kernels import wait_a_turn
@@ -170,6 +172,7 @@ def _take_completion(serving: Serving, completion: Wc, now: int) -> None:
     if connection.trouble != _NO_TROUBLE:
         return
     connection.touched, connection.active_until = 1, now + ACTIVE_NS
+    activate(server_at(serving.server, 0).active, index)
     if kind == WorkKind.RECEIVE.value:
         check(connection.arrived_tail - connection.arrived_head < connection.row_count)
         check(buffer < connection.row_count)
@@ -188,19 +191,37 @@ def _take_completion(serving: Serving, completion: Wc, now: int) -> None:
 @kernel
 def _post_touched(serving: Serving) -> None:
     """Post queued work. Receives go first, because a response lets the host send at once."""
-    for index in range(serving.connection_count):
-        connection = connection_at(serving.connections, index)
+    for position in range(active_sessions(serving)):
+        connection = active_session(serving, position)
         if connection.touched == 0:
             continue
         connection.touched = 0
         if connection.in_use == 0:
             continue
         if connection.trouble == _NO_TROUBLE:
-            post_receives(serving, index, connection)
+            post_receives(serving, connection.index, connection)
         if connection.trouble == _NO_TROUBLE:
             post_outgoing(serving, connection)
         if connection.trouble != _NO_TROUBLE:
             server_at(serving.server, 0).attention = 1
+
+
+@kernel
+def _is_idle(server: state.Server, connection: state.Connection, now: int) -> bool:
+    """Whether only a completion can give a session work. Its responses may be on their way."""
+    rows = connection.row_count - connection.free_count
+    responses = connection.posted_tail - connection.posted_head
+    is_rival = server.turns != 0 and now < connection.active_until
+    has_work = connection.in_flight | connection.route | connection.touched != 0
+    return bool(connection.in_use == 0 or not (has_work or is_rival or rows != responses))
+
+
+@kernel
+def _drop_idle(serving: Serving, now: int) -> None:
+    server = server_at(serving.server, 0)
+    for position in range(active_sessions(serving) - 1, -1, -1):
+        if _is_idle(server, active_session(serving, position), now):
+            deactivate(server.active, position)
 
 
 @kernel
@@ -225,8 +246,8 @@ def _admit_held(serving: Serving, now: int) -> None:
     server, goes_on = server_at(serving.server, 0), True
     while goes_on:
         server.has_held, goes_on = 0, False
-        for index in range(serving.connection_count):
-            connection = connection_at(serving.connections, index)
+        for position in range(active_sessions(serving)):
+            connection = active_session(serving, position)
             is_sound = connection.in_use != 0 and connection.trouble == _NO_TROUBLE
             if is_sound and connection.held_head < connection.held_tail:
                 server.has_held = 1
@@ -238,8 +259,8 @@ def _attend_contested(serving: Serving, now: int) -> None:
     """Go on with the STOREs whose wait for another writer is over."""
     server, waiting = server_at(serving.server, 0), CommandState.AWAITING_WRITER.value
     server.writers_due_at = 0
-    for index in range(serving.connection_count):
-        connection = connection_at(serving.connections, index)
+    for position in range(active_sessions(serving)):
+        connection = active_session(serving, position)
         if not (connection.in_use and connection.has_contested):
             continue
         connection.has_contested = 0
@@ -262,14 +283,15 @@ def _post_due(serving: Serving, now: int) -> None:
         _admit_held(serving, now)
     _post_touched(serving)
     waits = server.turns != 0 and post_in_turns(serving, now)
+    _drop_idle(serving, now)
     server.retry_at = now + _RETRY_NS if waits or server.has_held or server.writers_due_at else 0
 
 
 @kernel
 def _take_moved(serving: Serving, now: int) -> None:
     """Go on with the commands whose cipher tasks, offload work or reads from SSD have ended."""
-    for index in range(serving.connection_count):
-        connection = connection_at(serving.connections, index)
+    for position in range(active_sessions(serving)):
+        connection = active_session(serving, position)
         if connection.in_use and connection.has_moved:
             connection.has_moved, connection.touched = 0, 1
             for row in range(connection.row_count):
@@ -343,8 +365,8 @@ def _attend_wants(serving: Serving, now: int) -> bool:
     if not has_rung(server.bell) and not is_time:
         return False
     server.wants_checked_at = now
-    for index in range(serving.connection_count):
-        connection = connection_at(serving.connections, index)
+    for position in range(active_sessions(serving)):
+        connection = active_session(serving, position)
         if connection.route != 0:
             connection.has_due_wants = connection.touched = 1
         is_sound = connection.in_use != 0 and connection.trouble == _NO_TROUBLE
@@ -365,6 +387,7 @@ def serve(serving: Serving, now: int) -> int:
     server = server_at(serving.server, 0)
     count = verbs.poll_cq(serving.calls, server.cq, server.completions, state.POLL_BATCH)
     check(count <= state.POLL_BATCH)
+    server.is_drained = 0 <= count < state.POLL_BATCH
     for i in range(count):
         _take_completion(serving, _wc_at(server.completions, i), now)
     if server.board != 0 and count != FAULT and _attend_wants(serving, now):
@@ -411,8 +434,8 @@ def _is_room_wanted(serving: Serving) -> bool:
     server = server_at(serving.server, 0)
     if server.ciphers != 0 and ciphers_at(server.ciphers, 0).busy_tasks > 0:
         return True
-    for index in range(serving.connection_count):
-        connection = connection_at(serving.connections, index)
+    for position in range(active_sessions(serving)):
+        connection = active_session(serving, position)
         if connection.in_use != 0 and has_queued_work(connection):
             return True
     return False
@@ -449,12 +472,15 @@ def _sleep(serving: Serving, limit_ns: int, wake_fd: int, now: int) -> int:
 
 @kernel
 def run(serving: Serving, spin_ns: int, limit_ns: int, wake_fd: int) -> int:
-    """Serve until Python has work or ``limit_ns`` have passed; return ``FAULT`` or 0."""
+    """Serve until Python has work or ``limit_ns`` have passed; return ``FAULT`` or 0.
+
+    The device takes nothing in after the last poll, so ``is_drained`` still holds at the return.
+    """
     server = server_at(serving.server, 0)
     start = now = monotonic_ns(server.clock)
     idle_since, patience_ns = now, spin_ns
     server.busy_ns += now - server.left_at if server.left_at != 0 else 0
-    while now - start < limit_ns:
+    while True:
         worked = verbs.progress(serving.calls, now)
         served = serve(serving, now)
         if worked == FAULT or served == FAULT:
@@ -462,7 +488,7 @@ def run(serving: Serving, spin_ns: int, limit_ns: int, wake_fd: int) -> int:
         before, now = now, monotonic_ns(server.clock)
         server.busy_ns += now - before if worked != 0 or served != 0 else 0
         count_answers(server, now)
-        if _must_return(serving):
+        if _must_return(serving) or now - start >= limit_ns:
             break
         if worked != 0 or served != 0 or _has_unstarted(server):
             idle_since, patience_ns = now, spin_ns

@@ -23,7 +23,12 @@ from dpu_agent.data.tiering.room_state import TICKET
 from kvlane.capsule import DESCRIPTOR, HEADER_BYTES, KEY_RESULT
 from kvlane.errors import VerbsError
 from kvlane.kernels.native.records import Address
-from kvlane.limits import CREDIT_SLACK, KEY_BYTES, MAX_KEYS_PER_CAPSULE, MAX_TCP_READ_BYTES
+from kvlane.limits import (
+    CREDIT_SLACK,
+    KEY_BYTES,
+    MAX_CAPSULE_BYTES,
+    MAX_TCP_READ_BYTES,
+)
 from kvlane.transport.verbs.enums import SendFlags
 from kvlane.transport.verbs.protocols import DiallingQueuePair
 from kvlane.transport.verbs.records import new_records
@@ -80,7 +85,7 @@ class Connection:
         self._commands = new_records(state.COMMAND, count)
         self._commands["row"] = rows = np.arange(count)
         self._commands["response"] = self._responses.addr + rows * RESPONSE_BYTES
-        slots = self._slots = np.zeros((count, MAX_KEYS_PER_CAPSULE), np.int64)
+        slots = self._slots = self._queues.slot_memory.view(np.int64).reshape(count, -1)
         self._commands["slots"] = self._keep(slots) + rows * slots.strides[0]
         self._commands["ticket"] = self._keep(np.zeros(count, TICKET)) + rows * TICKET.itemsize
         record.commands = self._commands.ctypes.data
@@ -89,6 +94,8 @@ class Connection:
         record.free_count = count
         record.returned = self._keep(np.arange(count))
         record.returned_count = count
+        self._posted_as = np.zeros(count, np.int64)
+        record.posted_as = self._posted_as.ctypes.data
         record.outgoing = self._keep(np.zeros(count, np.int64))
         record.answered = self._keep(np.zeros(count, np.int64))
         record.ciphering = self._keep(np.zeros(count, np.int64))
@@ -160,6 +167,17 @@ class Connection:
         except VerbsError:
             self._record["trouble"] = self._record["trouble"] or state.Trouble.REFUSED
             server["attention"] = 1
+
+    def release_memory(self) -> None:
+        """Give up the pages of all buffers. The caller holds the device, which has no completions,
+        and the session has no command. So only the oldest receive can hold a part of a capsule."""
+        record, sparse = self._record, self._queues.sparse
+        assert record["free_count"] == record["row_count"]
+        assert not record["returned_count"]
+        if sparse is not None:
+            start = int(self._posted_as.argmin()) * MAX_CAPSULE_BYTES
+            sparse.release(start, start + MAX_CAPSULE_BYTES)
+        record["released_at"] = record["active_until"]
 
     def settle_waits(self) -> None:
         """Finish the deregistrations whose last transfer has ended."""

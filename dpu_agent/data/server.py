@@ -50,6 +50,7 @@ from kvlane.errors import (
     SessionNotFoundError,
     VerbsError,
 )
+from kvlane.kernels.native._active_set_kernels import new_active_set
 from kvlane.kernels.native._clock_kernels import SCRATCH_WORDS
 from kvlane.kernels.native.records import Address
 from kvlane.limits import (
@@ -72,6 +73,10 @@ _AWAITING_MEMBERS = (
 )
 _OVERLAP = 2
 """A new session may open before its predecessor's flushed completions are polled."""
+IDLE_NS = 1_000_000_000
+"""A session gives up the memory of its buffers after so long without a command."""
+_RELEASE_EVERY_NS, _RELEASES = 50_000_000, 8
+"""So many sessions do that at a time, because the lane serves nobody meanwhile."""
 _log = logging.getLogger(__name__)
 
 
@@ -106,12 +111,17 @@ class CapsuleServer:
         self._blocks = blocks
         self._on_failure = on_failure
         self._lower = lower
+        self.has_sparse_buffers = False
+        """Whether new sessions may give memory up when idle. The device must pin no pages."""
+        self._release_at = 0
         self._defer: Callable[[DeferredCommand], None] | None = None
         self._purge: Callable[[AwaitedBlocks], None] | None = None
         self._offloader: Offloader | None = None
         self._take_marks: Callable[[Any], None] | None = None
         self._cq = _create_cq(device, max_sessions, max_queue_depth)
         self._connections = new_records(CONNECTION, max_sessions)
+        self._used = np.asarray(self._connections)[:0]
+        """The table's part that was ever used, as a plain array, which is faster."""
         self._executed = np.zeros(_OPCODES, np.int64)
         rows = max_sessions * (max_queue_depth + CREDIT_SLACK)
         self.counts = LaneCounts(max_sessions, rows)
@@ -145,6 +155,7 @@ class CapsuleServer:
 
     def _fill_server_record(self, boot_id: bytes) -> None:
         self._arrays: dict[str, Any] = {
+            "active": new_active_set(len(self._connections)),
             "completions": new_records(WC, state.POLL_BATCH),
             "requests": new_records(SEND_WR, state.CHUNK_REQUESTS),
             "receives": new_records(RECV_WR, MAX_QUEUE_DEPTH + CREDIT_SLACK),
@@ -212,6 +223,7 @@ class CapsuleServer:
             queue_depth,
             protects=protects,
             carries_wants=carries_wants,
+            is_sparse=self.has_sparse_buffers,
         )
         self._queues.add(queues)
         return queues
@@ -236,6 +248,7 @@ class CapsuleServer:
         """
         index = self._free_index()
         self._connections[index] = np.zeros(1, CONNECTION)[0]
+        self._used = np.asarray(self._connections)[: max(len(self._used), index + 1)]
         record = self._connections[index]
         record.index, record.owner, record.has_pipeline = index, owner, bool(frame_bound)
         record.frame_bytes, record.frame_bytes_per_mib = frame_bound or (0, 0)
@@ -343,6 +356,7 @@ class CapsuleServer:
         """Handle the pending completions; return whether there were any."""
         with self._device.hold():
             count = serve_once(self._serving, now)
+            self._release_idle(now)
         self._look_after(count)
         return count > 0
 
@@ -351,7 +365,20 @@ class CapsuleServer:
         idle loop spins for ``spin_ns`` and then sleeps; ``wake_fd`` wakes it."""
         with self._device.hold():
             result = run(self._serving, spin_ns, limit_ns, wake_fd)
+            self._release_idle(self._record["left_at"])
         self._look_after(result)
+
+    def _release_idle(self, now: int) -> None:
+        """Release the buffers of some idle sessions, right after a poll of the device."""
+        if now < self._release_at or not (self.has_sparse_buffers and self._record["is_drained"]):
+            return
+        self._release_at = now + _RELEASE_EVERY_NS
+        table, used_at = self._used, self._used["active_until"]
+        is_due = (table["released_at"] < used_at) & (used_at < now - IDLE_NS)
+        is_due &= (table["in_use"] != 0) & (table["trouble"] == 0)
+        is_due &= (table["free_count"] == table["row_count"]) & (table["returned_count"] == 0)
+        for index in is_due.nonzero()[0][:_RELEASES].tolist():
+            self._by_index[index].release_memory()
 
     def resume(
         self,
@@ -422,7 +449,7 @@ class CapsuleServer:
         if workspaces := int(self._record["transferred"]):
             self._record["transferred"] = 0
             offloader.note_transfers(workspaces)
-        for index in np.asarray(self._connections)["wants_offload"].nonzero()[0].tolist():
+        for index in self._used["wants_offload"].nonzero()[0].tolist():
             if (connection := self._by_index.get(index)) is not None:
                 tenant = self._terms.sessions[index].tenant
                 for command in connection.take_offloaded(self._record, tenant):
@@ -474,9 +501,11 @@ class CapsuleServer:
         self._hand_over()
         if self._offloader is not None:
             self._offload(self._offloader)
-        troubles = np.asarray(self._connections)["trouble"]  # a record array's rows are slow
-        for index, connection in list(self._by_index.items()):
-            if troubles[index]:
+        table = self._used
+        for index in (table["trouble"] | table["is_deregistering"]).nonzero()[0].tolist():
+            if (connection := self._by_index.get(index)) is None:
+                continue
+            if table["trouble"][index]:
                 self._fail(connection, self._reason(self._connections[index]))
             else:
                 connection.settle_waits()

@@ -12,12 +12,15 @@ from concurrent.futures import Future
 from contextlib import ExitStack
 from typing import TypeVar
 
+import numpy as np
+
 from dpu_agent.cluster.limits import WANTS
 from dpu_agent.data.cipher.offloaded import OFFLOAD_REQUESTS
 from dpu_agent.data.remote.wants import WANT_BYTES
+from dpu_agent.data.sparse_memory import SparseMemory
 from dpu_agent.data.state import RESPONSE_BYTES, SEND_QUEUE_DEPTH
 from kvlane.errors import CapacityError
-from kvlane.limits import CREDIT_SLACK, MAX_CAPSULE_BYTES
+from kvlane.limits import CREDIT_SLACK, MAX_CAPSULE_BYTES, MAX_KEYS_PER_CAPSULE
 from kvlane.transport.verbs.enums import AccessFlags
 from kvlane.transport.verbs.protocols import (
     CompletionQueue,
@@ -28,6 +31,7 @@ from kvlane.transport.verbs.protocols import (
 )
 
 T = TypeVar("T")
+_SLOTS_BYTES = 8 * MAX_KEYS_PER_CAPSULE
 
 
 class SessionQueues:
@@ -42,6 +46,7 @@ class SessionQueues:
         *,
         protects: bool,
         carries_wants: bool,
+        is_sparse: bool,
     ) -> None:
         count = queue_depth + CREDIT_SLACK
         options = QpOptions(
@@ -55,12 +60,23 @@ class SessionQueues:
         self.qp = device.create_qp(cq, options)  # first, because it tells why a port is unusable
         try:
             self.qp.connect(remote)
-            self.capsule_memory = device.alloc(count * MAX_CAPSULE_BYTES)
-            self.response_memory = device.alloc(count * RESPONSE_BYTES)
+            sizes = [count * each for each in (MAX_CAPSULE_BYTES, _SLOTS_BYTES, RESPONSE_BYTES)]
+            self.sparse = SparseMemory(sum(sizes)) if is_sparse else None
+            if self.sparse is None:
+                parts = [
+                    device.alloc(sizes[0]),
+                    np.zeros(sizes[1], np.uint8),
+                    device.alloc(sizes[2]),
+                ]
+            else:
+                parts = np.split(self.sparse.array, np.cumsum(sizes[:-1]))
+            self.capsule_memory, self.slot_memory, self.response_memory = parts
             self.capsules = self._keep(
                 device.register(self.capsule_memory, AccessFlags.LOCAL_WRITE)
             )
             self.responses = self._keep(device.register(self.response_memory, AccessFlags(0)))
+            if self.sparse is not None:
+                self.sparse.forbid_huge_pages()
             self.wants: MemoryRegion | None = None
             if carries_wants:
                 memory = device.alloc(WANTS * WANT_BYTES)

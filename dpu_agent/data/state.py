@@ -21,6 +21,7 @@ from dpu_agent.data.tiering.room_state import RoomClient, Ticket
 from dpu_agent.data.tiering.ssd_state import Reader
 from kvlane.capsule import HEADER_BYTES, KEY_RESULT
 from kvlane.kernels.jit import by_reference
+from kvlane.kernels.native._active_set_kernels import ActiveSet
 from kvlane.kernels.native.rawmem import accessor
 from kvlane.kernels.native.records import Address, Function, dtype_of
 from kvlane.limits import MAX_KEYS_PER_CAPSULE
@@ -78,6 +79,8 @@ class Server:
     """One lane: its queues, its counters, and the parts that its loop calls."""
 
     cq: int
+    active: Address[ActiveSet]  # the connections with unanswered commands, or with a route
+    is_drained: int  # 1 = the last poll has emptied the completion queue
     completions: Address[Wc]  # POLL_BATCH of them
     requests: Address[SendWr]  # CHUNK_REQUESTS of them
     receives: Address[RecvWr]  # as many as a connection can have
@@ -164,6 +167,8 @@ class Connection:
     free_count: int
     returned: Address[int]  # stack of receive buffers to post again
     returned_count: int
+    posted_as: Address[int]  # for each receive buffer, the value of receives_posted at its posting
+    receives_posted: int
     outgoing: Address[int]  # ring of command rows that have READs or WRITEs to post
     outgoing_head: int
     outgoing_tail: int
@@ -217,7 +222,9 @@ class Connection:
     held: Address[int]  # ring of command rows that wait for the quota
     held_head: int
     held_tail: int
+    leaf: int  # the session's node among the lane's turns
     active_until: int  # time until which the session counts as a rival of others
+    released_at: int  # active_until at the last release of the buffers' memory
     moved_at: int  # last time at which a send completed, or no payload was posted
 
 

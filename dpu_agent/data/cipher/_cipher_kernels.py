@@ -10,6 +10,7 @@ from __future__ import annotations
 import numpy as np
 
 from dpu_agent.data import _capsule_kernels as capsules
+from dpu_agent.data._active_kernels import active_session, active_sessions
 from dpu_agent.data._borrow_kernels import serving_at
 from dpu_agent.data._posting_kernels import WorkKind, note_posted, pack_work_id, post
 from dpu_agent.data.cipher import _block_task_kernels as blocks
@@ -76,16 +77,17 @@ def _take(serving: Serving, connection: Connection, command: Command) -> bool:
 @kernel
 def _next_connection(serving: Serving, ciphers: Ciphers) -> int:
     """Return the session whose turn it is, or -1. A tenant lets another go first."""
-    chosen = -1
-    for step in range(1, serving.connection_count + 1):
-        index = (ciphers.last_index + step) % serving.connection_count
-        connection = connection_at(serving.connections, index)
+    chosen, count = -1, serving.connection_count
+    least_wait = 2 * count
+    for position in range(active_sessions(serving)):
+        connection = active_session(serving, position)
         check(connection.ciphering_head <= connection.ciphering_tail)
         is_sound = connection.in_use != 0 and connection.trouble == Trouble.NONE.value
         if is_sound and connection.ciphering_head < connection.ciphering_tail:
-            if connection.tenant != ciphers.last_tenant:
-                return int(index)
-            chosen = index if chosen < 0 else chosen
+            wait = (connection.index - ciphers.last_index - 1) % count
+            wait += count if connection.tenant == ciphers.last_tenant else 0
+            if wait < least_wait:
+                chosen, least_wait = connection.index, wait
     return int(chosen)
 
 

@@ -7,9 +7,10 @@ time, and chooses each chunk by deficit round robin. A tenant that is active alo
 from __future__ import annotations
 
 from dpu_agent.data import state
+from dpu_agent.data._active_kernels import active_session, active_sessions
 from dpu_agent.data._posting_kernels import can_post_chunk, post_chunk
 from dpu_agent.data.fairness._turn_kernels import next_turn
-from dpu_agent.data.fairness.share_state import Turn, turn_at
+from dpu_agent.data.fairness.share_state import turn_at
 from dpu_agent.data.state import Serving, connection_at, server_at
 from kvlane.kernels.jit import check, kernel
 
@@ -32,24 +33,40 @@ def _load_of(connection: state.Connection) -> int:
 
 
 @kernel
-def _survey_tenant(serving: Serving, tenant: Turn, now: int) -> tuple[bool, int]:
-    """Mark the ready sessions; return whether the tenant is active, and its bytes in the window."""
+def _survey_session(server: state.Server, connection: state.Connection, now: int) -> None:
+    """Add a session's readiness, activity and posted payload to its tenant and its class."""
+    leaf = turn_at(server.turns, connection.leaf)
+    check(leaf.children == 0 and leaf.session == connection.index)
+    tenant = turn_at(server.turns, leaf.parent)
+    service = turn_at(server.turns, tenant.parent)
+    if connection.posted_bytes == 0:
+        connection.moved_at = now
+    leaf.is_ready = 0
+    if now - connection.moved_at < STALLED_NS:
+        service.window_bytes += _load_of(connection)
+        if can_post_chunk(connection):
+            leaf.is_ready = tenant.is_ready = service.is_ready = 1
+    if tenant.active_tenants == 0 and (leaf.is_ready or now < connection.active_until):
+        tenant.active_tenants = 1
+        service.active_tenants += 1
+
+
+@kernel
+def _survey_sessions(serving: Serving, now: int) -> None:
+    """Sum up the active sessions. The others were not ready at their last survey."""
     server = server_at(serving.server, 0)
-    is_active, posted, tenant.is_ready = False, 0, 0
-    for node in range(tenant.first, tenant.first + tenant.children):
-        leaf = turn_at(server.turns, node)
-        check(leaf.children == 0 and 0 <= leaf.session < serving.connection_count)
-        connection = connection_at(serving.connections, leaf.session)
-        if connection.posted_bytes == 0:
-            connection.moved_at = now
-        leaf.is_ready = 0
-        if now - connection.moved_at < STALLED_NS:
-            posted += _load_of(connection)
-            if can_post_chunk(connection):
-                leaf.is_ready = tenant.is_ready = 1
-        if leaf.is_ready or now < connection.active_until:
-            is_active = True
-    return is_active, posted
+    for rank in range(turn_at(server.turns, 0).children):
+        service = turn_at(server.turns, 1 + rank)
+        service.is_ready = service.active_tenants = service.window_bytes = 0
+    for position in range(active_sessions(serving)):
+        connection = active_session(serving, position)
+        if connection.in_use:
+            tenant = turn_at(server.turns, turn_at(server.turns, connection.leaf).parent)
+            tenant.is_ready = tenant.active_tenants = 0
+    for position in range(active_sessions(serving)):
+        connection = active_session(serving, position)
+        if connection.in_use:
+            _survey_session(server, connection, now)
 
 
 @kernel
@@ -69,15 +86,12 @@ def _pauses(server: state.Server, rank: int, now: int) -> bool:
 def _survey(serving: Serving, now: int) -> tuple[bool, bool, bool]:
     """Mark the ready nodes. Return whether a chunk waits, may be posted, and has no rival."""
     server = server_at(serving.server, 0)
+    _survey_sessions(serving, now)
     active, window, waits, is_ready = 0, 0, False, False
     for rank in range(turn_at(server.turns, 0).children):
         service = turn_at(server.turns, 1 + rank)
-        yields, posted, service.is_ready = active > 0, 0, 0
-        for node in range(service.first, service.first + service.children):
-            tenant = turn_at(server.turns, node)
-            is_active, own = _survey_tenant(serving, tenant, now)
-            active, posted = active + int(is_active), posted + own
-            service.is_ready |= tenant.is_ready
+        yields, posted = active > 0, service.window_bytes
+        active += service.active_tenants
         waits |= service.is_ready != 0
         service.chunk_bytes = server.yielding_bytes if yields else state.CHUNK_BYTES
         if yields and posted >= server.yielding_bytes:

@@ -67,6 +67,9 @@ class LaneTerms:
             # Payload that was held back may have no completion coming that would post it.
             self._connections["touched"] = self._server["retry_at"] = 1
         self._turns = self.fairness.turns_of(self.sessions)
+        if self._turns is not None:
+            leaves = np.arange(len(self._turns) - len(self.sessions), len(self._turns))
+            self._connections["leaf"][self._turns["session"][leaves]] = leaves
         self._server["turns"] = 0 if self._turns is None else self._turns.ctypes.data
         self._server["yielding_bytes"] = self.fairness.config.yielding_bytes
         self._server["yielding_gap_ns"] = self.fairness.config.yielding_gap_us * 1000

@@ -38,10 +38,13 @@ class Turn:
 
     first: int  # the children are consecutive from this node
     children: int
+    parent: int
     cursor: int
     quantum: int
     deficit: int
     is_ready: int
+    active_tenants: int  # of a class; of a tenant 0 or 1
+    window_bytes: int  # the part of the window that a class's posted payload takes
     chunk_bytes: int  # a class's largest chunk
     posted_at: int  # the time of a class's last chunk
     session: int  # a leaf's index among the connections

@@ -132,5 +132,6 @@ class Fairness:
         inner, leaves = turns[: len(children)], turns[len(children) :]
         inner["children"], inner["first"] = children, np.cumsum([1, *children[:-1]])
         inner["quantum"], leaves["quantum"] = [0, *_CLASS_QUANTA, *quanta], CHUNK_BYTES
+        turns["parent"][1:] = np.repeat(np.arange(len(children)), children)
         leaves["session"] = [index for _, own in tenants for index in own]
         return turns

@@ -30,6 +30,7 @@ from dpu_agent.data.remote.wants import (
 )
 from dpu_agent.data.state import Command, Connection, Server
 from kvlane.kernels.jit import CHECKS, check, kernel
+from kvlane.kernels.native._active_set_kernels import activate
 from kvlane.kernels.native._eventfd_kernels import ring
 from kvlane.kernels.native.atomics import full_fence, load_acquire, store_release
 from kvlane.kernels.native.rawmem import copy, stack_words, words_at
@@ -80,6 +81,7 @@ def open_route(
     check(connection.route == 0 and messages != 0)
     board = board_at(server.board, 0)
     connection.route = board.routes + connection.index * _ROUTE_BYTES
+    activate(server.active, connection.index)
     route = route_at(connection.route, 0)
     enter(board.gate)
     check(route.boot == 0)  # the last connection at this index has closed its route
