@@ -138,6 +138,8 @@ def post_receives(serving: Serving, index: int, connection: state.Connection) ->
         request.local_addr = connection.capsules + buffer * MAX_CAPSULE_BYTES
         request.length = MAX_CAPSULE_BYTES
         request.lkey = connection.receive_lkey
+        words_at(connection.posted_as, connection.row_count)[buffer] = connection.receives_posted
+        connection.receives_posted += 1
     connection.returned_count = 0
     if verbs.post_recv(serving.calls, connection.qp, server.receives, count) != _POSTED:
         connection.trouble = Trouble.REFUSED.value
