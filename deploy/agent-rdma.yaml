@@ -42,6 +42,6 @@ store:
   policy: lru
 
 sessions:
-  max_sessions: 64
+  max_sessions: 0
   max_queue_depth: 64
   watch_grace_ms: 10000

@@ -49,7 +49,7 @@ state:
   directory: ""
 
 sessions:
-  max_sessions: 64
+  max_sessions: 0
   max_queue_depth: 64
   watch_grace_ms: 10000
 

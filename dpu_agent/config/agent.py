@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, replace
 from pathlib import PurePath
 from typing import TYPE_CHECKING
 
@@ -28,7 +28,9 @@ from kvlane.base.tracing import check_collector
 from kvlane.errors import ConfigError
 from kvlane.events.hashes import HASH_FORMS
 from kvlane.limits import (
+    DEFAULT_BUSY_SESSIONS,
     DEFAULT_CONTROL_PORT,
+    DEFAULT_SESSIONS,
     MAX_BACKUPS,
     MAX_CONVERSATION_VERSIONS,
     MAX_QUEUE_DEPTH,
@@ -136,10 +138,12 @@ class SessionsConfig:
     """Limits on the sessions of hosts."""
 
     max_sessions: int = setting(
-        64,
-        "Most sessions open at once; further ones are refused.",
+        0,
+        f"Most sessions open at once; further ones are refused. 0 means {DEFAULT_SESSIONS}, with "
+        f"memory planned for {DEFAULT_BUSY_SESSIONS} busy ones; or {DEFAULT_BUSY_SESSIONS} if the "
+        "agent serves RDMA, which locks their buffers.",
         rule="Allow one for each rank of each engine, and one more for the scheduler of a vLLM.",
-        minimum=1,
+        minimum=0,
         maximum=MAX_SESSIONS,
     )
     max_queue_depth: int = setting(
@@ -157,6 +161,11 @@ class SessionsConfig:
         minimum=1,
         maximum=3_600_000,
     )
+
+    def for_transports(self, transports: Iterable[str]) -> SessionsConfig:
+        """Return these limits with the number of sessions that 0 stands for."""
+        usual = DEFAULT_BUSY_SESSIONS if RDMA in transports else DEFAULT_SESSIONS
+        return replace(self, max_sessions=self.max_sessions or usual)
 
 
 @dataclass(frozen=True, slots=True)
@@ -386,6 +395,10 @@ class AgentConfig:
         if device.shared_directory or not self.security.tls_directory:
             served.add(SHM)
         return tuple(name for name in TRANSPORTS if name in served)
+
+    def most_sessions(self) -> int:
+        """Return the number of sessions that the agent admits."""
+        return self.sessions.for_transports(self.transports()).max_sessions
 
     def hosts_for_callers(self) -> dict[str, str]:
         """Return the host of each setting that listens for data or status, unless it has keys."""

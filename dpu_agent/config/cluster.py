@@ -11,7 +11,7 @@ from dpu_agent.cluster.membership.timing import TIMINGS
 from dpu_agent.cluster.settings import SharedSettings
 from kvlane.base.settings.config import parse_endpoint, setting
 from kvlane.errors import ConfigError
-from kvlane.limits import MAX_SESSIONS
+from kvlane.limits import MAX_PEER_SESSIONS
 
 ANY_ADDRESS = ("0.0.0.0", "::")
 
@@ -71,7 +71,7 @@ class ClusterConfig:
         "Sessions over which this agent fetches, one for each holder and namespace in use.",
         rule="Each takes 2 MiB. The one that was idle longest is closed for a new one.",
         minimum=1,
-        maximum=MAX_SESSIONS,
+        maximum=MAX_PEER_SESSIONS,
     )
     etcd: tuple[str, ...] = setting(
         (),

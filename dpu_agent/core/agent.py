@@ -62,6 +62,7 @@ from kvlane.capsule import KeyArray
 from kvlane.codecs.cache_layout import CacheLayout
 from kvlane.errors import PermissionDeniedError, SessionNotFoundError, VerbsError
 from kvlane.namespace import Namespace
+from kvlane.transport.verbs.backends import transport_of_device
 from kvlane.transport.verbs.health import WatchedDevice
 from kvlane.transport.verbs.protocols import Device, QpEndpoint
 
@@ -108,7 +109,9 @@ class Agent:
         self._offload = offload or Offload(OffloadConfig())
         self.accelerators = self._offload.accelerators
         self._store, self._stores = ports[0].store, ports[0].stores
-        self._limits = limits
+        self._limits = limits = limits.for_transports(
+            transport_of_device(each.pool.device) for each in ports
+        )
         self.boot_id = boot_id
         self._devices = [blocks.pool.device for blocks in ports]
         self.max_queue_depth = limits.max_queue_depth
@@ -315,7 +318,7 @@ class Agent:
 
     async def reconfigure(self, config: AgentConfig) -> None:
         """Apply the reloaded settings of sessions, lanes, fairness and the write-out."""
-        self._limits = config.sessions
+        self._limits = replace(config.sessions, max_sessions=self._limits.max_sessions)
         self.watch_entries(config)
         for lane in self.lanes.each:
             lane.worker.spin_ns = (

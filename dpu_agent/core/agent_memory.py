@@ -24,7 +24,13 @@ from dpu_agent.offload.workspace_pool import most_offload_bytes, pool_bytes
 from kvlane.base.settings.config import load_mapping
 from kvlane.base.system.processors import usable_processors
 from kvlane.errors import ConfigError, LockedMemoryError
-from kvlane.limits import CREDIT_SLACK, MAX_CAPSULE_BYTES, MAX_WORKERS, PROBE_BYTES
+from kvlane.limits import (
+    CREDIT_SLACK,
+    DEFAULT_BUSY_SESSIONS,
+    MAX_CAPSULE_BYTES,
+    MAX_WORKERS,
+    PROBE_BYTES,
+)
 from kvlane.transport.verbs.backends import options_type
 from kvlane.transport.verbs.transports import RDMA, SHM, TCP, UDP
 
@@ -47,6 +53,8 @@ COMMAND_BYTES = _BUFFERS_BYTES + 9 * _KIB
 """A command's two registered buffers, its slots and its row."""
 SESSION_BYTES = 512 * _KIB
 """A session's queue pair, and its calls of the control plane."""
+IDLE_SESSION_BYTES = 320 * _KIB
+"""All that a session takes while its buffers are released."""
 PEER_SESSION_BYTES = 4 * _MIB
 """A session over which a member fetches, and one over which it serves."""
 MEMBER_LANES = 2
@@ -61,7 +69,7 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class PeakMemory:
-    """The parts of an agent's memory when its tiers are full and all sessions are busy."""
+    """The parts of an agent's memory when its tiers are full and the planned sessions are busy."""
 
     base_bytes: int
     store_bytes: int
@@ -213,21 +221,32 @@ def _lanes_bytes(config: AgentConfig, lanes: int) -> int:
         (lanes + members) * LANE_BYTES[name] + (1 + members) * queue_bytes
         for name in config.transports()
     )
+    if UDP in config.transports():  # only its completions pass through the whole queue
+        nbytes += queue_bytes // _busy_sessions(config) * _idle_sessions(config)
     if config.nvmeof.listen:  # its lanes are like those of TCP, but each has all its sessions
         nbytes += lanes * (LANE_BYTES[TCP] + queue_bytes)
     return nbytes
 
 
+def _busy_sessions(config: AgentConfig) -> int:
+    return config.sessions.max_sessions or DEFAULT_BUSY_SESSIONS
+
+
+def _idle_sessions(config: AgentConfig) -> int:
+    return config.most_sessions() - _busy_sessions(config)
+
+
 def _completion_queue_bytes(config: AgentConfig) -> int:
-    limits = config.sessions
-    return limits.max_sessions * completions_max(limits.max_queue_depth) * COMPLETION_BYTES
+    entries = _busy_sessions(config) * completions_max(config.sessions.max_queue_depth)
+    return entries * COMPLETION_BYTES
 
 
 def _sessions_bytes(config: AgentConfig, command_bytes: int) -> int:
     limits, cluster = config.sessions, config.cluster
     each_bytes = SESSION_BYTES + (limits.max_queue_depth + CREDIT_SLACK) * command_bytes
     peers_bytes = cluster.max_peer_sessions * PEER_SESSION_BYTES * bool(cluster.listen)
-    return limits.max_sessions * each_bytes + peers_bytes
+    idle_bytes = _idle_sessions(config) * IDLE_SESSION_BYTES
+    return _busy_sessions(config) * each_bytes + idle_bytes + peers_bytes
 
 
 def _plans_offload(config: AgentConfig) -> bool:

@@ -31,6 +31,7 @@ from dpu_agent.tiers.lower_tiers import LowerTiers
 from kvlane.transport.verbs.backends import transport_of_device
 from kvlane.transport.verbs.health import WatchedDevice
 from kvlane.transport.verbs.protocols import Device
+from kvlane.transport.verbs.transports import RDMA
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +70,8 @@ class Lanes:
             for blocks in ports:
                 # A new session takes the emptiest lane of a port, so none exceeds its share.
                 most = math.ceil(parts.limits.max_sessions / rivals[_place_of(blocks)])
-                self._start(blocks, spin_us, most)
+                lane = self._start(blocks, spin_us, most)
+                lane.server.has_sparse_buffers = _place_of(blocks)[0] != RDMA
         except BaseException:
             for lane in self.each:
                 lane.stop()

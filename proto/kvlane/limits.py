@@ -22,7 +22,11 @@ MAX_TRUSTED = 1024
 """The most trusted networks of an agent, and the most trusted users."""
 MAX_SUBSCRIBERS = 256
 """The most connections to an agent's ports for KV events."""
-MAX_SESSIONS = 256
+MAX_SESSIONS, MAX_PEER_SESSIONS = 4096, 256
+DEFAULT_SESSIONS = 1024
+"""100 pods of vLLM with eight ranks take 900."""
+DEFAULT_BUSY_SESSIONS = 64
+"""Of those, the sessions whose buffers an agent's memory is planned for. RDMA locks all buffers."""
 MAX_WORKERS = 64
 MAX_NAMED_PORTS = 16
 """Ports of RDMA devices in the option ``device``."""
@@ -162,8 +166,8 @@ MAX_FLOWS = 4
 MAX_DIALS = 1024
 MAX_HELD_DIALS = 32
 """The connections that a host tries, and holds at once, to find its agent behind a balancer."""
-MAX_TCP_QUEUE_PAIRS = 1 << 10
-MAX_TCP_REGIONS = 1 << 12
+MAX_TCP_QUEUE_PAIRS = 1 << 12
+MAX_TCP_REGIONS = 1 << 14
 """The limits of one device of the tcp backend; both are powers of two."""
 MAX_TCP_FRAME_BYTES = 256 << 10
 """A frame's payload stays in the processor's cache between its checksum and its copy."""

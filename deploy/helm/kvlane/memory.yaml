@@ -5,6 +5,8 @@ laneBytes: {shm: 1572864, rdma: 1310720, tcp: 786432, udp: 1572864}
 completionBytes: 128
 commandBytes: 91200
 sessionBytes: 524288
+idleSessionBytes: 327680
+defaultSessions: 1024
 peerSessionBytes: 4194304
 memberLanes: 2
 creditSlack: 8

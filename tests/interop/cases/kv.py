@@ -104,7 +104,7 @@ def agent_at(ends: Ends, end: str, **sections: object) -> Iterator[str]:
         "security": {"trusted_networks": [f"{host}/24"]},
         "device": device,
         "store": {"capacity_bytes": 256 << 20, "block_bytes": SLOT_BYTES},
-        # A completion queue for the default of 64 is more than soft-RoCE has.
+        # A completion queue for RDMA's default of 64 is more than soft-RoCE has.
         "sessions": {"max_sessions": 16},
         **sections,
     }

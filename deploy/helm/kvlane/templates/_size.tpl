@@ -117,7 +117,12 @@ dpu_agent/core/agent_memory.py, what hosts can add by steps and conversations, a
 {{- range $name, $value := $s }}{{ if and $value (hasPrefix "device.options" $name) }}{{ $usual = append $usual "udp" }}{{ end }}{{ end }}
 {{- end }}
 {{- if or (get $s "device.shared_directory") (not (get $s "security.tls_directory")) }}{{ $usual = append $usual "shm" }}{{ end }}
-{{- range get $s "device.transports" | default $usual | join "," | nospace | splitList "," | uniq }}
+{{- $transports := get $s "device.transports" | default $usual | join "," | nospace | splitList "," | uniq }}
+{{- if not (or (get $s "sessions.max_sessions" | int) (has "rdma" $transports)) }}
+{{- $idleQueue := ternary (div $queue $sessions) 0 (has "udp" $transports) }}
+{{- $total = add $total (mul (sub $f.defaultSessions $sessions) (add $f.idleSessionBytes $idleQueue)) }}
+{{- end }}
+{{- range $transports }}
 {{- $members := ternary $f.memberLanes 0 $isMember }}
 {{- $total = add $total (mul (add $lanes $members) (get $f.laneBytes .)) (mul (add 1 $members) $queue) }}
 {{- end }}

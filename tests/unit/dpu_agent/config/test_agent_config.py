@@ -23,7 +23,7 @@ def test_defaults() -> None:
     assert (config.device.verbs, config.device.options) == ("emulator", {})
     assert config.store == StoreConfig(capacity_bytes=1 << 30, block_bytes=0, policy="lru")
     assert config.sessions == SessionsConfig(
-        max_sessions=64, max_queue_depth=64, watch_grace_ms=10000
+        max_sessions=0, max_queue_depth=64, watch_grace_ms=10000
     )
 
 
@@ -64,7 +64,7 @@ def test_every_setting_is_documented() -> None:
         ({"nvme": {"element_bytes": 0}}, "nvme.element_bytes"),
         ({"nvme": {"element_bytes": 3}}, "nvme.element_bytes"),
         ({"nvme": {"element_bytes": 8}}, "nvme.element_bytes"),
-        ({"sessions": {"max_sessions": 0}}, "sessions.max_sessions"),
+        ({"sessions": {"max_sessions": -1}}, "sessions.max_sessions"),
         ({"sessions": {"max_sessions": MAX_SESSIONS + 1}}, "sessions.max_sessions"),
         ({"sessions": {"max_queue_depth": 0}}, "sessions.max_queue_depth"),
         ({"sessions": {"max_queue_depth": MAX_QUEUE_DEPTH + 1}}, "sessions.max_queue_depth"),

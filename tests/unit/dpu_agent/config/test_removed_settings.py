@@ -42,6 +42,8 @@ def test_a_file_that_config_show_wrote_with_all_defaults_loads():
     config = load_file(AgentConfig, Path(__file__).with_name("shown_by_150e022.yaml"))
     usual = AgentConfig()
     assert config.events.hashes == "bytes"  # the default of that release
-    assert replace(config, device=usual.device, events=usual.events) == usual
+    assert config.sessions == replace(usual.sessions, max_sessions=64)  # likewise
+    former = replace(config, device=usual.device, events=usual.events, sessions=usual.sessions)
+    assert former == usual
     assert config.transports() == ("shm", "tcp", "udp")  # as in that release
     assert load_text(AgentConfig, render(config), "shown") == config
