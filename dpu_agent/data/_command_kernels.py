@@ -220,7 +220,7 @@ def _move(serving: Serving, connection: Connection, command: Command) -> int:
         return Input.MOVED.value
     is_store = command.opcode == Opcode.STORE.value
     if not (is_job or (connection.has_pipeline if is_store else command.has_frames)):
-        enqueue(connection, command)
+        enqueue(serving, connection, command)
         return NOTHING
     may_take = server.ciphers != 0
     if not (

@@ -87,11 +87,30 @@ def unpack_work_id(work_id: int) -> tuple[int, int, int, int]:
 
 
 @kernel
-def enqueue(connection: state.Connection, command: state.Command) -> None:
+def _joins_blocks(serving: Serving, command: state.Command) -> bool:
+    """Return whether neighbouring blocks are to share a request. That costs a STORE a second pass
+    for its checksums, which does not pay for the scattered slots of a full store."""
+    if serving.calls.sums_reads == 0:
+        return True
+    first = command.next_key
+    length = np.int64(capsules.descriptor_of(command, first).length)
+    if length >= serving.calls.sums_reads or first + 1 == command.key_count:
+        return False
+    server, slots = server_at(serving.server, 0), capsules.slots_of(command)
+    fits_queue = command.key_count <= state.SEND_QUEUE_DEPTH
+    if command.opcode != Opcode.STORE.value or not fits_queue or slots[first + 1] < 0:
+        return True
+    address = block_in(server, serving.store, slots[first])[0]
+    return bool(block_in(server, serving.store, slots[first + 1])[0] - address == length)
+
+
+@kernel
+def enqueue(serving: Serving, connection: state.Connection, command: state.Command) -> None:
     """Queue a command whose READs or WRITEs are ready to be posted."""
     ring = words_at(connection.outgoing, connection.row_count)
     check(0 <= connection.outgoing_tail - connection.outgoing_head < connection.row_count)
     check(command.next_key < command.key_count and command.next_offset == 0)
+    command.joins_blocks = _joins_blocks(serving, command)
     ring[connection.outgoing_tail % connection.row_count] = command.row
     connection.outgoing_tail += 1
 
@@ -170,15 +189,6 @@ def seek_key(command: state.Command, position: int) -> bool:
 
 
 @kernel
-def joins_blocks(serving: Serving, command: state.Command) -> bool:
-    """Return whether neighbouring blocks share a request; the NIC then cannot sum each of them."""
-    is_small = (
-        np.int64(capsules.descriptor_of(command, np.int64(0)).length) < serving.calls.sums_reads
-    )
-    return bool(serving.calls.sums_reads == 0 or (is_small and command.key_count > 1))
-
-
-@kernel
 def _continues(requests: Address[SendWr], index: int) -> bool:
     """Return whether a request begins, in both memories, where the one before it ends."""
     before, request = _send_wr_at(requests, index - 1), _send_wr_at(requests, index)
@@ -212,7 +222,7 @@ def _form_chunk(
     wr_id = pack_work_id(WorkKind.TRANSFER.value, connection.serial, connection.index, command.row)
     first_key, first_offset = command.next_key, command.next_offset
     is_store = command.opcode == Opcode.STORE.value
-    are_joined = joins_blocks(serving, command)
+    are_joined = command.joins_blocks != 0
     left = allowed = min(limit, state.CHUNK_BYTES) if is_store and are_joined else limit
     count, most = 0, min(connection.room, CHUNK_REQUESTS)
     while command.next_key < command.key_count and count < most and left > 0:

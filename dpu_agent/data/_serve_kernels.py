@@ -19,7 +19,6 @@ from dpu_agent.data._counting_kernels import count_answers
 from dpu_agent.data._posting_kernels import (
     WorkKind,
     has_queued_work,
-    joins_blocks,
     post_outgoing,
     post_receives,
     unpack_work_id,
@@ -143,7 +142,7 @@ def _take_posted(serving: Serving, connection: state.Connection, kind: int, now:
     check((kind == WorkKind.RESPONSE.value) == (command.state == CommandState.RESPONDING.value))
     check((kind == WorkKind.TRANSFER.value) == (IS_MOVING[command.state] != 0))
     if kind == WorkKind.TRANSFER.value:
-        if command.opcode == Opcode.STORE.value and joins_blocks(serving, command):
+        if command.opcode == Opcode.STORE.value and command.joins_blocks:
             sum_arrived(server_at(serving.server, 0), serving.store, connection, entry)
         if connection.trouble != _NO_TROUBLE:
             return

@@ -252,6 +252,7 @@ class Command:
     part_offset: int  # start of the wanted part of each block, or WHOLE
     next_key: int  # first key whose READs or WRITEs are not all posted
     next_offset: int  # bytes of that key that are posted
+    joins_blocks: int  # 1 = neighbours share a request, so the NIC cannot sum each block
     has_moved: int  # 1 = cipher tasks or the offload server have ended, and the input MOVED is due
     has_frames: int  # 1 = a pinned block of this RETRIEVE has passed a pipeline
     wants_offload: int  # 1 = the offload server is to move the bytes, and has not been told
