@@ -495,7 +495,9 @@ class Agent:
             executed = [lane.server.executed for lane in self.lanes.each]
             if executed == before:
                 return
-            before = None if any(lane.server.in_flight for lane in self.lanes.each) else executed
+            servers = [lane.server for lane in self.lanes.each]
+            is_busy = any(server.in_flight or server.is_sending() for server in servers)
+            before = None if is_busy else executed
             await asyncio.sleep(_QUIET_S)
 
     async def end_sessions(self, reason: str) -> None:

@@ -62,7 +62,13 @@ from kvlane.limits import (
 )
 from kvlane.transport.verbs.calls import FAULT
 from kvlane.transport.verbs.health import take_loss
-from kvlane.transport.verbs.protocols import CompletionQueue, Device, QpEndpoint, QueuePair
+from kvlane.transport.verbs.protocols import (
+    CompletionQueue,
+    Device,
+    DiallingQueuePair,
+    QpEndpoint,
+    QueuePair,
+)
 from kvlane.transport.verbs.records import RECV_WR, SEND_WR, WC, new_records
 
 _OPCODES = 256
@@ -200,6 +206,11 @@ class CapsuleServer:
     def in_flight(self) -> int:
         """The number of commands that move blocks or wait; any thread may ask."""
         return int(self._connections["in_flight"][self._connections["in_use"] != 0].sum())
+
+    def is_sending(self) -> bool:
+        """Whether ended commands still have bytes on their way over TCP; any thread may ask."""
+        pairs = [connection.qp for connection in list(self._by_id.values())]
+        return any(isinstance(qp, DiallingQueuePair) and qp.is_sending() for qp in pairs)
 
     @property
     def busy_ns(self) -> int:
