@@ -19,6 +19,8 @@ _single_at = accessor(Single)
 _LINE_MASK = 63
 _SLOW_BYTES = 1 << 20
 """An OFFLOAD of so many bytes outlasts any spinning, which would only cost the host its time."""
+_MOST_QUEUED_BYTES = 1 << 20
+"""The most staging of a job that shares the queue. Larger calls overlap copies and transfers."""
 
 
 @kernel
@@ -114,12 +116,12 @@ def prepare(
     count: int,
     rows: NDArray[np.uint8],
     regions: Words,
-    may_stage: bool,
+    is_direct: bool,
 ) -> bool:
     """Fill a SINGLE record whose keys are in place; False if the call needs the general path.
 
     ``rows`` are the blocks, or empty if Python has listed them. ``regions`` is
-    ``Registrations.snapshot``. Only ``call_directly`` may stage, since it makes the copies.
+    ``Registrations.snapshot``. A job with staged bytes that is not direct needs ``stage`` next.
     """
     single, job = _single_at(address, 0), job_at(Address(address), 0)
     check(job.linked == 0 or job.open_spans == 0)  # no command of its last call is in flight
@@ -141,7 +143,22 @@ def prepare(
     for i in range(len(rows)):
         words_at(single.buffers, count)[i] = int(rows.ctypes.data) + i * rows.shape[1]
         words_at(job.lengths, count)[i] = rows.shape[1]
-    return _place(single, job, count, regions, single.staging_bytes if may_stage else 0)
+    room = single.staging_bytes if is_direct else 0
+    return _place(single, job, count, regions, room)
+
+
+@kernel
+def stage(address: Address[Single], piece: Address[bytes]) -> None:
+    """Move a prepared job to its own piece of staging, and copy a STORE's blocks there."""
+    single, job = _single_at(address, 0), job_at(Address(address), 0)
+    count = single.key_count
+    buffers, addrs = words_at(single.buffers, count), words_at(job.addrs, count)
+    for i in range(count):
+        if addrs[i] != buffers[i]:
+            addrs[i] += piece - single.staging
+    single.staging = piece
+    if job.opcode == Opcode.STORE.value:
+        _fill(single, job, np.int64(0))
 
 
 @kernel
