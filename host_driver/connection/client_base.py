@@ -13,7 +13,7 @@ from host_driver.connection.forking import stays_in_its_process
 from host_driver.connection.session import Session
 from host_driver.connection.switch import Call, Switch
 from host_driver.offload.capabilities import OffloadCapabilities, pipeline_root
-from host_driver.operations.whole_block import WholeBlock
+from host_driver.operations.whole_block import LastBlock, WholeBlock
 
 _SHORT_OPCODES: dict[Call, int] = {
     Session.store: STORE,
@@ -40,6 +40,7 @@ class Client:
         if isinstance(session, Session):
             session, root = Switch.over(session), pipeline_root(root, session.pipeline)
         self._switch = session
+        self._last_block = LastBlock()
         self.root_key = root
         """The parent of every chain: keys are ``block_chain(root_key, tokens, block_tokens)``."""
 
@@ -93,7 +94,9 @@ class Client:
 
     def _whole_block(self) -> WholeBlock:
         holder = self._switch.session or self._switch.pool
-        return WholeBlock(holder.namespace.block_bytes if holder is not None else 0)
+        return WholeBlock(
+            holder.namespace.block_bytes if holder is not None else 0, self._last_block
+        )
 
     def __reduce__(self) -> NoReturn:
         raise stays_in_its_process()

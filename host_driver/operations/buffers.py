@@ -207,6 +207,8 @@ def view_of(item: Any, name: str, writable: bool) -> NDArray[Any]:
 
 
 def _require_list(items: Any, name: str) -> None:
+    if type(items) is list:
+        return
     if isinstance(items, str | bytes | bytearray | memoryview) or not isinstance(items, Iterable):
         raise ConfigError(f"{name} must be a list or an array, not one {type(items).__name__}")
 

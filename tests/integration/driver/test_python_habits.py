@@ -6,6 +6,7 @@ import signal
 import threading
 import traceback
 from importlib import metadata
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -50,6 +51,23 @@ def test_get_returns_a_block_of_any_length_or_none(agent, pipeline):
         assert [*map(dpu.get, [*keys, absent])] == [*blocks, None]
         with pytest.raises(ConfigError):
             dpu.get(b"short")
+
+
+def test_get_asks_once_for_the_last_length_and_returns_only_the_block(agent):
+    blocks = [os.urandom(nbytes) for nbytes in (3 << 20, 3 << 20, 2 << 20, 5, 1 << 20, 3 << 20)]
+    keys = [*map(bytes, random_keys(len(blocks), seed=21))]
+    with host_driver.connect_sync(agent.control) as dpu:
+        assert dpu.store(keys, blocks).ok.all()
+        found, asked = [], []
+        for key in keys:
+            with patch.object(dpu, "retrieve", wraps=dpu.retrieve) as retrieve:
+                found.append(dpu.get(key))
+            asked.append([call.args[1] for call in retrieve.call_args_list])
+    assert found == blocks
+    assert [*map(hash, found)] == [*map(hash, blocks)]
+    assert [*map(len, asked)] == [2, 1, 1, 1, 1, 2]
+    for index in (0, 1, 5):
+        assert np.shares_memory(asked[index][-1], np.frombuffer(found[index], np.uint8))
 
 
 async def test_get_can_be_awaited(agent):

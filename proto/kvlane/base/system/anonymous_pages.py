@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import mmap
 from contextlib import suppress
 
@@ -9,6 +10,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 HUGE_PAGE_BYTES = 2 << 20
+
+_madvise = ctypes.CDLL(None).madvise
+_madvise.argtypes = [ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int]
 
 
 def anonymous_memory(nbytes: int) -> NDArray[np.uint8]:
@@ -25,6 +29,14 @@ def anonymous_memory(nbytes: int) -> NDArray[np.uint8]:
     memory = np.frombuffer(area, np.uint8)
     start = -int(memory.ctypes.data) % HUGE_PAGE_BYTES
     return memory[start : start + nbytes]
+
+
+def advise_huge_pages(address: int, nbytes: int) -> None:
+    """Ask Linux to back a range with huge pages, which saves page faults and lookups."""
+    first = address + -address % mmap.PAGESIZE
+    end = (address + nbytes) // mmap.PAGESIZE * mmap.PAGESIZE
+    if end - first >= HUGE_PAGE_BYTES:
+        _madvise(first, end - first, mmap.MADV_HUGEPAGE)
 
 
 def _private(nbytes: int) -> mmap.mmap:
