@@ -45,6 +45,10 @@ class Dpu(Client, OffloadCalls[Coroutine[Any, Any, OffloadResult]]):
     deadline. Sent commands take effect.
     """
 
+    _open_calls = 0
+    _has_overlapped = False
+    """True if the last short call began beside another call."""
+
     @cached_property
     def _local(self) -> threading.local:
         """Holds ``endings``, the ``Endings`` of each thread's event loop."""
@@ -88,7 +92,7 @@ class Dpu(Client, OffloadCalls[Coroutine[Any, Any, OffloadResult]]):
         """
         read = self._whole_block()
         while read.is_open:
-            read.take(await self.retrieve([key], [read.buffer]))
+            read.take(await self.retrieve([key], read.buffer))
         return read.block
 
     async def match(self, keys: Keys) -> int:
@@ -170,25 +174,47 @@ class Dpu(Client, OffloadCalls[Coroutine[Any, Any, OffloadResult]]):
         while result is RETURNED:
             if (session := switch.session) is not None:
                 try:
-                    short = session.short_path.operation(opcode, *arguments) if opcode else None
-                    operation = short or call(session, *arguments, **options)
-                    start = session.poller.submit if short else session.start
-                    await self._run(session, start, operation)
-                    result = session.short_path.result_of(short) if short else operation.outcome()
+                    self._open_calls += 1
+                    result = await self._call_short(session, opcode, arguments) if opcode else None
+                    if result is None:
+                        operation = call(session, *arguments, **options)
+                        await self._run(session, session.start, operation)
+                        result = operation.outcome()
                     break
                 except switch.losses as error:
                     switch.give_up(session, error)
+                finally:
+                    self._open_calls -= 1
             result = switch.ask_pool(call, *arguments, **options)
         return cast("T", result)
 
+    async def _call_short(self, session: Session, opcode: int, arguments: tuple[Any, ...]) -> Any:
+        """Return the result of a call on the short path, or None if it needs the general one."""
+        path = session.short_path
+        had_overlapped, self._has_overlapped = self._has_overlapped, self._open_calls > 1
+        # Direct calls run one after the other, so they suit only a program that awaits each.
+        if not (had_overlapped or self._has_overlapped) and path.attempts.is_due():
+            result = await path.attempt(partial(self._run, session, None), opcode, *arguments)
+            if result is not None:
+                return result
+        if (operation := path.operation(opcode, *arguments)) is None:
+            return None
+        await self._run(session, session.poller.submit, operation)
+        return path.result_of(operation)
+
     async def _run(
-        self, session: Session, start: Callable[[Operation[Any]], None], operation: Operation[Any]
+        self,
+        session: Session,
+        start: Callable[[Operation[Any]], None] | None,
+        operation: Operation[Any],
     ) -> None:
-        """Start an operation and await its end, or after an exception its last use of buffers."""
+        """Start an operation, unless it runs already. Await its end, or after an exception its last
+        use of buffers."""
         ended = self._end_of(operation)
         try:
             try:
-                start(operation)
+                if start is not None:
+                    start(operation)
                 await ended
             except asyncio.CancelledError as error:
                 released = ended.get_loop().create_future()
@@ -222,6 +248,8 @@ class Dpu(Client, OffloadCalls[Coroutine[Any, Any, OffloadResult]]):
             endings = self._local.endings = Endings(loop)
         ended: asyncio.Future[None] = loop.create_future()
         operation.when_ended(partial(endings.tell, ended))
+        if operation.ended:
+            endings.tell(ended)
         return ended
 
 

@@ -13,6 +13,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterator
 from functools import partial
+from queue import Empty, SimpleQueue
 from typing import Any
 
 from host_driver.command_queue.interrupts import (
@@ -83,7 +84,7 @@ class Poller:
         self._make_locks()
         self._inbox: deque[Operation[Any]] = deque()
         self._turn_of: Operation[Any] | None = None
-        """The operation whose caller has the turn; ``_turn`` guards it."""
+        """The operation whose caller has the turn; ``_turn_lock`` guards it."""
         self._turn_thread = 0
         self._kept_until_ns = 0
         """Until then the thread leaves the queue to the caller of ``post``."""
@@ -93,8 +94,6 @@ class Poller:
         """True from the end of a stream's operation until the thread is needed again."""
         self._is_woken = False
         """True while ``_wake_fd`` is readable."""
-        self._waiting = 0
-        """Number of threads that wait for ``_turn``; with none, notifying is skipped."""
         self._stopping = threading.Event()
         self._unparked = threading.Event()
         """Wakes the poller's parked thread."""
@@ -110,7 +109,9 @@ class Poller:
         """Other threads hold the gate while they wait for ``_lock``. The driving thread passes it
         each round, and so cannot starve them."""
         self._turn_lock = threading.RLock()
-        self._turn = threading.Condition(self._turn_lock)
+        self._waiters: dict[SimpleQueue[None], Operation[Any] | None] = {}
+        """The operation of each caller that waits for the turn. Each has its own bell, because a
+        needless wake-up costs as much as a call."""
         self._wake_lock = threading.RLock()
 
     @property
@@ -176,15 +177,24 @@ class Poller:
 
     def finish_direct(self, job: SingleJob, left: int) -> SingleOperation:
         """Drive a direct call that has not ended in its one step. The caller defers signals."""
+        self.finish(operation := self._adopt(job, left))
+        job.operation = None
+        return operation
+
+    def leave_direct(self, job: SingleJob, left: int) -> SingleOperation:
+        """Leave such a call to the poller's thread. The caller defers signals."""
+        operation = self._adopt(job, left)
+        self._hand_to_thread()
+        return operation
+
+    def _adopt(self, job: SingleJob, left: int) -> SingleOperation:
         with self._undriven():
             self._guarded(self._settle)
             operation = job.operation
             assert operation is not None
-            operation.when_ended(self._announce_turn)
+            operation.when_ended(self._announce_end)
         if left == Left.CANNOT_SLEEP:
             self._require_slept()
-        self.finish(operation)
-        job.operation = None
         return operation
 
     def cancel_direct(self, job: SingleJob) -> None:
@@ -214,7 +224,7 @@ class Poller:
     @defers_signals
     def cancel_and_wait(self, operation: Operation[Any]) -> None:
         """Cancel an operation, and drive until nothing touches its caller's buffers."""
-        if self.cancel(operation, self._announce_turn):
+        if self.cancel(operation, self._announce_end):
             self.finish(operation.cancel())
 
     def run(self, operation: Operation[Any]) -> None:
@@ -272,7 +282,7 @@ class Poller:
             self.post(operation)
             return
         try:
-            operation.when_ended(self._announce_turn)
+            operation.when_ended(self._announce_end)
             self._guarded(partial(self._queue.send, operation))
         finally:
             self._lock.release()
@@ -304,8 +314,7 @@ class Poller:
             self._queue.fail(error)
         self._end_rejected()
         self._wake()
-        with self._turn_lock:
-            self._await(lambda: self._turn_of is None, LEAVE_LIMIT_S)
+        self._await(None, LEAVE_LIMIT_S)
         with self._wake_lock:
             os.close(self._wake_fd)
             self._wake_fd = -1
@@ -328,7 +337,7 @@ class Poller:
 
     def _begin(self, operation: Operation[Any]) -> None:
         """Submit an operation that a caller will drive."""
-        operation.when_ended(self._announce_turn)
+        operation.when_ended(self._announce_end)
         self._accept(operation)
         if self._turn_of is not None or self._in_direct_call:
             self._wake()  # the driving caller may have gone to sleep without seeing it
@@ -342,9 +351,10 @@ class Poller:
 
     def _hand_to_thread(self) -> None:
         """Have the queue driven for an operation that no caller will drive."""
-        if self._is_streaming and self._turn_of is None:
+        if self._turn_of is None:
             self._is_streaming = False
-            deferring(self._unparked.set)
+            if not self._unparked.is_set():
+                deferring(self._unparked.set)
         self._wake()
 
     def _end_rejected(self) -> None:
@@ -436,19 +446,24 @@ class Poller:
 
     def _drive_until_stopped(self) -> None:
         while not self._stopping.is_set() and self._queue.failure is None:
-            if self._is_left_to_callers():
+            if self._unparked.is_set():
+                self._unparked.clear()  # before the look at its causes
+            elif self._is_left_to_callers():
                 self._park()
-                continue
-            self._is_streaming = False
-            left = self._drive()
-            if left is Left.ASKED:
-                # The descriptor stays readable: only a sleep may consume a wake-up.
-                self._queue.clear_interrupt()
-            elif left is Left.IDLE:
-                self._sleep(IDLE_WAIT_MS if self._queue.idle else BUSY_WAIT_MS)
-                # A wake-up that is meant for a driving caller must stay.
-                if self._turn_of is None and not self._in_direct_call:
-                    self._clear_wake()
+            else:
+                self._drive_or_sleep()
+
+    def _drive_or_sleep(self) -> None:
+        self._is_streaming = False
+        left = self._drive()
+        if left is Left.ASKED:
+            # The descriptor stays readable: only a sleep may consume a wake-up.
+            self._queue.clear_interrupt()
+        elif left is Left.IDLE:
+            self._sleep(IDLE_WAIT_MS if self._queue.idle else BUSY_WAIT_MS)
+            # A wake-up that is meant for a driving caller must stay.
+            if self._turn_of is None and not self._in_direct_call:
+                self._clear_wake()
 
     def _park(self) -> None:
         """Put the poller's thread to sleep. Each wake-up costs the host time, so it sleeps longer
@@ -457,12 +472,11 @@ class Poller:
         is_long = self._is_parked_long and not self._inbox and not self._queue.operations
         self._unparked.wait(IDLE_WAIT_MS / 1000 if is_long or self._is_streaming else PARKED_WAIT_S)
         self._is_parked_long = False
-        self._unparked.clear()
 
     def _is_left_to_callers(self) -> bool:
         """True while the thread stays parked. Asleep in the NIC, each response would wake it."""
-        had_direct_call, self._had_direct_call = self._had_direct_call, False
-        if self._in_direct_call or (had_direct_call and not self._inbox and self._queue.idle):
+        if self._in_direct_call or (self._had_direct_call and not self.is_busy):
+            self._had_direct_call = self._in_direct_call
             return True
         return self._turn_of is not None or self._clock() < self._kept_until_ns
 
@@ -480,7 +494,7 @@ class Poller:
             if then is not None:
                 then()
         except BaseException as error:
-            if self.cancel(awaited, self._announce_turn):
+            if self.cancel(awaited, self._announce_end):
                 self.fail(TransferError(f"the driver cannot wait ({error!r}); connect anew"))
             raise
         finally:
@@ -494,7 +508,7 @@ class Poller:
         try:
             run_handlers()
         except BaseException as error:
-            self.cancel(awaited, self._announce_turn)
+            self.cancel(awaited, self._announce_end)
             return error
         return None
 
@@ -522,47 +536,55 @@ class Poller:
     # Turns of blocking callers
 
     def _take_turn(self, operation: Operation[Any], *, must_wait: bool = True) -> bool:
-        """Take the turn. Return False if the operation has ended, or the turn is taken and the
-        caller cannot wait: ``must_wait`` is False, or signal handlers may be due."""
+        """Take the turn, unless the operation has ended. If another caller has the turn, return
+        False: with ``must_wait``, only once it is worth trying again, or handlers may be due."""
         with self._turn_lock:
-            if self._turn_of is not None:
-                if not must_wait:
+            if self._turn_of is None:
+                if operation.ended:
                     return False
-                if self._is_driving_here():
-                    return True  # in a signal's handler, whose direct call blocks the turn's owner
-                timeout_s = HANDLER_WAIT_S if is_deferring() else None
-                self._await(lambda: operation.ended or self._turn_of is None, timeout_s)
-            if operation.ended or self._turn_of is not None:
-                return False
-            self._turn_of = operation
-            self._turn_thread = threading.get_ident()
-            return True
+                self._turn_of = operation
+                self._turn_thread = threading.get_ident()
+                return True
+        if must_wait:
+            if self._is_driving_here():
+                return True  # in a signal's handler, whose direct call blocks the turn's owner
+            self._await(operation, HANDLER_WAIT_S if is_deferring() else None)
+        return False
 
-    def _await(self, condition: Callable[[], bool], timeout_s: float | None = None) -> None:
-        """Wait on ``_turn``, which the caller holds, until ``condition`` or the timeout.
+    def _await(self, operation: Operation[Any] | None, timeout_s: float | None) -> None:
+        """Sleep until the operation has ended, the turn is free, or the timeout.
 
-        A waiter counts itself before it checks the condition, and a notifier sets the condition
-        before it reads the count. So no wake-up is lost.
+        A waiter lists itself before it checks the conditions, and a notifier sets a condition
+        before it reads the list. So no wake-up is lost.
         """
-        self._waiting += 1
+        bell: SimpleQueue[None] = SimpleQueue()
         try:
-            self._turn.wait_for(condition, timeout_s)
+            self._waiters[bell] = operation
+            if self._turn_of is not None and not (operation is not None and operation.ended):
+                bell.get(timeout=timeout_s)
+        except Empty:
+            pass
         finally:
-            self._waiting -= 1
+            self._waiters.pop(bell, None)
 
     def _leave_turn(self, operation: Operation[Any]) -> None:
-        """Release the turn, if the caller of ``operation`` has it."""
+        """Release the turn, if the caller of ``operation`` has it. Offer a free turn to one waiter,
+        or else to the poller's thread."""
         with self._turn_lock:
             if self._turn_of is operation:
                 self._turn_of = None
                 self._turn_thread = 0
-                has_work = bool(self._inbox) or not self._queue.idle
-                if has_work and self._clock() >= self._kept_until_ns:
-                    self._unparked.set()
-            if self._waiting:
-                self._turn.notify_all()
+        if self._turn_of is not None:
+            return
+        for bell, awaited in self._waiters.copy().items():
+            if awaited is None or not awaited.ended:
+                bell.put(None)
+                return
+        if self.is_busy and self._clock() >= self._kept_until_ns:
+            self._unparked.set()
 
-    def _announce_turn(self) -> None:
-        if self._waiting:
-            with self._turn_lock:
-                self._turn.notify_all()
+    def _announce_end(self) -> None:
+        """Wake the waiters whose operations have ended."""
+        for bell, awaited in self._waiters.copy().items():
+            if awaited is not None and awaited.ended:
+                bell.put(None)

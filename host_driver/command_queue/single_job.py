@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from host_driver.command_queue._single_kernels import deliver
+from host_driver.command_queue._single_kernels import deliver, stage
 from host_driver.command_queue.jobs import Job
 from host_driver.command_queue.records import MOST_PIECES, SINGLE, Single
 from host_driver.operations.base import Operation, TimedKeys
@@ -67,6 +67,10 @@ class SingleJob(Job):
         """Set the most bytes that the job's calls stage."""
         self.words[_AT["staging_bytes"]] = nbytes
 
+    def set_stay(self, stay_ns: int) -> None:
+        """Limit the wait of the job's direct calls in compiled code."""
+        self.words[_AT["stay_ns"]] = stay_ns
+
     def name_rows(self, sources: Any, targets: Any) -> None:
         """Make the rows of two arrays the buffers of an OFFLOAD."""
         first = address_of(sources[:1]), sources.strides[0], sources.shape[1]
@@ -112,9 +116,12 @@ class SingleOperation(Operation[Any]):
         self.opcode = _OPCODES[words[_AT["opcode"]]]
         self.job = job
         self._begun = False
-        # Only a direct call stages. It began with empty staging, so this is the piece that it uses.
-        staged_bytes = words[_AT["staged_bytes"]]
-        job.staged_addr = job.staging.allocate(staged_bytes) if staged_bytes else None
+        self._staged_bytes = words[_AT["staged_bytes"]]
+        self.needs_staging = bool(self._staged_bytes) and not words[_AT["linked"]]
+        job.staged_addr = None
+        if self._staged_bytes and not self.needs_staging:
+            # A direct call began with empty staging, so this is the piece that it uses.
+            job.staged_addr = job.staging.allocate(self._staged_bytes)
 
     @property
     def exhausted(self) -> bool:
@@ -127,11 +134,17 @@ class SingleOperation(Operation[Any]):
         return bool(self._open) and self.job.names_buffers(self.opcode, len(self.keys))
 
     def next_job(self) -> Job | None:
-        """Return the job, once."""
+        """Return the job once, as soon as it has its staging."""
         if self._begun:
             return None
+        job = self.job
+        if self.needs_staging:
+            job.staged_addr = job.staging.allocate(self._staged_bytes)
+            if job.staged_addr is None:
+                return None
+            stage(job.single_address, Address(job.staged_addr))
         self._begun = True
-        return self._opened(self.job)
+        return self._opened(job)
 
     def result(self) -> Any:
         """The result of the call; read it before the job is reused."""
@@ -145,4 +158,5 @@ class SingleOperation(Operation[Any]):
         self.job.set_patience(0)
         addr, job.staged_addr, self.job.owners = job.staged_addr, None, None
         if addr is not None:
+            self.job.words[_AT["staging"]] = self.job.staging.region.addr
             self.job.staging.release(addr)

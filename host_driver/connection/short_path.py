@@ -1,14 +1,16 @@
 """The short path, for calls that fit one capsule.
 
-A blocking call enters compiled code once and returns with its response. An asyncio call prepares
-its job in one step. Each method returns None for a call that it does not take; the general path,
-``Session``, then runs that call or explains what is wrong with it.
+A blocking call enters compiled code once and returns with its response. So does a lone asyncio call
+whose response comes at once; any other prepares its job in one step. Each method returns None for a
+call that it does not take; the general path, ``Session``, then runs that call or explains what is
+wrong with it.
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
 from time import monotonic_ns
 from typing import Any
@@ -21,6 +23,7 @@ from host_driver.command_queue.poller import LONG_STAY_NS, STAY_LIMIT_NS, Poller
 from host_driver.command_queue.records import Left
 from host_driver.command_queue.single_job import OFFLOAD, RETRIEVE, SingleJob, SingleOperation
 from host_driver.config import DriverConfig
+from host_driver.connection.backoff import Backoff
 from host_driver.operations.buffers import Blocks, Keys, block_list
 from host_driver.operations.typed_buffers import require_stored_type
 from host_driver.regions.registrations import Registrations
@@ -30,6 +33,12 @@ from kvlane.limits import KEY_BYTES, MAX_KEYS_PER_CAPSULE, MAX_QUEUE_DEPTH
 
 MOST_STAGED_BYTES = 16 << 20
 """Larger calls take the general path, which lets other calls use staging meanwhile."""
+
+LOOP_STAY_NS = 200_000
+"""Longest wait of an event loop for a response: about the cost of two switches of threads."""
+
+_MOST_LOOP_BYTES = 1 << 20
+"""An event loop moves no more bytes itself."""
 
 NO_BLOCKS = np.empty((0, 0), np.uint8)
 _BYTES = NO_BLOCKS.dtype
@@ -53,6 +62,8 @@ class ShortPath:
         self._is_closed = False
         self.spans: CallSpans | None = None
         self.quantised_type = ""
+        self.attempts = Backoff()
+        """Spaces the calls of ``attempt`` while responses come late."""
         self._verifies = config.verify_checksums
         self._free: deque[SingleJob] = deque(maxlen=MAX_QUEUE_DEPTH)
         constants = poller.direct_constants() | {
@@ -83,6 +94,9 @@ class ShortPath:
             return None
         if ended is not True:
             return self.result_of(ended)
+        return self._take_result(job, opcode, count)
+
+    def _take_result(self, job: SingleJob, opcode: int, count: int) -> Any:
         result = job.result(opcode, count)
         job.owners = None
         self._free.append(job)
@@ -100,6 +114,50 @@ class ShortPath:
             poller.run(operation := SingleOperation(job))
             return operation
         return False
+
+    async def attempt(
+        self,
+        await_end: Callable[[SingleOperation], Awaitable[None]],
+        opcode: int,
+        keys: Keys,
+        blocks: Blocks = NO_BLOCKS,
+    ) -> Any:
+        """Make a direct call in an event loop, and return its result. After ``LOOP_STAY_NS`` the
+        poller's thread takes over, and ``await_end`` waits for it."""
+        job, rows = self._load(opcode, keys, blocks)
+        if job is None:
+            return None
+        poller, count, left = self._poller, len(keys), _DECLINED
+        nbytes = rows.size if rows is blocks else job.lengths[:count].sum()
+        try:
+            if nbytes <= _MOST_LOOP_BYTES:
+                job.set_stay(LOOP_STAY_NS)
+                late_ns = monotonic_ns() + LOOP_STAY_NS
+                left = poller.call_directly(job, opcode, count, rows, self._memory.snapshot)
+                job.set_stay(STAY_LIMIT_NS)
+                # The poller's thread ends a call early if it was not parked; it parks afterwards.
+                if left == _DONE or monotonic_ns() >= late_ns:
+                    self.attempts.note(has_worked=left == _DONE)
+            if left not in (_DONE, _DECLINED):
+                await await_end(operation := deferring(poller.leave_direct, job, left))
+        except asyncio.CancelledError:  # ``await_end`` has cancelled the operation
+            job.operation = None
+            raise
+        except BaseException:
+            try:
+                deferring(poller.cancel_direct, job)
+            finally:
+                deferring(poller.cancel_direct, job)  # a second handler may have raised first
+            raise
+        if left == _DECLINED:
+            self._decline(job)
+            return None
+        if left != _DONE:
+            job.operation = None
+            return self.result_of(operation)
+        result = self._take_result(job, opcode, count)
+        await asyncio.sleep(0)  # or a task that makes call after call would starve all others
+        return result
 
     def offload(self, packed_steps: bytes, sources: Any, targets: Any) -> Callable[[], Any] | None:
         """Load an OFFLOAD over two arrays of byte rows, or two ``BlockList``; return its call.

@@ -207,6 +207,33 @@ def test_a_handler_may_raise_at_every_step_of_a_direct_call(
 
 @slow
 @each_transport
+@pytest.mark.parametrize("is_registered", [False, True], ids=["staged", "registered"])
+async def test_a_handler_may_raise_at_every_step_of_a_lone_awaited_call(
+    agent, witness, rng, transport, is_registered
+):
+    keys, block = random_keys(1, seed=11), np.full((1, 4096), 7, np.uint8)
+    witness.store(keys, block)
+    with connect(agent, transport) as dpu, raising_handlers():
+        into = (dpu.alloc(4096) if is_registered else np.zeros(4096, np.uint8)).reshape(1, -1)
+        for step in range(10_000):
+            assert dpu.retrieve(keys, into).ok.all()
+            dpu._switch.session.short_path.attempts.note(has_worked=True)
+            call = Interrupted(host_driver.Dpu(dpu._switch, b"").retrieve(keys, into), rng)
+            call.moment = AtStep(step, signal.SIGTERM)
+            freeze(agent.process.pid)
+            with signalled(agent.process.pid, signal.SIGCONT, 0.01):
+                await call
+                into[:] = 0
+            run_dry(dpu)
+            assert not into.any()
+            assert is_usable(dpu, witness)
+            if call.moment.steps_left >= 0:
+                break
+        assert step > 20
+
+
+@slow
+@each_transport
 def test_signals_in_one_thread_spare_the_calls_of_another(agent, witness, rng, transport):
     keys, blocks, is_over = random_keys(8, seed=10), np.ones((8, 4096), np.uint8), threading.Event()
 
@@ -249,12 +276,12 @@ class Interrupted:
 
     def __init__(self, coroutine, rng):
         self._coroutine = coroutine
-        self._moment = AtStep(int(2 ** rng.uniform(0, 7)) - 1, rng.choice(SIGNALS))
+        self.moment = AtStep(int(2 ** rng.uniform(0, 7)) - 1, rng.choice(SIGNALS))
 
     def __await__(self):
         with suppress(StopIteration, *RAISED):
             while True:
-                yield self._moment.during(partial(self._coroutine.send, None))
+                yield self.moment.during(partial(self._coroutine.send, None))
 
 
 @slow

@@ -16,6 +16,7 @@ import pytest
 
 import host_driver
 from host_driver import DriverConfig, KeyStatus, Namespace, SyncDpu
+from host_driver.connection import short_path
 from host_driver.emulated import EmulatedAgent, EmulatedOptions
 from kvlane.errors import ConfigError, DeadlineError, SessionError
 from kvlane.kernels.jit import JIT_ENABLED
@@ -211,3 +212,67 @@ async def test_many_tasks_of_which_some_are_cancelled(agent: EmulatedAgent, link
             assert all(task.cancel() for task in tasks[::2])
             assert all(result.ok for result in await asyncio.gather(*tasks[1::2]))
             assert (rows[1::2, 0] == blocks[1::2]).all()
+
+
+@pytest.fixture
+def patient_loop(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let an event loop wait for each response, however busy the machine is."""
+    monkeypatch.setattr(short_path, "LOOP_STAY_NS", 60_000_000_000)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not JIT_ENABLED, reason="only compiled calls end directly")
+@pytest.mark.usefixtures("patient_loop")
+async def test_lone_awaited_calls_stay_in_their_thread_and_let_other_tasks_run(
+    connect: Callable[..., SyncDpu],
+) -> None:
+    dpu = connect()
+    awaited, poller = host_driver.Dpu(dpu._switch, b""), dpu._switch.session.poller
+    keys, blocks, into = chain(dpu, 1), payload(1), payload(1, seed=1)
+    assert (await awaited.store(keys, blocks)).ok.all()
+    with patch.object(poller, "_hand_to_thread", wraps=poller._hand_to_thread) as handed:
+        for _ in range(200):
+            other, into[:] = asyncio.get_running_loop().create_future(), 0
+            other.get_loop().call_soon(other.set_result, None)
+            assert (await awaited.retrieve(keys, into)).ok.all()
+            assert other.done()
+            assert (into == blocks).all()
+    assert handed.call_count < 100  # the poller's thread may end a call early
+
+
+@pytest.mark.slow
+async def test_an_event_loop_seldom_waits_for_a_late_agent(
+    connect: Callable[..., SyncDpu], agent: EmulatedAgent
+) -> None:
+    dpu = connect()
+    awaited, poller = host_driver.Dpu(dpu._switch, b""), dpu._switch.session.poller
+    keys, blocks = chain(dpu, 60), payload(60)
+    with patch.object(poller, "call_directly", wraps=poller.call_directly) as direct:
+        for key, block in zip(keys, blocks, strict=True):
+            with frozen(agent.pid):
+                task = asyncio.create_task(awaited.store([key], [block]))
+                await asyncio.sleep(0)
+                assert not task.done()
+            assert (await task).ok.all()
+    assert 0 < direct.call_count < 30
+    assert dpu.retrieve(keys, into := np.zeros_like(blocks)).ok.all()
+    assert (into == blocks).all()
+
+
+@pytest.mark.slow
+async def test_overlapping_calls_share_the_queue_and_take_turns_at_staging(
+    connect: Callable[..., SyncDpu],
+) -> None:
+    dpu = connect()
+    awaited, session = host_driver.Dpu(dpu._switch, b""), dpu._switch.session
+    keys, blocks = chain(dpu, 60), payload(60)
+    into, parts = np.zeros_like(blocks), [slice(first, first + 3) for first in range(0, 60, 3)]
+    with (
+        patch.object(session, "start", wraps=session.start) as general,
+        patch.object(session.poller, "call_directly", wraps=session.poller.call_directly) as direct,
+    ):
+        for call, rows in ((awaited.store, blocks), (awaited.retrieve, into)):
+            results = await asyncio.gather(*(call(keys[part], rows[part]) for part in parts))
+            assert all(result.ok.all() for result in results)
+    assert (into == blocks).all()
+    assert (general.call_count, direct.call_count, session._path.staging.used_bytes) == (0, 1, 0)

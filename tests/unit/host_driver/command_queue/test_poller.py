@@ -263,7 +263,7 @@ def test_a_caller_returns_while_another_still_drives(
     for number, caller in enumerate(callers, start=1):
         caller.start()
         wait_until(lambda number=number: came(number))  # type: ignore[misc]
-    wait_until(lambda: poller._waiting == 1)
+    wait_until(lambda: len(poller._waiters) == 1)
     rig.agent.answer(received[1])
     device.kick()
     callers[1].join(PATIENCE_S)
@@ -273,7 +273,7 @@ def test_a_caller_returns_while_another_still_drives(
     rig.agent.answer(received[0])
     callers[0].join(PATIENCE_S)
     assert driving.ended
-    assert poller._waiting == 0
+    assert not poller._waiters
 
 
 def test_an_attempt_leaves_what_takes_long_to_the_poller(
