@@ -75,7 +75,7 @@ class SyncDpu(Client, OffloadCalls[OffloadResult]):
         """Return a block's bytes, or None if it is not stored; see ``Dpu.get``."""
         read = self._whole_block()
         while read.is_open:
-            read.take(self.retrieve([key], [read.buffer]))
+            read.take(self.retrieve([key], read.buffer))
         return read.block
 
     def match(self, keys: Keys) -> int:

@@ -143,7 +143,7 @@ def prepare(
     for i in range(len(rows)):
         words_at(single.buffers, count)[i] = int(rows.ctypes.data) + i * rows.shape[1]
         words_at(job.lengths, count)[i] = rows.shape[1]
-    room = single.staging_bytes if is_direct else 0
+    room = single.staging_bytes if is_direct else min(single.staging_bytes, _MOST_QUEUED_BYTES)
     return _place(single, job, count, regions, room)
 
 
