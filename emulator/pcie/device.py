@@ -18,10 +18,11 @@ from emulator.pcie.channels import AUTO_CHANNELS, Channels
 from emulator.pcie.connections import Connections
 from emulator.pcie.control_socket import ControlSocket
 from emulator.pcie.layout import MAX_MESSAGE_BYTES
-from emulator.pcie.mapping import advise_huge_pages, populate
+from emulator.pcie.mapping import populate
 from emulator.pcie.peers import QpLink, Reach, why_not_reached
 from emulator.pcie.regions import NOWHERE, REMOTE, Allocations, Board
 from emulator.pcie.state import State, index_of
+from kvlane.base.system.anonymous_pages import advise_huge_pages
 from kvlane.errors import CapacityError, QueueFullError, VerbsError
 from kvlane.kernels.native.calls import PROTOTYPE
 from kvlane.kernels.native.records import Address

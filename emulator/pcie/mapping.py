@@ -19,6 +19,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from kvlane.base.system import descriptors
+from kvlane.base.system.anonymous_pages import HUGE_PAGE_BYTES, advise_huge_pages
 from kvlane.errors import CapacityError, ProtocolError, VerbsError
 from kvlane.kernels.native._sleep_kernels import add_to_word
 from kvlane.kernels.native.records import Address
@@ -29,9 +30,7 @@ _SEALS = descriptors.F_SEAL_SHRINK | descriptors.F_SEAL_GROW
 _MAP_FIXED = 0x10  # mmap has no name for it
 _MAP_NORESERVE = 0x4000
 _READ_WRITE = mmap.PROT_READ | mmap.PROT_WRITE
-_MADV_HUGEPAGE = 14
 _MADV_POPULATE_WRITE = 23
-HUGE_PAGE_BYTES = 2 << 20
 _POPULATE_UP_TO_BYTES = 1 << 30
 """Larger mappings are paged in on demand: populating would take seconds and may waste memory."""
 _IN_HUGE_PAGES = descriptors.MFD_HUGETLB | descriptors.MFD_HUGE_2MB
@@ -108,14 +107,6 @@ def populate(address: int, nbytes: int) -> bool:
     Linux before 5.14 cannot do this, and pages in on demand."""
     failed = _libc.madvise(address, nbytes, _MADV_POPULATE_WRITE) != 0
     return not failed or ctypes.get_errno() == errno.EINVAL
-
-
-def advise_huge_pages(address: int, nbytes: int) -> None:
-    """Ask Linux to back a range with huge pages, which saves page lookups in copies."""
-    first = _whole(address, mmap.PAGESIZE)
-    end = (address + nbytes) // mmap.PAGESIZE * mmap.PAGESIZE
-    if end - first >= HUGE_PAGE_BYTES:
-        _libc.madvise(first, end - first, _MADV_HUGEPAGE)
 
 
 def _whole(nbytes: int, page_bytes: int) -> int:
