@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import fcntl
 import secrets
 import socket
 import struct
+import termios
 import time
 from collections.abc import Mapping
 from contextlib import suppress
@@ -203,6 +205,15 @@ class TcpQp:
         self.record["target"] += distances.get(int(self.record["target_key"]), 0)
         keys = self._arrays["part_keys"].tolist()
         self._arrays["parts"]["address"] += [distances.get(key, 0) for key in keys]
+
+    def is_sending(self) -> bool:
+        """Whether ``close`` would discard bytes that the peer's machine has not acknowledged."""
+        with self._core.lock:
+            is_open = self.state is QpState.RTS and self.record["phase"] == Phase.OPEN
+            if self._stream is None or not is_open:
+                return False
+            queued = fcntl.ioctl(self._stream, termios.TIOCOUTQ, bytes(4))
+            return bool(self.record["part_count"]) or any(queued)
 
     def rouse_peer(self) -> None:
         """Do nothing: a segment for that would cost more time than it saves."""

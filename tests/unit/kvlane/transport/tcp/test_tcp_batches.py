@@ -14,8 +14,9 @@ from kvlane.transport.tcp.records import FrameKind
 from kvlane.transport.verbs.backends import open_device
 from kvlane.transport.verbs.enums import QpState, WcStatus, WrOpcode
 from kvlane.transport.verbs.protocols import QpOptions
-from tests.support.rdma.tcp_peer import AGENT, ScriptedPeer, frame, lent_buffers
+from tests.support.rdma.tcp_peer import AGENT, ScriptedPeer, frame, lent_buffers, loopback_pair
 from tests.support.rdma.verbs_backends import Pair
+from tests.support.waiting import wait_until
 
 LARGE = 4 << 20
 SUCCESS = [WcStatus.SUCCESS]
@@ -85,6 +86,21 @@ def test_a_long_write_completes_only_when_the_socket_has_it(agent):
     assert agent.statuses() == []
     assert len(agent.heard()) > LARGE
     assert agent.statuses() == SUCCESS
+
+
+def test_a_completed_write_counts_as_being_sent_until_the_host_has_it(device):
+    near, far = loopback_pair()
+    with near, closing(ScriptedPeer(device, LARGE, AGENT, is_attached=False)) as peer:
+        peer.qp.attach(far)
+        assert not peer.qp.is_sending()
+        while peer.qp.record["is_writable"]:
+            peer.post(WrOpcode.RDMA_WRITE, 100_000)
+            peer.statuses()
+        assert peer.qp.is_sending()
+        near.setblocking(False)
+        peer.stream.close()
+        peer.stream = near
+        wait_until(lambda: not peer.heard() and not peer.qp.is_sending())
 
 
 def test_a_host_that_takes_no_bytes_is_given_up(agent):
