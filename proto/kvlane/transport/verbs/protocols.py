@@ -148,13 +148,11 @@ class DiallingQueuePair(Protocol):
     def dial(self, address: str, timeout_ms: float) -> None:
         """Open the stream to the peer's ``host:port``. This blocks."""
 
-<<<<<<< Updated upstream
     def is_lost(self, silent_ms: int) -> bool:
         """Whether the stream has ended, or has brought nothing for ``silent_ms`` (0 = any time)."""
-=======
+
     def is_sending(self) -> bool:
         """Whether ``close`` would discard bytes that the peer's machine has not acknowledged."""
->>>>>>> Stashed changes
 
 
 class Device(Protocol):
