@@ -91,6 +91,11 @@ class ChangedSlots:
         """Whether ``take`` has news. This takes no lock."""
         return self._count() != self._taken
 
+    @property
+    def untaken_changes(self) -> int:
+        """The gains and losses since the last ``take``. This takes no lock."""
+        return self._count() - self._taken
+
     def _slots_since(self, first: int) -> NDArray[np.int32] | None:
         """Return the ring's slots from ``first`` to the last taken one, unless they exceed it."""
         ring = self._store.changed_slots

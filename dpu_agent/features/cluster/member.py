@@ -162,7 +162,13 @@ class ClusterMember:
     ) -> None:
         edge = self.edge
         own = self.own
-        self._intake = Intake(parts, edge=edge, path=self._path, are_values=values.are_values)
+        self._intake = Intake(
+            parts,
+            edge=edge,
+            path=self._path,
+            announcer=self._announcer,
+            are_values=values.are_values,
+        )
         offers = Offers(edge, own=own, intake=self._intake, sources=parts.sources)
         self._copies = Copies(
             edge, own=own, offers=offers, intake=self._intake, announcer=self._announcer

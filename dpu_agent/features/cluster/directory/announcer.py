@@ -1,5 +1,8 @@
 """Tells the directory of the blocks that this agent gains and loses.
 
+A look at the stores costs every home a datagram and its answer, however few blocks are new. So the
+first change after a quiet time is announced at once, and further ones in batches.
+
 Invariants:
 - A look at the stores holds the turn, so no two overlap.
 - No look begins while the member withholds, or with the counts from before a withdrawal.
@@ -16,7 +19,11 @@ from dpu_agent.features.cluster.directory.block_changes import BlockChanges
 from dpu_agent.features.cluster.transport.edge import Edge
 from kvlane.capsule import KeyArray
 
-_LOOK_EVERY_S, _LOOK_AGAIN_S = 0.02, 0.001
+_CHECK_EVERY_S, _LOOK_AGAIN_S = 0.02, 0.001
+_BATCH_CHANGES, _BATCH_NS = 256, 250 * MS
+"""A batch ends when it has so many changes, or so long after the one before."""
+_QUIET_NS = 80 * MS
+"""It also ends after so long without a change, since a decode engine may wait for its blocks."""
 _REST_FACTOR = 4
 """After a look at the stores the member rests so many times as long, up to a second."""
 _LONGEST_WAIT_NS = 200 * MS
@@ -32,6 +39,7 @@ class BlockAnnouncer:
         self._blocks = self._new_changes()
         self._turn = asyncio.Lock()
         self._looked_at = self._edge.now_ns()
+        self._batch_ends_at = self._quiet_at = self._batch_changes = 0
         self._crowded_since: dict[tuple[int, int], int] = {}
         """The time at which each of the publisher's ``crowded_positions`` was first seen."""
         self._is_withdrawn = False
@@ -53,18 +61,32 @@ class BlockAnnouncer:
         """Announce for ever."""
         while True:
             begin_s = self._edge.now_s()
-            if self._blocks.has_changed or self._is_withdrawn:
-                await self.announce()
-            else:
+            self._follow_batch()
+            if not (self._blocks.has_changed or self._is_withdrawn):
                 self._looked_at = self._edge.now_ns()
+            elif self._edge.now_ns() >= self._batch_ends_at:
+                await self.announce()
             rest_s = min(_REST_FACTOR * (self._edge.now_s() - begin_s), 1.0)
-            await asyncio.sleep(max(_LOOK_EVERY_S, rest_s))
+            await asyncio.sleep(max(_CHECK_EVERY_S, rest_s))
+
+    def _follow_batch(self) -> None:
+        now, changes = self._edge.now_ns(), self._blocks.unread_changes
+        must_walk = self._is_withdrawn or self._blocks.is_walking
+        if must_walk or changes >= _BATCH_CHANGES or now >= self._quiet_at:
+            self.end_batch()
+        if changes > self._batch_changes:
+            self._batch_changes, self._quiet_at = changes, now + _QUIET_NS
+
+    def end_batch(self) -> None:
+        """Have the changes so far announced without waiting for more."""
+        self._batch_ends_at = 0
 
     async def announce(self) -> None:
         """Queue the stores' changes. After a start this lasts until all blocks are queued."""
         publisher = self._node.publisher
         async with self._turn:
             self._looked_at = self._edge.now_ns()
+            self._batch_changes, self._batch_ends_at = 0, self._looked_at + _BATCH_NS
             while not self._node.roster.me.member.withholds:
                 if self._is_withdrawn:
                     self._is_withdrawn, self._blocks = False, self._new_changes()

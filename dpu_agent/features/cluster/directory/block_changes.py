@@ -82,10 +82,14 @@ class BlockChanges:
         return any(tier.needs_walk or tier.unwalked_slots for tier in self._tiers)
 
     @property
+    def unread_changes(self) -> int:
+        """The gains and losses of all tiers since the last look."""
+        return sum(tier.changed.untaken_changes for tier in self._tiers)
+
+    @property
     def has_changed(self) -> bool:
         """True when ``look`` may have work."""
-        has_news = any(tier.changed.has_any for tier in self._tiers)
-        return has_news or bool(self._losses) or self.is_walking
+        return bool(self.unread_changes or self._losses) or self.is_walking
 
     def look(self, *, may_walk: bool) -> Iterator[None]:
         """Publish the latest changes and a piece of each walk. Yield after each short step.

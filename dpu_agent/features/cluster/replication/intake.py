@@ -24,6 +24,7 @@ from dpu_agent.cluster.stamps import ABSENT, Versions, are_equal
 from dpu_agent.core.feature import AgentParts
 from dpu_agent.core.local_blocks import NOT_FOUND, OK, Positions
 from dpu_agent.core.other_writers import WriterPatience
+from dpu_agent.features.cluster.directory.announcer import BlockAnnouncer
 from dpu_agent.features.cluster.fetching.data_path import DataPath
 from dpu_agent.features.cluster.replication.key_turns import KeyTurns
 from dpu_agent.features.cluster.transport.edge import Edge
@@ -49,6 +50,7 @@ class Intake:
         *,
         edge: Edge,
         path: DataPath,
+        announcer: BlockAnnouncer,
         are_values: Callable[[KeyArray], Mask],
     ) -> None:
         self._parts = parts
@@ -56,6 +58,7 @@ class Intake:
         self._edge = edge
         self._node = edge.node
         self._path = path
+        self._announcer = announcer
         self.are_values = are_values
         self.turns = KeyTurns()
         self._spare_bytes = 0
@@ -122,6 +125,7 @@ class Intake:
                         has_come[rows] = (found == OK) & (not has_rival)
                 finally:
                     self._stamp(keys, offered, rows, is_value & ~has_come)
+                    self._announcer.end_batch()  # the holder may be about to leave
             statuses = self._statuses(keys, offered, is_value)
         statuses[is_gone & (statuses == _NO_SPACE)] = NOT_FOUND
         return statuses, has_rival

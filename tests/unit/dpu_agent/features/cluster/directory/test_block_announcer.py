@@ -18,13 +18,14 @@ KEYS, NEW = random_keys(6000, 1), random_keys(1, 2)
 
 
 class Rig:
-    def __init__(self):
+    def __init__(self, stored=KEYS):
         self.world = world = World(0)
         self.holder, self.home = holder, _ = world.start_settled(2)
         world.network.run(2 * SECOND)
         self.publisher, self.store = holder.node.publisher, make_store(len(KEYS) + 1)
-        put(self.store, KEYS)
+        put(self.store, stored)
         edge = SimpleNamespace(node=holder.node, flush=holder.flush, now_ns=lambda: holder.now)
+        edge.now_s = lambda: holder.now / SECOND
         own = SimpleNamespace(stores=[self.store], exist=self.store.exist)
         self.announcer = BlockAnnouncer(edge, own)
         self.loop = VirtualLoop(world.network, MachineClock(world.network, world.rng), world.rng)
@@ -37,6 +38,9 @@ class Rig:
 
     def listed(self):
         return set(map(int, self.home.node.directory.entries().get(self.holder.node.mail.boot, ())))
+
+    def has_listed(self, keys):
+        return self.listed() >= set(fingerprints_of(keys).tolist())
 
     def settle(self, keys):
         self.until((announcing := self.begin()).done, 20 * SECOND)
@@ -91,3 +95,57 @@ def test_a_failed_look_leads_to_announcing_everything_again(rig, monkeypatch):
     assert isinstance(failing.exception(), ZeroDivisionError)
     assert rig.publisher.is_announcing
     rig.settle(KEYS[10:])
+
+
+@pytest.fixture
+def running():
+    """Yield a rig whose announcer runs, and has been quiet for a second."""
+    rig = Rig(KEYS[:8])
+    task = rig.loop.create_task(rig.announcer.keep_announcing())
+    rig.until(lambda: rig.has_listed(KEYS[:8]))
+    rig.world.network.run(SECOND)
+    yield rig
+    task.cancel()
+    rig.until(task.done)
+
+
+def test_steady_stores_share_their_announcements_and_are_listed_within_300_ms(running):
+    sizes = set()
+    for count in range(9, 109):
+        put(running.store, KEYS[count - 1 : count])
+        running.world.network.run(20 * MS)
+        sizes.add(len(running.listed()))
+        assert running.has_listed(KEYS[: max(count - 15, 8)])
+    assert len(sizes) <= 10
+
+
+@pytest.mark.parametrize("hurries", ["a quiet time", "many blocks", "a copy"])
+def test_blocks_skip_the_wait_for_a_batch(running, hurries):
+    running.store.delete(KEYS[:1])  # a loss needs a second look, which must delay no later block
+    put(running.store, NEW)
+    running.until(lambda: running.has_listed(NEW), 50 * MS)
+    if hurries == "a quiet time":
+        running.world.network.run(100 * MS)
+    put(running.store, keys := KEYS[8 : 300 if hurries == "many blocks" else 9])
+    if hurries == "a copy":
+        running.announcer.end_batch()
+    running.until(lambda: running.has_listed(keys), 50 * MS)
+
+
+def test_the_last_blocks_of_a_burst_are_listed_soon_after_its_end(running):
+    for row in range(8, 11):
+        running.world.network.run(20 * MS)
+        put(running.store, KEYS[row : row + 1])
+    running.until(lambda: running.has_listed(KEYS[:11]), 130 * MS)
+
+
+def test_a_block_that_is_deleted_while_its_batch_waits_is_never_listed(running):
+    put(running.store, NEW)
+    running.until(lambda: running.has_listed(NEW))
+    put(running.store, KEYS[8:10])
+    running.store.delete(gone := KEYS[7:9])
+    running.until(running.loop.create_task(running.announcer.withdraw(gone)).done, 50 * MS)
+    for _ in range(60):
+        assert running.listed().isdisjoint(fingerprints_of(gone).tolist())
+        running.world.network.run(10 * MS)
+    assert running.has_listed(KEYS[9:10])
