@@ -157,8 +157,10 @@ class SegmentTable:
 
     def rows_in_use(self, locations: NDArray[np.int64]) -> list[int]:
         """Return the positions of the locations whose segments are in use."""
-        is_used = map(self.in_use.__contains__, incarnation_of(locations).tolist())
-        return [*compress(range(len(locations)), is_used)] if locations.any() else []
+        if not len(rows := locations.nonzero()[0]):
+            return []
+        is_used = map(self.in_use.__contains__, incarnation_of(locations[rows]).tolist())
+        return [*compress(rows.tolist(), is_used)]
 
     def lives(self, locations: NDArray[np.int64]) -> NDArray[np.uint8]:
         """Return the states of entries that lie in one segment in use."""

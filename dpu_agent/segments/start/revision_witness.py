@@ -15,7 +15,7 @@ import threading
 import zlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from itertools import product
+from itertools import chain
 from pathlib import Path
 from typing import NamedTuple
 
@@ -64,6 +64,7 @@ class RevisionWitness:
     def __init__(self, directories: Sequence[Path], record_loss: Callable[[], None]) -> None:
         """``record_loss`` makes a loss durable, or raises."""
         self._directories, self._record_loss = directories, record_loss
+        self._synced_files = [[each / name for name in _SYNCED] for each in directories]
         self._lock = threading.Lock()
         self._total = 0
 
@@ -108,23 +109,21 @@ class RevisionWitness:
     def note_synced(self, directory: int, appender: int, segment: SegmentName, end: int) -> None:
         """Note how far an open segment is synced."""
         number = _mark_of(segment) << _PAGE_BITS | end // PAGE_BYTES
-        witness_file.note(self._directories[directory] / _SYNCED[appender], number)
+        witness_file.note(self._synced_files[directory][appender], number)
 
     def synced_end(self, directory: int, segment: SegmentName) -> int:
         """Return the last such note, or 0."""
-        for name in _SYNCED:
-            mark, pages = divmod(
-                witness_file.noted(self._directories[directory] / name), 1 << _PAGE_BITS
-            )
+        for path in self._synced_files[directory]:
+            mark, pages = divmod(witness_file.noted(path), 1 << _PAGE_BITS)
             if pages and mark == _mark_of(segment):
                 return pages * PAGE_BYTES
         return 0
 
     def forget_synced(self) -> None:
         """Remove the notes once the superblocks have them, since a new log may repeat a name."""
-        for directory, name in product(self._directories, _SYNCED):
+        for path in chain.from_iterable(self._synced_files):
             with suppress(OSError):
-                (directory / name).unlink()
+                path.unlink()
 
     def add(self, revisions: int) -> None:
         """Count superblocks, once they are synced."""

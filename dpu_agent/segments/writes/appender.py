@@ -157,7 +157,7 @@ class Appender:
                     # Note copies now: a tombstone of a source in this batch must end its copy too.
                     log.copies.update(zip(item.ends, count(here + plan.entry_count), strict=False))
                 plan.add(item, shadows)
-            if fitting < len(shadows.first):
+            if fitting < len(shadows.first) or plan.is_full:
                 break
         self.waiting.extendleft(reversed(left))
         return plan

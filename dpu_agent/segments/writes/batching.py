@@ -19,7 +19,11 @@ from dpu_agent.segments.writes.shadows import Shadows
 from kvlane.kernels.native.records import Address
 
 BATCH_BYTES = 32 << 20
-"""The payload limit of a batch with several records. Each batch costs Python the same."""
+"""The payload limit of a batch that joins runs."""
+RUN_BYTES = 128 << 20
+"""That of a batch with one run, such as a demotion in a surge. Each batch costs Python the same,
+and the run's caller waits for all of it anyway. Parity is the exception: a thread encodes each
+batch, so short ones use more cores."""
 
 
 class Placed(NamedTuple):
@@ -50,6 +54,11 @@ class BatchPlan:
         """The length of the batch, header included."""
         return layout.header_nbytes(self.entry_count) + self.payload_bytes
 
+    @property
+    def is_full(self) -> bool:
+        """Whether no further item can fit, whatever its length."""
+        return self.entry_count >= MAX_ENTRIES_PER_BATCH or self.payload_bytes > BATCH_BYTES
+
     def spares_kept(self, item: Pending, entries_before: int = 0) -> bool:
         """Return whether an item may follow so many more entries, as far as ``kept_bytes`` goes."""
         if not self.kept_bytes or item.kind is EntryKind.BLOCK or item.exact:
@@ -59,11 +68,13 @@ class BatchPlan:
 
     def fitting_count(self, item: Pending, shadows: Shadows) -> int:
         """Return how many of the items that have these shadows fit, from the first on."""
+        has_parity = self.config.stripe_bytes > PAGE_BYTES
+        most_bytes = BATCH_BYTES if self.placed or has_parity else RUN_BYTES
 
         def overflows(count: int) -> bool:
             entries = self.entry_count + count + len(shadows.more)
             payload = self.payload_bytes + item.payload_bytes(count)
-            is_crowded = payload > BATCH_BYTES or entries > MAX_ENTRIES_PER_BATCH
+            is_crowded = payload > most_bytes or entries > MAX_ENTRIES_PER_BATCH
             if is_crowded and (self.placed or count > 1):
                 return True
             nbytes = layout.header_nbytes(entries) + payload

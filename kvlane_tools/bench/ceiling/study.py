@@ -59,9 +59,12 @@ class Size:
     untouched_bytes: int = 16 << 30
     """Memory of the plain path, as on a DPU, so that the index misses the processor's caches. No
     byte of it is written, so it costs nothing."""
-    memory_bytes: int = 256 * _MIB
+    memory_bytes: int = 512 * _MIB
+    """The least with which demotions reach their full length."""
     round_ns: int = 400_000_000
     tier_bytes: int = 4096 * _MIB
+    segment_bytes: int = 256 * _MIB + (64 << 10)
+    """As tiers of 32 GiB and more have them, with room for headers; 0 leaves it to the agent."""
     directories: int = 1
     """They share ``tier_bytes``."""
 
@@ -146,6 +149,7 @@ def _scene(path: str, block_bytes: int, rounds: int, size: Size, folder: Path) -
         settings["nvme"] = {
             "directories": new_directories(folder, size.directories),
             "capacity_bytes": tier_bytes // size.directories,
+            "segment_bytes": size.segment_bytes,
         }
         retrieved_bytes = 2 * memory_bytes
     if path in (ENCRYPTED, BOTH):

@@ -2,6 +2,7 @@
 
 import random
 import zlib
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -12,6 +13,7 @@ from dpu_agent.segments.locations import incarnation_of
 from dpu_agent.segments.record_batch import RecordBatch
 from dpu_agent.segments.requests import ItemStatus, Record
 from dpu_agent.segments.segment_log import SegmentLog
+from dpu_agent.segments.writes import batching
 from kvlane.errors import ConfigError
 from tests.support.storage.segment_blocks import TIMEOUT_S, Memory, append, contents, delete, key_of
 
@@ -56,6 +58,24 @@ def test_a_run_longer_than_a_batch_and_a_segment(tmp_path):
     assert len(set(map(incarnation_of, done.locations))) == 2
     assert set(delete(log, list(done.locations[3:])).statuses) == {ItemStatus.OK}
     require_contents(log, config, {0: 1, 1: 2, 2: 3}, 100)
+
+
+@pytest.mark.parametrize(("parity", "batches"), [(0, [16, 16, 8]), (1, [4] * 10)])
+def test_one_run_makes_long_batches_unless_they_need_parity(tmp_path, monkeypatch, parity, batches):
+    monkeypatch.setattr(batching, "BATCH_BYTES", 4 * PAGE_BYTES)
+    monkeypatch.setattr(batching, "RUN_BYTES", 16 * PAGE_BYTES)
+    counts, entries = [], batching.BatchPlan.entries
+    monkeypatch.setattr(
+        batching.BatchPlan,
+        "entries",
+        lambda plan, sequence: counts.append(plan.entry_count) or entries(plan, sequence),
+    )
+    folders = [tmp_path / str(number) for number in range(1 + 2 * parity)]
+    config = replace(config_of(*folders), parity=parity)
+    log, memory = SegmentLog.open(config), Memory(40 * PAGE_BYTES)
+    assert set(append(log, records_of(memory, range(40))).statuses) == {ItemStatus.OK}
+    assert counts == batches
+    require_contents(log, config, {number: number + 1 for number in range(40)}, 100)
 
 
 @pytest.mark.slow
