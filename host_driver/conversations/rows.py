@@ -8,12 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
+from itertools import pairwise
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from host_driver.operations.buffers import BlockList, view_of
+from host_driver.operations.buffers import view_of
 from kvlane.control.conversations import TOKEN_BYTES, ListedBlock
 from kvlane.errors import ConfigError
 from kvlane.keys import block_chain, block_key
@@ -21,7 +22,6 @@ from kvlane.keys import block_chain, block_key
 Rows = NDArray[np.uint8]
 """Shape (tokens, row_bytes), contiguous."""
 Tokens = NDArray[np.uint32]
-_NO_ROWS = BlockList(np.zeros(0, np.int64), np.zeros(0, np.int64), None)
 
 
 @dataclass(slots=True)
@@ -32,7 +32,8 @@ class Increment:
     sources: list[bytes] = field(default_factory=list)
     keys: list[bytes] = field(default_factory=list)
     """The key under which each block's new rows travel; empty if no row does."""
-    rows: BlockList = _NO_ROWS
+    rows: list[Rows] = field(default_factory=list)
+    """The rows of each key. Only those that have waited are copies."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,17 +81,10 @@ class ChainPosition:
         if (start := max(len(keys) * size, begun)) < len(ids):
             blocks.append(self.after(blocks).part(ids[start:], row_bytes))
             keys.append(blocks[-1].key)
-        ends = np.array([block.end for block in blocks], np.int64) - self.tokens
-        return Increment(blocks, sources, keys, _listed(runs, ends))
-
-
-def _listed(runs: Sequence[Rows], ends: NDArray[np.int64]) -> BlockList:
-    """List the spans of rows that have these ends. Only those with waiting rows are copied."""
-    last, row_bytes, counts = runs[-1], runs[-1].shape[1], np.diff(ends, prepend=0)
-    starts, waiting = ends - counts, sum(map(len, runs[:-1]))
-    head = span_of(runs, 0, int(ends[starts < waiting].max(initial=0)))
-    bases = np.where(starts < waiting, head.ctypes.data, last.ctypes.data - waiting * row_bytes)
-    return BlockList(bases + starts * row_bytes, counts * row_bytes, (head, last))
+        if len(runs) > 2:  # so that no block has to walk many short runs
+            runs = np.concatenate(runs[:-1]), runs[-1]
+        spans = pairwise([0, *(block.end - self.tokens for block in blocks)])
+        return Increment(blocks, sources, keys, [span_of(runs, *each) for each in spans])
 
 
 def span_of(runs: Sequence[Rows], start: int, end: int) -> Rows:

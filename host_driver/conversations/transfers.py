@@ -15,8 +15,9 @@ from numpy.typing import NDArray
 from host_driver.connection.switch import SessionTie
 from host_driver.conversations.calls import ConversationCalls
 from host_driver.conversations.rows import Increment
-from host_driver.operations.buffers import BlockList
-from kvlane.capsule import HEARTBEAT_KEY, KeyStatus
+from host_driver.operations.buffers import BlockList, block_list
+from host_driver.results import StoreResult
+from kvlane.capsule import HEARTBEAT_KEY, KeyStatus, Opcode
 from kvlane.control.conversations import ListedBlock
 from kvlane.control.v1.conversations_pb2 import BlockJoin, WriteConversationResponse
 from kvlane.errors import CapacityError, ConfigError, ConversationUnavailableError, SessionError
@@ -64,27 +65,35 @@ class _Stores:
         self.contested: set[int] = set()
         """The blocks that were EXISTS. Their first writer may not have finished, and may fail."""
         self._deadline_ns = 0
-        """That of the latest STORE."""
+        """That of the latest STORE that insists."""
 
     def store(self, wanted: Sequence[int], *, insists: bool = False) -> None:
         """Store some blocks' rows. If it ``insists``, go on while any are taken, and then raise."""
-        session, plan = self._tie.needed_session(), self._plan
-        left = np.array(wanted if plan.keys else (), np.int64)
-        while len(left):
-            listed = BlockList(plan.rows.addrs[left], plan.rows.lengths[left], plan.rows.owners)
-            if session.coded_layout:
-                listed = listed.at([plan.blocks[at].start for at in left.tolist()])
-            operation = session.store_listed([plan.keys[at] for at in left.tolist()], listed)
-            session.run(operation)
-            result, self._deadline_ns = operation.outcome(), operation.deadline_ns
-            self.contested.update(left[result.statuses == KeyStatus.EXISTS.value].tolist())
-            left = left[~result.ok]
-            if len(left) and np.isin(result.statuses, _UNUSABLE).any():
+        left = list(wanted) if self._plan.keys else []
+        while left:
+            result = self._store_once(left, needs_deadline=insists)
+            self.contested.update(compress(left, result.statuses == KeyStatus.EXISTS.value))
+            left = list(compress(left, ~result.ok))
+            if left and np.isin(result.statuses, _UNUSABLE).any():
                 raise ConfigError(f"the agent cannot take the rows: {result}")
             if not insists:
                 return
             if not result.ok.any():
                 raise CapacityError(f"the agent has not taken the rows: {result}")
+
+    def _store_once(self, numbers: list[int], *, needs_deadline: bool) -> StoreResult:
+        session, plan = self._tie.needed_session(), self._plan
+        keys, rows = [plan.keys[at] for at in numbers], [plan.rows[at] for at in numbers]
+        if not (needs_deadline or session.coded_layout):
+            result: StoreResult | None = session.short_path.call(Opcode.STORE.value, keys, rows)
+            if result is not None:
+                return result
+        listed = block_list(rows, name="rows", writable=False)
+        if session.coded_layout:
+            listed = listed.at([plan.blocks[at].start for at in numbers])
+        session.run(operation := session.store_listed(keys, listed))
+        self._deadline_ns = operation.deadline_ns
+        return operation.outcome()
 
     def insist(self, missing: set[int], list_missing: Callable[[], Iterable[int]]) -> None:
         """Store blocks until each has come, from this host or from the one that was first."""

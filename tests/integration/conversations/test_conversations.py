@@ -3,6 +3,7 @@
 import itertools
 from concurrent.futures import ThreadPoolExecutor
 from http.client import HTTPConnection
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -10,6 +11,7 @@ from click.testing import CliRunner
 
 import host_driver
 from host_driver import ConversationClient, Namespace, errors
+from host_driver.connection.session import Session
 from kvlane import limits
 from kvlane_tools.command_line.main import main
 from tests.support.agent_process import AgentProcess
@@ -54,6 +56,21 @@ def dpu(agent, tenant):
 
 def sent_bytes(agent):
     return stats(agent).traffic.stored_bytes
+
+
+def test_a_turn_is_one_short_store_and_one_control_call(agent, tenant):
+    with (
+        host(agent, tenant, verify_checksums=False) as dpu,
+        mock.patch.object(Session, "run", autospec=True, side_effect=Session.run) as general,
+        mock.patch.object(
+            Session, "converse", autospec=True, side_effect=Session.converse
+        ) as calls,
+    ):
+        chat, counts = dpu.conversation("a"), (64, 5, 3, 40)
+        calls.reset_mock()
+        said = [token for turn, count in enumerate(counts) for token in say(chat, turn, count)]
+        assert (general.call_count, calls.call_count) == (0, len(counts))
+        assert heard(dpu.conversation("a")) == said
 
 
 @pytest.mark.slow

@@ -46,7 +46,7 @@ def heard(chat, version=None):
 
 def host(agent, name="chat", *, salt=b"", block_tokens=BLOCK_TOKENS, **config):
     namespace = Namespace(name=name, block_tokens=block_tokens, kv_dtype="float16")
-    config = DriverConfig(staging_bytes=1 << 20, verify_checksums=True, **config)
+    config = DriverConfig(**{"staging_bytes": 1 << 20, "verify_checksums": True, **config})
     return host_driver.connect_sync(agent.control, namespace=namespace, salt=salt, config=config)
 
 
