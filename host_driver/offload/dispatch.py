@@ -110,11 +110,13 @@ class OffloadDispatch:
             return None
         if np.may_share_memory(sources, into) or not self._is_copied(sources, into):
             return None
-        if not deferring(self.fallback.encrypt_rows, step, sources, into):
+        if not self.fallback.encrypt_rows(step, sources, into):
             return None
         holding(self._counting, self._count, 0, count, 0)
-        statuses, on_host = np.zeros(count, np.uint8), np.ones(count, np.bool_)
-        return OffloadResult(statuses, np.full(count, nbytes, np.uint32), on_host, into)
+        lengths, on_host = np.empty(count, np.uint32), np.empty(count, np.bool_)
+        lengths.fill(nbytes)  # ``np.full`` takes several times as long
+        on_host.fill(True)
+        return OffloadResult(np.zeros(count, np.uint8), lengths, on_host, into)
 
     def _is_copied(self, *arrays: NDArray[np.uint8]) -> bool:
         """Whether one of some arrays begins outside registered memory, or all memory is copied."""

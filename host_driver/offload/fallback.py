@@ -12,7 +12,7 @@ from typing import TypeVar
 
 import numpy as np
 
-from host_driver.command_queue.interrupts import deferring, run_handlers
+from host_driver.command_queue.interrupts import deferring, holding, run_handlers
 from host_driver.connection.endings import outlast
 from host_driver.offload.request import UNSUPPORTED, OffloadRequest
 from host_driver.results import bytes_of
@@ -46,13 +46,13 @@ class HostFallback:
         return self._write(self._encrypt_rows, step, sources, into)
 
     def _write(self, writer: Callable[..., T], *arguments: object) -> T:
-        """Call a function for which ``close`` waits."""
-        with (lock := threading.RLock()):
-            try:
-                self._running.add(lock)
-                return writer(*arguments)
-            finally:
-                self._running.discard(lock)
+        """Call a function for which ``close`` waits. It must first ask if the session has ended."""
+        lock = threading.RLock()
+        try:
+            self._running.add(lock)
+            return holding(lock, writer, *arguments)
+        finally:
+            self._running.discard(lock)
 
     def _run_buffers(self, request: OffloadRequest) -> None:
         for index in np.flatnonzero(request.statuses == UNSUPPORTED).tolist():

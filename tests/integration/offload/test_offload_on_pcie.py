@@ -150,7 +150,8 @@ def test_a_target_never_holds_unverified_plain_text(profile: str) -> None:
     """GCM writes all plain text before it checks the tag, so a watching thread would see it."""
     with host_driver.connect_sync(f"emulated:?link=pcie&offload.profile={profile}") as dpu:
         sealed, target = dpu.alloc(16 << 20).reshape(2, 1, -1)
-        assert dpu.encrypt([b"\xff" * (sealed.size - 28)], sealed, key=KEY).ok.all()
+        sealed.fill(0xFF)
+        assert dpu.encrypt(sealed[:, :-28], sealed, key=KEY).ok.all()
         sealed[0, -1] ^= 1
 
         def decrypt_in_vain() -> None:
