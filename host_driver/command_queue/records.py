@@ -146,6 +146,7 @@ class Queue:
     has_orphans: int  # 1 if a credit has NO_FLOW
     slow_answers: int  # of large commands, since the last fast one
     spread_commands: int  # likewise
+    may_be_fast: int  # 1 if all flows together seem fast, so that one alone might be
     hashes: Address[int]  # two words for each of MOST_SPREAD_KEYS
     free_count: int
     sequence: int  # number of the last command
