@@ -1,8 +1,10 @@
 """A session over TCP spreads large calls over several flows, and outlives the loss of each."""
 
 import asyncio
+import os
 import time
 from contextlib import closing, contextmanager
+from dataclasses import replace
 from functools import partial
 
 import numpy as np
@@ -23,7 +25,7 @@ pytestmark = pytest.mark.slow
 
 MIB = 1 << 20
 TCP = "--set=device.transports=[tcp,shm]"
-STORE = "--set=store.capacity_bytes=256MiB", "--set=store.block_bytes=2MiB"
+STORE = "--set=store.capacity_bytes=256MiB", "--set=store.block_bytes=3MiB"
 CONFIG = DriverConfig(transports="tcp", spin_us=0, control_timeout_ms=30_000)
 EVEN = [0.25] * MAX_FLOWS
 BLOCKS = np.random.default_rng(0).integers(0, 1 << 63, (16, MIB // 4)).view(np.uint8)
@@ -145,6 +147,26 @@ def test_lost_idle_flows_are_opened_again_with_the_sessions_memory(session):
     spread(relay, dpu)
     registered[:] = 0
     require_stored(dpu, store_anew(dpu), registered)
+
+
+def test_a_pipeline_outlives_the_first_flow(agent):
+    with relayed(agent, replace(CONFIG, pipeline="lz4"), "packed") as (relay, dpu):
+        spread(relay, dpu)
+        relay.flows[0].cut_at = relay.flows[0].nbytes + MIB
+        require_stored(dpu, store_anew(dpu))
+        assert not relay.flows[0].is_open
+
+
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+def test_a_forked_child_leaves_the_flows_to_its_parent(session):
+    relay, dpu = session
+    if not (child := os.fork()):
+        try:
+            dpu.close()
+        finally:
+            os._exit(0)
+    os.waitpid(child, 0)
+    assert relay.shares(partial(store_anew, dpu)) == EVEN
 
 
 def test_a_silent_flow_is_given_up(session, monkeypatch):
