@@ -138,6 +138,8 @@ def _would_gain(queue: Queue) -> bool:
         return True
     if backlog < 2 * PIECE_BYTES or queue.slow_answers < _SLOW_ANSWERS:
         return False
+    if not queue.may_be_fast:
+        return True
     queue.spread_commands += 1
     count = queue.spread_commands
     return bool(count & (count - 1) != 0 or count & _POWERS_OF_8 == 0)
@@ -178,7 +180,9 @@ def note_answer(queue: Queue, credit: Credit) -> None:
     if moved < PIECE_BYTES:
         return
     elapsed_us = (monotonic_ns(queue.clock) - credit.sent_ns) // 1000
-    if credit.ahead_bytes + moved > FAST_BYTES_PER_US * elapsed_us:
+    carried, fast = credit.ahead_bytes + moved, FAST_BYTES_PER_US * elapsed_us
+    queue.may_be_fast = carried * queue.flow_count > fast
+    if carried > fast:
         queue.slow_answers = queue.spread_commands = 0
     else:
         queue.slow_answers += 1
