@@ -26,7 +26,7 @@ from kvlane.limits import KEY_BYTES
 from kvlane.namespace import Namespace
 
 _ROOT = b"kvlane-root-v1"
-_BLOCK = b"kvlane-block-v1"
+_BLOCK_HASHER = blake2b(digest_size=KEY_BYTES, person=b"kvlane-block-v1")
 _ADOPT = b"kvlane-adopt-v1"
 MAX_SALT_BYTES = 64
 """The longest key that BLAKE2b accepts."""
@@ -75,12 +75,19 @@ def block_key(
     if isinstance(extra, str):
         raise ConfigError("extra is a str; pass bytes, such as text.encode()")
     ids = token_array(tokens)
-    hasher = blake2b(parent, digest_size=KEY_BYTES, person=_BLOCK)
-    hasher.update(len(ids).to_bytes(4, "little"))
-    hasher.update(ids.tobytes())
-    hasher.update(len(extra).to_bytes(4, "little"))
-    hasher.update(extra)
-    return hasher.digest()
+    return _chain(parent, [ids.tobytes()], len(ids), extra)[0]
+
+
+def _chain(parent: bytes, blocks: list[bytes], block_tokens: int, extra: bytes) -> list[bytes]:
+    """Return the keys of consecutive blocks of packed tokens."""
+    head = block_tokens.to_bytes(4, "little")
+    tail = b"".join((len(extra).to_bytes(4, "little"), extra))
+    keys = []
+    for block in blocks:
+        hasher = _BLOCK_HASHER.copy()  # quicker than a new one
+        hasher.update(b"".join((parent, head, block, tail)))
+        keys.append(parent := hasher.digest())
+    return keys
 
 
 def block_chain(
@@ -92,12 +99,12 @@ def block_chain(
     if block_tokens <= 0:
         raise ConfigError(f"block_tokens must be positive, not {block_tokens}")
     ids = token_array(tokens)
-    keys: list[bytes] = []
-    parent = root
-    for start in range(0, len(ids) - block_tokens + 1, block_tokens):
-        parent = block_key(parent, ids[start : start + block_tokens])
-        keys.append(parent)
-    return keys
+    if len(ids) < block_tokens:
+        return []
+    _require_key("the parent", root)
+    packed, step = ids.tobytes(), ids.itemsize * int(block_tokens)
+    blocks = [packed[end - step : end] for end in range(step, len(packed) + 1, step)]
+    return _chain(root, blocks, int(block_tokens), b"")
 
 
 def adopted_key(root: bytes, engine_hash: bytes) -> bytes:
