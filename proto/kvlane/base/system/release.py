@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from functools import cache
 from importlib import metadata
 
 
+@cache
 def installed_release() -> str:
     """The version, such as 0.1.0; ``unknown`` in a checkout that is not installed."""
     try:
