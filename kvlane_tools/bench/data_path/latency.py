@@ -19,7 +19,7 @@ import numpy as np
 import host_driver
 from kvlane_tools.bench.data_path.lookup import against_best, require_all
 from kvlane_tools.bench.data_path.transfer import OURS
-from kvlane_tools.bench.peers.interface import retrieve_all, turn
+from kvlane_tools.bench.peers.interface import turn
 from kvlane_tools.bench.peers.nixl import NixlPath
 from kvlane_tools.bench.peers.redis import REDIS, RedisStore
 from kvlane_tools.bench.peers.registry import PeerLoad, start, start_nixl
@@ -93,14 +93,14 @@ def _echo_side(calls: int, undo: ExitStack) -> Measure:
 def _exists_us(redis: RedisStore, calls: int) -> float:
     key = bytes(bench_keys(0, 1)[0])
     redis.put([key], np.ones((1, BLOCK_BYTES), np.uint8))
-    return median_us(lambda: require_all(sum(redis.client.exist([key])), 1), calls)
+    return median_us(lambda: require_all(redis.client.exist([key])[0], 1), calls)
 
 
 def _redis_us(redis: RedisStore, calls: int) -> float:
     """Store one block, then return the median time of a GET."""
     row, key = np.ones(BLOCK_BYTES, np.uint8), bytes(bench_keys(0, 1)[0])
     redis.put([key], row[None])
-    return median_us(lambda: retrieve_all(redis.client, [key], [row]), calls)
+    return median_us(lambda: redis.client.retrieve_stored(key, row), calls)
 
 
 def run(rounds: int, progress: Progress, link: str, calls: int = CALLS) -> Report:

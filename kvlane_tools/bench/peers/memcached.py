@@ -33,9 +33,9 @@ class MemcachedClient:
     def __init__(self, stream: Stream) -> None:
         self._stream = stream
 
-    def exist(self, keys: Keys) -> list[bool]:
-        """Return whether each key is stored."""
-        self._stream.send([b"mg %b\r\n" % b"\r\nmg ".join(map(hexlify, keys))])
+    def exist(self, keys: Keys) -> bytes:
+        """Return 1 or 0 for each key."""
+        self._stream.send_text(b"mg %b\r\n" % b"\r\nmg ".join(map(hexlify, keys)))
         return self._stream.flags(len(keys), b"HD\r\n", b"EN\r\n")
 
     def store(self, keys: Keys, blocks: Sequence[Any]) -> None:
@@ -53,17 +53,20 @@ class MemcachedClient:
     def retrieve(self, keys: Keys, into: Sequence[Any]) -> Sequence[Any]:
         """Get blocks of one length. One system call takes a block, and the next one's header."""
         names, nbytes = [*map(hexlify, keys)], len(into[0])
-        self._stream.send([b"get %b\r\n" % b" ".join(names)])
+        self._stream.send_text(b"get %b\r\n" % b" ".join(names))
         heads = [b"\r\nVALUE %b 0 %d\r\n" % (name, nbytes) for name in names]
-        self._stream.expect(heads[0][len(CR_LF) :])
+        parts = [first := bytearray(len(heads[0]) - len(CR_LF))]
         for buffer, tail in zip(into, [*heads[1:], b"\r\nEND\r\n"], strict=True):
-            self._stream.receive([buffer, found := bytearray(len(tail))])
+            parts += buffer, (found := bytearray(len(tail)))
+            self._stream.receive(parts)
             require_reply(found, tail)
+            parts.clear()
+        require_reply(first, heads[0][len(CR_LF) :])
         return into
 
     def clear(self) -> None:
         """Expire everything."""
-        self._stream.send([b"flush_all\r\n"])
+        self._stream.send_text(b"flush_all\r\n")
         self._stream.expect(b"OK\r\n")
 
 

@@ -33,7 +33,7 @@ _LIFETIMES_MS = count(10**8, 10)
 
 
 class RespClient:
-    """A ``RequestClient``. An unexpected reply raises ``ConnectionError``."""
+    """A ``RequestClient`` for keys of one length. A wrong reply raises ``ConnectionError``."""
 
     def __init__(self, stream: Stream, *, gets_ahead: int = 0, expires: bool = False) -> None:
         """``expires`` gives each call a later expiry, which orders the policy volatile-ttl."""
@@ -41,14 +41,14 @@ class RespClient:
         self.gets_ahead = gets_ahead
         """The most GETs in flight; 0 sends all at once."""
 
-    def exist(self, keys: Keys) -> list[bool]:
-        """Return whether each key is stored."""
-        self._stream.send([b"".join(_requests(b"EXISTS", keys))])
+    def exist(self, keys: Keys) -> bytes:
+        """Return 1 or 0 for each key."""
+        self._stream.send_text(_requests(b"EXISTS", keys))
         return self._stream.flags(len(keys), b":1\r\n", b":0\r\n")
 
     def match(self, keys: Keys) -> int:
         """Return the length of the stored prefix."""
-        return [*self.exist(keys), False].index(False)
+        return (self.exist(keys) + b"\0").index(0)
 
     def store(self, keys: Keys, blocks: Sequence[Any]) -> None:
         """SET each block."""
@@ -67,16 +67,19 @@ class RespClient:
 
         One system call takes a block, and as much of the next reply as a miss has.
         """
-        requests, ahead = _requests(b"GET", keys), self.gets_ahead or len(keys)
-        self._stream.send([b"".join(requests[:ahead])])
+        if self._expires and len(keys) == 1:  # only the oldest blocks are evicted
+            self.retrieve_stored(keys[0], into[0])
+            return into
+        ahead = self.gets_ahead or len(keys)
+        self._stream.send_text(_requests(b"GET", keys[:ahead]))
         head = b"$%d\r\n" % len(into[0])
         hit, framing = head[: len(_MISS)], head[len(_MISS) :] + CR_LF
-        start = self._stream.read(len(_MISS))
+        start = bytearray(self._stream.read(len(_MISS)))
         rest, end = bytearray(len(head) - len(hit)), bytearray(len(CR_LF))
         found = last = len(keys)
         for number, buffer in enumerate(into, 1):
             if number + ahead <= last:
-                self._stream.send([requests[number + ahead - 1]])
+                self._stream.send_text(_requests(b"GET", [keys[number + ahead - 1]]))
             following = [start] if number < last else []
             if start == hit:
                 self._stream.receive([rest, buffer, end, *following])
@@ -87,15 +90,22 @@ class RespClient:
                 self._stream.receive(following)
         return into[:found]
 
+    def retrieve_stored(self, key: bytes, buffer: Any) -> None:
+        """GET one block that cannot be missing, so that one system call takes the whole reply."""
+        self._stream.send_text(_requests(b"GET", [key]))
+        head = b"$%d\r\n" % len(buffer)
+        self._stream.receive([found := bytearray(len(head)), buffer, bytearray(len(CR_LF))])
+        require_reply(found, head)
+
     def clear(self) -> None:
         """Delete all keys."""
-        self._stream.send([b"FLUSHALL\r\n"])
+        self._stream.send_text(b"FLUSHALL\r\n")
         self._stream.expect(_OK)
 
 
-def _requests(command: bytes, keys: Keys) -> list[bytes]:
-    request = b"*2\r\n" + _bulk(command) + b"$%d\r\n%b\r\n"
-    return [request % (len(key), key) for key in keys]
+def _requests(command: bytes, keys: Keys) -> bytes:
+    head = b"*2\r\n$%d\r\n%b\r\n$%d\r\n" % (len(command), command, len(keys[0]))
+    return head + (CR_LF + head).join(keys) + CR_LF
 
 
 def _bulk(word: bytes) -> bytes:

@@ -40,10 +40,12 @@ class Stream:
 
     def send(self, parts: Sequence[Any]) -> None:
         """Send all parts in order, without joining them."""
-        for first in range(0, len(parts), _SENDMSG_PARTS):
-            rest = parts[first : first + _SENDMSG_PARTS]
-            while rest:
-                rest = _after(rest, self._socket.sendmsg(rest))
+        while parts:
+            parts = _after(parts, self._socket.sendmsg(parts[:_SENDMSG_PARTS]))
+
+    def send_text(self, text: bytes) -> None:
+        """Send requests that have no block."""
+        self._socket.sendall(text)
 
     def receive(self, parts: Sequence[Any]) -> None:
         """Fill all parts, as a rule with one system call."""
@@ -53,22 +55,25 @@ class Stream:
                 raise ConnectionError("the peer has closed the connection")
             parts = _after(parts, count)
 
-    def read(self, nbytes: int) -> bytearray:
+    def read(self, nbytes: int) -> bytes:
         """Return the next bytes."""
-        self.receive([found := bytearray(nbytes)])
+        found = self._socket.recv(nbytes, socket.MSG_WAITALL)
+        if len(found) < nbytes:
+            self.receive([rest := bytearray(nbytes - len(found))])
+            return found + rest
         return found
 
     def expect(self, text: bytes) -> None:
         """Read ``text``, or raise ``ConnectionError`` if other bytes arrive."""
         require_reply(self.read(len(text)), text)
 
-    def flags(self, count: int, yes: bytes, no: bytes) -> list[bool]:
-        """Read ``count`` replies, each one of two texts of the same length."""
-        text, width = self.read(count * len(yes)), len(yes)
-        if text.count(yes) + text.count(no) != count:
-            raise ConnectionError(f"the server replied {bytes(text[:200])!r}")
-        at = next(at for at in range(width) if yes[at] != no[at])
-        return [*map(yes[at].__eq__, text[at::width])]
+    def flags(self, count: int, yes: bytes, no: bytes) -> bytes:
+        """Read ``count`` replies, each one of two texts of one length; return 1 or 0 for each."""
+        text = self.read(count * len(yes))
+        flags = text.replace(yes, b"\1").replace(no, b"\0")
+        if len(flags) != count:
+            raise ConnectionError(f"the server replied {text[:200]!r}")
+        return flags
 
 
 class TlsStream(Stream):
@@ -90,6 +95,11 @@ class TlsStream(Stream):
             if self._reader.readinto(part) != len(part):
                 raise ConnectionError("the peer has closed the connection")
 
+    def read(self, nbytes: int) -> bytes:
+        """Return the next bytes."""
+        self.receive([found := bytearray(nbytes)])
+        return bytes(found)
+
 
 def stream_of(connected: socket.socket, tls_directory: str = "", server_name: str = "") -> Stream:
     """Wrap a socket; a directory turns mutual TLS on. Only a client names the server."""
@@ -105,7 +115,7 @@ def stream_of(connected: socket.socket, tls_directory: str = "", server_name: st
     )
 
 
-def require_reply(found: bytearray, wanted: bytes) -> None:
+def require_reply(found: bytes | bytearray, wanted: bytes) -> None:
     """Raise ``ConnectionError`` unless the server has sent the wanted bytes."""
     if found != wanted:
         raise ConnectionError(f"the server replied {bytes(found[:200])!r}, not {wanted[:200]!r}")
@@ -123,7 +133,7 @@ def _after(parts: Sequence[Any], nbytes: int) -> Sequence[Any]:
 
 
 class _StoreClient(BlockClient, Protocol):
-    def exist(self, keys: Keys) -> list[bool]: ...
+    def exist(self, keys: Keys) -> bytes: ...
 
     def clear(self) -> None: ...
 
@@ -164,9 +174,7 @@ class UnixServer(Store):
     def exist(self, keys: Keys) -> tuple[int, float]:
         """Look up each key; return the number found and the seconds taken."""
         start_s = time.perf_counter()
-        found = self.client.exist(keys)
-        spent_s = time.perf_counter() - start_s
-        return sum(found), spent_s
+        return self.client.exist(keys).count(1), time.perf_counter() - start_s
 
     def clear(self) -> None:
         """Delete all blocks."""

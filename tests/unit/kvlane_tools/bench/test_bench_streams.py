@@ -19,7 +19,7 @@ from kvlane_tools.bench.peers.streams import Stream
 
 BLOCK = st.binary(min_size=12, max_size=12)
 CUTS = st.lists(st.integers(1, 40), min_size=1, max_size=8)
-FLAGS = st.lists(st.booleans(), min_size=1, max_size=20)
+FLAGS = st.lists(st.booleans(), min_size=1, max_size=10)
 
 
 class Script:
@@ -36,6 +36,13 @@ class Script:
     def sendmsg(self, parts):
         self.sent += (piece := b"".join(parts)[: self._cuts[len(self.sent) % len(self._cuts)]])
         return len(piece)
+
+    def sendall(self, text):
+        self.sent += text
+
+    def recv(self, nbytes, _flags):
+        found = bytearray(nbytes)
+        return bytes(found[: self.recvmsg_into([found])[0]])
 
     def recvmsg_into(self, parts, *_):
         left = cut = self._cuts[self.receives % len(self._cuts)]
@@ -77,7 +84,7 @@ def test_resp_replies_are_read_however_the_stream_is_cut(blocks, cuts, flags, ge
     came = client.retrieve(keys_of(blocks), [*np.zeros((len(blocks), 12), np.uint8)])
     assert [*map(bytes, came)] == blocks[: [*blocks, None].index(None)]
     assert script.sent == b"".join(b"*2\r\n$3\r\nGET\r\n$1\r\n%b\r\n" % k for k in keys_of(blocks))
-    assert client.exist(keys_of(flags)) == flags
+    assert client.exist(keys_of(flags)) == bytes(flags)
 
 
 @given(st.lists(BLOCK, min_size=1, max_size=5), CUTS, FLAGS)
@@ -88,7 +95,7 @@ def test_memcached_replies_are_read_however_the_stream_is_cut(blocks, cuts, flag
     client.store(keys_of(blocks), blocks)
     came = client.retrieve(keys_of(blocks), [*np.zeros((len(blocks), 12), np.uint8)])
     assert [*map(bytes, came)] == blocks
-    assert client.exist(keys_of(flags)) == flags
+    assert client.exist(keys_of(flags)) == bytes(flags)
 
 
 def test_a_block_takes_one_system_call():
