@@ -128,7 +128,7 @@ class ShortPath:
         if job is None:
             return None
         poller, count, left = self._poller, len(keys), _DECLINED
-        nbytes = rows.size if rows is blocks else job.lengths[:count].sum()
+        nbytes = rows.size if job.owners is rows else job.lengths[:count].sum()
         try:
             if nbytes <= _MOST_LOOP_BYTES:
                 job.set_stay(LOOP_STAY_NS)
