@@ -325,7 +325,7 @@ def test_a_frozen_agent_holds_a_call_until_its_deadline_at_most(
         assert task.cancelled() or isinstance(task.exception(), KvlaneError)
         trial.overwrite()
 
-    for name in ("store", "retrieve", "checksum"):
+    for name in ("store", "retrieve", "offload"):
         for is_registered in (False, True):
             with connect(agent, transport) as dpu, raising_handlers() as handled:
                 memory = dpu.alloc(ARENA_BYTES) if is_registered else np.ones(ARENA_BYTES, np.uint8)
