@@ -160,7 +160,7 @@ def read_flows(path: Path) -> tuple[list[ListedFlow], list[str]]:
     counts = list(takewhile(str.isdecimal, lines.entry()))
     if len(counts) != 1:
         raise lines.error("it lacks the count of flows; begin the file with that number alone")
-    count = lines.whole(counts[0], "the count of flows", 1, limits.MAX_FLOWS)
+    count = lines.whole(counts[0], "the count of flows", 1, limits.MAX_FABRIC_FLOWS)
     layout, counted_at = "source, target, priority, port, bytes, start in seconds", lines.number
     for source, target, priority, _, size, start in lines.counted(
         count, counted_at, "flows", layout

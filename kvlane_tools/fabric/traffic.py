@@ -18,7 +18,7 @@ from emulator.fabric.state import FLOW, PS_PER_MS, PS_PER_NS, PS_PER_S, PS_PER_U
 from emulator.wire.frames import DSCPS
 from kvlane.base.settings.config import BYTES, setting
 from kvlane.errors import ConfigError
-from kvlane.limits import MAX_FABRIC_BYTES, MAX_FLOW_BYTES, MAX_FLOWS
+from kvlane.limits import MAX_FABRIC_BYTES, MAX_FABRIC_FLOWS, MAX_FLOW_BYTES
 from kvlane.trace.request import Request
 from kvlane.transport.verbs.enums import WrOpcode
 from kvlane.transport.verbs.records import RecordArray, new_records
@@ -69,7 +69,7 @@ class FlowTable:
     def add(self, host: int, peer: int, qp: int, opcode: int, length: int, **more: int) -> int:
         """Add a flow that another one starts, unless it has ``start``; return its number."""
         self._bytes += length
-        require_at_most(len(self.rows) + 1, MAX_FLOWS, "flows")
+        require_at_most(len(self.rows) + 1, MAX_FABRIC_FLOWS, "flows")
         require_at_most(self._bytes, MAX_FABRIC_BYTES, "bytes in all flows")
         require_at_most(length, MAX_FLOW_BYTES, "bytes in one flow")
         own = {"host": host, "peer": peer, "qp": qp, "opcode": opcode, "length": length}
@@ -235,7 +235,7 @@ class KvTraffic:
     """The requests of --trace, or of the synthetic chat, between hosts and agents."""
 
     agents: int = setting(1, "Number of agents, which are the last hosts.", minimum=1)
-    requests: int = setting(1000, "Requests to take.", minimum=1, maximum=MAX_FLOWS)
+    requests: int = setting(1000, "Requests to take.", minimum=1, maximum=MAX_FABRIC_FLOWS)
     block_bytes: int = setting(
         256 << 10, "Size of a block.", unit=BYTES, minimum=1, maximum=MAX_FLOW_BYTES
     )
