@@ -28,8 +28,11 @@ from kvlane.limits import (
     CREDIT_SLACK,
     DEFAULT_BUSY_SESSIONS,
     MAX_CAPSULE_BYTES,
+    MAX_TCP_BUFFERS,
+    MAX_TCP_PUSHES,
     MAX_WORKERS,
     PROBE_BYTES,
+    TCP_BUFFER_BYTES,
 )
 from kvlane.transport.verbs.backends import options_type
 from kvlane.transport.verbs.transports import RDMA, SHM, TCP, UDP
@@ -55,6 +58,8 @@ SESSION_BYTES = 512 * _KIB
 """A session's queue pair, and its calls of the control plane."""
 IDLE_SESSION_BYTES = 320 * _KIB
 """All that a session takes while its buffers are released."""
+SESSION_TCP_BUFFERS = MAX_TCP_PUSHES + 2
+"""The most buffers that a session borrows of a TCP lane: its pushes, and one each way."""
 PEER_SESSION_BYTES = 4 * _MIB
 """A session over which a member fetches, and one over which it serves."""
 MEMBER_LANES = 2
@@ -221,6 +226,9 @@ def _lanes_bytes(config: AgentConfig, lanes: int) -> int:
         (lanes + members) * LANE_BYTES[name] + (1 + members) * queue_bytes
         for name in config.transports()
     )
+    if TCP in config.transports():
+        buffers = min(lanes * MAX_TCP_BUFFERS, _busy_sessions(config) * SESSION_TCP_BUFFERS)
+        nbytes += buffers * TCP_BUFFER_BYTES
     if UDP in config.transports():  # only its completions pass through the whole queue
         nbytes += queue_bytes // _busy_sessions(config) * _idle_sessions(config)
     if config.nvmeof.listen:  # its lanes are like those of TCP, but each has all its sessions

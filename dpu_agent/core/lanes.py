@@ -28,10 +28,11 @@ from dpu_agent.security.guard import Guard
 from dpu_agent.telemetry.metrics.figures import DataFigures
 from dpu_agent.tenants.traffic import traffic_of
 from dpu_agent.tiers.lower_tiers import LowerTiers
+from kvlane.limits import MAX_FLOWS
 from kvlane.transport.verbs.backends import transport_of_device
 from kvlane.transport.verbs.health import WatchedDevice
 from kvlane.transport.verbs.protocols import Device
-from kvlane.transport.verbs.transports import RDMA
+from kvlane.transport.verbs.transports import RDMA, TCP
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,6 +71,8 @@ class Lanes:
             for blocks in ports:
                 # A new session takes the emptiest lane of a port, so none exceeds its share.
                 most = math.ceil(parts.limits.max_sessions / rivals[_place_of(blocks)])
+                if _place_of(blocks)[0] == TCP:  # each flow of a session takes a row
+                    most = min(most * MAX_FLOWS, parts.limits.max_sessions)
                 lane = self._start(blocks, spin_us, most)
                 lane.server.has_sparse_buffers = _place_of(blocks)[0] != RDMA
         except BaseException:

@@ -15,7 +15,13 @@ from dpu_agent.data.cipher.offloaded import SPARE_WORKSPACES
 from dpu_agent.data.state import SEND_QUEUE_DEPTH
 from dpu_agent.features.conversations.ledger import LEAST_DEFAULT_CATALOGUE_BYTES
 from dpu_agent.offload import workspace_pool
-from kvlane.limits import CREDIT_SLACK, DEFAULT_SESSIONS, MAX_PIPELINE_SHRINK
+from kvlane.limits import (
+    CREDIT_SLACK,
+    DEFAULT_SESSIONS,
+    MAX_PIPELINE_SHRINK,
+    MAX_TCP_BUFFERS,
+    TCP_BUFFER_BYTES,
+)
 from tests.support.repository import ROOT
 
 
@@ -31,6 +37,9 @@ def test_the_figures_of_the_chart_are_those_of_the_formula() -> None:
         "sessionBytes": agent_memory.SESSION_BYTES,
         "idleSessionBytes": agent_memory.IDLE_SESSION_BYTES,
         "defaultSessions": DEFAULT_SESSIONS,
+        "laneTcpBuffers": MAX_TCP_BUFFERS,
+        "sessionTcpBuffers": agent_memory.SESSION_TCP_BUFFERS,
+        "tcpBufferBytes": TCP_BUFFER_BYTES,
         "peerSessionBytes": agent_memory.PEER_SESSION_BYTES,
         "memberLanes": agent_memory.MEMBER_LANES,
         "creditSlack": CREDIT_SLACK,

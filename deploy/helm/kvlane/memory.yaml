@@ -7,6 +7,9 @@ commandBytes: 91200
 sessionBytes: 524288
 idleSessionBytes: 327680
 defaultSessions: 1024
+laneTcpBuffers: 128
+sessionTcpBuffers: 18
+tcpBufferBytes: 327680
 peerSessionBytes: 4194304
 memberLanes: 2
 creditSlack: 8

@@ -3,7 +3,7 @@
 import asyncio
 import os
 import time
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
 from functools import partial
 
@@ -271,3 +271,12 @@ def test_an_impossible_flow_is_refused(agent, transport, number, error):
         with pytest.raises(error, match="flow"):
             client.replace_flow(dpu._switch.session._opened.name, number, None)
         assert dpu.match(new_keys(1)) == 0
+
+
+def test_the_flows_of_a_lanes_sessions_leave_it_room_for_its_share_of_sessions():
+    settings = "--set=data.workers=2", "--set=sessions.max_sessions=8"
+    with AgentProcess(TCP, *STORE, *settings) as agent, ExitStack() as undo:
+        spread(*undo.enter_context(relayed(agent)))
+        for _ in range(7):
+            undo.enter_context(host_driver.connect_sync(agent.control, config=CONFIG))
+        assert sessions_of(agent) == 8

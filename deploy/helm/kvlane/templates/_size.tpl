@@ -122,6 +122,9 @@ dpu_agent/core/agent_memory.py, what hosts can add by steps and conversations, a
 {{- $idleQueue := ternary (div $queue $sessions) 0 (has "udp" $transports) }}
 {{- $total = add $total (mul (sub $f.defaultSessions $sessions) (add $f.idleSessionBytes $idleQueue)) }}
 {{- end }}
+{{- if has "tcp" $transports }}
+{{- $total = add $total (mul (min (mul $lanes $f.laneTcpBuffers) (mul $sessions $f.sessionTcpBuffers)) $f.tcpBufferBytes) }}
+{{- end }}
 {{- range $transports }}
 {{- $members := ternary $f.memberLanes 0 $isMember }}
 {{- $total = add $total (mul (add $lanes $members) (get $f.laneBytes .)) (mul (add 1 $members) $queue) }}

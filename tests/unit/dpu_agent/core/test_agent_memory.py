@@ -101,7 +101,7 @@ def test_too_little_for_the_peak_is_only_a_warning(caplog):
     assert not caplog.text
     assert memory_causes(AgentConfig(), 2, GIB) == {}
     warn_of_peak(AgentConfig(), 2, GIB)
-    assert "needs up to 1.6 GiB (base" in caplog.text
+    assert "needs up to 1.9 GiB (base" in caplog.text
 
 
 @pytest.mark.parametrize(
