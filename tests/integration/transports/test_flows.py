@@ -138,6 +138,15 @@ def test_a_lost_flow_loses_no_block(session, call, lost, tells_agent):
     assert dpu.get(small[0].tobytes()) == b"small"
 
 
+def test_a_short_store_outlives_the_flow_that_has_its_bytes(session):
+    relay, dpu = session
+    first, block = relay.flows[0], BLOCKS[0, :100_000].tobytes()
+    first.cut_at = first.nbytes + len(block) // 2
+    assert dpu.store(keys := new_keys(1), [block]).ok.all()
+    assert dpu.get(keys[0].tobytes()) == block
+    assert not first.is_open
+
+
 def test_lost_idle_flows_are_opened_again_with_the_sessions_memory(session):
     relay, dpu = session
     registered = dpu.alloc(BLOCKS.nbytes).reshape(BLOCKS.shape)
