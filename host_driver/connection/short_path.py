@@ -24,7 +24,7 @@ from host_driver.command_queue.records import Left
 from host_driver.command_queue.single_job import OFFLOAD, RETRIEVE, SingleJob, SingleOperation
 from host_driver.config import DriverConfig
 from host_driver.connection.backoff import Backoff
-from host_driver.operations.buffers import Blocks, Keys, block_list
+from host_driver.operations.buffers import BlockList, Blocks, Keys, block_list
 from host_driver.operations.typed_buffers import require_stored_type
 from host_driver.regions.registrations import Registrations
 from host_driver.regions.staging import Staging
@@ -128,7 +128,7 @@ class ShortPath:
         if job is None:
             return None
         poller, count, left = self._poller, len(keys), _DECLINED
-        nbytes = rows.size if job.owners is rows else job.lengths[:count].sum()
+        nbytes = job.lengths[:count].sum() if isinstance(job.owners, BlockList) else rows.size
         try:
             if nbytes <= _MOST_LOOP_BYTES:
                 job.set_stay(LOOP_STAY_NS)
