@@ -25,7 +25,7 @@ def new_active_set(rows: int) -> NDArray[np.int64]:
 
 @kernel
 def _word(active: Address[ActiveSet], index: int) -> NDArray[np.int64]:
-    return words_at(Address(active + 8 * index), 1)
+    return words_at(Address(active + 8 * index), 1)  # type: ignore[no-any-return]
 
 
 @kernel
