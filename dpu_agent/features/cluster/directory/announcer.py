@@ -71,11 +71,11 @@ class BlockAnnouncer:
 
     def _follow_batch(self) -> None:
         now, changes = self._edge.now_ns(), self._blocks.unread_changes
+        if changes > self._batch_changes:
+            self._batch_changes, self._quiet_at = changes, now + _QUIET_NS
         must_walk = self._is_withdrawn or self._blocks.is_walking
         if must_walk or changes >= _BATCH_CHANGES or now >= self._quiet_at:
             self.end_batch()
-        if changes > self._batch_changes:
-            self._batch_changes, self._quiet_at = changes, now + _QUIET_NS
 
     def end_batch(self) -> None:
         """Have the changes so far announced without waiting for more."""
@@ -86,7 +86,8 @@ class BlockAnnouncer:
         publisher = self._node.publisher
         async with self._turn:
             self._looked_at = self._edge.now_ns()
-            self._batch_changes, self._batch_ends_at = 0, self._looked_at + _BATCH_NS
+            if self._blocks.unread_changes:  # counting out earlier losses ends no quiet time
+                self._batch_changes, self._batch_ends_at = 0, self._looked_at + _BATCH_NS
             while not self._node.roster.me.member.withholds:
                 if self._is_withdrawn:
                     self._is_withdrawn, self._blocks = False, self._new_changes()
