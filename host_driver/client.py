@@ -171,11 +171,12 @@ class Dpu(Client, OffloadCalls[Coroutine[Any, Any, OffloadResult]]):
     async def _call(self, call: Callable[..., Operation[T]], *arguments: Any, **options: Any) -> T:
         """Make a call of ``Session``; if that loses the agent, the pool answers."""
         switch, opcode, result = self._switch, short_opcode(call, options), RETURNED
+        given = (*arguments, options["offset"]) if "offset" in options else arguments
         while result is RETURNED:
             if (session := switch.session) is not None:
                 try:
                     self._open_calls += 1
-                    result = await self._call_short(session, opcode, arguments) if opcode else None
+                    result = await self._call_short(session, opcode, given) if opcode else None
                     if result is None:
                         operation = call(session, *arguments, **options)
                         await self._run(session, session.start, operation)

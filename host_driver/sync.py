@@ -167,13 +167,12 @@ class SyncDpu(Client, OffloadCalls[OffloadResult]):
     def _call(self, call: Callable[..., Operation[T]], *arguments: Any, **options: Any) -> T:
         """Make a call of ``Session``; if that loses the agent, the pool answers."""
         switch, opcode = self._switch, short_opcode(call, options)
+        given = (*arguments, options["offset"]) if "offset" in options else arguments
         result: T = RETURNED
         while result is RETURNED:
             if (session := switch.session) is not None:
                 try:
-                    short: T | None = (
-                        session.short_path.call(opcode, *arguments) if opcode else None
-                    )
+                    short: T | None = session.short_path.call(opcode, *given) if opcode else None
                     if short is not None:
                         return short
                     session.run(operation := call(session, *arguments, **options))

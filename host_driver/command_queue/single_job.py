@@ -14,9 +14,10 @@ from host_driver.command_queue.records import MOST_PIECES, SINGLE, Single
 from host_driver.operations.base import Operation, TimedKeys
 from host_driver.operations.buffers import BlockList
 from host_driver.regions._placement_kernels import address_of
+from host_driver.regions.block_kernels import crc_blocks, mark_mismatches
 from host_driver.regions.staging import Staging
 from host_driver.results import RetrieveResult, StoreResult
-from kvlane.capsule import KEY_RESULT, KeyStatus, Opcode
+from kvlane.capsule import KEY_RESULT, CommandFlags, KeyStatus, Opcode
 from kvlane.kernels.native.records import Address
 from kvlane.limits import KEY_BYTES, MAX_KEYS_PER_CAPSULE
 
@@ -24,6 +25,7 @@ from kvlane.limits import KEY_BYTES, MAX_KEYS_PER_CAPSULE
 STORE, RETRIEVE, MATCH = Opcode.STORE.value, Opcode.RETRIEVE.value, Opcode.MATCH.value
 EXIST, DELETE, OFFLOAD = Opcode.EXIST.value, Opcode.DELETE.value, Opcode.OFFLOAD.value
 _OPCODES = {opcode.value: opcode for opcode in Opcode}
+_PART, _CHECKSUM = CommandFlags.PART.value, CommandFlags.CHECKSUM.value
 _OK = np.uint8(KeyStatus.OK)
 _AT = {name: index for index, name in enumerate(SINGLE.names or ())}
 _ROWS, _ROWS_AT = struct.Struct("6q"), 8 * _AT["first_source"]
@@ -43,10 +45,15 @@ class SingleJob(Job):
         self.key_bytes = self.keys.reshape(-1).data
         self.buffers, self.lengths, addrs, rkeys = np.empty((4, MAX_KEYS_PER_CAPSULE), np.int64)
         self._rkeys = rkeys
-        results = np.empty(MAX_KEYS_PER_CAPSULE, KEY_RESULT)
+        results = self._results = np.empty(MAX_KEYS_PER_CAPSULE, KEY_RESULT)
         self._columns = results["status"], results["length"], results["checksum"]
         self._statuses, self._matched = results.view(np.uint8), results.view(np.int64).data
         self._spans = np.zeros((MOST_PIECES, 2), np.int64)
+        self._sums = np.empty(0, np.uint32)
+        self._block_bytes = constants["block_bytes"]
+        self.has_options = False
+        """True from ``ask_for_parts`` or ``use_checksums`` until ``clear_options``."""
+        self._verified_count = 0
         self.deadline_ns = 0
         self.owners: object = None
         """The objects that keep the blocks' memory alive."""
@@ -62,6 +69,34 @@ class SingleJob(Job):
     def set_patience(self, patience_ms: int) -> None:
         """Limit the prepared STORE's wait for room, until its operation ends."""
         self.words[_AT["part_offset"]] = patience_ms
+
+    def ask_for_parts(self, offset: int) -> None:
+        """Make the loaded RETRIEVE one of parts, whose buffers may be shorter than a block."""
+        words, self.has_options = self.words, True
+        words[_AT["command_flags"]], words[_AT["part_offset"]] = _PART, offset
+        words[_AT["block_bytes"]] = 0
+
+    def use_checksums(self, opcode: int, count: int) -> None:
+        """Send checksums with a STORE of listed buffers, or let ``verify`` check a RETRIEVE."""
+        words, self.has_options = self.words, True
+        if opcode == RETRIEVE:
+            self._verified_count = count
+            return
+        self._sums = np.zeros(count, np.uint32)
+        crc_blocks(self.buffers[:count], self.lengths[:count], self._sums)
+        words[_AT["command_flags"]], words[_AT["checksums"]] = _CHECKSUM, self._sums.ctypes.data
+
+    def verify(self) -> None:
+        """Check the delivered blocks, while the caller's buffers are still lent."""
+        if count := self._verified_count:
+            mark_mismatches(self._results[:count], self.buffers[:count])
+
+    def clear_options(self) -> None:
+        """Undo ``ask_for_parts`` and ``use_checksums`` for the job's next call."""
+        words = self.words
+        words[_AT["command_flags"]] = words[_AT["part_offset"]] = words[_AT["checksums"]] = 0
+        words[_AT["block_bytes"]] = self._block_bytes
+        self._verified_count, self.has_options = 0, False
 
     def limit_staging(self, nbytes: int) -> None:
         """Set the most bytes that the job's calls stage."""
@@ -153,6 +188,7 @@ class SingleOperation(Operation[Any]):
     def _settle(self, job: Job) -> None:
         if job.staged_addr is not None:
             deliver(self.job.single_address)
+        self.job.verify()
 
     def _release(self, job: Job) -> None:
         self.job.set_patience(0)

@@ -25,9 +25,12 @@ _SHORT_OPCODES: dict[Call, int] = {
 
 
 def short_opcode(call: Call, options: dict[str, Any]) -> int:
-    """Return the opcode with which a call may try the short path, or 0. No option may be set."""
-    for value in options.values():
-        if value is not None and value is not False:
+    """Return the opcode with which a call may try the short path, or 0.
+
+    No option but ``offset`` may be set.
+    """
+    for name, value in options.items():
+        if value is not None and value is not False and name != "offset":
             return 0
     return _SHORT_OPCODES.get(call, 0)
 

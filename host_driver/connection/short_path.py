@@ -24,7 +24,7 @@ from host_driver.command_queue.records import Left
 from host_driver.command_queue.single_job import OFFLOAD, RETRIEVE, SingleJob, SingleOperation
 from host_driver.config import DriverConfig
 from host_driver.connection.backoff import Backoff
-from host_driver.operations.buffers import BlockList, Blocks, Keys, block_list
+from host_driver.operations.buffers import OFFSET_LIMIT, BlockList, Blocks, Keys, block_list
 from host_driver.operations.typed_buffers import require_stored_type
 from host_driver.regions.registrations import Registrations
 from host_driver.regions.staging import Staging
@@ -39,6 +39,9 @@ LOOP_STAY_NS = 200_000
 
 _MOST_LOOP_BYTES = 1 << 20
 """An event loop moves no more bytes itself."""
+
+_MOST_VERIFIED_BYTES = 256 << 10
+"""Larger calls with checksums take the general path, which computes them while blocks travel."""
 
 NO_BLOCKS = np.empty((0, 0), np.uint8)
 _BYTES = NO_BLOCKS.dtype
@@ -80,10 +83,13 @@ class ShortPath:
         opcode: int,
         keys: Keys,
         blocks: Blocks = NO_BLOCKS,
+        offset: int | None = None,
         loaded: SingleJob | None = None,
     ) -> Any:
         """Run a blocking call, and return its result. ``loaded`` is a job from ``_load``."""
-        job, rows = self._load(opcode, keys, blocks) if loaded is None else (loaded, NO_BLOCKS)
+        job, rows = (
+            self._load(opcode, keys, blocks, offset) if loaded is None else (loaded, NO_BLOCKS)
+        )
         if job is None:
             return None
         count = len(keys)
@@ -97,6 +103,8 @@ class ShortPath:
         return self._take_result(job, opcode, count)
 
     def _take_result(self, job: SingleJob, opcode: int, count: int) -> Any:
+        if job.has_options:
+            job.verify()
         result = job.result(opcode, count)
         job.owners = None
         self._free.append(job)
@@ -121,10 +129,11 @@ class ShortPath:
         opcode: int,
         keys: Keys,
         blocks: Blocks = NO_BLOCKS,
+        offset: int | None = None,
     ) -> Any:
         """Make a direct call in an event loop, and return its result. After ``LOOP_STAY_NS`` the
         poller's thread takes over, and ``await_end`` waits for it."""
-        job, rows = self._load(opcode, keys, blocks)
+        job, rows = self._load(opcode, keys, blocks, offset)
         if job is None:
             return None
         poller, count, left = self._poller, len(keys), _DECLINED
@@ -177,15 +186,15 @@ class ShortPath:
             job.name_rows(sources, targets)
         else:
             job.name_pairs(sources, targets)
-        return partial(self.call, OFFLOAD, keys, NO_BLOCKS, job)
+        return partial(self.call, OFFLOAD, keys, NO_BLOCKS, None, job)
 
     def operation(
-        self, opcode: int, keys: Keys, blocks: Blocks = NO_BLOCKS
+        self, opcode: int, keys: Keys, blocks: Blocks = NO_BLOCKS, offset: int | None = None
     ) -> SingleOperation | None:
         """Prepare a call for the poller's thread; ``result_of`` follows its end."""
-        job, rows = (
-            self._load(opcode, keys, blocks) if self._poller.has_room() else (None, NO_BLOCKS)
-        )
+        if not self._poller.has_room():
+            return None
+        job, rows = self._load(opcode, keys, blocks, offset)
         if job is None:
             return None
         if prepare(job.single_address, opcode, len(keys), rows, self._memory.snapshot, False):
@@ -204,7 +213,9 @@ class ShortPath:
         self._is_closed = True
         self._free.clear()
 
-    def _load(self, opcode: int, keys: Any, blocks: Any) -> tuple[SingleJob | None, Any]:
+    def _load(
+        self, opcode: int, keys: Any, blocks: Any, offset: int | None = None
+    ) -> tuple[SingleJob | None, Any]:
         """Copy the keys into a free job; return it with the ``rows`` of ``prepare``."""
         if type(keys) is np.ndarray and keys.dtype is _BYTES and keys.ndim == 2:
             packed = keys.tobytes() if len(keys) <= MAX_KEYS_PER_CAPSULE else b""
@@ -212,21 +223,19 @@ class ShortPath:
             packed = _joined(keys)
         if self._is_closed or not packed or len(packed) != (count := len(keys)) * KEY_BYTES:
             return None, None
-        listed = None
+        listed, verifies = None, False
         if blocks is not NO_BLOCKS:
             is_array = type(blocks) is np.ndarray and blocks.ndim >= 2
-            is_usable = is_array or type(blocks) is list
-            if not is_usable or len(blocks) != count or self._verifies:
+            is_usable = (is_array or type(blocks) is list) and len(blocks) == count
+            if not is_usable or not (offset is None or _is_offset(offset)):
                 return None, None
-            if not (
+            verifies = self._verifies and offset is None  # a checksum covers a whole block
+            if verifies or not (
                 is_array and blocks.dtype is _BYTES and blocks.ndim == 2 and blocks.flags.carray
             ):
-                writable = opcode == RETRIEVE
-                listed = block_list(
-                    blocks, name="into" if writable else "blocks", writable=writable
-                )
-                if not writable:
-                    require_stored_type(listed.owners, self.quantised_type)
+                listed = self._listed(opcode, blocks)
+                if verifies and listed.lengths.sum() > _MOST_VERIFIED_BYTES:
+                    return None, None
         if self.spans is not None and not self.spans.skips():
             return None, None
         try:
@@ -235,11 +244,24 @@ class ShortPath:
             job = self._new_job()
         job.key_bytes[: len(packed)] = packed
         job.deadline_ns = monotonic_ns() + self._timeout_ns
+        if job.has_options:
+            job.clear_options()
+        if offset is not None:
+            job.ask_for_parts(offset)
         if listed is None:
             job.owners = blocks
             return job, blocks
         job.buffers[:count], job.lengths[:count], job.owners = listed.addrs, listed.lengths, listed
+        if verifies:
+            job.use_checksums(opcode, count)
         return job, NO_BLOCKS
+
+    def _listed(self, opcode: int, blocks: Blocks) -> BlockList:
+        if opcode == RETRIEVE:
+            return block_list(blocks, name="into", writable=True)
+        listed = block_list(blocks, name="blocks", writable=False)
+        require_stored_type(listed.owners, self.quantised_type)
+        return listed
 
     def _decline(self, job: SingleJob) -> None:
         """Undo ``_load`` for a call that takes the general path after all."""
@@ -248,6 +270,10 @@ class ShortPath:
             self.spans.take_back()
         job.owners = None
         self._free.append(job)
+
+
+def _is_offset(offset: object) -> bool:
+    return type(offset) is int and 0 <= offset < OFFSET_LIMIT
 
 
 def _joined(keys: Any) -> bytes:

@@ -27,7 +27,7 @@ def send_retrieve(
     session: Session, keys: KeyArray, into: Blocks, offset: int | None
 ) -> Operation[Any]:
     """Send a RETRIEVE; ``outcome_of`` must follow."""
-    short = session.short_path.operation(RETRIEVE, keys, into) if offset is None else None
+    short = session.short_path.operation(RETRIEVE, keys, into, offset)
     return _send(session, short or session.retrieve(keys, into, offset))
 
 

@@ -39,7 +39,7 @@ class HasNumpy(Protocol):
 Keys = Sequence[bytes] | NDArray[np.uint8]
 """Block keys: a list of 32-byte keys, or an array of shape (n, 32)."""
 
-_OFFSET_LIMIT = 1 << 32
+OFFSET_LIMIT = 1 << 32
 """A capsule's offset field has 32 bits."""
 _KEYS_FORM = (np.dtype(np.uint8), (KEY_BYTES,))
 _nbytes_of, _has_objects = attrgetter("nbytes"), attrgetter("dtype.hasobject")
@@ -159,8 +159,8 @@ def listed_buffers(into: Blocks, namespace: Namespace, offset: int | None) -> Bl
     listed = block_list(into, name="into", writable=True)
     if offset is not None:
         require_whole("offset", offset)
-        if not 0 <= offset < _OFFSET_LIMIT:
-            raise ConfigError(f"offset is {offset}; pass 0 to {_OFFSET_LIMIT - 1}")
+        if not 0 <= offset < OFFSET_LIMIT:
+            raise ConfigError(f"offset is {offset}; pass 0 to {OFFSET_LIMIT - 1}")
     elif namespace.block_bytes:
         _require_lengths(listed, "into", listed.lengths >= namespace.block_bytes, namespace)
     return listed

@@ -11,7 +11,7 @@ from host_driver.command_queue.jobs import NO_MOVES, Job, JobKeys, Moves, full_s
 from host_driver.operations.base import Operation, TimedKeys
 from host_driver.operations.buffers import BlockList
 from host_driver.regions._placement_kernels import sum_room
-from host_driver.regions.block_kernels import copy_blocks, crc_blocks
+from host_driver.regions.block_kernels import copy_blocks, crc_blocks, mark_mismatches
 from host_driver.regions.staging import ALIGNMENT_BYTES, Staging
 from host_driver.results import RetrieveResult, StoreResult
 from kvlane.capsule import KEY_RESULT, CommandFlags, KeyStatus, Opcode
@@ -255,27 +255,10 @@ class RetrieveOperation(Transfer[RetrieveResult]):
         return _NO_FLAGS if self._part_offset is None else CommandFlags.PART
 
     def _take(self, span: slice, staged_at: NDArray[np.int64] | None) -> None:
-        if staged_at is None and not self._checksums:
-            return
-        results = self._results[span]
-        came = results["status"] == KeyStatus.OK.value
-        lengths = results["length"].astype(np.int64)
-        targets = self._blocks.addrs[span]
+        results, targets = self._results[span], self._blocks.addrs[span]
         if staged_at is not None:
-            copied = came & (self._rkeys[span] < 0)
-            copy_blocks(targets[copied], staged_at[copied], lengths[copied])
+            copied = (results["status"] == KeyStatus.OK.value) & (self._rkeys[span] < 0)
+            lengths = results["length"][copied].astype(np.int64)
+            copy_blocks(targets[copied], staged_at[copied], lengths)
         if self._checksums:
-            self._compare(results, came, targets, lengths)
-
-    def _compare(
-        self,
-        results: NDArray[np.void],
-        came: NDArray[np.bool_],
-        addrs: NDArray[np.int64],
-        lengths: NDArray[np.int64],
-    ) -> None:
-        """Mark the blocks whose checksum differs from the agent's."""
-        sums = np.zeros(int(came.sum()), np.uint32)
-        crc_blocks(addrs[came], lengths[came], sums)
-        wrong = np.flatnonzero(came)[sums != results["checksum"][came]]
-        results["status"][wrong] = KeyStatus.CHECKSUM_MISMATCH
+            mark_mismatches(results, np.ascontiguousarray(targets))

@@ -6,6 +6,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from host_driver.command_queue.warmup_kernels import compile_queue_kernels
+from kvlane.capsule import KeyStatus
 from kvlane.kernels.jit import kernel
 from kvlane.kernels.native.rawmem import copy, crc32
 
@@ -26,6 +27,14 @@ def crc_blocks(
     """Continue each block's CRC-32 in ``out``; start with zeros."""
     for i in range(len(lengths)):
         out[i] = np.uint32(crc32(np.int64(out[i]), addrs[i], lengths[i]))
+
+
+def mark_mismatches(results: NDArray[np.void], addrs: NDArray[np.int64]) -> None:
+    """Mark the retrieved blocks whose checksum differs from the agent's in their KEY_RESULT."""
+    statuses, sums = results["status"], np.zeros(len(results), np.uint32)
+    came = statuses == KeyStatus.OK.value
+    crc_blocks(addrs, np.multiply(results["length"], came, dtype=np.int64), sums)
+    statuses[came & (sums != results["checksum"])] = KeyStatus.CHECKSUM_MISMATCH.value
 
 
 def warm_up() -> None:
