@@ -7,21 +7,22 @@ import sys
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
-from typing import NoReturn
+from typing import TYPE_CHECKING, NoReturn
 
 import click
 
 from dpu_agent.base.descriptors import LACKS, WITHOUT_DESCRIPTORS
 from dpu_agent.config import AgentConfig
-from dpu_agent.runtime.process import Ready, compile_ahead, run_agent
 from dpu_agent.runtime.service_manager import ServiceManager
 from host_driver.short_names import SHORT_NAMES
 from kvlane.base.settings.config import load_mapping, read_mapping
 from kvlane.errors import CapacityError, ConfigError, StorageError, VerbsError
-from kvlane.kernels.jit import folder, shipped
 from kvlane_tools.command_line import options
 from kvlane_tools.command_line.launch import Launch, launch_options
 from kvlane_tools.command_line.overrides import add_settings, put_setting, trust_option, trusting
+
+if TYPE_CHECKING:
+    from dpu_agent.runtime.process import Ready
 
 
 class CannotStartError(click.ClickException):
@@ -39,6 +40,8 @@ def run_command(
     reloads: bool = False,
 ) -> None:
     """Run an agent and exit with its code. A failure to start prints one line and exits with 2."""
+    from dpu_agent.runtime.process import run_agent  # here, so that the help loads no numba
+
     _log_to_stderr()
     try:
         code = run_agent(
@@ -59,6 +62,9 @@ def run_command(
 
 def warm_command(config: Callable[[], AgentConfig]) -> NoReturn:
     """Compile an agent's kernels, then exit with 0 on success and 1 otherwise."""
+    from dpu_agent.runtime.process import compile_ahead
+    from kvlane.kernels.jit import folder, shipped
+
     _log_to_stderr()
     try:
         compiled = compile_ahead(config())

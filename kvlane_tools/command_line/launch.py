@@ -6,12 +6,14 @@ import json
 import logging
 from collections.abc import Callable
 from functools import wraps
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
-from dpu_agent.runtime.process import Ready
 from kvlane_tools.owner import end_with
+
+if TYPE_CHECKING:
+    from dpu_agent.runtime.process import Ready
 
 
 class Launch(NamedTuple):

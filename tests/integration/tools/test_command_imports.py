@@ -56,6 +56,10 @@ def test_the_help_imports_no_large_library(tmp_path):
     assert not imported_by("--help", tmp_path) & {*COMPILER, "grpc", "numpy", "rich", "yaml"}
 
 
+def test_the_help_of_the_agent_imports_no_compiler(tmp_path):
+    assert not imported_by("agent --help", tmp_path) & COMPILER
+
+
 def test_the_status_imports_no_numpy_no_emulator_and_only_listed_modules_of_the_agent(
     agent, tmp_path
 ):
