@@ -15,7 +15,9 @@ from tests.support.rdma.verbs_checks import require_headers
 
 pytestmark = pytest.mark.skipif(not JIT_ENABLED, reason="plain Python always holds the GIL")
 SMALL = study.Size(untouched_bytes=128 << 20, memory_bytes=128 << 20, round_ns=200_000_000)
-SMALL_TIER = replace(SMALL, memory_bytes=64 << 20, tier_bytes=384 << 20, segment_bytes=0, directories=2)
+SMALL_TIER = replace(
+    SMALL, memory_bytes=64 << 20, tier_bytes=384 << 20, segment_bytes=0, directories=2
+)
 KIB_64 = 64 << 10
 
 
