@@ -7,7 +7,10 @@ from __future__ import annotations
 
 import logging
 import os
+import threading
 from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Generic, TypeVar
@@ -271,7 +274,16 @@ class AgentLink:
         return self.call(attempt, otherwise)
 
     def report_nonfinite(self, blocks: int) -> None:
-        """Tell the agent of dropped blocks. An absent or older one does not count them."""
+        """Tell the agent of dropped blocks, without waiting. An absent one does not count them."""
+        with self._reporting:
+            if not self._unreported_blocks:
+                with suppress(RuntimeError):  # the link is closed, or the interpreter is ending
+                    self._reporter.submit(self._send_report)
+            self._unreported_blocks += blocks
+
+    def _send_report(self) -> None:
+        with self._reporting:
+            blocks, self._unreported_blocks = self._unreported_blocks, 0
         if (session := self._supervisor.switch.session) is not None:
             try:
                 session.report_nonfinite(blocks)
@@ -287,6 +299,8 @@ class AgentLink:
 
     def close(self) -> None:
         """End the connection; no transfer touches any memory when this returns."""
+        if self._pid == os.getpid():
+            self._reporter.shutdown()
         self._pid = 0
         self._dpu.close()
         # The owner of a mapping cannot close it while a view exists.
@@ -295,6 +309,8 @@ class AgentLink:
 
     def _connect(self) -> None:
         self._pid, self._memory = os.getpid(), LastingMemory(None)
+        self._reporter = ThreadPoolExecutor(1, "kvlane-nonfinite")
+        self._reporting, self._unreported_blocks = threading.Lock(), 0
         for each in self._memories:
             self._memory.register(each)
         # An agent that answers nothing for a call's deadline is lost, also between calls.

@@ -11,8 +11,6 @@ import threading
 import time
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import groupby
@@ -220,9 +218,8 @@ class NonfiniteDrops:
     """Counts the blocks that were not stored for NaN or infinity, and warns. Thread-safe."""
 
     def __init__(self, report: Callable[[int], None] = lambda _: None) -> None:
-        """``report`` tells the agent of new drops. It runs in a thread of its own."""
-        self.blocks = self._unreported_blocks = 0
-        self._report, self._reporter = report, ThreadPoolExecutor(1, "kvlane-nonfinite")
+        """``report`` tells the agent of new drops, and does not wait."""
+        self.blocks, self._report = 0, report
         self._lock = threading.Lock()
         self._warned_s = -math.inf
 
@@ -230,12 +227,9 @@ class NonfiniteDrops:
         """Count a block with such a value, and the later ones of its request."""
         if not blocks:
             return
+        self._report(blocks)
         with self._lock:
-            if not self._unreported_blocks:
-                with suppress(RuntimeError):  # the interpreter is ending
-                    self._reporter.submit(self._report_all)
             self.blocks += blocks
-            self._unreported_blocks += blocks
             if (now_s := time.monotonic()) - self._warned_s < _WARNING_INTERVAL_S:
                 return
             self._warned_s = now_s
@@ -244,11 +238,6 @@ class NonfiniteDrops:
             "far); reset the engine's own prefix cache, and check its device and its data types",
             self.blocks,
         )
-
-    def _report_all(self) -> None:
-        with self._lock:
-            blocks, self._unreported_blocks = self._unreported_blocks, 0
-        self._report(blocks)
 
 
 def _repeated(span: Span, start: int, pages: int, page_bytes: int) -> Span:

@@ -27,7 +27,6 @@ from host_driver.integrations.vllm.plan import BlockRun
 from host_driver.integrations.vllm.staged_cache import StagedCache
 from tests.support.engines.memory_cache import MemoryCache
 from tests.support.engines.sending_link import SendingLink
-from tests.support.waiting import wait_until
 
 HALVES = FloatLayout([page_of(float_type("float16"), 32)])
 
@@ -139,5 +138,5 @@ def test_many_drops_are_all_counted_and_logged_once(caplog):
     drops = NonfiniteDrops(reported.append)
     for blocks in (0, 3, 4):
         drops.add(blocks)
-    wait_until(lambda: sum(reported) == drops.blocks == 7)
+    assert sum(reported) == drops.blocks == 7
     assert ["NaN or infinity" in line for line in caplog.messages] == [True]
