@@ -2,38 +2,19 @@
 
 from __future__ import annotations
 
-import functools
 from typing import Any
-
-import numpy as np
-from numpy.typing import NDArray
 
 from dpu_agent.data.cipher import _recipe_kernels as recipes
 from dpu_agent.data.cipher.cipher_state import TaskBlock
 from dpu_agent.offload.thread_state import Thread
-from kvlane.codecs._pass_kernels import group_passes, walk_groups
+from kvlane.codecs._pass_kernels import walk_groups
 from kvlane.codecs.element_types import QUANTISED_MARK
-from kvlane.codecs.number_formats import CODES, DECODE, ENCODE, TensorPass
-from kvlane.codecs.quantisation import BY_GROUP, HEADER_BYTES, scale_table
-from kvlane.codecs.steps import DTYPES
+from kvlane.codecs.quantisation import BY_GROUP, HEADER_BYTES
 from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native.rawmem import words_at
 from kvlane.kernels.native.records import Address
 
-_ROW_WORDS = 5
-
-
-@functools.cache
-def quantiser_rows() -> NDArray[np.int64]:
-    """Return the passes and the table of scales by algorithm, dtype and direction."""
-    rows = np.zeros((len(recipes.NUMBERS), len(DTYPES), 2, _ROW_WORDS), np.int64)
-    for name in CODES:
-        for dtype, undoes in np.ndindex(rows.shape[1:3]):
-            work = TensorPass(DECODE if undoes else ENCODE, DTYPES[dtype], False, name)
-            table = scale_table(work)[0]  # its cache keeps it
-            passes = group_passes(work, table.itemsize)
-            rows[recipes.NUMBERS[name], dtype, undoes] = *passes, table.ctypes.data
-    return rows
+ROW_WORDS = 5
 
 
 @kernel
@@ -48,7 +29,7 @@ def _convert(thread: Thread, block: TaskBlock, tensor: Address[Any], undoes: int
     recipe, count = block.recipe, block.length // 2
     check(recipes.quantiser_of(recipe) > 0 and recipes.quantised_bytes(recipe, block.length) > 0)
     number = 4 * recipes.quantiser_of(recipe) + 2 * recipes.dtype_of(recipe) + undoes
-    row = words_at(thread.quantisers + 8 * _ROW_WORDS * number, _ROW_WORDS)
+    row = words_at(thread.quantisers + 8 * ROW_WORDS * number, ROW_WORDS)
     passes, width = (row[0], row[1], row[2], row[3]), min(recipes.group_of(recipe), count)
     codes, peaks = tensor + HEADER_BYTES, tensor + recipes.codes_end(recipe, count)
     walk_groups(passes, block.plain, codes, peaks, row[4], count, width)

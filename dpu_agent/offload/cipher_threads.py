@@ -9,6 +9,7 @@ from contextlib import ExitStack
 from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 
 from dpu_agent.base._ticket_kernels import GATE_WORDS
 from dpu_agent.data.cipher import _recipe_kernels as recipes
@@ -25,12 +26,14 @@ from dpu_agent.data.cipher.cipher_state import (
 from dpu_agent.data.cipher.key_state import WORKING_KEY
 from dpu_agent.data.cipher.offloaded import SPARE_WORKSPACES
 from dpu_agent.offload import frames, thread_state
-from dpu_agent.offload._quantiser_kernels import quantiser_rows
+from dpu_agent.offload._quantiser_kernels import ROW_WORDS
 from dpu_agent.offload._thread_kernels import run_tasks
 from dpu_agent.offload.libraries import Libraries
 from dpu_agent.offload.work import Means
 from dpu_agent.offload.workspace_pool import Borrower
-from kvlane.codecs.number_formats import CODES
+from kvlane.codecs._pass_kernels import group_passes
+from kvlane.codecs.number_formats import CODES, DECODE, ENCODE, TensorPass
+from kvlane.codecs.quantisation import scale_table
 from kvlane.codecs.steps import DTYPES
 from kvlane.kernels import warm_ups
 from kvlane.kernels.jit import JIT_ENABLED
@@ -41,6 +44,19 @@ _COUNTED = "decoded_blocks", "encoded_blocks", "plain_bytes", "encoded_bytes", "
 
 assert (frames.HEADER.size, frames.NONCE_AT) == (recipes.ORIGIN_AT, recipes.NONCE_AT)
 assert (recipes.BODY_AT, recipes.VERSION) == (frames.BODY_AT, frames.VERSION)
+
+
+@functools.cache
+def _quantiser_rows() -> NDArray[np.int64]:
+    """Return the passes and the table of scales by algorithm, dtype and direction."""
+    rows = np.zeros((len(recipes.NUMBERS), len(DTYPES), 2, ROW_WORDS), np.int64)
+    for name in CODES:
+        for dtype, undoes in np.ndindex(rows.shape[1:3]):
+            work = TensorPass(DECODE if undoes else ENCODE, DTYPES[dtype], False, name)
+            table = scale_table(work)[0]  # its cache keeps it
+            passes = group_passes(work, table.itemsize)
+            rows[recipes.NUMBERS[name], dtype, undoes] = *passes, table.ctypes.data
+    return rows
 
 
 def has_kernels() -> bool:
@@ -123,7 +139,7 @@ class CipherThreads:
         state["path"] = self._keep(np.zeros(thread_state.PATH_BYTES, np.uint8))
         state["scratch"] = self._keep(np.zeros(thread_state.SCRATCH_BYTES, np.uint8))
         state["key"] = self._keep(np.zeros(1, WORKING_KEY))
-        state["quantisers"] = quantiser_rows().ctypes.data
+        state["quantisers"] = _quantiser_rows().ctypes.data
         for field, value in libraries.fields_of_thread(resources).items():
             state[field] = value
         return Address(state.ctypes.data)

@@ -21,7 +21,7 @@ class Thread:
     init: Address[Function]  # encrypt_init or decrypt_init, whichever set the key; NULL = none has
     keyed_step: int  # names the context's key, as the address of a job's step does; or 0
     statx: int  # number of the system call
-    quantisers: Address[int]  # the rows of ``_quantiser_kernels.quantiser_rows``
+    quantisers: Address[int]  # the rows of ``cipher_threads._quantiser_rows``
     # The functions and objects of ``libraries``; 0 = the library is missing.
     context: int
     encrypt_init: Address[Function]

@@ -46,7 +46,7 @@ def load_of(queue: Queue, qp: int) -> int:
     for index in range(queue.depth):
         credit = credit_at(queue.credits, index)
         if credit.job != NULL and credit.qp == qp:
-            nbytes += credit.nbytes
+            nbytes += credit.room_bytes
     return nbytes
 
 

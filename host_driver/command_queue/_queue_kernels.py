@@ -159,7 +159,7 @@ def _take_response(queue: Queue, flow: Flow, buffer: int, length: int) -> int:
     index = credit_answered(data)
     unmap_blocks(queue, index)
     credit = credit_at(queue.credits, index)
-    if credit.nbytes != 0:
+    if credit.room_bytes != 0:
         flows.note_answer(queue, credit)
     address = credit.job
     credit.job = NULL
@@ -250,7 +250,7 @@ def _write_next(queue: Queue, keys: tuple[int, int], position: int) -> Credit:
     credit.job = address
     credit.span = job_at(address, 0).next_span
     credit.start, credit.stop = keys
-    credit.qp, credit.sent, credit.nbytes = queue.qp, 0, 0
+    credit.qp, credit.sent, credit.room_bytes = queue.qp, 0, 0
     out = queue.send_memory + index * MAX_CAPSULE_BYTES
     credit.capsule_bytes = write_command(out, address, keys, command_id, queue.session)
     map_blocks(queue, index, out)
@@ -301,7 +301,7 @@ def _send_large(queue: Queue, calls: VerbCalls) -> int:
         credit = _write_next(queue, (first, stop), np.int64(0))
         credit.qp, credit.sent_ns = qp, monotonic_ns(queue.clock)
         credit.ahead_bytes = flows.load_of(queue, qp)
-        credit.nbytes = flows.bytes_of(job, first, stop)
+        credit.room_bytes = flows.bytes_of(job, first, stop)
         _post(queue, calls, qp, np.int64(1))
         stop, count = first, count + 1
     job.open_spans += count - 1

@@ -89,7 +89,7 @@ class Credit:
     sent: int  # 1 once the SEND has completed
     capsule_bytes: int
     qp: int  # or NO_FLOW
-    nbytes: int  # the room of a large command's blocks, else 0
+    room_bytes: int  # of a large command's blocks, else 0
     ahead_bytes: int  # the flow's load before it
     sent_ns: int
 

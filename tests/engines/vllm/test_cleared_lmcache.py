@@ -114,8 +114,8 @@ def await_empty_cache(engine):
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not LMCACHE.is_dir(), reason="needs scripts/install-bench-peers --connectors")
 def test_engines_drop_their_old_blocks_and_store_again_after_each_clear(tmp_path: Path) -> None:
+    assert LMCACHE.is_dir(), "LMCache is missing; run scripts/install-bench-peers --connectors"
     local = {"GLOO_SOCKET_IFNAME": "lo", "VLLM_HOST_IP": "127.0.0.1", "HF_HUB_OFFLINE": "1"}
     local["PYTHONPATH"] = os.pathsep.join(filter(None, (str(LMCACHE), os.getenv("PYTHONPATH"))))
     local["LMCACHE_TRACK_USAGE"] = "false"

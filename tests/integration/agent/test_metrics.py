@@ -40,6 +40,7 @@ async def test_figures_agree_with_what_was_done_and_outlive_the_session(link: st
         async with await connected(agent, link) as dpu:
             keys, blocks = chain(dpu, 12), payload(12, BLOCK_BYTES)
             into = np.zeros_like(blocks)
+            dpu.register(blocks)  # a STORE through staging may take several commands
             assert (await dpu.store(keys[:8], blocks[:8])).ok.all()
             assert await dpu.match(keys) == 8
             assert (await dpu.retrieve(keys, into)).ok.sum() == 8

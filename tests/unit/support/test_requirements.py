@@ -124,6 +124,9 @@ OTHER_REASONS = {
     "tests/unit/kvlane_tools/bench/test_bench_trace.py": "interpreted, five agents take minutes",
     "tests/unit/kvlane_tools/bench/test_bench_gains.py": "interpreted, the study takes minutes",
     "tests/integration/driver/test_ordinary_buffers.py": "interpreted, its megabytes take minutes",
+    "tests/integration/driver/test_mapped_buffers.py": "interpreted, its megabytes take minutes",
+    "tests/integration/driver/test_short_path.py": "only compiled calls end directly",
+    "tests/unit/dpu_agent/offload/test_offload_thread_quantisers.py": "vectors need the compiler",
     "tests/property/test_roce_twins.py": "interpreted, it compares the same two ways again",
     "tests/unit/dpu_agent/telemetry/test_metrics_server.py": (
         "without IPv6 there is no such address"
