@@ -1,9 +1,9 @@
 """The index: an open-addressing hash table from a 32-byte key to a slot number.
 
 Linear probing over 4-byte entries that hold ``tag << slot_bits | slot + 1``, 0 when empty.
-The tag is a piece of the hash that the position does not show; it spares most looks at a
-key, but only the comparison of all 32 bytes decides. Removal shifts later entries back, so
-there are no tombstones and the table never wears out.
+The tag spares most looks at a key, but only the comparison of all 32 bytes decides. Removal
+shifts later entries back, so there are no tombstones and the table never wears out. It needs
+their home buckets, whose low bits are in the tags, because each key would be a cache miss.
 
 A host may send any bytes as a key, so the hash is drawn by secrets from a family with a
 proof. The 16 words of a key are summed with secret factors modulo the prime 2^31 - 1
@@ -120,9 +120,17 @@ def home_of(hashed: int, buckets: int) -> int:
 
 
 @kernel
-def _tag_of(hashed: int, slot_bits: int) -> int:
-    """The low bits of a hash; its high bits chose the bucket."""
-    return hashed & ((1 << (32 - slot_bits)) - 1)
+def _home_mask(index: IndexArrays) -> int:
+    """The lower half of a tag's bits."""
+    return (1 << (32 - index.slot_bits) // 2) - 1
+
+
+@kernel
+def _tag_of(index: IndexArrays, hashed: int) -> int:
+    """The low bits of the home bucket, below bits of the hash that have not chosen it."""
+    mask = _home_mask(index)
+    home = home_of(hashed, len(index.entries))
+    return (hashed * (mask + 1) | home & mask) & ((1 << (32 - index.slot_bits)) - 1)
 
 
 @kernel
@@ -136,7 +144,7 @@ def find_hashed(index: IndexArrays, keys: KeyWords, row: int, hashed: int) -> in
     """``find`` for a key whose hash is known."""
     buckets = len(index.entries)
     slot_mask = (1 << index.slot_bits) - 1
-    tag = _tag_of(hashed, index.slot_bits)
+    tag = _tag_of(index, hashed)
     bucket = home_of(hashed, buckets)
     while True:
         entry = np.int64(index.entries[bucket])
@@ -153,7 +161,7 @@ def find_hashed(index: IndexArrays, keys: KeyWords, row: int, hashed: int) -> in
 def find_identity(index: IndexArrays, identity: int, ignored_bits: int) -> int:
     """The slot of a key with this ``identity_of``, but for some of its low 31 bits, or -1."""
     buckets = len(index.entries)
-    tag = _tag_of(identity >> 31, index.slot_bits)
+    tag = _tag_of(index, identity >> 31)
     bucket = home_of(identity >> 31, buckets)
     while index.entries[bucket] != 0:
         entry = np.int64(index.entries[bucket])
@@ -196,7 +204,7 @@ def find_all(index: IndexArrays, keys: KeyWords) -> NDArray[np.int64]:
 def _prefetch_key(index: IndexArrays, hashed: int) -> None:
     """Load the key of the hash's first bucket into the CPU cache, if the tag matches."""
     entry = np.int64(index.entries[home_of(hashed, len(index.entries))])
-    if entry != 0 and entry >> index.slot_bits == _tag_of(hashed, index.slot_bits):
+    if entry != 0 and entry >> index.slot_bits == _tag_of(index, hashed):
         slot = (entry & ((1 << index.slot_bits) - 1)) - 1
         prefetch(Address(index.keys.ctypes.data) + KEY_BYTES * slot)
 
@@ -214,7 +222,17 @@ def insert(index: IndexArrays, keys: KeyWords, row: int, slot: int) -> None:
         bucket = bucket + 1 if bucket + 1 < buckets else 0
     for word in range(KEY_WORDS):
         index.keys[slot, word] = keys[row, word]
-    index.entries[bucket] = _tag_of(hashed, index.slot_bits) << index.slot_bits | (slot + 1)
+    index.entries[bucket] = _tag_of(index, hashed) << index.slot_bits | (slot + 1)
+
+
+@kernel
+def _distance_from_home(index: IndexArrays, bucket: int, run_start: int) -> int:
+    """The buckets between an entry's home and its place. No home lies before ``run_start``."""
+    entry = np.int64(index.entries[bucket])
+    if 0 <= bucket - run_start <= _home_mask(index):
+        return int((bucket - (entry >> index.slot_bits)) & _home_mask(index))
+    hashed = hash_key(index.secrets, index.keys, (entry & ((1 << index.slot_bits) - 1)) - 1)
+    return (bucket - home_of(hashed, len(index.entries))) % len(index.entries)
 
 
 @kernel
@@ -222,7 +240,9 @@ def remove(index: IndexArrays, slot: int) -> None:
     """Remove the key of ``slot``, which must be in the index."""
     buckets = len(index.entries)
     slot_mask = (1 << index.slot_bits) - 1
-    hole = home_of(hash_key(index.secrets, index.keys, slot), buckets)
+    hole = run_start = home_of(hash_key(index.secrets, index.keys, slot), buckets)
+    while index.entries[run_start - 1] != 0:
+        run_start = run_start - 1 if run_start > 0 else buckets - 1
     while np.int64(index.entries[hole]) & slot_mask != slot + 1:
         check(index.entries[hole] != 0)  # the slot is in the index
         hole = hole + 1 if hole + 1 < buckets else 0
@@ -232,10 +252,8 @@ def remove(index: IndexArrays, slot: int) -> None:
         entry = np.int64(index.entries[bucket])
         if entry == 0:
             break
-        resident = (entry & slot_mask) - 1
-        home = home_of(hash_key(index.secrets, index.keys, resident), buckets)
         # Move the entry into the hole, unless its probe sequence starts after the hole.
-        if (bucket - home) % buckets >= (bucket - hole) % buckets:
+        if _distance_from_home(index, bucket, run_start) >= (bucket - hole) % buckets:
             index.entries[hole] = entry
             hole = bucket
     index.entries[hole] = 0

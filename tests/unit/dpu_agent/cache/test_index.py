@@ -55,9 +55,12 @@ def test_fingerprints_tell_apart_keys_with_the_same_hash() -> None:
     assert len({each >> 2 for each in fingerprints}) == len(rows)
 
 
+@pytest.mark.parametrize("slot_bits", [0, 26, 31])
 @pytest.mark.parametrize("capacity", [1, 2, 3, 64, 150])
-def test_like_a_dict_up_to_full(capacity: int) -> None:
+def test_like_a_dict_up_to_full(capacity: int, slot_bits: int) -> None:
+    """The slot numbers of large tiers leave few bits of a home in the tag, or none."""
     index = new_index(capacity, seed=capacity)
+    index = index._replace(slot_bits=slot_bits or index.slot_bits)
     words = key_words(random_keys(2 * capacity))
     twin: dict[int, int] = {}
     free = list(range(capacity))
