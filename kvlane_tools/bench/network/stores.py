@@ -26,7 +26,7 @@ from kvlane_tools.bench.peers.interface import BenchPeer
 from kvlane_tools.bench.peers.mooncake import MOONCAKE, MooncakeServers
 from kvlane_tools.bench.peers.processes import PeerProcess, find_program
 from kvlane_tools.bench.peers.redis import VALKEY
-from kvlane_tools.bench.peers.requests import SOCKET_CLIENT, mooncake_cache, redis_cache_command
+from kvlane_tools.bench.peers.requests import SOCKET_CLIENT, mooncake_cache, valkey_cache_command
 from kvlane_tools.bench.peers.servers import ProcessClocks
 from kvlane_tools.cluster.local import is_settled, wait_for_figures
 
@@ -172,11 +172,7 @@ class LabValkey(LabStore):
     _port, _sockets = 6379, 1
 
     def _start(self, setup: StoreSetup) -> None:
-        command = redis_cache_command(setup.capacity_bytes, "valkey-server")
-        if expires := not setup.serves_trace:
-            # The LRU clock counts seconds, so it would also evict blocks of the last call. DEL
-            # instead of eviction nearly doubles the time of a SET, by page faults.
-            command += ["--maxmemory-policy", "volatile-ttl", "--maxmemory-samples", "16"]
+        command = valkey_cache_command(setup.capacity_bytes)
         command += ["--bind", setup.lab.servers[0].ipv4, "--protected-mode", "no"]
         command += ["--dir", str(setup.folder)]
         command += ["--tls-port" if setup.has_tls else "--port", str(self._port)]
@@ -184,9 +180,7 @@ class LabValkey(LabStore):
             command += ["--tls-ca-cert-file", f"{folder}/ca.pem"]
             command += ["--tls-cert-file", f"{folder}/cert.pem"]
             command += ["--tls-key-file", f"{folder}/key.pem"]
-        self._start_pair(
-            command, self._port, "connect_valkey", sockets=self._sockets, expires=expires
-        )
+        self._start_pair(command, self._port, "connect_valkey", sockets=self._sockets)
 
 
 class LabValkeyOfFourSockets(LabValkey):

@@ -25,6 +25,16 @@ def redis_cache_command(capacity_bytes: int, program: str = "redis-server") -> l
     return [*command, "--maxmemory", str(int(capacity_bytes * _REDIS_ROOM))]
 
 
+def valkey_cache_command(capacity_bytes: int) -> list[str]:
+    """Return the command of a Valkey that evicts by expiry, which follows the order of the calls.
+
+    Its LRU clock counts seconds, so LRU would also evict blocks of the last calls. DEL instead of
+    eviction nearly doubles the time of a SET, by page faults.
+    """
+    command = redis_cache_command(capacity_bytes, "valkey-server")
+    return [*command, "--maxmemory-policy", "volatile-ttl", "--maxmemory-samples", "16"]
+
+
 def mooncake_cache(
     capacity_bytes: int, host: str = LOOPBACK, prefix: Sequence[str] = ()
 ) -> MooncakeServers:
@@ -49,12 +59,12 @@ class RequestPeer(BenchPeer):
 
 
 class ValkeyRequests(RequestPeer):
-    """Valkey as an LRU cache on a Unix socket, which is its fastest."""
+    """Valkey as a cache on a Unix socket, which is its fastest."""
 
     name = VALKEY
 
     def __init__(self, capacity_bytes: int) -> None:
-        command = [*redis_cache_command(capacity_bytes, "valkey-server"), "--unixsocket"]
+        command = [*valkey_cache_command(capacity_bytes), "--unixsocket"]
         with self._starting():
             server = self._own(PeerProcess(VALKEY, lambda folder: [*command, f"{folder}/socket"]))
             server.connect(address := f"{server.folder}/socket").close()

@@ -52,11 +52,11 @@ class SocketClient(Workloads):
         """Connect to Valkey's Unix socket."""
         connected = socket.socket(socket.AF_UNIX)
         connected.connect(path)
-        self._request_clients = [RespClient(Stream(connected))]
+        self._request_clients = [RespClient(Stream(connected), expires=True)]
 
-    def connect_valkey(self, sockets: int, expires: bool, **where: Any) -> None:
+    def connect_valkey(self, sockets: int, **where: Any) -> None:
         """Connect to Valkey. A trace uses only the first socket."""
-        clients = [RespClient(_connect(**where), expires=expires) for _ in range(sockets)]
+        clients = [RespClient(_connect(**where), expires=True) for _ in range(sockets)]
         self._request_clients = clients[:1]
         self._block_client = DividedCalls(clients) if sockets > 1 else clients[0]
 
