@@ -179,7 +179,7 @@ MAX_TCP_READ_BYTES = 32 << 20
 """The payload of those READs, at which an agent posts no more."""
 MAX_TCP_PUSHES = 16
 """The STOREs of one data connection whose payload the agent keeps ahead of their READs."""
-MAX_TCP_BUFFERS = 128
+MAX_TCP_BUFFERS = 64
 TCP_BUFFER_BYTES = 320 << 10
 """The buffers of one tcp device, for pushes and for short frames that share a system call."""
 MAX_REASON_CHARS = 512

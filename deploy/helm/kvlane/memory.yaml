@@ -7,7 +7,7 @@ commandBytes: 91200
 sessionBytes: 524288
 idleSessionBytes: 327680
 defaultSessions: 1024
-laneTcpBuffers: 128
+laneTcpBuffers: 64
 sessionTcpBuffers: 18
 tcpBufferBytes: 327680
 peerSessionBytes: 4194304
