@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import numpy as np
-
 from host_driver.command_queue._response_kernels import credit_at, job_at, result_at
 from host_driver.command_queue.records import MOST_SPREAD_KEYS, Credit, Flow, Job, Queue
 from kvlane.capsule import KeyStatus, Opcode
@@ -72,11 +70,10 @@ def flow_of(queue: Queue, qp: int) -> Flow:
 
 
 @kernel
-def is_in_flight(queue: Queue, opcode: int, except_qp: int) -> bool:
-    """Whether such a command is unanswered on any flow but one."""
+def _is_deleting(queue: Queue) -> bool:
     for index in range(queue.depth):
         credit = credit_at(queue.credits, index)
-        if credit.job != NULL and credit.qp != except_qp and job_at(credit.job, 0).opcode == opcode:
+        if credit.job != NULL and job_at(credit.job, 0).opcode == Opcode.DELETE.value:
             return True
     return False
 
@@ -106,7 +103,7 @@ def _repeats_key(queue: Queue, keys: Address[bytes], count: int) -> bool:
 @kernel
 def _needs_order(queue: Queue, job: Job) -> bool:
     """Whether a command must not overtake others: the first of two equal keys is stored."""
-    if is_in_flight(queue, np.int64(Opcode.DELETE.value), np.int64(0)):
+    if _is_deleting(queue):
         return True
     if job.opcode != Opcode.STORE.value:
         return False

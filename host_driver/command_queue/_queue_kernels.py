@@ -26,7 +26,6 @@ from host_driver.command_queue.records import (
     Left,
     Queue,
 )
-from kvlane.capsule import Opcode
 from kvlane.kernels.jit import check, kernel, shared_kernel
 from kvlane.kernels.native._clock_kernels import monotonic_ns
 from kvlane.kernels.native._scheduling_kernels import wait_a_turn
@@ -316,14 +315,6 @@ def _is_next_large(queue: Queue) -> bool:
 
 
 @kernel
-def _must_wait(queue: Queue) -> bool:
-    """Whether the next command is a DELETE that could overtake a STORE on another flow."""
-    if job_at(queue.waiting_head, 0).opcode != Opcode.DELETE.value:
-        return False
-    return flows.is_in_flight(queue, np.int64(Opcode.STORE.value), queue.qp)
-
-
-@kernel
 def _send_burst(queue: Queue, calls: VerbCalls) -> int:
     """Send one burst, so that the agent starts while more are written; return its size."""
     count, nbytes = 0, 0
@@ -331,8 +322,6 @@ def _send_burst(queue: Queue, calls: VerbCalls) -> int:
         if queue.may_spread and _is_next_large(queue):
             if count == 0:
                 return _send_large(queue, calls)
-            break
-        if queue.may_spread and _must_wait(queue):
             break
         nbytes += _send_next(queue, count)
         count += 1

@@ -225,14 +225,6 @@ async def test_a_cancelled_call_touches_no_buffer_after_a_loss(agent):
             assert (await dpu.exist(keys)).all()
 
 
-def test_a_delete_does_not_overtake_an_earlier_store(session):
-    _, dpu = session
-    begun = dpu.begin_store(keys := new_keys(), BLOCKS)
-    assert (dpu.delete(keys) == KeyStatus.OK).all()
-    assert begun.result().ok.all()
-    assert not dpu.exist(keys).any()
-
-
 def test_new_sessions_take_the_room_of_further_flows():
     limit = f"--set=sessions.max_sessions={MAX_FLOWS}"
     with AgentProcess(TCP, *STORE, limit) as agent, relayed(agent) as (relay, dpu):
