@@ -64,6 +64,8 @@ BANS = (
         # Backups hide the AWS variables from their S3 client.
         rf"{_EDGE}|^(proto/kvlane/kernels/jit/folder|kvlane_tools/pytest_plugin"
         r"|dpu_agent/features/backup/buckets"
+        # Kernels link their libraries before any configuration is read.
+        r"|proto/kvlane/kernels/native/symbols"
         # Only variables reach a build under pip, its compilers, and the plugins of engines.
         r"|kvlane_tools/build_backend|proto/kvlane/kernels/jit/target"
         r"|host_driver/integrations/file_history)\.py$",

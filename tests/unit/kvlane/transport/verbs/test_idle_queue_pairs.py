@@ -2,7 +2,6 @@
 
 import ctypes
 import os
-import select
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 
@@ -15,6 +14,7 @@ from kvlane.transport.verbs.enums import WcStatus, WrOpcode
 from kvlane.transport.verbs.records import WC, new_records
 from tests.support.rdma.tcp_peer import ScriptedPeer, frame
 from tests.support.rdma.verbs_backends import PATIENCE_S, Pair, device_of
+from tests.support.waiting import is_readable
 
 PAIRS = layout.LOOKS_A_TURN + 4
 LARGE = 1 << 20
@@ -120,6 +120,6 @@ def test_a_forked_child_leaves_the_parked_sockets_watched(peers):
     os.waitpid(child, 0)
     for peer in peers:
         peer.stream.send(peer.write(b"\1"))
-    assert select.select([int(peers[0].device._core.record["epoll_fd"])], [], [], 0)[0]
+    assert is_readable(int(peers[0].device._core.record["epoll_fd"]))
     peers[0].device.progress()
     assert all(peer.memory[0] for peer in peers)
