@@ -82,7 +82,7 @@ _OVERLAP = 2
 IDLE_NS = 1_000_000_000
 """A session gives up the memory of its buffers after so long without a command."""
 _RELEASE_EVERY_NS, _RELEASES = 50_000_000, 8
-"""So many sessions do that at a time, because the lane serves nobody meanwhile."""
+"""The pause between releases, and the sessions in each. The lane serves nobody meanwhile."""
 _log = logging.getLogger(__name__)
 
 

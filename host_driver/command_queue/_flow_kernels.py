@@ -14,7 +14,7 @@ from kvlane.limits import KEY_BYTES
 PIECE_BYTES = 1 << 20
 """A command of fewer bytes takes the first flow, and no command is cut into smaller pieces."""
 LONG_BACKLOG_BYTES = 32 << 20
-"""So many bytes in flight or waiting are spread on any link."""
+"""The bytes in flight or waiting from which commands are spread on any link."""
 FAST_BYTES_PER_US = 1400
 """A flow that is faster than this has none of the usual limits, 5 and 10 Gbit/s."""
 _AHEAD_SPANS = 32

@@ -26,7 +26,7 @@ MAX_SESSIONS, MAX_PEER_SESSIONS = 4096, 256
 DEFAULT_SESSIONS = 1024
 """100 pods of vLLM with eight ranks take 900."""
 DEFAULT_BUSY_SESSIONS = 64
-"""Of those, the sessions whose buffers an agent's memory is planned for. RDMA locks all buffers."""
+"""The sessions whose buffers an agent's memory is planned for. RDMA locks all buffers."""
 MAX_WORKERS = 64
 MAX_NAMED_PORTS = 16
 """Ports of RDMA devices in the option ``device``."""

@@ -22,7 +22,7 @@ WORKSPACE_BYTES = 10 << 20
 LONGEST_BYTES = 8 << 20
 """Longer blocks and pairs of a job pass the offload server, whose Python they outweigh."""
 LONGEST_SHRUNK_BYTES = 4 << 20
-"""The same for a block that is quantised or compressed, which needs room for both of its forms."""
+"""The limit for a quantised or compressed block, which needs room for both of its forms."""
 LINE_BYTES = 64
 
 

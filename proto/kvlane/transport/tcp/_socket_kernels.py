@@ -42,7 +42,7 @@ _PARTS_AT = 8 * _MESSAGE_WORDS
 _STEPS_A_TURN = 512
 _BYTES_A_TURN = 1 << 20
 _LONG_FRAME_BYTES = 32 << 10
-"""From this length on, a system call for each frame costs less than a copy."""
+"""The length from which a system call for each frame costs less than a copy."""
 _GLANCE_BYTES = 2 << 10
 """The bytes that are read ahead among long frames: enough for a short command or response."""
 _RECORD_BYTES = 16 << 10

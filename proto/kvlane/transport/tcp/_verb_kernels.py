@@ -61,7 +61,7 @@ _SWEEP_NS = 500_000_000
 IDLE_TURNS = 32
 """Polling a socket so often costs about as much as parking it and reviving it."""
 NEVER_PARKED = 4
-"""So many queue pairs stay active without work, which spares a host the calls of epoll."""
+"""The queue pairs that stay active without work, which spares a host the calls of epoll."""
 _SIGNALED = int(SendFlags.SIGNALED)
 _INLINE = int(SendFlags.INLINE)
 _SEND_BYTES = SEND_WR.itemsize
