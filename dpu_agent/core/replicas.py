@@ -49,5 +49,8 @@ class Replicas:
     async def restrict_sends(self, may_send: MaySend | None) -> None:
         """Let other members fetch only some blocks, or with None all; await the earlier sends."""
 
+    async def withdraw_losses(self) -> None:
+        """Have the other members stop finding the blocks that this agent has lost."""
+
     def ask_for_repair(self) -> None:
         """Have the copies of this agent's blocks counted soon, and the missing ones made."""

@@ -184,6 +184,8 @@ class Clearing(Feature):
                 outcome = erase(self.parts, whose, advance)
             else:
                 outcome = self._removal(task, whose).run(advance)
+            # An engine would not save a block that its agent still finds at this one.
+            self.parts.on_loop(self.parts.agent.replicas.withdraw_losses())
         if pause is not None:
             pause.set()
         if isinstance(whose, NamespaceBlocks) and whose.takes_others:

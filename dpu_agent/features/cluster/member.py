@@ -189,7 +189,9 @@ class ClusterMember:
             MemberParts(edge, self._intake, self._copies, self.deletions, self._etcd, self._keeper)
         )
         parts.agent.join(
-            replicas=MemberReplicas(edge=edge, own=own, intake=self._intake, path=self._path),
+            replicas=MemberReplicas(
+                edge=edge, own=own, intake=self._intake, path=self._path, announcer=self._announcer
+            ),
             await_admission=self.deletions.await_admission,
         )
 

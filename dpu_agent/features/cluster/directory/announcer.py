@@ -111,14 +111,26 @@ class BlockAnnouncer:
         if not publisher.may_be_listed(fingerprints).any():
             return
         self._blocks.retract(fingerprints[self._own.exist(keys) != OK])
-        publisher.hurry(now := self._edge.now_ns())
-        self._edge.flush()
-        until = now + min(self._node.answer_timeout_ns, _LONGEST_WAIT_NS)
+        until = self._hurry()
         while self._edge.now_ns() < until:
             await asyncio.sleep(_LOOK_AGAIN_S)
             self._blocks.retract(gone := fingerprints[self._own.exist(keys) != OK])
             if not publisher.may_be_listed(gone).any():
                 return
+
+    async def withdraw_losses(self) -> None:
+        """Take all lost blocks out of the directory, and wait briefly for the homes."""
+        await self.announce()
+        await self.announce()  # a loss counts until the next look
+        until = self._hurry()
+        while (now := self._edge.now_ns()) < until and self._node.publisher.lag_ns(now):
+            await asyncio.sleep(_LOOK_AGAIN_S)
+
+    def _hurry(self) -> int:
+        """Send the removals now, and return the end of the wait for their homes."""
+        self._node.publisher.hurry(now := self._edge.now_ns())
+        self._edge.flush()
+        return now + min(self._node.answer_timeout_ns, _LONGEST_WAIT_NS)
 
     def _new_changes(self) -> BlockChanges:
         return BlockChanges(self._own.stores, self._node.publisher.holds, self._publish)

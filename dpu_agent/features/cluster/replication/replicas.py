@@ -12,6 +12,7 @@ from dpu_agent.cluster.limits import KEYS_PER_QUESTION
 from dpu_agent.cluster.membership.roster import Roster
 from dpu_agent.core.local_blocks import LocalBlocks
 from dpu_agent.core.replicas import MaySend, Replicas
+from dpu_agent.features.cluster.directory.announcer import BlockAnnouncer
 from dpu_agent.features.cluster.fetching.data_path import DataPath
 from dpu_agent.features.cluster.replication.intake import Intake
 from dpu_agent.features.cluster.transport.edge import Edge
@@ -24,12 +25,21 @@ SURVEYED_AT_ONCE = 4 * KEYS_PER_QUESTION
 class MemberReplicas(Replicas):
     """Lives on the agent's loop."""
 
-    def __init__(self, *, edge: Edge, own: LocalBlocks, intake: Intake, path: DataPath) -> None:
+    def __init__(
+        self,
+        *,
+        edge: Edge,
+        own: LocalBlocks,
+        intake: Intake,
+        path: DataPath,
+        announcer: BlockAnnouncer,
+    ) -> None:
         self._edge = edge
         self._node = edge.node
         self._own = own
         self._intake = intake
         self._path = path
+        self._announcer = announcer
         self._floors = edge.node.journal.floors
 
     def latest_stamp(self) -> int:
@@ -71,6 +81,10 @@ class MemberReplicas(Replicas):
         await self._path.restrict_sends(may_send)
         if may_send is not None:
             await self._path.await_sends()
+
+    async def withdraw_losses(self) -> None:
+        """Announce the losses without waiting for their batch."""
+        await self._announcer.withdraw_losses()
 
     def ask_for_repair(self) -> None:
         """Schedule a repair."""

@@ -149,3 +149,13 @@ def test_a_block_that_is_deleted_while_its_batch_waits_is_never_listed(running):
         assert running.listed().isdisjoint(fingerprints_of(gone).tolist())
         running.world.network.run(10 * MS)
     assert running.has_listed(KEYS[9:10])
+
+
+@pytest.mark.parametrize("count", [1, 7])
+def test_cleared_blocks_are_unlisted_without_waiting_for_their_batch(running, count):
+    put(running.store, NEW)
+    running.until(lambda: running.has_listed(NEW))
+    running.store.delete(gone := KEYS[:count])
+    running.until(running.loop.create_task(running.announcer.withdraw_losses()).done, 50 * MS)
+    assert running.listed().isdisjoint(fingerprints_of(gone).tolist())
+    assert running.has_listed(NEW)
