@@ -142,6 +142,27 @@ class AgentLink:
         self._transport = ""
         self._connect()
 
+    def _connect(self) -> None:
+        self._pid, self._memory = os.getpid(), LastingMemory(None)
+        self._reporter = ThreadPoolExecutor(1, "kvlane-nonfinite")
+        self._reporting, self._unreported_blocks = threading.Lock(), 0
+        for each in self._memories:
+            self._memory.register(each)
+        # An agent that answers nothing for a call's deadline is lost, also between calls.
+        missed = max(3, -(-self.deadline_ms // _HEARTBEAT_MS))
+        self._supervisor = Supervisor(
+            self._asked,
+            FallbackConfig(
+                policy="fail", heartbeat_ms=_HEARTBEAT_MS, missed_beats=missed, good_beats=1
+            ),
+            self._memory,
+            self.deadline_ms,
+            accept=self._accept,
+            may_pass=lambda error: not isinstance(error, _SETUP_ERRORS),
+            wait_s=self._wait_s,
+        )
+        self._dpu = SyncFallbackDpu(self._supervisor)
+
     @property
     def was_cleared(self) -> bool:
         """Whether an agent has told of a clear. ``generation`` also counts possible ones."""
@@ -306,27 +327,6 @@ class AgentLink:
         # The owner of a mapping cannot close it while a view exists.
         self._memories.clear()
         self._memory.forget_all()
-
-    def _connect(self) -> None:
-        self._pid, self._memory = os.getpid(), LastingMemory(None)
-        self._reporter = ThreadPoolExecutor(1, "kvlane-nonfinite")
-        self._reporting, self._unreported_blocks = threading.Lock(), 0
-        for each in self._memories:
-            self._memory.register(each)
-        # An agent that answers nothing for a call's deadline is lost, also between calls.
-        missed = max(3, -(-self.deadline_ms // _HEARTBEAT_MS))
-        self._supervisor = Supervisor(
-            self._asked,
-            FallbackConfig(
-                policy="fail", heartbeat_ms=_HEARTBEAT_MS, missed_beats=missed, good_beats=1
-            ),
-            self._memory,
-            self.deadline_ms,
-            accept=self._accept,
-            may_pass=lambda error: not isinstance(error, _SETUP_ERRORS),
-            wait_s=self._wait_s,
-        )
-        self._dpu = SyncFallbackDpu(self._supervisor)
 
     def _accept(self, session: Session) -> None:
         require_same_quantiser(self._asked.config.pipeline, session.pipeline)
