@@ -27,6 +27,8 @@ from kvlane.transport.verbs.protocols import QpEndpoint, QpOptions, require_same
 from kvlane.transport.verbs.records import RECV_WR, SEND_WR, WC, RecordArray
 from kvlane.transport.verbs.transports import TCP_GID_PREFIX
 
+_TCP_NOTSENT_LOWAT = 25
+"""Linux's number, since conda-forge's Python lacks the name."""
 _KEY_HALF_BYTES = 16
 _ACK_TIMEOUT_UNIT_NS = 4096
 _PATIENCE = 16
@@ -171,7 +173,7 @@ class TcpQp:
                 if stream.family == socket.AF_INET6:
                     stream.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_TCLASS, self._traffic_class)
                 if self.record["completes_when_sent"]:
-                    stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _UNSENT_BYTES)
+                    stream.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, _UNSENT_BYTES)
             self.record["fd"] = stream.fileno()
             self.record["is_writable"] = 1
             self.record["phase"] = Phase.HANDSHAKE if self._tls else Phase.OPEN
