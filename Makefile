@@ -1,4 +1,4 @@
-# Everything here works in a fresh clone with make, git and python3 (3.10 or newer, with venv
+# Everything here works in a fresh clone with make, git and python3 (3.12 or newer, with venv
 # and pip). Type `make` for the list.
 
 SHELL := /bin/bash
@@ -100,7 +100,7 @@ arm64: setup ## Test the Arm wheel in an arm64 Debian under qemu-user (root)
 	scripts/install-tools arm64
 	$(BIN)/python -m tests.arm64 $(ARGS)
 
-conda: ## Run the README's example, run and doctor on conda-forge's Pythons; ARGS='3.12 3.14'
+conda: ## Run the README's example, run and doctor on conda-forge's Pythons; ARGS='3.12 3.15'
 	scripts/conda-pythons $(ARGS)
 
 litmus: setup ## Record herd7's verdicts on the memory order of rings and locks

@@ -6,7 +6,7 @@ import asyncio
 import threading
 from collections.abc import Callable, Coroutine, Sequence
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import Any, Self, Unpack, cast
 
 import numpy as np
 from numpy.typing import NDArray
@@ -29,12 +29,6 @@ from host_driver.operations.buffers import Blocks, Keys, Positions
 from host_driver.results import OffloadResult, RetrieveResult, StoreResult
 from kvlane.control.v1 import control_pb2
 from kvlane.namespace import Namespace
-
-if TYPE_CHECKING:
-    from typing_extensions import Unpack
-
-T = TypeVar("T")
-D = TypeVar("D", bound="Dpu")
 
 
 class Dpu(Client, OffloadCalls[Coroutine[Any, Any, OffloadResult]]):
@@ -162,13 +156,15 @@ class Dpu(Client, OffloadCalls[Coroutine[Any, Any, OffloadResult]]):
         """End the session; calls in flight fail. Closing again does nothing."""
         await asyncio.get_running_loop().run_in_executor(None, self._switch.end, True)
 
-    async def __aenter__(self: D) -> D:
+    async def __aenter__(self) -> Self:
         return self
 
     async def __aexit__(self, *_: object) -> None:
         await self.close()
 
-    async def _call(self, call: Callable[..., Operation[T]], *arguments: Any, **options: Any) -> T:
+    async def _call[T](
+        self, call: Callable[..., Operation[T]], *arguments: Any, **options: Any
+    ) -> T:
         """Make a call of ``Session``; if that loses the agent, the pool answers."""
         switch, opcode, result = self._switch, short_opcode(call, options), RETURNED
         given = (*arguments, options["offset"]) if "offset" in options else arguments
@@ -234,7 +230,7 @@ class Dpu(Client, OffloadCalls[Coroutine[Any, Any, OffloadResult]]):
             raise
 
     @defers_signals
-    def _in_thread(self, function: Callable[[], T]) -> asyncio.Future[T]:
+    def _in_thread[T](self, function: Callable[[], T]) -> asyncio.Future[T]:
         """Make a control call in the session's threads, which the loop's work cannot occupy."""
         loop, session = asyncio.get_running_loop(), self._switch.session
         try:

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, fields
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import grpc
 
@@ -44,8 +44,6 @@ from kvlane.transport.verbs.transports import TRANSPORTS, TransportOffer
 if TYPE_CHECKING:
     from kvlane.transport.verbs.protocols import MemoryRegion
 
-_Request = TypeVar("_Request")
-_Response = TypeVar("_Response")
 
 DEFAULT_TIMEOUT_MS = 5_000
 _NAME_MISMATCH = re.compile("peer name|hostname verification", re.IGNORECASE)
@@ -326,12 +324,12 @@ class ControlClient:
         )
         return call
 
-    def _call(
+    def _call[Request, Response](
         self,
-        method: grpc.UnaryUnaryMultiCallable[_Request, _Response],
-        request: _Request,
+        method: grpc.UnaryUnaryMultiCallable[Request, Response],
+        request: Request,
         least_ms: int = 0,
-    ) -> _Response:
+    ) -> Response:
         self._require_open()
         timeout_ms = max(self.timeout_ms, least_ms)
         try:
@@ -342,9 +340,9 @@ class ControlClient:
             self._require_open()  # another thread may have closed the channel under this call
             raise error_of(failure, self.target, timeout_ms) from failure
 
-    def _call_in_handshake(
-        self, method: grpc.UnaryUnaryMultiCallable[_Request, _Response], request: _Request
-    ) -> _Response:
+    def _call_in_handshake[Request, Response](
+        self, method: grpc.UnaryUnaryMultiCallable[Request, Response], request: Request
+    ) -> Response:
         """Call, but wait outside gRPC: a program may fork while a thread tries a frozen agent."""
         self._require_open()
         with calling():

@@ -21,7 +21,6 @@ from host_driver.short_names import FIELD_OF, NIC_SECTION, SHORT_NAMES, short_va
 from host_driver.short_names import EmulatedOptions as EmulatedOptions
 from kvlane.base.settings.config import load_mapping
 from kvlane.base.system.descriptors import pidfd_open
-from kvlane.base.system.interpreter import module_arguments
 from kvlane.base.text.yaml_text import parse_yaml
 from kvlane.errors import AgentUnreachableError, ConfigError
 from kvlane.kernels.jit.ahead import compile_sets
@@ -30,7 +29,7 @@ from kvlane.kernels.jit.progress import Patience
 from kvlane.kernels.warm_ups import agent_sets, device_sets
 
 SCHEME = "emulated:"
-PROGRAM = (*module_arguments("kvlane_tools.command_line.main"), "emulate")
+PROGRAM = ("-P", "-m", "kvlane_tools.command_line.main", "emulate")
 """Interpreter arguments that run the agent."""
 
 STOP_TIMEOUT_S = 5.0

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import Any, Self, Unpack
 
 import numpy as np
 from numpy.typing import NDArray
@@ -27,14 +27,8 @@ from kvlane.control.v1 import control_pb2
 from kvlane.errors import TransferError
 from kvlane.namespace import Namespace
 
-if TYPE_CHECKING:
-    from typing_extensions import Unpack
 
-T = TypeVar("T")
-D = TypeVar("D", bound="SyncDpu")
-
-
-class Begun(Generic[T]):
+class Begun[T]:
     """A call that has been started and may still run."""
 
     def __init__(
@@ -158,13 +152,13 @@ class SyncDpu(Client, OffloadCalls[OffloadResult]):
         """Close without waiting for the agent, which may not answer."""
         self._switch.end(False)
 
-    def __enter__(self: D) -> D:
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def _call(self, call: Callable[..., Operation[T]], *arguments: Any, **options: Any) -> T:
+    def _call[T](self, call: Callable[..., Operation[T]], *arguments: Any, **options: Any) -> T:
         """Make a call of ``Session``; if that loses the agent, the pool answers."""
         switch, opcode = self._switch, short_opcode(call, options)
         given = (*arguments, options["offset"]) if "offset" in options else arguments
@@ -182,7 +176,7 @@ class SyncDpu(Client, OffloadCalls[OffloadResult]):
             result = switch.ask_pool(call, *arguments, **options)
         return result
 
-    def _begin(
+    def _begin[T](
         self,
         start: Callable[[Session, Operation[T]], None],
         call: Callable[..., Operation[T]],
@@ -202,7 +196,7 @@ class SyncDpu(Client, OffloadCalls[OffloadResult]):
         result = self._call(call, *arguments)
         return Begun(None, lambda: result)
 
-    def _finish(
+    def _finish[T](
         self,
         session: Session,
         operation: Operation[T],

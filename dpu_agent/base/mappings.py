@@ -5,11 +5,9 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable
 from itertools import repeat
-from typing import Any, TypeVar
-
-_Key = TypeVar("_Key")
+from typing import Any
 
 
-def remove_keys(mapping: dict[_Key, Any], keys: Iterable[_Key]) -> None:
+def remove_keys[Key](mapping: dict[Key, Any], keys: Iterable[Key]) -> None:
     """Remove those of the keys that the dictionary has."""
     deque(map(mapping.pop, keys, repeat(None)), maxlen=0)

@@ -15,12 +15,11 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from hashlib import sha256
 from pathlib import Path
-from typing import Any, Generic, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 from dpu_agent.base.durable_files import write_durably
 from kvlane.errors import StorageFormatError
 
-T = TypeVar("T")
 MAX_FILE_BYTES = 256 << 20
 _RETRY_S = 5.0
 _MALFORMED = (ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError)
@@ -122,7 +121,7 @@ class Mirrors(ABC):
         """Give one mirror the present content through ``_try``."""
 
 
-class MirroredFile(Mirrors, Generic[T]):
+class MirroredFile[T](Mirrors):
     """Reads and writes the mirrors of a JSON file. Any thread may call."""
 
     def __init__(

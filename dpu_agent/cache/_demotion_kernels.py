@@ -31,7 +31,7 @@ from dpu_agent.cache._slot_kernels import (
 )
 from dpu_agent.cache._store_kernels import find_published
 from dpu_agent.cache.policy.base import LEAVING, NOBODY, STAYING, SlotArray
-from kvlane.kernels.jit import check, kernel
+from kvlane.kernels.jit import as_int, check, kernel
 from kvlane.kernels.native.rawmem import copy_elements
 from kvlane.limits import KEY_BYTES
 
@@ -74,9 +74,9 @@ def describe(arrays: StoreArrays, slots: SlotArray) -> Victims:
         check(state_of(arrays.table, slots[i]) != SlotState.FREE.value)
         row = arrays.table[slots[i]]
         copy_elements(keys[i], arrays.by_key.keys[slots[i]])
-        generations[i] = np.int64(row.generation)
-        lengths[i] = np.int64(row.length)
-        checksums[i] = np.int64(row.checksum)
+        generations[i] = as_int(row.generation)
+        lengths[i] = as_int(row.length)
+        checksums[i] = as_int(row.checksum)
     return Victims(slots, keys, generations, lengths, checksums)
 
 
@@ -89,8 +89,8 @@ def peek(arrays: StoreArrays, keys: KeyWords) -> NDArray[np.int64]:
     for i in range(len(slots)):
         if slots[i] >= 0:
             found[i, 0] = slots[i]
-            found[i, 1] = np.int64(arrays.table[slots[i]].length)
-            found[i, 2] = np.int64(arrays.table[slots[i]].checksum)
+            found[i, 1] = as_int(arrays.table[slots[i]].length)
+            found[i, 2] = as_int(arrays.table[slots[i]].checksum)
     leave(arrays.gate)
     return found
 
@@ -132,7 +132,7 @@ def unpin_held(
 @kernel
 def _unpin(arrays: StoreArrays, slot: int, generation: int, evict: bool) -> int:
     table = arrays.table
-    if np.int64(table[slot].generation) != generation or pins_of(table, slot) == 0:
+    if as_int(table[slot].generation) != generation or pins_of(table, slot) == 0:
         return 0
     drop_pin(arrays, slot)
     state = state_of(table, slot)
@@ -163,7 +163,7 @@ def evict_unspared(arrays: StoreArrays, slots: SlotArray) -> NDArray[np.bool_]:
     for i in range(len(slots)):
         check(pins_of(arrays.table, slots[i]) > 0)
         if not is_spared(arrays.table, slots[i]) and pins_of(arrays.table, slots[i]) == 1:
-            _unpin(arrays, slots[i], np.int64(arrays.table[slots[i]].generation), True)
+            _unpin(arrays, slots[i], as_int(arrays.table[slots[i]].generation), True)
             has_gone[i] = True
     leave(arrays.gate)
     return has_gone
@@ -177,7 +177,7 @@ def are_there(
     enter(arrays.gate)
     found = np.zeros(len(slots), np.bool_)
     for i in range(len(slots)):
-        same = np.int64(arrays.table[slots[i]].generation) == generations[i]
+        same = as_int(arrays.table[slots[i]].generation) == generations[i]
         found[i] = same and state_of(arrays.table, slots[i]) == _PUBLISHED
     leave(arrays.gate)
     return found

@@ -28,7 +28,7 @@ from dpu_agent.cache.policy._protection_kernels import (
     segment_of,
 )
 from dpu_agent.cache.policy.base import NOBODY, SlotArray
-from kvlane.kernels.jit import check, kernel
+from kvlane.kernels.jit import as_int, check, kernel
 from kvlane.kernels.native.rawmem import bytes_at, words_at
 from kvlane.kernels.native.records import NULL, Address
 
@@ -46,7 +46,7 @@ def _is_unprotected(protection: ProtectionState, slot: int) -> bool:
 @kernel
 def _class_of(protection: ProtectionState, slot: int) -> int:
     check(0 <= slot < protection.slots)
-    return int(np.int64(bytes_at(protection.classes + slot, 1)[0]))
+    return int(as_int(bytes_at(protection.classes + slot, 1)[0]))
 
 
 @kernel

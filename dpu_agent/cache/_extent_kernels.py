@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 
 from dpu_agent.base._ticket_kernels import GATE_WORDS, Gate
 from dpu_agent.cache.records import KernelState
-from kvlane.kernels.jit import check, kernel
+from kvlane.kernels.jit import as_int, check, kernel
 from kvlane.kernels.native.rawmem import accessor, words_at
 from kvlane.kernels.native.records import Address, Function, dtype_of, field
 
@@ -117,13 +117,13 @@ def start_of(extents: Address[Allocator], row: int) -> int:
 @kernel
 def bytes_of(extents: Address[Allocator], row: int) -> int:
     check(0 <= row <= state_at(extents, 0).last)
-    return int(np.int64(extent_at(state_at(extents, 0).rows, row).room))
+    return int(as_int(extent_at(state_at(extents, 0).rows, row).room))
 
 
 @kernel
 def row_after(extents: Address[Allocator], row: int) -> int:
     check(0 <= row < state_at(extents, 0).last)
-    return int(np.int64(extent_at(state_at(extents, 0).rows, row).after))
+    return int(as_int(extent_at(state_at(extents, 0).rows, row).after))
 
 
 @kernel
@@ -161,7 +161,7 @@ def _unlist(extents: Address[Allocator], row: int) -> None:
     if hole == 0:
         return
     record = extent_at(state.rows, row)
-    previous, following = np.int64(record.previous), np.int64(record.next)
+    previous, following = as_int(record.previous), as_int(record.next)
     if following != NO_ROW:
         check(extent_at(state.rows, following).previous == row)
         extent_at(state.rows, following).previous = previous
@@ -189,7 +189,7 @@ def find_hole(extents: Address[Allocator], nbytes: int) -> int:
             break
         if hole_after(extents, row) >= nbytes:
             return row
-        row = int(np.int64(extent_at(state.rows, row).next))
+        row = int(as_int(extent_at(state.rows, row).next))
     level = which // _STEPS
     larger = int(steps[level]) & -(2 << which % _STEPS)
     if larger == 0:
@@ -214,7 +214,7 @@ def largest_holes(extents: Address[Allocator], rows: NDArray[np.int64]) -> int:
             count += 1
             if count == len(rows):
                 return count
-            row = np.int64(extent_at(state.rows, row).next)
+            row = as_int(extent_at(state.rows, row).next)
     return count
 
 
@@ -238,7 +238,7 @@ def place(extents: Address[Allocator], row: int, before: int, nbytes: int) -> No
 def release(extents: Address[Allocator], row: int) -> int:
     """Free a row's extent, and return the row that names the hole."""
     rows, after = state_at(extents, 0).rows, row_after(extents, row)
-    before = int(np.int64(extent_at(rows, row).before))
+    before = int(as_int(extent_at(rows, row).before))
     check(row != state_at(extents, 0).first)
     check(extent_at(rows, before).after == row and extent_at(rows, after).before == row)
     _unlist(extents, before)

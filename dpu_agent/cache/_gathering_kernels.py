@@ -26,7 +26,7 @@ from dpu_agent.cache._extent_kernels import (
 )
 from dpu_agent.cache._slot_kernels import SlotState, SlotTable, pins_of, state_of
 from dpu_agent.cache.policy.base import SlotArray
-from kvlane.kernels.jit import check, kernel
+from kvlane.kernels.jit import as_int, check, kernel
 from kvlane.kernels.native._scheduling_kernels import yield_core
 from kvlane.kernels.native.atomics import load_acquire, store_release
 from kvlane.kernels.native.calls import call
@@ -46,8 +46,8 @@ def rest(extents: Address[Allocator], slots: SlotArray, change: int) -> None:
         if slots[i] >= 0:
             check(slots[i] < state_at(extents, 0).first)
             record = extent_at(state_at(extents, 0).rows, slots[i])
-            check(np.int64(record.resting) + change >= 0)
-            record.resting = np.int64(record.resting) + change
+            check(as_int(record.resting) + change >= 0)
+            record.resting = as_int(record.resting) + change
 
 
 @kernel
@@ -55,7 +55,7 @@ def resting_pins(extents: Address[Allocator], slot: int) -> int:
     """Return the number of a slot's pins that rest; a store without extents has none."""
     if extents == NULL:
         return 0
-    return int(np.int64(extent_at(state_at(extents, 0).rows, slot).resting))
+    return int(as_int(extent_at(state_at(extents, 0).rows, slot).resting))
 
 
 @kernel
@@ -64,7 +64,7 @@ def is_movable(extents: Address[Allocator], table: SlotTable, row: int) -> bool:
     rests because its batch has not ended."""
     if row >= len(table):
         return False
-    resting = np.int64(extent_at(state_at(extents, 0).rows, row).resting)
+    resting = as_int(extent_at(state_at(extents, 0).rows, row).resting)
     check(state_of(table, row) == _WRITING or resting <= pins_of(table, row))
     return bool(resting > 0 if state_of(table, row) == _WRITING else resting == pins_of(table, row))
 

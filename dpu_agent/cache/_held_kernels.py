@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 from dpu_agent.base._ticket_kernels import Gate, enter, leave
 from dpu_agent.cache._index_kernels import KEY_WORDS, SECRETS, KeyWords, identity_of
 from dpu_agent.cache._slot_kernels import Slot, slot_at
-from kvlane.kernels.jit import check, kernel
+from kvlane.kernels.jit import as_int, check, kernel
 from kvlane.kernels.native.rawmem import accessor, words_at
 from kvlane.kernels.native.records import Address, dtype_of, field
 from kvlane.limits import KEY_BYTES
@@ -151,7 +151,7 @@ def change(
             check(0 <= table.used <= table.mask)  # a free entry ends each search
             nbytes += int(room)
         if entry.holds == 0:
-            table.releases += np.int64(room > 0)
+            table.releases += as_int(room > 0)
             _close_gap(table, at)
     leave(table.gate)
     return nbytes

@@ -20,7 +20,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from kvlane.kernels.jit import CHECKS, by_reference, check, kernel
+from kvlane.kernels.jit import CHECKS, as_int, by_reference, check, kernel
 from kvlane.kernels.native.atomics import prefetch
 from kvlane.kernels.native.rawmem import array_accessor
 from kvlane.kernels.native.records import Address
@@ -64,9 +64,9 @@ def _folded(value: int) -> int:
 @kernel
 def _sum_of(secrets: NDArray[np.int64], pieces: NDArray[np.uint16], first: int) -> int:
     """Sum the 16 words of the key at position ``first``, each times its secret factor."""
-    total = np.int64(0)
+    total = as_int(0)
     for term in range(_SUM_TERMS):
-        total += secrets[term] * np.int64(pieces[first + term])
+        total += secrets[term] * as_int(pieces[first + term])
     return int(total)
 
 
@@ -147,7 +147,7 @@ def find_hashed(index: IndexArrays, keys: KeyWords, row: int, hashed: int) -> in
     tag = _tag_of(index, hashed)
     bucket = home_of(hashed, buckets)
     while True:
-        entry = np.int64(index.entries[bucket])
+        entry = as_int(index.entries[bucket])
         if entry == 0:
             return -1
         slot: int = (entry & slot_mask) - 1
@@ -164,7 +164,7 @@ def find_identity(index: IndexArrays, identity: int, ignored_bits: int) -> int:
     tag = _tag_of(index, identity >> 31)
     bucket = home_of(identity >> 31, buckets)
     while index.entries[bucket] != 0:
-        entry = np.int64(index.entries[bucket])
+        entry = as_int(index.entries[bucket])
         if entry >> index.slot_bits == tag:
             slot: int = (entry & ((1 << index.slot_bits) - 1)) - 1
             if (identity_of(index.secrets, index.keys, slot) ^ identity) & ~ignored_bits == 0:
@@ -176,7 +176,7 @@ def find_identity(index: IndexArrays, identity: int, ignored_bits: int) -> int:
 @kernel
 def _is_key(index: IndexArrays, slot: int, keys: KeyWords, row: int) -> bool:
     """Compare a slot's key with ``keys[row]``, without a branch for each word."""
-    difference = np.int64(0)
+    difference = as_int(0)
     for word in range(KEY_WORDS):
         difference |= index.keys[slot, word] ^ keys[row, word]
     return bool(difference == 0)
@@ -203,7 +203,7 @@ def find_all(index: IndexArrays, keys: KeyWords) -> NDArray[np.int64]:
 @kernel
 def _prefetch_key(index: IndexArrays, hashed: int) -> None:
     """Load the key of the hash's first bucket into the CPU cache, if the tag matches."""
-    entry = np.int64(index.entries[home_of(hashed, len(index.entries))])
+    entry = as_int(index.entries[home_of(hashed, len(index.entries))])
     if entry != 0 and entry >> index.slot_bits == _tag_of(index, hashed):
         slot = (entry & ((1 << index.slot_bits) - 1)) - 1
         prefetch(Address(index.keys.ctypes.data) + KEY_BYTES * slot)
@@ -228,7 +228,7 @@ def insert(index: IndexArrays, keys: KeyWords, row: int, slot: int) -> None:
 @kernel
 def _distance_from_home(index: IndexArrays, bucket: int, run_start: int) -> int:
     """The buckets between an entry's home and its place. No home lies before ``run_start``."""
-    entry = np.int64(index.entries[bucket])
+    entry = as_int(index.entries[bucket])
     if 0 <= bucket - run_start <= _home_mask(index):
         return int((bucket - (entry >> index.slot_bits)) & _home_mask(index))
     hashed = hash_key(index.secrets, index.keys, (entry & ((1 << index.slot_bits) - 1)) - 1)
@@ -243,13 +243,13 @@ def remove(index: IndexArrays, slot: int) -> None:
     hole = run_start = home_of(hash_key(index.secrets, index.keys, slot), buckets)
     while index.entries[run_start - 1] != 0:
         run_start = run_start - 1 if run_start > 0 else buckets - 1
-    while np.int64(index.entries[hole]) & slot_mask != slot + 1:
+    while as_int(index.entries[hole]) & slot_mask != slot + 1:
         check(index.entries[hole] != 0)  # the slot is in the index
         hole = hole + 1 if hole + 1 < buckets else 0
     bucket = hole
     while True:
         bucket = bucket + 1 if bucket + 1 < buckets else 0
-        entry = np.int64(index.entries[bucket])
+        entry = as_int(index.entries[bucket])
         if entry == 0:
             break
         # Move the entry into the hole, unless its probe sequence starts after the hole.

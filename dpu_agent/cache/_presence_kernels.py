@@ -16,7 +16,7 @@ from dpu_agent.cache._demotion_kernels import Victims, describe
 from dpu_agent.cache._index_kernels import KEY_WORDS, IndexArrays, KeyWords, find, insert, remove
 from dpu_agent.cache._room_kernels import StoreArrays
 from dpu_agent.cache._slot_kernels import SlotState, SlotTable, state_of
-from kvlane.kernels.jit import check, kernel
+from kvlane.kernels.jit import as_int, check, kernel
 from kvlane.kernels.native.rawmem import copy_elements
 from kvlane.kernels.native.records import Records, dtype_of, field
 
@@ -88,7 +88,7 @@ class _Found(NamedTuple):
 @kernel
 def _block_in(table: SlotTable, slot: int) -> int:
     """The generation of the block that is published in a slot, or 0."""
-    return int(np.int64(table[slot].generation)) if state_of(table, slot) == _PUBLISHED else 0
+    return int(as_int(table[slot].generation)) if state_of(table, slot) == _PUBLISHED else 0
 
 
 @kernel
@@ -103,7 +103,7 @@ def _read(arrays: StoreArrays, slots: NDArray[np.int64]) -> _Found:
         if generations[i] != 0:
             copy_elements(keys[i], arrays.by_key.keys[slots[i]])
             if len(arrays.sources) > 0:
-                sources[i] = np.int64(arrays.sources[slots[i]])
+                sources[i] = as_int(arrays.sources[slots[i]])
     leave(arrays.gate)
     return _Found(generations, sources, keys)
 
@@ -120,7 +120,7 @@ def read_published(
         if state_of(arrays.table, slot) == _PUBLISHED:
             filled[count] = slot
             if len(arrays.sources) > 0:
-                sources[count] = np.int64(arrays.sources[slot])
+                sources[count] = as_int(arrays.sources[slot])
             count += 1
     blocks = describe(arrays, filled[:count])
     leave(arrays.gate)
@@ -162,7 +162,7 @@ def look(
     found = _read(arrays, changed)
     for i in range(len(changed)):
         at = changed[i]
-        if np.int64(seen.generations[at]) != 0:
+        if as_int(seen.generations[at]) != 0:
             row = int(seen.rows[at])
             check(presence.rows[row].holders > 0)
             presence.rows[row].holders -= 1
@@ -192,7 +192,7 @@ def settle(presence: Presence) -> Changes:
         if record.holders > 0:
             if record.is_told == 0:
                 copy_elements(stored[come], presence.by_key.keys[row])
-                sources[come] = np.int64(record.source)
+                sources[come] = as_int(record.source)
                 record.is_told = 1
                 come += 1
         else:

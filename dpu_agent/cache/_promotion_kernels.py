@@ -22,7 +22,7 @@ from dpu_agent.cache._slot_kernels import SlotState
 from dpu_agent.cache._use_kernels import renew_copies
 from dpu_agent.cache.stamps import StampRow, StampsRecord
 from dpu_agent.cluster.stamps import ABSENT
-from kvlane.kernels.jit import check, kernel
+from kvlane.kernels.jit import as_int, check, kernel
 from kvlane.kernels.native.rawmem import accessor, bytes_at, stack_words
 from kvlane.kernels.native.records import Address
 
@@ -59,7 +59,7 @@ def states_of(arrays: StoreArrays, keys: KeyWords) -> NDArray[np.int64]:
 
 @kernel
 def _is_unchanged(lower: StoreArrays, copy: Copy) -> bool:
-    is_same = np.int64(lower.table[copy.source].generation) == copy.source_generation
+    is_same = as_int(lower.table[copy.source].generation) == copy.source_generation
     return bool(is_same and slot_table.state_of(lower.table, copy.source) == _PUBLISHED)
 
 
@@ -95,7 +95,7 @@ def count_uses(arrays: StoreArrays, keys: KeyWords, now: int) -> None:
 def stamp_of(arrays: StoreArrays, stamps: Address[StampsRecord], key: KeyWords) -> int:
     """Return the stamp of one key's block, or ``ABSENT``."""
     enter(arrays.gate)
-    slot, stamp = batches.find_published(arrays, key)[0], np.int64(ABSENT)
+    slot, stamp = batches.find_published(arrays, key)[0], as_int(ABSENT)
     if slot >= 0:
         row = _stamp_row_at(_stamps_at(stamps, 0).rows, slot)
         stamp = row.stamp if row.generation == arrays.table[slot].generation else 0
@@ -116,7 +116,7 @@ def copy_stamp(
     if below.highest == 0:
         return
     source, target = _stamp_row_at(below.rows, copy.source), _stamp_row_at(above.rows, copy.slot)
-    if np.int64(source.generation) == copy.source_generation:
+    if as_int(source.generation) == copy.source_generation:
         target.stamp, target.is_unsynced = source.stamp, 0
         target.generation = upper.table[copy.slot].generation
         if source.stamp > above.highest:

@@ -22,7 +22,7 @@ from dpu_agent.cache._slot_kernels import Ledger, Slot
 from dpu_agent.cache._source_kernels import MAX_SOURCE, share_of
 from dpu_agent.cache.policy import base
 from kvlane.customers import NO_CUSTOMER
-from kvlane.kernels.jit import CHECKS, by_reference, check, kernel
+from kvlane.kernels.jit import CHECKS, as_int, by_reference, check, kernel
 from kvlane.kernels.native.atomics import fetch_add
 from kvlane.kernels.native.calls import call
 from kvlane.kernels.native.rawmem import words_at
@@ -116,7 +116,7 @@ def tell_plan(arrays: StoreArrays, room: int) -> None:
 @kernel
 def room_in(arrays: StoreArrays, slot: int) -> int:
     """Return the room of a slot's block."""
-    return int(slot_table.room_for(arrays.ledger[0], np.int64(arrays.table[slot].length)))
+    return int(slot_table.room_for(arrays.ledger[0], as_int(arrays.table[slot].length)))
 
 
 @kernel
@@ -125,7 +125,7 @@ def tally(arrays: StoreArrays, slot: int, nbytes: int) -> None:
     table = arrays.ledger[0].tallies
     if table != NULL and len(arrays.sources) > 0:
         addresses = words_at(table, SKETCH_AT + 1)
-        address = addresses[np.int64(arrays.sources[slot])]
+        address = addresses[as_int(arrays.sources[slot])]
         if address != NULL:
             fetch_add(address, nbytes)
         customer = customer_in(arrays.by_key.keys[slot])
@@ -191,7 +191,7 @@ def withdraw(arrays: StoreArrays, slot: int, evicted: int) -> None:
     remove(arrays.by_key, slot)
     slot_table.note_change(arrays.ledger, slot)
     book.blocks -= 1
-    book.bytes -= np.int64(arrays.table[slot].length)
+    book.bytes -= as_int(arrays.table[slot].length)
     check(0 <= book.blocks <= book.bytes and (book.blocks > 0 or book.bytes == 0))
     if slot_table.pins_of(arrays.table, slot) > 0:
         slot_table.set_state(arrays.table, slot, _CONDEMNED)
@@ -258,7 +258,7 @@ def _grow_hole(arrays: StoreArrays, row: int, room: int) -> None:
             continue
         slot_table.add_pin(arrays.table, arrays.ledger, slot)
         source = gathering.begin_move(extents, slot)
-        length = np.int64(arrays.table[slot].length)
+        length = as_int(arrays.table[slot].length)
         book.moved_bytes += length if allocator.start_of(extents, slot) != source else 0
         leave(arrays.gate)
         has_arrived = gathering.end_move(extents, slot, source, length)

@@ -25,7 +25,7 @@ from numpy.typing import NDArray
 
 from dpu_agent.cache._note_kernels import Notes
 from dpu_agent.cache.policy.base import SlotArray
-from kvlane.kernels.jit import check, kernel
+from kvlane.kernels.jit import as_int, check, kernel
 from kvlane.kernels.native.rawmem import accessor, array_accessor
 from kvlane.kernels.native.records import Address, Records, dtype_of, field
 
@@ -171,26 +171,26 @@ def room_for(book: Ledger, length: int) -> int:
 @kernel
 def state_of(table: SlotTable, slot: int) -> int:
     check(slot >= 0)  # numba would count -1 from the end
-    return int(np.int64(table[slot].hold) & _STATE_MASK)
+    return int(as_int(table[slot].hold) & _STATE_MASK)
 
 
 @kernel
 def set_state(table: SlotTable, slot: int, state: int) -> None:
     check(0 <= state <= _STATE_MASK)
     row = table[slot]
-    row.hold = (np.int64(row.hold) & ~_STATE_MASK) | state
+    row.hold = (as_int(row.hold) & ~_STATE_MASK) | state
 
 
 @kernel
 def pins_of(table: SlotTable, slot: int) -> int:
-    return int(np.int64(table[slot].hold) >> _PIN_SHIFT)
+    return int(as_int(table[slot].hold) >> _PIN_SHIFT)
 
 
 @kernel
 def is_pinned_at(slot_table: Address[Slot], slot: int) -> bool:
     """Return whether a slot is pinned, given the address of the slot table."""
     check(slot >= 0)
-    return bool(np.int64(slot_at(slot_table, slot).hold) >> _PIN_SHIFT != 0)
+    return bool(as_int(slot_at(slot_table, slot).hold) >> _PIN_SHIFT != 0)
 
 
 @kernel
@@ -218,7 +218,7 @@ def give_free(table: SlotTable, ledger: Records[Ledger], slot: int) -> None:
     check(slot < book.fresh and slot != book.free_head)
     set_state(table, slot, _FREE)
     row = table[slot]
-    row.hold = np.int64(row.hold) & ~(_SPARED | _MATCHED)
+    row.hold = as_int(row.hold) & ~(_SPARED | _MATCHED)
     check(row.hold == 0)  # no pin is left, and a prefetched block was judged
     row.next_free = book.free_head
     book.free_head = slot
@@ -229,7 +229,7 @@ def give_free(table: SlotTable, ledger: Records[Ledger], slot: int) -> None:
 @kernel
 def bump_generation(table: SlotTable, slot: int) -> None:
     """The next generation; 0 is skipped, so that it always means "never"."""
-    generation = np.int64(table[slot].generation)
+    generation = as_int(table[slot].generation)
     table[slot].generation = 1 if generation == _MAX_GENERATION else generation + 1
 
 
@@ -237,12 +237,12 @@ def bump_generation(table: SlotTable, slot: int) -> None:
 def mark_spared(table: SlotTable, slot: int) -> None:
     check(state_of(table, slot) != _FREE)
     row = table[slot]
-    row.hold = np.int64(row.hold) | _SPARED
+    row.hold = as_int(row.hold) | _SPARED
 
 
 @kernel
 def is_spared(table: SlotTable, slot: int) -> bool:
-    return bool(np.int64(table[slot].hold) & _SPARED != 0)
+    return bool(as_int(table[slot].hold) & _SPARED != 0)
 
 
 @kernel
@@ -250,7 +250,7 @@ def set_matched(table: SlotTable, slot: int, is_matched: bool) -> bool:
     """Set or clear the mark of a counted use, and return whether the slot had it."""
     check(state_of(table, slot) == _PUBLISHED)
     row = table[slot]
-    hold = np.int64(row.hold)
+    hold = as_int(row.hold)
     row.hold = hold | _MATCHED if is_matched else hold & ~_MATCHED
     return bool(hold & _MATCHED != 0)
 
@@ -267,20 +267,20 @@ def note_change(ledger: Records[Ledger], slot: int) -> None:
 def mark_guessed(table: SlotTable, ledger: Records[Ledger], slot: int) -> None:
     """Mark the block of a PUBLISHED slot as prefetched."""
     row, book = table[slot], ledger[0]
-    check(np.int64(row.hold) & (_STATE_MASK | _GUESSED) == _PUBLISHED)
-    row.hold = np.int64(row.hold) | _GUESSED
+    check(as_int(row.hold) & (_STATE_MASK | _GUESSED) == _PUBLISHED)
+    row.hold = as_int(row.hold) | _GUESSED
     book.guessed += 1
-    book.guessed_bytes += np.int64(row.length)
+    book.guessed_bytes += as_int(row.length)
 
 
 @kernel
 def judge_guess(table: SlotTable, ledger: Records[Ledger], slot: int, useful: bool) -> None:
     """If the block is marked as prefetched, clear the mark and count it as useful or wasted."""
     row = table[slot]
-    if np.int64(row.hold) & _GUESSED == 0:
+    if as_int(row.hold) & _GUESSED == 0:
         return
-    book, length = ledger[0], np.int64(row.length)
-    row.hold = np.int64(row.hold) & ~_GUESSED
+    book, length = ledger[0], as_int(row.length)
+    row.hold = as_int(row.hold) & ~_GUESSED
     book.guessed -= 1
     book.guessed_bytes -= length
     check(0 <= book.guessed <= book.guessed_bytes)
@@ -297,7 +297,7 @@ def judge_guess(table: SlotTable, ledger: Records[Ledger], slot: int, useful: bo
 def add_pin(table: SlotTable, ledger: Records[Ledger], slot: int) -> None:
     check(state_of(table, slot) != _FREE)
     row = table[slot]
-    row.hold = np.int64(row.hold) + ONE_PIN
+    row.hold = as_int(row.hold) + ONE_PIN
     if pins_of(table, slot) == 1:
         ledger[0].pinned += 1
         check(ledger[0].pinned + ledger[0].free <= len(table))
@@ -308,7 +308,7 @@ def drop_pin(table: SlotTable, ledger: Records[Ledger], slot: int) -> None:
     """Remove one pin from a slot, which must be pinned."""
     check(pins_of(table, slot) > 0)
     row = table[slot]
-    row.hold = np.int64(row.hold) - ONE_PIN
+    row.hold = as_int(row.hold) - ONE_PIN
     if pins_of(table, slot) == 0:
         ledger[0].pinned -= 1
         check(ledger[0].pinned >= 0)

@@ -27,7 +27,7 @@ from dpu_agent.cache._slot_kernels import Ledger
 from dpu_agent.cache._source_kernels import source_of
 from dpu_agent.cache.policy import base
 from kvlane.capsule import KeyStatus
-from kvlane.kernels.jit import CHECKS, check, kernel
+from kvlane.kernels.jit import CHECKS, as_int, check, kernel
 from kvlane.kernels.native.atomics import prefetch
 from kvlane.kernels.native.rawmem import keep
 from kvlane.kernels.native.records import NULL, Address
@@ -162,7 +162,7 @@ def unpin(
     for i in range(len(slots)):
         slot = slots[i]
         known = 0 <= slot < len(table)
-        if known and np.int64(table[slot].generation) != generations[i]:
+        if known and as_int(table[slot].generation) != generations[i]:
             continue
         if not known or slot_table.pins_of(table, slot) == 0:
             for j in range(i):
@@ -217,10 +217,10 @@ def shorten(arrays: StoreArrays, slot: int, former: int, length: int, checksum: 
     is_alone = slot_table.pins_of(arrays.table, slot) == 1
     if slot_table.state_of(arrays.table, slot) != slot_table.SlotState.PUBLISHED.value:
         return False
-    if not is_alone or np.int64(row.checksum) != former or not 0 < length <= row.length:
+    if not is_alone or as_int(row.checksum) != former or not 0 < length <= row.length:
         return False
     slot_table.judge_guess(arrays.table, arrays.ledger, slot, False)
-    book.bytes += length - np.int64(row.length)
+    book.bytes += length - as_int(row.length)
     row.checksum = checksum
     _resize(arrays, slot, length, base.SHORTENED)
     return True
@@ -386,7 +386,7 @@ def publish(
         slot_table.set_state(arrays.table, slots[i], _PUBLISHED)
         place(arrays, slots[i], identity, i == 0)
         slot_table.note_change(arrays.ledger, slots[i])
-        book.bytes += np.int64(record.length)
+        book.bytes += as_int(record.length)
     book.blocks += len(slots)
     book.stored += len(slots)
     book.writing -= len(slots)

@@ -7,12 +7,10 @@ The table's last word is the address of the sketch of the customers' rooms.
 
 from __future__ import annotations
 
-import numpy as np
-
 from dpu_agent.base._ticket_kernels import enter, leave
 from dpu_agent.cache._room_kernels import StoreArrays, tally
 from dpu_agent.cache._slot_kernels import SlotState, room_for, state_of
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import as_int, kernel
 from kvlane.kernels.native.records import Address
 
 
@@ -25,5 +23,5 @@ def begin_tallies(arrays: StoreArrays, table: Address[int]) -> None:
         book.tallies = table
         for slot in range(book.fresh):
             if state_of(arrays.table, slot) in (SlotState.WRITING.value, SlotState.PUBLISHED.value):
-                tally(arrays, slot, room_for(book, np.int64(arrays.table[slot].length)))
+                tally(arrays, slot, room_for(book, as_int(arrays.table[slot].length)))
     leave(arrays.gate)

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, fields
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 from numpy.typing import NDArray
@@ -52,7 +52,6 @@ from kvlane.limits import MAX_BLOCK_BYTES, MIN_BLOCK_BYTES
 
 CROWDED_FACTOR = 3
 """A block that pins leave no hole asks for so many times its room."""
-_Slots = TypeVar("_Slots", int, SlotArray)
 
 
 @dataclass(frozen=True, slots=True)
@@ -281,13 +280,13 @@ class BlockStore:
         """A view of every slot's share, if the store has shares."""
         return self.policy.owner_column if isinstance(self.policy, TenantShares) else None
 
-    def slot_offset(self, slot: _Slots) -> _Slots:
+    def slot_offset[Slots: (int, SlotArray)](self, slot: Slots) -> Slots:
         """Return the byte offset of a slot, or of an array of slots, in the payload memory."""
         offsets = slot_offsets(self.arrays, np.array(slot, np.int64).ravel())
         found: Any = (
             offsets.reshape(slot.shape) if isinstance(slot, np.ndarray) else int(offsets[0])
         )
-        return cast(_Slots, found)
+        return cast(Slots, found)
 
     # Writing
 

@@ -204,7 +204,7 @@ class _GuardedCall:
                 raise ProtocolError("the request is missing or too large; send at most 4 MiB")
             self.authorise()  # the policy may have changed meanwhile
             return parse(raw)
-        except asyncio.TimeoutError:
+        except TimeoutError:
             raise DeadlineError(f"no request came in {timeout_ms} ms; send it at once") from None
         except DecodeError:
             raise ProtocolError("the request is malformed; follow control.proto") from None

@@ -11,7 +11,7 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, ClassVar, TypeVar, cast
+from typing import Any, ClassVar, cast
 
 from dpu_agent.base.counters import FigureGroup, Values
 from dpu_agent.base.environment import Environment
@@ -32,7 +32,6 @@ from dpu_agent.tiers.ssd.nvme import NvmeTier
 from kvlane.capsule import KeyArray
 from kvlane.control.v1.durability_pb2 import TaskOutcome
 
-T = TypeVar("T")
 Check = tuple[str, Callable[[], object]]
 """A name for ``doctor``, and a function that changes nothing and raises what the start would."""
 
@@ -63,7 +62,7 @@ class AgentParts:
         """The nvme tier."""
         return self.tiers.files
 
-    def feature(self, kind: Callable[..., T]) -> T:
+    def feature[T](self, kind: Callable[..., T]) -> T:
         """Return an earlier feature that is always on, by its class or by a protocol."""
         assert isinstance(kind, type)
         return cast(T, next(each for each in self.features if isinstance(each, kind)))
@@ -74,7 +73,7 @@ class AgentParts:
         await self.blocks.renew(keys)
         await self.agent.replicas.rescue(keys, *facts)
 
-    def on_loop(self, work: Coroutine[Any, Any, T]) -> T:
+    def on_loop[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Run work on the agent's loop from another thread, and wait for it."""
         return asyncio.run_coroutine_threadsafe(work, self.loop).result()
 

@@ -14,7 +14,6 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
-from typing import TypeVar
 
 from dpu_agent.base.interface import RemoteRegion
 from dpu_agent.cache.store import Statuses
@@ -39,7 +38,6 @@ from kvlane.transport.verbs.protocols import Device, MemoryRegion, QpEndpoint
 from kvlane.transport.verbs.transports import UDP
 
 _log = logging.getLogger(__name__)
-T = TypeVar("T")
 
 
 async def read_counters(device: Device, worker: DataWorker) -> dict[str, int]:
@@ -94,7 +92,7 @@ class Lane:
         if self.transport == UDP:
             self.worker.start()
 
-    async def run(self, function: Callable[[], T]) -> T:
+    async def run[T](self, function: Callable[[], T]) -> T:
         """Run a function in the lane's thread, and return its result."""
         return await asyncio.wrap_future(self.worker.call(function))
 
@@ -108,7 +106,7 @@ class Lane:
         )
         return await self.set_up.run(connect, SessionQueues.close)
 
-    async def open(self, session_id: int, queues: SessionQueues, adopt: Callable[[], T]) -> T:
+    async def open[T](self, session_id: int, queues: SessionQueues, adopt: Callable[[], T]) -> T:
         """Run the function that opens a session over ``queues``; a failure leaves nothing."""
         try:
             return await self.run(adopt)

@@ -38,7 +38,6 @@ from dpu_agent.tiers.requests import (
     Request,
     Reserve,
     SyncStamps,
-    T,
 )
 from kvlane.base.seams import Clock
 from kvlane.capsule import KeyArray, KeyStatus
@@ -92,7 +91,7 @@ class LocalBlocks:
         """Leave the lower tiers alone, which are about to close."""
         self._lower = None
 
-    def _ask(self, request: Request[T]) -> asyncio.Future[T]:
+    def _ask[T](self, request: Request[T]) -> asyncio.Future[T]:
         """Return the lower tiers' answer. Its pins last until the caller's next ``await``."""
         loop = asyncio.get_running_loop()
         answered: asyncio.Future[T] = loop.create_future()
@@ -527,7 +526,7 @@ class LocalBlocks:
 
     async def prefetch(self, keys: KeyArray) -> None:
         """Promote blocks, or renew them in the top tier, as far as they fill half of it."""
-        rooms = np.max([rooms_in(self.store, store, keys) for store in self.stores], axis=0)
+        rooms = np.stack([rooms_in(self.store, store, keys) for store in self.stores]).max(axis=0)
         keys = keys[: fitting_count(rooms, self.store.shape.capacity_bytes // 2)]
         keys = keys[self.exist(keys) == OK]
         for first in range(0, len(keys), _KEPT_AT_ONCE):

@@ -6,7 +6,6 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TypeVar
 
 from dpu_agent.base.interface import Applicant
 from dpu_agent.core.lane import Lane
@@ -17,7 +16,6 @@ from kvlane.transport.verbs.endpoint import PortAddress
 from kvlane.transport.verbs.health import WatchedDevice
 from kvlane.transport.verbs.protocols import QpEndpoint
 
-T = TypeVar("T")
 _log = logging.getLogger(__name__)
 
 
@@ -45,7 +43,7 @@ class SessionLanes:
         """Return all lanes in which the sessions of this one are open."""
         return self.nvme if lane in self.nvme else [lane]
 
-    async def run_with(self, lane: Lane, function: Callable[[Lane], T]) -> T:
+    async def run_with[T](self, lane: Lane, function: Callable[[Lane], T]) -> T:
         """Run a function in those lanes, before any later one; return the first result."""
         calls = [each.worker.call(partial(function, each)) for each in self.sharing(lane)]
         return (await asyncio.gather(*map(asyncio.wrap_future, calls)))[0]
@@ -55,7 +53,7 @@ class SessionLanes:
         for each in self.sharing(lane):
             each.worker.call(partial(each.server.close, session_id))
 
-    async def open_in_first(
+    async def open_in_first[T](
         self,
         lanes: list[Lane],
         session_id: int,

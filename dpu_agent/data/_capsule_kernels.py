@@ -16,7 +16,7 @@ from dpu_agent.data.state import RESPONSE_BYTES, Command, Connection
 from kvlane import capsule
 from kvlane.capsule import HEADER_BYTES, CommandStatus, KeyStatus, Mark, Opcode
 from kvlane.kernels._header_kernels import Descriptor, descriptor_at
-from kvlane.kernels.jit import CHECKS, check, kernel
+from kvlane.kernels.jit import CHECKS, as_int, check, kernel
 from kvlane.kernels.native.rawmem import bytes_at, copy, table_accessor, words_at
 from kvlane.kernels.native.records import Address, Records, dtype_of, field
 from kvlane.limits import CAPSULE_VERSION, KEY_BYTES, MAX_CAPSULE_BYTES, MAX_KEYS_PER_CAPSULE
@@ -227,7 +227,7 @@ def write_response(command: Command, session: int, boot_id: Address[bytes]) -> N
 @kernel
 def stored_length(connection: Connection, command: Command, position: int, most_bytes: int) -> int:
     """Return the bytes to reserve for a key of a STORE. The offload server trims a frame later."""
-    length = int(np.int64(descriptor_of(command, position).length))
+    length = int(as_int(descriptor_of(command, position).length))
     if not connection.has_pipeline or length == 0:
         return length
     bound = connection.frame_bytes + (length * connection.frame_bytes_per_mib >> 20)

@@ -53,7 +53,7 @@ from kvlane.capsule import (
     Mark,
     Opcode,
 )
-from kvlane.kernels.jit import CHECKS, check, kernel, shared_kernel
+from kvlane.kernels.jit import CHECKS, as_int, check, kernel, shared_kernel
 from kvlane.kernels.native.rawmem import bytes_at, copy_elements, words_at
 from kvlane.kernels.native.records import Address
 
@@ -403,11 +403,11 @@ def _match(
 ) -> None:
     server, keys = server_at(serving.server, 0), capsules.keys_of(command)
     is_counted = capsules.is_counted_match(command)
-    end = here = np.int64(tiers.match(serving, connection, keys, now, is_counted))
+    end = here = as_int(tiers.match(serving, connection, keys, now, is_counted))
     if server.defers and here < len(keys):
         theirs = _elsewhere(server, keys, here, reported)
         depths = tiers.depths_of(serving, keys[here:], Depth.HOT.value)
-        only_elsewhere = np.int64(0)
+        only_elsewhere = as_int(0)
         while end < len(keys) and (depths[end - here] != NOWHERE or theirs[end] == _OK):
             only_elsewhere += depths[end - here] == NOWHERE
             end += 1
@@ -429,8 +429,8 @@ def _exist(
         tiers.depths_of(serving, keys, Depth.HOT.value),
         capsules.statuses_of(command),
     )
-    here = np.int64(tiers.found_prefix(depths))
-    theirs, elsewhere, nowhere = _elsewhere(server, keys, here, reported), np.int64(0), np.int64(0)
+    here = as_int(tiers.found_prefix(depths))
+    theirs, elsewhere, nowhere = _elsewhere(server, keys, here, reported), as_int(0), as_int(0)
     for i in range(len(keys)):
         statuses[i] = _OK if depths[i] != NOWHERE else theirs[i]
         elsewhere += statuses[i] == _OK and depths[i] == NOWHERE

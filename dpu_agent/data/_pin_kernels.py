@@ -27,7 +27,7 @@ from dpu_agent.data.counting import NOWHERE, Depth, TenantWord, Words
 from dpu_agent.data.state import Command, Connection, Server, Serving, Trouble, server_at
 from dpu_agent.data.tiering import _tier_kernels as tiers
 from kvlane.capsule import KeyStatus, Opcode
-from kvlane.kernels.jit import check, kernel
+from kvlane.kernels.jit import as_int, check, kernel
 from kvlane.kernels.native.calls import call
 from kvlane.kernels.native.rawmem import bytes_at, words_at
 from kvlane.kernels.native.records import Address
@@ -83,8 +83,8 @@ def _pin(serving: Serving, command: Command, positions: Words, now: int) -> int:
             result.status = _NOT_FOUND
             continue
         found += 1
-        stored, generation = np.int64(table[slot].length), np.int64(table[slot].generation)
-        buffer = np.int64(descriptor_of(command, positions[i]).length)
+        stored, generation = as_int(table[slot].length), as_int(table[slot].generation)
+        buffer = as_int(descriptor_of(command, positions[i]).length)
         fits = stored <= buffer if part == WHOLE else 0 < buffer <= stored - part
         if _is_frame(server_at(serving.server, 0), store, slot, keys[i]):
             command.has_frames = 1
@@ -263,7 +263,7 @@ def unpin(store: StoreArrays, connection: Connection, command: Command) -> None:
     for i in range(len(held)):
         if held[i] >= 0:
             slots[count] = held[i]
-            generations[count] = np.int64(results[i].generation)
+            generations[count] = as_int(results[i].generation)
             positions[count] = i
             count += 1
     held[:] = -1
@@ -273,7 +273,7 @@ def unpin(store: StoreArrays, connection: Connection, command: Command) -> None:
     nbytes = 0
     for i in range(count):
         result = results[positions[i]]
-        nbytes += np.int64(result.length)
+        nbytes += as_int(result.length)
         if not unchanged[i]:
             result.status = KeyStatus.ABORTED.value
             result.length = result.checksum = result.generation = 0

@@ -12,8 +12,6 @@ from __future__ import annotations
 
 from enum import IntEnum
 
-import numpy as np
-
 from dpu_agent.cache._slot_kernels import SlotState, pins_of, state_of
 from dpu_agent.data import _capsule_kernels as capsules
 from dpu_agent.data import state
@@ -24,7 +22,7 @@ from dpu_agent.data.remote._want_kernels import NO_ROW, take_due
 from dpu_agent.data.remote.wants import WANT_BYTES, route_at, want_at
 from dpu_agent.data.state import CHUNK_REQUESTS, Serving, Trouble, command_at, server_at
 from kvlane.capsule import HEADER_BYTES, Opcode
-from kvlane.kernels.jit import CHECKS, check, kernel
+from kvlane.kernels.jit import CHECKS, as_int, check, kernel
 from kvlane.kernels.native.rawmem import accessor, words_at
 from kvlane.kernels.native.records import NULL, Address
 from kvlane.limits import CREDIT_SLACK, MAX_CAPSULE_BYTES, MAX_QUEUE_DEPTH, MAX_SESSIONS
@@ -93,7 +91,7 @@ def _joins_blocks(serving: Serving, command: state.Command) -> bool:
     if serving.calls.sums_reads == 0:
         return True
     first = command.next_key
-    length = np.int64(capsules.descriptor_of(command, first).length)
+    length = as_int(capsules.descriptor_of(command, first).length)
     if length >= serving.calls.sums_reads or first + 1 == command.key_count:
         return False
     server, slots = server_at(serving.server, 0), capsules.slots_of(command)
@@ -203,7 +201,7 @@ def _continues(requests: Address[SendWr], index: int) -> bool:
 def _check_block(serving: Serving, command: state.Command, length: int) -> None:
     """Check that a command holds its next block, and that the bytes to move fit on both sides."""
     table, slot = serving.store.table, capsules.slots_of(command)[command.next_key]
-    buffer = np.int64(capsules.descriptor_of(command, command.next_key).length)
+    buffer = as_int(capsules.descriptor_of(command, command.next_key).length)
     if command.opcode == Opcode.STORE.value:
         check(state_of(table, slot) == SlotState.WRITING.value and length == buffer)
     else:
@@ -242,8 +240,8 @@ def _form_chunk(
         request.local_addr, request.lkey = address + offset, server.pool_lkey
         check(0 <= offset <= length)
         request.length = nbytes = min(left, length - offset)
-        request.remote_addr = np.int64(descriptor.addr) + offset
-        request.rkey = np.int64(descriptor.rkey)
+        request.remote_addr = as_int(descriptor.addr) + offset
+        request.rkey = as_int(descriptor.rkey)
         if is_store and not are_joined:
             request.sum_addr = command.response + _FIRST_CHECKSUM_AT + key * capsules.RESULT_BYTES
         command.next_offset += nbytes
@@ -328,7 +326,7 @@ def _fits_window(connection: state.Connection, read_window_bytes: int) -> bool:
 @kernel
 def can_post_chunk(connection: state.Connection) -> bool:
     """Return whether payload is queued, and the send queue has room for it on a shared lane."""
-    return _fits_window(connection, np.int64(state.POSTED_BYTES))
+    return _fits_window(connection, as_int(state.POSTED_BYTES))
 
 
 @kernel
@@ -349,4 +347,4 @@ def post_outgoing(serving: Serving, connection: state.Connection) -> None:
     while connection.has_due_wants and _takes_requests(connection):
         _post_want(serving, connection)
     while server.turns == 0 and _fits_window(connection, connection.read_window_bytes):
-        post_chunk(serving, connection, np.int64(state.LONG_CHUNK_BYTES))
+        post_chunk(serving, connection, as_int(state.LONG_CHUNK_BYTES))

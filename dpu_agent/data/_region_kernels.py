@@ -10,7 +10,7 @@ from dpu_agent.data.counting import Words
 from dpu_agent.data.state import Command, Connection, command_at
 from dpu_agent.data.tiering._tier_kernels import is_awaited
 from kvlane.capsule import Opcode
-from kvlane.kernels.jit import check, kernel
+from kvlane.kernels.jit import as_int, check, kernel
 from kvlane.kernels.native.rawmem import words_at
 from kvlane.limits import MAX_REGIONS_PER_SESSION
 
@@ -36,7 +36,7 @@ def is_inside(connection: Connection, addr: int, length: int, rkey: int) -> bool
         return False
     start = np.uint64(words_at(connection.region_starts, count)[low])
     size = np.uint64(words_at(connection.region_sizes, count)[low])
-    begin, wanted = np.uint64(np.int64(addr)), np.uint64(length)
+    begin, wanted = np.uint64(as_int(addr)), np.uint64(length)
     return bool(begin >= start and wanted <= size and begin - start <= size - wanted)
 
 
@@ -46,7 +46,7 @@ def _uses(command: Command, rkeys: Words) -> bool:
     for i in range(len(slots)):
         if command.opcode == Opcode.OFFLOAD.value or slots[i] >= 0 or is_awaited(results[i].status):
             for rkey in rkeys:
-                if np.int64(descriptor_of(command, i).rkey) == rkey:
+                if as_int(descriptor_of(command, i).rkey) == rkey:
                     return True
     return False
 

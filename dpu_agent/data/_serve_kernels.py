@@ -7,8 +7,6 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-import numpy as np
-
 from dpu_agent.cache._store_kernels import Statuses
 from dpu_agent.data import state
 from dpu_agent.data._active_kernels import active_session, active_sessions
@@ -41,7 +39,7 @@ from dpu_agent.data.tiering._tier_kernels import hand_over
 from dpu_agent.data.tiering.room_state import LANE_POLL_NS, client_at, ticket_at
 from dpu_agent.data.tiering.ssd_state import reader_at
 from kvlane.capsule import Opcode
-from kvlane.kernels.jit import check, kernel, shared_kernel
+from kvlane.kernels.jit import as_int, check, kernel, shared_kernel
 from kvlane.kernels.native._active_set_kernels import activate, deactivate
 from kvlane.kernels.native._clock_kernels import monotonic_ns
 from kvlane.kernels.native._eventfd_kernels import silence
@@ -90,7 +88,7 @@ def resume(
     command = command_at(connection.commands, which.row)
     if command.number != which.number:
         return
-    reported = np.int64(statuses.ctypes.data) if len(statuses) >= command.key_count else 0
+    reported = as_int(statuses.ctypes.data) if len(statuses) >= command.key_count else 0
     advance(serving, connection, command, event, Address(reported), now)
     keep(statuses)
     connection.touched = 1

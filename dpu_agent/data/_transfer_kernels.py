@@ -46,7 +46,7 @@ from dpu_agent.data.state import (
 from dpu_agent.data.tiering import _room_queue_kernels as room_queue
 from dpu_agent.data.tiering import _tier_kernels as tiers
 from kvlane.capsule import CommandFlags, KeyStatus, Opcode
-from kvlane.kernels.jit import CHECKS, check, kernel
+from kvlane.kernels.jit import CHECKS, as_int, check, kernel
 from kvlane.kernels.native.calls import call
 from kvlane.kernels.native.rawmem import bytes_at, crc32
 from kvlane.kernels.native.records import NULL, Address
@@ -64,9 +64,9 @@ def check_regions(connection: Connection, command: Command) -> Words:
     count = 0
     for i in range(len(results)):
         record, result = descriptor_of(command, i), results[i]
-        addr, length = np.int64(record.addr), np.int64(record.length)
+        addr, length = as_int(record.addr), as_int(record.length)
         result.length = result.checksum = result.generation = 0
-        if is_inside(connection, addr, length, np.int64(record.rkey)):
+        if is_inside(connection, addr, length, as_int(record.rkey)):
             result.status = _OK
             inside[count] = i
             count += 1
@@ -271,7 +271,7 @@ def sum_arrived(server: Server, store: StoreArrays, connection: Connection, post
             address, length = block_in(server, store, held[i])
             end = posted.end_offset if i == posted.end_key else length
             check(0 <= start <= end <= length)
-            total = _sum(server, np.int64(results[i].checksum), address + start, end - start)
+            total = _sum(server, as_int(results[i].checksum), address + start, end - start)
             if total < 0:
                 fail(connection, Trouble.UNREADABLE.value, held[i])
                 return
@@ -284,8 +284,8 @@ def _mark_rivals(store: StoreArrays, command: Command, arrived: Words, copies: W
     """Mark the blocks that differ from their ``copies`` as EXISTS: a key's first writer wins."""
     results, held = results_of(command), slots_of(command)
     for i in range(len(arrived)):
-        result, length = results[arrived[i]], np.int64(store.table[held[arrived[i]]].length)
-        differs = copies[i, 1] != length or copies[i, 2] != np.int64(result.checksum)
+        result, length = results[arrived[i]], as_int(store.table[held[arrived[i]]].length)
+        differs = copies[i, 1] != length or copies[i, 2] != as_int(result.checksum)
         if copies[i, 0] >= 0 and differs and result.status == _OK:
             result.status = KeyStatus.EXISTS.value
 
@@ -337,9 +337,9 @@ def publish(
             result.length = store.table[held[i]].length
             result.generation = store.table[held[i]].generation
             right[right_count] = held[i]
-            sums[right_count] = np.int64(result.checksum)
+            sums[right_count] = as_int(result.checksum)
             right_count += 1
-            nbytes += np.int64(result.length)
+            nbytes += as_int(result.length)
     held[:] = -1
     count_for_tenant(connection, TenantWord.STORED_BYTES.value, nbytes)
     misused = store_kernels.abort(store, wrong[:wrong_count])
@@ -391,7 +391,7 @@ def give_up_transfers(serving: Serving, connection: Connection) -> None:
             leave_query(command.query)
             command.query = NULL
         if command.quota != 0:
-            settle(quota_at(command.quota, 0), np.int64(0), command.arrived_at)
+            settle(quota_at(command.quota, 0), as_int(0), command.arrived_at)
             command.quota = NULL
         if not IS_MOVING[command.state]:
             continue
@@ -402,7 +402,7 @@ def give_up_transfers(serving: Serving, connection: Connection) -> None:
             if command.opcode == Opcode.STORE.value:
                 store_kernels.abort(serving.store, one(held[i]))
             else:
-                generation = np.int64(results[i].generation)
+                generation = as_int(results[i].generation)
                 store_kernels.unpin(serving.store, one(held[i]), one(generation))
             held[i] = -1
     if connection.route != 0:

@@ -18,7 +18,7 @@ from dpu_agent.data.state import Command, Connection, Server, Serving
 from dpu_agent.data.tiering._tier_kernels import AWAITS_SLOT, copies_in_files
 from dpu_agent.data.tiering.room_state import PATIENCE_NS
 from kvlane.capsule import KeyStatus
-from kvlane.kernels.jit import CHECKS, check, kernel
+from kvlane.kernels.jit import CHECKS, as_int, check, kernel
 
 _EXISTS = int(KeyStatus.EXISTS)
 
@@ -82,9 +82,9 @@ def take_over(serving: Serving, connection: Connection, command: Command, now: i
     absent, count = _without_block(serving, command, contested), 0
     for position in absent:
         source = descriptor_of(command, position)
-        addr, length = np.int64(source.addr), np.int64(source.length)
+        addr, length = as_int(source.addr), as_int(source.length)
         # A deregistration does not wait for a key that is EXISTS.
-        if is_inside(connection, addr, length, np.int64(source.rkey)):
+        if is_inside(connection, addr, length, as_int(source.rkey)):
             absent[count] = position
             count += 1
         else:

@@ -542,7 +542,8 @@ class CapsuleServer:
         count, wait, opcode, number, arrived_at = map(int, described)
         if count == 0:
             return
-        keys, lengths, checksums = (each[:count].copy() for each in told)
+        keys = self._told_keys[:count].copy()
+        lengths, checksums = (each[:count].copy() for each in told[1:])
         which = ResumedCommand(index, int(connection["serial"]), row, number)
         if wait in _AWAITING_MEMBERS and self._defer is not None:
             owner, may_want = int(connection["owner"]), wait == CommandState.AWAITING_CLUSTER

@@ -10,7 +10,6 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import ExitStack
-from typing import TypeVar
 
 import numpy as np
 
@@ -30,7 +29,6 @@ from kvlane.transport.verbs.protocols import (
     QpOptions,
 )
 
-T = TypeVar("T")
 _SLOTS_BYTES = 8 * MAX_KEYS_PER_CAPSULE
 
 
@@ -102,7 +100,7 @@ class SetUpThreads:
     def __init__(self) -> None:
         self._threads: set[threading.Thread] = set()
 
-    def start(self, make: Callable[[], T]) -> Future[T]:
+    def start[T](self, make: Callable[[], T]) -> Future[T]:
         """Begin a call, or raise ``CapacityError``."""
         future: Future[T] = Future()
         future.set_running_or_notify_cancel()
@@ -126,7 +124,9 @@ class SetUpThreads:
             ) from error
         return future
 
-    async def run(self, make: Callable[[], T], undo: Callable[[T], object] = lambda _: None) -> T:
+    async def run[T](
+        self, make: Callable[[], T], undo: Callable[[T], object] = lambda _: None
+    ) -> T:
         """Return the result of ``make``. If the caller gives up, ``undo`` gets it instead."""
         future = self.start(make)
         try:

@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from kvlane.errors import CapacityError, TransferError
 
@@ -21,7 +21,6 @@ _TURN_NS = 100_000_000
 """The longest turn of the server's loop; a call ends the turn early."""
 
 _log = logging.getLogger(__name__)
-T = TypeVar("T")
 
 
 class Server(Protocol):
@@ -77,7 +76,7 @@ class DataWorker:
                 ) from error
             self._thread = thread
 
-    def call(self, function: Callable[[], T]) -> Future[T]:
+    def call[T](self, function: Callable[[], T]) -> Future[T]:
         """Run ``function`` in the worker; the future brings its result or its exception."""
         future: Future[T] = Future()
         with self._gate:

@@ -5,12 +5,11 @@ A length below 0 is a failure, which is also how zstd and LZ4 report theirs.
 
 from __future__ import annotations
 
-import numpy as np
 from numba import types
 
 from dpu_agent.data.cipher._recipe_kernels import CRC32C, DEFLATE, LZ4, SHA256, ZSTD, digest_bytes
 from dpu_agent.offload.thread_state import Thread
-from kvlane.kernels.jit import check, external, kernel
+from kvlane.kernels.jit import as_int, check, external, kernel
 from kvlane.kernels.native.calls import call, call_five, call_seven
 from kvlane.kernels.native.rawmem import bytes_at, stack_bytes, stack_words
 from kvlane.kernels.native.records import Address
@@ -51,7 +50,7 @@ def compress(
         preferences = stack_words(7)
         preferences[:] = 0
         preferences[_CONTENT_SIZE], preferences[_LEVEL] = nbytes, level
-        address = np.int64(preferences.ctypes.data)
+        address = as_int(preferences.ctypes.data)
         return int(call_five(thread.lz4_compress, out, room, source, nbytes, address))
     check(algorithm == DEFLATE)
     context = call(thread.gzip_new_compressor, level, 0, 0, 0)  # each has one level
@@ -67,7 +66,7 @@ def _decompress_lz4(
     thread: Thread, source: Address[bytes], nbytes: int, out: Address[bytes], room: int
 ) -> int:
     words = stack_words(3)  # the context, the bytes taken and the bytes given
-    at = np.int64(words.ctypes.data)
+    at = as_int(words.ctypes.data)
     if call(thread.lz4_new_decompressor, at, _LZ4_VERSION, 0, 0) != 0:
         return FAILED
     read, written, wanted = 0, 0, 0
@@ -85,7 +84,7 @@ def _decompress_gzip(
     thread: Thread, source: Address[bytes], nbytes: int, out: Address[bytes], room: int
 ) -> int:
     words = stack_words(2)  # the bytes taken and the bytes given
-    at, context = np.int64(words.ctypes.data), thread.gzip_decompressor
+    at, context = as_int(words.ctypes.data), thread.gzip_decompressor
     written = 0
     while nbytes > 0:
         to, left = out + written, room - written
@@ -136,6 +135,6 @@ def write_digest(
 def has_digest(thread: Thread, algorithm: int, source: Address[bytes], nbytes: int) -> bool:
     """Return whether ``nbytes`` are followed by their checksum."""
     digest = stack_bytes(32)
-    at: Address[bytes] = Address(np.int64(digest.ctypes.data))
+    at: Address[bytes] = Address(as_int(digest.ctypes.data))
     is_summed = write_digest(thread, algorithm, source, nbytes, at)
     return bool(is_summed and are_equal(at, source + nbytes, digest_bytes(algorithm)))

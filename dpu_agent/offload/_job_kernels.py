@@ -5,8 +5,6 @@ A step returns the length of its output, or a number below 0 if it has failed.
 
 from __future__ import annotations
 
-import numpy as np
-
 from dpu_agent.data.cipher import _recipe_kernels as recipes
 from dpu_agent.data.cipher._job_task_kernels import in_lines, number_of, packed_bytes
 from dpu_agent.data.cipher.cipher_state import (
@@ -24,7 +22,7 @@ from dpu_agent.offload import _gcm_kernels as gcm
 from dpu_agent.offload._codec_kernels import FAILED
 from dpu_agent.offload.thread_state import Thread
 from kvlane.codecs.steps import DIGEST_ONLY, NONCE_BYTES, TAG_BYTES, UNDO
-from kvlane.kernels.jit import check, kernel
+from kvlane.kernels.jit import as_int, check, kernel
 from kvlane.kernels.native.calls import call
 from kvlane.kernels.native.rawmem import bytes_at, copy
 from kvlane.kernels.native.records import NULL, Address
@@ -38,9 +36,9 @@ def _begin_message(thread: Thread, at: Address[PackedStep], nonce: Address[bytes
     step = step_at(at, 0)
     if thread.keyed_step != at:
         init = thread.decrypt_init if step.way == UNDO else thread.encrypt_init
-        is_keyed = gcm.set_key(thread, init, at + STEP_BYTES, int(np.int64(step.key_bytes)))
+        is_keyed = gcm.set_key(thread, init, at + STEP_BYTES, int(as_int(step.key_bytes)))
         thread.keyed_step = at if is_keyed else 0
-    aad_bytes = int(np.int64(step.aad_bytes))
+    aad_bytes = int(as_int(step.aad_bytes))
     aad = at + packed_bytes(step) - aad_bytes
     is_begun = thread.keyed_step == at and gcm.begin(thread, nonce)
     return bool(is_begun and gcm.feed(thread, NULL, aad, aad_bytes))
@@ -52,10 +50,10 @@ def _write_nonce(thread: Thread, at: Address[PackedStep], index: int, out: Addre
     step = step_at(at, 0)
     if step.nonce_bytes == 0:
         return bool(call(thread.random, out, NONCE_BYTES, 0, 0) == NONCE_BYTES)
-    given = bytes_at(at + STEP_BYTES + int(np.int64(step.key_bytes)), NONCE_BYTES)
-    digits, carry = bytes_at(out, NONCE_BYTES), np.int64(index)
+    given = bytes_at(at + STEP_BYTES + int(as_int(step.key_bytes)), NONCE_BYTES)
+    digits, carry = bytes_at(out, NONCE_BYTES), as_int(index)
     for i in range(NONCE_BYTES - 1, -1, -1):
-        carry += np.int64(given[i])
+        carry += as_int(given[i])
         digits[i], carry = carry & 0xFF, carry >> 8
     return True
 
@@ -151,7 +149,7 @@ def _run_step(
         return _encrypt(thread, at, index, source, nbytes, out, room)
     if step.way == UNDO:
         return codecs.decompress(thread, algorithm, source, nbytes, out, room)
-    length = codecs.compress(thread, algorithm, int(np.int64(step.level)), source, nbytes, out)
+    length = codecs.compress(thread, algorithm, int(as_int(step.level)), source, nbytes, out)
     return length if length <= room else FAILED
 
 
@@ -172,7 +170,7 @@ def _place_beside(task: Task, source: Address[bytes], nbytes: int) -> tuple[Addr
 @kernel
 def _run_steps(thread: Thread, task: Task, block: TaskBlock, limit_bytes: int) -> int:
     """Run all steps over one buffer. The results between them take turns in two places."""
-    count, at = np.int64(bytes_at(task.steps, 1)[0]), task.steps + 1
+    count, at = as_int(bytes_at(task.steps, 1)[0]), task.steps + 1
     source, nbytes = block.plain, block.length
     for number in range(count):
         step = step_at(at, 0)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import Mapping
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from typing import Any
 
 from cryptography.exceptions import InvalidSignature
@@ -37,7 +37,7 @@ def next_record(
     last: Record, kind: str, time_ns: int, fields: Mapping[str, object], key: Ed25519PrivateKey
 ) -> Record:
     """Make the record that follows ``last``, and sign it if its kind is signed."""
-    time = datetime.fromtimestamp(time_ns / 1e9, timezone.utc).isoformat(timespec="microseconds")
+    time = datetime.fromtimestamp(time_ns / 1e9, UTC).isoformat(timespec="microseconds")
     record = {"seq": last["seq"] + 1, "time": time, "kind": kind, **fields, "prev": last["hash"]}
     record["hash"] = hash_of(record)
     if kind in SIGNED_KINDS:

@@ -6,7 +6,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dpu_agent.segments.locations import NOWHERE
-from kvlane.kernels.jit import check, kernel
+from kvlane.kernels.jit import as_int, check, kernel
 from kvlane.kernels.native.rawmem import accessor
 from kvlane.kernels.native.records import Address, dtype_of, field
 
@@ -46,14 +46,14 @@ _shard_at = accessor(Shard)
 @kernel
 def _shard_of(shards: Address[Shard], shard_bits: int, fingerprint: Fingerprint) -> Shard:
     check(0 <= shard_bits <= WORD_BITS)
-    return _shard_at(shards, np.int64(fingerprint.high) >> (WORD_BITS - shard_bits))
+    return _shard_at(shards, as_int(fingerprint.high) >> (WORD_BITS - shard_bits))
 
 
 @kernel
 def _row_of(shard: Shard, fingerprint: Fingerprint) -> IndexRow:
     """Return the fingerprint's row, or the unused one that it would get."""
     check(0 <= shard.room < shard.row_count)  # an unused row ends each search
-    number = np.int64(fingerprint.middle) * shard.row_count >> WORD_BITS
+    number = as_int(fingerprint.middle) * shard.row_count >> WORD_BITS
     while True:
         check(0 <= number < shard.row_count)
         row = _row_at(shard.rows, number)

@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 import numpy as np
 from numpy.typing import NDArray
 
-_Locations = TypeVar("_Locations", int, NDArray[np.int64])
 ORDINAL_BITS = 24
 MAX_ORDINAL = (1 << ORDINAL_BITS) - 1
 NOWHERE = 0
@@ -19,11 +16,11 @@ def location_of(incarnation: int, ordinal: int) -> int:
     return incarnation << ORDINAL_BITS | ordinal
 
 
-def incarnation_of(location: _Locations) -> _Locations:
+def incarnation_of[Locations: (int, NDArray[np.int64])](location: Locations) -> Locations:
     """Return the incarnation of the location's segment."""
     return location >> ORDINAL_BITS
 
 
-def ordinal_of(location: _Locations) -> _Locations:
+def ordinal_of[Locations: (int, NDArray[np.int64])](location: Locations) -> Locations:
     """Return the entry's number within its segment."""
     return location & MAX_ORDINAL

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -22,10 +22,8 @@ from kvlane.capsule import KeyArray
 from kvlane.limits import MAX_TENANT_NAMES
 from kvlane.namespace import Namespace
 
-_Owners = TypeVar("_Owners", int, NDArray[np.int64])
 
-
-def source_of(owner: _Owners) -> _Owners:
+def source_of[Owners: (int, NDArray[np.int64])](owner: Owners) -> Owners:
     """Return the source of an owner, or of each in an array."""
     return owner >> SHARE_BITS
 

@@ -17,7 +17,7 @@ from dpu_agent.tiers.memory.memory_below import MemoryBelow
 from dpu_agent.tiers.movers.eviction import reserve_blocks, reserve_bytes
 from dpu_agent.tiers.movers.prefetch import PrefetchMode
 from dpu_agent.tiers.movers.stacked_mover import Mover, StackedMover
-from dpu_agent.tiers.requests import Answer, Request, T, TierStack
+from dpu_agent.tiers.requests import Answer, Request, TierStack
 from dpu_agent.tiers.ssd.nvme import NvmeTier
 from dpu_agent.tiers.thread import TierThread, TierWork
 from kvlane.base.seams import Clock
@@ -150,7 +150,7 @@ class LowerTiers:
             self._thread, room, reserve_bytes(self._top), self._notices, self._clock, reads
         )
 
-    def submit(self, request: Request[T], answer: Answer[T]) -> None:
+    def submit[T](self, request: Request[T], answer: Answer[T]) -> None:
         """Pass a request to the tier thread; any thread may call."""
         assert self._thread is not None
         self._thread.submit(request, answer)

@@ -10,7 +10,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -27,9 +27,8 @@ from dpu_agent.tiers.ssd.nvme import NvmeTier
 from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.keys import key_names
 
-T = TypeVar("T")
 Release = Callable[[], None]
-Answer = Callable[[T, Release], None]
+type Answer[T] = Callable[[T, Release], None]
 """Receives a result, and a function that it must call once to end the request's pins."""
 
 
@@ -53,7 +52,7 @@ class TierStack:
 
 
 @dataclass(eq=False)
-class Request(ABC, Generic[T]):
+class Request[T](ABC):
     """Work on some blocks, whose result is a ``T``."""
 
     keys: KeyArray

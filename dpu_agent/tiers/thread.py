@@ -16,7 +16,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 
-from dpu_agent.tiers.requests import Answer, Release, Request, T, TierStack, no_pins
+from dpu_agent.tiers.requests import Answer, Release, Request, TierStack, no_pins
 from kvlane.base.seams import Clock
 from kvlane.capsule import KeyArray
 
@@ -44,7 +44,7 @@ class TierWork(ABC):
     def press(self) -> None:
         """Ask for a turn, to check for work such as a shortage of room."""
 
-    def submit(self, request: Request[T], answer: Answer[T]) -> None:
+    def submit[T](self, request: Request[T], answer: Answer[T]) -> None:
         """Begin a request in the next turn. Any thread may call the answer's ``Release``."""
 
         def pass_on(result: T, release: Release) -> None:

@@ -10,7 +10,7 @@ import errno
 from collections.abc import Sequence
 from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv6Address
-from typing import ClassVar, TypeAlias
+from typing import ClassVar
 
 from emulator.cm import events
 from emulator.cm.addresses import SocketAddress, device_of
@@ -70,7 +70,7 @@ class News:
     peer: DatagramPeer | None = None
 
 
-Pending: TypeAlias = "tuple[Endpoint, CmEvent | News]"
+type Pending = "tuple[Endpoint, CmEvent | News]"
 """A queued event with its endpoint."""
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from enum import IntFlag
-from typing import TypeAlias
 
 from emulator.wire.cm import Rep, Req, SidrRep, SidrReq
 
@@ -86,7 +85,7 @@ class ServiceResponse:
     rep: SidrRep
 
 
-CmEvent: TypeAlias = (
+type CmEvent = (
     ConnectRequest
     | ConnectResponse
     | Established

@@ -19,7 +19,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
 from ipaddress import ip_address
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 from emulator.devices.config import ADDRESSING, FabricConfig
 from emulator.injection.injector import Injector
@@ -42,8 +42,6 @@ from kvlane.errors import ConfigError, VerbsError
 from kvlane.limits import ROCE_V2_UDP_PORT
 from kvlane.transport.verbs.enums import EventType, Mtu
 
-T = TypeVar("T")
-
 PORT_NUM = 1
 """A device has one port."""
 _IDLE_MS = 1000.0
@@ -65,7 +63,7 @@ _QP_EVENTS = (
 _SRQ_EVENTS = (EventType.SRQ_ERR, EventType.SRQ_LIMIT_REACHED)
 
 
-class EventQueue(Generic[T]):
+class EventQueue[T]:
     """A queue of events with a descriptor that is readable while the queue is not empty."""
 
     def __init__(self) -> None:

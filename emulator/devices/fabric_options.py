@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
 from emulator.devices.config import FabricConfig
 from kvlane.base.settings.config import load_file, load_mapping
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 _OPTIONS = (
     click.option("--devices", type=int, help="Number of devices; 1 by default."),
@@ -48,7 +46,7 @@ _OPTIONS = (
 )
 
 
-def fabric_options(command: F) -> F:
+def fabric_options[F: Callable[..., Any]](command: F) -> F:
     """Add the options to a click command."""
     for option in reversed(_OPTIONS):
         command = option(command)

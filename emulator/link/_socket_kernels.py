@@ -8,7 +8,7 @@ import socket
 import numpy as np
 from numba import types
 
-from kvlane.kernels.jit import external, kernel
+from kvlane.kernels.jit import as_int, external, kernel
 from kvlane.kernels.native.rawmem import accessor, array_accessor, bytes_at
 from kvlane.kernels.native.records import Address, dtype_of, field
 
@@ -126,8 +126,8 @@ def take_name(name: Address[bytes]) -> int:
     data = bytes_at(name + _PORT_AT, _PORT_AND_ADDRESS_BYTES)
     number = 0
     for i in range(4):
-        number = number << 8 | np.int64(data[2 + i])
-    return int(number << 16 | np.int64(data[0]) << 8 | np.int64(data[1]))
+        number = number << 8 | as_int(data[2 + i])
+    return int(number << 16 | as_int(data[0]) << 8 | as_int(data[1]))
 
 
 @kernel
@@ -156,5 +156,5 @@ def put_control_short(
 def control_byte(controls: Address[Control], index: int) -> int:
     """Return the value of a one-byte control message."""
     data = bytes_at(controls + index * CONTROL_BYTES + CONTROL_HEADER_BYTES, 1)
-    value: int = np.int64(data[0])
+    value: int = as_int(data[0])
     return value

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import numpy as np
-
 from emulator.link import _socket_kernels as sockets
 from emulator.link import _udp_kernels as udp
 from emulator.link._addressing_kernels import endpoint_of
 from emulator.wire.frames import FRAME, BurstRecord, Frame, burst_at, frame_at
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import as_int, kernel
 from kvlane.kernels.native.calls import exported
 from kvlane.kernels.native.records import Address
 
@@ -99,7 +97,7 @@ def _take_message(port: udp.UdpPort, index: int, frames: Address[Frame], entry_b
     message = sockets.message_at(port.inward, index)
     part = port.inward_parts + index * udp.PART_BYTES
     # numba would keep the field unsigned, and negating it would wrap.
-    nbytes = np.int64(message.received)
+    nbytes = as_int(message.received)
     flags = message.result_flags
     _, tos = segment_bytes_and_tos(part + udp.CONTROLS_AT, message.control_bytes)
     message.name_bytes = sockets.NAME_BYTES

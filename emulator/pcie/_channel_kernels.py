@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from emulator.wire import _summed_copy_kernels as summed_copy
-from kvlane.kernels.jit import CHECKS, check, kernel
+from kvlane.kernels.jit import CHECKS, as_int, check, kernel
 from kvlane.kernels.native._clock_kernels import SCRATCH_WORDS, monotonic_ns
 from kvlane.kernels.native._crc_shift_kernels import appended
 from kvlane.kernels.native._eventfd_kernels import ring, silence
@@ -168,12 +168,12 @@ def _copy_alone(
 @kernel
 def _continued(channels: Address[Channels], crc: int, pieces: int) -> int:
     """Append the pieces' checksums to ``crc``."""
-    record, value = channels_at(channels, 0), np.int64(crc)
+    record, value = channels_at(channels, 0), as_int(crc)
     check(record.summed != 0)
     check((pieces - 1) * record.piece < record.length <= pieces * record.piece)
     for index in range(pieces):
         nbytes = min(record.piece, record.length - index * record.piece)
-        value = np.int64(appended(value, load_acquire(channels + _SUMS + 8 * index), nbytes))
+        value = as_int(appended(value, load_acquire(channels + _SUMS + 8 * index), nbytes))
     return int(value)
 
 

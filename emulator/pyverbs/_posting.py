@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import socket
 from collections.abc import Callable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from emulator.devices.attributes import OPCODES
 from emulator.devices.fabric import Port
@@ -24,7 +24,6 @@ from kvlane.transport.verbs.records import RecordArray, new_records
 if TYPE_CHECKING:
     from emulator.pyverbs.mr import MW, MWBind
 
-Request = TypeVar("Request", SendWR, RecvWR)
 
 _O = WrOpcode
 _WITH_IMMEDIATE = (_O.RDMA_WRITE_WITH_IMM, _O.SEND_WITH_IMM)
@@ -41,7 +40,7 @@ def operation_bit(opcode: int) -> int:
     return _OPERATION_BITS.get(opcode, 1 << opcode)
 
 
-def chain(first: Request) -> Iterator[Request]:
+def chain[Request: (SendWR, RecvWR)](first: Request) -> Iterator[Request]:
     """Yield the work requests of a linked list."""
     request: Request | None = first
     while request is not None:
@@ -173,7 +172,7 @@ def _post_code(post: Callable[[RecordArray], None], records: Sequence[Any]) -> i
     return 0
 
 
-def post_list(
+def post_list[Request: (SendWR, RecvWR)](
     port: Port,
     first: Request,
     bad_wr: Request | None,

@@ -35,7 +35,7 @@ verbs_errors = partial(errors_as, PyverbsRDMAError)
 """Converts errors of the transport engine to ``PyverbsRDMAError`` with a message and an errno."""
 
 
-def next_event(queue: fabric.EventQueue[fabric.T], failed: str) -> fabric.T:
+def next_event[T](queue: fabric.EventQueue[T], failed: str) -> T:
     """Wait for an event; an empty non-blocking queue fails with ``EAGAIN``."""
     try:
         return queue.get()

@@ -19,7 +19,7 @@ from emulator.roce.state import Nic, Qp, counters_at, wqe_at
 from emulator.wire._byte_kernels import get_be64
 from emulator.wire._icrc_kernels import continued_sum
 from emulator.wire.aeth import RNR_TIMER_NS, NakCode, SyndromeClass
-from kvlane.kernels.jit import check, kernel
+from kvlane.kernels.jit import as_int, check, kernel
 from kvlane.kernels.native.atomics import full_fence
 from kvlane.kernels.native.rawmem import array_accessor
 from kvlane.kernels.native.records import Address
@@ -233,7 +233,7 @@ def on_read_response(
         return
     if summed and length > 0:
         word = _sums_at(wqe.sum_addr, 1)
-        word[0] = continued_sum(np.int64(word[0]), address, header_bytes, length, nic.icrc)
+        word[0] = continued_sum(as_int(word[0]), address, header_bytes, length, nic.icrc)
     wqe.received += length
     if summed and wqe.received == wqe.length:
         full_fence()

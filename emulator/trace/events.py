@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import asdict, dataclass
-from enum import Enum
+from enum import StrEnum
 from typing import Any
 
 from kvlane.transport.verbs.enums import QpState
 
 
-class Direction(str, Enum):
+class Direction(StrEnum):
     """The direction of a packet, seen from the NIC."""
 
     SENT = "sent"

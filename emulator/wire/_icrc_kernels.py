@@ -12,7 +12,7 @@ import numpy as np
 
 from emulator.wire.frames import Frame
 from emulator.wire.icrc import IPV4_HEADER_BYTES, PSEUDO_LRH
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import as_int, kernel
 from kvlane.kernels.native._crc_shift_kernels import moved_on
 from kvlane.kernels.native.rawmem import crc32, record_accessor
 from kvlane.kernels.native.records import Address
@@ -110,7 +110,7 @@ _CHECKSUM_HIGH = -0x10000
 @kernel
 def _network_order(value: int) -> Any:
     """Swap the bytes of a 64-bit word."""
-    v = np.int64(value)
+    v = as_int(value)
     return (
         ((v & 0xFF) << 56)
         | ((v & 0xFF00) << 40)
@@ -126,7 +126,7 @@ def _network_order(value: int) -> Any:
 @kernel
 def _put_ipv4(frame: Frame, bth: Any, udp_length: int, headers: Address[bytes]) -> int:
     out = _ipv4_at(headers, 0)
-    total = np.int64(udp_length + IPV4_HEADER_BYTES)
+    total = as_int(udp_length + IPV4_HEADER_BYTES)
     out.version_to_fragment = _network_order(
         _IPV4_WORD_0 | total << 32 | frame.ip_id << 16 | frame.ip_frag
     )
@@ -144,7 +144,7 @@ def _put_ipv4(frame: Frame, bth: Any, udp_length: int, headers: Address[bytes]) 
 @kernel
 def _put_ipv6(frame: Frame, bth: Any, udp_length: int, headers: Address[bytes]) -> int:
     out = _ipv6_at(headers, 0)
-    length = np.int64(udp_length)
+    length = as_int(udp_length)
     out.version_to_hop_limit = _network_order(_IPV6_WORD_0 | length << 16)
     out.source_hi = _network_order(frame.src_hi)
     out.source_lo = _network_order(frame.src_lo)

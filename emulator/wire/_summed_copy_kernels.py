@@ -15,7 +15,7 @@ from llvmlite import ir
 from numba import types
 from numba.extending import intrinsic
 
-from kvlane.kernels.jit import JIT_ENABLED, kernel
+from kvlane.kernels.jit import JIT_ENABLED, as_int, kernel
 from kvlane.kernels.jit.origin import host_features
 from kvlane.kernels.jit.target import TARGET
 from kvlane.kernels.native.atomics import prefetch
@@ -107,7 +107,7 @@ def _by_turns(
     buffer = stack_bytes(_STRIDE_BYTES)
     for done in range(0, length, _STRIDE_BYTES):
         nbytes = min(_STRIDE_BYTES, length - done)
-        summed: Any = np.int64(buffer.ctypes.data) if past_cache else destination + done
+        summed: Any = as_int(buffer.ctypes.data) if past_cache else destination + done
         copy(summed, source + done, nbytes)
         for ahead in range(0, min(nbytes, 2 * _AHEAD_BYTES), _LINE_MASK + 1):
             prefetch(source + done + nbytes + ahead)
@@ -132,7 +132,7 @@ def copy_and_sum(
     end = length - (length - head) % _FOLD_BYTES
     seed = _by_turns(crc, destination, source, head, False) ^ _ONES
     remainder = stack_bytes(_FOLD_BYTES)
-    at: Any = np.int64(remainder.ctypes.data)
+    at: Any = as_int(remainder.ctypes.data)
     operands = (destination + head, source + head, end - head, seed, at, folding)
     if past_cache:
         _fold_past_cache(operands)

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import IntEnum
-from typing import Annotated, ClassVar, TypeAlias
+from typing import Annotated, ClassVar
 
 from emulator.wire.errors import WireError
 from emulator.wire.layout import Bits, Nested, Octets, Scattered, Structure
@@ -286,7 +286,7 @@ class SidrRep(Structure):
     private_data: Annotated[bytes, Octets(96, SIDR_REP_PRIVATE_BYTES)] = b""
 
 
-CmMessage: TypeAlias = Req | Mra | Rej | Rep | Rtu | Dreq | Drep | SidrReq | SidrRep
+type CmMessage = Req | Mra | Rej | Rep | Rtu | Dreq | Drep | SidrReq | SidrRep
 
 MESSAGES: Mapping[AttributeId, type[CmMessage]] = {
     kind.ATTRIBUTE: kind for kind in (Req, Mra, Rej, Rep, Rtu, Dreq, Drep, SidrReq, SidrRep)

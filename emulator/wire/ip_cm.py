@@ -9,12 +9,12 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import IntEnum
 from ipaddress import IPv4Address, IPv6Address
-from typing import ClassVar, TypeAlias
+from typing import ClassVar
 
 from emulator.wire.errors import WireError, require_bits, require_bytes
 from emulator.wire.layout import Bits, Octets
 
-IpAddress: TypeAlias = IPv4Address | IPv6Address
+type IpAddress = IPv4Address | IPv6Address
 
 CMA_VERSION = Bits(0, 8)
 IP_VERSION = Bits(1, 4)

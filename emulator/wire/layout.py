@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, ClassVar, NamedTuple, Protocol, TypeVar, get_type_hints
+from typing import Any, ClassVar, NamedTuple, Protocol, get_type_hints
 
 from emulator.wire.errors import WireError, require_bits, require_bytes
-
-_S = TypeVar("_S", bound="Structure")
 
 
 class Range(Protocol):
@@ -147,7 +145,7 @@ class Structure:
             object.__setattr__(self, name, value)
 
     @classmethod
-    def parse(cls: type[_S], data: bytes) -> _S:
+    def parse[S: Structure](cls: type[S], data: bytes) -> S:
         """Read the structure at the start of ``data``; reserved bits are ignored."""
         require_bytes(data, cls.NBYTES, cls.NAME or cls.__name__)
         return cls(**{name: place.get(data) for name, place in cls.LAYOUT.items()})

@@ -7,7 +7,6 @@ chapter 9 and annex A17).
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TypeVar
 
 from emulator.wire.bth import Bth
 from emulator.wire.errors import WireError, require_bits, require_bytes
@@ -15,8 +14,6 @@ from emulator.wire.opcode import ExtensionHeader, Opcode, OpcodeTraits
 
 ICRC_BYTES = 4
 MIN_PACKET_BYTES = Bth.NBYTES + ICRC_BYTES
-
-_H = TypeVar("_H", bound=ExtensionHeader)
 
 
 def pad_count(payload_bytes: int) -> int:
@@ -48,7 +45,7 @@ class RocePacket:
                 f"bytes; it must be {pad_count(len(self.payload))}"
             )
 
-    def extension(self, kind: type[_H]) -> _H:
+    def extension[H: ExtensionHeader](self, kind: type[H]) -> H:
         """The header of that kind; ``WireError`` when this packet has none."""
         for header in self.extensions:
             if isinstance(header, kind):

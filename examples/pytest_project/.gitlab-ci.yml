@@ -1,6 +1,6 @@
 # The CI/CD variable KVLANE_SOURCE is the URL of a wheel, or git+https://... of the sources.
 test:
-  image: python:3.11
+  image: python:3.14
   variables:
     KVLANE_CACHE_DIR: $CI_PROJECT_DIR/.kvlane-cache
   cache:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import numpy as np
-
 from host_driver.command_queue import _flow_kernels as flows
 from host_driver.command_queue._command_kernels import write_command
 from host_driver.command_queue._response_kernels import (
@@ -26,7 +24,7 @@ from host_driver.command_queue.records import (
     Left,
     Queue,
 )
-from kvlane.kernels.jit import check, kernel, shared_kernel
+from kvlane.kernels.jit import as_int, check, kernel, shared_kernel
 from kvlane.kernels.native._clock_kernels import monotonic_ns
 from kvlane.kernels.native._scheduling_kernels import wait_a_turn
 from kvlane.kernels.native.atomics import load_acquire
@@ -205,7 +203,7 @@ def _take_completions(queue_address: Address[Queue], calls: VerbCalls) -> int:
             if flow.qp == queue.qp:
                 copy(queue.incoming + received * _RECV_WR_BYTES, source, _RECV_WR_BYTES)
                 received += 1
-            elif verbs.post_recv(calls, flow.qp, source, np.int64(1)) != _POSTED:
+            elif verbs.post_recv(calls, flow.qp, source, as_int(1)) != _POSTED:
                 queue.failure = _NIC
         else:
             _take_sent(queue, index)
@@ -297,11 +295,11 @@ def _send_large(queue: Queue, calls: VerbCalls) -> int:
     while stop > start:
         first = flows.start_of_last_piece(job, start, stop, pieces - count)
         qp = flows.least_loaded(queue) if flow_count > 1 else queue.qp
-        credit = _write_next(queue, (first, stop), np.int64(0))
+        credit = _write_next(queue, (first, stop), as_int(0))
         credit.qp, credit.sent_ns = qp, monotonic_ns(queue.clock)
         credit.ahead_bytes = flows.load_of(queue, qp)
         credit.room_bytes = flows.bytes_of(job, first, stop)
-        _post(queue, calls, qp, np.int64(1))
+        _post(queue, calls, qp, as_int(1))
         stop, count = first, count + 1
     job.open_spans += count - 1
     _end_span(queue)
@@ -340,8 +338,8 @@ def _send_orphans(queue: Queue, calls: VerbCalls) -> None:
             _take_sent(queue, index)
         elif credit.qp == NO_FLOW:
             credit.qp, credit.sent = flows.least_loaded(queue), 0
-            _put_send(queue, index, np.int64(0))
-            _post(queue, calls, credit.qp, np.int64(1))
+            _put_send(queue, index, as_int(0))
+            _post(queue, calls, credit.qp, as_int(1))
 
 
 @kernel
@@ -368,8 +366,8 @@ def _calls_of(queue: Queue) -> VerbCalls:
 def send_one(queue_address: Address[Queue]) -> None:
     """Send the next waiting command, for which a credit must be free."""
     queue = queue_at(queue_address, 0)
-    _send_next(queue, np.int64(0))
-    _post(queue, _calls_of(queue), queue.qp, np.int64(1))
+    _send_next(queue, as_int(0))
+    _post(queue, _calls_of(queue), queue.qp, as_int(1))
 
 
 @kernel

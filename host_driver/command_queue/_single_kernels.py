@@ -10,7 +10,7 @@ from host_driver.command_queue._response_kernels import job_at, queue_at, result
 from host_driver.command_queue.records import MOST_PIECES, Job, Left, Single
 from host_driver.regions._placement_kernels import NOWHERE, Words, region_of
 from kvlane.capsule import KeyStatus, Opcode
-from kvlane.kernels.jit import CHECKS, check, kernel
+from kvlane.kernels.jit import CHECKS, as_int, check, kernel
 from kvlane.kernels.native.rawmem import accessor, bytes_at, copy, words_at
 from kvlane.kernels.native.records import NULL, Address
 from kvlane.limits import MAX_BLOCK_BYTES, MAX_KEYS_PER_CAPSULE, MAX_MAPPED_BYTES
@@ -158,7 +158,7 @@ def stage(address: Address[Single], piece: Address[bytes]) -> None:
             addrs[i] += piece - single.staging
     single.staging = piece
     if job.opcode == Opcode.STORE.value:
-        _fill(single, job, np.int64(0))
+        _fill(single, job, as_int(0))
 
 
 @kernel
@@ -196,7 +196,7 @@ def call_directly(
     if opcode == Opcode.STORE.value and single.staged_bytes != 0:
         if single.piece_bytes != 0:
             _cut(single, job, queue.free_count)
-        _fill(single, job, np.int64(0))
+        _fill(single, job, as_int(0))
     queue.direct = 1
     enqueue(single.queue, Address(address))
     for span in range(1, job.span_count):  # the agent reads one piece while the next is copied
@@ -204,7 +204,7 @@ def call_directly(
         _fill(single, job, span)
     spin_ns, stay_ns = single.spin_ns, single.stay_ns
     if opcode == Opcode.OFFLOAD.value and count * words_at(job.lengths, 1)[0] >= 2 * _SLOW_BYTES:
-        spin_ns, stay_ns = np.int64(0), single.long_stay_ns
+        spin_ns, stay_ns = as_int(0), single.long_stay_ns
     left = run_until(single.queue, spin_ns, stay_ns, True, single.wake_fd)
     if left != Left.DONE.value:
         return left

@@ -5,12 +5,10 @@ Each credit owns ``MAX_KEYS_PER_CAPSULE`` rows of mappings, and fills them from 
 
 from __future__ import annotations
 
-import numpy as np
-
 from host_driver.command_queue.records import Queue
 from kvlane.capsule import HEADER_BYTES, Opcode
 from kvlane.kernels._header_kernels import CommandHeader, command_header_at, descriptor_at
-from kvlane.kernels.jit import check, kernel
+from kvlane.kernels.jit import as_int, check, kernel
 from kvlane.kernels.native.records import Address
 from kvlane.limits import KEY_BYTES, MAX_BLOCK_BYTES, MAX_KEYS_PER_CAPSULE
 from kvlane.transport.tcp._region_kernels import ROW_BITS, WINDOW_START
@@ -47,7 +45,7 @@ def map_blocks(queue: Queue, credit: int, capsule: Address[CommandHeader]) -> No
         descriptor = descriptor_at(descriptors, i)
         if descriptor.rkey != queue.window_key:
             continue
-        address, length = int(np.int64(descriptor.addr)), int(descriptor.length)
+        address, length = int(as_int(descriptor.addr)), int(descriptor.length)
         check(address != 0 and 0 < length <= MAX_BLOCK_BYTES)
         if address != end or range_at(queue.mappings, row).length + length > MAX_BLOCK_BYTES:
             row += 1

@@ -19,12 +19,10 @@ from functools import wraps
 from importlib import import_module
 from itertools import compress
 from time import monotonic_ns
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 # The wrappers in ``signal`` convert each handler to an enum, which takes ten times as long.
 _signal = import_module("_signal")
-P = ParamSpec("P")
-T = TypeVar("T")
 Handler = Callable[[int, object], object]
 
 INTERRUPTED = "a signal's handler has raised in the middle of a call; connect anew"
@@ -77,7 +75,7 @@ _main = _State(threading.main_thread().ident)
 _stand_ins: dict[int, _StandIn] = {}
 
 
-def deferring(function: Callable[..., T], *arguments: Any) -> T:
+def deferring[T](function: Callable[..., T], *arguments: Any) -> T:
     """Call a function, and only then the handlers of the signals that have come meanwhile."""
     if _main.deferred_until_ns or threading.get_ident() != _main.thread:
         return function(*arguments)
@@ -97,7 +95,7 @@ def deferring(function: Callable[..., T], *arguments: Any) -> T:
                 run_handlers()
 
 
-def defers_signals(function: Callable[P, T]) -> Callable[P, T]:
+def defers_signals[**P, T](function: Callable[P, T]) -> Callable[P, T]:
     """Decorate a function, so that each call is made by ``deferring``."""
 
     @wraps(function)
@@ -107,7 +105,7 @@ def defers_signals(function: Callable[P, T]) -> Callable[P, T]:
     return deferred
 
 
-def undoing(undo: Callable[[], None], function: Callable[..., T], *arguments: Any) -> T:
+def undoing[T](undo: Callable[[], None], function: Callable[..., T], *arguments: Any) -> T:
     """Call a function, and after any exception ``undo``, which must be idempotent."""
     try:
         return function(*arguments)
@@ -123,7 +121,7 @@ def undoing(undo: Callable[[], None], function: Callable[..., T], *arguments: An
         raise
 
 
-def holding(lock: threading.RLock, function: Callable[..., T], *arguments: Any) -> T:
+def holding[T](lock: threading.RLock, function: Callable[..., T], *arguments: Any) -> T:
     """Call a function under a lock, without deferring signals.
 
     From Python 3.14 on, a handler that raises at the start of a ``with`` leaves its lock held.
@@ -160,7 +158,7 @@ def run_handlers() -> None:
         raise raised
 
 
-def interruptibly(grpc_call: Callable[[], T]) -> T:
+def interruptibly[T](grpc_call: Callable[[], T]) -> T:
     """Make a blocking gRPC call that may take long; handlers run while it waits."""
     if not is_deferring():
         return grpc_call()

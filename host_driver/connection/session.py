@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from functools import partial
-from typing import Any, TypeGuard, TypeVar
+from typing import Any, TypeGuard
 
 import numpy as np
 from numpy.typing import NDArray
@@ -67,7 +67,6 @@ from kvlane.namespace import Namespace
 _CONTROL_THREADS = 2
 _CLOSED = "this connection is closed; connect again"
 
-T = TypeVar("T")
 _logger = logging.getLogger(__name__)
 
 
@@ -322,7 +321,7 @@ class Session:
     def _deadline_ns(self) -> int:
         return time.monotonic_ns() + self._config.operation_timeout_ms * 1_000_000
 
-    def _transfer(
+    def _transfer[T](
         self,
         kind: type[Transfer[T]],
         keys: Keys,

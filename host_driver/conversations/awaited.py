@@ -6,13 +6,11 @@ import asyncio
 from collections.abc import Callable
 from contextvars import copy_context
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from host_driver.command_queue.interrupts import deferring
 from host_driver.connection.endings import outlast
 from host_driver.conversations.conversation import ConversationRows, SyncConversation
-
-T = TypeVar("T")
 
 
 class Conversation:
@@ -79,7 +77,7 @@ class Conversation:
         """Remove the conversation, and free the blocks that nothing else needs."""
         await self._in_turn(self._blocking.drop)
 
-    async def _in_turn(
+    async def _in_turn[T](
         self, call: Callable[..., T], *arguments: Any, has_buffers: bool = False
     ) -> T:
         """Run a call after all earlier ones. The turn ends with its thread, not with its caller."""
@@ -96,7 +94,7 @@ class Conversation:
                 await outlast(started[0], error)
             raise
 
-    def _start(self, work: Callable[[], T]) -> asyncio.Future[T]:
+    def _start[T](self, work: Callable[[], T]) -> asyncio.Future[T]:
         running = asyncio.get_running_loop().run_in_executor(None, copy_context().run, work)
         running.add_done_callback(self._end_turn)
         return running

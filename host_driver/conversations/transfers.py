@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import wait
 from functools import partial
 from itertools import compress
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -23,7 +23,6 @@ from kvlane.control.v1.conversations_pb2 import BlockJoin, WriteConversationResp
 from kvlane.errors import CapacityError, ConfigError, ConversationUnavailableError, SessionError
 from kvlane.limits import MAX_KEYS_PER_CAPSULE
 
-T = TypeVar("T")
 _TRIES = 3
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.001, 0.05
 _UNUSABLE = (KeyStatus.BAD_LENGTH, KeyStatus.BAD_DATA)
@@ -113,7 +112,7 @@ class _Stores:
             pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
 
 
-def _meanwhile(tie: SessionTie, call: Callable[[], T], transfer: Callable[[], None]) -> T:
+def _meanwhile[T](tie: SessionTie, call: Callable[[], T], transfer: Callable[[], None]) -> T:
     """Make a control call during a transfer, and wait for both."""
     try:
         calling = tie.needed_session().executor.submit(call)

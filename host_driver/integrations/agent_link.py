@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -55,8 +55,6 @@ from kvlane.kernels.jit.progress import to_stderr
 from kvlane.limits import MAX_KEYS_PER_CAPSULE, MAX_PATIENCE_MS
 from kvlane.namespace import Namespace
 
-T = TypeVar("T")
-
 DEFAULT_DEADLINE_MS = 2_000
 """Timeout of one call. An engine computes a few thousand tokens in that time."""
 START_WAIT_S = 5.0
@@ -87,7 +85,7 @@ class LinkFigures:
 
 
 @dataclass(frozen=True, slots=True)
-class LinkCall(Generic[T]):
+class LinkCall[T]:
     """A call in progress."""
 
     ended: bool
@@ -183,7 +181,7 @@ class AgentLink:
         self._dpu.register(memory)
         self._memories.append(memory)
 
-    def call(self, operation: Callable[[SyncDpu], T], otherwise: T) -> T:
+    def call[T](self, operation: Callable[[SyncDpu], T], otherwise: T) -> T:
         """Return ``operation(dpu)``, or ``otherwise`` if the agent fails. Raise ``ConfigError``."""
         if self._pid not in (0, os.getpid()):  # a forked child needs a connection of its own
             self._connect()
@@ -193,7 +191,7 @@ class AgentLink:
         self.figures.calls += 1
         return self._attempt(partial(operation, self._dpu), otherwise)
 
-    def begin(self, operation: Callable[[SyncDpu], Begun[T]]) -> LinkCall[T | None]:
+    def begin[T](self, operation: Callable[[SyncDpu], Begun[T]]) -> LinkCall[T | None]:
         """Start an operation without waiting. Its result is None if the agent fails."""
         if (begun := self.call(operation, None)) is None:
             return LinkCall(True, lambda: None)
@@ -278,7 +276,9 @@ class AgentLink:
         if (session := self._supervisor.switch.session) is not None:
             self._attempt(lambda: session.start(session.report_lack(keys, mark)), None)
 
-    def converse(self, name: str, operation: Callable[[ConversationCalls], T], otherwise: T) -> T:
+    def converse[T](
+        self, name: str, operation: Callable[[ConversationCalls], T], otherwise: T
+    ) -> T:
         """Like ``call``, for a conversation. Each kind of failure is logged once."""
 
         def attempt(dpu: SyncDpu) -> T:
@@ -348,7 +348,7 @@ class AgentLink:
             to_stderr(str(session.transport))
         self._transport = session.transport.name
 
-    def _unless_outdated(
+    def _unless_outdated[T](
         self, generation: int | None, store: Callable[..., Operation[T]]
     ) -> Callable[..., Operation[T]]:
         """Test a save when its session is chosen. A later clear ends that session."""
@@ -390,7 +390,7 @@ class AgentLink:
             return partial(recover, same_error(error))
         return wait
 
-    def _attempt(self, operation: Callable[[], T], otherwise: T) -> T:
+    def _attempt[T](self, operation: Callable[[], T], otherwise: T) -> T:
         try:
             return operation()
         except KvlaneError as error:

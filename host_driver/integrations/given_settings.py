@@ -5,14 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields, replace
 from numbers import Real
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar
 
 from host_driver.config import DriverConfig
 from host_driver.integrations.agent_link import DEFAULT_DEADLINE_MS
 from kvlane.base.text.listed_values import joined
 from kvlane.errors import ConfigError
-
-T = TypeVar("T", bound="EngineSettings")
 
 _OF_DRIVER = ("pipeline", "tls_directory", "data_path", "service_class", "verify_checksums")
 """Fields of the driver that may also stand beside ``driver``."""
@@ -78,7 +76,7 @@ class EngineSettings:
         object.__setattr__(self, "driver", replace(self.driver, **beside))
 
     @classmethod
-    def from_mapping(cls: type[T], values: Mapping[str, Any]) -> T:
+    def from_mapping[T: EngineSettings](cls: type[T], values: Mapping[str, Any]) -> T:
         """Parse the option's values, in which ``driver`` may be a mapping too."""
         ours = {name: value for name, value in values.items() if name not in cls.FOR_ENGINE}
         _require_known(ours, cls, cls.OPTION)

@@ -7,11 +7,8 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from importlib import metadata
 from types import ModuleType
-from typing import TypeVar
 
 from kvlane.errors import ConfigError
-
-C = TypeVar("C", bound=type)
 
 _NO_SUCH_NAME = "cannot import name"
 _BAD_CALLS = ("unexpected keyword argument", "positional argument", "keyword-only argument")
@@ -59,7 +56,7 @@ class Engine:
                 raise
             raise self.misfit(str(error)) from error
 
-    def complete(self, implementation: C) -> C:
+    def complete[C: type](self, implementation: C) -> C:
         """Class decorator: raise ``ConfigError`` if abstract methods of the engine remain."""
         lacking = sorted(getattr(implementation, "__abstractmethods__", ()))
         if lacking:

@@ -2,21 +2,20 @@
 
 from __future__ import annotations
 
-from typing import Generic, TypeVar
-
 from host_driver.offload.request import Steps
 from host_driver.operations.buffers import Blocks, block_list
 from host_driver.operations.typed_buffers import typed
 from kvlane.codecs.steps import CHECKSUM, COMPRESS, DTYPES, KEY_BYTES, KIND_OF, QUANTISE, Step
 from kvlane.errors import ConfigError
 
-R = TypeVar("R")
-"""An ``OffloadResult``, or a coroutine that returns one."""
 _CIPHER_OF = {nbytes: name for name, nbytes in KEY_BYTES.items()}
 
 
-class OffloadCalls(Generic[R]):
-    """Each call runs one step; buffers, result and errors are those of ``offload``."""
+class OffloadCalls[R]:
+    """Each call runs one step; buffers, result and errors are those of ``offload``.
+
+    ``R`` is an ``OffloadResult``, or a coroutine that returns one.
+    """
 
     _last_step: Step | None = None
 

@@ -8,7 +8,6 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from importlib import import_module
-from typing import TypeVar
 
 import numpy as np
 
@@ -21,7 +20,6 @@ from kvlane.codecs.run import Bytes, run_steps, warm_up
 from kvlane.codecs.steps import ENCRYPT, Step
 from kvlane.errors import AuthenticationError, CodecError, KvlaneError, OutputTooSmallError
 
-T = TypeVar("T")
 _THREADS = 2
 _encryption = functools.cache(functools.partial(import_module, "kvlane.codecs.encryption"))
 """Its library is imported at the first use."""
@@ -45,7 +43,7 @@ class HostFallback:
         """Encrypt all rows of an array in one go; return False if the session has ended."""
         return self._write(self._encrypt_rows, step, sources, into)
 
-    def _write(self, writer: Callable[..., T], *arguments: object) -> T:
+    def _write[T](self, writer: Callable[..., T], *arguments: object) -> T:
         """Call a function for which ``close`` waits. It must first ask if the session has ended."""
         lock = threading.RLock()
         try:

@@ -7,7 +7,7 @@ import logging
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -42,9 +42,6 @@ _ABORTED = int(KeyStatus.ABORTED)
 _OK = int(KeyStatus.OK)
 _logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
-"""The result of a call of the API."""
-
 
 def same_error(error: KvlaneError) -> KvlaneError:
     """Return a copy of an error without its traceback.
@@ -63,7 +60,7 @@ class TimedKeys:
     deadline_ns: int
 
 
-class Operation(Generic[T]):
+class Operation[T]:
     """One call of the API. It ends once, when its last job has ended.
 
     Jobs change under the poller's lock; any thread may read ``ended``. An exception may interrupt
@@ -208,7 +205,7 @@ class Operation(Generic[T]):
             self._callbacks.popleft()
 
 
-class StatusOperation(Operation[T]):
+class StatusOperation[T](Operation[T]):
     """An operation whose result is one status byte for each key."""
 
     def __init__(self, request: TimedKeys) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from itertools import pairwise
-from typing import TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -21,8 +20,6 @@ _CHECK_KEY = np.frombuffer(HEARTBEAT_KEY, np.uint8).reshape(1, -1)
 _STRETCH_KEYS = MAX_KEYS_PER_CAPSULE - len(_CHECK_KEY)
 _HINT_GRACE_NS = 10_000_000_000
 """An overdue command ends the connection, so hints get more time than their MATCH has left."""
-
-T = TypeVar("T")
 
 
 class _MarkedChecks(Operation[None]):
@@ -87,7 +84,7 @@ class LackReport(_MarkedChecks):
         super().__init__(stretches, int(mark), deadline_ns + _HINT_GRACE_NS)
 
 
-class _Chains(Operation[T]):
+class _Chains[T](Operation[T]):
     """Sends a chain's next capsule only if all earlier keys were stored.
 
     All chains advance together: each job has one command for every chain that may match further.

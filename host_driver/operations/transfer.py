@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -24,8 +24,6 @@ _NO_SUMS: NDArray[np.uint32] = NO_MOVES.checksums
 STAGING_PIECES = 4
 """The commands of a call that overlap. Each takes about this fraction of the staging at most."""
 
-T = TypeVar("T")
-
 
 class BlockAccess(NamedTuple):
     """Blocks and how the agent reaches them."""
@@ -44,7 +42,7 @@ class BlockAccess(NamedTuple):
         return too_long
 
 
-class Transfer(Operation[T]):
+class Transfer[T](Operation[T]):
     """Moves ``blocks[i]`` under ``keys[i]``; no block may be oversized once it is submitted."""
 
     patience_ms = 0

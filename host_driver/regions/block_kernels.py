@@ -7,7 +7,7 @@ from numpy.typing import NDArray
 
 from host_driver.command_queue.warmup_kernels import compile_queue_kernels
 from kvlane.capsule import KeyStatus
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import as_int, kernel
 from kvlane.kernels.native.rawmem import copy, crc32
 
 
@@ -26,7 +26,7 @@ def crc_blocks(
 ) -> None:
     """Continue each block's CRC-32 in ``out``; start with zeros."""
     for i in range(len(lengths)):
-        out[i] = np.uint32(crc32(np.int64(out[i]), addrs[i], lengths[i]))
+        out[i] = np.uint32(crc32(as_int(out[i]), addrs[i], lengths[i]))
 
 
 def mark_mismatches(results: NDArray[np.void], addrs: NDArray[np.int64]) -> None:

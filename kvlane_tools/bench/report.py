@@ -8,7 +8,7 @@ import re
 import statistics
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass, field, replace
-from enum import Enum
+from enum import Enum, StrEnum
 from pathlib import Path
 from typing import Protocol
 
@@ -25,7 +25,7 @@ _MET = {"yes": " met", "no": " missed", "": ""}
 _COLUMNS = ("bench", "median", "unit", "against", "its median", "ratio", "target", "met", "spread")
 
 
-class Better(str, Enum):
+class Better(StrEnum):
     """The direction in which a ratio improves."""
 
     HIGHER = "higher"

@@ -5,12 +5,10 @@ from __future__ import annotations
 import statistics
 import time
 from collections.abc import Callable, Mapping, Sequence
-from typing import TypeVar
 
 from kvlane_tools.bench.peers.interface import PeerFailedError
 from kvlane_tools.bench.report import MissingPeer, Report
 
-T = TypeVar("T")
 Measure = Callable[[], float]
 """Runs one turn of a side, and returns a rate or a duration."""
 
@@ -20,7 +18,7 @@ Rounds = dict[str, list[float]]
 """Each side's value in each round."""
 
 
-def alternate(
+def alternate[T](
     rounds: int,
     sides: Mapping[str, Callable[[], T]],
     progress: Progress,

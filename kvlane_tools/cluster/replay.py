@@ -7,7 +7,6 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 import numpy as np
 from rich.table import Table
@@ -23,7 +22,6 @@ BLOCK_BYTES = 4096
 DEADLINE_MS = 3000
 """The deadline of hosts: that of the engines' integrations."""
 PARTS = 20
-T = TypeVar("T")
 
 
 @dataclass
@@ -137,7 +135,7 @@ class ClusterReplay:
             yield name, Chart(title, "time", unit, lines, labels)
 
 
-def _timed(part: Part, call: Callable[[], T]) -> T:
+def _timed[T](part: Part, call: Callable[[], T]) -> T:
     begin_s = time.monotonic()
     result = call()
     part.calls_ms.append(1000 * (time.monotonic() - begin_s))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Sequence
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from functools import wraps
 from typing import Any
 
@@ -148,7 +148,7 @@ def _facts_of(each: Conversation, *, has_blocks: bool) -> dict[str, Any]:
 
 
 def _time(since_ms: int) -> str:
-    moment = datetime.fromtimestamp(since_ms / 1000, timezone.utc)
+    moment = datetime.fromtimestamp(since_ms / 1000, UTC)
     return moment.strftime("%Y-%m-%d %H:%M:%SZ") if since_ms else "-"
 
 

@@ -9,7 +9,7 @@ from dataclasses import asdict, dataclass
 from itertools import islice
 from pathlib import Path
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 import yaml
 
@@ -34,7 +34,6 @@ from kvlane_tools.fabric.topologies import (
 from kvlane_tools.fabric.traffic import TRAFFIC, FlowFile, FlowTable, KvTraffic, Poisson
 from kvlane_tools.replay.workload import Workload
 
-T = TypeVar("T")
 Place = tuple[str | int, ...]
 READY = {path.stem: path for path in sorted(Path(__file__).with_name("scenarios").glob("*.yaml"))}
 FRAMING_BYTES = 98
@@ -150,7 +149,7 @@ class _ScenarioFile:
             line = key.start_mark.line + 1 if key else line
         return line
 
-    def load(self, cls: type[T], value: object, *place: str | int, **usual: object) -> T:
+    def load[T](self, cls: type[T], value: object, *place: str | int, **usual: object) -> T:
         with self.at(*place):
             if not isinstance(value := {} if value is None else value, dict):
                 raise ConfigError("this is no mapping; write NAME: VALUE for each setting")

@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from dpu_agent.cache.policy.base import FOLLOWS, NOT_INTERESTED, NOT_WORTH_A_SLOT, RENEWED
 from dpu_agent.tiers.movers import _rule_kernels as rules
 from dpu_agent.tiers.ssd._budget_kernels import charge, note_chain, rank_of, written_share
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import as_int, kernel
 from kvlane.kernels.native.calls import call
 from kvlane.kernels.native.rawmem import keep, words_at
 from kvlane_tools.planning import _log_kernels as logs
@@ -58,7 +58,7 @@ def highest_tier(state: int, block: int) -> int:
 def _count_child(state: int, block: int, by: int) -> None:
     """Adjust the count of stored successors in the block's parent."""
     blocks = hierarchy_at(state, 0).blocks
-    parent = np.int64(block_at(blocks, block).parent)
+    parent = as_int(block_at(blocks, block).parent)
     if parent >= 0:
         block_at(blocks, parent).children += by
 
@@ -85,7 +85,7 @@ def _protect_again(state: int, tier: int, block: int, now: int) -> bool:
     """Return an unprotected block to its policy; return False if it is protected already."""
     hierarchy = hierarchy_at(state, 0)
     row = tier_at(hierarchy.tiers, tier)
-    slot = np.int64(slots_of(hierarchy.blocks, block)[tier])
+    slot = as_int(slots_of(hierarchy.blocks, block)[tier])
     if not logs.is_unprotected(row.log, slot):
         return False
     logs.count_unprotected(row.log, slot, -1)
@@ -101,15 +101,15 @@ def _remove(state: int, tier: int, block: int, evicted: int) -> int:
     hierarchy = hierarchy_at(state, 0)
     row = tier_at(hierarchy.tiers, tier)
     slots = slots_of(hierarchy.blocks, block)
-    slot = np.int64(slots[tier])
+    slot = as_int(slots[tier])
     if not logs.is_unprotected(row.log, slot):
         call(row.removed, row.context, slot, evicted, 0)
     slots[tier] = NONE
     if evicted and tier + 1 < hierarchy.tier_count and slots[tier + 1] >= 0:
         below = tier_at(hierarchy.tiers, tier + 1)
-        is_protected = not logs.is_unprotected(below.log, np.int64(slots[tier + 1]))
+        is_protected = not logs.is_unprotected(below.log, as_int(slots[tier + 1]))
         if is_protected and below.moving != NOT_INTERESTED:
-            call(below.moving, below.context, np.int64(slots[tier + 1]), RENEWED, 0)
+            call(below.moving, below.context, as_int(slots[tier + 1]), RENEWED, 0)
     record = block_at(hierarchy.blocks, block)
     record.copies -= 1
     if record.copies == 0:
@@ -157,7 +157,7 @@ def _count_drop(state: int, block: int) -> None:
 def _take_free(state: int, tier: int) -> int:
     row = tier_at(hierarchy_at(state, 0).tiers, tier)
     row.free -= 1
-    return int(np.int64(small_at(row.free_slots, row.capacity)[row.free]))
+    return int(as_int(small_at(row.free_slots, row.capacity)[row.free]))
 
 
 @kernel
@@ -173,7 +173,7 @@ def _victim(state: int, tier: int) -> int:
     slot = call(row.victim, row.context, row.slot_table, 0, 0)
     if not 0 <= slot < row.capacity:
         return NONE
-    return int(np.int64(small_at(row.block_in, row.capacity)[slot]))
+    return int(as_int(small_at(row.block_in, row.capacity)[slot]))
 
 
 @kernel
@@ -182,9 +182,9 @@ def _reclaim(state: int, tier: int, segment: int) -> None:
     hierarchy = hierarchy_at(state, 0)
     row = tier_at(hierarchy.tiers, tier)
     for member in logs.free_segment(row.log, segment):
-        slot = np.int64(member)
+        slot = as_int(member)
         if logs.is_unprotected(row.log, slot):
-            block = np.int64(small_at(row.block_in, row.capacity)[slot])
+            block = as_int(small_at(row.block_in, row.capacity)[slot])
             _free_slot(state, tier, block)
             _count_drop(state, block)
             continue
@@ -240,7 +240,7 @@ def _use(state: int, chain: NDArray[np.int64], now: int) -> None:
         for tier in range(hierarchy.tier_count):
             if slots[tier] >= 0 and not _protect_again(state, tier, block, now):
                 row = tier_at(hierarchy.tiers, tier)
-                call(row.touched, row.context, np.int64(slots[tier]), now, 0)
+                call(row.touched, row.context, as_int(slots[tier]), now, 0)
 
 
 @kernel
@@ -248,11 +248,11 @@ def _follow(state: int, block: int, earlier: NDArray[np.int64]) -> None:
     """Put a new block of the top tier behind the last of the ``earlier`` ones that is there."""
     hierarchy = hierarchy_at(state, 0)
     row = tier_at(hierarchy.tiers, 0)
-    slot = np.int64(slots_of(hierarchy.blocks, block)[0])
+    slot = as_int(slots_of(hierarchy.blocks, block)[0])
     if slot < 0 or row.moving == NOT_INTERESTED:
         return
     for other in earlier[::-1]:
-        parent = np.int64(slots_of(hierarchy.blocks, other)[0])
+        parent = as_int(slots_of(hierarchy.blocks, other)[0])
         if parent >= 0 and parent != slot:
             call(row.moving, row.context, slot, FOLLOWS, parent)
             return

@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dpu_agent.cache.policy.base import FOLLOWS, NOT_INTERESTED, NOT_WORTH_A_SLOT, PolicyCalls
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import as_int, kernel
 from kvlane.kernels.native.calls import call
 from kvlane.kernels.native.rawmem import keep
 from kvlane_tools.planning.accesses import Accesses
@@ -40,7 +40,7 @@ def _follow(
     if policy.moving == NOT_INTERESTED:
         return
     for block in earlier[::-1]:
-        parent = np.int64(slot_of[block])
+        parent = as_int(slot_of[block])
         if parent >= 0 and parent != slot:
             call(policy.moving, policy.context, slot, FOLLOWS, parent)
             return
@@ -60,10 +60,10 @@ def simulate(
         _announce(policy, accesses, first, request, now)
         for block in accesses.blocks[first : accesses.request_ends[request]][::-1]:
             if slot_of[block] >= 0:
-                call(policy.touched, policy.context, np.int64(slot_of[block]), now, 0)
+                call(policy.touched, policy.context, as_int(slot_of[block]), now, 0)
         for position in range(first, accesses.request_ends[request]):
             block = accesses.blocks[position]
-            slot = np.int64(slot_of[block])
+            slot = as_int(slot_of[block])
             if slot >= 0:
                 hits += 1
                 prefix_hits += 1 if unbroken else 0

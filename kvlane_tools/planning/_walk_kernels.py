@@ -7,7 +7,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import as_int, kernel
 from kvlane.kernels.native.rawmem import copy
 from kvlane.kernels.native.records import Address
 from kvlane_tools.planning._hierarchy_kernels import learn_chain, serve
@@ -37,7 +37,7 @@ def _verdict_on(blocks: int, start: int, verdicts: NDArray[np.int8]) -> int:
             return int(verdicts[block])
         if record.parent < 0:
             return _REACHED
-        block = np.int64(record.parent)
+        block = as_int(record.parent)
 
 
 @kernel
@@ -54,7 +54,7 @@ def count_orphans(state: int) -> tuple[int, int]:
         block = start
         while block >= 0 and verdicts[block] == _UNKNOWN and block_at(blocks, block).copies > 0:
             verdicts[block] = verdict
-            block = np.int64(block_at(blocks, block).parent)
+            block = as_int(block_at(blocks, block).parent)
         present += 1
         orphaned += 1 if verdict == _ORPHAN else 0
     return present, orphaned

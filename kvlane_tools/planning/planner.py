@@ -6,7 +6,6 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from dataclasses import dataclass
 from functools import partial
-from typing import TypeVar
 
 from dpu_agent.cache._slot_kernels import new_slot_table
 from dpu_agent.cache.policy.base import EvictionPolicy
@@ -16,7 +15,6 @@ from kvlane.errors import ConfigError
 from kvlane_tools.planning._simulation_kernels import FAULT, simulate, simulate_belady
 from kvlane_tools.planning.accesses import Accesses
 
-Result = TypeVar("Result")
 ALL = "all"
 BELADY = "belady"
 """The optimal policy, which knows the future."""
@@ -95,7 +93,7 @@ def plan_rates(
     return on_all_processors(tasks, lambda rate: done(rate, len(tasks)))
 
 
-def on_all_processors(
+def on_all_processors[Result](
     tasks: Sequence[Callable[[], Result]], done: Callable[[Result], object] = lambda _result: None
 ) -> list[Result]:
     """Run tasks in threads (kernels release the GIL), report each to ``done``, keep the order."""

@@ -17,7 +17,6 @@ from contextlib import suppress
 from typing import IO
 
 from host_driver.namesakes import without_namesakes
-from kvlane.base.system.interpreter import module_arguments
 from kvlane.errors import AgentUnreachableError
 
 MESSAGE_BYTES = 1 << 18
@@ -97,7 +96,7 @@ class AgentLauncher:
         ours, theirs = _channel()
         with theirs:
             process = subprocess.Popen(
-                [sys.executable, *module_arguments("kvlane_tools.testing.template")],
+                [sys.executable, "-P", "-m", "kvlane_tools.testing.template"],
                 stdin=theirs.fileno(),
                 stdout=subprocess.DEVNULL,
                 env=environment,

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from functools import cached_property
-from typing import Any, TypeVar
+from typing import Any
 
-E = TypeVar("E", bound="KvlaneError")
 _BEFORE_REMEDY = "; "
 
 
@@ -18,7 +17,7 @@ class KvlaneError(Exception):
     the blocks that were confirmed before the failure."""
 
     @classmethod
-    def because(cls: type[E], cause: str, *, effect: str = "", remedy: str) -> E:
+    def because[E: KvlaneError](cls: type[E], cause: str, *, effect: str = "", remedy: str) -> E:
         """Return the error "cause, so effect; remedy". Its fields may contain any text."""
         error = cls(f"{cause}{effect and f', so {effect}'}{_BEFORE_REMEDY}{remedy}")
         vars(error).update(cause=cause, remedy=remedy)

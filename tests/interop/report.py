@@ -7,12 +7,12 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass
-from enum import Enum
+from enum import StrEnum
 
 from tests.interop.remote import RemoteError
 
 
-class Outcome(str, Enum):
+class Outcome(StrEnum):
     """How a cell ended."""
 
     PASSED = "passed"

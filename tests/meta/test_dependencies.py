@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import re
 import sys
+import tomllib
 
 import pytest
 from packaging.requirements import Requirement
@@ -24,7 +25,6 @@ DISTRIBUTIONS = {
     "huggingface_hub": "huggingface-hub",
     "llvmlite": "numba",  # numba's own half; always of the version that numba wants
     "prometheus_client": "prometheus-client",
-    "typing_extensions": "grpcio",  # it comes with that, and only type checkers import it
     "yaml": "pyyaml",
     "zmq": "pyzmq",
 }
@@ -49,11 +49,10 @@ ENGINES = {"lmcache", "safetensors", "sglang", "vllm"}
 
 
 def requirements(name: str) -> list[Requirement]:
-    """The list called ``name`` in pyproject.toml (Python 3.10 has no reader of TOML)."""
-    text = (ROOT / "pyproject.toml").read_text()
-    found = re.search(rf"^{name} = \[(.*?)\]\n", text, re.M | re.S)
-    assert found, f"pyproject.toml has no list {name!r}"
-    return [Requirement(quoted) for quoted in re.findall(r'"([^"]+)"', found.group(1))]
+    """The list called ``name`` in pyproject.toml."""
+    file = tomllib.loads((ROOT / "pyproject.toml").read_text())
+    lists = file["build-system"] | file["project"] | file["project"]["optional-dependencies"]
+    return [Requirement(line) for line in lists[name]]
 
 
 def imported_distributions() -> set[str]:

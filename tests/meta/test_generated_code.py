@@ -6,12 +6,9 @@ import re
 import subprocess
 import sys
 import sysconfig
-from importlib.metadata import version
 from pathlib import Path
 
 import pytest
-
-from tests.support.requirements import lacking
 
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGE = Path("kvlane/control/v1")
@@ -27,10 +24,8 @@ def as_numbers(text: str) -> tuple[int, ...]:
     return tuple(int(part) for part in text.split("."))
 
 
+@pytest.mark.slow
 def test_committed_code_is_what_the_generator_writes(tmp_path: Path) -> None:
-    pinned = pyproject_version(r'"grpcio-tools==([\d.]+)"')
-    if version("grpcio-tools") != pinned:
-        lacking(f"grpcio-tools is {version('grpcio-tools')}; install grpcio-tools=={pinned}")
     subprocess.run([sys.executable, ROOT / "scripts/genproto", tmp_path], check=True)
     generated = [path.relative_to(tmp_path) for path in tmp_path.rglob("*_pb2*")]
     assert generated

@@ -163,7 +163,7 @@ def _last_use(address: ast.Attribute, function: ast.FunctionDef) -> int:
 
 def _yields(value: ast.AST | None, address: ast.Attribute) -> bool:
     """True when an expression computes with an address, and does not just pass it to a call."""
-    if isinstance(value, ast.Call) and _dotted(value.func, {}) not in ("int", "np.int64"):
+    if isinstance(value, ast.Call) and _dotted(value.func, {}) not in ("int", "as_int", "np.int64"):
         return False
     parts = ast.iter_child_nodes(value) if value else ()
     return value is address or any(_yields(part, address) for part in parts)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shlex
 from dataclasses import asdict, dataclass, replace
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from typing import Any
 
 import click
@@ -46,7 +46,7 @@ class RunCommand(click.Command):
         names = [parent.command_path if parent else "", info_name or ""]
         command = " ".join([*filter(None, names), shlex.join(args)])
         context = super().make_context(info_name, args, parent, **extra)
-        date = f"{datetime.now(timezone.utc):%Y-%m-%d %H:%M} UTC"
+        date = f"{datetime.now(UTC):%Y-%m-%d %H:%M} UTC"
         run = Run(command=command, date=date, version=installed_release())
         # When one command invokes another, keep the command that the user typed.
         context.meta.setdefault(_KEY, run)

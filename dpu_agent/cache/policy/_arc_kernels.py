@@ -6,14 +6,12 @@ FIRST (B1) and SECOND (B2). ``target`` is the size that ONCE should have (the pa
 
 from __future__ import annotations
 
-import numpy as np
-
 from dpu_agent.cache._slot_kernels import Slot
 from dpu_agent.cache.policy import _ghost_kernels as ghosts
 from dpu_agent.cache.policy._list_kernels import append, move_before, oldest_unpinned, unlink
 from dpu_agent.cache.policy.base import FOLLOWS, LEAVING, NO_VICTIM, STAYING
 from dpu_agent.cache.records import record_type
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import as_int, kernel
 from kvlane.kernels.native.rawmem import record_accessor
 from kvlane.kernels.native.records import Address
 
@@ -57,7 +55,7 @@ def _stay(context: int, slot: int) -> None:
     record = _slot_at(state.slots, slot)
     if record.is_leaving:
         record.is_leaving = 0
-        ghosts.take(state.ghosts, np.int64(record.key))
+        ghosts.take(state.ghosts, as_int(record.key))
         _count(context, slot, 1)
 
 
@@ -107,7 +105,7 @@ def _leave(context: int, slot: int) -> None:
     if slot != state.unremembered:
         _keep_within_bounds(context)
         which = ghosts.FIRST if record.list == ONCE else ghosts.SECOND
-        ghosts.remember(state.ghosts, which, np.int64(record.key), 0)
+        ghosts.remember(state.ghosts, which, as_int(record.key), 0)
 
 
 def removed(context: int, slot: int, evicted: int, _unused: int) -> int:
@@ -153,7 +151,7 @@ def _replaced(context: int, slot_table: Address[Slot]) -> int:
     state = _state_at(context, 0)
     is_at_target = state.once == state.target and state.missed_in == ghosts.SECOND
     preferred = ONCE if state.once > state.target or is_at_target else OFTEN
-    head = np.int64(state.head)
+    head = as_int(state.head)
     slot = oldest_unpinned(state.links, head + preferred, slot_table)
     if slot == NO_VICTIM:
         slot = oldest_unpinned(state.links, head + 1 - preferred, slot_table)

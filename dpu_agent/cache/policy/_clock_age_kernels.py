@@ -8,13 +8,11 @@ subtracts one read, and one more for each doubling of n.
 
 from __future__ import annotations
 
-import numpy as np
-
 from dpu_agent.cache._slot_kernels import Slot, is_pinned_at
 from dpu_agent.cache.policy._list_kernels import append, oldest, unlink
 from dpu_agent.cache.policy.base import NO_VICTIM
 from dpu_agent.cache.records import record_type
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import as_int, kernel
 from kvlane.kernels.native.rawmem import record_accessor
 from kvlane.kernels.native.records import Address
 
@@ -74,7 +72,7 @@ def victim(context: int, slot_table: Address[Slot], _second: int, _third: int) -
         elif record.reads <= 0:
             return slot
         else:
-            record.reads -= _price(context, np.int64(record.written_at))
+            record.reads -= _price(context, as_int(record.written_at))
         unlink(state.links, slot)
         append(state.links, state.head, slot)
     return NO_VICTIM

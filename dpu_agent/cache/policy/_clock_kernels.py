@@ -8,6 +8,7 @@ from dpu_agent.cache._slot_kernels import Slot, is_pinned_at
 from dpu_agent.cache.policy._list_kernels import append, oldest, unlink
 from dpu_agent.cache.policy.base import NO_VICTIM
 from dpu_agent.cache.records import record_type
+from kvlane.kernels.jit import as_int
 from kvlane.kernels.native.rawmem import array_accessor, record_accessor
 from kvlane.kernels.native.records import Address
 
@@ -29,7 +30,7 @@ def inserted(context: int, slot: int, _key: int, _now: int) -> int:
 def touched(context: int, slot: int, _now: int, _unused: int) -> int:
     state = _state_at(context, 0)
     reads = _reads_at(state.slots, state.head)
-    count = np.int64(reads[slot])
+    count = as_int(reads[slot])
     if count < state.max_reads:
         reads[slot] = count + 1
     return 0
@@ -53,7 +54,7 @@ def victim(context: int, slot_table: Address[Slot], _second: int, _third: int) -
         elif reads[slot] == 0:
             return slot
         else:
-            reads[slot] = np.int64(reads[slot]) - 1
+            reads[slot] = as_int(reads[slot]) - 1
         unlink(state.links, slot)
         append(state.links, state.head, slot)
     return NO_VICTIM

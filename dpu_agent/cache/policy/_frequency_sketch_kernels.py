@@ -11,7 +11,7 @@ from __future__ import annotations
 import numpy as np
 
 from dpu_agent.cache.records import KernelState, record_type
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import as_int, kernel
 from kvlane.kernels.native.rawmem import bytes_at, record_accessor
 
 _SKETCH = record_type(i8="counters row_width sample additions")
@@ -55,12 +55,12 @@ def _place_of(key: int, row: int, width: int) -> int:
 def estimate(sketch: int, key: int) -> int:
     """Return a key's recent count, capped at ``MAX_COUNT``. Collisions can only raise it."""
     state = _sketch_at(sketch, 0)
-    width = np.int64(state.row_width)
+    width = as_int(state.row_width)
     counters = bytes_at(state.counters, ROWS * width >> 1)
     least = MAX_COUNT
     for row in range(ROWS):
         place = _place_of(key, row, width)
-        count = (np.int64(counters[place >> 1]) >> 4 * (place & 1)) & MAX_COUNT
+        count = (as_int(counters[place >> 1]) >> 4 * (place & 1)) & MAX_COUNT
         least = min(least, int(count))
     return least
 
@@ -68,9 +68,9 @@ def estimate(sketch: int, key: int) -> int:
 @kernel
 def _halve(sketch: int) -> None:
     state = _sketch_at(sketch, 0)
-    counters = bytes_at(state.counters, ROWS * np.int64(state.row_width) >> 1)
+    counters = bytes_at(state.counters, ROWS * as_int(state.row_width) >> 1)
     for i in range(len(counters)):
-        counters[i] = (np.int64(counters[i]) >> 1) & _HALF_MASK
+        counters[i] = (as_int(counters[i]) >> 1) & _HALF_MASK
     state.additions >>= 1
 
 
@@ -80,12 +80,12 @@ def add(sketch: int, key: int) -> None:
     state = _sketch_at(sketch, 0)
     least = estimate(sketch, key)
     if least < MAX_COUNT:
-        width = np.int64(state.row_width)
+        width = as_int(state.row_width)
         counters = bytes_at(state.counters, ROWS * width >> 1)
         for row in range(ROWS):
             place = _place_of(key, row, width)
             shift = 4 * (place & 1)
-            both = np.int64(counters[place >> 1])
+            both = as_int(counters[place >> 1])
             if (both >> shift) & MAX_COUNT == least:
                 counters[place >> 1] = both + (1 << shift)
     state.additions += 1

@@ -19,7 +19,7 @@ from dpu_agent.cache.policy._list_kernels import (
 )
 from dpu_agent.cache.records import KernelState, record_type
 from kvlane.errors import ConfigError
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import as_int, kernel
 from kvlane.kernels.native.rawmem import array_accessor, record_accessor, words_at
 
 FIRST, SECOND, _CLAIMED, _FREE = 0, 1, 2, 3
@@ -71,9 +71,9 @@ def row_of(ghosts: int, key: int) -> int:
     """The row of a key's ghost, or ``ABSENT``."""
     state = _ghosts_at(ghosts, 0)
     chains = _chains_at(state.buckets, state.bucket_count)
-    row = np.int64(chains[_bucket_of(ghosts, key)]) - 1
+    row = as_int(chains[_bucket_of(ghosts, key)]) - 1
     while row >= 0 and _row_at(state.rows, row).key != key:
-        row = np.int64(_row_at(state.rows, row).next) - 1
+        row = as_int(_row_at(state.rows, row).next) - 1
     return int(row)
 
 
@@ -95,13 +95,13 @@ def _unchain(ghosts: int, row: int) -> None:
     state = _ghosts_at(ghosts, 0)
     chains = _chains_at(state.buckets, state.bucket_count)
     record = _row_at(state.rows, row)
-    bucket = _bucket_of(ghosts, np.int64(record.key))
-    before = np.int64(chains[bucket]) - 1
+    bucket = _bucket_of(ghosts, as_int(record.key))
+    before = as_int(chains[bucket]) - 1
     if before == row:
         chains[bucket] = record.next
         return
     while _row_at(state.rows, before).next != row + 1:
-        before = np.int64(_row_at(state.rows, before).next) - 1
+        before = as_int(_row_at(state.rows, before).next) - 1
     _row_at(state.rows, before).next = record.next
 
 
@@ -133,7 +133,7 @@ def count_in(ghosts: int, which: int) -> int:
 def forget_oldest(ghosts: int, which: int) -> None:
     """Remove the oldest ghost of a list, if there is one."""
     state = _ghosts_at(ghosts, 0)
-    head = np.int64(state.row_count) + which
+    head = as_int(state.row_count) + which
     row = oldest(state.links, head)
     if row != head:
         _forget(ghosts, row)
@@ -145,7 +145,7 @@ def remember(ghosts: int, which: int, key: int, value: int) -> int:
     state = _ghosts_at(ghosts, 0)
     row = row_of(ghosts, key)
     if row == ABSENT:
-        free = np.int64(state.row_count) + _FREE
+        free = as_int(state.row_count) + _FREE
         if newest(state.links, free) == free:
             forget_oldest(ghosts, _CLAIMED)
         row = newest(state.links, free)  # freed last, so it is still in the processor's cache

@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 from dpu_agent.cache._slot_kernels import Slot, is_pinned_at
 from dpu_agent.cache.policy.base import NO_VICTIM
 from dpu_agent.cache.records import KernelState, record_type
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import as_int, kernel
 from kvlane.kernels.native.rawmem import record_accessor
 from kvlane.kernels.native.records import Address
 
@@ -60,13 +60,13 @@ def _put(heap: int, place: int, slot: int, major: int, minor: int) -> None:
 @kernel
 def _copy(heap: int, target: int, source: int) -> None:
     entry = _entry_at(_heap_at(heap, 0).entries, source)
-    _put(heap, target, np.int64(entry.slot), np.int64(entry.major), np.int64(entry.minor))
+    _put(heap, target, as_int(entry.slot), as_int(entry.major), as_int(entry.minor))
 
 
 @kernel
 def _rise(heap: int, place: int, major: int, minor: int) -> int:
     """Move the gap at a place up to where a rank belongs."""
-    entries = np.int64(_heap_at(heap, 0).entries)
+    entries = as_int(_heap_at(heap, 0).entries)
     while place > 0 and not _is_less(entries, (place - 1) >> 1, major, minor):
         _copy(heap, place, (place - 1) >> 1)
         place = (place - 1) >> 1
@@ -80,7 +80,7 @@ def _lesser_child(heap: int, place: int) -> int:
     child = 2 * place + 1
     if child + 1 < state.filled:
         first = _entry_at(state.entries, child)
-        if _is_less(state.entries, child + 1, np.int64(first.major), np.int64(first.minor)):
+        if _is_less(state.entries, child + 1, as_int(first.major), as_int(first.minor)):
             child += 1
     return child
 
@@ -100,7 +100,7 @@ def _sink(heap: int, place: int, major: int, minor: int) -> int:
 @kernel
 def _sink_through(heap: int, place: int) -> int:
     """Move the gap at a place down to the end: one comparison a level instead of two."""
-    size = np.int64(_heap_at(heap, 0).filled)
+    size = as_int(_heap_at(heap, 0).filled)
     child = _lesser_child(heap, place)
     while child < size:
         _copy(heap, place, child)
@@ -120,14 +120,14 @@ def push(heap: int, slot: int, major: int, minor: int) -> None:
 @kernel
 def major_of(heap: int, slot: int) -> int:
     state = _heap_at(heap, 0)
-    place = np.int64(_place_at(state.places, slot).place)
-    return int(np.int64(_entry_at(state.entries, place).major))
+    place = as_int(_place_at(state.places, slot).place)
+    return int(as_int(_entry_at(state.entries, place).major))
 
 
 @kernel
 def change(heap: int, slot: int, major: int, minor: int) -> None:
     """Change the rank of a slot in the heap."""
-    place = np.int64(_place_at(_heap_at(heap, 0).places, slot).place)
+    place = as_int(_place_at(_heap_at(heap, 0).places, slot).place)
     place = _sink(heap, _rise(heap, place, major, minor), major, minor)
     _put(heap, place, slot, major, minor)
 
@@ -135,15 +135,15 @@ def change(heap: int, slot: int, major: int, minor: int) -> None:
 @kernel
 def discard(heap: int, slot: int) -> None:
     state = _heap_at(heap, 0)
-    place = np.int64(_place_at(state.places, slot).place)
+    place = as_int(_place_at(state.places, slot).place)
     state.filled -= 1
     if place == state.filled:
         return
     last = _entry_at(state.entries, state.filled)
-    major, minor = np.int64(last.major), np.int64(last.minor)
+    major, minor = as_int(last.major), as_int(last.minor)
     # The last entry usually belongs near the leaves, so search upwards from there.
     place = _rise(heap, _sink_through(heap, place), major, minor)
-    _put(heap, place, np.int64(last.slot), major, minor)
+    _put(heap, place, as_int(last.slot), major, minor)
 
 
 @kernel
@@ -158,19 +158,19 @@ def _beside(place: int) -> int:
 def least_unpinned(heap: int, slot_table: Address[Slot]) -> int:
     """The slot of least rank without a pin, or ``NO_VICTIM``."""
     state = _heap_at(heap, 0)
-    least = np.int64(NO_VICTIM)
-    major, minor = np.int64(0), np.int64(0)
+    least = as_int(NO_VICTIM)
+    major, minor = as_int(0), as_int(0)
     place = 0
     while True:
         if place < state.filled:
             entry = _entry_at(state.entries, place)
             # Descendants have no lesser rank, so descend only below pinned slots.
-            if is_pinned_at(slot_table, np.int64(entry.slot)):
+            if is_pinned_at(slot_table, as_int(entry.slot)):
                 place = 2 * place + 1
                 continue
             if least == NO_VICTIM or _is_less(state.entries, place, major, minor):
-                least = np.int64(entry.slot)
-                major, minor = np.int64(entry.major), np.int64(entry.minor)
+                least = as_int(entry.slot)
+                major, minor = as_int(entry.major), as_int(entry.minor)
         place = _beside(place)
         if place == 0:
             return int(least)

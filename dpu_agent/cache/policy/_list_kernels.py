@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from dpu_agent.cache._slot_kernels import Slot, is_pinned_at
 from dpu_agent.cache.policy.base import NO_VICTIM
 from dpu_agent.cache.records import record_type
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import as_int, kernel
 from kvlane.kernels.native.rawmem import record_accessor
 from kvlane.kernels.native.records import Address
 
@@ -56,7 +56,7 @@ def append_all(links: Links, nodes: int, which: int) -> None:
 @kernel
 def append(links: int, head: int, node: int) -> None:
     """Link a node that is in no list, as the newest."""
-    newest = np.int64(link_at(links, head).older)
+    newest = as_int(link_at(links, head).older)
     row = link_at(links, node)
     row.older = newest
     row.newer = head
@@ -68,7 +68,7 @@ def append(links: int, head: int, node: int) -> None:
 def unlink(links: int, node: int) -> None:
     """Take a node out of its list."""
     row = link_at(links, node)
-    older, newer = np.int64(row.older), np.int64(row.newer)
+    older, newer = as_int(row.older), as_int(row.newer)
     link_at(links, older).newer = newer
     link_at(links, newer).older = older
 
@@ -83,19 +83,19 @@ def move_before(links: int, node: int, other: int) -> None:
 @kernel
 def oldest(links: int, head: int) -> int:
     """The oldest node, or the head where there is none."""
-    return int(np.int64(link_at(links, head).newer))
+    return int(as_int(link_at(links, head).newer))
 
 
 @kernel
 def newest(links: int, head: int) -> int:
     """The newest node, or the head where there is none."""
-    return int(np.int64(link_at(links, head).older))
+    return int(as_int(link_at(links, head).older))
 
 
 @kernel
 def newer_than(links: int, node: int) -> int:
     """The next node towards the newest; after that, the head."""
-    return int(np.int64(link_at(links, node).newer))
+    return int(as_int(link_at(links, node).newer))
 
 
 @kernel

@@ -7,8 +7,6 @@ control block) keeps an evicted block's times for the retained information perio
 
 from __future__ import annotations
 
-import numpy as np
-
 from dpu_agent.cache._slot_kernels import Slot
 from dpu_agent.cache.policy._ghost_kernels import (
     ABSENT,
@@ -22,7 +20,7 @@ from dpu_agent.cache.policy._heap_kernels import change, discard, least_unpinned
 from dpu_agent.cache.policy._list_kernels import append, move_before, oldest_unpinned, unlink
 from dpu_agent.cache.policy.base import FOLLOWS, NO_VICTIM
 from dpu_agent.cache.records import record_type
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import as_int, kernel
 from kvlane.kernels.native.rawmem import record_accessor, words_at
 from kvlane.kernels.native.records import Address
 
@@ -41,7 +39,7 @@ def _note(context: int, slot: int) -> int:
     """Count an access. Return the time of the K-th latest access, or ``_TOO_FEW``."""
     state = _state_at(context, 0)
     record = _slot_at(state.slots, slot)
-    k = np.int64(state.k)
+    k = as_int(state.k)
     state.clock += 1
     times = words_at(state.times + 8 * k * slot, k)
     for i in range(k - 1, 0, -1):
@@ -66,7 +64,7 @@ def _recall(context: int, slot: int, key: int) -> None:
     row = row_of(state.ghosts, key)
     accesses = 0
     if row != ABSENT:
-        k = np.int64(state.k)
+        k = as_int(state.k)
         _copy_times(state.times + 8 * k * slot, state.ghost_times + 8 * k * row, k)
         accesses = take(state.ghosts, key)
     record = _slot_at(state.slots, slot)
@@ -79,9 +77,9 @@ def _retain(context: int, slot: int) -> None:
     """Leave a ghost with the times of a slot."""
     state = _state_at(context, 0)
     record = _slot_at(state.slots, slot)
-    row = remember_bounded(state.ghosts, np.int64(record.key), np.int64(record.accesses))
+    row = remember_bounded(state.ghosts, as_int(record.key), as_int(record.accesses))
     if row != ABSENT:
-        k = np.int64(state.k)
+        k = as_int(state.k)
         _copy_times(state.ghost_times + 8 * k * row, state.times + 8 * k * slot, k)
 
 

@@ -6,8 +6,6 @@ down. A ghost keeps the frequency of an evicted block (the paper's Qout).
 
 from __future__ import annotations
 
-import numpy as np
-
 from dpu_agent.cache._slot_kernels import Slot
 from dpu_agent.cache.policy._ghost_kernels import claim, keep_ghosts, remember_bounded, take
 from dpu_agent.cache.policy._list_kernels import (
@@ -19,7 +17,7 @@ from dpu_agent.cache.policy._list_kernels import (
 )
 from dpu_agent.cache.policy.base import FOLLOWS, NO_VICTIM
 from dpu_agent.cache.records import record_type
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import as_int, kernel
 from kvlane.kernels.native.rawmem import record_accessor
 from kvlane.kernels.native.records import Address
 
@@ -56,7 +54,7 @@ def _demote_expired(context: int) -> None:
     state = _state_at(context, 0)
     state.clock += 1
     for queue in range(1, QUEUES):
-        head = np.int64(state.head) + queue
+        head = as_int(state.head) + queue
         slot = oldest(state.links, head)
         if slot != head and _slot_at(state.slots, slot).expires < state.clock:
             unlink(state.links, slot)
@@ -68,7 +66,7 @@ def inserted(context: int, slot: int, key: int, _now: int) -> int:
     record = _slot_at(state.slots, slot)
     record.key = key
     record.frequency = max(take(state.ghosts, key), 0) + 1
-    _enqueue(context, slot, _queue_for(np.int64(record.frequency)))
+    _enqueue(context, slot, _queue_for(as_int(record.frequency)))
     _demote_expired(context)
     return 0
 
@@ -78,7 +76,7 @@ def touched(context: int, slot: int, _now: int, _unused: int) -> int:
     record = _slot_at(state.slots, slot)
     record.frequency += 1
     unlink(state.links, slot)
-    _enqueue(context, slot, _queue_for(np.int64(record.frequency)))
+    _enqueue(context, slot, _queue_for(as_int(record.frequency)))
     _demote_expired(context)
     return 0
 
@@ -88,7 +86,7 @@ def removed(context: int, slot: int, evicted: int, _unused: int) -> int:
     unlink(state.links, slot)
     if evicted:
         record = _slot_at(state.slots, slot)
-        remember_bounded(state.ghosts, np.int64(record.key), np.int64(record.frequency))
+        remember_bounded(state.ghosts, as_int(record.key), as_int(record.frequency))
     return 0
 
 

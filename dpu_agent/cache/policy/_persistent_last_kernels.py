@@ -10,8 +10,6 @@ from __future__ import annotations
 
 from typing import Any
 
-import numpy as np
-
 from dpu_agent.cache._held_kernels import HeldTable, identity_in, is_held, protects, table_at
 from dpu_agent.cache._slot_kernels import Slot
 from dpu_agent.cache.policy._list_kernels import append, oldest, oldest_unpinned, unlink
@@ -29,7 +27,7 @@ from dpu_agent.cache.policy.base import (
     NOT_WORTH_A_SLOT,
     STAYING,
 )
-from kvlane.kernels.jit import check, kernel
+from kvlane.kernels.jit import as_int, check, kernel
 from kvlane.kernels.native.calls import call
 from kvlane.kernels.native.rawmem import accessor, bytes_at
 from kvlane.kernels.native.records import Address, Function, dtype_of
@@ -164,14 +162,14 @@ def victim(context: Address[State], slot_table: Address[Slot], units: int, _thir
     protection_at(state.protection, 0).chooser = context
     _find_overdue(state, slot_table, _CHECKED_FOR_ONE)
     while True:
-        slot = np.int64(oldest_unpinned(state.links, state.slots + OVERDUE, slot_table))
+        slot = as_int(oldest_unpinned(state.links, state.slots + OVERDUE, slot_table))
         if slot == NO_VICTIM:
-            slot = np.int64(call(state.victim, state.context, slot_table, units, 0))
+            slot = as_int(call(state.victim, state.context, slot_table, units, 0))
         if slot == NO_VICTIM and state.unseen > 0:
             _find_overdue(state, slot_table, state.unseen)
             continue
         if slot == NO_VICTIM:
-            slot = np.int64(oldest_unpinned(state.links, state.slots + PERSISTENT, slot_table))
+            slot = as_int(oldest_unpinned(state.links, state.slots + PERSISTENT, slot_table))
         if slot < 0 or slot >= state.slots:
             return int(slot)
         former = _byte(state.places, slot)

@@ -8,11 +8,9 @@ from __future__ import annotations
 
 from typing import Any
 
-import numpy as np
-
 from dpu_agent.cache._held_kernels import HeldTable
 from dpu_agent.cache._slot_kernels import Slot, slot_at
-from kvlane.kernels.jit import check, kernel
+from kvlane.kernels.jit import as_int, check, kernel
 from kvlane.kernels.native.rawmem import accessor, words_at
 from kvlane.kernels.native.records import Address, Function, dtype_of
 
@@ -93,7 +91,7 @@ def count_unprotected(protection: ProtectionState, slot: int, sign: int) -> None
         protection.row_count += 1
         row.segment = segment
         row.unprotected_bytes = 0
-    nbytes = sign * np.int64(slot_at(protection.slot_table, slot).length)
+    nbytes = sign * as_int(slot_at(protection.slot_table, slot).length)
     row.unprotected_bytes += nbytes
     protection.unprotected_bytes += nbytes
     check(0 <= row.unprotected_bytes <= protection.unprotected_bytes)

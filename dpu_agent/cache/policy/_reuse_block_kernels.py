@@ -9,8 +9,6 @@ is a ghost. When no row is unused, the oldest ghost is reused.
 
 from __future__ import annotations
 
-import numpy as np
-
 from dpu_agent.cache.policy._list_kernels import append, newest, oldest, unlink
 from dpu_agent.cache.policy._reuse_history_kernels import end
 from dpu_agent.cache.policy._reuse_layout_kernels import (
@@ -30,7 +28,7 @@ from dpu_agent.cache.policy._reuse_layout_kernels import (
     state_at,
 )
 from dpu_agent.cache.policy._reuse_rank_kernels import consider, strike
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import as_int, kernel
 from kvlane.kernels.native.atomics import prefetch
 
 _BLOCK_BYTES = int(BLOCK.itemsize)
@@ -48,12 +46,12 @@ def _home_of(key: int, bucket_count: int) -> int:
 def _bucket_of(context: int, key: int) -> int:
     """The bucket that leads to a key's block, or the empty one where the search ends."""
     state = state_at(context, 0)
-    count = np.int64(state.bucket_count)
+    count = as_int(state.bucket_count)
     buckets = small_at(state.buckets, count)
     bucket = _home_of(key, count)
     while True:
-        block = np.int64(buckets[bucket]) - 1
-        if block < 0 or np.int64(block_at(state.blocks, block).key) == key:
+        block = as_int(buckets[bucket]) - 1
+        if block < 0 or as_int(block_at(state.blocks, block).key) == key:
             return int(bucket)
         bucket = bucket + 1 if bucket + 1 < count else 0
 
@@ -62,15 +60,15 @@ def _bucket_of(context: int, key: int) -> int:
 def fetch_bucket(context: int, key: int) -> None:
     """Load a key's bucket into the CPU cache."""
     state = state_at(context, 0)
-    prefetch(state.buckets + 4 * _home_of(key, np.int64(state.bucket_count)))
+    prefetch(state.buckets + 4 * _home_of(key, as_int(state.bucket_count)))
 
 
 @kernel
 def fetch_block(context: int, key: int) -> None:
     """Load a key's record into the CPU cache. Call ``fetch_bucket`` some time before."""
     state = state_at(context, 0)
-    count = np.int64(state.bucket_count)
-    block = np.int64(small_at(state.buckets, count)[_home_of(key, count)]) - 1
+    count = as_int(state.bucket_count)
+    block = as_int(small_at(state.buckets, count)[_home_of(key, count)]) - 1
     if block >= 0:
         prefetch(state.blocks + _BLOCK_BYTES * block)
 
@@ -80,31 +78,31 @@ def fetch_next(context: int, block: int) -> None:
     """Load the memory that evicting this block and the next one needs into the CPU cache."""
     state = state_at(context, 0)
     record = block_at(state.blocks, block)
-    fetch_bucket(context, np.int64(record.key))
+    fetch_bucket(context, as_int(record.key))
     if record.below >= 0:
-        prefetch(state.blocks + _BLOCK_BYTES * np.int64(record.below))
+        prefetch(state.blocks + _BLOCK_BYTES * as_int(record.below))
 
 
 @kernel
 def find_block(context: int, key: int) -> int:
     """The block of a key, or ``NONE``."""
     state = state_at(context, 0)
-    return int(np.int64(small_at(state.buckets, state.bucket_count)[_bucket_of(context, key)]) - 1)
+    return int(as_int(small_at(state.buckets, state.bucket_count)[_bucket_of(context, key)]) - 1)
 
 
 @kernel
 def _close_gap(context: int, hole: int) -> None:
     """Empty a bucket, and shift back the entries that the gap would make unreachable."""
     state = state_at(context, 0)
-    count = np.int64(state.bucket_count)
+    count = as_int(state.bucket_count)
     buckets = small_at(state.buckets, count)
     bucket = hole
     while True:
         bucket = bucket + 1 if bucket + 1 < count else 0
-        block = np.int64(buckets[bucket]) - 1
+        block = as_int(buckets[bucket]) - 1
         if block < 0:
             break
-        home = _home_of(np.int64(block_at(state.blocks, block).key), count)
+        home = _home_of(as_int(block_at(state.blocks, block).key), count)
         # Move the entry into the hole, unless its probe sequence starts after the hole.
         if (bucket - home) % count >= (bucket - hole) % count:
             buckets[hole] = block + 1
@@ -121,7 +119,7 @@ def release(context: int, block: int) -> None:
         return
     if record.tip_of >= 0 or record.anchor_of >= 0:
         return
-    _close_gap(context, _bucket_of(context, np.int64(record.key)))
+    _close_gap(context, _bucket_of(context, as_int(record.key)))
     # Clear the key, so that a stale reference to this record no longer matches.
     record.key = NO_KEY
     append(state.block_links, state.block_count + IDLE, block)
@@ -164,7 +162,7 @@ def block_of(context: int, key: int) -> int:
     state = state_at(context, 0)
     buckets = small_at(state.buckets, state.bucket_count)
     bucket = _bucket_of(context, key)
-    known = np.int64(buckets[bucket]) - 1
+    known = as_int(buckets[bucket]) - 1
     if known >= 0:
         return int(known)
     # The table is sized so that an idle record always exists. The newest is likely still cached.
@@ -207,7 +205,7 @@ def set_tip(context: int, block: int, row: int) -> None:
     """Make a block the tip of a row, and of no other."""
     state = state_at(context, 0)
     record = block_at(state.blocks, block)
-    other = np.int64(record.tip_of)
+    other = as_int(record.tip_of)
     if other >= 0:
         row_at(state.rows, other).tip = NONE
     record.tip_of = row
@@ -219,7 +217,7 @@ def set_anchor(context: int, block: int, row: int) -> None:
     """Make a block the anchor of a row, and of no other."""
     state = state_at(context, 0)
     record = block_at(state.blocks, block)
-    other = np.int64(record.anchor_of)
+    other = as_int(record.anchor_of)
     if other >= 0:
         row_at(state.rows, other).anchor = NONE
     record.anchor_of = row
@@ -230,7 +228,7 @@ def set_anchor(context: int, block: int, row: int) -> None:
 def _clear_tip_and_anchor(context: int, row: int) -> None:
     state = state_at(context, 0)
     record = row_at(state.rows, row)
-    tip, anchor = np.int64(record.tip), np.int64(record.anchor)
+    tip, anchor = as_int(record.tip), as_int(record.anchor)
     record.tip = NONE
     record.anchor = NONE
     if tip >= 0:
@@ -258,7 +256,7 @@ def retire(context: int, row: int) -> None:
 def new_row(context: int) -> int:
     """Allocate a live row without blocks."""
     state = state_at(context, 0)
-    unused = np.int64(state.row_count) + UNUSED
+    unused = as_int(state.row_count) + UNUSED
     ghost = oldest(state.age_links, state.row_count + GHOSTS)
     if state.used_rows >= min(state.most_rows, state.row_count) and ghost < state.row_count:
         end(context, ghost, False)
@@ -290,12 +288,12 @@ def attach(context: int, block: int, row: int, above: int) -> None:
     record, owner = block_at(state.blocks, block), row_at(state.rows, row)
     if owner.blocks == 0:
         owner.bin = bin_of(state.clock_ms - owner.time_ms)
-        _move(context, row, np.int64(owner.bin))
+        _move(context, row, as_int(owner.bin))
     if above >= 0:
-        below = np.int64(block_at(state.blocks, above).below)
+        below = as_int(block_at(state.blocks, above).below)
         block_at(state.blocks, above).below = block
     else:
-        below = np.int64(owner.top)
+        below = as_int(owner.top)
         owner.top = block
     record.row = row
     record.below = below
@@ -311,9 +309,9 @@ def detach(context: int, block: int) -> None:
     """Take a resident block out of its row."""
     state = state_at(context, 0)
     record = block_at(state.blocks, block)
-    row = np.int64(record.row)
+    row = as_int(record.row)
     owner = row_at(state.rows, row)
-    above, below = np.int64(record.above), np.int64(record.below)
+    above, below = as_int(record.above), as_int(record.below)
     if below >= 0:
         block_at(state.blocks, below).above = above
         fetch_next(context, below)
@@ -335,7 +333,7 @@ def detach(context: int, block: int) -> None:
 def lower_level(context: int, row: int, levels: int) -> None:
     record = row_at(state_at(context, 0).rows, row)
     strike(context, row)
-    record.level = max(0, np.int64(record.level) - levels)
+    record.level = max(0, as_int(record.level) - levels)
     consider(context, row)
 
 
@@ -344,7 +342,7 @@ def grow_older(context: int) -> None:
     """Move the rows that have outgrown their bins."""
     state = state_at(context, 0)
     for which in range(BINS - 1):
-        head = np.int64(state.row_count) + which
+        head = as_int(state.row_count) + which
         row = oldest(state.age_links, head)
         latest_ms = state.clock_ms - EDGES_MS[which + 1]
         while row != head and row_at(state.rows, row).time_ms <= latest_ms:

@@ -22,7 +22,7 @@ from dpu_agent.cache.policy._reuse_layout_kernels import (
     state_at,
 )
 from dpu_agent.cache.records import record_type
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import as_int, kernel
 from kvlane.kernels.native.rawmem import record_accessor
 
 KEPT = 32_768
@@ -69,7 +69,7 @@ def stratum_in(traits: int) -> int:
 @kernel
 def first_kept(history: int) -> int:
     """Return the number of the oldest record in the ring."""
-    return max(0, int(np.int64(history_at(history, 0).logged)) - KEPT)
+    return max(0, int(as_int(history_at(history, 0).logged)) - KEPT)
 
 
 @kernel
@@ -97,10 +97,10 @@ def _thin(context: int) -> None:
         kept = whole[2 * place + 1]
         record.began_ms = kept[0]
         record.ended_ms = kept[1]
-        record.missed = np.int64(kept[2])
-        record.traits = np.int64(kept[3])
+        record.missed = as_int(kept[2])
+        record.traits = as_int(kept[3])
     for row in range(state.row_count):
-        place = np.int64(row_at(state.rows, row).logged) - first
+        place = as_int(row_at(state.rows, row).logged) - first
         row_at(state.rows, row).logged = place >> 1 if place >= 0 and place & 1 else NONE
     history.logged = KEPT // 2
     history.stride *= 2
@@ -114,8 +114,8 @@ def _is_too_short(context: int) -> bool:
     if history.logged < KEPT:
         return False
     oldest = record_at(history.records, first_kept(state.history) % KEPT)
-    span = np.int64(state.missed) - np.int64(oldest.missed)
-    return bool(span < _SPAN_CAPACITIES * np.int64(state.capacity))
+    span = as_int(state.missed) - as_int(oldest.missed)
+    return bool(span < _SPAN_CAPACITIES * as_int(state.capacity))
 
 
 @kernel
@@ -129,7 +129,7 @@ def log(context: int, traits: int) -> int:
     history.skipped = 0
     if _is_too_short(context):
         _thin(context)
-    number = int(np.int64(history.logged))
+    number = int(as_int(history.logged))
     record = record_at(history.records, number % KEPT)
     record.began_ms = state.clock_ms
     record.ended_ms = 0.0
@@ -143,7 +143,7 @@ def log(context: int, traits: int) -> int:
 def end(context: int, row: int, is_reused: bool) -> None:
     """Record that a row was reused or forgotten. Only the first such event counts."""
     state = state_at(context, 0)
-    number = np.int64(row_at(state.rows, row).logged)
+    number = as_int(row_at(state.rows, row).logged)
     if number < 0 or number < first_kept(state.history):
         return
     record = record_at(history_at(state.history, 0).records, number % KEPT)
@@ -155,7 +155,7 @@ def end(context: int, row: int, is_reused: bool) -> None:
 def is_fit_due(history: int) -> bool:
     """Return whether a fit is due; if so, schedule the next one."""
     state = history_at(history, 0)
-    logged = np.int64(state.logged)
+    logged = as_int(state.logged)
     if logged < state.due:
         return False
     state.due = next_fit(logged)

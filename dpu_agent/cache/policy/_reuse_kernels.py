@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import numpy as np
-
 from dpu_agent.cache._slot_kernels import Slot, is_pinned_at
 from dpu_agent.cache.policy import _reuse_block_kernels as tables
 from dpu_agent.cache.policy._list_kernels import newer_than, oldest
@@ -27,7 +25,7 @@ from dpu_agent.cache.policy._reuse_rank_kernels import (
 )
 from dpu_agent.cache.policy._reuse_request_kernels import ask
 from dpu_agent.cache.policy.base import LEAVING, NO_VICTIM, NOT_WORTH_A_SLOT, STAYING
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import as_int, kernel
 from kvlane.kernels.native.rawmem import words_at
 from kvlane.kernels.native.records import Address
 
@@ -36,13 +34,13 @@ from kvlane.kernels.native.records import Address
 def _find_next(context: int, key: int) -> int:
     """Like ``find_block``, but first try the latest block and the next one of the chain."""
     state = state_at(context, 0)
-    latest = np.int64(state.latest)
+    latest = as_int(state.latest)
     if latest >= 0 and block_at(state.blocks, latest).key == key:
         return int(latest)
-    cursor = np.int64(state.cursor)
+    cursor = as_int(state.cursor)
     block = NONE
     if cursor < state.chain_count:
-        block = np.int64(small_at(state.chain, MAX_CHAIN)[cursor])
+        block = as_int(small_at(state.chain, MAX_CHAIN)[cursor])
         state.cursor = cursor + 1
     if block < 0 or block_at(state.blocks, block).key != key:
         block = tables.find_block(context, key)
@@ -67,7 +65,7 @@ def _awaited_block(context: int, key: int, now_ns: int) -> int:
     if block >= 0:
         record = block_at(state.blocks, block)
         if record.awaited:
-            row = row_at(state.rows, np.int64(record.row))
+            row = row_at(state.rows, as_int(record.row))
             # The row may have been reused while it waited for its blocks.
             if row.request == record.asked and not row.is_free:
                 return block
@@ -82,17 +80,17 @@ def _parent_of(context: int, block: int) -> int:
     record = block_at(state.blocks, block)
     if not record.has_parent:
         return NONE
-    before = np.int64(state.before)
+    before = as_int(state.before)
     if before >= 0 and block_at(state.blocks, before).key == record.parent_key:
         return int(before)
-    return tables.find_block(context, np.int64(record.parent_key))
+    return tables.find_block(context, as_int(record.parent_key))
 
 
 @kernel
 def _consider_row_of(context: int, block: int) -> None:
     record = block_at(state_at(context, 0).blocks, block)
     if record.slot >= 0:
-        consider(context, np.int64(record.row))
+        consider(context, as_int(record.row))
 
 
 @kernel
@@ -122,16 +120,16 @@ def _block_above(context: int, block: int) -> int:
     """
     state = state_at(context, 0)
     record = block_at(state.blocks, block)
-    row = np.int64(record.row)
-    near = np.int64(state.before)  # as a rule, a neighbour has come just before
+    row = as_int(record.row)
+    near = as_int(state.before)  # as a rule, a neighbour has come just before
     if near == block or not _is_in_row(context, near, row):
-        near = np.int64(row_at(state.rows, row).top)
+        near = as_int(row_at(state.rows, row).top)
     while near >= 0 and block_at(state.blocks, near).position <= record.position:
-        near = np.int64(block_at(state.blocks, near).above)
+        near = as_int(block_at(state.blocks, near).above)
     above = near
     while near >= 0 and block_at(state.blocks, near).position > record.position:
         above = near
-        near = np.int64(block_at(state.blocks, near).below)
+        near = as_int(block_at(state.blocks, near).below)
     return int(above)
 
 
@@ -153,21 +151,21 @@ def inserted(context: int, slot: int, key: int, now_ns: int) -> int:
     record.unread = 0
     small_at(state.block_in, state.slots)[slot] = block
     state.resident += 1
-    tables.attach(context, block, np.int64(record.row), _block_above(context, block))
+    tables.attach(context, block, as_int(record.row), _block_above(context, block))
     _adopt(context, block)
     return 0
 
 
 def touched(context: int, slot: int, now_ns: int, _third: int) -> int:
     state = state_at(context, 0)
-    block = np.int64(small_at(state.block_in, state.slots)[slot])
+    block = as_int(small_at(state.block_in, state.slots)[slot])
     record = block_at(state.blocks, block)
     if record.unread:
         record.unread = 0
         state.cursor += 1
         state.latest = block
     else:
-        _ask_for_one(context, np.int64(record.key), now_ns)
+        _ask_for_one(context, as_int(record.key), now_ns)
         record.unread = 0
     return 0
 
@@ -175,11 +173,11 @@ def touched(context: int, slot: int, now_ns: int, _third: int) -> int:
 def removed(context: int, slot: int, _evicted: int, _third: int) -> int:
     state = state_at(context, 0)
     blocks = small_at(state.block_in, state.slots)
-    block = np.int64(blocks[slot])
+    block = as_int(blocks[slot])
     blocks[slot] = NONE
     state.resident -= 1
     record = block_at(state.blocks, block)
-    row, parent = np.int64(record.row), np.int64(record.parent)
+    row, parent = as_int(record.row), as_int(record.parent)
     record.parent = NONE
     if parent >= 0:
         # Do this before ``detach``: the parent is usually in the same row, which is checked once.
@@ -187,7 +185,7 @@ def removed(context: int, slot: int, _evicted: int, _third: int) -> int:
     tables.detach(context, block)
     record.slot = NONE
     if parent >= 0:
-        if np.int64(block_at(state.blocks, parent).row) != row:
+        if as_int(block_at(state.blocks, parent).row) != row:
             _consider_row_of(context, parent)
         tables.release(context, parent)
     tables.release(context, block)
@@ -199,9 +197,9 @@ def moving(context: int, slot: int, what: int, _third: int) -> int:
     if what not in (LEAVING, STAYING):
         return 0
     state = state_at(context, 0)
-    block = np.int64(small_at(state.block_in, state.slots)[slot])
+    block = as_int(small_at(state.block_in, state.slots)[slot])
     record = block_at(state.blocks, block)
-    parent = np.int64(record.parent)
+    parent = as_int(record.parent)
     if what == STAYING:
         if parent == DEPARTED:
             _adopt(context, block)
@@ -228,7 +226,7 @@ def missed(context: int, key: int, _second: int, _third: int) -> int:
     if state.resident < state.capacity:
         return 0
     record = block_at(state.blocks, block)
-    row = np.int64(record.row)
+    row = as_int(record.row)
     parent = _parent_of(context, block)
     refused = False
     if parent >= 0:
@@ -251,7 +249,7 @@ def _any_unpinned(context: int, slot_table: Address[Slot]) -> int:
     """Return the next unpinned slot, round-robin. Used when all candidates are pinned."""
     state = state_at(context, 0)
     blocks = small_at(state.block_in, state.slots)
-    slot = np.int64(state.hand)
+    slot = as_int(state.hand)
     for _ in range(state.slots):
         slot = slot + 1 if slot + 1 < state.slots else 0
         if blocks[slot] >= 0 and not is_pinned_at(slot_table, slot):
@@ -268,7 +266,7 @@ def victim(context: int, slot_table: Address[Slot], _second: int, _third: int) -
         row = oldest(state.candidate_links, head)
         while row != head:
             top = staying_top(context, row)
-            slot = np.int64(block_at(state.blocks, top).slot)
+            slot = as_int(block_at(state.blocks, top).slot)
             if not is_pinned_at(slot_table, slot):
                 return int(slot)
             row = newer_than(state.candidate_links, row)

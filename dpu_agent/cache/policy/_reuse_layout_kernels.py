@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 
 from dpu_agent.cache.records import record_type
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import as_int, kernel
 from kvlane.kernels.native.rawmem import array_accessor, record_accessor
 
 NONE = -1
@@ -110,5 +110,5 @@ def bin_of(age_ms: float) -> int:
     if age_ms < 1.0:
         return 0
     # An octave has at most two edges. This avoids a logarithm and a mispredicted branch.
-    found = np.int64(_BIN_AT_OCTAVE[min(math.frexp(age_ms)[1], _OCTAVES)])
+    found = as_int(_BIN_AT_OCTAVE[min(math.frexp(age_ms)[1], _OCTAVES)])
     return int(found + (age_ms >= _NEXT_MS[found]) + (age_ms >= _NEXT_MS[found + 1]))

@@ -34,7 +34,7 @@ from dpu_agent.cache.policy._reuse_layout_kernels import (
     reals_at,
     state_at,
 )
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import as_int, kernel
 from kvlane.kernels.native.rawmem import copy_elements
 
 _EFFECT_EVENTS = 10.0
@@ -156,8 +156,8 @@ def _latest_of(context: int, count: int) -> int:
     """Return the number of records that have full weight."""
     state = state_at(context, 0)
     history = past.history_at(state.history, 0)
-    logged = np.int64(history.logged)
-    since = np.int64(state.missed) - _LATEST_CAPACITIES * np.int64(state.capacity)
+    logged = as_int(history.logged)
+    since = as_int(state.missed) - _LATEST_CAPACITIES * as_int(state.capacity)
     latest = min(_LATEST, count)
     while (
         latest < count
@@ -181,7 +181,7 @@ def gather(context: int) -> Seen:
     state = state_at(context, 0)
     history = past.history_at(state.history, 0)
     first = past.first_kept(state.history)
-    count = int(np.int64(history.logged)) - first
+    count = int(as_int(history.logged)) - first
     strata, bins, early_bins = np.empty((3, count), np.int64)
     values = np.empty((FEATURES, count), np.int64)
     ages, early_ages = np.empty(count), np.empty(count)
@@ -194,7 +194,7 @@ def gather(context: int) -> Seen:
     for i in range(count):
         record = past.record_at(history.records, (first + i) % past.KEPT)
         ended = record.ended_ms if record.ended_ms != 0.0 else -state.clock_ms
-        traits = np.int64(record.traits)
+        traits = as_int(record.traits)
         strata[i] = past.stratum_in(traits)
         group = group_of(strata[i])
         for feature in range(FEATURES):

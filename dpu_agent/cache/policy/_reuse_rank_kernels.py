@@ -33,7 +33,7 @@ from dpu_agent.cache.policy._reuse_layout_kernels import (
     state_at,
 )
 from dpu_agent.cache.records import record_type
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import as_int, kernel
 from kvlane.kernels.native.rawmem import record_accessor, words_at
 
 _OVERHEAD_MS = 1000.0
@@ -207,7 +207,7 @@ def head_at(context: int, rank: int) -> int:
     """The head of the list of a rank, in the candidates' links."""
     state = state_at(context, 0)
     lists = small_at(_ranked_at(state.ranked, 0).list_at, LISTS)
-    return int(np.int64(state.row_count) + np.int64(lists[rank]))
+    return int(as_int(state.row_count) + as_int(lists[rank]))
 
 
 @kernel
@@ -222,7 +222,7 @@ def least(context: int) -> int:
 @kernel
 def _list_of_row(context: int, row: int) -> int:
     record = row_at(state_at(context, 0).rows, row)
-    return int(list_of(np.int64(record.stratum), np.int64(record.level), np.int64(record.bin)))
+    return int(list_of(as_int(record.stratum), as_int(record.level), as_int(record.bin)))
 
 
 @kernel
@@ -242,18 +242,18 @@ def strike(context: int, row: int) -> None:
     record.is_candidate = 0
     unlink(state.candidate_links, row)
     number = _list_of_row(context, row)
-    head = np.int64(state.row_count) + number
+    head = as_int(state.row_count) + number
     if oldest(state.candidate_links, head) == head:
-        _clear(state.ranked, np.int64(small_at(_ranked_at(state.ranked, 0).rank_of, LISTS)[number]))
+        _clear(state.ranked, as_int(small_at(_ranked_at(state.ranked, 0).rank_of, LISTS)[number]))
 
 
 @kernel
 def staying_top(context: int, row: int) -> int:
     """Return a row's highest block that is not leaving, or ``NONE``."""
     state = state_at(context, 0)
-    block = np.int64(row_at(state.rows, row).top)
+    block = as_int(row_at(state.rows, row).top)
     while block >= 0 and block_at(state.blocks, block).parent == DEPARTED:
-        block = np.int64(block_at(state.blocks, block).below)
+        block = as_int(block_at(state.blocks, block).below)
     return int(block)
 
 
@@ -263,13 +263,13 @@ def consider(context: int, row: int) -> None:
     state = state_at(context, 0)
     record = row_at(state.rows, row)
     top = staying_top(context, row)
-    if top < 0 or np.int64(block_at(state.blocks, top).children) > 0:
+    if top < 0 or as_int(block_at(state.blocks, top).children) > 0:
         strike(context, row)
     elif not record.is_candidate:
         record.is_candidate = 1
         number = _list_of_row(context, row)
-        append(state.candidate_links, np.int64(state.row_count) + number, row)
-        _mark(state.ranked, np.int64(small_at(_ranked_at(state.ranked, 0).rank_of, LISTS)[number]))
+        append(state.candidate_links, as_int(state.row_count) + number, row)
+        _mark(state.ranked, as_int(small_at(_ranked_at(state.ranked, 0).rank_of, LISTS)[number]))
 
 
 @kernel
@@ -308,8 +308,8 @@ def rank_lists(context: int) -> None:
     words_at(ranked.bitmap, BITMAP_WORDS)[:] = 0
     _sort(reals_at(state.indices, LISTS), list_at)
     for rank in range(LISTS):
-        number = np.int64(list_at[rank])
+        number = as_int(list_at[rank])
         rank_of[number] = rank
-        head = np.int64(state.row_count) + number
+        head = as_int(state.row_count) + number
         if oldest(state.candidate_links, head) != head:
             _mark(state.ranked, rank)

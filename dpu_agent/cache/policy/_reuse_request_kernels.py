@@ -29,7 +29,7 @@ from dpu_agent.cache.policy._reuse_layout_kernels import (
 )
 from dpu_agent.cache.policy._reuse_model_kernels import fit, risk_of
 from dpu_agent.cache.policy._reuse_rank_kernels import find_indices, level_of, rank_lists
-from kvlane.kernels.jit import kernel, shared_kernel
+from kvlane.kernels.jit import as_int, kernel, shared_kernel
 from kvlane.kernels.native.rawmem import words_at
 from kvlane.kernels.native.records import Address
 
@@ -98,14 +98,14 @@ def _find_continued(context: int, chain: Chain) -> int:
     state = state_at(context, 0)
     continued, i = NONE, len(chain) - 1
     while i >= 0:
-        row = np.int64(block_at(state.blocks, chain[i]).tip_of)
+        row = as_int(block_at(state.blocks, chain[i]).tip_of)
         if row >= 0:
             record = row_at(state.rows, row)
-            kind = np.int64(record.kind)
+            kind = as_int(record.kind)
             if kind == TAIL:
                 tables.retire(context, row)
             elif kind == SHARED:
-                first = min(i, np.int64(record.start))
+                first = min(i, as_int(record.start))
                 for place in range(first, i + 1):
                     block_at(state.blocks, chain[place]).source = row
                 i = first
@@ -123,7 +123,7 @@ def _find_branch(context: int, chain: Chain, continued: int) -> int:
     found = NONE
     for i in range(len(chain)):
         block = block_at(state.blocks, chain[i])
-        row = np.int64(block.anchor_of)
+        row = as_int(block.anchor_of)
         if row >= 0 and row != continued:
             history.end(context, row, True)
             if block.slot < 0 and block.source < 0:
@@ -140,7 +140,7 @@ def _find_sources(context: int, chain: Chain, continued: int) -> int:
         block = block_at(state.blocks, chain[i])
         is_resident = block.slot >= 0
         if is_resident and block.source < 0 and i < len(chain) - 1:
-            owner = np.int64(block.row)
+            owner = as_int(block.row)
             if owner != continued and row_at(state.rows, owner).kind != TAIL:
                 block.source = owner
         if is_resident or block.source >= 0:
@@ -182,13 +182,13 @@ def _take_over(context: int, block: int, row: int) -> None:
 def _share(context: int, chain: Chain, first: int, continued: int) -> int:
     """Make a SHARED row of the run of blocks with one source. Return the position after it."""
     state = state_at(context, 0)
-    source = np.int64(block_at(state.blocks, chain[first]).source)
+    source = as_int(block_at(state.blocks, chain[first]).source)
     after, covers_tip = first, False
-    while after < len(chain) and np.int64(block_at(state.blocks, chain[after]).source) == source:
-        covers_tip = covers_tip or np.int64(block_at(state.blocks, chain[after]).tip_of) == source
+    while after < len(chain) and as_int(block_at(state.blocks, chain[after]).source) == source:
+        covers_tip = covers_tip or as_int(block_at(state.blocks, chain[after]).tip_of) == source
         after += 1
     before = row_at(state.rows, source)
-    times = np.int64(before.turn) + 1 if before.kind == SHARED else 1
+    times = as_int(before.turn) + 1 if before.kind == SHARED else 1
     traits = history.shared_traits(times, state.clock_ms - before.time_ms, after - first)
     if covers_tip and source != continued:
         tables.retire(context, source)
@@ -206,8 +206,8 @@ def _anchor(context: int, chain: Chain, row: int) -> None:
     """Make the middle block of a body its anchor."""
     state = state_at(context, 0)
     record = row_at(state.rows, row)
-    place = (np.int64(record.start) + np.int64(record.end)) // 2
-    while np.int64(block_at(state.blocks, chain[place]).source) >= 0:
+    place = (as_int(record.start) + as_int(record.end)) // 2
+    while as_int(block_at(state.blocks, chain[place]).source) >= 0:
         place += 1
     tables.set_anchor(context, chain[place], row)
 
@@ -231,15 +231,15 @@ def _place(context: int, chain: Chain) -> None:
     branch = _find_branch(context, chain, continued)
     covered = 0
     if continued >= 0:
-        covered = np.int64(row_at(state.rows, continued).end) + 1
+        covered = as_int(row_at(state.rows, continued).end) + 1
     elif branch >= 0:
-        continued = np.int64(block_at(state.blocks, chain[branch]).anchor_of)
+        continued = as_int(block_at(state.blocks, chain[branch]).anchor_of)
         covered = branch
     known = min(max(_find_sources(context, chain, continued), covered), len(chain))
     turn, pace_ms = 0, history.NO_PAUSE
     if continued >= 0:
         before = row_at(state.rows, continued)
-        turn = np.int64(before.turn) + 1
+        turn = as_int(before.turn) + 1
         pace_ms = history.pace_of(turn, state.clock_ms - before.time_ms, before.pace_ms)
         tables.retire(context, continued)
     _begin_rows(context, chain, continued, turn, pace_ms, known)
@@ -264,7 +264,7 @@ def _begin_rows(
     length = len(chain)
     body, i = NONE, 0
     while i < length:
-        if np.int64(block_at(state.blocks, chain[i]).source) >= 0:
+        if as_int(block_at(state.blocks, chain[i]).source) >= 0:
             i = _share(context, chain, i, continued)
             continue
         if i == length - 1 and length > 1:
@@ -283,6 +283,6 @@ def _begin_rows(
         _take_over(context, chain[i], row)
         i += 1
     if body >= 0:
-        end_at = np.int64(row_at(state.rows, body).end)
+        end_at = as_int(row_at(state.rows, body).end)
         tables.set_tip(context, chain[end_at], body)
         _anchor(context, chain, body)

@@ -7,14 +7,12 @@ Until the cache is full for the first time, what SMALL has no room for enters MA
 
 from __future__ import annotations
 
-import numpy as np
-
 from dpu_agent.cache._slot_kernels import Slot, is_pinned_at
 from dpu_agent.cache.policy._ghost_kernels import ABSENT, claim, keep_ghosts, remember_bounded, take
 from dpu_agent.cache.policy._list_kernels import append, oldest, oldest_unpinned, unlink
 from dpu_agent.cache.policy.base import LEAVING, NO_VICTIM, STAYING
 from dpu_agent.cache.records import record_type
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import as_int, kernel
 from kvlane.kernels.native.rawmem import record_accessor
 from kvlane.kernels.native.records import Address
 
@@ -80,7 +78,7 @@ def removed(context: int, slot: int, evicted: int, _unused: int) -> int:
     queue = _drop(context, slot)
     state.leaving -= _slot_at(state.slots, slot).is_leaving
     if evicted and queue == SMALL:
-        remember_bounded(state.ghosts, np.int64(_slot_at(state.slots, slot).key), 0)
+        remember_bounded(state.ghosts, as_int(_slot_at(state.slots, slot).key), 0)
     return 0
 
 

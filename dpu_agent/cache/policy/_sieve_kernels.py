@@ -8,6 +8,7 @@ from dpu_agent.cache._slot_kernels import Slot, is_pinned_at
 from dpu_agent.cache.policy._list_kernels import append, newer_than, oldest, unlink
 from dpu_agent.cache.policy.base import NO_VICTIM
 from dpu_agent.cache.records import record_type
+from kvlane.kernels.jit import as_int
 from kvlane.kernels.native.rawmem import array_accessor, record_accessor
 from kvlane.kernels.native.records import Address
 
@@ -44,7 +45,7 @@ def removed(context: int, slot: int, _evicted: int, _unused: int) -> int:
 def victim(context: int, slot_table: Address[Slot], _second: int, _third: int) -> int:
     state = _state_at(context, 0)
     visited = _visited_at(state.slots, state.head)
-    slot = np.int64(state.hand)
+    slot = as_int(state.hand)
     # The first round clears all visited bits, so the second finds any unpinned slot.
     for _ in range(2 * state.blocks + 2):
         if slot == state.head:

@@ -10,12 +10,10 @@ from __future__ import annotations
 
 import math
 
-import numpy as np
-
 from dpu_agent.cache._slot_kernels import Slot
 from dpu_agent.cache.policy import base
 from dpu_agent.cache.records import record_type
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import as_int, kernel
 from kvlane.kernels.native.calls import call
 from kvlane.kernels.native.rawmem import record_accessor
 from kvlane.kernels.native.records import Address
@@ -47,7 +45,7 @@ def serving(context: int, owner: int, _second: int, _third: int) -> int:
 def _served(context: int) -> int:
     """Return the row of the owner being served; ``ANYBODY`` when the agent itself makes room."""
     state = shares_at(context, 0)
-    return int(max(np.int64(state.serving), 0))
+    return int(max(as_int(state.serving), 0))
 
 
 @kernel
@@ -57,7 +55,7 @@ def _owner_of(context: int, slot: int) -> int:
 
 @kernel
 def _units_of(context: int, slot: int) -> int:
-    return int(np.int64(slot_at(shares_at(context, 0).slots, slot).units))
+    return int(as_int(slot_at(shares_at(context, 0).slots, slot).units))
 
 
 @kernel
@@ -172,7 +170,7 @@ def _is_for_one_beyond(context: int) -> bool:
 @kernel
 def _excess(context: int, row: int) -> float:
     """Return an owner's units as a multiple of its share."""
-    entitled = np.int64(owner_at(shares_at(context, 0).owners, row).entitled)
+    entitled = as_int(owner_at(shares_at(context, 0).owners, row).entitled)
     wanted = _wanted(context, row)
     if entitled == 0:
         return math.inf if wanted > 0 else 0.0

@@ -6,13 +6,12 @@ New blocks enter IN (the paper's A1in), which reads do not reorder, and leave a 
 
 from __future__ import annotations
 
-import numpy as np
-
 from dpu_agent.cache._slot_kernels import Slot
 from dpu_agent.cache.policy._ghost_kernels import ABSENT, claim, keep_ghosts, remember_bounded, take
 from dpu_agent.cache.policy._list_kernels import append, move_before, oldest_unpinned, unlink
 from dpu_agent.cache.policy.base import FOLLOWS, LEAVING, NO_VICTIM, STAYING
 from dpu_agent.cache.records import record_type
+from kvlane.kernels.jit import as_int
 from kvlane.kernels.native.rawmem import record_accessor
 from kvlane.kernels.native.records import Address
 
@@ -54,7 +53,7 @@ def removed(context: int, slot: int, evicted: int, _unused: int) -> int:
         return 0
     state.in_blocks -= 1 - record.is_leaving
     if evicted:
-        remember_bounded(state.ghosts, np.int64(record.key), 0)
+        remember_bounded(state.ghosts, as_int(record.key), 0)
     return 0
 
 

@@ -8,14 +8,12 @@ overflows back into TRIAL.
 
 from __future__ import annotations
 
-import numpy as np
-
 from dpu_agent.cache._slot_kernels import Slot
 from dpu_agent.cache.policy._frequency_sketch_kernels import add, estimate, set_sample
 from dpu_agent.cache.policy._list_kernels import append, oldest, oldest_unpinned, unlink
 from dpu_agent.cache.policy.base import LEAVING, NO_VICTIM, STAYING
 from dpu_agent.cache.records import record_type
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import as_int, kernel
 from kvlane.kernels.native.rawmem import record_accessor
 from kvlane.kernels.native.records import Address
 
@@ -74,7 +72,7 @@ def inserted(context: int, slot: int, key: int, _now: int) -> int:
 
 def touched(context: int, slot: int, _now: int, _unused: int) -> int:
     state = _state_at(context, 0)
-    add(state.sketch, np.int64(_slot_at(state.slots, slot).key))
+    add(state.sketch, as_int(_slot_at(state.slots, slot).key))
     segment = _drop(context, slot)
     _add_to(context, slot, WINDOW if segment == WINDOW else KEPT)
     if state.kept > state.kept_capacity:
@@ -104,7 +102,7 @@ def _main_victim(context: int, slot_table: Address[Slot]) -> int:
 @kernel
 def _seen(context: int, slot: int) -> int:
     state = _state_at(context, 0)
-    return estimate(state.sketch, np.int64(_slot_at(state.slots, slot).key))
+    return estimate(state.sketch, as_int(_slot_at(state.slots, slot).key))
 
 
 def victim(context: int, slot_table: Address[Slot], _second: int, _third: int) -> int:

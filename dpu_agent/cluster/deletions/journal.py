@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from operator import attrgetter
-from typing import Generic, TypeVar, cast
+from typing import cast
 
 from dpu_agent.cluster.deletions.deletion_log import DeletionLog
 from dpu_agent.cluster.deletions.fencing import GIVEN_UP_MS, Fencing, lacks_forgotten
@@ -24,11 +24,10 @@ from dpu_agent.cluster.membership.roster import Roster, Rumor
 from dpu_agent.cluster.stamps import StampClock
 from kvlane.cluster.v1.gossip_pb2 import Deletion, ForgottenRun, Journal, Member
 
-T = TypeVar("T")
 _SAVE_EVERY_MS = 60_000
 
 
-class _OfPart(Generic[T]):
+class _OfPart[T]:
     """An attribute of the journal that one of its parts has."""
 
     def __init__(self, part: str, name: str) -> None:

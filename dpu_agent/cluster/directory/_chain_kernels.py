@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dpu_agent.cluster.limits import KEYS_PER_QUESTION
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import as_int, kernel
 
 Words = NDArray[np.int64]
 UNRELATED, CHAIN, PREFIX = range(3)
@@ -57,12 +57,12 @@ def choose_holders(states: Words, kind: int, holders: Words, targets: Words) -> 
 
     A member that has a block mostly has those before it, so the following sample goes first.
     """
-    end, count, holder = _end_of(states, kind), 0, np.int64(0)
+    end, count, holder = _end_of(states, kind), 0, as_int(0)
     for i in range(len(states) - 1, -1, -1):
         if states[i] in (SAMPLED, MISSING):
-            holder = holders[i] if states[i] == SAMPLED and i < end else np.int64(0)
+            holder = holders[i] if states[i] == SAMPLED and i < end else as_int(0)
         targets[i] = holder if states[i] == UNKNOWN else 0
-    holder = np.int64(0)
+    holder = as_int(0)
     for i in range(len(states)):
         if states[i] == SAMPLED:
             holder, states[i] = holders[i], FOUND

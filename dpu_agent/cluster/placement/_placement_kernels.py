@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dpu_agent.cluster.limits import FINGERPRINT_BITS
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import as_int, kernel
 
 Words = NDArray[np.int64]
 _LOW = 0xFFFFFFFF
@@ -29,7 +29,7 @@ def fingerprint_of(key: Words) -> int:
         word = np.uint64(key[i])
         mixed = np.multiply(word ^ word >> np.uint64(32), FACTORS[i])
         total = np.add(total, np.multiply(mixed ^ mixed >> np.uint64(29), FACTORS[i]))
-    return int(np.int64(total >> np.uint64(64 - FINGERPRINT_BITS)))
+    return int(as_int(total >> np.uint64(64 - FINGERPRINT_BITS)))
 
 
 @kernel

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import numpy as np
-
 from dpu_agent.cache import _shared_store_kernels as store_kernels
 from dpu_agent.data import _capsule_kernels as capsules
 from dpu_agent.data._posting_kernels import seek_key
@@ -25,7 +23,7 @@ from dpu_agent.data.cipher.cipher_state import (
 )
 from dpu_agent.data.state import Command, Connection, Serving, server_at
 from kvlane.capsule import HEADER_BYTES, CommandFlags, KeyStatus, Opcode
-from kvlane.kernels.jit import CHECKS, check, kernel
+from kvlane.kernels.jit import CHECKS, as_int, check, kernel
 from kvlane.kernels.native.records import NULL, Address
 from kvlane.limits import KEY_BYTES
 
@@ -66,7 +64,7 @@ def _can_open(
         return False
     if body < quantised and not recipes.compression_of(recipe):
         return False
-    buffer, part = np.int64(capsules.descriptor_of(command, at).length), command.part_offset
+    buffer, part = as_int(capsules.descriptor_of(command, at).length), command.part_offset
     return bool(plain <= buffer if part == capsules.WHOLE else 0 < buffer <= plain - part)
 
 
@@ -84,7 +82,7 @@ def suits_threads(
         if slots[i] < 0:
             continue
         if is_store:
-            length = np.int64(capsules.descriptor_of(command, i).length)
+            length = as_int(capsules.descriptor_of(command, i).length)
             suits = length <= _longest_bytes(ciphers, connection.recipe)
             suits = suits and recipes.quantised_bytes(connection.recipe, length) > 0
         else:
@@ -104,11 +102,11 @@ def _describe_frame(serving: Serving, command: Command, block: TaskBlock) -> Non
     block.length = recipes.plain_length(block.frame)
     block.body_bytes = nbytes - recipes.added_bytes(block.recipe)
     check(0 < block.body_bytes <= block.length)  # as ``_can_open`` has found
-    block.checksum = np.int64(serving.store.table[slot].checksum)
+    block.checksum = as_int(serving.store.table[slot].checksum)
     block.output, block.output_bytes = block.plain, block.length
     if command.part_offset != capsules.WHOLE:
         block.output += command.part_offset
-        block.output_bytes = np.int64(capsules.descriptor_of(command, block.position).length)
+        block.output_bytes = as_int(capsules.descriptor_of(command, block.position).length)
         check(command.part_offset + block.output_bytes <= block.length)
 
 
@@ -125,9 +123,9 @@ def fill(serving: Serving, connection: Connection, command: Command, task: Task)
         block.key = _key_address(command, block.position)
         if is_store:
             descriptor = capsules.descriptor_of(command, block.position)
-            block.length, block.is_quantised = np.int64(descriptor.length), 0
+            block.length, block.is_quantised = as_int(descriptor.length), 0
             block.body_bytes = recipes.quantised_bytes(connection.recipe, block.length)
-            block.recipe, block.checksum = connection.recipe, np.int64(descriptor.checksum)
+            block.recipe, block.checksum = connection.recipe, as_int(descriptor.checksum)
         else:
             _describe_frame(serving, command, block)
         if used > 0 and used + block.length > TASK_BYTES:
@@ -185,8 +183,8 @@ def count_blocks(serving: Serving, ciphers: Ciphers, command: Command) -> None:
             continue
         if command.opcode == Opcode.STORE.value:
             ciphers.encoded_blocks += 1
-            ciphers.plain_bytes += np.int64(capsules.descriptor_of(command, i).length)
-            ciphers.encoded_bytes += np.int64(serving.store.table[slots[i]].length)
+            ciphers.plain_bytes += as_int(capsules.descriptor_of(command, i).length)
+            ciphers.encoded_bytes += as_int(serving.store.table[slots[i]].length)
         else:
             ciphers.decoded_blocks += 1
 

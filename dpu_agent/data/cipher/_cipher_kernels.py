@@ -7,8 +7,6 @@ server does a STORE or RETRIEVE again, or the rest of a job. It alone decides wh
 
 from __future__ import annotations
 
-import numpy as np
-
 from dpu_agent.data import _capsule_kernels as capsules
 from dpu_agent.data._active_kernels import active_session, active_sessions
 from dpu_agent.data._borrow_kernels import serving_at
@@ -43,7 +41,7 @@ from dpu_agent.data.state import (
     server_at,
 )
 from kvlane.capsule import Opcode
-from kvlane.kernels.jit import CHECKS, check, kernel
+from kvlane.kernels.jit import CHECKS, as_int, check, kernel
 from kvlane.kernels.native.atomics import load_acquire
 from kvlane.kernels.native.calls import exported
 from kvlane.kernels.native.rawmem import accessor, bytes_at, words_at
@@ -150,8 +148,8 @@ def _write_requests(server: Server, connection: Connection, index: int, fetches:
         request.opcode = WrOpcode.RDMA_READ.value if fetches else WrOpcode.RDMA_WRITE.value
         request.local_addr, request.length = block.plain if fetches else block.output, nbytes
         check(0 <= request.local_addr - task.workspace <= WORKSPACE_BYTES - nbytes)
-        check(nbytes <= np.int64(descriptor.length))
-        request.remote_addr, request.rkey = np.int64(descriptor.addr), np.int64(descriptor.rkey)
+        check(nbytes <= as_int(descriptor.length))
+        request.remote_addr, request.rkey = as_int(descriptor.addr), as_int(descriptor.rkey)
         request.lkey, request.send_flags, request.sum_addr = ciphers.lkey, 0, NULL
         request.imm = command.capsule if fetches else 0
         count += 1

@@ -30,7 +30,7 @@ from dpu_agent.data.state import Command
 from kvlane.capsule import HEADER_BYTES, KeyStatus
 from kvlane.codecs.steps import DIGEST_ONLY, DTYPES, HIGHEST_LEVEL, MOST_SHARING, NONCE_BYTES, UNDO
 from kvlane.kernels._header_kernels import Descriptor
-from kvlane.kernels.jit import CHECKS, check, kernel
+from kvlane.kernels.jit import CHECKS, as_int, check, kernel
 from kvlane.kernels.native.rawmem import bytes_at, copy
 from kvlane.limits import KEY_BYTES, MAX_AAD_BYTES, MAX_STEPS
 
@@ -42,31 +42,31 @@ _OK = int(KeyStatus.OK)
 @kernel
 def number_of(step: PackedStep) -> int:
     """Return the number that frames give to a step's algorithm."""
-    return int(np.int64(step.algorithm) + 1)
+    return int(as_int(step.algorithm) + 1)
 
 
 @kernel
 def packed_bytes(step: PackedStep) -> int:
     """Return the distance from a step to the next."""
-    tails = np.int64(step.key_bytes) + np.int64(step.nonce_bytes) + np.int64(step.aad_bytes)
+    tails = as_int(step.key_bytes) + as_int(step.nonce_bytes) + as_int(step.aad_bytes)
     return int(STEP_BYTES + tails)
 
 
 @kernel
 def _can_run(ciphers: Ciphers, step: PackedStep) -> bool:
     """Return whether the threads offer a step, and ``Step`` would accept it."""
-    number, way = number_of(step), np.int64(step.way)
+    number, way = number_of(step), as_int(step.way)
     if number >= len(_HIGHEST_LEVELS) or way > DIGEST_ONLY:
         return False
     return bool(
         ciphers.offered >> 2 * number + (way & UNDO) & 1 == 1
         and (way != DIGEST_ONLY or recipes.digest_bytes(number) > 0)
-        and 1 <= np.int64(step.level) <= _HIGHEST_LEVELS[number]
-        and np.int64(step.element_type) < _DTYPE_COUNT
-        and max(np.int64(step.group), np.int64(step.channels)) <= MOST_SHARING
-        and np.int64(step.key_bytes) == recipes.secret_bytes(number)
-        and np.int64(step.nonce_bytes) in (0, NONCE_BYTES)
-        and np.int64(step.aad_bytes) <= MAX_AAD_BYTES
+        and 1 <= as_int(step.level) <= _HIGHEST_LEVELS[number]
+        and as_int(step.element_type) < _DTYPE_COUNT
+        and max(as_int(step.group), as_int(step.channels)) <= MOST_SHARING
+        and as_int(step.key_bytes) == recipes.secret_bytes(number)
+        and as_int(step.nonce_bytes) in (0, NONCE_BYTES)
+        and as_int(step.aad_bytes) <= MAX_AAD_BYTES
     )
 
 
@@ -74,7 +74,7 @@ def _can_run(ciphers: Ciphers, step: PackedStep) -> bool:
 def steps_bytes(ciphers: Ciphers, command: Command) -> int:
     """Return the length of a job's packed steps; 0 unless the threads can run them all."""
     start, room = command.capsule + HEADER_BYTES, command.key_count * KEY_BYTES
-    count, end = np.int64(bytes_at(start, 1)[0]), 1
+    count, end = as_int(bytes_at(start, 1)[0]), 1
     for _ in range(count):
         if end + STEP_BYTES > room or not _can_run(ciphers, step_at(start + end, 0)):
             return 0
@@ -86,8 +86,8 @@ def steps_bytes(ciphers: Ciphers, command: Command) -> int:
 def _sizes(ciphers: Ciphers, command: Command, position: int) -> tuple[int, int]:
     """Return the length of a pair's source, and the room for its output."""
     check(position & 1 == 1 and 0 < position < command.key_count)  # that of a target
-    length = np.int64(capsules.descriptor_of(command, position - 1).length)
-    room = np.int64(capsules.descriptor_of(command, position).length)
+    length = as_int(capsules.descriptor_of(command, position - 1).length)
+    room = as_int(capsules.descriptor_of(command, position).length)
     return int(length), int(min(room, ciphers.buffer_bytes))
 
 

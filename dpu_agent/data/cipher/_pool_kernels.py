@@ -6,11 +6,9 @@ A borrower that has units must leave the reserve free, so a frozen host cannot t
 
 from __future__ import annotations
 
-import numpy as np
-
 from dpu_agent.base._ticket_kernels import enter, leave
 from dpu_agent.data.cipher.pool_state import BORROWER, NO_UNIT, Borrower, Pool, borrower_at, pool_at
-from kvlane.kernels.jit import CHECKS, check, kernel
+from kvlane.kernels.jit import CHECKS, as_int, check, kernel
 from kvlane.kernels.native._eventfd_kernels import ring
 from kvlane.kernels.native.atomics import load_acquire, store_release
 from kvlane.kernels.native.rawmem import stack_words, words_at
@@ -79,7 +77,7 @@ def _grant(pool: Pool, awake: Address[Borrower]) -> None:
             _replace_waiting(pool, address, borrower.next_waiting)
             store_release(address, first)
             if address != awake:
-                ring(borrower.wake_fd, Address(np.int64(scratch.ctypes.data)))
+                ring(borrower.wake_fd, Address(as_int(scratch.ctypes.data)))
         address = borrower.next_waiting
 
 

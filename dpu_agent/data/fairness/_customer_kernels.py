@@ -15,7 +15,7 @@ from dpu_agent.data.fairness._isolation_kernels import isolate
 from dpu_agent.data.fairness.customers import ANY_TENANT, Table, entry_at, table_at
 from dpu_agent.data.state import Command, Connection
 from kvlane.customers import HALF_BITS, HALF_MASK, KEY_MAGIC, NO_CUSTOMER, SALT_BITS
-from kvlane.kernels.jit import CHECKS, check, kernel
+from kvlane.kernels.jit import CHECKS, as_int, check, kernel
 from kvlane.kernels.native.rawmem import words_at
 from kvlane.kernels.native.records import NULL
 
@@ -37,7 +37,7 @@ def rewrite(keys: Words, digest_low: int, digest_high: int, has_customers: int) 
 
 @kernel
 def _row_of(table: Table, customer: int) -> int:
-    low, high = 0, np.int64(table.entry_count)
+    low, high = 0, as_int(table.entry_count)
     while low < high:
         middle = (low + high) // 2
         found = entry_at(table.entries, middle).customer
@@ -51,7 +51,7 @@ def _row_of(table: Table, customer: int) -> int:
 @kernel
 def owner_of_key(connection: Connection, key: Words) -> int:
     """Return the session's owner, with the share that a new block of the key's customer gets."""
-    owner, customer = np.int64(connection.owner), customer_in(key)
+    owner, customer = as_int(connection.owner), customer_in(key)
     if connection.customers == NULL or customer == NO_CUSTOMER:
         return int(owner)
     table = table_at(connection.customers, 0)

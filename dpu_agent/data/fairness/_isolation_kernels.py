@@ -10,7 +10,7 @@ from __future__ import annotations
 import numpy as np
 from numpy.typing import NDArray
 
-from kvlane.kernels.jit import check, kernel
+from kvlane.kernels.jit import as_int, check, kernel
 from kvlane.limits import KEY_BYTES
 
 _START = tuple(np.frombuffer(b"somepseudorandomlygeneratedbytes", ">u8").astype(np.uint64))
@@ -48,7 +48,7 @@ def _two_rounds(
 def isolate(keys: NDArray[np.int64], digest_low: int, digest_high: int) -> None:
     """Rewrite keys, which are signed words of shape (n, 4), in place."""
     check(8 * keys.shape[1] == KEY_BYTES)
-    low, high = np.uint64(np.int64(digest_low)), np.uint64(np.int64(digest_high))
+    low, high = np.uint64(as_int(digest_low)), np.uint64(as_int(digest_high))
     for key in keys:
         a, b, c, d = _START[0] ^ low, _START[1] ^ high ^ _WIDE, _START[2] ^ low, _START[3] ^ high
         for i in range(len(key) + 1):
@@ -59,6 +59,6 @@ def isolate(keys: NDArray[np.int64], digest_low: int, digest_high: int) -> None:
         for half in range(2):
             a, b, c, d = _two_rounds(a, b, c, d)
             a, b, c, d = _two_rounds(a, b, c, d)
-            key[half] = np.int64(a ^ b ^ c ^ d)
+            key[half] = as_int(a ^ b ^ c ^ d)
             b ^= _SECOND_HALF
         key[2], key[3] = key[0] ^ digest_low, key[1] ^ digest_high

@@ -15,7 +15,7 @@ from dpu_agent.data.fairness.share_state import Quota, quota_at
 from dpu_agent.data.state import REPORT_BATCH, Command, Connection, Server, Serving, report_at
 from dpu_agent.data.tiering._tier_kernels import depths_of
 from kvlane.capsule import CommandStatus, KeyStatus, Opcode
-from kvlane.kernels.jit import check, kernel
+from kvlane.kernels.jit import as_int, check, kernel
 from kvlane.kernels.native.atomics import fetch_add, load_acquire
 from kvlane.kernels.native.rawmem import words_at
 from kvlane.kernels.native.records import NULL
@@ -38,8 +38,8 @@ def hold_back(server: Server, connection: Connection, command: Command) -> None:
     command.asked_bytes = 0
     for i in range(command.key_count):
         buffer = capsules.descriptor_of(command, i)
-        length = np.int64(buffer.length)
-        if is_inside(connection, np.int64(buffer.addr), length, np.int64(buffer.rkey)):
+        length = as_int(buffer.length)
+        if is_inside(connection, as_int(buffer.addr), length, as_int(buffer.rkey)):
             command.asked_bytes += length
     ring = words_at(connection.held, connection.row_count)
     ring[connection.held_tail % connection.row_count] = command.row
@@ -103,9 +103,9 @@ def settle_quota(command: Command, now: int) -> None:
         if results[i].status in _UNMOVED:
             continue
         if command.opcode == Opcode.RETRIEVE.value:
-            moved += np.int64(results[i].length)
+            moved += as_int(results[i].length)
         else:
-            moved += np.int64(capsules.descriptor_of(command, i).length)
+            moved += as_int(capsules.descriptor_of(command, i).length)
     settle(quota_at(command.quota, 0), command.asked_bytes - moved, now)
     command.quota = NULL
 

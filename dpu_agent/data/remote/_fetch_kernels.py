@@ -17,7 +17,7 @@ from dpu_agent.data.remote.wants import board_at
 from dpu_agent.data.state import Command, Connection, Server, Serving, server_at
 from dpu_agent.data.tiering import _tier_kernels as tiers
 from kvlane.capsule import KeyStatus
-from kvlane.kernels.jit import check, kernel
+from kvlane.kernels.jit import as_int, check, kernel
 from kvlane.kernels.native.rawmem import words_at
 from kvlane.kernels.native.records import NULL
 
@@ -34,7 +34,7 @@ def want_missing(serving: Serving, connection: Connection, command: Command, now
     check(len(holders) == 0 or len(holders) == len(keys))
     depths = tiers.depths_of(serving, keys, Depth.HOT.value)
     routes = wants.routes_to(server.board, connection.owner, holders)
-    misses = np.int64(0)
+    misses = as_int(0)
     for i in range(len(holders)):
         if results[i].status == tiers.WANTED and depths[i] == NOWHERE:
             results[i].generation = routes[i]
@@ -43,7 +43,7 @@ def want_missing(serving: Serving, connection: Connection, command: Command, now
                 pins.count_keys(connection, command, NOWHERE, 1)
                 misses += 1
     if misses > 0:
-        wants.count_lookups(server.board, np.int64(0), misses)
+        wants.count_lookups(server.board, as_int(0), misses)
     _next_round(server, connection, command, now)
 
 

@@ -14,7 +14,7 @@ from dpu_agent.data.remote._want_kernels import ring_bell
 from dpu_agent.data.remote.queries import QUERIES, QUERY, Column, Query, QueryStage, query_at
 from dpu_agent.data.remote.wants import Bell, Board, board_at
 from kvlane.capsule import Opcode
-from kvlane.kernels.jit import CHECKS, check, kernel
+from kvlane.kernels.jit import CHECKS, as_int, check, kernel
 from kvlane.kernels.native.atomics import load_acquire, store_release
 from kvlane.kernels.native.rawmem import words_at
 from kvlane.kernels.native.records import NULL, Address
@@ -89,7 +89,7 @@ def begin_query(
         fingerprints[i] = fingerprint_of(keys[i])
         states[i] = UNKNOWN if depths[i] == NOWHERE else HERE
         holders[i] = 0 if depths[i] == NOWHERE else _NO_MEMBER
-    store_release(address, np.int64(_DUE))
+    store_release(address, as_int(_DUE))
     ring_bell(board.query_bell)
     return address
 

@@ -29,7 +29,7 @@ from dpu_agent.data.remote.wants import (
     want_at,
 )
 from dpu_agent.data.state import Command, Connection, Server
-from kvlane.kernels.jit import CHECKS, check, kernel
+from kvlane.kernels.jit import CHECKS, as_int, check, kernel
 from kvlane.kernels.native._active_set_kernels import activate
 from kvlane.kernels.native._eventfd_kernels import ring
 from kvlane.kernels.native.atomics import full_fence, load_acquire, store_release
@@ -224,7 +224,7 @@ def make_wants(
     check(len(keys) == len(lengths) == len(routes))
     check(bell != 0)  # the bell marks a want as taken
     board = board_at(board_addr, 0)
-    first: Address[Want] = Address(np.int64(0))
+    first: Address[Want] = Address(as_int(0))
     left = board.round_bytes
     enter(board.gate)
     for i in range(len(keys)):
@@ -243,7 +243,7 @@ def make_wants(
             board.sent_wants += 1
             want.stage, want.bell, want.number, want.made_at = _DUE, bell, board.sent_wants, now
             want.message_bytes, want.block_bytes, want.next = WANT_HEADER_BYTES, 0, first
-            first = Address(np.int64(address))
+            first = Address(as_int(address))
         if _add_key(address, keys[i], lengths[i]):
             routes[i] = 0
             left -= lengths[i]

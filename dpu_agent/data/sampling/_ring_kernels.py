@@ -22,7 +22,7 @@ from dpu_agent.data.sampling.rings import (
 )
 from dpu_agent.data.state import Command, Connection
 from kvlane.capsule import KeyStatus, Opcode
-from kvlane.kernels.jit import CHECKS, check, kernel
+from kvlane.kernels.jit import CHECKS, as_int, check, kernel
 from kvlane.kernels.native.atomics import load_acquire, store_release
 from kvlane.kernels.native.rawmem import words_at
 from kvlane.kernels.native.records import Address
@@ -46,7 +46,7 @@ def _rank_of(keys: KeyWords, row: int) -> int:
 
 @kernel
 def _fingerprint_of(keys: KeyWords, row: int) -> int:
-    total = np.int64(0)
+    total = as_int(0)
     for column in range(capsules.KEY_WORDS):
         word = keys[row, column]
         folded = word ^ word >> _FOLDED_BITS ^ word >> 2 * _FOLDED_BITS
@@ -76,11 +76,11 @@ def _event_of(command: Command, row: int) -> int:
     if command.opcode == Opcode.DELETE.value:
         return Event.DELETED.value
     result = capsules.results_of(command)[row]
-    status = np.int64(result.status)
+    status = as_int(result.status)
     if command.opcode == Opcode.RETRIEVE.value:
         return Event.RETRIEVE_MISS.value if status == _NOT_FOUND else Event.RETRIEVE_HIT.value
     if status in _STORED:
-        return int(np.int64(result.length) << EVENT_BITS | Event.STORED.value)
+        return int(as_int(result.length) << EVENT_BITS | Event.STORED.value)
     return Event.NOT_ADMITTED.value if status in _REFUSED else _NO_EVENT
 
 
@@ -105,7 +105,7 @@ def sample_command(address: Address[Ring], owner: int, command: Command, now: in
             words[(tail + 1) & mask] = _fingerprint_of(keys, row)
             words[(tail + 2) & mask] = event
             customer = (keys[row, 1] ^ keys[row, 3]) & CUSTOMER_MASK  # see ``kvlane.customers``
-            words[(tail + 3) & mask] = np.int64(owner) << CUSTOMER_BITS | customer
+            words[(tail + 3) & mask] = as_int(owner) << CUSTOMER_BITS | customer
             tail += EVENT_WORDS
     if command.opcode == Opcode.RETRIEVE.value:
         ring.requested += len(keys)

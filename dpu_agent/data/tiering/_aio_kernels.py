@@ -6,7 +6,6 @@ file's pages, so each page goes straight to its place in the slot.
 
 from __future__ import annotations
 
-import numpy as np
 from numba import types
 
 from dpu_agent.base._ticket_kernels import enter, leave
@@ -24,7 +23,7 @@ from dpu_agent.data.tiering.ssd_state import (
 from dpu_agent.segments.layout import FIRST_BATCH, PAGE_BYTES
 from dpu_agent.segments.reads._map_kernels import Map, MappedSegment, map_at, row_of, segment_at
 from dpu_agent.segments.reads.aio import IOVEC, Iocb, IoEvent, Iovec
-from kvlane.kernels.jit import check, external, kernel
+from kvlane.kernels.jit import as_int, check, external, kernel
 from kvlane.kernels.native.atomics import fetch_add, full_fence
 from kvlane.kernels.native.rawmem import accessor, words_at
 
@@ -155,7 +154,7 @@ def reap(reader: Reader, now: int) -> bool:
     for i in range(count):
         check(reader.in_flight > 0)  # each completion has its request
         event = _event_at(reader.events, i)
-        pages, index = divmod(np.int64(event.aio_data), READINGS)
+        pages, index = divmod(as_int(event.aio_data), READINGS)
         check(0 < pages <= REQUEST_PAGES)
         has_failed = event.res != pages * PAGE_BYTES
         _end_request(reader, index, has_failed)

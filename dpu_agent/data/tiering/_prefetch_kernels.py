@@ -22,7 +22,7 @@ from dpu_agent.data.tiering.ssd_state import (
     waiter_at,
 )
 from dpu_agent.segments.reads._map_kernels import map_at
-from kvlane.kernels.jit import check, kernel
+from kvlane.kernels.jit import as_int, check, kernel
 from kvlane.kernels.native.rawmem import copy_elements, stack_words
 from kvlane.kernels.native.records import NULL, Address
 
@@ -76,7 +76,7 @@ def _begin(serving: Serving, reader: Reader, queue: Queue, keys: KeyWords, now: 
     if settled == len(keys) or allowed_bytes <= 0:
         return settled
     words = stack_words(_WAITER_WORDS)
-    nobody = waiter_at(Address(np.int64(words.ctypes.data)), 0)
+    nobody = waiter_at(Address(as_int(words.ctypes.data)), 0)
     nobody.connection = nobody.serial = nobody.row = nobody.number = -1
     before_bytes = reader.open_bytes
     for outcome in readings.begin(serving, keys[settled:], nobody, allowed_bytes, now):

@@ -28,7 +28,7 @@ from dpu_agent.data.tiering.ssd_state import (
 )
 from dpu_agent.segments.layout import PAGE_BYTES
 from dpu_agent.segments.reads import _map_kernels as maps
-from kvlane.kernels.jit import check, kernel
+from kvlane.kernels.jit import as_int, check, kernel
 from kvlane.kernels.native.rawmem import bytes_at, copy_elements, crc32, words_at
 from kvlane.kernels.native.records import NULL
 
@@ -84,12 +84,12 @@ def _describe(serving: Serving, reader: Reader, keys: KeyWords, outcomes: Outcom
             outcomes[i] = GONE if slot < 0 else UNREADABLE
             continue
         row = cold.table[slot]
-        reading.source, reading.source_generation = slot, np.int64(row.generation)
-        reading.length, reading.checksum = np.int64(row.length), np.int64(row.checksum)
+        reading.source, reading.source_generation = slot, as_int(row.generation)
+        reading.length, reading.checksum = as_int(row.length), as_int(row.checksum)
         reading.location = words_at(tier.locations, len(cold.table))[slot]
-        reading.owner = np.int64(cold.sources[slot]) << SHARE_BITS
+        reading.owner = as_int(cold.sources[slot]) << SHARE_BITS
         if tier.shares != NULL:
-            reading.owner |= np.int64(bytes_at(tier.shares + slot * tier.share_stride, 1)[0])
+            reading.owner |= as_int(bytes_at(tier.shares + slot * tier.share_stride, 1)[0])
     leave(cold.gate)
 
 

@@ -13,8 +13,6 @@ Invariants, which ``is_sound`` checks:
 
 from __future__ import annotations
 
-import numpy as np
-
 from dpu_agent.base._ticket_kernels import enter, leave
 from dpu_agent.cache._slot_kernels import Ledger
 from dpu_agent.cache.store import CROWDED_FACTOR
@@ -30,7 +28,7 @@ from dpu_agent.data.tiering.room_state import (
     queue_at,
     ticket_at,
 )
-from kvlane.kernels.jit import CHECKS, check, kernel
+from kvlane.kernels.jit import CHECKS, as_int, check, kernel
 from kvlane.kernels.native._eventfd_kernels import ring
 from kvlane.kernels.native.atomics import fetch_add, load_acquire
 from kvlane.kernels.native.rawmem import accessor, stack_words
@@ -52,7 +50,7 @@ def wake_tier_thread(queue: RoomQueue) -> None:
     queue.wakes += 1
     if queue.wake_fd >= 0:
         scratch = stack_words(1)
-        ring(queue.wake_fd, Address(np.int64(scratch.ctypes.data)))
+        ring(queue.wake_fd, Address(as_int(scratch.ctypes.data)))
 
 
 @kernel

@@ -41,7 +41,7 @@ from dpu_agent.data.tiering._guess_queue_kernels import add_guesses
 from dpu_agent.data.tiering._prefetch_kernels import lanes_prefetch
 from dpu_agent.data.tiering.ssd_state import reader_at, ssd_tier_at, waiter_at
 from kvlane.capsule import HEADER_BYTES, KeyArray, KeyStatus, Opcode
-from kvlane.kernels.jit import check, kernel
+from kvlane.kernels.jit import as_int, check, kernel
 from kvlane.kernels.native.atomics import load_acquire
 from kvlane.kernels.native.rawmem import bytes_at, copy, copy_elements, words_at
 from kvlane.kernels.native.records import NULL, Address
@@ -73,7 +73,7 @@ _STORED_KEYS_WAIT = (CommandState.AWAITING_PERSISTENCE.value, CommandState.AWAIT
 @kernel
 def _has_blocks(arrays: StoreArrays) -> bool:
     """Read a tier's count without its lock. The acquire keeps the reads of lower tiers later."""
-    return bool(load_acquire(Address(np.int64(arrays.ledger.ctypes.data)) + _BLOCKS_AT) != 0)
+    return bool(load_acquire(Address(as_int(arrays.ledger.ctypes.data)) + _BLOCKS_AT) != 0)
 
 
 @kernel

@@ -13,7 +13,7 @@ from datetime import timedelta
 from functools import lru_cache, partial
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from cryptography.hazmat.primitives.serialization import Encoding
 
@@ -23,7 +23,6 @@ from kvlane.control.tls.chain import certificates_in
 from kvlane.errors import ConfigError, StorageError
 from kvlane.limits import BACKUP_LISTING_PAGE
 
-T = TypeVar("T")
 RETRY_S = 60.0
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.5, 8.0
 _CLIENT = {"allow_http": True, "connect_timeout": "5s", "timeout": "60s"}
@@ -207,7 +206,7 @@ class BucketTarget:
         with suppress(FileNotFoundError):
             self._store.delete(path)
 
-    def _retried(self, request: Callable[[], T]) -> T:
+    def _retried[T](self, request: Callable[[], T]) -> T:
         """Repeat a request for ``RETRY_S`` while the server is busy, or has fallen silent.
 
         A server that has never answered is given up at once, because its address may be wrong.

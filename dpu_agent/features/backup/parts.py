@@ -5,15 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 
 from dpu_agent.base.key_set import KeySet
 from dpu_agent.core.feature import AgentParts
 from dpu_agent.core.value_rules import ValueRules
 from dpu_agent.features.conversations.collection import Reprieve
 from dpu_agent.features.conversations.keeper import Keeper
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -25,7 +23,7 @@ class BackupParts(AgentParts):
     once_persistent: KeySet = field(default_factory=KeySet)
     """The persistent blocks that a restore has brought to an agent without files."""
 
-    def in_ledger(self, function: Callable[..., T], *arguments: Any) -> T:
+    def in_ledger[T](self, function: Callable[..., T], *arguments: Any) -> T:
         """Call a function in the ledger's thread, and wait for it."""
         return self.on_loop(self.keeper.run(function, *arguments))
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from hashlib import sha256
 
@@ -40,7 +40,7 @@ _SALT_BYTES = 16
 _ID = re.compile(r"[0-9]{8}-[0-9]{6}-[0-9]{3}")
 _LOCK = re.compile(r"(\w+)\.(shared|alone)\.([0-9]{1,12})")
 _RENEW_S, _STALE_S = 300, 1800
-_EPOCH, _MS = datetime(1970, 1, 1, tzinfo=timezone.utc), timedelta(milliseconds=1)
+_EPOCH, _MS = datetime(1970, 1, 1, tzinfo=UTC), timedelta(milliseconds=1)
 
 
 def made_ms(backup: str) -> int:

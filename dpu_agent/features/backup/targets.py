@@ -13,7 +13,7 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import islice
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from dpu_agent.base.durable_files import sync_directory
 from dpu_agent.base.environment import THIS_MACHINE, Environment
@@ -27,7 +27,6 @@ DRAFT = re.compile(r"\.[0-9a-f]{16}\.new")
 HOST = "{host}"
 """Stands for the machine's name in a target."""
 _PATIENCE_S = 1.0
-T = TypeVar("T")
 
 
 class BackupTarget(Protocol):
@@ -67,7 +66,7 @@ class ImpatientTarget:
     def __init__(self, target: BackupTarget, is_stopping: Callable[[], bool]) -> None:
         self.url, self._target, self._is_stopping = target.url, target, is_stopping
 
-    def _call(self, method: Callable[..., T], *arguments: object) -> T:
+    def _call[T](self, method: Callable[..., T], *arguments: object) -> T:
         answer: Future[T] = Future()
 
         def run() -> None:

@@ -145,7 +145,7 @@ class Cluster(Feature):
             counts = await asyncio.wait_for(
                 self._member.hand_over(may_evict=False), limit_ms / 1000
             )
-        except asyncio.TimeoutError:
+        except TimeoutError:
             _log.warning("the handover has not ended in time; raise cluster.handover_ms")
         else:
             _log.info(

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from itertools import chain
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import apsw
 
@@ -33,7 +33,6 @@ from kvlane.customers import BY_SALT, customer_label, named_customer
 from kvlane.errors import StorageError, StorageFormatError
 from kvlane.limits import CONVERSATIONS_PER_PAGE
 
-T = TypeVar("T")
 OWN, COPIES = f"used_ms < {NEVER_MS}", f"used_ms = {NEVER_MS}"
 """The conditions for the agent's own conversations, and for copies, which never expire."""
 SERIAL_FILE = "conversations.serial"
@@ -244,7 +243,7 @@ class Catalogue:
                 for directory in self._directories:
                     witness_file.note(directory / SERIAL_FILE, serial)
 
-    def _on_sound_copy(self, step: Callable[[], T]) -> T:
+    def _on_sound_copy[T](self, step: Callable[[], T]) -> T:
         """Take a step that reads pages. Only mirrors can take it again after damage."""
         return step()
 

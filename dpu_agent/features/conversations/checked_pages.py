@@ -8,15 +8,12 @@ pages are kept in memory.
 from __future__ import annotations
 
 import zlib
+from collections.abc import Buffer
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import apsw
 
 from dpu_agent.features.conversations.page_sums import PageSums
-
-if TYPE_CHECKING:
-    from typing_extensions import Buffer
 
 NAME = "kvlane"
 PAGE_BYTES, CHECKSUM_BYTES = 4096, 4

@@ -9,7 +9,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from dpu_agent.base.environment import Environment
 from dpu_agent.base.tenant_names import names_of
@@ -40,7 +40,6 @@ from kvlane.errors import (
 )
 from kvlane.keys import key_names
 
-T = TypeVar("T")
 _STAMP_BYTES = 8
 _LOOK_EVERY_S = 0.25
 _REST_FACTOR = 9
@@ -115,7 +114,7 @@ class Keeper:
         self._thread.shutdown(cancel_futures=True)
         self.ledger.catalogue.close()
 
-    async def run(self, function: Callable[..., T], *arguments: Any) -> T:
+    async def run[T](self, function: Callable[..., T], *arguments: Any) -> T:
         """Call a function in the ledger's thread."""
 
         def explained() -> T:

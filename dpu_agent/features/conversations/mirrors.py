@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from hashlib import blake2b
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import apsw
 
@@ -30,7 +30,6 @@ from dpu_agent.features.conversations.database import (
     unusable,
 )
 
-T = TypeVar("T")
 _RETRY_S = 5.0
 _UNREADABLE = (*DAMAGE, apsw.IOError)
 _log = logging.getLogger(__name__)
@@ -186,7 +185,7 @@ class MirroredCatalogue(Catalogue):
             db.close()
         self._copies = {}
 
-    def _on_sound_copy(
+    def _on_sound_copy[T](
         self, step: Callable[[], T], faults: tuple[type[Exception], ...] = _UNREADABLE
     ) -> T:
         try:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import grpc
 
@@ -30,7 +30,6 @@ from kvlane.control.convert import parse_session_name
 from kvlane.control.v1 import conversations_pb2 as messages
 from kvlane.control.v1 import conversations_pb2_grpc
 
-T = TypeVar("T")
 _NEEDS = {"hold": WRITE, "prefetch": READ, "fork": WRITE, "revert": WRITE, "drop": DELETE}
 
 
@@ -55,7 +54,7 @@ class ConversationService(conversations_pb2_grpc.ConversationServiceServicer):
         while calls := [call for call in self._calls if call.cancel()]:
             await asyncio.wait(calls, timeout=0.1)
 
-    async def _serve(self, work: Coroutine[Any, Any, T], context: Context) -> T:
+    async def _serve[T](self, work: Coroutine[Any, Any, T], context: Context) -> T:
         """Finish a call even if its client leaves, so that no change stops halfway."""
         self._calls.add(call := asyncio.create_task(work))
         call.add_done_callback(self._end)

@@ -6,7 +6,7 @@ import itertools
 import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import numpy as np
 
@@ -22,7 +22,6 @@ from dpu_agent.features.nvmeof.wire import Kv, NvmeStatusError, Status
 from kvlane.base.system.peers import Peer
 from kvlane.errors import KvlaneError
 
-T = TypeVar("T")
 _CONTROLLER_IDS = range(1, 0xFFF0)
 _log = logging.getLogger(__name__)
 
@@ -47,10 +46,10 @@ class AgentSide(Protocol):
     def list_keys(self, values: Values, first: bytes, most: int) -> Awaitable[list[bytes]]:
         """Return ``KeyMap.listed`` over all tiers."""
 
-    def on_loop(self, work: Coroutine[Any, Any, T]) -> Awaitable[T]:
+    def on_loop[T](self, work: Coroutine[Any, Any, T]) -> Awaitable[T]:
         """Run work on the agent's loop."""
 
-    def set_up(self, make: Callable[[], T]) -> Awaitable[T]:
+    def set_up[T](self, make: Callable[[], T]) -> Awaitable[T]:
         """Make a slow call of the NIC in another thread; raise ``CapacityError`` without one."""
 
     def admit(self, peer: Peer) -> None:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from dpu_agent.base.interface import Applicant, OpenedSession
 from dpu_agent.config.nvmeof import CMX, NvmeofConfig
@@ -31,8 +31,6 @@ from kvlane.codecs.steps import QUANTISE, parse_pipeline
 from kvlane.errors import ConfigError
 from kvlane.namespace import Namespace
 from kvlane.transport.verbs.protocols import QpEndpoint
-
-T = TypeVar("T")
 
 
 def read_chap_keys(config: NvmeofConfig) -> dict[str, ChapKey]:
@@ -162,15 +160,15 @@ class NvmeTarget:
         """Audit a refused host."""
         self._agent.guard.note("refused_calls", host, "NvmeConnect", reason, "permission_denied")
 
-    def on_loop(self, work: Coroutine[Any, Any, T]) -> Promise[T]:
+    def on_loop[T](self, work: Coroutine[Any, Any, T]) -> Promise[T]:
         """Run work on the agent's loop, for a task of the first lane."""
         return self._promise_of(asyncio.run_coroutine_threadsafe(work, self._loop))
 
-    def set_up(self, make: Callable[[], T]) -> Promise[T]:
+    def set_up[T](self, make: Callable[[], T]) -> Promise[T]:
         """Make a slow call of the NIC in another thread, for a task of the first lane."""
         return self._promise_of(self._set_up.start(make))
 
-    def _promise_of(self, started: Future[T]) -> Promise[T]:
+    def _promise_of[T](self, started: Future[T]) -> Promise[T]:
         pending: Promise[Any] = Promise()
 
         def hand_over(future: Future[T]) -> None:

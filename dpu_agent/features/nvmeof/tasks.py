@@ -5,13 +5,12 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Coroutine, Generator
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any
 
-T = TypeVar("T")
 Work = Coroutine["Promise[Any]", None, None]
 
 
-class Promise(Generic[T]):
+class Promise[T]:
     """A result that one coroutine awaits. The first outcome counts."""
 
     __slots__ = ("_error", "_value", "is_done", "wake")

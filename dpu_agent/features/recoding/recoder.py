@@ -10,7 +10,6 @@ import logging
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -30,7 +29,6 @@ from kvlane.capsule import KeyArray
 from kvlane.errors import KvlaneError
 from kvlane.keys import key_names
 
-T = TypeVar("T")
 _LOOKS_IN_IDLE_TIME, _LONGEST_REST_S, _TRY_AGAIN_S = 4, 60.0, 1.0
 _REST_FACTOR = 100
 """After a look at all blocks, the recoder rests at least so many times as long."""
@@ -99,7 +97,7 @@ class Recoder:
                 self._urgent.add(due.keys[at].tobytes())
         return True
 
-    async def _within_budget(self, work: Callable[[], T]) -> T:
+    async def _within_budget[T](self, work: Callable[[], T]) -> T:
         """Do work in a thread, and rest for as long as its processor time demands."""
 
         def timed() -> tuple[T, float]:

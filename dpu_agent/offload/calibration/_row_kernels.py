@@ -8,7 +8,7 @@ from __future__ import annotations
 import numpy as np
 from numpy.typing import NDArray
 
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import as_int, kernel
 
 Floats = NDArray[np.float32]
 Words = NDArray[np.int64]
@@ -93,9 +93,9 @@ def pack_symbols(
             for rank in range(start, end, count):
                 byte = 0
                 for i in range(count):
-                    code = np.int64(row[order[rank + i]]) + (top >> 1)
+                    code = as_int(row[order[rank + i]]) + (top >> 1)
                     if not 0 <= code < top:
-                        escapes[escaped], code = code - (top >> 1), np.int64(top)
+                        escapes[escaped], code = code - (top >> 1), as_int(top)
                         escaped += 1
                     byte |= int(code) << i * int(bits)
                 codes[at] = byte
@@ -135,10 +135,10 @@ def _unpack(
     top, count = (1 << bits) - 1, 8 // bits
     for at in range(len(codes)):
         for i in range(count):
-            code = (np.int64(codes[at]) >> i * bits) & top
+            code = (as_int(codes[at]) >> i * bits) & top
             number = code - (top >> 1)
             if code == top:
-                number = np.int64(escapes[escaped] if escaped < len(escapes) else 0)
+                number = as_int(escapes[escaped] if escaped < len(escapes) else 0)
                 escaped += 1
             row[np.uint64(channels[np.uint64(at * count + i)])] = number
     return escaped

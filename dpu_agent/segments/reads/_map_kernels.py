@@ -7,7 +7,7 @@ import numpy as np
 from dpu_agent.base._ticket_kernels import Gate, enter, leave
 from dpu_agent.segments.entry_list import HELD_ENTRY, PLACE, Life
 from dpu_agent.segments.locations import MAX_ORDINAL, ORDINAL_BITS
-from kvlane.kernels.jit import CHECKS, check, kernel
+from kvlane.kernels.jit import CHECKS, as_int, check, kernel
 from kvlane.kernels.native.rawmem import accessor, array_accessor
 from kvlane.kernels.native.records import NULL, Address, dtype_of
 
@@ -87,8 +87,8 @@ def row_of(segments: Map, location: int) -> int:
 
 @kernel
 def _page_if_equal(entry: Entry, length: int, checksum: int) -> int:
-    is_equal = np.int64(entry.length) == length and np.int64(entry.checksum) == checksum
-    return int(np.int64(entry.page)) if is_equal and np.int64(entry.life) in _READABLE else NO_PAGE
+    is_equal = as_int(entry.length) == length and as_int(entry.checksum) == checksum
+    return int(as_int(entry.page)) if is_equal and as_int(entry.life) in _READABLE else NO_PAGE
 
 
 @kernel

@@ -8,20 +8,17 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
 
 
 @dataclass(eq=False, slots=True)
-class _Place(Generic[T]):
+class _Place[T]:
     end: int
     batch: T | None = None
     """The written batch, if it waits for a sync."""
     written: bool = False
 
 
-class GroupCommit(Generic[T]):
+class GroupCommit[T]:
     """Three growing offsets of a segment: allocated (``given``), written without a gap, synced."""
 
     def __init__(self, start: int) -> None:

@@ -15,7 +15,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from kvlane.kernels.jit import check, kernel
+from kvlane.kernels.jit import as_int, check, kernel
 from kvlane.kernels.native.records import Records, dtype_of
 
 NO_ROW = -1
@@ -85,7 +85,7 @@ def new_conversations(count: int) -> Conversations:
 
 @kernel
 def _bucket_of(known: Conversations, key: int) -> int:
-    word = np.int64(key)
+    word = as_int(key)
     return int(((word >> 32) ^ word) & 0x7FFFFFFF) % len(known.buckets)
 
 
@@ -93,7 +93,7 @@ def _bucket_of(known: Conversations, key: int) -> int:
 def _find(known: Conversations, chain: NDArray[np.int64]) -> int:
     """Return the row of the conversation that a chain continues, or ``NO_ROW``."""
     for i in range(len(chain) - 1, -1, -1):
-        row = np.int64(known.buckets[_bucket_of(known, chain[i])])
+        row = as_int(known.buckets[_bucket_of(known, chain[i])])
         if row == NO_ROW:
             continue
         record = known.rows[row]
@@ -151,9 +151,9 @@ def _expect(known: Conversations, row: int, now: int) -> None:
     if common.think_ns == 0.0:
         return
     think = record.think_ns if record.think_ns > 0.0 else common.think_ns
-    record.lapses_ns = now + np.int64(LAPSE * max(think, common.think_ns))
+    record.lapses_ns = now + as_int(LAPSE * max(think, common.think_ns))
     if record.think_ns > 0.0 and chance_of_more(known, record.turn) >= LEAST_CHANCE:
-        record.due_ns = now + np.int64(LEAD * think)
+        record.due_ns = now + as_int(LEAD * think)
         common.next_due_ns = min(common.next_due_ns, record.due_ns)
 
 

@@ -11,7 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dpu_agent.cache.records import KernelState
-from kvlane.kernels.jit import check, kernel
+from kvlane.kernels.jit import as_int, check, kernel
 from kvlane.kernels.native.rawmem import accessor
 from kvlane.kernels.native.records import Address, dtype_of, field
 
@@ -97,8 +97,8 @@ def _note_use(state: Budget, key: int, request: int, facts: int) -> None:
     """Give a key the kind of a ``request``. A known one keeps the turn of its ``facts``."""
     entry, requests, own = _entry_of(state, key), 0, facts
     if entry.tag == _tag_of(key):
-        former = np.int64(entry.facts)
-        _kind_at(state.kinds, np.int64(entry.kind)).returned += (former & _HAS_LEFT) != 0
+        former = as_int(entry.facts)
+        _kind_at(state.kinds, as_int(entry.kind)).returned += (former & _HAS_LEFT) != 0
         requests = min(int(entry.kind) % _TURN_UNIT + 1, _MOST_COUNTED)
         own = facts % _PLACES + int(former) % _HAS_LEFT // _TURN_PLACE * _TURN_PLACE
     check(0 <= request + requests < _KINDS and 0 <= own < _HAS_LEFT)  # no part spills into another
@@ -181,7 +181,7 @@ def rank_of(budget: Address[Budget], key: int) -> float:
     elif entry.facts >= _HAS_LEFT:  # it was stored again without a MATCH
         _note_use(state, key, 0, chance)
     entry.facts |= _HAS_LEFT
-    kind = _kind_at(state.kinds, np.int64(entry.kind))
+    kind = _kind_at(state.kinds, as_int(entry.kind))
     kind.left += 1
     state.judged += 1
     if state.judged % _RANKED_EVERY == 0:

@@ -4,12 +4,9 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
-from typing import Generic, TypeVar
-
-R = TypeVar("R")
 
 
-class Results(Generic[R]):
+class Results[R]:
     """Unfetched results by task number. Single dict operations are atomic, so there is no lock."""
 
     def __init__(self) -> None:

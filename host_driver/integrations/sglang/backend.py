@@ -11,7 +11,7 @@ import os
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from queue import SimpleQueue
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -56,7 +56,6 @@ with SGLANG.fitting():
         PoolTransferResult,
     )
 
-T = TypeVar("T")
 _logger = logging.getLogger(__name__)
 
 _EPOCH_BYTES = 16
@@ -271,7 +270,7 @@ class KvlaneHiCache(HiCacheStorage):
         kv_dtype = namespace.kv_dtype.partition(" ")[2] if is_named else ""
         return _Pool(pages, namespace, pages.floats(str(name), kv_dtype))
 
-    def _announced(self, outcome: T, extra_info: Any) -> T:
+    def _announced[T](self, outcome: T, extra_info: Any) -> T:
         """Offer the pages that SGLang has described for a transfer, and return its outcome."""
         described = (getattr(extra_info, "extra_info", None) or {}).get("kv_event_metadata")
         if self._inventory is not None and described:
@@ -363,7 +362,7 @@ class KvlaneHiCache(HiCacheStorage):
         self._transfers.add(job, len(hashes))
         return _by_page(job.ok, len(hashes))
 
-    def _ask(self, operation: Callable[[SyncDpu], T], otherwise: T) -> T:
+    def _ask[T](self, operation: Callable[[SyncDpu], T], otherwise: T) -> T:
         """Return the operation's result, or ``otherwise`` after any error and without keys."""
         assert self._link is not None, "register_mem_pool_host comes first"
         try:

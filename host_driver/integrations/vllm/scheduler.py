@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import compress
-from typing import Any, TypeVar
+from typing import Any
 
 from host_driver.integrations.sent_transfer import SaveTerms
 from host_driver.integrations.vllm import saves
@@ -37,7 +37,6 @@ from host_driver.integrations.vllm.sibling_loads import SiblingLoads
 from host_driver.integrations.vllm.tracked import Tracked
 from kvlane.limits import LEAST_REPLACEMENT_GAP_S
 
-T = TypeVar("T")
 Offer = tuple[int, int, int]
 """A state's group, its block id, and the tokens that it follows."""
 
@@ -469,7 +468,7 @@ def _load_of(tracked: Tracked, group: int, blocks: range, table: Sequence[int]) 
     return BlockRun(tracked.request.request_id, names, _with_data(ids, ids), group)
 
 
-def _with_data(values: Sequence[T], block_ids: Sequence[int]) -> list[T]:
+def _with_data[T](values: Sequence[T], block_ids: Sequence[int]) -> list[T]:
     """Return the values of those blocks that are not ``NULL_BLOCK``, whose id is 0."""
     assert len(values) == len(block_ids)
     return list(compress(values, block_ids))

@@ -15,7 +15,6 @@ from typing import Any
 from rich.table import Table
 
 from emulator.ibverbs.libraries import loader_variables
-from kvlane.base.system.interpreter import module_arguments
 from kvlane.errors import KvlaneError
 from kvlane.kernels.jit.folder import child_environment
 from kvlane_tools.bench.ceiling import instruments
@@ -167,7 +166,7 @@ def _new_keys(folder: Path) -> dict[str, str]:
 
 def _output_of(module: str, arguments: list[str], environment: dict[str, str]) -> str:
     """Run a module whose standard input stays open while this process lives."""
-    command = [sys.executable, *module_arguments(module), *arguments]
+    command = [sys.executable, "-P", "-m", module, *arguments]
     reader, writer = os.pipe()
     with open(reader, "rb") as stdin, open(writer, "wb"):
         done = subprocess.run(

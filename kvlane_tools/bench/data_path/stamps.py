@@ -17,7 +17,6 @@ import numpy as np
 from emulator import backend
 from emulator.nic.options import NicOptions
 from host_driver.emulated import LaunchedAgent, spawn_program
-from kvlane.base.system.interpreter import module_arguments
 from kvlane.kernels.native.records import Address
 from kvlane.transport.verbs.backends import BACKENDS
 from kvlane.transport.verbs.calls import VerbCalls
@@ -138,7 +137,7 @@ def start_stamped_agent(
     }
     arguments = [f"--set={name}={json.dumps(value)}" for name, value in settings.items()]
     spawn = partial(
-        spawn_program, program=module_arguments("kvlane_tools.bench.data_path.stamped_process")
+        spawn_program, program=("-P", "-m", "kvlane_tools.bench.data_path.stamped_process")
     )
     agent = undo.enter_context(closing(LaunchedAgent(["--ready-json", *arguments], spawn)))
     agent.wait_ready()

@@ -23,7 +23,6 @@ import host_driver
 from host_driver import Namespace, SyncConversation, SyncDpu
 from host_driver.conversations.calls import ConversationCalls
 from host_driver.emulated import EmulatedAgent, LaunchedAgent, parse_emulated, spawn_program
-from kvlane.base.system.interpreter import module_arguments
 from kvlane.capsule import command_nbytes
 from kvlane.control.conversations import ListedBlock
 from kvlane.errors import KvlaneError
@@ -34,7 +33,7 @@ from kvlane_tools.bench.rounds import Progress, alternate, median_us, rate_gbps
 from kvlane_tools.bench.workload import MIB, PCIE, bench_keys, driver_config, require_moved
 
 NAME = "conversations"
-_AGENT_PROGRAM = (*module_arguments("kvlane_tools.command_line.main"), "agent")
+_AGENT_PROGRAM = ("-P", "-m", "kvlane_tools.command_line.main", "agent")
 _BLOCK_TOKENS, _SNAPSHOT_TOKENS = 16, 256
 _SHORT_ROW_BYTES, _TINY_ROW_BYTES = 2048, 16
 _MODELS = {"135m": 23_040, "8b": 131_072}

@@ -18,7 +18,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 import host_driver
-from kvlane.base.system.interpreter import module_arguments
 from kvlane.errors import KvlaneError
 from kvlane.kernels.jit.folder import child_environment
 from kvlane.limits import KEY_BYTES
@@ -38,7 +37,9 @@ class Flooder:
         self._process = subprocess.Popen(
             [
                 sys.executable,
-                *module_arguments(__name__),
+                "-P",
+                "-m",
+                __name__,
                 control,
                 link,
                 str(first_key),

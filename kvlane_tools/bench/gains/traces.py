@@ -100,7 +100,7 @@ class TraceClaims:
         even_gbps = 1 / (1 / fast_gbps + 0.6 * (computed - rdma) / (load_ms or 1))
         return GainClaim(
             "without RDMA 60 % of the gain is lost",
-            verdict(lost >= 0.6, is_decided=computed > rdma),
+            verdict(bool(lost >= 0.6), is_decided=bool(computed > rdma)),
             f"{100 * min(lost, 1):.0f} % of the first token's gain is lost, and 60 % at "
             f"{even_gbps:.1f} GB/s",
             MODELLED,

@@ -6,12 +6,11 @@ from collections.abc import Sequence
 from functools import partial
 
 from host_driver.emulated import LaunchedAgent, spawn_program
-from kvlane.base.system.interpreter import module_arguments
 from kvlane_tools.bench.network.lab import UNPRIVILEGED, LabMachine, inside
 from kvlane_tools.bench.peers.child import Child, own_child
 
 AGENT_PORT = 50057
-_KVLANE = module_arguments("kvlane_tools.command_line.main")
+_KVLANE = ("-P", "-m", "kvlane_tools.command_line.main")
 _DRIVER = "kvlane_tools.bench.peers.children.driver_child"
 
 

@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import Any
 
 from dpu_agent.security.cluster_key_file import add_key
-from kvlane.base.system.interpreter import module_arguments
 from kvlane.errors import KvlaneError
 from kvlane.transport.verbs.transports import TCP
 from kvlane_tools.bench.network.impairments import confined
@@ -213,7 +212,7 @@ class LabSocket(LabStore):
     _port = 5201
 
     def _start(self, setup: StoreSetup) -> None:
-        command = [sys.executable, *module_arguments(bare_socket.__name__)]
+        command = [sys.executable, "-P", "-m", bare_socket.__name__]
         command += [setup.lab.servers[0].ipv4, str(self._port), str(setup.capacity_bytes)]
         command += [setup.tls_directory("agent")]
         self._start_pair(command, self._port, "connect_bare", capacity_bytes=setup.capacity_bytes)

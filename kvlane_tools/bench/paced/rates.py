@@ -7,7 +7,6 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from functools import partial
-from typing import TypeVar
 
 from kvlane.errors import KvlaneError
 from kvlane_tools.bench.gains.claims import PACED, GainClaim, GainsInputs, not_run, verdict
@@ -20,7 +19,6 @@ from kvlane_tools.bench.rounds import Progress
 LIMIT_S = 2.0
 _TRIALS, _RATES_PER_DOUBLING, _MOST_REQUESTS_PER_STEP = 5, 6, 0.6
 _SLOW_GB_PER_S = 1.3
-T = TypeVar("T")
 
 
 def rate_ladder(model: PacedModel) -> list[float]:
@@ -139,11 +137,11 @@ class RateStudy:
         self._on_all(begin)
         return self._on_all(search)
 
-    def _on_all(self, step: Callable[[str], T]) -> dict[str, T]:
+    def _on_all[T](self, step: Callable[[str], T]) -> dict[str, T]:
         futures = {name: self._pool.submit(self._try, name, step) for name in [*self._sides]}
         return {name: result for name, each in futures.items() for result in each.result()}
 
-    def _try(self, name: str, step: Callable[[str], T]) -> list[T]:
+    def _try[T](self, name: str, step: Callable[[str], T]) -> list[T]:
         """Drop a side that fails, so that the others still run."""
         try:
             return [step(name)]

@@ -16,7 +16,6 @@ from typing import Any
 
 import kvlane
 import kvlane_tools
-from kvlane.base.system.interpreter import module_arguments
 from kvlane_tools.bench.gains.engine import VLLM_ENVIRONMENT
 from kvlane_tools.bench.network.lab import Lab, inside
 from kvlane_tools.bench.network.programs import AGENT_PORT, launch_agent
@@ -162,7 +161,7 @@ class PacedSide:
         """Return the bytes that kvlane's new agent stores, and those of the chats' prompts."""
         self._start(Pace(), 1, {}, reasons=True)
         prompt_bytes = self._child.call("chat")
-        program = [sys.executable, *module_arguments("kvlane_tools.command_line.main")]
+        program = [sys.executable, "-P", "-m", "kvlane_tools.command_line.main"]
         command = [*program, "status", f"{self._lab.servers[0].ipv4}:{AGENT_PORT}", "--json"]
         status = json.loads(self._lab.host.run(shlex.join(command)))
         return status["traffic"]["stored_bytes"], prompt_bytes

@@ -5,13 +5,12 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
 
 Keys = list[bytes]
-T = TypeVar("T")
 
 
 class PeerUnavailableError(Exception):
@@ -62,7 +61,7 @@ class BenchPeer:
             yield
             self._undo = self._undo.pop_all()
 
-    def _own(self, process: T) -> T:
+    def _own[T](self, process: T) -> T:
         """Pause, resume and close ``process`` together with this peer."""
         self._processes.insert(0, process)
         self._undo.callback(self._processes[0].close)
@@ -107,7 +106,7 @@ class Store(BenchPeer, ABC):
         """Delete all blocks."""
 
 
-def turn(peer: BenchPeer, measure: Callable[[], T]) -> Callable[[], T]:
+def turn[T](peer: BenchPeer, measure: Callable[[], T]) -> Callable[[], T]:
     """Return a side that resumes the peer only for its turn; failures raise ``PeerFailedError``."""
 
     def side() -> T:

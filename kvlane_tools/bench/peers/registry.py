@@ -6,7 +6,6 @@ from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
-from typing import TypeVar
 
 from kvlane_tools.bench.peers.interface import BenchPeer, PeerUnavailableError, Store
 from kvlane_tools.bench.peers.memcached import MEMCACHED, MemcachedStore
@@ -38,10 +37,10 @@ STORES: Mapping[str, Callable[[PeerLoad], Store]] = {
 }
 """The function that starts each store."""
 
-T = TypeVar("T", bound=BenchPeer)
 
-
-def start(name: str, opener: Callable[[], T], undo: ExitStack, report: Report) -> T | None:
+def start[T: BenchPeer](
+    name: str, opener: Callable[[], T], undo: ExitStack, report: Report
+) -> T | None:
     """Start a peer, paused. If it cannot run, list it in ``report`` and return None."""
     try:
         peer = opener()

@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 from random import Random
 from types import SimpleNamespace
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from dpu_agent.base.mirrored_file import MirroredFiles
 from dpu_agent.base.supervisor import Supervisor
@@ -70,7 +70,6 @@ from kvlane_tools.world.agents.nvme import NAMESPACE, SimulatedTarget
 from kvlane_tools.world.agents.sockets import ConnectedLoop
 from kvlane_tools.world.network import Network
 
-T = TypeVar("T")
 _SHARED_KEYS = False, 0, 0
 _MEMORY_BYTES = 64 * BLOCK_BYTES
 
@@ -91,7 +90,7 @@ class Site:
 
 
 class _Parts(AgentParts):
-    def on_loop(self, work: Coroutine[Any, Any, T]) -> T:
+    def on_loop[T](self, work: Coroutine[Any, Any, T]) -> T:
         return cast(VirtualLoop, self.loop).wait_for(work)
 
 

@@ -5,12 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Callable
 from random import Random
-from typing import TypeVar
 
 from dpu_agent.features.cluster.transport.etcd import TIMEOUT_S
 from kvlane.errors import AgentUnreachableError
 
-T = TypeVar("T")
 SETTINGS_KEY = b"/kvlane/settings"
 _LONGEST_WAY_S = 0.003
 
@@ -70,7 +68,7 @@ class EtcdConnection:
             yield await self.get(SETTINGS_KEY)
             await asyncio.sleep(every_s)
 
-    async def _call(self, work: Callable[[], T]) -> T:
+    async def _call[T](self, work: Callable[[], T]) -> T:
         await self._travel()
         result = work()
         await self._travel()

@@ -9,7 +9,7 @@ from collections import defaultdict
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from hashlib import sha256
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 from dpu_agent.cluster.limits import SECOND
 from dpu_agent.features.nvmeof.wire import ONLY_IF_ABSENT, NvmeStatusError, Status
@@ -21,7 +21,6 @@ from kvlane_tools.world.agents.loop import finish
 from kvlane_tools.world.agents.nvme import SimulatedTarget
 from kvlane_tools.world.network import Network
 
-T = TypeVar("T")
 PLAIN, SECRET = "plain", "secret"
 """The namespaces of blocks and conversations. The second is encrypted."""
 _STORED = KeyStatus.OK, KeyStatus.EXISTS
@@ -51,7 +50,7 @@ class Hosts:
         """Note a broken claim."""
         self.faults.append(f"{self.now / SECOND:7.2f} s: {claim}: {detail}")
 
-    async def call(self, agent: SimulatedAgent, work: Coroutine[Any, Any, T]) -> T:
+    async def call[T](self, agent: SimulatedAgent, work: Coroutine[Any, Any, T]) -> T:
         """Run work in a session. If that ends, raise ``TransferError``."""
         ended_before = agent.session_ends
         result = await self.operate(agent, work)
@@ -59,7 +58,7 @@ class Hosts:
             raise TransferError("the session has ended")
         return result
 
-    async def operate(self, agent: SimulatedAgent, work: Coroutine[Any, Any, T]) -> T:
+    async def operate[T](self, agent: SimulatedAgent, work: Coroutine[Any, Any, T]) -> T:
         """Run an operator's command. If its agent is killed, raise ``TransferError``."""
         ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         if not agent.loop.is_alive:

@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Executor, Future
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 from dpu_agent.base.environment import Environment
 from dpu_agent.cluster.limits import MS, SECOND
@@ -17,7 +17,6 @@ from kvlane_tools.world.network import Network
 
 # ruff: noqa: D102 - asyncio and Environment describe these methods
 
-T = TypeVar("T")
 _EPOCH_MS = 1_800_000_000_000
 _LONGEST_THREAD_NS = 2 * MS
 _LONGEST_WAIT_NS = 600 * SECOND
@@ -48,7 +47,7 @@ class MachineClock:
 class _AtOnce(Executor):
     """Runs work in the caller's thread."""
 
-    def submit(self, work: Callable[..., T], /, *arguments: Any, **named: Any) -> Future[T]:
+    def submit[T](self, work: Callable[..., T], /, *arguments: Any, **named: Any) -> Future[T]:
         future: Future[T] = Future()
         try:
             future.set_result(work(*arguments, **named))
@@ -128,7 +127,7 @@ class VirtualLoop(_AbstractLoop):  # type: ignore[misc]
                 task.cancel()
             self._run_ready()
 
-    def wait_for(self, work: Coroutine[Any, Any, T]) -> T:
+    def wait_for[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Run work on the loop from one of its threads, while the world goes on."""
         if not self.is_alive:
             work.close()
@@ -233,13 +232,13 @@ class VirtualLoop(_AbstractLoop):  # type: ignore[misc]
             self.call_exception_handler({"message": "a callback has failed", "exception": error})
 
 
-def finish(future: asyncio.Future[T], result: T) -> None:
+def finish[T](future: asyncio.Future[T], result: T) -> None:
     """Give a future its result, unless its caller has stopped waiting."""
     if not future.done():
         future.set_result(result)
 
 
-def _work(future: asyncio.Future[T], function: Callable[..., T], arguments: Any) -> None:
+def _work[T](future: asyncio.Future[T], function: Callable[..., T], arguments: Any) -> None:
     """A thread finishes its work, even if its caller has stopped waiting."""
     try:
         result = function(*arguments)

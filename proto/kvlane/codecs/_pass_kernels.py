@@ -25,7 +25,7 @@ from kvlane.codecs.number_formats import (
     PEAKS,
     TensorPass,
 )
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import as_int, kernel
 from kvlane.kernels.jit.target import TARGET
 from kvlane.kernels.native.rawmem import array_accessor, copy, stack_bytes
 from kvlane.kernels.native.records import Address
@@ -137,7 +137,7 @@ def _tail(number: int, elements: int, codes: int, scales: int, count: int, bits:
     padded = stack_bytes(_VECTOR_BYTES)
     for at in range(_VECTOR_BYTES):
         padded[at] = 0
-    address: Any = np.int64(padded.ctypes.data)
+    address: Any = as_int(padded.ctypes.data)
     code_bytes = (count * bits + 7) // 8
     if number >= _FIRST_DECODE:
         copy(address, Address(codes), code_bytes)
@@ -193,7 +193,7 @@ def walk_groups(
     """
     find, convert, bits, scale_bytes = passes
     scales = stack_bytes(_SCALES_BYTES)
-    scales_at: Any = np.int64(scales.ctypes.data)
+    scales_at: Any = as_int(scales.ctypes.data)
     rows = min(max(_ELEMENTS_AT_ONCE // width, 1), _GROUPS_AT_ONCE)
     while count > 0:
         part = min(rows * width, count)
@@ -201,9 +201,9 @@ def walk_groups(
         if convert < _FIRST_DECODE:
             for row in range(len(found)):
                 found[row] = 0
-            walk(find, elements, codes, peaks, part, width, bits, np.int64(2))
+            walk(find, elements, codes, peaks, part, width, bits, as_int(2))
         for row in range(len(found)):
-            peak = min(np.int64(found[row]), PEAKS - 1)  # a stored one may have any bits
+            peak = min(as_int(found[row]), PEAKS - 1)  # a stored one may have any bits
             if scale_bytes == 2:
                 _halves_at(scales_at, rows)[row] = _halves_at(Address(table), PEAKS)[peak]
             else:

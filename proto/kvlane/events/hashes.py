@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from kvlane.limits import KEY_BYTES
 
-Hash: TypeAlias = bytes | int
+type Hash = bytes | int
 """A block's hash: bytes, or an unsigned number of 64 bits."""
 
 NUMBER_HASH_BYTES = 8

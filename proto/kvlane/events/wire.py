@@ -10,7 +10,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, TypeAlias
+from typing import Any
 
 import msgspec
 import numpy as np
@@ -79,7 +79,7 @@ class AllCleared:
     """The publisher has removed all its blocks."""
 
 
-Event: TypeAlias = BlocksStored | BlocksRemoved | AllCleared
+type Event = BlocksStored | BlocksRemoved | AllCleared
 
 
 @dataclass(frozen=True, slots=True)

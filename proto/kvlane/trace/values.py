@@ -6,7 +6,7 @@ import json
 import math
 import re
 from collections.abc import Mapping
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from hashlib import blake2b
 from itertools import accumulate
 from typing import Any
@@ -172,7 +172,7 @@ def _date_ms(text: str) -> float | None:
     if found is None:
         return None
     day, time, fraction, zone = found.groups()
-    moment = datetime.fromisoformat(f"{day}T{time}").replace(tzinfo=timezone.utc)
+    moment = datetime.fromisoformat(f"{day}T{time}").replace(tzinfo=UTC)
     since_1970 = moment.timestamp()
     if zone and zone[0] in "+-":
         minutes = int(zone[1:3]) * 60 + int(zone[-2:])

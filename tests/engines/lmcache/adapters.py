@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from lmcache.v1.distributed.api import MemoryLayoutDesc, ObjectKey
@@ -23,8 +23,6 @@ AGENT_OPTIONS = (
     f"--block-bytes={OBJECT_BYTES}",
 )
 LIMIT_S = 60
-
-T = TypeVar("T")
 
 
 def object_keys(count: int, first: int = 0, **changed: Any) -> list[ObjectKey]:
@@ -117,7 +115,7 @@ class Adapter:
             self.plugin.close()
             self.plugin = None
 
-    def _wait(self, descriptor: int, fetch: Callable[[], T | None]) -> T:
+    def _wait[T](self, descriptor: int, fetch: Callable[[], T | None]) -> T:
         while True:
             assert is_readable(descriptor, LIMIT_S), "no word of a task's end"
             consume_fd(descriptor)

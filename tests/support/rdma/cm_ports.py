@@ -5,7 +5,7 @@ from __future__ import annotations
 import queue
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 from emulator.cm.events import CmEvent
 from emulator.cm.manager import CmOptions
@@ -15,7 +15,6 @@ from emulator.devices.config import FabricConfig
 
 PATIENCE_S = 30.0
 """How long a test waits for what must come; it is never reached unless something is broken."""
-_E = TypeVar("_E")
 
 
 @contextmanager
@@ -47,7 +46,7 @@ class Listening:
             self.service.listeners[listener] = self.sink
         return listener
 
-    def expect(self, kind: type[_E]) -> _E:
+    def expect[E](self, kind: type[E]) -> E:
         """The next event, which must be of a kind."""
         event = self._events.get(timeout=PATIENCE_S)
         assert isinstance(event, kind), event

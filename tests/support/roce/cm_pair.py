@@ -5,7 +5,6 @@ from __future__ import annotations
 import random
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 from emulator.cm.communication import NEVER
 from emulator.cm.events import CmEvent, ConnectRequest, ServiceRequest
@@ -22,7 +21,6 @@ ACTIVE, PASSIVE = "a", "b"
 OPTIONS = CmOptions()
 
 MadChannel = Callable[[list[OutgoingMad]], list[OutgoingMad]]
-_E = TypeVar("_E")
 
 
 def request(gid: bytes, peer: bytes, qpn: int = QPN["a"], private_data: bytes = b"") -> Req:
@@ -64,7 +62,7 @@ class Side:
         self.events += new
         return new
 
-    def told(self, kind: type[_E]) -> list[_E]:
+    def told[E](self, kind: type[E]) -> list[E]:
         """All events of a kind so far."""
         self.news()
         return [event for event in self.events if isinstance(event, kind)]

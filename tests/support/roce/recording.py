@@ -2,11 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 from emulator.trace.events import Event, QpEvent
-
-_E = TypeVar("_E", bound=Event)
 
 
 class Recording:
@@ -22,14 +18,14 @@ class Recording:
     def close(self) -> None:
         """There is nothing to close; the events stay."""
 
-    def of(self, kind: type[_E], *, qpn: int | None = None) -> list[_E]:
+    def of[E: Event](self, kind: type[E], *, qpn: int | None = None) -> list[E]:
         """Events of a kind in their order, of all queue pairs or of one."""
         found = [event for event in self.events if isinstance(event, kind)]
         if qpn is None:
             return found
         return [event for event in found if isinstance(event, QpEvent) and event.qpn == qpn]
 
-    def only(self, kind: type[_E], *, qpn: int | None = None) -> _E:
+    def only[E: Event](self, kind: type[E], *, qpn: int | None = None) -> E:
         """Return the only event of a kind; raise ``AssertionError`` unless there is exactly one."""
         found = self.of(kind, qpn=qpn)
         if len(found) != 1:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Mapping, Sequence
-from typing import TypeVar
 
 from google.protobuf.message import DecodeError, Message
 
@@ -24,7 +23,6 @@ from kvlane.errors import (
     ProtocolError,
 )
 
-M = TypeVar("M", bound=Message)
 LONG_CALL_S = 600.0
 """The time for a call that moves a conversation's blocks. It ends early if its member dies."""
 _ERRORS = {cls.__name__: cls for cls in GRPC_STATUS if cls is not NamespaceMismatchError}
@@ -37,7 +35,7 @@ def send(channel: Channel, message: Message, receiver: int = 0) -> None:
         channel.send(Packet(conversation=raw[at : at + size], receiver=receiver))
 
 
-async def receive(channel: Channel, kind: type[M], first: Packet | None = None) -> M:
+async def receive[M: Message](channel: Channel, kind: type[M], first: Packet | None = None) -> M:
     """Return the next message, whose ``first`` piece may have come."""
     pieces = [(first or await channel.receive()).conversation]
     while len(pieces[-1]) == CONVERSATION_PIECE_BYTES:

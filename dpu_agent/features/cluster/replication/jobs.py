@@ -9,9 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from typing import Any, ParamSpec
-
-P = ParamSpec("P")
+from typing import Any
 
 
 class Jobs:
@@ -39,7 +37,7 @@ class Jobs:
             if tasks := [task for task in self._running if task.cancel()]:
                 await asyncio.wait(tasks)
 
-    async def start(
+    async def start[**P](
         self, job: Callable[P, Coroutine[Any, Any, object]], *arguments: P.args, **named: P.kwargs
     ) -> None:
         """Start a job as soon as fewer than ``most`` run, or raise the error of an earlier one."""

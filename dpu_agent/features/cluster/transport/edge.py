@@ -139,7 +139,7 @@ class Edge:
         if server is not None:
             server.close()
             self._loop.remove_reader(self._sockets.udp)
-        # Before Python 3.12, wait_for loses a cancellation that meets its result.
+        # A task that ends may spawn another.
         while tasks := [task for task in self._tasks if task.cancel()]:
             await asyncio.wait(tasks, timeout=0.1)
 
@@ -443,7 +443,7 @@ class Edge:
     async def _sort(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Give a connection unread to the data path, to TLS or to a handler."""
         transport = cast(asyncio.Transport, writer.transport)
-        # This runs before the first read. Python 3.10 would ignore a pause in ``_accept``.
+        # This runs before the first read.
         transport.pause_reading()
         with contextlib.ExitStack() as undo, contextlib.suppress(*PEER_ERRORS):
             undo.callback(transport.abort)

@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TypeVar
 
 from dpu_agent.features.cluster.transport.edge import TCP_TIMEOUT_S, Edge
 
-M = TypeVar("M")
 _LOOK_EVERY_S = 0.25
 _PROBE_EVERY_S = 5.0
 
 
-async def while_alive(edge: Edge, boot: int, work: asyncio.Future[M], limit_s: float) -> M:
+async def while_alive[M](edge: Edge, boot: int, work: asyncio.Future[M], limit_s: float) -> M:
     """Wait for work that needs a member, but not beyond the limit or the member's death.
 
     A member behind a broken link counts as alive, so a long wait also probes the link.
@@ -30,6 +28,6 @@ async def while_alive(edge: Edge, boot: int, work: asyncio.Future[M], limit_s: f
                 if not probe.result():
                     break
                 probe, probe_at_s = None, loop.time() + _PROBE_EVERY_S
-        raise asyncio.TimeoutError
+        raise TimeoutError
     finally:
         work.cancel()

@@ -46,8 +46,7 @@ class Watcher:
 
     async def _keep_watch(self, address: str, boot: int) -> None:
         edge = self._edge
-        # Before Python 3.12, wait_for loses a cancellation that meets its result.
-        while self._tasks.get(boot) is asyncio.current_task():
+        while True:
             pause_s = _RETRY_S
             try:
                 await self._watch(address, boot)

@@ -26,7 +26,7 @@ from dpu_agent.features.nvmeof.data.records import (
 )
 from dpu_agent.features.nvmeof.limits import IN_CAPSULE_BYTES, MAX_VALUE_BYTES
 from dpu_agent.features.nvmeof.wire import DATA_DIGEST, DIGEST_BYTES, HEADER_DIGEST, Fatal, Pdu
-from kvlane.kernels.jit import check, kernel
+from kvlane.kernels.jit import as_int, check, kernel
 from kvlane.kernels.native.calls import call
 from kvlane.kernels.native.rawmem import bytes_at, copy, words_at
 from kvlane.kernels.native.records import NULL, Address
@@ -59,7 +59,7 @@ def _dword(address: Address[bytes]) -> int:
     """Read 32 bits at any alignment."""
     value = 0
     for at in range(4):
-        value |= np.int64(bytes_at(address, 4)[at]) << 8 * at
+        value |= as_int(bytes_at(address, 4)[at]) << 8 * at
     return int(value)
 
 

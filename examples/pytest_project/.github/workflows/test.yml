@@ -12,7 +12,7 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version: "3.14"
       # A saved cache never changes, so each run saves its own and starts from the latest.
       - uses: actions/cache@v4
         with:

@@ -16,7 +16,7 @@ from collections.abc import Callable, Collection, Container, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar, cast, get_args, get_origin, get_type_hints
+from typing import Any, cast, get_args, get_origin, get_type_hints
 
 import yaml
 
@@ -41,7 +41,6 @@ __all__ = [
     "setting",
 ]
 
-T = TypeVar("T")
 
 BYTES = "bytes"
 """The unit that makes a field a byte size: YAML may say ``1GiB`` for it."""
@@ -135,7 +134,7 @@ def declaration(section: Any, name: str) -> dataclasses.Field[Any]:
     return {field.name: field for field in dataclasses.fields(section)}[name]
 
 
-def setting(  # noqa: PLR0913 - all but two are optional keywords
+def setting[T](  # noqa: PLR0913 - all but two are optional keywords
     default: T,
     doc: str,
     *,
@@ -181,7 +180,7 @@ def parse_endpoint(endpoint: str) -> tuple[str, int]:
     return found[1] or found[2], int(found[3])
 
 
-def load_file(cls: type[T], path: str | Path, option: str = "--config") -> T:
+def load_file[T](cls: type[T], path: str | Path, option: str = "--config") -> T:
     """Load ``cls`` from a YAML file, or raise ``ConfigError``.
 
     The file may be compressed, or ``-`` for standard input. ``option`` is the flag that named the
@@ -205,7 +204,7 @@ def read_mapping(path: str | Path, option: str = "--config") -> dict[str, Any]:
     return parse_mapping(text, str(path))
 
 
-def load_text(cls: type[T], text: str, where: str) -> T:
+def load_text[T](cls: type[T], text: str, where: str) -> T:
     """Load ``cls`` from a YAML document; ``where`` names the document in errors."""
     return load_mapping(cls, parse_mapping(text, where), where)
 
@@ -218,7 +217,7 @@ def parse_mapping(text: str, where: str) -> dict[str, Any]:
     return dict(document or {})
 
 
-def load_mapping(cls: type[T], mapping: Mapping[str, object], where: str = "agent.yaml") -> T:
+def load_mapping[T](cls: type[T], mapping: Mapping[str, object], where: str = "agent.yaml") -> T:
     """Load ``cls``, a dataclass of settings, from names and values.
 
     Absent keys keep their defaults. ``ConfigError`` names ``where`` and the dotted path of the
@@ -241,7 +240,7 @@ def render(instance: object, details: Mapping[str, object] | None = None) -> str
     return "\n".join(_render_lines(instance, "", "", details or {})) + "\n"
 
 
-def _build(cls: type[T], mapping: Mapping[str, object], where: str, path: str) -> T:
+def _build[T](cls: type[T], mapping: Mapping[str, object], where: str, path: str) -> T:
     known = {field.name: field for field in dataclasses.fields(cast(Any, cls))}
     hints = get_type_hints(cls)
     values: dict[str, object] = {}
@@ -333,7 +332,9 @@ def _listed(value: object) -> list[object]:
     return [] if value is None else [value]
 
 
-def _build_each(cls: type[T], section: Mapping[Any, object], where: str, path: str) -> dict[str, T]:
+def _build_each[T](
+    cls: type[T], section: Mapping[Any, object], where: str, path: str
+) -> dict[str, T]:
     """Build one instance of ``cls`` for each name that the user chose."""
     built: dict[str, T] = {}
     for key, value in section.items():

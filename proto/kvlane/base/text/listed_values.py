@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 from kvlane.base.text.shown_values import shown
 from kvlane.errors import ConfigError
 
-T = TypeVar("T")
 
-
-def joined(value: T, name: str, separator: str = ",") -> T | str:
+def joined[T](value: T, name: str, separator: str = ",") -> T | str:
     """Join a list of texts, or raise ``ConfigError``. Any other value is returned as it is."""
     if not isinstance(value, list | tuple):
         return value

@@ -18,7 +18,7 @@ import time
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 from cryptography import x509
@@ -379,4 +379,4 @@ def _write(
 
 
 def _now() -> datetime:
-    return datetime.fromtimestamp(time.time_ns() / 1e9, timezone.utc)
+    return datetime.fromtimestamp(time.time_ns() / 1e9, UTC)

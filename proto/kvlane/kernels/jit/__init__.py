@@ -10,10 +10,11 @@ from __future__ import annotations
 
 import ctypes
 from collections.abc import Callable
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import llvmlite.binding as llvm
 import numba
+import numpy as np
 from numba import types
 
 from kvlane.kernels.jit import shipped
@@ -24,10 +25,10 @@ from kvlane.kernels.jit.folder import CACHE_DIR as CACHE_DIR
 from kvlane.kernels.jit.forking import guard_compiler
 from kvlane.kernels.jit.references import by_reference as by_reference
 
-F = TypeVar("F", bound=Callable[..., Any])
-
 JIT_ENABLED: bool = not numba.config.DISABLE_JIT
 """False under ``NUMBA_DISABLE_JIT=1``: kernels then run as plain Python."""
+as_int = cast("Callable[[Any], int]", np.int64)
+"""Widen a number to the ``int`` of kernels, which is int64. numba's ``int()`` keeps the type."""
 
 guard_compiler()
 shipped.sets()  # now, because an upgrade may replace the files under a running process
@@ -36,12 +37,12 @@ shipped.sets()  # now, because an upgrade may replace the files under a running 
 getattr(llvm.ffi.lib, "_fntab", {})["__dict__"] = {}
 
 
-def kernel(function: F) -> F:
+def kernel[F: Callable[..., Any]](function: F) -> F:
     """Compile ``function`` under the project's policy: no GIL, cached, C's arithmetic."""
     return cast("F", Kernel(function)) if JIT_ENABLED else function
 
 
-def shared_kernel(function: F) -> F:
+def shared_kernel[F: Callable[..., Any]](function: F) -> F:
     """A large kernel that several entries call: it is compiled once, and never inlined.
 
     It must not call itself, also not through other kernels.

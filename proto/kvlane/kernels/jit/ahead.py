@@ -13,14 +13,13 @@ import threading
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
-from kvlane.base.system.interpreter import module_arguments
 from kvlane.base.system.processors import usable_processors
 from kvlane.kernels.jit import JIT_ENABLED, catalogue, folder, shipped
 from kvlane.kernels.jit.origin import digest_of, origin
 from kvlane.kernels.jit.progress import Patience, Progress, Say, to_stderr
 from kvlane.kernels.jit.target import TARGET
 
-WORKER = module_arguments("kvlane.kernels.jit.worker")
+WORKER = ("-P", "-m", "kvlane.kernels.jit.worker")
 STALL_NS = 300_000_000_000
 _MOST_WORKERS = 4
 """Each takes up to 1 GB, and the slowest entry decides the time anyway."""

@@ -6,7 +6,7 @@ lane's state has 188 words with 18 arrays, and nearly each kernel of the serving
 
 from __future__ import annotations
 
-from typing import Any, TypeVar
+from typing import Any
 
 from numba import types
 from numba.core import cgutils
@@ -15,11 +15,10 @@ from numba.core.imputils import lower_getattr_generic
 from numba.core.typing.templates import AttributeTemplate, infer_getattr
 from numba.extending import NativeValue, lower_cast, register_model, unbox
 
-T = TypeVar("T", bound=type)
 _classes: set[type] = set()
 
 
-def by_reference(named_tuple: T) -> T:
+def by_reference[T: type](named_tuple: T) -> T:
     """Mark a named tuple whose fields kernels only read by name.
 
     Its arrays are borrowed: the caller keeps the tuple alive, and no entry returns one of them.

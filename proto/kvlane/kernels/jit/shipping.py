@@ -12,7 +12,6 @@ from pathlib import Path
 
 from numba.core import serialize
 
-from kvlane.base.system.interpreter import module_arguments
 from kvlane.errors import ConfigError
 from kvlane.kernels import warm_ups
 from kvlane.kernels.jit import catalogue, folder, shipped, target
@@ -51,7 +50,7 @@ def ship(place: Path, architecture: str, sets: Sequence[str], *, tuned: bool = F
         places[newer.name] = place / newer.name
     for processor, own_place in places.items():
         # numba reads its processor when it is imported, so another process compiles.
-        command = [sys.executable, *module_arguments(__name__), str(own_place), *sets]
+        command = [sys.executable, "-P", "-m", __name__, str(own_place), *sets]
         environment = folder.child_environment() | _settings_for(architecture, processor)
         if subprocess.run(command, env=environment, check=False).returncode:
             raise ConfigError(f"the kernels for {processor} were not compiled; see the error above")

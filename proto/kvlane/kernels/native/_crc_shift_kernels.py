@@ -9,7 +9,7 @@ from __future__ import annotations
 import numpy as np
 from numpy.typing import NDArray
 
-from kvlane.kernels.jit import kernel
+from kvlane.kernels.jit import as_int, kernel
 
 _POLYNOMIAL = 0xEDB88320
 _BITS = 32
@@ -56,12 +56,12 @@ _TABLES = _tables()
 @kernel
 def moved_on(crc: int, nbytes: int) -> int:
     """Shift a CRC past ``nbytes`` following bytes (fewer than 2**40)."""
-    value, left, power = np.int64(crc), np.int64(nbytes), 0
+    value, left, power = as_int(crc), as_int(nbytes), 0
     while left != 0:
         while left & 1 == 0:
             left >>= 1
             power += 1
-        product = np.int64(0)
+        product = as_int(0)
         for nibble in range(_NIBBLES):
             product ^= _TABLES[power, nibble, (value >> 4 * nibble) & 15]
         value = product

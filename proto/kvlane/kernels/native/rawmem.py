@@ -9,7 +9,7 @@ from __future__ import annotations
 import ctypes
 import inspect
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 from llvmlite import ir
@@ -20,11 +20,9 @@ from numba.np.arrayobj import get_itemsize, make_array, populate_array
 from numpy.typing import NDArray
 
 from kvlane.errors import ConfigError
-from kvlane.kernels.jit import JIT_ENABLED, external, kernel
+from kvlane.kernels.jit import JIT_ENABLED, as_int, external, kernel
 from kvlane.kernels.native.records import Address, Records, dtype_of
 from kvlane.kernels.native.symbols import address_in
-
-T = TypeVar("T")
 
 _LINE_BYTES = 64
 _memmove = external("memmove", types.int64(types.int64, types.int64, types.int64))
@@ -235,7 +233,7 @@ def array_accessor(dtype: np.dtype[Any]) -> Callable[[Address[Any], int], Any]:
     return array_at_plain
 
 
-def accessor(
+def accessor[T](
     record: type[T], layout: np.dtype[Any] | None = None
 ) -> Callable[[Address[T], int], T]:
     """Make a kernel ``(table's address, index) -> record`` for a class.
@@ -245,7 +243,7 @@ def accessor(
     return record_accessor(_layout_of(record, layout))
 
 
-def table_accessor(
+def table_accessor[T](
     record: type[T], layout: np.dtype[Any] | None = None
 ) -> Callable[[Address[T], int], Records[T]]:
     """Make a kernel ``(address, count) -> array of records`` for a class."""
@@ -271,5 +269,5 @@ _libdeflate_crc32 = external(
 @kernel
 def crc32(seed: int, address: Address[Any], length: int) -> int:
     """CRC-32 (zlib's) of ``length`` bytes at ``address``, continued from ``seed``."""
-    result: int = np.int64(_libdeflate_crc32(np.uint32(seed), address, np.uint64(length)))
+    result: int = as_int(_libdeflate_crc32(np.uint32(seed), address, np.uint64(length)))
     return result

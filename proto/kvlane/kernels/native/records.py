@@ -7,17 +7,14 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Protocol, TypeVar, overload
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, overload
 
 import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
-T = TypeVar("T")
-T_co = TypeVar("T_co", covariant=True)
-
 if TYPE_CHECKING:
 
-    class Address(int, Generic[T]):
+    class Address[T](int):
         """The address of a ``T``: of a record, of ``bytes``, or of 64-bit words for ``int``.
 
         Only mypy knows this class. ``Address(number)`` is ``int(number)``, in kernels too, and an
@@ -47,7 +44,7 @@ _WORD_KINDS = {"int": "i8", "Address": "i8", "float": "f8"}
 _OPTIONS = {"BYTES": "itemsize", "ALIGNED": "aligned"}
 
 
-class Records(Protocol[T_co]):
+class Records[T_co](Protocol):
     """A numpy array of records. Python reaches its columns through ``np.asarray``."""
 
     def __getitem__(self, index: int, /) -> T_co: ...

@@ -8,9 +8,7 @@ from __future__ import annotations
 
 from ctypes import sizeof
 
-import numpy as np
-
-from kvlane.kernels.jit import CHECKS, check, kernel
+from kvlane.kernels.jit import CHECKS, as_int, check, kernel
 from kvlane.kernels.native._eventfd_kernels import ring, silence
 from kvlane.kernels.native._sleep_kernels import has_failed, poll_descriptors, watch
 from kvlane.kernels.native.atomics import full_fence, load_acquire
@@ -235,7 +233,7 @@ def _deliver(device: Device, theirs: CCompletion, ours: Wc) -> int:
     ours.wr_id = words_at(work.wr_ids, work.mask + 1)[serial & work.mask]
     ours.status, ours.opcode, ours.byte_len = theirs.status, theirs.opcode, theirs.byte_len
     ours.qp_num, ours.src_qp, ours.wc_flags = theirs.qp_num, theirs.src_qp, theirs.wc_flags
-    immediate = np.int64(theirs.imm_data)
+    immediate = as_int(theirs.imm_data)
     ours.imm = _swapped(int(immediate)) if ours.wc_flags & _WITH_IMM else 0
     return 1
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import threading
 from contextlib import ExitStack, suppress
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import numpy as np
 
@@ -17,9 +17,6 @@ class Closable(Protocol):
 
     def close(self) -> None:
         """Release it."""
-
-
-C = TypeVar("C", bound=Closable)
 
 
 class DeviceCore:
@@ -46,7 +43,7 @@ class DeviceCore:
         """Return whether an object is open, and this process's to close."""
         return child in self._open
 
-    def of_kind(self, kind: type[C]) -> list[C]:
+    def of_kind[C: Closable](self, kind: type[C]) -> list[C]:
         """Return the open objects of a class."""
         with self.lock:
             return [child for child in self._open if isinstance(child, kind)]

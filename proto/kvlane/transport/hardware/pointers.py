@@ -9,12 +9,11 @@ from __future__ import annotations
 import ctypes
 import os
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from kvlane.errors import VerbsError
 from kvlane.transport.verbs.structs import IbvCompChannel, IbvContext, IbvCq, IbvDevice, IbvQp
 
-S = TypeVar("S", bound=ctypes.Structure)
 _WORD_BYTES = 8
 
 
@@ -46,7 +45,9 @@ def qp_of(qp: Any, cq: int) -> int:
     return _only(qp, IbvQp, lambda found: (found.send_cq, found.recv_cq, found.qp_num) == wanted)[0]
 
 
-def _only(owner: Any, kind: type[S], fits: Callable[[S], bool]) -> tuple[int, S]:
+def _only[S: ctypes.Structure](
+    owner: Any, kind: type[S], fits: Callable[[S], bool]
+) -> tuple[int, S]:
     copies = {address: _copy_of(kind, address) for address in _candidates(owner)}
     found = [(address, copy) for address, copy in copies.items() if copy is not None and fits(copy)]
     if len(found) != 1:
@@ -65,7 +66,7 @@ def _candidates(owner: Any) -> set[int]:
     return set((ctypes.c_int64 * count).from_address(id(owner)))
 
 
-def _copy_of(kind: type[S], address: int) -> S | None:
+def _copy_of[S: ctypes.Structure](kind: type[S], address: int) -> S | None:
     """Copy a struct through a pipe, so that Linux refuses a bad address and nothing crashes."""
     if address <= 0 or address % _WORD_BYTES:
         return None

@@ -5,11 +5,9 @@ docs/internals/tcp.md shows why a push serves no other command.
 
 from __future__ import annotations
 
-import numpy as np
-
 from kvlane.capsule import DESCRIPTOR, HEADER_BYTES, Opcode
 from kvlane.kernels._header_kernels import Descriptor, command_header_at, descriptor_at
-from kvlane.kernels.jit import check, kernel
+from kvlane.kernels.jit import as_int, check, kernel
 from kvlane.kernels.native._crc_shift_kernels import appended
 from kvlane.kernels.native.rawmem import copy, crc32
 from kvlane.kernels.native.records import NULL, Address
@@ -52,7 +50,7 @@ def plan_push(qp: QueuePair, capsule: Address[bytes], capsule_bytes: int) -> Non
     if capsule_bytes < HEADER_BYTES or qp.commands - qp.receives_done >= MAX_TCP_PUSHES:
         return
     header = command_header_at(Address(capsule), 0)
-    count = np.int64(header.key_count)
+    count = as_int(header.key_count)
     start = HEADER_BYTES + count * KEY_BYTES
     if header.opcode != _STORE or start + count * _DESCRIPTOR_BYTES != capsule_bytes:
         return
@@ -70,11 +68,11 @@ def take_range(qp: QueuePair) -> tuple[int, int, int]:
     """Return the key, address and length of the next planned blocks that are neighbours."""
     check(qp.left_descriptors > 0)
     first = descriptor_at(qp.next_descriptor, 0)
-    address = int(np.int64(first.addr))
+    address = int(as_int(first.addr))
     length = 0
     while qp.left_descriptors > 0:
         descriptor = descriptor_at(qp.next_descriptor, 0)
-        if descriptor.rkey != first.rkey or int(np.int64(descriptor.addr)) - address != length:
+        if descriptor.rkey != first.rkey or int(as_int(descriptor.addr)) - address != length:
             break
         length += int(descriptor.length)
         qp.next_descriptor += _DESCRIPTOR_BYTES

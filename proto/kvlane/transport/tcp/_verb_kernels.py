@@ -6,9 +6,7 @@ none overflows, and those of a closed queue pair are gone.
 
 from __future__ import annotations
 
-import numpy as np
-
-from kvlane.kernels.jit import CHECKS, check, kernel, shared_kernel
+from kvlane.kernels.jit import CHECKS, as_int, check, kernel, shared_kernel
 from kvlane.kernels.native._active_set_kernels import (
     activate,
     active_count,
@@ -349,7 +347,7 @@ def _poll(address: Address[int], count: int, timeout_ns: int) -> int:
 
 def _sleep(context: Address[Device], timeout_ns: int, wake_fd: int, _patient: int) -> int:
     device = device_at(context, 0)
-    if _take_turns(device, np.int64(0)):  # the sleep itself polls
+    if _take_turns(device, as_int(0)):  # the sleep itself polls
         return 0
     count = _prepare(device, device.descriptors, device.kick_fd, wake_fd)
     if count == 0:
@@ -370,7 +368,7 @@ def _prepare_wait(
     context: Address[Device], descriptors: Address[int], wake_fd: int, _fourth: int
 ) -> int:
     device = device_at(context, 0)
-    if _take_turns(device, np.int64(1)):
+    if _take_turns(device, as_int(1)):
         return 0
     return _prepare(device, descriptors, device.waiters_fd, wake_fd)
 

@@ -6,12 +6,10 @@ import os
 import threading
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from kvlane.kernels.native._sleep_kernels import add_to_word
 from kvlane.kernels.native.records import Address
-
-T = TypeVar("T")
 
 
 class DeviceLock:
@@ -40,7 +38,7 @@ class DeviceLock:
     def __exit__(self, *_exception: object) -> None:
         self._main.release()
 
-    def call_if_free(self, function: Callable[..., T], arguments: tuple[Any, ...]) -> T | None:
+    def call_if_free[T](self, function: Callable[..., T], arguments: tuple[Any, ...]) -> T | None:
         """Call a function under the lock, or return None if another thread has that.
 
         Unlike ``with``, this releases the lock wherever a signal's handler raises.

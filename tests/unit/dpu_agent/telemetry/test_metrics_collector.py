@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import fields, replace
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from itertools import pairwise
 from pathlib import Path
 
@@ -85,7 +85,7 @@ def test_every_metric_is_there_and_nothing_else() -> None:
             transports={("a tenant", "tcp"): 1},
             data=replace(BUSY.data, busy_ns=[1]),
             evicted_ages=[(1, 2.0)],
-            certificate_expires=datetime.fromtimestamp(9, timezone.utc),
+            certificate_expires=datetime.fromtimestamp(9, UTC),
         )
     )
     wanted = {family(metric.name): metric.kind.value for metric in CATALOGUE}

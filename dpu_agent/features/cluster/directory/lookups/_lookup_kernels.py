@@ -28,7 +28,7 @@ from dpu_agent.features.cluster.directory.lookups.records import (
     view_at,
 )
 from kvlane.capsule import KeyStatus
-from kvlane.kernels.jit import check, kernel
+from kvlane.kernels.jit import as_int, check, kernel
 from kvlane.kernels.native.atomics import load_acquire
 from kvlane.kernels.native.rawmem import array_accessor, bytes_at, words_at
 from kvlane.kernels.native.records import Address
@@ -164,7 +164,7 @@ def _begin_round(service: Service, query: Query, now: int) -> int:
 def _write_question(service: Service, row: int, query: Query, message: Words) -> int:
     """Write the question to the next target, and return its length."""
     fingerprints, targets = column_of(query, _FINGERPRINTS), column_of(query, _TARGETS)
-    questions, words, target = column_of(query, _QUESTIONS), HEAD_WORDS, np.int64(0)
+    questions, words, target = column_of(query, _QUESTIONS), HEAD_WORDS, as_int(0)
     service.questions += 1
     for i in range(len(targets)):
         target = targets[i] if target == 0 else target

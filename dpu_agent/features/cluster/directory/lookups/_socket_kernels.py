@@ -26,7 +26,7 @@ from dpu_agent.features.cluster.directory.lookups.records import (
 )
 from dpu_agent.offload import _gcm_kernels as gcm
 from dpu_agent.offload.thread_state import Thread, thread_at
-from kvlane.kernels.jit import check, external, kernel
+from kvlane.kernels.jit import as_int, check, external, kernel
 from kvlane.kernels.native._clock_kernels import SCRATCH_WORDS, monotonic_ns
 from kvlane.kernels.native._eventfd_kernels import silence
 from kvlane.kernels.native._sleep_kernels import poll_descriptors, watch
@@ -124,7 +124,7 @@ def _receive(port: Port) -> bool:
     service = service_at(port.service, 0)
     sender = stack_words(ADDRESS_WORDS)
     length = stack_words(1)
-    length[0], address = _ADDRESS_BYTES, np.int64(sender.ctypes.data)
+    length[0], address = _ADDRESS_BYTES, as_int(sender.ctypes.data)
     fd, flags = np.int32(port.socket), np.int32(0)
     nbytes = _recvfrom(fd, port.sealed, MAX_DATAGRAM_BYTES, flags, address, length.ctypes.data)
     if nbytes < 0:
@@ -133,7 +133,7 @@ def _receive(port: Port) -> bool:
     words = _open(port, nbytes)
     service.refused_messages_total += words == 0
     if take_message(port.service, port.plain, words):
-        _send(port, words, address)
+        _send(port, words, Address(address))
     leave(service.gate)
     return True
 
