@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from dataclasses import replace
 from importlib.machinery import SourceFileLoader
 from importlib.util import module_from_spec, spec_from_loader
 from pathlib import Path
@@ -35,7 +36,7 @@ def script(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ModuleType:
     monkeypatch.setattr(sys, "dont_write_bytecode", True)
     monkeypatch.setitem(sys.modules, loader.name, module)
     loader.exec_module(module)
-    monkeypatch.setattr(module, "newest_release", INDEX.__getitem__)
+    monkeypatch.setattr(module, "newest_release", lambda name, _python="": INDEX[name])
     monkeypatch.setattr(module, "ENVIRONMENTS", tmp_path)
     return module
 
@@ -47,6 +48,27 @@ def test_newest_renews_the_engines_and_nothing_else(script: ModuleType) -> None:
     before, after = ({*group.packages, *group.alone} for group in (pinned, newest))
     assert after - before == {f"{name}=={INDEX[name]}" for name in pinned.engines}
     assert len(after) == len(before)
+
+
+def test_the_newest_release_is_that_for_the_groups_python(
+    script: ModuleType, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(script, "newest_release", lambda _name, python: python)
+    group = replace(script.GROUPS["others"], python="3.2")
+    assert set(script.releases(script.renewed(group)).values()) == {"3.2"}
+
+
+def test_newest_has_an_environment_of_its_own_only_for_other_releases(
+    script: ModuleType, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    used = []
+    monkeypatch.setattr(script, "run", lambda name, *_: used.append(name) or script.Outcome())
+    monkeypatch.setattr(script, "can_be_installed", lambda *_: True)
+    monkeypatch.setenv(VARIABLE, "")
+    script.run_newest("others", [])
+    script.GROUPS["others"] = script.renewed(script.GROUPS["others"])
+    script.run_newest("others", [])
+    assert used == ["others-newest", "others"]
 
 
 def test_what_is_pinned_is_a_release_that_kvlane_names_as_tested(script: ModuleType) -> None:
