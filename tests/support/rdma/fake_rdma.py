@@ -57,7 +57,7 @@ class FakeContext:
 
     def query_gid(self, port: int, index: int) -> Any:
         text, _ = self.gids.get(index, ("::", GidType.IB_OR_ROCE_V1))
-        return SimpleNamespace(gid=IPv6Address(text).exploded)
+        return SimpleNamespace(gid=IPv6Address(text).packed.hex(":", 2))
 
     def query_gid_type(self, port: int, index: int) -> int:
         if index not in self.gids:

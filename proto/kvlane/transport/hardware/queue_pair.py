@@ -133,7 +133,7 @@ class HardwareQp:
         binding, port = self._core.binding, self._port
         names = libibverbs if binding.keeps_gil else binding.addr
         route = names.GlobalRoute(
-            dgid=names.GID(peer.exploded),
+            dgid=names.GID(peer.packed.hex(":", 2)),  # ``exploded`` has dots for IPv4
             sgid_index=row_now(binding, port).index,
             hop_limit=_HOP_LIMIT,
             traffic_class=port.options.traffic_class,
