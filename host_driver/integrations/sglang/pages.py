@@ -25,7 +25,7 @@ from host_driver.integrations.nonfinite import (
 from host_driver.integrations.packed_records import record_page
 from host_driver.integrations.releases import SGLANG
 from host_driver.integrations.sglang.arguments import argument
-from host_driver.integrations.sglang.raw_floats import envelope_page, possible_rows
+from host_driver.integrations.sglang.raw_floats import possible_rows
 from kvlane.errors import ConfigError
 
 Part = NDArray[np.uint8]
@@ -69,8 +69,6 @@ class PoolPages:
     def floats(self, name: str, kv_dtype: str) -> list[FloatLayout]:
         """Describe each part's values. ``kv_dtype`` names the type of raw keys and values."""
         pool, is_fnuz = self._pool, has_fnuz()
-        if getattr(pool, "stores_page_envelope", False):
-            return [FloatLayout([envelope_page(pool)])]
         if name.startswith("draft"):
             own = argument("speculative_draft_kv_cache_dtype")
             kv_dtype = str(own or argument("kv_cache_dtype"))
@@ -198,8 +196,11 @@ def pages_of(pool: Any) -> PoolPages:
         return EmptyPages(pool)
     if getattr(pool, "get_page_buffer_meta", None) is None or pool.size_per_token == 0:
         raise ConfigError(f"kvlane does not know pages of a {type(pool).__name__}")
-    if getattr(pool, "stores_page_envelope", False):  # a page has no address until it is allocated
-        return CopiedPages(pool)
+    if getattr(pool, "stores_page_envelope", False):  # SGLang 1.0.1 refuses these by itself
+        raise ConfigError(
+            "kvlane cannot test the untyped pages of this unified memory for NaN; leave out "
+            "--enable-unified-memory"
+        )
     if pool.layout in _IN_PLACE:
         pages = PagesInPlace(pool)
         _require_scales(pool)

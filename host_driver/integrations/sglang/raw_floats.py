@@ -1,4 +1,4 @@
-"""Finds the floating values in SGLang's pools of raw rows: indexers, DeepSeek-V4's, unified."""
+"""Finds the floating values in SGLang's pools of raw rows: indexers and DeepSeek-V4's."""
 
 from __future__ import annotations
 
@@ -63,22 +63,6 @@ def possible_rows(pool: Any, name: str, *, is_fnuz: bool) -> list[Row] | None:
         f"kvlane does not know the {nbytes} bytes of a page in SGLang's pool {name}, so it cannot "
         f"test them for NaN; use another --kv-cache-dtype, or a kvlane that knows this model"
     )
-
-
-def envelope_page(pool: Any) -> Page:
-    """Describe a page of unified memory. A token has all its layers, and then other bytes."""
-    device = pool.device_pool
-    if (kind := float_type(device.dtype)) is None:
-        raise ConfigError(
-            f"kvlane cannot test unified memory of {device.dtype} for NaN; use another "
-            f"--kv-cache-dtype"
-        )
-    first = device.get_page_envelope_buffer().data_ptr()
-    spans = (
-        Span(kind, each.data_ptr() - first, each[0].nbytes, pool.page_size, pool.size_per_token)
-        for each in (*device.k_buffer, *device.v_buffer)
-    )
-    return Page(pool.item_bytes, tuple(spans))
 
 
 def _index_rows(name: str, tokens: int, nbytes: int, *, is_fnuz: bool) -> list[Row]:

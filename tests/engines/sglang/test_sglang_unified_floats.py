@@ -10,10 +10,12 @@ import torch
 from tests.engines.sglang.host_pools import HEAD_DIM, LAYERS, PAGE, host_pool  # first: a stand-in
 
 # isort: split
-from sglang.srt.mem_cache import unified_memory_pool as unified
 from sglang.srt.mem_cache.hicache_storage import PoolName
+from sglang.srt.mem_cache.hybrid_cache.hybrid_cache_controller import HybridCacheController
+from sglang.srt.mem_cache.kv.layout.base import HostPoolOptions
+from sglang.srt.mem_cache.kv.layout.mha import MHASubPoolSpec, MHAView
+from sglang.srt.mem_cache.kv.memory.arena import ArenaBand, KVArena
 from sglang.srt.mem_cache.pool_host.base import host_memory_budget_scope
-from sglang.srt.mem_cache.pool_host.unified import UnifiedPageEnvelopeHostPool
 
 from host_driver.integrations.sglang import pages
 from kvlane.errors import ConfigError
@@ -25,30 +27,63 @@ def is_finite(pool, name, kv_dtype, page):
     return all(layout.count_finite([part]) for layout, part in pairs)
 
 
-@pytest.mark.parametrize("layout", ["page_first", "layer_first"])
-@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float8_e4m3fn])
-def test_unified_memory_is_tested_without_its_padding(layout, dtype):
-    form = {"layer_num": LAYERS, "head_num": 1, "head_dim": 2 * HEAD_DIM, "kv_cache_dtype": dtype}
-    form["store_dtype"] = dtype if dtype.itemsize > 1 else torch.uint8
-    specs = [unified.MHASubPoolSpec(name=way, grow_direction=way, **form) for way in ("up", "down")]
-    memory = unified.UnifiedKVPool(
-        total_bytes=1 << 16,
-        sub_pool_specs=specs,
-        device="cpu",
-        enable_memory_saver=False,
-        page_size=PAGE,
+def unified_pool(layout, dtype, *, head_dim=2 * HEAD_DIM, is_mxfp8=False):
+    """The host pool that SGLang builds for heads in unified memory."""
+    spec = MHASubPoolSpec(
+        name="full",
+        grow_direction="down",
+        layer_num=LAYERS,
+        head_num=1,
+        head_dim=head_dim,
+        kv_cache_dtype=dtype,
+        store_dtype=dtype if dtype.itemsize > 1 else torch.uint8,
+        is_mxfp8=is_mxfp8,
     )
-    device = unified.UnifiedMHATokenToKVPool(
-        unified_buffer=memory, sub_pool_name="up", page_size=PAGE, enable_alt_stream=False
+    band = ArenaBand(
+        name=spec.name,
+        entry_bytes=spec.entry_bytes(),
+        unit_entries=PAGE,
+        grow_direction=spec.grow_direction,
+        zero_on_handout=True,
+    )
+    page_bytes = band.unit_bytes
+    arena = KVArena(bands=[band], total_bytes=4 * page_bytes, sink_bytes=page_bytes, device="cpu")
+    view = MHAView(arena=arena, spec=spec, page_size=PAGE, model_layer_ids=tuple(range(LAYERS)))
+    options = HostPoolOptions(
+        ratio=2.0,
+        size=0,
+        page_size=PAGE,
+        layout=layout,
+        allocator_type="default",
+        pool_label=spec.name,
+        pin_memory=False,
     )
     with host_memory_budget_scope(1 << 30):
-        pool = UnifiedPageEnvelopeHostPool(device, 2.0, 0, PAGE, layout, pin_memory=False)
-    page = device.get_page_envelope_buffer()[1].fill_(0xFF)
-    for layer in (*device.k_buffer, *device.v_buffer):
-        layer[PAGE : 2 * PAGE] = 0
+        return view.host_layout().build(options)
+
+
+@pytest.mark.parametrize("layout", ["page_first", "layer_first"])
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float8_e4m3fn])
+def test_each_value_of_a_page_of_unified_memory_is_tested(layout, dtype):
+    pool = unified_pool(layout, dtype)
+    own = pages.pages_of(pool)
+    page = pool.get_dummy_flat_data_page()
+    values = page.view(dtype).fill_(torch.finfo(dtype).max)
+    assert len(values) == 2 * LAYERS * PAGE * 2 * HEAD_DIM
     assert is_finite(pool, PoolName.KV, "fp8_e4m3", page)
-    device.v_buffer[-1][2 * PAGE - 1].view(torch.uint8).fill_(0xFF)
-    assert not is_finite(pool, PoolName.KV, "fp8_e4m3", page)
+    pairs = list(zip(own.floats("kv", "fp8_e4m3"), own.split(page), strict=True))
+    for value in values:
+        value.fill_(torch.nan)
+        assert not all(floats.count_finite([part]) for floats, part in pairs)
+        value.fill_(1)
+
+
+def test_untyped_pages_of_unified_memory_are_refused_by_sglang_and_by_kvlane():
+    pool = unified_pool("page_first", torch.float8_e4m3fn, head_dim=128, is_mxfp8=True)
+    assert pool.stores_page_envelope
+    assert not HybridCacheController.supports_page_envelope_host("dynamic")
+    with pytest.raises(ConfigError, match="--enable-unified-memory"):
+        pages.pages_of(pool)
 
 
 @pytest.mark.parametrize(
