@@ -7,15 +7,12 @@ CSV was 4 times slower, and calling ``get`` from Python 8 times.
 
 from __future__ import annotations
 
-import sys
 import tempfile
-from importlib.util import find_spec
-from pathlib import Path
 
 import numpy as np
 from numpy.typing import NDArray
 
-from kvlane_tools.bench.peers.child import PEERS_PYTHON, Child
+from kvlane_tools.bench.peers.child import Child
 from kvlane_tools.bench.peers.interface import BenchPeer
 
 LIBCACHESIM = "libcachesim"
@@ -30,11 +27,10 @@ class LibCacheSim(BenchPeer):
     name = LIBCACHESIM
 
     def __init__(self, blocks: NDArray[np.int64]) -> None:
-        """Raises ``PeerUnavailableError`` if neither this interpreter nor the peers' has it."""
-        python = Path(sys.executable) if find_spec(LIBCACHESIM) else PEERS_PYTHON
+        """Raises ``PeerUnavailableError`` if the peers' environment lacks it."""
         self._requests = len(blocks)
         with self._starting(), tempfile.NamedTemporaryFile(suffix=".oracleGeneral") as file:
-            self._child = self._own(Child(_MODULE, {}, python))
+            self._child = self._own(Child(_MODULE, {}))
             file.write(_records(blocks).tobytes())
             file.flush()
             self._child.call("open", path=file.name)

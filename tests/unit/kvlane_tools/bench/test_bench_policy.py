@@ -11,7 +11,6 @@ import pytest
 from click.testing import CliRunner
 
 from kvlane.kernels.jit import JIT_ENABLED
-from kvlane_tools.bench.peers.child import PEERS_PYTHON
 from kvlane_tools.bench.peers.interface import PeerUnavailableError
 from kvlane_tools.bench.peers.libcachesim import LIBCACHESIM, LibCacheSim
 from kvlane_tools.bench.storage import policy
@@ -60,7 +59,9 @@ def test_libcachesim_replays_what_it_is_given() -> None:
     try:
         peer = LibCacheSim(np.array([0, 1, 0, 2, 1, 0]))
     except PeerUnavailableError as error:
-        lacking(f"libcachesim runs neither here nor by {PEERS_PYTHON}: {error}")
+        lacking(
+            f"libcachesim does not run ({error}); run scripts/install-bench-peers --libcachesim"
+        )
     try:
         assert peer.million_requests_per_second("LRU", 2) > 0
         with pytest.raises(RuntimeError, match="NoSuchCache"):

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-import importlib
+import json
+import subprocess
 from functools import lru_cache
 from itertools import islice
-from typing import Any
 
 import pytest
 
 from dpu_agent.cache.policy.classic import LruKPolicy
 from kvlane.kernels.jit import JIT_ENABLED
 from kvlane.trace import read_trace
+from kvlane_tools.bench.peers.child import PEERS_PYTHON
 from kvlane_tools.planning.accesses import Accesses, flatten
 from kvlane_tools.planning.planner import hits_of, simulated_hits
 from tests.support.conversation_trace import conversation_trace
@@ -31,8 +32,18 @@ CLASSES = {
 }
 """The policy's name -> libcachesim's class, which has the same definition and parameters."""
 
-_TABLE_BITS = 18
-"""Log2 of libcachesim's hash table size; the default of 24 is slow to clear."""
+_COUNT_HITS = """
+import json, sys, libcachesim
+class_name, capacity, blocks, next_uses = json.load(sys.stdin)
+cache = getattr(libcachesim, class_name)(capacity, hashpower=18)  # the default is slow to clear
+request = libcachesim.Request()
+request.obj_size = 1
+hits = 0
+for request.obj_id, request.next_access_vtime in zip(blocks, next_uses, strict=True):
+    hits += cache.get(request)
+print(hits)
+"""
+"""A program for the peers' Python, because libcachesim has no wheel for ours."""
 
 # The interpreter gets a beginning of each trace, and capacities that fit it.
 ZIPF_ACCESSES = 40_000 if JIT_ENABLED else 2_000
@@ -48,20 +59,11 @@ every_zipf_trace = pytest.mark.parametrize(
 
 
 def independent_hits(class_name: str, accesses: Accesses, capacity: int) -> int:
-    try:
-        libcachesim: Any = importlib.import_module("libcachesim")
-    except ImportError as error:
-        lacking(f"libcachesim cannot be imported ({error}): pip install 'kvlane[test]'")
-    cache = getattr(libcachesim, class_name)(capacity, hashpower=_TABLE_BITS)
-    request = libcachesim.Request()
-    request.obj_size = 1
-    following = next_uses(accesses)
-    hits = 0
-    for block, next_use in zip(accesses.blocks.tolist(), following, strict=True):
-        request.obj_id = block
-        request.next_access_vtime = next_use
-        hits += cache.get(request)
-    return hits
+    if not PEERS_PYTHON.exists():
+        lacking("libcachesim is not installed; run scripts/install-bench-peers --libcachesim")
+    given = json.dumps([class_name, capacity, accesses.blocks.tolist(), next_uses(accesses)])
+    told = subprocess.check_output([PEERS_PYTHON, "-I", "-c", _COUNT_HITS], input=given, text=True)
+    return int(told)
 
 
 def next_uses(accesses: Accesses) -> list[int]:
