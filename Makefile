@@ -7,6 +7,9 @@ SHELL := /bin/bash
 .DELETE_ON_ERROR:
 
 BIN := .venv/bin
+# Kernels fit one release of Python, so wheels for Debian guests are built with Debian's release.
+DEBIAN_PYTHON := 3.13
+DEBIAN_VENV := .venv/python-$(DEBIAN_PYTHON)
 
 # Tests start hundreds of processes, which would each compile their modules.
 unexport PYTHONDONTWRITEBYTECODE
@@ -36,7 +39,7 @@ CHECKED ?= -m 'checked or not (slow or long)' tests/integration/agent/test_agent
 	$(addprefix tests/unit/dpu_agent/,cache data features/nvmeof offload segments tiers) \
 	$(addprefix tests/unit/,emulator/pcie emulator/roce host_driver/command_queue kvlane/transport)
 
-.PHONY: help setup demo demo-cluster cluster-soak copies-soak test test-quick test-slow test-checked test-long test-nojit test-nojit-quick warm-check install-check entries wheel arm64 conda litmus deploy-check faults lost-agent upgrade-soak systemd store-soak model-soak offload-soak conformance conformance-soak c-programs c-programs-soak engines interop interop-upstream roce-soak fuzz-soak crash-soak lint format proto bench bench-peers clean
+.PHONY: help setup demo demo-cluster cluster-soak copies-soak test test-quick test-slow test-checked test-long test-nojit test-nojit-quick warm-check install-check entries wheel arm64 conda litmus deploy-check faults lost-agent upgrade-soak systemd store-soak model-soak offload-soak conformance conformance-soak c-programs c-programs-soak engines pyverbs interop interop-upstream roce-soak fuzz-soak crash-soak lint format proto bench bench-peers clean
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  make %-17s %s\n", $$1, $$2 }' Makefile
@@ -47,6 +50,11 @@ help: ## List the targets
 
 .venv/.test: pyproject.toml scripts/venv
 	scripts/venv test
+
+$(DEBIAN_VENV)/.test: .venv/.test
+	"$$(scripts/python $(DEBIAN_PYTHON))" -m venv $(@D)
+	$(@D)/bin/pip install --quiet --disable-pip-version-check --editable '.[test]'
+	touch $@
 
 setup: .venv/.test ## Make .venv with everything that the tests need
 
@@ -96,9 +104,9 @@ entries: setup ## Record the catalogue of kernel entries; TESTS=files for the en
 wheel: setup ## Build a wheel with compiled kernels into dist/; ARGS='--arch aarch64'
 	$(BIN)/python scripts/wheel $(ARGS)
 
-arm64: setup ## Test the Arm wheel in an arm64 Debian under qemu-user (root)
+arm64: $(DEBIAN_VENV)/.test ## Test the Arm wheel in an arm64 Debian under qemu-user (root)
 	scripts/install-tools arm64
-	$(BIN)/python -m tests.arm64 $(ARGS)
+	$(DEBIAN_VENV)/bin/python -m tests.arm64 $(ARGS)
 
 conda: ## Run the README's example, run and doctor on conda-forge's Pythons; ARGS='3.12 3.15'
 	scripts/conda-pythons $(ARGS)
@@ -120,8 +128,8 @@ lost-agent: setup ## Replay while the agent is killed, frozen and cut off (root)
 upgrade-soak: setup ## Upgrade three agents under load; ARGS='--old REVISION'
 	$(BIN)/python -m tests.soak.upgrade $(ARGS)
 
-systemd: setup ## Test the systemd unit in a virtual machine (root); ARGS=...
-	$(BIN)/python -m tests.systemd $(ARGS)
+systemd: $(DEBIAN_VENV)/.test ## Test the systemd unit in a virtual machine (root); ARGS=...
+	$(DEBIAN_VENV)/bin/python -m tests.systemd $(ARGS)
 
 store-soak: setup ## Test forked and spawned hosts, then compare stored bytes for an hour
 	$(BIN)/python -m tests.soak.processes
@@ -149,12 +157,18 @@ c-programs-soak: setup ## Start 10,000 RDMA programs, kill a quarter, and look f
 engines: ## Test vLLM, SGLang, LMCache and transformers; ARGS='vllm|others --newest'
 	scripts/engines $(ARGS)
 
+pyverbs: setup ## Build the real pyverbs for the tests of the hardware backend
+	scripts/install-tools pyverbs
+	$(BIN)/python -m tests.support.rdma.pyverbs_build
+
 interop: setup ## Test the emulated NIC against Linux soft-RoCE (root); ARGS=...
 	scripts/install-interop
+	scripts/install-tools pyverbs
 	$(BIN)/python -m tests.interop $(ARGS)
 
 interop-upstream: setup ## Run rdma-core's tests on soft-RoCE and the emulator; update the docs
-	scripts/install-interop --build
+	scripts/install-interop
+	scripts/install-tools pyverbs
 	$(BIN)/python -m tests.interop.upstream --write-docs $(ARGS)
 
 cluster-soak: setup ## Inject faults into simulated clusters and a real one (root); SEEDS=n TRACE=file

@@ -67,6 +67,6 @@ if __name__ == "__main__":
     parser = argparse.ArgumentParser(prog="python -m tests.arm64", description=__doc__)
     parser.add_argument("--rounds", type=int, default=3, help="of the time to the first block")
     if not sys.version.startswith(f"{PYTHON_VERSION}."):
-        parser.error(f"the kernels must fit Debian's Python; use Python {PYTHON_VERSION}")
+        parser.error(f"the kernels must fit Debian's Python {PYTHON_VERSION}; run make arm64")
     with tempfile.TemporaryDirectory(prefix="kvlane-arm64-") as name:
         sys.exit(run(Path(name), parser.parse_args().rounds))

@@ -12,11 +12,11 @@ from pathlib import Path
 from tests.support.repository import ROOT
 from tests.systemd.root import PYTHON_VERSION, SUITE
 
-DEBIAN = ROOT / ".tools" / "arm64"
+DEBIAN = ROOT / ".tools" / f"arm64-{SUITE}"
 QEMU = ("qemu-aarch64-static", "-L", str(DEBIAN))
-_PACKAGES = "python3,libstdc++6,libgcrypt20,ibverbs-utils"
+_PACKAGES = "base-files,python3,libstdc++6,libgcrypt20,ibverbs-utils"
 _LIKE_OURS = "numba llvmlite numpy deflate pytest pytest-asyncio hypothesis ml-dtypes"
-_PLATFORMS = ["linux", "manylinux2014", *(f"manylinux_2_{minor}" for minor in range(17, 37))]
+_PLATFORMS = ["linux", "manylinux2014", *(f"manylinux_2_{minor}" for minor in range(17, 42))]
 
 
 def build_wheel(folder: Path, architecture: str) -> Path:

@@ -37,12 +37,6 @@ print(ctypes.CDLL(None).mlock(memory, ctypes.c_size_t(len(memory))))
 
 
 @pytest.fixture(scope="module")
-def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    built = tool(sys.executable, ROOT / "scripts/wheel", tmp_path_factory.mktemp("dist"))
-    return Path(built.splitlines()[-1])
-
-
-@pytest.fixture(scope="module")
 def image(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Path, Any]]:
     """Build without a registry or a daemon; yield the image's files and its settings."""
     work = tmp_path_factory.mktemp("image")
@@ -168,7 +162,5 @@ def test_the_image_serves_as_a_pod(values: Any, image: tuple[Path, Any], tmp_pat
     assert values is None or [*tmp_path.glob("state/segment-*")]
 
 
-def test_the_unit_under_systemd_in_a_virtual_machine(wheel: Path) -> None:
-    assert (
-        subprocess.call([sys.executable, "-m", "tests.systemd", f"--wheel={wheel}"], cwd=ROOT) == 0
-    )
+def test_the_unit_under_systemd_in_a_virtual_machine() -> None:
+    assert subprocess.call(["make", "systemd", "ARGS="], cwd=ROOT) == 0

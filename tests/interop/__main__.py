@@ -19,6 +19,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
+from tests.conformance.sdist import SdistError
 from tests.interop import network
 from tests.interop.cases import connections, datagrams, hardware, kv, nvme, reliable, trouble
 from tests.interop.ends import ENDPOINT, Ends
@@ -27,6 +28,7 @@ from tests.interop.guest.packages import GuestError
 from tests.interop.machine import running
 from tests.interop.remote import RemoteError
 from tests.interop.report import Outcome, Report
+from tests.support.rdma import pyverbs_build
 
 GOOD, BAD, NO_RESULT, INTERRUPTED = 0, 1, 2, 130
 CONTROL_PORT = 9777
@@ -43,6 +45,8 @@ PARTS: dict[str, Callable[[Ends, Report], None]] = {
     "nvme-keys": nvme.run_authentication,
 }
 KERNEL_SUITES = {"nvme-keys": packages.NEWER_SUITE}
+OUR_PYTHON_IN_GUEST = {"kv", "hardware", "nvme-pyverbs"}
+"""These parts need a pyverbs for this Python."""
 
 CELLS = {"reliable": 448, "datagrams": 28, "trouble": 89, "connections": 4, "kv": 84}
 CELLS |= {"hardware": 6, "nvme": 12, "nvme-pyverbs": 1, "mooncake": 1, "nvme-keys": 7}
@@ -168,10 +172,12 @@ def main() -> int:
     try:
         for suite in parts_by_kernel(opts):
             initramfs.build(packages.obtain(packages.cache_folder(), suite))
+        if OUR_PYTHON_IN_GUEST.intersection(opts.part or PARTS):
+            pyverbs_build.build()
         if "mooncake" in (opts.part or PARTS):
             nvme.install_mooncake()
         return network.run_inside("tests.interop", sys.argv[1:])
-    except (GuestError, OSError) as error:
+    except (GuestError, OSError, pyverbs_build.PyverbsBuildError, SdistError) as error:
         print(f"interop: no result: {error}", file=sys.stderr)
     return NO_RESULT
 

@@ -22,11 +22,12 @@ from tests.conformance.suite import MODULES, listed_tests
 from tests.interop import network
 from tests.interop.__main__ import CONTROL_PORT, endpoint_program
 from tests.interop.ends import BOOT_TIMEOUT_S, ROOT, RXE
-from tests.interop.guest import initramfs, packages, pyverbs_build
+from tests.interop.guest import initramfs, packages
 from tests.interop.guest.packages import GuestError
-from tests.interop.guest.pyverbs_build import PyverbsBuild
 from tests.interop.machine import running
 from tests.interop.remote import Remote, RemoteError, accept
+from tests.support.rdma import pyverbs_build
+from tests.support.rdma.pyverbs_build import PyverbsBuildError
 
 DOCUMENT = ROOT / "docs/internals/interop.md"
 BEGIN, END = "<!-- upstream: begin -->", "<!-- upstream: end -->"
@@ -54,7 +55,7 @@ def on_emulator(scratch: Path) -> Outcomes:
     }
 
 
-def on_rxe(build: PyverbsBuild, scratch: Path) -> Outcomes:
+def on_rxe(scratch: Path) -> Outcomes:
     """In the guest, each module in a process of its own."""
     files = packages.obtain(packages.cache_folder())
     exchange = scratch / "guest"
@@ -68,19 +69,15 @@ def on_rxe(build: PyverbsBuild, scratch: Path) -> Outcomes:
         rxe = accept(listener, RXE, BOOT_TIMEOUT_S, guest.require_running)
         for module in MODULES:
             print(f"soft-RoCE: {module}", flush=True)
-            outcomes.update(_module_on_rxe(rxe, build, exchange, module))
+            outcomes.update(_module_on_rxe(rxe, exchange, module))
         rxe.close()
     return outcomes
 
 
-def _module_on_rxe(rxe: Remote, build: PyverbsBuild, exchange: Path, module: str) -> Outcomes:
+def _module_on_rxe(rxe: Remote, exchange: Path, module: str) -> Outcomes:
     report = f"{module}.jsonl"
-    variables = {
-        "PYTHONPATH": str(build.python_path),
-        "LD_LIBRARY_PATH": str(build.library_path),
-    }
-    words = ["env", *(f"{name}={value}" for name, value in variables.items())]
-    words += [sys.executable, str(CHILD), str(build.tests), module]
+    words = ["env", *(f"{name}={value}" for name, value in pyverbs_build.VARIABLES.items())]
+    words += [sys.executable, str(CHILD), str(pyverbs_build.TESTS), module]
     words += [f"/exchange/{report}", str(MODULE_TIMEOUT_S), "0"]
     shell = f'exec "$@" >/exchange/{module}.log 2>&1'
     program = rxe.call("start", words=["sh", "-c", shell, "sh", *words])
@@ -91,7 +88,7 @@ def _module_on_rxe(rxe: Remote, build: PyverbsBuild, exchange: Path, module: str
     if not (exchange / report).exists():
         said = (exchange / f"{module}.log").read_text(errors="replace")
         raise RemoteError(f"{module} did not start in the guest: {said[-1500:]}")
-    return _outcomes(exchange / report, build.tests, module)
+    return _outcomes(exchange / report, pyverbs_build.TESTS, module)
 
 
 def _outcomes(report: Path, tests: Path, module: str) -> Outcomes:
@@ -156,13 +153,13 @@ def main() -> int:
             network.stop_on_sigterm()
         else:
             initramfs.build(packages.obtain(cache))
-            pyverbs_build.obtain(cache)
+            pyverbs_build.build(with_vendors=True)
             return network.run_inside("tests.interop.upstream", sys.argv[1:])
         with tempfile.TemporaryDirectory(prefix="kvlane-upstream-") as name:
             scratch = Path(name)
-            rxe = on_rxe(pyverbs_build.obtain(cache), scratch)
+            rxe = on_rxe(scratch)
             lines = list(comparison(on_emulator(scratch), rxe))
-    except (GuestError, RemoteError, SdistError, OSError) as error:
+    except (GuestError, PyverbsBuildError, RemoteError, SdistError, OSError) as error:
         print(f"upstream: no result: {error}", file=sys.stderr)
         return 2
     print("\n".join(lines))

@@ -15,7 +15,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from tests.systemd.machine import console_of, virtual_machine
-from tests.systemd.root import BuildError, build, cache_folder, make_disk
+from tests.systemd.root import PYTHON_VERSION, BuildError, build, cache_folder, make_disk
 
 GOOD, BAD, NO_RESULT, INTERRUPTED = 0, 1, 2, 130
 LIMIT_S = 3600
@@ -31,7 +31,10 @@ def options(arguments: list[str]) -> argparse.Namespace:
         "--wheel", type=Path, metavar="FILE", help="the kvlane to install, instead of a new wheel"
     )
     parser.add_argument("--verbose", action="store_true", help="print all that the guest prints")
-    return parser.parse_args(arguments)
+    opts = parser.parse_args(arguments)
+    if not (opts.wheel or sys.version.startswith(f"{PYTHON_VERSION}.")):
+        parser.error(f"the kernels must fit Debian's Python {PYTHON_VERSION}; run make systemd")
+    return opts
 
 
 def verdict_on(lines: Iterable[str], *, verbose: bool) -> int:

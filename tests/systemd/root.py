@@ -15,8 +15,9 @@ from pathlib import Path
 
 from tests.support.repository import ROOT
 
-SUITE = "bookworm"
-PYTHON_VERSION = "3.11"
+SUITE = "trixie"
+PYTHON_VERSION = "3.13"
+"""That of the suite. The Makefile builds the wheel with it, because kernels fit one Python."""
 PACKAGES = (
     "systemd-sysv",
     "dbus",

@@ -11,7 +11,6 @@ import os
 import socket
 import subprocess
 import sys
-import sysconfig
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -24,6 +23,7 @@ from tests.interop.network import GUEST_IPV4, HOST_IPV4, TAP
 from tests.interop.remote import RemoteError
 from tests.interop.report import CannotRunError, Report, require
 from tests.support.driver.kv_target import SLOT_BYTES
+from tests.support.rdma import pyverbs_build
 
 TESTS = "tests/integration/driver/test_kv_commands.py"
 CONTROL_PORT = 7600
@@ -32,7 +32,6 @@ TESTS_TIMEOUT_S = 900.0
 """This only ends a run that hangs. The guest's emulated processor is slow on a busy machine."""
 _POLL_S = 0.1
 ON_THE_WIRE = {"link": "raw", "interface": TAP}
-_PYVERBS = "usr/lib/python3/dist-packages/pyverbs"
 
 IsRunning = Callable[[], bool]
 Results = dict[str, str]
@@ -62,8 +61,6 @@ def run(ends: Ends, report: Report) -> None:
     for set_up in SET_UPS:
         results: Results = {}
         with report.cell("KV, tests run", "", set_up.direction):
-            if RXE in (set_up.agent, set_up.driver):
-                _require_same_python(ends)
             results = _results_of(ends, set_up)
             require(results, "no test ran")
             names = names or sorted(results)
@@ -224,14 +221,12 @@ def run_in_guest(
 
 
 def _start_in_guest(ends: Ends, words: list[str], variables: Mapping[str, str], log: str) -> int:
-    """Start this project's interpreter, which the guest sees too, with Debian's pyverbs."""
-    site = ends.exchange / "site"
-    if not site.exists():
+    """Start this project's interpreter, which the guest sees too, with its own pyverbs."""
+    if not (compiled := ends.exchange / "compiled").exists():
         _compile_outside(ends)
-        site.mkdir()
-        (site / "pyverbs").symlink_to(f"/{_PYVERBS}")
+        compiled.touch()
     settings = {
-        "PYTHONPATH": "/exchange/site",
+        **pyverbs_build.VARIABLES,
         "PYTHONDONTWRITEBYTECODE": "1",
         **_compiler_settings(ends),
         **variables,
@@ -259,12 +254,3 @@ def _compiler_settings(ends: Ends) -> dict[str, str]:
         "KVLANE_CACHE_DIR": str(cache),
         "KVLANE_LAZY_KERNELS": "1",  # these tests need few of the catalogue's entries
     }
-
-
-def _require_same_python(ends: Ends) -> None:
-    """Debian's pyverbs is a binary for Debian's version of Python."""
-    suffix = sysconfig.get_config_var("EXT_SUFFIX")
-    if not list((ends.files.tree / _PYVERBS).glob(f"*{suffix}")):
-        raise CannotRunError(
-            f"Debian's pyverbs does not fit this Python ({suffix}); make .venv with Debian's"
-        )

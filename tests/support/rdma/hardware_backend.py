@@ -3,21 +3,19 @@
 from __future__ import annotations
 
 import os
-import sysconfig
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-import pytest
-
 from emulator.devices.config import FabricConfig
 from emulator.ibverbs.server import DeviceServer
+from tests.support.rdma import pyverbs_build
 from tests.support.rdma.verbs_checks import require_headers
 from tests.support.repository import SOURCE_ROOTS
 from tests.support.requirements import lacking
 
-PYVERBS = Path(os.environ.get("KVLANE_TEST_PYVERBS", "/usr/lib/python3/dist-packages/pyverbs"))
-"""The real pyverbs: Debian's, or the package folder that the variable names."""
+OTHER_PYVERBS = os.environ.get("KVLANE_TEST_PYVERBS")
+"""The package folder of a pyverbs that takes the place of the one from ``make pyverbs``."""
 
 
 @contextmanager
@@ -26,11 +24,9 @@ def under_run(verbs: str, folder: Path, devices: int = 1) -> Iterator[dict[str, 
     require_headers()
     path = list(SOURCE_ROOTS)
     if verbs == "pyverbs":
-        if not PYVERBS.exists():
-            lacking("install python3-pyverbs")
-        if not any(PYVERBS.glob(f"*{sysconfig.get_config_var('EXT_SUFFIX')}")):
-            pytest.skip("the system's pyverbs is built for another version of Python")
-        (folder / "pyverbs").symlink_to(PYVERBS)
+        if not (OTHER_PYVERBS or pyverbs_build.COMPLETE.exists()):
+            lacking("pyverbs is not built for this Python; run make pyverbs")
+        (folder / "pyverbs").symlink_to(OTHER_PYVERBS or pyverbs_build.PACKAGE)
         path.append(folder)
     with DeviceServer(FabricConfig(devices=devices)) as server:
         yield server.environment(os.environ) | {"PYTHONPATH": os.pathsep.join(map(str, path))}

@@ -137,7 +137,6 @@ OTHER_REASONS = {
     "tests/unit/emulator/pcie/test_pcie_stopped.py": "plain Python has no atomic instructions",
     "tests/engines/lmcache/test_lmcache_release.py": "older releases lack the method",
     "tests/engines/unpacked.py": "only --newest has a second release of vLLM",
-    "tests/support/rdma/hardware_backend.py": "the system's pyverbs fits one version of Python",
     "tests/unit/kvlane_tools/bench/test_bench_ceiling.py": "plain Python always holds the GIL",
     "tests/deployment/file_checks.py": "DPF's schema cannot be installed",
 }
