@@ -60,16 +60,16 @@ class SessionFlows:
         self._ids: dict[int, dict[int, int]] = {}
         """The ids of each session's flows, by the numbers that its host has given them."""
         self._session_of: dict[int, int] = {}
-        """The session of each flow, oldest flow first."""
+        """The session of each flow."""
+        self._further: dict[int, None] = {}
+        """The flows that are not the oldest of their session, oldest first."""
 
     def begin(self, session_id: int, facts: SessionFacts) -> None:
         """Note a new session. If it needs the room of another's further flow, that is closed."""
         self._facts[session_id], self._ids[session_id] = facts, {0: session_id}
         self._session_of[session_id] = session_id
-        for flow_id in list(reversed(self._session_of)):
-            if len(self._session_of) <= self._most_flows:
-                break
-            self.drop(flow_id)
+        if len(self._session_of) > self._most_flows and self._further:
+            self.drop(self._further.popitem()[0])
 
     def end(self, session_id: int) -> list[int]:
         """Forget a session, and return the ids of the flows that its lane must close."""
@@ -77,6 +77,7 @@ class SessionFlows:
         ids = list(self._ids.pop(session_id, {}).values())
         for flow_id in ids:
             del self._session_of[flow_id]
+            self._further.pop(flow_id, None)
         return ids
 
     def facts_of(self, session_id: int) -> SessionFacts:
@@ -94,6 +95,7 @@ class SessionFlows:
             raise VerbsError("the flows of a session differ in protection; protect all or none")
         assert number not in self._ids[session_id]
         self._ids[session_id][number], self._session_of[flow_id] = flow_id, session_id
+        self._further[flow_id] = None
 
         def join() -> QpEndpoint:
             own = facts.serve(lane, flow_id, host, (), terms, queues)
@@ -123,6 +125,8 @@ class SessionFlows:
             return session_id
         self._ids[session_id] = {number: each for number, each in ids.items() if each != flow_id}
         del self._session_of[flow_id]
+        self._further.pop(flow_id, None)
+        self._further.pop(next(iter(self._ids[session_id].values())), None)
         self._lanes.close_soon(self._lanes.of[session_id], flow_id)
         return None
 
