@@ -3,7 +3,15 @@
 from __future__ import annotations
 
 from host_driver.command_queue._response_kernels import credit_at, job_at, result_at
-from host_driver.command_queue.records import MOST_SPREAD_KEYS, Credit, Flow, Job, Queue
+from host_driver.command_queue._spread_kernels import note_answered, rule_at
+from host_driver.command_queue.records import (
+    MOST_SPREAD_KEYS,
+    Credit,
+    Flow,
+    Job,
+    Queue,
+    SpreadRule,
+)
 from kvlane.capsule import KeyStatus, Opcode
 from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native._clock_kernels import monotonic_ns
@@ -13,14 +21,6 @@ from kvlane.limits import KEY_BYTES
 
 PIECE_BYTES = 1 << 20
 """A command of fewer bytes takes the first flow, and no command is cut into smaller pieces."""
-LONG_BACKLOG_BYTES = 32 << 20
-"""The bytes in flight or waiting from which commands are spread on any link."""
-FAST_BYTES_PER_US = 1400
-"""A flow that is faster than this has none of the usual limits, 5 and 10 Gbit/s."""
-_AHEAD_SPANS = 32
-_SLOW_ANSWERS = 2
-"""One slow answer proves nothing, because the first touch of memory is slow too."""
-_POWERS_OF_8 = 0x1249249249249248
 _HASH_BITS = 29
 
 flow_at = accessor(Flow)
@@ -114,38 +114,16 @@ def _needs_order(queue: Queue, job: Job) -> bool:
 
 
 @kernel
-def _backlog_bytes(queue: Queue) -> int:
-    """Return the bytes in flight, and those of the next waiting commands."""
-    nbytes, address, spans_left = 0, queue.waiting_head, _AHEAD_SPANS
-    for row in range(queue.flow_count):
-        nbytes += load_of(queue, flow_at(queue.flows, row).qp)
-    while address != NULL and spans_left > 0:
-        job = job_at(address, 0)
-        bounds, end = words_at(job.spans, 2 * job.span_count), job.next_span + spans_left
-        nbytes += bytes_of(job, bounds[2 * job.next_span], bounds[2 * min(end, job.span_count) - 1])
-        address, spans_left = job.next_job, end - job.span_count
-    return nbytes
+def rule_for(queue: Queue, job: Job) -> Address[SpreadRule]:
+    """Return the rule of a STORE or RETRIEVE. Each has its own, as a link's directions differ."""
+    return queue.store_rule if job.opcode == Opcode.STORE.value else queue.retrieve_rule
 
 
 @kernel
-def _would_gain(queue: Queue) -> bool:
-    """Whether one flow is too slow for the next command. Ever more seldom, one tries it again."""
-    backlog = _backlog_bytes(queue)
-    if backlog >= LONG_BACKLOG_BYTES:
-        return True
-    if backlog < 2 * PIECE_BYTES or queue.slow_answers < _SLOW_ANSWERS:
-        return False
-    if not queue.may_be_fast:
-        return True
-    queue.spread_commands += 1
-    count = queue.spread_commands
-    return bool(count & (count - 1) != 0 or count & _POWERS_OF_8 == 0)
-
-
-@kernel
-def flows_for(queue: Queue, job: Job) -> int:
+def flows_for(queue: Queue, job: Job, nbytes: int) -> int:
     """Return the number of flows that a large command may take, and ask for more if they help."""
-    if not _would_gain(queue):
+    rule = rule_at(rule_for(queue, job), 0)
+    if not rule.spreads or rule.open_bytes + nbytes < 2 * PIECE_BYTES:
         return 1
     queue.wants_flows = 1
     queue.needs_look |= queue.may_open_flows
@@ -167,19 +145,12 @@ def start_of_last_piece(job: Job, start: int, stop: int, pieces: int) -> int:
 
 @kernel
 def note_answer(queue: Queue, credit: Credit) -> None:
-    """Judge a flow's rate by a large command, unless it has moved little."""
+    """Tell a large command's rule the bytes that it has moved."""
     job, moved = job_at(credit.job, 0), 0
     lengths = words_at(job.lengths, credit.stop)
     for index in range(credit.start, credit.stop):
         result = result_at(job.results, index)
         if result.status == KeyStatus.OK.value:
             moved += int(lengths[index]) if job.opcode == Opcode.STORE.value else int(result.length)
-    if moved < PIECE_BYTES:
-        return
-    elapsed_us = (monotonic_ns(queue.clock) - credit.sent_ns) // 1000
-    carried, fast = credit.ahead_bytes + moved, FAST_BYTES_PER_US * elapsed_us
-    queue.may_be_fast = carried * queue.flow_count > fast
-    if carried > fast:
-        queue.slow_answers = queue.spread_commands = 0
-    else:
-        queue.slow_answers += 1
+    now_ns = monotonic_ns(queue.clock)
+    note_answered(rule_for(queue, job), now_ns, credit.room_bytes, moved, queue.flow_count)

@@ -12,6 +12,7 @@ from host_driver.command_queue._response_kernels import (
     queue_at,
     response_failure,
 )
+from host_driver.command_queue._spread_kernels import note_sent
 from host_driver.command_queue._window_kernels import map_blocks, unmap_blocks
 from host_driver.command_queue.records import (
     CREDIT_BITS,
@@ -290,15 +291,14 @@ def _send_large(queue: Queue, calls: VerbCalls) -> int:
     """
     job, (start, stop) = job_at(queue.waiting_head, 0), _next_keys(queue)
     nbytes, count = flows.bytes_of(job, start, stop), 0
-    flow_count = flows.flows_for(queue, job)
+    flow_count = flows.flows_for(queue, job, nbytes)
+    note_sent(flows.rule_for(queue, job), monotonic_ns(queue.clock), nbytes)
     pieces = min(flow_count, nbytes // flows.PIECE_BYTES, queue.free_count)
     while stop > start:
         first = flows.start_of_last_piece(job, start, stop, pieces - count)
         qp = flows.least_loaded(queue) if flow_count > 1 else queue.qp
         credit = _write_next(queue, (first, stop), as_int(0))
-        credit.qp, credit.sent_ns = qp, monotonic_ns(queue.clock)
-        credit.ahead_bytes = flows.load_of(queue, qp)
-        credit.room_bytes = flows.bytes_of(job, first, stop)
+        credit.qp, credit.room_bytes = qp, flows.bytes_of(job, first, stop)
         _post(queue, calls, qp, as_int(1))
         stop, count = first, count + 1
     job.open_spans += count - 1

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, cast
 
 import numpy as np
 
-from host_driver.command_queue.records import FLOW, MOST_SPREAD_KEYS, NO_FLOW
+from host_driver.command_queue.records import FLOW, MOST_SPREAD_KEYS, NO_FLOW, SPREAD_RULE
 from host_driver.command_queue.rings import CapsuleRing
 from kvlane.errors import KvlaneError
 from kvlane.limits import MAX_FLOWS
@@ -64,6 +64,8 @@ class Flows:
         self._has_asked = False
         self._table = new_records(FLOW, MAX_FLOWS)
         queue.flows = self._table.ctypes.data
+        self._rules = new_records(SPREAD_RULE, 2)
+        queue.store_rule, queue.retrieve_rule = self._rules.ctypes.data, self._rules[1:].ctypes.data
         self._publish()
 
     @property

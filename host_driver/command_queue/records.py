@@ -90,8 +90,6 @@ class Credit:
     capsule_bytes: int
     qp: int  # or NO_FLOW
     room_bytes: int  # of a large command's blocks, else 0
-    ahead_bytes: int  # the flow's load before it
-    sent_ns: int
 
 
 CREDIT = dtype_of(Credit)
@@ -110,6 +108,25 @@ class Flow:
 
 
 FLOW = dtype_of(Flow)
+
+
+class SpreadRule:
+    """The choice between two ways for large commands: one flow, or all. It begins as zeros."""
+
+    spreads: int  # 1 for all flows
+    open_bytes: int  # the room of the large commands in flight
+    counted_until_ns: int
+    sample_bytes: int  # moved in the unfinished sample
+    sample_ns: int  # its time with commands in flight
+    samples: int  # since the way has changed
+    recent_bytes: int  # the sum of those samples, in which old ones fade
+    recent_ns: int
+    stay_samples: int  # until the other way is tried; 0 = FIRST_STAY_SAMPLES
+    other_stay_samples: int
+    other_bytes_per_ms: int  # when the other way was left; 0 = never tried
+
+
+SPREAD_RULE = dtype_of(SpreadRule)
 
 MOST_SPREAD_KEYS = 1 << 16
 """A STORE of more keys takes one flow, because each command would search them for repetitions."""
@@ -144,9 +161,8 @@ class Queue:
     wants_flows: int
     needs_look: int  # 1 ends run_until, for ``Flows.look``
     has_orphans: int  # 1 if a credit has NO_FLOW
-    slow_answers: int  # of large commands, since the last fast one
-    spread_commands: int  # likewise
-    may_be_fast: int  # 1 if all flows together seem fast, so that one alone might be
+    store_rule: Address[SpreadRule]
+    retrieve_rule: Address[SpreadRule]
     hashes: Address[int]  # two words for each of MOST_SPREAD_KEYS
     free_count: int
     sequence: int  # number of the last command
