@@ -346,7 +346,7 @@ class Agent:
         self._table.get(session_id)
         if self._flows.drop_number(session_id, number) is not None:
             await self.close_session(session_id, "its last connection was lost")
-        elif host is not None and self._flows.may_add(session_id):
+        elif host is not None and not self.is_draining() and self._flows.may_add(session_id):
             descriptors.require_for_session()
             self.conditions.require_memory()
             return await self._flows.add(session_id, number, self._table.new_id(), host)

@@ -60,6 +60,7 @@ from kvlane.limits import (
     MAX_QUEUE_DEPTH,
     SAMPLE_RING_BYTES,
 )
+from kvlane.transport.tcp.failures import explain_end
 from kvlane.transport.verbs.calls import FAULT
 from kvlane.transport.verbs.health import take_loss
 from kvlane.transport.verbs.protocols import (
@@ -517,7 +518,7 @@ class CapsuleServer:
             if (connection := self._by_index.get(index)) is None:
                 continue
             if table["trouble"][index]:
-                self._fail(connection, self._reason(self._connections[index]))
+                self._fail(connection, self._reason(connection))
             else:
                 connection.settle_waits()
 
@@ -574,11 +575,14 @@ class CapsuleServer:
                 exc_info=fault,
             )
 
-    def _reason(self, record: Any) -> str:
-        """Describe why a session has to end."""
+    def _reason(self, connection: Connection) -> str:
+        """Describe why a connection has to end."""
+        record = self._connections[connection.index]
         trouble = Trouble(record.trouble)
         if trouble == Trouble.BROKEN:
-            return explain(int(record.failed_status))
+            status = int(record.failed_status)
+            is_tcp = isinstance(connection.qp, DiallingQueuePair)
+            return explain_end(status, "the host") if is_tcp else explain(status)
         if trouble == Trouble.REFUSED:
             error = self._device.take_fault()
             if error is None or isinstance(error, VerbsError):

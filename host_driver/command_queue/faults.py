@@ -10,15 +10,18 @@ from numpy.typing import NDArray
 from host_driver.command_queue.records import Failure
 from kvlane.capsule import parse_response
 from kvlane.errors import KvlaneError, ProtocolError, TransferError
+from kvlane.transport.tcp.failures import explain_end
 from kvlane.transport.verbs.enums import WcStatus
 
 
 @dataclass(frozen=True, slots=True)
 class AgentIdentity:
-    """The numbers that every response of the agent must carry."""
+    """The numbers that every response of the agent must carry, and its address for errors."""
 
     session_id: int
     boot_id: bytes
+    tcp_address: str = ""
+    """Empty on other transports."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,8 +40,7 @@ def error_of(
 ) -> KvlaneError:
     """Build the error. ``cause`` is the exception of a failed NIC function."""
     if fault.failure is Failure.COMPLETION:
-        name = _status_name(fault.came)
-        return TransferError(f"the data path to the agent failed ({name}); connect anew")
+        return error_of_loss(peer, fault.came)
     if fault.failure is Failure.POST:
         reason = "its queue is full" if cause is None else cause
         return TransferError(f"the NIC takes no commands ({reason}); connect anew")
@@ -46,6 +48,15 @@ def error_of(
         reason = "its completions and its queues do not add up" if cause is None else repr(cause)
         return TransferError(f"the driver's poller failed: {reason}")
     return ProtocolError(f"{_described(fault, peer)}; the connection was given up, connect anew")
+
+
+def error_of_loss(peer: AgentIdentity, status: int = WcStatus.WR_FLUSH_ERR) -> TransferError:
+    """Build the error of a broken data path, from a completion's status if there is one."""
+    if peer.tcp_address:
+        explained = explain_end(status, f"the agent at {peer.tcp_address}")
+        return TransferError(f"{explained}, then connect anew")
+    name = _status_name(status)
+    return TransferError(f"the data path to the agent failed ({name}); connect anew")
 
 
 def _described(fault: QueueFault, peer: AgentIdentity) -> str:

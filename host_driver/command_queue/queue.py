@@ -18,7 +18,7 @@ import numpy as np
 
 from host_driver.command_queue import _queue_kernels as kernels
 from host_driver.command_queue._single_kernels import call_directly
-from host_driver.command_queue.faults import AgentIdentity, QueueFault, error_of
+from host_driver.command_queue.faults import AgentIdentity, QueueFault, error_of, error_of_loss
 from host_driver.command_queue.flows import Flow, Flows
 from host_driver.command_queue.interrupts import INTERRUPTED, deferring
 from host_driver.command_queue.jobs import Job
@@ -263,7 +263,7 @@ class CommandQueue:
             self._next_look_ns = now_ns + LOOK_INTERVAL_NS
             self._expire(now_ns)
             if self._failure is None and self._is_broken(asks=self._asks_state and not worked):
-                self.fail(TransferError("the queue pair to the agent broke; connect anew"))
+                self.fail(error_of_loss(self._peer))
         return worked
 
     def fail(self, error: KvlaneError) -> None:

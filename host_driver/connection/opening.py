@@ -143,7 +143,7 @@ def _open_one(
         undo.callback(path.close)
         try:
             parse_pipeline(opened.pipeline)  # a step that this driver does not know may be lossy
-            queue = _open_queue(path, opened, config)
+            queue = _open_queue(path, opened, config, address if transport.name == TCP else "")
             if transport.name == TCP and "flows" in offered.features:
                 ask = partial(control.replace_flow, opened.name)
                 source = FlowSource(path.new_queue_pair, ask, address, config.control_timeout_ms)
@@ -215,8 +215,10 @@ def _require_usable(agent: AgentCapabilities, namespace: Namespace, config: Driv
         )
 
 
-def _open_queue(path: DataPath, opened: ControlSession, config: DriverConfig) -> CommandQueue:
+def _open_queue(
+    path: DataPath, opened: ControlSession, config: DriverConfig, tcp_address: str
+) -> CommandQueue:
     depth = min(opened.queue_depth, config.queue_depth)
     if depth < 1:
         raise ProtocolError("the agent granted no command in flight")
-    return path.open_queue(AgentIdentity(opened.session_id, opened.boot_id), depth)
+    return path.open_queue(AgentIdentity(opened.session_id, opened.boot_id, tcp_address), depth)

@@ -2,10 +2,13 @@
 
 import asyncio
 import os
+import re
+import threading
 import time
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
 from functools import partial
+from itertools import cycle, repeat
 
 import numpy as np
 import pytest
@@ -15,10 +18,11 @@ from host_driver import DriverConfig, KeyStatus, Namespace
 from host_driver.command_queue import flows
 from host_driver.control import ControlClient
 from kvlane.errors import PermissionDeniedError, ProtocolError, SessionError, TransferError
-from kvlane.limits import MAX_FLOWS
+from kvlane.limits import MAX_DIALS, MAX_FLOWS
 from tests.support.agent.secured_agent import SecuredAgent
 from tests.support.agent_process import AgentProcess
 from tests.support.networks.flow_relay import FlowRelay
+from tests.support.networks.forced_flows import force_spread
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.slow
@@ -35,6 +39,12 @@ _keys = np.random.default_rng(1)
 @pytest.fixture(scope="module")
 def agent():
     with AgentProcess(TCP, *STORE) as started:
+        yield started
+
+
+@pytest.fixture(scope="module")
+def other_agent():
+    with AgentProcess(TCP) as started:
         yield started
 
 
@@ -65,10 +75,12 @@ def spread(relay, dpu):
 
 
 @contextmanager
-def relayed(agent, config=CONFIG, name="default"):
+def relayed(agent, config=CONFIG, name="default", *, is_forced=True):
     with closing(FlowRelay(agent.control)) as relay:
         named = Namespace(name=name)
         with host_driver.connect_sync(relay.control, namespace=named, config=config) as dpu:
+            if is_forced:
+                force_spread(dpu)
             yield relay, dpu
 
 
@@ -99,20 +111,21 @@ def test_flows_share_a_call_and_count_as_one_session(agent, session):
     wait_until(lambda: not relay.open_flows and sessions_of(agent) == 0)
 
 
-def test_medium_calls_in_flight_spread_on_a_slow_link(agent):
-    with relayed(agent) as (relay, dpu):
+def test_a_slow_link_has_further_flows_tried_and_left_if_they_gain_nothing(agent):
+    with relayed(agent, is_forced=False) as (relay, dpu):
         keys, into = new_keys(4), np.zeros_like(BLOCKS[:4])
         assert dpu.store(keys, BLOCKS[:4]).ok.all()
 
-        def load_slowly():
+        def load_slowly(delay_s=0.02):
             relay.passes.clear()
             begun = [dpu.begin_retrieve(keys[at : at + 1], into[at : at + 1]) for at in range(4)]
-            time.sleep(0.02)  # the link's delay
+            time.sleep(delay_s)  # the link's delay
             relay.passes.set()
             assert all(each.result().ok.all() for each in begun)
 
         wait_until(lambda: relay.shares(load_slowly) == EVEN)
         assert np.array_equal(into, BLOCKS[:4])
+        wait_until(lambda: relay.shares(partial(load_slowly, 0.2)) == [1, 0, 0, 0])
 
 
 def test_the_first_of_two_equal_keys_is_stored(session):
@@ -190,8 +203,98 @@ def test_the_loss_of_all_flows_fails_the_call(session):
     relay, dpu = session
     for flow in relay.flows:
         flow.cut_at = flow.nbytes + MIB
-    with pytest.raises(TransferError):
+    with pytest.raises(TransferError, match=r"TCP connection|last connection") as failure:
         dpu.store(new_keys(), BLOCKS)
+    assert not re.search("queue pair|_ERR|NIC", str(failure.value))
+
+
+@pytest.mark.parametrize("is_busy", [True, False])
+def test_the_error_of_a_lost_connection_names_it_with_cause_and_remedy(agent, is_busy):
+    with relayed(agent) as (relay, dpu):
+        (flow,) = relay.flows
+        flow.tells_agent, flow.cut_at = False, flow.nbytes + 1
+        if not is_busy:
+            flow.cut()
+        told = f"^the TCP connection to the agent at {relay.control} was closed.*; check.* anew$"
+        with pytest.raises(TransferError, match=told):
+            dpu.exist(new_keys())
+
+
+def test_the_agent_names_a_tcp_connection_that_it_has_lost(agent):
+    with relayed(agent, is_forced=False) as (relay, dpu):
+        (flow,) = relay.flows
+        flow.tells_host, flow.cut_at = False, flow.nbytes + MIB
+        with pytest.raises(TransferError, match=r"TCP connection to the host was closed.*; check"):
+            dpu.store(new_keys(), BLOCKS)
+
+
+def test_further_flows_find_their_agent_behind_a_balancer(agent, other_agent):
+    with relayed(agent) as (relay, dpu):
+        relay.targets = cycle([other_agent.control, other_agent.control, agent.control])
+        spread(relay, dpu)
+        relay.flows[0].cut_at = relay.flows[0].nbytes + MIB
+        require_stored(dpu, store_anew(dpu))
+        spread(relay, dpu)
+        assert relay.strays >= 2 * MAX_FLOWS
+        assert sessions_of(other_agent) == 0
+
+
+def test_a_session_goes_on_while_a_balancer_hides_its_agent_and_its_end_stops_the_search(
+    agent, other_agent
+):
+    before = set(threading.enumerate())
+    may_pass = threading.Semaphore(10)
+    with closing(FlowRelay(agent.control)) as relay:
+        try:
+            with host_driver.connect_sync(relay.control, config=CONFIG) as dpu:
+                force_spread(dpu)
+                relay.targets = (
+                    may_pass.acquire() and each for each in repeat(other_agent.control)
+                )
+                wait_until(lambda: require_stored(dpu, store_anew(dpu)) or relay.strays == 10)
+                dials = [t for t in set(threading.enumerate()) - before if t.name == "kvlane-flow"]
+        finally:
+            may_pass.release(MAX_FLOWS * MAX_DIALS)
+        assert dials
+        for thread in dials:
+            thread.join()
+        assert relay.strays < 10 + MAX_FLOWS
+
+
+def test_a_draining_agent_serves_the_open_flows_and_grants_no_other():
+    """A balancer sends no new connection to a draining agent, so each dial would be in vain."""
+    with (
+        AgentProcess(TCP, *STORE) as agent,
+        relayed(agent) as (relay, dpu),
+        closing(ControlClient(agent.control)) as client,
+    ):
+        spread(relay, dpu)
+        assert client.drain() == 1
+        wait_until(lambda: dpu.draining)
+        assert relay.shares(partial(store_anew, dpu)) == EVEN
+        relay.flows[0].cut_at = relay.flows[0].nbytes + MIB
+        require_stored(dpu, store_anew(dpu))
+        session = dpu._switch.session
+        with closing(session._path.new_queue_pair()) as unused:
+            assert client.replace_flow(session._opened.name, 0, unused.endpoint) is None
+        client.cancel_drain()
+        spread(relay, dpu)
+
+
+def test_a_stopping_agent_finishes_a_call_on_all_flows():
+    with AgentProcess(TCP, *STORE) as agent, relayed(agent) as (relay, dpu):
+        spread(relay, dpu)
+        keys, into = store_anew(dpu), np.zeros_like(BLOCKS)
+        for flow in relay.flows:
+            flow.holds_at = flow.nbytes + MIB
+        begun = dpu.begin_retrieve(keys, into)
+        wait_until(lambda: all(flow.nbytes >= flow.holds_at for flow in relay.flows))
+        agent.process.terminate()
+        wait_until(lambda: dpu.draining)
+        relay.resumes.set()
+        assert begun.result().ok.all()
+        assert np.array_equal(into, BLOCKS)
+        assert agent.process.wait() == 0
 
 
 def test_a_flow_that_cannot_be_opened_does_no_harm(agent):
@@ -205,6 +308,7 @@ def test_a_flow_that_cannot_be_opened_does_no_harm(agent):
 async def test_a_cancelled_call_touches_no_buffer_after_a_loss(agent):
     with closing(FlowRelay(agent.control)) as relay:
         async with await host_driver.connect(relay.control, config=CONFIG) as dpu:
+            force_spread(dpu)
             keys = new_keys()
             assert (await dpu.store(keys, BLOCKS)).ok.all()
             into = np.zeros_like(BLOCKS)
@@ -231,6 +335,18 @@ def test_new_sessions_take_the_room_of_further_flows():
         spread(relay, dpu)
         with relayed(agent), relayed(agent), relayed(agent):
             require_stored(dpu, store_anew(dpu))
+            wait_until(lambda: len(relay.open_flows) == 1)
+            assert sessions_of(agent) == MAX_FLOWS
+
+
+def test_new_sessions_leave_a_session_the_flow_that_has_become_its_oldest():
+    limit = f"--set=sessions.max_sessions={MAX_FLOWS}"
+    with AgentProcess(TCP, *STORE, limit) as agent, relayed(agent) as (relay, dpu):
+        spread(relay, dpu)
+        relay.flows[0].cut_at = relay.flows[0].nbytes + MIB
+        keys = store_anew(dpu)
+        with relayed(agent), relayed(agent), relayed(agent):
+            require_stored(dpu, keys)
             wait_until(lambda: len(relay.open_flows) == 1)
             assert sessions_of(agent) == MAX_FLOWS
 

@@ -130,7 +130,7 @@ async def test_a_busy_device_holds_up_no_call(port, monkeypatch) -> None:
     free = threading.Event()
     port.undo.callback(free.set)
     monkeypatch.setitem(greeting.awaited, TICKET, lambda stream: free.wait() and stream.close())
-    with greeting.dial(port.server.address, TICKET, 1000 * PATIENCE_S):
+    with greeting.dial(port.server.address, TICKET, 1000 * PATIENCE_S, lambda: True):
         await port.call()
 
 

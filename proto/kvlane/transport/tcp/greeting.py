@@ -45,11 +45,13 @@ def answer(stream: socket.socket, greeting: bytes) -> bool:
     return attach is not None
 
 
-def dial(address: str, greeting: bytes, timeout_ms: float) -> socket.socket:
+def dial(
+    address: str, greeting: bytes, timeout_ms: float, is_wanted: Callable[[], bool]
+) -> socket.socket:
     """Return an accepted connection to ``host:port``, or raise ``VerbsError``.
 
     A balancer may lead to other agents first. Those connections stay open meanwhile, so that one
-    that counts connections moves on too.
+    that counts connections moves on too. The search ends when ``is_wanted`` returns False.
     """
     until_s = time.monotonic() + timeout_ms / 1000
     strangers: deque[socket.socket] = deque()
@@ -58,7 +60,7 @@ def dial(address: str, greeting: bytes, timeout_ms: float) -> socket.socket:
         places = socket.getaddrinfo(*parse_endpoint(address), type=socket.SOCK_STREAM)
         for tried, place in enumerate(itertools.islice(itertools.cycle(places), MAX_DIALS)):
             left_s = until_s - time.monotonic()
-            if left_s <= 0 or (tried >= 2 * len(places) and not strangers):
+            if left_s <= 0 or not is_wanted() or (tried >= 2 * len(places) and not strangers):
                 break
             try:
                 stream, is_accepted = _greet(place, greeting, left_s / min(len(places), 4))

@@ -155,7 +155,7 @@ class TcpQp:
     def dial(self, address: str, timeout_ms: float) -> None:
         """Open the connection to the peer's ``host:port``, or raise ``VerbsError``. This blocks."""
         own = greeting.greeting_of(self.endpoint.gid, self._remote_gid)
-        self.attach(greeting.dial(address, own, timeout_ms))
+        self.attach(greeting.dial(address, own, timeout_ms, lambda: self.state is QpState.RTS))
 
     def attach(self, stream: socket.socket) -> None:
         """Take over a connected socket. It is closed if the queue pair needs none any more."""
