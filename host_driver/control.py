@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, fields
@@ -89,10 +88,7 @@ class ControlSession:
     """A region to write and one to read, for a test of the path."""
     generation: int = 0
     start_generation: int = 0
-    """The generation for an engine that may have missed a clear before ``history_from_s``."""
-    history_from_s: float = 0.0
-    asked_s: float = 0.0
-    """The time of the request. Both times are on this host's monotonic clock."""
+    """The time at which the agent's record of clears began."""
 
 
 class ControlClient:
@@ -195,7 +191,6 @@ class ControlClient:
                 layout.rotation,
                 layout.numbers,
             )
-        asked_s = time.monotonic()
         answer: control_pb2.OpenSessionResponse = self._call_in_handshake(
             self._stub.OpenSession, request
         )
@@ -208,8 +203,6 @@ class ControlClient:
             probe_regions=tuple(answer.probe_regions),
             generation=answer.generation,
             start_generation=answer.start_generation,
-            history_from_s=time.monotonic() - answer.history_ms / 1000,
-            asked_s=asked_s,
             boot_id=answer.boot_id,
         )
 

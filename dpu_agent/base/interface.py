@@ -50,16 +50,6 @@ class Applicant:
     """The Unix time of its request. An engine's session belongs to that period of ``max_age_s``."""
 
 
-class History(NamedTuple):
-    """The time whose clears an agent knows. Zeros stand for all time."""
-
-    start_generation: int = 0
-    length_ms: int = 0
-
-
-_WHOLE_HISTORY = History()
-
-
 @dataclass(frozen=True, slots=True)
 class OpenedSession:
     """The agent's side of a new session."""
@@ -70,7 +60,7 @@ class OpenedSession:
     pipeline: str = ""
     probe_regions: Sequence[RemoteRegion] = ()
     generation: int = 0
-    history: History = _WHOLE_HISTORY
+    start_generation: int = 0
 
 
 class TransportUse(NamedTuple):

@@ -141,8 +141,7 @@ class AgentService(control_pb2_grpc.AgentServiceServicer):
             pipeline=opened.pipeline,
             probe_regions=[asdict(each) for each in opened.probe_regions],
             generation=opened.generation,
-            start_generation=opened.history.start_generation,
-            history_ms=opened.history.length_ms,
+            start_generation=opened.start_generation,
             boot_id=self._core.boot_id,
         )
 

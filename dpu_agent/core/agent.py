@@ -238,7 +238,7 @@ class Agent:
                 queues.close()
                 raise
             local = await lane.open(session_id, queues, partial(adopt, lane, queues))
-            told = terms.generation(generation), self.generations.history()
+            told = terms.generation(generation), self.generations.start * applicant.follows_clears
             return OpenedSession(session_id, local, depth, steps.text, probed, *told)
 
         try:
@@ -379,7 +379,7 @@ class Agent:
 
     async def watch_session(self, session_id: int) -> AsyncGenerator[tuple[SessionNews, str], None]:
         """Yield a session's state changes; see ``AgentCore.watch_session``."""
-        session, who = self._table.get(session_id), self.guard.sessions.get(session_id)
+        session = self._table.get(session_id)
         news: asyncio.Queue[tuple[SessionNews, str]] = asyncio.Queue()
         session.watchers.append(lambda state, reason: news.put_nowait((state, reason)))
         if self._table.draining:
@@ -387,14 +387,18 @@ class Agent:
         self._end_grace(session_id)
         state = SessionNews.OPEN
         try:
-            with self.generations.followers.watching(session.client_name, who):
-                yield state, ""
-                while state is not SessionNews.CLOSED:
-                    state, reason = await news.get()
-                    yield state, reason
+            yield state, ""
+            while state is not SessionNews.CLOSED:
+                state, reason = await news.get()
+                yield state, reason
         finally:
             if state is not SessionNews.CLOSED:
                 await self._spawn(self._close_if_open(session_id, "its watcher went away"))
+
+    def count_watched(self, only: Callable[[Applicant], bool]) -> int:
+        """Count the chosen sessions whose hosts have got their opening's answer, and watch them."""
+        chosen = [each for each, who in self.guard.sessions.items() if only(who)]
+        return sum(each in self._table and bool(self._table.get(each).watchers) for each in chosen)
 
     async def stats(self) -> AgentStats:
         """Return the statistics; the store's counters in them are consistent."""

@@ -2,6 +2,9 @@
 
 An engine has copies of cleared blocks, and would store them again. So a clear ends the engines'
 sessions, admits none until its blocks are gone, and then tells each new one a higher generation.
+
+The record of clears begins with the agent's files, or without files at each start. An engine cannot
+learn of clears from before that, so it takes each record that is new to it for a clear.
 """
 
 from __future__ import annotations
@@ -15,10 +18,9 @@ from pathlib import Path
 from typing import Any
 
 from dpu_agent.base.environment import THIS_MACHINE
-from dpu_agent.base.interface import Applicant, History
+from dpu_agent.base.interface import Applicant
 from dpu_agent.base.mirrored_file import FileFormat, MirroredFile
 from dpu_agent.base.tenant_names import names_of
-from dpu_agent.core.followers import Followers
 from kvlane.errors import DrainingError, StorageFormatError
 from kvlane.limits import MAX_CLEARED_NAMES
 
@@ -41,28 +43,17 @@ class Generations:
     def __init__(self, neighbours: Iterable[Path] = ()) -> None:
         """The file gets a mirror beside each of the ``neighbours``."""
         self.file = MirroredFile(_FORMAT, [str(each.parent) for each in neighbours], _parse)
-        self._began_ms, self._began_s = THIS_MACHINE.wall_ms(), THIS_MACHINE.now_s()
-        self.followers = Followers(THIS_MACHINE.now_s)
         self._closed = Counter[str]()
         self._by_name: dict[str, int] = {}
+        self.start = THIS_MACHINE.wall_ms()
+        """The time at which the record began, by which engines recognise it."""
         try:
-            self._by_name = max(self.file.read(), key=_highest, default={})
+            if copies := self.file.read():
+                self.start, self._by_name = max(copies, key=lambda copy: _highest(copy[1]))
         except StorageFormatError as error:
             _log.warning("%s, so all engines drop their caches; check the disk", error)
-            self._by_name = {_ALL: THIS_MACHINE.wall_ms()}
-        if self._by_name:
-            self.file.write({"generations": self._by_name})
-
-    @property
-    def outlast_restarts(self) -> bool:
-        """Whether the agent has files."""
-        return bool(self.file.paths)
-
-    def history(self) -> History:
-        """Return how far back the agent knows its clears."""
-        if self.outlast_restarts:
-            return History()
-        return History(self._began_ms, int((THIS_MACHINE.now_s() - self._began_s) * 1000))
+            self._by_name = {_ALL: self.start}
+        self._write()
 
     def is_closed(self, namespace: str) -> bool:
         """Return whether a clear keeps the engines of a namespace out."""
@@ -89,17 +80,21 @@ class Generations:
             self._closed = self._closed - Counter(names)
 
     def advance(self, names: Collection[str], least: int) -> bool:
-        """Give names a new generation, and return whether it outlasts a restart. This blocks."""
+        """Give names a new generation, and return False if no file takes it. This blocks."""
         generation = max(least, _highest(self._by_name) + 1)
         by_name = self._by_name | dict.fromkeys(names, generation)
         is_for_all = _ALL in names or len(by_name) > MAX_CLEARED_NAMES
         self._by_name = {_ALL: generation} if is_for_all else by_name
-        return self.file.write({"generations": self._by_name}) or not self.outlast_restarts
+        return self._write() or not self.file.paths
+
+    def _write(self) -> bool:
+        return self.file.write({"start": self.start, "generations": self._by_name})
 
 
 def _highest(by_name: dict[str, int]) -> int:
     return max(by_name.values(), default=0)
 
 
-def _parse(saved: dict[str, Any]) -> dict[str, int]:
-    return {str(name): int(generation) for name, generation in saved["generations"].items()}
+def _parse(saved: dict[str, Any]) -> tuple[int, dict[str, int]]:
+    by_name = {str(name): int(generation) for name, generation in saved["generations"].items()}
+    return int(saved["start"]), by_name

@@ -107,12 +107,7 @@ class Session:
         self.list_members: Callable[[], ListMembersResponse] | None = None
         """None unless the agent is a member of a cluster."""
         self.pipeline = opened.pipeline
-        self.generation = opened.generation
-        self.start_generation, self.history_from_s = opened.start_generation, opened.history_from_s
-        self.heard_s = opened.asked_s
-        """No clear had ended the session by then. A supervisor's heartbeats advance this."""
-        self.may_hide_clear = False
-        """Set by a supervisor: the agent may have forgotten a clear that the host has missed."""
+        self.generation, self.start_generation = opened.generation, opened.start_generation
         self.coded_layout = config.cache_layout if needs_tables(opened.pipeline) else None
         """The blocks' layout, if a calibrated step uses it."""
         self.quantised_type = quantised_type(namespace, opened.pipeline)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import math
 import threading
 import time
 from collections.abc import Callable
@@ -32,7 +31,6 @@ from host_driver.operations.typed_buffers import quantised_type
 from host_driver.outage_causes import OutageCauses
 from kvlane.capsule import HEARTBEAT_KEY
 from kvlane.errors import CapacityError, ConfigError, KvlaneError, TransferError
-from kvlane.limits import CLEAR_WAIT_S, MAX_PLANNED_RESTART_S
 from kvlane.transport.verbs.transports import RDMA
 
 _HOLD_PART, _LONGEST_HOLD_S = 0.1, 0.25
@@ -78,8 +76,6 @@ class Supervisor:
         self._session: Session | None = None
         self._was_trusted = False
         self._generation = 0
-        self._informed_until_s = math.inf
-        """No clear that the last session did not tell of can have ended before then."""
         self.root_key = b""
         self.switch = switch = Switch(memory, lambda _tells: self.close())
         switch.losses, switch.pipeline = LOSSES, asked.config.pipeline
@@ -174,12 +170,8 @@ class Supervisor:
         return self._adopt(open_session(target, self._asked.namespace, self._driver, tls_names))
 
     def _adopt(self, session: Session) -> Session:
-        former = self._session
-        until_s = former.heard_s + CLEAR_WAIT_S if former else self._informed_until_s
-        session.may_hide_clear = bool(session.start_generation) and session.history_from_s > until_s
         try:
             self._accept(session)
-            self._informed_until_s = session.heard_s + CLEAR_WAIT_S
             root_key = pipeline_root(self._asked.root, session.pipeline)
             self.root_key = self.root_key or root_key
             if root_key != self.root_key:
@@ -275,7 +267,6 @@ class Supervisor:
         """Count beats until the session is lost or left. A heartbeat goes the way of calls."""
         switch, moves, has_answered = self.switch, self._moves, True
         heartbeat: Operation[Any] | None = None
-        sent_s = session.heard_s
         session.on_news = switch.wake.set
         while switch.candidate is session and not switch.why_closed:
             if (error := session.why_ended()) is not None:
@@ -299,9 +290,6 @@ class Supervisor:
             self._was_trusted |= switch.session is session
             answered = session.poller.answered_commands
             if heartbeat is None or heartbeat.ended:
-                if heartbeat is not None and not heartbeat.error:
-                    session.heard_s = sent_s
-                sent_s = time.monotonic()
                 session.start(heartbeat := ExistOperation(_HEARTBEAT), traced=False)
             if self._rest():
                 # Other answers count too, since a heartbeat may wait behind large transfers.
@@ -322,8 +310,6 @@ class Supervisor:
         while session.draining and session.poller.is_busy and time.monotonic() < until_s:
             time.sleep(self._beat_s / 100)
         self._breaker.note_end(was_planned=session.draining)
-        absence_s = MAX_PLANNED_RESTART_S if session.draining else CLEAR_WAIT_S
-        self._informed_until_s = session.heard_s + absence_s
         if self._was_trusted:
             self._causes.forget()
         # An agent whose data path is broken may take every session, and hide the others.

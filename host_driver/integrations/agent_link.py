@@ -116,8 +116,11 @@ class AgentLink:
         # A private agent ends with its session.
         config = replace(asked.config, follows_clears=not is_emulated(asked.target))
         self._asked = asked._replace(config=with_nearest_nic(config))
-        self.generation = self._told_generation = 0
-        """Rises when a new session tells of a clear, before any call takes that session."""
+        self.generation = self._told_generation = self._saved_generation = 0
+        """Rises when a new session tells of a clear or may hide one, before any call takes it."""
+        self._start_generations = {0}
+        """The records of clears that this link has met. Older and private agents tell 0."""
+        self._may_have_blocks = False
         self.address = ""
         """The agent of the last session."""
         self.deadline_ms = deadline_ms
@@ -139,6 +142,7 @@ class AgentLink:
         self._refusals: set[str] = set()
         self._transport = ""
         self._connect()
+        self._may_have_blocks = True
 
     def _connect(self) -> None:
         self._pid, self._memory = os.getpid(), LastingMemory(None)
@@ -331,22 +335,32 @@ class AgentLink:
     def _accept(self, session: Session) -> None:
         require_same_quantiser(self._asked.config.pipeline, session.pipeline)
         self.pipeline, self.address = session.pipeline, session.address
-        # Another node's clear may have a lower number, because its clock is behind.
-        if session.generation not in (0, self._told_generation):
-            self._told_generation = session.generation
-            self.generation = max(session.generation, self.generation + 1)
-        if session.may_hide_clear:
-            self.generation = max(session.start_generation, self.generation + 1)
-            _logger.warning(
-                "kvlane: the agent has no files, and has started while this engine was away; "
-                "it may have forgotten a clear, so this counts as one"
-            )
+        self._follow_clears(session)
         adopted_keys(HEARTBEAT_KEY, _UNCOUNTED)  # loads the kernel outside the engine's threads
         self.figures.connects += 1
         # Engines configure only their own loggers, so the driver's line would be lost.
         if session.transport.name != self._transport and not _logger.isEnabledFor(logging.INFO):
             to_stderr(str(session.transport))
         self._transport = session.transport.name
+
+    def _follow_clears(self, session: Session) -> None:
+        told = []
+        if session.generation not in (0, self._told_generation):
+            self._told_generation = session.generation
+            told.append(session.generation)
+        if session.start_generation not in self._start_generations and self._may_have_blocks:
+            told.append(session.start_generation)
+            _logger.warning(
+                "kvlane: the agent at %s is new to this engine, or has restarted without SSDs; "
+                "it knows no earlier clear, so this counts as one",
+                session.address,
+            )
+        self._start_generations.add(session.start_generation)
+        if told:
+            # An engine's links may have agents whose clocks differ, and its saves have the highest
+            # of their numbers. Saves with this very number show that it has followed this clear.
+            number, saved = max(told), self._saved_generation
+            self.generation = max(number, self.generation + 1, saved + (saved != number))
 
     def _unless_outdated[T](
         self, generation: int | None, store: Callable[..., Operation[T]]
@@ -356,6 +370,7 @@ class AgentLink:
         def tested(session: Session, *arguments: Any, **options: Any) -> Operation[T]:
             if generation is not None and generation < self.generation:
                 raise _OutdatedSaveError
+            self._saved_generation = max(self._saved_generation, generation or 0)
             return store(session, *arguments, **options)
 
         return tested

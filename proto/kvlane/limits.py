@@ -56,10 +56,6 @@ MAX_TENANT_NAMES = 1 << 14
 """The present and former entries of tenants whose blocks an agent recognises."""
 MAX_CLEARED_NAMES = 4096
 """The tenants and namespaces with a generation of their own. One more raises that of all."""
-CLEAR_WAIT_S = 10.0
-"""A clear waits so long for an engine that is away. No shorter absence can thus hide a clear."""
-MAX_PLANNED_RESTART_S = 300.0
-"""An engine keeps its cache if an agent without files starts so soon after the last one's drain."""
 MAX_TENANT_SHARES = 16
 """The most tenants with a share on one agent."""
 

@@ -199,13 +199,6 @@ class Clearing(Feature):
                 "No directory takes generations.json, so an engine that is away until the next "
                 "start may store its blocks again; check the disks."
             )
-        agent = self.parts.agent
-        if agent.is_draining() and not agent.generations.outlast_restarts:
-            outcome.is_flawed = True
-            outcome.notes.append(
-                "The agent drains and has no files, so engines may not learn of this; run it "
-                "again when they are connected."
-            )
         return outcome
 
 

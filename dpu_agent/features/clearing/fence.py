@@ -4,17 +4,16 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Collection, Iterator
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 
 from dpu_agent.base.interface import Applicant
 from dpu_agent.core.agent import Agent
 from dpu_agent.core.feature import AgentParts
 from dpu_agent.core.generations import is_covered
-from kvlane.limits import CLEAR_WAIT_S
 
 _LOOK_EVERY_S = 0.02
-_WAIT_WITH_FILES_S = 2.0
-"""An agent with files can tell an engine at any later time."""
+_RETURN_S = 2.0
+"""The wait for the engines to connect again. A later one learns of the clear all the same."""
 
 
 @contextmanager
@@ -33,15 +32,12 @@ async def _kept_out(agent: Agent, names: Collection[str]) -> AsyncIterator[None]
     def is_affected(who: Applicant) -> bool:
         return who.follows_clears and is_covered(who.namespace, names)
 
+    connected = agent.count_watched(is_affected)
     with agent.generations.closed(names):
         await agent.close_sessions("its blocks are being cleared", is_affected)
         yield
     # The caller's next request should meet engines that know of the clear.
-    # Those that a pause still keeps out are awaited at its end.
-    generations, now_s = agent.generations, asyncio.get_running_loop().time
-    is_any_away = generations.followers.awaited(
-        lambda who: is_affected(who) and not generations.is_closed(who.namespace)
-    )
-    until_s = now_s() + (_WAIT_WITH_FILES_S if generations.outlast_restarts else CLEAR_WAIT_S)
-    while is_any_away() and now_s() < until_s and not agent.is_draining():
-        await asyncio.sleep(_LOOK_EVERY_S)
+    with suppress(TimeoutError):
+        async with asyncio.timeout(_RETURN_S):
+            while agent.count_watched(is_affected) < connected and not agent.is_draining():
+                await asyncio.sleep(_LOOK_EVERY_S)

@@ -33,8 +33,6 @@ class MemoryClears:
         """Objects from before the clear that requests are still reading or writing."""
         self._request = threading.local()
         """Its ``marks`` are those of the request that the thread serves."""
-        self._unmarked_generation: int | None = None
-        """The generation in which an engine without the plugin first wrote."""
         self.refused_objects = 0
         """Objects that engines without the plugin were not allowed to write."""
         self._manager = nearest_caller("StorageManager", "lmcache")
@@ -91,9 +89,7 @@ class MemoryClears:
         """Decide whether the thread's request may write its ``count`` objects."""
         if marks := getattr(self._request, "marks", None):
             return self._mark(self._generation) in marks
-        if self._unmarked_generation is None:
-            self._unmarked_generation = self._generation
-        if self._unmarked_generation == self._generation and not self._was_cleared():
+        if not self._was_cleared():
             return True
         if not self.refused_objects:
             _logger.error(

@@ -3,6 +3,8 @@
 Until it has, its saves have the former generation, and the link sends none. New requests get a
 salt meanwhile, which keeps them from the tree's old pages. The salt cannot replace the flush:
 SGLang hashes it into the pages' names, so a salted request shares nothing with other replicas.
+
+The ranks may have different agents, so they tell the first through their process group's store.
 """
 
 from __future__ import annotations
@@ -18,6 +20,7 @@ from typing import Any
 from host_driver.integrations.agent_link import AgentLink
 from host_driver.integrations.callers import nearest_caller
 from host_driver.integrations.releases import SGLANG
+from host_driver.integrations.sglang.checksums import group_store
 from host_driver.integrations.sglang.retraction import can_retract, has_stages, retract_and_flush
 from host_driver.integrations.sglang.weights import server_id
 from host_driver.nodes import Nodes
@@ -28,6 +31,8 @@ _RETRY_S = 0.5
 _LOOK_EVERY_S = 0.01
 _RETURN_S = 2.0
 _RETRACT_AGAIN_S = 60.0
+_EXCHANGE_EVERY_S = 0.1
+_WANTED_KEY = "kvlane/generation"
 
 _logger = logging.getLogger(__name__)
 
@@ -59,10 +64,11 @@ class Flushes:
     def __init__(self, told: Callable[[], int]) -> None:
         """``told`` gives the link's generation."""
         self._told = told
-        self._generation = self._marked = told()
+        self._generation, self._marked, self._wanted = told(), 0, 0
+        """The last is the generation for which some rank has last asked for a flush."""
         self._salt = ""
         self._is_closed = self._is_refused = False
-        self._next_retraction_s = 0.0
+        self._next_retraction_s = self._next_exchange_s = 0.0
         self._tree = nearest_caller("BasePrefixCache", "sglang")
         if self._tree is not None:
             self._follow_resets(self._tree)
@@ -127,8 +133,10 @@ class Flushes:
         secret = f"kvlane {server_id()}"  # no client knows it
 
         def poll_and_mark() -> list[Any]:
-            aborts, told = list(poll()), self._told()
-            if (told > self._generation or self._salt) and not self._is_closed:
+            aborts, own = list(poll()), self._told()
+            told = max(own, self._wanted)
+            is_due = own > self._generation or self._wanted > self._marked or self._salt
+            if is_due and not self._is_closed:
                 if self._may_flush(scheduler):
                     aborts.append(abort(rid=f"{secret} flush {told}"))
                 elif told > self._marked:
@@ -147,10 +155,20 @@ class Flushes:
                             "kvlane: the agent's pages were cleared, so this server shares none "
                             "until it can flush its cache, at the latest when it is idle"
                         )
+            self._exchange_wanted()
             return process(requests)
 
         scheduler._poll_timeout_aborts = poll_and_mark
         scheduler.process_input_requests = obey_and_process
+
+    def _exchange_wanted(self) -> None:
+        """A rank repeats its request until the flush, because another may overwrite it."""
+        if (now_s := time.monotonic()) < self._next_exchange_s or (store := group_store()) is None:
+            return
+        self._next_exchange_s = now_s + _EXCHANGE_EVERY_S
+        if (told := self._told()) > self._generation and not self._is_closed:
+            store.set(_WANTED_KEY, str(told))
+        self._wanted = store.add(_WANTED_KEY, 0)  # unlike get, this waits for no key
 
     def _may_flush(self, scheduler: Any) -> bool:
         return bool(scheduler.is_fully_idle()) or (

@@ -113,6 +113,23 @@ def test_an_engine_without_the_plugin_is_refused_aloud_after_a_clear(new_server,
     assert "install kvlane beside vLLM" in caplog.text
 
 
+def test_a_restart_of_the_agent_outdates_marks_and_lets_an_engine_without_the_plugin_store(
+    address, monkeypatch
+):
+    monkeypatch.setattr(ManagementModule, "get_experimental", ManagementModule.get_experimental)
+    options = *AGENT_OPTIONS, f"--set=control.listen={address}"
+    with ExitStack() as undo:
+        with AgentProcess(*options) as agent:
+            server = undo.enter_context(closing(Server(agent)))
+            before = server.marks()
+            assert server.write(OLD, None)
+        with AgentProcess(*options):
+            wait_until(lambda: all(k.generation and k.is_up for k in server.plugin._store._links))
+            assert server.hits(OLD) == 0
+            assert not server.write(OLD, before)
+            assert server.write(NEW, None)
+
+
 def test_an_object_that_is_read_during_a_clear_reaches_no_later_request(new_server):
     server = new_server()
     assert server.write(BUSY, server.marks())

@@ -7,9 +7,10 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 
 import pytest
+from torch.distributed import HashStore
 
 from host_driver import AdminClient
-from host_driver.integrations.sglang import retraction
+from host_driver.integrations.sglang import clears, retraction
 from kvlane.errors import PermissionDeniedError
 from tests.engines.sglang.schedulers import PARALLEL, PATIENT, AbortReq, Mode, Scheduler, install
 from tests.engines.sglang.storages import page_hashes
@@ -95,6 +96,23 @@ def test_busy_ranks_flush_in_one_pass_and_then_share_again(ranks):
     assert one_pass(ranks) == [2, 2]
     assert first.stores(OLD)
     assert first.storage.batch_exists(NEW) == 0
+
+
+@pytest.mark.parametrize("cleared", [0, 1], ids=["first", "second"])
+def test_ranks_flush_once_for_a_clear_that_only_one_has_heard_of(agent, monkeypatch, cleared):
+    store = HashStore()
+    monkeypatch.setattr(clears, "group_store", lambda: store)
+    monkeypatch.setattr(clears, "_EXCHANGE_EVERY_S", 0)
+    with AgentProcess() as other, ExitStack() as stack:
+        agents = agent, other
+        ranks = [Scheduler(each.control) for each in agents]
+        for rank in ranks:
+            stack.enter_context(closing(rank.storage))
+        for flushes in 1, 2:
+            clear(agents[cleared], [ranks[cleared]])
+            assert not ranks[cleared].stores(OLD)
+            assert [one_pass(ranks) for _ in range(5)][-1] == [flushes, flushes]
+            assert all(rank.stores(NEW) for rank in ranks)
 
 
 OBSTACLES = {

@@ -1,41 +1,35 @@
-"""An agent without files forgets its clears at a restart, and still no engine misses one."""
+"""An agent may forget its clears or never have heard of them, and still no engine misses one."""
 
 from contextlib import ExitStack, closing
 
 import pytest
 
 from host_driver import AdminClient, DriverConfig
-from host_driver.control import ControlClient
-from host_driver.fallback import supervisor
 from host_driver.integrations.agent_link import AgentLink
+from kvlane.control.tls import make_certificates
 from kvlane.namespace import Namespace
-from tests.support.backup.backups import disks, run, running
+from tests.support.agent.replays import kvlane
+from tests.support.backup.backups import disks, running
 from tests.support.blocks import random_keys
+from tests.support.cluster import clusters
 from tests.support.networks.stalling_relay import StallingRelay
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 
 
-class Site:
-    """An agent, and two ranks of an engine behind a relay."""
+class Engine:
+    """Two ranks, which reach their agent through a relay."""
 
-    def __init__(self, stack, *options):
-        self._stack, self._options = stack, options
-        self.agent = self.start()
-        self._relay = stack.enter_context(closing(StallingRelay(self.agent.control)))
-        self.links = [self._link(f"team/rank {rank}") for rank in range(2)]
-        wait_until(lambda: all(self.saves()))
-
-    def _link(self, name):
-        config = DriverConfig(staging_bytes=1 << 20, transports="tcp")
-        link = AgentLink(
-            self._relay.control, Namespace(name=name), config=config, deadline_ms=60_000
-        )
-        return self._stack.enter_context(closing(link))
-
-    def start(self):
-        return self._stack.enter_context(running(*self._options))
+    def __init__(self, stack, agent, tls_directory=""):
+        self._relay = stack.enter_context(closing(StallingRelay(agent and agent.control)))
+        config = DriverConfig(staging_bytes=1 << 20, transports="tcp", tls_directory=tls_directory)
+        settings = {"config": config, "deadline_ms": 60_000}
+        self.links = [
+            stack.enter_context(closing(AgentLink(self._relay.control, name, **settings)))
+            for name in (Namespace(name=f"team/rank {rank}") for rank in range(2))
+        ]
+        assert self.saves() == [agent is not None] * 2
 
     def saves(self, generation=0):
         keys = random_keys(1)
@@ -46,26 +40,24 @@ class Site:
         self._relay.cut()
         wait_until(lambda: not any(link.is_up for link in self.links))
 
-    def drain(self):
+    def outlive(self, agent, ending):
         self._relay.target = None
-        with closing(ControlClient(self.agent.control)) as control:
-            control.drain()
-        wait_until(lambda: not any(link.is_up for link in self.links))
+        stop(agent, ending)
 
-    def terminate(self):
-        self._relay.target = None
-        self.agent.process.terminate()
-        self.agent.process.wait()
-
-    def restart(self):
-        self.agent.process.kill()
-        self.agent.process.wait()
-        self.agent = self.start()
-        self._stack.callback(self.cut_off)  # before the agent ends
-
-    def reconnect(self):
-        self._relay.target = self.agent.control
+    def move_to(self, agent):
+        self.cut_off()
+        self._relay.target = agent.control
         wait_until(lambda: all(link.is_up for link in self.links))
+
+    def drops_its_cache_once_at(self, agent):
+        """Check that no older save is sent, and that both ranks agree on the new generation."""
+        former = self.links[0].generation
+        self.move_to(agent)
+        assert not any(self.saves(former))
+        (generation,) = {link.generation for link in self.links}
+        self.move_to(agent)
+        assert all(self.saves(generation))
+        return generation
 
 
 @pytest.fixture
@@ -74,63 +66,95 @@ def stack():
         yield stack
 
 
-@pytest.fixture
-def _long_absence(monkeypatch):
-    monkeypatch.setattr(supervisor, "CLEAR_WAIT_S", 0)
+def stop(agent, ending):
+    getattr(agent.process, ending)()
+    agent.process.wait()
 
 
-@pytest.mark.parametrize("scope", ["", "--tenant=team"])
-def test_an_engine_that_was_cut_off_during_a_clear_learns_of_it_after_a_restart(stack, scope):
-    site = Site(stack)
-    site.cut_off()
-    run(site.agent, f"clear --yes {scope}")
-    site.restart()
-    site.reconnect()
-    assert not any(site.saves())
-    (generation,) = {link.generation for link in site.links}
-    site.cut_off()
-    site.reconnect()
-    assert all(site.saves(generation))
+@pytest.mark.parametrize("ending", ["kill", "terminate"])
+@pytest.mark.parametrize(
+    "folders",
+    [(None, None, None), ("a", "a", "a"), ("a", "a", "b"), (None, None, "a"), ("a", "a", None)],
+    ids=["memory", "files", "lost files", "first files", "no more files"],
+)
+def test_an_engine_follows_the_clear_of_an_agent_that_it_never_reached(
+    stack, tmp_path, folders, ending
+):
+    first, unreached, last = (disks(tmp_path / name) if name else () for name in folders)
+    with running(*first) as agent:
+        engine = Engine(stack, agent)
+        engine.outlive(agent, ending)
+    with running(*unreached) as agent:
+        AdminClient(agent.control).clear()
+        stop(agent, ending)
+    with running(*last) as agent:
+        engine.drops_its_cache_once_at(agent)
+
+
+def test_an_engine_with_tls_follows_a_forgotten_clear(stack, tmp_path):
+    make_certificates(tmp_path, ["127.0.0.1"], ["host"], operators=["root"])
+    secured = f"--set=security.tls_directory={tmp_path / 'agent'}"
+    with running(secured) as agent:
+        engine = Engine(stack, agent, tmp_path / "host")
+        engine.cut_off()
+        kvlane("clear", agent.control, "--yes", "--tls-directory", tmp_path / "root")
+    with running(secured) as agent:
+        engine.drops_its_cache_once_at(agent)
+
+
+def test_an_engine_that_started_without_an_agent_follows_a_forgotten_clear(stack):
+    engine = Engine(stack, None)
+    with running() as agent:
+        AdminClient(agent.control).clear()
+    with running() as agent:
+        engine.drops_its_cache_once_at(agent)
+
+
+@pytest.mark.parametrize("has_files", [False, True], ids=["memory", "files"])
+def test_an_engine_follows_a_clear_at_a_node_that_has_joined_since(stack, tmp_path, has_files):
+    with clusters.cluster_of(0) as cluster:
+        first = cluster.add(*clusters.files_in(tmp_path / "a") if has_files else ())
+        cluster.settle()
+        engine = Engine(stack, first)
+        engine.cut_off()
+        kvlane("clear", first.control, "--yes", "--all-nodes")
+        joined = cluster.add(*clusters.files_in(tmp_path / "b") if has_files else ())
+        cluster.settle()
+        engine.drops_its_cache_once_at(joined)
+
+
+def test_moves_between_agents_cost_an_engine_its_cache_only_at_the_first_visit(stack):
+    with running() as older, running() as newer:
+        engine = Engine(stack, newer)
+        generation = engine.drops_its_cache_once_at(older)
+        for agent in newer, older:
+            engine.move_to(agent)
+            assert all(engine.saves(generation))
+
+
+@pytest.mark.parametrize("ending", ["kill", "terminate"])
+def test_a_restart_with_files_costs_engines_nothing(stack, tmp_path, ending):
+    with running(*disks(tmp_path / "files")) as agent:
+        engine = Engine(stack, agent)
+        engine.outlive(agent, ending)
+    with running(*disks(tmp_path / "files")) as agent:
+        engine.move_to(agent)
+        assert all(engine.saves())
+
+
+def test_a_rank_follows_a_clear_whose_number_is_below_another_ranks(stack):
+    ahead = 1 << 60
+    with running() as agent:
+        engine = Engine(stack, agent)
+        assert all(engine.saves(ahead))
+        AdminClient(agent.control).clear()
+        engine.move_to(agent)
+        assert not any(engine.saves(ahead))
+        assert all(engine.saves(engine.links[0].generation))
 
 
 def test_a_connected_engine_knows_of_a_clear_when_it_ends(stack):
-    site = Site(stack)
-    AdminClient(site.agent.control).clear()
-    site.agent.process.kill()
-    wait_until(lambda: all(link.generation for link in site.links))
-
-
-def test_a_quick_restart_after_a_crash_costs_engines_nothing(stack):
-    site = Site(stack)
-    site.cut_off()
-    site.restart()
-    site.reconnect()
-    assert all(site.saves())
-
-
-@pytest.mark.usefixtures("_long_absence")
-@pytest.mark.parametrize("event", ["drain", "SIGTERM", "files", "no restart"])
-def test_a_long_absence_that_can_hide_no_clear_costs_engines_nothing(stack, tmp_path, event):
-    site = Site(stack, *(disks(tmp_path / "files") if event == "files" else ()))
-    {"drain": site.drain, "SIGTERM": site.terminate}.get(event, site.cut_off)()
-    if event != "no restart":
-        site.restart()
-    site.reconnect()
-    assert all(site.saves())
-
-
-@pytest.mark.usefixtures("_long_absence")
-def test_a_move_to_an_agent_that_was_running_costs_engines_nothing(stack):
-    with running() as other:
-        site = Site(stack)
-        site.cut_off()
-        site.agent = other
-        site.reconnect()
-        assert all(site.saves())
-        site.cut_off()
-
-
-def test_a_clear_of_a_draining_agent_is_flawed(stack):
-    site = Site(stack)
-    site.drain()
-    assert "drains" in run(site.agent, "clear --yes", 1)["notes"][0]
+    with running() as agent:
+        engine = Engine(stack, agent)
+        AdminClient(agent.control).clear()
+    wait_until(lambda: all(link.generation for link in engine.links))
