@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, fields
 from functools import partial
@@ -229,10 +229,10 @@ class ControlClient:
         is_granted = answer.HasField("endpoint")
         return convert.endpoint_from_message(answer.endpoint) if is_granted else None
 
-    def report_nonfinite(self, name: str, blocks: int) -> None:
-        """Have the agent count blocks that were not stored because of NaN or infinity."""
-        request = control_pb2.ReportNonfiniteRequest(name=name, blocks=blocks)
-        self._call(self._stub.ReportNonfinite, request)
+    def report_drops(self, name: str, drops: Mapping[str, int]) -> None:
+        """Have the agent count blocks that were not stored, by the counter's name."""
+        request = control_pb2.ReportDropsRequest(name=name, **drops)
+        self._call(self._stub.ReportDrops, request)
 
     def stats(self) -> control_pb2.GetStatsResponse:
         """The agent's counters and gauges."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 from typing import NamedTuple, Protocol
@@ -196,8 +196,8 @@ class AgentCore(Protocol):
     async def register_memory(self, session_id: int, regions: Sequence[RemoteRegion]) -> None:
         """Add regions to a session; an exact repetition is accepted."""
 
-    def count_nonfinite(self, session_id: int, blocks: int) -> None:
-        """Count blocks that a session's engine has not stored because of NaN or infinity."""
+    def count_drops(self, session_id: int, drops: Mapping[str, int]) -> None:
+        """Count blocks that a session's engine has not stored, by the counter's name."""
 
     async def deregister_memory(self, session_id: int, rkeys: Sequence[int]) -> None:
         """Remove regions, and wait for the commands that use them."""

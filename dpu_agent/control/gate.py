@@ -34,7 +34,7 @@ _FOR_OWNERS = {
         "RegisterMemory",
         "DeregisterMemory",
         "ReplaceFlow",
-        "ReportNonfinite",
+        "ReportDrops",
         "CloseSession",
     )
 }

@@ -194,13 +194,17 @@ class AgentService(control_pb2_grpc.AgentServiceServicer):
             endpoint=None if own is None else convert.endpoint_message(own)
         )
 
-    async def ReportNonfinite(
-        self, request: control_pb2.ReportNonfiniteRequest, context: Context
-    ) -> control_pb2.ReportNonfiniteResponse:
-        """Count an engine's blocks with NaN or infinity."""
+    async def ReportDrops(
+        self, request: control_pb2.ReportDropsRequest, context: Context
+    ) -> control_pb2.ReportDropsResponse:
+        """Count the blocks that an engine has not stored."""
+        drops = {
+            "nonfinite_blocks": request.nonfinite_blocks,
+            "refused_without_plugin": request.refused_without_plugin,
+        }
         async with errors_as_status(context):
-            self._core.count_nonfinite(convert.parse_session_name(request.name), request.blocks)
-        return control_pb2.ReportNonfiniteResponse()
+            self._core.count_drops(convert.parse_session_name(request.name), drops)
+        return control_pb2.ReportDropsResponse()
 
     async def CloseSession(
         self, request: control_pb2.CloseSessionRequest, context: Context

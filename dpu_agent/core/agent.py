@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import replace
@@ -125,7 +125,7 @@ class Agent:
         self._graces: dict[int, asyncio.TimerHandle] = {}
         self._background: set[asyncio.Task[None]] = set()
         self._tenants, self._tenant_table = TenantRows(), Tenants({})
-        self._refusals, self._nonfinite_blocks = Refusals("sessions_refused"), 0
+        self._refusals, self._drops = Refusals("sessions_refused"), Counter[str]()
         files = lower.nvme if lower else None
         self.supervisor = supervisor or Supervisor()
         self.conditions = Conditions(files.health if files else None, self.supervisor)
@@ -360,10 +360,10 @@ class Agent:
         lane = self._session_lanes.of[session_id]
         await lane.run(lambda: lane.server.register(session_id, regions))
 
-    def count_nonfinite(self, session_id: int, blocks: int) -> None:
-        """Count an engine's drops; see ``AgentCore.count_nonfinite``."""
+    def count_drops(self, session_id: int, drops: Mapping[str, int]) -> None:
+        """Count an engine's drops; see ``AgentCore.count_drops``."""
         self._table.get(session_id)
-        self._nonfinite_blocks += blocks
+        self._drops.update(drops)
 
     async def deregister_memory(self, session_id: int, rkeys: Sequence[int]) -> None:
         """Take regions away; see ``AgentCore.deregister_memory``."""
@@ -436,8 +436,7 @@ class Agent:
         if self._fairness is not None:
             counters |= self._fairness.counters()
         counters["refused_sessions"] = self._refusals.count
-        counters["nonfinite_blocks"] = self._nonfinite_blocks
-        return counters
+        return counters | self._drops
 
     def figures(self) -> AgentFigures:
         """Return a snapshot for metrics. Call it before ``stop``, and not on the agent's loop."""

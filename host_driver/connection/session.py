@@ -6,7 +6,7 @@ import logging
 import threading
 import time
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from functools import partial
@@ -247,9 +247,9 @@ class Session:
         self.require_open()
         return self._path.device.counters() | self.jobs.counters
 
-    def report_nonfinite(self, blocks: int) -> None:
-        """Have the agent count blocks that were not stored because of NaN or infinity."""
-        self._control.report_nonfinite(self._opened.name, blocks)
+    def report_drops(self, drops: Mapping[str, int]) -> None:
+        """Have the agent count blocks that were not stored, by the counter's name."""
+        self._control.report_drops(self._opened.name, drops)
 
     def stats(self) -> control_pb2.GetStatsResponse:
         """The agent's counters and gauges."""

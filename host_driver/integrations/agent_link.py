@@ -8,6 +8,7 @@ from __future__ import annotations
 import logging
 import os
 import threading
+from collections import Counter
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -146,8 +147,8 @@ class AgentLink:
 
     def _connect(self) -> None:
         self._pid, self._memory = os.getpid(), LastingMemory(None)
-        self._reporter = ThreadPoolExecutor(1, "kvlane-nonfinite")
-        self._reporting, self._unreported_blocks = threading.Lock(), 0
+        self._reporter = ThreadPoolExecutor(1, "kvlane-drops")
+        self._reporting, self._unreported = threading.Lock(), Counter[str]()
         for each in self._memories:
             self._memory.register(each)
         # An agent that answers nothing for a call's deadline is lost, also between calls.
@@ -299,21 +300,25 @@ class AgentLink:
         return self.call(attempt, otherwise)
 
     def report_nonfinite(self, blocks: int) -> None:
-        """Tell the agent of dropped blocks, without waiting. An absent one does not count them."""
+        """Tell the agent of blocks that were dropped for NaN or infinity."""
+        self.report_drops(nonfinite_blocks=blocks)
+
+    def report_drops(self, **drops: int) -> None:
+        """Add to the agent's counters, without waiting. An absent agent does not count them."""
         with self._reporting:
-            if not self._unreported_blocks:
+            if not self._unreported:
                 with suppress(RuntimeError):  # the link is closed, or the interpreter is ending
                     self._reporter.submit(self._send_report)
-            self._unreported_blocks += blocks
+            self._unreported.update(drops)
 
     def _send_report(self) -> None:
         with self._reporting:
-            blocks, self._unreported_blocks = self._unreported_blocks, 0
+            drops, self._unreported = self._unreported, Counter()
         if (session := self._supervisor.switch.session) is not None:
             try:
-                session.report_nonfinite(blocks)
+                session.report_drops(drops)
             except KvlaneError as error:
-                _logger.debug("kvlane: could not report blocks with NaN: %s", error)
+                _logger.debug("kvlane: could not report dropped blocks: %s", error)
 
     def rouse(self) -> None:
         """Wake a sleeping agent ahead of a call."""

@@ -86,6 +86,12 @@ CORE_COUNTERS = (
             is_trouble=True,
         ),
         Count(
+            "refused_without_plugin",
+            "objects that LMCache has not stored after a clear, because their engine lacks "
+            "kvlane's plugin",
+            is_trouble=True,
+        ),
+        Count(
             "nvme_evicted_protected",
             "blocks evicted from nvme because it had no time to copy them",
             metric="kvlane_evicted_protected_blocks",

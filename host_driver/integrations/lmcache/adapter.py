@@ -63,7 +63,7 @@ class KvlaneL2Adapter(L2AdapterInterface):
         self._stored_since_asked = 0
         self._store = ObjectStore(settings)
         with LMCACHE.fitting():
-            self._clears = MemoryClears(self._store.generation, self._store.was_cleared)
+            self._clears = MemoryClears(self._store)
         self._memory = L1Memory(l1_memory_desc, self._store.register)
         self._numbers = itertools.count()
         self._stores: Results[L2StoreResult] = Results()

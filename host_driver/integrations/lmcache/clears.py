@@ -13,6 +13,7 @@ from uuid import uuid4
 
 from host_driver.integrations.callers import nearest_caller
 from host_driver.integrations.lmcache.object_keys import ObjectKey
+from host_driver.integrations.lmcache.object_store import ObjectStore
 from host_driver.integrations.lmcache_terms import MARK
 
 _logger = logging.getLogger(__name__)
@@ -24,9 +25,8 @@ class MemoryClears:
     Create this while LMCache makes the adapter. Any thread may call.
     """
 
-    def __init__(self, told: Callable[[], int], was_cleared: Callable[[], bool]) -> None:
-        """``told`` gives the links' generation, ``was_cleared`` whether a clear is on record."""
-        self._told, self._was_cleared, self._generation = told, was_cleared, told()
+    def __init__(self, store: ObjectStore) -> None:
+        self._store, self._generation = store, store.generation()
         self._name = f"{MARK}:{uuid4().hex}"
         self._lock = threading.Lock()
         self._old: set[ObjectKey] = set()
@@ -73,7 +73,7 @@ class MemoryClears:
 
         @wraps(list_features)
         def list_with_mark(self_: Any) -> list[str]:
-            return [*list_features(self_), self._mark(self._told())]
+            return [*list_features(self_), self._mark(self._store.generation())]
 
         @wraps(resolve)
         def note_and_resolve(key: Any, *args: Any, **kwargs: Any) -> Any:
@@ -89,7 +89,7 @@ class MemoryClears:
         """Decide whether the thread's request may write its ``count`` objects."""
         if marks := getattr(self._request, "marks", None):
             return self._mark(self._generation) in marks
-        if not self._was_cleared():
+        if not self._store.was_cleared():
             return True
         if not self.refused_objects:
             _logger.error(
@@ -98,6 +98,7 @@ class MemoryClears:
                 "kvlane's own backend"
             )
         self.refused_objects += count
+        self._store.report_refused(count)
         return False
 
     def _hide_old(self, group: Any) -> Any:
@@ -106,7 +107,7 @@ class MemoryClears:
         return replace(group, keys=keys)
 
     def _follow(self) -> None:
-        is_due = (told := self._told()) > self._generation
+        is_due = (told := self._store.generation()) > self._generation
         self._generation = told
         if is_due and self._manager is not None:
             self._manager.clear()

@@ -72,6 +72,10 @@ class ObjectStore:
         """Return whether an agent has told of a clear, however long ago that was."""
         return any(link.was_cleared for link in self._links)
 
+    def report_refused(self, objects: int) -> None:
+        """Tell the agent of objects that an engine without the plugin was not allowed to write."""
+        self._asking.report_drops(refused_without_plugin=objects)
+
     def rouse(self) -> None:
         """Wake the agent ahead of a lookup."""
         self._asking.rouse()

@@ -10,6 +10,7 @@ from lmcache.v1.multiprocess.engine_context import MPCacheServerContext
 from lmcache.v1.multiprocess.modules.management import ManagementModule
 
 from host_driver import AdminClient
+from host_driver.control import ControlClient
 from host_driver.integrations.lmcache_terms import MARK
 from tests.engines.lmcache.adapters import (
     AGENT_OPTIONS,
@@ -34,7 +35,7 @@ class Server:
         settings = config.StorageManagerConfig(
             config.L1ManagerConfig(memory), config.EvictionConfig("LRU"), adapters
         )
-        self._agent, self._context = agent, MPCacheServerContext(settings)
+        self.agent, self._context = agent, MPCacheServerContext(settings)
         self.manager, self.close = self._context.storage_manager, self._context.close
         ((_, self.plugin),) = self.manager.l2_adapters()
         (self.memory,) = self.manager._l1_managers_by_id.values()
@@ -44,7 +45,7 @@ class Server:
 
     def clear(self):
         links = {link: link.generation for link in self.plugin._store._links}
-        AdminClient(self._agent.control).clear()
+        AdminClient(self.agent.control).clear()
         wait_until(lambda: all(link.generation > old and link.is_up for link, old in links.items()))
 
     def reserve(self, keys, marks):
@@ -111,13 +112,15 @@ def test_an_engine_without_the_plugin_is_refused_aloud_after_a_clear(new_server,
         assert each.plugin.report_status()["refused_without_plugin"] == 2
         assert each.hits(OLD) == 0
     assert "install kvlane beside vLLM" in caplog.text
+    with closing(ControlClient(server.agent.control)) as control:
+        wait_until(lambda: control.stats().device_counters["refused_without_plugin"] == 4)
 
 
 def test_a_restart_of_the_agent_outdates_marks_and_lets_an_engine_without_the_plugin_store(
     address, monkeypatch
 ):
     monkeypatch.setattr(ManagementModule, "get_experimental", ManagementModule.get_experimental)
-    options = *AGENT_OPTIONS, f"--set=control.listen={address}"
+    options = *AGENT_OPTIONS, f"--listen={address}"
     with ExitStack() as undo:
         with AgentProcess(*options) as agent:
             server = undo.enter_context(closing(Server(agent)))

@@ -252,7 +252,7 @@ def test_a_session_belongs_to_its_identity(agent: SecuredAgent, host: str) -> No
         request = control_pb2.CloseSessionRequest(name=f"sessions/{number}").SerializeToString()
         with open_channel(agent.control, agent.folder / host) as channel:
             of_memory = "RegisterMemory", "DeregisterMemory"
-            others = "WatchSession", "ReplaceFlow", "ReportNonfinite", "CloseSession"
+            others = "WatchSession", "ReplaceFlow", "ReportDrops", "CloseSession"
             for method in (*of_memory, *others):
                 assert code_of(channel, SERVICE + method, request) == Code.PERMISSION_DENIED
         assert dpu.match(keys_of(2)) == 0

@@ -43,7 +43,7 @@ NEEDS = {
         AgentService/GetCapabilities AgentService/GetStats AgentService/OpenSession
         AgentService/WatchSession AgentService/RegisterMemory AgentService/DeregisterMemory
         AgentService/ReplaceFlow
-        AgentService/ReportNonfinite AgentService/CloseSession ConversationService/ReadConversation
+        AgentService/ReportDrops AgentService/CloseSession ConversationService/ReadConversation
         ConversationService/FetchConversation ConversationService/WriteConversation
         ConversationService/FindConversations ConversationService/ChangeConversation
         ClusterService/GetCluster ClusterService/ListMembers ClusterService/Locate

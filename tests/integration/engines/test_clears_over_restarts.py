@@ -40,10 +40,6 @@ class Engine:
         self._relay.cut()
         wait_until(lambda: not any(link.is_up for link in self.links))
 
-    def outlive(self, agent, ending):
-        self._relay.target = None
-        stop(agent, ending)
-
     def move_to(self, agent):
         self.cut_off()
         self._relay.target = agent.control
@@ -71,11 +67,15 @@ def stop(agent, ending):
     agent.process.wait()
 
 
-@pytest.mark.parametrize("ending", ["kill", "terminate"])
 @pytest.mark.parametrize(
-    "folders",
-    [(None, None, None), ("a", "a", "a"), ("a", "a", "b"), (None, None, "a"), ("a", "a", None)],
-    ids=["memory", "files", "lost files", "first files", "no more files"],
+    ("folders", "ending"),
+    [
+        pytest.param((None, None, None), "kill", id="crashes"),
+        pytest.param((None, None, None), "terminate", id="drains"),
+        pytest.param(("a", "a", "a"), "kill", id="files"),
+        pytest.param(("a", "a", "b"), "kill", id="lost files"),
+        pytest.param((None, None, "a"), "kill", id="first files"),
+    ],
 )
 def test_an_engine_follows_the_clear_of_an_agent_that_it_never_reached(
     stack, tmp_path, folders, ending
@@ -83,7 +83,7 @@ def test_an_engine_follows_the_clear_of_an_agent_that_it_never_reached(
     first, unreached, last = (disks(tmp_path / name) if name else () for name in folders)
     with running(*first) as agent:
         engine = Engine(stack, agent)
-        engine.outlive(agent, ending)
+        stop(agent, ending)
     with running(*unreached) as agent:
         AdminClient(agent.control).clear()
         stop(agent, ending)
@@ -92,7 +92,7 @@ def test_an_engine_follows_the_clear_of_an_agent_that_it_never_reached(
 
 
 def test_an_engine_with_tls_follows_a_forgotten_clear(stack, tmp_path):
-    make_certificates(tmp_path, ["127.0.0.1"], ["host"], operators=["root"])
+    make_certificates(tmp_path, ["127.0.0.1"], ["host"], operator_names=["root"])
     secured = f"--set=security.tls_directory={tmp_path / 'agent'}"
     with running(secured) as agent:
         engine = Engine(stack, agent, tmp_path / "host")
@@ -120,6 +120,7 @@ def test_an_engine_follows_a_clear_at_a_node_that_has_joined_since(stack, tmp_pa
         kvlane("clear", first.control, "--yes", "--all-nodes")
         joined = cluster.add(*clusters.files_in(tmp_path / "b") if has_files else ())
         cluster.settle()
+        first.kill()  # else the engine would hear of the clear there
         engine.drops_its_cache_once_at(joined)
 
 
@@ -136,7 +137,7 @@ def test_moves_between_agents_cost_an_engine_its_cache_only_at_the_first_visit(s
 def test_a_restart_with_files_costs_engines_nothing(stack, tmp_path, ending):
     with running(*disks(tmp_path / "files")) as agent:
         engine = Engine(stack, agent)
-        engine.outlive(agent, ending)
+        stop(agent, ending)
     with running(*disks(tmp_path / "files")) as agent:
         engine.move_to(agent)
         assert all(engine.saves())

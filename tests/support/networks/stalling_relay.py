@@ -62,7 +62,11 @@ class StallingRelay:
                     near.close()
                     continue
                 host, _, port = target.rpartition(":")
-                self._sockets.append(far := socket.create_connection((host, int(port))))
+                try:
+                    self._sockets.append(far := socket.create_connection((host, int(port))))
+                except ConnectionError:  # the agent has ended
+                    near.close()
+                    continue
                 for source, sink in ((near, far), (far, near)):
                     sink.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                     arguments = source, sink, source is near

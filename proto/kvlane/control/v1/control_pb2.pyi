@@ -292,15 +292,17 @@ class ReplaceFlowResponse(_message.Message):
     endpoint: QpEndpoint
     def __init__(self, endpoint: _Optional[_Union[QpEndpoint, _Mapping]] = ...) -> None: ...
 
-class ReportNonfiniteRequest(_message.Message):
-    __slots__ = ("name", "blocks")
+class ReportDropsRequest(_message.Message):
+    __slots__ = ("name", "nonfinite_blocks", "refused_without_plugin")
     NAME_FIELD_NUMBER: _ClassVar[int]
-    BLOCKS_FIELD_NUMBER: _ClassVar[int]
+    NONFINITE_BLOCKS_FIELD_NUMBER: _ClassVar[int]
+    REFUSED_WITHOUT_PLUGIN_FIELD_NUMBER: _ClassVar[int]
     name: str
-    blocks: int
-    def __init__(self, name: _Optional[str] = ..., blocks: _Optional[int] = ...) -> None: ...
+    nonfinite_blocks: int
+    refused_without_plugin: int
+    def __init__(self, name: _Optional[str] = ..., nonfinite_blocks: _Optional[int] = ..., refused_without_plugin: _Optional[int] = ...) -> None: ...
 
-class ReportNonfiniteResponse(_message.Message):
+class ReportDropsResponse(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 

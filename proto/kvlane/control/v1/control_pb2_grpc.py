@@ -65,10 +65,10 @@ class AgentServiceStub(object):
                 request_serializer=kvlane_dot_control_dot_v1_dot_control__pb2.ReplaceFlowRequest.SerializeToString,
                 response_deserializer=kvlane_dot_control_dot_v1_dot_control__pb2.ReplaceFlowResponse.FromString,
                 _registered_method=True)
-        self.ReportNonfinite = channel.unary_unary(
-                '/kvlane.control.v1.AgentService/ReportNonfinite',
-                request_serializer=kvlane_dot_control_dot_v1_dot_control__pb2.ReportNonfiniteRequest.SerializeToString,
-                response_deserializer=kvlane_dot_control_dot_v1_dot_control__pb2.ReportNonfiniteResponse.FromString,
+        self.ReportDrops = channel.unary_unary(
+                '/kvlane.control.v1.AgentService/ReportDrops',
+                request_serializer=kvlane_dot_control_dot_v1_dot_control__pb2.ReportDropsRequest.SerializeToString,
+                response_deserializer=kvlane_dot_control_dot_v1_dot_control__pb2.ReportDropsResponse.FromString,
                 _registered_method=True)
         self.CloseSession = channel.unary_unary(
                 '/kvlane.control.v1.AgentService/CloseSession',
@@ -139,8 +139,8 @@ class AgentServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def ReportNonfinite(self, request, context):
-        """ReportNonfinite counts blocks that an engine has not stored because of NaN or infinity.
+    def ReportDrops(self, request, context):
+        """ReportDrops counts blocks that an engine has not stored, by their cause.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -207,10 +207,10 @@ def add_AgentServiceServicer_to_server(servicer, server):
                     request_deserializer=kvlane_dot_control_dot_v1_dot_control__pb2.ReplaceFlowRequest.FromString,
                     response_serializer=kvlane_dot_control_dot_v1_dot_control__pb2.ReplaceFlowResponse.SerializeToString,
             ),
-            'ReportNonfinite': grpc.unary_unary_rpc_method_handler(
-                    servicer.ReportNonfinite,
-                    request_deserializer=kvlane_dot_control_dot_v1_dot_control__pb2.ReportNonfiniteRequest.FromString,
-                    response_serializer=kvlane_dot_control_dot_v1_dot_control__pb2.ReportNonfiniteResponse.SerializeToString,
+            'ReportDrops': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReportDrops,
+                    request_deserializer=kvlane_dot_control_dot_v1_dot_control__pb2.ReportDropsRequest.FromString,
+                    response_serializer=kvlane_dot_control_dot_v1_dot_control__pb2.ReportDropsResponse.SerializeToString,
             ),
             'CloseSession': grpc.unary_unary_rpc_method_handler(
                     servicer.CloseSession,
@@ -407,7 +407,7 @@ class AgentService(object):
             _registered_method=True)
 
     @staticmethod
-    def ReportNonfinite(request,
+    def ReportDrops(request,
             target,
             options=(),
             channel_credentials=None,
@@ -420,9 +420,9 @@ class AgentService(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/kvlane.control.v1.AgentService/ReportNonfinite',
-            kvlane_dot_control_dot_v1_dot_control__pb2.ReportNonfiniteRequest.SerializeToString,
-            kvlane_dot_control_dot_v1_dot_control__pb2.ReportNonfiniteResponse.FromString,
+            '/kvlane.control.v1.AgentService/ReportDrops',
+            kvlane_dot_control_dot_v1_dot_control__pb2.ReportDropsRequest.SerializeToString,
+            kvlane_dot_control_dot_v1_dot_control__pb2.ReportDropsResponse.FromString,
             options,
             channel_credentials,
             insecure,

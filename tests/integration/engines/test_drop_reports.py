@@ -1,4 +1,4 @@
-"""The agent counts the blocks that engines drop for NaN, and its status shows them."""
+"""The agent counts the blocks that engines drop, and its status shows them."""
 
 from __future__ import annotations
 
@@ -17,9 +17,11 @@ def test_status_shows_the_drops_of_all_engines_and_a_lost_agent_raises_nothing()
     with AgentProcess() as agent:
         for blocks in (3, 4):
             with closing(AgentLink(agent.control, Namespace(model="m"), wait_s=None)) as link:
-                NonfiniteDrops(link.report_nonfinite).add(blocks)  # the close follows at once
-        shown = CliRunner().invoke(status, [agent.control]).output
-        assert "nonfinite_blocks 7" in " ".join(shown.split())
+                NonfiniteDrops(link.report_nonfinite).add(blocks)
+                link.report_drops(refused_without_plugin=1)  # the close follows at once
+        shown = " ".join(CliRunner().invoke(status, [agent.control]).output.split())
+        assert "nonfinite_blocks 7" in shown
+        assert "refused_without_plugin 2" in shown
         with closing(AgentLink(agent.control, Namespace(model="m"), wait_s=None)) as link:
             agent.process.kill()
             link.report_nonfinite(1)
