@@ -15,7 +15,8 @@ A ``Story`` plays seeded steps through the public API, and checks these claims:
 
 ``chat_model`` adds the claims of conversations, ``coded_model`` those of lossy blocks,
 ``nvme_model`` those of NVMe values, and ``flood_model`` those of a full tier.
-``race_model`` adds those of two writers, and ``customer_model`` those of customers.
+``race_model`` adds those of two writers, ``customer_model`` those of customers, and
+``flow_model`` those of lost connections.
 A new step is a method of ``Story``, with its name in ``CALLS`` or ``UPHEAVALS``.
 """
 
@@ -50,6 +51,7 @@ from tests.support.model.chat_model import CHAT_CALLS, SECRET_TOKENS, VERSIONS, 
 from tests.support.model.coded_model import CODED_CALLS, CODED_TENANT, LAYOUT, CodedSteps
 from tests.support.model.customer_model import SHOP_TENANT, CustomerSteps
 from tests.support.model.flood_model import SECRET, TIER_BYTES, FloodSteps
+from tests.support.model.flow_model import FlowSteps
 from tests.support.model.nvme_model import NVME_CALLS, NVME_OPTIONS, NvmeSteps
 from tests.support.model.race_model import RACE_CALLS, RaceSteps
 from tests.support.offload.codec_tables import tables_in, tables_of
@@ -62,7 +64,7 @@ CALLS += ("delete", "read_together")
 RARE_CALLS = ("undo_deletion",)
 UPHEAVALS = ("kill", "stop", "cut_power", "join", "drain", "rotate_keys", "destroy_keys")
 UPHEAVALS += ("lose_directories", "lose_files", "lose_machine", "leave", "damage_files")
-UPHEAVALS += ("fill_with_persistent", "serve_customers")
+UPHEAVALS += ("fill_with_persistent", "serve_customers", "lose_connections")
 CALLS_BETWEEN, DIRECTORIES = 40, 4
 _READS = 3
 """A read may miss a block that is being moved, or that another member sends too late."""
@@ -109,17 +111,16 @@ class Member:
 
     def dpu(self, host: Host) -> SyncDpu:
         if host not in self.sessions:
-            config = DriverConfig(
-                pipeline=host.pipeline,
-                staging_bytes=1 << 20,
-                cache_layout=LAYOUT,
-                transports=TRANSPORTS[(self.run + len(self.sessions)) % len(TRANSPORTS)],
-            )
-            namespace = Namespace(name=host.namespace, kv_dtype="bfloat16" * (host is CODED))
-            self.sessions[host] = host_driver.connect_sync(
-                self.agent.control, namespace=namespace, config=config
-            )
+            transport = TRANSPORTS[(self.run + len(self.sessions)) % len(TRANSPORTS)]
+            self.sessions[host] = self.connect(host, self.agent.control, transport)
         return self.sessions[host]
+
+    def connect(self, host: Host, target: str, transport: str) -> SyncDpu:
+        config = DriverConfig(
+            pipeline=host.pipeline, staging_bytes=1 << 20, cache_layout=LAYOUT, transports=transport
+        )
+        namespace = Namespace(name=host.namespace, kv_dtype="bfloat16" * (host is CODED))
+        return host_driver.connect_sync(target, namespace=namespace, config=config)
 
     def end(self, *, cleanly: bool) -> None:
         while self.sessions:
@@ -147,7 +148,7 @@ class Entry:
     """A drain has promised that some member keeps it."""
 
 
-class Story(ChatSteps, CodedSteps, CustomerSteps, FloodSteps, NvmeSteps, RaceSteps):
+class Story(ChatSteps, CodedSteps, CustomerSteps, FloodSteps, FlowSteps, NvmeSteps, RaceSteps):
     """One seed's steps. A broken claim raises ``AssertionError``."""
 
     def __init__(self, seed: int, folder: Path) -> None:
@@ -410,8 +411,10 @@ class Story(ChatSteps, CodedSteps, CustomerSteps, FloodSteps, NvmeSteps, RaceSte
 
     # Claims
 
-    def _read(self, member: Member, host: Host, numbers: list[int]) -> list[bytes | None]:
-        buffers = [bytearray(SLOT_BYTES) for _ in numbers]
+    def _read(
+        self, member: Member, host: Host, numbers: list[int], room_bytes: int = SLOT_BYTES
+    ) -> list[bytes | None]:
+        buffers = [bytearray(room_bytes) for _ in numbers]
         came = member.dpu(host).retrieve(_keys(host, numbers), buffers)
         blocks = []
         for number, buffer, ok, length in zip(numbers, buffers, came.ok, came.lengths, strict=True):

@@ -17,14 +17,14 @@ from tests.support.backup.backups import run
 
 TIER_BYTES = 8 << 20
 SECRET = b"a secret of a tenant that encrypts"
-_BLOCK_BYTES = 8000
+BLOCK_BYTES = 8000
 _CALL_BLOCKS = 16
-_TIER_CALLS = TIER_BYTES // _BLOCK_BYTES // _CALL_BLOCKS
-_WATCHED_BLOCKS = 32
+_TIER_CALLS = TIER_BYTES // BLOCK_BYTES // _CALL_BLOCKS
+WATCHED_BLOCKS = 32
 
 
-def _block(host, key):
-    return (SECRET * bool(host.tenant) + hashlib.shake_128(key).digest(_BLOCK_BYTES))[:_BLOCK_BYTES]
+def flood_block(host, key):
+    return (SECRET * bool(host.tenant) + hashlib.shake_128(key).digest(BLOCK_BYTES))[:BLOCK_BYTES]
 
 
 class FloodSteps:
@@ -39,12 +39,12 @@ class FloodSteps:
         keys = []
         for number in range(_TIER_CALLS * 5 // 4):
             new = [self._rng.randbytes(32) for _ in range(_CALL_BLOCKS)]
-            stored = dpu.store(new, [_block(host, key) for key in new])
+            stored = dpu.store(new, [flood_block(host, key) for key in new])
             assert stored.ok.all(), "a full tier refuses cache"
             keys += new
             if number % 4 == 1:  # a STORE that gives up leaves whole blocks, or none
                 hasty = [key[::-1] for key in new]
-                blocks = [_block(host, key) for key in hasty]
+                blocks = [flood_block(host, key) for key in hasty]
                 stored = dpu._call(Session.store, hasty, blocks, patience_ms=1)
                 assert set(stored.statuses) <= {KeyStatus.OK, KeyStatus.NO_SPACE}
                 kept = set(itertools.compress(hasty, stored.ok))
@@ -52,7 +52,7 @@ class FloodSteps:
             if number % 4 == 0:
                 self._read_flooded(dpu, host, self._rng.sample(keys, _CALL_BLOCKS))
         assert dpu.stats().device_counters["nvme_evicted"], "the flood has not filled the tier"
-        watched = self._rng.sample(keys, _WATCHED_BLOCKS)
+        watched = self._rng.sample(keys, WATCHED_BLOCKS)
         statuses = zip(watched[::2], dpu.delete(watched[::2]), strict=True)
         deleted = {key for key, status in statuses if status != KeyStatus.ABORTED}
         self._floods.append((member, host, watched, deleted))
@@ -71,7 +71,7 @@ class FloodSteps:
         dpu = member.dpu(host)
         assert self._read_flooded(dpu, host, kept) == set(kept), "a persistent block is lost"
         assert KeyStatus.ABORTED not in dpu.delete(keys)
-        self._floods.append((member, host, keys[:_WATCHED_BLOCKS], set(keys)))
+        self._floods.append((member, host, keys[:WATCHED_BLOCKS], set(keys)))
         keys, again = self._store_until_refused(dpu, host)
         assert len(again) > len(kept) // 2, "deletions give persistent blocks no room"
         assert KeyStatus.ABORTED not in dpu.delete(keys)
@@ -83,7 +83,7 @@ class FloodSteps:
         keys, kept = [], []
         for _ in range(_TIER_CALLS * len(self._members)):
             new = [self._rng.randbytes(32) for _ in range(_CALL_BLOCKS)]
-            stored = dpu.store(new, [_block(host, key) for key in new], persistent=True)
+            stored = dpu.store(new, [flood_block(host, key) for key in new], persistent=True)
             assert set(stored.statuses) <= {KeyStatus.OK, KeyStatus.NOT_PERSISTENT}
             keys += new
             kept += itertools.compress(new, stored.ok)
@@ -114,11 +114,11 @@ class FloodSteps:
                 deleted.update(watched)
 
     def _read_flooded(self, dpu, host, keys):
-        rows = np.zeros((len(keys), _BLOCK_BYTES), np.uint8)
+        rows = np.zeros((len(keys), BLOCK_BYTES), np.uint8)
         found = set()
         for key, row, ok in zip(keys, rows, dpu.retrieve(keys, rows).ok, strict=True):
             self.counts["flood hits" if ok else "flood misses"] += 1
             if ok:
-                assert row.tobytes() == _block(host, key), "a block of a flood has wrong bytes"
+                assert row.tobytes() == flood_block(host, key), "a block of a flood has wrong bytes"
                 found.add(key)
         return found
