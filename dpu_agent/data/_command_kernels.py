@@ -232,10 +232,11 @@ def _move(serving: Serving, connection: Connection, command: Command) -> int:
 
 @kernel
 def _holds_nothing(command: Command) -> bool:
-    """Return whether a command has no quota, want, query or ticket, and no work is open for it."""
+    """Return whether a command has no quota, claim, want, query, ticket or open work."""
     has_shares = command.quota | command.want | command.query | ticket_at(command.ticket, 0).client
     has_work = command.open_tasks | command.open_readings | command.wants_offload
-    return bool(has_shares | has_work | command.has_moved | command.has_read == 0)
+    has_news = command.has_moved | command.has_read
+    return bool(has_shares | command.claimed_bytes | has_work | has_news == 0)
 
 
 @kernel
@@ -305,10 +306,10 @@ def _check(serving: Serving, connection: Connection, command: Command) -> int:
         capsules.statuses_of(command)[:] = _NOT_FOUND
         command.is_heartbeat = 1  # answered at once, and not counted as a command
         return Input.HEARTBEAT.value
-    if connection.has_customers and command.opcode == Opcode.STORE.value:
-        command.status = terms.judge_customers(serving, connection, command)
-        if command.status != CommandStatus.OK.value:
-            return Input.INVALID.value
+    names_customers = connection.has_customers != 0 and command.opcode == Opcode.STORE.value
+    if names_customers and customers.has_foreign_customer(connection, capsules.keys_of(command)):
+        command.status = CommandStatus.DENIED.value
+        return Input.INVALID.value
     if connection.quota != 0 and capsules.moves_payload(command.opcode):
         return Input.NEEDS_QUOTA.value
     return _start(serving, command)

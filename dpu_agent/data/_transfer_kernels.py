@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import numpy as np
 
+from dpu_agent.base._ticket_kernels import enter, leave
 from dpu_agent.cache import _shared_store_kernels as store_kernels
 from dpu_agent.cache._demotion_kernels import peek, spare_blocks
 from dpu_agent.cache._room_kernels import StoreArrays
@@ -22,6 +23,7 @@ from dpu_agent.data.cipher._task_queue_kernels import cancel_tasks
 from dpu_agent.data.cipher.cipher_state import ciphers_at
 from dpu_agent.data.command_states import IS_MOVING
 from dpu_agent.data.counting import TenantWord, Words
+from dpu_agent.data.fairness import _stored_kernels as limits
 from dpu_agent.data.fairness._customer_kernels import end_of_run, owner_of_key
 from dpu_agent.data.fairness._quota_kernels import settle
 from dpu_agent.data.fairness.share_state import quota_at
@@ -45,7 +47,7 @@ from dpu_agent.data.state import (
 )
 from dpu_agent.data.tiering import _room_queue_kernels as room_queue
 from dpu_agent.data.tiering import _tier_kernels as tiers
-from kvlane.capsule import CommandFlags, KeyStatus, Opcode
+from kvlane.capsule import CommandFlags, CommandStatus, KeyStatus, Opcode
 from kvlane.kernels.jit import CHECKS, as_int, check, kernel
 from kvlane.kernels.native.calls import call
 from kvlane.kernels.native.rawmem import bytes_at, crc32
@@ -127,16 +129,45 @@ def watch_room(serving: Serving) -> None:
 
 @kernel
 def _reserve(
-    store: StoreArrays, connection: Connection, command: Command, positions: Words, urgency: int
+    serving: Serving, connection: Connection, command: Command, positions: Words, urgency: int
 ) -> bool:
+    """Reserve slots within the limits of stored bytes; return whether some keys must wait."""
+    is_limited = limits.is_limited(connection, command)
+    if is_limited:
+        enter(limits.claims_of(serving).gate)
+        if command.claimed_bytes != 0:
+            limits.count_claim(serving, connection, command, -1)
+        elif not limits.fits(serving, connection, command.quota, command, positions):
+            _refuse(serving, command, positions)
+            positions = positions[:0]
     keys, first, waits = keys_at(command, positions), 0, False
     while first < len(keys):
         end = end_of_run(connection, keys, first)
         check(first < end <= len(keys))
         places = positions[first:end]
-        waits |= _reserve_run(store, connection, command, places, keys[first:end], urgency)
+        waits |= _reserve_run(serving.store, connection, command, places, keys[first:end], urgency)
         first = end
+    if is_limited:
+        limits.count_claim(serving, connection, command, 1)
+        leave(limits.claims_of(serving).gate)
     return waits
+
+
+@kernel
+def _refuse(serving: Serving, command: Command, positions: Words) -> None:
+    """Refuse a STORE for a limit. One that has waited for another writer keeps its other keys."""
+    limits.claims_of(serving).refused += 1
+    mark(command, positions, NO_SPACE)
+    if command.contested_until == 0:
+        command.status = CommandStatus.OVER_QUOTA.value
+
+
+@kernel
+def _give_up_claim(serving: Serving, connection: Connection, command: Command) -> None:
+    if command.claimed_bytes != 0:
+        enter(limits.claims_of(serving).gate)
+        limits.count_claim(serving, connection, command, -1)
+        leave(limits.claims_of(serving).gate)
 
 
 @kernel
@@ -195,7 +226,7 @@ def reserve_keys(
 ) -> bool:
     """Reserve slots for some keys of a STORE; return whether some must wait for one."""
     urgency = UNHURRIED if server_at(serving.server, 0).has_tiers else AT_ONCE
-    waits = _reserve(serving.store, connection, command, positions, urgency)
+    waits = _reserve(serving, connection, command, positions, urgency)
     watch_room(serving)
     return waits
 
@@ -213,7 +244,7 @@ def reserve(serving: Serving, connection: Connection, command: Command) -> bool:
 def reserve_freed(serving: Serving, connection: Connection, command: Command) -> bool:
     """Use a STORE's turn in the room queue; return whether some keys must wait again."""
     awaited = positions_with(command, tiers.AWAITS_SLOT, tiers.AWAITS_SLOT)
-    waits = _reserve(serving.store, connection, command, awaited, HAS_WAITED)
+    waits = _reserve(serving, connection, command, awaited, HAS_WAITED)
     room_queue.withdraw(command.ticket)
     watch_room(serving)
     return waits
@@ -223,6 +254,7 @@ def reserve_freed(serving: Serving, connection: Connection, command: Command) ->
 def reserve_last(serving: Serving, connection: Connection, command: Command) -> None:
     """Use a STORE's last turn, and refuse the keys that find no room."""
     reserve_freed(serving, connection, command)
+    _give_up_claim(serving, connection, command)
     mark(command, positions_with(command, tiers.AWAITS_SLOT, tiers.AWAITS_SLOT), NO_SPACE)
 
 
@@ -385,6 +417,7 @@ def give_up_transfers(serving: Serving, connection: Connection) -> None:
         cancel_tasks(ciphers_at(server.ciphers, 0), connection.index)
     for row in range(connection.row_count):
         command = command_at(connection.commands, row)
+        _give_up_claim(serving, connection, command)
         if command.want != 0:
             give_up_wants(server, command)
         if command.query != 0:

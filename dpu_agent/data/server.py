@@ -321,6 +321,7 @@ class CapsuleServer:
         """Apply an agent's turns and quotas; call this before the first session."""
         fairness.watch(self._blocks)
         self._terms.fairness = fairness
+        self._record["claims"] = fairness.claims.ctypes.data
 
     def close(self, session_id: int) -> int:
         """End a session and its transfers, and return the number of commands that it has sent. An

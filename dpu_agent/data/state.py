@@ -13,7 +13,7 @@ from dpu_agent.cache._room_kernels import StoreArrays
 from dpu_agent.data.cipher.cipher_state import Ciphers
 from dpu_agent.data.cipher.key_state import Keyring
 from dpu_agent.data.fairness.customers import Table
-from dpu_agent.data.fairness.share_state import Quota, Turn
+from dpu_agent.data.fairness.share_state import Claims, Quota, Turn
 from dpu_agent.data.remote.queries import Query
 from dpu_agent.data.remote.wants import Bell, Board, Route, Want
 from dpu_agent.data.sampling.rings import Ring
@@ -130,6 +130,7 @@ class Server:
     turns: Address[Turn]  # a tree; NULL = the lane is not shared
     yielding_gap_ns: int  # as FairnessConfig.yielding_gap_us
     yielding_bytes: int  # as FairnessConfig.yielding_bytes
+    claims: Address[Claims]  # NULL = no session has a limit of stored bytes
     has_held: int  # 1 = some command may be waiting for a quota
     writers_due_at: int  # time of the next look at STOREs that wait for a writer; 0 = there is none
     retry_at: int  # time at which work that was held back is looked at again; 0 = there is none
@@ -273,6 +274,7 @@ class Command:
     quota: Address[Quota]  # in which the command is in flight, or NULL
     admitted_at: int  # end of its last wait for a quota, writer, piece or round; may be stale
     asked_bytes: int  # payload that the quota is charged at the start
+    claimed_bytes: int  # room of the keys that wait for it, under a limit of stored bytes
     trace_high: int  # this and the next two words are the header's TRACE_BYTES
     trace_low: int
     parent_span: int  # 0 = the command is not traced

@@ -1,19 +1,13 @@
-"""Give the blocks of a customer its share, hold it to its quota, and keep its id in its keys."""
+"""Give the blocks of a customer its share and its limit, and keep its id in its keys."""
 
 from __future__ import annotations
 
-import numpy as np
-from numpy.typing import NDArray
-
 from dpu_agent.cache._customer_kernels import customer_in, room_of
-from dpu_agent.cache._room_kernels import StoreArrays
-from dpu_agent.cache._slot_kernels import room_for
 from dpu_agent.cache._source_kernels import SHARE_MASK
-from dpu_agent.data import _capsule_kernels as capsules
 from dpu_agent.data.counting import Words
 from dpu_agent.data.fairness._isolation_kernels import isolate
 from dpu_agent.data.fairness.customers import ANY_TENANT, Table, entry_at, table_at
-from dpu_agent.data.state import Command, Connection
+from dpu_agent.data.state import Connection
 from kvlane.customers import HALF_BITS, HALF_MASK, KEY_MAGIC, NO_CUSTOMER, SALT_BITS
 from kvlane.kernels.jit import CHECKS, as_int, check, kernel
 from kvlane.kernels.native.rawmem import words_at
@@ -89,30 +83,14 @@ def has_foreign_customer(connection: Connection, keys: Words) -> bool:
 
 @kernel
 def has_quotas(connection: Connection) -> bool:
-    """Return whether any customer of the agent has a limit of stored bytes."""
-    return bool(connection.customers != NULL and table_at(connection.customers, 0).sketch != NULL)
+    """Return whether a session has customers, and any of the agent's has a limit of bytes."""
+    is_counted = connection.customers != NULL and table_at(connection.customers, 0).sketch != NULL
+    return bool(connection.has_customers and is_counted)
 
 
 @kernel
-def exceeds_quota(
-    store: StoreArrays, connection: Connection, command: Command, is_new: NDArray[np.bool_]
-) -> bool:
-    """Return whether the new blocks of a STORE would take any customer above its limit."""
-    table, keys = table_at(connection.customers, 0), capsules.keys_of(command)
-    check(table.sketch != NULL and len(is_new) == len(keys))
-    is_counted = np.zeros(len(keys), np.bool_)
-    for first in range(len(keys)):
-        customer = NO_CUSTOMER if is_counted[first] else customer_in(keys[first])
-        if customer == NO_CUSTOMER:
-            continue
-        row, asked = _row_of(table, customer), 0
-        most = connection.customer_bytes if row == _NO_ROW else entry_at(table.entries, row).most
-        for i in range(first, len(keys)):
-            if customer_in(keys[i]) == customer:
-                length = capsules.stored_length(connection, command, i, store.block_bytes)
-                is_counted[i] = True
-                if is_new[i] and length <= store.block_bytes:
-                    asked += room_for(store.ledger[0], length)
-        if asked > 0 and 0 < most < room_of(table.sketch, customer) + asked:
-            return True
-    return False
+def limit_of(connection: Connection, customer: int) -> int:
+    """Return a customer's limit of stored bytes, or 0."""
+    table = table_at(connection.customers, 0)
+    row = _row_of(table, customer)
+    return int(connection.customer_bytes if row == _NO_ROW else entry_at(table.entries, row).most)

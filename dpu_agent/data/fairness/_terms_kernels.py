@@ -4,19 +4,15 @@ from __future__ import annotations
 
 import numpy as np
 
-from dpu_agent.cache._slot_kernels import room_for
+from dpu_agent.base._ticket_kernels import enter, leave
 from dpu_agent.data import _capsule_kernels as capsules
 from dpu_agent.data._region_kernels import is_inside
-from dpu_agent.data.counting import NOWHERE, Depth
-from dpu_agent.data.fairness import _customer_kernels as customers
 from dpu_agent.data.fairness._quota_kernels import START, ask, settle
-from dpu_agent.data.fairness.customers import table_at
-from dpu_agent.data.fairness.share_state import Quota, quota_at
+from dpu_agent.data.fairness._stored_kernels import claims_of, fits, limits_tenant
+from dpu_agent.data.fairness.share_state import quota_at
 from dpu_agent.data.state import REPORT_BATCH, Command, Connection, Server, Serving, report_at
-from dpu_agent.data.tiering._tier_kernels import depths_of
 from kvlane.capsule import CommandStatus, KeyStatus, Opcode
 from kvlane.kernels.jit import as_int, check, kernel
-from kvlane.kernels.native.atomics import fetch_add, load_acquire
 from kvlane.kernels.native.rawmem import words_at
 from kvlane.kernels.native.records import NULL
 
@@ -49,36 +45,14 @@ def hold_back(server: Server, connection: Connection, command: Command) -> None:
 
 
 @kernel
-def _has_room(serving: Serving, connection: Connection, quota: Quota, command: Command) -> bool:
-    if quota.most_stored == 0 or command.opcode != Opcode.STORE.value:
+def _has_room(serving: Serving, connection: Connection, command: Command) -> bool:
+    """Spare a STORE beyond a limit its wait for other quotas. The reservation checks again."""
+    if command.opcode != Opcode.STORE.value or not limits_tenant(connection.quota):
         return True
-    check(quota.tally != NULL)
-    store, rooms = serving.store, np.zeros(command.key_count, np.int64)
-    left = max(0, quota.most_stored - load_acquire(quota.tally))
-    for i in range(command.key_count):
-        length = capsules.stored_length(connection, command, i, store.block_bytes)
-        if length <= store.block_bytes:  # a longer block is refused for its length
-            rooms[i] = room_for(store.ledger[0], length)
-        left -= rooms[i]
-    if left < 0:
-        depths = depths_of(serving, capsules.keys_of(command), Depth.HOT.value)
-        for i in range(command.key_count):
-            left += rooms[i] * (depths[i] != NOWHERE)
-    return bool(left >= 0)
-
-
-@kernel
-def judge_customers(serving: Serving, connection: Connection, command: Command) -> int:
-    """Return OK, or the status that refuses a STORE because of a customer in its keys."""
-    keys = capsules.keys_of(command)
-    if customers.has_foreign_customer(connection, keys):
-        return CommandStatus.DENIED.value
-    if customers.has_quotas(connection):
-        is_new = depths_of(serving, keys, Depth.HOT.value) == NOWHERE
-        if customers.exceeds_quota(serving.store, connection, command, is_new):
-            fetch_add(table_at(connection.customers, 0).refused, 1)
-            return CommandStatus.OVER_QUOTA.value
-    return CommandStatus.OK.value
+    enter(claims_of(serving).gate)
+    has_room = fits(serving, connection, connection.quota, command, np.arange(command.key_count))
+    leave(claims_of(serving).gate)
+    return has_room
 
 
 @kernel
@@ -88,7 +62,7 @@ def ask_quota(serving: Serving, connection: Connection, command: Command, now: i
         return START
     quota = quota_at(connection.quota, 0)
     offloads = command.opcode == Opcode.OFFLOAD.value or connection.has_pipeline != 0
-    verdict = ask(quota, command, offloads, _has_room(serving, connection, quota, command), now)
+    verdict = ask(quota, command, offloads, _has_room(serving, connection, command), now)
     if verdict == START:
         command.quota = connection.quota
     return verdict

@@ -33,7 +33,6 @@ class Table:
     entry_count: int
     sketch: Address[int]  # of the customers' rooms, or NULL
     share_bytes: Address[int]  # each share's ``customer_share_bytes``
-    refused: Address[int]  # the count of refused commands
 
 
 class Entry:
@@ -66,7 +65,6 @@ class CustomerTerms:
         self._share_bytes = np.zeros(SHARE_MASK + 1, np.int64)
         self._share_numbers = shares or {}
         self.set_usual_limits(usual_bytes or {}, share_bytes or {})
-        self.refused = np.zeros(1, np.int64)
         self._shares = {named_customer(name): share for name, share in (shares or {}).items()}
         limited = (name for name, quota in (quotas or {}).items() if quota.stored_bytes)
         self._customers = sorted({*self._shares, *map(named_customer, limited)})
@@ -76,7 +74,7 @@ class CustomerTerms:
         self.set_limits(quotas or {})
         sketch = rooms.address if rooms else 0
         row = self._entries.ctypes.data, len(self._entries), sketch, self._share_bytes.ctypes.data
-        self._table = np.array([(*row, self.refused.ctypes.data)], TABLE)
+        self._table = np.array([row], TABLE)
         is_used = self._customers or sketch
         self.address: Address[Table] = Address(self._table.ctypes.data) if is_used else NULL
         """NULL if no customer can have a share or a quota."""

@@ -18,6 +18,7 @@ class Quota:
     max_wait_ns: int
     tally: Address[int]  # the stored bytes; NULL unless they have a limit
     most_stored: int
+    claimed_bytes: int  # of STOREs that wait for room; under the gate of the Claims
     in_flight: int
     most_in_flight: int
     bytes_paid_at: int
@@ -31,6 +32,14 @@ class Quota:
     refused: int
     ns_per_byte: float
     ns_per_offload_ns: float
+
+
+class Claims:
+    """The room that waiting STOREs will take under limits of stored bytes; one for all lanes."""
+
+    gate: Address[Gate]
+    sketch: Address[int]  # of the customers' claims; a tenant's are in its Quota
+    refused: int  # the count of STOREs that a limit has refused
 
 
 class Turn:
@@ -51,7 +60,9 @@ class Turn:
 
 
 QUOTA = dtype_of(Quota)
+CLAIMS = dtype_of(Claims)
 TURN = dtype_of(Turn)
 
 quota_at = accessor(Quota)
+claims_at = accessor(Claims)
 turn_at = accessor(Turn)

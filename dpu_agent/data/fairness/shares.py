@@ -10,12 +10,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dpu_agent.base._ticket_kernels import GATE_WORDS
-from dpu_agent.cache.tallies import Tallies
+from dpu_agent.cache.tallies import CustomerRooms, Tallies
 from dpu_agent.data.blocks import Blocks
 from dpu_agent.data.fairness.config import FairnessConfig, TenantQuota
 from dpu_agent.data.fairness.customers import CustomerTerms
 from dpu_agent.data.fairness.key_rules import KeyRules
-from dpu_agent.data.fairness.share_state import QUOTA, TURN, Quota
+from dpu_agent.data.fairness.share_state import CLAIMS, QUOTA, TURN, Quota
 from dpu_agent.data.fairness.terms import SERVICE_CLASSES, SessionTerms
 from dpu_agent.data.state import CHUNK_BYTES
 from kvlane.kernels.native.records import NULL, Address
@@ -40,7 +40,11 @@ class Fairness:
         self.customers = customers or CustomerTerms()
         self._lock = threading.Lock()
         self._tallies = Tallies() if tallies is None else tallies
-        self._gates: list[Any] = []
+        self._gates = [np.zeros(GATE_WORDS, np.int64)]
+        self._claimed_rooms = CustomerRooms()
+        self.claims = np.zeros(1, CLAIMS)
+        self.claims["gate"] = self._gates[0].ctypes.data
+        self.claims["sketch"] = self._claimed_rooms.address
         self._quotas: dict[str, Any] = {}
         self.change(config, self.tenants)
         for name, limits in self.tenants.items():
@@ -108,7 +112,7 @@ class Fairness:
             f"quota_{name}": sum(int(quota[name][0]) for quota in self._quotas.values())
             for name in ("waited", "refused")
         }
-        counts["quota_refused"] += int(self.customers.refused[0])
+        counts["quota_refused"] += int(self.claims["refused"][0])
         return counts
 
     def _wants_turns(self, sessions: Mapping[int, SessionTerms]) -> bool:

@@ -9,7 +9,7 @@ from dpu_agent.data.fairness.terms import SessionTerms
 from dpu_agent.data.tiering.room_state import PATIENCE_NS
 from kvlane.capsule import CommandStatus, Opcode
 from kvlane.transport.verbs.enums import WrOpcode
-from tests.support.agent.capsule_host import BLOCK_BYTES
+from tests.support.agent.capsule_host import BLOCK_BYTES, key_array
 from tests.support.agent.shared_lane import SharedLane, limited, send
 from tests.unit.dpu_agent.offload.test_offload_server import OffloadRig, job
 
@@ -27,6 +27,30 @@ def test_stored_bytes_are_limited_until_blocks_leave() -> None:
     assert rig.call(host, Opcode.STORE, 2, 3).result == 2
     assert rig.call(other, Opcode.STORE, *range(16)).result == 16  # evicts both
     assert rig.call(host, Opcode.STORE, 4, 5).result == 2
+
+
+@pytest.mark.parametrize("ending", ["room", "patience", "close"])
+def test_a_store_that_waits_for_room_counts_on_all_lanes_until_it_ends(ending: str) -> None:
+    fairness = limited(stored_bytes=4 * BLOCK_BYTES)
+    full, free = SharedLane(fairness, capacity_blocks=4, low_water_blocks=1), SharedLane(fairness)
+    waiting, filling, host = full.host("a"), full.host("b"), free.host("a")
+    full.call(filling, Opcode.STORE, 10, 11, 12)
+    send(waiting, Opcode.STORE, 1, 2, 3)
+    full.run()
+    assert waiting.responses() == []
+    assert free.call(host, Opcode.STORE, 4, 5).status == OVER_QUOTA
+    assert free.call(host, Opcode.STORE, 4).result == 1
+    if ending == "room":
+        full.store.delete(key_array(10, 11, 12))
+    if ending == "close":
+        full.server.close(waiting.session)
+    full.run_after(2 * PATIENCE_NS)
+    left = 4 - fairness.stored_bytes("a") // BLOCK_BYTES
+    assert left == (0 if ending == "room" else 2)
+    free.store.delete(key_array(4))
+    full.store.delete(key_array(1, 2, 3))
+    assert free.call(host, Opcode.STORE, *range(5)).status == OVER_QUOTA
+    assert free.call(host, Opcode.STORE, *range(4)).result == 4
 
 
 def test_blocks_that_a_lower_tier_has_at_the_start_count_once() -> None:
