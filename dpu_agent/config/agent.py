@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, replace
+from collections.abc import Mapping
+from dataclasses import dataclass
 from pathlib import PurePath
 from typing import TYPE_CHECKING
 
@@ -28,13 +28,14 @@ from kvlane.base.tracing import check_collector
 from kvlane.errors import ConfigError
 from kvlane.events.hashes import HASH_FORMS
 from kvlane.limits import (
-    DEFAULT_BUSY_SESSIONS,
+    DEEP_SESSIONS,
     DEFAULT_CONTROL_PORT,
     DEFAULT_SESSIONS,
     MAX_BACKUPS,
     MAX_CONVERSATION_VERSIONS,
     MAX_QUEUE_DEPTH,
     MAX_SESSIONS,
+    SHALLOW_QUEUE_DEPTH,
 )
 from kvlane.transport.verbs.backends import BACKENDS
 from kvlane.transport.verbs.transports import (
@@ -139,9 +140,8 @@ class SessionsConfig:
 
     max_sessions: int = setting(
         0,
-        f"Most sessions open at once; further ones are refused. 0 means {DEFAULT_SESSIONS}, with "
-        f"memory planned for {DEFAULT_BUSY_SESSIONS} busy ones; or {DEFAULT_BUSY_SESSIONS} if the "
-        "agent serves RDMA, which locks their buffers.",
+        f"Most sessions open at once; further ones are refused. 0 means {DEFAULT_SESSIONS}, of "
+        f"which all but {DEEP_SESSIONS} get {SHALLOW_QUEUE_DEPTH} credits.",
         rule="Allow one for each rank of each engine, and one more for the scheduler of a vLLM.",
         minimum=0,
         maximum=MAX_SESSIONS,
@@ -162,10 +162,9 @@ class SessionsConfig:
         maximum=3_600_000,
     )
 
-    def for_transports(self, transports: Iterable[str]) -> SessionsConfig:
-        """Return these limits with the number of sessions that 0 stands for."""
-        usual = DEFAULT_BUSY_SESSIONS if RDMA in transports else DEFAULT_SESSIONS
-        return replace(self, max_sessions=self.max_sessions or usual)
+    def most_sessions(self) -> int:
+        """Return ``max_sessions``, or the number that 0 stands for."""
+        return self.max_sessions or DEFAULT_SESSIONS
 
 
 @dataclass(frozen=True, slots=True)
@@ -395,10 +394,6 @@ class AgentConfig:
         if device.shared_directory or not self.security.tls_directory:
             served.add(SHM)
         return tuple(name for name in TRANSPORTS if name in served)
-
-    def most_sessions(self) -> int:
-        """Return the number of sessions that the agent admits."""
-        return self.sessions.for_transports(self.transports()).max_sessions
 
     def hosts_for_callers(self) -> dict[str, str]:
         """Return the host of each setting that listens for data or status, unless it has keys."""

@@ -62,7 +62,6 @@ from kvlane.capsule import KeyArray
 from kvlane.codecs.cache_layout import CacheLayout
 from kvlane.errors import PermissionDeniedError, SessionNotFoundError, VerbsError
 from kvlane.namespace import Namespace
-from kvlane.transport.verbs.backends import transport_of_device
 from kvlane.transport.verbs.health import WatchedDevice
 from kvlane.transport.verbs.protocols import Device, QpEndpoint
 
@@ -109,9 +108,7 @@ class Agent:
         self._offload = offload or Offload(OffloadConfig())
         self.accelerators = self._offload.accelerators
         self._store, self._stores = ports[0].store, ports[0].stores
-        self._limits = limits = limits.for_transports(
-            transport_of_device(each.pool.device) for each in ports
-        )
+        self._limits = limits
         self.boot_id = boot_id
         self._devices = [blocks.pool.device for blocks in ports]
         self.max_queue_depth = limits.max_queue_depth
@@ -121,7 +118,7 @@ class Agent:
         self._loop = asyncio.get_running_loop()
         # A session id is 31 bits of the boot id and a 32-bit count, so it fits a signed word.
         id_base = int.from_bytes(boot_id[:4], "big") >> 1 << 32
-        self._table = SessionTable(max_sessions=limits.max_sessions, id_base=id_base)
+        self._table = SessionTable(max_sessions=limits.most_sessions(), id_base=id_base)
         self._graces: dict[int, asyncio.TimerHandle] = {}
         self._background: set[asyncio.Task[None]] = set()
         self._tenants, self._tenant_table = TenantRows(), Tenants({})
@@ -161,7 +158,7 @@ class Agent:
         self.lanes = Lanes(ports, shared, spin_us)
         self.nic_ports = NicPorts(self.lanes.each)
         self._session_lanes = SessionLanes(self.nic_ports, clock)
-        self._flows = SessionFlows(self._session_lanes, self.guard, fairness, limits.max_sessions)
+        self._flows = SessionFlows(self._session_lanes, self.guard, fairness, limits)
         self.transports = SessionTransports(self.lanes.each, self.nic_ports, self.guard.sessions)
         self.conditions.sources += self.nic_ports.causes, self.transports.causes
         self.load = LoadMeter(self.lanes.each, self._stores, files, self._table.__len__)
@@ -209,7 +206,7 @@ class Agent:
             terms = self.guard.terms_of(applicant)  # the policy may have changed meanwhile
             descriptors.require_for_session()
             self.conditions.require_memory()
-            depth = min(queue_depth, self.max_queue_depth)
+            depth = self._flows.depth_for(applicant, queue_depth)
             lanes = self._session_lanes.candidates(applicant, endpoint)
             session_id = self._table.attach(client_name, namespace).session_id
         self.guard.sessions[session_id] = applicant
@@ -410,7 +407,7 @@ class Agent:
         stats = AgentStats(
             uptime_ms=(self._clock() - self._started_at) // 1_000_000,
             sessions=len(self._table),
-            max_sessions=self._limits.max_sessions,
+            max_sessions=self._limits.most_sessions(),
             draining=self._table.draining,
             store=self._store.stats(),
             namespaces=parts.namespace_stats(self._table.namespaces(), self._tenants, words),

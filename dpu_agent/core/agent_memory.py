@@ -26,12 +26,13 @@ from kvlane.base.system.processors import usable_processors
 from kvlane.errors import ConfigError, LockedMemoryError
 from kvlane.limits import (
     CREDIT_SLACK,
-    DEFAULT_BUSY_SESSIONS,
+    DEEP_FLOWS,
     MAX_CAPSULE_BYTES,
     MAX_TCP_BUFFERS,
     MAX_TCP_PUSHES,
     MAX_WORKERS,
     PROBE_BYTES,
+    SHALLOW_QUEUE_DEPTH,
     TCP_BUFFER_BYTES,
 )
 from kvlane.transport.verbs.backends import options_type
@@ -56,8 +57,6 @@ COMMAND_BYTES = _BUFFERS_BYTES + 9 * _KIB
 """A command's two registered buffers, its slots and its row."""
 SESSION_BYTES = 512 * _KIB
 """A session's queue pair, and its calls of the control plane."""
-IDLE_SESSION_BYTES = 320 * _KIB
-"""All that a session takes while its buffers are released."""
 SESSION_TCP_BUFFERS = MAX_TCP_PUSHES + 2
 """The most buffers that a session borrows of a TCP lane: its pushes, and one each way."""
 PEER_SESSION_BYTES = 4 * _MIB
@@ -74,7 +73,7 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class PeakMemory:
-    """The parts of an agent's memory when its tiers are full and the planned sessions are busy."""
+    """The parts of an agent's memory when its tiers are full and all sessions are busy."""
 
     base_bytes: int
     store_bytes: int
@@ -152,7 +151,8 @@ def locked_memory(config: AgentConfig, lanes: int) -> LockedMemory:
             config.offload, lanes, shape.block_bytes, shape.stated_bytes
         )
     # Cards round a queue up to a power of two.
-    total_bytes += (ports + MEMBER_LANES * is_member) * 2 * _completion_queue_bytes(config)
+    sessions = ports * config.sessions.most_sessions() + MEMBER_LANES * is_member * _deep(config)
+    total_bytes += 2 * _queue_bytes(config, sessions)
     total_bytes += (max(lanes, ports) + MEMBER_LANES * is_member) * 2 * PROBE_BYTES
     return LockedMemory(top_bytes * ports, total_bytes)
 
@@ -220,41 +220,34 @@ def _tiers_bytes(config: AgentConfig) -> int:
 
 def _lanes_bytes(config: AgentConfig, lanes: int) -> int:
     """The hosts' lanes of a transport divide the entries of one completion queue among them."""
-    queue_bytes = _completion_queue_bytes(config)
-    members = MEMBER_LANES * bool(config.cluster.listen)
-    nbytes = sum(
-        (lanes + members) * LANE_BYTES[name] + (1 + members) * queue_bytes
-        for name in config.transports()
-    )
+    sessions, deep_bytes = config.sessions.most_sessions(), _queue_bytes(config, _deep(config))
+    members, nbytes = MEMBER_LANES * bool(config.cluster.listen), 0
+    for name in config.transports():
+        # Only these transports' completions pass through the whole queue.
+        nbytes += _queue_bytes(config, sessions) if name in (RDMA, UDP) else deep_bytes
+        nbytes += (lanes + members) * LANE_BYTES[name] + members * deep_bytes
     if TCP in config.transports():
-        buffers = min(lanes * MAX_TCP_BUFFERS, _busy_sessions(config) * SESSION_TCP_BUFFERS)
-        nbytes += buffers * TCP_BUFFER_BYTES
-    if UDP in config.transports():  # only its completions pass through the whole queue
-        nbytes += queue_bytes // _busy_sessions(config) * _idle_sessions(config)
+        nbytes += min(lanes * MAX_TCP_BUFFERS, sessions * SESSION_TCP_BUFFERS) * TCP_BUFFER_BYTES
     if config.nvmeof.listen:  # its lanes are like those of TCP, but each has all its sessions
-        nbytes += lanes * (LANE_BYTES[TCP] + queue_bytes)
+        nbytes += lanes * (LANE_BYTES[TCP] + deep_bytes)
     return nbytes
 
 
-def _busy_sessions(config: AgentConfig) -> int:
-    return config.sessions.max_sessions or DEFAULT_BUSY_SESSIONS
+def _deep(config: AgentConfig) -> int:
+    """Return the number of sessions and further flows that can have all credits."""
+    return config.sessions.max_sessions or DEEP_FLOWS
 
 
-def _idle_sessions(config: AgentConfig) -> int:
-    return config.most_sessions() - _busy_sessions(config)
-
-
-def _completion_queue_bytes(config: AgentConfig) -> int:
-    entries = _busy_sessions(config) * completions_max(config.sessions.max_queue_depth)
-    return entries * COMPLETION_BYTES
+def _queue_bytes(config: AgentConfig, sessions: int) -> int:
+    return sessions * completions_max(config.sessions.max_queue_depth) * COMPLETION_BYTES
 
 
 def _sessions_bytes(config: AgentConfig, command_bytes: int) -> int:
-    limits, cluster = config.sessions, config.cluster
-    each_bytes = SESSION_BYTES + (limits.max_queue_depth + CREDIT_SLACK) * command_bytes
-    peers_bytes = cluster.max_peer_sessions * PEER_SESSION_BYTES * bool(cluster.listen)
-    idle_bytes = _idle_sessions(config) * IDLE_SESSION_BYTES
-    return _busy_sessions(config) * each_bytes + idle_bytes + peers_bytes
+    sessions, depth = config.sessions.most_sessions(), config.sessions.max_queue_depth
+    granted = _deep(config) * depth + (sessions - _deep(config)) * min(depth, SHALLOW_QUEUE_DEPTH)
+    peers_bytes = config.cluster.max_peer_sessions * PEER_SESSION_BYTES
+    buffers_bytes = (granted + sessions * CREDIT_SLACK) * command_bytes
+    return sessions * SESSION_BYTES + buffers_bytes + peers_bytes * bool(config.cluster.listen)
 
 
 def _plans_offload(config: AgentConfig) -> bool:

@@ -22,6 +22,7 @@ from dpu_agent.data.blocks import Blocks
 from dpu_agent.data.fairness.shares import Fairness
 from dpu_agent.data.pool import PayloadPool
 from dpu_agent.data.sampling.key_ring import KeyRing
+from dpu_agent.data.server import queue_entries
 from dpu_agent.data.worker import WorkerDeadError
 from dpu_agent.offload.opening import Offload
 from dpu_agent.security.guard import Guard
@@ -31,7 +32,7 @@ from dpu_agent.tiers.lower_tiers import LowerTiers
 from kvlane.limits import MAX_FLOWS
 from kvlane.transport.verbs.backends import transport_of_device
 from kvlane.transport.verbs.health import WatchedDevice
-from kvlane.transport.verbs.protocols import Device
+from kvlane.transport.verbs.protocols import BoundedDevice, Device
 from kvlane.transport.verbs.transports import RDMA, TCP
 
 
@@ -56,6 +57,18 @@ def _place_of(blocks: Blocks) -> tuple[str, str]:
     return transport_of_device(device), port
 
 
+def _most_sessions(limits: SessionsConfig, blocks: Blocks, lanes: int) -> int:
+    """Return the size of a lane's table of sessions, if its port has so many lanes."""
+    # A new session takes the emptiest lane of a port, so none exceeds its share.
+    most, device = math.ceil(limits.most_sessions() / lanes), blocks.pool.device
+    if _place_of(blocks)[0] == TCP:  # each flow of a session takes a row
+        return min(most * MAX_FLOWS, limits.most_sessions())
+    if isinstance(device, BoundedDevice) and not limits.max_sessions:
+        fitting = device.max_completions // queue_entries(1, limits.max_queue_depth)
+        return max(1, min(most, fitting))
+    return most
+
+
 class Lanes:
     """Starts and stops the lanes together with the lower tiers, which serve them."""
 
@@ -69,10 +82,7 @@ class Lanes:
         try:
             rivals = Counter(map(_place_of, ports))
             for blocks in ports:
-                # A new session takes the emptiest lane of a port, so none exceeds its share.
-                most = math.ceil(parts.limits.max_sessions / rivals[_place_of(blocks)])
-                if _place_of(blocks)[0] == TCP:  # each flow of a session takes a row
-                    most = min(most * MAX_FLOWS, parts.limits.max_sessions)
+                most = _most_sessions(parts.limits, blocks, rivals[_place_of(blocks)])
                 lane = self._start(blocks, spin_us, most)
                 lane.server.has_sparse_buffers = _place_of(blocks)[0] != RDMA
         except BaseException:
@@ -104,7 +114,7 @@ class Lanes:
     def add(self, device: Device, blocks: Blocks) -> Lane:
         """Start a further lane, which does not spin and may take all sessions."""
         pool = PayloadPool(device, blocks.pool.arena)
-        lane = self._start(replace(blocks, pool=pool), 0, self._parts.limits.max_sessions)
+        lane = self._start(replace(blocks, pool=pool), 0, self._parts.limits.most_sessions())
         lane.worker.start()  # it accepts its own connections
         return lane
 

@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from dpu_agent.base.interface import Applicant, RemoteRegion
 from dpu_agent.base.tenant_names import tenant_of
+from dpu_agent.config import SessionsConfig
 from dpu_agent.core.lane import Lane
 from dpu_agent.core.session_lanes import SessionLanes
 from dpu_agent.data.fairness.shares import Fairness
@@ -19,6 +20,7 @@ from dpu_agent.data.set_up import SessionQueues
 from dpu_agent.offload.pipelines import Pipeline
 from dpu_agent.security.guard import Guard
 from kvlane.errors import SessionError, VerbsError
+from kvlane.limits import DEEP_FLOWS, DEEP_SESSIONS, SHALLOW_QUEUE_DEPTH
 from kvlane.transport.verbs.protocols import QpEndpoint
 from kvlane.transport.verbs.transports import TCP
 
@@ -52,10 +54,10 @@ class SessionFlows:
     """Lives on the agent's loop. A session lasts while it has a flow."""
 
     def __init__(
-        self, lanes: SessionLanes, guard: Guard, fairness: Fairness | None, max_sessions: int
+        self, lanes: SessionLanes, guard: Guard, fairness: Fairness | None, limits: SessionsConfig
     ) -> None:
         self._lanes, self._guard, self._fairness = lanes, guard, fairness
-        self._most_flows = max_sessions
+        self._limits, self._most_flows = limits, limits.most_sessions()
         self._facts: dict[int, SessionFacts] = {}
         self._ids: dict[int, dict[int, int]] = {}
         """The ids of each session's flows, by the numbers that its host has given them."""
@@ -63,6 +65,21 @@ class SessionFlows:
         """The session of each flow."""
         self._further: dict[int, None] = {}
         """The flows that are not the oldest of their session, oldest first."""
+
+    def depth_for(self, who: Applicant, asked: int) -> int:
+        """Return the credits of a new session. They bound the memory that its host can fill."""
+        depth, flows = min(asked, self._limits.max_queue_depth), self._deep_flows()
+        has_room = len(flows) < DEEP_SESSIONS and sum(flows) < DEEP_FLOWS
+        return depth if has_room or who.is_nvme_host else min(depth, SHALLOW_QUEUE_DEPTH)
+
+    def _is_deep(self, session_id: int) -> bool:
+        """Return whether a session counts towards the limits of sessions with all credits."""
+        facts = self._facts[session_id]
+        is_exempt = self._limits.max_sessions or facts.who.is_nvme_host
+        return facts.queue_depth > SHALLOW_QUEUE_DEPTH and not is_exempt
+
+    def _deep_flows(self) -> list[int]:
+        return [len(ids) for session_id, ids in self._ids.items() if self._is_deep(session_id)]
 
     def begin(self, session_id: int, facts: SessionFacts) -> None:
         """Note a new session. If it needs the room of another's further flow, that is closed."""
@@ -86,6 +103,8 @@ class SessionFlows:
 
     def may_add(self, session_id: int) -> bool:
         """Return whether a session gets a further flow now."""
+        if self._is_deep(session_id) and sum(self._deep_flows()) >= DEEP_FLOWS:
+            return False
         return len(self._session_of) < self._most_flows and not self._has_rate_quota(session_id)
 
     async def add(self, session_id: int, number: int, flow_id: int, host: QpEndpoint) -> QpEndpoint:

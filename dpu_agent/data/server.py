@@ -87,10 +87,15 @@ _RELEASE_EVERY_NS, _RELEASES = 50_000_000, 8
 _log = logging.getLogger(__name__)
 
 
+def queue_entries(sessions: int, queue_depth: int) -> int:
+    """Return the size of the completion queue of a lane with so many sessions."""
+    return _OVERLAP * sessions * completions_max(queue_depth)
+
+
 def _create_cq(device: Device, max_sessions: int, max_queue_depth: int) -> CompletionQueue:
     """Create the completion queue of all sessions; raise ``ConfigError`` if it is too large."""
     try:
-        return device.create_cq(_OVERLAP * max_sessions * completions_max(max_queue_depth))
+        return device.create_cq(queue_entries(max_sessions, max_queue_depth))
     except VerbsError as error:
         raise ConfigError(
             f"{error}; lower sessions.max_sessions, which is {max_sessions} for each lane, or "
@@ -491,7 +496,10 @@ class CapsuleServer:
         for index in range(len(self._connections)):
             if index not in self._by_index:
                 return index
-        raise CapacityError(f"all {len(self._connections)} sessions are taken; close one")
+        raise CapacityError(
+            f"all {len(self._connections)} sessions are taken on each lane of this transport; "
+            "close one, or raise data.workers of the agent"
+        )
 
     def _require(self, session_id: int) -> Connection:
         if session_id not in self._by_id:

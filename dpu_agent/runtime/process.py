@@ -255,7 +255,7 @@ async def _serve(
             control, ready = await listen_and_start(parts, undo, probes)
             agent = parts.agent
             agent.supervisor.start("reloads", partial(opened.reloader.follow, signals, parts))
-            descriptors.warn_of_few(parts.config().most_sessions())
+            descriptors.warn_of_few(parts.config().sessions.most_sessions())
             stop = _stop_reason(signals, stop_at_stdin_eof)
             gc.freeze()  # a full collection would walk numba's objects, and stall calls for 70 ms
             announce(ready)

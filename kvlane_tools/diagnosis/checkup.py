@@ -113,7 +113,7 @@ def _open_files(machine: ExaminedMachine) -> Iterator[Finding]:
     shape = top_shape(config)
     segment_bytes = segment_bytes_of(config.nvme, shape.block_bytes, shape.nominal_bytes)
     segments = len(_directories(machine)) * config.nvme.capacity_bytes // segment_bytes
-    wanted = segments + config.most_sessions() * PER_HOST + _BESIDE_FILES
+    wanted = segments + config.sessions.most_sessions() * PER_HOST + _BESIDE_FILES
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     found = f"{most:,} allowed, the agent needs {wanted:,}"
     yield judged(most >= wanted, PROBLEM, "open files", found, "raise ulimit -n, or LimitNOFILE=")

@@ -15,7 +15,7 @@ DEFAULT_QUEUE_DEPTH = 32
 MAX_QUEUE_DEPTH = 256
 """Commands a session may have in flight (its credits)."""
 
-CREDIT_SLACK = 8
+CREDIT_SLACK = 2
 """Receive buffers beyond the credits, so that an excess is answered and not just RNR-NAKed."""
 
 MAX_TRUSTED = 1024
@@ -25,8 +25,10 @@ MAX_SUBSCRIBERS = 256
 MAX_SESSIONS, MAX_PEER_SESSIONS = 4096, 256
 DEFAULT_SESSIONS = 1024
 """100 pods of vLLM with eight ranks take 900."""
-DEFAULT_BUSY_SESSIONS = 64
-"""The sessions whose buffers an agent's memory is planned for. RDMA locks all buffers."""
+DEEP_SESSIONS, DEEP_FLOWS = 64, 96
+"""The most default sessions with more than ``SHALLOW_QUEUE_DEPTH``, and their flows in all."""
+SHALLOW_QUEUE_DEPTH = 8
+"""The credits of further default sessions. A host can fill a buffer for each at any time."""
 MAX_WORKERS = 64
 MAX_NAMED_PORTS = 16
 """Ports of RDMA devices in the option ``device``."""
@@ -37,6 +39,8 @@ MAX_HOST_PATHS = 2 * MAX_NAMED_PORTS
 MAX_PORT_REGIONS = 1 << 16
 """Memory regions of one opened RDMA port; a power of two."""
 GID_BYTES = 16
+SOFT_ROCE_COMPLETIONS = 32767
+"""The entries of soft-RoCE's largest completion queue. Cards have millions."""
 MAX_DEVICE_QUEUES = 1 << 16
 """Completion queues and queue pairs of one opened RDMA device; a power of two."""
 MAX_DEVICE_ADDRESSES = 32

@@ -17,9 +17,11 @@ from dpu_agent.features.conversations.ledger import LEAST_DEFAULT_CATALOGUE_BYTE
 from dpu_agent.offload import workspace_pool
 from kvlane.limits import (
     CREDIT_SLACK,
+    DEEP_FLOWS,
     DEFAULT_SESSIONS,
     MAX_PIPELINE_SHRINK,
     MAX_TCP_BUFFERS,
+    SHALLOW_QUEUE_DEPTH,
     TCP_BUFFER_BYTES,
 )
 from tests.support.repository import ROOT
@@ -35,7 +37,8 @@ def test_the_figures_of_the_chart_are_those_of_the_formula() -> None:
         "completionBytes": agent_memory.COMPLETION_BYTES,
         "commandBytes": agent_memory.COMMAND_BYTES,
         "sessionBytes": agent_memory.SESSION_BYTES,
-        "idleSessionBytes": agent_memory.IDLE_SESSION_BYTES,
+        "deepFlows": DEEP_FLOWS,
+        "shallowQueueDepth": SHALLOW_QUEUE_DEPTH,
         "defaultSessions": DEFAULT_SESSIONS,
         "laneTcpBuffers": MAX_TCP_BUFFERS,
         "sessionTcpBuffers": agent_memory.SESSION_TCP_BUFFERS,

@@ -5,14 +5,15 @@ laneBytes: {shm: 1572864, rdma: 1310720, tcp: 786432, udp: 1572864}
 completionBytes: 128
 commandBytes: 91200
 sessionBytes: 524288
-idleSessionBytes: 327680
 defaultSessions: 1024
+deepFlows: 96
+shallowQueueDepth: 8
 laneTcpBuffers: 64
 sessionTcpBuffers: 18
 tcpBufferBytes: 327680
 peerSessionBytes: 4194304
 memberLanes: 2
-creditSlack: 8
+creditSlack: 2
 sendQueueDepth: 256
 # The index: a slot in memory, a slot on SSD, and each share's policy for either.
 memorySlotBytes: 127

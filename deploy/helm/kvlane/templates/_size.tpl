@@ -108,9 +108,12 @@ dpu_agent/core/agent_memory.py, what hosts can add by steps and conversations, a
 {{- end }}
 
 {{- /* Lanes and sessions. */}}
-{{- $sessions := get $s "sessions.max_sessions" | int | default 64 }}
-{{- $commands := add (get $s "sessions.max_queue_depth" | int | default 64) $f.creditSlack }}
-{{- $queue := mul $sessions (add $commands $f.sendQueueDepth) $f.completionBytes }}
+{{- $sessions := get $s "sessions.max_sessions" | int | default $f.defaultSessions }}
+{{- $deep := get $s "sessions.max_sessions" | int | default $f.deepFlows }}
+{{- $depth := get $s "sessions.max_queue_depth" | int | default 64 }}
+{{- $commands := add (mul $deep $depth) (mul (sub $sessions $deep) (min $depth $f.shallowQueueDepth)) (mul $sessions $f.creditSlack) }}
+{{- $completions := mul (add $depth $f.creditSlack $f.sendQueueDepth) $f.completionBytes }}
+{{- $queue := mul $deep $completions }}
 {{- $usual := list "tcp" }}
 {{- if has (get $s "device.verbs") (list "ibverbs" "pyverbs") }}{{ $usual = append $usual "rdma" }}
 {{- else }}
@@ -118,19 +121,16 @@ dpu_agent/core/agent_memory.py, what hosts can add by steps and conversations, a
 {{- end }}
 {{- if or (get $s "device.shared_directory") (not (get $s "security.tls_directory")) }}{{ $usual = append $usual "shm" }}{{ end }}
 {{- $transports := get $s "device.transports" | default $usual | join "," | nospace | splitList "," | uniq }}
-{{- if not (or (get $s "sessions.max_sessions" | int) (has "rdma" $transports)) }}
-{{- $idleQueue := ternary (div $queue $sessions) 0 (has "udp" $transports) }}
-{{- $total = add $total (mul (sub $f.defaultSessions $sessions) (add $f.idleSessionBytes $idleQueue)) }}
-{{- end }}
 {{- if has "tcp" $transports }}
 {{- $total = add $total (mul (min (mul $lanes $f.laneTcpBuffers) (mul $sessions $f.sessionTcpBuffers)) $f.tcpBufferBytes) }}
 {{- end }}
 {{- range $transports }}
 {{- $members := ternary $f.memberLanes 0 $isMember }}
-{{- $total = add $total (mul (add $lanes $members) (get $f.laneBytes .)) (mul (add 1 $members) $queue) }}
+{{- $total = add $total (mul (add $lanes $members) (get $f.laneBytes .)) (mul $members $queue) }}
+{{- $total = add $total (ternary (mul $sessions $completions) $queue (has . (list "rdma" "udp"))) }}
 {{- end }}
 {{- if get $s "nvmeof.listen" }}{{ $total = add $total (mul $lanes (add $f.laneBytes.tcp $queue)) }}{{ end }}
-{{- $total = add $total (mul $sessions (add $f.sessionBytes (mul $commands $f.commandBytes))) }}
+{{- $total = add $total (mul $sessions $f.sessionBytes) (mul $commands $f.commandBytes) }}
 {{- if $isMember }}{{ $total = add $total (mul (get $s "cluster.max_peer_sessions" | int | default 64) $f.peerSessionBytes) }}{{ end }}
 
 {{- /* Offload counts without a pipeline too, because any host may ask for a step. */}}

@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 
 from kvlane.base.system.anonymous_pages import anonymous_memory
 from kvlane.errors import VerbsError
-from kvlane.limits import MAX_BLOCK_BYTES
+from kvlane.limits import MAX_BLOCK_BYTES, SOFT_ROCE_COMPLETIONS
 from kvlane.transport.hardware import forking
 from kvlane.transport.hardware.binding import Binding
 from kvlane.transport.hardware.compiled_verbs import CompiledVerbs
@@ -79,6 +79,12 @@ class HardwareDevice:
     def failure(self) -> str:
         """The fault that has stopped the data path, or an empty text."""
         return self._verbs.failure
+
+    @property
+    def max_completions(self) -> int:
+        """The most entries of a completion queue; soft-RoCE's while the card is unknown."""
+        opened = self._opened
+        return int(opened.limits.max_cqe) if opened else SOFT_ROCE_COMPLETIONS
 
     def resume(self, opened: OpenPort) -> None:
         """Create the completion queues on a port that has opened."""

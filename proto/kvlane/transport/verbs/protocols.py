@@ -241,3 +241,12 @@ def register_payload(
     kvlane reads such memory only after a completion, which follows them all (``ibv_reg_mr(3)``).
     """
     return device.register(buffer, access | AccessFlags.RELAXED_ORDERING)
+
+
+@runtime_checkable
+class BoundedDevice(Protocol):
+    """A device whose card limits the size of a completion queue."""
+
+    @property
+    def max_completions(self) -> int:
+        """The most entries of one completion queue."""

@@ -92,7 +92,7 @@ def test_the_store_is_locked_for_each_port_and_a_member_but_not_for_each_lane():
     ):
         locked = locked_memory(config, 8)
         assert locked.store_bytes == at_start * 100 * GIB
-        assert 0 < locked.total_bytes - in_all * 100 * GIB < GIB
+        assert GIB < locked.total_bytes - in_all * 100 * GIB < 3 * GIB
 
 
 def test_too_little_for_the_peak_is_only_a_warning(caplog):
@@ -101,7 +101,7 @@ def test_too_little_for_the_peak_is_only_a_warning(caplog):
     assert not caplog.text
     assert memory_causes(AgentConfig(), 2, GIB) == {}
     warn_of_peak(AgentConfig(), 2, GIB)
-    assert "needs up to 1.9 GiB (base" in caplog.text
+    assert "needs up to 3.0 GiB (base" in caplog.text
 
 
 @pytest.mark.parametrize(
@@ -154,7 +154,7 @@ def test_a_limit_that_holds_the_store_alone_is_a_warning(monkeypatch, caplog):
         (on_rdma(), 8 * MIB, "4000", False, "ok"),
         (on_rdma(), 8 * MIB, "0", True, "note"),
         (on_rdma(), GIB + MIB, "0", False, "warning"),
-        (on_rdma(data={"workers": 8}), GIB + 512 * MIB, "0", False, "ok"),
+        (on_rdma(data={"workers": 8}), 3 * GIB, "0", False, "ok"),
         (on_rdma("a,b"), GIB + 512 * MIB, "0", False, "problem"),
     ],
 )

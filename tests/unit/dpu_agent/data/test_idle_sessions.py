@@ -4,9 +4,7 @@ import ctypes
 
 import pytest
 
-from dpu_agent.config import AgentConfig
 from dpu_agent.data.server import IDLE_NS
-from kvlane.base.settings.config import load_mapping
 from kvlane.capsule import CommandStatus, Opcode
 from kvlane.limits import MAX_CAPSULE_BYTES, MAX_KEYS_PER_CAPSULE
 from tests.support.agent.capsule_host import ServerRig, key_array
@@ -50,15 +48,3 @@ def test_a_release_spares_the_buffer_in_which_the_next_capsule_arrives(earlier):
     (spared,) = last_bytes.nonzero()[0]
     rig.ask(host, Opcode.EXIST, LONG)
     assert queues.capsule_memory.reshape(-1, MAX_CAPSULE_BYTES)[spared, 4096:-1].any()
-
-
-@pytest.mark.parametrize(
-    ("settings", "most"),
-    [
-        ({}, 1024),
-        ({"device": {"verbs": "ibverbs"}}, 64),
-        ({"device": {"verbs": "ibverbs"}, "sessions": {"max_sessions": 900}}, 900),
-    ],
-)
-def test_the_default_serves_100_pods_unless_rdma_would_lock_their_buffers(settings, most):
-    assert load_mapping(AgentConfig, settings).most_sessions() == most
