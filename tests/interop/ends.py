@@ -19,7 +19,8 @@ from tests.interop.remote import Remote, RemoteError, accept
 ROOT = Path(__file__).resolve().parents[2]
 ENDPOINT = Path(__file__).with_name("endpoint.py")
 EMULATED_ENDPOINT = Path(__file__).with_name("emulated_endpoint.py")
-BOOT_TIMEOUT_S = 120.0
+BOOT_TIMEOUT_S = 600.0
+"""This only ends a boot that hangs. The guest's emulated processor is slow on a busy machine."""
 START_TIMEOUT_S = 120.0
 STOP_TIMEOUT_S = 10.0
 GUEST_LOGS = (
