@@ -7,22 +7,29 @@ from dataclasses import replace
 import pytest
 
 from dpu_agent.base.interface import Applicant
-from dpu_agent.config import SessionsConfig, StoreConfig
+from dpu_agent.config import AgentConfig, SessionsConfig, StoreConfig
 from dpu_agent.core.agent import Agent
+from dpu_agent.core.agent_memory import COMMAND_BYTES, SESSION_BYTES, peak_memory
 from dpu_agent.core.open_tiers import open_blocks
 from dpu_agent.core.session_flows import SessionFacts, SessionFlows
 from emulator.devices.config import FabricConfig
 from emulator.pyverbs.loader import installed
+from kvlane.capsule import CommandStatus, Opcode
 from kvlane.errors import CapacityError, ConfigError
 from kvlane.limits import (
+    CREDIT_SLACK,
     DEEP_FLOWS,
     DEEP_SESSIONS,
+    DEFAULT_SESSIONS,
+    MAX_KEYS_PER_CAPSULE,
     SHALLOW_QUEUE_DEPTH,
     SOFT_ROCE_COMPLETIONS,
 )
 from kvlane.namespace import Namespace
 from kvlane.transport.hardware.backend import open_device
 from kvlane.transport.verbs.protocols import QpOptions
+from tests.support.agent.capsule_host import CapsuleHost, key_array
+from tests.unit.dpu_agent.core.test_agent import answers, running
 
 HOST = Applicant(None, "default")
 
@@ -55,6 +62,29 @@ def test_further_flows_count_towards_the_deep_ones():
     assert len(flows._ids[0]) == DEEP_FLOWS
     assert begin(flows, 1) == SHALLOW_QUEUE_DEPTH
     assert flows.may_add(1)
+
+
+@pytest.mark.slow
+async def test_the_buffers_of_hundreds_of_busy_sessions_fit_the_formula():
+    sessions, keys = 300, key_array(*range(MAX_KEYS_PER_CAPSULE))
+    async with running(SessionsConfig(watch_grace_ms=3_600_000)) as world:
+        hosts = {}
+        for _ in range(sessions):
+            host = CapsuleHost(world.fabric.devices[1])
+            opened = await world.agent.open_session("test", Namespace(), host.qp.endpoint, [], 64)
+            host.attach(opened.endpoint, opened.session_id)
+            hosts[host] = opened.queue_depth
+        for host, depth in hosts.items():
+            for _ in range(depth):
+                host.send(Opcode.EXIST, keys)
+        for host, depth in hosts.items():
+            assert {each.status for each in await answers(host, depth)} == {CommandStatus.OK}
+        (lane,) = world.agent.lanes.each
+        mapped_bytes = sum(queues.sparse.array.nbytes for queues in lane.server._queues)
+    shallow_bytes = (SHALLOW_QUEUE_DEPTH + CREDIT_SLACK) * COMMAND_BYTES
+    all_bytes = mapped_bytes + (DEFAULT_SESSIONS - sessions) * shallow_bytes
+    planned_bytes = peak_memory(AgentConfig(), 1).sessions_bytes
+    assert all_bytes + DEFAULT_SESSIONS * SESSION_BYTES <= planned_bytes
 
 
 @asynccontextmanager
