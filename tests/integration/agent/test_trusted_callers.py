@@ -52,7 +52,7 @@ NEEDS = {
     ADMINISTRATION: """AgentService/Drain AgentService/CancelDrain ClusterService/Join
         ClusterService/HandOver ClusterService/Forget ClusterService/Admit
         DurabilityService/RunTask TrafficService/Record InventoryService/GetInventory
-        LifeCycleService/Init DeviceService/GetDevices DeviceService/SetNumVfs""",
+        LifeCycleService/Init DeviceService/GetDevices DeviceService/SetNumVfs Health/List""",
 }
 NEED_OF = {name: need for need, names in NEEDS.items() for name in names.split()}
 PORTS = {
