@@ -24,7 +24,7 @@ def vllm_release():
 
 
 def installed(release):
-    """The folder with a release, such as 0.61.0 or 0.68.*, its llvmlite and its numpy."""
+    """The folder with a release, such as 0.63.0 or 0.68.*, its llvmlite and its numpy."""
     name = f"numba-{release.removesuffix('.*')}-{sys.implementation.cache_tag}"
     folder = ROOT / ".tools" / name
     if not folder.exists():

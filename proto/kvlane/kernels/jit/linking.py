@@ -54,9 +54,8 @@ class _Unlinked(codegen.JITCodeLibrary):
 
     def _optimize_final_module(self) -> None:
         """Run numba's full pipeline. Its cheap one before would repeat ``_optimize_functions``."""
-        passes = self._codegen._module_pass_manager()
-        manager, *builder = passes if isinstance(passes, tuple) else [passes]  # from numba 0.62
-        manager.run(self._final_module, *builder)
+        manager, builder = self._codegen._module_pass_manager()
+        manager.run(self._final_module, builder)
 
     def _get_module_for_linking(self) -> Any:
         """The function with all its callees, for a caller that numba compiles by itself."""

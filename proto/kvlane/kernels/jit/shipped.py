@@ -22,7 +22,7 @@ ORIGIN_FILE = "origin.json"
 INDEX_FILE = "index.json"
 """The names of the shipped sets, and the symbol of each entry by its ``shipped_key``."""
 
-NUMBA_RELEASES = ("0.61", "0.62", "0.63", "0.64", "0.65", "0.66", "0.67", "0.68")
+NUMBA_RELEASES = ("0.63", "0.64", "0.65", "0.66", "0.67", "0.68")
 """docs/internals/kernels.md has the checks for a new release, and for a new function."""
 NUMBA_FUNCTIONS = frozenset(
     {

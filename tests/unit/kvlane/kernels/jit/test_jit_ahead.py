@@ -92,7 +92,7 @@ def ship(site: Path, *sets: str) -> Path:
 def test_shipped_kernels_serve_only_the_supported_releases_of_numba(site: Path) -> None:
     facts = ship(site, "one", "two") / shipped.ORIGIN_FILE
     theirs = json.loads(facts.read_text())
-    facts.write_text(json.dumps(theirs | {"numba": "0.62.7", "llvmlite": "0.1"}))
+    facts.write_text(json.dumps(theirs | {"numba": "0.64.7", "llvmlite": "0.1"}))
     assert start(site) == (AHEAD, [])
 
     facts.write_text(json.dumps(theirs | {"numba": "0.1"}))
