@@ -6,17 +6,17 @@ import ctypes
 import errno
 import os
 import socket
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import astuple
 from typing import Any
-
-import numpy as np
 
 from emulator.devices.fabric import EventQueue
 from emulator.findings.ledger import Findings, Reason
 from emulator.findings.queues import full_receive_queue, full_send_queue
 from emulator.ibverbs import granting, layout, qp_words
+from emulator.ibverbs.completion_queues import ProgramCqs
+from emulator.ibverbs.handles import busy, require, require_to_destroy
 from emulator.ibverbs.pinned_memory import PinnedMemory, pinned_bytes
 from emulator.ibverbs.port import ProgramPort, shared_memory
 from emulator.ibverbs.requests import Reply
@@ -25,12 +25,10 @@ from emulator.injection.plan import Verb
 from emulator.roce.attributes import AddressHandle, QpCaps, QpMask
 from emulator.roce.completion_queues import first_free
 from emulator.roce.engine import AsyncEvent, RoceEngine
-from emulator.roce.state import ARM_SOLICITED, CQE, OWNER_SHIFT
+from emulator.roce.state import OWNER_SHIFT
 from emulator.wire.gid import gid_halves
 from kvlane.errors import VerbsError
 from kvlane.transport.verbs.enums import EventType, MwType, QpState, QpType
-
-_CQ_PAGE_BYTES = layout.CQ_PAGE.itemsize
 
 
 def can_reach(pid: int, address: int) -> bool:
@@ -39,20 +37,6 @@ def can_reach(pid: int, address: int) -> bool:
     local, remote = ((ctypes.c_int64 * 2)(at, 8) for at in (ctypes.addressof(word), address))
     copies = libc.process_vm_readv, libc.process_vm_writev
     return all(copy(pid, local, one, remote, one, ctypes.c_long(0)) == 8 for copy in copies)
-
-
-def _require(handle: int, owned: Container[int], kind: str) -> None:
-    if handle not in owned:
-        raise VerbsError(f"the {kind} is not one of this context; create it there")
-
-
-def _require_to_destroy(handle: int, owned: Container[int], kind: str) -> None:
-    if handle not in owned:
-        raise OSError(errno.ENOENT, f"the {kind} is not one of this context; destroy it only once")
-
-
-def _busy(kind: str) -> OSError:
-    return OSError(errno.EBUSY, f"the {kind} is in use; destroy the objects that use it first")
 
 
 class ProgramContext:
@@ -76,12 +60,11 @@ class ProgramContext:
         self._bounce: socket.socket | None = None
         self._memory_fd = -1
         self._events: EventQueue[AsyncEvent] = EventQueue()
-        self._channels: set[int] = set()
         self._pds: set[int] = set()
         self._default_pd = 0
         self._regions: set[int] = set()
         self._windows: set[int] = set()
-        self._cqs: set[int] = set()
+        self._cqs = ProgramCqs(port, self._events)
         self._srqs: set[int] = set()
         self._qps: set[int] = set()
         self._paths: dict[int, AddressHandle] = {}
@@ -127,7 +110,7 @@ class ProgramContext:
     def on_reach_call(self, verb: int, number: int, qp: int, ahead: int) -> None:
         """Carry out the faults of a call that the library has counted."""
         if qp != NO_QP:
-            _require(qp, self._qps, "queue pair")
+            require(qp, self._qps, "queue pair")
         self._port.faults.reach(Verb(verb), number, qp, ahead)
 
     def on_explain_full_queue(self, number: int, depth: int, unpolled: int, count: int) -> None:
@@ -137,7 +120,7 @@ class ProgramContext:
             place = f"shared receive queue {index}"
             reason = full_receive_queue(depth)
         else:
-            _require(index, self._qps, "queue pair")
+            require(index, self._qps, "queue pair")
             with self._port.engine() as engine:
                 qp = engine.qps.table[index]
                 place = f"queue pair {engine.qps.number(index):#x}"
@@ -180,8 +163,8 @@ class ProgramContext:
         left = {
             "qp": self._qps,
             "srq": self._srqs,
-            "cq": self._cqs,
-            "comp_channel": self._channels,
+            "cq": self._cqs.indices,
+            "comp_channel": self._cqs.channels,
             "mw": self._windows,
             "mr": self._regions,
             "pd": self._pds - {self._default_pd},
@@ -191,8 +174,8 @@ class ProgramContext:
             for owned, destroy in (
                 (self._qps, self._destroy_qp),
                 (self._srqs, self.on_destroy_srq),
-                (self._cqs, self.on_destroy_cq),
-                (self._channels, self.on_destroy_comp_channel),
+                (self._cqs.indices, self.on_destroy_cq),
+                (self._cqs.channels, self.on_destroy_comp_channel),
                 (self._windows, self.on_dealloc_mw),
                 (self._regions, self.on_dereg_mr),
             ):
@@ -245,18 +228,18 @@ class ProgramContext:
 
     def on_dealloc_pd(self, pd: int) -> None:
         """Free a protection domain that nothing uses."""
-        _require_to_destroy(pd, self._pds, "protection domain")
+        require_to_destroy(pd, self._pds, "protection domain")
         with self._port.engine() as engine:
             regions, qps, srqs = engine.regions.used, engine.qps.table, engine.srqs.table
             if pd in regions.pd[regions.key != 0] or pd in qps.pd[list(self._qps)] or pd in srqs.pd:
-                raise _busy("protection domain")
+                raise busy("protection domain")
         self._pds.discard(pd)
 
     def on_reg_mr(
         self, pd: int, address: int, length: int, iova: int, access: int, is_pinned: int = 1
     ) -> Reply:
         """Register the program's memory; return the key."""
-        _require(pd, self._pds, "protection domain")
+        require(pd, self._pds, "protection domain")
         foreign = self._foreign(address, length)
         counts = is_pinned and self._profile.is_strict
         nbytes = pinned_bytes(address, length) if counts else 0
@@ -293,13 +276,13 @@ class ProgramContext:
     def _require_no_window(self, engine: RoceEngine, key: int) -> None:
         table = engine.regions.used
         if self._windows and key in table.region[table.key != 0]:
-            raise _busy("region")
+            raise busy("region")
 
     def on_rereg_mr(self, key: int, pd: int, *words: int) -> None:
         """Change a region to which no window is bound. The words are those of ``on_reg_mr``."""
         address, length, iova, access = words
-        _require(key, self._regions, "region")
-        _require(pd, self._pds, "protection domain")
+        require(key, self._regions, "region")
+        require(pd, self._pds, "protection domain")
         memory = self._foreign(address, length), length, None
         is_pinned = key in self._pinned_bytes
         more_bytes = pinned_bytes(address, length) - self._pinned_bytes[key] if is_pinned else 0
@@ -311,7 +294,7 @@ class ProgramContext:
 
     def on_dereg_mr(self, key: int) -> None:
         """Deregister a region to which no window is bound."""
-        _require_to_destroy(key, self._regions, "region")
+        require_to_destroy(key, self._regions, "region")
         with self._port.engine() as engine:
             self._require_no_window(engine, key)
             engine.regions.deregister(key)
@@ -320,14 +303,14 @@ class ProgramContext:
 
     def on_alloc_mw(self, pd: int, kind: int) -> Reply:
         """Return the first key of a new window."""
-        _require(pd, self._pds, "protection domain")
+        require(pd, self._pds, "protection domain")
         with self._port.engine() as engine:
             self._windows.add(key := engine.regions.alloc_window(pd, MwType(kind)))
         return Reply([key])
 
     def on_dealloc_mw(self, key: int) -> None:
         """Free a window."""
-        _require_to_destroy(key, self._windows, "window")
+        require_to_destroy(key, self._windows, "window")
         with self._port.engine() as engine:
             engine.regions.dealloc_window(key)
         self._windows.remove(key)
@@ -335,75 +318,30 @@ class ProgramContext:
     # Completion queues
 
     def on_create_comp_channel(self) -> Reply:
-        """Return a channel's handle, and the pipe on which its events arrive.
-
-        A pipe holds 8,192 unread events. A socket would hold fewer than a device has queues.
-        """
-        theirs, ours = os.pipe()
-        os.set_blocking(ours, False)
-        self._channels.add(ours)
-        return Reply([ours], [theirs])
+        """Return a channel's handle, and the pipe on which its events arrive."""
+        return self._cqs.create_channel()
 
     def on_destroy_comp_channel(self, channel: int) -> None:
         """Close a channel that no queue uses."""
-        _require(channel, self._channels, "channel")
-        if channel in self._bridge.cqs.channel_fd[list(self._cqs)]:
-            raise _busy("channel")
-        self._channels.remove(channel)
-        os.close(channel)
+        self._cqs.destroy_channel(channel)
 
     def on_create_cq(self, depth: int, channel: int) -> Reply:
         """Return a new queue's index, number and depth, and its memory. -1 means no channel."""
-        depth = granting.depth_of("cqe", depth, 1, self._profile)
-        _require(channel, {-1, *self._channels}, "channel")
-        with self._port.engine() as engine:
-            self._cqs.add(index := engine.cqs.create(depth))
-            fd = self._share_cq(engine, index, depth)
-            self._bridge.cqs[index].channel_fd = channel
-            self._bridge.record.cq_high = max(self._bridge.record.cq_high, index + 1)
-            if channel >= 0:
-                engine.cqs.arm(index, ARM_SOLICITED)
-            self._port.cq_events[index] = self._events
-            return Reply([index, engine.cqs.number(index), depth], [fd])
-
-    def _share_cq(self, engine: RoceEngine, index: int, depth: int) -> int:
-        """Move a queue into new shared memory; a request for a notification stays in force."""
-        fd, memory = shared_memory(_CQ_PAGE_BYTES + (depth + 1) * CQE.itemsize)
-        shared = self._bridge.cqs[index]
-        if shared.page:
-            ctypes.memmove(memory.ctypes.data, int(shared.page), _CQ_PAGE_BYTES)
-            engine.cqs.resize(index, depth)
-        engine.cqs.move_ring(index, memory[_CQ_PAGE_BYTES:].view(CQE).view(np.recarray))
-        page = memory[:_CQ_PAGE_BYTES].view(layout.CQ_PAGE)
-        shared.page, shared.published = memory.ctypes.data, engine.cqs.fill(index)
-        page["head"], page["tail"] = 0, shared.published
-        return fd
+        return self._cqs.create(depth, channel)
 
     def on_resize_cq(self, index: int, depth: int) -> Reply:
         """Return the depth and the memory of the resized queue."""
-        _require(index, self._cqs, "completion queue")
-        with self._port.engine() as engine:
-            depth = granting.depth_of("cqe", depth, max(1, engine.cqs.fill(index)), self._profile)
-            return Reply([depth], [self._share_cq(engine, index, depth)])
+        return self._cqs.resize(index, depth)
 
     def on_destroy_cq(self, index: int) -> None:
         """Free a queue that no queue pair uses."""
-        _require_to_destroy(index, self._cqs, "completion queue")
-        with self._port.engine() as engine:
-            qps = engine.qps.table
-            own = list(self._qps)
-            if index in qps.send_cq[own] or index in qps.recv_cq[own]:
-                raise _busy("completion queue")
-            self._bridge.cqs[index] = 0
-            engine.cqs.destroy(index)
-            self._port.forget_cq(index)
-        self._cqs.remove(index)
+        self._cqs.destroy(index, self._qps)
 
     # Work queues
 
     def on_create_srq(self, pd: int, depth: int, max_sge: int) -> Reply:
         """Return the index and the sizes of a new shared receive queue."""
-        _require(pd, self._pds, "protection domain")
+        require(pd, self._pds, "protection domain")
         depth = granting.depth_of("max_wr", depth, 1, self._profile)
         max_sge = granting.elements_of("max_sge", max_sge, self._profile)
         with self._port.engine() as engine:
@@ -415,7 +353,7 @@ class ProgramContext:
 
     def on_modify_srq(self, index: int, depth: int, limit: int) -> Reply:
         """Set the values that are not -1; return the limit, and the new depth or -1."""
-        _require(index, self._srqs, "shared receive queue")
+        require(index, self._srqs, "shared receive queue")
         with self._port.engine() as engine:
             if depth >= 0:
                 depth = granting.depth_of("max_wr", depth, max(1, limit), self._profile)
@@ -426,10 +364,10 @@ class ProgramContext:
 
     def on_destroy_srq(self, index: int) -> None:
         """Free a shared receive queue that no queue pair uses."""
-        _require_to_destroy(index, self._srqs, "shared receive queue")
+        require_to_destroy(index, self._srqs, "shared receive queue")
         with self._port.engine() as engine:
             if index in engine.qps.table.srq[list(self._qps)]:
-                raise _busy("shared receive queue")
+                raise busy("shared receive queue")
             self._bridge.queues[layout.SHARED_QUEUES + index] = 0
             engine.srqs.destroy(index)
             self._port.forget(self._port.srq_events, index)
@@ -440,10 +378,10 @@ class ProgramContext:
     ) -> Reply:
         """Return a new queue pair's index, number and sizes. ``srq`` is -1 without one."""
         caps = granting.caps_of(QpCaps(*sizes), has_srq=srq >= 0, profile=self._profile)
-        _require(pd, self._pds, "protection domain")
-        _require(srq, {-1, *self._srqs}, "shared receive queue")
+        require(pd, self._pds, "protection domain")
+        require(srq, {-1, *self._srqs}, "shared receive queue")
         for cq in send_cq, recv_cq:
-            _require(cq, self._cqs, "completion queue")
+            require(cq, self._cqs.indices, "completion queue")
         parts = {"pd": pd, "send_cq": send_cq, "recv_cq": recv_cq, "srq": srq}
         with self._port.engine() as engine:
             index = engine.qps.create(QpType(kind), caps=caps, sq_sig_all=bool(signals), **parts)
@@ -454,7 +392,7 @@ class ProgramContext:
 
     def on_modify_qp(self, index: int, mask: int, *words: int) -> None:
         """Change a queue pair's attributes."""
-        _require(index, self._qps, "queue pair")
+        require(index, self._qps, "queue pair")
         if unknown := mask & ~sum(QpMask):
             raise VerbsError(f"the mask's bits {unknown:#x} are not emulated; leave them out")
         new = qp_words.attributes_of(self._port, QpMask(mask), words)
@@ -477,7 +415,7 @@ class ProgramContext:
 
     def on_query_qp(self, index: int) -> Reply:
         """Return whether a queue pair is draining, and its attributes."""
-        _require(index, self._qps, "queue pair")
+        require(index, self._qps, "queue pair")
         with self._port.engine() as engine:
             attributes, _ = engine.qps.query(index)
             if attributes.ah != AddressHandle():
@@ -486,7 +424,7 @@ class ProgramContext:
 
     def on_destroy_qp(self, index: int) -> None:
         """Free a queue pair, with its completions and events."""
-        _require_to_destroy(index, self._qps, "queue pair")
+        require_to_destroy(index, self._qps, "queue pair")
         self._port.finish_sends([index])
         self._destroy_qp(index)
 
