@@ -10,7 +10,8 @@ from kvlane.transport.hardware import pointers
 from kvlane.transport.hardware.binding import open_channel
 from kvlane.transport.hardware.compiled_verbs import CompiledVerbs
 from kvlane.transport.hardware.core import DeviceCore
-from kvlane.transport.hardware.failures import CREATING, destroying, failing
+from kvlane.transport.hardware.destroying import close_held_channel, destroy
+from kvlane.transport.hardware.failures import CREATING, failing
 from kvlane.transport.verbs.records import RecordArray
 
 _NO_CHANNEL = -1
@@ -56,12 +57,13 @@ class HardwareCq:
     def suspend(self) -> None:
         """Destroy the device's queue and its channel, which the data path uses no more."""
         cq, self.cq = self.cq, None
-        if cq is not None:
-            with destroying(self._core.binding, "destroying a completion queue"):
-                try:
-                    cq.close()
-                finally:
-                    self._channel.close()
+        if cq is None:
+            return
+        binding = self._core.binding
+        if destroy(binding, "destroying a completion queue", cq):
+            destroy(binding, "destroying a completion channel", self._channel)
+        else:
+            close_held_channel(binding, self._channel, self.fd)
 
     def poll(self, out: RecordArray) -> int:
         """Move completions into ``out``."""

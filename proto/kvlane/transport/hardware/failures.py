@@ -37,7 +37,8 @@ _LIMIT = (
 )
 _NO_LOCKING = f"the limit of locked memory is 0; {_MEMLOCK}"
 _LOCKING = {errno.ENOMEM: LockedMemoryError, errno.EPERM: LockedMemoryError}
-_ANY = {errno.ENODEV: GONE, errno.EIO: GONE}
+GONE_ERRNOS = (errno.ENODEV, errno.EIO)
+_ANY = dict.fromkeys(GONE_ERRNOS, GONE)
 _NO_ACCESS = (
     "this process may not use /dev/infiniband/uverbs*; give its user access, pass the device "
     "nodes into the container, and set PrivateDevices=no in a systemd unit"
@@ -106,17 +107,6 @@ def failing(binding: Binding, doing: str, call: Call) -> Iterator[None]:
     except (binding.error, OSError) as error:
         code = errno_of(error)
         raise call.errors.get(code, VerbsError)(explained(doing, error, code, call)) from error
-
-
-@contextmanager
-def destroying(binding: Binding, what: str) -> Iterator[None]:
-    """Like ``failing``. A device that is gone refuses the call, and has destroyed everything."""
-    with failing(binding, what, DESTROYING):
-        try:
-            yield
-        except (binding.error, OSError) as error:
-            if errno_of(error) not in _ANY:
-                raise
 
 
 def errno_of(error: Exception) -> int:

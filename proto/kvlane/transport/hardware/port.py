@@ -19,8 +19,9 @@ from kvlane.errors import ConfigError, VerbsError
 from kvlane.transport.hardware import forking, pointers
 from kvlane.transport.hardware.binding import Binding
 from kvlane.transport.hardware.core import DeviceCore
+from kvlane.transport.hardware.destroying import close_context, destroy
 from kvlane.transport.hardware.events import AsyncEvents
-from kvlane.transport.hardware.failures import CREATING, AbsentError, destroying, failing
+from kvlane.transport.hardware.failures import CREATING, AbsentError, failing
 from kvlane.transport.hardware.options import HardwareOptions
 from kvlane.transport.hardware.regions import RegionTable, SharedRegion
 from kvlane.transport.hardware.selection import ChosenPort, choose_port, gids_of, port_now
@@ -163,9 +164,11 @@ class HardwarePort:
         for registration in self.regions.each():
             with suppress(VerbsError):
                 registration.unpin()
-        for each in (opened.pd, opened.chosen.context):
-            with suppress(VerbsError), destroying(self.binding, f"closing {opened.chosen.name}"):
-                each.close()
+        doing = f"closing {opened.chosen.name}"
+        with suppress(VerbsError):
+            destroy(self.binding, doing, opened.pd)
+        with suppress(VerbsError):
+            close_context(self.binding, doing, opened.chosen.context)
 
     def add_user(self, user: PortUser) -> None:
         """Enter a new user, unless it fails to begin."""

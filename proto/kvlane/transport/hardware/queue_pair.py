@@ -16,7 +16,8 @@ from kvlane.transport.hardware.abi import QP_STATE_MASK
 from kvlane.transport.hardware.compiled_verbs import CompiledVerbs
 from kvlane.transport.hardware.completion_queue import HardwareCq
 from kvlane.transport.hardware.core import DeviceCore
-from kvlane.transport.hardware.failures import CONNECTING, CREATING, WORKING, destroying, failing
+from kvlane.transport.hardware.destroying import destroy
+from kvlane.transport.hardware.failures import CONNECTING, CREATING, WORKING, failing
 from kvlane.transport.hardware.gids import address_text
 from kvlane.transport.hardware.selection import ChosenPort, gid_at, row_now
 from kvlane.transport.verbs.enums import AccessFlags, Mtu, QpState, QpType
@@ -158,9 +159,13 @@ class HardwareQp:
 
     def _end(self) -> None:
         """Move to ERR after a refused batch, of which the device may have taken a part."""
+        self._give_up(QpState.ERR)
+
+    def _give_up(self, state: QpState) -> None:
+        """End the posted requests: ERR flushes them, and RESET drops them."""
         binding = self._core.binding
         with self._core.lock, suppress(binding.error):
-            self._qp.modify(binding.qp.QPAttr(qp_state=int(QpState.ERR)), QP_STATE_MASK)
+            self._qp.modify(binding.qp.QPAttr(qp_state=int(state)), QP_STATE_MASK)
 
     def close(self) -> None:
         """Destroy the queue pair; its requests access no memory afterwards."""
@@ -168,9 +173,10 @@ class HardwareQp:
             if not self._core.has(self):
                 return
             self._verbs.remove(self._record)
-            with self._connecting, destroying(self._core.binding, "destroying a queue pair"):
+            with self._connecting:
                 self._is_open = False
-                self._qp.close()
+                self._give_up(QpState.RESET)  # unfinished transfers are meant to be lost
+                destroy(self._core.binding, "destroying a queue pair", self._qp)
             self._cq.queue_pairs -= 1
             self._core.forget(self)
 

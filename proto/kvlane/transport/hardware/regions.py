@@ -15,7 +15,8 @@ from kvlane.errors import VerbsError
 from kvlane.limits import MAX_PORT_REGIONS
 from kvlane.transport.hardware.binding import Binding
 from kvlane.transport.hardware.core import DeviceCore
-from kvlane.transport.hardware.failures import REGISTERING, destroying, errno_of, failing
+from kvlane.transport.hardware.destroying import destroy
+from kvlane.transport.hardware.failures import REGISTERING, errno_of, failing
 from kvlane.transport.hardware.records import REGION
 from kvlane.transport.verbs import protocols
 from kvlane.transport.verbs.enums import AccessFlags
@@ -70,8 +71,7 @@ class HardwareRegion:
         with self._core.lock:
             if not self._core.has(self):
                 return
-            with destroying(self._core.binding, "deregistering memory"):
-                self._mr.close()
+            destroy(self._core.binding, "deregistering memory", self._mr)
             self._buffer = None
             self._core.forget(self)
 
