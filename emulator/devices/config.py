@@ -28,12 +28,13 @@ from emulator.nic.links import (
 )
 from emulator.nic.profiles import LENIENT, PROFILES, SOFT_ROCE, DeviceProfile
 from emulator.roce.congestion.settings import DCQCN_DOC, parse_dcqcn
-from kvlane.base.settings.config import parse_endpoint, setting
+from kvlane.base.settings.config import BYTES, parse_endpoint, setting
 from kvlane.errors import ConfigError
 
 MAX_DEVICES = 64
 MAX_PORT = 65535
 MAX_NETWORK_NAME = 32
+UNLIMITED = -1
 IPV4 = "ipv4"
 ADDRESSING: dict[str, type[Addressing]] = {"virtual": VirtualAddressing, IPV4: MappedAddressing}
 
@@ -49,6 +50,13 @@ class FabricConfig:
         "The device to behave like, for `kvlane run` and the pytest fixtures. 'connectx' has a "
         "card's names, GID table and limits, and is as strict.",
         choices=tuple(PROFILES),
+    )
+    memlock_bytes: int = setting(
+        UNLIMITED,
+        "The most memory that a process may register, for `kvlane run` and the pytest fixtures. "
+        "It stands for `ulimit -l`, and holds for root too.",
+        unit=BYTES,
+        words={"unlimited": UNLIMITED},
     )
     link_layer: str = setting(
         ETHERNET,

@@ -19,6 +19,12 @@ _OPTIONS = (
         type=int,
         help="Largest path MTU; by default the largest that fits the link.",
     ),
+    click.option(
+        "--memlock",
+        "memlock_bytes",
+        metavar="SIZE|unlimited",
+        help="Most memory that a process of `kvlane run` may register; unlimited by default.",
+    ),
     click.option("--link-layer", help="Kind of port: ethernet (the default) or infiniband."),
     click.option("--networks", help="Network of each device, such as a,a,b; one by default."),
     click.option("--link", help="Link for packets: udp (the default), or raw for standard RoCEv2."),
@@ -41,7 +47,7 @@ _OPTIONS = (
     click.option(
         "--config",
         "config_file",
-        help="YAML file for the options above, with mtu_bytes for --mtu.",
+        help="YAML file for the options above, with mtu_bytes and memlock_bytes.",
     ),
 )
 

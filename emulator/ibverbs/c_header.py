@@ -7,7 +7,9 @@ from typing import Any
 
 from emulator.devices.attributes import CLOCK_KHZ, OPCODES, DeviceAttributes
 from emulator.devices.config import MAX_DEVICES
-from emulator.ibverbs import granting, layout, qp_words
+from emulator.ibverbs import granting, layout, qp_words, removal
+from emulator.ibverbs.early_destroy import LargeSend
+from emulator.ibverbs.send_slots import ALL_OPERATIONS
 from emulator.injection.injector import NO_QP
 from emulator.injection.plan import Verb
 from emulator.nic import infiniband
@@ -64,6 +66,10 @@ def _macros() -> dict[str, object]:
         "CLOCK_KHZ": CLOCK_KHZ,
         "FIRMWARE": f'"{DeviceAttributes.fw_version}"',
         **{verb.name: int(verb) for verb in (Verb.POST_SEND, Verb.POST_RECV, Verb.POLL_CQ)},
+        "ALL_OPERATIONS": f"({ALL_OPERATIONS})",
+        "CONTEXT_FAILED": removal.CONTEXT_FAILED,
+        "CONTEXT_REMOVED": removal.CONTEXT_REMOVED,
+        "LARGE_SEND_WORDS": len(LargeSend._fields),
         "NO_QP": f"({NO_QP})",
         "EACH_DEVICE_FIELD(DO)": _each(list(granting.device_attributes())),
         "PATH_WORDS": qp_words.PATH_WORDS,

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import ctypes
+import fcntl
 import os
 from collections.abc import Collection
+from contextlib import suppress
 
 import numpy as np
 
@@ -15,8 +17,24 @@ from emulator.ibverbs.port import ProgramPort, shared_memory
 from emulator.ibverbs.requests import Reply
 from emulator.roce.engine import AsyncEvent, RoceEngine
 from emulator.roce.state import ARM_SOLICITED, CQE
+from kvlane.transport.verbs.records import new_records
 
 _CQ_PAGE_BYTES = layout.CQ_PAGE.itemsize
+
+
+def _remove_events(channel: int, numbers: Collection[int]) -> None:
+    """Take the unread events of some queues out of a pipe, to which nothing writes meanwhile.
+
+    The pipe is opened anew, because the program decides whether its own end blocks.
+    """
+    with suppress(OSError):  # it is empty; or no descriptor is left, and the library skips them
+        reader = os.open(f"/proc/self/fd/{channel}", os.O_RDONLY | os.O_NONBLOCK)
+        try:
+            unread = os.read(reader, fcntl.fcntl(reader, fcntl.F_GETPIPE_SZ))
+            events = np.frombuffer(unread, np.int64, len(unread) // 8)
+            os.write(channel, events[~np.isin(events, list(numbers))].tobytes())
+        finally:
+            os.close(reader)
 
 
 class ProgramCqs:
@@ -35,7 +53,8 @@ class ProgramCqs:
         """
         theirs, ours = os.pipe()
         os.set_blocking(ours, False)
-        self.channels.add(ours)
+        with self._port.nic.lock:
+            self.channels.add(ours)
         return Reply([ours], [theirs])
 
     def destroy_channel(self, channel: int) -> None:
@@ -43,7 +62,8 @@ class ProgramCqs:
         require(channel, self.channels, "channel")
         if channel in self._bridge.cqs.channel_fd[list(self.indices)]:
             raise busy("channel")
-        self.channels.remove(channel)
+        with self._port.nic.lock:
+            self.channels.remove(channel)
         os.close(channel)
 
     def create(self, depth: int, channel: int) -> Reply:
@@ -81,14 +101,28 @@ class ProgramCqs:
             return Reply([depth], [self._share(engine, index, depth)])
 
     def destroy(self, index: int, own_qps: Collection[int]) -> None:
-        """Free a queue that none of the context's queue pairs uses."""
+        """Free a queue that none of the context's queue pairs uses, with its unread events."""
         require_to_destroy(index, self.indices, "completion queue")
         with self._port.engine() as engine:
             qps = engine.qps.table
             own = list(own_qps)
             if index in qps.send_cq[own] or index in qps.recv_cq[own]:
                 raise busy("completion queue")
+            shared = self._bridge.cqs[index]
+            if shared.page and (shared.arms or shared.solicited_arms):  # it has had an event
+                _remove_events(int(shared.channel_fd), [engine.cqs.number(index)])
             self._bridge.cqs[index] = 0
             engine.cqs.destroy(index)
             self._port.forget_cq(index)
             self.indices.remove(index)
+
+    def silence(self, engine: RoceEngine) -> None:
+        """Leave the program the completions that it has now, and hang its channels up."""
+        for index in self.indices:
+            self._bridge.cqs[index].page = 0
+            engine.cqs.move_ring(index, new_records(CQE, int(engine.cqs.table[index].depth) + 1))
+        numbers = [engine.cqs.number(index) for index in self.indices]
+        for channel in self.channels:
+            _remove_events(channel, numbers)
+            with suppress(OSError), open(os.devnull, "wb") as nowhere:  # the handle stays taken
+                os.dup2(nowhere.fileno(), channel, inheritable=False)

@@ -14,14 +14,16 @@ from typing import Any
 from emulator.devices.fabric import EventQueue
 from emulator.findings.ledger import Findings, Reason
 from emulator.findings.queues import full_receive_queue, full_send_queue
-from emulator.ibverbs import granting, layout, qp_words
+from emulator.ibverbs import granting, layout, qp_words, removal
 from emulator.ibverbs.completion_queues import ProgramCqs
+from emulator.ibverbs.early_destroy import LargeSend, report_early_destroy
 from emulator.ibverbs.handles import busy, require, require_to_destroy
 from emulator.ibverbs.pinned_memory import PinnedMemory, pinned_bytes
 from emulator.ibverbs.port import ProgramPort, shared_memory
 from emulator.ibverbs.requests import Reply
+from emulator.ibverbs.send_slots import send_slot
 from emulator.injection.injector import NO_QP
-from emulator.injection.plan import Verb
+from emulator.injection.plan import VERBS, Verb
 from emulator.roce.attributes import AddressHandle, QpCaps, QpMask
 from emulator.roce.completion_queues import first_free
 from emulator.roce.engine import AsyncEvent, RoceEngine
@@ -52,11 +54,12 @@ class ProgramContext:
         self._port, self._bridge, self._pid = port, port.bridge, pid
         self._findings = findings or Findings()
         self._profile = port.config.profile
-        self._pinned = pinned or PinnedMemory(self._findings)
+        self._pinned = pinned or PinnedMemory(self._findings, port.config.memlock_bytes)
         self._pinned_bytes: dict[int, int] = {}
-        """Key -> the bytes that the region counts for ``ulimit -l``."""
+        """Key -> the bytes that the region counts for ``--memlock``."""
         self._index = 0
         self._page: Any = None
+        self._is_removed = False
         self._bounce: socket.socket | None = None
         self._memory_fd = -1
         self._events: EventQueue[AsyncEvent] = EventQueue()
@@ -91,17 +94,31 @@ class ProgramContext:
             bridge.record.context_high = max(bridge.record.context_high, index + 1)
             port.on_fault[index] = self._give_up
         lent = map(os.dup, (bridge.page_fd, bridge.doorbell_fd, self._events.fd))
-        port.faults.add_context(self._events)
+        port.faults.add_context(self._events, self._remove if self._profile.is_strict else None)
         gids = port.gid_table
         words = [int(port.mtu), gids.length, gids.rows_in_reach, self._profile.is_strict, port.lid]
         attributes = granting.device_attributes(self._profile) | {"max_pkeys": len(port.pkeys)}
         words += attributes.values()
         return Reply(words, [page_fd, *lent, *more_fds])
 
-    def admit(self, verb: Verb, words: Sequence[int]) -> None:
-        """Show a control call to the plan of faults, which may fail it."""
-        names_qp = verb in (Verb.MODIFY_QP, Verb.DESTROY_QP) and words[0] in self._qps
-        self._port.faults.admit(verb, self._events, words[0] if names_qp else NO_QP)
+    def admit(self, request: str, words: Sequence[int]) -> None:
+        """Show a request to the plan of faults, which may fail it."""
+        if (verb := VERBS.get(request)) is not None:
+            names_qp = verb in (Verb.MODIFY_QP, Verb.DESTROY_QP) and words[0] in self._qps
+            self._port.faults.admit(verb, self._events, words[0] if names_qp else NO_QP)
+        if self._is_removed:
+            removal.refuse_after_removal(request)
+
+    def _remove(self, engine: RoceEngine) -> None:
+        """Take the card from the program, as Linux does at a reset: nothing completes any more."""
+        if self._index not in self._port.on_fault:  # it is closed, or has failed before
+            return
+        self._page.view(layout.CONTEXT_PAGE)["failed"] = removal.CONTEXT_REMOVED
+        self._is_removed = True
+        self._cqs.silence(engine)
+        removal.silence_queue_pairs(self._port, engine, list(self._qps))
+        for key in list(self._pinned_bytes):
+            self._pinned.add(self._pid, -self._pinned_bytes.pop(key, 0))
 
     def on_is_dead(self) -> Reply:
         """Return whether a fault has ended this context."""
@@ -135,7 +152,7 @@ class ProgramContext:
     def _give_up(self, engine: RoceEngine) -> None:
         """End the context's work after a failed copy, as a device does after a DMA error."""
         record = self._bridge.contexts[self._index]
-        self._page.view(layout.CONTEXT_PAGE)["failed"] = 1
+        self._page.view(layout.CONTEXT_PAGE)["failed"] = removal.CONTEXT_FAILED
         for index in self._qps:
             engine.qps.fail(index)
         self._events.put(AsyncEvent(EventType.DEVICE_FATAL, 0))
@@ -169,7 +186,8 @@ class ProgramContext:
             "mr": self._regions,
             "pd": self._pds - {self._default_pd},
         }
-        self._findings.add_leaks({f"ibv_{kind}": len(owned) for kind, owned in left.items()})
+        if not self._is_removed:  # else the program could not destroy them
+            self._findings.add_leaks({f"ibv_{kind}": len(owned) for kind, owned in left.items()})
         with self._port.engine():
             for owned, destroy in (
                 (self._qps, self._destroy_qp),
@@ -241,19 +259,18 @@ class ProgramContext:
         """Register the program's memory; return the key."""
         require(pd, self._pds, "protection domain")
         foreign = self._foreign(address, length)
-        counts = is_pinned and self._profile.is_strict
-        nbytes = pinned_bytes(address, length) if counts else 0
+        nbytes = pinned_bytes(address, length) if is_pinned else 0
         with self._pinning(nbytes), self._port.engine() as engine:
             self._regions.add(
                 key := engine.regions.register(foreign, length, access, pd, None, iova)
             )
-        if counts:
+        if is_pinned:
             self._pinned_bytes[key] = nbytes
         return Reply([key])
 
     @contextmanager
     def _pinning(self, nbytes: int) -> Iterator[None]:
-        """Count more bytes for ``ulimit -l``, unless the block fails."""
+        """Count more bytes for ``--memlock``, unless the block fails."""
         self._pinned.add(self._pid, nbytes)
         try:
             yield
@@ -284,13 +301,13 @@ class ProgramContext:
         require(key, self._regions, "region")
         require(pd, self._pds, "protection domain")
         memory = self._foreign(address, length), length, None
-        is_pinned = key in self._pinned_bytes
-        more_bytes = pinned_bytes(address, length) - self._pinned_bytes[key] if is_pinned else 0
+        old_bytes = self._pinned_bytes.get(key)
+        more_bytes = 0 if old_bytes is None else pinned_bytes(address, length) - old_bytes
         with self._pinning(more_bytes), self._port.engine() as engine:
             self._require_no_window(engine, key)
             engine.regions.change(key, access=access, pd=pd, memory=memory, iova=iova)
-        if is_pinned:
-            self._pinned_bytes[key] += more_bytes
+        if old_bytes is not None:
+            self._pinned_bytes[key] = old_bytes + more_bytes
 
     def on_dereg_mr(self, key: int) -> None:
         """Deregister a region to which no window is bound."""
@@ -376,8 +393,15 @@ class ProgramContext:
     def on_create_qp(
         self, kind: int, pd: int, send_cq: int, recv_cq: int, srq: int, signals: int, *sizes: int
     ) -> Reply:
-        """Return a new queue pair's index, number and sizes. ``srq`` is -1 without one."""
-        caps = granting.caps_of(QpCaps(*sizes), has_srq=srq >= 0, profile=self._profile)
+        """Return a new queue pair's index, number and sizes. ``srq`` is -1 without one.
+
+        The ``send_ops_flags`` follow the sizes.
+        """
+        wanted, operations = QpCaps(*sizes[:-1]), sizes[-1]
+        caps = granting.caps_of(wanted, has_srq=srq >= 0, profile=self._profile)
+        if self._profile.is_strict:
+            slot = send_slot(QpType(kind), operations, wanted)
+            caps = granting.within_slots(caps, slot, self._profile)
         require(pd, self._pds, "protection domain")
         require(srq, {-1, *self._srqs}, "shared receive queue")
         for cq in send_cq, recv_cq:
@@ -422,9 +446,10 @@ class ProgramContext:
                 attributes.ah = self._paths[index]
             return Reply([engine.qps.is_draining(index), *qp_words.words_of(attributes)])
 
-    def on_destroy_qp(self, index: int) -> None:
+    def on_destroy_qp(self, index: int, *large_send: int) -> None:
         """Free a queue pair, with its completions and events."""
         require_to_destroy(index, self._qps, "queue pair")
+        report_early_destroy(self._port, self._findings, index, LargeSend(*large_send))
         self._port.finish_sends([index])
         self._destroy_qp(index)
 
@@ -433,4 +458,4 @@ class ProgramContext:
             self._port.forget(self._port.qp_events, engine.qps.number(index))
             self._bridge.queues[[index, layout.RECV_QUEUES + index]] = 0
             engine.qps.destroy(index)
-        self._qps.remove(index)
+            self._qps.remove(index)

@@ -7,16 +7,17 @@ A strict profile grants the depths and the elements that a program has asked for
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 
 from emulator.devices.attributes import DeviceAttributes
 from emulator.ibverbs.layout import LIMITS
+from emulator.ibverbs.send_slots import BLOCK_BYTES, ELEMENT_BYTES, SendSlot
 from emulator.nic.profiles import SOFT_ROCE, DeviceProfile
 from emulator.roce.attributes import FIELD_OF_BIT, QpAttributes, QpCaps, QpMask
 from emulator.roce.state import MAX_INLINE_BYTES, MAX_RD_ATOMIC
 from kvlane.errors import VerbsError
 from kvlane.transport.verbs.enums import Mtu
 
-_SGE_BYTES = 16
 _MAX_RETRIES = 7
 _MAX_ASKED_RD_ATOMIC = 128
 _SAME_FOR_ALL_PROFILES = (
@@ -71,14 +72,26 @@ def caps_of(wanted: QpCaps, *, has_srq: bool, profile: DeviceProfile = SOFT_ROCE
     """Return a queue pair's sizes. A send's elements and its inline data share one room."""
     _require_size("max_inline_data", wanted.max_inline_data, 0, MAX_INLINE_BYTES, ProbedLimitError)
     elements = elements_of("max_send_sge", wanted.max_send_sge, profile)
-    room_bytes = max(elements * _SGE_BYTES, wanted.max_inline_data)
+    room_bytes = max(elements * ELEMENT_BYTES, wanted.max_inline_data)
     return QpCaps(
         max_send_wr=depth_of("max_send_wr", wanted.max_send_wr, 0, profile),
         max_recv_wr=0 if has_srq else depth_of("max_recv_wr", wanted.max_recv_wr, 0, profile),
-        max_send_sge=elements if profile.is_strict else room_bytes // _SGE_BYTES,
+        max_send_sge=wanted.max_send_sge if profile.is_strict else room_bytes // ELEMENT_BYTES,
         max_recv_sge=0 if has_srq else elements_of("max_recv_sge", wanted.max_recv_sge, profile),
         max_inline_data=room_bytes,
     )
+
+
+def within_slots(caps: QpCaps, slot: SendSlot, profile: DeviceProfile) -> QpCaps:
+    """Return the sizes that a strict profile grants with such slots, or raise ``VerbsError``."""
+    most = profile.max_wr * BLOCK_BYTES // slot.nbytes
+    if caps.max_send_wr > most:
+        raise ProbedLimitError(
+            f"max_send_wr is {caps.max_send_wr}, but each send takes {slot.nbytes} bytes, and "
+            f"max_qp_wr counts {BLOCK_BYTES} for each; use at most {most}, or ask for fewer "
+            "elements, inline bytes or send_ops_flags"
+        )
+    return replace(caps, max_inline_data=min(caps.max_inline_data, slot.inline_bytes))
 
 
 def fit(

@@ -31,7 +31,7 @@ from emulator.ibverbs.requests import (
     peer_of,
     read_request,
 )
-from emulator.injection.plan import VERBS, Verb
+from emulator.injection.plan import Verb
 from emulator.nic.links import UDP
 from kvlane.base.text.plain_text import plain_text
 from kvlane.kernels.jit.ahead import compile_sets
@@ -80,8 +80,8 @@ class _Visitor:
                     self._handler.close()
 
     def _admit(self, name: str, words: Sequence[int]) -> None:
-        if isinstance(self._handler, ProgramContext) and name in VERBS:
-            self._handler.admit(VERBS[name], words)
+        if isinstance(self._handler, ProgramContext):
+            self._handler.admit(name, words)
 
     def on_get_device_list(self) -> Reply:
         """Return the GUID of each device, or 0 for a removed one."""
@@ -131,7 +131,7 @@ class DeviceServer:
         self.findings = Findings()
         """The mistakes of the programs. Leaks count once a context has ended."""
         self._watch = FailureWatch(self.findings)
-        self._pinned = PinnedMemory(self.findings)
+        self._pinned = PinnedMemory(self.findings, config.memlock_bytes)
         machine = machine_addresses()
         with ExitStack() as undo:
             for index in range(config.devices):

@@ -26,6 +26,9 @@ _AFTER_FATAL = (Verb.DEREG_MR, Verb.DESTROY_QP, Verb.POST_SEND, Verb.POST_RECV, 
 """The verbs that a context still has after a fatal error, to drain its queues and to clean up."""
 _FIRST_PROGRAM_QP = 2
 
+type Remover = Callable[[RoceEngine], None]
+"""Takes the card from a context, before a fatal error would flush its queue pairs."""
+
 
 class InjectedError(OSError):
     """A call fails because of the plan, not through a mistake of the program."""
@@ -77,7 +80,7 @@ class Injector:
         self._lock = threading.RLock()
         self._pending: list[DeviceFault] = []
         self._replaced = threading.Event()
-        self._live: set[EventSink] = set()
+        self._live: dict[EventSink, Remover | None] = {}
         self._dead: set[EventSink] = set()
 
     def use(self, faults: Sequence[DeviceFault]) -> None:
@@ -112,18 +115,21 @@ class Injector:
         """Whether a context has had a fatal error."""
         return context in self._dead
 
-    def add_context(self, context: EventSink) -> None:
+    def add_context(self, context: EventSink, remove: Remover | None = None) -> None:
         """Send the events of port and device to a context."""
         with self._lock:
             if self.is_present:
-                self._live.add(context)
+                self._live[context] = remove
             else:  # the device has gone while it was being opened
                 self._dead.add(context)
+                if remove is not None:
+                    with self._port.engine() as engine:
+                        remove(engine)
                 context.put(AsyncEvent(EventType.DEVICE_FATAL, 0))
 
     def remove_context(self, context: EventSink) -> None:
         """Forget a closed context. This takes no lock, since a finaliser may call it."""
-        self._live.discard(context)
+        self._live.pop(context, None)
         self._dead.discard(context)
 
     def admit(
@@ -222,8 +228,11 @@ class Injector:
 
     def _end_contexts(self) -> None:
         """End the open contexts. Later ones work, as after the reset of a card."""
-        self._dead |= self._live
+        live = self._live.copy()
+        self._dead.update(live)
         with self._port.engine() as engine:
+            for remove in filter(None, live.values()):
+                remove(engine)
             for index in np.flatnonzero(engine.qps.used.in_use).tolist():
                 if index >= _FIRST_PROGRAM_QP:
                     self.broken_qps.add(engine.qps.number(index))

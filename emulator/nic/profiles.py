@@ -24,7 +24,7 @@ class DeviceProfile:
     has_roce_v1: bool = False
     """Whether each address has a row for RoCE v1 before that for v2."""
     is_strict: bool = False
-    """Whether depths are exact, only polling frees sends, and regions count as pinned."""
+    """Whether depths are exact, only polling frees sends, and the rules of mlx5 hold."""
 
 
 SOFT_ROCE = DeviceProfile(

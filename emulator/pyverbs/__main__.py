@@ -58,6 +58,8 @@ def _parse(
         raise click.UsageError("nothing to run; name a program, or use -m MODULE or -c CODE")
     if module is None and code is None and not os.path.exists(words[0]):
         raise click.UsageError(f"there is no program {words[0]!r}")
+    if options["memlock_bytes"] is not None:
+        raise click.UsageError("these devices have no limit of locked memory; use `kvlane run`")
     try:
         config = fabric_config(config_file, options)
     except ConfigError as error:

@@ -115,6 +115,7 @@ def test_an_agent_is_alive_while_its_nvme_port_is_down(tmp_path, rdma_devices, a
 
 
 @pytest.mark.parametrize("faults", [["device_fatal"], ["device_remove", "device_add"]])
+@pytest.mark.rdma_devices(like="connectx")
 def test_nvme_hosts_find_their_values_after_a_reset(tmp_path, rdma_devices, faults):
     with reserved_port() as port:
         listen = f"rdma://127.0.0.1:{port}"
@@ -127,7 +128,7 @@ def test_nvme_hosts_find_their_values_after_a_reset(tmp_path, rdma_devices, faul
             for fault in faults[1:]:
                 wait_until(lambda: "nic_failed" in operator.stats().conditions)
                 rdma_devices[0].set_faults(fault)
-            wait_until(lambda: "kvlane0 port 1 is open" in log.read_text())
+            wait_until(lambda: "mlx5_0 port 1 is open" in log.read_text())
             wait_until(lambda: operator.stats().sessions == 0)
             with NvmeHost(listen) as host:
                 found = host.retrieve(b"key")

@@ -257,12 +257,12 @@ def test_a_step_down_from_rdma_is_a_condition(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("fault", ["port_down", "device_remove"])
-@pytest.mark.rdma_devices(devices=4, capture_packets=0)
+@pytest.mark.rdma_devices(devices=4, capture_packets=0, like="connectx")
 def test_members_go_on_by_rdma_through_their_other_port(rdma_devices, fault: str) -> None:
     with cluster_of(1, serving("tcp")) as cluster:
         agent, holder = (
             add_with_rdma(cluster, dict(os.environ), f"--set=device.options.device={names}")
-            for names in ("kvlane0,kvlane1", "kvlane2,kvlane3")
+            for names in ("mlx5_0,mlx5_1", "mlx5_2,mlx5_3")
         )
 
         def fetches_through(*indices: int) -> bool:

@@ -12,7 +12,7 @@ from kvlane_tools.ports import reserved_port
 from tests.integration.agent.test_waiting_start import agent_with, ready_line
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.rdma_devices(like="connectx")]
 
 VALUES = {b"%d" % nbytes: Random(nbytes).randbytes(nbytes) for nbytes in (1, 70_000, 1 << 20)}
 
@@ -39,7 +39,7 @@ def test_a_reset_during_a_set_up_costs_only_that_connection(tmp_path, rdma_devic
             rdma_devices[0].set_faults(f"device_fatal@{moment}")
             with pytest.raises(KvlaneError):
                 NvmeHost(listen)
-            wait_until(lambda: "kvlane0 port 1 is open" in log.read_text())
+            wait_until(lambda: "mlx5_0 port 1 is open" in log.read_text())
             with NvmeHost(listen) as host:
                 for key, value in VALUES.items():
                     assert host.retrieve(key)[0] == value

@@ -9,12 +9,12 @@ import sys
 
 import pytest
 
-from emulator.devices.config import FabricConfig
+from emulator.devices.config import UNLIMITED, FabricConfig
+from emulator.devices.fabric_options import fabric_config
 from emulator.ibverbs.server import DeviceServer
 from tests.support.programs import environment
 from tests.support.rdma.verbs_checks import CHECKS, build_checks, build_program
 from tests.support.repository import ROOT
-from tests.support.requirements import lacking
 
 STALE = "stale_region", "WRITE of 8 bytes uses region .* was unmapped after the registration"
 CASES = {
@@ -23,7 +23,7 @@ CASES = {
     "unpolled": (100, 16, "send_queue_full", r".*: \d+ sends have completed, but keep their slots"),
     "receives": (31, 16, "receive_queue_full", "a receive queue of 16 is full"),
     "completions": (17, -1, "overrun", "a completion queue of 16 entries has overrun"),
-    "memlock": (100, 4, "memlock", "reg_mr would pin 8192 bytes beside 2129920, but ulimit -l"),
+    "memlock": (100, 4, "memlock", "reg_mr would pin 8192 bytes beside 2129920, but --memlock"),
     "munmap": (1, 0, *STALE),
     "mapped_over_target": (1, 0, *STALE),
     "mremap": (2, 1, *STALE),
@@ -33,6 +33,7 @@ CASES = {
     "reset": (100, 100, None, ""),
     "unmapped_unused": (3, 3, None, ""),
 }
+MEMLOCK_BYTES = (2 << 20) + 8 * 4096
 QUICK = ("unsignaled", "free")
 SLOW = pytest.mark.slow
 TIME_LIMIT_S = 1800
@@ -44,17 +45,8 @@ def program(tmp_path_factory):
     return build_program("strictness", tmp_path_factory.mktemp("strictness"))
 
 
-def without_ipc_lock():
-    """Return the words that start a program to which ``ulimit -l`` applies."""
-    if os.geteuid():
-        return []
-    if not shutil.which("setpriv"):
-        lacking("install util-linux")
-    return ["setpriv", "--bounding-set=-ipc_lock", "--inh-caps=-ipc_lock"]
-
-
-def outcome(words, like, **variables):
-    with DeviceServer(FabricConfig(devices=2, like=like)) as server:
+def outcome(words, like, memlock_bytes=UNLIMITED, **variables):
+    with DeviceServer(FabricConfig(devices=2, like=like, memlock_bytes=memlock_bytes)) as server:
         env = server.environment(os.environ | variables)
         done = subprocess.run(
             words, env=env, stdout=subprocess.PIPE, check=True, timeout=TIME_LIMIT_S
@@ -65,8 +57,8 @@ def outcome(words, like, **variables):
 @pytest.mark.parametrize("name", [pytest.param(n, marks=() if n in QUICK else SLOW) for n in CASES])
 def test_the_profile_finds_a_mistake_and_no_other(program, name):
     _, succeeded, kind, message = CASES[name]
-    prefix = without_ipc_lock() if name == "memlock" else []
-    count, findings = outcome([*prefix, program, name], "connectx")
+    memlock_bytes = MEMLOCK_BYTES if name == "memlock" else UNLIMITED
+    count, findings = outcome([program, name], "connectx", memlock_bytes)
     assert count == succeeded
     assert [each["kind"] for each in findings] == ([kind] if kind else [])
     assert all(re.match(message, each["first"]) for each in findings)
@@ -75,8 +67,32 @@ def test_the_profile_finds_a_mistake_and_no_other(program, name):
 @SLOW
 @pytest.mark.parametrize("name", CASES)
 def test_the_default_is_lenient(program, name):
-    prefix = without_ipc_lock() if name == "memlock" else []
-    assert outcome([*prefix, program, name], "soft-roce")[0] == CASES[name][0]
+    assert outcome([program, name], "soft-roce")[0] == CASES[name][0]
+
+
+@SLOW
+@pytest.mark.parametrize(
+    ("like", "memlock_bytes", "count"),
+    [("connectx", UNLIMITED, 100), ("soft-roce", MEMLOCK_BYTES, 4)],
+)
+def test_only_the_setting_limits_locked_memory(program, like, memlock_bytes, count):
+    assert outcome([program, "memlock"], like, memlock_bytes)[0] == count
+
+
+@SLOW
+@pytest.mark.rdma_devices(like="connectx", memlock_bytes="2080KiB")
+def test_the_marker_limits_locked_memory(program, rdma_devices):
+    assert subprocess.check_output([program, "memlock"], timeout=TIME_LIMIT_S) == b"4\n"
+    assert len(rdma_devices.findings()) == 1
+
+
+@pytest.mark.parametrize(
+    ("in_file", "option", "nbytes"),
+    [("1MiB", None, 1 << 20), ("unlimited", "0", 0), ("4096", "unlimited", UNLIMITED)],
+)
+def test_memlock_takes_a_size_or_unlimited(tmp_path, in_file, option, nbytes):
+    (file := tmp_path / "fabric.yaml").write_text(f"memlock_bytes: {in_file}")
+    assert fabric_config(str(file), {"memlock_bytes": option}).memlock_bytes == nbytes
 
 
 @SLOW

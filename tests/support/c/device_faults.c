@@ -109,6 +109,13 @@ int main(int count, char **words)
         open_pair(&a, &b, IBV_QPT_RC);
         check_writes();
     }
+    CASE("reset") { /* a fatal error in the strict profile */
+        CHECK(!WRITE(1));
+        event_of(&a, IBV_EVENT_DEVICE_FATAL);
+        CHECK(ibv_destroy_qp(a.qp) == EIO && !ibv_close_device(a.context));
+        open_pair(&a, &b, IBV_QPT_RC);
+        check_writes();
+    }
     CASE("qp") {
         check_writes();
         CHECK(!WRITE(2));

@@ -83,7 +83,7 @@ static int run(void)
     }
     CASE("memlock") { /* open_pair has pinned 2 MiB, on both devices together */
         struct ibv_mr *mr, *last;
-        CHECK(!setrlimit(RLIMIT_MEMLOCK, &(struct rlimit){2 * BYTES + 8 * PAGE, 2 * BYTES + 8 * PAGE}));
+        CHECK(!setrlimit(RLIMIT_MEMLOCK, &(struct rlimit){0})); /* this limit has no effect */
         for (; done < TRIES && (mr = ibv_reg_mr(a.pd, a.memory + PAGE - 1, 2, 0)); done++)
             last = mr;
         CHECK(done == TRIES || errno == ENOMEM);

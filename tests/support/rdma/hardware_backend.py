@@ -19,7 +19,9 @@ OTHER_PYVERBS = os.environ.get("KVLANE_TEST_PYVERBS")
 
 
 @contextmanager
-def under_run(verbs: str, folder: Path, devices: int = 1) -> Iterator[dict[str, str]]:
+def under_run(
+    verbs: str, folder: Path, devices: int = 1, **settings: str
+) -> Iterator[dict[str, str]]:
     """The variables of a program on emulated devices, whose Python has pyverbs only if asked."""
     require_headers()
     path = list(SOURCE_ROOTS)
@@ -28,5 +30,5 @@ def under_run(verbs: str, folder: Path, devices: int = 1) -> Iterator[dict[str, 
             lacking("pyverbs is not built for this Python; run make pyverbs")
         (folder / "pyverbs").symlink_to(OTHER_PYVERBS or pyverbs_build.PACKAGE)
         path.append(folder)
-    with DeviceServer(FabricConfig(devices=devices)) as server:
+    with DeviceServer(FabricConfig(devices=devices, **settings)) as server:
         yield server.environment(os.environ) | {"PYTHONPATH": os.pathsep.join(map(str, path))}

@@ -22,6 +22,8 @@ int ibv_destroy_comp_channel(struct ibv_comp_channel *channel)
 {
     int error = ASK(channel->context, NULL, "destroy_comp_channel", handle_of(channel));
 
+    if (error && kv_removal_error(channel->context)) /* libibverbs does not ask Linux for this */
+        error = LOAD(channel->refcnt) ? (errno = EBUSY) : 0;
     if (!error)
         close(channel->fd);
     return kv_free_unless(error, channel);
@@ -67,6 +69,8 @@ struct ibv_cq *ibv_create_cq(struct ibv_context *context, int depth, void *cq_co
         return kv_discard(cq, error);
     }
     kv_extend_cq(&cq->extended);
+    if (channel)
+        __atomic_add_fetch(&channel->refcnt, 1, __ATOMIC_RELAXED);
     ENTER(context, cqs[cq->public.handle], cq);
     return &cq->public;
 }
@@ -100,13 +104,15 @@ int ibv_resize_cq(struct ibv_cq *public, int depth)
 int ibv_destroy_cq(struct ibv_cq *public)
 {
     struct kv_cq *cq = (struct kv_cq *)public;
-    int error = ASK(public->context, NULL, "destroy_cq", public->handle);
+    int error = DESTROY(public->context, "destroy_cq", public->handle);
 
     if (error)
         return error;
     LEAVE(public->context, cqs[public->handle], cq);
     AWAIT_ACKNOWLEDGEMENTS(public, comp_events_completed);
     AWAIT_ACKNOWLEDGEMENTS(public, async_events_completed);
+    if (public->channel)
+        __atomic_sub_fetch(&public->channel->refcnt, 1, __ATOMIC_RELEASE);
     munmap(cq->page, bytes_of(public->cqe));
     free(cq);
     return 0;
@@ -135,7 +141,7 @@ int ibv_get_cq_event(struct ibv_comp_channel *channel, struct ibv_cq **out, void
 
     if (context->channel.fd < 0)
         return kv_minus_one(REFUSE("get_cq_event", EBADF, KV_INHERITED));
-    for (bool found = false; !found;) { /* the event of a destroyed queue is skipped */
+    for (bool found = false; !found;) { /* another thread may destroy the event's queue */
         ssize_t received = read(channel->fd, &number, sizeof number);
         if (received != sizeof number)
             return kv_minus_one(received < 0 ? errno : EIO);

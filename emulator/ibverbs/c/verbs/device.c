@@ -38,6 +38,7 @@ struct ibv_device **ibv_get_device_list(int *count)
     int error = kv_connect(&channel) ?: KV_ASK(&channel, &reply, "get_device_list");
 
     kv_disconnect(&channel);
+    kv_read_variables();
     if (count)
         *count = 0;
     if (error)

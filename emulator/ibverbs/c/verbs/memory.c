@@ -26,7 +26,7 @@ struct ibv_pd *kvlane_alloc_default_pd(struct ibv_context *context)
 
 int ibv_dealloc_pd(struct ibv_pd *pd)
 {
-    return kv_free_unless(ASK(pd->context, NULL, "dealloc_pd", pd->handle), pd);
+    return kv_free_unless(DESTROY(pd->context, "dealloc_pd", pd->handle), pd);
 }
 
 /* Fault the pages in, as pinning does; return false if they lack the access. */
@@ -125,7 +125,7 @@ int ibv_rereg_mr(struct ibv_mr *mr, int flags, struct ibv_pd *pd, void *address,
 
 int ibv_dereg_mr(struct ibv_mr *mr)
 {
-    int error = ASK(mr->context, NULL, "dereg_mr", mr->handle);
+    int error = DESTROY(mr->context, "dereg_mr", mr->handle);
 
     if (!error)
         kv_unpin((struct kv_mr *)mr);
@@ -146,7 +146,7 @@ static struct ibv_mw *alloc_mw(struct ibv_pd *pd, enum ibv_mw_type type)
 
 static int dealloc_mw(struct ibv_mw *mw)
 {
-    return kv_free_unless(ASK(mw->context, NULL, "dealloc_mw", mw->handle), mw);
+    return kv_free_unless(DESTROY(mw->context, "dealloc_mw", mw->handle), mw);
 }
 
 static int bind_mw(struct ibv_qp *qp, struct ibv_mw *mw, struct ibv_mw_bind *bind)

@@ -16,6 +16,7 @@
 #define STORE(word, value) __atomic_store_n(&(word), value, __ATOMIC_RELEASE)
 #define FULL_FENCE() __atomic_thread_fence(__ATOMIC_SEQ_CST)
 #define PORT 1
+#define KV_NOT_READY "the queue pair is not ready; move it to RTS first"
 
 struct kv_device {
     struct ibv_device public;
@@ -74,6 +75,13 @@ struct kv_work_queue {
     bool waits_for_polls; /* its requests leave when they are `polled`, not when they are done */
     int64_t polled;
     bool was_full;
+    bool is_open; /* its queue pair has been in INIT for receives, or RTS for sends, since RESET */
+};
+
+struct kv_large_send {
+    int64_t nbytes, opcode, posted_ns;
+    int64_t end; /* its queue's `posted` after it */
+    bool is_signaled;
 };
 
 struct kv_qp {
@@ -85,6 +93,7 @@ struct kv_qp {
     struct ibv_qp_cap cap;
     int signals_all;
     uint64_t opcodes; /* bit mask of the permitted operations */
+    struct kv_large_send large; /* the last one */
 
     /* Requests between ibv_wr_start and ibv_wr_complete; NULL without that interface. */
     struct kv_submission *batch;
@@ -125,7 +134,15 @@ static inline int kv_context_error(struct kv_context *context)
 {
     if (context->channel.fd < 0)
         return REFUSE("a verb", EBADF, KV_INHERITED);
-    return LOAD(context->page->failed) ? EIO : 0;
+    return LOAD(context->page->failed) == KV_CONTEXT_FAILED ? EIO : 0;
+}
+
+/* Ask for a destruction, which the program may allow to succeed on a removed device. */
+#define DESTROY(context, ...) kv_destruction_error(context, ASK(context, NULL, __VA_ARGS__))
+
+static inline bool kv_carries_payload(int64_t opcode)
+{
+    return opcode <= IBV_WR_SEND_WITH_IMM || opcode == IBV_WR_SEND_WITH_INV;
 }
 
 /* Count a call of the data path while the plan has a fault for its verb. Return an errno or 0.
@@ -180,7 +197,8 @@ static inline int kv_free_unless(int error, void *object)
     } while (0)
 
 /* An object's counter falls with each reported event, and rises with each acknowledgement. The
- * object's destruction waits for the balance, so that no event points to freed memory. */
+ * object's destruction waits for the balance, so that no event points to freed memory. On a
+ * removed device it does not wait, as in libibverbs. */
 #define COUNT_EVENTS(object, counter, change)                                                      \
     do {                                                                                           \
         pthread_mutex_lock(&(object)->mutex);                                                      \
@@ -192,7 +210,7 @@ static inline int kv_free_unless(int error, void *object)
 #define AWAIT_ACKNOWLEDGEMENTS(object, counter)                                                    \
     do {                                                                                           \
         pthread_mutex_lock(&(object)->mutex);                                                      \
-        while ((int32_t)(object)->counter < 0)                                                     \
+        while ((int32_t)(object)->counter < 0 && !kv_removal_error((object)->context))             \
             pthread_cond_wait(&(object)->cond, &(object)->mutex);                                  \
         pthread_mutex_unlock(&(object)->mutex);                                                    \
     } while (0)
@@ -208,6 +226,17 @@ void kv_add_absent(struct verbs_context *verbs);
 /* bounce.c */
 int kv_start_bouncing(struct kv_context *context, int fd);
 void kv_stop_bouncing(struct kv_context *context);
+/* large_sends.c */
+void kv_note_send(struct kv_qp *qp, const struct kv_wqe *work);
+void kv_note_end_of_post(void);
+void kv_note_completion(void);
+void kv_put_large_send(int64_t *words, struct kv_qp *qp);
+/* strict.c */
+int kv_check_as_mlx5(struct kv_qp *qp, const struct ibv_send_wr *wr);
+void kv_spoil_unset_fields(struct kv_cqe *cqe);
+int kv_removal_error(struct ibv_context *context);
+void kv_read_variables(void);
+int kv_destruction_error(struct ibv_context *context, int error);
 /* paths.c */
 void kv_put_path(int64_t *words, const struct ibv_ah_attr *path);
 void kv_get_path(struct ibv_ah_attr *path, const int64_t *words);

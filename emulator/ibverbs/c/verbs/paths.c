@@ -45,7 +45,12 @@ struct ibv_ah *ibv_create_ah(struct ibv_pd *pd, struct ibv_ah_attr *path)
     return &ah->public;
 }
 
-int ibv_destroy_ah(struct ibv_ah *ah) { return kv_free_unless(0, ah); }
+/* Only on Ethernet does mlx5 keep an address handle in Linux. */
+int ibv_destroy_ah(struct ibv_ah *ah)
+{
+    int error = kv_context_of(ah->context)->lid ? 0 : kv_removal_error(ah->context);
+    return kv_free_unless(kv_destruction_error(ah->context, error), ah);
+}
 
 static union ibv_gid ipv4_gid(const uint8_t *address)
 {

@@ -78,6 +78,10 @@ static int take(struct kv_cq *cq)
     STORE(page->head, page->head + 1);
     if (cq->current.sends)
         free_sends(cq);
+    if (kv_context_of(cq->public.context)->is_strict) {
+        kv_spoil_unset_fields(&cq->current);
+        kv_note_completion();
+    }
     cq->extended.wr_id = cq->current.wr_id;
     cq->extended.status = cq->current.status;
     kv_note_work();

@@ -25,6 +25,8 @@ static int lock_ring(struct kv_context *context)
 static int unlock_ring(struct kv_context *context, int error)
 {
     ring_doorbell(context);
+    if (context->is_strict)
+        kv_note_end_of_post();
     pthread_mutex_unlock(&context->ring_lock);
     kv_note_work();
     return error ? (errno = error) : 0;
@@ -79,6 +81,8 @@ static void submit_send(struct kv_context *context, struct kv_qp *qp)
     STORE(context->last_queue, queue->number);
     STORE(context->last_posted, queue->posted);
     STORE(context->last_bytes, next_entry(context)->send.length);
+    if (context->is_strict)
+        kv_note_send(qp, &next_entry(context)->send);
     submit(context, queue);
 }
 
@@ -95,30 +99,31 @@ static void submit_send(struct kv_context *context, struct kv_qp *qp)
         }                                                                                          \
     } while (0)
 
+static bool is_strict(struct kv_qp *qp) { return kv_context_of(qp->public.context)->is_strict; }
+
+/* Refuse a payload beyond the queue pair's sizes, with the errno of the profile. */
+#define REFUSE_PAYLOAD(qp, ...)                                                                    \
+    (is_strict(qp) ? REFUSE("post_send", ENOMEM, __VA_ARGS__)                                      \
+                   : REFUSE("post_send", EINVAL, __VA_ARGS__))
+
 int kv_put_elements(struct kv_wqe *work, struct kv_qp *qp, const struct ibv_sge *list, size_t n)
 {
     if (n > (size_t)qp->sends.max_sge)
-        return REFUSE("post_send", EINVAL, "num_sge is %zd; raise max_send_sge, which is %d", n,
-                      qp->sends.max_sge);
+        return REFUSE_PAYLOAD(qp, "num_sge is %zd; raise max_send_sge, which is %d", n,
+                              qp->sends.max_sge);
     PUT_ELEMENTS(work, list, n);
     return 0;
-}
-
-static bool carries_payload(int64_t opcode)
-{
-    return opcode <= IBV_WR_SEND_WITH_IMM || opcode == IBV_WR_SEND_WITH_INV;
 }
 
 int kv_add_inline(struct kv_submission *entry, struct kv_qp *qp, const void *data, size_t nbytes)
 {
     struct kv_wqe *work = &entry->send;
 
-    if (!carries_payload(work->opcode) || work->num_sge)
+    if (!kv_carries_payload(work->opcode) || work->num_sge)
         return REFUSE("post_send", EINVAL, "only a SEND or WRITE without other data can be inline");
     if (nbytes > (size_t)(qp->cap.max_inline_data - work->length))
-        return REFUSE("post_send", EINVAL,
-                      "%zu bytes are inline; raise max_inline_data, which is %u",
-                      (size_t)work->length + nbytes, qp->cap.max_inline_data);
+        return REFUSE_PAYLOAD(qp, "%zu bytes are inline; raise max_inline_data, which is %u",
+                              (size_t)work->length + nbytes, qp->cap.max_inline_data);
     if (nbytes)
         memcpy(entry->inlined + work->length, data, nbytes);
     work->length += nbytes;
@@ -167,8 +172,8 @@ static int put_bind(struct kv_wqe *work, struct kv_qp *qp, const struct ibv_send
 int kv_put_operation(struct kv_wqe *work, struct kv_qp *qp, const struct ibv_send_wr *wr)
 {
     memset(work, 0, offsetof(struct kv_wqe, sge_addr));
-    if (qp->public.state < IBV_QPS_RTS)
-        return REFUSE("post_send", EINVAL, "the queue pair is not ready; move it to RTS first");
+    if (is_strict(qp) ? !qp->sends.is_open : qp->public.state < IBV_QPS_RTS)
+        return REFUSE("post_send", EINVAL, KV_NOT_READY);
     if (wr->opcode >= 64 || !(qp->opcodes >> wr->opcode & 1))
         return REFUSE("post_send", EINVAL, "QP type %d has no opcode %u", qp->public.qp_type,
                       wr->opcode);
@@ -200,7 +205,7 @@ int kv_put_operation(struct kv_wqe *work, struct kv_qp *qp, const struct ibv_sen
 static int put_send(struct kv_submission *entry, struct kv_qp *qp, const struct ibv_send_wr *wr)
 {
     struct kv_wqe *work = &entry->send;
-    int error = kv_put_operation(work, qp, wr);
+    int error = (is_strict(qp) ? kv_check_as_mlx5(qp, wr) : 0) ?: kv_put_operation(work, qp, wr);
 
     if (!error && qp->public.qp_type == IBV_QPT_UD)
         error = kv_put_destination(work, wr->wr.ud.ah, wr->wr.ud.remote_qpn, wr->wr.ud.remote_qkey);
@@ -289,9 +294,10 @@ static int post_receives(struct kv_context *context, struct kv_work_queue *queue
 
 static int post_recv(struct ibv_qp *qp, struct ibv_recv_wr *wr, struct ibv_recv_wr **refused)
 {
-    bool receives = !qp->srq && qp->state != IBV_QPS_RESET;
-    return post_receives(kv_context_of(qp->context),
-                         receives ? &((struct kv_qp *)qp)->receives : NULL, wr, refused);
+    struct kv_qp *own = (struct kv_qp *)qp;
+    bool is_open = is_strict(own) ? own->receives.is_open : qp->state != IBV_QPS_RESET;
+    bool receives = !qp->srq && is_open;
+    return post_receives(kv_context_of(qp->context), receives ? &own->receives : NULL, wr, refused);
 }
 
 static int post_srq_recv(struct ibv_srq *srq, struct ibv_recv_wr *wr, struct ibv_recv_wr **refused)

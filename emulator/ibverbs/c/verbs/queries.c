@@ -17,9 +17,11 @@ static int hand_over(void *theirs, size_t their_bytes, const void *ours, size_t 
     return 0;
 }
 
-static int check_port(uint32_t port)
+static int check_port(struct ibv_context *context, uint32_t port)
 {
-    return port == PORT ? 0 : REFUSE("a query", EINVAL, "there is no port %u; use port 1", port);
+    if (port != PORT)
+        return REFUSE("a query", EINVAL, "there is no port %u; use port 1", port);
+    return kv_removal_error(context);
 }
 
 __be64 ibv_get_device_guid(struct ibv_device *device)
@@ -33,7 +35,7 @@ int ibv_query_device(struct ibv_context *context, struct ibv_device_attr *out)
     strcpy(out->fw_ver, KV_FIRMWARE);
     out->atomic_cap = IBV_ATOMIC_HCA;
     out->node_guid = out->sys_image_guid = ibv_get_device_guid(context->device);
-    return 0;
+    return kv_removal_error(context);
 }
 
 static int query_device_ex(struct ibv_context *context, const struct ibv_query_device_ex_input *in,
@@ -43,9 +45,9 @@ static int query_device_ex(struct ibv_context *context, const struct ibv_query_d
                                      .hca_core_clock = KV_CLOCK_KHZ,
                                      .phys_port_cnt_ex = 1};
 
-    ibv_query_device(context, &all.orig_attr);
+    int error = ibv_query_device(context, &all.orig_attr);
     all.device_cap_flags_ex = all.orig_attr.device_cap_flags;
-    return hand_over(out, nbytes, &all, sizeof all);
+    return error ?: hand_over(out, nbytes, &all, sizeof all);
 }
 
 static int query_port(struct ibv_context *context, uint8_t port, struct ibv_port_attr *out,
@@ -72,7 +74,7 @@ static int query_port(struct ibv_context *context, uint8_t port, struct ibv_port
         all.port_cap_flags = IBV_PORT_CM_SUP;
         all.flags = 0;
     }
-    return check_port(port) ?: hand_over(out, nbytes, &all, sizeof all);
+    return check_port(context, port) ?: hand_over(out, nbytes, &all, sizeof all);
 }
 
 int(ibv_query_port)(struct ibv_context *context, uint8_t port, struct _compat_ibv_port_attr *out)
@@ -84,7 +86,7 @@ int(ibv_query_port)(struct ibv_context *context, uint8_t port, struct _compat_ib
 int ibv_query_port_speed(struct ibv_context *context, uint32_t port, uint64_t *speed)
 {
     *speed = 1000;
-    return check_port(port);
+    return check_port(context, port);
 }
 
 /* Fill in a row of the GID table; return an errno, which is ENODATA for an empty row.
@@ -99,8 +101,8 @@ static int query_row(struct ibv_context *context, uint32_t port, uint32_t index,
     if (index >= GID_ROWS)
         return REFUSE("query_gid", EINVAL, "there is no GID %u; use 0 to %d", index, length - 1);
     if (index >= kv_context_of(context)->gid_rows_in_reach)
-        return check_port(port) ?: ENODATA;
-    int error = check_port(port) ?: ASK(context, &reply, "query_gid", index);
+        return check_port(context, port) ?: ENODATA;
+    int error = check_port(context, port) ?: ASK(context, &reply, "query_gid", index);
     if (error || !reply.count)
         return error ?: ENODATA;
     kv_get_gid(&row->gid, reply.words);
@@ -176,7 +178,7 @@ int ibv_query_pkey(struct ibv_context *context, uint8_t port, int index, __be16 
         return kv_minus_one(
             REFUSE("query_pkey", EINVAL, "there is no P_Key %d; stay below %d", index, count));
     *pkey = htobe16(pkeys[index]);
-    return kv_minus_one(check_port(port));
+    return kv_minus_one(check_port(context, port));
 }
 
 int ibv_get_pkey_index(struct ibv_context *context, uint8_t port, __be16 pkey)

@@ -20,7 +20,8 @@ static struct kv_work_queue new_queue(int64_t number, int64_t depth, int max_sge
     return (struct kv_work_queue){.number = number, .depth = depth, .max_sge = max_sge};
 }
 
-struct ibv_qp *ibv_create_qp(struct ibv_pd *pd, struct ibv_qp_init_attr *init)
+static struct ibv_qp *create_qp(struct ibv_pd *pd, struct ibv_qp_init_attr *init,
+                                int64_t operations)
 {
     struct ibv_qp_cap cap = init->cap;
     struct kv_reply reply;
@@ -34,7 +35,7 @@ struct ibv_qp *ibv_create_qp(struct ibv_pd *pd, struct ibv_qp_init_attr *init)
                          init->send_cq->handle, init->recv_cq->handle,
                          init->srq ? (int64_t)init->srq->handle : -1, init->sq_sig_all,
                          cap.max_send_wr, cap.max_recv_wr, cap.max_send_sge, cap.max_recv_sge,
-                         cap.max_inline_data)
+                         cap.max_inline_data, operations)
                    : ENOMEM;
     if (error)
         return kv_discard(qp, error);
@@ -59,6 +60,11 @@ struct ibv_qp *ibv_create_qp(struct ibv_pd *pd, struct ibv_qp_init_attr *init)
     return &qp->public;
 }
 
+struct ibv_qp *ibv_create_qp(struct ibv_pd *pd, struct ibv_qp_init_attr *init)
+{
+    return create_qp(pd, init, KV_ALL_OPERATIONS);
+}
+
 static struct ibv_qp *create_qp_ex(struct ibv_context *context, struct ibv_qp_init_attr_ex *init)
 {
     const uint32_t known =
@@ -76,7 +82,8 @@ static struct ibv_qp *create_qp_ex(struct ibv_context *context, struct ibv_qp_in
                               init->qp_type, (unsigned long long)lacking));
     if (!(init->comp_mask & IBV_QP_INIT_ATTR_PD))
         return kv_null(REFUSE("create_qp_ex", EINVAL, "pd is not in comp_mask; add it"));
-    struct kv_qp *qp = (struct kv_qp *)ibv_create_qp(init->pd, (struct ibv_qp_init_attr *)init);
+    int64_t operations = has_batches ? (int64_t)init->send_ops_flags : KV_ALL_OPERATIONS;
+    struct kv_qp *qp = (struct kv_qp *)create_qp(init->pd, (void *)init, operations);
     if (qp && has_batches) {
         /* One more entry absorbs the requests of a batch that is too long. */
         qp->batch = calloc(qp->sends.depth + 1, sizeof *qp->batch);
@@ -117,6 +124,15 @@ static int request_purge(struct ibv_qp *qp, const char *name, const int64_t *wor
     return error;
 }
 
+static void enter_state(struct kv_qp *qp, enum ibv_qp_state state)
+{
+    qp->public.state = state;
+    if (state == IBV_QPS_RESET)
+        qp->sends.is_open = qp->receives.is_open = false;
+    qp->receives.is_open |= state == IBV_QPS_INIT;
+    qp->sends.is_open |= state == IBV_QPS_RTS;
+}
+
 int ibv_modify_qp(struct ibv_qp *qp, struct ibv_qp_attr *attr, int mask)
 {
     int64_t words[2 + KV_QP_WORDS] = {qp->handle, (uint32_t)mask}, *next = words + 2;
@@ -129,7 +145,7 @@ int ibv_modify_qp(struct ibv_qp *qp, struct ibv_qp_attr *attr, int mask)
                     ? request_purge(qp, "modify_qp", words, COUNT(words))
                     : kv_request(channel, NULL, "modify_qp", words, COUNT(words));
     if (!error && mask & IBV_QP_STATE)
-        qp->state = attr->qp_state;
+        enter_state((struct kv_qp *)qp, attr->qp_state);
     return error;
 }
 
@@ -161,8 +177,11 @@ int ibv_query_qp(struct ibv_qp *qp, struct ibv_qp_attr *attr, int mask,
 
 int ibv_destroy_qp(struct ibv_qp *qp)
 {
-    int error = request_purge(qp, "destroy_qp", &(int64_t){qp->handle}, 1);
+    int64_t words[1 + KV_LARGE_SEND_WORDS] = {qp->handle};
 
+    kv_put_large_send(words + 1, (struct kv_qp *)qp);
+    int error =
+        kv_destruction_error(qp->context, request_purge(qp, "destroy_qp", words, COUNT(words)));
     if (error)
         return error;
     STORE(kv_context_of(qp->context)->last_posted, 0);
@@ -223,7 +242,7 @@ int ibv_query_srq(struct ibv_srq *srq, struct ibv_srq_attr *attr)
 
 int ibv_destroy_srq(struct ibv_srq *srq)
 {
-    int error = ASK(srq->context, NULL, "destroy_srq", srq->handle);
+    int error = DESTROY(srq->context, "destroy_srq", srq->handle);
 
     if (error)
         return error;

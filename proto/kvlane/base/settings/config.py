@@ -351,10 +351,10 @@ def _build_each[T](
 
 
 def _scalar(value: object, hint: Any, about: Setting) -> object:
-    if about.unit == BYTES:
-        value = parse_bytes(value)
     if isinstance(value, str) and value in about.words:
         value = about.words[value]
+    if about.unit == BYTES and value not in about.words.values():
+        value = parse_bytes(value)
     value = _as_meant(value, hint)
     # Compare exact types, because a bool is also an int.
     if type(value) is not hint:
