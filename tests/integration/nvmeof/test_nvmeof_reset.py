@@ -1,6 +1,7 @@
 """NVMe/RDMA hosts connect again after a reset that meets a set-up, and find their values."""
 
-from contextlib import closing
+import os
+from contextlib import closing, suppress
 from random import Random
 
 import pytest
@@ -47,3 +48,22 @@ def test_a_reset_during_a_set_up_costs_only_that_connection(tmp_path, rdma_devic
                     assert host.retrieve(key)[0] == value[::-1]
             wait_until(has_no_connection)
     assert "Traceback" not in log.read_text()
+
+
+def test_resets_leave_the_agent_no_descriptor_of_the_card(tmp_path, rdma_devices):
+    def descriptors_of_cards():
+        folder, targets = f"/proc/{agent.pid}/fd", []
+        for name in os.listdir(folder):
+            with suppress(FileNotFoundError):
+                targets.append(os.readlink(f"{folder}/{name}"))
+        return sum(each.startswith(("pipe:", "/memfd:kvlane-verbs")) for each in targets)
+
+    with reserved_port() as port:
+        settings = "device.verbs=ibverbs", f"nvmeof.listen=rdma://127.0.0.1:{port}"
+        with agent_with(log := tmp_path / "log", *settings) as agent:
+            ready_line(agent)
+            before = descriptors_of_cards()
+            for count in 1, 2:
+                rdma_devices[0].set_faults("device_fatal")
+                wait_until(lambda n=count: log.read_text().count("port 1 is open\n") >= n)
+                wait_until(lambda: descriptors_of_cards() <= before)

@@ -156,6 +156,7 @@ int rdma_destroy_id(struct rdma_cm_id *id)
     kv_await_acknowledgements(kv_id_of(id));
     if (kv_id_of(id)->is_synchronous)
         rdma_destroy_event_channel(id->channel);
+    kv_leave_device(kv_id_of(id));
     free(id);
     return 0;
 }

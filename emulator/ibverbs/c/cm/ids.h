@@ -47,6 +47,7 @@ struct kv_id {
     bool creates_qps;    /* a listener of rdma_create_ep gives each request a queue pair */
     struct ibv_qp_init_attr qp_init;
     unsigned unacknowledged;
+    struct kv_domain *domain; /* NULL until it has a device */
 };
 
 static inline struct kv_id *kv_id_of(struct rdma_cm_id *id) { return (struct kv_id *)id; }
@@ -70,6 +71,7 @@ void kv_read_path(struct ibv_ah_attr *path, const int64_t *words);
 /* These functions return an errno or 0. */
 int kv_open_session(void);
 int kv_take_route(struct rdma_cm_id *id, const struct kv_route *route);
+void kv_leave_device(struct kv_id *id);
 int kv_complete(struct rdma_cm_id *id);
 /* Make a request; a synchronous ID then waits for its event. Any other ID must not be touched after
  * the request, since the thread that gets the event may destroy it. */

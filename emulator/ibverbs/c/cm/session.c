@@ -9,7 +9,13 @@ struct kv_channel kv_session = {.fd = -1};
 static pthread_mutex_t lock = PTHREAD_MUTEX_INITIALIZER;
 static pthread_cond_t acknowledged = PTHREAD_COND_INITIALIZER;
 static __thread int cancel_state;
-static struct ibv_pd *domains[KV_MAX_DEVICES];
+
+struct kv_domain {
+    struct ibv_pd *pd;
+    int users; /* its IDs, its entry in `domains`, and for ever each list of rdma_get_devices */
+};
+
+static struct kv_domain *domains[KV_MAX_DEVICES];
 
 void kv_lock(void)
 {
@@ -87,26 +93,61 @@ static struct ibv_pd *open_domain(int index)
     return pd ?: kv_null(error);
 }
 
-static struct ibv_pd *domain_of(int index)
+static struct kv_domain *new_domain(int index)
+{
+    struct kv_domain *domain = malloc(sizeof *domain);
+
+    if (domain && (*domain = (struct kv_domain){open_domain(index), 1}).pd)
+        return domain;
+    free(domain);
+    return NULL;
+}
+
+/* Like librdmacm, close a context that Linux has taken away once nothing has it. */
+static void release(struct kv_domain *domain)
+{
+    if (--domain->users)
+        return;
+    if (ibv_query_device(domain->pd->context, &(struct ibv_device_attr){0}) == EIO) {
+        ibv_close_device(domain->pd->context);
+        free(domain->pd);
+    }
+    free(domain);
+}
+
+/* Return a device's domain, and count one more user of it. */
+static struct kv_domain *take_domain(int index)
 {
     kv_lock();
-    if (domains[index] && kvlane_is_dead(domains[index]->context))
-        domains[index] = NULL; /* it stays open for the IDs that have it */
-    struct ibv_pd *pd = domains[index] = domains[index] ?: open_domain(index);
+    if (domains[index] && kvlane_is_dead(domains[index]->pd->context)) {
+        release(domains[index]);
+        domains[index] = NULL;
+    }
+    struct kv_domain *domain = domains[index] = domains[index] ?: new_domain(index);
+    if (domain)
+        domain->users++;
     kv_unlock();
-    return pd;
+    return domain;
 }
 
 static int use_device(struct rdma_cm_id *id, int index)
 {
-    struct ibv_pd *pd = domain_of(index);
+    struct kv_domain *domain = kv_id_of(id)->domain = take_domain(index);
 
-    if (!pd)
+    if (!domain)
         return errno;
-    id->verbs = pd->context;
-    id->pd = pd;
+    id->verbs = domain->pd->context;
+    id->pd = domain->pd;
     id->port_num = 1;
     return 0;
+}
+
+void kv_leave_device(struct kv_id *id)
+{
+    kv_lock();
+    if (id->domain)
+        release(id->domain);
+    kv_unlock();
 }
 
 static void get_address(struct sockaddr_storage *to, const struct kv_address *from)
@@ -140,12 +181,12 @@ struct ibv_context **rdma_get_devices(int *count)
 {
     struct ibv_context **contexts = calloc(KV_MAX_DEVICES + 1, sizeof(void *));
     struct ibv_device **devices = ibv_get_device_list(NULL);
-    struct ibv_pd *pd;
+    struct kv_domain *domain;
     int found = 0;
 
     while (contexts && devices && devices[found] &&
-           (pd = domain_of(ibv_get_device_index(devices[found]))))
-        contexts[found++] = pd->context;
+           (domain = take_domain(ibv_get_device_index(devices[found]))))
+        contexts[found++] = domain->pd->context;
     ibv_free_device_list(devices);
     if (count)
         *count = found;
