@@ -18,6 +18,8 @@ _SAMPLE_BACKLOGS = 4
 """A sample has so many times the bytes in flight at its end, which have partly moved already."""
 TRIAL_SAMPLES = 3
 """The first is not counted: it has the other way's commands, and TCP's slow start."""
+_RAMP_PERCENT = 150
+"""A trial goes on while its rate rises so fast, because slow start may outlast a sample."""
 FIRST_STAY_SAMPLES = 32
 LONGEST_STAY_SAMPLES = 1024
 _STAY_GROWTH = 8
@@ -27,6 +29,11 @@ _SLUMP_PERCENT = 200
 """One flow that has won is left early only for this gain, because each timeout lowers its rate."""
 
 rule_at = accessor(SpreadRule)
+
+
+@kernel
+def _bytes_per_ms(nbytes: int, ns: int) -> int:
+    return 1000 * int(nbytes) // (int(ns) // 1000 + 1)
 
 
 @kernel
@@ -51,9 +58,14 @@ def _take_sample(rule: SpreadRule) -> None:
     if rule.samples == 1:
         rule.recent_bytes = rule.recent_ns = 0
         return
+    latest = _bytes_per_ms(rule.sample_bytes, rule.sample_ns)
+    earlier = _bytes_per_ms(rule.recent_bytes, rule.recent_ns)
+    if rule.samples == TRIAL_SAMPLES and 100 * latest > _RAMP_PERCENT * earlier:
+        rule.samples -= 1
+        rule.recent_bytes = rule.recent_ns = 0
     rule.recent_bytes += rule.sample_bytes - rule.recent_bytes // _REMEMBERED_SAMPLES
     rule.recent_ns += rule.sample_ns - rule.recent_ns // _REMEMBERED_SAMPLES
-    bytes_per_ms = 1000 * int(rule.recent_bytes) // (int(rule.recent_ns) // 1000 + 1)
+    bytes_per_ms = _bytes_per_ms(rule.recent_bytes, rule.recent_ns)
     if rule.samples < TRIAL_SAMPLES or (not rule.spreads and bytes_per_ms > FAST_BYTES_PER_MS):
         return
     stay_samples = max(int(rule.stay_samples), FIRST_STAY_SAMPLES)

@@ -27,7 +27,7 @@ from kvlane_tools.bench.network.stores import (
     LabValkeyOfFourSockets,
     StoreSetup,
 )
-from kvlane_tools.bench.network.turns import UNITS, Turn, calls_turn, trace_turn
+from kvlane_tools.bench.network.turns import UNITS, Turn, calls_turn, settle, trace_turn
 from kvlane_tools.bench.peers.interface import turn
 from kvlane_tools.bench.peers.registry import start
 from kvlane_tools.bench.report import BenchResult, FailedBench, Goal, Report, summarise, unrivalled
@@ -89,6 +89,7 @@ class _Trial:
         filled = self._once({each: partial(each.client.call, "fill", **sizes) for each in stores})
         if row.impair:
             row.impair(self.lab, self.undo)
+            filled = self._once({each: partial(settle, each) for each in filled})
         call_bytes = row.blocks * row.block_bytes
         sides = {each: partial(calls_turn, each, call_bytes) for each in filled}
         return alternate(self.rounds, _by_name(sides), self.progress, self.report)

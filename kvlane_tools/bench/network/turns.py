@@ -20,6 +20,7 @@ _TURN_S = 0.1
 _WARM_UP_S = 0.02
 _WARM_UPS = 2
 """After a pause, TCP begins with a small window. Each warm-up has at least one call."""
+_SETTLING_S = 0.6
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,6 +29,12 @@ class Turn:
 
     values: dict[str, float]
     stores_s: list[float] = field(default_factory=list)
+
+
+def settle(store: LabStore) -> None:
+    """Let a store adapt to a changed link, so that its turns show the steady state."""
+    for way in ("store", "retrieve"):
+        store.client.call("repeat", way=way, least_s=_SETTLING_S)
 
 
 def calls_turn(store: LabStore, call_bytes: int) -> Turn:

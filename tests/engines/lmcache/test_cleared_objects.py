@@ -39,6 +39,7 @@ class Server:
         self.manager, self.close = self._context.storage_manager, self._context.close
         ((_, self.plugin),) = self.manager.l2_adapters()
         (self.memory,) = self.manager._l1_managers_by_id.values()
+        wait_until(lambda: all(link.is_up for link in self.plugin._store._links))
 
     def marks(self):
         return ManagementModule(self._context).get_experimental()

@@ -25,6 +25,8 @@ class Link:
     timeouts: tuple[float, float] = (0, 0)
     """The chance that a call waits for a retransmission."""
     jitter: float = 0.03
+    slow_start: tuple[int, ...] = (3,)
+    """The factors by which the first spread calls take longer."""
 
 
 FAST = Link((3000, 2700), jitter=0.2)
@@ -61,7 +63,7 @@ class Host:
     def _answer(self, link, way):
         took_ns = 1000 * CALL_BYTES / link.mb_per_s[way] * self._rng.lognormvariate(0, link.jitter)
         self._spread_calls = self._spread_calls + 1 if way else 0
-        took_ns *= 3 if self._spread_calls == 1 else 1  # slow start
+        took_ns *= dict(enumerate(link.slow_start, 1)).get(self._spread_calls, 1)
         self._now_ns += int(took_ns) + TIMEOUT_NS * (self._rng.random() < link.timeouts[way])
         pieces = MAX_FLOWS if way else 1
         for _ in range(pieces):
@@ -84,6 +86,11 @@ def test_flows_that_raise_the_rate_are_kept_from_the_fourth_call_on(link, seed):
     ways = Host(seed).call(link, 300)
     assert all(ways[3:30])
     assert share(ways) > 0.96
+
+
+@pytest.mark.parametrize("slow_start", [(4, 4), (8, 4, 2), (16, 8, 4, 2)])
+def test_a_slow_start_of_several_calls_does_not_lose_the_trial(slow_start):
+    assert all(Host(seed=0).call(Link((300, 450), slow_start=slow_start), 30)[3:])
 
 
 @pytest.mark.parametrize("seed", SEEDS)
