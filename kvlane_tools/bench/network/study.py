@@ -120,13 +120,13 @@ class _Trial:
         peers = [start(kind.name, partial(kind, setup), self.undo, self.report) for kind in kinds]
         return ours, [peer for peer in peers if peer]
 
-    def _once(self, sides: Mapping[LabStore, Callable[[], Turn]]) -> list[LabStore]:
+    def _once(self, sides: Mapping[LabStore, Callable[[], object]]) -> list[LabStore]:
         """Give each side an uncounted turn; return those that have not failed."""
         left = alternate(0, _by_name(sides), self.progress, self.report)
         return [store for store in sides if store.name in left]
 
 
-def _by_name(sides: Mapping[LabStore, Callable[[], Turn]]) -> dict[str, Callable[[], Turn]]:
+def _by_name[T](sides: Mapping[LabStore, Callable[[], T]]) -> dict[str, Callable[[], T]]:
     """Peers are paused between their turns. kvlane is not, or its sessions would expire."""
     return {
         peer.name: side if isinstance(peer, LabKvlane) else turn(peer, side)
