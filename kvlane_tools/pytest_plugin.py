@@ -21,6 +21,7 @@ from typing import Any
 import pytest
 
 _WORKSPACE = pytest.StashKey[Any]()
+_DEVICES = pytest.StashKey[Any]()
 _MARKERS = (
     "rdma_devices(**options): settings of the emulated devices, such as faults='drop=0.01'",
     "kvlane_agent(**options): settings of kvlane's agents, such as capacity='64MiB'",
@@ -52,6 +53,15 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, None]:
     workspace = item.stash.get(_WORKSPACE, None)
     if workspace is not None and (report := outcome.get_result()).failed:
         report.sections += workspace.keep_evidence()
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_runtest_call(item: pytest.Item) -> None:
+    """Fail a test that has passed so far if its programs have findings."""
+    devices = item.stash.get(_DEVICES, None)
+    if devices is not None and (texts := devices.unexpected_findings()):
+        remedy = "mend them, or name an expected one in the marker rdma_devices(ignore=...)"
+        pytest.fail("\n".join([f"the programs have findings; {remedy}", *texts]), pytrace=False)
 
 
 def _join_namesakes() -> None:
@@ -137,7 +147,9 @@ def rdma_devices(request: pytest.FixtureRequest, _kvlane_workspace: Any) -> Iter
     with pytest.MonkeyPatch.context() as patch:
         for name, value in devices.variables.items():
             patch.setenv(name, value)
+        request.node.stash[_DEVICES] = devices
         yield devices
+        del request.node.stash[_DEVICES]
 
 
 @pytest.fixture

@@ -30,7 +30,8 @@ from emulator.cm.terms import (
     resources,
 )
 from emulator.devices.errors import errors_as
-from emulator.devices.fabric import EventQueue, Port, RdmaDevice
+from emulator.devices.event_queue import EventQueue
+from emulator.devices.fabric import Port, RdmaDevice
 from emulator.roce.attributes import AddressHandle, QpAttributes
 from emulator.wire.cm import RejectReason, Rep, Req, SidrStatus
 from emulator.wire.ip_cm import IpAddress, IpCmHeader, PortSpace, service_id

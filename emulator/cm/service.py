@@ -22,7 +22,8 @@ from emulator.cm.events import CmEvent, ConnectRequest, ServiceRequest
 from emulator.cm.gsi import GsiQueuePair
 from emulator.cm.manager import CmOptions, ConnectionManager
 from emulator.cm.rendezvous import address_book
-from emulator.devices.fabric import Closable, EventQueue, Port, finalize
+from emulator.devices.event_queue import EventQueue
+from emulator.devices.fabric import Closable, Port, finalize
 
 Sink = Callable[[CmEvent], None]
 

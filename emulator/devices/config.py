@@ -7,6 +7,7 @@ import re
 from dataclasses import dataclass
 from pathlib import Path
 
+from emulator.findings.ignoring import parse_rules
 from emulator.injection.plan import Plan, parse_plan
 from emulator.link.addressing import Addressing, MappedAddressing, VirtualAddressing
 from emulator.link.batching import AUTO, BATCHING, BATCHING_DOC
@@ -57,6 +58,16 @@ class FabricConfig:
         "It stands for `ulimit -l`, and holds for root too.",
         unit=BYTES,
         words={"unlimited": UNLIMITED},
+    )
+    sanitize: bool = setting(
+        False, "Whether to check each buffer from post to poll, and to provoke data races."
+    )
+    ignore: str = setting(
+        "",
+        "Findings to silence, each as KIND or KIND:PATTERN, where KIND may be *. The pattern is "
+        "a part of a command, function or file:line, with * for any text.",
+        check=parse_rules,
+        separator=",",
     )
     link_layer: str = setting(
         ETHERNET,

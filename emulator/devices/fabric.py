@@ -12,16 +12,18 @@ import errno
 import os
 import random
 import secrets
-import select
 import threading
 from collections import deque
-from collections.abc import Callable
-from contextlib import AbstractContextManager, suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import replace
 from ipaddress import ip_address
 from typing import Any, Protocol
 
-from emulator.devices.config import ADDRESSING, FabricConfig
+from emulator.devices.config import ADDRESSING, UNLIMITED, FabricConfig
+from emulator.devices.event_queue import EventQueue
+from emulator.devices.local_program import LocalProgram
+from emulator.findings.watch import DeviceWatch
 from emulator.injection.injector import Injector
 from emulator.injection.plan import parse_plan
 from emulator.link.faults import FaultPlan
@@ -34,6 +36,8 @@ from emulator.nic.profiles import LENIENT
 from emulator.nic.softnic import SoftNic
 from emulator.roce.attributes import AddressHandle
 from emulator.roce.engine import DEFAULT_PKEY, AsyncEvent, EngineLimits, RoceEngine
+from emulator.sanitizer.nic_sanitizer import THIS_PROCESS, MemoryCalls, NicSanitizer
+from emulator.sanitizer.state import Order
 from emulator.wire.frames import Link
 from emulator.wire.gid import gid_ip
 from emulator.wire.ip_cm import IpAddress
@@ -63,65 +67,6 @@ _QP_EVENTS = (
 _SRQ_EVENTS = (EventType.SRQ_ERR, EventType.SRQ_LIMIT_REACHED)
 
 
-class EventQueue[T]:
-    """A queue of events with a descriptor that is readable while the queue is not empty."""
-
-    def __init__(self) -> None:
-        self.fd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_SEMAPHORE)
-        self._items: deque[T] = deque()
-        self._lock = threading.Lock()
-        """Guards ``fd``, because Linux may reuse its number after ``close``."""
-
-    def put(self, item: T) -> None:
-        """Append an event and wake a waiting thread."""
-        with self._lock:
-            if self.fd >= 0:
-                self._items.append(item)
-                os.eventfd_write(self.fd, 1)
-
-    def get(self) -> T:
-        """Wait for the oldest event; raise EAGAIN instead of waiting if ``fd`` is non-blocking."""
-        while True:
-            if (item := self.take()) is not None:
-                return item
-            if not os.get_blocking(self.fd):
-                raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
-            self._await()
-
-    def take(self) -> T | None:
-        """Return the oldest event, or None if there is none."""
-        with self._lock:
-            self._take_count()
-            return self._items.popleft() if self._items else None
-
-    def _await(self) -> None:
-        """Sleep until ``fd`` is readable; the event may be gone again on return."""
-        poller = select.poll()
-        poller.register(self.fd, select.POLLIN)
-        poller.poll()
-
-    def _take_count(self) -> None:
-        """Decrement the descriptor's count without waiting; the caller holds the lock."""
-        poller = select.poll()
-        poller.register(self.fd, select.POLLIN)
-        if poller.poll(0):
-            os.eventfd_read(self.fd)
-
-    def discard(self, is_stale: Callable[[T], bool]) -> None:
-        """Remove the events for which ``is_stale`` is true."""
-        with self._lock:
-            for item in [item for item in self._items if is_stale(item)]:
-                self._items.remove(item)
-                self._take_count()
-
-    def close(self) -> None:
-        """Close the descriptor; later events are discarded."""
-        with self._lock:
-            fd, self.fd = self.fd, -1
-            if fd >= 0:
-                os.close(fd)
-
-
 class Closable(Protocol):
     """An object that ``finalize`` can close."""
 
@@ -132,8 +77,9 @@ class Closable(Protocol):
 class RdmaDevice:
     """An emulated device; ``open`` returns its port."""
 
-    def __init__(self, index: int, config: FabricConfig) -> None:
+    def __init__(self, index: int, config: FabricConfig, watch: DeviceWatch) -> None:
         self.index = index
+        self.watch = watch
         self.config = config
         self.name = f"{config.name_prefix}{index}"
         self.plan = config.plan_of(self.name, config.faults)
@@ -212,6 +158,8 @@ class Port:
         self.pkeys = device.pkeys
         with self.nic.engine() as engine:
             engine.qps.pkeys = self.pkeys
+            device.watch.add(device.name, engine, self.faults)
+        self.sanitizer: NicSanitizer | None = None
         self.channels: dict[int, EventQueue[int]] = {}
         """CQ index -> event queue of the CQ's completion channel."""
         self.qp_events: dict[int, EventQueue[AsyncEvent]] = {}
@@ -238,6 +186,11 @@ class Port:
         self._start()
 
     def _start(self) -> None:
+        watch = self.device.watch
+        with self.nic.engine() as engine:
+            self.sanitizer = watch.sanitize(engine, MemoryCalls()) if self.config.sanitize else None
+            self.program = LocalProgram(self.nic, engine, watch, self.sanitizer)
+            """This process as the user of the port."""
         self._thread.start()
 
     @property
@@ -248,6 +201,14 @@ class Port:
     def engine(self) -> AbstractContextManager[RoceEngine]:
         """Lock and yield the transport engine."""
         return self.nic.engine()
+
+    @contextmanager
+    def settled_engine(self, owner: int = THIS_PROCESS) -> Iterator[RoceEngine]:
+        """Do as ``engine`` before a queue or a region changes: no payload of its owner is late."""
+        with self.engine() as engine:
+            if self.sanitizer is not None:
+                self.sanitizer.obey(Order.LAND_RANGE, owner)
+            yield engine
 
     def start_faults(self) -> None:
         """Begin the device faults of the configuration."""
@@ -311,6 +272,7 @@ class Port:
         nic = self.nic
         while not self._stopping:
             _close_collected()
+            self.program.look_in_time()
             if not nic.progress():
                 nic.wait(_IDLE_MS, -1)
 
@@ -360,7 +322,8 @@ class Fabric:
     """The devices of one configuration."""
 
     def __init__(self, config: FabricConfig) -> None:
-        self.devices = [RdmaDevice(index, config) for index in range(config.devices)]
+        self.watch = DeviceWatch(config.ignore)
+        self.devices = [RdmaDevice(index, config, self.watch) for index in range(config.devices)]
 
     def close(self) -> None:
         """Close all ports."""
@@ -383,6 +346,8 @@ def install(config: FabricConfig) -> Fabric | None:
     global _fabric
     if config.like != LENIENT:
         raise ConfigError("like: the pyverbs drop-in has no profiles; use kvlane run")
+    if config.memlock_bytes != UNLIMITED:
+        raise ConfigError("memlock_bytes: the pyverbs drop-in has no such limit; use kvlane run")
     with _lock:
         before, _fabric = _fabric, Fabric(config)
         return before
@@ -397,13 +362,30 @@ def restore(before: Fabric | None) -> None:
         gone.close()
 
 
-def devices() -> list[RdmaDevice]:
-    """The devices of the process; one with default options when nothing was installed."""
+def current() -> Fabric:
+    """The fabric of the process; one with default options when nothing was installed."""
     with _lock:
         if _fabric is None:
             install(FabricConfig())
         assert _fabric is not None
-        return _fabric.devices
+        return _fabric
+
+
+def devices() -> list[RdmaDevice]:
+    """The devices of the process."""
+    return current().devices
+
+
+def open_ports() -> list[Port]:
+    """The open ports of all fabrics in this process."""
+    return list(_ports)
+
+
+def missed_faults(devices: Sequence[RdmaDevice], ports: Sequence[Port]) -> list[str]:
+    """Return the devices' planned faults that have happened on none of their open ports."""
+    planned = (fault.text for device in devices for fault in device.plan.faults)
+    happened = {text for port in ports for text in port.faults.happened}
+    return [text for text in dict.fromkeys(planned) if text not in happened]
 
 
 def port_of_cmd_fd(fd: int) -> Port | None:

@@ -42,6 +42,18 @@ _OPTIONS = (
     click.option("--switch", help="Address of a `kvlane fabric switch` to attach to."),
     click.option("--faults", help="Faults of packets and devices, such as drop=0.01,port_down@2s."),
     click.option("--seed", type=int, help="Seed of the faults; random by default."),
+    click.option(
+        "--sanitize",
+        is_flag=True,
+        default=None,
+        help="Check each buffer from post to poll, and provoke data races.",
+    ),
+    click.option(
+        "--ignore",
+        multiple=True,
+        metavar="KIND[:PATTERN]",
+        help="Silence a kind of finding, or * for all, perhaps only at a place. Repeatable.",
+    ),
     click.option("--pcap", help="File for all packets, for Wireshark."),
     click.option("--trace", help="File for all events, one JSON object a line."),
     click.option(
@@ -59,9 +71,10 @@ def fabric_options[F: Callable[..., Any]](command: F) -> F:
     return command
 
 
-def fabric_config(config_file: str | None, options: dict[str, str | int | None]) -> FabricConfig:
-    """Load the file's settings, and override them with the options that were given."""
+def fabric_config(config_file: str | None, options: dict[str, Any]) -> FabricConfig:
+    """Load the file's settings, and override them with the options; ``--ignore`` adds rules."""
     given = {name: value for name, value in options.items() if value is not None}
     base = load_file(FabricConfig, config_file) if config_file else FabricConfig()
     merged = {**dataclasses.asdict(base), **given}
+    merged["ignore"] = ",".join(filter(None, (base.ignore, *given.get("ignore", ()))))
     return load_mapping(FabricConfig, merged, "command line")

@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from emulator.findings.ledger import Reason
+from emulator.findings.reasons import Reason
 from emulator.roce.regions import index_mask_of
 from emulator.roce.state import MR_REGION, MR_WINDOW_2
 from kvlane.transport.verbs.enums import AccessFlags
@@ -36,6 +36,11 @@ def flag_names(access: int) -> str:
 
 def key_fault(regions: RecordArray, use: MemoryUse) -> Reason | None:
     """Return the first rule that a use breaks, or None."""
+    fault = _broken_rule(regions, use)
+    return fault and fault._replace(key=use.key)
+
+
+def _broken_rule(regions: RecordArray, use: MemoryUse) -> Reason | None:
     is_remote = use.qpn is not None
     side = "remote" if is_remote else "local"
     index = use.key >> 8 & index_mask_of(len(regions))

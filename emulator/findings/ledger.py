@@ -1,4 +1,4 @@
-"""``Findings`` counts the mistakes of a run, and logs the first of each kind."""
+"""``Findings`` counts the mistakes of a run, and logs the first of each kind and place."""
 
 from __future__ import annotations
 
@@ -6,87 +6,186 @@ import logging
 import re
 import threading
 from collections import Counter
-from collections.abc import Mapping
-from typing import Any, NamedTuple
+from collections.abc import Hashable, Mapping
+from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import dataclass, field
+from typing import Any
+
+from emulator.findings.ignoring import parse_rules
+from emulator.findings.origins import CodeAddress, Origin
+from emulator.findings.reasons import WAIT, Act, Reason
 
 _log = logging.getLogger(__name__)
 _NUMBER = re.compile(r"0x[0-9a-f]+|[0-9]+")
-_MOST_REFUSALS = 256
-"""The kinds of refused calls that are remembered."""
+_REFUSED_CALL = "refused_call"
+_MOST_PROBES = 256
+_MOST_PLACES = 1024
+"""Findings at further places count as one place of their kind, which only that kind ignores."""
+_MOST_ORIGINS = 1 << 16
 
 
-class Reason(NamedTuple):
-    """The explanation of one failure."""
+@dataclass(slots=True)
+class _Place:
+    """The findings of one kind that have the same callers."""
 
     kind: str
-    """A fixed name, such as ``remote_range``. The reference lists them."""
-    cause: str
-    remedy: str
-
-
-class _Refusal(NamedTuple):
     line: str
-    is_probe: bool
+    count: int = 0
+    is_ignored: bool = False
+    acts: list[dict[str, Any]] = field(default_factory=list)
+
+    def text(self) -> str:
+        lines = [self.line]
+        for act in self.acts:
+            lines.append(f"  {act['act']} by process {act['pid']} ({act['command']})")
+            lines += [f"    {frame}" for frame in act["frames"]]
+        return "\n".join(lines)
+
+    def as_mapping(self) -> dict[str, Any]:
+        return {"count": self.count, "message": self.line, "acts": self.acts}
 
 
 class Findings:
     """The findings of all devices of a run, and the objects that its programs have left."""
 
-    def __init__(self) -> None:
-        self._lock = threading.Lock()
-        self._counts = Counter[str]()
-        self._first_lines: dict[str, str] = {}
+    def __init__(self, ignore: str = "") -> None:
+        self._rules = parse_rules(ignore)
+        self._lock = threading.RLock()  # a signal handler may add notes
+        self._origins: dict[int, Origin] = {}
+        self._places: dict[Hashable, _Place] = {}
+        self._logged: set[Hashable] = set()
+        self._probes: dict[str, str] = {}
         self._leaked = Counter[str]()
-        self._refusals: dict[str, _Refusal] = {}
+        # Source lines take up to seconds, and a finding arises under the lock of a NIC.
+        self._describer = ThreadPoolExecutor(1, "rdma findings")
+        self._last_described: Future[None] | None = None
 
-    def add(self, reason: Reason, place: str) -> None:
-        """Count a finding at a ``place``, such as a device and its queue pair."""
-        line = f"{reason.cause}; {reason.remedy} ({place})"
+    def name_origin(self, number: int, origin: Origin) -> None:
+        """Remember the caller for which a number stands."""
         with self._lock:
-            self._counts[reason.kind] += 1
-            if reason.kind in self._first_lines:
+            self._origins[number] = origin
+            if len(self._origins) > _MOST_ORIGINS:
+                del self._origins[next(iter(self._origins))]
+
+    def knows_origin(self, number: int) -> bool:
+        """Whether a number has been named."""
+        return number in self._origins
+
+    def add(self, reason: Reason, place: str = "") -> None:
+        """Count a finding at a ``place``, such as a device and its queue pair."""
+        line = "; ".join(filter(None, (reason.cause, reason.remedy)))
+        line += f" ({place})" if place else ""
+        variant = _NUMBER.sub("", reason.cause) if reason.kind in (_REFUSED_CALL, WAIT) else ""
+        with self._lock:
+            known = [act for act in reason.acts if act.origin in self._origins]
+            acts = [(act.name, self._origins[act.origin]) for act in known]
+            callers = [self._origins[act.origin] for act in known if act.makes_place]
+            source = reason.kind, variant, tuple(each.frames for each in callers)
+            key: Hashable = source, tuple(each.command for each in callers)
+            if key not in self._places and len(self._places) >= _MOST_PLACES:
+                key, source, acts = reason.kind, (reason.kind, "", ()), []
+            entry = self._places.setdefault(key, _Place(reason.kind, line))
+            entry.count += 1
+            if entry.count > 1:
                 return
-            self._first_lines[reason.kind] = line
-        _log.warning("%s", line)
+            if any(isinstance(frame, CodeAddress) for _, each in acts for frame in each.frames):
+                self._last_described = self._describer.submit(self._describe, entry, source, acts)
+                return
+        self._describe(entry, source, acts)
 
-    def add_refusal(self, line: str, *, is_probe: bool) -> None:
-        """Log a refused call, unless an earlier one differed only in its numbers.
+    def _describe(self, entry: _Place, source: Hashable, acts: list[tuple[str, Origin]]) -> None:
+        entry.acts = [
+            {"act": name, "pid": each.pid, "command": each.command, "frames": each.source_lines()}
+            for name, each in acts
+        ]
+        places = [text for act in entry.acts for text in (act["command"], *act["frames"])]
+        entry.is_ignored = any(rule.covers(entry.kind, places) for rule in self._rules)
+        if not entry.is_ignored and source not in self._logged:
+            self._logged.add(source)
+            _log.warning("%s%s", "note: " if entry.kind == WAIT else "", entry.text())
 
-        A probe asks for something that a device may lack, which is no mistake.
-        """
+    def add_refusal(self, line: str, origin: int = 0, *, is_probe: bool) -> None:
+        """Count a refused call. A probe asks for what may be lacking, and is no mistake."""
+        if not is_probe:
+            self.add(Reason(_REFUSED_CALL, line, "", (Act("called", origin),)))
+            return
         kind = _NUMBER.sub("", line)
         with self._lock:
-            if kind in self._refusals or len(self._refusals) == _MOST_REFUSALS:
+            if kind in self._probes or len(self._probes) == _MOST_PROBES:
                 return
-            self._refusals[kind] = _Refusal(line, is_probe)
-        _log.log(logging.INFO if is_probe else logging.WARNING, "%s", line)
+            self._probes[kind] = line
+        _log.info("%s", line)
 
     def probes(self) -> list[str]:
         """Return the first refusal of each kind of probe. One may explain a failed program."""
         with self._lock:
-            return [each.line for each in self._refusals.values() if each.is_probe]
+            return list(self._probes.values())
 
     def add_leaks(self, counts: Mapping[str, int]) -> None:
         """Count the objects that a context still had at its end, by their kind."""
         with self._lock:
             self._leaked += Counter(counts)
 
+    def _described(self) -> list[_Place]:
+        with self._lock:
+            places, last = list(self._places.values()), self._last_described
+        if last is not None:
+            last.result()
+        return places
+
+    def _shown(self, *, of_waits: bool) -> list[_Place]:
+        places = (each for each in self._described() if not each.is_ignored)
+        return [each for each in places if (each.kind == WAIT) == of_waits]
+
+    def texts(self, *, of_waits: bool = False) -> list[str]:
+        """Return the first finding of each kind and place as it was logged, or else the notes."""
+        return [each.text() for each in self._shown(of_waits=of_waits)]
+
+    def counts(self) -> list[tuple[str, int]]:
+        """Return each of ``texts`` with the number of its findings so far."""
+        return [(each.text(), each.count) for each in self._shown(of_waits=False)]
+
     def as_mapping(self) -> dict[str, Any]:
         """Return the summary for JSON."""
-        with self._lock:
-            findings = [
-                {"kind": kind, "count": count, "first": self._first_lines[kind]}
-                for kind, count in self._counts.items()
-            ]
-            refused = [each.line for each in self._refusals.values() if not each.is_probe]
-            return {"findings": findings, "refused_calls": refused, "leaked": dict(self._leaked)}
+        by_kind: dict[str, list[_Place]] = {}
+        ignored = Counter[str]()
+        for place in self._described():
+            if place.is_ignored:
+                ignored[place.kind] += place.count
+            else:
+                by_kind.setdefault(place.kind, []).append(place)
+        waits = [each.as_mapping() for each in by_kind.pop(WAIT, ())]
+        findings = [
+            {
+                "kind": kind,
+                "count": sum(each.count for each in places),
+                "first": places[0].line,
+                "places": [each.as_mapping() for each in places],
+            }
+            for kind, places in by_kind.items()
+        ]
+        refused = list(dict.fromkeys(each.line for each in by_kind.get(_REFUSED_CALL, ())))
+        return {
+            "findings": findings,
+            "ignored": dict(ignored),
+            "waits": waits,
+            "refused_calls": refused,
+            "leaked": dict(self._leaked),
+        }
 
     def summary(self) -> list[str]:
-        """Return a line for the findings and one for the leaks, each only if there are any."""
+        """Return a line each for findings, ignored ones and leaks, if there are any."""
+        told = self.as_mapping()
+        counts = {each["kind"]: each["count"] for each in told["findings"]}
+        parts = {"findings": counts, "ignored": told["ignored"], "never destroyed": told["leaked"]}
+        return [
+            f"{title}: {', '.join(f'{count} {kind}' for kind, count in counts.items())}"
+            for title, counts in parts.items()
+            if counts
+        ]
+
+    def close(self) -> None:
+        """Log all findings so far, and end the thread that does so. A later one starts another."""
         with self._lock:
-            parts = {"findings": self._counts, "never destroyed": self._leaked}
-            return [
-                f"{title}: {', '.join(f'{count} {kind}' for kind, count in counts.items())}"
-                for title, counts in parts.items()
-                if counts
-            ]
+            describer, self._describer = self._describer, ThreadPoolExecutor(1, "rdma findings")
+        describer.shutdown()

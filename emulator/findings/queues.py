@@ -2,25 +2,21 @@
 
 from __future__ import annotations
 
-from typing import Any
-
-from emulator.findings.ledger import Reason
+from emulator.findings.reasons import Reason
 
 
-def full_send_queue(qp: Any, depth: int, unpolled: int, count: int) -> Reason:
-    """Explain the refusal of ``count`` sends. ``unpolled`` is 0 unless the profile is strict."""
+def full_queue(*, is_send: bool, depth: int, count: int) -> str:
+    """Explain back pressure, which is no mistake."""
+    if not is_send:
+        return f"a receive queue of {depth} is full; post fewer receives, or make it larger"
     cause = f"a send queue of {depth} has no room for {count} more"
-    signaled = unpolled - int(qp.sq_tail - qp.sq_reported)
-    if unpolled and signaled > 0:
-        cause += f": {signaled} sends have completed, but keep their slots until they are polled"
-        return Reason("send_queue_full", cause, "poll sooner, or raise max_send_wr")
-    if unpolled and qp.sq_head == qp.sq_tail:
-        cause += f": its {unpolled} sends are unsignaled, and only a polled completion frees them"
-        return Reason("send_queue_full", cause, f"signal at least one send in {depth}")
-    return Reason("send_queue_full", cause, "signal and poll sends sooner, or raise max_send_wr")
+    return f"{cause}; signal and poll sends sooner, or raise max_send_wr"
 
 
-def full_receive_queue(depth: int) -> Reason:
-    """Explain the refusal of a receive."""
-    cause = f"a receive queue of {depth} is full"
-    return Reason("receive_queue_full", cause, "post fewer receives, or make it larger")
+def stuck_send_queue(depth: int, count: int) -> Reason:
+    """Explain a send queue that will never have room for ``count`` more."""
+    cause = f"a send queue of {depth} has no room for {count} more"
+    if count > depth:
+        return Reason("send_queue_full", cause, "post smaller batches, or raise max_send_wr")
+    cause += ": its sends are unsignaled, and only a polled completion frees them"
+    return Reason("send_queue_full", cause, f"signal at least one send in {depth}")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from emulator.findings.keys import MemoryUse, element_fault, key_fault
-from emulator.findings.ledger import Reason
+from emulator.findings.reasons import Act, Reason
 from emulator.roce.engine import RoceEngine
 from emulator.roce.state import MAX_MESSAGE_BYTES
 from emulator.wire.gid import gid_ip, gid_of_halves
@@ -32,11 +32,17 @@ REFUSALS = {
 """The statuses whose cause only the responder knows."""
 
 
+def name_of_send(send: Any) -> str:
+    """Name a ``WQE``, such as "WRITE of 8 bytes"."""
+    opcode = WrOpcode(send.opcode)
+    return f"{_NAMES.get(opcode, opcode.name.replace('_', ' '))} of {send.length} bytes"
+
+
 def failed_send(engine: RoceEngine, qp: Any, status: WcStatus, peer: RoceEngine | None) -> Reason:
     """Explain a send's status. ``peer`` is the device of the peer's GID, if this process has it."""
-    send = engine.qps.oldest_send(qp)
+    send = engine.qps.send_at(qp, qp.sq_head)
     opcode = WrOpcode(send.opcode)
-    subject = f"{_NAMES.get(opcode, opcode.name.replace('_', ' '))} of {send.length} bytes"
+    subject = name_of_send(send)
     target = f"queue pair {int(qp.remote_qpn):#x}"
     if status == WcStatus.LOC_PROT_ERR:
         access = AccessFlags.LOCAL_WRITE if opcode in (WrOpcode.RDMA_READ, *_ATOMICS) else 0
@@ -96,14 +102,21 @@ def _failed_bind(engine: RoceEngine, qp: Any, send: Any) -> Reason:
 def _unanswered(qp: Any, subject: str, peer: RoceEngine | None) -> Reason:
     gid = gid_ip(gid_of_halves(qp.remote_hi, qp.remote_lo))
     cause = f"{subject} has got no answer from queue pair {int(qp.remote_qpn):#x} at {gid}"
-    if peer is not None and (fault := _peer_fault(qp, peer)):
+    if peer is not None and (fault := peer_fault(qp, peer)):
         return fault._replace(cause=f"{cause}, {fault.cause}")
     tries = f"in {qp.retry_count + 1} tries"
     remedy = "check that the peer runs and is connected, or raise timeout"
     return Reason("no_answer", f"{cause} {tries}", remedy)
 
 
-def _peer_fault(qp: Any, peer: RoceEngine) -> Reason | None:
+def change_of_peer(qp: Any, peer: RoceEngine | None) -> Act:
+    """Return the last call that has created, modified or destroyed the peer's queue pair."""
+    theirs = None if peer is None else peer.qps.table[qp.remote_qpn % len(peer.qps.table)]
+    origin = theirs.origin if theirs is not None and theirs.qpn == qp.remote_qpn else 0
+    return Act("peer last changed", origin)
+
+
+def peer_fault(qp: Any, peer: RoceEngine) -> Reason | None:
     """Return the way in which the peer's queue pair does not match, as the end of a sentence."""
     (theirs,) = peer.qps.table[[qp.remote_qpn % len(peer.qps.table)]]  # a copy, without its lock
     if not theirs.in_use or theirs.qpn != qp.remote_qpn:

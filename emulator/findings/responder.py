@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from emulator.findings.keys import MemoryUse, element_fault, flag_names, key_fault
-from emulator.findings.ledger import Reason
+from emulator.findings.reasons import Act, Reason
 from emulator.roce.engine import RoceEngine
 from emulator.roce.state import INBOUND_SEND
 from emulator.trace.reasons import is_in_sequence, nak_reason
@@ -57,19 +57,22 @@ def unwritable_receive(engine: RoceEngine, qp: Any) -> Reason:
     """Explain why a message cannot be written into the receive that it has taken."""
     receive = engine.qps.current_receive(qp)
     pd = int(qp.pd if qp.srq < 0 else engine.srqs.table[qp.srq].pd)
-    subject = _name_of(receive)
+    subject = name_of_receive(receive)
     fault = element_fault(engine.regions.table, receive, subject, AccessFlags.LOCAL_WRITE, pd)
     assert fault is not None
-    return fault
+    return fault._replace(acts=(Act("receive posted", receive.origin),))
 
 
 def interrupted_read(qp: Any, rkey: int) -> Reason:
     """Explain a READ whose region has gone during the response."""
     cause = f"READ by queue pair {int(qp.remote_qpn):#x} has lost region {rkey:#x} half way"
-    return Reason("remote_key", cause, "keep the region until the peer has its completion")
+    return Reason(
+        "remote_key", cause, "keep the region until the peer has its completion", key=rkey
+    )
 
 
-def _name_of(receive: Any) -> str:
+def name_of_receive(receive: Any) -> str:
+    """Name an ``RQE``."""
     return f"the receive of {receive.length} bytes with wr_id {int(receive.wr_id) % 2**64}"
 
 
@@ -97,7 +100,8 @@ def _access_fault(
     subject = f"{name} of {length} bytes"
     if missing := access & ~int(qp.access):
         cause = f"{subject} needs {flag_names(missing)}, which the target's queue pair lacks"
-        return Reason("queue_pair_access", cause, "add it to qp_access_flags there")
+        acts = (Act("queue pair modified", qp.origin),)
+        return Reason("queue_pair_access", cause, "add it to qp_access_flags there", acts)
     use = MemoryUse(subject, key, address, length, access, int(qp.pd), int(qp.qpn))
     return key_fault(engine.regions.table, use)
 
@@ -117,8 +121,9 @@ def _invalid_request(engine: RoceEngine, qp: Any, packet: RocePacket, name: str)
         if not length or arrived <= receive.length:
             return None
         size = f"more than {arrived}" if has_more else arrived
-        cause = f"SEND of {size} bytes exceeds {_name_of(receive)}"
-        return Reason("short_receive", cause, "post a longer one")
+        cause = f"SEND of {size} bytes exceeds {name_of_receive(receive)}"
+        acts = (Act("receive posted", receive.origin),)
+        return Reason("short_receive", cause, "post a longer one", acts)
     if name == "WRITE":
         return None
     if qp.new_jobs >= qp.max_dest_rd_atomic:

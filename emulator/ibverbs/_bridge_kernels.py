@@ -23,6 +23,7 @@ from emulator.roce._mark_kernels import next_marked, unmark
 from emulator.roce._queue_kernels import post_receives, post_srq_receives, post_work
 from emulator.roce.state import (
     ARM_SOLICITED,
+    OWNER_SHIFT,
     Cq,
     Nic,
     Rqe,
@@ -45,8 +46,9 @@ from kvlane.kernels.native.rawmem import stack_words, table_accessor
 from kvlane.kernels.native.records import NULL, Address
 from kvlane.transport.verbs.enums import SendFlags
 
-_NAPS, _NEWS, _POLLERS, _RETIRED = (
-    offset_of(layout.DEVICE_PAGE, name) for name in ("naps", "news", "pollers", "retired")
+_NAPS, _NEWS, _POLLERS, _RETIRED, _LATE_WRITES = (
+    offset_of(layout.DEVICE_PAGE, name)
+    for name in ("naps", "news", "pollers", "retired", "late_writes")
 )
 _TAIL, _HEAD, _RING = (offset_of(layout.CONTEXT_PAGE, name) for name in ("tail", "head", "ring"))
 _SEND, _RECEIVE, _INLINED = (
@@ -75,9 +77,13 @@ _receives_at = table_accessor(Rqe)
 def _post(bridge: Bridge, nic: Nic, owner: int, submission: Address[int]) -> None:
     """Post one request. The library has checked the queue's state and room."""
     number = load_acquire(submission)
+    if number >= layout.WORK_QUEUES and bridge.obey != NULL:
+        order, origin = number - layout.WORK_QUEUES, wqe_at(submission + _SEND, 0).origin
+        call(bridge.obey, nic.foreign, order, owner << OWNER_SHIFT, origin)
     if not 0 <= number < layout.WORK_QUEUES or work_queue_at(bridge.queues, number).owner != owner:
         return
     work_queue_at(bridge.queues, number).taken += 1
+    bridge.requests += 1
     if number >= SHARED_QUEUES:
         post_srq_receives(nic, number - SHARED_QUEUES, _receives_at(submission + _RECEIVE, 1))
     elif number >= RECV_QUEUES:
@@ -173,6 +179,8 @@ def publish_results(address: Address[Bridge]) -> None:
     finish_writes(bridge)
     if bridge.has_fault != 0:
         return
+    if bridge.obey != NULL:
+        store_release(bridge.page + _LATE_WRITES, nic.late_writes)
     index = next_marked(nic.moved_qps, 0, nic.qp_high)
     while index < nic.qp_high:
         qp = qp_at(nic.qps, index)
@@ -224,8 +232,8 @@ def _nap(bridge: Bridge, scratch: Address[int]) -> None:
 
 
 @kernel
-def serve(address: Address[Bridge]) -> None:
-    """Drive the NIC until Python has something to do, or another thread wants the lock."""
+def serve(address: Address[Bridge], until_ns: int) -> None:
+    """Drive the NIC until Python has something to do, another thread wants the lock, or a time."""
     bridge = bridge_at(address, 0)
     nic = nic_at(bridge.engine, 0)
     scratch = stack_words(2)
@@ -236,6 +244,8 @@ def serve(address: Address[Bridge]) -> None:
         publish_results(address)
         has_events = nic.cq_events != 0 or nic.event_head != nic.event_tail
         if worked < 0 or has_events or bridge.has_fault or load_acquire(bridge.wanted) != 0:
+            return
+        if now >= until_ns:
             return
         if worked != 0:
             worked_at = monotonic_ns(scratch.ctypes.data)

@@ -22,14 +22,13 @@ from emulator.ibverbs.state import (
     context_at,
     vector_at,
 )
-from emulator.roce.state import FOR_ATOMIC, OWNER_SHIFT
+from emulator.roce.state import ADDRESS_MASK, FOR_ATOMIC, OWNER_SHIFT
 from kvlane.kernels.jit import external, kernel
 from kvlane.kernels.jit.target import TARGET
 from kvlane.kernels.native.calls import exported
 from kvlane.kernels.native.rawmem import array_accessor, copy, publish, stack_words
 from kvlane.kernels.native.records import Address
 
-_ADDRESS_MASK = (1 << OWNER_SHIFT) - 1
 _BOUNCE_AT = offset_of(CONTEXT_PAGE, "bounce")
 _ORDER_BYTES = BOUNCE.itemsize
 _AHEAD_BYTES = 64 * 1024
@@ -151,7 +150,7 @@ def _add_piece(
         vector_at(bridge.ranges, bridge.range_count - 1).length += nbytes
     else:
         place = vector_at(bridge.ranges, bridge.range_count)
-        place.start, place.length = Address(foreign & _ADDRESS_MASK), nbytes
+        place.start, place.length = Address(foreign & ADDRESS_MASK), nbytes
         bridge.range_count += 1
     bridge.pending_end = foreign + nbytes
     bridge.pending_bytes += nbytes
@@ -217,5 +216,11 @@ def _read(address: Address[Bridge], source: int, nbytes: int, left: int) -> int:
     return int(bridge.staged_at - nbytes)
 
 
+def _finish(address: Address[Bridge], _first: int, _second: int, _third: int) -> int:
+    finish_writes(bridge_at(address, 0))
+    return 0
+
+
+FINISH_WRITES = exported(_finish)
 READ = exported(_read)
 WRITE = exported(_write)

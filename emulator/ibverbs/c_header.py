@@ -14,6 +14,7 @@ from emulator.injection.injector import NO_QP
 from emulator.injection.plan import Verb
 from emulator.nic import infiniband
 from emulator.roce import state
+from emulator.sanitizer import state as sanitizer
 from kvlane.transport.verbs.enums import QpType, WrOpcode
 
 _STRUCTS = {
@@ -46,12 +47,22 @@ def _each(names: Sequence[str]) -> str:
 
 
 def _macros() -> dict[str, object]:
-    shared = ("SUBMISSIONS", "NAME_BYTES", "MAX_WORDS", "RECV_QUEUES", "SHARED_QUEUES")
+    shared: tuple[str, ...] = (
+        "SUBMISSIONS",
+        "NAME_BYTES",
+        "MAX_WORDS",
+        "RECV_QUEUES",
+        "SHARED_QUEUES",
+    )
+    shared += ("WORK_QUEUES", "SLEEPERS")
+    sums = ("EXEMPT_BYTES", "SUM_MASK", "SUM_SHIFT")
     limits = ("MAX_SGE", "MAX_INLINE_BYTES", "MAX_MESSAGE_BYTES", "CQ_INDEX_MASK")
     route = [f"grh.{name}" for name in qp_words.ROUTE_FIELDS]
     return {
         **{name: getattr(layout, name) for name in shared},
         **{name: getattr(state, name) for name in limits},
+        **{name: getattr(sanitizer, name) for name in sums},
+        **{order.name: int(order) for order in sanitizer.Order},
         **{
             f"{QpType(kind).name}_OPCODES": sum(1 << opcode for opcode in opcodes - _NOT_IN_C)
             for kind, opcodes in OPCODES.items()

@@ -14,7 +14,7 @@ from emulator.cm import events
 from emulator.cm.addresses import SocketAddress, device_of, source_towards
 from emulator.cm.endpoint import Endpoint, News, Pending
 from emulator.cm.rendezvous import EPHEMERAL_PORTS, Claim
-from emulator.devices.fabric import EventQueue
+from emulator.devices.event_queue import EventQueue
 from emulator.roce.attributes import QpAttributes
 from emulator.wire.errors import WireError
 from emulator.wire.ip_cm import IpCmHeader

@@ -10,7 +10,8 @@ from contextlib import contextmanager
 from emulator.cm.endpoint import CmError, News, Pending
 from emulator.cm.events import rdma_cm_event_type
 from emulator.cm.terms import MAX_ACK_TIMEOUT_CODE
-from emulator.devices.fabric import EventQueue, RdmaDevice
+from emulator.devices.event_queue import EventQueue
+from emulator.devices.fabric import RdmaDevice
 from emulator.ibverbs import cm_words, qp_words
 from emulator.ibverbs.cm_endpoint import ProgramEndpoint
 from emulator.ibverbs.port import ProgramPort
@@ -28,7 +29,7 @@ class _ServedDevice(RdmaDevice):
     """A device whose port the server has opened."""
 
     def __init__(self, port: ProgramPort) -> None:
-        super().__init__(port.device.index, port.config)
+        super().__init__(port.device.index, port.config, port.device.watch)
         self._port = port
         self._ips = port.addresses.ips
 

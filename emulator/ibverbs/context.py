@@ -7,20 +7,24 @@ import errno
 import os
 import socket
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import astuple
 from typing import Any
 
-from emulator.devices.fabric import EventQueue
-from emulator.findings.ledger import Findings, Reason
-from emulator.findings.queues import full_receive_queue, full_send_queue
+from emulator.devices.event_queue import EventQueue
+from emulator.findings.ledger import Findings
+from emulator.findings.queues import full_queue, stuck_send_queue
+from emulator.findings.races import poisoned_buffer
+from emulator.findings.reasons import Act, Reason
+from emulator.findings.waits import unacknowledged_events
 from emulator.ibverbs import granting, layout, qp_words, removal
 from emulator.ibverbs.completion_queues import ProgramCqs
 from emulator.ibverbs.early_destroy import LargeSend, report_early_destroy
 from emulator.ibverbs.handles import busy, require, require_to_destroy
 from emulator.ibverbs.pinned_memory import PinnedMemory, pinned_bytes
 from emulator.ibverbs.port import ProgramPort, shared_memory
-from emulator.ibverbs.requests import Reply
+from emulator.ibverbs.program_waits import ProgramWaits
+from emulator.ibverbs.requests import ORIGIN, Reply
 from emulator.ibverbs.send_slots import send_slot
 from emulator.injection.injector import NO_QP
 from emulator.injection.plan import VERBS, Verb
@@ -28,6 +32,7 @@ from emulator.roce.attributes import AddressHandle, QpCaps, QpMask
 from emulator.roce.completion_queues import first_free
 from emulator.roce.engine import AsyncEvent, RoceEngine
 from emulator.roce.state import OWNER_SHIFT
+from emulator.sanitizer.state import Order
 from emulator.wire.gid import gid_halves
 from kvlane.errors import VerbsError
 from kvlane.transport.verbs.enums import EventType, MwType, QpState, QpType
@@ -62,6 +67,7 @@ class ProgramContext:
         self._is_removed = False
         self._bounce: socket.socket | None = None
         self._memory_fd = -1
+        self._has_ended_in_order = False
         self._events: EventQueue[AsyncEvent] = EventQueue()
         self._pds: set[int] = set()
         self._default_pd = 0
@@ -93,6 +99,8 @@ class ProgramContext:
             record.bounce_fd = self._bounce.fileno() if self._bounce else -1
             bridge.record.context_high = max(bridge.record.context_high, index + 1)
             port.on_fault[index] = self._give_up
+            queues = bridge.cqs, self._qps, self._cqs.indices
+            port.waits[index] = ProgramWaits(port.device.watch, self._page, *queues)
         lent = map(os.dup, (bridge.page_fd, bridge.doorbell_fd, self._events.fd))
         port.faults.add_context(self._events, self._remove if self._profile.is_strict else None)
         gids = port.gid_table
@@ -115,6 +123,8 @@ class ProgramContext:
             return
         self._page.view(layout.CONTEXT_PAGE)["failed"] = removal.CONTEXT_REMOVED
         self._is_removed = True
+        if self._port.sanitizer is not None:
+            self._port.sanitizer.obey(Order.LAND_RANGE, self._index << OWNER_SHIFT)
         self._cqs.silence(engine)
         removal.silence_queue_pairs(self._port, engine, list(self._qps))
         for key in list(self._pinned_bytes):
@@ -130,28 +140,33 @@ class ProgramContext:
             require(qp, self._qps, "queue pair")
         self._port.faults.reach(Verb(verb), number, qp, ahead)
 
-    def on_explain_full_queue(self, number: int, depth: int, unpolled: int, count: int) -> None:
-        """Add the finding for ``count`` requests that a work queue has no room for."""
-        index = number % layout.RECV_QUEUES
-        if number >= layout.SHARED_QUEUES:
-            place = f"shared receive queue {index}"
-            reason = full_receive_queue(depth)
+    def on_explain_full_queue(self, number: int, depth: int, count: int, is_stuck: int) -> None:
+        """Explain ``count`` requests that a work queue has no room for."""
+        if is_stuck:
+            reason = stuck_send_queue(depth, count)._replace(acts=(Act("posted", ORIGIN.get()),))
+            self._findings.add(reason, self._port.device.name)
         else:
-            require(index, self._qps, "queue pair")
-            with self._port.engine() as engine:
-                qp = engine.qps.table[index]
-                place = f"queue pair {engine.qps.number(index):#x}"
-                is_send = number < layout.RECV_QUEUES
-                reason = (
-                    full_send_queue(qp, depth, unpolled, count)
-                    if is_send
-                    else full_receive_queue(depth)
-                )
-        self._findings.add(reason, f"{self._port.device.name}, {place}")
+            line = full_queue(is_send=number < layout.RECV_QUEUES, depth=depth, count=count)
+            self._findings.add_refusal(line, is_probe=True)
+
+    def on_explain_poison(self, *words: int) -> None:
+        """Add the finding for a buffer that AddressSanitizer forbids."""
+        self._findings.add(poisoned_buffer(*words), self._port.device.name)
+
+    def on_explain_unacknowledged(self, count: int) -> None:
+        """Add the note for a destruction that waits."""
+        self._findings.add(unacknowledged_events(count, ORIGIN.get()), self._port.device.name)
+
+    def _end_watch(self, engine: RoceEngine) -> None:
+        """Explain the waits of a program that has ended without ``exit`` or a close."""
+        if (waits := self._port.waits.pop(self._index, None)) and not self._has_ended_in_order:
+            waits.explain_end(engine)
 
     def _give_up(self, engine: RoceEngine) -> None:
         """End the context's work after a failed copy, as a device does after a DMA error."""
         record = self._bridge.contexts[self._index]
+        if record.error == errno.ESRCH:
+            self._end_watch(engine)
         self._page.view(layout.CONTEXT_PAGE)["failed"] = removal.CONTEXT_FAILED
         for index in self._qps:
             engine.qps.fail(index)
@@ -175,6 +190,9 @@ class ProgramContext:
 
     def close(self) -> None:
         """Destroy what the program has left, as Linux does when a process ends."""
+        with self._port.engine() as engine:
+            self._end_watch(engine)
+        ORIGIN.set(0)  # that of the last request has no part in what follows
         self.on_finish_sends()
         self.interrupt()
         left = {
@@ -188,7 +206,7 @@ class ProgramContext:
         }
         if not self._is_removed:  # else the program could not destroy them
             self._findings.add_leaks({f"ibv_{kind}": len(owned) for kind, owned in left.items()})
-        with self._port.engine():
+        with self._settled_engine():
             for owned, destroy in (
                 (self._qps, self._destroy_qp),
                 (self._srqs, self.on_destroy_srq),
@@ -211,6 +229,7 @@ class ProgramContext:
 
     def on_finish_sends(self) -> None:
         """Wait for the posted sends, before the program's memory goes."""
+        self._has_ended_in_order = True
         self._port.finish_sends(self._qps)
 
     def on_query_gid(self, index: int) -> Reply:
@@ -283,6 +302,18 @@ class ProgramContext:
         if key in self._regions:  # another thread may have deregistered it
             with self._port.engine() as engine:
                 engine.regions.mark_unmapped(key, start, end)
+                if self._port.sanitizer is not None:
+                    first = int(engine.regions.find(key).host_addr) + start
+                    self._port.sanitizer.obey(Order.DROP_RANGE, first, end - start)
+
+    def on_note_freed(self, key: int) -> None:
+        """Have the sanitizer report the next use of a region, whose block the program has freed."""
+        if key in self._regions:
+            with self._settled_engine() as engine:
+                engine.regions.mark_freed(key)
+
+    def _settled_engine(self) -> AbstractContextManager[RoceEngine]:
+        return self._port.settled_engine(self._index << OWNER_SHIFT)
 
     def _foreign(self, address: int, length: int) -> int:
         """Return the transport engine's address for a range of the program."""
@@ -303,7 +334,7 @@ class ProgramContext:
         memory = self._foreign(address, length), length, None
         old_bytes = self._pinned_bytes.get(key)
         more_bytes = 0 if old_bytes is None else pinned_bytes(address, length) - old_bytes
-        with self._pinning(more_bytes), self._port.engine() as engine:
+        with self._pinning(more_bytes), self._settled_engine() as engine:
             self._require_no_window(engine, key)
             engine.regions.change(key, access=access, pd=pd, memory=memory, iova=iova)
         if old_bytes is not None:
@@ -312,7 +343,7 @@ class ProgramContext:
     def on_dereg_mr(self, key: int) -> None:
         """Deregister a region to which no window is bound."""
         require_to_destroy(key, self._regions, "region")
-        with self._port.engine() as engine:
+        with self._settled_engine() as engine:
             self._require_no_window(engine, key)
             engine.regions.deregister(key)
         self._regions.remove(key)
@@ -348,7 +379,8 @@ class ProgramContext:
 
     def on_resize_cq(self, index: int, depth: int) -> Reply:
         """Return the depth and the memory of the resized queue."""
-        return self._cqs.resize(index, depth)
+        with self._settled_engine():
+            return self._cqs.resize(index, depth)
 
     def on_destroy_cq(self, index: int) -> None:
         """Free a queue that no queue pair uses."""
@@ -430,7 +462,7 @@ class ProgramContext:
             new.ah = self._port.on_the_wire(given)
         if mask & QpMask.STATE and new.qp_state in (QpState.ERR, QpState.RESET):
             self._port.finish_sends([index])
-        with self._port.engine() as engine:
+        with self._settled_engine() as engine:
             if self._index not in self._port.on_fault and new.qp_state == QpState.RTR:
                 raise OSError(errno.EIO, "the context has failed; open the device again")
             engine.qps.modify(index, new, QpMask(mask))
@@ -454,7 +486,7 @@ class ProgramContext:
         self._destroy_qp(index)
 
     def _destroy_qp(self, index: int) -> None:
-        with self._port.engine() as engine:
+        with self._settled_engine() as engine:
             self._port.forget(self._port.qp_events, engine.qps.number(index))
             self._bridge.queues[[index, layout.RECV_QUEUES + index]] = 0
             engine.qps.destroy(index)

@@ -7,8 +7,10 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-from emulator.findings.ledger import Findings, Reason
+from emulator.findings.ledger import Findings
+from emulator.findings.reasons import Act, Reason
 from emulator.ibverbs.port import ProgramPort
+from emulator.ibverbs.requests import ORIGIN
 from kvlane.transport.verbs.enums import QpState, WrOpcode
 
 
@@ -40,6 +42,8 @@ def report_early_destroy(
         is_unsent = send.is_just_posted or (not qp.met_rnr and _has_unsent_bytes(qp, send))
         if qp.state != QpState.RTS or not is_unsent:
             return
+        post = engine.qps.send_at(qp, qp.sq_tail - send.later_sends - 1)
+        acts = Act("posted", post.origin), Act("destroyed", ORIGIN.get())
         place = f"{port.device.name}, queue pair {engine.qps.number(index):#x}"
     name = WrOpcode(send.opcode).name.removeprefix("RDMA_")
     cause = (
@@ -47,4 +51,4 @@ def report_early_destroy(
         "so a card may lose that message"
     )
     remedy = "wait for its completion, or give it up by moving the queue pair to ERR or RESET"
-    findings.add(Reason("early_destroy", cause, remedy), place)
+    findings.add(Reason("early_destroy", cause, remedy, acts), place)

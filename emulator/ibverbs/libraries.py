@@ -74,6 +74,7 @@ def build_into(
             files = list(SOURCES.glob(f"{name}/*.c"))
             if soname == _UNMAPS:
                 flags.append("-fno-sanitize=all")  # it runs before a sanitizer has started
+                flags.append("-fno-omit-frame-pointer")  # which follows these through ``free``
             else:
                 files += SOURCES.glob("*.c")
                 for script in SOURCES / name / "symbols.map", Path(work, "private.map"):

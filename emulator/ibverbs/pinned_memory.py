@@ -8,8 +8,9 @@ import threading
 from collections import Counter
 
 from emulator.devices.config import UNLIMITED
-from emulator.findings.ledger import Findings, Reason
-from emulator.ibverbs.requests import ExplainedError
+from emulator.findings.ledger import Findings
+from emulator.findings.reasons import Act, Reason
+from emulator.ibverbs.requests import ORIGIN, ExplainedError
 
 
 def pinned_bytes(address: int, length: int) -> int:
@@ -39,5 +40,7 @@ class PinnedMemory:
             f"reg_mr would pin {nbytes} bytes beside {before}, but --memlock allows {limit_bytes}"
         )
         remedy = "raise that limit, or register less"
-        self._findings.add(Reason("memlock", cause, remedy), f"process {pid}")
+        self._findings.add(
+            Reason("memlock", cause, remedy, (Act("called", ORIGIN.get()),)), f"process {pid}"
+        )
         raise ExplainedError(errno.ENOMEM if limit_bytes else errno.EPERM, cause)

@@ -17,17 +17,21 @@ from numpy.typing import NDArray
 
 from emulator.devices.config import ADDRESSING
 from emulator.devices.fabric import Port, RdmaDevice
+from emulator.findings.watch import LOOK_EVERY_S
 from emulator.ibverbs import _bridge_kernels as kernels
 from emulator.ibverbs import _payload_kernels as payload
 from emulator.ibverbs import layout, state
 from emulator.ibverbs.device_addresses import Address, DeviceAddresses
 from emulator.ibverbs.ipv4_gids import virtual_gid_of
+from emulator.ibverbs.program_waits import ProgramWaits
+from emulator.ibverbs.requests import ORIGIN
 from emulator.link.calls import LinkCalls, calls_of
 from emulator.nic.gid_table import GidTable
 from emulator.nic.infiniband import port_gid
 from emulator.nic.links import UDP
 from emulator.roce.attributes import AddressHandle
 from emulator.roce.engine import RoceEngine
+from emulator.sanitizer.nic_sanitizer import MemoryCalls
 from emulator.wire.frames import Burst, Link
 from emulator.wire.gid import gid_halves, gid_ip
 from kvlane.base.system.descriptors import memfd_create
@@ -137,6 +141,8 @@ class ProgramPort(Port):
         self._has_lost_sends = False
         self.on_fault: dict[int, Callable[[RoceEngine], None]] = {}
         """Context index -> the function that gives the context up after a failed copy."""
+        self.waits: dict[int, ProgramWaits] = {}
+        """Context index -> its waits, which the port's thread watches."""
         self.warn_once = lru_cache(_REMEMBERED_WARNINGS)(partial(_log.warning, "%s"))
         """Logs a text unless it was logged lately: a program may repeat it for each queue pair."""
         index = self.device.index
@@ -149,11 +155,17 @@ class ProgramPort(Port):
         with self.nic.engine() as engine:
             record.engine = engine.address
             engine.qps.longest_backoff_ns = _LONGEST_BACKOFF_NS
-            engine.reach_others(bridge.address, payload.READ.address, payload.WRITE.address)
+            engine.name_callers(ORIGIN.get)
+            memory = bridge.address, payload.READ.address, payload.WRITE.address
+            engine.reach_others(*memory)
+            if self.config.sanitize:
+                below = MemoryCalls(*memory, payload.FINISH_WRITES.address)
+                self.sanitizer = self.device.watch.sanitize(engine, below)
+                record.obey, bridge.page["sanitizes"] = self.sanitizer.obey_address, 1
         self.nic.keep_events()
         self.nic.cover_link(bridge)
         self.at_close += [self._unshare_counts, bridge.close]
-        super()._start()
+        self._thread.start()
 
     def _unshare_counts(self) -> None:
         """Let go of the shared page, whose mapping holds a descriptor."""
@@ -245,6 +257,12 @@ class ProgramPort(Port):
                 self._has_lost_sends |= bool(is_patient)
                 return
 
+    def explain_waits(self) -> None:
+        """Add notes on what the programs that still run wait for."""
+        with self.engine() as engine:
+            for waits in self.waits.values():
+                waits.explain(engine)
+
     def _end_faulty_contexts(self, engine: RoceEngine) -> None:
         if self.bridge.record.has_fault:
             for index in np.flatnonzero(self.bridge.contexts.error):
@@ -254,11 +272,16 @@ class ProgramPort(Port):
 
     def _drive(self) -> None:
         keep_apart(self.device.index, self.config.devices)
+        look_s = time.monotonic() + LOOK_EVERY_S
         while not self._stopping:
             try:
                 with self.nic.engine() as engine:
                     self._end_faulty_contexts(engine)
                     if self.is_open:
-                        kernels.serve(self.bridge.address)
+                        kernels.serve(self.bridge.address, int(look_s * 1e9))
+                    if (now_s := time.monotonic()) >= look_s:
+                        look_s = now_s + LOOK_EVERY_S
+                        for waits in self.waits.values():
+                            waits.look(engine, now_s)
             except OSError as error:
                 _log.warning("%s: the link has failed: %s", self.device.name, error)

@@ -1,6 +1,7 @@
 """Requests of the C libraries, on a Unix socket that keeps message boundaries.
 
-A request is a name and signed 64-bit words. A reply is an errno, words, and perhaps descriptors.
+A request is a name, an origin and signed 64-bit words.
+A reply is an errno, words, and perhaps descriptors.
 With ETIMEDOUT, a word gives the milliseconds that the calling thread waits before it fails.
 """
 
@@ -12,6 +13,8 @@ import os
 import socket
 import struct
 from collections.abc import Callable, Sequence
+from contextvars import ContextVar
+from functools import partial
 from typing import NamedTuple, Protocol
 
 from emulator.findings.ledger import Findings
@@ -23,6 +26,8 @@ from kvlane.errors import CapacityError, VerbsError
 
 PROBED_ERRNOS = (errno.EOPNOTSUPP, errno.EPROTONOSUPPORT, errno.ENODEV)
 """Libraries try each feature and each local address, and go on after these."""
+ORIGIN = ContextVar("origin", default=0)
+"""That of the request that this thread answers."""
 _CREDENTIALS = struct.Struct("iII")
 
 
@@ -58,12 +63,22 @@ def peer_of(channel: socket.socket) -> tuple[int, int]:
 
 
 def read_request(channel: socket.socket) -> tuple[str, list[int]] | None:
-    """Wait for a request; return None when the program has gone or sent something else."""
-    message = channel.recv(NAME_BYTES + 8 * MAX_WORDS)
+    """Wait for a request; return None when the program has gone or sent something else.
+
+    This sets ``ORIGIN``.
+    """
+    message = channel.recv(NAME_BYTES + 8 + 8 * MAX_WORDS)
     name = message[:NAME_BYTES].rstrip(b"\0").decode("ascii", "replace")
-    if len(message) < NAME_BYTES or len(message) % 8 or not name.isidentifier():
+    if len(message) <= NAME_BYTES or len(message) % 8 or not name.isidentifier():
         return None
-    return name, array.array("q", message[NAME_BYTES:]).tolist()
+    origin, *words = array.array("q", message[NAME_BYTES:])
+    ORIGIN.set(origin)
+    return name, words
+
+
+def text_of(words: Sequence[int]) -> str:
+    """Return the C string that fills a request's words."""
+    return os.fsdecode(array.array("q", words).tobytes().partition(b"\0")[0])
 
 
 def answer(
@@ -78,7 +93,7 @@ def answer(
 
     ``admit`` sees the request first, and may fail it.
     """
-    add_refusal = (findings or Findings()).add_refusal
+    add_refusal = partial((findings or Findings()).add_refusal, origin=ORIGIN.get())
     code, reply = 0, Reply()
     try:
         if admit is not None:

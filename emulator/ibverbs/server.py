@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
-import array
 import logging
 import os
 import secrets
 import socket
 import sys
 import threading
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
 
 from emulator.devices.config import IPV4, FabricConfig
-from emulator.devices.fabric import RdmaDevice
+from emulator.devices.fabric import RdmaDevice, missed_faults
+from emulator.devices.verdict import DeviceUse
 from emulator.findings.ledger import Findings
-from emulator.findings.watch import FailureWatch
+from emulator.findings.origins import Origin, code_addresses, command_of
+from emulator.findings.reasons import Reason
+from emulator.findings.watch import DeviceWatch
 from emulator.ibverbs import libraries
 from emulator.ibverbs.context import ProgramContext, can_reach
 from emulator.ibverbs.device_addresses import machine_addresses
@@ -24,22 +27,34 @@ from emulator.ibverbs.device_files import device_files, write_states
 from emulator.ibverbs.pinned_memory import PinnedMemory
 from emulator.ibverbs.port import ProgramPort
 from emulator.ibverbs.requests import (
+    ORIGIN,
     PROBED_ERRNOS,
     Reply,
     RequestHandler,
     answer,
     peer_of,
     read_request,
+    text_of,
 )
 from emulator.injection.plan import Verb
 from emulator.nic.links import UDP
 from kvlane.base.text.plain_text import plain_text
 from kvlane.kernels.jit.ahead import compile_sets
-from kvlane.kernels.warm_ups import IBVERBS, device_sets
+from kvlane.kernels.warm_ups import IBVERBS, SANITIZER, device_sets
 from kvlane.limits import ROCE_V2_UDP_PORT
 
 _log = logging.getLogger(__name__)
 _RETRY_S = 0.5
+_UNCHOSEN = Reason(
+    "no_device_opened",
+    "a program has listed the devices, but none has opened one",
+    "have it choose an emulated device, for example by its name",
+)
+_UNLISTED = Reason(
+    "no_device_opened",
+    "no program has asked libibverbs for a device",
+    "turn its RDMA on, link it dynamically, and let it keep LD_PRELOAD and KVLANE_VERBS_*",
+)
 
 
 def _warn_if_alone(config: FabricConfig) -> None:
@@ -52,6 +67,11 @@ def _warn_if_alone(config: FabricConfig) -> None:
         )
 
 
+def kernel_sets(config: FabricConfig) -> list[str]:
+    """Return the kernel sets that a server needs."""
+    return [IBVERBS, *device_sets("emulator", {}), *([SANITIZER] if config.sanitize else [])]
+
+
 class _Visitor:
     """One socket of a program. Its first request chooses the handler of the later ones."""
 
@@ -62,10 +82,12 @@ class _Visitor:
         bounces: bool,
         findings: Findings,
         pinned: PinnedMemory,
+        calls: Counter[str],
     ) -> None:
         self._channel, self._ports, self._bounces = channel, ports, bounces
         self._findings = findings
         self._pinned = pinned
+        self._calls = calls
         self._handler: RequestHandler | None = None
         self.thread = threading.Thread(target=self._serve, name="rdma requests", daemon=True)
 
@@ -74,7 +96,8 @@ class _Visitor:
             channel.setblocking(True)
             try:
                 while request := read_request(channel):
-                    answer(channel, self._handler or self, *request, self._findings, self._admit)
+                    handler = self if request[0] == "name_origin" else self._handler or self
+                    answer(channel, handler, *request, self._findings, self._admit)
             finally:
                 if self._handler is not None:
                     self._handler.close()
@@ -85,16 +108,22 @@ class _Visitor:
 
     def on_get_device_list(self) -> Reply:
         """Return the GUID of each device, or 0 for a removed one."""
+        self._calls["list"] += 1
         return Reply([port.device.guid if port.faults.is_present else 0 for port in self._ports])
 
     def on_explain(self, code: int, *words: int) -> None:
-        text = array.array("q", words).tobytes().partition(b"\0")[0]
-        line = plain_text(text.decode(errors="replace"))
-        self._findings.add_refusal(line, is_probe=code in PROBED_ERRNOS)
+        line = plain_text(text_of(words))
+        self._findings.add_refusal(line, ORIGIN.get(), is_probe=code in PROBED_ERRNOS)
+
+    def on_name_origin(self, *words: int) -> None:
+        pid, _ = peer_of(self._channel)
+        frames = tuple(code_addresses(text_of(words)))
+        self._findings.name_origin(ORIGIN.get(), Origin(pid, command_of(pid), frames))
 
     def on_open_device(self, index: int, spare_word: int) -> Reply:
         pid, _ = peer_of(self._channel)
         port = self._ports[index]
+        self._calls["open"] += 1
         port.faults.admit(Verb.OPEN_DEVICE)
         self._handler = context = ProgramContext(port, pid, self._findings, self._pinned)
         return context.open(bounces=self._bounces or not can_reach(pid, spare_word))
@@ -121,25 +150,28 @@ class DeviceServer:
         self.config = config
         _warn_if_alone(config)
         self._bounces = bounces
-        self._libraries = libraries.paths(watches_unmaps=config.profile.is_strict)
-        compile_sets([IBVERBS, *device_sets("emulator", {})])
+        self._libraries = libraries.paths(
+            watches_unmaps=config.profile.is_strict or config.sanitize
+        )
+        compile_sets(kernel_sets(config))
         self._visitors: list[_Visitor] = []
         self._closing = threading.Event()
         # An abstract socket leaves no file behind, even if this process is killed.
         self._name = f"kvlane-verbs-{secrets.token_hex(12)}"
         self.ports: list[ProgramPort] = []
-        self.findings = Findings()
+        self.watch = DeviceWatch(config.ignore)
+        self.findings = self.watch.findings
         """The mistakes of the programs. Leaks count once a context has ended."""
-        self._watch = FailureWatch(self.findings)
+        self._calls = Counter[str]()
         self._pinned = PinnedMemory(self.findings, config.memlock_bytes)
         machine = machine_addresses()
         with ExitStack() as undo:
+            undo.callback(self.findings.close)
             for index in range(config.devices):
-                self.ports.append(port := ProgramPort(RdmaDevice(index, config), machine))
+                device = RdmaDevice(index, config, self.watch)
+                self.ports.append(port := ProgramPort(device, machine))
                 undo.callback(port.close)
                 port.siblings = self.ports
-                with port.engine() as engine:
-                    self._watch.add(port.device.name, engine, port.faults)
             self._files = undo.enter_context(device_files(self.ports))
             for port in self.ports:
                 port.on_change = partial(write_states, self._files, self.ports)
@@ -166,11 +198,12 @@ class DeviceServer:
             "KVLANE_VERBS_FILES": str(self._files),
         }
 
-    def missed_faults(self) -> list[str]:
-        """Return the device faults of the configuration that have happened on no device."""
-        planned = (fault.text for port in self.ports for fault in port.device.plan.faults)
-        happened = {text for port in self.ports for text in port.faults.happened}
-        return [text for text in dict.fromkeys(planned) if text not in happened]
+    def use(self) -> DeviceUse:
+        """Return what the programs have done with the devices."""
+        requests = sum(int(port.bridge.record.requests) for port in self.ports)
+        missed = missed_faults([port.device for port in self.ports], self.ports)
+        unopened = _UNCHOSEN if self._calls["list"] else _UNLISTED
+        return DeviceUse(self._calls["open"], requests, missed, unopened if self.ports else None)
 
     def _accept(self) -> None:
         while not self._closing.is_set():
@@ -184,7 +217,9 @@ class DeviceServer:
                 _log.warning("a program of another user is refused; run both as one user")
                 channel.close()
                 continue
-            visitor = _Visitor(channel, self.ports, self._bounces, self.findings, self._pinned)
+            visitor = _Visitor(
+                channel, self.ports, self._bounces, self.findings, self._pinned, self._calls
+            )
             visitor.thread.start()
             self._visitors = [visitor, *(each for each in self._visitors if each.thread.is_alive())]
 

@@ -34,6 +34,8 @@ class Bridge:
     cq_high: int
     queues: Address[WorkQueue]
     srq_high: int
+    requests: int  # those taken so far
+    obey: Address[Function]  # as ``NicSanitizer.obey_address``, or NULL
     has_fault: int  # 1 from a failed copy until Python has given that context up
     stage: Address[bytes]  # STAGE_BYTES that were read ahead
     staged_from: int  # foreign address of the first unused byte there

@@ -7,6 +7,6 @@ are those of pyverbs; what has no meaning in software raises ``PyverbsRDMAError`
 ``EOPNOTSUPP``.
 """
 
-from emulator.pyverbs.loader import devices
+from emulator.pyverbs.loader import devices, findings
 
-__all__ = ["devices"]
+__all__ = ["devices", "findings"]

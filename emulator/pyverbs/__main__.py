@@ -4,23 +4,32 @@ from __future__ import annotations
 
 import os
 import runpy
+import signal
 import sys
 import time
 from dataclasses import dataclass
 from types import ModuleType
+from typing import TextIO
 
 import click
 
+from emulator.devices import fabric
 from emulator.devices.config import FabricConfig
 from emulator.devices.fabric_options import fabric_config, fabric_options
+from emulator.devices.verdict import DeviceUse, Verdict, verdict_options
+from emulator.findings.reasons import Reason
 from emulator.nic.links import RAW, LinkPlace, open_link
 from emulator.pyverbs.loader import installed
 from kvlane.errors import ConfigError
 from kvlane.kernels.jit import JIT_ENABLED
 from kvlane.kernels.jit.ahead import compile_sets
-from kvlane.kernels.warm_ups import PYVERBS, device_sets
+from kvlane.kernels.warm_ups import PYVERBS, SANITIZER, device_sets
 from kvlane.transport.verbs.backends import open_device
 from kvlane.transport.verbs.self_test import self_test
+
+_UNOPENED = Reason(
+    "no_device_opened", "the program has opened no device", "have it choose an emulated one"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,6 +37,7 @@ class _Run:
     """The parsed command line."""
 
     config: FabricConfig
+    verdict: Verdict
     module: str | None
     code: str | None
     words: tuple[str, ...]
@@ -38,16 +48,20 @@ class _Run:
     name="python -m emulator.pyverbs", context_settings={"allow_interspersed_args": False}
 )
 @fabric_options
+@verdict_options
 @click.option("-m", "module", metavar="MODULE", help="Run a module instead of a file.")
 @click.option("-c", "code", metavar="CODE", help="Run a string of code instead of a file.")
 @click.argument("words", nargs=-1, type=click.UNPROCESSED, metavar="PROGRAM [ARGS]...")
 def _parse(
     *,
     config_file: str | None,
+    error_exitcode: int | None,
+    quiet: bool,
+    summary: TextIO | None,
     module: str | None,
     code: str | None,
     words: tuple[str, ...],
-    **options: str | int | None,
+    **options: object,
 ) -> _Run:
     """Run PROGRAM, written for pyverbs, on emulated devices of this process.
 
@@ -64,7 +78,8 @@ def _parse(
         config = fabric_config(config_file, options)
     except ConfigError as error:
         raise click.UsageError(str(error)) from None
-    return _Run(config, module, code, words)
+    summary = summary and os.fdopen(os.dup(summary.fileno()), "w")  # click closes its own
+    return _Run(config, Verdict(error_exitcode, quiet, summary), module, code, words)
 
 
 def _require_link(config: FabricConfig) -> None:
@@ -79,9 +94,9 @@ def _require_link(config: FabricConfig) -> None:
         sys.exit(2)
 
 
-def _compile_kernels() -> None:
+def _compile_kernels(config: FabricConfig) -> None:
     """Compile the kernels now, so that compiling cannot trigger the program's timeouts."""
-    compile_sets([PYVERBS, *device_sets("emulator", {})])
+    compile_sets([PYVERBS, *device_sets("emulator", {}), *([SANITIZER] if config.sanitize else [])])
     device = open_device("emulator", {"listen": "127.0.0.1:0"})
     try:
         self_test(device, time.monotonic_ns)
@@ -107,11 +122,50 @@ def _execute(run: _Run) -> None:
         runpy.run_path(run.words[0], run_name="__main__")
 
 
+def _execute_and_judge(run: _Run) -> None:
+    """Run the program, and end as ``kvlane run`` does. Its forked children only print findings."""
+    pid, own = os.getpid(), fabric.current()
+    forks: list[bool] = []
+
+    def exit_code(status: int) -> int:
+        ports = [port for port in fabric.open_ports() if port.device in own.devices]
+        for port in ports if status < 0 else ():
+            port.program.explain_waits()
+        if os.getpid() != pid:
+            return status
+        requests = sum(port.program.requests for port in ports)
+        missed = fabric.missed_faults(own.devices, ports)
+        unopened = _UNOPENED if own.devices and not forks else None
+        return run.verdict.exit_code(
+            own.watch, DeviceUse(len(ports), requests, missed, unopened), status
+        )
+
+    def end_by_signal(number: int, _frame: object) -> None:
+        exit_code(-number)
+        signal.signal(number, signal.SIG_DFL)
+        signal.raise_signal(number)
+
+    os.register_at_fork(after_in_parent=lambda: forks.append(True))
+    run.verdict.print_findings()
+    if signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
+        signal.signal(signal.SIGTERM, end_by_signal)
+    try:
+        _execute(run)
+    except SystemExit as end:
+        if end.code:
+            exit_code(end.code if isinstance(end.code, int) else 1)
+            raise
+    except BaseException as error:
+        exit_code(-signal.SIGINT if isinstance(error, KeyboardInterrupt) else 1)
+        raise
+    sys.exit(exit_code(0))
+
+
 def _split(words: list[str]) -> list[str]:
     """Insert ``--`` after ``-m MODULE`` or ``-c CODE``: later words belong to the program."""
     at = 0
     while at < len(words) and words[at].startswith("-") and words[at] != "--":
-        takes_next_word = "=" not in words[at]
+        takes_next_word = "=" not in words[at] and words[at] not in ("--sanitize", "--quiet")
         if words[at] in ("-m", "-c"):
             return [*words[: at + 2], "--", *words[at + 2 :]]
         at += 2 if takes_next_word else 1
@@ -128,9 +182,9 @@ def main() -> None:
     if isinstance(run, _Run):  # --help returns an exit code instead
         _require_link(run.config)
         if JIT_ENABLED:
-            _compile_kernels()
+            _compile_kernels(run.config)
         with installed(run.config):
-            _execute(run)
+            _execute_and_judge(run)
 
 
 if __name__ == "__main__":

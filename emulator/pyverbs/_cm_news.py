@@ -7,7 +7,7 @@ from typing import ClassVar
 
 from emulator.cm.endpoint import News, Pending
 from emulator.cm.terms import MAX_RESOURCES
-from emulator.devices.fabric import EventQueue
+from emulator.devices.event_queue import EventQueue
 from emulator.pyverbs._cm_addresses import AddrInfo
 from emulator.pyverbs._structure import PlainObject, read_only, text_lines, u8, u32
 from emulator.pyverbs.addr import AHAttr

@@ -87,6 +87,7 @@ def send_record(wr: SendWR, port: Port) -> Any:
     """The WQE of a send work request that ``refuse_send`` has accepted."""
     record = new_records(WQE, 1)[0]
     record.wr_id = signed64(wr.wr_id)
+    record.origin = port.program.post()
     record.opcode = wr.opcode
     record.send_flags = wr.send_flags
     record.imm = socket.ntohl(wr.imm_data) if wr.opcode in _WITH_IMMEDIATE else wr.imm_data
@@ -104,10 +105,11 @@ def send_record(wr: SendWR, port: Port) -> Any:
     return record
 
 
-def receive_record(wr: RecvWR) -> Any:
+def receive_record(wr: RecvWR, port: Port) -> Any:
     """The RQE of a receive work request."""
     record = new_records(RQE, 1)[0]
     record.wr_id = signed64(wr.wr_id)
+    record.origin = port.program.post()
     put_elements(record, wr.elements[: wr.num_sge])
     return record
 

@@ -145,7 +145,7 @@ class QP(DeviceQueue):
 
     def _destroy(self, index: int) -> None:
         self.port.forget(self.port.qp_events, self._number)
-        with self.port.nic.engine() as engine:
+        with self.port.settled_engine() as engine:
             engine.qps.destroy(index)
         self.pd = self.context = self.scq = self.rcq = self.srq = None
 
@@ -181,7 +181,7 @@ class QP(DeviceQueue):
         assert self.pd is not None
         self.pd.ctx.admit(Verb.MODIFY_QP, failed, index)
         attributes = self._engine_attributes(qp_attr, mask, failed)
-        with verbs_errors(failed), self.port.nic.engine() as engine:
+        with verbs_errors(failed), self.port.settled_engine() as engine:
             engine.qps.modify(index, attributes, QpMask(int(mask)))
         if mask & QpMask.AV:
             self._given_path = qp_attr.ah_attr
@@ -274,7 +274,7 @@ class QP(DeviceQueue):
             "Failed to post work requests",
             refuse=lambda w: shared or _posting.refuse_elements(w, max_sge),
             admit=lambda _: self.port.faults.admit(Verb.POST_RECV, None, index),
-            record=_posting.receive_record,
+            record=lambda w: _posting.receive_record(w, self.port),
             post=lambda engine, batch: engine.qps.post_receives(index, batch),
         )
 

@@ -10,6 +10,7 @@ from typing import Any, ClassVar, NoReturn
 
 from emulator.devices import fabric
 from emulator.devices.errors import errors_as
+from emulator.devices.event_queue import EventQueue
 from emulator.pyverbs.pyverbs_error import PyverbsRDMAError, PyverbsUserError
 
 _KEY_TAG_MASK = 0xFF
@@ -35,7 +36,7 @@ verbs_errors = partial(errors_as, PyverbsRDMAError)
 """Converts errors of the transport engine to ``PyverbsRDMAError`` with a message and an errno."""
 
 
-def next_event[T](queue: fabric.EventQueue[T], failed: str) -> T:
+def next_event[T](queue: EventQueue[T], failed: str) -> T:
     """Wait for an event; an empty non-blocking queue fails with ``EAGAIN``."""
     try:
         return queue.get()

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar
 
-from emulator.devices.fabric import EventQueue
+from emulator.devices.event_queue import EventQueue
 from emulator.injection.injector import InjectedError
 from emulator.injection.plan import Verb
 from emulator.pyverbs import _c_interface
@@ -60,7 +60,12 @@ class CompChannel(Parent):
     def get_cq_event(self, expected_cq: CQ) -> None:
         """Wait for the next event, which must belong to ``expected_cq``. Acknowledge it later."""
         events = self._require_open()
-        index = next_event(events, "Failed to get a CQ event")
+        program, awaited = self.context.port.program, expected_cq.handle
+        program.note_sleep(awaited, begins=True)
+        try:
+            index = next_event(events, "Failed to get a CQ event")
+        finally:
+            program.note_sleep(awaited, begins=False)
         if index != expected_cq.handle:
             raise PyverbsRDMAError("the event belongs to an unexpected CQ", errno.EINVAL)
         expected_cq.num_events += 1
@@ -110,6 +115,7 @@ class _CompletionQueue(DeviceQueue):
 
     def _destroy(self, index: int) -> None:
         self.port.forget_cq(index)
+        self.port.program.forget_cq(index)
         with self.port.nic.engine() as engine:
             engine.cqs.destroy(index)
         self.context = self.channel = None
@@ -140,7 +146,7 @@ class CQ(_CompletionQueue):
         assert self.context is not None
         if not 1 <= cqe <= self.context.limits.max_cqe:
             raise PyverbsRDMAError(failed, errno.EINVAL)
-        with verbs_errors(failed), self.port.nic.engine() as engine:
+        with verbs_errors(failed), self.port.settled_engine() as engine:
             engine.cqs.resize(index, int(cqe))
         self._depth = int(cqe)
 
@@ -152,10 +158,12 @@ class CQ(_CompletionQueue):
         out = new_records(WC_RECORD, num_entries)
         with verbs_errors(_POLL_FAILED):
             self.port.faults.admit(Verb.POLL_CQ)
+            self.port.program.before_poll()
             # Drive the NIC if the queue is empty: this thread may be starving the NIC's thread.
             count = nic.poll_cq(index, out)
             if count == 0 and nic.progress():
                 count = nic.poll_cq(index, out)
+        self.port.program.after_poll(index, count)
         return count, [_wc_of(out[i]) for i in range(count)]
 
     def req_notify(self, solicited_only: bool = False) -> None:
@@ -163,6 +171,8 @@ class CQ(_CompletionQueue):
         index = self.index
         with self.port.nic.engine() as engine:
             engine.cqs.arm(index, ARM_SOLICITED if solicited_only else ARM_NEXT)
+        if self.channel is not None:
+            self.port.program.note_armed(index)
 
     def ack_events(self, num_events: int) -> None:
         """Acknowledge events fetched from the channel."""
@@ -269,7 +279,10 @@ class CQEX(_CompletionQueue):
 
     def poll_next(self) -> int:
         """Advance to the next completion; return 0, or ENOENT if the queue is empty."""
-        if not (self._poll_one() or (self.port.nic.progress() and self._poll_one())):
+        self.port.program.before_poll()
+        count = self._poll_one() or (self.port.nic.progress() and self._poll_one())
+        self.port.program.after_poll(self.index, count)
+        if not count:
             return errno.ENOENT
         record = self._record[0]
         self.wr_id = unsigned64(int(record.wr_id))

@@ -11,7 +11,8 @@ from dataclasses import dataclass
 from typing import Any, ClassVar
 
 from emulator.devices import fabric
-from emulator.devices.fabric import PORT_NUM, EventQueue, Port
+from emulator.devices.event_queue import EventQueue
+from emulator.devices.fabric import PORT_NUM, Port
 from emulator.injection.injector import NO_QP
 from emulator.injection.plan import Verb
 from emulator.pyverbs import _c_interface

@@ -14,6 +14,7 @@ from contextlib import AbstractContextManager, contextmanager
 from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec
 from types import ModuleType
+from typing import Any
 
 from emulator.devices import fabric
 from emulator.devices.config import FabricConfig
@@ -96,6 +97,12 @@ def installed(config: FabricConfig) -> Iterator[list[fabric.RdmaDevice]]:
             yield fabric.devices()
     finally:
         fabric.restore(before)
+
+
+def findings() -> list[dict[str, Any]]:
+    """Return ``kind``, ``count``, ``first`` and ``places`` of each kind of finding so far."""
+    found: list[dict[str, Any]] = fabric.current().watch.findings.as_mapping()["findings"]
+    return found
 
 
 def devices(

@@ -7,6 +7,7 @@ import errno
 import mmap as _mmap
 import os
 
+from emulator.devices import fabric
 from emulator.pyverbs.base import PyverbsRDMAErrno
 from emulator.pyverbs.pyverbs_error import PyverbsError
 
@@ -48,6 +49,8 @@ _libc.malloc.argtypes = [ctypes.c_size_t]
 _libc.posix_memalign.argtypes = [ctypes.POINTER(ctypes.c_void_p), ctypes.c_size_t, ctypes.c_size_t]
 _libc.free.argtypes = [ctypes.c_void_p]
 _libc.free.restype = None
+_libc.malloc_usable_size.argtypes = [ctypes.c_void_p]
+_libc.malloc_usable_size.restype = ctypes.c_size_t
 
 
 def mmap(
@@ -67,6 +70,8 @@ def mmap(
 
 def munmap(addr: int, length: int) -> None:
     """Unmap memory; ``MemoryError`` when the system refuses."""
+    for port in fabric.open_ports():
+        port.program.note_lost(addr, length, is_unmapped=True)
     if _libc.munmap(addr, length):
         raise MemoryError(f"Failed to munmap memory: {os.strerror(ctypes.get_errno())}")
 
@@ -97,8 +102,11 @@ def posix_memalign(size: int, alignment: int = 8) -> int:
 
 
 def free(ptr: int) -> None:
-    """Free memory from ``malloc`` or ``posix_memalign``."""
-    _libc.free(ptr)
+    """Free memory from ``malloc`` or ``posix_memalign``. A sanitizer keeps a registered block."""
+    nbytes = _libc.malloc_usable_size(ptr)
+    kept = [port.program.note_lost(ptr, nbytes, is_unmapped=False) for port in fabric.open_ports()]
+    if not any(kept):
+        _libc.free(ptr)
 
 
 def write(addr: int, data: str | bytes, length: int, offset: int = 0) -> None:
@@ -151,4 +159,4 @@ class Buffer:
 
     def __del__(self) -> None:
         if self.addr:
-            munmap(self.addr, self._nbytes)
+            _libc.munmap(self.addr, self._nbytes)

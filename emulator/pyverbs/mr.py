@@ -105,8 +105,9 @@ class MR(PyverbsCM):
             self._address = self._buffer.addr
         port = pd.ctx.port
         with verbs_errors(failed), port.nic.engine() as engine:
+            start, access = port.program.owner | self._address, access & _ENGINE_ACCESS
             self._key = engine.regions.register(
-                self._address, length, access & _ENGINE_ACCESS, pd.number, self._buffer
+                start, length, access, pd.number, self._buffer, self._address
             )
         self._length = length
         self._handle = port.new_handle()
@@ -126,7 +127,7 @@ class MR(PyverbsCM):
             return
         if not self._is_imported:
             port.shared.pop((_SHARED_KIND, self._handle), None)
-            with verbs_errors("Failed to dereg MR"), port.nic.engine() as engine:
+            with verbs_errors("Failed to dereg MR"), port.settled_engine() as engine:
                 engine.regions.deregister(self._key)
         self._buffer = None
         self._address = 0
@@ -148,12 +149,13 @@ class MR(PyverbsCM):
             raise _rereg_error(codes.IBV_REREG_MR_ERR_INPUT)
         failed = f"Failed to rereg MR: {rereg_error_to_str(codes.IBV_REREG_MR_ERR_CMD)}"
         port = self._require_port()
-        with verbs_errors(failed), port.nic.engine() as engine:
+        with verbs_errors(failed), port.settled_engine() as engine:
             engine.regions.change(
                 self._key,
                 access=_checked_access(access, failed) if changes_access else None,
                 pd=new_pd.number if new_pd is not None else None,
-                memory=(addr, length, None) if moves else None,
+                memory=(port.program.owner | addr, length, None) if moves else None,
+                iova=addr,
             )
         if moves:
             self._buffer, self._address, self._length = None, addr, length

@@ -190,6 +190,6 @@ class SRQ(DeviceQueue):
             "Failed to post receives to the SRQ",
             refuse=lambda request: refuse_elements(request, self._max_sge),
             admit=lambda _: self.port.faults.admit(Verb.POST_RECV),
-            record=receive_record,
+            record=lambda w: receive_record(w, self.port),
             post=lambda engine, batch: engine.srqs.post(index, batch),
         )

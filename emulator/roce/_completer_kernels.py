@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from emulator.roce._completion_kernels import complete_send, fail_send
-from emulator.roce._memory_kernels import WORD_BYTES, scatter, store_word
+from emulator.roce._memory_kernels import WORD_BYTES, scatter, store_word, tell_step
 from emulator.roce._psn_kernels import psn_add, psn_diff, psn_span
 from emulator.roce._requester_kernels import (
     complete_local,
@@ -15,7 +15,7 @@ from emulator.roce._requester_kernels import (
     spend_retry,
     wants_response,
 )
-from emulator.roce.state import Nic, Qp, counters_at, wqe_at
+from emulator.roce.state import Nic, Qp, Step, counters_at, wqe_at
 from emulator.wire._byte_kernels import get_be64
 from emulator.wire._icrc_kernels import continued_sum
 from emulator.wire.aeth import RNR_TIMER_NS, NakCode, SyndromeClass
@@ -228,6 +228,7 @@ def on_read_response(
     # A poster that asks for the checksum will not read the data soon, so bypass the cache.
     summed = wqe.sum_addr != 0
     part = (wqe.received, length)
+    tell_step(nic, Step.FETCH.value, qp.qpn, 0)
     if not scatter(nic, qp.pd, wqe, part, payload, summed):
         fail_send(nic, qp, WcStatus.LOC_PROT_ERR.value)
         return
@@ -252,6 +253,7 @@ def on_atomic_response(nic: Nic, qp: Qp, psn: int, original: Address[bytes], now
     check(wqe.first_psn == psn == wqe.last_psn)
     word = nic.scratch
     store_word(word, get_be64(original))
+    tell_step(nic, Step.FETCH.value, qp.qpn, 0)
     if not scatter(nic, qp.pd, wqe, (0, WORD_BYTES), word, False):
         fail_send(nic, qp, WcStatus.LOC_PROT_ERR.value)
         return

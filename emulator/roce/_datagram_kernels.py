@@ -9,9 +9,9 @@ from emulator.roce._completion_kernels import (
     wake_solicited,
 )
 from emulator.roce._emit_kernels import DETH_BYTES, IMM_BYTES
-from emulator.roce._memory_kernels import scatter, sges_allowed
+from emulator.roce._memory_kernels import scatter, sges_allowed, tell_step
 from emulator.roce._message_kernels import receive_domain, take_receive
-from emulator.roce.state import Failure, Nic, Qp, counters_at, rqe_at
+from emulator.roce.state import Failure, Nic, Qp, Step, counters_at, rqe_at
 from emulator.wire._byte_kernels import get_be, put_be
 from emulator.wire.frames import Frame
 from emulator.wire.opcode import Opcode
@@ -89,6 +89,7 @@ def on_datagram(
         payload += IMM_BYTES
     header = nic.scratch + GRH_OFFSET
     put_network_header(frame, header)
+    tell_step(nic, Step.RECEIVE.value, qp.qpn, 0)
     scatter(nic, pd, rqe, (0, GRH_BYTES), header, False)
     scatter(nic, pd, rqe, (GRH_BYTES, length), payload, False)
     cqe = complete_recv(nic, qp, WcStatus.SUCCESS.value, WcOpcode.RECV.value, GRH_BYTES + length)

@@ -13,6 +13,7 @@ from emulator.roce.state import (
     Nic,
     Qp,
     Rqe,
+    Step,
     Wqe,
     mr_at,
 )
@@ -43,6 +44,13 @@ class _Word:
 
 
 _word_at = accessor(_Word)
+
+
+@kernel
+def tell_step(nic: Nic, step: int, qpn: int, detail: int) -> None:
+    """Show a ``Step`` to the sanitizer, if there is one."""
+    if nic.on_step != 0:
+        call(nic.on_step, nic.foreign, step, qpn, detail)
 
 
 @kernel
@@ -156,7 +164,7 @@ def gather(
         index = qp.sq_next % qp.sq_size
         copy_out(nic, destination, qp.inline_data + index * MAX_INLINE_BYTES + offset, length)
         return True
-    skip = offset
+    skip, payload = offset, destination
     for i in range(wqe.num_sge):
         if length <= 0:
             break
@@ -172,6 +180,7 @@ def gather(
         destination += chunk
         length -= chunk
         skip = 0
+    tell_step(nic, Step.GATHER.value, qp.qpn, payload)
     return True
 
 

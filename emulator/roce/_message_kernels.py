@@ -18,6 +18,7 @@ from emulator.roce._memory_kernels import (
     invalidate_window,
     scatter,
     sges_allowed,
+    tell_step,
 )
 from emulator.roce.state import (
     INBOUND_NONE,
@@ -28,6 +29,7 @@ from emulator.roce.state import (
     Nic,
     Qp,
     Rqe,
+    Step,
     Wqe,
     counters_at,
     rqe_at,
@@ -142,6 +144,7 @@ def _take_send(
         counters_at(nic.counters, 0).resp_local_length_error += 1
         _receive_fault(nic, qp, psn, WcStatus.LOC_LEN_ERR.value, NAK_INVALID)
         return False
+    tell_step(nic, Step.RECEIVE.value, qp.qpn, 0)
     if not scatter(nic, pd, rqe, (qp.recv_offset, length), payload, False):
         _receive_fault(nic, qp, psn, WcStatus.LOC_PROT_ERR.value, NAK_OPERATION)
         return False
@@ -181,6 +184,7 @@ def _take_write(
         if target == 0:
             refuse(nic, qp, psn, NAK_ACCESS)
             return False
+        tell_step(nic, Step.WRITE.value, qp.qpn, qp.write_rkey)
         publish()  # a program may poll these bytes as the flag of earlier WRITEs
         copy_in(nic, target, payload, length, qp.write_left - length)
         qp.write_addr += length
@@ -276,8 +280,9 @@ def take_data(
 
 @kernel
 def copy_request(target: Wqe | Rqe, source: Wqe | Rqe) -> None:
-    """Copy the id, the length and the used SGEs of an RQE or WQE."""
+    """Copy the id, the origin, the length and the used SGEs of an RQE or WQE."""
     target.wr_id = source.wr_id
+    target.origin = source.origin
     target.length = source.length
     target.num_sge = source.num_sge
     for i in range(source.num_sge):

@@ -28,6 +28,15 @@ def is_paused(nic: Nic, traffic_class: int) -> bool:
 
 
 @kernel
+def is_before(qp: Qp, now: int, until: int) -> bool:
+    """Return whether a sanitizer's delay still lasts. The queue pair gets a turn at its end."""
+    if now >= until:
+        return False
+    qp.pace_wait = until if qp.pace_wait == 0 else min(qp.pace_wait, until)
+    return True
+
+
+@kernel
 def start_pacing(qp: Qp, algorithm: int, line_rate: int) -> None:
     """Start congestion control on a new path, at ``line_rate`` bit/s."""
     qp.cc_kind = algorithm

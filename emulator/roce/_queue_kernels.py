@@ -5,6 +5,7 @@ from __future__ import annotations
 from emulator.roce import state
 from emulator.roce._completion_kernels import end_users_of_failed_cqs, push_cqe, wc_opcode_of
 from emulator.roce._mark_kernels import mark
+from emulator.roce._memory_kernels import tell_step
 from emulator.roce._message_kernels import copy_request
 from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native.rawmem import copy
@@ -164,6 +165,7 @@ def post_work(nic: state.Nic, index: int, works: Records[state.Wqe]) -> int:
                 copy(target, work.sge_addr[j], work.sge_length[j])
                 target += work.sge_length[j]
         qp.sq_tail += 1
+        tell_step(nic, state.Step.POST.value, qp.qpn, 0)
     check(qp.sq_tail - qp.sq_head <= qp.sq_size)
     mark(nic, nic.busy_qps, qp)
     return POSTED

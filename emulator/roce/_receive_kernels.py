@@ -8,9 +8,10 @@ from emulator.roce._completion_kernels import end_users_of_failed_cqs, push_even
 from emulator.roce._datagram_kernels import on_datagram
 from emulator.roce._invariant_kernels import check_queue_pair
 from emulator.roce._mark_kernels import mark
+from emulator.roce._memory_kernels import tell_step
 from emulator.roce._pacing_kernels import slow_down
 from emulator.roce._responder_kernels import on_rc_request, on_uc_request
-from emulator.roce.state import Nic, Qp, counters_at, qp_at
+from emulator.roce.state import Nic, Qp, Step, counters_at, qp_at
 from emulator.wire._byte_kernels import get_be
 from emulator.wire._icrc_kernels import frame_icrc
 from emulator.wire.aeth import SyndromeClass
@@ -267,3 +268,4 @@ def receive_burst(
         nic.rx_frame_bytes = frame.length
         _receive_frame(nic, frame, nic.rx_frame, now)
         end_users_of_failed_cqs(nic)
+    tell_step(nic, Step.TURN.value, 0, 0)

@@ -11,7 +11,7 @@ from emulator.roce._memory_kernels import (
     invalidate_window,
     sges_allowed,
 )
-from emulator.roce._pacing_kernels import is_early, is_paused, spend_pace
+from emulator.roce._pacing_kernels import is_before, is_early, is_paused, spend_pace
 from emulator.roce._psn_kernels import packets_of, psn_add, psn_diff, psn_span
 from emulator.roce.state import MAX_MESSAGE_BYTES, MAX_RD_ATOMIC, Nic, Qp, Wqe, counters_at, wqe_at
 from emulator.wire._byte_kernels import put_be
@@ -467,6 +467,8 @@ def transmit_requests(nic: Nic, qp: Qp, now: int, quota: int) -> int:
             break
         traffic_class = wqe.ud_traffic_class if qp.kind == QpType.UD.value else qp.traffic_class
         if is_paused(nic, traffic_class) or is_early(qp, now):
+            break
+        if qp.sq_next >= qp.held_from and is_before(qp, now, qp.held_until):
             break
         if wqe.assigned == 0 and not _assign(nic, qp, wqe):
             break

@@ -23,6 +23,7 @@ from emulator.roce._memory_kernels import (
     opened_by,
     readable,
     store_host_word,
+    tell_step,
 )
 from emulator.roce._psn_kernels import packets_of, psn_span
 from emulator.roce.state import (
@@ -36,6 +37,7 @@ from emulator.roce.state import (
     MAX_RD_ATOMIC,
     Nic,
     Qp,
+    Step,
     atomic_result_at,
 )
 from emulator.wire._byte_kernels import get_be, get_be64
@@ -108,6 +110,7 @@ def take_read(nic: Nic, qp: Qp, psn: int, reth: Address[bytes], duplicate: bool)
     if not queue_read(qp, psn, addr, rkey, length, duplicate):
         return 0
     if not duplicate:
+        tell_step(nic, Step.ACCESS.value, qp.qpn, rkey)
         answered_by_response(qp)
     return packets
 
@@ -124,9 +127,12 @@ def _word_target(
     if fault != 0:
         refuse(nic, qp, psn, fault)
         return NULL
-    target = host_address(nic, qp, get_be(header + 8, 4), addr, WORD_BYTES, access)
+    rkey = get_be(header + 8, 4)
+    target = host_address(nic, qp, rkey, addr, WORD_BYTES, access)
     if target == 0:
         refuse(nic, qp, psn, NAK_ACCESS)
+    else:
+        tell_step(nic, Step.ACCESS.value, qp.qpn, rkey)
     return target
 
 

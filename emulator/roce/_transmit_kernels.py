@@ -13,8 +13,8 @@ from emulator.roce._completion_kernels import (
 )
 from emulator.roce._invariant_kernels import check_queue_pair
 from emulator.roce._mark_kernels import next_marked, unmark
-from emulator.roce._memory_kernels import copy_out, host_address, readable
-from emulator.roce._pacing_kernels import is_early, is_paused, spend_pace
+from emulator.roce._memory_kernels import copy_out, host_address, readable, tell_step
+from emulator.roce._pacing_kernels import is_before, is_early, is_paused, spend_pace
 from emulator.roce._psn_kernels import psn_add
 from emulator.roce._requester_kernels import check_ack_timer, transmit_requests
 from emulator.roce.state import (
@@ -27,6 +27,7 @@ from emulator.roce.state import (
     Job,
     Nic,
     Qp,
+    Step,
     counters_at,
     job_at,
     qp_at,
@@ -97,6 +98,7 @@ def transmit_burst(nic: Nic, now: int) -> int:
     nic.now = now
     nic.tx_count = 0
     nic.tx_bytes = 0
+    tell_step(nic, Step.TURN.value, 0, 0)
     middle = first % max(1, nic.qp_high)
     for start, end in ((middle, nic.qp_high), (0, middle)):
         index = next_marked(nic.busy_qps, start, end)
@@ -122,7 +124,7 @@ def next_deadline(nic: Nic) -> int:
         if may_send and qp.job_head < qp.job_tail:
             earliest = min(earliest, qp.pace_wait)
         elif may_send and qp.answer != ANSWER_NONE:
-            return 0
+            earliest = min(earliest, qp.answers_from)
         if qp.ack_deadline != 0:
             earliest = min(earliest, qp.ack_deadline)
         if qp.rnr_deadline != 0:
@@ -237,7 +239,7 @@ def _transmit_answers(nic: Nic, qp: Qp, now: int, quota: int) -> int:
     is_due = qp.cnp_due != 0 and now >= qp.cnp_time + nic.cnp_interval_ns
     if is_due and emit.has_room(nic) and not is_paused(nic, nic.cnp_tos):
         _emit_cnp(nic, qp, now)
-    if is_paused(nic, qp.traffic_class):
+    if is_paused(nic, qp.traffic_class) or is_before(qp, now, qp.answers_from):
         return 0
     while qp.job_head < qp.job_tail:
         if emitted >= quota or not emit.has_room(nic):

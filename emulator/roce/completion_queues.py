@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+from collections.abc import Callable
 from typing import Any
 
 import numpy as np
@@ -30,6 +31,7 @@ class CqTable:
         self.table = new_records(CQ, capacity)
         self._rings: dict[int, RecordArray] = {}
         self._serials = itertools.count(1)
+        self.origin: Callable[[], int] = int
         self._nic = nic
 
     def create(self, depth: int) -> int:
@@ -37,6 +39,7 @@ class CqTable:
         index = first_free(self.table.depth, "completion queues")
         self.table[index] = np.zeros((), CQ)
         self.table[index].number = next(self._serials) << CQ_INDEX_BITS | index
+        self.table[index].origin = self.origin()
         self._set_ring(index, depth)
         return index
 

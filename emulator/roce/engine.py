@@ -7,7 +7,7 @@ and uses only the random generator it is given. The caller must serialise all ca
 from __future__ import annotations
 
 import ctypes
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -132,6 +132,14 @@ class RoceEngine:
         """Set the functions that copy from and to regions of other processes."""
         nic = self._state
         nic.foreign, nic.foreign_read, nic.foreign_write = context, read, write
+
+    def tell_steps(self, address: Address[Function]) -> None:
+        """Set the function that ``NIC.on_step`` describes."""
+        self._state.on_step = address
+
+    def name_callers(self, origin: Callable[[], int]) -> None:
+        """Have each object note its **origin**: a number for the source line that made it."""
+        self.regions.origin = self.cqs.origin = self.qps.origin = origin
 
     def tell_failures(self, address: Address[Function]) -> None:
         """Set the function that ``NIC.on_failure`` describes."""

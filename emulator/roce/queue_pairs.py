@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any, Protocol
 
@@ -13,6 +13,7 @@ from emulator.roce._completion_kernels import end_users_of_failed_cqs, enter_err
 from emulator.roce._emit_kernels import entropy_port
 from emulator.roce._mark_kernels import MARKS_IN_A_WORD
 from emulator.roce._pacing_kernels import start_pacing
+from emulator.roce._psn_kernels import PSN_MASK
 from emulator.roce._requester_kernels import is_draining
 from emulator.roce.attributes import (
     FIELD_OF_BIT,
@@ -82,6 +83,7 @@ class QpTable:
         self._caps: dict[int, QpCaps] = {}
         self.observer: EngineObserver | None = None
         """Called after every modify; set by ``RoceEngine.observe``."""
+        self.origin: Callable[[], int] = int
         self.pkeys: Sequence[int] = (DEFAULT_PKEY,)
         """The port's P_Key table."""
         self.line_rate_bps = 0
@@ -122,6 +124,7 @@ class QpTable:
         self._allocate_rings(index, caps)
         self._caps[index] = caps
         self._clear(index)
+        qp.origin = self.origin()
         qp.in_use = 1
         self._nic.qp_high = max(int(self._nic.qp_high), index + 1)
         return index
@@ -179,6 +182,7 @@ class QpTable:
         self._require(index)
         qp = self.table[index]
         qp.in_use = 0
+        qp.origin = self.origin()
         self._lowest_free = max(2, min(self._lowest_free, index))
         qp.state = int(QpState.RESET)
         for cq in {int(qp.send_cq), int(qp.recv_cq)}:
@@ -217,9 +221,27 @@ class QpTable:
         """Return whether the queue pair is in SQD and has started work left."""
         return bool(is_draining(self.table[index]))
 
-    def oldest_send(self, qp: Any) -> Any:
-        """Return the ``WQE`` at the head of the send queue of a ``QP`` record."""
-        return self._memory[qp.qpn % len(self.table)][0][qp.sq_head % qp.sq_size]
+    def send_at(self, qp: Any, position: int) -> Any:
+        """Return the ``WQE`` at a position of the send queue of a ``QP`` record."""
+        return self._memory[qp.qpn % len(self.table)][0][position % qp.sq_size]
+
+    def origin_of_packet(self, qpn: int, psn: int) -> int:
+        """Return the origin of the send that has a PSN, or 0. This needs no lock."""
+        qp = self.table[qpn % len(self.table)]
+        if qp.qpn != qpn or not (memory := self._memory.get(qpn % len(self.table))):
+            return 0
+        sends = memory[0][: qp.sq_tail]
+        spans = (sends.last_psn - sends.first_psn) & PSN_MASK
+        has_it = (sends.assigned != 0) & ((psn - sends.first_psn) & PSN_MASK <= spans)
+        return int(next(iter(sends.origin[has_it]), 0))
+
+    def oldest_job(self, qp: Any) -> Any:
+        """Return the ``JOB`` that a ``QP`` record is answering."""
+        return self._memory[qp.qpn % len(self.table)][4][qp.job_head % MAX_READ_JOBS]
+
+    def next_receive(self, qp: Any) -> Any:
+        """Return the ``RQE`` at the head of the receive queue of a ``QP`` record."""
+        return self._memory[qp.qpn % len(self.table)][1][qp.rq_head % qp.rq_size]
 
     def current_receive(self, qp: Any) -> Any:
         """Return the ``RQE`` that a ``QP`` record's last message has taken."""
@@ -260,6 +282,7 @@ class QpTable:
                 self.fail(index)
             elif mask & QpMask.STATE:
                 self.table[index].state = int(wanted)
+        self.table[index].origin = self.origin()
         self._marks[:, index] = 1
         if self.observer is not None:
             self.observer.state_modified(index, current)

@@ -2,17 +2,26 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 import numpy as np
 
-from emulator.roce.state import KEY_INDEX_MASK, MR, MR_REGION, MR_WINDOW_1, MR_WINDOW_2
+from emulator.roce.state import (
+    ADDRESS_MASK,
+    KEY_INDEX_MASK,
+    MR,
+    MR_REGION,
+    MR_WINDOW_1,
+    MR_WINDOW_2,
+)
 from kvlane.base.seams import Rng
 from kvlane.errors import CapacityError, VerbsError
 from kvlane.transport.verbs.enums import AccessFlags, MwType
 from kvlane.transport.verbs.records import new_records
 
 _MOST_ENTRIES = 1 << 20
+_REMEMBERED_KEYS = 4096
 _REMOTE_WRITERS = AccessFlags.REMOTE_WRITE | AccessFlags.REMOTE_ATOMIC
 
 
@@ -31,6 +40,9 @@ class RegionTable:
         """The object that owns each region's memory, kept alive while it is registered."""
         self._rng = rng
         self._hides_keys = False
+        self.origin: Callable[[], int] = int
+        self.deregistered: dict[int, int] = {}
+        """The latest former keys, with the origins of their ends."""
 
     def hide_keys(self, rng: Rng) -> None:
         """Draw all 32 bits of later regions' keys from ``rng``, the entry's index included."""
@@ -50,6 +62,7 @@ class RegionTable:
         mr.addr = _first_address(access, addr if iova is None else iova)
         mr.length = length
         mr.access = int(access)
+        mr.origin = self.origin()
         mr.key = key
         self._owners[key] = owner
         return key
@@ -59,6 +72,10 @@ class RegionTable:
         self._entry(key).key = 0
         self._close_windows(key)
         self._owners.pop(key, None)
+        if origin := self.origin():
+            self.deregistered[key] = origin
+            if len(self.deregistered) > _REMEMBERED_KEYS:
+                del self.deregistered[next(iter(self.deregistered))]
 
     def change(
         self,
@@ -78,7 +95,7 @@ class RegionTable:
         if access is not None:
             _require_valid_access(access)
             if (int(mr.access) ^ access) & AccessFlags.ZERO_BASED:
-                mr.addr = _first_address(access, int(mr.host_addr))
+                mr.addr = _first_address(access, int(mr.host_addr) & ADDRESS_MASK)
             mr.access = int(access)
         if pd is not None:
             mr.pd = pd
@@ -87,7 +104,7 @@ class RegionTable:
             mr.host_addr = addr
             mr.addr = _first_address(int(mr.access), addr if iova is None else iova)
             mr.length = length
-            mr.unmapped_from = mr.unmapped_to = 0
+            mr.unmapped_from = mr.unmapped_to = mr.is_freed = 0
             self._owners[key] = owner
             self._close_windows(key)
 
@@ -109,6 +126,18 @@ class RegionTable:
             end = max(end, int(mr.unmapped_to))
         mr.unmapped_from = start
         mr.unmapped_to = end
+        mr.loss_origin = self.origin()
+
+    def mark_freed(self, key: int) -> None:
+        """Note that a region lies in a freed block, so that a sanitizer reports its next use."""
+        mr = self._entry(key)
+        mr.is_freed, mr.loss_origin = 1, self.origin()
+
+    def find(self, key: int) -> Any:
+        """Return the ``MR`` of a key, or None."""
+        index = self._index(key)
+        is_known = 0 < index < len(self.table) and self.table[index].key == key
+        return self.table[index] if is_known else None
 
     def alloc_window(self, pd: int, kind: MwType) -> int:
         """Allocate an unbound window; return its key."""
@@ -124,10 +153,9 @@ class RegionTable:
         self.table[index].key = 0
 
     def _entry(self, key: int) -> Any:
-        index = self._index(key)
-        if not 0 < index < len(self.table) or self.table[index].key != key:
+        if (mr := self.find(key)) is None:
             raise VerbsError(f"0x{key:x} is not the key of a registered region")
-        return self.table[index]
+        return mr
 
     def _new_key(self, kind: int, pd: int) -> int:
         hidden = self._hides_keys and kind == MR_REGION

@@ -36,6 +36,7 @@ KEY_INDEX_MASK = 0xFFF
 """The bits of ``key >> 8`` that index a region or window. A larger table takes more of them."""
 OWNER_SHIFT = 52
 """A host address with bits from here on lies in another process, and these bits name it."""
+ADDRESS_MASK = (1 << OWNER_SHIFT) - 1
 MAX_EVENTS = 1024
 """Asynchronous events that wait to be fetched."""
 
@@ -56,6 +57,25 @@ class Failure(IntEnum):
     """A READ response, with the rkey."""
     OVERRUN = 4
     """A completion, with the index of its queue."""
+
+
+class Step(IntEnum):
+    """The steps that a sanitizer follows, each with the detail that ``NIC.on_step`` gets."""
+
+    POST = 0
+    """The newest send has been posted."""
+    GATHER = 1
+    """A packet of the send at ``sq_next`` has its payload, with the address of that."""
+    RECEIVE = 2
+    """A packet is about to be written into the receive in ``inbox``."""
+    FETCH = 3
+    """A response is about to be written for the oldest send."""
+    WRITE = 4
+    """A packet of a peer's WRITE is about to be written, with the rkey."""
+    ACCESS = 5
+    """A peer's READ or atomic has been accepted, with the rkey."""
+    TURN = 6
+    """A burst has been received, or is about to be filled. This step has no queue pair."""
 
 
 class Nic:
@@ -103,6 +123,8 @@ class Nic:
     foreign: Address[Any]  # context of the next two functions, which reach other processes' memory
     foreign_read: Address[Function]  # (context, address, bytes, bytes that follow) -> local copy
     foreign_write: Address[Function]  # (context, address, local source, bytes)
+    on_step: Address[Function]  # (that context, Step, QP number, detail), or NULL
+    late_writes: int  # pieces of payload that a sanitizer has not yet written
 
 
 NIC = dtype_of(Nic)
@@ -184,6 +206,7 @@ class Qp:
     flow_label: int
     pkey: int
     mtu: int  # bytes
+    origin: int  # of its creation or last change; see ``RoceEngine.name_callers``
     # send queue
     sq: Address[Wqe]
     sq_size: int
@@ -255,6 +278,16 @@ class Qp:
     pace_from: int  # when the last packet began, and its bytes on the wire
     pace_bytes: int
     pace_wait: int  # while a packet is held back, when to look again; else 0
+    # sanitizer
+    held_from: int  # the sends from this position on wait until the next field's time
+    held_until: int
+    release_origin: int  # of the poll that has ended their wait, or 0
+    answers_from: int  # the time before which it answers nothing
+    fenced_before: int  # the position of the newest send with a fence
+    summed_position: int  # the send whose first bytes the next three fields describe
+    summed_bytes: int
+    plain_sum: int
+    weighted_sum: int
 
 
 QP = dtype_of(Qp)
@@ -302,6 +335,8 @@ class Wqe:
     mw_addr: int
     mw_length: int
     mw_access: int
+    posted_sum: int  # a sanitizer's checksum of the payload at the post, or 0
+    origin: int
     assigned: int  # 1 once it has PSNs
     first_psn: int
     last_psn: int
@@ -323,6 +358,7 @@ class Rqe:
     """A receive work request."""
 
     wr_id: int
+    origin: int
     length: int  # the sum of its elements
     num_sge: int
     sge_addr: NDArray[np.int64] = field(_FOR_EACH_SGE)
@@ -357,6 +393,7 @@ class Cq:
     overflowed: int  # 1 = permanently in error: completions are neither queued nor polled
     armed: int  # ARM_*
     ready: int  # 1 while a notification waits to be fetched
+    origin: int
 
 
 CQ = dtype_of(Cq)
@@ -395,6 +432,9 @@ class Mr:
     region: int  # key of the region that a window is bound to, 0 = to none
     unmapped_from: int  # offsets of a part that was unmapped after the registration; 0 and 0 = none
     unmapped_to: int
+    is_freed: int  # 1 from the freeing of its block until a sanitizer has reported a use
+    origin: int  # of its registration
+    loss_origin: int  # of the unmapping or freeing
 
 
 MR = dtype_of(Mr)

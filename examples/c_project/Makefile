@@ -1,9 +1,9 @@
 KVLANE_RUN ?= kvlane run
-STRICT = $(KVLANE_RUN) --like connectx --error-exitcode 3
-CFLAGS = -O2 -Wall
+STRICT = $(KVLANE_RUN) --like connectx --sanitize --error-exitcode 3
+CFLAGS = -O2 -g -Wall
 LDLIBS = -libverbs
 
-.PHONY: check bug
+.PHONY: check bug race
 
 check: ship_records
 	$(STRICT) ./ship_records
@@ -14,3 +14,8 @@ check: ship_records
 bug: ship_records.c
 	$(CC) $(CFLAGS) -DSIGNAL_EVERY=64 $< $(LDLIBS) -o ship_records_with_bug
 	$(STRICT) ./ship_records_with_bug
+
+# This one fills a buffer anew before its completion. A card has nearly always sent it by then.
+race: ship_records.c
+	$(CC) $(CFLAGS) -DBUFFERS=1 $< $(LDLIBS) -o ship_records_with_race
+	$(STRICT) ./ship_records_with_race

@@ -14,7 +14,12 @@ enum { RECORDS = 200, RECORD_BYTES = 4096, DEPTH = 16, MOST_CONNECTIONS = 3, POR
 #define SIGNAL_EVERY DEPTH
 #endif
 
-static char source[RECORDS][RECORD_BYTES], target[RECORDS][RECORD_BYTES];
+/* The data race of `make race` is a value below DEPTH. */
+#ifndef BUFFERS
+#define BUFFERS RECORDS
+#endif
+
+static char source[BUFFERS][RECORD_BYTES], target[RECORDS][RECORD_BYTES];
 static struct ibv_context *context;
 static struct ibv_pd *pd;
 static struct ibv_cq *cq;
@@ -63,7 +68,8 @@ static void connect_to(struct ibv_qp *qp, struct ibv_qp *peer)
 
 static void post(struct ibv_qp *qp, int record, int is_signaled)
 {
-    struct ibv_sge payload = {(uintptr_t)source[record], RECORD_BYTES, source_mr->lkey};
+    char *buffer = memset(source[record % BUFFERS], record + 1, RECORD_BYTES);
+    struct ibv_sge payload = {(uintptr_t)buffer, RECORD_BYTES, source_mr->lkey};
     struct ibv_send_wr *refused, wr = {.sg_list = &payload,
                                        .num_sge = 1,
                                        .opcode = IBV_WR_RDMA_WRITE,
@@ -105,6 +111,15 @@ static int ship(int confirmed)
     return confirmed;
 }
 
+static int have_all_arrived(void)
+{
+    for (int record = 0; record < RECORDS; record++)
+        for (int offset = 0; offset < RECORD_BYTES; offset++)
+            if (target[record][offset] != (char)(record + 1))
+                return 0;
+    return 1;
+}
+
 int main(void)
 {
     const int writable = IBV_ACCESS_LOCAL_WRITE | IBV_ACCESS_REMOTE_WRITE;
@@ -117,12 +132,10 @@ int main(void)
     check((cq = ibv_create_cq(context, 4 * DEPTH, NULL, NULL, 0)) != NULL, "ibv_create_cq");
     check((source_mr = ibv_reg_mr(pd, source, sizeof source, 0)) != NULL, "ibv_reg_mr");
     check((target_mr = ibv_reg_mr(pd, target, sizeof target, writable)) != NULL, "ibv_reg_mr");
-    for (int record = 0; record < RECORDS; record++)
-        memset(source[record], record + 1, RECORD_BYTES);
     for (int tries = 0; confirmed < RECORDS && tries < MOST_CONNECTIONS; tries++)
         confirmed = ship(confirmed);
-    if (confirmed < RECORDS || memcmp(source, target, sizeof source)) {
-        fputs("records are missing\n", stderr);
+    if (confirmed < RECORDS || !have_all_arrived()) {
+        fputs("records are missing or wrong\n", stderr);
         return 1;
     }
     printf("all %d records have arrived\n", RECORDS);

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import ctypes
-import json
-import logging
 import os
 import resource
 import signal
@@ -17,10 +15,10 @@ from typing import TextIO
 import click
 
 from emulator.devices.fabric_options import fabric_config, fabric_options
+from emulator.devices.verdict import SIGNALLED, Verdict, verdict_options
 from emulator.ibverbs import libraries
 from emulator.ibverbs.server import DeviceServer
 from kvlane.base.text.plain_text import plain_text
-from kvlane.errors import ConfigError
 
 _PASSED_ON = (
     signal.SIGINT,
@@ -32,7 +30,7 @@ _PASSED_ON = (
 )
 _UNREMARKABLE = (signal.SIGINT, signal.SIGPIPE, signal.SIGTERM)
 _PR_SET_PDEATHSIG = 1
-_NOT_EXECUTABLE, _NOT_FOUND, _SIGNALLED = 126, 127, 128
+_NOT_EXECUTABLE, _NOT_FOUND = 126, 127
 """Exit codes, as in shells."""
 
 
@@ -41,18 +39,8 @@ _NOT_EXECUTABLE, _NOT_FOUND, _SIGNALLED = 126, 127, 128
 @click.option(
     "--like", help="Device to behave like: soft-roce (the default), or the stricter connectx."
 )
-@click.option(
-    "--error-exitcode",
-    type=click.IntRange(1, 255),
-    help="Exit code for a program that succeeds with findings.",
-)
 @click.option("--bounce", is_flag=True, help="Pass payload through shared memory in every case.")
-@click.option("--quiet", is_flag=True, help="Print no refused calls, findings or summary.")
-@click.option(
-    "--summary",
-    type=click.File("w", lazy=False),
-    help="File for the findings and the leaked objects, as JSON.",
-)
+@verdict_options
 @click.argument(
     "words", nargs=-1, required=True, type=click.UNPROCESSED, metavar="PROGRAM [ARGS]..."
 )
@@ -64,7 +52,7 @@ def run(
     quiet: bool,
     summary: TextIO | None,
     words: tuple[str, ...],
-    **options: str | int | None,
+    **options: object,
 ) -> None:
     """Run an RDMA program on emulated devices.
 
@@ -77,30 +65,17 @@ def run(
       kvlane run ib_write_bw
       kvlane run --faults drop=0.01 --pcap lossy.pcapng ib_write_bw 127.0.0.1
     """
-    logging.basicConfig(format="kvlane: %(message)s", level="ERROR" if quiet else "WARNING")
+    verdict = Verdict(error_exitcode, quiet, summary)
+    verdict.print_findings()
     with DeviceServer(fabric_config(config_file, options), bounces=bounce) as server:
         status = _wait_for(words, server.environment(os.environ))
-    probes = server.findings.probes() if status else []
-    missed = server.missed_faults()
-    unused = [f"never injected: {plain_text(text)}" for text in missed]
-    for line in () if quiet else (*probes, *unused, *server.findings.summary()):
-        click.echo(f"kvlane: {line}", err=True)
-    if summary is not None:
-        _write_summary(summary, server.findings.as_mapping() | {"never_injected": missed})
+    use = server.use()
+    if status in (_NOT_EXECUTABLE, _NOT_FOUND):
+        use = use._replace(unopened=None)
+    code = verdict.exit_code(server.watch, use, status)
     if status < 0 and -status not in _UNREMARKABLE:  # the shell sees only an exit code
         click.echo(f"kvlane: {plain_text(words[0])}: {signal.strsignal(-status)}", err=True)
-    if error_exitcode and not status and server.findings.as_mapping()["findings"]:
-        sys.exit(error_exitcode)
-    sys.exit(status if status >= 0 else _SIGNALLED - status)
-
-
-def _write_summary(file: TextIO, summary: Mapping[str, object]) -> None:
-    try:
-        click.echo(json.dumps(summary), file)
-    except OSError as error:
-        raise ConfigError(
-            f"--summary cannot be written: {error.strerror}; name another file"
-        ) from error
+    sys.exit(code)
 
 
 def _wait_for(words: Sequence[str], environment: Mapping[str, str]) -> int:
@@ -119,7 +94,7 @@ def _wait_for(words: Sequence[str], environment: Mapping[str, str]) -> int:
     def end_with_parent() -> None:
         prctl(_PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0)
         if os.getppid() != parent:
-            os._exit(_SIGNALLED + signal.SIGKILL)
+            os._exit(SIGNALLED + signal.SIGKILL)
 
     for each in _PASSED_ON:
         if signal.getsignal(each) != signal.SIG_IGN:  # under nohup, the program ignores it too

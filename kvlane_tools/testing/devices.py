@@ -13,7 +13,7 @@ from typing import Any
 
 from emulator.devices.config import FabricConfig
 from emulator.ibverbs.port import ProgramPort
-from emulator.ibverbs.server import DeviceServer
+from emulator.ibverbs.server import DeviceServer, kernel_sets
 from emulator.injection.plan import Plan, parse_plan
 from emulator.link.faults import FaultLink, FaultPlan
 from emulator.link.pcap import PcapLink, bounded_target
@@ -21,7 +21,6 @@ from emulator.wire.frames import Link
 from host_driver.emulated import compile_ahead
 from kvlane.base.settings.config import load_mapping
 from kvlane.kernels.jit.folder import child_environment
-from kvlane.kernels.warm_ups import IBVERBS, device_sets
 from kvlane_tools.testing.programs import TIMEOUT_S, StartedProgram, as_text
 from kvlane_tools.testing.workspace import CAPTURE_PACKETS, FixtureWorkspace, require_count
 
@@ -111,8 +110,9 @@ class RdmaDevices:
         require_count("capture_packets", capture_packets)
         config = load_mapping(FabricConfig, {"devices": 2, "seed": 1, **options}, "rdma_devices")
         # The server would compile too, but on an import path where the project may hide us.
-        compile_ahead(None, [IBVERBS, *device_sets("emulator", {})])
+        compile_ahead(None, kernel_sets(config))
         self._workspace = workspace
+        self._fetched: list[tuple[str, int]] = []
         self.server = workspace.undo.enter_context(DeviceServer(replace(config, faults="")))
         self._devices = [DeviceUnderTest(port, workspace) for port in self.server.ports]
         workspace.logs.append(self._describe)
@@ -134,13 +134,21 @@ class RdmaDevices:
         return self._devices[index]
 
     def findings(self) -> list[dict[str, Any]]:
-        """Return ``kind``, ``count`` and the ``first`` message of each kind of finding so far."""
+        """Return each kind of finding so far. Those that a test has fetched do not fail it."""
+        self._fetched = self.server.findings.counts()
         found: list[dict[str, Any]] = self.server.findings.as_mapping()["findings"]
         return found
 
+    def unexpected_findings(self) -> list[str]:
+        """Return a text for each place with a finding that ``findings`` has not returned."""
+        return [each[0] for each in self.server.findings.counts() if each not in self._fetched]
+
     def _describe(self) -> dict[str, str]:
-        lines = [each["first"] for each in self.findings()]
-        lines += self.server.findings.probes() + self.server.findings.summary()
+        for port in self.server.ports:
+            port.explain_waits()
+        findings = self.server.findings
+        lines = [*findings.texts(), *findings.texts(of_waits=True)]
+        lines += self.server.watch.hints() + findings.summary()
         return {"findings of the devices": "\n".join(lines)} if lines else {}
 
     def set_faults(self, faults: str) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from dataclasses import replace
 
 import click
 
@@ -51,14 +52,15 @@ def _write_page(results: list[list[str]]) -> None:
 @click.command()
 @click.option("--only", default="", metavar="NAME", help="Run the rows whose name contains NAME.")
 @click.option("--write-docs", is_flag=True, help=f"Write the results into {PAGE.name}.")
-def main(only: str, write_docs: bool) -> None:
+@click.option("--sanitize", is_flag=True, help="Run under the sanitizer, which must find nothing.")
+def main(only: str, sanitize: bool, write_docs: bool) -> None:
     """Run each program in both directions. The exit code is 1 after an unexpected result."""
-    rows = [row for row in ROWS if only.lower() in row.name.lower()]
+    rows = [replace(row, sanitizes=sanitize) for row in ROWS if only.lower() in row.name.lower()]
     if not rows:
         names = "; ".join(row.name for row in ROWS)
         raise click.UsageError(f"no row matches {only!r}; choose from: {names}")
-    if only and write_docs:
-        raise click.UsageError("the page needs all rows; leave out --only")
+    if (only or sanitize) and write_docs:
+        raise click.UsageError("the page needs all plain rows; leave out --only and --sanitize")
     if missing := sorted({row.package for row in rows if not version_of(row.package)}):
         raise click.ClickException(f"packages are missing: {', '.join(missing)}; {INSTALL}")
     results, unexpected = [], 0

@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Any
 
 from emulator.cm.rendezvous import has_cm_listener
 from emulator.devices.config import FabricConfig
@@ -85,7 +86,7 @@ class _ProgramEnd:
         pairs = list(zip(now, self._before, strict=True))
         return sum(new.get(name, 0) - old.get(name, 0) for new, old in pairs for name in names)
 
-    def findings(self) -> list[object]:
+    def findings(self) -> list[dict[str, Any]]:
         return self.devices.findings.as_mapping()["findings"]
 
     def output(self) -> str:
@@ -135,8 +136,8 @@ def _judge(row: ProgramRow, ends: list[_ProgramEnd]) -> ProgramEnding:
         or server.count("rx_bytes") < row.to_server_bytes
         or client.count("rx_bytes") < row.to_client_bytes
         or (row.faults and server is not client and not _dropped(ends))
-        or client.devices.missed_faults()
-        or (row.like != LENIENT and any(end.findings() for end in ends))
+        or client.devices.use().never_injected
+        or any(_is_blamed(row, each["kind"]) for end in ends for each in end.findings())
     ):
         return ProgramEnding.FAILS
     if well == ends:
@@ -144,6 +145,12 @@ def _judge(row: ProgramRow, ends: list[_ProgramEnd]) -> ProgramEnding:
     # One end of a pingpong exits well only after all messages have arrived at both ends.
     lacks_ack = any(_NO_ACK in end.output() for end in ends)
     return ProgramEnding.LAST_ACK_LOST if lacks_ack else ProgramEnding.FAILS
+
+
+def _is_blamed(row: ProgramRow, kind: str) -> bool:
+    has_faults = row.faults or row.failure
+    is_expected = kind == row.mistake or (has_faults and kind == "no_answer")
+    return not is_expected and (row.like != LENIENT or row.sanitizes)
 
 
 def _run(row: ProgramRow, of_server: DeviceServer, of_client: DeviceServer) -> ProgramRun:
@@ -169,13 +176,14 @@ def _result(ending: ProgramEnding, start: float, ends: list[_ProgramEnd]) -> Pro
 
 def both_directions(row: ProgramRow) -> Iterator[ProgramRun]:
     """Run the client on device A, then on device B. A's link has the faults, both ways."""
+    config = FabricConfig(like=row.like, link_layer=row.link_layer, sanitize=row.sanitizes)
     if row.failure:
+        config = replace(config, devices=2)
         for seed in 1, 2:
-            failing = FabricConfig(devices=2, faults=f"kvlane0/{row.failure}", seed=seed)
-            with DeviceServer(FabricConfig(devices=2)) as sound, DeviceServer(failing) as client:
+            failing = replace(config, faults=f"kvlane0/{row.failure}", seed=seed)
+            with DeviceServer(config) as sound, DeviceServer(failing) as client:
                 yield _run(row, sound, client)
         return
-    config = FabricConfig(like=row.like, link_layer=row.link_layer)
     with (
         DeviceServer(replace(config, faults=row.faults, seed=1)) as a,
         DeviceServer(replace(config, seed=2)) as b,

@@ -41,6 +41,10 @@ class ProgramRow:
     """Faults of the client's first device, which must all happen. Both ends then have two."""
     like: str = "soft-roce"
     """With another profile, neither end may have a finding."""
+    sanitizes: bool = False
+    """Neither end may have a finding then, but for those that the faults cause."""
+    mistake: str = ""
+    """The kind of finding that the program deserves."""
     link_layer: str = "ethernet"
     expected: tuple[ProgramEnding, ...] = (ProgramEnding.WELL,)
     uses_cm: bool = False
@@ -163,7 +167,8 @@ _LENIENT_ROWS = (
     replace(_MOONCAKE, name="Mooncake, a port goes down", failure="port_down@post_send:2000"),
     replace(_MOONCAKE, name="Mooncake, a device fails", failure="device_fatal@post_send:2000"),
     _python("NIXL", NIXL, f"UCX_TLS=rc_v {_GIGABYTE} nixl", GIB),
-    _ucx_perftest("ucp_put_bw"),
+    # Its send_last_iter writes the last flag into the buffer of the unfinished puts.
+    replace(_ucx_perftest("ucp_put_bw"), mistake="changed_buffer"),
     _ucx_perftest("ucp_get"),
     _ucx_perftest("put_bw", " -x rc_verbs -d kvlane0:1 -D zcopy"),
     _perftest("ib_write_bw -R"),
@@ -198,6 +203,7 @@ _LENIENT_ROWS = (
         to_client_bytes=1 << 20,
         server="",
         client="127.0.0.1 -cm1 -t 1 rc_bw rc_rdma_read_bw quit",
+        mistake="refused_call",  # its rd_close frees the protection domain before the region
         is_quick=False,
     ),
     _fi_pingpong("fi_pingpong", "msg"),

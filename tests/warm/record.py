@@ -93,6 +93,10 @@ RECIPES = {
         ),
         without=("nic-udp",),
     ),
+    warm_ups.SANITIZER: Recipe(
+        (f"pytest -q {ROOT}/tests/integration/rdma/test_sanitizer.py -k read_then_send",),
+        without=("nic-udp", warm_ups.IBVERBS),
+    ),
     warm_ups.DRIVER: Recipe(
         (
             f"{_SERVE} udp",

@@ -11,6 +11,8 @@
 #include <time.h>
 #include <unistd.h>
 
+enum { TOLD_ORIGINS = 1024 };
+
 /* A forked child closes its copies of all channels. It thus cannot destroy its parent's objects,
  * and the server notices the parent's end. */
 static pthread_mutex_t channels_lock = PTHREAD_MUTEX_INITIALIZER;
@@ -142,17 +144,16 @@ static void sleep_ms(int64_t ms)
     TEMP_FAILURE_RETRY(nanosleep(&rest, &rest));
 }
 
-int kv_request(struct kv_channel *channel, struct kv_reply *reply, const char *name,
-               const int64_t *words, size_t count)
+static int request_from(struct kv_channel *channel, struct kv_reply *reply, const char *name,
+                        int64_t origin, const int64_t *words, size_t count)
 {
     char padded[KV_NAME_BYTES] = {0};
-    struct iovec parts[] = {{padded, sizeof padded}, {(void *)words, count * sizeof *words}};
+    struct iovec parts[] = {
+        {padded, sizeof padded}, {&origin, sizeof origin}, {(void *)words, count * sizeof *words}};
     struct msghdr message = {.msg_iov = parts, .msg_iovlen = COUNT(parts)};
     struct kv_reply unwanted;
     int error = EIO, cancel_state;
 
-    if (channel->fd < 0)
-        return REFUSE(name, EBADF, KV_INHERITED);
     reply = reply ?: &unwanted;
     strncpy(padded, name, sizeof padded - 1);
     pthread_setcancelstate(PTHREAD_CANCEL_DISABLE, &cancel_state);
@@ -166,6 +167,39 @@ int kv_request(struct kv_channel *channel, struct kv_reply *reply, const char *n
     if (error)
         errno = error;
     return error;
+}
+
+int64_t kv_origin_of(struct kv_channel *channel, struct kv_trace *trace)
+{
+    static int64_t told[TOLD_ORIGINS];
+    int64_t origin = kv_hash_trace(trace), *slot = &told[origin % TOLD_ORIGINS];
+
+    if (__atomic_load_n(slot, __ATOMIC_RELAXED) != origin) {
+        int64_t words[KV_MAX_WORDS] = {0};
+        int errno_before = errno;
+        kv_describe_trace(trace, (char *)words, sizeof words);
+        if (!request_from(channel, NULL, "name_origin", origin, words, COUNT(words)))
+            __atomic_store_n(slot, origin, __ATOMIC_RELAXED);
+        errno = errno_before;
+    }
+    trace->is_told = true;
+    return origin;
+}
+
+int64_t kv_origin(struct kv_channel *channel)
+{
+    struct kv_trace trace;
+
+    kv_trace_here(&trace);
+    return kv_origin_of(channel, &trace);
+}
+
+int kv_request(struct kv_channel *channel, struct kv_reply *reply, const char *name,
+               const int64_t *words, size_t count)
+{
+    if (channel->fd < 0)
+        return REFUSE(name, EBADF, KV_INHERITED);
+    return request_from(channel, reply, name, kv_origin(channel), words, count);
 }
 
 int kv_next_event(struct kv_channel *channel, struct kv_reply *reply, const char *name,
@@ -189,16 +223,18 @@ int kv_next_event(struct kv_channel *channel, struct kv_reply *reply, const char
 }
 
 /* The reason takes a socket of its own, since many calls name no context. */
-int kv_refuse(bool *is_told, const char *call, int error, const char *reason, ...)
+int kv_refuse(int64_t *told, const char *call, int error, const char *reason, ...)
 {
     int64_t words[KV_MAX_WORDS] = {error};
     char *text = (char *)&words[1];
     const size_t room = sizeof words - sizeof *words;
     struct kv_channel channel;
+    struct kv_trace trace;
     int cancel_state;
     va_list values;
 
-    if (__atomic_exchange_n(is_told, true, __ATOMIC_RELAXED))
+    kv_trace_here(&trace);
+    if (__atomic_exchange_n(told, trace.origin, __ATOMIC_RELAXED) == trace.origin)
         return errno = error;
     int used = snprintf(text, room, "%s is refused: ", call);
     va_start(values, reason);

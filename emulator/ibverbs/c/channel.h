@@ -7,6 +7,7 @@
 #include <stddef.h>
 
 #include "layout.h"
+#include "origins.h"
 
 #pragma GCC visibility push(hidden)
 
@@ -32,6 +33,17 @@ int kv_connect(struct kv_channel *channel);
 int kv_request(struct kv_channel *channel, struct kv_reply *reply, const char *name,
                const int64_t *words, size_t count);
 
+/* Return the origin of some frames, or of this call. The server learns each one once. */
+int64_t kv_origin_of(struct kv_channel *channel, struct kv_trace *trace);
+int64_t kv_origin(struct kv_channel *channel);
+
+__attribute__((always_inline)) static inline int64_t kv_known_origin(struct kv_channel *channel,
+                                                                     struct kv_traces *traces)
+{
+    struct kv_trace *trace = kv_find_trace(traces);
+    return trace->is_told ? trace->origin : kv_origin_of(channel, trace);
+}
+
 /* Send a request with the given words. `reply` may be NULL. */
 #define KV_ASK(channel, reply, name, ...)                                                          \
     kv_request(channel, reply, name, (int64_t[]){0, __VA_ARGS__} + 1,                              \
@@ -46,15 +58,15 @@ bool kv_server_is_gone(struct kv_channel *channel);
 int kv_next_event(struct kv_channel *channel, struct kv_reply *reply, const char *name,
                   int event_fd);
 
-/* Have the server print why `call` fails, unless `*is_told`. Set errno, and return `error`. */
-__attribute__((cold, format(printf, 4, 5))) int kv_refuse(bool *is_told, const char *call,
+/* Have the server print why `call` fails, unless its origin is `*told`. Set and return errno. */
+__attribute__((cold, format(printf, 4, 5))) int kv_refuse(int64_t *told, const char *call,
                                                           int error, const char *reason, ...);
 
-/* Each place tells its reason once in a process, because programs retry in loops. */
+/* Each place tells its reason once for a caller, because programs retry in loops. */
 #define REFUSE(call, ...)                                                                          \
     ({                                                                                             \
-        static bool is_told;                                                                       \
-        kv_refuse(&is_told, call, __VA_ARGS__);                                                    \
+        static int64_t told;                                                                       \
+        kv_refuse(&told, call, __VA_ARGS__);                                                       \
     })
 #define LACKS(call, feature) REFUSE(call, EOPNOTSUPP, "the emulated device has no " feature)
 

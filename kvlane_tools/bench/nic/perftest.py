@@ -2,7 +2,7 @@
 
 Both sides use two NICs on the udp link, and perftest's default size and depths. The reference
 spins on two processors and works on its own memory. It needs no copies between processes, so the
-ratios have no target.
+ratios have no target. The programs for 64 KiB also run with and without the sanitizer.
 """
 
 from __future__ import annotations
@@ -50,6 +50,7 @@ PROGRAMS = {
 _SENDS, _RECEIVES = 128, 512
 _PATIENCE_S = 120
 _ENGINE, _WORD_COPIES = "the transport engine", "word-copies"
+_SANITIZED, _PLAIN = "sanitized", "without the sanitizer"
 _WORD_BYTES, _LINE_BYTES = 8, 64
 
 
@@ -71,6 +72,15 @@ def run(rounds: int, progress: Progress, messages: int = 20_000, seconds: float 
             reference = _ENGINE, values.pop(_ENGINE)
             for name, ours in values.items():
                 report.results.append(summarise(f"{NAME}-{name}", GBPS, ours, *reference))
+        with DeviceServer(FabricConfig(devices=2, sanitize=True)) as sanitized:
+            for program in list(PROGRAMS)[:3]:
+                servers = {_SANITIZED: sanitized, _PLAIN: server}
+                sides = {
+                    n: partial(_program_gbps, s, program, messages) for n, s in servers.items()
+                }
+                values = alternate(rounds, sides, progress, report)
+                name, reference = f"{NAME}-{program}-{_SANITIZED}", (_PLAIN, values[_PLAIN])
+                report.results.append(summarise(name, GBPS, values[_SANITIZED], *reference))
     return report
 
 

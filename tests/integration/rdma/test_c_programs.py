@@ -23,13 +23,14 @@ def _installed(name: str) -> ProgramRow:
     return row
 
 
+@pytest.mark.parametrize("sanitizes", [False, True])
 @pytest.mark.parametrize("name", _QUICK)
 def test_program_ends_as_expected_in_both_directions(
-    name: str, monkeypatch: pytest.MonkeyPatch
+    name: str, sanitizes: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # With -R, a server listens anew between its phases, which a busy machine may delay.
     monkeypatch.setattr("emulator.ibverbs.cm_endpoint._LISTENER_GRACE_S", 10.0)
-    row = _installed(name)
+    row = replace(_installed(name), sanitizes=sanitizes)
     for run in list(both_directions(row)):
         assert run.ending in row.expected, run.output
 

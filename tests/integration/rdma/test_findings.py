@@ -1,4 +1,4 @@
-"""Each failed completion of a C program is explained, once for each kind of mistake."""
+"""Each failed completion of a C program is explained, once for each kind and place."""
 
 import json
 import os
@@ -10,6 +10,7 @@ import sys
 import pytest
 
 from emulator.devices.config import FabricConfig
+from emulator.findings.reasons import KINDS, WAIT
 from emulator.ibverbs.server import DeviceServer
 from tests.support.programs import environment
 from tests.support.rdma.verbs_checks import SOURCE, require_headers
@@ -79,7 +80,9 @@ def findings_of(server):
 @pytest.mark.parametrize(
     "name", [pytest.param(n, marks=() if n in QUICK else pytest.mark.slow) for n in MISTAKES]
 )
-def test_a_mistake_is_explained_once_and_counted_each_time(program, name, devices, caplog):
+def test_a_mistake_is_explained_once_for_each_place_and_counted_each_time(
+    program, name, devices, caplog
+):
     kind, message = MISTAKES[name]
     config = FabricConfig(devices=devices, faults="drop=1" if name == "lost" else "")
     with DeviceServer(config) as server:
@@ -87,9 +90,9 @@ def test_a_mistake_is_explained_once_and_counted_each_time(program, name, device
     (finding,) = findings_of(server)
     assert (finding["kind"], finding["count"]) == (kind, 2)
     assert re.match(message, finding["first"])
-    assert [each.message for each in caplog.records if "findings" in each.name] == [
-        finding["first"]
-    ]
+    logged = [each.message for each in caplog.records if "findings" in each.name]
+    assert len(logged) == len(finding["places"])
+    assert logged[0].splitlines()[0] == finding["first"]
 
 
 def test_a_sound_program_has_no_finding_and_no_leak(program):
@@ -128,7 +131,8 @@ def test_a_run_ends_with_its_summary(program, tmp_path, options):
         "kvlane: findings: 2 remote_range",
         f"kvlane: never destroyed: {', '.join(f'4 {kind}' for kind in kinds)}",
     ]
-    assert done.stderr.splitlines() == ([] if options else lines)
+    said = [line for line in done.stderr.splitlines() if not line.startswith(" ")]
+    assert said == ([] if options else lines)
 
 
 @pytest.mark.slow
@@ -140,14 +144,17 @@ def test_pytest_shows_the_findings_with_a_failed_test(program, tmp_path):
     )
     words = [sys.executable, "-m", "pytest", f"--basetemp={tmp_path / 'files'}"]
     done = subprocess.run(words, cwd=tmp_path, env=environment(), capture_output=True, text=True)
-    assert re.search(r"findings of the devices.*\nWRITE of 8 .*\nfindings: 2 rem", done.stdout)
+    assert re.search(
+        r"findings of the devices.*\nWRITE of 8 .*\n( .*\n)+findings: 2 rem", done.stdout
+    )
 
 
 def test_the_reference_lists_every_kind():
     page = (ROOT / "docs/reference/verbs.md").read_text().partition("## Findings")[2]
+    page = page.partition("##")[0]
     listed = set(re.findall(r"`(\w+)`", " ".join(re.findall(r"^\| ([^|]*)\|", page, re.M))))
     source = "".join(path.read_text() for path in (ROOT / "emulator").rglob("*.py"))
     kinds = set(re.findall(r'Reason\(\s*"(\w+)"', source))
     for ending in re.findall(r'Reason\(f"{side}(\w+)"', source):
         kinds |= {f"local{ending}", f"remote{ending}"}
-    assert kinds == listed
+    assert kinds | {"refused_call"} == listed == set(KINDS) - {WAIT}

@@ -62,11 +62,12 @@ def test_a_refusal_keeps_its_errno_and_is_explained_once(
 ) -> None:
     for _ in range(2):
         subprocess.run([program, name], env=server.environment(os.environ), check=True, timeout=120)
-    printed = [line for line in caplog.messages if "refused" in line]
+    told = server.findings.as_mapping()
+    printed = [text.splitlines()[0] for text in caplog.messages if "refused" in text]
     (message,) = printed + server.findings.probes()
     assert REASONS[name] in message
-    assert server.findings.as_mapping()["refused_calls"] == printed
-    assert bool(printed) == (name not in PROBES)
+    assert told["refused_calls"] == printed
+    assert bool(printed) == bool(told["findings"]) == (name not in PROBES)
 
 
 @pytest.mark.slow

@@ -19,9 +19,9 @@ from tests.support.repository import ROOT
 STALE = "stale_region", "WRITE of 8 bytes uses region .* was unmapped after the registration"
 CASES = {
     # name: calls that succeed by default, and with the profile; its finding
-    "unsignaled": (100, 16, "send_queue_full", "a send queue of 16 .* sooner|.* are unsignaled"),
-    "unpolled": (100, 16, "send_queue_full", r".*: \d+ sends have completed, but keep their slots"),
-    "receives": (31, 16, "receive_queue_full", "a receive queue of 16 is full"),
+    "unsignaled": (100, 16, "send_queue_full", "a send queue of 16 .* are unsignaled"),
+    "unpolled": (100, 16, None, ""),
+    "receives": (31, 16, None, ""),
     "completions": (17, -1, "overrun", "a completion queue of 16 entries has overrun"),
     "memlock": (100, 4, "memlock", "reg_mr would pin 8192 bytes beside 2129920, but --memlock"),
     "munmap": (1, 0, *STALE),
@@ -100,7 +100,8 @@ def test_the_profile_passes_sound_programs(tmp_path):
     checks = build_checks(tmp_path)
     for name in "bytes", "atomics_from_threads", "fork", "datagram_reply":
         assert name in CHECKS
-        assert outcome([checks, name], "connectx")[1] == []
+        kinds = [each["kind"] for each in outcome([checks, name], "connectx")[1]]
+        assert kinds == ["refused_call"] * (name == "fork")  # its child tries inherited objects
 
 
 @pytest.mark.parametrize(
@@ -119,7 +120,7 @@ def test_findings_become_an_exit_code(program, name, status):
 
 
 @SLOW
-def test_the_c_example_passes_its_checks_and_its_bug_is_found(tmp_path):
+def test_the_c_example_passes_its_checks_and_its_bugs_are_found(tmp_path):
     folder = shutil.copytree(ROOT / "examples/c_project", tmp_path / "project")
     make = ["make", "-s", f"KVLANE_RUN={' '.join(RUN)}"]
     options = {"cwd": folder, "env": environment(), "capture_output": True, "text": True}
@@ -128,4 +129,12 @@ def test_the_c_example_passes_its_checks_and_its_bug_is_found(tmp_path):
     done = subprocess.run([*make, "bug"], **options)
     assert done.returncode
     (message,) = re.findall(r"^kvlane: a send queue [^(]*", done.stderr, re.M)
-    assert message in (ROOT / "README.md").read_text()
+    assert "its sends are unsignaled" in message
+    done = subprocess.run([*make, "race"], **options)
+    assert done.returncode
+    (message,) = set(re.findall(r"^kvlane: the buffer [^(]*", done.stderr, re.M))
+    for page in "README.md", "docs/sanitizer.md":
+        text = (ROOT / page).read_text()
+        assert message in text
+        shown = set(re.findall(r"ship_records\.c:\d+", text))
+        assert shown <= set(re.findall(r"ship_records\.c:\d+", done.stderr))

@@ -181,16 +181,18 @@ def test_a_replay_verifies_every_byte(verbs, environment, address):
 
 
 @pytest.mark.slow
-def test_agent_and_driver_have_no_finding_with_the_strict_profile(address):
+@pytest.mark.parametrize("sanitize", [False, pytest.param(True, marks=pytest.mark.hard)])
+def test_agent_and_driver_have_no_finding_with_the_strict_profile(address, sanitize):
     replay = [*KVLANE, "replay", f"--target={address}", "--rdma-device=mlx5_1", "--json"]
     require_headers()
-    with DeviceServer(FabricConfig(devices=2, like="connectx")) as server:
+    with DeviceServer(FabricConfig(devices=2, like="connectx", sanitize=sanitize)) as server:
         variables = server.environment(programs.environment())
         with agent_at(address, variables, "device.verbs=ibverbs"):
             told = output_of([*replay, "--requests=100", "--block-bytes=65536"], variables)
     report = json.loads(told.splitlines()[-1])
     assert (report["requests"], report["verification_errors"]) == (100, 0)
-    assert server.findings.as_mapping()["findings"] == []
+    assert server.findings.texts() == []
+    assert server.use().requests > 100
 
 
 def test_a_forked_child_leaves_the_device_and_its_memory_to_the_parent(verbs, environment):

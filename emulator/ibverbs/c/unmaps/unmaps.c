@@ -1,4 +1,5 @@
-/* Tells our libibverbs of memory that a program unmaps. Only a strict profile preloads this.
+/* Tells our libibverbs of memory that a program unmaps or frees. Only a strict profile and
+ * --sanitize preload this.
  *
  * The C library's free and realloc unmap large blocks without calling munmap by its name. This file
  * declares the wrappers under private names, because the C library's headers rename some of them. */
@@ -8,6 +9,7 @@
 #include <stdarg.h>
 #include <stdbool.h>
 #include <stdint.h>
+#include <string.h>
 #include <sys/mman.h>
 #include <sys/syscall.h>
 #include <unistd.h>
@@ -17,6 +19,8 @@ enum { LEAST_MAPPED_BLOCK_BYTES = 64 << 10 };
 /* In our libibverbs. A serial number spares the regions that are registered after the unmapping. */
 uint64_t kvlane_last_registration(void);
 void kvlane_note_unmapped(uintptr_t address, size_t nbytes, uint64_t last_registration);
+bool kvlane_has_region(uintptr_t block, size_t nbytes);
+bool kvlane_keep_freed(uintptr_t block, size_t nbytes);
 
 static void *next_free, *next_realloc, *next_munmap, *next_mmap, *next_mremap;
 
@@ -99,6 +103,11 @@ static void note_if_gone(uintptr_t block, size_t nbytes, uint64_t last)
     errno = errno_before;
 }
 
+static bool has_region(void *block, size_t nbytes)
+{
+    return nbytes && kvlane_has_region((uintptr_t)block, nbytes);
+}
+
 void wrap_free(void *block) __asm__("free");
 void wrap_free(void *block)
 {
@@ -106,9 +115,23 @@ void wrap_free(void *block)
     uint64_t last = kvlane_last_registration();
     size_t nbytes = last ? malloc_usable_size(block) : 0;
 
+    if (has_region(block, nbytes) && kvlane_keep_freed((uintptr_t)block, nbytes))
+        return;
     if (next)
         next(block);
     note_if_gone((uintptr_t)block, nbytes, last);
+}
+
+/* A registered block always moves, as it may, so that its old regions are seen to be stale. */
+static void *move_block(void *block, size_t nbytes, size_t wanted_bytes)
+{
+    void *moved = malloc(wanted_bytes);
+
+    if (moved) {
+        memcpy(moved, block, nbytes < wanted_bytes ? nbytes : wanted_bytes);
+        wrap_free(block);
+    }
+    return moved;
 }
 
 void *wrap_realloc(void *block, size_t wanted_bytes) __asm__("realloc");
@@ -117,8 +140,10 @@ void *wrap_realloc(void *block, size_t wanted_bytes)
     typeof(wrap_realloc) *next = look_up(&next_realloc, "realloc");
     uint64_t last = kvlane_last_registration();
     size_t nbytes = last ? malloc_usable_size(block) : 0;
-    void *result = next ? next(block, wanted_bytes) : NULL;
 
+    if (wanted_bytes && has_region(block, nbytes))
+        return move_block(block, nbytes, wanted_bytes);
+    void *result = next ? next(block, wanted_bytes) : NULL;
     if (result != block)
         note_if_gone((uintptr_t)block, nbytes, last);
     return result;

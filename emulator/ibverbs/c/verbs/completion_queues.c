@@ -134,6 +134,22 @@ static int req_notify_cq(struct ibv_cq *public, int solicited_only)
     return 0;
 }
 
+/* Read the number of a queue, and meanwhile show the server who waits. */
+static ssize_t read_event(struct ibv_comp_channel *channel, int64_t *number)
+{
+    struct kv_context *context = kv_context_of(channel->context);
+    int64_t *sleeper = &context->page->sleepers[handle_of(channel) % KV_SLEEPERS];
+
+    if (context->sanitizes)
+        kv_release_holds(context);
+    pthread_mutex_lock(&context->ring_lock);
+    STORE(*sleeper, kv_known_origin(&context->channel, &context->traces));
+    pthread_mutex_unlock(&context->ring_lock);
+    ssize_t received = read(channel->fd, number, sizeof *number);
+    STORE(*sleeper, 0);
+    return received;
+}
+
 int ibv_get_cq_event(struct ibv_comp_channel *channel, struct ibv_cq **out, void **cq_context)
 {
     struct kv_context *context = kv_context_of(channel->context);
@@ -142,7 +158,7 @@ int ibv_get_cq_event(struct ibv_comp_channel *channel, struct ibv_cq **out, void
     if (context->channel.fd < 0)
         return kv_minus_one(REFUSE("get_cq_event", EBADF, KV_INHERITED));
     for (bool found = false; !found;) { /* another thread may destroy the event's queue */
-        ssize_t received = read(channel->fd, &number, sizeof number);
+        ssize_t received = read_event(channel, &number);
         if (received != sizeof number)
             return kv_minus_one(received < 0 ? errno : EIO);
         pthread_mutex_lock(&context->tables_lock);

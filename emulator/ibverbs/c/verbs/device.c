@@ -97,6 +97,8 @@ struct ibv_context *ibv_open_device(struct ibv_device *device)
     }
     pthread_mutex_init(&context->ring_lock, NULL);
     pthread_mutex_init(&context->tables_lock, NULL);
+    pthread_mutex_init(&context->loans_lock, NULL);
+    context->pid = getpid();
     context->channel.has_queues = true;
     const int64_t *next = reply.words;
     context->mtu = *next++;
@@ -116,8 +118,11 @@ struct ibv_context *ibv_open_device(struct ibv_device *device)
     context->srqs = calloc(KV_MAX_SRQS, sizeof *context->srqs);
     fill_public(context, device, reply.fds[EVENT_FD]);
     error = kv_start_bouncing(context, reply.fds[BOUNCE_FD]);
-    if (!error && context->page && context->device && context->cqs && context->qps && context->srqs)
+    bool has_tables = context->cqs && context->qps && context->srqs;
+    if (!error && context->page && context->device && has_tables) {
+        context->sanitizes = context->device->sanitizes;
         return &context->verbs.context;
+    }
     ibv_close_device(&context->verbs.context);
     return kv_null(error ?: ENOMEM);
 }
@@ -126,6 +131,10 @@ int ibv_close_device(struct ibv_context *public)
 {
     struct kv_context *context = kv_context_of(public);
 
+    if (context->channel.fd >= 0) {
+        KV_ASK(&context->channel, NULL, "finish_sends");
+        kv_end_loans_of_context(context);
+    }
     kv_unpin_all(context);
     kv_disconnect(&context->channel);
     kv_stop_bouncing(context);

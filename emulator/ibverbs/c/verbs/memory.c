@@ -2,7 +2,9 @@
 #include "objects.h"
 
 enum { POPULATE_READ = 22, POPULATE_WRITE = 23 }; /* madvise, since Linux 5.14 */
-#define KNOWN_ACCESS 0x3ff /* up to IBV_ACCESS_FLUSH_PERSISTENT, which older headers lack */
+/* The first bits end with IBV_ACCESS_FLUSH_PERSISTENT, which older headers lack. */
+#define KNOWN_ACCESS (0x3ff | IBV_ACCESS_RELAXED_ORDERING)
+#define HINTS (IBV_ACCESS_OPTIONAL_RANGE & ~IBV_ACCESS_RELAXED_ORDERING)
 
 static struct ibv_pd *alloc_pd(struct ibv_context *context, bool is_default)
 {
@@ -46,10 +48,12 @@ static int prepare(struct kv_mr *mr)
     if (mr->access & IBV_ACCESS_ON_DEMAND && mr->public.length == SIZE_MAX)
         return LACKS("reg_mr", "implicit regions; register each range");
     mr->is_pinned &= !(mr->access & IBV_ACCESS_ON_DEMAND);
-    mr->access &= ~(IBV_ACCESS_OPTIONAL_RANGE | IBV_ACCESS_HUGETLB | IBV_ACCESS_ON_DEMAND);
+    mr->access &= ~(HINTS | IBV_ACCESS_HUGETLB | IBV_ACCESS_ON_DEMAND);
     if (mr->access & ~KNOWN_ACCESS)
         return REFUSE("reg_mr", EINVAL, "the access flags %#x are unknown; leave them out",
                       mr->access & ~KNOWN_ACCESS);
+    if (mr->iova != (uintptr_t)mr->public.addr || mr->access & IBV_ACCESS_ZERO_BASED)
+        kv_context_of(mr->public.context)->has_other_addresses = true;
     bool writes = mr->access & IBV_ACCESS_LOCAL_WRITE;
     if (!mr->public.length || populate(mr->public.addr, mr->public.length, writes))
         return 0;

@@ -6,6 +6,8 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/mman.h>
+#include <sys/syscall.h>
+#include <sys/uio.h>
 #include <unistd.h>
 
 #include "channel.h"
@@ -41,6 +43,15 @@ struct kv_context {
     int64_t rung_nap; /* the server's last sleep that this context has ended */
     int64_t last_queue, last_posted, last_bytes; /* the latest send, for the naps of pollers */
     struct ibv_cq *last_cq;
+    struct kv_traces traces;
+
+    bool sanitizes;
+    bool has_other_addresses; /* a region's requests do not name its bytes by their addresses */
+    pid_t pid;
+    pthread_t holder; /* the last thread whose sends the server may hold */
+    bool may_release; /* a send was posted or polled since its last order */
+    uint32_t piece[8192]; /* of a payload, for its checksum */
+    pthread_mutex_t loans_lock;
 
     struct kv_channel bounce;
     pthread_t bounce_thread;
@@ -74,7 +85,10 @@ struct kv_work_queue {
     int max_sge;
     bool waits_for_polls; /* its requests leave when they are `polled`, not when they are done */
     int64_t polled;
-    bool was_full;
+    int64_t signaled; /* the position after its last signaled request */
+    bool was_full, was_stuck;
+    struct kv_loan *loans, *last_loan; /* these and the next field belong to loans.c */
+    int64_t reported;
     bool is_open; /* its queue pair has been in INIT for receives, or RTS for sends, since RESET */
 };
 
@@ -112,8 +126,10 @@ struct kv_mr {
     unsigned access;
     uint64_t iova;
     bool is_pinned; /* false with on-demand paging */
-    uint64_t serial; /* this and the next two fields belong to pinning.c */
+    uint64_t serial; /* this and the next fields belong to pinning.c */
     struct kv_mr *next, **link;
+    void *kept_block;
+    size_t kept_bytes;
 };
 
 struct kv_ah {
@@ -164,6 +180,19 @@ static inline void *kv_map(int fd, size_t nbytes)
     return memory == MAP_FAILED ? NULL : memory;
 }
 
+/* Copy memory of this process that may not exist; return whether it does. */
+static inline bool kv_peek(struct kv_context *context, void *target, uintptr_t source,
+                           size_t nbytes)
+{
+    struct iovec here = {target, nbytes}, there = {(void *)source, nbytes};
+    int errno_before = errno;
+    bool is_read = syscall(SYS_process_vm_readv, context->pid, &here, 1L, &there, 1L, 0L) ==
+                   (long)nbytes;
+
+    errno = errno_before;
+    return is_read;
+}
+
 /* Free an object that could not be created, and return NULL. */
 static inline void *kv_discard(void *object, int error)
 {
@@ -208,12 +237,13 @@ static inline int kv_free_unless(int error, void *object)
     } while (0)
 
 #define AWAIT_ACKNOWLEDGEMENTS(object, counter)                                                    \
-    do {                                                                                           \
-        pthread_mutex_lock(&(object)->mutex);                                                      \
-        while ((int32_t)(object)->counter < 0 && !kv_removal_error((object)->context))             \
-            pthread_cond_wait(&(object)->cond, &(object)->mutex);                                  \
-        pthread_mutex_unlock(&(object)->mutex);                                                    \
-    } while (0)
+    kv_await_acknowledgements((object)->context, &(object)->mutex, &(object)->cond,                \
+                              &(object)->counter)
+
+static inline bool kv_fetches(int64_t opcode)
+{
+    return opcode >= IBV_WR_RDMA_READ && opcode <= IBV_WR_ATOMIC_FETCH_AND_ADD;
+}
 
 /* Each file adds its functions to a new context. */
 void kv_add_queries(struct verbs_context *verbs);
@@ -237,6 +267,17 @@ void kv_spoil_unset_fields(struct kv_cqe *cqe);
 int kv_removal_error(struct ibv_context *context);
 void kv_read_variables(void);
 int kv_destruction_error(struct ibv_context *context, int error);
+/* acknowledgements.c */
+void kv_await_acknowledgements(struct ibv_context *context, pthread_mutex_t *mutex,
+                               pthread_cond_t *changed, const uint32_t *balance);
+/* loans.c */
+bool kv_has_asan(void);
+void kv_lend_send(struct kv_context *context, struct kv_qp *qp, struct kv_wqe *work);
+void kv_lend_receive(struct kv_context *context, struct kv_work_queue *queue, struct kv_rqe *work);
+void kv_end_polled_loans(struct kv_context *context, struct kv_qp *qp, const struct kv_cqe *cqe);
+void kv_end_all_loans(struct kv_context *context, struct kv_work_queue *queue);
+void kv_end_loans_of_qp(struct kv_qp *qp);
+void kv_end_loans_of_context(struct kv_context *context);
 /* paths.c */
 void kv_put_path(int64_t *words, const struct ibv_ah_attr *path);
 void kv_get_path(struct ibv_ah_attr *path, const int64_t *words);
@@ -248,13 +289,22 @@ void kv_unpin_all(struct kv_context *context);
 /* polling.c */
 int kv_poll_cq(struct ibv_cq *cq, int wanted, struct ibv_wc *out);
 void kv_extend_cq(struct ibv_cq_ex *cq);
-void kv_note_work(void);
 /* posting.c */
 int kv_put_operation(struct kv_wqe *work, struct kv_qp *qp, const struct ibv_send_wr *wr);
 int kv_put_destination(struct kv_wqe *work, struct ibv_ah *ah, uint32_t qpn, uint32_t qkey);
 int kv_put_elements(struct kv_wqe *work, struct kv_qp *qp, const struct ibv_sge *list, size_t n);
 int kv_add_inline(struct kv_submission *entry, struct kv_qp *qp, const void *data, size_t nbytes);
 int kv_post_batch(struct kv_qp *qp);
+/* Pass an order to the sanitizer; return the position of the ring after it, or 0. */
+int64_t kv_order(struct kv_context *context, int order);
+/* resting.c. `kv_rest` counts an empty poll; it returns ENOENT, or EIO if the server is gone. */
+int kv_rest(struct kv_cq *cq);
+void kv_note_work(void);
+/* sanitized_sends.c */
+void kv_sanitize_send(struct kv_context *context, struct kv_qp *qp, struct kv_wqe *work);
+/* sanitized_polls.c */
+void kv_release_holds(struct kv_context *context);
+void kv_await_payload(struct kv_context *context);
 /* batches.c */
 void kv_extend_qp(struct ibv_qp_ex *qp);
 

@@ -1,65 +1,25 @@
-/* Reading completions.
- *
- * Programs poll in a loop, which would take the processor from the server. So a thread that keeps
- * finding the same queue empty sleeps briefly, usually until the server's next completion. */
+/* Reading completions. */
 #include "objects.h"
 
-#include <linux/futex.h>
-#include <sys/syscall.h>
-#include <time.h>
-
-enum { EMPTY_ROUNDS = 8, MOST_IDLE_POLLS = 8192, NAP_NS = 200000 };
-enum { STREAM_NAP_NS = 800000, STREAM_REQUESTS = 16, STREAM_BYTES = 4 << 20 };
-
-static __thread struct {
-    struct kv_cq *first; /* a round over several queues ends when this one is polled again */
-    int rounds, polls;
-    int64_t news; /* the device's count when `first` was found empty */
-} idle;
-
-void kv_note_work(void) { idle.first = NULL; }
-
-/* True if the NIC has sends for longer than STREAM_NAP_NS. A wake-up for each completion would then
- * only interrupt it, so pollers collect them in batches, as with a NIC's interrupt moderation. */
-static bool is_streaming(struct kv_context *context)
+/* Note who waits, for the explanation of a hang. The server asks about once a second. */
+static void tell_poller(struct kv_cq *cq)
 {
-    int64_t retired = LOAD(context->device->retired[LOAD(context->last_queue)]);
-    int64_t waiting = LOAD(context->last_posted) - retired;
-
-    return waiting >= STREAM_REQUESTS && LOAD(context->last_bytes) >= STREAM_BYTES / waiting;
+    STORE(cq->page->poller, kv_origin(&kv_context_of(cq->public.context)->channel));
+    STORE(cq->page->is_poller_told, 1);
 }
 
-/* Count an empty poll, and perhaps sleep. Return ENOENT, or EIO if the server is gone. */
-static int rest(struct kv_cq *cq)
-{
-    struct kv_context *context = kv_context_of(cq->public.context);
-    struct timespec limit = {.tv_nsec = NAP_NS};
-    int errno_before = errno;
-
-    if (!idle.first || ++idle.polls > MOST_IDLE_POLLS)
-        idle = (typeof(idle)){cq, 0, 0, LOAD(context->device->news)};
-    if (idle.first != cq || ++idle.rounds < EMPTY_ROUNDS)
-        return ENOENT;
-    idle.first = NULL;
-    if (LOAD(context->last_cq) == &cq->public && is_streaming(context))
-        limit.tv_nsec = STREAM_NAP_NS;
-    else
-        STORE(context->device->pollers, 1);
-    FULL_FENCE();
-    bool timed_out = syscall(SYS_futex, &context->device->news, FUTEX_WAIT, idle.news, &limit) &&
-                     errno == ETIMEDOUT;
-    errno = errno_before;
-    return timed_out && kv_server_is_gone(&context->channel) ? EIO : ENOENT;
-}
-
-/* Free the slots of the sends that the current completion reports. */
-static void free_sends(struct kv_cq *cq)
+/* Free the slots and the buffers of the requests that the current completion reports. */
+static void free_requests(struct kv_cq *cq)
 {
     struct kv_context *context = kv_context_of(cq->public.context);
     struct kv_qp *qp = (struct kv_qp *)context->qps[cq->current.qp_num % KV_MAX_QPS];
 
-    if (qp && qp->sends.waits_for_polls)
+    if (qp && cq->current.sends && qp->sends.waits_for_polls)
         STORE(qp->sends.polled, qp->sends.polled + cq->current.sends);
+    if (cq->current.sends && context->sanitizes)
+        STORE(context->may_release, true);
+    if (qp && context->sanitizes)
+        kv_end_polled_loans(context, qp, &cq->current);
 }
 
 /* Move the oldest completion to `current`. The caller holds the queue's lock. */
@@ -68,7 +28,7 @@ static int take(struct kv_cq *cq)
     struct kv_cq_page *page = cq->page;
 
     if (LOAD(page->overrun))
-        return REFUSE("poll_cq", EOVERFLOW, "the queue has overrun; poll sooner, or enlarge it");
+        return EOVERFLOW; /* a finding has told why */
     if (page->head >= LOAD(page->tail))
         return ENOENT;
     /* This check follows the tail's, because a failed context's completions may be untrue. */
@@ -76,8 +36,9 @@ static int take(struct kv_cq *cq)
         return EIO;
     cq->current = ((struct kv_cqe *)(page + 1))[page->head % cq->public.cqe];
     STORE(page->head, page->head + 1);
-    if (cq->current.sends)
-        free_sends(cq);
+    if (page->poller)
+        STORE(page->poller, 0);
+    free_requests(cq);
     if (kv_context_of(cq->public.context)->is_strict) {
         kv_spoil_unset_fields(&cq->current);
         kv_note_completion();
@@ -88,10 +49,20 @@ static int take(struct kv_cq *cq)
     return 0;
 }
 
-static int next_poll(struct ibv_cq_ex *cq) { return take((struct kv_cq *)cq); }
+/* Wait for the payload of the completions just taken, if the sanitizer may have kept it back. */
+static int land_unless(int error, struct ibv_cq_ex *cq)
+{
+    struct kv_context *context = kv_context_of(cq->context);
+
+    if (!error && context->sanitizes && LOAD(context->device->late_writes))
+        kv_await_payload(context);
+    return error;
+}
+
+static int next_poll(struct ibv_cq_ex *cq) { return land_unless(take((struct kv_cq *)cq), cq); }
 static void end_poll(struct ibv_cq_ex *cq) { pthread_mutex_unlock(&((struct kv_cq *)cq)->lock); }
 
-static int start_poll(struct ibv_cq_ex *public, struct ibv_poll_cq_attr *options)
+static int take_first(struct ibv_cq_ex *public, struct ibv_poll_cq_attr *options)
 {
     struct kv_cq *cq = (struct kv_cq *)public;
     struct kv_context *context = kv_context_of(public->context);
@@ -99,10 +70,19 @@ static int start_poll(struct ibv_cq_ex *public, struct ibv_poll_cq_attr *options
 
     if (error || options->comp_mask)
         return error ?: REFUSE("start_poll", EINVAL, "comp_mask has unknown bits; pass 0");
+    if (context->sanitizes)
+        kv_release_holds(context);
     pthread_mutex_lock(&cq->lock);
-    if ((error = take(cq)))
+    if ((error = take(cq)) == ENOENT && !LOAD(cq->page->is_poller_told))
+        tell_poller(cq);
+    if (error)
         end_poll(public);
-    return error == ENOENT ? rest(cq) : error;
+    return error == ENOENT ? kv_rest(cq) : error;
+}
+
+static int start_poll(struct ibv_cq_ex *cq, struct ibv_poll_cq_attr *options)
+{
+    return land_unless(take_first(cq, options), cq);
 }
 
 static struct kv_cqe *current(struct ibv_cq_ex *cq) { return &((struct kv_cq *)cq)->current; }
@@ -124,7 +104,7 @@ static __be32 read_imm_data(struct ibv_cq_ex *cq)
 int kv_poll_cq(struct ibv_cq *public, int wanted, struct ibv_wc *out)
 {
     struct ibv_cq_ex *cq = (struct ibv_cq_ex *)public;
-    int count = 0, error = wanted > 0 ? start_poll(cq, &(struct ibv_poll_cq_attr){0}) : ENOENT;
+    int count = 0, error = wanted > 0 ? take_first(cq, &(struct ibv_poll_cq_attr){0}) : ENOENT;
 
     if (error)
         return error == ENOENT ? 0 : kv_minus_one(error);
@@ -137,7 +117,8 @@ int kv_poll_cq(struct ibv_cq *public, int wanted, struct ibv_wc *out)
                                        .qp_num = read_qp_num(cq),
                                        .src_qp = read_src_qp(cq),
                                        .wc_flags = read_wc_flags(cq)};
-    } while (count < wanted && next_poll(cq) == 0);
+    } while (count < wanted && take((struct kv_cq *)cq) == 0);
+    land_unless(0, cq);
     end_poll(cq);
     return count;
 }

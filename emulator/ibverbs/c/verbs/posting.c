@@ -40,22 +40,22 @@ static struct kv_submission *next_entry(struct kv_context *context)
 /* The server explains this once for each queue, since a program may retry in a loop. */
 static int refuse_as_full(struct kv_context *context, struct kv_work_queue *queue, int64_t count)
 {
-    if (!queue->was_full)
-        KV_ASK(&context->channel, NULL, "explain_full_queue", queue->number, queue->depth,
-               queue->waits_for_polls ? queue->posted - LOAD(queue->polled) : 0, count);
-    queue->was_full = true;
+    bool is_send = queue->number < KV_RECV_QUEUES;
+    bool is_unsignaled = queue->waits_for_polls && queue->signaled <= LOAD(queue->polled);
+    bool is_stuck = is_send && (is_unsignaled || count > queue->depth);
+    bool *is_told = is_stuck ? &queue->was_stuck : &queue->was_full;
+
+    if (!*is_told)
+        KV_ASK(&context->channel, NULL, "explain_full_queue", queue->number, queue->depth, count,
+               is_stuck);
+    *is_told = true;
     return ENOMEM;
 }
 
-/* Check that a work queue takes `count` more requests, and wait until the next entry is free. */
-static int make_room(struct kv_context *context, struct kv_work_queue *queue, int64_t count)
+static int await_entry(struct kv_context *context)
 {
-    int64_t left = queue->waits_for_polls ? LOAD(queue->polled)
-                                          : LOAD(context->device->retired[queue->number]);
     int error = 0, cancel_state;
 
-    if (queue->posted - left + count > queue->depth)
-        return refuse_as_full(context, queue, count);
     while (!error && context->page->tail - LOAD(context->page->head) >= KV_SUBMISSIONS) {
         pthread_setcancelstate(PTHREAD_CANCEL_DISABLE, &cancel_state);
         ring_doorbell(context);
@@ -64,6 +64,32 @@ static int make_room(struct kv_context *context, struct kv_work_queue *queue, in
         pthread_setcancelstate(cancel_state, NULL);
     }
     return error;
+}
+
+int64_t kv_order(struct kv_context *context, int order)
+{
+    int64_t end = 0;
+
+    if (lock_ring(context))
+        return end;
+    if (!await_entry(context)) {
+        next_entry(context)->queue = KV_WORK_QUEUES + order;
+        next_entry(context)->send.origin = kv_known_origin(&context->channel, &context->traces);
+        STORE(context->page->tail, end = context->page->tail + 1);
+    }
+    unlock_ring(context, 0);
+    return end;
+}
+
+/* Check that a work queue takes `count` more requests, and wait until the next entry is free. */
+static int make_room(struct kv_context *context, struct kv_work_queue *queue, int64_t count)
+{
+    int64_t left = queue->waits_for_polls ? LOAD(queue->polled)
+                                          : LOAD(context->device->retired[queue->number]);
+
+    if (queue->posted - left + count > queue->depth)
+        return refuse_as_full(context, queue, count);
+    return await_entry(context);
 }
 
 static void submit(struct kv_context *context, struct kv_work_queue *queue)
@@ -76,13 +102,19 @@ static void submit(struct kv_context *context, struct kv_work_queue *queue)
 static void submit_send(struct kv_context *context, struct kv_qp *qp)
 {
     struct kv_work_queue *queue = &qp->sends;
+    struct kv_wqe *work = &next_entry(context)->send;
 
+    work->origin = kv_known_origin(&context->channel, &context->traces);
+    if (qp->signals_all || work->send_flags & IBV_SEND_SIGNALED)
+        queue->signaled = queue->posted + 1;
+    if (context->sanitizes)
+        kv_sanitize_send(context, qp, work);
     STORE(context->last_cq, qp->public.send_cq);
     STORE(context->last_queue, queue->number);
     STORE(context->last_posted, queue->posted);
-    STORE(context->last_bytes, next_entry(context)->send.length);
+    STORE(context->last_bytes, work->length);
     if (context->is_strict)
-        kv_note_send(qp, &next_entry(context)->send);
+        kv_note_send(qp, work);
     submit(context, queue);
 }
 
@@ -283,6 +315,9 @@ static int post_receives(struct kv_context *context, struct kv_work_queue *queue
             struct kv_rqe *receive = &next_entry(context)->receive;
             receive->wr_id = wr->wr_id;
             PUT_ELEMENTS(receive, wr->sg_list, wr->num_sge);
+            receive->origin = kv_known_origin(&context->channel, &context->traces);
+            if (context->sanitizes)
+                kv_lend_receive(context, queue, receive);
             submit(context, queue);
         }
         unlock_ring(context, error);

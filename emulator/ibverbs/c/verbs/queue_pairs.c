@@ -117,8 +117,10 @@ static int request_purge(struct ibv_qp *qp, const char *name, const int64_t *wor
     pthread_mutex_lock(&first->lock);
     pthread_mutex_lock(&second->lock);
     int error = kv_request(channel, NULL, name, words, count);
-    if (!error)
+    if (!error) {
         STORE(((struct kv_qp *)qp)->sends.polled, ((struct kv_qp *)qp)->sends.posted);
+        kv_end_loans_of_qp((struct kv_qp *)qp);
+    }
     pthread_mutex_unlock(&second->lock);
     pthread_mutex_unlock(&first->lock);
     return error;
@@ -246,6 +248,7 @@ int ibv_destroy_srq(struct ibv_srq *srq)
 
     if (error)
         return error;
+    kv_end_all_loans(kv_context_of(srq->context), &((struct kv_srq *)srq)->receives);
     LEAVE(srq->context, srqs[srq->handle], srq);
     AWAIT_ACKNOWLEDGEMENTS(srq, events_completed);
     free(srq);

@@ -14,7 +14,8 @@ from pathlib import Path
 import pytest
 
 from emulator.devices import fabric
-from emulator.devices.fabric import EventQueue, Port, RdmaDevice
+from emulator.devices.event_queue import EventQueue
+from emulator.devices.fabric import Port, RdmaDevice
 from emulator.link.faults import FaultLink
 from emulator.pyverbs import devices
 from emulator.pyverbs.base import PyverbsCM

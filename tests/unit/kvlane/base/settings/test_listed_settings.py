@@ -36,6 +36,7 @@ VALUES = {
     "directories": ["/a b", "/c,d"],
     "pipeline": ["zstd", "aes-256-gcm"],
     "faults": ["drop=0.01", "dup=0.02"],
+    "ignore": ["remote_key", "*:ring.c:42"],
     "networks": ["a", "b"],
     "dcqcn": ["tuned", "rpg_time_reset=100"],
     "device": ["mlx5_0", "mlx5_1:2"],

@@ -1,0 +1,49 @@
+/* The program's part of --sanitize at the post of a send: the checksum of its payload. */
+#include "objects.h"
+
+struct sums {
+    uint64_t plain, weighted;
+};
+
+static struct sums add_to_sums(struct sums sums, const uint32_t *words, size_t nbytes)
+{
+    for (size_t i = 0; i < nbytes / 4; i++)
+        sums.weighted += sums.plain += words[i];
+    for (size_t i = nbytes / 4 * 4; i < nbytes; i++)
+        sums.weighted += sums.plain += ((const uint8_t *)words)[i];
+    return sums;
+}
+
+/* Return the checksum that emulator/sanitizer/state.py describes, or 0 for unreadable memory. */
+static int64_t sum_payload(struct kv_context *context, const struct kv_wqe *work)
+{
+    char *piece = (char *)context->piece;
+    struct sums sums = {0, 0};
+    size_t filled = 0;
+
+    for (int64_t i = 0; i < work->num_sge; i++) {
+        for (size_t done = 0, length = work->sge_length[i]; done < length;) {
+            size_t room = sizeof context->piece - filled;
+            size_t nbytes = length - done < room ? length - done : room;
+            if (!kv_peek(context, piece + filled, work->sge_addr[i] + done, nbytes))
+                return 0;
+            done += nbytes;
+            filled = (filled + nbytes) % sizeof context->piece;
+            if (!filled)
+                sums = add_to_sums(sums, context->piece, sizeof context->piece);
+        }
+    }
+    sums = add_to_sums(sums, context->piece, filled);
+    return 1 + ((sums.weighted & KV_SUM_MASK) ^ (sums.plain & KV_SUM_MASK) << KV_SUM_SHIFT);
+}
+
+void kv_sanitize_send(struct kv_context *context, struct kv_qp *qp, struct kv_wqe *work)
+{
+    if (!kv_fetches(work->opcode) && work->num_sge && work->length > KV_EXEMPT_BYTES)
+        work->posted_sum = sum_payload(context, work);
+    if (work->num_sge) {
+        STORE(context->holder, pthread_self());
+        STORE(context->may_release, true);
+    }
+    kv_lend_send(context, qp, work);
+}

@@ -1,0 +1,23 @@
+"""The budget of delays, which keeps their cost low in a program that they do not concern."""
+
+from __future__ import annotations
+
+from emulator.sanitizer.state import PLACES, Place, Sanitizer, place_at
+from kvlane.kernels.jit import kernel
+
+_SHARE = 20
+"""Delays take at most one part in so many of the time."""
+_BURST = 8
+"""So many delays may follow each other after a pause."""
+
+
+@kernel
+def spend_delay(allowed_from: int, now: int, delay_ns: int) -> int:
+    """Return the time from which the next delay is allowed, as in a token bucket."""
+    return max(allowed_from, now - _BURST * _SHARE * delay_ns) + _SHARE * delay_ns
+
+
+@kernel
+def place_of(sanitizer: Sanitizer, origin: int) -> Place:
+    """Return the record of a source line."""
+    return place_at(sanitizer.places, origin % PLACES)

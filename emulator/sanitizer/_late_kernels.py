@@ -1,0 +1,227 @@
+"""Late writes: payload reaches memory as late as the verbs allow, so that an early read is wrong.
+
+The NIC's own reads and writes see all earlier bytes, because they land those first.
+"""
+
+from __future__ import annotations
+
+from emulator.roce.state import ADDRESS_MASK, Mr, Qp, Step, cq_at, nic_at, qp_at
+from emulator.sanitizer._delay_kernels import place_of, spend_delay
+from emulator.sanitizer.state import (
+    LATE_WRITE,
+    MAX_LATE_WRITES,
+    RELAXED_NS,
+    STAGE_BYTES,
+    UNPOLLED_NS,
+    LateWrite,
+    Sanitizer,
+    late_write_at,
+    sanitizer_at,
+)
+from kvlane.kernels.jit import check, kernel, shared_kernel
+from kvlane.kernels.native.calls import call, exported
+from kvlane.kernels.native.rawmem import copy
+from kvlane.kernels.native.records import NULL, Address
+from kvlane.transport.verbs.enums import AccessFlags
+
+ANY_QP = -1
+_EARLY_BYTES = 64
+"""The end of a WRITE, which overtakes its body where the order is relaxed: one cache line."""
+_PIECE_BYTES = 64 << 10
+_ENTRY_BYTES = LATE_WRITE.itemsize
+
+
+@kernel
+def qp_of(sanitizer: Sanitizer, qpn: int) -> Qp:
+    """Return the entry of a queue pair's number."""
+    nic = nic_at(sanitizer.nic, 0)
+    return qp_at(nic.qps, qpn & (nic.qp_capacity - 1))
+
+
+@kernel
+def overlap(first: int, first_bytes: int, second: int, second_bytes: int) -> bool:
+    """Return whether two ranges share a byte."""
+    return max(first, second) < min(first + first_bytes, second + second_bytes)
+
+
+@kernel
+def _put(sanitizer: Sanitizer, target: int, source: Address[bytes], nbytes: int) -> None:
+    if sanitizer.memory == NULL:
+        copy(Address(target & ADDRESS_MASK), source, nbytes)
+    else:
+        call(sanitizer.write, sanitizer.memory, target, source, nbytes)
+
+
+@kernel
+def _remove(sanitizer: Sanitizer, late: LateWrite) -> None:
+    late.length = 0
+    nic = nic_at(sanitizer.nic, 0)
+    nic.late_writes -= 1
+    if nic.late_writes == 0:
+        sanitizer.late_count = sanitizer.stage_used = 0
+
+
+@shared_kernel
+def _land(sanitizer: Sanitizer, late: LateWrite) -> None:
+    check(late.length > 0)
+    for offset in range(0, late.length, _PIECE_BYTES):
+        nbytes = min(_PIECE_BYTES, late.length - offset)
+        _put(sanitizer, late.target + offset, late.staged_at + offset, nbytes)
+    if sanitizer.memory != NULL:
+        call(sanitizer.finish_writes, sanitizer.memory, 0, 0, 0)
+    _remove(sanitizer, late)
+
+
+@kernel
+def land_steps(sanitizer: Sanitizer, step: int, qpn: int) -> None:
+    """Land the payload of one kind of step, for a queue pair or for ``ANY_QP``."""
+    for index in range(sanitizer.late_count):
+        late = late_write_at(sanitizer.lates, index)
+        if late.length != 0 and late.step == step and (qpn == ANY_QP or late.qpn == qpn):
+            _land(sanitizer, late)
+
+
+@kernel
+def end_relaxed(sanitizer: Sanitizer) -> None:
+    """Land the bodies of WRITEs, and let their queue pairs acknowledge them."""
+    if sanitizer.relaxed_until == 0:
+        return
+    sanitizer.relaxed_until = 0
+    for index in range(sanitizer.late_count):
+        qp_of(sanitizer, late_write_at(sanitizer.lates, index).qpn).answers_from = 0
+    land_steps(sanitizer, Step.WRITE.value, ANY_QP)
+
+
+@kernel
+def _land_all(sanitizer: Sanitizer) -> None:
+    end_relaxed(sanitizer)
+    land_steps(sanitizer, Step.RECEIVE.value, ANY_QP)
+    land_steps(sanitizer, Step.FETCH.value, ANY_QP)
+
+
+@kernel
+def land_polled(sanitizer: Sanitizer) -> None:
+    """Land the payload whose completion, or a later one of that queue, has been polled."""
+    cqs = nic_at(sanitizer.nic, 0).cqs
+    for index in range(sanitizer.late_count):
+        late = late_write_at(sanitizer.lates, index)
+        has_queue = late.length != 0 and late.step != Step.WRITE.value
+        if has_queue and cq_at(cqs, late.cq).head > late.cq_tail:
+            _land(sanitizer, late)
+
+
+@kernel
+def land_due(sanitizer: Sanitizer) -> None:
+    """Land the payload whose time is up. A completion also follows all earlier WRITEs."""
+    nic = nic_at(sanitizer.nic, 0)
+    if nic.now >= sanitizer.relaxed_until or nic.completions != sanitizer.completions:
+        end_relaxed(sanitizer)
+    sanitizer.completions = nic.completions
+    for index in range(sanitizer.late_count):
+        late = late_write_at(sanitizer.lates, index)
+        if late.length != 0 and nic.now >= late.due:
+            place_of(sanitizer, late.origin).is_unpolled = 1
+            _land(sanitizer, late)
+
+
+@kernel
+def drop_range(sanitizer: Sanitizer, start: int, nbytes: int) -> None:
+    """Forget the payload for a range."""
+    for index in range(sanitizer.late_count):
+        late = late_write_at(sanitizer.lates, index)
+        if overlap(late.target, late.length, start, nbytes):
+            _remove(sanitizer, late)
+
+
+@kernel
+def land_range(sanitizer: Sanitizer, start: int, nbytes: int) -> None:
+    """Land the payload for a range."""
+    for index in range(sanitizer.late_count):
+        late = late_write_at(sanitizer.lates, index)
+        if overlap(late.target, late.length, start, nbytes):
+            _land(sanitizer, late)
+
+
+@kernel
+def expect(sanitizer: Sanitizer, step: int, qp: Qp, origin: int, nbytes: int) -> None:
+    """Have up to ``nbytes`` of the NIC's next writes be late."""
+    nic, coming = nic_at(sanitizer.nic, 0), late_write_at(sanitizer.coming, 0)
+    coming.step, coming.qpn, coming.origin, coming.length = step, qp.qpn, origin, nbytes
+    coming.cq = qp.send_cq if step == Step.FETCH.value else qp.recv_cq
+    coming.cq_tail = cq_at(nic.cqs, coming.cq).tail
+    coming.due = nic.now + UNPOLLED_NS
+
+
+@kernel
+def expect_target(sanitizer: Sanitizer, step: int, qp: Qp, origin: int, nbytes: int) -> None:
+    """Have the payload of a receive, a READ or an atomic wait for its poll."""
+    is_polled = origin != 0 and place_of(sanitizer, origin).is_unpolled == 0
+    expect(sanitizer, step, qp, origin, nbytes if is_polled else 0)
+
+
+@kernel
+def expect_write(sanitizer: Sanitizer, qp: Qp, region: Mr) -> None:
+    """Have a WRITE's end overtake its body if the region allows that; else keep all in order."""
+    nic = nic_at(sanitizer.nic, 0)
+    body_bytes = max(int(qp.write_left) - _EARLY_BYTES, 0)
+    if region.access & AccessFlags.RELAXED_ORDERING.value == 0:
+        end_relaxed(sanitizer)
+    elif sanitizer.relaxed_until == 0 and nic.now >= sanitizer.relaxes_from:
+        sanitizer.relaxes_from = spend_delay(sanitizer.relaxes_from, nic.now, RELAXED_NS)
+        sanitizer.relaxed_until = nic.now + RELAXED_NS
+        sanitizer.delayed_writes += 1
+        body_bytes = body_bytes or int(qp.write_left)  # a short one may precede its flag
+    is_late = sanitizer.relaxed_until != 0 and body_bytes > 0
+    if is_late:  # programs take the sender's completion as proof, so the ACK waits too
+        qp.answers_from = sanitizer.relaxed_until
+    expect(sanitizer, Step.WRITE.value, qp, 0, body_bytes if is_late else 0)
+
+
+@kernel
+def _entry_for(sanitizer: Sanitizer, target: int) -> LateWrite:
+    """Return the last entry if the coming bytes continue it, or else a new one."""
+    coming = late_write_at(sanitizer.coming, 0)
+    if sanitizer.late_count != 0:
+        last = late_write_at(sanitizer.lates, sanitizer.late_count - 1)
+        follows = last.length != 0 and last.target + last.length == target
+        is_alike = last.step == coming.step and last.qpn == coming.qpn
+        if follows and is_alike and last.cq_tail == coming.cq_tail:
+            return last
+    check(sanitizer.late_count < MAX_LATE_WRITES)
+    copy(sanitizer.lates + sanitizer.late_count * _ENTRY_BYTES, sanitizer.coming, _ENTRY_BYTES)
+    late = late_write_at(sanitizer.lates, sanitizer.late_count)
+    late.target, late.length, late.staged_at = target, 0, sanitizer.stage + sanitizer.stage_used
+    sanitizer.late_count += 1
+    sanitizer.delayed_targets += late.step != Step.WRITE.value
+    nic_at(sanitizer.nic, 0).late_writes += 1
+    return late
+
+
+def _write(address: Address[Sanitizer], target: int, source: Address[bytes], nbytes: int) -> int:
+    sanitizer = sanitizer_at(address, 0)
+    coming = late_write_at(sanitizer.coming, 0)
+    land_range(sanitizer, target, nbytes)
+    if sanitizer.late_count == MAX_LATE_WRITES or sanitizer.stage_used + nbytes > STAGE_BYTES:
+        _land_all(sanitizer)
+        coming.length = 0
+    late_bytes = min(nbytes, int(coming.length))
+    if late_bytes > 0:
+        coming.length -= late_bytes
+        _entry_for(sanitizer, target).length += late_bytes
+        copy(sanitizer.stage + sanitizer.stage_used, source, late_bytes)
+        sanitizer.stage_used += late_bytes
+    if late_bytes < nbytes:
+        _put(sanitizer, target + late_bytes, source + late_bytes, nbytes - late_bytes)
+    return 0
+
+
+def _read(address: Address[Sanitizer], source: int, nbytes: int, left: int) -> int:
+    sanitizer = sanitizer_at(address, 0)
+    land_range(sanitizer, source, nbytes + max(left, 0))
+    if sanitizer.memory == NULL:
+        return source & ADDRESS_MASK
+    return int(call(sanitizer.read, sanitizer.memory, source, nbytes, left))
+
+
+FOREIGN_READ = exported(_read)
+FOREIGN_WRITE = exported(_write)

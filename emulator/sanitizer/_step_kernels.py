@@ -1,0 +1,102 @@
+"""The sanitizer's entries: the steps of the transport engine, and the orders of polls."""
+
+from __future__ import annotations
+
+from emulator.roce.state import (
+    MR_REGION,
+    OWNER_SHIFT,
+    Mr,
+    Qp,
+    Rqe,
+    Step,
+    Wqe,
+    mr_at,
+    nic_at,
+    rqe_at,
+    wqe_at,
+)
+from emulator.sanitizer import _late_kernels as late
+from emulator.sanitizer import _send_kernels as sends
+from emulator.sanitizer.state import Mistake, Order, Sanitizer, sanitizer_at
+from kvlane.kernels.jit import kernel
+from kvlane.kernels.native.calls import call, exported
+from kvlane.kernels.native.records import Address
+
+
+@kernel
+def _region_of(sanitizer: Sanitizer, key: int) -> Mr:
+    """Return the region of a key that the NIC has accepted, also behind a window."""
+    nic = nic_at(sanitizer.nic, 0)
+    mr = mr_at(nic.mrs, ((key >> 8) & nic.key_index_mask) % nic.mr_capacity)
+    return mr if mr.kind == MR_REGION else mr_at(nic.mrs, (mr.region >> 8) & nic.key_index_mask)
+
+
+@kernel
+def _check_region(sanitizer: Sanitizer, step: int, qp: Qp, key: int) -> None:
+    region = _region_of(sanitizer, key)
+    if region.is_freed != 0 and region.key != 0:
+        region.is_freed = 0
+        call(sanitizer.on_mistake, Mistake.FREED.value, step, qp.qpn, region.key)
+
+
+@kernel
+def _check_elements(sanitizer: Sanitizer, step: int, qp: Qp, request: Wqe | Rqe) -> None:
+    for index in range(request.num_sge):
+        if request.sge_length[index] > 0:
+            _check_region(sanitizer, step, qp, request.sge_lkey[index])
+
+
+@kernel
+def _follow_peer(sanitizer: Sanitizer, step: int, qp: Qp, rkey: int) -> None:
+    """A peer's request shows that its earlier SENDs are in place."""
+    _check_region(sanitizer, step, qp, rkey)
+    late.land_steps(sanitizer, Step.RECEIVE.value, qp.qpn)
+    if step == Step.WRITE.value:
+        late.expect_write(sanitizer, qp, _region_of(sanitizer, rkey))
+    else:
+        late.end_relaxed(sanitizer)
+        late.expect(sanitizer, step, qp, 0, 0)
+
+
+def _follow(address: Address[Sanitizer], step: int, qpn: int, detail: int) -> int:
+    sanitizer = sanitizer_at(address, 0)
+    qp = late.qp_of(sanitizer, qpn)
+    if step == Step.TURN.value:
+        sends.time_holds(sanitizer)
+        late.land_due(sanitizer)
+    elif step == Step.POST.value:
+        sends.check_post(sanitizer, qp)
+    elif step == Step.GATHER.value:
+        wqe = wqe_at(qp.sq, qp.sq_next % qp.sq_size)
+        if qp.tx_psn == qp.high_psn:  # else the peer may have it, and have answered
+            _check_elements(sanitizer, step, qp, wqe)
+        sends.check_payload(sanitizer, qp, wqe, Address(detail))
+    elif step == Step.RECEIVE.value:
+        rqe = rqe_at(qp.inbox, 0)
+        _check_elements(sanitizer, step, qp, rqe)
+        late.expect_target(sanitizer, step, qp, rqe.origin, rqe.length)
+    elif step == Step.FETCH.value:
+        wqe = wqe_at(qp.sq, qp.sq_head % qp.sq_size)
+        _check_elements(sanitizer, step, qp, wqe)
+        late_bytes = wqe.length if qp.sq_head >= qp.fenced_before else 0
+        late.expect_target(sanitizer, step, qp, wqe.origin, late_bytes)
+    else:
+        _follow_peer(sanitizer, step, qp, detail)
+    return 0
+
+
+def _obey(address: Address[Sanitizer], order: int, start: int, detail: int) -> int:
+    sanitizer = sanitizer_at(address, 0)
+    if order == Order.RELEASE.value:
+        sends.release_holds(sanitizer, start >> OWNER_SHIFT, detail)
+    elif order == Order.LAND.value:
+        late.land_polled(sanitizer)
+    elif order == Order.LAND_RANGE.value:
+        late.land_range(sanitizer, start, detail)
+    else:
+        late.drop_range(sanitizer, start, detail)
+    return 0
+
+
+FOLLOW = exported(_follow)
+OBEY = exported(_obey)

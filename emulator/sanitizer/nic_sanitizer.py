@@ -1,0 +1,69 @@
+"""``NicSanitizer`` owns the tables of the kernels, and puts them between a NIC and its memory."""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from emulator.roce.engine import RoceEngine
+from emulator.roce.state import ADDRESS_MASK, OWNER_SHIFT
+from emulator.sanitizer import _late_kernels as late
+from emulator.sanitizer import _step_kernels as steps
+from emulator.sanitizer import state
+from kvlane.kernels.native.calls import PROTOTYPE
+from kvlane.kernels.native.records import NULL, Address, Function
+from kvlane.transport.verbs.records import new_records
+
+THIS_PROCESS = 1 << OWNER_SHIFT
+"""The owner's bits that a region of this process needs in its address, to pass the sanitizer."""
+
+
+class MemoryCalls(NamedTuple):
+    """The functions that reach the memory of other processes, and their context."""
+
+    memory: Address[Any] = NULL
+    read: Address[Function] = NULL
+    write: Address[Function] = NULL
+    finish_writes: Address[Function] = NULL
+
+
+class NicSanitizer:
+    """The sanitizer of one transport engine, whose lock each call needs."""
+
+    def __init__(
+        self, engine: RoceEngine, memory: MemoryCalls, on_mistake: Address[Function]
+    ) -> None:
+        self._tables = {
+            "places": new_records(state.PLACE, state.PLACES),
+            "holds": new_records(state.HOLD, state.MAX_HOLDS),
+            "lates": new_records(state.LATE_WRITE, state.MAX_LATE_WRITES),
+            "coming": new_records(state.LATE_WRITE, 1),
+            "stage": np.zeros(state.STAGE_BYTES, np.uint8),
+        }
+        self._records = new_records(state.SANITIZER, 1)
+        self._record = self._records[0]
+        fields = {name: table.ctypes.data for name, table in self._tables.items()}
+        fields |= memory._asdict() | {"nic": engine.address, "on_mistake": on_mistake}
+        for name, value in fields.items():
+            self._record[name] = value
+        self.address: Address[state.Sanitizer] = Address(self._records.ctypes.data)
+        self.obey_address = steps.OBEY.address
+        """The function of ``obey``: (``address``, order, start, detail)."""
+        self._obey = PROTOTYPE(self.obey_address)
+        engine.reach_others(self.address, late.FOREIGN_READ.address, late.FOREIGN_WRITE.address)
+        engine.tell_steps(steps.FOLLOW.address)
+
+    def obey(self, order: state.Order, start: int, detail: int = ADDRESS_MASK) -> None:
+        """Carry out an order. By default a range is all memory of the owner in ``start``."""
+        self._obey(self.address, order, start, detail)
+
+    @property
+    def has_delayed_targets(self) -> bool:
+        """Whether the payload of a receive, a READ or an atomic has waited for a poll."""
+        return bool(self._record.delayed_targets)
+
+    @property
+    def has_relaxed_writes(self) -> bool:
+        """Whether the end of a WRITE has overtaken its body."""
+        return bool(self._record.delayed_writes)

@@ -1,0 +1,117 @@
+"""The records of a sanitizer, and its limits."""
+
+from __future__ import annotations
+
+from enum import IntEnum
+from typing import Any
+
+from emulator.roce.state import Nic
+from kvlane.kernels.native.rawmem import accessor
+from kvlane.kernels.native.records import Address, Function, dtype_of
+
+HOLD_NS = 20_000_000
+"""A send waits so long for its poster's next poll."""
+RELAXED_NS = 5_000_000
+"""The body of a WRITE to a region with relaxed ordering comes so long after its end."""
+UNPOLLED_NS = 1_000_000_000
+"""Payload lands after this time without a poll, since its program may watch the memory."""
+MAX_HOLDS = 64
+MAX_LATE_WRITES = 256
+STAGE_BYTES = 16 << 20
+PLACES = 4096
+"""Origins that are equal modulo this number share a ``Place``."""
+EXEMPT_BYTES = 8
+"""A send up to this size may be a counter, of which the peer may get any value."""
+SUM_MASK = (1 << 48) - 1
+SUM_SHIFT = 14
+"""A checksum is ``1 + (weighted ^ plain << SUM_SHIFT)``, of Fletcher's sums over 32-bit words."""
+
+
+class Mistake(IntEnum):
+    """The things that a sanitizer reports, each with the detail that ``on_mistake`` gets."""
+
+    CHANGED = 0
+    """The payload of a send, with the origin of the poll that came after the change, or 0."""
+    SENDS_UNFETCHED = 1
+    """A send takes bytes from a READ or atomic without a fence, with the origin of that."""
+    OVERWRITES_UNREAD = 2
+    """A send changes the source of a READ without a fence, with the origin of that."""
+    FREED = 3
+    """A region in use, with its key."""
+
+
+class Order(IntEnum):
+    """The things that a program's calls do to a sanitizer. Each has an address with its owner."""
+
+    RELEASE = 0
+    """A poll begins, so the program's held sends leave. The detail is its origin."""
+    LAND = 1
+    """A poll has taken completions, so their payload must be in place."""
+    LAND_RANGE = 2
+    """A queue or a region changes, so the payload for the detail's bytes must be in place."""
+    DROP_RANGE = 3
+    """The detail's bytes are unmapped, so their payload has nowhere to go."""
+
+
+class Sanitizer:
+    """State of the sanitizer of one NIC."""
+
+    nic: Address[Nic]
+    memory: Address[Any]  # context of the next three functions, or NULL for this process's memory
+    read: Address[Function]  # as ``Nic.foreign_read``
+    write: Address[Function]
+    finish_writes: Address[Function]  # after it, the sources of ``write`` are free
+    on_mistake: Address[Function]  # (Mistake, Step, QP number, detail)
+    places: Address[Place]
+    holds: Address[Hold]
+    hold_count: int
+    holds_from: int  # see ``spend_delay``
+    relaxes_from: int
+    relaxed_until: int  # the time at which the late bytes of WRITEs land, or 0 without any
+    completions: int  # those of the NIC at the last turn
+    stage: Address[bytes]
+    stage_used: int
+    lates: Address[LateWrite]
+    late_count: int  # landed entries count, until all have landed
+    coming: Address[LateWrite]  # describes the next bytes that the NIC writes; its length is late
+    delayed_targets: int  # of receives, READs and atomics
+    delayed_writes: int
+
+
+class Place:
+    """What the requests from one source line have shown."""
+
+    vain_holds: int  # those that no poll has ended, less those that one has
+    partial_releases: int
+    is_unpolled: int  # 1 once its payload has landed without a poll
+
+
+class Hold:
+    """A queue pair whose newest sends wait."""
+
+    qpn: int
+    owner: int
+    origin: int
+    is_partly_released: int
+
+
+class LateWrite:
+    """Payload that waits in the stage. No two of them overlap."""
+
+    target: int
+    length: int  # 0 once it has landed
+    staged_at: Address[bytes]
+    step: int  # RECEIVE, FETCH or WRITE
+    qpn: int
+    origin: int
+    cq: int  # it lands when this queue is polled beyond the next field
+    cq_tail: int
+    due: int
+
+
+SANITIZER, PLACE, HOLD, LATE_WRITE = map(dtype_of, (Sanitizer, Place, Hold, LateWrite))
+
+sanitizer_at = accessor(Sanitizer)
+place_at = accessor(Place)
+hold_at = accessor(Hold)
+late_write_at = accessor(LateWrite)
