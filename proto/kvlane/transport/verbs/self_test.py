@@ -25,7 +25,8 @@ PAYLOAD_BYTES = 16384
 """More than two packets, so that first, middle and last ones occur."""
 
 LIMIT_NS = 300 * 1_000_000_000
-_REQUESTS = (WrOpcode.SEND, WrOpcode.RDMA_READ, WrOpcode.RDMA_WRITE)
+_REQUESTS = (WrOpcode.SEND, WrOpcode.RDMA_WRITE, WrOpcode.RDMA_READ)
+"""The READ comes last, since a later request on its bytes would need a fence."""
 _WAIT_MS = 5.0
 _STATUS_NAMES = {each.value: each.name for each in WcStatus}
 
