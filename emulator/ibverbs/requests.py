@@ -14,7 +14,6 @@ import socket
 import struct
 from collections.abc import Callable, Sequence
 from contextvars import ContextVar
-from functools import partial
 from typing import NamedTuple, Protocol
 
 from emulator.findings.ledger import Findings
@@ -24,8 +23,10 @@ from emulator.injection.injector import InjectedError
 from emulator.nic.networks import NEIGHBOUR_TIMEOUT_MS, NoNeighbourError
 from kvlane.errors import CapacityError, VerbsError
 
-PROBED_ERRNOS = (errno.EOPNOTSUPP, errno.EPROTONOSUPPORT, errno.ENODEV)
-"""Libraries try each feature and each local address, and go on after these."""
+PROBED_ERRNOS = (errno.EOPNOTSUPP, errno.EPROTONOSUPPORT, errno.ENODEV, errno.EADDRINUSE)
+"""Libraries try each feature, local address and port, and go on after these."""
+_RACING_THE_PEER = ("accept", "reject", "establish", "disconnect", "init_qp_attr")
+"""A peer may end a connection at any time, so a refusal of these requests proves no mistake."""
 ORIGIN = ContextVar("origin", default=0)
 """That of the request that this thread answers."""
 _CREDENTIALS = struct.Struct("iII")
@@ -93,8 +94,12 @@ def answer(
 
     ``admit`` sees the request first, and may fail it.
     """
-    add_refusal = partial((findings or Findings()).add_refusal, origin=ORIGIN.get())
     code, reply = 0, Reply()
+
+    def add_refusal(reason: object, *, is_probe: bool) -> None:
+        line, is_probe = f"{name} is refused: {reason}", is_probe or name in _RACING_THE_PEER
+        (findings or Findings()).add_refusal(line, ORIGIN.get(), is_probe=is_probe)
+
     try:
         if admit is not None:
             admit(name, words)
@@ -105,12 +110,12 @@ def answer(
         code = errno.EAGAIN
     except OSError as error:
         code = error.errno or errno.EIO
-        add_refusal(f"{name} is refused: {error.strerror}", is_probe=code in PROBED_ERRNOS)
+        add_refusal(error.strerror, is_probe=code in PROBED_ERRNOS)
         if isinstance(error, NoNeighbourError):
             reply = Reply([NEIGHBOUR_TIMEOUT_MS])
     except (VerbsError, CapacityError, ValueError) as error:
         code = errno.ENOMEM if isinstance(error, CapacityError) else errno.EINVAL
-        add_refusal(f"{name} is refused: {error}", is_probe=isinstance(error, ProbedLimitError))
+        add_refusal(error, is_probe=isinstance(error, ProbedLimitError))
     try:
         rights = socket.SOL_SOCKET, socket.SCM_RIGHTS, array.array("i", reply.fds)
         channel.sendmsg([array.array("q", [code, *reply.words])], [rights], socket.MSG_NOSIGNAL)

@@ -34,10 +34,11 @@ REASONS = {
     "address": "no device has the address 192.0.2.1",
     "family": "AF_INET",
     "no_queue_pair": "no queue pair",
+    "no_connection": "reject is refused",
     "option": "AFONLY",
 }
 PROBES = {"rsockets", "join", "attach", "xrc_domain", "xrc_qp", "device_memory", "implicit"}
-PROBES |= {"inline_limit", "address", "option"}
+PROBES |= {"inline_limit", "address", "no_connection", "option"}
 _BARE_REFUSAL = re.compile(r"\b(?:kv_null\(|kv_minus_one\(|return |\? |: )(?:EINVAL|EOPNOTSUPP)\b")
 
 

@@ -37,6 +37,7 @@ int main(int count, char **words)
     CASE(address, ENODEV, rdma_bind_addr(id, (void *)NEW(sockaddr_in, AF_INET, 0, {htonl(0xc0000201)})))
     CASE(family, EAFNOSUPPORT, rdma_bind_addr(id, NEW(sockaddr, AF_UNIX)))
     CASE(no_queue_pair, EINVAL, rdma_connect(id, NULL))
+    CASE(no_connection, EINVAL, rdma_reject(id, NULL, 0))
     CASE(option, EOPNOTSUPP, rdma_set_option(id, RDMA_OPTION_IB, RDMA_OPTION_IB_PATH, many, 8))
     return 2;
 }

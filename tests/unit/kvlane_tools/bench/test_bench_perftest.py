@@ -17,6 +17,7 @@ def test_each_program_gets_a_ratio_and_no_target() -> None:
     if not shutil.which("ib_write_bw"):
         lacking("install perftest")
     report = perftest.run(1, lambda _: None, messages=200, seconds=0.2)
-    names = [*perftest.PROGRAMS, "word-copies"]
+    sanitized = (f"ib_{operation}_bw-sanitized" for operation in ("write", "read", "send"))
+    names = [*perftest.PROGRAMS, "word-copies", *sanitized]
     assert [row.name for row in report.results] == [f"perftest-{name}" for name in names]
     assert all(row.ratio > 0 and row.target is None for row in report.results)
