@@ -222,6 +222,11 @@ class Port:
         """Follow the removal or the return of the device. A removed one loses all packets."""
         self.set_state(is_up=self.faults.is_port_up)
 
+    def has_lost_packets(self) -> bool:
+        """Whether the plan has dropped a packet. This needs no lock."""
+        counters = self.nic.link.counters()
+        return any(counters.get(f"link_dropped_{way}") for way in ("sending", "receiving"))
+
     def move_gids(self) -> None:
         """Give all GIDs new indices. That of an InfiniBand port never moves."""
         if not self.lid:

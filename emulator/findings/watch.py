@@ -141,6 +141,10 @@ class DeviceWatch:
         if status in (WcStatus.RETRY_EXC_ERR, WcStatus.RNR_RETRY_EXC_ERR):
             acts.append(requester.change_of_peer(qp, peer))
         reason = requester.failed_send(engine, qp, status, peer)._replace(acts=tuple(acts))
+        ends = (self._injectors[each] for each in (engine, *self._owners_of_peer(qp)))
+        if reason.kind == "no_answer" and any(each.has_lost_packets() for each in ends):
+            self.findings.add_refusal(f"{reason.cause}, and --faults drops packets", is_probe=True)
+            return
         self._add(engine, qp, reason, f", wr_id {int(send.wr_id) % 2**64}, {status.name}")
 
     def _is_injected(self, engine: RoceEngine, qp: Any) -> bool:

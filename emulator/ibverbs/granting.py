@@ -27,7 +27,7 @@ _SAME_FOR_ALL_PROFILES = (
 
 
 class ProbedLimitError(VerbsError):
-    """A size exceeds a limit that no query tells, so that libraries find it by trying."""
+    """A value exceeds a limit that libraries find by trying, since it is untold or may change."""
 
 
 def _require_size(

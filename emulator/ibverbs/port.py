@@ -263,6 +263,10 @@ class ProgramPort(Port):
             for waits in self.waits.values():
                 waits.explain(engine)
 
+    def _look_at_waits(self, engine: RoceEngine, now_s: float) -> None:
+        for waits in self.waits.values():
+            waits.look(engine, now_s)
+
     def _end_faulty_contexts(self, engine: RoceEngine) -> None:
         if self.bridge.record.has_fault:
             for index in np.flatnonzero(self.bridge.contexts.error):
@@ -281,7 +285,6 @@ class ProgramPort(Port):
                         kernels.serve(self.bridge.address, int(look_s * 1e9))
                     if (now_s := time.monotonic()) >= look_s:
                         look_s = now_s + LOOK_EVERY_S
-                        for waits in self.waits.values():
-                            waits.look(engine, now_s)
+                        self._look_at_waits(engine, now_s)
             except OSError as error:
                 _log.warning("%s: the link has failed: %s", self.device.name, error)

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import fields
 
 from emulator.devices.fabric import PORT_NUM
+from emulator.ibverbs.granting import ProbedLimitError
 from emulator.ibverbs.port import ProgramPort
 from emulator.roce.attributes import AddressHandle, QpAttributes, QpMask
 from emulator.wire.gid import gid_halves, gid_of_halves
@@ -40,7 +41,7 @@ def path_of(port: ProgramPort, words: Sequence[int]) -> AddressHandle:
     path = AddressHandle(gid_of_halves(high, low), has_grh=True, **given)
     if path.sgid_index not in port.gid_table.rows or path.port_num != PORT_NUM:
         remedy = f"use port {PORT_NUM} and GID {port.gid_table.index_of(0)}"
-        raise VerbsError(f"port {path.port_num} has no GID {path.sgid_index}; {remedy}")
+        raise ProbedLimitError(f"port {path.port_num} has no GID {path.sgid_index}; {remedy}")
     return path
 
 

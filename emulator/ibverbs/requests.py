@@ -23,8 +23,11 @@ from emulator.injection.injector import InjectedError
 from emulator.nic.networks import NEIGHBOUR_TIMEOUT_MS, NoNeighbourError
 from kvlane.errors import CapacityError, VerbsError
 
-PROBED_ERRNOS = (errno.EOPNOTSUPP, errno.EPROTONOSUPPORT, errno.ENODEV, errno.EADDRINUSE)
-"""Libraries try each feature, local address and port, and go on after these."""
+PROBED_ERRNOS = (
+    *(errno.EOPNOTSUPP, errno.EPROTONOSUPPORT),
+    *(errno.ENODEV, errno.EADDRINUSE, errno.ETIMEDOUT),
+)
+"""Libraries try each feature, local address, port and path, and go on after these."""
 _RACING_THE_PEER = ("accept", "reject", "establish", "disconnect", "init_qp_attr")
 """A peer may end a connection at any time, so a refusal of these requests proves no mistake."""
 ORIGIN = ContextVar("origin", default=0)

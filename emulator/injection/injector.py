@@ -56,6 +56,9 @@ class FaultTarget(Protocol):
     def move_gids(self) -> None:
         """Give all GIDs new indices."""
 
+    def has_lost_packets(self) -> bool:
+        """Whether the plan has dropped a packet of the port."""
+
     def tell(self, event: AsyncEvent) -> None:
         """Pass the event of a queue pair to its context."""
 
@@ -110,6 +113,10 @@ class Injector:
         """Whether the port is down or its device removed, or was so lately."""
         is_down = not (self.is_port_up and self.is_present)
         return is_down or time.monotonic() - self._came_up_s <= within_s
+
+    def has_lost_packets(self) -> bool:
+        """Whether the plan has dropped a packet of the port."""
+        return self._port.has_lost_packets()
 
     def is_dead(self, context: EventSink) -> bool:
         """Whether a context has had a fatal error."""

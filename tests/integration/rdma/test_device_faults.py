@@ -53,7 +53,7 @@ def test_a_fault_shows_as_on_a_card_and_is_no_mistake(program, name, more):
     config = FabricConfig(devices=2, **more | {"faults": more.get("faults", "") + plan})
     with DeviceServer(config) as server:
         run(server, program, "reset" if (name, device) == ("fatal", "mlx5_0") else name)
-    assert server.missed_faults() == []
+    assert not server.use().never_injected
     assert server.findings.as_mapping()["findings"] == []
 
 
@@ -76,7 +76,7 @@ def test_a_test_takes_a_port_down_and_up_while_its_program_runs(program, rdma_de
 def test_a_fault_hides_no_later_mistake(program, faults):
     with DeviceServer(FabricConfig(faults=faults)) as server:
         run(server, program, "mistake")
-    assert server.missed_faults() == []
+    assert not server.use().never_injected
     assert [each["kind"] for each in server.findings.as_mapping()["findings"]] == ["no_peer"]
 
 
@@ -120,7 +120,7 @@ def test_a_stall_delays_its_call(program):
 def test_a_stall_does_not_delay_the_end_of_a_run(program):
     with DeviceServer(FabricConfig(faults="stall_ms=600000@reg_mr:1")) as server:
         process = subprocess.Popen([program, "none"], env=server.environment(os.environ))
-        wait_until(lambda: not server.missed_faults(), 120)
+        wait_until(lambda: not server.use().never_injected, 120)
     assert process.wait(120) == 1
 
 

@@ -24,7 +24,7 @@ def program(tmp_path_factory):
 def findings_of(program, name, **options):
     with DeviceServer(FabricConfig(**{"devices": 2, **options})) as server:
         subprocess.run([program, name], env=server.environment(os.environ), check=True, timeout=120)
-    assert server.missed_faults() == []
+    assert not server.use().never_injected
     return [each["kind"] for each in server.findings.as_mapping()["findings"]]
 
 
@@ -73,7 +73,7 @@ def test_the_wait_for_a_neighbour_delays_only_its_thread(program, monkeypatch):
         env = server.environment(os.environ)
         process = subprocess.Popen([program, "meanwhile"], env=env, stdin=subprocess.PIPE)
         try:
-            wait_until(lambda: server.findings.as_mapping()["refused_calls"], 120)
+            wait_until(server.findings.probes, 120)
             process.communicate(b"\n", timeout=120)
         finally:
             process.kill()

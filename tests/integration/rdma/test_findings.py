@@ -55,7 +55,6 @@ MISTAKES = {
     "peers_qpn": ("peer_mismatch", "WRITE .* connected to 0x3e7; correct its dest_qp_num"),
     "peers_gid": ("peer_mismatch", "WRITE .* correct its dgid"),
     "wrong_psn": ("peer_psn", "WRITE .* expects PSN 0 instead of 500"),
-    "lost": ("no_answer", "WRITE .* no answer .* in 3 tries"),
     "long_datagram": ("send_length", "SEND of 5000 bytes has an invalid length; pass at most 4096"),
     "datagram_receive": ("local_range", "the receive of 99 bytes .* ends 98 bytes behind region"),
     "unmapped": ("lost_memory", f"the memory at {HEX} cannot be reached"),
@@ -84,7 +83,7 @@ def test_a_mistake_is_explained_once_for_each_place_and_counted_each_time(
     program, name, devices, caplog
 ):
     kind, message = MISTAKES[name]
-    config = FabricConfig(devices=devices, faults="drop=1" if name == "lost" else "")
+    config = FabricConfig(devices=devices)
     with DeviceServer(config) as server:
         subprocess.run([program, name], env=server.environment(os.environ), check=True, timeout=120)
     (finding,) = findings_of(server)
@@ -93,6 +92,15 @@ def test_a_mistake_is_explained_once_for_each_place_and_counted_each_time(
     logged = [each.message for each in caplog.records if "findings" in each.name]
     assert len(logged) == len(finding["places"])
     assert logged[0].splitlines()[0] == finding["first"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("faults", ["kvlane0/drop=1", "kvlane1/drop=1"])
+def test_a_timeout_after_injected_losses_is_a_hint_and_no_finding(program, faults):
+    with DeviceServer(FabricConfig(devices=2, faults=faults)) as server:
+        subprocess.run([program, "lost"], env=server.environment(os.environ), check=True)
+    assert findings_of(server) == []
+    assert re.match("WRITE .* no answer .* in 3 tries, and --faults drops", server.watch.hints()[0])
 
 
 def test_a_sound_program_has_no_finding_and_no_leak(program):
