@@ -37,7 +37,8 @@ def findings_of(program, name, **options):
     ],
 )
 def test_an_infiniband_port_connects_by_lid(program, more):
-    assert findings_of(program, "attributes", link_layer="infiniband", **more) == []
+    kinds = findings_of(program, "attributes", link_layer="infiniband", **more)
+    assert kinds == ["refused_call"]  # it tries a P_Key and a service level beyond their ranges
 
 
 @SLOW
