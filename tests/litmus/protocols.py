@@ -33,7 +33,9 @@ _WORDS, _BRIDGE = (
     "proto/kvlane/kernels/native/_sleep_kernels.py",
     "emulator/ibverbs/_bridge_kernels.py",
 )
-_POST, _POLL = (f"emulator/ibverbs/c/verbs/{name}.c" for name in ("posting", "polling"))
+_POST, _POLL, _REST = (
+    f"emulator/ibverbs/c/verbs/{name}.c" for name in ("posting", "polling", "resting")
+)
 _LEAVE, _ENTER = f"{_LOCK}:leave: _PASSING_AT", f"{_LOCK}:enter: _PASSING_AT"
 _PUT, _GET = f"{_RING}:publish: CHANNEL_TAIL", f"{_RING}:available: CHANNEL_TAIL"
 _SET_KEY = f"{_WORDS}:store_word: (address, value)"
@@ -70,7 +72,7 @@ PROTOCOLS = {
     "verbs-submission-room": Protocol(
         RECYCLES,
         (USER, f"{_BRIDGE}:take_requests: page + _HEAD"),
-        (f"{_POST}:make_room: page->head", USER),
+        (f"{_POST}:await_entry: page->head", USER),
     ),
     "verbs-doorbell": Protocol(
         MEETS,
@@ -100,7 +102,7 @@ PROTOCOLS = {
     "verbs-pollers": Protocol(
         MEETS,
         (f"{_BRIDGE}:publish_results: _NEWS", f"{_BRIDGE}:publish_results: _POLLERS"),
-        (f"{_POLL}:rest: device->pollers", f"{_POLL}:rest: FUTEX_WAIT"),
+        (f"{_REST}:kv_rest: device->pollers", f"{_REST}:kv_rest: FUTEX_WAIT"),
     ),
     # A program that polls a flag reads it with an acquire, as our own library reads a tail.
     "write-as-flag": Protocol(
