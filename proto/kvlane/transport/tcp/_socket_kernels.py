@@ -51,6 +51,9 @@ _BYTES_A_KEY = 1 << 36
 """A fifth of what AES-GCM may encrypt with one key (RFC 8446 section 5.5)."""
 _FLAGS = int(socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
 _SHUT_WR = int(socket.SHUT_WR)
+_IPPROTO_TCP, _TCP_QUICKACK = int(socket.IPPROTO_TCP), int(socket.TCP_QUICKACK)
+_STALL_NS = 1_000_000
+"""Linux sends a probe for a lost tail after a pause of at least twice this."""
 _EAGAIN = errno.EAGAIN
 _WANT_READ = 2
 _WANT_WRITE = 3
@@ -59,6 +62,7 @@ _SIGN = 0x80000000
 _sendmsg = external("sendmsg", types.int64(types.int32, types.int64, types.int32))
 _recvmsg = external("recvmsg", types.int64(types.int32, types.int64, types.int32))
 _shutdown = external("shutdown", types.int32(types.int32, types.int32))
+_setsockopt = external("setsockopt", types.int64(*(types.int64,) * 5))
 _errno_address = external("__errno_location", types.int64())
 
 
@@ -67,6 +71,17 @@ def _end_connection(qp: QueuePair) -> None:
     """Stop using the socket. A close with unread bytes would reset it, and lose a NAK."""
     qp.phase = Phase.ENDED.value
     _shutdown(np.int32(qp.fd), np.int32(_SHUT_WR))
+
+
+@kernel
+def _acknowledge_after_stall(device: Device, qp: QueuePair, nbytes: int) -> None:
+    """Have Linux acknowledge bytes that came after a pause within a frame.
+
+    They may be the sender's probe after a loss: one segment, whose ACK Linux would delay by 40 ms.
+    """
+    if 0 < nbytes < qp.left_bytes and device.now - qp.moved_at > _STALL_NS:
+        words_at(device.scratch, 1)[0] = 1
+        _setsockopt(qp.fd, _IPPROTO_TCP, _TCP_QUICKACK, device.scratch, 4)
 
 
 @kernel
@@ -90,6 +105,7 @@ def _transfer(device: Device, qp: QueuePair, parts: Address[Part], count: int, s
     else:
         nbytes = _recvmsg(np.int32(qp.fd), device.scratch, np.int32(_FLAGS))
         qp.is_readable = nbytes == wanted
+        _acknowledge_after_stall(device, qp, nbytes)
     if nbytes == 0 or (nbytes < 0 and error[0] != _EAGAIN):
         _end_connection(qp)
     return max(nbytes, 0)

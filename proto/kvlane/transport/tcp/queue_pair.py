@@ -27,8 +27,10 @@ from kvlane.transport.verbs.protocols import QpEndpoint, QpOptions, require_same
 from kvlane.transport.verbs.records import RECV_WR, SEND_WR, WC, RecordArray
 from kvlane.transport.verbs.transports import TCP_GID_PREFIX
 
-_TCP_NOTSENT_LOWAT = 25
-"""Linux's number, since conda-forge's Python lacks the name."""
+_TCP_NOTSENT_LOWAT, _TCP_RTO_MIN_US = 25, 45
+"""Linux's numbers, since Python may lack the names. The second option came with Linux 6.15."""
+_LEAST_RTO_US = 50_000
+"""A lost retransmission stalls a flow for so long instead of 200 ms. A delayed ACK takes 40 ms."""
 _KEY_HALF_BYTES = 16
 _ACK_TIMEOUT_UNIT_NS = 4096
 _PATIENCE = 16
@@ -166,7 +168,7 @@ class TcpQp:
                 return
             self._stream = stream
             stream.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _NO_LINGER)
-            with suppress(OSError):  # a pair of local sockets has no such options
+            with suppress(OSError):  # local sockets lack these options, and older Linux the last
                 stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, _UNACKNOWLEDGED_MS)
                 stream.setsockopt(socket.IPPROTO_IP, socket.IP_TOS, self._traffic_class)
@@ -174,6 +176,7 @@ class TcpQp:
                     stream.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_TCLASS, self._traffic_class)
                 if self.record["completes_when_sent"]:
                     stream.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, _UNSENT_BYTES)
+                stream.setsockopt(socket.IPPROTO_TCP, _TCP_RTO_MIN_US, _LEAST_RTO_US)
             self.record["fd"] = stream.fileno()
             self.record["is_writable"] = 1
             self.record["phase"] = Phase.HANDSHAKE if self._tls else Phase.OPEN

@@ -1,6 +1,7 @@
 """The tcp backend beside a peer that is wrong, slow or silent."""
 
 import os
+import socket
 from contextlib import ExitStack, closing
 
 import pytest
@@ -54,6 +55,21 @@ def test_a_forbidden_range_is_refused_before_any_copy(peer, kind, fault):
     assert peer.has_intact_guards()
     assert not peer.memory.any()
     assert peer.device.counters()["tcp_remote_access_errors"] == 1
+
+
+def test_a_segment_after_a_stall_is_acknowledged_at_once(device):
+    with ExitStack() as undo:
+        peer = undo.enter_context(closing(ScriptedPeer(device, is_attached=False)))
+        near, far = map(undo.enter_context, loopback_pair())
+        peer.qp.attach(near)
+        data = peer.write(b"\1" * 4000)
+        for part, landed_bytes in (data[:-3000], 1000), (data[-3000:-2000], 2000):
+            near.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 0)
+            peer.qp.record["moved_at"] -= 10_000_000
+            far.sendall(part)
+            while peer.memory.sum() < landed_bytes:
+                device.progress()
+        assert near.getsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK)
 
 
 def test_a_damaged_payload_fails_its_read(peer):
