@@ -70,7 +70,7 @@ def image(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Path, Any]
 def _download_requirements(folder: Path) -> None:
     wanted = ["setuptools"]
     for each in map(Requirement, requires("kvlane") or ()):
-        extras = "etcd", "events", "otel", "parity", "s3"
+        extras = "etcd", "events", "otel", "s3"
         places = ({"extra": extra, "python_version": _PYTHON} for extra in extras)
         if each.marker is None or any(map(each.marker.evaluate, places)):
             wanted.append(f"{each.name}{each.specifier}")

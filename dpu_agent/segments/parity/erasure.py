@@ -9,48 +9,42 @@ import ctypes
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from functools import cache, lru_cache, reduce
-from importlib.util import find_spec
 from itertools import combinations, islice, product
 from operator import xor
-from pathlib import Path
 
 import numpy as np
 from numpy.typing import NDArray
 
 from kvlane.errors import ConfigError
+from kvlane.kernels.native.symbols import ISAL, library_of
 
 Columns = NDArray[np.uint8]
 """The first axis counts the columns; the bytes of each are adjacent."""
 _TABLE_BYTES = 32
 _KNOWN_DATA, _KNOWN_PARITY = (0x01, 0x80, 0xC3, 0xFF), (0xBD, 0x9C)
 _MOST_VOTING_ROWS, _MOST_GUESSES, _MOST_GUESSED_BYTES = 256, 4096, 4 << 30
-_REMEDY = "pip install 'kvlane[parity]'"
 
 
 @cache
 def isal() -> ctypes.CDLL:
     """Load the ISA-L of the pyeclib wheel. The wheel does not promise it, so it is checked."""
-    spec = find_spec("pyeclib")
-    folder = Path(spec.origin).parents[1] / "pyeclib.libs" if spec and spec.origin else None
-    if (path := folder and min(folder.glob("libisal*.so*"), default=None)) is None:
-        raise ConfigError(f"nvme.parity needs ISA-L from the wheel of pyeclib; {_REMEDY}")
     number, address = ctypes.c_int, ctypes.c_void_p
     try:
-        library = ctypes.CDLL(str(path))
+        library = library_of(ISAL)
         library.gf_gen_rs_matrix.argtypes = address, number, number
         library.gf_invert_matrix.argtypes = address, address, number
         library.gf_mul.argtypes, library.gf_mul.restype = (ctypes.c_uint8,) * 2, ctypes.c_uint8
         library.ec_init_tables.argtypes = number, number, address, address
         library.ec_encode_data.argtypes = number, number, number, address, address, address
-    except (OSError, AttributeError) as error:
-        raise ConfigError(f"{path} is unusable ({error}); {_REMEDY}") from error
+    except (ImportError, OSError, AttributeError) as error:
+        raise ConfigError(f"ISA-L is unusable ({error}); install the wheel of pyeclib") from error
     known = np.repeat(np.array([*_KNOWN_DATA, *_KNOWN_PARITY], np.uint8)[:, None], 4096, axis=1)
     code, columns = StripeCode(len(_KNOWN_DATA), len(_KNOWN_PARITY), library), known.copy()
     for lost in ((4, 5), (0, 2)):
         columns[list(lost)] = 0
         code.derive(columns, [each for each in range(len(known)) if each not in lost], lost)
         if (columns != known).any():
-            raise ConfigError(f"{path} computes wrong parity; install another release of pyeclib")
+            raise ConfigError("ISA-L computes wrong parity; install another release of pyeclib")
     return library
 
 

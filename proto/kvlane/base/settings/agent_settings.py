@@ -129,8 +129,7 @@ class NvmeConfig:
     parity: int = setting(
         0,
         "Directories that may be lost at once: 1 is RAID 5, and 2 is RAID 6.",
-        rule="It needs two directories more, 16 at most, and the extra kvlane[parity]. It is fixed "
-        "when the files are made.",
+        rule="It needs two directories more, and 16 at most. It is fixed when the files are made.",
         minimum=0,
         maximum=2,
     )

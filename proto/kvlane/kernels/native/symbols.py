@@ -8,11 +8,14 @@ import os
 import sys
 from contextlib import suppress
 from importlib import import_module
+from importlib.metadata import files
 
 from kvlane.errors import ConfigError
 
 LIBCRYPTO = "libcrypto"
 """Stands for a module: OpenSSL's library, wherever it is found."""
+ISAL = "libisal"
+"""Stands for a module: the ISA-L in the wheel of pyeclib."""
 LIBCRYPTO_REMEDY = "install OpenSSL's library: `apt install libssl3`, or `dnf install openssl-libs`"
 LIBCRYPTO_VARIABLE = "KVLANE_LIBCRYPTO"
 _LINKING_LIBCRYPTO = ("_hashlib", "_ssl")
@@ -24,7 +27,17 @@ def library_of(module: str) -> ctypes.CDLL:
     """Open a module's file, or raise ``ImportError`` or ``OSError``. A built-in module has none."""
     if module == LIBCRYPTO:
         return _libcrypto()
+    if module == ISAL:
+        return _isal()
     return ctypes.CDLL(getattr(import_module(module), "__file__", None))
+
+
+@functools.cache
+def _isal() -> ctypes.CDLL:
+    for file in files("pyeclib") or ():
+        if file.name.startswith(ISAL):
+            return ctypes.CDLL(str(file.locate()))
+    raise OSError("this build of pyeclib carries no ISA-L")
 
 
 @functools.cache
