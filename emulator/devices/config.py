@@ -7,6 +7,7 @@ import re
 from dataclasses import dataclass
 from pathlib import Path
 
+from emulator.engines.keys import PLAINTEXT, WRAPPED
 from emulator.findings.ignoring import parse_rules
 from emulator.injection.plan import Plan, parse_plan
 from emulator.link.addressing import Addressing, MappedAddressing, VirtualAddressing
@@ -49,8 +50,14 @@ class FabricConfig:
     like: str = setting(
         LENIENT,
         "The device to behave like, for `kvlane run` and the pytest fixtures. 'connectx' has a "
-        "card's names, GID table and limits, and is as strict.",
+        "card's names, GID table and limits, and the rules of mlx5. 'bluefield-3' adds memory keys "
+        "with AES-XTS and signatures.",
         choices=tuple(PROFILES),
+    )
+    key_import: str = setting(
+        PLAINTEXT,
+        "The form in which a 'bluefield-3' takes keys. A card takes only one.",
+        choices=(PLAINTEXT, WRAPPED),
     )
     memlock_bytes: int = setting(
         UNLIMITED,

@@ -23,6 +23,7 @@ from typing import Any, Protocol
 from emulator.devices.config import ADDRESSING, UNLIMITED, FabricConfig
 from emulator.devices.event_queue import EventQueue
 from emulator.devices.local_program import LocalProgram
+from emulator.engines.nic_engines import NicEngines
 from emulator.findings.watch import DeviceWatch
 from emulator.injection.injector import Injector
 from emulator.injection.plan import parse_plan
@@ -159,6 +160,8 @@ class Port:
         with self.nic.engine() as engine:
             engine.qps.pkeys = self.pkeys
             device.watch.add(device.name, engine, self.faults)
+            has_engines = self.config.profile.has_engines
+            self.engines = NicEngines(engine, self.config.key_import) if has_engines else None
         self.sanitizer: NicSanitizer | None = None
         self.channels: dict[int, EventQueue[int]] = {}
         """CQ index -> event queue of the CQ's completion channel."""

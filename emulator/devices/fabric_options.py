@@ -25,6 +25,9 @@ _OPTIONS = (
         metavar="SIZE|unlimited",
         help="Most memory that a process of `kvlane run` may register; unlimited by default.",
     ),
+    click.option(
+        "--key-import", help="Form of a bluefield-3's keys: plaintext (the default) or wrapped."
+    ),
     click.option("--link-layer", help="Kind of port: ethernet (the default) or infiniband."),
     click.option("--networks", help="Network of each device, such as a,a,b; one by default."),
     click.option("--link", help="Link for packets: udp (the default), or raw for standard RoCEv2."),

@@ -90,7 +90,7 @@ def _post(bridge: Bridge, nic: Nic, owner: int, submission: Address[int]) -> Non
         post_receives(nic, number - RECV_QUEUES, _receives_at(submission + _RECEIVE, 1))
     else:
         work = wqe_at(submission + _SEND, 0)
-        work.sum_addr = NULL
+        work.sum_addr, work.settings = NULL, submission + _INLINED
         if work.send_flags & SendFlags.INLINE.value:
             work.num_sge = 1
             work.sge_addr[0], work.sge_length[0] = submission + _INLINED, work.length

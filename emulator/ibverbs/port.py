@@ -158,6 +158,8 @@ class ProgramPort(Port):
             engine.name_callers(ORIGIN.get)
             memory = bridge.address, payload.READ.address, payload.WRITE.address
             engine.reach_others(*memory)
+            if self.engines is not None:
+                self.engines.finish_writes_with(bridge.address, payload.FINISH_WRITES.address)
             if self.config.sanitize:
                 below = MemoryCalls(*memory, payload.FINISH_WRITES.address)
                 self.sanitizer = self.device.watch.sanitize(engine, below)

@@ -40,7 +40,7 @@ from emulator.injection.plan import Verb
 from emulator.nic.links import UDP
 from kvlane.base.text.plain_text import plain_text
 from kvlane.kernels.jit.ahead import compile_sets
-from kvlane.kernels.warm_ups import IBVERBS, SANITIZER, device_sets
+from kvlane.kernels.warm_ups import ENGINES, IBVERBS, SANITIZER, device_sets
 from kvlane.limits import ROCE_V2_UDP_PORT
 
 _log = logging.getLogger(__name__)
@@ -69,7 +69,8 @@ def _warn_if_alone(config: FabricConfig) -> None:
 
 def kernel_sets(config: FabricConfig) -> list[str]:
     """Return the kernel sets that a server needs."""
-    return [IBVERBS, *device_sets("emulator", {}), *([SANITIZER] if config.sanitize else [])]
+    optional = {SANITIZER: config.sanitize, ENGINES: config.profile.has_engines}
+    return [IBVERBS, *device_sets("emulator", {}), *(name for name in optional if optional[name])]
 
 
 class _Visitor:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from emulator.roce.state import MAX_RD_ATOMIC, MAX_SGE
 
@@ -25,6 +25,8 @@ class DeviceProfile:
     """Whether each address has a row for RoCE v1 before that for v2."""
     is_strict: bool = False
     """Whether depths are exact, only polling frees sends, and the rules of mlx5 hold."""
+    has_engines: bool = False
+    """Whether it has indirect memory keys, with AES-XTS and signatures."""
 
 
 SOFT_ROCE = DeviceProfile(
@@ -49,6 +51,7 @@ CONNECTX = DeviceProfile(
     is_strict=True,
 )
 """The figures are those of ``ibv_devinfo -v`` on a ConnectX-5, in open-mpi/ompi pull 6137."""
+BLUEFIELD_3 = replace(CONNECTX, vendor_part_id=0xA2DC, has_engines=True)
 
 LENIENT = "soft-roce"
-PROFILES = {LENIENT: SOFT_ROCE, "connectx": CONNECTX}
+PROFILES = {LENIENT: SOFT_ROCE, "connectx": CONNECTX, "bluefield-3": BLUEFIELD_3}

@@ -5,7 +5,14 @@ from __future__ import annotations
 import numpy as np
 
 from emulator.roce._completion_kernels import complete_send, fail_send
-from emulator.roce._memory_kernels import WORD_BYTES, scatter, store_word, tell_step
+from emulator.roce._memory_kernels import (
+    RESPONSE,
+    UNCACHED_RESPONSE,
+    WORD_BYTES,
+    scatter,
+    store_word,
+    tell_step,
+)
 from emulator.roce._psn_kernels import psn_add, psn_diff, psn_span
 from emulator.roce._requester_kernels import (
     complete_local,
@@ -227,9 +234,9 @@ def on_read_response(
     payload = address + header_bytes
     # A poster that asks for the checksum will not read the data soon, so bypass the cache.
     summed = wqe.sum_addr != 0
-    part = (wqe.received, length)
+    part = (wqe.received, length, psn == wqe.last_psn)
     tell_step(nic, Step.FETCH.value, qp.qpn, 0)
-    if not scatter(nic, qp.pd, wqe, part, payload, summed):
+    if not scatter(nic, qp, qp.pd, wqe, part, payload, UNCACHED_RESPONSE if summed else RESPONSE):
         fail_send(nic, qp, WcStatus.LOC_PROT_ERR.value)
         return
     if summed and length > 0:
@@ -254,7 +261,7 @@ def on_atomic_response(nic: Nic, qp: Qp, psn: int, original: Address[bytes], now
     word = nic.scratch
     store_word(word, get_be64(original))
     tell_step(nic, Step.FETCH.value, qp.qpn, 0)
-    if not scatter(nic, qp.pd, wqe, (0, WORD_BYTES), word, False):
+    if not scatter(nic, qp, qp.pd, wqe, (0, WORD_BYTES, True), word, RESPONSE):
         fail_send(nic, qp, WcStatus.LOC_PROT_ERR.value)
         return
     _finish_response(nic, qp, wqe.last_psn, psn, now)

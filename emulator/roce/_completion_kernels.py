@@ -104,6 +104,8 @@ def wc_opcode_of(wr_opcode: int) -> int:
         return WcOpcode.ATOMIC_WRITE.value
     if wr_opcode == WrOpcode.FLUSH.value:
         return WcOpcode.FLUSH.value
+    if wr_opcode == WrOpcode.CONFIGURE_MKEY.value:
+        return WcOpcode.CONFIGURE_MKEY.value
     return WcOpcode.SEND.value
 
 

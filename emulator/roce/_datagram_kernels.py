@@ -9,7 +9,7 @@ from emulator.roce._completion_kernels import (
     wake_solicited,
 )
 from emulator.roce._emit_kernels import DETH_BYTES, IMM_BYTES
-from emulator.roce._memory_kernels import scatter, sges_allowed, tell_step
+from emulator.roce._memory_kernels import REQUEST, scatter, sges_allowed, tell_step
 from emulator.roce._message_kernels import receive_domain, take_receive
 from emulator.roce.state import Failure, Nic, Qp, Step, counters_at, rqe_at
 from emulator.wire._byte_kernels import get_be, put_be
@@ -79,19 +79,23 @@ def on_datagram(
         counters.rx_too_long += 1
         return
     pd = receive_domain(nic, qp)
-    if not sges_allowed(nic, pd, rqe, AccessFlags.LOCAL_WRITE.value):
-        tell_failure(nic, Failure.DATAGRAM.value, qp, 0)
-        complete_recv(nic, qp, WcStatus.LOC_PROT_ERR.value, WcOpcode.RECV.value, 0)
-        enter_error(nic, qp)
-        return
     payload = deth + DETH_BYTES
     if opcode == Opcode.UD_SEND_ONLY_WITH_IMMEDIATE.value:
         payload += IMM_BYTES
     header = nic.scratch + GRH_OFFSET
     put_network_header(frame, header)
-    tell_step(nic, Step.RECEIVE.value, qp.qpn, 0)
-    scatter(nic, pd, rqe, (0, GRH_BYTES), header, False)
-    scatter(nic, pd, rqe, (GRH_BYTES, length), payload, False)
+    is_allowed = sges_allowed(nic, pd, rqe, AccessFlags.LOCAL_WRITE.value)
+    if is_allowed:
+        tell_step(nic, Step.RECEIVE.value, qp.qpn, 0)
+    if not (
+        is_allowed
+        and scatter(nic, qp, pd, rqe, (0, GRH_BYTES, length == 0), header, REQUEST)
+        and scatter(nic, qp, pd, rqe, (GRH_BYTES, length, True), payload, REQUEST)
+    ):
+        tell_failure(nic, Failure.DATAGRAM.value, qp, 0)
+        complete_recv(nic, qp, WcStatus.LOC_PROT_ERR.value, WcOpcode.RECV.value, 0)
+        enter_error(nic, qp)
+        return
     cqe = complete_recv(nic, qp, WcStatus.SUCCESS.value, WcOpcode.RECV.value, GRH_BYTES + length)
     cqe.src_qp = get_be(deth + 4, 4) & 0xFFFFFF
     cqe.wc_flags = WcFlags.GRH.value

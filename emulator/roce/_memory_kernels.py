@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+from emulator.roce._mkey_kernels import begin_use, mkey_admits, use_mkey
 from emulator.roce.state import (
     MAX_FRAME_BYTES,
     MAX_INLINE_BYTES,
+    MKEY_REFUSED,
+    MR_MKEY,
     MR_REGION,
     MR_WINDOW_1,
     MR_WINDOW_2,
     OWNER_SHIFT,
+    MkeyOp,
     Mr,
     Nic,
     Qp,
@@ -30,6 +34,8 @@ _WRITE_AHEAD_BYTES = 1024
 """Little, because a destination is often cached already, and prefetching then only costs."""
 _CACHE_LINE_BYTES = 64
 WORD_BYTES = 8
+REQUEST, RESPONSE, UNCACHED_RESPONSE = range(3)
+"""The ways of incoming payload. Other threads see the last only after a full fence."""
 _LOW = 0xFFFFFFFF
 _FLUSH = int(AccessFlags.FLUSH_GLOBAL | AccessFlags.FLUSH_PERSISTENT)
 _REMOTE = int(
@@ -100,6 +106,13 @@ def host_address(nic: Nic, qp: Qp, key: int, addr: int, length: int, access: int
 
 
 @kernel
+def peer_may_use(nic: Nic, qp: Qp, key: int, addr: int, length: int, access: int) -> bool:
+    """Whether a region, a window or an mkey opens a range to the queue pair's peer."""
+    is_plain = host_address(nic, qp, key, addr, length, access) != NULL
+    return is_plain or mkey_admits(nic, qp.pd, key, addr, length, access)
+
+
+@kernel
 def opened_by(nic: Nic, qp: Qp, key: int, access: int) -> int:
     """Return the index of the region or window of ``key``, or 0 if access is denied. The protection
     domain must match, and for a type 2 window the QP (IBTA 1.7 section 10.6.6.3)."""
@@ -147,8 +160,9 @@ def local_address(
 def sges_allowed(nic: Nic, pd: int, entry: Wqe | Rqe, access: int) -> bool:
     """True when every SGE of a WQE or RQE is inside a region of ``pd`` that permits ``access``."""
     for i in range(entry.num_sge):
-        addr, length = entry.sge_addr[i], entry.sge_length[i]
-        if length > 0 and local_address(nic, pd, entry.sge_lkey[i], addr, length, access) == 0:
+        key, addr, length = entry.sge_lkey[i], entry.sge_addr[i], entry.sge_length[i]
+        is_plain = length == 0 or local_address(nic, pd, key, addr, length, access) != NULL
+        if not is_plain and not mkey_admits(nic, pd, key, addr, length, access):
             return False
     return True
 
@@ -173,10 +187,16 @@ def gather(
             skip -= element
             continue
         chunk = min(element - skip, length)
-        source = local_address(nic, qp.pd, wqe.sge_lkey[i], wqe.sge_addr[i] + skip, chunk, 0)
-        if source == 0:
-            return False
-        copy_out(nic, destination, readable(nic, source, chunk, element - skip - chunk), chunk)
+        key, addr, left = wqe.sge_lkey[i], wqe.sge_addr[i] + skip, element - skip - chunk
+        source = local_address(nic, qp.pd, key, addr, chunk, 0)
+        if source == NULL:
+            use = begin_use(nic, qp.pd, key, addr, chunk, 0)
+            use.left, use.begins, use.ends = left, skip == 0, 1
+            use.is_repeated = qp.tx_psn != qp.high_psn
+            source = Address(use_mkey(nic, qp, MkeyOp.SEND.value))
+            if source == NULL:
+                return False
+        copy_out(nic, destination, readable(nic, source, chunk, left), chunk)
         destination += chunk
         length -= chunk
         skip = 0
@@ -187,18 +207,18 @@ def gather(
 @kernel
 def scatter(
     nic: Nic,
+    qp: Qp,
     pd: int,
     entry: Wqe | Rqe,
-    part: tuple[int, int],
+    part: tuple[int, int, bool],
     source: Address[bytes],
-    streams: bool,
+    way: int,
 ) -> bool:
-    """Copy ``part`` (message offset, length) from ``source`` into an SGE list.
+    """Copy ``part`` (message offset, length, whether it is the last) into an SGE list.
 
     Return False, possibly after a partial copy, if a key no longer permits local writes.
-    ``streams`` bypasses the cache; other threads then see the data only after a full fence.
     """
-    skip, length = part
+    skip, length, is_last = part
     check(skip >= 0 and 0 <= length <= nic.port_mtu and skip + length <= entry.length)
     access = AccessFlags.LOCAL_WRITE.value
     for i in range(entry.num_sge):
@@ -209,10 +229,15 @@ def scatter(
             skip -= element
             continue
         chunk = min(element - skip, length)
-        target = local_address(nic, pd, entry.sge_lkey[i], entry.sge_addr[i] + skip, chunk, access)
-        if target == 0:
-            return False
-        if streams:
+        key, addr = entry.sge_lkey[i], entry.sge_addr[i] + skip
+        target = local_address(nic, pd, key, addr, chunk, access)
+        if target == NULL:
+            use = begin_use(nic, pd, key, addr, chunk, access)
+            use.payload, use.is_response, use.begins = source, way != REQUEST, skip == 0
+            use.ends = skip + chunk == element or (is_last and chunk == length)
+            if use_mkey(nic, qp, MkeyOp.RECEIVE.value) == MKEY_REFUSED:
+                return False
+        elif way == UNCACHED_RESPONSE:
             copy_past_cache(target, source, chunk)
         else:
             copy_in(nic, target, source, chunk, element - skip - chunk)
@@ -260,7 +285,7 @@ def window_of(nic: Nic, key: int) -> int:
     if index <= 0 or index >= nic.mr_capacity:
         return 0
     mr = mr_at(nic.mrs, index)
-    if mr.key != key or mr.kind == MR_REGION:
+    if mr.key != key or mr.kind in (MR_REGION, MR_MKEY):
         return 0
     return int(index)
 

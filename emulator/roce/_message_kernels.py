@@ -13,19 +13,24 @@ from emulator.roce._answer_kernels import (
 from emulator.roce._completion_kernels import complete_recv, enter_error, push_event, wake_solicited
 from emulator.roce._emit_kernels import IMM_BYTES, RETH_BYTES
 from emulator.roce._memory_kernels import (
+    REQUEST,
     copy_in,
     host_address,
     invalidate_window,
+    peer_may_use,
     scatter,
     sges_allowed,
     tell_step,
 )
+from emulator.roce._mkey_kernels import begin_use, is_mkey, use_mkey
 from emulator.roce.state import (
     INBOUND_NONE,
     INBOUND_SEND,
     INBOUND_SKIP,
     INBOUND_WRITE,
     MAX_MESSAGE_BYTES,
+    MKEY_REFUSED,
+    MkeyOp,
     Nic,
     Qp,
     Rqe,
@@ -126,7 +131,7 @@ def _receive_fault(nic: Nic, qp: Qp, psn: int, status: int, syndrome: int) -> No
 
 @kernel
 def _take_send(
-    nic: Nic, qp: Qp, psn: int, first: bool, payload: Address[bytes], length: int
+    nic: Nic, qp: Qp, psn: int, first: bool, last: bool, payload: Address[bytes], length: int
 ) -> bool:
     """Scatter one packet of a SEND into its receive; False when it was refused."""
     pd = receive_domain(nic, qp)
@@ -145,7 +150,7 @@ def _take_send(
         _receive_fault(nic, qp, psn, WcStatus.LOC_LEN_ERR.value, NAK_INVALID)
         return False
     tell_step(nic, Step.RECEIVE.value, qp.qpn, 0)
-    if not scatter(nic, pd, rqe, (qp.recv_offset, length), payload, False):
+    if not scatter(nic, qp, pd, rqe, (qp.recv_offset, length, last), payload, REQUEST):
         _receive_fault(nic, qp, psn, WcStatus.LOC_PROT_ERR.value, NAK_OPERATION)
         return False
     qp.recv_offset += length
@@ -163,10 +168,29 @@ def _start_write(nic: Nic, qp: Qp, psn: int, reth: Address[bytes]) -> bool:
         return False
     # A zero-length WRITE checks no key (IBTA 1.7 C9-88).
     addr, length = qp.write_addr, qp.write_left
-    if length > 0 and host_address(nic, qp, qp.write_rkey, addr, length, _REMOTE_WRITE) == 0:
+    if length > 0 and not peer_may_use(nic, qp, qp.write_rkey, addr, length, _REMOTE_WRITE):
         refuse(nic, qp, psn, NAK_ACCESS)
         return False
     return True
+
+
+@kernel
+def _write_through_mkey(nic: Nic, qp: Qp, last: bool, payload: Address[bytes], length: int) -> bool:
+    if not is_mkey(nic, qp.write_rkey):
+        return False
+    tell_step(nic, Step.WRITE.value, qp.qpn, qp.write_rkey)
+    publish()
+    use = begin_use(nic, qp.pd, qp.write_rkey, qp.write_addr, length, _REMOTE_WRITE)
+    use.payload, use.begins, use.ends = payload, qp.write_left == qp.recv_offset, last
+    return use_mkey(nic, qp, MkeyOp.RECEIVE.value) != MKEY_REFUSED
+
+
+@kernel
+def _invalidate(nic: Nic, qp: Qp, key: int) -> bool:
+    """Invalidate a window or an mkey for the peer; return False if it may not."""
+    begin_use(nic, qp.pd, key, 0, 0, _REMOTE_WRITE)
+    is_done = use_mkey(nic, qp, MkeyOp.INVALIDATE.value) != MKEY_REFUSED
+    return is_done or invalidate_window(nic, qp, key)
 
 
 @kernel
@@ -181,12 +205,13 @@ def _take_write(
     if length > 0:
         # The region may have been deregistered since the first packet.
         target = host_address(nic, qp, qp.write_rkey, qp.write_addr, length, _REMOTE_WRITE)
-        if target == 0:
+        if target != 0:
+            tell_step(nic, Step.WRITE.value, qp.qpn, qp.write_rkey)
+            publish()  # a program may poll these bytes as the flag of earlier WRITEs
+            copy_in(nic, target, payload, length, qp.write_left - length)
+        elif not _write_through_mkey(nic, qp, last, payload, length):
             refuse(nic, qp, psn, NAK_ACCESS)
             return False
-        tell_step(nic, Step.WRITE.value, qp.qpn, qp.write_rkey)
-        publish()  # a program may poll these bytes as the flag of earlier WRITEs
-        copy_in(nic, target, payload, length, qp.write_left - length)
         qp.write_addr += length
         qp.write_left -= length
     return True
@@ -262,7 +287,7 @@ def take_data(
     if invalidates or role in (_SEND_LAST_IMM, _SEND_ONLY_IMM):
         payload += IMM_BYTES
     if kind == INBOUND_SEND:
-        if not _take_send(nic, qp, psn, first, payload, length):
+        if not _take_send(nic, qp, psn, first, last, payload, length):
             return False
     else:
         if not _prepare_write(nic, qp, psn, operation, extension):
@@ -270,7 +295,7 @@ def take_data(
         if not _take_write(nic, qp, psn, last, payload, length):
             return False
     if last:
-        if invalidates and not invalidate_window(nic, qp, get_be(extra, IMM_BYTES)):
+        if invalidates and not _invalidate(nic, qp, get_be(extra, IMM_BYTES)):
             refuse(nic, qp, psn, NAK_ACCESS)
             return False
         _finish_message(nic, qp, operation, extra, solicited)

@@ -10,7 +10,7 @@ from emulator.roce._message_kernels import copy_request
 from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native.rawmem import copy
 from kvlane.kernels.native.records import Address, Records
-from kvlane.transport.verbs.enums import QpState, SendFlags, WcOpcode, WcStatus
+from kvlane.transport.verbs.enums import QpState, SendFlags, WcOpcode, WcStatus, WrOpcode
 from kvlane.transport.verbs.records import RecvWr, SendWr, Wc
 
 _CQE_BYTES = state.CQE.itemsize
@@ -159,8 +159,10 @@ def post_work(nic: state.Nic, index: int, works: Records[state.Wqe]) -> int:
         copy(qp.sq + entry * _WQE_BYTES, source, state.WQE_POSTED_BYTES)
         copy_request(wqe, work)
         wqe.assigned = 0
-        if (work.send_flags & SendFlags.INLINE.value) != 0:
-            target = qp.inline_data + entry * state.MAX_INLINE_BYTES
+        target = qp.inline_data + entry * state.MAX_INLINE_BYTES
+        if work.opcode == WrOpcode.CONFIGURE_MKEY.value:
+            copy(target, work.settings, state.MAX_INLINE_BYTES)
+        elif (work.send_flags & SendFlags.INLINE.value) != 0:
             for j in range(work.num_sge):
                 copy(target, work.sge_addr[j], work.sge_length[j])
                 target += work.sge_length[j]

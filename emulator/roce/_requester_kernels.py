@@ -11,9 +11,22 @@ from emulator.roce._memory_kernels import (
     invalidate_window,
     sges_allowed,
 )
+from emulator.roce._mkey_kernels import begin_use, is_mkey, use_mkey
 from emulator.roce._pacing_kernels import is_before, is_early, is_paused, spend_pace
 from emulator.roce._psn_kernels import packets_of, psn_add, psn_diff, psn_span
-from emulator.roce.state import MAX_MESSAGE_BYTES, MAX_RD_ATOMIC, Nic, Qp, Wqe, counters_at, wqe_at
+from emulator.roce.state import (
+    MAX_MESSAGE_BYTES,
+    MAX_RD_ATOMIC,
+    MKEY_DONE,
+    MKEY_REFUSED,
+    MKEY_WAITS,
+    MkeyOp,
+    Nic,
+    Qp,
+    Wqe,
+    counters_at,
+    wqe_at,
+)
 from emulator.wire._byte_kernels import put_be
 from emulator.wire.opcode import Opcode, Transport
 from kvlane.kernels.jit import check, kernel
@@ -38,6 +51,7 @@ _ATOMIC_WRITE = int(WrOpcode.ATOMIC_WRITE)
 _FLUSH = int(WrOpcode.FLUSH)
 _LOCAL_INV = int(WrOpcode.LOCAL_INV)
 _BIND_MW = int(WrOpcode.BIND_MW)
+_CONFIGURE_MKEY = int(WrOpcode.CONFIGURE_MKEY)
 
 _TO_WRITE = Opcode.RC_RDMA_WRITE_FIRST - Opcode.RC_SEND_FIRST
 """WRITE opcodes follow SEND's in the same order."""
@@ -60,7 +74,7 @@ def wants_response(opcode: int) -> bool:
 @kernel
 def is_local(opcode: int) -> bool:
     """Return whether the request sends no packet."""
-    return opcode in (_LOCAL_INV, _BIND_MW)
+    return opcode in (_LOCAL_INV, _BIND_MW, _CONFIGURE_MKEY)
 
 
 @kernel
@@ -164,6 +178,8 @@ def _length_fits(qp: Qp, wqe: Wqe) -> bool:
         return bool(wqe.length == WORD_BYTES)
     if wqe.opcode == _FLUSH:
         return bool(wqe.length == 0 and 0 <= wqe.flush_length <= MAX_MESSAGE_BYTES)
+    if wqe.opcode == _CONFIGURE_MKEY:
+        return True
     longest = qp.mtu if qp.kind == QpType.UD.value else MAX_MESSAGE_BYTES
     return bool(0 <= wqe.length <= longest)
 
@@ -183,8 +199,9 @@ def _assign(nic: Nic, qp: Qp, wqe: Wqe) -> bool:
     """Check a WQE and assign its PSNs; return False if it is faulty. Completions are in order, so a
     faulty WQE fails only when it has become the oldest."""
     check(wqe.assigned == 0 and qp.next_psn == qp.tx_psn)  # all earlier requests have been sent
-    # As on cards and in soft-RoCE, the keys of a response's target are checked when it arrives.
-    is_target = wqe.opcode in (_READ, _CMP_SWAP, _FETCH_ADD)
+    # As on cards and in soft-RoCE, the keys of a response's target are checked when it arrives,
+    # and those of a layout when it is used.
+    is_target = wqe.opcode in (_READ, _CMP_SWAP, _FETCH_ADD, _CONFIGURE_MKEY)
     inline = (wqe.send_flags & SendFlags.INLINE.value) != 0
     fault = _local_fault(qp, wqe, is_target or inline or sges_allowed(nic, qp.pd, wqe, 0))
     if qp.injected_status != 0 and qp.injected_at == qp.sq_next:
@@ -229,16 +246,30 @@ def _may_transmit(qp: Qp, wqe: Wqe) -> bool:
 
 
 @kernel
+def _change_key(nic: Nic, qp: Qp, wqe: Wqe) -> int:
+    """Carry out a local request; return one of the results of an ``MkeyOp``."""
+    if wqe.opcode == _BIND_MW:
+        return MKEY_DONE if bind_window(nic, qp, wqe) else MKEY_REFUSED
+    if wqe.opcode == _CONFIGURE_MKEY:
+        begin_use(nic, qp.pd, wqe.mw_key, 0, 0, 0)
+        return use_mkey(nic, qp, MkeyOp.CONFIGURE.value) if wqe.mw_key != 0 else MKEY_DONE
+    if is_mkey(nic, wqe.imm):
+        begin_use(nic, qp.pd, wqe.imm, 0, 0, 0)
+        return use_mkey(nic, qp, MkeyOp.INVALIDATE.value)
+    return MKEY_DONE if invalidate_window(nic, qp, wqe.imm) else MKEY_REFUSED
+
+
+@kernel
 def _run_local(nic: Nic, qp: Qp, wqe: Wqe) -> bool:
-    """Bind or invalidate a window; return False on a fault."""
+    """Change a window or an mkey; return False if that has failed or must wait."""
     if wqe.done == 0:
-        if wqe.opcode == _BIND_MW:
-            done, fault = bind_window(nic, qp, wqe), WcStatus.MW_BIND_ERR.value
-        else:
-            done, fault = invalidate_window(nic, qp, wqe.imm), WcStatus.LOC_QP_OP_ERR.value
-        if not done:
+        result = _change_key(nic, qp, wqe)
+        if result != MKEY_DONE:
+            check(result != MKEY_WAITS or qp.sq_head < qp.sq_next)
             if qp.sq_next == qp.sq_head:
-                fail_send(nic, qp, fault)
+                binds = wqe.opcode == _BIND_MW
+                status = WcStatus.MW_BIND_ERR.value if binds else WcStatus.LOC_QP_OP_ERR.value
+                fail_send(nic, qp, status)
             return False
         wqe.done = 1
     qp.sq_next += 1
@@ -453,6 +484,16 @@ def _report_drained(nic: Nic, qp: Qp) -> None:
 
 
 @kernel
+def _stops_before(qp: Qp, wqe: Wqe) -> bool:
+    """Whether a new request with a fence waits for earlier signatures, or meets a wrong one."""
+    if wqe.assigned != 0 or (wqe.send_flags & SendFlags.FENCE.value) == 0:
+        return False
+    if qp.has_bad_field != 0 and qp.sq_head == qp.sq_next:
+        qp.state, qp.drain_notify, qp.has_bad_field = QpState.SQD.value, 1, 0
+    return bool(qp.state == QpState.SQD.value or qp.sq_head < qp.sq_next)
+
+
+@kernel
 def transmit_requests(nic: Nic, qp: Qp, now: int, quota: int) -> int:
     """Fill the burst with up to ``quota`` request packets; return how many."""
     check(qp.sq_head <= qp.sq_next <= qp.sq_tail)
@@ -464,6 +505,8 @@ def transmit_requests(nic: Nic, qp: Qp, now: int, quota: int) -> int:
     while emitted < quota and qp.sq_next < qp.sq_tail and emit.has_room(nic):
         wqe = wqe_at(qp.sq, qp.sq_next % qp.sq_size)
         if qp.state == QpState.SQD.value and wqe.assigned == 0:
+            break
+        if qp.stops_at_bad_field != 0 and _stops_before(qp, wqe):
             break
         traffic_class = wqe.ud_traffic_class if qp.kind == QpType.UD.value else qp.traffic_class
         if is_paused(nic, traffic_class) or is_early(qp, now):

@@ -21,10 +21,12 @@ from emulator.roce._memory_kernels import (
     host_address,
     load_word,
     opened_by,
+    peer_may_use,
     readable,
     store_host_word,
     tell_step,
 )
+from emulator.roce._mkey_kernels import begin_use, use_mkey
 from emulator.roce._psn_kernels import packets_of, psn_span
 from emulator.roce.state import (
     ANSWER_NAK,
@@ -35,6 +37,7 @@ from emulator.roce.state import (
     JOB_VALUE,
     MAX_MESSAGE_BYTES,
     MAX_RD_ATOMIC,
+    MkeyOp,
     Nic,
     Qp,
     Step,
@@ -85,7 +88,7 @@ def _read_fault(nic: Nic, qp: Qp, addr: int, rkey: int, length: int, duplicate: 
         return NAK_ACCESS
     if length > MAX_MESSAGE_BYTES:
         return NAK_INVALID
-    if length > 0 and host_address(nic, qp, rkey, addr, length, AccessFlags.REMOTE_READ.value) == 0:
+    if length > 0 and not peer_may_use(nic, qp, rkey, addr, length, AccessFlags.REMOTE_READ.value):
         return NAK_ACCESS
     return 0
 
@@ -129,6 +132,9 @@ def _word_target(
         return NULL
     rkey = get_be(header + 8, 4)
     target = host_address(nic, qp, rkey, addr, WORD_BYTES, access)
+    if target == 0:
+        begin_use(nic, qp.pd, rkey, addr, WORD_BYTES, access)
+        target = Address(use_mkey(nic, qp, MkeyOp.WORD.value))
     if target == 0:
         refuse(nic, qp, psn, NAK_ACCESS)
     else:

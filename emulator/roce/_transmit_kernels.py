@@ -14,6 +14,7 @@ from emulator.roce._completion_kernels import (
 from emulator.roce._invariant_kernels import check_queue_pair
 from emulator.roce._mark_kernels import next_marked, unmark
 from emulator.roce._memory_kernels import copy_out, host_address, readable, tell_step
+from emulator.roce._mkey_kernels import begin_use, use_mkey
 from emulator.roce._pacing_kernels import is_before, is_early, is_paused, spend_pace
 from emulator.roce._psn_kernels import psn_add
 from emulator.roce._requester_kernels import check_ack_timer, transmit_requests
@@ -25,6 +26,7 @@ from emulator.roce.state import (
     MAX_READ_JOBS,
     Failure,
     Job,
+    MkeyOp,
     Nic,
     Qp,
     Step,
@@ -179,6 +181,15 @@ def _stop_response(nic: Nic, qp: Qp, job: Job) -> None:
 
 
 @kernel
+def _read_through_mkey(nic: Nic, qp: Qp, job: Job, nbytes: int) -> Address[bytes]:
+    """Return a response's next bytes. A request for whole packets may be a part of its READ."""
+    use = begin_use(nic, qp.pd, job.rkey, job.addr, nbytes, AccessFlags.REMOTE_READ.value)
+    use.left, use.begins, use.ends = job.left - nbytes, job.started == 0, job.left % qp.mtu != 0
+    use.is_repeated = job.repeated
+    return Address(use_mkey(nic, qp, MkeyOp.SEND.value))
+
+
+@kernel
 def _emit_read_response(nic: Nic, qp: Qp, job: Job) -> None:
     """Send the next packet of a READ response."""
     payload = min(qp.mtu, job.left)
@@ -187,6 +198,8 @@ def _emit_read_response(nic: Nic, qp: Qp, job: Job) -> None:
     source: Address[bytes] = NULL
     if payload > 0:
         source = host_address(nic, qp, job.rkey, job.addr, payload, AccessFlags.REMOTE_READ.value)
+        if source == 0:
+            source = _read_through_mkey(nic, qp, job, payload)
         if source == 0:
             _stop_response(nic, qp, job)
             return

@@ -22,7 +22,7 @@ from emulator.roce.congestion.settings import DcqcnSettings
 from emulator.roce.congestion.state import CongestionAlgorithm
 from emulator.roce.queue_pairs import EngineObserver, QpTable
 from emulator.roce.regions import RegionTable
-from emulator.roce.state import COUNTER_NAMES, COUNTERS, EVENT, MAX_EVENTS, NIC, Nic
+from emulator.roce.state import COUNTER_NAMES, COUNTERS, EVENT, MAX_EVENTS, MKEY_USE, NIC, Nic
 from emulator.wire import bth
 from emulator.wire._icrc_kernels import ICRC_WORK
 from emulator.wire.frames import FRAME, USUAL_PRIORITIES, Burst, dscp_bits
@@ -91,6 +91,7 @@ class RoceEngine:
         self._event = new_records(EVENT, 1)
         self._scratch = np.zeros(_SCRATCH_BYTES, np.uint8)
         self._icrc = new_records(ICRC_WORK, 1)
+        self._mkey_use = new_records(MKEY_USE, 1)
         self._tx: Burst | None = None
         self._observer: EngineObserver | None = None
         nic = self._state
@@ -105,6 +106,7 @@ class RoceEngine:
         nic.events = self._events.ctypes.data
         nic.scratch = self._scratch.ctypes.data
         nic.icrc = self._icrc.ctypes.data
+        nic.mkey_use = self._mkey_use.ctypes.data
         nic.source_port = source_port
         nic.pkey = DEFAULT_PKEY
         nic.port_mtu = self.port_mtu.nbytes
@@ -132,6 +134,12 @@ class RoceEngine:
         """Set the functions that copy from and to regions of other processes."""
         nic = self._state
         nic.foreign, nic.foreign_read, nic.foreign_write = context, read, write
+
+    def use_mkeys(self, context: Address[Any], use: Address[Function], inflow_bytes: int) -> None:
+        """Set the function that ``NIC.on_mkey`` describes, and the size of ``Qp.inflows``."""
+        assert not self._state.qp_high
+        self._state.engines, self._state.on_mkey = context, use
+        self.qps.inflow_bytes = inflow_bytes
 
     def tell_steps(self, address: Address[Function]) -> None:
         """Set the function that ``NIC.on_step`` describes."""

@@ -91,6 +91,7 @@ class QpTable:
         self.congestion_algorithm = CongestionAlgorithm.NONE
         """The algorithm for queue pairs that connect from now on."""
         self.dcqcn = DcqcnSettings()
+        self.inflow_bytes = 0
         self.longest_backoff_ns = 1 << 62
         """Retries wait ever longer for an acknowledgement, but a longer timeout than this stays."""
 
@@ -157,10 +158,11 @@ class QpTable:
         inline = np.zeros(len(send_ring) * MAX_INLINE_BYTES, np.uint8)
         inbox, jobs = new_records(RQE, 1), new_records(JOB, MAX_READ_JOBS)
         atomics, cc = new_records(ATOMIC_RESULT, MAX_RD_ATOMIC), np.zeros(CC_WORDS, np.int64)
-        self._memory[index] = (send_ring, recv_ring, inline, inbox, jobs, atomics, cc)
+        inflows = np.zeros(2 * self.inflow_bytes, np.uint8)
+        self._memory[index] = (send_ring, recv_ring, inline, inbox, jobs, atomics, cc, inflows)
         qp.sq, qp.sq_size = send_ring.ctypes.data, len(send_ring)
         qp.rq, qp.rq_size = recv_ring.ctypes.data, len(recv_ring)
-        qp.inline_data = inline.ctypes.data
+        qp.inline_data, qp.inflows = inline.ctypes.data, inflows.ctypes.data
         qp.inbox, qp.jobs = inbox.ctypes.data, jobs.ctypes.data
         qp.atomics, qp.cc = atomics.ctypes.data, cc.ctypes.data
 
@@ -385,7 +387,7 @@ class QpTable:
 
 _KEPT_BY_RESET = (
     *("qpn", "in_use", "kind", "pd", "send_cq", "recv_cq", "srq", "sq_sig_all", "pkey"),
-    *("local_hi", "local_lo"),
+    *("local_hi", "local_lo", "inflows", "stops_at_bad_field"),
     *("sq", "sq_size", "rq", "rq_size", "inline_data", "inbox", "jobs", "atomics", "cc"),
 )
 

@@ -11,6 +11,7 @@ from emulator.roce.state import (
     ADDRESS_MASK,
     KEY_INDEX_MASK,
     MR,
+    MR_MKEY,
     MR_REGION,
     MR_WINDOW_1,
     MR_WINDOW_2,
@@ -145,6 +146,13 @@ class RegionTable:
         self.table[self._index(key)].key = key
         return key
 
+    def alloc_mkey(self, pd: int, record: int) -> int:
+        """Allocate an indirect memory key, which ``deregister`` frees; return it."""
+        key = self._new_key(MR_MKEY, pd)
+        mr = self.table[self._index(key)]
+        mr.mkey, mr.origin, mr.key = record, self.origin(), key
+        return key
+
     def dealloc_window(self, key: int) -> None:
         """Free a window; any key that the window has had identifies it."""
         index = key >> 8
@@ -176,8 +184,8 @@ class RegionTable:
         self.table[index] = np.zeros((), MR)
         self.table[index].kind = kind
         self.table[index].pd = pd
-        if kind == MR_WINDOW_2:
-            tag = 0  # its owner chooses the tag at each bind, and programs expect 0 until then
+        if kind in (MR_WINDOW_2, MR_MKEY):
+            tag = 0  # its owner may choose the tag later, and programs expect 0 until then
         return (top << top_shift) | (index << 8) | tag
 
     def _index(self, key: int) -> int:

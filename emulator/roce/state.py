@@ -78,6 +78,46 @@ class Step(IntEnum):
     """A burst has been received, or is about to be filled. This step has no queue pair."""
 
 
+class MkeyOp(IntEnum):
+    """The uses of an indirect memory key, each with its result unless it is refused."""
+
+    ADMIT = 0
+    """A request needs a range: ``MKEY_DONE``."""
+    SEND = 1
+    """A packet needs its payload: the address of that."""
+    RECEIVE = 2
+    """A packet's payload has come: ``MKEY_DONE``."""
+    WORD = 3
+    """A peer's atomic needs its word: the address of that."""
+    CONFIGURE = 4
+    """The send at ``sq_next`` changes the settings: ``MKEY_DONE`` or ``MKEY_WAITS``."""
+    INVALIDATE = 5
+    """A send removes the settings, or with an ``access`` a peer: the same."""
+
+
+MKEY_REFUSED, MKEY_DONE, MKEY_WAITS = 0, 1, 2
+
+
+class MkeyUse:
+    """The details of an ``MkeyOp``. A message is here the part of a request that one SGE has."""
+
+    key: int
+    pd: int
+    access: int  # the AccessFlags that it needs
+    position: int
+    length: int
+    qp: Address[Qp]
+    payload: Address[bytes]  # RECEIVE
+    left: int  # SEND: the bytes of the message after this packet
+    begins: int  # 1 for a message's first packet
+    ends: int  # RECEIVE: 1 for its last packet; SEND: 0 if more may follow after ``left``
+    is_repeated: int  # SEND: 1 if the packet has been sent before
+    is_response: int  # RECEIVE: 1 for a response, which may come amid a request
+
+
+MKEY_USE = dtype_of(MkeyUse)
+
+
 class Nic:
     """The tables and settings of one port, and the burst that it is filling."""
 
@@ -125,6 +165,9 @@ class Nic:
     foreign_write: Address[Function]  # (context, address, local source, bytes)
     on_step: Address[Function]  # (that context, Step, QP number, detail), or NULL
     late_writes: int  # pieces of payload that a sanitizer has not yet written
+    engines: Address[Any]  # context of the next function
+    on_mkey: Address[Function]  # (context, MkeyOp, the next field, ``Mr.mkey``)
+    mkey_use: Address[MkeyUse]
 
 
 NIC = dtype_of(Nic)
@@ -278,6 +321,10 @@ class Qp:
     pace_from: int  # when the last packet began, and its bytes on the wire
     pace_bytes: int
     pace_wait: int  # while a packet is held back, when to look again; else 0
+    # engines
+    inflows: Address[Any]  # their state for an incoming request, and for a response
+    stops_at_bad_field: int  # 1 = a wrong signature leads to SQD before the next fence
+    has_bad_field: int
     # sanitizer
     held_from: int  # the sends from this position on wait until the next field's time
     held_until: int
@@ -335,6 +382,7 @@ class Wqe:
     mw_addr: int
     mw_length: int
     mw_access: int
+    settings: Address[Any]  # CONFIGURE_MKEY of ``mw_key``, or of none: MAX_INLINE_BYTES to copy
     posted_sum: int  # a sanitizer's checksum of the payload at the post, or 0
     origin: int
     assigned: int  # 1 once it has PSNs
@@ -419,7 +467,7 @@ SRQ = dtype_of(Srq)
 
 
 class Mr:
-    """A memory region or window."""
+    """A memory region, a window or an indirect memory key. The last has the length 0."""
 
     key: int  # 0 = a free entry; else, from the top, secret or zero bits, index and 8-bit tag
     addr: int  # start address as peers and work requests give it
@@ -435,6 +483,7 @@ class Mr:
     is_freed: int  # 1 from the freeing of its block until a sanitizer has reported a use
     origin: int  # of its registration
     loss_origin: int  # of the unmapping or freeing
+    mkey: Address[Any]  # the engines' record of an indirect memory key
 
 
 MR = dtype_of(Mr)
@@ -442,6 +491,7 @@ MR = dtype_of(Mr)
 MR_REGION = 0
 MR_WINDOW_1 = 1
 MR_WINDOW_2 = 2
+MR_MKEY = 3
 
 
 class Job:
@@ -498,6 +548,7 @@ cq_at = accessor(Cq)
 cqe_at = accessor(Cqe)
 srq_at = accessor(Srq)
 mr_at = accessor(Mr)
+mkey_use_at = accessor(MkeyUse)
 job_at = accessor(Job)
 atomic_result_at = accessor(AtomicResult)
 event_at = accessor(Event)

@@ -38,6 +38,8 @@ class WrOpcode(IntEnum):
     LOCAL_INV = 7
     BIND_MW = 8
     SEND_WITH_INV = 9
+    CONFIGURE_MKEY = 11
+    """``IBV_WR_DRIVER1``, as mlx5 uses it."""
     FLUSH = 14
     ATOMIC_WRITE = 15
 
@@ -65,6 +67,7 @@ class WcOpcode(IntEnum):
     ATOMIC_WRITE = 9
     RECV = 128
     RECV_RDMA_WITH_IMM = 129
+    CONFIGURE_MKEY = 135
 
 
 class WcStatus(IntEnum):
