@@ -6,9 +6,11 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from emulator.findings.mkeys import mkey_fault
 from emulator.findings.reasons import Reason
+from emulator.roce.engine import RoceEngine
 from emulator.roce.regions import index_mask_of
-from emulator.roce.state import MR_REGION, MR_WINDOW_2
+from emulator.roce.state import MR_MKEY, MR_REGION, MR_WINDOW_2
 from kvlane.transport.verbs.enums import AccessFlags
 from kvlane.transport.verbs.records import RecordArray
 
@@ -37,7 +39,7 @@ def flag_names(access: int) -> str:
 def key_fault(regions: RecordArray, use: MemoryUse) -> Reason | None:
     """Return the first rule that a use breaks, or None."""
     fault = _broken_rule(regions, use)
-    return fault and fault._replace(key=use.key)
+    return fault and fault._replace(key=fault.key or use.key)
 
 
 def _broken_rule(regions: RecordArray, use: MemoryUse) -> Reason | None:
@@ -47,6 +49,8 @@ def _broken_rule(regions: RecordArray, use: MemoryUse) -> Reason | None:
     region = regions[index] if 0 < index < len(regions) else None
     if region is None or not use.key or region.key != use.key:
         return _unknown_key(regions, use, side)
+    if region.kind == MR_MKEY:
+        return mkey_fault(region, use.subject)
     name = f"{'region' if region.kind == MR_REGION else 'window'} {use.key:#x}"
     if region.kind != MR_REGION and not is_remote:
         return Reason("local_key", f"{use.subject} uses {name} as its lkey", "use the region's")
@@ -62,6 +66,12 @@ def _broken_rule(regions: RecordArray, use: MemoryUse) -> Reason | None:
         cause = f"{use.subject} needs {flag_names(missing)}, which {name} lacks"
         return Reason(f"{side}_access", cause, "add it to the access flags")
     return _range_fault(region, use, name, side)
+
+
+def fault_of_mkey(engine: RoceEngine, key: int, subject: str) -> Reason | None:
+    """Return the latest refusal of a key if that is an mkey."""
+    region = engine.regions.find(key)
+    return mkey_fault(region, subject) if region is not None and region.kind == MR_MKEY else None
 
 
 def element_fault(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from emulator.findings.keys import MemoryUse, element_fault, key_fault
+from emulator.findings.keys import MemoryUse, element_fault, fault_of_mkey, key_fault
 from emulator.findings.reasons import Act, Reason
 from emulator.roce.engine import RoceEngine
 from emulator.roce.state import MAX_MESSAGE_BYTES
@@ -52,7 +52,7 @@ def failed_send(engine: RoceEngine, qp: Any, status: WcStatus, peer: RoceEngine 
     if status == WcStatus.LOC_LEN_ERR:
         return Reason("send_length", f"{subject} has an invalid length", _lengths_of(qp, opcode))
     if status == WcStatus.LOC_QP_OP_ERR:
-        return _unsupported(qp, send, subject)
+        return _unsupported(engine, qp, send, subject)
     if status == WcStatus.MW_BIND_ERR:
         return _failed_bind(engine, qp, send)
     if status == WcStatus.RNR_RETRY_EXC_ERR:
@@ -76,8 +76,14 @@ def _lengths_of(qp: Any, opcode: WrOpcode) -> str:
     return f"pass at most {qp.mtu if qp.kind == QpType.UD else MAX_MESSAGE_BYTES} bytes"
 
 
-def _unsupported(qp: Any, send: Any, subject: str) -> Reason:
+def _unsupported(engine: RoceEngine, qp: Any, send: Any, subject: str) -> Reason:
+    if send.opcode == WrOpcode.CONFIGURE_MKEY and qp.kind != QpType.UD:
+        cause = f"a configuration names {int(send.mw_key):#x}, which is no mkey any more"
+        lost = Reason("mkey_settings", cause, "destroy it after the completion")
+        return fault_of_mkey(engine, int(send.mw_key), "a configuration") or lost
     if send.opcode == WrOpcode.LOCAL_INV and qp.kind != QpType.UD:
+        if fault := fault_of_mkey(engine, int(send.imm), "LOCAL INV"):
+            return fault
         cause = f"LOCAL INV names {int(send.imm):#x}, which is no window of this queue pair"
         return Reason("bind", cause, "pass the rkey of a window of type 2")
     if qp.kind == QpType.RC:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from emulator.findings.keys import MemoryUse, element_fault, flag_names, key_fault
+from emulator.findings.keys import MemoryUse, element_fault, fault_of_mkey, flag_names, key_fault
 from emulator.findings.reasons import Act, Reason
 from emulator.roce.engine import RoceEngine
 from emulator.roce.state import INBOUND_SEND
@@ -63,9 +63,12 @@ def unwritable_receive(engine: RoceEngine, qp: Any) -> Reason:
     return fault._replace(acts=(Act("receive posted", receive.origin),))
 
 
-def interrupted_read(qp: Any, rkey: int) -> Reason:
-    """Explain a READ whose region has gone during the response."""
-    cause = f"READ by queue pair {int(qp.remote_qpn):#x} has lost region {rkey:#x} half way"
+def interrupted_read(engine: RoceEngine, qp: Any, rkey: int) -> Reason:
+    """Explain a READ whose region has gone during the response, or whose mkey refuses it then."""
+    subject = f"READ by queue pair {int(qp.remote_qpn):#x}"
+    if fault := fault_of_mkey(engine, rkey, subject):
+        return fault
+    cause = f"{subject} has lost region {rkey:#x} half way"
     return Reason(
         "remote_key", cause, "keep the region until the peer has its completion", key=rkey
     )
@@ -81,6 +84,8 @@ def _access_fault(
 ) -> Reason | None:
     headers = {type(header) for header in packet.extensions}
     if Ieth in headers:
+        if fault := fault_of_mkey(engine, packet.extension(Ieth).rkey, "SEND with invalidation"):
+            return fault
         cause = f"SEND invalidates {packet.extension(Ieth).rkey:#x}, no window of this queue pair"
         return Reason("remote_window", cause, "pass the rkey of a bound window of type 2")
     if Feth in headers:

@@ -12,7 +12,7 @@ from emulator.roce.state import ARM_NEXT, ARM_NONE, ARM_SOLICITED
 from kvlane.transport.verbs.enums import QpState, QpType
 
 _MOST_QPS = 4
-"""So many queue pairs are explained for each cause, since thousands may wait alike."""
+"""The queue pairs that are explained for each cause, since thousands may wait alike."""
 _NOT_WOKEN = {
     ARM_NONE: ("is not armed", "call ibv_req_notify_cq after each event, and then poll"),
     ARM_NEXT: ("was armed after they came", "poll until it is empty after ibv_req_notify_cq"),

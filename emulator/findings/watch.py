@@ -117,7 +117,7 @@ class DeviceWatch:
             reason = self._with_peers_post(qp, int(qp.expected_psn), reason)
         elif failure == Failure.RESPONSE:
             psn = int(engine.qps.oldest_job(qp).psn)
-            reason = self._with_peers_post(qp, psn, responder.interrupted_read(qp, code))
+            reason = self._with_peers_post(qp, psn, responder.interrupted_read(engine, qp, code))
         elif failure == Failure.DATAGRAM:
             reason = responder.unwritable_receive(engine, qp)
         else:

@@ -15,6 +15,7 @@ from typing import Protocol
 
 import numpy as np
 
+from emulator.engines.nic_engines import NicEngines
 from emulator.injection.plan import DeviceFault, Effect, Verb
 from emulator.roce.engine import AsyncEvent, RoceEngine
 from kvlane.base.seams import Rng
@@ -43,6 +44,8 @@ class EventSink(Protocol):
 
 class FaultTarget(Protocol):
     """The port of an injector."""
+
+    engines: NicEngines | None
 
     def engine(self) -> AbstractContextManager[RoceEngine]:
         """Lock and yield the transport engine, which has all that was posted."""
@@ -192,6 +195,8 @@ class Injector:
     def _strike(self, fault: DeviceFault, qp: int = NO_QP, ahead: int = 0) -> None:
         if fault.effect is Effect.QP_FATAL and not self._break_queue_pair(qp):
             return
+        if fault.effect is Effect.BAD_BLOCK and not self._spoil_block():
+            return
         actions: dict[Effect, Callable[[], None]] = {
             Effect.PORT_DOWN: lambda: self._set_port(is_up=False),
             Effect.PORT_UP: lambda: self._set_port(is_up=True),
@@ -260,6 +265,13 @@ class Injector:
             self._port.tell(AsyncEvent(EventType.QP_FATAL, number))
             engine.qps.fail(index)
         return True
+
+    def _spoil_block(self) -> bool:
+        """Have the engines spoil their next signed block; return False if there are none."""
+        with self._port.engine():
+            if self._port.engines is not None:
+                self._port.engines.spoil_block()
+        return self._port.engines is not None
 
     def _fail_send(self, qp: int, status: WcStatus, ahead: int) -> None:
         with self._port.engine() as engine:

@@ -58,6 +58,7 @@ class Effect(Enum):
     DEVICE_ADD = "device_add"
     QP_FATAL = "qp_fatal"
     WC_ERROR = "wc_error"
+    BAD_BLOCK = "bad_block"
     FAIL = "fail"
     STALL = "stall_ms"
 

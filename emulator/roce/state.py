@@ -384,6 +384,7 @@ class Wqe:
     mw_access: int
     settings: Address[Any]  # CONFIGURE_MKEY of ``mw_key``, or of none: MAX_INLINE_BYTES to copy
     posted_sum: int  # a sanitizer's checksum of the payload at the post, or 0
+    summed_place: int  # nonzero if that is of the memory behind an mkey: a number for its ranges
     origin: int
     assigned: int  # 1 once it has PSNs
     first_psn: int

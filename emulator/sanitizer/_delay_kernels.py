@@ -8,7 +8,7 @@ from kvlane.kernels.jit import kernel
 _SHARE = 20
 """Delays take at most one part in so many of the time."""
 _BURST = 8
-"""So many delays may follow each other after a pause."""
+"""The delays that may follow each other after a pause."""
 
 
 @kernel

@@ -125,21 +125,16 @@ def land_due(sanitizer: Sanitizer) -> None:
 
 
 @kernel
-def drop_range(sanitizer: Sanitizer, start: int, nbytes: int) -> None:
-    """Forget the payload for a range."""
+def settle_range(sanitizer: Sanitizer, start: int, nbytes: int, lands: bool) -> None:
+    """Land the payload for a range, or else forget it."""
     for index in range(sanitizer.late_count):
         late = late_write_at(sanitizer.lates, index)
-        if overlap(late.target, late.length, start, nbytes):
-            _remove(sanitizer, late)
-
-
-@kernel
-def land_range(sanitizer: Sanitizer, start: int, nbytes: int) -> None:
-    """Land the payload for a range."""
-    for index in range(sanitizer.late_count):
-        late = late_write_at(sanitizer.lates, index)
-        if overlap(late.target, late.length, start, nbytes):
+        if not overlap(late.target, late.length, start, nbytes):
+            continue
+        if lands:
             _land(sanitizer, late)
+        else:
+            _remove(sanitizer, late)
 
 
 @kernel
@@ -200,7 +195,7 @@ def _entry_for(sanitizer: Sanitizer, target: int) -> LateWrite:
 def _write(address: Address[Sanitizer], target: int, source: Address[bytes], nbytes: int) -> int:
     sanitizer = sanitizer_at(address, 0)
     coming = late_write_at(sanitizer.coming, 0)
-    land_range(sanitizer, target, nbytes)
+    settle_range(sanitizer, target, nbytes, True)
     if sanitizer.late_count == MAX_LATE_WRITES or sanitizer.stage_used + nbytes > STAGE_BYTES:
         _land_all(sanitizer)
         coming.length = 0
@@ -217,7 +212,7 @@ def _write(address: Address[Sanitizer], target: int, source: Address[bytes], nby
 
 def _read(address: Address[Sanitizer], source: int, nbytes: int, left: int) -> int:
     sanitizer = sanitizer_at(address, 0)
-    land_range(sanitizer, source, nbytes + max(left, 0))
+    settle_range(sanitizer, source, nbytes + max(left, 0), True)
     if sanitizer.memory == NULL:
         return source & ADDRESS_MASK
     return int(call(sanitizer.read, sanitizer.memory, source, nbytes, left))

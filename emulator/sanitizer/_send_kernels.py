@@ -7,14 +7,17 @@ from __future__ import annotations
 
 import numpy as np
 
-from emulator.roce._memory_kernels import WORD_BYTES, local_address
+from emulator.roce._memory_kernels import WORD_BYTES
+from emulator.roce._mkey_kernels import is_mkey
 from emulator.roce.state import ADDRESS_MASK, OWNER_SHIFT, Nic, Qp, Step, Wqe, cq_at, nic_at, wqe_at
 from emulator.sanitizer._delay_kernels import place_of, spend_delay
 from emulator.sanitizer._late_kernels import land_steps, overlap, qp_of
+from emulator.sanitizer._piece_kernels import list_pieces
 from emulator.sanitizer.state import (
     EXEMPT_BYTES,
     HOLD_NS,
     MAX_HOLDS,
+    PIECE,
     SUM_MASK,
     SUM_SHIFT,
     Hold,
@@ -22,10 +25,11 @@ from emulator.sanitizer.state import (
     Sanitizer,
     hold_at,
     late_write_at,
+    piece_in,
 )
 from kvlane.kernels.jit import as_int, check, kernel
 from kvlane.kernels.native.calls import call
-from kvlane.kernels.native.rawmem import array_accessor, bytes_at, copy, stack_bytes
+from kvlane.kernels.native.rawmem import array_accessor, bytes_at, copy, crc32, stack_bytes
 from kvlane.kernels.native.records import NULL, Address
 from kvlane.transport.verbs.enums import SendFlags, WrOpcode
 
@@ -34,11 +38,12 @@ _FENCE_SCAN = 256
 _FREE_HOLDS = 4
 """A place has so many vain holds outside the budget."""
 _PARTIAL_RELEASES = 16
-"""So often, a poll lets only one signaled send of a place go. Each time costs a round trip."""
+"""The polls of a place that let only one signaled send go. Each costs a round trip."""
 _NOT_BEGUN = 1 << 62
 """The end of a hold until the next turn, which knows the time."""
 _SUM_PIECE_BYTES = 4096
 """No sum overflows within a piece of this size."""
+_PIECE_BYTES = PIECE.itemsize
 _READ = int(WrOpcode.RDMA_READ)
 _ATOMICS = (int(WrOpcode.ATOMIC_CMP_AND_SWP), int(WrOpcode.ATOMIC_FETCH_AND_ADD))
 _WRITES = (int(WrOpcode.RDMA_WRITE), int(WrOpcode.RDMA_WRITE_WITH_IMM))
@@ -49,15 +54,6 @@ _halves_at = array_accessor(np.dtype(np.uint32))
 @kernel
 def _fetches(wqe: Wqe) -> bool:
     return bool(wqe.opcode == _READ or wqe.opcode in _ATOMICS)
-
-
-@kernel
-def _element(nic: Nic, qp: Qp, wqe: Wqe, index: int) -> Address[bytes]:
-    """Return the memory of an element, or NULL if it is inline or its key is wrong."""
-    if index >= wqe.num_sge or wqe.send_flags & SendFlags.INLINE.value:
-        return NULL
-    key, address, nbytes = wqe.sge_lkey[index], wqe.sge_addr[index], wqe.sge_length[index]
-    return local_address(nic, qp.pd, key, address, nbytes, 0)
 
 
 @kernel
@@ -82,42 +78,57 @@ def _checksum(plain: int, weighted: int) -> int:
 
 
 @kernel
-def _sum_here(nic: Nic, qp: Qp, wqe: Wqe) -> int:
-    """Return the checksum of a payload in this process, or 0 if it cannot be read."""
+def _sum_pieces(sanitizer: Sanitizer, count: int) -> int:
+    """Return the checksum of the bytes in the listed pieces."""
     room = stack_bytes(_SUM_PIECE_BYTES)
-    piece: Address[bytes] = Address(room.ctypes.data)
+    gathered: Address[bytes] = Address(room.ctypes.data)
     plain, weighted, filled = 0, 0, 0
-    for index in range(wqe.num_sge):
-        source, left = _element(nic, qp, wqe, index) & ADDRESS_MASK, int(wqe.sge_length[index])
-        if source == NULL:
-            return 0
+    for index in range(count):
+        piece = piece_in(sanitizer.pieces, index)
+        start, left = int(piece.start), int(piece.length)
         while left > 0:
             nbytes = min(left, _SUM_PIECE_BYTES - filled)
-            copy(piece + filled, Address(source), nbytes)
-            source, left, filled = source + nbytes, left - nbytes, filled + nbytes
+            source = start & ADDRESS_MASK
+            if sanitizer.memory != NULL:
+                source = call(sanitizer.read, sanitizer.memory, start, nbytes, left - nbytes)
+            copy(gathered + filled, Address(source), nbytes)
+            start, left, filled = start + nbytes, left - nbytes, filled + nbytes
             if filled == _SUM_PIECE_BYTES:
-                plain, weighted = _add_to_sums(plain, weighted, piece, filled)
+                plain, weighted = _add_to_sums(plain, weighted, gathered, filled)
                 filled = 0
-    plain, weighted = _add_to_sums(plain, weighted, piece, filled)
+    plain, weighted = _add_to_sums(plain, weighted, gathered, filled)
     return _checksum(plain, weighted)
 
 
 @kernel
-def _has_own_addresses(nic: Nic, qp: Qp, wqe: Wqe) -> bool:
+def _uses_mkey(nic: Nic, wqe: Wqe) -> bool:
+    found = False
+    for index in range(0 if wqe.send_flags & SendFlags.INLINE.value else wqe.num_sge):
+        found |= is_mkey(nic, wqe.sge_lkey[index])
+    return found
+
+
+@kernel
+def _place_of_pieces(sanitizer: Sanitizer, count: int) -> int:
+    """Return a number for the ranges of the listed pieces."""
+    return crc32(0, sanitizer.pieces, count * _PIECE_BYTES)
+
+
+@kernel
+def _has_own_addresses(sanitizer: Sanitizer, wqe: Wqe, count: int) -> bool:
     """Whether the elements name their bytes by the program's addresses, as its library assumes."""
-    is_plain = True
-    for index in range(wqe.num_sge):
-        is_plain &= _element(nic, qp, wqe, index) & ADDRESS_MASK == wqe.sge_addr[index]
+    is_plain = bool(count == wqe.num_sge)
+    for index in range(count):
+        is_plain &= piece_in(sanitizer.pieces, index).start & ADDRESS_MASK == wqe.sge_addr[index]
     return is_plain
 
 
 @kernel
-def _sends_from(nic: Nic, qp: Qp, wqe: Wqe, start: int, nbytes: int) -> bool:
-    if _fetches(wqe) or start == NULL:
-        return False
+def _sends_from(sanitizer: Sanitizer, count: int, start: int, nbytes: int) -> bool:
     found = False
-    for index in range(wqe.num_sge):
-        found |= overlap(_element(nic, qp, wqe, index), wqe.sge_length[index], start, nbytes)
+    for index in range(count):
+        piece = piece_in(sanitizer.pieces, index)
+        found |= overlap(piece.start, piece.length, start, nbytes)
     return found
 
 
@@ -137,13 +148,15 @@ def _report(sanitizer: Sanitizer, mistake: int, qp: Qp, origin: int) -> None:
 
 
 @kernel
-def _check_fence(sanitizer: Sanitizer, qp: Qp, wqe: Wqe) -> None:
-    """Compare the newest send with the READs and atomics that the program has not yet polled."""
-    nic = nic_at(sanitizer.nic, 0)
+def _check_fence(sanitizer: Sanitizer, qp: Qp, wqe: Wqe, sources: int) -> None:
+    """Compare the newest send with the READs and atomics that the program has not yet polled.
+
+    It takes its payload from so many ``sources`` among the listed pieces.
+    """
     for index in range(sanitizer.late_count):
         late = late_write_at(sanitizer.lates, index)
         is_fetched = late.step == Step.FETCH.value and late.qpn == qp.qpn
-        if is_fetched and _sends_from(nic, qp, wqe, late.target, late.length):
+        if is_fetched and _sends_from(sanitizer, sources, late.target, late.length):
             wqe.posted_sum = 0
             if qp.fenced_before != qp.sq_tail - 1:
                 _report(sanitizer, Mistake.SENDS_UNFETCHED.value, qp, late.origin)
@@ -153,9 +166,10 @@ def _check_fence(sanitizer: Sanitizer, qp: Qp, wqe: Wqe) -> None:
         if not _fetches(earlier):
             continue
         depends = False
-        for index in range(earlier.num_sge):
-            target = _element(nic, qp, earlier, index)
-            depends |= _sends_from(nic, qp, wqe, target, earlier.sge_length[index])
+        targets = sanitizer.earlier_pieces
+        for index in range(list_pieces(sanitizer, qp, position, targets) if sources else 0):
+            target = piece_in(targets, index)
+            depends |= _sends_from(sanitizer, sources, target.start, target.length)
         if depends:
             wqe.posted_sum = 0
         if position >= qp.fenced_before and (depends or _overwrites(wqe, earlier)):
@@ -165,11 +179,10 @@ def _check_fence(sanitizer: Sanitizer, qp: Qp, wqe: Wqe) -> None:
 
 
 @kernel
-def _hold(sanitizer: Sanitizer, qp: Qp, wqe: Wqe) -> None:
+def _hold(sanitizer: Sanitizer, qp: Qp, wqe: Wqe, owner: int) -> None:
     nic = nic_at(sanitizer.nic, 0)
     is_free = place_of(sanitizer, wqe.origin).vain_holds < _FREE_HOLDS
     may_hold = sanitizer.hold_count < MAX_HOLDS and (is_free or nic.now >= sanitizer.holds_from)
-    owner = _element(nic, qp, wqe, 0) >> OWNER_SHIFT
     qp.release_origin = 0
     if may_hold and owner != 0 and qp.held_until == 0:
         qp.held_from, qp.held_until = qp.sq_tail - 1, _NOT_BEGUN
@@ -247,24 +260,48 @@ def check_post(sanitizer: Sanitizer, qp: Qp) -> None:
     nic, wqe = nic_at(sanitizer.nic, 0), wqe_at(qp.sq, (qp.sq_tail - 1) % qp.sq_size)
     if wqe.origin == 0:  # one of the connection manager
         return
-    if _fetches(wqe) or wqe.length <= EXEMPT_BYTES:
+    configures = wqe.opcode == WrOpcode.CONFIGURE_MKEY.value
+    count = 0 if configures else list_pieces(sanitizer, qp, qp.sq_tail - 1, sanitizer.pieces)
+    wqe.summed_place = 0
+    if count == 0 or _fetches(wqe) or wqe.length <= EXEMPT_BYTES:
         wqe.posted_sum = 0
+    elif _uses_mkey(nic, wqe):
+        wqe.posted_sum = _sum_pieces(sanitizer, count)
+        wqe.summed_place = 1 + _place_of_pieces(sanitizer, count)
     elif sanitizer.memory == NULL:
-        wqe.posted_sum = _sum_here(nic, qp, wqe)
-    elif not _has_own_addresses(nic, qp, wqe):
+        wqe.posted_sum = _sum_pieces(sanitizer, count)
+    elif not _has_own_addresses(sanitizer, wqe, count):
         wqe.posted_sum = 0
     if wqe.send_flags & SendFlags.FENCE.value:
         qp.fenced_before = qp.sq_tail - 1
-    _check_fence(sanitizer, qp, wqe)
+    _check_fence(sanitizer, qp, wqe, 0 if _fetches(wqe) else count)
     if wqe.send_flags & SendFlags.FENCE.value:
         land_steps(sanitizer, Step.FETCH.value, qp.qpn)
-    if wqe.posted_sum != 0 or _fetches(wqe):
-        _hold(sanitizer, qp, wqe)
+    if count != 0 and (wqe.posted_sum != 0 or _fetches(wqe)):
+        _hold(sanitizer, qp, wqe, piece_in(sanitizer.pieces, 0).start >> OWNER_SHIFT)
+
+
+@kernel
+def _report_change(sanitizer: Sanitizer, qp: Qp, wqe: Wqe) -> None:
+    wqe.posted_sum = 0
+    call(sanitizer.on_mistake, Mistake.CHANGED.value, Step.GATHER.value, qp.qpn, qp.release_origin)
+
+
+@kernel
+def _check_behind_mkey(sanitizer: Sanitizer, qp: Qp, wqe: Wqe) -> None:
+    """Sum a send's memory again at its first packet, since the wire has other bytes."""
+    count = list_pieces(sanitizer, qp, qp.sq_next, sanitizer.pieces)
+    is_same_memory = wqe.summed_place == 1 + _place_of_pieces(sanitizer, count)
+    if is_same_memory and _sum_pieces(sanitizer, count) != wqe.posted_sum:
+        _report_change(sanitizer, qp, wqe)
+    wqe.posted_sum = 0
 
 
 @kernel
 def check_payload(sanitizer: Sanitizer, qp: Qp, wqe: Wqe, payload: Address[bytes]) -> None:
     """Compare a send's payload with its post, until the peer may have got it."""
+    if wqe.posted_sum != 0 and wqe.summed_place != 0:
+        _check_behind_mkey(sanitizer, qp, wqe)
     offset = wqe.sent * qp.mtu
     if offset == 0 and (qp.tx_psn == qp.high_psn or qp.met_rnr != 0):
         qp.summed_position = qp.sq_next
@@ -275,6 +312,4 @@ def check_payload(sanitizer: Sanitizer, qp: Qp, wqe: Wqe, payload: Address[bytes
     qp.plain_sum, qp.weighted_sum = _add_to_sums(qp.plain_sum, qp.weighted_sum, payload, nbytes)
     qp.summed_bytes += nbytes
     if qp.summed_bytes == wqe.length and _checksum(qp.plain_sum, qp.weighted_sum) != wqe.posted_sum:
-        wqe.posted_sum = 0
-        mistake, step = Mistake.CHANGED.value, Step.GATHER.value
-        call(sanitizer.on_mistake, mistake, step, qp.qpn, qp.release_origin)
+        _report_change(sanitizer, qp, wqe)

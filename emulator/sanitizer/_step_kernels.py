@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from emulator.engines.state import mkey_at
+from emulator.roce._mkey_kernels import is_mkey
 from emulator.roce.state import (
     MR_REGION,
     OWNER_SHIFT,
@@ -32,11 +34,23 @@ def _region_of(sanitizer: Sanitizer, key: int) -> Mr:
 
 
 @kernel
-def _check_region(sanitizer: Sanitizer, step: int, qp: Qp, key: int) -> None:
+def _check_freed(sanitizer: Sanitizer, step: int, qp: Qp, key: int) -> None:
     region = _region_of(sanitizer, key)
     if region.is_freed != 0 and region.key != 0:
         region.is_freed = 0
         call(sanitizer.on_mistake, Mistake.FREED.value, step, qp.qpn, region.key)
+
+
+@kernel
+def _check_region(sanitizer: Sanitizer, step: int, qp: Qp, key: int) -> None:
+    """Check the region of a key, or all those of an mkey's layout."""
+    nic = nic_at(sanitizer.nic, 0)
+    if not is_mkey(nic, key):
+        _check_freed(sanitizer, step, qp, key)
+        return
+    mkey = mkey_at(mr_at(nic.mrs, (key >> 8) & nic.key_index_mask).mkey, 0)
+    for index in range(mkey.entry_count):
+        _check_freed(sanitizer, step, qp, mkey.entry_lkey[index])
 
 
 @kernel
@@ -91,10 +105,8 @@ def _obey(address: Address[Sanitizer], order: int, start: int, detail: int) -> i
         sends.release_holds(sanitizer, start >> OWNER_SHIFT, detail)
     elif order == Order.LAND.value:
         late.land_polled(sanitizer)
-    elif order == Order.LAND_RANGE.value:
-        late.land_range(sanitizer, start, detail)
     else:
-        late.drop_range(sanitizer, start, detail)
+        late.settle_range(sanitizer, start, detail, order == Order.LAND_RANGE.value)
     return 0
 
 

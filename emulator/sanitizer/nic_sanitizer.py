@@ -6,6 +6,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from emulator.engines.state import MKEY
 from emulator.roce.engine import RoceEngine
 from emulator.roce.state import ADDRESS_MASK, OWNER_SHIFT
 from emulator.sanitizer import _late_kernels as late
@@ -36,6 +37,9 @@ class NicSanitizer:
     ) -> None:
         self._tables = {
             "places": new_records(state.PLACE, state.PLACES),
+            "pieces": new_records(state.PIECE, state.MAX_PIECES),
+            "earlier_pieces": new_records(state.PIECE, state.MAX_PIECES),
+            "mkey": new_records(MKEY, 1),
             "holds": new_records(state.HOLD, state.MAX_HOLDS),
             "lates": new_records(state.LATE_WRITE, state.MAX_LATE_WRITES),
             "coming": new_records(state.LATE_WRITE, 1),

@@ -5,6 +5,7 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import Any
 
+from emulator.engines.state import Mkey
 from emulator.roce.state import Nic
 from kvlane.kernels.native.rawmem import accessor
 from kvlane.kernels.native.records import Address, Function, dtype_of
@@ -17,6 +18,8 @@ UNPOLLED_NS = 1_000_000_000
 """Payload lands after this time without a poll, since its program may watch the memory."""
 MAX_HOLDS = 64
 MAX_LATE_WRITES = 256
+MAX_PIECES = 64
+"""The pieces of memory that are followed for one send."""
 STAGE_BYTES = 16 << 20
 PLACES = 4096
 """Origins that are equal modulo this number share a ``Place``."""
@@ -63,6 +66,9 @@ class Sanitizer:
     finish_writes: Address[Function]  # after it, the sources of ``write`` are free
     on_mistake: Address[Function]  # (Mistake, Step, QP number, detail)
     places: Address[Place]
+    pieces: Address[Piece]  # those of the send that is being checked
+    earlier_pieces: Address[Piece]
+    mkey: Address[Mkey]  # room for a copy
     holds: Address[Hold]
     hold_count: int
     holds_from: int  # see ``spend_delay``
@@ -79,11 +85,18 @@ class Sanitizer:
 
 
 class Place:
-    """What the requests from one source line have shown."""
+    """The record of the requests from one source line."""
 
     vain_holds: int  # those that no poll has ended, less those that one has
     partial_releases: int
     is_unpolled: int  # 1 once its payload has landed without a poll
+
+
+class Piece:
+    """A range of memory, by the transport engine's address."""
+
+    start: Address[bytes]
+    length: int
 
 
 class Hold:
@@ -109,9 +122,11 @@ class LateWrite:
     due: int
 
 
-SANITIZER, PLACE, HOLD, LATE_WRITE = map(dtype_of, (Sanitizer, Place, Hold, LateWrite))
+SANITIZER, PLACE, PIECE = map(dtype_of, (Sanitizer, Place, Piece))
+HOLD, LATE_WRITE = map(dtype_of, (Hold, LateWrite))
 
 sanitizer_at = accessor(Sanitizer)
 place_at = accessor(Place)
+piece_in = accessor(Piece)
 hold_at = accessor(Hold)
 late_write_at = accessor(LateWrite)
