@@ -7,9 +7,11 @@ from typing import Any
 
 from emulator.devices.attributes import CLOCK_KHZ, OPCODES, DeviceAttributes
 from emulator.devices.config import MAX_DEVICES
+from emulator.engines import state as engines
 from emulator.ibverbs import granting, layout, qp_words, removal
 from emulator.ibverbs.early_destroy import LargeSend
 from emulator.ibverbs.send_slots import ALL_OPERATIONS
+from emulator.ibverbs.state import LoginKind
 from emulator.injection.injector import NO_QP
 from emulator.injection.plan import Verb
 from emulator.nic import infiniband
@@ -26,10 +28,11 @@ _STRUCTS = {
     layout.CONTEXT_PAGE: "context_page",
     layout.CQ_PAGE: "cq_page",
     layout.BOUNCE: "bounce",
+    engines.MKEY_SETTINGS: "mkey_settings",
 }
 _SCALARS = {"int64": "int64_t", "uint8": "uint8_t"}
-_NOT_IN_C = {WrOpcode.FLUSH, WrOpcode.ATOMIC_WRITE}
-"""The headers of older distributions lack these operations."""
+_NOT_IN_C = {WrOpcode.FLUSH, WrOpcode.ATOMIC_WRITE, WrOpcode.CONFIGURE_MKEY}
+"""The headers of older distributions lack the first two operations. Only mlx5dv posts the last."""
 
 
 def _struct(record: Any) -> Iterator[str]:
@@ -44,6 +47,19 @@ def _struct(record: Any) -> Iterator[str]:
 
 def _each(names: Sequence[str]) -> str:
     return " ".join(f"DO({name})" for name in names)
+
+
+def _mlx5_macros() -> dict[str, object]:
+    shared = ("MAX_ENTRIES", "MAX_DEKS", "MEMORY", "WIRE")
+    enums = {"SETTER": engines.Setter, "SIGNATURE": engines.Signature, "LOGIN": LoginKind}
+    return {
+        **{name: getattr(engines, name) for name in shared},
+        **{f"{prefix}_{each.name}": int(each) for prefix in enums for each in enums[prefix]},
+        "AUTOMATIC_COPY": f"({engines.AUTOMATIC_COPY})",
+        "BLOCK_SIZES": ", ".join(map(str, engines.BLOCK_SIZES)),
+        "DIF_FLAGS": sum(engines.DifFlags),
+        "CONFIGURE_MKEY": int(WrOpcode.CONFIGURE_MKEY),
+    }
 
 
 def _macros() -> dict[str, object]:
@@ -74,6 +90,8 @@ def _macros() -> dict[str, object]:
         "MAX_QPS": layout.LIMITS.max_qps,
         "MAX_CQS": layout.LIMITS.max_cqs,
         "MAX_SRQS": layout.LIMITS.max_srqs,
+        "MAX_MRS": layout.LIMITS.max_mrs,
+        **_mlx5_macros(),
         "CLOCK_KHZ": CLOCK_KHZ,
         "FIRMWARE": f'"{DeviceAttributes.fw_version}"',
         **{verb.name: int(verb) for verb in (Verb.POST_SEND, Verb.POST_RECV, Verb.POLL_CQ)},

@@ -12,6 +12,7 @@ from dataclasses import astuple
 from typing import Any
 
 from emulator.devices.event_queue import EventQueue
+from emulator.engines.keys import WRAPPED
 from emulator.findings.ledger import Findings
 from emulator.findings.queues import full_queue, stuck_send_queue
 from emulator.findings.races import poisoned_buffer
@@ -21,6 +22,7 @@ from emulator.ibverbs import granting, layout, qp_words, removal
 from emulator.ibverbs.completion_queues import ProgramCqs
 from emulator.ibverbs.early_destroy import LargeSend, report_early_destroy
 from emulator.ibverbs.handles import busy, require, require_to_destroy
+from emulator.ibverbs.mkeys import ProgramMkeys
 from emulator.ibverbs.pinned_memory import PinnedMemory, pinned_bytes
 from emulator.ibverbs.port import ProgramPort, shared_memory
 from emulator.ibverbs.program_waits import ProgramWaits
@@ -78,6 +80,10 @@ class ProgramContext:
         self._qps: set[int] = set()
         self._paths: dict[int, AddressHandle] = {}
         """Queue pair -> its last path, with the GIDs that the program gave."""
+        self.mkeys = port.engines and ProgramMkeys(
+            port, port.engines, self._settled_engine, pds=self._pds, qps=self._qps
+        )
+        """The handler of mlx5dv's requests, if the device has engines."""
 
     def open(self, *, bounces: bool) -> Reply:
         """Share the pages, and describe the port. With ``bounces`` the program copies payload."""
@@ -105,6 +111,7 @@ class ProgramContext:
         port.faults.add_context(self._events, self._remove if self._profile.is_strict else None)
         gids = port.gid_table
         words = [int(port.mtu), gids.length, gids.rows_in_reach, self._profile.is_strict, port.lid]
+        words += [self.mkeys is not None, port.config.key_import == WRAPPED]
         attributes = granting.device_attributes(self._profile) | {"max_pkeys": len(port.pkeys)}
         words += attributes.values()
         return Reply(words, [page_fd, *lent, *more_fds])
@@ -206,6 +213,7 @@ class ProgramContext:
         }
         if not self._is_removed:  # else the program could not destroy them
             self._findings.add_leaks({f"ibv_{kind}": len(owned) for kind, owned in left.items()})
+            self._findings.add_leaks(self.mkeys.left() if self.mkeys else {})
         with self._settled_engine():
             for owned, destroy in (
                 (self._qps, self._destroy_qp),
@@ -217,6 +225,8 @@ class ProgramContext:
             ):
                 for handle in list(owned):
                     destroy(handle)
+            if self.mkeys:
+                self.mkeys.close()
             self._bridge.contexts[self._index] = 0
             self._port.on_fault.pop(self._index, None)
         self._page = None
@@ -270,6 +280,8 @@ class ProgramContext:
             regions, qps, srqs = engine.regions.used, engine.qps.table, engine.srqs.table
             if pd in regions.pd[regions.key != 0] or pd in qps.pd[list(self._qps)] or pd in srqs.pd:
                 raise busy("protection domain")
+        if self.mkeys and self.mkeys.has_key_in(pd):
+            raise busy("protection domain")
         self._pds.discard(pd)
 
     def on_reg_mr(
@@ -425,14 +437,14 @@ class ProgramContext:
     def on_create_qp(
         self, kind: int, pd: int, send_cq: int, recv_cq: int, srq: int, signals: int, *sizes: int
     ) -> Reply:
-        """Return a new queue pair's index, number and sizes. ``srq`` is -1 without one.
+        """Return a new queue pair's index, number, sizes and the inline bytes of a card's slot.
 
-        The ``send_ops_flags`` follow the sizes.
+        ``srq`` is -1 without one. The ``send_ops_flags`` follow the sizes.
         """
         wanted, operations = QpCaps(*sizes[:-1]), sizes[-1]
         caps = granting.caps_of(wanted, has_srq=srq >= 0, profile=self._profile)
+        slot = send_slot(QpType(kind), operations, wanted)
         if self._profile.is_strict:
-            slot = send_slot(QpType(kind), operations, wanted)
             caps = granting.within_slots(caps, slot, self._profile)
         require(pd, self._pds, "protection domain")
         require(srq, {-1, *self._srqs}, "shared receive queue")
@@ -444,7 +456,7 @@ class ProgramContext:
             self._qps.add(index)
             self._bridge.queues[[index, layout.RECV_QUEUES + index]] = self._index, 0
             self._port.qp_events[engine.qps.number(index)] = self._events
-            return Reply([index, engine.qps.number(index), *astuple(caps)])
+            return Reply([index, engine.qps.number(index), *astuple(caps), slot.inline_bytes])
 
     def on_modify_qp(self, index: int, mask: int, *words: int) -> None:
         """Change a queue pair's attributes."""

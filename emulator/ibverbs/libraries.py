@@ -71,7 +71,7 @@ def build_into(
         _write_generated(Path(work))
         for soname, name in _FOLDERS.items():
             flags = [*_FLAGS, *more_flags, f"-I{work}", f"-I{SOURCES}", f"-Wl,-soname,{soname}"]
-            files = list(SOURCES.glob(f"{name}/*.c"))
+            files = list((SOURCES / name).rglob("*.c"))
             if soname == _UNMAPS:
                 flags.append("-fno-sanitize=all")  # it runs before a sanitizer has started
                 flags.append("-fno-omit-frame-pointer")  # which follows these through ``free``

@@ -20,7 +20,7 @@ CONTEXT_FAILED, CONTEXT_REMOVED = 1, 2
 """The values of ``failed`` in a context's page, beside 0."""
 _CALLS_OF_LINUX = (
     *("alloc_", "create_", "reg_", "rereg_", "modify_", "resize_", "query_"),
-    *("dealloc_", "destroy_", "dereg_"),
+    *("dealloc_", "destroy_", "dereg_", "cancel_"),
 )
 _FINDING_OF_FULL_QUEUE = "explain_full_queue"
 """Queues fill because nothing completes, which is no mistake of the program."""

@@ -26,6 +26,7 @@ _HEADER_BYTES = {
     WrOpcode.ATOMIC_FETCH_AND_ADD: 48,
     WrOpcode.LOCAL_INV: 192,
     WrOpcode.BIND_MW: 192,
+    WrOpcode.CONFIGURE_MKEY: 192,
 }
 
 

@@ -97,11 +97,18 @@ class _Visitor:
             channel.setblocking(True)
             try:
                 while request := read_request(channel):
-                    handler = self if request[0] == "name_origin" else self._handler or self
+                    handler = self._handler_of(request[0])
                     answer(channel, handler, *request, self._findings, self._admit)
             finally:
                 if self._handler is not None:
                     self._handler.close()
+
+    def _handler_of(self, name: str) -> object:
+        if name == "name_origin" or self._handler is None:
+            return self
+        if isinstance(self._handler, ProgramContext) and hasattr(self._handler.mkeys, f"on_{name}"):
+            return self._handler.mkeys
+        return self._handler
 
     def _admit(self, name: str, words: Sequence[int]) -> None:
         if isinstance(self._handler, ProgramContext):
@@ -111,6 +118,9 @@ class _Visitor:
         """Return the GUID of each device, or 0 for a removed one."""
         self._calls["list"] += 1
         return Reply([port.device.guid if port.faults.is_present else 0 for port in self._ports])
+
+    def on_has_engines(self, index: int) -> Reply:
+        return Reply([self._ports[index].engines is not None])
 
     def on_explain(self, code: int, *words: int) -> None:
         line = plain_text(text_of(words))

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from enum import IntEnum
+
 from emulator.ibverbs.layout import CqPage
 from emulator.roce.state import Nic
 from kvlane.kernels.native.rawmem import accessor
@@ -13,6 +15,16 @@ SMALL_BYTES = 64
 """A write up to this size may come from scratch memory, which the next packet reuses."""
 WINDOW_BYTES = 4096
 """The aligned range that an atomic reads for itself and its neighbours; no page is smaller."""
+
+
+class LoginKind(IntEnum):
+    """The logins that mlx5dv offers for wrapped keys."""
+
+    NONE = 0
+    SESSION = 1
+    """That of ``mlx5dv_crypto_login``."""
+    OBJECT = 2
+    """That of ``mlx5dv_crypto_login_create``."""
 
 
 class Bridge:

@@ -328,7 +328,7 @@ void check_refusals(void)
     CHECK(!ibv_create_ah(a.pd, &(struct ibv_ah_attr){.port_num = 1}) && errno == EINVAL);
     CHECK(!ibv_reg_mr(a.pd, a.memory, 8, IBV_ACCESS_REMOTE_WRITE) && errno == EINVAL);
     CHECK(!munmap(fixed, 4096) && !ibv_reg_mr(a.pd, fixed, 8, 0) && errno == EFAULT);
-    CHECK(!ibv_reg_dmabuf_mr(a.pd, 0, 8, 0, 0, 0) && errno == EOPNOTSUPP);
+    CHECK(!ibv_reg_dmabuf_mr(a.pd, 0, 8, 0, -1, 0) && errno == EBADF);
 }
 
 void check_sizes_are_rounded_up(void)
@@ -416,7 +416,7 @@ void check_buffers(void)
     CHECK(start && (uintptr_t)start % 4096 == 0);
     CHECK(!reg_buf_mr(b.pd, buffer, start + 1, 5000, access) && errno == EINVAL);
     CHECK(!reg_buf_mr(a.pd, buffer, start, 5000, access) && errno == EINVAL);
-    CHECK(!reg_mr_ex(b.pd, (uint64_t[8]){8, access, 4 | 8}) && errno == EOPNOTSUPP);
+    CHECK(!reg_mr_ex(b.pd, (uint64_t[8]){8, access, 2 | 16}) && errno == EOPNOTSUPP);
     struct ibv_mr *mr[] = {reg_buf_mr(b.pd, buffer, start, 5000, access),
                            reg_mr_ex(b.pd, (uint64_t[8]){8, access, 1 | 2, 64, (uintptr_t)start + 2})};
     strcpy((char *)a.memory, "ab");

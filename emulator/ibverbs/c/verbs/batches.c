@@ -3,44 +3,68 @@
 
 static struct kv_qp *own(struct ibv_qp_ex *qp) { return (struct kv_qp *)qp; }
 
-static void note(struct ibv_qp_ex *qp, int error)
+void kv_note_error(struct kv_qp *qp, int error) { qp->batch_error = qp->batch_error ?: error; }
+static void note(struct ibv_qp_ex *qp, int error) { kv_note_error(own(qp), error); }
+
+struct kv_submission *kv_last_request(struct kv_qp *qp)
 {
-    own(qp)->batch_error = own(qp)->batch_error ?: error;
+    return &qp->batch[(qp->batch_count ?: 1) - 1];
 }
 
+/* Return the request that a setter of data or of a destination belongs to. */
 static struct kv_submission *last(struct ibv_qp_ex *qp)
 {
+    struct kv_submission *request = kv_last_request(own(qp));
+
     if (!own(qp)->batch_count)
         note(qp, REFUSE("wr_set", EINVAL, "the batch is empty; begin a request first"));
-    return &own(qp)->batch[(own(qp)->batch_count ?: 1) - 1];
+    else if (request->send.opcode == KV_CONFIGURE_MKEY && !own(qp)->batch_error)
+        note(qp, REFUSE("wr_set", EINVAL, "a configuration has no data; begin a request first"));
+    return request;
+}
+
+static void end_request(struct ibv_qp_ex *qp)
+{
+    if (own(qp)->mlx5.missing_setters && !own(qp)->batch_error)
+        note(qp, REFUSE("wr_mkey_configure", EINVAL,
+                        "%d of its setters are missing; call them, or lower num_setters",
+                        own(qp)->mlx5.missing_setters));
 }
 
 static void start_batch(struct ibv_qp_ex *qp)
 {
     pthread_mutex_lock(&own(qp)->batch_lock);
-    own(qp)->batch_count = own(qp)->batch_error = 0;
+    own(qp)->batch_count = own(qp)->batch_error = own(qp)->mlx5.missing_setters = 0;
 }
 
 static void end_batch(struct ibv_qp_ex *qp) { pthread_mutex_unlock(&own(qp)->batch_lock); }
 
 static int complete_batch(struct ibv_qp_ex *qp)
 {
+    end_request(qp);
     int error = own(qp)->batch_error ?: kv_post_batch(own(qp));
-
     end_batch(qp);
     return error;
 }
 
 static void add(struct ibv_qp_ex *qp, struct ibv_send_wr wr)
 {
+    end_request(qp);
     if (own(qp)->batch_count <= own(qp)->sends.depth)
         own(qp)->batch_count++;
     wr.wr_id = qp->wr_id;
     wr.send_flags = qp->wr_flags;
-    note(qp, kv_put_operation(&last(qp)->send, own(qp), &wr));
+    note(qp, kv_put_operation(&kv_last_request(own(qp))->send, own(qp), &wr));
 }
 
 #define ADD(name, ...) add(qp, (struct ibv_send_wr){.opcode = IBV_WR_##name, __VA_ARGS__})
+
+/* It begins as another local request, because ibv_post_send must refuse its own opcode. */
+void kv_add_configuration(struct kv_qp *qp)
+{
+    add(&qp->extended, (struct ibv_send_wr){.opcode = IBV_WR_LOCAL_INV});
+    kv_last_request(qp)->send.opcode = KV_CONFIGURE_MKEY;
+}
 
 static void plain_send(struct ibv_qp_ex *qp) { ADD(SEND); }
 static void send_imm(struct ibv_qp_ex *qp, __be32 imm) { ADD(SEND_WITH_IMM, .imm_data = imm); }
@@ -133,4 +157,5 @@ void kv_extend_qp(struct ibv_qp_ex *qp)
     qp->wr_set_sge_list = set_sge_list;
     qp->wr_set_inline_data = set_inline;
     qp->wr_set_inline_data_list = set_inline_list;
+    kv_add_mlx5_builders(&own(qp)->mlx5.builders);
 }

@@ -1,9 +1,10 @@
-/* ibv_alloc_buf and ibv_reg_mr_ex, over plain memory.
+/* ibv_alloc_buf and ibv_reg_mr_ex.
  *
  * Older headers lack these functions, so this file has its own types and names for them. */
 #include "objects.h"
 
 enum { WITH_IOVA = 1 << 0, WITH_ADDRESS = 1 << 1, WITH_BUFFER = 1 << 5 };
+enum { WITH_FD = 1 << 2, WITH_FD_OFFSET = 1 << 3 };
 
 struct kv_buffer {
     struct ibv_pd *pd;
@@ -17,7 +18,8 @@ struct kv_region_wish {
     int access;
     uint64_t given, iova;
     char *address;
-    int64_t dma_buf[2];
+    int fd;
+    uint64_t fd_offset;
     void *dma_handle;
     struct kv_buffer *buffer;
 };
@@ -56,8 +58,14 @@ static bool holds(const struct kv_buffer *buffer, const char *address, size_t nb
 
 struct ibv_mr *kv_reg_mr_ex(struct ibv_pd *pd, struct kv_region_wish *wish)
 {
-    if (wish->given & ~(WITH_IOVA | WITH_ADDRESS | WITH_BUFFER))
-        return kv_null(LACKS("reg_mr_ex", "dma-buf or DMA handles; register an address"));
+    if (wish->given & ~(WITH_IOVA | WITH_ADDRESS | WITH_BUFFER | WITH_FD | WITH_FD_OFFSET))
+        return kv_null(LACKS("reg_mr_ex", "DMA handles; leave them out of comp_mask"));
+    if (wish->given == (WITH_IOVA | WITH_FD | WITH_FD_OFFSET))
+        return ibv_reg_dmabuf_mr(pd, wish->fd_offset, wish->nbytes, wish->iova, wish->fd,
+                                 wish->access);
+    if (wish->given & (WITH_FD | WITH_FD_OFFSET))
+        return kv_null(REFUSE("reg_mr_ex", EINVAL,
+                              "comp_mask does not fit a dma-buf; give just fd, fd_offset and iova"));
     if (!(wish->given & WITH_ADDRESS))
         return kv_null(REFUSE("reg_mr_ex", EINVAL, "addr is not in comp_mask; add it"));
     if (wish->given & WITH_BUFFER &&

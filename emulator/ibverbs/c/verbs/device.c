@@ -106,6 +106,8 @@ struct ibv_context *ibv_open_device(struct ibv_device *device)
     context->gid_rows_in_reach = *next++;
     context->is_strict = *next++;
     context->lid = *next++;
+    context->has_engines = *next++;
+    context->wraps_keys = *next++;
 #define GET(field) context->attributes.field = *next++;
     KV_EACH_DEVICE_FIELD(GET)
     context->page_fd = reply.fds[PAGE_FD];
@@ -116,9 +118,10 @@ struct ibv_context *ibv_open_device(struct ibv_device *device)
     context->cqs = calloc(KV_MAX_CQS, sizeof *context->cqs);
     context->qps = calloc(KV_MAX_QPS, sizeof *context->qps);
     context->srqs = calloc(KV_MAX_SRQS, sizeof *context->srqs);
+    context->mkeys = calloc(KV_MAX_MRS, sizeof *context->mkeys);
     fill_public(context, device, reply.fds[EVENT_FD]);
     error = kv_start_bouncing(context, reply.fds[BOUNCE_FD]);
-    bool has_tables = context->cqs && context->qps && context->srqs;
+    bool has_tables = context->cqs && context->qps && context->srqs && context->mkeys;
     if (!error && context->page && context->device && has_tables) {
         context->sanitizes = context->device->sanitizes;
         return &context->verbs.context;
@@ -138,6 +141,7 @@ int ibv_close_device(struct ibv_context *public)
     kv_unpin_all(context);
     kv_disconnect(&context->channel);
     kv_stop_bouncing(context);
+    kv_unmap_dma_buffers(context);
     if (context->page)
         munmap(context->page, sizeof *context->page);
     if (context->device)
@@ -148,6 +152,7 @@ int ibv_close_device(struct ibv_context *public)
     free(context->cqs);
     free(context->qps);
     free(context->srqs);
+    free(context->mkeys);
     free(context);
     return 0;
 }

@@ -79,8 +79,8 @@ static void lend(struct kv_context *context, struct kv_work_queue *queue, struct
     for (int64_t i = 0; i < (request)->num_sge && !(context)->has_other_addresses; i++) {          \
         struct kv_loan terms = {NULL, (queue)->posted, (request)->wr_id, (request)->origin,        \
                                 (request)->sge_addr[i], (request)->sge_length[i]};                 \
-        if (terms.nbytes && check_buffer(context, terms.start, terms.nbytes, terms.origin, true) &&\
-            (is_written))                                                                          \
+        if (terms.nbytes && !kv_is_mkey(context, (request)->sge_lkey[i]) &&                        \
+            check_buffer(context, terms.start, terms.nbytes, terms.origin, true) && (is_written))  \
             lend(context, queue, terms);                                                           \
     }
 

@@ -100,6 +100,10 @@ int ibv_rereg_mr(struct ibv_mr *mr, int flags, struct ibv_pd *pd, void *address,
 {
     struct kv_mr changed = *(struct kv_mr *)mr;
 
+    if (changed.mapping) {
+        REFUSE("rereg_mr", EINVAL, "the region is a dma-buf; deregister it, and register it anew");
+        return IBV_REREG_MR_ERR_INPUT;
+    }
     if (flags & IBV_REREG_MR_CHANGE_TRANSLATION) {
         changed.public.addr = address;
         changed.public.length = nbytes;
@@ -131,8 +135,10 @@ int ibv_dereg_mr(struct ibv_mr *mr)
 {
     int error = DESTROY(mr->context, "dereg_mr", mr->handle);
 
-    if (!error)
+    if (!error) {
         kv_unpin((struct kv_mr *)mr);
+        kv_unmap_dma_buffer((struct kv_mr *)mr);
+    }
     return kv_free_unless(error, mr);
 }
 

@@ -11,6 +11,7 @@
 #include <unistd.h>
 
 #include "channel.h"
+#include "mlx5/interface.h"
 
 #pragma GCC visibility push(hidden)
 
@@ -37,6 +38,7 @@ struct kv_context {
     unsigned gid_rows_in_reach; /* the later rows are always empty */
     bool is_strict; /* see DeviceProfile */
     uint16_t lid;   /* 0 on Ethernet */
+    bool has_engines, wraps_keys;
     struct ibv_device_attr attributes;
 
     pthread_mutex_t ring_lock;
@@ -52,6 +54,8 @@ struct kv_context {
     bool may_release; /* a send was posted or polled since its last order */
     uint32_t piece[8192]; /* of a payload, for its checksum */
     pthread_mutex_t loans_lock;
+    bool awaits_server; /* the present post returns once the server has taken it */
+    uint8_t *mkeys;     /* above 0 at the index of each mkey */
 
     struct kv_channel bounce;
     pthread_t bounce_thread;
@@ -62,6 +66,7 @@ struct kv_context {
     struct kv_cq **cqs;
     struct ibv_qp **qps;
     struct ibv_srq **srqs;
+    struct kv_mapping *mappings; /* those of dma-bufs */
 };
 
 struct kv_comp_channel {
@@ -98,6 +103,13 @@ struct kv_large_send {
     bool is_signaled;
 };
 
+struct kv_mlx5_qp {
+    struct dv_qp_ex builders;
+    bool configures;
+    struct kv_mkey *mkey; /* this and the next two describe the batch's last configuration */
+    int missing_setters, entries;
+};
+
 struct kv_qp {
     union {
         struct ibv_qp public;
@@ -114,6 +126,8 @@ struct kv_qp {
     pthread_mutex_t batch_lock;
     int64_t batch_count;
     int batch_error;
+    int slot_inline_bytes; /* the room in a card's slot, which may exceed that in `cap` */
+    struct kv_mlx5_qp mlx5;
 };
 
 struct kv_srq {
@@ -126,6 +140,7 @@ struct kv_mr {
     unsigned access;
     uint64_t iova;
     bool is_pinned; /* false with on-demand paging */
+    struct kv_mapping *mapping; /* NULL unless it is a dma-buf */
     uint64_t serial; /* this and the next fields belong to pinning.c */
     struct kv_mr *next, **link;
     void *kept_block;
@@ -141,6 +156,19 @@ struct kv_ah {
 static inline struct kv_context *kv_context_of(struct ibv_context *public)
 {
     return (struct kv_context *)((char *)public - offsetof(struct kv_context, verbs.context));
+}
+
+static inline struct kv_qp *kv_qp_of(struct dv_qp_ex *builders)
+{
+    return (struct kv_qp *)((char *)builders - offsetof(struct kv_qp, mlx5.builders));
+}
+
+static inline size_t kv_index_of(uint32_t key) { return (key >> 8) % KV_MAX_MRS; }
+
+/* An element with such a key names no address of the program. */
+static inline bool kv_is_mkey(struct kv_context *context, uint32_t key)
+{
+    return LOAD(context->mkeys[kv_index_of(key)]);
 }
 
 #define ASK(context, ...) KV_ASK(&kv_context_of(context)->channel, __VA_ARGS__)
@@ -256,6 +284,9 @@ void kv_add_absent(struct verbs_context *verbs);
 /* bounce.c */
 int kv_start_bouncing(struct kv_context *context, int fd);
 void kv_stop_bouncing(struct kv_context *context);
+/* dma_buffers.c */
+void kv_unmap_dma_buffer(struct kv_mr *mr);
+void kv_unmap_dma_buffers(struct kv_context *context);
 /* large_sends.c */
 void kv_note_send(struct kv_qp *qp, const struct kv_wqe *work);
 void kv_note_end_of_post(void);
@@ -297,6 +328,8 @@ int kv_add_inline(struct kv_submission *entry, struct kv_qp *qp, const void *dat
 int kv_post_batch(struct kv_qp *qp);
 /* Pass an order to the sanitizer; return the position of the ring after it, or 0. */
 int64_t kv_order(struct kv_context *context, int order);
+/* queue_pairs.c. `more_operations` has the bits of the vendor's opcodes, which widen the slots. */
+struct kv_qp *kv_create_qp_ex(struct ibv_qp_init_attr_ex *init, int64_t more_operations);
 /* resting.c. `kv_rest` counts an empty poll; it returns ENOENT, or EIO if the server is gone. */
 int kv_rest(struct kv_cq *cq);
 void kv_note_work(void);
@@ -304,8 +337,16 @@ void kv_note_work(void);
 void kv_sanitize_send(struct kv_context *context, struct kv_qp *qp, struct kv_wqe *work);
 /* sanitized_polls.c */
 void kv_release_holds(struct kv_context *context);
+/* Wait until the server has taken the ring's entries before a position. */
+void kv_await_server(struct kv_context *context, int64_t end);
 void kv_await_payload(struct kv_context *context);
 /* batches.c */
 void kv_extend_qp(struct ibv_qp_ex *qp);
+void kv_note_error(struct kv_qp *qp, int error);
+struct kv_submission *kv_last_request(struct kv_qp *qp);
+/* Begin the configuration of no mkey, which is a no-op. */
+void kv_add_configuration(struct kv_qp *qp);
+/* mlx5/configuring.c */
+void kv_add_mlx5_builders(struct dv_qp_ex *builders);
 
 #pragma GCC visibility pop

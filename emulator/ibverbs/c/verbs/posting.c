@@ -24,10 +24,15 @@ static int lock_ring(struct kv_context *context)
 
 static int unlock_ring(struct kv_context *context, int error)
 {
+    int64_t awaited = context->awaits_server ? context->page->tail : 0;
+
+    context->awaits_server = false;
     ring_doorbell(context);
     if (context->is_strict)
         kv_note_end_of_post();
     pthread_mutex_unlock(&context->ring_lock);
+    if (awaited)
+        kv_await_server(context, awaited);
     kv_note_work();
     return error ? (errno = error) : 0;
 }
@@ -103,16 +108,17 @@ static void submit_send(struct kv_context *context, struct kv_qp *qp)
 {
     struct kv_work_queue *queue = &qp->sends;
     struct kv_wqe *work = &next_entry(context)->send;
+    bool configures = work->opcode == KV_CONFIGURE_MKEY; /* its elements are no payload */
 
     work->origin = kv_known_origin(&context->channel, &context->traces);
     if (qp->signals_all || work->send_flags & IBV_SEND_SIGNALED)
         queue->signaled = queue->posted + 1;
-    if (context->sanitizes)
+    if (context->sanitizes && !configures)
         kv_sanitize_send(context, qp, work);
     STORE(context->last_cq, qp->public.send_cq);
     STORE(context->last_queue, queue->number);
     STORE(context->last_posted, queue->posted);
-    STORE(context->last_bytes, work->length);
+    STORE(context->last_bytes, configures ? 0 : work->length);
     if (context->is_strict)
         kv_note_send(qp, work);
     submit(context, queue);
@@ -269,6 +275,12 @@ static int post_send(struct ibv_qp *public, struct ibv_send_wr *wr, struct ibv_s
     return error;
 }
 
+/* Such a request only fills an entry of the queue, and is none of the program's. */
+static bool is_no_op(const struct kv_wqe *work)
+{
+    return work->opcode == KV_CONFIGURE_MKEY && !work->mw_key;
+}
+
 /* Post all requests of a batch, or none. */
 int kv_post_batch(struct kv_qp *qp)
 {
@@ -280,13 +292,14 @@ int kv_post_batch(struct kv_qp *qp)
     if (qp->batch_count)
         error = make_room(context, &qp->sends, qp->batch_count);
     for (int64_t i = 0; i < qp->batch_count && !error; i++)
-        error = kv_admit(context, KV_POST_SEND, qp->public.handle, i);
+        if (!is_no_op(&qp->batch[i].send))
+            error = kv_admit(context, KV_POST_SEND, qp->public.handle, i);
     for (int64_t i = 0; i < qp->batch_count && !error; i++) {
         struct kv_submission *built = &qp->batch[i];
         if ((error = make_room(context, &qp->sends, qp->batch_count - i)))
             break;
         next_entry(context)->send = built->send;
-        if (built->send.send_flags & IBV_SEND_INLINE)
+        if (built->send.send_flags & IBV_SEND_INLINE || built->send.opcode == KV_CONFIGURE_MKEY)
             memcpy(next_entry(context)->inlined, built->inlined, KV_MAX_INLINE_BYTES);
         submit_send(context, qp);
     }

@@ -54,6 +54,7 @@ static struct ibv_qp *create_qp(struct ibv_pd *pd, struct ibv_qp_init_attr *init
     qp->sends.waits_for_polls = kv_context_of(pd->context)->is_strict;
     qp->receives = new_queue(KV_RECV_QUEUES + index, cap.max_recv_wr, cap.max_recv_sge);
     qp->cap = init->cap = cap;
+    qp->slot_inline_bytes = granted[5];
     qp->signals_all = init->sq_sig_all;
     qp->opcodes = opcodes_of(init->qp_type);
     ENTER(pd->context, qps[index], &qp->public);
@@ -65,7 +66,7 @@ struct ibv_qp *ibv_create_qp(struct ibv_pd *pd, struct ibv_qp_init_attr *init)
     return create_qp(pd, init, KV_ALL_OPERATIONS);
 }
 
-static struct ibv_qp *create_qp_ex(struct ibv_context *context, struct ibv_qp_init_attr_ex *init)
+struct kv_qp *kv_create_qp_ex(struct ibv_qp_init_attr_ex *init, int64_t more_operations)
 {
     const uint32_t known =
         IBV_QP_INIT_ATTR_PD | IBV_QP_INIT_ATTR_CREATE_FLAGS | IBV_QP_INIT_ATTR_SEND_OPS_FLAGS;
@@ -83,7 +84,8 @@ static struct ibv_qp *create_qp_ex(struct ibv_context *context, struct ibv_qp_in
     if (!(init->comp_mask & IBV_QP_INIT_ATTR_PD))
         return kv_null(REFUSE("create_qp_ex", EINVAL, "pd is not in comp_mask; add it"));
     int64_t operations = has_batches ? (int64_t)init->send_ops_flags : KV_ALL_OPERATIONS;
-    struct kv_qp *qp = (struct kv_qp *)create_qp(init->pd, (void *)init, operations);
+    struct kv_qp *qp =
+        (struct kv_qp *)create_qp(init->pd, (void *)init, operations | more_operations);
     if (qp && has_batches) {
         /* One more entry absorbs the requests of a batch that is too long. */
         qp->batch = calloc(qp->sends.depth + 1, sizeof *qp->batch);
@@ -93,7 +95,12 @@ static struct ibv_qp *create_qp_ex(struct ibv_context *context, struct ibv_qp_in
         }
         kv_extend_qp(&qp->extended);
     }
-    return (struct ibv_qp *)qp;
+    return qp;
+}
+
+static struct ibv_qp *create_qp_ex(struct ibv_context *context, struct ibv_qp_init_attr_ex *init)
+{
+    return (struct ibv_qp *)kv_create_qp_ex(init, 0);
 }
 
 struct ibv_qp_ex *ibv_qp_to_qp_ex(struct ibv_qp *qp)

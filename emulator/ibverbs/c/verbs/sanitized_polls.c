@@ -13,9 +13,8 @@ void kv_release_holds(struct kv_context *context)
     }
 }
 
-void kv_await_payload(struct kv_context *context)
+void kv_await_server(struct kv_context *context, int64_t end)
 {
-    int64_t end = kv_order(context, KV_LAND);
     int errno_before = errno, cancel_state;
 
     pthread_setcancelstate(PTHREAD_CANCEL_DISABLE, &cancel_state);
@@ -29,4 +28,9 @@ void kv_await_payload(struct kv_context *context)
     }
     pthread_setcancelstate(cancel_state, NULL);
     errno = errno_before;
+}
+
+void kv_await_payload(struct kv_context *context)
+{
+    kv_await_server(context, kv_order(context, KV_LAND));
 }

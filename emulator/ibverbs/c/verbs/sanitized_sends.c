@@ -37,9 +37,19 @@ static int64_t sum_payload(struct kv_context *context, const struct kv_wqe *work
     return 1 + ((sums.weighted & KV_SUM_MASK) ^ (sums.plain & KV_SUM_MASK) << KV_SUM_SHIFT);
 }
 
+static bool uses_mkey(struct kv_context *context, const struct kv_wqe *work)
+{
+    for (int64_t i = 0; i < work->num_sge; i++)
+        if (kv_is_mkey(context, work->sge_lkey[i]))
+            return true;
+    return false;
+}
+
 void kv_sanitize_send(struct kv_context *context, struct kv_qp *qp, struct kv_wqe *work)
 {
-    if (!kv_fetches(work->opcode) && work->num_sge && work->length > KV_EXEMPT_BYTES)
+    if (uses_mkey(context, work)) /* only the server knows the memory behind it */
+        context->awaits_server = true;
+    else if (!kv_fetches(work->opcode) && work->num_sge && work->length > KV_EXEMPT_BYTES)
         work->posted_sum = sum_payload(context, work);
     if (work->num_sge) {
         STORE(context->holder, pthread_self());

@@ -8,7 +8,7 @@
 #define REFUSED(name, feature) int name(void) { return LACKS(#name, feature); }
 
 #define COUNTERS "completion counters"
-#define DMA_BUF "dma-buf; register memory with ibv_reg_mr"
+#define DMA_BUF "dma-bufs of its own; give ibv_reg_dmabuf_mr a memfd"
 #define ECE "enhanced connection establishment"
 #define IMPORTS "imported objects; open the device in each process"
 #define MULTICAST "multicast groups; send to each peer"
@@ -20,7 +20,7 @@ REFUSED(ibv_inc_comp_cntr, COUNTERS) REFUSED(ibv_inc_err_comp_cntr, COUNTERS)
 REFUSED(ibv_read_comp_cntr, COUNTERS) REFUSED(ibv_read_err_comp_cntr, COUNTERS)
 REFUSED(ibv_set_comp_cntr, COUNTERS) REFUSED(ibv_set_err_comp_cntr, COUNTERS)
 
-NO_OBJECT(ibv_reg_dmabuf_mr, DMA_BUF) NO_OBJECT(ibv_dmabuf_heap_alloc, DMA_BUF)
+NO_OBJECT(ibv_dmabuf_heap_alloc, DMA_BUF)
 NO_OBJECT(ibv_dmabuf_heap_cc_shared_init, DMA_BUF) MINUS_ONE(ibv_dm_export_dmabuf_fd, DMA_BUF)
 MINUS_ONE(ibv_export_buf_dmabuf_fd, DMA_BUF)
 NO_OBJECT(ibv_alloc_dmah, "DMA handles") REFUSED(ibv_dealloc_dmah, "DMA handles")
