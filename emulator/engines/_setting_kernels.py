@@ -7,7 +7,9 @@ from emulator.engines._signature_kernels import are_alike, copied_mask, field_by
 from emulator.engines._stage_kernels import converted
 from emulator.engines.state import (
     AUTOMATIC_COPY,
+    BLOCK_SIZES,
     MAX_ENTRIES,
+    MAX_SPAN_BYTES,
     MAX_STAGES,
     MEMORY,
     WIRE,
@@ -20,6 +22,43 @@ from emulator.engines.state import (
 )
 from emulator.roce.state import Wqe
 from kvlane.kernels.jit import kernel
+
+_PARTS = int(Setter.ACCESS | Setter.LAYOUT | Setter.SIGNATURE | Setter.CRYPTO)
+
+
+@kernel
+def _is_layout_sound(settings: MkeySettings, wqe: Wqe) -> bool:
+    if settings.repeats < 1 or not 0 <= wqe.num_sge <= MAX_ENTRIES:
+        return False
+    room, round_bytes = MAX_SPAN_BYTES // settings.repeats, 0
+    for index in range(wqe.num_sge):
+        for nbytes in (wqe.sge_length[index], settings.skips[index]):
+            if not 0 <= nbytes <= room:
+                return False
+            room -= nbytes
+        round_bytes += wqe.sge_length[index]
+    return bool(round_bytes == wqe.length)
+
+
+@kernel
+def _is_domain_sound(settings: MkeySettings, domain: int) -> bool:
+    kind = settings.signature[domain]
+    is_known = Signature.CRC32.value <= kind <= Signature.T10DIF_CSUM.value
+    return bool(
+        kind == Signature.NONE.value or (is_known and settings.block_bytes[domain] in BLOCK_SIZES)
+    )
+
+
+@kernel
+def _are_sound(settings: MkeySettings, wqe: Wqe) -> bool:
+    """Check the sizes on which the NIC's buffers depend, since a program can write any value."""
+    if settings.setters & Setter.LAYOUT.value and not _is_layout_sound(settings, wqe):
+        return False
+    if settings.setters & Setter.CRYPTO.value and settings.unit_bytes not in BLOCK_SIZES:
+        return False
+    if settings.setters & Setter.SIGNATURE.value:
+        return _is_domain_sound(settings, MEMORY) and _is_domain_sound(settings, WIRE)
+    return True
 
 
 @kernel
@@ -48,7 +87,7 @@ def _set_signature(mkey: Mkey, settings: MkeySettings) -> None:
         mkey.block_bytes[domain] = settings.block_bytes[domain]
         mkey.has_seed[domain] = settings.has_seed[domain]
         mkey.app_tag[domain] = settings.app_tag[domain]
-        mkey.ref_tag[domain] = settings.ref_tag[domain]
+        mkey.ref_tag[domain] = settings.ref_tag[domain] & 0xFFFFFFFF
         mkey.dif_flags[domain] = settings.dif_flags[domain]
 
 
@@ -60,6 +99,7 @@ def _add_stage(mkey: Mkey, kind: int, data_bytes: int) -> None:
     memory_bytes, wire_bytes = data_bytes + memory_field, data_bytes + wire_field
     mkey.stage_kind[stage], mkey.data_bytes[stage] = kind, data_bytes
     mkey.memory_bytes[stage], mkey.wire_bytes[stage] = memory_bytes, wire_bytes
+    mkey.memory_length[stage] = mkey.wire_length
     mkey.wire_length = converted(mkey.wire_length, data_bytes, memory_bytes, wire_bytes)
     mkey.stage_count += 1
 
@@ -89,7 +129,9 @@ def _plan_stages(mkey: Mkey) -> int:
 
 @kernel
 def apply_settings(mkey: Mkey, settings: MkeySettings, wqe: Wqe) -> int:
-    """Carry out a configuration, whose values its library has checked; return a ``Refusal``."""
+    """Carry out a configuration; return a ``Refusal``, after which ``mkey`` is useless."""
+    if not _are_sound(settings, wqe):
+        return Refusal.SETTINGS.value
     if settings.setters & Setter.ACCESS.value:
         mkey.access = settings.access
     if settings.setters & Setter.LAYOUT.value:
@@ -100,5 +142,5 @@ def apply_settings(mkey: Mkey, settings: MkeySettings, wqe: Wqe) -> int:
         _set_signature(mkey, settings)
     elif settings.setters & Setter.RESET_SIGNATURE.value:
         mkey.signature[MEMORY] = mkey.signature[WIRE] = Signature.NONE.value
-    mkey.setters |= settings.setters
+    mkey.setters |= settings.setters & _PARTS
     return _plan_stages(mkey)

@@ -16,10 +16,10 @@ from emulator.engines.state import (
     Mkey,
     Signature,
 )
-from emulator.wire._byte_kernels import get_be, put_be, signed
+from emulator.wire._byte_kernels import get_be, get_be64, put_be
 from kvlane.kernels.jit import as_int, kernel
 from kvlane.kernels.native.calls import call
-from kvlane.kernels.native.rawmem import bytes_at, copy, stack_bytes
+from kvlane.kernels.native.rawmem import copy, stack_bytes
 from kvlane.kernels.native.records import Address
 
 _GUARD_MASK, _APP_TAG_MASK, _REF_TAG_MASK = 0xC0, 0x30, 0x0F
@@ -114,8 +114,9 @@ def _checked_mask(mkey: Mkey, domain: int, given: Address[bytes]) -> int:
     flags = mkey.dif_flags[domain] if _is_dif(mkey, domain) else 0
     if flags == 0 or get_be(given + _APP_TAG_AT, 2) != _ONES_16:
         return int(mkey.check_mask)
-    by_both = flags & DifFlags.APP_REF_ESCAPE.value and get_be(given + _REF_TAG_AT, 4) == _ONES_32
-    escapes = by_both or flags & DifFlags.APP_ESCAPE.value
+    escapes = flags & DifFlags.APP_ESCAPE.value != 0
+    if flags & DifFlags.APP_REF_ESCAPE.value:  # libmlx5 then drops the other flag
+        escapes = get_be(given + _REF_TAG_AT, 4) == _ONES_32
     return int(mkey.check_mask & ~_GUARD_MASK if escapes else mkey.check_mask)
 
 
@@ -125,13 +126,9 @@ def _value_of(mkey: Mkey, domain: int, part: int, field: Address[bytes]) -> int:
         return get_be(field + _APP_TAG_AT, 2)
     if part == BadField.REF_TAG.value:
         return get_be(field + _REF_TAG_AT, 4)
-    if _is_dif(mkey, domain) or mkey.signature[domain] == Signature.CRC32.value:
-        return get_be(field, 2 if _is_dif(mkey, domain) else 4)
-    stored, low, high = bytes_at(field, field_bytes(mkey, domain)), 0, 0
-    for index in range(4):
-        low |= as_int(stored[index]) << 8 * index
-        high |= as_int(stored[4 + index]) << 8 * index if len(stored) > 4 else 0
-    return signed(high, low)
+    if mkey.signature[domain] == Signature.CRC64.value:
+        return get_be64(field)
+    return get_be(field, 2 if _is_dif(mkey, domain) else 4)
 
 
 @kernel
@@ -163,10 +160,13 @@ def _check_field(
 
 
 @kernel
-def _is_spoiled(mkey: Mkey, stage: int, number: int) -> bool:
+def _is_spoiled(engines: Engines, mkey: Mkey, stage: int, number: int, is_new: bool) -> bool:
     """Whether a fault has chosen this block. It stays chosen while its message is repeated."""
-    if mkey.spoiled_block == NEXT_BLOCK:
+    if mkey.spoiled_message != engines.message:
+        return False
+    if mkey.spoiled_block == NEXT_BLOCK and is_new and engines.spoils > 0:
         mkey.spoiled_stage, mkey.spoiled_block = stage, number
+        engines.spoils -= 1
     return bool(mkey.spoiled_block == number and mkey.spoiled_stage == stage)
 
 
@@ -199,10 +199,12 @@ def run_fields(
             return made + left
         if added > 0:
             _put_field(engines, mkey, goes, number, block, place + data_bytes)
-        if _is_spoiled(mkey, stage, number):
-            put_be(place, get_be(place, 1) ^ 1, 1)
+        # A block belongs to the packet with its last byte, so each is checked once.
+        is_new = engines.new_from < number * (data_bytes + stripped) + data_bytes <= engines.new_to
+        if _is_spoiled(engines, mkey, stage, number, is_new):
+            put_be(place + data_bytes - 1, get_be(place + data_bytes - 1, 1) ^ 1, 1)
         if stripped > 0 and left >= data_bytes + stripped:
-            if not engines.is_repeated:
+            if is_new:
                 _check_field(engines, mkey, came, number, place, block + data_bytes)
             for index in range(added):
                 if mkey.copied_mask & 0x80 >> index:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from emulator.engines._layout_kernels import layout_bytes, read_layout, write_layout
 from emulator.engines._signature_kernels import run_fields
-from emulator.engines._xts_kernels import may_end, run_cipher
+from emulator.engines._xts_kernels import AES_BYTES, ANY_START, may_end, run_cipher
 from emulator.engines.state import (
     CARRY_BYTES,
     MAX_STAGES,
@@ -37,8 +37,9 @@ def converted(position: int, data_bytes: int, from_bytes: int, to_bytes: int) ->
 
 @kernel
 def _inward(mkey: Mkey, stage: int, position: int) -> int:
+    """Return a position on a stage's memory side, whose last block may lack its field."""
     sizes = mkey.data_bytes[stage], mkey.wire_bytes[stage], mkey.memory_bytes[stage]
-    return converted(position, sizes[0], sizes[1], sizes[2])
+    return min(converted(position, sizes[0], sizes[1], sizes[2]), int(mkey.memory_length[stage]))
 
 
 @kernel
@@ -61,14 +62,36 @@ def may_begin_at(mkey: Mkey, position: int) -> bool:
 
 
 @kernel
-def may_end_at(mkey: Mkey, position: int) -> bool:
-    """Whether the cipher lets a message end at a position on the wire."""
+def _cipher_position(mkey: Mkey, position: int) -> int:
+    """Return the cipher's position that belongs to one on the wire; 0 without a cipher."""
     for stage in range(mkey.stage_count - 1, -1, -1):
-        if mkey.stage_kind[stage] == Stage.CIPHER.value and not may_end(mkey, position):
-            mkey.refusal = Refusal.LENGTH.value
-            return False
+        if mkey.stage_kind[stage] == Stage.CIPHER.value:
+            return position
         position = _inward(mkey, stage, position)
-    return True
+    return 0
+
+
+@kernel
+def may_end_at(mkey: Mkey, start: int, end: int) -> bool:
+    """Whether the cipher allows a message between two positions on the wire."""
+    start = start if start == ANY_START else _cipher_position(mkey, start)
+    end = _cipher_position(mkey, end)
+    if end == 0 or may_end(mkey, start, end):
+        return True
+    mkey.refusal = Refusal.LENGTH.value
+    return False
+
+
+@kernel
+def even_length(mkey: Mkey) -> int:
+    """Return an mkey's length on the wire, without the odd bytes of a short last unit.
+
+    Those would change the 16 bytes before them, by ciphertext stealing (IEEE 1619 section 5.3.2).
+    """
+    length = int(mkey.wire_length)
+    while _cipher_position(mkey, length) % max(1, mkey.unit_bytes) % AES_BYTES != 0:
+        length -= 1
+    return length
 
 
 @kernel
@@ -91,14 +114,20 @@ def _run(
 
 
 @kernel
-def make_outgoing(engines: Engines, mkey: Mkey, start: int, stop: int, end: int) -> Address[bytes]:
+def make_outgoing(
+    engines: Engines, mkey: Mkey, start: int, stop: int, end: int, is_repeated: bool
+) -> Address[bytes]:
     """Return the wire's bytes from ``start`` to ``stop``, or NULL. ``end`` ends their message."""
     count = int(mkey.stage_count)
     starts, stops = stack_words(_BOUNDS), stack_words(_BOUNDS)
+    new_from, new_to = stack_words(_BOUNDS), stack_words(_BOUNDS)
     starts[count], stops[count] = start, stop
+    new_from[count], new_to[count] = start, start if is_repeated else stop
     for stage in range(count - 1, -1, -1):
         wire_bytes, memory_bytes = mkey.wire_bytes[stage], mkey.memory_bytes[stage]
         end = _inward(mkey, stage, end)
+        new_from[stage] = _inward(mkey, stage, new_from[stage + 1])
+        new_to[stage] = _inward(mkey, stage, new_to[stage + 1])
         starts[stage] = starts[stage + 1] // wire_bytes * memory_bytes
         stops[stage] = min((stops[stage + 1] + wire_bytes - 1) // wire_bytes * memory_bytes, end)
     check(stops[0] <= layout_bytes(mkey) and stops[0] - starts[0] <= WORK_BYTES)
@@ -109,6 +138,7 @@ def make_outgoing(engines: Engines, mkey: Mkey, start: int, stop: int, end: int)
     for stage in range(count):
         target = engines.work + (stage + 1) % 2 * WORK_BYTES
         number = starts[stage] // mkey.memory_bytes[stage]
+        engines.new_from, engines.new_to = new_from[stage], new_to[stage]
         made = _run(engines, mkey, stage, number, source, stops[stage] - starts[stage], target)
         if made < 0:
             return NULL
@@ -121,6 +151,7 @@ def make_outgoing(engines: Engines, mkey: Mkey, start: int, stop: int, end: int)
 @kernel
 def begin_inflow(mkey: Mkey, inflow: Inflow, position: int) -> None:
     """Begin an incoming message at a position that ``may_begin_at`` allows."""
+    inflow.start = position
     for stage in range(MAX_STAGES - 1, -1, -1):
         inflow.position[stage], inflow.filled[stage] = position, 0
         if stage < mkey.stage_count:
@@ -154,11 +185,13 @@ def take_incoming(
         whole = filled + nbytes - rest
         copy(carried, joined + whole, rest)
         number = inflow.position[stage] // wire_bytes
+        engines.new_from, engines.new_to = inflow.position[stage], inflow.position[stage] + whole
         inflow.position[stage] += whole
         inflow.filled[stage] = rest
         source, nbytes = target, _run(engines, mkey, stage, number, joined, whole, target)
         if nbytes < 0:
             return False
+        nbytes = max(0, min(nbytes, mkey.memory_length[stage] - number * mkey.memory_bytes[stage]))
     if source == target:
         engines.ring_used += nbytes
     inflow.memory_position += nbytes

@@ -5,13 +5,12 @@ from __future__ import annotations
 from emulator.engines import _stage_kernels as stages
 from emulator.engines._layout_kernels import piece_at
 from emulator.engines._setting_kernels import apply_settings
-from emulator.engines._xts_kernels import dek_of
+from emulator.engines._xts_kernels import ANY_START, dek_of
 from emulator.engines.state import (
     AHEAD_BYTES,
     CONFIGURED_BYTES,
     MKEY,
     NEXT_BLOCK,
-    NO_BLOCK,
     Engines,
     Mkey,
     MkeyFlags,
@@ -42,6 +41,7 @@ from kvlane.kernels.native.records import NULL, Address
 from kvlane.transport.verbs.enums import AccessFlags
 
 _MKEY_BYTES = MKEY.itemsize
+_QP_NUMBERS = 1 << 24
 _CONFIGURED_WORDS = CONFIGURED_BYTES // 8
 
 
@@ -50,7 +50,7 @@ def _crypto_refusal(engines: Engines, mkey: Mkey) -> int:
     if mkey.setters & Setter.CRYPTO.value == 0:
         return Refusal.NO_CRYPTO.value if mkey.options & MkeyFlags.CRYPTO.value else 0
     dek = dek_of(engines, mkey)
-    if dek.number != mkey.dek or dek.pd != mkey.pd:
+    if dek.number == 0 or dek.number != mkey.dek or dek.pd != mkey.pd:
         return Refusal.LOST_DEK.value
     return Refusal.KEY_TAG.value if dek.has_tag and dek.tag != mkey.key_tag else 0
 
@@ -68,36 +68,50 @@ def _refusal(engines: Engines, mkey: Mkey, use: MkeyUse) -> int:
 
 
 @kernel
+def _message_of(use: MkeyUse, op: int) -> int:
+    """Return a number, not 0, that the packets of one message share and no others under way."""
+    number = (
+        -1 - use.is_response
+        if op == MkeyOp.RECEIVE.value
+        else 2 * use.serial + int(use.access != 0)
+    )
+    return int(number * _QP_NUMBERS + qp_at(use.qp, 0).qpn)
+
+
+@kernel
 def _begin_message(engines: Engines, mkey: Mkey) -> None:
     """Choose whether a fault spoils the message's first signed block."""
-    has_fields = mkey.stage_count > int(mkey.setters & Setter.CRYPTO.value != 0)
-    is_spoiled = engines.spoils > 0 and has_fields
-    mkey.spoiled_block = NEXT_BLOCK if is_spoiled else NO_BLOCK
-    engines.spoils -= int(is_spoiled)
+    if engines.spoils > 0:
+        mkey.spoiled_message, mkey.spoiled_block = engines.message, NEXT_BLOCK
+    elif mkey.spoiled_message == engines.message:  # an earlier one with the same number
+        mkey.spoiled_message = 0
 
 
 @kernel
 def _is_ready(engines: Engines, use: MkeyUse) -> bool:
-    is_same = engines.ready_qp == use.qp and engines.ready_key == use.key
-    follows = engines.ready_position == use.position and engines.ready_left == use.length + use.left
-    return bool(is_same and follows and not use.begins and use.length <= engines.ready_bytes)
+    follows = engines.ready_message == engines.message and engines.ready_position == use.position
+    return bool(follows and not use.begins and use.length <= engines.ready_bytes)
 
 
 @kernel
 def _make_ready(engines: Engines, mkey: Mkey, use: MkeyUse) -> bool:
     """Pass a packet's bytes through the stages, and some after them."""
-    left = use.length + use.left
-    end = use.position + left if use.ends else int(mkey.wire_length)
-    if use.begins and use.access == 0 and not stages.may_begin_at(mkey, use.position):
-        return False
-    if use.ends and not stages.may_end_at(mkey, end):
-        return False
-    if use.begins and not use.is_repeated:
-        _begin_message(engines, mkey)
+    left, is_repeated = use.length + use.left, use.is_repeated != 0
+    end = use.position + left
+    goes_on = not use.ends and end < stages.even_length(mkey)
+    if use.begins:
+        start = int(use.position) if use.access == 0 else ANY_START
+        if start != ANY_START and not stages.may_begin_at(mkey, start):
+            return False
+        if not goes_on and not stages.may_end_at(mkey, start, end):
+            return False
+        if not is_repeated:
+            _begin_message(engines, mkey)
     # A repeated packet checks no fields, so it must not make the bytes of a new one.
-    nbytes = use.length if use.is_repeated else min(left, AHEAD_BYTES)
-    engines.ready_at = stages.make_outgoing(engines, mkey, use.position, use.position + nbytes, end)
-    engines.ready_qp, engines.ready_key, engines.ready_bytes = use.qp, use.key, nbytes
+    nbytes = use.length if is_repeated else min(left, AHEAD_BYTES)
+    stop, end = use.position + nbytes, stages.even_length(mkey) if goes_on else end
+    engines.ready_at = stages.make_outgoing(engines, mkey, use.position, stop, end, is_repeated)
+    engines.ready_message, engines.ready_bytes = engines.message, nbytes
     return bool(engines.ready_at != NULL)
 
 
@@ -106,7 +120,7 @@ def _send(engines: Engines, mkey: Mkey, use: MkeyUse) -> Address[bytes]:
     if not _is_ready(engines, use) and not _make_ready(engines, mkey, use):
         engines.ready_bytes = 0
         return NULL
-    engines.ready_position, engines.ready_left = use.position + use.length, use.left
+    engines.ready_position = use.position + use.length
     engines.ready_at += use.length
     engines.ready_bytes -= use.length
     return Address(engines.ready_at - use.length)
@@ -114,13 +128,14 @@ def _send(engines: Engines, mkey: Mkey, use: MkeyUse) -> Address[bytes]:
 
 @kernel
 def _receive(engines: Engines, mkey: Mkey, use: MkeyUse) -> bool:
-    inflow = inflow_at(qp_at(use.qp, 0).inflows, use.is_response)
+    qp = qp_at(use.qp, 0)
+    inflow = inflow_at(qp.inflows, use.is_response)
     if use.begins:
         if not stages.may_begin_at(mkey, use.position):
             return False
         stages.begin_inflow(mkey, inflow, use.position)
         _begin_message(engines, mkey)
-    if use.ends and not stages.may_end_at(mkey, use.position + use.length):
+    if use.ends and not stages.may_end_at(mkey, inflow.start, use.position + use.length):
         return False
     return stages.take_incoming(engines, mkey, inflow, use.payload, use.length, use.ends != 0)
 
@@ -188,7 +203,7 @@ def _use(
         return MKEY_DONE
     if op == MkeyOp.WORD.value:
         return int(_word(engines, mkey, use))
-    engines.is_repeated, engines.has_bad_field = use.is_repeated, 0
+    engines.message, engines.has_bad_field = _message_of(use, op), 0
     if op == MkeyOp.SEND.value:
         result = int(_send(engines, mkey, use))
     else:

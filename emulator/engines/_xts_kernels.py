@@ -10,6 +10,8 @@ from kvlane.kernels.native.rawmem import stack_words
 from kvlane.kernels.native.records import NULL, Address
 
 AES_BYTES = 16
+ANY_START = -1
+"""The start of a peer's READ, of which a request may be any part."""
 
 
 @kernel
@@ -19,11 +21,13 @@ def dek_of(engines: Engines, mkey: Mkey) -> Dek:
 
 
 @kernel
-def may_end(mkey: Mkey, position: int) -> bool:
+def may_end(mkey: Mkey, start: int, end: int) -> bool:
     """Whether a message may end at a position of the cipher (mlx5dv_wr_set_mkey_crypto(3))."""
-    rest = position % mkey.unit_bytes
-    fits = position % AES_BYTES == 0 and AES_BYTES <= rest <= mkey.unit_bytes - AES_BYTES
-    return bool(rest == 0 or fits)
+    rest = end % mkey.unit_bytes
+    excess = (end - start) % AES_BYTES
+    if start == ANY_START:  # the excess from the better of two neighbouring units
+        excess = min(rest % AES_BYTES, (rest + mkey.unit_bytes) % AES_BYTES)
+    return bool(rest == 0 or (excess == 0 and AES_BYTES <= rest <= mkey.unit_bytes - AES_BYTES))
 
 
 @kernel

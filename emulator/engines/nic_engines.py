@@ -13,7 +13,7 @@ from emulator.engines._use_kernels import USE
 from emulator.engines.keys import DekTable
 from emulator.engines.state import BadField, MkeyFlags
 from emulator.roce.engine import RoceEngine
-from emulator.roce.state import MR_MKEY
+from emulator.roce.state import CANCELLED, MR_MKEY
 from kvlane.kernels.native.records import Address, Function
 from kvlane.kernels.native.symbols import ISAL, LIBCRYPTO, library_of
 from kvlane.transport.verbs.enums import QpState, WrOpcode
@@ -33,7 +33,7 @@ class FieldError(NamedTuple):
     actual: int
     """The value that the NIC has computed."""
     expected: int
-    """The value in the field."""
+    """The value in the field. Both read their bytes as big-endian, also those of a CRC32C."""
     offset: int
     """The start of the block, among the bytes of the domain that has the field."""
 
@@ -73,7 +73,7 @@ class NicEngines:
         if flags & ~sum(MkeyFlags):
             raise OSError(errno.EOPNOTSUPP, f"the mkey's flags {flags:#x} are not all emulated")
         records = new_records(state.MKEY, 1)
-        records.options, records.pd, records.spoiled_block = flags, pd, state.NO_BLOCK
+        records.options, records.pd = flags, pd
         key = self._engine.regions.alloc_mkey(pd, records.ctypes.data)
         self._mkeys[key] = records
         return key
@@ -104,8 +104,9 @@ class NicEngines:
         waiting = (qps.send_at(qp, position) for position in range(qp.sq_next, qp.sq_tail))
         cancelled = [send for send in waiting if send.wr_id == wr_id and not send.assigned]
         for send in cancelled:
-            send.opcode = WrOpcode.CONFIGURE_MKEY
-            send.mw_key = send.num_sge = send.length = 0
+            if (send.opcode, send.mw_key) != (WrOpcode.CONFIGURE_MKEY, CANCELLED):
+                send.imm, send.opcode, send.mw_key = send.opcode, WrOpcode.CONFIGURE_MKEY, CANCELLED
+                send.num_sge = send.length = 0
         return len(cancelled)
 
     def spoil_block(self) -> None:

@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from emulator.roce.state import MAX_INLINE_BYTES, MAX_SGE, Nic, Qp
+from emulator.roce.state import MAX_INLINE_BYTES, MAX_SGE, Nic
 from kvlane.kernels.native.rawmem import accessor
 from kvlane.kernels.native.records import Address, Function, dtype_of, field
 
@@ -21,6 +21,8 @@ MAX_ENTRIES = MAX_SGE
 MAX_DEKS = 4096
 BLOCK_SIZES = (512, 520, 4048, 4096, 4160)
 """The bytes of a cipher's unit or a signed block, by ``mlx5dv_block_size``."""
+MAX_SPAN_BYTES = 1 << 56
+"""The most that a layout's entries and skips may add up to, so that no position overflows."""
 MAX_STAGES = 3
 CARRY_BYTES = max(BLOCK_SIZES) + 8
 AHEAD_BYTES = 32 << 10
@@ -31,7 +33,7 @@ RING_BYTES = 256 << 10
 MEMORY, WIRE = 0, 1
 """The two domains, as indices of a signature's settings."""
 AUTOMATIC_COPY = -1
-NO_BLOCK, NEXT_BLOCK = -1, -2
+NEXT_BLOCK = -1
 
 
 class MkeyFlags(IntFlag):
@@ -118,6 +120,8 @@ class Refusal(IntEnum):
     """A peer invalidates an mkey without ``REMOTE_INVALIDATE``."""
     ATOMIC = 14
     """The word of an atomic passes a stage, or lies in two entries."""
+    SETTINGS = 15
+    """A configuration has a value that no library passes."""
 
 
 _FOR_EACH_DOMAIN = ("i8", (2,))
@@ -168,6 +172,7 @@ class Mkey(MkeySettings):
     data_bytes: NDArray[np.int64] = field(_FOR_EACH_STAGE)  # of a unit or block
     memory_bytes: NDArray[np.int64] = field(_FOR_EACH_STAGE)  # the same with the memory's field
     wire_bytes: NDArray[np.int64] = field(_FOR_EACH_STAGE)
+    memory_length: NDArray[np.int64] = field(_FOR_EACH_STAGE)  # of all bytes on the memory's side
     copied_mask: int
     # No configuration changes these.
     options: int  # MkeyFlags
@@ -178,8 +183,9 @@ class Mkey(MkeySettings):
     actual: int
     expected: int
     bad_offset: int
+    spoiled_message: int  # the latest that a fault has chosen, or 0
     spoiled_stage: int
-    spoiled_block: int  # or NO_BLOCK, NEXT_BLOCK
+    spoiled_block: int  # or NEXT_BLOCK
 
 
 MKEY = dtype_of(Mkey)
@@ -201,6 +207,7 @@ class Dek:
 class Inflow:
     """The state of an incoming message: for each stage, the start of a block that is not whole."""
 
+    start: int  # of the message, on the wire
     position: NDArray[np.int64] = field(_FOR_EACH_STAGE)  # of that block, in the stage's input
     filled: NDArray[np.int64] = field(_FOR_EACH_STAGE)
     memory_position: int
@@ -221,16 +228,16 @@ class Engines:
     crc64_rocksoft_refl: Address[Function]
     memory: Address[Any]  # context of the next function
     finish_writes: Address[Function]  # frees the sources of ``Nic.foreign_write``, or NULL
-    is_outward: int  # this and the next two describe the bytes that pass the stages now
-    is_repeated: int
+    is_outward: int  # this and the next four describe the bytes that pass the stages now
+    message: int  # a number that tells it from the other messages under way
+    new_from: int  # the part of a stage's input that no earlier packet has covered
+    new_to: int
     has_bad_field: int
     spoils: int  # the coming messages with fields whose first block gets a wrong bit
     trial: Address[Mkey]  # a configuration before it takes effect
     work: Address[bytes]  # twice WORK_BYTES for outgoing bytes, and once for incoming ones
-    ready_qp: Address[Qp]  # the next five describe outgoing bytes that have passed the stages
-    ready_key: int
+    ready_message: int  # this and the next three describe outgoing bytes after the stages
     ready_position: int
-    ready_left: int  # the bytes of their message from there on
     ready_at: Address[bytes]
     ready_bytes: int
     ring: Address[bytes]  # incoming bytes on their way to memory

@@ -93,7 +93,7 @@ def _new_job(qp: state.Qp, psn: int, repeated: bool) -> state.Job:
         qp.new_jobs += 1
     job = state.job_at(qp.jobs, index % state.MAX_READ_JOBS)
     job.repeated = 1 if repeated else 0
-    job.psn = psn
+    job.psn = job.unsent_psn = psn
     job.started = 0
     return job
 

@@ -122,7 +122,9 @@ def complete_send(nic: Nic, qp: Qp, status: int) -> None:
         or qp.sq_sig_all != 0
         or (wqe.send_flags & SendFlags.SIGNALED.value) != 0
     ):
-        cqe = push_cqe(nic, qp.send_cq, qp, wqe.wr_id, status, wc_opcode_of(wqe.opcode))
+        is_cancelled = wqe.opcode == WrOpcode.CONFIGURE_MKEY.value and wqe.mw_key == state.CANCELLED
+        opcode = wc_opcode_of(wqe.imm if is_cancelled else wqe.opcode)
+        cqe = push_cqe(nic, qp.send_cq, qp, wqe.wr_id, status, opcode)
         cqe.sends = qp.sq_head + 1 - qp.sq_reported
         qp.sq_reported = qp.sq_head + 1
         if wqe.opcode == WrOpcode.RDMA_READ.value:

@@ -6,6 +6,7 @@ from emulator.roce._mkey_kernels import begin_use, mkey_admits, use_mkey
 from emulator.roce.state import (
     MAX_FRAME_BYTES,
     MAX_INLINE_BYTES,
+    MAX_SGE,
     MKEY_REFUSED,
     MR_MKEY,
     MR_REGION,
@@ -192,7 +193,7 @@ def gather(
         if source == NULL:
             use = begin_use(nic, qp.pd, key, addr, chunk, 0)
             use.left, use.begins, use.ends = left, skip == 0, 1
-            use.is_repeated = qp.tx_psn != qp.high_psn
+            use.serial, use.is_repeated = wqe.last_psn * MAX_SGE + i, qp.tx_psn != qp.high_psn
             source = Address(use_mkey(nic, qp, MkeyOp.SEND.value))
             if source == NULL:
                 return False

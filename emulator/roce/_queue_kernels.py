@@ -9,12 +9,14 @@ from emulator.roce._memory_kernels import tell_step
 from emulator.roce._message_kernels import copy_request
 from kvlane.kernels.jit import check, kernel
 from kvlane.kernels.native.rawmem import copy
-from kvlane.kernels.native.records import Address, Records
+from kvlane.kernels.native.records import NULL, Address, Records
 from kvlane.transport.verbs.enums import QpState, SendFlags, WcOpcode, WcStatus, WrOpcode
 from kvlane.transport.verbs.records import RecvWr, SendWr, Wc
 
 _CQE_BYTES = state.CQE.itemsize
 _WQE_BYTES = state.WQE.itemsize
+_NO_KEY = 1
+"""A key with the index 0, which fails a request in its turn."""
 
 POSTED = 0
 WRONG_STATE = 1
@@ -161,7 +163,10 @@ def post_work(nic: state.Nic, index: int, works: Records[state.Wqe]) -> int:
         wqe.assigned = 0
         target = qp.inline_data + entry * state.MAX_INLINE_BYTES
         if work.opcode == WrOpcode.CONFIGURE_MKEY.value:
-            copy(target, work.settings, state.MAX_INLINE_BYTES)
+            if wqe.settings == NULL:
+                wqe.mw_key = _NO_KEY
+            else:
+                copy(target, wqe.settings, state.MAX_INLINE_BYTES)
         elif (work.send_flags & SendFlags.INLINE.value) != 0:
             for j in range(work.num_sge):
                 copy(target, work.sge_addr[j], work.sge_length[j])

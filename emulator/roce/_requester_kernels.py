@@ -15,6 +15,7 @@ from emulator.roce._mkey_kernels import begin_use, is_mkey, use_mkey
 from emulator.roce._pacing_kernels import is_before, is_early, is_paused, spend_pace
 from emulator.roce._psn_kernels import packets_of, psn_add, psn_diff, psn_span
 from emulator.roce.state import (
+    CANCELLED,
     MAX_MESSAGE_BYTES,
     MAX_RD_ATOMIC,
     MKEY_DONE,
@@ -252,7 +253,8 @@ def _change_key(nic: Nic, qp: Qp, wqe: Wqe) -> int:
         return MKEY_DONE if bind_window(nic, qp, wqe) else MKEY_REFUSED
     if wqe.opcode == _CONFIGURE_MKEY:
         begin_use(nic, qp.pd, wqe.mw_key, 0, 0, 0)
-        return use_mkey(nic, qp, MkeyOp.CONFIGURE.value) if wqe.mw_key != 0 else MKEY_DONE
+        is_no_op = wqe.mw_key in (0, CANCELLED)
+        return MKEY_DONE if is_no_op else use_mkey(nic, qp, MkeyOp.CONFIGURE.value)
     if is_mkey(nic, wqe.imm):
         begin_use(nic, qp.pd, wqe.imm, 0, 0, 0)
         return use_mkey(nic, qp, MkeyOp.INVALIDATE.value)

@@ -16,7 +16,7 @@ from emulator.roce._mark_kernels import next_marked, unmark
 from emulator.roce._memory_kernels import copy_out, host_address, readable, tell_step
 from emulator.roce._mkey_kernels import begin_use, use_mkey
 from emulator.roce._pacing_kernels import is_before, is_early, is_paused, spend_pace
-from emulator.roce._psn_kernels import psn_add
+from emulator.roce._psn_kernels import psn_add, psn_diff
 from emulator.roce._requester_kernels import check_ack_timer, transmit_requests
 from emulator.roce.state import (
     ANSWER_NONE,
@@ -185,7 +185,10 @@ def _read_through_mkey(nic: Nic, qp: Qp, job: Job, nbytes: int) -> Address[bytes
     """Return a response's next bytes. A request for whole packets may be a part of its READ."""
     use = begin_use(nic, qp.pd, job.rkey, job.addr, nbytes, AccessFlags.REMOTE_READ.value)
     use.left, use.begins, use.ends = job.left - nbytes, job.started == 0, job.left % qp.mtu != 0
-    use.is_repeated = job.repeated
+    use.serial = job.last_psn
+    use.is_repeated = job.repeated != 0 or psn_diff(job.psn, job.unsent_psn) < 0
+    if not use.is_repeated:
+        job.unsent_psn = psn_add(job.psn, 1)
     return Address(use_mkey(nic, qp, MkeyOp.SEND.value))
 
 

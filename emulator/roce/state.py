@@ -112,6 +112,7 @@ class MkeyUse:
     begins: int  # 1 for a message's first packet
     ends: int  # RECEIVE: 1 for its last packet; SEND: 0 if more may follow after ``left``
     is_repeated: int  # SEND: 1 if the packet has been sent before
+    serial: int  # SEND: the same for a message's packets, and different for its neighbours
     is_response: int  # RECEIVE: 1 for a response, which may come amid a request
 
 
@@ -401,6 +402,8 @@ class Wqe:
 WQE = dtype_of(Wqe)
 WQE_POSTED_BYTES = 8 * list(WQE.names or ()).index("assigned")
 """The caller fills in this many bytes at the start of a WQE, and its SGEs."""
+CANCELLED = -1
+"""The ``mw_key`` of a CONFIGURE_MKEY that replaces a request with the opcode ``imm``."""
 
 
 class Rqe:
@@ -504,6 +507,7 @@ class Job:
     left: int
     rkey: int
     repeated: int  # 1 when the request had been executed before
+    unsent_psn: int  # of the first packet that has never come out of an mkey
     started: int  # 0 while the next packet is the first of this response
     kind: int  # JOB_*
     value: int  # an atomic's original value

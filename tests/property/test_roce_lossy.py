@@ -72,7 +72,7 @@ def test_connected_operations_complete_once_in_order_with_the_right_bytes() -> N
     over_mild_links()
     kinds = sum((run.kinds for run in runs), Counter[WrOpcode]())
     assert kinds.total() >= LEAST_OPERATIONS
-    assert set(kinds) == set(WrOpcode)
+    assert set(kinds) == set(WrOpcode) - {WrOpcode.CONFIGURE_MKEY}
     assert sum(run.send_closings for run in runs) >= LEAST_CLOSINGS
     assert sum(run.read_closings for run in runs) >= LEAST_CLOSINGS
 

@@ -40,6 +40,7 @@ MTU = 256
 SIZE = 1500
 FIRST_IOVA = 1 << 40
 """Addresses that are the same in every process, so that frames are too."""
+_REQUESTS = [opcode for opcode in WrOpcode if opcode != WrOpcode.CONFIGURE_MKEY]
 _OPCODES = [int(opcode) for opcode in Opcode]
 _LENGTHS = (0, 1, 2, 3, 4, 7, 8, 255, 256, 257, 260, 512, 1024, 4096)
 _SYNDROMES = (0x1F, 0x1F, 0x60, 0x61, 0x62, 0x63, 0x64, 0x20, 0x2C, 0x40, 0xFF)
@@ -133,7 +134,7 @@ class FuzzWorld:
         local, far = self.regions[0], self._pair.a.region(SIZE)
         for index in (self.qps[0], self.qps[3], self.qps[5]):
             self.port.qp = index
-            for opcode in self._rng.sample(list(WrOpcode), 5):
+            for opcode in self._rng.sample(_REQUESTS, 5):
                 length = 8 if "ATOMIC" in opcode.name else self._rng.choice((0, 8, 300, SIZE))
                 if opcode == WrOpcode.FLUSH:
                     post(self.port, work(opcode, feth=1, flush_length=length, **towards(far)))

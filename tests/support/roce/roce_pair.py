@@ -110,6 +110,7 @@ class Port:
             port_mtu=port_mtu,
             more_gids=(ipv6_gid(address + 100),),
         )
+        self.equip()
         self.options = options
         self.kind = kind
         self.cq = self.engine.cqs.create(8192)
@@ -119,6 +120,9 @@ class Port:
         """By which number the next region goes, if every process is to use the same."""
         self.burst = Burst(64, 1 << 19)
         self.inbox = Burst(1, 8192)
+
+    def equip(self) -> None:
+        """Add what the engine needs before its first queue pair."""
 
     def new_qp(self, srq: int = -1) -> int:
         """A queue pair in INIT."""
@@ -232,6 +236,8 @@ class Port:
 class Pair:
     """Two connected ports, ``a`` and ``b``; ``to_a`` and ``to_b`` may be replaced by a test."""
 
+    PORT = Port
+
     def __init__(
         self,
         mtu_bytes: int = 1024,
@@ -243,8 +249,8 @@ class Pair:
         gid_index: int = 0,
     ) -> None:
         self.now = 0
-        self.a = Port(1, 1, options, first_psn, kind, gid, port_mtus[0])
-        self.b = Port(2, 2, options, first_psn, kind, gid, port_mtus[1])
+        self.a = self.PORT(1, 1, options, first_psn, kind, gid, port_mtus[0])
+        self.b = self.PORT(2, 2, options, first_psn, kind, gid, port_mtus[1])
         # A queue pair number that differs shows a mix-up of the two ends.
         other = self.b.new_qp()
         self.b.engine.qps.destroy(self.b.qp)

@@ -8,13 +8,11 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-import emulator.nic
-import emulator.roce
+import emulator
 from emulator.roce import state
 
-SOURCES = sorted(
-    path for room in (emulator.roce, emulator.nic) for path in Path(room.__path__[0]).rglob("*.py")
-)
+ROOMS = ("roce", "nic", "engines", "findings", "ibverbs", "sanitizer")
+SOURCES = sorted(path for room in ROOMS for path in Path(emulator.__path__[0], room).rglob("*.py"))
 RECORDS = {
     "NIC": (state.NIC, {"nic", "_nic", "_state"}),
     "QP": (state.QP, {"qp", "table"}),
