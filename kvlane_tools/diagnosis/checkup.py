@@ -1,4 +1,4 @@
-"""All checks of ``kvlane doctor``. They leave the machine as it is, and send no packet."""
+"""All checks of ``kvlane doctor``. They leave the machine as it is, and no packet leaves it."""
 
 from __future__ import annotations
 
@@ -32,6 +32,7 @@ from kvlane.kernels.jit import folder, shipped
 from kvlane.kernels.jit.ahead import is_compiled
 from kvlane.kernels.native.symbols import LIBCRYPTO_VARIABLE, libcrypto_release
 from kvlane.kernels.warm_ups import AGENT
+from kvlane_tools.diagnosis.engines.check import check_engines
 from kvlane_tools.diagnosis.findings import (
     NOTE,
     OK,
@@ -54,7 +55,8 @@ def examine(machine: ExaminedMachine) -> list[Finding]:
     from kvlane_tools.diagnosis.start import check_start  # it imports most of the agent
 
     resources = _memory, _huge_pages, _memlock, _open_files
-    checks = *resources, check_rdma, _linux, _folders, _kernel_cache, _steps, _openssl, check_start
+    software = _linux, _folders, _kernel_cache, _steps, _openssl, check_start
+    checks = *resources, check_rdma, check_engines, *software
     return [finding for check in checks for finding in check(machine)]
 
 

@@ -21,11 +21,16 @@ _FULL_MTU_BYTES = 4200
 """An interface's MTU that takes 4096 bytes of payload with all headers."""
 
 
+def device_options(machine: ExaminedMachine) -> Any:
+    """Return the agent's options for RDMA devices, or the defaults if it uses none."""
+    given = machine.config.device.options if machine.uses_hardware else {}
+    return load_mapping(options_type("ibverbs"), given, "device.options")
+
+
 def check_rdma(machine: ExaminedMachine) -> Iterator[Finding]:
     """Check the ports that the agent would open."""
     needed = PROBLEM if machine.uses_hardware else NOTE
-    given = machine.config.device.options if machine.uses_hardware else {}
-    options: Any = load_mapping(options_type("ibverbs"), given, "device.options")
+    options = device_options(machine)
     folders = {each.name: each for each in sorted(machine.root.glob("sys/class/infiniband/*"))}
     named = options.each_port()
     remedy = "load the NIC's driver, and name a listed device in device.options.device"

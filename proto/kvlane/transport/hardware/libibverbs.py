@@ -9,7 +9,6 @@ from __future__ import annotations
 import ctypes
 import errno
 import functools
-import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from ctypes import byref, c_int, c_int64, sizeof
@@ -18,6 +17,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from kvlane.transport.hardware.abi import QP_STATE_MASK, GidType
+from kvlane.transport.hardware.c_functions import CFunctions, CResource, error_of
 from kvlane.transport.verbs import structs
 from kvlane.transport.verbs.enums import QpState
 
@@ -47,42 +47,18 @@ def library() -> ctypes.CDLL:
     return ctypes.CDLL(SONAME, use_errno=True)
 
 
-def _call(name: str, result: type, arguments: tuple[Any, ...]) -> int:
-    try:
-        function = library()[name]
-    except AttributeError:
-        raise OSError(errno.ENOSYS, f"{SONAME} lacks {name}; upgrade rdma-core") from None
-    function.restype = result
-    ctypes.set_errno(0)
-    return int(function(*(c_int64(each) if isinstance(each, int) else each for each in arguments)))
-
-
-def _error(name: str, code: int) -> OSError:
-    return OSError(code, f"{name}: {os.strerror(code)}")
-
-
-def _create(name: str, *arguments: Any) -> int:
-    """Call a function that returns a pointer, or null with an errno."""
-    if pointer := _call(name, c_int64, arguments):
-        return pointer
-    raise _error(name, ctypes.get_errno())
-
-
-def _do(name: str, *arguments: Any) -> None:
-    """Call a function that returns 0, an errno, or -1 with an errno."""
-    if result := _call(name, c_int, arguments):
-        raise _error(name, ctypes.get_errno() if result == -1 else abs(result))
+VERBS = CFunctions(SONAME, lambda name: library()[name])
 
 
 @contextmanager
 def _devices() -> Iterator[dict[bytes, int]]:
     count = c_int()
-    listed = _create("ibv_get_device_list", byref(count))
+    listed = VERBS.create("ibv_get_device_list", byref(count))
     try:
         pointers = (c_int64 * count.value).from_address(listed)
         yield {structs.IbvDevice.from_address(each).name: each for each in pointers}
     finally:
-        _call("ibv_free_device_list", c_int, (listed,))
+        VERBS.call("ibv_free_device_list", c_int, listed)
 
 
 def get_device_list() -> list[SimpleNamespace]:
@@ -91,21 +67,10 @@ def get_device_list() -> list[SimpleNamespace]:
         return [SimpleNamespace(name=name) for name in devices]
 
 
-class _Resource:
+class _Resource(CResource):
     """An object of the library."""
 
-    _destroy: str
-    c_address: int
-
-    def close(self) -> None:
-        """Destroy the object, once."""
-        address, self.c_address = self.c_address, 0  # first, so that Ctrl-C cannot free it twice
-        try:
-            if address:
-                _do(self._destroy, address)
-        except OSError:
-            self.c_address = address
-            raise
+    _functions = VERBS
 
 
 class Context(_Resource):
@@ -117,13 +82,16 @@ class Context(_Resource):
         self.name = name
         with _devices() as devices:
             if name.encode() not in devices:
-                raise _error(name, errno.ENODEV)
-            self.c_address = _create("ibv_open_device", devices[name.encode()])
+                raise error_of(name, errno.ENODEV)
+            self.c_address = self._opened(devices[name.encode()])
+
+    def _opened(self, device: int) -> int:
+        return VERBS.create("ibv_open_device", device)
 
     def _query(self, name: str, *arguments: Any) -> None:
         if not self.c_address:
-            raise _error(name, errno.EBADF)
-        _do(name, self.c_address, *arguments)
+            raise error_of(name, errno.EBADF)
+        VERBS.do(name, self.c_address, *arguments)
 
     def query_device(self) -> structs.IbvDeviceAttr:
         """Return the device's limits."""
@@ -153,7 +121,7 @@ class PD(_Resource):
     _destroy = "ibv_dealloc_pd"
 
     def __init__(self, context: Context) -> None:
-        self.c_address = _create("ibv_alloc_pd", context.c_address)
+        self.c_address = VERBS.create("ibv_alloc_pd", context.c_address)
 
 
 class MR(_Resource):
@@ -162,7 +130,9 @@ class MR(_Resource):
     _destroy = "ibv_dereg_mr"
 
     def __init__(self, pd: PD, length: int, access: int, *, address: int) -> None:
-        self.c_address = _create("ibv_reg_mr_iova2", pd.c_address, address, length, address, access)
+        self.c_address = VERBS.create(
+            "ibv_reg_mr_iova2", pd.c_address, address, length, address, access
+        )
         region = structs.IbvMr.from_address(self.c_address)
         self.lkey, self.rkey = region.lkey, region.rkey
 
@@ -173,7 +143,7 @@ class CompChannel(_Resource):
     _destroy = "ibv_destroy_comp_channel"
 
     def __init__(self, context: Context) -> None:
-        self.c_address = _create("ibv_create_comp_channel", context.c_address)
+        self.c_address = VERBS.create("ibv_create_comp_channel", context.c_address)
 
 
 class CQ(_Resource):
@@ -182,7 +152,9 @@ class CQ(_Resource):
     _destroy = "ibv_destroy_cq"
 
     def __init__(self, context: Context, depth: int, _own: None, channel: CompChannel) -> None:
-        self.c_address = _create("ibv_create_cq", context.c_address, depth, 0, channel.c_address, 0)
+        self.c_address = VERBS.create(
+            "ibv_create_cq", context.c_address, depth, 0, channel.c_address, 0
+        )
 
 
 def GID(text: str) -> Any:  # noqa: N802
@@ -206,13 +178,16 @@ class QP(_Resource):
     _destroy = "ibv_destroy_qp"
 
     def __init__(self, pd: PD, init: structs.IbvQpInitAttr, attributes: structs.IbvQpAttr) -> None:
-        self.c_address = _create("ibv_create_qp", pd.c_address, byref(init))
+        self.c_address = self._created(pd, init)
         self.qp_num = structs.IbvQp.from_address(self.c_address).qp_num
         try:
             self._move_to(QpState.INIT, attributes)
         except OSError:
             self.close()
             raise
+
+    def _created(self, pd: PD, init: structs.IbvQpInitAttr) -> int:
+        return VERBS.create("ibv_create_qp", pd.c_address, byref(init))
 
     def _move_to(self, state: QpState, attributes: structs.IbvQpAttr) -> None:
         attributes.qp_state = state
@@ -228,12 +203,12 @@ class QP(_Resource):
 
     def modify(self, attributes: structs.IbvQpAttr, mask: int) -> None:
         """Set the attributes that ``mask`` names."""
-        _do("ibv_modify_qp", self.c_address, byref(attributes), mask)
+        VERBS.do("ibv_modify_qp", self.c_address, byref(attributes), mask)
 
     def query(self, mask: int) -> tuple[structs.IbvQpAttr, structs.IbvQpInitAttr]:
         """Return the attributes that ``mask`` names."""
         attributes, init = structs.IbvQpAttr(), structs.IbvQpInitAttr()
-        _do("ibv_query_qp", self.c_address, byref(attributes), mask, byref(init))
+        VERBS.do("ibv_query_qp", self.c_address, byref(attributes), mask, byref(init))
         return attributes, init
 
 
@@ -247,4 +222,4 @@ class BorrowedQp(QP):
     def modify(self, attributes: structs.IbvQpAttr, mask: int) -> None:
         """Call the libibverbs behind pyverbs, without the GIL."""
         if code := self._modify_qp(self._address, ctypes.addressof(attributes), mask):
-            raise _error("ibv_modify_qp", abs(code))
+            raise error_of("ibv_modify_qp", abs(code))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import secrets
 import threading
 from contextlib import ExitStack, suppress
 from dataclasses import replace
@@ -11,7 +10,7 @@ from typing import Any
 
 from kvlane.errors import VerbsError
 from kvlane.limits import GID_BYTES, ROCE_V2_UDP_PORT
-from kvlane.transport.hardware import libibverbs, pointers
+from kvlane.transport.hardware import connecting, libibverbs, pointers
 from kvlane.transport.hardware.abi import QP_STATE_MASK
 from kvlane.transport.hardware.compiled_verbs import CompiledVerbs
 from kvlane.transport.hardware.completion_queue import HardwareCq
@@ -20,14 +19,9 @@ from kvlane.transport.hardware.destroying import destroy
 from kvlane.transport.hardware.failures import CONNECTING, CREATING, WORKING, failing
 from kvlane.transport.hardware.gids import address_text
 from kvlane.transport.hardware.selection import ChosenPort, gid_at, row_now
-from kvlane.transport.verbs.enums import AccessFlags, Mtu, QpState, QpType
+from kvlane.transport.verbs.enums import QpState, QpType
 from kvlane.transport.verbs.protocols import QpEndpoint, QpOptions, require_same_protection
 from kvlane.transport.verbs.records import RecordArray
-from kvlane.transport.verbs.routes import SUBNET_PREFIX_BYTES
-
-_PSN_BITS = 24
-_HOP_LIMIT = 64
-"""pyverbs' own default is 1, with which the first router drops the packet."""
 
 
 class HardwareQp:
@@ -58,14 +52,7 @@ class HardwareQp:
             undo.pop_all()
         self._record.on_refusal = self._end
         self.handle = self._record.handle
-        self.endpoint = QpEndpoint(
-            gid=port.gid.address.packed,
-            udp_port=ROCE_V2_UDP_PORT,
-            qp_num=int(self._qp.qp_num),
-            psn=secrets.randbits(_PSN_BITS),
-            mtu_bytes=port.mtu_bytes,
-            lid=port.lid,
-        )
+        self.endpoint = connecting.endpoint_of(port, int(self._qp.qp_num))
         cq.queue_pairs += 1
 
     def _created(self, pd: Any) -> Any:
@@ -75,10 +62,7 @@ class HardwareQp:
         init = names.QPInitAttr(
             qp_type=int(QpType.RC), scq=self._cq.cq, rcq=self._cq.cq, cap=cap, sq_sig_all=0
         )
-        attributes = names.QPAttr(port_num=self._port.number)
-        attributes.pkey_index = self._port.options.pkey_index if self._port.lid else 0
-        attributes.qp_access_flags = int(AccessFlags.REMOTE_READ | AccessFlags.REMOTE_WRITE)
-        return names.QP(pd, init, attributes)
+        return names.QP(pd, init, connecting.first_attributes(names, self._port))
 
     @property
     def state(self) -> QpState:
@@ -101,20 +85,9 @@ class HardwareQp:
         """Move the queue pair from INIT to RTS."""
         require_same_protection(self.endpoint, remote)
         peer = _peer_address(remote, self._port)
-        options = self._options
-        binding = self._core.binding
-        attributes = (libibverbs if binding.keeps_gil else binding.qp).QPAttr()
-        attributes.port_num = self._port.number
-        attributes.qp_access_flags = int(AccessFlags.REMOTE_READ | AccessFlags.REMOTE_WRITE)
-        attributes.path_mtu = int(_common_mtu(self._port.mtu_bytes, remote.mtu_bytes))
-        attributes.dest_qp_num = remote.qp_num
-        attributes.rq_psn = remote.psn
-        attributes.sq_psn = self.endpoint.psn
-        attributes.max_rd_atomic = attributes.max_dest_rd_atomic = options.max_rd_atomic
-        attributes.min_rnr_timer = options.min_rnr_timer_code
-        attributes.timeout = options.ack_timeout_code
-        attributes.retry_cnt = options.retry_count
-        attributes.rnr_retry = options.rnr_retry_count
+        binding, port, psn = self._core.binding, self._port, self.endpoint.psn
+        names = libibverbs if binding.keeps_gil else binding.qp
+        attributes = connecting.peer_attributes(names, port, self._options, psn, remote)
         whither = f"{address_text(peer)} from {address_text(self._port.gid.address)}"
         qp = self._qp
         if binding.keeps_gil:
@@ -133,18 +106,7 @@ class HardwareQp:
     def _path_to(self, peer: IPv6Address, lid: int) -> Any:
         binding, port = self._core.binding, self._port
         names = libibverbs if binding.keeps_gil else binding.addr
-        route = names.GlobalRoute(
-            dgid=names.GID(peer.packed.hex(":", 2)),  # ``exploded`` has dots for IPv4
-            sgid_index=row_now(binding, port).index,
-            hop_limit=_HOP_LIMIT,
-            traffic_class=port.options.traffic_class,
-        )
-        own_subnet = port.gid.address.packed[:SUBNET_PREFIX_BYTES]
-        is_global = port.needs_grh or not peer.packed.startswith(own_subnet)
-        level = port.options.service_level if port.lid else 0
-        return names.AHAttr(
-            port_num=port.number, dlid=lid, sl=level, is_global=int(is_global), gr=route
-        )
+        return connecting.path_to(names, port, row_now(binding, port).index, peer, lid)
 
     def post_recv(self, requests: RecordArray) -> None:
         """Post receives."""
@@ -206,10 +168,3 @@ def _peer_address(remote: QpEndpoint, port: ChosenPort) -> IPv6Address:
             f"gid_index at auto"
         )
     return peer
-
-
-def _common_mtu(own_bytes: int, remote_bytes: int) -> Mtu:
-    try:
-        return Mtu.from_bytes_size(min(own_bytes, remote_bytes))
-    except ValueError as error:
-        raise VerbsError(f"the peer's path MTU cannot be used: {error}") from None

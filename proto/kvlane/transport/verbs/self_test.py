@@ -28,7 +28,7 @@ LIMIT_NS = 300 * 1_000_000_000
 _REQUESTS = (WrOpcode.SEND, WrOpcode.RDMA_WRITE, WrOpcode.RDMA_READ)
 """The READ comes last, since a later request on its bytes would need a fence."""
 _WAIT_MS = 5.0
-_STATUS_NAMES = {each.value: each.name for each in WcStatus}
+STATUS_NAMES = {each.value: each.name for each in WcStatus}
 
 _logger = logging.getLogger(__name__)
 
@@ -86,7 +86,7 @@ def await_completions(
         count -= polled
         for status in completions["status"][:polled]:
             if status != WcStatus.SUCCESS:
-                raise VerbsError(f"a request ended with status {_STATUS_NAMES.get(status, status)}")
+                raise VerbsError(f"a request ended with status {STATUS_NAMES.get(status, status)}")
         if not worked and not polled:
             device.wait(_WAIT_MS)
     if count:

@@ -1,0 +1,1 @@
+"""The test of an mlx5 card's engines: AES-XTS and signatures, compared with software."""
