@@ -21,7 +21,8 @@ def has_ipc_lock(root: Path = Path("/")) -> bool:
 
 def has_emulated_devices(root: Path = Path("/")) -> bool:
     """Return whether the RDMA devices are those of ``kvlane run``, which pin nothing."""
-    return {*map(text_of, root.glob("sys/class/infiniband/*/hca_type"))} == {"kvlane"}
+    devices = root.glob("sys/class/infiniband/*")
+    return {text_of(each / "hca_type") for each in devices} == {"kvlane"}
 
 
 def lock_limit_bytes(root: Path = Path("/")) -> int | None:
