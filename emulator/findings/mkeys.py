@@ -73,6 +73,11 @@ _REASONS = {
         "where the word is encrypted, signed or in two entries",
         "use the region's own key",
     ),
+    Refusal.SETTINGS: (
+        "mkey_settings",
+        "with a layout or a size that no card takes",
+        "repeat a smaller layout at least once",
+    ),
     Refusal.ENTRY: (
         "mkey_layout",
         "whose entry {refused_entry} is not open to that: {entry}",

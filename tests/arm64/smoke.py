@@ -23,6 +23,7 @@ from emulator.ibverbs.server import DeviceServer
 from host_driver import Step
 from kvlane.codecs.steps import CALIBRATED
 from kvlane.kernels.jit import shipped
+from kvlane.transport.verbs.enums import QpType
 from kvlane_tools.ports import reserved_port
 from tests.support.agent.secured_agent import SecuredAgent
 from tests.support.agent_process import AgentProcess
@@ -37,6 +38,7 @@ from tests.support.offload.codec_tables import (
     tables_of,
 )
 from tests.support.plugins.compiled_ahead import LAZY_VARIABLE
+from tests.support.roce.mkey_workload import SHAPES, MkeyWorkload
 from tests.support.waiting import wait_until
 
 SMALL = ("--capacity=1MiB", "--block-bytes=64KiB")
@@ -143,11 +145,19 @@ def test_the_hardware_backend_keeps_the_contract_of_the_verbs(tmp_path: Path) ->
         subprocess.run([*command, CONTRACT], env=devices.environment(os.environ) | told, check=True)
 
 
-def test_a_c_program_runs_on_emulated_devices() -> None:
+@pytest.mark.parametrize("shape", SHAPES)
+def test_transfers_through_mkeys_equal_the_model(shape: str) -> None:
+    workload = MkeyWorkload(SHAPES.index(shape), shape, 1024, QpType.RC)
+    workload.run(connections=1, longest_bytes=6000)
+    assert workload.tally["right"]
+
+
+@pytest.mark.parametrize("settings", [{}, {"like": "bluefield-3", "sanitize": True}], ids=str)
+def test_a_c_program_runs_on_emulated_devices(settings: dict[str, Any]) -> None:
     debian = Path(sys.base_prefix).parent
     words = ["qemu-aarch64-static", "-L", debian, debian / "usr/bin/ibv_rc_pingpong"]
-    words += ["--gid-idx=0", "--iters=50", "--chk"]
-    with reserved_port() as port, DeviceServer(FabricConfig(devices=1)) as devices:
+    words += ["--gid-idx=1" if settings else "--gid-idx=0", "--iters=50", "--chk"]
+    with reserved_port() as port, DeviceServer(FabricConfig(devices=1, **settings)) as devices:
         words.append(f"--port={port}")
         environment = devices.environment(os.environ)
         with subprocess.Popen(words, env=environment) as server:

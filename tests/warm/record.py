@@ -97,6 +97,10 @@ RECIPES = {
         (f"pytest -q {ROOT}/tests/integration/rdma/test_sanitizer.py -k read_then_send",),
         without=("nic-udp", warm_ups.IBVERBS),
     ),
+    warm_ups.ENGINES: Recipe(
+        (f"pytest -q {ROOT}/tests/integration/rdma/test_ibverbs_mkeys.py -k ciphertext_of",),
+        without=("nic-udp", warm_ups.IBVERBS),
+    ),
     warm_ups.DRIVER: Recipe(
         (
             f"{_SERVE} udp",
