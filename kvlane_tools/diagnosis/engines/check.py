@@ -55,8 +55,9 @@ def examine_card(port: ChosenPort, *, makes_mistakes: bool) -> list[Finding]:
             offer = trials.offer_of(found)
             if offer == trials.Offer((), 0):
                 return none
-            examination = _Examination(port.name, Loopback(context, port), offer)
-            examination.run(makes_mistakes=makes_mistakes)
+            with closing(Loopback(context, port)) as loopback:
+                examination = _Examination(port.name, loopback, offer)
+                examination.run(makes_mistakes=makes_mistakes)
     except OSError as error:
         text = f"{port.name} is not tested: {error.strerror or error}"
         return [

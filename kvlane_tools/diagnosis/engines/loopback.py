@@ -1,6 +1,6 @@
 """Transfers through a memory key, between two queue pairs of one port.
 
-Each transfer has its own queue pairs and keys, so one that fails leaves nothing to the next.
+Each transfer has its own keys. One that fails ends its queue pairs, and the next gets new ones.
 """
 
 from __future__ import annotations
@@ -50,6 +50,14 @@ class Loopback:
 
     def __init__(self, context: DevxContext, port: ChosenPort) -> None:
         self._context, self._port = context, port
+        self._pd = libibverbs.PD(context)
+        self._queues: tuple[libibverbs.CQ, MkeyQp] | None = None
+        self._open_queues = ExitStack()
+
+    def close(self) -> None:
+        """Destroy the queues and the protection domain."""
+        with closing(self._pd):
+            self._disconnect()
 
     def send(self, settings: Settings, memory: bytes, nbytes: int, start: int = 0) -> Outcome:
         """Send ``nbytes`` out of a memory key over ``memory``, from its address ``start``."""
@@ -64,28 +72,34 @@ class Loopback:
     ) -> Outcome:
         """The far end has no memory key, so its bytes are those of the wire."""
         both = np.frombuffer(bytearray(memory + wire), np.uint8)
-        address, cipher = int(both.ctypes.data), settings.cipher
+        address, cipher, pd = int(both.ctypes.data), settings.cipher, self._pd
         with ExitStack() as undo:
-            pd = undo.enter_context(closing(libibverbs.PD(self._context)))
             mr = undo.enter_context(closing(libibverbs.MR(pd, len(both), _ACCESS, address=address)))
             dek = None
             if cipher and not cipher.is_left_out:
                 dek = undo.enter_context(closing(Dek(self._context, pd, cipher)))
             mkey = undo.enter_context(closing(Mkey(pd, settings)))
-            cq, qp = self._connected(pd, undo)
+            on_failure = undo.enter_context(ExitStack())
+            on_failure.callback(self._disconnect)  # before the memory of its requests goes
+            cq, qp = self._queues = self._queues or self._connected()
             qp.configure(mkey, IbvSge(address, len(memory), mr.lkey), dek, settings.signature)
             if (status := self._status(cq)) != SUCCESS:
                 return Outcome(f"{status} at the configuration")
             local = IbvSge(start, len(wire), mkey.lkey)
             qp.transfer(local, address + len(memory), mr.rkey, is_outward=is_outward)
-            status = self._status(cq)
+            if (status := self._status(cq)) == SUCCESS:
+                on_failure.pop_all()
             error = mkey.check() if settings.signature else abi.Mlx5dvMkeyErr()
         arrived = both[len(memory) :] if is_outward else both[: len(memory)]
         return Outcome(status, arrived.tobytes(), error)
 
-    def _connected(self, pd: libibverbs.PD, undo: ExitStack) -> tuple[libibverbs.CQ, MkeyQp]:
+    def _disconnect(self) -> None:
+        self._queues = None
+        self._open_queues.close()
+
+    def _connected(self) -> tuple[libibverbs.CQ, MkeyQp]:
         """Return a completion queue, and one of two queue pairs that complete there."""
-        port = self._port
+        port, pd, undo = self._port, self._pd, self._open_queues
         channel = undo.enter_context(closing(libibverbs.CompChannel(self._context)))
         cq = undo.enter_context(closing(libibverbs.CQ(self._context, _DEPTH, None, channel)))
         cap = libibverbs.QPCap(_DEPTH, 1, 1, 1, _INLINE_BYTES)

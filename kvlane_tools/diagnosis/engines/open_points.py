@@ -35,15 +35,16 @@ def of_seeds(kind: Kind, *, is_inverted: bool) -> Decision:
 
 
 def of_error(sent: WrongField) -> Iterator[Decision]:
-    """Say what the values and the offset of a reported error mean."""
+    """Say what the values and the offset of a reported error mean. The emulator reads each guard
+    as big-endian."""
     kind, error = sent.kind, sent.error
     guards = {
         "is the computed guard": (sent.computed, sent.stored),
         "is the stored guard": (sent.stored, sent.computed),
     }
     meanings = {
-        tuple(int.from_bytes(guard[::step], kind.order) for guard in pair): text + remark
-        for step, remark in ((-1, " with its bytes reversed"), (1, ""))
+        tuple(int.from_bytes(guard[::step]) for guard in pair): text + remark
+        for step, remark in ((-1, ", read as little-endian"), (1, ""))
         for text, pair in guards.items()
     }
     values = error.actual_value, error.expected_value

@@ -34,6 +34,7 @@ FAULTS = {
 OPEN_POINTS = {
     "inverted seeds": ["a seed is inverted (CRC32, CRC32C, CRC64); on the emulator it is the"],
     "swapped values": [f"the actual value of an error is the stored guard ({SIGNATURES});"],
+    "reversed values": ["is the computed guard, read as little-endian (CRC32, CRC32C);"],
     "offset of data": [f"the offset of an error counts only data ({SIGNATURES});"],
     "first tweak": ["begins inside a memory key takes the first tweak; on the emulator it takes"],
     "other status": [

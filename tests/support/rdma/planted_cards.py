@@ -71,6 +71,12 @@ def swap_values(error):
     error.actual_value, error.expected_value = error.expected_value, error.actual_value
 
 
+def reverse_four_bytes(error):
+    for name in "actual_value", "expected_value":
+        if 1 << 16 <= (value := getattr(error, name)) < 1 << 32:
+            setattr(error, name, int.from_bytes(value.to_bytes(4), "little"))
+
+
 def count_only_data(error):
     error.offset -= error.offset % BLOCK_BYTES
 
@@ -127,6 +133,7 @@ PLANTS = {
     "hang": hang_if(lambda _: True),
     "inverted seeds": with_part("signature", invert_crc_seed),
     "swapped values": with_result(libmlx5.Mkey, "check", swap_values),
+    "reversed values": with_result(libmlx5.Mkey, "check", reverse_four_bytes),
     "offset of data": with_result(libmlx5.Mkey, "check", count_only_data),
     "first tweak": around_transfers(begin_with_first_tweak),
     "other status": with_status("LOC_PROT_ERR", "LOC_QP_OP_ERR"),
