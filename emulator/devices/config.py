@@ -32,6 +32,7 @@ from emulator.nic.profiles import LENIENT, PROFILES, SOFT_ROCE, DeviceProfile
 from emulator.roce.congestion.settings import DCQCN_DOC, parse_dcqcn
 from kvlane.base.settings.config import BYTES, parse_endpoint, setting
 from kvlane.errors import ConfigError
+from kvlane.kernels.warm_ups import ENGINES, SANITIZER
 
 MAX_DEVICES = 64
 MAX_PORT = 65535
@@ -49,9 +50,9 @@ class FabricConfig:
     name: str = setting(SOFT_ROCE.name, "Prefix of the device names; an index from 0 is appended.")
     like: str = setting(
         LENIENT,
-        "The device to behave like, for `kvlane run` and the pytest fixtures. 'connectx' has a "
-        "card's names, GID table and limits, and the rules of mlx5. 'bluefield-3' adds memory keys "
-        "with AES-XTS and signatures.",
+        "The device to behave like. 'connectx' has a card's names and limits, and for C programs "
+        "its GID table and the rules of mlx5. 'bluefield-3' adds memory keys with AES-XTS and "
+        "signatures.",
         choices=tuple(PROFILES),
     )
     key_import: str = setting(
@@ -185,6 +186,12 @@ class FabricConfig:
     def profile(self) -> DeviceProfile:
         """The profile that ``like`` names."""
         return PROFILES[self.like]
+
+    @property
+    def optional_kernel_sets(self) -> list[str]:
+        """The kernel sets that only some settings need."""
+        is_needed = {SANITIZER: self.sanitize, ENGINES: self.profile.has_engines}
+        return [name for name in is_needed if is_needed[name]]
 
     @property
     def name_prefix(self) -> str:

@@ -33,7 +33,6 @@ from emulator.nic.assembly import NicParts, assemble_nic
 from emulator.nic.gid_table import GidRow, GidTable
 from emulator.nic.links import RAW, LinkPlace, open_link
 from emulator.nic.networks import NetworkMember, NoNeighbourError
-from emulator.nic.profiles import LENIENT
 from emulator.nic.softnic import SoftNic
 from emulator.roce.attributes import AddressHandle
 from emulator.roce.engine import DEFAULT_PKEY, AsyncEvent, EngineLimits, RoceEngine
@@ -352,8 +351,6 @@ _collected: deque[Closable] = deque()
 def install(config: FabricConfig) -> Fabric | None:
     """Install new devices for the process; return the previous fabric, which stays open."""
     global _fabric
-    if config.like != LENIENT:
-        raise ConfigError("like: the pyverbs drop-in has no profiles; use kvlane run")
     if config.memlock_bytes != UNLIMITED:
         raise ConfigError("memlock_bytes: the pyverbs drop-in has no such limit; use kvlane run")
     with _lock:

@@ -26,6 +26,11 @@ _OPTIONS = (
         help="Most memory that a process of `kvlane run` may register; unlimited by default.",
     ),
     click.option(
+        "--like",
+        help="Device to behave like: soft-roce (the default), the stricter connectx, or "
+        "bluefield-3 with its engines.",
+    ),
+    click.option(
         "--key-import", help="Form of a bluefield-3's keys: plaintext (the default) or wrapped."
     ),
     click.option("--link-layer", help="Kind of port: ethernet (the default) or infiniband."),

@@ -23,7 +23,7 @@ from emulator.pyverbs.loader import installed
 from kvlane.errors import ConfigError
 from kvlane.kernels.jit import JIT_ENABLED
 from kvlane.kernels.jit.ahead import compile_sets
-from kvlane.kernels.warm_ups import PYVERBS, SANITIZER, device_sets
+from kvlane.kernels.warm_ups import PYVERBS, device_sets
 from kvlane.transport.verbs.backends import open_device
 from kvlane.transport.verbs.self_test import self_test
 
@@ -96,7 +96,7 @@ def _require_link(config: FabricConfig) -> None:
 
 def _compile_kernels(config: FabricConfig) -> None:
     """Compile the kernels now, so that compiling cannot trigger the program's timeouts."""
-    compile_sets([PYVERBS, *device_sets("emulator", {}), *([SANITIZER] if config.sanitize else [])])
+    compile_sets([PYVERBS, *device_sets("emulator", {}), *config.optional_kernel_sets])
     device = open_device("emulator", {"listen": "127.0.0.1:0"})
     try:
         self_test(device, time.monotonic_ns)

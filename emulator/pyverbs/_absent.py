@@ -23,6 +23,11 @@ class AbsentAttributes(PyverbsObject):
         self.options = options
 
 
+def absent_call(what: str) -> Any:
+    """Return a method that fails with EOPNOTSUPP, whatever its arguments."""
+    return staticmethod(lambda *_args, **_options: not_supported(what))
+
+
 def declare_absent(module: str, names: str, base: type | None = None) -> None:
     """Add a placeholder class to ``module`` for each of the space-separated ``names``.
 

@@ -39,7 +39,24 @@ class DeviceAttr(DeviceAttributes):
         """The attributes of an emulated device."""
         # In network byte order, as the C structure has them.
         guid = be64toh(device.guid)
-        return cls(node_guid=guid, sys_image_guid=guid, max_pkeys=len(device.pkeys))
+        own = cls(node_guid=guid, sys_image_guid=guid, max_pkeys=len(device.pkeys))
+        profile = device.config.profile
+        if not profile.is_strict:
+            return own
+        return replace(
+            own,
+            vendor_id=profile.vendor_id,
+            vendor_part_id=profile.vendor_part_id,
+            max_qp_wr=profile.max_wr,
+            max_srq_wr=profile.max_wr,
+            max_cqe=profile.max_cqe,
+            max_sge=profile.max_sge,
+            max_sge_rd=profile.max_sge,
+            max_srq_sge=profile.max_sge,
+            max_qp_rd_atom=profile.max_rd_atomic,
+            max_qp_init_rd_atom=profile.max_rd_atomic,
+            max_res_rd_atom=profile.max_rd_atomic * own.max_qp,
+        )
 
     def __str__(self) -> str:
         lines: list[tuple[str, object]] = []

@@ -6,7 +6,6 @@ import errno
 from dataclasses import asdict, dataclass
 from typing import ClassVar
 
-from emulator.devices.attributes import OPCODES
 from emulator.injection.plan import Verb
 from emulator.pyverbs import _c_interface, _posting
 from emulator.pyverbs import libibverbs_enums as e
@@ -22,7 +21,14 @@ from emulator.pyverbs.pyverbs_error import PyverbsError, PyverbsRDMAError
 from emulator.pyverbs.srq import SRQ
 from emulator.pyverbs.utils import qp_state_to_str, qp_type_to_str
 from emulator.pyverbs.wr import RecvWR, SendWR
-from emulator.roce.attributes import REQUIRED, AddressHandle, QpAttributes, QpCaps, QpMask
+from emulator.roce.attributes import (
+    FIELD_OF_BIT,
+    REQUIRED,
+    AddressHandle,
+    QpAttributes,
+    QpCaps,
+    QpMask,
+)
 from kvlane.transport.verbs.enums import MwType, QpState, QpType
 
 _INIT_MASKS = e.ibv_qp_init_attr_mask
@@ -190,6 +196,12 @@ class QP(DeviceQueue):
         attributes = QpAttributes()
         for name in _PLAIN_ATTRIBUTES:
             setattr(attributes, name, getattr(qp_attr, name))
+        most = self.port.config.profile.max_rd_atomic
+        for bit in QpMask.MAX_QP_RD_ATOMIC, QpMask.MAX_DEST_RD_ATOMIC:
+            if mask & bit and (depth := getattr(qp_attr, name := FIELD_OF_BIT[bit])) > most:
+                raise PyverbsRDMAError(
+                    f"{failed}: {name} is {depth}; use 0 to {most}", errno.EINVAL
+                )
         if mask & QpMask.STATE:
             if qp_attr.qp_state not in list(QpState):
                 raise PyverbsRDMAError(failed, errno.EINVAL)
@@ -321,7 +333,7 @@ def _pd_of(attr: QPInitAttr | QPInitAttrEx) -> PD:
     if mask & _INIT_MASKS.IBV_QP_INIT_ATTR_CREATE_FLAGS and attr.create_flags:
         not_supported(f"creation flags ({attr.flags_to_str(attr.create_flags)})")
     if mask & _INIT_MASKS.IBV_QP_INIT_ATTR_SEND_OPS_FLAGS:
-        legal = sum(_posting.operation_bit(opcode) for opcode in OPCODES[attr.qp_type])
+        legal = sum(map(_posting.operation_bit, _posting.VERB_OPCODES[attr.qp_type]))
         if attr.send_ops_flags & ~legal:
             not_supported(f"send operations 0x{attr.send_ops_flags & ~legal:x}")
     if attr.pd is None or not mask & _INIT_MASKS.IBV_QP_INIT_ATTR_PD:
@@ -343,6 +355,8 @@ def _require_caps(attr: QPInitAttr | QPInitAttrEx, context: Context) -> QpCaps:
     recv_wr = 0 if attr.srq is not None else attr.max_recv_wr
     if max(attr.max_send_wr, recv_wr) > limits.max_qp_wr:
         raise PyverbsRDMAError(f"a queue has at most {limits.max_qp_wr} entries", errno.EINVAL)
+    if max(attr.max_send_sge, attr.max_recv_sge) > limits.max_sge:
+        raise PyverbsRDMAError(f"a request has at most {limits.max_sge} elements", errno.EINVAL)
     return QpCaps(
         max_send_wr=attr.max_send_wr,
         max_recv_wr=recv_wr,

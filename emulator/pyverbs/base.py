@@ -5,6 +5,8 @@ from __future__ import annotations
 import errno
 import logging
 import weakref
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import cached_property, partial
 from typing import Any, ClassVar, NoReturn
 
@@ -34,6 +36,16 @@ def not_supported(what: str) -> NoReturn:
 
 verbs_errors = partial(errors_as, PyverbsRDMAError)
 """Converts errors of the transport engine to ``PyverbsRDMAError`` with a message and an errno."""
+
+
+@contextmanager
+def explained(failed: str) -> Iterator[None]:
+    """Do as ``verbs_errors``, and convert an ``OSError`` too, whose text joins the message."""
+    try:
+        with verbs_errors(failed):
+            yield
+    except OSError as error:
+        raise PyverbsRDMAError(f"{failed}: {error.strerror}", error.errno or errno.EIO) from error
 
 
 def next_event[T](queue: EventQueue[T], failed: str) -> T:

@@ -138,7 +138,8 @@ class Context(Parent):
         self.limits = DeviceAttr.of(port.device)
         self.async_events: EventQueue[engine.AsyncEvent] = EventQueue()
         self._dependents = Dependents(
-            "qp", "rwq_ind_table", "wq", "comp_channel", "cq", "dm", "parent_domain", "pd", "xrcd"
+            *("qp", "rwq_ind_table", "wq", "comp_channel", "cq", "dm"),
+            *("parent_domain", "pd", "xrcd", "crypto_login"),
         )
         self._open = True
         port.faults.add_context(self.async_events)

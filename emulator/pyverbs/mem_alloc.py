@@ -160,3 +160,15 @@ class Buffer:
     def __del__(self) -> None:
         if self.addr:
             _libc.munmap(self.addr, self._nbytes)
+
+
+class SharedBuffer(Buffer):
+    """The pages of a descriptor that hold a range. They outlast the descriptor."""
+
+    def __init__(self, fd: int, offset: int, length: int, *, is_writable: bool) -> None:
+        self.addr = 0
+        lead_bytes = offset % _mmap.PAGESIZE
+        self._nbytes = lead_bytes + length
+        prot = PROT_READ_ | PROT_WRITE_ * is_writable
+        self.addr = mmap(0, self._nbytes, prot, MAP_SHARED_, fd, offset - lead_bytes)
+        self.first_byte = self.addr + lead_bytes

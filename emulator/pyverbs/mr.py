@@ -9,8 +9,10 @@ from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
 from emulator.devices import fabric
 from emulator.injection.plan import Verb
+from emulator.pyverbs._absent import absent_call
 from emulator.pyverbs._structure import PlainObject, read_only, text_lines, u32, u64
-from emulator.pyverbs.base import PyverbsCM, not_supported, verbs_errors
+from emulator.pyverbs.base import PyverbsCM, explained, not_supported, verbs_errors
+from emulator.pyverbs.dmabuf import DmaBuf, is_writable, mapped_range
 from emulator.pyverbs.libibverbs_enums import (
     ibv_access_flags,
     ibv_mw_type,
@@ -25,7 +27,6 @@ from kvlane.transport.verbs.enums import AccessFlags, MwType
 
 if TYPE_CHECKING:
     from emulator.pyverbs.device import DM
-    from emulator.pyverbs.dmabuf import DmaBuf
 
 _SHARED_KIND = "mr"
 _Access = ibv_access_flags
@@ -95,7 +96,9 @@ class MR(PyverbsCM):
             raise PyverbsRDMAError("Failed to import MR", errno.ENOENT)
         self._key, self._length, self._handle = shared.key, shared.length, handle
 
-    def _register(self, pd: PD, length: int, access: int, failed: str) -> None:
+    def _register(
+        self, pd: PD, length: int, access: int, failed: str, iova: int | None = None
+    ) -> None:
         if not 0 <= self._address <= self._address + length < _MAX_ADDRESS:
             raise PyverbsRDMAError(failed, errno.EINVAL)
         pd.ctx.admit(Verb.REG_MR, failed)
@@ -107,7 +110,12 @@ class MR(PyverbsCM):
         with verbs_errors(failed), port.nic.engine() as engine:
             start, access = port.program.owner | self._address, access & _ENGINE_ACCESS
             self._key = engine.regions.register(
-                start, length, access, pd.number, self._buffer, self._address
+                start,
+                length,
+                access,
+                pd.number,
+                self._buffer,
+                self._address if iova is None else iova,
             )
         self._length = length
         self._handle = port.new_handle()
@@ -310,7 +318,12 @@ class DMMR(MR):
 
 
 class DmaBufMR(MR):
-    """A region in a DMA buffer; constructing one fails with EOPNOTSUPP."""
+    """A region in a DMA buffer, or in any descriptor that can be mapped.
+
+    Work requests name its bytes by their offsets in the descriptor, and ``buf`` is 0.
+    """
+
+    buf = 0
 
     def __init__(
         self,
@@ -322,11 +335,37 @@ class DmaBufMR(MR):
         gpu: int = 0,
         gtt: int = 0,
     ) -> None:
-        not_supported(
-            f"Failed to register a dma-buf MR. length: {length}, access flags: {int(access)}, "
-            f"offset {offset} of {dmabuf or f'GPU {gpu}'}{', GTT' if gtt else ''} "
-            f"on {pd.ctx.name}"
-        )
+        """Register ``length`` bytes from ``offset`` on; without ``dmabuf``, in a new buffer."""
+        access, length, offset = int(access), int(length), int(offset)
+        failed = f"Failed to register a dma-buf MR. length: {length}, access flags: {access}"
+        dmabuf = DmaBuf(length + offset, gpu, gtt) if dmabuf is None else dmabuf
+        fd = dmabuf.fd if isinstance(dmabuf, DmaBuf) else dmabuf
+        with explained(failed):
+            self._is_writable = is_writable(fd)
+            if access & _Access.IBV_ACCESS_LOCAL_WRITE and not self._is_writable:
+                remedy = "open it for writing too, or omit IBV_ACCESS_LOCAL_WRITE"
+                raise OSError(errno.EACCES, f"the descriptor is read-only; {remedy}")
+            self._buffer = buffer = mapped_range(fd, offset, length)
+        self._address, self._is_imported = buffer.first_byte, False
+        self._register(pd, length, _checked_access(access, failed), failed, iova=offset)
+        self.pd, self.offset, self._port = pd, offset, pd.ctx.port
+        self.dmabuf: DmaBuf | int | None = dmabuf
+        pd.add_ref(self)
+        if isinstance(dmabuf, DmaBuf):
+            dmabuf.add_ref(self)
+
+    def close(self) -> None:
+        """Deregister, and free the buffer that was allocated for it."""
+        super().close()
+        self.dmabuf = None
+
+    rereg = absent_call("Failed to rereg a dma-buf MR")
+
+    def write(self, data: str | bytes, length: int, offset: int = 0) -> None:
+        """Copy the first ``length`` bytes of ``data`` into the region."""
+        if not self._is_writable:
+            raise PyverbsUserError("the descriptor is read-only; open it for writing too")
+        super().write(data, length, offset)
 
 
 def mwtype2str(mw_type: int) -> str:

@@ -27,7 +27,10 @@ class PD(Parent):
 
     _kind: ClassVar[str] = "pd"
     _open: bool = False
-    _closing_order: tuple[str, ...] = ("parent_domain", "qp", "wq", "ah", "mw", "mr", "srq")
+    _closing_order: tuple[str, ...] = (
+        *("parent_domain", "qp", "wq", "ah"),
+        *("mkey", "dek", "mw", "mr", "srq"),
+    )
     handle: int = read_only("number", "The handle by which another context imports the domain.")
     pd: int = read_only("number", "A stand-in for the address of the C structure.")
 

@@ -26,6 +26,7 @@ __all__ = ["ECE", "QP", "DataBuffer", "QPAttr", "QPCap", "QPEx", "QPInitAttr", "
 
 
 if TYPE_CHECKING:
+    from emulator.devices.fabric import Port
     from emulator.pyverbs.addr import AH
     from emulator.pyverbs.device import Context
     from emulator.pyverbs.mr import MW, MWBindInfo
@@ -34,6 +35,7 @@ if TYPE_CHECKING:
 
 _SEND_OPS = e.ibv_qp_init_attr_mask.IBV_QP_INIT_ATTR_SEND_OPS_FLAGS
 _ATOMIC_WRITE_BYTES = 8
+BATCH_FAILED = "Failed to post a batch of work requests"
 
 
 @dataclass(eq=False, repr=False)
@@ -44,7 +46,7 @@ class DataBuffer(PlainObject):
     length: int = u64()
 
 
-class _Draft(SendWR):
+class Draft(SendWR):
     """A work request under construction: the operation is set first, then its data."""
 
     def __init__(self, wr_id: int, opcode: int, send_flags: int) -> None:
@@ -68,6 +70,10 @@ class _Draft(SendWR):
         self.set_elements([Element(ctypes.addressof(self.inline), len(data), 0)])
         self.send_flags |= SendFlags.INLINE
 
+    def record(self, port: Port) -> Any:
+        """Return the WQE."""
+        return send_record(self, port)
+
 
 class QPEx(QP):
     """A queue pair that builds batches of work requests call by call.
@@ -90,7 +96,7 @@ class QPEx(QP):
         super().__init__(creator, init_attr, qp_attr)
         mask = getattr(init_attr, "comp_mask", 0)
         self._operations = getattr(init_attr, "send_ops_flags", 0) if mask & _SEND_OPS else 0
-        self._batch: list[_Draft] | None = None
+        self._batch: list[Draft] | None = None
         self.ind_table = None
 
     def wr_start(self) -> None:
@@ -105,7 +111,7 @@ class QPEx(QP):
         """Post the batch."""
         batch, index = self._started(), self.index
         self._batch = None
-        failed = "Failed to post a batch of work requests"
+        failed = BATCH_FAILED
         for draft in batch:
             code = self._refuse(draft)
             if code:
@@ -115,7 +121,7 @@ class QPEx(QP):
         with verbs_errors(failed):
             for ahead in range(len(batch)):
                 self.port.faults.admit(Verb.POST_SEND, None, index, ahead)
-        records = join_records([send_record(draft, self.port) for draft in batch])
+        records = join_records([draft.record(self.port) for draft in batch])
         with verbs_errors(failed), self.port.nic.engine() as engine:
             engine.qps.post_work(index, records)
 
@@ -123,22 +129,22 @@ class QPEx(QP):
         """Discard the batch."""
         self._batch = None
 
-    def _refuse(self, draft: _Draft) -> int:
+    def _refuse(self, draft: Draft) -> int:
         if not self._operations & operation_bit(draft.opcode):
             return errno.EOPNOTSUPP
         return refuse_send(draft, self.qp_type, self.caps.max_send_sge, self.caps.max_inline_data)
 
-    def _started(self) -> list[_Draft]:
+    def _started(self) -> list[Draft]:
         if self._batch is None:
             raise PyverbsUserError("no batch is open; call wr_start first")
         return self._batch
 
-    def _begin(self, opcode: int) -> _Draft:
-        draft = _Draft(self.wr_id, opcode, self.wr_flags)
+    def _begin(self, opcode: int) -> Draft:
+        draft = Draft(self.wr_id, opcode, self.wr_flags)
         self._started().append(draft)
         return draft
 
-    def _last(self) -> _Draft:
+    def _last(self) -> Draft:
         batch = self._started()
         if not batch:
             raise PyverbsUserError("no work request has begun; call wr_send or the like first")

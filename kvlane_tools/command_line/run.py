@@ -36,9 +36,6 @@ _NOT_EXECUTABLE, _NOT_FOUND = 126, 127
 
 @click.command(context_settings={"allow_interspersed_args": False})
 @fabric_options
-@click.option(
-    "--like", help="Device to behave like: soft-roce (the default), or the stricter connectx."
-)
 @click.option("--bounce", is_flag=True, help="Pass payload through shared memory in every case.")
 @verdict_options
 @click.argument(

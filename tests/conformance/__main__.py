@@ -8,10 +8,11 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator, Sequence
+from functools import cache
 from pathlib import Path
 
-from tests.conformance import machine, report, runner, sdist, verdict
-from tests.conformance.suite import FLOOR, MODULES, TOTAL, listed_tests
+from tests.conformance import crypto_details, machine, report, runner, sdist, verdict
+from tests.conformance.suite import CARD_OPTIONS, FLOOR, MODULES, TOTAL, listed_tests
 
 ROOT = Path(__file__).resolve().parents[2]
 DOCUMENT = ROOT / "docs/internals/conformance.md"
@@ -67,16 +68,25 @@ def run_rounds(
     tests: Path, scratch: Path, opts: argparse.Namespace
 ) -> Iterator[list[runner.ModuleRun]]:
     """The modules that were asked for, as many times as were asked for."""
-    launcher = machine.drop_in(opts.device_option)
-    devices = machine.probe(launcher, machine.environment(ROOT, scratch))
-    programs = machine.make_programs(scratch, devices)
-    launch = runner.Launch(launcher, machine.environment(ROOT, scratch, programs), opts.timeout)
-    runner.run_module(tests, WARM_UP_MODULE, launch, scratch, opts.seed)
+
+    @cache
+    def launch_with(*device_options: str) -> runner.Launch:
+        launcher = machine.drop_in([*opts.device_option, *device_options])
+        devices = machine.probe(launcher, machine.environment(ROOT, scratch))
+        folder = Path(tempfile.mkdtemp(dir=scratch))
+        variables = machine.environment(ROOT, scratch, machine.make_programs(folder, devices))
+        variables[crypto_details.VARIABLE] = str(crypto_details.write(folder))
+        return runner.Launch(launcher, variables, opts.timeout)
+
+    def run_module(module: str, seed: int) -> runner.ModuleRun:
+        launches = (launch_with(*each) for each in CARD_OPTIONS.get(module, [()]))
+        return runner.on_any_device(
+            [runner.run_module(tests, module, launch, scratch, seed) for launch in launches]
+        )
+
+    run_module(WARM_UP_MODULE, opts.seed)
     for number in range(opts.repeat):
-        yield [
-            runner.run_module(tests, module, launch, scratch, opts.seed + number)
-            for module in opts.module or MODULES
-        ]
+        yield [run_module(module, opts.seed + number) for module in opts.module or MODULES]
 
 
 def judge(rounds: Sequence[Sequence[runner.ModuleRun]], *, whole: bool) -> int:

@@ -102,6 +102,8 @@ def load(tests: Path, module: str) -> unittest.TestSuite:
     sys.modules["tests"] = package
     sys.argv[1:] = []
     importlib.import_module("args_parser").parser.parse_args()
+    if module.startswith("mlx5_"):  # upstream's mlx5_base and utils import each other
+        importlib.import_module("tests.utils")
     imported = importlib.import_module(f"tests.test_{module}")
     return unittest.defaultTestLoader.loadTestsFromModule(imported)
 

@@ -96,6 +96,23 @@ def run_module(tests: Path, module: str, launch: Launch, scratch: Path, seed: in
     )
 
 
+def on_any_device(runs: Sequence[ModuleRun]) -> ModuleRun:
+    """Join a module's runs on several devices: a test fails if any fails it, else any may pass."""
+    outcomes = {
+        each.test: each
+        for outcome in (SKIPPED, PASSED, FAILED)
+        for run in runs
+        for each in run.of(outcome)
+    }
+    return ModuleRun(
+        module=runs[0].module,
+        outcomes=tuple(outcomes.values()),
+        seconds=sum(run.seconds for run in runs),
+        trouble="\n".join(run.trouble for run in runs if run.trouble),
+        log="".join(run.log for run in runs),
+    )
+
+
 def _end_group(child: subprocess.Popen[bytes]) -> None:
     """End the child and the players it forked, whichever of them are left."""
     with contextlib.suppress(ProcessLookupError):

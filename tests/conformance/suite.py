@@ -5,7 +5,7 @@ from __future__ import annotations
 import ast
 from pathlib import Path
 
-MODULES = (
+NEUTRAL_MODULES = (
     "addr",
     "atomic",
     "cq",
@@ -25,10 +25,19 @@ MODULES = (
 )
 """The vendor-neutral modules of the suite: ``tests/test_<name>.py`` upstream."""
 
-TOTAL = 155
+_BLUEFIELD = "--like=bluefield-3"
+CARD_OPTIONS = {
+    "mlx5_mkey": ((_BLUEFIELD,),),
+    "mlx5_crypto": ((_BLUEFIELD, "--key-import=plaintext"), (_BLUEFIELD, "--key-import=wrapped")),
+}
+"""The modules for a card's engines, with the options of each device on which they run."""
+
+MODULES = (*NEUTRAL_MODULES, *CARD_OPTIONS)
+
+TOTAL = 174
 """Tests in these modules. Fewer means that some were lost, so it is no result at all."""
 
-FLOOR = 120
+FLOOR = 148
 """The number of these tests that must pass, so that skipping everything is a failure."""
 
 

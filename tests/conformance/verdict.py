@@ -30,10 +30,10 @@ ALLOWED_SKIPS = (
         tests=r".*xrc.*",
     ),
     AllowedSkip(
-        "dma-buf",
-        r"Allocating dmabuf is not supported by /dev/dri/renderD\d+",
-        "memory of a GPU, which has no meaning in software",
-        tests=r"DmaBuf.*",
+        "on-demand paging",
+        r"ODP is not supported - No ODP caps",
+        "regions whose pages are not pinned, which the device does not have",
+        tests=r"Mlx5MkeyTest\.test_odp_mkey_list_new_api",
     ),
     AllowedSkip(
         "raw packet",

@@ -18,7 +18,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from tests.conformance.sdist import SdistError
-from tests.conformance.suite import MODULES, listed_tests
+from tests.conformance.suite import NEUTRAL_MODULES, listed_tests
 from tests.interop import network
 from tests.interop.__main__ import CONTROL_PORT, endpoint_program
 from tests.interop.ends import BOOT_TIMEOUT_S, ROOT, RXE
@@ -44,6 +44,7 @@ def on_emulator(scratch: Path) -> Outcomes:
     """As ``make conformance`` runs them."""
     written = scratch / "conformance.json"
     command = [sys.executable, "-m", "tests.conformance", "--json", str(written)]
+    command += [f"--module={module}" for module in NEUTRAL_MODULES]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     if not written.exists():
         raise RemoteError(f"conformance gave no result: {done.stderr[-800:]}")
@@ -67,7 +68,7 @@ def on_rxe(scratch: Path) -> Outcomes:
         running(files, network.GUEST, exchange, endpoint_program()) as guest,
     ):
         rxe = accept(listener, RXE, BOOT_TIMEOUT_S, guest.require_running)
-        for module in MODULES:
+        for module in NEUTRAL_MODULES:
             print(f"soft-RoCE: {module}", flush=True)
             outcomes.update(_module_on_rxe(rxe, exchange, module))
         rxe.close()
@@ -110,7 +111,7 @@ def comparison(emulator: Mapping[str, str], rxe: Mapping[str, str]) -> Iterator[
     """Lines of the document."""
     yield "| module | tests | emulator passes | soft-RoCE passes | soft-RoCE fails |"
     yield "| --- | ---: | ---: | ---: | ---: |"
-    for module in MODULES:
+    for module in NEUTRAL_MODULES:
         yield _row(module, f"{module}: ", emulator, rxe)
     yield _row("**all**", "", emulator, rxe)
     yield ""

@@ -15,9 +15,18 @@ from pathlib import Path, PurePosixPath
 
 import pytest
 
-from tests.conformance import machine, report, sdist
+from tests.conformance import crypto_details, machine, report, sdist
 from tests.conformance.__main__ import DOCUMENT, judge, options
-from tests.conformance.runner import FAILED, PASSED, SKIPPED, Launch, ModuleRun, Outcome, run_module
+from tests.conformance.runner import (
+    FAILED,
+    PASSED,
+    SKIPPED,
+    Launch,
+    ModuleRun,
+    Outcome,
+    on_any_device,
+    run_module,
+)
 from tests.conformance.suite import FLOOR, MODULES, TOTAL, listed_tests
 from tests.conformance.verdict import ALLOWED_SKIPS, allowed_skip, complaints
 from tests.support.repository import ROOT
@@ -203,6 +212,8 @@ def test_tests_that_get_lost_fail_the_run() -> None:
         ("MRTest.test_reg_mr", "Reg MR with access (1) is not supported"),
         ("CMTestCase.test_rdmacm_sync_traffic", "SkipTest occurred on passive side"),
         ("AHTest.test_create_ah", "No supported port is up, can't run traffic"),
+        ("DmaBufMRTest.test_x", "Allocating dmabuf is not supported by /dev/dri/renderD128"),
+        ("Mlx5CryptoAPITest.test_x", "The device does not support wrapped DEK"),
         # An allowed reason, given by a test that has no right to it.
         ("QpExTestCase.test_qp_ex_rc_send", "Extended QP is not supported on this device"),
         ("QPTest.test_create_rc_qp_no_attr", "Create XRCD is not supported"),
@@ -218,9 +229,9 @@ def test_a_skip_for_another_reason_fails_the_run(test: str, reason: str) -> None
     ("test", "reason", "name"),
     [
         (
-            "DmaBufMRTest.test_x",
-            "Allocating dmabuf is not supported by /dev/dri/renderD128",
-            "dma-buf",
+            "Mlx5MkeyTest.test_odp_mkey_list_new_api",
+            "ODP is not supported - No ODP caps",
+            "on-demand paging",
         ),
         (
             "QPTest.test_create_raw_qp_ex_no_attr",
@@ -258,6 +269,22 @@ def test_a_flake_fails_a_soak(capsys: pytest.CaptureFixture[str]) -> None:
     printed = capsys.readouterr().out
     assert "2 of 3 rounds were good" in printed
     assert printed.splitlines()[-1] == "conformance: 1 passed, 1 failed, 0 skipped"
+
+
+def test_a_test_on_two_devices_passes_on_either_and_fails_on_none() -> None:
+    def run(*outcomes: str, trouble: str = "") -> ModuleRun:
+        return ModuleRun("fake", tuple(map(Outcome, "abcd", outcomes)), 1.0, trouble)
+
+    first = run(PASSED, SKIPPED, FAILED, SKIPPED)
+    joined = on_any_device([first, run(SKIPPED, PASSED, PASSED, SKIPPED, trouble="hung")])
+    found = {each.test: each.outcome for each in joined.outcomes}
+    assert found == {"a": PASSED, "b": PASSED, "c": FAILED, "d": SKIPPED}
+    assert joined.trouble == "hung"
+
+
+def test_the_details_of_encryption_have_both_ciphertexts(tmp_path: Path) -> None:
+    (details,) = json.loads(crypto_details.write(tmp_path).read_text())
+    assert [len(details[f"encrypted_data_for_{n}_c"]) for n in (512, 1024)] == [64, 128]
 
 
 def test_tests_are_listed_without_importing_them(tmp_path: Path) -> None:

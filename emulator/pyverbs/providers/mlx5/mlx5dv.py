@@ -1,4 +1,4 @@
-"""Direct verbs of ConnectX devices: names only."""
+"""Direct verbs of ConnectX devices: contexts and queue pairs. Other classes are names only."""
 
 from __future__ import annotations
 
@@ -7,12 +7,17 @@ from enum import IntFlag
 
 from emulator.pyverbs._absent import declare_absent
 from emulator.pyverbs.providers.mlx5 import mlx5_enums
+from emulator.pyverbs.providers.mlx5._context import Mlx5Context as Mlx5Context
+from emulator.pyverbs.providers.mlx5._context import Mlx5DVContext as Mlx5DVContext
+from emulator.pyverbs.providers.mlx5._context import Mlx5DVContextAttr as Mlx5DVContextAttr
+from emulator.pyverbs.providers.mlx5._queue_pair import Mlx5DVQPInitAttr as Mlx5DVQPInitAttr
+from emulator.pyverbs.providers.mlx5._queue_pair import Mlx5QP as Mlx5QP
 
 declare_absent(
     __name__,
-    "Mlx5DVContextAttr Mlx5DVCQInitAttr Mlx5DVQPInitAttr Mlx5DVDCInitAttr Mlx5DCIStreamInitAttr "
-    "Mlx5Context Mlx5CQ Mlx5QP Mlx5DevxObj Mlx5UMEM Mlx5UAR Mlx5Cqe64 Wqe WqeCtrlSeg WqeDataSeg "
-    "Mlx5DVContext Mlx5DVPortAttr Mlx5VAR Mlx5PP Mlx5DmOpAddr Mlx5DevxMsiVector Mlx5DevxEq WqeSeg",
+    "Mlx5DVCQInitAttr Mlx5DVDCInitAttr Mlx5DCIStreamInitAttr Mlx5CQ Mlx5DevxObj Mlx5UMEM Mlx5UAR "
+    "Mlx5Cqe64 Wqe WqeCtrlSeg WqeDataSeg Mlx5DVPortAttr Mlx5VAR Mlx5PP Mlx5DmOpAddr "
+    "Mlx5DevxMsiVector Mlx5DevxEq WqeSeg",
 )
 
 

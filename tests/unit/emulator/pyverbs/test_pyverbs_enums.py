@@ -13,6 +13,8 @@ from kvlane.transport.verbs import enums as engine_enums
 ENUMS = [getattr(libibverbs_enums, name) for name in libibverbs_enums.__all__]
 
 # The engine's enum, that of the interface, and what names begin with there.
+_WITHOUT_NAMES = {"IBV_WR_CONFIGURE_MKEY": 11, "IBV_WC_CONFIGURE_MKEY": 135}
+"""``IBV_WR_DRIVER1`` and ``IBV_WC_DRIVER1`` of verbs.h, which mlx5 uses for mkeys."""
 TWINS = [
     (engine_enums.QpType, libibverbs_enums.ibv_qp_type, "IBV_QPT_"),
     (engine_enums.QpState, libibverbs_enums.ibv_qp_state, "IBV_QPS_"),
@@ -31,7 +33,7 @@ TWINS = [
 @pytest.mark.parametrize(("ours", "theirs", "prefix"), TWINS, ids=lambda value: str(value))
 def test_the_engine_counts_as_the_interface_does(ours: type, theirs: type, prefix: str) -> None:
     for name, member in ours.__members__.items():
-        assert theirs[prefix + name] == member
+        assert _WITHOUT_NAMES.get(prefix + name) == member or theirs[prefix + name] == member
 
 
 def test_masks_of_attributes_agree() -> None:

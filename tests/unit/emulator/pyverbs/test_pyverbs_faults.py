@@ -136,8 +136,8 @@ def test_a_plan_comes_with_the_devices():
     assert states == [e.IBV_PORT_ACTIVE, e.IBV_PORT_DOWN]
 
 
-def test_profiles_and_changing_packet_faults_are_refused(device):
+def test_a_lock_limit_and_changing_packet_faults_are_refused(device):
     with pytest.raises(ConfigError, match="pass them to devices"):
         device.inject("drop=0.1")
-    with pytest.raises(ConfigError, match="use kvlane run"), devices(1, like="connectx"):
+    with pytest.raises(ConfigError, match="use kvlane run"), devices(1, memlock_bytes=4096):
         pass

@@ -12,7 +12,6 @@ import pytest
 from emulator.pyverbs import devices, dma_util, mem_alloc
 from emulator.pyverbs.base import inc_rkey
 from emulator.pyverbs.device import DM, AllocDmAttr, Context
-from emulator.pyverbs.dmabuf import DmaBuf
 from emulator.pyverbs.fork import fork_init, is_fork_initialized
 from emulator.pyverbs.libibverbs_enums import (
     _IBV_ADVISE_MR_ADVICE_PREFETCH_WRITE,
@@ -23,7 +22,7 @@ from emulator.pyverbs.libibverbs_enums import (
     ibv_rereg_mr_flags,
 )
 from emulator.pyverbs.mem_alloc import Buffer
-from emulator.pyverbs.mr import DMMR, MR, MW, DmaBufMR, MWBind, MWBindInfo, mwtype2str
+from emulator.pyverbs.mr import DMMR, MR, MW, MWBind, MWBindInfo, mwtype2str
 from emulator.pyverbs.pd import PD, ParentDomain, ParentDomainContext, ParentDomainInitAttr
 from emulator.pyverbs.pyverbs_error import PyverbsRDMAError, PyverbsUserError
 from emulator.pyverbs.wr import SGE
@@ -273,9 +272,7 @@ def test_a_region_of_device_memory_is_reached_by_the_device_alone(pd: PD) -> Non
         assert not is_registered(region, pd)
 
 
-def test_dma_buffers_and_xrc_domains_are_not_supported(pd: PD) -> None:
-    refused(lambda: DmaBuf(4096), errno.EOPNOTSUPP, "Failed to allocate dmabuf")
-    refused(lambda: DmaBufMR(pd, 64, LOCAL, 0), errno.EOPNOTSUPP, "Failed to register a dma-buf")
+def test_xrc_domains_are_not_supported(pd: PD) -> None:
     attr = XRCDInitAttr(3, 0, -1)
     refused(lambda: XRCD(pd.ctx, attr), errno.EOPNOTSUPP, "Failed to allocate XRCD")
 

@@ -17,10 +17,8 @@ from emulator.pyverbs.providers.mlx5 import (
     mlx5_enums,
     mlx5_vfio,
     mlx5dv,
-    mlx5dv_crypto,
     mlx5dv_dmabuf,
     mlx5dv_flow,
-    mlx5dv_mkey,
     mlx5dv_objects,
     mlx5dv_sched,
 )
@@ -35,10 +33,8 @@ OBJECTS = [
     (efadv, "SRDQP"),
     (mlx5_vfio, "Mlx5VfioContext"),
     (mlx5dv, "Mlx5PP"),
-    (mlx5dv_crypto, "Mlx5DEK"),
     (mlx5dv_dmabuf, "Mlx5DmaBufMR"),
     (mlx5dv_flow, "Mlx5Flow"),
-    (mlx5dv_mkey, "Mlx5Mkey"),
     (mlx5dv_objects, "Mlx5DvQP"),
     (mlx5dv_sched, "Mlx5dvSchedNode"),
 ]

@@ -14,7 +14,7 @@ from emulator.pyverbs.flow import Flow
 from emulator.pyverbs.providers.efa import efa_enums
 from emulator.pyverbs.providers.efa.efadv import EfaCQ
 from emulator.pyverbs.providers.mlx5 import mlx5_enums
-from emulator.pyverbs.providers.mlx5.mlx5dv import Mlx5Context, Mlx5DVContextAttr
+from emulator.pyverbs.providers.mlx5.mlx5dv import Mlx5CQ, Mlx5DVContextAttr
 from emulator.pyverbs.providers.mlx5.mlx5dv_objects import Mlx5DvObj
 from emulator.pyverbs.pyverbs_error import PyverbsError, PyverbsRDMAError, PyverbsUserError
 from emulator.pyverbs.spec import EthSpec
@@ -131,7 +131,7 @@ def test_a_block_closes_its_object() -> None:
 
 
 def test_what_only_vendors_have_cannot_be_made() -> None:
-    for cls in (Mlx5Context, Mlx5DvObj, EfaCQ, WQ, Flow):
+    for cls in (Mlx5CQ, Mlx5DvObj, EfaCQ, WQ, Flow):
         assert issubclass(cls, AbsentObject)
         with pytest.raises(PyverbsRDMAError, match=cls.__name__) as caught:
             cls(Mlx5DVContextAttr(), "kvlane0", option=1)
