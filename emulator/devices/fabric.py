@@ -22,6 +22,7 @@ from typing import Any, Protocol
 
 from emulator.devices.config import ADDRESSING, UNLIMITED, FabricConfig
 from emulator.devices.event_queue import EventQueue
+from emulator.devices.forked_findings import ForkedWatch
 from emulator.devices.local_program import LocalProgram
 from emulator.engines.nic_engines import NicEngines
 from emulator.findings.watch import DeviceWatch
@@ -329,13 +330,14 @@ class Fabric:
     """The devices of one configuration."""
 
     def __init__(self, config: FabricConfig) -> None:
-        self.watch = DeviceWatch(config.ignore)
+        self.watch = ForkedWatch(config.ignore)
         self.devices = [RdmaDevice(index, config, self.watch) for index in range(config.devices)]
 
     def close(self) -> None:
         """Close all ports."""
         for device in self.devices:
             device.close()
+        self.watch.findings.close()
 
 
 _lock = threading.RLock()

@@ -40,7 +40,7 @@ def verdict_options[F: Callable[..., Any]](command: F) -> F:
 
 
 class DeviceUse(NamedTuple):
-    """What the programs of a run have done with its devices."""
+    """The use of a run's devices: opens, requests, and faults that never happened."""
 
     opened_devices: int
     requests: int

@@ -9,7 +9,7 @@ import sys
 import time
 from dataclasses import dataclass
 from types import ModuleType
-from typing import TextIO
+from typing import NoReturn, TextIO
 
 import click
 
@@ -123,9 +123,10 @@ def _execute(run: _Run) -> None:
 
 
 def _execute_and_judge(run: _Run) -> None:
-    """Run the program, and end as ``kvlane run`` does. Its forked children only print findings."""
-    pid, own = os.getpid(), fabric.current()
+    """Run the program, and end as ``kvlane run`` does. Its forked children keep their statuses."""
+    pid, own, exit_at_once = os.getpid(), fabric.current(), os._exit
     forks: list[bool] = []
+    verdicts: list[int] = []
 
     def exit_code(status: int) -> int:
         ports = [port for port in fabric.open_ports() if port.device in own.devices]
@@ -133,12 +134,21 @@ def _execute_and_judge(run: _Run) -> None:
             port.program.explain_waits()
         if os.getpid() != pid:
             return status
+        if verdicts:  # the program ends once more, in a thread or an exit handler
+            return status or verdicts[0]
         requests = sum(port.program.requests for port in ports)
         missed = fabric.missed_faults(own.devices, ports)
         unopened = _UNOPENED if own.devices and not forks else None
-        return run.verdict.exit_code(
-            own.watch, DeviceUse(len(ports), requests, missed, unopened), status
-        )
+        use = DeviceUse(len(ports), requests, missed, unopened)
+        verdicts.append(run.verdict.exit_code(own.watch, use, status))
+        return verdicts[0]
+
+    def judge_and_exit(status: int) -> NoReturn:
+        try:
+            exit_at_once(exit_code(status & 0xFF))
+        except ConfigError as error:
+            click.echo(f"kvlane: {error}", err=True)
+            exit_at_once(1)
 
     def end_by_signal(number: int, _frame: object) -> None:
         exit_code(-number)
@@ -146,6 +156,7 @@ def _execute_and_judge(run: _Run) -> None:
         signal.raise_signal(number)
 
     os.register_at_fork(after_in_parent=lambda: forks.append(True))
+    os._exit = judge_and_exit
     run.verdict.print_findings()
     if signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
         signal.signal(signal.SIGTERM, end_by_signal)

@@ -4,11 +4,15 @@ import json
 import signal
 import subprocess
 import sys
+from contextlib import closing
 
 import pytest
 
 import emulator.pyverbs
 from emulator.devices import fabric
+from emulator.devices.forked_findings import MOST_REPEATS, ForkedFindings
+from emulator.findings.ledger import Findings
+from emulator.findings.reasons import Reason
 from emulator.pyverbs import libibverbs_enums as e
 from emulator.pyverbs import mem_alloc
 from emulator.pyverbs.mr import MR
@@ -149,3 +153,73 @@ def test_the_command_ends_by_the_findings(tmp_path, form, code, said):
     assert done.returncode == code, done.stderr
     assert said in done.stderr
     assert json.loads(options[-1].read_text())["opened_devices"] == (form != "idle")
+
+
+ENDINGS = """
+import atexit, multiprocessing, os, signal, sys
+from emulator.pyverbs.wr import SGE, SendWR
+from tests.support.rdma.pyverbs_endpoints import connected, poll
+
+def err():
+    client, _ = connected("kvlane0")
+    client.qp.post_send(SendWR(num_sge=1, sg=[SGE(client.mr.buf, 1 << 20, client.mr.lkey)]))
+    poll(client.cq)
+
+def fork(*steps):
+    if not (pid := os.fork()):
+        for step in steps:
+            step()
+        os._exit(0)
+    print(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]), flush=True)
+
+def start():
+    child = multiprocessing.get_context("fork").Process(target=err)
+    child.start()
+    child.join()
+
+exec(sys.argv[1])
+"""
+
+
+def ending(steps, code, count, printed="", *options, marks=pytest.mark.slow):
+    return pytest.param(steps, code, count, printed, options, marks=marks, id=steps)
+
+
+@pytest.mark.parametrize(
+    ("steps", "code", "count", "printed", "options"),
+    [
+        ending("fork(err); os._exit(0)", 7, 1, "0", marks=()),
+        ending("fork(err, sys.exit)", 7, 1, "0"),
+        ending("fork(err, lambda: os.kill(os.getpid(), signal.SIGKILL))", 7, 1, "-9"),
+        ending("fork(lambda: fork(err))", 7, 1, "0 0"),
+        ending("start()", 7, 1),
+        ending("err(); fork(); fork()", 7, 1, "0 0"),
+        ending("err(); os._exit(0)", 7, 1),
+        ending("err(); os._exit(-1)", 255, 1),
+        ending("err(); atexit.register(os._exit, 0)", 7, 1),
+        ending("fork(lambda: os._exit(3)); os._exit(0)", 0, 0, "3"),
+        ending("fork(err)", 0, 0, "0", "--ignore", "local_range:err"),
+    ],
+)
+def test_a_finding_counts_once_however_its_process_ends(
+    tmp_path, steps, code, count, printed, options
+):
+    options += "--error-exitcode", "7", "--summary", tmp_path / "summary.json"
+    words = [sys.executable, "-m", "emulator.pyverbs", *options, "-c", ENDINGS, steps]
+    done = subprocess.run(words, env=environment(), capture_output=True, text=True)
+    assert (done.returncode, done.stdout.split()) == (code, printed.split()), done.stderr
+    summary = json.loads(options[-1].read_text())
+    assert summary["exit_code"] == code
+    found = [(each["kind"], each["count"]) for each in summary["findings"]]
+    assert found == [("local_range", 1)] * count
+    assert done.stderr.count("posted by process") == count
+
+
+def test_a_child_passes_on_a_limited_number_of_repeats_and_each_new_kind(monkeypatch):
+    with closing(ForkedFindings("")) as findings:
+        with monkeypatch.context() as child:
+            child.setattr("os.getpid", lambda: 0)
+            child.setattr(Findings, "add", lambda *_: None)
+            for kind in ["overrun"] * (MOST_REPEATS + 1) + ["bind"]:
+                findings.add(Reason(kind, "cause", "remedy"))
+        assert findings.summary() == [f"findings: {MOST_REPEATS} overrun, 1 bind"]
