@@ -7,9 +7,10 @@ from dataclasses import replace
 
 import click
 
+from emulator.nic.profiles import LENIENT, PROFILES
 from kvlane_tools.bench.report import markdown_table, processor
 from tests.c_programs.running import INSTALL, ProgramRun, both_directions, version_of
-from tests.c_programs.table import ROWS, ProgramRow
+from tests.c_programs.table import ROWS, ProgramRow, rows_like
 from tests.support.repository import ROOT
 
 PAGE = ROOT / "docs/reference/rdma-programs-tested.md"
@@ -29,10 +30,8 @@ def _cells(row: ProgramRow, runs: list[ProgramRun]) -> list[str]:
 
 def _commands(row: ProgramRow) -> list[str]:
     parts = (row.command, row.server, row.client)
-    shown = (
-        f"`{part}`".format(port="PORT", wheel_python="python", conda="PREFIX") if part else ""
-        for part in parts
-    )
+    places = {"port": "PORT", "wheel_python": "python", "conda": "PREFIX", "keys": "KEYS"}
+    shown = (f"`{part}`".format(**places) if part else "" for part in parts)
     return [row.package, *shown]
 
 
@@ -53,14 +52,20 @@ def _write_page(results: list[list[str]]) -> None:
 @click.option("--only", default="", metavar="NAME", help="Run the rows whose name contains NAME.")
 @click.option("--write-docs", is_flag=True, help=f"Write the results into {PAGE.name}.")
 @click.option("--sanitize", is_flag=True, help="Run under the sanitizer, which must find nothing.")
-def main(only: str, sanitize: bool, write_docs: bool) -> None:
+@click.option(
+    "--like",
+    type=click.Choice([name for name in PROFILES if name != LENIENT]),
+    help="Run each program with this profile, and without faults.",
+)
+def main(only: str, like: str | None, sanitize: bool, write_docs: bool) -> None:
     """Run each program in both directions. The exit code is 1 after an unexpected result."""
-    rows = [replace(row, sanitizes=sanitize) for row in ROWS if only.lower() in row.name.lower()]
+    table = rows_like(like) if like else ROWS
+    rows = [replace(row, sanitizes=sanitize) for row in table if only.lower() in row.name.lower()]
     if not rows:
-        names = "; ".join(row.name for row in ROWS)
+        names = "; ".join(row.name for row in table)
         raise click.UsageError(f"no row matches {only!r}; choose from: {names}")
-    if (only or sanitize) and write_docs:
-        raise click.UsageError("the page needs all plain rows; leave out --only and --sanitize")
+    if (only or like or sanitize) and write_docs:
+        raise click.UsageError("the page needs all plain rows; leave out the other options")
     if missing := sorted({row.package for row in rows if not version_of(row.package)}):
         raise click.ClickException(f"packages are missing: {', '.join(missing)}; {INSTALL}")
     results, unexpected = [], 0

@@ -9,7 +9,7 @@ from typing import Any
 from pyverbs import enums as e
 from pyverbs.addr import GID, AHAttr, GlobalRoute
 from pyverbs.cq import CQ
-from pyverbs.device import Context
+from pyverbs.device import Context, get_device_list
 from pyverbs.mr import MR
 from pyverbs.pd import PD
 from pyverbs.qp import QP, QPAttr, QPCap, QPInitAttr
@@ -31,7 +31,7 @@ def _connect(qp: Any, gid: str, qp_num: int) -> None:
 def main(*address: str) -> None:
     """Write to the other end, and compare the bytes that it wrote."""
     channel = SideChannel(*address)
-    context = Context(name="kvlane0")
+    context = Context(name=get_device_list()[0].name.decode())
     pd, cq = PD(context), CQ(context, 1)
     source = MR(pd, NBYTES, e.IBV_ACCESS_LOCAL_WRITE)
     target = MR(pd, NBYTES, e.IBV_ACCESS_LOCAL_WRITE | e.IBV_ACCESS_REMOTE_WRITE)

@@ -19,6 +19,7 @@ from emulator.cm.rendezvous import has_cm_listener
 from emulator.devices.config import FabricConfig
 from emulator.ibverbs.server import DeviceServer
 from emulator.nic.profiles import LENIENT
+from kvlane_tools.bench.nic.perftest_keys import key_folder
 from kvlane_tools.bench.peers.child import PEERS_PYTHON
 from kvlane_tools.bench.peers.processes import PEERS_FOLDER, dying_with_us
 from kvlane_tools.ports import reserved_port
@@ -69,6 +70,7 @@ class _ProgramEnd:
         self._before = [port.nic.counters() for port in devices.ports]
         self._log = undo.enter_context(tempfile.TemporaryFile())  # noqa: SIM115
         places = {"port": port, "wheel_python": PEERS_PYTHON, "conda": _CONDA}
+        places["keys"] = undo.enter_context(key_folder())
         words = [word.format(**places) for word in command.split()]
         self.process = subprocess.Popen(
             dying_with_us(["env", *words]),
@@ -177,6 +179,7 @@ def _result(ending: ProgramEnding, start: float, ends: list[_ProgramEnd]) -> Pro
 def both_directions(row: ProgramRow) -> Iterator[ProgramRun]:
     """Run the client on device A, then on device B. A's link has the faults, both ways."""
     config = FabricConfig(like=row.like, link_layer=row.link_layer, sanitize=row.sanitizes)
+    config = replace(config, key_import=row.key_import)
     if row.failure:
         config = replace(config, devices=2)
         for seed in 1, 2:

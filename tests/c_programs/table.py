@@ -6,10 +6,13 @@ import re
 from dataclasses import dataclass, replace
 from enum import Enum
 
+from kvlane_tools.bench.nic.perftest_keys import AES_XTS_OPTIONS
+
 GIB = 1 << 30
 LOSS = "drop=0.01"
 WHEELS = MOONCAKE, NIXL = "mooncake-transfer-engine-non-cuda", "nixl-cu12"
 CONDA_PACKAGE = "rdma-core"
+BLUEFIELD = "bluefield-3"
 
 
 class ProgramEnding(Enum):
@@ -23,7 +26,7 @@ class ProgramEnding(Enum):
 
 @dataclass(frozen=True)
 class ProgramRow:
-    """A program. Its commands may contain ``{port}``, ``{wheel_python}`` and ``{conda}``."""
+    """A program. Its commands may have ``{port}``, ``{wheel_python}``, ``{conda}``, ``{keys}``."""
 
     name: str
     package: str
@@ -41,6 +44,7 @@ class ProgramRow:
     """Faults of the client's first device, which must all happen. Both ends then have two."""
     like: str = "soft-roce"
     """With another profile, neither end may have a finding."""
+    key_import: str = "plaintext"
     sanitizes: bool = False
     """Neither end may have a finding then, but for those that the faults cause."""
     mistake: str = ""
@@ -58,12 +62,12 @@ def _with_loss(row: ProgramRow, *expected: ProgramEnding) -> ProgramRow:
     return replace(row, name=name, faults=LOSS, expected=expected or row.expected)
 
 
-def _strict(row: ProgramRow) -> ProgramRow:
+def _strict(row: ProgramRow, like: str = "connectx") -> ProgramRow:
     return replace(
         row,
-        name=f"{row.name}, like connectx",
+        name=f"{row.name}, like {like}",
         command=row.command.replace("kvlane0", "mlx5_0"),
-        like="connectx",
+        like=like,
         is_quick=row.name in ("ib_send_bw", "ib_write_bw --sl=3 --pkey_index=1, InfiniBand"),
     )
 
@@ -91,6 +95,18 @@ def _perftest(name: str, nbytes: int = 65536, rounds: int = 1000) -> ProgramRow:
     figures = rf"{nbytes}\s+{rounds}\s+\d"
     command = f"{name} -F -n {rounds}{size}"
     return ProgramRow(name, "perftest", command, figures, *totals, uses_cm="-R" in name)
+
+
+def _encrypting(name: str, nbytes: int = 65536) -> ProgramRow:
+    row = _perftest(name, nbytes, rounds=100)
+    return replace(
+        row,
+        name=f"{name} --aes_xts",
+        command=" ".join((row.command, *AES_XTS_OPTIONS)),
+        like=BLUEFIELD,
+        key_import="wrapped",
+        is_quick=name == "ib_write_bw",
+    )
 
 
 def _ucx_perftest(test: str, options: str = "") -> ProgramRow:
@@ -228,8 +244,17 @@ _LENIENT_ROWS = (
     _on_infiniband(_perftest("ib_write_bw -R")),
 )
 _ALSO_STRICT = ("perftest", "ucx-utils", "libfabric-bin", "openmpi-bin", *WHEELS)
-ROWS = _LENIENT_ROWS + tuple(
-    _strict(row)
-    for row in _LENIENT_ROWS
-    if row.package in _ALSO_STRICT and not (row.faults or row.failure)
+_SOUND_ROWS = tuple(row for row in _LENIENT_ROWS if not (row.faults or row.failure))
+ROWS = (
+    *_LENIENT_ROWS,
+    *(_strict(row) for row in _SOUND_ROWS if row.package in _ALSO_STRICT),
+    # UCX opens a device by mlx5dv where it can, and each of its releases in another way.
+    *(_strict(row, BLUEFIELD) for row in _SOUND_ROWS if row.package in ("ucx-utils", NIXL)),
+    *map(_encrypting, ("ib_write_bw", "ib_read_bw", "ib_send_bw")),
+    *(_encrypting(name, 8192) for name in ("ib_read_lat", "ib_send_lat")),
 )
+
+
+def rows_like(profile: str) -> list[ProgramRow]:
+    """Return each program's row without faults, for a strict profile."""
+    return [_strict(row, profile) for row in _SOUND_ROWS]

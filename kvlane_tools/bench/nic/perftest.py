@@ -2,7 +2,8 @@
 
 Both sides use two NICs on the udp link, and perftest's default size and depths. The reference
 spins on two processors and works on its own memory. It needs no copies between processes, so the
-ratios have no target. The programs for 64 KiB also run with and without the sanitizer.
+ratios have no target. The programs for 64 KiB also run with and without the sanitizer,
+and ``ib_write_bw`` with and without ``--aes_xts``, which has a target.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ import re
 import shutil
 import subprocess
 import time
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from ctypes import CDLL, c_ulong
@@ -22,6 +24,7 @@ from subprocess import DEVNULL
 import numpy as np
 
 from emulator.devices.config import FabricConfig
+from emulator.engines.keys import WRAPPED
 from emulator.ibverbs.server import DeviceServer
 from emulator.link.addressing import VirtualAddressing
 from emulator.link.udp import UdpLink
@@ -36,7 +39,8 @@ from kvlane.transport.verbs.records import RECV_WR, WC, RecordArray, new_records
 from kvlane_tools.bench.data_path.transfer import GBPS
 from kvlane_tools.bench.nic._verbs_kernels import keep_busy
 from kvlane_tools.bench.nic.engine import BareEnd
-from kvlane_tools.bench.report import MissingPeer, Report, summarise
+from kvlane_tools.bench.nic.perftest_keys import AES_XTS_OPTIONS, key_folder
+from kvlane_tools.bench.report import Goal, MissingPeer, Report, summarise
 from kvlane_tools.bench.rounds import Progress, alternate
 from kvlane_tools.ports import reserved_port
 
@@ -51,6 +55,8 @@ _SENDS, _RECEIVES = 128, 512
 _PATIENCE_S = 120
 _ENGINE, _WORD_COPIES = "the transport engine", "word-copies"
 _SANITIZED, _PLAIN = "sanitized", "without the sanitizer"
+_ENCRYPTED, _UNENCRYPTED = "aes-xts", "without --aes_xts"
+_CIPHER_GOAL = Goal(0.7)
 _WORD_BYTES, _LINE_BYTES = 8, 64
 
 
@@ -81,7 +87,19 @@ def run(rounds: int, progress: Progress, messages: int = 20_000, seconds: float 
                 values = alternate(rounds, sides, progress, report)
                 name, reference = f"{NAME}-{program}-{_SANITIZED}", (_PLAIN, values[_PLAIN])
                 report.results.append(summarise(name, GBPS, values[_SANITIZED], *reference))
+    _compare_cipher(report, rounds, progress, messages)
     return report
+
+
+def _compare_cipher(report: Report, rounds: int, progress: Progress, messages: int) -> None:
+    program, config = "ib_write_bw", FabricConfig(devices=2, like="bluefield-3", key_import=WRAPPED)
+    with DeviceServer(config) as server, key_folder() as keys:
+        plain = partial(_program_gbps, server, program, messages)
+        options = [option.format(keys=keys) for option in (*AES_XTS_OPTIONS, "--encrypt_on_tx")]
+        sides = {_ENCRYPTED: partial(plain, options), _UNENCRYPTED: plain}
+        values = alternate(rounds, sides, progress, report)
+    name, reference = f"{NAME}-{program}-{_ENCRYPTED}", (_UNENCRYPTED, values[_UNENCRYPTED])
+    report.results.append(summarise(name, GBPS, values[_ENCRYPTED], *reference, _CIPHER_GOAL))
 
 
 def _word_copies_gbps(seconds: float) -> float:
@@ -97,10 +115,13 @@ def _word_copies_gbps(seconds: float) -> float:
     return copied_bytes / seconds / 1e9
 
 
-def _program_gbps(server: DeviceServer, program: str, messages: int) -> float:
+def _program_gbps(
+    server: DeviceServer, program: str, messages: int, options: Sequence[str] = ()
+) -> float:
     environment = server.environment(child_environment())
     with reserved_port() as port, ExitStack() as undo:
         words = [program, "--CPU-freq", "--noPeak", f"--iters={messages}", f"--port={port}"]
+        words += options
         first = subprocess.Popen(words, env=environment, stdout=DEVNULL, stderr=DEVNULL)
         undo.enter_context(first)
         undo.callback(first.kill)

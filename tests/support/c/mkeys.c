@@ -75,7 +75,7 @@ static struct mlx5dv_crypto_attr cipher(struct mlx5dv_dek *dek, int order)
     struct mlx5dv_crypto_attr attr = {.encrypt_on_tx = true,
                                       .signature_crypto_order = order,
                                       .data_unit_size = MLX5DV_BLOCK_SIZE_4096,
-                                      .initial_tweak = {-2, -1, -1, -1, -1, -1, -1, -1, [15] = -128},
+                                      .initial_tweak = {-2, [1 ... 7] = -1, [15] = -128},
                                       .dek = dek};
 
     memcpy(attr.keytag, plaintext_key().key + TAG_AT, 8);
@@ -260,7 +260,8 @@ void check_signatures(void)
 {
     struct mlx5dv_sig_caps caps = capabilities().sig_caps;
 
-    CHECK(caps.block_size == 31 && caps.block_prot == 3 && caps.t10dif_bg == 3 && caps.crc_type == 7);
+    CHECK(caps.block_size == 31 && caps.block_prot == 3);
+    CHECK(caps.t10dif_bg == 3 && caps.crc_type == 7);
     sign_with(CRC(CRC32), 4);
     sign_with(CRC(CRC32C), 4);
     sign_with(CRC(CRC64_XP10), 8);
@@ -305,7 +306,8 @@ void check_layouts(void)
     /* The WRITE does not wait for the completion of its configuration. */
     ibv_wr_start(qp);
     qp->wr_flags = IBV_SEND_INLINE;
-    mlx5dv_wr_mr_list(dv, mkey, ACCESS, 2, (struct ibv_sge[]){part(&a, 7000, 5000), part(&a, 1, 9)});
+    mlx5dv_wr_mr_list(dv, mkey, ACCESS, 2,
+                      (struct ibv_sge[]){part(&a, 7000, 5000), part(&a, 1, 9)});
     qp->wr_flags = IBV_SEND_SIGNALED;
     ibv_wr_rdma_write(qp, b.mr->rkey, (uintptr_t)b.memory);
     ibv_wr_set_sge(qp, mkey->lkey, 0, 5009);
@@ -342,7 +344,8 @@ void check_pipelining(void)
     CHECK(!ibv_get_async_event(a.context, &event) && event.event_type == IBV_EVENT_SQ_DRAINED);
     ibv_ack_async_event(&event);
     CHECK(error_of(mkey).err_type == MLX5DV_MKEY_SIG_BLOCK_BAD_GUARD);
-    CHECK(!mlx5dv_qp_cancel_posted_send_wrs(dv, 7) && mlx5dv_qp_cancel_posted_send_wrs(dv, -7) == 1);
+    CHECK(!mlx5dv_qp_cancel_posted_send_wrs(dv, 7));
+    CHECK(mlx5dv_qp_cancel_posted_send_wrs(dv, -7) == 1);
     CHECK(!ibv_modify_qp(a.qp, &(struct ibv_qp_attr){IBV_QPS_RTS}, IBV_QP_STATE));
     CHECK(completion(&a, IBV_WC_SUCCESS).wr_id == (uint64_t)-7);
     move(&a, WR(RDMA_WRITE, AT(b, 8)), part(&a, SPARE + 1, 8));
@@ -373,9 +376,12 @@ void check_refusals(void)
     FAILS(EINVAL, begin(both, 8, 1), SIGN(.wire = CRC(CRC32, UINT64_MAX)));
     FAILS(EINVAL, begin(both, 8, 1), SIGN(.wire = DIF(.bg = 1)));
     FAILS(EINVAL, begin(both, 8, 1), SIGN(CRC(CRC32), CRC(CRC32C), .flags = 1));
-    FAILS(EINVAL, begin(both, 8, 2), SIGN(CRC(CRC32), CRC(CRC32)), mlx5dv_wr_set_mkey_crypto(dv, &attr));
-    FAILS(EINVAL, begin_with(plain, 1, 0), mlx5dv_wr_set_mkey_layout_interleaved(dv, 1, 1, entries));
-    FAILS(ENOMEM, begin_with(plain, 1, 0), mlx5dv_wr_set_mkey_layout_interleaved(dv, 1, 8, entries));
+    FAILS(EINVAL, begin(both, 8, 2), SIGN(CRC(CRC32), CRC(CRC32)),
+          mlx5dv_wr_set_mkey_crypto(dv, &attr));
+    FAILS(EINVAL, begin_with(plain, 1, 0),
+          mlx5dv_wr_set_mkey_layout_interleaved(dv, 1, 1, entries));
+    FAILS(ENOMEM, begin_with(plain, 1, 0),
+          mlx5dv_wr_set_mkey_layout_interleaved(dv, 1, 8, entries));
     FAILS(ENOMEM, begin_with(plain, 1, 0), mlx5dv_wr_set_mkey_layout_list(dv, 9, list));
     CHECK(post(&a, WR(DRIVER1), part(&a, 0, 8)) == EINVAL);
     CHECK(mlx5dv_mkey_check(plain, &(struct mlx5dv_mkey_err){0}) == EINVAL);
@@ -396,7 +402,8 @@ void check_refusals(void)
     begin_with(plain, 1, 0);
     mlx5dv_wr_set_mkey_layout_list(dv, 4, list);
     finish();
-    CHECK(!mlx5dv_destroy_mkey(plain) && !mlx5dv_destroy_mkey(both) && !mlx5dv_dek_destroy(attr.dek));
+    CHECK(!mlx5dv_destroy_mkey(plain) && !mlx5dv_destroy_mkey(both));
+    CHECK(!mlx5dv_dek_destroy(attr.dek));
 }
 
 /* Each object keeps its domain busy. A child cannot destroy it, and the program never does. */
@@ -442,7 +449,8 @@ void check_other_calls(void)
     CHECK(mlx5dv_query_port(a.context, 1, &(struct mlx5dv_port){0}) == EOPNOTSUPP);
     CHECK(mlx5dv_get_clock_info(a.context, &(struct mlx5dv_clock_info){0}) == EOPNOTSUPP);
     CHECK(mlx5dv_modify_qp_udp_sport(a.qp, 1) == EOPNOTSUPP);
-    struct mlx5dv_dr_domain *flows = mlx5dv_dr_domain_create(a.context, MLX5DV_DR_DOMAIN_TYPE_NIC_RX);
+    struct mlx5dv_dr_domain *flows =
+        mlx5dv_dr_domain_create(a.context, MLX5DV_DR_DOMAIN_TYPE_NIC_RX);
     CHECK(flows && !mlx5dv_dr_table_create(flows, 1) && errno == EOPNOTSUPP);
 }
 
@@ -453,7 +461,8 @@ void check_no_engines(void)
     CHECK(!mlx5dv_is_supported(a.context->device));
     CHECK(!mlx5dv_open_device(a.context->device, NULL) && errno == EOPNOTSUPP);
     CHECK(mlx5dv_query_device(a.context, &(struct mlx5dv_context){0}) == EOPNOTSUPP);
-    CHECK(!mlx5dv_create_qp(a.context, &(struct ibv_qp_init_attr_ex){0}, NULL) && errno == EOPNOTSUPP);
+    CHECK(!mlx5dv_create_qp(a.context, &(struct ibv_qp_init_attr_ex){0}, NULL));
+    CHECK(errno == EOPNOTSUPP);
     CHECK(!mlx5dv_create_mkey(&(struct mlx5dv_mkey_init_attr){a.pd, 1}) && errno == EOPNOTSUPP);
     CHECK(!new_dek(plaintext_key()) && errno == EOPNOTSUPP);
     CHECK(mlx5dv_crypto_login(a.context, &(struct mlx5dv_crypto_login_attr){0}) == EOPNOTSUPP);

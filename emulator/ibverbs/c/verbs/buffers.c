@@ -65,7 +65,7 @@ struct ibv_mr *kv_reg_mr_ex(struct ibv_pd *pd, struct kv_region_wish *wish)
                                  wish->access);
     if (wish->given & (WITH_FD | WITH_FD_OFFSET))
         return kv_null(REFUSE("reg_mr_ex", EINVAL,
-                              "comp_mask does not fit a dma-buf; give just fd, fd_offset and iova"));
+                              "comp_mask does not fit a dma-buf; give fd, fd_offset and iova"));
     if (!(wish->given & WITH_ADDRESS))
         return kv_null(REFUSE("reg_mr_ex", EINVAL, "addr is not in comp_mask; add it"));
     if (wish->given & WITH_BUFFER &&

@@ -4,9 +4,9 @@
 #include "engines.h"
 
 enum {
-    ENTRY_BYTES = 16,  /* this and the next two describe a card's request */
-    BLOCK_BYTES = 64,  /* a layout takes whole blocks, and a signature or a cipher one */
-    LENGTH_BYTES = 4,  /* these precede inline data, but no layout */
+    ENTRY_BYTES = 16, /* this and the next two describe a card's request */
+    BLOCK_BYTES = 64, /* a layout takes whole blocks, and a signature or a cipher one */
+    LENGTH_BYTES = 4, /* these precede inline data, but no layout */
     MKEY_ACCESS = IBV_ACCESS_LOCAL_WRITE | IBV_ACCESS_REMOTE_WRITE | IBV_ACCESS_REMOTE_READ |
                   IBV_ACCESS_REMOTE_ATOMIC,
 };
@@ -44,8 +44,8 @@ static int check_room(struct kv_qp *qp, int blocks_of_engines)
 
     if (inline_bytes <= qp->slot_inline_bytes)
         return 0;
-    return REFUSE(CONFIGURE, ENOMEM, "the configuration takes %d inline bytes; raise max_inline_data",
-                  inline_bytes);
+    return REFUSE(CONFIGURE, ENOMEM,
+                  "the configuration takes %d inline bytes; raise max_inline_data", inline_bytes);
 }
 
 /* A card takes one more entry of the queue for each domain, and completes the last. These are
