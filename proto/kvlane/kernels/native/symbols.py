@@ -8,7 +8,9 @@ import os
 import sys
 from contextlib import suppress
 from importlib import import_module
-from importlib.metadata import files
+from pathlib import Path
+
+import pyeclib
 
 from kvlane.errors import ConfigError
 
@@ -34,9 +36,8 @@ def library_of(module: str) -> ctypes.CDLL:
 
 @functools.cache
 def _isal() -> ctypes.CDLL:
-    for file in files("pyeclib") or ():
-        if file.name.startswith(ISAL):
-            return ctypes.CDLL(str(file.locate()))
+    for path in Path(pyeclib.__file__).parents[1].glob(f"pyeclib.libs/{ISAL}*"):
+        return ctypes.CDLL(str(path))
     raise OSError("this build of pyeclib carries no ISA-L")
 
 
