@@ -54,7 +54,7 @@ def _mlx5_macros() -> dict[str, object]:
     enums = {"SETTER": engines.Setter, "SIGNATURE": engines.Signature, "LOGIN": LoginKind}
     return {
         **{name: getattr(engines, name) for name in shared},
-        **{f"{prefix}_{each.name}": int(each) for prefix in enums for each in enums[prefix]},
+        **{f"{prefix}_{each.name}": each.value for prefix in enums for each in enums[prefix]},
         "AUTOMATIC_COPY": f"({engines.AUTOMATIC_COPY})",
         "BLOCK_SIZES": ", ".join(map(str, engines.BLOCK_SIZES)),
         "DIF_FLAGS": sum(engines.DifFlags),

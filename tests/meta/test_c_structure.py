@@ -34,7 +34,7 @@ def circle(uses: Iterable[tuple[str, str]]) -> list[str]:
 
 @pytest.mark.parametrize("library", ["verbs", "cm"])
 def test_c_files_form_no_circle(library: str) -> None:
-    files = [*SOURCES.glob("*.c"), *SOURCES.glob(f"{library}/*.c")]
+    files = [*SOURCES.glob("*.c"), *(SOURCES / library).rglob("*.c")]
     found = set(calls({path.name: path.read_text("utf-8") for path in files}))
     assert found
     assert circle(found) == []

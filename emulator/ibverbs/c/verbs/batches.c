@@ -157,5 +157,4 @@ void kv_extend_qp(struct ibv_qp_ex *qp)
     qp->wr_set_sge_list = set_sge_list;
     qp->wr_set_inline_data = set_inline;
     qp->wr_set_inline_data_list = set_inline_list;
-    kv_add_mlx5_builders(&own(qp)->mlx5.builders);
 }

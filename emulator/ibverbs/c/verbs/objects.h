@@ -328,6 +328,8 @@ int kv_add_inline(struct kv_submission *entry, struct kv_qp *qp, const void *dat
 int kv_post_batch(struct kv_qp *qp);
 /* Pass an order to the sanitizer; return the position of the ring after it, or 0. */
 int64_t kv_order(struct kv_context *context, int order);
+/* Wait until the server has taken the ring's entries before a position. */
+void kv_await_server(struct kv_context *context, int64_t end);
 /* queue_pairs.c. `more_operations` has the bits of the vendor's opcodes, which widen the slots. */
 struct kv_qp *kv_create_qp_ex(struct ibv_qp_init_attr_ex *init, int64_t more_operations);
 /* resting.c. `kv_rest` counts an empty poll; it returns ENOENT, or EIO if the server is gone. */
@@ -337,8 +339,6 @@ void kv_note_work(void);
 void kv_sanitize_send(struct kv_context *context, struct kv_qp *qp, struct kv_wqe *work);
 /* sanitized_polls.c */
 void kv_release_holds(struct kv_context *context);
-/* Wait until the server has taken the ring's entries before a position. */
-void kv_await_server(struct kv_context *context, int64_t end);
 void kv_await_payload(struct kv_context *context);
 /* batches.c */
 void kv_extend_qp(struct ibv_qp_ex *qp);

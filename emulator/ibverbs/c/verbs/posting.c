@@ -1,9 +1,10 @@
 /* Work requests: their checks, and the ring that carries them to the server. */
 #include "objects.h"
 
+#include <sched.h>
 #include <sys/syscall.h>
 
-enum { FULL_RING_WAIT_US = 20 };
+enum { FULL_RING_WAIT_US = 20, YIELDS = 64, WAIT_US = 50 };
 
 static void ring_doorbell(struct kv_context *context)
 {
@@ -15,6 +16,23 @@ static void ring_doorbell(struct kv_context *context)
         /* Unlike write, this is no cancellation point. */
         syscall(SYS_write, context->doorbell_fd, &(uint64_t){1}, sizeof(uint64_t));
     }
+}
+
+void kv_await_server(struct kv_context *context, int64_t end)
+{
+    int errno_before = errno, cancel_state;
+
+    pthread_setcancelstate(PTHREAD_CANCEL_DISABLE, &cancel_state);
+    for (int turn = 0; LOAD(context->page->head) < end; turn++) {
+        if (turn < YIELDS)
+            sched_yield();
+        else if (kv_server_is_gone(&context->channel))
+            break;
+        else
+            usleep(WAIT_US);
+    }
+    pthread_setcancelstate(cancel_state, NULL);
+    errno = errno_before;
 }
 
 static int lock_ring(struct kv_context *context)

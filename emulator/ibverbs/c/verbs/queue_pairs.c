@@ -94,6 +94,7 @@ struct kv_qp *kv_create_qp_ex(struct ibv_qp_init_attr_ex *init, int64_t more_ope
             return kv_null(ENOMEM);
         }
         kv_extend_qp(&qp->extended);
+        kv_add_mlx5_builders(&qp->mlx5.builders);
     }
     return qp;
 }
