@@ -282,7 +282,7 @@ class MkeyWorkload:
         for port, peer in (a, b), (b, a):
             port.connect(peer, self._mtu_bytes)
             qp = port.engine.qps.table[port.qp]
-            qp.retry_count = qp.retries_left = 1 << 30
+            qp.retry_count = qp.retries_left = 100
             qp.read_part, qp.window = self._rng.choice((0, 1, 3)), self._rng.choice((3, 64))
 
     def _draw_pair(self, longest_bytes: int, is_read: bool) -> tuple[MkeyModel, MkeyModel, int]:

@@ -38,7 +38,7 @@ def lossy_pair(seed: int) -> EnginePair:
     pair.to_a, pair.to_b = (LossyChannel(2 * seed + way, 0.15, 0.1, 0.1, 0) for way in (0, 1))
     for port in pair.a, pair.b:
         qp = port.engine.qps.table[port.qp]
-        qp.retry_count = qp.retries_left = 1 << 30
+        qp.retry_count = qp.retries_left = 100
     return pair
 
 
