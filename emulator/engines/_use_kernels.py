@@ -166,7 +166,8 @@ def _is_in_use(qp: Qp, key: int) -> bool:
 def _change(engines: Engines, address: Address[Mkey], use: MkeyUse, op: int) -> int:
     """Configure or invalidate an mkey. A change waits for the queue's earlier sends through it."""
     qp, mkey = qp_at(use.qp, 0), mkey_at(address, 0)
-    old, new = words_at(address, _CONFIGURED_WORDS), words_at(engines.trial, _CONFIGURED_WORDS)
+    old = words_at(Address(address), _CONFIGURED_WORDS)
+    new = words_at(Address(engines.trial), _CONFIGURED_WORDS)
     copy(engines.trial, address, _MKEY_BYTES)
     if op == MkeyOp.CONFIGURE.value:
         entry = qp.sq_next % qp.sq_size

@@ -91,6 +91,7 @@ def test_each_use_needs_its_access_flag(use: str, flag: int) -> None:
     assert refusal_of(*configured(access=flag), use) == Refusal.NONE
 
 
+@pytest.mark.slow
 @each_use
 @pytest.mark.parametrize("position", [-516, 1032, 2**63 - 1])
 def test_a_range_counts_bytes_on_the_wire(use: str, position: int) -> None:
@@ -129,6 +130,7 @@ def test_a_key_needs_its_domain_and_its_tag(pd: int, key_tag: int, refusal: Refu
     assert refusal_of(pair, mkey, "source") == refusal
 
 
+@pytest.mark.slow
 @each_use
 @pytest.mark.parametrize("model", [CIPHER, MkeyModel(memory=CRC), MkeyModel(wire=CRC)])
 def test_only_a_peers_read_may_begin_within_a_block(use: str, model: MkeyModel) -> None:
@@ -136,6 +138,7 @@ def test_only_a_peers_read_may_begin_within_a_block(use: str, model: MkeyModel) 
     assert refusal_of(*configured(model), use, 16, 496) == refusal
 
 
+@pytest.mark.slow
 @each_use
 @pytest.mark.parametrize("first_unit", [0, 1])
 @pytest.mark.parametrize(
@@ -196,6 +199,7 @@ def test_a_refused_datagram_fails_its_receive() -> None:
     assert (statuses(pair.a.poll()), mkey.refusal) == ([WcStatus.LOC_PROT_ERR], Refusal.LENGTH)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "refusal"),
     [
