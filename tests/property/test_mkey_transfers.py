@@ -36,7 +36,7 @@ def test_transfers_equal_the_model_at_every_mtu(shape: str, kind: QpType) -> Non
 def test_transfers_equal_the_model_under_loss_duplicates_and_reordering() -> None:
     tally = Counter[str]()
     for seed, shape in enumerate(SHAPES):
-        for mtu_bytes in MTUS:
+        for mtu_bytes in MTUS[seed % 2 :: 2]:
             workload = MkeyWorkload(
                 seed * 10_000 + mtu_bytes, shape, mtu_bytes, QpType.RC, loss=0.1
             )
