@@ -13,7 +13,7 @@ from kvlane.transport.verbs.enums import QpType, WrOpcode
 _O = WrOpcode
 _SENDS = frozenset({_O.SEND, _O.SEND_WITH_IMM})
 OPCODES: dict[int, frozenset[WrOpcode]] = {
-    QpType.RC: frozenset(WrOpcode),
+    QpType.RC: frozenset(WrOpcode) - {_O.CONFIGURE_MKEY},  # only mlx5dv posts that
     QpType.UC: _SENDS | {_O.RDMA_WRITE, _O.RDMA_WRITE_WITH_IMM, _O.BIND_MW, _O.LOCAL_INV},
     QpType.UD: _SENDS,
 }

@@ -18,6 +18,11 @@ PLAINTEXT, WRAPPED = "plaintext", "wrapped"
 IMPORT_KEY, CREDENTIAL = bytes(16), bytes(40)
 """The secrets that a card's officer would have chosen. Both have the ID 0."""
 _TAG_BYTES = _WRAP_BYTES = 8
+_ONLY = {
+    PLAINTEXT: "plaintext keys; set MLX5DV_DEK_INIT_ATTR_CRYPTO_LOGIN with a null login, "
+    "or use --key-import wrapped",
+    WRAPPED: "wrapped keys; log in and wrap the key, or use --key-import plaintext",
+}
 
 
 def _invalid(text: str) -> OSError:
@@ -28,7 +33,7 @@ def _unwrapped(subject: str, wrapped: bytes) -> bytes:
     try:
         return aes_key_unwrap(IMPORT_KEY, wrapped)
     except InvalidUnwrap:
-        remedy = "wrap it by RFC 3394 with the emulated import key, 16 zero bytes"
+        remedy = "wrap it by RFC 3394 with the import key, 16 zero bytes, and give its right size"
         raise _invalid(f"the {subject} does not unwrap; {remedy}") from None
 
 
@@ -49,7 +54,9 @@ class Login:
         if self.is_valid:
             raise OSError(errno.EEXIST, "the context is logged in already; log out first")
         if self._key_import != WRAPPED:
-            raise _invalid("the device takes plaintext keys; do not log in, or pass --key-import")
+            raise _invalid(
+                "the device takes plaintext keys; do not log in, or use --key-import wrapped"
+            )
         if credential_id or import_key_id:
             raise _invalid("the credential or the import key is unknown; use the ID 0 for both")
         if _unwrapped("credential", credential) != CREDENTIAL:
@@ -78,10 +85,7 @@ class DekTable:
         With a ``login`` they are wrapped.
         """
         if (login is not None) != (self.key_import == WRAPPED):
-            raise _invalid(
-                f"the device takes only {self.key_import} keys; look at wrapped_import_method in "
-                "its crypto_caps, or pass --key-import"
-            )
+            raise _invalid(f"the device takes only {_ONLY[self.key_import]}")
         if login is not None:
             if not login.is_valid:
                 raise _invalid("a wrapped key needs a login; call mlx5dv_crypto_login_create")

@@ -6,7 +6,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from emulator.findings.mkeys import mkey_fault
+from emulator.engines.state import Refusal
+from emulator.findings.mkeys import mkey_fault, mkey_of
 from emulator.findings.reasons import Reason
 from emulator.roce.engine import RoceEngine
 from emulator.roce.regions import index_mask_of
@@ -15,6 +16,7 @@ from kvlane.transport.verbs.enums import AccessFlags
 from kvlane.transport.verbs.records import RecordArray
 
 _ADDRESS_MASK = (1 << 64) - 1
+_WRITERS = AccessFlags.LOCAL_WRITE | AccessFlags.REMOTE_WRITE | AccessFlags.REMOTE_ATOMIC
 
 
 class MemoryUse(NamedTuple):
@@ -50,7 +52,8 @@ def _broken_rule(regions: RecordArray, use: MemoryUse) -> Reason | None:
     if region is None or not use.key or region.key != use.key:
         return _unknown_key(regions, use, side)
     if region.kind == MR_MKEY:
-        return mkey_fault(region, use.subject)
+        subject = f"{use.subject} at {use.address & _ADDRESS_MASK:#x}"
+        return _through_mkey(regions, region, subject, use.access)
     name = f"{'region' if region.kind == MR_REGION else 'window'} {use.key:#x}"
     if region.kind != MR_REGION and not is_remote:
         return Reason("local_key", f"{use.subject} uses {name} as its lkey", "use the region's")
@@ -68,10 +71,27 @@ def _broken_rule(regions: RecordArray, use: MemoryUse) -> Reason | None:
     return _range_fault(region, use, name, side)
 
 
+def _through_mkey(regions: RecordArray, region: Any, subject: str, access: int) -> Reason | None:
+    """Return an mkey's latest refusal, or the rule that the refused entry of its layout breaks."""
+    mkey = mkey_of(region)
+    index = int(mkey.refused_entry)
+    key, nbytes = int(mkey.entry_lkey[index]), int(mkey.entry_bytes[index])
+    is_nested = key in regions.key[regions.kind == MR_MKEY]
+    if mkey.refusal != Refusal.ENTRY or is_nested:
+        return mkey_fault(region, subject)
+    span_bytes = nbytes + (int(mkey.repeats) - 1) * (nbytes + int(mkey.skips[index]))
+    entry = f"{subject} passes mkey {int(region.key):#x}, whose entry {index} of {span_bytes} bytes"
+    needed = AccessFlags.LOCAL_WRITE if access & _WRITERS else 0
+    address = int(mkey.entry_addr[index])
+    return key_fault(regions, MemoryUse(entry, key, address, span_bytes, needed, int(mkey.pd)))
+
+
 def fault_of_mkey(engine: RoceEngine, key: int, subject: str) -> Reason | None:
-    """Return the latest refusal of a key if that is an mkey."""
+    """Return the latest refusal of a key if that is an mkey, for a use that writes no memory."""
     region = engine.regions.find(key)
-    return mkey_fault(region, subject) if region is not None and region.kind == MR_MKEY else None
+    if region is None or region.kind != MR_MKEY:
+        return None
+    return _through_mkey(engine.regions.table, region, subject, 0)
 
 
 def element_fault(
@@ -97,7 +117,7 @@ def _unknown_key(regions: RecordArray, use: MemoryUse, side: str) -> Reason:
     if len(covering):
         remedy = f"the region at that address has {int(covering[0]):#x}"
     else:
-        remedy = "register that memory, and keep it registered until the completion"
+        remedy = "register that memory, and keep its region or mkey until the completion"
     return Reason(f"{side}_key", cause, remedy)
 
 

@@ -45,7 +45,7 @@ _REASONS = {
     Refusal.KEY_TAG: ("mkey_crypto", "whose keytag is not that of its DEK", "pass the DEK's tag"),
     Refusal.START: (
         "mkey_range",
-        "and begins within one of its units or blocks",
+        "and begins within one of its units or blocks of {steps} bytes",
         "begin at a multiple of their size on the wire",
     ),
     Refusal.LENGTH: (
@@ -79,27 +79,28 @@ _REASONS = {
         "repeat a smaller layout at least once",
     ),
     Refusal.ENTRY: (
-        "mkey_layout",
-        "whose entry {refused_entry} is not open to that: {entry}",
-        "keep each entry in a region of the same domain, with LOCAL_WRITE for incoming bytes",
+        "mkey_settings",
+        "whose entry {refused_entry} names another mkey",
+        "name regions",
     ),
 }
 
 
+def mkey_of(region: Any) -> Any:
+    """Return a copy of the ``MKEY`` behind an ``MR``."""
+    return np.frombuffer(ctypes.string_at(int(region.mkey), MKEY.itemsize), MKEY)[0]
+
+
 def mkey_fault(region: Any, subject: str) -> Reason | None:
-    """Return the reason for which the mkey of an ``MR`` has failed its latest use, or None."""
-    mkey: Any = np.frombuffer(ctypes.string_at(int(region.mkey), MKEY.itemsize), MKEY)[0]
+    """Return the reason for which the mkey of an ``MR`` has failed its latest use, or None.
+
+    The rules of a layout's regions are left to the caller.
+    """
+    mkey = mkey_of(region)
     if mkey.refusal == Refusal.NONE:
         return None
     kind, cause, remedy = _REASONS[Refusal(int(mkey.refusal))]
-    index = int(mkey.refused_entry)
-    entry_lkey = int(mkey.entry_lkey[index])
-    address = int(mkey.entry_addr[index]) % 2**64
-    cause = cause.format(
-        wire_length=mkey.wire_length,
-        unit_bytes=mkey.unit_bytes,
-        refused_entry=index,
-        entry=f"{mkey.entry_bytes[index]} bytes at {address:#x} with lkey {entry_lkey:#x}",
-    )
-    key = entry_lkey if mkey.refusal == Refusal.ENTRY else int(region.key)
-    return Reason(kind, f"{subject} uses mkey {int(region.key):#x}, {cause}", remedy, key=key)
+    steps = " and ".join(map(str, mkey.wire_bytes[: mkey.stage_count]))
+    cause = cause.format(steps=steps, **{name: mkey[name] for name in MKEY.names or ()})
+    key = int(region.key)
+    return Reason(kind, f"{subject} uses mkey {key:#x}, {cause}", remedy, key=key)

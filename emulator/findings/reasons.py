@@ -13,7 +13,7 @@ KINDS = (
     *("alignment", "path_mtu", "read_depth", "no_peer", "peer_state", "peer_mismatch", "peer_psn"),
     *("no_answer", "refused", "invalid_request", "lost_memory", "overrun", "send_queue_full"),
     *("memlock", "stale_region", "early_destroy", "refused_call", "no_device_opened"),
-    *("mkey_settings", "mkey_range", "mkey_layout", "mkey_crypto"),
+    *("mkey_settings", "mkey_range", "mkey_crypto"),
     *("changed_buffer", "missing_fence", "freed_buffer", WAIT),
 )
 

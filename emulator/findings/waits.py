@@ -67,7 +67,10 @@ class Waits:
             cause = f"{subject} finds no receive at {target}, and rnr_retry 7 tries for ever"
             return Reason(WAIT, cause, "post a receive there", acts)
         if qp.state == QpState.SQD:
-            return Reason(WAIT, f"{subject} waits in SQD", "move the queue pair to RTS", acts[:1])
+            remedy = "move the queue pair to RTS"
+            if qp.stops_at_bad_field:
+                remedy = f"call mlx5dv_mkey_check, cancel a wrong block's response, and {remedy}"
+            return Reason(WAIT, f"{subject} waits in SQD", remedy, acts[:1])
         if not send.assigned:
             return None
         cause = f"{subject} gets no answer from {target}"

@@ -31,8 +31,8 @@ _STRUCTS = {
     engines.MKEY_SETTINGS: "mkey_settings",
 }
 _SCALARS = {"int64": "int64_t", "uint8": "uint8_t"}
-_NOT_IN_C = {WrOpcode.FLUSH, WrOpcode.ATOMIC_WRITE, WrOpcode.CONFIGURE_MKEY}
-"""The headers of older distributions lack the first two operations. Only mlx5dv posts the last."""
+_NOT_IN_C = {WrOpcode.FLUSH, WrOpcode.ATOMIC_WRITE}
+"""The headers of older distributions lack these operations."""
 
 
 def _struct(record: Any) -> Iterator[str]:

@@ -40,7 +40,7 @@ from emulator.injection.plan import Verb
 from emulator.nic.links import UDP
 from kvlane.base.text.plain_text import plain_text
 from kvlane.kernels.jit.ahead import compile_sets
-from kvlane.kernels.warm_ups import ENGINES, IBVERBS, SANITIZER, device_sets
+from kvlane.kernels.warm_ups import IBVERBS, device_sets
 from kvlane.limits import ROCE_V2_UDP_PORT
 
 _log = logging.getLogger(__name__)
@@ -48,7 +48,7 @@ _RETRY_S = 0.5
 _UNCHOSEN = Reason(
     "no_device_opened",
     "a program has listed the devices, but none has opened one",
-    "have it choose an emulated device, for example by its name",
+    "have it choose an emulated device by its name, or mend a refusal that it has met",
 )
 _UNLISTED = Reason(
     "no_device_opened",
@@ -69,8 +69,7 @@ def _warn_if_alone(config: FabricConfig) -> None:
 
 def kernel_sets(config: FabricConfig) -> list[str]:
     """Return the kernel sets that a server needs."""
-    optional = {SANITIZER: config.sanitize, ENGINES: config.profile.has_engines}
-    return [IBVERBS, *device_sets("emulator", {}), *(name for name in optional if optional[name])]
+    return [IBVERBS, *device_sets("emulator", {}), *config.optional_kernel_sets]
 
 
 class _Visitor:

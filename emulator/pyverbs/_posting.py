@@ -29,8 +29,6 @@ _O = WrOpcode
 _WITH_IMMEDIATE = (_O.RDMA_WRITE_WITH_IMM, _O.SEND_WITH_IMM)
 _INLINE_OPCODES = (*_WITH_IMMEDIATE, _O.RDMA_WRITE, _O.SEND)
 
-VERB_OPCODES = {kind: opcodes - {_O.CONFIGURE_MKEY} for kind, opcodes in OPCODES.items()}
-"""The operations of libibverbs. Only ``Mlx5QP`` has the settings of a configuration."""
 
 _OPERATION_BITS: dict[int, int] = {
     _O.FLUSH: int(ibv_qp_create_send_ops_flags.IBV_QP_EX_WITH_FLUSH),
@@ -131,7 +129,7 @@ def refuse_elements(wr: SendWR | RecvWR, max_sge: int) -> int:
 
 def refuse_send(wr: SendWR, kind: int, max_sge: int, max_inline_bytes: int) -> int:
     """Check a send work request; return an errno, or 0 if it is valid."""
-    if wr.opcode not in VERB_OPCODES[kind] or (kind == QpType.UD and wr.ah is None):
+    if wr.opcode not in OPCODES[kind] or (kind == QpType.UD and wr.ah is None):
         return errno.EINVAL
     if wr.opcode == WrOpcode.BIND_MW and (wr.window is None or wr.window.type != MwType.TYPE_2):
         return errno.EINVAL

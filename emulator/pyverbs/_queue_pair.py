@@ -6,6 +6,7 @@ import errno
 from dataclasses import asdict, dataclass
 from typing import ClassVar
 
+from emulator.devices.attributes import OPCODES
 from emulator.injection.plan import Verb
 from emulator.pyverbs import _c_interface, _posting
 from emulator.pyverbs import libibverbs_enums as e
@@ -333,7 +334,7 @@ def _pd_of(attr: QPInitAttr | QPInitAttrEx) -> PD:
     if mask & _INIT_MASKS.IBV_QP_INIT_ATTR_CREATE_FLAGS and attr.create_flags:
         not_supported(f"creation flags ({attr.flags_to_str(attr.create_flags)})")
     if mask & _INIT_MASKS.IBV_QP_INIT_ATTR_SEND_OPS_FLAGS:
-        legal = sum(map(_posting.operation_bit, _posting.VERB_OPCODES[attr.qp_type]))
+        legal = sum(map(_posting.operation_bit, OPCODES[attr.qp_type]))
         if attr.send_ops_flags & ~legal:
             not_supported(f"send operations 0x{attr.send_ops_flags & ~legal:x}")
     if attr.pd is None or not mask & _INIT_MASKS.IBV_QP_INIT_ATTR_PD:

@@ -235,7 +235,7 @@ int kv_refuse(int64_t *told, const char *call, int error, const char *reason, ..
 
     kv_trace_here(&trace);
     if (__atomic_exchange_n(told, trace.origin, __ATOMIC_RELAXED) == trace.origin)
-        return errno = error;
+        return errno = abs(error);
     int used = snprintf(text, room, "%s is refused: ", call);
     va_start(values, reason);
     vsnprintf(text + used, room - used, reason, values);
@@ -245,5 +245,5 @@ int kv_refuse(int64_t *told, const char *call, int error, const char *reason, ..
         kv_request(&channel, NULL, "explain", words, COUNT(words));
     kv_disconnect(&channel);
     pthread_setcancelstate(cancel_state, NULL);
-    return errno = error;
+    return errno = abs(error);
 }

@@ -68,6 +68,8 @@ __attribute__((cold, format(printf, 4, 5))) int kv_refuse(int64_t *told, const c
         static int64_t told;                                                                       \
         kv_refuse(&told, call, __VA_ARGS__);                                                       \
     })
+/* Fail with EOPNOTSUPP as a card does, for a mistake that is no probe. */
+#define MISUSED(call, ...) REFUSE(call, -EOPNOTSUPP, __VA_ARGS__)
 #define LACKS(call, feature) REFUSE(call, EOPNOTSUPP, "the emulated device has no " feature)
 
 static inline void *kv_null(int error)

@@ -108,13 +108,17 @@ class _Examination:
         inverted: list[Kind] = []
         for kind in self._offer.kinds:
             with self._step(kind.name):
-                is_inverted = trials.has_inverted_seeds(loopback, kind)
+                is_inverted, fault = trials.try_seed(loopback, kind)
+                self._faults += [f"{kind.name} into memory: {fault}"] if fault else []
                 inverted += [kind] * is_inverted
                 self._decisions.append(open_points.of_seeds(kind, is_inverted=is_inverted))
-                if (sent := trials.send_wrong_field(loopback, kind, inverted)).is_noticed:
-                    self._decisions += open_points.of_error(sent)
-                else:
+                sent = trials.send_wrong_field(loopback, kind, inverted)
+                if not sent.is_noticed:
                     self._faults.append(f"{kind.name}: a wrong guard is not reported")
+                elif not sent.has_arrived:
+                    self._faults.append(f"{kind.name}: the data beside a wrong guard is changed")
+                else:
+                    self._decisions += open_points.of_error(sent)
         for trial in trials.trials_of(self._offer):
             with self._step(trial.name):
                 faults = list(trials.faults_of(loopback, trial, inverted))

@@ -85,11 +85,13 @@ def trials_of(offer: Offer) -> Iterator[Trial]:
             yield Trial(f"row J with {kind.name}", Settings(Cipher(), Signature(kind)))
 
 
-def has_inverted_seeds(loopback: Loopback, kind: Kind) -> bool:
-    """Return whether a seed of 0 gives the fields of a seed of all ones, and not its own."""
+def try_seed(loopback: Loopback, kind: Kind) -> tuple[bool, str]:
+    """Return whether a seed of 0 gives the fields of a seed of all ones, and any other fault."""
     data, signature = sample(UNITS * BLOCK_BYTES), Signature(kind)
     own, other = signature.signed(data), Signature(kind, has_seed=True).signed(data)
-    return loopback.receive(Settings(signature=signature), data, len(own)).arrived == other != own
+    outcome = loopback.receive(Settings(signature=signature), data, len(own))
+    is_inverted = outcome.arrived == other != own
+    return is_inverted, fault_of(outcome, other if is_inverted else own)
 
 
 def asked(settings: Settings, inverted: list[Kind]) -> Settings:
@@ -128,6 +130,8 @@ class WrongField:
     computed: bytes
     stored: bytes
     error: abi.Mlx5dvMkeyErr
+    has_arrived: bool
+    """Whether the data came whole, as it must in spite of the guard."""
 
     @property
     def is_noticed(self) -> bool:
@@ -142,5 +146,6 @@ def send_wrong_field(loopback: Loopback, kind: Kind, inverted: list[Kind]) -> Wr
     memory[-kind.field_bytes] ^= 1
     stored = bytes(memory[-kind.field_bytes :][: kind.guard_bytes])
     settings = asked(Settings(signature=signature), inverted)
-    error = loopback.send(settings, bytes(memory), len(data)).error
-    return WrongField(kind, signature.guard(data[-BLOCK_BYTES:]), stored, error)
+    outcome = loopback.send(settings, bytes(memory), len(data))
+    computed = signature.guard(data[-BLOCK_BYTES:])
+    return WrongField(kind, computed, stored, outcome.error, outcome.arrived == data)

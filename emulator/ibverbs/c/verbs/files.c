@@ -81,6 +81,7 @@ WRAP_WITH_64(void *, fopen, (const char *path, const char *mode), (path, mode))
 WRAP_WITH_64(int, stat, (const char *path, void *out), (path, out))
 WRAP_WITH_64(int, lstat, (const char *path, void *out), (path, out))
 WRAP_WITH_64(int, __xstat, (int version, const char *path, void *out), (version, path, out))
+WRAP_WITH_64(int, __lxstat, (int version, const char *path, void *out), (version, path, out))
 WRAP(int, statx, (int at, const char *path, int flags, unsigned mask, void *out),
      (at, path, flags, mask, out))
 WRAP(int, access, (const char *path, int mode), (path, mode))

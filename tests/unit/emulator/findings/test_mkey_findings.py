@@ -27,7 +27,7 @@ MISTAKES = {
     "lost key": ({"dek": 7}, 512, "mkey_crypto", "DEK is destroyed"),
     "range": ({}, 8192, "mkey_range", "leaves its 4096 bytes"),
     "length": ({}, 2047, "mkey_range", "with units of 512 bytes"),
-    "entry": ({"repeats": 2}, 8192, "mkey_layout", "entry 0 is not open to that: 4096 bytes"),
+    "entry": ({"repeats": 2}, 8192, "local_range", "entry 0 of 8192 bytes ends 4096 bytes behind"),
 }
 
 
@@ -64,6 +64,33 @@ def test_a_refused_request_names_the_mkey_and_the_cause(use, mistake):
         pair.finish(pair.a, work(opcode, [inside], **towards(plain)))
     else:
         pair.finish(pair.b, work(opcode, [part(plain)], **pair.key.at()))
+    pair.require(kind, words)
+
+
+@pytest.mark.parametrize(
+    ("mistake", "kind", "words"),
+    [
+        ("deregistered", "local_key", "has the unknown lkey"),
+        ("unmapped", "stale_region", "was unmapped"),
+        ("read-only", "local_access", "needs IBV_ACCESS_LOCAL_WRITE"),
+        ("nested", "mkey_settings", "entry 0 names another mkey"),
+        ("within a unit", "mkey_range", "at 0x10 uses mkey"),
+    ],
+)
+def test_each_fault_of_an_entry_has_its_own_cause(mistake, kind, words):
+    pair = Watched()
+    regions, region = pair.a.engine.regions, pair.key.entries[0].region
+    if mistake == "deregistered":
+        regions.deregister(region.key)
+    elif mistake == "unmapped":
+        regions.mark_unmapped(region.key, 0, 4096)
+    elif mistake == "read-only":
+        regions.change(region.key, access=0)
+    elif mistake == "nested":
+        region.key = pair.key.key
+        pair.finish(pair.a, pair.key.configuration())
+    target = pair.key.at(16 if mistake == "within a unit" else 0)
+    pair.finish(pair.b, work(WrOpcode.RDMA_WRITE, [part(pair.b.region(512))], **target))
     pair.require(kind, words)
 
 

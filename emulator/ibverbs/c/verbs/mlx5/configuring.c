@@ -91,11 +91,11 @@ static int begin(struct kv_qp *qp, struct kv_mkey *mkey, int setters,
                  const struct dv_mkey_conf_attr *attr)
 {
     if (!qp->mlx5.configures)
-        return REFUSE(CONFIGURE, EOPNOTSUPP,
-                      "the queue pair cannot configure mkeys; create it by mlx5dv_create_qp, "
-                      "with MLX5DV_QP_EX_WITH_MKEY_CONFIGURE");
+        return MISUSED(CONFIGURE,
+                       "the queue pair cannot configure mkeys; create it by mlx5dv_create_qp, "
+                       "with MLX5DV_QP_EX_WITH_MKEY_CONFIGURE");
     if (!(qp->extended.wr_flags & IBV_SEND_INLINE))
-        return REFUSE(CONFIGURE, EOPNOTSUPP, "wr_flags lacks IBV_SEND_INLINE; add it");
+        return MISUSED(CONFIGURE, "wr_flags lacks IBV_SEND_INLINE; add it");
     if (attr->comp_mask || attr->conf_flags & ~DV_MKEY_CONF_FLAG_RESET_SIG_ATTR)
         return REFUSE(CONFIGURE, EOPNOTSUPP, "conf_flags or comp_mask has unknown bits; omit them");
     if (mkey->public.lkey & 0xff)
@@ -116,12 +116,12 @@ static int admit(struct kv_qp *qp, int setter, uint32_t flag)
     if (qp->batch_error)
         return qp->batch_error;
     if (!qp->mlx5.missing_setters)
-        return REFUSE("wr_set_mkey", EINVAL,
+        return REFUSE("wr_set_mkey_*", EINVAL,
                       "no configuration awaits a setter; count it in num_setters of " CONFIGURE);
     if (settings_of(qp)->setters & setter)
-        return REFUSE("wr_set_mkey", EINVAL, "the configuration has this setter; call each once");
+        return REFUSE("wr_set_mkey_*", EINVAL, "the configuration has this setter; call each once");
     if (flag & ~qp->mlx5.mkey->flags)
-        return REFUSE("wr_set_mkey", EINVAL, "the mkey lacks the flag %s; create it with that",
+        return REFUSE("wr_set_mkey_*", EINVAL, "the mkey lacks the flag %s; create it with that",
                       setter == KV_SETTER_CRYPTO ? "CRYPTO" : "BLOCK_SIGNATURE");
     settings_of(qp)->setters |= setter;
     return 0;

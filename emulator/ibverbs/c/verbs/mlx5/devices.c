@@ -115,3 +115,10 @@ int mlx5dv_qp_cancel_posted_send_wrs(struct dv_qp_ex *builders, uint64_t wr_id)
 
     return error ? -error : reply.words[0];
 }
+
+/* The real libmlx5 would make a domain without asking the device. */
+void *mlx5dv_dr_domain_create(struct ibv_context *context, int type)
+{
+    (void)context, (void)type;
+    return kv_null(LACKS("mlx5dv_dr_domain_create", "flow steering"));
+}
