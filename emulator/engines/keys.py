@@ -55,7 +55,7 @@ class Login:
             raise OSError(errno.EEXIST, "the context is logged in already; log out first")
         if self._key_import != WRAPPED:
             raise _invalid(
-                "the device takes plaintext keys; do not log in, or use --key-import wrapped"
+                "the device takes plaintext keys; to log in, use --key-import wrapped"
             )
         if credential_id or import_key_id:
             raise _invalid("the credential or the import key is unknown; use the ID 0 for both")

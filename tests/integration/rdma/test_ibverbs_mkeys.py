@@ -134,6 +134,7 @@ def test_each_refusal_has_its_errno_and_its_reason(program: Path) -> None:
         run(server, program, "refusals")
         told = str([*server.findings.as_mapping()["refused_calls"], *server.findings.probes()])
     assert [reason for reason in REASONS if reason not in told] == []
+    assert "lacks IBV_SEND_INLINE" not in str(server.findings.probes())
 
 
 @pytest.mark.slow

@@ -9,6 +9,7 @@ from emulator.devices.config import FabricConfig
 from emulator.ibverbs.server import DeviceServer
 from tests.support.rdma.races import WRONG_DATA
 from tests.support.rdma.verbs_checks import build_program
+from tests.support.repository import ROOT
 
 
 @pytest.fixture(scope="module")
@@ -58,3 +59,12 @@ def test_an_early_read_behind_an_mkey_gets_the_old_bytes(program, sanitize):
 def test_a_fault_spoils_one_signed_block(program, faults, errors):
     done, found = run(program, "spoiled", faults=faults)
     assert (done.returncode, done.stdout, found) == (0, errors, []), done.stderr
+
+
+@pytest.mark.slow
+def test_the_example_of_the_manual_encrypts(tmp_path):
+    page = (ROOT / "docs/reference/memory-keys.md").read_text()
+    (tmp_path / "example.c").write_text(page.partition("```c\n")[2].partition("```")[0])
+    flags = "-D_GNU_SOURCE", f'-DEXAMPLE="{tmp_path}/example.c"', "-rdynamic", "-lmlx5", "-ldl"
+    done, found = run(build_program("mkey_races", tmp_path, *flags), "example")
+    assert (done.returncode, found) == (0, []), done.stderr

@@ -144,3 +144,10 @@ def test_another_decision_of_an_open_point_is_a_note(planted, plant):
 @pytest.mark.parametrize("plant", LIMITS)
 def test_a_card_with_limits_is_tested_as_far_as_it_goes(planted, plant):
     assert_rows(planted[plant], LIMITS[plant])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("moment", ["", "@post_send:5", "@post_send:20", "@post_send:50"])
+def test_a_spoiled_block_is_a_problem_in_each_step(moment):
+    findings, _ = run_on(DOCTOR, like="bluefield-3", faults=f"bad_block{moment}")
+    assert rows_of(findings)[0][0] == "problem"

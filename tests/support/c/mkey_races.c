@@ -1,6 +1,8 @@
 /* Data races on the memory behind an mkey, and their correct twins. They leave their objects. */
 #include "mkeys.c"
 
+#include <sys/random.h>
+
 enum { UNIT = 4096, WRONG_DATA = 9 };
 
 /* Begin a batch that makes an encrypting mkey of one unit, without a completion. */
@@ -96,3 +98,19 @@ void check_spoiled(void)
     }
     exit(0);
 }
+
+#ifdef EXAMPLE
+/* Equal bytes leave as different ones. */
+void check_example(void)
+{
+    struct ibv_pd *pd = a.pd;
+    struct ibv_sge buffer = part(&a, 0, UNIT);
+    uint64_t rkey = b.mr->rkey, remote_address = (uintptr_t)b.memory;
+
+    memset(a.memory, 0, UNIT);
+    memset(b.memory, 0, UNIT);
+#include EXAMPLE
+    completion(&a, IBV_WC_SUCCESS);
+    exit(!memcmp(b.memory, b.memory + 16, UNIT - 16));
+}
+#endif

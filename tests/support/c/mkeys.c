@@ -449,9 +449,7 @@ void check_other_calls(void)
     CHECK(mlx5dv_query_port(a.context, 1, &(struct mlx5dv_port){0}) == EOPNOTSUPP);
     CHECK(mlx5dv_get_clock_info(a.context, &(struct mlx5dv_clock_info){0}) == EOPNOTSUPP);
     CHECK(mlx5dv_modify_qp_udp_sport(a.qp, 1) == EOPNOTSUPP);
-    struct mlx5dv_dr_domain *flows =
-        mlx5dv_dr_domain_create(a.context, MLX5DV_DR_DOMAIN_TYPE_NIC_RX);
-    CHECK(flows && !mlx5dv_dr_table_create(flows, 1) && errno == EOPNOTSUPP);
+    CHECK(!mlx5dv_dr_domain_create(a.context, MLX5DV_DR_DOMAIN_TYPE_NIC_RX) && errno == EOPNOTSUPP);
 }
 
 void check_no_engines(void)

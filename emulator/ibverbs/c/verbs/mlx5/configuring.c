@@ -90,6 +90,8 @@ static int finish(struct kv_qp *qp)
 static int begin(struct kv_qp *qp, struct kv_mkey *mkey, int setters,
                  const struct dv_mkey_conf_attr *attr)
 {
+    if (!kv_context_of(qp->public.context)->has_engines)
+        return KV_NO_ENGINES(CONFIGURE);
     if (!qp->mlx5.configures)
         return MISUSED(CONFIGURE,
                        "the queue pair cannot configure mkeys; create it by mlx5dv_create_qp, "
