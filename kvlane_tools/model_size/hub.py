@@ -10,6 +10,8 @@ from kvlane.base.text.byte_sizes import format_bytes
 from kvlane.errors import ConfigError
 
 _NAME = re.compile(r"(\w[\w.-]{0,95}/)?\w[\w.-]{0,95}", re.ASCII)
+_LONGEST_WAIT_S = 86_400
+"""Some mirrors advise a timeout of decades, which the client's sockets refuse."""
 _ABSENT = (HTTPStatus.NOT_FOUND, HTTPStatus.FORBIDDEN)
 """Some mirrors answer 403 for a file that they lack."""
 _REMEDY = "give the model's folder or its config.json"
@@ -45,6 +47,7 @@ def download(name: str, file: str, folder: Path, most_bytes: int) -> None:
 
     try:
         # This request fails at once, whereas a download tries an absent hub for minutes.
+        constants.HF_HUB_ETAG_TIMEOUT = min(constants.HF_HUB_ETAG_TIMEOUT, _LONGEST_WAIT_S)
         about = get_hf_file_metadata(hf_hub_url(name, file), timeout=constants.HF_HUB_ETAG_TIMEOUT)
         if (about.size or 0) <= most_bytes:
             hf_hub_download(name, file, local_dir=folder, cache_dir=folder / "cache")
