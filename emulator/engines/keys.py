@@ -54,9 +54,7 @@ class Login:
         if self.is_valid:
             raise OSError(errno.EEXIST, "the context is logged in already; log out first")
         if self._key_import != WRAPPED:
-            raise _invalid(
-                "the device takes plaintext keys; to log in, use --key-import wrapped"
-            )
+            raise _invalid("the device takes plaintext keys; to log in, use --key-import wrapped")
         if credential_id or import_key_id:
             raise _invalid("the credential or the import key is unknown; use the ID 0 for both")
         if _unwrapped("credential", credential) != CREDENTIAL:

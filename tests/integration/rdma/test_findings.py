@@ -163,6 +163,7 @@ def test_the_reference_lists_every_kind():
     listed = set(re.findall(r"`(\w+)`", " ".join(re.findall(r"^\| ([^|]*)\|", page, re.M))))
     source = "".join(path.read_text() for path in (ROOT / "emulator").rglob("*.py"))
     kinds = set(re.findall(r'Reason\(\s*"(\w+)"', source))
+    kinds |= set(re.findall(r'Refusal\.\w+: \(\s*"(\w+)"', source))
     for ending in re.findall(r'Reason\(f"{side}(\w+)"', source):
         kinds |= {f"local{ending}", f"remote{ending}"}
     assert kinds | {"refused_call"} == listed == set(KINDS) - {WAIT}

@@ -26,7 +26,8 @@ LIBIBVERBS: dict[type[IntEnum], tuple[int, str]] = {
     WrOpcode: (
         0,
         "RDMA_WRITE RDMA_WRITE_WITH_IMM SEND SEND_WITH_IMM RDMA_READ ATOMIC_CMP_AND_SWP "
-        "ATOMIC_FETCH_AND_ADD LOCAL_INV BIND_MW SEND_WITH_INV TSO DRIVER1 - - FLUSH ATOMIC_WRITE",
+        "ATOMIC_FETCH_AND_ADD LOCAL_INV BIND_MW SEND_WITH_INV TSO CONFIGURE_MKEY - - FLUSH "
+        "ATOMIC_WRITE",  # the header calls the number of CONFIGURE_MKEY DRIVER1
     ),
     WcStatus: (
         0,
@@ -37,7 +38,7 @@ LIBIBVERBS: dict[type[IntEnum], tuple[int, str]] = {
     Mtu: (1, "MTU_256 MTU_512 MTU_1024 MTU_2048 MTU_4096"),
 }
 
-NOT_OURS = ("TSO", "DRIVER1", "-")
+NOT_OURS = ("TSO", "-")
 """Numbers of what no device here does, and those that the header leaves out."""
 
 LIBIBVERBS_FLAGS: dict[type[IntFlag], str] = {
@@ -83,7 +84,8 @@ def test_events_are_those_of_the_header() -> None:
 def test_completions_of_receives_have_the_receive_bit() -> None:
     # IBV_WC_RECV is 1 << 7, so that a completion of a receive is told by one bit.
     receive = {opcode for opcode in WcOpcode if opcode & 128}
-    assert receive == {WcOpcode.RECV, WcOpcode.RECV_RDMA_WITH_IMM}
+    assert receive == {WcOpcode.RECV, WcOpcode.RECV_RDMA_WITH_IMM, WcOpcode.CONFIGURE_MKEY}
+    assert WcOpcode.CONFIGURE_MKEY == 135  # IBV_WC_DRIVER1 has that bit too, although it is a send
     assert (WcOpcode.RECV, WcOpcode.RECV_RDMA_WITH_IMM) == (128, 129)
     sends = [WcOpcode.SEND, WcOpcode.RDMA_WRITE, WcOpcode.RDMA_READ]
     local = [WcOpcode.BIND_MW, WcOpcode.LOCAL_INV]
