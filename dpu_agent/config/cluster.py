@@ -104,6 +104,11 @@ class ClusterConfig:
         "The cluster's name. Nodes with another name are refused; empty: no name is checked.",
         rule=f"It has {MAX_NAME_BYTES} bytes at most.",
     )
+    machine: str = setting(
+        "",
+        "The name of this node's machine. Copies go to other machines; empty: found by itself.",
+        rule="Name it on all nodes of a machine or on none, and if virtual machines share a host.",
+    )
 
     def validate(self) -> None:
         """``ConfigError`` for settings that cannot work together."""
