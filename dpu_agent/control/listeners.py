@@ -7,7 +7,8 @@ import socket
 from contextlib import ExitStack
 from typing import Any
 
-_WILDCARDS = ("0.0.0.0", "::")
+WILDCARDS = ("0.0.0.0", "::")
+"""Each stands for all addresses of both families, or of IPv4 on a machine without IPv6."""
 _NOT_LOCAL = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
 _BACKLOG = 4096
 
@@ -42,7 +43,7 @@ def _addresses_of(host: str) -> list[tuple[int, tuple[Any, ...]]]:
     if host == "localhost":  # RFC 6761, 6.3: both loopbacks, whatever /etc/hosts lists
         return [(socket.AF_INET, ("127.0.0.1", 0)), (socket.AF_INET6, ("::1", 0))]
     found = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)
-    if not any(entry[4][0] in _WILDCARDS for entry in found):
+    if not any(entry[4][0] in WILDCARDS for entry in found):
         return list(dict.fromkeys((entry[0], entry[4]) for entry in found))
     return [(socket.AF_INET6 if socket.has_dualstack_ipv6() else socket.AF_INET, ("", 0))]
 

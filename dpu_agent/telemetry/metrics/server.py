@@ -13,6 +13,7 @@ from wsgiref.simple_server import WSGIRequestHandler, WSGIServer
 
 from prometheus_client import CollectorRegistry, PlatformCollector, ProcessCollector, make_wsgi_app
 
+from dpu_agent.control.listeners import WILDCARDS, open_listeners
 from dpu_agent.security.config import SecurityConfig
 from dpu_agent.security.trust import Trust
 from dpu_agent.telemetry.metrics.collector import AgentCollector
@@ -134,15 +135,19 @@ class _Server(socketserver.ThreadingMixIn, WSGIServer):
     allow_reuse_port = False  # newer Pythons let two servers have one port, by turns
 
     def __init__(self, host: str, port: int, trust: Trust) -> None:
-        self.address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        self._trust = trust
+        is_ipv6 = ":" in host and host not in WILDCARDS
+        self.address_family = socket.AF_INET6 if is_ipv6 else socket.AF_INET
+        self._trust, self._host, self._port = trust, host, port
         self.peers: dict[socket.socket, Peer] = {}
         """The caller of each open connection. Only the accepting thread adds any."""
         super().__init__((host, port), _Handler)
 
     def server_bind(self) -> None:
-        # The base class would look up the host's name in DNS, which can be slow.
-        socketserver.TCPServer.server_bind(self)
+        if self._host in WILDCARDS:
+            self.socket.close()
+            [self.socket] = open_listeners(self._host, self._port)
+        else:  # the base class would look up the host's name in DNS, which can be slow
+            socketserver.TCPServer.server_bind(self)
         host, port, *_ = self.socket.getsockname()
         self.server_name, self.server_port = host, port
         self.setup_environ()

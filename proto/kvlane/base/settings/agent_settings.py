@@ -254,7 +254,8 @@ class MetricsConfig:
     listen: str = setting(
         "",
         "host:port or [ipv6]:port of the metrics; port 0 picks a free port, empty turns them off.",
-        rule="Only trusted callers get them; see security.trusted_networks.",
+        rule="Only trusted callers get them; see security.trusted_networks. 0.0.0.0 and [::] "
+        "each take IPv4 and IPv6.",
         check=lambda listen: listen and parse_endpoint(listen),
     )
 

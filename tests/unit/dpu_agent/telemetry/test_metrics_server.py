@@ -12,6 +12,8 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
+from dpu_agent.security.config import SecurityConfig
+from dpu_agent.security.trust import Trust
 from dpu_agent.telemetry.metrics import server as module
 from dpu_agent.telemetry.metrics.figures import AgentFigures
 from dpu_agent.telemetry.metrics.server import MetricsServer
@@ -77,11 +79,40 @@ def test_other_methods_change_nothing() -> None:
         assert scrape(server.address).samples
 
 
-def test_it_listens_over_ipv6_too() -> None:
+@pytest.fixture
+def _with_ipv6() -> None:
     try:
         socket.create_server(("::1", 0), family=socket.AF_INET6).close()
     except OSError:
         pytest.skip("this machine has no IPv6")
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("_with_ipv6")
+@pytest.mark.parametrize("wildcard", ["0.0.0.0", "[::]"])
+@pytest.mark.parametrize(("trusted", "other"), [("127.0.0.1", "[::1]"), ("[::1]", "127.0.0.1")])
+def test_a_wildcard_serves_the_trusted_networks_of_both_families(
+    wildcard: str, trusted: str, other: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(module, "peer_of", lambda stream: Peer(peer_of(stream).host))
+    trust = Trust(SecurityConfig(trusted_networks=(trusted.strip("[]"),)))
+    with contextlib.closing(MetricsServer(f"{wildcard}:0", lambda: BUSY, trust=trust)) as server:
+        port = server.address.removeprefix(f"{wildcard}:")
+        assert scrape(f"{trusted}:{port}").samples
+        with pytest.raises(urllib.error.HTTPError, match="403") as refused:
+            scrape(f"{other}:{port}")
+        refused.value.close()
+
+
+@pytest.mark.parametrize("wildcard", ["0.0.0.0", "[::]"])
+def test_a_wildcard_needs_no_ipv6(wildcard: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(socket, "has_dualstack_ipv6", lambda: False)
+    with serving(listen=f"{wildcard}:0") as server:
+        assert scrape(server.address.replace(wildcard, "127.0.0.1")).samples
+
+
+@pytest.mark.usefixtures("_with_ipv6")
+def test_it_listens_over_ipv6_too() -> None:
     with serving(listen="[::1]:0") as server:
         assert server.address.startswith("[::1]:")
         assert scrape(server.address).samples
