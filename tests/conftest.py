@@ -43,6 +43,10 @@ for _name in ("http_proxy", "https_proxy", "grpc_proxy", "all_proxy"):
     os.environ.pop(_name, None)
     os.environ.pop(_name.upper(), None)
 
+# These would point the tests' commands at a real agent and its files.
+for _name in ("KVLANE_CONFIG", "KVLANE_SET"):
+    os.environ.pop(_name, None)
+
 # `nohup` and `&` ignore these signals. Children would inherit that, and outlive a test's signal.
 # They do not inherit a handler.
 for _number in (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT):

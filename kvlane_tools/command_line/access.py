@@ -10,10 +10,11 @@ from typing import Any
 
 import click
 
-from kvlane.base.settings.config import load_file, parse_endpoint
+from kvlane.base.settings.config import parse_endpoint
 from kvlane.errors import ConfigError
 from kvlane.limits import DEFAULT_CONTROL_PORT
 from kvlane_tools.command_line import options
+from kvlane_tools.command_line.agent_file import AgentFile
 
 DEFAULT_TARGET = f"127.0.0.1:{DEFAULT_CONTROL_PORT}"
 Command = Callable[..., None]
@@ -25,7 +26,8 @@ config_option = click.option(
     "--config",
     "path",
     type=options.FILE,
-    help="The agent's YAML file, which gives the defaults of TARGET and --tls-directory.",
+    help="The agent's YAML file, which gives the defaults of TARGET and --tls-directory.  "
+    "[default: KVLANE_CONFIG, changed by KVLANE_SET]",
 )
 _target_option = click.option(
     "--target",
@@ -41,27 +43,32 @@ class NamedAgent:
 
     target: str | None
     path: Path | None
+    """The file of ``--config``."""
     tls_directory: str
+
+    @property
+    def file(self) -> AgentFile:
+        """The agent's settings, which the environment may give."""
+        return AgentFile.of(self.path)
 
     def access(self) -> tuple[str, str]:
         """Return the address and the TLS directory; the file gives those that no option does."""
-        target, tls_directory = self.target, self.tls_directory
+        file, target, tls_directory = self.file, self.target, self.tls_directory
         if self.path is not None:
-            from dpu_agent.config import AgentConfig  # slow to import, and only --config needs it
-
-            config = load_file(AgentConfig, self.path)
-            tls_directory = tls_directory or config.security.tls_directory
-            if target is None:
-                target = _address_in(self.path, config.control.listen)
+            config = file.load()
+            listen, own = config.control.listen, config.security.tls_directory
+        else:  # during an upgrade, a pod's file may already be that of its successor
+            listen = target or file.text_of("control", "listen") or DEFAULT_TARGET
+            own = tls_directory or file.text_of("security", "tls_directory") or ""
         if target is None:
-            target = DEFAULT_TARGET
+            target = _address_in(file.origin, listen)
         parse_endpoint(target)
-        return target, tls_directory
+        return target, tls_directory or own
 
 
-def _address_in(path: Path, listen: str) -> str:
+def _address_in(origin: str, listen: str) -> str:
     if parse_endpoint(listen)[1] == 0:
-        raise ConfigError(f"{path}: control.listen takes any free port; name the TARGET too")
+        raise ConfigError(f"{origin}: control.listen takes any free port; name the TARGET too")
     return local_address(listen)
 
 

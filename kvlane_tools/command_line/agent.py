@@ -15,9 +15,10 @@ from dpu_agent.base.descriptors import LACKS, WITHOUT_DESCRIPTORS
 from dpu_agent.config import AgentConfig
 from dpu_agent.runtime.service_manager import ServiceManager
 from host_driver.short_names import SHORT_NAMES
-from kvlane.base.settings.config import load_mapping, read_mapping
+from kvlane.base.settings.config import load_mapping
 from kvlane.errors import CapacityError, ConfigError, StorageError, VerbsError
 from kvlane_tools.command_line import options
+from kvlane_tools.command_line.agent_file import AgentFile
 from kvlane_tools.command_line.launch import Launch, launch_options
 from kvlane_tools.command_line.overrides import add_settings, put_setting, trust_option, trusting
 
@@ -111,19 +112,20 @@ def agent(
     **sizes: str | None,
 ) -> None:
     """Serve a block store over shared memory, RDMA and TCP. SIGHUP reloads --config."""
-    had_settings = False
+    file, had_settings = AgentFile.of(path), False
 
     def config() -> AgentConfig:
         nonlocal had_settings
-        mapping = read_mapping(path) if path else {}
+        mapping = file.read()
         if had_settings and not mapping:  # an editor may be writing it
-            raise ConfigError(f"{path} is empty now; write it whole, and reload again")
+            raise ConfigError(f"{file.path} is empty now; write it whole, and reload again")
         had_settings = bool(mapping)
+        mapping = file.overridden(mapping)
         for name, size in sizes.items():
             if size is not None:
                 put_setting(mapping, SHORT_NAMES[name], size)
         add_settings(mapping, settings)
-        loaded = trusting(load_mapping(AgentConfig, mapping, str(path or "--set")), networks)
+        loaded = trusting(load_mapping(AgentConfig, mapping, file.origin or "--set"), networks)
         if listen is None:
             return loaded
         return replace(loaded, control=replace(loaded.control, listen=listen))
@@ -136,5 +138,5 @@ def agent(
         announce=launch.announce,
         stop_at_stdin_eof=launch.ends_with_stdin,
         manager=manager,
-        reloads=bool(path and path.is_file()),
+        reloads=bool(file.path and file.path.is_file()),
     )

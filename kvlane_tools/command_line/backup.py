@@ -18,6 +18,7 @@ from kvlane.errors import ConfigError
 from kvlane.limits import MAX_BACKUPS
 from kvlane_tools.command_line import options, tasks
 from kvlane_tools.command_line.access import NamedAgent, names_agent, reaches_agent
+from kvlane_tools.command_line.agent_file import AgentFile
 from kvlane_tools.command_line.confirmation import confirm, counted, yes_option
 
 if TYPE_CHECKING:
@@ -41,12 +42,10 @@ def _client_of(agent: NamedAgent) -> AdminClient:
 
 
 def _repository(path: Path) -> Repository:
-    from dpu_agent.config import AgentConfig
     from dpu_agent.features.backup.repository import Repository
     from dpu_agent.features.backup.targets import open_target
-    from kvlane.base.settings.config import load_mapping, read_mapping
 
-    config = load_mapping(AgentConfig, read_mapping(path), str(path)).backup
+    config = AgentFile(path).load().backup
     return Repository(open_target(config.target or config.restore_from, config))
 
 
@@ -65,12 +64,10 @@ def init(url: str, path: Path | None, hosts: Sequence[str]) -> None:
 
     The target is FOLDER, or else backup.restore_from of --config. Mount it first.
     """
-    from dpu_agent.config import AgentConfig
     from dpu_agent.features.backup.repository import Repository
     from dpu_agent.features.backup.targets import HOST, open_target
-    from kvlane.base.settings.config import load_file
 
-    config = (load_file(AgentConfig, path) if path else AgentConfig()).backup
+    config = AgentFile.of(path).load().backup
     if not (url := url or config.restore_from or config.target):
         raise ConfigError(
             "no target is named; give a folder, or a --config with backup.restore_from"

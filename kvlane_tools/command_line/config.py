@@ -6,10 +6,10 @@ from pathlib import Path
 
 import click
 
-from dpu_agent.config import AgentConfig
-from kvlane.base.settings.config import load_file, load_mapping, render
+from kvlane.base.settings.config import load_mapping, render
 from kvlane.transport.verbs.backends import options_type
 from kvlane_tools.command_line import options
+from kvlane_tools.command_line.agent_file import AgentFile
 
 
 @click.group()
@@ -25,8 +25,9 @@ def show(path: Path | None) -> None:
     The NIC's options are included and checked. The output is a valid configuration file, in
     which the defaults are comments.
     """
-    effective = load_file(AgentConfig, path) if path else AgentConfig()
+    file = AgentFile.of(path)
+    effective = file.load()
     device = effective.device
-    where = f"{path or 'defaults'}: device.options"
+    where = f"{file.origin or 'defaults'}: device.options"
     nic: object = load_mapping(options_type(device.verbs), device.options, where)
     click.echo(render(effective, {"device.options": nic}), nl=False)

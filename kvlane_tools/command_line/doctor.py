@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Sequence
+from contextlib import closing
 from dataclasses import asdict
 
 import click
@@ -12,15 +13,18 @@ from rich.table import Table
 from rich.text import Text
 
 from dpu_agent.config import AgentConfig
-from kvlane.base.settings.config import load_file, load_mapping
+from kvlane.base.settings.config import load_mapping
+from kvlane.errors import KvlaneError
 from kvlane.transport.verbs.backends import options_type
 from kvlane_tools.command_line import options
-from kvlane_tools.command_line.access import NamedAgent, names_agent
+from kvlane_tools.command_line.access import NamedAgent, local_address, names_agent
+from kvlane_tools.command_line.agent_file import AgentFile
 from kvlane_tools.diagnosis.checkup import examine
 from kvlane_tools.diagnosis.findings import NOTE, OK, PROBLEM, WARNING, ExaminedMachine, Finding
 from kvlane_tools.report.terminal import cell, terminal_text
 
 _STYLES = {OK: "green", NOTE: "cyan", WARNING: "yellow", PROBLEM: "bold red"}
+_ANSWER_MS = 3000
 
 
 @click.command()
@@ -43,16 +47,39 @@ def doctor(agent: NamedAgent, namespace: str, as_json: bool) -> None:
     if agent.target is not None:
         from kvlane_tools.diagnosis.transports import check_transports  # it imports the driver
 
-        device = load_file(AgentConfig, agent.path).device if agent.path else AgentConfig().device
+        device = agent.file.load().device
         findings = check_transports(*agent.access(), namespace, device.options)
     else:
-        config = load_file(AgentConfig, agent.path) if agent.path else AgentConfig()
-        load_mapping(options_type(config.device.verbs), config.device.options, "device.options")
-        findings = examine(ExaminedMachine(config))
+        machine = machine_of(agent.file)
+        device = machine.config.device
+        load_mapping(options_type(device.verbs), device.options, "device.options")
+        findings = examine(machine)
     click.echo(
         findings_json(findings) if as_json else terminal_text(findings_table(findings)).rstrip()
     )
     sys.exit(int(any(finding.level == PROBLEM for finding in findings)))
+
+
+def machine_of(file: AgentFile) -> ExaminedMachine:
+    """Return this machine, for the agent of a file."""
+    config = file.load()
+    return ExaminedMachine(config, agent_runs=file.is_named and _is_running(config))
+
+
+def _is_running(config: AgentConfig) -> bool:
+    """Return whether an agent answers at ``control.listen``. Only a taken port is asked."""
+    from host_driver.control import ControlClient
+    from kvlane_tools.diagnosis.start import is_in_use  # it imports most of the agent
+
+    if not is_in_use(config.control.listen):
+        return False
+    target, tls_directory = local_address(config.control.listen), config.security.tls_directory
+    try:
+        with closing(ControlClient(target, _ANSWER_MS, tls_directory)) as client:
+            client.get_capabilities()
+    except KvlaneError:
+        return False
+    return True
 
 
 def findings_json(findings: Sequence[Finding]) -> str:

@@ -13,12 +13,11 @@ from typing import Any
 import click
 
 from dpu_agent.base.tenant_names import names_of
-from dpu_agent.config import AgentConfig
 from dpu_agent.offload.config import OffloadConfig
 from dpu_agent.offload.key_directory import KeyDirectory, TenantKeys
 from dpu_agent.offload.needed_keys import NeededKeys
 from host_driver.nodes import Nodes
-from kvlane.base.settings.config import load_file, parse_endpoint
+from kvlane.base.settings.config import parse_endpoint
 from kvlane.base.text.plain_text import plain_text
 from kvlane.control.conversations import require_name
 from kvlane.customers import without_salt
@@ -26,6 +25,7 @@ from kvlane.errors import ConfigError, KvlaneError
 from kvlane.namespace import Namespace
 from kvlane_tools.command_line import options
 from kvlane_tools.command_line.access import NamedAgent
+from kvlane_tools.command_line.agent_file import AgentFile
 from kvlane_tools.command_line.confirmation import confirm, yes_option
 from kvlane_tools.command_line.tasks import progress_of, show_outcome
 
@@ -45,7 +45,7 @@ def _with_directory(command: Callable[..., None]) -> Callable[..., None]:
     def located(
         path: Path | None, key_directory: str | None, master_key_file: str | None, **rest: Any
     ) -> None:
-        settings = load_file(AgentConfig, path) if path else AgentConfig()
+        settings = AgentFile.of(path).load()
         saved, click.get_current_context().obj = settings.offload, settings
         config = OffloadConfig(
             key_directory=key_directory or saved.key_directory,
@@ -203,7 +203,7 @@ def destroy(
 
 def _reach(agent: NamedAgent) -> Nodes | KvlaneError:
     """Return the agent's nodes, or why they are out of reach. The keys can go without them."""
-    if agent.target is None and agent.path is None:
+    if agent.target is None and not agent.file.is_named:
         return ConfigError("no agent is named; pass --config or --target")
     if agent.target is not None:
         parse_endpoint(agent.target)

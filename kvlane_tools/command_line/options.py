@@ -12,7 +12,12 @@ FILE = click.Path(dir_okay=False, path_type=Path)
 COUNT = click.IntRange(min=1)
 
 as_json = click.option("--json", "as_json", is_flag=True, help="Print JSON instead of tables.")
-config = click.option("--config", "path", type=FILE, help="The agent's YAML configuration file.")
+config = click.option(
+    "--config",
+    "path",
+    type=FILE,
+    help="The agent's YAML file.  [default: KVLANE_CONFIG, changed by KVLANE_SET]",
+)
 tls_directory = click.option(
     "--tls-directory",
     default="",

@@ -33,13 +33,15 @@ def trusting(config: AgentConfig, networks: Iterable[str]) -> AgentConfig:
     return replace(config, security=replace(config.security, trusted_networks=checked))
 
 
-def add_settings(mapping: dict[str, Any], settings: Iterable[str]) -> None:
+def add_settings(mapping: dict[str, Any], settings: Iterable[str], option: str = "--set") -> None:
     """Put settings of the form ``section.name=value`` into a mapping of sections."""
     for text in settings:
         path, equals, value = text.partition("=")
         if not equals or not all(path.partition(".")):
-            raise ConfigError(f"--set {text}: write SECTION.NAME=VALUE, as in store.policy=reuse")
-        put_setting(mapping, path, parse_yaml(value, f"--set {path}: invalid YAML value"))
+            raise ConfigError(
+                f"{option} {text}: write SECTION.NAME=VALUE, as in store.policy=reuse"
+            )
+        put_setting(mapping, path, parse_yaml(value, f"{option} {path}: invalid YAML value"))
 
 
 def put_setting(mapping: dict[str, Any], path: str, value: object) -> None:

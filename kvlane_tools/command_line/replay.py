@@ -332,7 +332,7 @@ def replay(  # noqa: PLR0913 - one argument for each option, as click passes the
     """
     if report is not None:
         check_can_write(report, trace)
-    if path is not None:
+    if path is not None or not target.startswith(SCHEME):
         is_named = ctx.get_parameter_source("target") is not ParameterSource.DEFAULT
         agent = NamedAgent(target if is_named else None, path, nic["tls_directory"])
         target, nic["tls_directory"] = agent.access()

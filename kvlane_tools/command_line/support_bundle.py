@@ -4,24 +4,22 @@ from __future__ import annotations
 
 import urllib.request
 from collections.abc import Callable
-from dataclasses import replace
 from functools import cache, partial
 from http.client import HTTPException
 from pathlib import Path
 
 import click
 
-from dpu_agent.config import AgentConfig
-from kvlane.base.settings.config import load_file, render
+from kvlane.base.settings.config import render
 from kvlane.base.text.plain_text import plain_text
 from kvlane.errors import ConfigError
 from kvlane_tools.command_line import options
 from kvlane_tools.command_line.access import NamedAgent, local_address, names_agent
-from kvlane_tools.command_line.doctor import findings_json
+from kvlane_tools.command_line.doctor import findings_json, machine_of
 from kvlane_tools.command_line.status import fetch_report
 from kvlane_tools.diagnosis.bundle import end_of_log, versions, write_bundle
 from kvlane_tools.diagnosis.checkup import examine
-from kvlane_tools.diagnosis.findings import ExaminedMachine, tool_output
+from kvlane_tools.diagnosis.findings import tool_output
 
 _JOURNAL = ("journalctl", "--no-pager", "--quiet", "--unit=kvlane-agent", "--lines=5000")
 _SCRAPE_TIMEOUT_S = 10
@@ -36,17 +34,16 @@ def support_bundle(agent: NamedAgent, log: Path | None, output: Path) -> None:
 
     TARGET is as for `kvlane status`. A part that cannot be read is named, and left out.
     """
-    path = agent.path
-    config = cache(lambda: load_file(AgentConfig, path) if path else AgentConfig())
+    machine = cache(partial(machine_of, agent.file))
     sources: dict[str, Callable[[], str]] = {
         "versions.json": versions,
         "status.json": partial(_status, agent),
-        "doctor.json": lambda: findings_json(examine(ExaminedMachine(config()))),
+        "doctor.json": lambda: findings_json(examine(machine())),
         "agent.log": partial(end_of_log, log) if log else _journal,
     }
-    if path is not None:
-        sources["settings.yaml"] = lambda: render(config())
-        sources["metrics.txt"] = lambda: _metrics(config().metrics.listen)
+    if agent.file.is_named:
+        sources["settings.yaml"] = lambda: render(machine().config)
+        sources["metrics.txt"] = lambda: _metrics(machine().config.metrics.listen)
     for name, reason in write_bundle(output, sources).items():
         click.echo(plain_text(f"left out {name}: {reason}"), err=True)
     click.echo(plain_text(f"wrote {output}; it names addresses, paths and namespaces"))
@@ -58,7 +55,7 @@ def _status(agent: NamedAgent) -> str:
     except ConfigError:
         if agent.target is None:
             raise
-        access = replace(agent, path=None).access()  # the file may be the trouble to report
+        access = agent.target, agent.tls_directory  # the file may be the trouble to report
     return fetch_report(*access).to_json()
 
 

@@ -76,7 +76,8 @@ def _memory(machine: ExaminedMachine) -> Iterator[Finding]:
     remedy = f"lower {sizes}, sessions.max_sessions or data.workers, unless the agent runs already"
     if peak.ssd_index_bytes:
         remedy = f"set nvme.mean_block_bytes, or {remedy}"
-    yield judged(left >= peak.total_bytes, WARNING, "memory", found, remedy)
+    level = NOTE if machine.agent_runs else WARNING
+    yield judged(left >= peak.total_bytes, level, "memory", found, remedy)
 
 
 def _huge_pages(machine: ExaminedMachine) -> Iterator[Finding]:

@@ -46,6 +46,8 @@ class ExaminedMachine:
     config: AgentConfig
     root: Path = Path("/")
     ask: Callable[..., str] = tool_output
+    agent_runs: bool = False
+    """True if that agent answers already, and so has taken its ports and its memory."""
 
     @property
     def uses_hardware(self) -> bool:

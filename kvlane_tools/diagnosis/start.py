@@ -42,13 +42,17 @@ from kvlane.control.tls import TlsDirectory
 from kvlane.errors import ConfigError, KvlaneError, StorageFormatError
 from kvlane.transport.verbs.backends import options_type
 from kvlane.transport.verbs.transports import RDMA
-from kvlane_tools.diagnosis.findings import PROBLEM, WARNING, ExaminedMachine, Finding, judged
+from kvlane_tools.diagnosis.findings import OK, PROBLEM, WARNING, ExaminedMachine, Finding, judged
 from kvlane_tools.diagnosis.stored_blocks import check_stored_blocks
 
 
 def check_start(machine: ExaminedMachine) -> Iterator[Finding]:
     """Yield a finding for each cause; one failed check does not hide the next."""
-    for part in _security, _offload, _features, _nic, _addresses, _storage, _extras:
+    if machine.agent_runs:
+        found = f"runs at {machine.config.control.listen}; ports in use count as its own"
+        yield Finding(OK, "agent", found)
+    features = partial(_features, agent_runs=machine.agent_runs)
+    for part in _security, _offload, features, _nic, _addresses, _storage, _extras:
         for name, check in part(machine.config):
             try:
                 if isinstance(result := check(), Finding):
@@ -57,11 +61,20 @@ def check_start(machine: ExaminedMachine) -> Iterator[Finding]:
                 found = f"{error.filename or name}: {error.strerror or error}"
                 yield Finding(PROBLEM, name, found, "correct the setting, or the permissions")
             except KvlaneError as error:
-                if _is_address_in_use(error):
+                if not _is_address_in_use(error):
+                    yield Finding(PROBLEM, name, error.cause, error.remedy or "correct the setting")
+                elif not machine.agent_runs:
                     remedy = f"{error.remedy}, unless the agent runs already"
                     yield Finding(WARNING, name, error.cause, remedy)
-                else:
-                    yield Finding(PROBLEM, name, error.cause, error.remedy or "correct the setting")
+
+
+def is_in_use(listen: str) -> bool:
+    """Return whether a program of this machine has taken a TCP address."""
+    try:
+        _require_tcp_port("", listen, {})
+    except ConfigError as error:
+        return _is_address_in_use(error)
+    return False
 
 
 def _is_address_in_use(error: BaseException | None) -> bool:
@@ -157,9 +170,10 @@ def _keys(config: AgentConfig) -> None:
             _require_folder(path)
 
 
-def _features(config: AgentConfig) -> Iterator[Check]:
+def _features(config: AgentConfig, *, agent_runs: bool) -> Iterator[Check]:
+    """A feature's check "address" binds its port, which a running agent has."""
     for feature in features_of(config):
-        yield from feature.checks(config)
+        yield from (c for c in feature.checks(config) if not (agent_runs and c[0] == "address"))
 
 
 def _cluster_nic(config: AgentConfig) -> None:

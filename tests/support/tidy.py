@@ -61,6 +61,8 @@ BANS = (
     Ban(
         r"os\.(environ|getenv|putenv)(\.\w+)?",
         "a field of the configuration, or an option of the command line",
+        # The command line reads KVLANE_CONFIG and KVLANE_SET: nothing else of a pod's agent
+        # reaches a command that `kubectl exec` starts.
         # Backups hide the AWS variables from their S3 client.
         rf"{_EDGE}|^(proto/kvlane/kernels/jit/folder|kvlane_tools/pytest_plugin"
         r"|dpu_agent/features/backup/buckets"

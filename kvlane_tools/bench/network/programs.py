@@ -18,6 +18,8 @@ def launch_agent(
     machine: LabMachine, command: str, *options: str, prefix: Sequence[str] = UNPRIVILEGED
 ) -> LaunchedAgent:
     """Start the command "agent" or "emulate", without waiting for it."""
+    if command == "agent":  # in a pod it would take the settings and the files of the pod's agent
+        options = "--config=/dev/null", *options
     spawn = partial(spawn_program, program=(*_KVLANE, command), prefix=prefix)
     with inside(machine.path):
         return LaunchedAgent(["--ready-json", *options], spawn)

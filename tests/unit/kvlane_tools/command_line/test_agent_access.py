@@ -101,6 +101,50 @@ def test_two_addresses_are_refused(name: str, reached: list[tuple[str, str]]) ->
     assert (reached, done.exit_code, "name two agents" in done.output) == ([], 2, True)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("name", COMMANDS)
+def test_the_variables_name_the_agent(name: str, reached: list[tuple[str, str]]) -> None:
+    variables = {"KVLANE_CONFIG": "agent.yaml", "KVLANE_SET": "security.tls_directory=pods"}
+    for words, expected in (
+        ([], [] if name == "replay" else [(IN_FILE, "pods")]),
+        (["--target", NAMED], [(NAMED, "pods")]),
+        (["--target", NAMED, "--config=agent.yaml"], [(NAMED, "agents")]),
+    ):
+        reached.clear()
+        Path("kvlane-support.zip").unlink(missing_ok=True)
+        done = CliRunner().invoke(main, [*_words(name), *words], env=variables)
+        assert [each for each in reached if "emulated:" not in each[0]] == expected, done.output
+
+
+@pytest.mark.parametrize(
+    ("text", "lines"),
+    [
+        ("{control: {listen: '0.0.0.0:2', new: 1}, store: 7}", "security.tls_directory=pods"),
+        ("{security: {tls_directory: pods}, new: 1}", "\n control.listen=0.0.0.0:2 \n\n"),
+        ("[", "control.listen=0.0.0.0:2\nsecurity.tls_directory=pods"),
+    ],
+)
+def test_a_pods_file_need_not_fit(text: str, lines: str, reached: list[tuple[str, str]]) -> None:
+    Path("agent.yaml").write_text(text)
+    CliRunner().invoke(main, ["status"], env={"KVLANE_CONFIG": "agent.yaml", "KVLANE_SET": lines})
+    assert reached == [(IN_FILE, "pods")]
+
+
+@pytest.mark.parametrize(
+    ("variables", "cause"),
+    [
+        ({"KVLANE_CONFIG": "absent.yaml"}, "omit KVLANE_CONFIG"),
+        ({"KVLANE_SET": "control.listen"}, "KVLANE_SET control.listen: write SECTION.NAME=VALUE"),
+        ({"KVLANE_SET": "control.listen=127.0.0.1:0"}, "KVLANE_SET: control.listen takes any"),
+    ],
+)
+def test_an_error_names_the_variable(
+    variables: dict[str, str], cause: str, reached: list[tuple[str, str]]
+) -> None:
+    done = CliRunner().invoke(main, ["status"], env=variables)
+    assert (reached, done.exit_code, cause in done.output) == ([], 2, True), done.output
+
+
 def test_an_id_and_an_address_follow_each_other(reached: list[tuple[str, str]]) -> None:
     CliRunner().invoke(main, ["backup", "restore", "20270131-235959-999", NAMED])
     assert reached == [(NAMED, "")]
