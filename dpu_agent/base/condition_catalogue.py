@@ -199,6 +199,12 @@ CONDITIONS: Mapping[str, Condition] = {
         remedy="if this lasts, end the other conditions first; then start or add nodes with "
         "files and room, delete blocks, or lower cluster.shared.copies",
     ),
+    "machines_missing": Condition(
+        begins="enough nodes keep replicas, but on fewer machines than `cluster.shared.copies`",
+        meanwhile="writes are acknowledged, and the loss of a machine may cost all replicas",
+        remedy="start a node with SSDs on another machine, or lower cluster.shared.copies; if "
+        "the machines do differ, give each its own cluster.machine",
+    ),
     "keys_missing": Condition(
         begins="a STORE or a scrub finds that keys of stored blocks are gone, or a node "
         "lacks the key of a replica",

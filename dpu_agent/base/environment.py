@@ -1,4 +1,4 @@
-"""The clocks, the randomness, the threads and the host name that features get from outside."""
+"""The clocks, the randomness, the threads and the names that features get from outside."""
 
 from __future__ import annotations
 
@@ -7,6 +7,8 @@ import time
 from collections.abc import Callable
 from concurrent.futures import Executor, ThreadPoolExecutor
 from random import Random, SystemRandom
+
+from kvlane.base.system.machine import linux_boot_id
 
 
 class Environment:
@@ -37,6 +39,10 @@ class Environment:
     def host_name(self) -> str:
         """Return the machine's name."""
         return socket.gethostname()
+
+    def machine_name(self) -> str:
+        """Return a name that all containers of the machine share until it reboots, or none."""
+        return (boot := linux_boot_id()) and f"boot-{boot[:8]}"
 
 
 THIS_MACHINE = Environment()

@@ -75,7 +75,7 @@ class SharedSettings:
     copies: int = setting(
         1,
         "Replicas: the nodes that sync a persistent block or a commit before it is acknowledged.",
-        rule="They need SSDs, and lie in different zones where there are any.",
+        rule="They need SSDs, and lie in different zones and machines where possible.",
         minimum=1,
         maximum=MAX_COPIES,
     )

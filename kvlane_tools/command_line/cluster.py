@@ -41,7 +41,7 @@ _STATUS = {
     "trouble": "{unanswered_total:,} requests unanswered, {refused_messages_total:,} messages "
     "refused, awareness {awareness}",
 }
-_COLUMNS = ("address", "state", "control", "zone", "capacity_blocks")
+_COLUMNS = ("address", "state", "control", "zone", "machine_name", "capacity_blocks")
 _INNER_FIELDS = ("accuser", "shared_sums", "forgotten_files")
 
 
@@ -106,7 +106,7 @@ def status(target: str, tls_directory: str, as_json: bool) -> None:
 
 @_command
 def members(target: str, tls_directory: str, as_json: bool) -> None:
-    """List all nodes with their state."""
+    """List all nodes with their state, zone and machine."""
     listed = [
         _facts_of(member)
         for member in ClusterClient(target, tls_directory=tls_directory).view().members

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Sequence
-from itertools import filterfalse
+from itertools import filterfalse, tee
 
 import numpy as np
 from numpy.typing import NDArray
@@ -35,24 +35,38 @@ def keeps_copies(rumor: Rumor) -> bool:
 
 
 class CopyPlan:
-    """The members that keep copies. Each block needs ``copies`` of them, in most zones possible."""
+    """The members that keep copies. Each block needs ``copies`` of them, in as many zones and on
+    as many machines as possible.
+
+    A member that names no machine shares none with another. But it may share one in truth, so no
+    block gets a further copy for its sake.
+    """
 
     def __init__(self, present: Iterable[Rumor], copies: int) -> None:
         self.copies = copies
         self.members = {each.boot: each for each in present if keeps_copies(each)}
-        self._zones = min(copies, len(self._zones_of(self.members)))
+        self._zone_of = {boot: each.member.zone for boot, each in self.members.items()}
+        self._machine_of: dict[int, str | int] = {
+            boot: each.member.machine_name or boot for boot, each in self.members.items()
+        }
+        machines = set(self._machine_of.values())
+        self.machines = len(machines)
+        """The number of machines that the members may have."""
+        self._least_zones = min(copies, len(set(self._zone_of.values())))
+        self._least_machines = min(copies, sum(isinstance(each, str) for each in machines))
         self._placements: dict[int, KeyPlacement] = {}
-
-    def _zones_of(self, boots: Iterable[int]) -> set[str]:
-        return {self.members[boot].member.zone for boot in boots}
 
     def is_enough(self, keepers: Iterable[int]) -> bool:
         """Return whether the copies of these members fulfil the plan."""
         counted = self.members.keys() & keepers
-        return len(counted) >= self.copies and len(self._zones_of(counted)) >= self._zones
+        return (
+            len(counted) >= self.copies
+            and len({self._zone_of[boot] for boot in counted}) >= self._least_zones
+            and len({self._machine_of[boot] for boot in counted}) >= self._least_machines
+        )
 
     def has_count(self, keepers: Iterable[int]) -> bool:
-        """Return whether they are enough to acknowledge a write, in whatever zones."""
+        """Return whether they are enough to acknowledge a write, wherever they are."""
         return len(self.members.keys() & keepers) >= self.copies
 
     def ranked(self, fingerprint: int) -> list[int]:
@@ -73,19 +87,33 @@ class CopyPlan:
         return boots
 
     def takers(self, keepers: Iterable[int], candidates: Iterable[int]) -> list[int]:
-        """The first candidates that fill what the keepers lack: new zones, and then the count."""
-        counted = self.members.keys() & keepers
-        zones, lacking = self._zones_of(counted), self.copies - len(counted)
-        chosen, rest, remaining = list[int](), list[int](), iter(candidates)
-        while len(zones) < self._zones or len(chosen) + len(rest) < lacking:
-            if (boot := next(remaining, None)) is None:
+        """The first candidates that fill what the keepers lack: zones, machines, then the count."""
+        counted, chosen = self.members.keys() & keepers, list[int]()
+        while not self.is_enough(counted):
+            candidates, again = tee(candidates)
+            if (boot := self._best_taker(counted, again)) is None:
                 break
-            if len(zones) < self._zones and (zone := self.members[boot].member.zone) not in zones:
-                zones.add(zone)
-                chosen.append(boot)
-            elif boot not in counted:
-                rest.append(boot)
-        return chosen + rest[: max(0, lacking - len(chosen))]
+            counted.add(boot)
+            chosen.append(boot)
+        return chosen
+
+    def _best_taker(self, counted: set[int], candidates: Iterable[int]) -> int | None:
+        """The first candidate that adds most, if any adds what is lacking."""
+        zones = {self._zone_of[boot] for boot in counted}
+        machines = {self._machine_of[boot] for boot in counted}
+        lacks_copy, lacks_zone = len(counted) < self.copies, len(zones) < self._least_zones
+        lacks_machine = len(machines) < (self.machines if lacks_copy else self._least_machines)
+        best, best_gain = None, (False, False, False)
+        for boot in filterfalse(counted.__contains__, candidates):
+            machine = self._machine_of[boot]
+            adds_machine = machine not in machines and (lacks_copy or isinstance(machine, str))
+            adds_zone = self._zone_of[boot] not in zones
+            gain = lacks_zone and adds_zone, lacks_machine and adds_machine, lacks_copy
+            if gain == (lacks_zone, lacks_machine, lacks_copy):
+                return boot
+            if gain > best_gain:
+                best, best_gain = boot, gain
+        return best
 
 
 class Copying:
@@ -101,7 +129,7 @@ class Copying:
         """``keepers`` has the members that have synced each block.
 
         ``candidates`` are in order. They are iterated anew for all ``offers``, as far as needed.
-        One that ``is_last_resort`` is tried only for the count, and not for its zone.
+        One that ``is_last_resort`` is tried only for the count, and not for its zone or machine.
         """
         self._plan, self._candidates, self._silent = plan, candidates, set[int]()
         self.keepers = list(map(frozenset, keepers))
@@ -156,7 +184,7 @@ class Copying:
         return self._judge(self._plan.is_enough)
 
     def have_count(self) -> NDArray[np.bool_]:
-        """True for each block that may be acknowledged. A repair adds a missing zone."""
+        """True for each block that may be acknowledged. A repair adds a zone or machine."""
         return self._judge(self._plan.has_count)
 
     def _judge(self, holds: Callable[[frozenset[int]], bool]) -> NDArray[np.bool_]:

@@ -18,7 +18,7 @@ import numpy as np
 from dpu_agent.base.supervisor import Loop
 from dpu_agent.cache.store import Statuses
 from dpu_agent.cluster.deletions.fencing import GIVEN_UP_MS
-from dpu_agent.cluster.limits import MAX_MEMBER_BYTES, SECOND
+from dpu_agent.cluster.limits import MAX_ADDRESS_BYTES, MAX_MEMBER_BYTES, SECOND
 from dpu_agent.cluster.membership.key_ring import KeyRing
 from dpu_agent.cluster.membership.requests import MemberRequest
 from dpu_agent.cluster.membership.roster import DEAD, STATE_NAMES, SUSPECT, Rumor
@@ -80,6 +80,14 @@ def _secure_of(guard: Guard) -> Secure | None:
     from dpu_agent.features.cluster.transport.member_tls import MemberTls
 
     return MemberTls(guard.tls, guard).secure
+
+
+def _shortened(name: str) -> str:
+    """Fit a machine's name into a rumor. That of a Kubernetes node may have 253 bytes."""
+    if len(raw := name.encode()) <= MAX_ADDRESS_BYTES:
+        return name
+    ending = f"-{zlib.crc32(raw):08x}"
+    return raw[: MAX_ADDRESS_BYTES - len(ending)].decode(errors="ignore") + ending
 
 
 class Outside(NamedTuple):
@@ -275,6 +283,7 @@ class ClusterMember:
         if me.ByteSize() > MAX_MEMBER_BYTES:
             raise ConfigError("the endpoints of events are too long for gossip; shorten them")
         me.machine = zlib.crc32(os.fsencode(self._environment.host_name())) or 1
+        me.machine_name = _shortened(cluster.machine or self._environment.machine_name())
         me.release = installed_release()
         random = self._environment.random
         ring = KeyRing(outside.secrets, random)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
 from contextlib import suppress
 from typing import Any
 
@@ -29,6 +29,11 @@ _LEAST_FOR_MAJORITY = 3
 _OVERWRITES, _READ_PAUSE_S = 3, 0.002
 _SETTLING_S, _PATIENCE_S, _QUIET_S, _SILENCE_S = 420, 45, 2, 7
 """The first covers the grace of a member that has stopped in order."""
+
+
+def _count_servers(agents: Iterable[SimulatedAgent]) -> int:
+    """DPUs with one ``machine_name`` are in one server."""
+    return len({each.member.node.roster.me.member.machine_name for each in agents})
 
 
 class Claims:
@@ -115,6 +120,8 @@ class Claims:
         for agent in running:
             roster, causes = agent.member.node.roster, agent.causes()
             causes.pop("conversation_forked", None)
+            if _count_servers(running) < self._hosts.copies:
+                causes.pop("machines_missing", None)
             if {boot: each.state for boot, each in roster.by_boot.items()} != boots:
                 yield f"{agent.loop.host} knows other members"
             if causes or not agent.serves:
@@ -137,11 +144,14 @@ class Claims:
             for _, tokens in self._chats.sides_of(chat) if chat not in self._chats.void else ():
                 if held.intersection(tokens):
                     owed += [[key] for key in self._held_blocks(chat, tokens)]
+        servers = min(hosts.copies, _count_servers(self._cluster.running()))
         for keys in owed:
             if (count := max(map(self._count_readable, keys))) < hosts.copies:
                 hosts.complain(
                     "a copy is missing without a condition", f"{keys[0].hex()[:8]}: {count}"
                 )
+            elif max(_count_servers(self._readable_at(key)) for key in keys) < servers:
+                hosts.complain("copies share a machine without need", keys[0].hex()[:8])
 
     def _held_blocks(self, chat: Chat, tokens: list[int]) -> Iterator[bytes]:
         """Yield the blocks that must have their copies. Damage may have ended two kinds.
@@ -159,11 +169,17 @@ class Claims:
                 yield block.key
 
     def _count_readable(self, key: bytes) -> int:
+        return len(self._readable_at(key))
+
+    def _readable_at(self, key: bytes) -> list[SimulatedAgent]:
         destroyed = self._destroyed_ids()
-        disks = [each.disk for each in self._cluster.machines]
-        sound = [saved for disk in disks if (saved := disk.blocks.get(key)) and saved.is_sound]
-        frames = [np.frombuffer(each.content, np.uint8) for each in sound]
-        return sum(data_key_id(key, frame) not in destroyed for frame in frames)
+        return [
+            each.agent
+            for each in self._cluster.machines
+            if (saved := each.disk.blocks.get(key))
+            and saved.is_sound
+            and data_key_id(key, np.frombuffer(saved.content, np.uint8)) not in destroyed
+        ]
 
     def _destroyed_ids(self) -> frozenset[bytes]:
         return KeyDirectory(self._cluster.site.config.offload).destroyed_ids()

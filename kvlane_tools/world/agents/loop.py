@@ -74,6 +74,9 @@ class VirtualEnvironment(Environment):
     def host_name(self) -> str:
         return self._host
 
+    def machine_name(self) -> str:
+        return self._host
+
 
 class _Handle:
     __slots__ = ("arguments", "callback", "context")

@@ -5,6 +5,7 @@ import shutil
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from functools import partial
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -15,6 +16,7 @@ from host_driver import KeyStatus, Namespace, errors
 from host_driver.cluster import ClusterClient
 from kvlane_tools.nvme_host import NvmeHost
 from kvlane_tools.replay.payload import fill
+from tests.support.agent.metrics_page import scrape
 from tests.support.backup.backups import run
 from tests.support.cluster.clusters import (
     BLOCK_BYTES,
@@ -98,6 +100,43 @@ def test_blocks_and_commits_of_a_tenant_outlive_two_machines_in_turn(tmp_path):
             assert talker.conversation("dropped").version == 0
             assert said + say(chat, 3, 9) == heard(chat)
         assert all(figure(each, "held_bytes") for each in cluster.running())
+
+
+@pytest.mark.hard
+@pytest.mark.slow
+def test_persistent_blocks_outlive_both_members_of_a_machine(tmp_path):
+    keys = keys_of(4, 48)
+    names = [f"{'a-long-name.' * 20}{each}" for each in "xxyy"]  # as Kubernetes allows them
+    with cluster_of(0, *TWO_COPIES) as cluster:
+        members = cluster.add_together(
+            (*files_in(tmp_path / str(number)), f"--set=cluster.machine={name}")
+            for number, name in enumerate(names)
+        )
+        await_repair(cluster)
+        for writer, some in zip(members, np.split(keys, 4), strict=True):
+            with host_of(writer) as dpu:
+                for key in some:  # a batch is placed as a whole
+                    store(dpu, key[np.newaxis], persistent=True)
+        assert not any("machines_missing" in stats(each).conditions for each in members)
+        for number in 0, 1:
+            destroy(members[number], tmp_path / str(number))
+        await_repair(cluster)
+        with host_of(members[2]) as dpu:
+            assert all(retrieved(dpu, keys))
+            store(dpu, keys_of(5, 4), persistent=True)
+        wait_until(lambda: "machines_missing" in stats(members[2]).conditions)
+
+
+@pytest.mark.slow
+def test_members_find_that_they_share_a_machine_and_say_so(tmp_path):
+    name = f"boot-{Path('/proc/sys/kernel/random/boot_id').read_text()[:8]}"
+    with cluster_of(0, *TWO_COPIES, "--set=metrics.listen=127.0.0.1:0") as cluster:
+        first, _ = cluster.add_together(files_in(tmp_path / each) for each in "ab")
+        wait_until(lambda: "machines_missing" in stats(first).conditions)
+        told = command(first, "status", "--json")["conditions"]["machines_missing"]
+        assert f"only 1 machine (2 on {name}); start a node with SSDs on another machine" in told
+        assert scrape(first.metrics).value("kvlane_condition", condition="machines_missing") == 1
+        assert command(first, "members").count(name) == 2
 
 
 @pytest.mark.slow

@@ -155,7 +155,7 @@ class ConversationCopies:
         while offers := copying.offers():
             await asyncio.gather(*map(offer, offers))
         keepers = [files[boot] for boot in ranked if boot in copying.keepers[0]]
-        if not (has_zones := copying.are_enough()[0]):
+        if not (are_apart := copying.are_enough()[0]):
             if is_repair:
                 return False
             node.repairs.ask(self._edge.now_ns())
@@ -163,7 +163,7 @@ class ConversationCopies:
                 return False
         if keepers != former:
             await keeper.run(self.note_keepers, conversation, keepers)
-        if keepers != former and has_zones:  # or else the older copy in another zone stays
+        if keepers != former and are_apart:  # or else the older copy in another place stays
             surplus = [plan.members[b] for b in ranked if files[b] in {*former} - {*keepers}]
             # A surplus copy may have the last sound block of a held conversation.
             if surplus and not await self._is_whole_everywhere(conversation, surplus):

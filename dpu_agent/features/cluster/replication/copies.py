@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from itertools import compress
 from typing import Protocol
@@ -285,6 +286,20 @@ class Copies:
 
     def causes(self) -> dict[str, str]:
         """The present conditions."""
+        return self._missing_copies() | self._missing_machines()
+
+    def _missing_machines(self) -> dict[str, str]:
+        """With too few members no replicas are made at all, which ``copies_missing`` says."""
+        plan = self._node.around().copies
+        if not plan.machines < plan.copies <= len(plan.members):
+            return {}
+        counts = Counter(filter(None, (e.member.machine_name for e in plan.members.values())))
+        places = ", ".join(f"{count} on {name}" for name, count in sorted(counts.items()))
+        machines = "1 machine" if plan.machines == 1 else f"{plan.machines} machines"
+        cause = f"the nodes that keep copies run on only {machines} ({places})"
+        return {"machines_missing": f"cluster.shared.copies is {plan.copies}, but {cause}"}
+
+    def _missing_copies(self) -> dict[str, str]:
         copies, members = self._node.settings.copies, len(self._node.around().copies.members)
         if members < copies > 1 and not self._node.roster.me.member.withholds:
             cause = f"{members} nodes keep copies, so nothing is acknowledged as persistent"

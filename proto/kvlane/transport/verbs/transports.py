@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Mapping
-from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
 from kvlane.base.settings.config import setting
+from kvlane.base.system.machine import linux_boot_id
 from kvlane.errors import ConfigError
 from kvlane.transport.verbs.endpoint import PortAddress
 
@@ -129,8 +129,8 @@ def memory_domain() -> str:
     """Name this machine, network namespace and user. Processes with the same name can share
     memory without a folder. It is empty if Linux does not tell."""
     try:
-        boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
-        return f"{boot}/{os.stat('/proc/thread-self/ns/net').st_ino}/{os.geteuid()}"
+        boot = linux_boot_id()
+        return boot and f"{boot}/{os.stat('/proc/thread-self/ns/net').st_ino}/{os.geteuid()}"
     except OSError:
         return ""
 

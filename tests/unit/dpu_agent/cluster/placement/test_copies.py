@@ -1,6 +1,7 @@
 """The rules for copies: how many are enough, who gets them, and when a repair is due."""
 
 from collections import Counter
+from itertools import product
 
 import pytest
 
@@ -19,6 +20,12 @@ def plan_of(zones, copies):
     return CopyPlan([member(boot, zone) for boot, zone in enumerate(zones, 1)], copies)
 
 
+def plan_on(places, copies):
+    """Each place is a zone's letter and a machine's; a member of 0.3.0 has only the first."""
+    listed = enumerate(places.split(), 1)
+    return CopyPlan([member(boot, at[0], machine_name=at[1:]) for boot, at in listed], copies)
+
+
 def spread(plan, candidates, answers=None):
     """Copy one block from member 1; return the copying and the members that were asked."""
     copying, asked = Copying(plan, candidates, [{1}]), []
@@ -35,6 +42,53 @@ def spread(plan, candidates, answers=None):
 )
 def test_copies_go_to_new_zones_first(zones, copies, asked):
     assert spread(plan_of(zones, copies), range(2, len(zones) + 1)) == ([True], asked)
+
+
+@pytest.mark.parametrize(
+    ("places", "copies", "asked"),
+    [
+        pytest.param("aX aX aY aY", 2, [3], id="one zone"),
+        pytest.param("aX aX aX", 2, [2], id="one machine"),
+        pytest.param("aX aX aX aY", 3, [4, 2], id="fewer machines than copies"),
+        pytest.param("aX aY bZ", 2, [3], id="zones first"),
+        pytest.param("aX aX bY bY bZ", 3, [3, 5], id="fewer zones than copies"),
+        pytest.param("aX aY bX bY", 2, [4], id="zones across machines"),
+        pytest.param("aX aY bX", 2, [3, 2], id="no member has both"),
+        pytest.param("a a a", 3, [2, 3], id="only 0.3.0"),
+        pytest.param("aX aX a aY", 2, [3], id="0.3.0 takes its part"),
+    ],
+)
+def test_copies_go_to_new_machines_after_new_zones(places, copies, asked):
+    plan = plan_on(places, copies)
+    assert spread(plan, range(2, len(plan.members) + 1)) == ([True], asked)
+
+
+@pytest.mark.parametrize("copies", [2, 3])
+def test_machines_within_zones_need_no_further_copy(copies):
+    for places in product(["aX", "aY", "bZ"], repeat=4):
+        takers = plan_on(" ".join(places), copies).takers({1}, iter(range(1, 5)))
+        taken = {places[boot - 1] for boot in (1, *takers)}
+        assert (len(takers), len(taken)) == (copies - 1, min(copies, len(set(places))))
+        assert {each[0] for each in taken} == {each[0] for each in places}
+
+
+def test_a_copy_on_the_same_machine_acknowledges_a_write_and_is_left_to_a_repair():
+    plan = plan_on("aX aX aY", 2)
+    assert spread(plan, [2, 3], {3: None}) == ([False], [3, 2])
+    assert (plan.has_count({1, 2}), plan.takers({1, 2}, [3])) == (True, [3])
+
+
+def test_members_without_a_machine_share_none_and_set_off_no_copy():
+    plan = plan_on("aX aX a a", 2)
+    assert (plan.machines, plan.is_enough({1, 2}), plan.is_enough({3, 4})) == (3, True, True)
+    plan = plan_on("aX aX a a aY", 2)
+    assert (plan.is_enough({3, 4}), plan.takers({1, 2}, [3, 4, 5])) == (True, [5])
+
+
+@pytest.mark.parametrize("places", ["aX " * 64, "aX aY " * 32], ids=["one", "two"])
+def test_a_batch_looks_at_few_of_many_members_on_few_machines(places):
+    candidates = iter(range(2, 65))
+    assert (plan_on(places, 2).takers({1}, candidates), next(candidates)) == ([2], 3)
 
 
 @pytest.mark.parametrize("refusal", [None, [False]])
