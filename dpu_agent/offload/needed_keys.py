@@ -54,13 +54,16 @@ class NeededKeys:
                 f"offload.key_directory and offload.master_key_file again, or empty the directories"
             )
 
+    def is_undecided(self, directory: KeyDirectory) -> bool:
+        """Return whether only the blocks can tell if an empty key directory is new or lost."""
+        return self._has_blocks and not self.ids and not directory.is_prepared()
+
     def require_all(self, directory: KeyDirectory) -> None:
         """Raise ``StorageError`` if the key directory lacks needed keys. This only reads."""
         if self._has_blocks and not directory.is_prepared():
             raise StorageError(
                 f"{self._directories} may hold encrypted blocks, but {directory.path} has no keys; "
-                f"mount or restore it. If it never had any, run `kvlane keys init`; if they are "
-                f"lost, empty the nvme directories"
+                f"mount or restore it. If they are lost, empty the nvme directories"
             )
         for namespace in sorted(self.ids):
             if cause := self._lack(directory, namespace):

@@ -28,6 +28,7 @@ from dpu_agent.runtime.assembly import Ready as Ready
 from dpu_agent.runtime.devices import devices_of
 from dpu_agent.runtime.draining import drain, longest_stop_ms
 from dpu_agent.runtime.features import features_of
+from dpu_agent.runtime.first_keys import awaits_first_keys, make_first_keys
 from dpu_agent.runtime.reload import Reloader
 from dpu_agent.runtime.service_manager import ServiceManager
 from dpu_agent.runtime.signals import AgentSignals
@@ -128,7 +129,10 @@ def _run(
     if stored := IsolationRecord(readable_directories(config.nvme).split(":")).found:
         tenants.sources.remember(stored.subtenants)
     directories = readable_directories(config.nvme)
-    offload = Offload(config.offload, directories, tenants.cold_steps, tenants.pipelines)
+    new_offload = partial(
+        Offload, config.offload, directories, tenants.cold_steps, tenants.pipelines
+    )
+    offload = None if awaits_first_keys(config.offload, directories) else new_offload()
     has_tiers = bool(config.hbm.capacity_bytes or config.nvme.directories)
     has_events = bool(config.events.endpoint)
     compile_sets(_kernel_sets(config, colder=has_tiers, events=has_events), _log.info)
@@ -153,6 +157,10 @@ def _run(
             _log.warning("%s; %s", cause, REMEDIES[name])
         with locking_store(config, workers):
             tiers = open_tiers(devices, config, tenants, learnt, THIS_MACHINE.now_ns, held_keys)
+        if offload is None:
+            assert tiers.files is not None
+            make_first_keys(config.offload, tiers.files.log)
+            offload = new_offload()
         mounts.note()
         warn_of_peak(config, workers, left_bytes)
         _rehearse(devices, config, colder=has_tiers, events=has_events)

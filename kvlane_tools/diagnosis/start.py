@@ -149,12 +149,16 @@ def _key_mirror(directory: Path) -> Finding:
     return judged(is_apart, WARNING, "key mirror", found, remedy)
 
 
-def _needed_keys(config: AgentConfig) -> None:
+def _needed_keys(config: AgentConfig) -> Finding | None:
     needed = NeededKeys(readable_directories(config.nvme))
-    if config.offload.key_directory:
-        needed.require_all(KeyDirectory(config.offload))
-    else:
+    if not config.offload.key_directory:
         needed.require_none()
+    elif needed.is_undecided(directory := KeyDirectory(config.offload)):
+        found = f"{directory.path} has no keys; the start makes them, unless a block is encrypted"
+        return Finding(WARNING, "stored keys", found, "if it has had keys, mount or restore it")
+    else:
+        needed.require_all(directory)
+    return None
 
 
 def _keys(config: AgentConfig) -> None:

@@ -4,20 +4,26 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
+from dpu_agent.segments.direct_file import SegmentFile, aligned_pages
 from dpu_agent.segments.entry_list import HELD_ENTRY, Life
-from dpu_agent.segments.layout import EntryKind
-from dpu_agent.segments.locations import location_of
+from dpu_agent.segments.layout import PAGE_BYTES, EntryKind
+from dpu_agent.segments.locations import incarnation_of, location_of
 from dpu_agent.segments.segment_table import Segment
 from dpu_agent.segments.state import LogState
 from dpu_agent.segments.summaries import stored_entries
 
 TellUnlisted = Callable[[int], None]
 """Is told a number of live records that a listing leaves out, because their keys are lost."""
+PageTest = Callable[[Any, NDArray[np.uint8]], bool]
+"""Judges a record by its entry and its first page."""
+_READERS = 8
 _log = logging.getLogger(__name__)
 
 
@@ -76,6 +82,29 @@ class SegmentCursor:
         for segment, entries in last:
             yield self._live(segment, entries.rows)
 
+    def has_record(self, test: PageTest) -> bool:
+        """Return whether a further record passes a test, or raise ``OSError``.
+
+        It reads the first page of each, and verifies no checksum.
+        """
+        log = self._log
+        with ThreadPoolExecutor(_READERS, "segments-search") as readers:
+            for locations, entries in filter(lambda part: len(part.entries), self.rest()):
+                with log.lock:
+                    segment = log.table.in_use.get(incarnation_of(int(locations[0])))
+                    if segment is None:  # its records have moved to one that is still to come
+                        continue
+                    segment.holders += 1
+                try:
+                    search = partial(_has_record_in, segment.file, test)
+                    found = list(readers.map(search, np.array_split(entries, _READERS)))
+                finally:
+                    with log.lock:
+                        segment.holders -= 1
+                if any(found):
+                    return True
+        return False
+
     def _rows_of(self, segment: Segment) -> Any:
         log = self._log
         with log.lock:
@@ -115,6 +144,15 @@ class SegmentCursor:
             _log.error("%s: segment %d cannot be listed (%s)", name, segment.number, cause)
         with self._log.lock:
             self._log.losses.add(loss)
+
+
+def _has_record_in(file: SegmentFile, test: PageTest, entries: Any) -> bool:
+    page = aligned_pages(PAGE_BYTES)
+    for entry in entries:
+        file.read([page.data], int(entry["page"]) * PAGE_BYTES)
+        if test(entry, page):
+            return True
+    return False
 
 
 def with_stamps(log: LogState, parts: Iterator[LiveRecords]) -> Iterator[LiveRecords]:

@@ -15,6 +15,7 @@ from click.testing import CliRunner
 
 from dpu_agent.config import AgentConfig
 from dpu_agent.offload.key_directory import KeyDirectory
+from dpu_agent.offload.needed_keys import NeededKeys
 from dpu_agent.security.audit import AuditLog
 from dpu_agent.security.audit_keys import make_key_pair
 from dpu_agent.security.cluster_key_file import add_key
@@ -99,7 +100,6 @@ def test_all_missing_files_are_named_at_once() -> None:
         ("audit.file=log", "audit log", "no writable file"),
         ("offload.master_key_file=cluster.keys", "keys", "wrong master key"),
         ("offload.key_directory=policy.yaml/keys", "keys", "no writable folder"),
-        ("offload.key_directory=empty", "stored keys", "has no keys"),
         ("state.directory=policy.yaml", "state", "no writable folder"),
         ("state.directory=log", "members", "members.json is"),
         ("nvme.directories=a:empty", "nvme log", "only 1 are here"),
@@ -147,6 +147,14 @@ def test_a_changed_segment_size_with_parity_names_the_setting_that_fits() -> Non
         log.wait(log.append([Record(bytes(32), block.ctypes.data, block.nbytes, 0)], durable=True))
     assert "nvme log" not in findings(*striped)
     assert "segment_bytes 4194304" in findings(*striped, "nvme.segment_bytes=8MiB")["nvme log"]
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("_used_files")
+def test_an_empty_key_directory_is_a_problem_if_blocks_need_keys() -> None:
+    assert "has no keys" in findings("offload.key_directory=empty", level="warning")["stored keys"]
+    NeededKeys("a:b").add({"ann": [bytes(8)]})
+    assert "has no keys" in findings("offload.key_directory=empty")["stored keys"]
 
 
 @pytest.mark.usefixtures("_used_files")
