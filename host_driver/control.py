@@ -165,6 +165,7 @@ class ControlClient:
         *,
         transport_reason: str = "",
         lacks_rdma: bool = False,
+        lacks_shm: bool = False,
         follows_clears: bool = False,
     ) -> ControlSession:
         """Attach to a namespace and connect; ``watch`` then holds the session open.
@@ -182,6 +183,7 @@ class ControlClient:
             service_class=service_class,
             transport_reason=transport_reason,
             lacks_rdma=lacks_rdma,
+            lacks_shm=lacks_shm,
             follows_clears=follows_clears,
         )
         if layout is not None:

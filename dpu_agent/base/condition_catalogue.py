@@ -130,6 +130,12 @@ CONDITIONS: Mapping[str, Condition] = {
         meanwhile="its blocks go over TCP",
         remedy="run `kvlane doctor --target` there, or forbid TCP in device.transports",
     ),
+    "shm_not_used": Condition(
+        begins="a host on the agent's machine cannot use device.shared_directory",
+        meanwhile="its blocks go over TCP or RDMA",
+        remedy="mount the folder there at the same path, give it mode 2770 and the host its group, "
+        "and restart the host",
+    ),
     "udp_buffer_small": Condition(
         begins="a session uses the emulated NIC, and Linux limits its socket's buffer",
         meanwhile="throughput falls with the round trip",

@@ -41,9 +41,11 @@ class Applicant:
     is_nvme_host: bool = False
     """The NVMe target has admitted it by its own lists, and makes its keys."""
     transport: str = ""
-    """The agent finds it from the endpoint. The next two fields are the host's words."""
+    """The agent finds it from the endpoint. The next four fields are the host's words."""
+    client_name: str = ""
     transport_reason: str = ""
     lacks_rdma: bool = False
+    lacks_shm: bool = False
     follows_clears: bool = False
     """An engine, whose session a clear ends."""
     arrived_s: int = 0

@@ -58,8 +58,10 @@ def _applicant_of(request: control_pb2.OpenSessionRequest) -> Applicant:
         request.namespace.name,
         request.service_class,
         offers_psp=bool(request.endpoint.psp),
+        client_name=request.client_name,
         transport_reason=request.transport_reason,
         lacks_rdma=request.lacks_rdma,
+        lacks_shm=request.lacks_shm,
         follows_clears=request.follows_clears,
         arrived_s=THIS_MACHINE.wall_ms() // 1000,
     )

@@ -43,11 +43,11 @@ class SessionTransports:
         for name in self._names():
             ports, addresses = self._ports.offered(name)
             offer = TransportOffer(name, ports, addresses=addresses)
+            if name == SHM:
+                offer = offer._replace(memory_domain=self._domain)
             if name == SHM and self.shared_directory:
                 gid = getattr(self._devices[SHM], "gid", b"")
                 offer = offer._replace(socket=f"{self.shared_directory}/kvlane-pcie-{gid.hex()}")
-            elif name == SHM:
-                offer = offer._replace(memory_domain=self._domain)
             offers.append(offer)
         return offers
 
@@ -77,6 +77,11 @@ class SessionTransports:
         if RDMA in self._devices and (down := [who for who in hosts if who.lacks_rdma]):
             reason = down[-1].transport_reason
             causes["rdma_not_used"] = f"sessions without RDMA: {len(down)} ({reason})"
+        if self.shared_directory and (down := [who for who in hosts if who.lacks_shm]):
+            causes["shm_not_used"] = (
+                f"sessions of this machine without shared memory: {len(down)}, such as "
+                f"{down[-1].client_name} ({down[-1].transport_reason})"
+            )
         small_buffer = getattr(self._devices.get(UDP), "small_buffer", "")
         if small_buffer and any(who.transport == UDP for who in hosts):
             causes["udp_buffer_small"] = small_buffer

@@ -88,9 +88,19 @@ def device_config(config: DriverConfig, offer: TransportOffer, address: str) -> 
     return toward(address, config) if offer.name == UDP else config
 
 
+def has_folder_here(offer: TransportOffer) -> bool:
+    """Return whether an agent offers shared memory through a folder, and on this machine."""
+    theirs, ours = (each.partition("/")[0] for each in (offer.memory_domain, memory_domain()))
+    return bool(offer.socket and theirs) and theirs == ours
+
+
 def _require_shared(offer: TransportOffer) -> None:
     if offer.socket and not os.path.exists(offer.socket):
         folder = os.path.dirname(offer.socket)
+        if os.path.isdir(folder) and not os.access(folder, os.X_OK, effective_ids=True):
+            raise VerbsError(
+                f"user {os.geteuid()} may not enter {folder}; give it the folder's group"
+            )
         raise VerbsError(f"the agent's {folder} is not here; mount it at the same path")
     if not offer.socket and (not offer.memory_domain or offer.memory_domain != memory_domain()):
         raise VerbsError(

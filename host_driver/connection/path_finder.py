@@ -16,6 +16,7 @@ from host_driver.connection.choice import (
     TransportChoice,
     candidates,
     device_config,
+    has_folder_here,
     reason_for_first,
 )
 from host_driver.connection.data_path import DataPath
@@ -121,6 +122,10 @@ class PathFinder:
         """Whether the agent offers RDMA, and it has failed."""
         return RDMA in self._failures
 
+    @property
+    def _lacks_shm(self) -> bool:
+        return SHM in self._failures and any(map(has_folder_here, self.candidates))
+
     def first_working(self, only: str = "") -> tuple[DataPath, ControlSession, TransportChoice]:
         """Return a connected path, its session and the choice, or raise a ``KvlaneError``."""
         self._only = only
@@ -131,7 +136,7 @@ class PathFinder:
             except UnusableTransportError as failure:
                 self._failures[offer.name] = failure.error
                 continue
-            level = logging.WARNING if self.lacks_rdma else logging.INFO
+            level = logging.WARNING if self.lacks_rdma or self._lacks_shm else logging.INFO
             _logger.log(level, "kvlane: %s", choice)
             return path, opened, choice
         if len(self._failures) == 1:
@@ -226,6 +231,7 @@ class PathFinder:
                 config.cache_layout,
                 transport_reason=self._reason(),
                 lacks_rdma=self.lacks_rdma,
+                lacks_shm=self._lacks_shm,
                 follows_clears=config.follows_clears,
             )
         except ConfigError as error:

@@ -179,7 +179,7 @@ class OffloadOperation(_message.Message):
     def __init__(self, algorithm: _Optional[str] = ..., undo: bool = ..., max_buffer_bytes: _Optional[int] = ..., key_bytes: _Optional[int] = ..., tag_bytes: _Optional[int] = ..., bytes_per_second: _Optional[int] = ...) -> None: ...
 
 class OpenSessionRequest(_message.Message):
-    __slots__ = ("client_version", "client_name", "namespace", "endpoint", "regions", "queue_depth", "pipeline", "service_class", "cache_layout", "transport_reason", "lacks_rdma", "follows_clears")
+    __slots__ = ("client_version", "client_name", "namespace", "endpoint", "regions", "queue_depth", "pipeline", "service_class", "cache_layout", "transport_reason", "lacks_rdma", "follows_clears", "lacks_shm")
     CLIENT_VERSION_FIELD_NUMBER: _ClassVar[int]
     CLIENT_NAME_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
@@ -192,6 +192,7 @@ class OpenSessionRequest(_message.Message):
     TRANSPORT_REASON_FIELD_NUMBER: _ClassVar[int]
     LACKS_RDMA_FIELD_NUMBER: _ClassVar[int]
     FOLLOWS_CLEARS_FIELD_NUMBER: _ClassVar[int]
+    LACKS_SHM_FIELD_NUMBER: _ClassVar[int]
     client_version: Version
     client_name: str
     namespace: Namespace
@@ -204,7 +205,8 @@ class OpenSessionRequest(_message.Message):
     transport_reason: str
     lacks_rdma: bool
     follows_clears: bool
-    def __init__(self, client_version: _Optional[_Union[Version, _Mapping]] = ..., client_name: _Optional[str] = ..., namespace: _Optional[_Union[Namespace, _Mapping]] = ..., endpoint: _Optional[_Union[QpEndpoint, _Mapping]] = ..., regions: _Optional[_Iterable[_Union[MemoryRegion, _Mapping]]] = ..., queue_depth: _Optional[int] = ..., pipeline: _Optional[str] = ..., service_class: _Optional[str] = ..., cache_layout: _Optional[_Union[CacheLayout, _Mapping]] = ..., transport_reason: _Optional[str] = ..., lacks_rdma: bool = ..., follows_clears: bool = ...) -> None: ...
+    lacks_shm: bool
+    def __init__(self, client_version: _Optional[_Union[Version, _Mapping]] = ..., client_name: _Optional[str] = ..., namespace: _Optional[_Union[Namespace, _Mapping]] = ..., endpoint: _Optional[_Union[QpEndpoint, _Mapping]] = ..., regions: _Optional[_Iterable[_Union[MemoryRegion, _Mapping]]] = ..., queue_depth: _Optional[int] = ..., pipeline: _Optional[str] = ..., service_class: _Optional[str] = ..., cache_layout: _Optional[_Union[CacheLayout, _Mapping]] = ..., transport_reason: _Optional[str] = ..., lacks_rdma: bool = ..., follows_clears: bool = ..., lacks_shm: bool = ...) -> None: ...
 
 class CacheLayout(_message.Message):
     __slots__ = ("model", "rotation", "numbers")
