@@ -9,8 +9,9 @@ from contextlib import suppress
 from pathlib import Path
 
 from dpu_agent.config import AgentConfig
+from dpu_agent.control.listeners import WILDCARDS
 from kvlane.base.settings.config import parse_endpoint
-from kvlane.transport.verbs.transports import SHM, TCP, UDP, device_for
+from kvlane.transport.verbs.transports import RDMA, SHM, TCP, UDP, device_for
 
 _LOOPBACK = "127.0.0.1"
 _SIOCGIFADDR = 0x8915
@@ -26,16 +27,28 @@ def devices_of(config: AgentConfig) -> list[tuple[str, Mapping[str, object]]]:
     would fill that memory at once, though no host maps it.
     """
     names = sorted(config.transports(), key=lambda name: (name == SHM, name == TCP))
-    return [_device_of(config, name) for name in names]
+    return [device_of(config, name) for name in names]
 
 
-def _device_of(config: AgentConfig, name: str) -> tuple[str, Mapping[str, object]]:
+def device_of(config: AgentConfig, name: str) -> tuple[str, Mapping[str, object]]:
+    """Return the backend and the options of one transport."""
     verbs, options = device_for(name, config.device.verbs, config.device.options)
     if name == SHM and config.device.shared_directory:
         options["directory"] = config.device.shared_directory
     if verbs == "emulator" and options.get("link", UDP) == UDP:
         options.setdefault("listen", f"{data_address(config.control.listen)}:0")
+    is_open = name == RDMA and not (options.get("device") or options.get("near"))
+    if is_open and (address := _one_address(config.control.listen)):
+        options["near"] = address
     return verbs, options
+
+
+def _one_address(listen: str) -> str:
+    """Return the IP address of ``host:port``; none for a wildcard or an unknown name."""
+    with suppress(OSError, UnicodeError):
+        address = str(socket.getaddrinfo(*parse_endpoint(listen))[0][4][0])
+        return "" if address in WILDCARDS else address
+    return ""
 
 
 def data_address(listen: str) -> str:

@@ -12,9 +12,11 @@ from pathlib import Path
 from shlex import quote
 from typing import Any
 
+from dpu_agent.runtime.devices import device_of
 from kvlane.base.settings.config import load_mapping
 from kvlane.base.system.processors import text_of
 from kvlane.transport.verbs.backends import options_type
+from kvlane.transport.verbs.transports import RDMA
 from kvlane_tools.diagnosis.findings import NOTE, PROBLEM, WARNING, ExaminedMachine, Finding, judged
 
 _FULL_MTU_BYTES = 4200
@@ -23,7 +25,7 @@ _FULL_MTU_BYTES = 4200
 
 def device_options(machine: ExaminedMachine) -> Any:
     """Return the agent's options for RDMA devices, or the defaults if it uses none."""
-    given = machine.config.device.options if machine.uses_hardware else {}
+    given = device_of(machine.config, RDMA)[1] if machine.uses_hardware else {}
     return load_mapping(options_type("ibverbs"), given, "device.options")
 
 
@@ -50,7 +52,7 @@ def check_rdma(machine: ExaminedMachine) -> Iterator[Finding]:
         return
     unnamed = (folder / "ports" / str(options.port) for folder in folders.values())
     ports = [folders[each.device] / "ports" / str(each.port) for each in named]
-    for port in ports or [max(unnamed, key=partial(_fitness, str(options.gid_index)))]:
+    for port in ports or [max(unnamed, key=partial(_fitness, options))]:
         found = f"{port.parents[1].name}/{port.name} is {text_of(port / 'state')[3:] or 'missing'}"
         link = "the subnet manager (`sminfo`)" if _is_infiniband(port) else "`ip link`"
         remedy = f"check the cable and {link}" if port.exists() else "name a port of `rdma link`"
@@ -69,10 +71,15 @@ def _is_infiniband(port: Path) -> bool:
     return text_of(port / "link_layer") == "InfiniBand"
 
 
-def _fitness(gid_index: str, port: Path) -> tuple[bool, bool]:
-    """The agent takes the first usable port, and Ethernet before InfiniBand."""
-    has_address = _is_infiniband(port) or bool(_roce_v2_gids(port, gid_index))
-    return _is_active(port) and has_address, not _is_infiniband(port)
+def _fitness(options: Any, port: Path) -> tuple[bool, ...]:
+    """The agent takes the first of the fittest ports, as ``choose_port`` ranks them."""
+    addresses = _roce_v2_gids(port, str(options.gid_index)).values()
+    return (
+        _is_active(port) and (_is_infiniband(port) or bool(addresses)),
+        options.near_address in addresses,
+        not _is_infiniband(port),
+        any(each.ipv4_mapped or not each.is_link_local for each in addresses),
+    )
 
 
 def _check_partition(port: Path, options: Any, needed: str) -> Finding:

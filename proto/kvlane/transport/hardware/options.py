@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass, replace
+from ipaddress import IPv4Address, IPv6Address, ip_address
 
 from kvlane.base.settings.config import setting
 from kvlane.errors import ConfigError
@@ -29,9 +30,9 @@ class HardwareOptions:
     device: str = setting(
         "",
         "Name of the RDMA device, such as mlx5_0 (`rdma link` lists them); empty takes the only "
-        "device, or else the first active port, Ethernet before InfiniBand. Several are written "
-        "mlx5_0,mlx5_1, and a port as mlx5_0:2. An agent serves all of them, and a host takes one "
-        "that reaches the agent.",
+        "device, or else an active port: Ethernet before InfiniBand, and one with an IP address "
+        "first. Several are written mlx5_0,mlx5_1, and a port as mlx5_0:2. An agent serves all of "
+        "them, and a host takes one that reaches the agent.",
         separator=",",
     )
     port: int = setting(
@@ -42,8 +43,9 @@ class HardwareOptions:
     )
     near: str = setting(
         "",
-        "Of several devices, prefer the one nearest to this: a GPU's PCI address, or cpu for the "
-        "NUMA node of this thread's processors. Engines set it for each rank.",
+        "Of several devices, prefer the one nearest to this: a GPU's PCI address, cpu for the NUMA "
+        "node of this thread's processors, or one of a port's IP addresses. Engines set it for "
+        "each rank, and an agent takes the address of control.listen.",
     )
     gid_index: int = setting(
         AUTO_GID_INDEX,
@@ -93,13 +95,24 @@ class HardwareOptions:
                 raise ConfigError(f"device: the limit is {MAX_NAMED_PORTS} ports; name fewer")
         return ports
 
+    @property
+    def near_address(self) -> IPv6Address | None:
+        """The GID of ``near``, if that is an IP address."""
+        try:
+            address = ip_address(self.near.partition("%")[0])
+        except ValueError:
+            return None
+        return IPv6Address(f"::ffff:{address}") if isinstance(address, IPv4Address) else address
+
     def validate(self) -> None:
         """Raise ``ConfigError`` for an invalid list of ports, place or MTU."""
         self.each_port()
-        if self.near not in ("", NEAR_CPU) and not _PCI_ADDRESS.fullmatch(self.near):
+        if not (
+            self.near in ("", NEAR_CPU) or _PCI_ADDRESS.fullmatch(self.near) or self.near_address
+        ):
             raise ConfigError(
-                f"near: {self.near!r} is no place; write {NEAR_CPU}, or a PCI address such as "
-                f"0000:3b:00.0"
+                f"near: {self.near!r} is no place; write {NEAR_CPU}, an IP address, or a PCI "
+                f"address such as 0000:3b:00.0"
             )
         if self.mtu_bytes == AUTO_MTU:
             return

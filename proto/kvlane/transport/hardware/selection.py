@@ -59,29 +59,43 @@ class ChosenPort:
 def choose_port(
     binding: Binding, options: HardwareOptions, *, may_be_down: bool = False
 ) -> ChosenPort:
-    """Open the first usable port that the options mean; ``ConfigError`` or ``VerbsError`` when none
+    """Open the best usable port that the options mean; ``ConfigError`` or ``VerbsError`` when none
     fits. With ``may_be_down`` the port need not be up, nor have an address."""
     candidates = _candidates(binding, options)
     if len(candidates) == 1:
         return _opened(binding, candidates[0], may_be_down)
     errors: list[Exception] = []
-    infiniband: list[HardwareOptions] = []
+    lesser: list[tuple[tuple[bool, ...], HardwareOptions]] = []
     for candidate in candidates:
         try:
             port = _opened(binding, candidate, may_be_down)
         except (ConfigError, VerbsError) as error:
             errors.append(error)
             continue
-        if options.device or not port.lid:
+        if not any(drawbacks := _drawbacks(binding, port, is_named=bool(options.device))):
             return port
-        port.context.close()  # a server with both keeps its storage on Ethernet
-        infiniband.append(candidate)
-    if infiniband:
-        return _opened(binding, infiniband[0], may_be_down)
+        port.context.close()
+        lesser.append((drawbacks, candidate))
+    if lesser:
+        return _opened(binding, min(lesser, key=lambda each: each[0])[1], may_be_down)
     names = ", ".join(candidate.device for candidate in candidates)
     are_settings_wrong = all(type(error) is ConfigError for error in errors)
     kind = ConfigError if are_settings_wrong else VerbsError
     raise kind(f"none of {names} can be used: {'; '.join(map(str, errors))}")
+
+
+def _drawbacks(binding: Binding, port: ChosenPort, *, is_named: bool) -> tuple[bool, ...]:
+    """Return what speaks against a port, the gravest first.
+
+    A server with both kinds keeps its storage on Ethernet. Every Ethernet port that is up has a
+    link-local address, which most hosts do not reach.
+    """
+    wanted, addresses = port.options.near_address, list[IPv6Address]()
+    if wanted is not None:
+        with suppress(VerbsError):
+            addresses = [gid.address for gid in gids_of(binding, port)]
+    lacks_wanted = wanted is not None and wanted not in addresses
+    return (lacks_wanted,) if is_named else (lacks_wanted, bool(port.lid), port.gid.is_link_local)
 
 
 def ranked_ports(
@@ -242,7 +256,7 @@ def _candidates(binding: Binding, options: HardwareOptions) -> list[HardwareOpti
             "rxe netdev IFACE`), in a container pass /dev/infiniband, or use another transport"
         )
     candidates = options.each_port() or [replace(options, device=name) for name in names]
-    if options.near:
+    if options.near and options.near_address is None:
         order = nearest_first([*dict.fromkeys(each.device for each in candidates)], options.near)
         candidates.sort(key=lambda each: order.index(each.device))
     return candidates

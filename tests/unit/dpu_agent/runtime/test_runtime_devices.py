@@ -74,6 +74,20 @@ def test_the_data_address_follows_the_control_address(settings, address):
 
 
 @pytest.mark.parametrize(
+    ("settings", "near"),
+    [
+        ("control.listen=192.0.2.7:1", "192.0.2.7"),
+        ("control.listen='[2001:db8::7]:1'", "2001:db8::7"),
+        ("control.listen=0.0.0.0:1", None),
+        ("control.listen=192.0.2.7:1 device.options.near=cpu", "cpu"),
+        ("control.listen=192.0.2.7:1 device.options.device=mlx5_0", None),
+    ],
+)
+def test_the_rdma_port_follows_the_control_address(settings, near):
+    assert devices_of(config_of(f"device.verbs=ibverbs {settings}"))[0][1].get("near") == near
+
+
+@pytest.mark.parametrize(
     ("settings", "first"),
     [
         ("", "tcp"),

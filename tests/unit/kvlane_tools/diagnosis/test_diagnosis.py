@@ -114,6 +114,14 @@ def test_infiniband_is_passed_over_unless_it_is_named(tmp_path: Path) -> None:
     assert [each.level for each in findings] == ["ok", "problem", "problem"]
 
 
+def test_the_port_that_hosts_reach_is_checked(tmp_path: Path) -> None:
+    first = "sys/class/infiniband/mlx5_0/ports/1"
+    files = {"state": "4: ACTIVE", "gids/0": "fe80::1", "gid_attrs/types/0": "RoCE v2"}
+    root = lay_out(tmp_path, {f"{first}/{name}": text for name, text in files.items()})
+    assert finding_of("port", root).found.startswith("mlx5_2/1")
+    assert finding_of("port", root, near="fe80::1").found.startswith("mlx5_0/1")
+
+
 def test_the_named_device_and_gid_must_exist(tmp_path: Path) -> None:
     assert finding_of("RDMA devices", lay_out(tmp_path, {}), device="mlx5_9").level == "problem"
     assert finding_of("GID", tmp_path, gid_index=1).level == "problem"

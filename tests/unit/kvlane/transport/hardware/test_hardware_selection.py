@@ -120,6 +120,29 @@ def test_an_infiniband_port_is_taken_only_by_name_or_without_ethernet() -> None:
     assert taken(replace(OPTIONS, device="mlx5_0,mlx5_1"), FakePort()) == ("mlx5_0", 7)
 
 
+@pytest.mark.parametrize(
+    ("options", "taken"),
+    [
+        ({}, "mlx5_1"),
+        ({"near": "198.51.100.7"}, "mlx5_2"),
+        ({"near": "2001:db8::7"}, "mlx5_2"),
+        ({"near": "fe80::1%eth0"}, "mlx5_0"),
+        ({"near": "127.0.0.1"}, "mlx5_1"),
+        ({"device": "mlx5_0,mlx5_1"}, "mlx5_0"),
+    ],
+)
+def test_a_port_that_hosts_reach_is_preferred(options: dict[str, str], taken: str) -> None:
+    tables = ["fe80::1"], ["fe80::2", "::ffff:192.0.2.7"], ["::ffff:198.51.100.7", "2001:db8::7"]
+    contexts = [
+        FakeContext(
+            f"mlx5_{n}", FakePort(), {at: (a, GidType.ROCE_V2) for at, a in enumerate(table)}
+        )
+        for n, table in enumerate(tables)
+    ]
+    (given := HardwareOptions(**options)).validate()
+    assert choose_port(fake_binding(*contexts), given).name == taken
+
+
 def test_a_partition_beyond_the_table_is_refused() -> None:
     only = context(port=FakePort(link_layer=LinkLayer.INFINIBAND, lid=7))
     with pytest.raises(ConfigError, match="pkey_index: mlx5_0 has rows 0 to 1, not 2; take"):
