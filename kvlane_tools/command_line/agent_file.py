@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -64,7 +65,7 @@ class AgentFile:
 
     def text_of(self, section: str, name: str) -> str | None:
         """Return one setting whatever the others are; the file is read only if it decides."""
-        for read in lambda: self.overridden({}), self.read:
+        for read in partial(self.overridden, {}), self.read:
             found = read().get(section)
             if isinstance(found, dict) and name in found:
                 return str(found[name] or "")
