@@ -58,15 +58,15 @@ def count_repaired(cluster):
 
 
 def test_blocks_values_and_conversations_lie_on_both_machines(new_cluster, names):
-    members = start_on(cluster := new_cluster(ADDRESSES, 2), names, "XXYY")
+    members = start_on(cluster := new_cluster(ADDRESSES, 2), names, "AABB")
     write_all_kinds(cluster, members[0])
-    assert (places(members, names), conditions(cluster)) == ({"XY"}, [{}] * 4)
+    assert (places(members, names), conditions(cluster)) == ({"AB"}, [{}] * 4)
 
 
 @pytest.mark.parametrize("end", ["death", "leave"])
 @pytest.mark.parametrize("gone", [0, 2], ids=["the writer", "a keeper"])
 def test_replicas_stay_apart_after_a_member_has_gone(end, gone, new_cluster, names):
-    members = list(start_on(cluster := new_cluster(ADDRESSES, 2), names, "XXYYY"))
+    members = list(start_on(cluster := new_cluster(ADDRESSES, 2), names, "AABBB"))
     write_all_kinds(cluster, members[0])
     agent = members.pop(gone).agent
     if end == "leave":
@@ -75,22 +75,22 @@ def test_replicas_stay_apart_after_a_member_has_gone(end, gone, new_cluster, nam
     else:
         agent.kill()
         cluster.wait(60)
-    assert all({*each} == {"X", "Y"} for each in places(members, names))
+    assert all({*each} == {"A", "B"} for each in places(members, names))
 
 
 def test_one_machine_takes_writes_with_a_condition_until_a_second_comes(new_cluster, names):
-    members = start_on(cluster := new_cluster(ADDRESSES, 2), names, "XXX")
+    members = start_on(cluster := new_cluster(ADDRESSES, 2), names, "AAA")
     write_all_kinds(cluster, members[0])
     cause = "cluster.shared.copies is 2, but the nodes that keep copies run on only 1 machine"
-    assert conditions(cluster) == [{"machines_missing": f"{cause} (3 on X)"}] * 3
-    assert places(members, names) == {"XX"}
-    start_on(cluster, names, "Y")
+    assert conditions(cluster) == [{"machines_missing": f"{cause} (3 on A)"}] * 3
+    assert places(members, names) == {"AA"}
+    start_on(cluster, names, "B")
     cluster.wait(60)
     assert conditions(cluster) == [{}] * 4
-    assert places(members, names) == {"XXY", "XY"}  # only conversations lose a surplus replica
+    assert places(members, names) == {"AAB", "AB"}  # only conversations lose a surplus replica
 
 
-@pytest.mark.parametrize(("machines", "copies"), [("XX", 1), (["", ""], 2), (["X", "X", ""], 2)])
+@pytest.mark.parametrize(("machines", "copies"), [("AA", 1), (["", ""], 2), (["A", "A", ""], 2)])
 def test_one_copy_and_members_without_a_name_raise_no_condition(
     machines, copies, new_cluster, names
 ):
@@ -103,33 +103,33 @@ def test_an_upgrade_on_one_machine_copies_nothing(new_cluster, names):
     write_all_kinds(cluster, members[0])
     for each in members:
         stop(each)
-        names[each.host] = "X"
+        names[each.host] = "A"
         cluster.restart(each)
         cluster.wait()
-    assert (count_repaired(cluster), places(members, names)) == (0, {"XX"})
+    assert (count_repaired(cluster), places(members, names)) == (0, {"AA"})
 
 
 def test_a_reboot_changes_the_machines_name_and_copies_nothing(new_cluster, names):
-    members = start_on(cluster := new_cluster(ADDRESSES, 2), names, "XXYY")
+    members = start_on(cluster := new_cluster(ADDRESSES, 2), names, "AABB")
     write_all_kinds(cluster, members[0])
     for each in members[2:]:
         stop(each)
     cluster.wait(60)
     for each in members[2:]:
-        names[each.host] = "Z"
+        names[each.host] = "C"
         cluster.restart(each)
         cluster.wait()
-    assert (count_repaired(cluster), places(members, names)) == (0, {"XZ"})
+    assert (count_repaired(cluster), places(members, names)) == (0, {"AC"})
 
 
 @pytest.mark.parametrize("seed", range(4))
 def test_stories_on_two_machines_keep_all_claims(seed, names):
-    names |= {host_of(number): "XY"[number % 2] for number in range(64)}
+    names |= {host_of(number): "AB"[number % 2] for number in range(64)}
     assert (verdict := run_seed(seed)).faults == [], str(verdict)
 
 
 def test_the_checker_finds_a_placement_that_ignores_machines(names, monkeypatch):
-    names |= {host_of(number): "XY"[number % 2] for number in range(64)}
+    names |= {host_of(number): "AB"[number % 2] for number in range(64)}
     make_plan = CopyPlan.__init__
 
     def make_blind_plan(plan, present, copies):
