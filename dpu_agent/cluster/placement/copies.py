@@ -89,13 +89,12 @@ class CopyPlan:
     def takers(self, keepers: Iterable[int], candidates: Iterable[int]) -> list[int]:
         """The first candidates that fill what the keepers lack: zones, machines, then the count."""
         counted, chosen = self.members.keys() & keepers, list[int]()
-        while not self.is_enough(counted):
+        while True:
             candidates, again = tee(candidates)
             if (boot := self._best_taker(counted, again)) is None:
-                break
+                return chosen
             counted.add(boot)
             chosen.append(boot)
-        return chosen
 
     def _best_taker(self, counted: set[int], candidates: Iterable[int]) -> int | None:
         """The first candidate that adds most, if any adds what is lacking."""
@@ -103,6 +102,8 @@ class CopyPlan:
         machines = {self._machine_of[boot] for boot in counted}
         lacks_copy, lacks_zone = len(counted) < self.copies, len(zones) < self._least_zones
         lacks_machine = len(machines) < (self.machines if lacks_copy else self._least_machines)
+        if not (lacks_zone or lacks_machine or lacks_copy):
+            return None
         best, best_gain = None, (False, False, False)
         for boot in filterfalse(counted.__contains__, candidates):
             machine = self._machine_of[boot]
