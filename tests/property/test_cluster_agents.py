@@ -335,7 +335,7 @@ PLANTED = {
         "a commit has too few copies", 18, {(parcels, "settle"): remove_the_losing_side}
     ),
     "a fork discards its copies too early": Planted(
-        "a commit has too few copies", 10, {(ConversationCopies, "spread"): spread_no_new_fork}
+        "a commit has too few copies", 13, {(ConversationCopies, "spread"): spread_no_new_fork}
     ),
     "a damaged block ignores its copy": Planted(
         "a copy is missing without a condition",
