@@ -39,7 +39,7 @@ CHECKED ?= -m 'checked or not (slow or long)' tests/integration/agent/test_agent
 	$(addprefix tests/unit/dpu_agent/,cache data features/nvmeof offload segments tiers) \
 	$(addprefix tests/unit/,emulator/pcie emulator/roce host_driver/command_queue kvlane/transport)
 
-.PHONY: help setup demo demo-cluster cluster-soak copies-soak test test-quick test-slow test-checked test-long test-nojit test-nojit-quick warm-check install-check entries wheel arm64 conda litmus deploy-check faults lost-agent upgrade-soak systemd store-soak model-soak offload-soak conformance conformance-soak c-programs c-programs-soak engines pyverbs interop interop-upstream roce-soak fuzz-soak crash-soak lint format proto bench bench-peers clean
+.PHONY: help setup demo demo-cluster cluster-soak copies-soak test test-quick test-slow test-checked test-long test-nojit test-nojit-quick warm-check install-check entries wheel arm64 conda litmus deploy-check deploy-quick faults lost-agent upgrade-soak systemd store-soak model-soak offload-soak conformance conformance-soak c-programs c-programs-soak engines pyverbs interop interop-upstream roce-soak fuzz-soak crash-soak lint format proto bench bench-peers clean
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  make %-17s %s\n", $$1, $$2 }' Makefile
@@ -114,9 +114,16 @@ conda: ## Run the README's example, run and doctor on conda-forge's Pythons; ARG
 litmus: setup ## Record herd7's verdicts on the memory order of rings and locks
 	$(BIN)/python -m tests.litmus
 
-deploy-check: setup ## Check deploy/ and the standard APIs with their tools (root); ARGS='-k chart'
+deploy-check: setup ## Run deploy/ on a real Kubernetes, and check it with its tools (root); ARGS='-k chart'
 	scripts/install-tools deploy
-	$(BIN)/pytest -vs -ofaulthandler_timeout=3600 tests/deployment/*_checks.py $(ARGS)
+	$(BIN)/python -m tests.deployment.images
+	scripts/kubernetes $(BIN)/pytest -vs -ofaulthandler_timeout=3600 tests/deployment/*_checks.py $(ARGS)
+
+deploy-quick: setup ## Run the chart's first recipe on Kubernetes, with the clone's code (root)
+	scripts/install-tools kubernetes
+	$(BIN)/kvlane compile
+	KUBE_MOUNTS=$$($(BIN)/python -m tests.deployment.images --mounts) scripts/kubernetes \
+		$(BIN)/pytest -qs tests/deployment/kubernetes_checks.py -k $(if $(ARGS),$(ARGS),daemon_set)
 
 faults: setup ## Give an agent bad disks, little memory and a jumping clock (root)
 	scripts/install-tools faults

@@ -14,10 +14,11 @@ spec:
       imagePullPolicy: IfNotPresent
       # The agent gets IPC_LOCK, which lifts the memlock limit that the pod inherits.
       command: [setpriv-ipc-lock, --inh-caps=+ipc_lock, --ambient-caps=+ipc_lock, kvlane]
-      args:
-        - agent
-        - --config=/etc/kvlane/agent.yaml
-        - --set=control.health_listen=0.0.0.0:50059
+      args: [agent]
+      # The agent and each command in the pod read their settings from these.
+      env:
+        - {name: KVLANE_CONFIG, value: /etc/kvlane/agent.yaml}
+        - {name: KVLANE_SET, value: "control.health_listen=0.0.0.0:50059"}
       ports:
         - {name: control, containerPort: 50057}
         - {name: health, containerPort: 50059}

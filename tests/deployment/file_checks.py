@@ -23,7 +23,17 @@ from kvlane.base.system.release import installed_release
 from kvlane.limits import DEFAULT_CONTROL_PORT
 from kvlane_tools.command_line.main import main
 from kvlane_tools.command_line.overrides import add_settings
-from tests.deployment.tools import CHART, DEPLOY, arguments_of, helm, pod_of, read, rendered, tool
+from tests.deployment.tools import (
+    CHART,
+    DEPLOY,
+    helm,
+    overrides_of,
+    pod_of,
+    read,
+    rendered,
+    tool,
+    variables_of,
+)
 
 SERVICE = read("kubernetes/dpu-service.yaml")
 FROM_DPF = {
@@ -108,8 +118,7 @@ def validate(documents: list[Any], folder: Path, *, fails: bool = False) -> None
 
 def config_of(pod: Any, text: str) -> AgentConfig:
     settings = yaml.safe_load(text)
-    overrides = [each.removeprefix("--set=") for each in arguments_of(pod)[2:] if each != "--set"]
-    add_settings(settings, overrides)
+    add_settings(settings, overrides_of(pod))
     return load_mapping(AgentConfig, settings)
 
 
@@ -149,7 +158,8 @@ def test_values_without_the_newer_ones_give_the_same_pod() -> None:
 def test_settings_from_the_environment_are_left_to_the_agent() -> None:
     arguments = ["--set=store.capacity_bytes=$(SIZE)", "--set=data.workers=$(LANES)"]
     pod, _ = pod_of({"extraArgs": arguments, "requests": {"cpu": "100m"}})
-    assert [each for each in arguments_of(pod) if re.search("capacity|workers", each)] == arguments
+    given = [f"--set={each}" for each in overrides_of(pod) if re.search("capacity|workers", each)]
+    assert given == arguments
     assert pod["containers"][0]["resources"]["requests"] == {"cpu": "100m"}
 
 
@@ -193,7 +203,7 @@ def test_the_parts_of_a_scaled_cluster_name_each_other() -> None:
     assert (shared["name"], shared["appProtocol"]) == ("tcp-control", "tcp")
     assert service["spec"]["selector"] == pod["metadata"]["labels"]
     assert parts["PodDisruptionBudget"]["spec"]["selector"] == members["spec"]["selector"]
-    assert "--set=cluster.seeds=[kv-members.default.svc:50058]" in arguments_of(pod["spec"])
+    assert "cluster.seeds=[kv-members.default.svc:50058]" in overrides_of(pod["spec"])
     _, *hook = pod["spec"]["containers"][0]["lifecycle"]["preStop"]["exec"]["command"]
     assert CliRunner().invoke(main, [*hook, "--help"]).exit_code == 0
 
@@ -202,8 +212,8 @@ def test_as_many_pods_as_copies_are_seeds_by_name() -> None:
     values = VALUES["scaled"] | {"config": {"cluster": {"shared": {"copies": 2}}}}
     (members,) = (each for each in rendered(values) if each["kind"] == "StatefulSet")
     service = "kv-members.default.svc:50058"
-    seeds = f"--set=cluster.seeds=[{service},kv-agent-0.{service},kv-agent-1.{service}]"
-    assert seeds in arguments_of(members["spec"]["template"]["spec"])
+    seeds = f"cluster.seeds=[{service},kv-agent-0.{service},kv-agent-1.{service}]"
+    assert seeds in overrides_of(members["spec"]["template"]["spec"])
 
 
 def test_the_query_of_the_scaled_object_gives_the_highest_recommendation(tmp_path: Path) -> None:
@@ -287,8 +297,19 @@ def test_the_static_pod_passes_the_schema_and_a_typo_does_not(tmp_path: Path) ->
     validate([pod], tmp_path, fails=True)
 
 
+def test_the_engines_pod_passes_the_schema(tmp_path: Path) -> None:
+    validate([read("kubernetes/engine-pod.yaml")], tmp_path)
+
+
+def test_a_named_zone_stays_and_the_machine_is_the_node() -> None:
+    named = VALUES["StatefulSet"] | {"config": {"cluster": {"zone": "rack-7"}}}
+    for values, zone in (VALUES["StatefulSet"], "$(NODE_NAME)"), (named, "rack-7"):
+        cluster = config_of(*pod_of(values)).cluster
+        assert (cluster.zone, cluster.machine) == (zone, "$(NODE_NAME)")
+
+
 def test_the_chart_applies_the_values_that_dpf_adds() -> None:
-    spec = rendered({"serviceDaemonSet": FROM_DPF})[1]["spec"]
+    spec = rendered({"serviceDaemonSet": FROM_DPF})[-1]["spec"]
     for name in "labels", "annotations":
         assert FROM_DPF[name].items() < spec["template"]["metadata"][name].items()
     assert spec["updateStrategy"] == FROM_DPF["updateStrategy"]
@@ -314,7 +335,6 @@ def test_the_dpu_service_passes_the_schema_of_dpf(tmp_path: Path) -> None:
 def test_ports_paths_and_limits_are_those_of_the_code(name: str) -> None:
     pod, text = pod_of(VALUES.get(name))
     (container,), config = pod["containers"], config_of(pod, text)
-    file = arguments_of(pod)[1]
     listens = {
         "control": config.control.listen,
         "health": config.control.health_listen,
@@ -333,7 +353,7 @@ def test_ports_paths_and_limits_are_those_of_the_code(name: str) -> None:
     assert memory_bytes >= most_bytes(config, config.data.workers or DPU_LANES)
     image = (DEPLOY / "Containerfile").read_text()
     paths = {
-        os.path.dirname(file.removeprefix("--config=")),
+        os.path.dirname(variables_of(pod)["KVLANE_CONFIG"]),
         *re.findall(r"CACHE_DIR=(\S+)", image),
     }
     paths |= {

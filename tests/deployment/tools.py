@@ -15,9 +15,8 @@ DEPLOY = ROOT / "deploy"
 CHART = DEPLOY / "helm/kvlane"
 NETWORK = "192.0.2.0/24"
 TOOLS_PYTHON = ROOT / ".tools/python/bin/python"
-PATH = os.pathsep.join(
-    [os.environ["PATH"], *(f"{ROOT}/.tools/{n}/bin" for n in ("conda", "debian/usr", "python"))]
-)
+_TOOLS = "kubernetes", "conda", "debian/usr", "python"
+PATH = os.pathsep.join([os.environ["PATH"], *(f"{ROOT}/.tools/{n}/bin" for n in _TOOLS)])
 
 
 def tool(*words: object, given: str = "", fails: bool = False) -> str:
@@ -52,5 +51,11 @@ def pod_of(values: dict[str, Any] | None) -> tuple[Any, str]:
     return pods["spec"]["template"]["spec"], parts["ConfigMap"]["data"]["agent.yaml"]
 
 
-def arguments_of(pod: Any, pod_ip: str = "127.0.0.1") -> list[str]:
-    return [each.replace("$(POD_IP)", pod_ip) for each in pod["containers"][0]["args"]]
+def variables_of(pod: Any, pod_ip: str = "127.0.0.1") -> dict[str, str]:
+    """Return the variables from which a pod's commands take their settings."""
+    given = (each for each in pod["containers"][0]["env"] if "value" in each)
+    return {each["name"]: each["value"].replace("$(POD_IP)", pod_ip) for each in given}
+
+
+def overrides_of(pod: Any) -> list[str]:
+    return variables_of(pod)["KVLANE_SET"].splitlines()

@@ -6,6 +6,8 @@ It runs without the image, in network namespaces of its own.
 from __future__ import annotations
 
 import json
+import os
+import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -19,7 +21,7 @@ import pytest
 from dpu_agent.security.cluster_key_file import add_key
 from kvlane.control.tls import make_certificates
 from kvlane_tools.bench.network.lab import Lab, LabMachine, inside
-from tests.deployment.tools import arguments_of, pod_of, tool
+from tests.deployment.tools import pod_of, tool, variables_of
 from tests.support.networks.network_layouts import new_lab
 from tests.support.waiting import wait_until
 
@@ -41,21 +43,18 @@ def lab(tmp_path: Path) -> Iterator[Lab]:
         yield lab
 
 
-def mounted(words: list[str], folder: Path) -> list[str]:
-    return [
-        w.replace("/etc/kvlane", str(folder)).replace("/run/kvlane", str(folder)) for w in words
-    ]
-
-
 @contextmanager
 def serving(machine: LabMachine, values: Any, folder: Path, seed: str) -> Iterator[Any]:
     """Run the pod's agent, with an address for the Service's name. Yield the pod's container."""
     pod, text = pod_of(_SMALL | values)
     (folder / "agent.yaml").write_text(text)
-    words = mounted(arguments_of(pod, machine.ipv4), folder)
-    words = [each.replace("kv-members.default.svc", seed) for each in words]
+    variables = {
+        name: re.sub("/(etc|run)/kvlane", str(folder), text).replace("kv-members.default.svc", seed)
+        for name, text in variables_of(pod, machine.ipv4).items()
+    }
+    words = _KVLANE, *pod["containers"][0]["args"], "--ready-json"
     with inside(machine.path):
-        agent = subprocess.Popen([_KVLANE, *words, "--ready-json"], stdout=subprocess.PIPE)
+        agent = subprocess.Popen(words, env=os.environ | variables, stdout=subprocess.PIPE)
     with agent:
         try:
             assert agent.stdout.readline(), "the agent has not started"
@@ -122,5 +121,5 @@ def test_pods_form_a_cluster_and_may_run_their_hook(
         wait_until(lambda: alive_members() == 2)
         kvlane(first, "replay", "--target=127.0.0.1:50057", "--requests=3", *tls)
         _, *hook = container["lifecycle"]["preStop"]["exec"]["command"]
-        kvlane(second, *mounted(hook, tmp_path))
+        kvlane(second, *hook, *tls)
         assert json.loads(kvlane(first, "cluster", "drain", "--json", *tls))["handed_blocks"]

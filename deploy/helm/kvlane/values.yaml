@@ -20,8 +20,8 @@ config:
 
 # A directory on each node for the nvme tier, owned by user 4791. Empty turns the tier off.
 stateHostPath: ""
-# A directory on each node, owned by user 4791. Pods that mount it get shared memory instead of TCP,
-# and the agent trusts them.
+# A directory on each node, of user and group 4791 and with mode 2770. Pods that mount it, and have
+# supplementalGroups: [4791], get shared memory instead of TCP. They are trusted with that memory.
 sharedHostPath: ""
 
 # Set at least one of the next two.
@@ -53,7 +53,8 @@ extraVolumeMounts: []
 # the labels, annotations, nodeSelector and resources of serviceDaemonSet.
 statefulSet:
   enabled: false
-  replicas: 3
+  # The number of pods. Empty keeps the present number, and begins with 3.
+  replicas:
   # A Secret with cluster.keys, from `kvlane cluster keygen`.
   keySecret: ""
   # The size of each member's volume, such as 200Gi. Keep config.nvme.capacity_bytes below it.

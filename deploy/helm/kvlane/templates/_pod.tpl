@@ -15,6 +15,44 @@ else new pods could found a second cluster while the old ones wait for a node.
 {{- end }}
 {{- end }}
 
+{{/* The settings that override config, one on each line: the chart's own, and those of extraArgs. */}}
+{{- define "kvlane.overrides" -}}
+{{- $set := .Values.statefulSet }}
+{{- $networks := include "kvlane.trustedNetworks" . | fromJsonArray }}
+control.listen=0.0.0.0:50057
+control.health_listen=0.0.0.0:50059
+metrics.listen={{ empty $networks | ternary "127.0.0.1" "0.0.0.0" }}:9464
+{{- with .Values.sharedHostPath }}
+device.shared_directory={{ toJson . }}
+{{- end }}
+{{- if or .Values.stateHostPath (and $set.enabled $set.storage) }}
+nvme.directories=/var/lib/kvlane
+{{- end }}
+{{- if $set.enabled }}
+cluster.listen=$(POD_IP):50058
+cluster.seeds=[{{ include "kvlane.seeds" . }}]
+cluster.key_file=/run/kvlane/keys/cluster.keys
+cluster.machine="$(NODE_NAME)"
+{{- if not (dig "cluster" "zone" "" .Values.config) }}
+cluster.zone="$(NODE_NAME)"
+{{- end }}
+{{- end }}
+{{- if .Values.tlsSecret }}
+security.tls_directory=/run/kvlane/tls
+{{- end }}
+{{- range include "kvlane.extraArgs" . | fromJsonArray }}
+{{- if hasPrefix "--set=" . }}
+{{ trimPrefix "--set=" . }}
+{{- end }}
+{{- end }}
+{{- with $networks }}
+security.trusted_networks={{ toJson . }}
+{{- end }}
+{{- with (include "kvlane.sized" . | fromJson).lanes }}
+data.workers={{ . }}
+{{- end }}
+{{- end }}
+
 {{/* The agent's pod, in the DaemonSet and in the StatefulSet. */}}
 {{- define "kvlane.pod" -}}
 {{- $service := .Values.serviceDaemonSet }}
@@ -24,7 +62,6 @@ else new pods could found a second cluster while the old ones wait for a node.
 {{- $onHost := and .Values.hostNetwork (not $set.enabled) }}
 {{- $hasFiles := or .Values.stateHostPath (and $set.enabled $set.storage) }}
 {{- $sized := include "kvlane.sized" . | fromJson }}
-{{- $networks := include "kvlane.trustedNetworks" . | fromJsonArray }}
 {{- $ofPod := dict "runAsNonRoot" true "runAsUser" 4791 "runAsGroup" 4791 "fsGroup" 4791 "seccompProfile" (dict "type" "RuntimeDefault") }}
 {{- $ofPod = mergeOverwrite $ofPod (.Values.podSecurityContext | default dict) }}
 {{- $given := .Values.securityContext | default dict }}
@@ -62,39 +99,21 @@ spec:
   containers:
     - name: agent
       image: {{ printf "%s:%s" .Values.image.repository (.Values.image.tag | default .Chart.AppVersion | toString) | quote }}
+      # The agent and each command in the pod read their settings from these.
       env:
         - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+        - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+        - {name: KVLANE_CONFIG, value: /etc/kvlane/agent.yaml}
+        - {name: KVLANE_SET, value: {{ include "kvlane.overrides" . | trim | toJson }}}
       {{- if $takesLock }}
       command: [setpriv-ipc-lock, --inh-caps=+ipc_lock, --ambient-caps=+ipc_lock, kvlane]
       {{- end }}
       args:
         - agent
-        - --config=/etc/kvlane/agent.yaml
-        - --set=control.listen=0.0.0.0:50057
-        - --set=control.health_listen=0.0.0.0:50059
-        - --set=metrics.listen={{ empty $networks | ternary "127.0.0.1" "0.0.0.0" }}:9464
-        {{- with .Values.sharedHostPath }}
-        - {{ printf "--set=device.shared_directory=%s" (toJson .) | toJson }}
-        {{- end }}
-        {{- if $hasFiles }}
-        - --set=nvme.directories=/var/lib/kvlane
-        {{- end }}
-        {{- if $set.enabled }}
-        - --set=cluster.listen=$(POD_IP):50058
-        - --set=cluster.seeds=[{{ include "kvlane.seeds" . }}]
-        - --set=cluster.key_file=/run/kvlane/keys/cluster.keys
-        {{- end }}
-        {{- if .Values.tlsSecret }}
-        - --set=security.tls_directory=/run/kvlane/tls
-        {{- end }}
-        {{- range .Values.extraArgs }}
+        {{- range include "kvlane.extraArgs" . | fromJsonArray }}
+        {{- if not (hasPrefix "--set=" .) }}
         - {{ toJson . }}
         {{- end }}
-        {{- with $networks }}
-        - {{ printf "--set=security.trusted_networks=%s" (toJson .) | toJson }}
-        {{- end }}
-        {{- with $sized.lanes }}
-        - --set=data.workers={{ . }}
         {{- end }}
       ports:
         - {name: control, containerPort: 50057}
@@ -105,14 +124,7 @@ spec:
       lifecycle:
         preStop:
           exec:
-            command:
-              - kvlane
-              - cluster
-              - leave
-              - --if-surplus
-              {{- if .Values.tlsSecret }}
-              - --tls-directory=/run/kvlane/tls
-              {{- end }}
+            command: [kvlane, cluster, leave, --if-surplus]
       {{- end }}
       securityContext: {{ mergeOverwrite $ofAgent $given | toJson }}
       resources: {{ toJson $sized.resources }}

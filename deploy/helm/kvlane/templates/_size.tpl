@@ -28,6 +28,11 @@
 {{- div $capacity (min (sub $least (mod $least 4096)) $nominal 1048576) }}
 {{- end }}
 
+{{/* extraArgs as a JSON array, in which each setting is one word: --set=NAME=VALUE. */}}
+{{- define "kvlane.extraArgs" -}}
+{{ .Values.extraArgs | default list | join "\x00" | replace "--set\x00" "--set=" | splitList "\x00" | compact | toJson }}
+{{- end }}
+
 {{/* The settings that the agent gets, by their dotted names: config, the chart's own, and extraArgs. */}}
 {{- define "kvlane.settings" -}}
 {{- $all := dict }}
@@ -48,7 +53,7 @@
 {{- range $name, $isSet := dict "cluster.listen" $set.enabled "device.shared_directory" .Values.sharedHostPath "security.tls_directory" .Values.tlsSecret }}
 {{- if $isSet }}{{ $_ := set $all $name true }}{{ end }}
 {{- end }}
-{{- range .Values.extraArgs | default list | join "\x00" | replace "--set\x00" "--set=" | splitList "\x00" }}
+{{- range include "kvlane.extraArgs" . | fromJsonArray }}
 {{- if regexMatch "^--set=.+=" . }}
 {{- $parts := splitn "=" 3 . }}
 {{- $_ := set $all $parts._1 (get (print "value: " $parts._2 | fromYaml) "value") }}

@@ -11,8 +11,8 @@ metadata:
   labels: {{ $labels }}
 spec:
   serviceName: {{ .Release.Name }}-members
-  {{- if not $set.autoscaling.enabled }}
-  replicas: {{ $set.replicas }}
+  {{- with include "kvlane.replicas" . }}
+  replicas: {{ . }}
   {{- end }}
   # After a stop of all, no member is ready before it has heard the others.
   podManagementPolicy: Parallel
