@@ -31,9 +31,8 @@ _STAND_IN_MOUNTS = sorted({"/usr", str(ROOT), os.path.realpath(sys.prefix), sys.
 _SUITE = re.findall(r"^ARG BASE=debian:(\w+)-", (DEPLOY / "Containerfile").read_text(), re.M)[0]
 _PYTHON = "3.13"
 """That of the suite."""
-_SOURCES = (
-    "pyproject.toml README.md LICENSE proto deploy dpu_agent host_driver emulator kvlane_tools"
-)
+_SOURCES = "pyproject.toml README.md LICENSE proto deploy dpu_agent host_driver emulator"
+_SOURCES += " kvlane_tools"
 
 
 class Builder:
