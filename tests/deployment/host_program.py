@@ -1,7 +1,7 @@
-"""Runs in an engine's pod: it stores persistent blocks and reads them, as long as it lives.
+"""Runs in an engine's pod: it stores blocks and reads them, as long as it lives.
 
-The argument has an engine's settings as JSON. Each line of the input gets a report as JSON, of the
-time since the last one. This file needs only the driver.
+The arguments are an engine's settings as JSON, and whether blocks can be persistent. Each line of
+the input gets a report as JSON, of the time since the last one. This file needs only the driver.
 """
 
 import json
@@ -15,7 +15,7 @@ import host_driver
 from host_driver.integrations.agent_link import AgentLink
 
 BLOCK_BYTES, MOST_BLOCKS = 16 << 10, 4000
-settings = json.loads(sys.argv[1])
+settings, has_ssd = json.loads(sys.argv[1]), sys.argv[2] == "True"
 config = host_driver.DriverConfig(spin_us=0, tls_directory=settings.get("tls_directory", ""))
 link = AgentLink(settings["target"], host_driver.Namespace(name="pod"), config=config, wait_s=None)
 acknowledged, lock = [], threading.Lock()
@@ -28,7 +28,7 @@ def block_of(key):
 
 
 def store(key):
-    result = link.call(lambda dpu: dpu.store([key], [block_of(key)], persistent=True), None)
+    result = link.call(lambda dpu: dpu.store([key], [block_of(key)], persistent=has_ssd), None)
     if result is not None and result.ok.all():
         acknowledged.append(key)
 
@@ -57,7 +57,7 @@ def keep_working():
 def report(patience_s):
     """Read every acknowledged block. A restarted cluster needs a moment to find them all."""
     end_s = time.monotonic() + patience_s
-    while len(acknowledged) < 50 and time.monotonic() < end_s:
+    while (len(acknowledged) < 50 or not figures["reads"]) and time.monotonic() < end_s:
         time.sleep(0.1)
     with lock:
         during, lost = dict(figures), list(acknowledged)

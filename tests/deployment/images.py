@@ -76,7 +76,7 @@ def write_stand_in(archive: Path, kernels: Path) -> None:
     layer = io.BytesIO()
 
     def for_all(entry: tarfile.TarInfo) -> tarfile.TarInfo:
-        return entry.replace(mode=0o755, uid=0, gid=0)
+        return entry.replace(mode=0o755, uid=0, gid=0, deep=False)
 
     with tarfile.open(fileobj=layer, mode="w") as files:
         files.add(kernels, f"opt/kernels/{kernels.name}", filter=for_all)

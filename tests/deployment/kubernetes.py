@@ -25,6 +25,7 @@ SMALL = {
 }
 """Values with which four agents fit a machine of two cores."""
 _REPLACED = {"YOUR/kvlane": REPOSITORY, "200Gi": "1Gi", "180GiB": "256MiB", "sudo ": ""}
+_START = "kubectl apply -f engine.json"
 _COMMAND_S, _PATIENCE_S = 600, 90
 _EVERYTHING = """kubectl get pods -o wide; kubectl get events | tail -15
 for pod in $(kubectl get pods -o name); do echo $pod; kubectl logs --tail=25 $pod; done"""
@@ -143,14 +144,14 @@ class Host:
 
 
 @contextmanager
-def hosting(user: User, pod: Any, start: str = "kubectl apply -f engine.json") -> Iterator[Host]:
+def hosting(user: User, pod: Any, start: str = _START, *, has_ssd: bool = True) -> Iterator[Host]:
     """Start an engine's pod by a command, and store its first blocks."""
     (user.folder / "engine.json").write_text(json.dumps(pod))
     name = pod["metadata"]["name"]
     user.run(f"{start}\nkubectl wait --for=condition=Ready pod/{name} --timeout=120s")
     program = Path(__file__).with_name("host_program.py").read_text()
     words = ["kubectl", "exec", "-i", name, "--", "python", "-c", program]
-    words += pod["spec"]["containers"][0]["args"]
+    words += *pod["spec"]["containers"][0]["args"], str(has_ssd)
     pipes: Any = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     with subprocess.Popen(words, env=user.variables, text=True, **pipes) as process:
         try:

@@ -24,12 +24,14 @@ _REFERENCE = "reference/deployment.md"
 _MEMBERS = {"target": "cluster://kvlane-members:50057", "without": ("shared",)}
 _ROLLED = "kubectl rollout status statefulset/kvlane-agent --timeout=400s"
 _UPGRADE = "helm upgrade kvlane deploy/helm/kvlane --wait --reuse-values"
-_LOCAL = """{apiVersion: storage.k8s.io/v1, kind: StorageClass, provisioner: kubernetes.io/no-provisioner,
+_LOCAL = """{apiVersion: storage.k8s.io/v1, kind: StorageClass,
+ provisioner: kubernetes.io/no-provisioner,
  metadata: {name: local, annotations: {storageclass.kubernetes.io/is-default-class: "true"}},
  volumeBindingMode: WaitForFirstConsumer}"""
 _KEDA = """{apiVersion: apiextensions.k8s.io/v1, kind: CustomResourceDefinition,
  metadata: {name: scaledobjects.keda.sh}, spec: {group: keda.sh, scope: Namespaced,
-  names: {plural: scaledobjects, kind: ScaledObject}, versions: [{name: v1alpha1, served: true, storage: true,
+  names: {plural: scaledobjects, kind: ScaledObject},
+  versions: [{name: v1alpha1, served: true, storage: true,
    schema: {openAPIV3Schema: {type: object, x-kubernetes-preserve-unknown-fields: true}}}]}}"""
 """KEDA's image cannot be had here, so the tests scale in its place."""
 _MLOCK = "import ctypes as c; print(c.CDLL(None).mlock(c.create_string_buffer(1 << 26), 1 << 26))"
@@ -62,7 +64,7 @@ def test_the_daemon_set_serves_an_engine_through_shared_memory(user: User) -> No
         user.run(on_machines, on=node)
     assert re.search(r"trouble\s+none", user.run(install))
     start = start.replace("deploy/kubernetes/engine-pod.yaml", "engine.json")
-    with hosting(user, engine_pod(nodeName="node2"), start) as host:
+    with hosting(user, engine_pod(nodeName="node2"), start, has_ssd=False) as host:
         assert host.check("with the agent's group")["transport"] == "shm"
 
 
@@ -96,7 +98,7 @@ def test_the_static_pod_serves_a_host_on_another_machine(user: User) -> None:
         assert "serving" in user.run(f"{inside} kvlane status || true")
         place: Any = {"nodeName": "node2", "hostNetwork": True}
         pod = engine_pod(target="192.0.2.7:50057", without=("tls", "shared"), **place)
-        with hosting(user, pod) as host:
+        with hosting(user, pod, has_ssd=False) as host:
             assert host.check("the static pod")["transport"] == "tcp"
     finally:
         user.run("rm /etc/kubelet.d/static-pod.yaml", on="node1")
