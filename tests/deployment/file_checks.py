@@ -255,6 +255,27 @@ def test_an_agent_without_tls_or_trusted_networks_is_refused(kind: Any, empty: A
     assert "tlsSecret and trustedNetworks are both empty" in said
 
 
+@pytest.mark.parametrize(
+    ("values", "cause"),
+    [
+        ({"config": {"offload": {"pipeline": "aes-256-gcm"}}}, "masterKeySecret is empty"),
+        ({"masterKeySecret": "master"}, "keyClaim is empty"),
+        (VALUES["StatefulSet"] | {"masterKeySecret": "master"}, "keyClaim is empty"),
+        (
+            VALUES["StatefulSet"]
+            | {
+                "config": {
+                    "offload": {"pipeline": "aes-256-gcm", "key_directory": "/var/lib/kvlane"}
+                }
+            },
+            "each pod's own volume",
+        ),
+    ],
+)
+def test_encryption_without_lasting_and_shared_keys_is_refused(values: Any, cause: str) -> None:
+    assert cause in helm("template", "kv", values=values, fails=True)
+
+
 def test_autoscaling_without_a_way_for_prometheus_is_refused() -> None:
     values = VALUES["scaled"] | VALUES["only TLS"]
     assert "network of Prometheus" in helm("template", "kv", values=values, fails=True)

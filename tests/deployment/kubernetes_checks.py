@@ -68,7 +68,7 @@ def test_the_daemon_set_serves_an_engine_through_shared_memory(user: User) -> No
         assert host.check("with the agent's group")["transport"] == "shm"
 
 
-def test_an_engine_without_the_agents_group_shows_in_the_status(user: User) -> None:
+def test_a_lone_agent_names_an_engine_without_its_group_and_begins_to_encrypt(user: User) -> None:
     on_machines, _, _ = printed("deploy.md", "Kubernetes")
     for node in NODES:
         user.run(f"{on_machines}\ninstall -d -o 4791 -g 4791 /mnt/state", on=node)
@@ -82,8 +82,11 @@ def test_an_engine_without_the_agents_group_shows_in_the_status(user: User) -> N
         assert "/var/lib/kvlane-shared" in user.run(
             f"kubectl exec {agent} -- kvlane status || true"
         )
-        user.run(f"{_UPGRADE} --set config.store.policy=sieve")
-        host.check("an upgrade of a lone agent", longest_gap_s=None)
+        make_keys = printed(_REFERENCE, "Encryption in pods")[0].partition("helm ")[0]
+        values = "masterKeySecret=kvlane-master,config.offload.pipeline=aes-256-gcm"
+        user.run(f"{make_keys}{_UPGRADE} --set {values}")
+        user.run("kubectl rollout status daemonset/kvlane-agent --timeout=200s")
+        host.check("turning a lone agent's encryption on", longest_gap_s=None)
 
 
 def test_the_static_pod_serves_a_host_on_another_machine(user: User) -> None:
@@ -138,6 +141,27 @@ def _drain(user: User, host: Host) -> None:
     host.check("the end of the drain")
 
 
+def _encrypt(user: User, host: Host) -> None:
+    """A folder that both nodes see stands for a shared file system."""
+    shared = Path(os.environ["KUBE_WORK"], "data-keys")
+    user.run(f"install -d -o 4791 -g 4791 {shared}")
+    both: Any = {"accessModes": ["ReadWriteMany"], "storageClassName": "shared"}
+    size = {"storage": "1Mi"}
+    place = {"capacity": size, "hostPath": {"path": str(shared)}}
+    user.apply("PersistentVolume", "data-keys", spec=both | place)
+    claim = both | {"resources": {"requests": size}}
+    user.apply("PersistentVolumeClaim", "kvlane-data-keys", spec=claim)
+    *make_keys, give_keys, begin = printed(_REFERENCE, "Encryption in pods")[0].splitlines()
+    user.run("\n".join(make_keys))
+    at_once = f"{give_keys} --set config.offload.pipeline=aes-256-gcm"
+    assert "the running members have no keys" in user.run(at_once, fails=True)
+    user.run(give_keys)
+    host.check("an upgrade with changed settings")
+    user.run(begin)
+    host.check("turning encryption on")
+    assert "pod" in user.run("kubectl exec kvlane-agent-2 -- kvlane keys list")
+
+
 def test_a_cluster_keeps_its_blocks_over_routine_steps(user: User) -> None:
     install, grow, shrink = printed(_REFERENCE, "A cluster that scales")
     user.add_volumes()
@@ -147,6 +171,7 @@ def test_a_cluster_keeps_its_blocks_over_routine_steps(user: User) -> None:
     user.run("kubectl exec kvlane-agent-0 -- kvlane doctor")
     with hosting(user, engine_pod(**_MEMBERS)) as host:
         _drain(user, host)
+        _encrypt(user, host)
         _scale_by_hand(user, host, grow, shrink)
         user.run(
             f"kubectl delete pods -l app.kubernetes.io/name=kvlane --grace-period=1\n{_ROLLED}"

@@ -31,6 +31,12 @@ tlsSecret: ""
 # always get the metrics, which have no TLS, so include Prometheus. Empty keeps those on loopback.
 trustedNetworks: []
 
+# For config.offload.pipeline: a Secret with master.key, from `kvlane keys init`.
+masterKeySecret: ""
+# A PersistentVolumeClaim for the data keys, which all pods write as user 4791. Without it, agents
+# on each node keep theirs in stateHostPath; a cluster needs it.
+keyClaim: ""
+
 # These two change the defaults: user 4791, a read-only root, no capability.
 podSecurityContext: {}
 # RDMA locks more memory than a pod may. {capabilities: {add: [IPC_LOCK]}} lifts that limit; the chart

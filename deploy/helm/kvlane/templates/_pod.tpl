@@ -37,8 +37,11 @@ cluster.machine="$(NODE_NAME)"
 cluster.zone="$(NODE_NAME)"
 {{- end }}
 {{- end }}
-{{- if .Values.tlsSecret }}
-security.tls_directory=/run/kvlane/tls
+{{- /* With this and the address, commands need no file, which an upgrade changes under old pods. */}}
+security.tls_directory={{ empty .Values.tlsSecret | ternary (dig "security" "tls_directory" "" .Values.config) "/run/kvlane/tls" | toJson }}
+{{- if .Values.masterKeySecret }}
+offload.master_key_file=/run/kvlane/master/master.key
+offload.key_directory={{ include "kvlane.keyDirectory" . }}
 {{- end }}
 {{- range include "kvlane.extraArgs" . | fromJsonArray }}
 {{- if hasPrefix "--set=" . }}
@@ -55,6 +58,7 @@ data.workers={{ . }}
 
 {{/* The agent's pod, in the DaemonSet and in the StatefulSet. */}}
 {{- define "kvlane.pod" -}}
+{{- include "kvlane.checkKeys" . }}
 {{- $service := .Values.serviceDaemonSet }}
 {{- $set := .Values.statefulSet }}
 {{- $labels := include "kvlane.labels" . | fromJson }}
@@ -154,6 +158,12 @@ spec:
         {{- if .Values.tlsSecret }}
         - {name: tls, mountPath: /run/kvlane/tls, readOnly: true}
         {{- end }}
+        {{- if .Values.masterKeySecret }}
+        - {name: master-key, mountPath: /run/kvlane/master, readOnly: true}
+        {{- end }}
+        {{- if .Values.keyClaim }}
+        - {name: data-keys, mountPath: /run/kvlane/data}
+        {{- end }}
         {{- with .Values.sharedHostPath }}
         - {name: shared-directory, mountPath: {{ toJson . }}}
         {{- end }}
@@ -176,6 +186,12 @@ spec:
     {{- end }}
     {{- with .Values.tlsSecret }}
     - {name: tls, secret: {secretName: {{ toJson . }}, defaultMode: 288}}
+    {{- end }}
+    {{- with .Values.masterKeySecret }}
+    - {name: master-key, secret: {secretName: {{ toString . | toJson }}, defaultMode: 288}}
+    {{- end }}
+    {{- with .Values.keyClaim }}
+    - {name: data-keys, persistentVolumeClaim: {claimName: {{ toString . | toJson }}}}
     {{- end }}
     {{- range .Values.extraVolumes }}
     - {{ toJson . }}

@@ -50,6 +50,9 @@
 {{- if or .Values.stateHostPath (and $set.enabled $set.storage) }}
 {{- $_ := set $all "nvme.directories" "/var/lib/kvlane" }}
 {{- end }}
+{{- if .Values.masterKeySecret }}
+{{- $_ := set $all "offload.key_directory" (include "kvlane.keyDirectory" .) }}
+{{- end }}
 {{- range $name, $isSet := dict "cluster.listen" $set.enabled "device.shared_directory" .Values.sharedHostPath "security.tls_directory" .Values.tlsSecret }}
 {{- if $isSet }}{{ $_ := set $all $name true }}{{ end }}
 {{- end }}
