@@ -28,7 +28,7 @@ spec:
         readOnlyRootFilesystem: true
       resources:
         # Keep this 512 MiB above all that `kvlane doctor` prints for memory.
-        limits: {memory: 3Gi}
+        limits: {memory: 6Gi}
       # Liveness is answered from the start's first moment; readiness waits for links and files.
       startupProbe:
         grpc: {port: 50059, service: liveness}

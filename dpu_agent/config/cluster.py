@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 
-from dpu_agent.cluster.limits import MAX_ADDRESS_BYTES, MAX_NAME_BYTES
+from dpu_agent.cluster.limits import MAX_NAME_BYTES
 from dpu_agent.cluster.membership.timing import TIMINGS
 from dpu_agent.cluster.settings import SharedSettings
 from kvlane.base.settings.config import parse_endpoint, setting
@@ -127,7 +127,5 @@ class ClusterConfig:
             )
         if (self.advertise or parse_endpoint(self.listen)[0]) in ANY_ADDRESS:
             raise ConfigError("advertise names no host, and listen names all; set one address")
-        if len(self.zone.encode()) > MAX_ADDRESS_BYTES:
-            raise ConfigError(f"zone has more than {MAX_ADDRESS_BYTES} bytes; shorten it")
         if len(self.name.encode()) > MAX_NAME_BYTES:
             raise ConfigError(f"name has more than {MAX_NAME_BYTES} bytes; shorten it")

@@ -45,7 +45,8 @@ def rendered(values: dict[str, Any]) -> list[Any]:
 def pod_of(values: dict[str, Any] | None) -> tuple[Any, str]:
     """Return a pod's spec and its agent's file; None stands for the static pod."""
     if values is None:
-        return read("kubernetes/static-pod.yaml")["spec"], (DEPLOY / "agent.yaml").read_text()
+        text = (DEPLOY / "agent-rdma.yaml").read_text()
+        return read("kubernetes/static-pod.yaml")["spec"], text
     parts = {each["kind"]: each for each in rendered(values)}
     pods = parts.get("DaemonSet") or parts["StatefulSet"]
     return pods["spec"]["template"]["spec"], parts["ConfigMap"]["data"]["agent.yaml"]

@@ -83,7 +83,7 @@ def _secure_of(guard: Guard) -> Secure | None:
 
 
 def _shortened(name: str) -> str:
-    """Fit a machine's name into a rumor. That of a Kubernetes node may have 253 bytes."""
+    """Fit a machine or zone into a rumor. The name of a Kubernetes node may have 253 bytes."""
     if len(raw := name.encode()) <= MAX_ADDRESS_BYTES:
         return name
     ending = f"-{zlib.crc32(raw):08x}"
@@ -269,7 +269,7 @@ class ClusterMember:
             capacity_blocks=sum(store.shape.nominal_blocks for store in self.own.stores),
             capacity_bytes=sum(store.shape.capacity_bytes for store in self.own.stores),
             block_bytes=self.own.store.shape.nominal_bytes,
-            zone=cluster.zone,
+            zone=_shortened(cluster.zone),
             events=self._reachable(events.endpoint),
             events_replay=self._reachable(events.replay_endpoint),
             started_ms=self._environment.wall_ms(),

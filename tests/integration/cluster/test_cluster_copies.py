@@ -109,7 +109,10 @@ def test_persistent_blocks_outlive_both_members_of_a_machine(tmp_path):
     names = [f"{'a-long-name.' * 20}{each}" for each in "xxyy"]  # as Kubernetes allows them
     with cluster_of(0, *TWO_COPIES) as cluster:
         members = cluster.add_together(
-            (*files_in(tmp_path / str(number)), f"--set=cluster.machine={name}")
+            (
+                *files_in(tmp_path / str(number)),
+                *(f"--set=cluster.{each}={name}" for each in ("machine", "zone")),
+            )
             for number, name in enumerate(names)
         )
         await_repair(cluster)

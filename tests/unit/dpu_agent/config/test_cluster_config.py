@@ -31,7 +31,7 @@ def test_seeds_are_a_list_or_a_text(seeds: str) -> None:
         ("listen: 0.0.0.0:1\nkey_file: keys", "advertise"),
         (f"{MEMBER}seeds: [a]", "host:port"),
         (f"{MEMBER}seeds: 7", "expected text"),
-        (f"{MEMBER}zone: {'z' * 65}", "shorten"),
+        (f"{MEMBER}name: {'z' * 300}", "shorten"),
         ("shared: {quotas: {a: {share: 0.6}, b: {share: 0.6}}}", "lower them"),
     ],
 )
