@@ -32,11 +32,13 @@ def unshown(names: list[str], pages: list[str]) -> list[str]:
 
 @pytest.mark.slow
 def test_the_generated_pages_are_fresh(tmp_path: Path) -> None:
+    for name in "reference", "internals":
+        (tmp_path / name).mkdir()
     result = run_python([str(ROOT / "scripts/write-reference"), str(tmp_path)], cwd=tmp_path)
     assert result.returncode == 0, result.stderr
-    fresh = {page.name: page.read_text() for page in tmp_path.glob("*.md")}
+    fresh = {page.relative_to(tmp_path): page.read_text() for page in tmp_path.rglob("*.md")}
     assert fresh
-    committed = {name: (FOLDER / name).read_text() for name in fresh}
+    committed = {name: (FOLDER.parent / name).read_text() for name in fresh}
     assert committed == fresh, "run scripts/write-reference"
 
 
