@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import math
+from bisect import bisect
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from html import escape as escape_markup
+from itertools import groupby
 
 from kvlane.base.text.plain_text import plain_text
 
@@ -117,6 +119,8 @@ class Line:
     """Whether the line is the chart's subject; it is bold."""
     is_faint: bool = False
     """Whether the line is only for comparison; it is grey and has no label."""
+    gaps: Sequence[float] = ()
+    """Rising values of x without a y. The line breaks there, and the axis covers them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -229,7 +233,8 @@ class _Frame:
 
 def _plot(chart: Chart) -> list[str]:
     points = [point for line in chart.lines for point in line.points]
-    x_axis = axis_around([x for x, _ in points] + list(chart.x_labels), is_log=chart.x_is_log)
+    gaps = [x for line in chart.lines for x in line.gaps]
+    x_axis = axis_around([x for x, _ in points] + [*gaps, *chart.x_labels], is_log=chart.x_is_log)
     margin = _RIGHT_WITH_LABELS if chart.label_ends else _RIGHT
     frame = _Frame(x_axis, axis_from_zero(y for _, y in points), WIDTH - margin)
     parts = [*_y_axis(chart, frame), *_x_axis(chart, frame)]
@@ -278,18 +283,23 @@ def _x_axis(chart: Chart, frame: _Frame) -> list[str]:
 
 
 def _line(line: Line, style: Style, frame: _Frame) -> list[str]:
-    places = [(frame.x(x), frame.y(y)) for x, y in line.points]
-    path = " ".join(f"{x:.1f},{y:.1f}" for x, y in places)
-    parts = [f'<polyline points="{path}" {_stroke(style)}/>']
-    if len(places) > _MOST_MARKS:
-        return parts
-    for (x, y), (at, value) in zip(places, line.points, strict=True):
-        told = escape(f"{line.name}: {tick_text(value)} at {tick_text(at)}")
-        parts.append(
-            f'<circle cx="{x:.1f}" cy="{y:.1f}" r="{1 + style.width:.1f}" '
-            f'style="fill:{style.colour}"><title>{told}</title></circle>'
-        )
+    parts = []
+    for _, group in groupby(line.points, lambda point: bisect(line.gaps, point[0])):
+        piece = list(group)
+        path = " ".join(f"{frame.x(x):.1f},{frame.y(y):.1f}" for x, y in piece)
+        parts.append(f'<polyline points="{path}" {_stroke(style)}/>')
+        if len(piece) == 1 or len(line.points) <= _MOST_MARKS:
+            parts += [_mark(line.name, point, style, frame) for point in piece]
     return parts
+
+
+def _mark(name: str, point: tuple[float, float], style: Style, frame: _Frame) -> str:
+    x, y = point
+    told = escape(f"{name}: {tick_text(y)} at {tick_text(x)}")
+    return (
+        f'<circle cx="{frame.x(x):.1f}" cy="{frame.y(y):.1f}" r="{1 + style.width:.1f}" '
+        f'style="fill:{style.colour}"><title>{told}</title></circle>'
+    )
 
 
 def _end_labels(drawn: Sequence[tuple[Line, Style]], frame: _Frame) -> list[str]:

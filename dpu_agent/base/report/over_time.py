@@ -7,13 +7,13 @@ from dataclasses import dataclass
 
 from dpu_agent.base.report.line_chart import Chart, Line
 from dpu_agent.base.report.page import figure
-from dpu_agent.base.report.units import amount_text
+from dpu_agent.base.report.units import bytes_text, share_text
 
 Series = Mapping[str, Sequence[float]]
 """One value per window, for each named line."""
 SparseSeries = Mapping[str, Sequence[float | None]]
 """A ``Series`` in which some windows have no value."""
-_UNITS = (("TB", 1e12), ("GB", 1e9), ("MB", 1e6), ("kB", 1e3))
+_UNITS = (("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10))
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,14 +29,17 @@ def hits_figure(time: TimeAxis, asked: Sequence[int], hits: Mapping[str, Sequenc
     counts = dict(hits)
     if len(hits) > 1:
         counts["all tiers"] = [sum(each) for each in zip(*hits.values(), strict=True)]
-    rates = {name: hit_rates(each, asked) for name, each in counts.items()}
+    rates = {
+        name: [rate and 100 * rate for rate in hit_rates(each, asked)]
+        for name, each in counts.items()
+    }
     return time_figure(
         "Hits per tier over time",
-        "hits by blocks asked for",
+        "% of the blocks asked for",
         time,
         rates,
         "In each window: blocks of unbroken prefixes that were found in a tier.",
-        lambda value: f"{value:.4f}",
+        lambda value: share_text(value / 100),
         bounds=("all tiers",),
     )
 
@@ -46,17 +49,22 @@ def hit_rates(hits: Sequence[int], asked: Sequence[int]) -> list[float | None]:
     return [hit / whole if whole else None for hit, whole in zip(hits, asked, strict=True)]
 
 
+def unit_of_bytes(series: Series) -> tuple[str, int]:
+    """Return the name and size of the binary unit that suits the largest value."""
+    most = max((value for values in series.values() for value in values), default=0)
+    return next((each for each in _UNITS if most >= each[1]), _UNITS[-1])
+
+
 def bytes_figure(time: TimeAxis, moved: Series) -> str:
     """Chart the bytes moved in each direction over time."""
-    most = max((value for values in moved.values() for value in values), default=0)
-    unit, size = next((each for each in _UNITS if most >= each[1]), _UNITS[-1])
+    unit, size = unit_of_bytes(moved)
     return time_figure(
         "Bytes moved over time",
         f"{unit} in each window",
         time,
         {name: [value / size for value in values] for name, values in moved.items()},
         "Bytes moved between hosts and tiers, promoted, and demoted.",
-        lambda value: amount_text(value * size, "B"),
+        lambda value: bytes_text(value * size),
     )
 
 
@@ -88,6 +96,7 @@ def time_figure(
             name,
             [(end, y) for end, y in zip(time.ends, values, strict=True) if y is not None],
             is_bound=name in bounds,
+            gaps=[end for end, y in zip(time.ends, values, strict=True) if y is None],
         )
         for name, values in series.items()
     ]

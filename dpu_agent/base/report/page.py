@@ -24,6 +24,8 @@ _DARK_COLOURS = (
 )
 _TEXT_CLASS = ' class="text"'
 _TELLING = ("policy", "target", "kvlane", "date")
+_MOST_NARROW_COLUMNS = 3
+"""On a phone, each row of a wider table becomes a block of labelled values."""
 _MOST_OPEN_ROWS = 8
 """A longer table below a chart is folded up."""
 
@@ -72,7 +74,7 @@ h2 {{
   font-size: 1.2rem; margin: 2rem 0 .5rem; padding-top: 1rem; border-top: 1px solid var(--grid);
 }}
 h3 {{ font-size: 1rem; margin: 0 0 .25rem; }}
-p {{ max-width: 46rem; margin: .5rem 0; }}
+p {{ max-width: 46rem; margin: .5rem 0; overflow-wrap: anywhere; }}
 .note, figcaption, summary {{ color: var(--faint); font-size: .9rem; }}
 .charts {{
   display: grid; gap: 1.5rem; margin: 1rem 0;
@@ -96,19 +98,37 @@ table {{
 }}
 th, td {{
   padding: .2rem .7rem; border-bottom: 1px solid var(--grid);
-  text-align: right; white-space: nowrap;
+  text-align: right;
 }}
+td {{ white-space: nowrap; }}
 th {{ font-weight: 600; vertical-align: bottom; }}
 th:first-child, td:first-child {{ text-align: left; padding-left: 0; }}
 th.text, td.text {{ text-align: left; }}
-td.text {{ white-space: normal; min-width: 14rem; }}
+td:first-child, td.text {{ white-space: normal; }}
+td.text {{ overflow-wrap: anywhere; min-width: 7rem; }}
+@media (max-width: 44rem) {{
+  th, td {{ padding: .2rem .4rem; white-space: normal; }}
+  .stacked, .stacked tbody, .stacked td {{ display: block; }}
+  .stacked thead {{ display: none; }}
+  .stacked tr {{
+    display: grid; gap: .2rem .6rem; grid-template-columns: repeat(auto-fill, minmax(6rem, 1fr));
+    padding: .5rem 0; border-bottom: 1px solid var(--grid);
+  }}
+  .stacked td {{ padding: 0; border: 0; text-align: left; overflow-wrap: anywhere; }}
+  .stacked td:first-child, .stacked td.text {{ grid-column: 1 / -1; }}
+  .stacked td:first-child {{ font-weight: 600; }}
+  .stacked td::before {{
+    content: attr(data-label); display: block;
+    color: var(--faint); font-size: .8rem; font-weight: 400;
+  }}
+}}
 .facts {{
   display: grid; gap: .75rem; margin: 1rem 0;
-  grid-template-columns: repeat(auto-fill, minmax(10rem, 1fr));
+  grid-template-columns: repeat(auto-fill, minmax(9rem, 1fr));
 }}
 .facts div {{ border: 1px solid var(--grid); border-radius: .4rem; padding: .5rem .75rem; }}
 .facts dt {{ font-size: .85rem; color: var(--faint); }}
-.facts dd {{ margin: 0; font-size: 1.3rem; font-weight: 600; }}
+.facts dd {{ margin: 0; font-size: 1.3rem; font-weight: 600; overflow-wrap: anywhere; }}
 """
 
 
@@ -152,23 +172,26 @@ def facts(pairs: Sequence[tuple[str, str]]) -> str:
 
 
 def table(headings: Sequence[str], rows: Sequence[Sequence[Cell]]) -> str:
-    """A table that scrolls where the page is narrow."""
+    """Render a table that shows all its columns on a phone too."""
     texts = [isinstance(cell, Text) for cell in rows[0]] if rows else [False] * len(headings)
     head = "".join(
         f'<th scope="col"{_TEXT_CLASS if is_text else ""}>{escape(heading)}</th>'
         for heading, is_text in zip(headings, texts, strict=True)
     )
-    body = "".join(f"<tr>{''.join(map(_cell, row))}</tr>" for row in rows)
+    is_wide = len(headings) > _MOST_NARROW_COLUMNS
+    labels = [f' data-label="{escape(heading)}"' * is_wide for heading in headings]
+    body = "".join(f"<tr>{''.join(map(_cell, row, labels))}</tr>" for row in rows)
+    kind = ' class="stacked"' * is_wide
     return (
-        f'<div class="scroll"><table><thead><tr>{head}</tr></thead>'
+        f'<div class="scroll"><table{kind}><thead><tr>{head}</tr></thead>'
         f"<tbody>{body}</tbody></table></div>"
     )
 
 
-def _cell(cell: Cell) -> str:
+def _cell(cell: Cell, label: str) -> str:
     if isinstance(cell, Text):
-        return f"<td{_TEXT_CLASS}>{escape(cell.text)}</td>"
-    return f"<td>{escape(cell)}</td>"
+        return f"<td{_TEXT_CLASS}{label}>{escape(cell.text)}</td>"
+    return f"<td{label}>{escape(cell)}</td>"
 
 
 def figure(

@@ -104,13 +104,14 @@ def test_whether_a_page_can_be_written_is_known_before_it_is_there(tmp_path: Pat
 
 def test_where_nothing_was_asked_for_no_hit_rate_is_drawn() -> None:
     drawn = hits_figure(TimeAxis("seconds", [1, 2, 3]), [4, 0, 2], {"dram": [1, 0, 2]})
-    assert [told in drawn for told in ("0.25 at 1", "at 2", "1 at 3")] == [True, False, True]
+    assert [told in drawn for told in (" 25 at 1", "at 2", "100 at 3")] == [True, False, True]
+    assert drawn.count("<polyline") == 2, "the line breaks at the gap"
     assert "<td>2</td><td>-</td>" in drawn
     assert "<svg" in hits_figure(TimeAxis("seconds", [1]), [0], {"dram": [0]})
 
 
 @pytest.mark.parametrize(
-    ("most", "unit", "drawn"), [(0, "kB", "0"), (2_500_000, "MB", "2.5"), (4e15, "TB", "4k")]
+    ("most", "unit", "drawn"), [(0, "KiB", "0"), (5 << 19, "MiB", "2.5"), (4000 << 40, "TiB", "4k")]
 )
 def test_bytes_are_drawn_in_a_unit_that_suits_them(most: float, unit: str, drawn: str) -> None:
     chart = bytes_figure(TimeAxis("seconds", [1, 2]), {"promoted": [0, most]})
