@@ -8,10 +8,13 @@ from dataclasses import dataclass
 
 from dpu_agent.base.report.line_chart import Chart, Line
 from kvlane.base.text.plain_text import plain_text
+from kvlane_tools.bench.report import markdown_table
 from kvlane_tools.report.terminal import cell, figures_table, terminal_text
 
 _BAR_COLUMNS = 25
 _LEAST_KL = 1e-6
+_QUALITY = ("equal tokens", "95 % interval", "KL", "equal answers")
+_FIGURES = ("saved", *_QUALITY, "decoding", "x zstd", "x prefill")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -38,14 +41,9 @@ class StepFigures:
 def as_text(model: str, rows: Sequence[StepFigures], originals: Sequence[str]) -> str:
     """Return the table, the bars, and the answers that ran free."""
     title = f"{plain_text(model)}: {rows[0].tokens:,} tokens after {rows[0].contexts} contexts"
-    names = ["saved", "equal tokens", "95 % interval", "KL", "equal answers"]
-    table = figures_table("", ["step"], [*names, "decoding", "x zstd", "x prefill"], box=None)
+    table = figures_table("", ["step"], [*_FIGURES], box=None)
     for row in rows:
-        low, high = (100 * each for each in row.equal_tokens_interval)
-        quality = f"{100 * row.equal_tokens:.2f} %", f"{low:.2f} to {high:.2f}", f"{row.kl:.1e}"
-        speed = f"{row.decoded_bytes_per_s / 1e6:,.0f} MB/s", f"{row.times_zstd:.2f}"
-        cells = row.step, f"{100 * row.saved:.1f} %", *quality, str(row.equal_answers), *speed
-        table.add_row(*map(cell, (*cells, f"{row.times_prefill:,.1f}")))
+        table.add_row(*map(cell, _cells(row)))
     lines = [title, "", terminal_text(table).rstrip(), "", *_bars(rows)]
     for number, original in enumerate(originals):
         lines += "", f"answer {number + 1}: {_one_line(original)}"
@@ -53,6 +51,19 @@ def as_text(model: str, rows: Sequence[StepFigures], originals: Sequence[str]) -
             own = row.answers[number]
             lines.append(f"  {row.step}: {'the same' if own == original else _one_line(own)}")
     return "\n".join(lines)
+
+
+def as_markdown(rows: Sequence[StepFigures]) -> str:
+    """Return only the table."""
+    return markdown_table(["step", *_FIGURES], [*map(_cells, rows)])
+
+
+def _cells(row: StepFigures) -> list[str]:
+    low, high = (100 * each for each in row.equal_tokens_interval)
+    quality = f"{100 * row.equal_tokens:.2f} %", f"{low:.2f} to {high:.2f}", f"{row.kl:.1e}"
+    speed = f"{row.decoded_bytes_per_s / 1e6:,.0f} MB/s", f"{row.times_zstd:.2f}"
+    saved, prefill = f"{100 * row.saved:.1f} %", f"{row.times_prefill:,.1f}"
+    return [row.step, saved, *quality, str(row.equal_answers), *speed, prefill]
 
 
 def _one_line(text: str) -> str:

@@ -157,6 +157,7 @@ def _require_fit(tables: Tables, tried: TriedModel, needs_strong: bool) -> None:
 @click.option("--answers", default=1, type=click.IntRange(0), help="Free answers to print.")
 @click.option("--chart", type=options.FILE, help="Write the chart to this SVG file too.")
 @options.as_json
+@click.option("--markdown", "as_markdown", is_flag=True, help="Print only a Markdown table.")
 def compare(  # noqa: PLR0913 - one for each option
     model: str,
     path: Path | None,
@@ -168,8 +169,11 @@ def compare(  # noqa: PLR0913 - one for each option
     answers: int,
     chart: Path | None,
     as_json: bool,
+    as_markdown: bool,
 ) -> None:
     """Show what each step saves for MODEL, what it does to the text, and how fast it decodes."""
+    if as_json and as_markdown:
+        raise click.UsageError("--json and --markdown exclude each other")
     steps, tell = _steps_in(listed), _teller()
     if chart and chart.suffix != ".svg":
         raise ConfigError(f"--chart is {chart}; name a file that ends in .svg")
@@ -190,7 +194,11 @@ def compare(  # noqa: PLR0913 - one for each option
         comparison.prepare(texts, contexts, tokens, answer_tokens)
         rows = list(comparison.figures(steps, answers))
         originals = comparison.original_answers(answers)
-    listed_rows = json.dumps([*map(asdict, rows)], indent=2)
-    click.echo(listed_rows if as_json else report.as_text(model, rows, originals))
+    if as_json:
+        click.echo(json.dumps([*map(asdict, rows)], indent=2))
+    else:
+        click.echo(
+            report.as_markdown(rows) if as_markdown else report.as_text(model, rows, originals)
+        )
     if chart:
         write_page(chart, as_svg(report.as_chart(model, rows)))

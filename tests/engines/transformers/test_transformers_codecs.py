@@ -47,6 +47,14 @@ def test_compare_lists_each_step_and_draws_a_chart(folder):
     assert "sensing" in (folder / "chart.svg").read_text()
 
 
+@pytest.mark.slow
+def test_compare_prints_only_a_table_as_markdown(folder):
+    options = f"--tables={folder}/tiny.kvtables", "--steps=zstd", "--contexts=1", "--tokens=64"
+    titles, _, row = codec("compare", folder / "tiny", *options, "--markdown").strip().splitlines()
+    cells = dict(zip(titles.split(" | "), row.split(" | "), strict=True))
+    assert (cells["| step"], cells["equal tokens"]) == ("| zstd", "100.00 %")
+
+
 @pytest.mark.parametrize(("step", "times"), [("fast", 3), ("strong", 5)])
 def test_prompt_cache_holds_several_times_the_tokens(folder, step, times):
     model = transformers.AutoModelForCausalLM.from_pretrained(folder / "tiny", dtype=torch.bfloat16)

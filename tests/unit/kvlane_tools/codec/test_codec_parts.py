@@ -64,6 +64,7 @@ def test_sensing_recovers_more_than_the_means():
         ("compare m --steps=", "--steps has"),
         ("compare m --steps=fast:0", "write 1 to 9"),
         ("compare m --chart={folder}/old", "ends in .svg"),
+        ("compare m --json --markdown", "exclude each other"),
         ("compare {folder}/none", "is no folder"),
         ("compare m --tables={folder}/old", "old is unusable"),
         ("calibrate m --text={folder}/none -o {folder}/new", "no file or folder"),
