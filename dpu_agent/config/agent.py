@@ -142,14 +142,15 @@ class SessionsConfig:
         0,
         f"Most sessions open at once; further ones are refused. 0 means {DEFAULT_SESSIONS}, of "
         f"which all but {DEEP_SESSIONS} get {SHALLOW_QUEUE_DEPTH} credits.",
-        rule="Allow one for each rank of each engine, and one more for the scheduler of a vLLM.",
+        rule="Allow one for each rank of each engine. vLLM's scheduler takes one more, or with "
+        "TLS up to one for each rank.",
         minimum=0,
         maximum=MAX_SESSIONS,
     )
     max_queue_depth: int = setting(
         64,
         "Most commands in flight per session; a host that asks for more gets this many credits.",
-        rule="Each credit costs a receive buffer of 64 KiB in every session.",
+        rule="Each credit costs a receive buffer of 64 KiB.",
         minimum=1,
         maximum=MAX_QUEUE_DEPTH,
     )
@@ -317,7 +318,7 @@ class EventsConfig:
         100,
         "Pause between two looks at the changed blocks.",
         unit="milliseconds",
-        rule="A look takes 3 us for each change; the agent pauses at least 20 times as long.",
+        rule="A slow look lengthens the pause, up to a second.",
         minimum=1,
         maximum=60_000,
     )

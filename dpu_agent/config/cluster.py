@@ -62,14 +62,14 @@ class ClusterConfig:
     zone: str = setting("", "A rack or site. Copies go to other zones, and reads to the same.")
     device_options: Mapping[str, object] = setting(
         {},
-        "Options of the NIC between agents. Empty: device.options on hardware; if the agent "
-        "serves udp, that link with two free ports of the advertised host.",
+        "Options of the NIC between nodes, which take the agent's transports. Empty: "
+        "device.options on hardware, and for udp two free ports of the advertised host.",
         rule="A link, faults or a switch here rule out all other transports between nodes.",
     )
     max_peer_sessions: int = setting(
         64,
         "Sessions over which this agent fetches, one for each holder and namespace in use.",
-        rule="Each takes 2 MiB. The one that was idle longest is closed for a new one.",
+        rule="Each takes up to 4 MiB. The one that was idle longest is closed for a new one.",
         minimum=1,
         maximum=MAX_PEER_SESSIONS,
     )

@@ -34,7 +34,7 @@ class TenantConfig:
 
     share: float = setting(
         0.0,
-        "Fraction of each tier's slots that the tenant may keep; others borrow the unused ones.",
+        "Fraction of each tier's bytes that the tenant may keep; others borrow the unused part.",
         rule="All shares may add up to 1. Tenants that are not named share the remainder.",
         minimum=0.0,
         maximum=1.0,

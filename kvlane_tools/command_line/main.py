@@ -139,9 +139,9 @@ def _escape_unencodable() -> None:
 def main(debug: bool) -> None:
     """Keep the KV cache of LLM inference behind a DPU, a real or an emulated one.
 
-    A host pushes lookups and blocks to an agent on the DPU: blocks go over RoCEv2, control
-    over gRPC. Without a DPU everything runs on an emulated SmartNIC, with no hardware, no
-    kernel module and no root.
+    A host pushes lookups and blocks to an agent on the DPU: blocks go over shared memory, RDMA
+    or TCP, control over gRPC. Without a DPU everything runs with no special hardware, no kernel
+    module and no root.
 
     \b
     See it work on this machine, against a private emulated agent:

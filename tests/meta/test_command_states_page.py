@@ -1,4 +1,4 @@
-"""The committed drawing of a command's states is what its script draws."""
+"""The committed page of a command's states is what its script writes."""
 
 from __future__ import annotations
 

@@ -58,7 +58,7 @@ class FairnessConfig:
         "Pause between a lower class's chunks, until this long after the last real-time transfer.",
         unit="us",
         rule="With 0 the weights decide. 400 lowers real-time latency, but unbroken real-time "
-        "traffic then leaves a batch tenant about 2 % of its rate.",
+        "traffic then nearly stops a batch tenant.",
         minimum=0,
         maximum=2000,
     )

@@ -144,7 +144,7 @@ class NvmeConfig:
         "Average block length, which sets the tier's number of slots; 0 follows capacity_bytes.",
         unit=BYTES,
         rule="Set it for small blocks in more than 64 GiB, and to bound the index of large files. "
-        "A block costs up to 210 bytes of memory with lru.",
+        "`kvlane size` prints the value for a model.",
         minimum=0,
     )
     policy: str = setting("lru", "Eviction policy of the SSD tier.", choices=POLICY_NAMES)
@@ -184,7 +184,7 @@ class NvmeConfig:
         20_000,
         "Time limit at shutdown for writing blocks from memory to SSD; 0 writes none.",
         unit="milliseconds",
-        rule="Stay below the supervisor's kill timeout, such as systemd's TimeoutStopSec.",
+        rule="The agent asks systemd for this time; in a pod, stay below its grace period.",
         minimum=0,
         maximum=3_600_000,
     )
@@ -196,8 +196,7 @@ class NvmeConfig:
     compression: str = setting(
         "none",
         "Compression of newly written blocks. Existing blocks stay readable either way.",
-        rule="Use zstd if disk space or bandwidth is scarcer than processors: a core compresses "
-        "about 1 GB/s.",
+        rule="Use zstd if disk space or bandwidth is scarcer than processors.",
         choices=("none", "zstd"),
     )
     compression_level: int = setting(
@@ -240,7 +239,7 @@ class DataConfig:
         DEFAULT_SPIN_US,
         "Microseconds for which an idle worker polls before it sleeps.",
         unit="microseconds",
-        rule="Waking takes 5 to 50 us. A polling worker yields to other threads; on a dedicated "
+        rule="Waking adds latency. A polling worker yields to other threads; on a dedicated "
         "core it may poll for milliseconds.",
         minimum=0,
         maximum=1_000_000,
