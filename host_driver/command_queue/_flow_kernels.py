@@ -1,4 +1,8 @@
-"""Kernels that choose among a session's flows, its TCP connections; see docs/internals/flows.md."""
+"""Kernels that choose among a session's flows, its TCP connections; see docs/internals/flows.md.
+
+The last piece of a cut command leaves first. After a MATCH, the policy's order of a chain does not
+depend on which piece arrives first.
+"""
 
 from __future__ import annotations
 

@@ -103,7 +103,7 @@ def example(name: str) -> str:
     assert found is not None, f"docs/internals/protocol.md has no hex dump {name!r}"
     digits = ""
     for number, line in enumerate(found[1].splitlines()):
-        address, dump = line[:4], line[6:53]
+        address, dump = line[:4], line[6:41]
         assert int(address, 16) == 16 * number
         digits += dump.replace(" ", "")
     return digits

@@ -1,4 +1,12 @@
-"""The rows of ``kvlane bench ceiling``: bytes divided by the longest serial time of a command."""
+"""The rows of ``kvlane bench ceiling``: bytes divided by the longest serial time of a command.
+
+The session sends one command, and the NIC repeats it with other keys. Payload does not move, but
+the agent sums, encrypts and writes it. What the idle agent's timers cost is subtracted.
+
+The SSD rows run in order: STOREs into the empty tier, STOREs after three times its capacity, then
+RETRIEVEs of persistent blocks. Every fourth STORE's blocks are read once, later, so that segments
+do not die in order. The time of those reads counts for the STOREs, and their bytes do not.
+"""
 
 from __future__ import annotations
 
