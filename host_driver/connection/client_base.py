@@ -55,7 +55,7 @@ class Client:
 
     @defers_signals
     def register(self, memory: Any) -> None:
-        """Register the caller's memory until ``free``, for transfers without a copy.
+        """Register the caller's memory until ``free``. Over RDMA, that saves a copy.
 
         Raises ``ConfigError`` if it overlaps a region, ``CapacityError`` for too many regions.
         """

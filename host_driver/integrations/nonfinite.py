@@ -1,6 +1,9 @@
 """Keeps NaN and infinity out of the agent, where they would spoil the answers of every replica.
 
 Only bytes whose type is certain are tested. Padding and packed formats may hold any bits.
+NaN reaches all later layers and tokens, so these parts are left to the test of their neighbours:
+convolution states beside a draft model, DeepSeek's FP8 values on AMD's gfx94, the layers and blocks
+of a tier's row whose form is unknown, and states or draft heads whose type the engine hides.
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ from kvlane_tools.model_size.layers import ModelLayers
 from kvlane_tools.model_size.rank_cache import is_packed
 
 BLOCK_TOKENS = {"vllm": 16, "lmcache": 256, "sglang": 64, "transformers": 16}
-"""Each engine's tokens per block in docs/reference/engines.md."""
+"""Each engine's usual tokens per block."""
 PROMPT_TOKENS = 8192
 
 

@@ -2,7 +2,7 @@
 
 The ``scheduler`` looks prompts up and sends each ``worker`` a ``plan`` of loads and saves. The
 workers run these ``transfers`` in background threads. ``KvlaneTier`` is the other way in: a
-secondary ``tier`` below vLLM's own offloading to the CPU. docs/internals/vllm.md has the map.
+secondary ``tier`` below vLLM's own offloading to the CPU. See also docs/internals/vllm.md.
 """
 
 from __future__ import annotations

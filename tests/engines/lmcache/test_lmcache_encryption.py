@@ -9,7 +9,7 @@ from tests.engines.encrypting_agent import ENCRYPTING, EncryptingAgent
 from tests.engines.lmcache.adapters import OBJECT_BYTES, Adapter, contents, fill, object_keys
 
 SLOT_BYTES = OBJECT_BYTES + (4 << 10)
-"""The size that docs/reference/engines.md asks for."""
+"""An object with room for its frame."""
 
 
 def test_encrypted_objects_come_back_until_their_key_is_destroyed(tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ OBJECTS = CHUNKS_PER_REQUEST * REQUESTS
 
 @pytest.mark.slow
 def test_a_new_server_has_what_the_last_one_stored() -> None:
-    start, serve = printed("docs/engines.md", "--l2-adapter")
+    start, serve = printed("docs/engines.md", "&\nlmcache server")
     with printed_agent(start) as (target, _):
         with LmcacheServer(aimed_at(target, serve)) as server:
             first = server.run_client()
