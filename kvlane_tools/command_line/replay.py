@@ -43,9 +43,10 @@ from kvlane_tools.replay.conclusion import conclusion, next_steps
 from kvlane_tools.replay.page import as_page
 from kvlane_tools.replay.report import ReplayResult
 from kvlane_tools.replay.runner import Replay, ReplayOptions
-from kvlane_tools.replay.tier_watch import TierWatch, read_counts
+from kvlane_tools.replay.tier_watch import TierWatch, metrics_address, read_counts
 from kvlane_tools.replay.workload import Workload, available_memory_bytes, capacity_bytes
 from kvlane_tools.report.tier_remarks import lost_blocks, small_tiers
+from kvlane_tools.report.words import tier_text
 
 VIRTUAL = "--virtual"
 _AGENT = re.compile(rf"{SCHEME}.*|[^-/][^/]*:[0-9]{{1,5}}")
@@ -93,9 +94,9 @@ class ReplayJob:
             address = dpu.agent_metrics or self.metrics
             if not address:
                 return await replay.run(self.workload.requests())
-            watch = TierWatch(partial(read_counts, address), time.monotonic_ns)
+            watch = TierWatch(partial(read_counts, address, self.namespace.name), time.monotonic_ns)
             result = await replay.run(self.workload.requests(), watch.watching())
-            return replace(result, tiers=watch.record())
+            return result.with_tiers(watch.record())
 
 
 def full_target(
@@ -154,7 +155,7 @@ def policies_text(target: str, tiers: Sequence[str], policies: Sequence[str]) ->
         return "that of the agent"
     names = [tier.name for tier in parse_tiers(tiers)] or [DRAM]
     chosen = parse_policies(policies, names)
-    return ", ".join(f"{tier} {policy}" for tier, policy in chosen.items())
+    return ", ".join(f"{tier_text(tier)} {policy}" for tier, policy in chosen.items())
 
 
 def with_sizes(
@@ -166,18 +167,20 @@ def with_sizes(
     return replace(
         result,
         tier_blocks=sizes,
-        remarks=[*small, *lost_blocks(result.tier_counters)],
+        remarks=[*result.remarks, *small, *lost_blocks(result.tier_counters)],
         flops_saved=result.tokens.saved * default_model().flops_per_token,
     )
 
 
 def _print_result(result: ReplayResult, *, as_json: bool) -> None:
+    if result.fault:
+        click.secho(result.fault, err=as_json, fg="red", bold=True)
     for remark in result.remarks:
         click.echo(remark, err=True)
     if as_json:
         click.echo(result.to_json())
     else:
-        Console().print(result.to_table())
+        Console().print(*result.to_tables())
 
 
 def run_with_progress(job: ReplayJob) -> ReplayResult:
@@ -278,7 +281,9 @@ class ReplayCommand(RunCommand):
     "--metrics",
     default="",
     show_default=False,
-    help="host:port of the agent's metrics, for figures by tier. A private agent needs none.",
+    callback=lambda _ctx, _option, given: given and metrics_address(given),
+    help="host:port or URL of the agent's dashboard, for figures by tier. A private agent needs "
+    "none.",
 )
 @click.option(
     "--queue-depth",

@@ -14,15 +14,17 @@ from dpu_agent.base.report.over_time import (
     time_figure,
 )
 from dpu_agent.base.report.page import figure
-from dpu_agent.base.report.units import bytes_text, drive_writes_text, ms_text
+from dpu_agent.base.report.units import bytes_text, drive_writes_text, ms_text, share_text
 from kvlane_tools.planning.costs import tokens_left
 from kvlane_tools.planning.planner import BOUNDS, UNBOUNDED, PlannedRate
 from kvlane_tools.planning.sizing import total_blocks
 from kvlane_tools.planning.virtual_replay import VirtualReplay
 from kvlane_tools.planning.wear import Wear
 from kvlane_tools.report.distributions import distribution_figure, spread_of
+from kvlane_tools.report.words import by_tier_text, tier_text
 
 _LEAST_MS, _LEAST_TOKENS = 1e-6, 1.0
+_RATE = "% of the blocks asked for"
 _MARKED_BYTES = tuple(float(1 << shift) for shift in range(10, 61, 4))
 """Axis labels: 1 KiB, 16 KiB and so on."""
 
@@ -50,14 +52,14 @@ def capacity_chart(replay: VirtualReplay) -> str:
     chart = Chart(
         title="Hit rate against capacity",
         x_name="capacity of all tiers (logarithmic)",
-        y_name="hits per requested block",
+        y_name=_RATE,
         lines=lines,
         x_labels={x: bytes_text(x * size) for x in sizes},
         x_is_log=True,
         label_ends=True,
     )
     rows = [
-        [line.name, *(f"{rates[line.name].get(x, line.points[0][1]):.4f}" for x in sizes)]
+        [line.name, *(_percent_text(rates[line.name].get(x, line.points[0][1])) for x in sizes)]
         for line in lines
     ]
     return figure(
@@ -71,10 +73,10 @@ def capacity_chart(replay: VirtualReplay) -> str:
 
 
 def _rates_by_policy(replay: VirtualReplay) -> dict[str, dict[float, float]]:
-    """Return each policy's hit rates by capacity in blocks."""
+    """Return each policy's hit rates in percent, by capacity in blocks."""
     rates: dict[str, dict[float, float]] = {}
     for point in replay.points:
-        rates.setdefault(point.policy, {})[point.capacity_blocks] = point.hit_rate
+        rates.setdefault(point.policy, {})[point.capacity_blocks] = 100 * point.hit_rate
     return rates
 
 
@@ -91,12 +93,12 @@ def _best_other(replay: VirtualReplay, chosen: str) -> str:
 
 def hits_chart(windows: Mapping[str, Any]) -> str:
     """Hits per tier over time."""
-    return hits_figure(_minutes(windows), windows["asked"], windows["hits"])
+    return hits_figure(_minutes(windows), windows["asked"], by_tier_text(windows["hits"]))
 
 
 def bytes_chart(windows: Mapping[str, Any], block_bytes: int) -> str:
     """Bytes moved over time."""
-    names = {"stored": "stored by hosts", "promoted": "promoted", "demoted": "demoted"}
+    names = {"stored": "stored", "hits": "retrieved", "promoted": "promoted", "demoted": "demoted"}
     moved = {
         shown: [sum(each) * block_bytes for each in zip(*windows[name].values(), strict=True)]
         for name, shown in names.items()
@@ -109,11 +111,11 @@ def waste_chart(windows: Mapping[str, Any]) -> str:
     pairs = zip(windows["orphaned_blocks"], windows["present_blocks"], strict=True)
     return time_figure(
         "Orphans over time",
-        "share of stored blocks",
+        "% of the stored blocks",
         _minutes(windows),
-        {"orphans": [orphaned / present if present else 0.0 for orphaned, present in pairs]},
+        {"orphans": [100 * orphaned / present if present else 0.0 for orphaned, present in pairs]},
         "An orphan is a stored block that no prefix reaches, because a predecessor is missing.",
-        lambda value: f"{value:.5f}",
+        _percent_text,
     )
 
 
@@ -133,18 +135,21 @@ def wear_chart(wear: Wear) -> str:
     """Prefix hits against the wear of the SSDs."""
     sides = {"write budget": wear.learnt, "random admission": wear.at_random}
     lines = [
-        Line(name, [(p.drive_writes_per_day, p.prefix_hit_rate) for p in (*points, wear.unlimited)])
+        Line(
+            name,
+            [(p.drive_writes_per_day, 100 * p.prefix_hit_rate) for p in (*points, wear.unlimited)],
+        )
         for name, points in sides.items()
     ]
     most = wear.unlimited.drive_writes_per_day
     chart = Chart(
         title="Prefix hit rate against SSD wear",
         x_name="drive writes a day",
-        y_name="prefix hits per requested block",
+        y_name=_RATE,
         lines=lines,
         x_labels={most * step / 4: drive_writes_text(most * step / 4) for step in range(5)},
     )
-    rows = [[e.name, drive_writes_text(x), f"{y:.4f}"] for e in lines for x, y in e.points]
+    rows = [[e.name, drive_writes_text(x), _percent_text(y)] for e in lines for x, y in e.points]
     return figure(
         chart,
         "Each point is one budget. Both lines end at the wear without a budget.",
@@ -156,12 +161,13 @@ def wear_chart(wear: Wear) -> str:
 def load_chart(replay: VirtualReplay) -> str:
     """The distribution of load times for each tier."""
     sources = ", ".join(
-        f"{loads.tier} {replay.job.profile.of(loads.tier).source}" for loads in replay.loads
+        f"{tier_text(loads.tier)} {replay.job.profile.of(loads.tier).source}"
+        for loads in replay.loads
     )
     return distribution_figure(
         "Time to load, per tier",
         "milliseconds",
-        {loads.tier: spread_of(loads.times_ms, _LEAST_MS) for loads in replay.loads},
+        {tier_text(each.tier): spread_of(each.times_ms, _LEAST_MS) for each in replay.loads},
         f"Requests with hits in the tier, estimated from the profile ({sources}).",
         ms_text,
     )
@@ -188,26 +194,31 @@ def sizing_chart(replay: VirtualReplay) -> str:
     size = replay.job.block_bytes
     lines = [
         Line(
-            answer.tier, [(point.capacity_blocks * size, point.hit_rate) for point in answer.curve]
+            tier_text(answer.tier),
+            [(point.capacity_blocks * size, 100 * point.hit_rate) for point in answer.curve],
         )
         for answer in replay.worthwhile
     ]
     chart = Chart(
         title="Hit rate against one tier's capacity",
         x_name="capacity of that tier (logarithmic)",
-        y_name="hits per requested block",
+        y_name=_RATE,
         lines=lines,
         x_labels=_marks([x for line in lines for x, _ in line.points]),
         x_is_log=True,
         label_ends=True,
     )
-    rows = [[line.name, bytes_text(x), f"{y:.4f}"] for line in lines for x, y in line.points]
+    rows = [[line.name, bytes_text(x), _percent_text(y)] for line in lines for x, y in line.points]
     return figure(
         chart,
         "One tier grows, the others stay as they are.",
         ["tier", "capacity", "hit rate"],
         rows,
     )
+
+
+def _percent_text(percent: float) -> str:
+    return share_text(percent / 100)
 
 
 def _marks(sizes: Sequence[float]) -> dict[float, str]:

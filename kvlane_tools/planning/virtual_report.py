@@ -23,6 +23,7 @@ from kvlane_tools.planning.sizing import LeastCapacity, WorthwhileCapacity
 from kvlane_tools.planning.virtual_figures import as_figures, prefetch_figures, windows_of
 from kvlane_tools.planning.virtual_replay import VirtualReplay, remarks
 from kvlane_tools.planning.wear import wear_rows
+from kvlane_tools.report.words import counted, tier_text
 
 _WASTE = (
     ("hits behind a gap", "stranded_hits", "Stored blocks that follow a miss and are recomputed."),
@@ -59,7 +60,8 @@ def as_page(replay: VirtualReplay) -> str:
 def _summary(replay: VirtualReplay) -> Section:
     outcome, prefill = replay.outcome, replay.prefill
     tiers = ", ".join(
-        f"{tier.name} {replay.job.size_text(tier)} ({tier.capacity_blocks:,} blocks, {tier.policy})"
+        f"{tier_text(tier.name)} {replay.job.size_text(tier)} "
+        f"({counted(tier.capacity_blocks, 'block')}, {tier.policy})"
         for tier in replay.job.tiers
     )
     accesses = replay.accesses
@@ -72,14 +74,15 @@ def _summary(replay: VirtualReplay) -> Section:
                 [
                     ("hit rate", share_text(outcome.hit_rate)),
                     ("prefix hit rate", share_text(outcome.prefix_hit_rate)),
-                    ("prefill tokens saved", amount_text(prefill.tokens_saved, "")),
+                    ("prefill tokens saved", f"{prefill.tokens_saved:,}"),
                     ("operations saved", amount_text(prefill.flops_saved, "FLOP")),
                     ("tokens left, P90", f"{prefill.tokens_left.p90 or 0:,.0f}"),
                     ("tokens left, P99", f"{prefill.tokens_left.p99 or 0:,.0f}"),
                 ]
             ),
             note(
-                f"{len(accesses.request_ends):,} requests for {outcome.total('asked'):,} blocks, "
+                f"{counted(len(accesses.request_ends), 'request')} for "
+                f"{counted(outcome.total('asked'), 'block')}, "
                 f"{len(accesses.keys):,} of them distinct, of "
                 f"{bytes_text(replay.job.block_bytes)} each. The hit rate counts every block that "
                 f"was in any tier; the prefix hit rate counts only hits before a request's first "
@@ -94,19 +97,20 @@ def _tiers(replay: VirtualReplay, figures: dict[str, Any]) -> Section:
     moved = ("served_bytes", "stored_bytes", "promoted_bytes", "demoted_bytes", "copied_bytes")
     rows = [
         [
-            tier.name,
+            tier_text(tier.name),
             replay.job.size_text(tier),
             f"{tier.capacity_blocks:,}",
             f"{counts['usable_blocks']:,}",
             share_text(counts["hit_rate"]),
-            *(amount_text(counts[name], "B") for name in moved),
+            *(bytes_text(counts[name]) for name in moved),
             *(ms_text(counts["load_ms"][name]) for name in ("p50", "p90", "p99")),
             counts["latency_source"],
         ]
         for tier, counts in zip(replay.job.tiers, figures["tiers"], strict=True)
     ]
     headings = ["tier", "capacity", "blocks", "usable", "hits", "served", "stored here"]
-    headings += ["promoted from", "demoted to", "copied", "load P50", "P90", "P99", "latency is"]
+    headings += ["promoted from", "demoted to", "copied", "load P50", "load P90", "load P99"]
+    headings += ["latency is"]
     loads = virtual_charts.load_chart(replay)
     moves = virtual_charts.bytes_chart(figures["windows"], replay.job.block_bytes)
     return Section("Tiers", [table(headings, rows), charts([loads, moves])])
@@ -145,7 +149,10 @@ def _prefill(replay: VirtualReplay) -> Section:
             ),
         )
     ]
-    headings = ["", "tokens left P50", "P90", "P99", "first token P50", "P90", "P99"]
+    headings = [
+        "",
+        *(f"{name} P{at}" for name in ("tokens left", "first token") for at in (50, 90, 99)),
+    ]
     computed = "" if saved_s is None else f", or {saved_s:,.0f} s of the accelerator"
     return Section(
         "Prefill",
@@ -182,7 +189,7 @@ def _prefetch(replay: VirtualReplay) -> Section:
         facts(
             [
                 ("accuracy", "no data" if accuracy is None else share_text(accuracy)),
-                ("wasted", amount_text(guesses["wasted_bytes"], "B")),
+                ("wasted", bytes_text(guesses["wasted_bytes"])),
                 ("hit rate with guesses", share_text(guessing.outcome.hit_rate)),
                 ("without", share_text(guessing.hit_rate_without)),
             ]
@@ -218,7 +225,7 @@ def _prefetch_rows(guesses: dict[str, Any]) -> list[list[str | Text]]:
         [
             name,
             f"{guesses[f'{name}_blocks']:,}",
-            amount_text(guesses[f"{name}_bytes"], "B"),
+            bytes_text(guesses[f"{name}_bytes"]),
             Text(meaning),
         ]
         for name, meaning in meanings.items()
@@ -257,22 +264,21 @@ def _sizing(replay: VirtualReplay) -> Section:
 
 
 def _least_row(answer: LeastCapacity, block_bytes: int) -> list[str]:
-    wanted = f"{answer.wanted_hit_rate:g}"
+    asked = [tier_text(answer.tier), share_text(answer.wanted_hit_rate)]
     if answer.reached is None:
-        return [answer.tier, wanted, "none", "-", f"at most {answer.most_hit_rate:.4f}", "-"]
+        return [*asked, "none", "-", f"at most {share_text(answer.most_hit_rate)}", "-"]
     blocks = answer.reached.capacity_blocks
-    below = f"{answer.below.hit_rate:.4f}" if answer.below else "-"
-    found = f"{answer.reached.hit_rate:.4f}"
-    return [answer.tier, wanted, bytes_text(blocks * block_bytes), f"{blocks:,}", found, below]
+    below = share_text(answer.below.hit_rate) if answer.below else "-"
+    found = share_text(answer.reached.hit_rate)
+    return [*asked, bytes_text(blocks * block_bytes), f"{blocks:,}", found, below]
 
 
 def _worth_row(answer: WorthwhileCapacity, block_bytes: int) -> list[str]:
-    wanted = f"{answer.least_gain_per_gib:g}"
+    asked = [tier_text(answer.tier), f"{100 * answer.least_gain_per_gib:g}%"]
     blocks = answer.capacity_blocks
     if blocks is None or answer.hit_rate is None:
-        return [answer.tier, wanted, "nothing", "-", "-"]
-    size = bytes_text(blocks * block_bytes)
-    return [answer.tier, wanted, size, f"{blocks:,}", f"{answer.hit_rate:.4f}"]
+        return [*asked, "nothing", "-", "-"]
+    return [*asked, bytes_text(blocks * block_bytes), f"{blocks:,}", share_text(answer.hit_rate)]
 
 
 def _profile(replay: VirtualReplay) -> Section:
@@ -281,8 +287,8 @@ def _profile(replay: VirtualReplay) -> Section:
     rows: list[list[str | Text]] = []
     for tier in replay.job.tiers:
         figures = profile.of(tier.name)
-        speed = f"{figures.latency_us:g} us, {figures.gigabytes_per_second:,g} GB/s"
-        rows.append([tier.name, speed, figures.source, Text(figures.basis)])
+        speed = f"{figures.latency_us:g} us, {bytes_text(figures.gigabytes_per_second * 1e9)}/s"
+        rows.append([tier_text(tier.name), speed, figures.source, Text(figures.basis)])
     rate = f"{accelerator.prefill_tflops:,g} TFLOP/s"
     rows.append(["prefill", rate, accelerator.source, Text(accelerator.basis)])
     cost = (

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from dpu_agent.base.report.units import share_text
 from kvlane_tools.replay.report import ReplayResult
 from kvlane_tools.replay.runner import ReplayOptions
+from kvlane_tools.report.words import counted
 
 _NEXT_STEPS = """\
 Try next, with the program {program}:
@@ -18,17 +20,16 @@ def conclusion(
     result: ReplayResult, options: ReplayOptions, workload: str, agent: str
 ) -> Iterator[str]:
     """Yield a sentence or two for each subject."""
-    checked = "Every byte came back right."
-    if result.verification_errors:
-        checked = f"{result.verification_errors:,} blocks came back wrong."
-    yield f"Ran: {result.requests:,} requests of {workload} against {agent}. {checked}"
+    checked = result.fault or "Every byte came back right."
+    yield f"Ran: {counted(result.requests, 'request')} of {workload} against {agent}. {checked}"
     tokens = result.tokens
-    share = f" ({tokens.saved / tokens.asked:.0%})" if tokens.asked else ""
+    share = f" ({share_text(tokens.saved / tokens.asked)})" if tokens.asked else ""
     yield (
         f"Saved: the prefill of {tokens.saved:,} of {tokens.asked:,} prompt tokens{share}, which "
         f"an engine would load instead of computing."
     )
-    if not options.speed and options.concurrency > 1:
+    yield from (f"Hits: {text}" for text in result.explanations())
+    if not options.speed and 1 < options.concurrency <= result.requests:
         yield (
             f"Latency: {options.concurrency} requests were always in flight, so the times above "
             f"are mostly queueing. --concurrency 1 shows an idle agent's."

@@ -5,18 +5,33 @@ from __future__ import annotations
 import json
 from array import array
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 
 import numpy as np
 from rich.table import Table
 
 from dpu_agent.base.report.run import Run
-from dpu_agent.base.report.units import amount_text, bytes_text
+from dpu_agent.base.report.units import amount_text, bytes_text, ms_text, share_text
+from dpu_agent.base.tier_sizes import DRAM, NVME
 from kvlane_tools.replay.tier_watch import TierRecord
 from kvlane_tools.report.distributions import SHARES
 from kvlane_tools.report.terminal import pairs_table
+from kvlane_tools.report.words import counted, tier_text
 
 WINDOWS = 60
+WHOLE_AGENT = "The whole agent, with all its hosts"
+"""The heading of the figures that the agent does not count by namespace."""
+_WHOLE_AGENT_KEYS = (
+    *("blocks_evicted", "retransmissions", "tier_counters", "tiers.retrieve_us"),
+    *("tiers.groups.moved_bytes", "tiers.groups.evicted", "tiers.groups.lost"),
+    *("tiers.groups.prefetched", "tiers.groups.prefetch", "tiers.groups.prefetch_bytes"),
+)
+_SILENT = "The agent's metrics could not be read at the end, so figures by tier are incomplete."
+_NOT_APART = (
+    "Hits by tier and bytes over time are left out, because the agent's counts differ from this "
+    "replay's. Another replay shares the namespace, the agent has too many namespaces to count "
+    "each, or --metrics names another agent."
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,7 +124,8 @@ class Latency:
     def __str__(self) -> str:
         if self.p50_us is None or self.p99_us is None:
             return "none"
-        return f"{self.p50_us:,.1f} / {self.p99_us:,.1f} us ({self.commands:,} commands)"
+        times = f"{ms_text(self.p50_us / 1e3)} / {ms_text(self.p99_us / 1e3)}"
+        return f"{times} ({counted(self.commands, 'command')})"
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,6 +155,10 @@ class ReplayResult:
     retrieve: Latency
     store: Latency
     seconds: float
+    blocks_matched: int = 0
+    """Blocks that MATCH found, including those that were evicted before they were read."""
+    earlier_hits: int = 0
+    """Hits beyond the unbounded cache's, which need blocks that this replay did not store."""
     tokens: Tokens = field(default_factory=Tokens)
     windows: TimeWindows = field(default_factory=TimeWindows)
     latency_quantiles_us: Mapping[str, Sequence[float]] = field(default_factory=dict)
@@ -170,48 +190,89 @@ class ReplayResult:
         moved = self.bytes_stored + self.bytes_retrieved
         return moved / self.seconds / 1e9 if self.seconds else 0.0
 
+    @property
+    def throughput_text(self) -> str:
+        """The rate of the payload in both directions."""
+        return f"{bytes_text(self.gigabytes_per_second * 1e9)}/s"
+
+    @property
+    def fault(self) -> str | None:
+        """The sentence that opens every form of the report if a block was wrong."""
+        if not self.verification_errors:
+            return None
+        retrieved = counted(self.blocks_hit, "retrieved block")
+        return f"{self.verification_errors:,} of {retrieved} came back with wrong bytes."
+
+    def explanations(self) -> list[str]:
+        """Return the reason for more hits than the unbounded cache has, if there is one."""
+        if not self.earlier_hits:
+            return []
+        return [
+            f"The agent had blocks from an earlier or concurrent replay, which account for "
+            f"{self.earlier_hits:,} of {counted(self.blocks_hit, 'hit')}. The unbounded cache "
+            f"starts empty, so it can hit less."
+        ]
+
+    def with_tiers(self, record: TierRecord) -> ReplayResult:
+        """Add the agent's counts. Those of the namespace stay only if they are this replay's."""
+        hits = sum(map(sum, record.groups.get("hits", {}).values()))
+        moved = [record.total("host_bytes", way) for way in ("stored", "retrieved")]
+        # The driver reports the missing end of a long prompt late, so the agent may lack some.
+        is_own = sum(record.blocks_asked) <= self.blocks_asked and (
+            [hits, *moved] == [self.blocks_matched, self.bytes_stored, self.bytes_retrieved]
+        )
+        remarks = [_SILENT] if record.lacks_end else [] if is_own else [_NOT_APART]
+        kept = record if is_own else record.without_namespace()
+        return replace(self, tiers=kept, remarks=[*self.remarks, *remarks])
+
     def to_json(self) -> str:
-        """Return every field and the three rates as one line of JSON."""
-        rates = {
+        """Return the fault, every field and the three rates as one line of JSON."""
+        derived = {
             "mode": "real",
             "hit_rate": self.hit_rate,
             "unbounded_hit_rate": self.unbounded_hit_rate,
             "gigabytes_per_second": self.gigabytes_per_second,
+            "of_whole_agent": _WHOLE_AGENT_KEYS,
         }
-        return json.dumps({**asdict(self), **rates})
+        return json.dumps({"fault": self.fault, **asdict(self), **derived})
 
-    def to_table(self) -> Table:
-        """Return a table of hits, errors and speed."""
+    def to_tables(self) -> tuple[Table, Table]:
+        """Return the replay's hits, errors and speed, and the figures of the whole agent."""
+        unbounded = f"{self.unbounded_hits:,} ({share_text(self.unbounded_hit_rate)})"
         rows = [
             ("requests", f"{self.requests:,}"),
             ("blocks asked for", f"{self.blocks_asked:,}"),
-            ("blocks hit", f"{self.blocks_hit:,} ({self.hit_rate:.2%})"),
-            ("an unbounded cache hits", f"{self.unbounded_hits:,} ({self.unbounded_hit_rate:.2%})"),
+            ("blocks hit", f"{self.blocks_hit:,} ({share_text(self.hit_rate)})"),
+            ("an unbounded cache hits", unbounded),
             ("blocks stored", f"{self.blocks_stored:,}"),
             ("blocks refused", f"{self.blocks_refused:,}"),
-            ("blocks evicted", f"{self.blocks_evicted:,}"),
-            ("verification errors", f"{self.verification_errors:,}"),
-            ("stored", f"{self.bytes_stored / 1e9:,.3f} GB"),
-            ("retrieved", f"{self.bytes_retrieved / 1e9:,.3f} GB"),
-            ("time", f"{self.seconds:,.3f} s"),
-            ("payload both ways", f"{self.gigabytes_per_second:,.3f} GB/s"),
-            ("match p50 / p99", str(self.match)),
-            ("retrieve p50 / p99", str(self.retrieve)),
-            ("store p50 / p99", str(self.store)),
-            ("packets sent again", f"{self.retransmissions:,}"),
+            ("wrong blocks", f"{self.verification_errors:,}"),
+            ("stored", bytes_text(self.bytes_stored)),
+            ("retrieved", bytes_text(self.bytes_retrieved)),
+            ("time", ms_text(self.seconds * 1e3)),
+            ("throughput", self.throughput_text),
+            ("match P50 / P99", str(self.match)),
+            ("retrieve P50 / P99", str(self.retrieve)),
+            ("store P50 / P99", str(self.store)),
             ("prefill tokens saved", f"{self.tokens.saved:,} of {self.tokens.asked:,}"),
-            *self._tier_rows(),
-            *((name, f"{value:,}") for name, value in self.tier_counters.items()),
-            *self.run.rows(),
-        ]
-        return pairs_table("replay", rows)
-
-    def _tier_rows(self) -> list[tuple[str, str]]:
-        size = self.bytes_stored // self.blocks_stored if self.blocks_stored else 0
-        rows = [
-            (f"{tier} holds", f"{blocks:,} blocks ({bytes_text(blocks * size)})")
-            for tier, blocks in self.tier_blocks.items()
         ]
         if self.flops_saved is not None:
             rows.append(("operations saved", amount_text(self.flops_saved, "FLOP")))
-        return rows
+        own = pairs_table("This replay", [*rows, *self.run.rows()])
+        return own, pairs_table(WHOLE_AGENT, self.agent_rows(), min_width=len(WHOLE_AGENT))
+
+    def agent_rows(self) -> list[tuple[str, str]]:
+        """Return the main figures of the whole agent."""
+        rows = [
+            (f"{tier_text(tier)} holds", counted(blocks, "block"))
+            for tier, blocks in self.tier_blocks.items()
+        ]
+        for tier, prefix in ((DRAM, "memory"), (NVME, "nvme")):
+            for way, side in (("demoted", "to"), ("promoted", "from")):
+                if (nbytes := self.tier_counters.get(f"{prefix}_{way}_bytes")) is not None:
+                    rows.append((f"{way} {side} {tier_text(tier)}", bytes_text(nbytes)))
+        return [
+            *rows,
+            ("blocks evicted from the top tier", f"{self.blocks_evicted:,}"),
+            ("packets sent again", f"{self.retransmissions:,}"),
+        ]

@@ -40,6 +40,12 @@ _TIER_GAUGES = (
     "nvme_live_bytes",
     "nvme_dead_bytes",
     "nvme_free_bytes",
+    "nvme_persistent_bytes",
+    "nvme_persistent_free_bytes",
+    "nvme_device_bytes",
+    "nvme_failed_directories",
+    "nvme_full_disks",
+    "nvme_lane_reads_off",
 )
 """Figures of the lower tiers that are gauges, not counters."""
 
@@ -123,7 +129,9 @@ class _Tally:
     requests: int = 0
     blocks_asked: int = 0
     blocks_hit: int = 0
+    blocks_matched: int = 0
     unbounded_hits: int = 0
+    earlier_hits: int = 0
     blocks_stored: int = 0
     blocks_refused: int = 0
     bytes_retrieved: int = 0
@@ -213,6 +221,7 @@ class Replay:
             self._tally.requests += 1
             self._tally.blocks_asked += len(request.block_ids)
             self._tally.unbounded_hits += turn.unbounded_hits
+            self._tally.earlier_hits += max(0, hit - turn.unbounded_hits)
             if self._on_request is not None:
                 self._on_request(self._tally.requests)
 
@@ -229,6 +238,7 @@ class Replay:
         start_ns = time.perf_counter_ns()
         matched = await self._driver.match(keys)
         self._times_ns["match"].append(time.perf_counter_ns() - start_ns)
+        self._tally.blocks_matched += matched
         # Blocks may be evicted after the match; those are missing like any other.
         missing = np.ones(len(keys), np.bool_)
         for first in range(0, matched, len(buffer)):

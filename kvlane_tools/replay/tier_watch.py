@@ -1,4 +1,8 @@
-"""Samples an agent's tier metrics during a replay."""
+"""Samples an agent's tier metrics during a replay.
+
+Lookups and the hosts' bytes are those of the replay's namespace. The other metrics have no such
+label, and cover all hosts.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +11,8 @@ import contextlib
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import closing
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from http import HTTPStatus
 from http.client import HTTPConnection, HTTPException
 from itertools import pairwise
 
@@ -15,9 +20,13 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from dpu_agent.base.tier_sizes import DRAM
 from kvlane.base.seams import Clock
-from kvlane.errors import AgentUnreachableError
+from kvlane.base.settings.config import parse_endpoint
+from kvlane.base.text.plain_text import plain_text
+from kvlane.errors import AgentUnreachableError, ConfigError
 
 _TIMEOUT_S = 10.0
+_MOST_REFUSAL_CHARACTERS = 400
+_REMEDY = "give --metrics the address of the agent's dashboard, which is its metrics.listen"
 _NAMES = {"memory": DRAM}
 """The command line's name for a tier that the metrics name differently."""
 _LATENCY = "kvlane_command_latency_seconds_bucket"
@@ -34,6 +43,7 @@ _GROUPS = {
     ("kvlane_damaged_blocks_total", ""): {"lost": "tier"},
 }
 """For each metric and operation: the groups that its samples add to, and the label to sum by."""
+_OF_NAMESPACE = ("hits", "host_bytes")
 _FIRST_INTERVAL_S = 0.1
 _MOST_SAMPLES = 60
 
@@ -49,27 +59,50 @@ class TierCounts:
     """Cumulative histogram of RETRIEVE latency in microseconds, by the tier waited for."""
 
 
-def read_counts(address: str) -> TierCounts:
+def metrics_address(given: str) -> str:
+    """Return the ``host:port`` of itself or of the dashboard's URL, or raise ``ConfigError``."""
+    address = given.removeprefix("http://").partition("/")[0]
+    try:
+        parse_endpoint(address)
+    except ConfigError as error:
+        raise ConfigError(
+            f"--metrics {given!r} is neither host:port nor http://host:port; {_REMEDY}"
+        ) from error
+    return address
+
+
+def read_counts(address: str, namespace: str) -> TierCounts:
     """Scrape the metrics at ``host:port``, or raise ``AgentUnreachableError``."""
+    no_agent = f"no metrics at {address}: another service has that port; {_REMEDY}"
     try:
         # urllib would use a proxy from the environment, even for loopback.
         with closing(HTTPConnection(address, timeout=_TIMEOUT_S)) as connection:
             connection.request("GET", "/metrics")
-            counts = parse_counts(connection.getresponse().read().decode())
-    except (OSError, HTTPException, ValueError) as error:
-        raise AgentUnreachableError(f"no metrics at {address}: {error}") from error
+            response = connection.getresponse()
+            text = response.read().decode()
+        if response.status == HTTPStatus.FORBIDDEN:
+            refusal = plain_text(text.strip()[:_MOST_REFUSAL_CHARACTERS])
+            raise AgentUnreachableError(f"no metrics at {address}: {refusal}")
+        counts = parse_counts(text, namespace)
+    except (HTTPException, ValueError) as error:  # their texts quote the answer's bytes
+        raise AgentUnreachableError(no_agent) from error
+    except OSError as error:
+        cause = error.strerror or error
+        raise AgentUnreachableError(f"no metrics at {address}: {cause}; {_REMEDY}") from error
     if not counts.groups:
-        raise AgentUnreachableError(f"no metrics at {address}: the server is not a kvlane agent")
+        raise AgentUnreachableError(no_agent)
     return counts
 
 
-def parse_counts(text: str) -> TierCounts:
-    """Parse metrics in Prometheus's text format."""
+def parse_counts(text: str, namespace: str) -> TierCounts:
+    """Parse metrics in Prometheus's text format, without those of other namespaces."""
     groups: dict[str, dict[str, int]] = defaultdict(lambda: defaultdict(int))
     retrieves: dict[str, dict[float, int]] = defaultdict(dict)
     for family in text_string_to_metric_families(text):
         for sample in family.samples:
             labels = sample.labels
+            if labels.get("namespace", namespace) != namespace:
+                continue
             operation = labels.get("operation", "")
             for group, label in _GROUPS.get((sample.name, operation), {}).items():
                 groups[group][_NAMES.get(labels[label], labels[label])] += int(sample.value)
@@ -85,7 +118,7 @@ class TierRecord:
 
     end_seconds: Sequence[float] = ()
     blocks_asked: Sequence[int] = ()
-    """Keys of all MATCH commands."""
+    """Keys of the namespace's MATCH commands."""
     groups: Mapping[str, Mapping[str, Sequence[int]]] = field(default_factory=dict)
     """Increases, keyed like ``TierCounts.groups``."""
     retrieve_us: Mapping[str, Sequence[tuple[float, float]]] = field(default_factory=dict)
@@ -96,6 +129,11 @@ class TierRecord:
     def total(self, group: str, name: str) -> int:
         """Return a count's sum over all windows."""
         return sum(self.groups.get(group, {}).get(name, ()))
+
+    def without_namespace(self) -> TierRecord:
+        """Return only the counts of the whole agent."""
+        groups = {name: each for name, each in self.groups.items() if name not in _OF_NAMESPACE}
+        return replace(self, blocks_asked=(), groups=groups)
 
 
 class TierWatch:

@@ -43,8 +43,8 @@ def distribution_figure(
     chart = Chart(
         title=title,
         x_name=f"{x_name} (logarithmic)",
-        y_name=f"share of {of} below",
-        lines=[Line(name, points) for name, points in shown.items()],
+        y_name=f"% of the {of} below",
+        lines=[Line(name, [(x, 100 * y) for x, y in points]) for name, points in shown.items()],
         x_is_log=True,
     )
     rows = [

@@ -7,6 +7,8 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 from numpy.typing import NDArray
 
+from kvlane_tools.report.words import counted, tier_text
+
 _LONG_PROMPT_SHARE = 0.9
 _DROPPED = "_dropped"
 
@@ -19,8 +21,8 @@ def small_tiers(
         return []
     long_prompt = int(np.quantile(np.asarray(prompt_blocks), _LONG_PROMPT_SHARE))
     return [
-        f"{tier} holds {blocks:,} blocks, fewer than a long prompt has: one prompt in ten has "
-        f"{long_prompt:,} or more."
+        f"The {tier_text(tier)} tier holds {counted(blocks, 'block')}, fewer than a long prompt "
+        f"has: one prompt in ten has {long_prompt:,} or more."
         for tier, blocks in capacity_blocks.items()
         if blocks < long_prompt
     ]
@@ -29,9 +31,10 @@ def small_tiers(
 def lost_blocks(counters: Mapping[str, int]) -> list[str]:
     """Return a warning for each nonzero counter of dropped blocks."""
     return [
-        f"{lost:,} blocks were lost on their way to {name.removesuffix(_DROPPED)} ({name}): their "
-        f"slots were needed before the copy ended, or the tier was full. Enlarge this tier or "
-        f"the one above it, or lower the concurrency."
+        f"The agent lost {counted(lost, 'block')}, counting all hosts, on the way to the "
+        f"{tier_text(name.removesuffix(_DROPPED))} tier ({name}): the slot was needed before the "
+        f"copy ended, or the tier was full. Enlarge this tier or the one above it, or lower the "
+        f"concurrency."
         for name, lost in counters.items()
         if name.endswith(_DROPPED) and lost
     ]

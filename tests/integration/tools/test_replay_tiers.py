@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -74,6 +75,9 @@ def test_blocks_come_back_from_files_and_the_report_says_so(tmp_path: Path) -> N
     assert "Hits per tier over time" in reader.headings
     assert reader.fetched == []
     assert "nvme_promoted" in reader.text
+    assert {"memory", "SSD", "promoted for all hosts"} <= set(reader.texts)
+    assert re.findall(r"\d [kMGT]B\b|\bdram\b", reader.text.partition("This run")[0]) == []
+    assert said["tier_counters"]["nvme_device_bytes"] == 16 << 20
 
 
 def chat_trace(path: Path) -> Path:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -154,6 +155,11 @@ def test_json_and_report_say_all(tmp_path: Path, profile_file: Path) -> None:
         assert heading in reader.headings
     for shown in ("mq", "belady", "unbounded", "measured", "a leaflet", "P99"):
         assert shown in reader.text
+    assert {"memory", "SSD", "retrieved"} <= set(reader.texts)
+    figures = reader.text.partition("This run")[0]
+    assert re.findall(r"\d [kMGT]B\b", figures) == []
+    for point in said["curve"]:
+        assert f"{point['hit_rate']:.2%}" in reader.texts
 
 
 def check_json(said: dict[str, Any]) -> None:
@@ -231,7 +237,7 @@ def test_a_report_shows_what_guesses_would_do(tmp_path: Path) -> None:
 def test_sizes_are_in_blocks_too_and_small_tiers_are_named(tmp_path: Path) -> None:
     result = run(tmp_path, "--tier", "dram=2500KiB", *SMALL[2:], "--block-bytes", "1MiB")
     assert result.exit_code == 0, result.output
-    assert "dram holds 2 blocks, fewer than a long prompt has" in result.stderr
+    assert "memory tier holds 2 blocks, fewer than a long prompt has" in result.stderr
     rows = [[cell.strip() for cell in line.split("│")] for line in result.stdout.splitlines()]
     assert ["", "capacity", "2.4 MiB", ""] in rows
     assert ["", "blocks", "2", ""] in rows

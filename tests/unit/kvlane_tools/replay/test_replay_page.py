@@ -8,6 +8,7 @@ import pytest
 
 from kvlane_tools.replay.page import as_page
 from kvlane_tools.replay.report import (
+    WHOLE_AGENT,
     Latency,
     ReplayResult,
     Timeline,
@@ -73,7 +74,7 @@ def test_the_page_shows_what_was_measured_and_counted() -> None:
     reader = PageReader(as_page(RESULT, "<a trace>"))
     assert reader.fetched == []
     assert "Replay: <a trace>" in reader.headings
-    for heading in ("Hit rate over time", "Time of commands", "Counters"):
+    for heading in ("Hit rate over time", "Time of commands", WHOLE_AGENT):
         assert heading in reader.headings
     for shown in ("50.00%", "nvme_promoted", "12,345", "2,512", "2 match", "2 us"):
         assert shown in reader.text
@@ -106,10 +107,9 @@ def test_the_page_has_the_charts_of_a_virtual_replay_too() -> None:
         "Time of a RETRIEVE, per tier",
         "Bytes moved over time",
         "Prefetch over time",
-        "Waste",
     ):
         assert heading in reader.headings
-    for shown in ("1,234", "25.00%", "3.1 kB", "a < remark"):
+    for shown in ("1,234", "25.00%", "3.0 KiB", "a < remark", "blocks lost"):
         assert shown in reader.text
 
 

@@ -10,6 +10,7 @@ import pytest
 from rich.console import Console
 
 from kvlane_tools.replay.report import Latency, ReplayResult
+from kvlane_tools.replay.tier_watch import TierRecord
 
 RESULT = ReplayResult(
     requests=10,
@@ -35,7 +36,7 @@ NOTHING = dataclasses.replace(
 
 def printed(result: ReplayResult) -> str:
     out = io.StringIO()
-    Console(file=out, width=100).print(result.to_table())
+    Console(file=out, width=100).print(*result.to_tables())
     return out.getvalue()
 
 
@@ -69,7 +70,12 @@ def test_json_is_one_line_with_every_field_and_the_rates() -> None:
 
 @pytest.mark.parametrize(
     "shown",
-    ["500 (25.00%)", "800 (40.00%)", "3.000 GB", "2.000 GB/s", "1,234.5 / 2,345.6 us", "none"],
+    ["500 (25.00%)", "800 (40.00%)", "2.8 GiB", "1.9 GiB/s", "1.23 ms / 2.35 ms", "none"],
 )
 def test_the_table_shows(shown: str) -> None:
     assert shown in printed(RESULT)
+
+
+def test_an_agent_that_is_silent_at_the_end_is_not_blamed_on_other_hosts() -> None:
+    (remark,) = RESULT.with_tiers(TierRecord(lacks_end=True)).remarks
+    assert "could not be read at the end" in remark

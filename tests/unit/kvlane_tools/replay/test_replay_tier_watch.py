@@ -11,14 +11,16 @@ from threading import Thread
 
 import pytest
 
-from kvlane.errors import AgentUnreachableError
+from kvlane.errors import AgentUnreachableError, ConfigError
 from kvlane_tools.replay.tier_watch import (
     TierCounts,
     TierRecord,
     TierWatch,
+    metrics_address,
     parse_counts,
     read_counts,
 )
+from tests.support.ports import held_address
 
 PAGE = """
 # TYPE kvlane_lookup_hits_total counter
@@ -39,21 +41,21 @@ kvlane_command_latency_seconds_bucket{operation="store",tier="memory",le="0.001"
 """
 
 
-def test_tiers_are_called_as_on_the_command_line() -> None:
-    counts = parse_counts(PAGE)
-    assert counts.groups["hits"] == {"dram": 8, "nvme": 2}
-    assert counts.groups["looked_up"] == {"dram": 18, "nvme": 10}
+def test_counts_are_of_one_namespace_with_the_tiers_names_of_the_command_line() -> None:
+    counts = parse_counts(PAGE, "a")
+    assert counts.groups["hits"] == {"dram": 5, "nvme": 2}
+    assert counts.groups["looked_up"] == {"dram": 15, "nvme": 10}
     assert counts.groups["moved_bytes"] == {"promoted": 77}
     assert counts.retrieves == {"nvme": {1000.0: 3}}
 
 
 @contextmanager
-def serving(page: str) -> Iterator[str]:
+def serving(page: str, status: int = 200) -> Iterator[str]:
     """``host:port`` where it is."""
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
-            self.send_response(200)
+            self.send_response(status)
             self.end_headers()
             self.wfile.write(page.encode())
 
@@ -73,20 +75,38 @@ def serving(page: str) -> Iterator[str]:
 def test_a_proxy_is_not_asked_for_metrics(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("http_proxy", "http://127.0.0.1:1")
     with serving(PAGE) as address:
-        assert read_counts(address) == parse_counts(PAGE)
+        assert read_counts(address, "a") == parse_counts(PAGE, "a")
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("page", ["", "<html>no metrics</html>", "# TYPE up gauge\nup 1\n"])
 def test_what_is_no_agent_is_told_from_one(page: str) -> None:
     with serving(page) as address, pytest.raises(AgentUnreachableError, match=address):
-        read_counts(address)
+        read_counts(address, "a")
 
 
-@pytest.mark.parametrize("address", ["127.0.0.1:1", "http://127.0.0.1:9464/metrics"])
-def test_nobody_is_there(address: str) -> None:
-    with pytest.raises(AgentUnreachableError, match=address):
-        read_counts(address)
+def test_a_closed_port_is_named() -> None:
+    with held_address() as address, pytest.raises(AgentUnreachableError, match=address):
+        read_counts(address, "a")
+
+
+@pytest.mark.slow
+def test_an_agents_refusal_is_passed_on() -> None:
+    with serving("not trusted\n", 403) as address, pytest.raises(AgentUnreachableError) as raised:
+        read_counts(address, "a")
+    assert str(raised.value) == f"no metrics at {address}: not trusted"
+
+
+@pytest.mark.parametrize("form", ["{}", "http://{}", "http://{}/", "http://{}/metrics"])
+@pytest.mark.parametrize("address", ["dpu:9464", "[::1]:9464"])
+def test_the_address_of_metrics_may_be_a_url(form: str, address: str) -> None:
+    assert metrics_address(form.format(address)) == address
+
+
+@pytest.mark.parametrize("given", ["dpu", "https://dpu:9464/", "dpu:99999", "http://"])
+def test_another_address_of_metrics_is_refused(given: str) -> None:
+    with pytest.raises(ConfigError, match="neither host:port nor http://host:port"):
+        metrics_address(given)
 
 
 def counts_of(hits: int) -> TierCounts:
