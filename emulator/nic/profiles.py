@@ -1,4 +1,4 @@
-"""The kinds of device that ``kvlane run`` can present. The manual cites each rule's source."""
+"""The kinds of device that ``kvlane run`` can present."""
 
 from __future__ import annotations
 
@@ -50,7 +50,9 @@ CONNECTX = DeviceProfile(
     has_roce_v1=True,
     is_strict=True,
 )
-"""The figures are those of ``ibv_devinfo -v`` on a ConnectX-5, in open-mpi/ompi pull 6137."""
+"""The figures are those of ``ibv_devinfo -v`` on a ConnectX-5, in open-mpi/ompi pull 6137.
+The GID table is that of Mellanox/k8s-rdma-shared-dev-plugin issue 164 and NVIDIA/nccl issue 1573.
+"""
 BLUEFIELD_3 = replace(CONNECTX, vendor_part_id=0xA2DC, has_engines=True)
 
 LENIENT = "soft-roce"

@@ -8,8 +8,8 @@ class PortCounter(NamedTuple):
 
     name: str
     meaning: str
-    mlx5: str = "-"
-    rxe: str = "-"
+    mlx5: str = ""
+    rxe: str = ""
 
 
 PORT_COUNTERS = {
@@ -29,24 +29,17 @@ PORT_COUNTERS = {
         PortCounter(
             "rx_bytes",
             "bytes received, BTH to ICRC",
-            mlx5="`counters/port_rcv_data` (counts words of 4 bytes, with headers)",
+            mlx5="`counters/port_rcv_data` (in 4-byte words)",
         ),
         PortCounter(
             "tx_bytes", "bytes sent, BTH to ICRC", mlx5="`counters/port_xmit_data` (likewise)"
         ),
-        PortCounter(
-            "rx_accepted",
-            "received frames that passed all checks of their headers and reached a queue pair",
-        ),
+        PortCounter("rx_accepted", "valid frames that reached a queue pair"),
     ),
     "Discarded frames": (
         PortCounter("rx_runt", "shorter than a BTH and an ICRC"),
         PortCounter("rx_icrc_encapsulated", "the ICRC is wrong", mlx5="`rx_icrc_encapsulated`"),
-        PortCounter(
-            "rx_bad_header",
-            "an opcode that the queue pair does not support, inconsistent lengths or padding, a "
-            "transport version other than 0, or an acknowledgement with a reserved syndrome",
-        ),
+        PortCounter("rx_bad_header", "a wrong opcode, length, padding, version or syndrome"),
         PortCounter(
             "rx_unknown_qp", "no queue pair has that number, or it is connected to another peer"
         ),
@@ -56,39 +49,35 @@ PORT_COUNTERS = {
             mlx5="`counters/port_rcv_constraint_errors`",
         ),
         PortCounter("rx_bad_qkey", "a datagram with another Q_Key than the queue pair's"),
-        PortCounter(
-            "rx_wrong_state", "the queue pair is in a state in which it takes no such packet"
-        ),
+        PortCounter("rx_wrong_state", "the queue pair's state allows no such packet"),
         PortCounter(
             "rx_no_receive",
-            "a UC message or a datagram for which no receive is posted",
+            "a UC message or a datagram finds no receive",
             mlx5="`out_of_buffer`",
         ),
         PortCounter(
             "rx_too_long",
-            "a datagram that is longer than the receive posted for it, or than the port's MTU",
+            "a datagram exceeds its receive or the MTU",
         ),
-        PortCounter("rx_uc_gap", "UC messages given up because one of their packets is missing"),
+        PortCounter("rx_uc_gap", "a UC message lacks a packet"),
     ),
     "Responder": (
         PortCounter("rx_write_requests", "WRITE messages begun", mlx5="`rx_write_requests`"),
         PortCounter(
             "rx_read_requests",
-            "READ requests, repeated ones not included",
+            "READ requests, without repeats",
             mlx5="`rx_read_requests`",
         ),
         PortCounter(
             "rx_atomic_requests",
-            "atomic requests, repeated ones not included",
+            "atomic requests, without repeats",
             mlx5="`rx_atomic_requests`",
         ),
-        PortCounter(
-            "rx_atomic_write_requests", "ATOMIC WRITE requests, repeated ones not included"
-        ),
-        PortCounter("rx_flush_requests", "FLUSH requests, repeated ones not included"),
+        PortCounter("rx_atomic_write_requests", "ATOMIC WRITE requests, without repeats"),
+        PortCounter("rx_flush_requests", "FLUSH requests, without repeats"),
         PortCounter(
             "out_of_sequence",
-            "request packets that were discarded because an earlier packet is missing",
+            "request packets discarded after a gap",
             mlx5="`out_of_sequence`",
             rxe="`out_of_seq_request`",
         ),
@@ -100,46 +89,45 @@ PORT_COUNTERS = {
         ),
         PortCounter(
             "rnr_nak_sent",
-            "requests answered with RNR NAK because no receive was posted",
+            "requests that found no receive",
             mlx5="`out_of_buffer`",
             rxe="`send_rnr_err`",
         ),
         PortCounter(
             "resp_local_length_error",
-            "SENDs that were longer than the receive posted for them",
+            "SENDs longer than their receive",
             mlx5="`resp_local_length_error`",
         ),
         PortCounter(
             "resp_remote_access_errors",
-            "requests refused because of their key, range or permission",
+            "requests refused for their key, range or permission",
             mlx5="`resp_remote_access_errors`",
         ),
         PortCounter(
             "resp_invalid_request",
-            "requests refused because of their opcode, order, length or number",
+            "requests refused for their opcode, order, length or number",
         ),
         PortCounter(
             "resp_cqe_error",
-            "receives that completed with an error, flushed ones not included",
-            mlx5="`resp_cqe_error` (includes flushed ones, which `resp_cqe_flush_error` counts "
-            "separately)",
+            "receives that completed with an error, without flushes",
+            mlx5="`resp_cqe_error` (with flushes)",
         ),
     ),
     "Requester": (
         PortCounter(
             "packet_seq_err",
-            "NAKs received that say that a packet is missing",
+            "NAKs received for a missing packet",
             mlx5="`packet_seq_err`",
             rxe="`rcvd_seq_err`",
         ),
         PortCounter(
             "implied_nak_seq_err",
-            "times that a response has shown an earlier one to be lost",
+            "responses that show the loss of an earlier one",
             mlx5="`implied_nak_seq_err`",
         ),
         PortCounter(
             "local_ack_timeout_err",
-            "times that no acknowledgement came in time",
+            "ACK timeouts",
             mlx5="`local_ack_timeout_err`",
             rxe="`completer_retry_err`",
         ),
@@ -149,10 +137,10 @@ PORT_COUNTERS = {
             mlx5="`rnr_nak_retry_err`",
             rxe="`rcvd_rnr_err`",
         ),
-        PortCounter("retransmitted_packets", "request packets sent again, for any reason"),
+        PortCounter("retransmitted_packets", "request packets sent again"),
         PortCounter(
             "req_remote_access_errors",
-            "requests that the peer refused because of their key, range or permission",
+            "requests that the peer refused for their key, range or permission",
             mlx5="`req_remote_access_errors`",
         ),
         PortCounter(
@@ -162,14 +150,12 @@ PORT_COUNTERS = {
         ),
         PortCounter(
             "req_cqe_error",
-            "send work requests that completed with an error, flushed ones not included",
-            mlx5="`req_cqe_error` (includes flushed ones, which `req_cqe_flush_error` counts "
-            "separately)",
+            "sends that completed with an error, without flushes",
+            mlx5="`req_cqe_error` (with flushes)",
         ),
         PortCounter(
             "cq_overflow",
-            "completions lost because their queue was full, or had overrun before; queue pairs "
-            "that use it are in error",
+            "completions lost because their queue has overrun",
         ),
     ),
     "Congestion and events": (
@@ -181,12 +167,12 @@ PORT_COUNTERS = {
         PortCounter("np_cnp_sent", "congestion notifications sent", mlx5="`np_cnp_sent`"),
         PortCounter(
             "rp_cnp_handled",
-            "congestion notifications received that slowed a queue pair down",
+            "notifications that slowed a queue pair",
             mlx5="`rp_cnp_handled`",
         ),
         PortCounter(
             "rp_cnp_ignored",
-            "congestion notifications received for a queue pair without congestion control",
+            "notifications for a queue pair without congestion control",
             mlx5="`rp_cnp_ignored`",
         ),
         PortCounter(

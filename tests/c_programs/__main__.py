@@ -3,19 +3,31 @@
 from __future__ import annotations
 
 import sys
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from typing import NamedTuple
 
 import click
 
 from emulator.nic.profiles import LENIENT, PROFILES
-from kvlane_tools.bench.report import markdown_table, processor
+from kvlane_tools.bench.report import markdown_table
 from tests.c_programs.running import INSTALL, ProgramRun, both_directions, version_of
-from tests.c_programs.table import ROWS, ProgramRow, rows_like
+from tests.c_programs.table import ROWS, ProgramEnding, ProgramRow, rows_like
 from tests.support.repository import ROOT
 
 PAGE = ROOT / "docs/reference/rdma-programs-tested.md"
 _BEGIN, _END = "<!-- make c-programs writes from here -->", "<!-- to here -->"
 _HEADS = ("program", "version", "client on A", "client on B", "MB received", "packets dropped")
+_ALIKE = ("ibverbs-utils", "perftest", "ucx-utils")
+
+
+class RowResult(NamedTuple):
+    """The endings of a row's two runs."""
+
+    name: str
+    version: str
+    endings: list[ProgramEnding]
 
 
 def _cells(row: ProgramRow, runs: list[ProgramRun]) -> list[str]:
@@ -28,21 +40,35 @@ def _cells(row: ProgramRow, runs: list[ProgramRun]) -> list[str]:
     ]
 
 
-def _commands(row: ProgramRow) -> list[str]:
-    parts = (row.command, row.server, row.client)
+def _commands() -> Iterator[list[str]]:
+    """The commands; of a package with many alike ones, only the first for each profile."""
     places = {"port": "PORT", "wheel_python": "python", "conda": "PREFIX", "keys": "KEYS"}
-    shown = (f"`{part}`".format(**places) if part else "" for part in parts)
-    return [row.package, *shown]
+    shown: dict[object, ProgramRow] = {}
+    for row in ROWS:
+        if "," not in row.name and row.to_server_bytes + row.to_client_bytes:
+            shown.setdefault((row.package, row.like) if row.package in _ALIKE else row.name, row)
+    for row in shown.values():
+        parts = (row.command, row.server, row.client)
+        yield [f"`{part}`".format(**places) if part else "" for part in parts]
 
 
-def _write_page(results: list[list[str]]) -> None:
+def _programs(results: Sequence[RowResult]) -> Iterator[list[str]]:
+    """One line for each program, with its variants, and each ending that is not the good one."""
+    variants = defaultdict[tuple[str, str], list[str]](list)
+    for name, version, endings in results:
+        program, _, variant = name.partition(", ")
+        others = sorted({each.value for each in endings} - {ProgramEnding.WELL.value})
+        note = f" ({' or '.join(others)})" if others else ""
+        variants[program, version].append(f"{variant or 'plain'}{note}")
+    return ([*program, "; ".join(texts)] for program, texts in variants.items())
+
+
+def _write_page(results: Sequence[RowResult]) -> None:
     text = PAGE.read_text()
-    commands = [_commands(row) for row in ROWS if "," not in row.name]
     parts = (
         f"{text[: text.index(_BEGIN)]}{_BEGIN}\n",
-        markdown_table(_HEADS, results),
-        f"Processor: {processor()}.\n",
-        markdown_table(("package", "command", "the server adds", "the client adds"), commands),
+        markdown_table(("program", "version", "runs"), list(_programs(results))),
+        markdown_table(("command", "the server adds", "the client adds"), list(_commands())),
         text[text.index(_END) :],
     )
     PAGE.write_text("\n".join(parts))
@@ -72,8 +98,9 @@ def main(only: str, like: str | None, sanitize: bool, write_docs: bool) -> None:
     click.echo(" | ".join(_HEADS))
     for row in rows:
         runs = list(both_directions(row))
-        results.append(_cells(row, runs))
-        click.echo(" | ".join(results[-1]))
+        version = str(version_of(row.package))
+        results.append(RowResult(row.name, version, [run.ending for run in runs]))
+        click.echo(" | ".join(_cells(row, runs)))
         for run in runs:
             if run.ending not in row.expected:
                 unexpected += 1

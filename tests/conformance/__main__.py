@@ -15,7 +15,7 @@ from tests.conformance import crypto_details, machine, report, runner, sdist, ve
 from tests.conformance.suite import CARD_OPTIONS, FLOOR, MODULES, TOTAL, listed_tests
 
 ROOT = Path(__file__).resolve().parents[2]
-DOCUMENT = ROOT / "docs/internals/conformance.md"
+DOCUMENT = ROOT / "docs/internals/interop.md"
 MODULE_TIMEOUT_S = 180.0
 WARM_UP_MODULE = "qpex"
 """Run first and not judged: its traffic makes all kernels compile, which takes longer than some
@@ -52,7 +52,7 @@ def options(arguments: Sequence[str] | None) -> argparse.Namespace:
     )
     parser.add_argument("--json", type=Path, metavar="FILE", help="write everything there")
     parser.add_argument(
-        "--write-docs", action="store_true", help="update docs/internals/conformance.md"
+        "--write-docs", action="store_true", help="update docs/internals/interop.md"
     )
     parser.add_argument(
         "--device-option",

@@ -1,4 +1,4 @@
-"""Formats runs as text, as JSON, and as the tables of docs/internals/conformance.md."""
+"""Formats runs as text, as JSON, and as the tables of docs/internals/interop.md."""
 
 from __future__ import annotations
 
@@ -113,13 +113,11 @@ def _markdown(runs: Sequence[ModuleRun]) -> Iterator[str]:
         yield f"| {run.module} | {passed} | {skipped} | {failed} |"
     counted = count(runs)
     yield f"| **all** | **{counted.passed}** | **{counted.skipped}** | **{counted.failed}** |"
-    yield from ("", "| skipped | tests | why | reason that the test gives |")
-    yield "| --- | ---: | --- | --- |"
+    yield from ("", "| skipped | tests | why |", "| --- | ---: | --- |")
     whys = {allowed.name: allowed.why for allowed in ALLOWED_SKIPS}
     for name, reasons in _skips_by_name(runs).items():
         tests = sum(len(group) for group in reasons.values())
-        given = "; ".join(reasons)
-        yield f"| {name} | {tests} | {whys.get(name, '')} | {given} |"
+        yield f"| {name} | {tests} | {whys.get(name, '')} |"
     yield from ("", f"`{summary(runs)}`", "")
 
 

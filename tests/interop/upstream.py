@@ -107,13 +107,18 @@ def _outcomes(report: Path, tests: Path, module: str) -> Outcomes:
     return {f"{module}: {test}": outcome for test, outcome in found.items()}
 
 
-def comparison(emulator: Mapping[str, str], rxe: Mapping[str, str]) -> Iterator[str]:
-    """Lines of the document."""
+def module_table(emulator: Mapping[str, str], rxe: Mapping[str, str]) -> Iterator[str]:
+    """The outcomes of both by module, for the terminal."""
     yield "| module | tests | emulator passes | soft-RoCE passes | soft-RoCE fails |"
     yield "| --- | ---: | ---: | ---: | ---: |"
     for module in NEUTRAL_MODULES:
         yield _row(module, f"{module}: ", emulator, rxe)
-    yield _row("**all**", "", emulator, rxe)
+    yield _row("all", "", emulator, rxe)
+
+
+def comparison(emulator: Mapping[str, str], rxe: Mapping[str, str]) -> Iterator[str]:
+    """Lines of the document, whose table of conformance has the emulator's own counts."""
+    yield f"soft-RoCE passes {Counter(rxe.values())[PASSED]} of these {len(rxe)} tests."
     yield ""
     ahead = [test for test in rxe if rxe[test] == PASSED and emulator.get(test) != PASSED]
     yield f"Tests that soft-RoCE passes and the emulator does not: {len(ahead)}."
@@ -159,11 +164,12 @@ def main() -> int:
         with tempfile.TemporaryDirectory(prefix="kvlane-upstream-") as name:
             scratch = Path(name)
             rxe = on_rxe(scratch)
-            lines = list(comparison(on_emulator(scratch), rxe))
+            emulator = on_emulator(scratch)
     except (GuestError, PyverbsBuildError, RemoteError, SdistError, OSError) as error:
         print(f"upstream: no result: {error}", file=sys.stderr)
         return 2
-    print("\n".join(lines))
+    lines = list(comparison(emulator, rxe))
+    print(*module_table(emulator, rxe), "", *lines, sep="\n")
     if opts.write_docs:
         write_document(lines)
     return 0

@@ -17,7 +17,7 @@ class Fault(NamedTuple):
     """A row of the table."""
 
     number: int
-    references: list[str]
+    reference: str
     tests: list[str]
     """As ``path::name``."""
 
@@ -25,10 +25,10 @@ class Fault(NamedTuple):
 def faults(text: str) -> list[Fault]:
     """The rows of the first table."""
     table = text.split("\n## ")[0]
-    rows = re.findall(r"^\| (\d+) \| ([^|]*) \| [^|]+ \| [^|]+ \| ([^|]*) \|$", table, re.M)
+    rows = re.findall(r"^\| (\d+) \| ([^|]*) \| [^|]+ \| ([^|]*) \|$", table, re.M)
     return [
-        Fault(int(number), references.split(", "), re.findall(r"`(tests/[^`]+)`", tests))
-        for number, references, tests in rows
+        Fault(int(number), reference, re.findall(r"`(tests/[^`]+)`", tests))
+        for number, reference, tests in rows
     ]
 
 
@@ -50,8 +50,8 @@ def complaints(fault: Fault) -> list[str]:
         return [f"{fault.number}: no test"]
     told = {name: docstrings(ROOT / name.split("::")[0]).get(name) for name in fault.tests}
     missing = [f"{fault.number}: no {name}" for name, text in told.items() if text is None]
-    if not missing and fault.references[0] not in (told[fault.tests[0]] or ""):
-        return [f"{fault.number}: {fault.tests[0]} does not say {fault.references[0]}"]
+    if not missing and fault.reference not in (told[fault.tests[0]] or ""):
+        return [f"{fault.number}: {fault.tests[0]} does not say {fault.reference}"]
     return missing
 
 
@@ -68,9 +68,9 @@ def test_each_test_of_a_fault_is_in_the_table() -> None:
 
 def test_control() -> None:
     here = "tests/meta/test_published_faults.py"
-    row = f"| 7 | other#1, other#2 | there | here | `{here}::test_x`<br>`gone.py::test_y` |"
-    assert faults(f"# Faults\n\n{row}\n") == [Fault(7, ["other#1", "other#2"], [f"{here}::test_x"])]
-    assert complaints(Fault(7, ["other#1"], [])) == ["7: no test"]
-    assert complaints(Fault(7, ["other#1"], [f"{here}::test_x"])) == [f"7: no {here}::test_x"]
+    row = f"| 7 | other#1 | here | `{here}::test_x`<br>`gone.py::test_y` |"
+    assert faults(f"# Faults\n\n{row}\n") == [Fault(7, "other#1", [f"{here}::test_x"])]
+    assert complaints(Fault(7, "other#1", [])) == ["7: no test"]
+    assert complaints(Fault(7, "other#1", [f"{here}::test_x"])) == [f"7: no {here}::test_x"]
     silent = f"{here}::test_control"
-    assert complaints(Fault(7, ["other#1"], [silent])) == [f"7: {silent} does not say other#1"]
+    assert complaints(Fault(7, "other#1", [silent])) == [f"7: {silent} does not say other#1"]

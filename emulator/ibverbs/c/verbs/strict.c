@@ -1,4 +1,5 @@
-/* The answers of rdma-core's mlx5 provider that the strict profile gives in place of its own. */
+/* The answers of rdma-core's mlx5 provider that the strict profile gives in place of its own.
+ * They follow mlx5_wq_overflow, set_qp_operational_state and cq.c of that provider. */
 #include "objects.h"
 
 enum { SPOILED = 0x55555555 };

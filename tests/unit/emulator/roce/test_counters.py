@@ -8,7 +8,7 @@ from emulator.roce.state import COUNTER_NAMES
 from emulator.trace.tracer import DROP_COUNTERS
 from tests.support.repository import ROOT
 
-_ROW = re.compile(r"^\| `(\w+)` \| (.+?) \| (.+?) \| (.+?) \|$", re.M)
+_ROW = re.compile(r"^\| `(\w+)` \| (.+?) \| (.*?) \| (.*?) \|$", re.M)
 
 
 def test_every_counter_is_described_once_and_no_other() -> None:

@@ -1,6 +1,6 @@
 """Scripted behaviour of a Linux soft-RoCE peer, first seen on a real wire.
 
-docs/internals/interop.md tells of each; here they hold without a guest to boot.
+Two emulated ends cannot reveal a mistake that both make, and these need no guest to boot.
 """
 
 from __future__ import annotations
