@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 
 import pytest
@@ -17,8 +18,9 @@ from tests.support.documents import section
 from tests.support.repository import ROOT
 
 LIST = section((ROOT / "docs/reference/storage.md").read_text(), "All eviction policies")
-RATES = section((ROOT / "docs/reference/sizing.md").read_text(), "Hit rates of the policies")
-CAPACITIES_BLOCKS = [1_000, 3_000, 10_000, 30_000, 50_000]
+TITLES, *ROWS = json.loads((ROOT / "docs/results/hit-rates.json").read_text())["tables"][0]
+RATES = {policy.strip("`"): rates for policy, *rates in ROWS}
+CAPACITIES_BLOCKS = [int(re.sub(r"\D", "", title)) for title in TITLES[1:]]
 
 
 def first_cells(text: str) -> list[str]:
@@ -27,7 +29,7 @@ def first_cells(text: str) -> list[str]:
 
 def test_every_policy_is_explained() -> None:
     assert sorted(first_cells(LIST)) == sorted(POLICIES)
-    assert sorted(first_cells(RATES)) == sorted([*POLICIES, BELADY])
+    assert sorted(RATES) == sorted([*POLICIES, BELADY])
 
 
 def test_the_bytes_of_a_slot_are_those_of_the_code() -> None:
@@ -35,14 +37,10 @@ def test_the_bytes_of_a_slot_are_those_of_the_code() -> None:
     assert {policy: int(nbytes) for policy, nbytes in stated} == SLOT_BYTES
 
 
-@pytest.mark.skipif(not JIT_ENABLED, reason="17 million accesses take the interpreter hours")
+@pytest.mark.skipif(not JIT_ENABLED, reason="16 million accesses take the interpreter hours")
 @pytest.mark.slow
 def test_the_figures_are_those_of_plan() -> None:
     accesses = flatten(read_trace(conversation_trace()))
-    wanted = first_cells(RATES)
-    rates = plan_rates(accesses, wanted, CAPACITIES_BLOCKS)
-    cells = [f"{rate.hit_rate:.4f}" for rate in rates]
-    width = len(CAPACITIES_BLOCKS)
-    rows = [cells[at : at + width] for at in range(0, len(cells), width)]
-    for policy, row in zip(wanted, rows, strict=True):
-        assert f"| `{policy}` | {' | '.join(row)} |" in RATES
+    rates = plan_rates(accesses, list(RATES), CAPACITIES_BLOCKS)
+    saved = [cell for row in RATES.values() for cell in row]
+    assert [f"{100 * rate.prefix_hit_rate:.1f}" for rate in rates] == saved
