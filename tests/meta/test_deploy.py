@@ -20,6 +20,7 @@ from kvlane.transport.hardware.options import HardwareOptions
 from kvlane.transport.verbs.backends import options_type
 from kvlane_tools.command_line.agent import CannotStartError
 from kvlane_tools.command_line.main import main
+from tests.support.documents import section
 from tests.support.repository import ROOT
 
 DEPLOY = ROOT / "deploy"
@@ -163,7 +164,7 @@ def test_unit_waits_for_a_start_and_gives_a_stop_its_time() -> None:
 def test_unit_gives_the_agent_folders_that_stay() -> None:
     folders = [f"/var/lib/{name}" for name in unit_value("StateDirectory").split()]
     assert unit_value("ProtectSystem") == "strict", "all others are read-only"
-    for text in (MANUAL, (DEPLOY / "agent.yaml").read_text()):
+    for text in (section(MANUAL, "systemd"), (DEPLOY / "agent.yaml").read_text()):
         assert set(re.findall(r"/var/lib/[\w/]+\w", text)) == set(folders[1:])
 
 
