@@ -49,7 +49,10 @@ class Client:
 
     @defers_signals
     def alloc(self, nbytes: int) -> NDArray[np.uint8]:
-        """Return zeroed registered memory; it and its views are transferred without a copy."""
+        """Return zeroed registered memory; it and its views are transferred without a copy.
+
+        Shared memory copies it on a connection with a fallback, or to a cluster.
+        """
         self._switch.require_open()
         return self._switch.memory.alloc(nbytes)
 

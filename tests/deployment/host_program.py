@@ -45,12 +45,13 @@ def read(key):
 
 
 def keep_working():
+    chooser = random.Random(1)
     for number in range(sys.maxsize):
         with lock:
             if len(acknowledged) < MOST_BLOCKS:
                 store(sha256(b"%d" % number).digest())
             if acknowledged:
-                read(random.choice(acknowledged))
+                read(chooser.choice(acknowledged))
         time.sleep(0.002 if len(acknowledged) < 50 else 0.2)
 
 
