@@ -34,15 +34,23 @@ def test_each_claim_of_security_names_a_test_that_exists() -> None:
     assert [name for file, name in named if f"def {name}(" not in sources[file].read_text()] == []
 
 
-@pytest.mark.parametrize(("index", "folder"), [("README.md", DOCS), ("ARCHITECTURE.md", INTERNALS)])
+@pytest.mark.parametrize(
+    ("index", "folder"),
+    [
+        ("README.md", DOCS),
+        ("ARCHITECTURE.md", INTERNALS),
+        *(("docs/README.md", folder) for folder in (DOCS, DOCS / "reference", INTERNALS)),
+    ],
+)
 def test_an_index_links_to_each_page(index: str, folder: Path) -> None:
     path = ROOT / index
-    assert documents.pages_linked(path.read_text(), path, folder) == set(folder.glob("*.md"))
+    pages = set(folder.glob("*.md")) - {path}
+    assert documents.pages_linked(path.read_text(), path, folder) == pages
 
 
 def test_the_manual_links_to_each_page_of_the_reference() -> None:
     folder = DOCS / "reference"
-    pages = [ROOT / "README.md", *DOCS.glob("*.md")]
+    pages = {ROOT / "README.md", *DOCS.glob("*.md")} - {DOCS / "README.md"}
     linked = [documents.pages_linked(page.read_text(), page, folder) for page in pages]
     assert set().union(*linked) == set(folder.glob("*.md"))
 
