@@ -9,7 +9,7 @@ imagePullSecrets: []
 config:
   device:
     # emulator needs no device: the agent serves TCP and shared memory.
-    # pyverbs needs an RDMA device among serviceDaemonSet.resources, and IPC_LOCK below.
+    # ibverbs needs an RDMA device among serviceDaemonSet.resources, and IPC_LOCK below.
     verbs: emulator
   store:
     capacity_bytes: 1GiB
