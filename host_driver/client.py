@@ -152,6 +152,11 @@ class Dpu(Client, OffloadCalls[Coroutine[Any, Any, OffloadResult]]):
         """The agent's counters and gauges."""
         return await self._in_thread(self._switch.needed_session().stats)
 
+    async def report_saved_tokens(self, tokens: int) -> None:
+        """Add to the agent's saved tokens, if the namespace's layout ends with ``/padded``."""
+        session = self._switch.needed_session()
+        await self._in_thread(lambda: session.report_saved_tokens(tokens))
+
     async def close(self) -> None:
         """End the session; calls in flight fail. Closing again does nothing."""
         await asyncio.get_running_loop().run_in_executor(None, self._switch.end, True)

@@ -143,6 +143,11 @@ class SyncDpu(Client, OffloadCalls[OffloadResult]):
         return self._switch.needed_session().stats()
 
     @defers_signals
+    def report_saved_tokens(self, tokens: int) -> None:
+        """Add to the agent's saved tokens, if the namespace's layout ends with ``/padded``."""
+        self._switch.needed_session().report_saved_tokens(tokens)
+
+    @defers_signals
     def close(self) -> None:
         """End the session; other threads' calls fail. A second call does nothing."""
         self._switch.end(True)

@@ -50,6 +50,8 @@ class Applicant:
     """An engine, whose session a clear ends."""
     arrived_s: int = 0
     """The Unix time of its request. An engine's session belongs to that period of ``max_age_s``."""
+    address: str = ""
+    """The address of its control connection, without the port."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,6 +72,14 @@ class TransportUse(NamedTuple):
 
     name: str
     reason: str
+    sessions: int
+
+
+class HostSessions(NamedTuple):
+    """The sessions of one machine and transport; the fields of the message of that name."""
+
+    address: str
+    transport: str
     sessions: int
 
 
@@ -122,6 +132,9 @@ class TenantStats:
     pipeline: str
     used_bytes: Sequence[int] = ()
     share_bytes: Sequence[int] = ()
+    gb_per_s: float = 0.0
+    in_flight: int = 0
+    offload_cores: float = 0.0
 
 
 class NamespaceStats(NamedTuple):
@@ -155,6 +168,7 @@ class AgentStats:
     trouble_counters: list[str] = field(default_factory=list)
     """The names of the ``device_counters`` that are declared to count errors."""
     transports: Sequence[TransportUse] = ()
+    hosts: Sequence[HostSessions] = ()
     hit_curve: HitCurve = field(default_factory=HitCurve)
     starting: list[str] = field(default_factory=list)
     """The parts whose start has not ended."""
@@ -200,6 +214,9 @@ class AgentCore(Protocol):
 
     def count_drops(self, session_id: int, drops: Mapping[str, int]) -> None:
         """Count blocks that a session's engine has not stored, by the counter's name."""
+
+    def count_tokens(self, session_id: int, tokens: int) -> None:
+        """Count the tokens that a session of a padded namespace has saved."""
 
     async def deregister_memory(self, session_id: int, rkeys: Sequence[int]) -> None:
         """Remove regions, and wait for the commands that use them."""

@@ -73,11 +73,17 @@ _FOR_ALL_KNOWN = {
 """Every other method, a future one too, needs ``administer``."""
 _SPIFFE_ID = re.compile(rb"spiffe://[a-z0-9._-]+(/(?!\.\.?(/|$))[\w.-]+)+")
 _caller = ContextVar("caller", default=ANONYMOUS)
+_caller_address = ContextVar("caller_address", default="")
 
 
 def caller_identity() -> str:
     """Return the identity that has made the present call."""
     return _caller.get()
+
+
+def caller_address() -> str:
+    """Return the address, without its port, from which the present call has come."""
+    return _caller_address.get()
 
 
 def _certified_identity(context: aio.ServicerContext[Any, Any]) -> str:
@@ -111,6 +117,7 @@ class CallGate(aio.ServerInterceptor):  # type: ignore[type-arg]
         try:
             call.authorise()
             _caller.set(call.identity)
+            _caller_address.set(call.address)
             if inner is None:
                 await context.abort(grpc.StatusCode.UNIMPLEMENTED, "the agent has no such method")
             return await call.run(inner, stream)
@@ -129,6 +136,7 @@ class CallGate(aio.ServerInterceptor):  # type: ignore[type-arg]
 class _GuardedCall:
     def __init__(self, guard: Guard, method: str, context: Any, arrival: Arrival | None) -> None:
         self._arrival = arrival
+        self.address = str(arrival.peer.host or "") if arrival else ""
         self._guard, self._method, self._context = guard, method, context
         self.identity, self._target = ANONYMOUS, ""
         if guard.tls is not None:

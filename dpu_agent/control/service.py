@@ -14,7 +14,7 @@ from grpc import aio
 
 from dpu_agent.base.environment import THIS_MACHINE
 from dpu_agent.base.interface import AgentCore, Applicant, SessionNews
-from dpu_agent.control.gate import caller_identity
+from dpu_agent.control.gate import caller_address, caller_identity
 from dpu_agent.control.health import AgentHealth
 from dpu_agent.control.requests import (
     regions_from_messages,
@@ -64,6 +64,7 @@ def _applicant_of(request: control_pb2.OpenSessionRequest) -> Applicant:
         lacks_shm=request.lacks_shm,
         follows_clears=request.follows_clears,
         arrived_s=THIS_MACHINE.wall_ms() // 1000,
+        address=caller_address(),
     )
 
 
@@ -199,13 +200,16 @@ class AgentService(control_pb2_grpc.AgentServiceServicer):
     async def ReportDrops(
         self, request: control_pb2.ReportDropsRequest, context: Context
     ) -> control_pb2.ReportDropsResponse:
-        """Count the blocks that an engine has not stored."""
+        """Count the blocks that an engine has not stored, and the tokens that a host has saved."""
         drops = {
             "nonfinite_blocks": request.nonfinite_blocks,
             "refused_without_plugin": request.refused_without_plugin,
         }
         async with errors_as_status(context):
-            self._core.count_drops(convert.parse_session_name(request.name), drops)
+            session_id = convert.parse_session_name(request.name)
+            self._core.count_drops(session_id, drops)
+            if request.saved_tokens:
+                self._core.count_tokens(session_id, request.saved_tokens)
         return control_pb2.ReportDropsResponse()
 
     async def CloseSession(

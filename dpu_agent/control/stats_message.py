@@ -41,6 +41,7 @@ def stats_message(stats: AgentStats, boot_id: bytes, device: str) -> control_pb2
             control_pb2.TenantStats(**asdict(each)) for each in stats.tenants[:MAX_TENANT_ENTRIES]
         ],
         transports=[control_pb2.TransportUse(**each._asdict()) for each in stats.transports],
+        hosts=[control_pb2.HostSessions(**each._asdict()) for each in stats.hosts],
         kvlane_version=installed_release(),
         namespaces_left_out=len(stats.namespaces) - len(namespaces),
         traffic=_traffic_message(stats.traffic),

@@ -9,7 +9,15 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Mapping, Sequence
+from collections.abc import (
+    AsyncGenerator,
+    Awaitable,
+    Callable,
+    Coroutine,
+    Iterable,
+    Mapping,
+    Sequence,
+)
 from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import replace
@@ -53,11 +61,12 @@ from dpu_agent.offload.opening import Offload
 from dpu_agent.offload.pipelines import Pipeline
 from dpu_agent.security.guard import ANONYMOUS, Guard
 from dpu_agent.telemetry.metrics.core_counters import CORE_COUNTERS
-from dpu_agent.telemetry.metrics.figures import AgentFigures, StoreFigures
+from dpu_agent.telemetry.metrics.figures import AgentFigures, Details, StoreFigures
 from dpu_agent.tenants.table import Tenants
 from dpu_agent.tenants.traffic import TenantRows, traffic_of
 from dpu_agent.tiers.lower_tiers import LowerTiers
 from kvlane.base.seams import Clock
+from kvlane.base.system.peers import Peer
 from kvlane.capsule import KeyArray
 from kvlane.codecs.cache_layout import CacheLayout
 from kvlane.errors import PermissionDeniedError, SessionNotFoundError, VerbsError
@@ -210,10 +219,8 @@ class Agent:
             lanes = self._session_lanes.candidates(applicant, endpoint)
             session_id = self._table.attach(client_name, namespace).session_id
         self.guard.sessions[session_id] = applicant
-        tenant, owner = self._tenants.row_of(namespace.name), self._owner_of(namespace)
-        self._tenants.note_tokens(namespace)
-
-        facts = SessionFacts(applicant, steps, depth, tenant, owner)
+        tenant = self._tenants.row_for(namespace)
+        facts = SessionFacts(applicant, steps, depth, tenant, self._owner_of(namespace))
         self._flows.begin(session_id, facts)
 
         def adopt(lane: Lane, queues: SessionQueues | None = None) -> QpEndpoint:
@@ -362,6 +369,15 @@ class Agent:
         self._table.get(session_id)
         self._drops.update(drops)
 
+    def count_tokens(self, session_id: int, tokens: int) -> None:
+        """Count a host's saved tokens; see ``AgentCore.count_tokens``."""
+        self._tenants.report_tokens(self._table.get(session_id).namespace, tokens)
+
+    def expect_blocks(self, session_id: int, sizes: Iterable[int]) -> None:
+        """Note the tokens of each block that a session, if it is open, is about to retrieve."""
+        if session_id in self._table:
+            self._tenants.expect_blocks(self._table.get(session_id).namespace, sizes)
+
     async def deregister_memory(self, session_id: int, rkeys: Sequence[int]) -> None:
         """Take regions away; see ``AgentCore.deregister_memory``."""
         self._table.get(session_id)
@@ -418,6 +434,7 @@ class Agent:
             conditions=self.conditions.present,
             tenants=self._tenant_table.stats(self._stores, self._fairness),
             transports=self.transports.uses(),
+            hosts=self.transports.hosts(),
             trouble_counters=[name for group in CORE_COUNTERS for name in group.troubles()],
         )
         for add_to in self.status_sources:
@@ -439,14 +456,15 @@ class Agent:
         """Return a snapshot for metrics. Call it before ``stop``, and not on the agent's loop."""
         memory = self._lower.memory if self._lower is not None else None
         nvme = self._lower.nvme if self._lower is not None else None
+        tenants, data = self._tenants.names(), self.lanes.figures()
         return AgentFigures(
             boot_id=self.boot_id,
             device=self.device_name,
             uptime_ns=self._clock() - self._started_at,
             sessions=len(self._table),
             draining=self._table.draining,
-            tenants=self._tenants.names(),
-            data=self.lanes.figures(),
+            tenants=tenants,
+            data=data,
             counters=self.counters(),
             conditions=tuple(self.conditions.present),
             certificate_expires=self.guard.tls.files.expires if self.guard.tls else None,
@@ -454,12 +472,19 @@ class Agent:
             memory=parts.figures_of_lower(memory) if memory is not None else None,
             nvme=parts.figures_of_nvme(nvme) if nvme is not None else None,
             evicted_ages=self.load.evicted_ages(),
-            block_tokens=self._tenants.block_tokens(),
+            saved_tokens=self._tenants.saved_tokens(data.tenants),
             transports=Counter(
                 (self._tenants.label_of(who.namespace), who.transport or "nvme")
                 for who in list(self.guard.sessions.values())
             ),
         )
+
+    def details_for(self, peer: Peer) -> Details | None:
+        """Return nothing to a caller who could not get them by a status. Any thread may call."""
+        if not self.guard.shows_status_to(peer):
+            return None
+        tenants = self._tenant_table.stats(self._stores, self._fairness)
+        return Details(self.conditions.present, tenants, self.transports.hosts())
 
     def join(self, *, replicas: Replicas, await_admission: Callable[[], Awaitable[None]]) -> None:
         """Become a member of a cluster, before the first host is served."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping, Sequence
 
-from dpu_agent.base.interface import Applicant, TransportUse
+from dpu_agent.base.interface import Applicant, HostSessions, TransportUse
 from dpu_agent.core.lane import Lane
 from dpu_agent.core.nic_ports import NicPorts
 from kvlane.errors import VerbsError
@@ -69,6 +69,12 @@ class SessionTransports:
         hosts = (who for who in self._sessions.values() if who.transport)
         counts = Counter((who.transport, who.transport_reason) for who in hosts)
         return [TransportUse(*key, sessions) for key, sessions in counts.most_common()]
+
+    def hosts(self) -> list[HostSessions]:
+        """Count the sessions by address and transport. Any thread may call."""
+        hosts = list(self._sessions.values())
+        counts = Counter((who.address, who.transport or "nvme") for who in hosts)
+        return [HostSessions(*key, sessions) for key, sessions in sorted(counts.items())]
 
     def causes(self) -> dict[str, str]:
         """Return the causes of conditions."""

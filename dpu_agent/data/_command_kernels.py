@@ -499,6 +499,8 @@ def _respond(server: Server, connection: Connection, command: Command, now: int)
         terms.note_report(server, connection, command)
     if command.status == CommandStatus.OK.value:
         _pass_keys_on(server, connection, command, now)
+    elif command.status == CommandStatus.OVER_QUOTA.value and command.opcode == Opcode.STORE.value:
+        sample_command(server.sample, connection.owner, command, now)
     if wants.answers_want(connection, command):
         wants.end_want(server, connection, command)
     if CHECKS:

@@ -103,7 +103,9 @@ async def listen_and_start(
         history = History(agent.lanes.traffic, parts.environment.now_s)
         agent.supervisor.start("history", history.keep_reading)
         figures = partial(_figures, parts)
-        metrics = MetricsServer(config.metrics.listen, figures, history.windows, agent.guard.trust)
+        metrics = MetricsServer(
+            config.metrics.listen, figures, history.windows, agent.guard.trust, agent.details_for
+        )
         undo.push_async_callback(asyncio.to_thread, metrics.close)
         scraped_at = metrics.address
     control = await serve(agent, config.control.listen, services, agent.guard)

@@ -24,7 +24,8 @@ from dpu_agent.security.policy import (
     parse_policy,
     read_policy_file,
 )
-from dpu_agent.security.trust import Trust
+from dpu_agent.security.trust import Trust, identity_of
+from kvlane.base.system.peers import Peer
 from kvlane.control.choices import EXPOSED, POLICY, PSP, TLS, require_protection
 from kvlane.control.v1.control_pb2 import HitCurve
 from kvlane.errors import PermissionDeniedError
@@ -127,16 +128,24 @@ class Guard:
             protects=who.offers_psp and self.tls is not None,
         )
 
+    def shows_status_to(self, peer: Peer) -> bool:
+        """Return whether a caller without a certificate may get the whole status. Any thread may
+        ask."""
+        return self.tls is None and self.trust.covers(peer) and self._sees_all(identity_of(peer))
+
+    def _sees_all(self, identity: str) -> bool:
+        return not self.config.policy_file or self.policy.administers(identity)
+
     def visible(self, stats: AgentStats, identity: str) -> AgentStats:
         """Leave the tenants out of the statistics that a policy keeps from an identity."""
-        if not self.config.policy_file or self.policy.administers(identity):
+        if self._sees_all(identity):
             return stats
         own = [n for n in stats.namespaces if self.policy.operations(identity, n.namespace.name)]
         sessions = sum(entry.sessions for entry in own)
         stats = replace(stats, conditions=dict.fromkeys(stats.conditions, "ask an administrator"))
         tenants = [each for each in stats.tenants if self.policy.operations(identity, each.name)]
         stats = replace(
-            stats, tenants=tenants, conversations={}, transports=(), hit_curve=HitCurve()
+            stats, tenants=tenants, conversations={}, transports=(), hosts=(), hit_curve=HitCurve()
         )
         return replace(stats, namespaces=own, sessions=sessions, traffic=None, commands={})
 

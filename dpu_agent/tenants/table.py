@@ -52,6 +52,7 @@ class Tenants(TenantSections):
         figures = [{each.name: each for each in store.shares()} for store in stores]
         for name in {**self._config, **self.quotas, **self.pipelines}:
             own = [tier[name] for tier in figures if name in self._config]
+            quota = self.quotas.get(name, TenantQuota())
             rows.append(
                 TenantStats(
                     name,
@@ -60,7 +61,10 @@ class Tenants(TenantSections):
                     used_bytes=[each.used_bytes for each in own],
                     share_bytes=[each.share_bytes for each in own],
                     stored_bytes=fairness.stored_bytes(name) if fairness else 0,
-                    most_stored_bytes=self.quotas.get(name, TenantQuota()).stored_bytes,
+                    most_stored_bytes=quota.stored_bytes,
+                    gb_per_s=quota.gb_per_s,
+                    in_flight=quota.in_flight,
+                    offload_cores=quota.offload_cores,
                     pipeline=self.steps_of(name),
                 )
             )

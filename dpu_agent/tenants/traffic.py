@@ -1,12 +1,13 @@
 """Assign rows of counters to tenants. Each namespace counts as a tenant of its own.
 
 The first tenants keep their own rows until the agent stops, so no counter falls or changes its
-name. Later tenants share one row, so new names cannot make the agent grow.
+name. Later tenants share one name, so new names cannot make the agent grow. That name has a row
+for each size of block, so that its tokens can be counted.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 import numpy as np
 
@@ -18,22 +19,28 @@ from dpu_agent.data.counting import (
     MAX_TENANTS,
     NOWHERE,
     OTHER_TENANTS,
+    TENANT_ROWS,
     TenantWord,
     Words,
 )
-from kvlane.namespace import BY_HEAD, Namespace
+from kvlane.namespace import BY_HEAD, PADDED, Namespace
 
 OTHER = "other"
-"""The name of the shared row; a namespace with this name is counted there too."""
+"""The name of the shared rows; a namespace with this name is counted there too."""
 
 
 class TenantRows:
-    """Rows by name; ``row_of`` is called from one thread, ``names`` from any."""
+    """Rows by name; one thread assigns them, and any may read."""
 
     def __init__(self) -> None:
         self._names: dict[int, str] = {}
         self._rows = {OTHER: OTHER_TENANTS}
         self._block_tokens: dict[int, float] = {}
+        """The tokens that a full block saves, for the rows that know them."""
+        self._shared_rows: dict[float, int] = {}
+        self._corrections: dict[str, float] = {}
+        """By name: the tokens that hosts have reported, less those that short blocks lack."""
+        self._saved: dict[str, int] = {}
 
     def row_of(self, name: str) -> int:
         """Return a tenant's row, which is assigned at the first call and never changes."""
@@ -46,15 +53,47 @@ class TenantRows:
             self._names[row] = OTHER if row == OTHER_TENANTS else name
         return row
 
-    def note_tokens(self, namespace: Namespace) -> None:
-        """Note the tokens that a block of a namespace with a row saves, if they are known."""
-        row = self.own_row_of(namespace.name)
-        if row is not None and (tokens := _saved_tokens(namespace)):
-            self._block_tokens.setdefault(row, tokens)
+    def row_for(self, namespace: Namespace) -> int:
+        """Return a session's row, and note the tokens of its blocks if they are known."""
+        row = self.row_of(namespace.name)
+        if not (tokens := _saved_tokens(namespace)):
+            self.report_tokens(namespace, 0)
+            return row
+        if row == OTHER_TENANTS:
+            free_row = OTHER_TENANTS + 1 + len(self._shared_rows)
+            if tokens not in self._shared_rows and free_row == TENANT_ROWS:
+                return row
+            row = self._shared_rows.setdefault(tokens, free_row)
+            self._names[row] = OTHER
+        self._block_tokens.setdefault(row, tokens)
+        return row
 
-    def block_tokens(self) -> Mapping[int, float]:
-        """Return the noted tokens by row."""
-        return dict(self._block_tokens)
+    def report_tokens(self, namespace: Namespace, tokens: int) -> None:
+        """Add a host's own count, if the namespace is padded."""
+        if namespace.layout.endswith(PADDED):
+            self._correct(namespace, tokens)
+
+    def expect_blocks(self, namespace: Namespace, sizes: Iterable[int]) -> None:
+        """Note the tokens of each block that a host is about to retrieve."""
+        if tokens := _saved_tokens(namespace):
+            lacking = sum(max(namespace.block_tokens - size, 0) for size in sizes)
+            self._correct(namespace, -lacking * tokens / namespace.block_tokens)
+
+    def _correct(self, namespace: Namespace, tokens: float) -> None:
+        name = self.label_of(namespace.name)
+        self._corrections[name] = self._corrections.get(name, 0) + tokens
+
+    def saved_tokens(self, words: Words) -> Mapping[str, int]:
+        """Return the tokens in the retrieved blocks, for each name that knows them.
+
+        A count stands still between ``expect_blocks`` and the RETRIEVE, so that it never falls.
+        """
+        counts = self._corrections.copy()
+        for row, tokens in self._block_tokens.copy().items():
+            name = self._names[row]
+            counts[name] = counts.get(name, 0) + tokens * traffic_of(words[row]).keys_retrieved
+        self._saved = {n: max(round(count), self._saved.get(n, 0)) for n, count in counts.items()}
+        return self._saved
 
     def label_of(self, name: str) -> str:
         """Return the name under which a namespace is counted. Any thread may call."""
@@ -71,13 +110,13 @@ class TenantRows:
 
 
 def _saved_tokens(namespace: Namespace) -> float:
-    """Return a block's part of its tokens, or 0 if an unknown number of blocks has them too.
+    """Return a block's part of its tokens, or 0 if the agent cannot know it.
 
     Engines store several blocks for the same tokens if a model is hybrid or split by head, and
     where their blocks differ in size.
     """
     has_parts = bool(namespace.engine_key_format) and not namespace.block_bytes
-    if has_parts or namespace.group or namespace.layout.endswith(BY_HEAD):
+    if has_parts or namespace.group or namespace.layout.endswith((BY_HEAD, PADDED)):
         return 0
     ranks = namespace.tensor_size * namespace.pipeline_size * namespace.context_size
     return namespace.block_tokens / max(ranks, 1)

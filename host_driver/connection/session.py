@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 
 from host_driver.command_queue.interrupts import deferring
 from host_driver.command_queue.poller import Poller
-from host_driver.config import DriverConfig
+from host_driver.config import DriverConfig, require_whole
 from host_driver.connection.choice import TransportChoice
 from host_driver.connection.data_path import DataPath
 from host_driver.connection.forking import belongs_to_this_process, why_left
@@ -61,7 +61,7 @@ from kvlane.capsule import Mark
 from kvlane.cluster.v1.cluster_pb2 import ListMembersResponse
 from kvlane.codecs.steps import needs_tables
 from kvlane.control.v1 import control_pb2
-from kvlane.errors import KvlaneError, SessionError, TransferError
+from kvlane.errors import ConfigError, KvlaneError, SessionError, TransferError
 from kvlane.namespace import Namespace
 
 _CONTROL_THREADS = 2
@@ -250,6 +250,14 @@ class Session:
     def report_drops(self, drops: Mapping[str, int]) -> None:
         """Have the agent count blocks that were not stored, by the counter's name."""
         self._control.report_drops(self._opened.name, drops)
+
+    def report_saved_tokens(self, tokens: int) -> None:
+        """Have the agent count the tokens in retrieved blocks of a padded namespace."""
+        self.require_open()
+        require_whole("tokens", tokens)
+        if not 0 <= tokens < 1 << 64:
+            raise ConfigError(f"tokens is {tokens}; pass the count since the last report")
+        self._control.report_drops(self._opened.name, {"saved_tokens": tokens})
 
     def stats(self) -> control_pb2.GetStatsResponse:
         """The agent's counters and gauges."""

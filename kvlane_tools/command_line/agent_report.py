@@ -92,6 +92,8 @@ class AgentReport:
     """The counters that the agent declares as trouble. The NIC's are known by their names."""
     transports: Sequence[Mapping[str, Value]] = ()
     """The name, reason and number of sessions of each choice that hosts have made."""
+    hosts: Sequence[Mapping[str, Value]] = ()
+    """The address, transport and number of sessions of each connected machine."""
     away_members: Sequence[str] = ()
     """The addresses that the condition ``member_away`` names."""
     hit_curve: Mapping[str, Any] = field(default_factory=dict)
@@ -142,6 +144,7 @@ class AgentReport:
             away_members=list(stats.away_members),
             trouble_counters=list(stats.trouble_counters),
             transports=[_fields_of(each) for each in stats.transports],
+            hosts=[_fields_of(each) for each in stats.hosts],
             hit_curve=_curve_fields(stats.hit_curve) if stats.HasField("hit_curve") else {},
             is_starting=stats.is_starting,
         )
@@ -171,6 +174,10 @@ class AgentReport:
             "agent": self.agent,
             "conditions": self.conditions,
             "nodes of the cluster": self.members,
+            "sessions by host": {
+                f"{each['address']} over {each['transport']}".lstrip(): each["sessions"]
+                for each in self.hosts
+            },
             "store": self.store,
             "conversations": self.conversations,
             "commands": self.commands,

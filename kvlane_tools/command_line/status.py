@@ -13,7 +13,12 @@ from rich.table import Table
 from rich.text import Text
 
 from dpu_agent.base.report.hit_curve import MISS_CAUSES, capacity_text
-from dpu_agent.base.report.units import bytes_text, drive_writes_text, duration_text
+from dpu_agent.base.report.units import (
+    bytes_text,
+    drive_writes_text,
+    duration_text,
+    rate_quotas_text,
+)
 from host_driver.control import ControlClient
 from kvlane.control.choices import EXPOSED, POLICY, PSP, TLS
 from kvlane.errors import AgentUnreachableError, DeadlineError
@@ -187,12 +192,14 @@ def _tenant(tenant: Mapping[str, Any], counters: Mapping[str, Value]) -> str:
     sizes = zip(tiers, tenant["used_bytes"], tenant["share_bytes"], strict=False)
     held = [f"{bytes_text(used)} of its {bytes_text(share)} in {at}" for at, used, share in sizes]
     limit = tenant["most_stored_bytes"]
+    rates = rate_quotas_text(tenant["gb_per_s"], tenant["in_flight"], tenant["offload_cores"])
     parts = (
         ", ".join(held),
         limit and f"{bytes_text(tenant['stored_bytes'])} of its quota of {bytes_text(limit)}",
+        rates and f"at most {rates}",
         tenant["pipeline"],
     )
-    return f"{tenant['name']}: {'; '.join(filter(None, parts)) or 'a weight or rate'}"
+    return f"{tenant['name']}: {'; '.join(filter(None, parts)) or 'a weight'}"
 
 
 def _cluster(members: Mapping[str, int]) -> str:

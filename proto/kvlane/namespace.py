@@ -18,6 +18,9 @@ HASH_ALGORITHM = "blake2b-256"
 HASH_VERSION = 1
 BY_HEAD = "/by head"
 """Ends the layout of a namespace in which each KV head has blocks of its own."""
+PADDED = "/padded"
+"""Ends the layout of a namespace that pads a prompt's last block. Only its hosts can count the
+tokens that they save, so they report them."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -89,6 +89,7 @@ def time_figure(
     text: Callable[[float], str],
     *,
     bounds: Sequence[str] = (),
+    folds: bool = False,
 ) -> str:
     """Chart one line per series; the names in ``bounds`` are drawn as limits."""
     lines = [
@@ -105,4 +106,4 @@ def time_figure(
         for end, *values in zip(time.ends, *series.values(), strict=True)
     ]
     chart = Chart(title=title, x_name=time.name, y_name=y_name, lines=lines)
-    return figure(chart, caption, [time.name.split()[0], *series], rows)
+    return figure(chart, caption, [time.name.split()[0], *series], rows, folds=folds)

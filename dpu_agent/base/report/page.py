@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -161,8 +162,9 @@ def note(text: str) -> str:
 
 
 def fault(name: str, text: str) -> str:
-    """Render a fault, so that it stands out."""
-    return f'<p class="fault" role="alert"><strong>{escape(name)}</strong>{escape(text)}</p>'
+    """Render a fault, so that it stands out. Text between backticks becomes code."""
+    marked = re.sub("`([^`]+)`", r"<code>\1</code>", escape(text))
+    return f'<p class="fault" role="alert"><strong>{escape(name)}</strong>{marked}</p>'
 
 
 def facts(pairs: Sequence[tuple[str, str]]) -> str:
@@ -195,11 +197,17 @@ def _cell(cell: Cell, label: str) -> str:
 
 
 def figure(
-    chart: Chart, caption: str, headings: Sequence[str], rows: Sequence[Sequence[str]]
+    chart: Chart,
+    caption: str,
+    headings: Sequence[str],
+    rows: Sequence[Sequence[str]],
+    *,
+    folds: bool = False,
 ) -> str:
-    """Render a chart with its legend, caption and table of numbers."""
+    """Render a chart with its legend, caption and table of numbers. ``folds`` folds up a short
+    table too."""
     numbers = table(headings, rows)
-    if len(rows) > _MOST_OPEN_ROWS:
+    if folds or len(rows) > _MOST_OPEN_ROWS:
         numbers = folded("The numbers", numbers)
     return (
         f"<figure><h3>{escape(chart.title)}</h3>{as_figure(chart)}{_legend(chart)}"
@@ -239,8 +247,9 @@ def charts(figures: Sequence[str]) -> str:
     return f'<div class="charts">{"".join(figures)}</div>'
 
 
-def page(title: str, sections: Sequence[Section]) -> str:
-    """Render the whole HTML document."""
+def page(title: str, sections: Sequence[Section], *, head: str = "", lead: str = "") -> str:
+    """Render the whole document. The HTML of ``head`` ends its head, and that of ``lead`` follows
+    its title."""
     body = "".join(
         f"<section><h2>{escape(section.title)}</h2>{''.join(section.parts)}</section>"
         for section in sections
@@ -248,8 +257,8 @@ def page(title: str, sections: Sequence[Section]) -> str:
     return (
         '<!DOCTYPE html>\n<html lang="en"><head><meta charset="utf-8"/>'
         '<meta name="viewport" content="width=device-width, initial-scale=1"/>'
-        f"<title>{escape(title)}</title><style>{_CSS}</style></head>"
-        f"<body><h1>{escape(title)}</h1>{body}</body></html>\n"
+        f"<title>{escape(title)}</title><style>{_CSS}</style>{head}</head>"
+        f"<body><h1>{escape(title)}</h1>{lead}{body}</body></html>\n"
     )
 
 

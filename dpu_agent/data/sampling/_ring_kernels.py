@@ -21,7 +21,7 @@ from dpu_agent.data.sampling.rings import (
     ring_at,
 )
 from dpu_agent.data.state import Command, Connection
-from kvlane.capsule import KeyStatus, Opcode
+from kvlane.capsule import CommandStatus, KeyStatus, Opcode
 from kvlane.kernels.jit import CHECKS, as_int, check, kernel
 from kvlane.kernels.native.atomics import load_acquire, store_release
 from kvlane.kernels.native.rawmem import words_at
@@ -75,6 +75,8 @@ def _event_of(command: Command, row: int) -> int:
         return Event.LOOKUP_HIT.value if is_found else Event.LOOKUP_MISS.value
     if command.opcode == Opcode.DELETE.value:
         return Event.DELETED.value
+    if command.status == CommandStatus.OVER_QUOTA.value:  # a STORE without results
+        return Event.NOT_ADMITTED.value
     result = capsules.results_of(command)[row]
     status = as_int(result.status)
     if command.opcode == Opcode.RETRIEVE.value:

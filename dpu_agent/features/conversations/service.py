@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence
+from itertools import compress
 from typing import Any
 
 import grpc
@@ -70,7 +71,11 @@ class ConversationService(conversations_pb2_grpc.ConversationServiceServicer):
         self, request: messages.ReadConversationRequest, context: Context
     ) -> messages.ReadConversationResponse:
         """List a version's blocks and tokens."""
-        return await self._serve(self._read(request), context)
+        answer = await self._serve(self._read(request), context)
+        if not request.last_tokens:  # only a read of all blocks is followed by their RETRIEVE
+            sizes = compress(answer.blocks.counts, answer.blocks.lengths)
+            self._agent.expect_blocks(parse_session_name(request.conversation.session), sizes)
+        return answer
 
     async def FetchConversation(
         self, request: messages.FetchConversationRequest, context: Context

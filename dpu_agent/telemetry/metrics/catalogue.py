@@ -113,7 +113,7 @@ _MEANINGS = {
     },
     "Shares": {
         "kvlane_tenant_share_blocks namespace tier": "a tenant's share in blocks",
-        "kvlane_tenant_share_bytes namespace tier": "a tenant's share",
+        "kvlane_tenant_share_bytes namespace tier": "a tenant's share; `other` has the rest",
         "kvlane_tenant_used_bytes namespace tier": "room of a tenant's published blocks",
         "kvlane_tenant_blocks namespace tier": "published blocks of a tenant",
         "kvlane_tenant_evicted_blocks_total namespace tier": "evicted blocks of a tenant",

@@ -202,8 +202,12 @@ def _add_latency(page: Page, row: list[int], operation: str, tier: str) -> None:
 
 
 def _add_tenants(page: Page, figures: AgentFigures, tiers: Mapping[Depth, str]) -> None:
+    numbers: dict[str, list[int]] = {}
     for number, namespace in figures.tenants.items():
-        row = figures.data.tenants[number].tolist()
+        numbers.setdefault(namespace, []).append(number)
+    for namespace, own in numbers.items():
+        rows = figures.data.tenants[own]
+        row = rows.sum(axis=0).tolist()
         for operation, first in _LOOKUPS.items():
             found = row[first : first + counting.FOUND_WORDS]
             if figures.is_member and first in counting.ELSEWHERE:
@@ -214,12 +218,11 @@ def _add_tenants(page: Page, figures: AgentFigures, tiers: Mapping[Depth, str]) 
             _add_lookups(page, found, namespace, operation, tiers)
         for direction, word in _HOST_BYTES.items():
             page.add("kvlane_host_bytes_total", row[word], namespace, direction)
-        traffic = traffic_of(figures.data.tenants[number])
+        traffic = traffic_of(rows)
         page.add("kvlane_lacked_blocks_total", traffic.keys_lacked, namespace)
         page.add("kvlane_retrieved_blocks_total", traffic.keys_retrieved, namespace)
-        if number in figures.block_tokens:
-            tokens = traffic.keys_retrieved * figures.block_tokens[number]
-            page.add("kvlane_saved_tokens_total", tokens, namespace)
+    for namespace, tokens in figures.saved_tokens.items():
+        page.add("kvlane_saved_tokens_total", tokens, namespace)
 
 
 def _add_lookups(

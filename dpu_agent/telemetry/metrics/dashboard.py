@@ -1,13 +1,14 @@
 """The page that a browser gets at the metrics port.
 
-The port has no authentication. So the page is made only of a scrape's samples and their history,
-and shows nothing that a scraper could not read.
+The port has no TLS and knows no certificates. So the page is made of a scrape's samples and their
+history, and has ``Details`` only for a caller who could get them by ``kvlane status``.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from datetime import UTC, datetime
 
 from prometheus_client.core import Metric
 
@@ -16,19 +17,24 @@ from dpu_agent.base.hit_rate import hit_rate_of
 from dpu_agent.base.report import page as html
 from dpu_agent.base.report.hit_curve import MISS_CAUSES, UNBOUNDED, capacity_text
 from dpu_agent.base.report.line_chart import Chart, Line
-from dpu_agent.base.report.over_time import TimeAxis, time_figure
+from dpu_agent.base.report.over_time import TimeAxis, time_figure, unit_of_bytes
 from dpu_agent.base.report.page import Cell, Section, Text
-from dpu_agent.base.report.units import amount_text, bytes_text, duration_text
+from dpu_agent.base.report.units import bytes_text, duration_text, rate_quotas_text
 from dpu_agent.base.tier_sizes import REMOTE
+from dpu_agent.telemetry.metrics.collector import NVME
+from dpu_agent.telemetry.metrics.figures import Details
 from dpu_agent.telemetry.metrics.history import Window
+from dpu_agent.telemetry.metrics.live_page import HEAD, NOTICE
+from dpu_agent.tenants.traffic import OTHER
 
+_TIER_NAMES = {NVME: "SSD"}
 _MEMBER_STATES = ("alive", "suspect", "dead", "left")
 _REMEDIES_OF_MISSES = {
-    "never_seen": "The prompt is new. No capacity helps.",
+    "never_seen": "No host has offered the block since the start. No capacity helps.",
     "evicted": "The block was stored before. More capacity or another policy helps.",
     "deleted": "A host or a clear has removed the block. No capacity helps.",
-    "not_admitted": "The policy, the SSD write budget or a lack of room has refused the block.",
-    "not_loaded": "The block was stored, but the engine computed it. A faster link may help.",
+    "not_admitted": "A quota, the policy, the SSD write budget or a lack of room has refused it.",
+    "not_loaded": "The block was stored, but computing was faster, or a quota refused the load.",
 }
 
 
@@ -60,24 +66,36 @@ class _Scrape:
         return "-" if rate is None else f"{rate:.1%}"
 
 
-def dashboard(metrics: Iterable[Metric], windows: Sequence[Window]) -> str:
-    """Render the whole page."""
+def dashboard(
+    address: str, metrics: Iterable[Metric], windows: Sequence[Window], details: Details | None
+) -> str:
+    """Render the whole page of the agent that the browser knows by ``address``."""
     scrape = _Scrape(metrics)
     sections = [
-        Section("Conditions", _conditions(scrape)),
+        Section("Conditions", _conditions(scrape, details)),
         Section("Since the start", [_headline(scrape), *_capacity(scrape)]),
         Section("The last hour", [html.charts(list(_over_time(windows)))]),
         Section("Tiers", [_tiers(scrape)]),
-        Section("Tenants", list(_tenants(scrape))),
-        Section("Sessions", [_sessions(scrape)]),
+        Section("Tenants", [*_quotas(details), *_shares(scrape)]),
+        Section("Hosts", list(_hosts(scrape, details))),
         Section("Nodes", _members(scrape)),
+        Section("Namespaces", list(_namespaces(scrape))),
     ]
-    version = next(iter(scrape.by("build_info", "version")), "")
-    title = f"kvlane agent {version}" + ", draining" * bool(scrape.total("draining"))
-    return html.page(title, [each for each in sections if each.parts])
+    version = next(iter(scrape.by("build_info", "version")))
+    title = f"kvlane agent at {address}" + ", draining" * bool(scrape.total("draining"))
+    told = f"Figures of {datetime.now(UTC):%Y-%m-%d %H:%M:%S} UTC, from kvlane {version}."
+    if details is None:
+        told += (
+            " With TLS or an access policy, only kvlane status shows quotas, hosts' addresses and"
+            " the causes of conditions."
+        )
+    shown = [each for each in sections if each.parts]
+    return html.page(title, shown, head=HEAD, lead=NOTICE + html.note(told))
 
 
-def _conditions(scrape: _Scrape) -> list[str]:
+def _conditions(scrape: _Scrape, details: Details | None) -> list[str]:
+    if details is not None:
+        return [html.fault(name, f"{text}.") for name, text in details.conditions.items()]
     names = [name for name, value in scrape.by("condition", "condition").items() if value]
     return [
         html.fault(name, f"`kvlane status` has the cause. Remedy: {REMEDIES[name]}.")
@@ -85,13 +103,20 @@ def _conditions(scrape: _Scrape) -> list[str]:
     ]
 
 
+def _tokens_text(scrape: _Scrape, **wanted: str) -> str:
+    counted = scrape.by("saved_tokens_total", "namespace")
+    retrieved = scrape.rows("retrieved_blocks_total", **wanted)
+    tokens = scrape.total("saved_tokens_total", **wanted)
+    if all(labels["namespace"] in counted for labels, blocks in retrieved if blocks):
+        return f"{tokens:,.0f}"
+    return f"at least {tokens:,.0f}" if tokens else "not counted"
+
+
 def _headline(scrape: _Scrape) -> str:
-    tokens = scrape.total("saved_tokens_total")
-    retrieved = scrape.total("host_bytes_total", direction="retrieved")
     facts = [
-        ("prefill tokens saved", f"{tokens:,.0f}" if tokens or not retrieved else "not counted"),
+        ("prefill tokens saved", _tokens_text(scrape)),
         ("hit rate", scrape.hit_rate_text()),
-        ("retrieved", bytes_text(retrieved)),
+        ("retrieved", bytes_text(scrape.total("host_bytes_total", direction="retrieved"))),
         ("stored", bytes_text(scrape.total("host_bytes_total", direction="stored"))),
         ("conditions", f"{scrape.total('condition'):.0f}"),
         ("uptime", duration_text(int(1000 * scrape.total("uptime_seconds")))),
@@ -111,18 +136,21 @@ def _over_time(windows: Sequence[Window]) -> Iterator[str]:
         {"hits": rates},
         "An interval without lookups has no point.",
         lambda value: f"{value:.1f}%",
+        folds=True,
     )
     throughput = {
         "retrieved": [each.retrieved_bytes_per_s for each in windows],
         "stored": [each.stored_bytes_per_s for each in windows],
     }
+    unit, size = unit_of_bytes(throughput)
     yield time_figure(
         "Throughput",
-        "bytes a second",
+        f"{unit}/s",
         time,
-        throughput,
+        {name: [value / size for value in values] for name, values in throughput.items()},
         "The blocks that hosts have moved.",
-        lambda value: amount_text(value, "B/s"),
+        lambda value: f"{bytes_text(value * size)}/s",
+        folds=True,
     )
 
 
@@ -158,7 +186,7 @@ def _capacity(scrape: _Scrape) -> list[str]:
 def _tiers(scrape: _Scrape) -> str:
     rows = [
         [
-            tier,
+            _TIER_NAMES.get(tier, tier),
             bytes_text(scrape.total("tier_used_bytes", tier=tier)),
             bytes_text(scrape.total("tier_capacity_bytes", tier=tier)),
             f"{blocks:,.0f}",
@@ -171,46 +199,71 @@ def _tiers(scrape: _Scrape) -> str:
     return html.table(["tier", "used", "capacity", "blocks", "retrieved", "evicted"], rows)
 
 
-def _tenants(scrape: _Scrape) -> Iterator[str]:
-    shares: list[list[Cell]] = [
+def _quotas(details: Details | None) -> Iterator[str]:
+    rows: list[list[Cell]] = []
+    for tenant in details.tenants if details else ():
+        rates = rate_quotas_text(tenant.gb_per_s, tenant.in_flight, tenant.offload_cores)
+        sizes = tenant.stored_bytes, tenant.most_stored_bytes
+        stored = map(bytes_text, sizes) if tenant.most_stored_bytes else ("-", "none")
+        if tenant.most_stored_bytes or rates:
+            rows.append([Text(tenant.name), *stored, Text(rates or "none")])
+    if rows:
+        yield html.table(["tenant", "used", "quota", "quotas of traffic"], rows)
+
+
+def _shares(scrape: _Scrape) -> Iterator[str]:
+    rows: list[list[Cell]] = [
         [
-            Text(labels["namespace"]),
-            labels["tier"],
+            Text(_name_in(labels, rest="all without a share")),
+            _TIER_NAMES.get(labels["tier"], labels["tier"]),
             bytes_text(scrape.total("tenant_used_bytes", **labels)),
             bytes_text(share_bytes),
             f"{scrape.total('tenant_evicted_blocks_total', **labels):,.0f}",
         ]
         for labels, share_bytes in scrape.rows("tenant_share_bytes")
     ]
-    if shares:
-        yield html.table(["tenant", "tier", "used", "share", "evicted"], shares)
-    tokens = scrape.by("saved_tokens_total", "namespace")
+    if rows:
+        yield html.table(["tenant", "tier", "used", "share", "evicted"], rows)
+
+
+def _name_in(labels: Mapping[str, str], rest: str = "all further namespaces") -> str:
+    return f"({rest})" if labels["namespace"] == OTHER else labels["namespace"]
+
+
+def _namespaces(scrape: _Scrape) -> Iterator[str]:
     rows: list[list[Cell]] = [
         [
-            Text(name),
-            scrape.hit_rate_text(namespace=name),
-            f"{tokens[name]:,.0f}" if name in tokens else "not counted",
-            bytes_text(scrape.total("host_bytes_total", namespace=name, direction="retrieved")),
-            bytes_text(scrape.total("host_bytes_total", namespace=name, direction="stored")),
+            Text(_name_in(labels)),
+            scrape.hit_rate_text(**labels),
+            _tokens_text(scrape, **labels),
+            bytes_text(scrape.total("host_bytes_total", **labels, direction="retrieved")),
+            bytes_text(scrape.total("host_bytes_total", **labels, direction="stored")),
         ]
-        for name in scrape.by("host_bytes_total", "namespace")
+        for labels, _ in scrape.rows("retrieved_blocks_total")
     ]
     if rows:
         yield html.table(["namespace", "hit rate", "tokens saved", "retrieved", "stored"], rows)
 
 
-def _sessions(scrape: _Scrape) -> str:
+def _hosts(scrape: _Scrape, details: Details | None) -> Iterator[str]:
     rows: list[list[Cell]] = [
-        [Text(labels["namespace"]), labels["transport"], f"{count:,.0f}"]
+        [Text(_name_in(labels)), labels["transport"], f"{count:,.0f}"]
         for labels, count in scrape.rows("namespace_sessions")
     ]
     if not rows:
-        return html.paragraph("No host is connected.")
-    return html.table(["namespace", "transport", "sessions"], rows)
+        yield html.paragraph("No host is connected.")
+        return
+    if details is not None:
+        hosts: list[list[Cell]] = [
+            [Text(each.address or "(NVMe hosts)"), each.transport, f"{each.sessions:,}"]
+            for each in details.hosts
+        ]
+        yield html.table(["address", "transport", "sessions"], hosts)
+    yield html.table(["namespace", "transport", "sessions"], rows)
 
 
 def _members(scrape: _Scrape) -> list[str]:
     if not scrape.rows("cluster_alive_members"):
         return []
     counts = [(each, f"{scrape.total(f'cluster_{each}_members'):,.0f}") for each in _MEMBER_STATES]
-    return [html.facts(counts), html.note("`kvlane cluster members` lists their addresses.")]
+    return [html.facts(counts), html.note("The command kvlane cluster members lists them.")]

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 
 from dpu_agent.base.counters import FigureGroup, Values
-from dpu_agent.base.interface import StoreStats
+from dpu_agent.base.interface import HostSessions, StoreStats, TenantStats
 from dpu_agent.cache.store import BlockStore, Guesses, ShareFigures
 from dpu_agent.data.counting import Words
 from dpu_agent.segments.requests import Usage
@@ -69,6 +69,15 @@ class NvmeFigures:
 
 
 @dataclass(frozen=True, slots=True)
+class Details:
+    """The parts of a status that the dashboard shows and the metrics lack."""
+
+    conditions: Mapping[str, str]
+    tenants: Sequence[TenantStats]
+    hosts: Sequence[HostSessions]
+
+
+@dataclass(frozen=True, slots=True)
 class AgentFigures:
     """A snapshot of the whole agent."""
 
@@ -78,7 +87,7 @@ class AgentFigures:
     sessions: int
     draining: bool
     tenants: Mapping[int, str]
-    """The names of the used rows of ``data.tenants``."""
+    """The names of the used rows of ``data.tenants``. Rows may share a name."""
     data: DataFigures
     reached: StoreFigures
     """The top tier: hbm if the agent has it, else dram."""
@@ -93,7 +102,7 @@ class AgentFigures:
     certificate_expires: datetime | None = None
     evicted_ages: Sequence[tuple[int, float]] = ()
     """The number of sampled evictions and the sum of their ages in seconds, from the top tier."""
-    block_tokens: Mapping[int, float] = field(default_factory=dict)
-    """The tokens that one retrieved block saves, for the rows of ``tenants`` that know them."""
+    saved_tokens: Mapping[str, int] = field(default_factory=dict)
+    """By name, for those of ``tenants`` that know them."""
     transports: Mapping[tuple[str, str], int] = field(default_factory=dict)
     """The number of sessions by the name of their row and their transport."""

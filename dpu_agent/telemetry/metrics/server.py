@@ -18,8 +18,9 @@ from dpu_agent.security.config import SecurityConfig
 from dpu_agent.security.trust import Trust
 from dpu_agent.telemetry.metrics.collector import AgentCollector
 from dpu_agent.telemetry.metrics.dashboard import dashboard
-from dpu_agent.telemetry.metrics.figures import AgentFigures
+from dpu_agent.telemetry.metrics.figures import AgentFigures, Details
 from dpu_agent.telemetry.metrics.history import Window
+from dpu_agent.telemetry.metrics.live_page import CONTENT_POLICY
 from kvlane.base.settings.config import parse_endpoint
 from kvlane.base.system.peers import Peer, peer_of
 from kvlane.errors import ConfigError, PermissionDeniedError
@@ -29,12 +30,12 @@ _MOST_SCRAPES = 8
 """The most trusted connections at a time, and the most others; further ones are closed at once."""
 _STOP_POLL_S = 0.1
 _PEER = "kvlane.peer"
+_PLAIN_TEXT = ("Content-Type", "text/plain; charset=utf-8")
 _PAGE_HEADERS = {
     "Content-Type": "text/html; charset=utf-8",
-    "Content-Security-Policy": "default-src 'none'; style-src 'unsafe-inline'",
+    "Content-Security-Policy": CONTENT_POLICY,
     "X-Content-Type-Options": "nosniff",
     "Cache-Control": "no-store",
-    "Refresh": "10",
 }
 _log = logging.getLogger(__name__)
 
@@ -48,9 +49,10 @@ class MetricsServer:
         figures: Callable[[], AgentFigures],
         windows: Callable[[], Sequence[Window]] = tuple,
         trust: Trust | None = None,
+        details: Callable[[Peer], Details | None] = lambda _: None,
     ) -> None:
         """Listen at ``host:port``, or raise ``ConfigError``; port 0 takes a free one. The server's
-        threads call ``figures`` and ``windows``."""
+        threads call ``figures``, ``windows`` and ``details``."""
         host, port = parse_endpoint(listen)
         self._collector = AgentCollector(figures)
         registry = CollectorRegistry()
@@ -65,7 +67,7 @@ class MetricsServer:
                 f"metrics cannot be served at {listen} ({error.strerror or error}); stop what is "
                 f"listening there, or choose another address or port"
             ) from error
-        self._windows = windows
+        self._windows, self._details = windows, details
         self._scrape = make_wsgi_app(registry)
         self._server.set_app(_logged(self._answer))
         shown = f"[{host}]" if ":" in host else host
@@ -84,12 +86,16 @@ class MetricsServer:
         try:
             self._trust.admit(environ[_PEER], "metrics.listen")
         except PermissionDeniedError as error:
-            start_response("403 Forbidden", [("Content-Type", "text/plain; charset=utf-8")])
+            start_response("403 Forbidden", [_PLAIN_TEXT])
             return [f"{error}\n".encode()]
         is_browser = "application/xhtml+xml" in environ.get("HTTP_ACCEPT", "")
         if not is_browser or (environ["REQUEST_METHOD"], environ["PATH_INFO"]) != ("GET", "/"):
             return self._scrape(environ, start_response)
-        text = dashboard(self._collector.collect(), self._windows())
+        if not (metrics := self._collector.collect()):
+            start_response("503 Service Unavailable", [_PLAIN_TEXT])
+            return [b"the agent is stopping\n"]
+        address = environ.get("HTTP_HOST", self.address)
+        text = dashboard(address, metrics, self._windows(), self._details(environ[_PEER]))
         start_response("200 OK", list(_PAGE_HEADERS.items()))
         return [text.encode()]
 

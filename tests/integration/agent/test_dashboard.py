@@ -1,6 +1,8 @@
 """A browser gets a page at the metrics port, and scrapers get the metrics."""
 
+import re
 import urllib.request
+from contextlib import ExitStack
 
 import numpy as np
 import pytest
@@ -8,13 +10,15 @@ import pytest
 import host_driver
 from dpu_agent.base.conditions import REMEDIES
 from host_driver import Namespace
+from kvlane.errors import ConfigError, OverQuotaError
 from tests.support.agent.metrics_page import scrape
-from tests.support.agent.replays import replay
+from tests.support.agent.replays import kvlane, replay, status_of
 from tests.support.agent.secured_agent import SecuredAgent
 from tests.support.agent_process import AgentProcess
 from tests.support.blocks import random_keys
 from tests.support.browser import count_colours, screenshot
 from tests.support.cluster.clusters import cluster_of
+from tests.support.conversations.chats import heard, host, say
 from tests.support.html_page import PageReader
 from tests.support.waiting import wait_until
 
@@ -31,7 +35,22 @@ def get(agent, accept=BROWSER, path="/"):
 
 
 def text_of(agent):
-    return " ".join(PageReader(get(agent)[0]).text.split())
+    html = re.sub("(?s)</?code>|<head>.*</head>", "", get(agent)[0])
+    return " ".join(PageReader(html).text.split())
+
+
+def use(agent, namespace, lengths):
+    """Store blocks of these lengths, and retrieve them."""
+    config = host_driver.DriverConfig(staging_bytes=1 << 20, queue_depth=4)
+    with host_driver.connect_sync(agent.control, namespace=namespace, config=config) as dpu:
+        keys, blocks = random_keys(len(lengths)), [bytearray(each) for each in lengths]
+        dpu.store(keys, blocks)
+        assert dpu.retrieve(keys, blocks).ok.all()
+
+
+def saved_tokens(agent):
+    samples = scrape(agent.metrics).samples
+    return sum(value for (name, _), value in samples.items() if name == "kvlane_saved_tokens_total")
 
 
 @pytest.fixture(scope="module")
@@ -42,7 +61,9 @@ def busy():
         replay(agent, "--requests=200")
         namespace = Namespace(name=MARKUP, model="a secret model")
         with host_driver.connect_sync(agent.control, namespace=namespace) as agent.dpu:
-            wait_until(lambda: agent.dpu.stats().conditions)
+            wait_until(
+                lambda: "<script>" in agent.dpu.stats().conditions.get("tenant_unmatched", "")
+            )
             yield agent
 
 
@@ -50,16 +71,18 @@ def test_the_page_has_all_parts_and_names_stay_text(busy):
     html, headers = get(busy)
     page, text = PageReader(html), text_of(busy)
     parts = "Conditions", "Hit rate", "Throughput", "Hit rate by capacity", "Tiers", "Tenants"
-    assert {*parts, "Sessions"} <= set(page.headings)
-    assert (page.fetched, {"script", "img", "form"} & set(page.tags)) == ([], set())
-    assert "default-src 'none'" in headers["Content-Security-Policy"]
+    assert {*parts, "Hosts", "Namespaces"} <= set(page.headings)
+    assert (page.fetched, {"img", "form"} & set(page.tags)) == ([], set())
+    assert page.tags.count("script") == 1
+    assert f"kvlane agent at {busy.metrics}" in page.headings
+    assert "default-src 'none'; script-src 'sha256-" in headers["Content-Security-Policy"]
     stats = busy.dpu.stats()
     assert f"prefill tokens saved {512 * stats.traffic.keys_retrieved:,}" in text
     assert f"hit rate {stats.traffic.keys_retrieved / stats.traffic.keys_lacked:.1%}" in text
     assert f"{MARKUP} {busy.dpu.transport} 1" in text
-    assert REMEDIES["tenant_unmatched"] in text
+    assert stats.conditions["tenant_unmatched"].replace("`", "") in text
     assert "a secret model" not in text
-    assert "the latest namespace" not in text, "a condition's cause is for administrators"
+    assert "(all without a share) memory" in text
 
 
 @pytest.mark.parametrize(
@@ -100,11 +123,94 @@ def test_saved_tokens_count_each_prompt_once_or_not_at_all():
 
 
 @pytest.mark.slow
-def test_a_secured_agents_page_names_no_identity_or_file(tmp_path):
-    with SecuredAgent(tmp_path, METRICS) as agent, agent.connect("ann", "annex"):
+def test_the_headline_counts_the_tokens_of_more_than_64_namespaces():
+    sizes = [16 << number % 3 for number in range(72)]
+    with AgentProcess(METRICS) as agent:
+        for number, tokens in enumerate(sizes):
+            use(agent, Namespace(name=f"n{number}", block_tokens=tokens), [64])
+        assert saved_tokens(agent) == sum(sizes)
+        assert status_of(agent)["traffic"]["keys_retrieved"] == len(sizes)
         text = text_of(agent)
+    assert f"prefill tokens saved {sum(sizes):,} hit rate 100.0% retrieved 4.5 KiB" in text
+    assert f"(all further namespaces) 100.0% {sum(sizes[64:]):,} " in text
+
+
+@pytest.mark.slow
+def test_a_conversations_short_blocks_save_only_their_tokens():
+    with AgentProcess(METRICS) as agent, host(agent) as dpu:
+        chat = dpu.conversation("a")
+        for seed, count in enumerate((35, 1, 2)):
+            say(chat, seed, count)
+        assert len(heard(chat)) == len(heard(dpu.conversation("a"))) == 38
+        assert "prefill tokens saved 76 " in text_of(agent)
+
+
+@pytest.mark.slow
+def test_only_the_hosts_of_a_padded_namespace_count_its_tokens():
+    with AgentProcess(METRICS) as agent:
+        for name, layout in ("padded", "/padded"), ("whole", ""):
+            use(agent, namespace := Namespace(name=name, layout=layout, block_tokens=512), [64, 64])
+            with host_driver.connect_sync(agent.control, namespace=namespace) as dpu:
+                dpu.report_saved_tokens(600)
+                with pytest.raises(ConfigError, match="tokens is -1"):
+                    dpu.report_saved_tokens(-1)
+        assert saved_tokens(agent) == 600 + 1024
+        use(agent, Namespace(name="unknown"), [64])
+        assert "prefill tokens saved at least 1,624 " in text_of(agent)
+
+
+@pytest.mark.slow
+def test_misses_that_a_quota_causes_are_not_admitted():
+    with (
+        AgentProcess(METRICS, "--set=tenants.full={stored_bytes: 64KiB}") as agent,
+        host_driver.connect_sync(agent.control, namespace=Namespace(name="full")) as dpu,
+    ):
+        prompt, blocks = random_keys(16), np.ones((16, 4096), np.uint8)
+        dpu.store(random_keys(16, seed=2), blocks)
+        for _ in range(100):
+            assert dpu.match(prompt) == 0
+            with pytest.raises(OverQuotaError):
+                dpu.store(prompt, blocks)
+        told = kvlane("status", agent.control).output
+        text = text_of(agent)
+    assert "1.0% never seen, 0.0% evicted, 0.0% deleted, 99.0% not admitted" in " ".join(
+        told.split()
+    )
+    assert "never seen 1.0%" in text
+    assert "not admitted 99.0% A quota" in text
+
+
+@pytest.mark.slow
+def test_tenants_show_their_quotas_and_hosts_their_addresses():
+    quotas = "--set=tenants.team={stored_bytes: 1MiB, gb_per_s: 2.5, in_flight: 4}"
+    with AgentProcess(METRICS, quotas) as agent, ExitStack() as hosts:
+        for _ in range(9):
+            dpu = host_driver.connect_sync(agent.control, namespace=Namespace(name="team/a"))
+            hosts.enter_context(dpu)
+        dpu.store(random_keys(2), np.ones((2, 4096), np.uint8))
+        text, transport = text_of(agent), dpu.transport
+        listed = {"address": "127.0.0.1", "transport": transport, "sessions": 9}
+        assert status_of(agent)["hosts"] == [listed]
+        assert f"127.0.0.1 over {transport}" in kvlane("status", agent.control, "--all").output
+        told = " ".join(kvlane("status", agent.control).output.split())
+    assert "team: 8.0 KiB of its quota of 1.0 MiB; at most 2.5 GB/s, 4 in flight" in told
+    assert "team 8.0 KiB 1.0 MiB 2.5 GB/s, 4 in flight" in text
+    assert f"127.0.0.1 {transport} 9" in text
+    assert "without a share" not in text
+
+
+@pytest.mark.slow
+def test_a_secured_agents_page_has_only_what_its_metrics_have(tmp_path):
+    quota = "--set=tenants.hidden={stored_bytes: 1MiB}"
+    with SecuredAgent(tmp_path, METRICS, quota) as agent, agent.connect("ann", "annex") as ann:
+        wait_until(lambda: ann.stats().conditions)
+        text = text_of(agent).replace(agent.metrics, "")
+        with agent.client("root") as root:
+            assert (len(root.stats().hosts), len(ann.stats().hosts)) == (1, 0)
     assert "annex" in text
-    assert not any(each in text for each in ("spiffe", str(tmp_path), "127.0.0.1"))
+    assert "only kvlane status shows quotas" in text
+    assert REMEDIES["tenant_unmatched"].replace("`", "") in text
+    assert not any(each in text for each in ("spiffe", str(tmp_path), "127.0.0.1", "hidden"))
 
 
 @pytest.mark.slow

@@ -295,14 +295,16 @@ class ReplaceFlowResponse(_message.Message):
     def __init__(self, endpoint: _Optional[_Union[QpEndpoint, _Mapping]] = ...) -> None: ...
 
 class ReportDropsRequest(_message.Message):
-    __slots__ = ("name", "nonfinite_blocks", "refused_without_plugin")
+    __slots__ = ("name", "nonfinite_blocks", "refused_without_plugin", "saved_tokens")
     NAME_FIELD_NUMBER: _ClassVar[int]
     NONFINITE_BLOCKS_FIELD_NUMBER: _ClassVar[int]
     REFUSED_WITHOUT_PLUGIN_FIELD_NUMBER: _ClassVar[int]
+    SAVED_TOKENS_FIELD_NUMBER: _ClassVar[int]
     name: str
     nonfinite_blocks: int
     refused_without_plugin: int
-    def __init__(self, name: _Optional[str] = ..., nonfinite_blocks: _Optional[int] = ..., refused_without_plugin: _Optional[int] = ...) -> None: ...
+    saved_tokens: int
+    def __init__(self, name: _Optional[str] = ..., nonfinite_blocks: _Optional[int] = ..., refused_without_plugin: _Optional[int] = ..., saved_tokens: _Optional[int] = ...) -> None: ...
 
 class ReportDropsResponse(_message.Message):
     __slots__ = ()
@@ -391,7 +393,7 @@ class NamespaceStats(_message.Message):
     def __init__(self, namespace: _Optional[_Union[Namespace, _Mapping]] = ..., sessions: _Optional[int] = ..., traffic: _Optional[_Union[NamespaceTraffic, _Mapping]] = ...) -> None: ...
 
 class GetStatsResponse(_message.Message):
-    __slots__ = ("boot_id", "uptime_ms", "sessions", "draining", "store", "namespaces", "commands", "device_counters", "device", "kvlane_version", "namespaces_left_out", "traffic", "conditions", "members", "tenants", "conversations", "trouble_counters", "transports", "away_members", "hit_curve", "is_starting", "max_sessions")
+    __slots__ = ("boot_id", "uptime_ms", "sessions", "draining", "store", "namespaces", "commands", "device_counters", "device", "kvlane_version", "namespaces_left_out", "traffic", "conditions", "members", "tenants", "conversations", "trouble_counters", "transports", "away_members", "hit_curve", "is_starting", "max_sessions", "hosts")
     class CommandsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -449,6 +451,7 @@ class GetStatsResponse(_message.Message):
     HIT_CURVE_FIELD_NUMBER: _ClassVar[int]
     IS_STARTING_FIELD_NUMBER: _ClassVar[int]
     MAX_SESSIONS_FIELD_NUMBER: _ClassVar[int]
+    HOSTS_FIELD_NUMBER: _ClassVar[int]
     boot_id: bytes
     uptime_ms: int
     sessions: int
@@ -471,7 +474,18 @@ class GetStatsResponse(_message.Message):
     hit_curve: HitCurve
     is_starting: bool
     max_sessions: int
-    def __init__(self, boot_id: _Optional[bytes] = ..., uptime_ms: _Optional[int] = ..., sessions: _Optional[int] = ..., draining: bool = ..., store: _Optional[_Union[StoreStats, _Mapping]] = ..., namespaces: _Optional[_Iterable[_Union[NamespaceStats, _Mapping]]] = ..., commands: _Optional[_Mapping[str, int]] = ..., device_counters: _Optional[_Mapping[str, int]] = ..., device: _Optional[str] = ..., kvlane_version: _Optional[str] = ..., namespaces_left_out: _Optional[int] = ..., traffic: _Optional[_Union[NamespaceTraffic, _Mapping]] = ..., conditions: _Optional[_Mapping[str, str]] = ..., members: _Optional[_Mapping[str, int]] = ..., tenants: _Optional[_Iterable[_Union[TenantStats, _Mapping]]] = ..., conversations: _Optional[_Mapping[str, int]] = ..., trouble_counters: _Optional[_Iterable[str]] = ..., transports: _Optional[_Iterable[_Union[TransportUse, _Mapping]]] = ..., away_members: _Optional[_Iterable[str]] = ..., hit_curve: _Optional[_Union[HitCurve, _Mapping]] = ..., is_starting: bool = ..., max_sessions: _Optional[int] = ...) -> None: ...
+    hosts: _containers.RepeatedCompositeFieldContainer[HostSessions]
+    def __init__(self, boot_id: _Optional[bytes] = ..., uptime_ms: _Optional[int] = ..., sessions: _Optional[int] = ..., draining: bool = ..., store: _Optional[_Union[StoreStats, _Mapping]] = ..., namespaces: _Optional[_Iterable[_Union[NamespaceStats, _Mapping]]] = ..., commands: _Optional[_Mapping[str, int]] = ..., device_counters: _Optional[_Mapping[str, int]] = ..., device: _Optional[str] = ..., kvlane_version: _Optional[str] = ..., namespaces_left_out: _Optional[int] = ..., traffic: _Optional[_Union[NamespaceTraffic, _Mapping]] = ..., conditions: _Optional[_Mapping[str, str]] = ..., members: _Optional[_Mapping[str, int]] = ..., tenants: _Optional[_Iterable[_Union[TenantStats, _Mapping]]] = ..., conversations: _Optional[_Mapping[str, int]] = ..., trouble_counters: _Optional[_Iterable[str]] = ..., transports: _Optional[_Iterable[_Union[TransportUse, _Mapping]]] = ..., away_members: _Optional[_Iterable[str]] = ..., hit_curve: _Optional[_Union[HitCurve, _Mapping]] = ..., is_starting: bool = ..., max_sessions: _Optional[int] = ..., hosts: _Optional[_Iterable[_Union[HostSessions, _Mapping]]] = ...) -> None: ...
+
+class HostSessions(_message.Message):
+    __slots__ = ("address", "transport", "sessions")
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    TRANSPORT_FIELD_NUMBER: _ClassVar[int]
+    SESSIONS_FIELD_NUMBER: _ClassVar[int]
+    address: str
+    transport: str
+    sessions: int
+    def __init__(self, address: _Optional[str] = ..., transport: _Optional[str] = ..., sessions: _Optional[int] = ...) -> None: ...
 
 class HitCurve(_message.Message):
     __slots__ = ("capacity_bytes", "hit_rates", "misses")
@@ -508,7 +522,7 @@ class TransportUse(_message.Message):
     def __init__(self, name: _Optional[str] = ..., reason: _Optional[str] = ..., sessions: _Optional[int] = ...) -> None: ...
 
 class TenantStats(_message.Message):
-    __slots__ = ("name", "blocks", "share_blocks", "stored_bytes", "most_stored_bytes", "pipeline", "used_bytes", "share_bytes")
+    __slots__ = ("name", "blocks", "share_blocks", "stored_bytes", "most_stored_bytes", "pipeline", "used_bytes", "share_bytes", "gb_per_s", "in_flight", "offload_cores")
     NAME_FIELD_NUMBER: _ClassVar[int]
     BLOCKS_FIELD_NUMBER: _ClassVar[int]
     SHARE_BLOCKS_FIELD_NUMBER: _ClassVar[int]
@@ -517,6 +531,9 @@ class TenantStats(_message.Message):
     PIPELINE_FIELD_NUMBER: _ClassVar[int]
     USED_BYTES_FIELD_NUMBER: _ClassVar[int]
     SHARE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    GB_PER_S_FIELD_NUMBER: _ClassVar[int]
+    IN_FLIGHT_FIELD_NUMBER: _ClassVar[int]
+    OFFLOAD_CORES_FIELD_NUMBER: _ClassVar[int]
     name: str
     blocks: _containers.RepeatedScalarFieldContainer[int]
     share_blocks: _containers.RepeatedScalarFieldContainer[int]
@@ -525,7 +542,10 @@ class TenantStats(_message.Message):
     pipeline: str
     used_bytes: _containers.RepeatedScalarFieldContainer[int]
     share_bytes: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, name: _Optional[str] = ..., blocks: _Optional[_Iterable[int]] = ..., share_blocks: _Optional[_Iterable[int]] = ..., stored_bytes: _Optional[int] = ..., most_stored_bytes: _Optional[int] = ..., pipeline: _Optional[str] = ..., used_bytes: _Optional[_Iterable[int]] = ..., share_bytes: _Optional[_Iterable[int]] = ...) -> None: ...
+    gb_per_s: float
+    in_flight: int
+    offload_cores: float
+    def __init__(self, name: _Optional[str] = ..., blocks: _Optional[_Iterable[int]] = ..., share_blocks: _Optional[_Iterable[int]] = ..., stored_bytes: _Optional[int] = ..., most_stored_bytes: _Optional[int] = ..., pipeline: _Optional[str] = ..., used_bytes: _Optional[_Iterable[int]] = ..., share_bytes: _Optional[_Iterable[int]] = ..., gb_per_s: _Optional[float] = ..., in_flight: _Optional[int] = ..., offload_cores: _Optional[float] = ...) -> None: ...
 
 class DrainRequest(_message.Message):
     __slots__ = ()

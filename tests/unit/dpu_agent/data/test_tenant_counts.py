@@ -10,6 +10,7 @@ from dpu_agent.data.counting import (
     LATENCY_CLASSES,
     MAX_TENANTS,
     OTHER_TENANTS,
+    TENANT_ROWS,
     TENANT_WORDS,
     Depth,
     TenantWord,
@@ -18,6 +19,7 @@ from dpu_agent.data.counting import (
 from dpu_agent.data.tiering._tier_kernels import GIVEN_UP
 from dpu_agent.tenants.traffic import OTHER, TenantRows, traffic_of
 from kvlane.capsule import CommandFlags, KeyStatus, Opcode
+from kvlane.namespace import Namespace
 from tests.support.agent.capsule_host import BLOCK_BYTES, ServerRig, key_array
 from tests.support.storage.cold_blocks import cold_rig, promote, refuse
 
@@ -182,6 +184,32 @@ def test_names_without_end_share_a_row() -> None:
     assert [rows.own_row_of(name) for name in ("late 3", OTHER, "nobody")] == [None] * 3
 
 
+def test_the_tokens_of_hundreds_of_namespaces_are_counted() -> None:
+    rows, words = TenantRows(), np.zeros((TENANT_ROWS, TENANT_WORDS), np.int64)
+    sizes = [16 << number % 5 for number in range(900)]
+    for number, size in enumerate(sizes):
+        words[rows.row_for(Namespace(name=str(number), block_tokens=size)), 0] += 1
+    saved = rows.saved_tokens(words)
+    assert (len(saved), sum(saved.values())) == (MAX_TENANTS + 1, sum(sizes))
+
+
+def test_sizes_of_blocks_without_end_share_a_row() -> None:
+    rows = TenantRows()
+    given = [rows.row_for(Namespace(name=str(size), block_tokens=size)) for size in range(1, 900)]
+    assert (max(given), given[-1]) == (TENANT_ROWS - 1, OTHER_TENANTS)
+
+
+def test_saved_tokens_do_not_fall_before_short_blocks_are_retrieved() -> None:
+    rows, words = TenantRows(), np.zeros((TENANT_ROWS, TENANT_WORDS), np.int64)
+    row = rows.row_for(namespace := Namespace(name="chat", block_tokens=16))
+    words[row, TenantWord.RETRIEVE_KEYS] = 1
+    assert rows.saved_tokens(words) == {"chat": 16}
+    rows.expect_blocks(namespace, [16, 3])
+    assert rows.saved_tokens(words) == {"chat": 16}
+    words[row, TenantWord.RETRIEVE_KEYS] += 2
+    assert rows.saved_tokens(words) == {"chat": 35}
+
+
 def test_the_traffic_of_a_namespace_is_that_of_all_tiers() -> None:
     rig, host = cold_rig(1, 2, 3, hot_keys=(1, 4))
     row = rig.server.counts.tenants[OTHER_TENANTS]
@@ -205,5 +233,5 @@ def test_a_tenant_that_is_called_other_is_counted_among_them() -> None:
 
 def test_rows_are_there_for_all() -> None:
     tenants = ServerRig().server.counts.tenants
-    assert tenants.shape == (OTHER_TENANTS + 1, TENANT_WORDS)
+    assert tenants.shape == (TENANT_ROWS, TENANT_WORDS)
     assert tenants.dtype == np.int64

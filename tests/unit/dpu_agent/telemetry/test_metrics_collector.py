@@ -81,7 +81,7 @@ def test_every_metric_is_there_and_nothing_else() -> None:
             features={
                 feature.COUNTERS: {**feature.COUNTERS.zeros(), **labelled} for feature in FEATURES
             },
-            block_tokens={0: 16},
+            saved_tokens={"a tenant": 16},
             transports={("a tenant", "tcp"): 1},
             data=replace(BUSY.data, busy_ns=[1]),
             evicted_ages=[(1, 2.0)],
