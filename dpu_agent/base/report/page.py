@@ -125,7 +125,7 @@ td.text {{ overflow-wrap: anywhere; min-width: 7rem; }}
 }}
 .facts {{
   display: grid; gap: .75rem; margin: 1rem 0;
-  grid-template-columns: repeat(auto-fill, minmax(9rem, 1fr));
+  grid-template-columns: repeat(auto-fill, minmax(min(10.5rem, 45%), 1fr));
 }}
 .facts div {{ border: 1px solid var(--grid); border-radius: .4rem; padding: .5rem .75rem; }}
 .facts dt {{ font-size: .85rem; color: var(--faint); }}

@@ -13,6 +13,7 @@ from datetime import UTC, datetime
 from prometheus_client.core import Metric
 
 from dpu_agent.base.conditions import REMEDIES
+from dpu_agent.base.environment import THIS_MACHINE
 from dpu_agent.base.hit_rate import hit_rate_of
 from dpu_agent.base.report import page as html
 from dpu_agent.base.report.hit_curve import MISS_CAUSES, UNBOUNDED, capacity_text
@@ -83,7 +84,8 @@ def dashboard(
     ]
     version = next(iter(scrape.by("build_info", "version")))
     title = f"kvlane agent at {address}" + ", draining" * bool(scrape.total("draining"))
-    told = f"Figures of {datetime.now(UTC):%Y-%m-%d %H:%M:%S} UTC, from kvlane {version}."
+    now = datetime.fromtimestamp(THIS_MACHINE.wall_ms() // 1000, UTC)
+    told = f"Figures of {now:%Y-%m-%d %H:%M:%S} UTC, from kvlane {version}."
     if details is None:
         told += (
             " With TLS or an access policy, only kvlane status shows quotas, hosts' addresses and"
