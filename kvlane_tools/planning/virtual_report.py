@@ -74,7 +74,7 @@ def _summary(replay: VirtualReplay) -> Section:
                 [
                     ("hit rate", share_text(outcome.hit_rate)),
                     ("prefix hit rate", share_text(outcome.prefix_hit_rate)),
-                    ("prefill tokens saved", f"{prefill.tokens_saved:,}"),
+                    ("prefill tokens saved", amount_text(prefill.tokens_saved, "")),
                     ("operations saved", amount_text(prefill.flops_saved, "FLOP")),
                     ("tokens left, P90", f"{prefill.tokens_left.p90 or 0:,.0f}"),
                     ("tokens left, P99", f"{prefill.tokens_left.p99 or 0:,.0f}"),

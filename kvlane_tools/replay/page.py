@@ -50,7 +50,7 @@ def _summary(result: ReplayResult) -> Section:
         ("retrieved", bytes_text(result.bytes_retrieved)),
         ("stored", bytes_text(result.bytes_stored)),
         ("throughput", result.throughput_text),
-        ("prefill tokens saved", f"{tokens.saved:,}"),
+        ("prefill tokens saved", amount_text(tokens.saved, "")),
         ("tokens left, P90", f"{tokens.left_p90:,.0f}"),
         ("tokens left, P99", f"{tokens.left_p99:,.0f}"),
     ]
@@ -59,6 +59,7 @@ def _summary(result: ReplayResult) -> Section:
     size = paragraph(
         f"{counted(result.requests, 'request')} for {counted(result.blocks_asked, 'block')} and "
         f"{counted(tokens.asked, 'token')} in {ms_text(result.seconds * 1e3)}. "
+        f"Hits saved {counted(tokens.saved, 'token')}. "
         f"The agent took {counted(result.blocks_stored, 'new block')} and refused "
         f"{result.blocks_refused:,}." + " Every byte came back right." * (not result.fault)
     )
