@@ -19,7 +19,8 @@ from kvlane.limits import MAX_BACKUPS
 from kvlane_tools.command_line import options, tasks
 from kvlane_tools.command_line.access import NamedAgent, names_agent, reaches_agent
 from kvlane_tools.command_line.agent_file import AgentFile
-from kvlane_tools.command_line.confirmation import confirm, counted, yes_option
+from kvlane_tools.command_line.confirmation import confirm, yes_option
+from kvlane_tools.report.words import counted
 
 if TYPE_CHECKING:
     from dpu_agent.features.backup.repository import Repository

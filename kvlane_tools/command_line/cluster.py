@@ -24,9 +24,10 @@ from kvlane.limits import KEY_BYTES
 from kvlane_tools.command_line import options
 from kvlane_tools.command_line.access import reaches_agent
 from kvlane_tools.command_line.cluster_progress import drain_text, repair_text, showing_drain
-from kvlane_tools.command_line.confirmation import confirm, counted, yes_option
+from kvlane_tools.command_line.confirmation import confirm, yes_option
 from kvlane_tools.command_line.remedies import echo_remedies
 from kvlane_tools.report.terminal import cell, terminal_text
+from kvlane_tools.report.words import counted
 
 _STATUS = {
     "members": "{alive_members} alive, {suspect_members} suspect, {dead_members} dead, "

@@ -21,8 +21,3 @@ def confirm(question: str) -> None:
         raise
     if not is_confirmed:
         raise click.Abort
-
-
-def counted(count: int, noun: str) -> str:
-    """Return a count with its noun, such as ``1 block`` or ``2,000 blocks``."""
-    return f"{count:,} {noun}{'s' * (count != 1)}"

@@ -17,8 +17,9 @@ from kvlane.errors import ConversationNotFoundError
 from kvlane.limits import MAX_HOLD_S
 from kvlane_tools.command_line import options
 from kvlane_tools.command_line.access import reaches_agent
-from kvlane_tools.command_line.confirmation import confirm, counted, yes_option
+from kvlane_tools.command_line.confirmation import confirm, yes_option
 from kvlane_tools.command_line.tasks import grid
+from kvlane_tools.report.words import counted
 
 _COLUMNS = ("name", "namespace", "version", "tokens", "used", "held until")
 

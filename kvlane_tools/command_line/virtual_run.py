@@ -50,6 +50,7 @@ from kvlane_tools.planning.virtual_replay import (
 from kvlane_tools.planning.virtual_report import as_page
 from kvlane_tools.planning.wear import wear_rows
 from kvlane_tools.report.terminal import figures_table, pairs_table
+from kvlane_tools.report.words import tier_text
 
 MAX_SCALE = 1e6
 _KEEPING_COPIES = (DRAM, NVME, REMOTE)
@@ -183,7 +184,7 @@ def virtual_replay(  # noqa: PLR0913 - one argument for each option, as click pa
 
 
 def _run(trace: Path, tiers: Sequence[VirtualTier]) -> Run:
-    policy = ", ".join(f"{tier.name} {tier.policy}" for tier in tiers)
+    policy = ", ".join(f"{tier_text(tier.name)} {tier.policy}" for tier in tiers)
     context = click.get_current_context()
     return run_of(context, trace=title_of(trace), target="virtual time", policy=policy)
 
@@ -275,7 +276,7 @@ def _totals_table(replay: VirtualReplay) -> Table:
         ("held twice at the end", f"{outcome.duplicated_blocks:,}"),
         *_prefetch_rows(replay),
         *(wear_rows(replay.wear) if replay.wear else ()),
-        ("tokens saved", f"{prefill.tokens_saved:,} of {prefill.tokens_asked:,}"),
+        ("prefill tokens saved", f"{prefill.tokens_saved:,} of {prefill.tokens_asked:,}"),
         ("operations saved", amount_text(prefill.flops_saved, "FLOP")),
         ("tokens left P50 / P90 / P99", f"{left.p50:,.0f} / {left.p90:,.0f} / {left.p99:,.0f}"),
     ]
@@ -293,7 +294,7 @@ def _prefetch_rows(replay: VirtualReplay) -> list[tuple[str, str]]:
         "prefetch open": outcome.prefetch_open,
     }
     rows = [
-        (name, f"{count:,} ({amount_text(count * prefetch.block_bytes, 'B')})")
+        (name, f"{count:,} ({bytes_text(count * prefetch.block_bytes)})")
         for name, count in counts.items()
     ]
     accuracy = outcome.prefetch_accuracy
@@ -310,7 +311,7 @@ def _tier_table(replay: VirtualReplay) -> Table:
     size, outcome = replay.job.block_bytes, replay.outcome
     columns = []
     for number, (tier, loads) in enumerate(zip(replay.job.tiers, replay.loads, strict=True)):
-        table.add_column(tier.name, justify="right")
+        table.add_column(tier_text(tier.name), justify="right")
         hits = outcome.of_tier(number, "hits")
         moved = [outcome.of_tier(number, name) for name in _MOVES]
         columns.append(
@@ -320,7 +321,7 @@ def _tier_table(replay: VirtualReplay) -> Table:
                 f"{tier.capacity_blocks:,}",
                 f"{usable_blocks(replay.job.tiers, number):,}",
                 share_text(hits / outcome.total("asked")),
-                *(amount_text(blocks * size, "B") for blocks in moved),
+                *(bytes_text(blocks * size) for blocks in moved),
                 ms_text(loads.spread.p50),
                 ms_text(loads.spread.p99),
             )
@@ -336,7 +337,7 @@ def _curve_table(replay: VirtualReplay) -> Table:
     table = figures_table("hit rates by policy of the lowest tier", ["policy"], figures)
     for point in replay.points:
         size = bytes_text(point.capacity_blocks * replay.job.block_bytes)
-        rates = f"{point.hit_rate:.4f}", f"{point.prefix_hit_rate:.4f}"
+        rates = share_text(point.hit_rate), share_text(point.prefix_hit_rate)
         table.add_row(point.policy, size, f"{point.capacity_blocks:,}", *rates)
     return table
 
@@ -347,19 +348,21 @@ def _sizing_table(replay: VirtualReplay) -> Table:
     )
     size = replay.job.block_bytes
     for least in replay.least:
-        question = f"reaches a hit rate of {least.wanted_hit_rate:g}"
+        tier = tier_text(least.tier)
+        question = f"reaches a hit rate of {share_text(least.wanted_hit_rate)}"
         if least.reached is None:
-            table.add_row(least.tier, question, "none", "-", f"at most {least.most_hit_rate:.4f}")
+            table.add_row(tier, question, "none", "-", f"at most {share_text(least.most_hit_rate)}")
         else:
             blocks = least.reached.capacity_blocks
-            found = (bytes_text(blocks * size), f"{blocks:,}", f"{least.reached.hit_rate:.4f}")
-            table.add_row(least.tier, question, *found)
+            found = (bytes_text(blocks * size), f"{blocks:,}", share_text(least.reached.hit_rate))
+            table.add_row(tier, question, *found)
     for worth in replay.worthwhile:
-        question = f"another GiB gains less than {worth.least_gain_per_gib:g}"
+        tier = tier_text(worth.tier)
+        question = f"another GiB gains less than {100 * worth.least_gain_per_gib:g}%"
         if worth.capacity_blocks is None or worth.hit_rate is None:
-            table.add_row(worth.tier, question, "from the start", "-", "-")
+            table.add_row(tier, question, "from the start", "-", "-")
         else:
             blocks = worth.capacity_blocks
             beyond = f"beyond {bytes_text(blocks * size)}"
-            table.add_row(worth.tier, question, beyond, f"{blocks:,}", f"{worth.hit_rate:.4f}")
+            table.add_row(tier, question, beyond, f"{blocks:,}", share_text(worth.hit_rate))
     return table

@@ -36,6 +36,7 @@ from kvlane_tools.planning.sizing import (
 )
 from kvlane_tools.planning.wear import Wear, wear_of
 from kvlane_tools.report.tier_remarks import small_tiers
+from kvlane_tools.report.words import tier_text
 
 WINDOWS = 60
 """The number of time windows in reports."""
@@ -208,8 +209,9 @@ def remarks(replay: VirtualReplay) -> list[str]:
     if alone is not None and round(alone, 4) > round(together, 4) and not has_budget:
         lowest = job.tiers[-1]
         found.append(
-            f"{lowest.name} alone would hit {share_text(alone)}, more than all tiers together "
-            f"({share_text(together)}): {lowest.policy} decides worse when it sees blocks only "
-            f"after their demotion. The upper tiers make hits faster, not more frequent."
+            f"The {tier_text(lowest.name)} tier alone would hit {share_text(alone)}, more than all "
+            f"tiers together ({share_text(together)}): {lowest.policy} decides worse when it sees "
+            f"blocks only after their demotion. The upper tiers make hits faster, not more "
+            f"frequent."
         )
     return [*job.trace_remarks, *found]

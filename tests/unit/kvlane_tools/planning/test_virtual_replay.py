@@ -118,7 +118,7 @@ def test_blocks_have_the_tokens_that_the_trace_says(tmp_path: Path) -> None:
     assert (said["trace"]["seconds"], said["trace"]["block_tokens"]) == (60, 16)
     assert (said["prefill"]["tokens_saved"], said["prefill"]["tokens_asked"]) == (16, 320)
     assert said["block_bytes"] == 16 * 320 * 1024
-    assert said["run"]["policy"] == "dram lru"
+    assert said["run"]["policy"] == "memory lru"
     assert said["run"]["command"].endswith(f"--report {report}")
     assert said["run"]["date"].endswith("UTC")
     page = PageReader(report.read_text())
@@ -264,7 +264,7 @@ def test_a_table_is_for_people(tmp_path: Path) -> None:
     options = ["--tier", "dram=1GiB", "--block-bytes", "1MiB", "--policies", "lru", "--scales", "1"]
     result = run(tmp_path, *options, *SIZING)
     assert result.exit_code == 0, result.output
-    for shown in ("prefix hit rate", "dram", "1.0 GiB", "how large should it be"):
+    for shown in ("prefix hit rate", "memory", "10.00%", "1.0 GiB", "how large should it be"):
         assert shown in result.stdout
 
 
