@@ -24,7 +24,7 @@ from dpu_agent.security.policy import (
     parse_policy,
     read_policy_file,
 )
-from dpu_agent.security.trust import Trust, identity_of
+from dpu_agent.security.trust import Trust
 from kvlane.base.system.peers import Peer
 from kvlane.control.choices import EXPOSED, POLICY, PSP, TLS, require_protection
 from kvlane.control.v1.control_pb2 import HitCurve
@@ -129,16 +129,12 @@ class Guard:
         )
 
     def shows_status_to(self, peer: Peer) -> bool:
-        """Return whether a caller without a certificate may get the whole status. Any thread may
-        ask."""
-        return self.tls is None and self.trust.covers(peer) and self._sees_all(identity_of(peer))
-
-    def _sees_all(self, identity: str) -> bool:
-        return not self.config.policy_file or self.policy.administers(identity)
+        """Return whether a caller without a certificate gets a status. Any thread may ask."""
+        return self.tls is None and self.trust.covers(peer)
 
     def visible(self, stats: AgentStats, identity: str) -> AgentStats:
         """Leave the tenants out of the statistics that a policy keeps from an identity."""
-        if self._sees_all(identity):
+        if not self.config.policy_file or self.policy.administers(identity):
             return stats
         own = [n for n in stats.namespaces if self.policy.operations(identity, n.namespace.name)]
         sessions = sum(entry.sessions for entry in own)

@@ -88,7 +88,7 @@ def dashboard(
     told = f"Figures of {now:%Y-%m-%d %H:%M:%S} UTC, from kvlane {version}."
     if details is None:
         told += (
-            " With TLS or an access policy, only kvlane status shows quotas, hosts' addresses and"
+            " With TLS, only kvlane status shows quotas, hosts' addresses and"
             " the causes of conditions."
         )
     shown = [each for each in sections if each.parts]

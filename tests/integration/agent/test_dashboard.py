@@ -214,6 +214,16 @@ def test_a_secured_agents_page_has_only_what_its_metrics_have(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_members_page_counts_the_members():
+def test_a_members_page_counts_the_members_and_its_own_hosts_tokens():
     with cluster_of(2, METRICS) as cluster:
         assert "Nodes alive 2 suspect 0" in text_of(cluster.agents[0])
+        namespace, keys, blocks = Namespace(block_tokens=16), random_keys(4), np.ones((4, 64), "u1")
+        holder, asked = cluster.agents
+        with host_driver.connect_sync(holder.control, namespace=namespace) as dpu:
+            dpu.store(keys, blocks)
+        with host_driver.connect_sync(asked.control, namespace=namespace) as dpu:
+            wait_until(lambda: dpu.match(keys) == 4)
+            assert dpu.retrieve(keys, blocks).ok.all()
+        rate = status_of(asked)["hit_rate"]
+        assert f"tokens saved 64 hit rate {rate:.1%}" in text_of(asked)
+        assert "tokens saved 0 hit rate -" in text_of(holder)
