@@ -7,8 +7,8 @@ import os
 import re
 import sys
 import time
-from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -23,15 +23,16 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 from dpu_agent.base.report.page import check_can_write, write_page
 from dpu_agent.base.report.run import RunCommand, run_of
 from dpu_agent.base.tier_sizes import DRAM, parse_policies, parse_tiers
+from host_driver.client import Dpu
 from host_driver.config import MIN_STAGING_BYTES, DriverConfig
 from host_driver.connecting import connect
 from host_driver.emulated import SCHEME
 from kvlane.base.text.byte_sizes import parse_bytes
 from kvlane.base.text.plain_text import plain_text
 from kvlane.control.choices import DATA_PATHS
-from kvlane.errors import ConfigError
+from kvlane.errors import ConfigError, KvlaneError
 from kvlane.limits import DEFAULT_QUEUE_DEPTH, MAX_QUEUE_DEPTH
-from kvlane.namespace import Namespace
+from kvlane.namespace import PADDED, Namespace
 from kvlane.trace.options import TRACE_FILE, block_tokens_option, time_unit_option
 from kvlane_tools.command_line import options
 from kvlane_tools.command_line.access import NamedAgent, config_option
@@ -59,6 +60,28 @@ MAX_CAPACITY_GIB = 1 << 20
 """Upper limit of --capacity-gib, which also rejects infinity."""
 
 
+@asynccontextmanager
+async def _reporting_tokens(dpu: Dpu, replay: Replay) -> AsyncIterator[None]:
+    """Tell the agent the saved tokens each second, since it takes a short last block as full."""
+    ended = asyncio.Event()
+
+    async def keep_reporting() -> None:
+        reported = 0
+        while not ended.is_set() or reported < replay.tokens_saved:
+            with suppress(TimeoutError):
+                await asyncio.wait_for(ended.wait(), 1)
+            tokens, reported = replay.tokens_saved - reported, replay.tokens_saved
+            with suppress(KvlaneError):  # an older agent lacks the call
+                await dpu.report_saved_tokens(tokens)
+
+    reporting = asyncio.create_task(keep_reporting())
+    try:
+        yield
+    finally:
+        ended.set()
+        await reporting
+
+
 @dataclass(frozen=True, slots=True)
 class ReplayJob:
     """A workload and the agent to replay it against."""
@@ -79,6 +102,7 @@ class ReplayJob:
         return Namespace(
             name=f"kvlane-replay-{self.options.block_bytes}{other_tokens}",
             model="payload-from-key",
+            layout=PADDED,
             block_tokens=tokens,
             block_bytes=self.options.block_bytes,
         )
@@ -89,8 +113,9 @@ class ReplayJob:
         if target.startswith(f"{SCHEME}?") and not re.search(r"[?&]metrics[=.]", target):
             target += f"&{urlencode({'metrics': self.metrics or _FREE_PORT})}"
         dpu = await connect(target, namespace=self.namespace, config=self.driver)
-        async with dpu:
+        async with dpu, AsyncExitStack() as ending:
             replay = Replay(dpu, self.options, on_request)
+            await ending.enter_async_context(_reporting_tokens(dpu, replay))
             address = dpu.agent_metrics or self.metrics
             if not address:
                 return await replay.run(self.workload.requests())

@@ -173,6 +173,8 @@ class Replay:
         self._tally = _Tally()
         self._timeline = Timeline(options.block_tokens)
         self._times_ns: dict[str, list[int]] = {"match": [], "retrieve": [], "store": []}
+        self.tokens_saved = 0
+        """The prompt tokens in the hits so far."""
         self._start_ns = 0
         self._first_ms: float | None = None
         """Time of the first request, which is not 0 in a trace cut from a longer one."""
@@ -218,6 +220,7 @@ class Replay:
             self._timeline.add(
                 time.perf_counter_ns(), len(request.block_ids), hit, request.input_tokens
             )
+            self.tokens_saved += min(hit * self._options.block_tokens, request.input_tokens)
             self._tally.requests += 1
             self._tally.blocks_asked += len(request.block_ids)
             self._tally.unbounded_hits += turn.unbounded_hits

@@ -1,5 +1,6 @@
 """A browser gets a page at the metrics port, and scrapers get the metrics."""
 
+import json
 import re
 import urllib.request
 from contextlib import ExitStack
@@ -58,7 +59,7 @@ def busy():
     """An agent with traffic, a session whose name is markup, and a condition."""
     options = "--capacity=4MiB", METRICS, "--set=tenants.absent={share: 0.1}"
     with AgentProcess(*options) as agent:
-        replay(agent, "--requests=200")
+        agent.tokens = replay(agent, "--requests=200")["tokens"]["saved"]
         namespace = Namespace(name=MARKUP, model="a secret model")
         with host_driver.connect_sync(agent.control, namespace=namespace) as agent.dpu:
             wait_until(
@@ -77,7 +78,7 @@ def test_the_page_has_all_parts_and_names_stay_text(busy):
     assert f"kvlane agent at {busy.metrics}" in page.headings
     assert "default-src 'none'; script-src 'sha256-" in headers["Content-Security-Policy"]
     stats = busy.dpu.stats()
-    assert f"prefill tokens saved {512 * stats.traffic.keys_retrieved:,}" in text
+    assert f"prefill tokens saved {busy.tokens:,} " in text
     assert f"hit rate {stats.traffic.keys_retrieved / stats.traffic.keys_lacked:.1%}" in text
     assert f"{MARKUP} {busy.dpu.transport} 1" in text
     assert stats.conditions["tenant_unmatched"].replace("`", "") in text
@@ -143,6 +144,18 @@ def test_a_conversations_short_blocks_save_only_their_tokens():
             say(chat, seed, count)
         assert len(heard(chat)) == len(heard(dpu.conversation("a"))) == 38
         assert "prefill tokens saved 76 " in text_of(agent)
+
+
+@pytest.mark.slow
+def test_a_replays_short_last_blocks_save_only_their_tokens(tmp_path):
+    requests = [
+        {"timestamp": n, "input_length": 600, "output_length": 1, "hash_ids": [n % 10, 10 + n % 10]}
+        for n in range(100)
+    ]
+    (trace := tmp_path / "trace.jsonl").write_text("\n".join(map(json.dumps, requests)))
+    with AgentProcess(METRICS) as agent:
+        assert replay(agent, trace)["tokens"]["saved"] == saved_tokens(agent) == 54_000
+        assert "prefill tokens saved 54,000 " in text_of(agent)
 
 
 @pytest.mark.slow
