@@ -39,7 +39,6 @@ from kvlane_tools.command_line.access import NamedAgent, config_option
 from kvlane_tools.command_line.replay_tiers import check_has_tiers, lacking_room, tiered_target
 from kvlane_tools.command_line.virtual_run import virtual_replay
 from kvlane_tools.planning.profile import default_model
-from kvlane_tools.replay.chat import BLOCK_TOKENS
 from kvlane_tools.replay.conclusion import conclusion, next_steps
 from kvlane_tools.replay.page import as_page
 from kvlane_tools.replay.report import ReplayResult
@@ -98,9 +97,8 @@ class ReplayJob:
     def namespace(self) -> Namespace:
         """A namespace named after the block size, because two sizes cannot share one."""
         tokens = self.options.block_tokens
-        other_tokens = "" if tokens == BLOCK_TOKENS else f"-{tokens}-tokens"
         return Namespace(
-            name=f"kvlane-replay-{self.options.block_bytes}{other_tokens}",
+            name=f"kvlane-replay-{self.options.block_bytes}-{tokens}",
             model="payload-from-key",
             layout=PADDED,
             block_tokens=tokens,
