@@ -92,6 +92,7 @@ def test_doctor_runs_the_checks_and_compares_the_addresses_of_a_listed_feature(
 
     monkeypatch.setattr(features, "FEATURES", [Greeter])
     config = AgentConfig(control=ControlConfig(listen=address), device=LOOPBACK_NIC)
-    found = [finding.found for finding in check_start(SimpleNamespace(config=config))]
+    machine = SimpleNamespace(config=config, agent_runs=False)
+    found = [finding.found for finding in check_start(machine)]
     assert "the greeting is missing" in found
     assert any("greeter.listen and control.listen both" in each for each in found)
