@@ -26,7 +26,7 @@ def nvme_of(folder, blocks):
 
 def findings(folder, blocks, block_bytes=BLOCK_BYTES):
     config = AgentConfig(store=StoreConfig(1 << 20, block_bytes), nvme=nvme_of(folder, blocks))
-    found = check_start(SimpleNamespace(config=config))
+    found = check_start(SimpleNamespace(config=config, agent_runs=False))
     return [(each.level, each.remedy) for each in found if each.check == "stored blocks"]
 
 
