@@ -83,12 +83,13 @@ class _Trial:
 
     def repeat_calls(self) -> Measured:
         row = self.row
+        if row.impair:  # first, because connections remember the link that they have met
+            row.impair(self.lab, self.undo)
         ours, peers = self._start_stores(_CAPACITY_BYTES)
         sizes = {"blocks": row.blocks, "block_bytes": row.block_bytes, "nbytes": _FILL_BYTES}
         stores = ours, *peers
         filled = self._once({each: partial(each.client.call, "fill", **sizes) for each in stores})
         if row.impair:
-            row.impair(self.lab, self.undo)
             filled = self._once({each: partial(settle, each) for each in filled})
         call_bytes = row.blocks * row.block_bytes
         sides = {each: partial(calls_turn, each, call_bytes) for each in filled}

@@ -20,7 +20,8 @@ _TURN_S = 0.1
 _WARM_UP_S = 0.02
 _WARM_UPS = 2
 """After a pause, TCP begins with a small window. Each warm-up has at least one call."""
-_SETTLING_S = 0.6
+_SETTLING_S = 2.0
+"""It outlasts a session's first trials of flows. Later ones take under one call in fifty."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,7 +33,7 @@ class Turn:
 
 
 def settle(store: LabStore) -> None:
-    """Let a store adapt to a changed link, so that its turns show the steady state."""
+    """Let a store adapt to a slow link, so that its turns show the steady state."""
     for way in ("store", "retrieve"):
         store.client.call("repeat", way=way, least_s=_SETTLING_S)
 
