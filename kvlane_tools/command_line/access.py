@@ -10,6 +10,7 @@ from typing import Any
 
 import click
 
+from host_driver.fallback.members import is_cluster
 from kvlane.base.settings.config import parse_endpoint
 from kvlane.errors import ConfigError
 from kvlane.limits import DEFAULT_CONTROL_PORT
@@ -62,6 +63,10 @@ class NamedAgent:
             own = tls_directory or file.text_of("security", "tls_directory") or ""
         if target is None:
             target = _address_in(file.origin, listen)
+        if is_cluster(target):
+            raise ConfigError(
+                f"{target!r} is a cluster, but a command asks one node; name its host:port"
+            )
         parse_endpoint(target)
         return target, tls_directory or own
 

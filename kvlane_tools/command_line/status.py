@@ -120,7 +120,7 @@ def overview(report: AgentReport) -> Iterator[tuple[str, str]]:
     yield from _security(report.agent["features"])
     lookups = report.lookups
     rate = lookups.hit_rate
-    counts = f"{lookups.retrieved:,} retrieved of {lookups.lacked:,} lacked blocks"
+    counts = f"{lookups.retrieved:,} retrieved of {lookups.lacked:,} blocks that hosts lacked"
     yield "hit rate", "no lookups yet" if rate is None else f"{rate:.1%}, {counts}"
     if report.hit_curve and lookups.lacked:
         yield from _hit_curve(**report.hit_curve)
@@ -215,7 +215,7 @@ def _security(features: Value) -> Iterator[tuple[str, str]]:
     if EXPOSED in names:
         yield "security", "serves its trusted networks, without TLS; see kvlane certs"
     elif TLS in names:
-        packets = "PSP required" if PSP in names else "plain RoCEv2 allowed"
+        packets = f"unencrypted RDMA {'refused' if PSP in names else 'allowed'}"
         yield "security", f"mutual TLS; {packets}; {'a' if POLICY in names else 'no'} policy"
 
 
@@ -241,8 +241,8 @@ def _room(store: Mapping[str, Value], max_block_bytes: int) -> str:
         used, capacity = blocks * slot_bytes, number(store, "capacity_blocks") * slot_bytes
     share = f" ({used / capacity:.0%})" if capacity else ""
     return (
-        f"{bytes_text(used)} of {bytes_text(capacity)} used{share}; {blocks:,} blocks, "
-        f"limit {bytes_text(max_block_bytes)}; {number(store, 'evicted'):,} evicted"
+        f"{bytes_text(used)} of {bytes_text(capacity)} used{share}; {blocks:,} blocks "
+        f"of up to {bytes_text(max_block_bytes)}; {number(store, 'evicted'):,} evicted"
     )
 
 

@@ -31,7 +31,8 @@ from dpu_agent.tenants.traffic import OTHER
 _TIER_NAMES = {NVME: "SSD"}
 _MEMBER_STATES = ("alive", "suspect", "dead", "left")
 _REMEDIES_OF_MISSES = {
-    "never_seen": "No host has offered the block since the start. No capacity helps.",
+    "never_seen": "The block is new since the start, or in this period of max_age_s. No capacity "
+    "helps.",
     "evicted": "The block was stored before. More capacity or another policy helps.",
     "deleted": "A host or a clear has removed the block. No capacity helps.",
     "not_admitted": "A quota, the policy, the SSD write budget or a lack of room has refused it.",

@@ -137,7 +137,7 @@ def test_the_manual_leads_to_a_protected_agent(
             words = shlex.split(line.replace("127.0.0.1:50057", target))
             done = CliRunner().invoke(main, words[1:])
             assert done.exit_code == 0, done.output
-    assert "mutual TLS; PSP required; no policy" in done.output
+    assert "mutual TLS; unencrypted RDMA refused; no policy" in done.output
 
 
 @pytest.mark.slow

@@ -16,6 +16,7 @@ from kvlane_tools.replay.runner import ReplayOptions
 from kvlane_tools.replay.workload import Workload
 from tests.support.agent.replays import BLOCK_BYTES, kvlane, replay
 from tests.support.agent_process import AgentProcess
+from tests.support.browser import browser_tab
 from tests.support.html_page import PageReader
 
 pytestmark = pytest.mark.slow
@@ -142,3 +143,14 @@ def test_metrics_at_the_control_port_are_refused_in_words(agent, trace):
     assert "another service has that port; give --metrics the address" in done.stderr
     assert "\\x" not in done.stderr
     assert done.stderr.strip().isprintable()
+
+
+def test_a_phone_shows_every_cell_of_the_report(agent, trace, report, tmp_path):
+    long_named = trace.rename(trace.with_stem("n" * 128))
+    printed(agent, long_named, f"--metrics={agent.metrics}", f"--report={report}")
+    with browser_tab(tmp_path) as tab:
+        tab.open(report.as_uri(), width=360)
+        tab.value("document.querySelectorAll('details').forEach(each => each.open = true)")
+        edges = "[...document.querySelectorAll('td')].map(e => e.getBoundingClientRect().right)"
+        assert 0 < min(tab.value(edges)) < max(tab.value(edges)) <= 360
+        assert tab.value("document.documentElement.scrollWidth") <= 360

@@ -103,6 +103,15 @@ def test_two_addresses_are_refused(name: str, reached: list[tuple[str, str]]) ->
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", COMMANDS)
+def test_a_cluster_is_refused_for_one_of_its_nodes(
+    name: str, reached: list[tuple[str, str]]
+) -> None:
+    done = CliRunner().invoke(main, [*_words(name), "--target", f"cluster://{NAMED}"])
+    assert (reached, done.exit_code, "asks one node" in done.output) == ([], 2, True)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", COMMANDS)
 def test_the_variables_name_the_agent(name: str, reached: list[tuple[str, str]]) -> None:
     variables = {"KVLANE_CONFIG": "agent.yaml", "KVLANE_SET": "security.tls_directory=pods"}
     for words, expected in (

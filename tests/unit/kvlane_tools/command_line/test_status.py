@@ -82,9 +82,9 @@ def row(text: str, label: str) -> str:
 def test_the_screen_tells_state_hit_rate_room_and_trouble() -> None:
     text = shown(report())
     assert row(text, "state") == "serving; 2 sessions; up 1 d 1 h"
-    assert row(text, "hit rate") == "11.3%, 152 retrieved of 1,346 lacked blocks"
+    assert row(text, "hit rate") == "11.3%, 152 retrieved of 1,346 blocks that hosts lacked"
     assert (
-        row(text, "room") == "1.0 MiB of 2.0 MiB used (50%); 512 blocks, limit 1.0 MiB; 7 evicted"
+        row(text, "room") == "1.0 MiB of 2.0 MiB used (50%); 512 blocks of up to 1.0 MiB; 7 evicted"
     )
     assert row(text, "moved") == "0 B stored, 3.0 GiB retrieved"
     assert row(text, "trouble") == "cq_overflow 1"
@@ -106,7 +106,7 @@ def test_a_new_agent_has_no_hit_rate_and_no_trouble() -> None:
 def test_the_hit_rate_is_of_all_namespaces_where_the_agent_tells_it() -> None:
     traffic = control_pb2.NamespaceTraffic(keys_lacked=200, keys_retrieved=50, stored_bytes=1024)
     text = shown(report(traffic=traffic))
-    assert row(text, "hit rate") == "25.0%, 50 retrieved of 200 lacked blocks"
+    assert row(text, "hit rate") == "25.0%, 50 retrieved of 200 blocks that hosts lacked"
     assert row(text, "moved") == "1.0 KiB stored, 0 B retrieved"
 
 
