@@ -1,6 +1,12 @@
 """Map a command's ordinary buffers into the window of a TCP device, and unmap them.
 
 Each credit owns ``MAX_KEYS_PER_CAPSULE`` rows of mappings, and fills them from the first.
+
+The host's own process moves each byte over TCP, so STORE and RETRIEVE need no staging. The agent
+accepts only announced regions, so each session announces a window: the 2^62 virtual addresses from
+2^62 on. A command's buffers are mapped until its response, for reading in a STORE, and for writing
+in a RETRIEVE. An address returns only after 16 TiB, so a late frame ends the connection without
+touching memory.
 """
 
 from __future__ import annotations

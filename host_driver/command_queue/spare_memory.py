@@ -1,4 +1,8 @@
-"""Take a cancelled call's buffers out of the window, while its sent commands go on."""
+"""Take a cancelled call's buffers out of the window, while its sent commands go on.
+
+Its mappings move to spare memory, with a copy of a STORE's blocks, so the commands take effect and
+the session goes on. At a deadline or a failure, the queue pair closes before the call ends instead.
+"""
 
 from __future__ import annotations
 

@@ -12,23 +12,20 @@ POLICIES = ("pool", "bypass", "fail")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FallbackConfig:
-    """How a connection notices an outage, and answers calls during it.
-
-    ``policy``: "pool" keeps new blocks in ``pool_bytes`` of the host's memory, "bypass" keeps none,
-    and "fail" raises ``AgentUnreachableError`` at once.
-
-    ``heartbeat_ms``: the length of a beat. The agent misses a beat if it answers nothing in it.
-
-    ``missed_beats``: an outage begins when the agent has missed this many of twice as many beats.
-
-    ``good_beats``: an outage ends after this many answered beats in a row.
-    """
+    """How a connection notices an outage, and answers calls during it."""
 
     policy: str = "pool"
+    """``pool`` keeps new blocks in the host's memory, ``bypass`` keeps none, and ``fail`` raises
+    ``AgentUnreachableError`` at once."""
     pool_bytes: int = 256 << 20
+    """The host's memory for blocks, evicted by LRU."""
     heartbeat_ms: int = 1000
+    """The length of a beat. The agent misses a beat if it answers nothing in it."""
     missed_beats: int = 3
+    """An outage begins when the agent misses so many of twice as many beats, or when the session
+    breaks or drains."""
     good_beats: int = 3
+    """An outage ends after so many answered beats in a row, and more after a relapse."""
 
     def __post_init__(self) -> None:
         if self.policy not in POLICIES:

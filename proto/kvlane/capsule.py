@@ -43,15 +43,17 @@ class Opcode(IntEnum):
     """Commands; the numbers of the NVMe Key Value command set where it has the command."""
 
     STORE = 0x01
+    """Read blocks from the host, and publish them."""
     RETRIEVE = 0x02
+    """Write blocks to the host."""
     DELETE = 0x10
+    """Remove blocks."""
     EXIST = 0x14
+    """Look keys up."""
     MATCH = 0x81
-    """Longest stored prefix of a key chain; vendor specific."""
+    """Find the longest stored prefix of a chain of keys."""
     OFFLOAD = 0x82
-    """Run steps over host buffers. The key area holds ``kvlane.codecs.steps.pack_steps``, padded
-    with zeros. Descriptors are pairs of source and target; pairs with an rkey, address and length
-    of 0 only enlarge the key area. A target's result has the status and the output's length."""
+    """Run steps over the host's buffers."""
 
 
 class CommandFlags(IntFlag):
@@ -93,18 +95,24 @@ class CommandStatus(IntEnum):
     """How a whole command ended. Anything but OK means that no key was touched."""
 
     OK = 0
+    """The command was executed."""
     BAD_MAGIC = 1
+    """The capsule does not begin with ``KVLC``."""
     BAD_VERSION = 2
     BAD_OPCODE = 3
     BAD_LENGTH = 4
+    """Length and counts disagree."""
     BAD_COUNT = 5
+    """The count of keys or descriptors is invalid."""
     BAD_SESSION = 6
+    """The number is another session's."""
     BAD_FLAGS = 7
     TOO_MANY_IN_FLIGHT = 8
+    """The session has no credit left."""
     DRAINING = 9
-    """The agent takes no new work. This release never sends it: a draining agent refuses new
-    sessions, but serves the open ones."""
+    """Agents never send it: one that drains refuses new sessions, but serves the open ones."""
     INTERNAL = 10
+    """Agents never send it."""
     DENIED = 11
     """The session lacks the permission for this opcode."""
     OVER_QUOTA = 12
@@ -115,16 +123,17 @@ class KeyStatus(IntEnum):
     """How a command ended for one key."""
 
     OK = 0
+    """Done, or found."""
     EXISTS = 1
-    """STORE: an earlier writer has this key; nothing was read. Unless the STORE is PERSISTENT, that
-    writer's block may still be on its way."""
+    """STORE: an earlier writer has this key, which is a success. Unless the STORE is PERSISTENT,
+    that writer's block may still be on its way."""
     NOT_FOUND = 2
     NO_SPACE = 3
-    """STORE: no slot became free in time, or the policy refused the block. RETRIEVE: the block
-    found no slot of the top tier in time. Both may be tried again."""
+    """STORE: no room became free in time, or the policy refused the block. RETRIEVE: the block
+    found no room in the top tier in time. Both may be tried again."""
     BAD_LENGTH = 4
-    """STORE: the length is zero or exceeds a slot. RETRIEVE: the buffer is shorter than the block,
-    or the PART exceeds the block; ``length`` gives the block's length."""
+    """STORE: the block is empty or too long. RETRIEVE: the buffer is shorter than the block, or
+    the PART exceeds the block."""
     BAD_REGION = 5
     """The range is not inside a region that this session registered under that rkey."""
     CHECKSUM_MISMATCH = 6
@@ -135,8 +144,8 @@ class KeyStatus(IntEnum):
     without a response; such a STORE may or may not have been published. STORE with PERSISTENT:
     another writer of the key has not ended in time."""
     NOT_PERSISTENT = 8
-    """STORE with PERSISTENT: the block is stored but would not survive a crash, because the nvme
-    tier is absent, full or failed."""
+    """STORE with PERSISTENT: the block would not survive a crash, because the SSD tier is absent,
+    full or failed, or replicas are missing."""
     BAD_TAG = 9
     """OFFLOAD: decryption found a wrong tag; the target is unchanged or zeroed."""
     BAD_DATA = 10

@@ -12,3 +12,9 @@ def row(*cells: str) -> str:
 def table(*titles: str) -> str:
     """The head of a table."""
     return f"\n{row(*titles)}\n{row(*('---' for _ in titles))}"
+
+
+def size(nbytes: int) -> str:
+    """A limit in the largest unit that divides it."""
+    units = {"GiB": 1 << 30, "MiB": 1 << 20, "KiB": 1 << 10, "bytes": 1}
+    return next(f"{nbytes // each} {unit}" for unit, each in units.items() if nbytes % each == 0)

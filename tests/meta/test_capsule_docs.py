@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from enum import IntEnum, IntFlag
 from typing import Any
 
 import numpy as np
@@ -59,29 +58,15 @@ def test_table_covers_every_byte_once(title: str) -> None:
     assert end == LAYOUTS[title].itemsize
 
 
-ENUMS: dict[str, type[IntEnum] | type[IntFlag]] = {
-    "Opcodes": capsule.Opcode,
-    "Flags": capsule.CommandFlags,
-    "Command status": capsule.CommandStatus,
-    "Key status": capsule.KeyStatus,
-}
-
-
-@pytest.mark.parametrize("title", ENUMS)
-def test_table_has_every_member_with_its_number(title: str) -> None:
-    documented = [(row[1].strip("`"), int(row[0], 0)) for row in rows(title)]
-    assert documented == [(member.name, member.value) for member in ENUMS[title]]
-    assert all(row[2] for row in rows(title))
-
-
 def test_result_sizes_are_the_documented_ones() -> None:
-    per_key = {
-        "one [key result](#key-result) a key": capsule.KEY_RESULT.itemsize,
-        "one status byte a key": 1,
-        "none, `result` has the answer": 0,
+    sentence = r"\. ([^.]*) have a \[key result\].* each key, (.*) a status byte, and (.*) none\."
+    found = re.search(sentence, section("Response"))
+    documented = {
+        name: 8 * per_key
+        for names, per_key in zip(found.groups(), (capsule.KEY_RESULT.itemsize, 1, 0), strict=True)
+        for name in re.findall("[A-Z]+", names)
     }
-    for value, _, _, results in rows("Opcodes"):
-        assert capsule.results_nbytes(int(value, 0), 8) == 8 * per_key[results]
+    assert documented == {each.name: capsule.results_nbytes(each, 8) for each in capsule.Opcode}
 
 
 def test_limits_are_the_documented_ones() -> None:

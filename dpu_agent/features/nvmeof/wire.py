@@ -73,28 +73,40 @@ class Status(IntEnum):
 
     OK = 0x000
     INVALID_OPCODE = 0x001
+    """The opcode is unknown, the profile lacks it, or a Flush names a cache."""
     INVALID_FIELD = 0x002
     INTERNAL_ERROR = 0x006
+    """SSDs, replicas or nodes have failed or are late. Try again; a Store or Delete may have taken
+    effect."""
     INVALID_NAMESPACE = 0x00B
+    """The namespace does not exist, or does not list the host."""
     SEQUENCE_ERROR = 0x00C
     SGL_LENGTH_INVALID = 0x00F
     SGL_TYPE_INVALID = 0x011
     SGL_OFFSET_INVALID = 0x016
     TRANSIENT_TRANSPORT_ERROR = 0x022
+    """The data digest was wrong, and nothing has changed."""
     CAPACITY_EXCEEDED = 0x081
+    """There is no space or quota."""
     NAMESPACE_NOT_READY = 0x082
+    """The agent drains, is fenced or has no free session, or a driver uses the namespace with
+    other fields."""
     INVALID_VALUE_SIZE = 0x085
     INVALID_KEY_SIZE = 0x086
     KEY_DOES_NOT_EXIST = 0x087
     UNRECOVERED_ERROR = 0x088
+    """The stored value cannot be decoded."""
     KEY_EXISTS = 0x089
     EVENT_REQUEST_LIMIT = 0x105
     INVALID_LOG_PAGE = 0x109
     FEATURE_NOT_SAVEABLE = 0x10D
     INCOMPATIBLE_FORMAT = 0x180
     CONTROLLER_BUSY = 0x181
+    """Connect: the agent drains, or has no free controller."""
     INVALID_PARAMETERS = 0x182
+    """Connect: the NQN or another parameter is wrong."""
     INVALID_HOST = 0x184
+    """Connect: the host is not admitted."""
     AUTHENTICATION_REQUIRED = 0x191
 
 

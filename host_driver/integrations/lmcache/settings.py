@@ -24,15 +24,16 @@ class AdapterSettings(EngineSettings):
     SWITCHES = ("tenant_by_salt",)
 
     kv_dtype: str = ""
-    """The element type, which LMCache's keys omit. Set it if servers of one model differ."""
+    """The element type, which LMCache's keys omit. FP8 caches and quantising pipelines need it,
+    and so do servers of one model that differ."""
     layout: str = ""
     """A name for the axis order, chunk size and anything else that shapes the bytes."""
     max_capacity_gb: float = 0.0
     """The usage at which LMCache starts to delete; 0 leaves eviction to the agent."""
     lock_s: float = 60.0
-    """The time after which an unreleased lock expires."""
+    """The lifetime of an unreleased lock. A lock does not stop the agent's eviction."""
     connections: int = 2
-    """Connections for transfers. The agent serves one per lane at a time."""
+    """Connections that move objects in parallel."""
     tenant_by_salt: bool = False
     """Make each ``cache_salt`` a customer below the tenant, with a quota and keys of its own."""
 

@@ -2,6 +2,16 @@
 
 As in vLLM, a step takes the running prompts, then the loaded ones, then the waiting ones, until its
 tokens are spent. A load begins only when a step reaches its request, and takes none of the tokens.
+
+The rule's choices follow from these facts about vLLM:
+- It asks for a hit only while its step has tokens left. So the first requests of a burst load, and
+  the last compute; otherwise the link would idle.
+- A load's end is reported with a step's output, and the next step may be scheduled already. So a
+  short hit is computed if its load would wait for long steps.
+- A running prompt goes before a loaded one, so computing is charged for the loads that it delays.
+- A long prefill holds up the requests that come meanwhile, so a busy engine loads a long hit that
+  an idle one computes.
+- Requests with a common prefix share its blocks, so that prefix is charged once.
 """
 
 from __future__ import annotations

@@ -28,17 +28,20 @@ class ConnectorSettings(EngineSettings):
     by_layer: bool = False
     """Compute a prompt while its layers arrive. The step's other requests wait for them too."""
     staging_bytes: int = 64 << 20
-    """Registered memory for loads, and the same amount again for saves."""
+    """Registered memory for loads, and the same again for saves. Each also borrows half as much
+    GPU memory."""
     split_heads: bool = False
     """Store each KV head by itself, so that engines of any tensor parallelism share blocks."""
     compute_if_faster: bool = True
     """Compute a hit, or its end, if the measured speeds and queues say that this is faster."""
     max_hold_s: float = 0
-    """The longest hold that a request may ask for. With 0, clients neither hold nor release."""
+    """The longest hold that a request may ask for, up to a day. With 0, clients neither hold nor
+    release."""
     clients_may_replace: bool | None = None
-    """Obey a request's ``kvlane_replace``. None does so only while clients cannot hold blocks."""
+    """Obey ``kvlane_replace``, at most once in 10 s. It deletes held blocks too, so if this is not
+    set, it is on only while ``max_hold_s`` is 0."""
     save_answers: bool | None = None
-    """Save generated tokens too. None saves those that later prompts are likely to repeat."""
+    """Save all answers, or none. If not set, save those that later prompts are likely to repeat."""
     tenant_by_salt: bool = False
     """Make each ``cache_salt`` a customer below the tenant, with a quota and keys of its own."""
     event_medium: str = "STORAGE"

@@ -1,6 +1,6 @@
 """Check keys and ranges against a device's regions, and translate the addresses of its window.
 
-A mapping is a region whose key is its first address in the window. See docs/internals/window.md.
+A mapping is a region whose key is its first address in the window.
 """
 
 from __future__ import annotations
