@@ -5,9 +5,24 @@ struct sums {
     uint64_t plain, weighted;
 };
 
+enum { LANES = 8 };
+
+/* Each lane sums every eighth word, so that the compiler can use vectors. */
 static struct sums add_to_sums(struct sums sums, const uint32_t *words, size_t nbytes)
 {
-    for (size_t i = 0; i < nbytes / 4; i++)
+    uint64_t plain[LANES] = {0}, weighted[LANES] = {0};
+    size_t in_lanes = nbytes / 4 / LANES * LANES;
+
+    for (size_t i = 0; i < in_lanes; i += LANES)
+#pragma GCC unroll 8
+        for (size_t lane = 0; lane < LANES; lane++)
+            weighted[lane] += plain[lane] += words[i + lane];
+    sums.weighted += in_lanes * sums.plain;
+    for (size_t lane = 0; lane < LANES; lane++) {
+        sums.plain += plain[lane];
+        sums.weighted += LANES * weighted[lane] - lane * plain[lane];
+    }
+    for (size_t i = in_lanes; i < nbytes / 4; i++)
         sums.weighted += sums.plain += words[i];
     for (size_t i = nbytes / 4 * 4; i < nbytes; i++)
         sums.weighted += sums.plain += ((const uint8_t *)words)[i];
