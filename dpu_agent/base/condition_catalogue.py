@@ -155,8 +155,8 @@ CONDITIONS: Mapping[str, Condition] = {
         begins="a caller is not trusted, fails its TLS handshake, or has no rule in the policy; "
         "it ends 5 minutes later",
         meanwhile="that caller gets nothing, and an engine works without the cache",
-        remedy="if they are yours, add them to security.trusted_networks or "
-        "security.trusted_users and restart, or give them a certificate and a rule",
+        remedy="if they are yours, give them a certificate and a rule; at a port without TLS, add "
+        "them to security.trusted_networks or security.trusted_users, and restart",
     ),
     "sessions_refused": Condition(
         begins="a session is refused for a limit, a permission or its settings; it ends 5 "

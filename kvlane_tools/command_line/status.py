@@ -242,7 +242,7 @@ def _room(store: Mapping[str, Value], max_block_bytes: int) -> str:
     share = f" ({used / capacity:.0%})" if capacity else ""
     return (
         f"{bytes_text(used)} of {bytes_text(capacity)} used{share}; {blocks:,} blocks "
-        f"of up to {bytes_text(max_block_bytes)}; {number(store, 'evicted'):,} evicted"
+        f"up to {bytes_text(max_block_bytes)}; {number(store, 'evicted'):,} evicted"
     )
 
 

@@ -99,7 +99,9 @@ class CommandStatus(IntEnum):
     BAD_MAGIC = 1
     """The capsule does not begin with ``KVLC``."""
     BAD_VERSION = 2
+    """The version is unknown."""
     BAD_OPCODE = 3
+    """The opcode is unknown."""
     BAD_LENGTH = 4
     """Length and counts disagree."""
     BAD_COUNT = 5
@@ -107,6 +109,7 @@ class CommandStatus(IntEnum):
     BAD_SESSION = 6
     """The number is another session's."""
     BAD_FLAGS = 7
+    """A flag is unknown."""
     TOO_MANY_IN_FLIGHT = 8
     """The session has no credit left."""
     DRAINING = 9
@@ -128,12 +131,13 @@ class KeyStatus(IntEnum):
     """STORE: an earlier writer has this key, which is a success. Unless the STORE is PERSISTENT,
     that writer's block may still be on its way."""
     NOT_FOUND = 2
+    """No tier has the block."""
     NO_SPACE = 3
     """STORE: no room became free in time, or the policy refused the block. RETRIEVE: the block
     found no room in the top tier in time. Both may be tried again."""
     BAD_LENGTH = 4
     """STORE: the block is empty or too long. RETRIEVE: the buffer is shorter than the block, or
-    the PART exceeds the block."""
+    the PART exceeds the block. OFFLOAD: the target is too short."""
     BAD_REGION = 5
     """The range is not inside a region that this session registered under that rkey."""
     CHECKSUM_MISMATCH = 6
@@ -141,8 +145,8 @@ class KeyStatus(IntEnum):
     ABORTED = 7
     """RETRIEVE: the slot was reused during the transfer, so the buffer may mix two blocks. DELETE:
     the block is gone but may return after a crash. The driver also sets this status for keys
-    without a response; such a STORE may or may not have been published. STORE with PERSISTENT:
-    another writer of the key has not ended in time."""
+    without a response; such a STORE may or may not have been published. STORE: another writer
+    has not ended in time, or a pipeline's result could not be written."""
     NOT_PERSISTENT = 8
     """STORE with PERSISTENT: the block would not survive a crash, because the SSD tier is absent,
     full or failed, or replicas are missing."""

@@ -32,11 +32,10 @@ def meanings_in(kind: type) -> dict[str, str]:
 
 
 def enum_table(kind: type[IntEnum] | type[IntFlag], form: str = "{}") -> Iterator[str]:
-    """Each member's number in that form, its name and its meaning."""
-    meanings = meanings_in(kind)
+    """The number in that form, the name and the meaning of each member that has a docstring."""
     yield table("value", "name", "meaning")
-    for name, member in kind.__members__.items():
-        yield row(form.format(member.value), f"`{name}`", meanings.get(name, ""))
+    for name, meaning in meanings_in(kind).items():
+        yield row(form.format(kind[name].value), f"`{name}`", meaning)
 
 
 def settings_table(kind: type[Any]) -> Iterator[str]:

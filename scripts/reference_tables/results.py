@@ -27,7 +27,8 @@ def result_table(name: str, *patterns: str) -> Iterator[str]:
         titles = ["row", "kvlane", "against", "ratio"]
         rows = [[each[0], f"{each[1]} {each[2]}", each[3], each[5]] for each in rows]
     elif titles[:3] == ["claimed", "holds", "found"]:
-        titles, rows = ["target", "met", "measured"], [each[:3] for each in rows]
+        titles = ["case", "measured"]  # a claim may name its case before a colon
+        rows = [[each[0].rpartition(":")[0] or each[4], each[2]] for each in rows]
     yield f"\n`{saved['command']}`; {saved['processor']}; commit {saved['commit']}"
     yield table(*titles)
     yield from (row(*each) for each in rows)

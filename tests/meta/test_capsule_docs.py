@@ -58,6 +58,21 @@ def test_table_covers_every_byte_once(title: str) -> None:
     assert end == LAYOUTS[title].itemsize
 
 
+ENUMS = {
+    "Opcodes": capsule.Opcode,
+    "Flags": capsule.CommandFlags,
+    "Command status": capsule.CommandStatus,
+    "Key status": capsule.KeyStatus,
+}
+
+
+@pytest.mark.parametrize("title", ENUMS)
+def test_table_has_every_member_with_its_number(title: str) -> None:
+    documented = [(row[1].strip("`"), int(row[0], 0)) for row in rows(title)]
+    assert documented == [(member.name, member.value) for member in ENUMS[title]]
+    assert all(row[2] for row in rows(title))
+
+
 def test_result_sizes_are_the_documented_ones() -> None:
     sentence = r"\. ([^.]*) have a \[key result\].* each key, (.*) a status byte, and (.*) none\."
     found = re.search(sentence, section("Response"))

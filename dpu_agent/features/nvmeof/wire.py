@@ -92,11 +92,15 @@ class Status(IntEnum):
     """The agent drains, is fenced or has no free session, or a driver uses the namespace with
     other fields."""
     INVALID_VALUE_SIZE = 0x085
+    """The value has a wrong length."""
     INVALID_KEY_SIZE = 0x086
+    """The key has a wrong length."""
     KEY_DOES_NOT_EXIST = 0x087
+    """The key has no value."""
     UNRECOVERED_ERROR = 0x088
     """The stored value cannot be decoded."""
     KEY_EXISTS = 0x089
+    """The key has a value, and the Store demands its absence."""
     EVENT_REQUEST_LIMIT = 0x105
     INVALID_LOG_PAGE = 0x109
     FEATURE_NOT_SAVEABLE = 0x10D
@@ -108,6 +112,7 @@ class Status(IntEnum):
     INVALID_HOST = 0x184
     """Connect: the host is not admitted."""
     AUTHENTICATION_REQUIRED = 0x191
+    """The host has not authenticated."""
 
 
 MAY_PASS = frozenset(

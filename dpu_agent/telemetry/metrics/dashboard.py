@@ -31,12 +31,11 @@ from dpu_agent.tenants.traffic import OTHER
 _TIER_NAMES = {NVME: "SSD"}
 _MEMBER_STATES = ("alive", "suspect", "dead", "left")
 _REMEDIES_OF_MISSES = {
-    "never_seen": "The block is new since the start, or in this period of max_age_s. No capacity "
-    "helps.",
+    "never_seen": "The block is new, very old, or from before the start or its max_age_s.",
     "evicted": "The block was stored before. More capacity or another policy helps.",
     "deleted": "A host or a clear has removed the block. No capacity helps.",
     "not_admitted": "A quota, the policy, the SSD write budget or a lack of room has refused it.",
-    "not_loaded": "The block was stored, but computing was faster, or a quota refused the load.",
+    "not_loaded": "Computing was faster, an earlier block was missing, or a quota refused it.",
 }
 
 

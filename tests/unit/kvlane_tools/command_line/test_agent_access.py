@@ -102,7 +102,7 @@ def test_two_addresses_are_refused(name: str, reached: list[tuple[str, str]]) ->
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", COMMANDS)
+@pytest.mark.parametrize("name", sorted(COMMANDS.keys() - {"support-bundle"}))  # it never refuses
 def test_a_cluster_is_refused_for_one_of_its_nodes(
     name: str, reached: list[tuple[str, str]]
 ) -> None:

@@ -83,9 +83,7 @@ def test_the_screen_tells_state_hit_rate_room_and_trouble() -> None:
     text = shown(report())
     assert row(text, "state") == "serving; 2 sessions; up 1 d 1 h"
     assert row(text, "hit rate") == "11.3%, 152 retrieved of 1,346 blocks that hosts lacked"
-    assert (
-        row(text, "room") == "1.0 MiB of 2.0 MiB used (50%); 512 blocks of up to 1.0 MiB; 7 evicted"
-    )
+    assert row(text, "room") == "1.0 MiB of 2.0 MiB used (50%); 512 blocks up to 1.0 MiB; 7 evicted"
     assert row(text, "moved") == "0 B stored, 3.0 GiB retrieved"
     assert row(text, "trouble") == "cq_overflow 1"
     assert row(text, "sent again") == "retransmitted_packets 3"
