@@ -31,7 +31,7 @@ from dpu_agent.tenants.traffic import OTHER
 _TIER_NAMES = {NVME: "SSD"}
 _MEMBER_STATES = ("alive", "suspect", "dead", "left")
 _REMEDIES_OF_MISSES = {
-    "never_seen": "The block is new, very old, or from before the start or its max_age_s.",
+    "never_seen": "The agent does not remember the block. No capacity helps a new prompt.",
     "evicted": "The block was stored before. More capacity or another policy helps.",
     "deleted": "A host or a clear has removed the block. No capacity helps.",
     "not_admitted": "A quota, the policy, the SSD write budget or a lack of room has refused it.",
