@@ -16,7 +16,7 @@ spec:
     source:
       repoURL: https://charts.example.com
       chart: kvlane
-      version: 0.3.0
+      version: 0.4.0
     values:
       image:
         repository: localhost/kvlane

@@ -10,7 +10,7 @@ spec:
   securityContext: {runAsNonRoot: true, runAsUser: 4791, runAsGroup: 4791}
   containers:
     - name: agent
-      image: localhost/kvlane:0.3.0
+      image: localhost/kvlane:0.4.0
       imagePullPolicy: IfNotPresent
       # The agent gets IPC_LOCK, which lifts the memlock limit that the pod inherits.
       command: [setpriv-ipc-lock, --inh-caps=+ipc_lock, --ambient-caps=+ipc_lock, kvlane]

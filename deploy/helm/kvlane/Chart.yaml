@@ -1,8 +1,8 @@
 apiVersion: v2
 name: kvlane
 description: A kvlane agent on each node, as a DaemonSet or as a DPUService of NVIDIA DPF
-version: 0.3.0
-appVersion: 0.3.0
+version: 0.4.0
+appVersion: 0.4.0
 # gRPC probes are on by default since this release.
 kubeVersion: ">=1.24.0-0"
 annotations:
