@@ -30,12 +30,13 @@ class Trust:
                 f"another user, and keep {shared} out of security.trusted_users"
             )
         self._networks = [parse_network(text) for text in config.trusted_networks]
+        self._trusts_local_users = any(each.is_loopback for each in self._networks)
         self.refusals = Refusals("callers_refused")
 
     def covers(self, peer: Peer) -> bool:
-        """Return whether a peer is trusted."""
-        if peer.user in self._users:
-            return True
+        """Return whether a peer is trusted. A network stands for its other machines."""
+        if peer.user is not None:
+            return peer.user in self._users or self._trusts_local_users
         return peer.host is not None and any(peer.host in network for network in self._networks)
 
     def admit(self, peer: Peer, port: str, *, takes_tls: bool = False) -> None:

@@ -123,7 +123,8 @@ def serving(lab, folder, has_tls):
         settings["nvmeof.allow_unauthenticated"] = True
         settings["device.shared_directory"] = str(folder)
     options = [f"--set={name}={json.dumps(value)}" for name, value in settings.items()]
-    options.append(f"--trust={lab.host.ipv4}/24")
+    # The agent's own address is trusted too, which must admit none of its machine's users.
+    options.append(f"--trust={lab.host.ipv4}/24,{lab.servers[0].ipv4}")
     with closing(
         launch_agent(lab.servers[0], "agent", *options, prefix=as_user(OWN_USER))
     ) as agent:

@@ -27,7 +27,7 @@ class Peer(NamedTuple):
 
     host: IpAddress | None = None
     user: int | None = None
-    """None for another machine or container, and for a socket that its process has closed."""
+    """None for another machine or container."""
 
 
 class _End(NamedTuple):
@@ -52,18 +52,25 @@ def peer_of(stream: socket.socket) -> Peer:
         return Peer(user=_CREDENTIALS.unpack(told)[1])
     address = stream.getpeername()
     theirs, ours = _End.of(address), _End.of(stream.getsockname())
-    found = _ask_linux(theirs, ours, interface=address[3] if theirs.host.version == 6 else 0)
+    interface = address[3] if theirs.host.version == 6 else 0
+    found = _ask_linux(theirs, ours, interface)
     # qemu-user, gVisor and strict systemd units lack sock_diag. The tables are much slower.
-    if found is None and (theirs.host.is_loopback or theirs.host == ours.host):
-        rows = _rows_of("tcp", "tcp6")
+    if found is None and _ask_linux(ours, theirs, interface) is None:
+        rows = _rows_of(theirs.port, "tcp", "tcp6")
         found = next((owner for ends, owner in rows if ends == (theirs, ours)), None)
-    return Peer(theirs.host, found.user if found and found.inode else None)
+    # A local socket that was reset or closed meanwhile must not pass for another machine's.
+    if found is None:
+        stream.getpeername()
+        return Peer(theirs.host)
+    if not found.inode:
+        raise ConnectionResetError("the peer has closed its socket")
+    return Peer(theirs.host, found.user)
 
 
 def peer_at_udp(host: str, port: int) -> Peer:
     """Return the peer that has bound a UDP socket to an IPv4 address."""
     bound = _End.of((host, port))
-    users = {owner.user for ends, owner in _rows_of("udp") if ends[0] == bound}
+    users = {owner.user for ends, owner in _rows_of(port, "udp") if ends[0] == bound}
     return Peer(bound.host, users.pop() if len(users) == 1 else None)
 
 
@@ -102,13 +109,15 @@ def _ask_linux(own: _End, other: _End, interface: int) -> _Owner | None:
     return None
 
 
-def _rows_of(*tables: str) -> Iterator[tuple[tuple[_End, _End], _Owner]]:
-    """Yield the local and remote end, and the owner, of the sockets in tables of /proc/net."""
+def _rows_of(port: int, *tables: str) -> Iterator[tuple[tuple[_End, _End], _Owner]]:
+    """Yield both ends and the owner of each socket with a local port, from tables of /proc/net."""
     for table in tables:
         with suppress(FileNotFoundError):  # IPv6 is off
             for line in Path("/proc/thread-self/net", table).read_text().splitlines()[1:]:
                 row = line.split()
-                yield (_listed_end(row[1]), _listed_end(row[2])), _Owner(int(row[7]), int(row[9]))
+                if row[1].endswith(f":{port:04X}"):
+                    ends = _listed_end(row[1]), _listed_end(row[2])
+                    yield ends, _Owner(int(row[7]), int(row[9]))
 
 
 def _listed_end(text: str) -> _End:

@@ -71,6 +71,23 @@ def test_a_network_admits_only_its_hosts(written, inside, outside):
     assert trust.refusals.count == 1
 
 
+@pytest.mark.parametrize("called", ["10.0.0.7", "fd00::7", "127.0.0.1", "::1"])
+@pytest.mark.parametrize(
+    ("written", "admits"),
+    [
+        ("10.0.0.0/24, fd00::/8", False),
+        ("10.0.0.7", False),
+        ("0.0.0.0/0, ::/0", False),
+        ("127.0.0.1", True),
+        ("127.0.0.0/8", True),
+        ("::1", True),
+    ],
+)
+def test_only_a_trusted_loopback_address_admits_local_users(written, admits, called):
+    trust = Trust(trusting(AgentConfig(), [written]).security)
+    assert trust.covers(Peer(ip_address(called), user=61003)) == admits
+
+
 @pytest.mark.parametrize("text", ["", "gpu1", "10.0.0.0/33", "10.0.0.*", "10.0.0.1:50057"])
 def test_a_text_that_is_no_network_is_an_error(text):
     with pytest.raises(ConfigError, match="no address or network"):

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import os
 import socket
+import struct
 from contextlib import ExitStack
 from ipaddress import ip_address
+from itertools import product
 
 import pytest
 
@@ -41,11 +43,25 @@ def test_a_peer_with_a_dual_stack_socket_has_its_user(undo):
     assert peer_of(accepted) == (ip_address("127.0.0.1"), os.geteuid())
 
 
-def test_a_closed_socket_has_no_user(undo):
+@pytest.mark.parametrize("resets", [False, True])
+def test_a_closed_local_socket_does_not_pass_for_another_machine(undo, resets):
     caller, accepted = connected(undo)
+    caller.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", resets, 0))
     caller.close()
     assert is_readable(accepted)
-    assert peer_of(accepted).user is None
+    with pytest.raises(OSError, match=r"has closed|not connected"):
+        peer_of(accepted)
+
+
+@pytest.mark.slow
+def test_a_local_peer_has_its_user_at_every_pair_of_addresses(undo):
+    here, _ = undo.enter_context(cable())
+    here.ip("address", "add", "10.77.0.9/24", "dev", here.INTERFACE)
+    with here.entered():
+        listener = undo.enter_context(socket.create_server(("", 5000)))
+        for source, target in product(("127.0.0.1", here.ipv4, "10.77.0.9"), repeat=2):
+            undo.enter_context(socket.create_connection((target, 5000), source_address=(source, 0)))
+            assert peer_of(undo.enter_context(listener.accept()[0])).user == os.geteuid()
 
 
 @pytest.mark.slow
