@@ -67,6 +67,8 @@ class Guard:
             )
         self.policy: AccessPolicy = DefaultPolicy(operators=self.trust.operators)
         self.policy_content = b""
+        self.policy_problem = ""
+        """The reason for which the file's present content is not in force."""
         if path := self.config.policy_file:
             self.policy_content = read_policy_file(path)
             self.policy = parse_policy(self.policy_content, path)
@@ -77,15 +79,12 @@ class Guard:
         self.audit = AuditLog(audit)
 
     def troubles(self) -> dict[str, str]:
-        """Return the causes of the conditions of certificate and callers, by name."""
-        if self.tls is None:
-            return self.trust.refusals.causes()
-        end = self.tls.files.near_end()
-        causes = {
-            **self.trust.refusals.causes(),
-            "certificate_expires": end and f"{self.tls.path}: {end}",
-            "certificate_refused": self.tls.problem,
-        }
+        """Return the causes of the conditions of policy, certificate and callers, by name."""
+        causes = {**self.trust.refusals.causes(), "policy_refused": self.policy_problem}
+        if self.tls is not None:
+            end = self.tls.files.near_end()
+            causes["certificate_expires"] = end and f"{self.tls.path}: {end}"
+            causes["certificate_refused"] = self.tls.problem
         return {name: cause for name, cause in causes.items() if cause}
 
     def features(self) -> list[str]:

@@ -39,11 +39,12 @@ async def follow_policy(guard: Guard, apply: Callable[[], Awaitable[None]]) -> N
                 raise ConfigError(seen)
             policy = await asyncio.to_thread(parse_policy, seen, path)
         except ConfigError as error:
+            guard.policy_problem = str(error)
             _log.error("the former policy stays in force: %s", error)
             guard.note("refused_reloads", _ITSELF, "ReloadPolicy", str(error), "invalid")
         else:
             # If ``apply`` fails, this loop's next start must load any content again.
-            guard.policy, guard.policy_content = policy, b""
+            guard.policy, guard.policy_content, guard.policy_problem = policy, b"", ""
             await apply()
             guard.policy_content = seen
             _log.info("the changed policy of %s is in force", path)

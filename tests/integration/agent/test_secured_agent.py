@@ -294,6 +294,20 @@ def test_a_changed_policy_reaches_open_sessions(agent: SecuredAgent) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("text", [POLICY.replace("delete", "erase"), "rules: [", "\0"])
+def test_a_refused_policy_is_a_condition_until_the_file_is_mended(
+    agent: SecuredAgent, text: str
+) -> None:
+    with agent.client("root") as root:
+        try:
+            cause = agent.change_policy(text)["target"]
+            wait_until(lambda: cause in root.stats().conditions.get("policy_refused", ""))
+        finally:
+            agent.change_policy(POLICY)
+        wait_until(lambda: "policy_refused" not in root.stats().conditions)
+
+
+@pytest.mark.slow
 def test_slow_and_oversized_requests_end(agent: SecuredAgent) -> None:
     never, method = threading.Event(), SERVICE + "GetCapabilities"
     with (
