@@ -175,6 +175,11 @@ CONDITIONS: Mapping[str, Condition] = {
         meanwhile="the former ones stay in use",
         remedy="the former certificate stays in use until the files work",
     ),
+    "policy_refused": Condition(
+        begins="the changed access policy is unusable",
+        meanwhile="the former one stays in force, so no host loses its access",
+        remedy="mend the file, because the former policy stays in force until then",
+    ),
     "reload_refused": Condition(
         begins="a reload fails",
         meanwhile="the former settings stay",
@@ -272,7 +277,8 @@ CONDITIONS: Mapping[str, Condition] = {
         "only others reach it",
         meanwhile="that node flaps, or its blocks are misses and its conversations are "
         "refused here",
-        remedy="check firewalls, cluster.advertise and both ends' NIC settings",
+        remedy="check firewalls, cluster.advertise, both ends' NIC settings, and that the path's "
+        "MTU is at least 1280",
     ),
     "cluster_clock_refused": Condition(
         begins="another node's wall clock differs by more than 60 s",

@@ -10,10 +10,13 @@ SECOND = 1000 * MS
 NEVER = 1 << 62
 
 PROTOCOL_VERSION = 1
-MAX_DATAGRAM_BYTES = 1400
+MAX_DATAGRAM_BYTES = 1232
+"""With the headers of UDP and IPv6 these are 1,280 bytes, which every IPv6 path must carry."""
+MAX_RECEIVED_BYTES = 1400
+"""Release 0.4.0 sends datagrams of this size."""
 MAX_ADDRESS_BYTES = 64
 MAX_NAME_BYTES = 32
-MAX_BODY_BYTES = 1182
+MAX_BODY_BYTES = 1024
 """Room for rumors or records, beside seal, addresses and numbers."""
 MAX_MEMBER_BYTES = 512
 MAX_MESSAGE_BYTES = 4 << 20
@@ -29,11 +32,12 @@ BUCKETS, BUCKET_SHIFT = 256, FINGERPRINT_BITS - 8
 HOLDER_BITS = 16
 RECORD_BYTES = 6
 RECORDS_PER_BATCH = MAX_BODY_BYTES // RECORD_BYTES
-KEYS_PER_QUESTION = 32
+KEYS_PER_QUESTION = 28
 HOLDERS_PER_ANSWER = 4
 """A home names at most so many holders of one key, unless all are wanted."""
 
-HOLDERS_PER_DATAGRAM = KEYS_PER_QUESTION * HOLDERS_PER_ANSWER
+HOLDERS_PER_QUESTION = 128
+"""If all are wanted, the keys of a question divide this number among them."""
 MAX_ASKED_HOLDERS = 32
 """A home names at most so many holders whose entries it still lacks."""
 BROAD_QUESTIONS_PER_S, BROAD_BURST_NS = 2048, 4 * SECOND

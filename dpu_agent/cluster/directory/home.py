@@ -23,7 +23,7 @@ from dpu_agent.cluster.limits import (
     BUCKET_SHIFT,
     BUCKETS,
     HOLDERS_PER_ANSWER,
-    HOLDERS_PER_DATAGRAM,
+    HOLDERS_PER_QUESTION,
     MAX_ASKED_HOLDERS,
     MAX_BODY_BYTES,
     MS,
@@ -39,6 +39,7 @@ from kvlane.cluster.v1.gossip_pb2 import Changes, Holders, Member, Packet, Posit
 _UPKEEP_NS, _STEP_NS = SECOND, 10 * MS
 _DROPPED_WORDS_PER_STEP = 1 << 18
 _HINT_BYTES = 9
+_MOST_HINTS = MAX_BODY_BYTES // _HINT_BYTES
 
 Doubt = frozenset[int] | None
 """The holders whose entries a home may lack; None for many."""
@@ -63,7 +64,7 @@ def zone_number(zone: str) -> int:
 
 def most_holders(keys: int, wants_all: bool) -> int:
     """The number of holders that an answer names for each of so many keys."""
-    return max(HOLDERS_PER_ANSWER, wants_all * HOLDERS_PER_DATAGRAM // max(keys, 1))
+    return max(HOLDERS_PER_ANSWER, wants_all * HOLDERS_PER_QUESTION // max(keys, 1))
 
 
 class Directory:
@@ -268,9 +269,9 @@ class Directory:
         asker = self._roster.by_boot.get(packet.boot) or rumor_of(Member(boot=packet.boot))
         asked = unpack(packet.where)
         positions, boots = self.holders(asked, asker, most_holders(len(asked), packet.wants_all))
-        answer = Holders(positions=positions, boots=boots)
+        answer = Holders(positions=positions[:_MOST_HINTS], boots=boots[:_MOST_HINTS])
         doubt, room = self.doubt(asker.boot), MAX_BODY_BYTES - _HINT_BYTES * len(boots)
-        if doubt is None or 8 * len(doubt) > room:
+        if doubt is None or 8 * len(doubt) > room:  # also if hints were left out
             answer.lacks_many = True
         else:
             answer.lacks.extend(sorted(doubt))

@@ -8,11 +8,14 @@ from collections.abc import Sequence
 
 from google.protobuf.message import DecodeError
 
-from dpu_agent.cluster.membership.key_ring import KeyRing
+from dpu_agent.cluster.limits import MAX_DATAGRAM_BYTES
+from dpu_agent.cluster.membership.key_ring import SEAL_BYTES, KeyRing
 from dpu_agent.cluster.membership.releases import require_supported
 from dpu_agent.cluster.stamps import StampClock
 from kvlane.cluster.v1.gossip_pb2 import Packet
 from kvlane.errors import ProtocolError
+
+_PADDING_FIELD_BYTES = 4
 
 
 class Mail:
@@ -38,10 +41,20 @@ class Mail:
 
     def seal(self, packet: Packet, copies: int = 1) -> bytes:
         """A packet from this member, as it travels."""
-        packet.stamp, packet.wall_s = self.clock.read(), self.clock.wall_ms() // 1000
+        self._date(packet)
         sealed = self.ring.seal(self._letterhead + packet.SerializeToString())
         self.counts["sent_bytes_total"] += copies * len(sealed)
         return sealed
+
+    def _date(self, packet: Packet) -> None:
+        packet.stamp, packet.wall_s = self.clock.read(), self.clock.wall_ms() // 1000
+
+    def filled(self, packet: Packet) -> Packet:
+        """Pad a packet until its datagram is as large as any."""
+        self._date(packet)
+        used = SEAL_BYTES + len(self._letterhead) + packet.ByteSize() + _PADDING_FIELD_BYTES
+        packet.padding = bytes(MAX_DATAGRAM_BYTES - used)
+        return packet
 
     def send(self, address: str, packet: Packet) -> None:
         """Queue a datagram."""

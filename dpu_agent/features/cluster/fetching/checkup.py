@@ -11,7 +11,7 @@ import contextlib
 from collections.abc import Sequence
 from ipaddress import IPv6Address
 
-from dpu_agent.cluster.limits import SECOND
+from dpu_agent.cluster.limits import MAX_DATAGRAM_BYTES, SECOND
 from dpu_agent.cluster.membership.roster import ALIVE, LEFT, Rumor
 from dpu_agent.cluster.membership.timing import Timing
 from dpu_agent.cluster.settings import differing_names
@@ -141,8 +141,9 @@ class Checkup:
                 edge.note_unreachable(address)
             return self._without_stream(address, failure, has_gossip)
         if not has_gossip:
-            ends = f"{me.address} and {address}"
-            return PORT_BLOCKED, f"gossip (UDP) between {ends} is lost, though TCP passes"
+            gossip = f"gossip (UDP) between {me.address} and {address}"
+            size = f"in datagrams of {MAX_DATAGRAM_BYTES} bytes"
+            return PORT_BLOCKED, f"{gossip} is lost {size}, though TCP passes"
         if not survey.passed:
             source = f"{_nic_in(answers)}node {address}"
             cause = f"no block comes over the data path from {source} ({survey.reasons()})"

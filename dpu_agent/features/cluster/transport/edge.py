@@ -356,7 +356,7 @@ class Edge:
             await self.tell_peers()
 
     async def ping(self, address: str, timeout_s: float) -> bool:
-        """Whether datagrams pass to a numeric address and back; a few may be lost.
+        """Whether the largest datagrams pass to a numeric address, and an answer comes back.
 
         It asks for no keys: a ping's answer has rumors, which would join members that refuse TCP.
         """
@@ -364,7 +364,9 @@ class Edge:
         answered = self._pings[number] = asyncio.Event()
         try:
             for _ in range(_PINGS):
-                self.node.mail.send(address, Packet(holds=b"", number=number))
+                self.node.mail.send(
+                    address, self.node.mail.filled(Packet(holds=b"", number=number))
+                )
                 self.flush()
                 with contextlib.suppress(asyncio.TimeoutError):
                     return await asyncio.wait_for(answered.wait(), timeout_s / _PINGS)

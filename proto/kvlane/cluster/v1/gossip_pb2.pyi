@@ -245,7 +245,7 @@ class ForgottenRun(_message.Message):
     def __init__(self, boot: _Optional[int] = ..., incarnation: _Optional[int] = ..., clock_ms: _Optional[int] = ..., identity: _Optional[int] = ...) -> None: ...
 
 class Packet(_message.Message):
-    __slots__ = ("sender", "boot", "rumors", "number", "receiver", "wants_all", "unmoved", "asked_members", "noted_members", "deletion", "has_custody", "is_synced", "asks_kept", "load", "cluster", "stamp", "wall_s", "asks_versions", "versions", "asked_deletion", "is_founding", "lease", "leased_ns", "is_newcomer", "ping", "ack", "ping_request", "nack", "push_pull", "changes", "position", "where", "holders", "holds", "found", "attach", "fetch", "remove", "offer", "purge", "conversation", "journal", "lists", "key_rules", "value_page", "watch")
+    __slots__ = ("sender", "boot", "rumors", "number", "receiver", "wants_all", "unmoved", "asked_members", "noted_members", "deletion", "has_custody", "is_synced", "asks_kept", "load", "cluster", "stamp", "wall_s", "asks_versions", "versions", "asked_deletion", "is_founding", "lease", "leased_ns", "is_newcomer", "padding", "ping", "ack", "ping_request", "nack", "push_pull", "changes", "position", "where", "holders", "holds", "found", "attach", "fetch", "remove", "offer", "purge", "conversation", "journal", "lists", "key_rules", "value_page", "watch")
     SENDER_FIELD_NUMBER: _ClassVar[int]
     BOOT_FIELD_NUMBER: _ClassVar[int]
     RUMORS_FIELD_NUMBER: _ClassVar[int]
@@ -270,6 +270,7 @@ class Packet(_message.Message):
     LEASE_FIELD_NUMBER: _ClassVar[int]
     LEASED_NS_FIELD_NUMBER: _ClassVar[int]
     IS_NEWCOMER_FIELD_NUMBER: _ClassVar[int]
+    PADDING_FIELD_NUMBER: _ClassVar[int]
     PING_FIELD_NUMBER: _ClassVar[int]
     ACK_FIELD_NUMBER: _ClassVar[int]
     PING_REQUEST_FIELD_NUMBER: _ClassVar[int]
@@ -316,6 +317,7 @@ class Packet(_message.Message):
     lease: Lease
     leased_ns: int
     is_newcomer: bool
+    padding: bytes
     ping: bool
     ack: bool
     ping_request: str
@@ -338,7 +340,7 @@ class Packet(_message.Message):
     key_rules: str
     value_page: ValuePage
     watch: bool
-    def __init__(self, sender: _Optional[str] = ..., boot: _Optional[int] = ..., rumors: _Optional[_Iterable[bytes]] = ..., number: _Optional[int] = ..., receiver: _Optional[int] = ..., wants_all: bool = ..., unmoved: _Optional[int] = ..., asked_members: _Optional[int] = ..., noted_members: _Optional[int] = ..., deletion: _Optional[_Union[Deletion, _Mapping]] = ..., has_custody: bool = ..., is_synced: bool = ..., asks_kept: bool = ..., load: _Optional[_Union[Load, _Mapping]] = ..., cluster: _Optional[str] = ..., stamp: _Optional[int] = ..., wall_s: _Optional[int] = ..., asks_versions: bool = ..., versions: _Optional[bytes] = ..., asked_deletion: _Optional[int] = ..., is_founding: bool = ..., lease: _Optional[_Union[Lease, _Mapping]] = ..., leased_ns: _Optional[int] = ..., is_newcomer: bool = ..., ping: bool = ..., ack: bool = ..., ping_request: _Optional[str] = ..., nack: bool = ..., push_pull: bool = ..., changes: _Optional[_Union[Changes, _Mapping]] = ..., position: _Optional[_Union[Position, _Mapping]] = ..., where: _Optional[bytes] = ..., holders: _Optional[_Union[Holders, _Mapping]] = ..., holds: _Optional[bytes] = ..., found: _Optional[bytes] = ..., attach: _Optional[_Union[Attach, _Mapping]] = ..., fetch: _Optional[bytes] = ..., remove: _Optional[bytes] = ..., offer: _Optional[_Union[Offer, _Mapping]] = ..., purge: _Optional[bytes] = ..., conversation: _Optional[bytes] = ..., journal: _Optional[_Union[Journal, _Mapping]] = ..., lists: _Optional[bytes] = ..., key_rules: _Optional[str] = ..., value_page: _Optional[_Union[ValuePage, _Mapping]] = ..., watch: bool = ...) -> None: ...
+    def __init__(self, sender: _Optional[str] = ..., boot: _Optional[int] = ..., rumors: _Optional[_Iterable[bytes]] = ..., number: _Optional[int] = ..., receiver: _Optional[int] = ..., wants_all: bool = ..., unmoved: _Optional[int] = ..., asked_members: _Optional[int] = ..., noted_members: _Optional[int] = ..., deletion: _Optional[_Union[Deletion, _Mapping]] = ..., has_custody: bool = ..., is_synced: bool = ..., asks_kept: bool = ..., load: _Optional[_Union[Load, _Mapping]] = ..., cluster: _Optional[str] = ..., stamp: _Optional[int] = ..., wall_s: _Optional[int] = ..., asks_versions: bool = ..., versions: _Optional[bytes] = ..., asked_deletion: _Optional[int] = ..., is_founding: bool = ..., lease: _Optional[_Union[Lease, _Mapping]] = ..., leased_ns: _Optional[int] = ..., is_newcomer: bool = ..., padding: _Optional[bytes] = ..., ping: bool = ..., ack: bool = ..., ping_request: _Optional[str] = ..., nack: bool = ..., push_pull: bool = ..., changes: _Optional[_Union[Changes, _Mapping]] = ..., position: _Optional[_Union[Position, _Mapping]] = ..., where: _Optional[bytes] = ..., holders: _Optional[_Union[Holders, _Mapping]] = ..., holds: _Optional[bytes] = ..., found: _Optional[bytes] = ..., attach: _Optional[_Union[Attach, _Mapping]] = ..., fetch: _Optional[bytes] = ..., remove: _Optional[bytes] = ..., offer: _Optional[_Union[Offer, _Mapping]] = ..., purge: _Optional[bytes] = ..., conversation: _Optional[bytes] = ..., journal: _Optional[_Union[Journal, _Mapping]] = ..., lists: _Optional[bytes] = ..., key_rules: _Optional[str] = ..., value_page: _Optional[_Union[ValuePage, _Mapping]] = ..., watch: bool = ...) -> None: ...
 
 class Lease(_message.Message):
     __slots__ = ("members", "missed")

@@ -6,7 +6,7 @@ import numpy as np
 from numba import types
 
 from dpu_agent.base._ticket_kernels import enter, leave
-from dpu_agent.cluster.limits import MAX_DATAGRAM_BYTES
+from dpu_agent.cluster.limits import MAX_RECEIVED_BYTES
 from dpu_agent.cluster.membership.key_ring import SEAL_BYTES, SECRET_BYTES
 from dpu_agent.features.cluster.directory.lookups._lookup_kernels import (
     NO_MEMBER,
@@ -50,7 +50,7 @@ class Port:
     wake_fd: int
     sealer: Address[Thread]  # these two have the cipher's contexts
     opener: Address[Thread]
-    plain: Address[int]  # MAX_DATAGRAM_BYTES
+    plain: Address[int]  # MAX_RECEIVED_BYTES
     sealed: Address[bytes]
     nonce_low: int
     nonce_high: int
@@ -126,7 +126,7 @@ def _receive(port: Port) -> bool:
     length = stack_words(1)
     length[0], address = _ADDRESS_BYTES, as_int(sender.ctypes.data)
     fd, flags = np.int32(port.socket), np.int32(0)
-    nbytes = _recvfrom(fd, port.sealed, MAX_DATAGRAM_BYTES, flags, address, length.ctypes.data)
+    nbytes = _recvfrom(fd, port.sealed, MAX_RECEIVED_BYTES, flags, address, length.ctypes.data)
     if nbytes < 0:
         return False
     enter(service.gate)

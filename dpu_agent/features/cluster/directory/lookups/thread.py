@@ -11,7 +11,7 @@ from contextlib import ExitStack
 import numpy as np
 
 from dpu_agent.base.supervisor import LoopThread
-from dpu_agent.cluster.limits import MAX_DATAGRAM_BYTES
+from dpu_agent.cluster.limits import MAX_RECEIVED_BYTES
 from dpu_agent.data.remote.wants import WantBoard
 from dpu_agent.features.cluster.directory.lookups._socket_kernels import PORT, run
 from dpu_agent.features.cluster.directory.lookups.service import LookupService
@@ -51,7 +51,7 @@ class LookupThread:
         self._service, self._board = service, board
         self._port = port = np.zeros(1, PORT)
         self._ciphers = np.zeros(2, THREAD)
-        self._buffers = np.zeros((2, MAX_DATAGRAM_BYTES), np.uint8)
+        self._buffers = np.zeros((2, MAX_RECEIVED_BYTES), np.uint8)
         with ExitStack() as undo:
             for cipher in self._ciphers:
                 for name, address in aes_fields(undo).items():
