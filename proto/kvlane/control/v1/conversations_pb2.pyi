@@ -33,18 +33,24 @@ class ConversationTerms(_message.Message):
     def __init__(self, idle_s: _Optional[int] = ..., max_age_s: _Optional[int] = ..., window_tokens: _Optional[int] = ..., sink_tokens: _Optional[int] = ..., drop_middle: bool = ...) -> None: ...
 
 class ConversationVersion(_message.Message):
-    __slots__ = ("number", "stamp", "tokens", "committed_ms", "commit_id")
+    __slots__ = ("number", "stamp", "tokens", "committed_ms", "commit_id", "unacknowledged", "is_in_doubt", "oldest_ms")
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     STAMP_FIELD_NUMBER: _ClassVar[int]
     TOKENS_FIELD_NUMBER: _ClassVar[int]
     COMMITTED_MS_FIELD_NUMBER: _ClassVar[int]
     COMMIT_ID_FIELD_NUMBER: _ClassVar[int]
+    UNACKNOWLEDGED_FIELD_NUMBER: _ClassVar[int]
+    IS_IN_DOUBT_FIELD_NUMBER: _ClassVar[int]
+    OLDEST_MS_FIELD_NUMBER: _ClassVar[int]
     number: int
     stamp: bytes
     tokens: int
     committed_ms: int
     commit_id: int
-    def __init__(self, number: _Optional[int] = ..., stamp: _Optional[bytes] = ..., tokens: _Optional[int] = ..., committed_ms: _Optional[int] = ..., commit_id: _Optional[int] = ...) -> None: ...
+    unacknowledged: int
+    is_in_doubt: bool
+    oldest_ms: int
+    def __init__(self, number: _Optional[int] = ..., stamp: _Optional[bytes] = ..., tokens: _Optional[int] = ..., committed_ms: _Optional[int] = ..., commit_id: _Optional[int] = ..., unacknowledged: _Optional[int] = ..., is_in_doubt: bool = ..., oldest_ms: _Optional[int] = ...) -> None: ...
 
 class Conversation(_message.Message):
     __slots__ = ("id", "namespace", "name", "versions", "terms", "row_bytes", "created_ms", "used_ms", "leases", "is_rival", "expires_ms", "member", "blocks", "bytes", "blocks_by_tier", "tiers")
