@@ -60,6 +60,9 @@ MAX_TENANT_NAMES = 1 << 14
 """The present and former entries of tenants whose blocks an agent recognises."""
 MAX_CLEARED_NAMES = 4096
 """The tenants and namespaces with a generation of their own. One more raises that of all."""
+MAX_DOUBTFUL_HITS = 32
+"""The requests that an engine's block keeps from saving because it may have been cleared. The
+engine then drops that block."""
 MAX_TENANT_SHARES = 16
 """The most tenants with a share on one agent."""
 

@@ -219,7 +219,7 @@ class CacheLayout(_message.Message):
     def __init__(self, model: _Optional[str] = ..., rotation: _Optional[str] = ..., numbers: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class OpenSessionResponse(_message.Message):
-    __slots__ = ("name", "session_id", "endpoint", "queue_depth", "pipeline", "boot_id", "probe_regions", "generation", "start_generation")
+    __slots__ = ("name", "session_id", "endpoint", "queue_depth", "pipeline", "boot_id", "probe_regions", "generation", "start_generation", "clears")
     NAME_FIELD_NUMBER: _ClassVar[int]
     SESSION_ID_FIELD_NUMBER: _ClassVar[int]
     ENDPOINT_FIELD_NUMBER: _ClassVar[int]
@@ -229,6 +229,7 @@ class OpenSessionResponse(_message.Message):
     PROBE_REGIONS_FIELD_NUMBER: _ClassVar[int]
     GENERATION_FIELD_NUMBER: _ClassVar[int]
     START_GENERATION_FIELD_NUMBER: _ClassVar[int]
+    CLEARS_FIELD_NUMBER: _ClassVar[int]
     name: str
     session_id: int
     endpoint: QpEndpoint
@@ -238,7 +239,18 @@ class OpenSessionResponse(_message.Message):
     probe_regions: _containers.RepeatedCompositeFieldContainer[MemoryRegion]
     generation: int
     start_generation: int
-    def __init__(self, name: _Optional[str] = ..., session_id: _Optional[int] = ..., endpoint: _Optional[_Union[QpEndpoint, _Mapping]] = ..., queue_depth: _Optional[int] = ..., pipeline: _Optional[str] = ..., boot_id: _Optional[bytes] = ..., probe_regions: _Optional[_Iterable[_Union[MemoryRegion, _Mapping]]] = ..., generation: _Optional[int] = ..., start_generation: _Optional[int] = ...) -> None: ...
+    clears: ClearTimes
+    def __init__(self, name: _Optional[str] = ..., session_id: _Optional[int] = ..., endpoint: _Optional[_Union[QpEndpoint, _Mapping]] = ..., queue_depth: _Optional[int] = ..., pipeline: _Optional[str] = ..., boot_id: _Optional[bytes] = ..., probe_regions: _Optional[_Iterable[_Union[MemoryRegion, _Mapping]]] = ..., generation: _Optional[int] = ..., start_generation: _Optional[int] = ..., clears: _Optional[_Union[ClearTimes, _Mapping]] = ...) -> None: ...
+
+class ClearTimes(_message.Message):
+    __slots__ = ("start_ms", "cleared_ms", "now_ms")
+    START_MS_FIELD_NUMBER: _ClassVar[int]
+    CLEARED_MS_FIELD_NUMBER: _ClassVar[int]
+    NOW_MS_FIELD_NUMBER: _ClassVar[int]
+    start_ms: int
+    cleared_ms: int
+    now_ms: int
+    def __init__(self, start_ms: _Optional[int] = ..., cleared_ms: _Optional[int] = ..., now_ms: _Optional[int] = ...) -> None: ...
 
 class WatchSessionRequest(_message.Message):
     __slots__ = ("name",)

@@ -62,7 +62,7 @@ class ListedBackup(_message.Message):
     def __init__(self, id: _Optional[str] = ..., summary: _Optional[_Union[_backups_pb2.BackupSummary, _Mapping]] = ..., is_verified: bool = ..., damage: _Optional[str] = ..., is_spared: bool = ...) -> None: ...
 
 class RunTaskRequest(_message.Message):
-    __slots__ = ("task", "bytes_per_s", "backup", "is_quick", "keep", "tenant", "overwritten_values", "namespaces", "generation")
+    __slots__ = ("task", "bytes_per_s", "backup", "is_quick", "keep", "tenant", "overwritten_values", "namespaces", "generation", "node")
     TASK_FIELD_NUMBER: _ClassVar[int]
     BYTES_PER_S_FIELD_NUMBER: _ClassVar[int]
     BACKUP_FIELD_NUMBER: _ClassVar[int]
@@ -72,6 +72,7 @@ class RunTaskRequest(_message.Message):
     OVERWRITTEN_VALUES_FIELD_NUMBER: _ClassVar[int]
     NAMESPACES_FIELD_NUMBER: _ClassVar[int]
     GENERATION_FIELD_NUMBER: _ClassVar[int]
+    NODE_FIELD_NUMBER: _ClassVar[int]
     task: str
     bytes_per_s: int
     backup: str
@@ -81,15 +82,18 @@ class RunTaskRequest(_message.Message):
     overwritten_values: bool
     namespaces: _containers.RepeatedScalarFieldContainer[str]
     generation: int
-    def __init__(self, task: _Optional[str] = ..., bytes_per_s: _Optional[int] = ..., backup: _Optional[str] = ..., is_quick: bool = ..., keep: _Optional[int] = ..., tenant: _Optional[str] = ..., overwritten_values: bool = ..., namespaces: _Optional[_Iterable[str]] = ..., generation: _Optional[int] = ...) -> None: ...
+    node: str
+    def __init__(self, task: _Optional[str] = ..., bytes_per_s: _Optional[int] = ..., backup: _Optional[str] = ..., is_quick: bool = ..., keep: _Optional[int] = ..., tenant: _Optional[str] = ..., overwritten_values: bool = ..., namespaces: _Optional[_Iterable[str]] = ..., generation: _Optional[int] = ..., node: _Optional[str] = ...) -> None: ...
 
 class RunTaskResponse(_message.Message):
-    __slots__ = ("progress", "outcome")
+    __slots__ = ("progress", "outcome", "now_ms")
     PROGRESS_FIELD_NUMBER: _ClassVar[int]
     OUTCOME_FIELD_NUMBER: _ClassVar[int]
+    NOW_MS_FIELD_NUMBER: _ClassVar[int]
     progress: TaskProgress
     outcome: TaskOutcome
-    def __init__(self, progress: _Optional[_Union[TaskProgress, _Mapping]] = ..., outcome: _Optional[_Union[TaskOutcome, _Mapping]] = ...) -> None: ...
+    now_ms: int
+    def __init__(self, progress: _Optional[_Union[TaskProgress, _Mapping]] = ..., outcome: _Optional[_Union[TaskOutcome, _Mapping]] = ..., now_ms: _Optional[int] = ...) -> None: ...
 
 class TaskProgress(_message.Message):
     __slots__ = ("task", "done_bytes", "total_bytes")
