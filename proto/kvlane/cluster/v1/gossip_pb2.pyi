@@ -248,7 +248,7 @@ class ForgottenRun(_message.Message):
     def __init__(self, boot: _Optional[int] = ..., incarnation: _Optional[int] = ..., clock_ms: _Optional[int] = ..., identity: _Optional[int] = ...) -> None: ...
 
 class Packet(_message.Message):
-    __slots__ = ("sender", "boot", "rumors", "number", "receiver", "wants_all", "unmoved", "asked_members", "noted_members", "deletion", "has_custody", "is_synced", "asks_kept", "load", "cluster", "stamp", "wall_s", "asks_versions", "versions", "asked_deletion", "is_founding", "lease", "leased_ns", "is_newcomer", "padding", "ping", "ack", "ping_request", "nack", "push_pull", "changes", "position", "where", "holders", "holds", "found", "attach", "fetch", "remove", "offer", "purge", "conversation", "journal", "lists", "key_rules", "value_page", "watch", "clears", "task")
+    __slots__ = ("sender", "boot", "rumors", "number", "receiver", "wants_all", "unmoved", "asked_members", "noted_members", "deletion", "has_custody", "is_synced", "asks_kept", "load", "cluster", "stamp", "wall_s", "asks_versions", "versions", "asked_deletion", "is_founding", "lease", "leased_ns", "is_newcomer", "padding", "ping", "ack", "ping_request", "nack", "push_pull", "changes", "position", "where", "holders", "holds", "found", "attach", "fetch", "remove", "offer", "purge", "conversation", "journal", "lists", "key_rules", "value_page", "watch", "clears", "task", "data_keys")
     SENDER_FIELD_NUMBER: _ClassVar[int]
     BOOT_FIELD_NUMBER: _ClassVar[int]
     RUMORS_FIELD_NUMBER: _ClassVar[int]
@@ -298,6 +298,7 @@ class Packet(_message.Message):
     WATCH_FIELD_NUMBER: _ClassVar[int]
     CLEARS_FIELD_NUMBER: _ClassVar[int]
     TASK_FIELD_NUMBER: _ClassVar[int]
+    DATA_KEYS_FIELD_NUMBER: _ClassVar[int]
     sender: str
     boot: int
     rumors: _containers.RepeatedScalarFieldContainer[bytes]
@@ -347,7 +348,8 @@ class Packet(_message.Message):
     watch: bool
     clears: ClearRecord
     task: PassedTask
-    def __init__(self, sender: _Optional[str] = ..., boot: _Optional[int] = ..., rumors: _Optional[_Iterable[bytes]] = ..., number: _Optional[int] = ..., receiver: _Optional[int] = ..., wants_all: bool = ..., unmoved: _Optional[int] = ..., asked_members: _Optional[int] = ..., noted_members: _Optional[int] = ..., deletion: _Optional[_Union[Deletion, _Mapping]] = ..., has_custody: bool = ..., is_synced: bool = ..., asks_kept: bool = ..., load: _Optional[_Union[Load, _Mapping]] = ..., cluster: _Optional[str] = ..., stamp: _Optional[int] = ..., wall_s: _Optional[int] = ..., asks_versions: bool = ..., versions: _Optional[bytes] = ..., asked_deletion: _Optional[int] = ..., is_founding: bool = ..., lease: _Optional[_Union[Lease, _Mapping]] = ..., leased_ns: _Optional[int] = ..., is_newcomer: bool = ..., padding: _Optional[bytes] = ..., ping: bool = ..., ack: bool = ..., ping_request: _Optional[str] = ..., nack: bool = ..., push_pull: bool = ..., changes: _Optional[_Union[Changes, _Mapping]] = ..., position: _Optional[_Union[Position, _Mapping]] = ..., where: _Optional[bytes] = ..., holders: _Optional[_Union[Holders, _Mapping]] = ..., holds: _Optional[bytes] = ..., found: _Optional[bytes] = ..., attach: _Optional[_Union[Attach, _Mapping]] = ..., fetch: _Optional[bytes] = ..., remove: _Optional[bytes] = ..., offer: _Optional[_Union[Offer, _Mapping]] = ..., purge: _Optional[bytes] = ..., conversation: _Optional[bytes] = ..., journal: _Optional[_Union[Journal, _Mapping]] = ..., lists: _Optional[bytes] = ..., key_rules: _Optional[str] = ..., value_page: _Optional[_Union[ValuePage, _Mapping]] = ..., watch: bool = ..., clears: _Optional[_Union[ClearRecord, _Mapping]] = ..., task: _Optional[_Union[PassedTask, _Mapping]] = ...) -> None: ...
+    data_keys: DataKeys
+    def __init__(self, sender: _Optional[str] = ..., boot: _Optional[int] = ..., rumors: _Optional[_Iterable[bytes]] = ..., number: _Optional[int] = ..., receiver: _Optional[int] = ..., wants_all: bool = ..., unmoved: _Optional[int] = ..., asked_members: _Optional[int] = ..., noted_members: _Optional[int] = ..., deletion: _Optional[_Union[Deletion, _Mapping]] = ..., has_custody: bool = ..., is_synced: bool = ..., asks_kept: bool = ..., load: _Optional[_Union[Load, _Mapping]] = ..., cluster: _Optional[str] = ..., stamp: _Optional[int] = ..., wall_s: _Optional[int] = ..., asks_versions: bool = ..., versions: _Optional[bytes] = ..., asked_deletion: _Optional[int] = ..., is_founding: bool = ..., lease: _Optional[_Union[Lease, _Mapping]] = ..., leased_ns: _Optional[int] = ..., is_newcomer: bool = ..., padding: _Optional[bytes] = ..., ping: bool = ..., ack: bool = ..., ping_request: _Optional[str] = ..., nack: bool = ..., push_pull: bool = ..., changes: _Optional[_Union[Changes, _Mapping]] = ..., position: _Optional[_Union[Position, _Mapping]] = ..., where: _Optional[bytes] = ..., holders: _Optional[_Union[Holders, _Mapping]] = ..., holds: _Optional[bytes] = ..., found: _Optional[bytes] = ..., attach: _Optional[_Union[Attach, _Mapping]] = ..., fetch: _Optional[bytes] = ..., remove: _Optional[bytes] = ..., offer: _Optional[_Union[Offer, _Mapping]] = ..., purge: _Optional[bytes] = ..., conversation: _Optional[bytes] = ..., journal: _Optional[_Union[Journal, _Mapping]] = ..., lists: _Optional[bytes] = ..., key_rules: _Optional[str] = ..., value_page: _Optional[_Union[ValuePage, _Mapping]] = ..., watch: bool = ..., clears: _Optional[_Union[ClearRecord, _Mapping]] = ..., task: _Optional[_Union[PassedTask, _Mapping]] = ..., data_keys: _Optional[_Union[DataKeys, _Mapping]] = ...) -> None: ...
 
 class ClearRecord(_message.Message):
     __slots__ = ("start_ms", "generations")
@@ -377,6 +379,34 @@ class PassedTask(_message.Message):
     error_class: str
     error: str
     def __init__(self, request: _Optional[_Union[_durability_pb2.RunTaskRequest, _Mapping]] = ..., identity: _Optional[str] = ..., response: _Optional[_Union[_durability_pb2.RunTaskResponse, _Mapping]] = ..., error_class: _Optional[str] = ..., error: _Optional[str] = ...) -> None: ...
+
+class DataKeys(_message.Message):
+    __slots__ = ("digests", "wanted_ids", "files")
+    DIGESTS_FIELD_NUMBER: _ClassVar[int]
+    WANTED_IDS_FIELD_NUMBER: _ClassVar[int]
+    FILES_FIELD_NUMBER: _ClassVar[int]
+    digests: _containers.RepeatedScalarFieldContainer[int]
+    wanted_ids: _containers.RepeatedScalarFieldContainer[bytes]
+    files: _containers.RepeatedCompositeFieldContainer[KeyFile]
+    def __init__(self, digests: _Optional[_Iterable[int]] = ..., wanted_ids: _Optional[_Iterable[bytes]] = ..., files: _Optional[_Iterable[_Union[KeyFile, _Mapping]]] = ...) -> None: ...
+
+class KeyFile(_message.Message):
+    __slots__ = ("tenant", "keys", "destroyed")
+    TENANT_FIELD_NUMBER: _ClassVar[int]
+    KEYS_FIELD_NUMBER: _ClassVar[int]
+    DESTROYED_FIELD_NUMBER: _ClassVar[int]
+    tenant: str
+    keys: _containers.RepeatedCompositeFieldContainer[WrappedKey]
+    destroyed: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, tenant: _Optional[str] = ..., keys: _Optional[_Iterable[_Union[WrappedKey, _Mapping]]] = ..., destroyed: _Optional[_Iterable[bytes]] = ...) -> None: ...
+
+class WrappedKey(_message.Message):
+    __slots__ = ("id", "wrappings")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    WRAPPINGS_FIELD_NUMBER: _ClassVar[int]
+    id: bytes
+    wrappings: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, id: _Optional[bytes] = ..., wrappings: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class Lease(_message.Message):
     __slots__ = ("members", "missed")
