@@ -82,6 +82,13 @@ CONDITIONS: Mapping[str, Condition] = {
         meanwhile="the other mirrors serve a restart",
         remedy="the agent tries again every 5 s; check the disk and its room",
     ),
+    "owner_names_full": Condition(
+        begins="the SSD files have blocks of more namespaces than `owners.log` takes names",
+        meanwhile="blocks of further namespaces record only their tenant, so after a restart "
+        "only a clear of that tenant takes them",
+        remedy="clear the namespaces that are not in use; a start forgets each name whose "
+        "blocks have been overwritten",
+    ),
     "index_too_large": Condition(
         begins="at the start, the memory that is left would not hold the SSD tier's full index",
         meanwhile="all is served, until the index outgrows the memory",

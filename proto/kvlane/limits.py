@@ -56,6 +56,8 @@ MAX_REGIONS_PER_SESSION = 1024
 MAX_CUSTOMER_KEYS = 10_000
 """The most customers of one tenant that have data keys, counted in each of its namespaces."""
 MAX_TENANT_ENTRIES = 1024
+MAX_OWNER_NAMES = 1 << 15
+"""The names in ``owners.log``. The blocks of further namespaces record only their tenant."""
 MAX_TENANT_NAMES = 1 << 14
 """The present and former entries of tenants whose blocks an agent recognises."""
 MAX_CLEARED_NAMES = 4096

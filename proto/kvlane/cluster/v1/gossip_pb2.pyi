@@ -491,7 +491,7 @@ class Attach(_message.Message):
     def __init__(self, endpoint: _Optional[_Union[_control_pb2.QpEndpoint, _Mapping]] = ..., region: _Optional[_Union[_control_pb2.MemoryRegion, _Mapping]] = ..., session: _Optional[int] = ..., takes_wants: bool = ..., transport: _Optional[str] = ..., memory_domain: _Optional[str] = ..., refusal: _Optional[str] = ..., probe: _Optional[_Union[_control_pb2.MemoryRegion, _Mapping]] = ...) -> None: ...
 
 class Offer(_message.Message):
-    __slots__ = ("keys", "namespace", "may_evict", "persistent", "tenant", "spares_persistent", "versions", "has_values")
+    __slots__ = ("keys", "namespace", "may_evict", "persistent", "tenant", "spares_persistent", "versions", "has_values", "owner_name")
     KEYS_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     MAY_EVICT_FIELD_NUMBER: _ClassVar[int]
@@ -500,6 +500,7 @@ class Offer(_message.Message):
     SPARES_PERSISTENT_FIELD_NUMBER: _ClassVar[int]
     VERSIONS_FIELD_NUMBER: _ClassVar[int]
     HAS_VALUES_FIELD_NUMBER: _ClassVar[int]
+    OWNER_NAME_FIELD_NUMBER: _ClassVar[int]
     keys: bytes
     namespace: _control_pb2.Namespace
     may_evict: bool
@@ -508,4 +509,5 @@ class Offer(_message.Message):
     spares_persistent: bool
     versions: bytes
     has_values: bool
-    def __init__(self, keys: _Optional[bytes] = ..., namespace: _Optional[_Union[_control_pb2.Namespace, _Mapping]] = ..., may_evict: bool = ..., persistent: bool = ..., tenant: _Optional[int] = ..., spares_persistent: bool = ..., versions: _Optional[bytes] = ..., has_values: bool = ...) -> None: ...
+    owner_name: _control_pb2.OwnerName
+    def __init__(self, keys: _Optional[bytes] = ..., namespace: _Optional[_Union[_control_pb2.Namespace, _Mapping]] = ..., may_evict: bool = ..., persistent: bool = ..., tenant: _Optional[int] = ..., spares_persistent: bool = ..., versions: _Optional[bytes] = ..., has_values: bool = ..., owner_name: _Optional[_Union[_control_pb2.OwnerName, _Mapping]] = ...) -> None: ...

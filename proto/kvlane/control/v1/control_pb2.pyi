@@ -116,6 +116,16 @@ class Namespace(_message.Message):
     hash_version: int
     def __init__(self, name: _Optional[str] = ..., model: _Optional[str] = ..., weights_version: _Optional[str] = ..., kv_dtype: _Optional[str] = ..., quantization: _Optional[str] = ..., layout: _Optional[str] = ..., block_tokens: _Optional[int] = ..., block_bytes: _Optional[int] = ..., first_layer: _Optional[int] = ..., num_layers: _Optional[int] = ..., first_kv_head: _Optional[int] = ..., num_kv_heads: _Optional[int] = ..., head_dim: _Optional[int] = ..., tensor_rank: _Optional[int] = ..., tensor_size: _Optional[int] = ..., pipeline_rank: _Optional[int] = ..., pipeline_size: _Optional[int] = ..., context_rank: _Optional[int] = ..., context_size: _Optional[int] = ..., group: _Optional[str] = ..., lora: _Optional[str] = ..., engine_key_format: _Optional[str] = ..., hash_algorithm: _Optional[str] = ..., hash_version: _Optional[int] = ...) -> None: ...
 
+class OwnerName(_message.Message):
+    __slots__ = ("id", "name", "engine")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    ENGINE_FIELD_NUMBER: _ClassVar[int]
+    id: int
+    name: str
+    engine: str
+    def __init__(self, id: _Optional[int] = ..., name: _Optional[str] = ..., engine: _Optional[str] = ...) -> None: ...
+
 class GetCapabilitiesRequest(_message.Message):
     __slots__ = ("client_version",)
     CLIENT_VERSION_FIELD_NUMBER: _ClassVar[int]
