@@ -448,6 +448,10 @@ class CapsuleServer:
         self._purge = purge
         self._record["purges"] = 1
 
+    def spare_stores(self) -> None:
+        """Let DELETEs cancel no STORE: NVMe deletes a value's places while others are written."""
+        self._record["spares_stores"] = 1
+
     def join(self, board: WantBoard, wake_fd: int) -> None:
         """Make and carry wants from now on; ``wake_fd`` is the one that ``run`` gets."""
         self._arrays["board"] = board
