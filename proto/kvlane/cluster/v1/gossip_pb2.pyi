@@ -471,7 +471,7 @@ class Holders(_message.Message):
     def __init__(self, positions: _Optional[_Iterable[int]] = ..., boots: _Optional[_Iterable[int]] = ..., lacks: _Optional[_Iterable[int]] = ..., lacks_many: bool = ...) -> None: ...
 
 class Attach(_message.Message):
-    __slots__ = ("endpoint", "region", "session", "takes_wants", "transport", "memory_domain", "refusal", "probe")
+    __slots__ = ("endpoint", "region", "session", "takes_wants", "transport", "memory_domain", "refusal", "probe", "keeps_ages")
     ENDPOINT_FIELD_NUMBER: _ClassVar[int]
     REGION_FIELD_NUMBER: _ClassVar[int]
     SESSION_FIELD_NUMBER: _ClassVar[int]
@@ -480,6 +480,7 @@ class Attach(_message.Message):
     MEMORY_DOMAIN_FIELD_NUMBER: _ClassVar[int]
     REFUSAL_FIELD_NUMBER: _ClassVar[int]
     PROBE_FIELD_NUMBER: _ClassVar[int]
+    KEEPS_AGES_FIELD_NUMBER: _ClassVar[int]
     endpoint: _control_pb2.QpEndpoint
     region: _control_pb2.MemoryRegion
     session: int
@@ -488,10 +489,11 @@ class Attach(_message.Message):
     memory_domain: str
     refusal: str
     probe: _control_pb2.MemoryRegion
-    def __init__(self, endpoint: _Optional[_Union[_control_pb2.QpEndpoint, _Mapping]] = ..., region: _Optional[_Union[_control_pb2.MemoryRegion, _Mapping]] = ..., session: _Optional[int] = ..., takes_wants: bool = ..., transport: _Optional[str] = ..., memory_domain: _Optional[str] = ..., refusal: _Optional[str] = ..., probe: _Optional[_Union[_control_pb2.MemoryRegion, _Mapping]] = ...) -> None: ...
+    keeps_ages: bool
+    def __init__(self, endpoint: _Optional[_Union[_control_pb2.QpEndpoint, _Mapping]] = ..., region: _Optional[_Union[_control_pb2.MemoryRegion, _Mapping]] = ..., session: _Optional[int] = ..., takes_wants: bool = ..., transport: _Optional[str] = ..., memory_domain: _Optional[str] = ..., refusal: _Optional[str] = ..., probe: _Optional[_Union[_control_pb2.MemoryRegion, _Mapping]] = ..., keeps_ages: bool = ...) -> None: ...
 
 class Offer(_message.Message):
-    __slots__ = ("keys", "namespace", "may_evict", "persistent", "tenant", "spares_persistent", "versions", "has_values", "owner_name")
+    __slots__ = ("keys", "namespace", "may_evict", "persistent", "tenant", "spares_persistent", "versions", "has_values", "owner_name", "stored_s")
     KEYS_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     MAY_EVICT_FIELD_NUMBER: _ClassVar[int]
@@ -501,6 +503,7 @@ class Offer(_message.Message):
     VERSIONS_FIELD_NUMBER: _ClassVar[int]
     HAS_VALUES_FIELD_NUMBER: _ClassVar[int]
     OWNER_NAME_FIELD_NUMBER: _ClassVar[int]
+    STORED_S_FIELD_NUMBER: _ClassVar[int]
     keys: bytes
     namespace: _control_pb2.Namespace
     may_evict: bool
@@ -510,4 +513,5 @@ class Offer(_message.Message):
     versions: bytes
     has_values: bool
     owner_name: _control_pb2.OwnerName
-    def __init__(self, keys: _Optional[bytes] = ..., namespace: _Optional[_Union[_control_pb2.Namespace, _Mapping]] = ..., may_evict: bool = ..., persistent: bool = ..., tenant: _Optional[int] = ..., spares_persistent: bool = ..., versions: _Optional[bytes] = ..., has_values: bool = ..., owner_name: _Optional[_Union[_control_pb2.OwnerName, _Mapping]] = ...) -> None: ...
+    stored_s: bytes
+    def __init__(self, keys: _Optional[bytes] = ..., namespace: _Optional[_Union[_control_pb2.Namespace, _Mapping]] = ..., may_evict: bool = ..., persistent: bool = ..., tenant: _Optional[int] = ..., spares_persistent: bool = ..., versions: _Optional[bytes] = ..., has_values: bool = ..., owner_name: _Optional[_Union[_control_pb2.OwnerName, _Mapping]] = ..., stored_s: _Optional[bytes] = ...) -> None: ...

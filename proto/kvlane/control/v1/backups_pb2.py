@@ -26,7 +26,7 @@ from kvlane.control.v1 import control_pb2 as kvlane_dot_control_dot_v1_dot_contr
 from kvlane.control.v1 import conversations_pb2 as kvlane_dot_control_dot_v1_dot_conversations__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1fkvlane/control/v1/backups.proto\x12\x11kvlane.control.v1\x1a\x1fkvlane/control/v1/control.proto\x1a%kvlane/control/v1/conversations.proto\"\xc6\x01\n\rBackupSummary\x12\x0c\n\x04host\x18\x01 \x01(\t\x12\x0e\n\x06\x62locks\x18\x02 \x01(\x04\x12\x19\n\x11persistent_blocks\x18\x03 \x01(\x04\x12\r\n\x05\x62ytes\x18\x04 \x01(\x04\x12\x15\n\rconversations\x18\x05 \x01(\x04\x12\x12\n\nsent_bytes\x18\x06 \x01(\x04\x12\x19\n\x11unreadable_blocks\x18\x07 \x01(\x04\x12\x17\n\x0f\x63ontents_sha256\x18\x08 \x01(\x0c\x12\x0e\n\x06log_id\x18\t \x01(\x0c\"\xd8\x06\n\x0e\x42\x61\x63kupContents\x12\x12\n\npack_bytes\x18\x01 \x03(\x04\x12\r\n\x05packs\x18\x02 \x03(\x0c\x12\x0f\n\x07\x65ntries\x18\x03 \x01(\x0c\x12<\n\rconversations\x18\x04 \x03(\x0b\x32%.kvlane.control.v1.ConversationRecord\x12,\n\x05nodes\x18\x05 \x03(\x0b\x32\x1d.kvlane.control.v1.BackupNode\x12=\n\x06learnt\x18\x06 \x03(\x0b\x32-.kvlane.control.v1.BackupContents.LearntEntry\x12>\n\x07key_ids\x18\x07 \x03(\x0b\x32-.kvlane.control.v1.BackupContents.KeyIdsEntry\x12?\n\x07tenants\x18\x08 \x03(\x0b\x32..kvlane.control.v1.BackupContents.TenantsEntry\x12\x12\n\nhas_policy\x18\t \x01(\x08\x12=\n\x06tables\x18\n \x03(\x0b\x32-.kvlane.control.v1.BackupContents.TablesEntry\x12\x32\n\x0b\x62lock_parts\x18\x0b \x03(\x0b\x32\x1d.kvlane.control.v1.BackupPart\x12\x39\n\x12\x63onversation_parts\x18\x0c \x03(\x0b\x32\x1d.kvlane.control.v1.BackupPart\x12\x0c\n\x04salt\x18\r \x01(\x0c\x12\x13\n\x0bvalue_marks\x18\x0e \x01(\x0c\x12\x11\n\tkey_rules\x18\x0f \x01(\t\x12\x31\n\x0bowner_names\x18\x14 \x03(\x0b\x32\x1c.kvlane.control.v1.OwnerName\x1a-\n\x0bLearntEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c:\x02\x38\x01\x1a-\n\x0bKeyIdsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c:\x02\x38\x01\x1a.\n\x0cTenantsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1a-\n\x0bTablesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\"0\n\nBackupPart\x12\x0e\n\x06sha256\x18\x01 \x01(\x0c\x12\x12\n\nsize_bytes\x18\x02 \x01(\x04\"\x9d\x01\n\nBackupNode\x12\n\n\x02id\x18\x01 \x01(\x12\x12\x0e\n\x06parent\x18\x02 \x01(\x12\x12\x12\n\nstored_key\x18\x03 \x01(\x0c\x12\x15\n\rstored_length\x18\x04 \x01(\x04\x12\x0b\n\x03key\x18\x05 \x01(\x0c\x12\r\n\x05start\x18\x06 \x01(\x04\x12\x0c\n\x04size\x18\x07 \x01(\x04\x12\x0e\n\x06length\x18\x08 \x01(\x04\x12\x0e\n\x06tokens\x18\t \x01(\x0c\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1fkvlane/control/v1/backups.proto\x12\x11kvlane.control.v1\x1a\x1fkvlane/control/v1/control.proto\x1a%kvlane/control/v1/conversations.proto\"\xc6\x01\n\rBackupSummary\x12\x0c\n\x04host\x18\x01 \x01(\t\x12\x0e\n\x06\x62locks\x18\x02 \x01(\x04\x12\x19\n\x11persistent_blocks\x18\x03 \x01(\x04\x12\r\n\x05\x62ytes\x18\x04 \x01(\x04\x12\x15\n\rconversations\x18\x05 \x01(\x04\x12\x12\n\nsent_bytes\x18\x06 \x01(\x04\x12\x19\n\x11unreadable_blocks\x18\x07 \x01(\x04\x12\x17\n\x0f\x63ontents_sha256\x18\x08 \x01(\x0c\x12\x0e\n\x06log_id\x18\t \x01(\x0c\"\xea\x06\n\x0e\x42\x61\x63kupContents\x12\x12\n\npack_bytes\x18\x01 \x03(\x04\x12\r\n\x05packs\x18\x02 \x03(\x0c\x12\x0f\n\x07\x65ntries\x18\x03 \x01(\x0c\x12<\n\rconversations\x18\x04 \x03(\x0b\x32%.kvlane.control.v1.ConversationRecord\x12,\n\x05nodes\x18\x05 \x03(\x0b\x32\x1d.kvlane.control.v1.BackupNode\x12=\n\x06learnt\x18\x06 \x03(\x0b\x32-.kvlane.control.v1.BackupContents.LearntEntry\x12>\n\x07key_ids\x18\x07 \x03(\x0b\x32-.kvlane.control.v1.BackupContents.KeyIdsEntry\x12?\n\x07tenants\x18\x08 \x03(\x0b\x32..kvlane.control.v1.BackupContents.TenantsEntry\x12\x12\n\nhas_policy\x18\t \x01(\x08\x12=\n\x06tables\x18\n \x03(\x0b\x32-.kvlane.control.v1.BackupContents.TablesEntry\x12\x32\n\x0b\x62lock_parts\x18\x0b \x03(\x0b\x32\x1d.kvlane.control.v1.BackupPart\x12\x39\n\x12\x63onversation_parts\x18\x0c \x03(\x0b\x32\x1d.kvlane.control.v1.BackupPart\x12\x0c\n\x04salt\x18\r \x01(\x0c\x12\x13\n\x0bvalue_marks\x18\x0e \x01(\x0c\x12\x11\n\tkey_rules\x18\x0f \x01(\t\x12\x31\n\x0bowner_names\x18\x14 \x03(\x0b\x32\x1c.kvlane.control.v1.OwnerName\x12\x10\n\x08stored_s\x18\x15 \x01(\x0c\x1a-\n\x0bLearntEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c:\x02\x38\x01\x1a-\n\x0bKeyIdsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c:\x02\x38\x01\x1a.\n\x0cTenantsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1a-\n\x0bTablesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\"0\n\nBackupPart\x12\x0e\n\x06sha256\x18\x01 \x01(\x0c\x12\x12\n\nsize_bytes\x18\x02 \x01(\x04\"\x9d\x01\n\nBackupNode\x12\n\n\x02id\x18\x01 \x01(\x12\x12\x0e\n\x06parent\x18\x02 \x01(\x12\x12\x12\n\nstored_key\x18\x03 \x01(\x0c\x12\x15\n\rstored_length\x18\x04 \x01(\x04\x12\x0b\n\x03key\x18\x05 \x01(\x0c\x12\r\n\x05start\x18\x06 \x01(\x04\x12\x0c\n\x04size\x18\x07 \x01(\x04\x12\x0e\n\x06length\x18\x08 \x01(\x04\x12\x0e\n\x06tokens\x18\t \x01(\x0c\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -44,17 +44,17 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_BACKUPSUMMARY']._serialized_start=127
   _globals['_BACKUPSUMMARY']._serialized_end=325
   _globals['_BACKUPCONTENTS']._serialized_start=328
-  _globals['_BACKUPCONTENTS']._serialized_end=1184
-  _globals['_BACKUPCONTENTS_LEARNTENTRY']._serialized_start=997
-  _globals['_BACKUPCONTENTS_LEARNTENTRY']._serialized_end=1042
-  _globals['_BACKUPCONTENTS_KEYIDSENTRY']._serialized_start=1044
-  _globals['_BACKUPCONTENTS_KEYIDSENTRY']._serialized_end=1089
-  _globals['_BACKUPCONTENTS_TENANTSENTRY']._serialized_start=1091
-  _globals['_BACKUPCONTENTS_TENANTSENTRY']._serialized_end=1137
-  _globals['_BACKUPCONTENTS_TABLESENTRY']._serialized_start=1139
-  _globals['_BACKUPCONTENTS_TABLESENTRY']._serialized_end=1184
-  _globals['_BACKUPPART']._serialized_start=1186
-  _globals['_BACKUPPART']._serialized_end=1234
-  _globals['_BACKUPNODE']._serialized_start=1237
-  _globals['_BACKUPNODE']._serialized_end=1394
+  _globals['_BACKUPCONTENTS']._serialized_end=1202
+  _globals['_BACKUPCONTENTS_LEARNTENTRY']._serialized_start=1015
+  _globals['_BACKUPCONTENTS_LEARNTENTRY']._serialized_end=1060
+  _globals['_BACKUPCONTENTS_KEYIDSENTRY']._serialized_start=1062
+  _globals['_BACKUPCONTENTS_KEYIDSENTRY']._serialized_end=1107
+  _globals['_BACKUPCONTENTS_TENANTSENTRY']._serialized_start=1109
+  _globals['_BACKUPCONTENTS_TENANTSENTRY']._serialized_end=1155
+  _globals['_BACKUPCONTENTS_TABLESENTRY']._serialized_start=1157
+  _globals['_BACKUPCONTENTS_TABLESENTRY']._serialized_end=1202
+  _globals['_BACKUPPART']._serialized_start=1204
+  _globals['_BACKUPPART']._serialized_end=1252
+  _globals['_BACKUPNODE']._serialized_start=1255
+  _globals['_BACKUPNODE']._serialized_end=1412
 # @@protoc_insertion_point(module_scope)

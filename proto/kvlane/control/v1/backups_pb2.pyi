@@ -31,7 +31,7 @@ class BackupSummary(_message.Message):
     def __init__(self, host: _Optional[str] = ..., blocks: _Optional[int] = ..., persistent_blocks: _Optional[int] = ..., bytes: _Optional[int] = ..., conversations: _Optional[int] = ..., sent_bytes: _Optional[int] = ..., unreadable_blocks: _Optional[int] = ..., contents_sha256: _Optional[bytes] = ..., log_id: _Optional[bytes] = ...) -> None: ...
 
 class BackupContents(_message.Message):
-    __slots__ = ("pack_bytes", "packs", "entries", "conversations", "nodes", "learnt", "key_ids", "tenants", "has_policy", "tables", "block_parts", "conversation_parts", "salt", "value_marks", "key_rules", "owner_names")
+    __slots__ = ("pack_bytes", "packs", "entries", "conversations", "nodes", "learnt", "key_ids", "tenants", "has_policy", "tables", "block_parts", "conversation_parts", "salt", "value_marks", "key_rules", "owner_names", "stored_s")
     class LearntEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -76,6 +76,7 @@ class BackupContents(_message.Message):
     VALUE_MARKS_FIELD_NUMBER: _ClassVar[int]
     KEY_RULES_FIELD_NUMBER: _ClassVar[int]
     OWNER_NAMES_FIELD_NUMBER: _ClassVar[int]
+    STORED_S_FIELD_NUMBER: _ClassVar[int]
     pack_bytes: _containers.RepeatedScalarFieldContainer[int]
     packs: _containers.RepeatedScalarFieldContainer[bytes]
     entries: bytes
@@ -92,7 +93,8 @@ class BackupContents(_message.Message):
     value_marks: bytes
     key_rules: str
     owner_names: _containers.RepeatedCompositeFieldContainer[_control_pb2.OwnerName]
-    def __init__(self, pack_bytes: _Optional[_Iterable[int]] = ..., packs: _Optional[_Iterable[bytes]] = ..., entries: _Optional[bytes] = ..., conversations: _Optional[_Iterable[_Union[_conversations_pb2.ConversationRecord, _Mapping]]] = ..., nodes: _Optional[_Iterable[_Union[BackupNode, _Mapping]]] = ..., learnt: _Optional[_Mapping[str, bytes]] = ..., key_ids: _Optional[_Mapping[str, bytes]] = ..., tenants: _Optional[_Mapping[str, str]] = ..., has_policy: bool = ..., tables: _Optional[_Mapping[str, int]] = ..., block_parts: _Optional[_Iterable[_Union[BackupPart, _Mapping]]] = ..., conversation_parts: _Optional[_Iterable[_Union[BackupPart, _Mapping]]] = ..., salt: _Optional[bytes] = ..., value_marks: _Optional[bytes] = ..., key_rules: _Optional[str] = ..., owner_names: _Optional[_Iterable[_Union[_control_pb2.OwnerName, _Mapping]]] = ...) -> None: ...
+    stored_s: bytes
+    def __init__(self, pack_bytes: _Optional[_Iterable[int]] = ..., packs: _Optional[_Iterable[bytes]] = ..., entries: _Optional[bytes] = ..., conversations: _Optional[_Iterable[_Union[_conversations_pb2.ConversationRecord, _Mapping]]] = ..., nodes: _Optional[_Iterable[_Union[BackupNode, _Mapping]]] = ..., learnt: _Optional[_Mapping[str, bytes]] = ..., key_ids: _Optional[_Mapping[str, bytes]] = ..., tenants: _Optional[_Mapping[str, str]] = ..., has_policy: bool = ..., tables: _Optional[_Mapping[str, int]] = ..., block_parts: _Optional[_Iterable[_Union[BackupPart, _Mapping]]] = ..., conversation_parts: _Optional[_Iterable[_Union[BackupPart, _Mapping]]] = ..., salt: _Optional[bytes] = ..., value_marks: _Optional[bytes] = ..., key_rules: _Optional[str] = ..., owner_names: _Optional[_Iterable[_Union[_control_pb2.OwnerName, _Mapping]]] = ..., stored_s: _Optional[bytes] = ...) -> None: ...
 
 class BackupPart(_message.Message):
     __slots__ = ("sha256", "size_bytes")
