@@ -8,7 +8,7 @@ from enum import Enum
 from typing import NamedTuple, Protocol
 
 from kvlane.codecs.cache_layout import CacheLayout
-from kvlane.control.v1.control_pb2 import HitCurve
+from kvlane.control.v1.control_pb2 import ClearTimes, HitCurve
 from kvlane.namespace import Namespace
 from kvlane.transport.verbs.protocols import QpEndpoint
 
@@ -65,6 +65,7 @@ class OpenedSession:
     probe_regions: Sequence[RemoteRegion] = ()
     generation: int = 0
     start_generation: int = 0
+    clears: ClearTimes | None = None
 
 
 class TransportUse(NamedTuple):

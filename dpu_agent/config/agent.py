@@ -128,8 +128,9 @@ class StateConfig:
 
     directory: str = setting(
         "",
-        "Directory where the reuse policy saves its model, up to 512 KiB per tier and tenant; "
-        "if empty, the policy learns anew at each start.",
+        "Directory for the record of clears, and for the reuse policy's model of up to 512 KiB per "
+        "tier and tenant. If empty, the record is in ~/.local/state/kvlane, and the policy learns "
+        "anew at each start.",
         rule="Use a persistent disk. The model is saved every five minutes and at shutdown.",
     )
 

@@ -145,6 +145,7 @@ class AgentService(control_pb2_grpc.AgentServiceServicer):
             probe_regions=[asdict(each) for each in opened.probe_regions],
             generation=opened.generation,
             start_generation=opened.start_generation,
+            clears=opened.clears,
             boot_id=self._core.boot_id,
         )
 

@@ -106,6 +106,7 @@ class Agent:
         guard: Guard | None = None,
         fairness: Fairness | None = None,
         supervisor: Supervisor | None = None,
+        generations: Generations | None = None,
     ) -> None:
         """Call this on the loop that will use the agent. ``boot_id`` is new at every start.
 
@@ -138,7 +139,7 @@ class Agent:
         self._unmatched = UnmatchedEntries()
         self.conditions.sources += self._unmatched.causes, self._offload.causes, self.guard.troubles
         self.replicas = Replicas()
-        self.generations = Generations(files.discards.file.paths if files else ())
+        self.generations = generations or Generations()
         self.mirrored = MirroredFiles()
         self.mirrored.each += self._offload.needed_keys.file, self.generations.file
         if (key_directory := self._offload.key_directory) is not None:
@@ -242,7 +243,7 @@ class Agent:
                 queues.close()
                 raise
             local = await lane.open(session_id, queues, partial(adopt, lane, queues))
-            told = terms.generation(generation), self.generations.start * applicant.follows_clears
+            told = self.generations.told(generation, terms) if applicant.follows_clears else ()
             return OpenedSession(session_id, local, depth, steps.text, probed, *told)
 
         try:

@@ -16,6 +16,7 @@ from dpu_agent.config import AgentConfig
 from dpu_agent.control.server import ControlServer, serve
 from dpu_agent.core.agent import Agent
 from dpu_agent.core.feature import AgentParts
+from dpu_agent.core.generations import Generations, state_folder
 from dpu_agent.core.local_blocks import LocalBlocks
 from dpu_agent.core.long_tasks import LongTasks
 from dpu_agent.core.open_tiers import OpenedTiers
@@ -130,6 +131,7 @@ def _start_core(opened: OpenedParts, environment: Environment, undo: AsyncExitSt
     sources.sort_out(tiers.ports[0].stores[-1])
     fairness = Fairness(config.fairness, opened.tenants.quotas, sources.tallies, sources.customers)
     after_stop = undo.enter_context(ExitStack())
+    ssd_folders = [each.parent for each in tiers.files.discards.file.paths] if tiers.files else []
     agent = Agent(
         tiers.ports,
         config.sessions,
@@ -142,6 +144,7 @@ def _start_core(opened: OpenedParts, environment: Environment, undo: AsyncExitSt
         guard=opened.guard,
         fairness=fairness,
         supervisor=Supervisor(environment.now_s),
+        generations=Generations([*ssd_folders, state_folder(config)]),
     )
     undo.push_async_callback(agent.stop)
     blocks = LocalBlocks(tiers, sources, environment.now_ns)

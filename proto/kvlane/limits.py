@@ -65,6 +65,8 @@ MAX_CLEARED_NAMES = 4096
 MAX_DOUBTFUL_HITS = 32
 """The requests that an engine's block keeps from saving because it may have been cleared. The
 engine then drops that block."""
+MAX_DOUBT_S = 60
+"""The time for which such blocks keep an engine from saving that can drop only its whole cache."""
 MAX_TENANT_SHARES = 16
 """The most tenants with a share on one agent."""
 
