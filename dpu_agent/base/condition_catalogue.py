@@ -364,7 +364,8 @@ CONDITIONS: Mapping[str, Condition] = {
         remedy="nothing expires meanwhile; check the disk and its room",
     ),
     "conversation_forked": Condition(
-        begins="a partition, or two nodes that have failed, have forked a conversation",
+        begins="two nodes have committed to a conversation apart: in a partition, or around a "
+        "crash that has left a commit's outcome open",
         meanwhile="both sides stay",
         remedy="compare both sides, since either may have the commits that you need. Fork "
         "the one with ~fork- in its name if you want to keep it, and then drop it",
