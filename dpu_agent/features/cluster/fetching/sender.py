@@ -31,7 +31,7 @@ from dpu_agent.features.cluster.fetching._sender_kernels import (
     ROW_BITS,
     Sending,
 )
-from kvlane.capsule import CommandStatus, KeyArray, parse_response
+from kvlane.capsule import CommandStatus, KeyArray, Opcode, parse_response
 from kvlane.errors import CapacityError, KvlaneError, VerbsError
 from kvlane.kernels.native.records import Address
 from kvlane.limits import KEY_BYTES, PROBE_BYTES
@@ -83,7 +83,8 @@ class _Session:
     receives: NDArray[np.uint8]
     pins: NDArray[np.int64]
     resources: ExitStack
-    flying: dict[int, Done] = field(default_factory=dict)
+    flying: dict[int, tuple[int, Done]] = field(default_factory=dict)
+    """The key count of each search's STORE, and the function that awaits its response."""
 
 
 class Sender:
@@ -181,7 +182,7 @@ class Sender:
             done(None)
             return
         row = min(set(range(SEARCH_FETCHES)) - session.flying.keys())
-        session.flying[row] = done
+        session.flying[row] = len(keys), done
         with self._device.hold():
             blocks = (key_words(keys), slots)
             is_posted = kernels.post_command(self._sending, session.index, row, *blocks)
@@ -193,7 +194,7 @@ class Sender:
         if (session := self._sessions.pop(number, None)) is not None:
             session.resources.close()
             kernels.assign(self._sending, session.index, 0)
-            for done in session.flying.values():
+            for _, done in session.flying.values():
                 done(None)
             for watcher in self._watchers:
                 watcher(number)
@@ -263,9 +264,12 @@ class Sender:
         except KvlaneError:
             self.close(session.number)
             return
-        is_good = response.status is CommandStatus.OK and response.command_id in session.flying
+        count, _ = session.flying.get(response.command_id, (None, None))
+        came = response.opcode, response.status, len(response.results)
+        is_good = came == (Opcode.STORE, CommandStatus.OK, count)
         if is_good and self._post_receive(session.index, row):
-            session.flying.pop(response.command_id)(np.asarray(response.results)["status"])
+            _, done = session.flying.pop(response.command_id)
+            done(np.asarray(response.results)["status"])
         else:
             self.close(session.number)
 
