@@ -119,6 +119,13 @@ def abort(arrays: StoreArrays, slots: SlotArray) -> int:
 
 
 @kernel
+def cancel_stores(arrays: StoreArrays, keys: KeyWords) -> None:
+    enter(arrays.gate)
+    batches.cancel_stores(arrays, keys)
+    leave(arrays.gate)
+
+
+@kernel
 def delete(arrays: StoreArrays, keys: KeyWords) -> Statuses:
     enter(arrays.gate)
     result = batches.delete(arrays, keys)

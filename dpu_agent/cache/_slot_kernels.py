@@ -35,7 +35,8 @@ class SlotState(IntEnum):
 
     FREE = 0
     WRITING = 1
-    """Reserved by a writer; lookups do not see it, but no second writer gets its key."""
+    """Reserved by a writer; lookups do not see it, but no second writer gets its key. A DELETE
+    takes the key from a STORE, which keeps the slot until its bytes have stopped coming."""
     PUBLISHED = 2
     CONDEMNED = 3
     """Deleted while pinned. The key has left the index, and the last unpin frees the slot."""
@@ -46,7 +47,7 @@ class Slot:
 
     In ``hold``, bits 0 and 1 are the state, bit 2 marks a prefetched block that is still unread,
     bit 3 one that no write budget may skip, bit 4 one whose next read is counted as a use already,
-    and the rest counts pins.
+    and the rest counts pins. While the slot is WRITING, bit 4 says that a DELETE cancels the write.
     """
 
     ALIGNED = True
@@ -63,7 +64,7 @@ SLOT = dtype_of(Slot)
 _STATE_MASK = 0b011
 _GUESSED = 0b100
 _SPARED = 0b1000
-_MATCHED = 0b10000
+_MATCHED = _CANCELLABLE = 0b10000
 _PIN_SHIFT = 5
 ONE_PIN = 1 << _PIN_SHIFT
 slot_at = accessor(Slot)
@@ -103,6 +104,7 @@ class Ledger:
     demoted: int
     deleted: int
     aborted: int
+    cancellations: int  # calls of ``cancel_stores``
     refused: int
     policy_faults: int
     next_evicted: int  # the eviction cursor after a policy fault
@@ -253,6 +255,16 @@ def set_matched(table: SlotTable, slot: int, is_matched: bool) -> bool:
     hold = as_int(row.hold)
     row.hold = hold | _MATCHED if is_matched else hold & ~_MATCHED
     return bool(hold & _MATCHED != 0)
+
+
+@kernel
+def set_cancellable(table: SlotTable, slot: int, is_cancellable: bool) -> bool:
+    """Set or clear the mark of a STORE's reserved slot, and return whether the slot had it."""
+    check(state_of(table, slot) == SlotState.WRITING.value)
+    row = table[slot]
+    hold = as_int(row.hold)
+    row.hold = hold | _CANCELLABLE if is_cancellable else hold & ~_CANCELLABLE
+    return bool(hold & _CANCELLABLE != 0)
 
 
 @kernel

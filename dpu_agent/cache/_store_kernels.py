@@ -404,7 +404,8 @@ def abort(arrays: StoreArrays, slots: base.SlotArray) -> int:
         return wrong
     for i in range(len(slots)):
         tally(arrays, slots[i], -rooms.room_in(arrays, slots[i]))
-        remove(arrays.by_key, slots[i])
+        if find(arrays.by_key, arrays.by_key.keys, slots[i]) == slots[i]:  # or it is cancelled
+            remove(arrays.by_key, slots[i])
         tell_move(arrays, slots[i], base.GIVEN_UP)
         rooms.free_slot(arrays, slots[i])
     book = arrays.ledger[0]
@@ -426,6 +427,17 @@ def cancel(arrays: StoreArrays, slot: int) -> None:
     book.writing -= 1
     check(book.writing >= 0)
     book.aborted += 1
+
+
+@kernel
+def cancel_stores(arrays: StoreArrays, keys: KeyWords) -> None:
+    """Free the keys of the cancellable slots, which their writers then abort."""
+    arrays.ledger[0].cancellations += 1
+    for i in range(len(keys)):
+        slot = find(arrays.by_key, keys, i)
+        is_reserved = slot >= 0 and slot_table.state_of(arrays.table, slot) == _WRITING
+        if is_reserved and slot_table.set_cancellable(arrays.table, slot, False):
+            remove(arrays.by_key, slot)
 
 
 @kernel

@@ -484,6 +484,11 @@ class BlockStore:
         NOT_FOUND for the others, including keys that are being written."""
         return kernels.delete(self.arrays, key_words(keys))
 
+    def cancel_stores(self, keys: KeyArray) -> None:
+        """Keep the STOREs that are writing these keys from publishing them."""
+        if len(keys):
+            kernels.cancel_stores(self.arrays, key_words(keys))
+
     def evict(self, keys: KeyArray) -> None:
         """Evict those of these blocks that have no pin."""
         slots = self.hold(keys)

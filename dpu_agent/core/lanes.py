@@ -112,9 +112,10 @@ class Lanes:
         return lane
 
     def add(self, device: Device, blocks: Blocks) -> Lane:
-        """Start a further lane, which does not spin and may take all sessions."""
+        """Start a lane for NVMe, which does not spin and may take all sessions."""
         pool = PayloadPool(device, blocks.pool.arena)
         lane = self._start(replace(blocks, pool=pool), 0, self._parts.limits.most_sessions())
+        lane.server.spare_stores()
         lane.worker.start()  # it accepts its own connections
         return lane
 

@@ -55,7 +55,7 @@ from kvlane.capsule import (
 )
 from kvlane.kernels.jit import CHECKS, as_int, check, kernel, shared_kernel
 from kvlane.kernels.native.rawmem import bytes_at, copy_elements, words_at
-from kvlane.kernels.native.records import Address
+from kvlane.kernels.native.records import NULL, Address
 
 _OK, _NOT_FOUND = int(KeyStatus.OK), int(KeyStatus.NOT_FOUND)
 _PERSISTENT = int(CommandFlags.PERSISTENT)
@@ -219,6 +219,9 @@ def _move(serving: Serving, connection: Connection, command: Command) -> int:
     if not is_job and not seek_key(command, 0):
         return Input.MOVED.value
     is_store = command.opcode == Opcode.STORE.value
+    command.push = NULL
+    if is_store:
+        transfers.begin_reading(serving, connection, command)
     if not (is_job or (connection.has_pipeline if is_store else command.has_frames)):
         enqueue(serving, connection, command)
         return NOTHING
@@ -462,6 +465,8 @@ def _delete(serving: Serving, command: Command, reported: Address[bytes]) -> boo
     if reported != 0:
         copy_elements(statuses, bytes_at(reported, len(keys)))
         return False
+    if not server_at(serving.server, 0).spares_stores:
+        store_kernels.cancel_stores(serving.store, keys)
     deleted = store_kernels.delete(serving.store, keys)
     depths = tiers.depths_of(serving, keys, Depth.WARM.value)
     for i in range(len(keys)):

@@ -235,7 +235,7 @@ def _form_chunk(
         request.wr_id = wr_id
         request.opcode = WrOpcode.RDMA_READ.value if is_store else WrOpcode.RDMA_WRITE.value
         request.send_flags = 0
-        request.imm = command.capsule if is_store else 0
+        request.imm = command.push if is_store else 0
         request.sum_addr = NULL
         request.local_addr, request.lkey = address + offset, server.pool_lkey
         check(0 <= offset <= length)

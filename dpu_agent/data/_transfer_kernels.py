@@ -10,8 +10,10 @@ import numpy as np
 
 from dpu_agent.base._ticket_kernels import enter, leave
 from dpu_agent.cache import _shared_store_kernels as store_kernels
+from dpu_agent.cache import _store_kernels as batches
 from dpu_agent.cache._demotion_kernels import peek, spare_blocks
 from dpu_agent.cache._room_kernels import StoreArrays
+from dpu_agent.cache._slot_kernels import set_cancellable
 from dpu_agent.cache._store_kernels import AT_ONCE, HAS_WAITED, NO_SPACE, UNHURRIED, slot_offset
 from dpu_agent.cache._use_kernels import expect_chain
 from dpu_agent.data import _capsule_kernels as capsules
@@ -272,6 +274,25 @@ def mark_all(connection: Connection, command: Command, status: int) -> None:
 
 
 @kernel
+def begin_reading(serving: Serving, connection: Connection, command: Command) -> None:
+    """Let a DELETE cancel a STORE's slots from now on.
+
+    After an earlier DELETE, the bytes must come from the host, which may have closed the session
+    meanwhile. So a push serves only if the host has answered a READ since the last DELETE.
+    """
+    store = serving.store
+    if not server_at(serving.server, 0).spares_stores:
+        enter(store.gate)
+        for slot in slots_of(command):
+            if slot >= 0:
+                set_cancellable(store.table, slot, True)
+        command.cancellations = store.ledger[0].cancellations
+        leave(store.gate)
+    if command.cancellations == connection.cancellations:
+        command.push = command.capsule
+
+
+@kernel
 def block_in(server: Server, store: StoreArrays, slot: int) -> tuple[Address[bytes], int]:
     """Return the address and the length of the block in a slot."""
     check(slot >= 0)
@@ -349,16 +370,20 @@ def _check_arrived(
 def publish(
     serving: Serving, connection: Connection, command: Command, end_key: int, now: int
 ) -> None:
-    """Publish the blocks before ``end_key``. Abort those that are damaged or not encoded, and
-    those whose key has other bytes in a lower tier."""
+    """Publish the blocks before ``end_key``. Abort those that are damaged, not encoded or
+    cancelled by a DELETE, and those whose key has other bytes in a lower tier."""
     check(command.opcode == Opcode.STORE.value and 0 <= end_key <= command.key_count)
     store, results, held = serving.store, results_of(command), slots_of(command)[:end_key]
     arrived = _check_arrived(serving, connection, command, end_key)
     right, sums = np.empty(len(arrived), np.int64), np.empty(len(arrived), np.int64)
     wrong = np.empty(len(arrived), np.int64)
     right_count, wrong_count, nbytes = 0, 0, 0
+    server = server_at(serving.server, 0)
+    enter(store.gate)
     for i in arrived:
         result = results[i]
+        if not (server.spares_stores or set_cancellable(store.table, held[i], False)):
+            result.status = KeyStatus.ABORTED.value
         if result.status != _OK:
             result.checksum = 0
             if result.status != KeyStatus.BAD_LENGTH.value:  # whose length is the limit
@@ -372,16 +397,19 @@ def publish(
             sums[right_count] = as_int(result.checksum)
             right_count += 1
             nbytes += as_int(result.length)
-    held[:] = -1
-    count_for_tenant(connection, TenantWord.STORED_BYTES.value, nbytes)
-    misused = store_kernels.abort(store, wrong[:wrong_count])
+    misused = batches.abort(store, wrong[:wrong_count])
     if misused >= 0:
         fail(connection, Trouble.STORE_MISUSE.value, wrong[misused])
-    misused = store_kernels.publish(store, right[:right_count], sums[:right_count], now)
+    misused = batches.publish(store, right[:right_count], sums[:right_count], now)
+    leave(store.gate)
     if misused >= 0:
         fail(connection, Trouble.STORE_MISUSE.value, right[misused])
+    held[:] = -1
+    count_for_tenant(connection, TenantWord.STORED_BYTES.value, nbytes)
+    if right_count > 0:
+        connection.cancellations = max(connection.cancellations, command.cancellations)
     if answers_want(connection, command):
-        note_blocks(server_at(serving.server, 0), connection, command, right_count, now)
+        note_blocks(server, connection, command, right_count, now)
 
 
 @kernel

@@ -133,7 +133,7 @@ class Connection:
         index, serial = int(record["index"]), int(record["serial"])
         for _, row, buffer, count, opcode, flags, part_offset in sorted(waiting):
             body, keys_end = self._capsule_bodies[buffer], count * KEY_BYTES
-            capsule = int(commands["capsule"][row])
+            push = int(commands["push"][row])
             yield OffloadedCommand(
                 self.session_id,
                 opcode,
@@ -143,7 +143,7 @@ class Connection:
                 descriptors=np.frombuffer(body.data, DESCRIPTOR, count, keys_end),
                 results=np.frombuffer(self._response_bodies[row].data, KEY_RESULT, count),
                 slots=self._slots[row, :count],
-                post=partial(self._post_offload, server, offload_work_id(serial, index), capsule),
+                post=partial(self._post_offload, server, offload_work_id(serial, index), push),
                 finish=partial(self._note_moved, server, commands[row]),
                 tenant=tenant,
                 use_ciphers=partial(self._use_ciphers, server),
@@ -157,10 +157,10 @@ class Connection:
         command["has_moved"] = self._record["has_moved"] = server["has_moved"] = 1
 
     def _post_offload(
-        self, server: Any, work_id: int, capsule: int, requests: Any, workspace: int
+        self, server: Any, work_id: int, push: int, requests: Any, workspace: int
     ) -> None:
         requests["wr_id"] = work_id | workspace
-        requests["imm"] = capsule
+        requests["imm"] = push
         requests["send_flags"][-1] = SendFlags.SIGNALED.value
         try:
             self.qp.post_send(requests.view(np.recarray))

@@ -111,6 +111,7 @@ class Server:
     noticed_keys_head: int
     noticed_keys_tail: int
     defers: int  # 1 = commands that need other members of a cluster wait for Python
+    spares_stores: int  # 1 = its DELETEs cancel no STORE, and none cancels its own
     purges: int  # 1 = a STORE of a known key first waits for a purge of undecryptable frames
     unreadable: Address[bytes]  # Blocks.unreadable, or NULL
     classes: Address[bytes]  # Blocks.classes, or NULL
@@ -191,6 +192,7 @@ class Connection:
     is_deregistering: int  # 1 = a deregistration waits for transfers to end
     has_moved: int  # 1 = some command has has_moved or has_read set
     has_contested: int  # 1 = some STORE may be waiting for another writer
+    cancellations: int  # the store's count at a time after which the host has answered a READ
     has_pipeline: int  # 1 = the blocks of STOREs are encoded
     frame_bytes: int  # a frame has at most so many bytes,
     frame_bytes_per_mib: int  # and so many more for each MiB of its block
@@ -253,6 +255,8 @@ class Command:
     part_offset: int  # start of the wanted part of each block, or WHOLE
     next_key: int  # first key whose READs or WRITEs are not all posted
     next_offset: int  # bytes of that key that are posted
+    cancellations: int  # the store's count when this STORE began to read
+    push: Address[bytes]  # the capsule if its TCP push may serve the READs, else NULL
     joins_blocks: int  # 1 = neighbours share a request, so the NIC cannot sum each block
     has_moved: int  # 1 = cipher tasks or the offload server have ended, and the input MOVED is due
     has_frames: int  # 1 = a pinned block of this RETRIEVE has passed a pipeline

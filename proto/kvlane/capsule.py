@@ -146,7 +146,8 @@ class KeyStatus(IntEnum):
     """RETRIEVE: the slot was reused during the transfer, so the buffer may mix two blocks. DELETE:
     the block is gone but may return after a crash. The driver also sets this status for keys
     without a response; such a STORE may or may not have been published. STORE: another writer
-    has not ended in time, or a pipeline's result could not be written."""
+    has not ended in time, a DELETE has cancelled it, or a pipeline's result could not be
+    written."""
     NOT_PERSISTENT = 8
     """STORE with PERSISTENT: the block would not survive a crash, because the SSD tier is absent,
     full or failed, or replicas are missing."""

@@ -151,7 +151,7 @@ def _write_requests(server: Server, connection: Connection, index: int, fetches:
         check(nbytes <= as_int(descriptor.length))
         request.remote_addr, request.rkey = as_int(descriptor.addr), as_int(descriptor.rkey)
         request.lkey, request.send_flags, request.sum_addr = ciphers.lkey, 0, NULL
-        request.imm = command.capsule if fetches else 0
+        request.imm = command.push if fetches else 0
         count += 1
     return count
 
