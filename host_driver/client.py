@@ -36,7 +36,7 @@ class Dpu(Client, OffloadCalls[Coroutine[Any, Any, OffloadResult]]):
 
     Calls may overlap and end in any order. A call that has ended touches no buffer of the caller's.
     So a cancelled one first waits for its sent commands on registered memory, at most until its
-    deadline. Sent commands take effect.
+    deadline. Sent commands take effect, but never after a later ``delete`` of their keys.
     """
 
     _open_calls = 0
@@ -59,7 +59,7 @@ class Dpu(Client, OffloadCalls[Coroutine[Any, Any, OffloadResult]]):
         the connection; their ``results`` has each key's last known status.
 
         ``persistent`` waits until the blocks would survive a crash of the agent; a block that would
-        not is NOT_PERSISTENT. A full cache still evicts persistent blocks.
+        not is NOT_PERSISTENT.
 
         ``positions`` has the position of each block's first token. The steps ``fast`` and
         ``strong`` keep a block without one as it is.
@@ -104,6 +104,7 @@ class Dpu(Client, OffloadCalls[Coroutine[Any, Any, OffloadResult]]):
     async def delete(self, keys: Keys) -> NDArray[np.uint8]:
         """Delete blocks, and return each key's ``KeyStatus``.
 
+        No earlier ``store`` of this process brings a key back, even if it has timed out.
         ``ABORTED`` means not confirmed. If that lasts, ``kvlane status`` names cause and remedy.
         """
         return await self._call(Session.delete, keys)

@@ -74,15 +74,6 @@ def flow_of(queue: Queue, qp: int) -> Flow:
 
 
 @kernel
-def _is_deleting(queue: Queue) -> bool:
-    for index in range(queue.depth):
-        credit = credit_at(queue.credits, index)
-        if credit.job != NULL and job_at(credit.job, 0).opcode == Opcode.DELETE.value:
-            return True
-    return False
-
-
-@kernel
 def _repeats_key(queue: Queue, keys: Address[bytes], count: int) -> bool:
     """Whether two keys have the same hash. A false alarm only keeps a call on one flow."""
     check(0 < count <= MOST_SPREAD_KEYS)
@@ -107,8 +98,6 @@ def _repeats_key(queue: Queue, keys: Address[bytes], count: int) -> bool:
 @kernel
 def _needs_order(queue: Queue, job: Job) -> bool:
     """Whether a command must not overtake others: the first of two equal keys is stored."""
-    if _is_deleting(queue):
-        return True
     if job.opcode != Opcode.STORE.value:
         return False
     keys, count = job.call_keys, int(job.call_key_count)

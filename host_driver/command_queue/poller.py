@@ -139,6 +139,10 @@ class Poller:
         self._accept(operation)
         self._hand_to_thread()
 
+    def expect(self, operation: Operation[Any]) -> None:
+        """Keep the place of an operation that another thread is about to submit."""
+        self._queue.order.expect(operation)
+
     def has_room(self) -> bool:
         """True while the connection works and has so few operations that each may hold a job."""
         return self._queue.failure is None and self.open_operations < MAX_QUEUE_DEPTH

@@ -22,6 +22,7 @@ from host_driver.command_queue.faults import AgentIdentity, QueueFault, error_of
 from host_driver.command_queue.flows import Flow, Flows
 from host_driver.command_queue.interrupts import INTERRUPTED, deferring
 from host_driver.command_queue.jobs import Job
+from host_driver.command_queue.key_order import KeyOrder
 from host_driver.command_queue.records import (
     CREDIT,
     FREE_CREDIT,
@@ -32,7 +33,7 @@ from host_driver.command_queue.records import (
     Single,
 )
 from host_driver.command_queue.rings import CapsuleRing
-from host_driver.command_queue.single_job import SingleJob, SingleOperation
+from host_driver.command_queue.single_job import DELETE, SingleJob, SingleOperation
 from host_driver.command_queue.spare_memory import move_to_spare
 from host_driver.operations.base import Operation, same_error
 from host_driver.operations.transfer import StoreOperation
@@ -79,7 +80,7 @@ def _lock_if_compiled(device: Device) -> DeviceLock | None:
 
 class CommandQueue:
     """Sends commands in the order of submission, at most ``depth`` at a time. Operations that need
-    staging wait for it in their own order."""
+    staging wait for it in their own order, and others may wait for their ``KeyOrder``."""
 
     def __init__(
         self,
@@ -99,6 +100,7 @@ class CommandQueue:
         self._peer = peer
         self.operations: dict[Operation[Any], None] = {}
         """The submitted operations that have not ended, in order."""
+        self.order = KeyOrder(self.operations)
         self._line: deque[Operation[Any]] = deque()
         """The operations that wait for staging."""
         self._jobs: dict[int, tuple[Operation[Any], Job]] = {}
@@ -139,7 +141,7 @@ class CommandQueue:
     def idle(self) -> bool:
         """True when no command is in flight or waiting."""
         words = self._words
-        return not (words[_IN_FLIGHT] or words[_WAITING] or self._line)
+        return not (words[_IN_FLIGHT] or words[_WAITING] or self._line or self.order.held)
 
     @property
     def failure(self) -> KvlaneError | None:
@@ -158,7 +160,9 @@ class CommandQueue:
             operation.give_up(same_error(self._failure))
             return
         self.operations[operation] = None
-        self._feed(operation)
+        order = self.order
+        if not ((order.deletes or operation.opcode is Opcode.DELETE) and order.holds(operation)):
+            self._feed(operation)
         self._end_if_done(operation)
 
     def send(self, operation: Operation[Any]) -> None:
@@ -175,7 +179,7 @@ class CommandQueue:
 
         A signal's handler may raise at any step of this.
         """
-        if self._words[_DIRECT]:
+        if self._words[_DIRECT] or opcode == DELETE:  # a DELETE passes the ``KeyOrder``
             return Left.DECLINED
         self._direct, lock = job, self._direct_lock
         arguments = job.single_address, opcode, count, rows, regions
@@ -201,6 +205,7 @@ class CommandQueue:
         """Withdraw the unsent commands of a cancelled operation; it ends with the sent ones."""
         if operation not in self.operations:
             return
+        operation.keys = operation.keys.copy()  # its caller may reuse the array
         for job in list(operation.open_jobs):
             kernels.withdraw(self.address, job.address)
             if job.drop_unsent():
@@ -264,6 +269,9 @@ class CommandQueue:
             self._expire(now_ns)
             if self._failure is None and self._is_broken(asks=self._asks_state and not worked):
                 self.fail(error_of_loss(self._peer))
+        if self.order.held:
+            for operation in self.order.release():
+                self._feed(operation)
         return worked
 
     def fail(self, error: KvlaneError) -> None:
@@ -407,8 +415,10 @@ class CommandQueue:
             for job in list(operation.open_jobs):
                 kernels.withdraw(self.address, job.address)
                 self._jobs.pop(job.address, None)
-            name = operation.opcode.name
-            operation.give_up(DeadlineError(f"{name} got no credit in time; it was not sent"))
+            cause = f"{operation.opcode.name} got no credit in time"
+            if operation in self.order.held:
+                cause = f"{operation.opcode.name} waited too long for an earlier call on its keys"
+            operation.give_up(DeadlineError(f"{cause}; it was not sent"))
             self._end_if_done(operation)
         self._feed_line()
 

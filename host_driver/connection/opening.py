@@ -11,6 +11,7 @@ from functools import partial
 
 from host_driver.command_queue.faults import AgentIdentity
 from host_driver.command_queue.flows import FlowSource
+from host_driver.command_queue.key_order import CLUSTERS
 from host_driver.command_queue.poller import Poller
 from host_driver.command_queue.queue import CommandQueue
 from host_driver.config import DriverConfig
@@ -148,6 +149,7 @@ def _open_one(
                 ask = partial(control.replace_flow, opened.name)
                 source = FlowSource(path.new_queue_pair, ask, address, config.control_timeout_ms)
                 queue.flows.open_from(source)
+            queue.order.join(CLUSTERS if "members" in offered.features else opened.boot_id)
             poller = Poller(path.device, queue, time.monotonic_ns, config.spin_us)
             session = Session(namespace, config, control, opened, path, poller, undo)
             session.transport = transport

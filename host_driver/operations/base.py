@@ -117,6 +117,10 @@ class Operation[T]:
         self.is_cancelled = True
         return self
 
+    def includes(self, other: Operation[Any]) -> bool:
+        """Return whether the commands of ``other`` are this call's."""
+        return other is self
+
     def when_ended(self, callback: Callable[[], None]) -> None:
         """Add a callback before submission. It runs in the ending thread, possibly twice."""
         self._callbacks.append(callback)

@@ -110,6 +110,10 @@ class Transfer[T](Operation[T]):
         super().cancel()
         return self if self._part is None else self._part.cancel()
 
+    def includes(self, other: Operation[Any]) -> bool:
+        """The running part is included."""
+        return other is self or other is self._part
+
     @property
     def exhausted(self) -> bool:
         """True when every key has been given out."""
