@@ -219,7 +219,7 @@ class Session:
             self.poller.submit(operation)
             return
         try:
-            deferring(thread.submit, self._contained, work, operation)
+            deferring(self._hand_to, thread, work, operation)
         except RuntimeError:  # shut down since the operation was made
             operation.give_up(SessionError(self._why_closed))
 
@@ -361,6 +361,12 @@ class Session:
             self._announce(operation)
         if not operation.ended:
             drive(operation)
+
+    def _hand_to(
+        self, thread: ThreadPoolExecutor, work: Callable[[Any], None], operation: Operation[Any]
+    ) -> None:
+        self.poller.expect(operation)
+        thread.submit(self._contained, work, operation)
 
     def _contained(self, work: Callable[[Any], None], operation: Operation[Any]) -> None:
         """Run ``work``; an exception ends the operation, so that its caller does not hang."""

@@ -554,9 +554,11 @@ class ClusterMember:
         keys = rows_of(b"".join(each.keys for each in deletions))
         counts = [len(each.keys) // KEY_BYTES for each in deletions]
         floors = np.repeat([each.stamp for each in deletions], counts)
+        ended = rows_of(b"".join(each.keys for each in deletions if not each.has_successor))
         async with self._intake.turns.on(keys):
+            self.own.store.cancel_stores(ended)
             statuses = await self.own.delete_older(keys, floors)
-        if len(keys) and not all(each.has_successor for each in deletions):
+        if len(ended):
             await self._path.await_sends()  # so that a search then sees all copies
             await self._announcer.withdraw(keys)
         await self._conversations.copies.remove_ended(deletions)

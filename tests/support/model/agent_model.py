@@ -16,7 +16,7 @@ A ``Story`` plays seeded steps through the public API, and checks these claims:
 ``chat_model`` adds the claims of conversations, ``coded_model`` those of lossy blocks,
 ``nvme_model`` those of NVMe values, and ``flood_model`` those of a full tier.
 ``race_model`` adds those of two writers, ``customer_model`` those of customers, and
-``flow_model`` those of lost connections.
+``flow_model`` those of lost connections. ``order_model`` adds those of late STOREs.
 A new step is a method of ``Story``, with its name in ``CALLS`` or ``UPHEAVALS``.
 """
 
@@ -53,6 +53,7 @@ from tests.support.model.customer_model import SHOP_TENANT, CustomerSteps
 from tests.support.model.flood_model import SECRET, TIER_BYTES, FloodSteps
 from tests.support.model.flow_model import FlowSteps
 from tests.support.model.nvme_model import NVME_CALLS, NVME_OPTIONS, NvmeSteps
+from tests.support.model.order_model import OrderSteps
 from tests.support.model.race_model import RACE_CALLS, RaceSteps
 from tests.support.offload.codec_tables import tables_in, tables_of
 from tests.support.offload.pipelines import AES, KeyPlace
@@ -65,6 +66,7 @@ RARE_CALLS = ("undo_deletion",)
 UPHEAVALS = ("kill", "stop", "cut_power", "join", "drain", "rotate_keys", "destroy_keys")
 UPHEAVALS += ("lose_directories", "lose_files", "lose_machine", "leave", "damage_files")
 UPHEAVALS += ("fill_with_persistent", "serve_customers", "lose_connections")
+UPHEAVALS += ("delete_behind_stores",)
 CALLS_BETWEEN, DIRECTORIES = 40, 4
 _READS = 3
 """A read may miss a block that is being moved, or that another member sends too late."""
@@ -148,7 +150,9 @@ class Entry:
     """A drain has promised that some member keeps it."""
 
 
-class Story(ChatSteps, CodedSteps, CustomerSteps, FloodSteps, FlowSteps, NvmeSteps, RaceSteps):
+class Story(
+    ChatSteps, CodedSteps, CustomerSteps, FloodSteps, FlowSteps, NvmeSteps, OrderSteps, RaceSteps
+):
     """One seed's steps. A broken claim raises ``AssertionError``."""
 
     def __init__(self, seed: int, folder: Path) -> None:
