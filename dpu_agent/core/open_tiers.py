@@ -181,7 +181,7 @@ def open_tiers(
         if config.nvme.directories:
             seed, policy = _index_seed(), policies(_NVME)
             sources = tenants.sources
-            ids = TenantIds(sources.id_of, sources.owner_of_id, sources.customers.with_shares)
+            ids = TenantIds(sources.id_in_files, sources.owner_of_id, sources.customers.with_shares)
             with _enough_index_memory():
                 nvme = NvmeTier(
                     config.nvme,

@@ -39,6 +39,7 @@ from dpu_agent.security.trust import require_named_callers
 from dpu_agent.segments.segment_log import SegmentLog
 from dpu_agent.telemetry.events.opening import compile_events, open_events
 from dpu_agent.tenants.isolation import IsolationRecord
+from dpu_agent.tenants.owner_names import OwnerName
 from dpu_agent.tiers.policy_memory import PolicyMemory
 from dpu_agent.tiers.ssd.mounts import KnownMounts
 from dpu_agent.tiers.ssd.nvme import readable_directories
@@ -126,9 +127,10 @@ def _run(
     mounts = KnownMounts(config.nvme.directories, config.state.directory)
     mounts.require()
     tenants = config.tenant_table()
-    if stored := IsolationRecord(readable_directories(config.nvme).split(":")).found:
-        tenants.sources.remember(stored.subtenants)
     directories = readable_directories(config.nvme)
+    tenants.sources.names.read(directories.split(":"))
+    if stored := IsolationRecord(directories.split(":")).found:
+        tenants.sources.names.learn(map(OwnerName.of_tenant, stored.subtenants))
     new_offload = partial(
         Offload, config.offload, directories, tenants.cold_steps, tenants.pipelines
     )

@@ -24,11 +24,11 @@ class StoredKeys:
     has_policy: bool
     rules: KeyRules
     subtenants: tuple[str, ...] = ()
-    """``Sources.subtenants``."""
+    """The tenants with a slash whose ids release 0.4.0 may have written."""
     serial: int = 0
     """Counts the writes, because a directory may have missed some. Version 1 has 0."""
     inherited_ids: tuple[int, ...] | None = None
-    """``Sources.inherited_ids``; None before version 3."""
+    """The ids that releases before it wrote, which kept no names; None before version 3."""
     max_ages_s: Mapping[str, int] = field(default_factory=dict)
     """The ``max_age_s`` of each tenant that had one."""
 

@@ -17,9 +17,8 @@ from dpu_agent.cache.tallies import Tallies
 from dpu_agent.data.fairness.config import TenantQuota
 from dpu_agent.data.fairness.customers import CustomerTerms
 from dpu_agent.data.fairness.key_rules import KeyRules
-from dpu_agent.data.fairness.terms import tenant_digest
+from dpu_agent.tenants.owner_names import OwnerName, OwnerNames, engine_of, has_tag, tenant_id
 from kvlane.capsule import KeyArray
-from kvlane.limits import MAX_TENANT_NAMES
 from kvlane.namespace import Namespace
 
 
@@ -33,11 +32,6 @@ def shareless_owner(source: int) -> int:
     return owner_number(ANYBODY, source)
 
 
-def tenant_id(name: str) -> int:
-    """Return the 64 bits by which files and members name a tenant; 0 stands for none."""
-    return tenant_digest(name)[0] % (1 << 64) or 1
-
-
 def marks_of(keys: KeyArray) -> NDArray[np.uint64]:
     """Return the ``tenant_id`` for which each key was rewritten; other keys give any number."""
     words = keys.view(np.uint64)
@@ -46,17 +40,17 @@ def marks_of(keys: KeyArray) -> NDArray[np.uint64]:
 
 class _Source(NamedTuple):
     namespace: Namespace | None
+    name: OwnerName
     tenant: int
     """The id of the longest tenant with a share that covers it, or else of the shortest name."""
-    saved: int
-    """The id in files, backups and offers, for which the entries of a limit count as shares do."""
 
 
 class Sources:
-    """A source is a namespace, or a tenant whose blocks have come from files or from a member.
+    """A source is a namespace, or the owner that files, a backup or a member have named.
 
-    It keeps its number until the agent stops. Beyond ``MAX_SOURCE`` of them, a block knows only its
-    share and its limit. One thread makes owners; any thread may look them up.
+    Its share and its limit follow from its name, and it keeps its number until the agent stops.
+    Beyond ``MAX_SOURCE`` of them, a block knows only its share and its limit. One thread makes
+    owners; any thread may look them up.
     """
 
     def __init__(
@@ -73,8 +67,8 @@ class Sources:
         self._shares = {name: number for number, name in enumerate(shares, ANYBODY + 1)}
         self._share_of_id = {tenant_id(name): number for name, number in self._shares.items()}
         self._share_ids = [0, *self._share_of_id]
-        self._numbers: dict[Namespace | int, int] = {0: UNKNOWN_SOURCE}
-        self._sources = [_Source(None, 0, 0)]
+        self._numbers: dict[Namespace | OwnerName, int] = {OwnerName(0): UNKNOWN_SOURCE}
+        self._sources = [_Source(None, OwnerName(0), 0)]
         limits = KeyRules.of_quotas(quotas or {})
         with_customers = {*(customer_bytes or ()), *(share_bytes or ())}
         counted = limits.rewritten.union(
@@ -84,50 +78,37 @@ class Sources:
         self.customers = CustomerTerms(
             self._shares, quotas, customer_bytes, share_bytes, self.tallies.rooms
         )
-        self._entries = {*shares, *self._limits}
-        self._names = {tenant_id(name): name for name in sorted(self._entries)}
-        self.inherited_ids = frozenset[int]()
-        """The ids from earlier releases, which kept no names. Each may be that of a subtenant."""
-        for name in sorted(self._entries) if self._limits else ():
-            self.owner_of_name(name)  # while numbers are left
-
-    @property
-    def subtenants(self) -> list[str]:
-        """The names with a slash whose ids files may have, also from former settings."""
-        return [name for name in list(self._names.values()) if "/" in name]
-
-    def remember(self, names: Iterable[str]) -> bool:
-        """Learn former ``subtenants`` before their blocks arrive; return whether any is new."""
-        new = {tenant_id(name): name for name in names if tenant_id(name) not in self._names}
-        self._names.update(list(new.items())[: max(0, MAX_TENANT_NAMES - len(self._names))])
-        return bool(new)
-
-    def inherit(self, ids: Iterable[int]) -> bool:
-        """Add to ``inherited_ids``, up to ``MAX_SOURCE``; return whether any is new."""
-        new = sorted({*ids} - self.inherited_ids - {0})[: MAX_SOURCE - len(self.inherited_ids)]
-        self.inherited_ids = self.inherited_ids.union(new)
-        return bool(new)
+        self.entries = frozenset({*shares, *self._limits})
+        """The tenants with a share or a limit."""
+        self.names = OwnerNames()
+        self.names.learn(map(OwnerName.of_tenant, self.entries))
+        for name in sorted(self.entries) if self._limits else ():
+            self._owner(OwnerName.of_tenant(name))  # while numbers are left
 
     def owner_of(self, namespace: Namespace) -> int:
         """Return the owner number for a namespace's blocks, which combines share and source."""
-        return self._named_owner(namespace, namespace.name)
+        return self._owner(OwnerName.of_namespace(namespace.name, engine_of(namespace)), namespace)
 
     def owner_of_name(self, namespace: str) -> int:
         """Return the owner number for blocks of which only the namespace's name is known."""
-        return self._named_owner(None, namespace)
+        return self._owner(OwnerName.of_namespace(namespace))
 
-    def owner_of_id(self, tenant: int) -> int:
-        """Return the owner number for blocks of which only the ``tenant_id`` is known."""
-        if tenant in self._names:
-            return self._named_owner(None, self._names[tenant])
-        return self._owner(_Source(None, tenant, tenant), "")
+    def owner_of_id(self, owner_id: int) -> int:
+        """Return the owner number for blocks of which only the id is known."""
+        return self._owner(self.names.get(owner_id) or OwnerName(owner_id))
+
+    def owner_of_told(self, name: OwnerName) -> int:
+        """Return the owner number for blocks that a member has named."""
+        if len(self._sources) <= MAX_SOURCE:
+            self.names.learn([name])
+        return self._owner(name) if name.name else self.owner_of_id(name.id)
 
     def owners_of_saved(self, keys: KeyArray, ids: NDArray[np.uint64]) -> NDArray[np.int64]:
         """Return the owners of blocks with saved ids. A rewritten key may name a longer entry."""
         ids, marks = ids.copy(), marks_of(keys)
-        for mark in self._names.keys() & set(marks.tolist()) if self._limits else ():
-            above = np.array([*map(tenant_id, names_of(self._names[mark]))], np.uint64)
-            ids[(marks == np.uint64(mark)) & np.isin(ids, above)] = mark
+        for marked in self.names.among(set(marks.tolist())) if self._limits else ():
+            above = np.array([*map(tenant_id, names_of(marked.name))], np.uint64)
+            ids[(marks == np.uint64(marked.id)) & np.isin(ids, above)] = marked.id
         distinct, places = np.unique(ids, return_inverse=True)
         return np.array([*map(self.owner_of_id, distinct.tolist())], np.int64)[places]
 
@@ -137,23 +118,43 @@ class Sources:
             owners = self.owners_of_saved(piece.keys, self.saved_ids_of(piece.owners))
             store.arrays.sources[piece.slots] = source_of(owners)
 
-    def _named_owner(self, namespace: Namespace | None, name: str) -> int:
-        ids = tenant_id(tenant_of(name, self._shares)), tenant_id(tenant_of(name, self._entries))
-        return self._owner(_Source(namespace, *ids), tenant_of(name, self._limits))
-
-    def _owner(self, source: _Source, limited: str) -> int:
-        key = source.namespace or source.saved
-        if key not in self._numbers and len(self._sources) <= MAX_SOURCE:
-            self.tallies.assign(len(self._sources), limited)
-            self._sources.append(source)
+    def _owner(self, name: OwnerName, namespace: Namespace | None = None) -> int:
+        known = self.names.get(name.id)
+        if known is not None and known.name not in ("", name.name):  # two names have one id
+            name = self._entry_of(name)
+        tenant = tenant_id(tenant_of(name.name, self._shares)) if name.name else name.id
+        if (key := namespace or name) not in self._numbers and len(self._sources) <= MAX_SOURCE:
+            self.names.learn([name] if name.name else ())
+            self.tallies.assign(len(self._sources), tenant_of(name.name, self._limits))
+            self._sources.append(_Source(namespace, name, tenant))
             self._numbers[key] = len(self._sources) - 1
-        number = self._numbers.get(key) or self._numbers.get(source.saved, UNKNOWN_SOURCE)
-        return owner_number(self._share_of_id.get(source.tenant, ANYBODY), number)
+        number = self._numbers.get(key) or self._numbers.get(self._entry_of(name), UNKNOWN_SOURCE)
+        return owner_number(self._share_of_id.get(tenant, ANYBODY), number)
+
+    def _entry_of(self, name: OwnerName) -> OwnerName:
+        """Return the longest entry that covers a name, or else the shortest name that does."""
+        return OwnerName.of_tenant(tenant_of(name.name, self.entries)) if name.name else name
 
     def id_of(self, owner: int) -> int:
-        """Return the ``tenant_id`` that files, backups and offers have for an owner's blocks."""
+        """Return the id that says best whose an owner's blocks are. ``names`` explains it."""
         source, share = divmod(owner, 1 << SHARE_BITS)
-        return self._sources[source].saved or self._share_ids[share]
+        return self._sources[source].name.id or self._share_ids[share]
+
+    def id_in_files(self, owner: int) -> int:
+        """Return ``id_of`` once its name is durable, and else a tenant's id. This may block."""
+        if self.names.keep(best := self.id_of(owner)):
+            return best
+        if not (name := self.names.get(best)) or not name.name:
+            return 0
+        entry = self._entry_of(name).id
+        return entry if self.names.keep(entry) else tenant_id(names_of(name.name)[-1])
+
+    def entry_id_of(self, source: int) -> int:
+        """Return the id that a member of release 0.4.0 has for a source's blocks."""
+        name = self._sources[source].name
+        if name.is_namespace:
+            return self._entry_of(name).id
+        return 0 if has_tag(name.id) and not name.name else name.id
 
     def saved_ids_of(self, owners: NDArray[np.int64]) -> NDArray[np.uint64]:
         """Return ``id_of`` each owner."""
@@ -169,9 +170,9 @@ class Sources:
         names |= {name for name in self._shares if names_of(name)[-1] in names}
         return np.array([*map(tenant_id, names)], np.uint64)
 
-    def listed(self) -> list[tuple[Namespace | None, int]]:
-        """Return the namespace, where it is known, and the id of every source, as in ``ids_of``."""
-        return [(each.namespace, each.tenant) for each in self._sources[1:]]
+    def ids(self) -> set[int]:
+        """Return the ids of all sources."""
+        return {each.name.id for each in self._sources[1:]}
 
     def namespace_of(self, source: int) -> Namespace | None:
         """The namespace of a number; None where it is not known."""

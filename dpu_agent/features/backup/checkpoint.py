@@ -100,6 +100,7 @@ def create(
                     writer.add_blocks(successors)
                 told(0, 0)
             (contents := writer.contents).MergeFrom(_settings(parts))
+        contents.owner_names.extend(e.message for e in parts.sources.names.among(writer.owner_ids))
         contents.tables.update(send_tables(repository, parts.offload.tables))
         figures = writer.figures | {
             "sent_bytes": packer.sent_bytes,
@@ -149,6 +150,7 @@ class _ManifestWriter:
             np.zeros(0, ENTRY),
         )
         self.figures = dict.fromkeys(("blocks", "persistent_blocks", "bytes", "conversations"), 0)
+        self.owner_ids = set[int]()
 
     def add_conversations(self, chats: BackupContents, *, is_last: bool) -> None:
         self.figures["conversations"] += len(chats.conversations)
@@ -158,6 +160,7 @@ class _ManifestWriter:
             self.contents.conversation_parts.append(self._repository.put_part(chats))
 
     def add_blocks(self, entries: Entries) -> None:
+        self.owner_ids.update(np.unique(entries["tenant"]).tolist())
         self.figures["blocks"] += len(entries)
         self.figures["persistent_blocks"] += int(are_persistent(entries).sum())
         self.figures["bytes"] += int(entries["stored_length"].sum(dtype=np.uint64))
@@ -234,7 +237,7 @@ def _settings(parts: BackupParts) -> BackupContents:
     return BackupContents(
         learnt=parts.learnt.states(),
         key_ids={namespace: b"".join(sorted(ids)) for namespace, ids in needed.items()},
-        tenants=dict.fromkeys(parts.sources.subtenants, "{}") | tenant_settings(config),
+        tenants=tenant_settings(config),
         key_rules=parts.fairness.key_rules.text,
         value_marks=parts.values.known().raw,
         has_policy=bool(config.security.policy_file),

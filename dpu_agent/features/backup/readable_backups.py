@@ -12,14 +12,16 @@ from dpu_agent.features.backup.packs import by_pack, decoded_blocks, read_pack
 from dpu_agent.features.backup.parts import BackupParts
 from dpu_agent.features.backup.repository import Repository
 from dpu_agent.features.backup.restored_conversations import RestoredConversations
-from dpu_agent.features.backup.restored_keys import inherited_ids
+from dpu_agent.features.backup.restored_keys import owner_names
 from dpu_agent.features.backup.upkeep import has_unlisted_bytes, remove_unlisted_bytes
 from dpu_agent.features.backup.warden import Warden
-from dpu_agent.features.clearing.feature import Clearing
+from dpu_agent.features.clearing.finding import blocks_in
+from dpu_agent.features.clearing.scope import Scope
 from dpu_agent.features.clearing.tenant_blocks import TenantBlocks
 from dpu_agent.offload.frames import data_key_id
 from dpu_agent.segments.direct_file import aligned_buffer
 from dpu_agent.segments.requests import Advance
+from dpu_agent.tenants.owner_names import OwnerName
 from dpu_agent.tiers.lower_tier import key_rows
 from kvlane.control.conversations import require_name
 from kvlane.control.v1.backups_pb2 import BackupContents
@@ -97,9 +99,9 @@ class _Search:
             backup = repository.read(name)
             if any(map(self._has_tokens, repository.conversations_of(name, backup))):
                 return True
-            names = *backup.contents.tenants, *backup.contents.key_ids
-            ids = inherited_ids(backup.contents, repository.blocks_of(name, backup))
-            whose = self._parts.feature(Clearing).blocks_of(self._tenant, *names, inherited_ids=ids)
+            names = owner_names(backup.contents, repository.blocks_of(name, backup))
+            names += map(OwnerName.of_namespace, backup.contents.key_ids)
+            whose = blocks_in(self._parts, Scope(self._tenant), names)
             return any(self._has_blocks(each, whose) for each in repository.blocks_of(name, backup))
         except StorageFormatError:
             return True

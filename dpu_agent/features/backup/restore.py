@@ -35,11 +35,10 @@ from dpu_agent.features.backup.packs import PackWorkers, by_pack, decoded_blocks
 from dpu_agent.features.backup.parts import BackupParts
 from dpu_agent.features.backup.repository import SPARED, Repository
 from dpu_agent.features.backup.restored_conversations import RestoredConversations
-from dpu_agent.features.backup.restored_keys import adopt_keys
+from dpu_agent.features.backup.restored_keys import adopt_keys, ids_of_tenant
 from dpu_agent.features.backup.restored_room import RoomPlan, Wanted
 from dpu_agent.offload.frames import data_key_id
 from dpu_agent.segments.requests import Advance
-from dpu_agent.tenants.sources import tenant_id
 from dpu_agent.tiers.lower_tier import Mask, key_rows
 from kvlane.capsule import KeyArray
 from kvlane.control.v1.backups_pb2 import BackupContents
@@ -123,6 +122,8 @@ class _Restore:
         self._parts, self._repository, self._advance = parts, repository, advance
         self._name = repository.chosen(request.backup)
         self._tenant, self._backup = request.tenant, repository.read(self._name)
+        saved, contents = repository.blocks_of(self._name, self._backup), self._backup.contents
+        self._ids = ids_of_tenant(self._tenant, contents, saved) if self._tenant else None
         self._began = parts.agent.replicas.latest_stamp()
         self._values = parts.values.begin_restore(
             self._backup.contents.value_marks,
@@ -241,13 +242,12 @@ class _Restore:
 
     def _wanted(self, *, persists: bool = False) -> Iterator[Wanted]:
         """With ``persists``, the present values of persistent keys become persistent too."""
-        tenants = _ids_of(self._tenant, self._backup.contents) if self._tenant else None
         self._values.begin_walk()
         for saved in self._repository.blocks_of(self._name, self._backup):
             entries = saved
-            if tenants is not None:
+            if self._ids is not None:
                 entries = saved[
-                    self._listed.has(key_array(saved)) | np.isin(saved["tenant"], tenants)
+                    self._listed.has(key_array(saved)) | np.isin(saved["tenant"], self._ids)
                 ]
             entries = self._values.choose(entries, self._stamps_of, persists=persists)
             keys = key_array(entries)
@@ -328,16 +328,6 @@ class _Restore:
                 f"{cached} persistent NVMe values exist only as cache, and all else is "
                 f"restored; see `kvlane status` for full disks or silent nodes, and restore again"
             )
-
-
-def _ids_of(tenant: str, contents: BackupContents) -> NDArray[np.uint64]:
-    """Blocks name the longest tenant with a share that covers them, or else the shortest name."""
-    names = [tenant, *(name for name in contents.tenants if tenant in names_of(name))]
-    if "/" in tenant and '"share"' not in contents.tenants.get(tenant, ""):
-        raise ConfigError(
-            f"the blocks of {tenant!r} are not told apart; restore {names_of(tenant)[-1]!r}"
-        )
-    return np.array([*map(tenant_id, names)], np.uint64)
 
 
 def _adopt_key_ids(parts: BackupParts, contents: BackupContents, tenant: str) -> set[bytes]:

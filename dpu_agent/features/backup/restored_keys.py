@@ -6,7 +6,9 @@ import json
 from collections.abc import Callable, Iterable, Iterator
 
 import numpy as np
+from numpy.typing import NDArray
 
+from dpu_agent.base.tenant_names import names_of
 from dpu_agent.cluster.deletions.value_marks import ValueMarks
 from dpu_agent.core.block_entries import Entries, key_array
 from dpu_agent.data.fairness.key_rules import KeyRules
@@ -14,6 +16,7 @@ from dpu_agent.features.backup.parts import BackupParts
 from dpu_agent.features.backup.restored_room import Wanted
 from dpu_agent.features.isolation.feature import Isolation
 from dpu_agent.features.isolation.hidden_blocks import hidden_by
+from dpu_agent.tenants.owner_names import OwnerName, tenant_id
 from kvlane.control.v1.backups_pb2 import BackupContents
 from kvlane.errors import ConfigError, StorageFormatError
 
@@ -33,21 +36,35 @@ def rules_of(contents: BackupContents) -> KeyRules:
     return KeyRules.among(with_quota, [name for name in entries if "stored_bytes" in entries[name]])
 
 
-def inherited_ids(contents: BackupContents, blocks: Iterable[Entries]) -> set[int]:
-    """Return the tenants' ids of a manifest up to version 4, which names no former share."""
-    if contents.key_rules:
-        return set()
-    return {each for entries in blocks for each in np.unique(entries["tenant"]).tolist()}
+def owner_names(contents: BackupContents, blocks: Iterable[Entries]) -> list[OwnerName]:
+    """Return what a backup tells of its ids. Up to version 4, it names no former share."""
+    names = [*map(OwnerName.parse, contents.owner_names)]
+    names += map(OwnerName.of_tenant, contents.tenants)
+    if not contents.key_rules:
+        ids = {each for entries in blocks for each in np.unique(entries["tenant"]).tolist()}
+        names += map(OwnerName, sorted(ids))
+    return names
+
+
+def ids_of_tenant(
+    tenant: str, contents: BackupContents, blocks: Iterable[Entries]
+) -> NDArray[np.uint64]:
+    """Return the ids of a tenant's blocks; raise ``ConfigError`` if some lie among others'."""
+    if "/" in tenant and '"share"' not in contents.tenants.get(tenant, ""):
+        above = np.array([*map(tenant_id, names_of(tenant)[1:])], np.uint64)
+        if any(np.isin(entries["tenant"], above).any() for entries in blocks):
+            raise ConfigError(
+                f"the blocks of {tenant!r} are not told apart; restore {names_of(tenant)[-1]!r}"
+            )
+    ids = [each.id for each in owner_names(contents, ()) if tenant in names_of(each.name)]
+    return np.array([tenant_id(tenant), *ids], np.uint64)
 
 
 def adopt_keys(
     parts: BackupParts, contents: BackupContents, walk: Callable[[], Iterator[Wanted]]
 ) -> None:
     """Take the backup's keys for the tenants that it has blocks of, or raise ``ConfigError``."""
-    names = [name for name in contents.tenants if "/" in name]
-    ids = inherited_ids(contents, (each.entries for each in walk()))
-    if names or ids:
-        parts.on_loop(parts.feature(Isolation).remember(names, ids))
+    parts.sources.names.learn(owner_names(contents, (each.entries for each in walk())))
     values = ValueMarks(parts.values.known().raw + contents.value_marks)
     if contents.has_policy != bool(parts.config().security.policy_file):
         _require_only_cache(walk(), values, has_policy=contents.has_policy)

@@ -32,7 +32,7 @@ class CustomerBlocks(TenantBlocks):
     """The blocks of the customer whose label ends the name."""
 
     def __init__(self, name: str, sources: Sources) -> None:
-        super().__init__(name, sources, ())
+        super().__init__(name, sources)
         self.customer = labelled_customer(name)
 
     def has_conversation(self, record: ConversationRecord) -> bool:
@@ -68,15 +68,14 @@ def names_around(name: str, sources: Sources) -> set[str]:
     customer, tenant = labelled_customer(name), name.rpartition("/")[0]
     if tenant and tenant_bits(tenant) == customer >> SALT_BITS:
         return {names_of(tenant)[-1]}
-    namespaces = {each.name for each, _ in sources.listed() if each is not None}
-    return {each for each in namespaces if may_be_in(customer, each)}
+    return _engines_of(customer, sources)
 
 
 def find_customer(parts: AgentParts, name: str, advance: Advance) -> str:
     """Return the labelled name of the customer that a name with a salt means; "" without one."""
     customer, directory = named_customer(name), parts.offload.key_directory
     found = without_salt(name)
-    if "/" in name and name in parts.config().tenants and _has_engine(customer, parts.sources):
+    if "/" in name and name in parts.config().tenants and _engines_of(customer, parts.sources):
         return found
     if directory and any(labelled_customer(k.tenant) == customer for k in directory.tenants()):
         return found
@@ -87,5 +86,6 @@ def find_customer(parts: AgentParts, name: str, advance: Advance) -> str:
     return ""
 
 
-def _has_engine(customer: int, sources: Sources) -> bool:
-    return any(each and may_be_in(customer, each.name) for each, _ in sources.listed())
+def _engines_of(customer: int, sources: Sources) -> set[str]:
+    namespaces = {each.name for each in sources.names.listed() if each.is_namespace}
+    return {each for each in namespaces if may_be_in(customer, each)}

@@ -7,7 +7,6 @@ from functools import partial
 from itertools import compress
 from typing import Any
 
-from dpu_agent.base.tenant_names import names_of
 from dpu_agent.cache.cursor import pieces
 from dpu_agent.core.feature import AgentParts
 from dpu_agent.features.clearing.removal import Removal
@@ -129,18 +128,17 @@ def _has_plain(whose: TenantBlocks, entries: Any, read_page: Callable[[int], Any
     return not all(data_key_id(key, read_page(page)) for key, page in own.tolist())
 
 
-def _doubt_about(whose: TenantBlocks, saved_id: int) -> str:
-    tenant = whose.tenant
-    if saved_id in whose.nameless_ids.tolist():
+def _doubt_about(whose: TenantBlocks, owner_id: int) -> str:
+    if (owner := whose.name_of(owner_id)) and owner.name:
         return (
-            f"Plain blocks of an earlier release are left whose owner has no known name, and may "
-            f"be a former share below {tenant!r}; name each former share and each other tenant "
-            f"with `kvlane keys rotate --new NAME`, and run this again."
+            f"Plain blocks are left that may belong to {whose.tenant!r} or to another part of "
+            f"{owner.name!r}; delete them, or destroy the keys of {owner.name!r}."
         )
-    if (shortest := names_of(tenant)[-1]) != tenant:
+    if owner_id:
         return (
-            f"Plain blocks are left that may belong to {tenant!r} or to another part of "
-            f"{shortest!r}; delete them, or destroy the keys of {shortest!r}."
+            f"Plain blocks are left whose owner has no known name, and may be a part of "
+            f"{whose.tenant!r}; name each former share and each other tenant with "
+            f"`kvlane keys rotate --new NAME` and run this again, or clear all tenants."
         )
     return (
         "Plain blocks are left whose files name no tenant; delete them, or stop the agent and "

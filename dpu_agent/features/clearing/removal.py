@@ -16,6 +16,7 @@ import numpy as np
 from dpu_agent.cache.cursor import PIECE_SLOTS, Piece, copies_of, pieces
 from dpu_agent.core.feature import AgentParts
 from dpu_agent.core.local_blocks import NOT_FOUND
+from dpu_agent.features.clearing.finding import count_doubtful
 from dpu_agent.features.clearing.tenant_blocks import TenantBlocks
 from dpu_agent.features.conversations.feature import Conversations
 from dpu_agent.features.traffic.feature import Traffic
@@ -79,6 +80,8 @@ class Removal:
         verb = "erased" if self._erases else "cleared"
         figures = {f"{verb}_{unit}": self._figures[unit] for unit in ("blocks", "bytes")}
         outcome = TaskOutcome(figures=figures | ({} if self._erases else {"kept_blocks": kept}))
+        if not self._erases:
+            outcome.MergeFrom(self._left_in_doubt(advance))
         if not self._is_durable:
             outcome.is_flawed = True
             outcome.notes.append(
@@ -86,6 +89,19 @@ class Removal:
                 f"`kvlane status`."
             )
         return outcome
+
+    def _left_in_doubt(self, advance: Advance) -> TaskOutcome:
+        """Tell of the blocks that would have gone, had their files named their namespace."""
+        doubt = count_doubtful(self._parts, self._whose, advance)
+        if not (count := doubt.cache_blocks + doubt.persistent_blocks * self._takes_persistent):
+            return TaskOutcome()
+        wider = " and ".join(f"tenant {name!r}" for name in sorted(doubt.tenants))
+        note = (
+            f"{count:,} blocks are left that may belong to what was named, because their files do "
+            f"not tell their namespace; to remove them, clear "
+            f"{'all tenants' if '' in doubt.tenants else wider}."
+        )
+        return TaskOutcome(is_flawed=True, figures={"doubtful_blocks": count}, notes=[note])
 
     def _pieces(self, advance: Advance) -> Iterator[Piece]:
         """Yield the blocks of all tiers, and report the progress."""

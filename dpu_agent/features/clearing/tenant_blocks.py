@@ -1,12 +1,13 @@
-"""Tells a tenant's blocks from the others.
+"""Tells the blocks of a tenant, or of some namespaces, from the others by their owners' names.
 
-A block knows its namespace until the agent stops. Files and backups keep only the id of the longest
-tenant with a share or quota that covered it when it was stored, or else of its shortest name.
+A block whose owner is a namespace leaves no doubt. One whose owner is a tenant, as in the files of
+earlier releases, may belong to any name that this tenant covers.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Collection, Iterable
+from enum import IntEnum
 from typing import Any
 
 import numpy as np
@@ -14,84 +15,94 @@ from numpy.typing import NDArray
 
 from dpu_agent.base.tenant_names import names_of
 from dpu_agent.cache.cursor import Piece
-from dpu_agent.tenants.sources import Sources, source_of, tenant_id
+from dpu_agent.tenants.owner_names import OwnerName
+from dpu_agent.tenants.sources import Sources
 from dpu_agent.tiers.lower_tier import Mask
 from kvlane.control.v1.conversations_pb2 import ConversationRecord
 from kvlane.customers import NO_CUSTOMER
 
 Owners = NDArray[np.int64]
-_NO_TENANT = 0
+
+
+class _Verdict(IntEnum):
+    OTHER, DOUBTFUL, OWN = range(3)
 
 
 class TenantBlocks:
-    """Any thread may call. The empty name stands for all tenants."""
+    """Any thread may call. Without a tenant and namespaces, all blocks count."""
 
     customer = NO_CUSTOMER
 
     def __init__(
-        self, tenant: str, sources: Sources, names: Iterable[str], inherited_ids: Iterable[int] = ()
+        self,
+        tenant: str,
+        sources: Sources,
+        names: Iterable[OwnerName] = (),
+        namespaces: Collection[str] = (),
     ) -> None:
-        """``names`` has the known tenants and namespaces, any of which may have had a share.
+        """``names`` may explain the ids of which the agent knows no name."""
+        self.tenant, self._namespaces, self._sources = tenant, namespaces, sources
+        self.is_everything = not (tenant or namespaces)
+        self._around = {each for name in namespaces or [tenant] for each in names_of(name)}
+        given = [*names, *map(OwnerName.of_namespace, [tenant, *namespaces])]
+        above = self._around.union(*(names_of(each.name) for each in given))
+        self._names = {each.id: each for each in given}
+        self._names |= {each.id: each for each in map(OwnerName.of_tenant, above)}
 
-        ``inherited_ids`` adds those of a backup to ``Sources.inherited_ids``.
-        """
-        self.tenant, self._sources = tenant, sources
-        covering = {each for name in (tenant, *names) for each in names_of(name)}
-        self.own_ids = _ids_of(filter(self.covers, covering))
-        nameless = sources.inherited_ids.union(inherited_ids) - {*map(tenant_id, covering)}
-        self.nameless_ids = np.array(sorted(nameless), np.uint64)
-        """The ids without a known name, any of which may be that of a former share."""
-        above = np.append(_ids_of(names_of(tenant)[1:]), np.uint64(_NO_TENANT))
-        self.shared_ids = np.concatenate([above, self.nameless_ids])
-        """The ids under which its blocks may lie among those of other tenants."""
+    def name_of(self, owner_id: int) -> OwnerName | None:
+        """Return what an id stands for; None for a tenant that has nothing to do with these."""
+        known = self._sources.names.get(owner_id)
+        return known if known and known.name else self._names.get(owner_id, known)
+
+    def _verdict(self, owner_id: int) -> _Verdict:
+        if self.is_everything:
+            return _Verdict.OWN
+        if (owner := self.name_of(owner_id)) is None:
+            return _Verdict.OTHER
+        if not owner.name:
+            return _Verdict.DOUBTFUL
+        if owner.is_namespace:
+            return _Verdict.OWN if self.covers(owner.name) else _Verdict.OTHER
+        if self.tenant in names_of(owner.name):
+            return _Verdict.OWN
+        return _Verdict.DOUBTFUL if owner.name in self._around else _Verdict.OTHER
+
+    def _verdicts(self, ids: NDArray[np.uint64]) -> NDArray[np.uint8]:
+        distinct, places = np.unique(ids, return_inverse=True)
+        return np.array([*map(self._verdict, distinct.tolist())], np.uint8)[places]
+
+    def _of_owners(self, owners: Owners, verdict: _Verdict) -> Mask:
+        distinct, places = np.unique(owners, return_inverse=True)
+        has_it: Mask = self._verdicts(self._sources.saved_ids_of(distinct)) == verdict
+        return has_it[places]
 
     def covers(self, namespace: str) -> bool:
-        """Return whether a namespace is the tenant's."""
-        return not self.tenant or self.tenant in names_of(namespace)
+        """Return whether a namespace counts."""
+        is_named = namespace in self._namespaces or self.tenant in names_of(namespace)
+        return self.is_everything or is_named
 
     def has_conversation(self, record: ConversationRecord) -> bool:
-        """Return whether a conversation is the tenant's."""
+        """Return whether a conversation counts."""
         return self.covers(record.facts.namespace)
 
     def are_own(self, piece: Piece) -> Mask:
-        """Return which blocks are surely the tenant's."""
-        return self._has_owners(piece.owners)
+        """Return which blocks surely count."""
+        return self._of_owners(piece.owners, _Verdict.OWN)
 
     def has_sampled(self, owners: Owners, _customers: Owners, /) -> Mask:
-        """Return which keys of the hit curve's sample are the tenant's."""
-        return self._has_owners(owners)
-
-    def _has_owners(self, owners: Owners) -> Mask:
-        def is_own(owner: int) -> bool:
-            if (namespace := self._sources.namespace_of(source_of(owner))) is not None:
-                return self.covers(namespace.name)
-            return not self.tenant or np.uint64(self._sources.id_of(owner)) in self.own_ids
-
-        return _for_each(owners, is_own)
+        """Return which keys of the hit curve's sample count."""
+        return self._of_owners(owners, _Verdict.OWN)
 
     def are_doubtful(self, piece: Piece) -> Mask:
-        """Return which blocks may be the tenant's or another's."""
-
-        def is_doubtful(owner: int) -> bool:
-            has_name = self._sources.namespace_of(source_of(owner)) is not None
-            return not has_name and np.uint64(self._sources.id_of(owner)) in self.shared_ids
-
-        return _for_each(piece.owners, is_doubtful)
+        """Return which blocks may count, or may be another's."""
+        return self._of_owners(piece.owners, _Verdict.DOUBTFUL)
 
     def surely_has(self, entries: Any) -> Mask:
-        """Return which entries of files or backups are surely the tenant's."""
-        return np.isin(entries["tenant"], self.own_ids)
+        """Return which entries of files or backups surely count."""
+        is_own: Mask = self._verdicts(entries["tenant"]) == _Verdict.OWN
+        return is_own
 
     def may_have(self, entries: Any) -> Mask:
-        """Return which entries of files or backups may be the tenant's."""
-        ids = np.concatenate([self.own_ids, self.shared_ids])
-        return np.isin(entries["tenant"], ids) | (not self.tenant)
-
-
-def _ids_of(names: Iterable[str]) -> NDArray[np.uint64]:
-    return np.array([*map(tenant_id, names)], np.uint64)
-
-
-def _for_each(owners: Owners, test: Callable[[int], bool]) -> Mask:
-    distinct, places = np.unique(owners, return_inverse=True)
-    return np.array([*map(test, distinct.tolist())], np.bool_)[places]
+        """Return which entries of files or backups may count."""
+        may_count: Mask = self._verdicts(entries["tenant"]) != _Verdict.OTHER
+        return may_count

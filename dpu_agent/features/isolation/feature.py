@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
 
@@ -29,8 +29,10 @@ from dpu_agent.features.isolation.hidden_blocks import (
 )
 from dpu_agent.segments.entry_list import Life
 from dpu_agent.tenants.isolation import IsolationRecord
+from dpu_agent.tenants.owner_names import FILE_NAME, OwnerName, has_tag, tenant_id
 from dpu_agent.tiers.ssd.nvme import readable_directories
 from kvlane.errors import ConfigError, DrainingError, StorageError
+from kvlane.limits import MAX_OWNER_NAMES
 
 CONSENT = "accept-policy-change"
 """The operator creates this file in a directory, so that a start deletes the blocks it hides."""
@@ -56,7 +58,7 @@ class Isolation(Feature):
 
     def __init__(self, parts: AgentParts) -> None:
         super().__init__(parts)
-        folders = readable_directories(parts.config().nvme).split(":")
+        self._folders = folders = readable_directories(parts.config().nvme).split(":")
         self._record = IsolationRecord(folders)
         self._consents = [Path(folder, CONSENT) for folder in folders if folder]
         self._has_policy = bool(parts.config().security.policy_file)
@@ -69,7 +71,8 @@ class Isolation(Feature):
         """Whether no earlier start has told the rules."""
         self.needs_rules = False
         """Whether other rules are known to hide persistent or held blocks of this agent."""
-        parts.agent.mirrored.each.append(self._record.file)
+        self._inherited_ids: Collection[int] = ()
+        parts.agent.mirrored.each += self._record.file, parts.sources.names
         parts.agent.admit_by(self._await_rules)
 
     @property
@@ -86,7 +89,7 @@ class Isolation(Feature):
 
     def _open(self) -> None:
         found, rules = self._record.found, self._stored_rules()
-        self._inherit_ids()
+        self._open_names()
         is_change = found is not None and found.has_policy != self._has_policy
         if is_change:
             stored, remedy = ("without", "remove") if self._has_policy else ("with", "set")
@@ -111,15 +114,33 @@ class Isolation(Feature):
             with suppress(OSError):
                 consent.unlink(missing_ok=True)
 
-    def _inherit_ids(self) -> None:
-        """Without a list, an earlier release may have written any record, also a deleted one."""
-        found, files, sources = self._record.found, self.parts.files, self.parts.sources
+    def _open_names(self) -> None:
+        found, sources = self._record.found, self.parts.sources
+        names = sources.names
+        names.read(self._folders)  # another agent may have had the directories at the first read
         if found is not None and found.inherited_ids is not None:
-            sources.inherit(found.inherited_ids)
-        elif files is not None:
-            for life in (Life.LIVE, Life.DELETED, Life.DEAD):
-                for _, records in files.log.cursor(life=life).rest():
-                    sources.inherit(np.unique(records["tenant"]).tolist())
+            self._inherited_ids = found.inherited_ids
+        else:  # an earlier release may have written any record
+            self._inherited_ids = [e for e in self._ids_in_files() if e and not has_tag(e)]
+        names.learn(map(OwnerName, self._inherited_ids))
+        if names.is_crowded:
+            names.retain(self._ids_in_files() | sources.ids())
+        names.scrub()
+        for entry in sorted(sources.entries):  # while the file has room
+            names.keep(tenant_id(entry))
+
+    def _ids_in_files(self) -> set[int]:
+        """Deleted records count too, because their bytes are still there."""
+        files, ids = self.parts.files, set[int]()
+        for life in (Life.LIVE, Life.DELETED, Life.DEAD):
+            for _, records in files.log.cursor(life=life).rest() if files else ():
+                ids.update(np.unique(records["tenant"]).tolist())
+        return ids
+
+    def causes(self) -> dict[str, str]:
+        if not self.parts.sources.names.is_full:
+            return {}
+        return {"owner_names_full": f"{FILE_NAME} has {MAX_OWNER_NAMES:,} names, and takes no more"}
 
     def _stored_rules(self) -> KeyRules:
         """A member also keeps the rules that only the blocks of other members need."""
@@ -146,12 +167,11 @@ class Isolation(Feature):
 
     def _save(self, rules: KeyRules, *, is_change: bool = True) -> None:
         """Only a change must be durable at once, so that a full disk stops no usual start."""
-        sources = self.parts.sources
         is_saved = self._record.write(
             rules,
-            sources.subtenants,
+            self._record.found.subtenants if self._record.found else (),
             has_policy=self._has_policy,
-            inherited_ids=sources.inherited_ids,
+            inherited_ids=self._inherited_ids,
             max_ages_s=self._max_ages_s,
         )
         if is_change and not is_saved:
@@ -169,12 +189,6 @@ class Isolation(Feature):
         if (tenant := names_of(namespace)[-1]) in self._changing:
             return f"the agent is adopting other keys for tenant {tenant!r}; connect again"
         return self._peers.dispute(namespace)
-
-    async def remember(self, names: Iterable[str], inherited_ids: Iterable[int]) -> None:
-        """Learn the names and ids of tenants whose blocks are about to arrive."""
-        async with self._turn:
-            if self.parts.sources.remember(names) | self.parts.sources.inherit(inherited_ids):
-                await asyncio.to_thread(self._save, self.rules)
 
     async def switch(self, rules: KeyRules) -> int:
         """Take other rules and return 0, or else count the promised blocks that they would hide."""

@@ -16,7 +16,8 @@ from dpu_agent.cache.cursor import pieces
 from dpu_agent.core.feature import AgentParts
 from dpu_agent.core.value_rules import ValueRules
 from dpu_agent.data.fairness.key_rules import KeyRules
-from dpu_agent.tenants.sources import Sources, marks_of, tenant_id
+from dpu_agent.tenants.owner_names import tenant_id
+from dpu_agent.tenants.sources import Sources, marks_of
 from dpu_agent.tiers.lower_tier import Mask
 from kvlane.capsule import KeyArray, KeyStatus
 from kvlane.errors import StorageError

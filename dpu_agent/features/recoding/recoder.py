@@ -23,7 +23,7 @@ from dpu_agent.offload.frames import Bytes
 from dpu_agent.segments.direct_file import aligned_buffer
 from dpu_agent.segments.layout import padded
 from dpu_agent.tenants.config import TenantConfig
-from dpu_agent.tenants.sources import tenant_id
+from dpu_agent.tenants.owner_names import tenant_id
 from dpu_agent.tiers.lower_tier import key_rows
 from kvlane.capsule import KeyArray
 from kvlane.errors import KvlaneError

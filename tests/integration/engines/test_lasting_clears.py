@@ -97,7 +97,6 @@ def test_a_generation_outlasts_restarts_and_damage(tmp_path):
         told.append(again.generation)
         outcome = run(agent, "clear --yes --namespace=team/model")
         assert outcome["cleared_blocks"] == 1
-        assert "its other namespaces" in outcome["notes"][0]
     for file in tmp_path.rglob("generations.json"):
         file.write_text("")
     with running(*options) as agent, linked(agent.control) as last:

@@ -51,7 +51,6 @@ def test_a_tenant_is_cleared_from_all_tiers_for_good(tmp_path, layout):
         agent.process.wait()
     with running(*options, memory="1MiB") as agent:
         assert [found(agent, CACHE, name) for name in names] == [CACHE] * 3
-        assert "not told apart" in run(agent, "clear --yes --tenant=team-a/model", 2)
         assert "knows 'team-a', 'team-ab')" in run(agent, "clear --yes --tenant=team", 2)
         progress = []
         client = AdminClient(agent.control)

@@ -25,6 +25,7 @@ from dpu_agent.features.cluster.replication.offer_window import OfferWindow
 from dpu_agent.features.cluster.transport.edge import Edge
 from dpu_agent.features.cluster.transport.liveness import while_alive
 from dpu_agent.features.cluster.transport.sockets import PEER_ERRORS, Channel
+from dpu_agent.tenants.owner_names import OwnerName
 from dpu_agent.tenants.sources import Sources, shareless_owner, source_of
 from dpu_agent.tiers.lower_tier import Mask, fitting_count
 from kvlane.capsule import KeyArray, KeyStatus
@@ -139,7 +140,9 @@ class Offers:
         if (namespace := self._sources.namespace_of(source)) is not None:
             offer.namespace.CopyFrom(namespace_message(namespace))
         else:
-            offer.tenant = self._sources.id_of(shareless_owner(source))
+            offer.tenant = self._sources.entry_id_of(source)
+            if name := self._sources.names.get(self._sources.id_of(shareless_owner(source))):
+                offer.owner_name.CopyFrom(name.message)
         asked = edge.ask_again(taker.address, Packet(offer=offer, receiver=taker.boot))
         limit_s = 2 * edge.call_timeout_s + terms.persistent * _SYNC_S
         try:
@@ -169,9 +172,7 @@ class Offers:
             channel.close()
             return
         holder, keys = await self._edge.meet(packet), rows_of(offer.keys)
-        owner = self._sources.owner_of_id(offer.tenant)
-        if offer.HasField("namespace"):
-            owner = self._sources.owner_of(namespace_from_message(offer.namespace))
+        owner = self._owner_in(offer)
         offered = versions_in(offer.versions, len(keys))
         most = None if offer.may_evict else self._own.spare_blocks
         if not offer.persistent:  # cache replaces no persistent block
@@ -187,6 +188,13 @@ class Offers:
             channel.close()
         else:
             channel.send(Packet(found=statuses.tobytes()))
+
+    def _owner_in(self, offer: Offer) -> int:
+        if offer.HasField("namespace"):
+            return self._sources.owner_of(namespace_from_message(offer.namespace))
+        if offer.HasField("owner_name"):
+            return self._sources.owner_of_told(OwnerName.parse(offer.owner_name))
+        return self._sources.owner_of_id(offer.tenant)
 
     async def _persist(self, keys: KeyArray, statuses: Statuses, offer: Offer) -> None:
         """A newer block stands in for the offered one, so it must last too."""

@@ -5,7 +5,8 @@ import pytest
 
 from dpu_agent.cache._source_kernels import MAX_SOURCE
 from dpu_agent.data.fairness.config import TenantQuota
-from dpu_agent.tenants.sources import Sources, source_of, tenant_id
+from dpu_agent.tenants.owner_names import tenant_id
+from dpu_agent.tenants.sources import Sources, source_of
 from kvlane.namespace import Namespace
 
 LIMIT = TenantQuota(stored_bytes=1 << 20)
@@ -22,14 +23,17 @@ def test_a_block_keeps_its_limit_over_a_restart(name, tenant):
     before, after = Sources(SHARES, QUOTAS), Sources(SHARES, QUOTAS)
     owner = before.owner_of(Namespace(name=name))
     assert is_counted_for(before, owner, tenant)
+    assert is_counted_for(after, after.owner_of_id(before.entry_id_of(source_of(owner))), tenant)
+    after.names.learn(before.names.listed())
     assert is_counted_for(after, after.owner_of_id(before.id_of(owner)), tenant)
 
 
 @pytest.mark.parametrize("name", COUNTED)
 def test_the_blocks_of_a_removed_entry_go_to_the_tenant_above(name):
     before, after = Sources(SHARES, QUOTAS), Sources(quotas={name[0]: LIMIT})
-    after.remember(before.subtenants)
-    owner = after.owner_of_id(before.id_of(before.owner_of_name(name)))
+    saved = before.id_of(before.owner_of_name(name))
+    after.names.learn(before.names.listed())
+    owner = after.owner_of_id(saved)
     assert is_counted_for(after, owner, name[0])
     assert after.ids_of(np.array([owner])).tolist() == [tenant_id(name[0])]
 
