@@ -89,6 +89,11 @@ CONDITIONS: Mapping[str, Condition] = {
         remedy="clear the namespaces that are not in use; a start forgets each name whose "
         "blocks have been overwritten",
     ),
+    "owner_names_lost": Condition(
+        begins="a start finds blocks whose namespace no mirror of `owners.log` names",
+        meanwhile="they are served, but count for no tenant, and a clear reports them as left",
+        remedy="let their hosts connect; or clear all tenants, and restart the agent",
+    ),
     "index_too_large": Condition(
         begins="at the start, the memory that is left would not hold the SSD tier's full index",
         meanwhile="all is served, until the index outgrows the memory",

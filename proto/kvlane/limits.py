@@ -58,8 +58,6 @@ MAX_CUSTOMER_KEYS = 10_000
 MAX_TENANT_ENTRIES = 1024
 MAX_OWNER_NAMES = 1 << 15
 """The names in ``owners.log``. The blocks of further namespaces record only their tenant."""
-MAX_TENANT_NAMES = 1 << 14
-"""The present and former entries of tenants whose blocks an agent recognises."""
 MAX_CLEARED_NAMES = 4096
 """The tenants and namespaces with a generation of their own. One more raises that of all."""
 MAX_DOUBTFUL_HITS = 32
