@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 from dpu_agent.base._ticket_kernels import enter, leave
 from dpu_agent.cache import _slot_kernels as slot_table
 from dpu_agent.cache import _store_kernels as batches
+from dpu_agent.cache._age_kernels import date, stamps_at, stored_s_of
 from dpu_agent.cache._demotion_kernels import choose_victims, unpin_held
 from dpu_agent.cache._index_kernels import KeyWords, find, find_all
 from dpu_agent.cache._room_kernels import StoreArrays, drop_pin
@@ -30,7 +31,6 @@ NO_ROOM, NOT_NEEDED = -1, -2
 """Results of ``reserve_copy`` other than a slot."""
 _PUBLISHED, _WRITING = int(SlotState.PUBLISHED), int(SlotState.WRITING)
 _EVICTED_AT_ONCE = 64
-_stamps_at = accessor(StampsRecord)
 _stamp_row_at = accessor(StampRow)
 
 
@@ -97,7 +97,7 @@ def stamp_of(arrays: StoreArrays, stamps: Address[StampsRecord], key: KeyWords) 
     enter(arrays.gate)
     slot, stamp = batches.find_published(arrays, key)[0], as_int(ABSENT)
     if slot >= 0:
-        row = _stamp_row_at(_stamps_at(stamps, 0).rows, slot)
+        row = _stamp_row_at(stamps_at(stamps, 0).rows, slot)
         stamp = row.stamp if row.generation == arrays.table[slot].generation else 0
     leave(arrays.gate)
     return int(stamp)
@@ -110,9 +110,10 @@ def copy_stamp(
     lower_stamps: Address[StampsRecord],
     copy: Copy,
 ) -> None:
-    """Give a reserved slot the stamp of its lower block."""
+    """Give a reserved slot the stamp and the second of its lower block."""
     check(0 <= copy.slot < len(upper.table) and copy.source >= 0)
-    below, above = _stamps_at(lower_stamps, 0), _stamps_at(upper_stamps, 0)
+    below, above = stamps_at(lower_stamps, 0), stamps_at(upper_stamps, 0)
+    date(above, copy.slot, stored_s_of(below, copy.source))  # ``end_copy`` checks the source
     if below.highest == 0:
         return
     source, target = _stamp_row_at(below.rows, copy.source), _stamp_row_at(above.rows, copy.slot)

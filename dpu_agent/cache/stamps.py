@@ -1,18 +1,24 @@
-"""The stamps of a store's blocks, which give their writes a place in the order of a cluster.
+"""The times of a store's blocks: stamps, which give their writes a place in the order of a
+cluster, and the seconds from which their ``ages`` count.
 
 They lie beside the slots, and a lane only copies them when it promotes. A block that a host has
 just stored has the stamp 0, and an agent that works alone gives no memory to any.
+Nor does an agent without ``max_age_s`` give memory to seconds.
 """
 
 from __future__ import annotations
 
 import numpy as np
-from numpy.typing import NDArray
+from numpy.typing import ArrayLike, NDArray
 
 from dpu_agent.cache.policy.base import SlotArray
 from kvlane.kernels.native.records import Address, dtype_of, field
 
 Stamps = NDArray[np.int64]
+UNDATED = 0
+"""The second of a block whose age does not count."""
+NO_BLOCK = -1
+"""The second of a key without a block."""
 
 
 class StampRow:
@@ -27,10 +33,15 @@ STAMP_ROW = dtype_of(StampRow)
 
 
 class StampsRecord:
-    """The stamps of one store."""
+    """The times of one store."""
 
     highest: int
     rows: Address[StampRow]
+    stored_s: Address[np.uint32]  # one for each slot
+    latest_stored_s: int  # UNDATED until a block has a second; then every writer dates its slots
+    clock_offset_ns: int  # these three only in the top tier; see AgeClock
+    clock_lead_s: int
+    expired_blocks: int
 
 
 STAMPS = dtype_of(StampsRecord)
@@ -56,13 +67,40 @@ class SlotStamps:
     def __init__(self, table: NDArray[np.void]) -> None:
         self._generations = table["generation"]
         self._rows = np.zeros(len(table), STAMP_ROW)
-        self._record = np.array([(0, self._rows.ctypes.data)], STAMPS)
-        self.address: Address[StampsRecord] = Address(self._record.ctypes.data)
+        self._stored_s = np.zeros(len(table), np.uint32)
+        self.record = np.zeros(1, STAMPS)
+        self.record["rows"] = self._rows.ctypes.data
+        self.record["stored_s"] = self._stored_s.ctypes.data
+        self.address: Address[StampsRecord] = Address(self.record.ctypes.data)
 
     @property
     def highest(self) -> int:
         """The highest stamp that any block has had."""
-        return int(self._record["highest"][0])
+        return int(self.record["highest"][0])
+
+    @property
+    def latest_stored_s(self) -> int:
+        """About the highest second that any block has had."""
+        return int(self.record["latest_stored_s"][0])
+
+    def stored_s(self, slots: SlotArray) -> NDArray[np.int64]:
+        """Return the second at which each slot's block was first stored, or ``UNDATED``."""
+        if not self.latest_stored_s:
+            return np.zeros(len(slots), np.int64)
+        return self._stored_s[slots].astype(np.int64)
+
+    def date(self, slots: SlotArray, stored_s: ArrayLike) -> None:
+        """Give reserved slots the seconds of their blocks."""
+        if (latest_s := int(np.asarray(stored_s).max(initial=UNDATED))) > self.latest_stored_s:
+            self.record["latest_stored_s"] = latest_s
+        if self.latest_stored_s:
+            self._stored_s[slots] = stored_s
+
+    def inherit(self, slots: SlotArray, tier: SlotStamps, originals: SlotArray) -> None:
+        """Give reserved slots the stamps and the seconds of another tier's pinned blocks."""
+        self.assign(slots, tier.of(originals))
+        if tier.latest_stored_s or self.latest_stored_s:
+            self.date(slots, tier.stored_s(originals))
 
     def of(self, slots: SlotArray) -> Stamps:
         """Return each slot's stamp."""
@@ -98,4 +136,4 @@ class SlotStamps:
         rows["is_unsynced"] = is_unsynced
         self._rows[slots] = rows
         if (highest := int(stamps.max(initial=0))) > self.highest:
-            self._record["highest"] = highest
+            self.record["highest"] = highest

@@ -9,8 +9,10 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from dpu_agent.cache.ages import AgeClock, stored_s_in
 from dpu_agent.cache.cursor import Piece, pieces
 from dpu_agent.cache.policy.base import SlotArray
+from dpu_agent.cache.stamps import NO_BLOCK
 from dpu_agent.cache.store import BlockStore
 from dpu_agent.core.open_tiers import OpenedTiers
 from dpu_agent.offload.slots import SlotBytes
@@ -19,7 +21,7 @@ from dpu_agent.segments.reads.cursor import LiveRecords
 from dpu_agent.segments.requests import ItemStatus, Record
 from dpu_agent.tenants.sources import Sources
 from dpu_agent.tiers.lower_tier import Mask, present
-from dpu_agent.tiers.ssd.encoded_block import plain_facts
+from dpu_agent.tiers.ssd.encoded_block import plain_facts, stored_s_of
 from kvlane.capsule import KeyArray
 from kvlane.kernels.native.rawmem import crc32
 from kvlane.limits import BACKUP_PART_BLOCKS, KEY_BYTES
@@ -40,6 +42,7 @@ ENTRY = np.dtype(
         ("offset", "<u4"),
         ("digest", "V16"),  # zeros until a backup has read the block
         ("stamp", "<i8"),  # at first the record's, without its marks; 0 outside of a cluster
+        ("stored_s", "<u4"),  # the Unix second of its first STORE, or ``UNDATED``
     ]
 )
 """One block, with its place in a backup."""
@@ -88,7 +91,7 @@ def plain_entries(piece: Piece) -> Entries:
     return entries
 
 
-def _in_files(parts: Iterator[LiveRecords]) -> Iterator[Entries]:
+def _in_files(parts: Iterator[LiveRecords], clock: AgeClock) -> Iterator[Entries]:
     for _, records in parts:
         for first in range(0, len(records), BACKUP_PART_BLOCKS):
             rows = records[first : first + BACKUP_PART_BLOCKS]
@@ -96,6 +99,7 @@ def _in_files(parts: Iterator[LiveRecords]) -> Iterator[Entries]:
             for name in ("key", "tenant", "flags", "stamp"):
                 entries[name] = rows[name]
             entries["write"] = rows["sequence"]
+            entries["stored_s"] = clock.to_wall(stored_s_of(rows))
             entries["length"], entries["checksum"] = plain_facts(rows)
             entries["stored_length"], entries["stored_checksum"] = rows["length"], rows["checksum"]
             yield entries
@@ -125,7 +129,7 @@ class TierReader:
     def __init__(self, tiers: OpenedTiers, sources: Sources) -> None:
         self._files, self._sources = tiers.files, sources
         top = tiers.ports[0]
-        self._stores = top.stores
+        self._stores, self._clock = top.stores, AgeClock(top.store)
         self._memories = [(top.store, SlotBytes(top.store, top.pool.arena))]
         if tiers.lower is not None and (below := tiers.lower.memory) is not None:
             self._memories.append((below.store, SlotBytes(below.store, below.arena)))
@@ -151,13 +155,13 @@ class TierReader:
     def _listed(self) -> Iterator[Entries]:
         """Blocks move from memory into open segments, so those are read last."""
         cursor = self._files and self._files.log.cursor(self._note_unlisted)
-        yield from _in_files(cursor.settled()) if cursor else ()
+        yield from _in_files(cursor.settled(), self._clock) if cursor else ()
         newest: deque[Entries] = deque()
         for entries in self._in_memory():
             newest.append(entries)
             if len(newest) > _HELD_BACK_PIECES:
                 yield newest.popleft()
-        yield from _in_files(cursor.rest()) if cursor else ()
+        yield from _in_files(cursor.rest(), self._clock) if cursor else ()
         yield from newest
 
     def _note_unlisted(self, blocks: int) -> None:
@@ -165,13 +169,22 @@ class TierReader:
 
     def _in_memory(self) -> Iterator[Entries]:
         for piece in pieces(self._stores, once=not self.unlisted, tiers=len(self._memories)):
-            yield self._entries_of(piece)
+            entries, store = self._entries_of(piece), self._stores[piece.tier]
+            # Without a pin, the slot may have another block by now, and its second.
+            is_same = store.generations(piece.slots) == piece.generations
+            if store.stamps.latest_stored_s and not is_same.all():
+                stored_s = stored_s_in(self._stores, piece.keys)
+                entries["stored_s"] = self._clock.to_wall(stored_s)
+                entries = entries[stored_s != NO_BLOCK]
+            yield entries
 
     def _entries_of(self, piece: Piece) -> Entries:
         entries = plain_entries(piece)
         entries["write"] = piece.slots << _SLOT_SHIFT | piece.generations
         entries["write"] |= np.uint64(IN_MEMORY | piece.tier << _TIER_SHIFT)
         entries["tenant"] = self._sources.saved_ids_of(piece.owners)
+        stored_s = self._stores[piece.tier].stamps.stored_s(piece.slots)
+        entries["stored_s"] = self._clock.to_wall(stored_s)
         return entries
 
     def describe_pinned(self, slots: SlotArray) -> Entries:

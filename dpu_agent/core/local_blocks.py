@@ -9,14 +9,16 @@ from contextlib import asynccontextmanager, contextmanager
 from typing import NamedTuple
 
 import numpy as np
-from numpy.typing import NDArray
+from numpy.typing import ArrayLike, NDArray
 
+from dpu_agent.cache.ages import expire_in_only_tier
 from dpu_agent.cache.cursor import pieces
 from dpu_agent.cache.index import key_words
 from dpu_agent.cache.policy.base import ANYBODY, SlotArray
-from dpu_agent.cache.stamps import Stamps
+from dpu_agent.cache.stamps import UNDATED, Stamps
 from dpu_agent.cache.store import BlockStore, Statuses
 from dpu_agent.cluster.stamps import ABSENT, VERSION, Versions
+from dpu_agent.core.block_ages import BlockAges
 from dpu_agent.core.block_entries import Bytes, TierReader
 from dpu_agent.core.open_tiers import OpenedTiers
 from dpu_agent.offload.frames import BODY_AT, data_key_id
@@ -30,6 +32,7 @@ from dpu_agent.tiers.requests import (
     Delete,
     Discard,
     EndReplace,
+    Expire,
     Persist,
     Promote,
     Release,
@@ -66,6 +69,8 @@ class NewBlocks(NamedTuple):
     """Is asked just before blocks become visible."""
     move_on: Callable[[Positions], Awaitable[None]] | None = None
     """Takes published blocks out of the top tier, so that the next ones find room."""
+    stored_s: ArrayLike = UNDATED
+    """The Unix second of each block's first STORE."""
 
 
 class LocalBlocks:
@@ -75,6 +80,7 @@ class LocalBlocks:
         top = tiers.ports[0]
         self.store = top.store
         self.stores = top.stores
+        self.ages = BlockAges(top.stores, clock)
         self._blocks = top
         self._lower = tiers.lower
         self._clock = clock
@@ -406,6 +412,8 @@ class LocalBlocks:
             is_wanted &= new.are_wanted(rows)
         if not is_wanted.all():
             self.store.abort(slots[~is_wanted])
+        stored_s = np.broadcast_to(new.stored_s, len(new.keys))[rows[is_wanted]]
+        self.store.stamps.date(slots[is_wanted], self.ages.clock.from_wall(stored_s, self._clock()))
         self.store.publish(slots[is_wanted], new.checksums[rows[is_wanted]], self._clock())
         if new.move_on is not None:
             await new.move_on(rows[is_wanted])
@@ -448,6 +456,14 @@ class LocalBlocks:
         if self._lower is not None and not (await self._ask(Delete(keys))).is_durable:
             statuses[:] = KeyStatus.ABORTED
         return statuses
+
+    async def expire(self, keys: KeyArray, max_age_s: int) -> None:
+        """Delete those of a tenant's blocks that have reached its limit."""
+        if self._lower is not None:
+            await self._ask(Expire(keys, max_age_s))
+        elif len(self.stores) == 1:
+            last_s = self.ages.clock.read_s(self._clock()) - max_age_s
+            expire_in_only_tier(self.store, keys, last_s)
 
     def discard(
         self,

@@ -32,8 +32,8 @@ from dpu_agent.data.command_states import CommandAction as Action
 from dpu_agent.data.command_states import CommandInput as Input
 from dpu_agent.data.counting import NOWHERE, Depth, TenantWord, Words
 from dpu_agent.data.fairness import _customer_kernels as customers
+from dpu_agent.data.fairness import _expiry_kernels as expiry
 from dpu_agent.data.fairness import _terms_kernels as terms
-from dpu_agent.data.fairness._period_kernels import bind_to_present
 from dpu_agent.data.remote import _fetch_kernels as fetches
 from dpu_agent.data.remote import _want_kernels as wants
 from dpu_agent.data.remote._query_kernels import begin_query
@@ -118,7 +118,9 @@ def _act(  # noqa: PLR0915 - one branch for each action
     elif action == Action.ASK_QUOTA.value:
         terms.hold_back(server, connection, command)
     elif action == Action.START.value:
-        event = _start(serving, command)
+        event = _start(serving, connection, command)
+    elif action == Action.ASK_EXPIRY.value:
+        tiers.hand_over(server, connection, command)
     elif action == Action.REFUSE.value:
         command.status = CommandStatus.OVER_QUOTA.value
     elif action == Action.DISPATCH.value:
@@ -299,7 +301,7 @@ def _check(serving: Serving, connection: Connection, command: Command) -> int:
         low, high = connection.digest_low, connection.digest_high
         customers.rewrite(capsules.keys_of(command), low, high, connection.has_customers)
         if connection.max_age_s != 0:
-            bind_to_present(capsules.keys_of(command), connection, command.opcode, server.clock)
+            expiry.bind(serving, capsules.keys_of(command), connection.max_age_s)
     is_rest = command.is_check != 0 and capsules.mark_of(command) == Mark.REST.value
     if is_rest or capsules.is_chain_hint(command):
         if is_rest:
@@ -315,13 +317,16 @@ def _check(serving: Serving, connection: Connection, command: Command) -> int:
         return Input.INVALID.value
     if connection.quota != 0 and capsules.moves_payload(command.opcode):
         return Input.NEEDS_QUOTA.value
-    return _start(serving, command)
+    return _start(serving, connection, command)
 
 
 @kernel
-def _start(serving: Serving, command: Command) -> int:
+def _start(serving: Serving, connection: Connection, command: Command) -> int:
     server = server_at(serving.server, 0)
     check(command.status == CommandStatus.OK.value)
+    may_expire = connection.max_age_s != 0 and command.opcode != Opcode.OFFLOAD.value
+    if may_expire and expiry.expire(serving, command, connection.max_age_s):
+        return Input.EXPIRED.value
     words_at(server.executed, 256)[command.opcode] += 1
     may_purge = server.purges != 0 and command.opcode == Opcode.STORE.value
     if may_purge and tiers.has_any(serving, capsules.keys_of(command)):

@@ -27,6 +27,7 @@ from dpu_agent.data.command_states import IS_MOVING
 from dpu_agent.data.counting import TenantWord, Words
 from dpu_agent.data.fairness import _stored_kernels as limits
 from dpu_agent.data.fairness._customer_kernels import end_of_run, owner_of_key
+from dpu_agent.data.fairness._expiry_kernels import date_arrived
 from dpu_agent.data.fairness._quota_kernels import settle
 from dpu_agent.data.fairness.share_state import quota_at
 from dpu_agent.data.remote._query_kernels import leave_query
@@ -358,6 +359,7 @@ def _check_arrived(
             if compares and results[i].checksum != descriptor_of(command, i).checksum:
                 results[i].status = KeyStatus.CHECKSUM_MISMATCH.value
     arrived = arrived[:count]
+    date_arrived(server_at(serving.server, 0), connection, command, arrived)
     # While these keys hold reserved slots, no other copy of them can start to move down.
     if count > 0 and tiers.has_lower_blocks(serving):
         keys = keys_at(command, arrived)

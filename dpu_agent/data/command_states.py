@@ -43,6 +43,7 @@ class CommandState(IntEnum):
     AWAITING_PROMOTION = auto()  # A RETRIEVE waits for blocks from lower tiers.
     AWAITING_DELETION = auto()  # A DELETE waits until the lower tiers have removed its blocks.
     AWAITING_PURGE = auto()  # A STORE waits, unexecuted, while frames of destroyed keys go.
+    AWAITING_EXPIRY = auto()  # The command waits, unexecuted, while its expired blocks go.
     RESPONDING = auto()  # The response is queued or posted, and not yet delivered.
 
 
@@ -63,6 +64,7 @@ class CommandInput(IntEnum):
     INVALID = auto()  # The capsule is malformed or denied, names another session or has no credit.
     HEARTBEAT = auto()  # The command only asks for a sign of life, which needs no permission.
     NEEDS_QUOTA = auto()  # The command moves payload, and its tenant has quotas.
+    EXPIRED = auto()  # The tiers have expired blocks under the command's keys.
     NEEDS_CLUSTER = auto()  # Other members may change the answer.
     WANTED = auto()  # The keys that are missing are to come by wants.
     CONTESTED = auto()  # Another writer has taken some keys, and has not published them.
@@ -86,6 +88,7 @@ class CommandAction(IntEnum):
     REFUSE = auto()  # Set the status OVER_QUOTA.
     DISPATCH = auto()  # Returns the kind of command: STORE, RETRIEVE, LOOKUP or DELETE.
     ASK_CLUSTER = auto()  # Hand the keys to the lookup thread, or to the cluster member.
+    ASK_EXPIRY = auto()  # Hand the keys to the tier thread, which deletes the expired blocks.
     ASK_COPIES = auto()  # Hand the stored keys to the cluster member, for the files and the copies.
     ASK_TIERS = auto()  # Hand the awaited keys to the lane's waiters, or the tier thread.
     RESERVE = auto()  # Check regions and reserve slots. Returns COMPLETE or NEEDS_TIERS.
@@ -129,6 +132,7 @@ RULES: Mapping[CommandState, Mapping[CommandInput, tuple[CommandState, list[Comm
         _I.INVALID: (_S.RESPONDING, [_A.RESPOND]),
         _I.HEARTBEAT: (_S.RESPONDING, [_A.RESPOND]),
         _I.NEEDS_QUOTA: (_S.AWAITING_QUOTA, [_A.ASK_QUOTA]),
+        _I.EXPIRED: (_S.AWAITING_EXPIRY, [_A.ASK_EXPIRY]),
         _I.NEEDS_CLUSTER: (_S.AWAITING_CLUSTER, [_A.ASK_CLUSTER]),
         _I.NEEDS_TIERS: (_S.AWAITING_PURGE, [_A.ASK_TIERS]),
         _I.WANTED: (_S.PINNING, [_A.AWAIT_ALL, _A.WANT_MISSING, _A.PIN_ARRIVED]),
@@ -143,6 +147,7 @@ RULES: Mapping[CommandState, Mapping[CommandInput, tuple[CommandState, list[Comm
         _I.ADMITTED: (_S.CHECKING, [_A.START]),
         _I.OVER_QUOTA: (_S.RESPONDING, [_A.REFUSE, _A.RESPOND]),
     },
+    _S.AWAITING_EXPIRY: {_I.TIERS_DONE: (_S.CHECKING, [_A.START])},
     _S.AWAITING_PURGE: {
         _I.TIERS_DONE: (_S.CHECKING, [_A.DISPATCH]),
         _I.TIERS_FAILED: (_S.RESPONDING, [_A.ABORT_ALL, _A.RESPOND]),
@@ -235,5 +240,5 @@ IS_MOVING = _accepting(_I.MOVED)
 IS_WAITING = _accepting(_I.TIERS_DONE, _I.CLUSTER_DONE)
 IS_RUNNING = _accepting(_I.MOVED, _I.TIERS_DONE, _I.WANT_NEWS, _I.WRITER_ENDED)
 """1 for each state in which a command has checked its regions and may still use them."""
-IS_RUNNING[_S.AWAITING_SEARCH] = 1
+IS_RUNNING[_S.AWAITING_SEARCH], IS_RUNNING[_S.AWAITING_EXPIRY] = 1, 0
 IS_IN_FLIGHT = IS_RUNNING | IS_WAITING | _accepting(_I.ADMITTED)

@@ -566,7 +566,8 @@ class CapsuleServer:
         elif wait == CommandState.AWAITING_PURGE and self._purge is not None:
             self._purge(AwaitedBlocks(Opcode.STORE, keys, *which))
         elif self._lower is not None:
-            self._lower.take(AwaitedBlocks(Opcode(opcode), keys, *which))
+            max_age_s = int(connection["max_age_s"]) * (wait == CommandState.AWAITING_EXPIRY)
+            self._lower.take(AwaitedBlocks(Opcode(opcode), keys, *which, max_age_s))
 
     def _tell_chains(self) -> None:
         """Pass the queued MATCH chains to the lower tiers."""

@@ -219,7 +219,7 @@ class Connection:
     digest_low: int
     digest_high: int
     max_age_s: int  # these two as in SessionTerms
-    store_period: int
+    is_peer: int
     audit_every: int  # as SessionTerms.audit_every
     quota: Address[Quota]  # the tenant's, or NULL
     held: Address[int]  # ring of command rows that wait for the quota

@@ -23,8 +23,8 @@ from kvlane.errors import StorageFormatError
 from kvlane.limits import KEY_BYTES
 
 PAGE_BYTES = 4096
-FORMAT_VERSION = 3
-READ_VERSIONS = (1, 2, FORMAT_VERSION)
+FORMAT_VERSION = 4
+READ_VERSIONS = (1, 2, 3, FORMAT_VERSION)
 """Each version has zeros in the fields that later ones have added. One segment may have all."""
 MANIFEST_VERSIONS = (1, 2)
 """The versions in the manifests of a log without parity."""

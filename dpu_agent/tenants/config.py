@@ -68,8 +68,8 @@ class TenantConfig:
     )
     max_age_s: int = setting(
         0,
-        "Longest time for which a block or conversation can be read; 0 means no limit.",
-        rule="All of them end at each multiple of it in Unix time, also persistent and held ones.",
+        "Age at which a block or conversation ends; 0 means never.",
+        rule="It ends persistent and held ones too.",
         unit="seconds",
         minimum=0,
         maximum=MAX_BLOCK_AGE_S,

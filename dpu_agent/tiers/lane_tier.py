@@ -15,7 +15,7 @@ from dpu_agent.data.tiering.room_queue import RoomClient
 from dpu_agent.data.tiering.ssd_reader import SsdReader
 from dpu_agent.data.worker import DataWorker, WorkerDeadError
 from dpu_agent.tiers.lower_tier import Mask
-from dpu_agent.tiers.requests import Delete, Deletion, Persist, Promote, Release
+from dpu_agent.tiers.requests import Delete, Deletion, Expire, Persist, Promote, Release
 from dpu_agent.tiers.ssd.lane_reads import LaneReads
 from dpu_agent.tiers.thread import TierWork
 from kvlane.base.seams import Clock
@@ -75,7 +75,10 @@ class LaneTier:
         def end_promote(refusals: Statuses, release: Release) -> None:
             resume(release, refusals=refusals)
 
-        if awaited.opcode is Opcode.DELETE:
+        if awaited.max_age_s:
+            expire = Expire(awaited.keys, awaited.max_age_s)
+            self._thread.submit(expire, lambda _, release: resume(release))
+        elif awaited.opcode is Opcode.DELETE:
             self._thread.submit(Delete(awaited.keys), end_delete)
         elif awaited.opcode is Opcode.STORE:
             self._thread.submit(Persist(awaited.keys), lambda _, release: resume(release))

@@ -15,7 +15,9 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from dpu_agent.cache.ages import AgeClock, stored_s_in
 from dpu_agent.cache.policy.base import SlotArray
+from dpu_agent.cache.stamps import UNDATED
 from dpu_agent.cache.store import BlockStore, Statuses
 from dpu_agent.data.tiering.room_queue import Need, RoomQueue
 from dpu_agent.tiers.lower_tier import Mask, fitting_count, reserve_for
@@ -212,6 +214,26 @@ class Delete(Request[Deletion]):
         removed = tiers.mover.delete(self.keys, end, now)
         if early:
             end(early[0])
+
+
+@dataclass(eq=False)
+class Expire(Request[None]):
+    """Deletes the blocks that have reached an age.
+
+    A STORE of such a key waits for this request too, so its block cannot be taken for the old one.
+    """
+
+    max_age_s: int
+
+    def begin(self, tiers: TierStack, answer: Answer[None], now: int) -> None:
+        """Answer at once, because a block that returns after a crash is still expired."""
+        top, files = tiers.memories[0], [tiers.files.store] if tiers.files else []
+        stored_s = stored_s_in([*tiers.memories, *files], self.keys)
+        last_s = AgeClock(top).read_s(now) - self.max_age_s
+        if len(keys := self.keys[(stored_s > UNDATED) & (stored_s <= last_s)]):
+            removed = tiers.mover.delete(np.unique(keys, axis=0), lambda _is_durable: None, now)
+            top.stamps.record["expired_blocks"] += np.count_nonzero(removed)
+        answer(None, no_pins)
 
 
 @dataclass(eq=False)

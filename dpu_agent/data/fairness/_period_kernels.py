@@ -1,17 +1,13 @@
-"""Bind keys to a period of time, after whose end no command can name their blocks.
+"""The keys of a tenant with ``max_age_s``, which no session without that setting can name.
 
-A tenant's period number is the Unix time divided by its ``max_age_s``. So all tiers, members and
-backups obey the limit without keeping a time for any block.
+Release 0.4.0 dated no block. It bound keys to a period, the Unix time divided by ``max_age_s``, and
+such a block ends when no command names that period any more.
 """
 
 from __future__ import annotations
 
 from dpu_agent.data.counting import Words
-from dpu_agent.data.state import Connection
-from kvlane.capsule import Opcode
 from kvlane.kernels.jit import check, kernel
-from kvlane.kernels.native._clock_kernels import wall_s
-from kvlane.kernels.native.records import Address
 
 TAG_MASK = 0xFF
 """A key shows these bits of its period in the XOR of its second and third half word."""
@@ -34,8 +30,6 @@ def bind_to_period(keys: Words, max_age_s: int, period: int) -> None:
 
 
 @kernel
-def bind_to_present(keys: Words, connection: Connection, opcode: int, clock: Address[int]) -> None:
-    """Bind a command's keys. ``clock`` has the clock's scratch words."""
-    is_bound = opcode == Opcode.STORE.value and connection.store_period != 0
-    period = connection.store_period if is_bound else wall_s(clock) // connection.max_age_s
-    bind_to_period(keys, connection.max_age_s, period)
+def bind_for_good(keys: Words) -> None:
+    """Rewrite the isolated keys of dated blocks, with a period that has never been the present."""
+    bind_to_period(keys, 1, 0)

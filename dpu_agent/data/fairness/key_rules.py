@@ -69,7 +69,7 @@ class KeyRules:
 
     def isolation_of(self, terms: SessionTerms) -> tuple[bool, int, int]:
         """Return whether a session's keys are rewritten, and the two words of their digest."""
-        if terms.max_age_s and not terms.isolates_keys:  # only hashed keys can take a period
+        if terms.max_age_s and not (terms.isolates_keys or terms.is_peer):  # only hashes are bound
             return True, *tenant_digest(f"\0{names_of(terms.tenant)[-1]}")
         tenant = tenant_of(terms.tenant, self.names)
         is_rewritten = tenant in self.rewritten

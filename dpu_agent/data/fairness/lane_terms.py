@@ -47,7 +47,7 @@ class LaneTerms:
         record["denied"] = sum(1 << bit for bit, op in enumerate(Opcode) if not terms.allows(op))
         isolation = self.fairness.key_rules.isolation_of(terms)
         record["isolates_keys"], record["digest_low"], record["digest_high"] = isolation
-        record["max_age_s"], record["store_period"] = terms.max_age_s, terms.store_period
+        record["max_age_s"], record["is_peer"] = terms.max_age_s, terms.is_peer
         record["audit_every"] = terms.audit_every
         record["quota"] = self.fairness.quota_of(tenant)
         record["customers"] = self.fairness.customers.address

@@ -32,10 +32,12 @@ class SessionTerms:
     """Whether keys are rewritten on arrival, so that they name only this namespace's blocks."""
     keeps_keys: bool = False
     """Whether keys stay as they arrive, whatever the ``KeyRules`` say."""
+    is_peer: bool = False
+    """Whether another member sends blocks, which keep their keys and their ages."""
     max_age_s: int = 0
-    """The length of the periods to which keys are bound; 0 means none."""
+    """The age at which its blocks end; 0 means never."""
     store_period: int = 0
-    """The period of an engine's STOREs, which must carry no block over; 0 is the present one."""
+    """For an engine, the Unix time of its arrival divided by ``max_age_s``."""
     service_class: str = "batch"
     audit_every: int = 0
     """One of this many commands is reported although it was not refused; 0 reports none."""

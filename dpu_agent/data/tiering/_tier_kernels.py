@@ -66,6 +66,7 @@ _ALL_KEYS_WAIT = (
     CommandState.AWAITING_CLUSTER.value,
     CommandState.AWAITING_DELETION.value,
     CommandState.AWAITING_PURGE.value,
+    CommandState.AWAITING_EXPIRY.value,
 )
 _STORED_KEYS_WAIT = (CommandState.AWAITING_PERSISTENCE.value, CommandState.AWAITING_COPIES.value)
 

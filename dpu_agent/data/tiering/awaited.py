@@ -31,6 +31,8 @@ class AwaitedBlocks:
     serial: int
     row: int
     number: int
+    max_age_s: int = 0
+    """If it is set, the command has not begun, and waits until the blocks of that age have gone."""
 
 
 class TiersBelow(Protocol):

@@ -21,7 +21,7 @@ from kvlane.control.v1.backups_pb2 import BackupContents, BackupSummary
 from kvlane.errors import StorageFormatError
 from kvlane.limits import MAX_BLOCK_BYTES
 
-_MAGIC, _VERSION, _DIGEST_BYTES = b"KVBK", 5, 32
+_MAGIC, _VERSION, _DIGEST_BYTES = b"KVBK", 6, 32
 _START = struct.Struct("<4sII")
 HEAD_BYTES = 1024
 """A manifest's summary lies within its first bytes."""
@@ -72,7 +72,10 @@ def listing(entries: Entries) -> BackupContents:
     _copy_fields(entries, saved)
     saved["pack_number"] = numbers
     sizes = entries["pack_bytes"][firsts].tolist()
-    return BackupContents(packs=names.tolist(), pack_bytes=sizes, entries=saved.tobytes())
+    contents = BackupContents(packs=names.tolist(), pack_bytes=sizes, entries=saved.tobytes())
+    if entries["stored_s"].any():
+        contents.stored_s = entries["stored_s"].tobytes()
+    return contents
 
 
 def parse_summary(raw: memoryview) -> tuple[BackupSummary, int]:
@@ -98,7 +101,7 @@ def parse_backup(raw: memoryview) -> Backup:
     parts = *contents.block_parts, *contents.conversation_parts
     if any(len(part.sha256) != _DIGEST_BYTES for part in parts):
         raise StorageFormatError(_CONTRADICTS)
-    for name in ("entries", "packs", "pack_bytes"):
+    for name in ("entries", "packs", "pack_bytes", "stored_s"):
         contents.ClearField(name)
     # The cleared fields keep their memory for as long as their message lives.
     return Backup(summary, BackupContents.FromString(contents.SerializeToString()), entries)
@@ -128,6 +131,10 @@ def entries_in(contents: BackupContents, version: int = _VERSION) -> Entries:
         raise StorageFormatError(_CONTRADICTS)
     entries = np.zeros(len(saved), ENTRY)
     _copy_fields(saved, entries)
+    if len(stored_s := contents.stored_s) not in (0, entries["stored_s"].nbytes):
+        raise StorageFormatError(_CONTRADICTS)
+    if stored_s:
+        entries["stored_s"] = np.frombuffer(stored_s, ENTRY["stored_s"])
     entries["pack"] = np.frombuffer(b"".join(names), ENTRY["pack"])[saved["pack_number"]]
     entries["pack_bytes"] = np.array(sizes, np.uint32)[saved["pack_number"]]
     is_sound = (

@@ -19,6 +19,7 @@ from dpu_agent.base.key_set import KeySet
 from dpu_agent.base.tenant_names import names_of
 from dpu_agent.cache.stamps import Stamps
 from dpu_agent.cluster.stamps import OLDEST
+from dpu_agent.core.block_ages import AgeLimits
 from dpu_agent.core.block_entries import (
     Bytes,
     Entries,
@@ -63,8 +64,12 @@ class _Holds(NamedTuple):
 
 
 def _are_wanted(parts: BackupParts, entries: Entries, overtaken: HaveOvertaken) -> Mask:
-    """Return which blocks no host has deleted or overwritten since the restore began."""
+    """Return which blocks are not expired, nor deleted or overwritten since the restore began."""
     is_admitted = parts.agent.replicas.admit(key_array(entries), entries["stamp"])
+    if entries["stored_s"].any():
+        limits = AgeLimits(parts.sources, parts.config().max_ages_s())
+        owners = parts.sources.owners_of_saved(key_array(entries), entries["tenant"])
+        is_admitted &= ~parts.blocks.ages.are_expired(entries["stored_s"], limits.of_owners(owners))
     return is_admitted & ~overtaken(entries)
 
 
@@ -90,9 +95,8 @@ async def _put(
     rooms = blocks.stores[-1].shape.rooms_of(np.array([*map(len, contents)], np.int64))
     owners = parts.sources.customers.with_shares(keys, owners, rooms)
     with blocks.sparing(keys):
-        await blocks.put(
-            NewBlocks(keys, contents, entries["checksum"], owners, are_wanted, move_on)
-        )
+        new = NewBlocks(keys, contents, entries["checksum"], owners, are_wanted, move_on)
+        await blocks.put(new._replace(stored_s=entries["stored_s"]))
 
 
 async def _secure(blocks: LocalBlocks, entries: Entries) -> None:

@@ -10,8 +10,8 @@ from hashlib import blake2b
 import numpy as np
 
 from dpu_agent.cache.index import key_words
+from dpu_agent.core.block_ages import BlockAges
 from dpu_agent.data.fairness._customer_kernels import rewrite
-from dpu_agent.data.fairness._period_kernels import bind_to_period
 from dpu_agent.features.conversations.tree import StoredBlock
 from dpu_agent.offload.pipelines import Pipeline
 from dpu_agent.tiers.lower_tier import key_rows
@@ -36,6 +36,7 @@ class SessionCaller:
     max_age_s: int = 0
     period: int = 0
     """The present one of a tenant with ``max_age_s``."""
+    ages: BlockAges | None = None
 
     def stored_scope(self, scope: bytes) -> bytes:
         """Return a scope of the period's own, so that a conversation ends with its blocks."""
@@ -56,8 +57,8 @@ class SessionCaller:
             return list(keys)
         has_customers = int(self.namespace.endswith(BY_SALT))
         rewrite(words := key_words(key_rows(keys)), *self.isolation[1:], has_customers)
-        if self.max_age_s:
-            bind_to_period(words, self.max_age_s, self.period)
+        if self.max_age_s and self.ages is not None:
+            return key_names(self.ages.as_stored(words.view(np.uint8), self.max_age_s))
         return key_names(words.view(np.uint8))
 
     def stored(self, blocks: Sequence[ListedBlock]) -> list[StoredBlock]:

@@ -27,15 +27,21 @@ _MOST_READ_BLOCKS = 4
 
 
 async def join_blocks(
-    blocks: LocalBlocks, joined: StoredBlock, sources: KeyArray, pipeline: Pipeline, owner: int
+    blocks: LocalBlocks,
+    joined: StoredBlock,
+    sources: KeyArray,
+    pipeline: Pipeline,
+    owner: int,
+    max_age_s: int,
 ) -> None:
-    """Store the first bytes of some blocks as one, unless one of them is missing.
+    """Store the first bytes of some blocks as one of the oldest's age, unless one is missing.
 
     If another writer has the block's key, wait for it, and take over if it fails.
     """
     keys = key_rows([joined.stored_key])
     if blocks.is_readable(keys)[0] or not blocks.is_readable(sources).all():
         return
+    end_s = int(blocks.ages.ends_s(sources, max_age_s).min()) if max_age_s else 0
     pieces = await _read(blocks, sources)
     if len(pieces) < len(sources):
         return
@@ -46,7 +52,8 @@ async def join_blocks(
         block = _joined(joined, stored, pipeline)
     if block is not None:
         checksums = np.array([crc32_of(block.data)], np.uint32)
-        await _put(blocks, NewBlocks(keys, [block], checksums, np.array([owner], np.int64)))
+        new = NewBlocks(keys, [block], checksums, np.array([owner], np.int64))
+        await _put(blocks, new._replace(stored_s=max_age_s and max(end_s - max_age_s, 1)))
 
 
 async def _put(blocks: LocalBlocks, joined: NewBlocks) -> None:

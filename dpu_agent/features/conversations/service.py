@@ -124,7 +124,14 @@ class ConversationService(conversations_pb2_grpc.ConversationServiceServicer):
         isolation = self._fairness.key_rules.isolation_of(terms)
         period = terms.max_age_s and self._wall_ms() // 1000 // terms.max_age_s
         caller = SessionCaller(
-            session, namespace, owner, pipeline, isolation, terms.max_age_s, period
+            session,
+            namespace,
+            owner,
+            pipeline,
+            isolation,
+            terms.max_age_s,
+            period,
+            self._keeper.blocks.ages,
         )
         named.scope = caller.stored_scope(named.scope)
         return caller, conversation_id(namespace, named.scope, named.name)

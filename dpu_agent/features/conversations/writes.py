@@ -138,7 +138,9 @@ class Writes:
         sources = key_rows(names := caller.stored_keys(join.sources))
         await self._keeper.members.fetch(sources, caller.namespace)
         has_last = self._blocks.is_readable(sources[-1:]).any()  # or its writer still needs it
-        await join_blocks(self._blocks, block, sources, caller.pipeline, caller.owner)
+        await join_blocks(
+            self._blocks, block, sources, caller.pipeline, caller.owner, caller.max_age_s
+        )
         if join.deletes_last and (has_last or self._blocks.is_readable(keys_of([block])).any()):
             await self._run(self._keeper.collection.free, names[-1:])
 

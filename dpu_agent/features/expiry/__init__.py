@@ -1,1 +1,1 @@
-"""The end of each period of a tenant with ``max_age_s``."""
+"""The end of the blocks of a tenant with ``max_age_s``."""

@@ -104,7 +104,7 @@ class Isolation(Feature):
         former_s = found.max_ages_s if found else {}
         if changed := sorted({name for name, _ in former_s.items() ^ self._max_ages_s.items()}):
             self._give_up(
-                blocks_of(changed, self.parts.sources),
+                self._hidden_by_ages(changed, kept=former_s.keys() & self._max_ages_s.keys()),
                 f"with another max_age_s for {', '.join(map(repr, changed))}",
                 "start with the former settings",
             )
@@ -113,6 +113,14 @@ class Isolation(Feature):
         for consent in self._consents:
             with suppress(OSError):
                 consent.unlink(missing_ok=True)
+
+    def _hidden_by_ages(self, changed: Collection[str], kept: Collection[str]) -> Choice:
+        """A tenant that keeps a ``max_age_s`` loses only the undated blocks of release 0.4.0."""
+        sources, stored_s = self.parts.sources, self.parts.blocks.ages.stored_s
+        is_changed, is_kept = blocks_of(changed, sources), blocks_of(kept, sources)
+        return lambda keys, ids: (
+            is_changed(keys, ids) & ~(is_kept(keys, ids) & (stored_s(keys) > 0))
+        )
 
     def _open_names(self) -> None:
         found, sources = self._record.found, self.parts.sources

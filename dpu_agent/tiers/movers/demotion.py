@@ -258,7 +258,7 @@ class Demotions:
         if not fits.any():
             return None
         copying = _Copying(select(blocks, fits), slots[fits], evicts, flags)
-        self._lower.store.stamps.assign(slots[fits], self._upper.stamps.of(blocks.slots[fits]))
+        self._lower.store.stamps.inherit(slots[fits], self._upper.stamps, blocks.slots[fits])
         self._copying_of.update(dict.fromkeys(copying.keys, copying))
         if self._refused:
             self._refused.append(copying)

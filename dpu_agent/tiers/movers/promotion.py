@@ -183,7 +183,7 @@ class Promotions:
         unused = np.concatenate((found[~chosen & (found >= 0)], blocks.slots[slots < 0]))
         store.unpin(unused, store.generations(unused))
         blocks, slots = select(blocks, slots >= 0), slots[slots >= 0]
-        upper.stamps.assign(slots, store.stamps.of(blocks.slots))
+        upper.stamps.inherit(slots, store.stamps, blocks.slots)
         columns = slots, blocks.slots, blocks.generations, blocks.checksums, blocks.lengths
         begun = list(map(_Reading, key_names(keys_of(blocks)), *(c.tolist() for c in columns)))
         if begun:

@@ -28,6 +28,7 @@ from dpu_agent.tiers.lower_tier import (
     reserve_for,
     soonest,
 )
+from dpu_agent.tiers.ssd.encoded_block import tags_for
 from dpu_agent.tiers.ssd.found_blocks import FoundBlocks, Rows, Worth
 from dpu_agent.tiers.ssd.medium import DurableNotes, Medium, RecentMoves, Space, Told, newest_of
 from dpu_agent.tiers.ssd.persistent_room import PersistentRoom
@@ -51,6 +52,7 @@ class _Copy(NamedTuple):
     checksum: int
     is_promised: bool
     stamp: int
+    stored_s: int
 
 
 class TenantIds(NamedTuple):
@@ -150,6 +152,7 @@ class ColdTier(LowerTier):
         self.slots.set_persistent(slots[blocks["flags"] & _PERSISTENT != 0], is_persistent=True)
         self.locations[slots] = blocks["location"]
         self.store.stamps.assign(slots, blocks["stamp"])
+        self.store.stamps.date(slots, blocks["stored_s"])
         self.store.publish(slots, blocks["checksum"], now)
         return has_slot
 
@@ -364,6 +367,8 @@ class ColdTier(LowerTier):
         for owner in set(owners.tolist()):
             entries["tenant"][owners == owner] = self.tenants.id_of(owner)
         entries["stamp"] = self.store.stamps.of(slots)
+        if self.store.stamps.latest_stored_s:
+            entries["tag"] = tags_for(self.store.stamps.stored_s(slots))
         if renewed := [slot for slot, copy in self._former.items() if copy.is_promised]:
             entries["flags"][np.isin(slots, renewed)] |= _PERSISTENT
         self.slots.set_persistent(slots[entries["flags"] == 0], is_persistent=False)
@@ -406,6 +411,7 @@ class ColdTier(LowerTier):
         self.slots.set_persistent(np.array([slot]), is_persistent=former.is_promised)
         self.unreadable[slot] = True
         self.store.stamps.assign(np.array([slot]), np.array([former.stamp]))
+        self.store.stamps.date(np.array([slot]), former.stored_s)
 
     def _trim(self, slot: int, length: int) -> None:
         was_promised = bool(self.slots.are_persistent(np.array([slot]))[0])
@@ -538,8 +544,9 @@ class ColdTier(LowerTier):
         for position, slot in zip(positions.tolist(), slots.tolist(), strict=True):
             length, checksum = self.store.table[slot][["length", "checksum"]].item()
             is_promised = bool(self.slots.are_persistent(np.array([slot]))[0])
-            stamp = int(self.store.stamps.of(np.array([slot]))[0])
-            aside[position] = _Copy(self.location(slot), length, checksum, is_promised, stamp)
+            stamps, one = self.store.stamps, np.array([slot])
+            times = stamps.of(one).item(), stamps.stored_s(one).item()
+            aside[position] = _Copy(self.location(slot), length, checksum, is_promised, *times)
         self.store.delete(keys[positions])
         self.slots.clear(slots)
         return aside

@@ -30,7 +30,7 @@ from dpu_agent.segments.locations import NOWHERE
 from dpu_agent.segments.record_batch import RecordBatch
 from dpu_agent.segments.requests import Completion, ItemStatus, Read, Record
 from dpu_agent.tiers.ssd.block_codec import BlockCodec
-from dpu_agent.tiers.ssd.encoded_block import HEADER_BYTES, ZSTD
+from dpu_agent.tiers.ssd.encoded_block import HEADER_BYTES, ZSTD, compressed_tag
 from dpu_agent.tiers.ssd.medium import PollableMedium
 from kvlane.kernels.native.rawmem import crc32
 from kvlane.kernels.native.records import Address
@@ -91,7 +91,7 @@ def encoded(codec: BlockCodec, job: CompressionJob) -> list[Record]:
         target = job.buffer[at:]
         stored = codec.encode(record.address, record.length, record.checksum, target)
         if stored:
-            tag = target[:HEADER_BYTES].tobytes()
+            tag = compressed_tag(record.tag, target[:HEADER_BYTES].tobytes())
             checksum = crc32(0, base + at, stored)
             record = replace(
                 record, address=base + at, length=stored, checksum=checksum, tag=tag, encoding=ZSTD

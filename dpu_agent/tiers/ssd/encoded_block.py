@@ -1,7 +1,8 @@
 """The format of a compressed block: a 16-byte little-endian header, then one zstd frame.
 
 The header is also the record's tag, so recovery learns each block's uncompressed length and
-checksum without reading the block.
+checksum without reading the block. In the tag of a dated block, compressed or not, the second of
+its first STORE takes the place of the magic number.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from dpu_agent.cache.stamps import UNDATED
 from dpu_agent.segments.layout import TAG_BYTES
 from kvlane.errors import StorageFormatError
 from kvlane.limits import MAX_BLOCK_BYTES
@@ -38,6 +40,7 @@ HEADER = np.dtype(
 )
 HEADER_BYTES = HEADER.itemsize
 assert HEADER_BYTES == TAG_BYTES
+_SECOND_BYTES = HEADER["magic"].itemsize
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,6 +73,24 @@ class BlockHeader:
         return header
 
 
+def tags_for(stored_s: NDArray[np.int64]) -> Any:
+    """Return the tags of uncompressed blocks."""
+    tags = np.zeros(len(stored_s), HEADER)
+    tags["magic"] = stored_s
+    return tags.view(f"V{TAG_BYTES}")
+
+
+def compressed_tag(tag: bytes, header: bytes) -> bytes:
+    """Return a block's tag after its compression."""
+    return tag[:_SECOND_BYTES] + header[_SECOND_BYTES:] if any(tag[:_SECOND_BYTES]) else header
+
+
+def stored_s_of(entries: Any) -> NDArray[np.uint32]:
+    """Return the second of each of a log's entries, or ``UNDATED``."""
+    first = entries["tag"].copy().view(HEADER)["magic"]
+    return np.where(first == _MAGIC, np.uint32(UNDATED), first)
+
+
 def plain_facts(entries: Any) -> tuple[NDArray[np.uint32], NDArray[np.uint32]]:
     """Return the uncompressed lengths and checksums of a log's entries. Raise
     ``StorageFormatError`` for an unknown encoding or header."""
@@ -82,7 +103,7 @@ def plain_facts(entries: Any) -> tuple[NDArray[np.uint32], NDArray[np.uint32]]:
         )
     is_raw, headers = entries["encoding"] == RAW, entries["tag"].copy().view(HEADER)
     kinds = headers[~is_raw]
-    kinds["checksum"] = 0  # few different headers are left
+    kinds["magic"], kinds["checksum"] = _MAGIC, 0  # few different headers are left
     for each in set(kinds.view(entries.dtype["tag"]).tolist()):
         BlockHeader.parse(each)
     lengths, checksums = (np.where(is_raw, entries[n], headers[n]) for n in ("length", "checksum"))

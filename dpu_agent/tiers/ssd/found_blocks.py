@@ -14,7 +14,7 @@ from dpu_agent.cache.shape import StoreShape
 from dpu_agent.segments.layout import EntryFlags
 from dpu_agent.segments.reads.cursor import LiveRecords
 from dpu_agent.segments.segment_log import SegmentLog
-from dpu_agent.tiers.ssd.encoded_block import RAW, plain_facts
+from dpu_agent.tiers.ssd.encoded_block import RAW, plain_facts, stored_s_of
 from kvlane.errors import StorageError
 
 Rows = NDArray[np.intp]
@@ -25,6 +25,7 @@ _BLOCK = np.dtype(
         ("stamp", "<i8"),
         ("length", "<u4"),
         ("checksum", "<u4"),
+        ("stored_s", "<u4"),
         ("tenant", "<u4"),  # the place in ``FoundBlocks.tenants``
         ("flags", "u1"),
     ]
@@ -40,7 +41,7 @@ class Worth(IntEnum):
 
 
 class FoundBlocks:
-    """Takes 69 bytes for a block, and no Python object."""
+    """Takes 73 bytes for a block, and no Python object."""
 
     def __init__(self, parts: Iterable[LiveRecords], most: int) -> None:
         """``most`` bounds the number of records. Raise ``StorageFormatError`` for newer ones."""
@@ -52,7 +53,7 @@ class FoundBlocks:
             rows, sequences[part] = blocks[part], entries["sequence"]
             for name in ("key", "stamp", "flags"):
                 rows[name] = entries[name]
-            rows["location"] = locations
+            rows["location"], rows["stored_s"] = locations, stored_s_of(entries)
             rows["length"], rows["checksum"] = plain_facts(entries)
             tenants = sorted(set(entries["tenant"].tolist()))
             numbers = np.array([places.setdefault(each, len(places)) for each in tenants])

@@ -17,6 +17,7 @@ A ``Story`` plays seeded steps through the public API, and checks these claims:
 ``nvme_model`` those of NVMe values, and ``flood_model`` those of a full tier.
 ``race_model`` adds those of two writers, ``customer_model`` those of customers, and
 ``flow_model`` those of lost connections. ``order_model`` adds those of late STOREs.
+``age_model`` adds those of ``max_age_s``.
 A new step is a method of ``Story``, with its name in ``CALLS`` or ``UPHEAVALS``.
 """
 
@@ -47,6 +48,7 @@ from tests.support.agent.customers import NAMESPACE
 from tests.support.backup.backups import run
 from tests.support.cluster.clusters import await_repair, shared
 from tests.support.forks import QuickCluster
+from tests.support.model.age_model import AGED_NAMESPACE, AGED_TENANT, AgeSteps
 from tests.support.model.chat_model import CHAT_CALLS, SECRET_TOKENS, VERSIONS, ChatSteps
 from tests.support.model.coded_model import CODED_CALLS, CODED_TENANT, LAYOUT, CodedSteps
 from tests.support.model.customer_model import SHOP_TENANT, CustomerSteps
@@ -67,6 +69,7 @@ UPHEAVALS = ("kill", "stop", "cut_power", "join", "drain", "rotate_keys", "destr
 UPHEAVALS += ("lose_directories", "lose_files", "lose_machine", "leave", "damage_files")
 UPHEAVALS += ("fill_with_persistent", "serve_customers", "lose_connections")
 UPHEAVALS += ("delete_behind_stores",)
+UPHEAVALS += ("outlive_blocks",)
 CALLS_BETWEEN, DIRECTORIES = 40, 4
 _READS = 3
 """A read may miss a block that is being moved, or that another member sends too late."""
@@ -90,6 +93,7 @@ HOSTS = (
 TRANSPORTS = ("tcp", "udp", "shm")
 """Hosts take them in turn, and a member prefers another one after each start."""
 TENANTS = {"team-a": {"pipeline": AES}, "coded": CODED_TENANT, "values": {"pipeline": AES}}
+TENANTS |= {"aged": AGED_TENANT}
 LIMITED = ("plain", "packed", "team-a", HOSTS[2].namespace, "team-b", "coded", "values")
 """Each start gives some of these a limit of stored bytes, which no story reaches."""
 CODED = Host("coded", f"fast,{AES}")
@@ -151,7 +155,15 @@ class Entry:
 
 
 class Story(
-    ChatSteps, CodedSteps, CustomerSteps, FloodSteps, FlowSteps, NvmeSteps, OrderSteps, RaceSteps
+    AgeSteps,
+    ChatSteps,
+    CodedSteps,
+    CustomerSteps,
+    FloodSteps,
+    FlowSteps,
+    NvmeSteps,
+    OrderSteps,
+    RaceSteps,
 ):
     """One seed's steps. A broken claim raises ``AssertionError``."""
 
@@ -501,6 +513,9 @@ class Story(
 
     def _coded_dpu(self) -> SyncDpu:
         return self._rng.choice(self._members).dpu(CODED)
+
+    def _aged_dpu(self, member: Member) -> SyncDpu:
+        return member.dpu(Host(AGED_NAMESPACE))
 
     def _shop_dpu(self, member: Member) -> SyncDpu:
         return member.dpu(Host(NAMESPACE))

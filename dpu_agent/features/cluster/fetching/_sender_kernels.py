@@ -8,12 +8,14 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dpu_agent.cache import _shared_store_kernels as store_kernels
+from dpu_agent.cache._age_kernels import stamps_at, wall_stored_s_of
 from dpu_agent.cache._demotion_kernels import describe, unpin_held
 from dpu_agent.cache._index_kernels import KeyWords
 from dpu_agent.cache._room_kernels import StoreArrays
 from dpu_agent.cache._slot_kernels import pins_of
 from dpu_agent.cache._store_kernels import slot_offset
 from dpu_agent.cache.policy.base import SlotArray
+from dpu_agent.cache.stamps import StampsRecord
 from dpu_agent.cluster.limits import SEARCH_FETCHES, WANT_KEYS, WANTS
 from dpu_agent.data._capsule_kernels import KEY_WORDS, RESULT, Result
 from dpu_agent.data.remote.wants import FIRST_WANT_ID, WANT_BYTES, WANT_HEADER_BYTES, WANT_MAGIC
@@ -68,6 +70,7 @@ class Sender:
     send: Address[SendWr]
     receive: Address[RecvWr]
     peers: Address[Peer]  # MOST_SESSIONS of them
+    stamps: Address[StampsRecord]
     sent_blocks: int
     has_tiers: int
     is_restricted: int  # 1 = Python chooses the blocks of every want
@@ -147,7 +150,8 @@ def post_command(sending: Sending, index: int, row: int, keys: KeyWords, slots: 
         check(block >= 0 and pins_of(store.table, block) > 0)  # so its bytes stay during the READ
         descriptor.addr = peer.slots_addr + slot_offset(store, block)
         descriptor.rkey, descriptor.length = peer.slots_rkey, store.table[block].length
-        descriptor.checksum, descriptor.reserved = store.table[block].checksum, 0
+        descriptor.checksum = store.table[block].checksum
+        descriptor.reserved = wall_stored_s_of(stamps_at(sender.stamps, 0), block)
     request.wr_id, request.lkey = _work_id(peer, index, row), peer.lkey
     request.opcode, request.send_flags = WrOpcode.SEND.value, _SIGNALED
     request.local_addr, request.length = buffer, nbytes

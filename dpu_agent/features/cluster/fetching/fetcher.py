@@ -62,9 +62,10 @@ class Fetcher:
         choice: TransportChoice,
         routes: Routes,
         most_sessions: int,
-        encrypts: Callable[[str], bool],
+        terms_of: Callable[[str, int], SessionTerms],
     ) -> None:
-        self._terms = {name: SessionTerms(protects=encrypts(name)) for name in lanes}
+        """``terms_of`` takes a session's transport and owner."""
+        self._terms_of = terms_of
         self._routes = routes
         self._edge, self._lanes, self._most_sessions = edge, lanes, most_sessions
         self._sessions: dict[tuple[int, int], _FetchSession] = {}
@@ -199,7 +200,7 @@ class Fetcher:
         lane = self._lanes[session.transport]
         remote = endpoint_from_message(theirs.endpoint)
         regions = regions_from_messages([theirs.region])
-        terms, session_id = self._terms[session.transport], session.session_id
+        terms, session_id = self._terms_of(session.transport, owner), session.session_id
         queues = await lane.connect(remote, DEPTH, protects=terms.protects, carries_wants=True)
         adopt = partial(
             lane.server.open,

@@ -12,6 +12,7 @@ from typing import NamedTuple
 import numpy as np
 
 from dpu_agent.cache.policy.base import SlotArray
+from dpu_agent.cache.stamps import UNDATED
 from dpu_agent.cache.store import Statuses
 from dpu_agent.cluster.limits import MS, SEARCH_FETCHES
 from dpu_agent.cluster.placement.homes import rows_of
@@ -45,6 +46,7 @@ class _Session(NamedTuple):
     channel: Channel
     sender: Sender
     worker: DataWorker
+    keeps_ages: bool
 
 
 class Holder:
@@ -114,7 +116,7 @@ class Holder:
         if isinstance(port := self._port_for(packet.attach), str):
             channel.send(Packet(attach=Attach(refusal=port)))
             return
-        session = _Session(next(self._numbers), channel, *port)
+        session = _Session(next(self._numbers), channel, *port, packet.attach.keeps_ages)
         room = asyncio.Semaphore(SEARCH_FETCHES)
         if len(self._sessions) >= MOST_SESSIONS:
             self._end(next(iter(self._sessions.values())))
@@ -142,7 +144,7 @@ class Holder:
 
     async def _attach(self, session: _Session) -> None:
         """Make and connect the session's queues beside the sender, and then hand them over."""
-        number, _, sender, worker = session
+        number, _, sender, worker, _ = session
         worker.start()
         queues = await sender.set_up.run(sender.new_queues, PeerQueues.close)
         try:
@@ -206,6 +208,8 @@ class Holder:
         if self._edge.node.roster.me.member.withholds:
             return statuses
         is_left = self._may_send(keys) if self._may_send else np.ones(len(keys), np.bool_)
+        if not session.keeps_ages:
+            is_left &= self._own.ages.stored_s(keys) == UNDATED
         allowed = np.flatnonzero(is_left)
         async for places, slots in self._own.pinned_pieces(keys[allowed]):
             rows = allowed[places]

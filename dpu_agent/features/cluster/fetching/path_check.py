@@ -28,7 +28,7 @@ _LOOK_EVERY_S = 0.02
 
 async def ask_for_session(channel: Channel, transport: str, boot: int) -> Packet:
     """Return a holder's side of a new session. With ``boot`` 0, any agent answers."""
-    ours = Attach(transport=transport, memory_domain=memory_domain())
+    ours = Attach(transport=transport, memory_domain=memory_domain(), keeps_ages=True)
     channel.send(Packet(attach=ours, receiver=boot))
     return await channel.receive()
 

@@ -12,10 +12,12 @@ from functools import partial
 from dpu_agent.base.supervisor import Loop
 from dpu_agent.cluster.membership.timing import TIMINGS
 from dpu_agent.config import SessionsConfig
+from dpu_agent.core.block_ages import AgeLimits
 from dpu_agent.core.feature import AgentParts
 from dpu_agent.core.lane import Lane, read_counters
 from dpu_agent.data.fairness.config import FairnessConfig
 from dpu_agent.data.fairness.shares import Fairness
+from dpu_agent.data.fairness.terms import SessionTerms
 from dpu_agent.data.remote.deferred import Defer
 from dpu_agent.data.remote.wants import WantBoard
 from dpu_agent.data.worker import DataWorker
@@ -60,7 +62,13 @@ class RdmaPath:
             name: PathCheck(lane, protects=encrypts(name)) for name, lane in self._lanes.items()
         }
         self._choice = choice = TransportChoice(edge, checks)
-        self._fetcher = Fetcher(edge, self._lanes, choice, self._routes, most, encrypts)
+        limits = AgeLimits(parts.sources, config.max_ages_s())
+
+        def terms_of(transport: str, owner: int) -> SessionTerms:
+            max_age_s = limits.of_owner(owner)
+            return SessionTerms(is_peer=True, max_age_s=max_age_s, protects=encrypts(transport))
+
+        self._fetcher = Fetcher(edge, self._lanes, choice, self._routes, most, terms_of)
         self._checkup = Checkup(edge, choice, config.cluster.seeds, TIMINGS[config.cluster.network])
         self.fetch = self._fetcher.fetch
         self.await_sends, self.end_sessions = holder.await_sends, holder.end_sessions

@@ -108,7 +108,7 @@ class Sender:
         record = self._record
         record["cq"], record["completions"] = self._cq.handle, self._completions.ctypes.data
         record["send"], record["receive"] = self._send.ctypes.data, self._receive.ctypes.data
-        record["peers"] = self._peers.ctypes.data
+        record["peers"], record["stamps"] = self._peers.ctypes.data, blocks.store.stamps.address
         self._store = blocks.store  # its arrays have only the addresses of its lock and policy
         self._sending = Sending(self._store.arrays, device.calls, Address(record.ctypes.data))
         self._sessions: dict[int, _Session] = {}

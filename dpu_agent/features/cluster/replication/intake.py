@@ -16,11 +16,13 @@ from contextlib import suppress
 
 import numpy as np
 
-from dpu_agent.cache.stamps import Stamps
+from dpu_agent.cache.ages import Seconds
+from dpu_agent.cache.stamps import UNDATED, Stamps
 from dpu_agent.cache.store import Statuses
 from dpu_agent.cluster.directory.search import Search
 from dpu_agent.cluster.membership.roster import Rumor
 from dpu_agent.cluster.stamps import ABSENT, Versions, are_equal
+from dpu_agent.core.block_ages import AgeLimits
 from dpu_agent.core.feature import AgentParts
 from dpu_agent.core.local_blocks import NOT_FOUND, OK, Positions
 from dpu_agent.core.other_writers import WriterPatience
@@ -61,6 +63,7 @@ class Intake:
         self._announcer = announcer
         self.are_values = are_values
         self.turns = KeyTurns()
+        self._age_limits = AgeLimits(parts.sources, parts.config().max_ages_s())
         self._spare_bytes = 0
         self._measured_at_s = -math.inf
 
@@ -77,17 +80,21 @@ class Intake:
         *,
         has_values: bool = False,
         patience: WriterPatience | None = None,
+        stored_s: Seconds | int = UNDATED,
     ) -> Statuses:
         """Give the tiers a holder's blocks with their stamps, in the place of older ones.
 
         Each is then OK, ``SUPERSEDED``, NOT_FOUND at the holder, or NO_SPACE if it has not come.
         ``has_values`` tells of NVMe values that this agent may not recognise yet.
         With ``patience``, a key that has a writer here is fetched after it, or else is ABORTED.
+        With the holder's ``stored_s``, a newer write replaces an equal block that would end sooner.
         """
         is_value = self.are_values(keys) | has_values
+        if max_age_s := self._age_limits.of_owner(owner):
+            await self._own.expire(keys, max_age_s)
         for _ in range(_CONTESTED_TRIES):
             statuses, has_rival = await self._take(
-                holder, owner, keys, offered, most_fetched, is_value
+                holder, owner, keys, offered, most_fetched, is_value, stored_s
             )
             left = np.flatnonzero(statuses == _NO_SPACE)
             if not (patience and has_rival and len(left)):
@@ -105,6 +112,7 @@ class Intake:
         offered: Versions,
         most_fetched: int | None,
         is_value: Mask,
+        stored_s: Seconds | int,
     ) -> tuple[Statuses, bool]:
         """Try it once, and return also whether the fetch has met another writer."""
         own, purge, has_rival = self._own, self._parts.agent.purge, False
@@ -114,7 +122,9 @@ class Intake:
             doubtful = keys[(ours["stamp"] != ABSENT) & differs]
             if purge is not None and len(doubtful) and not await purge(doubtful):
                 return np.full(len(keys), _ABORTED, np.uint8), False
-            rows = np.flatnonzero(self._statuses(keys, offered, is_value) == _NO_SPACE)
+            statuses = self._statuses(keys, offered, is_value)
+            ends_sooner = (own.ages.stored_s(keys) < stored_s) & (ours["stamp"] < offered["stamp"])
+            rows = np.flatnonzero((statuses == _NO_SPACE) | (statuses == OK) & ends_sooner)
             rows = rows[:most_fetched]
             is_gone, has_come = np.zeros((2, len(keys)), np.bool_)
             async with own.superseding(keys[rows[own.exist(keys[rows]) == OK]]):

@@ -36,6 +36,7 @@ _BATCH_BLOCKS, _BATCHES_IN_MEMORY = 256, 4
 _SYNC_S = 10.0
 """The time that a taker's files get for a batch; full ones give up after half of it."""
 _DOUBT_S = 30.0
+_SECOND = np.dtype("<u4")
 _WITHOUT_ROOM = frozenset([KeyStatus.NO_SPACE, KeyStatus.NOT_PERSISTENT])
 
 
@@ -136,6 +137,8 @@ class Offers:
         offer = Offer(keys=keys.tobytes(), may_evict=terms.may_evict, persistent=terms.persistent)
         offer.spares_persistent = terms.spares_persistent
         offer.versions = (versions := self._own.versions(keys)).tobytes()
+        if (stored_s := self._own.ages.stored_s(keys)).any():
+            offer.stored_s = stored_s.astype(_SECOND).tobytes()
         offer.has_values = bool(self._intake.are_values(keys).any())
         if (namespace := self._sources.namespace_of(source)) is not None:
             offer.namespace.CopyFrom(namespace_message(namespace))
@@ -174,13 +177,21 @@ class Offers:
         holder, keys = await self._edge.meet(packet), rows_of(offer.keys)
         owner = self._owner_in(offer)
         offered = versions_in(offer.versions, len(keys))
+        stored_s = np.frombuffer(offer.stored_s.ljust(4 * len(keys), b"\0"), _SECOND, len(keys))
         most = None if offer.may_evict else self._own.spare_blocks
         if not offer.persistent:  # cache replaces no persistent block
             offered = np.where(self._own.keeps(keys), self._own.versions(keys), offered)
         patience = WriterPatience(self._own.store) if offer.persistent else None
         with self._own.sparing(keys if offer.persistent else keys[:0]):
             statuses = await self._intake.take(
-                holder, owner, keys, offered, most, has_values=offer.has_values, patience=patience
+                holder,
+                owner,
+                keys,
+                offered,
+                most,
+                has_values=offer.has_values,
+                patience=patience,
+                stored_s=stored_s.astype(np.int64),
             )
         if offer.persistent:
             await self._persist(keys, statuses, offer)
