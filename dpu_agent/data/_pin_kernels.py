@@ -50,6 +50,12 @@ def count_keys(connection: Connection, command: Command, depth: int, count: int)
 
 
 @kernel
+def _count_hits(connection: Connection, command: Command, count: int) -> None:
+    if _is_use(command):
+        count_for_tenant(connection, TenantWord.RETRIEVE_HITS.value, count)
+
+
+@kernel
 def _is_frame(server: Server, store: StoreArrays, slot: int, key: Words) -> bool:
     """Return whether a pinned block has passed a pipeline; see ``frame_mark``."""
     address, length = block_in(server, store, slot)
@@ -64,7 +70,9 @@ def _is_frame(server: Server, store: StoreArrays, slot: int, key: Words) -> bool
 
 
 @kernel
-def _pin(serving: Serving, command: Command, positions: Words, now: int) -> int:
+def _pin(
+    serving: Serving, connection: Connection, command: Command, positions: Words, now: int
+) -> int:
     """Pin the blocks that the store has, mark the rest NOT_FOUND, and return the number found."""
     keys, results, held = keys_at(command, positions), results_of(command), slots_of(command)
     check(command.opcode == Opcode.RETRIEVE.value)
@@ -92,6 +100,7 @@ def _pin(serving: Serving, command: Command, positions: Words, now: int) -> int:
             result.status = KeyStatus.BAD_LENGTH.value
             result.length = stored
             store_kernels.unpin(store, one(slot), one(generation))
+            _count_hits(connection, command, 1)
             continue
         result.length = stored if part == WHOLE else buffer
         result.checksum = table[slot].checksum
@@ -195,7 +204,7 @@ def pin_arrived(
             wanted[count], results[wanted[i]].generation = wanted[i], 0
             count += 1
     mark(command, wanted[:count], _OK)
-    found = _pin(serving, command, wanted[:count], now)
+    found = _pin(serving, connection, command, wanted[:count], now)
     for position in wanted[:count]:
         if results[position].status == _NOT_FOUND:  # evicted in between
             results[position].status = tiers.WANTED
@@ -207,7 +216,7 @@ def pin_arrived(
 def _pin_or_await(
     serving: Serving, connection: Connection, command: Command, inside: Words, now: int
 ) -> bool:
-    found, lower, results = _pin(serving, command, inside, now), 0, results_of(command)
+    found, lower, results = _pin(serving, connection, command, inside, now), 0, results_of(command)
     if found < len(inside) and tiers.has_lower_blocks(serving):
         missing = np.empty(len(inside) - found, np.int64)
         count = 0
@@ -242,7 +251,7 @@ def pin_promoted(serving: Serving, connection: Connection, command: Command, now
         elif depths[i] == NOWHERE:
             _end_unread(serving, connection, command, awaited[i])
     mark(command, come[:count], _OK)
-    _pin(serving, command, come[:count], now)
+    _pin(serving, connection, command, come[:count], now)
     for i in range(count):
         if results[come[i]].status == _NOT_FOUND:  # evicted in between
             results[come[i]].status = sources[i]
@@ -270,11 +279,13 @@ def unpin(store: StoreArrays, connection: Connection, command: Command) -> None:
     unchanged, misused = store_kernels.unpin(store, slots[:count], generations[:count])
     if misused >= 0:
         fail(connection, Trouble.STORE_MISUSE.value, slots[misused])
-    nbytes = 0
+    nbytes = hits = 0
     for i in range(count):
         result = results[positions[i]]
         nbytes += as_int(result.length)
         if not unchanged[i]:
             result.status = KeyStatus.ABORTED.value
             result.length = result.checksum = result.generation = 0
+        hits += result.status != _NOT_FOUND and result.status != KeyStatus.ABORTED.value
+    _count_hits(connection, command, hits)
     count_for_tenant(connection, TenantWord.RETRIEVED_BYTES.value, nbytes)

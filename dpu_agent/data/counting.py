@@ -65,6 +65,8 @@ class TenantWord(IntEnum):
     """Keys that only another member of the cluster had; they do not count as ``NOWHERE``."""
     MATCH_ELSEWHERE = EXIST_ELSEWHERE + 1
     """Keys by which other members have lengthened the prefix."""
+    RETRIEVE_HITS = MATCH_ELSEWHERE + 1
+    """The found keys of RETRIEVE, without those whose block could not be decoded."""
 
 
 ELSEWHERE = {
@@ -74,8 +76,8 @@ ELSEWHERE = {
 """A RETRIEVE has no such word, because it finds fetched blocks in the top tier."""
 
 
-TENANT_WORDS = 16
-"""Two cache lines."""
+TENANT_WORDS = 24
+"""Three cache lines."""
 ANSWER_WORDS = 3
 """An entry of ``LaneCounts.answers``: connection, latency row, time of arrival."""
 

@@ -137,6 +137,6 @@ def traffic_of(words: Words) -> NamespaceTraffic:
         stored_bytes=int(rows[:, TenantWord.STORED_BYTES].sum()),
         retrieved_bytes=int(rows[:, TenantWord.RETRIEVED_BYTES].sum()),
         keys_requested=int(requested.sum()),
-        keys_retrieved=int(requested[:, :NOWHERE].sum()),
+        keys_retrieved=int(rows[:, TenantWord.RETRIEVE_HITS].sum()),
         keys_lacked=sum(map(lacked_keys, *counts)),
     )

@@ -188,7 +188,8 @@ def test_the_tokens_of_hundreds_of_namespaces_are_counted() -> None:
     rows, words = TenantRows(), np.zeros((TENANT_ROWS, TENANT_WORDS), np.int64)
     sizes = [16 << number % 5 for number in range(900)]
     for number, size in enumerate(sizes):
-        words[rows.row_for(Namespace(name=str(number), block_tokens=size)), 0] += 1
+        row = rows.row_for(Namespace(name=str(number), block_tokens=size))
+        words[row, TenantWord.RETRIEVE_HITS] += 1
     saved = rows.saved_tokens(words)
     assert (len(saved), sum(saved.values())) == (MAX_TENANTS + 1, sum(sizes))
 
@@ -202,11 +203,11 @@ def test_sizes_of_blocks_without_end_share_a_row() -> None:
 def test_saved_tokens_do_not_fall_before_short_blocks_are_retrieved() -> None:
     rows, words = TenantRows(), np.zeros((TENANT_ROWS, TENANT_WORDS), np.int64)
     row = rows.row_for(namespace := Namespace(name="chat", block_tokens=16))
-    words[row, TenantWord.RETRIEVE_KEYS] = 1
+    words[row, TenantWord.RETRIEVE_HITS] = 1
     assert rows.saved_tokens(words) == {"chat": 16}
     rows.expect_blocks(namespace, [16, 3])
     assert rows.saved_tokens(words) == {"chat": 16}
-    words[row, TenantWord.RETRIEVE_KEYS] += 2
+    words[row, TenantWord.RETRIEVE_HITS] += 2
     assert rows.saved_tokens(words) == {"chat": 35}
 
 
@@ -221,7 +222,7 @@ def test_the_traffic_of_a_namespace_is_that_of_all_tiers() -> None:
     traffic = traffic_of(row)
     assert (traffic.keys_looked_up, traffic.keys_found) == (10, 7)
     assert traffic.stored_bytes - before.stored_bytes == BLOCK_BYTES
-    assert traffic.retrieved_bytes == 2 * BLOCK_BYTES
+    assert (traffic.keys_retrieved, traffic.retrieved_bytes) == (2, 2 * BLOCK_BYTES)
 
 
 def test_a_tenant_that_is_called_other_is_counted_among_them() -> None:
