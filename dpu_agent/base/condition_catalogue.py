@@ -229,10 +229,12 @@ CONDITIONS: Mapping[str, Condition] = {
         "the machines do differ, give each its own cluster.machine",
     ),
     "keys_missing": Condition(
-        begins="a STORE or a scrub finds that keys of stored blocks are gone, or a node "
-        "lacks the key of a replica",
-        meanwhile="its sessions and new blocks are refused, or the replica is",
-        remedy="restore the key directory, or run `kvlane keys destroy TENANT --config FILE`",
+        begins="a STORE or a scrub finds that keys of stored blocks are gone. Or a node cannot "
+        "get or open the key of a block, a replica or another node, and for up to 5 minutes after",
+        meanwhile="that namespace's sessions and new blocks are refused. Or those blocks miss, "
+        "and their replicas are refused",
+        remedy="give all nodes the same master key. For keys that are gone, restore the key "
+        "directory, or run `kvlane keys destroy TENANT --config FILE`",
     ),
     "tables_missing": Condition(
         begins="a block needs tables that the agent lacks, or a file of them is damaged",

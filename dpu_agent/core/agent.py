@@ -141,7 +141,11 @@ class Agent:
         self.replicas = Replicas()
         self.generations = generations or Generations()
         self.mirrored = MirroredFiles()
-        self.mirrored.each += self._offload.needed_keys.file, self.generations.file
+        self.mirrored.each += (
+            self._offload.needed_keys.file,
+            self._offload.needed_keys.log,
+            self.generations.file,
+        )
         if (key_directory := self._offload.key_directory) is not None:
             self.mirrored.each.append(key_directory.files)
         if files is not None:

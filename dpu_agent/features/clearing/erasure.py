@@ -25,6 +25,11 @@ from kvlane.limits import CONVERSATIONS_PER_PAGE
 def erase(parts: AgentParts, whose: TenantBlocks, advance: Advance) -> TaskOutcome:
     """Erase a tenant from this agent. The outcome is flawed if any of its data may be left."""
     outcome, removal = TaskOutcome(), Removal(parts, whose, erases=True)
+    try:
+        _destroy_keys(parts, whose.tenant)
+    except StorageError as error:
+        outcome.is_flawed = True
+        outcome.notes.append(f"Data keys may be left: {error}.")
     removal.run(advance)  # dropping the conversations would free their blocks uncounted
     dropped, failure = _drop_conversations(parts, whose, advance)
     if failure:
@@ -42,10 +47,14 @@ def erase(parts: AgentParts, whose: TenantBlocks, advance: Advance) -> TaskOutco
     except StorageError as error:
         outcome.is_flawed = True
         outcome.notes.append(f"Plain bytes may be left in the SSD files: {error}.")
-    if (directory := parts.offload.key_directory) is not None:
-        covered = directory.covered_by(whose.tenant)
-        outcome.figures["destroyed_keys"] = sum(len(keys.destroyed) for keys in covered)
     return outcome
+
+
+def _destroy_keys(parts: AgentParts, tenant: str) -> None:
+    """The command has destroyed those of one directory, and this one may have others."""
+    directory = parts.offload.key_directory
+    if directory is not None and any(keys.wrapped for keys in directory.covered_by(tenant)):
+        directory.destroy(tenant)
 
 
 def _drop_conversations(

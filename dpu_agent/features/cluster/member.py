@@ -257,6 +257,7 @@ class ClusterMember:
 
     async def _prepare_serving(self) -> None:
         self._stamp_unstamped()
+        await self._intake.data_keys.catch_up()
         await self._conversations.copies.remove_all_ended()
         await self._conversations.compare_first()
 
@@ -339,6 +340,7 @@ class ClusterMember:
             "watches on nodes": self._watcher.keep_watching,
             "recommended size": self.advisor.keep_advising,
             "cluster keys": self._settings.follow_key_file,
+            "data keys": self._intake.data_keys.keep_learning,
             "etcd": partial(self._settings.follow_etcd, self._etcd),
             "forked conversations": conversations.keep_comparing,
             "uses of conversations": conversations.copies.keep_copying_uses,

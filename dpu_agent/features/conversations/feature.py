@@ -45,7 +45,7 @@ class Conversations(Feature):
             parts.config(),
             parts.blocks,
             parts.environment,
-            destroyed_ids=keys.destroyed_ids if keys is not None else frozenset,
+            destroyed_ids=keys.destroyed if keys is not None else (),
         )
         if parts.files is not None:
             self.keeper.ledger.holds.share_room_with(parts.files.persistent_room)

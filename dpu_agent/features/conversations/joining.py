@@ -15,6 +15,7 @@ from dpu_agent.features.conversations.absent_rows import unfinished_write
 from dpu_agent.features.conversations.tree import StoredBlock
 from dpu_agent.offload.calibrated import BlockPast
 from dpu_agent.offload.frames import plain_length
+from dpu_agent.offload.missing_keys import ForeignKeyError
 from dpu_agent.offload.pipelines import Pipeline
 from dpu_agent.offload.summing import crc32_of
 from dpu_agent.tiers.lower_tier import key_rows
@@ -103,5 +104,5 @@ def _joined(
         frame = np.empty(pipeline.bound(length), np.uint8)
         past = BlockPast(joined.start, passes)
         return frame[: pipeline.encode(joined.stored_key, block, frame, past)]
-    except (CodecError, MissingTablesError):
+    except (CodecError, ForeignKeyError, MissingTablesError):
         return None

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -62,7 +62,7 @@ class Keeper:
         blocks: LocalBlocks,
         environment: Environment,
         *,
-        destroyed_ids: Callable[[], frozenset[bytes]],
+        destroyed_ids: Container[bytes],
     ) -> None:
         """Raise ``StorageError`` if the catalogue is unusable."""
         self.blocks, self.members = blocks, Members()

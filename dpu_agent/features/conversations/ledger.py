@@ -6,7 +6,7 @@ One thread calls all methods, and passes the time in milliseconds since 1970.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from itertools import groupby, pairwise
 from operator import itemgetter
@@ -19,9 +19,15 @@ from dpu_agent.features.conversations.drafts import Draft, Drafts
 from dpu_agent.features.conversations.holds import Holds
 from dpu_agent.features.conversations.leases import Lease, leases_of, set_leases, unseen_leases
 from dpu_agent.features.conversations.order import Order
-from dpu_agent.features.conversations.tree import StoredBlock, Tree, root_of, without_lost_tokens
+from dpu_agent.features.conversations.tree import (
+    StoredBlock,
+    Tree,
+    root_of,
+    token_key_ids,
+    without_lost_tokens,
+)
 from dpu_agent.features.conversations.windows import split_by_window
-from kvlane.control.conversations import TOKEN_BYTES, conversation_id, version_kept_by
+from kvlane.control.conversations import conversation_id, version_kept_by
 from kvlane.control.v1.conversations_pb2 import (
     Conversation,
     ConversationHold,
@@ -92,7 +98,7 @@ class Ledger:
         config: ConversationsConfig,
         *,
         tier_bytes: int,
-        destroyed_ids: Callable[[], frozenset[bytes]],
+        destroyed_ids: Container[bytes],
     ) -> None:
         """Put the catalogue's holds in force."""
         self.catalogue, self.holds, self.drafts, self.config = catalogue, holds, drafts, config
@@ -100,7 +106,7 @@ class Ledger:
         self.tier_bytes = tier_bytes
         """The capacity of the nvme tier."""
         self.destroyed_ids = destroyed_ids
-        """Gives the ids of the destroyed data keys."""
+        """The ids of the destroyed data keys."""
         self.order: Order | None = None
         """An agent that works alone has none."""
         self.commits_alone: Callable[[], bool] = lambda: True
@@ -235,9 +241,8 @@ class Ledger:
 
     def placeable(self, blocks: Sequence[StoredBlock]) -> Sequence[StoredBlock]:
         """Prepare blocks that come from another place or member, and not from a host."""
-        is_encrypted = any(len(each.tokens) > TOKEN_BYTES * each.size for each in blocks)
-        destroyed_ids = self.destroyed_ids() if is_encrypted else None
-        return without_lost_tokens(blocks, destroyed_ids) if destroyed_ids else blocks
+        lost_ids = {each for each in token_key_ids(blocks) if each in self.destroyed_ids}
+        return without_lost_tokens(blocks, lost_ids) if lost_ids else blocks
 
     # Versions
 

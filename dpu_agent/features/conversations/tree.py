@@ -14,7 +14,7 @@ import numpy as np
 
 from dpu_agent.features.conversations.catalogue import Catalogue
 from dpu_agent.offload.frames import data_key_id
-from kvlane.control.conversations import ListedBlock
+from kvlane.control.conversations import TOKEN_BYTES, ListedBlock
 from kvlane.control.v1.conversations_pb2 import ConversationRecord
 
 _READ_AT_ONCE = 4096
@@ -48,6 +48,12 @@ def root_of(record: ConversationRecord) -> int:
 
 def _are_lost(key: bytes, tokens: bytes, destroyed_ids: Container[bytes]) -> bool:
     return not tokens or data_key_id(key, np.frombuffer(tokens, np.uint8)) in destroyed_ids
+
+
+def token_key_ids(blocks: Sequence[StoredBlock]) -> set[bytes]:
+    """Return the ids of the data keys that the blocks' tokens need."""
+    sealed = (each for each in blocks if len(each.tokens) > TOKEN_BYTES * each.size)
+    return {data_key_id(each.key, np.frombuffer(each.tokens, np.uint8)) for each in sealed}
 
 
 def without_lost_tokens(

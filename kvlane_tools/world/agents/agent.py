@@ -223,7 +223,7 @@ class SimulatedAgent:
         steps = config.tenant_table().pipelines
         offload = Offload(config.offload, config.nvme.directories, tenant_steps=steps)
         keys = offload.key_directory
-        destroyed_ids = keys.destroyed_ids if keys is not None else frozenset
+        destroyed_ids = keys.destroyed if keys is not None else ()
         self.keeper = Keeper(config, blocks, environment, destroyed_ids=destroyed_ids)
         self._undo.callback(self.keeper.close)
         self._watch_commits(self.keeper.ledger.catalogue)

@@ -190,12 +190,14 @@ def test_all_nodes_erase_while_hosts_read_and_one_that_is_down_is_named(tmp_path
 
 
 @pytest.mark.slow
-def test_a_node_whose_copy_of_the_keys_remains_is_named(tmp_path, keys):
+def test_a_node_destroys_its_own_copy_of_the_keys(tmp_path, keys):
     keys.run("rotate", "--new", OWN)
+    (own_file,) = (each for each in keys.directory.glob("*.json") if OWN in each.read_text())
     copy = shutil.copytree(keys.directory, tmp_path / "copy")
     with running(*encrypting(keys), f"--set=offload.key_directory={copy}") as agent:
         store(agent, CACHE, OWN, persistent=False)
-        assert "lacks the destruction" in destroy(keys, agent, exit_code=1)
+        destroy(keys, agent)
+        assert not any("wrapped" in path.read_text() for path in copy.rglob(own_file.name))
         assert found(agent, CACHE, OWN) == []
 
 

@@ -36,6 +36,7 @@ from dpu_agent.features.conversations.drafts import NO_SESSION, Draft, is_mere_l
 from dpu_agent.features.conversations.keeper import Keeper, keys_of
 from dpu_agent.features.conversations.leases import unseen_leases
 from dpu_agent.features.conversations.ledger import Ledger, is_cold
+from dpu_agent.features.conversations.tree import token_key_ids
 from dpu_agent.tenants.sources import Sources
 from dpu_agent.tiers.lower_tier import key_rows
 from kvlane.capsule import KeyArray, KeyStatus
@@ -292,6 +293,8 @@ class ConversationCopies:
         )
         try:
             await keeper.run(self._ledger.drafts.write, draft, 0, blocks)
+            if await self._intake.data_keys.secure(token_key_ids(blocks), holder):
+                raise self._lack_of_key()
             keys = keys_of(blocks)
             is_cache = is_mere_list(facts.row_bytes, blocks, is_held=draft.is_held)
             if not (is_cache and is_copy):
@@ -325,21 +328,24 @@ class ConversationCopies:
                     f"the conversation's blocks do not come from {holder.address}, where it stays; "
                     f"see the conditions of both nodes, and call again"
                 )
-            if not await self._has_data_keys(keys[piece], were_here=is_here[piece[0]]):
-                raise ConversationUnavailableError(
-                    f"{self._node.mail.address} lacks the data key of the conversation's blocks; "
-                    f"give all nodes the same key directory"
-                )
+            if not await self._has_data_keys(keys[piece], holder, were_here=is_here[piece[0]]):
+                raise self._lack_of_key()
             if draft.is_held or (blocks.has_files and not is_cache):
                 async with self.key_turns.on(keys[piece]):
                     await blocks.keep(keys[piece])
 
-    async def _has_data_keys(self, keys: KeyArray, *, were_here: bool) -> bool:
+    def _lack_of_key(self) -> ConversationUnavailableError:
+        return ConversationUnavailableError(
+            f"{self._node.mail.address} lacks the data key of the conversation's blocks; "
+            f"give all nodes the same master key"
+        )
+
+    async def _has_data_keys(self, keys: KeyArray, holder: Rumor, *, were_here: bool) -> bool:
         """The blocks that a conversation here lists were checked before, unlike mere cache."""
         if were_here:
             unlisted = filterfalse(self._ledger.tree.has, key_names(keys))
             keys = key_rows(await self._keeper.run(lambda: list(unlisted)))
-        return not len(keys) or bool((await self._intake.are_usable(keys)).all())
+        return not len(keys) or bool((await self._intake.are_usable(keys, holder)).all())
 
     async def discard_superseded(self, originals: Sequence[ConversationRecord]) -> None:
         """Remove the copies of these records. A repair decides on those that have more."""
