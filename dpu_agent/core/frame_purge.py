@@ -1,4 +1,4 @@
-"""Deletes the frames whose data key is destroyed, before a new block would meet them.
+"""Deletes the frames whose data key is destroyed or foreign, before a new block would meet them.
 
 Such a frame still holds its block's key. A STORE would answer EXISTS for a block that no host can
 read. Only a frame's header names its data key, so frames are examined when their key comes again.
@@ -32,27 +32,44 @@ class FramePurge:
     async def purge(self, keys: KeyArray) -> bool:
         """Delete the undecryptable frames among these blocks; False if one may be left."""
         try:
-            if not (destroyed := await asyncio.to_thread(self._directory.destroyed_ids)):
+            directory = self._directory
+            if not directory.lacks_foreign and await asyncio.to_thread(
+                directory.destroyed.are_none
+            ):
                 return True
             known, most = keys[self._blocks.exist(keys) == OK], self._blocks.piece_blocks
             pieces = [known[first : first + most] for first in range(0, len(known), most)]
-            return all([await self._purge_piece(piece, destroyed) for piece in pieces])
+            return all([await self._purge_piece(piece) for piece in pieces])
         except StorageError as error:
             _log.warning("blocks that are stored again cannot be checked: %s", error)
             return False
 
-    async def _purge_piece(self, keys: KeyArray, destroyed: frozenset[bytes]) -> bool:
+    async def _purge_piece(self, keys: KeyArray) -> bool:
         async with self._turn:
-            lost: list[int] = []
+            ids: dict[int, bytes] = {}
             is_left = np.ones(len(keys), np.bool_)
             async for rows, slots in self._blocks.pinned_pieces(keys):
                 try:
                     for row, slot in zip(rows.tolist(), slots.tolist(), strict=True):
                         head = self._blocks.pinned_bytes(slot, BODY_AT)
-                        lost += [row] * (data_key_id(keys[row].tobytes(), head) in destroyed)
+                        ids[row] = data_key_id(keys[row].tobytes(), head)
                 finally:
                     self._blocks.unpin(slots)
                 is_left[rows] = False
+            destroyed, foreign = await asyncio.to_thread(self._unusable, {*ids.values()} - {b""})
+            is_kept = self._blocks.keeps(keys)
+            lost = [
+                row
+                for row, key_id in ids.items()
+                if key_id in destroyed or (key_id in foreign and not is_kept[row])
+            ]
             if lost and KeyStatus.ABORTED in await self._blocks.delete(keys[lost]):
                 return False
             return not self._blocks.is_readable(keys[is_left]).any()
+
+    def _unusable(self, ids: set[bytes]) -> tuple[set[bytes], set[bytes]]:
+        """Return the destroyed keys among these, and those that the directory lacks."""
+        directory = self._directory
+        doubtful = ids if directory.lacks_foreign else ()
+        foreign = {each for each in doubtful if directory.files.index.tenant_of(each) is None}
+        return {each for each in ids if each in directory.destroyed}, foreign

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import threading
 import time
 from collections.abc import Callable
 from functools import lru_cache
@@ -12,7 +11,7 @@ from dpu_agent.offload.frames import Bytes
 from dpu_agent.offload.key_ciphers import TenantCipher
 from dpu_agent.offload.key_directory import KeyDirectory
 from dpu_agent.offload.needed_keys import NeededKeys
-from kvlane.customers import SALT_BITS, customer_label, customer_of, labelled_customer
+from kvlane.customers import SALT_BITS, customer_label, customer_of
 from kvlane.errors import CodecError
 from kvlane.limits import MAX_CUSTOMER_KEYS
 
@@ -25,48 +24,28 @@ _REFUSAL_SHOWN_S = 300.0
 class CustomerKeys:
     """The ciphers of an agent's customers, and the limit of their number. Any thread may call."""
 
-    def __init__(
-        self,
-        directory: KeyDirectory,
-        needed: NeededKeys,
-        open_cipher: Callable[[str], TenantCipher],
-    ) -> None:
-        self._directory, self._needed = directory, needed
+    def __init__(self, directory: KeyDirectory, open_cipher: Callable[[str], TenantCipher]) -> None:
+        self._files = directory.files
         self.cipher_of = lru_cache(_OPEN_CIPHERS)(open_cipher)
-        self._lock = threading.Lock()
-        self._admitted: dict[int, set[str]] = {}
-        """The names that have a key, by the bits of their tenant."""
         self._counted_s = -math.inf
         self._refusal = 0.0, ""
         """The end of the condition, and its cause."""
 
     def admit(self, name: str, customer: int) -> None:
         """Raise ``CodecError`` if a customer has no key, and its tenant may not have another."""
-        tenant = customer >> SALT_BITS
-        with self._lock:
-            if name in self._admitted.get(tenant, ()):
-                return
-            is_full = len(self._admitted.get(tenant, ())) >= MAX_CUSTOMER_KEYS
-            is_old = time.monotonic() > self._counted_s + _COUNT_EVERY_S
-            if not self._admitted or (is_full and is_old):
-                self._count()
-            names = self._admitted.setdefault(tenant, set())
-            if len(names) >= MAX_CUSTOMER_KEYS and name not in names:
-                cause = (
-                    f"the tenant of {name.rpartition('/')[0]!r} has data keys for "
-                    f"{MAX_CUSTOMER_KEYS:,} customers, so the blocks of new ones are not stored"
-                )
-                self._refusal = time.monotonic() + _REFUSAL_SHOWN_S, cause
-                raise CodecError(cause)
-            names.add(name)
-
-    def _count(self) -> None:
-        """Destroyed keys do not count."""
-        destroyed, self._admitted = self._directory.destroyed_ids(), {}
-        for name, ids in self._needed.ids.items():
-            if (customer := labelled_customer(name)) and not ids <= destroyed:
-                self._admitted.setdefault(customer >> SALT_BITS, set()).add(name)
-        self._counted_s = time.monotonic()
+        counts, tenant = self._files.index.customers, customer >> SALT_BITS
+        if counts[tenant] < MAX_CUSTOMER_KEYS or self._files.current(name).wrapped:
+            return
+        if time.monotonic() > self._counted_s + _COUNT_EVERY_S:
+            self._counted_s = time.monotonic()
+            self._files.refresh()  # an operator may have destroyed keys
+        if counts[tenant] >= MAX_CUSTOMER_KEYS:
+            cause = (
+                f"the tenant of {name.rpartition('/')[0]!r} has data keys for "
+                f"{MAX_CUSTOMER_KEYS:,} customers, so the blocks of new ones are not stored"
+            )
+            self._refusal = time.monotonic() + _REFUSAL_SHOWN_S, cause
+            raise CodecError(cause)
 
     def causes(self) -> dict[str, str]:
         """Return the condition."""

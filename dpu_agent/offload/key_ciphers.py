@@ -27,8 +27,10 @@ from dpu_agent.offload.frames import (
 from dpu_agent.offload.key_directory import KeyDirectory
 from dpu_agent.offload.key_service import derive_key
 from dpu_agent.offload.keyring import Keyring
+from dpu_agent.offload.missing_keys import ForeignKeyError
 from dpu_agent.offload.needed_keys import NeededKeys
-from dpu_agent.offload.tenant_key_files import TenantKeys
+from dpu_agent.offload.tenant_key_files import stamp_of
+from dpu_agent.offload.tenant_keys import TenantKeys
 from kvlane.codecs.steps import KEY_BYTES, NONCE_BYTES, TAG_BYTES
 from kvlane.errors import AuthenticationError, StorageError
 
@@ -86,11 +88,13 @@ class TenantCipher:
 
     def decrypt(self, algorithm: str, key: bytes, frame: Bytes, body: Bytes) -> None:
         """Decrypt the frame of the block ``key`` into ``body``, which has the exact size."""
-        stamp, header = self._stat(), frame[:BODY_AT].tobytes()
+        header = frame[:BODY_AT].tobytes()
         origin = header[HEADER.size : NONCE_AT]
+        key_id, keys = origin[:KEY_ID_BYTES], self._follow_file()
+        if key_id not in keys.wrapped and key_id not in keys.destroyed:
+            self._needed.missing.seek(key_id)
+            self._follow_file()
         with self._lock:
-            if stamp != self._stamp:
-                self._reload()
             working = self._reading.get((algorithm, origin)) or self._derive(algorithm, origin)
             self.keyring.add(origin, working.secret)
         gcm = working.gcm
@@ -101,10 +105,8 @@ class TenantCipher:
             raise AuthenticationError("a stored block has a wrong tag; store it again") from None
 
     def _next_nonce(self, algorithm: str, nbytes: int) -> tuple[_WorkingKey, bytes]:
-        stamp = self._stat()
+        self._follow_file()
         with self._lock:
-            if stamp != self._stamp:
-                self._reload()
             working = self._writing.get(algorithm)
             if working is None or working.nbytes >= WORKING_KEY_LIMIT_BYTES:
                 working = self._writing[algorithm] = self._new_working_key(algorithm)
@@ -135,24 +137,28 @@ class TenantCipher:
         if key_id in self._keys.destroyed:
             raise damaged("its data key was destroyed")
         if key_id not in self._keys.wrapped:
-            raise StorageError(
-                f"tenant {self._keys.tenant!r} has no data key {key_id.hex()}; use the namespace "
-                f"and the key directory that stored the block, or delete the block"
-            )
+            cause = f"tenant {self._keys.tenant!r} has no data key {key_id.hex()}"
+            if self._needed.namespace_of(key_id) or self._directory.files.index.tenant_of(key_id):
+                raise StorageError(
+                    f"{cause}; use the namespace and the key directory that stored the block, or "
+                    f"delete the block"
+                )
+            self._directory.note_foreign()
+            raise ForeignKeyError(f"{cause}; give all nodes the same master key")
         if key_id not in self._secrets:
             self._secrets[key_id] = self._directory.unwrap(self._keys, key_id)
             self._needed.note(self._keys.tenant, key_id)
         return self._secrets[key_id]
 
-    def _stat(self) -> tuple[int, ...]:
-        try:
-            found = os.stat(self._file)  # Path is slower, and each block comes here
-        except OSError:
-            return ()  # reading the file names the cause
-        return found.st_ino, found.st_mtime_ns, found.st_size
+    def _follow_file(self) -> TenantKeys:
+        stamp = stamp_of(self._file)
+        with self._lock:
+            if stamp != self._stamp:
+                self._reload()
+            return self._keys
 
     def _reload(self) -> None:
-        stamp = self._stat()  # before the read, so that a change in between is noticed
+        stamp = stamp_of(self._file)  # before the read, so that a change in between is noticed
         self._keys = keys = self._directory.read(self._keys.tenant)
         self._secrets = {at: key for at, key in self._secrets.items() if at in keys.wrapped}
         self._writing.clear()

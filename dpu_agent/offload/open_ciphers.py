@@ -25,7 +25,7 @@ class TenantCiphers:
             raise ConfigError(str(error)) from error
         self._lock = threading.Lock()
         self._open: WeakValueDictionary[str, TenantCipher] = WeakValueDictionary()
-        self.customers = CustomerKeys(self.directory, needed, self.of)
+        self.customers = CustomerKeys(self.directory, self.of)
 
     def of(self, tenant: str) -> TenantCipher:
         """Return the cipher that a tenant's sessions share. This touches no file."""

@@ -27,6 +27,7 @@ from dpu_agent.offload.frames import (
     read_header,
     recipe_of,
 )
+from dpu_agent.offload.missing_keys import ForeignKeyError, MissingKeys
 from dpu_agent.offload.needed_keys import NeededKeys
 from dpu_agent.offload.tables_directory import TablesDirectory
 from kvlane.codecs.cache_layout import CacheLayout
@@ -121,12 +122,14 @@ class Pipeline:
         cipher: TenantCipher | None,
         tables: TablesDirectory | None = None,
         calibration: Calibration | None = None,
+        missing: MissingKeys | None = None,
     ) -> None:
         """A calibrated step encodes with ``calibration``; decoding finds its own in ``tables``."""
         self.algorithms = tuple(filter(None, recipe.names))
         first = [step_text(recipe.quantise, recipe.group)] if recipe.is_calibrated else []
         self.text = ",".join([*first, *self.algorithms[len(first) :]])
         self._tables, self._calibration = tables or _NO_TABLES, calibration
+        self._missing = missing or MissingKeys()
         self.note_use: Callable[[bytes], None] = lambda _key: None
         """Is told the key of each block that a calibrated step encodes or decodes."""
         self._steps, self.cipher = _ReadySteps(recipe, undo=False), cipher
@@ -244,13 +247,17 @@ class Pipeline:
         """Return the plain body. An uncompressed one is decrypted into ``target``."""
         if not steps.encrypt:
             return frame[steps.header_bytes :]
-        if self.cipher is None:
-            raise ConfigError(f"a block is encrypted, but {_NO_KEYS}")
         nbytes = len(frame) - steps.header_bytes - TAG_BYTES
         if nbytes > len(target):
             raise damaged("it is longer than its header says")
         body = _intermediates.take(_COMPRESSED, nbytes) if steps.compress else target[:nbytes]
-        self.cipher.decrypt(steps.encrypt, key, frame, body)
+        try:
+            if self.cipher is None:
+                raise ForeignKeyError(f"a block is encrypted, but {_NO_KEYS}")
+            self.cipher.decrypt(steps.encrypt, key, frame, body)
+        except (ConfigError, StorageError) as error:
+            self._missing.note_failure(data_key_id(key, frame), error.cause)
+            raise
         return body
 
 
@@ -314,7 +321,7 @@ class Pipelines:
                 steps = [each.partition(":")[0] for each in named]
                 calibration = self._calibration(steps, namespace, layout)
             recipe = Recipe(**chosen, dtype=dtype, group=group)
-            pipeline = Pipeline(recipe, cipher, self.tables, calibration)
+            pipeline = Pipeline(recipe, cipher, self.tables, calibration, self.needed_keys.missing)
             pipeline.note_use = self.on_use.get(cold, pipeline.note_use)
             pipeline.bound(namespace.block_bytes)
             if ENCRYPT in chosen:
@@ -347,10 +354,8 @@ class Pipelines:
             return None
         if nominal_bits(recipe.quantise, recipe.group) <= nominal_bits(*wanted):
             return None
-        key_id, cipher = data_key_id(key, frame), None
-        for namespace, ids in self.needed_keys.ids.items():
-            if key_id in ids and self._ciphers:
-                cipher = self._ciphers.of(namespace)
+        namespace = self.needed_keys.namespace_of(data_key_id(key, frame))
+        cipher = self._ciphers.of(namespace) if namespace and self._ciphers else None
         block = np.empty(plain_length(frame), np.uint8)
         past, calibration = Pipeline(Recipe(), cipher, self.tables).undo(key, frame, block)
         if calibration is None or past.passes >= MAX_LOSSY_PASSES:

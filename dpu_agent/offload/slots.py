@@ -78,6 +78,11 @@ class SlotBytes:
             return True
         return bool(self._copy(target.ctypes.data, block.ctypes.data, len(block), 0) >= 0)
 
+    def drop(self, slot: int, keys: KeyArray) -> None:
+        """Delete a pinned block from this tier only, so that a persistent one stays in its file."""
+        if self.is_published(slot):
+            self._store.delete(keys)
+
     def delete(self, keys: KeyArray, done: Callable[[], None]) -> None:
         """Delete blocks from all tiers, and then call ``done`` in some thread."""
         self.on_deleted(keys)

@@ -12,15 +12,18 @@ import hashlib
 import math
 import os
 import re
+import threading
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
 from functools import partial
+from itertools import islice
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from dpu_agent.base.durable_files import create_private, create_private_folder, sync_directory
 from dpu_agent.base.mirrored_file import FileFormat, MirroredFile
+from dpu_agent.offload.key_index import KeyIndex, Stamp
+from dpu_agent.offload.tenant_keys import TenantKeys
 from kvlane.errors import KvlaneError, StorageError, StorageFormatError
 
 MIRROR = "mirror"
@@ -31,22 +34,7 @@ Checksum and serial are optional in both, so that earlier releases can share the
 """
 _FIELDS = {"format", "tenant", "keys", "destroyed", "serial"}
 _KEY_FILE = re.compile(r"[0-9a-f]{64}\.json")
-
-
-@dataclass(slots=True)
-class TenantKeys:
-    """The content of one tenant's file."""
-
-    tenant: str
-    wrapped: dict[bytes, list[bytes]] = field(default_factory=dict)
-    """The data keys by id, each wrapped by every master key in use; both oldest first."""
-    destroyed: list[bytes] = field(default_factory=list)
-    """The ids of destroyed keys. They tell a block that is lost from one whose key is missing."""
-
-    @property
-    def epoch(self) -> int:
-        """The number of the newest key, from 1."""
-        return len(self.destroyed) + len(self.wrapped)
+_SWEPT_FILES = 256
 
 
 class _Saved(NamedTuple):
@@ -58,10 +46,14 @@ class _Saved(NamedTuple):
 class KeyFiles:
     """A writer holds the lock and replaces whole files, so a reader needs no lock."""
 
-    def __init__(self, path: Path, verify: Callable[[TenantKeys], object]) -> None:
+    def __init__(self, path: Path, verify: Callable[[TenantKeys], object], index: KeyIndex) -> None:
         """``verify`` raises for wrong keys. It judges the files that have no checksum."""
         self._path, self._mirror, self._verify = path, path / MIRROR, verify
-        self._destroyed: dict[tuple[object, ...], list[bytes]] = {}
+        self.index = index
+        """Has the result of every read and write."""
+        self._noting = threading.Lock()
+        """A slow read must not replace the index's newer state."""
+        self._sweep: Iterator[str] = iter(())
         self._behind: dict[str, str] = {}
         """The names of the files that need a repair, each with the cause if one has failed."""
 
@@ -72,23 +64,30 @@ class KeyFiles:
 
     def read(self, tenant: str) -> TenantKeys:
         """Return a tenant's keys, which may be none."""
-        return _united(self._saved(self.file_of(tenant).name)) or TenantKeys(tenant)
+        return self._read(self.file_of(tenant).name) or TenantKeys(tenant)
+
+    def current(self, tenant: str) -> TenantKeys:
+        """Return a tenant's keys, which nobody may change. Only a changed file is read again."""
+        return self._current(self.file_of(tenant).name) or TenantKeys(tenant)
 
     def read_all(self) -> list[TenantKeys]:
         """Return the keys of every file, sorted by tenant."""
-        found = filter(None, (_united(self._saved(name)) for name in self._listed()))
-        return sorted(found, key=lambda keys: keys.tenant)
+        return sorted(filter(None, map(self._read, self._listed())), key=lambda keys: keys.tenant)
 
-    def destroyed_ids(self) -> frozenset[bytes]:
-        """Return the ids of all destroyed keys. Only files that have changed are read again."""
-        known, seen = self._destroyed, dict[tuple[object, ...], list[bytes]]()
-        for name, stamps in self._listed().items():
-            if (stamp := (name, *stamps)) in known:
-                seen[stamp] = known[stamp]
-            elif keys := _united(self._saved(name)):
-                seen[stamp] = keys.destroyed
-        self._destroyed = seen
-        return frozenset().union(*seen.values())
+    def refresh(self) -> list[TenantKeys]:
+        """Return ``current`` of every file."""
+        return [*filter(None, map(self._current, self._listed()))]
+
+    def sweep(self) -> None:
+        """Bring the index up to date with the next few files. One thread at a time may call."""
+        with self.explained():
+            names = [*islice(self._sweep, _SWEPT_FILES)]
+            if not names:
+                self._sweep = iter(_names_in(self._path))
+                names = [*islice(self._sweep, _SWEPT_FILES)]
+        for name in names:
+            with suppress(StorageError):  # a reader names the cause
+                self._current(name)
 
     def write(self, keys: TenantKeys) -> None:
         """Replace a tenant's file and its mirror, under the lock. A failed mirror is only noted."""
@@ -100,6 +99,8 @@ class KeyFiles:
         file.write(_document_of(keys) | {"serial": serial})
         if error := file.failure_at(path):
             raise error
+        with self._noting:
+            self.index.note(path.name, stamp_of(path), keys)
         if self._mirror.is_symlink():
             self._behind[path.name] = f"{self._mirror} is a symbolic link, and no folder"
         elif error := file.failure_at(mirror := self._mirror / path.name):
@@ -155,7 +156,7 @@ class KeyFiles:
         with suppress(StorageError):  # a reader names the cause
             for name in self._listed():
                 with suppress(StorageError):
-                    self._saved(name)
+                    self._read(name)
         return sum(map(self._repair, self._behind.copy()))
 
     def add_folder(self, folder: Path) -> None:
@@ -194,15 +195,23 @@ class KeyFiles:
 
     # Reading
 
-    def _listed(self) -> dict[str, list[tuple[int, int, int]]]:
-        """Return the names of all key files, each with what a write would change."""
+    def _listed(self) -> set[str]:
+        """Return the names of all key files."""
         with self.explained():
-            found = {name: [stamp] for name, stamp in _stamps_in(self._path)}
+            found = set(_names_in(self._path))
         for folder in self._folders()[1:]:
             with suppress(OSError):
-                for name, stamp in _stamps_in(folder):
-                    found.setdefault(name, []).append(stamp)
+                found.update(_names_in(folder))
         return found
+
+    def _current(self, name: str) -> TenantKeys | None:
+        return self.index.keys_at(name, stamp_of(f"{self._path}/{name}")) or self._read(name)
+
+    def _read(self, name: str) -> TenantKeys | None:
+        with self._noting:
+            stamp = stamp_of(self._path / name)  # first, so that a change in between is noticed
+            self.index.note(name, stamp, keys := _united(self._saved(name)))
+        return keys
 
     def _folders(self) -> list[Path]:
         return [self._path] if os.path.islink(self._mirror) else [self._path, self._mirror]
@@ -245,17 +254,12 @@ def _is_mirrored(saved: list[_Saved]) -> bool:
 
 
 def _united(saved: list[_Saved]) -> TenantKeys | None:
-    """Return each key that either file has and neither has destroyed, as the newer one wraps it."""
+    """Return the keys of a file and its mirror."""
     if not saved:
         return None
     # An earlier release writes no mirror, so its file is the newer one.
     ranked = sorted(saved, key=lambda each: each.serial or math.inf, reverse=True)
-    newer, older = ranked[0].keys, ranked[-1].keys
-    destroyed = dict.fromkeys([*newer.destroyed, *older.destroyed])
-    wrapped = {at: each for at, each in older.wrapped.items() if at not in newer.wrapped}
-    wrapped |= newer.wrapped
-    alive = {at: each for at, each in wrapped.items() if at not in destroyed}
-    return TenantKeys(newer.tenant, alive, list(destroyed))
+    return ranked[0].keys.united(ranked[-1].keys)
 
 
 def _document_of(keys: TenantKeys) -> dict[str, object]:
@@ -271,9 +275,14 @@ def _document_of(keys: TenantKeys) -> dict[str, object]:
     }
 
 
-def _stamps_in(folder: Path) -> Iterator[tuple[str, tuple[int, int, int]]]:
-    with os.scandir(folder) as entries:
-        for entry in entries:
-            if _KEY_FILE.fullmatch(entry.name):
-                facts = entry.stat()
-                yield entry.name, (facts.st_ino, facts.st_mtime_ns, facts.st_size)
+def stamp_of(path: str | bytes | Path) -> Stamp:
+    """Return the facts of a file that a write changes."""
+    try:
+        found = os.stat(path)  # Path is slower, and each block comes here
+    except OSError:
+        return ()  # reading the file names the cause
+    return found.st_ino, found.st_mtime_ns, found.st_size
+
+
+def _names_in(folder: Path) -> list[str]:
+    return [*filter(_KEY_FILE.fullmatch, os.listdir(folder))]

@@ -21,6 +21,7 @@ from dpu_agent.data.cipher.frame_mark import MARK_BYTES, mark_of
 from dpu_agent.data.cipher.offloaded import DONE_PAIR, OffloadedCommand
 from dpu_agent.offload.calibrated import BlockPast
 from dpu_agent.offload.frames import damaged, is_self_checking, plain_length
+from dpu_agent.offload.missing_keys import ForeignKeyError
 from dpu_agent.offload.pipelines import Pipeline
 from dpu_agent.offload.profile import Accelerators, Way
 from dpu_agent.offload.slots import SlotBytes
@@ -222,6 +223,7 @@ class RetrieveWork(Work):
         self.ways = [(name, True) for name in reversed(pipeline.algorithms)]
         self._frames: set[int] = set()
         self._without_tables: set[int] = set()
+        self._foreign: set[int] = set()
 
     def items(self) -> Iterator[WorkItem]:
         """List the pinned blocks."""
@@ -266,10 +268,15 @@ class RetrieveWork(Work):
         except MissingTablesError:  # the block stays, since they may come back
             self._without_tables.add(item.position)
             item.status, item.length = KeyStatus.NOT_FOUND, 0
+        except ForeignKeyError:
+            self._foreign.add(item.position)
+            item.status, item.length = KeyStatus.NOT_FOUND, 0
 
     def conclude(self, item: WorkItem, out: Bytes) -> None:
         """Note a block that cannot be decoded. Once it is deleted, a host can store it again."""
-        if item.status is KeyStatus.NOT_FOUND and item.position not in self._without_tables:
+        if item.position in self._foreign:
+            self.means.slots.drop(self.slots[item.position], self._keys[[item.position]])
+        elif item.status is KeyStatus.NOT_FOUND and item.position not in self._without_tables:
             self.unreadable.append(item.position)
             self.means.counts["unreadable_blocks"] += 1
         elif not item.status and item.position in self._frames:

@@ -1,7 +1,6 @@
 """With copies, persistent blocks and commits outlive the loss of machines with their files."""
 
 import re
-import shutil
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from functools import partial
@@ -311,24 +310,6 @@ def test_damaged_blocks_are_replaced_from_another_member(tmp_path, finder):
         sound.kill()
         with host_of(harmed) as dpu:
             assert all(retrieved(dpu, keys))
-
-
-@pytest.mark.slow
-def test_a_member_without_the_data_key_refuses_the_copy_with_a_condition(tmp_path):
-    (tmp_path / "keys-a").mkdir()
-    places = [KeyPlace(tmp_path / "keys-a").agent_options]
-    shutil.copytree(tmp_path / "keys-a", tmp_path / "keys-b")
-    places.append([each.replace("keys-a", "keys-b") for each in places[0]])
-    with cluster_of(0, *TWO_COPIES, f"--set=tenants.team-a={{pipeline: {AES}}}") as cluster:
-        own = [(*files_in(tmp_path / name), *keys) for name, keys in zip("ab", places, strict=True)]
-        writer, keyless = cluster.add_together(own)
-        cluster.settle()
-        with host_of(writer, namespace=ENGINE) as dpu:
-            stored = dpu.store(keys_of(1, 2), tensors(2, BLOCK_BYTES // 2), persistent=True)
-        assert stored.statuses.tolist() == [KeyStatus.NOT_PERSISTENT] * 2
-        wait_until(
-            lambda: "copies are refused" in stats(keyless).conditions.get("keys_missing", "")
-        )
 
 
 @pytest.mark.slow

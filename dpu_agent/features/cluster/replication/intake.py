@@ -28,10 +28,10 @@ from dpu_agent.core.local_blocks import NOT_FOUND, OK, Positions
 from dpu_agent.core.other_writers import WriterPatience
 from dpu_agent.features.cluster.directory.announcer import BlockAnnouncer
 from dpu_agent.features.cluster.fetching.data_path import DataPath
+from dpu_agent.features.cluster.replication.key_exchange import KeyExchange
 from dpu_agent.features.cluster.replication.key_turns import KeyTurns
 from dpu_agent.features.cluster.transport.edge import Edge
 from dpu_agent.features.cluster.transport.sockets import PEER_ERRORS
-from dpu_agent.features.cluster.transport.troubles import KEYS_MISSING
 from dpu_agent.tiers.lower_tier import Mask, fitting_count
 from kvlane.capsule import KeyArray, KeyStatus
 
@@ -39,7 +39,6 @@ SUPERSEDED = int(KeyStatus.EXISTS)
 """The status of a block whose key has a newer write or deletion here."""
 _NO_SPACE, _ABORTED = int(KeyStatus.NO_SPACE), int(KeyStatus.ABORTED)
 _MEASURED_FOR_S, _SHORT_FOR_S = 1.0, 0.05
-_LACK_SHOWN_S = 300.0
 _CONTESTED_TRIES = 4
 
 
@@ -64,6 +63,7 @@ class Intake:
         self.are_values = are_values
         self.turns = KeyTurns()
         self._age_limits = AgeLimits(parts.sources, parts.config().max_ages_s())
+        self.data_keys = KeyExchange(parts, edge)
         self._spare_bytes = 0
         self._measured_at_s = -math.inf
 
@@ -172,19 +172,13 @@ class Intake:
         statuses[offered["stamp"] == ABSENT] = NOT_FOUND
         return statuses
 
-    async def are_usable(self, keys: KeyArray) -> Mask:
-        """Return for each block whether this agent has its data key, if it needs one."""
-        offload, is_usable = self._parts.offload, np.ones(len(keys), np.bool_)
+    async def are_usable(self, keys: KeyArray, holder: Rumor | None = None) -> Mask:
+        """Return for each block whether this agent has or gets its data key, if it needs one."""
+        is_usable = np.ones(len(keys), np.bool_)
         rows = np.flatnonzero(~self._own.keeps(keys))
         ids = await self._own.data_key_ids(keys[rows])
-        if unknown := offload.needed_keys.unknown_among(set(ids) - {b""}):
-            note = offload.needed_keys.note_copied
-            if lacking := await asyncio.to_thread(note, offload.key_directory, unknown):
-                is_usable[rows] = [each not in lacking for each in ids]
-                cause = f"copies are refused, because they need the data key {min(lacking).hex()}"
-                self._edge.troubles.note(KEYS_MISSING, "", cause, _LACK_SHOWN_S)
-            else:
-                self._edge.troubles.end(KEYS_MISSING, "")
+        if lacking := await self.data_keys.secure(set(ids), holder):
+            is_usable[rows] = [each not in lacking for each in ids]
         return is_usable
 
     async def persist(self, keys: KeyArray, *, spares_persistent: bool) -> Statuses:

@@ -60,7 +60,7 @@ _IDLE_S, _MOST_IDLE = TCP_TIMEOUT_S / 2, 8
 """A connection is used again within this time; each member gets so many idle ones at most."""
 _CALLER_LASTS_S = 15.0
 """The trouble with an agent that calls this one ends when it has not called for so long."""
-_REPEATABLE = ("offer", "remove")
+_REPEATABLE = ("offer", "remove", "data_keys")
 """The packets that may come by ``ask_again``."""
 _MISMATCHES: dict[type, str] = {
     ClockSkewError: CLOCK_REFUSED,

@@ -10,6 +10,7 @@ import pytest
 
 from dpu_agent.offload.config import OffloadConfig
 from dpu_agent.offload.key_directory import KeyDirectory
+from dpu_agent.offload.needed_keys import NeededKeys
 from dpu_agent.offload.pipelines import Pipeline, Pipelines
 from kvlane.errors import CodecError, ConfigError, StorageError
 from kvlane.namespace import Namespace
@@ -148,9 +149,30 @@ def test_a_list_of_version_1_still_names_its_keys(files: Files) -> None:
         files.agent()
 
 
+def test_a_new_key_adds_one_line_and_leaves_the_list(files: Files) -> None:
+    listed, log = (files.nvme[0] / f"needed-keys.{kind}" for kind in ("json", "log"))
+    former = listed.read_bytes(), log.read_bytes()
+    session(files.running, "c")
+    assert listed.read_bytes() == former[0]
+    assert log.read_bytes().removeprefix(former[1]).count(b"\n") == 1
+
+
+@pytest.mark.parametrize("harm", ["cut", "flipped", "removed"])
+def test_a_harmed_log_is_read_from_its_mirror_and_repaired(files: Files, harm: str) -> None:
+    log = files.nvme[0] / "needed-keys.log"
+    sound = log.read_bytes()
+    log.unlink()
+    if harm != "removed":
+        log.write_bytes(sound[:20] if harm == "cut" else sound.replace(b"a/x", b"a/y"))
+    assert NeededKeys(files.directories).ids == files.running.needed_keys.ids
+    assert [files.running.needed_keys.log.scrub() for _ in range(2)] == [1, 0]
+    assert log.read_bytes() == sound
+
+
 @pytest.mark.parametrize("text", ["", "[]", '{"format": 2}', '{"format": 1, "keys": {"a": [1]}}'])
 def test_a_damaged_list_is_repaired_or_else_named(files: Files, text: str) -> None:
     paths = [each / "needed-keys.json" for each in files.nvme]
+    files.agent()  # a start moves the log into the list
     sound = paths[0].read_text()
     paths[1].write_text(text)
     assert files.agent().needed_keys.ids == files.running.needed_keys.ids

@@ -15,6 +15,7 @@ from cryptography.hazmat.primitives.keywrap import aes_key_unwrap
 
 from dpu_agent.data.cipher.frame_mark import mark_of
 from dpu_agent.offload.config import OffloadConfig
+from dpu_agent.offload.missing_keys import ForeignKeyError
 from dpu_agent.offload.pipelines import Pipelines
 from kvlane.errors import (
     AuthenticationError,
@@ -73,7 +74,7 @@ def test_every_changed_or_missing_byte_is_noticed(place: KeyPlace, text: str) ->
     for at in range(len(frame)):
         changed = frame.copy()
         changed[at] ^= 1 << at % 8
-        with pytest.raises((CodecError, StorageError)):
+        with pytest.raises((CodecError, ForeignKeyError, StorageError)):
             decoded(pipeline, changed)
         with pytest.raises(CodecError):
             decoded(pipeline, frame[:at])
