@@ -194,7 +194,7 @@ class Offers:
                 stored_s=stored_s.astype(np.int64),
             )
         if offer.persistent:
-            await self._persist(keys, statuses, offer)
+            await self._persist(keys, statuses, offer, holder)
         if roster.me.member.draining:  # its own handover may have missed these blocks
             channel.close()
         else:
@@ -207,11 +207,13 @@ class Offers:
             return self._sources.owner_of_told(OwnerName.parse(offer.owner_name))
         return self._sources.owner_of_id(offer.tenant)
 
-    async def _persist(self, keys: KeyArray, statuses: Statuses, offer: Offer) -> None:
+    async def _persist(
+        self, keys: KeyArray, statuses: Statuses, offer: Offer, holder: Rumor | None
+    ) -> None:
         """A newer block stands in for the offered one, so it must last too."""
         is_newer = (statuses == SUPERSEDED) & (self._own.exist(keys) == OK)
         rows = np.flatnonzero((statuses == OK) | is_newer)
-        is_usable = await self._intake.are_usable(keys[rows])
+        is_usable = await self._intake.are_usable(keys[rows], holder)
         statuses[rows[~is_usable]], rows = KeyStatus.BAD_DATA, rows[is_usable]
         synced = await self._intake.persist(keys[rows], spares_persistent=offer.spares_persistent)
         statuses[rows[synced != OK]] = synced[synced != OK]
