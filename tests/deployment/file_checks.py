@@ -259,21 +259,25 @@ def test_an_agent_without_tls_or_trusted_networks_is_refused(kind: Any, empty: A
     ("values", "cause"),
     [
         ({"config": {"offload": {"pipeline": "aes-256-gcm"}}}, "masterKeySecret is empty"),
-        ({"masterKeySecret": "master"}, "keyClaim is empty"),
-        (VALUES["StatefulSet"] | {"masterKeySecret": "master"}, "keyClaim is empty"),
+        ({"masterKeySecret": "master"}, "the data keys have no volume"),
         (
-            VALUES["StatefulSet"]
-            | {
-                "config": {
-                    "offload": {"pipeline": "aes-256-gcm", "key_directory": "/var/lib/kvlane"}
-                }
-            },
-            "each pod's own volume",
+            {"statefulSet": A_SET | {"storage": ""}, "masterKeySecret": "master"},
+            "the data keys have no volume",
         ),
     ],
 )
-def test_encryption_without_lasting_and_shared_keys_is_refused(values: Any, cause: str) -> None:
+def test_encryption_without_lasting_keys_is_refused(values: Any, cause: str) -> None:
     assert cause in helm("template", "kv", values=values, fails=True)
+
+
+@pytest.mark.parametrize(
+    ("claim", "volume"), [("", "/var/lib/kvlane"), ("shared", "/run/kvlane/data")]
+)
+def test_a_clusters_data_keys_are_on_its_claim_or_each_pods_volume(claim: str, volume: str) -> None:
+    encrypting = {"masterKeySecret": "master", "config": {"offload": {"pipeline": "aes-256-gcm"}}}
+    pod, _ = pod_of(VALUES["StatefulSet"] | encrypting | {"keyClaim": claim})
+    assert f"offload.key_directory={volume}/keys" in json.dumps(pod)
+    assert volume in [each["mountPath"] for each in pod["containers"][0]["volumeMounts"]]
 
 
 def test_autoscaling_without_a_way_for_prometheus_is_refused() -> None:

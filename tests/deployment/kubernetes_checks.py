@@ -142,15 +142,6 @@ def _drain(user: User, host: Host) -> None:
 
 
 def _encrypt(user: User, host: Host) -> None:
-    """A folder that both nodes see stands for a shared file system."""
-    shared = Path(os.environ["KUBE_WORK"], "data-keys")
-    user.run(f"install -d -o 4791 -g 4791 {shared}")
-    both: Any = {"accessModes": ["ReadWriteMany"], "storageClassName": "shared"}
-    size = {"storage": "1Mi"}
-    place = {"capacity": size, "hostPath": {"path": str(shared)}}
-    user.apply("PersistentVolume", "data-keys", spec=both | place)
-    claim = both | {"resources": {"requests": size}}
-    user.apply("PersistentVolumeClaim", "kvlane-data-keys", spec=claim)
     *make_keys, give_keys, begin = printed(_REFERENCE, "Encryption in pods")[0].splitlines()
     user.run("\n".join(make_keys))
     at_once = f"{give_keys} --set config.offload.pipeline=aes-256-gcm"

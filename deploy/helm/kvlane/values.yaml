@@ -33,8 +33,8 @@ trustedNetworks: []
 
 # For config.offload.pipeline: a Secret with master.key, from `kvlane keys init`.
 masterKeySecret: ""
-# A PersistentVolumeClaim for the data keys, which all pods write as user 4791. Without it, agents
-# on each node keep theirs in stateHostPath; a cluster needs it.
+# A PersistentVolumeClaim for the data keys, which all pods write as user 4791. Without it, each
+# pod keeps them on its own volume: that of statefulSet.storage, or stateHostPath.
 keyClaim: ""
 
 # These two change the defaults: user 4791, a read-only root, no capability.

@@ -6,22 +6,19 @@
 {{- define "kvlane.checkKeys" -}}
 {{- $settings := include "kvlane.settings" . | fromJson }}
 {{- $directory := get $settings "offload.key_directory" | toString }}
-{{- $isCluster := .Values.statefulSet.enabled }}
-{{- if and .Values.masterKeySecret (not .Values.keyClaim) (or $isCluster (not .Values.stateHostPath)) }}
-{{- fail "keyClaim is empty; name a PersistentVolumeClaim that all pods can write, for the data keys" }}
+{{- $hasFiles := or .Values.stateHostPath (and .Values.statefulSet.enabled .Values.statefulSet.storage) }}
+{{- if and .Values.masterKeySecret (not .Values.keyClaim) (not $hasFiles) }}
+{{- fail "the data keys have no volume; set statefulSet.storage, stateHostPath or keyClaim" }}
 {{- end }}
 {{- if contains "aes-256-gcm" (toJson $settings | lower) }}
 {{- if not $directory }}
 {{- fail "a pipeline encrypts, but masterKeySecret is empty; name a Secret with master.key" }}
 {{- end }}
-{{- if and $isCluster (hasPrefix "/var/lib/kvlane" $directory) }}
-{{- fail "offload.key_directory is on each pod's own volume, so no member could read another's blocks; use masterKeySecret and keyClaim" }}
-{{- end }}
 {{- $name := printf "%s-agent" .Release.Name }}
 {{- with lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
 {{- $file := lookup "v1" "ConfigMap" $.Release.Namespace $name | dig "data" dict }}
 {{- if not (contains "key_directory" (toJson (list .spec.template.spec $file))) }}
-{{- fail "the running members have no keys, so they could not read encrypted blocks; upgrade with masterKeySecret and keyClaim first, and then with the pipeline" }}
+{{- fail "the running members have no keys, so they could not read encrypted blocks; upgrade with masterKeySecret first, and then with the pipeline" }}
 {{- end }}
 {{- end }}
 {{- end }}
