@@ -68,7 +68,8 @@ def keys() -> None:
 
     A TENANT covers the namespace of that name, and all that begin with TENANT/.
     It may also be a customer; see `kvlane customer`.
-    The commands change files. A running agent notices a change at its next block.
+    The commands change files. A running agent notices a change at its next block, and passes it on
+    to the other nodes of its cluster.
     """
 
 
@@ -153,8 +154,8 @@ def rotate_master(directory: KeyDirectory, keep_old: bool, finish: bool) -> None
 
     No block is rewritten. With a key service, first rotate the master key there.
 
-    In a cluster, run this with --keep-old, copy the master key file to every node, run this
-    with --finish, and copy the file again.
+    In a cluster, run this with --keep-old, copy the master key file to every node, and run this
+    with --finish on every node.
     """
     directory.rotate_master(keep_old=keep_old, add=not finish)
     click.echo("all data keys are wrapped with the newest master key")
@@ -238,11 +239,12 @@ def _meant_by(nodes: Nodes, name: str, covered: list[TenantKeys]) -> list[str]:
 def _erase(nodes: Nodes, directory: KeyDirectory, tenant: str) -> None:
     destroyed = sum(len(each.destroyed) for each in directory.covered_by(tenant))
     for address, outcome in nodes.remove("erase", tenant, goes_on=True).items():
+        # Only a node of release 0.4.0 has this figure. Later ones destroy their keys themselves.
         if outcome.figures.get("destroyed_keys", destroyed) < destroyed:
             nodes.note_flaw(
                 address,
-                f"Its key directory lacks the destruction; copy {directory.path} there, and run "
-                f"this again.",
+                f"Its key directory lacks the destruction; upgrade it or copy {directory.path} "
+                f"there, and run this again.",
             )
         nodes.check_backups(address, tenant)
     nodes.outcome.figures.pop("destroyed_keys", None)
