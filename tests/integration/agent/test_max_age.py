@@ -12,6 +12,7 @@ from host_driver.integrations.agent_link import AgentLink
 from kvlane_tools.cluster.local import LocalCluster
 from tests.support.agent.set_clock import SetClock
 from tests.support.backup.backups import (
+    delete,
     disks,
     found,
     keys_of,
@@ -23,6 +24,8 @@ from tests.support.backup.backups import (
 )
 from tests.support.cluster.clusters import await_repair, files_in, shared
 from tests.support.conversations.chats import flood, host, stats
+from tests.support.offload import codec_tables
+from tests.support.offload.codec_tables import connect, tables_in, tables_of
 from tests.support.storage import period_files
 from tests.support.storage.quota_files import files_at
 from tests.support.waiting import wait_until
@@ -238,3 +241,35 @@ def test_an_engine_drops_its_own_blocks_once_in_each_max_age(clock):
             wait_until(is_renewed)
             assert not short.check(keys[1:]).any()
         assert (long.generation, long.figures.connects) == (lasting, 1)
+
+
+@pytest.mark.slow
+def test_a_recoded_block_keeps_its_age_in_the_files(tmp_path, clock):
+    keys, (blocks, positions) = keys_of(SOME), codec_tables.blocks_of(0, len(SOME))
+    entry = f"{{max_age_s: {AGE_S}, cold_step: strong, cold_after_s: 1, cold_cores: 1}}"
+    tables, files = tables_in(tmp_path / "tables", tables_of()), disks(tmp_path / "files")
+    with clock.running(*tenants(), tables, *files) as agent, connect(agent, "fast", SHORT) as dpu:
+        assert dpu.store(keys, blocks, positions=positions, persistent=True).ok.all()
+    clock.jump(STEP_S)
+    with clock.running(f"--set=tenants.short={entry}", tables, *files) as agent:
+        wait_until(lambda: stats(agent).device_counters.get("offload_recoded_blocks") == len(keys))
+    with clock.running(*tenants(), tables, *files) as agent, connect(agent, "fast", SHORT) as dpu:
+        assert dpu.exist(keys).all()
+        clock.jump(STEP_S)
+        assert not dpu.exist(keys).any()
+
+
+@pytest.mark.slow
+def test_a_compacted_block_keeps_its_age(tmp_path, clock):
+    options = *tenants(), *files_at(tmp_path / "files")
+    with clock.running(*options) as agent:
+        store(agent, SOME, SHORT)
+        clock.jump(STEP_S)
+        for first in range(0, 2000, 100):  # each segment keeps a few blocks, so all are compacted
+            assert not store(agent, numbers := range(first, first + 100), "plain").any()
+            delete(agent, [each for each in numbers if each % 10], "plain")
+        assert stats(agent).device_counters["nvme_compacted_bytes"]
+    with clock.running(*options) as agent:
+        assert found(agent, SOME, SHORT) == SOME
+        clock.jump(STEP_S)
+        assert found(agent, SOME, SHORT) == []

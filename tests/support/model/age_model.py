@@ -10,7 +10,7 @@ import time
 from host_driver import KeyStatus
 from tests.support.waiting import wait_until
 
-AGED_AGED_NAMESPACE, MAX_AGE_S = "aged/model", 20
+AGED_NAMESPACE, MAX_AGE_S = "aged/model", 20
 AGED_TENANT = {"max_age_s": MAX_AGE_S}
 _BLOCKS, _COPIED_AFTER_S = 4, 3
 
