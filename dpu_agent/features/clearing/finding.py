@@ -24,6 +24,7 @@ from kvlane.control.v1.durability_pb2 import TaskOutcome
 from kvlane.customers import labelled_customer
 
 _MOST_NAMED = 20
+_RANKS_OF = "ranks of "
 
 
 class Doubt(NamedTuple):
@@ -81,13 +82,20 @@ def find_tenant(parts: AgentParts, tenant: str, advance: Advance) -> TaskOutcome
 
 
 def find_namespace(parts: AgentParts, name: str, advance: Advance) -> TaskOutcome:
-    """The notes name the namespaces of all ranks, or in a flawed outcome the known ones."""
+    """The notes name the namespaces of all ranks, or in a flawed outcome the known ones.
+
+    Other nodes may know other ranks. They find them by the name of the figure that counts these.
+    """
     engines = {each.name: each.engine for each in parts.sources.names.listed() if each.is_namespace}
-    engine = engines.get(name)
-    ranks = frozenset([name, *(each for each in engines if engine and engines[each] == engine)])
-    is_known = name in engines or namespace_id(name) in parts.sources.ids()
-    outcome = TaskOutcome(notes=sorted(ranks)) if is_known else _unknown(name, set(engines))
-    return _with_doubt(outcome, count_doubtful(parts, blocks_in(parts, Scope("", ranks)), advance))
+    engine = engines.get(name, name.removeprefix(_RANKS_OF))
+    ranks = {each for each in engines if engine and engines[each] == engine}
+    if name in engines or namespace_id(name) in parts.sources.ids():
+        ranks.add(name)
+    outcome = TaskOutcome(notes=sorted(ranks)) if ranks else _unknown(name, set(engines))
+    if engines.get(name):
+        outcome.figures[_RANKS_OF + engine] = len(ranks)
+    whose = blocks_in(parts, Scope("", frozenset(ranks or [name])))
+    return _with_doubt(outcome, count_doubtful(parts, whose, advance))
 
 
 def _known_names(parts: AgentParts) -> set[str]:
