@@ -72,6 +72,7 @@ class Isolation(Feature):
         self.needs_rules = False
         """Whether other rules are known to hide persistent or held blocks of this agent."""
         self._inherited_ids: Collection[int] = ()
+        self._lost_ids = set[int]()
         parts.agent.mirrored.each += self._record.file, parts.sources.names
         parts.agent.admit_by(self._await_rules)
 
@@ -131,6 +132,7 @@ class Isolation(Feature):
         else:  # an earlier release may have written any record
             self._inherited_ids = [e for e in self._ids_in_files() if e and not has_tag(e)]
         names.learn(map(OwnerName, self._inherited_ids))
+        self._lost_ids = {*filter(has_tag, sources.ids())} - {each.id for each in names.listed()}
         if names.is_crowded:
             names.retain(self._ids_in_files() | sources.ids())
         names.scrub()
@@ -146,9 +148,12 @@ class Isolation(Feature):
         return ids
 
     def causes(self) -> dict[str, str]:
-        if not self.parts.sources.names.is_full:
-            return {}
-        return {"owner_names_full": f"{FILE_NAME} has {MAX_OWNER_NAMES:,} names, and takes no more"}
+        names, causes = self.parts.sources.names, {}
+        if names.is_full:
+            causes["owner_names_full"] = f"{FILE_NAME} has its limit of {MAX_OWNER_NAMES:,} names"
+        if lost := len(self._lost_ids) - sum(bool(e.name) for e in names.among(self._lost_ids)):
+            causes["owner_names_lost"] = f"{FILE_NAME} lacks the names of {lost:,} namespaces"
+        return causes
 
     def _stored_rules(self) -> KeyRules:
         """A member also keeps the rules that only the blocks of other members need."""

@@ -12,9 +12,11 @@ from kvlane_tools.nvme_host import NvmeHost
 from tests.support.agent.secured_agent import SecuredAgent
 from tests.support.backup.backups import disks, found, run, running, store, target_in
 from tests.support.cluster import clusters
-from tests.support.conversations.chats import heard, host, say
+from tests.support.conversations.chats import heard, host, say, stats
 from tests.support.offload.pipelines import AES, KeyPlace
 from tests.support.repeating import repeating
+from tests.support.storage import tenant_files
+from tests.support.storage.quota_files import files_at
 
 CACHE, KEPT, LATER = list(range(60)), list(range(60, 80)), list(range(80, 90))
 ALL = CACHE + KEPT + LATER
@@ -120,7 +122,7 @@ def test_a_full_tier_stays_erased_after_a_kill(tmp_path, keys):
 
 
 @pytest.mark.slow
-def test_a_part_of_a_tenant_goes_alone_or_is_named_as_left(tmp_path, keys):
+def test_a_part_of_a_tenant_goes_alone(tmp_path, keys):
     options, sibling = disks(tmp_path / "files"), "team-a/other"
     with running(*options, *encrypting(keys)) as agent:
         for name in OWN, sibling:
@@ -132,8 +134,19 @@ def test_a_part_of_a_tenant_goes_alone_or_is_named_as_left(tmp_path, keys):
         assert (found(agent, ALL, OWN), found(agent, ALL, sibling)) == ([], KEPT + LATER)
         store(agent, LATER, OWN)
     with running(*options, *keys.agent_options) as agent:
-        assert "Plain blocks are left" in destroy(keys, agent, OWN, exit_code=1)
-        assert found(agent, ALL, sibling) == KEPT + LATER
+        destroy(keys, agent, OWN)
+        assert (found(agent, ALL, OWN), found(agent, ALL, sibling)) == ([], KEPT + LATER)
+
+
+@pytest.mark.slow
+def test_a_part_of_a_tenant_in_files_of_release_0_4_0_is_named_as_left(tmp_path, keys):
+    tenant_files.unpack(tmp_path)
+    keys.run("rotate", "--new", "shop/eu")
+    with running(*files_at(tmp_path / "files"), *keys.agent_options) as agent:
+        assert "another part of 'shop'" in destroy(keys, agent, "shop/eu", exit_code=1)
+        assert stats(agent).device_counters["nvme_blocks"] == 20
+        destroy(keys, agent, "shop")
+        assert stats(agent).device_counters["nvme_blocks"] == 5
 
 
 @pytest.mark.slow
@@ -231,7 +244,7 @@ def test_nvme_values_are_erased_on_all_nodes_and_can_be_stored_again(tmp_path, k
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("has_names", [True, False], ids=["with names", "as earlier releases"])
+@pytest.mark.parametrize("has_names", [True, False], ids=["with names", "names lost"])
 def test_plain_blocks_of_a_removed_share_go_or_are_named_as_left(tmp_path, keys, has_names):
     options = *disks(tmp_path / "files"), *keys.agent_options
     keys.run("rotate", "--new", "team-a")
@@ -239,7 +252,7 @@ def test_plain_blocks_of_a_removed_share_go_or_are_named_as_left(tmp_path, keys,
         for name in OWN, OTHER:
             store(agent, KEPT, name)
     if not has_names:
-        (tmp_path / "files/disk-0/isolation.json").unlink()
+        (tmp_path / "files/disk-0/owners.log").unlink()
     with running(*options) as agent:
         store(agent, KEPT, "newcomer")
     with running(*options) as agent:
