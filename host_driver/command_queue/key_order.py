@@ -7,6 +7,7 @@ ends without a response has closed its queue pair, and the agent then cancels wh
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Iterable, Iterator
 from functools import partial
 from typing import Any
@@ -18,21 +19,23 @@ from kvlane.keys import key_names
 
 CLUSTERS = b"clusters"
 """The scope of all sessions with members, since a host cannot tell their clusters apart."""
+_ByKey = dict[bytes, set[Operation[Any]]]
 _joined: WeakValueDictionary[int, KeyOrder] = WeakValueDictionary()
 
 
 class KeyOrder:
     """One queue's operations that wait for earlier ones. The queue's lock guards all changes but
-    those of ``expect``; other queues only read."""
+    those of ``expect``; other queues only read. Without a DELETE, no call's keys are looked at."""
 
     def __init__(self, submitted: dict[Operation[Any], None]) -> None:
         """``submitted`` has the queue's operations that have not ended."""
         self._submitted = submitted
         self._expected: set[Operation[Any]] = set()
         self._scope: bytes | None = None
-        self.deletes: list[Operation[Any]] = []
-        """The submitted DELETEs; some may have ended."""
-        self.held: dict[Operation[Any], list[Operation[Any]]] = {}
+        self.deletes: _ByKey = {}
+        self._stores: _ByKey = {}
+        """Has all submitted STOREs only while there are ``deletes``."""
+        self.held: OrderedDict[Operation[Any], list[Operation[Any]]] = OrderedDict()
         """Each operation that waits, with those that must end first."""
 
     def join(self, scope: bytes) -> None:
@@ -46,36 +49,55 @@ class KeyOrder:
 
     def holds(self, operation: Operation[Any]) -> bool:
         """Take a new operation, and return whether it must wait until ``release`` names it."""
-        self.deletes = [each for each in self.deletes if not each.ended]
+        names = set(key_names(operation.keys))
         if operation.opcode is Opcode.DELETE:
-            self.deletes.append(operation)
-            earlier = [each for each in self._before(operation) if each.opcode is Opcode.STORE]
+            if not self.deletes:
+                self._list_stores()
+            _list_until_ended(self.deletes, operation, names)
+            earlier = _listed_for(self._stores, names)
+            others = _stores_among(self._unlisted_before(operation))
+            earlier += (each for each in others if not names.isdisjoint(key_names(each.keys)))
         else:
-            earlier = [each for each in self.deletes if not self._awaits(each, operation)]
-        if earlier := _sharing_keys(operation, earlier):
+            if operation.opcode is Opcode.STORE:
+                _list_until_ended(self._stores, operation, names)
+            deletes = _listed_for(self.deletes, names)
+            earlier = [each for each in deletes if not self._awaits(each, operation)]
+        if earlier:
             self.held[operation] = earlier
         return bool(earlier)
 
-    def release(self) -> Iterator[Operation[Any]]:
-        """Yield the operations whose wait is over, oldest first."""
-        for operation, earlier in list(self.held.items()):
+    def release(self, *, looks_at_all: bool) -> list[Operation[Any]]:
+        """Return the operations whose wait is over: all, or those before the first that waits."""
+        over = []
+        for operation, earlier in self.held.items():
             while earlier and earlier[-1].ended:
                 earlier.pop()
             if operation.ended or not earlier:
-                del self.held[operation]
-                if not operation.ended:
-                    yield operation
+                over.append(operation)
+            elif not looks_at_all:
+                break
+        for operation in over:
+            del self.held[operation]
+        return [each for each in over if not each.ended]
+
+    def clear(self) -> None:
+        """Forget all operations of a queue that sends nothing more."""
+        for each in (self._expected, self.deletes, self._stores, self.held):
+            each.clear()
+
+    def _list_stores(self) -> None:
+        for store in _stores_among(self._submitted):
+            if store not in self._stores.get(store.keys[:1].tobytes(), ()):
+                _list_until_ended(self._stores, store, set(key_names(store.keys)))
 
     def _awaits(self, delete: Operation[Any], operation: Operation[Any]) -> bool:
         return any(each.includes(operation) for each in self.held.get(delete, ()))
 
-    def _before(self, delete: Operation[Any]) -> Iterator[Operation[Any]]:
-        """Yield the calls that have begun before a DELETE. Other threads cannot split a copy."""
-        yield from self._submitted
-        # The DELETE itself may have waited for the queue, while later calls were announced.
-        yield from (
-            each for each in self._expected.copy() if each.deadline_ns <= delete.deadline_ns
-        )
+    def _unlisted_before(self, delete: Operation[Any]) -> Iterator[Operation[Any]]:
+        """Yield the expected calls, and those of other queues. No thread can split a copy."""
+        for each in self._expected.copy():
+            if each.deadline_ns <= delete.deadline_ns:  # the DELETE itself may have come late
+                yield each
         for reference in _joined.valuerefs():
             other = reference()
             if other is not None and other is not self and other._scope == self._scope:
@@ -83,10 +105,21 @@ class KeyOrder:
                 yield from other._submitted.copy()
 
 
-def _sharing_keys(
-    operation: Operation[Any], others: Iterable[Operation[Any]]
-) -> list[Operation[Any]]:
-    if not (others := [each for each in others if not each.ended]):
-        return []
-    names = set(key_names(operation.keys))
-    return [each for each in others if not names.isdisjoint(key_names(each.keys))]
+def _stores_among(operations: Iterable[Operation[Any]]) -> list[Operation[Any]]:
+    return [each for each in operations if each.opcode is Opcode.STORE and not each.ended]
+
+
+def _list_until_ended(by_key: _ByKey, operation: Operation[Any], names: set[bytes]) -> None:
+    def remove() -> None:
+        for name in filter(by_key.__contains__, names):
+            by_key[name].discard(operation)
+            if not by_key[name]:
+                del by_key[name]
+
+    for name in names:
+        by_key.setdefault(name, set()).add(operation)
+    operation.when_ended(remove)
+
+
+def _listed_for(by_key: _ByKey, names: set[bytes]) -> list[Operation[Any]]:
+    return list({each for name in names for each in by_key.get(name, ())})

@@ -264,14 +264,14 @@ class CommandQueue:
             self.fail(self._why_failed())
         elif self._shortage is not None:
             self.fail(self._shortage)
+        if self.order.held:
+            for operation in self.order.release(looks_at_all=now_ns >= self._next_look_ns):
+                self._feed(operation)
         if self._failure is None and (now_ns >= self._next_look_ns or self._words[_NEEDS_LOOK]):
             self._next_look_ns = now_ns + LOOK_INTERVAL_NS
             self._expire(now_ns)
             if self._failure is None and self._is_broken(asks=self._asks_state and not worked):
                 self.fail(error_of_loss(self._peer))
-        if self.order.held:
-            for operation in self.order.release():
-                self._feed(operation)
         return worked
 
     def fail(self, error: KvlaneError) -> None:
@@ -352,6 +352,7 @@ class CommandQueue:
         rows.job, rows.command_id = 0, FREE_CREDIT
         self._jobs.clear()
         self._line.clear()
+        self.order.clear()
 
     def _take_finished(self) -> bool:
         worked = False

@@ -33,7 +33,7 @@ def ask(rig: Rig, kind, *numbers: int, timeout_ms: int = 2000):
 
 
 def sent(rig: Rig) -> list:
-    rig.pump()
+    rig.pump(later_ms=5)
     rig.pump()  # sends what the first one has released
     return rig.agent.commands()
 
@@ -67,7 +67,7 @@ def test_overlapping_calls_on_one_key_keep_their_order_around_a_delete():
         [Opcode.EXIST, Opcode.STORE],
         [Opcode.DELETE],
     ]
-    assert rig.queue.idle
+    assert (rig.queue.idle, rig.queue.order.deletes, rig.queue.order._stores) == (True, {}, {})
 
 
 def test_calls_on_other_keys_wait_for_nothing():
@@ -138,4 +138,14 @@ def test_a_delete_waits_for_the_stores_of_other_sessions_with_its_agent(fails):
     else:
         first.agent.answer(received)
         first.pump()
+    assert rounds(second) == [[Opcode.DELETE]]
+
+
+def test_a_failed_queue_ends_the_waiting_calls_and_holds_up_no_other():
+    first, second = joined_rigs(b"failing agent", b"failing agent")
+    first.queue.order.expect(new_store(first, 1))
+    delete = ask(first, DeleteOperation, 1)
+    first.queue.fail(TransferError("lost"))
+    ask(second, DeleteOperation, 1)
+    assert (type(delete.error), first.queue.idle) == (TransferError, True)
     assert rounds(second) == [[Opcode.DELETE]]
