@@ -8,7 +8,7 @@ ends without a response has closed its queue pair, and the agent then cancels wh
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from functools import partial
 from typing import Any
 from weakref import WeakValueDictionary
@@ -47,15 +47,32 @@ class KeyOrder:
         self._expected.add(operation)
         operation.when_ended(partial(self._expected.discard, operation))
 
+    def note_delete(self, delete: Operation[Any]) -> None:
+        """Have later calls on its keys wait for a DELETE."""
+        for store in () if self.deletes else _stores_among(self._submitted):
+            if store not in self._stores.get(store.keys[:1].tobytes(), ()):
+                _list_until_ended(self._stores, store, set(key_names(store.keys)))
+        _list_until_ended(self.deletes, delete, set(key_names(delete.keys)))
+
+    def unlisted_stores(self, deadline_ns: int) -> list[Operation[Any]]:
+        """Return the STOREs of other queues, and those expected before a call with this deadline.
+
+        Their threads cannot split a copy.
+        """
+        found = [each for each in self._expected.copy() if each.deadline_ns <= deadline_ns]
+        for reference in _joined.valuerefs():
+            other = reference()
+            if other is not None and other is not self and other._scope == self._scope:
+                found += (*other._expected.copy(), *other._submitted.copy())
+        return _stores_among(found)
+
     def holds(self, operation: Operation[Any]) -> bool:
         """Take a new operation, and return whether it must wait until ``release`` names it."""
         names = set(key_names(operation.keys))
         if operation.opcode is Opcode.DELETE:
-            if not self.deletes:
-                self._list_stores()
-            _list_until_ended(self.deletes, operation, names)
+            self.note_delete(operation)
             earlier = _listed_for(self._stores, names)
-            others = _stores_among(self._unlisted_before(operation))
+            others = self.unlisted_stores(operation.deadline_ns)
             earlier += (each for each in others if not names.isdisjoint(key_names(each.keys)))
         else:
             if operation.opcode is Opcode.STORE:
@@ -85,24 +102,8 @@ class KeyOrder:
         for each in (self._expected, self.deletes, self._stores, self.held):
             each.clear()
 
-    def _list_stores(self) -> None:
-        for store in _stores_among(self._submitted):
-            if store not in self._stores.get(store.keys[:1].tobytes(), ()):
-                _list_until_ended(self._stores, store, set(key_names(store.keys)))
-
     def _awaits(self, delete: Operation[Any], operation: Operation[Any]) -> bool:
         return any(each.includes(operation) for each in self.held.get(delete, ()))
-
-    def _unlisted_before(self, delete: Operation[Any]) -> Iterator[Operation[Any]]:
-        """Yield the expected calls, and those of other queues. No thread can split a copy."""
-        for each in self._expected.copy():
-            if each.deadline_ns <= delete.deadline_ns:  # the DELETE itself may have come late
-                yield each
-        for reference in _joined.valuerefs():
-            other = reference()
-            if other is not None and other is not self and other._scope == self._scope:
-                yield from other._expected.copy()
-                yield from other._submitted.copy()
 
 
 def _stores_among(operations: Iterable[Operation[Any]]) -> list[Operation[Any]]:

@@ -179,7 +179,9 @@ class CommandQueue:
 
         A signal's handler may raise at any step of this.
         """
-        if self._words[_DIRECT] or opcode == DELETE:  # a DELETE passes the ``KeyOrder``
+        if self._words[_DIRECT] or (
+            opcode == DELETE and self.order.unlisted_stores(job.deadline_ns)
+        ):
             return Left.DECLINED
         self._direct, lock = job, self._direct_lock
         arguments = job.single_address, opcode, count, rows, regions
@@ -198,6 +200,8 @@ class CommandQueue:
         if self._words[_DIRECT] and (job := self._direct) is not None:
             job.operation = operation = SingleOperation(job)
             self.operations[operation] = None
+            if operation.opcode is Opcode.DELETE:
+                self.order.note_delete(operation)
             self._feed(operation)
             self._words[_DIRECT] = 0
 

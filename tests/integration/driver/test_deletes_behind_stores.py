@@ -23,7 +23,7 @@ from tests.support.networks.flow_relay import FlowRelay
 from tests.support.networks.forced_flows import force_spread
 from tests.support.networks.late_stores import stalled_store
 from tests.support.networks.slow_writer import SlowWriter
-from tests.support.waiting import wait_until
+from tests.support.waiting import until, wait_until
 
 slow = pytest.mark.slow
 TRANSPORTS = "--set=device.transports=[tcp, udp, shm]"
@@ -145,6 +145,21 @@ async def test_overlapping_calls_on_a_key_take_effect_in_their_order(
         )
         assert {*stored.statuses, *deleted, *again.statuses} == {KeyStatus.OK}
         assert (await dpu.get(bytes(keys[0])), (await dpu.exist(keys)).sum()) == (b"new", 1)
+
+
+@slow
+async def test_a_store_waits_for_a_delete_whose_caller_has_left(agents):
+    keys, config = new_blocks(1)[0], DriverConfig(transports="tcp")
+    with closing(FlowRelay(agents[0].control)) as relay:
+        async with await host_driver.connect(relay.control, config=config) as dpu:
+            relay.passes.clear()
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(dpu.delete(keys), 0.01)
+            stored = asyncio.ensure_future(dpu.store(keys, [b"new"]))
+            await until(lambda: dpu._switch.session.poller._queue.order.held)
+            relay.passes.set()
+            assert (await stored).ok.all()
+            assert await dpu.get(bytes(keys[0])) == b"new"
 
 
 @slow
