@@ -38,8 +38,8 @@ from tests.support.repository import ROOT
 MEMBERS, BLOCK_BYTES, LOAD_S = 3, 4096, 3
 _RACED_KEYS = 50
 _SHOWN_LINES = 40
-_OLD, _REFUSED = "150e022", "e389c27"
-"""The releases 0.3.0 and 0.2.0."""
+_OLD, _REFUSED = "7a09d669", "e389c27"
+"""The releases 0.4.0 and 0.2.0."""
 _HOST = """
 import sys, host_driver
 with host_driver.connect_sync(sys.argv[1]) as dpu:
