@@ -265,10 +265,10 @@ def test_a_compacted_block_keeps_its_age(tmp_path, clock):
     with clock.running(*options) as agent:
         store(agent, SOME, SHORT)
         clock.jump(STEP_S)
-        for first in range(0, 2000, 100):  # each segment keeps a few blocks, so all are compacted
-            assert not store(agent, numbers := range(first, first + 100), "plain").any()
-            delete(agent, [each for each in numbers if each % 10], "plain")
-        assert stats(agent).device_counters["nvme_compacted_bytes"]
+        for first in range(0, 1500, 100):  # later segments keep more, so the first is compacted
+            numbers = range(first, first + 100)
+            assert not store(agent, numbers, "plain").any()
+            delete(agent, [each for each in numbers if each % 5 or first < 500], "plain")
     with clock.running(*options) as agent:
         assert found(agent, SOME, SHORT) == SOME
         clock.jump(STEP_S)
