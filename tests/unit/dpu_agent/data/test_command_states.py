@@ -25,7 +25,7 @@ OUTCOMES = {Input.COMPLETE, Input.NEEDS_TIERS}
 REMOTE = {Input.WANTED, Input.NEEDS_CLUSTER}
 UNPINNED = {Input.ALL_HERE, *REMOTE}
 """An action that returns one of these has pinned nothing."""
-STARTS = {Input.OFFLOAD, Input.NEEDS_TIERS, *REMOTE, *KINDS}
+STARTS = {Input.OFFLOAD, Input.EXPIRED, Input.NEEDS_TIERS, *REMOTE, *KINDS}
 RETURNS = {
     Action.CHECK: {Input.INVALID, Input.HEARTBEAT, Input.NEEDS_QUOTA, *STARTS},
     Action.START: STARTS,
@@ -55,6 +55,7 @@ ENDED_BY: dict[str, set[str]] = {
     "MOVE": {"MOVED"},
     "ASK_TIERS": {"TIERS_DONE", "TIERS_FAILED"},
     "ASK_ROOM": {"TIERS_DONE", "TIERS_FAILED"},
+    "ASK_EXPIRY": {"TIERS_DONE"},
     "ASK_QUOTA": {"ADMITTED", "OVER_QUOTA"},
     "ASK_CLUSTER": {"CLUSTER_DONE", "HOLDER_FOUND"},
     "ASK_COPIES": {"CLUSTER_DONE"},
