@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, fields
@@ -87,8 +88,15 @@ class ControlSession:
     probe_regions: Sequence[control_pb2.MemoryRegion] = ()
     """A region to write and one to read, for a test of the path."""
     generation: int = 0
-    start_generation: int = 0
-    """The time at which the agent's record of clears began."""
+    clears: control_pb2.ClearTimes = field(default_factory=control_pb2.ClearTimes)
+
+
+def _assumed_times(answer: control_pb2.OpenSessionResponse) -> control_pb2.ClearTimes:
+    """An agent of 0.4.0 tells neither its clock nor the time of a clear."""
+    now_ms = time.time_ns() // 1_000_000
+    return control_pb2.ClearTimes(
+        start_ms=answer.start_generation, cleared_ms=now_ms, now_ms=now_ms
+    )
 
 
 class ControlClient:
@@ -204,7 +212,7 @@ class ControlClient:
             pipeline=answer.pipeline,
             probe_regions=tuple(answer.probe_regions),
             generation=answer.generation,
-            start_generation=answer.start_generation,
+            clears=answer.clears if answer.HasField("clears") else _assumed_times(answer),
             boot_id=answer.boot_id,
         )
 

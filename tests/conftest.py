@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import tempfile
 from collections.abc import Iterator
 
 import pytest
@@ -46,6 +47,10 @@ for _name in ("http_proxy", "https_proxy", "grpc_proxy", "all_proxy"):
 # These would point the tests' commands at a real agent and its files.
 for _name in ("KVLANE_CONFIG", "KVLANE_SET"):
     os.environ.pop(_name, None)
+
+# An agent at a fixed port would leave its record of clears to later runs.
+_STATE_HOME = tempfile.TemporaryDirectory(prefix="kvlane-state-", ignore_cleanup_errors=True)
+os.environ["XDG_STATE_HOME"] = _STATE_HOME.name
 
 # `nohup` and `&` ignore these signals. Children would inherit that, and outlive a test's signal.
 # They do not inherit a handler.

@@ -107,7 +107,7 @@ class Session:
         self.list_members: Callable[[], ListMembersResponse] | None = None
         """None unless the agent is a member of a cluster."""
         self.pipeline = opened.pipeline
-        self.generation, self.start_generation = opened.generation, opened.start_generation
+        self.generation, self.clears = opened.generation, opened.clears
         self.coded_layout = config.cache_layout if needs_tables(opened.pipeline) else None
         """The blocks' layout, if a calibrated step uses it."""
         self.quantised_type = quantised_type(namespace, opened.pipeline)

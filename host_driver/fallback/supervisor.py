@@ -76,6 +76,8 @@ class Supervisor:
         self._session: Session | None = None
         self._was_trusted = False
         self._generation = 0
+        self.heard_s = time.monotonic()
+        """When the last answered heartbeat was sent; before the first, when this began."""
         self.root_key = b""
         self.switch = switch = Switch(memory, lambda _tells: self.close())
         switch.losses, switch.pipeline = LOSSES, asked.config.pipeline
@@ -267,6 +269,7 @@ class Supervisor:
         """Count beats until the session is lost or left. A heartbeat goes the way of calls."""
         switch, moves, has_answered = self.switch, self._moves, True
         heartbeat: Operation[Any] | None = None
+        sent_s = self.heard_s
         session.on_news = switch.wake.set
         while switch.candidate is session and not switch.why_closed:
             if (error := session.why_ended()) is not None:
@@ -290,6 +293,9 @@ class Supervisor:
             self._was_trusted |= switch.session is session
             answered = session.poller.answered_commands
             if heartbeat is None or heartbeat.ended:
+                if heartbeat is not None and not heartbeat.error:
+                    self.heard_s = sent_s
+                sent_s = time.monotonic()
                 session.start(heartbeat := ExistOperation(_HEARTBEAT), traced=False)
             if self._rest():
                 # Other answers count too, since a heartbeat may wait behind large transfers.

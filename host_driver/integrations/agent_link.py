@@ -8,6 +8,7 @@ from __future__ import annotations
 import logging
 import os
 import threading
+import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -34,6 +35,7 @@ from host_driver.integrations.engine_pipeline import (
     require_quantisable,
     require_same_quantiser,
 )
+from host_driver.integrations.generations import Generations
 from host_driver.integrations.key_batches import adopted_keys
 from host_driver.integrations.nearest_nic import with_nearest_nic
 from host_driver.integrations.sent_transfer import SaveTerms, outcome_of, send_retrieve, send_store
@@ -117,11 +119,8 @@ class AgentLink:
         # A private agent ends with its session.
         config = replace(asked.config, follows_clears=not is_emulated(asked.target))
         self._asked = asked._replace(config=with_nearest_nic(config))
-        self.generation = self._told_generation = self._saved_generation = 0
-        """Rises when a new session tells of a clear or may hide one, before any call takes it."""
-        self._start_generations = {0}
-        """The records of clears that this link has met. Older and private agents tell 0."""
-        self._may_have_blocks = False
+        self.generations = Generations(time.monotonic())
+        self._has_started = False
         self.address = ""
         """The agent of the last session."""
         self.deadline_ms = deadline_ms
@@ -143,7 +142,7 @@ class AgentLink:
         self._refusals: set[str] = set()
         self._transport = ""
         self._connect()
-        self._may_have_blocks = True
+        self._has_started = True
 
     def _connect(self) -> None:
         self._pid, self._memory = os.getpid(), LastingMemory(None)
@@ -167,9 +166,9 @@ class AgentLink:
         self._dpu = SyncFallbackDpu(self._supervisor)
 
     @property
-    def was_cleared(self) -> bool:
-        """Whether an agent has told of a clear. ``generation`` also counts possible ones."""
-        return bool(self._told_generation)
+    def generation(self) -> int:
+        """Rises when a new session tells of a clear or may hide one, before any call takes it."""
+        return self.generations.present.number
 
     @property
     def is_up(self) -> bool:
@@ -340,7 +339,13 @@ class AgentLink:
     def _accept(self, session: Session) -> None:
         require_same_quantiser(self._asked.config.pipeline, session.pipeline)
         self.pipeline, self.address = session.pipeline, session.address
-        self._follow_clears(session)
+        self.generations.hear(
+            session.generation,
+            session.clears,
+            time.monotonic(),
+            self._supervisor.heard_s if self._has_started else None,
+            is_unused=not (self.figures.connects or self.figures.skipped),
+        )
         adopted_keys(HEARTBEAT_KEY, _UNCOUNTED)  # loads the kernel outside the engine's threads
         self.figures.connects += 1
         # Engines configure only their own loggers, so the driver's line would be lost.
@@ -348,34 +353,14 @@ class AgentLink:
             to_stderr(str(session.transport))
         self._transport = session.transport.name
 
-    def _follow_clears(self, session: Session) -> None:
-        told = []
-        if session.generation not in (0, self._told_generation):
-            self._told_generation = session.generation
-            told.append(session.generation)
-        if session.start_generation not in self._start_generations and self._may_have_blocks:
-            told.append(session.start_generation)
-            _logger.warning(
-                "kvlane: the agent at %s is new to this engine, or has restarted without SSDs; "
-                "it knows no earlier clear, so this counts as one",
-                session.address,
-            )
-        self._start_generations.add(session.start_generation)
-        if told:
-            # An engine's links may have agents whose clocks differ, and its saves have the highest
-            # of their numbers. Saves with this very number show that it has followed this clear.
-            number, saved = max(told), self._saved_generation
-            self.generation = max(number, self.generation + 1, saved + (saved != number))
-
     def _unless_outdated[T](
         self, generation: int | None, store: Callable[..., Operation[T]]
     ) -> Callable[..., Operation[T]]:
         """Test a save when its session is chosen. A later clear ends that session."""
 
         def tested(session: Session, *arguments: Any, **options: Any) -> Operation[T]:
-            if generation is not None and generation < self.generation:
+            if not self.generations.admits(generation):
                 raise _OutdatedSaveError
-            self._saved_generation = max(self._saved_generation, generation or 0)
             return store(session, *arguments, **options)
 
         return tested

@@ -10,6 +10,7 @@ from numpy.typing import NDArray
 
 from host_driver.config import MIN_STAGING_BYTES
 from host_driver.integrations.agent_link import START_WAIT_S, AgentLink, LinkCall
+from host_driver.integrations.generations import WholeCache
 from host_driver.integrations.lmcache.settings import AdapterSettings
 from host_driver.integrations.mover.in_place import InPlaceJob
 from host_driver.integrations.mover.threads import Mover
@@ -54,6 +55,7 @@ class ObjectStore:
             for _ in range(settings.connections)
         ]
         self._links = [self._asking, *self._transfers]
+        self._cache = WholeCache([link.generations for link in self._links])
         self._mover = Mover(self._transfers)
         self._nonfinite = NonfiniteDrops(self._asking.report_nonfinite)
         for _ in range(_WARM_UPS):
@@ -65,12 +67,12 @@ class ObjectStore:
             link.register(memory)
 
     def generation(self) -> int:
-        """Return the highest generation of which a link has heard."""
-        return max(link.generation for link in self._links)
+        """Return the generation from before which no object may stay."""
+        return self._cache.generation()
 
     def was_cleared(self) -> bool:
         """Return whether an agent has told of a clear, however long ago that was."""
-        return any(link.was_cleared for link in self._links)
+        return any(link.generations.was_cleared for link in self._links)
 
     def report_refused(self, objects: int) -> None:
         """Tell the agent of objects that an engine without the plugin was not allowed to write."""

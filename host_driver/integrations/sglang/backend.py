@@ -18,6 +18,7 @@ from numpy.typing import NDArray
 
 from host_driver.integrations.agent_link import AgentLink
 from host_driver.integrations.engine_pipeline import engine_root
+from host_driver.integrations.generations import WholeCache
 from host_driver.integrations.inventory import Inventory, Notice, Offer
 from host_driver.integrations.key_batches import keys_by_root
 from host_driver.integrations.mover.in_place import InPlaceJob
@@ -118,7 +119,8 @@ class KvlaneHiCache(HiCacheStorage):
             config=settings.driver,
             deadline_ms=settings.deadline_ms,
         )
-        self._name, self._flushes = namespace.name, Flushes(lambda: link.generation)
+        self._name = namespace.name
+        self._flushes = Flushes(WholeCache([link.generations]).generation)
         self._mover = Mover([link])
         self.nonfinite = NonfiniteDrops(link.report_nonfinite)
         self._add(PoolName.KV, pool)

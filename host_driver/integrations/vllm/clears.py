@@ -8,37 +8,57 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterable
 from functools import wraps
+from itertools import chain
 from typing import Any
-from weakref import WeakSet, ref
+from weakref import WeakSet
 
 from host_driver.integrations.agent_link import AgentLink
 from host_driver.integrations.callers import nearest_caller
+from host_driver.integrations.generations import Generation, WholeCache
+from kvlane.limits import MAX_DOUBTFUL_HITS
 
 _logger = logging.getLogger(__name__)
 
 
 class Clears:
-    """Empties the prefix cache for the connector. Running requests keep their blocks."""
+    """Empties or doubts the prefix cache for the connector. Running requests keep their blocks."""
 
-    def __init__(self, manager: Any, told: Callable[[], int]) -> None:
+    def __init__(self, manager: Any, told: Callable[[], Generation]) -> None:
         """``manager`` is vLLM's ``KVCacheManager``. ``told`` gives the links' generation."""
         self._manager, self._told = manager, told
-        self.generation = self._reported = told()
-        """No block in the prefix cache is from before the clear that has this number."""
+        self._followed = self._reported = told()
         self._outdated: WeakSet[Any] | None = None
+        self._doubts: DoubtfulBlocks | None = None
 
-    def hear(self, generation: int) -> None:
-        """Record a worker's generation. Its namespace or its node may be the only cleared one."""
-        self._reported = max(self._reported, generation)
+    @property
+    def generation(self) -> int:
+        """No request that may save has a block from before the generation with this number."""
+        return self._followed.number
+
+    def hear(self, generations: Iterable[Generation]) -> None:
+        """Record workers' generations. One's namespace or node may be the only cleared one."""
+        self._reported = self._reported.joined(*generations)
 
     @property
     def is_due(self) -> bool:
-        """Whether the prefix cache has blocks from before a clear."""
-        return max(self._told(), self._reported) > self.generation
+        """Whether the prefix cache has blocks of a former generation."""
+        return self._followed.joined(self._told(), self._reported) != self._followed
+
+    def is_doubtful(self, request: Any) -> bool:
+        """Return whether a request has been given a block that may have been cleared."""
+        return self._doubts is not None and request in self._doubts.requests
 
     def follow(self, outdated: Iterable[Any]) -> None:
+        """Take the new generation. The ``outdated`` requests have blocks of a former one."""
+        former, self._followed = self._followed, self._followed.joined(self._told(), self._reported)
+        if self._followed.cleared > former.cleared:
+            self.empty(outdated)
+        else:
+            self._doubts = self._doubts or DoubtfulBlocks(self._manager)
+            self._doubts.doubt_all(outdated)
+
+    def empty(self, outdated: Iterable[Any]) -> None:
         """Empty the prefix cache, and let the ``outdated`` requests add nothing to it."""
-        self.generation = max(self._told(), self._reported)
         if self._outdated is None:
             self._outdated = WeakSet()
             for method in "cache_full_blocks", "cache_partial_block":
@@ -59,6 +79,58 @@ def _skip(pool: Any, method: str, requests: WeakSet[Any]) -> None:
     setattr(pool, method, cache)
 
 
+class DoubtfulBlocks:
+    """The blocks of the prefix cache that may have been cleared, and all that build on them.
+
+    They go on serving hits, but a request that has one saves nothing. A hot system prompt would
+    thus end all saves, so a block is evicted after ``MAX_DOUBTFUL_HITS``, and computed anew.
+    """
+
+    def __init__(self, manager: Any) -> None:
+        self._manager = manager
+        self._hits: dict[int, int] = {}
+        """The hits of each doubtful block, by its id."""
+        self.requests: WeakSet[Any] = WeakSet()
+        allocate = manager.allocate_slots
+
+        @wraps(allocate)
+        def allocate_and_note(
+            request: Any,
+            num_new_tokens: int,
+            num_new_computed_tokens: int = 0,
+            new_computed_blocks: Any = None,
+            *args: Any,
+            **kwargs: Any,
+        ) -> Any:
+            cached = num_new_computed_tokens, new_computed_blocks
+            new = allocate(request, num_new_tokens, *cached, *args, **kwargs)
+            if new is not None and (new_computed_blocks is not None or any(new.blocks)):
+                self._note(request, new_computed_blocks)
+            return new
+
+        manager.allocate_slots = allocate_and_note
+
+    def doubt_all(self, requests: Iterable[Any]) -> None:
+        """Doubt every block but vLLM's null block, and the ``requests`` that have blocks."""
+        self._hits = dict.fromkeys(range(1, self._manager.block_pool.num_gpu_blocks), 0)
+        self.requests.update(requests)
+
+    def _note(self, request: Any, cached: Any) -> None:
+        """A block is as doubtful as the request that has got it last."""
+        hits = self._hits
+        ids = chain(*cached.get_block_ids()) if cached is not None else ()
+        if found := [each for each in ids if each in hits]:
+            self.requests.add(request)
+            hits.update({each: (hits[each] + 1) % MAX_DOUBTFUL_HITS for each in found})
+            self._manager.evict_blocks({each for each in found if not hits[each]})
+        own = {*chain(*self._manager.get_block_ids(request.request_id))} - {0}
+        if request in self.requests:
+            hits.update({each: 0 for each in own if each not in hits})
+        else:
+            for each in own:
+                hits.pop(each, None)
+
+
 class TierClears:
     """Resets both of vLLM's caches for the tier. Create this while vLLM creates the tier.
 
@@ -66,8 +138,8 @@ class TierClears:
     """
 
     def __init__(self, link: AgentLink) -> None:
-        # Weakly: vLLM cannot unmap its CPU cache while a lost session's errors refer to it.
-        self._link, self._generation = ref(link), link.generation
+        self._told = WholeCache([link.generations]).generation
+        self._generation = self._told()
         self._scheduler = nearest_caller("SchedulerInterface")
         self._may_preempt = True
         self.is_resetting = False
@@ -89,10 +161,6 @@ class TierClears:
     def generation(self) -> int:
         """No block in vLLM's caches is from before the clear that has this number."""
         return self._told() if self._scheduler is None else self._generation
-
-    def _told(self) -> int:
-        link = self._link()
-        return self._generation if link is None else link.generation
 
     def _can_reset(self) -> bool:
         """A reset fails while a request that does not run has blocks."""

@@ -27,6 +27,7 @@ from host_driver.integrations.by_salt import by_salt, suffix_of_request
 from host_driver.integrations.callers import is_scheduler_paused, model_getter
 from host_driver.integrations.engine_pipeline import engine_root
 from host_driver.integrations.folder_name import FolderName
+from host_driver.integrations.generations import highest_of
 from host_driver.integrations.naming import of_tenant
 from host_driver.integrations.releases import VLLM
 from host_driver.integrations.vllm.announcer import Announcer
@@ -230,7 +231,7 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
         name = self._take_folder_name()
         names = [] if name is None else [name]
         loading = self._working().figures.take_loading()
-        news = tickets, reports, names, self._working().take_generation(), *loading
+        news = tickets, reports, names, self._working().take_generations(), *loading
         return EndedSaves(*news) if any(news) else None
 
     def _take_folder_name(self) -> bytes | None:
@@ -282,7 +283,7 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
             ),
             announce=self._announcer.offer if self._announcer else None,
             sessions=sessions if transfer.is_kv_producer else None,
-            clears=Clears(manager, lambda: max(link.generation for link, _ in links)),
+            clears=Clears(manager, partial(highest_of, [link.generations for link, _ in links])),
             may_replace=bool(settings.clients_may_replace),
             answers=Answers(
                 settings.save_answers,
@@ -367,7 +368,7 @@ class KvlaneConnector(KVConnectorBase_V1, SupportsHMA):
         )
         if news:
             side.saves_ended(news.tickets)
-            side.generation_reported(news.generation)
+            side.generations_reported(news.generations)
             side.epoch.add_folder_names(news.folder_names)
             has_new_keys = side.weights_reported(news.weights)
             if has_new_keys and self._announcer:

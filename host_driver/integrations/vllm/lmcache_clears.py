@@ -17,6 +17,7 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from host_driver.integrations.callers import nearest_caller
+from host_driver.integrations.generations import Generation
 from host_driver.integrations.lmcache_terms import MARK, require_plain_heads
 from host_driver.integrations.releases import LMCACHE
 from host_driver.integrations.vllm.clears import Clears
@@ -73,7 +74,7 @@ class _Follower:
 
     def __init__(self, scheduler: Any, connector: Any, marks: list[str]) -> None:
         self._scheduler, self._connector = scheduler, connector
-        self._clears = Clears(scheduler.kv_cache_manager, lambda: 0)  # marks have no order
+        self._clears = Clears(scheduler.kv_cache_manager, Generation)  # marks have no order
         self._heard = self._followed = marks
         self._marks_by_request: WeakKeyDictionary[Any, list[str]] = WeakKeyDictionary()
         self._has_ended = threading.Event()
@@ -87,7 +88,7 @@ class _Follower:
         @wraps(schedule)
         def follow_and_schedule(*args: Any, **kwargs: Any) -> Any:
             if (heard := self._heard) != self._followed:
-                self._clears.follow(self._marks_by_request)
+                self._clears.empty(self._marks_by_request)
                 self._followed = heard
             return schedule(*args, **kwargs)
 

@@ -11,6 +11,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import (
     KVConnectorWorkerMetadata,
 )
 
+from host_driver.integrations.generations import Generation
 from host_driver.integrations.vllm.plan import Rank, StepPlan, WeightsReport
 from host_driver.integrations.vllm.shards import shard_roots
 from kvlane.codecs.cache_layout import CacheLayout
@@ -53,8 +54,8 @@ class EndedSaves(KVConnectorWorkerMetadata):
     tickets: list[int]
     weights: list[WeightsReport] = field(default_factory=list)
     folder_names: list[bytes] = field(default_factory=list)
-    generation: int = 0
-    """The generation of a worker's link, if that has risen."""
+    generations: list[Generation] = field(default_factory=list)
+    """The generation of each worker's link that has risen."""
     loaded_bytes: float = 0
     load_s: float = 0
     """The loads' progress. vLLM's statistics would bring it a step after a polled end."""
@@ -65,7 +66,7 @@ class EndedSaves(KVConnectorWorkerMetadata):
             self.tickets + other.tickets,
             self.weights + other.weights,
             self.folder_names + other.folder_names,
-            max(self.generation, other.generation),
+            self.generations + other.generations,
             self.loaded_bytes + other.loaded_bytes,
             self.load_s + other.load_s,
         )

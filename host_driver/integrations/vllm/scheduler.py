@@ -9,6 +9,7 @@ from functools import partial
 from itertools import compress
 from typing import Any
 
+from host_driver.integrations.generations import Generation
 from host_driver.integrations.sent_transfer import SaveTerms
 from host_driver.integrations.vllm import saves
 from host_driver.integrations.vllm.adapters import AdapterSuffixes
@@ -200,7 +201,9 @@ class SchedulerSide:
 
     def _plan_run(self, tracked: Tracked, tokens: int, tables: Callable[[], BlockTables]) -> None:
         """Plan the saves of a request that computes ``tokens`` in this step."""
-        request = tracked.request
+        request, clears = tracked.request, self._duties.clears
+        if not tracked.has_run and clears and clears.is_doubtful(request):
+            tracked.params = replace(tracked.params, max_offload_tokens=0)
         self._ask_for_weights()
         self._plan.lacks += count_lacks(tracked, 0, self.figures)
         # Only a preemption brings another query, and by then the request has saved blocks.
@@ -311,10 +314,10 @@ class SchedulerSide:
             self._isolate_requests()
         return self.epoch.suffix != before
 
-    def generation_reported(self, generation: int) -> None:
-        """Record a clear of which a worker has heard."""
+    def generations_reported(self, generations: Iterable[Generation]) -> None:
+        """Record the clears of which workers have heard."""
         if self._duties.clears:
-            self._duties.clears.hear(generation)
+            self._duties.clears.hear(generations)
 
     def _follow_clears(self) -> None:
         """After a clear, a request that has blocks saves no more. Call this between steps."""

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from host_driver.integrations.agent_link import AgentLink
+from host_driver.integrations.generations import Generation
 from host_driver.integrations.mover.threads import Mover
 from host_driver.integrations.nonfinite import NonfiniteDrops
 from host_driver.integrations.vllm.block_loads import Loader
@@ -37,7 +38,7 @@ class WorkerSide:
         by_group = [shard_roots(roots, shards, group) for group in range(len(caches))]
         self._link, self._written = link, caches[0].written
         self.figures = Figures()
-        self._generation = 0
+        self._generation = Generation()
 
         def new_staged() -> StagedCache:
             widest = max(caches, key=lambda cache: cache.block_bytes)
@@ -58,10 +59,10 @@ class WorkerSide:
         drops = NonfiniteDrops(link.report_nonfinite)
         self.saver = Saver(self._mover, new_staged(), self.figures, drops)
 
-    def take_generation(self) -> int:
-        """Return the link's generation once, and else 0."""
-        former, self._generation = self._generation, self._link.generation
-        return self._generation if self._generation > former else 0
+    def take_generations(self) -> list[Generation]:
+        """Return the link's generation if that has risen."""
+        former, self._generation = self._generation, self._link.generations.present
+        return [self._generation] if self._generation != former else []
 
     def report_lacks(self, plan: StepPlan, rank: Rank) -> None:
         """Count the blocks that new requests lack, here and at the agent. Call before the loads."""

@@ -11,6 +11,7 @@ from lmcache.v1.multiprocess.modules.management import ManagementModule
 
 from host_driver import AdminClient
 from host_driver.control import ControlClient
+from host_driver.integrations import generations
 from host_driver.integrations.lmcache_terms import MARK
 from tests.engines.lmcache.adapters import (
     AGENT_OPTIONS,
@@ -117,21 +118,24 @@ def test_an_engine_without_the_plugin_is_refused_aloud_after_a_clear(new_server,
         wait_until(lambda: control.stats().device_counters["refused_without_plugin"] == 4)
 
 
-def test_a_restart_of_the_agent_outdates_marks_and_lets_an_engine_without_the_plugin_store(
-    address, monkeypatch
-):
+@pytest.mark.parametrize("keeps_record", [True, False], ids=["lasting record", "lost record"])
+def test_a_restart_of_the_agent_costs_no_object(address, monkeypatch, tmp_path, keeps_record):
     monkeypatch.setattr(ManagementModule, "get_experimental", ManagementModule.get_experimental)
-    options = *AGENT_OPTIONS, f"--listen={address}"
+    options = *AGENT_OPTIONS, f"--listen={address}", f"--set=state.directory={tmp_path}"
     with ExitStack() as undo:
         with AgentProcess(*options) as agent:
             server = undo.enter_context(closing(Server(agent)))
-            before = server.marks()
-            assert server.write(OLD, None)
+            before, links = server.marks(), server.plugin._store._links
+            assert server.write(OLD, before)
+        if not keeps_record:
+            next(tmp_path.rglob("generations.json")).unlink()
         with AgentProcess(*options):
-            wait_until(lambda: all(k.generation and k.is_up for k in server.plugin._store._links))
-            assert server.hits(OLD) == 0
-            assert not server.write(OLD, before)
-            assert server.write(NEW, None)
+            wait_until(lambda: all(link.figures.connects > 1 and link.is_up for link in links))
+            assert (server.marks(), server.hits(OLD)) == (before, 2)
+            monkeypatch.setattr(generations, "MAX_DOUBT_S", 0)
+            assert server.reserve(NEW, before)
+            server.finish(NEW, "stored" if keeps_record else "not_stored")
+            assert (server.marks() == before) == keeps_record
 
 
 def test_an_object_that_is_read_during_a_clear_reaches_no_later_request(new_server):

@@ -10,6 +10,7 @@ import pytest
 from torch.distributed import HashStore
 
 from host_driver import AdminClient
+from host_driver.integrations import generations
 from host_driver.integrations.sglang import clears, retraction
 from kvlane.errors import PermissionDeniedError
 from tests.engines.sglang.schedulers import PARALLEL, PATIENT, AbortReq, Mode, Scheduler, install
@@ -113,6 +114,25 @@ def test_ranks_flush_once_for_a_clear_that_only_one_has_heard_of(agent, monkeypa
             assert not ranks[cleared].stores(OLD)
             assert [one_pass(ranks) for _ in range(5)][-1] == [flushes, flushes]
             assert all(rank.stores(NEW) for rank in ranks)
+
+
+@pytest.mark.parametrize("keeps_record", [True, False], ids=["lasting record", "lost record"])
+def test_a_restart_of_the_agent_flushes_nothing(address, monkeypatch, tmp_path, keeps_record):
+    options = f"--listen={address}", f"--set=state.directory={tmp_path}"
+    with ExitStack() as stack:
+        with AgentProcess(*options):
+            rank = Scheduler(address)
+            link = stack.enter_context(closing(rank.storage))._link
+            assert rank.stores(OLD)
+        if not keeps_record:
+            next(tmp_path.rglob("generations.json")).unlink()
+        with AgentProcess(*options):
+            wait_until(lambda: link.figures.connects > 1 and link.is_up)
+            monkeypatch.setattr(generations, "MAX_DOUBT_S", 0)
+            assert one_pass([rank]) == [0]
+            assert rank.stores(OLD) == keeps_record
+            assert one_pass([rank]) == [0 if keeps_record else 1]
+            assert rank.stores(NEW)
 
 
 OBSTACLES = {

@@ -9,6 +9,8 @@ import pytest
 from vllm.v1.request import RequestStatus
 
 from host_driver import AdminClient
+from host_driver.integrations.generations import Generation
+from kvlane.limits import MAX_DOUBTFUL_HITS
 from tests.engines.vllm.engines import BLOCK_TOKENS
 from tests.engines.vllm.simulated_steps import WRONG, ConnectedEngine, TieredEngine, answer_to
 from tests.support.agent_process import AgentProcess
@@ -16,6 +18,7 @@ from tests.support.waiting import wait_until
 
 PROMPT = random.Random(0).choices(range(1, 100), k=5 * BLOCK_TOKENS + 1)
 KINDS = "FullAttention", "SlidingWindow FullAttention", "Mamba FullAttention"
+CLEAR, DOUBT = Generation(5, cleared=5), Generation(5)
 
 
 def spoil(engine):
@@ -48,9 +51,9 @@ def test_a_running_request_leaves_no_block_behind_a_clear(model, kinds, teller):
     spoil(engine)
     engine.link.stored.clear()
     if teller == "link":
-        engine.link.generation = 5
+        engine.link.generations.present = CLEAR
     else:
-        engine.scheduler.connector._scheduler.generation_reported(5)
+        engine.scheduler.connector._scheduler.generations_reported([CLEAR])
     engine.run()
     assert not engine.link.stored
     assert not engine.cached_blocks
@@ -76,9 +79,44 @@ def test_an_aborted_load_of_an_answer_leaves_no_block_in_the_prefix_cache(model,
     assert not engine.cached_blocks
 
 
+@pytest.mark.parametrize("kinds", KINDS)
+def test_doubtful_blocks_serve_hits_and_nothing_that_builds_on_them_is_saved(model, kinds):
+    engine = ConnectedEngine(model, random.Random(2), kinds.split(), 120)
+    assert is_answered_rightly(engine, "first")
+    engine.add("running", [7, *PROMPT], tokens=3 * BLOCK_TOKENS)
+    running = engine.requests["running"]
+    wait_until(lambda: engine.step() or (running.output_token_ids and not engine.is_moving_blocks))
+    engine.link.stored.clear()
+    engine.link.generations.present = DOUBT
+    engine.run()
+    longer = PROMPT * 2
+    for name, prompt in ("again", PROMPT), ("longer", longer), ("longest", longer + PROMPT):
+        assert is_answered_rightly(engine, name, prompt)
+    assert is_answered_rightly(engine, "next turn", [*running.all_token_ids, *PROMPT])
+    assert not engine.link.stored
+    for number in range(1, 3):
+        before = len(engine.link.stored)
+        assert is_answered_rightly(engine, f"new {number}", [8, *PROMPT * number])
+        assert len(engine.link.stored) > before
+
+
+def test_a_hot_doubtful_prompt_is_computed_anew_and_saved(model):
+    engine = ConnectedEngine(model, random.Random(2), ["FullAttention"], 120)
+    assert is_answered_rightly(engine, "first")
+    engine.link.stored.clear()
+    engine.link.generations.present = DOUBT
+    for number in range(MAX_DOUBTFUL_HITS):
+        assert is_answered_rightly(engine, str(number), [*PROMPT, number + 1])
+    assert not engine.link.stored
+    spoil(engine)
+    assert is_answered_rightly(engine, "anew")
+    assert is_answered_rightly(engine, "longer", PROMPT * 2)
+    assert len(engine.link.stored) == 2 * len(PROMPT) // BLOCK_TOKENS
+
+
 def test_a_save_has_the_generation_at_which_its_request_began(model):
     engine = ConnectedEngine(model, random.Random(1), ["FullAttention"], 120)
-    engine.link.generation = 5
+    engine.link.generations.present = CLEAR
     engine.add("after", PROMPT)
     wait_until(lambda: engine.step() or engine.last_output.kv_connector_metadata.plan.saves)
     assert engine.last_output.kv_connector_metadata.plan.saves[0].terms.generation == 5

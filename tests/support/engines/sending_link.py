@@ -6,6 +6,7 @@ import numpy as np
 
 from host_driver import KeyStatus, RetrieveResult, StoreResult
 from host_driver.integrations.agent_link import LinkFigures
+from host_driver.integrations.generations import Generations
 
 
 class SendingLink:
@@ -15,10 +16,10 @@ class SendingLink:
     pipeline = ""
     deadline_ms = 1000
     patience_ms = 500
-    generation = 0
 
     def __init__(self):
         self.stored = {}
+        self.generations = Generations(0)
         self.figures = LinkFigures()
         self.in_flight = 0
         self.most_in_flight = 0

@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 
+from host_driver.integrations.generations import Generations
 from host_driver.integrations.vllm.groups import FULL, CacheGroup, CacheGroups
 from host_driver.integrations.vllm.held_blocks import HeldBlocks
 from host_driver.integrations.vllm.lookup import StoredParts
@@ -118,10 +119,9 @@ class FakeStep:
 class FakeLink:
     """A connection to an agent that holds keys, or that is away."""
 
-    generation = 0
-
     def __init__(self, stored: dict[bytes, bytes] | None = None) -> None:
         self.stored = {} if stored is None else stored
+        self.generations = Generations(0)
         self.is_up = True
         self.pipeline = ""
         self.asked: list[int] = []
